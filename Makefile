@@ -27,9 +27,9 @@ FUZZ_TIME ?= 5s
 # Where it matters whether there is cgo: rdma/verbs/ibv, those who choose transports, and rdma/shm (libc has a list of robust futexes, too).
 NOCGO_PKGS ?= ./rdma/shm ./rdma/verbs/... ./client ./internal/doctor ./internal/verbsflags
 # Tests with real processes; they carry the build tag e2e.
-E2E_PKGS ?= ./internal/e2e/... ./jepsen/...
+E2E_PKGS ?= ./internal/test/e2e/... ./jepsen/...
 # Tests that need RDMA devices run in a guest; they carry the build tag rdmaguest.
-RDMA_PKGS ?= ./rdma/verbs/... ./internal/doctor ./internal/e2e
+RDMA_PKGS ?= ./rdma/verbs/... ./internal/doctor ./internal/test/e2e
 # More flags for each comparison, e.g. --seconds 10.
 BENCH_ARGS ?=
 # How long jepsen runs each of its 21 combinations of workload and transport, and more
@@ -80,7 +80,7 @@ lint: ## format, vet, staticcheck, go.mod, house rules
 	$(GO) tool staticcheck -tags e2e,rdmaguest,spin ./...
 	$(GO) mod verify
 	$(GO) mod tidy -diff
-	@$(TESTSUM) -label house-rules -- -count=1 ./internal/lint ./internal/tools/genproto
+	@$(TESTSUM) -label house-rules -- -count=1 ./internal/test/lint ./internal/tools/genproto
 
 .PHONY: fuzz-smoke
 fuzz-smoke: ## every fuzz function for a few seconds
@@ -92,9 +92,9 @@ e2e: build ## real processes: kill, stop, restart, bad input
 
 .PHONY: chaos
 chaos: ## what builds with the tag chaos have: faults on order, and broken variants that are caught
-	@$(TESTSUM) -label chaos -- -tags chaos -count=1 -timeout 10m $(TEST_FLAGS) ./internal/chaos ./internal/faults ./jepsen/...
+	@$(TESTSUM) -label chaos -- -tags chaos -count=1 -timeout 10m $(TEST_FLAGS) ./internal/chaos ./internal/test/faults ./jepsen/...
 	@$(TESTSUM) -label chaos-server -- -tags chaos -count=1 -timeout 10m $(TEST_FLAGS) -run '^(TestFailingSync|TestDiskFills|TestHangingSync|TestStalledLeaderHandsOver)' ./server
-	@$(TESTSUM) -label chaos-sim -- -tags chaos -count=1 -timeout 10m $(TEST_FLAGS) -run '^TestControl$$' ./internal/sim
+	@$(TESTSUM) -label chaos-sim -- -tags chaos -count=1 -timeout 10m $(TEST_FLAGS) -run '^TestControl$$' ./internal/test/sim
 
 .PHONY: test-rdma
 test-rdma: build ## READs by verbs on software RDMA devices, in a guest (Debian, QEMU)
@@ -105,7 +105,7 @@ test-rdma: build ## READs by verbs on software RDMA devices, in a guest (Debian,
 	export KVD_RDMAGUEST_FLAGS="--out $$out --timeout 13m --mem 3072 --copy $(CURDIR)/bin/kvd:/usr/bin/kvd --copy $(CURDIR)/bin/kvctl:/usr/bin/kvctl --copy $(CURDIR)/bin/jepsen:/usr/bin/jepsen --copy $(CURDIR)/bin/threereads:/usr/bin/threereads --copy $$($(GO) env GOROOT)/src/encoding:/tree" && \
 	in_guest='$(TESTSUM) -skips=fail -results '"$$out"'/results.jsonl -label' && guest="$(CURDIR)/bin/rdmaguest run" && \
 	{ $$in_guest rdma -- -tags rdmaguest -count=1 -p 1 -timeout 12m -exec "$$guest" -skip '^TestRDMASpeed' $(TEST_FLAGS) $(RDMA_PKGS) || rc=$$?; \
-	  $$in_guest rdma-speed -- -tags rdmaguest -count=1 -timeout 8m -exec "$$guest --counted" -run '^TestRDMASpeed' $(TEST_FLAGS) ./internal/e2e || rc=$$?; \
+	  $$in_guest rdma-speed -- -tags rdmaguest -count=1 -timeout 8m -exec "$$guest --counted" -run '^TestRDMASpeed' $(TEST_FLAGS) ./internal/test/e2e || rc=$$?; \
 	  bin/rdmaguest table "$$out"; exit $$rc; }
 
 .PHONY: bench
@@ -135,7 +135,7 @@ jepsen-smoke: build ## the same for seconds: every workload, with readers over s
 
 .PHONY: replay
 replay: ## the simulator's seeds replayed by a scheduler of Go that has no order (a changed runtime, made for this)
-	@$(TESTSUM) -label replay -- -tags disorder -count=1 -timeout 20m $(TEST_FLAGS) -run '^TestReplayInAnyOrder$$' ./internal/sim
+	@$(TESTSUM) -label replay -- -tags disorder -count=1 -timeout 20m $(TEST_FLAGS) -run '^TestReplayInAnyOrder$$' ./internal/test/sim
 
 .PHONY: model-check
 model-check: ## the model of the confirmed read: small bounds, every state, every broken variant

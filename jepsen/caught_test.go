@@ -73,7 +73,7 @@ func TestSeedIn(t *testing.T) {
 	c := control{variant: "config-ignored"}
 	got := c.seedIn(caught{}, "=== RUN\nconfig-ignored: caught by seed 36, the 36. seed, after 5.9s: VIOLATION [linearizability: key-17: no order] []\nPASS\n", nil)
 	require.NoError(t, got.err)
-	require.Equal(t, "internal/sim seed 36: linearizability", got.by)
+	require.Equal(t, "internal/test/sim seed 36: linearizability", got.by)
 	for out, err := range map[string]error{
 		"PASS\n": nil,
 		"retry-twice: caught by seed 1, the 1. seed, after 1s: VIOLATION [once: k] []\n":               nil,

@@ -181,8 +181,8 @@ var foundSeed = regexp.MustCompile(`(?m)^(\S+): caught by seed (\d+), .*?: (.*)$
 
 // bySim has the simulator run seeds until one shows the variant.
 func (c control) bySim(ctx context.Context) caught {
-	args := []string{"test", "-tags", "chaos", "-count=1", module + "internal/sim", "-run", "^TestControl$", "-v", "-variant", c.variant}
-	got := caught{repeat: "go test -tags chaos ./internal/sim -run TestControl -v -variant " + c.variant}
+	args := []string{"test", "-tags", "chaos", "-count=1", module + "internal/test/sim", "-run", "^TestControl$", "-v", "-variant", c.variant}
+	got := caught{repeat: "go test -tags chaos ./internal/test/sim -run TestControl -v -variant " + c.variant}
 	ctx, cancel := context.WithTimeout(ctx, 2*controlLimit)
 	defer cancel()
 	out, err := exec.CommandContext(ctx, "go", args...).CombinedOutput()
@@ -198,7 +198,7 @@ func (c control) seedIn(got caught, out string, err error) caught {
 	}
 	what := strings.TrimPrefix(m[3], "VIOLATION [")
 	kind, _, _ := strings.Cut(what, ":")
-	got.by = fmt.Sprintf("internal/sim seed %s: %s", m[2], kind)
+	got.by = fmt.Sprintf("internal/test/sim seed %s: %s", m[2], kind)
 	return got
 }
 

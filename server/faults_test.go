@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/faults"
+	"github.com/kvd-io/kvd/internal/test/faults"
 )
 
 // underOrders is a node alone whose disk and clock misbehave as told.

@@ -9,7 +9,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/kvd-io/kvd/internal/chaos"
-	"github.com/kvd-io/kvd/internal/faults"
+	"github.com/kvd-io/kvd/internal/test/faults"
 	"github.com/kvd-io/kvd/server"
 )
 

@@ -12,7 +12,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/faults"
+	"github.com/kvd-io/kvd/internal/test/faults"
 )
 
 // obedient answers orders as a node does, until the test ends.

@@ -18,7 +18,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/raft/v3/raftpb"
 
-	"github.com/kvd-io/kvd/internal/memfs"
+	"github.com/kvd-io/kvd/internal/test/memfs"
 )
 
 // faults makes operations fail while it is set.

@@ -12,7 +12,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/kvd-io/kvd/internal/memfs"
+	"github.com/kvd-io/kvd/internal/test/memfs"
 )
 
 // logTwin is the obvious log: a slice.

@@ -8,7 +8,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/memfs"
+	"github.com/kvd-io/kvd/internal/test/memfs"
 )
 
 // smallDisk says how much room it has, and counts the segments that are prepared.

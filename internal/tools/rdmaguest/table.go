@@ -23,7 +23,7 @@ type testResult struct {
 	Seconds               float64
 }
 
-// figure is what internal/testutil's Record writes.
+// figure is what internal/test/testutil's Record writes.
 type figure struct {
 	Test, What, Unit, Than       string
 	Value, Base, AtMost, AtLeast float64

@@ -15,7 +15,7 @@ import (
 
 const (
 	module     = "github.com/kvd-io/kvd"
-	moduleRoot = "../.."
+	moduleRoot = "../../.."
 )
 
 // The programs under test, built once by TestMain.

@@ -35,16 +35,16 @@ var importTable = []row{
 	{"client/clientprom", []string{"client"}},
 	{"cmd/kvd", []string{"*"}},
 	{"cmd/kvctl", []string{"*"}},
-	{"jepsen", []string{"client", "api/kvd/v1", "jepsen/*", "internal/faults", "internal/ports"}},
+	{"jepsen", []string{"client", "api/kvd/v1", "jepsen/*", "internal/test/faults", "internal/ports"}},
 	{"bench", []string{"client", "api/kvd/v1", "rdma/*", "internal/devcluster", "internal/ports"}},
 
 	// Base packages: everybody's, so they import nothing of ours.
 	{"internal/chaos", nil},
 	{"internal/clock", nil},
 	{"internal/invariants", nil},
-	{"internal/testutil", nil},
+	{"internal/test/testutil", nil},
 	// A file system in memory that crashes on order.
-	{"internal/memfs", nil},
+	{"internal/test/memfs", nil},
 
 	// Settings that several programs share.
 	{"internal/verbsflags", []string{"rdma/verbs"}},
@@ -52,7 +52,7 @@ var importTable = []row{
 	// Ports that a process can come back to.
 	{"internal/ports", nil},
 	// Disk and clock that misbehave on order.
-	{"internal/faults", nil},
+	{"internal/test/faults", nil},
 	// Who seems to live, and where.
 	{"internal/gossip", []string{"api/kvd/v1"}},
 	// Where replicas belong: a pure function.
@@ -65,15 +65,15 @@ var importTable = []row{
 
 	// Upper packages of internal/: they run whole nodes.
 	{"internal/devcluster", []string{"internal/ports"}},
-	{"internal/e2e", []string{"*"}},
-	{"internal/sim", []string{"*"}},
-	{"internal/lint", nil},
+	{"internal/test/e2e", []string{"*"}},
+	{"internal/test/sim", []string{"*"}},
+	{"internal/test/lint", nil},
 	{"model", nil},
 }
 
 // basePackages of internal/ may be imported by every package but api, whose
 // generated code needs none.
-var basePackages = []string{"internal/chaos", "internal/clock", "internal/invariants", "internal/memfs", "internal/testutil"}
+var basePackages = []string{"internal/chaos", "internal/clock", "internal/invariants", "internal/test/memfs", "internal/test/testutil"}
 
 // internalTools are programs of the build itself. They need no row: they import
 // base packages at most, and nobody can import them.
@@ -84,7 +84,7 @@ const internalTools = "internal/tools"
 var lowerLayers = []string{"api", "rdma", "storage", "raft"}
 
 // upperLayers are what a test of a lower layer may not import.
-var upperLayers = []string{"server", "client", "cmd", "jepsen", "bench", "internal/devcluster", "internal/e2e", "internal/sim"}
+var upperLayers = []string{"server", "client", "cmd", "jepsen", "bench", "internal/devcluster", "internal/test/e2e", "internal/test/sim"}
 
 func findRow(pkg string) (row, bool) {
 	for _, r := range importTable {
@@ -93,7 +93,7 @@ func findRow(pkg string) (row, bool) {
 		}
 	}
 	// Sub-packages of the tools of verification share their parent's row.
-	for _, parent := range []string{"jepsen", "bench", "internal/sim", "internal/e2e"} {
+	for _, parent := range []string{"jepsen", "bench", "internal/test/sim", "internal/test/e2e"} {
 		if strings.HasPrefix(pkg, parent+"/") {
 			r, ok := findRow(parent)
 			r.may = append([]string{parent, parent + "/*"}, r.may...)
@@ -131,7 +131,7 @@ func importDirections(m *module) []finding {
 		if !ok && !tool {
 			if !noRow[f.pkg] {
 				noRow[f.pkg] = true
-				out = append(out, m.inFile(f.name, "package %s is not in the import table: give it a row in internal/lint and in docs/ARCHITECTURE.md", f.pkg))
+				out = append(out, m.inFile(f.name, "package %s is not in the import table: give it a row in internal/test/lint and in docs/ARCHITECTURE.md", f.pkg))
 			}
 			continue
 		}

@@ -65,11 +65,11 @@ func steadyTime(m *module) []finding {
 	return out
 }
 
-// crashCopies: a crash copy of a bare MemFS in use hangs now and then (see internal/memfs).
+// crashCopies: a crash copy of a bare MemFS in use hangs now and then (see internal/test/memfs).
 func crashCopies(m *module) []finding {
 	var out []finding
 	for _, f := range m.files {
-		if f.pkg == "internal/memfs" {
+		if f.pkg == "internal/test/memfs" {
 			continue
 		}
 		f.calls("github.com/cockroachdb/pebble/v2/vfs", func(fn string, pos token.Pos) {

@@ -6,7 +6,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-const root = "../.."
+const root = "../../.."
 
 var rules = []struct {
 	name  string
@@ -82,10 +82,10 @@ func TestRulesSeeWhatTheyForbid(t *testing.T) {
 		{"import directions", map[string]string{"internal/tools/x/a.go": imports("main", "github.com/kvd-io/kvd/server")},
 			[]string{"must not import server"}},
 		{"test helpers stay in tests", map[string]string{
-			"internal/testutil/a.go": imports("testutil", "testing"),
-			"server/a.go":            imports("server", "github.com/kvd-io/kvd/internal/testutil"),
-			"server/a_test.go":       imports("server", "github.com/kvd-io/kvd/internal/testutil"),
-		}, []string{"server/a.go:3: server imports internal/testutil"}},
+			"internal/test/testutil/a.go": imports("testutil", "testing"),
+			"server/a.go":                 imports("server", "github.com/kvd-io/kvd/internal/test/testutil"),
+			"server/a_test.go":            imports("server", "github.com/kvd-io/kvd/internal/test/testutil"),
+		}, []string{"server/a.go:3: server imports internal/test/testutil"}},
 		{"few modules below", map[string]string{"raft/a.go": imports("raft", "github.com/spf13/cobra")},
 			[]string{"raft must not import github.com/spf13/cobra"}},
 		{"few modules below", map[string]string{"storage/engine/a.go": imports("engine", "github.com/cockroachdb/pebble/v2/vfs")}, nil},
@@ -111,7 +111,7 @@ func TestRulesSeeWhatTheyForbid(t *testing.T) {
 		}, []string{"raft/a.go:4: UnixNano"}},
 		{"crash copies", map[string]string{
 			"storage/engine/a_test.go": "package engine\nimport \"github.com/cockroachdb/pebble/v2/vfs\"\nvar fs = vfs.NewCrashableMem()\nvar other = vfs.NewMem()",
-			"internal/memfs/a.go":      "package memfs\nimport \"github.com/cockroachdb/pebble/v2/vfs\"\nvar fs = vfs.NewCrashableMem()",
+			"internal/test/memfs/a.go": "package memfs\nimport \"github.com/cockroachdb/pebble/v2/vfs\"\nvar fs = vfs.NewCrashableMem()",
 		}, []string{"storage/engine/a_test.go:3: a crash copy"}},
 		{"typed atomics", map[string]string{
 			"raft/a.go":           "package raft\nimport \"sync/atomic\"\nvar n uint64\nfunc f() { atomic.AddUint64(&n, 1) }",

@@ -46,7 +46,7 @@ func earlier(t testing.TB) programs {
 		return string(out), err
 	}
 	out, err := run(moduleRoot, "git", "cat-file", "-e", commit+"^{commit}")
-	require.NoError(t, err, "commit %s, from which the upgrade is tested, is not in this repository (%s): get the whole history (git fetch --unshallow), or name another commit of main in internal/e2e/%s", commit, strings.TrimSpace(out), upgradeFrom)
+	require.NoError(t, err, "commit %s, from which the upgrade is tested, is not in this repository (%s): get the whole history (git fetch --unshallow), or name another commit of main in internal/test/e2e/%s", commit, strings.TrimSpace(out), upgradeFrom)
 	out, err = run(moduleRoot, "git", "worktree", "add", "--quiet", "--detach", tree, commit)
 	require.NoError(t, err, "a work tree of commit %s: %s", commit, out)
 	defer func() {
@@ -58,7 +58,7 @@ func earlier(t testing.TB) programs {
 		args = append(args, "-race")
 	}
 	out, err = run(tree, "go", append(args, "./cmd/kvd", "./cmd/kvctl")...)
-	require.NoError(t, err, "build commit %s, which internal/e2e/%s names: %s", commit, upgradeFrom, out)
+	require.NoError(t, err, "build commit %s, which internal/test/e2e/%s names: %s", commit, upgradeFrom, out)
 	return programs{filepath.Join(bin, "kvd"), filepath.Join(bin, "kvctl")}
 }
 

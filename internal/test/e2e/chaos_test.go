@@ -19,7 +19,7 @@ func TestCannotBeBroken(t *testing.T) {
 		b, err := os.ReadFile(bin)
 		require.NoError(t, err)
 		require.True(t, bytes.Contains(b, []byte("kvd/server.(*Node).Put")) || bin == kvctlBin, "names of functions are not to be found in %s at all", bin)
-		for _, trace := range []string{"kvd/internal/chaos", "kvd/internal/faults", "KVD_CHAOS", "chaos-socket", "no-confirmation"} {
+		for _, trace := range []string{"kvd/internal/chaos", "kvd/internal/test/faults", "KVD_CHAOS", "chaos-socket", "no-confirmation"} {
 			require.False(t, bytes.Contains(b, []byte(trace)), "%s holds %q", bin, trace)
 		}
 		f, err := elf.Open(bin)

@@ -87,7 +87,7 @@ func runSeed(t *testing.T, seed uint64) *Result {
 		for _, l := range r.Tail {
 			t.Log(l)
 		}
-		t.Errorf("seed %d: %v %v %v %v\nreplay: go test ./internal/sim -run Sim -seed %d", seed, report.Verdict, report.Findings, report.Problems, r.Breach, seed)
+		t.Errorf("seed %d: %v %v %v %v\nreplay: go test ./internal/test/sim -run Sim -seed %d", seed, report.Verdict, report.Findings, report.Problems, r.Breach, seed)
 	}
 	return r
 }

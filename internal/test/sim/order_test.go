@@ -29,7 +29,7 @@ func TestReplayInAnyOrder(t *testing.T) {
 	usual := hashes(t, os.Args[0], from, n)
 	require.Len(t, usual, n)
 	require.Equal(t, usual, hashes(t, buildDisordered(t), from, n),
-		"by seed; see internal/sim/DESIGN.md for how to find where a seed first differs")
+		"by seed; see internal/test/sim/DESIGN.md for how to find where a seed first differs")
 }
 
 // hashes of seeds, as a program of these tests gives them.
