@@ -1,0 +1,33 @@
+package testutil
+
+import (
+	"math/rand/v2"
+	"os"
+	"strconv"
+	"testing"
+)
+
+// Slow skips the test under -short, which leaves it to "make check-full".
+func Slow(t testing.TB) {
+	t.Helper()
+	if testing.Short() {
+		t.Skip("slow test: run without -short")
+	}
+}
+
+// Seed returns the seed for a randomized test: $KVD_SEED if it is set, a fixed value under -short,
+// and a random value otherwise. The seed is logged so that a failure can be replayed.
+func Seed(t testing.TB) uint64 {
+	t.Helper()
+	seed := uint64(1)
+	if s := os.Getenv("KVD_SEED"); s != "" {
+		var err error
+		if seed, err = strconv.ParseUint(s, 10, 64); err != nil {
+			t.Fatalf("invalid KVD_SEED: %v", err)
+		}
+	} else if !testing.Short() {
+		seed = uint64(rand.Uint32())
+	}
+	t.Logf("replay with KVD_SEED=%d", seed)
+	return seed
+}
