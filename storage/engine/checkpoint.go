@@ -4,12 +4,13 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"strconv"
 	"strings"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/kvd-io/kvd/internal/fsutil"
 )
 
 // checkpointFile of a staging says what of it is durable. It is written anew, under
@@ -58,23 +59,9 @@ func (s *Staging) Checkpoint(note []byte) error {
 	b = append(make([]byte, sumLen), b...)
 	seal([]byte(checkpointFile), b)
 	path := f.PathJoin(s.dir, checkpointFile)
-	file, err := f.Create(path+".tmp", "kvd-staging")
-	if err != nil {
-		return openError(path, err)
-	}
-	_, err = file.Write(b)
-	if err == nil {
-		err = file.Sync()
-	}
-	if err = errors.Join(err, file.Close()); err != nil {
-		return openError(path, err)
-	}
 	// Should a crash keep this and lose a table's entry, nothing is gone on with.
-	if err := f.Rename(path+".tmp", path); err != nil {
+	if err := fsutil.WriteFile(f, path, b); err != nil {
 		return openError(path, err)
-	}
-	if err := syncDir(f, s.dir); err != nil {
-		return err
 	}
 	s.unsaved, s.note = 0, note
 	return nil
@@ -190,12 +177,8 @@ func (e *Engine) reopenStaging(dir string) (*Staging, error) {
 func (s *Staging) tablePath(i int) string { return s.e.fs.PathJoin(s.dir, fmt.Sprintf("%06d.sst", i)) }
 
 func readCheckpoint(f vfs.FS, path string) (c checkpoint, err error) {
-	file, err := f.Open(path)
+	b, err := fsutil.ReadFile(f, path)
 	if err != nil {
-		return c, err
-	}
-	b, err := io.ReadAll(file)
-	if err = errors.Join(err, file.Close()); err != nil {
 		return c, err
 	}
 	p, err := unseal([]byte(checkpointFile), b)

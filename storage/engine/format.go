@@ -12,6 +12,8 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/cockroachdb/pebble/v2/vfs/atomicfs"
+
+	"github.com/kvd-io/kvd/internal/fsutil"
 )
 
 const (
@@ -89,22 +91,7 @@ func CheckFormat(f vfs.FS, dir string) error {
 // writeFormat creates the file under another name first: there is never half of it.
 func writeFormat(f vfs.FS, dir string) error {
 	path := f.PathJoin(dir, formatFile)
-	tmp := path + ".tmp"
-	file, err := f.Create(tmp, vfs.WriteCategoryUnspecified)
-	if err != nil {
-		return openError(tmp, err)
-	}
-	_, err = fmt.Fprintf(file, "kvd-engine %d\n", formatVersion)
-	if err == nil {
-		err = file.Sync()
-	}
-	if err = errors.Join(err, file.Close()); err != nil {
-		return openError(tmp, err)
-	}
-	if err := f.Rename(tmp, path); err != nil {
-		return openError(path, err)
-	}
-	return syncDir(f, dir)
+	return openError(path, fsutil.WriteFile(f, path, fmt.Appendf(nil, "kvd-engine %d\n", formatVersion)))
 }
 
 // makeDir makes a directory and what is missing above it, durably: without the syncs
@@ -125,20 +112,13 @@ func makeDir(f vfs.FS, dir string) error {
 	return syncDir(f, parent)
 }
 
-func syncDir(f vfs.FS, dir string) error {
-	d, err := f.OpenDir(dir)
-	if err != nil {
-		return openError(dir, err)
-	}
-	if err := errors.Join(d.Sync(), d.Close()); err != nil {
-		return openError(dir, err)
-	}
-	return nil
-}
+func syncDir(f vfs.FS, dir string) error { return openError(dir, fsutil.SyncDir(f, dir)) }
 
 // openError adds path and advice to what the system said.
 func openError(path string, err error) error {
 	switch {
+	case err == nil:
+		return nil
 	case errors.Is(err, os.ErrPermission) || vfs.IsNoSpaceError(err) || isReadOnly(err):
 		return fmt.Errorf("engine: %s can not be written: %w; give the process write access and free space there", path, err)
 	}

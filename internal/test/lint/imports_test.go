@@ -41,6 +41,7 @@ var importTable = []row{
 	// Base packages: everybody's, so they import nothing of ours.
 	{"internal/chaos", nil},
 	{"internal/clock", nil},
+	{"internal/fsutil", nil},
 	{"internal/invariants", nil},
 	{"internal/test/testutil", nil},
 	// A file system in memory that crashes on order.
@@ -73,7 +74,7 @@ var importTable = []row{
 
 // basePackages of internal/ may be imported by every package but api, whose
 // generated code needs none.
-var basePackages = []string{"internal/chaos", "internal/clock", "internal/invariants", "internal/test/memfs", "internal/test/testutil"}
+var basePackages = []string{"internal/chaos", "internal/clock", "internal/fsutil", "internal/invariants", "internal/test/memfs", "internal/test/testutil"}
 
 // internalTools are programs of the build itself. They need no row: they import
 // base packages at most, and nobody can import them.
