@@ -86,7 +86,7 @@ func (c *cache) get(h layout.KeyHash, session uint32) (location, bool) {
 		if e.session == session && e.hi == h.Hi && e.lo == h.Lo {
 			e.used = true
 			return location{
-				at: layout.Place{Chunk: e.chunk, Offset: e.offset}, length: e.length, version: e.version, gen: e.gen,
+				at: layout.Place{Region: e.chunk, Offset: e.offset}, length: e.length, version: e.version, gen: e.gen,
 			}, true
 		}
 	}
@@ -111,7 +111,7 @@ func (c *cache) put(h layout.KeyHash, session uint32, l location) {
 	}
 	*e = cacheEntry{
 		lo: h.Lo, hi: h.Hi, offset: l.at.Offset, version: l.version, gen: l.gen,
-		session: session, chunk: l.at.Chunk, length: l.length, used: true,
+		session: session, chunk: l.at.Region, length: l.length, used: true,
 	}
 }
 

@@ -14,7 +14,7 @@ func TestCache(t *testing.T) {
 	c := newCache(1024)
 	h := layout.KeyHash{Lo: 1, Hi: 2}
 	at := func(version, gen uint64) location {
-		return location{at: layout.Place{Chunk: 3, Offset: 64}, length: 100, version: version, gen: gen}
+		return location{at: layout.Place{Region: 3, Offset: 64}, length: 100, version: version, gen: gen}
 	}
 	_, ok := c.get(h, 1)
 	require.False(t, ok)
@@ -58,7 +58,7 @@ func TestCacheAgainstMap(t *testing.T) {
 	twin := map[layout.KeyHash]location{}
 	for i := range uint64(20000) {
 		h := layout.HashKey(seed, []byte{byte(r.IntN(8)), byte(r.IntN(256))})
-		l := location{at: layout.Place{Chunk: 1, Offset: i * 8}, length: 64, version: i + 1, gen: 1}
+		l := location{at: layout.Place{Region: 1, Offset: i * 8}, length: 64, version: i + 1, gen: 1}
 		c.put(h, 1, l)
 		twin[h] = l
 	}

@@ -253,7 +253,7 @@ func (c *fakeCluster) change(id uint64, s uint32, f func(r *layout.Record)) {
 }
 
 func (n *fakeNode) alloc(size int) layout.Place {
-	at := layout.Place{Chunk: 1, Offset: n.next}
+	at := layout.Place{Region: 1, Offset: n.next}
 	n.next += uint64(size+63) / 64 * 64
 	if n.next > uint64(len(n.chunk)) {
 		panic("fake chunk is full")
@@ -338,7 +338,7 @@ func (n *fakeNode) show(s uint32, key string, v fakeValue) *kvdv1.Location {
 	rec := n.readRecord(s)
 	rec.Applied = v.version
 	n.writeRecord(s, rec)
-	return &kvdv1.Location{BootId: n.boot, LayoutGen: rec.LayoutGen, Chunk: at.Chunk, Offset: at.Offset, Length: uint32(size)}
+	return &kvdv1.Location{BootId: n.boot, LayoutGen: rec.LayoutGen, Chunk: at.Region, Offset: at.Offset, Length: uint32(size)}
 }
 
 func (n *fakeNode) insert(t *fakeTable, number uint32, entry layout.Slot) {

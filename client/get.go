@@ -214,7 +214,7 @@ func (g *get) own(n int) []byte {
 // readOne posts a single READ by itself and waits for it.
 func (g *get) readOne(ctx context.Context, s *session, at layout.Place, dst []byte, limit time.Duration) reason {
 	g.direct.Reset()
-	g.reads[0] = rdma.Read{Region: rdma.RegionID(at.Chunk), Offset: at.Offset, Dst: dst}
+	g.reads[0] = rdma.Read{Region: rdma.RegionID(at.Region), Offset: at.Offset, Dst: dst}
 	g.direct.Reads = g.reads[:]
 	g.bytes, g.sunk = len(dst), g.sink.holds(dst)
 	s.conn.Post(&g.direct)

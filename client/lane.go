@@ -109,7 +109,7 @@ func (s *session) readNow(a *ask) {
 	b.Reset()
 	b.Reads = a.reads[:0]
 	if len(a.dst) > 0 {
-		b.Reads = append(b.Reads, rdma.Read{Region: rdma.RegionID(a.at.Chunk), Offset: a.at.Offset, Dst: a.dst})
+		b.Reads = append(b.Reads, rdma.Read{Region: rdma.RegionID(a.at.Region), Offset: a.at.Offset, Dst: a.dst})
 		s.c.count.objectReads.Add(1)
 	}
 	b.Reads = append(b.Reads, rdma.Read{Region: rdma.ControlRegion, Offset: uint64(a.slot) * layout.RecordSize, Dst: a.raw[:]})
@@ -277,7 +277,7 @@ func (f *flight) post(prefer *ask) {
 	f.slots = f.slots[:0]
 	for _, a := range f.asks {
 		if len(a.dst) > 0 {
-			f.batch.Reads = append(f.batch.Reads, rdma.Read{Region: rdma.RegionID(a.at.Chunk), Offset: a.at.Offset, Dst: a.dst})
+			f.batch.Reads = append(f.batch.Reads, rdma.Read{Region: rdma.RegionID(a.at.Region), Offset: a.at.Offset, Dst: a.dst})
 		}
 		if a.leader {
 			f.slots = append(f.slots, a.slot)

@@ -51,9 +51,9 @@ func (r *reading) walk(s *session, t layout.Table, f *found) reason {
 		if f.walked == maxWalk {
 			return reasonUnsound // longer than any chain: not one
 		}
-		at := layout.Place{Chunk: t.Place.Chunk, Offset: t.Offset(f.next)}
-		if s.room(at.Chunk, at.Offset) < layout.BucketSize {
-			return r.missingRegion(s, at.Chunk)
+		at := layout.Place{Region: t.Place.Region, Offset: t.Offset(f.next)}
+		if s.room(at.Region, at.Offset) < layout.BucketSize {
+			return r.missingRegion(s, at.Region)
 		}
 		line := r.g.line[:]
 		r.c.count.bucketReads.Add(1)
@@ -67,10 +67,10 @@ func (r *reading) walk(s *session, t layout.Table, f *found) reason {
 
 // add takes in one bucket.
 func (f *found) add(b layout.Bucket, t layout.Table, fp uint16) {
-	f.unsound = f.unsound || !b.Sound
-	f.incomplete = f.incomplete || b.Sound && !b.Complete()
+	f.unsound = f.unsound || !b.Valid
+	f.incomplete = f.incomplete || b.Valid && !b.Complete()
 	for _, slot := range b.Slots {
-		if slot == 0 || slot.Fingerprint() != fp || layout.ClassSize(slot.Class()) == 0 || slot.Place().Chunk == 0 {
+		if slot == 0 || slot.Fingerprint() != fp || layout.ClassSize(slot.Class()) == 0 || slot.Place().Region == 0 {
 			continue
 		}
 		f.candidates[f.n] = slot
@@ -86,9 +86,9 @@ func (f *found) add(b layout.Bucket, t layout.Table, fp uint16) {
 // the chunk ends before.
 func (r *reading) roomFor(s *session, slot layout.Slot) ([]byte, reason) {
 	at := slot.Place()
-	room := s.room(at.Chunk, at.Offset)
+	room := s.room(at.Region, at.Offset)
 	if room == 0 {
-		return nil, r.missingRegion(s, at.Chunk)
+		return nil, r.missingRegion(s, at.Region)
 	}
 	n := min(uint64(layout.ClassSize(slot.Class())), room)
 	if n < layout.HeaderSize {

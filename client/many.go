@@ -183,7 +183,7 @@ func (m *many) locate(it *manyItem) bool {
 		return false
 	}
 	it.rt = rt
-	if loc, ok := m.c.cache.get(g.hash, rt.leader.ord); ok && rt.leader.room(loc.at.Chunk, loc.at.Offset) >= uint64(loc.length) {
+	if loc, ok := m.c.cache.get(g.hash, rt.leader.ord); ok && rt.leader.room(loc.at.Region, loc.at.Offset) >= uint64(loc.length) {
 		m.c.count.cacheHits.Add(1)
 		it.at, it.size, it.gen, it.ver = loc.at, int(loc.length), loc.gen, loc.version
 		return true
@@ -251,13 +251,13 @@ func (m *many) postBuckets(s *session, items []*manyItem) *bucketBatch {
 	for _, it := range items {
 		t := it.info.table
 		at := t.Offset(it.r.g.hash.HomeBucket(t.Buckets))
-		if s.room(t.Place.Chunk, at) < layout.BucketSize {
+		if s.room(t.Place.Region, at) < layout.BucketSize {
 			continue
 		}
 		line := buf[len(b.items)*layout.BucketSize:][:layout.BucketSize]
 		b.lines[it] = line
 		b.items = append(b.items, it)
-		b.batch.Reads = append(b.batch.Reads, rdma.Read{Region: rdma.RegionID(t.Place.Chunk), Offset: at, Dst: line})
+		b.batch.Reads = append(b.batch.Reads, rdma.Read{Region: rdma.RegionID(t.Place.Region), Offset: at, Dst: line})
 	}
 	if len(b.items) == 0 {
 		return nil
@@ -282,7 +282,7 @@ func (m *many) takeBucket(s *session, it *manyItem, line []byte) bool {
 	}
 	slot := f.candidates[0]
 	it.at = slot.Place()
-	it.size = int(min(uint64(layout.ClassSize(slot.Class())), s.room(it.at.Chunk, it.at.Offset)))
+	it.size = int(min(uint64(layout.ClassSize(slot.Class())), s.room(it.at.Region, it.at.Offset)))
 	return it.size >= layout.HeaderSize
 }
 

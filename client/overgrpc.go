@@ -160,8 +160,8 @@ func (c *Client) learnLocation(sh *shard, h layout.KeyHash, n *node, l *kvdv1.Lo
 	if l == nil || s == nil || s.conn == nil || l.GetBootId() != s.boot {
 		return
 	}
-	at := layout.Place{Chunk: l.GetChunk(), Offset: l.GetOffset()}
-	if at.Chunk == 0 || at.Chunk > layout.MaxChunk || at.Offset%layout.Unit != 0 ||
+	at := layout.Place{Region: l.GetChunk(), Offset: l.GetOffset()}
+	if at.Region == 0 || at.Region > layout.MaxRegion || at.Offset%layout.Unit != 0 ||
 		l.GetLength() <= layout.HeaderSize || l.GetLength() > layout.MaxObjectSize {
 		return
 	}

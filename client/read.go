@@ -345,7 +345,7 @@ func (r *reading) attempt(rt *route) verdict {
 		return r.fail(reasonSlow)
 	}
 	loc, ok := c.cache.get(g.hash, s.ord)
-	if !ok || s.room(loc.at.Chunk, loc.at.Offset) < uint64(loc.length) {
+	if !ok || s.room(loc.at.Region, loc.at.Offset) < uint64(loc.length) {
 		c.count.cacheMisses.Add(1)
 		return r.attemptCold(rt)
 	}

@@ -106,7 +106,7 @@ func (r *reading) attemptAt(s *session, need uint64) verdict {
 func (r *reading) attemptRemembered(s *session, p *replica, gen uint64) (verdict, bool) {
 	g := r.g
 	loc, ok := r.c.cache.get(g.hash, s.ord)
-	if !ok || loc.gen != gen || s.room(loc.at.Chunk, loc.at.Offset) < uint64(loc.length) {
+	if !ok || loc.gen != gen || s.room(loc.at.Region, loc.at.Offset) < uint64(loc.length) {
 		return failed, false
 	}
 	r.c.count.cacheHits.Add(1)

@@ -230,8 +230,8 @@ func (c *Client) learnRegionLater(s *session, chunk uint32) <-chan singleflight.
 // wantRegion asks for the chunk of a place if it is not known to the session, and the node did
 // not refuse it just now.
 func (c *Client) wantRegion(s *session, at layout.Place) {
-	if s.room(at.Chunk, at.Offset) == 0 && !s.without(at.Chunk) {
-		c.learnRegionLater(s, at.Chunk)
+	if s.room(at.Region, at.Offset) == 0 && !s.without(at.Region) {
+		c.learnRegionLater(s, at.Region)
 	}
 }
 

@@ -359,7 +359,7 @@ func (s *session) fetchRegions(ctx context.Context, ids []uint32) error {
 		lengths = slices.Clone(*old)
 	}
 	for _, r := range resp.GetRegions() {
-		if r.GetId() > layout.MaxChunk {
+		if r.GetId() > layout.MaxRegion {
 			continue // no location can name it
 		}
 		if err := s.conn.AddRegion(rdma.RegionID(r.GetId()), r.GetLength(), r.GetAttr()); err != nil {
@@ -467,7 +467,7 @@ func decodeRoute(r *kvdv1.Route) *replicaInfo {
 	if t := l.GetTable(); t != nil && t.GetBuckets() > 0 && t.GetOverflow() <= layout.MaxOverflow {
 		info.tableGen = t.GetLayoutGen()
 		info.table = layout.Table{
-			ID: t.GetTableId(), Place: layout.Place{Chunk: t.GetChunk(), Offset: t.GetOffset()},
+			ID: t.GetTableId(), Place: layout.Place{Region: t.GetChunk(), Offset: t.GetOffset()},
 			Buckets: t.GetBuckets(), Overflow: t.GetOverflow(),
 		}
 	}

@@ -15,7 +15,7 @@ import (
 // An entry is committed when a quorum has it, and the core sends it to everybody. While
 // a group has nothing else under way, only as many followers as the quorum needs get it
 // at once, the ones that acknowledged soonest of late. For the others the append is held
-// back, for Config.HoldDelay at most; what comes meanwhile joins it, so that they get
+// back, for Config.AppendDelay at most; what comes meanwhile joins it, so that they get
 // and sync several entries at a time. A put then costs a follower less work, and less of
 // it falls into the time in which somebody waits for the answer.
 //
@@ -121,7 +121,7 @@ func (s *heldState) clear() {
 // the only one that is under way.
 func (g *Group) spareLocked(rd *etcdraft.Ready) []NodeID {
 	n := len(rd.Entries)
-	if n != 1 || g.h.cfg.HoldDelay <= 0 || g.mu.core.leadTerm == 0 {
+	if n != 1 || g.h.cfg.AppendDelay <= 0 || g.mu.core.leadTerm == 0 {
 		return nil
 	}
 	last := rd.Entries[0].GetIndex()
@@ -230,7 +230,7 @@ func (g *Group) releaseLocked(p *pass) {
 // being measured already.
 func (g *Group) askedLocked(m *raftpb.Message) {
 	n, s, to := len(m.GetEntries()), &g.mu.held, NodeID(m.GetTo())
-	if _, ok := s.asked[to]; ok || n == 0 || g.h.cfg.HoldDelay <= 0 {
+	if _, ok := s.asked[to]; ok || n == 0 || g.h.cfg.AppendDelay <= 0 {
 		return
 	}
 	if s.asked == nil {

@@ -12,7 +12,7 @@ import (
 // holding is a cluster of which node 1 leads group 0 and holds appends back. Followers
 // are as quick as each other, so the one with the lower id is chosen.
 func holding(t *testing.T, nodes int) (*manual, *manualNode) {
-	m := newManual(t, nodes, 1, func(c *Config) { c.CommitDelay, c.HoldDelay = 1, 1 })
+	m := newManual(t, nodes, 1, func(c *Config) { c.CommitDelay, c.AppendDelay = 1, 1 })
 	m.elect(1, 0)
 	return m, m.nodes[1]
 }
@@ -182,7 +182,7 @@ func TestHoldEndsWithLeadership(t *testing.T) {
 
 // TestHoldBounded: an append that would grow beyond MaxMessageBytes is not held.
 func TestHoldBounded(t *testing.T) {
-	m := newManual(t, 3, 1, func(c *Config) { c.CommitDelay, c.HoldDelay, c.MaxMessageBytes = 1, 1, 100 })
+	m := newManual(t, 3, 1, func(c *Config) { c.CommitDelay, c.AppendDelay, c.MaxMessageBytes = 1, 1, 100 })
 	m.elect(1, 0)
 	leader, before := m.nodes[1], m.applied(1)
 	for range 2 { // of 16 + 40 bytes each

@@ -91,7 +91,7 @@ func (h *Host) start() bool {
 	h.wg.Go(h.tickLoop)
 	h.wg.Go(h.truncateLoop)
 	h.wg.Go(func() { h.delayLoop(h.late.wake, h.cfg.CommitDelay, h.lateStep) })
-	h.wg.Go(func() { h.delayLoop(h.holds.wake, h.cfg.HoldDelay, h.holdStep) })
+	h.wg.Go(func() { h.delayLoop(h.holds.wake, h.cfg.AppendDelay, h.holdStep) })
 	for range h.cfg.Workers {
 		h.wg.Go(h.workLoop)
 	}

@@ -388,7 +388,7 @@ func TestLiveSnapshot(t *testing.T) {
 	require.Less(t, len(blocked.entries()), 100)
 	unblock()
 	waitFor(t, "snapshot", func() bool { return len(blocked.entries()) >= 100 })
-	require.NotZero(t, c.loop.hosts[away].Stats().SnapshotsGot)
+	require.NotZero(t, c.loop.hosts[away].Stats().SnapshotsInstalled)
 }
 
 func proposeAnyhow(t *testing.T, c *live, g GroupID, data string) {

@@ -231,7 +231,7 @@ func (m *manual) breach(format string, args ...any) {
 func (n *manualNode) write() bool    { return n.host != nil && n.host.writer.step() }
 func (n *manualNode) apply() bool    { return n.host != nil && n.host.applyStep(false) }
 func (n *manualNode) truncate() bool { return n.host != nil && n.host.truncateStep(false) }
-func (n *manualNode) late() bool     { return n.host != nil && n.host.Steps().SendLate() }
+func (n *manualNode) late() bool     { return n.host != nil && n.host.Steps().SendDeferred() }
 func (n *manualNode) work() bool     { return n.host != nil && n.host.workStep(false) }
 
 // deliver hands over the i-th packet on the net.

@@ -27,7 +27,7 @@ func TestTurnIsHandedOver(t *testing.T) {
 	for n.host.workStep(false) {
 	}
 	require.Equal(t, want, did)
-	require.NotZero(t, n.host.Stats().Handovers)
+	require.NotZero(t, n.host.Stats().WorkerHandoffs)
 	require.True(t, g.turn.ask(), "the turn is free again")
 }
 

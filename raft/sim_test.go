@@ -107,7 +107,7 @@ func runSim(t *testing.T, seed uint64) uint64 {
 			c.CommitDelay = 1 // what is late is sent by a step and not by the clock
 		}
 		if seed%4 < 2 {
-			c.HoldDelay = 1
+			c.AppendDelay = 1
 		}
 		if seed%5 > 0 {
 			c.QuiesceTicks = int(seed % 3)
@@ -513,7 +513,7 @@ func (s *sim) report() {
 	var snaps, terms, cuts, wakes uint64
 	for _, id := range s.m.ids() {
 		st := s.m.nodes[id].host.Stats() // of the last run of each node
-		snaps += st.SnapshotsGot
+		snaps += st.SnapshotsInstalled
 		terms += st.LeaderStarts
 		cuts += st.Truncations
 		wakes += st.Wakes

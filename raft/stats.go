@@ -9,37 +9,37 @@ type Stats struct {
 	// Quiesced groups have no tick due.
 	Quiesced int
 
-	LogBatches      uint64 // written
-	LogSyncs        uint64 // of these, synced
-	LogGroups       uint64 // groups in all batches
-	LogEntries      uint64
-	LogNanos        uint64 // in Commit
-	ApplyBatches    uint64
-	AppliedEntries  uint64
-	ApplyNanos      uint64 // in Apply
-	Proposals       uint64
-	Overloaded      uint64 // proposals refused for that
-	OutcomeUnknown  uint64
-	ReadIndexes     uint64
-	ReadIndexRounds uint64 // each confirms all reads that waited for it
-	TermChanges     uint64
-	LeaderStarts    uint64 // times that a group began to lead here
-	MessagesIn      uint64
-	MessagesOut     uint64
-	SendCalls       uint64
-	DroppedFull     uint64 // inbox of the group full
-	DroppedInvalid  uint64 // malformed, or not for this node
-	DroppedNoGroup  uint64
-	SnapshotsSent   uint64
-	SnapshotsFailed uint64
-	SnapshotsGot    uint64
-	Truncations     uint64
-	DiskStalls      uint64 // ticks during which one batch took longer than an election
-	Wakes           uint64 // times that a quiesced group woke
+	LogBatches         uint64 // written
+	LogSyncs           uint64 // of these, synced
+	LogGroups          uint64 // groups in all batches
+	LogEntries         uint64
+	LogNanos           uint64 // in Commit
+	ApplyBatches       uint64
+	AppliedEntries     uint64
+	ApplyNanos         uint64 // in Apply
+	Proposals          uint64
+	Overloaded         uint64 // proposals refused for that
+	OutcomeUnknown     uint64
+	ReadIndexes        uint64
+	ReadIndexRounds    uint64 // each confirms all reads that waited for it
+	TermChanges        uint64
+	LeaderStarts       uint64 // times that a group began to lead here
+	MessagesIn         uint64
+	MessagesOut        uint64
+	SendCalls          uint64
+	DroppedFull        uint64 // inbox of the group full
+	DroppedInvalid     uint64 // malformed, or not for this node
+	DroppedNoGroup     uint64
+	SnapshotsSent      uint64
+	SnapshotsFailed    uint64
+	SnapshotsInstalled uint64
+	Truncations        uint64
+	DiskStalls         uint64 // ticks during which one batch took longer than an election
+	Wakes              uint64 // times that a quiesced group woke
 	// NodeHeartbeats are no messages of groups, and not counted among them.
 	NodeHeartbeatsIn  uint64
 	NodeHeartbeatsOut uint64
-	Handovers         uint64 // times that a worker had to finish a group's work
+	WorkerHandoffs    uint64 // times that a worker had to finish a group's work
 }
 
 type counters struct {
@@ -65,8 +65,8 @@ func (h *Host) Stats() Stats {
 		TermChanges: c.terms.Load(), LeaderStarts: c.leaderStarts.Load(),
 		MessagesIn: c.messagesIn.Load(), MessagesOut: c.messagesOut.Load(), SendCalls: c.sendCalls.Load(),
 		DroppedFull: c.droppedFull.Load(), DroppedInvalid: c.droppedInvalid.Load(), DroppedNoGroup: c.droppedNoGroup.Load(),
-		SnapshotsSent: c.snapsSent.Load(), SnapshotsFailed: c.snapsFailed.Load(), SnapshotsGot: c.snapsGot.Load(),
-		Truncations: c.truncations.Load(), DiskStalls: c.diskStalls.Load(), Handovers: c.handovers.Load(), Wakes: c.wakes.Load(),
+		SnapshotsSent: c.snapsSent.Load(), SnapshotsFailed: c.snapsFailed.Load(), SnapshotsInstalled: c.snapsGot.Load(),
+		Truncations: c.truncations.Load(), DiskStalls: c.diskStalls.Load(), WorkerHandoffs: c.handovers.Load(), Wakes: c.wakes.Load(),
 		NodeHeartbeatsIn: c.nodeHeartbeatsIn.Load(), NodeHeartbeatsOut: c.nodeHeartbeatsOut.Load(),
 	}
 	for _, g := range h.groupList() {

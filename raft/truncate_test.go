@@ -146,10 +146,10 @@ func TestSlowFollowerKeepsTheLog(t *testing.T) {
 			open()
 			waitFor(t, "it catches up", func() bool { return c.group(slow, 0).Status().Applied >= lead.Status().Commit })
 			if size == 1 {
-				require.NotZero(t, c.loop.hosts[slow].Stats().SnapshotsGot)
+				require.NotZero(t, c.loop.hosts[slow].Stats().SnapshotsInstalled)
 				return
 			}
-			require.Zero(t, c.loop.hosts[slow].Stats().SnapshotsGot)
+			require.Zero(t, c.loop.hosts[slow].Stats().SnapshotsInstalled)
 			waitFor(t, "the log is cut when nobody needs it any more", func() bool {
 				c.loop.sms[lead.h.cfg.NodeID][0].flush()
 				proposeAnyhow(t, c, 0, "more")

@@ -433,7 +433,7 @@ func (n *Node) route(number, namespace uint32) *kvdv1.Route {
 	if sp := sh.space(namespace); sp != nil {
 		if t, gen, ok := sp.Table(); ok {
 			r.Local.Table = &kvdv1.IndexTable{
-				LayoutGen: gen, TableId: t.ID, Chunk: t.Place.Chunk, Offset: t.Place.Offset,
+				LayoutGen: gen, TableId: t.ID, Chunk: t.Place.Region, Offset: t.Place.Offset,
 				Buckets: t.Buckets, Overflow: t.Overflow,
 			}
 		}

@@ -109,7 +109,7 @@ func read(conn rdma.Conn, region uint32, offset uint64, length int) ([]byte, err
 func readObject(t testing.TB, conn rdma.Conn, seed uint64, l *kvdv1.Location) layout.Object {
 	b, err := read(conn, l.GetChunk(), l.GetOffset(), int(l.GetLength()))
 	require.NoError(t, err)
-	o, verdict := layout.DecodeObject(b, seed, layout.Place{Chunk: l.GetChunk(), Offset: l.GetOffset()})
+	o, verdict := layout.DecodeObject(b, seed, layout.Place{Region: l.GetChunk(), Offset: l.GetOffset()})
 	require.Equal(t, layout.Valid, verdict)
 	require.Equal(t, layout.StateLive, o.State)
 	return o

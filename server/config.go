@@ -263,7 +263,7 @@ func (c Config) Validate() error {
 	if err := c.validateGossip(); err != nil {
 		return bad("%v", err)
 	}
-	memory := arena.Config{Shards: c.Shards, LimitBytes: c.ArenaBytes, MaxChunkBytes: c.MaxChunkBytes, Quarantine: c.Quarantine}
+	memory := arena.Config{Shards: c.Shards, LimitBytes: c.ArenaBytes, MaxRegionBytes: c.MaxChunkBytes, ReuseDelay: c.Quarantine}
 	if err := memory.Validate(); err != nil {
 		return bad("%v", err)
 	}

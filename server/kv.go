@@ -168,7 +168,7 @@ func failEngine(err error) error {
 
 func (n *Node) location(l arena.Location) *kvdv1.Location {
 	return &kvdv1.Location{
-		BootId: n.bootID, LayoutGen: l.LayoutGen, Chunk: l.Place.Chunk, Offset: l.Place.Offset, Length: uint32(l.Length),
+		BootId: n.bootID, LayoutGen: l.LayoutGen, Chunk: l.Place.Region, Offset: l.Place.Offset, Length: uint32(l.Length),
 	}
 }
 

@@ -382,7 +382,7 @@ func (m *machine) leaveStaged() error {
 	out, in := m.leave()
 	err := abort(out)
 	if in != nil {
-		err = errors.Join(err, in.staging.Leave())
+		err = errors.Join(err, in.staging.Suspend())
 	}
 	return err
 }

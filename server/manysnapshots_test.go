@@ -15,7 +15,7 @@ import (
 
 // stateAt is a small state of shard 1 at that index.
 func (f fakePeer) stateAt(index uint64) (items []*kvdv1.SnapshotItem) {
-	e, err := engine.Open(engine.Config{Dir: "spare", FS: vfs.NewMem(), UnpreparedLog: true, DiskSlowAfter: -1})
+	e, err := engine.Open(engine.Config{Dir: "spare", FS: vfs.NewMem(), DisableWALPrefill: true, DiskSlowAfter: -1})
 	require.NoError(f.t, err)
 	defer func() { require.NoError(f.t, e.Close()) }()
 	g := e.Group(1)

@@ -390,7 +390,7 @@ func (n *Node) openStorage() (err error) {
 	}
 	var onStore func(inRecord bool)
 	if n.core != nil {
-		stores.UnpreparedLog, stores.DiskSlowAfter, onStore = true, -1, n.core.OnStore
+		stores.DisableWALPrefill, stores.DiskSlowAfter, onStore = true, -1, n.core.OnStore
 	}
 	n.engine, err = engine.Open(stores)
 	if err != nil {
@@ -401,9 +401,9 @@ func (n *Node) openStorage() (err error) {
 		HashSeed: m.GetHashSeed(), BootID: n.bootID, Shards: m.GetShards(),
 		// A slot is used once in a boot: there must be some for replicas that come back.
 		Slots:      max(4096, 4*int(m.GetShards())),
-		LimitBytes: n.cfg.ArenaBytes, MaxChunkBytes: n.cfg.MaxChunkBytes, HugePages: n.cfg.HugePages, Quarantine: n.cfg.Quarantine,
-		Name:    n.memoryName(),
-		OnChunk: n.export.onChunk, OnChunkGone: n.export.onChunkGone, OnStore: onStore,
+		LimitBytes: n.cfg.ArenaBytes, MaxRegionBytes: n.cfg.MaxChunkBytes, HugePages: n.cfg.HugePages, ReuseDelay: n.cfg.Quarantine,
+		Name:          n.memoryName(),
+		OnRegionAdded: n.export.onChunk, OnRegionRemoved: n.export.onChunkGone, OnStore: onStore,
 		Clock: n.cfg.Clock, Logger: n.log,
 	})
 	if err != nil {

@@ -47,7 +47,7 @@ func (r *rig) open() {
 	var err error
 	r.eng, err = engine.Open(engine.Config{Dir: "data", FS: r.fs, CacheBytes: 1 << 20})
 	require.NoError(r.t, err)
-	r.arena, err = arena.New(arena.Config{HashSeed: rigSeed, BootID: 7, Shards: r.shards, Slots: 8, LimitBytes: r.bytes, Quarantine: time.Nanosecond})
+	r.arena, err = arena.New(arena.Config{HashSeed: rigSeed, BootID: 7, Shards: r.shards, Slots: 8, LimitBytes: r.bytes, ReuseDelay: time.Nanosecond})
 	require.NoError(r.t, err)
 	r.record, err = r.arena.NewRecord(1, 1, 1)
 	require.NoError(r.t, err)
@@ -102,7 +102,7 @@ func (r *rig) one(cmd *kvdv1.Command) any {
 func (r *rig) memory(namespace uint32) layout.Memory {
 	chunks := map[rdma.RegionID]*rdma.Memory{}
 	if n := r.arena.Namespace(namespace); n != nil {
-		chunks = n.Chunks()
+		chunks = n.Regions()
 	}
 	return func(chunk uint32, offset, length uint64) []byte {
 		m := chunks[rdma.RegionID(chunk)]

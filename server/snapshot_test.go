@@ -317,7 +317,7 @@ func TestPace(t *testing.T) {
 // spare is a state which the nodes of a test cluster do not have: 40 keys, at an index
 // that is far ahead.
 func (f fakePeer) spare() (items []*kvdv1.SnapshotItem, index uint64) {
-	e, err := engine.Open(engine.Config{Dir: "spare", FS: vfs.NewMem(), UnpreparedLog: true, DiskSlowAfter: -1})
+	e, err := engine.Open(engine.Config{Dir: "spare", FS: vfs.NewMem(), DisableWALPrefill: true, DiskSlowAfter: -1})
 	require.NoError(f.t, err)
 	defer func() { require.NoError(f.t, e.Close()) }()
 	g := e.Group(1)

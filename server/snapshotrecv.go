@@ -204,7 +204,7 @@ func (n *Node) abortIncoming(in *incoming) {
 
 // goOnReceiving takes up what an earlier run of this node received.
 func (n *Node) goOnReceiving() {
-	for _, s := range n.engine.KeptStagings() {
+	for _, s := range n.engine.RecoveredStagings() {
 		in := &incoming{staging: s, since: n.cfg.Clock.Now()}
 		err := json.Unmarshal(s.Note(), &in.incomingNote)
 		m := n.machine(raft.GroupID(s.Group()))

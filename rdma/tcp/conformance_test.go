@@ -96,12 +96,12 @@ const (
 func queryExample(tb testing.TB) (region, query, want []byte) {
 	region = make([]byte, 8192)
 	key, value := []byte("a key"), []byte("and its value")
-	at := layout.Place{Chunk: exampleChunk, Offset: 4096}
+	at := layout.Place{Region: exampleChunk, Offset: 4096}
 	size := layout.EncodeObject(region[at.Offset:], exampleSeed, at, layout.Object{Version: 5, Key: key, Value: value})
 	word := binary.LittleEndian.Uint64(region[at.Offset:])
 	binary.LittleEndian.PutUint64(region[at.Offset:], layout.WithState(word, layout.StateLive))
 
-	table := layout.Table{ID: 11, Place: layout.Place{Chunk: exampleChunk, Offset: 64}, Buckets: 1}
+	table := layout.Table{ID: 11, Place: layout.Place{Region: exampleChunk, Offset: 64}, Buckets: 1}
 	var slots [layout.SlotsPerBucket]layout.Slot
 	slots[2] = layout.MakeSlot(layout.HashKey(exampleSeed, key).Fingerprint(), layout.ClassFor(size), at)
 	binary.LittleEndian.PutUint64(region[64:], layout.BucketHeader(table.ID, 0, 0, 0, &slots))

@@ -22,20 +22,20 @@ type Config struct {
 	Shards   uint32 // data shards are 1..Shards
 	Slots    int    // control records; default 4096
 
-	LimitBytes    uint64        // hard cap over all chunks of the node; default 1 GiB
-	MinChunkBytes uint64        // first chunk of a namespace; default 2 MiB
-	MaxChunkBytes uint64        // default and at most layout.MaxChunkSize
-	Quarantine    time.Duration // before tables and slabs serve another purpose; default 10 s
-	HugePages     bool
-	Name          string // prefix of the memfds' names, shown in /proc/PID/maps
+	LimitBytes     uint64        // hard cap over all chunks of the node; default 1 GiB
+	MinRegionBytes uint64        // first chunk of a namespace; default 2 MiB
+	MaxRegionBytes uint64        // default and at most layout.MaxChunkSize
+	ReuseDelay     time.Duration // before tables and slabs serve another purpose; default 10 s
+	HugePages      bool
+	Name           string // prefix of the memfds' names, shown in /proc/PID/maps
 
-	// OnChunk is called, with no lock held that a reader of the arena needs, when a
+	// OnRegionAdded is called, with no lock held that a reader of the arena needs, when a
 	// chunk was made and before anything in it can be found. Namespace.Chunks lists
 	// the chunk already, so that whoever lists and listens misses none; it may see
-	// one twice. OnChunkGone is called before its memory is freed. An error from
-	// OnChunk refuses the chunk; OnChunkGone follows.
-	OnChunk     func(namespace uint32, id rdma.RegionID, m *rdma.Memory) error
-	OnChunkGone func(namespace uint32, id rdma.RegionID)
+	// one twice. OnRegionRemoved is called before its memory is freed. An error from
+	// OnRegionAdded refuses the chunk; OnRegionRemoved follows.
+	OnRegionAdded   func(namespace uint32, id rdma.RegionID, m *rdma.Memory) error
+	OnRegionRemoved func(namespace uint32, id rdma.RegionID)
 	// OnStore, when not nil, is called right after each store that a reader can see, in a
 	// control record or elsewhere, so that a simulation can have it READ between two of
 	// them. It must not use the arena.
@@ -58,14 +58,14 @@ func (c Config) withDefaults() Config {
 	if c.LimitBytes == 0 {
 		c.LimitBytes = 1 << 30
 	}
-	if c.MinChunkBytes == 0 {
-		c.MinChunkBytes = 2 << 20
+	if c.MinRegionBytes == 0 {
+		c.MinRegionBytes = 2 << 20
 	}
-	if c.MaxChunkBytes == 0 {
-		c.MaxChunkBytes = max(layout.MaxChunkSize, c.MinChunkBytes)
+	if c.MaxRegionBytes == 0 {
+		c.MaxRegionBytes = max(layout.MaxRegionSize, c.MinRegionBytes)
 	}
-	if c.Quarantine == 0 {
-		c.Quarantine = 10 * time.Second
+	if c.ReuseDelay == 0 {
+		c.ReuseDelay = 10 * time.Second
 	}
 	if c.Clock == nil {
 		c.Clock = clock.System
@@ -84,15 +84,15 @@ func (c Config) Validate() error {
 		return errors.New("arena: Shards is 0: set the cluster's number of data shards")
 	case c.Slots < 1:
 		return fmt.Errorf("arena: Slots is %d: want at least 1 control record", c.Slots)
-	case c.MinChunkBytes < pageSize || c.MinChunkBytes%pageSize != 0:
-		return fmt.Errorf("arena: MinChunkBytes is %d: want a multiple of %d", c.MinChunkBytes, pageSize)
-	case c.MaxChunkBytes > layout.MaxChunkSize || c.MaxChunkBytes < c.MinChunkBytes || c.MaxChunkBytes%pageSize != 0:
+	case c.MinRegionBytes < pageSize || c.MinRegionBytes%pageSize != 0:
+		return fmt.Errorf("arena: MinChunkBytes is %d: want a multiple of %d", c.MinRegionBytes, pageSize)
+	case c.MaxRegionBytes > layout.MaxRegionSize || c.MaxRegionBytes < c.MinRegionBytes || c.MaxRegionBytes%pageSize != 0:
 		return fmt.Errorf("arena: MaxChunkBytes is %d: want a multiple of %d from MinChunkBytes (%d) to %d",
-			c.MaxChunkBytes, pageSize, c.MinChunkBytes, uint64(layout.MaxChunkSize))
+			c.MaxRegionBytes, pageSize, c.MinRegionBytes, uint64(layout.MaxRegionSize))
 	case c.LimitBytes < pageSize:
 		return fmt.Errorf("arena: LimitBytes is %d: want at least one page of %d", c.LimitBytes, pageSize)
-	case c.Quarantine < 0:
-		return fmt.Errorf("arena: Quarantine is %v: want a positive duration", c.Quarantine)
+	case c.ReuseDelay < 0:
+		return fmt.Errorf("arena: Quarantine is %v: want a positive duration", c.ReuseDelay)
 	}
 	return nil
 }

@@ -42,8 +42,8 @@ func newRig(t testing.TB, cfg Config) *rig {
 	if cfg.Shards == 0 {
 		cfg.Shards = 1
 	}
-	gone := cfg.OnChunkGone
-	cfg.OnChunkGone = func(namespace uint32, id rdma.RegionID) {
+	gone := cfg.OnRegionRemoved
+	cfg.OnRegionRemoved = func(namespace uint32, id rdma.RegionID) {
 		r.reading.Lock()
 		defer r.reading.Unlock()
 		if gone != nil {
@@ -83,7 +83,7 @@ func (r *rig) get(key string) (value string, version uint64, ok bool) {
 	if !ok {
 		return "", 0, false
 	}
-	raw := r.n.Chunks()[regionID(loc.Place.Chunk)].Bytes()[loc.Place.Offset:][:loc.Length]
+	raw := r.n.Regions()[regionID(loc.Place.Region)].Bytes()[loc.Place.Offset:][:loc.Length]
 	o, verdict := layout.DecodeObject(raw, testSeed, loc.Place)
 	require.Equal(r.t, layout.Valid, verdict)
 	require.Equal(r.t, layout.StateLive, o.State)

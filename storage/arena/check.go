@@ -71,7 +71,7 @@ func (c *checker) table(s *Shard, t *table) {
 			}
 			seen[bucket] = true
 			b := layout.DecodeBucket(t.mem[t.at(bucket, 0):], t.ID, bucket)
-			if !b.Sound {
+			if !b.Valid {
 				c.failf("shard %d: bucket %d: check sum does not match", s.id, bucket)
 			}
 			for _, slot := range b.Slots {
@@ -99,8 +99,8 @@ func (c *checker) table(s *Shard, t *table) {
 // object checks what a slot leads to and returns the size of its block.
 func (c *checker) object(s *Shard, t *table, home uint32, slot layout.Slot) uint64 {
 	at := slot.Place()
-	if at.Chunk == 0 || int(at.Chunk) > len(c.n.mu.chunks) || c.n.chunkLocked(at.Chunk) == nil {
-		c.failf("shard %d: slot leads to chunk %d, which does not exist", s.id, at.Chunk)
+	if at.Region == 0 || int(at.Region) > len(c.n.mu.chunks) || c.n.chunkLocked(at.Region) == nil {
+		c.failf("shard %d: slot leads to chunk %d, which does not exist", s.id, at.Region)
 		return 0
 	}
 	b := c.n.blockLocked(at)

@@ -66,10 +66,10 @@ func firstRun(used []bool, n int) int {
 func TestChunksAreAnnouncedBeforeUse(t *testing.T) {
 	var r *rig
 	var seen []rdma.RegionID
-	cfg := Config{Shards: 1, LimitBytes: 1 << 20, MinChunkBytes: 64 << 10}
-	cfg.OnChunk = func(namespace uint32, id rdma.RegionID, m *rdma.Memory) error {
+	cfg := Config{Shards: 1, LimitBytes: 1 << 20, MinRegionBytes: 64 << 10}
+	cfg.OnRegionAdded = func(namespace uint32, id rdma.RegionID, m *rdma.Memory) error {
 		require.EqualValues(t, 1, namespace)
-		require.Contains(t, r.n.Chunks(), id)
+		require.Contains(t, r.n.Regions(), id)
 		require.GreaterOrEqual(t, m.FD(), 0)
 		r.n.Stats() // no lock is held that a reader needs
 		r.shards[0].Lookup([]byte("key"))
@@ -81,25 +81,25 @@ func TestChunksAreAnnouncedBeforeUse(t *testing.T) {
 	for i := range 4000 {
 		loc, ok := r.shards[0].Put(Item{Key: fmt.Appendf(nil, "key-%05d", i), Value: make([]byte, 200), Version: 1})
 		if ok {
-			require.Contains(t, seen, regionID(loc.Place.Chunk))
+			require.Contains(t, seen, regionID(loc.Place.Region))
 		}
 		if tb, _, ok := r.shards[0].Table(); ok {
-			require.Contains(t, seen, regionID(tb.Place.Chunk))
+			require.Contains(t, seen, regionID(tb.Place.Region))
 		}
 	}
 	require.LessOrEqual(t, r.a.Stats().RegisteredBytes, uint64(1<<20))
-	require.Len(t, r.n.Chunks(), len(seen))
+	require.Len(t, r.n.Regions(), len(seen))
 }
 
 func TestRefusedChunk(t *testing.T) {
 	refuse := errors.New("device says no")
 	var gone, asked []rdma.RegionID
 	r := newRig(t, Config{
-		OnChunk: func(_ uint32, id rdma.RegionID, _ *rdma.Memory) error {
+		OnRegionAdded: func(_ uint32, id rdma.RegionID, _ *rdma.Memory) error {
 			asked = append(asked, id)
 			return refuse
 		},
-		OnChunkGone: func(_ uint32, id rdma.RegionID) { gone = append(gone, id) },
+		OnRegionRemoved: func(_ uint32, id rdma.RegionID) { gone = append(gone, id) },
 	})
 	require.False(t, r.put("key", "value", 1))
 	require.False(t, r.put("key", "value", 2))
@@ -118,7 +118,7 @@ func TestRefusedChunk(t *testing.T) {
 }
 
 func TestQuotaAndLimit(t *testing.T) {
-	r := newRig(t, Config{LimitBytes: 1 << 20, MinChunkBytes: 64 << 10})
+	r := newRig(t, Config{LimitBytes: 1 << 20, MinRegionBytes: 64 << 10})
 	small := r.a.OpenNamespace(2, 100_000)
 	require.Same(t, small, r.a.OpenNamespace(2, 0))
 	require.Same(t, small, r.a.Namespace(2))
@@ -142,14 +142,14 @@ func TestQuotaAndLimit(t *testing.T) {
 // and its number can be used again with fresh chunk ids.
 func TestDroppedNamespaceReleasesItsChunks(t *testing.T) {
 	var gone []rdma.RegionID
-	r := newRig(t, Config{Shards: 2, OnChunkGone: func(_ uint32, id rdma.RegionID) { gone = append(gone, id) }})
+	r := newRig(t, Config{Shards: 2, OnRegionRemoved: func(_ uint32, id rdma.RegionID) { gone = append(gone, id) }})
 	for i := range 5000 {
 		require.True(t, r.put(fmt.Sprintf("key-%05d", i), strings.Repeat("v", 1000), 1))
 	}
-	chunks := len(r.n.Chunks())
+	chunks := len(r.n.Regions())
 	loc, ok := r.shard("key-00000").Lookup([]byte("key-00000"))
 	require.True(t, ok)
-	raw := r.n.Chunks()[regionID(loc.Place.Chunk)].Bytes()[loc.Place.Offset:]
+	raw := r.n.Regions()[regionID(loc.Place.Region)].Bytes()[loc.Place.Offset:]
 	for i, s := range r.shards {
 		gen := r.recs[i].layoutGen()
 		s.Drop()
@@ -167,13 +167,13 @@ func TestDroppedNamespaceReleasesItsChunks(t *testing.T) {
 	r.a.Tick()
 	require.Len(t, gone, chunks)
 	require.Zero(t, r.a.Stats().RegisteredBytes)
-	require.Empty(t, r.n.Chunks())
+	require.Empty(t, r.n.Regions())
 
 	for i := range r.shards {
 		r.shards[i] = r.n.OpenShard(uint32(i+1), r.recs[i])
 	}
 	require.True(t, r.put("key", "value", 1))
-	for id := range r.n.Chunks() {
+	for id := range r.n.Regions() {
 		require.NotContains(t, gone, id)
 	}
 }

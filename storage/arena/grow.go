@@ -32,9 +32,9 @@ func (n *Namespace) growLocked(pages int) bool {
 // that many pages is beyond the limits.
 func (n *Namespace) chunkSize(pages int) uint64 {
 	cfg, need, total := &n.a.cfg, uint64(pages)<<pageShift, n.registered.Load()
-	size := cfg.MinChunkBytes
+	size := cfg.MinRegionBytes
 	if total > 0 {
-		size = min(max((total/16+hugePage/2)/hugePage*hugePage, cfg.MinChunkBytes), cfg.MaxChunkBytes)
+		size = min(max((total/16+hugePage/2)/hugePage*hugePage, cfg.MinRegionBytes), cfg.MaxRegionBytes)
 	}
 	size = max(size, need)
 	room := roomLeft(cfg.LimitBytes, n.a.registered.Load())
@@ -69,7 +69,7 @@ func (n *Namespace) makeChunk(seen uint64, pages int) bool {
 		return true
 	}
 	size := n.reserve(pages)
-	if size == 0 || id > layout.MaxChunk {
+	if size == 0 || id > layout.MaxRegion {
 		n.a.registered.Add(-size)
 		return false
 	}
@@ -121,10 +121,10 @@ func (n *Namespace) allocChunk(id uint32, size uint64) (*rdma.Memory, error) {
 	}
 	region := rdma.RegionID(id)
 	n.setListed(region, mem)
-	if n.a.cfg.OnChunk == nil {
+	if n.a.cfg.OnRegionAdded == nil {
 		return mem, nil
 	}
-	if err := n.a.cfg.OnChunk(n.id, region, mem); err != nil {
+	if err := n.a.cfg.OnRegionAdded(n.id, region, mem); err != nil {
 		n.discard(region, mem)
 		return nil, fmt.Errorf("arena: chunk %d of namespace %d refused: %w", id, n.id, err)
 	}
@@ -145,8 +145,8 @@ func (n *Namespace) setListed(id rdma.RegionID, mem *rdma.Memory) {
 // discard takes a chunk from everybody's sight and frees it.
 func (n *Namespace) discard(id rdma.RegionID, mem *rdma.Memory) {
 	n.setListed(id, nil)
-	if n.a.cfg.OnChunkGone != nil {
-		n.a.cfg.OnChunkGone(n.id, id)
+	if n.a.cfg.OnRegionRemoved != nil {
+		n.a.cfg.OnRegionRemoved(n.id, id)
 	}
 	if err := mem.Free(); err != nil {
 		n.a.cfg.Logger.Error("arena: freeing a chunk", "namespace", n.id, "chunk", id, "err", err)

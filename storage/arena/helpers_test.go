@@ -59,12 +59,12 @@ func (g *reader) readAt(at layout.Place, n int) []byte {
 		if i < 12 || i%64 == 0 {
 			g.pause()
 		}
-		if len(g.copyAt(layout.Place{Chunk: at.Chunk, Offset: at.Offset + uint64(8*w)}, dst[8*w:8*w+8])) < 8 {
+		if len(g.copyAt(layout.Place{Region: at.Region, Offset: at.Offset + uint64(8*w)}, dst[8*w:8*w+8])) < 8 {
 			return nil // revoked meanwhile
 		}
 		w = (w + step) % whole
 	}
-	g.copyAt(layout.Place{Chunk: at.Chunk, Offset: at.Offset + uint64(8*whole)}, dst[8*whole:])
+	g.copyAt(layout.Place{Region: at.Region, Offset: at.Offset + uint64(8*whole)}, dst[8*whole:])
 	return dst
 }
 
@@ -72,7 +72,7 @@ func (g *reader) readAt(at layout.Place, n int) []byte {
 func (g *reader) copyAt(at layout.Place, dst []byte) []byte {
 	g.r.reading.RLock()
 	defer g.r.reading.RUnlock()
-	mem := (*g.r.n.list.Load())[regionID(at.Chunk)]
+	mem := (*g.r.n.list.Load())[regionID(at.Region)]
 	if mem == nil || at.Offset >= mem.Size() {
 		return nil
 	}
@@ -102,9 +102,9 @@ func (g *reader) lookup(t layout.Table, key string) (layout.Object, layout.Place
 	complete, busy := true, false
 	number := h.HomeBucket(t.Buckets)
 	for range 64 {
-		raw := g.readAt(layout.Place{Chunk: t.Place.Chunk, Offset: t.Offset(number)}, layout.BucketSize)
+		raw := g.readAt(layout.Place{Region: t.Place.Region, Offset: t.Offset(number)}, layout.BucketSize)
 		b := layout.DecodeBucket(raw, t.ID, number)
-		busy = busy || !b.Sound
+		busy = busy || !b.Valid
 		complete = complete && b.Complete()
 		for _, s := range b.Slots {
 			if s == 0 || s.Fingerprint() != h.Fingerprint() {

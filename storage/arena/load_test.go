@@ -68,7 +68,7 @@ func TestLoadIsBesideTheOldContent(t *testing.T) {
 	require.EqualValues(t, 9, version)
 	require.EqualValues(t, 5000, r.a.Stats().Objects)
 	for _, loc := range oldPlaces {
-		raw := r.n.Chunks()[regionID(loc.Place.Chunk)].Bytes()[loc.Place.Offset:][:loc.Length]
+		raw := r.n.Regions()[regionID(loc.Place.Region)].Bytes()[loc.Place.Offset:][:loc.Length]
 		o, verdict := layout.DecodeObject(raw, testSeed, loc.Place)
 		require.False(t, verdict == layout.Valid && o.State == layout.StateLive && strings.HasPrefix(string(o.Key), "old"))
 	}
@@ -95,7 +95,7 @@ func TestAbortedLoadLeavesEverything(t *testing.T) {
 
 // Content larger than the memory: the rest is non-resident, never absent.
 func TestLoadLargerThanMemory(t *testing.T) {
-	r := newRig(t, Config{Shards: 1, LimitBytes: 128 << 10, MinChunkBytes: 64 << 10})
+	r := newRig(t, Config{Shards: 1, LimitBytes: 128 << 10, MinRegionBytes: 64 << 10})
 	l := r.shards[0].StartLoad()
 	resident := 0
 	for i := range 3000 {

@@ -56,9 +56,9 @@ func newNamespace(a *Arena, id uint32) *Namespace {
 	return n
 }
 
-// Chunks lists the memory that exists now. The map is the caller's; the memory is
-// freed after OnChunkGone.
-func (n *Namespace) Chunks() map[rdma.RegionID]*rdma.Memory { return maps.Clone(*n.list.Load()) }
+// Regions lists the memory that exists now. The map is the caller's; the memory is
+// freed after OnRegionRemoved.
+func (n *Namespace) Regions() map[rdma.RegionID]*rdma.Memory { return maps.Clone(*n.list.Load()) }
 
 // OpenShard attaches a shard replica; its addresses are invalidated through rec. It
 // panics where the shard is attached already.
@@ -91,7 +91,7 @@ func (n *Namespace) chunkLocked(id uint32) *chunk { return n.mu.chunks[id-1] }
 func (n *Namespace) blockLocked(at layout.Place) block { return blockAt(n.mu.chunks, at) }
 
 func blockAt(chunks []*chunk, at layout.Place) block {
-	s := chunks[at.Chunk-1].owner[at.Offset>>pageShift]
+	s := chunks[at.Region-1].owner[at.Offset>>pageShift]
 	return block{s, int(at.Offset-uint64(s.page)<<pageShift) / s.size}
 }
 
@@ -174,7 +174,7 @@ func (n *Namespace) freePagesLocked(c *chunk, page, pages int) {
 func (n *Namespace) retirePagesLocked(c *chunk, page, pages int) {
 	c.setOwner(page, pages, retiredPages)
 	n.mu.quarantine = append(n.mu.quarantine, retired{c, page, pages, n.a.cfg.Clock.Now()})
-	n.trace(event{Op: opRetire, Place: layout.Place{Chunk: c.id, Offset: uint64(page) << pageShift}, Value: uint64(pages)})
+	n.trace(event{Op: opRetire, Place: layout.Place{Region: c.id, Offset: uint64(page) << pageShift}, Value: uint64(pages)})
 }
 
 // endQuarantineLocked frees the pages whose time is over and tells whether there
@@ -185,7 +185,7 @@ func (n *Namespace) endQuarantineLocked() bool {
 	}
 	now, done := n.a.cfg.Clock.Now(), 0
 	for _, r := range n.mu.quarantine {
-		if now.Sub(r.since) < n.a.cfg.Quarantine {
+		if now.Sub(r.since) < n.a.cfg.ReuseDelay {
 			break
 		}
 		n.freePagesLocked(r.chunk, r.page, r.pages)
@@ -209,7 +209,7 @@ func (n *Namespace) tick(now time.Time, starved bool) {
 	n.reclaimStepLocked(tickBudget)
 	if n.mu.emptyPages > n.mu.heldPages/8 && !now.Before(n.mu.reclaim.nextTidy) {
 		// Not more often: every reader of the namespace forgets its addresses.
-		n.mu.reclaim.nextTidy = now.Add(n.a.cfg.Quarantine)
+		n.mu.reclaim.nextTidy = now.Add(n.a.cfg.ReuseDelay)
 		n.retireEmptyLocked(0)
 	}
 	idle := len(n.mu.shards) == 0

@@ -27,10 +27,10 @@ func TestAgainstMap(t *testing.T) {
 		"drifting":      func(r *rand.Rand) int { return r.IntN(400) },
 	}
 	limits := map[string]Config{
-		"one page":  {Shards: 1, LimitBytes: 4 << 10, MinChunkBytes: 4 << 10},
-		"few pages": {Shards: 2, LimitBytes: 40 << 10, MinChunkBytes: 8 << 10},
-		"small":     {Shards: 4, LimitBytes: 1 << 20, MinChunkBytes: 64 << 10, MaxChunkBytes: 128 << 10},
-		"larger":    {Shards: 3, LimitBytes: 24 << 20, MinChunkBytes: 1 << 20},
+		"one page":  {Shards: 1, LimitBytes: 4 << 10, MinRegionBytes: 4 << 10},
+		"few pages": {Shards: 2, LimitBytes: 40 << 10, MinRegionBytes: 8 << 10},
+		"small":     {Shards: 4, LimitBytes: 1 << 20, MinRegionBytes: 64 << 10, MaxRegionBytes: 128 << 10},
+		"larger":    {Shards: 3, LimitBytes: 24 << 20, MinRegionBytes: 1 << 20},
 	}
 	for name, size := range sizes {
 		for limit, cfg := range limits {
@@ -44,7 +44,7 @@ func TestAgainstMap(t *testing.T) {
 }
 
 func againstMap(t *testing.T, cfg Config, rng *rand.Rand, size func(*rand.Rand) int, drift bool) {
-	cfg.Quarantine = time.Second
+	cfg.ReuseDelay = time.Second
 	r := newRig(t, cfg)
 	model := twin{}
 	keys := make([]string, 200)

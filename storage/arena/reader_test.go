@@ -30,10 +30,10 @@ var workloads = []workload{
 	{name: "roomy", keys: 40, maxLen: 200, deletes: 30, cfg: Config{Shards: 2}},
 	{name: "overwrites of one size", keys: 4, maxLen: 0, deletes: 5, cfg: Config{Shards: 1}},
 	{name: "growing", keys: 2000, maxLen: 20, deletes: 2, cfg: Config{Shards: 2}},
-	{name: "tiny", keys: 400, maxLen: 600, deletes: 10, cfg: Config{Shards: 2, LimitBytes: 64 << 10, MinChunkBytes: 16 << 10, Quarantine: 1}},
-	{name: "crowded", keys: 600, maxLen: 0, deletes: 5, cfg: Config{Shards: 1, LimitBytes: 24 << 10, MinChunkBytes: 24 << 10}},
-	{name: "tiny and large values", keys: 60, maxLen: 40000, deletes: 10, cfg: Config{Shards: 2, LimitBytes: 256 << 10, MinChunkBytes: 64 << 10, Quarantine: 1}},
-	{name: "loads", keys: 100, maxLen: 100, deletes: 10, loads: 5, cfg: Config{Shards: 2, LimitBytes: 96 << 10, MinChunkBytes: 32 << 10, Quarantine: 1}},
+	{name: "tiny", keys: 400, maxLen: 600, deletes: 10, cfg: Config{Shards: 2, LimitBytes: 64 << 10, MinRegionBytes: 16 << 10, ReuseDelay: 1}},
+	{name: "crowded", keys: 600, maxLen: 0, deletes: 5, cfg: Config{Shards: 1, LimitBytes: 24 << 10, MinRegionBytes: 24 << 10}},
+	{name: "tiny and large values", keys: 60, maxLen: 40000, deletes: 10, cfg: Config{Shards: 2, LimitBytes: 256 << 10, MinRegionBytes: 64 << 10, ReuseDelay: 1}},
+	{name: "loads", keys: 100, maxLen: 100, deletes: 10, loads: 5, cfg: Config{Shards: 2, LimitBytes: 96 << 10, MinRegionBytes: 32 << 10, ReuseDelay: 1}},
 }
 
 // load replaces the shard's content by what is acknowledged, as a snapshot would.

@@ -59,7 +59,7 @@ func (n *Namespace) reclaimLocked(pages int, taker layout.Class) {
 
 func (n *Namespace) promiseLocked(pages int) {
 	n.mu.reclaim.promised = pages
-	n.mu.reclaim.promisedAt = n.a.cfg.Clock.Now().Add(n.a.cfg.Quarantine)
+	n.mu.reclaim.promisedAt = n.a.cfg.Clock.Now().Add(n.a.cfg.ReuseDelay)
 }
 
 // chooseRunLocked finds slabs which, with the pages between them that are free or in
@@ -192,6 +192,6 @@ func (n *Namespace) balanceLocked(p *pool) {
 	if p.pages*2 > n.mu.slabPages || now.Before(r.nextBalance) {
 		return
 	}
-	r.nextBalance = now.Add(n.a.cfg.Quarantine)
+	r.nextBalance = now.Add(n.a.cfg.ReuseDelay)
 	n.reclaimLocked(p.slabPages(), p.class)
 }

@@ -13,7 +13,7 @@ import (
 // An old table stays readable and unchanged for the quarantine, and layout_gen was
 // raised before anything was written to the new one.
 func TestOldTableStaysForTheQuarantine(t *testing.T) {
-	r := newRig(t, Config{Shards: 1, LimitBytes: 192 << 10, MinChunkBytes: 64 << 10})
+	r := newRig(t, Config{Shards: 1, LimitBytes: 192 << 10, MinRegionBytes: 64 << 10})
 	require.True(t, r.put("first", "value", 1))
 	old := r.route(0)
 	tbl := r.shards[0].table
@@ -42,7 +42,7 @@ func TestOldTableStaysForTheQuarantine(t *testing.T) {
 // Pages serve another class only after every shard's layout_gen was raised, with
 // nothing live in them, and the quarantine went by.
 func TestPagesChangeTheirPurpose(t *testing.T) {
-	r := newRig(t, Config{Shards: 3, LimitBytes: 256 << 10, MinChunkBytes: 64 << 10})
+	r := newRig(t, Config{Shards: 3, LimitBytes: 256 << 10, MinRegionBytes: 64 << 10})
 	gens := func() (g []uint64) {
 		for _, rec := range r.recs {
 			g = append(g, rec.layoutGen())
@@ -97,7 +97,7 @@ func TestTickRetiresEmptySlabs(t *testing.T) {
 
 // A class that came late to a full memory gets its share in time.
 func TestClassesShareTheMemory(t *testing.T) {
-	r := newRig(t, Config{Shards: 1, LimitBytes: 1 << 20, MinChunkBytes: 64 << 10})
+	r := newRig(t, Config{Shards: 1, LimitBytes: 1 << 20, MinRegionBytes: 64 << 10})
 	for i := range 20000 {
 		r.put(fmt.Sprintf("small-%06d", i), strings.Repeat("v", 60), 1)
 	}
@@ -124,7 +124,7 @@ func TestClassesShareTheMemory(t *testing.T) {
 // The touched are spared, once memory has settled: a slab that is emptied for a table
 // goes as a whole.
 func TestSecondChance(t *testing.T) {
-	r := newRig(t, Config{Shards: 2, LimitBytes: 512 << 10, MinChunkBytes: 64 << 10})
+	r := newRig(t, Config{Shards: 2, LimitBytes: 512 << 10, MinRegionBytes: 64 << 10})
 	for i := range 20000 {
 		r.put(fmt.Sprintf("old-%06d", i), strings.Repeat("v", 90), 1)
 	}

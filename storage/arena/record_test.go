@@ -85,11 +85,11 @@ func TestConfigIsChecked(t *testing.T) {
 	for name, cfg := range map[string]Config{
 		"no shards":       {},
 		"slots":           {Shards: 1, Slots: -1},
-		"chunk not pages": {Shards: 1, MinChunkBytes: 5000},
-		"chunk too large": {Shards: 1, MaxChunkBytes: layout.MaxChunkSize * 2},
-		"min over max":    {Shards: 1, MinChunkBytes: 1 << 20, MaxChunkBytes: 1 << 19},
+		"chunk not pages": {Shards: 1, MinRegionBytes: 5000},
+		"chunk too large": {Shards: 1, MaxRegionBytes: layout.MaxRegionSize * 2},
+		"min over max":    {Shards: 1, MinRegionBytes: 1 << 20, MaxRegionBytes: 1 << 19},
 		"no page":         {Shards: 1, LimitBytes: 100},
-		"quarantine":      {Shards: 1, Quarantine: -1},
+		"quarantine":      {Shards: 1, ReuseDelay: -1},
 	} {
 		_, err := New(cfg)
 		require.Error(t, err, name)

@@ -130,7 +130,7 @@ func (s *Shard) grownPages(t *table, visible bool) int {
 	if visible {
 		age := max(s.n.a.cfg.Clock.Now().Sub(t.made), 1)
 		gained := float64(t.entries-t.madeWith) / float64(t.entries+1)
-		factor = min(smallest+2*gained*float64(s.n.a.cfg.Quarantine)/float64(age), largest)
+		factor = min(smallest+2*gained*float64(s.n.a.cfg.ReuseDelay)/float64(age), largest)
 	}
 	factor *= 0.95 + 0.1*float64(splitMix(t.ID)>>40)/(1<<24)
 	return max(t.pages+1, int(float64(t.pages)*factor+0.5))

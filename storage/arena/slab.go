@@ -46,7 +46,7 @@ type block struct {
 func (b block) offset() uint64 { return uint64(b.slab.page)<<pageShift + uint64(b.i*b.slab.size) }
 
 func (b block) place() layout.Place {
-	return layout.Place{Chunk: b.slab.chunk.id, Offset: b.offset()}
+	return layout.Place{Region: b.slab.chunk.id, Offset: b.offset()}
 }
 
 // bytes of the whole block.

@@ -46,7 +46,7 @@ func newScript(t *testing.T, d *datadriven.TestData) *script {
 	d.MaybeScanArgs(t, "shards", &shards)
 	d.MaybeScanArgs(t, "limit", &limit)
 	d.MaybeScanArgs(t, "chunk", &chunk)
-	s := &script{rig: newRig(t, Config{Shards: uint32(shards), LimitBytes: uint64(limit), MinChunkBytes: uint64(chunk)})}
+	s := &script{rig: newRig(t, Config{Shards: uint32(shards), LimitBytes: uint64(limit), MinRegionBytes: uint64(chunk)})}
 	s.a.hook = s.record
 	return s
 }
@@ -54,7 +54,7 @@ func newScript(t *testing.T, d *datadriven.TestData) *script {
 var stateNames = [...]string{"none", "pending", "live", "superseded", "deleted", "expired", "evicted", "moved", "dropped"}
 
 func (s *script) record(e event) {
-	at := func() string { return fmt.Sprintf("%d:%#x", e.Place.Chunk, e.Place.Offset) }
+	at := func() string { return fmt.Sprintf("%d:%#x", e.Place.Region, e.Place.Offset) }
 	var line string
 	s.count[string(e.Op)]++
 	if s.pages && e.Op != opGen && e.Op != opTable && e.Op != opRetire {

@@ -49,7 +49,7 @@ func newTable(id uint64, c *chunk, page, pages int) *table {
 	t := &table{chunk: c, page: page, pages: pages, mem: c.span(page, pages)}
 	t.Table = layout.Table{
 		ID:       id,
-		Place:    layout.Place{Chunk: c.id, Offset: uint64(page) << pageShift},
+		Place:    layout.Place{Region: c.id, Offset: uint64(page) << pageShift},
 		Buckets:  total - overflow,
 		Overflow: overflow,
 	}

@@ -86,9 +86,9 @@ func (s *Staging) Last() []byte {
 	return s.last[groupLen:]
 }
 
-// Leave gives the staging up and keeps its files, up to the last checkpoint, for the
+// Suspend gives the staging up and keeps its files, up to the last checkpoint, for the
 // next Open.
-func (s *Staging) Leave() error {
+func (s *Staging) Suspend() error {
 	if s.done {
 		return nil
 	}
@@ -96,9 +96,9 @@ func (s *Staging) Leave() error {
 	return s.closeTable()
 }
 
-// KeptStagings hands over, once, the stagings that Open kept: go on with them, or Abort
+// RecoveredStagings hands over, once, the stagings that Open kept: go on with them, or Abort
 // them.
-func (e *Engine) KeptStagings() []*Staging {
+func (e *Engine) RecoveredStagings() []*Staging {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	kept := e.mu.kept

@@ -122,7 +122,7 @@ func TestCrashWhileReceiving(t *testing.T) {
 	from := map[int]int{} // how often there was how much to go on from
 	for _, image := range images {
 		e := open(t, keepingConfig(image))
-		kept := e.KeptStagings()
+		kept := e.RecoveredStagings()
 		require.LessOrEqual(t, len(kept), 1)
 		if state := pairsOf(t, e.Group(1)); len(state) > 0 && state[0] == want[0] {
 			require.Equal(t, want, state)
@@ -179,8 +179,8 @@ func TestKeptStagings(t *testing.T) {
 			every = 10
 		}
 		receive(t, src, st, every, 25)
-		require.NoError(t, st.Leave())
-		require.NoError(t, st.Leave())
+		require.NoError(t, st.Suspend())
+		require.NoError(t, st.Suspend())
 		require.NoError(t, e.Close())
 		return fs
 	}
@@ -230,9 +230,9 @@ func TestKeptStagings(t *testing.T) {
 			cfg := testConfig(fs)
 			cfg.KeepStagings = c.keep
 			e := openChecked(t, cfg)
-			kept := e.KeptStagings()
+			kept := e.RecoveredStagings()
 			require.Len(t, kept, c.want)
-			require.Empty(t, e.KeptStagings(), "they are handed over once")
+			require.Empty(t, e.RecoveredStagings(), "they are handed over once")
 			names, _ := fs.List("data/" + stagingDir)
 			require.Len(t, names, c.want)
 			another, err := e.NewStaging(1)

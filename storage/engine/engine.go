@@ -56,12 +56,12 @@ type Config struct {
 	OnBackgroundError func(err error)
 
 	// KeepStagings has Open keep what was received of snapshots up to their last
-	// checkpoint, for KeptStagings.
+	// checkpoint, for RecoveredStagings.
 	KeepStagings bool
 
-	// UnpreparedLog leaves out that new segments of the log are filled with zeros: a
+	// DisableWALPrefill leaves out that new segments of the log are filled with zeros: a
 	// file system in memory gains nothing by it.
-	UnpreparedLog bool
+	DisableWALPrefill bool
 
 	// walBytes is what new segments of the log are prepared to; negative: not at all.
 	walBytes int64
@@ -77,7 +77,7 @@ func (c Config) withDefaults() Config {
 	if c.LogCacheBytes == 0 {
 		c.LogCacheBytes = 64 << 20
 	}
-	if c.UnpreparedLog {
+	if c.DisableWALPrefill {
 		c.walBytes = -1
 	}
 	if c.walBytes == 0 {

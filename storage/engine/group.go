@@ -196,15 +196,15 @@ type ListOptions struct {
 	KeysOnly   bool
 }
 
-// Listed is one item of a page; the slices are the caller's.
-type Listed struct {
+// ListItem is one item of a page; the slices are the caller's.
+type ListItem struct {
 	Key   []byte
 	Value Value // with KeysOnly Data is nil
 	Size  int   // bytes of the value
 }
 
 // List returns a page in key order; more tells that there are further keys.
-func (g *Group) List(namespace uint32, o ListOptions) (items []Listed, more bool, err error) {
+func (g *Group) List(namespace uint32, o ListOptions) (items []ListItem, more bool, err error) {
 	if err := g.e.usable(); err != nil {
 		return nil, false, err
 	}
@@ -226,7 +226,7 @@ func (g *Group) List(namespace uint32, o ListOptions) (items []Listed, more bool
 		if err != nil {
 			return false, corrupt(describeKey(raw), err)
 		}
-		item := Listed{Key: bytes.Clone(raw[kvPrefixLen:]), Value: v, Size: len(v.Data)}
+		item := ListItem{Key: bytes.Clone(raw[kvPrefixLen:]), Value: v, Size: len(v.Data)}
 		added := len(item.Key)
 		if o.KeysOnly {
 			item.Value.Data = nil

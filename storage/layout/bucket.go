@@ -9,16 +9,16 @@ import (
 // Slot is an index entry. 0 is empty.
 type Slot uint64
 
-// MakeSlot encodes an entry. at must be addressable: chunk 1..MaxChunk, offset a
-// multiple of Unit below MaxChunkSize.
+// MakeSlot encodes an entry. at must be addressable: chunk 1..MaxRegion, offset a
+// multiple of Unit below MaxRegionSize.
 func MakeSlot(fp uint16, c Class, at Place) Slot {
-	return Slot(at.Offset/Unit | uint64(at.Chunk)<<24 | uint64(c)<<40 | uint64(fp)<<48)
+	return Slot(at.Offset/Unit | uint64(at.Region)<<24 | uint64(c)<<40 | uint64(fp)<<48)
 }
 
 func (s Slot) Fingerprint() uint16 { return uint16(s >> 48) }
 func (s Slot) Class() Class        { return Class(s >> 40) }
 func (s Slot) Place() Place {
-	return Place{Chunk: uint32(s>>24) & MaxChunk, Offset: uint64(s&(1<<24-1)) * Unit}
+	return Place{Region: uint32(s>>24) & MaxRegion, Offset: uint64(s&(1<<24-1)) * Unit}
 }
 
 // Bucket flags.
@@ -38,7 +38,7 @@ const MaxOverflow = MaxChain - 1
 type Bucket struct {
 	// Sound: the check sum matched. Without it the slots may still be used to look
 	// for an object, but not to conclude that there is none.
-	Sound bool
+	Valid bool
 	Flags uint8
 	// Chain is the number of the next overflow bucket plus one; 0 ends the chain.
 	Chain uint32
@@ -46,7 +46,7 @@ type Bucket struct {
 }
 
 // Complete tells whether the bucket may take part in the proof of an absence.
-func (b *Bucket) Complete() bool { return b.Sound && b.Flags&BucketIncomplete == 0 }
+func (b *Bucket) Complete() bool { return b.Valid && b.Flags&BucketIncomplete == 0 }
 
 func bucketSum(tableID uint64, number uint32, flags uint8, chain uint32, slots *[SlotsPerBucket]Slot) uint32 {
 	h := mix(tableID, uint64(number)|uint64(chain)<<32)
@@ -76,7 +76,7 @@ func DecodeBucket(b []byte, tableID uint64, number uint32) Bucket {
 	for i := range k.Slots {
 		k.Slots[i] = Slot(binary.LittleEndian.Uint64(b[8+8*i:]))
 	}
-	k.Sound = uint32(w) == bucketSum(tableID, number, k.Flags, k.Chain, &k.Slots) || chaos.Broken(chaos.BucketSumIgnored)
+	k.Valid = uint32(w) == bucketSum(tableID, number, k.Flags, k.Chain, &k.Slots) || chaos.Broken(chaos.BucketSumIgnored)
 	return k
 }
 

@@ -7,7 +7,7 @@ import (
 
 func FuzzDecodeObject(f *testing.F) {
 	o, at := sample()
-	f.Add(encoded(o, at), uint64(testSeed), at.Chunk, at.Offset)
+	f.Add(encoded(o, at), uint64(testSeed), at.Region, at.Offset)
 	f.Add(make([]byte, HeaderSize), uint64(0), uint32(0), uint64(0))
 	f.Fuzz(func(t *testing.T, b []byte, seed uint64, chunk uint32, offset uint64) {
 		b = b[:len(b):len(b)]
@@ -35,11 +35,11 @@ func FuzzDecodeBucket(f *testing.F) {
 	f.Add(make([]byte, BucketSize), uint64(1), uint32(2))
 	f.Fuzz(func(t *testing.T, b []byte, id uint64, number uint32) {
 		k := DecodeBucket(b[:len(b):len(b)], id, number)
-		if k.Sound && binary.LittleEndian.Uint64(b) != BucketHeader(id, number, k.Flags, k.Chain, &k.Slots) {
+		if k.Valid && binary.LittleEndian.Uint64(b) != BucketHeader(id, number, k.Flags, k.Chain, &k.Slots) {
 			t.Fatal("sound, but not what the encoder writes")
 		}
 		for _, s := range k.Slots {
-			if at := s.Place(); at.Chunk > MaxChunk || at.Offset >= MaxChunkSize || at.Offset%Unit != 0 {
+			if at := s.Place(); at.Region > MaxRegion || at.Offset >= MaxRegionSize || at.Offset%Unit != 0 {
 				t.Fatalf("slot %x leads to %+v", uint64(s), at)
 			}
 		}

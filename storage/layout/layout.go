@@ -23,11 +23,11 @@ const (
 
 	// Unit is what an offset in a location counts, in bytes.
 	Unit = 8
-	// MaxChunkSize in bytes: what a location can address.
-	MaxChunkSize = (1 << 24) * Unit
-	// MaxChunk is the largest chunk number of a namespace in one boot. Chunk 0 does
+	// MaxRegionSize in bytes: what a location can address.
+	MaxRegionSize = (1 << 24) * Unit
+	// MaxRegion is the largest chunk number of a namespace in one boot. Chunk 0 does
 	// not exist: region 0 is the control table.
-	MaxChunk = 1<<16 - 1
+	MaxRegion = 1<<16 - 1
 
 	// RetiredTerm in a control record: this replica never confirms anything again.
 	RetiredTerm = math.MaxUint64

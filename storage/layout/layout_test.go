@@ -22,7 +22,7 @@ func aligned(n int) []byte {
 
 func sample() (Object, Place) {
 	return Object{Flags: FlagImmutable, Version: 0x1122334455667788, Expiry: 1700000000123, Key: []byte("key"), Value: []byte("value")},
-		Place{Chunk: 0x0203, Offset: 0x4050}
+		Place{Region: 0x0203, Offset: 0x4050}
 }
 
 func encoded(o Object, at Place) []byte {
@@ -47,8 +47,8 @@ func TestGoldenBytes(t *testing.T) {
 	require.Equal(t, goldenObject, hex.EncodeToString(b))
 
 	slots := [SlotsPerBucket]Slot{
-		MakeSlot(0xbeef, 9, Place{Chunk: 0x0102, Offset: 0x030405 * Unit}), 0, 0, 0, 0, 0,
-		MakeSlot(0xffff, MaxClass, Place{Chunk: MaxChunk, Offset: MaxChunkSize - Unit}),
+		MakeSlot(0xbeef, 9, Place{Region: 0x0102, Offset: 0x030405 * Unit}), 0, 0, 0, 0, 0,
+		MakeSlot(0xffff, MaxClass, Place{Region: MaxRegion, Offset: MaxRegionSize - Unit}),
 	}
 	bucket := binary.LittleEndian.AppendUint64(nil, BucketHeader(0xa1b2c3d4e5f60718, 5, BucketIncomplete, 0x030201, &slots))
 	for _, s := range slots {
@@ -56,7 +56,7 @@ func TestGoldenBytes(t *testing.T) {
 	}
 	require.Equal(t, goldenBucket, hex.EncodeToString(bucket))
 
-	query := AppendQuery(nil, Table{ID: 1, Place: Place{Chunk: 2, Offset: 64}, Buckets: 3, Overflow: 4}, 5, []byte("k"))
+	query := AppendQuery(nil, Table{ID: 1, Place: Place{Region: 2, Offset: 64}, Buckets: 3, Overflow: 4}, 5, []byte("k"))
 	require.Equal(t, "01000000000000004000000000000000020000000300000004000000010000000500000000000000"+"6b", hex.EncodeToString(query))
 
 	h := HashKey(testSeed, []byte("key"))
@@ -74,7 +74,7 @@ func TestObjectRoundTrip(t *testing.T) {
 			value[i] = byte(rng.Uint32())
 		}
 		in := Object{Flags: uint8(rng.Uint32()), Version: rng.Uint64(), Expiry: rng.Int64(), Key: key, Value: value}
-		at := Place{Chunk: rng.Uint32N(MaxChunk) + 1, Offset: rng.Uint64N(MaxChunkSize/Unit) * Unit}
+		at := Place{Region: rng.Uint32N(MaxRegion) + 1, Offset: rng.Uint64N(MaxRegionSize/Unit) * Unit}
 		b := encoded(in, at)
 		for st := StateNone; st <= StateDropped; st++ {
 			StoreState(b, st)
@@ -129,7 +129,7 @@ func TestObjectBitFlips(t *testing.T) {
 func TestObjectIsBoundToPlaceAndCluster(t *testing.T) {
 	o, at := sample()
 	b := encoded(o, at)
-	for _, other := range []Place{{at.Chunk + 1, at.Offset}, {at.Chunk, at.Offset + Unit}, {uint32(at.Offset), uint64(at.Chunk)}, {}} {
+	for _, other := range []Place{{at.Region + 1, at.Offset}, {at.Region, at.Offset + Unit}, {uint32(at.Offset), uint64(at.Region)}, {}} {
 		_, verdict := DecodeObject(b, testSeed, other)
 		require.Equal(t, Torn, verdict)
 	}
@@ -179,7 +179,7 @@ func TestSlotRoundTrip(t *testing.T) {
 	rng := rand.New(rand.NewPCG(3, 4))
 	for range 10000 {
 		fp, c := uint16(rng.Uint32()), Class(rng.Uint32())
-		at := Place{Chunk: rng.Uint32N(MaxChunk) + 1, Offset: rng.Uint64N(MaxChunkSize/Unit) * Unit}
+		at := Place{Region: rng.Uint32N(MaxRegion) + 1, Offset: rng.Uint64N(MaxRegionSize/Unit) * Unit}
 		s := MakeSlot(fp, c, at)
 		require.Equal(t, fp, s.Fingerprint())
 		require.Equal(t, c, s.Class())
@@ -200,8 +200,8 @@ func TestBucketRoundTripAndFlips(t *testing.T) {
 		for _, s := range slots {
 			b = binary.LittleEndian.AppendUint64(b, uint64(s))
 		}
-		require.Equal(t, Bucket{Sound: true, Flags: flags, Chain: chain, Slots: slots}, DecodeBucket(b, id, number))
-		bad := func(id uint64, number uint32) bool { k := DecodeBucket(b, id, number); return k.Sound || k.Complete() }
+		require.Equal(t, Bucket{Valid: true, Flags: flags, Chain: chain, Slots: slots}, DecodeBucket(b, id, number))
+		bad := func(id uint64, number uint32) bool { k := DecodeBucket(b, id, number); return k.Valid || k.Complete() }
 		require.False(t, bad(id+1, number))
 		require.False(t, bad(id, number+1))
 		for bit := range 8 * BucketSize {

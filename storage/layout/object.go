@@ -38,7 +38,7 @@ const (
 
 // Place is where bytes lie: offset is in bytes and a multiple of Unit.
 type Place struct {
-	Chunk  uint32
+	Region uint32
 	Offset uint64
 }
 
@@ -107,7 +107,7 @@ func PeekHeader(b []byte) (h HeaderInfo, ok bool) {
 
 // objectSum is the check sum: everything but the state, bound to its place.
 func objectSum(seed uint64, at Place, sizes, version, expiry uint64, keyValue []byte) uint64 {
-	h := mix(seed, uint64(at.Chunk))
+	h := mix(seed, uint64(at.Region))
 	h = mix(h, at.Offset)
 	h = mix(h, sizes)
 	h = mix(h, version)

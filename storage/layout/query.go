@@ -40,7 +40,7 @@ const (
 func AppendQuery(dst []byte, t Table, seed uint64, key []byte) []byte {
 	dst = binary.LittleEndian.AppendUint64(dst, t.ID)
 	dst = binary.LittleEndian.AppendUint64(dst, t.Place.Offset)
-	dst = binary.LittleEndian.AppendUint32(dst, t.Place.Chunk)
+	dst = binary.LittleEndian.AppendUint32(dst, t.Place.Region)
 	dst = binary.LittleEndian.AppendUint32(dst, t.Buckets)
 	dst = binary.LittleEndian.AppendUint32(dst, t.Overflow)
 	dst = binary.LittleEndian.AppendUint32(dst, uint32(len(key)))
@@ -62,7 +62,7 @@ func DecodeAnswer(b []byte) Answer {
 	}
 	a := Answer{
 		Kind:  AnswerKind(b[0]),
-		Place: Place{Chunk: binary.LittleEndian.Uint32(b[4:]), Offset: binary.LittleEndian.Uint64(b[8:])},
+		Place: Place{Region: binary.LittleEndian.Uint32(b[4:]), Offset: binary.LittleEndian.Uint64(b[8:])},
 	}
 	n := uint64(binary.LittleEndian.Uint32(b[16:]))
 	if a.Kind == AnswerFound {
@@ -91,7 +91,7 @@ func AnswerQuery(mem Memory, query, dst []byte) []byte {
 	head := l.dst[start:]
 	head[0] = byte(kind)
 	if kind == AnswerFound {
-		binary.LittleEndian.PutUint32(head[4:], l.found.Chunk)
+		binary.LittleEndian.PutUint32(head[4:], l.found.Region)
 		binary.LittleEndian.PutUint64(head[8:], l.found.Offset)
 		binary.LittleEndian.PutUint32(head[16:], uint32(len(head)-AnswerHeaderSize))
 	}
@@ -118,7 +118,7 @@ func (l *lookup) parse(query []byte) bool {
 	}
 	l.table = Table{
 		ID:       binary.LittleEndian.Uint64(query),
-		Place:    Place{Offset: binary.LittleEndian.Uint64(query[8:]), Chunk: binary.LittleEndian.Uint32(query[16:])},
+		Place:    Place{Offset: binary.LittleEndian.Uint64(query[8:]), Region: binary.LittleEndian.Uint32(query[16:])},
 		Buckets:  binary.LittleEndian.Uint32(query[20:]),
 		Overflow: binary.LittleEndian.Uint32(query[24:]),
 	}
@@ -136,14 +136,14 @@ func (l *lookup) walk() AnswerKind {
 	number := h.HomeBucket(l.table.Buckets)
 	var line [BucketSize]byte
 	for range maxChainWalk {
-		raw := l.mem(l.table.Place.Chunk, l.table.Offset(number), BucketSize)
+		raw := l.mem(l.table.Place.Region, l.table.Offset(number), BucketSize)
 		if len(raw) < BucketSize {
 			return AnswerBad
 		}
 		CopyWords(line[:], raw)
 		b := DecodeBucket(line[:], l.table.ID, number)
 		l.complete = l.complete && b.Complete()
-		l.busy = l.busy || !b.Sound
+		l.busy = l.busy || !b.Valid
 		if l.scan(&b, h.Fingerprint()) {
 			return AnswerFound
 		}
@@ -199,7 +199,7 @@ func (l *lookup) scan(b *Bucket, fp uint16) bool {
 // bucket was read, so it proves nothing. AnswerBusy: anything else.
 func (l *lookup) appendObject(s Slot) AnswerKind {
 	at := s.Place()
-	head := l.mem(at.Chunk, at.Offset, HeaderSize)
+	head := l.mem(at.Region, at.Offset, HeaderSize)
 	if len(head) < HeaderSize {
 		return AnswerBusy
 	}
@@ -210,7 +210,7 @@ func (l *lookup) appendObject(s Slot) AnswerKind {
 		return AnswerBusy
 	}
 	size := info.Size()
-	raw := l.mem(at.Chunk, at.Offset, uint64(size))
+	raw := l.mem(at.Region, at.Offset, uint64(size))
 	if len(raw) < size {
 		return AnswerBusy
 	}

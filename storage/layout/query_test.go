@@ -15,7 +15,7 @@ type world struct {
 }
 
 func newWorld(buckets, overflow uint32) *world {
-	w := &world{table: Table{ID: 42, Place: Place{Chunk: 1, Offset: 64}, Buckets: buckets, Overflow: overflow}, mem: aligned(1 << 16)}
+	w := &world{table: Table{ID: 42, Place: Place{Region: 1, Offset: 64}, Buckets: buckets, Overflow: overflow}, mem: aligned(1 << 16)}
 	w.next = w.table.Offset(buckets + overflow)
 	for i := range buckets + overflow {
 		w.seal(i, 0, 0)
@@ -41,7 +41,7 @@ func (w *world) seal(bucket uint32, flags uint8, chain uint32) {
 
 // put writes an object and a slot for it that has the finger print of key as.
 func (w *world) put(bucket uint32, slot int, key, as, value string, st State) Place {
-	at := Place{Chunk: 1, Offset: w.next}
+	at := Place{Region: 1, Offset: w.next}
 	o := Object{Version: 7, Key: []byte(key), Value: []byte(value)}
 	EncodeObject(w.mem[w.next:], testSeed, at, o)
 	StoreState(w.mem[w.next:], st)

@@ -122,7 +122,7 @@ func (n *node) crash(keep bool) {
 		left = image(n.mem, keep)
 	}
 	st := b.core.Host().Stats()
-	n.s.res.Counts["snapshot installed"] += int(st.SnapshotsGot)
+	n.s.res.Counts["snapshot installed"] += int(st.SnapshotsInstalled)
 	n.s.res.Counts["woken"] += int(st.Wakes)
 	n.s.res.Counts["evicted"] += int(b.core.Evictions())
 	b.dead.Store(true)
@@ -145,7 +145,7 @@ func (n *node) work() bool {
 	kinds := []struct {
 		name string
 		step func() bool
-	}{{"write", st.Write}, {"apply", st.Apply}, {"work", st.Work}, {"late", st.SendLate}, {"truncate", st.Truncate}}
+	}{{"write", st.Write}, {"apply", st.Apply}, {"work", st.Work}, {"late", st.SendDeferred}, {"truncate", st.Truncate}}
 	at := s.rnd.IntN(len(kinds))
 	for i := range kinds {
 		k := kinds[(at+i)%len(kinds)]
