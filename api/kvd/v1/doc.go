@@ -1,6 +1,6 @@
-// Package kvdv1 is the gRPC contract of kvd and the content of its Raft log
-// entries. The generated code is checked in; a test tells when it is not current
-// (go generate ./api/kvd/v1 makes it so).
+// Package kvdv1 defines kvd's gRPC API and the format of its Raft log entries.
+//
+// The generated code is checked in. Run "go generate ./api/kvd/v1" after editing a .proto file.
 package kvdv1
 
 //go:generate go -C ../../.. run ./internal/tools/genproto
