@@ -69,7 +69,7 @@ func (l *life) leaders(ctx context.Context, voters int) (map[uint32]*kvdv1.Shard
 		case s != 0 && (len(r.GetVoters()) != voters || len(r.GetVotersOutgoing())+len(r.GetLearners()) > 0):
 			return nil, fmt.Errorf("shard %d has voters %v, outgoing %v and learners %v: want %d voters", s, r.GetVoters(), r.GetVotersOutgoing(), r.GetLearners(), voters)
 		}
-		for _, o := range r.GetOthers() {
+		for _, o := range r.GetFollowers() {
 			if !o.GetActive() || o.GetSnapshot() || o.GetMatch()+lagAllowed < r.GetLastIndex() {
 				return nil, fmt.Errorf("shard %d: node %d has the log up to %d of %d, active %v, waiting for a snapshot %v", s, o.GetNodeId(), o.GetMatch(), r.GetLastIndex(), o.GetActive(), o.GetSnapshot())
 			}

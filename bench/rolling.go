@@ -135,8 +135,8 @@ func (l *life) drain(ctx context.Context, id uint64) error {
 	}
 	err := await(ctx, fmt.Sprintf("node %d holds nothing", id), func(ctx context.Context) error {
 		m, err := l.member(ctx, id)
-		if err == nil && (m.GetReplicas() > 0 || m.GetLeads() > 0) {
-			err = fmt.Errorf("it has %d replicas and leads %d shards", m.GetReplicas(), m.GetLeads())
+		if err == nil && (m.GetReplicas() > 0 || m.GetLeaders() > 0) {
+			err = fmt.Errorf("it has %d replicas and leads %d shards", m.GetReplicas(), m.GetLeaders())
 		}
 		return err
 	})

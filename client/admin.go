@@ -435,10 +435,10 @@ func decodeNamespace(n *kvdv1.NamespaceInfo) Namespace {
 		DefaultTTL: time.Duration(n.GetDefaultTtlMs()) * time.Millisecond, QuotaBytes: n.GetQuotaBytes(),
 		RequireTLS: n.GetRequireTls(), PlaintextReads: n.GetPlaintextReads(),
 	}
-	switch n.GetDefaultLevel() {
-	case kvdv1.ReadLevel_READ_LEVEL_SESSION:
+	switch n.GetDefaultConsistency() {
+	case kvdv1.Consistency_CONSISTENCY_SESSION:
 		ns.DefaultLevel = Session
-	case kvdv1.ReadLevel_READ_LEVEL_STALE:
+	case kvdv1.Consistency_CONSISTENCY_STALE:
 		ns.DefaultLevel = Stale
 	default:
 		ns.DefaultLevel = Linearizable

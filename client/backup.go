@@ -89,7 +89,7 @@ func (e *Export) Next(ctx context.Context) ([]*kvdv1.BackupItem, error) {
 		switch {
 		case ctx.Err() != nil:
 			return nil, ctx.Err()
-		case reasonOf(err) == kvdv1.ErrorDetail_REASON_SESSION_GONE || errors.Is(err, ErrUnavailable) && time.Since(began) > lost:
+		case reasonOf(err) == kvdv1.ErrorDetail_REASON_SESSION_CLOSED || errors.Is(err, ErrUnavailable) && time.Since(began) > lost:
 			return nil, fmt.Errorf("shard %d: %w (%v)", e.Shard.GetShard(), ErrExportGone, err)
 		case !errors.Is(err, ErrUnavailable):
 			return nil, fmt.Errorf("export shard %d: %w", e.Shard.GetShard(), err)

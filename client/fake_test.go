@@ -338,7 +338,7 @@ func (n *fakeNode) show(s uint32, key string, v fakeValue) *kvdv1.Location {
 	rec := n.readRecord(s)
 	rec.Applied = v.version
 	n.writeRecord(s, rec)
-	return &kvdv1.Location{BootId: n.boot, LayoutGen: rec.LayoutGen, Chunk: at.Region, Offset: at.Offset, Length: uint32(size)}
+	return &kvdv1.Location{BootId: n.boot, LayoutGen: rec.LayoutGen, Region: at.Region, Offset: at.Offset, Length: uint32(size)}
 }
 
 func (n *fakeNode) insert(t *fakeTable, number uint32, entry layout.Slot) {
@@ -549,7 +549,7 @@ func (n *fakeNode) Get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetRe
 	defer n.c.mu.Unlock()
 	n.c.fallback = req.GetFallback()
 	s := n.c.shardOf(string(req.GetKey()))
-	if req.GetLevel() != kvdv1.ReadLevel_READ_LEVEL_LINEARIZABLE {
+	if req.GetConsistency() != kvdv1.Consistency_CONSISTENCY_LINEARIZABLE {
 		return n.getWeak(s, req)
 	}
 	if err := n.leadsLocked(s); err != nil {
@@ -563,7 +563,7 @@ func (n *fakeNode) Get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetRe
 // getWeak reads what this node has, at the levels below linearizable.
 func (n *fakeNode) getWeak(s uint32, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
 	rec := n.readRecord(s)
-	if req.GetLevel() == kvdv1.ReadLevel_READ_LEVEL_SESSION && rec.Applied < req.GetMinApplied() {
+	if req.GetConsistency() == kvdv1.Consistency_CONSISTENCY_SESSION && rec.Applied < req.GetMinApplied() {
 		return nil, failWith(codes.Unavailable, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY})
 	}
 	n.c.gets++
@@ -728,7 +728,7 @@ func (n *fakeNode) OpenWriter(_ context.Context, req *kvdv1.OpenWriterRequest) (
 func (n *fakeNode) List(_ context.Context, req *kvdv1.ListRequest) (*kvdv1.ListResponse, error) {
 	n.c.mu.Lock()
 	defer n.c.mu.Unlock()
-	if err := n.leadsLocked(req.GetShard()); err != nil && req.GetLevel() != kvdv1.ReadLevel_READ_LEVEL_STALE {
+	if err := n.leadsLocked(req.GetShard()); err != nil && req.GetConsistency() != kvdv1.Consistency_CONSISTENCY_STALE {
 		return nil, err
 	}
 	var keys []string

@@ -27,9 +27,9 @@ const (
 // Without a deadline in ctx each page is bounded by Config.CallTimeout.
 func (c *Client) List(ctx context.Context, prefix []byte, opts ...ListOption) iter.Seq2[Item, error] {
 	o := mergeListOptions(opts)
-	level := kvdv1.ReadLevel_READ_LEVEL_LINEARIZABLE
+	level := kvdv1.Consistency_CONSISTENCY_LINEARIZABLE
 	if o.level == Stale || o.level == LevelDefault && c.cfg.Level == Stale {
-		level = kvdv1.ReadLevel_READ_LEVEL_STALE
+		level = kvdv1.Consistency_CONSISTENCY_STALE
 	}
 	return func(yield func(Item, error) bool) {
 		pages, err := c.firstPages(ctx, prefix, o, level)
@@ -86,7 +86,7 @@ func mergeListOptions(opts []ListOption) ListOption {
 }
 
 // firstPages asks every shard and returns those that have something.
-func (c *Client) firstPages(ctx context.Context, prefix []byte, o ListOption, level kvdv1.ReadLevel) (pageHeap, error) {
+func (c *Client) firstPages(ctx context.Context, prefix []byte, o ListOption, level kvdv1.Consistency) (pageHeap, error) {
 	k := c.cluster()
 	all := make([]*pager, k.shards)
 	g, gctx := errgroup.WithContext(ctx)
@@ -94,7 +94,7 @@ func (c *Client) firstPages(ctx context.Context, prefix []byte, o ListOption, le
 	for i := range all {
 		all[i] = &pager{c: c, sh: &k.shard[i+1], req: &kvdv1.ListRequest{
 			NamespaceId: k.namespace, Shard: uint32(i + 1), Prefix: prefix, StartAfter: o.startAfter,
-			Limit: uint32(o.pageSize), Level: level, KeysOnly: o.keysOnly,
+			Limit: uint32(o.pageSize), Consistency: level, KeysOnly: o.keysOnly,
 		}}
 		g.Go(func() error { return all[i].fetch(gctx) })
 	}
@@ -130,7 +130,7 @@ func (p *pager) fetch(ctx context.Context) error {
 			return rpcFailed(r.addr, err)
 		}
 		var err error
-		if p.req.GetLevel() == kvdv1.ReadLevel_READ_LEVEL_STALE {
+		if p.req.GetConsistency() == kvdv1.Consistency_CONSISTENCY_STALE {
 			err = p.askReplicas(ctx, ask)
 		} else {
 			call := leaderCall{c: p.c, sh: p.sh, op: "list"}
@@ -139,7 +139,7 @@ func (p *pager) fetch(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if p.req.GetLevel() == kvdv1.ReadLevel_READ_LEVEL_LINEARIZABLE {
+		if p.req.GetConsistency() == kvdv1.Consistency_CONSISTENCY_LINEARIZABLE {
 			raise(&p.sh.index, resp.GetApplied())
 		}
 		p.take(resp)

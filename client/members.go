@@ -23,7 +23,7 @@ func (a *Admin) Members(ctx context.Context) ([]*kvdv1.MemberStatus, error) {
 	defer a.mu.Unlock()
 	for _, m := range list {
 		switch n := m.GetNode(); {
-		case n.GetState() == kvdv1.NodeState_NODE_STATE_GONE:
+		case n.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED:
 			delete(a.mu.members, n.GetNodeId())
 		case n.GetAddress() != "":
 			a.mu.members[n.GetNodeId()] = n.GetAddress()

@@ -211,7 +211,7 @@ func (n *node) await(life context.Context, s *session) (next *session, err error
 // nil where the stream is of no use either.
 func (n *node) replace(life context.Context, s *session, err error) (*session, error) {
 	s.end()
-	if s.conn == nil || reasonOf(err) == kvdv1.ErrorDetail_REASON_SESSION_GONE || life.Err() != nil {
+	if s.conn == nil || reasonOf(err) == kvdv1.ErrorDetail_REASON_SESSION_CLOSED || life.Err() != nil {
 		return nil, err
 	}
 	ctx, cancel := context.WithTimeout(life, n.c.cfg.ConnectTimeout)

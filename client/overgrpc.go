@@ -28,7 +28,7 @@ func (r *reading) overGRPC(why reason) (Value, error) {
 	}
 	var err error
 	if r.level == Linearizable {
-		req.Level = kvdv1.ReadLevel_READ_LEVEL_LINEARIZABLE
+		req.Consistency = kvdv1.Consistency_CONSISTENCY_LINEARIZABLE
 		call := leaderCall{c: r.c, sh: sh, op: "get"}
 		err = call.run(r.ctx, ask)
 	} else {
@@ -85,9 +85,9 @@ func (r *reading) askReplicas(req *kvdv1.GetRequest, ask func(ctx context.Contex
 	pauses := r.c.newBackOff(r.g.sh.id)
 	for round := 0; ; round++ {
 		// Anew in each round: the session may have gone up.
-		if req.Level = kvdv1.ReadLevel_READ_LEVEL_STALE; r.level == Session || r.lag.set {
+		if req.Consistency = kvdv1.Consistency_CONSISTENCY_STALE; r.level == Session || r.lag.set {
 			// A bound of a stale read is an index, too.
-			req.Level, req.MinApplied = kvdv1.ReadLevel_READ_LEVEL_SESSION, r.needed()
+			req.Consistency, req.MinApplied = kvdv1.Consistency_CONSISTENCY_SESSION, r.needed()
 		}
 		for _, n := range r.replicaNodes() {
 			if err := r.alive(); err != nil {
@@ -160,7 +160,7 @@ func (c *Client) learnLocation(sh *shard, h layout.KeyHash, n *node, l *kvdv1.Lo
 	if l == nil || s == nil || s.conn == nil || l.GetBootId() != s.boot {
 		return
 	}
-	at := layout.Place{Region: l.GetChunk(), Offset: l.GetOffset()}
+	at := layout.Place{Region: l.GetRegion(), Offset: l.GetOffset()}
 	if at.Region == 0 || at.Region > layout.MaxRegion || at.Offset%layout.Unit != 0 ||
 		l.GetLength() <= layout.HeaderSize || l.GetLength() > layout.MaxObjectSize {
 		return

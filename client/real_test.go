@@ -121,7 +121,7 @@ func (r *realSide) show(s uint32, key string, v fakeValue) *kvdv1.Location {
 		return nil
 	}
 	return &kvdv1.Location{
-		BootId: r.records[s].Load().BootID, LayoutGen: l.LayoutGen, Chunk: l.Place.Region, Offset: l.Place.Offset, Length: uint32(l.Length),
+		BootId: r.records[s].Load().BootID, LayoutGen: l.LayoutGen, Region: l.Place.Region, Offset: l.Place.Offset, Length: uint32(l.Length),
 	}
 }
 
@@ -134,7 +134,7 @@ func (r *realSide) describe(s uint32, l *kvdv1.LocalReplica) {
 	l.Slot = r.records[s].Slot()
 	if t, gen, ok := r.shards[s].Table(); ok {
 		l.Table = &kvdv1.IndexTable{
-			LayoutGen: gen, TableId: t.ID, Chunk: t.Place.Region, Offset: t.Place.Offset, Buckets: t.Buckets, Overflow: t.Overflow,
+			LayoutGen: gen, TableId: t.ID, Region: t.Place.Region, Offset: t.Place.Offset, Buckets: t.Buckets, Overflow: t.Overflow,
 		}
 	}
 }

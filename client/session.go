@@ -409,7 +409,7 @@ func (s *session) fetchRoutes(ctx context.Context, shards []uint32) error {
 	resp, err := s.remote.access.Routes(ctx, &kvdv1.RoutesRequest{SessionId: s.id, Shards: shards})
 	if err != nil {
 		err = rpcFailed(s.remote.addr, err)
-		if reasonOf(err) == kvdv1.ErrorDetail_REASON_SESSION_GONE {
+		if reasonOf(err) == kvdv1.ErrorDetail_REASON_SESSION_CLOSED {
 			s.fail(err)
 		}
 		return err
@@ -467,7 +467,7 @@ func decodeRoute(r *kvdv1.Route) *replicaInfo {
 	if t := l.GetTable(); t != nil && t.GetBuckets() > 0 && t.GetOverflow() <= layout.MaxOverflow {
 		info.tableGen = t.GetLayoutGen()
 		info.table = layout.Table{
-			ID: t.GetTableId(), Place: layout.Place{Region: t.GetChunk(), Offset: t.GetOffset()},
+			ID: t.GetTableId(), Place: layout.Place{Region: t.GetRegion(), Offset: t.GetOffset()},
 			Buckets: t.GetBuckets(), Overflow: t.GetOverflow(),
 		}
 	}

@@ -271,7 +271,7 @@ func TestTokenFile(t *testing.T) {
 	w.set("kvd_2_b") // and what is open ends, as at a node that revoked the token
 	end := func() {
 		for _, s := range f.c.liveSessions() {
-			s.fail(fmt.Errorf("over: %w", &rpcError{class: ErrUnavailable, detail: &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_SESSION_GONE}}))
+			s.fail(fmt.Errorf("over: %w", &rpcError{class: ErrUnavailable, detail: &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_SESSION_CLOSED}}))
 		}
 	}
 	end()

@@ -33,7 +33,7 @@ func (n *fakeNode) routeLocked(s uint32) *kvdv1.Route {
 	}
 	if t := n.tables[s]; t != nil {
 		r.Local.Table = &kvdv1.IndexTable{
-			LayoutGen: rec.LayoutGen, TableId: t.t.ID, Chunk: t.t.Place.Region, Offset: t.t.Place.Offset,
+			LayoutGen: rec.LayoutGen, TableId: t.t.ID, Region: t.t.Place.Region, Offset: t.t.Place.Offset,
 			Buckets: t.t.Buckets, Overflow: t.t.Overflow,
 		}
 	}

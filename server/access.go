@@ -127,7 +127,7 @@ func (s *session) isClosed() bool {
 	return s.mu.closed
 }
 
-var errSessionGone = fail(kvdv1.ErrorDetail_REASON_SESSION_GONE, "this session does not exist here (any more): open a new one")
+var errSessionGone = fail(kvdv1.ErrorDetail_REASON_SESSION_CLOSED, "this session does not exist here (any more): open a new one")
 
 // sessions of a node.
 type sessions struct {
@@ -433,7 +433,7 @@ func (n *Node) route(number, namespace uint32) *kvdv1.Route {
 	if sp := sh.space(namespace); sp != nil {
 		if t, gen, ok := sp.Table(); ok {
 			r.Local.Table = &kvdv1.IndexTable{
-				LayoutGen: gen, TableId: t.ID, Chunk: t.Place.Region, Offset: t.Place.Offset,
+				LayoutGen: gen, TableId: t.ID, Region: t.Place.Region, Offset: t.Place.Offset,
 				Buckets: t.Buckets, Overflow: t.Overflow,
 			}
 		}
@@ -445,7 +445,7 @@ func (n *Node) route(number, namespace uint32) *kvdv1.Route {
 func (n *Node) members() (ms []*kvdv1.Member, version uint64) {
 	known := n.directory()
 	for _, m := range known.nodes {
-		if m.GetState() == kvdv1.NodeState_NODE_STATE_GONE {
+		if m.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
 			continue
 		}
 		addr := m.GetAddress()

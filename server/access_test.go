@@ -107,9 +107,9 @@ func read(conn rdma.Conn, region uint32, offset uint64, length int) ([]byte, err
 }
 
 func readObject(t testing.TB, conn rdma.Conn, seed uint64, l *kvdv1.Location) layout.Object {
-	b, err := read(conn, l.GetChunk(), l.GetOffset(), int(l.GetLength()))
+	b, err := read(conn, l.GetRegion(), l.GetOffset(), int(l.GetLength()))
 	require.NoError(t, err)
-	o, verdict := layout.DecodeObject(b, seed, layout.Place{Region: l.GetChunk(), Offset: l.GetOffset()})
+	o, verdict := layout.DecodeObject(b, seed, layout.Place{Region: l.GetRegion(), Offset: l.GetOffset()})
 	require.Equal(t, layout.Valid, verdict)
 	require.Equal(t, layout.StateLive, o.State)
 	return o
@@ -142,7 +142,7 @@ func TestSessionLifetime(t *testing.T) {
 			}
 			o := readObject(t, conn, s.opened.GetHashSeed(), w.GetLocation())
 			require.Equal(t, "key=value", string(o.Key)+"="+string(o.Value))
-			_, err = read(conn, w.GetLocation().GetChunk()+40, 0, 8)
+			_, err = read(conn, w.GetLocation().GetRegion()+40, 0, 8)
 			require.Error(t, err, "no such region")
 
 			s.close()
@@ -154,7 +154,7 @@ func TestSessionLifetime(t *testing.T) {
 				return c.nodes[0].export.stats()[p.Name()].Connections == 0
 			})
 			_, err = s.access.Regions(testContext(t), &kvdv1.RegionsRequest{SessionId: s.opened.GetSessionId(), Transport: p.Name()})
-			requireReason(t, err, kvdv1.ErrorDetail_REASON_SESSION_GONE)
+			requireReason(t, err, kvdv1.ErrorDetail_REASON_SESSION_CLOSED)
 		})
 	}
 }
@@ -176,9 +176,9 @@ func TestNamespacesAreApart(t *testing.T) {
 		return w.GetLocation()
 	}
 	atA, atB := put(1, "key", "of a"), put(b, "key", "of b")
-	require.Equal(t, atA.GetChunk(), atB.GetChunk(), "the control: the same number")
+	require.Equal(t, atA.GetRegion(), atB.GetRegion(), "the control: the same number")
 	far := atB
-	for i := 0; far.GetChunk() == atA.GetChunk(); i++ {
+	for i := 0; far.GetRegion() == atA.GetRegion(); i++ {
 		far = put(b, fmt.Sprint("big", i), string(make([]byte, 500_000)))
 	}
 	for _, p := range providers {
@@ -187,11 +187,11 @@ func TestNamespacesAreApart(t *testing.T) {
 		seed := sa.opened.GetHashSeed()
 		require.Equal(t, "of a", string(readObject(t, ca, seed, atA).Value))
 		require.Equal(t, "of b", string(readObject(t, cb, seed, atB).Value))
-		require.NotContains(t, sa.regions(p.Name()), far.GetChunk())
+		require.NotContains(t, sa.regions(p.Name()), far.GetRegion())
 		// Told of b's region by a friend, a's connection gets nothing out of it.
-		reg := sb.regions(p.Name())[far.GetChunk()]
+		reg := sb.regions(p.Name())[far.GetRegion()]
 		_ = ca.AddRegion(rdma.RegionID(reg.GetId()), reg.GetLength(), reg.GetAttr())
-		_, err := read(ca, far.GetChunk(), far.GetOffset(), int(far.GetLength()))
+		_, err := read(ca, far.GetRegion(), far.GetOffset(), int(far.GetLength()))
 		require.Error(t, err, p.Name())
 	}
 }
@@ -209,11 +209,11 @@ func TestAccessIsRefused(t *testing.T) {
 	_, _ = rand.Read(guess)
 	for _, id := range [][]byte{nil, guess, s.opened.GetSessionId()[:15], append([]byte{}, append(s.opened.GetSessionId(), 0)...)} {
 		_, err = s.access.Connect(ctx, &kvdv1.ConnectRequest{SessionId: id, Transport: "tcp"})
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_SESSION_GONE)
+		requireReason(t, err, kvdv1.ErrorDetail_REASON_SESSION_CLOSED)
 		_, err = s.access.Regions(ctx, &kvdv1.RegionsRequest{SessionId: id, Transport: "tcp"})
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_SESSION_GONE)
+		requireReason(t, err, kvdv1.ErrorDetail_REASON_SESSION_CLOSED)
 		_, err = s.access.Routes(ctx, &kvdv1.RoutesRequest{SessionId: id})
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_SESSION_GONE)
+		requireReason(t, err, kvdv1.ErrorDetail_REASON_SESSION_CLOSED)
 	}
 	_, err = s.access.Connect(ctx, &kvdv1.ConnectRequest{SessionId: s.opened.GetSessionId(), Transport: "pigeon"})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
@@ -293,7 +293,7 @@ func TestEndIsAwaited(t *testing.T) {
 	go all.close(s)
 	closing.Wait()
 	_, err = all.get([]byte(s.id), nil)
-	requireReason(t, err, kvdv1.ErrorDetail_REASON_SESSION_GONE)
+	requireReason(t, err, kvdv1.ErrorDetail_REASON_SESSION_CLOSED)
 	over, cancel := context.WithCancel(context.Background())
 	cancel()
 	require.ErrorIs(t, all.awaitOwner(over, ""), context.Canceled)
@@ -326,7 +326,7 @@ func TestAccessLimits(t *testing.T) {
 	_, err = all.open("x", nil, s.namespace)
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_EXHAUSTED)
 	all.close(s)
-	requireReason(t, s.reserve(), kvdv1.ErrorDetail_REASON_SESSION_GONE)
+	requireReason(t, s.reserve(), kvdv1.ErrorDetail_REASON_SESSION_CLOSED)
 	require.False(t, s.add(nil))
 	_, err = all.open("x", nil, s.namespace)
 	require.NoError(t, err)

@@ -94,12 +94,12 @@ func TestStrangerAtMembersAddress(t *testing.T) {
 	// As it is asked itself, by those who say that they are others than they are.
 	to := leader.identity.Load().incarnation()
 	for _, from := range []*kvdv1.Identity{nil, other.nodes[2].self(), {ClusterId: leader.ClusterID(), NodeId: 3, Incarnation: 1}} {
-		_, err = leader.Load(testContext(t), &kvdv1.LoadRequest{From: from, ToIncarnation: to})
+		_, err = leader.GetReplicaStats(testContext(t), &kvdv1.GetReplicaStatsRequest{From: from, ToIncarnation: to})
 		requireReason(t, err, kvdv1.ErrorDetail_REASON_WRONG_CLUSTER)
 		_, err = leader.Configuration(testContext(t), &kvdv1.ConfigurationRequest{From: from, ToIncarnation: to, Shard: 1})
 		requireReason(t, err, kvdv1.ErrorDetail_REASON_WRONG_CLUSTER)
 	}
-	_, err = leader.Load(testContext(t), &kvdv1.LoadRequest{From: leader.self(), ToIncarnation: to + 1})
+	_, err = leader.GetReplicaStats(testContext(t), &kvdv1.GetReplicaStatsRequest{From: leader.self(), ToIncarnation: to + 1})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_WRONG_CLUSTER)
 	for _, n := range c.nodes[:2] {
 		require.Len(t, n.localShards(), shards)

@@ -95,7 +95,7 @@ var rules = map[string]rule{
 	kvdv1.Peer_SnapshotProgress_FullMethodName: {need: needPeer},
 	kvdv1.Peer_Announce_FullMethodName:         {need: needPeer},
 	kvdv1.Peer_Replica_FullMethodName:          {need: needPeer},
-	kvdv1.Peer_Load_FullMethodName:             {need: needPeer},
+	kvdv1.Peer_GetReplicaStats_FullMethodName:  {need: needPeer},
 	kvdv1.Peer_Configuration_FullMethodName:    {need: needPeer},
 	kvdv1.Peer_Join_FullMethodName:             {need: needJoiner},
 
@@ -309,7 +309,7 @@ func (n *Node) peerHosts() []string {
 		add(p.Address)
 	}
 	for _, r := range n.directory().nodes {
-		if r.GetState() != kvdv1.NodeState_NODE_STATE_GONE {
+		if r.GetState() != kvdv1.NodeState_NODE_STATE_REMOVED {
 			add(r.GetAddress())
 		}
 	}

@@ -157,9 +157,9 @@ func TestSessionIsItsOwners(t *testing.T) {
 	require.Equal(t, []string{"tcp"}, s.opened.GetTransports())
 	access := kvdv1.NewAccessClient(g.conns[0])
 	_, err := access.Routes(as(ctx, alsoReads), &kvdv1.RoutesRequest{SessionId: s.opened.GetSessionId()})
-	requireReason(t, err, kvdv1.ErrorDetail_REASON_SESSION_GONE)
+	requireReason(t, err, kvdv1.ErrorDetail_REASON_SESSION_CLOSED)
 	_, err = access.Routes(as(ctx, g.root), &kvdv1.RoutesRequest{SessionId: s.opened.GetSessionId()})
-	requireReason(t, err, kvdv1.ErrorDetail_REASON_SESSION_GONE)
+	requireReason(t, err, kvdv1.ErrorDetail_REASON_SESSION_CLOSED)
 
 	w := openSessionAs(t, g.testCluster, "a", writes)
 	require.False(t, w.opened.GetOneSided())

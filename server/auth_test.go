@@ -218,7 +218,7 @@ var whoMay = map[string][]string{
 	kvdv1.Peer_SnapshotProgress_FullMethodName: {whoNode, whoForwards},
 	kvdv1.Peer_Announce_FullMethodName:         {whoNode, whoForwards},
 	kvdv1.Peer_Replica_FullMethodName:          {whoNode, whoForwards},
-	kvdv1.Peer_Load_FullMethodName:             {whoNode, whoForwards},
+	kvdv1.Peer_GetReplicaStats_FullMethodName:  {whoNode, whoForwards},
 	kvdv1.Peer_Configuration_FullMethodName:    {whoNode, whoForwards},
 	kvdv1.Peer_Join_FullMethodName:             {whoNode, whoForwards},
 
@@ -271,7 +271,7 @@ func TestWhoMay(t *testing.T) {
 			for _, key := range []string{"present", "absent"} {
 				err := callMethod(ctx, g.conns[0], method, a, key, session)
 				why := reasonOf(err)
-				refused := why == kvdv1.ErrorDetail_REASON_DENIED || why == kvdv1.ErrorDetail_REASON_UNAUTHENTICATED || why == kvdv1.ErrorDetail_REASON_SESSION_GONE
+				refused := why == kvdv1.ErrorDetail_REASON_DENIED || why == kvdv1.ErrorDetail_REASON_UNAUTHENTICATED || why == kvdv1.ErrorDetail_REASON_SESSION_CLOSED
 				require.Equal(t, slices.Contains(allowed, who), !refused, "%s as %s: %v", method, who, err)
 				if !refused {
 					continue
@@ -281,7 +281,7 @@ func TestWhoMay(t *testing.T) {
 				case slices.Contains([]string{whoNobody, whoWrong, whoGarbled, whoExpired, whoRevoked, whoNode, whoForwards}, who) && rules[method].need != needPeer && rules[method].need != needJoiner:
 					want = kvdv1.ErrorDetail_REASON_UNAUTHENTICATED
 				case rules[method].need == needSession:
-					want = kvdv1.ErrorDetail_REASON_SESSION_GONE
+					want = kvdv1.ErrorDetail_REASON_SESSION_CLOSED
 				}
 				if who != whoForwards {
 					requireReason(t, err, want, method, who)
@@ -384,8 +384,8 @@ func callMethod(ctx context.Context, conn *grpc.ClientConn, method string, names
 		_, err = nodes.Join(ctx, &kvdv1.JoinRequest{})
 	case kvdv1.Peer_Replica_FullMethodName:
 		_, err = nodes.Replica(ctx, &kvdv1.ReplicaRequest{})
-	case kvdv1.Peer_Load_FullMethodName:
-		_, err = nodes.Load(ctx, &kvdv1.LoadRequest{})
+	case kvdv1.Peer_GetReplicaStats_FullMethodName:
+		_, err = nodes.GetReplicaStats(ctx, &kvdv1.GetReplicaStatsRequest{})
 	case kvdv1.Peer_Configuration_FullMethodName:
 		_, err = nodes.Configuration(ctx, &kvdv1.ConfigurationRequest{})
 	case kvdv1.Peer_Announce_FullMethodName:

@@ -139,7 +139,7 @@ func (b *backups) get(id uint64, c *caller) (*export, error) {
 	return x, nil
 }
 
-var errExportGone = fail(kvdv1.ErrorDetail_REASON_SESSION_GONE, "this export does not exist here (any more): open a new one")
+var errExportGone = fail(kvdv1.ErrorDetail_REASON_SESSION_CLOSED, "this export does not exist here (any more): open a new one")
 
 // OpenExport implements kvdv1.BackupServer.
 func (b *backups) OpenExport(ctx context.Context, req *kvdv1.OpenExportRequest) (*kvdv1.OpenExportResponse, error) {
@@ -154,7 +154,7 @@ func (b *backups) OpenExport(ctx context.Context, req *kvdv1.OpenExportRequest) 
 	if err != nil {
 		return nil, err
 	}
-	term, err := n.readBarrier(ctx, sh, g, kvdv1.ReadLevel_READ_LEVEL_LINEARIZABLE, 0)
+	term, err := n.readBarrier(ctx, sh, g, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE, 0)
 	if err != nil {
 		return nil, err
 	}
@@ -292,8 +292,8 @@ func (b *backups) Import(ctx context.Context, req *kvdv1.ImportRequest) (*kvdv1.
 }
 
 func importedApplied(r *kvdv1.ImportResponse) *uint64 { return &r.Applied }
-func importedSame(r *kvdv1.ImportResponse) *uint64    { return &r.Same }
-func importedOther(r *kvdv1.ImportResponse) *uint64   { return &r.Other }
+func importedSame(r *kvdv1.ImportResponse) *uint64    { return &r.Identical }
+func importedOther(r *kvdv1.ImportResponse) *uint64   { return &r.Conflicting }
 func importedExpired(r *kvdv1.ImportResponse) *uint64 { return &r.Expired }
 
 // importItem puts one key, if it is absent, and tells what to count.

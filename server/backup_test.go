@@ -109,7 +109,7 @@ func TestExport(t *testing.T) {
 		_, err = c.backup(leader).CloseExport(ctx, &kvdv1.CloseExportRequest{ExportId: e.GetExportId()})
 		require.NoError(t, err)
 		_, err = c.backup(leader).ReadExport(ctx, &kvdv1.ReadExportRequest{ExportId: e.GetExportId()})
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_SESSION_GONE)
+		requireReason(t, err, kvdv1.ErrorDetail_REASON_SESSION_CLOSED)
 	}
 }
 
@@ -163,10 +163,10 @@ func TestImport(t *testing.T) {
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER)
 	r, err := c.backup(leader).Import(ctx, req)
 	require.NoError(t, err)
-	require.Equal(t, []uint64{501, 0, 1, 1}, []uint64{r.GetApplied(), r.GetSame(), r.GetOther(), r.GetExpired()})
+	require.Equal(t, []uint64{501, 0, 1, 1}, []uint64{r.GetApplied(), r.GetIdentical(), r.GetConflicting(), r.GetExpired()})
 	r, err = c.backup(leader).Import(ctx, req)
 	require.NoError(t, err)
-	require.Equal(t, []uint64{0, 501, 1, 1}, []uint64{r.GetApplied(), r.GetSame(), r.GetOther(), r.GetExpired()})
+	require.Equal(t, []uint64{0, 501, 1, 1}, []uint64{r.GetApplied(), r.GetIdentical(), r.GetConflicting(), r.GetExpired()})
 	g, err := c.get("lives")
 	require.NoError(t, err)
 	require.Equal(t, hour, g.GetExpiresUnixMs())

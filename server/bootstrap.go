@@ -62,7 +62,7 @@ func drawManifest(cfg Config, grows bool) *kvdv1.Manifest {
 	sort.Slice(m.Nodes, func(i, j int) bool { return m.Nodes[i].NodeId < m.Nodes[j].NodeId })
 	m.Replication = min(cfg.Replication, oddAtMost(uint32(len(m.Nodes))))
 	if m.Replication < cfg.Replication && grows {
-		m.WantedReplication = cfg.Replication
+		m.TargetReplication = cfg.Replication
 	}
 	return m
 }
@@ -77,8 +77,8 @@ func checkManifest(m *kvdv1.Manifest) error {
 		return fmt.Errorf("%d shards: want 1 to %d", m.GetShards(), maxShards)
 	case m.GetReplication()%2 == 0 || m.GetReplication() > maxReplication || int(m.GetReplication()) > len(m.GetNodes()):
 		return fmt.Errorf("replication %d over %d nodes: want an odd number up to %d and to the number of nodes", m.GetReplication(), len(m.GetNodes()), maxReplication)
-	case m.GetWantedReplication() != 0 && (m.GetWantedReplication()%2 == 0 || m.GetWantedReplication() > maxReplication || m.GetWantedReplication() <= m.GetReplication()):
-		return fmt.Errorf("replication %d that is to become %d: want an odd number up to %d that is larger", m.GetReplication(), m.GetWantedReplication(), maxReplication)
+	case m.GetTargetReplication() != 0 && (m.GetTargetReplication()%2 == 0 || m.GetTargetReplication() > maxReplication || m.GetTargetReplication() <= m.GetReplication()):
+		return fmt.Errorf("replication %d that is to become %d: want an odd number up to %d that is larger", m.GetReplication(), m.GetTargetReplication(), maxReplication)
 	}
 	seen := map[uint64]bool{}
 	for _, n := range m.GetNodes() {
@@ -460,7 +460,7 @@ func (n *Node) askPeers(ctx context.Context, id *identity) (heard string, sure b
 			return "", false, fmt.Errorf("%w: %s", ErrRefused, status.Convert(err).Message())
 		}
 		n.learn(r.GetNodesIndex(), r.GetNodes())
-		if mine := findNode(r.GetNodes(), id.nodeID); mine.GetState() == kvdv1.NodeState_NODE_STATE_GONE {
+		if mine := findNode(r.GetNodes(), id.nodeID); mine.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
 			return "", false, fmt.Errorf("%w: %s", ErrRefused, goneAdvice(mine))
 		}
 		if got := r.GetRecordedIncarnation(); got == 0 && r.GetNodesIndex() < n.directory().index {
@@ -550,7 +550,7 @@ func (n *Node) Activate(_ context.Context, req *kvdv1.ActivateRequest) (*kvdv1.A
 
 // self is how this node introduces itself.
 func (n *Node) self() *kvdv1.Identity {
-	s := &kvdv1.Identity{NodeId: n.id(), BootId: n.bootID, Protocol: protocol, Needs: n.needs()}
+	s := &kvdv1.Identity{NodeId: n.id(), BootId: n.bootID, Protocol: protocol, MinProtocol: n.needs()}
 	if id := n.identity.Load(); id != nil {
 		s.ClusterId, s.Incarnation = id.manifest.GetClusterId(), id.incarnation()
 	}

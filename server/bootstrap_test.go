@@ -391,7 +391,7 @@ func TestReplicationGrowsWithNamedNodes(t *testing.T) {
 	require.Contains(t, log.String(), "nodes=2 wanted=3 possible=1")
 	for _, n := range c.nodes {
 		m := n.identity.Load().manifest
-		require.Equal(t, []uint32{1, 3}, []uint32{m.GetReplication(), m.GetWantedReplication()})
+		require.Equal(t, []uint32{1, 3}, []uint32{m.GetReplication(), m.GetTargetReplication()})
 	}
 	eventually(t, "one replica of each", func() bool {
 		return c.spread(shards, func(v []uint64) bool { return len(v) == 1 })
@@ -413,7 +413,7 @@ func TestReplicationBesideOldVersion(t *testing.T) {
 			require.Error(t, c.start(0), "who answers does not adopt")
 		})
 		m := readIdentity(t, c.cfgs[0].DataDir).manifest
-		require.Equal(t, []uint32{1, x.wanted}, []uint32{m.GetReplication(), m.GetWantedReplication()})
+		require.Equal(t, []uint32{1, x.wanted}, []uint32{m.GetReplication(), m.GetTargetReplication()})
 	}
 }
 
@@ -425,6 +425,6 @@ func TestDrawnReplication(t *testing.T) {
 		cfg.Replication = x.replication
 		m := drawManifest(cfg.withDefaults(), true)
 		require.NoError(t, checkManifest(m))
-		require.Equal(t, []uint32{x.has, x.wanted}, []uint32{m.GetReplication(), m.GetWantedReplication()}, "%+v", x)
+		require.Equal(t, []uint32{x.has, x.wanted}, []uint32{m.GetReplication(), m.GetTargetReplication()}, "%+v", x)
 	}
 }

@@ -40,7 +40,7 @@ func (n *Node) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.Statu
 	r.ReadOnly = r.GetReadOnlyReason() != ""
 	r.ShardCount = id.manifest.GetShards()
 	r.Replication = uint32(n.replication(id.manifest, n.registry.able()))
-	r.WantedReplication = max(id.manifest.GetReplication(), id.manifest.GetWantedReplication())
+	r.TargetReplication = max(id.manifest.GetReplication(), id.manifest.GetTargetReplication())
 	a := n.arena.Stats()
 	r.Arena = &kvdv1.ArenaStatus{
 		LimitBytes: n.cfg.ArenaBytes, RegisteredBytes: a.RegisteredBytes, UsedBytes: a.UsedBytes, ObjectBytes: a.ObjectBytes,

@@ -209,7 +209,7 @@ func (d *dataDir) saveIdentity(id *identity) error {
 	if id.joined != 0 {
 		j.Format, j.Joined = identityFormat, fmt.Sprintf("%016x", id.joined)
 	}
-	if id.manifest.GetWantedReplication() != 0 {
+	if id.manifest.GetTargetReplication() != 0 {
 		j.Format = identityFormat // an older kvd does not know the field
 	}
 	j.Sum = j.sum()

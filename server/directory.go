@@ -72,7 +72,7 @@ func (n *Node) learn(index uint64, nodes []*kvdv1.NodeRecord) {
 	if n.hosting.Load() && n.core == nil {
 		n.peers.greet()
 	}
-	if mine := next.find(n.id()); mine.GetState() == kvdv1.NodeState_NODE_STATE_GONE && n.hosting.Load() {
+	if mine := next.find(n.id()); mine.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED && n.hosting.Load() {
 		n.fail(fmt.Errorf("%w: %s", ErrRefused, goneAdvice(mine)))
 	}
 	select {
@@ -95,7 +95,7 @@ func (n *Node) others() []PeerConfig {
 		}
 	}
 	for _, r := range n.directory().nodes {
-		if id := r.GetNodeId(); !seen[id] && r.GetState() != kvdv1.NodeState_NODE_STATE_GONE {
+		if id := r.GetNodeId(); !seen[id] && r.GetState() != kvdv1.NodeState_NODE_STATE_REMOVED {
 			seen[id] = true
 			if addr, ok := n.peers.addressOf(raft.NodeID(id)); ok {
 				all = append(all, PeerConfig{NodeID: id, Address: addr})

@@ -113,7 +113,7 @@ func (n *Node) gossipProof(incarnation uint64) ([]byte, error) {
 // checkGossipKey refuses a node that would join and then not be heard in gossip. Later a
 // node may have another key than others for a while: keys are changed node by node.
 func (n *Node) checkGossipKey(req *kvdv1.JoinRequest) error {
-	if n.cfg.Gossip.Listen == "" || !req.GetGossips() {
+	if n.cfg.Gossip.Listen == "" || !req.GetGossipEnabled() {
 		return nil
 	}
 	mine, err := n.gossipProof(req.GetNode().GetIncarnation())
@@ -316,7 +316,7 @@ func (gs *gossiper) admit(m gossip.Meta) error {
 		return nil
 	case r.GetIncarnation() != m.Incarnation:
 		return fmt.Errorf("node %d has incarnation %016x, recorded is %016x: its directory is a copy or was made anew; an id is never used twice", m.NodeID, m.Incarnation, r.GetIncarnation())
-	case r.GetState() == kvdv1.NodeState_NODE_STATE_GONE:
+	case r.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED:
 		return fmt.Errorf("node %d has left the cluster", m.NodeID)
 	}
 	return nil
@@ -419,7 +419,7 @@ func (s gossipService) Liveness(context.Context, *kvdv1.LivenessRequest) (*kvdv1
 	r := &kvdv1.LivenessResponse{Enabled: true}
 	zone, rack, host := n.domains()
 	r.Nodes = append(r.Nodes, &kvdv1.NodeLiveness{
-		NodeId: n.id(), State: kvdv1.LivenessState_LIVENESS_STATE_ALIVE, SinceUnixMs: n.started.UnixMilli(), HeardUnixMs: n.cfg.Clock.Now().UnixMilli(),
+		NodeId: n.id(), State: kvdv1.LivenessState_LIVENESS_STATE_ALIVE, SinceUnixMs: n.started.UnixMilli(), LastSeenUnixMs: n.cfg.Clock.Now().UnixMilli(),
 		Address: n.advertise, GossipAddress: gs.g.Addr().String(), Version: n.cfg.Version, Zone: zone, Rack: rack, Host: host, Transports: n.export.names(),
 	})
 	for _, m := range gs.g.Members() {
@@ -429,7 +429,7 @@ func (s gossipService) Liveness(context.Context, *kvdv1.LivenessRequest) (*kvdv1
 	}
 	for _, rec := range n.directory().nodes {
 		heard := slices.ContainsFunc(r.GetNodes(), func(l *kvdv1.NodeLiveness) bool { return l.GetNodeId() == rec.GetNodeId() })
-		if !heard && rec.GetState() != kvdv1.NodeState_NODE_STATE_GONE {
+		if !heard && rec.GetState() != kvdv1.NodeState_NODE_STATE_REMOVED {
 			r.Nodes = append(r.Nodes, &kvdv1.NodeLiveness{NodeId: rec.GetNodeId(), Address: rec.GetAddress(), Zone: rec.GetZone(), Rack: rec.GetRack(), Host: rec.GetHost()})
 		}
 	}
@@ -447,7 +447,7 @@ func livenessOf(m gossip.Member) *kvdv1.NodeLiveness {
 		Version: m.Version, Zone: m.Zone, Rack: m.Rack, Host: m.Host, Transports: m.Transports,
 	}
 	if !m.Heard.IsZero() {
-		l.HeardUnixMs = m.Heard.UnixMilli()
+		l.LastSeenUnixMs = m.Heard.UnixMilli()
 	}
 	return l
 }

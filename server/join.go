@@ -131,7 +131,7 @@ func (n *Node) join(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	req := &kvdv1.JoinRequest{Node: n.myRecord(), BootId: n.bootID, Gossips: n.cfg.Gossip.Listen != ""}
+	req := &kvdv1.JoinRequest{Node: n.myRecord(), BootId: n.bootID, GossipEnabled: n.cfg.Gossip.Listen != ""}
 	req.Node.Incarnation = inc
 	if req.GossipProof, err = n.gossipProof(inc); err != nil {
 		return err
@@ -353,10 +353,10 @@ func (n *Node) joinHere(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.Joi
 	if err != nil {
 		return nil, err
 	}
-	if s := r.node.GetState(); s == kvdv1.NodeState_NODE_STATE_DECOMMISSIONED || s == kvdv1.NodeState_NODE_STATE_GONE {
+	if s := r.node.GetState(); s == kvdv1.NodeState_NODE_STATE_DECOMMISSIONING || s == kvdv1.NodeState_NODE_STATE_REMOVED {
 		return nil, fail(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, "%s", goneAdvice(r.node))
 	}
-	if n.cfg.Gossip.Listen != "" && !req.GetGossips() {
+	if n.cfg.Gossip.Listen != "" && !req.GetGossipEnabled() {
 		n.log.Warn("a node joins that does not gossip, as this one does: give it gossip-listen, and the gossip-key-file that the others have", "member", r.node.GetNodeId(), "address", r.node.GetAddress())
 	}
 	d := n.directory()
@@ -416,11 +416,11 @@ func (n *Node) checkJoinsOnce(ctx context.Context, req *kvdv1.JoinRequest) error
 // would go on to look for that one there.
 func (n *Node) checkPlaceFree(joiner *kvdv1.NodeRecord) error {
 	for _, r := range n.registry.nodes() {
-		if r.GetAddress() != joiner.GetAddress() || r.GetState() == kvdv1.NodeState_NODE_STATE_GONE || r.GetIncarnation() == joiner.GetIncarnation() {
+		if r.GetAddress() != joiner.GetAddress() || r.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED || r.GetIncarnation() == joiner.GetIncarnation() {
 			continue
 		}
 		id, first := r.GetNodeId(), ""
-		if r.GetState() != kvdv1.NodeState_NODE_STATE_DECOMMISSIONED {
+		if r.GetState() != kvdv1.NodeState_NODE_STATE_DECOMMISSIONING {
 			first = fmt.Sprintf("kvctl decommission %d (if too few nodes would be left, let another join first, at an address of its own), ", id)
 		}
 		return fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "%s is the address of node %d, which is %s. If that node lost its directory: %swait until kvctl members says that it is gone, and start this one again. If not, give this one an address of its own (advertise)", r.GetAddress(), id, stateName(r.GetState()), first)
@@ -441,7 +441,7 @@ func goneAdvice(r *kvdv1.NodeRecord) string {
 // announce tells group 0 where this node is, if what it knows is something else.
 func (n *Node) announce(ctx context.Context) {
 	mine, have := n.myRecord(), n.directory().find(n.id())
-	if have == nil || have.GetState() == kvdv1.NodeState_NODE_STATE_GONE {
+	if have == nil || have.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
 		return
 	}
 	same := proto.Clone(have).(*kvdv1.NodeRecord)

@@ -141,18 +141,18 @@ func (n *Node) keepOnce(ctx context.Context, k *keeper) (busy bool, err error) {
 			op.Reports = append(op.Reports, f.report)
 		}
 	}
-	op.Wishes = n.takeBack(k, facts)
+	op.Placements = n.takeBack(k, facts)
 	plan, moving := n.planNow(k, facts)
 	for _, m := range plan.Moves {
-		if slices.ContainsFunc(op.Wishes, func(w *kvdv1.ShardWish) bool { return w.GetShard() == m.Shard }) {
+		if slices.ContainsFunc(op.Placements, func(w *kvdv1.DesiredPlacement) bool { return w.GetShard() == m.Shard }) {
 			continue // from the next round on
 		}
 		wish := afterMove(n.target(m.Shard), m)
 		n.log.Info("a shard is to move", "shard", m.Shard, "to", wish, "why", m.Reason)
-		op.Wishes = append(op.Wishes, &kvdv1.ShardWish{Shard: m.Shard, Nodes: wish})
+		op.Placements = append(op.Placements, &kvdv1.DesiredPlacement{Shard: m.Shard, Nodes: wish})
 	}
 	n.tellProblems(k, plan.Problems)
-	if len(op.GetWishes()) > 0 || len(op.GetReports()) > 0 {
+	if len(op.GetPlacements()) > 0 || len(op.GetReports()) > 0 {
 		step, cancel := context.WithTimeout(ctx, metaWait)
 		_, _, err = n.propose(step, 0, n.host.Group(0), &kvdv1.Command{LeaderUnixMs: n.cfg.Clock.Now().UnixMilli(), Op: &kvdv1.Command_Shard{Shard: op}})
 		cancel()
@@ -162,7 +162,7 @@ func (n *Node) keepOnce(ctx context.Context, k *keeper) (busy bool, err error) {
 	if err == nil {
 		err = n.letGo(ctx, facts)
 	}
-	return len(moving) > 0 || len(op.GetWishes()) > 0 || len(plan.Transfers) > 0, err
+	return len(moving) > 0 || len(op.GetPlacements()) > 0 || len(plan.Transfers) > 0, err
 }
 
 func (n *Node) tellProblems(k *keeper, problems []string) {
@@ -249,7 +249,7 @@ func (n *Node) letGo(ctx context.Context, facts map[uint32]*shardFacts) error {
 	st := n.host.Group(0).Status()
 	for _, r := range n.registry.nodes() {
 		id := r.GetNodeId()
-		if r.GetState() != kvdv1.NodeState_NODE_STATE_DECOMMISSIONED || slices.Contains(st.Conf.GetVoters(), id) || slices.Contains(st.Conf.GetVotersOutgoing(), id) {
+		if r.GetState() != kvdv1.NodeState_NODE_STATE_DECOMMISSIONING || slices.Contains(st.Conf.GetVoters(), id) || slices.Contains(st.Conf.GetVotersOutgoing(), id) {
 			continue
 		}
 		empty := true
@@ -261,7 +261,7 @@ func (n *Node) letGo(ctx context.Context, facts map[uint32]*shardFacts) error {
 			continue
 		}
 		step, cancel := context.WithTimeout(ctx, metaWait)
-		_, err := n.proposeNode(step, &kvdv1.NodeOp{Change: &kvdv1.NodeOp_Move{Move: &kvdv1.NodeMove{NodeId: id, To: kvdv1.NodeState_NODE_STATE_GONE}}})
+		_, err := n.proposeNode(step, &kvdv1.NodeOp{Change: &kvdv1.NodeOp_StateChange{StateChange: &kvdv1.NodeStateChange{NodeId: id, To: kvdv1.NodeState_NODE_STATE_REMOVED}}})
 		cancel()
 		if err != nil {
 			return err
@@ -275,7 +275,7 @@ func (n *Node) letGo(ctx context.Context, facts map[uint32]*shardFacts) error {
 // room for one, or was not heard for long. They would wait for it, and all that is to move
 // after them, too. What began to come there may be what takes the room, so that is given a
 // while.
-func (n *Node) takeBack(k *keeper, facts map[uint32]*shardFacts) (wishes []*kvdv1.ShardWish) {
+func (n *Node) takeBack(k *keeper, facts map[uint32]*shardFacts) (wishes []*kvdv1.DesiredPlacement) {
 	now := n.cfg.Clock.Now()
 	for _, number := range slices.Sorted(maps.Keys(facts)) {
 		at, wish := n.newest(number, facts[number]), n.shardMap.wish(number)
@@ -294,7 +294,7 @@ func (n *Node) takeBack(k *keeper, facts map[uint32]*shardFacts) (wishes []*kvdv
 		}
 		slices.Sort(better)
 		n.log.Info("a shard is not to move there: the node takes in no more, or does not answer", "shard", number, "wished", wish, "to", better)
-		wishes = append(wishes, &kvdv1.ShardWish{Shard: number, Nodes: better})
+		wishes = append(wishes, &kvdv1.DesiredPlacement{Shard: number, Nodes: better})
 	}
 	return wishes
 }
@@ -384,9 +384,9 @@ func (n *Node) clusterNow(k *keeper, facts map[uint32]*shardFacts) (placement.Cl
 		}
 		node := placement.Node{ID: r.GetNodeId(), Zone: r.GetZone(), Rack: r.GetRack(), Host: r.GetHost()}
 		switch r.GetState() {
-		case kvdv1.NodeState_NODE_STATE_GONE, kvdv1.NodeState_NODE_STATE_JOINING:
+		case kvdv1.NodeState_NODE_STATE_REMOVED, kvdv1.NodeState_NODE_STATE_JOINING:
 			continue
-		case kvdv1.NodeState_NODE_STATE_DRAINING, kvdv1.NodeState_NODE_STATE_DECOMMISSIONED:
+		case kvdv1.NodeState_NODE_STATE_DRAINING, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING:
 			node.State = placement.Draining
 			if r.GetLeadersOnly() {
 				k.leadersOnly[node.ID], node.LeadersOnly = true, true
@@ -462,7 +462,7 @@ func withoutQuorum(c *placement.Cluster, at *kvdv1.ShardReport) []uint64 {
 // replication is what it should be with so many nodes. It never falls below what the
 // cluster was made with.
 func (n *Node) replication(m *kvdv1.Manifest, able int) int {
-	wanted := max(m.GetReplication(), m.GetWantedReplication())
+	wanted := max(m.GetReplication(), m.GetTargetReplication())
 	most := 1
 	for number := uint32(1); number <= m.GetShards(); number++ {
 		most = max(most, len(n.target(number)))
@@ -477,14 +477,14 @@ func (n *Node) askLoads(ctx context.Context, k *keeper) map[uint32]*shardFacts {
 	defer cancel()
 	var wg sync.WaitGroup
 	var mu sync.Mutex
-	answers := map[uint64]*kvdv1.LoadResponse{n.id(): n.loadHere()}
+	answers := map[uint64]*kvdv1.GetReplicaStatsResponse{n.id(): n.loadHere()}
 	for _, p := range n.others() {
 		wg.Go(func() {
 			conn, err := n.peers.conn(p.Address)
 			if err != nil {
 				return
 			}
-			r, err := kvdv1.NewPeerClient(conn).Load(ctx, &kvdv1.LoadRequest{From: n.self(), ToIncarnation: n.recorded(p.NodeID)})
+			r, err := kvdv1.NewPeerClient(conn).GetReplicaStats(ctx, &kvdv1.GetReplicaStatsRequest{From: n.self(), ToIncarnation: n.recorded(p.NodeID)})
 			if err == nil && n.isMember(r.GetSelf(), p.NodeID) {
 				mu.Lock()
 				answers[p.NodeID] = r
@@ -501,11 +501,11 @@ func (n *Node) askLoads(ctx context.Context, k *keeper) map[uint32]*shardFacts {
 		if r.GetReadOnly() {
 			k.readOnly[id] = true
 		}
-		if r.GetReadOnly() || r.GetLow() {
+		if r.GetReadOnly() || r.GetLowDisk() {
 			low[id] = true
 		}
-		if r.Room != nil {
-			k.room[id] = r.GetRoom()
+		if r.AvailableBytes != nil {
+			k.room[id] = r.GetAvailableBytes()
 		}
 		for _, l := range r.GetReplicas() {
 			number := l.GetReport().GetShard()
@@ -519,7 +519,7 @@ func (n *Node) askLoads(ctx context.Context, k *keeper) map[uint32]*shardFacts {
 			}
 			f.held[id] = l.GetBytes()
 			f.bytes = max(f.bytes, l.GetBytes())
-			if l.GetLeads() {
+			if l.GetIsLeader() {
 				f.leader = id
 			}
 		}
@@ -558,8 +558,8 @@ func heldBy(facts map[uint32]*shardFacts, node uint64) (bytes uint64) {
 	return bytes
 }
 
-// Load implements kvdv1.PeerServer.
-func (n *Node) Load(_ context.Context, req *kvdv1.LoadRequest) (*kvdv1.LoadResponse, error) {
+// GetReplicaStats implements kvdv1.PeerServer.
+func (n *Node) GetReplicaStats(_ context.Context, req *kvdv1.GetReplicaStatsRequest) (*kvdv1.GetReplicaStatsResponse, error) {
 	if err := n.checkPeer(req.GetFrom(), req.GetToIncarnation()); err != nil {
 		return nil, err
 	}
@@ -569,16 +569,16 @@ func (n *Node) Load(_ context.Context, req *kvdv1.LoadRequest) (*kvdv1.LoadRespo
 	return n.loadHere(), nil
 }
 
-func (n *Node) loadHere() *kvdv1.LoadResponse {
+func (n *Node) loadHere() *kvdv1.GetReplicaStatsResponse {
 	// Who stops takes no writes either: what it has just handed over must not come back.
-	r := &kvdv1.LoadResponse{Self: n.self(), ReadOnly: n.disk.refusal() != "" || n.writes.isClosed(), Low: n.disk.low.Load()}
+	r := &kvdv1.GetReplicaStatsResponse{Self: n.self(), ReadOnly: n.disk.refusal() != "" || n.writes.isClosed(), LowDisk: n.disk.low.Load()}
 	if room := n.disk.room(); n.arena.RecordsLeft() == 0 {
-		r.Room = new(uint64(0))
+		r.AvailableBytes = new(uint64(0))
 	} else if room < maxRoom {
-		r.Room = &room
+		r.AvailableBytes = &room
 	}
 	for _, sh := range n.localShards() {
-		l := &kvdv1.ReplicaLoad{Report: reportOf(sh.number, sh.g.Status()), Leads: sh.servedTerm() != 0}
+		l := &kvdv1.ReplicaStats{Report: reportOf(sh.number, sh.g.Status()), IsLeader: sh.servedTerm() != 0}
 		if meta, err := sh.eng.Meta(); err == nil {
 			l.Bytes = meta.Bytes
 		}

@@ -40,7 +40,7 @@ func TestShardsWithoutQuorumHoldUpNobody(t *testing.T) {
 		at := &kvdv1.ShardReport{Shard: number, ConfigId: 5, Voters: []uint64{2, 3, 4}}
 		f := &shardFacts{report: at, held: map[uint64]uint64{4: 1}}
 		if number <= 4 {
-			op.Wishes = append(op.Wishes, &kvdv1.ShardWish{Shard: number, Nodes: []uint64{3, 4, 5}}) // 5 instead of 2
+			op.Placements = append(op.Placements, &kvdv1.DesiredPlacement{Shard: number, Nodes: []uint64{3, 4, 5}}) // 5 instead of 2
 		} else {
 			at.Voters = []uint64{2, 4, 5} // two of three live
 			f.leader, f.held = 4, map[uint64]uint64{4: 1, 5: 1}

@@ -60,8 +60,8 @@ func (n *Node) Get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetRespon
 	if err != nil {
 		return nil, err
 	}
-	n.metrics.gets.WithLabelValues("grpc", levelName(req.GetLevel())).Inc()
-	term, err := n.readBarrier(ctx, sh, g, req.GetLevel(), req.GetMinApplied())
+	n.metrics.gets.WithLabelValues("grpc", levelName(req.GetConsistency())).Inc()
+	term, err := n.readBarrier(ctx, sh, g, req.GetConsistency(), req.GetMinApplied())
 	if err != nil {
 		return nil, err
 	}
@@ -104,14 +104,14 @@ const sessionWait = time.Second
 // answers linearizable reads, and what it answers its arena shows already, because
 // applying shows it there first. It returns the term that the leader serves, for
 // stillServed; 0 at the other levels.
-func (n *Node) readBarrier(ctx context.Context, sh *shard, g *raft.Group, level kvdv1.ReadLevel, minApplied uint64) (term uint64, err error) {
-	if relaxed := level == kvdv1.ReadLevel_READ_LEVEL_STALE || level == kvdv1.ReadLevel_READ_LEVEL_SESSION; relaxed && sh.appliedIndex() == 0 {
+func (n *Node) readBarrier(ctx context.Context, sh *shard, g *raft.Group, level kvdv1.Consistency, minApplied uint64) (term uint64, err error) {
+	if relaxed := level == kvdv1.Consistency_CONSISTENCY_STALE || level == kvdv1.Consistency_CONSISTENCY_SESSION; relaxed && sh.appliedIndex() == 0 {
 		return 0, fail(kvdv1.ErrorDetail_REASON_NOT_READY, "the replica of shard %d was just made here and has nothing yet: ask another", sh.number)
 	}
 	switch level {
-	case kvdv1.ReadLevel_READ_LEVEL_STALE:
+	case kvdv1.Consistency_CONSISTENCY_STALE:
 		return 0, nil
-	case kvdv1.ReadLevel_READ_LEVEL_SESSION:
+	case kvdv1.Consistency_CONSISTENCY_SESSION:
 		ctx, cancel := context.WithTimeout(ctx, sessionWait)
 		defer cancel()
 		if err := sh.waitApplied(ctx, minApplied); err != nil {
@@ -149,11 +149,11 @@ func stillServed(sh *shard, g *raft.Group, term uint64) error {
 	return nil
 }
 
-func levelName(l kvdv1.ReadLevel) string {
+func levelName(l kvdv1.Consistency) string {
 	switch l {
-	case kvdv1.ReadLevel_READ_LEVEL_SESSION:
+	case kvdv1.Consistency_CONSISTENCY_SESSION:
 		return "session"
-	case kvdv1.ReadLevel_READ_LEVEL_STALE:
+	case kvdv1.Consistency_CONSISTENCY_STALE:
 		return "stale"
 	}
 	return "linearizable"
@@ -168,7 +168,7 @@ func failEngine(err error) error {
 
 func (n *Node) location(l arena.Location) *kvdv1.Location {
 	return &kvdv1.Location{
-		BootId: n.bootID, LayoutGen: l.LayoutGen, Chunk: l.Place.Region, Offset: l.Place.Offset, Length: uint32(l.Length),
+		BootId: n.bootID, LayoutGen: l.LayoutGen, Region: l.Place.Region, Offset: l.Place.Offset, Length: uint32(l.Length),
 	}
 }
 
@@ -330,7 +330,7 @@ func (n *Node) List(ctx context.Context, req *kvdv1.ListRequest) (*kvdv1.ListRes
 	if err != nil {
 		return nil, err
 	}
-	term, err := n.readBarrier(ctx, sh, g, req.GetLevel(), 0)
+	term, err := n.readBarrier(ctx, sh, g, req.GetConsistency(), 0)
 	if err != nil {
 		return nil, err
 	}

@@ -87,11 +87,11 @@ func TestReasons(t *testing.T) {
 		require.EqualValues(t, leader+1, requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER).GetLeaderNode())
 		_, err = kv.Delete(ctx, &kvdv1.DeleteRequest{NamespaceId: 1, Key: key})
 		require.EqualValues(t, leader+1, requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER).GetLeaderNode())
-		for _, level := range []kvdv1.ReadLevel{0, kvdv1.ReadLevel_READ_LEVEL_LINEARIZABLE, 77} {
-			_, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key, Level: level})
+		for _, level := range []kvdv1.Consistency{0, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE, 77} {
+			_, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key, Consistency: level})
 			d := requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER)
 			require.EqualValues(t, leader+1, d.GetLeaderNode())
-			_, err = kv.List(ctx, &kvdv1.ListRequest{NamespaceId: 1, Shard: shard, Level: level})
+			_, err = kv.List(ctx, &kvdv1.ListRequest{NamespaceId: 1, Shard: shard, Consistency: level})
 			requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER)
 		}
 		_, err = kv.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: shard})
@@ -191,22 +191,22 @@ func TestReasons(t *testing.T) {
 		require.NoError(t, err)
 		var g *kvdv1.GetResponse
 		eventually(t, "the follower is there in time", func() bool { // it waits for a second, and its disk may hang as long
-			g, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key, Level: kvdv1.ReadLevel_READ_LEVEL_SESSION, MinApplied: w.GetApplied()})
+			g, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_SESSION, MinApplied: w.GetApplied()})
 			return reasonOf(err) != kvdv1.ErrorDetail_REASON_NOT_READY
 		})
 		require.NoError(t, err)
 		require.Equal(t, "newest", string(g.GetValue()))
 		require.GreaterOrEqual(t, g.GetApplied(), w.GetApplied())
-		_, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key, Level: kvdv1.ReadLevel_READ_LEVEL_SESSION, MinApplied: 1 << 40})
+		_, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_SESSION, MinApplied: 1 << 40})
 		requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
-		_, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key, Level: kvdv1.ReadLevel_READ_LEVEL_STALE, MinApplied: 1 << 40})
+		_, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_STALE, MinApplied: 1 << 40})
 		require.NoError(t, err)
 	})
 	t.Run("lost leadership", func(t *testing.T) {
 		n := c.nodes[leader]
 		sh := n.shard(shard)
 		g := n.host.Group(raft.GroupID(shard))
-		term, err := n.readBarrier(ctx, sh, g, kvdv1.ReadLevel_READ_LEVEL_LINEARIZABLE, 0)
+		term, err := n.readBarrier(ctx, sh, g, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE, 0)
 		require.NoError(t, err)
 		require.NotZero(t, term)
 		require.NoError(t, stillServed(sh, g, term))

@@ -16,7 +16,7 @@ func TestEmptyReplicaIsOfOneChange(t *testing.T) {
 	n := c.nodes[1]
 	ask := func(config uint64) *shard {
 		_, err := n.Replica(testContext(t), &kvdv1.ReplicaRequest{
-			From: c.nodes[0].self(), ToIncarnation: c.nodes[0].recorded(2), Shard: 1, Term: 1000, ConfigId: config, Make: true,
+			From: c.nodes[0].self(), ToIncarnation: c.nodes[0].recorded(2), Shard: 1, Term: 1000, ConfigId: config, Create: true,
 		})
 		require.NoError(t, err)
 		return n.shard(1)

@@ -285,7 +285,7 @@ func TestReplicaLeavesAndComesBack(t *testing.T) {
 	require.Equal(t, uint64(layout.RetiredTerm), old.record.Load().Term)
 	require.Zero(t, old.record.Load().ServedTerm)
 	require.True(t, old.gone.Load())
-	_, err = c.kv(by).Get(testContext(t), &kvdv1.GetRequest{NamespaceId: 1, Key: []byte("key"), Level: kvdv1.ReadLevel_READ_LEVEL_STALE})
+	_, err = c.kv(by).Get(testContext(t), &kvdv1.GetRequest{NamespaceId: 1, Key: []byte("key"), Consistency: kvdv1.Consistency_CONSISTENCY_STALE})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_NO_REPLICA)
 	meta, err := c.nodes[by].engine.Group(1).Meta()
 	require.NoError(t, err)

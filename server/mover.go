@@ -251,7 +251,7 @@ func (n *Node) askReplica(ctx context.Context, sh *shard, st raft.Status, node u
 		return nil, err
 	}
 	return kvdv1.NewPeerClient(conn).Replica(ctx, &kvdv1.ReplicaRequest{
-		From: n.self(), ToIncarnation: n.recorded(node), Shard: sh.number, Term: st.Term, ConfigId: st.ConfigID, Make: makeIt,
+		From: n.self(), ToIncarnation: n.recorded(node), Shard: sh.number, Term: st.Term, ConfigId: st.ConfigID, Create: makeIt,
 	})
 }
 

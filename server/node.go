@@ -217,7 +217,7 @@ func (n *Node) start(ctx context.Context) (err error) {
 	n.hosting.Store(true)
 	// From here on learn sees to it; what was known before may have come when nobody could be
 	// asked, and is no news to it any more.
-	if mine := n.directory().find(n.id()); mine.GetState() == kvdv1.NodeState_NODE_STATE_GONE {
+	if mine := n.directory().find(n.id()); mine.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
 		return fmt.Errorf("%w: %s", ErrRefused, goneAdvice(mine))
 	}
 	if n.identity.Load().joined == 0 {

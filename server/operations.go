@@ -51,9 +51,9 @@ func (n *Node) membersHere(ctx context.Context) *kvdv1.MembersResponse {
 		}
 		m.Live = n.boots.hears(id) || id == n.id()
 		if id == n.id() {
-			m.SilentMs = proto.Uint64(0)
+			m.LastSeenAgoMs = proto.Uint64(0)
 		} else if d, ever := n.boots.silent(id); ever {
-			m.SilentMs = proto.Uint64(uint64(d.Milliseconds()))
+			m.LastSeenAgoMs = proto.Uint64(uint64(d.Milliseconds()))
 		}
 		if w := words[id]; w != nil {
 			m.Node.Zone, m.Node.Rack, m.Node.Host = w.GetZone(), w.GetRack(), w.GetHost()
@@ -71,7 +71,7 @@ func (n *Node) membersHere(ctx context.Context) *kvdv1.MembersResponse {
 				continue
 			}
 			if f.leader == id {
-				m.Leads++
+				m.Leaders++
 			}
 			m.Bytes += f.held[id]
 		}
@@ -95,9 +95,9 @@ func (n *Node) Drain(ctx context.Context, req *kvdv1.DrainRequest) (*kvdv1.Drain
 	if !n.ready.Load() {
 		return nil, errStarting
 	}
-	to := &kvdv1.NodeMove{NodeId: req.GetNodeId(), To: kvdv1.NodeState_NODE_STATE_DRAINING, LeadersOnly: req.GetLeadersOnly()}
+	to := &kvdv1.NodeStateChange{NodeId: req.GetNodeId(), To: kvdv1.NodeState_NODE_STATE_DRAINING, LeadersOnly: req.GetLeadersOnly()}
 	if req.GetUndo() {
-		to = &kvdv1.NodeMove{NodeId: req.GetNodeId(), To: kvdv1.NodeState_NODE_STATE_ACTIVE}
+		to = &kvdv1.NodeStateChange{NodeId: req.GetNodeId(), To: kvdv1.NodeState_NODE_STATE_ACTIVE}
 	}
 	err := n.metaLeader(ctx, func(ctx context.Context) error {
 		return n.moveNode(ctx, to, "drain")
@@ -116,7 +116,7 @@ func (n *Node) Decommission(ctx context.Context, req *kvdv1.DecommissionRequest)
 	if !n.ready.Load() {
 		return nil, errStarting
 	}
-	to := &kvdv1.NodeMove{NodeId: req.GetNodeId(), To: kvdv1.NodeState_NODE_STATE_DECOMMISSIONED}
+	to := &kvdv1.NodeStateChange{NodeId: req.GetNodeId(), To: kvdv1.NodeState_NODE_STATE_DECOMMISSIONING}
 	err := n.metaLeader(ctx, func(ctx context.Context) error {
 		return n.moveNode(ctx, to, "decommission")
 	}, func(ctx context.Context, c kvdv1.ClusterClient) error {
@@ -131,7 +131,7 @@ func (n *Node) Decommission(ctx context.Context, req *kvdv1.DecommissionRequest)
 
 // moveNode takes a node into another state, at the leader of group 0, if those that are
 // left can hold everything.
-func (n *Node) moveNode(ctx context.Context, to *kvdv1.NodeMove, what string) error {
+func (n *Node) moveNode(ctx context.Context, to *kvdv1.NodeStateChange, what string) error {
 	// One after the other: each is to see what the one before left. Another leader sees it
 	// by its barrier.
 	select {
@@ -174,13 +174,13 @@ func (n *Node) moveNode(ctx context.Context, to *kvdv1.NodeMove, what string) er
 		}
 	}
 	leaving := uint64(0)
-	if to.GetTo() == kvdv1.NodeState_NODE_STATE_DECOMMISSIONED {
+	if to.GetTo() == kvdv1.NodeState_NODE_STATE_DECOMMISSIONING {
 		leaving = to.GetNodeId()
 	}
 	if err := n.beginRegistry(ctx, leaving); err != nil {
 		return err
 	}
-	r, err := n.proposeNode(ctx, &kvdv1.NodeOp{Change: &kvdv1.NodeOp_Move{Move: to}})
+	r, err := n.proposeNode(ctx, &kvdv1.NodeOp{Change: &kvdv1.NodeOp_StateChange{StateChange: to}})
 	if err == nil && r.refused != "" {
 		err = refuse("%s", r.refused)
 	}

@@ -80,7 +80,7 @@ func TestDrainAndDecommission(t *testing.T) {
 	require.NoError(t, err)
 	within(t, time.Minute, "node 2 is empty", func() bool {
 		m := c.member(2)
-		return m.GetReplicas() == 0 && m.GetLeads() == 0 && len(c.nodes[1].localShards()) == 0
+		return m.GetReplicas() == 0 && m.GetLeaders() == 0 && len(c.nodes[1].localShards()) == 0
 	})
 	within(t, time.Minute, "the others have it all", func() bool { // a shard may just be without a leader
 		return c.spread(shards, func(v []uint64) bool { return slices.Equal(v, []uint64{1, 3, 4}) })
@@ -147,7 +147,7 @@ func TestDrainLeadersOfStaticCluster(t *testing.T) {
 	require.Equal(t, []uint64{1, 2, 3}, c.voters())
 	within(t, time.Minute, "node 2 leads nothing", func() bool {
 		m := c.member(2)
-		return m.GetLeads() == 0 && m.GetReplicas() == 3 && c.member(1).GetLeads()+c.member(3).GetLeads() == 3
+		return m.GetLeaders() == 0 && m.GetReplicas() == 3 && c.member(1).GetLeaders()+c.member(3).GetLeaders() == 3
 	})
 	for number := uint32(1); number <= 3; number++ {
 		eventually(t, "replicas stay", func() bool { return slices.Equal(c.replicasOf(number), []uint64{1, 2, 3}) })
@@ -176,7 +176,7 @@ func TestNoRoomNoLeaders(t *testing.T) {
 	}
 	three := func(v []uint64) bool { return len(v) == 3 }
 	within(t, time.Minute, "each leads a shard", func() bool {
-		return c.spread(shards, three) && c.member(1).GetLeads() == 1 && c.member(2).GetLeads() == 1 && c.member(3).GetLeads() == 1
+		return c.spread(shards, three) && c.member(1).GetLeaders() == 1 && c.member(2).GetLeaders() == 1 && c.member(3).GetLeaders() == 1
 	})
 	restart := func(room uint64) {
 		c.stopNode(2)
@@ -186,7 +186,7 @@ func TestNoRoomNoLeaders(t *testing.T) {
 	restart(1 << 62)
 	l := c.startLoad(2, codes.ResourceExhausted)
 	within(t, time.Minute, "the others lead", func() bool {
-		return c.member(1).GetLeads()+c.member(2).GetLeads() == shards
+		return c.member(1).GetLeaders()+c.member(2).GetLeaders() == shards
 	})
 	// A busy machine elects anew now and then, whom it may: only that excuses node 3.
 	quiet := 0
@@ -194,7 +194,7 @@ func TestNoRoomNoLeaders(t *testing.T) {
 		require.Less(t, round, 50, "leaders go to and fro")
 		terms := c.terms()
 		c.rounds(1)
-		if leads := c.member(3).GetLeads(); c.terms() != terms {
+		if leads := c.member(3).GetLeaders(); c.terms() != terms {
 			quiet = 0
 		} else {
 			require.Zero(t, leads)
@@ -204,7 +204,7 @@ func TestNoRoomNoLeaders(t *testing.T) {
 	l.end()
 	eventually(t, "replicas stay", func() bool { return c.spread(shards, three) }) // one may just be without a leader
 	restart(1)
-	within(t, time.Minute, "it leads again when it has room", func() bool { return c.member(3).GetLeads() == 1 })
+	within(t, time.Minute, "it leads again when it has room", func() bool { return c.member(3).GetLeaders() == 1 })
 }
 
 // Of drains at the same moment only as many are begun as leave enough nodes.
@@ -290,7 +290,7 @@ func TestRebalanceKnowsWhoIsSilent(t *testing.T) {
 	c := startCluster(t, 3, shards, func(cfg *Config) { cfg.ReplaceAfter = 8 * time.Second })
 	_, err := c.cluster(0).Drain(testContext(t), &kvdv1.DrainRequest{NodeId: 2, LeadersOnly: true})
 	require.NoError(t, err)
-	within(t, time.Minute, "node 2 leads nothing", func() bool { return c.member(2).GetLeads() == 0 })
+	within(t, time.Minute, "node 2 leads nothing", func() bool { return c.member(2).GetLeaders() == 0 })
 	c.stopNode(1)
 	_, err = c.cluster(0).Drain(testContext(t), &kvdv1.DrainRequest{NodeId: 2, Undo: true})
 	require.NoError(t, err)

@@ -59,7 +59,7 @@ func (n *Node) describeReplica(number uint32, m *machine) *kvdv1.ShardReplica {
 	}
 	for _, f := range st.Followers {
 		if uint64(f.Node) != n.id() {
-			r.Others = append(r.Others, &kvdv1.ReplicaProgress{NodeId: uint64(f.Node), Match: f.Match, Learner: f.Learner, Active: f.Active, Snapshot: f.Snapshot})
+			r.Followers = append(r.Followers, &kvdv1.ReplicaProgress{NodeId: uint64(f.Node), Match: f.Match, Learner: f.Learner, Active: f.Active, Snapshot: f.Snapshot})
 		}
 	}
 	return r
@@ -105,7 +105,7 @@ func (n *Node) checkMayLead(ctx context.Context, st raft.Status, to uint64) erro
 	if err != nil {
 		return nil // raft says whether it is there
 	}
-	l, err := kvdv1.NewPeerClient(conn).Load(ctx, &kvdv1.LoadRequest{From: n.self(), ToIncarnation: n.recorded(to)})
+	l, err := kvdv1.NewPeerClient(conn).GetReplicaStats(ctx, &kvdv1.GetReplicaStatsRequest{From: n.self(), ToIncarnation: n.recorded(to)})
 	if err == nil && l.GetReadOnly() && n.disk.refusal() == "" {
 		return fail(kvdv1.ErrorDetail_REASON_EXHAUSTED, "shard %d: node %d takes no writes, for its disk is full or it is about to stop: choose another", st.ID, to)
 	}

@@ -156,7 +156,7 @@ func (p *peers) link(id raft.NodeID) *link {
 // each node is to hear which boot of this one lives.
 func (p *peers) greet() {
 	for _, r := range p.node.directory().nodes {
-		if r.GetNodeId() != p.node.id() && r.GetState() != kvdv1.NodeState_NODE_STATE_GONE {
+		if r.GetNodeId() != p.node.id() && r.GetState() != kvdv1.NodeState_NODE_STATE_REMOVED {
 			p.link(raft.NodeID(r.GetNodeId()))
 		}
 	}
@@ -310,7 +310,7 @@ func (l *link) run(ctx context.Context) {
 	log := l.peers.node.log.With("peer", uint64(l.to))
 	wait, logged, twin, asked := retryPause, "", twinWatch{}, time.Time{}
 	for ctx.Err() == nil {
-		if l.peers.node.directory().find(uint64(l.to)).GetState() == kvdv1.NodeState_NODE_STATE_GONE {
+		if l.peers.node.directory().find(uint64(l.to)).GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
 			return // at its address there may be another by now
 		}
 		started := time.Now()
@@ -321,7 +321,7 @@ func (l *link) run(ctx context.Context) {
 		l.clear()
 		l.peers.node.host.ReportUnreachable(l.to)
 		switch reasonOf(err) {
-		case kvdv1.ErrorDetail_REASON_TWIN:
+		case kvdv1.ErrorDetail_REASON_DUPLICATE_NODE:
 			l.peers.node.beginDoubt(l.to)
 		case kvdv1.ErrorDetail_REASON_WRONG_CLUSTER:
 			// This node may have been taken out while it was cut off: see learn. Or a stranger is at

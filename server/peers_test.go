@@ -225,7 +225,7 @@ func TestSnapshotIsRefused(t *testing.T) {
 		require.Equal(t, x.code, status.Code(err), "%s: %v", name, err)
 		if err == nil {
 			require.False(t, ack.GetInstalled(), name)
-			require.Contains(t, ack.GetRefusal(), x.refusal, name)
+			require.Contains(t, ack.GetRejectReason(), x.refusal, name)
 		} else {
 			require.ErrorContains(t, err, x.refusal, name)
 		}
@@ -238,7 +238,7 @@ func TestSnapshotIsRefused(t *testing.T) {
 	require.NotNil(t, r)
 	ack, err := f.send(f.whole(far))
 	require.NoError(t, err)
-	require.Contains(t, ack.GetRefusal(), "received already")
+	require.Contains(t, ack.GetRejectReason(), "received already")
 	target.endReceiving(r)
 	_, err = c.put(keys[1], "later", nil)
 	require.NoError(t, err)

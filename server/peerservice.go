@@ -32,7 +32,7 @@ func (n *Node) checkPeer(from *kvdv1.Identity, toIncarnation uint64) error {
 		return refuse("node %d is not a member of cluster %s", from.GetNodeId(), id.manifest.GetClusterId())
 	case from.GetIncarnation() != want:
 		return refuse("node %d has incarnation %016x, recorded is %016x: its directory is a copy or was made anew; an id is never used twice", from.GetNodeId(), from.GetIncarnation(), want)
-	case node.GetState() == kvdv1.NodeState_NODE_STATE_GONE:
+	case node.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED:
 		return refuse("%s", goneAdvice(node))
 	case toIncarnation != id.incarnation():
 		return refuse("node %d looks for incarnation %016x, this is %016x", from.GetNodeId(), toIncarnation, id.incarnation())

@@ -53,7 +53,7 @@ func TestReadsEndWithTheSession(t *testing.T) {
 			return errors.Is(err, rdma.ErrRevoked)
 		})
 		<-conn.Done()
-		_, err := read(conn, w.GetLocation().GetChunk(), w.GetLocation().GetOffset(), int(w.GetLocation().GetLength()))
+		_, err := read(conn, w.GetLocation().GetRegion(), w.GetLocation().GetOffset(), int(w.GetLocation().GetLength()))
 		require.ErrorIs(t, err, rdma.ErrRevoked)
 	}
 	open := func() (*clientSession, rdma.Conn) {

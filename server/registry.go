@@ -62,7 +62,7 @@ func (r *registry) able() (able int) {
 		switch n.GetState() {
 		case kvdv1.NodeState_NODE_STATE_ACTIVE:
 			able++
-		case kvdv1.NodeState_NODE_STATE_DRAINING, kvdv1.NodeState_NODE_STATE_DECOMMISSIONED:
+		case kvdv1.NodeState_NODE_STATE_DRAINING, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING:
 			if n.GetLeadersOnly() {
 				able++
 			}
@@ -154,17 +154,17 @@ func (r *registry) apply(b *engine.Batch, index uint64, now int64, op *kvdv1.Nod
 		changed = proto.Clone(have).(*kvdv1.NodeRecord)
 		changed.Address, changed.Version = c.Update.GetAddress(), c.Update.GetVersion()
 		changed.Zone, changed.Rack, changed.Host = c.Update.GetZone(), c.Update.GetRack(), c.Update.GetHost()
-	case *kvdv1.NodeOp_Move:
-		have := findNode(nodes, c.Move.GetNodeId())
-		if have != nil && have.GetState() == c.Move.GetTo() && have.GetLeadersOnly() == c.Move.GetLeadersOnly() {
+	case *kvdv1.NodeOp_StateChange:
+		have := findNode(nodes, c.StateChange.GetNodeId())
+		if have != nil && have.GetState() == c.StateChange.GetTo() && have.GetLeadersOnly() == c.StateChange.GetLeadersOnly() {
 			return nodeResult{node: have}, nil
 		}
-		if why := whyNoMove(have, c.Move); why != "" {
+		if why := whyNoMove(have, c.StateChange); why != "" {
 			return nodeResult{node: have, refused: why}, nil
 		}
 		changed = proto.Clone(have).(*kvdv1.NodeRecord)
-		changed.State, changed.SinceUnixMs = c.Move.GetTo(), now
-		changed.LeadersOnly = c.Move.GetLeadersOnly() && changed.State == kvdv1.NodeState_NODE_STATE_DRAINING
+		changed.State, changed.SinceUnixMs = c.StateChange.GetTo(), now
+		changed.LeadersOnly = c.StateChange.GetLeadersOnly() && changed.State == kvdv1.NodeState_NODE_STATE_DRAINING
 	default:
 		return nodeResult{}, fmt.Errorf("%w: group 0 has a change of nodes that this version does not know", engine.ErrCorrupt)
 	}
@@ -197,7 +197,7 @@ func whyNoUpdate(have, want *kvdv1.NodeRecord) string {
 		return fmt.Sprintf("there never was a node %d", want.GetNodeId())
 	case have.GetIncarnation() != want.GetIncarnation():
 		return fmt.Sprintf("node %d has incarnation %016x, not %016x", want.GetNodeId(), have.GetIncarnation(), want.GetIncarnation())
-	case have.GetState() == kvdv1.NodeState_NODE_STATE_GONE:
+	case have.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED:
 		return fmt.Sprintf("node %d has left the cluster", want.GetNodeId())
 	}
 	return ""
@@ -205,13 +205,13 @@ func whyNoUpdate(have, want *kvdv1.NodeRecord) string {
 
 // nodeMoves are the states that may follow each state.
 var nodeMoves = map[kvdv1.NodeState][]kvdv1.NodeState{
-	kvdv1.NodeState_NODE_STATE_JOINING:        {kvdv1.NodeState_NODE_STATE_ACTIVE, kvdv1.NodeState_NODE_STATE_DECOMMISSIONED},
-	kvdv1.NodeState_NODE_STATE_ACTIVE:         {kvdv1.NodeState_NODE_STATE_DRAINING, kvdv1.NodeState_NODE_STATE_DECOMMISSIONED},
-	kvdv1.NodeState_NODE_STATE_DRAINING:       {kvdv1.NodeState_NODE_STATE_DRAINING, kvdv1.NodeState_NODE_STATE_ACTIVE, kvdv1.NodeState_NODE_STATE_DECOMMISSIONED},
-	kvdv1.NodeState_NODE_STATE_DECOMMISSIONED: {kvdv1.NodeState_NODE_STATE_GONE},
+	kvdv1.NodeState_NODE_STATE_JOINING:         {kvdv1.NodeState_NODE_STATE_ACTIVE, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING},
+	kvdv1.NodeState_NODE_STATE_ACTIVE:          {kvdv1.NodeState_NODE_STATE_DRAINING, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING},
+	kvdv1.NodeState_NODE_STATE_DRAINING:        {kvdv1.NodeState_NODE_STATE_DRAINING, kvdv1.NodeState_NODE_STATE_ACTIVE, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING},
+	kvdv1.NodeState_NODE_STATE_DECOMMISSIONING: {kvdv1.NodeState_NODE_STATE_REMOVED},
 }
 
-func whyNoMove(have *kvdv1.NodeRecord, m *kvdv1.NodeMove) string {
+func whyNoMove(have *kvdv1.NodeRecord, m *kvdv1.NodeStateChange) string {
 	switch {
 	case have == nil:
 		return fmt.Sprintf("there never was a node %d: kvctl members lists them", m.GetNodeId())
@@ -229,9 +229,9 @@ func stateName(s kvdv1.NodeState) string {
 		return "active"
 	case kvdv1.NodeState_NODE_STATE_DRAINING:
 		return "draining"
-	case kvdv1.NodeState_NODE_STATE_DECOMMISSIONED:
+	case kvdv1.NodeState_NODE_STATE_DECOMMISSIONING:
 		return "decommissioned"
-	case kvdv1.NodeState_NODE_STATE_GONE:
+	case kvdv1.NodeState_NODE_STATE_REMOVED:
 		return "gone"
 	}
 	return s.String()

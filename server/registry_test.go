@@ -55,15 +55,15 @@ func joinOp(incarnation uint64, addr string) *kvdv1.NodeOp {
 }
 
 func moveOp(id uint64, to kvdv1.NodeState) *kvdv1.NodeOp {
-	return &kvdv1.NodeOp{Change: &kvdv1.NodeOp_Move{Move: &kvdv1.NodeMove{NodeId: id, To: to}}}
+	return &kvdv1.NodeOp{Change: &kvdv1.NodeOp_StateChange{StateChange: &kvdv1.NodeStateChange{NodeId: id, To: to}}}
 }
 
 const (
 	isJoining        = kvdv1.NodeState_NODE_STATE_JOINING
 	isActive         = kvdv1.NodeState_NODE_STATE_ACTIVE
 	isDraining       = kvdv1.NodeState_NODE_STATE_DRAINING
-	isDecommissioned = kvdv1.NodeState_NODE_STATE_DECOMMISSIONED
-	isGone           = kvdv1.NodeState_NODE_STATE_GONE
+	isDecommissioned = kvdv1.NodeState_NODE_STATE_DECOMMISSIONING
+	isGone           = kvdv1.NodeState_NODE_STATE_REMOVED
 )
 
 // Ids are drawn once, also when a node is gone and the state is read again.

@@ -366,7 +366,7 @@ func (n *Node) Replica(_ context.Context, req *kvdv1.ReplicaRequest) (*kvdv1.Rep
 	if number == 0 || number > n.identity.Load().manifest.GetShards() {
 		return nil, fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "there is no shard %d", number)
 	}
-	if req.GetMake() {
+	if req.GetCreate() {
 		if err := n.makeRoom(req); err != nil {
 			return nil, err
 		}

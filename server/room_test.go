@@ -158,7 +158,7 @@ func TestReceiverWithoutRoom(t *testing.T) {
 	had := received()
 	ack, err := f.end(f.begin(7, items, index, half, len(items)), trailer)
 	require.NoError(t, err)
-	require.True(t, ack.GetInstalled(), ack.GetRefusal())
+	require.True(t, ack.GetInstalled(), ack.GetRejectReason())
 	require.Less(t, received()-had, 26*1100.0, "what was there came again")
 	eventually(t, "Raft wants none of that term, and it goes", func() bool { return stagings() == 0 })
 
@@ -170,7 +170,7 @@ func TestReceiverWithoutRoom(t *testing.T) {
 	disk.left.Store(0)
 	ack, err = f.end(s, trailer)
 	require.NoError(t, err)
-	require.True(t, ack.GetInstalled(), ack.GetRefusal())
+	require.True(t, ack.GetInstalled(), ack.GetRejectReason())
 	disk.left.Store(1 << 40) // before anybody looks
 	eventually(t, "that goes too", func() bool { return stagings() == 0 })
 
@@ -185,7 +185,7 @@ func TestReceiverWithoutRoom(t *testing.T) {
 	disk.left.Store(1 << 40)
 	ack, err = f.end(f.begin(7, items, index, none, len(items)), trailer)
 	require.NoError(t, err)
-	require.True(t, ack.GetInstalled(), ack.GetRefusal())
+	require.True(t, ack.GetInstalled(), ack.GetRejectReason())
 }
 
 // Group 0 is taken without room: a node that does not hear of a token's end lets it in.
@@ -328,7 +328,7 @@ func TestFullNodeHoldsUpNobody(t *testing.T) {
 	// As if it had had room a moment ago.
 	op := &kvdv1.ShardOp{}
 	for number := uint32(1); number <= maxMoves; number++ {
-		op.Wishes = append(op.Wishes, &kvdv1.ShardWish{Shard: number, Nodes: []uint64{2}})
+		op.Placements = append(op.Placements, &kvdv1.DesiredPlacement{Shard: number, Nodes: []uint64{2}})
 	}
 	n := c.nodes[0]
 	_, _, err = n.propose(testContext(t), 0, n.host.Group(0), &kvdv1.Command{LeaderUnixMs: time.Now().UnixMilli(), Op: &kvdv1.Command_Shard{Shard: op}})

@@ -32,7 +32,7 @@ func newShardMap(m *kvdv1.Manifest, onChange func()) *shardMap {
 
 // wish returns where the shard's replicas should be; nil: where they are.
 func (s *shardMap) wish(number uint32) []uint64 {
-	return (*s.known.Load())[number].GetWish().GetNodes()
+	return (*s.known.Load())[number].GetDesired().GetNodes()
 }
 
 // whereabouts returns where they were last known to be.
@@ -77,7 +77,7 @@ func decodeShardRecord(key, value []byte) (*kvdv1.ShardRecord, error) {
 	if len(key) != 4 || binary.BigEndian.Uint32(key) == 0 {
 		return nil, fmt.Errorf("%w: a shard record has the key %x", engine.ErrCorrupt, key)
 	}
-	for _, of := range []uint32{r.GetWish().GetShard(), r.GetReport().GetShard()} {
+	for _, of := range []uint32{r.GetDesired().GetShard(), r.GetReport().GetShard()} {
 		if of != 0 && of != binary.BigEndian.Uint32(key) {
 			return nil, fmt.Errorf("%w: the record of shard %x is about shard %d", engine.ErrCorrupt, key, of)
 		}
@@ -98,9 +98,9 @@ func (s *shardMap) apply(b *engine.Batch, op *kvdv1.ShardOp) error {
 		next[number] = r
 		return r
 	}
-	for _, w := range op.GetWishes() {
+	for _, w := range op.GetPlacements() {
 		if w.GetShard() != 0 && w.GetShard() <= s.manifest.GetShards() && len(w.GetNodes()) > 0 {
-			record(w.GetShard()).Wish = w
+			record(w.GetShard()).Desired = w
 		}
 	}
 	for _, r := range op.GetReports() {

@@ -47,14 +47,14 @@ func TestMembersShowSilence(t *testing.T) {
 	began := time.Now()
 	eventually(t, "some time has passed, and all are heard", func() bool {
 		for _, m := range c.members(1).GetMembers() {
-			if !m.GetLive() || m.SilentMs == nil || m.GetSilentMs() > 400 {
+			if !m.GetLive() || m.LastSeenAgoMs == nil || m.GetLastSeenAgoMs() > 400 {
 				return false
 			}
 		}
 		return time.Since(began) > time.Second
 	})
 	c.stopNode(0)
-	eventually(t, "the node that stopped is silent", func() bool { m := c.member(1); return !m.GetLive() && m.GetSilentMs() > 500 })
+	eventually(t, "the node that stopped is silent", func() bool { m := c.member(1); return !m.GetLive() && m.GetLastSeenAgoMs() > 500 })
 
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
@@ -63,7 +63,7 @@ func TestMembersShowSilence(t *testing.T) {
 		ends = append(ends, c.raw(ctx, 0, to, 77)) // it opens a stream and says nothing more
 		c.hears(to, 0)
 	}
-	eventually(t, "the one that hangs is live and silent", func() bool { m := c.member(1); return m.GetLive() && m.GetSilentMs() > 500 })
+	eventually(t, "the one that hangs is live and silent", func() bool { m := c.member(1); return m.GetLive() && m.GetLastSeenAgoMs() > 500 })
 	cancel()
 	for _, ended := range ends {
 		require.Error(t, ended())

@@ -439,7 +439,7 @@ func TestReceiverGoesOn(t *testing.T) {
 	require.True(t, half.same(f.progress(7)))
 	ack, err := f.end(f.begin(7, items, index, half, len(items)), trailer)
 	require.NoError(t, err)
-	require.True(t, ack.GetInstalled(), ack.GetRefusal())
+	require.True(t, ack.GetInstalled(), ack.GetRejectReason())
 	require.Equal(t, none, f.progress(7))
 	gone()
 
@@ -449,7 +449,7 @@ func TestReceiverGoesOn(t *testing.T) {
 	require.Equal(t, 1, stagings())
 	ack, err = f.end(f.begin(8, items, index, none, len(items)), trailer)
 	require.NoError(t, err)
-	require.True(t, ack.GetInstalled(), ack.GetRefusal())
+	require.True(t, ack.GetInstalled(), ack.GetRejectReason())
 	require.Equal(t, none, f.progress(7))
 	gone()
 
@@ -476,7 +476,7 @@ func TestReceiverGoesOn(t *testing.T) {
 	}
 	ack, err = f.end(f.begin(0, items, index, none, len(items)), &kvdv1.SnapshotTrailer{Items: whole.Items, Checksum: sum.h.Sum64()})
 	require.NoError(t, err)
-	require.True(t, ack.GetInstalled(), ack.GetRefusal())
+	require.True(t, ack.GetInstalled(), ack.GetRejectReason())
 	broken(7)
 	require.True(t, half.same(f.progress(7)))
 	require.NoError(t, target.dropStaged())
@@ -537,7 +537,7 @@ func TestSnapshotForAReplicaThatLeft(t *testing.T) {
 	ack, err := f.end(s, &kvdv1.SnapshotTrailer{Items: whole.Items, Sum: whole.Sum})
 	require.NoError(t, err)
 	require.False(t, ack.GetInstalled())
-	require.Contains(t, ack.GetRefusal(), "has left")
+	require.Contains(t, ack.GetRejectReason(), "has left")
 	left, err := filepath.Glob(filepath.Join(c.cfgs[f.to].DataDir, "staging", "*"))
 	require.NoError(t, err)
 	require.Empty(t, left)

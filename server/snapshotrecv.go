@@ -260,7 +260,7 @@ func (n *Node) Snapshot(s kvdv1.Peer_SnapshotServer) error {
 		return failTwin(h.GetFrom().GetNodeId())
 	}
 	refuse := func(format string, args ...any) error {
-		return s.SendAndClose(&kvdv1.SnapshotAck{Refusal: fmt.Sprintf(format, args...)})
+		return s.SendAndClose(&kvdv1.SnapshotAck{RejectReason: fmt.Sprintf(format, args...)})
 	}
 	if h.GetFormat() != snapshotFormat {
 		return refuse("the snapshot has format %d, this kvd knows %d: start the newer kvd that node %d runs", h.GetFormat(), snapshotFormat, h.GetFrom().GetNodeId())

@@ -299,7 +299,7 @@ func (p *peers) streamSnapshot(ctx context.Context, o *outgoing, m *raftpb.Messa
 		return w, err
 	}
 	if !ack.GetInstalled() {
-		return w, fmt.Errorf("node %d %w it: %s", o.to, errRefused, ack.GetRefusal())
+		return w, fmt.Errorf("node %d %w it: %s", o.to, errRefused, ack.GetRejectReason())
 	}
 	if w.from > 0 {
 		n.metrics.snapshotsResumed.Inc()

@@ -90,7 +90,7 @@ func planMeta(nodes []*kvdv1.NodeRecord, conf *raftpb.ConfState, of func(uint64)
 	for _, r := range nodes {
 		id := r.GetNodeId()
 		switch {
-		case r.GetState() == kvdv1.NodeState_NODE_STATE_GONE:
+		case r.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED:
 		case !member(id):
 			return metaChange{learn: id}
 		case r.GetState() == kvdv1.NodeState_NODE_STATE_JOINING && of(id).caughtUp:
@@ -100,9 +100,9 @@ func planMeta(nodes []*kvdv1.NodeRecord, conf *raftpb.ConfState, of func(uint64)
 	var keep, spare, demote, remove, able []uint64
 	for _, id := range voters {
 		switch r := findNode(nodes, id); {
-		case r.GetState() == kvdv1.NodeState_NODE_STATE_GONE:
+		case r.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED:
 			remove = append(remove, id)
-		case r.GetState() == kvdv1.NodeState_NODE_STATE_DECOMMISSIONED:
+		case r.GetState() == kvdv1.NodeState_NODE_STATE_DECOMMISSIONING:
 			demote = append(demote, id)
 		case of(id).silent, r.GetState() == kvdv1.NodeState_NODE_STATE_DRAINING && !r.GetLeadersOnly():
 			spare = append(spare, id)
@@ -112,7 +112,7 @@ func planMeta(nodes []*kvdv1.NodeRecord, conf *raftpb.ConfState, of func(uint64)
 	}
 	for _, id := range learners {
 		switch r := findNode(nodes, id); {
-		case r.GetState() == kvdv1.NodeState_NODE_STATE_GONE:
+		case r.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED:
 			remove = append(remove, id)
 		case r.GetState() == kvdv1.NodeState_NODE_STATE_ACTIVE && of(id).caughtUp && !of(id).silent:
 			able = append(able, id)
@@ -199,7 +199,7 @@ func (n *Node) leaveLead(ctx context.Context) {
 
 func drained(r *kvdv1.NodeRecord) bool {
 	s := r.GetState()
-	return s == kvdv1.NodeState_NODE_STATE_DRAINING || s == kvdv1.NodeState_NODE_STATE_DECOMMISSIONED
+	return s == kvdv1.NodeState_NODE_STATE_DRAINING || s == kvdv1.NodeState_NODE_STATE_DECOMMISSIONING
 }
 
 func (n *Node) tendMetaOnce(ctx context.Context, g *raft.Group) (more bool, err error) {
@@ -223,7 +223,7 @@ func (n *Node) tendMetaOnce(ctx context.Context, g *raft.Group) (more bool, err 
 	case c.none() || !st.Leading:
 		return false, nil
 	case c.active != 0:
-		r, err := n.proposeNode(ctx, &kvdv1.NodeOp{Change: &kvdv1.NodeOp_Move{Move: &kvdv1.NodeMove{NodeId: c.active, To: kvdv1.NodeState_NODE_STATE_ACTIVE}}})
+		r, err := n.proposeNode(ctx, &kvdv1.NodeOp{Change: &kvdv1.NodeOp_StateChange{StateChange: &kvdv1.NodeStateChange{NodeId: c.active, To: kvdv1.NodeState_NODE_STATE_ACTIVE}}})
 		if err == nil && r.refused == "" {
 			n.log.Info("a node has joined", "member", c.active, "address", r.node.GetAddress())
 		}

@@ -29,7 +29,7 @@ func TestStopAfterFailureWhileAReplicaLeaves(t *testing.T) {
 	asked := make(chan error, 1)
 	go func() {
 		_, err := kvdv1.NewPeerClient(conn).Replica(ctx, &kvdv1.ReplicaRequest{
-			From: c.nodes[0].self(), ToIncarnation: c.nodes[0].recorded(2), Shard: 4, Term: 1000, ConfigId: 1000, Make: true,
+			From: c.nodes[0].self(), ToIncarnation: c.nodes[0].recorded(2), Shard: 4, Term: 1000, ConfigId: 1000, Create: true,
 		})
 		asked <- err
 	}()

@@ -153,8 +153,8 @@ func TestWishTakenBackKeepsReplicas(t *testing.T) {
 		require.NoError(t, err)
 	}
 	op := &kvdv1.ShardOp{
-		Wishes:  []*kvdv1.ShardWish{{Shard: 1, Nodes: []uint64{4, 5, 6}}},
-		Reports: []*kvdv1.ShardReport{{Shard: 1, ConfigId: 5, Voters: []uint64{1, 2, 3}, Learners: []uint64{4}}},
+		Placements: []*kvdv1.DesiredPlacement{{Shard: 1, Nodes: []uint64{4, 5, 6}}},
+		Reports:    []*kvdv1.ShardReport{{Shard: 1, ConfigId: 5, Voters: []uint64{1, 2, 3}, Learners: []uint64{4}}},
 	}
 	_, _, err := n.propose(testContext(t), 0, n.host.Group(0), &kvdv1.Command{LeaderUnixMs: 1, Op: &kvdv1.Command_Shard{Shard: op}})
 	require.NoError(t, err)
@@ -207,7 +207,7 @@ func TestWishToAwayNodeIsTakenBack(t *testing.T) {
 	n := c.nodes[0]
 	now := n.cfg.Clock.Now()
 	_, _, err := n.propose(testContext(t), 0, n.host.Group(0), &kvdv1.Command{LeaderUnixMs: now.UnixMilli(), Op: &kvdv1.Command_Shard{Shard: &kvdv1.ShardOp{
-		Wishes: []*kvdv1.ShardWish{{Shard: 1, Nodes: []uint64{2}}, {Shard: 2, Nodes: []uint64{3}}},
+		Placements: []*kvdv1.DesiredPlacement{{Shard: 1, Nodes: []uint64{2}}, {Shard: 2, Nodes: []uint64{3}}},
 	}}})
 	require.NoError(t, err)
 	at := func(number uint32) *shardFacts {

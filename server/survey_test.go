@@ -28,7 +28,7 @@ func TestStatusSaysWhatIsWanted(t *testing.T) {
 		return r.GetReplicas()[0]
 	}
 	st := status()
-	require.Equal(t, []uint32{shards, 1, 3}, []uint32{st.GetShardCount(), st.GetReplication(), st.GetWantedReplication()})
+	require.Equal(t, []uint32{shards, 1, 3}, []uint32{st.GetShardCount(), st.GetReplication(), st.GetTargetReplication()})
 	require.Empty(t, st.GetReadOnlyReason())
 	require.False(t, st.GetReadOnly())
 	before := replica()

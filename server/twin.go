@@ -142,7 +142,7 @@ func (n *Node) admit(ctx context.Context, from *kvdv1.Identity) (*inbound, error
 }
 
 func failTwin(node uint64) error {
-	return fail(kvdv1.ErrorDetail_REASON_TWIN, "node %d runs already, and its streams are heard here: its directory was copied, or the other process must be stopped first", node)
+	return fail(kvdv1.ErrorDetail_REASON_DUPLICATE_NODE, "node %d runs already, and its streams are heard here: its directory was copied, or the other process must be stopped first", node)
 }
 
 // bootAt asks which boot of a peer answers at the peer's address. 0: none does.
@@ -201,7 +201,7 @@ type twinWatch struct{ since time.Time }
 
 // ended is told how a stream to a peer ended that was opened at began.
 func (w *twinWatch) ended(n *Node, peer raft.NodeID, began time.Time, err error) {
-	if reasonOf(err) != kvdv1.ErrorDetail_REASON_TWIN {
+	if reasonOf(err) != kvdv1.ErrorDetail_REASON_DUPLICATE_NODE {
 		w.since = time.Time{}
 		return
 	}

@@ -243,7 +243,7 @@ func TestTwinStreamIsRefused(t *testing.T) {
 	c := startTwinCluster(t)
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
-	requireReason(t, c.raw(ctx, 0, 1, 77)(), kvdv1.ErrorDetail_REASON_TWIN)
+	requireReason(t, c.raw(ctx, 0, 1, 77)(), kvdv1.ErrorDetail_REASON_DUPLICATE_NODE)
 	again, hang := context.WithCancel(ctx)
 	defer hang()
 	end := c.raw(again, 0, 1, c.nodes[0].bootID)
@@ -320,7 +320,7 @@ func TestTwinIsEvicted(t *testing.T) {
 	c.cfgs[0].Peers[1].Address = freeAddrs(t, 1)[0]
 	require.NoError(t, c.start(0))
 	end := c.raw(ctx, 0, 1, c.nodes[0].bootID)
-	requireReason(t, ended(), kvdv1.ErrorDetail_REASON_TWIN)
+	requireReason(t, ended(), kvdv1.ErrorDetail_REASON_DUPLICATE_NODE)
 	require.Equal(t, []uint64{c.nodes[0].bootID}, c.nodes[1].boots.others(1, 0))
 	cancel()
 	require.Error(t, end())

@@ -45,8 +45,8 @@ const needsNewer = "node %d needs protocol %d, and node %d understands %d: start
 // format of its directory, or by what it answers to Hello (checkSpeaks).
 func goTogether(a, b *kvdv1.Identity) error {
 	for range 2 {
-		if has := b.GetProtocol(); has != 0 && has < a.GetNeeds() {
-			return fail(kvdv1.ErrorDetail_REASON_PROTOCOL, needsNewer, a.GetNodeId(), a.GetNeeds(), b.GetNodeId(), has, b.GetNodeId())
+		if has := b.GetProtocol(); has != 0 && has < a.GetMinProtocol() {
+			return fail(kvdv1.ErrorDetail_REASON_PROTOCOL, needsNewer, a.GetNodeId(), a.GetMinProtocol(), b.GetNodeId(), has, b.GetNodeId())
 		}
 		a, b = b, a
 	}

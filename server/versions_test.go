@@ -50,15 +50,15 @@ func TestProtocolsThatDoNotGoTogether(t *testing.T) {
 	to := c.nodes[1]
 	load := func(protocol, needs uint32) error {
 		from := f.identity()
-		from.Protocol, from.Needs = protocol, needs
-		_, err := to.Load(testContext(t), &kvdv1.LoadRequest{From: from, ToIncarnation: f.incarnation()})
+		from.Protocol, from.MinProtocol = protocol, needs
+		_, err := to.GetReplicaStats(testContext(t), &kvdv1.GetReplicaStatsRequest{From: from, ToIncarnation: f.incarnation()})
 		return err
 	}
 	stream := func(protocol, needs uint32) error {
 		ctx, cancel := context.WithCancel(testContext(t))
 		defer cancel()
 		from := f.identity()
-		from.Protocol, from.Needs = protocol, needs
+		from.Protocol, from.MinProtocol = protocol, needs
 		s, err := f.client().Raft(ctx)
 		require.NoError(t, err)
 		_ = s.Send(&kvdv1.RaftBatch{From: from, ToIncarnation: f.incarnation()})
@@ -72,7 +72,7 @@ func TestProtocolsThatDoNotGoTogether(t *testing.T) {
 		requireReason(t, err, kvdv1.ErrorDetail_REASON_PROTOCOL)
 		require.ErrorContains(t, err, "node 1 needs protocol 3, and node 2 understands 2: start a newer kvd as node 2")
 	}
-	require.Equal(t, uint32(0), to.self().GetNeeds())
+	require.Equal(t, uint32(0), to.self().GetMinProtocol())
 	require.Equal(t, uint32(protocol), to.self().GetProtocol())
 
 	// Once the registry is used, who does not know it is of no use.
@@ -81,7 +81,7 @@ func TestProtocolsThatDoNotGoTogether(t *testing.T) {
 		require.NoError(t, err)
 	}
 	eventually(t, "node 2 knows of the registry", func() bool { return to.directory().index > 0 })
-	require.Equal(t, uint32(registryProtocol), to.self().GetNeeds())
+	require.Equal(t, uint32(registryProtocol), to.self().GetMinProtocol())
 }
 
 func TestGoTogether(t *testing.T) {
@@ -89,10 +89,10 @@ func TestGoTogether(t *testing.T) {
 		a, b  *kvdv1.Identity
 		older uint64 // 0: they go together
 	}{
-		{&kvdv1.Identity{Protocol: 5, Needs: 3}, &kvdv1.Identity{Protocol: 3, Needs: 1}, 0},
-		{&kvdv1.Identity{Protocol: 5, Needs: 3}, &kvdv1.Identity{Protocol: 2, Needs: 1}, 2},
-		{&kvdv1.Identity{Protocol: 3, Needs: 3}, &kvdv1.Identity{Protocol: 5, Needs: 4}, 1},
-		{&kvdv1.Identity{Protocol: 5, Needs: 3}, &kvdv1.Identity{}, 0}, // it does not tell
+		{&kvdv1.Identity{Protocol: 5, MinProtocol: 3}, &kvdv1.Identity{Protocol: 3, MinProtocol: 1}, 0},
+		{&kvdv1.Identity{Protocol: 5, MinProtocol: 3}, &kvdv1.Identity{Protocol: 2, MinProtocol: 1}, 2},
+		{&kvdv1.Identity{Protocol: 3, MinProtocol: 3}, &kvdv1.Identity{Protocol: 5, MinProtocol: 4}, 1},
+		{&kvdv1.Identity{Protocol: 5, MinProtocol: 3}, &kvdv1.Identity{}, 0}, // it does not tell
 	} {
 		x.a.NodeId, x.b.NodeId = 1, 2
 		for _, err := range []error{goTogether(x.a, x.b), goTogether(x.b, x.a)} {
@@ -113,7 +113,7 @@ func TestPeersNeedANewerVersion(t *testing.T) {
 	hello := &kvdv1.HelloResponse{Self: c.nodes[2].self(), Active: true, RecordedIncarnation: c.nodes[0].self().GetIncarnation()}
 	c.stopNode(2)
 	c.stopNode(0)
-	hello.Self.Protocol, hello.Self.Needs = protocol+1, protocol+1
+	hello.Self.Protocol, hello.Self.MinProtocol = protocol+1, protocol+1
 	before, err := os.ReadFile(filepath.Join(c.cfgs[0].DataDir, identityFile))
 	require.NoError(t, err)
 	c.replaceBy(2, hello, func() {
@@ -191,7 +191,7 @@ func TestOldVersionComesBackTooLate(t *testing.T) {
 	c := startCluster(t, 3, 1)
 	f := fakePeer{t: t, c: c, as: 2, to: 0}
 	from, to := f.identity(), f.incarnation()
-	from.Protocol, from.Needs, from.BootId = 0, 0, from.GetBootId()+1
+	from.Protocol, from.MinProtocol, from.BootId = 0, 0, from.GetBootId()+1
 	c.stopNode(2)
 	stream := func() error {
 		ctx, cancel := context.WithTimeout(testContext(t), 2*time.Second)

@@ -150,7 +150,7 @@ func (n *fakeNode) ReadExport(_ context.Context, req *kvdv1.ReadExportRequest) (
 	}
 	if shard == 2 && page == 1 && n.lose > 0 {
 		n.lose--
-		return nil, fakeDetail(codes.Unauthenticated, kvdv1.ErrorDetail_REASON_SESSION_GONE)
+		return nil, fakeDetail(codes.Unauthenticated, kvdv1.ErrorDetail_REASON_SESSION_CLOSED)
 	}
 	if page == len(n.pages[shard]) {
 		return &kvdv1.ReadExportResponse{}, nil
@@ -182,7 +182,7 @@ func (n *fakeNode) Import(_ context.Context, req *kvdv1.ImportRequest) (*kvdv1.I
 	r := &kvdv1.ImportResponse{}
 	for _, it := range req.GetItems() {
 		if n.took[string(it.GetKey())] != nil {
-			r.Same++
+			r.Identical++
 			continue
 		}
 		n.took[string(it.GetKey())] = it

@@ -128,7 +128,7 @@ func explainRow(r client.ReplicaExplanation, leader uint64) explainReplica {
 		row.Expires = time.UnixMilli(ms).Format(time.RFC3339)
 	}
 	if l := n.GetLocation(); l != nil {
-		row.Resident, row.Chunk, row.Offset, row.Length = true, l.GetChunk(), l.GetOffset(), l.GetLength()
+		row.Resident, row.Chunk, row.Offset, row.Length = true, l.GetRegion(), l.GetOffset(), l.GetLength()
 	}
 	return row
 }

@@ -101,8 +101,8 @@ func (g *gossipRow) String() string {
 func rowOf(m *kvdv1.MemberStatus) memberRow {
 	n := m.GetNode()
 	r := memberRow{
-		Node: n.GetNodeId(), Address: n.GetAddress(), State: nodeState(n), Live: m.GetLive(), SilentMs: m.SilentMs, Voter: m.GetVoter(),
-		Replicas: m.GetReplicas(), Leads: m.GetLeads(), Bytes: m.GetBytes(),
+		Node: n.GetNodeId(), Address: n.GetAddress(), State: nodeState(n), Live: m.GetLive(), SilentMs: m.LastSeenAgoMs, Voter: m.GetVoter(),
+		Replicas: m.GetReplicas(), Leads: m.GetLeaders(), Bytes: m.GetBytes(),
 		Zone: n.GetZone(), Rack: n.GetRack(), Host: n.GetHost(), Version: n.GetVersion(), Protocol: m.Protocol,
 	}
 	if ms := n.GetSinceUnixMs(); ms != 0 {
@@ -135,7 +135,7 @@ func commonProtocol(rows []memberRow) string {
 	least, silent := uint32(math.MaxUint32), []string{}
 	for _, r := range rows {
 		switch {
-		case r.State == "gone":
+		case r.State == "removed":
 		case r.Protocol == nil:
 			silent = append(silent, strconv.FormatUint(r.Node, 10))
 		default:
@@ -186,7 +186,7 @@ what is new in one is used only when all nodes are known to understand it. Wants
 				}
 				rows := []memberRow{}
 				for _, m := range list {
-					if all || m.GetNode().GetState() != kvdv1.NodeState_NODE_STATE_GONE {
+					if all || m.GetNode().GetState() != kvdv1.NodeState_NODE_STATE_REMOVED {
 						rows = append(rows, rowOf(m))
 					}
 				}
@@ -468,7 +468,7 @@ share again. Where the other nodes are too few to hold all replicas this is refu
 				if err != nil {
 					return err
 				}
-				if n.GetState() == kvdv1.NodeState_NODE_STATE_GONE {
+				if n.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
 					return fmt.Errorf("%w: node %d has left the cluster, and its id is never used again: with an empty directory and --join it comes back under another", client.ErrConflict, l.node)
 				}
 				if err := a.Drain(ctx, l.node, client.DrainOptions{LeadersOnly: l.leaders, Undo: undo}); err != nil {
@@ -491,7 +491,7 @@ share again. Where the other nodes are too few to hold all replicas this is refu
 }
 
 func newDecommission(s *settings) *cobra.Command {
-	l := &leaving{s: s, end: kvdv1.NodeState_NODE_STATE_GONE}
+	l := &leaving{s: s, end: kvdv1.NodeState_NODE_STATE_REMOVED}
 	cmd := &cobra.Command{
 		Use:   "decommission NODE",
 		Short: "Take a node out of the cluster for good",
@@ -516,19 +516,19 @@ where the nodes that are left are too few to hold all replicas. To repeat it doe
 				if err != nil {
 					return err
 				}
-				if n.GetState() == kvdv1.NodeState_NODE_STATE_GONE {
+				if n.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
 					return s.sayNode(cmd, l.node, "gone already")
 				}
 				if err := a.Decommission(ctx, l.node); err != nil {
 					return err
 				}
 				if l.noWait {
-					return s.sayNode(cmd, l.node, "decommissioned")
+					return s.sayNode(cmd, l.node, "decommissioning")
 				}
 				if err := l.awaitEmpty(cmd.Context(), cmd, a); err != nil {
 					return err
 				}
-				return s.sayNode(cmd, l.node, "gone")
+				return s.sayNode(cmd, l.node, "removed")
 			})
 		},
 	}
@@ -541,8 +541,8 @@ func (s *settings) sayNode(cmd *cobra.Command, node uint64, state string) error 
 		return printJSON(cmd.OutOrStdout(), map[string]any{"node": node, "state": strings.TrimSuffix(state, " already")})
 	}
 	words := map[string]string{
-		"drained": "is drained: it is safe to stop", "gone": "has left the cluster; its id is never used again", "gone already": "has left the cluster already; its id is never used again",
-		"draining": "is being drained", "decommissioned": "is leaving", "active": "is active again",
+		"drained": "is drained: it is safe to stop", "removed": "has left the cluster; its id is never used again", "gone already": "has left the cluster already; its id is never used again",
+		"draining": "is being drained", "decommissioning": "is leaving", "active": "is active again",
 	}
 	_, err := fmt.Fprintf(cmd.OutOrStdout(), "node %d %s\n", node, words[state])
 	return err

@@ -67,7 +67,7 @@ func member(node uint64, addr string, state kvdv1.NodeState) *kvdv1.MemberStatus
 func TestCommonProtocol(t *testing.T) {
 	n := newFakeNode(t)
 	n.members = []*kvdv1.MemberStatus{
-		member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE), member(2, "127.0.0.1:1", kvdv1.NodeState_NODE_STATE_ACTIVE), member(3, "127.0.0.1:2", kvdv1.NodeState_NODE_STATE_GONE),
+		member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE), member(2, "127.0.0.1:1", kvdv1.NodeState_NODE_STATE_ACTIVE), member(3, "127.0.0.1:2", kvdv1.NodeState_NODE_STATE_REMOVED),
 	}
 	n.members[0].Protocol, n.members[1].Protocol = new(uint32(7)), new(uint32(0))
 	out, _, err := n.run(t, nil, "members")
@@ -88,7 +88,7 @@ func TestCommonProtocol(t *testing.T) {
 func TestNodesThatCanNotMove(t *testing.T) {
 	n := newFakeNode(t)
 	n.members = []*kvdv1.MemberStatus{
-		member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE), member(3, "127.0.0.1:1", kvdv1.NodeState_NODE_STATE_GONE),
+		member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE), member(3, "127.0.0.1:1", kvdv1.NodeState_NODE_STATE_REMOVED),
 	}
 	n.refuses = fakeDetail(codes.InvalidArgument, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
 	for _, args := range [][]string{{"drain", "1", "--yes"}, {"drain", "1", "--undo"}, {"decommission", "1", "--yes"}} {
@@ -110,7 +110,7 @@ func TestNodesThatCanNotMove(t *testing.T) {
 	require.Equal(t, "node 3 has left the cluster already; its id is never used again\n", string(out))
 	out, _, err = n.run(t, nil, "-o", "json", "decommission", "3", "--yes")
 	require.NoError(t, err)
-	require.JSONEq(t, `{"node": 3, "state": "gone"}`, string(out))
+	require.JSONEq(t, `{"node": 3, "state": "removed"}`, string(out))
 }
 
 // A node can be taken out through itself: once it is gone the others tell how far it is.
@@ -123,7 +123,7 @@ func TestDecommissionThroughItself(t *testing.T) {
 		member(1, stays.addr, kvdv1.NodeState_NODE_STATE_ACTIVE), member(2, leaves.addr, kvdv1.NodeState_NODE_STATE_ACTIVE),
 	}
 	stays.members = []*kvdv1.MemberStatus{
-		leaves.members[0], member(2, leaves.addr, kvdv1.NodeState_NODE_STATE_GONE),
+		leaves.members[0], member(2, leaves.addr, kvdv1.NodeState_NODE_STATE_REMOVED),
 	}
 	s := grpc.NewServer()
 	kvdv1.RegisterClusterServer(s, leaves)
@@ -177,8 +177,8 @@ func TestMembersTellSilence(t *testing.T) {
 	n.members = []*kvdv1.MemberStatus{
 		member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE), member(2, "127.0.0.1:1", kvdv1.NodeState_NODE_STATE_ACTIVE), member(3, "127.0.0.1:2", kvdv1.NodeState_NODE_STATE_ACTIVE),
 	}
-	n.members[0].Live, n.members[0].SilentMs = true, new(uint64(0))
-	n.members[1].Live, n.members[1].SilentMs = true, new(uint64(4_400))
+	n.members[0].Live, n.members[0].LastSeenAgoMs = true, new(uint64(0))
+	n.members[1].Live, n.members[1].LastSeenAgoMs = true, new(uint64(4_400))
 	out, _, err := n.run(t, nil, "members")
 	require.NoError(t, err)
 	columns := map[string][]string{}
@@ -230,12 +230,12 @@ func TestSilentVoterIsNotCountedOn(t *testing.T) {
 		member(1, "a", kvdv1.NodeState_NODE_STATE_ACTIVE), member(2, "b", kvdv1.NodeState_NODE_STATE_ACTIVE), member(3, "c", kvdv1.NodeState_NODE_STATE_ACTIVE),
 	}
 	for _, m := range list {
-		m.Live, m.Voter, m.SilentMs = true, true, new(uint64(silentMs-1))
+		m.Live, m.Voter, m.LastSeenAgoMs = true, true, new(uint64(silentMs-1))
 	}
 	require.Empty(t, quorumWithout(list, 3))
-	list[1].SilentMs = new(uint64(silentMs))
+	list[1].LastSeenAgoMs = new(uint64(silentMs))
 	require.Contains(t, quorumWithout(list, 3), "1 of its 3 voters would be left")
-	list[1].SilentMs = nil
+	list[1].LastSeenAgoMs = nil
 	require.Empty(t, quorumWithout(list, 3), "an older version does not say")
 }
 
@@ -290,7 +290,7 @@ func TestWordsForWrongNumbers(t *testing.T) {
 func TestDrainIsNotOver(t *testing.T) {
 	n := newFakeNode(t)
 	n.members = []*kvdv1.MemberStatus{member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE)}
-	n.members[0].Replicas, n.members[0].Leads = 3, 1
+	n.members[0].Replicas, n.members[0].Leaders = 3, 1
 	_, _, err := n.run(t, nil, "drain", "1", "--yes", "--wait", "700ms")
 	require.ErrorIs(t, err, client.ErrUnavailable)
 	require.Equal(t, exitUnavailable, exitCode(err))

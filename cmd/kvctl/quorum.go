@@ -21,10 +21,10 @@ func quorumWithout(list []*kvdv1.MemberStatus, node uint64) string {
 		voters++
 		stops := m.GetNode().GetNodeId() == node
 		switch m.GetNode().GetState() {
-		case kvdv1.NodeState_NODE_STATE_DRAINING, kvdv1.NodeState_NODE_STATE_DECOMMISSIONED, kvdv1.NodeState_NODE_STATE_GONE:
+		case kvdv1.NodeState_NODE_STATE_DRAINING, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING, kvdv1.NodeState_NODE_STATE_REMOVED:
 			stops = true // it was said, or will be, that it is safe to stop
 		}
-		if m.GetLive() && m.GetSilentMs() < silentMs && !stops {
+		if m.GetLive() && m.GetLastSeenAgoMs() < silentMs && !stops {
 			left++
 		}
 	}

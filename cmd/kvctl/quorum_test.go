@@ -73,7 +73,7 @@ func TestQuorumWithout(t *testing.T) {
 		"for a restart, one of two":    {[]*kvdv1.MemberStatus{voting(1, isActive), restarts(voting(2, isDraining))}, 2, "1 of its 2 voters"},
 		"nobody said who votes":        {[]*kvdv1.MemberStatus{learns(voting(1, isActive))}, 1, ""},
 		"the only one":                 {[]*kvdv1.MemberStatus{voting(1, isDraining), learns(voting(2, isActive))}, 1, "0 of its 1 voters"},
-		"another is to leave for ever": {[]*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), voting(3, kvdv1.NodeState_NODE_STATE_DECOMMISSIONED)}, 2, "1 of its 3"},
+		"another is to leave for ever": {[]*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), voting(3, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING)}, 2, "1 of its 3"},
 	} {
 		says := quorumWithout(x.list, x.node)
 		if x.says == "" {

@@ -52,7 +52,7 @@ func notMoved(ctx context.Context, a *client.Admin) (left []string, err error) {
 	for _, m := range list {
 		n := m.GetNode()
 		switch n.GetState() {
-		case kvdv1.NodeState_NODE_STATE_DRAINING, kvdv1.NodeState_NODE_STATE_DECOMMISSIONED:
+		case kvdv1.NodeState_NODE_STATE_DRAINING, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING:
 			if has := restOf(m, n.GetLeadersOnly()); has.count() > 0 {
 				left = append(left, fmt.Sprintf("node %d is %s and still has %s", n.GetNodeId(), nodeState(n), has))
 			}

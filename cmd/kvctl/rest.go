@@ -23,7 +23,7 @@ type rest struct {
 
 // restOf leaves replicas out where only the leaders are to go.
 func restOf(m *kvdv1.MemberStatus, leadersOnly bool) rest {
-	r := rest{replicas: int(m.GetReplicas()), leads: int(m.GetLeads())}
+	r := rest{replicas: int(m.GetReplicas()), leads: int(m.GetLeaders())}
 	if leadersOnly {
 		r.replicas = 0
 	}

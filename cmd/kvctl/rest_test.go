@@ -72,7 +72,7 @@ func TestDrainCountsReplicas(t *testing.T) {
 	n := newFakeNode(t)
 	n.members = []*kvdv1.MemberStatus{voting(1, isDraining), voting(2, isActive), voting(3, isActive)}
 	n.members[0].Node.Address = n.addr
-	n.members[0].Replicas, n.members[0].Leads = 3, 1
+	n.members[0].Replicas, n.members[0].Leaders = 3, 1
 	n.members[2].Live = false // so its vote is needed, too
 	_, said, err := n.run(t, nil, "drain", "1", "--yes", "--wait", "2s")
 	require.ErrorIs(t, err, client.ErrUnavailable)
@@ -81,7 +81,7 @@ func TestDrainCountsReplicas(t *testing.T) {
 	_, said, err = n.run(t, nil, "drain", "1", "--yes", "--leaders-only", "--wait", "2s")
 	require.ErrorIs(t, err, client.ErrUnavailable)
 	require.Contains(t, string(said), "node 1 still has the lead of 1 shard (1 of 1 lead left)\n")
-	n.members[0].Replicas, n.members[0].Leads, n.members[2].Live = 0, 0, false
+	n.members[0].Replicas, n.members[0].Leaders, n.members[2].Live = 0, 0, false
 	_, said, err = n.run(t, nil, "drain", "1", "--yes", "--wait", "2s")
 	require.ErrorIs(t, err, client.ErrUnavailable)
 	require.Contains(t, string(said), "node 1 still has a vote in group 0 (the cluster's own): ")
@@ -94,7 +94,7 @@ func TestDrainAwaitsGroup0(t *testing.T) {
 	for _, flag := range []string{"--leaders-only=false", "--leaders-only"} {
 		n := newFakeNode(t)
 		lead := &kvdv1.ShardReplica{Shard: 0, Leading: true, LeaderNode: 1, Term: 3, Voters: []uint64{1, 2, 3, 4, 5}}
-		lead.Others = []*kvdv1.ReplicaProgress{{NodeId: 2, Active: true}, {NodeId: 3, Active: true}, {NodeId: 4, Active: true}, {NodeId: 5, Active: true}}
+		lead.Followers = []*kvdv1.ReplicaProgress{{NodeId: 2, Active: true}, {NodeId: 3, Active: true}, {NodeId: 4, Active: true}, {NodeId: 5, Active: true}}
 		n.replicas = []*kvdv1.ShardReplica{lead}
 		n.members = []*kvdv1.MemberStatus{voting(1, isDraining), voting(2, isActive), voting(3, isActive), voting(4, isActive), voting(5, isActive)}
 		n.members[0].Node.Address = n.addr
@@ -159,7 +159,7 @@ func TestTransferCodes(t *testing.T) {
 func TestRebalanceSaysWhatIsTrue(t *testing.T) {
 	draining := func(change func(m *kvdv1.MemberStatus)) []*kvdv1.MemberStatus {
 		m := voting(3, isDraining)
-		m.Replicas, m.Leads = 1, 0
+		m.Replicas, m.Leaders = 1, 0
 		change(m)
 		return []*kvdv1.MemberStatus{voting(1, isActive), m}
 	}
@@ -177,7 +177,7 @@ func TestRebalanceSaysWhatIsTrue(t *testing.T) {
 		"problem: no room\nnothing can be moved now: node 3 is decommissioned and still has 2 replicas and the lead of 1 shard; kvctl cluster health says what stands in the way\n": {
 			&kvdv1.RebalanceResponse{Problems: []string{"no room"}},
 			draining(func(m *kvdv1.MemberStatus) {
-				m.Node.State, m.Replicas, m.Leads = kvdv1.NodeState_NODE_STATE_DECOMMISSIONED, 2, 1
+				m.Node.State, m.Replicas, m.Leaders = kvdv1.NodeState_NODE_STATE_DECOMMISSIONING, 2, 1
 			}),
 		},
 	} {
@@ -213,7 +213,7 @@ func TestDrainAwaitsSnapshot(t *testing.T) {
 	members := []*kvdv1.MemberStatus{voting(1, isDraining), voting(2, isActive), voting(3, isActive)}
 	members[0].Node.LeadersOnly = true
 	lead := &kvdv1.ShardReplica{Shard: 1, Leading: true, LeaderNode: 2, Term: 3, FirstIndex: 5, LastIndex: 9, Voters: []uint64{1, 2, 3}}
-	lead.Others = []*kvdv1.ReplicaProgress{{NodeId: 1, Active: true}, {NodeId: 3, Active: true, Snapshot: true}}
+	lead.Followers = []*kvdv1.ReplicaProgress{{NodeId: 1, Active: true}, {NodeId: 3, Active: true, Snapshot: true}}
 	meta := &kvdv1.ShardReplica{Shard: 0, Leading: true, LeaderNode: 2, Term: 3, Voters: []uint64{1, 2, 3}}
 	follower := func(shard uint32) *kvdv1.ShardReplica {
 		return &kvdv1.ShardReplica{Shard: shard, LeaderNode: 2, Term: 3, LastIndex: 9, Voters: []uint64{1, 2, 3}}
@@ -229,7 +229,7 @@ func TestDrainAwaitsSnapshot(t *testing.T) {
 	require.ErrorIs(t, err, client.ErrUnavailable)
 	require.ErrorContains(t, err, "node 1 still has a vote that 1 shard needs: others that vote in shard 1 are still being sent a snapshot; it goes on")
 	nodes[1].mu.Lock()
-	lead.Others[1].Snapshot = false
+	lead.Followers[1].Snapshot = false
 	nodes[1].mu.Unlock()
 	out, _, err := nodes[0].run(t, nil, drain...)
 	require.NoError(t, err)

@@ -355,8 +355,8 @@ func (r *restoreRun) put(ctx context.Context, shard uint32, items []*kvdv1.Backu
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.sum.Applied += got.GetApplied()
-	r.sum.Same += got.GetSame()
-	r.sum.Other += got.GetOther()
+	r.sum.Identical += got.GetIdentical()
+	r.sum.Conflicting += got.GetConflicting()
 	r.sum.Expired += got.GetExpired()
 	return nil
 }
@@ -377,7 +377,7 @@ func (r *restoreRun) unfinished(err error) error {
 		advice = "throw the cluster away, or complete it with --continue and a whole copy of the backup"
 	}
 	counts := counted(r.sum.GetApplied(), "key") + " put"
-	if n := r.sum.GetSame() + r.sum.GetOther(); n > 0 {
+	if n := r.sum.GetIdentical() + r.sum.GetConflicting(); n > 0 {
 		counts += fmt.Sprintf(" (%d %s there already)", n, map[bool]string{true: "was", false: "were"}[n == 1])
 	}
 	return fmt.Errorf("%w; the cluster is left with a part of the backup: %s, and %s: %s", err, where, counts, advice)
@@ -393,15 +393,15 @@ func (s *settings) printRestored(cmd *cobra.Command, r *restoreRun, took time.Du
 			Same     uint64 `json:"present_same"`
 			Other    uint64 `json:"present_other"`
 			Expired  uint64 `json:"expired"`
-		}{r.importer.Cluster().GetClusterId(), len(r.done), n.GetApplied(), n.GetSame(), n.GetOther(), n.GetExpired()})
+		}{r.importer.Cluster().GetClusterId(), len(r.done), n.GetApplied(), n.GetIdentical(), n.GetConflicting(), n.GetExpired()})
 	}
 	_, err := fmt.Fprintf(cmd.OutOrStdout(), "restored %s into cluster %s after %v\n", counted(n.GetApplied(), "key"), r.importer.Cluster().GetClusterId(), took.Round(time.Millisecond))
 	for _, more := range []struct {
 		n         uint64
 		one, more string
 	}{
-		{n.GetSame(), "was there already", "were there already"},
-		{n.GetOther(), "was there already with another value or expiry, and stays so", "were there already with another value or expiry, and stay so"},
+		{n.GetIdentical(), "was there already", "were there already"},
+		{n.GetConflicting(), "was there already with another value or expiry, and stays so", "were there already with another value or expiry, and stay so"},
 		{n.GetExpired(), "is past its time, and was left out", "are past their time, and were left out"},
 	} {
 		if more.n > 0 && err == nil {

@@ -115,7 +115,7 @@ func shardRows(nodes []client.NodeShards) []shardRow {
 		slices.Sort(members)
 		for _, id := range slices.Compact(members) {
 			r := replicaRow{Node: id, State: "unreachable"}
-			for _, o := range best.GetOthers() {
+			for _, o := range best.GetFollowers() {
 				if o.GetNodeId() == id && (o.GetMatch() > 0 || o.GetLearner()) { // else this leader has not heard yet
 					r.Lag = new(behind(best.GetApplied(), o.GetMatch()))
 				}
@@ -138,7 +138,7 @@ func shardRows(nodes []client.NodeShards) []shardRow {
 func behind(of, is uint64) uint64 { return of - min(of, is) }
 
 func stateOf(r replicaRow, best *kvdv1.ShardReplica) string {
-	for _, o := range best.GetOthers() {
+	for _, o := range best.GetFollowers() {
 		switch {
 		case o.GetNodeId() != r.Node:
 		case o.GetSnapshot():

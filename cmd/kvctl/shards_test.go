@@ -21,7 +21,7 @@ func TestShardRows(t *testing.T) {
 	nodes := []client.NodeShards{
 		// Node 1 was deposed and does not know it yet.
 		{NodeID: 1, Replicas: of(&kvdv1.ShardReplica{Leading: true, LeaderNode: 1, Term: 3, Applied: 50, Keys: 5})},
-		{NodeID: 2, Replicas: of(&kvdv1.ShardReplica{Leading: true, LeaderNode: 2, Term: 4, Applied: 90, Keys: 9, Bytes: 99, ConfigId: 6, Others: []*kvdv1.ReplicaProgress{
+		{NodeID: 2, Replicas: of(&kvdv1.ShardReplica{Leading: true, LeaderNode: 2, Term: 4, Applied: 90, Keys: 9, Bytes: 99, ConfigId: 6, Followers: []*kvdv1.ReplicaProgress{
 			{NodeId: 1, Match: 50}, {NodeId: 3, Match: 80, Active: true}, {NodeId: 4, Match: 10, Active: true, Learner: true, Snapshot: true},
 		}})},
 		{NodeID: 3, Err: errors.New("gone")},
@@ -36,11 +36,11 @@ func TestShardRows(t *testing.T) {
 	}, r.Replicas)
 
 	// A leader that was just elected has not heard of the one that does not answer.
-	nodes[1].Replicas[0].Others[1].Match = 0
+	nodes[1].Replicas[0].Followers[1].Match = 0
 	require.Nil(t, shardRows(nodes)[0].Replicas[2].Lag)
 
 	// Without a leader the replica that is furthest has the word.
-	nodes[1].Replicas[0].Leading, nodes[1].Replicas[0].LeaderNode, nodes[1].Replicas[0].Others = false, 0, nil
+	nodes[1].Replicas[0].Leading, nodes[1].Replicas[0].LeaderNode, nodes[1].Replicas[0].Followers = false, 0, nil
 	r = shardRows(nodes)[0]
 	require.Zero(t, r.Leader)
 	require.Equal(t, uint64(90), r.Applied)

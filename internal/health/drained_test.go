@@ -54,7 +54,7 @@ func TestDrainedIsNeeded(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			s := wellCluster()
 			m := s.member(3)
-			m.Node.State, m.Node.SinceUnixMs, m.Replicas, m.Leads = kvdv1.NodeState_NODE_STATE_DRAINING, start, 0, 0
+			m.Node.State, m.Node.SinceUnixMs, m.Replicas, m.Leaders = kvdv1.NodeState_NODE_STATE_DRAINING, start, 0, 0
 			c.change(s)
 			reasons := Judge(s.Survey, Limits{}).Reasons
 			i := slices.IndexFunc(reasons, func(r Reason) bool { return r.Code == NodeDraining })

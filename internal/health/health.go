@@ -152,7 +152,7 @@ func Judge(s client.Survey, l Limits) Report {
 
 func memberAt(members []*kvdv1.MemberStatus, address string) uint64 {
 	for _, m := range members {
-		if r := m.GetNode(); r.GetAddress() == address && r.GetState() != kvdv1.NodeState_NODE_STATE_GONE {
+		if r := m.GetNode(); r.GetAddress() == address && r.GetState() != kvdv1.NodeState_NODE_STATE_REMOVED {
 			return r.GetNodeId()
 		}
 	}

@@ -47,7 +47,7 @@ func (s *scene) leading(shard uint32) *kvdv1.ShardReplica { return s.replica(lea
 func (s *scene) member(id uint64) *kvdv1.MemberStatus { return s.Members[id-1] }
 
 func (s *scene) progress(shard uint32, node uint64) *kvdv1.ReplicaProgress {
-	others := s.leading(shard).GetOthers()
+	others := s.leading(shard).GetFollowers()
 	return others[slices.IndexFunc(others, func(o *kvdv1.ReplicaProgress) bool { return o.GetNodeId() == node })]
 }
 
@@ -60,7 +60,7 @@ func (s *scene) kill(id uint64) {
 	}
 	for _, n := range s.Nodes {
 		for _, r := range n.Replicas {
-			for _, o := range r.GetOthers() {
+			for _, o := range r.GetFollowers() {
 				if o.GetNodeId() == id {
 					o.Active = false
 				}
@@ -77,7 +77,7 @@ func (s *scene) lead(node uint64, shard uint32, voters ...uint64) {
 	for i := range s.Nodes {
 		for _, r := range s.Nodes[i].Replicas {
 			if r.GetShard() == shard {
-				r.Leading, r.LeaderNode, r.ServedTerm, r.Others = false, node, 0, nil
+				r.Leading, r.LeaderNode, r.ServedTerm, r.Followers = false, node, 0, nil
 				r.Term++
 				if s.Nodes[i].NodeID == node {
 					makeLeader(r, node, voters)
@@ -95,13 +95,13 @@ func (s *scene) lead(node uint64, shard uint32, voters ...uint64) {
 func leaderOf(shard uint32) uint64 { return map[uint32]uint64{0: 1, 1: 1, 2: 2, 3: 3, 4: 1}[shard] }
 
 func makeLeader(r *kvdv1.ShardReplica, node uint64, voters []uint64) {
-	r.Leading, r.LeaderNode, r.Others = true, node, nil
+	r.Leading, r.LeaderNode, r.Followers = true, node, nil
 	if r.GetShard() != 0 {
 		r.ServedTerm = r.GetTerm()
 	}
 	for _, v := range voters {
 		if v != node {
-			r.Others = append(r.Others, &kvdv1.ReplicaProgress{NodeId: v, Match: r.GetApplied(), Active: true})
+			r.Followers = append(r.Followers, &kvdv1.ReplicaProgress{NodeId: v, Match: r.GetApplied(), Active: true})
 		}
 	}
 }
@@ -112,7 +112,7 @@ func wellCluster() *scene {
 	for _, id := range voters {
 		n := client.NodeSurvey{NodeID: id, Address: fmt.Sprintf("10.0.0.%d:7400", id), Status: &kvdv1.StatusResponse{
 			ClusterId: "c", NodeId: id, Version: "1.0", StartedUnixMs: start, Transports: []string{"shm", "tcp"},
-			ShardCount: 4, Replication: 3, WantedReplication: 3,
+			ShardCount: 4, Replication: 3, TargetReplication: 3,
 		}}
 		for shard := range uint32(5) {
 			r := &kvdv1.ShardReplica{
@@ -126,7 +126,7 @@ func wellCluster() *scene {
 		}
 		s.Nodes = append(s.Nodes, n)
 		s.Members = append(s.Members, &kvdv1.MemberStatus{
-			Node: &kvdv1.NodeRecord{NodeId: id, State: kvdv1.NodeState_NODE_STATE_ACTIVE}, Live: true, Voter: true, Replicas: 4, Leads: 1,
+			Node: &kvdv1.NodeRecord{NodeId: id, State: kvdv1.NodeState_NODE_STATE_ACTIVE}, Live: true, Voter: true, Replicas: 4, Leaders: 1,
 		})
 	}
 	return s
@@ -135,7 +135,7 @@ func wellCluster() *scene {
 // join adds a node that has nothing yet, and could take something.
 func (s *scene) join(id uint64) *client.NodeSurvey {
 	s.Nodes = append(s.Nodes, client.NodeSurvey{NodeID: id, Address: fmt.Sprintf("10.0.0.%d:7400", id), Status: &kvdv1.StatusResponse{
-		ClusterId: "c", NodeId: id, Version: "1.0", StartedUnixMs: start, Transports: []string{"shm", "tcp"}, ShardCount: 4, Replication: 3, WantedReplication: 3,
+		ClusterId: "c", NodeId: id, Version: "1.0", StartedUnixMs: start, Transports: []string{"shm", "tcp"}, ShardCount: 4, Replication: 3, TargetReplication: 3,
 	}})
 	s.Members = append(s.Members, &kvdv1.MemberStatus{Node: &kvdv1.NodeRecord{NodeId: id, State: kvdv1.NodeState_NODE_STATE_ACTIVE}, Live: true})
 	return s.node(id)
@@ -154,7 +154,7 @@ func TestJudge(t *testing.T) {
 	minute := uint64(time.Minute.Milliseconds())
 	gossip := func(of uint64, state kvdv1.LivenessState) *kvdv1.LivenessResponse {
 		return &kvdv1.LivenessResponse{Enabled: true, Nodes: []*kvdv1.NodeLiveness{{
-			NodeId: of, State: state, SinceUnixMs: now.Add(-35 * time.Second).UnixMilli(), HeardUnixMs: now.Add(-50 * time.Second).UnixMilli(),
+			NodeId: of, State: state, SinceUnixMs: now.Add(-35 * time.Second).UnixMilli(), LastSeenUnixMs: now.Add(-50 * time.Second).UnixMilli(),
 		}}}
 	}
 	hear := func(s *scene, by, of uint64, state kvdv1.LivenessState, ago time.Duration) {
@@ -213,7 +213,7 @@ func TestJudge(t *testing.T) {
 		{"an election is under way", func(s *scene) {
 			for id := range uint64(3) {
 				r := s.replica(id+1, 2)
-				r.Leading, r.LeaderNode, r.ServedTerm, r.Others = false, 0, 0, nil
+				r.Leading, r.LeaderNode, r.ServedTerm, r.Followers = false, 0, 0, nil
 			}
 		}, Unavailable, []want{{Unavailable, NoLeader, nil, []uint32{2}, []string{"shard 2: there is no leader", "enough answer (nodes 1-3)", "look again"}}}},
 		{"the leader that is named is silent", func(s *scene) {
@@ -232,7 +232,7 @@ func TestJudge(t *testing.T) {
 		{"only group 0 has no leader", func(s *scene) {
 			for id := range uint64(3) {
 				r := s.replica(id+1, 0)
-				r.Leading, r.LeaderNode, r.Others = false, 0, nil
+				r.Leading, r.LeaderNode, r.Followers = false, 0, nil
 			}
 		}, Degraded, []want{{Degraded, NoLeader, nil, []uint32{0}, []string{"group 0 (the cluster's own): there is no leader", "namespaces"}}}},
 		{"no replica of the last shards answers", func(s *scene) {
@@ -256,25 +256,25 @@ func TestJudge(t *testing.T) {
 		}, Unavailable, []want{{Unavailable, NoQuorum, []uint64{4, 5}, []uint32{2}, []string{"nodes 4, 5 of its voters 1-5"}}}},
 		{"fewer voters than there should be, for long", func(s *scene) {
 			s.leading(1).Voters = []uint64{1}
-			s.leading(1).Others = nil
+			s.leading(1).Followers = nil
 		}, Degraded, []want{{Degraded, TooFewVoters, nil, []uint32{1}, []string{"its voters are on node 1, and it should have 3", "rebalance --dry-run"}}}},
 		{"fewer voters than there should be, just now", func(s *scene) {
 			r := s.leading(1)
-			r.Voters, r.Others, r.ConfigAgeMs = []uint64{1}, nil, minute
+			r.Voters, r.Followers, r.ConfigAgeMs = []uint64{1}, nil, minute
 		}, Healthy, []want{{Info, TooFewVoters, nil, []uint32{1}, []string{"given more soon"}}}},
 		{"nodes are too few for what was asked", func(s *scene) {
 			for i := range s.Nodes {
-				s.Nodes[i].Status.WantedReplication = 5
+				s.Nodes[i].Status.TargetReplication = 5
 			}
 			s.Placement = []string{"replication 5 wants 5 active nodes, and there are 3: add nodes"}
 		}, Healthy, []want{{Info, TooFewVoters, nil, nil, []string{"as many voters as the active nodes allow, 3, and 5 in the end", "--join"}}, {Info, Placement, nil, nil, []string{"add nodes"}}}},
 		{"replicas move", func(s *scene) {
 			r := s.leading(1)
 			r.Learners, r.ConfigAgeMs = []uint64{4}, minute
-			r.Others = append(r.Others, &kvdv1.ReplicaProgress{NodeId: 4, Learner: true, Active: true, Snapshot: true})
+			r.Followers = append(r.Followers, &kvdv1.ReplicaProgress{NodeId: 4, Learner: true, Active: true, Snapshot: true})
 			r = s.leading(2)
 			r.VotersOutgoing, r.Voters, r.ConfigAgeMs = []uint64{1, 2, 3}, []uint64{1, 2, 4}, minute
-			r.Others = append(r.Others, &kvdv1.ReplicaProgress{NodeId: 4, Match: r.Applied, Active: true})
+			r.Followers = append(r.Followers, &kvdv1.ReplicaProgress{NodeId: 4, Match: r.Applied, Active: true})
 		}, Healthy, []want{{Info, Moving, nil, []uint32{1}, []string{"node 4 takes in a replica"}}, {Info, Moving, nil, []uint32{2}, []string{"from 1-3 to 1, 2, 4"}}}},
 		{"a move does not end", func(s *scene) { s.leading(1).Learners, s.leading(4).Learners = []uint64{4}, []uint64{4} }, Degraded,
 			[]want{{Degraded, MoveStuck, nil, []uint32{1, 4}, []string{"shards 1, 4: a move is under way", "more than 10m0s"}}}},
@@ -340,16 +340,16 @@ func TestJudge(t *testing.T) {
 		}, Degraded, []want{{Degraded, NodeDraining, []uint64{3}, nil, []string{"kvctl rebalance --dry-run"}}}},
 		{"a node was drained long ago", func(s *scene) {
 			m := s.member(3)
-			m.Node.State, m.Node.SinceUnixMs, m.Replicas, m.Leads = kvdv1.NodeState_NODE_STATE_DRAINING, start, 0, 0
+			m.Node.State, m.Node.SinceUnixMs, m.Replicas, m.Leaders = kvdv1.NodeState_NODE_STATE_DRAINING, start, 0, 0
 		}, Healthy, []want{{Info, NodeDraining, []uint64{3}, nil, []string{"safe to stop", "kvctl drain 3 --undo"}}}},
 		{"leaders were drained, replicas are to stay", func(s *scene) {
 			m := s.member(3)
-			m.Node.State, m.Node.SinceUnixMs, m.Node.LeadersOnly, m.Leads = kvdv1.NodeState_NODE_STATE_DRAINING, start, true, 0
+			m.Node.State, m.Node.SinceUnixMs, m.Node.LeadersOnly, m.Leaders = kvdv1.NodeState_NODE_STATE_DRAINING, start, true, 0
 		}, Healthy, []want{{Info, NodeDraining, []uint64{3}, nil, []string{"safe to stop"}}}},
 		{"leaders of two were drained", func(s *scene) {
 			for _, id := range []uint64{2, 3} {
 				m := s.member(id)
-				m.Node.State, m.Node.SinceUnixMs, m.Node.LeadersOnly, m.Leads = kvdv1.NodeState_NODE_STATE_DRAINING, start, true, 0
+				m.Node.State, m.Node.SinceUnixMs, m.Node.LeadersOnly, m.Leaders = kvdv1.NodeState_NODE_STATE_DRAINING, start, true, 0
 			}
 		}, Degraded, []want{
 			{Degraded, NodeDraining, []uint64{2}, nil, []string{"should be safe to stop, and is not", "undo the drain of those that are back"}},
@@ -360,7 +360,7 @@ func TestJudge(t *testing.T) {
 			s.Members = append(s.Members, &kvdv1.MemberStatus{Node: &kvdv1.NodeRecord{NodeId: 4, State: kvdv1.NodeState_NODE_STATE_DRAINING}, Replicas: 1})
 		}, Degraded, []want{{Degraded, NodeSilent, []uint64{4}, nil, []string{"start it"}}}},
 		{"a node can not leave", func(s *scene) {
-			s.member(3).Node.State, s.member(3).Node.SinceUnixMs = kvdv1.NodeState_NODE_STATE_DECOMMISSIONED, start
+			s.member(3).Node.State, s.member(3).Node.SinceUnixMs = kvdv1.NodeState_NODE_STATE_DECOMMISSIONING, start
 		}, Degraded, []want{{Degraded, NodeLeaving, []uint64{3}, nil, nil}}},
 		{"a drained node was stopped", func(s *scene) {
 			n := client.NodeSurvey{NodeID: 4, Address: "10.0.0.4:7400", Err: errors.New("refused")}
@@ -368,7 +368,7 @@ func TestJudge(t *testing.T) {
 			s.Members = append(s.Members, &kvdv1.MemberStatus{Node: &kvdv1.NodeRecord{NodeId: 4, State: kvdv1.NodeState_NODE_STATE_DRAINING}})
 		}, Healthy, []want{{Info, NodeSilent, []uint64{4}, nil, []string{"it was drained and holds nothing"}}}},
 		{"a node that left is not missed", func(s *scene) {
-			s.Members = append(s.Members, &kvdv1.MemberStatus{Node: &kvdv1.NodeRecord{NodeId: 4, State: kvdv1.NodeState_NODE_STATE_GONE}})
+			s.Members = append(s.Members, &kvdv1.MemberStatus{Node: &kvdv1.NodeRecord{NodeId: 4, State: kvdv1.NodeState_NODE_STATE_REMOVED}})
 		}, Healthy, nil},
 		{"a member that nobody finds", func(s *scene) {
 			s.Members = append(s.Members, &kvdv1.MemberStatus{Node: &kvdv1.NodeRecord{NodeId: 4, State: kvdv1.NodeState_NODE_STATE_ACTIVE}})
@@ -389,7 +389,7 @@ func TestJudge(t *testing.T) {
 		{"a node that hangs", func(s *scene) {
 			s.kill(3)
 			s.lead(1, 3, 1, 2, 3)
-			s.member(3).Live, s.member(3).SilentMs = true, new(uint64(4_400))
+			s.member(3).Live, s.member(3).LastSeenAgoMs = true, new(uint64(4_400))
 		}, Degraded, []want{
 			{Degraded, NodeSilent, []uint64{3}, nil, []string{"the leader of group 0 still has its connection, and has received nothing of it for 4.4s"}},
 			{Degraded, NoSpare, []uint64{3}, []uint32{0, 1, 3, 4}, nil}, {Degraded, NoSpare, []uint64{3}, []uint32{2}, nil},
@@ -483,8 +483,8 @@ func TestHints(t *testing.T) {
 	alive, dead := kvdv1.LivenessState_LIVENESS_STATE_ALIVE, kvdv1.LivenessState_LIVENESS_STATE_DEAD
 	hints := Hints(
 		View{Observer: 9},
-		view(1, &kvdv1.NodeLiveness{NodeId: 1, State: alive, HeardUnixMs: at(99)}, &kvdv1.NodeLiveness{NodeId: 2, State: dead, SinceUnixMs: at(20), HeardUnixMs: at(5)}, &kvdv1.NodeLiveness{NodeId: 4}),
-		view(3, &kvdv1.NodeLiveness{NodeId: 1, State: alive, HeardUnixMs: at(7)}, &kvdv1.NodeLiveness{NodeId: 2, State: alive, HeardUnixMs: at(4)}, &kvdv1.NodeLiveness{NodeId: 3, State: alive, HeardUnixMs: at(9)}),
+		view(1, &kvdv1.NodeLiveness{NodeId: 1, State: alive, LastSeenUnixMs: at(99)}, &kvdv1.NodeLiveness{NodeId: 2, State: dead, SinceUnixMs: at(20), LastSeenUnixMs: at(5)}, &kvdv1.NodeLiveness{NodeId: 4}),
+		view(3, &kvdv1.NodeLiveness{NodeId: 1, State: alive, LastSeenUnixMs: at(7)}, &kvdv1.NodeLiveness{NodeId: 2, State: alive, LastSeenUnixMs: at(4)}, &kvdv1.NodeLiveness{NodeId: 3, State: alive, LastSeenUnixMs: at(9)}),
 	)
 	require.Equal(t, uint64(3), hints[1].Observer, "what a node says of itself is no news")
 	require.Equal(t, "alive", hints[1].Word())

@@ -42,7 +42,7 @@ func Hints(views ...View) map[uint64]Hint {
 			if ms := l.GetSinceUnixMs(); ms != 0 {
 				h.Since = time.UnixMilli(ms)
 			}
-			if ms := l.GetHeardUnixMs(); ms != 0 {
+			if ms := l.GetLastSeenUnixMs(); ms != 0 {
 				h.Heard = time.UnixMilli(ms)
 			}
 			have, ok := best[l.GetNodeId()]

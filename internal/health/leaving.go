@@ -154,7 +154,7 @@ func leavesWithAll(r *kvdv1.NodeRecord) bool {
 	switch r.GetState() {
 	case kvdv1.NodeState_NODE_STATE_DRAINING:
 		return !r.GetLeadersOnly()
-	case kvdv1.NodeState_NODE_STATE_DECOMMISSIONED, kvdv1.NodeState_NODE_STATE_GONE:
+	case kvdv1.NodeState_NODE_STATE_DECOMMISSIONING, kvdv1.NodeState_NODE_STATE_REMOVED:
 		return true
 	}
 	return false
@@ -164,7 +164,7 @@ func leavesWithAll(r *kvdv1.NodeRecord) bool {
 func (j *judge) unfit(id uint64) string {
 	n, r := j.nodes[id], j.members[id].GetNode()
 	switch {
-	case r.GetState() == kvdv1.NodeState_NODE_STATE_GONE:
+	case r.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED:
 		return "has left"
 	case n == nil || n.Err != nil:
 		return "does not answer"
@@ -194,7 +194,7 @@ func (j *judge) unfitNodes(node uint64) (causes, cures []string) {
 	for _, id := range ids {
 		r := j.members[id].GetNode()
 		why := j.unfit(id)
-		if id == node || why == "" || r.GetState() == kvdv1.NodeState_NODE_STATE_GONE {
+		if id == node || why == "" || r.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
 			continue
 		}
 		causes = append(causes, fmt.Sprintf("node %d %s", id, why))
@@ -203,7 +203,7 @@ func (j *judge) unfitNodes(node uint64) (causes, cures []string) {
 			cures = append(cures, fmt.Sprintf("start node %d", id))
 		case r.GetState() == kvdv1.NodeState_NODE_STATE_DRAINING:
 			cures = append(cures, fmt.Sprintf("undo the drain of node %d (kvctl drain %d --undo)", id, id))
-		case r.GetState() == kvdv1.NodeState_NODE_STATE_DECOMMISSIONED:
+		case r.GetState() == kvdv1.NodeState_NODE_STATE_DECOMMISSIONING:
 		default:
 			cures = append(cures, fmt.Sprintf("make room on the disk of node %d", id))
 		}

@@ -12,7 +12,7 @@ import (
 // A drain that has no end as the cluster is now is told from one that only takes time,
 // with what stands in the way and what would help.
 func TestDrainWithoutEnd(t *testing.T) {
-	const draining, leaving = kvdv1.NodeState_NODE_STATE_DRAINING, kvdv1.NodeState_NODE_STATE_DECOMMISSIONED
+	const draining, leaving = kvdv1.NodeState_NODE_STATE_DRAINING, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING
 	noRoom := func(s *scene, id uint64) { s.node(id).Status.ReadOnly = true }
 	for _, c := range []struct {
 		name   string
@@ -39,7 +39,7 @@ func TestDrainWithoutEnd(t *testing.T) {
 			s.join(4)
 			s.member(4).Node.State, s.member(4).Node.LeadersOnly = draining, true
 		}, []string{"(node 4 is drained of its leaders): undo the drain of node 4"}, ""},
-		{"the other has left", func(s *scene) { s.join(4); s.member(4).Node.State = kvdv1.NodeState_NODE_STATE_GONE; s.kill(4) }, []string{"2 nodes for them: let another"}, "node 4"},
+		{"the other has left", func(s *scene) { s.join(4); s.member(4).Node.State = kvdv1.NodeState_NODE_STATE_REMOVED; s.kill(4) }, []string{"2 nodes for them: let another"}, "node 4"},
 		{"one that joins will take it", func(s *scene) { s.join(4); s.member(4).Node.State = kvdv1.NodeState_NODE_STATE_JOINING }, nil, ""},
 		{"only some shards can not go", func(s *scene) {
 			s.join(4)

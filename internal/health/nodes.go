@@ -42,7 +42,7 @@ func (j *judge) judgeNodes() {
 	}
 	for _, m := range j.s.Members {
 		r := m.GetNode()
-		if j.nodes[r.GetNodeId()] == nil && r.GetState() != kvdv1.NodeState_NODE_STATE_GONE {
+		if j.nodes[r.GetNodeId()] == nil && r.GetState() != kvdv1.NodeState_NODE_STATE_REMOVED {
 			j.report.Nodes++
 			j.add(Degraded, NodeSilent, []uint64{r.GetNodeId()}, fmt.Sprintf(
 				"node %d is a member, and no node that answers tells where it is; its address should be known: start it, and see that it reaches the others", r.GetNodeId()))
@@ -56,8 +56,8 @@ func (j *judge) silent(n client.NodeSurvey) {
 	level, do := Degraded, "start it, or look at what lies between it and here"
 	// It was drained: then it is safe to stop.
 	state := m.GetNode().GetState()
-	if m != nil && m.GetReplicas() == 0 && m.GetLeads() == 0 && !m.GetNode().GetLeadersOnly() &&
-		(state == kvdv1.NodeState_NODE_STATE_DRAINING || state == kvdv1.NodeState_NODE_STATE_DECOMMISSIONED) {
+	if m != nil && m.GetReplicas() == 0 && m.GetLeaders() == 0 && !m.GetNode().GetLeadersOnly() &&
+		(state == kvdv1.NodeState_NODE_STATE_DRAINING || state == kvdv1.NodeState_NODE_STATE_DECOMMISSIONING) {
 		level, do = Info, fmt.Sprintf("it was drained and holds nothing, so this does no harm: start it and undo (kvctl drain %d --undo), or take it out (kvctl decommission %d)", n.NodeID, n.NodeID)
 	}
 	who := fmt.Sprintf("node %d at %s", n.NodeID, n.Address)
@@ -71,7 +71,7 @@ func (j *judge) silent(n client.NodeSurvey) {
 	}
 	j.add(level, NodeSilent, nodes, text)
 	// A node that is lost is taken out by this: then it is to be known that it has no end.
-	if level != Info && (state == kvdv1.NodeState_NODE_STATE_DRAINING || state == kvdv1.NodeState_NODE_STATE_DECOMMISSIONED) {
+	if level != Info && (state == kvdv1.NodeState_NODE_STATE_DRAINING || state == kvdv1.NodeState_NODE_STATE_DECOMMISSIONING) {
 		if why, _ := j.stuck(n.NodeID); why != "" || j.overdue(m) {
 			j.lifecycle(n.NodeID)
 		}
@@ -81,7 +81,7 @@ func (j *judge) silent(n client.NodeSurvey) {
 // overdue: it has things to give away for longer than that should take.
 func (j *judge) overdue(m *kvdv1.MemberStatus) bool {
 	r := m.GetNode()
-	if r.GetSinceUnixMs() == 0 || r.GetLeadersOnly() && m.GetLeads() == 0 {
+	if r.GetSinceUnixMs() == 0 || r.GetLeadersOnly() && m.GetLeaders() == 0 {
 		return false
 	}
 	return j.s.At.Sub(time.UnixMilli(r.GetSinceUnixMs())) > j.limits.MoveTime
@@ -93,8 +93,8 @@ func (j *judge) heardOtherwise(node uint64, m *kvdv1.MemberStatus) (text string)
 	case m == nil:
 	case m.GetLive():
 		text = "; the leader of group 0 still has its connection"
-		if m.SilentMs != nil {
-			text += ", and has received nothing of it for " + length(time.Duration(m.GetSilentMs())*time.Millisecond)
+		if m.LastSeenAgoMs != nil {
+			text += ", and has received nothing of it for " + length(time.Duration(m.GetLastSeenAgoMs())*time.Millisecond)
 		}
 	default:
 		text = "; the leader of group 0 does not hear it either"
@@ -235,17 +235,17 @@ func (j *judge) lifecycle(node uint64) {
 	r := m.GetNode()
 	var code Code
 	var doing, want, do string
-	left := count(uint64(m.GetReplicas()), "replica") + ", " + count(uint64(m.GetLeads()), "leader")
+	left := count(uint64(m.GetReplicas()), "replica") + ", " + count(uint64(m.GetLeaders()), "leader")
 	limit := j.limits.MoveTime
 	switch r.GetState() {
 	case kvdv1.NodeState_NODE_STATE_JOINING:
 		code, doing, want, do = NodeJoining, "is joining", "it becomes active when it holds what the cluster knows", "see that it reaches the other nodes, and read its log"
-	case kvdv1.NodeState_NODE_STATE_DECOMMISSIONED:
+	case kvdv1.NodeState_NODE_STATE_DECOMMISSIONING:
 		code, doing, want, do = NodeLeaving, "is leaving for good and still has "+left, "it goes when it has none", "kvctl rebalance --dry-run says what stands in the way"
 	case kvdv1.NodeState_NODE_STATE_DRAINING:
-		has := m.GetReplicas() + m.GetLeads()
+		has := m.GetReplicas() + m.GetLeaders()
 		if r.GetLeadersOnly() {
-			has = m.GetLeads()
+			has = m.GetLeaders()
 		}
 		code, doing, want, do = NodeDraining, "is being drained and still has "+left, "it should have none", "kvctl rebalance --dry-run says what stands in the way"
 		if has == 0 {
@@ -345,7 +345,7 @@ func LostWithout(s client.Survey, node uint64) (lost, soon []uint32) {
 // needsSnapshot tells whether the leader's log does not reach a replica any more. A leader
 // that has just been elected does not know that yet, but its log begins where it begins.
 func needsSnapshot(leader *kvdv1.ShardReplica, node uint64, r *kvdv1.ShardReplica) bool {
-	return r.GetLastIndex()+1 < leader.GetFirstIndex() || slices.ContainsFunc(leader.GetOthers(), func(o *kvdv1.ReplicaProgress) bool {
+	return r.GetLastIndex()+1 < leader.GetFirstIndex() || slices.ContainsFunc(leader.GetFollowers(), func(o *kvdv1.ReplicaProgress) bool {
 		return o.GetNodeId() == node && o.GetSnapshot()
 	})
 }

@@ -23,7 +23,7 @@ func (j *judge) judgeShards() {
 	for _, n := range j.s.Nodes {
 		last = max(last, n.Status.GetShardCount())
 		complete = complete || n.Err == nil && n.ReplicasErr == nil
-		replication, wanted = max(replication, n.Status.GetReplication()), max(wanted, n.Status.GetWantedReplication())
+		replication, wanted = max(replication, n.Status.GetReplication()), max(wanted, n.Status.GetTargetReplication())
 		for _, r := range n.Replicas {
 			byShard[r.GetShard()] = append(byShard[r.GetShard()], said{n.NodeID, r})
 			last = max(last, r.GetShard())
@@ -77,7 +77,7 @@ func (j *judge) judgeShard(number uint32, all []said, replication uint32, behind
 		return false
 	}
 	heard := []uint64{best.node}
-	for _, o := range best.GetOthers() {
+	for _, o := range best.GetFollowers() {
 		if o.GetActive() {
 			heard = append(heard, o.GetNodeId())
 		}
@@ -195,7 +195,7 @@ func (j *judge) judgeLag(number uint32, best said, all []said, heard []uint64, b
 		}
 		return behind[node]
 	}
-	for _, o := range best.GetOthers() {
+	for _, o := range best.GetFollowers() {
 		if o.GetLearner() || !slices.Contains(heard, o.GetNodeId()) {
 			continue
 		}

@@ -17,8 +17,8 @@ import (
 const (
 	active         = "active"
 	draining       = "draining"
-	decommissioned = "decommissioned"
-	gone           = "gone"
+	decommissioned = "decommissioning"
+	gone           = "removed"
 )
 
 // movePatience is how long replicas may take to move: faults of the other lanes may be in

@@ -23,11 +23,11 @@ const (
 
 type OpenSessionRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	ClusterId     string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"` // empty: any; else a node of another cluster refuses
-	Namespace     string                 `protobuf:"bytes,2,opt,name=namespace,proto3" json:"namespace,omitempty"`                  // empty: "default"
+	ClusterId     string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"` // If set, the node must belong to this cluster.
+	Namespace     string                 `protobuf:"bytes,2,opt,name=namespace,proto3" json:"namespace,omitempty"`                  // Empty means "default".
 	LayoutVersion uint32                 `protobuf:"varint,3,opt,name=layout_version,json=layoutVersion,proto3" json:"layout_version,omitempty"`
-	ClientName    string                 `protobuf:"bytes,4,opt,name=client_name,json=clientName,proto3" json:"client_name,omitempty"` // for logs: program, host, pid
-	Topology      bool                   `protobuf:"varint,5,opt,name=topology,proto3" json:"topology,omitempty"`                      // send Topology on the stream, whenever it changes
+	ClientName    string                 `protobuf:"bytes,4,opt,name=client_name,json=clientName,proto3" json:"client_name,omitempty"` // Program, host and PID, for the node's logs.
+	Topology      bool                   `protobuf:"varint,5,opt,name=topology,proto3" json:"topology,omitempty"`                      // Subscribes to Topology events.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -178,7 +178,7 @@ type isSessionEvent_Event interface {
 }
 
 type SessionEvent_Opened struct {
-	Opened *SessionOpened `protobuf:"bytes,1,opt,name=opened,proto3,oneof"` // always first
+	Opened *SessionOpened `protobuf:"bytes,1,opt,name=opened,proto3,oneof"` // Always the first event.
 }
 
 type SessionEvent_Closing struct {
@@ -186,7 +186,7 @@ type SessionEvent_Closing struct {
 }
 
 type SessionEvent_Topology struct {
-	Topology *Topology `protobuf:"bytes,3,opt,name=topology,proto3,oneof"` // only to who asked for it
+	Topology *Topology `protobuf:"bytes,3,opt,name=topology,proto3,oneof"` // Sent only if the client subscribed.
 }
 
 func (*SessionEvent_Opened) isSessionEvent_Event() {}
@@ -197,22 +197,22 @@ func (*SessionEvent_Topology) isSessionEvent_Event() {}
 
 type SessionOpened struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
-	SessionId      []byte                 `protobuf:"bytes,1,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"` // 16 random bytes: a secret
+	SessionId      []byte                 `protobuf:"bytes,1,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"` // 16 random bytes; must be kept secret.
 	ClusterId      string                 `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	NodeId         uint64                 `protobuf:"varint,3,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	BootId         uint64                 `protobuf:"varint,4,opt,name=boot_id,json=bootId,proto3" json:"boot_id,omitempty"`
 	NamespaceId    uint32                 `protobuf:"varint,5,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	Immutable      bool                   `protobuf:"varint,6,opt,name=immutable,proto3" json:"immutable,omitempty"`
-	OneSided       bool                   `protobuf:"varint,7,opt,name=one_sided,json=oneSided,proto3" json:"one_sided,omitempty"` // false: this namespace is kept out of READs
-	Shards         uint32                 `protobuf:"varint,8,opt,name=shards,proto3" json:"shards,omitempty"`                     // data shards are 1..shards; group 0 is the cluster's own
+	OneSided       bool                   `protobuf:"varint,7,opt,name=one_sided,json=oneSided,proto3" json:"one_sided,omitempty"` // Whether the namespace allows one-sided reads.
+	Shards         uint32                 `protobuf:"varint,8,opt,name=shards,proto3" json:"shards,omitempty"`                     // Data shards are 1..shards; 0 is the meta group.
 	HashSeed       uint64                 `protobuf:"varint,9,opt,name=hash_seed,json=hashSeed,proto3" json:"hash_seed,omitempty"`
 	LayoutVersion  uint32                 `protobuf:"varint,10,opt,name=layout_version,json=layoutVersion,proto3" json:"layout_version,omitempty"`
 	MaxKeyBytes    uint32                 `protobuf:"varint,11,opt,name=max_key_bytes,json=maxKeyBytes,proto3" json:"max_key_bytes,omitempty"`
 	MaxValueBytes  uint32                 `protobuf:"varint,12,opt,name=max_value_bytes,json=maxValueBytes,proto3" json:"max_value_bytes,omitempty"`
-	HostId         string                 `protobuf:"bytes,13,opt,name=host_id,json=hostId,proto3" json:"host_id,omitempty"` // same value: same kernel, so shared memory works
-	Transports     []string               `protobuf:"bytes,14,rep,name=transports,proto3" json:"transports,omitempty"`       // served here, in the node's order of preference
+	HostId         string                 `protobuf:"bytes,13,opt,name=host_id,json=hostId,proto3" json:"host_id,omitempty"` // Processes with equal host IDs can share memory.
+	Transports     []string               `protobuf:"bytes,14,rep,name=transports,proto3" json:"transports,omitempty"`       // In the node's order of preference.
 	Members        []*Member              `protobuf:"bytes,15,rep,name=members,proto3" json:"members,omitempty"`
-	MembersVersion uint64                 `protobuf:"varint,16,opt,name=members_version,json=membersVersion,proto3" json:"members_version,omitempty"` // as in Topology
+	MembersVersion uint64                 `protobuf:"varint,16,opt,name=members_version,json=membersVersion,proto3" json:"members_version,omitempty"` // See Topology.members.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -359,15 +359,15 @@ func (x *SessionOpened) GetMembersVersion() uint64 {
 	return 0
 }
 
-// Topology is what has changed since the session was opened, or since the last one. A
-// client that is slow gets fewer of them, and always what is newest.
+// Topology carries the changes since the session opened or since the previous Topology event. The
+// node coalesces events for a slow client, which always receives the latest state.
 type Topology struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// All members, if members_version is not 0. Of two lists, from any nodes, that with the
-	// larger version is the newer: it is the index of the cluster's own group.
+	// The full member list, if members_version is nonzero. The version is a log index of the meta
+	// group, so versions from different nodes are comparable.
 	Members        []*Member `protobuf:"bytes,1,rep,name=members,proto3" json:"members,omitempty"`
 	MembersVersion uint64    `protobuf:"varint,2,opt,name=members_version,json=membersVersion,proto3" json:"members_version,omitempty"`
-	// What the node that sends it now says of these shards.
+	// The sending node's current routes for the shards that changed.
 	Routes        []*Route `protobuf:"bytes,3,rep,name=routes,proto3" json:"routes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -628,7 +628,7 @@ type RegionsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	SessionId     []byte                 `protobuf:"bytes,1,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
 	Transport     string                 `protobuf:"bytes,2,opt,name=transport,proto3" json:"transport,omitempty"`
-	Regions       []uint32               `protobuf:"varint,3,rep,packed,name=regions,proto3" json:"regions,omitempty"` // empty: all
+	Regions       []uint32               `protobuf:"varint,3,rep,packed,name=regions,proto3" json:"regions,omitempty"` // Empty means all regions.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -730,9 +730,9 @@ func (x *RegionsResponse) GetRegions() []*Region {
 
 type Region struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            uint32                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"` // 0: the table of control records; else a chunk of the namespace
+	Id            uint32                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"` // Region 0 holds the control records; the others hold namespace data.
 	Length        uint64                 `protobuf:"varint,2,opt,name=length,proto3" json:"length,omitempty"`
-	Attr          []byte                 `protobuf:"bytes,3,opt,name=attr,proto3" json:"attr,omitempty"` // the transport's own description (address, rkey, ...)
+	Attr          []byte                 `protobuf:"bytes,3,opt,name=attr,proto3" json:"attr,omitempty"` // Transport-specific attributes, such as the address and rkey.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -791,7 +791,7 @@ func (x *Region) GetAttr() []byte {
 type RoutesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	SessionId     []byte                 `protobuf:"bytes,1,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
-	Shards        []uint32               `protobuf:"varint,2,rep,packed,name=shards,proto3" json:"shards,omitempty"` // empty: all
+	Shards        []uint32               `protobuf:"varint,2,rep,packed,name=shards,proto3" json:"shards,omitempty"` // Empty means all shards.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -844,7 +844,7 @@ type RoutesResponse struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Routes         []*Route               `protobuf:"bytes,1,rep,name=routes,proto3" json:"routes,omitempty"`
 	Members        []*Member              `protobuf:"bytes,2,rep,name=members,proto3" json:"members,omitempty"`
-	MembersVersion uint64                 `protobuf:"varint,3,opt,name=members_version,json=membersVersion,proto3" json:"members_version,omitempty"` // as in Topology; 0: not known
+	MembersVersion uint64                 `protobuf:"varint,3,opt,name=members_version,json=membersVersion,proto3" json:"members_version,omitempty"` // See Topology.members. Zero if unknown.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -900,17 +900,18 @@ func (x *RoutesResponse) GetMembersVersion() uint64 {
 	return 0
 }
 
-// Route is what one node says of one shard.
+// Route is one node's view of a shard's leader and replicas.
 type Route struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	Shard      uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
-	LeaderNode uint64                 `protobuf:"varint,2,opt,name=leader_node,json=leaderNode,proto3" json:"leader_node,omitempty"` // 0: unknown
-	// The configuration with this index; voters_outgoing only while it is joint.
+	LeaderNode uint64                 `protobuf:"varint,2,opt,name=leader_node,json=leaderNode,proto3" json:"leader_node,omitempty"` // Zero if the leader is unknown.
+	// The log index of the Raft configuration below. voters_outgoing is set only during joint
+	// consensus.
 	ConfigId       uint64        `protobuf:"varint,3,opt,name=config_id,json=configId,proto3" json:"config_id,omitempty"`
-	Voters         []uint64      `protobuf:"varint,4,rep,packed,name=voters,proto3" json:"voters,omitempty"` // node ids; a replica's id is its node's id
+	Voters         []uint64      `protobuf:"varint,4,rep,packed,name=voters,proto3" json:"voters,omitempty"` // Node IDs, which also serve as replica IDs.
 	VotersOutgoing []uint64      `protobuf:"varint,5,rep,packed,name=voters_outgoing,json=votersOutgoing,proto3" json:"voters_outgoing,omitempty"`
 	Learners       []uint64      `protobuf:"varint,6,rep,packed,name=learners,proto3" json:"learners,omitempty"`
-	Local          *LocalReplica `protobuf:"bytes,7,opt,name=local,proto3" json:"local,omitempty"` // unset: no replica of this shard here
+	Local          *LocalReplica `protobuf:"bytes,7,opt,name=local,proto3" json:"local,omitempty"` // Unset if this node has no replica of the shard.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -996,9 +997,9 @@ func (x *Route) GetLocal() *LocalReplica {
 
 type LocalReplica struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Slot          uint32                 `protobuf:"varint,1,opt,name=slot,proto3" json:"slot,omitempty"`    // index in the node's table of control records
-	Record        []byte                 `protobuf:"bytes,2,opt,name=record,proto3" json:"record,omitempty"` // the control record as this node read it from itself
-	Table         *IndexTable            `protobuf:"bytes,3,opt,name=table,proto3" json:"table,omitempty"`   // unset: nothing was written yet in this namespace
+	Slot          uint32                 `protobuf:"varint,1,opt,name=slot,proto3" json:"slot,omitempty"`    // Index into the node's table of control records.
+	Record        []byte                 `protobuf:"bytes,2,opt,name=record,proto3" json:"record,omitempty"` // A copy of the replica's control record.
+	Table         *IndexTable            `protobuf:"bytes,3,opt,name=table,proto3" json:"table,omitempty"`   // Unset until the first write to the namespace.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1054,15 +1055,15 @@ func (x *LocalReplica) GetTable() *IndexTable {
 	return nil
 }
 
-// IndexTable is the address of a (namespace, shard) index at layout_gen.
+// IndexTable locates the hash index of one namespace and shard. It is valid only for layout_gen.
 type IndexTable struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	LayoutGen     uint64                 `protobuf:"varint,1,opt,name=layout_gen,json=layoutGen,proto3" json:"layout_gen,omitempty"`
 	TableId       uint64                 `protobuf:"varint,2,opt,name=table_id,json=tableId,proto3" json:"table_id,omitempty"`
-	Chunk         uint32                 `protobuf:"varint,3,opt,name=chunk,proto3" json:"chunk,omitempty"`
+	Region        uint32                 `protobuf:"varint,3,opt,name=region,proto3" json:"region,omitempty"`
 	Offset        uint64                 `protobuf:"varint,4,opt,name=offset,proto3" json:"offset,omitempty"`
-	Buckets       uint32                 `protobuf:"varint,5,opt,name=buckets,proto3" json:"buckets,omitempty"`   // home buckets
-	Overflow      uint32                 `protobuf:"varint,6,opt,name=overflow,proto3" json:"overflow,omitempty"` // overflow buckets, after the home buckets
+	Buckets       uint32                 `protobuf:"varint,5,opt,name=buckets,proto3" json:"buckets,omitempty"`   // Number of home buckets.
+	Overflow      uint32                 `protobuf:"varint,6,opt,name=overflow,proto3" json:"overflow,omitempty"` // Number of overflow buckets, which follow the home buckets.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1111,9 +1112,9 @@ func (x *IndexTable) GetTableId() uint64 {
 	return 0
 }
 
-func (x *IndexTable) GetChunk() uint32 {
+func (x *IndexTable) GetRegion() uint32 {
 	if x != nil {
-		return x.Chunk
+		return x.Region
 	}
 	return 0
 }
@@ -1141,15 +1142,15 @@ func (x *IndexTable) GetOverflow() uint32 {
 
 // NamespaceInfo describes a namespace.
 type NamespaceInfo struct {
-	state        protoimpl.MessageState `protogen:"open.v1"`
-	Id           uint32                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
-	Name         string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	Immutable    bool                   `protobuf:"varint,3,opt,name=immutable,proto3" json:"immutable,omitempty"`
-	OneSided     bool                   `protobuf:"varint,4,opt,name=one_sided,json=oneSided,proto3" json:"one_sided,omitempty"`
-	DefaultTtlMs uint64                 `protobuf:"varint,5,opt,name=default_ttl_ms,json=defaultTtlMs,proto3" json:"default_ttl_ms,omitempty"`
-	QuotaBytes   uint64                 `protobuf:"varint,6,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"` // 0: the node's arena limit
-	DefaultLevel ReadLevel              `protobuf:"varint,7,opt,name=default_level,json=defaultLevel,proto3,enum=kvd.v1.ReadLevel" json:"default_level,omitempty"`
-	// require_tls: neither calls nor READs in the clear; plaintext_reads excepts READs.
+	state              protoimpl.MessageState `protogen:"open.v1"`
+	Id                 uint32                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	Name               string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Immutable          bool                   `protobuf:"varint,3,opt,name=immutable,proto3" json:"immutable,omitempty"`
+	OneSided           bool                   `protobuf:"varint,4,opt,name=one_sided,json=oneSided,proto3" json:"one_sided,omitempty"`
+	DefaultTtlMs       uint64                 `protobuf:"varint,5,opt,name=default_ttl_ms,json=defaultTtlMs,proto3" json:"default_ttl_ms,omitempty"`
+	QuotaBytes         uint64                 `protobuf:"varint,6,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"` // Zero means the node's arena size.
+	DefaultConsistency Consistency            `protobuf:"varint,7,opt,name=default_consistency,json=defaultConsistency,proto3,enum=kvd.v1.Consistency" json:"default_consistency,omitempty"`
+	// Rejects plaintext RPCs and, unless plaintext_reads is set, unencrypted one-sided reads.
 	RequireTls     bool `protobuf:"varint,8,opt,name=require_tls,json=requireTls,proto3" json:"require_tls,omitempty"`
 	PlaintextReads bool `protobuf:"varint,9,opt,name=plaintext_reads,json=plaintextReads,proto3" json:"plaintext_reads,omitempty"`
 	unknownFields  protoimpl.UnknownFields
@@ -1228,11 +1229,11 @@ func (x *NamespaceInfo) GetQuotaBytes() uint64 {
 	return 0
 }
 
-func (x *NamespaceInfo) GetDefaultLevel() ReadLevel {
+func (x *NamespaceInfo) GetDefaultConsistency() Consistency {
 	if x != nil {
-		return x.DefaultLevel
+		return x.DefaultConsistency
 	}
-	return ReadLevel_READ_LEVEL_UNSPECIFIED
+	return Consistency_CONSISTENCY_UNSPECIFIED
 }
 
 func (x *NamespaceInfo) GetRequireTls() bool {
@@ -1336,16 +1337,16 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\fLocalReplica\x12\x12\n" +
 	"\x04slot\x18\x01 \x01(\rR\x04slot\x12\x16\n" +
 	"\x06record\x18\x02 \x01(\fR\x06record\x12(\n" +
-	"\x05table\x18\x03 \x01(\v2\x12.kvd.v1.IndexTableR\x05table\"\xaa\x01\n" +
+	"\x05table\x18\x03 \x01(\v2\x12.kvd.v1.IndexTableR\x05table\"\xac\x01\n" +
 	"\n" +
 	"IndexTable\x12\x1d\n" +
 	"\n" +
 	"layout_gen\x18\x01 \x01(\x04R\tlayoutGen\x12\x19\n" +
-	"\btable_id\x18\x02 \x01(\x04R\atableId\x12\x14\n" +
-	"\x05chunk\x18\x03 \x01(\rR\x05chunk\x12\x16\n" +
+	"\btable_id\x18\x02 \x01(\x04R\atableId\x12\x16\n" +
+	"\x06region\x18\x03 \x01(\rR\x06region\x12\x16\n" +
 	"\x06offset\x18\x04 \x01(\x04R\x06offset\x12\x18\n" +
 	"\abuckets\x18\x05 \x01(\rR\abuckets\x12\x1a\n" +
-	"\boverflow\x18\x06 \x01(\rR\boverflow\"\xb7\x02\n" +
+	"\boverflow\x18\x06 \x01(\rR\boverflow\"\xc5\x02\n" +
 	"\rNamespaceInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1c\n" +
@@ -1353,8 +1354,8 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\tone_sided\x18\x04 \x01(\bR\boneSided\x12$\n" +
 	"\x0edefault_ttl_ms\x18\x05 \x01(\x04R\fdefaultTtlMs\x12\x1f\n" +
 	"\vquota_bytes\x18\x06 \x01(\x04R\n" +
-	"quotaBytes\x126\n" +
-	"\rdefault_level\x18\a \x01(\x0e2\x11.kvd.v1.ReadLevelR\fdefaultLevel\x12\x1f\n" +
+	"quotaBytes\x12D\n" +
+	"\x13default_consistency\x18\a \x01(\x0e2\x13.kvd.v1.ConsistencyR\x12defaultConsistency\x12\x1f\n" +
 	"\vrequire_tls\x18\b \x01(\bR\n" +
 	"requireTls\x12'\n" +
 	"\x0fplaintext_reads\x18\t \x01(\bR\x0eplaintextReads2\xfc\x01\n" +
@@ -1395,7 +1396,7 @@ var file_kvd_v1_access_proto_goTypes = []any{
 	(*LocalReplica)(nil),       // 14: kvd.v1.LocalReplica
 	(*IndexTable)(nil),         // 15: kvd.v1.IndexTable
 	(*NamespaceInfo)(nil),      // 16: kvd.v1.NamespaceInfo
-	(ReadLevel)(0),             // 17: kvd.v1.ReadLevel
+	(Consistency)(0),           // 17: kvd.v1.Consistency
 }
 var file_kvd_v1_access_proto_depIdxs = []int32{
 	2,  // 0: kvd.v1.SessionEvent.opened:type_name -> kvd.v1.SessionOpened
@@ -1409,7 +1410,7 @@ var file_kvd_v1_access_proto_depIdxs = []int32{
 	4,  // 8: kvd.v1.RoutesResponse.members:type_name -> kvd.v1.Member
 	14, // 9: kvd.v1.Route.local:type_name -> kvd.v1.LocalReplica
 	15, // 10: kvd.v1.LocalReplica.table:type_name -> kvd.v1.IndexTable
-	17, // 11: kvd.v1.NamespaceInfo.default_level:type_name -> kvd.v1.ReadLevel
+	17, // 11: kvd.v1.NamespaceInfo.default_consistency:type_name -> kvd.v1.Consistency
 	0,  // 12: kvd.v1.Access.OpenSession:input_type -> kvd.v1.OpenSessionRequest
 	6,  // 13: kvd.v1.Access.Connect:input_type -> kvd.v1.ConnectRequest
 	8,  // 14: kvd.v1.Access.Regions:input_type -> kvd.v1.RegionsRequest

@@ -29,18 +29,18 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Access authorizes a client for one namespace of one node and hands out what
-// it needs to read that namespace's memory: connections, region keys, routes.
+// Access opens a session for one namespace on one node and provides what a client needs for
+// one-sided reads of that namespace: connections, region keys and routes.
 type AccessClient interface {
-	// OpenSession lives as long as the session: when the stream ends, every
-	// connection that was given out under it is revoked.
+	// OpenSession opens a session that lasts as long as the stream. When the stream ends, the node
+	// revokes all of the session's connections.
 	OpenSession(ctx context.Context, in *OpenSessionRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SessionEvent], error)
-	// Connect exchanges a transport's offer for its answer (queue pair numbers,
-	// a socket path and a token, ...). Both are opaque here.
+	// Connect performs a transport's connection handshake. The offer and answer are opaque to this
+	// service; they carry queue pair numbers or a socket path, for example.
 	Connect(ctx context.Context, in *ConnectRequest, opts ...grpc.CallOption) (*ConnectResponse, error)
-	// Regions describes exported memory (chunks of the namespace).
+	// Regions describes the namespace's registered memory regions.
 	Regions(ctx context.Context, in *RegionsRequest, opts ...grpc.CallOption) (*RegionsResponse, error)
-	// Routes describes this node's replicas and what it knows of their groups.
+	// Routes returns this node's view of each shard's leader and replicas.
 	Routes(ctx context.Context, in *RoutesRequest, opts ...grpc.CallOption) (*RoutesResponse, error)
 }
 
@@ -105,18 +105,18 @@ func (c *accessClient) Routes(ctx context.Context, in *RoutesRequest, opts ...gr
 // All implementations must embed UnimplementedAccessServer
 // for forward compatibility.
 //
-// Access authorizes a client for one namespace of one node and hands out what
-// it needs to read that namespace's memory: connections, region keys, routes.
+// Access opens a session for one namespace on one node and provides what a client needs for
+// one-sided reads of that namespace: connections, region keys and routes.
 type AccessServer interface {
-	// OpenSession lives as long as the session: when the stream ends, every
-	// connection that was given out under it is revoked.
+	// OpenSession opens a session that lasts as long as the stream. When the stream ends, the node
+	// revokes all of the session's connections.
 	OpenSession(*OpenSessionRequest, grpc.ServerStreamingServer[SessionEvent]) error
-	// Connect exchanges a transport's offer for its answer (queue pair numbers,
-	// a socket path and a token, ...). Both are opaque here.
+	// Connect performs a transport's connection handshake. The offer and answer are opaque to this
+	// service; they carry queue pair numbers or a socket path, for example.
 	Connect(context.Context, *ConnectRequest) (*ConnectResponse, error)
-	// Regions describes exported memory (chunks of the namespace).
+	// Regions describes the namespace's registered memory regions.
 	Regions(context.Context, *RegionsRequest) (*RegionsResponse, error)
-	// Routes describes this node's replicas and what it knows of their groups.
+	// Routes returns this node's view of each shard's leader and replicas.
 	Routes(context.Context, *RoutesRequest) (*RoutesResponse, error)
 	mustEmbedUnimplementedAccessServer()
 }

@@ -27,14 +27,14 @@ type BackupCluster struct {
 	ClusterId string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	HashSeed  uint64                 `protobuf:"varint,2,opt,name=hash_seed,json=hashSeed,proto3" json:"hash_seed,omitempty"`
 	Shards    uint32                 `protobuf:"varint,3,opt,name=shards,proto3" json:"shards,omitempty"`
-	// Of group 0, at which namespaces and tokens were read.
+	// The meta group's log index at which the namespaces and tokens were read.
 	Index         uint64           `protobuf:"varint,4,opt,name=index,proto3" json:"index,omitempty"`
 	Term          uint64           `protobuf:"varint,5,opt,name=term,proto3" json:"term,omitempty"`
 	Namespaces    []*NamespaceInfo `protobuf:"bytes,6,rep,name=namespaces,proto3" json:"namespaces,omitempty"`
 	Tokens        []*TokenRecord   `protobuf:"bytes,7,rep,name=tokens,proto3" json:"tokens,omitempty"`
-	Version       string           `protobuf:"bytes,8,opt,name=version,proto3" json:"version,omitempty"` // of the node that answered
+	Version       string           `protobuf:"bytes,8,opt,name=version,proto3" json:"version,omitempty"` // Software version of the exporting node.
 	TakenUnixMs   int64            `protobuf:"varint,9,opt,name=taken_unix_ms,json=takenUnixMs,proto3" json:"taken_unix_ms,omitempty"`
-	MaxValueBytes uint64           `protobuf:"varint,10,opt,name=max_value_bytes,json=maxValueBytes,proto3" json:"max_value_bytes,omitempty"` // that the answering node takes
+	MaxValueBytes uint64           `protobuf:"varint,10,opt,name=max_value_bytes,json=maxValueBytes,proto3" json:"max_value_bytes,omitempty"` // Value size limit of the exporting node.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -139,14 +139,14 @@ func (x *BackupCluster) GetMaxValueBytes() uint64 {
 	return 0
 }
 
-// BackupShard says what a shard holds at one index.
+// BackupShard summarizes a shard's contents at one log index.
 type BackupShard struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
 	Index         uint64                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`
 	Term          uint64                 `protobuf:"varint,3,opt,name=term,proto3" json:"term,omitempty"`
 	Keys          uint64                 `protobuf:"varint,4,opt,name=keys,proto3" json:"keys,omitempty"`
-	Bytes         uint64                 `protobuf:"varint,5,opt,name=bytes,proto3" json:"bytes,omitempty"` // of keys and values
+	Bytes         uint64                 `protobuf:"varint,5,opt,name=bytes,proto3" json:"bytes,omitempty"` // Total size of keys and values.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -221,7 +221,7 @@ type BackupItem struct {
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	Key           []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	Value         []byte                 `protobuf:"bytes,3,opt,name=value,proto3" json:"value,omitempty"`
-	ExpiresUnixMs int64                  `protobuf:"varint,4,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // 0: never
+	ExpiresUnixMs int64                  `protobuf:"varint,4,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // Zero means no expiry.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -443,9 +443,9 @@ func (x *OpenExportRequest) GetShard() uint32 {
 
 type OpenExportResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	ExportId      uint64                 `protobuf:"fixed64,1,opt,name=export_id,json=exportId,proto3" json:"export_id,omitempty"` // 0 for shard 0
+	ExportId      uint64                 `protobuf:"fixed64,1,opt,name=export_id,json=exportId,proto3" json:"export_id,omitempty"` // Zero for the meta group.
 	Shard         *BackupShard           `protobuf:"bytes,2,opt,name=shard,proto3" json:"shard,omitempty"`
-	Cluster       *BackupCluster         `protobuf:"bytes,3,opt,name=cluster,proto3" json:"cluster,omitempty"` // of shard 0 only
+	Cluster       *BackupCluster         `protobuf:"bytes,3,opt,name=cluster,proto3" json:"cluster,omitempty"` // Set only for the meta group.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -504,7 +504,7 @@ func (x *OpenExportResponse) GetCluster() *BackupCluster {
 type ReadExportRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	ExportId uint64                 `protobuf:"fixed64,1,opt,name=export_id,json=exportId,proto3" json:"export_id,omitempty"`
-	// The last key that was received; both unset: from the first.
+	// The last key received. Leave both fields unset to start at the beginning.
 	AfterNamespace uint32 `protobuf:"varint,2,opt,name=after_namespace,json=afterNamespace,proto3" json:"after_namespace,omitempty"`
 	AfterKey       []byte `protobuf:"bytes,3,opt,name=after_key,json=afterKey,proto3" json:"after_key,omitempty"`
 	unknownFields  protoimpl.UnknownFields
@@ -564,7 +564,7 @@ func (x *ReadExportRequest) GetAfterKey() []byte {
 
 type ReadExportResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Items         []*BackupItem          `protobuf:"bytes,1,rep,name=items,proto3" json:"items,omitempty"` // in order of namespace and key
+	Items         []*BackupItem          `protobuf:"bytes,1,rep,name=items,proto3" json:"items,omitempty"` // Sorted by namespace, then key.
 	More          bool                   `protobuf:"varint,2,opt,name=more,proto3" json:"more,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -696,7 +696,7 @@ func (*CloseExportResponse) Descriptor() ([]byte, []int) {
 
 type ImportRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// All of one shard; namespaces by the ids that they have here.
+	// All items must belong to one shard and use the target cluster's namespace IDs.
 	Items         []*BackupItem `protobuf:"bytes,1,rep,name=items,proto3" json:"items,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -742,9 +742,9 @@ func (x *ImportRequest) GetItems() []*BackupItem {
 type ImportResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Applied       uint64                 `protobuf:"varint,1,opt,name=applied,proto3" json:"applied,omitempty"`
-	Same          uint64                 `protobuf:"varint,2,opt,name=same,proto3" json:"same,omitempty"`       // present already, with the same value and expiry
-	Other         uint64                 `protobuf:"varint,3,opt,name=other,proto3" json:"other,omitempty"`     // present already, with another one: it stays
-	Expired       uint64                 `protobuf:"varint,4,opt,name=expired,proto3" json:"expired,omitempty"` // past its time: left out
+	Identical     uint64                 `protobuf:"varint,2,opt,name=identical,proto3" json:"identical,omitempty"`     // Keys that already had the same value and expiry.
+	Conflicting   uint64                 `protobuf:"varint,3,opt,name=conflicting,proto3" json:"conflicting,omitempty"` // Keys skipped because they exist with a different value or expiry.
+	Expired       uint64                 `protobuf:"varint,4,opt,name=expired,proto3" json:"expired,omitempty"`         // Keys skipped because they have expired.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -786,16 +786,16 @@ func (x *ImportResponse) GetApplied() uint64 {
 	return 0
 }
 
-func (x *ImportResponse) GetSame() uint64 {
+func (x *ImportResponse) GetIdentical() uint64 {
 	if x != nil {
-		return x.Same
+		return x.Identical
 	}
 	return 0
 }
 
-func (x *ImportResponse) GetOther() uint64 {
+func (x *ImportResponse) GetConflicting() uint64 {
 	if x != nil {
-		return x.Other
+		return x.Conflicting
 	}
 	return 0
 }
@@ -809,7 +809,7 @@ func (x *ImportResponse) GetExpired() uint64 {
 
 type ImportClusterRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Namespaces    []*NamespaceInfo       `protobuf:"bytes,1,rep,name=namespaces,proto3" json:"namespaces,omitempty"` // ids are assigned anew
+	Namespaces    []*NamespaceInfo       `protobuf:"bytes,1,rep,name=namespaces,proto3" json:"namespaces,omitempty"` // The target cluster assigns new IDs.
 	Tokens        []*TokenRecord         `protobuf:"bytes,2,rep,name=tokens,proto3" json:"tokens,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -861,7 +861,7 @@ func (x *ImportClusterRequest) GetTokens() []*TokenRecord {
 
 type ImportClusterResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Namespaces    []*NamespaceInfo       `protobuf:"bytes,1,rep,name=namespaces,proto3" json:"namespaces,omitempty"` // all that exist now
+	Namespaces    []*NamespaceInfo       `protobuf:"bytes,1,rep,name=namespaces,proto3" json:"namespaces,omitempty"` // All namespaces after the import.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -959,11 +959,11 @@ const file_kvd_v1_backup_proto_rawDesc = "" +
 	"\texport_id\x18\x01 \x01(\x06R\bexportId\"\x15\n" +
 	"\x13CloseExportResponse\"9\n" +
 	"\rImportRequest\x12(\n" +
-	"\x05items\x18\x01 \x03(\v2\x12.kvd.v1.BackupItemR\x05items\"n\n" +
+	"\x05items\x18\x01 \x03(\v2\x12.kvd.v1.BackupItemR\x05items\"\x84\x01\n" +
 	"\x0eImportResponse\x12\x18\n" +
-	"\aapplied\x18\x01 \x01(\x04R\aapplied\x12\x12\n" +
-	"\x04same\x18\x02 \x01(\x04R\x04same\x12\x14\n" +
-	"\x05other\x18\x03 \x01(\x04R\x05other\x12\x18\n" +
+	"\aapplied\x18\x01 \x01(\x04R\aapplied\x12\x1c\n" +
+	"\tidentical\x18\x02 \x01(\x04R\tidentical\x12 \n" +
+	"\vconflicting\x18\x03 \x01(\x04R\vconflicting\x12\x18\n" +
 	"\aexpired\x18\x04 \x01(\x04R\aexpired\"z\n" +
 	"\x14ImportClusterRequest\x125\n" +
 	"\n" +

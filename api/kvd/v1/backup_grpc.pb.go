@@ -30,24 +30,23 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Backup takes a cluster's content out and puts it into another one. It is the
-// operator's alone: what it reads are all keys of all namespaces, and the hashes of the
-// tokens.
+// Backup exports a cluster's data and imports it into another cluster. It requires cluster admin
+// rights because it exposes every key and the token hashes.
 type BackupClient interface {
-	// OpenExport fixes a shard's content at one index, which the shard's leader has
-	// confirmed, and keeps it for ReadExport. Shard 0 answers what the cluster itself holds
-	// (cluster), all at once, and keeps nothing. Each node keeps a few exports at a time.
+	// OpenExport pins a snapshot of a shard at an index confirmed by the shard's leader. For shard 0
+	// it returns the cluster metadata directly and pins nothing. Each node limits the number of open
+	// exports.
 	OpenExport(ctx context.Context, in *OpenExportRequest, opts ...grpc.CallOption) (*OpenExportResponse, error)
-	// ReadExport returns one page. The same page may be asked for again. Leading the shard
-	// is not needed any more.
+	// ReadExport returns one page of an export. It is idempotent and works even if the node has since
+	// lost leadership.
 	ReadExport(ctx context.Context, in *ReadExportRequest, opts ...grpc.CallOption) (*ReadExportResponse, error)
-	// CloseExport gives it up; so does the node after some time without ReadExport.
+	// CloseExport releases an export. Idle exports also time out.
 	CloseExport(ctx context.Context, in *CloseExportRequest, opts ...grpc.CallOption) (*CloseExportResponse, error)
-	// Import puts keys that are absent into shards that this node leads. A key that is
-	// present stays as it is, so a call may be repeated.
+	// Import writes keys to a shard that this node leads. It never overwrites an existing key, so it
+	// is safe to retry.
 	Import(ctx context.Context, in *ImportRequest, opts ...grpc.CallOption) (*ImportResponse, error)
-	// ImportCluster makes namespaces and tokens, at the leader of group 0. What is there
-	// already, and is the same, stays; what differs is refused before anything is made.
+	// ImportCluster creates namespaces and tokens on the meta group leader. It skips identical
+	// existing entries and fails without creating anything if an entry conflicts.
 	ImportCluster(ctx context.Context, in *ImportClusterRequest, opts ...grpc.CallOption) (*ImportClusterResponse, error)
 }
 
@@ -113,24 +112,23 @@ func (c *backupClient) ImportCluster(ctx context.Context, in *ImportClusterReque
 // All implementations must embed UnimplementedBackupServer
 // for forward compatibility.
 //
-// Backup takes a cluster's content out and puts it into another one. It is the
-// operator's alone: what it reads are all keys of all namespaces, and the hashes of the
-// tokens.
+// Backup exports a cluster's data and imports it into another cluster. It requires cluster admin
+// rights because it exposes every key and the token hashes.
 type BackupServer interface {
-	// OpenExport fixes a shard's content at one index, which the shard's leader has
-	// confirmed, and keeps it for ReadExport. Shard 0 answers what the cluster itself holds
-	// (cluster), all at once, and keeps nothing. Each node keeps a few exports at a time.
+	// OpenExport pins a snapshot of a shard at an index confirmed by the shard's leader. For shard 0
+	// it returns the cluster metadata directly and pins nothing. Each node limits the number of open
+	// exports.
 	OpenExport(context.Context, *OpenExportRequest) (*OpenExportResponse, error)
-	// ReadExport returns one page. The same page may be asked for again. Leading the shard
-	// is not needed any more.
+	// ReadExport returns one page of an export. It is idempotent and works even if the node has since
+	// lost leadership.
 	ReadExport(context.Context, *ReadExportRequest) (*ReadExportResponse, error)
-	// CloseExport gives it up; so does the node after some time without ReadExport.
+	// CloseExport releases an export. Idle exports also time out.
 	CloseExport(context.Context, *CloseExportRequest) (*CloseExportResponse, error)
-	// Import puts keys that are absent into shards that this node leads. A key that is
-	// present stays as it is, so a call may be repeated.
+	// Import writes keys to a shard that this node leads. It never overwrites an existing key, so it
+	// is safe to retry.
 	Import(context.Context, *ImportRequest) (*ImportResponse, error)
-	// ImportCluster makes namespaces and tokens, at the leader of group 0. What is there
-	// already, and is the same, stays; what differs is refused before anything is made.
+	// ImportCluster creates namespaces and tokens on the meta group leader. It skips identical
+	// existing entries and fails without creating anything if an entry conflicts.
 	ImportCluster(context.Context, *ImportClusterRequest) (*ImportClusterResponse, error)
 	mustEmbedUnimplementedBackupServer()
 }

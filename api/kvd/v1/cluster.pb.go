@@ -21,16 +21,16 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// NodeState is where a node stands in its life.
+// NodeState is a node's membership state.
 type NodeState int32
 
 const (
-	NodeState_NODE_STATE_UNSPECIFIED    NodeState = 0
-	NodeState_NODE_STATE_JOINING        NodeState = 1 // it has its id, and is not known to hold group 0 yet
-	NodeState_NODE_STATE_ACTIVE         NodeState = 2
-	NodeState_NODE_STATE_DRAINING       NodeState = 3 // gives its replicas away and gets none; may become active again
-	NodeState_NODE_STATE_DECOMMISSIONED NodeState = 4 // the same for good: it goes when it is empty
-	NodeState_NODE_STATE_GONE           NodeState = 5 // it may take part in nothing; its id is never given again
+	NodeState_NODE_STATE_UNSPECIFIED     NodeState = 0
+	NodeState_NODE_STATE_JOINING         NodeState = 1 // Has an ID but may not replicate the meta group yet.
+	NodeState_NODE_STATE_ACTIVE          NodeState = 2
+	NodeState_NODE_STATE_DRAINING        NodeState = 3 // Its replicas are being moved away; reversible.
+	NodeState_NODE_STATE_DECOMMISSIONING NodeState = 4 // Draining, and will be removed once empty.
+	NodeState_NODE_STATE_REMOVED         NodeState = 5 // Permanently excluded from the cluster.
 )
 
 // Enum value maps for NodeState.
@@ -40,16 +40,16 @@ var (
 		1: "NODE_STATE_JOINING",
 		2: "NODE_STATE_ACTIVE",
 		3: "NODE_STATE_DRAINING",
-		4: "NODE_STATE_DECOMMISSIONED",
-		5: "NODE_STATE_GONE",
+		4: "NODE_STATE_DECOMMISSIONING",
+		5: "NODE_STATE_REMOVED",
 	}
 	NodeState_value = map[string]int32{
-		"NODE_STATE_UNSPECIFIED":    0,
-		"NODE_STATE_JOINING":        1,
-		"NODE_STATE_ACTIVE":         2,
-		"NODE_STATE_DRAINING":       3,
-		"NODE_STATE_DECOMMISSIONED": 4,
-		"NODE_STATE_GONE":           5,
+		"NODE_STATE_UNSPECIFIED":     0,
+		"NODE_STATE_JOINING":         1,
+		"NODE_STATE_ACTIVE":          2,
+		"NODE_STATE_DRAINING":        3,
+		"NODE_STATE_DECOMMISSIONING": 4,
+		"NODE_STATE_REMOVED":         5,
 	}
 )
 
@@ -80,21 +80,21 @@ func (NodeState) EnumDescriptor() ([]byte, []int) {
 	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{0}
 }
 
-// NodeRecord is a node as every node of the cluster knows it. It is never deleted: that
-// is how ids are not used twice.
+// NodeRecord is a node's entry in the replicated registry. Records are never deleted, which
+// prevents node IDs from being reused.
 type NodeRecord struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	NodeId       uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Incarnation  uint64                 `protobuf:"fixed64,2,opt,name=incarnation,proto3" json:"incarnation,omitempty"` // random, drawn by the node itself before it joined
+	Incarnation  uint64                 `protobuf:"fixed64,2,opt,name=incarnation,proto3" json:"incarnation,omitempty"` // Random value that the node generates before joining.
 	Address      string                 `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`           // gRPC host:port
-	Zone         string                 `protobuf:"bytes,4,opt,name=zone,proto3" json:"zone,omitempty"`                 // failure domains, from the largest to the smallest
+	Zone         string                 `protobuf:"bytes,4,opt,name=zone,proto3" json:"zone,omitempty"`                 // Zone, rack and host are nested failure domains.
 	Rack         string                 `protobuf:"bytes,5,opt,name=rack,proto3" json:"rack,omitempty"`
 	Host         string                 `protobuf:"bytes,6,opt,name=host,proto3" json:"host,omitempty"`
 	Version      string                 `protobuf:"bytes,7,opt,name=version,proto3" json:"version,omitempty"`
 	State        NodeState              `protobuf:"varint,8,opt,name=state,proto3,enum=kvd.v1.NodeState" json:"state,omitempty"`
-	JoinedUnixMs int64                  `protobuf:"varint,9,opt,name=joined_unix_ms,json=joinedUnixMs,proto3" json:"joined_unix_ms,omitempty"` // 0: with the cluster's beginning
-	SinceUnixMs  int64                  `protobuf:"varint,10,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`   // in this state
-	// While it is draining: its replicas stay, only leaders go.
+	JoinedUnixMs int64                  `protobuf:"varint,9,opt,name=joined_unix_ms,json=joinedUnixMs,proto3" json:"joined_unix_ms,omitempty"` // Zero for a founding member.
+	SinceUnixMs  int64                  `protobuf:"varint,10,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`   // When the node entered its current state.
+	// Whether a drain moves only leadership and leaves the replicas in place.
 	LeadersOnly   bool `protobuf:"varint,11,opt,name=leaders_only,json=leadersOnly,proto3" json:"leaders_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -245,8 +245,8 @@ func (*MembersRequest) Descriptor() ([]byte, []int) {
 
 type MembersResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Members       []*MemberStatus        `protobuf:"bytes,1,rep,name=members,proto3" json:"members,omitempty"`                          // those that are gone too
-	LeaderNode    uint64                 `protobuf:"varint,2,opt,name=leader_node,json=leaderNode,proto3" json:"leader_node,omitempty"` // of group 0
+	Members       []*MemberStatus        `protobuf:"bytes,1,rep,name=members,proto3" json:"members,omitempty"`                          // Includes removed nodes.
+	LeaderNode    uint64                 `protobuf:"varint,2,opt,name=leader_node,json=leaderNode,proto3" json:"leader_node,omitempty"` // The meta group leader.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -298,18 +298,17 @@ func (x *MembersResponse) GetLeaderNode() uint64 {
 type MemberStatus struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Node     *NodeRecord            `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
-	Live     bool                   `protobuf:"varint,2,opt,name=live,proto3" json:"live,omitempty"`         // the leader of group 0 has a connection of it
-	Voter    bool                   `protobuf:"varint,3,opt,name=voter,proto3" json:"voter,omitempty"`       // of group 0; else it learns what group 0 decides
-	Replicas uint32                 `protobuf:"varint,4,opt,name=replicas,proto3" json:"replicas,omitempty"` // of shards, those included that are on their way here or away
-	Leads    uint32                 `protobuf:"varint,5,opt,name=leads,proto3" json:"leads,omitempty"`
-	Bytes    uint64                 `protobuf:"varint,6,opt,name=bytes,proto3" json:"bytes,omitempty"` // of keys and values, in all replicas
-	// What its version understands, of messages and of entries; unset: it did not answer.
+	Live     bool                   `protobuf:"varint,2,opt,name=live,proto3" json:"live,omitempty"`         // Whether the node is connected to the meta group leader.
+	Voter    bool                   `protobuf:"varint,3,opt,name=voter,proto3" json:"voter,omitempty"`       // Whether the node is a meta group voter rather than a learner.
+	Replicas uint32                 `protobuf:"varint,4,opt,name=replicas,proto3" json:"replicas,omitempty"` // Includes replicas that are being added or removed.
+	Leaders  uint32                 `protobuf:"varint,5,opt,name=leaders,proto3" json:"leaders,omitempty"`
+	Bytes    uint64                 `protobuf:"varint,6,opt,name=bytes,proto3" json:"bytes,omitempty"` // Total size of keys and values in all replicas.
+	// The newest protocol version the node supports. Unset if unknown.
 	Protocol *uint32 `protobuf:"varint,7,opt,name=protocol,proto3,oneof" json:"protocol,omitempty"`
-	// Since the leader of group 0 last received anything of it. A connection outlasts a
-	// process that hangs, or a host that is gone, by some 20 s: live is true for as long,
-	// and this grows. Unset: nothing was received since that leader started, or its version
-	// does not say.
-	SilentMs      *uint64 `protobuf:"varint,8,opt,name=silent_ms,json=silentMs,proto3,oneof" json:"silent_ms,omitempty"`
+	// Time since the meta group leader last received a message from the node; unset if it has
+	// received none. This reveals a hung node sooner than live does, because a dead connection takes
+	// about 20 s to time out.
+	LastSeenAgoMs *uint64 `protobuf:"varint,8,opt,name=last_seen_ago_ms,json=lastSeenAgoMs,proto3,oneof" json:"last_seen_ago_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -372,9 +371,9 @@ func (x *MemberStatus) GetReplicas() uint32 {
 	return 0
 }
 
-func (x *MemberStatus) GetLeads() uint32 {
+func (x *MemberStatus) GetLeaders() uint32 {
 	if x != nil {
-		return x.Leads
+		return x.Leaders
 	}
 	return 0
 }
@@ -393,9 +392,9 @@ func (x *MemberStatus) GetProtocol() uint32 {
 	return 0
 }
 
-func (x *MemberStatus) GetSilentMs() uint64 {
-	if x != nil && x.SilentMs != nil {
-		return *x.SilentMs
+func (x *MemberStatus) GetLastSeenAgoMs() uint64 {
+	if x != nil && x.LastSeenAgoMs != nil {
+		return *x.LastSeenAgoMs
 	}
 	return 0
 }
@@ -403,7 +402,7 @@ func (x *MemberStatus) GetSilentMs() uint64 {
 type DrainRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	LeadersOnly   bool                   `protobuf:"varint,2,opt,name=leaders_only,json=leadersOnly,proto3" json:"leaders_only,omitempty"` // replicas stay: for a node that is back soon
+	LeadersOnly   bool                   `protobuf:"varint,2,opt,name=leaders_only,json=leadersOnly,proto3" json:"leaders_only,omitempty"` // Leaves replicas in place, for a short outage.
 	Undo          bool                   `protobuf:"varint,3,opt,name=undo,proto3" json:"undo,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -622,9 +621,9 @@ func (x *RebalanceRequest) GetDryRun() bool {
 
 type RebalanceResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Moves         []*PlannedMove         `protobuf:"bytes,1,rep,name=moves,proto3" json:"moves,omitempty"`       // the next few; what they make possible comes after
-	Problems      []string               `protobuf:"bytes,2,rep,name=problems,proto3" json:"problems,omitempty"` // what can not be reached with these nodes
-	Moving        uint32                 `protobuf:"varint,3,opt,name=moving,proto3" json:"moving,omitempty"`    // shards that are on their way already
+	Moves         []*PlannedMove         `protobuf:"bytes,1,rep,name=moves,proto3" json:"moves,omitempty"`       // The next batch of moves; more may follow.
+	Problems      []string               `protobuf:"bytes,2,rep,name=problems,proto3" json:"problems,omitempty"` // Placement goals that the current nodes cannot meet.
+	Moving        uint32                 `protobuf:"varint,3,opt,name=moving,proto3" json:"moving,omitempty"`    // Number of shards with a move in progress.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -683,9 +682,9 @@ func (x *RebalanceResponse) GetMoving() uint32 {
 type PlannedMove struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
-	Add           uint64                 `protobuf:"varint,2,opt,name=add,proto3" json:"add,omitempty"`       // 0: none
-	Remove        uint64                 `protobuf:"varint,3,opt,name=remove,proto3" json:"remove,omitempty"` // 0: none
-	Leader        bool                   `protobuf:"varint,4,opt,name=leader,proto3" json:"leader,omitempty"` // leadership goes from remove to add; replicas stay
+	Add           uint64                 `protobuf:"varint,2,opt,name=add,proto3" json:"add,omitempty"`       // Node that gains a replica, or zero.
+	Remove        uint64                 `protobuf:"varint,3,opt,name=remove,proto3" json:"remove,omitempty"` // Node that loses a replica, or zero.
+	Leader        bool                   `protobuf:"varint,4,opt,name=leader,proto3" json:"leader,omitempty"` // If set, only leadership moves, from remove to add.
 	Reason        string                 `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -806,13 +805,13 @@ type StatusResponse struct {
 	Arena            *ArenaStatus           `protobuf:"bytes,10,opt,name=arena,proto3" json:"arena,omitempty"`
 	Transports       []string               `protobuf:"bytes,11,rep,name=transports,proto3" json:"transports,omitempty"`
 	ReadOnly         bool                   `protobuf:"varint,12,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
-	ServerCpuSeconds float64                `protobuf:"fixed64,13,opt,name=server_cpu_seconds,json=serverCpuSeconds,proto3" json:"server_cpu_seconds,omitempty"` // user + system of the whole process
-	ReadOnlyReason   string                 `protobuf:"bytes,14,opt,name=read_only_reason,json=readOnlyReason,proto3" json:"read_only_reason,omitempty"`         // for people; empty: writes are taken
-	ShardCount       uint32                 `protobuf:"varint,15,opt,name=shard_count,json=shardCount,proto3" json:"shard_count,omitempty"`                      // of the cluster, group 0 not counted; shards has what is here
-	// Voters that each shard should have with the nodes that there are, and at most, when
-	// there are nodes enough.
+	ServerCpuSeconds float64                `protobuf:"fixed64,13,opt,name=server_cpu_seconds,json=serverCpuSeconds,proto3" json:"server_cpu_seconds,omitempty"` // User and system CPU time of the process.
+	ReadOnlyReason   string                 `protobuf:"bytes,14,opt,name=read_only_reason,json=readOnlyReason,proto3" json:"read_only_reason,omitempty"`         // Human-readable; empty if the node accepts writes.
+	ShardCount       uint32                 `protobuf:"varint,15,opt,name=shard_count,json=shardCount,proto3" json:"shard_count,omitempty"`                      // Number of data shards in the whole cluster.
+	// The number of voters per shard that the current nodes allow. It grows to target_replication as
+	// nodes join.
 	Replication       uint32 `protobuf:"varint,16,opt,name=replication,proto3" json:"replication,omitempty"`
-	WantedReplication uint32 `protobuf:"varint,17,opt,name=wanted_replication,json=wantedReplication,proto3" json:"wanted_replication,omitempty"`
+	TargetReplication uint32 `protobuf:"varint,17,opt,name=target_replication,json=targetReplication,proto3" json:"target_replication,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -959,16 +958,16 @@ func (x *StatusResponse) GetReplication() uint32 {
 	return 0
 }
 
-func (x *StatusResponse) GetWantedReplication() uint32 {
+func (x *StatusResponse) GetTargetReplication() uint32 {
 	if x != nil {
-		return x.WantedReplication
+		return x.TargetReplication
 	}
 	return 0
 }
 
 type ShardStatus struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"` // 0: the cluster's own group
+	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"` // Zero is the meta group.
 	LeaderNode    uint64                 `protobuf:"varint,2,opt,name=leader_node,json=leaderNode,proto3" json:"leader_node,omitempty"`
 	Term          uint64                 `protobuf:"varint,3,opt,name=term,proto3" json:"term,omitempty"`
 	ServedTerm    uint64                 `protobuf:"varint,4,opt,name=served_term,json=servedTerm,proto3" json:"served_term,omitempty"`
@@ -1101,8 +1100,8 @@ func (x *ShardStatus) GetResidentKeys() uint64 {
 type ArenaStatus struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
 	LimitBytes      uint64                 `protobuf:"varint,1,opt,name=limit_bytes,json=limitBytes,proto3" json:"limit_bytes,omitempty"`
-	RegisteredBytes uint64                 `protobuf:"varint,2,opt,name=registered_bytes,json=registeredBytes,proto3" json:"registered_bytes,omitempty"` // chunks
-	UsedBytes       uint64                 `protobuf:"varint,3,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`                   // slabs and tables that hold something
+	RegisteredBytes uint64                 `protobuf:"varint,2,opt,name=registered_bytes,json=registeredBytes,proto3" json:"registered_bytes,omitempty"` // Total size of registered regions.
+	UsedBytes       uint64                 `protobuf:"varint,3,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`                   // Total size of slabs and index tables in use.
 	ObjectBytes     uint64                 `protobuf:"varint,4,opt,name=object_bytes,json=objectBytes,proto3" json:"object_bytes,omitempty"`
 	IndexBytes      uint64                 `protobuf:"varint,5,opt,name=index_bytes,json=indexBytes,proto3" json:"index_bytes,omitempty"`
 	Objects         uint64                 `protobuf:"varint,6,opt,name=objects,proto3" json:"objects,omitempty"`
@@ -1194,11 +1193,11 @@ type CreateNamespaceRequest struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Name           string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Immutable      bool                   `protobuf:"varint,2,opt,name=immutable,proto3" json:"immutable,omitempty"`
-	TwoSidedOnly   bool                   `protobuf:"varint,3,opt,name=two_sided_only,json=twoSidedOnly,proto3" json:"two_sided_only,omitempty"` // one_sided: off
+	TwoSidedOnly   bool                   `protobuf:"varint,3,opt,name=two_sided_only,json=twoSidedOnly,proto3" json:"two_sided_only,omitempty"` // Disables one-sided reads.
 	DefaultTtlMs   uint64                 `protobuf:"varint,4,opt,name=default_ttl_ms,json=defaultTtlMs,proto3" json:"default_ttl_ms,omitempty"`
 	QuotaBytes     uint64                 `protobuf:"varint,5,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
 	RequireTls     bool                   `protobuf:"varint,6,opt,name=require_tls,json=requireTls,proto3" json:"require_tls,omitempty"`
-	PlaintextReads bool                   `protobuf:"varint,7,opt,name=plaintext_reads,json=plaintextReads,proto3" json:"plaintext_reads,omitempty"` // only with require_tls
+	PlaintextReads bool                   `protobuf:"varint,7,opt,name=plaintext_reads,json=plaintextReads,proto3" json:"plaintext_reads,omitempty"` // Valid only with require_tls.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1494,11 +1493,11 @@ func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{20}
 }
 
-// Grant gives rights in one namespace, or in all. Admin includes read and write; admin
-// in all namespaces is the cluster's operator.
+// Grant gives permissions in one namespace or in all. Admin implies read and write. Admin on all
+// namespaces also permits cluster administration.
 type Grant struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Namespace     string                 `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"` // "*": all
+	Namespace     string                 `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"` // "*" matches all namespaces.
 	Read          bool                   `protobuf:"varint,2,opt,name=read,proto3" json:"read,omitempty"`
 	Write         bool                   `protobuf:"varint,3,opt,name=write,proto3" json:"write,omitempty"`
 	Admin         bool                   `protobuf:"varint,4,opt,name=admin,proto3" json:"admin,omitempty"`
@@ -1564,13 +1563,13 @@ func (x *Grant) GetAdmin() bool {
 	return false
 }
 
-// TokenInfo is everything that is known of a token but its secret.
+// TokenInfo describes a token. It does not include the secret.
 type TokenInfo struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`     // 16 hexadecimal digits
-	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"` // for people; no two tokens have the same
+	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"` // Unique human-readable name.
 	CreatedUnixMs int64                  `protobuf:"varint,3,opt,name=created_unix_ms,json=createdUnixMs,proto3" json:"created_unix_ms,omitempty"`
-	ExpiresUnixMs int64                  `protobuf:"varint,4,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // 0: never
+	ExpiresUnixMs int64                  `protobuf:"varint,4,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // Zero means no expiry.
 	Grants        []*Grant               `protobuf:"bytes,5,rep,name=grants,proto3" json:"grants,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1643,10 +1642,10 @@ func (x *TokenInfo) GetGrants() []*Grant {
 
 type CreateTokenRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"` // drawn by the caller, as the secret is
+	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"` // Generated by the caller.
 	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	SecretSha256  []byte                 `protobuf:"bytes,3,opt,name=secret_sha256,json=secretSha256,proto3" json:"secret_sha256,omitempty"` // of the 32 bytes of the secret
-	TtlMs         uint64                 `protobuf:"varint,4,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`                     // 0: never expires
+	SecretSha256  []byte                 `protobuf:"bytes,3,opt,name=secret_sha256,json=secretSha256,proto3" json:"secret_sha256,omitempty"` // Hash of the 32-byte secret.
+	TtlMs         uint64                 `protobuf:"varint,4,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`                     // Zero means no expiry.
 	Grants        []*Grant               `protobuf:"bytes,5,rep,name=grants,proto3" json:"grants,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1923,7 +1922,7 @@ func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
 
 type RotateKeysRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Namespace     string                 `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"` // empty: "default"
+	Namespace     string                 `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"` // Empty means "default".
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1967,7 +1966,7 @@ func (x *RotateKeysRequest) GetNamespace() string {
 
 type RotateKeysResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Sessions      uint32                 `protobuf:"varint,1,opt,name=sessions,proto3" json:"sessions,omitempty"` // that were ended
+	Sessions      uint32                 `protobuf:"varint,1,opt,name=sessions,proto3" json:"sessions,omitempty"` // Number of sessions closed.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2032,19 +2031,18 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x0fMembersResponse\x12.\n" +
 	"\amembers\x18\x01 \x03(\v2\x14.kvd.v1.MemberStatusR\amembers\x12\x1f\n" +
 	"\vleader_node\x18\x02 \x01(\x04R\n" +
-	"leaderNode\"\x86\x02\n" +
+	"leaderNode\"\x9d\x02\n" +
 	"\fMemberStatus\x12&\n" +
 	"\x04node\x18\x01 \x01(\v2\x12.kvd.v1.NodeRecordR\x04node\x12\x12\n" +
 	"\x04live\x18\x02 \x01(\bR\x04live\x12\x14\n" +
 	"\x05voter\x18\x03 \x01(\bR\x05voter\x12\x1a\n" +
-	"\breplicas\x18\x04 \x01(\rR\breplicas\x12\x14\n" +
-	"\x05leads\x18\x05 \x01(\rR\x05leads\x12\x14\n" +
+	"\breplicas\x18\x04 \x01(\rR\breplicas\x12\x18\n" +
+	"\aleaders\x18\x05 \x01(\rR\aleaders\x12\x14\n" +
 	"\x05bytes\x18\x06 \x01(\x04R\x05bytes\x12\x1f\n" +
-	"\bprotocol\x18\a \x01(\rH\x00R\bprotocol\x88\x01\x01\x12 \n" +
-	"\tsilent_ms\x18\b \x01(\x04H\x01R\bsilentMs\x88\x01\x01B\v\n" +
-	"\t_protocolB\f\n" +
-	"\n" +
-	"_silent_ms\"^\n" +
+	"\bprotocol\x18\a \x01(\rH\x00R\bprotocol\x88\x01\x01\x12,\n" +
+	"\x10last_seen_ago_ms\x18\b \x01(\x04H\x01R\rlastSeenAgoMs\x88\x01\x01B\v\n" +
+	"\t_protocolB\x13\n" +
+	"\x11_last_seen_ago_ms\"^\n" +
 	"\fDrainRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12!\n" +
 	"\fleaders_only\x18\x02 \x01(\bR\vleadersOnly\x12\x12\n" +
@@ -2088,7 +2086,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\vshard_count\x18\x0f \x01(\rR\n" +
 	"shardCount\x12 \n" +
 	"\vreplication\x18\x10 \x01(\rR\vreplication\x12-\n" +
-	"\x12wanted_replication\x18\x11 \x01(\rR\x11wantedReplication\"\xd9\x02\n" +
+	"\x12target_replication\x18\x11 \x01(\rR\x11targetReplication\"\xd9\x02\n" +
 	"\vShardStatus\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x1f\n" +
 	"\vleader_node\x18\x02 \x01(\x04R\n" +
@@ -2167,14 +2165,14 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x11RotateKeysRequest\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\"0\n" +
 	"\x12RotateKeysResponse\x12\x1a\n" +
-	"\bsessions\x18\x01 \x01(\rR\bsessions*\xa3\x01\n" +
+	"\bsessions\x18\x01 \x01(\rR\bsessions*\xa7\x01\n" +
 	"\tNodeState\x12\x1a\n" +
 	"\x16NODE_STATE_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12NODE_STATE_JOINING\x10\x01\x12\x15\n" +
 	"\x11NODE_STATE_ACTIVE\x10\x02\x12\x17\n" +
-	"\x13NODE_STATE_DRAINING\x10\x03\x12\x1d\n" +
-	"\x19NODE_STATE_DECOMMISSIONED\x10\x04\x12\x13\n" +
-	"\x0fNODE_STATE_GONE\x10\x052\xd1\x06\n" +
+	"\x13NODE_STATE_DRAINING\x10\x03\x12\x1e\n" +
+	"\x1aNODE_STATE_DECOMMISSIONING\x10\x04\x12\x16\n" +
+	"\x12NODE_STATE_REMOVED\x10\x052\xd1\x06\n" +
 	"\aCluster\x127\n" +
 	"\x06Status\x12\x15.kvd.v1.StatusRequest\x1a\x16.kvd.v1.StatusResponse\x12R\n" +
 	"\x0fCreateNamespace\x12\x1e.kvd.v1.CreateNamespaceRequest\x1a\x1f.kvd.v1.CreateNamespaceResponse\x12O\n" +

@@ -24,11 +24,11 @@ const (
 type LivenessState int32
 
 const (
-	LivenessState_LIVENESS_STATE_UNSPECIFIED LivenessState = 0 // never heard
+	LivenessState_LIVENESS_STATE_UNSPECIFIED LivenessState = 0 // Gossip has never seen the node.
 	LivenessState_LIVENESS_STATE_ALIVE       LivenessState = 1
-	LivenessState_LIVENESS_STATE_SUSPECT     LivenessState = 2 // the answering node's own probes fail
-	LivenessState_LIVENESS_STATE_DEAD        LivenessState = 3 // the nodes agree that it does not answer
-	LivenessState_LIVENESS_STATE_LEFT        LivenessState = 4 // it said that it stops
+	LivenessState_LIVENESS_STATE_SUSPECT     LivenessState = 2 // Probes from the reporting node are failing.
+	LivenessState_LIVENESS_STATE_DEAD        LivenessState = 3 // The failure detector declared the node dead.
+	LivenessState_LIVENESS_STATE_LEFT        LivenessState = 4 // The node shut down gracefully.
 )
 
 // Enum value maps for LivenessState.
@@ -76,20 +76,21 @@ func (LivenessState) EnumDescriptor() ([]byte, []int) {
 	return file_kvd_v1_gossip_proto_rawDescGZIP(), []int{0}
 }
 
-// GossipMeta is what a node tells the others of itself. Encoded it has at most 512 bytes.
+// GossipMeta is the metadata that a node gossips about itself. Its encoding is limited to 512
+// bytes.
 type GossipMeta struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Format        uint32                 `protobuf:"varint,1,opt,name=format,proto3" json:"format,omitempty"` // 1; a node leaves out those whose format it does not know
+	Format        uint32                 `protobuf:"varint,1,opt,name=format,proto3" json:"format,omitempty"` // Currently 1. Metadata in an unknown format is ignored.
 	NodeId        uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Incarnation   uint64                 `protobuf:"fixed64,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"` // of the node in its cluster; an id is never used twice
-	Generation    uint64                 `protobuf:"varint,4,opt,name=generation,proto3" json:"generation,omitempty"`    // grows with each start of the node
+	Incarnation   uint64                 `protobuf:"fixed64,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"` // See NodeRecord.incarnation.
+	Generation    uint64                 `protobuf:"varint,4,opt,name=generation,proto3" json:"generation,omitempty"`    // Increases each time the node starts.
 	Address       string                 `protobuf:"bytes,5,opt,name=address,proto3" json:"address,omitempty"`           // gRPC host:port
 	Zone          string                 `protobuf:"bytes,6,opt,name=zone,proto3" json:"zone,omitempty"`
 	Rack          string                 `protobuf:"bytes,7,opt,name=rack,proto3" json:"rack,omitempty"`
 	Host          string                 `protobuf:"bytes,8,opt,name=host,proto3" json:"host,omitempty"`
 	Version       string                 `protobuf:"bytes,9,opt,name=version,proto3" json:"version,omitempty"`
 	Transports    []string               `protobuf:"bytes,10,rep,name=transports,proto3" json:"transports,omitempty"`
-	Leaving       bool                   `protobuf:"varint,11,opt,name=leaving,proto3" json:"leaving,omitempty"` // what follows is no failure
+	Leaving       bool                   `protobuf:"varint,11,opt,name=leaving,proto3" json:"leaving,omitempty"` // Set during graceful shutdown.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -240,7 +241,7 @@ func (*ContactRequest) Descriptor() ([]byte, []int) {
 type ContactResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId     string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	GossipAddress string                 `protobuf:"bytes,2,opt,name=gossip_address,json=gossipAddress,proto3" json:"gossip_address,omitempty"` // host:port; empty: this node does not gossip
+	GossipAddress string                 `protobuf:"bytes,2,opt,name=gossip_address,json=gossipAddress,proto3" json:"gossip_address,omitempty"` // host:port, or empty if gossip is disabled.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -327,7 +328,7 @@ func (*LivenessRequest) Descriptor() ([]byte, []int) {
 
 type LivenessResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Enabled       bool                   `protobuf:"varint,1,opt,name=enabled,proto3" json:"enabled,omitempty"` // false: this node does not gossip
+	Enabled       bool                   `protobuf:"varint,1,opt,name=enabled,proto3" json:"enabled,omitempty"` // Whether gossip is enabled on this node.
 	Nodes         []*NodeLiveness        `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -378,20 +379,20 @@ func (x *LivenessResponse) GetNodes() []*NodeLiveness {
 }
 
 type NodeLiveness struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	State         LivenessState          `protobuf:"varint,2,opt,name=state,proto3,enum=kvd.v1.LivenessState" json:"state,omitempty"`
-	SinceUnixMs   int64                  `protobuf:"varint,3,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"` // in this state
-	HeardUnixMs   int64                  `protobuf:"varint,4,opt,name=heard_unix_ms,json=heardUnixMs,proto3" json:"heard_unix_ms,omitempty"` // when it last answered the answering node; 0: never
-	Address       string                 `protobuf:"bytes,5,opt,name=address,proto3" json:"address,omitempty"`                               // gRPC host:port, as it tells itself
-	GossipAddress string                 `protobuf:"bytes,6,opt,name=gossip_address,json=gossipAddress,proto3" json:"gossip_address,omitempty"`
-	Version       string                 `protobuf:"bytes,7,opt,name=version,proto3" json:"version,omitempty"`
-	Zone          string                 `protobuf:"bytes,8,opt,name=zone,proto3" json:"zone,omitempty"`
-	Rack          string                 `protobuf:"bytes,9,opt,name=rack,proto3" json:"rack,omitempty"`
-	Host          string                 `protobuf:"bytes,10,opt,name=host,proto3" json:"host,omitempty"`
-	Transports    []string               `protobuf:"bytes,11,rep,name=transports,proto3" json:"transports,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	NodeId         uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	State          LivenessState          `protobuf:"varint,2,opt,name=state,proto3,enum=kvd.v1.LivenessState" json:"state,omitempty"`
+	SinceUnixMs    int64                  `protobuf:"varint,3,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`            // When the node entered its current state.
+	LastSeenUnixMs int64                  `protobuf:"varint,4,opt,name=last_seen_unix_ms,json=lastSeenUnixMs,proto3" json:"last_seen_unix_ms,omitempty"` // Time of the last successful probe, or zero.
+	Address        string                 `protobuf:"bytes,5,opt,name=address,proto3" json:"address,omitempty"`                                          // Advertised gRPC host:port.
+	GossipAddress  string                 `protobuf:"bytes,6,opt,name=gossip_address,json=gossipAddress,proto3" json:"gossip_address,omitempty"`
+	Version        string                 `protobuf:"bytes,7,opt,name=version,proto3" json:"version,omitempty"`
+	Zone           string                 `protobuf:"bytes,8,opt,name=zone,proto3" json:"zone,omitempty"`
+	Rack           string                 `protobuf:"bytes,9,opt,name=rack,proto3" json:"rack,omitempty"`
+	Host           string                 `protobuf:"bytes,10,opt,name=host,proto3" json:"host,omitempty"`
+	Transports     []string               `protobuf:"bytes,11,rep,name=transports,proto3" json:"transports,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *NodeLiveness) Reset() {
@@ -445,9 +446,9 @@ func (x *NodeLiveness) GetSinceUnixMs() int64 {
 	return 0
 }
 
-func (x *NodeLiveness) GetHeardUnixMs() int64 {
+func (x *NodeLiveness) GetLastSeenUnixMs() int64 {
 	if x != nil {
-		return x.HeardUnixMs
+		return x.LastSeenUnixMs
 	}
 	return 0
 }
@@ -532,12 +533,12 @@ const file_kvd_v1_gossip_proto_rawDesc = "" +
 	"\x0fLivenessRequest\"X\n" +
 	"\x10LivenessResponse\x12\x18\n" +
 	"\aenabled\x18\x01 \x01(\bR\aenabled\x12*\n" +
-	"\x05nodes\x18\x02 \x03(\v2\x14.kvd.v1.NodeLivenessR\x05nodes\"\xd3\x02\n" +
+	"\x05nodes\x18\x02 \x03(\v2\x14.kvd.v1.NodeLivenessR\x05nodes\"\xda\x02\n" +
 	"\fNodeLiveness\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12+\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x15.kvd.v1.LivenessStateR\x05state\x12\"\n" +
-	"\rsince_unix_ms\x18\x03 \x01(\x03R\vsinceUnixMs\x12\"\n" +
-	"\rheard_unix_ms\x18\x04 \x01(\x03R\vheardUnixMs\x12\x18\n" +
+	"\rsince_unix_ms\x18\x03 \x01(\x03R\vsinceUnixMs\x12)\n" +
+	"\x11last_seen_unix_ms\x18\x04 \x01(\x03R\x0elastSeenUnixMs\x12\x18\n" +
 	"\aaddress\x18\x05 \x01(\tR\aaddress\x12%\n" +
 	"\x0egossip_address\x18\x06 \x01(\tR\rgossipAddress\x12\x18\n" +
 	"\aversion\x18\a \x01(\tR\aversion\x12\x12\n" +

@@ -27,12 +27,12 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Gossip tells what nodes hear of each other beside Raft. It is a hint for people and for
-// finding nodes that moved, and decides nothing.
+// Gossip exposes the gossip layer's view of the cluster. This view is used only for diagnostics and
+// to discover address changes; correctness does not depend on it.
 type GossipClient interface {
-	// Contact tells a node of the same cluster where this one gossips.
+	// Contact returns this node's gossip address.
 	Contact(ctx context.Context, in *ContactRequest, opts ...grpc.CallOption) (*ContactResponse, error)
-	// Liveness lists the nodes as the answering node hears them.
+	// Liveness returns each node's liveness as observed by this node.
 	Liveness(ctx context.Context, in *LivenessRequest, opts ...grpc.CallOption) (*LivenessResponse, error)
 }
 
@@ -68,12 +68,12 @@ func (c *gossipClient) Liveness(ctx context.Context, in *LivenessRequest, opts .
 // All implementations must embed UnimplementedGossipServer
 // for forward compatibility.
 //
-// Gossip tells what nodes hear of each other beside Raft. It is a hint for people and for
-// finding nodes that moved, and decides nothing.
+// Gossip exposes the gossip layer's view of the cluster. This view is used only for diagnostics and
+// to discover address changes; correctness does not depend on it.
 type GossipServer interface {
-	// Contact tells a node of the same cluster where this one gossips.
+	// Contact returns this node's gossip address.
 	Contact(context.Context, *ContactRequest) (*ContactResponse, error)
-	// Liveness lists the nodes as the answering node hears them.
+	// Liveness returns each node's liveness as observed by this node.
 	Liveness(context.Context, *LivenessRequest) (*LivenessResponse, error)
 	mustEmbedUnimplementedGossipServer()
 }

@@ -21,55 +21,55 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-type ReadLevel int32
+type Consistency int32
 
 const (
-	ReadLevel_READ_LEVEL_UNSPECIFIED  ReadLevel = 0 // taken as LINEARIZABLE
-	ReadLevel_READ_LEVEL_LINEARIZABLE ReadLevel = 1
-	ReadLevel_READ_LEVEL_SESSION      ReadLevel = 2
-	ReadLevel_READ_LEVEL_STALE        ReadLevel = 3
+	Consistency_CONSISTENCY_UNSPECIFIED  Consistency = 0 // Treated as linearizable.
+	Consistency_CONSISTENCY_LINEARIZABLE Consistency = 1
+	Consistency_CONSISTENCY_SESSION      Consistency = 2
+	Consistency_CONSISTENCY_STALE        Consistency = 3
 )
 
-// Enum value maps for ReadLevel.
+// Enum value maps for Consistency.
 var (
-	ReadLevel_name = map[int32]string{
-		0: "READ_LEVEL_UNSPECIFIED",
-		1: "READ_LEVEL_LINEARIZABLE",
-		2: "READ_LEVEL_SESSION",
-		3: "READ_LEVEL_STALE",
+	Consistency_name = map[int32]string{
+		0: "CONSISTENCY_UNSPECIFIED",
+		1: "CONSISTENCY_LINEARIZABLE",
+		2: "CONSISTENCY_SESSION",
+		3: "CONSISTENCY_STALE",
 	}
-	ReadLevel_value = map[string]int32{
-		"READ_LEVEL_UNSPECIFIED":  0,
-		"READ_LEVEL_LINEARIZABLE": 1,
-		"READ_LEVEL_SESSION":      2,
-		"READ_LEVEL_STALE":        3,
+	Consistency_value = map[string]int32{
+		"CONSISTENCY_UNSPECIFIED":  0,
+		"CONSISTENCY_LINEARIZABLE": 1,
+		"CONSISTENCY_SESSION":      2,
+		"CONSISTENCY_STALE":        3,
 	}
 )
 
-func (x ReadLevel) Enum() *ReadLevel {
-	p := new(ReadLevel)
+func (x Consistency) Enum() *Consistency {
+	p := new(Consistency)
 	*p = x
 	return p
 }
 
-func (x ReadLevel) String() string {
+func (x Consistency) String() string {
 	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
 }
 
-func (ReadLevel) Descriptor() protoreflect.EnumDescriptor {
+func (Consistency) Descriptor() protoreflect.EnumDescriptor {
 	return file_kvd_v1_kv_proto_enumTypes[0].Descriptor()
 }
 
-func (ReadLevel) Type() protoreflect.EnumType {
+func (Consistency) Type() protoreflect.EnumType {
 	return &file_kvd_v1_kv_proto_enumTypes[0]
 }
 
-func (x ReadLevel) Number() protoreflect.EnumNumber {
+func (x Consistency) Number() protoreflect.EnumNumber {
 	return protoreflect.EnumNumber(x)
 }
 
-// Deprecated: Use ReadLevel.Descriptor instead.
-func (ReadLevel) EnumDescriptor() ([]byte, []int) {
+// Deprecated: Use Consistency.Descriptor instead.
+func (Consistency) EnumDescriptor() ([]byte, []int) {
 	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{0}
 }
 
@@ -78,9 +78,9 @@ type WriteOutcome int32
 const (
 	WriteOutcome_WRITE_OUTCOME_UNSPECIFIED    WriteOutcome = 0
 	WriteOutcome_WRITE_OUTCOME_APPLIED        WriteOutcome = 1
-	WriteOutcome_WRITE_OUTCOME_CONFLICT       WriteOutcome = 2 // precondition failed, or other content in an immutable namespace
-	WriteOutcome_WRITE_OUTCOME_NOT_FOUND      WriteOutcome = 3 // delete of an absent key
-	WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED WriteOutcome = 4 // the writer is unknown here: open a new one
+	WriteOutcome_WRITE_OUTCOME_CONFLICT       WriteOutcome = 2 // Precondition failed, or an immutable key has another value.
+	WriteOutcome_WRITE_OUTCOME_NOT_FOUND      WriteOutcome = 3 // The key to delete does not exist.
+	WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED WriteOutcome = 4 // The client must open a new writer.
 )
 
 // Enum value maps for WriteOutcome.
@@ -132,26 +132,26 @@ type ErrorDetail_Reason int32
 
 const (
 	ErrorDetail_REASON_UNSPECIFIED       ErrorDetail_Reason = 0
-	ErrorDetail_REASON_NOT_LEADER        ErrorDetail_Reason = 1 // leader_node may say who is
+	ErrorDetail_REASON_NOT_LEADER        ErrorDetail_Reason = 1 // leader_node names the leader, if known.
 	ErrorDetail_REASON_UNKNOWN_NAMESPACE ErrorDetail_Reason = 2
 	ErrorDetail_REASON_WRONG_CLUSTER     ErrorDetail_Reason = 3
 	ErrorDetail_REASON_INVALID_KEY       ErrorDetail_Reason = 4
 	ErrorDetail_REASON_VALUE_TOO_LARGE   ErrorDetail_Reason = 5
-	ErrorDetail_REASON_OUTCOME_UNKNOWN   ErrorDetail_Reason = 6 // the write may or may not have been applied
-	ErrorDetail_REASON_EXHAUSTED         ErrorDetail_Reason = 7 // memory, disk or queue: retry after a pause
+	ErrorDetail_REASON_OUTCOME_UNKNOWN   ErrorDetail_Reason = 6 // The write may or may not have been applied.
+	ErrorDetail_REASON_EXHAUSTED         ErrorDetail_Reason = 7 // Out of memory, disk or queue space; back off and retry.
 	ErrorDetail_REASON_DENIED            ErrorDetail_Reason = 8
-	ErrorDetail_REASON_SESSION_GONE      ErrorDetail_Reason = 9 // open a new session
+	ErrorDetail_REASON_SESSION_CLOSED    ErrorDetail_Reason = 9 // The client must open a new session.
 	ErrorDetail_REASON_LAYOUT_VERSION    ErrorDetail_Reason = 10
-	ErrorDetail_REASON_NO_REPLICA        ErrorDetail_Reason = 11 // this node has no replica of that shard
-	ErrorDetail_REASON_NOT_READY         ErrorDetail_Reason = 12 // starting, no leader yet, or behind: retry
+	ErrorDetail_REASON_NO_REPLICA        ErrorDetail_Reason = 11 // The node has no replica of the shard.
+	ErrorDetail_REASON_NOT_READY         ErrorDetail_Reason = 12 // The node is starting, leaderless or lagging; retry.
 	ErrorDetail_REASON_CORRUPT           ErrorDetail_Reason = 13
-	ErrorDetail_REASON_READ_ONLY         ErrorDetail_Reason = 14 // disk full or failing: writes are refused
+	ErrorDetail_REASON_READ_ONLY         ErrorDetail_Reason = 14 // Writes are rejected because the disk is full or failing.
 	ErrorDetail_REASON_INVALID_ARGUMENT  ErrorDetail_Reason = 15
 	ErrorDetail_REASON_ALREADY_EXISTS    ErrorDetail_Reason = 16
-	ErrorDetail_REASON_TWIN              ErrorDetail_Reason = 17 // to a node: another process speaks as this node
-	ErrorDetail_REASON_UNAUTHENTICATED   ErrorDetail_Reason = 18 // no token, or one that is unknown, revoked or expired
-	ErrorDetail_REASON_UNKNOWN_TOKEN     ErrorDetail_Reason = 19 // to an operator: there is no token with that id
-	ErrorDetail_REASON_PROTOCOL          ErrorDetail_Reason = 20 // to a node: the versions of two nodes do not go together
+	ErrorDetail_REASON_DUPLICATE_NODE    ErrorDetail_Reason = 17 // Another process is using the caller's node identity.
+	ErrorDetail_REASON_UNAUTHENTICATED   ErrorDetail_Reason = 18 // The token is missing, unknown, revoked or expired.
+	ErrorDetail_REASON_UNKNOWN_TOKEN     ErrorDetail_Reason = 19 // No token has the requested ID.
+	ErrorDetail_REASON_PROTOCOL          ErrorDetail_Reason = 20 // The two nodes' protocol versions are incompatible.
 )
 
 // Enum value maps for ErrorDetail_Reason.
@@ -166,7 +166,7 @@ var (
 		6:  "REASON_OUTCOME_UNKNOWN",
 		7:  "REASON_EXHAUSTED",
 		8:  "REASON_DENIED",
-		9:  "REASON_SESSION_GONE",
+		9:  "REASON_SESSION_CLOSED",
 		10: "REASON_LAYOUT_VERSION",
 		11: "REASON_NO_REPLICA",
 		12: "REASON_NOT_READY",
@@ -174,7 +174,7 @@ var (
 		14: "REASON_READ_ONLY",
 		15: "REASON_INVALID_ARGUMENT",
 		16: "REASON_ALREADY_EXISTS",
-		17: "REASON_TWIN",
+		17: "REASON_DUPLICATE_NODE",
 		18: "REASON_UNAUTHENTICATED",
 		19: "REASON_UNKNOWN_TOKEN",
 		20: "REASON_PROTOCOL",
@@ -189,7 +189,7 @@ var (
 		"REASON_OUTCOME_UNKNOWN":   6,
 		"REASON_EXHAUSTED":         7,
 		"REASON_DENIED":            8,
-		"REASON_SESSION_GONE":      9,
+		"REASON_SESSION_CLOSED":    9,
 		"REASON_LAYOUT_VERSION":    10,
 		"REASON_NO_REPLICA":        11,
 		"REASON_NOT_READY":         12,
@@ -197,7 +197,7 @@ var (
 		"REASON_READ_ONLY":         14,
 		"REASON_INVALID_ARGUMENT":  15,
 		"REASON_ALREADY_EXISTS":    16,
-		"REASON_TWIN":              17,
+		"REASON_DUPLICATE_NODE":    17,
 		"REASON_UNAUTHENTICATED":   18,
 		"REASON_UNKNOWN_TOKEN":     19,
 		"REASON_PROTOCOL":          20,
@@ -235,10 +235,11 @@ type GetRequest struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	Key         []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	Level       ReadLevel              `protobuf:"varint,3,opt,name=level,proto3,enum=kvd.v1.ReadLevel" json:"level,omitempty"`
-	// SESSION: the replica must have applied at least this index of the shard.
+	Consistency Consistency            `protobuf:"varint,3,opt,name=consistency,proto3,enum=kvd.v1.Consistency" json:"consistency,omitempty"`
+	// For session consistency, the lowest log index that the replica must have applied.
 	MinApplied uint64 `protobuf:"varint,4,opt,name=min_applied,json=minApplied,proto3" json:"min_applied,omitempty"`
-	// Why the client asks instead of reading by itself: a word of [a-z_]. Only counted.
+	// Why the client fell back from a one-sided read. Used only as a metric label; must match
+	// [a-z_]*.
 	Fallback      string `protobuf:"bytes,5,opt,name=fallback,proto3" json:"fallback,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -288,11 +289,11 @@ func (x *GetRequest) GetKey() []byte {
 	return nil
 }
 
-func (x *GetRequest) GetLevel() ReadLevel {
+func (x *GetRequest) GetConsistency() Consistency {
 	if x != nil {
-		return x.Level
+		return x.Consistency
 	}
-	return ReadLevel_READ_LEVEL_UNSPECIFIED
+	return Consistency_CONSISTENCY_UNSPECIFIED
 }
 
 func (x *GetRequest) GetMinApplied() uint64 {
@@ -314,9 +315,9 @@ type GetResponse struct {
 	Found         bool                   `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"`
 	Value         []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
 	Version       uint64                 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`                                    // Raft index of the write
-	ExpiresUnixMs int64                  `protobuf:"varint,4,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // 0: never
-	Applied       uint64                 `protobuf:"varint,5,opt,name=applied,proto3" json:"applied,omitempty"`                                    // index of the shard at which the answer holds
-	Location      *Location              `protobuf:"bytes,6,opt,name=location,proto3" json:"location,omitempty"`                                   // unset: not resident
+	ExpiresUnixMs int64                  `protobuf:"varint,4,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // Zero means no expiry.
+	Applied       uint64                 `protobuf:"varint,5,opt,name=applied,proto3" json:"applied,omitempty"`                                    // The shard's applied index at the time of the read.
+	Location      *Location              `protobuf:"bytes,6,opt,name=location,proto3" json:"location,omitempty"`                                   // Unset if the value is not resident in memory.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -393,15 +394,15 @@ func (x *GetResponse) GetLocation() *Location {
 	return nil
 }
 
-// Location is where an object lies in the answering node's memory. It is
-// valid for (boot_id, layout_gen) only.
+// Location is the address of an object in the responding node's memory. It is valid only while
+// boot_id and layout_gen are unchanged.
 type Location struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	BootId        uint64                 `protobuf:"varint,1,opt,name=boot_id,json=bootId,proto3" json:"boot_id,omitempty"`
 	LayoutGen     uint64                 `protobuf:"varint,2,opt,name=layout_gen,json=layoutGen,proto3" json:"layout_gen,omitempty"`
-	Chunk         uint32                 `protobuf:"varint,3,opt,name=chunk,proto3" json:"chunk,omitempty"`
-	Offset        uint64                 `protobuf:"varint,4,opt,name=offset,proto3" json:"offset,omitempty"` // bytes from the start of the chunk
-	Length        uint32                 `protobuf:"varint,5,opt,name=length,proto3" json:"length,omitempty"` // bytes of the object: header, key, value
+	Region        uint32                 `protobuf:"varint,3,opt,name=region,proto3" json:"region,omitempty"`
+	Offset        uint64                 `protobuf:"varint,4,opt,name=offset,proto3" json:"offset,omitempty"` // Byte offset within the region.
+	Length        uint32                 `protobuf:"varint,5,opt,name=length,proto3" json:"length,omitempty"` // Size in bytes of the header, key and value.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -450,9 +451,9 @@ func (x *Location) GetLayoutGen() uint64 {
 	return 0
 }
 
-func (x *Location) GetChunk() uint32 {
+func (x *Location) GetRegion() uint32 {
 	if x != nil {
-		return x.Chunk
+		return x.Region
 	}
 	return 0
 }
@@ -471,7 +472,7 @@ func (x *Location) GetLength() uint32 {
 	return 0
 }
 
-// Precondition of a write. At most one field is set.
+// Precondition makes a write conditional. At most one field may be set.
 type Precondition struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	IfAbsent      bool                   `protobuf:"varint,1,opt,name=if_absent,json=ifAbsent,proto3" json:"if_absent,omitempty"`
@@ -524,12 +525,12 @@ func (x *Precondition) GetIfVersion() uint64 {
 	return 0
 }
 
-// WriterStamp makes a retried write apply once.
+// WriterStamp identifies a write so that it is applied at most once across retries.
 type WriterStamp struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	WriterId      uint64                 `protobuf:"varint,1,opt,name=writer_id,json=writerId,proto3" json:"writer_id,omitempty"`       // 0: none; the write is not protected against retry
-	Sequence      uint64                 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"`                       // from 1, a new one for each write to this shard
-	AckedBelow    uint64                 `protobuf:"varint,3,opt,name=acked_below,json=ackedBelow,proto3" json:"acked_below,omitempty"` // results below this sequence may be forgotten
+	WriterId      uint64                 `protobuf:"varint,1,opt,name=writer_id,json=writerId,proto3" json:"writer_id,omitempty"`       // Zero disables deduplication.
+	Sequence      uint64                 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"`                       // Starts at 1 and increases with each write to the shard.
+	AckedBelow    uint64                 `protobuf:"varint,3,opt,name=acked_below,json=ackedBelow,proto3" json:"acked_below,omitempty"` // The shard may discard results below this sequence number.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -591,7 +592,7 @@ type PutRequest struct {
 	Key           []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	Value         []byte                 `protobuf:"bytes,3,opt,name=value,proto3" json:"value,omitempty"`
 	Precondition  *Precondition          `protobuf:"bytes,4,opt,name=precondition,proto3" json:"precondition,omitempty"`
-	TtlMs         uint64                 `protobuf:"varint,5,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"` // 0: the namespace's default
+	TtlMs         uint64                 `protobuf:"varint,5,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"` // Zero means the namespace's default TTL.
 	Writer        *WriterStamp           `protobuf:"bytes,6,opt,name=writer,proto3" json:"writer,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -673,7 +674,7 @@ type DeleteRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	Key           []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	Precondition  *Precondition          `protobuf:"bytes,3,opt,name=precondition,proto3" json:"precondition,omitempty"` // if_absent makes no sense here and is refused
+	Precondition  *Precondition          `protobuf:"bytes,3,opt,name=precondition,proto3" json:"precondition,omitempty"` // if_absent is not allowed.
 	Writer        *WriterStamp           `protobuf:"bytes,4,opt,name=writer,proto3" json:"writer,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -740,8 +741,8 @@ func (x *DeleteRequest) GetWriter() *WriterStamp {
 // WriteFrame is one write on a stream.
 type WriteFrame struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
-	Id        uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`                                // chosen by the client, not in use on this stream
-	TimeoutMs uint32                 `protobuf:"varint,2,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"` // from its arrival; 0: none
+	Id        uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`                                // Must be unique among the stream's in-flight writes.
+	TimeoutMs uint32                 `protobuf:"varint,2,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"` // Measured from arrival at the node; zero means no timeout.
 	// Types that are valid to be assigned to Op:
 	//
 	//	*WriteFrame_Put
@@ -836,12 +837,12 @@ func (*WriteFrame_Put) isWriteFrame_Op() {}
 
 func (*WriteFrame_Delete) isWriteFrame_Op() {}
 
-// WriteResult answers the frame with that id.
+// WriteResult is the response to the WriteFrame with the same ID.
 type WriteResult struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Id       uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
-	Response *WriteResponse         `protobuf:"bytes,2,opt,name=response,proto3" json:"response,omitempty"` // unset: it failed
-	// The status that a call would have ended with.
+	Response *WriteResponse         `protobuf:"bytes,2,opt,name=response,proto3" json:"response,omitempty"` // Unset if the write failed.
+	// The gRPC status of a failed write.
 	Code          uint32       `protobuf:"varint,3,opt,name=code,proto3" json:"code,omitempty"`
 	Message       string       `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
 	Detail        *ErrorDetail `protobuf:"bytes,5,opt,name=detail,proto3" json:"detail,omitempty"`
@@ -917,9 +918,9 @@ func (x *WriteResult) GetDetail() *ErrorDetail {
 type WriteResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Outcome       WriteOutcome           `protobuf:"varint,1,opt,name=outcome,proto3,enum=kvd.v1.WriteOutcome" json:"outcome,omitempty"`
-	Version       uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`  // APPLIED: of this write; CONFLICT: of what is there (0: absent)
-	Applied       uint64                 `protobuf:"varint,3,opt,name=applied,proto3" json:"applied,omitempty"`  // index of the shard at which the answer holds
-	Location      *Location              `protobuf:"bytes,4,opt,name=location,proto3" json:"location,omitempty"` // of the new object, where it is resident
+	Version       uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`  // The new version or, on conflict, the current one (zero if absent).
+	Applied       uint64                 `protobuf:"varint,3,opt,name=applied,proto3" json:"applied,omitempty"`  // The shard's log index at which the outcome was determined.
+	Location      *Location              `protobuf:"bytes,4,opt,name=location,proto3" json:"location,omitempty"` // Set if the new object is resident in memory.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -987,9 +988,9 @@ type ListRequest struct {
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	Shard         uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
 	Prefix        []byte                 `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	StartAfter    []byte                 `protobuf:"bytes,4,opt,name=start_after,json=startAfter,proto3" json:"start_after,omitempty"` // exclusive; empty: from the start
-	Limit         uint32                 `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"`                            // 0: the server's default
-	Level         ReadLevel              `protobuf:"varint,6,opt,name=level,proto3,enum=kvd.v1.ReadLevel" json:"level,omitempty"`
+	StartAfter    []byte                 `protobuf:"bytes,4,opt,name=start_after,json=startAfter,proto3" json:"start_after,omitempty"` // Exclusive lower bound; empty starts at the first key.
+	Limit         uint32                 `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"`                            // Zero means the server's default page size.
+	Consistency   Consistency            `protobuf:"varint,6,opt,name=consistency,proto3,enum=kvd.v1.Consistency" json:"consistency,omitempty"`
 	KeysOnly      bool                   `protobuf:"varint,7,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1060,11 +1061,11 @@ func (x *ListRequest) GetLimit() uint32 {
 	return 0
 }
 
-func (x *ListRequest) GetLevel() ReadLevel {
+func (x *ListRequest) GetConsistency() Consistency {
 	if x != nil {
-		return x.Level
+		return x.Consistency
 	}
-	return ReadLevel_READ_LEVEL_UNSPECIFIED
+	return Consistency_CONSISTENCY_UNSPECIFIED
 }
 
 func (x *ListRequest) GetKeysOnly() bool {
@@ -1079,8 +1080,7 @@ type ListResponse struct {
 	Items   []*ListResponse_Item   `protobuf:"bytes,1,rep,name=items,proto3" json:"items,omitempty"`
 	More    bool                   `protobuf:"varint,2,opt,name=more,proto3" json:"more,omitempty"`
 	Applied uint64                 `protobuf:"varint,3,opt,name=applied,proto3" json:"applied,omitempty"`
-	// Where to go on: the start_after of the next page. Expired keys are left out of
-	// items but not skipped twice.
+	// The start_after for the next page. It may be an expired key that is omitted from items.
 	LastKey       []byte `protobuf:"bytes,4,opt,name=last_key,json=lastKey,proto3" json:"last_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1191,7 +1191,7 @@ func (x *OpenWriterRequest) GetShard() uint32 {
 type OpenWriterResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	WriterId      uint64                 `protobuf:"varint,1,opt,name=writer_id,json=writerId,proto3" json:"writer_id,omitempty"`
-	TtlMs         uint64                 `protobuf:"varint,2,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"` // an idle writer may be forgotten after this
+	TtlMs         uint64                 `protobuf:"varint,2,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"` // Idle time after which the writer may expire.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1240,8 +1240,8 @@ func (x *OpenWriterResponse) GetTtlMs() uint64 {
 	return 0
 }
 
-// ErrorDetail is attached to a gRPC status so that clients branch by reason and
-// not by text.
+// ErrorDetail is attached to a gRPC status so that clients can handle errors without parsing
+// messages.
 type ErrorDetail struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Reason        ErrorDetail_Reason     `protobuf:"varint,1,opt,name=reason,proto3,enum=kvd.v1.ErrorDetail_Reason" json:"reason,omitempty"`
@@ -1305,9 +1305,9 @@ func (x *ErrorDetail) GetRetryAfterMs() uint32 {
 type ListResponse_Item struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	Value         []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"` // unset with keys_only
+	Value         []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"` // Unset if keys_only was requested.
 	Version       uint64                 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
-	Size          uint64                 `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"` // bytes of the value
+	Size          uint64                 `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"` // Size of the value in bytes.
 	ExpiresUnixMs int64                  `protobuf:"varint,5,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1382,12 +1382,12 @@ var File_kvd_v1_kv_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\n" +
-	"\x0fkvd/v1/kv.proto\x12\x06kvd.v1\"\xa7\x01\n" +
+	"\x0fkvd/v1/kv.proto\x12\x06kvd.v1\"\xb5\x01\n" +
 	"\n" +
 	"GetRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
-	"\x03key\x18\x02 \x01(\fR\x03key\x12'\n" +
-	"\x05level\x18\x03 \x01(\x0e2\x11.kvd.v1.ReadLevelR\x05level\x12\x1f\n" +
+	"\x03key\x18\x02 \x01(\fR\x03key\x125\n" +
+	"\vconsistency\x18\x03 \x01(\x0e2\x13.kvd.v1.ConsistencyR\vconsistency\x12\x1f\n" +
 	"\vmin_applied\x18\x04 \x01(\x04R\n" +
 	"minApplied\x12\x1a\n" +
 	"\bfallback\x18\x05 \x01(\tR\bfallback\"\xc3\x01\n" +
@@ -1397,12 +1397,12 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\aversion\x18\x03 \x01(\x04R\aversion\x12&\n" +
 	"\x0fexpires_unix_ms\x18\x04 \x01(\x03R\rexpiresUnixMs\x12\x18\n" +
 	"\aapplied\x18\x05 \x01(\x04R\aapplied\x12,\n" +
-	"\blocation\x18\x06 \x01(\v2\x10.kvd.v1.LocationR\blocation\"\x88\x01\n" +
+	"\blocation\x18\x06 \x01(\v2\x10.kvd.v1.LocationR\blocation\"\x8a\x01\n" +
 	"\bLocation\x12\x17\n" +
 	"\aboot_id\x18\x01 \x01(\x04R\x06bootId\x12\x1d\n" +
 	"\n" +
-	"layout_gen\x18\x02 \x01(\x04R\tlayoutGen\x12\x14\n" +
-	"\x05chunk\x18\x03 \x01(\rR\x05chunk\x12\x16\n" +
+	"layout_gen\x18\x02 \x01(\x04R\tlayoutGen\x12\x16\n" +
+	"\x06region\x18\x03 \x01(\rR\x06region\x12\x16\n" +
 	"\x06offset\x18\x04 \x01(\x04R\x06offset\x12\x16\n" +
 	"\x06length\x18\x05 \x01(\rR\x06length\"J\n" +
 	"\fPrecondition\x12\x1b\n" +
@@ -1445,15 +1445,15 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x14.kvd.v1.WriteOutcomeR\aoutcome\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x18\n" +
 	"\aapplied\x18\x03 \x01(\x04R\aapplied\x12,\n" +
-	"\blocation\x18\x04 \x01(\v2\x10.kvd.v1.LocationR\blocation\"\xdb\x01\n" +
+	"\blocation\x18\x04 \x01(\v2\x10.kvd.v1.LocationR\blocation\"\xe9\x01\n" +
 	"\vListRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x16\n" +
 	"\x06prefix\x18\x03 \x01(\fR\x06prefix\x12\x1f\n" +
 	"\vstart_after\x18\x04 \x01(\fR\n" +
 	"startAfter\x12\x14\n" +
-	"\x05limit\x18\x05 \x01(\rR\x05limit\x12'\n" +
-	"\x05level\x18\x06 \x01(\x0e2\x11.kvd.v1.ReadLevelR\x05level\x12\x1b\n" +
+	"\x05limit\x18\x05 \x01(\rR\x05limit\x125\n" +
+	"\vconsistency\x18\x06 \x01(\x0e2\x13.kvd.v1.ConsistencyR\vconsistency\x12\x1b\n" +
 	"\tkeys_only\x18\a \x01(\bR\bkeysOnly\"\x8f\x02\n" +
 	"\fListResponse\x12/\n" +
 	"\x05items\x18\x01 \x03(\v2\x19.kvd.v1.ListResponse.ItemR\x05items\x12\x12\n" +
@@ -1470,12 +1470,12 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\"H\n" +
 	"\x12OpenWriterResponse\x12\x1b\n" +
 	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x15\n" +
-	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\"\x92\x05\n" +
+	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\"\x9e\x05\n" +
 	"\vErrorDetail\x122\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x1a.kvd.v1.ErrorDetail.ReasonR\x06reason\x12\x1f\n" +
 	"\vleader_node\x18\x02 \x01(\x04R\n" +
 	"leaderNode\x12$\n" +
-	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\"\x87\x04\n" +
+	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\"\x93\x04\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11REASON_NOT_LEADER\x10\x01\x12\x1c\n" +
@@ -1485,8 +1485,8 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x16REASON_VALUE_TOO_LARGE\x10\x05\x12\x1a\n" +
 	"\x16REASON_OUTCOME_UNKNOWN\x10\x06\x12\x14\n" +
 	"\x10REASON_EXHAUSTED\x10\a\x12\x11\n" +
-	"\rREASON_DENIED\x10\b\x12\x17\n" +
-	"\x13REASON_SESSION_GONE\x10\t\x12\x19\n" +
+	"\rREASON_DENIED\x10\b\x12\x19\n" +
+	"\x15REASON_SESSION_CLOSED\x10\t\x12\x19\n" +
 	"\x15REASON_LAYOUT_VERSION\x10\n" +
 	"\x12\x15\n" +
 	"\x11REASON_NO_REPLICA\x10\v\x12\x14\n" +
@@ -1494,16 +1494,16 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x0eREASON_CORRUPT\x10\r\x12\x14\n" +
 	"\x10REASON_READ_ONLY\x10\x0e\x12\x1b\n" +
 	"\x17REASON_INVALID_ARGUMENT\x10\x0f\x12\x19\n" +
-	"\x15REASON_ALREADY_EXISTS\x10\x10\x12\x0f\n" +
-	"\vREASON_TWIN\x10\x11\x12\x1a\n" +
+	"\x15REASON_ALREADY_EXISTS\x10\x10\x12\x19\n" +
+	"\x15REASON_DUPLICATE_NODE\x10\x11\x12\x1a\n" +
 	"\x16REASON_UNAUTHENTICATED\x10\x12\x12\x18\n" +
 	"\x14REASON_UNKNOWN_TOKEN\x10\x13\x12\x13\n" +
-	"\x0fREASON_PROTOCOL\x10\x14*r\n" +
-	"\tReadLevel\x12\x1a\n" +
-	"\x16READ_LEVEL_UNSPECIFIED\x10\x00\x12\x1b\n" +
-	"\x17READ_LEVEL_LINEARIZABLE\x10\x01\x12\x16\n" +
-	"\x12READ_LEVEL_SESSION\x10\x02\x12\x14\n" +
-	"\x10READ_LEVEL_STALE\x10\x03*\xa3\x01\n" +
+	"\x0fREASON_PROTOCOL\x10\x14*x\n" +
+	"\vConsistency\x12\x1b\n" +
+	"\x17CONSISTENCY_UNSPECIFIED\x10\x00\x12\x1c\n" +
+	"\x18CONSISTENCY_LINEARIZABLE\x10\x01\x12\x17\n" +
+	"\x13CONSISTENCY_SESSION\x10\x02\x12\x15\n" +
+	"\x11CONSISTENCY_STALE\x10\x03*\xa3\x01\n" +
 	"\fWriteOutcome\x12\x1d\n" +
 	"\x19WRITE_OUTCOME_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15WRITE_OUTCOME_APPLIED\x10\x01\x12\x1a\n" +
@@ -1534,7 +1534,7 @@ func file_kvd_v1_kv_proto_rawDescGZIP() []byte {
 var file_kvd_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
 var file_kvd_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_kvd_v1_kv_proto_goTypes = []any{
-	(ReadLevel)(0),             // 0: kvd.v1.ReadLevel
+	(Consistency)(0),           // 0: kvd.v1.Consistency
 	(WriteOutcome)(0),          // 1: kvd.v1.WriteOutcome
 	(ErrorDetail_Reason)(0),    // 2: kvd.v1.ErrorDetail.Reason
 	(*GetRequest)(nil),         // 3: kvd.v1.GetRequest
@@ -1555,7 +1555,7 @@ var file_kvd_v1_kv_proto_goTypes = []any{
 	(*ListResponse_Item)(nil),  // 18: kvd.v1.ListResponse.Item
 }
 var file_kvd_v1_kv_proto_depIdxs = []int32{
-	0,  // 0: kvd.v1.GetRequest.level:type_name -> kvd.v1.ReadLevel
+	0,  // 0: kvd.v1.GetRequest.consistency:type_name -> kvd.v1.Consistency
 	5,  // 1: kvd.v1.GetResponse.location:type_name -> kvd.v1.Location
 	6,  // 2: kvd.v1.PutRequest.precondition:type_name -> kvd.v1.Precondition
 	7,  // 3: kvd.v1.PutRequest.writer:type_name -> kvd.v1.WriterStamp
@@ -1567,7 +1567,7 @@ var file_kvd_v1_kv_proto_depIdxs = []int32{
 	17, // 9: kvd.v1.WriteResult.detail:type_name -> kvd.v1.ErrorDetail
 	1,  // 10: kvd.v1.WriteResponse.outcome:type_name -> kvd.v1.WriteOutcome
 	5,  // 11: kvd.v1.WriteResponse.location:type_name -> kvd.v1.Location
-	0,  // 12: kvd.v1.ListRequest.level:type_name -> kvd.v1.ReadLevel
+	0,  // 12: kvd.v1.ListRequest.consistency:type_name -> kvd.v1.Consistency
 	18, // 13: kvd.v1.ListResponse.items:type_name -> kvd.v1.ListResponse.Item
 	2,  // 14: kvd.v1.ErrorDetail.reason:type_name -> kvd.v1.ErrorDetail.Reason
 	3,  // 15: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest

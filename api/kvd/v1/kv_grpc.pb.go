@@ -31,21 +31,21 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// KV carries writes, lists and the reads that one-sided access could not
-// answer. Every linearizable answer comes from the leader of the key's shard.
+// KV serves writes, listings and any reads that cannot be completed one-sided. Linearizable
+// requests must be sent to the leader of the key's shard.
 type KVClient interface {
-	// Get reads one key from the engine. Linearizable: ReadIndex at the leader.
+	// Get reads one key from the storage engine. Linearizable reads use Raft's ReadIndex.
 	Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*GetResponse, error)
-	// Put writes one key. A conflict is an outcome, not an error.
+	// Put writes one key. A conflict is reported in the response, not as an error.
 	Put(ctx context.Context, in *PutRequest, opts ...grpc.CallOption) (*WriteResponse, error)
 	Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.CallOption) (*WriteResponse, error)
-	// Write carries many writes over one stream, each answered when it is done, in any
-	// order. It means the same as Put and Delete and costs less than half of a call.
+	// Write multiplexes puts and deletes over one stream, at less than half the cost of unary calls.
+	// Results may arrive in any order.
 	Write(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[WriteFrame, WriteResult], error)
-	// List returns one page of one shard in key order, from the engine.
+	// List returns one page of a shard's keys in key order.
 	List(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (*ListResponse, error)
-	// OpenWriter registers a writer in one shard, so that retried writes apply
-	// once. The id is the index of the log entry that registered it.
+	// OpenWriter registers a writer with a shard so that retried writes are deduplicated. The writer
+	// ID is the log index of the registration.
 	OpenWriter(ctx context.Context, in *OpenWriterRequest, opts ...grpc.CallOption) (*OpenWriterResponse, error)
 }
 
@@ -124,21 +124,21 @@ func (c *kVClient) OpenWriter(ctx context.Context, in *OpenWriterRequest, opts .
 // All implementations must embed UnimplementedKVServer
 // for forward compatibility.
 //
-// KV carries writes, lists and the reads that one-sided access could not
-// answer. Every linearizable answer comes from the leader of the key's shard.
+// KV serves writes, listings and any reads that cannot be completed one-sided. Linearizable
+// requests must be sent to the leader of the key's shard.
 type KVServer interface {
-	// Get reads one key from the engine. Linearizable: ReadIndex at the leader.
+	// Get reads one key from the storage engine. Linearizable reads use Raft's ReadIndex.
 	Get(context.Context, *GetRequest) (*GetResponse, error)
-	// Put writes one key. A conflict is an outcome, not an error.
+	// Put writes one key. A conflict is reported in the response, not as an error.
 	Put(context.Context, *PutRequest) (*WriteResponse, error)
 	Delete(context.Context, *DeleteRequest) (*WriteResponse, error)
-	// Write carries many writes over one stream, each answered when it is done, in any
-	// order. It means the same as Put and Delete and costs less than half of a call.
+	// Write multiplexes puts and deletes over one stream, at less than half the cost of unary calls.
+	// Results may arrive in any order.
 	Write(grpc.BidiStreamingServer[WriteFrame, WriteResult]) error
-	// List returns one page of one shard in key order, from the engine.
+	// List returns one page of a shard's keys in key order.
 	List(context.Context, *ListRequest) (*ListResponse, error)
-	// OpenWriter registers a writer in one shard, so that retried writes apply
-	// once. The id is the index of the log entry that registered it.
+	// OpenWriter registers a writer with a shard so that retried writes are deduplicated. The writer
+	// ID is the log index of the registration.
 	OpenWriter(context.Context, *OpenWriterRequest) (*OpenWriterResponse, error)
 	mustEmbedUnimplementedKVServer()
 }

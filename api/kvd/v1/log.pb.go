@@ -21,14 +21,13 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Command is the content of a normal Raft log entry. Applying it is a function
-// of the replicated state and of nothing else: whatever a replica might see
-// differently (time, namespace settings) is in the entry.
+// Command is the payload of a normal Raft log entry. Applying it must be deterministic, so it
+// carries every input that could differ between replicas, such as the time and namespace settings.
 type Command struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
-	LeaderUnixMs int64                  `protobuf:"varint,1,opt,name=leader_unix_ms,json=leaderUnixMs,proto3" json:"leader_unix_ms,omitempty"` // the proposer's clock when it proposed
-	// What a node has to know to apply the entry as it is meant; 0: what the first version
-	// knew. A node stops at one that is newer than itself.
+	LeaderUnixMs int64                  `protobuf:"varint,1,opt,name=leader_unix_ms,json=leaderUnixMs,proto3" json:"leader_unix_ms,omitempty"` // The leader's clock at the time of the proposal.
+	// The format version required to apply this entry. A node stops rather than apply an entry in a
+	// format that it does not support.
 	Format uint32 `protobuf:"varint,10,opt,name=format,proto3" json:"format,omitempty"`
 	// Types that are valid to be assigned to Op:
 	//
@@ -189,19 +188,19 @@ type Command_Expire struct {
 }
 
 type Command_Namespace struct {
-	Namespace *NamespaceOp `protobuf:"bytes,6,opt,name=namespace,proto3,oneof"` // group 0 only
+	Namespace *NamespaceOp `protobuf:"bytes,6,opt,name=namespace,proto3,oneof"` // Meta group only.
 }
 
 type Command_Token struct {
-	Token *TokenOp `protobuf:"bytes,7,opt,name=token,proto3,oneof"` // group 0 only
+	Token *TokenOp `protobuf:"bytes,7,opt,name=token,proto3,oneof"` // Meta group only.
 }
 
 type Command_Node struct {
-	Node *NodeOp `protobuf:"bytes,8,opt,name=node,proto3,oneof"` // group 0 only
+	Node *NodeOp `protobuf:"bytes,8,opt,name=node,proto3,oneof"` // Meta group only.
 }
 
 type Command_Shard struct {
-	Shard *ShardOp `protobuf:"bytes,9,opt,name=shard,proto3,oneof"` // group 0 only
+	Shard *ShardOp `protobuf:"bytes,9,opt,name=shard,proto3,oneof"` // Meta group only.
 }
 
 func (*Command_Put) isCommand_Op() {}
@@ -226,10 +225,10 @@ type PutOp struct {
 	Key           []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	Value         []byte                 `protobuf:"bytes,3,opt,name=value,proto3" json:"value,omitempty"`
 	Precondition  *Precondition          `protobuf:"bytes,4,opt,name=precondition,proto3" json:"precondition,omitempty"`
-	ExpiresUnixMs int64                  `protobuf:"varint,5,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // absolute; 0: never
+	ExpiresUnixMs int64                  `protobuf:"varint,5,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // Zero means no expiry.
 	Writer        *WriterStamp           `protobuf:"bytes,6,opt,name=writer,proto3" json:"writer,omitempty"`
-	Immutable     bool                   `protobuf:"varint,7,opt,name=immutable,proto3" json:"immutable,omitempty"` // of the namespace; fixed at its creation
-	Owner         string                 `protobuf:"bytes,8,opt,name=owner,proto3" json:"owner,omitempty"`          // id of the token that wrote; a writer is its owner's alone
+	Immutable     bool                   `protobuf:"varint,7,opt,name=immutable,proto3" json:"immutable,omitempty"` // Whether the namespace is immutable.
+	Owner         string                 `protobuf:"bytes,8,opt,name=owner,proto3" json:"owner,omitempty"`          // The caller's token ID, which must match the writer's owner.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -327,7 +326,7 @@ type DeleteOp struct {
 	Precondition  *Precondition          `protobuf:"bytes,3,opt,name=precondition,proto3" json:"precondition,omitempty"`
 	Writer        *WriterStamp           `protobuf:"bytes,4,opt,name=writer,proto3" json:"writer,omitempty"`
 	Immutable     bool                   `protobuf:"varint,5,opt,name=immutable,proto3" json:"immutable,omitempty"`
-	Owner         string                 `protobuf:"bytes,6,opt,name=owner,proto3" json:"owner,omitempty"` // as in PutOp
+	Owner         string                 `protobuf:"bytes,6,opt,name=owner,proto3" json:"owner,omitempty"` // See PutOp.owner.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -406,7 +405,7 @@ func (x *DeleteOp) GetOwner() string {
 
 type OpenWriterOp struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Owner         string                 `protobuf:"bytes,1,opt,name=owner,proto3" json:"owner,omitempty"` // id of the token that opened it; empty: without tokens
+	Owner         string                 `protobuf:"bytes,1,opt,name=owner,proto3" json:"owner,omitempty"` // The caller's token ID; empty if authentication is disabled.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -448,13 +447,13 @@ func (x *OpenWriterOp) GetOwner() string {
 	return ""
 }
 
-// ExpireOp removes keys and writers whose deadline is before `before_unix_ms`.
-// Keys are named with the version they had, so that a newer write survives.
+// ExpireOp removes expired keys and idle writers. Each key carries the version that expired, so a
+// newer write is not removed.
 type ExpireOp struct {
 	state                  protoimpl.MessageState `protogen:"open.v1"`
 	Keys                   []*ExpireOp_Key        `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
 	Writers                []uint64               `protobuf:"varint,2,rep,packed,name=writers,proto3" json:"writers,omitempty"`
-	WritersIdleSinceUnixMs int64                  `protobuf:"varint,3,opt,name=writers_idle_since_unix_ms,json=writersIdleSinceUnixMs,proto3" json:"writers_idle_since_unix_ms,omitempty"` // a writer used later than this stays
+	WritersIdleSinceUnixMs int64                  `protobuf:"varint,3,opt,name=writers_idle_since_unix_ms,json=writersIdleSinceUnixMs,proto3" json:"writers_idle_since_unix_ms,omitempty"` // Writers used after this time are kept.
 	unknownFields          protoimpl.UnknownFields
 	sizeCache              protoimpl.SizeCache
 }
@@ -512,7 +511,7 @@ func (x *ExpireOp) GetWritersIdleSinceUnixMs() int64 {
 
 type NamespaceOp struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Create        *NamespaceInfo         `protobuf:"bytes,1,opt,name=create,proto3" json:"create,omitempty"` // the id is assigned when it is applied
+	Create        *NamespaceInfo         `protobuf:"bytes,1,opt,name=create,proto3" json:"create,omitempty"` // The ID is assigned when the entry is applied.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -554,12 +553,12 @@ func (x *NamespaceOp) GetCreate() *NamespaceInfo {
 	return nil
 }
 
-// TokenOp has one field set.
+// TokenOp creates, revokes or expires tokens. Exactly one field is set.
 type TokenOp struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Create *TokenRecord           `protobuf:"bytes,1,opt,name=create,proto3" json:"create,omitempty"`
-	Revoke string                 `protobuf:"bytes,2,opt,name=revoke,proto3" json:"revoke,omitempty"` // id
-	// Tokens that are to go if their time is over by the entry's own time.
+	Revoke string                 `protobuf:"bytes,2,opt,name=revoke,proto3" json:"revoke,omitempty"` // Token ID.
+	// Tokens to delete if they have expired as of Command.leader_unix_ms.
 	Expire        *TokenExpiry `protobuf:"bytes,3,opt,name=expire,proto3" json:"expire,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -616,7 +615,7 @@ func (x *TokenOp) GetExpire() *TokenExpiry {
 	return nil
 }
 
-// TokenRecord is a token as every node keeps it. The secret itself is kept nowhere.
+// TokenRecord is the replicated form of a token. Only the secret's hash is stored.
 type TokenRecord struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Info          *TokenInfo             `protobuf:"bytes,1,opt,name=info,proto3" json:"info,omitempty"`
@@ -713,15 +712,14 @@ func (x *TokenExpiry) GetIds() []string {
 	return nil
 }
 
-// NodeOp changes the nodes that group 0 knows. A cluster in which it was never used
-// knows those of its manifest.
+// NodeOp changes the node registry.
 type NodeOp struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Types that are valid to be assigned to Change:
 	//
 	//	*NodeOp_Join
 	//	*NodeOp_Update
-	//	*NodeOp_Move
+	//	*NodeOp_StateChange
 	Change        isNodeOp_Change `protobuf_oneof:"change"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -782,10 +780,10 @@ func (x *NodeOp) GetUpdate() *NodeRecord {
 	return nil
 }
 
-func (x *NodeOp) GetMove() *NodeMove {
+func (x *NodeOp) GetStateChange() *NodeStateChange {
 	if x != nil {
-		if x, ok := x.Change.(*NodeOp_Move); ok {
-			return x.Move
+		if x, ok := x.Change.(*NodeOp_StateChange); ok {
+			return x.StateChange
 		}
 	}
 	return nil
@@ -796,47 +794,47 @@ type isNodeOp_Change interface {
 }
 
 type NodeOp_Join struct {
-	Join *NodeRecord `protobuf:"bytes,1,opt,name=join,proto3,oneof"` // the id is assigned when it is applied
+	Join *NodeRecord `protobuf:"bytes,1,opt,name=join,proto3,oneof"` // The node ID is assigned when the entry is applied.
 }
 
 type NodeOp_Update struct {
-	Update *NodeRecord `protobuf:"bytes,2,opt,name=update,proto3,oneof"` // of address, failure domains and version; id and incarnation say whose
+	Update *NodeRecord `protobuf:"bytes,2,opt,name=update,proto3,oneof"` // Updates a node's address, failure domains and version.
 }
 
-type NodeOp_Move struct {
-	Move *NodeMove `protobuf:"bytes,3,opt,name=move,proto3,oneof"`
+type NodeOp_StateChange struct {
+	StateChange *NodeStateChange `protobuf:"bytes,3,opt,name=state_change,json=stateChange,proto3,oneof"`
 }
 
 func (*NodeOp_Join) isNodeOp_Change() {}
 
 func (*NodeOp_Update) isNodeOp_Change() {}
 
-func (*NodeOp_Move) isNodeOp_Change() {}
+func (*NodeOp_StateChange) isNodeOp_Change() {}
 
-// NodeMove takes a node into another state.
-type NodeMove struct {
+// NodeStateChange sets a node's membership state.
+type NodeStateChange struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	To            NodeState              `protobuf:"varint,2,opt,name=to,proto3,enum=kvd.v1.NodeState" json:"to,omitempty"`
-	LeadersOnly   bool                   `protobuf:"varint,3,opt,name=leaders_only,json=leadersOnly,proto3" json:"leaders_only,omitempty"` // of NodeRecord
+	LeadersOnly   bool                   `protobuf:"varint,3,opt,name=leaders_only,json=leadersOnly,proto3" json:"leaders_only,omitempty"` // See NodeRecord.leaders_only.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *NodeMove) Reset() {
-	*x = NodeMove{}
+func (x *NodeStateChange) Reset() {
+	*x = NodeStateChange{}
 	mi := &file_kvd_v1_log_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *NodeMove) String() string {
+func (x *NodeStateChange) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*NodeMove) ProtoMessage() {}
+func (*NodeStateChange) ProtoMessage() {}
 
-func (x *NodeMove) ProtoReflect() protoreflect.Message {
+func (x *NodeStateChange) ProtoReflect() protoreflect.Message {
 	mi := &file_kvd_v1_log_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -848,37 +846,37 @@ func (x *NodeMove) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use NodeMove.ProtoReflect.Descriptor instead.
-func (*NodeMove) Descriptor() ([]byte, []int) {
+// Deprecated: Use NodeStateChange.ProtoReflect.Descriptor instead.
+func (*NodeStateChange) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_log_proto_rawDescGZIP(), []int{10}
 }
 
-func (x *NodeMove) GetNodeId() uint64 {
+func (x *NodeStateChange) GetNodeId() uint64 {
 	if x != nil {
 		return x.NodeId
 	}
 	return 0
 }
 
-func (x *NodeMove) GetTo() NodeState {
+func (x *NodeStateChange) GetTo() NodeState {
 	if x != nil {
 		return x.To
 	}
 	return NodeState_NODE_STATE_UNSPECIFIED
 }
 
-func (x *NodeMove) GetLeadersOnly() bool {
+func (x *NodeStateChange) GetLeadersOnly() bool {
 	if x != nil {
 		return x.LeadersOnly
 	}
 	return false
 }
 
-// ShardOp changes what group 0 knows of the shards. Until it is used for a shard, its
-// replicas are those that the manifest gives it.
+// ShardOp updates the shard map. A shard that has never been updated has the initial placement
+// derived from the manifest.
 type ShardOp struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Wishes        []*ShardWish           `protobuf:"bytes,1,rep,name=wishes,proto3" json:"wishes,omitempty"`
+	Placements    []*DesiredPlacement    `protobuf:"bytes,1,rep,name=placements,proto3" json:"placements,omitempty"`
 	Reports       []*ShardReport         `protobuf:"bytes,2,rep,name=reports,proto3" json:"reports,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -914,9 +912,9 @@ func (*ShardOp) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_log_proto_rawDescGZIP(), []int{11}
 }
 
-func (x *ShardOp) GetWishes() []*ShardWish {
+func (x *ShardOp) GetPlacements() []*DesiredPlacement {
 	if x != nil {
-		return x.Wishes
+		return x.Placements
 	}
 	return nil
 }
@@ -928,8 +926,8 @@ func (x *ShardOp) GetReports() []*ShardReport {
 	return nil
 }
 
-// ShardWish says where the replicas of a shard should be.
-type ShardWish struct {
+// DesiredPlacement lists the nodes that should hold a shard's replicas.
+type DesiredPlacement struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
 	Nodes         []uint64               `protobuf:"varint,2,rep,packed,name=nodes,proto3" json:"nodes,omitempty"`
@@ -937,20 +935,20 @@ type ShardWish struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *ShardWish) Reset() {
-	*x = ShardWish{}
+func (x *DesiredPlacement) Reset() {
+	*x = DesiredPlacement{}
 	mi := &file_kvd_v1_log_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *ShardWish) String() string {
+func (x *DesiredPlacement) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*ShardWish) ProtoMessage() {}
+func (*DesiredPlacement) ProtoMessage() {}
 
-func (x *ShardWish) ProtoReflect() protoreflect.Message {
+func (x *DesiredPlacement) ProtoReflect() protoreflect.Message {
 	mi := &file_kvd_v1_log_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -962,32 +960,32 @@ func (x *ShardWish) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use ShardWish.ProtoReflect.Descriptor instead.
-func (*ShardWish) Descriptor() ([]byte, []int) {
+// Deprecated: Use DesiredPlacement.ProtoReflect.Descriptor instead.
+func (*DesiredPlacement) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_log_proto_rawDescGZIP(), []int{12}
 }
 
-func (x *ShardWish) GetShard() uint32 {
+func (x *DesiredPlacement) GetShard() uint32 {
 	if x != nil {
 		return x.Shard
 	}
 	return 0
 }
 
-func (x *ShardWish) GetNodes() []uint64 {
+func (x *DesiredPlacement) GetNodes() []uint64 {
 	if x != nil {
 		return x.Nodes
 	}
 	return nil
 }
 
-// ShardReport says where they are: a configuration of the shard that was applied.
+// ShardReport describes a Raft configuration that a shard has applied.
 type ShardReport struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Shard          uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
-	ConfigId       uint64                 `protobuf:"varint,2,opt,name=config_id,json=configId,proto3" json:"config_id,omitempty"` // an older one changes nothing
+	ConfigId       uint64                 `protobuf:"varint,2,opt,name=config_id,json=configId,proto3" json:"config_id,omitempty"` // Reports older than the recorded one are ignored.
 	Voters         []uint64               `protobuf:"varint,3,rep,packed,name=voters,proto3" json:"voters,omitempty"`
-	VotersOutgoing []uint64               `protobuf:"varint,4,rep,packed,name=voters_outgoing,json=votersOutgoing,proto3" json:"voters_outgoing,omitempty"` // only while it is joint
+	VotersOutgoing []uint64               `protobuf:"varint,4,rep,packed,name=voters_outgoing,json=votersOutgoing,proto3" json:"voters_outgoing,omitempty"` // Set only during joint consensus.
 	Learners       []uint64               `protobuf:"varint,5,rep,packed,name=learners,proto3" json:"learners,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1058,10 +1056,10 @@ func (x *ShardReport) GetLearners() []uint64 {
 	return nil
 }
 
-// ShardRecord is both, as group 0 keeps it.
+// ShardRecord is a shard's entry in the shard map: its desired and observed placement.
 type ShardRecord struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Wish          *ShardWish             `protobuf:"bytes,1,opt,name=wish,proto3" json:"wish,omitempty"`
+	Desired       *DesiredPlacement      `protobuf:"bytes,1,opt,name=desired,proto3" json:"desired,omitempty"`
 	Report        *ShardReport           `protobuf:"bytes,2,opt,name=report,proto3" json:"report,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1097,9 +1095,9 @@ func (*ShardRecord) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_log_proto_rawDescGZIP(), []int{14}
 }
 
-func (x *ShardRecord) GetWish() *ShardWish {
+func (x *ShardRecord) GetDesired() *DesiredPlacement {
 	if x != nil {
-		return x.Wish
+		return x.Desired
 	}
 	return nil
 }
@@ -1226,20 +1224,22 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x04info\x18\x01 \x01(\v2\x11.kvd.v1.TokenInfoR\x04info\x12#\n" +
 	"\rsecret_sha256\x18\x02 \x01(\fR\fsecretSha256\"\x1f\n" +
 	"\vTokenExpiry\x12\x10\n" +
-	"\x03ids\x18\x01 \x03(\tR\x03ids\"\x92\x01\n" +
+	"\x03ids\x18\x01 \x03(\tR\x03ids\"\xa8\x01\n" +
 	"\x06NodeOp\x12(\n" +
 	"\x04join\x18\x01 \x01(\v2\x12.kvd.v1.NodeRecordH\x00R\x04join\x12,\n" +
-	"\x06update\x18\x02 \x01(\v2\x12.kvd.v1.NodeRecordH\x00R\x06update\x12&\n" +
-	"\x04move\x18\x03 \x01(\v2\x10.kvd.v1.NodeMoveH\x00R\x04moveB\b\n" +
-	"\x06change\"i\n" +
-	"\bNodeMove\x12\x17\n" +
+	"\x06update\x18\x02 \x01(\v2\x12.kvd.v1.NodeRecordH\x00R\x06update\x12<\n" +
+	"\fstate_change\x18\x03 \x01(\v2\x17.kvd.v1.NodeStateChangeH\x00R\vstateChangeB\b\n" +
+	"\x06change\"p\n" +
+	"\x0fNodeStateChange\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12!\n" +
 	"\x02to\x18\x02 \x01(\x0e2\x11.kvd.v1.NodeStateR\x02to\x12!\n" +
-	"\fleaders_only\x18\x03 \x01(\bR\vleadersOnly\"c\n" +
-	"\aShardOp\x12)\n" +
-	"\x06wishes\x18\x01 \x03(\v2\x11.kvd.v1.ShardWishR\x06wishes\x12-\n" +
-	"\areports\x18\x02 \x03(\v2\x13.kvd.v1.ShardReportR\areports\"7\n" +
-	"\tShardWish\x12\x14\n" +
+	"\fleaders_only\x18\x03 \x01(\bR\vleadersOnly\"r\n" +
+	"\aShardOp\x128\n" +
+	"\n" +
+	"placements\x18\x01 \x03(\v2\x18.kvd.v1.DesiredPlacementR\n" +
+	"placements\x12-\n" +
+	"\areports\x18\x02 \x03(\v2\x13.kvd.v1.ShardReportR\areports\">\n" +
+	"\x10DesiredPlacement\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x14\n" +
 	"\x05nodes\x18\x02 \x03(\x04R\x05nodes\"\x9d\x01\n" +
 	"\vShardReport\x12\x14\n" +
@@ -1247,9 +1247,9 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\tconfig_id\x18\x02 \x01(\x04R\bconfigId\x12\x16\n" +
 	"\x06voters\x18\x03 \x03(\x04R\x06voters\x12'\n" +
 	"\x0fvoters_outgoing\x18\x04 \x03(\x04R\x0evotersOutgoing\x12\x1a\n" +
-	"\blearners\x18\x05 \x03(\x04R\blearners\"a\n" +
-	"\vShardRecord\x12%\n" +
-	"\x04wish\x18\x01 \x01(\v2\x11.kvd.v1.ShardWishR\x04wish\x12+\n" +
+	"\blearners\x18\x05 \x03(\x04R\blearners\"n\n" +
+	"\vShardRecord\x122\n" +
+	"\adesired\x18\x01 \x01(\v2\x18.kvd.v1.DesiredPlacementR\adesired\x12+\n" +
 	"\x06report\x18\x02 \x01(\v2\x13.kvd.v1.ShardReportR\x06reportB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
 var (
@@ -1266,28 +1266,28 @@ func file_kvd_v1_log_proto_rawDescGZIP() []byte {
 
 var file_kvd_v1_log_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_kvd_v1_log_proto_goTypes = []any{
-	(*Command)(nil),       // 0: kvd.v1.Command
-	(*PutOp)(nil),         // 1: kvd.v1.PutOp
-	(*DeleteOp)(nil),      // 2: kvd.v1.DeleteOp
-	(*OpenWriterOp)(nil),  // 3: kvd.v1.OpenWriterOp
-	(*ExpireOp)(nil),      // 4: kvd.v1.ExpireOp
-	(*NamespaceOp)(nil),   // 5: kvd.v1.NamespaceOp
-	(*TokenOp)(nil),       // 6: kvd.v1.TokenOp
-	(*TokenRecord)(nil),   // 7: kvd.v1.TokenRecord
-	(*TokenExpiry)(nil),   // 8: kvd.v1.TokenExpiry
-	(*NodeOp)(nil),        // 9: kvd.v1.NodeOp
-	(*NodeMove)(nil),      // 10: kvd.v1.NodeMove
-	(*ShardOp)(nil),       // 11: kvd.v1.ShardOp
-	(*ShardWish)(nil),     // 12: kvd.v1.ShardWish
-	(*ShardReport)(nil),   // 13: kvd.v1.ShardReport
-	(*ShardRecord)(nil),   // 14: kvd.v1.ShardRecord
-	(*ExpireOp_Key)(nil),  // 15: kvd.v1.ExpireOp.Key
-	(*Precondition)(nil),  // 16: kvd.v1.Precondition
-	(*WriterStamp)(nil),   // 17: kvd.v1.WriterStamp
-	(*NamespaceInfo)(nil), // 18: kvd.v1.NamespaceInfo
-	(*TokenInfo)(nil),     // 19: kvd.v1.TokenInfo
-	(*NodeRecord)(nil),    // 20: kvd.v1.NodeRecord
-	(NodeState)(0),        // 21: kvd.v1.NodeState
+	(*Command)(nil),          // 0: kvd.v1.Command
+	(*PutOp)(nil),            // 1: kvd.v1.PutOp
+	(*DeleteOp)(nil),         // 2: kvd.v1.DeleteOp
+	(*OpenWriterOp)(nil),     // 3: kvd.v1.OpenWriterOp
+	(*ExpireOp)(nil),         // 4: kvd.v1.ExpireOp
+	(*NamespaceOp)(nil),      // 5: kvd.v1.NamespaceOp
+	(*TokenOp)(nil),          // 6: kvd.v1.TokenOp
+	(*TokenRecord)(nil),      // 7: kvd.v1.TokenRecord
+	(*TokenExpiry)(nil),      // 8: kvd.v1.TokenExpiry
+	(*NodeOp)(nil),           // 9: kvd.v1.NodeOp
+	(*NodeStateChange)(nil),  // 10: kvd.v1.NodeStateChange
+	(*ShardOp)(nil),          // 11: kvd.v1.ShardOp
+	(*DesiredPlacement)(nil), // 12: kvd.v1.DesiredPlacement
+	(*ShardReport)(nil),      // 13: kvd.v1.ShardReport
+	(*ShardRecord)(nil),      // 14: kvd.v1.ShardRecord
+	(*ExpireOp_Key)(nil),     // 15: kvd.v1.ExpireOp.Key
+	(*Precondition)(nil),     // 16: kvd.v1.Precondition
+	(*WriterStamp)(nil),      // 17: kvd.v1.WriterStamp
+	(*NamespaceInfo)(nil),    // 18: kvd.v1.NamespaceInfo
+	(*TokenInfo)(nil),        // 19: kvd.v1.TokenInfo
+	(*NodeRecord)(nil),       // 20: kvd.v1.NodeRecord
+	(NodeState)(0),           // 21: kvd.v1.NodeState
 }
 var file_kvd_v1_log_proto_depIdxs = []int32{
 	1,  // 0: kvd.v1.Command.put:type_name -> kvd.v1.PutOp
@@ -1309,11 +1309,11 @@ var file_kvd_v1_log_proto_depIdxs = []int32{
 	19, // 16: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
 	20, // 17: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
 	20, // 18: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
-	10, // 19: kvd.v1.NodeOp.move:type_name -> kvd.v1.NodeMove
-	21, // 20: kvd.v1.NodeMove.to:type_name -> kvd.v1.NodeState
-	12, // 21: kvd.v1.ShardOp.wishes:type_name -> kvd.v1.ShardWish
+	10, // 19: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
+	21, // 20: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
+	12, // 21: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
 	13, // 22: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
-	12, // 23: kvd.v1.ShardRecord.wish:type_name -> kvd.v1.ShardWish
+	12, // 23: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
 	13, // 24: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
 	25, // [25:25] is the sub-list for method output_type
 	25, // [25:25] is the sub-list for method input_type
@@ -1343,7 +1343,7 @@ func file_kvd_v1_log_proto_init() {
 	file_kvd_v1_log_proto_msgTypes[9].OneofWrappers = []any{
 		(*NodeOp_Join)(nil),
 		(*NodeOp_Update)(nil),
-		(*NodeOp_Move)(nil),
+		(*NodeOp_StateChange)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

@@ -23,7 +23,7 @@ const (
 
 type ShardsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Shards        []uint32               `protobuf:"varint,1,rep,packed,name=shards,proto3" json:"shards,omitempty"` // empty: all; 0 is the cluster's own group
+	Shards        []uint32               `protobuf:"varint,1,rep,packed,name=shards,proto3" json:"shards,omitempty"` // Empty means all shards; 0 is the meta group.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -68,7 +68,7 @@ func (x *ShardsRequest) GetShards() []uint32 {
 type ShardsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Replicas      []*ShardReplica        `protobuf:"bytes,2,rep,name=replicas,proto3" json:"replicas,omitempty"` // in order of shards
+	Replicas      []*ShardReplica        `protobuf:"bytes,2,rep,name=replicas,proto3" json:"replicas,omitempty"` // Sorted by shard.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -117,27 +117,27 @@ func (x *ShardsResponse) GetReplicas() []*ShardReplica {
 	return nil
 }
 
-// ShardReplica is one replica by its own node's word.
+// ShardReplica is the state of a replica as reported by its node.
 type ShardReplica struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Shard          uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
 	Leading        bool                   `protobuf:"varint,2,opt,name=leading,proto3" json:"leading,omitempty"`
-	LeaderNode     uint64                 `protobuf:"varint,3,opt,name=leader_node,json=leaderNode,proto3" json:"leader_node,omitempty"` // 0: unknown
+	LeaderNode     uint64                 `protobuf:"varint,3,opt,name=leader_node,json=leaderNode,proto3" json:"leader_node,omitempty"` // Zero if the leader is unknown.
 	Term           uint64                 `protobuf:"varint,4,opt,name=term,proto3" json:"term,omitempty"`
-	ServedTerm     uint64                 `protobuf:"varint,5,opt,name=served_term,json=servedTerm,proto3" json:"served_term,omitempty"` // the term that it leads and serves, else 0
+	ServedTerm     uint64                 `protobuf:"varint,5,opt,name=served_term,json=servedTerm,proto3" json:"served_term,omitempty"` // The term in which the replica serves as leader, or zero.
 	ConfigId       uint64                 `protobuf:"varint,6,opt,name=config_id,json=configId,proto3" json:"config_id,omitempty"`
 	Voters         []uint64               `protobuf:"varint,7,rep,packed,name=voters,proto3" json:"voters,omitempty"`
-	VotersOutgoing []uint64               `protobuf:"varint,8,rep,packed,name=voters_outgoing,json=votersOutgoing,proto3" json:"voters_outgoing,omitempty"` // while the configuration is joint
+	VotersOutgoing []uint64               `protobuf:"varint,8,rep,packed,name=voters_outgoing,json=votersOutgoing,proto3" json:"voters_outgoing,omitempty"` // Set only during joint consensus.
 	Learners       []uint64               `protobuf:"varint,9,rep,packed,name=learners,proto3" json:"learners,omitempty"`
 	Applied        uint64                 `protobuf:"varint,10,opt,name=applied,proto3" json:"applied,omitempty"`
 	Commit         uint64                 `protobuf:"varint,11,opt,name=commit,proto3" json:"commit,omitempty"`
 	FirstIndex     uint64                 `protobuf:"varint,12,opt,name=first_index,json=firstIndex,proto3" json:"first_index,omitempty"`
 	LastIndex      uint64                 `protobuf:"varint,13,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"`
 	Keys           uint64                 `protobuf:"varint,14,opt,name=keys,proto3" json:"keys,omitempty"`
-	Bytes          uint64                 `protobuf:"varint,15,opt,name=bytes,proto3" json:"bytes,omitempty"` // of keys and values
+	Bytes          uint64                 `protobuf:"varint,15,opt,name=bytes,proto3" json:"bytes,omitempty"` // Total size of keys and values.
 	ResidentKeys   uint64                 `protobuf:"varint,16,opt,name=resident_keys,json=residentKeys,proto3" json:"resident_keys,omitempty"`
-	Others         []*ReplicaProgress     `protobuf:"bytes,17,rep,name=others,proto3" json:"others,omitempty"` // set while leading
-	// Since the answering node applied this configuration, or started.
+	Followers      []*ReplicaProgress     `protobuf:"bytes,17,rep,name=followers,proto3" json:"followers,omitempty"` // Set only on the leader.
+	// Time since the node applied this configuration or started, whichever is later.
 	ConfigAgeMs   uint64 `protobuf:"varint,18,opt,name=config_age_ms,json=configAgeMs,proto3" json:"config_age_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -285,9 +285,9 @@ func (x *ShardReplica) GetResidentKeys() uint64 {
 	return 0
 }
 
-func (x *ShardReplica) GetOthers() []*ReplicaProgress {
+func (x *ShardReplica) GetFollowers() []*ReplicaProgress {
 	if x != nil {
-		return x.Others
+		return x.Followers
 	}
 	return nil
 }
@@ -299,14 +299,14 @@ func (x *ShardReplica) GetConfigAgeMs() uint64 {
 	return 0
 }
 
-// ReplicaProgress is what a leader knows of another replica.
+// ReplicaProgress is the leader's view of a follower's replication progress.
 type ReplicaProgress struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Match         uint64                 `protobuf:"varint,2,opt,name=match,proto3" json:"match,omitempty"` // it has the log up to here
+	Match         uint64                 `protobuf:"varint,2,opt,name=match,proto3" json:"match,omitempty"` // Highest log index known to be replicated to the follower.
 	Learner       bool                   `protobuf:"varint,3,opt,name=learner,proto3" json:"learner,omitempty"`
-	Active        bool                   `protobuf:"varint,4,opt,name=active,proto3" json:"active,omitempty"`     // heard of lately
-	Snapshot      bool                   `protobuf:"varint,5,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // it is being sent a snapshot
+	Active        bool                   `protobuf:"varint,4,opt,name=active,proto3" json:"active,omitempty"`     // Whether the follower responded recently.
+	Snapshot      bool                   `protobuf:"varint,5,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // Whether the follower is receiving a snapshot.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -432,17 +432,17 @@ type ExplainResponse struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	NodeId  uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	BootId  uint64                 `protobuf:"varint,2,opt,name=boot_id,json=bootId,proto3" json:"boot_id,omitempty"`
-	Replica *ShardReplica          `protobuf:"bytes,3,opt,name=replica,proto3" json:"replica,omitempty"` // unset: no replica of the key's shard here
-	// What the store has.
+	Replica *ShardReplica          `protobuf:"bytes,3,opt,name=replica,proto3" json:"replica,omitempty"` // Unset if the node has no replica of the key's shard.
+	// The key's state in the storage engine.
 	Stored        bool   `protobuf:"varint,4,opt,name=stored,proto3" json:"stored,omitempty"`
 	Version       uint64 `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`
 	ValueBytes    uint64 `protobuf:"varint,6,opt,name=value_bytes,json=valueBytes,proto3" json:"value_bytes,omitempty"`
 	ExpiresUnixMs int64  `protobuf:"varint,7,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"`
-	// What memory has, which is what one-sided reads see.
-	Location   *Location `protobuf:"bytes,8,opt,name=location,proto3" json:"location,omitempty"`                        // unset: not resident
-	ClassBytes uint32    `protobuf:"varint,9,opt,name=class_bytes,json=classBytes,proto3" json:"class_bytes,omitempty"` // of the block that an object of this size takes
+	// The key's state in memory, as seen by one-sided reads.
+	Location   *Location `protobuf:"bytes,8,opt,name=location,proto3" json:"location,omitempty"`                        // Unset if the value is not resident.
+	ClassBytes uint32    `protobuf:"varint,9,opt,name=class_bytes,json=classBytes,proto3" json:"class_bytes,omitempty"` // Block size of the object's size class.
 	LayoutGen  uint64    `protobuf:"varint,10,opt,name=layout_gen,json=layoutGen,proto3" json:"layout_gen,omitempty"`
-	// Why it is not resident: a word for programs, and a sentence.
+	// Why the value is not resident, as a machine-readable code and a human-readable explanation.
 	Reason        string `protobuf:"bytes,11,opt,name=reason,proto3" json:"reason,omitempty"`
 	Detail        string `protobuf:"bytes,12,opt,name=detail,proto3" json:"detail,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -572,7 +572,7 @@ const file_kvd_v1_operator_proto_rawDesc = "" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\"[\n" +
 	"\x0eShardsResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x120\n" +
-	"\breplicas\x18\x02 \x03(\v2\x14.kvd.v1.ShardReplicaR\breplicas\"\xa4\x04\n" +
+	"\breplicas\x18\x02 \x03(\v2\x14.kvd.v1.ShardReplicaR\breplicas\"\xaa\x04\n" +
 	"\fShardReplica\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x18\n" +
 	"\aleading\x18\x02 \x01(\bR\aleading\x12\x1f\n" +
@@ -594,8 +594,8 @@ const file_kvd_v1_operator_proto_rawDesc = "" +
 	"last_index\x18\r \x01(\x04R\tlastIndex\x12\x12\n" +
 	"\x04keys\x18\x0e \x01(\x04R\x04keys\x12\x14\n" +
 	"\x05bytes\x18\x0f \x01(\x04R\x05bytes\x12#\n" +
-	"\rresident_keys\x18\x10 \x01(\x04R\fresidentKeys\x12/\n" +
-	"\x06others\x18\x11 \x03(\v2\x17.kvd.v1.ReplicaProgressR\x06others\x12\"\n" +
+	"\rresident_keys\x18\x10 \x01(\x04R\fresidentKeys\x125\n" +
+	"\tfollowers\x18\x11 \x03(\v2\x17.kvd.v1.ReplicaProgressR\tfollowers\x12\"\n" +
 	"\rconfig_age_ms\x18\x12 \x01(\x04R\vconfigAgeMs\"\x8e\x01\n" +
 	"\x0fReplicaProgress\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
@@ -651,7 +651,7 @@ var file_kvd_v1_operator_proto_goTypes = []any{
 }
 var file_kvd_v1_operator_proto_depIdxs = []int32{
 	2, // 0: kvd.v1.ShardsResponse.replicas:type_name -> kvd.v1.ShardReplica
-	3, // 1: kvd.v1.ShardReplica.others:type_name -> kvd.v1.ReplicaProgress
+	3, // 1: kvd.v1.ShardReplica.followers:type_name -> kvd.v1.ReplicaProgress
 	2, // 2: kvd.v1.ExplainResponse.replica:type_name -> kvd.v1.ShardReplica
 	6, // 3: kvd.v1.ExplainResponse.location:type_name -> kvd.v1.Location
 	0, // 4: kvd.v1.Operator.Shards:input_type -> kvd.v1.ShardsRequest

@@ -27,13 +27,11 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Operator tells what goes on in one node, for people who look after a cluster.
+// Operator provides diagnostics for a single node.
 type OperatorClient interface {
-	// Shards describes the answering node's replicas; those that it leads with what it
-	// knows of the others.
+	// Shards describes this node's replicas, including follower progress for the shards it leads.
 	Shards(ctx context.Context, in *ShardsRequest, opts ...grpc.CallOption) (*ShardsResponse, error)
-	// Explain says what the answering node has of a key, and where. It waits for nobody:
-	// it is what the node has now.
+	// Explain reports how this node stores a key. It reads local state, which may be stale.
 	Explain(ctx context.Context, in *ExplainRequest, opts ...grpc.CallOption) (*ExplainResponse, error)
 }
 
@@ -69,13 +67,11 @@ func (c *operatorClient) Explain(ctx context.Context, in *ExplainRequest, opts .
 // All implementations must embed UnimplementedOperatorServer
 // for forward compatibility.
 //
-// Operator tells what goes on in one node, for people who look after a cluster.
+// Operator provides diagnostics for a single node.
 type OperatorServer interface {
-	// Shards describes the answering node's replicas; those that it leads with what it
-	// knows of the others.
+	// Shards describes this node's replicas, including follower progress for the shards it leads.
 	Shards(context.Context, *ShardsRequest) (*ShardsResponse, error)
-	// Explain says what the answering node has of a key, and where. It waits for nobody:
-	// it is what the node has now.
+	// Explain reports how this node stores a key. It reads local state, which may be stale.
 	Explain(context.Context, *ExplainRequest) (*ExplainResponse, error)
 	mustEmbedUnimplementedOperatorServer()
 }

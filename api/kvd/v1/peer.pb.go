@@ -21,17 +21,16 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Identity of a node as its peers remember it.
+// Identity identifies a node process to its peers.
 type Identity struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId   string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	NodeId      uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Incarnation uint64                 `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`     // random, drawn at bootstrap; never used twice
-	BootId      uint64                 `protobuf:"varint,4,opt,name=boot_id,json=bootId,proto3" json:"boot_id,omitempty"` // random, drawn at each start
-	// What the node's version understands, of messages and of entries, and what it needs
-	// others of its cluster to understand; 0: a version that did not tell. See the server.
+	Incarnation uint64                 `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`     // Random value generated once per data directory.
+	BootId      uint64                 `protobuf:"varint,4,opt,name=boot_id,json=bootId,proto3" json:"boot_id,omitempty"` // Random value generated at each start.
+	// The newest protocol version that the node supports, and the oldest that it accepts from peers.
 	Protocol      uint32 `protobuf:"varint,5,opt,name=protocol,proto3" json:"protocol,omitempty"`
-	Needs         uint32 `protobuf:"varint,6,opt,name=needs,proto3" json:"needs,omitempty"`
+	MinProtocol   uint32 `protobuf:"varint,6,opt,name=min_protocol,json=minProtocol,proto3" json:"min_protocol,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -101,18 +100,18 @@ func (x *Identity) GetProtocol() uint32 {
 	return 0
 }
 
-func (x *Identity) GetNeeds() uint32 {
+func (x *Identity) GetMinProtocol() uint32 {
 	if x != nil {
-		return x.Needs
+		return x.MinProtocol
 	}
 	return 0
 }
 
 type HelloRequest struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
-	From         *Identity              `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"` // cluster_id empty: an empty data directory
+	From         *Identity              `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"` // cluster_id is empty if the caller has not joined a cluster.
 	ExpectNodeId uint64                 `protobuf:"varint,2,opt,name=expect_node_id,json=expectNodeId,proto3" json:"expect_node_id,omitempty"`
-	// The caller as in HelloResponse.record. Unset: it does not tell.
+	// The caller's own description of itself, if provided.
 	Record        *NodeRecord `protobuf:"bytes,3,opt,name=record,proto3" json:"record,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -173,19 +172,16 @@ type HelloResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Self   *Identity              `protobuf:"bytes,1,opt,name=self,proto3" json:"self,omitempty"`
 	Active bool                   `protobuf:"varint,2,opt,name=active,proto3" json:"active,omitempty"`
-	// What this node's manifest says of the caller's node id.
+	// The incarnation that this node has recorded for the caller's node ID.
 	RecordedIncarnation uint64 `protobuf:"varint,3,opt,name=recorded_incarnation,json=recordedIncarnation,proto3" json:"recorded_incarnation,omitempty"`
-	// The boots of the caller's node id, other than the caller's own, from which the
-	// answering node receives messages.
+	// Boot IDs of other processes that are sending Raft messages under the caller's node ID.
 	OtherBoots []uint64 `protobuf:"fixed64,4,rep,packed,name=other_boots,json=otherBoots,proto3" json:"other_boots,omitempty"`
-	// What this node knows of the nodes, as of that index of group 0; unset while it
-	// knows no more than the manifest.
+	// This node's copy of the registry, as of the meta group's log index nodes_index.
 	Nodes      []*NodeRecord `protobuf:"bytes,5,rep,name=nodes,proto3" json:"nodes,omitempty"`
 	NodesIndex uint64        `protobuf:"varint,6,opt,name=nodes_index,json=nodesIndex,proto3" json:"nodes_index,omitempty"`
-	Protocol   uint32        `protobuf:"varint,7,opt,name=protocol,proto3" json:"protocol,omitempty"` // as in Identity, which the first versions to tell it did not use
-	Version    string        `protobuf:"bytes,8,opt,name=version,proto3" json:"version,omitempty"`    // of the program, for people
-	// The answering node as it would have group 0 know it: while that knows the manifest
-	// alone, its failure domains are told nowhere else. Unset: of an earlier version.
+	Protocol   uint32        `protobuf:"varint,7,opt,name=protocol,proto3" json:"protocol,omitempty"` // See Identity.protocol.
+	Version    string        `protobuf:"bytes,8,opt,name=version,proto3" json:"version,omitempty"`    // Software version, for display.
+	// The responding node's own description of itself, including its failure domains.
 	Record        *NodeRecord `protobuf:"bytes,9,opt,name=record,proto3" json:"record,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -284,8 +280,8 @@ func (x *HelloResponse) GetRecord() *NodeRecord {
 	return nil
 }
 
-// Manifest is what bootstrap draws, once, for the whole cluster. It is kept in
-// every node's data directory.
+// Manifest holds the cluster parameters that are fixed at bootstrap. Every node stores a copy in
+// its data directory.
 type Manifest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Format        uint32                 `protobuf:"varint,1,opt,name=format,proto3" json:"format,omitempty"`
@@ -295,8 +291,9 @@ type Manifest struct {
 	Replication   uint32                 `protobuf:"varint,5,opt,name=replication,proto3" json:"replication,omitempty"`
 	Nodes         []*ManifestNode        `protobuf:"bytes,6,rep,name=nodes,proto3" json:"nodes,omitempty"`
 	CreatedUnixMs int64                  `protobuf:"varint,7,opt,name=created_unix_ms,json=createdUnixMs,proto3" json:"created_unix_ms,omitempty"`
-	// What replication is to become when there are nodes enough; 0: it is that already.
-	WantedReplication uint32 `protobuf:"varint,8,opt,name=wanted_replication,json=wantedReplication,proto3" json:"wanted_replication,omitempty"`
+	// The replication factor to reach once enough nodes have joined. Zero means the same as
+	// replication.
+	TargetReplication uint32 `protobuf:"varint,8,opt,name=target_replication,json=targetReplication,proto3" json:"target_replication,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -380,9 +377,9 @@ func (x *Manifest) GetCreatedUnixMs() int64 {
 	return 0
 }
 
-func (x *Manifest) GetWantedReplication() uint32 {
+func (x *Manifest) GetTargetReplication() uint32 {
 	if x != nil {
-		return x.WantedReplication
+		return x.TargetReplication
 	}
 	return 0
 }
@@ -450,7 +447,7 @@ func (x *ManifestNode) GetAddress() string {
 type AdoptRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Manifest      *Manifest              `protobuf:"bytes,1,opt,name=manifest,proto3" json:"manifest,omitempty"`
-	NodeId        uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"` // whom the sender takes the receiver to be
+	NodeId        uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"` // The node ID assigned to the receiver.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -617,10 +614,10 @@ func (*ActivateResponse) Descriptor() ([]byte, []int) {
 
 type RaftBatch struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	From          *Identity              `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"`                                         // first batch only
-	ToIncarnation uint64                 `protobuf:"varint,2,opt,name=to_incarnation,json=toIncarnation,proto3" json:"to_incarnation,omitempty"` // first batch only
+	From          *Identity              `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"`                                         // Set only in the first batch.
+	ToIncarnation uint64                 `protobuf:"varint,2,opt,name=to_incarnation,json=toIncarnation,proto3" json:"to_incarnation,omitempty"` // Set only in the first batch.
 	Messages      []*GroupMessage        `protobuf:"bytes,3,rep,name=messages,proto3" json:"messages,omitempty"`
-	Heartbeat     *NodeHeartbeat         `protobuf:"bytes,4,opt,name=heartbeat,proto3" json:"heartbeat,omitempty"` // before the messages
+	Heartbeat     *NodeHeartbeat         `protobuf:"bytes,4,opt,name=heartbeat,proto3" json:"heartbeat,omitempty"` // Processed before the messages.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -683,12 +680,11 @@ func (x *RaftBatch) GetHeartbeat() *NodeHeartbeat {
 	return nil
 }
 
-// NodeHeartbeat says that the sender lives. It stands for the heartbeats of those groups
-// that have nothing to do. A node that sends none, as of an earlier version, answers no
-// mark either, and gets the heartbeats of all groups.
+// NodeHeartbeat signals that the sender is alive. It replaces the Raft heartbeats of quiesced
+// groups.
 type NodeHeartbeat struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Boot          uint64                 `protobuf:"fixed64,1,opt,name=boot,proto3" json:"boot,omitempty"` // another one at each start
+	Boot          uint64                 `protobuf:"fixed64,1,opt,name=boot,proto3" json:"boot,omitempty"` // Changes each time the sender starts.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -733,9 +729,9 @@ func (x *NodeHeartbeat) GetBoot() uint64 {
 type GroupMessage struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Group   uint64                 `protobuf:"varint,1,opt,name=group,proto3" json:"group,omitempty"`
-	Message []byte                 `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"` // raftpb.Message
-	// Of a heartbeat and of its answer: the last index of the sender's log, where nothing is
-	// to be done in the group. When all have answered so no more heartbeats follow.
+	Message []byte                 `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"` // An encoded raftpb.Message.
+	// The sender's last log index, set on heartbeats and their responses when the group is idle. The
+	// leader stops sending heartbeats once all followers have acknowledged it.
 	Quiesce       uint64 `protobuf:"varint,3,opt,name=quiesce,proto3" json:"quiesce,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -830,9 +826,9 @@ func (*RaftAck) Descriptor() ([]byte, []int) {
 
 type SnapshotChunk struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Header        *SnapshotHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"` // first chunk only
+	Header        *SnapshotHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"` // Set only in the first chunk.
 	Items         []*SnapshotItem        `protobuf:"bytes,2,rep,name=items,proto3" json:"items,omitempty"`
-	Trailer       *SnapshotTrailer       `protobuf:"bytes,3,opt,name=trailer,proto3" json:"trailer,omitempty"` // last chunk only
+	Trailer       *SnapshotTrailer       `protobuf:"bytes,3,opt,name=trailer,proto3" json:"trailer,omitempty"` // Set only in the last chunk.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -893,14 +889,13 @@ type SnapshotHeader struct {
 	From          *Identity              `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"`
 	ToIncarnation uint64                 `protobuf:"varint,2,opt,name=to_incarnation,json=toIncarnation,proto3" json:"to_incarnation,omitempty"`
 	Group         uint64                 `protobuf:"varint,3,opt,name=group,proto3" json:"group,omitempty"`
-	Message       []byte                 `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"` // raftpb.Message, a MsgSnap whose metadata is that of the stream
+	Message       []byte                 `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"` // An encoded MsgSnap carrying the snapshot's metadata.
 	ConfigId      uint64                 `protobuf:"varint,5,opt,name=config_id,json=configId,proto3" json:"config_id,omitempty"`
 	Format        uint32                 `protobuf:"varint,6,opt,name=format,proto3" json:"format,omitempty"`
-	// Names what is sent, for as long as the sender's boot lives: the items of two streams
-	// of one number are the same. 0, or unknown to the receiver: a stream that breaks is
-	// forgotten.
+	// Identifies the snapshot until the sender restarts. Streams with the same ID carry the same
+	// items, which allows a transfer to resume.
 	SnapshotId uint64 `protobuf:"varint,7,opt,name=snapshot_id,json=snapshotId,proto3" json:"snapshot_id,omitempty"`
-	// The first so many items were received before, and have this sum.
+	// The count and checksum of the items that earlier streams delivered.
 	ResumeItems   uint64 `protobuf:"varint,8,opt,name=resume_items,json=resumeItems,proto3" json:"resume_items,omitempty"`
 	ResumeSum     uint64 `protobuf:"fixed64,9,opt,name=resume_sum,json=resumeSum,proto3" json:"resume_sum,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1002,7 +997,7 @@ func (x *SnapshotHeader) GetResumeSum() uint64 {
 
 type SnapshotItem struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"` // the engine's key below the group's prefix
+	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"` // The engine key without the group's prefix.
 	Value         []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1055,9 +1050,8 @@ func (x *SnapshotItem) GetValue() []byte {
 type SnapshotTrailer struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Items    uint64                 `protobuf:"varint,1,opt,name=items,proto3" json:"items,omitempty"`
-	Checksum uint64                 `protobuf:"fixed64,2,opt,name=checksum,proto3" json:"checksum,omitempty"` // xxh3 over all items in order; 0 where the stream was resumed
-	// Running sum over all items, those of earlier streams included. Set, and looked at,
-	// with a snapshot_id.
+	Checksum uint64                 `protobuf:"fixed64,2,opt,name=checksum,proto3" json:"checksum,omitempty"` // xxh3 of all items in order; zero for a resumed stream.
+	// Running checksum of all items, including those sent on earlier streams.
 	Sum           uint64 `protobuf:"fixed64,3,opt,name=sum,proto3" json:"sum,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1117,7 +1111,7 @@ func (x *SnapshotTrailer) GetSum() uint64 {
 type SnapshotAck struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Installed     bool                   `protobuf:"varint,1,opt,name=installed,proto3" json:"installed,omitempty"`
-	Refusal       string                 `protobuf:"bytes,2,opt,name=refusal,proto3" json:"refusal,omitempty"`
+	RejectReason  string                 `protobuf:"bytes,2,opt,name=reject_reason,json=rejectReason,proto3" json:"reject_reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1159,9 +1153,9 @@ func (x *SnapshotAck) GetInstalled() bool {
 	return false
 }
 
-func (x *SnapshotAck) GetRefusal() string {
+func (x *SnapshotAck) GetRejectReason() string {
 	if x != nil {
-		return x.Refusal
+		return x.RejectReason
 	}
 	return ""
 }
@@ -1236,9 +1230,9 @@ func (x *SnapshotProgressRequest) GetSnapshotId() uint64 {
 
 type SnapshotProgressResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Items         uint64                 `protobuf:"varint,1,opt,name=items,proto3" json:"items,omitempty"` // durably received; 0: nothing is kept of that snapshot
+	Items         uint64                 `protobuf:"varint,1,opt,name=items,proto3" json:"items,omitempty"` // Number of items stored durably.
 	LastKey       []byte                 `protobuf:"bytes,2,opt,name=last_key,json=lastKey,proto3" json:"last_key,omitempty"`
-	Sum           uint64                 `protobuf:"fixed64,3,opt,name=sum,proto3" json:"sum,omitempty"` // of these items
+	Sum           uint64                 `protobuf:"fixed64,3,opt,name=sum,proto3" json:"sum,omitempty"` // Running checksum of the stored items.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1296,10 +1290,10 @@ func (x *SnapshotProgressResponse) GetSum() uint64 {
 
 type JoinRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Node          *NodeRecord            `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`                     // without id and state
-	BootId        uint64                 `protobuf:"fixed64,2,opt,name=boot_id,json=bootId,proto3" json:"boot_id,omitempty"` // by which the node is told at its address
-	Gossips       bool                   `protobuf:"varint,3,opt,name=gossips,proto3" json:"gossips,omitempty"`
-	GossipProof   []byte                 `protobuf:"bytes,4,opt,name=gossip_proof,json=gossipProof,proto3" json:"gossip_proof,omitempty"` // that it has the key of gossip from a file; empty: it has no such file
+	Node          *NodeRecord            `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`                     // The node ID and state are unset.
+	BootId        uint64                 `protobuf:"fixed64,2,opt,name=boot_id,json=bootId,proto3" json:"boot_id,omitempty"` // Used to verify that the advertised address reaches the caller.
+	GossipEnabled bool                   `protobuf:"varint,3,opt,name=gossip_enabled,json=gossipEnabled,proto3" json:"gossip_enabled,omitempty"`
+	GossipProof   []byte                 `protobuf:"bytes,4,opt,name=gossip_proof,json=gossipProof,proto3" json:"gossip_proof,omitempty"` // Proves possession of the gossip key, if the node has a key file.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1348,9 +1342,9 @@ func (x *JoinRequest) GetBootId() uint64 {
 	return 0
 }
 
-func (x *JoinRequest) GetGossips() bool {
+func (x *JoinRequest) GetGossipEnabled() bool {
 	if x != nil {
-		return x.Gossips
+		return x.GossipEnabled
 	}
 	return false
 }
@@ -1366,8 +1360,8 @@ type JoinResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Manifest      *Manifest              `protobuf:"bytes,1,opt,name=manifest,proto3" json:"manifest,omitempty"`
 	NodeId        uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Nodes         []*NodeRecord          `protobuf:"bytes,3,rep,name=nodes,proto3" json:"nodes,omitempty"`                              // all that there are
-	NodesIndex    uint64                 `protobuf:"varint,4,opt,name=nodes_index,json=nodesIndex,proto3" json:"nodes_index,omitempty"` // of group 0
+	Nodes         []*NodeRecord          `protobuf:"bytes,3,rep,name=nodes,proto3" json:"nodes,omitempty"`                              // The full node registry.
+	NodesIndex    uint64                 `protobuf:"varint,4,opt,name=nodes_index,json=nodesIndex,proto3" json:"nodes_index,omitempty"` // The meta group's log index at which nodes was read.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1515,12 +1509,11 @@ type ReplicaRequest struct {
 	From          *Identity              `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"`
 	ToIncarnation uint64                 `protobuf:"fixed64,2,opt,name=to_incarnation,json=toIncarnation,proto3" json:"to_incarnation,omitempty"`
 	Shard         uint32                 `protobuf:"varint,3,opt,name=shard,proto3" json:"shard,omitempty"`
-	Term          uint64                 `protobuf:"varint,4,opt,name=term,proto3" json:"term,omitempty"` // that the caller leads
-	// The caller's configuration, of which the receiver is no member: what it has of the
-	// shard is left over from an earlier time, and is replaced by an empty replica. Only with
-	// make.
+	Term          uint64                 `protobuf:"varint,4,opt,name=term,proto3" json:"term,omitempty"` // The term in which the caller leads the shard.
+	// With create, the caller's current configuration, which excludes the receiver. Any replica that
+	// the receiver still has is therefore obsolete and is replaced by an empty one.
 	ConfigId      uint64 `protobuf:"varint,5,opt,name=config_id,json=configId,proto3" json:"config_id,omitempty"`
-	Make          bool   `protobuf:"varint,6,opt,name=make,proto3" json:"make,omitempty"`
+	Create        bool   `protobuf:"varint,6,opt,name=create,proto3" json:"create,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1590,9 +1583,9 @@ func (x *ReplicaRequest) GetConfigId() uint64 {
 	return 0
 }
 
-func (x *ReplicaRequest) GetMake() bool {
+func (x *ReplicaRequest) GetCreate() bool {
 	if x != nil {
-		return x.Make
+		return x.Create
 	}
 	return false
 }
@@ -1601,7 +1594,7 @@ type ReplicaResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Exists        bool                   `protobuf:"varint,1,opt,name=exists,proto3" json:"exists,omitempty"`
 	Applied       uint64                 `protobuf:"varint,2,opt,name=applied,proto3" json:"applied,omitempty"`
-	LastIndex     uint64                 `protobuf:"varint,3,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"` // of the log
+	LastIndex     uint64                 `protobuf:"varint,3,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"` // Last index in the replica's log.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1657,7 +1650,7 @@ func (x *ReplicaResponse) GetLastIndex() uint64 {
 	return 0
 }
 
-type LoadRequest struct {
+type GetReplicaStatsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	From          *Identity              `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"`
 	ToIncarnation uint64                 `protobuf:"fixed64,2,opt,name=to_incarnation,json=toIncarnation,proto3" json:"to_incarnation,omitempty"`
@@ -1665,20 +1658,20 @@ type LoadRequest struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *LoadRequest) Reset() {
-	*x = LoadRequest{}
+func (x *GetReplicaStatsRequest) Reset() {
+	*x = GetReplicaStatsRequest{}
 	mi := &file_kvd_v1_peer_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *LoadRequest) String() string {
+func (x *GetReplicaStatsRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*LoadRequest) ProtoMessage() {}
+func (*GetReplicaStatsRequest) ProtoMessage() {}
 
-func (x *LoadRequest) ProtoReflect() protoreflect.Message {
+func (x *GetReplicaStatsRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_kvd_v1_peer_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1690,53 +1683,52 @@ func (x *LoadRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use LoadRequest.ProtoReflect.Descriptor instead.
-func (*LoadRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use GetReplicaStatsRequest.ProtoReflect.Descriptor instead.
+func (*GetReplicaStatsRequest) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{26}
 }
 
-func (x *LoadRequest) GetFrom() *Identity {
+func (x *GetReplicaStatsRequest) GetFrom() *Identity {
 	if x != nil {
 		return x.From
 	}
 	return nil
 }
 
-func (x *LoadRequest) GetToIncarnation() uint64 {
+func (x *GetReplicaStatsRequest) GetToIncarnation() uint64 {
 	if x != nil {
 		return x.ToIncarnation
 	}
 	return 0
 }
 
-type LoadResponse struct {
+type GetReplicaStatsResponse struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
-	Replicas []*ReplicaLoad         `protobuf:"bytes,1,rep,name=replicas,proto3" json:"replicas,omitempty"`
-	// Who answers: at a member's address that may be a node of another cluster.
+	Replicas []*ReplicaStats        `protobuf:"bytes,1,rep,name=replicas,proto3" json:"replicas,omitempty"`
+	// Lets the caller detect that a different node has taken over the address.
 	Self     *Identity `protobuf:"bytes,2,opt,name=self,proto3" json:"self,omitempty"`
-	ReadOnly bool      `protobuf:"varint,3,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"` // its disk has no room for writes
-	// How many bytes of replicas more it takes in; 0: not even an empty one. Absent: as many
-	// as there are, or it is older than this field.
-	Room          *uint64 `protobuf:"varint,4,opt,name=room,proto3,oneof" json:"room,omitempty"`
-	Low           bool    `protobuf:"varint,5,opt,name=low,proto3" json:"low,omitempty"` // it will be read_only before long
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ReadOnly bool      `protobuf:"varint,3,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"` // Whether the node rejects writes because its disk is full.
+	// Space available for new replicas. Zero rules out even an empty replica; unset means unlimited.
+	AvailableBytes *uint64 `protobuf:"varint,4,opt,name=available_bytes,json=availableBytes,proto3,oneof" json:"available_bytes,omitempty"`
+	LowDisk        bool    `protobuf:"varint,5,opt,name=low_disk,json=lowDisk,proto3" json:"low_disk,omitempty"` // Whether the node is close to becoming read-only.
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
-func (x *LoadResponse) Reset() {
-	*x = LoadResponse{}
+func (x *GetReplicaStatsResponse) Reset() {
+	*x = GetReplicaStatsResponse{}
 	mi := &file_kvd_v1_peer_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *LoadResponse) String() string {
+func (x *GetReplicaStatsResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*LoadResponse) ProtoMessage() {}
+func (*GetReplicaStatsResponse) ProtoMessage() {}
 
-func (x *LoadResponse) ProtoReflect() protoreflect.Message {
+func (x *GetReplicaStatsResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_kvd_v1_peer_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1748,42 +1740,42 @@ func (x *LoadResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use LoadResponse.ProtoReflect.Descriptor instead.
-func (*LoadResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use GetReplicaStatsResponse.ProtoReflect.Descriptor instead.
+func (*GetReplicaStatsResponse) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{27}
 }
 
-func (x *LoadResponse) GetReplicas() []*ReplicaLoad {
+func (x *GetReplicaStatsResponse) GetReplicas() []*ReplicaStats {
 	if x != nil {
 		return x.Replicas
 	}
 	return nil
 }
 
-func (x *LoadResponse) GetSelf() *Identity {
+func (x *GetReplicaStatsResponse) GetSelf() *Identity {
 	if x != nil {
 		return x.Self
 	}
 	return nil
 }
 
-func (x *LoadResponse) GetReadOnly() bool {
+func (x *GetReplicaStatsResponse) GetReadOnly() bool {
 	if x != nil {
 		return x.ReadOnly
 	}
 	return false
 }
 
-func (x *LoadResponse) GetRoom() uint64 {
-	if x != nil && x.Room != nil {
-		return *x.Room
+func (x *GetReplicaStatsResponse) GetAvailableBytes() uint64 {
+	if x != nil && x.AvailableBytes != nil {
+		return *x.AvailableBytes
 	}
 	return 0
 }
 
-func (x *LoadResponse) GetLow() bool {
+func (x *GetReplicaStatsResponse) GetLowDisk() bool {
 	if x != nil {
-		return x.Low
+		return x.LowDisk
 	}
 	return false
 }
@@ -1851,7 +1843,7 @@ func (x *ConfigurationRequest) GetShard() uint32 {
 type ConfigurationResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Self  *Identity              `protobuf:"bytes,1,opt,name=self,proto3" json:"self,omitempty"`
-	// Committed, and the newest at some time after the request came.
+	// A committed configuration that was current at some point after the request arrived.
 	Report        *ShardReport `protobuf:"bytes,2,opt,name=report,proto3" json:"report,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1901,29 +1893,29 @@ func (x *ConfigurationResponse) GetReport() *ShardReport {
 	return nil
 }
 
-type ReplicaLoad struct {
+type ReplicaStats struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Report        *ShardReport           `protobuf:"bytes,1,opt,name=report,proto3" json:"report,omitempty"` // the configuration that the replica has applied
-	Leads         bool                   `protobuf:"varint,2,opt,name=leads,proto3" json:"leads,omitempty"`  // and serves
-	Bytes         uint64                 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`  // of keys and values
+	Report        *ShardReport           `protobuf:"bytes,1,opt,name=report,proto3" json:"report,omitempty"`                      // The configuration that the replica has applied.
+	IsLeader      bool                   `protobuf:"varint,2,opt,name=is_leader,json=isLeader,proto3" json:"is_leader,omitempty"` // Whether the replica is serving as leader.
+	Bytes         uint64                 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`                       // Total size of keys and values.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *ReplicaLoad) Reset() {
-	*x = ReplicaLoad{}
+func (x *ReplicaStats) Reset() {
+	*x = ReplicaStats{}
 	mi := &file_kvd_v1_peer_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *ReplicaLoad) String() string {
+func (x *ReplicaStats) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*ReplicaLoad) ProtoMessage() {}
+func (*ReplicaStats) ProtoMessage() {}
 
-func (x *ReplicaLoad) ProtoReflect() protoreflect.Message {
+func (x *ReplicaStats) ProtoReflect() protoreflect.Message {
 	mi := &file_kvd_v1_peer_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1935,26 +1927,26 @@ func (x *ReplicaLoad) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use ReplicaLoad.ProtoReflect.Descriptor instead.
-func (*ReplicaLoad) Descriptor() ([]byte, []int) {
+// Deprecated: Use ReplicaStats.ProtoReflect.Descriptor instead.
+func (*ReplicaStats) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{30}
 }
 
-func (x *ReplicaLoad) GetReport() *ShardReport {
+func (x *ReplicaStats) GetReport() *ShardReport {
 	if x != nil {
 		return x.Report
 	}
 	return nil
 }
 
-func (x *ReplicaLoad) GetLeads() bool {
+func (x *ReplicaStats) GetIsLeader() bool {
 	if x != nil {
-		return x.Leads
+		return x.IsLeader
 	}
 	return false
 }
 
-func (x *ReplicaLoad) GetBytes() uint64 {
+func (x *ReplicaStats) GetBytes() uint64 {
 	if x != nil {
 		return x.Bytes
 	}
@@ -1965,15 +1957,15 @@ var File_kvd_v1_peer_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x11kvd/v1/peer.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/cluster.proto\x1a\x10kvd/v1/log.proto\"\xaf\x01\n" +
+	"\x11kvd/v1/peer.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/cluster.proto\x1a\x10kvd/v1/log.proto\"\xbc\x01\n" +
 	"\bIdentity\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12 \n" +
 	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\x12\x17\n" +
 	"\aboot_id\x18\x04 \x01(\x04R\x06bootId\x12\x1a\n" +
-	"\bprotocol\x18\x05 \x01(\rR\bprotocol\x12\x14\n" +
-	"\x05needs\x18\x06 \x01(\rR\x05needs\"\x86\x01\n" +
+	"\bprotocol\x18\x05 \x01(\rR\bprotocol\x12!\n" +
+	"\fmin_protocol\x18\x06 \x01(\rR\vminProtocol\"\x86\x01\n" +
 	"\fHelloRequest\x12$\n" +
 	"\x04from\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04from\x12$\n" +
 	"\x0eexpect_node_id\x18\x02 \x01(\x04R\fexpectNodeId\x12*\n" +
@@ -1999,7 +1991,7 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\vreplication\x18\x05 \x01(\rR\vreplication\x12*\n" +
 	"\x05nodes\x18\x06 \x03(\v2\x14.kvd.v1.ManifestNodeR\x05nodes\x12&\n" +
 	"\x0fcreated_unix_ms\x18\a \x01(\x03R\rcreatedUnixMs\x12-\n" +
-	"\x12wanted_replication\x18\b \x01(\rR\x11wantedReplication\"c\n" +
+	"\x12target_replication\x18\b \x01(\rR\x11targetReplication\"c\n" +
 	"\fManifestNode\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x18\n" +
@@ -2046,10 +2038,10 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x0fSnapshotTrailer\x12\x14\n" +
 	"\x05items\x18\x01 \x01(\x04R\x05items\x12\x1a\n" +
 	"\bchecksum\x18\x02 \x01(\x06R\bchecksum\x12\x10\n" +
-	"\x03sum\x18\x03 \x01(\x06R\x03sum\"E\n" +
+	"\x03sum\x18\x03 \x01(\x06R\x03sum\"P\n" +
 	"\vSnapshotAck\x12\x1c\n" +
-	"\tinstalled\x18\x01 \x01(\bR\tinstalled\x12\x18\n" +
-	"\arefusal\x18\x02 \x01(\tR\arefusal\"\x9d\x01\n" +
+	"\tinstalled\x18\x01 \x01(\bR\tinstalled\x12#\n" +
+	"\rreject_reason\x18\x02 \x01(\tR\frejectReason\"\x9d\x01\n" +
 	"\x17SnapshotProgressRequest\x12$\n" +
 	"\x04from\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04from\x12%\n" +
 	"\x0eto_incarnation\x18\x02 \x01(\x06R\rtoIncarnation\x12\x14\n" +
@@ -2059,11 +2051,11 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x18SnapshotProgressResponse\x12\x14\n" +
 	"\x05items\x18\x01 \x01(\x04R\x05items\x12\x19\n" +
 	"\blast_key\x18\x02 \x01(\fR\alastKey\x12\x10\n" +
-	"\x03sum\x18\x03 \x01(\x06R\x03sum\"\x8b\x01\n" +
+	"\x03sum\x18\x03 \x01(\x06R\x03sum\"\x98\x01\n" +
 	"\vJoinRequest\x12&\n" +
 	"\x04node\x18\x01 \x01(\v2\x12.kvd.v1.NodeRecordR\x04node\x12\x17\n" +
-	"\aboot_id\x18\x02 \x01(\x06R\x06bootId\x12\x18\n" +
-	"\agossips\x18\x03 \x01(\bR\agossips\x12!\n" +
+	"\aboot_id\x18\x02 \x01(\x06R\x06bootId\x12%\n" +
+	"\x0egossip_enabled\x18\x03 \x01(\bR\rgossipEnabled\x12!\n" +
 	"\fgossip_proof\x18\x04 \x01(\fR\vgossipProof\"\xa0\x01\n" +
 	"\fJoinResponse\x12,\n" +
 	"\bmanifest\x18\x01 \x01(\v2\x10.kvd.v1.ManifestR\bmanifest\x12\x17\n" +
@@ -2073,40 +2065,40 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"nodesIndex\"9\n" +
 	"\x0fAnnounceRequest\x12&\n" +
 	"\x04node\x18\x01 \x01(\v2\x12.kvd.v1.NodeRecordR\x04node\"\x12\n" +
-	"\x10AnnounceResponse\"\xb8\x01\n" +
+	"\x10AnnounceResponse\"\xbc\x01\n" +
 	"\x0eReplicaRequest\x12$\n" +
 	"\x04from\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04from\x12%\n" +
 	"\x0eto_incarnation\x18\x02 \x01(\x06R\rtoIncarnation\x12\x14\n" +
 	"\x05shard\x18\x03 \x01(\rR\x05shard\x12\x12\n" +
 	"\x04term\x18\x04 \x01(\x04R\x04term\x12\x1b\n" +
-	"\tconfig_id\x18\x05 \x01(\x04R\bconfigId\x12\x12\n" +
-	"\x04make\x18\x06 \x01(\bR\x04make\"b\n" +
+	"\tconfig_id\x18\x05 \x01(\x04R\bconfigId\x12\x16\n" +
+	"\x06create\x18\x06 \x01(\bR\x06create\"b\n" +
 	"\x0fReplicaResponse\x12\x16\n" +
 	"\x06exists\x18\x01 \x01(\bR\x06exists\x12\x18\n" +
 	"\aapplied\x18\x02 \x01(\x04R\aapplied\x12\x1d\n" +
 	"\n" +
-	"last_index\x18\x03 \x01(\x04R\tlastIndex\"Z\n" +
-	"\vLoadRequest\x12$\n" +
+	"last_index\x18\x03 \x01(\x04R\tlastIndex\"e\n" +
+	"\x16GetReplicaStatsRequest\x12$\n" +
 	"\x04from\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04from\x12%\n" +
-	"\x0eto_incarnation\x18\x02 \x01(\x06R\rtoIncarnation\"\xb6\x01\n" +
-	"\fLoadResponse\x12/\n" +
-	"\breplicas\x18\x01 \x03(\v2\x13.kvd.v1.ReplicaLoadR\breplicas\x12$\n" +
+	"\x0eto_incarnation\x18\x02 \x01(\x06R\rtoIncarnation\"\xeb\x01\n" +
+	"\x17GetReplicaStatsResponse\x120\n" +
+	"\breplicas\x18\x01 \x03(\v2\x14.kvd.v1.ReplicaStatsR\breplicas\x12$\n" +
 	"\x04self\x18\x02 \x01(\v2\x10.kvd.v1.IdentityR\x04self\x12\x1b\n" +
-	"\tread_only\x18\x03 \x01(\bR\breadOnly\x12\x17\n" +
-	"\x04room\x18\x04 \x01(\x04H\x00R\x04room\x88\x01\x01\x12\x10\n" +
-	"\x03low\x18\x05 \x01(\bR\x03lowB\a\n" +
-	"\x05_room\"y\n" +
+	"\tread_only\x18\x03 \x01(\bR\breadOnly\x12,\n" +
+	"\x0favailable_bytes\x18\x04 \x01(\x04H\x00R\x0eavailableBytes\x88\x01\x01\x12\x19\n" +
+	"\blow_disk\x18\x05 \x01(\bR\alowDiskB\x12\n" +
+	"\x10_available_bytes\"y\n" +
 	"\x14ConfigurationRequest\x12$\n" +
 	"\x04from\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04from\x12%\n" +
 	"\x0eto_incarnation\x18\x02 \x01(\x06R\rtoIncarnation\x12\x14\n" +
 	"\x05shard\x18\x03 \x01(\rR\x05shard\"j\n" +
 	"\x15ConfigurationResponse\x12$\n" +
 	"\x04self\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04self\x12+\n" +
-	"\x06report\x18\x02 \x01(\v2\x13.kvd.v1.ShardReportR\x06report\"f\n" +
-	"\vReplicaLoad\x12+\n" +
-	"\x06report\x18\x01 \x01(\v2\x13.kvd.v1.ShardReportR\x06report\x12\x14\n" +
-	"\x05leads\x18\x02 \x01(\bR\x05leads\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes2\x9f\x05\n" +
+	"\x06report\x18\x02 \x01(\v2\x13.kvd.v1.ShardReportR\x06report\"n\n" +
+	"\fReplicaStats\x12+\n" +
+	"\x06report\x18\x01 \x01(\v2\x13.kvd.v1.ShardReportR\x06report\x12\x1b\n" +
+	"\tis_leader\x18\x02 \x01(\bR\bisLeader\x12\x14\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes2\xc0\x05\n" +
 	"\x04Peer\x124\n" +
 	"\x05Hello\x12\x14.kvd.v1.HelloRequest\x1a\x15.kvd.v1.HelloResponse\x124\n" +
 	"\x05Adopt\x12\x14.kvd.v1.AdoptRequest\x1a\x15.kvd.v1.AdoptResponse\x12=\n" +
@@ -2116,8 +2108,8 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x10SnapshotProgress\x12\x1f.kvd.v1.SnapshotProgressRequest\x1a .kvd.v1.SnapshotProgressResponse\x121\n" +
 	"\x04Join\x12\x13.kvd.v1.JoinRequest\x1a\x14.kvd.v1.JoinResponse\x12=\n" +
 	"\bAnnounce\x12\x17.kvd.v1.AnnounceRequest\x1a\x18.kvd.v1.AnnounceResponse\x12:\n" +
-	"\aReplica\x12\x16.kvd.v1.ReplicaRequest\x1a\x17.kvd.v1.ReplicaResponse\x121\n" +
-	"\x04Load\x12\x13.kvd.v1.LoadRequest\x1a\x14.kvd.v1.LoadResponse\x12L\n" +
+	"\aReplica\x12\x16.kvd.v1.ReplicaRequest\x1a\x17.kvd.v1.ReplicaResponse\x12R\n" +
+	"\x0fGetReplicaStats\x12\x1e.kvd.v1.GetReplicaStatsRequest\x1a\x1f.kvd.v1.GetReplicaStatsResponse\x12L\n" +
 	"\rConfiguration\x12\x1c.kvd.v1.ConfigurationRequest\x1a\x1d.kvd.v1.ConfigurationResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
 var (
@@ -2160,11 +2152,11 @@ var file_kvd_v1_peer_proto_goTypes = []any{
 	(*AnnounceResponse)(nil),         // 23: kvd.v1.AnnounceResponse
 	(*ReplicaRequest)(nil),           // 24: kvd.v1.ReplicaRequest
 	(*ReplicaResponse)(nil),          // 25: kvd.v1.ReplicaResponse
-	(*LoadRequest)(nil),              // 26: kvd.v1.LoadRequest
-	(*LoadResponse)(nil),             // 27: kvd.v1.LoadResponse
+	(*GetReplicaStatsRequest)(nil),   // 26: kvd.v1.GetReplicaStatsRequest
+	(*GetReplicaStatsResponse)(nil),  // 27: kvd.v1.GetReplicaStatsResponse
 	(*ConfigurationRequest)(nil),     // 28: kvd.v1.ConfigurationRequest
 	(*ConfigurationResponse)(nil),    // 29: kvd.v1.ConfigurationResponse
-	(*ReplicaLoad)(nil),              // 30: kvd.v1.ReplicaLoad
+	(*ReplicaStats)(nil),             // 30: kvd.v1.ReplicaStats
 	(*NodeRecord)(nil),               // 31: kvd.v1.NodeRecord
 	(*ShardReport)(nil),              // 32: kvd.v1.ShardReport
 }
@@ -2189,13 +2181,13 @@ var file_kvd_v1_peer_proto_depIdxs = []int32{
 	31, // 17: kvd.v1.JoinResponse.nodes:type_name -> kvd.v1.NodeRecord
 	31, // 18: kvd.v1.AnnounceRequest.node:type_name -> kvd.v1.NodeRecord
 	0,  // 19: kvd.v1.ReplicaRequest.from:type_name -> kvd.v1.Identity
-	0,  // 20: kvd.v1.LoadRequest.from:type_name -> kvd.v1.Identity
-	30, // 21: kvd.v1.LoadResponse.replicas:type_name -> kvd.v1.ReplicaLoad
-	0,  // 22: kvd.v1.LoadResponse.self:type_name -> kvd.v1.Identity
+	0,  // 20: kvd.v1.GetReplicaStatsRequest.from:type_name -> kvd.v1.Identity
+	30, // 21: kvd.v1.GetReplicaStatsResponse.replicas:type_name -> kvd.v1.ReplicaStats
+	0,  // 22: kvd.v1.GetReplicaStatsResponse.self:type_name -> kvd.v1.Identity
 	0,  // 23: kvd.v1.ConfigurationRequest.from:type_name -> kvd.v1.Identity
 	0,  // 24: kvd.v1.ConfigurationResponse.self:type_name -> kvd.v1.Identity
 	32, // 25: kvd.v1.ConfigurationResponse.report:type_name -> kvd.v1.ShardReport
-	32, // 26: kvd.v1.ReplicaLoad.report:type_name -> kvd.v1.ShardReport
+	32, // 26: kvd.v1.ReplicaStats.report:type_name -> kvd.v1.ShardReport
 	1,  // 27: kvd.v1.Peer.Hello:input_type -> kvd.v1.HelloRequest
 	5,  // 28: kvd.v1.Peer.Adopt:input_type -> kvd.v1.AdoptRequest
 	7,  // 29: kvd.v1.Peer.Activate:input_type -> kvd.v1.ActivateRequest
@@ -2205,7 +2197,7 @@ var file_kvd_v1_peer_proto_depIdxs = []int32{
 	20, // 33: kvd.v1.Peer.Join:input_type -> kvd.v1.JoinRequest
 	22, // 34: kvd.v1.Peer.Announce:input_type -> kvd.v1.AnnounceRequest
 	24, // 35: kvd.v1.Peer.Replica:input_type -> kvd.v1.ReplicaRequest
-	26, // 36: kvd.v1.Peer.Load:input_type -> kvd.v1.LoadRequest
+	26, // 36: kvd.v1.Peer.GetReplicaStats:input_type -> kvd.v1.GetReplicaStatsRequest
 	28, // 37: kvd.v1.Peer.Configuration:input_type -> kvd.v1.ConfigurationRequest
 	2,  // 38: kvd.v1.Peer.Hello:output_type -> kvd.v1.HelloResponse
 	6,  // 39: kvd.v1.Peer.Adopt:output_type -> kvd.v1.AdoptResponse
@@ -2216,7 +2208,7 @@ var file_kvd_v1_peer_proto_depIdxs = []int32{
 	21, // 44: kvd.v1.Peer.Join:output_type -> kvd.v1.JoinResponse
 	23, // 45: kvd.v1.Peer.Announce:output_type -> kvd.v1.AnnounceResponse
 	25, // 46: kvd.v1.Peer.Replica:output_type -> kvd.v1.ReplicaResponse
-	27, // 47: kvd.v1.Peer.Load:output_type -> kvd.v1.LoadResponse
+	27, // 47: kvd.v1.Peer.GetReplicaStats:output_type -> kvd.v1.GetReplicaStatsResponse
 	29, // 48: kvd.v1.Peer.Configuration:output_type -> kvd.v1.ConfigurationResponse
 	38, // [38:49] is the sub-list for method output_type
 	27, // [27:38] is the sub-list for method input_type

@@ -28,7 +28,7 @@ const (
 	Peer_Join_FullMethodName             = "/kvd.v1.Peer/Join"
 	Peer_Announce_FullMethodName         = "/kvd.v1.Peer/Announce"
 	Peer_Replica_FullMethodName          = "/kvd.v1.Peer/Replica"
-	Peer_Load_FullMethodName             = "/kvd.v1.Peer/Load"
+	Peer_GetReplicaStats_FullMethodName  = "/kvd.v1.Peer/GetReplicaStats"
 	Peer_Configuration_FullMethodName    = "/kvd.v1.Peer/Configuration"
 )
 
@@ -36,37 +36,34 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Peer is spoken between the nodes of one cluster.
+// Peer is the internal service that the nodes of a cluster use to communicate.
 type PeerClient interface {
-	// Hello tells what a node's data directory says of itself. It changes nothing.
+	// Hello exchanges node identities and protocol versions.
 	Hello(ctx context.Context, in *HelloRequest, opts ...grpc.CallOption) (*HelloResponse, error)
-	// Adopt is the first half of bootstrap: an empty node writes the manifest down
-	// and takes part in nothing yet.
+	// Adopt is the first phase of bootstrap. An empty node persists the manifest but stays inactive.
 	Adopt(ctx context.Context, in *AdoptRequest, opts ...grpc.CallOption) (*AdoptResponse, error)
-	// Activate is the second half. After it Adopt is never repeated.
+	// Activate is the second phase of bootstrap. An active node never adopts another manifest.
 	Activate(ctx context.Context, in *ActivateRequest, opts ...grpc.CallOption) (*ActivateResponse, error)
-	// Raft carries the messages of all groups between two nodes, in batches. The
-	// first batch of a stream carries the identity and nothing else.
+	// Raft carries batched messages for all groups between two nodes. The first batch on a stream
+	// contains only the sender's identity.
 	Raft(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[RaftBatch, RaftAck], error)
-	// Snapshot streams one group's state. The answer says that it was installed
-	// or refused.
+	// Snapshot streams one group's state. The response reports whether it was installed.
 	Snapshot(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[SnapshotChunk, SnapshotAck], error)
-	// SnapshotProgress tells what the receiver has of a snapshot whose stream broke, so
-	// that the next stream begins behind it. A stream of it that still runs ends. Nodes
-	// that do not know this call take a snapshot from its start only.
+	// SnapshotProgress reports how much of an interrupted snapshot the receiver has stored, so that
+	// the sender can resume it. It cancels any open stream for that snapshot.
 	SnapshotProgress(ctx context.Context, in *SnapshotProgressRequest, opts ...grpc.CallOption) (*SnapshotProgressResponse, error)
-	// Join gives a node with an empty directory its id in the cluster. Asked again with
-	// the same incarnation it gives the same id. Any member answers.
+	// Join assigns a node ID to a node with an empty data directory. It is idempotent for a given
+	// incarnation and can be sent to any member.
 	Join(ctx context.Context, in *JoinRequest, opts ...grpc.CallOption) (*JoinResponse, error)
-	// Announce tells group 0 where a node is now, and of which version.
+	// Announce updates a node's address and version in the registry.
 	Announce(ctx context.Context, in *AnnounceRequest, opts ...grpc.CallOption) (*AnnounceResponse, error)
-	// Replica makes an empty replica of a shard, or asks after one. The shard's leader
-	// calls it.
+	// Replica creates an empty replica of a shard or reports the progress of an existing one. It is
+	// called by the shard's leader.
 	Replica(ctx context.Context, in *ReplicaRequest, opts ...grpc.CallOption) (*ReplicaResponse, error)
-	// Load tells which replicas a node has. The leader of group 0 asks all nodes.
-	Load(ctx context.Context, in *LoadRequest, opts ...grpc.CallOption) (*LoadResponse, error)
-	// Configuration tells where a shard's replicas are, as its present leader knows it; any
-	// other node refuses. Who has a replica asks before it deletes it.
+	// GetReplicaStats lists a node's replicas and free space. The meta group leader polls it.
+	GetReplicaStats(ctx context.Context, in *GetReplicaStatsRequest, opts ...grpc.CallOption) (*GetReplicaStatsResponse, error)
+	// Configuration returns a shard's committed Raft configuration. Only the shard's leader serves
+	// it. A node calls it to confirm that it may delete its replica.
 	Configuration(ctx context.Context, in *ConfigurationRequest, opts ...grpc.CallOption) (*ConfigurationResponse, error)
 }
 
@@ -174,10 +171,10 @@ func (c *peerClient) Replica(ctx context.Context, in *ReplicaRequest, opts ...gr
 	return out, nil
 }
 
-func (c *peerClient) Load(ctx context.Context, in *LoadRequest, opts ...grpc.CallOption) (*LoadResponse, error) {
+func (c *peerClient) GetReplicaStats(ctx context.Context, in *GetReplicaStatsRequest, opts ...grpc.CallOption) (*GetReplicaStatsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(LoadResponse)
-	err := c.cc.Invoke(ctx, Peer_Load_FullMethodName, in, out, cOpts...)
+	out := new(GetReplicaStatsResponse)
+	err := c.cc.Invoke(ctx, Peer_GetReplicaStats_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -198,37 +195,34 @@ func (c *peerClient) Configuration(ctx context.Context, in *ConfigurationRequest
 // All implementations must embed UnimplementedPeerServer
 // for forward compatibility.
 //
-// Peer is spoken between the nodes of one cluster.
+// Peer is the internal service that the nodes of a cluster use to communicate.
 type PeerServer interface {
-	// Hello tells what a node's data directory says of itself. It changes nothing.
+	// Hello exchanges node identities and protocol versions.
 	Hello(context.Context, *HelloRequest) (*HelloResponse, error)
-	// Adopt is the first half of bootstrap: an empty node writes the manifest down
-	// and takes part in nothing yet.
+	// Adopt is the first phase of bootstrap. An empty node persists the manifest but stays inactive.
 	Adopt(context.Context, *AdoptRequest) (*AdoptResponse, error)
-	// Activate is the second half. After it Adopt is never repeated.
+	// Activate is the second phase of bootstrap. An active node never adopts another manifest.
 	Activate(context.Context, *ActivateRequest) (*ActivateResponse, error)
-	// Raft carries the messages of all groups between two nodes, in batches. The
-	// first batch of a stream carries the identity and nothing else.
+	// Raft carries batched messages for all groups between two nodes. The first batch on a stream
+	// contains only the sender's identity.
 	Raft(grpc.ClientStreamingServer[RaftBatch, RaftAck]) error
-	// Snapshot streams one group's state. The answer says that it was installed
-	// or refused.
+	// Snapshot streams one group's state. The response reports whether it was installed.
 	Snapshot(grpc.ClientStreamingServer[SnapshotChunk, SnapshotAck]) error
-	// SnapshotProgress tells what the receiver has of a snapshot whose stream broke, so
-	// that the next stream begins behind it. A stream of it that still runs ends. Nodes
-	// that do not know this call take a snapshot from its start only.
+	// SnapshotProgress reports how much of an interrupted snapshot the receiver has stored, so that
+	// the sender can resume it. It cancels any open stream for that snapshot.
 	SnapshotProgress(context.Context, *SnapshotProgressRequest) (*SnapshotProgressResponse, error)
-	// Join gives a node with an empty directory its id in the cluster. Asked again with
-	// the same incarnation it gives the same id. Any member answers.
+	// Join assigns a node ID to a node with an empty data directory. It is idempotent for a given
+	// incarnation and can be sent to any member.
 	Join(context.Context, *JoinRequest) (*JoinResponse, error)
-	// Announce tells group 0 where a node is now, and of which version.
+	// Announce updates a node's address and version in the registry.
 	Announce(context.Context, *AnnounceRequest) (*AnnounceResponse, error)
-	// Replica makes an empty replica of a shard, or asks after one. The shard's leader
-	// calls it.
+	// Replica creates an empty replica of a shard or reports the progress of an existing one. It is
+	// called by the shard's leader.
 	Replica(context.Context, *ReplicaRequest) (*ReplicaResponse, error)
-	// Load tells which replicas a node has. The leader of group 0 asks all nodes.
-	Load(context.Context, *LoadRequest) (*LoadResponse, error)
-	// Configuration tells where a shard's replicas are, as its present leader knows it; any
-	// other node refuses. Who has a replica asks before it deletes it.
+	// GetReplicaStats lists a node's replicas and free space. The meta group leader polls it.
+	GetReplicaStats(context.Context, *GetReplicaStatsRequest) (*GetReplicaStatsResponse, error)
+	// Configuration returns a shard's committed Raft configuration. Only the shard's leader serves
+	// it. A node calls it to confirm that it may delete its replica.
 	Configuration(context.Context, *ConfigurationRequest) (*ConfigurationResponse, error)
 	mustEmbedUnimplementedPeerServer()
 }
@@ -267,8 +261,8 @@ func (UnimplementedPeerServer) Announce(context.Context, *AnnounceRequest) (*Ann
 func (UnimplementedPeerServer) Replica(context.Context, *ReplicaRequest) (*ReplicaResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Replica not implemented")
 }
-func (UnimplementedPeerServer) Load(context.Context, *LoadRequest) (*LoadResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Load not implemented")
+func (UnimplementedPeerServer) GetReplicaStats(context.Context, *GetReplicaStatsRequest) (*GetReplicaStatsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetReplicaStats not implemented")
 }
 func (UnimplementedPeerServer) Configuration(context.Context, *ConfigurationRequest) (*ConfigurationResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Configuration not implemented")
@@ -434,20 +428,20 @@ func _Peer_Replica_Handler(srv interface{}, ctx context.Context, dec func(interf
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Peer_Load_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(LoadRequest)
+func _Peer_GetReplicaStats_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetReplicaStatsRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(PeerServer).Load(ctx, in)
+		return srv.(PeerServer).GetReplicaStats(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: Peer_Load_FullMethodName,
+		FullMethod: Peer_GetReplicaStats_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PeerServer).Load(ctx, req.(*LoadRequest))
+		return srv.(PeerServer).GetReplicaStats(ctx, req.(*GetReplicaStatsRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -506,8 +500,8 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Peer_Replica_Handler,
 		},
 		{
-			MethodName: "Load",
-			Handler:    _Peer_Load_Handler,
+			MethodName: "GetReplicaStats",
+			Handler:    _Peer_GetReplicaStats_Handler,
 		},
 		{
 			MethodName: "Configuration",

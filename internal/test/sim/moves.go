@@ -46,7 +46,7 @@ func (s *sim) place() (nodes []uint64) {
 func (s *sim) wish(shard uint32, nodes []uint64) bool {
 	s.fell("move", "shard %d to nodes %v", shard, nodes)
 	s.wishes[shard] = nodes
-	return s.tell(&kvdv1.ShardOp{Wishes: []*kvdv1.ShardWish{{Shard: shard, Nodes: nodes}}})
+	return s.tell(&kvdv1.ShardOp{Placements: []*kvdv1.DesiredPlacement{{Shard: shard, Nodes: nodes}}})
 }
 
 // report tells group 0 where a shard's replicas are, by its leader's word.
@@ -129,7 +129,7 @@ func (s *sim) finishMoves() bool {
 		over = false
 		switch s.rnd.IntN(4) {
 		case 0: // group 0 may not have been there when it was told
-			s.tell(&kvdv1.ShardOp{Wishes: []*kvdv1.ShardWish{{Shard: shard, Nodes: s.wishes[shard]}}})
+			s.tell(&kvdv1.ShardOp{Placements: []*kvdv1.DesiredPlacement{{Shard: shard, Nodes: s.wishes[shard]}}})
 		default:
 			if n := s.leads(raft.GroupID(shard), nil); n != nil {
 				n.move(shard)
