@@ -1,252 +1,154 @@
 package lint
 
 import (
-	"sort"
+	"fmt"
+	"go/parser"
+	"go/token"
+	"io/fs"
+	"os"
+	"path"
+	"slices"
 	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 )
 
-// row is one line of the import table of the architecture: which packages of ours
-// a package may import. A pattern "x/*" means any package below x, "*" means any
-// but programs. What is not in a row is forbidden.
-type row struct {
-	pkg string
-	may []string
+const modulePrefix = "github.com/kvd-io/kvd/"
+
+// layers orders the components of the server and the client from lowest to highest. A component may
+// import only those before it, and never the parent package that wires them together.
+var layers = map[string][]string{
+	"server": {
+		"rpcerr", "lifecycle", "datadir", "admission", "fsm", "meta", "auth", "peer", "membership",
+		"snapshot", "replica", "session", "kv", "controller", "grpcapi",
+	},
+	"client": {"conn", "loccache", "writer"},
 }
 
-// importTable covers every package of the module. Besides its row, each package
-// except api may import the base packages of internal/ (see basePackages).
-var importTable = []row{
-	{"api/kvd/v1", nil},
-	{"rdma", nil},
-	{"rdma/wire", []string{"rdma"}},
-	{"rdma/verbs", []string{"rdma", "rdma/verbs/ibv", "rdma/wire"}},
-	{"rdma/verbs/ibv", nil},
-	{"rdma/shm", []string{"rdma", "rdma/wire"}},
-	// The server-side look-up reads an index bucket, so it knows the bytes of one.
-	{"rdma/tcp", []string{"rdma", "storage/layout"}},
-	{"rdma/simnic", []string{"rdma"}},
-	{"rdma/rdmatest", []string{"rdma"}},
-	{"storage/layout", nil},
-	{"storage/arena", []string{"rdma", "storage/layout"}},
-	{"storage/engine", []string{"api/kvd/v1"}},
-	{"raft", []string{"api/kvd/v1"}},
-	{"server", []string{"api/kvd/v1", "rdma", "rdma/*", "storage/*", "raft", "internal/gossip", "internal/placement"}},
-	{"client", []string{"api/kvd/v1", "rdma", "rdma/*", "storage/layout"}},
-	{"client/clientprom", []string{"client"}},
-	{"cmd/kvd", []string{"*"}},
-	{"cmd/kvctl", []string{"*"}},
-	{"jepsen", []string{"client", "api/kvd/v1", "jepsen/*", "internal/test/faults", "internal/ports"}},
-	{"bench", []string{"client", "api/kvd/v1", "rdma/*", "internal/devcluster", "internal/ports"}},
-
-	// Base packages: everybody's, so they import nothing of ours.
-	{"internal/chaos", nil},
-	{"internal/clock", nil},
-	{"internal/fsutil", nil},
-	{"internal/invariants", nil},
-	{"internal/test/testutil", nil},
-	// A file system in memory that crashes on order.
-	{"internal/test/memfs", nil},
-
-	// Settings that several programs share.
-	{"internal/verbsflags", []string{"rdma/verbs"}},
-	{"internal/flagwords", nil},
-	// Ports that a process can come back to.
-	{"internal/ports", nil},
-	// Disk and clock that misbehave on order.
-	{"internal/test/faults", nil},
-	// Who seems to live, and where.
-	{"internal/gossip", []string{"api/kvd/v1"}},
-	// Where replicas belong: a pure function.
-	{"internal/placement", nil},
-	// The file of kvctl backup.
-	{"internal/backup", []string{"api/kvd/v1", "storage/layout"}},
-	// The verdict on a cluster: a pure function.
-	{"internal/health", []string{"api/kvd/v1", "client"}},
-	{"internal/doctor", []string{"client", "rdma", "rdma/*"}},
-
-	// Upper packages of internal/: they run whole nodes.
-	{"internal/devcluster", []string{"internal/ports"}},
-	{"internal/test/e2e", []string{"*"}},
-	{"internal/test/sim", []string{"*"}},
-	{"internal/test/lint", nil},
-	{"model", nil},
+// utilities may be imported by any package, so they import only each other.
+var utilities = []string{
+	"internal/chaos", "internal/clock", "internal/fsutil", "internal/logutil", "internal/syncutil",
 }
 
-// basePackages of internal/ may be imported by every package but api, whose
-// generated code needs none.
-var basePackages = []string{"internal/chaos", "internal/clock", "internal/fsutil", "internal/invariants", "internal/test/memfs", "internal/test/testutil"}
+// allowed maps a directory to the packages of this module that non-test code in it may import. The
+// entry of the closest parent directory applies. A pattern "x/..." matches x and its subpackages.
+var allowed = map[string][]string{
+	"api":            nil,
+	"rdma":           {"rdma", "rdma/wire"},
+	"rdma/rdmatest":  {"rdma", "internal/test/testutil"},
+	"rdma/tcp":       {"rdma", "storage/layout"}, // the target runs index lookups
+	"rdma/verbs":     {"rdma", "rdma/wire", "rdma/verbs/ibv"},
+	"rdma/verbs/ibv": nil,
+	"storage/layout": nil,
+	"storage/arena":  {"rdma", "storage/layout"},
+	"storage/engine": {"api/..."},
+	"raft":           {"api/..."},
+	"server": {
+		"api/...", "raft", "rdma/...", "storage/...", "server/internal/...",
+		"internal/gossip", "internal/placement",
+	},
+	"client":            {"api/...", "rdma/...", "storage/layout", "client/internal/..."},
+	"client/admin":      {"api/...", "client/..."},
+	"client/clientprom": {"client"},
 
-// internalTools are programs of the build itself. They need no row: they import
-// base packages at most, and nobody can import them.
-const internalTools = "internal/tools"
+	"internal/backup":     {"api/...", "storage/layout"},
+	"internal/cliflags":   {"rdma/verbs"},
+	"internal/devcluster": {"internal/ports"},
+	"internal/doctor":     {"client/...", "rdma/..."},
+	"internal/gossip":     {"api/..."},
+	"internal/health":     {"api/...", "client/..."},
+	"internal/placement":  nil,
+	"internal/ports":      nil,
+	"internal/tools":      nil,
+	"internal/test":       {"..."},
 
-// lowerLayers may not reach up even in their tests: a test of theirs that needs a
-// whole server belongs to the server or to internal/.
-var lowerLayers = []string{"api", "rdma", "storage", "raft"}
+	"cmd":    {"..."},
+	"bench":  {"api/...", "client/...", "rdma/...", "internal/devcluster", "internal/ports"},
+	"jepsen": {"api/...", "client/...", "jepsen/...", "internal/ports", "internal/test/faults"},
+	"model":  nil,
+}
 
-// upperLayers are what a test of a lower layer may not import.
-var upperLayers = []string{"server", "client", "cmd", "jepsen", "bench", "internal/devcluster", "internal/test/e2e", "internal/test/sim"}
+func matches(pkg string, patterns ...string) bool {
+	return slices.ContainsFunc(patterns, func(p string) bool {
+		prefix, wildcard := strings.CutSuffix(p, "...")
+		return p == pkg || wildcard && strings.HasPrefix(pkg+"/", prefix)
+	})
+}
 
-func findRow(pkg string) (row, bool) {
-	for _, r := range importTable {
-		if r.pkg == pkg {
-			return r, true
+// checkImport returns an error if file must not import the package to. Both paths are relative to
+// the module root.
+func checkImport(file, to string) error {
+	from := path.Dir(file)
+	parent, component, isComponent := strings.Cut(from, "/internal/")
+	if strings.HasSuffix(file, "_test.go") {
+		lowLevel := matches(from, "api/...", "raft/...", "rdma/...", "storage/...")
+		if isComponent && to == parent || lowLevel && matches(to, "server/...", "client/...", "jepsen/...") {
+			return fmt.Errorf("%s: a test that needs %s belongs in a higher layer", file, to)
+		}
+		return nil
+	}
+	if matches(to, utilities...) {
+		return nil
+	}
+	if other, ok := strings.CutPrefix(to, parent+"/internal/"); ok && isComponent {
+		if i := slices.Index(layers[parent], other); i < 0 || i >= slices.Index(layers[parent], component) {
+			return fmt.Errorf("%s: %s is not listed as a layer below %s", file, other, component)
 		}
 	}
-	// Sub-packages of the tools of verification share their parent's row.
-	for _, parent := range []string{"jepsen", "bench", "internal/test/sim", "internal/test/e2e"} {
-		if strings.HasPrefix(pkg, parent+"/") {
-			r, ok := findRow(parent)
-			r.may = append([]string{parent, parent + "/*"}, r.may...)
-			return r, ok
+	for dir := from; dir != "."; dir = path.Dir(dir) {
+		if patterns, ok := allowed[dir]; ok {
+			if matches(to, patterns...) {
+				return nil
+			}
+			break
 		}
 	}
-	return row{}, false
+	return fmt.Errorf("%s: the import table does not allow %s", file, to)
 }
 
-func (r row) allows(pkg string) bool {
-	for _, pattern := range r.may {
-		switch {
-		case pattern == "*":
-			if !within(pkg, "cmd") && !within(pkg, internalTools) {
-				return true
-			}
-		case strings.HasSuffix(pattern, "/*"):
-			if strings.HasPrefix(pkg, strings.TrimSuffix(pattern, "*")) {
-				return true
-			}
-		case pattern == pkg:
-			return true
+// TestImports parses files directly so that it covers every build tag and platform.
+func TestImports(t *testing.T) {
+	root, checked := os.DirFS("../../.."), 0
+	require.NoError(t, fs.WalkDir(root, ".", func(file string, _ fs.DirEntry, err error) error {
+		if err != nil || path.Ext(file) != ".go" {
+			return err
 		}
+		src, err := fs.ReadFile(root, file)
+		require.NoError(t, err)
+		f, err := parser.ParseFile(token.NewFileSet(), file, src, parser.ImportsOnly)
+		require.NoError(t, err)
+		for _, spec := range f.Imports {
+			imported := strings.Trim(spec.Path.Value, `"`)
+			if imported == "C" {
+				assert.Equal(t, "rdma/verbs/ibv", path.Dir(file), "cgo is confined to one package")
+			}
+			if to, ok := strings.CutPrefix(imported, modulePrefix); ok {
+				checked++
+				assert.NoError(t, checkImport(file, to))
+			}
+		}
+		return nil
+	}))
+	require.NotZero(t, checked)
+}
+
+func TestCheckImportRejects(t *testing.T) {
+	for _, c := range []struct{ file, to string }{
+		{"rdma/a.go", "api/kvd/v1"},
+		{"rdma/shm/a.go", "storage/layout"},
+		{"raft/a_test.go", "server"},
+		{"client/a.go", "server"},
+		{"client/a.go", "client/admin"},
+		{"server/a.go", "internal/test/testutil"},
+		{"server/internal/fsm/a.go", "server"},
+		{"server/internal/fsm/a_test.go", "server"},
+		{"server/internal/fsm/a.go", "server/internal/kv"},
+		{"server/internal/kv/a.go", "server/internal/unlisted"},
+		{"internal/clock/a.go", "rdma"},
+		{"unlisted/a.go", "raft"},
+	} {
+		assert.Error(t, checkImport(c.file, c.to), "%s imports %s", c.file, c.to)
 	}
-	return false
-}
-
-// importDirections: the import table is law.
-func importDirections(m *module) []finding {
-	var out []finding
-	noRow := map[string]bool{}
-	for _, f := range m.files {
-		tool := within(f.pkg, internalTools)
-		r, ok := findRow(f.pkg)
-		if !ok && !tool {
-			if !noRow[f.pkg] {
-				noRow[f.pkg] = true
-				out = append(out, m.inFile(f.name, "package %s is not in the import table: give it a row in internal/test/lint and in docs/ARCHITECTURE.md", f.pkg))
-			}
-			continue
-		}
-		for imp, pos := range f.imports() {
-			pkg, ours := strings.CutPrefix(imp, modulePath+"/")
-			if !ours || pkg == f.pkg {
-				continue
-			}
-			switch {
-			case f.test:
-				if withinAny(f.pkg, lowerLayers...) && withinAny(pkg, upperLayers...) {
-					out = append(out, m.at(pos, "a test of %s imports %s, a layer above it: move the test up", f.pkg, pkg))
-				}
-			case isBase(pkg) && f.pkg != "api/kvd/v1":
-			case tool || !r.allows(pkg):
-				out = append(out, m.at(pos, "%s must not import %s: the import table does not allow it", f.pkg, pkg))
-			}
-		}
-	}
-	return out
-}
-
-func isBase(pkg string) bool {
-	for _, b := range basePackages {
-		if b == pkg {
-			return true
-		}
-	}
-	return false
-}
-
-// testOnly: packages that import testing stay out of what is shipped.
-func testOnly(m *module) []finding {
-	forTests := map[string]bool{}
-	for _, f := range m.files {
-		if _, ok := f.imports()["testing"]; ok && !f.test {
-			forTests[f.pkg] = true
-		}
-	}
-	var out []finding
-	for _, f := range m.files {
-		if f.test || forTests[f.pkg] {
-			continue
-		}
-		for imp, pos := range f.imports() {
-			if pkg, ok := strings.CutPrefix(imp, modulePath+"/"); ok && forTests[pkg] {
-				out = append(out, m.at(pos, "%s imports %s, which imports testing: only tests may", f.pkg, pkg))
-			}
-		}
-	}
-	return out
-}
-
-// thirdParty names, for the layers that must stay small, all that they may import
-// from other modules outside tests. The longest matching row counts.
-var thirdParty = []row{
-	{"raft", []string{"go.etcd.io/raft/v3", "google.golang.org/protobuf"}},
-	{"storage", []string{"golang.org/x/sys", "github.com/zeebo/xxh3"}},
-	{"storage/engine", []string{
-		"github.com/cockroachdb/pebble/v2",
-		"go.etcd.io/raft/v3/raftpb",
-		"google.golang.org/protobuf",
-		"github.com/zeebo/xxh3",
-		"golang.org/x/sys",
-	}},
-	{"rdma", []string{"golang.org/x/sys", "github.com/zeebo/xxh3"}},
-	{"rdma/rdmatest", []string{"golang.org/x/sys", "github.com/zeebo/xxh3", "github.com/stretchr/testify", "go.uber.org/goleak"}},
-	{"api", []string{"google.golang.org/grpc", "google.golang.org/protobuf"}},
-}
-
-// fewModules: the lower layers use the standard library, their one engine, and
-// what is listed above.
-func fewModules(m *module) []finding {
-	var out []finding
-	for _, f := range m.files {
-		if f.test {
-			continue
-		}
-		var allowed *row
-		for i, r := range thirdParty {
-			if within(f.pkg, r.pkg) && (allowed == nil || len(r.pkg) > len(allowed.pkg)) {
-				allowed = &thirdParty[i]
-			}
-		}
-		if allowed == nil {
-			continue
-		}
-		for imp, pos := range f.imports() {
-			first, _, _ := strings.Cut(imp, "/")
-			if !strings.Contains(first, ".") || within(imp, modulePath) {
-				continue
-			}
-			if !withinAny(imp, allowed.may...) {
-				out = append(out, m.at(pos, "%s must not import %s: outside tests it uses the standard library and %s",
-					f.pkg, imp, strings.Join(allowed.may, ", ")))
-			}
-		}
-	}
-	return out
-}
-
-// cgoInVerbs: cgo is quarantined, so that everything else builds without a C
-// compiler and can be audited as Go.
-func cgoInVerbs(m *module) []finding {
-	var out []finding
-	for _, f := range m.files {
-		if pos, ok := f.imports()["C"]; ok && f.pkg != "rdma/verbs/ibv" {
-			out = append(out, m.at(pos, `import "C" is for rdma/verbs/ibv alone`))
-		}
-	}
-	return out
-}
-
-func sorted(fs []finding) []finding {
-	sort.Slice(fs, func(i, j int) bool { return fs[i] < fs[j] })
-	return fs
 }

@@ -1,0 +1,72 @@
+version: "2"
+
+run:
+  build-tags: [e2e, rdmaguest, spin]
+
+formatters:
+  enable: [gofmt]
+
+issues:
+  max-issues-per-linter: 0
+  max-same-issues: 0
+
+linters:
+  default: none
+  enable: [depguard, forbidigo, godoclint, govet, ineffassign, misspell, revive, sloglint, staticcheck, unused]
+  settings:
+    depguard:
+      rules:
+        core: # The lowest layers keep their dependencies small.
+          list-mode: strict
+          files: ["**/raft/**", "**/rdma/**", "**/storage/**", "!**/rdmatest/**", "!$test"]
+          allow:
+            - $gostd
+            - github.com/cockroachdb/pebble/v2
+            - github.com/kvd-io/kvd
+            - github.com/zeebo/xxh3
+            - go.etcd.io/raft/v3
+            - golang.org/x/sys
+            - google.golang.org/protobuf
+        production:
+          list-mode: lax
+          files: ["!$test", "!**/*test/**"]
+          deny:
+            - { pkg: testing, desc: for tests only }
+            - { pkg: github.com/kvd-io/kvd/internal/test/testutil, desc: for tests only }
+            - { pkg: github.com/kvd-io/kvd/rdma/rdmatest, desc: for tests only }
+    forbidigo:
+      analyze-types: true
+      forbid:
+        - pattern: ^(os\.Exit|log\.(Print|Fatal|Panic).*|slog\.(Debug|Info|Warn|Error|Log|SetDefault)(Context)?)$
+          msg: libraries return errors and use the logger from their Config
+        - pattern: ^time\.Time\.UnixNano$
+          msg: drops the monotonic reading; keep the time.Time or use clock.Steady
+        - pattern: ^atomic\.(Load|Store|Add|Swap|CompareAndSwap|And|Or)
+          msg: use a typed atomic
+        - pattern: ^vfs\.NewCrashableMem$
+          msg: its CrashClone can deadlock; use memfs.New
+    godoclint:
+      default: none
+      enable: [single-pkg-doc]
+    misspell:
+      locale: US
+    revive:
+      rules:
+        - name: error-naming
+        - name: package-comments
+        - name: file-length-limit
+          arguments: [{ max: 800 }]
+    sloglint:
+      key-naming-case: snake
+    staticcheck:
+      checks: [all, -QF*, -ST1000, -ST1003, -ST1016, -ST1020, -ST1021, -ST1022]
+  exclusions:
+    rules:
+      - path: _test\.go$|^(bench|cmd|jepsen|model|internal/tools)/
+        text: libraries return errors
+      - path: _test\.go$|^(bench|cmd|jepsen|internal)/
+        text: drops the monotonic reading
+      - path: ^(rdma|storage/arena|storage/layout)/ # Registered memory consists of plain words.
+        text: use a typed atomic
+      - path: ^internal/test/memfs/
+        text: use memfs.New
