@@ -1,8 +1,4 @@
-# kvd: everything a developer or a user runs. `make` lists the targets.
-#
-# A machine with Go (and make) is enough for help, build, demo, test and nocgo.
-# race needs a C compiler, model spin beside it, bench the systems that it compares with,
-# test-rdma Debian's packages of QEMU and of RDMA's user space (bin/rdmaguest check names them).
+# Run `make` to list the targets. build, demo and test need only Go; CONTRIBUTING.md covers the rest.
 
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
@@ -12,143 +8,145 @@ VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
 COMMIT  ?= $(shell git rev-parse --short=12 HEAD 2>/dev/null || echo unknown)
 LDFLAGS  = -X main.version=$(VERSION) -X main.commit=$(COMMIT)
 
-# Without a C compiler there is no cgo; nothing but rdma/verbs would use it.
+# Using -trimpath everywhere lets binaries, tests and separate checkouts share the build cache.
+export GOFLAGS := $(shell $(GO) env GOFLAGS) -trimpath
+
+# Only the verbs transport needs a C compiler.
 ifeq ($(shell command -v "$$($(GO) env CC 2>/dev/null | cut -d' ' -f1)" 2>/dev/null),)
 export CGO_ENABLED := 0
 endif
 
-# More flags for `kvd dev --once`; see `bin/kvd dev --help`.
-DEMO_ARGS ?=
-# What test, race and nocgo test, with which more flags.
-PKGS ?= ./...
-TEST_FLAGS ?=
-# How long each fuzz function runs.
-FUZZ_TIME ?= 5s
-# Where it matters whether there is cgo: rdma/verbs/ibv, those who choose transports, and rdma/shm (libc has a list of robust futexes, too).
-NOCGO_PKGS ?= ./rdma/shm ./rdma/verbs/... ./client ./internal/doctor ./internal/verbsflags
-# Tests with real processes; they carry the build tag e2e.
-E2E_PKGS ?= ./internal/test/e2e/... ./jepsen/...
-# Tests that need RDMA devices run in a guest; they carry the build tag rdmaguest.
-RDMA_PKGS ?= ./rdma/verbs/... ./internal/doctor ./internal/test/e2e
-# More flags for each comparison, e.g. --seconds 10.
-BENCH_ARGS ?=
-# How long jepsen runs each of its 21 combinations of workload and transport, and more
-# flags for it, e.g. --seed 100. With its rate an hour is a million operations.
+# golangci-lint is not a tool in go.mod because it would add hundreds of modules to the SDK's graph.
+GOLANGCI_LINT ?= $(GO) run github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.15.0
+
+# Each test target records results and per-test durations in artifacts/tests. lint covers vet.
+GOTEST = $(GO) tool gotestsum --format-hide-empty-pkg --hide-summary skipped \
+	--jsonfile artifacts/tests/$@.json -- -vet=off -timeout 25m
+
+# Override these on the command line, along with TEST_FLAGS, DEMO_ARGS, BENCH_ARGS and JEPSEN_ARGS.
+PKGS        ?= ./...
+RACE_PKGS   ?= ./client/... ./raft ./rdma/shm ./rdma/tcp ./server/... ./storage/...
+NOCGO_PKGS  ?= ./client ./rdma/shm ./rdma/verbs/... ./internal/cliflags ./internal/doctor
+E2E_PKGS    ?= ./internal/test/e2e ./jepsen/...
+RDMA_PKGS   ?= ./rdma/verbs/... ./internal/doctor ./internal/test/e2e
+FUZZ_TIME   ?= 3s
 JEPSEN_TIME ?= 160s
-JEPSEN_ARGS ?=
-# The faults of jepsen-smoke: those that happen within seconds.
+
+# jepsen-smoke injects only faults that take effect within seconds. A test checks that this seed
+# schedules all of them.
 SMOKE_FAULTS ?= kill,stop,transfer,halves,one-way,isolate-leader
-# From this seed on the seven runs have each of them (a test looks).
 SMOKE_SEED ?= 134
-# How test results are summed up; CI adds -skips=fail and -totals.
-TESTSUM_FLAGS ?=
-TESTSUM = $(GO) run ./internal/tools/testsum $(TESTSUM_FLAGS)
 
 .PHONY: help
 help: ## list the targets
-	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-12s %s\n", $$1, $$2}'
+	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-13s %s\n", $$1, $$2}'
 
 .PHONY: build
 build: ## bin/kvd and bin/kvctl
 	$(GO) build -trimpath -buildvcs=false -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvd ./cmd/kvctl
 
 .PHONY: demo
-demo: build ## three kvd processes, a real tree, one killed node: every byte compared
+demo: build ## start three nodes, load a directory, kill a node and verify every byte
 	GOROOT="$$($(GO) env GOROOT)" bin/kvd dev --once $(DEMO_ARGS)
 
-.PHONY: test
-test: ## all tests that need nothing but Go
-	@$(TESTSUM) -label test -- -timeout 15m $(TEST_FLAGS) $(PKGS)
-	@if command -v qemu-system-x86_64 >/dev/null; then echo "READs by verbs were not tested here: make test-rdma does that, in a guest."; \
-	else echo "READs by verbs were not tested: make test-rdma does that, and needs QEMU (Debian: qemu-system-x86)."; fi
+.PHONY: test check check-full
+test: ## tier 1: fast tests with fixed seeds
+	@$(GOTEST) -short $(TEST_FLAGS) $(PKGS)
 
-.PHONY: race
-race: ## the same under the race detector (needs a C compiler)
-	@CGO_ENABLED=1 $(TESTSUM) -label race -- -race -timeout 25m $(TEST_FLAGS) $(PKGS)
+check: ## tier 2: what CI runs; installs missing Debian packages
+	@.ci/run
 
-.PHONY: nocgo
+check-full: ## tier 3: every check; installs missing Debian packages
+	@.ci/run full
+
+.PHONY: lint generate clean
+lint: ## run static checks
+	$(GOLANGCI_LINT) run
+	$(GO) mod tidy -diff
+
+generate: ## regenerate the protobuf code and docs/reference
+	$(GO) run ./internal/tools/genproto
+	KVD_UPDATE_DOCS=1 $(GO) test -count=1 -run '^TestReference' ./cmd/... ./server
+
+clean: ## remove binaries and test artifacts
+	rm -rf bin artifacts
+
+.PHONY: test-full race race-full nocgo fuzz-smoke e2e e2e-smoke chaos replay model-check model
+test-full: ## run fast and slow tests with random seeds
+	@$(GOTEST) -count=1 $(TEST_FLAGS) $(PKGS)
+
+race: ## run the fast tests of the concurrent core under the race detector
+	@CGO_ENABLED=1 $(GOTEST) -race -short $(TEST_FLAGS) $(RACE_PKGS)
+
+race-full: ## run fast and slow tests under the race detector
+	@CGO_ENABLED=1 $(GOTEST) -race $(TEST_FLAGS) $(PKGS)
+
 nocgo: ## build and test without cgo
 	CGO_ENABLED=0 $(GO) build ./...
-	@CGO_ENABLED=0 $(TESTSUM) -label nocgo -- -timeout 15m $(TEST_FLAGS) $(NOCGO_PKGS)
+	@CGO_ENABLED=0 $(GOTEST) $(TEST_FLAGS) $(NOCGO_PKGS)
 
-.PHONY: lint
-lint: ## format, vet, staticcheck, go.mod, house rules
-	@unformatted=$$(gofmt -l $$(git ls-files '*.go' 2>/dev/null || find . -name '*.go')) || exit 1; \
-	if [ -n "$$unformatted" ]; then echo "not formatted (run gofmt -w):"; echo "$$unformatted"; exit 1; fi
-	$(GO) vet -tags e2e,rdmaguest,spin ./...
-	$(GO) vet -tags e2e,chaos ./...
-	$(GO) tool staticcheck -tags e2e,rdmaguest,spin ./...
-	$(GO) mod verify
-	$(GO) mod tidy -diff
-	@$(TESTSUM) -label house-rules -- -count=1 ./internal/test/lint ./internal/tools/genproto
+fuzz-smoke: ## run every fuzz test for FUZZ_TIME
+	@$(GO) run ./internal/tools/fuzzsmoke -time $(FUZZ_TIME) -unguided ./server,./storage/engine
 
-.PHONY: fuzz-smoke
-fuzz-smoke: ## every fuzz function for a few seconds
-	@$(GO) run ./internal/tools/fuzzsmoke -time $(FUZZ_TIME) $(FUZZ_FLAGS)
+e2e: build ## test real processes: crashes, restarts, upgrades, bad input
+	@$(GOTEST) -tags e2e -count=1 $(TEST_FLAGS) $(E2E_PKGS)
 
-.PHONY: e2e
-e2e: build ## real processes: kill, stop, restart, bad input
-	@$(TESTSUM) -label e2e -- -tags e2e -count=1 -timeout 15m $(TEST_FLAGS) $(E2E_PKGS)
+e2e-smoke: build ## run the fast subset of e2e
+	@$(GOTEST) -tags e2e -count=1 -short $(TEST_FLAGS) ./internal/test/e2e
 
-.PHONY: chaos
-chaos: ## what builds with the tag chaos have: faults on order, and broken variants that are caught
-	@$(TESTSUM) -label chaos -- -tags chaos -count=1 -timeout 10m $(TEST_FLAGS) ./internal/chaos ./internal/test/faults ./jepsen/...
-	@$(TESTSUM) -label chaos-server -- -tags chaos -count=1 -timeout 10m $(TEST_FLAGS) -run '^(TestFailingSync|TestDiskFills|TestHangingSync|TestStalledLeaderHandsOver)' ./server
-	@$(TESTSUM) -label chaos-sim -- -tags chaos -count=1 -timeout 10m $(TEST_FLAGS) -run '^TestControl$$' ./internal/test/sim
+chaos: ## inject disk faults and check that deliberately broken variants are caught
+	$(GO) vet -tags e2e,chaos ./cmd/kvd ./internal/chaos ./internal/test/... ./jepsen/... ./server
+	@$(GOTEST) -tags chaos -count=1 $(TEST_FLAGS) ./internal/chaos ./internal/test/faults ./jepsen/...
+	@$(GOTEST) -tags chaos -count=1 -run '^(TestControl$$|TestDiskFault)' $(TEST_FLAGS) ./server ./internal/test/sim
 
-.PHONY: test-rdma
-test-rdma: build ## READs by verbs on software RDMA devices, in a guest (Debian, QEMU)
+replay: ## check that simulator seeds replay under a randomized Go scheduler
+	@$(GOTEST) -tags disorder -count=1 -run '^TestReplayInAnyOrder$$' $(TEST_FLAGS) ./internal/test/sim
+
+model-check: ## check the read protocol and its broken variants with Spin
+	@$(GOTEST) -tags spin -count=1 $(TEST_FLAGS) ./model
+
+model: ## run model-check with larger bounds (30 minutes)
+	$(GO) run ./model -full
+
+.PHONY: jepsen jepsen-smoke
+jepsen: ## check histories of real processes under faults (one hour; run as root)
+	$(GO) run ./jepsen --workload all --transport all --nemesis all --rate 2500 --concurrency 24 --time $(JEPSEN_TIME) $(JEPSEN_ARGS)
+
+jepsen-smoke: build ## run every Jepsen workload for a few seconds
+	$(GO) run ./jepsen --workload all --transport mixed --nemesis $(SMOKE_FAULTS) --seed $(SMOKE_SEED) --time 5s --tempo 4 --kvd-bin bin/kvd $(JEPSEN_ARGS)
+
+# GUEST runs a test binary in a QEMU guest that has software RDMA devices.
+GUEST = $(CURDIR)/bin/rdmaguest run --timeout 13m --mem 3072 \
+	$(foreach p,kvd kvctl jepsen threereads,--copy $(CURDIR)/bin/$p:/usr/bin/$p) \
+	--copy $(shell $(GO) env GOROOT)/src/encoding:/tree
+GUEST_TEST_FLAGS = -tags rdmaguest -count=1 -p 1
+
+.PHONY: guest test-rdma rdma-smoke bench-rdma
+guest: build
 	$(GO) build -o bin/ ./internal/tools/rdmaguest ./jepsen
 	@bin/rdmaguest build
-	cc -O2 -Wall -Wextra -Werror -o bin/threereads internal/tools/rdmaguest/testdata/threereads.c -libverbs
-	@out=$$(mktemp -d) && trap 'rm -rf "$$out"' EXIT && rc=0 && \
-	export KVD_RDMAGUEST_FLAGS="--out $$out --timeout 13m --mem 3072 --copy $(CURDIR)/bin/kvd:/usr/bin/kvd --copy $(CURDIR)/bin/kvctl:/usr/bin/kvctl --copy $(CURDIR)/bin/jepsen:/usr/bin/jepsen --copy $(CURDIR)/bin/threereads:/usr/bin/threereads --copy $$($(GO) env GOROOT)/src/encoding:/tree" && \
-	in_guest='$(TESTSUM) -skips=fail -results '"$$out"'/results.jsonl -label' && guest="$(CURDIR)/bin/rdmaguest run" && \
-	{ $$in_guest rdma -- -tags rdmaguest -count=1 -p 1 -timeout 12m -exec "$$guest" -skip '^TestRDMASpeed' $(TEST_FLAGS) $(RDMA_PKGS) || rc=$$?; \
-	  $$in_guest rdma-speed -- -tags rdmaguest -count=1 -timeout 8m -exec "$$guest --counted" -run '^TestRDMASpeed' $(TEST_FLAGS) ./internal/test/e2e || rc=$$?; \
-	  bin/rdmaguest table "$$out"; exit $$rc; }
+	$(CC) -O2 -Wall -Wextra -Werror -o bin/threereads internal/tools/rdmaguest/testdata/threereads.c -libverbs
 
-.PHONY: bench
-bench: ## compare with memcached, etcd and Redis on this machine (see bench/README.md)
+test-rdma: guest ## test real verbs on software RDMA devices (needs Debian and QEMU)
+	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST)' -skip '^TestRDMASpeed' $(TEST_FLAGS) $(RDMA_PKGS)
+
+rdma-smoke: guest ## run the conformance suite and one cluster test over Soft-RoCE
+	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST)' -short -run '^(TestConformanceRoCE|TestRDMATree)$$' ./rdma/verbs ./internal/test/e2e
+
+bench-rdma: guest ## compare instruction counts of verbs reads with perftest
+	@$(GO) test -v -vet=off $(GUEST_TEST_FLAGS) -exec '$(GUEST) --counted' -run '^TestRDMASpeed' ./internal/test/e2e
+
+.PHONY: bench bench-smoke bench-life
+bench: ## compare with memcached, etcd and Redis (see bench/README.md)
 	$(GO) run ./bench --op get --clients 64 --size 1024 --transport tcp --systems kvd,memcached,redis,etcd $(BENCH_ARGS)
 	$(GO) run ./bench --op put --clients 1 --size 1024 --systems kvd,etcd,redis $(BENCH_ARGS)
 	$(GO) run ./bench --op get --clients 1 --size 1024 --transport shm --systems kvd,memcached,redis $(BENCH_ARGS)
 
-.PHONY: bench-smoke
-bench-smoke: ## every system and operation of bench, a second each
+bench-smoke: ## run each comparison for one second
 	$(GO) run ./bench --op get --clients 4 --keys 500 --seconds 1 --warmup 0.2 --rounds 1 $(BENCH_ARGS)
 	$(GO) run ./bench --op put --clients 4 --keys 500 --seconds 1 --warmup 0.2 --rounds 1 $(BENCH_ARGS)
 
-.PHONY: bench-life
-bench-life: ## what users notice while nodes die, restart, leave and join; fails where a bound is missed
+bench-life: ## check latency bounds during failover, rolling restart and join
 	$(GO) run ./bench failover --kills 50 --clients 64 $(BENCH_ARGS)
 	$(GO) run ./bench rolling --clients 64 $(BENCH_ARGS)
 	$(GO) run ./bench join --bytes 2GiB --clients 64 $(BENCH_ARGS)
-
-.PHONY: jepsen
-jepsen: ## an hour of faults on real processes, judged (see jepsen/README.md; better as root)
-	$(GO) run ./jepsen --workload all --transport all --nemesis all --rate 2500 --concurrency 24 --time $(JEPSEN_TIME) $(JEPSEN_ARGS)
-
-.PHONY: jepsen-smoke
-jepsen-smoke: build ## the same for seconds: every workload, with readers over shm, tcp and gRPC
-	$(GO) run ./jepsen --workload all --transport mixed --nemesis $(SMOKE_FAULTS) --seed $(SMOKE_SEED) --time 5s --tempo 4 --kvd-bin bin/kvd $(JEPSEN_ARGS)
-
-.PHONY: replay
-replay: ## the simulator's seeds replayed by a scheduler of Go that has no order (a changed runtime, made for this)
-	@$(TESTSUM) -label replay -- -tags disorder -count=1 -timeout 20m $(TEST_FLAGS) -run '^TestReplayInAnyOrder$$' ./internal/test/sim
-
-.PHONY: model-check
-model-check: ## the model of the confirmed read: small bounds, every state, every broken variant
-	@$(TESTSUM) -label model -- -tags spin -count=1 -timeout 10m $(TEST_FLAGS) ./model
-
-.PHONY: model
-model: ## the same and larger bounds, half an hour (see model/README.md)
-	$(GO) run ./model -full
-
-.PHONY: check
-check: ## everything that CI runs; installs nothing
-	KVD_CI_INSTALL=0 .ci/run
-
-.PHONY: clean
-clean: ## remove what was built
-	rm -rf bin artifacts

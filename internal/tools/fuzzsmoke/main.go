@@ -26,7 +26,6 @@ import (
 func main() {
 	each := flag.Duration("time", 5*time.Second, "how long each fuzz function runs")
 	unguided := flag.String("unguided", "", "packages (./dir,...) to fuzz without guidance by coverage: their dependencies take minutes to instrument")
-	totals := flag.String("totals", "", "append \"fuzz PASSED FAILED\" to this file")
 	flag.Parse()
 	targets, err := find(".")
 	if err == nil && len(targets) == 0 {
@@ -44,12 +43,6 @@ func main() {
 	defer os.RemoveAll(bin)
 	passed, failed := runAll(targets, bin, *each, strings.Split(*unguided, ","))
 	fmt.Printf("fuzz: %d passed, %d failed\n", passed, failed)
-	if *totals != "" {
-		if err := appendTotals(*totals, passed, failed); err != nil {
-			fmt.Fprintln(os.Stderr, "fuzzsmoke:", err)
-			os.Exit(1)
-		}
-	}
 	if failed > 0 {
 		os.RemoveAll(bin)
 		os.Exit(1)
@@ -199,13 +192,4 @@ func lastProgress(out []byte) string {
 		return "no execs reported"
 	}
 	return "execs: " + last
-}
-
-func appendTotals(path string, passed, failed int) error {
-	f, err := os.OpenFile(path, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
-	if err != nil {
-		return err
-	}
-	_, err = fmt.Fprintf(f, "fuzz %d %d\n", passed, failed)
-	return errors.Join(err, f.Close())
 }

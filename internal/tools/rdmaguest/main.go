@@ -28,7 +28,7 @@ func main() {
 		SilenceUsage:  true,
 		SilenceErrors: true,
 	}
-	root.AddCommand(runCommand(&code), buildCommand(), checkCommand(), tableCommand())
+	root.AddCommand(runCommand(&code), buildCommand(), checkCommand())
 	if err := root.ExecuteContext(ctx); err != nil {
 		fmt.Fprintln(os.Stderr, "rdmaguest:", strings.TrimPrefix(err.Error(), "rdmaguest: "))
 		os.Exit(125) // as env and timeout say that they could not run the program
