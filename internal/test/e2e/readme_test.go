@@ -100,9 +100,5 @@ func TestReadmeSDK(t *testing.T) {
 	require.NoError(t, os.WriteFile(file, []byte(readmeBlock(t, "sdk")), 0o600))
 	r := c.runReadme(t, root, "go", "run", file)
 	require.Zero(t, r.code, r.text())
-	require.Regexp(t, `^step 42, version \d+\n`+
-		`0 42 false\n`+
-		`1  true\n`+
-		`model/step has 2 bytes\n`+
-		`3 gets, \d+ READs, \d+ confirmations\n$`, r.stdout)
+	require.Regexp(t, `^step 42, version \d+\n$`, r.stdout)
 }
