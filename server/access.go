@@ -426,11 +426,11 @@ func (n *Node) route(number, namespace uint32) *kvdv1.Route {
 		r.Voters, r.VotersOutgoing, r.Learners = at.GetVoters(), at.GetVotersOutgoing(), at.GetLearners()
 		return r
 	}
-	st := sh.g.Status()
+	st := sh.Raft.Status()
 	r.LeaderNode, r.ConfigId = uint64(st.Leader), st.ConfigID
 	r.Voters, r.VotersOutgoing, r.Learners = st.Conf.GetVoters(), st.Conf.GetVotersOutgoing(), st.Conf.GetLearners()
-	r.Local = &kvdv1.LocalReplica{Slot: sh.record.Slot(), Record: layout.AppendRecord(nil, sh.record.Load())}
-	if sp := sh.space(namespace); sp != nil {
+	r.Local = &kvdv1.LocalReplica{Slot: sh.Record.Slot(), Record: layout.AppendRecord(nil, sh.Record.Load())}
+	if sp := sh.Space(namespace); sp != nil {
 		if t, gen, ok := sp.Table(); ok {
 			r.Local.Table = &kvdv1.IndexTable{
 				LayoutGen: gen, TableId: t.ID, Region: t.Place.Region, Offset: t.Place.Offset,

@@ -411,8 +411,7 @@ func TestNamespaceMadeByNodeThatIsBehind(t *testing.T) {
 	c := startCluster(t, 3, 1)
 	c.leadMeta(0)
 	behind := c.nodes[1]
-	behind.meta.applyMu.Lock() // as if it installed a snapshot, or its disk hung
-	defer behind.meta.applyMu.Unlock()
+	defer behind.meta.Pause()() // as if it installed a snapshot, or its disk hung
 	r, err := c.cluster(1).CreateNamespace(testContext(t), &kvdv1.CreateNamespaceRequest{Name: "mine"})
 	require.NoError(t, err)
 	require.Equal(t, "mine", r.GetNamespace().GetName())

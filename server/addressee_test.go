@@ -134,7 +134,7 @@ func TestReplicaStaysUntilItsLeaderLetsGo(t *testing.T) {
 		eventually(t, "it is told", func() bool { return n.shardMap.whereabouts(1).GetConfigId() == 1<<40 })
 		sh := n.shard(1)
 		require.NotNil(t, sh)
-		if st := sh.g.Status(); !st.Leading {
+		if st := sh.Raft.Status(); !st.Leading {
 			require.True(t, n.seemsLeft(sh, st))
 			require.False(t, n.leaveIfLeft(testContext(t), sh))
 			require.Same(t, sh, n.shard(1))

@@ -78,7 +78,7 @@ func startGuarded(t testing.TB, nodes int, shards uint32, change ...func(*Config
 		eventually(t, "a leader", func() bool {
 			return slices.ContainsFunc(g.nodes, func(n *Node) bool {
 				st := n.host.Group(raft.GroupID(shard))
-				return st != nil && st.Status().Leading && (shard == 0 || n.shard(shard).servedTerm() != 0)
+				return st != nil && st.Status().Leading && (shard == 0 || n.shard(shard).ServedTerm() != 0)
 			})
 		})
 	}

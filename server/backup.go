@@ -158,7 +158,7 @@ func (b *backups) OpenExport(ctx context.Context, req *kvdv1.OpenExportRequest) 
 	if err != nil {
 		return nil, err
 	}
-	snap, err := sh.eng.OpenSnapshot()
+	snap, err := sh.Store.OpenSnapshot()
 	if err != nil {
 		return nil, failEngine(err)
 	}
@@ -318,7 +318,7 @@ func (n *Node) importItem(ctx context.Context, ns *kvdv1.NamespaceInfo, it *kvdv
 		return nil, err
 	}
 	// What was applied with the answer is in the engine.
-	v, ok, err := sh.eng.Get(ns.GetId(), it.GetKey())
+	v, ok, err := sh.Store.Get(ns.GetId(), it.GetKey())
 	if err != nil {
 		return nil, failEngine(err)
 	}

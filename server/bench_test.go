@@ -8,9 +8,10 @@ import (
 	"github.com/HdrHistogram/hdrhistogram-go"
 	"github.com/stretchr/testify/require"
 
+	"time"
+
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/storage/layout"
-	"time"
 )
 
 // BenchmarkPut replicates values of 1 KiB over three nodes in this process, each on a
@@ -24,7 +25,7 @@ func BenchmarkPut(b *testing.B) {
 		shard := layout.HashKey(c.nodes[0].identity.Load().manifest.GetHashSeed(), key).Shard(8)
 		if leaders[shard] == nil {
 			for n := range c.nodes {
-				if c.nodes[n].shard(shard).record.Load().ServedTerm != 0 {
+				if c.nodes[n].shard(shard).Record.Load().ServedTerm != 0 {
 					leaders[shard] = c.kv(n)
 				}
 			}

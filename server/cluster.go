@@ -13,6 +13,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/fsm"
 )
 
 // Status implements kvdv1.ClusterServer. Who is not the operator is told which node
@@ -49,8 +50,8 @@ func (n *Node) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.Statu
 	r.Shards = append(r.Shards, n.shardStatus(0, n.meta, n.host.Group(0)))
 	for number := uint32(1); number <= id.manifest.GetShards(); number++ {
 		if sh := n.shard(number); sh != nil {
-			st := n.shardStatus(number, sh.machine, sh.g)
-			for _, sp := range *sh.spaces.Load() {
+			st := n.shardStatus(number, sh.StateMachine, sh.Raft)
+			for _, sp := range sh.Spaces() {
 				st.ResidentKeys += sp.Stats().Objects
 			}
 			r.Shards = append(r.Shards, st)
@@ -59,16 +60,16 @@ func (n *Node) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.Statu
 	return r, nil
 }
 
-func (n *Node) shardStatus(number uint32, m *machine, g *raft.Group) *kvdv1.ShardStatus {
+func (n *Node) shardStatus(number uint32, m *fsm.StateMachine, g *raft.Group) *kvdv1.ShardStatus {
 	st := g.Status()
 	s := &kvdv1.ShardStatus{
 		Shard: number, LeaderNode: uint64(st.Leader), Term: st.Term, Applied: st.Applied, Commit: st.Commit,
 		FirstIndex: st.FirstIndex, LastIndex: st.LastIndex, ConfigId: st.ConfigID, Voters: st.Conf.GetVoters(),
 	}
-	if m.record != nil {
-		s.ServedTerm = m.record.Load().ServedTerm
+	if m.Record != nil {
+		s.ServedTerm = m.Record.Load().ServedTerm
 	}
-	if meta, err := m.eng.Meta(); err == nil {
+	if meta, err := m.Store.Meta(); err == nil {
 		s.Keys = meta.Keys
 	}
 	return s
@@ -249,11 +250,11 @@ func (n *Node) awaitNamespace(ctx context.Context, name string) error {
 	defer cancel()
 	for {
 		// The index first: what is applied after it is waited for, whatever comes between.
-		next := n.meta.appliedIndex() + 1
+		next := n.meta.AppliedIndex() + 1
 		if n.namespaces.byName(name) != nil {
 			return nil
 		}
-		if err := n.meta.waitApplied(ctx, next); err != nil {
+		if err := n.meta.WaitApplied(ctx, next); err != nil {
 			return failDetail(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY, RetryAfterMs: 100}, "namespace %s exists, but has not reached node %d yet", name, n.id())
 		}
 	}

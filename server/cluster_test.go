@@ -84,7 +84,7 @@ func (c *testCluster) tellIfFailed() {
 			c.t.Logf("node %d: knows %v", i+1, r)
 		}
 		for _, sh := range n.localShards() {
-			c.t.Logf("node %d: shard %d: %+v", i+1, sh.number, sh.g.Status())
+			c.t.Logf("node %d: shard %d: %+v", i+1, sh.Number, sh.Raft.Status())
 		}
 	}
 }
@@ -234,12 +234,12 @@ func TestThreeNodes(t *testing.T) {
 		for _, n := range c.nodes {
 			sh := n.shard(shard)
 			ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
-			require.NoError(t, sh.waitApplied(ctx, g.GetApplied()))
+			require.NoError(t, sh.WaitApplied(ctx, g.GetApplied()))
 			cancel()
-			loc, resident := sh.space(1).Lookup(key)
+			loc, resident := sh.Space(1).Lookup(key)
 			require.True(t, resident)
 			require.Equal(t, g.GetVersion(), loc.Version)
-			require.GreaterOrEqual(t, sh.record.Load().Applied, g.GetApplied()) // an election adds an entry
+			require.GreaterOrEqual(t, sh.Record.Load().Applied, g.GetApplied()) // an election adds an entry
 		}
 	}
 }

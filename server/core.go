@@ -116,7 +116,7 @@ func (c *Core) Configuration(shard uint32) *kvdv1.ShardReport {
 	if sh == nil {
 		return nil
 	}
-	return reportOf(shard, sh.g.Status())
+	return reportOf(shard, sh.Raft.Status())
 }
 
 // Move takes, where this node leads the shard, the next step of a move that group 0 wishes,
@@ -127,7 +127,7 @@ func (c *Core) Move(ctx context.Context, shard uint32) error {
 	if sh == nil {
 		return nil
 	}
-	st := sh.g.Status()
+	st := sh.Raft.Status()
 	switch {
 	case !st.Leading && c.n.seemsLeft(sh, st):
 		c.n.leaveIfLeft(ctx, sh)

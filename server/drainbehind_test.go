@@ -30,17 +30,17 @@ func TestSecondRestartWaitsForTheFirst(t *testing.T) {
 		_, err := c.put(fmt.Sprint("large-", i), strings.Repeat("x", 512<<10), nil)
 		require.NoError(t, err)
 	}
-	g := c.nodes[leader].shard(1).g
+	g := c.nodes[leader].shard(1).Raft
 	within(t, time.Minute, "the log is cut", func() bool {
 		require.NoError(t, errors.Join(c.nodes[leader].engine.Flush(), c.nodes[second].engine.Flush()))
 		_, err := c.put("small", "x", nil)
 		require.NoError(t, err)
-		return g.Status().FirstIndex > 9 && c.nodes[second].shard(1).g.Status().FirstIndex > 9
+		return g.Status().FirstIndex > 9 && c.nodes[second].shard(1).Raft.Status().FirstIndex > 9
 	})
 	c.cfgs[first].Bootstrap = false
 	require.NoError(t, c.start(first))
 	within(t, time.Minute, "it is sent a snapshot", func() bool { // by whoever leads by now
-		for _, f := range slices.Concat(g.Status().Followers, c.nodes[second].shard(1).g.Status().Followers) {
+		for _, f := range slices.Concat(g.Status().Followers, c.nodes[second].shard(1).Raft.Status().Followers) {
 			if uint64(f.Node) == uint64(first+1) && f.Snapshot {
 				return true
 			}
@@ -53,7 +53,7 @@ func TestSecondRestartWaitsForTheFirst(t *testing.T) {
 	// As a drain does it, which looks as soon as another leads.
 	eventually(t, "the other leads", func() bool {
 		_, err := c.nodes[leader].TransferLeader(testContext(t), &kvdv1.TransferLeaderRequest{Shard: 1, ToNode: uint64(second + 1)})
-		return err == nil || c.nodes[second].shard(1).servedTerm() != 0
+		return err == nil || c.nodes[second].shard(1).ServedTerm() != 0
 	})
 	leader, second = second, leader
 	s, err := admin.Survey(testContext(t))

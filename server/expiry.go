@@ -2,11 +2,11 @@ package server
 
 import (
 	"context"
-	"encoding/binary"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/replica"
 )
 
 const (
@@ -72,7 +72,7 @@ func (n *Node) expiry(ctx context.Context) {
 
 func (n *Node) expireOnce(ctx context.Context) {
 	for _, sh := range n.localShards() {
-		for ctx.Err() == nil && sh.g.Status().Leading && n.expireShard(ctx, sh, sh.g) {
+		for ctx.Err() == nil && sh.Raft.Status().Leading && n.expireShard(ctx, sh, sh.Raft) {
 		}
 	}
 }
@@ -93,34 +93,20 @@ func (n *Node) flushForTheLog() {
 // may be more. The decision is an entry
 // of the leader, so all replicas drop the same keys at the same index; a deposed
 // leader's entry never gets there.
-func (n *Node) expireShard(ctx context.Context, sh *shard, g *raft.Group) (more bool) {
+func (n *Node) expireShard(ctx context.Context, sh *replica.Replica, g *raft.Group) (more bool) {
 	now := n.cfg.Clock.Now().UnixMilli()
-	op := &kvdv1.ExpireOp{}
-	err := sh.eng.ScanAux(auxExpiry, nil, nil, func(key, value []byte) (bool, error) {
-		expiry, namespace, k, err := parseExpiryKey(key)
-		if err != nil || expiry > now {
-			return false, err
-		}
-		if len(value) == 8 {
-			op.Keys = append(op.Keys, &kvdv1.ExpireOp_Key{
-				NamespaceId: namespace, Key: append([]byte(nil), k...), Version: binary.BigEndian.Uint64(value),
-			})
-		}
-		return len(op.Keys) < expireBatch, nil
-	})
+	op, err := sh.Expired(now, now-n.cfg.WriterTTL.Milliseconds(), expireBatch)
 	if err != nil {
-		n.log.Error("expiry can not be read", "shard", sh.number, "err", err)
+		n.log.Error("expiry can not be read", "shard", sh.Number, "err", err)
 		return false
 	}
-	op.WritersIdleSinceUnixMs = now - n.cfg.WriterTTL.Milliseconds()
-	op.Writers = sh.writers.idle(op.WritersIdleSinceUnixMs, expireBatch)
 	if len(op.Keys) == 0 && len(op.Writers) == 0 {
 		return false
 	}
 	ctx, cancel := context.WithTimeout(ctx, expireWait)
 	defer cancel()
-	if _, _, err := n.propose(ctx, sh.number, g, &kvdv1.Command{LeaderUnixMs: now, Op: &kvdv1.Command_Expire{Expire: op}}); err != nil {
-		n.log.Info("expiry was not proposed; it will be tried again", "shard", sh.number, "err", err)
+	if _, _, err := n.propose(ctx, sh.Number, g, &kvdv1.Command{LeaderUnixMs: now, Op: &kvdv1.Command_Expire{Expire: op}}); err != nil {
+		n.log.Info("expiry was not proposed; it will be tried again", "shard", sh.Number, "err", err)
 		return false
 	}
 	return len(op.Keys) == expireBatch

@@ -60,7 +60,7 @@ func leavesForAnother(t *testing.T) (c *testCluster, by int) {
 		st := c.nodes[by].host.Group(0).Status()
 		return c.nodes[by].shard(1) != nil && st.Leading && len(st.Conf.GetVoters()) == 1 && st.Conf.GetVoters()[0] == 2
 	})
-	require.Zero(t, c.nodes[by].shard(1).appliedIndex(), "it has nothing yet")
+	require.Zero(t, c.nodes[by].shard(1).AppliedIndex(), "it has nothing yet")
 	return c, by
 }
 
@@ -157,5 +157,5 @@ func TestEmptyReplicaAnswersNoReads(t *testing.T) {
 	_, err := dial(client.Session).Get(ctx, []byte("key"))
 	require.Error(t, err)
 	require.False(t, errors.Is(err, client.ErrNotFound), "%v", err)
-	require.Zero(t, c.nodes[by].shard(1).appliedIndex())
+	require.Zero(t, c.nodes[by].shard(1).AppliedIndex())
 }

@@ -267,7 +267,7 @@ func (n *Node) awaitRegistry(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, n.cfg.BootstrapTimeout)
 	defer cancel()
 	for {
-		next := n.meta.appliedIndex() + 1
+		next := n.meta.AppliedIndex() + 1
 		if r := n.registry.find(n.id()); n.registry.written() && r != nil {
 			return nil
 		}
@@ -277,7 +277,7 @@ func (n *Node) awaitRegistry(ctx context.Context) error {
 			return err
 		default:
 		}
-		if err := n.meta.waitApplied(ctx, next); err != nil {
+		if err := n.meta.WaitApplied(ctx, next); err != nil {
 			return fmt.Errorf("server: node %d of cluster %s has its id, but the leader of group 0 has not brought it what it needs within %v: can the other nodes reach it at %s? Start it again when they can", n.id(), n.ClusterID(), n.cfg.BootstrapTimeout, n.advertise)
 		}
 	}

@@ -14,6 +14,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/placement"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/replica"
 )
 
 // How much the leader of group 0 has under way at once.
@@ -215,7 +216,7 @@ func (n *Node) keepStatic(ctx context.Context, k *keeper) (busy bool, err error)
 // are any, and tells whether it did something. Where the registry is written the leader of
 // group 0 sees to that.
 func (n *Node) leadNothing(ctx context.Context) bool {
-	if !slices.ContainsFunc(n.localShards(), func(sh *shard) bool { return sh.servedTerm() != 0 }) {
+	if !slices.ContainsFunc(n.localShards(), func(sh *replica.Replica) bool { return sh.ServedTerm() != 0 }) {
 		return false
 	}
 	k := n.keeperNow()
@@ -271,7 +272,7 @@ func (n *Node) letGo(ctx context.Context, facts map[uint32]*shardFacts) error {
 	return nil
 }
 
-// takeBack returns other wishes for shards that are to get a replica on a node which has no
+// Readmit returns other wishes for shards that are to get a replica on a node which has no
 // room for one, or was not heard for long. They would wait for it, and all that is to move
 // after them, too. What began to come there may be what takes the room, so that is given a
 // while.
@@ -578,8 +579,8 @@ func (n *Node) loadHere() *kvdv1.GetReplicaStatsResponse {
 		r.AvailableBytes = &room
 	}
 	for _, sh := range n.localShards() {
-		l := &kvdv1.ReplicaStats{Report: reportOf(sh.number, sh.g.Status()), IsLeader: sh.servedTerm() != 0}
-		if meta, err := sh.eng.Meta(); err == nil {
+		l := &kvdv1.ReplicaStats{Report: reportOf(sh.Number, sh.Raft.Status()), IsLeader: sh.ServedTerm() != 0}
+		if meta, err := sh.Store.Meta(); err == nil {
 			l.Bytes = meta.Bytes
 		}
 		r.Replicas = append(r.Replicas, l)

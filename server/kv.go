@@ -11,6 +11,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -23,17 +25,17 @@ const (
 )
 
 // replica finds the shard of a key and this node's replica of it.
-func (n *Node) replica(key []byte) (*shard, *raft.Group, error) {
+func (n *Node) replica(key []byte) (*replica.Replica, *raft.Group, error) {
 	m := n.identity.Load().manifest
 	return n.replicaOf(layout.HashKey(m.GetHashSeed(), key).Shard(m.GetShards()))
 }
 
-func (n *Node) replicaOf(number uint32) (*shard, *raft.Group, error) {
+func (n *Node) replicaOf(number uint32) (*replica.Replica, *raft.Group, error) {
 	sh := n.shard(number)
 	if sh == nil {
 		return nil, nil, failNoReplica(number)
 	}
-	return sh, sh.g, nil
+	return sh, sh.Raft, nil
 }
 
 // check looks at what every call on a key has: the node is up, the key is one, the
@@ -65,7 +67,7 @@ func (n *Node) Get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetRespon
 	if err != nil {
 		return nil, err
 	}
-	v, ok, err := sh.eng.Get(req.GetNamespaceId(), req.GetKey())
+	v, ok, err := sh.Store.Get(req.GetNamespaceId(), req.GetKey())
 	if err != nil {
 		return nil, failEngine(err)
 	}
@@ -73,19 +75,19 @@ func (n *Node) Get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetRespon
 		return nil, err
 	}
 	n.metrics.fallbacks.add(req.GetFallback())
-	r := &kvdv1.GetResponse{Applied: sh.revealedIndex()}
+	r := &kvdv1.GetResponse{Applied: sh.MaxVisibleIndex()}
 	if !ok || v.Expiry != 0 && v.Expiry <= n.cfg.Clock.Now().UnixMilli() {
 		return r, nil
 	}
 	r.Found, r.Value, r.Version, r.ExpiresUnixMs = true, v.Data, v.Version, v.Expiry
-	if sp := sh.space(req.GetNamespaceId()); sp != nil {
+	if sp := sh.Space(req.GetNamespaceId()); sp != nil {
 		if loc, resident := sp.Lookup(req.GetKey()); resident && loc.Version == v.Version {
 			sp.Touch(req.GetKey())
 			r.Location = n.location(loc)
 			return r, nil
 		}
 	}
-	loc, resident, err := sh.takeBack(req.GetNamespaceId(), req.GetKey())
+	loc, resident, err := sh.Readmit(req.GetNamespaceId(), req.GetKey())
 	if err != nil {
 		return nil, failEngine(err)
 	}
@@ -104,9 +106,9 @@ const sessionWait = time.Second
 // answers linearizable reads, and what it answers its arena shows already, because
 // applying shows it there first. It returns the term that the leader serves, for
 // stillServed; 0 at the other levels.
-func (n *Node) readBarrier(ctx context.Context, sh *shard, g *raft.Group, level kvdv1.Consistency, minApplied uint64) (term uint64, err error) {
-	if relaxed := level == kvdv1.Consistency_CONSISTENCY_STALE || level == kvdv1.Consistency_CONSISTENCY_SESSION; relaxed && sh.appliedIndex() == 0 {
-		return 0, fail(kvdv1.ErrorDetail_REASON_NOT_READY, "the replica of shard %d was just made here and has nothing yet: ask another", sh.number)
+func (n *Node) readBarrier(ctx context.Context, sh *replica.Replica, g *raft.Group, level kvdv1.Consistency, minApplied uint64) (term uint64, err error) {
+	if relaxed := level == kvdv1.Consistency_CONSISTENCY_STALE || level == kvdv1.Consistency_CONSISTENCY_SESSION; relaxed && sh.AppliedIndex() == 0 {
+		return 0, fail(kvdv1.ErrorDetail_REASON_NOT_READY, "the replica of shard %d was just made here and has nothing yet: ask another", sh.Number)
 	}
 	switch level {
 	case kvdv1.Consistency_CONSISTENCY_STALE:
@@ -114,23 +116,23 @@ func (n *Node) readBarrier(ctx context.Context, sh *shard, g *raft.Group, level 
 	case kvdv1.Consistency_CONSISTENCY_SESSION:
 		ctx, cancel := context.WithTimeout(ctx, sessionWait)
 		defer cancel()
-		if err := sh.waitApplied(ctx, minApplied); err != nil {
-			return 0, fail(kvdv1.ErrorDetail_REASON_NOT_READY, "shard %d is at index %d here, the session needs %d: ask another replica", sh.number, sh.appliedIndex(), minApplied)
+		if err := sh.WaitApplied(ctx, minApplied); err != nil {
+			return 0, fail(kvdv1.ErrorDetail_REASON_NOT_READY, "shard %d is at index %d here, the session needs %d: ask another replica", sh.Number, sh.AppliedIndex(), minApplied)
 		}
 		return 0, nil
 	}
-	if term = sh.servedTerm(); term == 0 {
+	if term = sh.ServedTerm(); term == 0 {
 		if g.Status().Leading {
-			return 0, failRaft(raft.ErrNotReady, sh.number, g)
+			return 0, failRaft(raft.ErrNotReady, sh.Number, g)
 		}
-		return 0, failNotLeader(sh.number, g)
+		return 0, failNotLeader(sh.Number, g)
 	}
 	index, err := g.ReadIndex(ctx)
 	if err != nil {
-		return 0, failRaft(err, sh.number, g)
+		return 0, failRaft(err, sh.Number, g)
 	}
-	if err := sh.waitApplied(ctx, index); err != nil {
-		return 0, failRaft(err, sh.number, g)
+	if err := sh.WaitApplied(ctx, index); err != nil {
+		return 0, failRaft(err, sh.Number, g)
 	}
 	return term, nil
 }
@@ -139,12 +141,12 @@ func (n *Node) readBarrier(ctx context.Context, sh *shard, g *raft.Group, level 
 // leads, this one may apply an entry before the leader does; who then went to the
 // leader's memory with what was answered here would find it missing. While the term
 // is served, everything in the engine was applied by its leader, memory first.
-func stillServed(sh *shard, g *raft.Group, term uint64) error {
-	if sh.gone.Load() { // and what was read may have been half of it
-		return failNoReplica(sh.number)
+func stillServed(sh *replica.Replica, g *raft.Group, term uint64) error {
+	if sh.Retired() { // and what was read may have been half of it
+		return failNoReplica(sh.Number)
 	}
-	if term != 0 && sh.servedTerm() != term {
-		return failNotLeader(sh.number, g)
+	if term != 0 && sh.ServedTerm() != term {
+		return failNotLeader(sh.Number, g)
 	}
 	return nil
 }
@@ -247,21 +249,21 @@ func (n *Node) write(ctx context.Context, key []byte, cmd *kvdv1.Command) (*kvdv
 	if err := n.checkRoom(g, cmd.GetDelete() != nil); err != nil {
 		return nil, err
 	}
-	result, index, err := n.propose(ctx, sh.number, g, cmd)
+	result, index, err := n.propose(ctx, sh.Number, g, cmd)
 	if err != nil {
 		return nil, err
 	}
-	w, ok := result.(writeResult)
+	w, ok := result.(fsm.WriteResult)
 	if !ok && chaos.Broken(chaos.OldTermAcknowledged) {
-		w, ok = writeResult{outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, version: index}, true
+		w, ok = fsm.WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: index}, true
 	}
 	if !ok {
 		// The entry lay below a snapshot: it was applied, but not here.
-		return nil, fail(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN, "shard %d: entry %d was applied by way of a snapshot, its result is not known here", sh.number, index)
+		return nil, fail(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN, "shard %d: entry %d was applied by way of a snapshot, its result is not known here", sh.Number, index)
 	}
-	r := &kvdv1.WriteResponse{Outcome: w.outcome, Version: w.version, Applied: index}
-	if w.resident {
-		r.Location = n.location(w.location)
+	r := &kvdv1.WriteResponse{Outcome: w.Outcome, Version: w.Version, Applied: index}
+	if w.Resident {
+		r.Location = n.location(w.Location)
 	}
 	return r, nil
 }
@@ -311,7 +313,7 @@ func (n *Node) OpenWriter(ctx context.Context, req *kvdv1.OpenWriterRequest) (*k
 		return nil, err
 	}
 	cmd := &kvdv1.Command{LeaderUnixMs: n.cfg.Clock.Now().UnixMilli(), Op: &kvdv1.Command_OpenWriter{OpenWriter: &kvdv1.OpenWriterOp{Owner: callerOf(ctx).owner()}}}
-	_, index, err := n.propose(ctx, sh.number, g, cmd)
+	_, index, err := n.propose(ctx, sh.Number, g, cmd)
 	if err != nil {
 		return nil, err
 	}
@@ -338,7 +340,7 @@ func (n *Node) List(ctx context.Context, req *kvdv1.ListRequest) (*kvdv1.ListRes
 	if limit == 0 {
 		limit = listDefaultLimit
 	}
-	items, more, err := sh.eng.List(req.GetNamespaceId(), engine.ListOptions{
+	items, more, err := sh.Store.List(req.GetNamespaceId(), engine.ListOptions{
 		Prefix: req.GetPrefix(), StartAfter: req.GetStartAfter(),
 		Limit: limit, MaxBytes: listMaxBytes, KeysOnly: req.GetKeysOnly(),
 	})
@@ -348,7 +350,7 @@ func (n *Node) List(ctx context.Context, req *kvdv1.ListRequest) (*kvdv1.ListRes
 	if err := stillServed(sh, g, term); err != nil {
 		return nil, err
 	}
-	r := &kvdv1.ListResponse{Applied: sh.revealedIndex()}
+	r := &kvdv1.ListResponse{Applied: sh.MaxVisibleIndex()}
 	now := n.cfg.Clock.Now().UnixMilli()
 	for _, it := range items {
 		if it.Value.Expiry != 0 && it.Value.Expiry <= now {

@@ -48,7 +48,7 @@ func (c *testCluster) leaderOf(shard uint32) (leader int) {
 	eventually(c.t, "a leader that all know", func() bool {
 		leader = -1
 		for i, n := range c.nodes {
-			if n != nil && n.shard(shard).servedTerm() != 0 {
+			if n != nil && n.shard(shard).ServedTerm() != 0 {
 				leader = i
 			}
 		}
@@ -292,7 +292,7 @@ func TestExpiryAndPages(t *testing.T) {
 	n := c.nodes[0]
 	for n.expireShard(ctx, n.shard(1), n.host.Group(1)) {
 	}
-	meta, err := n.shard(1).eng.Meta()
+	meta, err := n.shard(1).Store.Meta()
 	require.NoError(t, err)
 	require.EqualValues(t, 6, meta.Keys)
 	require.Equal(t, []string{"key-00", "key-02", "key-05", "key-10", "key-15", "key-20"}, pages())
@@ -308,10 +308,10 @@ func TestExpiryAndPages(t *testing.T) {
 	require.EqualValues(t, time.Hour.Milliseconds(), o.GetTtlMs())
 	manual.Advance(time.Hour - time.Millisecond)
 	require.False(t, n.expireShard(ctx, s, n.host.Group(1)))
-	require.Len(t, s.writers.mu.byID, 1)
+	require.Equal(t, 1, s.NumWriters())
 	manual.Advance(time.Millisecond)
 	require.False(t, n.expireShard(ctx, s, n.host.Group(1)))
-	require.Empty(t, s.writers.mu.byID)
+	require.Zero(t, s.NumWriters())
 	w, err = kv.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key"), Writer: &kvdv1.WriterStamp{WriterId: o.GetWriterId(), Sequence: 1}})
 	require.NoError(t, err)
 	require.Equal(t, gone, w.GetOutcome())
@@ -403,7 +403,7 @@ func TestLargeValues(t *testing.T) {
 	})
 	for i, n := range c.nodes {
 		eventually(t, fmt.Sprintf("node %d has it", i+1), func() bool {
-			v, ok, err := n.shard(1).eng.Get(1, []byte("key"))
+			v, ok, err := n.shard(1).Store.Get(1, []byte("key"))
 			return err == nil && ok && bytes.Equal(v.Data, value)
 		})
 	}
@@ -423,17 +423,17 @@ func TestReadsLookAtTheTermAgain(t *testing.T) {
 	_, err := kv.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key")})
 	require.NoError(t, err)
 	sh := c.nodes[0].shard(1)
-	term := sh.servedTerm()
+	term := sh.ServedTerm()
 	stop := make(chan struct{})
 	var flips sync.WaitGroup
 	flips.Go(func() {
 		for i := uint64(0); ; i++ {
 			select {
 			case <-stop:
-				sh.record.SetServedTerm(term)
+				sh.Record.SetServedTerm(term)
 				return
 			default:
-				sh.record.SetServedTerm(term + i%2)
+				sh.Record.SetServedTerm(term + i%2)
 				runtime.Gosched()
 			}
 		}
@@ -461,3 +461,10 @@ func TestReadsLookAtTheTermAgain(t *testing.T) {
 	_, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: []byte("key")})
 	require.NoError(t, err)
 }
+
+const (
+	applied  = kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED
+	conflict = kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT
+	notFound = kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND
+	gone     = kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED
+)

@@ -45,7 +45,7 @@ func (n *Node) tellLeaders(ctx context.Context) {
 		leads, without := 0, 0
 		shards := n.localShards()
 		for _, sh := range shards {
-			switch st := sh.g.Status(); {
+			switch st := sh.Raft.Status(); {
 			case st.Leading:
 				leads++
 			case st.Leader == 0:

@@ -119,7 +119,7 @@ func TestLostNodeOfStaticClusterIsReplaced(t *testing.T) {
 	require.NoError(t, c.start(dead-1))
 	within(t, time.Minute, "it lets go of what it had", func() bool {
 		for _, sh := range c.nodes[dead-1].localShards() {
-			if at := c.replicasOf(sh.number); at == nil || !slices.Contains(at, dead) {
+			if at := c.replicasOf(sh.Number); at == nil || !slices.Contains(at, dead) {
 				return false
 			}
 		}

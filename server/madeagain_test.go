@@ -6,6 +6,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/replica"
 )
 
 // An empty replica is kept for who asks for it again, and made anew behind another change: its
@@ -14,7 +15,7 @@ func TestEmptyReplicaIsOfOneChange(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 2, 4) // one replica of each: node 2 has shards 2 and 4
 	n := c.nodes[1]
-	ask := func(config uint64) *shard {
+	ask := func(config uint64) *replica.Replica {
 		_, err := n.Replica(testContext(t), &kvdv1.ReplicaRequest{
 			From: c.nodes[0].self(), ToIncarnation: c.nodes[0].recorded(2), Shard: 1, Term: 1000, ConfigId: config, Create: true,
 		})

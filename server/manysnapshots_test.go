@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
@@ -42,15 +43,15 @@ func TestManySnapshotsWhileOneIsInstalled(t *testing.T) {
 	lead := c.leaderOf(1)
 	f := fakePeer{t: t, c: c, as: lead, to: (lead + 1) % 3}
 	n := c.nodes[f.to]
-	sm := n.shard(1).machine
-	sm.applyMu.Lock() // the state store stalls
+	sm := n.shard(1).StateMachine
+	resume := sm.Pause() // the state store stalls
 	last := uint64(0)
-	for i := range uint64(maxStaged + 2) {
+	for i := range uint64(fsm.MaxStaged + 2) {
 		index := uint64(1<<20) + 20_000*i
 		items := f.stateAt(index)
 		whole := positionAfter(items)
 		m := f.snapMessage(index)
-		m.Term = proto.Uint64(c.nodes[lead].shard(1).g.Status().Term)
+		m.Term = proto.Uint64(c.nodes[lead].shard(1).Raft.Status().Term)
 		raw, err := proto.Marshal(m)
 		require.NoError(t, err)
 		s, err := f.client().Snapshot(testContext(t))
@@ -64,12 +65,12 @@ func TestManySnapshotsWhileOneIsInstalled(t *testing.T) {
 			last = index
 			continue
 		}
-		require.Equal(t, uint64(maxStaged), i, "it takes as many as it keeps")
+		require.Equal(t, uint64(fsm.MaxStaged), i, "it takes as many as it keeps")
 		require.NotZero(t, requireReason(t, err, kvdv1.ErrorDetail_REASON_EXHAUSTED).GetRetryAfterMs())
 		break
 	}
-	sm.applyMu.Unlock()
-	eventually(t, "all are installed, one after the other", func() bool { return sm.appliedIndex() == last })
+	resume()
+	eventually(t, "all are installed, one after the other", func() bool { return sm.AppliedIndex() == last })
 	select {
 	case err := <-n.Fatal():
 		t.Fatalf("the node stops, with all of its shards: %v", err)

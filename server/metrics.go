@@ -250,14 +250,14 @@ func (c *nodeCollector) Collect(ch chan<- prometheus.Metric) {
 		return 0
 	}
 	for _, sh := range n.localShards() {
-		number := sh.number
+		number := sh.Number
 		label := strconv.FormatUint(uint64(number), 10)
 		st := n.host.Group(raft.GroupID(number)).Status()
 		gauge(c.term, float64(st.Term), label)
 		gauge(c.leader, flag(st.Leading), label)
 		gauge(c.applied, float64(st.Applied), label)
 		gauge(c.commit, float64(st.Commit), label)
-		if meta, err := sh.eng.Meta(); err == nil {
+		if meta, err := sh.Store.Meta(); err == nil {
 			gauge(c.keys, float64(meta.Keys), label)
 		}
 	}

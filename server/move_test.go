@@ -178,8 +178,8 @@ func (c *testCluster) replicasOf(number uint32) []uint64 {
 		if n == nil {
 			continue
 		}
-		if sh := n.shard(number); sh != nil && sh.servedTerm() != 0 {
-			st := sh.g.Status()
+		if sh := n.shard(number); sh != nil && sh.ServedTerm() != 0 {
+			st := sh.Raft.Status()
 			if len(st.Conf.GetVotersOutgoing()) == 0 && len(st.Conf.GetLearners()) == 0 {
 				return slices.Sorted(slices.Values(st.Conf.GetVoters()))
 			}
@@ -215,7 +215,7 @@ func TestGrowUnderLoad(t *testing.T) {
 		for _, n := range c.nodes {
 			leads := 0
 			for _, sh := range n.localShards() {
-				if sh.servedTerm() != 0 {
+				if sh.ServedTerm() != 0 {
 					leads++
 				}
 			}
@@ -234,12 +234,12 @@ func TestGrowUnderLoad(t *testing.T) {
 		require.NoError(t, err)
 		for _, n := range c.nodes {
 			sh := n.shard(number)
-			require.NoError(t, sh.waitApplied(testContext(t), g.GetApplied()))
-			v, ok, err := sh.eng.Get(1, []byte(key))
+			require.NoError(t, sh.WaitApplied(testContext(t), g.GetApplied()))
+			v, ok, err := sh.Store.Get(1, []byte(key))
 			require.NoError(t, err)
 			require.True(t, ok)
 			require.Equal(t, value, string(v.Data))
-			loc, resident := sh.space(1).Lookup([]byte(key))
+			loc, resident := sh.Space(1).Lookup([]byte(key))
 			require.True(t, resident)
 			require.Equal(t, v.Version, loc.Version)
 		}
@@ -280,11 +280,11 @@ func TestReplicaLeavesAndComesBack(t *testing.T) {
 	}
 	to(2)
 	old := c.nodes[by].shard(1)
-	term := old.g.Status().Term
+	term := old.Raft.Status().Term
 	to(1)
-	require.Equal(t, uint64(layout.RetiredTerm), old.record.Load().Term)
-	require.Zero(t, old.record.Load().ServedTerm)
-	require.True(t, old.gone.Load())
+	require.Equal(t, uint64(layout.RetiredTerm), old.Record.Load().Term)
+	require.Zero(t, old.Record.Load().ServedTerm)
+	require.True(t, old.Retired())
 	_, err = c.kv(by).Get(testContext(t), &kvdv1.GetRequest{NamespaceId: 1, Key: []byte("key"), Consistency: kvdv1.Consistency_CONSISTENCY_STALE})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_NO_REPLICA)
 	meta, err := c.nodes[by].engine.Group(1).Meta()
@@ -299,8 +299,8 @@ func TestReplicaLeavesAndComesBack(t *testing.T) {
 	require.Equal(t, []uint64{1}, route.GetVoters(), "who was left knows where to ask")
 	to(2)
 	again := c.nodes[by].shard(1)
-	require.Greater(t, again.record.Slot(), old.record.Slot())
-	require.GreaterOrEqual(t, again.g.Status().Term, term)
+	require.Greater(t, again.Record.Slot(), old.Record.Slot())
+	require.GreaterOrEqual(t, again.Raft.Status().Term, term)
 }
 
 // move takes a node into a state.
@@ -342,7 +342,7 @@ func TestReplicaStoresAfterCrash(t *testing.T) {
 	n := c.nodes[0]
 	_, err := c.put(c.keyOf(1, 3), "kept", nil)
 	require.NoError(t, err)
-	term := n.shard(2).g.Status().Term
+	term := n.shard(2).Raft.Status().Term
 	require.NotZero(t, term)
 	for _, at := range []replicaState{replicaLeaving, replicaMaking} {
 		c.stopNode(0)
@@ -367,8 +367,8 @@ func TestReplicaStoresAfterCrash(t *testing.T) {
 		err := n.makeReplicaLocked(2, asked)
 		n.replicas.Unlock()
 		require.NoError(t, err)
-		require.Zero(t, n.shard(2).appliedIndex())
-		require.Equal(t, max(term, asked), n.shard(2).g.Status().Term)
+		require.Zero(t, n.shard(2).AppliedIndex())
+		require.Equal(t, max(term, asked), n.shard(2).Raft.Status().Term)
 		n.replicas.Lock()
 		err = n.dropReplicaLocked(n.shard(2))
 		n.replicas.Unlock()
@@ -392,7 +392,7 @@ func TestDrainPastSilentNode(t *testing.T) {
 		replicas := 0
 		for _, n := range c.nodes {
 			for _, sh := range n.localShards() {
-				if st := sh.g.Status(); len(st.Conf.GetVoters()) != 3 || len(st.Conf.GetVotersOutgoing())+len(st.Conf.GetLearners()) > 0 {
+				if st := sh.Raft.Status(); len(st.Conf.GetVoters()) != 3 || len(st.Conf.GetVotersOutgoing())+len(st.Conf.GetLearners()) > 0 {
 					return false
 				}
 				replicas++

@@ -11,6 +11,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/replica"
 )
 
 // The leader of a shard moves its replicas to where group 0 wishes them. It alone can
@@ -120,12 +121,12 @@ func (n *Node) mover(ctx context.Context) {
 			continue // nobody has a wish
 		}
 		for _, sh := range n.localShards() {
-			st := sh.g.Status()
+			st := sh.Raft.Status()
 			if !st.Leading {
-				if _, working := busy.Load(sh.number); !working && n.seemsLeft(sh, st) {
-					busy.Store(sh.number, nil)
+				if _, working := busy.Load(sh.Number); !working && n.seemsLeft(sh, st) {
+					busy.Store(sh.Number, nil)
 					wg.Go(func() {
-						defer busy.Delete(sh.number)
+						defer busy.Delete(sh.Number)
 						if !n.leaveIfLeft(ctx, sh) {
 							pause(ctx, leavePause)
 						}
@@ -136,16 +137,16 @@ func (n *Node) mover(ctx context.Context) {
 			if n.planMoveOf(sh, st).none() {
 				continue
 			}
-			if _, working := busy.LoadOrStore(sh.number, nil); working {
+			if _, working := busy.LoadOrStore(sh.Number, nil); working {
 				continue
 			}
 			wg.Go(func() {
-				defer busy.Delete(sh.number)
+				defer busy.Delete(sh.Number)
 				step, cancel := context.WithTimeout(ctx, moveStepWait)
 				defer cancel()
 				err := n.takeMoveStep(step, sh)
 				if err != nil && ctx.Err() == nil && !errors.Is(err, raft.ErrNotLeader) && !errors.Is(err, raft.ErrConfChangeRefused) {
-					n.log.Info("a move does not go on now; it will be tried again", "shard", sh.number, "err", err)
+					n.log.Info("a move does not go on now; it will be tried again", "shard", sh.Number, "err", err)
 				}
 				if later := retryAfter(err); later > 0 {
 					pause(ctx, later)
@@ -155,8 +156,8 @@ func (n *Node) mover(ctx context.Context) {
 	}
 }
 
-func (n *Node) planMoveOf(sh *shard, st raft.Status) moveStep {
-	step := planMove(n.id(), st.Conf, n.shardMap.wish(sh.number), func(id uint64) bool { return caughtUp(st, id) })
+func (n *Node) planMoveOf(sh *replica.Replica, st raft.Status) moveStep {
+	step := planMove(n.id(), st.Conf, n.shardMap.wish(sh.Number), func(id uint64) bool { return caughtUp(st, id) })
 	if step.none() {
 		step.forget = n.staleLearner(sh, st)
 	}
@@ -174,28 +175,28 @@ func caughtUp(st raft.Status, id uint64) bool {
 }
 
 // staleLearner is a learner that was not heard of for too long; 0: there is none.
-func (n *Node) staleLearner(sh *shard, st raft.Status) uint64 {
+func (n *Node) staleLearner(sh *replica.Replica, st raft.Status) uint64 {
 	now := n.cfg.Clock.Now()
 	for _, f := range st.Followers {
 		if !f.Learner || f.Active || f.Snapshot {
-			sh.unheard.Delete(f.Node)
+			sh.InactiveSince.Delete(f.Node)
 			continue
 		}
-		since, _ := sh.unheard.LoadOrStore(f.Node, now)
+		since, _ := sh.InactiveSince.LoadOrStore(f.Node, now)
 		if now.Sub(since.(time.Time)) > learnerPatience {
-			sh.unheard.Delete(f.Node)
+			sh.InactiveSince.Delete(f.Node)
 			return uint64(f.Node)
 		}
 	}
 	return 0
 }
 
-func (n *Node) takeMoveStep(ctx context.Context, sh *shard) error {
+func (n *Node) takeMoveStep(ctx context.Context, sh *replica.Replica) error {
 	// The wish may have changed, and this node may have been deposed without knowing.
-	if _, err := sh.g.ReadIndex(ctx); err != nil {
+	if _, err := sh.Raft.ReadIndex(ctx); err != nil {
 		return err
 	}
-	st := sh.g.Status()
+	st := sh.Raft.Status()
 	step := n.planMoveOf(sh, st)
 	var changes []*raftpb.ConfChangeSingle
 	add := func(kind raftpb.ConfChangeType, ids ...uint64) {
@@ -208,7 +209,7 @@ func (n *Node) takeMoveStep(ctx context.Context, sh *shard) error {
 	case step.none() || !st.Leading:
 		return nil
 	case step.handTo != 0:
-		return sh.g.TransferLeader(ctx, raft.NodeID(step.handTo))
+		return sh.Raft.TransferLeader(ctx, raft.NodeID(step.handTo))
 	case step.endOver: // no changes
 	case step.learn != 0:
 		if _, err := n.askReplica(ctx, sh, st, step.learn, true); err != nil {
@@ -236,46 +237,46 @@ func (n *Node) takeMoveStep(ctx context.Context, sh *shard) error {
 		add(raftpb.ConfChangeAddNode, step.enter...)
 		add(raftpb.ConfChangeRemoveNode, step.leave...)
 	}
-	err := sh.g.ProposeConfChange(ctx, &raftpb.ConfChangeV2{Transition: transition.Enum(), Changes: changes})
+	err := sh.Raft.ProposeConfChange(ctx, &raftpb.ConfChangeV2{Transition: transition.Enum(), Changes: changes})
 	if err == nil {
-		n.log.Info("a shard's replicas change", "shard", sh.number, "learns", step.learn, "no longer learns", step.forget, "enter", step.enter, "leave", step.leave, "done", step.endOver)
+		n.log.Info("a shard's replicas change", "shard", sh.Number, "learns", step.learn, "no longer learns", step.forget, "enter", step.enter, "leave", step.leave, "done", step.endOver)
 		n.wakeMover()
 	}
 	return err
 }
 
 // askReplica asks a node after its replica, or to make an empty one.
-func (n *Node) askReplica(ctx context.Context, sh *shard, st raft.Status, node uint64, makeIt bool) (*kvdv1.ReplicaResponse, error) {
+func (n *Node) askReplica(ctx context.Context, sh *replica.Replica, st raft.Status, node uint64, makeIt bool) (*kvdv1.ReplicaResponse, error) {
 	conn, err := n.peers.connTo(raft.NodeID(node))
 	if err != nil {
 		return nil, err
 	}
 	return kvdv1.NewPeerClient(conn).Replica(ctx, &kvdv1.ReplicaRequest{
-		From: n.self(), ToIncarnation: n.recorded(node), Shard: sh.number, Term: st.Term, ConfigId: st.ConfigID, Create: makeIt,
+		From: n.self(), ToIncarnation: n.recorded(node), Shard: sh.Number, Term: st.Term, ConfigId: st.ConfigID, Create: makeIt,
 	})
 }
 
 // seemsLeft tells whether the shard has left this replica, as far as group 0 knows: a
 // configuration was reported that is newer than the replica's own, or the same, and has no
 // part for this node, and nobody wishes one here.
-func (n *Node) seemsLeft(sh *shard, st raft.Status) bool {
-	at, me := n.shardMap.whereabouts(sh.number), n.id()
-	if holds(at, me) || slices.Contains(n.shardMap.wish(sh.number), me) || at.GetConfigId() < st.ConfigID {
+func (n *Node) seemsLeft(sh *replica.Replica, st raft.Status) bool {
+	at, me := n.shardMap.whereabouts(sh.Number), n.id()
+	if holds(at, me) || slices.Contains(n.shardMap.wish(sh.Number), me) || at.GetConfigId() < st.ConfigID {
 		return false
 	}
 	// An empty one may have been made a moment ago, for a wish that is not known here yet.
-	return st.ConfigID != 0 || n.cfg.Clock.Now().Sub(sh.made) >= straySince
+	return st.ConfigID != 0 || n.cfg.Clock.Now().Sub(sh.Opened) >= straySince
 }
 
 // leaveIfLeft lets a replica go that its shard has left, if the shard's present leader
 // says so too: what is deleted does not come back, and group 0 only repeats what it was
 // told. Where no leader answers the replica stays. It returns false where it does.
-func (n *Node) leaveIfLeft(ctx context.Context, sh *shard) bool {
-	at := n.askConfiguration(ctx, sh.number)
+func (n *Node) leaveIfLeft(ctx context.Context, sh *replica.Replica) bool {
+	at := n.askConfiguration(ctx, sh.Number)
 	n.replicas.Lock()
 	defer n.replicas.Unlock()
-	st := sh.g.Status()
-	if n.shard(sh.number) != sh || at == nil || holds(at, n.id()) || at.GetConfigId() < st.ConfigID || !n.seemsLeft(sh, st) {
+	st := sh.Raft.Status()
+	if n.shard(sh.Number) != sh || at == nil || holds(at, n.id()) || at.GetConfigId() < st.ConfigID || !n.seemsLeft(sh, st) {
 		return false
 	}
 	if err := n.dropReplicaLocked(sh); err != nil && !errors.Is(err, raft.ErrClosed) {
@@ -326,10 +327,10 @@ func (n *Node) Configuration(ctx context.Context, req *kvdv1.ConfigurationReques
 		return nil, failNoReplica(req.GetShard())
 	}
 	// It leads still, and has applied what was committed.
-	if _, err := sh.g.ReadIndex(ctx); err != nil {
-		return nil, failRaft(err, sh.number, sh.g)
+	if _, err := sh.Raft.ReadIndex(ctx); err != nil {
+		return nil, failRaft(err, sh.Number, sh.Raft)
 	}
-	return &kvdv1.ConfigurationResponse{Self: n.self(), Report: reportOf(sh.number, sh.g.Status())}, nil
+	return &kvdv1.ConfigurationResponse{Self: n.self(), Report: reportOf(sh.Number, sh.Raft.Status())}, nil
 }
 
 func (n *Node) wakeMover() {

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
 )
@@ -40,7 +41,7 @@ type namespaceSet struct {
 	byName map[string]*kvdv1.NamespaceInfo
 }
 
-var _ content = metaContent{}
+var _ fsm.Applier = metaContent{}
 
 func newNamespaces(a *arena.Arena) *namespaces {
 	n := &namespaces{arena: a}
@@ -80,7 +81,7 @@ type metaContent struct {
 	eng      *engine.Group
 }
 
-func (c metaContent) load(meta engine.Meta) error {
+func (c metaContent) Load(meta engine.Meta) error {
 	var all []*kvdv1.NamespaceInfo
 	err := c.eng.ScanAux(auxNamespace, nil, nil, func(_, value []byte) (bool, error) {
 		ns := &kvdv1.NamespaceInfo{}
@@ -106,8 +107,8 @@ func (c metaContent) load(meta engine.Meta) error {
 	return nil
 }
 
-// check implements content.
-func (c metaContent) check(it engine.Item) error {
+// Validate implements content.
+func (c metaContent) Validate(it engine.Item) error {
 	switch it.Aux {
 	case auxNamespace:
 		if err := proto.Unmarshal(it.Value, &kvdv1.NamespaceInfo{}); err != nil {
@@ -126,8 +127,8 @@ func (c metaContent) check(it engine.Item) error {
 	return nil
 }
 
-// apply implements content.
-func (c metaContent) apply(b *engine.Batch, index uint64, cmd *kvdv1.Command) (any, error) {
+// ApplyCommand implements content.
+func (c metaContent) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) (any, error) {
 	switch op := cmd.GetOp().(type) {
 	case *kvdv1.Command_Token:
 		return c.tokens.apply(b, cmd.GetLeaderUnixMs(), op.Token)
@@ -174,3 +175,10 @@ func putNamespace(b *engine.Batch, info *kvdv1.NamespaceInfo) error {
 	}
 	return b.PutAux(auxNamespace, binary.BigEndian.AppendUint32(nil, info.GetId()), v)
 }
+
+const (
+	auxNamespace = 'n' // id -> NamespaceInfo (group 0)
+	auxToken     = 't' // id -> TokenRecord (group 0)
+	auxNode      = 'm' // id -> NodeRecord (group 0)
+	auxShard     = 's' // number -> ShardRecord (group 0)
+)

@@ -21,6 +21,8 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
 )
@@ -59,8 +61,8 @@ type Node struct {
 	known      atomic.Pointer[directory] // nil: what the manifest says
 	kept       atomic.Pointer[domains]   // nil: what is recorded
 	moved      sync.Map                  // addresses that members gave themselves, by node id: see meet
-	meta       *machine
-	shards     atomic.Pointer[map[uint32]*shard] // replaced, never changed
+	meta       *fsm.StateMachine
+	shards     atomic.Pointer[map[uint32]*replica.Replica] // replaced, never changed
 	replicas   replicas
 	heard      atomic.Pointer[keeper] // what keep heard, while it keeps; never changed
 	sessions   *sessions
@@ -139,7 +141,7 @@ func newNode(cfg Config, bootID uint64) *Node {
 	throttled := func(d time.Duration) { n.metrics.snapshotThrottled.Add(d.Seconds()) }
 	n.pace, n.intake = newPace(cfg.SnapshotRate, throttled), newPace(cfg.SnapshotRate, throttled)
 	n.peers, n.boots, n.export = newPeers(n), newBoots(cfg.Clock.Now), newExporter(n)
-	n.shards.Store(&map[uint32]*shard{})
+	n.shards.Store(&map[uint32]*replica.Replica{})
 	n.transport = n.peers
 	return n
 }
@@ -414,13 +416,13 @@ func (n *Node) openStorage() (err error) {
 }
 
 // machine of a group with a replica here, or nil. The number may be a peer's.
-func (n *Node) machine(g raft.GroupID) *machine {
+func (n *Node) machine(g raft.GroupID) *fsm.StateMachine {
 	_, m := n.groupHere(g)
 	return m
 }
 
 // groupHere is a replica of a group: both parts are of the same one. nil: there is none.
-func (n *Node) groupHere(g raft.GroupID) (*raft.Group, *machine) {
+func (n *Node) groupHere(g raft.GroupID) (*raft.Group, *fsm.StateMachine) {
 	switch {
 	case g == 0:
 		return n.group(0), n.meta
@@ -428,7 +430,7 @@ func (n *Node) groupHere(g raft.GroupID) (*raft.Group, *machine) {
 		return nil, nil
 	}
 	if sh := n.shard(uint32(g)); sh != nil {
-		return sh.g, sh.machine
+		return sh.Raft, sh.StateMachine
 	}
 	return nil, nil
 }
@@ -564,7 +566,7 @@ func (n *Node) release() error {
 	n.hosting.Store(false)
 	// From here on no one-sided reader is confirmed by this node any more.
 	for _, sh := range n.localShards() {
-		sh.record.Retire()
+		sh.Record.Retire()
 	}
 	n.bgCancel()
 	errs = append(errs, n.closeGossip())
@@ -588,10 +590,10 @@ func (n *Node) release() error {
 	}
 	if n.engine != nil {
 		for _, sh := range n.localShards() {
-			errs = append(errs, sh.leaveStaged())
+			errs = append(errs, closeSlot(sh.StateMachine, (*engine.Staging).Suspend))
 		}
 		if n.meta != nil {
-			errs = append(errs, n.engine.Flush(), n.meta.leaveStaged())
+			errs = append(errs, n.engine.Flush(), closeSlot(n.meta, (*engine.Staging).Suspend))
 		}
 		errs = append(errs, n.engine.Close())
 	}

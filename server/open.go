@@ -8,6 +8,8 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
@@ -54,8 +56,7 @@ func (n *Node) openGroups() (err error) {
 	}
 	n.namespaces, n.registry = newNamespaces(n.arena), newRegistry(m, n.learn)
 	n.shardMap = newShardMap(m, n.wakeMover)
-	n.meta = newMachine(0, n.engine.Group(0))
-	n.meta.content = metaContent{n.namespaces, n.tokens, n.registry, n.shardMap, n.engine.Group(0)}
+	n.meta = fsm.New(0, n.engine.Group(0), metaContent{n.namespaces, n.tokens, n.registry, n.shardMap, n.engine.Group(0)})
 	for _, id := range local {
 		if id == 0 {
 			if _, err := n.host.AddGroup(raft.GroupConfig{ID: 0, StateMachine: n.meta}); err != nil {
@@ -233,9 +234,11 @@ func (n *Node) openShard(number uint32) error {
 		n.log.Warn("this node takes in no more replicas until it is restarted: the control records of this run are used up")
 	}
 	m := n.identity.Load().manifest
-	sh := newShard(number, keyPlace{m.GetHashSeed(), m.GetShards()}, n.engine.Group(uint64(number)), n.arena, rec, defaultWriterLimits)
-	sh.made, sh.onTopology = n.cfg.Clock.Now(), n.topology.stir
-	if sh.g, err = n.host.AddGroup(raft.GroupConfig{ID: raft.GroupID(number), StateMachine: sh.machine}); err != nil {
+	sh := &replica.Replica{Opened: n.cfg.Clock.Now(), Shard: fsm.NewShard(fsm.ShardConfig{
+		Number: number, HashSeed: m.GetHashSeed(), NumShards: m.GetShards(),
+		Store: n.engine.Group(uint64(number)), Arena: n.arena, Record: rec, OnChange: n.topology.stir,
+	})}
+	if sh.Raft, err = n.host.AddGroup(raft.GroupConfig{ID: raft.GroupID(number), StateMachine: sh.StateMachine}); err != nil {
 		rec.Retire()
 		return fmt.Errorf("server: open group %d: %w", number, err)
 	}

@@ -51,7 +51,7 @@ func (c *testCluster) member(id uint64) *kvdv1.MemberStatus {
 // terms changes with each election.
 func (c *testCluster) terms() (sum uint64) {
 	for _, sh := range c.nodes[0].localShards() {
-		sum += sh.g.Status().Term
+		sum += sh.Raft.Status().Term
 	}
 	return sum
 }
@@ -261,7 +261,7 @@ func TestDeadNodeIsReplaced(t *testing.T) {
 	require.NoError(t, c.start(int(dead-1)))
 	within(t, time.Minute, "it lets go of what it had", func() bool {
 		for _, sh := range c.nodes[dead-1].localShards() {
-			if at := c.replicasOf(sh.number); at == nil || !slices.Contains(at, dead) {
+			if at := c.replicasOf(sh.Number); at == nil || !slices.Contains(at, dead) {
 				return false
 			}
 		}

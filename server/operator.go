@@ -7,6 +7,8 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -33,7 +35,7 @@ func (o operator) Shards(ctx context.Context, req *kvdv1.ShardsRequest) (*kvdv1.
 }
 
 // describeReplica is what this node says of its replica.
-func (n *Node) describeReplica(number uint32, m *machine) *kvdv1.ShardReplica {
+func (n *Node) describeReplica(number uint32, m *fsm.StateMachine) *kvdv1.ShardReplica {
 	st := raft.Status{} // of a replica that is leaving just now
 	if g := n.host.Group(raft.GroupID(number)); g != nil {
 		st = g.Status()
@@ -46,14 +48,14 @@ func (n *Node) describeReplica(number uint32, m *machine) *kvdv1.ShardReplica {
 	if !st.ConfigSince.IsZero() {
 		r.ConfigAgeMs = uint64(max(0, n.cfg.Clock.Now().Sub(st.ConfigSince).Milliseconds()))
 	}
-	if m.record != nil {
-		r.ServedTerm = m.record.Load().ServedTerm
+	if m.Record != nil {
+		r.ServedTerm = m.Record.Load().ServedTerm
 	}
-	if meta, err := m.eng.Meta(); err == nil {
+	if meta, err := m.Store.Meta(); err == nil {
 		r.Keys, r.Bytes = meta.Keys, meta.Bytes
 	}
 	if sh := n.shard(number); sh != nil {
-		for _, sp := range *sh.spaces.Load() {
+		for _, sp := range sh.Spaces() {
 			r.ResidentKeys += sp.Stats().Objects
 		}
 	}
@@ -140,9 +142,9 @@ func (o operator) Explain(ctx context.Context, req *kvdv1.ExplainRequest) (*kvdv
 		r.Reason, r.Detail = whyNoReplica, "this node has no replica of the key's shard"
 		return r, nil
 	}
-	r.Replica = n.describeReplica(sh.number, sh.machine)
-	r.LayoutGen = sh.record.Load().LayoutGen
-	v, ok, err := sh.eng.Get(ns.GetId(), req.GetKey())
+	r.Replica = n.describeReplica(sh.Number, sh.StateMachine)
+	r.LayoutGen = sh.Record.Load().LayoutGen
+	v, ok, err := sh.Store.Get(ns.GetId(), req.GetKey())
 	if err != nil {
 		return nil, failEngine(err)
 	}
@@ -153,7 +155,7 @@ func (o operator) Explain(ctx context.Context, req *kvdv1.ExplainRequest) (*kvdv
 	r.Stored, r.Version, r.ValueBytes, r.ExpiresUnixMs = true, v.Version, uint64(len(v.Data)), v.Expiry
 	size := layout.ObjectSize(len(req.GetKey()), len(v.Data))
 	r.ClassBytes = uint32(layout.ClassSize(layout.ClassFor(size)))
-	if sp := sh.space(ns.GetId()); sp != nil {
+	if sp := sh.Space(ns.GetId()); sp != nil {
 		if loc, resident := sp.Lookup(req.GetKey()); resident {
 			r.Location = n.location(loc)
 			if loc.Version != v.Version { // an entry is being applied
@@ -172,7 +174,7 @@ func (o operator) Explain(ctx context.Context, req *kvdv1.ExplainRequest) (*kvdv
 
 // whyNotResident draws the reason from what is counted: memory itself does not remember
 // keys that it does not have.
-func (n *Node) whyNotResident(sh *shard, ns *kvdv1.NamespaceInfo, size int) (why, detail string) {
+func (n *Node) whyNotResident(sh *replica.Replica, ns *kvdv1.NamespaceInfo, size int) (why, detail string) {
 	limit := n.cfg.ArenaBytes
 	if q := ns.GetQuotaBytes(); q > 0 {
 		limit = min(limit, q)
@@ -180,7 +182,7 @@ func (n *Node) whyNotResident(sh *shard, ns *kvdv1.NamespaceInfo, size int) (why
 	if layout.ClassFor(size) == 0 || uint64(size) > limit {
 		return whyTooLarge, fmt.Sprintf("its object of %d bytes is larger than any that memory can hold (namespace %s has %d bytes here)", size, ns.GetName(), limit)
 	}
-	sp := sh.space(ns.GetId())
+	sp := sh.Space(ns.GetId())
 	if sp == nil {
 		return whyNotLoaded, "nothing of this namespace and shard was shown in memory since the node started: " + readsTakeBack
 	}

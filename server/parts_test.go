@@ -1,9 +1,7 @@
 package server
 
 import (
-	"bytes"
 	"errors"
-	"math"
 	"path/filepath"
 	"slices"
 	"sync"
@@ -93,32 +91,6 @@ func TestGate(t *testing.T) {
 		require.Zero(t, inside.Load())
 		wg.Wait()
 	}
-}
-
-// Keys of the expiry index sort by time, whatever the rest is.
-func FuzzExpiryKey(f *testing.F) {
-	f.Add(int64(1), uint32(1), []byte("a"), int64(2), uint32(0), []byte(""))
-	f.Add(int64(math.MaxInt64), uint32(math.MaxUint32), []byte{0xff}, int64(0), uint32(7), []byte("abc"))
-	f.Fuzz(func(t *testing.T, at int64, namespace uint32, key []byte, at2 int64, namespace2 uint32, key2 []byte) {
-		at, at2 = at&math.MaxInt64, at2&math.MaxInt64
-		a, b := expiryKey(at, namespace, key), expiryKey(at2, namespace2, key2)
-		if at != at2 {
-			require.Equal(t, at < at2, bytes.Compare(a, b) < 0)
-		}
-		gotAt, gotNamespace, gotKey, err := parseExpiryKey(a)
-		if len(key) == 0 {
-			require.ErrorIs(t, err, errExpiryKey)
-			return
-		}
-		require.NoError(t, err)
-		require.Equal(t, at, gotAt)
-		require.Equal(t, namespace, gotNamespace)
-		require.Equal(t, key, gotKey)
-		for cut := range 13 {
-			_, _, _, err := parseExpiryKey(a[:cut])
-			require.ErrorIs(t, err, errExpiryKey)
-		}
-	})
 }
 
 func TestConfigIsChecked(t *testing.T) {

@@ -48,7 +48,7 @@ func TestFollowerCatchesUpBySnapshot(t *testing.T) {
 	require.NoError(t, err)
 	leader := c.leaderOf(1)
 	away := (leader + 1) % 3
-	before := c.nodes[away].shard(1).appliedIndex()
+	before := c.nodes[away].shard(1).AppliedIndex()
 	c.stopNode(away)
 	ctx := testContext(t)
 	kv := c.kv(leader)
@@ -74,19 +74,19 @@ func TestFollowerCatchesUpBySnapshot(t *testing.T) {
 	require.NoError(t, c.start(away))
 	n := c.nodes[away]
 	eventually(t, "the follower has everything", func() bool {
-		return n.shard(1).appliedIndex() >= ln.shard(1).appliedIndex()
+		return n.shard(1).AppliedIndex() >= ln.shard(1).AppliedIndex()
 	})
 	// The follower may have installed it before its leader has the answer.
 	eventually(t, "it came by a snapshot", func() bool { return counted(t, ln, "kvd_snapshots_sent_total", "ok") > sent })
 	sh := n.shard(1)
-	_, resident := sh.space(1).Lookup([]byte("old"))
+	_, resident := sh.Space(1).Lookup([]byte("old"))
 	require.False(t, resident)
 	for i := range 150 {
 		key := fmt.Appendf(nil, "key-%d", i)
-		v, ok, err := sh.eng.Get(1, key)
+		v, ok, err := sh.Store.Get(1, key)
 		require.NoError(t, err)
 		require.True(t, ok)
-		loc, resident := sh.space(1).Lookup(key)
+		loc, resident := sh.Space(1).Lookup(key)
 		require.True(t, resident)
 		require.Equal(t, v.Version, loc.Version)
 	}
@@ -179,8 +179,8 @@ func TestSnapshotIsRefused(t *testing.T) {
 	leader := c.leaderOf(1)
 	f := fakePeer{t: t, c: c, as: leader, to: (leader + 1) % 3}
 	target := c.nodes[f.to].shard(1)
-	eventually(t, "the follower has all", func() bool { return target.appliedIndex() == c.nodes[leader].shard(1).appliedIndex() })
-	before, index := dump(t, target.eng), target.appliedIndex()
+	eventually(t, "the follower has all", func() bool { return target.AppliedIndex() == c.nodes[leader].shard(1).AppliedIndex() })
+	before, index := dump(t, target.Store), target.AppliedIndex()
 	const far = 1 << 20
 	foreign := func(s *snapshot) {
 		for i, it := range s.items {
@@ -229,17 +229,17 @@ func TestSnapshotIsRefused(t *testing.T) {
 		} else {
 			require.ErrorContains(t, err, x.refusal, name)
 		}
-		require.Equal(t, before, dump(t, target.eng), name)
-		require.Equal(t, index, target.appliedIndex(), name)
-		require.Nil(t, target.takeStaged([]byte{1, 0, 0, 0, 0, 0, 0, 0}), name)
+		require.Equal(t, before, dump(t, target.Store), name)
+		require.Equal(t, index, target.AppliedIndex(), name)
+		require.Zero(t, target.NumStaged())
 	}
 	// One at a time: the first is still being received.
-	r, _ := target.beginReceiving(snapshotName{})
+	r, _ := slotOf(target.StateMachine).beginReceiving(snapshotName{})
 	require.NotNil(t, r)
 	ack, err := f.send(f.whole(far))
 	require.NoError(t, err)
 	require.Contains(t, ack.GetRejectReason(), "received already")
-	target.endReceiving(r)
+	slotOf(target.StateMachine).endReceiving(r)
 	_, err = c.put(keys[1], "later", nil)
 	require.NoError(t, err)
 }

@@ -11,6 +11,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
@@ -19,15 +20,15 @@ type registryRig struct {
 	t     *testing.T
 	r     *rig
 	reg   *registry
-	m     *machine
+	m     *fsm.StateMachine
 	told  uint64
 	index uint64
 }
 
 func newRegistryRig(t *testing.T) *registryRig {
-	r := newRig(t, smallLimits, 16<<20)
+	r := newRig(t)
 	b := r.eng.Group(0).NewBatch()
-	require.NoError(t, b.SetMeta(engine.Meta{Applied: 1, AppliedTerm: 1, ConfigID: 1, Conf: r.shard.meta.Conf}))
+	require.NoError(t, b.SetMeta(engine.Meta{Applied: 1, AppliedTerm: 1, ConfigID: 1, Conf: &raftpb.ConfState{Voters: []uint64{1}}}))
 	require.NoError(t, b.Commit())
 	g := &registryRig{t: t, r: r, index: 1}
 	g.open()
@@ -37,8 +38,7 @@ func newRegistryRig(t *testing.T) *registryRig {
 func (g *registryRig) open() {
 	m := &kvdv1.Manifest{Nodes: []*kvdv1.ManifestNode{{NodeId: 1, Incarnation: 11, Address: "a:1"}, {NodeId: 2, Incarnation: 12, Address: "b:1"}}}
 	g.reg = newRegistry(m, func(index uint64, nodes []*kvdv1.NodeRecord) { g.told = index })
-	g.m = newMachine(0, g.r.eng.Group(0))
-	g.m.content = metaContent{newNamespaces(g.r.arena), newTokens(nil), g.reg, newShardMap(m, func() {}), g.r.eng.Group(0)}
+	g.m = fsm.New(0, g.r.eng.Group(0), metaContent{newNamespaces(g.r.arena), newTokens(nil), g.reg, newShardMap(m, func() {}), g.r.eng.Group(0)})
 	_, err := g.m.Open()
 	require.NoError(g.t, err)
 }
@@ -130,7 +130,7 @@ func TestNodeRecordsAreChecked(t *testing.T) {
 		}
 		v, err := proto.Marshal(n)
 		require.NoError(t, err)
-		err = metaContent{}.check(engine.Item{Aux: auxNode, Key: nodeKey(3), Value: v})
+		err = metaContent{}.Validate(engine.Item{Aux: auxNode, Key: nodeKey(3), Value: v})
 		if spoil == nil {
 			require.NoError(t, err)
 			continue

@@ -20,6 +20,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
@@ -175,12 +176,12 @@ func (n *Node) checkList(noted map[uint32]replicaState, groups []uint64) error {
 }
 
 // shard is this node's replica of a shard, or nil.
-func (n *Node) shard(number uint32) *shard { return (*n.shards.Load())[number] }
+func (n *Node) shard(Number uint32) *replica.Replica { return (*n.shards.Load())[Number] }
 
 // localShards lists this node's replicas in the order of their shards.
-func (n *Node) localShards() []*shard {
+func (n *Node) localShards() []*replica.Replica {
 	m := *n.shards.Load()
-	all := make([]*shard, 0, len(m))
+	all := make([]*replica.Replica, 0, len(m))
 	for _, number := range slices.Sorted(maps.Keys(m)) {
 		all = append(all, m[number])
 	}
@@ -188,7 +189,7 @@ func (n *Node) localShards() []*shard {
 }
 
 // publishShard lets the replica be found; nil: not any more. One at a time.
-func (n *Node) publishShard(number uint32, sh *shard) {
+func (n *Node) publishShard(number uint32, sh *replica.Replica) {
 	next := maps.Clone(*n.shards.Load())
 	if sh == nil {
 		delete(next, number)
@@ -205,7 +206,7 @@ func (n *Node) noteLocked(number uint32, s replicaState) error {
 	if next == nil {
 		next = map[uint32]replicaState{}
 		for _, sh := range n.localShards() {
-			next[sh.number] = replicaOpen
+			next[sh.Number] = replicaOpen
 		}
 	}
 	if s == "" {
@@ -324,24 +325,19 @@ func (n *Node) makeReplicaLocked(number uint32, term uint64) error {
 
 // dropReplica takes a replica from this node: its record is retired before anything of it
 // goes, so no one-sided reader is confirmed by it, nor believes what it read there.
-func (n *Node) dropReplicaLocked(sh *shard) error {
-	number := sh.number
+func (n *Node) dropReplicaLocked(sh *replica.Replica) error {
+	number := sh.Number
 	if err := n.noteLocked(number, replicaLeaving); err != nil {
 		return err
 	}
-	sh.record.Retire()
-	sh.gone.Store(true)
+	sh.Retire()
 	n.publishShard(number, nil)
 	if err := n.host.RemoveGroup(raft.GroupID(number)); err != nil {
 		return err
 	}
-	sh.applyMu.Lock()
-	for _, sp := range *sh.spaces.Load() {
-		sp.Drop()
-	}
-	sh.applyMu.Unlock()
+	sh.FreeMemory()
 	n.peers.forgetOutgoing(raft.GroupID(number))
-	if err := sh.dropStaged(); err != nil {
+	if err := closeSlot(sh.StateMachine, (*engine.Staging).Abort); err != nil {
 		return err
 	}
 	if err := n.deleteStores(number); err != nil {
@@ -375,7 +371,7 @@ func (n *Node) Replica(_ context.Context, req *kvdv1.ReplicaRequest) (*kvdv1.Rep
 	if sh == nil {
 		return &kvdv1.ReplicaResponse{}, nil
 	}
-	st := sh.g.Status()
+	st := sh.Raft.Status()
 	return &kvdv1.ReplicaResponse{Exists: true, Applied: st.Applied, LastIndex: st.LastIndex}, nil
 }
 
@@ -385,9 +381,9 @@ func (n *Node) makeRoom(req *kvdv1.ReplicaRequest) error {
 	defer n.replicas.Unlock()
 	number := req.GetShard()
 	if sh := n.shard(number); sh != nil {
-		st := sh.g.Status()
+		st := sh.Raft.Status()
 		switch {
-		case st.Applied == 0 && st.LastIndex == 0 && sh.madeFor == req.GetConfigId():
+		case st.Applied == 0 && st.LastIndex == 0 && sh.CreatedAt == req.GetConfigId():
 			// Made before, and the answer was lost. Behind a later change it would not do: the node
 			// may have been a member since, and the state of then be on its way, which raft takes
 			// no acknowledgement of (checkAppendRespLocked).
@@ -412,6 +408,6 @@ func (n *Node) makeRoom(req *kvdv1.ReplicaRequest) error {
 	if err := n.makeReplicaLocked(number, req.GetTerm()); err != nil {
 		return fail(kvdv1.ErrorDetail_REASON_EXHAUSTED, "shard %d can not be taken in: %v", number, err)
 	}
-	n.shard(number).madeFor = req.GetConfigId()
+	n.shard(number).CreatedAt = req.GetConfigId()
 	return nil
 }

@@ -76,8 +76,8 @@ func TestStartWithDamagedList(t *testing.T) {
 	within(t, time.Minute, "the joiner has replicas of its own", func() bool {
 		here = nil
 		for _, sh := range c.nodes[by].localShards() {
-			if slices.Equal(c.replicasOf(sh.number), []uint64{2}) {
-				here = append(here, sh.number)
+			if slices.Equal(c.replicasOf(sh.Number), []uint64{2}) {
+				here = append(here, sh.Number)
 			}
 		}
 		return len(here) == shards/2

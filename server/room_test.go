@@ -194,7 +194,7 @@ func TestSnapshotOfGroupZeroNeedsNoRoom(t *testing.T) {
 	c := startCluster(t, 1, 1, func(cfg *Config) { withRoom(cfg, 0) })
 	n := c.nodes[0]
 	require.Empty(t, n.fullFor(n.meta))
-	require.NotEmpty(t, n.fullFor(n.shard(1).machine))
+	require.NotEmpty(t, n.fullFor(n.shard(1).StateMachine))
 }
 
 // Several that wait for each other's room would wait for ever: the one that is furthest
@@ -207,12 +207,12 @@ func TestKeptSnapshotsWithoutRoom(t *testing.T) {
 	keep := func() {
 		for i, items := range []uint64{3, 5, 9, 7} {
 			g := raft.GroupID(i + 1)
-			n.abortIncoming(n.machine(g).takeIncoming(func(*incoming) bool { return true }))
+			n.abortIncoming(slotOf(n.machine(g)).takeIncoming(func(*incoming) bool { return true }))
 			staging, err := n.engine.NewStaging(uint64(g))
 			require.NoError(t, err)
 			// The furthest is the oldest, too.
 			since := time.Now().Add(-time.Duration(items) * time.Second)
-			require.True(t, n.machine(g).keepIncoming(&incoming{
+			require.True(t, slotOf(n.machine(g)).keepIncoming(&incoming{
 				incomingNote: incomingNote{Name: snapshotName{Number: 1}, Index: 1 << 40, At: snapshotPosition{Items: items}}, staging: staging, since: since,
 			}))
 		}
@@ -220,7 +220,7 @@ func TestKeptSnapshotsWithoutRoom(t *testing.T) {
 	kept := func() (groups []uint64) {
 		n.sweepIncoming()
 		for _, m := range n.keptIncoming() {
-			groups = append(groups, m.group)
+			groups = append(groups, m.ID)
 		}
 		return groups
 	}
@@ -289,7 +289,7 @@ func TestNoReplicaWithoutRoom(t *testing.T) {
 	require.NoError(t, err)
 	c.move(1, isDraining)
 	n := c.nodes[by]
-	st := c.nodes[0].shard(1).g.Status()
+	st := c.nodes[0].shard(1).Raft.Status()
 	_, err = c.nodes[0].askReplica(testContext(t), c.nodes[0].shard(1), st, 2, true)
 	require.NotZero(t, requireReason(t, err, kvdv1.ErrorDetail_REASON_EXHAUSTED).GetRetryAfterMs())
 	require.ErrorContains(t, err, fmt.Sprintf("shard 1 can not be taken in by node 2: the disk of %s has 64 MiB left", c.cfgs[by].DataDir))

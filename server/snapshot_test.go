@@ -152,7 +152,7 @@ func startBehind(t *testing.T, values int, change func(*Config)) *behind {
 	require.NoError(t, err)
 	b.lead = b.leaderOf(1)
 	b.away = (b.lead + 1) % 3
-	had := b.nodes[b.away].shard(1).appliedIndex()
+	had := b.nodes[b.away].shard(1).AppliedIndex()
 	b.stopNode(b.away)
 	rnd := rand.NewChaCha8([32]byte{1})
 	value := make([]byte, 64<<10)
@@ -175,7 +175,7 @@ func startBehind(t *testing.T, values int, change func(*Config)) *behind {
 func (b *behind) leaderNow() (lead int) {
 	eventually(b.t, "a leader", func() bool {
 		for i, n := range b.nodes {
-			if n != nil && n.shard(1).servedTerm() != 0 {
+			if n != nil && n.shard(1).ServedTerm() != 0 {
 				lead = i
 				return true
 			}
@@ -189,9 +189,9 @@ func (b *behind) caughtUp() {
 	b.t.Helper()
 	// Who led at first may follow by now, and be behind itself.
 	eventually(b.t, "the follower has everything", func() bool {
-		return b.nodes[b.away].shard(1).appliedIndex() == b.nodes[b.lead].shard(1).appliedIndex()
+		return b.nodes[b.away].shard(1).AppliedIndex() == b.nodes[b.lead].shard(1).AppliedIndex()
 	})
-	require.Equal(b.t, dump(b.t, b.nodes[b.lead].shard(1).eng), dump(b.t, b.nodes[b.away].shard(1).eng))
+	require.Equal(b.t, dump(b.t, b.nodes[b.lead].shard(1).Store), dump(b.t, b.nodes[b.away].shard(1).Store))
 }
 
 func (b *behind) counted(node int, name, label string) float64 {
@@ -200,7 +200,7 @@ func (b *behind) counted(node int, name, label string) float64 {
 
 // stateBytes is what a snapshot of the shard has.
 func (b *behind) stateBytes() float64 {
-	snap, err := b.nodes[b.lead].shard(1).eng.OpenSnapshot()
+	snap, err := b.nodes[b.lead].shard(1).Store.OpenSnapshot()
 	require.NoError(b.t, err)
 	sum := 0
 	require.NoError(b.t, snap.Items(func(k, v []byte) error { sum += len(k) + len(v); return nil }))
@@ -263,9 +263,9 @@ func TestWritesWhileASnapshotTravels(t *testing.T) {
 	eventually(t, "the snapshot is on its way", func() bool {
 		return b.counted(b.away, "kvd_snapshot_received_bytes_total", "") > 0
 	})
-	began := b.nodes[b.lead].shard(1).appliedIndex()
+	began := b.nodes[b.lead].shard(1).AppliedIndex()
 	written := 0
-	for b.nodes[b.away].shard(1).appliedIndex() == 1 || b.nodes[b.away].shard(1).appliedIndex() < began {
+	for b.nodes[b.away].shard(1).AppliedIndex() == 1 || b.nodes[b.away].shard(1).AppliedIndex() < began {
 		var many errgroup.Group // together, for the disk may be slow
 		for i := range 50 {
 			many.Go(func() error {
@@ -403,7 +403,7 @@ func TestReceiverGoesOn(t *testing.T) {
 	// The sender says that it broke; the receiver had not noticed.
 	s := broken(7)
 	require.Equal(t, none, f.progress(8), "another snapshot")
-	require.NotNil(t, target.mu.receiving, "a question after another one ended it")
+	require.NotNil(t, slotOf(target.StateMachine).mu.receiving, "a question after another one ended it")
 	require.True(t, half.same(f.progress(7)))
 	_, err := s.CloseAndRecv()
 	require.Equal(t, codes.Aborted, status.Code(err), "%v", err)
@@ -458,17 +458,17 @@ func TestReceiverGoesOn(t *testing.T) {
 	require.True(t, half.same(f.progress(7)))
 	n.sweepIncoming()
 	require.True(t, half.same(f.progress(7)))
-	target.mu.Lock()
-	target.mu.incoming.since = time.Now().Add(-incomingKept - time.Second)
-	target.mu.Unlock()
+	slotOf(target.StateMachine).mu.Lock()
+	slotOf(target.StateMachine).mu.incoming.since = time.Now().Add(-incomingKept - time.Second)
+	slotOf(target.StateMachine).mu.Unlock()
 	n.sweepIncoming()
 	require.Equal(t, none, f.progress(7))
 	require.Zero(t, stagings())
 	s = broken(0)
-	had := target.mu.receiving
+	had := slotOf(target.StateMachine).mu.receiving
 	_ = s.CloseSend()
 	<-had.ended
-	require.Nil(t, target.mu.incoming)
+	require.Nil(t, slotOf(target.StateMachine).mu.incoming)
 	// A whole one of an older version has another sum.
 	sum := newSnapshotHash()
 	for _, it := range items {
@@ -479,7 +479,7 @@ func TestReceiverGoesOn(t *testing.T) {
 	require.True(t, ack.GetInstalled(), ack.GetRejectReason())
 	broken(7)
 	require.True(t, half.same(f.progress(7)))
-	require.NoError(t, target.dropStaged())
+	require.NoError(t, closeSlot(target.StateMachine, (*engine.Staging).Abort))
 	require.Zero(t, stagings())
 	ack, err = f.end(f.begin(9, items, index, none, len(items)), trailer)
 	require.NoError(t, err)
@@ -541,7 +541,7 @@ func TestSnapshotForAReplicaThatLeft(t *testing.T) {
 	left, err := filepath.Glob(filepath.Join(c.cfgs[f.to].DataDir, "staging", "*"))
 	require.NoError(t, err)
 	require.Empty(t, left)
-	require.Zero(t, n.shard(1).appliedIndex())
+	require.Zero(t, n.shard(1).AppliedIndex())
 }
 
 // A leader that was elected a moment ago has applied nothing of its term, and an empty replica
@@ -555,7 +555,7 @@ func TestEmptyReplicaIsSentItsStateOnce(t *testing.T) {
 	for range 3 {
 		other := 3 - b.lead - b.away
 		n.replicas.Lock()
-		term := n.shard(1).g.Status().Term
+		term := n.shard(1).Raft.Status().Term
 		err := n.dropReplicaLocked(n.shard(1))
 		if err == nil {
 			err = n.makeReplicaLocked(1, term)
@@ -565,7 +565,7 @@ func TestEmptyReplicaIsSentItsStateOnce(t *testing.T) {
 		before := b.counted(b.away, "kvd_snapshot_received_bytes_total", "")
 		require.NoError(t, b.nodes[b.lead].host.Group(1).TransferLeader(t.Context(), raft.NodeID(other+1)))
 		b.lead = other
-		eventually(t, "it leads", func() bool { return b.nodes[other].shard(1).servedTerm() != 0 })
+		eventually(t, "it leads", func() bool { return b.nodes[other].shard(1).ServedTerm() != 0 })
 		b.caughtUp()
 		require.InEpsilon(t, b.stateBytes(), b.counted(b.away, "kvd_snapshot_received_bytes_total", "")-before, 0.1)
 	}
@@ -588,7 +588,7 @@ func TestKeptSnapshotsAreBounded(t *testing.T) {
 		o.broke = now.Add(time.Duration(i-8) * time.Second)
 		staging, err := n.engine.NewStaging(uint64(g))
 		require.NoError(t, err)
-		require.True(t, n.machine(g).keepIncoming(&incoming{
+		require.True(t, slotOf(n.machine(g)).keepIncoming(&incoming{
 			incomingNote: incomingNote{Name: snapshotName{Number: 1}, Index: math.MaxUint64}, staging: staging, since: o.broke,
 		}))
 		n.sweepIncoming()
@@ -599,7 +599,7 @@ func TestKeptSnapshotsAreBounded(t *testing.T) {
 	in := n.keptIncoming()
 	require.Len(t, in, maxIncoming)
 	for _, m := range in {
-		require.GreaterOrEqual(t, m.group, uint64(5))
+		require.GreaterOrEqual(t, m.ID, uint64(5))
 	}
 
 	// One from before the present configuration is no use: the node may be anew in it.
@@ -703,7 +703,7 @@ func TestSnapshotToAnOlderVersion(t *testing.T) {
 	require.Error(t, p.sendSnapshot(t.Context(), 2, 1, m))
 	require.Len(t, p.outbox.mu.kept, 1)
 	require.NoError(t, p.sendSnapshot(t.Context(), 2, 1, m))
-	require.EqualValues(t, len(dump(t, n.shard(1).eng)), <-old.got)
+	require.EqualValues(t, len(dump(t, n.shard(1).Store)), <-old.got)
 	require.Zero(t, counted(t, n, "kvd_snapshots_resumed_total", ""))
 	require.Empty(t, p.outbox.mu.kept)
 	p.close()

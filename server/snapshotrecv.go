@@ -16,6 +16,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
@@ -53,7 +54,7 @@ type receiving struct {
 
 // beginReceiving admits one snapshot at a time: each takes the disk of a whole group. It
 // returns what there is to go on with, too; either may be nil.
-func (m *machine) beginReceiving(name snapshotName) (*receiving, *incoming) {
+func (m *recvSlot) beginReceiving(name snapshotName) (*receiving, *incoming) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.mu.receiving != nil || m.mu.left {
@@ -65,7 +66,7 @@ func (m *machine) beginReceiving(name snapshotName) (*receiving, *incoming) {
 	return m.mu.receiving, in
 }
 
-func (m *machine) endReceiving(r *receiving) {
+func (m *recvSlot) endReceiving(r *receiving) {
 	m.mu.Lock()
 	m.mu.receiving = nil
 	m.mu.Unlock()
@@ -74,7 +75,7 @@ func (m *machine) endReceiving(r *receiving) {
 
 // displace ends a stream of that snapshot which its sender takes for broken: this node may
 // not have noticed yet.
-func (m *machine) displace(ctx context.Context, name snapshotName) {
+func (m *recvSlot) displace(ctx context.Context, name snapshotName) {
 	m.mu.Lock()
 	r := m.mu.receiving
 	m.mu.Unlock()
@@ -89,7 +90,7 @@ func (m *machine) displace(ctx context.Context, name snapshotName) {
 }
 
 // keepIncoming keeps what came for the next stream; false: it is not wanted here.
-func (m *machine) keepIncoming(in *incoming) bool {
+func (m *recvSlot) keepIncoming(in *incoming) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.mu.left || m.mu.incoming != nil {
@@ -100,14 +101,14 @@ func (m *machine) keepIncoming(in *incoming) bool {
 }
 
 // keeps tells whether something of that snapshot is kept.
-func (m *machine) keeps(name snapshotName) bool {
+func (m *recvSlot) keeps(name snapshotName) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.mu.incoming != nil && m.mu.incoming.Name == name
 }
 
 // takeIncoming takes out what f chooses; nil: nothing, or something else.
-func (m *machine) takeIncoming(f func(in *incoming) bool) *incoming {
+func (m *recvSlot) takeIncoming(f func(in *incoming) bool) *incoming {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	in := m.mu.incoming
@@ -119,34 +120,34 @@ func (m *machine) takeIncoming(f func(in *incoming) bool) *incoming {
 }
 
 // machines of all groups that are here.
-func (n *Node) machines() (all []*machine) {
+func (n *Node) machines() (all []*fsm.StateMachine) {
 	if n.meta != nil {
 		all = append(all, n.meta)
 	}
 	for _, sh := range n.localShards() {
-		all = append(all, sh.machine)
+		all = append(all, sh.StateMachine)
 	}
 	return all
 }
 
 // keptIncoming are the machines that keep something.
-func (n *Node) keptIncoming() (all []*machine) {
+func (n *Node) keptIncoming() (all []*fsm.StateMachine) {
 	for _, m := range n.machines() {
-		m.mu.Lock()
-		if m.mu.incoming != nil {
+		slotOf(m).mu.Lock()
+		if slotOf(m).mu.incoming != nil {
 			all = append(all, m)
 		}
-		m.mu.Unlock()
+		slotOf(m).mu.Unlock()
 	}
 	return all
 }
 
-// sweepStaged deletes the snapshots that Raft wants none of: their room may be what the one
+// SweepStaged deletes the snapshots that Raft wants none of: their room may be what the one
 // that it wants waits for.
 func (n *Node) sweepStaged() {
 	for _, m := range n.machines() {
-		if err := m.sweepStaged(); err != nil {
-			n.log.Warn("a snapshot that is not wanted could not be removed; the next start does it", "shard", m.group, "err", err)
+		if err := m.SweepStaged(); err != nil {
+			n.log.Warn("a snapshot that is not wanted could not be removed; the next start does it", "shard", m.ID, "err", err)
 		}
 	}
 }
@@ -172,24 +173,24 @@ func (n *Node) sweepIncoming() {
 		bound, before = 1, func(a, b rank) bool { return a.items < b.items }
 	}
 	for ; ; kept = n.keptIncoming() {
-		var least *machine
+		var least *fsm.StateMachine
 		var of rank
 		for _, m := range kept {
-			n.abortIncoming(m.takeIncoming(func(in *incoming) bool {
-				return now.Sub(in.since) > incomingKept || in.Index <= m.appliedIndex()
+			n.abortIncoming(slotOf(m).takeIncoming(func(in *incoming) bool {
+				return now.Sub(in.since) > incomingKept || in.Index <= m.AppliedIndex()
 			}))
-			m.mu.Lock()
-			if in := m.mu.incoming; in != nil {
+			slotOf(m).mu.Lock()
+			if in := slotOf(m).mu.incoming; in != nil {
 				if r := (rank{in.since, in.At.Items}); least == nil || before(r, of) {
 					least, of = m, r
 				}
 			}
-			m.mu.Unlock()
+			slotOf(m).mu.Unlock()
 		}
 		if len(n.keptIncoming()) <= bound || least == nil {
 			return
 		}
-		n.abortIncoming(least.takeIncoming(func(*incoming) bool { return true }))
+		n.abortIncoming(slotOf(least).takeIncoming(func(*incoming) bool { return true }))
 	}
 }
 
@@ -208,7 +209,7 @@ func (n *Node) goOnReceiving() {
 		in := &incoming{staging: s, since: n.cfg.Clock.Now()}
 		err := json.Unmarshal(s.Note(), &in.incomingNote)
 		m := n.machine(raft.GroupID(s.Group()))
-		if err != nil || m == nil || in.Index <= m.appliedIndex() || !m.keepIncoming(in) {
+		if err != nil || m == nil || in.Index <= m.AppliedIndex() || !slotOf(m).keepIncoming(in) {
 			n.abortIncoming(in)
 			continue
 		}
@@ -230,10 +231,10 @@ func (n *Node) SnapshotProgress(ctx context.Context, req *kvdv1.SnapshotProgress
 		return &kvdv1.SnapshotProgressResponse{}, nil
 	}
 	name := nameOf(req.GetFrom(), req.GetSnapshotId())
-	m.displace(ctx, name)
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	in := m.mu.incoming
+	slotOf(m).displace(ctx, name)
+	slotOf(m).mu.Lock()
+	defer slotOf(m).mu.Unlock()
+	in := slotOf(m).mu.incoming
 	if in == nil || in.Name != name {
 		return &kvdv1.SnapshotProgressResponse{}, nil
 	}
@@ -279,20 +280,20 @@ func (n *Node) Snapshot(s kvdv1.Peer_SnapshotServer) error {
 		return refuse("the replica of group %d here is empty, and takes the state of who leads in term %d only with an entry of that term: this one ends in term %d", h.GetGroup(), m.GetTerm(), ends)
 	}
 	name := nameOf(h.GetFrom(), h.GetSnapshotId())
-	sm.displace(s.Context(), name)
+	slotOf(sm).displace(s.Context(), name)
 	if why := n.fullFor(sm); why != "" {
-		return failNoRoom(sm, sm.keeps(name), why)
+		return failNoRoom(sm, slotOf(sm).keeps(name), why)
 	}
-	if waiting := sm.awaiting(); waiting >= maxStaged {
+	if waiting := sm.NumStaged(); waiting >= fsm.MaxStaged {
 		return failDetail(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED, RetryAfterMs: retryWithoutRoom}, "%d snapshots of group %d came and are still to be installed", waiting, h.GetGroup())
 	}
-	r, earlier := sm.beginReceiving(name)
+	r, earlier := slotOf(sm).beginReceiving(name)
 	if r == nil {
 		return refuse("a snapshot of group %d is being received already", h.GetGroup())
 	}
-	defer sm.endReceiving(r)
+	defer slotOf(sm).endReceiving(r)
 	index := m.GetSnapshot().GetMetadata().GetIndex()
-	if have := sm.appliedIndex(); index <= have {
+	if have := sm.AppliedIndex(); index <= have {
 		n.abortIncoming(earlier)
 		return refuse("group %d is at index %d here, the snapshot at %d", h.GetGroup(), have, index)
 	}
@@ -308,7 +309,7 @@ func (n *Node) Snapshot(s kvdv1.Peer_SnapshotServer) error {
 	}
 	// Raft decides about it, in the replica for which it came: one that was made in its place
 	// must not take it for its own.
-	staged, ok := sm.stage(in.staging, index)
+	staged, ok := sm.Stage(in.staging, index)
 	if !ok {
 		return refuse("the replica of group %d for which the snapshot came has left", h.GetGroup())
 	}
@@ -321,8 +322,8 @@ func (n *Node) Snapshot(s kvdv1.Peer_SnapshotServer) error {
 // tells no size, and what the state says of its own is before compression, so a snapshot
 // begins where there is any room, and is looked at as it comes. That of group 0 is small, and
 // says who may do what: as its entries it is taken as long as the disk takes it.
-func (n *Node) fullFor(sm *machine) string {
-	if sm.group == 0 {
+func (n *Node) fullFor(sm *fsm.StateMachine) string {
+	if sm.ID == 0 {
 		return ""
 	}
 	return n.disk.full()
@@ -331,12 +332,12 @@ func (n *Node) fullFor(sm *machine) string {
 // failNoRoom makes the sender wait; kept: and then go on with what came, which it gives up
 // for a code that is not of the way (goesOn, in older versions too). Where nothing is kept it
 // has nothing to hold a state of its disk for.
-func failNoRoom(sm *machine, kept bool, why string) error {
+func failNoRoom(sm *fsm.StateMachine, kept bool, why string) error {
 	reason := kvdv1.ErrorDetail_REASON_EXHAUSTED
 	if kept {
 		reason = kvdv1.ErrorDetail_REASON_NOT_READY
 	}
-	return failDetail(&kvdv1.ErrorDetail{Reason: reason, RetryAfterMs: retryWithoutRoom}, "the snapshot of group %d finds no room: %s", sm.group, why)
+	return failDetail(&kvdv1.ErrorDetail{Reason: reason, RetryAfterMs: retryWithoutRoom}, "the snapshot of group %d finds no room: %s", sm.ID, why)
 }
 
 // beginIncoming goes on with what came earlier, or begins anew in its place.
@@ -363,11 +364,11 @@ func (n *Node) beginIncoming(h *kvdv1.SnapshotHeader, want incomingNote, earlier
 var errBroke = errors.New("the stream of a snapshot broke")
 
 // brokeOff keeps what came, if the sender can go on with it, and returns err.
-func (n *Node) brokeOff(sm *machine, in *incoming, err error) error {
+func (n *Node) brokeOff(sm *fsm.StateMachine, in *incoming, err error) error {
 	if errors.Is(err, errBroke) && in.Name.Number != 0 && in.At.Items > 0 {
 		in.since = n.cfg.Clock.Now()
 		serr := in.save()
-		if serr == nil && sm.keepIncoming(in) {
+		if serr == nil && slotOf(sm).keepIncoming(in) {
 			n.log.Info("the stream of a snapshot broke; what came is kept", "shard", in.staging.Group(), "from", in.Name.Node, "items", in.At.Items, "err", err)
 			n.sweepIncoming()
 			return err
@@ -421,7 +422,7 @@ type arrival struct {
 	err   error
 }
 
-func (n *Node) receiveItems(s kvdv1.Peer_SnapshotServer, r *receiving, sm *machine, in *incoming) error {
+func (n *Node) receiveItems(s kvdv1.Peer_SnapshotServer, r *receiving, sm *fsm.StateMachine, in *incoming) error {
 	sum, resumed := newSnapshotHash(), in.At.Items > 0
 	done := make(chan struct{})
 	defer close(done)
@@ -449,7 +450,7 @@ func (n *Node) receiveItems(s kvdv1.Peer_SnapshotServer, r *receiving, sm *machi
 			if in.Name.Number == 0 {
 				sum.add(it.GetKey(), it.GetValue())
 			}
-			if err := stageItem(it, sm.content, in.staging); err != nil {
+			if err := stageItem(it, sm, in.staging); err != nil {
 				return stagingFailed(fmt.Sprintf("item %d", in.At.Items+1), err)
 			}
 			in.At.add(it.GetKey(), it.GetValue())
@@ -493,11 +494,9 @@ func (b *brokenStream) Error() string              { return b.err.Error() }
 func (b *brokenStream) Unwrap() []error            { return []error{errBroke, b.err} }
 func (b *brokenStream) GRPCStatus() *status.Status { return status.Convert(b.err) }
 
-func stageItem(it *kvdv1.SnapshotItem, c content, staging *engine.Staging) error {
-	if pair, ok := engine.DecodeItem(it.GetKey(), it.GetValue()); ok {
-		if err := c.check(pair); err != nil {
-			return err
-		}
+func stageItem(it *kvdv1.SnapshotItem, sm *fsm.StateMachine, staging *engine.Staging) error {
+	if err := sm.ValidateItem(it.GetKey(), it.GetValue()); err != nil {
+		return err
 	}
 	return staging.Add(it.GetKey(), it.GetValue())
 }
@@ -508,4 +507,33 @@ func stagingFailed(at string, err error) error {
 		return status.Errorf(codes.DataLoss, "the snapshot is damaged at %s: %v", at, err)
 	}
 	return status.Errorf(codes.Internal, "the snapshot can not be kept, at %s: %v", at, err)
+}
+
+// recvSlot is the transfer state of one replica.
+type recvSlot struct {
+	mu struct {
+		sync.Mutex
+		receiving *receiving
+		incoming  *incoming
+		left      bool
+	}
+}
+
+var recvSlots sync.Map
+
+func slotOf(m *fsm.StateMachine) *recvSlot {
+	s, _ := recvSlots.LoadOrStore(m, &recvSlot{})
+	return s.(*recvSlot)
+}
+
+func closeSlot(m *fsm.StateMachine, release func(*engine.Staging) error) error {
+	s := slotOf(m)
+	s.mu.Lock()
+	in := s.mu.incoming
+	s.mu.left, s.mu.incoming = true, nil
+	s.mu.Unlock()
+	if in == nil {
+		return m.Close()
+	}
+	return errors.Join(m.Close(), release(in.staging))
 }

@@ -132,7 +132,7 @@ const (
 
 // sizeCore opens a node of three whose one shard has so many bytes, at the index.
 func sizeCore(t *testing.T, id uint64, dir string, index uint64, bytes int64, change func(*CoreConfig)) *Core {
-	m := &kvdv1.Manifest{Format: 1, ClusterId: "0123456789abcdef", HashSeed: rigSeed, Shards: 1, Replication: 3}
+	m := &kvdv1.Manifest{Format: 1, ClusterId: "0123456789abcdef", HashSeed: 0x5eed, Shards: 1, Replication: 3}
 	for i := range uint64(3) {
 		m.Nodes = append(m.Nodes, &kvdv1.ManifestNode{NodeId: i + 1, Incarnation: 100 + i, Address: fmt.Sprint("node-", i+1, ":1")})
 	}
@@ -195,11 +195,11 @@ func TestSnapshotSizeReceiver(t *testing.T) {
 	end := watchPeaks(dir)
 	c.Host().Start()
 	fmt.Println("at", l.Addr())
-	require.NoError(t, c.n.shard(1).waitApplied(t.Context(), sizeIndex))
+	require.NoError(t, c.n.shard(1).WaitApplied(t.Context(), sizeIndex))
 	p, err := json.Marshal(end())
 	require.NoError(t, err)
 	fmt.Println("peaks", string(p))
-	keys, err := c.n.shard(1).eng.Meta()
+	keys, err := c.n.shard(1).Store.Meta()
 	require.NoError(t, err)
 	fmt.Println("keys", keys.Keys)
 	srv.Stop()
@@ -244,7 +244,7 @@ func moveShard(t *testing.T, bytes int64) (sender, receiver peaks) {
 	sender = end()
 	require.NoError(t, json.Unmarshal([]byte(said("peaks")), &receiver))
 	t.Logf("%d MiB: sent in %v, installed after %v", bytes>>20, sent.Round(time.Millisecond), time.Since(began).Round(time.Millisecond))
-	want, err := c.n.shard(1).eng.Meta()
+	want, err := c.n.shard(1).Store.Meta()
 	require.NoError(t, err)
 	require.Equal(t, fmt.Sprint(want.Keys), said("keys"))
 	for lines.Scan() {

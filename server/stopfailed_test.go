@@ -16,11 +16,11 @@ func TestStopAfterFailureWhileAReplicaLeaves(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 2, 4) // one replica of each: node 2 has shards 2 and 4
 	n := c.nodes[1]
-	eventually(t, "it leads", func() bool { return n.shard(2).servedTerm() != 0 && n.shard(4).servedTerm() != 0 })
+	eventually(t, "it leads", func() bool { return n.shard(2).ServedTerm() != 0 && n.shard(4).ServedTerm() != 0 })
 	// What no version writes stops the node, as a log that can not be written does.
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
-	_, _, err := n.propose(ctx, 2, n.shard(2).g, &kvdv1.Command{})
+	_, _, err := n.propose(ctx, 2, n.shard(2).Raft, &kvdv1.Command{})
 	require.Error(t, err)
 	require.Error(t, <-n.Fatal())
 

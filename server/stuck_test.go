@@ -33,12 +33,12 @@ func TestFullLeaderOfMovingShard(t *testing.T) {
 	within(t, time.Minute, "it is active", func() bool { return c.nodes[0].registry.able() == 4 })
 	var lead int
 	eventually(t, "a leader", func() bool {
-		lead = slices.IndexFunc(c.nodes[:3], func(n *Node) bool { return n.shard(1).servedTerm() != 0 })
+		lead = slices.IndexFunc(c.nodes[:3], func(n *Node) bool { return n.shard(1).ServedTerm() != 0 })
 		return lead >= 0
 	})
 	c.move(uint64((lead+1)%3+1), isDraining)
 	within(t, time.Minute, "a replica is on its way", func() bool {
-		return slices.Contains(c.nodes[lead].shard(1).g.Status().Conf.GetLearners(), 4)
+		return slices.Contains(c.nodes[lead].shard(1).Raft.Status().Conf.GetLearners(), 4)
 	})
 	disks[uint64(lead+1)].left.Store(1 << 20)
 	eventually(t, "it refuses writes", func() bool { return c.nodes[lead].disk.refusal() != "" })
@@ -122,7 +122,7 @@ func TestStoppingNodeGetsNoLeaders(t *testing.T) {
 	}
 	leads := func(i int) (n int) {
 		for _, sh := range c.nodes[i].localShards() {
-			if sh.servedTerm() != 0 {
+			if sh.ServedTerm() != 0 {
 				n++
 			}
 		}

@@ -9,10 +9,12 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
@@ -65,16 +67,15 @@ func FuzzParseToken(f *testing.F) {
 // Group 0 keeps tokens: what comes of each change, and that a restart and a snapshot
 // bring the same.
 func TestTokensContent(t *testing.T) {
-	r := newRig(t, smallLimits, 16<<20)
+	r := newRig(t)
 	g := r.eng.Group(0)
 	b := g.NewBatch()
-	require.NoError(t, b.SetMeta(engine.Meta{Applied: 1, AppliedTerm: 1, ConfigID: 1, Conf: r.shard.meta.Conf}))
+	require.NoError(t, b.SetMeta(engine.Meta{Applied: 1, AppliedTerm: 1, ConfigID: 1, Conf: &raftpb.ConfState{Voters: []uint64{1}}}))
 	require.NoError(t, putNamespace(b, &kvdv1.NamespaceInfo{Id: 1, Name: DefaultNamespace, OneSided: true}))
 	require.NoError(t, b.Commit())
-	open := func() (*tokens, *machine) {
+	open := func() (*tokens, *fsm.StateMachine) {
 		known := newTokens(nil)
-		m := newMachine(0, g)
-		m.content = metaContent{newNamespaces(r.arena), known, newRegistry(&kvdv1.Manifest{}, func(uint64, []*kvdv1.NodeRecord) {}), newShardMap(&kvdv1.Manifest{}, func() {}), g}
+		m := fsm.New(0, g, metaContent{newNamespaces(r.arena), known, newRegistry(&kvdv1.Manifest{}, func(uint64, []*kvdv1.NodeRecord) {}), newShardMap(&kvdv1.Manifest{}, func() {}), g})
 		_, err := m.Open()
 		require.NoError(t, err)
 		return known, m
@@ -127,7 +128,7 @@ func TestTokensContent(t *testing.T) {
 	require.ErrorIs(t, err, engine.ErrCorrupt)
 	good, err := proto.Marshal(a)
 	require.NoError(t, err)
-	check := metaContent{}.check
+	check := metaContent{}.Validate
 	require.NoError(t, check(engine.Item{Aux: auxToken, Key: []byte(a.GetInfo().GetId()), Value: good}))
 	for _, it := range []engine.Item{
 		{Aux: auxToken, Key: []byte("bbbbbbbbbbbbbbbb"), Value: good},

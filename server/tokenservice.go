@@ -112,11 +112,11 @@ func (n *Node) awaitMeta(ctx context.Context, done func() bool) error {
 	defer cancel()
 	for {
 		// The index first: what is applied after it is waited for, whatever comes between.
-		next := n.meta.appliedIndex() + 1
+		next := n.meta.AppliedIndex() + 1
 		if done() {
 			return nil
 		}
-		if err := n.meta.waitApplied(ctx, next); err != nil {
+		if err := n.meta.WaitApplied(ctx, next); err != nil {
 			return err
 		}
 	}
@@ -147,7 +147,7 @@ func (n *Node) metaBarrier(ctx context.Context) error {
 	g := n.host.Group(0)
 	index, err := g.ReadIndex(ctx)
 	if err == nil {
-		err = n.meta.waitApplied(ctx, index)
+		err = n.meta.WaitApplied(ctx, index)
 	}
 	return failRaft(err, 0, g)
 }

@@ -89,8 +89,8 @@ func (n *Node) lookAtTopology() (changed bool) {
 	members, version := n.members()
 	now := map[uint32]routeMark{}
 	for _, sh := range n.localShards() {
-		st := sh.g.Status()
-		now[sh.number] = routeMark{leader: uint64(st.Leader), served: sh.servedTerm(), configID: st.ConfigID, slot: sh.record.Slot()}
+		st := sh.Raft.Status()
+		now[sh.Number] = routeMark{leader: uint64(st.Leader), served: sh.ServedTerm(), configID: st.ConfigID, slot: sh.Record.Slot()}
 	}
 	t := n.topology
 	t.mu.Lock()

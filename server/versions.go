@@ -23,8 +23,6 @@ const (
 	oldestProtocol = 0
 	// registryProtocol understands that group 0 says which nodes there are.
 	registryProtocol = 1
-	// entryFormat is the newest of a Command that this version knows.
-	entryFormat = 0
 )
 
 // needs is what a node has to understand to be in a cluster with this one.

@@ -13,7 +13,6 @@ import (
 	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/raft"
 )
 
 // otherVersion answers Hello, and nothing else, as a node of another version.
@@ -221,22 +220,6 @@ func TestOldVersionComesBackTooLate(t *testing.T) {
 	require.NoError(t, c.start(2), "this version is taken again")
 	eventually(t, "it knows of the registry", func() bool { return c.nodes[2].registry.written() })
 	require.Equal(t, 2, c.formatOf(2))
-}
-
-// An entry of a newer version stops the node, and leaves its state as it was.
-func TestNewerEntry(t *testing.T) {
-	r := newRig(t, defaultWriterLimits, 1<<20)
-	put := func(key string) *kvdv1.Command {
-		return &kvdv1.Command{Op: &kvdv1.Command_Put{Put: &kvdv1.PutOp{NamespaceId: 1, Key: []byte(key), Value: []byte("v")}}}
-	}
-	r.one(put("a"))
-	at := r.shard.appliedIndex()
-	newer := put("c")
-	newer.Format = entryFormat + 1
-	_, err := r.shard.Apply([]raft.Entry{command(t, at+1, put("b")), command(t, at+2, newer)}, at+2, 1)
-	require.ErrorIs(t, err, ErrDataDir)
-	require.ErrorContains(t, err, "has format 1, this kvd knows 0: start the newer kvd")
-	require.Equal(t, at, r.shard.appliedIndex())
 }
 
 // A list of replicas of a newer version is refused by its number, whatever it looks like.

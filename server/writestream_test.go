@@ -82,14 +82,7 @@ func requireApplied(t testing.TB, r *kvdv1.WriteResult) {
 // the function is called.
 func (c *testCluster) stall(node int, shard uint32) (goOn func()) {
 	sh := c.nodes[node].shard(shard)
-	sh.applyMu.Lock()
-	held := true
-	goOn = func() {
-		if held {
-			held = false
-			sh.applyMu.Unlock()
-		}
-	}
+	goOn = sh.Pause()
 	c.t.Cleanup(goOn)
 	return goOn
 }

@@ -1,4 +1,4 @@
-package server
+package fsm
 
 import (
 	"bytes"
@@ -25,8 +25,8 @@ func crowded(t testing.TB, keys int, expiry int64) *rig {
 	for i := range keys {
 		op := put(1, fmt.Sprint("key", i), bigValue(i))
 		op.ExpiresUnixMs = expiry
-		res := r.one(putCommand(1, op)).(writeResult)
-		require.Equal(t, applied, res.outcome, "a write never fails for lack of room")
+		res := r.one(putCommand(1, op)).(WriteResult)
+		require.Equal(t, applied, res.Outcome, "a write never fails for lack of room")
 	}
 	return r
 }
@@ -54,20 +54,20 @@ func TestNonResidentKeys(t *testing.T) {
 	require.Greater(t, missing, keys/2)
 	for i := range keys {
 		key := []byte(fmt.Sprint("key", i))
-		loc, resident, err := r.shard.takeBack(1, key)
+		loc, resident, err := r.shard.Readmit(1, key)
 		require.NoError(t, err)
 		require.True(t, resident)
 		o, found := r.lookup(1, key)
 		require.Equal(t, layout.AnswerFound, found)
 		require.Equal(t, bigValue(i), string(o.Value))
 		require.Equal(t, loc.Version, o.Version)
-		again, resident, err := r.shard.takeBack(1, key)
+		again, resident, err := r.shard.Readmit(1, key)
 		require.NoError(t, err)
 		require.True(t, resident)
 		require.Equal(t, loc, again)
 	}
 	check()
-	_, resident, err := r.shard.takeBack(1, []byte("never"))
+	_, resident, err := r.shard.Readmit(1, []byte("never"))
 	require.NoError(t, err)
 	require.False(t, resident)
 	// A shard opened from a state that is larger than the memory.
@@ -87,21 +87,21 @@ func TestNonResidentKeysEnd(t *testing.T) {
 	}
 	r.one(expireCommand(100, op))
 	for i := keys / 2; i < keys; i++ {
-		res := r.one(deleteCommand(1, &kvdv1.DeleteOp{NamespaceId: 1, Key: []byte(fmt.Sprint("key", i))})).(writeResult)
-		require.Equal(t, applied, res.outcome)
+		res := r.one(deleteCommand(1, &kvdv1.DeleteOp{NamespaceId: 1, Key: []byte(fmt.Sprint("key", i))})).(WriteResult)
+		require.Equal(t, applied, res.Outcome)
 	}
 	for i := range keys {
 		key := []byte(fmt.Sprint("key", i))
 		_, found := r.lookup(1, key)
 		require.NotEqual(t, layout.AnswerFound, found)
-		_, resident, err := r.shard.takeBack(1, key)
+		_, resident, err := r.shard.Readmit(1, key)
 		require.NoError(t, err)
 		require.False(t, resident)
 	}
-	meta, err := r.shard.eng.Meta()
+	meta, err := r.shard.Store.Meta()
 	require.NoError(t, err)
 	require.Zero(t, meta.Keys)
-	require.NoError(t, r.shard.eng.ScanAux(auxExpiry, nil, nil, func(k, _ []byte) (bool, error) {
+	require.NoError(t, r.shard.Store.ScanAux(auxExpiry, nil, nil, func(k, _ []byte) (bool, error) {
 		t.Errorf("expiry %x is left", k)
 		return true, nil
 	}))
@@ -118,11 +118,11 @@ func TestTakeBackOvertakesNothing(t *testing.T) {
 		g.Go(func() error {
 			for i := w; !done.Load(); i++ {
 				key := []byte(fmt.Sprint("key", i%keys))
-				v, _, err := r.shard.eng.Get(1, key)
+				v, _, err := r.shard.Store.Get(1, key)
 				if err != nil {
 					return err
 				}
-				loc, resident, err := r.shard.takeBack(1, key)
+				loc, resident, err := r.shard.Readmit(1, key)
 				if err != nil {
 					return err
 				}
@@ -137,7 +137,7 @@ func TestTakeBackOvertakesNothing(t *testing.T) {
 		})
 	}
 	for round := 0; round < 300 || took.Load() < 100; round++ {
-		from := r.shard.appliedIndex()
+		from := r.shard.AppliedIndex()
 		var entries []raft.Entry
 		for i := range uint64(4) {
 			key := fmt.Sprint("key", (round*7+int(i)*13)%keys)
@@ -149,45 +149,11 @@ func TestTakeBackOvertakesNothing(t *testing.T) {
 	require.NoError(t, g.Wait())
 	for i := range keys {
 		key := []byte(fmt.Sprint("key", i))
-		v, _, err := r.shard.eng.Get(1, key)
+		v, _, err := r.shard.Store.Get(1, key)
 		require.NoError(t, err)
 		if o, found := r.lookup(1, key); found == layout.AnswerFound {
 			require.Equal(t, v.Version, o.Version)
 			require.True(t, bytes.Equal(v.Data, o.Value))
 		}
 	}
-}
-
-// Over gRPC nobody notices, but for the missing location.
-func TestSmallMemory(t *testing.T) {
-	t.Parallel()
-	c := startCluster(t, 1, 2, func(cfg *Config) { cfg.ArenaBytes = 1 << 20 })
-	ctx := testContext(t)
-	c.leaderOf(1)
-	c.leaderOf(2)
-	kv := c.kv(0)
-	const keys = 100
-	for i := range keys {
-		_, err := kv.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: []byte(fmt.Sprint("key", i)), Value: []byte(strings.Repeat(bigValue(i), 8))})
-		require.NoError(t, err)
-	}
-	located := 0
-	for i := range keys {
-		g, err := kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: []byte(fmt.Sprint("key", i))})
-		require.NoError(t, err)
-		require.Equal(t, strings.Repeat(bigValue(i), 8), string(g.GetValue()))
-		if g.GetLocation() != nil {
-			located++
-		}
-	}
-	require.Greater(t, located, keys/2, "what was asked for is in memory again, and the answer says where")
-	st, err := kvdv1.NewClusterClient(c.conns[0]).Status(ctx, &kvdv1.StatusRequest{})
-	require.NoError(t, err)
-	require.LessOrEqual(t, st.GetArena().GetRegisteredBytes(), uint64(1<<20))
-	resident, all := uint64(0), uint64(0)
-	for _, s := range st.GetShards()[1:] {
-		resident, all = resident+s.GetResidentKeys(), all+s.GetKeys()
-	}
-	require.EqualValues(t, keys, all)
-	require.Less(t, resident, all)
 }

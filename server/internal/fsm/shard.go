@@ -1,16 +1,13 @@
-package server
+package fsm
 
 import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"sync"
 	"sync/atomic"
-	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/chaos"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -18,82 +15,100 @@ import (
 
 // Kinds of the engine's auxiliary keys.
 const (
-	auxExpiry    = 'x' // expiry | namespace | key -> version
-	auxWriter    = 'w' // writer -> last use
-	auxResult    = 'r' // writer | sequence -> result
-	auxNamespace = 'n' // id -> NamespaceInfo (group 0)
-	auxToken     = 't' // id -> TokenRecord (group 0)
-	auxNode      = 'm' // id -> NodeRecord (group 0)
-	auxShard     = 's' // number -> ShardRecord (group 0)
+	auxExpiry = 'x' // expiry | namespace | key -> version
+	auxWriter = 'w' // writer -> last use
+	auxResult = 'r' // writer | sequence -> result
 )
 
-// writeResult is what a write did; it is replicated state while its writer may retry.
-type writeResult struct {
-	outcome kvdv1.WriteOutcome
-	version uint64
-	// location of the new object on this node; not replicated.
-	location arena.Location
-	resident bool
+// WriteResult is what a write did; it is replicated state while its writer may retry.
+type WriteResult struct {
+	Outcome kvdv1.WriteOutcome
+	Version uint64
+	// Location of the new object on this node; not replicated.
+	Location arena.Location
+	Resident bool
 }
 
-// shard is the content of a data group: key-values, shown in the arena and kept in the
-// engine, and the writers that may retry.
-type shard struct {
-	*machine
-	number  uint32
-	arena   *arena.Arena
-	place   keyPlace
+// ShardConfig configures a Shard.
+type ShardConfig struct {
+	Number uint32
+	// HashSeed and NumShards map keys to shards. They are the same on every node.
+	HashSeed  uint64
+	NumShards uint32
+
+	Store  *engine.Group
+	Arena  *arena.Arena
+	Record *arena.Record
+	// OnChange, if set, is called when leadership or the configuration changes. It must not block.
+	OnChange func()
+}
+
+// Shard is the state machine of a data group. It stores key-value pairs in the engine, publishes
+// them in the arena and deduplicates retried writes.
+type Shard struct {
+	*StateMachine
+	Number uint32
+
+	cfg     ShardConfig
 	writers *writers
-	// spaces are the namespaces that have anything here. Replaced, never changed, so
-	// that readers need no lock.
-	spaces atomic.Pointer[map[uint32]*arena.Shard]
-	// g is this replica's group; set before the shard is published.
-	g *raft.Group
-	// gone: the replica has left this node. Set before any of its state is deleted, so
-	// whoever reads and then finds it unset has read what was there.
-	gone atomic.Bool
-	made time.Time // when it was opened
-	// madeFor is the configuration behind which it was made; guarded by replicas.
-	madeFor uint64
-	// unheard are learners that its leader does not hear, and since when.
-	unheard sync.Map // raft.NodeID -> time.Time
+	spaces  atomic.Pointer[map[uint32]*arena.Shard] // by namespace; copy-on-write
+	retired atomic.Bool
 }
 
-// keyPlace is what tells a key's shard, in the whole cluster alike.
-type keyPlace struct {
-	seed   uint64
-	shards uint32
-}
+var _ Applier = (*Shard)(nil)
 
-var _ content = (*shard)(nil)
-
-func newShard(number uint32, place keyPlace, eng *engine.Group, a *arena.Arena, rec *arena.Record, limits writerLimits) *shard {
-	s := &shard{machine: newMachine(uint64(number), eng), number: number, place: place, arena: a, writers: newWriters(limits)}
-	s.machine.content, s.machine.record = s, rec
+// NewShard returns the state machine of a shard. Raft calls Open to load its state.
+func NewShard(cfg ShardConfig) *Shard {
+	s := &Shard{Number: cfg.Number, cfg: cfg, writers: newWriters(defaultWriterLimits)}
+	s.StateMachine = New(uint64(cfg.Number), cfg.Store, s)
+	s.Record, s.onChange = cfg.Record, cfg.OnChange
 	s.spaces.Store(&map[uint32]*arena.Shard{})
 	return s
 }
 
-// space returns the namespace's part of this shard; nil where it has none.
-func (s *shard) space(namespace uint32) *arena.Shard { return (*s.spaces.Load())[namespace] }
+// Retire invalidates the replica for one-sided and gRPC readers. It must be called before any of
+// the replica's state is deleted.
+func (s *Shard) Retire() {
+	s.Record.Retire()
+	s.retired.Store(true)
+}
+
+// Retired reports whether Retire has been called. A read of Store is valid only if Retired returns
+// false afterwards; otherwise it may have seen partially deleted state.
+func (s *Shard) Retired() bool { return s.retired.Load() }
+
+// FreeMemory releases the arena memory of a retired shard.
+func (s *Shard) FreeMemory() {
+	s.applyMu.Lock()
+	defer s.applyMu.Unlock()
+	for _, sp := range s.Spaces() {
+		sp.Drop()
+	}
+}
+
+// Spaces returns the shard's arena indexes by namespace. The caller must not modify the map.
+func (s *Shard) Spaces() map[uint32]*arena.Shard { return *s.spaces.Load() }
+
+// Space returns the namespace's part of this shard; nil where it has none.
+func (s *Shard) Space(namespace uint32) *arena.Shard { return s.Spaces()[namespace] }
 
 // openSpace makes it where it has none. Under applyMu.
-func (s *shard) openSpace(namespace uint32) *arena.Shard {
-	if sp := s.space(namespace); sp != nil {
+func (s *Shard) openSpace(namespace uint32) *arena.Shard {
+	if sp := s.Space(namespace); sp != nil {
 		return sp
 	}
-	sp := s.arena.OpenNamespace(namespace, 0).OpenShard(s.number, s.record)
+	sp := s.cfg.Arena.OpenNamespace(namespace, 0).OpenShard(s.Number, s.Record)
 	next := map[uint32]*arena.Shard{namespace: sp}
-	for id, other := range *s.spaces.Load() {
+	for id, other := range s.Spaces() {
 		next[id] = other
 	}
 	s.spaces.Store(&next)
 	return sp
 }
 
-// load implements content: everything in the engine is shown at once, in place of
+// Load implements content: everything in the engine is shown at once, in place of
 // whatever was shown.
-func (s *shard) load(engine.Meta) (err error) {
+func (s *Shard) Load(engine.Meta) (err error) {
 	loads := map[uint32]*arena.Load{}
 	defer func() {
 		for _, l := range loads {
@@ -103,10 +118,10 @@ func (s *shard) load(engine.Meta) (err error) {
 		}
 	}()
 	// What was shown and is not in the new state must go too.
-	for id, sp := range *s.spaces.Load() {
+	for id, sp := range s.Spaces() {
 		loads[id] = sp.StartLoad()
 	}
-	err = s.eng.Scan(func(namespace uint32, key []byte, v engine.Value) error {
+	err = s.Store.Scan(func(namespace uint32, key []byte, v engine.Value) error {
 		l := loads[namespace]
 		if l == nil {
 			l = s.openSpace(namespace).StartLoad()
@@ -118,7 +133,7 @@ func (s *shard) load(engine.Meta) (err error) {
 	if err != nil {
 		return err
 	}
-	if err = s.writers.load(s.eng); err != nil {
+	if err = s.writers.load(s.Store); err != nil {
 		return err
 	}
 	for id, l := range loads {
@@ -128,8 +143,8 @@ func (s *shard) load(engine.Meta) (err error) {
 	return nil
 }
 
-// check implements content: a peer may send anything.
-func (s *shard) check(it engine.Item) error {
+// Validate implements content: a peer may send anything.
+func (s *Shard) Validate(it engine.Item) error {
 	switch it.Aux {
 	case 0:
 		return s.checkKey(it.Key)
@@ -140,30 +155,30 @@ func (s *shard) check(it engine.Item) error {
 }
 
 // checkKey refuses a key that no client can have written to this shard.
-func (s *shard) checkKey(key []byte) error {
+func (s *Shard) checkKey(key []byte) error {
 	if len(key) == 0 || len(key) > layout.MaxKeySize {
-		return fmt.Errorf("%w: shard %d has a key of %d bytes, want 1 to %d", engine.ErrCorrupt, s.number, len(key), layout.MaxKeySize)
+		return fmt.Errorf("%w: shard %d has a key of %d bytes, want 1 to %d", engine.ErrCorrupt, s.Number, len(key), layout.MaxKeySize)
 	}
-	if of := layout.HashKey(s.place.seed, key).Shard(s.place.shards); of != s.number {
-		return fmt.Errorf("%w: shard %d has key %q, which belongs to shard %d", engine.ErrCorrupt, s.number, key, of)
+	if of := layout.HashKey(s.cfg.HashSeed, key).Shard(s.cfg.NumShards); of != s.Number {
+		return fmt.Errorf("%w: shard %d has key %q, which belongs to shard %d", engine.ErrCorrupt, s.Number, key, of)
 	}
 	return nil
 }
 
-// apply implements content.
-func (s *shard) apply(b *engine.Batch, index uint64, cmd *kvdv1.Command) (any, error) {
+// ApplyCommand implements content.
+func (s *Shard) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) (any, error) {
 	now := cmd.GetLeaderUnixMs()
 	switch op := cmd.GetOp().(type) {
 	case *kvdv1.Command_Put:
 		if err := s.checkKey(op.Put.GetKey()); err != nil {
 			return nil, err
 		}
-		return s.once(b, now, op.Put, func() (writeResult, error) { return s.put(b, index, now, op.Put) })
+		return s.once(b, now, op.Put, func() (WriteResult, error) { return s.put(b, index, now, op.Put) })
 	case *kvdv1.Command_Delete:
 		if err := s.checkKey(op.Delete.GetKey()); err != nil {
 			return nil, err
 		}
-		return s.once(b, now, op.Delete, func() (writeResult, error) { return s.delete(b, index, now, op.Delete) })
+		return s.once(b, now, op.Delete, func() (WriteResult, error) { return s.delete(b, index, now, op.Delete) })
 	case *kvdv1.Command_OpenWriter:
 		return index, s.writers.open(b, index, now, op.OpenWriter.GetOwner())
 	case *kvdv1.Command_Expire:
@@ -181,7 +196,7 @@ type stamped interface {
 
 // once applies a stamped write if it was not applied before, and else repeats its
 // result.
-func (s *shard) once(b *engine.Batch, now int64, op stamped, write func() (writeResult, error)) (any, error) {
+func (s *Shard) once(b *engine.Batch, now int64, op stamped, write func() (WriteResult, error)) (any, error) {
 	w := op.GetWriter()
 	if w.GetWriterId() == 0 {
 		return write()
@@ -215,14 +230,14 @@ func conflicts(p *kvdv1.Precondition, old engine.Value, live bool) bool {
 	return false
 }
 
-func (s *shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (writeResult, error) {
+func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (WriteResult, error) {
 	old, stored, live, err := present(b, op.GetNamespaceId(), op.GetKey(), now)
 	if err != nil {
-		return writeResult{}, err
+		return WriteResult{}, err
 	}
-	conflict := writeResult{outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT}
+	conflict := WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT}
 	if live {
-		conflict.version = old.Version
+		conflict.Version = old.Version
 	}
 	if conflicts(op.GetPrecondition(), old, live) {
 		return conflict, nil
@@ -232,57 +247,57 @@ func (s *shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 			return conflict, nil
 		}
 		// The same content again is a success that changes nothing.
-		return writeResult{outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, version: old.Version}, nil
+		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: old.Version}, nil
 	}
 	if stored {
 		if err := dropExpiry(b, op.GetNamespaceId(), op.GetKey(), old.Expiry); err != nil {
-			return writeResult{}, err
+			return WriteResult{}, err
 		}
 	}
 	v := engine.Value{Data: op.GetValue(), Version: index, Expiry: op.GetExpiresUnixMs()}
 	if op.GetImmutable() {
 		v.Flags |= layout.FlagImmutable
 	}
-	r := writeResult{outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, version: index}
+	r := WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: index}
 	sp, it := s.openSpace(op.GetNamespaceId()), arena.Item{Key: op.GetKey(), Value: v.Data, Version: v.Version, Expiry: v.Expiry, Flags: v.Flags}
 	if chaos.Enabled && chaos.Broken(chaos.EngineAhead) {
-		chaos.Later(s.machine, func() { sp.Put(it) })
+		chaos.Later(s.StateMachine, func() { sp.Put(it) })
 	} else {
-		r.location, r.resident = sp.Put(it)
+		r.Location, r.Resident = sp.Put(it)
 	}
 	if v.Expiry != 0 {
 		if err := b.PutAux(auxExpiry, expiryKey(v.Expiry, op.GetNamespaceId(), op.GetKey()), binary.BigEndian.AppendUint64(nil, index)); err != nil {
-			return writeResult{}, err
+			return WriteResult{}, err
 		}
 	}
 	return r, b.Put(op.GetNamespaceId(), op.GetKey(), v)
 }
 
-func (s *shard) delete(b *engine.Batch, index uint64, now int64, op *kvdv1.DeleteOp) (writeResult, error) {
+func (s *Shard) delete(b *engine.Batch, index uint64, now int64, op *kvdv1.DeleteOp) (WriteResult, error) {
 	old, stored, live, err := present(b, op.GetNamespaceId(), op.GetKey(), now)
 	if err != nil {
-		return writeResult{}, err
+		return WriteResult{}, err
 	}
 	switch {
 	case conflicts(op.GetPrecondition(), old, live):
-		r := writeResult{outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT}
+		r := WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT}
 		if live {
-			r.version = old.Version
+			r.Version = old.Version
 		}
 		return r, nil
 	case !live:
 		// What is stored and past its expiry is left to the expiry.
-		return writeResult{outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND}, nil
+		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND}, nil
 	case op.GetImmutable():
-		return writeResult{outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT, version: old.Version}, nil
+		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT, Version: old.Version}, nil
 	}
-	r := writeResult{outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, version: index}
+	r := WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: index}
 	return r, s.remove(b, op.GetNamespaceId(), op.GetKey(), old, stored, layout.StateDeleted)
 }
 
-func (s *shard) remove(b *engine.Batch, namespace uint32, key []byte, old engine.Value, stored bool, why layout.State) error {
+func (s *Shard) remove(b *engine.Batch, namespace uint32, key []byte, old engine.Value, stored bool, why layout.State) error {
 	if sp := s.openSpace(namespace); chaos.Enabled && chaos.Broken(chaos.EngineAhead) {
-		chaos.Later(s.machine, func() { sp.Delete(key, why) })
+		chaos.Later(s.StateMachine, func() { sp.Delete(key, why) })
 	} else {
 		sp.Delete(key, why)
 	}
@@ -294,7 +309,7 @@ func (s *shard) remove(b *engine.Batch, namespace uint32, key []byte, old engine
 	return b.Delete(namespace, key)
 }
 
-func (s *shard) expire(b *engine.Batch, op *kvdv1.ExpireOp) error {
+func (s *Shard) expire(b *engine.Batch, op *kvdv1.ExpireOp) error {
 	for _, k := range op.GetKeys() {
 		old, stored, err := b.Get(k.GetNamespaceId(), k.GetKey())
 		if err != nil {
@@ -312,21 +327,21 @@ func (s *shard) expire(b *engine.Batch, op *kvdv1.ExpireOp) error {
 	return s.writers.expire(b, op.GetWriters(), op.GetWritersIdleSinceUnixMs())
 }
 
-// takeBack shows again, in memory, a key that is in the engine only, and returns where
+// Readmit shows again, in memory, a key that is in the engine only, and returns where
 // it lies now. The apply lock keeps a newer write from being overtaken.
-func (s *shard) takeBack(namespace uint32, key []byte) (loc arena.Location, resident bool, err error) {
+func (s *Shard) Readmit(namespace uint32, key []byte) (loc arena.Location, resident bool, err error) {
 	if !s.applyMu.TryLock() {
 		return arena.Location{}, false, nil // busy with writes: some later read will do it
 	}
 	defer s.applyMu.Unlock()
-	if s.gone.Load() {
+	if s.retired.Load() {
 		return arena.Location{}, false, nil
 	}
 	sp := s.openSpace(namespace)
 	if loc, resident := sp.Lookup(key); resident {
 		return loc, true, nil
 	}
-	v, ok, err := s.eng.Get(namespace, key)
+	v, ok, err := s.Store.Get(namespace, key)
 	if err != nil || !ok {
 		return arena.Location{}, false, err
 	}
@@ -355,4 +370,30 @@ func dropExpiry(b *engine.Batch, namespace uint32, key []byte, expiry int64) err
 		return nil
 	}
 	return b.DeleteAux(auxExpiry, expiryKey(expiry, namespace, key))
+}
+
+// Expired returns an operation that removes up to limit keys that have expired at now and up to
+// limit writers that have been idle since idleSince. Both times are Unix milliseconds.
+func (s *Shard) Expired(now, idleSince int64, limit int) (*kvdv1.ExpireOp, error) {
+	op := &kvdv1.ExpireOp{Writers: s.writers.idle(idleSince, limit), WritersIdleSinceUnixMs: idleSince}
+	err := s.Store.ScanAux(auxExpiry, nil, nil, func(key, value []byte) (bool, error) {
+		expiry, namespace, k, err := parseExpiryKey(key)
+		if err != nil || expiry > now {
+			return false, err
+		}
+		if len(value) == 8 {
+			op.Keys = append(op.Keys, &kvdv1.ExpireOp_Key{
+				NamespaceId: namespace, Key: append([]byte(nil), k...), Version: binary.BigEndian.Uint64(value),
+			})
+		}
+		return len(op.Keys) < limit, nil
+	})
+	return op, err
+}
+
+// NumWriters returns the number of open writers.
+func (s *Shard) NumWriters() int {
+	s.writers.mu.Lock()
+	defer s.writers.mu.Unlock()
+	return len(s.writers.mu.byID)
 }

@@ -1,4 +1,4 @@
-package server
+package fsm
 
 import (
 	"fmt"
@@ -33,7 +33,7 @@ type rig struct {
 	eng    *engine.Engine
 	arena  *arena.Arena
 	record *arena.Record
-	shard  *shard
+	shard  *Shard
 }
 
 func newRig(t testing.TB, limits writerLimits, arenaBytes uint64) *rig {
@@ -60,14 +60,17 @@ func (r *rig) open() {
 		require.NoError(r.t, b.Commit())
 		require.NoError(r.t, r.eng.Flush())
 	}
-	r.shard = newShard(1, keyPlace{rigSeed, r.shards}, g, r.arena, r.record, r.limits)
+	r.shard = NewShard(ShardConfig{
+		Number: 1, HashSeed: rigSeed, NumShards: r.shards, Store: g, Arena: r.arena, Record: r.record,
+	})
+	r.shard.writers.limits = r.limits
 	st, err := r.shard.Open()
 	require.NoError(r.t, err)
-	require.Equal(r.t, st.Index, r.shard.appliedIndex())
+	require.Equal(r.t, st.Index, r.shard.AppliedIndex())
 }
 
 func (r *rig) close() {
-	require.NoError(r.t, r.shard.dropStaged())
+	require.NoError(r.t, r.shard.Close())
 	require.NoError(r.t, r.eng.Close())
 	require.NoError(r.t, r.arena.Close())
 }
@@ -96,7 +99,7 @@ func (r *rig) apply(entries ...raft.Entry) []any {
 
 // one applies a single command at the next index.
 func (r *rig) one(cmd *kvdv1.Command) any {
-	return r.apply(command(r.t, r.shard.appliedIndex()+1, cmd))[0]
+	return r.apply(command(r.t, r.shard.AppliedIndex()+1, cmd))[0]
 }
 
 func (r *rig) memory(namespace uint32) layout.Memory {
@@ -116,7 +119,7 @@ func (r *rig) memory(namespace uint32) layout.Memory {
 // lookup finds a key the way a client does: from the address of the table, through
 // registered memory alone.
 func (r *rig) lookup(namespace uint32, key []byte) (layout.Object, layout.AnswerKind) {
-	sp := r.shard.space(namespace)
+	sp := r.shard.Space(namespace)
 	if sp == nil {
 		return layout.Object{}, layout.AnswerAbsent
 	}
@@ -163,19 +166,15 @@ func (r *rig) stage(to *rig) (said *raftpb.SnapshotMetadata, name []byte) {
 	staging, err := to.eng.NewStaging(1)
 	require.NoError(r.t, err)
 	require.NoError(r.t, s.Items(func(k, v []byte) error {
-		if it, ok := engine.DecodeItem(k, v); ok {
-			if err := to.shard.check(it); err != nil {
-				return err
-			}
-		}
+		require.NoError(r.t, to.shard.ValidateItem(k, v))
 		return staging.Add(k, v)
 	}))
 	require.NoError(r.t, staging.Finish())
 	meta := s.Meta()
 	require.NoError(r.t, s.Close())
 	said = &raftpb.SnapshotMetadata{Index: &meta.Applied, Term: &meta.AppliedTerm, ConfState: meta.Conf}
-	require.NoError(r.t, sameState(said, staging.Meta()))
-	name, ok := to.shard.stage(staging, meta.Applied)
+	require.Equal(r.t, meta.Applied, staging.Meta().Applied)
+	name, ok := to.shard.Stage(staging, meta.Applied)
 	require.True(r.t, ok)
 	return said, name
 }

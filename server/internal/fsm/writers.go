@@ -1,4 +1,4 @@
-package server
+package fsm
 
 import (
 	"encoding/binary"
@@ -33,7 +33,7 @@ type writers struct {
 type writer struct {
 	lastUse    int64 // leader's Unix milliseconds of the last entry
 	ackedBelow uint64
-	results    map[uint64]writeResult
+	results    map[uint64]WriteResult
 	// owner is the id of the token that opened it, or "": ids are easily guessed, and who
 	// wrote under another's could have that one's next write taken for done.
 	owner string
@@ -63,7 +63,7 @@ func (w *writers) load(g *engine.Group) error {
 		byID[binary.BigEndian.Uint64(key)] = &writer{
 			lastUse:    int64(binary.BigEndian.Uint64(value)),
 			ackedBelow: binary.BigEndian.Uint64(value[8:]),
-			results:    map[uint64]writeResult{},
+			results:    map[uint64]WriteResult{},
 			owner:      string(value[16:]),
 		}
 		return true, nil
@@ -76,9 +76,9 @@ func (w *writers) load(g *engine.Group) error {
 			return false, fmt.Errorf("%w: writer result of %d bytes", engine.ErrCorrupt, len(value))
 		}
 		if wr := byID[binary.BigEndian.Uint64(key)]; wr != nil {
-			wr.results[binary.BigEndian.Uint64(key[8:])] = writeResult{
-				outcome: kvdv1.WriteOutcome(binary.BigEndian.Uint32(value)),
-				version: binary.BigEndian.Uint64(value[4:]),
+			wr.results[binary.BigEndian.Uint64(key[8:])] = WriteResult{
+				Outcome: kvdv1.WriteOutcome(binary.BigEndian.Uint32(value)),
+				Version: binary.BigEndian.Uint64(value[4:]),
 			}
 		}
 		return true, nil
@@ -107,12 +107,12 @@ func checkWriterRecord(it engine.Item) error {
 // lookup returns the result that a retried write already has. An unknown writer, or a
 // sequence that was acknowledged and forgotten, can not be told from one that was
 // applied: its result says that the writer is gone. So does that of another's writer.
-func (w *writers) lookup(s *kvdv1.WriterStamp, owner string) (writeResult, bool) {
+func (w *writers) lookup(s *kvdv1.WriterStamp, owner string) (WriteResult, bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	wr := w.mu.byID[s.GetWriterId()]
 	if wr == nil || wr.owner != owner || s.GetSequence() < wr.ackedBelow {
-		return writeResult{outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED}, true
+		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED}, true
 	}
 	r, ok := wr.results[s.GetSequence()]
 	return r, ok && !chaos.Broken(chaos.RetryTwice)
@@ -126,7 +126,7 @@ func (w *writers) open(b *engine.Batch, id uint64, now int64, owner string) erro
 			return err
 		}
 	}
-	wr := &writer{lastUse: now, results: map[uint64]writeResult{}, owner: owner}
+	wr := &writer{lastUse: now, results: map[uint64]WriteResult{}, owner: owner}
 	w.mu.byID[id] = wr
 	return w.save(b, id, wr)
 }
@@ -149,14 +149,14 @@ func (w *writers) save(b *engine.Batch, id uint64, wr *writer) error {
 }
 
 // record remembers a result and forgets what the writer has acknowledged.
-func (w *writers) record(b *engine.Batch, s *kvdv1.WriterStamp, now int64, r writeResult) error {
+func (w *writers) record(b *engine.Batch, s *kvdv1.WriterStamp, now int64, r WriteResult) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	id, wr := s.GetWriterId(), w.mu.byID[s.GetWriterId()]
-	r.resident = false // a place in memory is not for later
+	r.Resident = false // a place in memory is not for later
 	wr.results[s.GetSequence()] = r
-	v := binary.BigEndian.AppendUint32(nil, uint32(r.outcome))
-	if err := b.PutAux(auxResult, resultKey(id, s.GetSequence()), binary.BigEndian.AppendUint64(v, r.version)); err != nil {
+	v := binary.BigEndian.AppendUint32(nil, uint32(r.Outcome))
+	if err := b.PutAux(auxResult, resultKey(id, s.GetSequence()), binary.BigEndian.AppendUint64(v, r.Version)); err != nil {
 		return err
 	}
 	below := max(wr.ackedBelow, min(s.GetAckedBelow(), s.GetSequence()))

@@ -1,4 +1,4 @@
-package server
+package fsm
 
 import (
 	"context"
@@ -19,17 +19,17 @@ import (
 
 // watched looks, at each entry and each load, at what readers can see just then.
 type watched struct {
-	*shard
+	*Shard
 	rig *rig
 }
 
-func (w watched) apply(b *engine.Batch, index uint64, cmd *kvdv1.Command) (any, error) {
-	t, before := w.rig.t, w.appliedIndex()
-	meta, err := w.eng.Meta()
+func (w watched) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) (any, error) {
+	t, before := w.rig.t, w.AppliedIndex()
+	meta, err := w.Store.Meta()
 	require.NoError(t, err)
 	require.Equal(t, before, meta.Applied, "the engine is ahead of the memory")
-	require.Equal(t, before, w.record.Load().Applied, "applied is ahead of the memory")
-	result, err := w.shard.apply(b, index, cmd)
+	require.Equal(t, before, w.Record.Load().Applied, "applied is ahead of the memory")
+	result, err := w.Shard.ApplyCommand(b, index, cmd)
 	if op := cmd.GetPut(); op != nil {
 		o, found := w.rig.lookup(op.GetNamespaceId(), op.GetKey())
 		require.Equal(t, layout.AnswerFound, found, "the memory does not show the entry when it was applied")
@@ -38,21 +38,21 @@ func (w watched) apply(b *engine.Batch, index uint64, cmd *kvdv1.Command) (any, 
 	return result, err
 }
 
-func (w watched) load(meta engine.Meta) error {
-	require.Less(w.rig.t, w.record.Load().Applied, meta.Applied, "applied is ahead of the memory")
-	require.Less(w.rig.t, w.appliedIndex(), meta.Applied)
-	require.GreaterOrEqual(w.rig.t, w.revealedIndex(), meta.Applied, "the engine shows more than what is owned up to")
-	return w.shard.load(meta)
+func (w watched) Load(meta engine.Meta) error {
+	require.Less(w.rig.t, w.Record.Load().Applied, meta.Applied, "applied is ahead of the memory")
+	require.Less(w.rig.t, w.AppliedIndex(), meta.Applied)
+	require.GreaterOrEqual(w.rig.t, w.MaxVisibleIndex(), meta.Applied, "the engine shows more than what is owned up to")
+	return w.Shard.Load(meta)
 }
 
 // The memory shows an entry before the control record counts it, before the engine
 // shows it and before its result is returned.
 func TestOrderOfApplying(t *testing.T) {
 	r := newRig(t, smallLimits, 16<<20)
-	r.shard.machine.content = watched{r.shard, r}
+	r.shard.StateMachine.applier = watched{r.shard, r}
 	for range 20 {
 		var entries []raft.Entry
-		from := r.shard.appliedIndex()
+		from := r.shard.AppliedIndex()
 		for i := range uint64(10) {
 			entries = append(entries, command(t, from+1+i, putCommand(1, put(1, fmt.Sprint("key", i%4), fmt.Sprint(i)))))
 		}
@@ -60,25 +60,25 @@ func TestOrderOfApplying(t *testing.T) {
 			require.Equal(t, twinResult{applied, from + 1 + uint64(i)}, comparable(res))
 		}
 		require.Equal(t, from+10, r.record.Load().Applied)
-		require.Equal(t, from+10, r.shard.appliedIndex())
-		v, _, err := r.shard.eng.Get(1, []byte("key1"))
+		require.Equal(t, from+10, r.shard.AppliedIndex())
+		v, _, err := r.shard.Store.Get(1, []byte("key1"))
 		require.NoError(t, err)
 		require.Equal(t, from+10, v.Version)
 	}
 	to := newRig(t, smallLimits, 16<<20)
-	to.shard.machine.content = watched{to.shard, to}
+	to.shard.StateMachine.applier = watched{to.shard, to}
 	r.send(to)
-	require.Equal(t, r.shard.appliedIndex(), to.record.Load().Applied)
+	require.Equal(t, r.shard.AppliedIndex(), to.record.Load().Applied)
 }
 
 // breaking closes the engine under the batch, so that its commit fails.
 type breaking struct {
-	*shard
+	*Shard
 	rig *rig
 }
 
-func (w breaking) apply(b *engine.Batch, index uint64, cmd *kvdv1.Command) (any, error) {
-	result, err := w.shard.apply(b, index, cmd)
+func (w breaking) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) (any, error) {
+	result, err := w.Shard.ApplyCommand(b, index, cmd)
 	require.NoError(w.rig.t, w.rig.eng.Close())
 	return result, err
 }
@@ -89,14 +89,14 @@ func TestFailedCommitIsNotCounted(t *testing.T) {
 	r := &rig{t: t, fs: memfs.New(), limits: smallLimits, bytes: 16 << 20, shards: 1}
 	r.open()
 	defer func() { require.NoError(t, r.arena.Close()) }()
-	r.shard.machine.content = breaking{r.shard, r}
+	r.shard.StateMachine.applier = breaking{r.shard, r}
 	_, err := r.shard.Apply([]raft.Entry{command(t, 2, putCommand(1, put(1, "key", "v")))}, 2, 1)
 	require.ErrorIs(t, err, engine.ErrClosed)
-	require.EqualValues(t, 1, r.shard.appliedIndex())
-	require.EqualValues(t, 2, r.shard.revealedIndex())
+	require.EqualValues(t, 1, r.shard.AppliedIndex())
+	require.EqualValues(t, 2, r.shard.MaxVisibleIndex())
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
-	require.Error(t, r.shard.waitApplied(ctx, 2))
+	require.Error(t, r.shard.WaitApplied(ctx, 2))
 	require.Empty(t, r.shard.mu.waiters, "who stopped waiting is forgotten")
 }
 
@@ -123,26 +123,26 @@ func TestOrderSeenByReaders(t *testing.T) {
 		})
 	}
 	inMemory := func() uint64 {
-		loc, _ := r.shard.space(1).Lookup(key)
+		loc, _ := r.shard.Space(1).Lookup(key)
 		return loc.Version
 	}
 	inEngine := func() (uint64, error) {
-		v, _, err := r.shard.eng.Get(1, key)
+		v, _, err := r.shard.Store.Get(1, key)
 		return v.Version, err
 	}
 	see("engine, then memory", inEngine, inMemory)
-	see("engine, then revealed", inEngine, r.shard.revealedIndex)
+	see("engine, then revealed", inEngine, r.shard.MaxVisibleIndex)
 	see("applied word, then memory", func() (uint64, error) { return r.record.Load().Applied, nil }, inMemory)
 	see("waited, then engine", func() (uint64, error) {
-		next := r.shard.appliedIndex() + 1
-		return next, r.shard.waitApplied(context.Background(), next)
+		next := r.shard.AppliedIndex() + 1
+		return next, r.shard.WaitApplied(context.Background(), next)
 	}, func() uint64 {
 		v, _ := inEngine()
 		return v
 	})
 	for range 150 {
 		var entries []raft.Entry
-		from := r.shard.appliedIndex()
+		from := r.shard.AppliedIndex()
 		for i := range uint64(50) {
 			entries = append(entries, command(t, from+1+i, putCommand(1, put(1, "key", fmt.Sprint(i)))))
 		}
@@ -178,10 +178,26 @@ func TestSnapshotComesTwice(t *testing.T) {
 	for range 5 {
 		_, name := from.stage(to)
 		to.shard.DropSnapshot(name) // else Raft wants it
-		require.LessOrEqual(t, len(to.shard.mu.staged), maxStaged)
+		require.LessOrEqual(t, len(to.shard.mu.staged), MaxStaged)
 	}
 	said, name := from.stage(to)
 	_, err := to.shard.InstallSnapshot(said, name)
 	require.NoError(t, err)
 	require.Empty(t, to.shard.mu.staged)
+}
+
+// An entry of a newer version stops the node, and leaves its state as it was.
+func TestNewerEntry(t *testing.T) {
+	r := newRig(t, defaultWriterLimits, 1<<20)
+	put := func(key string) *kvdv1.Command {
+		return &kvdv1.Command{Op: &kvdv1.Command_Put{Put: &kvdv1.PutOp{NamespaceId: 1, Key: []byte(key), Value: []byte("v")}}}
+	}
+	r.one(put("a"))
+	at := r.shard.AppliedIndex()
+	newer := put("c")
+	newer.Format = entryFormat + 1
+	_, err := r.shard.Apply([]raft.Entry{command(t, at+1, put("b")), command(t, at+2, newer)}, at+2, 1)
+	require.ErrorIs(t, err, engine.ErrFormat)
+	require.ErrorContains(t, err, "has format 1, this kvd knows 0: start the newer kvd")
+	require.Equal(t, at, r.shard.AppliedIndex())
 }

@@ -1,16 +1,18 @@
-package server
+package fsm
 
 import (
+	"bytes"
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"slices"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
-	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -169,8 +171,8 @@ func (t *twin) delete(index uint64, now int64, op *kvdv1.DeleteOp) twinResult {
 
 // comparable takes from a result what all replicas have alike.
 func comparable(r any) any {
-	if w, ok := r.(writeResult); ok {
-		return twinResult{w.outcome, w.version}
+	if w, ok := r.(WriteResult); ok {
+		return twinResult{w.Outcome, w.Version}
 	}
 	return r
 }
@@ -288,13 +290,13 @@ func (s *storyteller) make() *kvdv1.Command {
 // agree compares engine and registered memory with the twin.
 func (r *rig) agree(s *storyteller) {
 	r.t.Helper()
-	require.Equal(r.t, s.index, r.shard.appliedIndex())
+	require.Equal(r.t, s.index, r.shard.AppliedIndex())
 	require.Equal(r.t, s.index, r.record.Load().Applied)
 	expiries := 0
 	for namespace := uint32(1); namespace <= 2; namespace++ {
 		for _, key := range s.keys {
 			want, ok := s.twin.values[name(namespace, key)]
-			v, stored, err := r.shard.eng.Get(namespace, key)
+			v, stored, err := r.shard.Store.Get(namespace, key)
 			require.NoError(r.t, err)
 			require.Equal(r.t, ok, stored)
 			o, found := r.lookup(namespace, key)
@@ -323,7 +325,7 @@ func (r *rig) agree(s *storyteller) {
 // the twin has them, in memory and on disk.
 func (r *rig) agreeAux(s *storyteller, expiries int) {
 	r.t.Helper()
-	require.NoError(r.t, r.shard.eng.ScanAux(auxExpiry, nil, nil, func(k, v []byte) (bool, error) {
+	require.NoError(r.t, r.shard.Store.ScanAux(auxExpiry, nil, nil, func(k, v []byte) (bool, error) {
 		expiry, namespace, key, err := parseExpiryKey(k)
 		require.NoError(r.t, err)
 		require.Equal(r.t, expiry, s.twin.values[name(namespace, key)].expiry)
@@ -332,7 +334,7 @@ func (r *rig) agreeAux(s *storyteller, expiries int) {
 	}))
 	require.Zero(r.t, expiries)
 	fresh := newWriters(r.limits)
-	require.NoError(r.t, fresh.load(r.shard.eng))
+	require.NoError(r.t, fresh.load(r.shard.Store))
 	for _, ws := range []*writers{r.shard.writers, fresh} {
 		require.Len(r.t, ws.mu.byID, len(s.twin.writers))
 		for id, want := range s.twin.writers {
@@ -355,11 +357,12 @@ var smallLimits = writerLimits{writers: 4, results: 3}
 // not flushed. Another replica with other batches ends with the same bytes.
 func TestContentAgreesWithTwin(t *testing.T) {
 	seeds, entries := 4, 500
-	if raceEnabled { // ten times as slow
-		seeds, entries = 1, 120
+	if testing.Short() {
+		seeds, entries = 1, 200
 	}
-	for range seeds {
-		seed := rand.Uint64()
+	first := testutil.Seed(t)
+	for i := range uint64(seeds) {
+		seed := first + i
 		t.Run(fmt.Sprintf("seed=%d", seed), func(t *testing.T) { agreesWithTwin(t, seed, entries) })
 	}
 }
@@ -394,7 +397,7 @@ func agreesWithTwin(t *testing.T, seed uint64, entries int) {
 		case 1:
 			r.crash()
 			// The log starts at or below what survived.
-			replay(r, s.IntN(int(r.shard.appliedIndex())))
+			replay(r, s.IntN(int(r.shard.AppliedIndex())))
 			r.agree(s)
 		}
 	}
@@ -441,7 +444,7 @@ func TestAppliedEntriesAreSkipped(t *testing.T) {
 	}
 	got = r.apply(command(t, 3, putCommand(1, put(1, "b", "y"))))
 	require.Equal(t, []any{nil}, got)
-	require.EqualValues(t, 4, r.shard.appliedIndex())
+	require.EqualValues(t, 4, r.shard.AppliedIndex())
 }
 
 // What no client can have written is an error, not a panic, and changes nothing.
@@ -484,12 +487,10 @@ func TestForeignEntriesAndItems(t *testing.T) {
 		"short writer":         {Aux: auxWriter, Key: make([]byte, 8), Value: make([]byte, 3)},
 		"short result":         {Aux: auxResult, Key: make([]byte, 8), Value: make([]byte, 12)},
 	} {
-		require.ErrorIs(t, r.shard.check(it), engine.ErrCorrupt, what)
+		require.ErrorIs(t, r.shard.Validate(it), engine.ErrCorrupt, what)
 	}
-	require.NoError(t, r.shard.check(engine.Item{Namespace: 1, Key: mine}))
-	require.NoError(t, r.shard.check(engine.Item{Aux: auxWriter, Key: make([]byte, 8), Value: make([]byte, 16)}))
-	meta := metaContent{}
-	require.ErrorIs(t, meta.check(engine.Item{Aux: auxNamespace, Value: []byte{0xff}}), engine.ErrCorrupt)
+	require.NoError(t, r.shard.Validate(engine.Item{Namespace: 1, Key: mine}))
+	require.NoError(t, r.shard.Validate(engine.Item{Aux: auxWriter, Key: make([]byte, 8), Value: make([]byte, 16)}))
 }
 
 // A writer that uses the largest sequences leaves nothing behind when it is forgotten.
@@ -499,51 +500,39 @@ func TestForgottenWriterLeavesNothing(t *testing.T) {
 	for _, seq := range []uint64{1, 2, ^uint64(0) - 1, ^uint64(0)} {
 		op := put(1, "a", fmt.Sprint(seq))
 		op.Writer = &kvdv1.WriterStamp{WriterId: id, Sequence: seq}
-		require.Equal(t, applied, r.one(putCommand(10, op)).(writeResult).outcome)
+		require.Equal(t, applied, r.one(putCommand(10, op)).(WriteResult).Outcome)
 	}
 	r.one(expireCommand(20, &kvdv1.ExpireOp{Writers: []uint64{id, 999}, WritersIdleSinceUnixMs: 10}))
 	for _, kind := range []byte{auxWriter, auxResult} {
-		require.NoError(t, r.shard.eng.ScanAux(kind, nil, nil, func(k, _ []byte) (bool, error) {
+		require.NoError(t, r.shard.Store.ScanAux(kind, nil, nil, func(k, _ []byte) (bool, error) {
 			t.Errorf("%c record %x is left", kind, k)
 			return true, nil
 		}))
 	}
 }
 
-// Group 0 gives out ids in order, refuses a name twice, and finds all again.
-func TestNamespacesContent(t *testing.T) {
-	r := newRig(t, smallLimits, 16<<20)
-	g := r.eng.Group(0)
-	b := g.NewBatch()
-	require.NoError(t, b.SetMeta(engine.Meta{Applied: 1, AppliedTerm: 1, ConfigID: 1, Conf: r.shard.meta.Conf}))
-	require.NoError(t, putNamespace(b, &kvdv1.NamespaceInfo{Id: 1, Name: DefaultNamespace, OneSided: true}))
-	require.NoError(t, b.Commit())
-	open := func() (*namespaces, *machine) {
-		n := newNamespaces(r.arena)
-		m := newMachine(0, g)
-		m.content = metaContent{n, newTokens(nil), newRegistry(&kvdv1.Manifest{}, func(uint64, []*kvdv1.NodeRecord) {}), newShardMap(&kvdv1.Manifest{}, func() {}), g}
-		_, err := m.Open()
+// Keys of the expiry index sort by time, whatever the rest is.
+func FuzzExpiryKey(f *testing.F) {
+	f.Add(int64(1), uint32(1), []byte("a"), int64(2), uint32(0), []byte(""))
+	f.Add(int64(math.MaxInt64), uint32(math.MaxUint32), []byte{0xff}, int64(0), uint32(7), []byte("abc"))
+	f.Fuzz(func(t *testing.T, at int64, namespace uint32, key []byte, at2 int64, namespace2 uint32, key2 []byte) {
+		at, at2 = at&math.MaxInt64, at2&math.MaxInt64
+		a, b := expiryKey(at, namespace, key), expiryKey(at2, namespace2, key2)
+		if at != at2 {
+			require.Equal(t, at < at2, bytes.Compare(a, b) < 0)
+		}
+		gotAt, gotNamespace, gotKey, err := parseExpiryKey(a)
+		if len(key) == 0 {
+			require.ErrorIs(t, err, errExpiryKey)
+			return
+		}
 		require.NoError(t, err)
-		return n, m
-	}
-	create := func(name string) *kvdv1.Command {
-		return &kvdv1.Command{Op: &kvdv1.Command_Namespace{Namespace: &kvdv1.NamespaceOp{Create: &kvdv1.NamespaceInfo{Name: name, Immutable: true}}}}
-	}
-	n, m := open()
-	got, err := m.Apply([]raft.Entry{command(t, 2, create("a")), command(t, 3, create("b")), command(t, 4, create("a"))}, 4, 1)
-	require.NoError(t, err)
-	require.EqualValues(t, 2, got[0].(namespaceResult).info.GetId())
-	require.EqualValues(t, 3, got[1].(namespaceResult).info.GetId())
-	require.True(t, got[2].(namespaceResult).existed)
-	require.EqualValues(t, 2, got[2].(namespaceResult).info.GetId())
-	for _, c := range []*kvdv1.Command{putCommand(1, put(1, "a", "b")), {Op: &kvdv1.Command_Namespace{Namespace: &kvdv1.NamespaceOp{}}}} {
-		_, err := m.Apply([]raft.Entry{command(t, 5, c)}, 5, 1)
-		require.ErrorIs(t, err, engine.ErrCorrupt)
-	}
-	again, _ := open()
-	require.Len(t, again.list(), 3)
-	for i, ns := range n.list() {
-		require.True(t, proto.Equal(ns, again.list()[i]))
-	}
-	require.NotNil(t, r.arena.Namespace(3), "the arena knows it")
+		require.Equal(t, at, gotAt)
+		require.Equal(t, namespace, gotNamespace)
+		require.Equal(t, key, gotKey)
+		for cut := range 13 {
+			_, _, _, err := parseExpiryKey(a[:cut])
+			require.ErrorIs(t, err, errExpiryKey)
+		}
+	})
 }
