@@ -245,7 +245,7 @@ func (n *Node) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access_Op
 		return errStarting
 	}
 	id := n.identity.Load()
-	if want, have := req.GetClusterId(), id.manifest.GetClusterId(); want != "" && want != have {
+	if want, have := req.GetClusterId(), id.Manifest.GetClusterId(); want != "" && want != have {
 		return fail(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, "this node belongs to cluster %s, the client asked for %s: correct the endpoints", have, want)
 	}
 	if req.GetLayoutVersion() != layout.Version {
@@ -277,9 +277,9 @@ func (n *Node) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access_Op
 	_, _, told, _ := n.topology.since(0) // what comes behind it is told on the stream
 	members, version := n.members()
 	opened := &kvdv1.SessionOpened{
-		SessionId: []byte(s.id), ClusterId: id.manifest.GetClusterId(), NodeId: n.id(), BootId: n.bootID,
+		SessionId: []byte(s.id), ClusterId: id.Manifest.GetClusterId(), NodeId: n.id(), BootId: n.bootID,
 		NamespaceId: ns.GetId(), Immutable: ns.GetImmutable(), OneSided: ns.GetOneSided() && s.reads,
-		Shards: id.manifest.GetShards(), HashSeed: id.manifest.GetHashSeed(), LayoutVersion: layout.Version,
+		Shards: id.Manifest.GetShards(), HashSeed: id.Manifest.GetHashSeed(), LayoutVersion: layout.Version,
 		MaxKeyBytes: layout.MaxKeySize, MaxValueBytes: uint32(n.cfg.MaxValueBytes),
 		HostId: n.cfg.HostID, Transports: n.transportsFor(s), Members: members, MembersVersion: version,
 	}
@@ -401,7 +401,7 @@ func (n *Node) Routes(ctx context.Context, req *kvdv1.RoutesRequest) (*kvdv1.Rou
 		return nil, fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "routes of %d shards in one call: want at most %d, or none for all", len(shards), maxRoutesAsked)
 	}
 	if len(shards) == 0 {
-		for i := range n.identity.Load().manifest.GetShards() {
+		for i := range n.identity.Load().Manifest.GetShards() {
 			shards = append(shards, i+1)
 		}
 	}
@@ -415,7 +415,7 @@ func (n *Node) Routes(ctx context.Context, req *kvdv1.RoutesRequest) (*kvdv1.Rou
 
 // route is what this node knows of a shard; nil where there is no such shard.
 func (n *Node) route(number, namespace uint32) *kvdv1.Route {
-	if number == 0 || number > n.identity.Load().manifest.GetShards() {
+	if number == 0 || number > n.identity.Load().Manifest.GetShards() {
 		return nil
 	}
 	r := &kvdv1.Route{Shard: number}

@@ -92,7 +92,7 @@ func TestStrangerAtMembersAddress(t *testing.T) {
 	require.Nil(t, leader.lastWords.get(3), "what a stranger says is not node 3's word")
 
 	// As it is asked itself, by those who say that they are others than they are.
-	to := leader.identity.Load().incarnation()
+	to := leader.identity.Load().Incarnation()
 	for _, from := range []*kvdv1.Identity{nil, other.nodes[2].self(), {ClusterId: leader.ClusterID(), NodeId: 3, Incarnation: 1}} {
 		_, err = leader.GetReplicaStats(testContext(t), &kvdv1.GetReplicaStatsRequest{From: from, ToIncarnation: to})
 		requireReason(t, err, kvdv1.ErrorDetail_REASON_WRONG_CLUSTER)

@@ -283,7 +283,7 @@ func TestPeersKnowEachOther(t *testing.T) {
 	for name, ctx := range map[string]context.Context{"nobody": testContext(t), "operator": as(testContext(t), g.root)} {
 		s, err := kvdv1.NewPeerClient(g.conns[0]).Raft(ctx)
 		require.NoError(t, err)
-		_ = s.Send(&kvdv1.RaftBatch{From: claim, ToIncarnation: n.identity.Load().incarnation()})
+		_ = s.Send(&kvdv1.RaftBatch{From: claim, ToIncarnation: n.identity.Load().Incarnation()})
 		_, err = s.CloseAndRecv()
 		requireReason(t, err, kvdv1.ErrorDetail_REASON_DENIED, name)
 	}

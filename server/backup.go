@@ -186,7 +186,7 @@ func (b *backups) exportCluster(ctx context.Context) (resp *kvdv1.OpenExportResp
 		return nil, failEngine(err)
 	}
 	defer func() { err = errors.Join(err, snap.Close()) }()
-	meta, m := snap.Meta(), n.identity.Load().manifest
+	meta, m := snap.Meta(), n.identity.Load().Manifest
 	c := &kvdv1.BackupCluster{
 		ClusterId: m.GetClusterId(), HashSeed: m.GetHashSeed(), Shards: m.GetShards(), Index: meta.Applied, Term: meta.AppliedTerm,
 		Version: n.cfg.Version, TakenUnixMs: n.cfg.Clock.Now().UnixMilli(), MaxValueBytes: uint64(n.cfg.MaxValueBytes),

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/datadir"
 )
 
 // Bootstrap is two-phase. The node that was told to bootstrap draws the manifest and
@@ -50,14 +51,14 @@ func randomID() uint64 {
 // version that does not know of that (grows: none does), and would write down half of it.
 func drawManifest(cfg Config, grows bool) *kvdv1.Manifest {
 	m := &kvdv1.Manifest{
-		Format:        formatNumber,
+		Format:        datadir.ManifestFormat,
 		ClusterId:     fmt.Sprintf("%016x%016x", randomID(), randomID()),
 		HashSeed:      randomID(),
 		Shards:        cfg.Shards,
 		CreatedUnixMs: cfg.Clock.Now().UnixMilli(),
 	}
 	for _, p := range cfg.Peers {
-		m.Nodes = append(m.Nodes, &kvdv1.ManifestNode{NodeId: p.NodeID, Incarnation: randomID(), Address: p.Address})
+		m.Nodes = append(m.Nodes, &kvdv1.NodeRecord{NodeId: p.NodeID, Incarnation: randomID(), Address: p.Address, State: kvdv1.NodeState_NODE_STATE_ACTIVE})
 	}
 	sort.Slice(m.Nodes, func(i, j int) bool { return m.Nodes[i].NodeId < m.Nodes[j].NodeId })
 	m.Replication = min(cfg.Replication, oddAtMost(uint32(len(m.Nodes))))
@@ -65,29 +66,6 @@ func drawManifest(cfg Config, grows bool) *kvdv1.Manifest {
 		m.TargetReplication = cfg.Replication
 	}
 	return m
-}
-
-// checkManifest refuses what no drawManifest made: the file may be edited, and a peer
-// may send anything.
-func checkManifest(m *kvdv1.Manifest) error {
-	switch {
-	case len(m.GetClusterId()) != 32:
-		return fmt.Errorf("cluster id %q: want 32 digits", m.GetClusterId())
-	case m.GetShards() == 0 || m.GetShards() > maxShards:
-		return fmt.Errorf("%d shards: want 1 to %d", m.GetShards(), maxShards)
-	case m.GetReplication()%2 == 0 || m.GetReplication() > maxReplication || int(m.GetReplication()) > len(m.GetNodes()):
-		return fmt.Errorf("replication %d over %d nodes: want an odd number up to %d and to the number of nodes", m.GetReplication(), len(m.GetNodes()), maxReplication)
-	case m.GetTargetReplication() != 0 && (m.GetTargetReplication()%2 == 0 || m.GetTargetReplication() > maxReplication || m.GetTargetReplication() <= m.GetReplication()):
-		return fmt.Errorf("replication %d that is to become %d: want an odd number up to %d that is larger", m.GetReplication(), m.GetTargetReplication(), maxReplication)
-	}
-	seen := map[uint64]bool{}
-	for _, n := range m.GetNodes() {
-		if n.GetNodeId() == 0 || n.GetIncarnation() == 0 || n.GetAddress() == "" || seen[n.GetNodeId()] {
-			return fmt.Errorf("node %d at %q with incarnation %016x: want ids that differ, an address and an incarnation", n.GetNodeId(), n.GetAddress(), n.GetIncarnation())
-		}
-		seen[n.GetNodeId()] = true
-	}
-	return nil
 }
 
 func oddAtMost(n uint32) uint32 {
@@ -124,10 +102,10 @@ func (n *Node) joinCluster(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, n.cfg.BootstrapTimeout)
 	defer cancel()
 	if id := n.identity.Load(); id != nil {
-		if n.cfg.NodeID != 0 && id.nodeID != n.cfg.NodeID {
-			return fmt.Errorf("%w: %s belongs to node %d of cluster %s, and this node was started as node %d: start it as node %d, or use another directory", ErrRefused, n.cfg.DataDir, id.nodeID, id.manifest.GetClusterId(), n.cfg.NodeID, id.nodeID)
+		if n.cfg.NodeID != 0 && id.NodeID != n.cfg.NodeID {
+			return fmt.Errorf("%w: %s belongs to node %d of cluster %s, and this node was started as node %d: start it as node %d, or use another directory", ErrRefused, n.cfg.DataDir, id.NodeID, id.Manifest.GetClusterId(), n.cfg.NodeID, id.NodeID)
 		}
-		if id.active {
+		if id.Active {
 			return n.checkPeersAgree(ctx, id)
 		}
 	} else if n.cfg.Bootstrap {
@@ -135,7 +113,7 @@ func (n *Node) joinCluster(ctx context.Context) error {
 			return err
 		}
 	}
-	if id := n.identity.Load(); id != nil && id.leading {
+	if id := n.identity.Load(); id != nil && id.Coordinator {
 		return n.activateAll(ctx, id)
 	}
 	return n.awaitActivation(ctx)
@@ -157,18 +135,18 @@ func (n *Node) draw(ctx context.Context) error {
 		}
 		grows = grows && r.GetProtocol() >= registryProtocol
 	}
-	id := &identity{manifest: drawManifest(n.cfg, grows), nodeID: n.cfg.NodeID, leading: true}
-	if err := n.dir.saveIdentity(id); err != nil {
+	id := &datadir.Identity{Manifest: drawManifest(n.cfg, grows), NodeID: n.cfg.NodeID, Coordinator: true}
+	if err := n.dir.SaveIdentity(id); err != nil {
 		return err
 	}
 	n.identity.Store(id)
-	n.log.Info("drew a new cluster", "cluster", id.manifest.GetClusterId(), "nodes", len(id.manifest.GetNodes()), "shards", id.manifest.GetShards(), "replication", id.manifest.GetReplication(), "wanted replication", n.cfg.Replication)
-	if nodes := len(id.manifest.GetNodes()); nodes > 1 && id.manifest.GetReplication() < n.cfg.Replication {
+	n.log.Info("drew a new cluster", "cluster", id.Manifest.GetClusterId(), "nodes", len(id.Manifest.GetNodes()), "shards", id.Manifest.GetShards(), "replication", id.Manifest.GetReplication(), "wanted replication", n.cfg.Replication)
+	if nodes := len(id.Manifest.GetNodes()); nodes > 1 && id.Manifest.GetReplication() < n.cfg.Replication {
 		until := "until more nodes join"
 		if !grows {
 			until = "for good, since a version on one of the nodes does not know that it may become more"
 		}
-		n.log.Warn("these nodes are too few for the replicas that are wanted of each shard, so there are fewer "+until, "nodes", nodes, "wanted", n.cfg.Replication, "possible", id.manifest.GetReplication())
+		n.log.Warn("these nodes are too few for the replicas that are wanted of each shard, so there are fewer "+until, "nodes", nodes, "wanted", n.cfg.Replication, "possible", id.Manifest.GetReplication())
 	}
 	return nil
 }
@@ -250,9 +228,9 @@ func (n *Node) hello(ctx context.Context, p PeerConfig) (*kvdv1.HelloResponse, e
 }
 
 // activateAll carries out both phases; it may be repeated after a crash.
-func (n *Node) activateAll(ctx context.Context, id *identity) error {
-	others := func(f func(kvdv1.PeerClient, *kvdv1.ManifestNode) error) error {
-		for _, m := range id.manifest.GetNodes() {
+func (n *Node) activateAll(ctx context.Context, id *datadir.Identity) error {
+	others := func(f func(kvdv1.PeerClient, *kvdv1.NodeRecord) error) error {
+		for _, m := range id.Manifest.GetNodes() {
 			if m.GetNodeId() == n.id() {
 				continue
 			}
@@ -262,9 +240,9 @@ func (n *Node) activateAll(ctx context.Context, id *identity) error {
 		}
 		return nil
 	}
-	if !id.active {
-		err := others(func(c kvdv1.PeerClient, m *kvdv1.ManifestNode) error {
-			_, err := c.Adopt(ctx, &kvdv1.AdoptRequest{Manifest: id.manifest, NodeId: m.GetNodeId()})
+	if !id.Active {
+		err := others(func(c kvdv1.PeerClient, m *kvdv1.NodeRecord) error {
+			_, err := c.Adopt(ctx, &kvdv1.AdoptRequest{Manifest: id.Manifest, NodeId: m.GetNodeId()})
 			return err
 		})
 		if err != nil {
@@ -274,14 +252,14 @@ func (n *Node) activateAll(ctx context.Context, id *identity) error {
 			return err
 		}
 	}
-	return others(func(c kvdv1.PeerClient, m *kvdv1.ManifestNode) error {
-		_, err := c.Activate(ctx, &kvdv1.ActivateRequest{ClusterId: id.manifest.GetClusterId()})
+	return others(func(c kvdv1.PeerClient, m *kvdv1.NodeRecord) error {
+		_, err := c.Activate(ctx, &kvdv1.ActivateRequest{ClusterId: id.Manifest.GetClusterId()})
 		return err
 	})
 }
 
 // untilDone repeats f on one peer until it succeeds, is refused, or ctx ends.
-func (n *Node) untilDone(ctx context.Context, m *kvdv1.ManifestNode, f func(kvdv1.PeerClient, *kvdv1.ManifestNode) error) error {
+func (n *Node) untilDone(ctx context.Context, m *kvdv1.NodeRecord, f func(kvdv1.PeerClient, *kvdv1.NodeRecord) error) error {
 	for {
 		conn, err := n.peers.conn(m.GetAddress())
 		if err == nil {
@@ -293,7 +271,7 @@ func (n *Node) untilDone(ctx context.Context, m *kvdv1.ManifestNode, f func(kvdv
 		case status.Code(err) == codes.FailedPrecondition:
 			return fmt.Errorf("%w: node %d at %s: %s", ErrRefused, m.GetNodeId(), m.GetAddress(), status.Convert(err).Message())
 		case ctx.Err() != nil:
-			return fmt.Errorf("server: bootstrap of cluster %s is half done: node %d at %s does not answer (%w): start this node again when it does", n.identity.Load().manifest.GetClusterId(), m.GetNodeId(), m.GetAddress(), err)
+			return fmt.Errorf("server: bootstrap of cluster %s is half done: node %d at %s does not answer (%w): start this node again when it does", n.identity.Load().Manifest.GetClusterId(), m.GetNodeId(), m.GetAddress(), err)
 		}
 		pause(ctx, retryPause)
 	}
@@ -305,11 +283,11 @@ func (n *Node) becomeActive() error {
 	n.adoptMu.Lock()
 	defer n.adoptMu.Unlock()
 	active := *n.identity.Load()
-	if active.active {
+	if active.Active {
 		return nil
 	}
-	active.active = true
-	if err := n.dir.saveIdentity(&active); err != nil {
+	active.Active = true
+	if err := n.dir.SaveIdentity(&active); err != nil {
 		return err
 	}
 	n.identity.Store(&active)
@@ -323,7 +301,7 @@ func (n *Node) awaitActivation(ctx context.Context) error {
 	}
 	logged := time.Now()
 	for {
-		if id := n.identity.Load(); id != nil && id.active {
+		if id := n.identity.Load(); id != nil && id.Active {
 			return nil
 		}
 		if err := n.askWhetherWiped(ctx); err != nil {
@@ -369,7 +347,7 @@ func (n *Node) askWhetherWiped(ctx context.Context) error {
 		if id == nil {
 			return fmt.Errorf("%w: %s is empty, but node %d at %s already belongs to cluster %s. %s", ErrRefused, n.cfg.DataDir, p.NodeID, p.Address, r.GetSelf().GetClusterId(), wipedAdvice(n.id(), r))
 		}
-		if r.GetSelf().GetClusterId() == id.manifest.GetClusterId() && !id.active {
+		if r.GetSelf().GetClusterId() == id.Manifest.GetClusterId() && !id.Active {
 			return n.becomeActive()
 		}
 	}
@@ -379,7 +357,7 @@ func (n *Node) askWhetherWiped(ctx context.Context) error {
 // checkPeersAgree asks the peers that answer whether this node is who it takes itself
 // for. It waits only where one of them hears another boot of this node: of a process
 // that has just died, or of a twin.
-func (n *Node) checkPeersAgree(ctx context.Context, id *identity) error {
+func (n *Node) checkPeersAgree(ctx context.Context, id *datadir.Identity) error {
 	n.warnOfMoves()
 	if err := n.askAddressesToJoin(ctx, id); err != nil {
 		return err
@@ -422,7 +400,7 @@ func (n *Node) checkPeersAgree(ctx context.Context, id *identity) error {
 // nor where only the registry gives that address: somebody got it while its node is down.
 // Nobody of this cluster takes him for that node. Another node of this cluster may be where
 // one is looked for: it takes the place of one that has left, and this node is behind.
-func (n *Node) askPeers(ctx context.Context, id *identity) (heard string, sure bool, err error) {
+func (n *Node) askPeers(ctx context.Context, id *datadir.Identity) (heard string, sure bool, err error) {
 	heard, sure = n.twinAtHome(ctx, id)
 	var stranger error
 	known := false
@@ -438,7 +416,7 @@ func (n *Node) askPeers(ctx context.Context, id *identity) (heard string, sure b
 		}
 		r, err := n.hello(ctx, p)
 		if self := r.GetSelf(); errors.Is(err, ErrRefused) {
-			if self.GetClusterId() != id.manifest.GetClusterId() {
+			if self.GetClusterId() != id.Manifest.GetClusterId() {
 				strange(p, err)
 				continue
 			}
@@ -452,7 +430,7 @@ func (n *Node) askPeers(ctx context.Context, id *identity) (heard string, sure b
 		if err != nil || r.GetSelf().GetClusterId() == "" {
 			continue
 		}
-		if got, want := r.GetSelf().GetClusterId(), id.manifest.GetClusterId(); got != want {
+		if got, want := r.GetSelf().GetClusterId(), id.Manifest.GetClusterId(); got != want {
 			strange(p, fmt.Errorf("%w: %s belongs to cluster %s, but node %d at %s belongs to cluster %s: correct the peers or the directory", ErrRefused, n.cfg.DataDir, want, p.NodeID, p.Address, got))
 			continue
 		}
@@ -460,13 +438,13 @@ func (n *Node) askPeers(ctx context.Context, id *identity) (heard string, sure b
 			return "", false, fmt.Errorf("%w: %s", ErrRefused, status.Convert(err).Message())
 		}
 		n.learn(r.GetNodesIndex(), r.GetNodes())
-		if mine := findNode(r.GetNodes(), id.nodeID); mine.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
+		if mine := findNode(r.GetNodes(), id.NodeID); mine.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
 			return "", false, fmt.Errorf("%w: %s", ErrRefused, goneAdvice(mine))
 		}
 		if got := r.GetRecordedIncarnation(); got == 0 && r.GetNodesIndex() < n.directory().index {
 			continue // it has not heard of this node yet
-		} else if got != id.incarnation() {
-			return "", false, fmt.Errorf("%w: node %d at %s remembers incarnation %016x of node %d, this directory has %016x: it is a copy or a leftover; use the directory that the cluster knows", ErrRefused, p.NodeID, p.Address, got, n.id(), id.incarnation())
+		} else if got != id.Incarnation() {
+			return "", false, fmt.Errorf("%w: node %d at %s remembers incarnation %016x of node %d, this directory has %016x: it is a copy or a leftover; use the directory that the cluster knows", ErrRefused, p.NodeID, p.Address, got, n.id(), id.Incarnation())
 		}
 		known = true
 		if len(r.GetOtherBoots()) > 0 {
@@ -484,7 +462,7 @@ func (n *Node) Hello(_ context.Context, req *kvdv1.HelloRequest) (*kvdv1.HelloRe
 	r := &kvdv1.HelloResponse{Self: n.self(), Protocol: protocol, Version: n.cfg.Version}
 	if id := n.identity.Load(); id != nil {
 		n.meet(req.GetFrom(), req.GetRecord())
-		r.Active = id.active
+		r.Active = id.Active
 		r.RecordedIncarnation = n.recorded(req.GetFrom().GetNodeId())
 		r.Record = n.myRecord()
 		if d := n.directory(); d.index > 0 {
@@ -506,23 +484,23 @@ func (n *Node) Adopt(_ context.Context, req *kvdv1.AdoptRequest) (*kvdv1.AdoptRe
 	switch id := n.identity.Load(); {
 	case req.GetNodeId() != n.id():
 		return refuse("this is node %d, not node %d", n.id(), req.GetNodeId())
-	case m.GetFormat() != formatNumber:
-		return refuse("the manifest has format %d, this kvd knows %d: run the same kvd on all nodes to make a cluster", m.GetFormat(), formatNumber)
-	case id != nil && !proto.Equal(id.manifest, m):
-		return refuse("this directory already belongs to cluster %s", id.manifest.GetClusterId())
+	case m.GetFormat() != datadir.ManifestFormat:
+		return refuse("the manifest has format %d, this kvd knows %d: run the same kvd on all nodes to make a cluster", m.GetFormat(), datadir.ManifestFormat)
+	case id != nil && !proto.Equal(id.Manifest, m):
+		return refuse("this directory already belongs to cluster %s", id.Manifest.GetClusterId())
 	case id != nil:
 		return &kvdv1.AdoptResponse{}, nil
 	case n.cfg.Bootstrap:
 		return refuse("this node was told to bootstrap a cluster of its own: --bootstrap belongs to one node only")
 	}
-	if err := checkManifest(m); err != nil {
+	if err := (&datadir.Identity{Manifest: m, NodeID: n.id()}).Validate(); err != nil {
 		return refuse("the manifest can not be one: %v", err)
 	}
-	id := &identity{manifest: m, nodeID: n.id()}
-	if id.incarnation() == 0 {
+	id := &datadir.Identity{Manifest: m, NodeID: n.id()}
+	if id.Incarnation() == 0 {
 		return refuse("the manifest of cluster %s does not list node %d", m.GetClusterId(), n.id())
 	}
-	if err := n.dir.saveIdentity(id); err != nil {
+	if err := n.dir.SaveIdentity(id); err != nil {
 		return nil, status.Error(codes.Internal, err.Error())
 	}
 	n.identity.Store(id)
@@ -533,10 +511,10 @@ func (n *Node) Adopt(_ context.Context, req *kvdv1.AdoptRequest) (*kvdv1.AdoptRe
 // Activate implements kvdv1.PeerServer.
 func (n *Node) Activate(_ context.Context, req *kvdv1.ActivateRequest) (*kvdv1.ActivateResponse, error) {
 	id := n.identity.Load()
-	if id == nil || id.manifest.GetClusterId() != req.GetClusterId() {
+	if id == nil || id.Manifest.GetClusterId() != req.GetClusterId() {
 		return nil, fail(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, "this directory was never adopted into cluster %s", req.GetClusterId())
 	}
-	if !id.active {
+	if !id.Active {
 		if err := n.becomeActive(); err != nil {
 			return nil, status.Error(codes.Internal, err.Error())
 		}
@@ -552,7 +530,7 @@ func (n *Node) Activate(_ context.Context, req *kvdv1.ActivateRequest) (*kvdv1.A
 func (n *Node) self() *kvdv1.Identity {
 	s := &kvdv1.Identity{NodeId: n.id(), BootId: n.bootID, Protocol: protocol, MinProtocol: n.needs()}
 	if id := n.identity.Load(); id != nil {
-		s.ClusterId, s.Incarnation = id.manifest.GetClusterId(), id.incarnation()
+		s.ClusterId, s.Incarnation = id.Manifest.GetClusterId(), id.Incarnation()
 	}
 	return s
 }

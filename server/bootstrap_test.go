@@ -15,21 +15,22 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/datadir"
 )
 
-func writeIdentity(t testing.TB, dir string, id *identity) {
-	d, err := openDataDir(dir)
+func writeIdentity(t testing.TB, dir string, id *datadir.Identity) {
+	d, err := datadir.Open(dir)
 	require.NoError(t, err)
-	require.NoError(t, d.saveIdentity(id))
-	require.NoError(t, d.close())
+	require.NoError(t, d.SaveIdentity(id))
+	require.NoError(t, d.Close())
 }
 
-func readIdentity(t testing.TB, dir string) *identity {
-	d, err := openDataDir(dir)
+func readIdentity(t testing.TB, dir string) *datadir.Identity {
+	d, err := datadir.Open(dir)
 	require.NoError(t, err)
-	id, err := d.loadIdentity()
+	id, err := d.LoadIdentity()
 	require.NoError(t, err)
-	require.NoError(t, d.close())
+	require.NoError(t, d.Close())
 	return id
 }
 
@@ -76,7 +77,7 @@ func TestBootstrapGoesOnAfterCrash(t *testing.T) {
 			m := drawManifest(c.cfgs[0].withDefaults(), true)
 			for i, s := range states {
 				if s.there {
-					writeIdentity(t, c.cfgs[i].DataDir, &identity{manifest: m, nodeID: uint64(i + 1), active: s.active, leading: s.leading})
+					writeIdentity(t, c.cfgs[i].DataDir, &datadir.Identity{Manifest: m, NodeID: uint64(i + 1), Active: s.active, Coordinator: s.leading})
 				}
 			}
 			for i, err := range c.startAll(0, 1, 2) {
@@ -84,9 +85,9 @@ func TestBootstrapGoesOnAfterCrash(t *testing.T) {
 			}
 			for i, n := range c.nodes {
 				id := n.identity.Load()
-				require.True(t, proto.Equal(m, id.manifest))
-				require.True(t, id.active)
-				require.Equal(t, m.GetNodes()[i].GetIncarnation(), id.incarnation())
+				require.True(t, proto.Equal(m, id.Manifest))
+				require.True(t, id.Active)
+				require.Equal(t, m.GetNodes()[i].GetIncarnation(), id.Incarnation())
 			}
 			_, err := c.put("key", "value", nil)
 			require.NoError(t, err)
@@ -108,10 +109,10 @@ func TestBootstrapIsDoneOnce(t *testing.T) {
 	c.cfgs[0].Bootstrap, c.cfgs[1].Bootstrap = false, false
 	require.Equal(t, map[int]error{0: nil, 1: nil}, c.startAll(0, 1))
 	require.Equal(t, id, c.nodes[0].ClusterID())
-	require.True(t, readIdentityOf(c.nodes[1]).opened)
+	require.True(t, readIdentityOf(c.nodes[1]).Opened)
 }
 
-func readIdentityOf(n *Node) *identity { return n.identity.Load() }
+func readIdentityOf(n *Node) *datadir.Identity { return n.identity.Load() }
 
 // A node that lost its directory is told so, whether or not it was told to bootstrap:
 // under its old id it never comes back.
@@ -128,19 +129,19 @@ func TestWipedNodeIsRefused(t *testing.T) {
 		require.ErrorIs(t, err, ErrRefused)
 		require.ErrorContains(t, err, "a voter that forgets may vote twice")
 		require.ErrorContains(t, err, "leave node")
-		_, err = os.Stat(filepath.Join(c.cfgs[1].DataDir, identityFile))
+		_, err = os.Stat(filepath.Join(c.cfgs[1].DataDir, datadir.IdentityFile))
 		require.ErrorIs(t, err, os.ErrNotExist, "nothing was written")
 	}
 	// Another incarnation of the same id: a directory of a cluster that was made anew.
-	m := proto.Clone(c.nodes[0].identity.Load().manifest).(*kvdv1.Manifest)
+	m := proto.Clone(c.nodes[0].identity.Load().Manifest).(*kvdv1.Manifest)
 	m.Nodes[1].Incarnation++
-	writeIdentity(t, c.cfgs[1].DataDir, &identity{manifest: m, nodeID: 2, active: true})
+	writeIdentity(t, c.cfgs[1].DataDir, &datadir.Identity{Manifest: m, NodeID: 2, Active: true})
 	err := c.start(1)
 	require.ErrorIs(t, err, ErrRefused)
 	require.ErrorContains(t, err, "remembers incarnation")
 	// Another cluster.
 	m.ClusterId = strings.Repeat("ab", 16)
-	writeIdentity(t, c.cfgs[1].DataDir, &identity{manifest: m, nodeID: 2, active: true})
+	writeIdentity(t, c.cfgs[1].DataDir, &datadir.Identity{Manifest: m, NodeID: 2, Active: true})
 	err = c.start(1)
 	require.ErrorIs(t, err, ErrRefused)
 	require.ErrorContains(t, err, "correct the peers or the directory")
@@ -192,7 +193,7 @@ func TestTwoBootstraps(t *testing.T) {
 	require.Error(t, errs[1])
 	for i := range c.cfgs {
 		if id := readIdentity(t, c.cfgs[i].DataDir); id != nil {
-			require.False(t, id.active, "nobody votes")
+			require.False(t, id.Active, "nobody votes")
 		}
 	}
 }
@@ -214,18 +215,9 @@ func TestStartIsRefused(t *testing.T) {
 	require.ErrorContains(t, err, "is another node running there?")
 	c.stop()
 
-	path := filepath.Join(cfg.DataDir, identityFile)
+	path := filepath.Join(cfg.DataDir, datadir.IdentityFile)
 	file, err := os.ReadFile(path)
 	require.NoError(t, err)
-	resum := func(change func(id *identity)) []byte {
-		dir := t.TempDir()
-		id := readIdentity(t, cfg.DataDir)
-		change(id)
-		writeIdentity(t, dir, id)
-		b, err := os.ReadFile(filepath.Join(dir, identityFile))
-		require.NoError(t, err)
-		return b
-	}
 	for name, x := range map[string]struct {
 		change func(cfg *Config)
 		file   []byte
@@ -233,23 +225,7 @@ func TestStartIsRefused(t *testing.T) {
 		says   string
 	}{
 		"other node id":     {func(c *Config) { c.NodeID, c.Peers = 2, nil }, file, ErrRefused, "belongs to node 1"},
-		"garbage":           {nil, []byte("hello"), ErrDataDir, "not JSON"},
-		"empty":             {nil, nil, ErrDataDir, "not JSON"},
-		"half":              {nil, file[:len(file)/2], ErrDataDir, "not JSON"},
-		"edited":            {nil, []byte(strings.Replace(string(file), `"shards": 2`, `"shards": 3`, 1)), ErrDataDir, "check sum"},
-		"inactive by hand":  {nil, []byte(strings.Replace(string(file), `"active": true`, `"active": false`, 1)), ErrDataDir, "check sum"},
-		"newer":             {nil, []byte(strings.Replace(string(file), `"format": 2,`, `"format": 3,`, 1)), ErrDataDir, "has format 3, this kvd knows 2: start the newer kvd"},
-		"newer, other form": {nil, []byte(`{"format": 3, "node_id": "one", "manifest": []}`), ErrDataDir, "has format 3, this kvd knows 2: start the newer kvd"},
-		"newer manifest":    {nil, resum(func(id *identity) { id.manifest.Format = 2 }), ErrDataDir, "has format 2, this kvd knows 1: start the kvd that wrote it"},
-		"not in manifest":   {nil, resum(func(id *identity) { id.nodeID = 5 }), ErrDataDir, "node 5 is not in it"},
-		"no shards":         {nil, resum(func(id *identity) { id.manifest.Shards = 0 }), ErrDataDir, "0 shards"},
-		"short cluster id":  {nil, resum(func(id *identity) { id.manifest.ClusterId = "abc" }), ErrDataDir, "want 32 digits"},
-		"replication":       {nil, resum(func(id *identity) { id.manifest.Replication = 3 }), ErrDataDir, "replication 3 over 1 nodes"},
-		"no incarnation":    {nil, resum(func(id *identity) { id.manifest.Nodes[0].Incarnation = 0 }), ErrDataDir, "incarnation"},
 		"no bootstrap word": {func(c *Config) { c.DataDir, c.Bootstrap, c.Peers = t.TempDir(), false, nil }, file, ErrRefused, "--bootstrap"},
-		"a file":            {func(c *Config) { c.DataDir = path }, file, ErrDataDir, "can not be made"},
-		"stores of nobody":  {func(c *Config) { c.DataDir = withStore(t, "state") }, file, ErrDataDir, "not known whose"},
-		"log of nobody":     {func(c *Config) { c.DataDir = withStore(t, "log") }, file, ErrDataDir, "not known whose"},
 		"bad configuration": {func(c *Config) { c.NodeID = 0 }, file, ErrConfig, "node id 0"},
 	} {
 		cfg := cfg
@@ -266,12 +242,6 @@ func TestStartIsRefused(t *testing.T) {
 	}
 	require.NoError(t, os.WriteFile(path, file, 0o600))
 	require.NoError(t, c.start(0), "the directory is as it was")
-}
-
-func withStore(t testing.TB, name string) string {
-	dir := t.TempDir()
-	require.NoError(t, os.Mkdir(filepath.Join(dir, name), 0o700))
-	return dir
 }
 
 // A directory that lost its log, its state or both does not begin anew.
@@ -320,7 +290,7 @@ func TestAdoptAndActivateAreGuarded(t *testing.T) {
 	c := prepareCluster(t, 1)
 	require.NoError(t, c.start(0))
 	n := c.nodes[0]
-	m := n.identity.Load().manifest
+	m := n.identity.Load().Manifest
 	ctx := context.Background()
 	peer := kvdv1.NewPeerClient(c.conns[0])
 	_, err := peer.Adopt(ctx, &kvdv1.AdoptRequest{Manifest: m, NodeId: 1})
@@ -344,7 +314,9 @@ func TestAdoptAndActivateAreGuarded(t *testing.T) {
 	require.Zero(t, h.GetRecordedIncarnation())
 
 	// An empty node takes no manifest that can not be one.
-	empty := &Node{cfg: Config{NodeID: 1}.withDefaults(), dir: &dataDir{path: t.TempDir()}, log: testLogger(t)}
+	dir, err := datadir.Open(t.TempDir())
+	require.NoError(t, err)
+	empty := &Node{cfg: Config{NodeID: 1}.withDefaults(), dir: dir, log: testLogger(t)}
 	for what, spoil := range map[string]func(m *kvdv1.Manifest){
 		"shards": func(m *kvdv1.Manifest) { m.Shards = 1 << 31 }, "cluster id": func(m *kvdv1.Manifest) { m.ClusterId = "ab" },
 		"replication": func(m *kvdv1.Manifest) { m.Replication = 2 }, "nobody": func(m *kvdv1.Manifest) { m.Nodes = nil },
@@ -390,7 +362,7 @@ func TestReplicationGrowsWithNamedNodes(t *testing.T) {
 	require.Contains(t, log.String(), "too few for the replicas that are wanted of each shard, so there are fewer until more nodes join")
 	require.Contains(t, log.String(), "nodes=2 wanted=3 possible=1")
 	for _, n := range c.nodes {
-		m := n.identity.Load().manifest
+		m := n.identity.Load().Manifest
 		require.Equal(t, []uint32{1, 3}, []uint32{m.GetReplication(), m.GetTargetReplication()})
 	}
 	eventually(t, "one replica of each", func() bool {
@@ -412,7 +384,7 @@ func TestReplicationBesideOldVersion(t *testing.T) {
 		c.replaceBy(1, &kvdv1.HelloResponse{Self: &kvdv1.Identity{NodeId: 2}, Protocol: x.protocol}, func() {
 			require.Error(t, c.start(0), "who answers does not adopt")
 		})
-		m := readIdentity(t, c.cfgs[0].DataDir).manifest
+		m := readIdentity(t, c.cfgs[0].DataDir).Manifest
 		require.Equal(t, []uint32{1, x.wanted}, []uint32{m.GetReplication(), m.GetTargetReplication()})
 	}
 }
@@ -424,7 +396,7 @@ func TestDrawnReplication(t *testing.T) {
 		cfg := testConfigs(t, int(x.nodes), 1)[0]
 		cfg.Replication = x.replication
 		m := drawManifest(cfg.withDefaults(), true)
-		require.NoError(t, checkManifest(m))
+		require.NoError(t, (&datadir.Identity{Manifest: m, NodeID: 1}).Validate())
 		require.Equal(t, []uint32{x.has, x.wanted}, []uint32{m.GetReplication(), m.GetTargetReplication()}, "%+v", x)
 	}
 }

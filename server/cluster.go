@@ -22,7 +22,7 @@ func (n *Node) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.Statu
 	id := n.identity.Load()
 	r := &kvdv1.StatusResponse{NodeId: n.id(), Version: n.cfg.Version, Address: n.advertise}
 	if id != nil {
-		r.ClusterId = id.manifest.GetClusterId()
+		r.ClusterId = id.Manifest.GetClusterId()
 	}
 	if n.ready.Load() {
 		r.Members, _ = n.members()
@@ -32,23 +32,23 @@ func (n *Node) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.Statu
 	}
 	r.BootId, r.StartedUnixMs, r.ServerCpuSeconds = n.bootID, n.started.UnixMilli(), cpuSeconds()
 	if id != nil {
-		r.Incarnation = id.incarnation()
+		r.Incarnation = id.Incarnation()
 	}
 	if !n.ready.Load() {
 		return r, nil
 	}
-	r.Transports, r.ReadOnlyReason = n.export.names(), n.disk.refusal()
+	r.Transports, r.ReadOnlyReason = n.export.names(), n.disk.ReadOnlyReason()
 	r.ReadOnly = r.GetReadOnlyReason() != ""
-	r.ShardCount = id.manifest.GetShards()
-	r.Replication = uint32(n.replication(id.manifest, n.registry.able()))
-	r.TargetReplication = max(id.manifest.GetReplication(), id.manifest.GetTargetReplication())
+	r.ShardCount = id.Manifest.GetShards()
+	r.Replication = uint32(n.replication(id.Manifest, n.registry.able()))
+	r.TargetReplication = max(id.Manifest.GetReplication(), id.Manifest.GetTargetReplication())
 	a := n.arena.Stats()
 	r.Arena = &kvdv1.ArenaStatus{
 		LimitBytes: n.cfg.ArenaBytes, RegisteredBytes: a.RegisteredBytes, UsedBytes: a.UsedBytes, ObjectBytes: a.ObjectBytes,
 		IndexBytes: a.IndexBytes, Objects: a.Objects, Evictions: a.Evictions,
 	}
 	r.Shards = append(r.Shards, n.shardStatus(0, n.meta, n.host.Group(0)))
-	for number := uint32(1); number <= id.manifest.GetShards(); number++ {
+	for number := uint32(1); number <= id.Manifest.GetShards(); number++ {
 		if sh := n.shard(number); sh != nil {
 			st := n.shardStatus(number, sh.StateMachine, sh.Raft)
 			for _, sp := range sh.Spaces() {

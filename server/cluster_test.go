@@ -230,7 +230,7 @@ func TestThreeNodes(t *testing.T) {
 		g, err := c.get(string(key))
 		require.NoError(t, err)
 		require.Len(t, g.GetValue(), i*5000)
-		shard := layout.HashKey(c.nodes[0].identity.Load().manifest.GetHashSeed(), key).Shard(8)
+		shard := layout.HashKey(c.nodes[0].identity.Load().Manifest.GetHashSeed(), key).Shard(8)
 		for _, n := range c.nodes {
 			sh := n.shard(shard)
 			ctx, cancel := context.WithTimeout(context.Background(), time.Minute)

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -200,9 +201,7 @@ func (c Config) withDefaults() Config {
 }
 
 const (
-	defaultShards  = 128
-	maxShards      = 4095
-	maxReplication = 7
+	defaultShards = 128
 	// With less a shard's log would be done sooner than its snapshot.
 	minSnapshotRate = 64 << 10
 )
@@ -226,9 +225,9 @@ func (c Config) Validate() error {
 		return bad("peers are for a cluster whose nodes are all named when it is made, join is for a node that comes later: give one of them")
 	case c.DataDir == "":
 		return bad("no data directory given")
-	case c.Shards > maxShards:
-		return bad("%d shards: want 1 to %d (one control record each)", c.Shards, maxShards)
-	case c.Replication%2 == 0 || c.Replication > maxReplication:
+	case c.Shards > datadir.MaxShards:
+		return bad("%d shards: want 1 to %d (one control record each)", c.Shards, datadir.MaxShards)
+	case c.Replication%2 == 0 || c.Replication > datadir.MaxReplication:
 		return bad("replication %d: want 1, 3, 5 or 7", c.Replication)
 	case c.MaxValueBytes < 0 || c.MaxValueBytes > MaxValueLimit:
 		return bad("value limit %d bytes: want at most %d", c.MaxValueBytes, MaxValueLimit)
@@ -289,3 +288,10 @@ func (c Config) Validate() error {
 
 // MaxValueLimit is the largest settable value limit, in bytes.
 const MaxValueLimit = layout.MaxObjectSize - layout.HeaderSize - layout.MaxKeySize
+
+var (
+	// ErrLocked indicates that another process is using the data directory.
+	ErrLocked = datadir.ErrLocked
+	// ErrDataDir indicates that the data directory is inaccessible, corrupt or in an unknown format.
+	ErrDataDir = datadir.ErrInvalid
+)

@@ -12,6 +12,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/datadir"
 )
 
 // Core is a node without its surroundings: storage, memory, groups and services, but no
@@ -68,7 +69,7 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 	n.peers.dial = cfg.Dial
 	n.transport = coreTransport{n.peers, &cfg}
 	n.advertise = n.cfg.ListenAddr
-	n.identity.Store(&identity{manifest: cfg.Manifest, nodeID: cfg.NodeID, active: true, opened: cfg.Reopened})
+	n.identity.Store(&datadir.Identity{Manifest: cfg.Manifest, NodeID: cfg.NodeID, Active: true, Opened: cfg.Reopened})
 	c := &Core{n: n}
 	for _, step := range []func() error{n.openAuth, n.export.open, n.openStorage, n.openGroups} {
 		if err := step(); err != nil {

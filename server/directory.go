@@ -8,10 +8,13 @@ import (
 	"os"
 	"path/filepath"
 
+	"github.com/cockroachdb/pebble/v2/vfs"
 	"google.golang.org/protobuf/encoding/protojson"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/datadir"
 )
 
 // directory is what a node knows of the nodes of its cluster: as of an index of group 0,
@@ -39,7 +42,7 @@ func (n *Node) directory() *directory {
 	}
 	d := &directory{}
 	if id := n.identity.Load(); id != nil {
-		d.nodes = manifestNodes(id.manifest)
+		d.nodes = manifestNodes(id.Manifest)
 	}
 	return d
 }
@@ -65,7 +68,9 @@ func (n *Node) learn(index uint64, nodes []*kvdv1.NodeRecord) {
 	}
 	n.topology.stir()
 	if n.dir != nil {
-		if err := errors.Join(n.raiseFormat(), n.dir.saveDirectory(next)); err != nil {
+		n.adoptMu.Lock()
+		defer n.adoptMu.Unlock()
+		if err := saveDirectory(n.dir, next); err != nil {
 			n.log.Warn("what is known of the other nodes could not be noted", "err", err)
 		}
 	}
@@ -110,7 +115,7 @@ type directoryJSON struct {
 	Nodes []json.RawMessage `json:"nodes"`
 }
 
-func (d *dataDir) saveDirectory(known *directory) error {
+func saveDirectory(d *datadir.Dir, known *directory) error {
 	j := directoryJSON{Index: known.index}
 	for _, n := range known.nodes {
 		b, err := protojson.Marshal(n)
@@ -123,16 +128,16 @@ func (d *dataDir) saveDirectory(known *directory) error {
 	if err != nil {
 		return fmt.Errorf("server: encode the nodes: %w", err)
 	}
-	if err := writeDurably(d.path, directoryFile, append(b, '\n')); err != nil {
-		return fmt.Errorf("%w %s: write %s: %w", ErrDataDir, d.path, directoryFile, err)
+	if err := fsutil.WriteFile(vfs.Default, filepath.Join(d.Path(), directoryFile), append(b, '\n')); err != nil {
+		return fmt.Errorf("%w %s: write %s: %w", ErrDataDir, d.Path(), directoryFile, err)
 	}
 	return nil
 }
 
 // loadDirectory returns nil where there is no file. What it says is a hint, so damage
 // is an error that the caller may go on without.
-func (d *dataDir) loadDirectory() (*directory, error) {
-	path := filepath.Join(d.path, directoryFile)
+func loadDirectory(d *datadir.Dir) (*directory, error) {
+	path := filepath.Join(d.Path(), directoryFile)
 	b, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil

@@ -108,7 +108,6 @@ func TestDomainsBeforeTheRegistry(t *testing.T) {
 	})
 	for i, n := range c.nodes {
 		require.False(t, n.registry.written(), "an older version can follow node %d", i+1)
-		require.Equal(t, 1, c.formatOf(i))
 	}
 
 	const by = 0
@@ -151,7 +150,7 @@ func TestDomainsFileOfAnother(t *testing.T) {
 	require.NoError(t, os.WriteFile(path, newer, 0o600))
 	err := c.start(0)
 	require.ErrorIs(t, err, ErrDataDir)
-	require.ErrorContains(t, err, "domains.json has format 2, this kvd knows 1")
+	require.ErrorContains(t, err, "domains.json has format 2")
 	left, err := os.ReadFile(path)
 	require.NoError(t, err)
 	require.Equal(t, newer, left)

@@ -33,10 +33,10 @@ func (n *Node) upkeep(ctx context.Context) {
 			return
 		}
 		n.arena.Tick()
-		if changed, err := n.disk.look(); err != nil {
+		if changed, err := n.disk.Refresh(); err != nil {
 			n.log.Error("the disk can not be looked at", "err", err)
 		} else if changed {
-			if why := n.disk.refusal(); why != "" {
+			if why := n.disk.ReadOnlyReason(); why != "" {
 				n.log.Error("writes are refused", "reason", why)
 			} else {
 				n.log.Info("writes are taken again: the disk has room")

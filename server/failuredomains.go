@@ -10,7 +10,11 @@ import (
 	"os"
 	"path/filepath"
 
+	"github.com/cockroachdb/pebble/v2/vfs"
+
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/fsutil"
+	"github.com/kvd-io/kvd/server/internal/datadir"
 )
 
 // domainsFile keeps the failure domains in which a node was when it served last. Group 0
@@ -38,7 +42,7 @@ func (d domains) same(as domains) bool {
 // loadDomains returns nil where nothing usable is kept: what group 0 has recorded of the
 // node counts then. A file of a newer version is refused.
 func (n *Node) loadDomains() (*domains, error) {
-	path := filepath.Join(n.dir.path, domainsFile)
+	path := filepath.Join(n.dir.Path(), domainsFile)
 	b, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
@@ -46,7 +50,7 @@ func (n *Node) loadDomains() (*domains, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: read %s: %w", ErrDataDir, path, err)
 	}
-	if err := checkFormat(path, b, domainsFormat); err != nil {
+	if err := datadir.CheckFormat(path, b, domainsFormat); err != nil {
 		return nil, err
 	}
 	d := &domains{}
@@ -102,8 +106,8 @@ func (n *Node) keepDomains() error {
 	if err != nil {
 		return fmt.Errorf("server: encode failure domains: %w", err)
 	}
-	if err := writeDurably(n.dir.path, domainsFile, append(b, '\n')); err != nil {
-		return fmt.Errorf("%w %s: write %s: %w", ErrDataDir, n.dir.path, domainsFile, err)
+	if err := fsutil.WriteFile(vfs.Default, filepath.Join(n.dir.Path(), domainsFile), append(b, '\n')); err != nil {
+		return fmt.Errorf("%w %s: write %s: %w", ErrDataDir, n.dir.Path(), domainsFile, err)
 	}
 	n.kept.Store(&now)
 	return nil

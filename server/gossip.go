@@ -16,10 +16,12 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc/connectivity"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/internal/gossip"
 	"github.com/kvd-io/kvd/raft"
 )
@@ -140,7 +142,7 @@ func (n *Node) openGossip(ctx context.Context) error {
 		return nil
 	}
 	id := n.identity.Load()
-	key, secret, err := n.loadGossipKey(id.manifest.GetClusterId())
+	key, secret, err := n.loadGossipKey(id.Manifest.GetClusterId())
 	if err != nil {
 		return err
 	}
@@ -159,7 +161,7 @@ func (n *Node) openGossip(ctx context.Context) error {
 	zone, rack, host := n.domains()
 	there := make(chan struct{}) // closed when gs.g is: others may be heard before that
 	gs.g, err = gossip.Start(gossip.Config{
-		ClusterID: id.manifest.GetClusterId(), NodeID: id.nodeID, Incarnation: id.incarnation(), Generation: kept.Generation, Key: key,
+		ClusterID: id.Manifest.GetClusterId(), NodeID: id.NodeID, Incarnation: id.Incarnation(), Generation: kept.Generation, Key: key,
 		ListenAddr: n.cfg.Gossip.Listen, AdvertiseAddr: advertise,
 		Meta:   gossip.Meta{Address: n.advertise, Zone: zone, Rack: rack, Host: host, Version: n.cfg.Version, Transports: n.export.names()},
 		Seeds:  func(ctx context.Context) []string { return slices.Concat(kept.Seen, n.askContacts(ctx)) },
@@ -260,7 +262,7 @@ func (gs *gossiper) save(kept gossipJSON) error {
 	if err != nil {
 		return err
 	}
-	return writeDurably(filepath.Dir(gs.remedy), gossipFile, append(b, '\n'))
+	return fsutil.WriteFile(vfs.Default, filepath.Join(filepath.Dir(gs.remedy), gossipFile), append(b, '\n'))
 }
 
 // joinOthers looks for the others at the start, a few times in short order: all nodes may

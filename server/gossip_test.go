@@ -15,6 +15,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/gossip"
+	"github.com/kvd-io/kvd/server/internal/datadir"
 )
 
 const (
@@ -208,7 +209,7 @@ func TestGossipNotTheRecorded(t *testing.T) {
 		require.NoError(t, err)
 		return g
 	}
-	start(1, n.identity.Load().incarnation()+1)
+	start(1, n.identity.Load().Incarnation()+1)
 	eventually(t, "it is refused", func() bool { return n.gossip.Load().g.Stats().RefusedMember > 0 })
 	require.Empty(t, n.gossip.Load().g.Members())
 	start(2, 77) // a node that joins may be heard before it is recorded
@@ -326,7 +327,7 @@ func TestJoinWithAnotherGossipKey(t *testing.T) {
 			require.ErrorContains(t, err, x.says)
 			require.ErrorContains(t, err, "Nothing was changed")
 			require.False(t, c.nodes[0].registry.written())
-			_, err = os.Stat(filepath.Join(c.cfgs[by].DataDir, identityFile))
+			_, err = os.Stat(filepath.Join(c.cfgs[by].DataDir, datadir.IdentityFile))
 			require.ErrorIs(t, err, os.ErrNotExist)
 			c.cfgs[by].Gossip = GossipConfig{}
 			require.NoError(t, c.start(by), "a node need not gossip")

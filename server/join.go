@@ -4,13 +4,17 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"net"
 	"net/netip"
+	"os"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
 	"time"
 
+	"github.com/cockroachdb/pebble/v2/vfs"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
@@ -18,6 +22,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/fsutil"
+	"github.com/kvd-io/kvd/server/internal/datadir"
 )
 
 // DefaultPort is that of an address to join that has none.
@@ -87,7 +93,7 @@ func (n *Node) myRecord() *kvdv1.NodeRecord {
 	r := &kvdv1.NodeRecord{Address: n.advertise, Version: n.cfg.Version}
 	r.Zone, r.Rack, r.Host = n.domains()
 	if id := n.identity.Load(); id != nil {
-		r.NodeId, r.Incarnation = id.nodeID, id.incarnation()
+		r.NodeId, r.Incarnation = id.NodeID, id.Incarnation()
 	}
 	return r
 }
@@ -127,7 +133,7 @@ func (n *Node) tryOut(ctx context.Context) error {
 func (n *Node) join(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, n.cfg.BootstrapTimeout)
 	defer cancel()
-	inc, err := n.dir.joiningAs()
+	inc, err := joiningAs(n.dir)
 	if err != nil {
 		return err
 	}
@@ -196,7 +202,7 @@ func (n *Node) askToJoin(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.Jo
 // those that it knew may all be gone. Who does not answer is left out. A node of another
 // cluster may have the address of one that is gone; where only such answer, the addresses
 // or the directory were mistaken.
-func (n *Node) askAddressesToJoin(ctx context.Context, id *identity) error {
+func (n *Node) askAddressesToJoin(ctx context.Context, id *datadir.Identity) error {
 	if len(n.cfg.Join) == 0 {
 		return nil
 	}
@@ -218,7 +224,7 @@ func (n *Node) askAddressesToJoin(ctx context.Context, id *identity) error {
 			ours = true
 			continue
 		}
-		if got, want := r.GetSelf().GetClusterId(), id.manifest.GetClusterId(); got != want {
+		if got, want := r.GetSelf().GetClusterId(), id.Manifest.GetClusterId(); got != want {
 			foreign = fmt.Errorf("%w: %s belongs to cluster %s, but %s belongs to cluster %s: correct the addresses to join or the directory", ErrRefused, n.cfg.DataDir, want, t.address, got)
 			continue
 		}
@@ -235,33 +241,33 @@ func (n *Node) askAddressesToJoin(ctx context.Context, id *identity) error {
 
 func (n *Node) acceptJoin(resp *kvdv1.JoinResponse, inc uint64) error {
 	m := resp.GetManifest()
-	id := &identity{manifest: m, nodeID: resp.GetNodeId(), joined: inc, active: true}
+	id := &datadir.Identity{Manifest: m, NodeID: resp.GetNodeId(), Joined: inc, Active: true}
 	switch {
-	case m.GetFormat() != formatNumber:
-		return fmt.Errorf("%w to join: the cluster's manifest has format %d, this kvd knows %d: start the kvd that the others run", ErrRefused, m.GetFormat(), formatNumber)
-	case checkManifest(m) != nil:
-		return fmt.Errorf("%w to join: the cluster's manifest can not be one: %w", ErrRefused, checkManifest(m))
-	case id.nodeID == 0 || id.recorded(id.nodeID) != 0 || findNode(resp.GetNodes(), id.nodeID).GetIncarnation() != inc:
-		return fmt.Errorf("%w to join: the answer gives this node id %d, but does not list it with incarnation %016x", ErrRefused, id.nodeID, inc)
+	case m.GetFormat() != datadir.ManifestFormat:
+		return fmt.Errorf("%w to join: the cluster's manifest has format %d, this kvd knows %d: start the kvd that the others run", ErrRefused, m.GetFormat(), datadir.ManifestFormat)
+	case id.Validate() != nil:
+		return fmt.Errorf("%w to join: the cluster's manifest can not be one: %w", ErrRefused, id.Validate())
+	case id.NodeID == 0 || findNode(resp.GetNodes(), id.NodeID).GetIncarnation() != inc:
+		return fmt.Errorf("%w to join: the answer gives this node id %d, but does not list it with incarnation %016x", ErrRefused, id.NodeID, inc)
 	}
 	// Who this node is is written last: from then on it is a member.
 	known := &directory{resp.GetNodesIndex(), resp.GetNodes()}
-	if err := n.dir.saveDirectory(known); err != nil {
+	if err := saveDirectory(n.dir, known); err != nil {
 		return err
 	}
-	if err := n.dir.saveIdentity(id); err != nil {
+	if err := n.dir.SaveIdentity(id); err != nil {
 		return err
 	}
-	n.dir.joinedNow()
+	joinedNow(n.dir)
 	n.known.Store(known)
 	n.identity.Store(id)
-	n.log.Info("joined a cluster", "cluster", m.GetClusterId(), "node", id.nodeID)
+	n.log.Info("joined a cluster", "cluster", m.GetClusterId(), "node", id.NodeID)
 	return nil
 }
 
 // awaitRegistry returns once a node that joined holds group 0, which its leader brings.
 func (n *Node) awaitRegistry(ctx context.Context) error {
-	if n.identity.Load().joined == 0 {
+	if n.identity.Load().Joined == 0 {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, n.cfg.BootstrapTimeout)
@@ -360,7 +366,7 @@ func (n *Node) joinHere(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.Joi
 		n.log.Warn("a node joins that does not gossip, as this one does: give it gossip-listen, and the gossip-key-file that the others have", "member", r.node.GetNodeId(), "address", r.node.GetAddress())
 	}
 	d := n.directory()
-	return &kvdv1.JoinResponse{Manifest: n.identity.Load().manifest, NodeId: r.node.GetNodeId(), Nodes: d.nodes, NodesIndex: d.index}, nil
+	return &kvdv1.JoinResponse{Manifest: n.identity.Load().Manifest, NodeId: r.node.GetNodeId(), Nodes: d.nodes, NodesIndex: d.index}, nil
 }
 
 // reachesJoiner looks whether it is this joiner that answers at its address, before an id
@@ -504,3 +510,30 @@ func isForwarded(ctx context.Context) bool {
 	in, _ := metadata.FromIncomingContext(ctx)
 	return len(in.Get(forwardedKey)) > 0
 }
+
+const joinFile = "joining"
+
+// joiningAs returns the incarnation under which this directory asks for its id: the same
+// one until it has it, so that a start that was cut off costs no id.
+func joiningAs(d *datadir.Dir) (uint64, error) {
+	path := filepath.Join(d.Path(), joinFile)
+	b, err := os.ReadFile(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		inc := randomID()
+		if err := fsutil.WriteFile(vfs.Default, filepath.Join(d.Path(), joinFile), fmt.Appendf(nil, "%016x\n", inc)); err != nil {
+			return 0, fmt.Errorf("%w %s: write %s: %w", ErrDataDir, d.Path(), joinFile, err)
+		}
+		return inc, nil
+	}
+	if err != nil {
+		return 0, fmt.Errorf("%w: read %s: %w", ErrDataDir, path, err)
+	}
+	inc, err := strconv.ParseUint(strings.TrimSpace(string(b)), 16, 64)
+	if err != nil || inc == 0 {
+		return 0, fmt.Errorf("%w: %s is damaged: this node has no id yet, so empty the directory and join again", ErrDataDir, path)
+	}
+	return inc, nil
+}
+
+// joinedNow forgets it; a file that stays means nothing.
+func joinedNow(d *datadir.Dir) { _ = os.Remove(filepath.Join(d.Path(), joinFile)) }

@@ -2,7 +2,6 @@ package server
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
@@ -16,6 +15,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
+	"github.com/kvd-io/kvd/server/internal/datadir"
 )
 
 // grow prepares one more node that joins by the addresses.
@@ -124,7 +124,6 @@ func TestStaticClusterGrows(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 3, 2)
 	require.False(t, c.nodes[0].registry.written())
-	require.Equal(t, 1, c.formatOf(0), "an older version may take over")
 	by := c.grow(c.nodes[1].Address(), c.nodes[2].Address())
 	require.NoError(t, c.start(by))
 	require.Equal(t, uint64(4), c.nodes[by].id())
@@ -133,22 +132,9 @@ func TestStaticClusterGrows(t *testing.T) {
 	for i, m := range c.members(0).GetMembers()[:3] {
 		require.Equal(t, c.cfgs[i].ListenAddr, m.GetNode().GetAddress())
 	}
-	for i := range c.nodes {
-		require.Equal(t, 2, c.formatOf(i), "an older version would not know node 4")
-	}
 	c.stopNode(0)
 	require.NoError(t, c.start(0))
 	require.NotNil(t, c.nodes[0].directory().find(4))
-	require.Equal(t, 2, c.formatOf(0))
-}
-
-// formatOf is what the file of a node's identity says.
-func (c *testCluster) formatOf(i int) int {
-	b, err := os.ReadFile(filepath.Join(c.cfgs[i].DataDir, identityFile))
-	require.NoError(c.t, err)
-	var j identityJSON
-	require.NoError(c.t, json.Unmarshal(b, &j))
-	return j.Format
 }
 
 // A node that moves to another address tells the cluster.
@@ -213,7 +199,7 @@ func TestJoinIsRefused(t *testing.T) {
 		err := c.start(by)
 		require.ErrorIs(t, err, x.is, name)
 		require.ErrorContains(t, err, x.says, name)
-		_, err = os.Stat(filepath.Join(c.cfgs[by].DataDir, identityFile))
+		_, err = os.Stat(filepath.Join(c.cfgs[by].DataDir, datadir.IdentityFile))
 		require.ErrorIs(t, err, os.ErrNotExist, name)
 		require.False(t, c.nodes[0].registry.written(), name)
 	}
@@ -255,11 +241,11 @@ func TestJoinGoesOnAfterCrash(t *testing.T) {
 	t.Parallel()
 	c := startAlone(t, 1)
 	by := c.grow(c.nodes[0].Address())
-	d, err := openDataDir(c.cfgs[by].DataDir)
+	d, err := datadir.Open(c.cfgs[by].DataDir)
 	require.NoError(t, err)
-	inc, err := d.joiningAs()
+	inc, err := joiningAs(d)
 	require.NoError(t, err)
-	require.NoError(t, d.close())
+	require.NoError(t, d.Close())
 	r, err := c.nodes[0].proposeNode(testContext(t), joinOp(inc, c.cfgs[by].ListenAddr))
 	require.NoError(t, err)
 	require.Equal(t, uint64(2), r.node.GetNodeId())
@@ -268,11 +254,11 @@ func TestJoinGoesOnAfterCrash(t *testing.T) {
 
 	// One whose id was burnt meanwhile is told so.
 	again := c.grow(c.nodes[0].Address())
-	d, err = openDataDir(c.cfgs[again].DataDir)
+	d, err = datadir.Open(c.cfgs[again].DataDir)
 	require.NoError(t, err)
-	inc, err = d.joiningAs()
+	inc, err = joiningAs(d)
 	require.NoError(t, err)
-	require.NoError(t, d.close())
+	require.NoError(t, d.Close())
 	for _, op := range []*kvdv1.NodeOp{joinOp(inc, "127.0.0.1:1"), moveOp(3, isDecommissioned), moveOp(3, isGone)} {
 		_, err = c.nodes[0].proposeNode(testContext(t), op)
 		require.NoError(t, err)
@@ -288,16 +274,16 @@ func TestCopyOfJoiningDirectory(t *testing.T) {
 	t.Parallel()
 	c := startAlone(t, 1)
 	by, twin := c.grow(c.nodes[0].Address()), c.grow(c.nodes[0].Address())
-	d, err := openDataDir(c.cfgs[by].DataDir)
+	d, err := datadir.Open(c.cfgs[by].DataDir)
 	require.NoError(t, err)
-	inc, err := d.joiningAs()
-	require.NoError(t, errors.Join(err, d.close()))
+	inc, err := joiningAs(d)
+	require.NoError(t, errors.Join(err, d.Close()))
 	require.NoError(t, os.WriteFile(filepath.Join(c.cfgs[twin].DataDir, joinFile), fmt.Appendf(nil, "%016x\n", inc), 0o600))
 	require.NoError(t, c.start(by))
 	err = c.start(twin)
 	require.ErrorIs(t, err, ErrRefused)
 	require.ErrorContains(t, err, "node 2 runs already (it answers at "+c.nodes[by].Address()+"): the directory of the one at "+c.cfgs[twin].ListenAddr+" is a copy, or the other process must be stopped first")
-	require.NoFileExists(t, filepath.Join(c.cfgs[twin].DataDir, identityFile))
+	require.NoFileExists(t, filepath.Join(c.cfgs[twin].DataDir, datadir.IdentityFile))
 	require.Len(t, c.members(0).GetMembers(), 2)
 }
 
@@ -426,7 +412,7 @@ func TestGoneNodeIsRefused(t *testing.T) {
 		_, err := c.nodes[0].proposeNode(testContext(t), moveOp(2, to))
 		require.NoError(t, err)
 	}
-	err := c.nodes[0].checkPeer(from, c.nodes[0].identity.Load().incarnation())
+	err := c.nodes[0].checkPeer(from, c.nodes[0].identity.Load().Incarnation())
 	require.ErrorContains(t, err, "its id is never used again")
 	err = c.start(by)
 	require.ErrorIs(t, err, ErrRefused)
@@ -500,10 +486,10 @@ func TestJoinElsewhereAfterCrash(t *testing.T) {
 	t.Parallel()
 	c := startAlone(t, 1)
 	by := c.grow(c.nodes[0].Address())
-	d, err := openDataDir(c.cfgs[by].DataDir)
+	d, err := datadir.Open(c.cfgs[by].DataDir)
 	require.NoError(t, err)
-	inc, err := d.joiningAs()
-	require.NoError(t, errors.Join(err, d.close()))
+	inc, err := joiningAs(d)
+	require.NoError(t, errors.Join(err, d.Close()))
 	r, err := c.nodes[0].proposeNode(testContext(t), joinOp(inc, freeAddrs(t, 1)[0]))
 	require.NoError(t, err)
 	require.Equal(t, uint64(2), r.node.GetNodeId())

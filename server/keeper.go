@@ -67,7 +67,7 @@ func (n *Node) keep(ctx context.Context) {
 			return
 		}
 		now := n.cfg.Clock.Now()
-		if !n.registry.written() && n.disk.low.Load() && alone.due(now) && !n.leadNothing(ctx) {
+		if !n.registry.written() && n.disk.Low() && alone.due(now) && !n.leadNothing(ctx) {
 			alone.next = now.Add(keepRest)
 		}
 		switch {
@@ -254,7 +254,7 @@ func (n *Node) letGo(ctx context.Context, facts map[uint32]*shardFacts) error {
 			continue
 		}
 		empty := true
-		for number := uint32(1); number <= n.identity.Load().manifest.GetShards(); number++ {
+		for number := uint32(1); number <= n.identity.Load().Manifest.GetShards(); number++ {
 			// Who leads it knows where it is: the others may have missed that it went back.
 			empty = empty && facts[number] != nil && facts[number].leader != 0 && !n.mayHold(number, facts[number], id)
 		}
@@ -374,7 +374,7 @@ func settled(wish []uint64, at *kvdv1.ShardReport) bool {
 // clusterNow is the cluster as placement is to see it: shards that are moving count as
 // if they had arrived. moving are those.
 func (n *Node) clusterNow(k *keeper, facts map[uint32]*shardFacts) (placement.Cluster, map[uint32]bool) {
-	m := n.identity.Load().manifest
+	m := n.identity.Load().Manifest
 	var c placement.Cluster
 	now := n.cfg.Clock.Now()
 	k.leadersOnly = map[uint64]bool{}
@@ -572,8 +572,8 @@ func (n *Node) GetReplicaStats(_ context.Context, req *kvdv1.GetReplicaStatsRequ
 
 func (n *Node) loadHere() *kvdv1.GetReplicaStatsResponse {
 	// Who stops takes no writes either: what it has just handed over must not come back.
-	r := &kvdv1.GetReplicaStatsResponse{Self: n.self(), ReadOnly: n.disk.refusal() != "" || n.writes.isClosed(), LowDisk: n.disk.low.Load()}
-	if room := n.disk.room(); n.arena.RecordsLeft() == 0 {
+	r := &kvdv1.GetReplicaStatsResponse{Self: n.self(), ReadOnly: n.disk.ReadOnlyReason() != "" || n.writes.isClosed(), LowDisk: n.disk.Low()}
+	if room := n.disk.Available(); n.arena.RecordsLeft() == 0 {
 		r.AvailableBytes = new(uint64(0))
 	} else if room < maxRoom {
 		r.AvailableBytes = &room

@@ -26,7 +26,7 @@ const (
 
 // replica finds the shard of a key and this node's replica of it.
 func (n *Node) replica(key []byte) (*replica.Replica, *raft.Group, error) {
-	m := n.identity.Load().manifest
+	m := n.identity.Load().Manifest
 	return n.replicaOf(layout.HashKey(m.GetHashSeed(), key).Shard(m.GetShards()))
 }
 
@@ -192,10 +192,10 @@ func (n *Node) checkWrite(ctx context.Context, namespace uint32, key []byte, p *
 // checkRoom refuses writes where the disk is full, if this node leads the group. Another is
 // told who does instead: that one may have room. deletes: it is a delete, or what one needs.
 func (n *Node) checkRoom(g *raft.Group, deletes bool) error {
-	if deletes && !n.disk.tight.Load() {
+	if deletes && !n.disk.Critical() {
 		return nil
 	}
-	if why := n.disk.refusal(); why != "" && g.Status().Leading {
+	if why := n.disk.ReadOnlyReason(); why != "" && g.Status().Leading {
 		return failDetail(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_READ_ONLY, RetryAfterMs: 1000}, "%s", why)
 	}
 	return nil

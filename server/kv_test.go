@@ -32,7 +32,7 @@ func testContext(t testing.TB) context.Context {
 }
 
 func (c *testCluster) shardOf(key []byte) uint32 {
-	m := c.nodes[0].identity.Load().manifest
+	m := c.nodes[0].identity.Load().Manifest
 	return layout.HashKey(m.GetHashSeed(), key).Shard(m.GetShards())
 }
 
@@ -69,6 +69,7 @@ func (c *testCluster) leaderOf(shard uint32) (leader int) {
 func TestReasons(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 3, 4, func(cfg *Config) {
+		withRoom(cfg, 1<<40)
 		cfg.MaxValueBytes = 1000
 		cfg.Clock = ticking{clock.System, clock.NewManual(time.Now())} // no upkeep: it would find room on the disks
 	})
@@ -137,11 +138,8 @@ func TestReasons(t *testing.T) {
 		requireReason(t, err, kvdv1.ErrorDetail_REASON_NO_REPLICA)
 	})
 	t.Run("read only", func(t *testing.T) {
-		why := "full"
 		for _, n := range c.nodes { // all: who has room would lead
-			n.disk.refusing.Store(&why)
-			n.disk.tight.Store(true)
-			defer func() { n.disk.refusing.Store(nil); n.disk.tight.Store(false) }()
+			fillDisk(t, n)
 		}
 		_, err := at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key})
 		require.NotZero(t, requireReason(t, err, kvdv1.ErrorDetail_REASON_READ_ONLY).GetRetryAfterMs())
@@ -154,9 +152,7 @@ func TestReasons(t *testing.T) {
 		require.Equal(t, "value", string(g.GetValue()))
 	})
 	t.Run("read only where another leads", func(t *testing.T) {
-		why := "full"
-		c.nodes[follower].disk.refusing.Store(&why)
-		defer c.nodes[follower].disk.refusing.Store(nil)
+		fillDisk(t, c.nodes[follower])
 		at := kvdv1.NewKVClient(c.conns[follower])
 		_, err := at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key})
 		require.Equal(t, c.nodes[leader].id(), requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER).GetLeaderNode())

@@ -286,7 +286,7 @@ func (c *nodeCollector) Collect(ch chan<- prometheus.Metric) {
 		gauge(c.regions, float64(r.refused), name, "refused")
 	}
 	c.collectRails(gauge, count)
-	gauge(c.readOnly, flag(n.disk.refusal() != ""))
+	gauge(c.readOnly, flag(n.disk.ReadOnlyReason() != ""))
 	em := n.engine.Metrics()
 	gauge(c.logBytes, float64(em.LogBytes))
 	gauge(c.stateBytes, float64(em.StateBytes))

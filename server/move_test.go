@@ -229,7 +229,7 @@ func TestGrowUnderLoad(t *testing.T) {
 	eventually(t, "the load goes on", func() bool { return l.ops.Load() > before+20 || l.fault.Load() != nil })
 	l.end()
 	for key, value := range l.wrote {
-		number := layout.HashKey(c.nodes[0].identity.Load().manifest.GetHashSeed(), []byte(key)).Shard(shards)
+		number := layout.HashKey(c.nodes[0].identity.Load().Manifest.GetHashSeed(), []byte(key)).Shard(shards)
 		g, err := c.get(key)
 		require.NoError(t, err)
 		for _, n := range c.nodes {
@@ -323,7 +323,7 @@ func (c *testCluster) move(id uint64, to kvdv1.NodeState) {
 func (c *testCluster) keyOf(number, shards uint32) string {
 	for i := 0; ; i++ {
 		key := fmt.Sprintf("key-%d", i)
-		if layout.HashKey(c.nodes[0].identity.Load().manifest.GetHashSeed(), []byte(key)).Shard(shards) == number {
+		if layout.HashKey(c.nodes[0].identity.Load().Manifest.GetHashSeed(), []byte(key)).Shard(shards) == number {
 			return key
 		}
 	}
@@ -346,13 +346,10 @@ func TestReplicaStoresAfterCrash(t *testing.T) {
 	require.NotZero(t, term)
 	for _, at := range []replicaState{replicaLeaving, replicaMaking} {
 		c.stopNode(0)
-		d, err := openDataDir(c.cfgs[0].DataDir)
-		require.NoError(t, err)
-		require.NoError(t, d.saveReplicas(map[uint32]replicaState{1: replicaOpen, 2: at, 3: replicaOpen}))
-		require.NoError(t, d.close())
+		require.NoError(t, n.replicaList().saveReplicas(map[uint32]replicaState{1: replicaOpen, 2: at, 3: replicaOpen}))
 		require.NoError(t, c.start(0))
 		n = c.nodes[0]
-		noted, err := n.dir.loadReplicas()
+		noted, err := n.replicaList().loadReplicas()
 		require.NoError(t, err)
 		log, err := n.engine.OpenLog(2)
 		require.NoError(t, err)

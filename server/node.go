@@ -21,6 +21,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/storage/arena"
@@ -40,8 +41,8 @@ type Node struct {
 	started   time.Time
 	advertise string
 
-	dir       *dataDir
-	identity  atomic.Pointer[identity]
+	dir       *datadir.Dir
+	identity  atomic.Pointer[datadir.Identity]
 	adoptMu   sync.Mutex // held by who writes the identity
 	activated chan struct{}
 	stopOnce  sync.Once
@@ -68,7 +69,7 @@ type Node struct {
 	sessions   *sessions
 	auth       auth
 	tokens     *tokens
-	disk       *diskWatch
+	disk       *datadir.DiskMonitor
 	leaders    *leaderNews
 	topology   *topology
 	metrics    *metrics
@@ -135,7 +136,7 @@ func newNode(cfg Config, bootID uint64) *Node {
 		activated: make(chan struct{}, 1), calls: newGate(), writes: newGate(), load: newLoad(defaultLoadLimits), strangers: newLoad(strangerLimits), stopping: make(chan struct{}), deaf: make(chan struct{}), fatal: make(chan error, 1),
 		stewardWake: make(chan struct{}, 1), moving: make(chan struct{}, 1), moverWake: make(chan struct{}, 1),
 		sessions: newSessions(), metrics: newMetrics(), leaders: newLeaderNews(), topology: newTopology(),
-		disk: newDiskWatch(cfg.FS, cfg.DataDir, cfg.MinFreeDisk),
+		disk: datadir.NewDiskMonitor(cfg.FS, cfg.DataDir, cfg.MinFreeDisk),
 	}
 	n.bgCtx, n.bgCancel = context.WithCancel(context.Background())
 	throttled := func(d time.Duration) { n.metrics.snapshotThrottled.Add(d.Seconds()) }
@@ -152,13 +153,13 @@ func (n *Node) start(ctx context.Context) (err error) {
 		return err
 	}
 	// The lock comes before everything that could serve this directory's memory.
-	if n.dir, err = openDataDir(n.cfg.DataDir); err != nil {
+	if n.dir, err = datadir.Open(n.cfg.DataDir); err != nil {
 		return err
 	}
-	if err := n.fence(ctx, time.Now()); err != nil {
+	if err := n.dir.Fence(ctx, n.cfg.FenceDelay, n.log); err != nil {
 		return err
 	}
-	id, err := n.dir.loadIdentity()
+	id, err := n.dir.LoadIdentity()
 	if err != nil {
 		return err
 	}
@@ -168,7 +169,7 @@ func (n *Node) start(ctx context.Context) (err error) {
 	if id != nil {
 		n.identity.Store(id)
 		// The default is nobody's wish.
-		if have := id.manifest.GetShards(); have != n.cfg.Shards && n.cfg.Shards != defaultShards {
+		if have := id.Manifest.GetShards(); have != n.cfg.Shards && n.cfg.Shards != defaultShards {
 			n.log.Warn("the number of shards was fixed when the cluster was made; the configured one means nothing", "shards", have, "configured", n.cfg.Shards)
 		}
 	}
@@ -213,7 +214,7 @@ func (n *Node) start(ctx context.Context) (err error) {
 		return err
 	}
 	n.metrics.registry.MustRegister(newNodeCollector(n))
-	if _, err := n.disk.look(); err != nil {
+	if _, err := n.disk.Refresh(); err != nil {
 		return err
 	}
 	n.hosting.Store(true)
@@ -222,7 +223,7 @@ func (n *Node) start(ctx context.Context) (err error) {
 	if mine := n.directory().find(n.id()); mine.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
 		return fmt.Errorf("%w: %s", ErrRefused, goneAdvice(mine))
 	}
-	if n.identity.Load().joined == 0 {
+	if n.identity.Load().Joined == 0 {
 		n.ready.Store(true)
 	}
 	n.host.Start()
@@ -243,7 +244,7 @@ func (n *Node) start(ctx context.Context) (err error) {
 	if n.cfg.Gossip.Listen == "" {
 		n.background(n.warnOfSilence)
 	}
-	n.log.Info("node serves", "cluster", n.identity.Load().manifest.GetClusterId(), "node", n.id(), "boot", fmt.Sprintf("%016x", n.bootID),
+	n.log.Info("node serves", "cluster", n.identity.Load().Manifest.GetClusterId(), "node", n.id(), "boot", fmt.Sprintf("%016x", n.bootID),
 		"address", n.advertise, "transports", n.export.names(), "shards", len(n.localShards()))
 	return nil
 }
@@ -251,7 +252,7 @@ func (n *Node) start(ctx context.Context) (err error) {
 // checkFormats refuses what a newer version wrote while nothing is touched yet: who opens
 // the one file would have changed others.
 func (n *Node) checkFormats() error {
-	if _, err := n.dir.loadReplicas(); err != nil {
+	if _, err := n.replicaList().loadReplicas(); err != nil {
 		return err
 	}
 	kept, err := n.loadDomains()
@@ -264,7 +265,7 @@ func (n *Node) checkFormats() error {
 
 // findOut takes what can be known of this node's id and of the others before anyone is
 // asked. id may be nil.
-func (n *Node) findOut(id *identity) error {
+func (n *Node) findOut(id *datadir.Identity) error {
 	if id == nil {
 		switch {
 		case n.cfg.NodeID == 0 && n.cfg.Bootstrap:
@@ -276,7 +277,7 @@ func (n *Node) findOut(id *identity) error {
 		}
 		return nil
 	}
-	known, err := n.dir.loadDirectory()
+	known, err := loadDirectory(n.dir)
 	if err != nil {
 		n.log.Warn("what was known of the other nodes is lost; they are looked for at the addresses that the cluster began with, and at those to join", "err", err)
 		return nil
@@ -398,7 +399,7 @@ func (n *Node) openStorage() (err error) {
 	if err != nil {
 		return err
 	}
-	m := n.identity.Load().manifest
+	m := n.identity.Load().Manifest
 	n.arena, err = arena.New(arena.Config{
 		HashSeed: m.GetHashSeed(), BootID: n.bootID, Shards: m.GetShards(),
 		// A slot is used once in a boot: there must be some for replicas that come back.
@@ -459,7 +460,7 @@ func (n *Node) Fatal() <-chan error { return n.fatal }
 // id is this node's; 0: it has none yet.
 func (n *Node) id() uint64 {
 	if id := n.identity.Load(); id != nil {
-		return id.nodeID
+		return id.NodeID
 	}
 	return n.cfg.NodeID
 }
@@ -468,7 +469,7 @@ func (n *Node) id() uint64 {
 func (n *Node) Address() string { return n.advertise }
 
 // ClusterID of the cluster that the node belongs to.
-func (n *Node) ClusterID() string { return n.identity.Load().manifest.GetClusterId() }
+func (n *Node) ClusterID() string { return n.identity.Load().Manifest.GetClusterId() }
 
 // Stop hands leadership over, finishes the calls that are in progress, ends the
 // sessions and releases everything. After ctx it stops waiting for either. Stopping
@@ -524,7 +525,7 @@ func (n *Node) handOver(ctx context.Context) {
 	defer cancel()
 	var wg sync.WaitGroup
 	moved, kept := atomic.Int64{}, atomic.Int64{}
-	for id := range uint64(n.identity.Load().manifest.GetShards()) + 1 {
+	for id := range uint64(n.identity.Load().Manifest.GetShards()) + 1 {
 		g := n.host.Group(raft.GroupID(id))
 		if g == nil || !g.Status().Leading {
 			continue
@@ -599,9 +600,9 @@ func (n *Node) release() error {
 	}
 	if n.dir != nil {
 		if exposed == nil {
-			errs = append(errs, n.dir.leave())
+			errs = append(errs, n.dir.MarkClean())
 		}
-		errs = append(errs, n.dir.close())
+		errs = append(errs, n.dir.Close())
 	}
 	return errors.Join(errs...)
 }

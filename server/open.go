@@ -29,7 +29,7 @@ func (n *Node) openGroups() (err error) {
 		TickInterval: n.cfg.TickInterval, ElectionTicks: n.cfg.ElectionTicks, QuiesceTicks: max(n.cfg.QuiesceTicks, 0),
 		CommitDelay: commitDelay, AppendDelay: holdDelay,
 		LogRetainEntries: n.cfg.LogRetainEntries, LogRetainBytes: n.cfg.LogRetainBytes,
-		DiskLow: func() bool { return n.disk.refusal() != "" },
+		DiskLow: func() bool { return n.disk.ReadOnlyReason() != "" },
 		Hooks: raft.Hooks{
 			OnLeaderChange: func(g raft.GroupID, leader raft.NodeID, term uint64) {
 				n.metrics.elections.Inc()
@@ -46,7 +46,7 @@ func (n *Node) openGroups() (err error) {
 	if err != nil {
 		return err
 	}
-	m := n.identity.Load().manifest
+	m := n.identity.Load().Manifest
 	local, err := n.localGroups(m)
 	if err != nil {
 		return err
@@ -77,30 +77,11 @@ func (n *Node) markOpened() error {
 	n.adoptMu.Lock()
 	defer n.adoptMu.Unlock()
 	id := *n.identity.Load()
-	if id.opened {
+	if id.Opened {
 		return nil
 	}
-	id.opened = true
-	if err := n.dir.saveIdentity(&id); err != nil {
-		return err
-	}
-	n.identity.Store(&id)
-	return nil
-}
-
-// raiseFormat keeps versions off this directory that would go by the manifest alone.
-func (n *Node) raiseFormat() error {
-	if n.dir == nil {
-		return nil
-	}
-	n.adoptMu.Lock()
-	defer n.adoptMu.Unlock()
-	id := *n.identity.Load()
-	if id.format >= identityFormat {
-		return nil
-	}
-	id.format = identityFormat
-	if err := n.dir.saveIdentity(&id); err != nil {
+	id.Opened = true
+	if err := n.dir.SaveIdentity(&id); err != nil {
 		return err
 	}
 	n.identity.Store(&id)
@@ -120,7 +101,7 @@ func (n *Node) localGroups(m *kvdv1.Manifest) ([]uint64, error) {
 
 // manifestGroups are those that this node has as long as no list says otherwise.
 func (n *Node) manifestGroups(m *kvdv1.Manifest) (groups []uint64) {
-	if n.identity.Load().joined != 0 {
+	if n.identity.Load().Joined != 0 {
 		return []uint64{0}
 	}
 	for id := uint64(0); id <= uint64(m.GetShards()); id++ {
@@ -160,7 +141,7 @@ func (n *Node) ensureInitialState(m *kvdv1.Manifest, groups []uint64) error {
 			continue
 		}
 		first := engine.Meta{Conf: &raftpb.ConfState{}} // its leader brings the rest
-		bornHere := n.identity.Load().joined == 0
+		bornHere := n.identity.Load().Joined == 0
 		if !bornHere {
 			empty = append(empty, id)
 		} else {
@@ -210,9 +191,9 @@ func (n *Node) markEmpty(groups []uint64) error {
 func (n *Node) checkWhole(group uint64, meta engine.Meta, log engine.LogState) error {
 	lost := ""
 	switch {
-	case meta.Conf == nil && (log.Hard != nil || n.identity.Load().opened):
+	case meta.Conf == nil && (log.Hard != nil || n.identity.Load().Opened):
 		lost = "state"
-	case meta.Conf != nil && log.Hard == nil && (meta.Applied > 1 || meta.Applied == 1 && n.identity.Load().opened):
+	case meta.Conf != nil && log.Hard == nil && (meta.Applied > 1 || meta.Applied == 1 && n.identity.Load().Opened):
 		lost = "log"
 	default:
 		return nil
@@ -233,7 +214,7 @@ func (n *Node) openShard(number uint32) error {
 	if n.arena.RecordsLeft() == 0 {
 		n.log.Warn("this node takes in no more replicas until it is restarted: the control records of this run are used up")
 	}
-	m := n.identity.Load().manifest
+	m := n.identity.Load().Manifest
 	sh := &replica.Replica{Opened: n.cfg.Clock.Now(), Shard: fsm.NewShard(fsm.ShardConfig{
 		Number: number, HashSeed: m.GetHashSeed(), NumShards: m.GetShards(),
 		Store: n.engine.Group(uint64(number)), Arena: n.arena, Record: rec, OnChange: n.topology.stir,

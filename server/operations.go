@@ -62,7 +62,7 @@ func (n *Node) membersHere(ctx context.Context) *kvdv1.MembersResponse {
 			m.Protocol = proto.Uint32(h.GetProtocol())
 			m.Node.Version = cmp.Or(h.GetVersion(), m.Node.Version)
 		}
-		for number := uint32(1); number <= n.identity.Load().manifest.GetShards(); number++ {
+		for number := uint32(1); number <= n.identity.Load().Manifest.GetShards(); number++ {
 			f := facts[number]
 			if n.mayHold(number, f, id) {
 				m.Replicas++
@@ -190,7 +190,7 @@ func (n *Node) moveNode(ctx context.Context, to *kvdv1.NodeStateChange, what str
 // replicasOfEach is how many replicas a shard has at most.
 func (n *Node) replicasOfEach() int {
 	most := 1
-	for number := uint32(1); number <= n.identity.Load().manifest.GetShards(); number++ {
+	for number := uint32(1); number <= n.identity.Load().Manifest.GetShards(); number++ {
 		most = max(most, len(n.target(number)))
 	}
 	return most

@@ -26,7 +26,7 @@ func (o operator) Shards(ctx context.Context, req *kvdv1.ShardsRequest) (*kvdv1.
 	}
 	r := &kvdv1.ShardsResponse{NodeId: n.id()}
 	want := func(number uint32) bool { return len(req.GetShards()) == 0 || slices.Contains(req.GetShards(), number) }
-	for number := range n.identity.Load().manifest.GetShards() + 1 {
+	for number := range n.identity.Load().Manifest.GetShards() + 1 {
 		if m := n.machine(raft.GroupID(number)); m != nil && want(number) {
 			r.Replicas = append(r.Replicas, n.describeReplica(number, m))
 		}
@@ -108,7 +108,7 @@ func (n *Node) checkMayLead(ctx context.Context, st raft.Status, to uint64) erro
 		return nil // raft says whether it is there
 	}
 	l, err := kvdv1.NewPeerClient(conn).GetReplicaStats(ctx, &kvdv1.GetReplicaStatsRequest{From: n.self(), ToIncarnation: n.recorded(to)})
-	if err == nil && l.GetReadOnly() && n.disk.refusal() == "" {
+	if err == nil && l.GetReadOnly() && n.disk.ReadOnlyReason() == "" {
 		return fail(kvdv1.ErrorDetail_REASON_EXHAUSTED, "shard %d: node %d takes no writes, for its disk is full or it is about to stop: choose another", st.ID, to)
 	}
 	return nil

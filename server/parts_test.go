@@ -1,59 +1,18 @@
 package server
 
 import (
-	"errors"
-	"path/filepath"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
-	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/datadir"
 )
-
-// The disk: writes stop below the limit, go on only well above it, and a disk that
-// can not be asked changes nothing.
-func TestDiskWatch(t *testing.T) {
-	const mib = 1 << 20
-	d := newDiskWatch(vfs.Default, "/data", 100*mib)
-	var free uint64
-	var fail error
-	d.free = func(path string) (uint64, error) {
-		require.Equal(t, "/data", path)
-		return free, fail
-	}
-	for _, x := range []struct {
-		free     uint64
-		err      error
-		refusing bool
-		changed  bool
-	}{
-		{free: 1000 * mib}, {free: 100 * mib}, {free: 99 * mib, refusing: true, changed: true},
-		{free: 10 * mib, refusing: true}, {free: 120 * mib, refusing: true}, {free: 150 * mib, refusing: true},
-		{free: 0, err: errors.New("gone"), refusing: true},
-		{free: 151 * mib, changed: true}, {free: 120 * mib}, {free: 0, err: errors.New("gone")},
-		{free: 0, refusing: true, changed: true},
-	} {
-		free, fail = x.free, x.err
-		changed, err := d.look()
-		require.Equal(t, x.err != nil, err != nil)
-		require.Equal(t, x.changed, changed, "%+v", x)
-		require.Equal(t, x.refusing, d.refusal() != "", "%+v", x)
-		require.True(t, d.low.Load() || !x.refusing, "others lead before: %+v", x)
-	}
-	require.Contains(t, d.refusal(), "0 MiB left, writes need 100 MiB")
-	real := newDiskWatch(vfs.Default, t.TempDir(), 1)
-	_, err := real.look()
-	require.NoError(t, err)
-	require.Empty(t, real.refusal())
-	_, err = newDiskWatch(vfs.Default, filepath.Join(t.TempDir(), "none"), 1).look()
-	require.Error(t, err)
-}
 
 func TestGate(t *testing.T) {
 	g := newGate()
@@ -99,7 +58,7 @@ func TestConfigIsChecked(t *testing.T) {
 	require.NoError(t, Config{NodeID: 1, DataDir: "d"}.Validate())
 	for what, spoil := range map[string]func(c *Config){
 		"no id": func(c *Config) { c.NodeID = 0 }, "no directory": func(c *Config) { c.DataDir = "" },
-		"shards": func(c *Config) { c.Shards = maxShards + 1 }, "even": func(c *Config) { c.Replication = 2 },
+		"shards": func(c *Config) { c.Shards = datadir.MaxShards + 1 }, "even": func(c *Config) { c.Replication = 2 },
 		"too many": func(c *Config) { c.Replication = 9 }, "value": func(c *Config) { c.MaxValueBytes = MaxValueLimit + 1 },
 		"negative value": func(c *Config) { c.MaxValueBytes = -1 }, "chunk": func(c *Config) { c.MaxChunkBytes = 1 << 40 },
 		"election": func(c *Config) { c.ElectionTicks = 2 }, "tick": func(c *Config) { c.TickInterval = time.Microsecond },
@@ -121,7 +80,7 @@ func TestPlacement(t *testing.T) {
 	for nodes := 1; nodes <= 9; nodes++ {
 		m := &kvdv1.Manifest{Shards: 64, Replication: min(3, oddAtMost(uint32(nodes)))}
 		for i := range nodes {
-			m.Nodes = append(m.Nodes, &kvdv1.ManifestNode{NodeId: uint64(10 + i)})
+			m.Nodes = append(m.Nodes, &kvdv1.NodeRecord{NodeId: uint64(10 + i)})
 		}
 		held := map[uint64]int{}
 		for g := uint64(1); g <= 64; g++ {

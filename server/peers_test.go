@@ -102,7 +102,7 @@ type fakePeer struct {
 
 func (f fakePeer) identity() *kvdv1.Identity { return f.c.nodes[f.as].self() }
 
-func (f fakePeer) incarnation() uint64 { return f.c.nodes[f.to].identity.Load().incarnation() }
+func (f fakePeer) incarnation() uint64 { return f.c.nodes[f.to].identity.Load().Incarnation() }
 
 func (f fakePeer) client() kvdv1.PeerClient { return kvdv1.NewPeerClient(f.c.conns[f.to]) }
 

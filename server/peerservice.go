@@ -18,7 +18,7 @@ import (
 // whoever takes this node for another.
 func (n *Node) checkPeer(from *kvdv1.Identity, toIncarnation uint64) error {
 	id := n.identity.Load()
-	if id == nil || !id.active {
+	if id == nil || !id.Active {
 		return errStarting
 	}
 	refuse := func(format string, args ...any) error {
@@ -26,16 +26,16 @@ func (n *Node) checkPeer(from *kvdv1.Identity, toIncarnation uint64) error {
 	}
 	node := n.directory().find(from.GetNodeId())
 	switch want := node.GetIncarnation(); {
-	case from.GetClusterId() != id.manifest.GetClusterId():
-		return refuse("node %d belongs to cluster %q, this one to %q", from.GetNodeId(), from.GetClusterId(), id.manifest.GetClusterId())
+	case from.GetClusterId() != id.Manifest.GetClusterId():
+		return refuse("node %d belongs to cluster %q, this one to %q", from.GetNodeId(), from.GetClusterId(), id.Manifest.GetClusterId())
 	case want == 0:
-		return refuse("node %d is not a member of cluster %s", from.GetNodeId(), id.manifest.GetClusterId())
+		return refuse("node %d is not a member of cluster %s", from.GetNodeId(), id.Manifest.GetClusterId())
 	case from.GetIncarnation() != want:
 		return refuse("node %d has incarnation %016x, recorded is %016x: its directory is a copy or was made anew; an id is never used twice", from.GetNodeId(), from.GetIncarnation(), want)
 	case node.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED:
 		return refuse("%s", goneAdvice(node))
-	case toIncarnation != id.incarnation():
-		return refuse("node %d looks for incarnation %016x, this is %016x", from.GetNodeId(), toIncarnation, id.incarnation())
+	case toIncarnation != id.Incarnation():
+		return refuse("node %d looks for incarnation %016x, this is %016x", from.GetNodeId(), toIncarnation, id.Incarnation())
 	}
 	return n.checkProtocol(from)
 }

@@ -36,7 +36,7 @@ func newRegistryRig(t *testing.T) *registryRig {
 }
 
 func (g *registryRig) open() {
-	m := &kvdv1.Manifest{Nodes: []*kvdv1.ManifestNode{{NodeId: 1, Incarnation: 11, Address: "a:1"}, {NodeId: 2, Incarnation: 12, Address: "b:1"}}}
+	m := &kvdv1.Manifest{Nodes: []*kvdv1.NodeRecord{{NodeId: 1, Incarnation: 11, Address: "a:1"}, {NodeId: 2, Incarnation: 12, Address: "b:1"}}}
 	g.reg = newRegistry(m, func(index uint64, nodes []*kvdv1.NodeRecord) { g.told = index })
 	g.m = fsm.New(0, g.r.eng.Group(0), metaContent{newNamespaces(g.r.arena), newTokens(nil), g.reg, newShardMap(m, func() {}), g.r.eng.Group(0)})
 	_, err := g.m.Open()

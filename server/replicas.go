@@ -6,20 +6,19 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io/fs"
 	"maps"
-	"os"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
 	"sync"
 
+	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/zeebo/xxh3"
 	"go.etcd.io/raft/v3/raftpb"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/storage/engine"
 )
@@ -73,7 +72,7 @@ func (n *Node) replicaList() replicaList {
 	if n.core != nil {
 		return fsList{n.cfg.FS, n.cfg.DataDir} // with its defaults, which those of n.core lack
 	}
-	return n.dir
+	return fsList{vfs.Default, n.cfg.DataDir}
 }
 
 func encodeReplicas(noted map[uint32]replicaState) ([]byte, error) {
@@ -86,31 +85,8 @@ func encodeReplicas(noted map[uint32]replicaState) ([]byte, error) {
 	return append(b, '\n'), nil
 }
 
-func (d *dataDir) saveReplicas(noted map[uint32]replicaState) error {
-	b, err := encodeReplicas(noted)
-	if err != nil {
-		return err
-	}
-	if err := writeDurably(d.path, replicasFile, b); err != nil {
-		return fmt.Errorf("%w %s: write %s: %w", ErrDataDir, d.path, replicasFile, err)
-	}
-	return nil
-}
-
-func (d *dataDir) loadReplicas() (map[uint32]replicaState, error) {
-	path := filepath.Join(d.path, replicasFile)
-	b, err := os.ReadFile(path)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil, nil
-	}
-	if err != nil {
-		return nil, fmt.Errorf("%w: read %s: %w", ErrDataDir, path, err)
-	}
-	return decodeReplicas(path, b)
-}
-
 func decodeReplicas(path string, b []byte) (map[uint32]replicaState, error) {
-	if err := checkFormat(path, b, replicasFormat); err != nil {
+	if err := datadir.CheckFormat(path, b, replicasFormat); err != nil {
 		return nil, err
 	}
 	damaged := func(format string, args ...any) error {
@@ -129,8 +105,8 @@ func decodeReplicas(path string, b []byte) (map[uint32]replicaState, error) {
 	}
 	// A sum that fits says that nothing was lost, not that no one wrote it by hand.
 	for number, state := range j.Replicas {
-		if number == 0 || number > maxShards {
-			return nil, damaged("shard %d, want 1 to %d", number, maxShards)
+		if number == 0 || number > datadir.MaxShards {
+			return nil, damaged("shard %d, want 1 to %d", number, datadir.MaxShards)
 		}
 		if state != replicaMaking && state != replicaOpen && state != replicaLeaving {
 			return nil, damaged("shard %d is %q, want %s, %s or %s", number, state, replicaMaking, replicaOpen, replicaLeaving)
@@ -147,7 +123,7 @@ func decodeReplicas(path string, b []byte) (map[uint32]replicaState, error) {
 // There is no such state after a crash: what leaves is listed until its store is durably
 // gone, and what comes is listed before its store is made.
 func (n *Node) checkList(noted map[uint32]replicaState, groups []uint64) error {
-	m := n.identity.Load().manifest
+	m := n.identity.Load().Manifest
 	var unlisted []string
 	for number := uint32(1); number <= m.GetShards(); number++ {
 		if _, listed := noted[number]; listed || slices.Contains(groups, uint64(number)) {
@@ -213,9 +189,6 @@ func (n *Node) noteLocked(number uint32, s replicaState) error {
 		delete(next, number)
 	} else {
 		next[number] = s
-	}
-	if err := n.raiseFormat(); err != nil {
-		return err
 	}
 	if err := n.replicaList().saveReplicas(next); err != nil {
 		return err
@@ -359,7 +332,7 @@ func (n *Node) Replica(_ context.Context, req *kvdv1.ReplicaRequest) (*kvdv1.Rep
 		return nil, errStarting
 	}
 	number := req.GetShard()
-	if number == 0 || number > n.identity.Load().manifest.GetShards() {
+	if number == 0 || number > n.identity.Load().Manifest.GetShards() {
 		return nil, fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "there is no shard %d", number)
 	}
 	if req.GetCreate() {
@@ -402,7 +375,7 @@ func (n *Node) makeRoom(req *kvdv1.ReplicaRequest) error {
 		}
 	}
 	// What was here before has gone: that makes room.
-	if why := n.disk.full(); why != "" {
+	if why := n.disk.FullReason(); why != "" {
 		return failDetail(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED, RetryAfterMs: retryWithoutRoom}, "shard %d can not be taken in by node %d: %s", number, n.id(), why)
 	}
 	if err := n.makeReplicaLocked(number, req.GetTerm()); err != nil {

@@ -1,10 +1,8 @@
 package server
 
 import (
-	"errors"
 	"fmt"
 	"io/fs"
-	"math"
 	"path/filepath"
 	"slices"
 	"sync/atomic"
@@ -41,41 +39,23 @@ func (r *roomFS) GetDiskUsage(string) (vfs.DiskUsage, error) {
 	return vfs.DiskUsage{AvailBytes: left, TotalBytes: 1 << 40}, nil
 }
 
+// fillDisk makes the simulated disk of n full until the test ends.
+func fillDisk(t *testing.T, n *Node) {
+	setFree := func(bytes uint64) {
+		n.cfg.FS.(*roomFS).left.Store(bytes)
+		_, err := n.disk.Refresh()
+		require.NoError(t, err)
+	}
+	setFree(0)
+	t.Cleanup(func() { setFree(1 << 40) })
+}
+
 // withRoom gives a node a disk of which left tells what is left.
 func withRoom(cfg *Config, left uint64) *roomFS {
 	r := &roomFS{FS: vfs.Default, staging: filepath.Join(cfg.DataDir, "staging")}
 	r.left.Store(left)
 	cfg.FS, cfg.MinFreeDisk = r, testMinFree
 	return r
-}
-
-// Room for a replica is what refused writes are taken again with, measured at once.
-func TestRoomForAReplica(t *testing.T) {
-	const mib = 1 << 20
-	d := newDiskWatch(vfs.Default, "/data", 100*mib)
-	var free uint64
-	var fail error
-	d.free = func(string) (uint64, error) { return free, fail }
-	for _, x := range []struct {
-		free uint64
-		full bool
-	}{{151 * mib, false}, {150 * mib, true}, {100 * mib, true}, {0, true}, {1000 * mib, false}} {
-		free = x.free
-		require.Equal(t, x.full, d.full() != "", "%+v", x)
-		require.Equal(t, max(free, 150*mib)-150*mib, d.room())
-		require.Empty(t, d.refusal(), "the question changes nothing")
-	}
-	free = 120 * mib
-	require.Contains(t, d.full(), "the disk of /data has 120 MiB left, a replica that comes needs more than 150 MiB")
-	fail = errors.New("gone")
-	require.Empty(t, d.full())
-	require.EqualValues(t, uint64(math.MaxUint64), d.room())
-	free, fail = 1, nil
-	_, err := d.look()
-	require.NoError(t, err)
-	fail = errors.New("gone")
-	require.Equal(t, d.refusal(), d.full())
-	require.Zero(t, d.room())
 }
 
 func TestRetryAfter(t *testing.T) {
@@ -178,7 +158,7 @@ func TestReceiverWithoutRoom(t *testing.T) {
 	half7()
 	disk.left.Store(testMinFree - 1)
 	eventually(t, "it is given up", func() bool { return stagings() == 0 })
-	require.NotEmpty(t, n.disk.refusal())
+	require.NotEmpty(t, n.disk.ReadOnlyReason())
 	require.Equal(t, none, f.progress(7))
 	_, err = f.end(f.begin(7, items, index, none, len(items)), trailer)
 	waits(err, false)
@@ -233,7 +213,7 @@ func TestKeptSnapshotsWithoutRoom(t *testing.T) {
 	keep()
 	require.Len(t, kept(), 4)
 	disk.left.Store(testMinFree - 1)
-	_, err := n.disk.look()
+	_, err := n.disk.Refresh()
 	require.NoError(t, err)
 	require.Empty(t, kept())
 }
@@ -355,7 +335,7 @@ func TestFullNodeLeadsNothing(t *testing.T) {
 	_, err := c.put(key, "value", nil)
 	require.NoError(t, err)
 	disks[uint64(lead+1)].left.Store(1 << 20)
-	eventually(t, "it refuses writes", func() bool { return c.nodes[lead].disk.refusal() != "" })
+	eventually(t, "it refuses writes", func() bool { return c.nodes[lead].disk.ReadOnlyReason() != "" })
 	within(t, time.Minute, "others lead", func() bool {
 		_, err := c.put(key, "again", nil)
 		return err == nil
@@ -380,7 +360,7 @@ func TestDeletesOnFullDisk(t *testing.T) {
 	look := func(left uint64) {
 		disk.left.Store(left)
 		eventually(t, "it looked", func() bool {
-			return c.nodes[0].disk.refusal() != "" && c.nodes[0].disk.tight.Load() == (left < testMinFree/2)
+			return c.nodes[0].disk.ReadOnlyReason() != "" && c.nodes[0].disk.Critical() == (left < testMinFree/2)
 		})
 	}
 	look(testMinFree - 1)

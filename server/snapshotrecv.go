@@ -167,9 +167,9 @@ func (n *Node) sweepIncoming() {
 	switch {
 	case len(kept) == 0:
 		return
-	case n.disk.refusal() != "":
+	case n.disk.ReadOnlyReason() != "":
 		bound = 0
-	case n.disk.full() != "":
+	case n.disk.FullReason() != "":
 		bound, before = 1, func(a, b rank) bool { return a.items < b.items }
 	}
 	for ; ; kept = n.keptIncoming() {
@@ -326,7 +326,7 @@ func (n *Node) fullFor(sm *fsm.StateMachine) string {
 	if sm.ID == 0 {
 		return ""
 	}
-	return n.disk.full()
+	return n.disk.FullReason()
 }
 
 // failNoRoom makes the sender wait; kept: and then go on with what came, which it gives up

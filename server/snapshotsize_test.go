@@ -134,7 +134,7 @@ const (
 func sizeCore(t *testing.T, id uint64, dir string, index uint64, bytes int64, change func(*CoreConfig)) *Core {
 	m := &kvdv1.Manifest{Format: 1, ClusterId: "0123456789abcdef", HashSeed: 0x5eed, Shards: 1, Replication: 3}
 	for i := range uint64(3) {
-		m.Nodes = append(m.Nodes, &kvdv1.ManifestNode{NodeId: i + 1, Incarnation: 100 + i, Address: fmt.Sprint("node-", i+1, ":1")})
+		m.Nodes = append(m.Nodes, &kvdv1.NodeRecord{NodeId: i + 1, Incarnation: 100 + i, Address: fmt.Sprint("node-", i+1, ":1")})
 	}
 	e, err := engine.Open(engine.Config{Dir: dir})
 	require.NoError(t, err)

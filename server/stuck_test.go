@@ -41,7 +41,7 @@ func TestFullLeaderOfMovingShard(t *testing.T) {
 		return slices.Contains(c.nodes[lead].shard(1).Raft.Status().Conf.GetLearners(), 4)
 	})
 	disks[uint64(lead+1)].left.Store(1 << 20)
-	eventually(t, "it refuses writes", func() bool { return c.nodes[lead].disk.refusal() != "" })
+	eventually(t, "it refuses writes", func() bool { return c.nodes[lead].disk.ReadOnlyReason() != "" })
 	within(t, 30*time.Second, "another leads, and takes writes", func() bool {
 		_, err := c.put("key", "again", nil)
 		return err == nil

@@ -48,11 +48,10 @@ func TestStatusSaysWhatIsWanted(t *testing.T) {
 		return now.GetConfigId() > after.GetConfigId() || now.GetConfigAgeMs() > after.GetConfigAgeMs()
 	})
 
-	why := "the disk has 1 MiB left"
-	eventually(t, "it is read only", func() bool { // until it looks at its disk
-		c.nodes[0].disk.refusing.Store(&why)
-		st = status()
-		return st.GetReadOnly()
-	})
-	require.Equal(t, why, st.GetReadOnlyReason())
+	c.stopNode(0)
+	c.cfgs[0].MinFreeDisk = 1 << 60
+	require.NoError(t, c.start(0))
+	st = status()
+	require.True(t, st.GetReadOnly())
+	require.Equal(t, c.nodes[0].disk.ReadOnlyReason(), st.GetReadOnlyReason())
 }

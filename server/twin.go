@@ -15,6 +15,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/datadir"
 )
 
 // A twin is a second process with the identity of a node: one that was started on a
@@ -163,14 +164,14 @@ func (n *Node) bootAt(ctx context.Context, peer *kvdv1.Identity) uint64 {
 
 // twinAtHome looks for another boot of this node at the address that the manifest
 // gives it: a copy has the manifest of the original. "": there is none, if that is sure.
-func (n *Node) twinAtHome(ctx context.Context, id *identity) (heard string, sure bool) {
+func (n *Node) twinAtHome(ctx context.Context, id *datadir.Identity) (heard string, sure bool) {
 	home := n.directory().find(n.id()).GetAddress()
 	if home == "" || slices.ContainsFunc(n.cfg.Peers, func(p PeerConfig) bool { return p.Address == home }) {
 		return "", true // this node itself, or one that took its place
 	}
 	defer n.peers.forget(home)
 	r, err := n.hello(ctx, PeerConfig{NodeID: n.id(), Address: home})
-	if self := r.GetSelf(); err != nil || self.GetClusterId() != id.manifest.GetClusterId() || self.GetIncarnation() != id.incarnation() || self.GetBootId() == n.bootID {
+	if self := r.GetSelf(); err != nil || self.GetClusterId() != id.Manifest.GetClusterId() || self.GetIncarnation() != id.Incarnation() || self.GetBootId() == n.bootID {
 		return "", !ranOutOfTime(err)
 	}
 	return "it answers at " + home, true

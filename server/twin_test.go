@@ -75,7 +75,7 @@ func TestTwinIsRefusedAtStart(t *testing.T) {
 		"heard by node ": func(cfg *Config) {
 			// The original's address is not asked: another node is said to be there.
 			id := readIdentity(t, cfg.DataDir)
-			id.manifest.Nodes[0].Address = cfg.ListenAddr
+			id.Manifest.Nodes[0].Address = cfg.ListenAddr
 			writeIdentity(t, cfg.DataDir, id)
 		},
 		"it answers at " + c.cfgs[0].ListenAddr: func(cfg *Config) {
@@ -159,7 +159,7 @@ func TestTwinStopsItself(t *testing.T) {
 	cfg := c.copyOf(0)
 	// Neither does it find the original: its manifest has its own address.
 	id := readIdentity(t, cfg.DataDir)
-	id.manifest.Nodes[0].Address = cfg.ListenAddr
+	id.Manifest.Nodes[0].Address = cfg.ListenAddr
 	writeIdentity(t, cfg.DataDir, id)
 	twin, err := Start(context.Background(), cfg)
 	require.NoError(t, err)
@@ -189,7 +189,7 @@ func TestTwinIsNotReadInDoubt(t *testing.T) {
 	c.stop()
 	cfg := c.copyOf(0)
 	id := readIdentity(t, cfg.DataDir)
-	id.manifest.Nodes[0].Address = cfg.ListenAddr
+	id.Manifest.Nodes[0].Address = cfg.ListenAddr
 	writeIdentity(t, cfg.DataDir, id)
 	cfg.TwinPatience = time.Hour
 	cfg.Providers = []rdma.Provider{f.Host("copy")}
@@ -231,8 +231,8 @@ func (c *testCluster) raw(ctx context.Context, as, to int, boot uint64) func() e
 	id := readIdentityOf(c.nodes[to])
 	s, err := kvdv1.NewPeerClient(c.conns[to]).Raft(ctx)
 	require.NoError(c.t, err)
-	from := &kvdv1.Identity{ClusterId: id.manifest.GetClusterId(), NodeId: uint64(as + 1), Incarnation: id.recorded(uint64(as + 1)), BootId: boot}
-	_ = s.Send(&kvdv1.RaftBatch{From: from, ToIncarnation: id.incarnation()})
+	from := &kvdv1.Identity{ClusterId: id.Manifest.GetClusterId(), NodeId: uint64(as + 1), Incarnation: c.nodes[to].recorded(uint64(as + 1)), BootId: boot}
+	_ = s.Send(&kvdv1.RaftBatch{From: from, ToIncarnation: id.Incarnation()})
 	return func() error { return s.RecvMsg(&kvdv1.RaftAck{}) }
 }
 

@@ -9,10 +9,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/datadir"
 )
 
 // otherVersion answers Hello, and nothing else, as a node of another version.
@@ -113,14 +115,14 @@ func TestPeersNeedANewerVersion(t *testing.T) {
 	c.stopNode(2)
 	c.stopNode(0)
 	hello.Self.Protocol, hello.Self.MinProtocol = protocol+1, protocol+1
-	before, err := os.ReadFile(filepath.Join(c.cfgs[0].DataDir, identityFile))
+	before, err := os.ReadFile(filepath.Join(c.cfgs[0].DataDir, datadir.IdentityFile))
 	require.NoError(t, err)
 	c.replaceBy(2, hello, func() {
 		err := c.start(0)
 		require.ErrorIs(t, err, ErrRefused)
 		require.ErrorContains(t, err, "node 3 needs protocol 3, and node 1 understands 2: start a newer kvd as node 1")
 	})
-	after, err := os.ReadFile(filepath.Join(c.cfgs[0].DataDir, identityFile))
+	after, err := os.ReadFile(filepath.Join(c.cfgs[0].DataDir, datadir.IdentityFile))
 	require.NoError(t, err)
 	require.Equal(t, string(before), string(after))
 	require.NoError(t, c.start(2))
@@ -219,17 +221,16 @@ func TestOldVersionComesBackTooLate(t *testing.T) {
 	})
 	require.NoError(t, c.start(2), "this version is taken again")
 	eventually(t, "it knows of the registry", func() bool { return c.nodes[2].registry.written() })
-	require.Equal(t, 2, c.formatOf(2))
 }
 
 // A list of replicas of a newer version is refused by its number, whatever it looks like.
 func TestNewerReplicas(t *testing.T) {
-	d := &dataDir{path: t.TempDir()}
+	d := fsList{vfs.Default, t.TempDir()}
 	require.NoError(t, d.saveReplicas(map[uint32]replicaState{1: replicaOpen}))
 	_, err := d.loadReplicas()
 	require.NoError(t, err)
-	require.NoError(t, os.WriteFile(filepath.Join(d.path, replicasFile), []byte(`{"format": 2, "replicas": [1]}`), 0o600))
+	require.NoError(t, os.WriteFile(filepath.Join(d.dir, replicasFile), []byte(`{"format": 2, "replicas": [1]}`), 0o600))
 	_, err = d.loadReplicas()
 	require.ErrorIs(t, err, ErrDataDir)
-	require.ErrorContains(t, err, "replicas.json has format 2, this kvd knows 1: start the newer kvd")
+	require.ErrorContains(t, err, "replicas.json has format 2")
 }

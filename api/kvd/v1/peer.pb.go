@@ -289,7 +289,7 @@ type Manifest struct {
 	HashSeed      uint64                 `protobuf:"varint,3,opt,name=hash_seed,json=hashSeed,proto3" json:"hash_seed,omitempty"`
 	Shards        uint32                 `protobuf:"varint,4,opt,name=shards,proto3" json:"shards,omitempty"`
 	Replication   uint32                 `protobuf:"varint,5,opt,name=replication,proto3" json:"replication,omitempty"`
-	Nodes         []*ManifestNode        `protobuf:"bytes,6,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	Nodes         []*NodeRecord          `protobuf:"bytes,6,rep,name=nodes,proto3" json:"nodes,omitempty"`
 	CreatedUnixMs int64                  `protobuf:"varint,7,opt,name=created_unix_ms,json=createdUnixMs,proto3" json:"created_unix_ms,omitempty"`
 	// The replication factor to reach once enough nodes have joined. Zero means the same as
 	// replication.
@@ -363,7 +363,7 @@ func (x *Manifest) GetReplication() uint32 {
 	return 0
 }
 
-func (x *Manifest) GetNodes() []*ManifestNode {
+func (x *Manifest) GetNodes() []*NodeRecord {
 	if x != nil {
 		return x.Nodes
 	}
@@ -384,66 +384,6 @@ func (x *Manifest) GetTargetReplication() uint32 {
 	return 0
 }
 
-type ManifestNode struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Incarnation   uint64                 `protobuf:"varint,2,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
-	Address       string                 `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ManifestNode) Reset() {
-	*x = ManifestNode{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[4]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ManifestNode) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ManifestNode) ProtoMessage() {}
-
-func (x *ManifestNode) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[4]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ManifestNode.ProtoReflect.Descriptor instead.
-func (*ManifestNode) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{4}
-}
-
-func (x *ManifestNode) GetNodeId() uint64 {
-	if x != nil {
-		return x.NodeId
-	}
-	return 0
-}
-
-func (x *ManifestNode) GetIncarnation() uint64 {
-	if x != nil {
-		return x.Incarnation
-	}
-	return 0
-}
-
-func (x *ManifestNode) GetAddress() string {
-	if x != nil {
-		return x.Address
-	}
-	return ""
-}
-
 type AdoptRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Manifest      *Manifest              `protobuf:"bytes,1,opt,name=manifest,proto3" json:"manifest,omitempty"`
@@ -454,7 +394,7 @@ type AdoptRequest struct {
 
 func (x *AdoptRequest) Reset() {
 	*x = AdoptRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[5]
+	mi := &file_kvd_v1_peer_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -466,7 +406,7 @@ func (x *AdoptRequest) String() string {
 func (*AdoptRequest) ProtoMessage() {}
 
 func (x *AdoptRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[5]
+	mi := &file_kvd_v1_peer_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -479,7 +419,7 @@ func (x *AdoptRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdoptRequest.ProtoReflect.Descriptor instead.
 func (*AdoptRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *AdoptRequest) GetManifest() *Manifest {
@@ -504,7 +444,7 @@ type AdoptResponse struct {
 
 func (x *AdoptResponse) Reset() {
 	*x = AdoptResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[6]
+	mi := &file_kvd_v1_peer_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -516,7 +456,7 @@ func (x *AdoptResponse) String() string {
 func (*AdoptResponse) ProtoMessage() {}
 
 func (x *AdoptResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[6]
+	mi := &file_kvd_v1_peer_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -529,7 +469,7 @@ func (x *AdoptResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdoptResponse.ProtoReflect.Descriptor instead.
 func (*AdoptResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{5}
 }
 
 type ActivateRequest struct {
@@ -541,7 +481,7 @@ type ActivateRequest struct {
 
 func (x *ActivateRequest) Reset() {
 	*x = ActivateRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[7]
+	mi := &file_kvd_v1_peer_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -553,7 +493,7 @@ func (x *ActivateRequest) String() string {
 func (*ActivateRequest) ProtoMessage() {}
 
 func (x *ActivateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[7]
+	mi := &file_kvd_v1_peer_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -566,7 +506,7 @@ func (x *ActivateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivateRequest.ProtoReflect.Descriptor instead.
 func (*ActivateRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ActivateRequest) GetClusterId() string {
@@ -584,7 +524,7 @@ type ActivateResponse struct {
 
 func (x *ActivateResponse) Reset() {
 	*x = ActivateResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[8]
+	mi := &file_kvd_v1_peer_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -596,7 +536,7 @@ func (x *ActivateResponse) String() string {
 func (*ActivateResponse) ProtoMessage() {}
 
 func (x *ActivateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[8]
+	mi := &file_kvd_v1_peer_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -609,7 +549,7 @@ func (x *ActivateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivateResponse.ProtoReflect.Descriptor instead.
 func (*ActivateResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{7}
 }
 
 type RaftBatch struct {
@@ -624,7 +564,7 @@ type RaftBatch struct {
 
 func (x *RaftBatch) Reset() {
 	*x = RaftBatch{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[9]
+	mi := &file_kvd_v1_peer_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -636,7 +576,7 @@ func (x *RaftBatch) String() string {
 func (*RaftBatch) ProtoMessage() {}
 
 func (x *RaftBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[9]
+	mi := &file_kvd_v1_peer_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -649,7 +589,7 @@ func (x *RaftBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaftBatch.ProtoReflect.Descriptor instead.
 func (*RaftBatch) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *RaftBatch) GetFrom() *Identity {
@@ -691,7 +631,7 @@ type NodeHeartbeat struct {
 
 func (x *NodeHeartbeat) Reset() {
 	*x = NodeHeartbeat{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[10]
+	mi := &file_kvd_v1_peer_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -703,7 +643,7 @@ func (x *NodeHeartbeat) String() string {
 func (*NodeHeartbeat) ProtoMessage() {}
 
 func (x *NodeHeartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[10]
+	mi := &file_kvd_v1_peer_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -716,7 +656,7 @@ func (x *NodeHeartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeHeartbeat.ProtoReflect.Descriptor instead.
 func (*NodeHeartbeat) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *NodeHeartbeat) GetBoot() uint64 {
@@ -739,7 +679,7 @@ type GroupMessage struct {
 
 func (x *GroupMessage) Reset() {
 	*x = GroupMessage{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[11]
+	mi := &file_kvd_v1_peer_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -751,7 +691,7 @@ func (x *GroupMessage) String() string {
 func (*GroupMessage) ProtoMessage() {}
 
 func (x *GroupMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[11]
+	mi := &file_kvd_v1_peer_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -764,7 +704,7 @@ func (x *GroupMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupMessage.ProtoReflect.Descriptor instead.
 func (*GroupMessage) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *GroupMessage) GetGroup() uint64 {
@@ -796,7 +736,7 @@ type RaftAck struct {
 
 func (x *RaftAck) Reset() {
 	*x = RaftAck{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[12]
+	mi := &file_kvd_v1_peer_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -808,7 +748,7 @@ func (x *RaftAck) String() string {
 func (*RaftAck) ProtoMessage() {}
 
 func (x *RaftAck) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[12]
+	mi := &file_kvd_v1_peer_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -821,7 +761,7 @@ func (x *RaftAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaftAck.ProtoReflect.Descriptor instead.
 func (*RaftAck) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{11}
 }
 
 type SnapshotChunk struct {
@@ -835,7 +775,7 @@ type SnapshotChunk struct {
 
 func (x *SnapshotChunk) Reset() {
 	*x = SnapshotChunk{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[13]
+	mi := &file_kvd_v1_peer_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -847,7 +787,7 @@ func (x *SnapshotChunk) String() string {
 func (*SnapshotChunk) ProtoMessage() {}
 
 func (x *SnapshotChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[13]
+	mi := &file_kvd_v1_peer_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -860,7 +800,7 @@ func (x *SnapshotChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotChunk.ProtoReflect.Descriptor instead.
 func (*SnapshotChunk) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *SnapshotChunk) GetHeader() *SnapshotHeader {
@@ -904,7 +844,7 @@ type SnapshotHeader struct {
 
 func (x *SnapshotHeader) Reset() {
 	*x = SnapshotHeader{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[14]
+	mi := &file_kvd_v1_peer_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -916,7 +856,7 @@ func (x *SnapshotHeader) String() string {
 func (*SnapshotHeader) ProtoMessage() {}
 
 func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[14]
+	mi := &file_kvd_v1_peer_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -929,7 +869,7 @@ func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotHeader.ProtoReflect.Descriptor instead.
 func (*SnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *SnapshotHeader) GetFrom() *Identity {
@@ -1005,7 +945,7 @@ type SnapshotItem struct {
 
 func (x *SnapshotItem) Reset() {
 	*x = SnapshotItem{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[15]
+	mi := &file_kvd_v1_peer_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1017,7 +957,7 @@ func (x *SnapshotItem) String() string {
 func (*SnapshotItem) ProtoMessage() {}
 
 func (x *SnapshotItem) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[15]
+	mi := &file_kvd_v1_peer_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1030,7 +970,7 @@ func (x *SnapshotItem) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotItem.ProtoReflect.Descriptor instead.
 func (*SnapshotItem) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SnapshotItem) GetKey() []byte {
@@ -1059,7 +999,7 @@ type SnapshotTrailer struct {
 
 func (x *SnapshotTrailer) Reset() {
 	*x = SnapshotTrailer{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[16]
+	mi := &file_kvd_v1_peer_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1071,7 +1011,7 @@ func (x *SnapshotTrailer) String() string {
 func (*SnapshotTrailer) ProtoMessage() {}
 
 func (x *SnapshotTrailer) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[16]
+	mi := &file_kvd_v1_peer_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1084,7 +1024,7 @@ func (x *SnapshotTrailer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotTrailer.ProtoReflect.Descriptor instead.
 func (*SnapshotTrailer) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SnapshotTrailer) GetItems() uint64 {
@@ -1118,7 +1058,7 @@ type SnapshotAck struct {
 
 func (x *SnapshotAck) Reset() {
 	*x = SnapshotAck{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[17]
+	mi := &file_kvd_v1_peer_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1130,7 +1070,7 @@ func (x *SnapshotAck) String() string {
 func (*SnapshotAck) ProtoMessage() {}
 
 func (x *SnapshotAck) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[17]
+	mi := &file_kvd_v1_peer_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1143,7 +1083,7 @@ func (x *SnapshotAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotAck.ProtoReflect.Descriptor instead.
 func (*SnapshotAck) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *SnapshotAck) GetInstalled() bool {
@@ -1172,7 +1112,7 @@ type SnapshotProgressRequest struct {
 
 func (x *SnapshotProgressRequest) Reset() {
 	*x = SnapshotProgressRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[18]
+	mi := &file_kvd_v1_peer_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1184,7 +1124,7 @@ func (x *SnapshotProgressRequest) String() string {
 func (*SnapshotProgressRequest) ProtoMessage() {}
 
 func (x *SnapshotProgressRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[18]
+	mi := &file_kvd_v1_peer_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1197,7 +1137,7 @@ func (x *SnapshotProgressRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotProgressRequest.ProtoReflect.Descriptor instead.
 func (*SnapshotProgressRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *SnapshotProgressRequest) GetFrom() *Identity {
@@ -1239,7 +1179,7 @@ type SnapshotProgressResponse struct {
 
 func (x *SnapshotProgressResponse) Reset() {
 	*x = SnapshotProgressResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[19]
+	mi := &file_kvd_v1_peer_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1251,7 +1191,7 @@ func (x *SnapshotProgressResponse) String() string {
 func (*SnapshotProgressResponse) ProtoMessage() {}
 
 func (x *SnapshotProgressResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[19]
+	mi := &file_kvd_v1_peer_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1264,7 +1204,7 @@ func (x *SnapshotProgressResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotProgressResponse.ProtoReflect.Descriptor instead.
 func (*SnapshotProgressResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *SnapshotProgressResponse) GetItems() uint64 {
@@ -1300,7 +1240,7 @@ type JoinRequest struct {
 
 func (x *JoinRequest) Reset() {
 	*x = JoinRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[20]
+	mi := &file_kvd_v1_peer_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1312,7 +1252,7 @@ func (x *JoinRequest) String() string {
 func (*JoinRequest) ProtoMessage() {}
 
 func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[20]
+	mi := &file_kvd_v1_peer_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1325,7 +1265,7 @@ func (x *JoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
 func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *JoinRequest) GetNode() *NodeRecord {
@@ -1368,7 +1308,7 @@ type JoinResponse struct {
 
 func (x *JoinResponse) Reset() {
 	*x = JoinResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[21]
+	mi := &file_kvd_v1_peer_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1380,7 +1320,7 @@ func (x *JoinResponse) String() string {
 func (*JoinResponse) ProtoMessage() {}
 
 func (x *JoinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[21]
+	mi := &file_kvd_v1_peer_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1393,7 +1333,7 @@ func (x *JoinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinResponse.ProtoReflect.Descriptor instead.
 func (*JoinResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{21}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *JoinResponse) GetManifest() *Manifest {
@@ -1433,7 +1373,7 @@ type AnnounceRequest struct {
 
 func (x *AnnounceRequest) Reset() {
 	*x = AnnounceRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[22]
+	mi := &file_kvd_v1_peer_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1445,7 +1385,7 @@ func (x *AnnounceRequest) String() string {
 func (*AnnounceRequest) ProtoMessage() {}
 
 func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[22]
+	mi := &file_kvd_v1_peer_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1458,7 +1398,7 @@ func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceRequest.ProtoReflect.Descriptor instead.
 func (*AnnounceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{22}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *AnnounceRequest) GetNode() *NodeRecord {
@@ -1476,7 +1416,7 @@ type AnnounceResponse struct {
 
 func (x *AnnounceResponse) Reset() {
 	*x = AnnounceResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[23]
+	mi := &file_kvd_v1_peer_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1488,7 +1428,7 @@ func (x *AnnounceResponse) String() string {
 func (*AnnounceResponse) ProtoMessage() {}
 
 func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[23]
+	mi := &file_kvd_v1_peer_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1501,7 +1441,7 @@ func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceResponse.ProtoReflect.Descriptor instead.
 func (*AnnounceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{23}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{22}
 }
 
 type ReplicaRequest struct {
@@ -1520,7 +1460,7 @@ type ReplicaRequest struct {
 
 func (x *ReplicaRequest) Reset() {
 	*x = ReplicaRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[24]
+	mi := &file_kvd_v1_peer_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1532,7 +1472,7 @@ func (x *ReplicaRequest) String() string {
 func (*ReplicaRequest) ProtoMessage() {}
 
 func (x *ReplicaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[24]
+	mi := &file_kvd_v1_peer_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1545,7 +1485,7 @@ func (x *ReplicaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaRequest.ProtoReflect.Descriptor instead.
 func (*ReplicaRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{24}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ReplicaRequest) GetFrom() *Identity {
@@ -1601,7 +1541,7 @@ type ReplicaResponse struct {
 
 func (x *ReplicaResponse) Reset() {
 	*x = ReplicaResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[25]
+	mi := &file_kvd_v1_peer_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1613,7 +1553,7 @@ func (x *ReplicaResponse) String() string {
 func (*ReplicaResponse) ProtoMessage() {}
 
 func (x *ReplicaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[25]
+	mi := &file_kvd_v1_peer_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1626,7 +1566,7 @@ func (x *ReplicaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaResponse.ProtoReflect.Descriptor instead.
 func (*ReplicaResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{25}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ReplicaResponse) GetExists() bool {
@@ -1660,7 +1600,7 @@ type GetReplicaStatsRequest struct {
 
 func (x *GetReplicaStatsRequest) Reset() {
 	*x = GetReplicaStatsRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[26]
+	mi := &file_kvd_v1_peer_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1672,7 +1612,7 @@ func (x *GetReplicaStatsRequest) String() string {
 func (*GetReplicaStatsRequest) ProtoMessage() {}
 
 func (x *GetReplicaStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[26]
+	mi := &file_kvd_v1_peer_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1685,7 +1625,7 @@ func (x *GetReplicaStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetReplicaStatsRequest.ProtoReflect.Descriptor instead.
 func (*GetReplicaStatsRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{26}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *GetReplicaStatsRequest) GetFrom() *Identity {
@@ -1717,7 +1657,7 @@ type GetReplicaStatsResponse struct {
 
 func (x *GetReplicaStatsResponse) Reset() {
 	*x = GetReplicaStatsResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[27]
+	mi := &file_kvd_v1_peer_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1729,7 +1669,7 @@ func (x *GetReplicaStatsResponse) String() string {
 func (*GetReplicaStatsResponse) ProtoMessage() {}
 
 func (x *GetReplicaStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[27]
+	mi := &file_kvd_v1_peer_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1742,7 +1682,7 @@ func (x *GetReplicaStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetReplicaStatsResponse.ProtoReflect.Descriptor instead.
 func (*GetReplicaStatsResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{27}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *GetReplicaStatsResponse) GetReplicas() []*ReplicaStats {
@@ -1791,7 +1731,7 @@ type ConfigurationRequest struct {
 
 func (x *ConfigurationRequest) Reset() {
 	*x = ConfigurationRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[28]
+	mi := &file_kvd_v1_peer_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1803,7 +1743,7 @@ func (x *ConfigurationRequest) String() string {
 func (*ConfigurationRequest) ProtoMessage() {}
 
 func (x *ConfigurationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[28]
+	mi := &file_kvd_v1_peer_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1816,7 +1756,7 @@ func (x *ConfigurationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigurationRequest.ProtoReflect.Descriptor instead.
 func (*ConfigurationRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{28}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ConfigurationRequest) GetFrom() *Identity {
@@ -1851,7 +1791,7 @@ type ConfigurationResponse struct {
 
 func (x *ConfigurationResponse) Reset() {
 	*x = ConfigurationResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[29]
+	mi := &file_kvd_v1_peer_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1863,7 +1803,7 @@ func (x *ConfigurationResponse) String() string {
 func (*ConfigurationResponse) ProtoMessage() {}
 
 func (x *ConfigurationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[29]
+	mi := &file_kvd_v1_peer_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1876,7 +1816,7 @@ func (x *ConfigurationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigurationResponse.ProtoReflect.Descriptor instead.
 func (*ConfigurationResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{29}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ConfigurationResponse) GetSelf() *Identity {
@@ -1904,7 +1844,7 @@ type ReplicaStats struct {
 
 func (x *ReplicaStats) Reset() {
 	*x = ReplicaStats{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[30]
+	mi := &file_kvd_v1_peer_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1916,7 +1856,7 @@ func (x *ReplicaStats) String() string {
 func (*ReplicaStats) ProtoMessage() {}
 
 func (x *ReplicaStats) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[30]
+	mi := &file_kvd_v1_peer_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1929,7 +1869,7 @@ func (x *ReplicaStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaStats.ProtoReflect.Descriptor instead.
 func (*ReplicaStats) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{30}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ReplicaStats) GetReport() *ShardReport {
@@ -1981,21 +1921,17 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"nodesIndex\x12\x1a\n" +
 	"\bprotocol\x18\a \x01(\rR\bprotocol\x12\x18\n" +
 	"\aversion\x18\b \x01(\tR\aversion\x12*\n" +
-	"\x06record\x18\t \x01(\v2\x12.kvd.v1.NodeRecordR\x06record\"\x9b\x02\n" +
+	"\x06record\x18\t \x01(\v2\x12.kvd.v1.NodeRecordR\x06record\"\x99\x02\n" +
 	"\bManifest\x12\x16\n" +
 	"\x06format\x18\x01 \x01(\rR\x06format\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x02 \x01(\tR\tclusterId\x12\x1b\n" +
 	"\thash_seed\x18\x03 \x01(\x04R\bhashSeed\x12\x16\n" +
 	"\x06shards\x18\x04 \x01(\rR\x06shards\x12 \n" +
-	"\vreplication\x18\x05 \x01(\rR\vreplication\x12*\n" +
-	"\x05nodes\x18\x06 \x03(\v2\x14.kvd.v1.ManifestNodeR\x05nodes\x12&\n" +
+	"\vreplication\x18\x05 \x01(\rR\vreplication\x12(\n" +
+	"\x05nodes\x18\x06 \x03(\v2\x12.kvd.v1.NodeRecordR\x05nodes\x12&\n" +
 	"\x0fcreated_unix_ms\x18\a \x01(\x03R\rcreatedUnixMs\x12-\n" +
-	"\x12target_replication\x18\b \x01(\rR\x11targetReplication\"c\n" +
-	"\fManifestNode\x12\x17\n" +
-	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
-	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x18\n" +
-	"\aaddress\x18\x03 \x01(\tR\aaddress\"U\n" +
+	"\x12target_replication\x18\b \x01(\rR\x11targetReplication\"U\n" +
 	"\fAdoptRequest\x12,\n" +
 	"\bmanifest\x18\x01 \x01(\v2\x10.kvd.v1.ManifestR\bmanifest\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\"\x0f\n" +
@@ -2124,92 +2060,91 @@ func file_kvd_v1_peer_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_peer_proto_rawDescData
 }
 
-var file_kvd_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
+var file_kvd_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_kvd_v1_peer_proto_goTypes = []any{
 	(*Identity)(nil),                 // 0: kvd.v1.Identity
 	(*HelloRequest)(nil),             // 1: kvd.v1.HelloRequest
 	(*HelloResponse)(nil),            // 2: kvd.v1.HelloResponse
 	(*Manifest)(nil),                 // 3: kvd.v1.Manifest
-	(*ManifestNode)(nil),             // 4: kvd.v1.ManifestNode
-	(*AdoptRequest)(nil),             // 5: kvd.v1.AdoptRequest
-	(*AdoptResponse)(nil),            // 6: kvd.v1.AdoptResponse
-	(*ActivateRequest)(nil),          // 7: kvd.v1.ActivateRequest
-	(*ActivateResponse)(nil),         // 8: kvd.v1.ActivateResponse
-	(*RaftBatch)(nil),                // 9: kvd.v1.RaftBatch
-	(*NodeHeartbeat)(nil),            // 10: kvd.v1.NodeHeartbeat
-	(*GroupMessage)(nil),             // 11: kvd.v1.GroupMessage
-	(*RaftAck)(nil),                  // 12: kvd.v1.RaftAck
-	(*SnapshotChunk)(nil),            // 13: kvd.v1.SnapshotChunk
-	(*SnapshotHeader)(nil),           // 14: kvd.v1.SnapshotHeader
-	(*SnapshotItem)(nil),             // 15: kvd.v1.SnapshotItem
-	(*SnapshotTrailer)(nil),          // 16: kvd.v1.SnapshotTrailer
-	(*SnapshotAck)(nil),              // 17: kvd.v1.SnapshotAck
-	(*SnapshotProgressRequest)(nil),  // 18: kvd.v1.SnapshotProgressRequest
-	(*SnapshotProgressResponse)(nil), // 19: kvd.v1.SnapshotProgressResponse
-	(*JoinRequest)(nil),              // 20: kvd.v1.JoinRequest
-	(*JoinResponse)(nil),             // 21: kvd.v1.JoinResponse
-	(*AnnounceRequest)(nil),          // 22: kvd.v1.AnnounceRequest
-	(*AnnounceResponse)(nil),         // 23: kvd.v1.AnnounceResponse
-	(*ReplicaRequest)(nil),           // 24: kvd.v1.ReplicaRequest
-	(*ReplicaResponse)(nil),          // 25: kvd.v1.ReplicaResponse
-	(*GetReplicaStatsRequest)(nil),   // 26: kvd.v1.GetReplicaStatsRequest
-	(*GetReplicaStatsResponse)(nil),  // 27: kvd.v1.GetReplicaStatsResponse
-	(*ConfigurationRequest)(nil),     // 28: kvd.v1.ConfigurationRequest
-	(*ConfigurationResponse)(nil),    // 29: kvd.v1.ConfigurationResponse
-	(*ReplicaStats)(nil),             // 30: kvd.v1.ReplicaStats
-	(*NodeRecord)(nil),               // 31: kvd.v1.NodeRecord
-	(*ShardReport)(nil),              // 32: kvd.v1.ShardReport
+	(*AdoptRequest)(nil),             // 4: kvd.v1.AdoptRequest
+	(*AdoptResponse)(nil),            // 5: kvd.v1.AdoptResponse
+	(*ActivateRequest)(nil),          // 6: kvd.v1.ActivateRequest
+	(*ActivateResponse)(nil),         // 7: kvd.v1.ActivateResponse
+	(*RaftBatch)(nil),                // 8: kvd.v1.RaftBatch
+	(*NodeHeartbeat)(nil),            // 9: kvd.v1.NodeHeartbeat
+	(*GroupMessage)(nil),             // 10: kvd.v1.GroupMessage
+	(*RaftAck)(nil),                  // 11: kvd.v1.RaftAck
+	(*SnapshotChunk)(nil),            // 12: kvd.v1.SnapshotChunk
+	(*SnapshotHeader)(nil),           // 13: kvd.v1.SnapshotHeader
+	(*SnapshotItem)(nil),             // 14: kvd.v1.SnapshotItem
+	(*SnapshotTrailer)(nil),          // 15: kvd.v1.SnapshotTrailer
+	(*SnapshotAck)(nil),              // 16: kvd.v1.SnapshotAck
+	(*SnapshotProgressRequest)(nil),  // 17: kvd.v1.SnapshotProgressRequest
+	(*SnapshotProgressResponse)(nil), // 18: kvd.v1.SnapshotProgressResponse
+	(*JoinRequest)(nil),              // 19: kvd.v1.JoinRequest
+	(*JoinResponse)(nil),             // 20: kvd.v1.JoinResponse
+	(*AnnounceRequest)(nil),          // 21: kvd.v1.AnnounceRequest
+	(*AnnounceResponse)(nil),         // 22: kvd.v1.AnnounceResponse
+	(*ReplicaRequest)(nil),           // 23: kvd.v1.ReplicaRequest
+	(*ReplicaResponse)(nil),          // 24: kvd.v1.ReplicaResponse
+	(*GetReplicaStatsRequest)(nil),   // 25: kvd.v1.GetReplicaStatsRequest
+	(*GetReplicaStatsResponse)(nil),  // 26: kvd.v1.GetReplicaStatsResponse
+	(*ConfigurationRequest)(nil),     // 27: kvd.v1.ConfigurationRequest
+	(*ConfigurationResponse)(nil),    // 28: kvd.v1.ConfigurationResponse
+	(*ReplicaStats)(nil),             // 29: kvd.v1.ReplicaStats
+	(*NodeRecord)(nil),               // 30: kvd.v1.NodeRecord
+	(*ShardReport)(nil),              // 31: kvd.v1.ShardReport
 }
 var file_kvd_v1_peer_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.HelloRequest.from:type_name -> kvd.v1.Identity
-	31, // 1: kvd.v1.HelloRequest.record:type_name -> kvd.v1.NodeRecord
+	30, // 1: kvd.v1.HelloRequest.record:type_name -> kvd.v1.NodeRecord
 	0,  // 2: kvd.v1.HelloResponse.self:type_name -> kvd.v1.Identity
-	31, // 3: kvd.v1.HelloResponse.nodes:type_name -> kvd.v1.NodeRecord
-	31, // 4: kvd.v1.HelloResponse.record:type_name -> kvd.v1.NodeRecord
-	4,  // 5: kvd.v1.Manifest.nodes:type_name -> kvd.v1.ManifestNode
+	30, // 3: kvd.v1.HelloResponse.nodes:type_name -> kvd.v1.NodeRecord
+	30, // 4: kvd.v1.HelloResponse.record:type_name -> kvd.v1.NodeRecord
+	30, // 5: kvd.v1.Manifest.nodes:type_name -> kvd.v1.NodeRecord
 	3,  // 6: kvd.v1.AdoptRequest.manifest:type_name -> kvd.v1.Manifest
 	0,  // 7: kvd.v1.RaftBatch.from:type_name -> kvd.v1.Identity
-	11, // 8: kvd.v1.RaftBatch.messages:type_name -> kvd.v1.GroupMessage
-	10, // 9: kvd.v1.RaftBatch.heartbeat:type_name -> kvd.v1.NodeHeartbeat
-	14, // 10: kvd.v1.SnapshotChunk.header:type_name -> kvd.v1.SnapshotHeader
-	15, // 11: kvd.v1.SnapshotChunk.items:type_name -> kvd.v1.SnapshotItem
-	16, // 12: kvd.v1.SnapshotChunk.trailer:type_name -> kvd.v1.SnapshotTrailer
+	10, // 8: kvd.v1.RaftBatch.messages:type_name -> kvd.v1.GroupMessage
+	9,  // 9: kvd.v1.RaftBatch.heartbeat:type_name -> kvd.v1.NodeHeartbeat
+	13, // 10: kvd.v1.SnapshotChunk.header:type_name -> kvd.v1.SnapshotHeader
+	14, // 11: kvd.v1.SnapshotChunk.items:type_name -> kvd.v1.SnapshotItem
+	15, // 12: kvd.v1.SnapshotChunk.trailer:type_name -> kvd.v1.SnapshotTrailer
 	0,  // 13: kvd.v1.SnapshotHeader.from:type_name -> kvd.v1.Identity
 	0,  // 14: kvd.v1.SnapshotProgressRequest.from:type_name -> kvd.v1.Identity
-	31, // 15: kvd.v1.JoinRequest.node:type_name -> kvd.v1.NodeRecord
+	30, // 15: kvd.v1.JoinRequest.node:type_name -> kvd.v1.NodeRecord
 	3,  // 16: kvd.v1.JoinResponse.manifest:type_name -> kvd.v1.Manifest
-	31, // 17: kvd.v1.JoinResponse.nodes:type_name -> kvd.v1.NodeRecord
-	31, // 18: kvd.v1.AnnounceRequest.node:type_name -> kvd.v1.NodeRecord
+	30, // 17: kvd.v1.JoinResponse.nodes:type_name -> kvd.v1.NodeRecord
+	30, // 18: kvd.v1.AnnounceRequest.node:type_name -> kvd.v1.NodeRecord
 	0,  // 19: kvd.v1.ReplicaRequest.from:type_name -> kvd.v1.Identity
 	0,  // 20: kvd.v1.GetReplicaStatsRequest.from:type_name -> kvd.v1.Identity
-	30, // 21: kvd.v1.GetReplicaStatsResponse.replicas:type_name -> kvd.v1.ReplicaStats
+	29, // 21: kvd.v1.GetReplicaStatsResponse.replicas:type_name -> kvd.v1.ReplicaStats
 	0,  // 22: kvd.v1.GetReplicaStatsResponse.self:type_name -> kvd.v1.Identity
 	0,  // 23: kvd.v1.ConfigurationRequest.from:type_name -> kvd.v1.Identity
 	0,  // 24: kvd.v1.ConfigurationResponse.self:type_name -> kvd.v1.Identity
-	32, // 25: kvd.v1.ConfigurationResponse.report:type_name -> kvd.v1.ShardReport
-	32, // 26: kvd.v1.ReplicaStats.report:type_name -> kvd.v1.ShardReport
+	31, // 25: kvd.v1.ConfigurationResponse.report:type_name -> kvd.v1.ShardReport
+	31, // 26: kvd.v1.ReplicaStats.report:type_name -> kvd.v1.ShardReport
 	1,  // 27: kvd.v1.Peer.Hello:input_type -> kvd.v1.HelloRequest
-	5,  // 28: kvd.v1.Peer.Adopt:input_type -> kvd.v1.AdoptRequest
-	7,  // 29: kvd.v1.Peer.Activate:input_type -> kvd.v1.ActivateRequest
-	9,  // 30: kvd.v1.Peer.Raft:input_type -> kvd.v1.RaftBatch
-	13, // 31: kvd.v1.Peer.Snapshot:input_type -> kvd.v1.SnapshotChunk
-	18, // 32: kvd.v1.Peer.SnapshotProgress:input_type -> kvd.v1.SnapshotProgressRequest
-	20, // 33: kvd.v1.Peer.Join:input_type -> kvd.v1.JoinRequest
-	22, // 34: kvd.v1.Peer.Announce:input_type -> kvd.v1.AnnounceRequest
-	24, // 35: kvd.v1.Peer.Replica:input_type -> kvd.v1.ReplicaRequest
-	26, // 36: kvd.v1.Peer.GetReplicaStats:input_type -> kvd.v1.GetReplicaStatsRequest
-	28, // 37: kvd.v1.Peer.Configuration:input_type -> kvd.v1.ConfigurationRequest
+	4,  // 28: kvd.v1.Peer.Adopt:input_type -> kvd.v1.AdoptRequest
+	6,  // 29: kvd.v1.Peer.Activate:input_type -> kvd.v1.ActivateRequest
+	8,  // 30: kvd.v1.Peer.Raft:input_type -> kvd.v1.RaftBatch
+	12, // 31: kvd.v1.Peer.Snapshot:input_type -> kvd.v1.SnapshotChunk
+	17, // 32: kvd.v1.Peer.SnapshotProgress:input_type -> kvd.v1.SnapshotProgressRequest
+	19, // 33: kvd.v1.Peer.Join:input_type -> kvd.v1.JoinRequest
+	21, // 34: kvd.v1.Peer.Announce:input_type -> kvd.v1.AnnounceRequest
+	23, // 35: kvd.v1.Peer.Replica:input_type -> kvd.v1.ReplicaRequest
+	25, // 36: kvd.v1.Peer.GetReplicaStats:input_type -> kvd.v1.GetReplicaStatsRequest
+	27, // 37: kvd.v1.Peer.Configuration:input_type -> kvd.v1.ConfigurationRequest
 	2,  // 38: kvd.v1.Peer.Hello:output_type -> kvd.v1.HelloResponse
-	6,  // 39: kvd.v1.Peer.Adopt:output_type -> kvd.v1.AdoptResponse
-	8,  // 40: kvd.v1.Peer.Activate:output_type -> kvd.v1.ActivateResponse
-	12, // 41: kvd.v1.Peer.Raft:output_type -> kvd.v1.RaftAck
-	17, // 42: kvd.v1.Peer.Snapshot:output_type -> kvd.v1.SnapshotAck
-	19, // 43: kvd.v1.Peer.SnapshotProgress:output_type -> kvd.v1.SnapshotProgressResponse
-	21, // 44: kvd.v1.Peer.Join:output_type -> kvd.v1.JoinResponse
-	23, // 45: kvd.v1.Peer.Announce:output_type -> kvd.v1.AnnounceResponse
-	25, // 46: kvd.v1.Peer.Replica:output_type -> kvd.v1.ReplicaResponse
-	27, // 47: kvd.v1.Peer.GetReplicaStats:output_type -> kvd.v1.GetReplicaStatsResponse
-	29, // 48: kvd.v1.Peer.Configuration:output_type -> kvd.v1.ConfigurationResponse
+	5,  // 39: kvd.v1.Peer.Adopt:output_type -> kvd.v1.AdoptResponse
+	7,  // 40: kvd.v1.Peer.Activate:output_type -> kvd.v1.ActivateResponse
+	11, // 41: kvd.v1.Peer.Raft:output_type -> kvd.v1.RaftAck
+	16, // 42: kvd.v1.Peer.Snapshot:output_type -> kvd.v1.SnapshotAck
+	18, // 43: kvd.v1.Peer.SnapshotProgress:output_type -> kvd.v1.SnapshotProgressResponse
+	20, // 44: kvd.v1.Peer.Join:output_type -> kvd.v1.JoinResponse
+	22, // 45: kvd.v1.Peer.Announce:output_type -> kvd.v1.AnnounceResponse
+	24, // 46: kvd.v1.Peer.Replica:output_type -> kvd.v1.ReplicaResponse
+	26, // 47: kvd.v1.Peer.GetReplicaStats:output_type -> kvd.v1.GetReplicaStatsResponse
+	28, // 48: kvd.v1.Peer.Configuration:output_type -> kvd.v1.ConfigurationResponse
 	38, // [38:49] is the sub-list for method output_type
 	27, // [27:38] is the sub-list for method input_type
 	27, // [27:27] is the sub-list for extension type_name
@@ -2225,14 +2160,14 @@ func file_kvd_v1_peer_proto_init() {
 	file_kvd_v1_access_proto_init()
 	file_kvd_v1_cluster_proto_init()
 	file_kvd_v1_log_proto_init()
-	file_kvd_v1_peer_proto_msgTypes[27].OneofWrappers = []any{}
+	file_kvd_v1_peer_proto_msgTypes[26].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_peer_proto_rawDesc), len(file_kvd_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   31,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

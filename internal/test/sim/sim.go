@@ -174,7 +174,10 @@ func newSim(seed uint64, opt Options, res *Result) *sim {
 		Shards: uint32(s.opt.shards), Replication: 3, CreatedUnixMs: time.Now().UnixMilli(),
 	}
 	for i := range s.opt.nodes {
-		s.manifest.Nodes = append(s.manifest.Nodes, &kvdv1.ManifestNode{NodeId: uint64(i + 1), Incarnation: s.rnd.Uint64() | 1, Address: address(i + 1)})
+		s.manifest.Nodes = append(s.manifest.Nodes, &kvdv1.NodeRecord{
+			NodeId: uint64(i + 1), Incarnation: s.rnd.Uint64() | 1, Address: address(i + 1),
+			State: kvdv1.NodeState_NODE_STATE_ACTIVE,
+		})
 		s.nodes = append(s.nodes, &node{s: s, id: i + 1, mem: memfs.New(), clock: clock.NewManual(time.Now().Add(s.skew()))})
 	}
 	for i := range s.opt.actors {

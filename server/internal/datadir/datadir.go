@@ -1,0 +1,130 @@
+// Package datadir manages a node's data directory: the exclusive lock, fencing of the previous
+// owner, the identity file and free disk space.
+//
+// A node takes the lock before it opens anything that can serve its memory and releases it last, so
+// two processes never serve the same directory. Files are replaced atomically. A file with an
+// unknown format number is rejected and left unchanged.
+package datadir
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+	"golang.org/x/sys/unix"
+
+	"github.com/kvd-io/kvd/internal/fsutil"
+)
+
+var (
+	// ErrLocked indicates that another process is using the data directory.
+	ErrLocked = errors.New("data directory is in use")
+	// ErrInvalid indicates that the data directory is inaccessible, corrupt or in an unknown format.
+	ErrInvalid = errors.New("unusable data directory")
+)
+
+const lockFile = "LOCK"
+
+// Dir is a locked data directory.
+type Dir struct {
+	path    string
+	lock    *os.File
+	claimed bool // this process wrote ownerFile
+}
+
+// Open creates the directory if necessary and locks it. It returns ErrLocked if another process
+// holds the lock.
+func Open(path string) (*Dir, error) {
+	if err := os.MkdirAll(path, 0o700); err != nil {
+		return nil, invalid(err)
+	}
+	lock, err := os.OpenFile(filepath.Join(path, lockFile), os.O_CREATE|os.O_RDWR, 0o600)
+	if err != nil {
+		return nil, fmt.Errorf("%w; check that this user can write to the directory", invalid(err))
+	}
+	if err := unix.Flock(int(lock.Fd()), unix.LOCK_EX|unix.LOCK_NB); err != nil {
+		pid, _ := io.ReadAll(io.LimitReader(lock, 64))
+		_ = lock.Close()
+		if errors.Is(err, unix.EWOULDBLOCK) {
+			return nil, fmt.Errorf("%w: %s is locked by process %s; stop it first or use another directory",
+				ErrLocked, path, strings.TrimSpace(string(pid)))
+		}
+		return nil, fmt.Errorf("%w: lock %s: %w", ErrInvalid, path, err)
+	}
+	if err = lock.Truncate(0); err == nil {
+		_, err = fmt.Fprintln(lock, os.Getpid())
+	}
+	if err != nil {
+		return nil, errors.Join(invalid(err), lock.Close())
+	}
+	return &Dir{path: path, lock: lock}, nil
+}
+
+// Path returns the path that was passed to Open.
+func (d *Dir) Path() string { return d.path }
+
+// Close releases the lock.
+func (d *Dir) Close() error { return d.lock.Close() }
+
+// ReadJSON decodes the named file into v and reports whether the file exists.
+func (d *Dir) ReadJSON(name string, v any) (found bool, err error) {
+	path := filepath.Join(d.path, name)
+	b, err := os.ReadFile(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return false, nil
+	}
+	if err != nil {
+		return false, invalid(err)
+	}
+	if err := json.Unmarshal(b, v); err != nil {
+		return true, fmt.Errorf("%w: %s is corrupt: %w", ErrInvalid, path, err)
+	}
+	return true, nil
+}
+
+// WriteJSON atomically and durably replaces the named file with the encoding of v. Calls for the
+// same file must not run concurrently.
+func (d *Dir) WriteJSON(name string, v any) error {
+	path := filepath.Join(d.path, name)
+	b, err := json.MarshalIndent(v, "", "  ")
+	if err != nil {
+		return fmt.Errorf("encode %s: %w", path, err)
+	}
+	return invalid(fsutil.WriteFile(vfs.Default, path, append(b, '\n')))
+}
+
+// Remove durably removes the named file.
+func (d *Dir) Remove(name string) error {
+	if err := os.Remove(filepath.Join(d.path, name)); err != nil {
+		return invalid(err)
+	}
+	return invalid(fsutil.SyncDir(vfs.Default, d.path))
+}
+
+// CheckFormat returns ErrInvalid if the JSON document b, read from path, declares a format other
+// than supported. It decodes only the format field, because other versions may change the rest.
+// Detecting corruption, including a missing format field, is left to the caller.
+func CheckFormat(path string, b []byte, supported int) error {
+	var header struct {
+		Format int `json:"format"`
+	}
+	if json.Unmarshal(b, &header) != nil || header.Format <= 0 || header.Format == supported {
+		return nil
+	}
+	return fmt.Errorf("%w: %s has format %d, but this kvd supports format %d; run the version that wrote it",
+		ErrInvalid, path, header.Format, supported)
+}
+
+// invalid wraps a non-nil error in ErrInvalid.
+func invalid(err error) error {
+	if err == nil {
+		return nil
+	}
+	return fmt.Errorf("%w: %w", ErrInvalid, err)
+}

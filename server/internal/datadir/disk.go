@@ -1,0 +1,104 @@
+package datadir
+
+import (
+	"errors"
+	"fmt"
+	"math"
+	"sync/atomic"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+)
+
+// DiskMonitor tracks free disk space so that a node can shed load before the disk fills up. Its
+// thresholds are multiples of the configured minimum:
+//
+//	above 1.5   writes resume and new replicas are accepted
+//	below 1.25  leadership should move to other nodes
+//	below 1     writes are rejected, except for deletes, which free space
+//	below 0.5   deletes are rejected too
+type DiskMonitor struct {
+	fs      vfs.FS
+	path    string
+	minFree uint64
+
+	readOnly atomic.Pointer[string] // the reason, or nil while writes are accepted
+	critical atomic.Bool
+	low      atomic.Bool
+}
+
+// NewDiskMonitor returns a monitor that keeps minFree bytes free on the disk that holds path.
+func NewDiskMonitor(fs vfs.FS, path string, minFree uint64) *DiskMonitor {
+	return &DiskMonitor{fs: fs, path: path, minFree: minFree}
+}
+
+// Refresh measures free space and reports whether the node entered or left read-only mode.
+func (d *DiskMonitor) Refresh() (changed bool, err error) {
+	free, err := d.free()
+	if err != nil {
+		return false, fmt.Errorf("check free space of %s: %w", d.path, err)
+	}
+	d.critical.Store(free < d.minFree/2)
+	d.low.Store(free < d.minFree+d.minFree/4 || d.low.Load() && free <= d.resumeThreshold())
+	switch readOnly := d.readOnly.Load() != nil; {
+	case !readOnly && free < d.minFree:
+		reason := fmt.Sprintf("the disk of %s has %d MiB left, writes need %d MiB; "+
+			"free disk space or delete keys to resume writes", d.path, free>>20, d.minFree>>20)
+		d.readOnly.Store(&reason)
+	case readOnly && free > d.resumeThreshold():
+		d.readOnly.Store(nil)
+	default:
+		return false, nil
+	}
+	return true, nil
+}
+
+// ReadOnlyReason returns why writes are rejected, or "" if they are accepted.
+func (d *DiskMonitor) ReadOnlyReason() string {
+	if reason := d.readOnly.Load(); reason != nil {
+		return *reason
+	}
+	return ""
+}
+
+// Low reports whether leadership should move to other nodes before writes start to fail.
+func (d *DiskMonitor) Low() bool { return d.low.Load() }
+
+// Critical reports whether even deletes must be rejected.
+func (d *DiskMonitor) Critical() bool { return d.critical.Load() }
+
+// FullReason returns why the disk cannot take a new replica, or "" if it can. It measures free space
+// on every call, because a snapshot can fill the disk between two calls of Refresh.
+func (d *DiskMonitor) FullReason() string {
+	free, err := d.free()
+	switch {
+	case err != nil:
+		return d.ReadOnlyReason()
+	case free > d.resumeThreshold():
+		return ""
+	}
+	return fmt.Sprintf("the disk of %s has %d MiB left, a new replica needs more than %d MiB; free disk space",
+		d.path, free>>20, d.resumeThreshold()>>20)
+}
+
+// Available returns how many bytes new replicas may use. If free space cannot be measured, it is
+// unlimited unless the node is read-only.
+func (d *DiskMonitor) Available() uint64 {
+	free, err := d.free()
+	switch {
+	case err == nil:
+		return free - min(free, d.resumeThreshold())
+	case d.ReadOnlyReason() != "":
+		return 0
+	}
+	return math.MaxUint64
+}
+
+func (d *DiskMonitor) resumeThreshold() uint64 { return d.minFree + d.minFree/2 }
+
+func (d *DiskMonitor) free() (uint64, error) {
+	usage, err := d.fs.GetDiskUsage(d.path)
+	if errors.Is(err, vfs.ErrUnsupported) { // in-memory file system
+		return math.MaxUint64, nil
+	}
+	return usage.AvailBytes, err
+}

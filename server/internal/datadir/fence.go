@@ -1,0 +1,153 @@
+package datadir
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"log/slog"
+	"os"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/kvd-io/kvd/rdma/shm"
+)
+
+const (
+	// ownerFile identifies the process that uses the directory. A clean shutdown removes it.
+	ownerFile = "RUNNING"
+	// exitTimeout bounds the wait for a killed process to exit, which takes seconds if it has a lot
+	// of memory.
+	exitTimeout = 30 * time.Second
+)
+
+// Fence waits until the previous owner of the directory can no longer serve reads, and then records
+// this process as the owner. It must be called before any RDMA device is opened.
+//
+// A killed process may lose its lock while the kernel is still tearing down its queue pairs. A READ
+// on one of them would return a control record that no longer reflects the node's votes. Taking the
+// lock before opening devices makes the kernel close the devices first; in the opposite order,
+// Soft-RoCE serves READs for up to 20 ms after the lock is free. To allow for slower devices, Fence
+// also waits after an unclean shutdown until the old process has exited and delay has passed.
+func (d *Dir) Fence(ctx context.Context, delay time.Duration, log *slog.Logger) error {
+	var previous process
+	// A corrupt file still proves an unclean shutdown, by an unknown process.
+	unclean, err := d.ReadJSON(ownerFile, &previous)
+	if err != nil && !unclean {
+		return err
+	}
+	self := currentProcess()
+	if unclean && previous != self {
+		deadline := time.Now().Add(delay)
+		log = log.With("pid", previous.PID, "host", previous.Hostname, "directory", d.path)
+		log.Warn("previous process did not shut down cleanly; waiting until its memory is unreadable",
+			"delay", max(delay, 0))
+		if previous.visibleTo(self) {
+			if err := d.awaitExit(ctx, previous, log); err != nil {
+				return err
+			}
+		} else if previous.Hostname != self.Hostname {
+			log.Warn("previous process ran on another host; make sure that it has stopped")
+		}
+		if err := previous.wait(ctx, time.Until(deadline)); err != nil {
+			return err
+		}
+	}
+	if err := d.WriteJSON(ownerFile, self); err != nil {
+		return err
+	}
+	d.claimed = true
+	return nil
+}
+
+// MarkClean records that this process no longer exposes any memory, so the next Fence need not wait.
+// It does nothing unless Fence succeeded.
+func (d *Dir) MarkClean() error {
+	if !d.claimed {
+		return nil
+	}
+	return d.Remove(ownerFile)
+}
+
+func (d *Dir) awaitExit(ctx context.Context, p process, log *slog.Logger) error {
+	deadline := time.Now().Add(exitTimeout)
+	for logged := (time.Time{}); p.alive(); {
+		remaining := time.Until(deadline)
+		if remaining < 0 {
+			return fmt.Errorf("%w: process %d, which last used %s or the directory it was copied from, "+
+				"is still running; stop it first", ErrLocked, p.PID, d.path)
+		}
+		if time.Since(logged) >= 5*time.Second {
+			logged = time.Now()
+			if end, ok := ctx.Deadline(); ok {
+				remaining = min(remaining, time.Until(end))
+			}
+			log.Warn("waiting for the previous process to exit; if this directory is a copy, stop one of the two nodes",
+				"remaining", remaining.Round(time.Millisecond))
+		}
+		if err := p.wait(ctx, 5*time.Millisecond); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// process identifies a process even if its PID is reused.
+type process struct {
+	HostID   string `json:"host"` // kernel boot ID, mount namespace and PID namespace
+	Hostname string `json:"name"`
+	PID      int    `json:"pid"`
+	Start    uint64 `json:"start"` // clock ticks since boot
+}
+
+func currentProcess() process {
+	hostname, _ := os.Hostname()
+	_, start, _ := readProcStat(os.Getpid())
+	return process{HostID: shm.HostID(), Hostname: hostname, PID: os.Getpid(), Start: start}
+}
+
+// visibleTo reports whether p shares its kernel and PID namespace with other. Mount namespaces may
+// differ, because a service manager can create one for each start.
+func (p process) visibleTo(other process) bool {
+	a, b := strings.Split(p.HostID, "/"), strings.Split(other.HostID, "/")
+	return len(a) == 3 && len(b) == 3 && a[0] == b[0] && a[2] == b[2]
+}
+
+// alive reports whether p may still hold file descriptors. A zombie without threads holds none.
+func (p process) alive() bool {
+	state, start, err := readProcStat(p.PID)
+	if err != nil || start != p.Start {
+		return false
+	}
+	if state != 'Z' && state != 'X' {
+		return true
+	}
+	threads, err := os.ReadDir(fmt.Sprintf("/proc/%d/task", p.PID))
+	return err == nil && len(threads) > 1
+}
+
+// wait sleeps for d. If ctx ends first, it returns an error that names p.
+func (p process) wait(ctx context.Context, d time.Duration) error {
+	select {
+	case <-time.After(d):
+		return nil
+	case <-ctx.Done():
+		return fmt.Errorf("wait for process %d to exit: %w", p.PID, ctx.Err())
+	}
+}
+
+// readProcStat returns the state and start time of a process.
+func readProcStat(pid int) (state byte, start uint64, err error) {
+	b, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+	if err != nil {
+		return 0, 0, err
+	}
+	// The command name, in parentheses, may itself contain spaces and parentheses.
+	fields := bytes.Fields(b[bytes.LastIndexByte(b, ')')+1:])
+	const stateField, startField = 0, 19
+	if len(fields) <= startField {
+		return 0, 0, fmt.Errorf("/proc/%d/stat has too few fields", pid)
+	}
+	start, err = strconv.ParseUint(string(fields[startField]), 10, 64)
+	return fields[stateField][0], start, err
+}

@@ -1,0 +1,156 @@
+package datadir
+
+import (
+	"encoding/json"
+	"fmt"
+	"os"
+	"path/filepath"
+
+	"github.com/zeebo/xxh3"
+	"google.golang.org/protobuf/encoding/protojson"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
+
+const (
+	// IdentityFile is the name of the file that stores the Identity.
+	IdentityFile   = "cluster.json"
+	identityFormat = 3
+
+	// ManifestFormat is the manifest format that this version supports.
+	ManifestFormat = 1
+	// MaxShards is the maximum number of shards in a cluster.
+	MaxShards = 4095
+	// MaxReplication is the maximum replication factor.
+	MaxReplication = 7
+)
+
+// Identity binds a data directory to one node of one cluster. It is durable before the node takes
+// part in Raft.
+type Identity struct {
+	Manifest *kvdv1.Manifest `json:"-"`
+	NodeID   uint64          `json:"node_id"`
+	// Joined is the incarnation of a node that joined after bootstrap. It is zero for the initial
+	// nodes, whose incarnations are in the manifest.
+	Joined uint64 `json:"joined,omitempty,string"`
+	// Active is set once every initial node has stored the manifest.
+	Active bool `json:"active"`
+	// Coordinator is set on the node that created the manifest and must distribute it.
+	Coordinator bool `json:"coordinator"`
+	// Opened is set once every initial replica has a durable Raft hard state. From then on, a missing
+	// hard state means that the log was lost.
+	Opened bool `json:"opened"`
+}
+
+// Incarnation returns the random number that distinguishes this data directory from any other
+// created for the same node ID. It returns zero if the node neither joined nor is in the manifest.
+func (id *Identity) Incarnation() uint64 {
+	for _, n := range id.Manifest.GetNodes() {
+		if n.GetNodeId() == id.NodeID {
+			return n.GetIncarnation()
+		}
+	}
+	return id.Joined
+}
+
+// Validate checks an identity that was read from disk or received from a peer.
+func (id *Identity) Validate() error {
+	m := id.Manifest
+	initial, target := m.GetReplication(), m.GetTargetReplication()
+	switch {
+	case m.GetFormat() != ManifestFormat:
+		return fmt.Errorf("manifest has format %d, but this kvd supports format %d", m.GetFormat(), ManifestFormat)
+	case len(m.GetClusterId()) != 32:
+		return fmt.Errorf("cluster ID %q must have 32 digits", m.GetClusterId())
+	case m.GetShards() == 0 || m.GetShards() > MaxShards:
+		return fmt.Errorf("shard count %d must be between 1 and %d", m.GetShards(), MaxShards)
+	case initial%2 == 0 || int(initial) > min(MaxReplication, len(m.GetNodes())):
+		return fmt.Errorf("replication factor %d is invalid for %d nodes", initial, len(m.GetNodes()))
+	case target != 0 && (target%2 == 0 || target > MaxReplication || target <= initial):
+		return fmt.Errorf("target replication factor %d must be odd, above %d and at most %d",
+			target, initial, MaxReplication)
+	}
+	seen := map[uint64]bool{}
+	for _, n := range m.GetNodes() {
+		if n.GetNodeId() == 0 || n.GetIncarnation() == 0 || n.GetAddress() == "" || seen[n.GetNodeId()] {
+			return fmt.Errorf("manifest node %d needs a unique ID, an address and an incarnation", n.GetNodeId())
+		}
+		seen[n.GetNodeId()] = true
+	}
+	if id.NodeID == 0 || seen[id.NodeID] == (id.Joined != 0) {
+		return fmt.Errorf("node %d must either be in the manifest or have joined later", id.NodeID)
+	}
+	return nil
+}
+
+// identityJSON is the encoding of IdentityFile.
+type identityJSON struct {
+	Format int `json:"format"`
+	Identity
+	RawManifest json.RawMessage `json:"manifest"`
+	Checksum    string          `json:"checksum"`
+}
+
+// checksum covers all other fields. Marshal compacts RawManifest, so whitespace does not matter.
+func (j identityJSON) checksum() string {
+	j.Checksum = ""
+	b, _ := json.Marshal(j)
+	return fmt.Sprintf("%016x", xxh3.Hash(b))
+}
+
+// LoadIdentity returns the stored identity, or nil if the directory is new.
+func (d *Dir) LoadIdentity() (*Identity, error) {
+	var raw json.RawMessage
+	switch found, err := d.ReadJSON(IdentityFile, &raw); {
+	case err != nil:
+		return nil, fmt.Errorf("%w; restore the file or replace this node", err)
+	case !found:
+		return nil, d.checkEmpty()
+	}
+	path := filepath.Join(d.path, IdentityFile)
+	if err := CheckFormat(path, raw, identityFormat); err != nil {
+		return nil, err
+	}
+	id, err := decodeIdentity(raw)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %s is corrupt: %w; restore the file or replace this node", ErrInvalid, path, err)
+	}
+	if err := id.Validate(); err != nil {
+		return nil, fmt.Errorf("%w: %s: %w", ErrInvalid, path, err)
+	}
+	return id, nil
+}
+
+func decodeIdentity(b []byte) (*Identity, error) {
+	var j identityJSON
+	if err := json.Unmarshal(b, &j); err != nil {
+		return nil, err
+	}
+	if got := j.checksum(); got != j.Checksum {
+		return nil, fmt.Errorf("checksum is %s, expected %s", got, j.Checksum)
+	}
+	j.Manifest = &kvdv1.Manifest{}
+	return &j.Identity, protojson.Unmarshal(j.RawManifest, j.Manifest)
+}
+
+// checkEmpty rejects a directory that has stores but no identity, because their owner is unknown.
+func (d *Dir) checkEmpty() error {
+	for _, name := range []string{"log", "state"} {
+		if _, err := os.Stat(filepath.Join(d.path, name)); err == nil {
+			return fmt.Errorf("%w: %s has a %s store but no %s; restore the file or use an empty directory",
+				ErrInvalid, d.path, name, IdentityFile)
+		}
+	}
+	return nil
+}
+
+// SaveIdentity atomically and durably replaces the stored identity.
+func (d *Dir) SaveIdentity(id *Identity) error {
+	manifest, err := protojson.Marshal(id.Manifest)
+	if err != nil {
+		return fmt.Errorf("encode manifest: %w", err)
+	}
+	j := identityJSON{Format: identityFormat, Identity: *id, RawManifest: manifest}
+	j.Checksum = j.checksum()
+	return d.WriteJSON(IdentityFile, j)
+}

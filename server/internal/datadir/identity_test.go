@@ -1,0 +1,96 @@
+package datadir
+
+import (
+	"math"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
+
+func testIdentity() *Identity {
+	return &Identity{NodeID: 1, Active: true, Manifest: &kvdv1.Manifest{
+		Format: ManifestFormat, ClusterId: strings.Repeat("ab", 16), Shards: 2, Replication: 1,
+		Nodes: []*kvdv1.NodeRecord{{NodeId: 1, Incarnation: 11, Address: "a:1"}},
+	}}
+}
+
+func TestIdentityRoundTrip(t *testing.T) {
+	d := openTemp(t)
+	got, err := d.LoadIdentity()
+	require.NoError(t, err)
+	require.Nil(t, got)
+	joined := &Identity{Manifest: testIdentity().Manifest, NodeID: 2, Joined: math.MaxUint64, Opened: true}
+	for incarnation, want := range map[uint64]*Identity{11: testIdentity(), math.MaxUint64: joined} {
+		require.NoError(t, d.SaveIdentity(want))
+		got, err := d.LoadIdentity()
+		require.NoError(t, err)
+		require.Equal(t, incarnation, got.Incarnation())
+		require.True(t, proto.Equal(want.Manifest, got.Manifest))
+		got.Manifest = want.Manifest
+		require.Equal(t, want, got)
+	}
+}
+
+func TestLoadIdentityRejectsBadFile(t *testing.T) {
+	d := openTemp(t)
+	require.NoError(t, d.SaveIdentity(testIdentity()))
+	path := filepath.Join(d.Path(), IdentityFile)
+	good, err := os.ReadFile(path)
+	require.NoError(t, err)
+	edit := func(from, to string) string { return strings.Replace(string(good), from, to, 1) }
+	for name, tc := range map[string]struct{ content, mentions string }{
+		"garbage":         {"hello", path},
+		"empty":           {"", path},
+		"truncated":       {string(good[:len(good)/2]), path},
+		"edited manifest": {edit(`"shards": 2`, `"shards": 3`), "checksum"},
+		"edited flag":     {edit(`"active": true`, `"active": false`), "checksum"},
+		"older format":    {edit(`"format": 3`, `"format": 2`), "format 2"},
+		"newer format":    {`{"format": 4, "node_id": "one", "manifest": []}`, "format 4"},
+	} {
+		require.NoError(t, os.WriteFile(path, []byte(tc.content), 0o600))
+		_, err := d.LoadIdentity()
+		require.ErrorIs(t, err, ErrInvalid, name)
+		require.ErrorContains(t, err, tc.mentions, name)
+	}
+}
+
+func TestLoadIdentityValidates(t *testing.T) {
+	d := openTemp(t)
+	for name, mutate := range map[string]func(*Identity){
+		"newer manifest":      func(id *Identity) { id.Manifest.Format++ },
+		"not in manifest":     func(id *Identity) { id.NodeID = 5 },
+		"initial node joined": func(id *Identity) { id.Joined = 5 },
+		"no shards":           func(id *Identity) { id.Manifest.Shards = 0 },
+		"too many shards":     func(id *Identity) { id.Manifest.Shards = 1 << 31 },
+		"short cluster ID":    func(id *Identity) { id.Manifest.ClusterId = "abc" },
+		"too few nodes":       func(id *Identity) { id.Manifest.Replication = 3 },
+		"even replication":    func(id *Identity) { id.Manifest.Replication = 2 },
+		"even target":         func(id *Identity) { id.Manifest.TargetReplication = 2 },
+		"no incarnation":      func(id *Identity) { id.Manifest.Nodes[0].Incarnation = 0 },
+		"no nodes":            func(id *Identity) { id.Manifest.Nodes = nil },
+		"duplicate node":      func(id *Identity) { id.Manifest.Nodes = slices.Repeat(id.Manifest.Nodes, 2) },
+	} {
+		id := testIdentity()
+		mutate(id)
+		require.NoError(t, d.SaveIdentity(id))
+		_, err := d.LoadIdentity()
+		require.ErrorIs(t, err, ErrInvalid, name)
+	}
+}
+
+func TestLoadIdentityRejectsOrphanedStore(t *testing.T) {
+	for _, store := range []string{"log", "state"} {
+		d := openTemp(t)
+		require.NoError(t, os.Mkdir(filepath.Join(d.Path(), store), 0o700))
+		_, err := d.LoadIdentity()
+		require.ErrorIs(t, err, ErrInvalid)
+		require.ErrorContains(t, err, IdentityFile)
+	}
+}
