@@ -6,6 +6,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"sync"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -13,6 +14,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -65,7 +67,7 @@ func (s *session) reserve() error {
 	case s.mu.closed:
 		return errSessionGone
 	case s.mu.connections == maxConnections:
-		return fail(kvdv1.ErrorDetail_REASON_EXHAUSTED, "this session has %d connections, the limit: close some", maxConnections)
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "this session has %d connections, the limit: close some", maxConnections)
 	}
 	s.mu.connections++
 	return nil
@@ -127,7 +129,7 @@ func (s *session) isClosed() bool {
 	return s.mu.closed
 }
 
-var errSessionGone = fail(kvdv1.ErrorDetail_REASON_SESSION_CLOSED, "this session does not exist here (any more): open a new one")
+var errSessionGone = rpcerr.New(kvdv1.ErrorDetail_REASON_SESSION_CLOSED, "this session does not exist here (any more): open a new one")
 
 // sessions of a node.
 type sessions struct {
@@ -160,11 +162,11 @@ func (s *sessions) open(client string, c *caller, ns *kvdv1.NamespaceInfo) (*ses
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if len(s.mu.byID) >= maxSessions {
-		return nil, failDetail(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED, RetryAfterMs: 1000}, "this node has %d sessions, the limit: share a client in each process", maxSessions)
+		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second, "this node has %d sessions, the limit: share a client in each process", maxSessions)
 	}
 	if x.owner != "" {
 		if s.mu.owned[x.owner] >= maxSessionsOwned {
-			return nil, failDetail(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED, RetryAfterMs: 1000}, "token %s has %d sessions with this node, the limit of one token: share a client in each process", c.token.name(), maxSessionsOwned)
+			return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second, "token %s has %d sessions with this node, the limit of one token: share a client in each process", c.token.name(), maxSessionsOwned)
 		}
 		s.mu.owned[x.owner]++
 	}
@@ -241,18 +243,18 @@ func (s *sessions) count() int {
 
 // OpenSession implements kvdv1.AccessServer.
 func (n *Node) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access_OpenSessionServer) error {
-	if !n.ready.Load() {
-		return errStarting
+	if !n.life.Ready() {
+		return rpcerr.ErrStarting
 	}
 	id := n.identity.Load()
 	if want, have := req.GetClusterId(), id.Manifest.GetClusterId(); want != "" && want != have {
-		return fail(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, "this node belongs to cluster %s, the client asked for %s: correct the endpoints", have, want)
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, "this node belongs to cluster %s, the client asked for %s: correct the endpoints", have, want)
 	}
 	if req.GetLayoutVersion() != layout.Version {
-		return fail(kvdv1.ErrorDetail_REASON_LAYOUT_VERSION, "this node lays memory out by version %d, the client reads version %d: use an SDK of the same release", layout.Version, req.GetLayoutVersion())
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_LAYOUT_VERSION, "this node lays memory out by version %d, the client reads version %d: use an SDK of the same release", layout.Version, req.GetLayoutVersion())
 	}
 	if len(req.GetClientName()) > maxClientName {
-		return fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "a client's name of %d bytes: want at most %d", len(req.GetClientName()), maxClientName)
+		return rpcerr.Invalid("a client's name of %d bytes: want at most %d", len(req.GetClientName()), maxClientName)
 	}
 	name := req.GetNamespace()
 	if name == "" {
@@ -271,8 +273,8 @@ func (n *Node) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access_Op
 		return err
 	}
 	defer n.sessions.close(s)
-	if n.doubted.Load() { // looked at now that beginDoubt finds the session
-		return failDetail(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY, RetryAfterMs: 500}, "another process speaks as node %d: one of the two is a copy, and its memory must not be read", n.id())
+	if n.life.Conflicted() { // looked at now that beginDoubt finds the session
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 500*time.Millisecond, "another process speaks as node %d: one of the two is a copy, and its memory must not be read", n.id())
 	}
 	_, _, told, _ := n.topology.since(0) // what comes behind it is told on the stream
 	members, version := n.members()
@@ -333,7 +335,7 @@ func (n *Node) Connect(ctx context.Context, req *kvdv1.ConnectRequest) (*kvdv1.C
 		_ = ep.Close()
 		return nil, errSessionGone
 	}
-	n.background(func(context.Context) {
+	n.life.Go(func(context.Context) {
 		<-ep.Done()
 		s.remove(ep)
 	})
@@ -350,11 +352,11 @@ func (n *Node) sessionDomain(ctx context.Context, id []byte, transport string) (
 	case !s.reads:
 		return nil, nil, failMissing(callerOf(ctx), rightRead, s.namespace.GetName())
 	case !s.namespace.GetOneSided():
-		return nil, nil, fail(kvdv1.ErrorDetail_REASON_DENIED, "namespace %s is kept out of one-sided reads: read it over gRPC", s.namespace.GetName())
+		return nil, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "namespace %s is kept out of one-sided reads: read it over gRPC", s.namespace.GetName())
 	}
 	for _, t := range n.export.targets {
 		if t.name == transport && !mayCarry(t.Target, s.namespace) {
-			return nil, nil, fail(kvdv1.ErrorDetail_REASON_DENIED, "namespace %s requires TLS, and READs by %s are plain text here: use one of %v, or gRPC", s.namespace.GetName(), transport, n.transportsFor(s))
+			return nil, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "namespace %s requires TLS, and READs by %s are plain text here: use one of %v, or gRPC", s.namespace.GetName(), transport, n.transportsFor(s))
 		}
 	}
 	d, err := n.export.domain(s.namespace.GetId(), transport)
@@ -367,11 +369,11 @@ func (n *Node) sessionDomain(ctx context.Context, id []byte, transport string) (
 func failTransport(transport string, err error) error {
 	switch {
 	case errors.Is(err, rdma.ErrUnsupported), errors.Is(err, rdma.ErrHandshake):
-		return fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "transport %s: %v", transport, err)
+		return rpcerr.Invalid("transport %s: %v", transport, err)
 	case errors.Is(err, rdma.ErrExhausted):
-		return fail(kvdv1.ErrorDetail_REASON_EXHAUSTED, "transport %s: %v", transport, err)
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "transport %s: %v", transport, err)
 	case errors.Is(err, rdma.ErrRevoked):
-		return fail(kvdv1.ErrorDetail_REASON_DENIED, "transport %s: %v", transport, err)
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "transport %s: %v", transport, err)
 	}
 	return status.Errorf(codes.Internal, "transport %s: %v", transport, err)
 }
@@ -383,7 +385,7 @@ func (n *Node) Regions(ctx context.Context, req *kvdv1.RegionsRequest) (*kvdv1.R
 		return nil, err
 	}
 	if len(req.GetRegions()) > maxRegionsAsked {
-		return nil, fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "%d regions in one call: want at most %d, or none for all", len(req.GetRegions()), maxRegionsAsked)
+		return nil, rpcerr.Invalid("%d regions in one call: want at most %d, or none for all", len(req.GetRegions()), maxRegionsAsked)
 	}
 	return &kvdv1.RegionsResponse{Regions: d.regions(req.GetRegions())}, nil
 }
@@ -398,7 +400,7 @@ func (n *Node) Routes(ctx context.Context, req *kvdv1.RoutesRequest) (*kvdv1.Rou
 	r := &kvdv1.RoutesResponse{Members: members, MembersVersion: version}
 	shards := req.GetShards()
 	if len(shards) > maxRoutesAsked {
-		return nil, fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "routes of %d shards in one call: want at most %d, or none for all", len(shards), maxRoutesAsked)
+		return nil, rpcerr.Invalid("routes of %d shards in one call: want at most %d, or none for all", len(shards), maxRoutesAsked)
 	}
 	if len(shards) == 0 {
 		for i := range n.identity.Load().Manifest.GetShards() {

@@ -9,6 +9,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 // At the address of a member that is down another may answer: a node of another cluster,
@@ -50,7 +51,7 @@ func (n *Node) checkAddressee(ctx context.Context) error {
 	me := n.self()
 	for _, to := range in.Get(addresseeKey) {
 		if to != addressee(me.GetClusterId(), me.GetNodeId(), me.GetIncarnation()) {
-			return fail(kvdv1.ErrorDetail_REASON_NOT_READY, "the call was for node %s (cluster, id, incarnation), and node %d of cluster %q answers at its address", to, me.GetNodeId(), me.GetClusterId())
+			return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "the call was for node %s (cluster, id, incarnation), and node %d of cluster %q answers at its address", to, me.GetNodeId(), me.GetClusterId())
 		}
 	}
 	return nil

@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/proposal"
 )
 
 // strangerAt starts one more cluster, whose node 3 listens at an address, and whose shards
@@ -127,7 +128,7 @@ func TestReplicaStaysUntilItsLeaderLetsGo(t *testing.T) {
 		}
 		n = c.nodes[i]
 		op := &kvdv1.ShardOp{Reports: []*kvdv1.ShardReport{{Shard: 1, ConfigId: 1 << 40, Voters: []uint64{7}}}}
-		_, _, err := n.propose(testContext(t), 0, n.host.Group(0), &kvdv1.Command{LeaderUnixMs: 1, Op: &kvdv1.Command_Shard{Shard: op}})
+		_, _, err := proposal.Submit(testContext(t), n.life, 0, n.host.Group(0), &kvdv1.Command{LeaderUnixMs: 1, Op: &kvdv1.Command_Shard{Shard: op}})
 		return err == nil
 	})
 	for _, n := range c.nodes {

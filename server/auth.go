@@ -19,6 +19,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 // Every call is decided here, before its handler sees it. A method that has no rule is
@@ -226,10 +227,10 @@ func (n *Node) identify(ctx context.Context, r rule) (*caller, error) {
 			c.peer = true
 			return c, n.provesPeer(ctx, conn, n.peerHosts())
 		}
-		return nil, fail(kvdv1.ErrorDetail_REASON_UNAUTHENTICATED, "this node wants a token, and none came: kvctl has --token-file and KVD_TOKEN, the SDK Config.Token")
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNAUTHENTICATED, "this node wants a token, and none came: kvctl has --token-file and KVD_TOKEN, the SDK Config.Token")
 	}
 	if conn.tls == nil && !conn.loopback && !n.cfg.Auth.AllowPlaintext {
-		return nil, fail(kvdv1.ErrorDetail_REASON_DENIED, "a token came over a connection without TLS, so it may be known to others: revoke it, and set up TLS (or set auth-allow-plaintext on the node, where the network is trusted)")
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "a token came over a connection without TLS, so it may be known to others: revoke it, and set up TLS (or set auth-allow-plaintext on the node, where the network is trusted)")
 	}
 	var err error
 	c.token, err = n.findToken(shown)
@@ -237,18 +238,18 @@ func (n *Node) identify(ctx context.Context, r rule) (*caller, error) {
 }
 
 // errWrongToken says as little as can be: not even whether there is such an id.
-var errWrongToken = fail(kvdv1.ErrorDetail_REASON_UNAUTHENTICATED, "the token is not valid here: it is wrong, or was revoked, or its time is over")
+var errWrongToken = rpcerr.New(kvdv1.ErrorDetail_REASON_UNAUTHENTICATED, "the token is not valid here: it is wrong, or was revoked, or its time is over")
 
 func (n *Node) findToken(shown string) (*token, error) {
 	if len(shown) < len(bearer) || !strings.EqualFold(shown[:len(bearer)], bearer) {
-		return nil, fail(kvdv1.ErrorDetail_REASON_UNAUTHENTICATED, "the authorization is not a bearer token: want %q followed by the token", bearer)
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNAUTHENTICATED, "the authorization is not a bearer token: want %q followed by the token", bearer)
 	}
 	id, secret, err := parseToken(shown[len(bearer):])
 	if err != nil {
-		return nil, fail(kvdv1.ErrorDetail_REASON_UNAUTHENTICATED, "the token can not be one: %v", err)
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNAUTHENTICATED, "the token can not be one: %v", err)
 	}
-	if id != rootTokenID && !n.ready.Load() {
-		return nil, errStarting
+	if id != rootTokenID && !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
 	}
 	t := n.tokens.find(id)
 	if t == nil {
@@ -275,7 +276,7 @@ func (n *Node) provesJoiner(ctx context.Context, req *kvdv1.JoinRequest) error {
 // of those hosts.
 func (n *Node) provesPeer(ctx context.Context, conn connection, hosts []string) error {
 	refuse := func(format string, args ...any) error {
-		return fail(kvdv1.ErrorDetail_REASON_DENIED, "this call is for the nodes of the cluster: "+format, args...)
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "this call is for the nodes of the cluster: "+format, args...)
 	}
 	switch {
 	case n.auth.tls != nil && conn.tls == nil:
@@ -337,7 +338,7 @@ func (n *Node) authorize(ctx context.Context, c *caller, r rule, req any) error 
 	switch r.need {
 	case needNothing:
 		if m, ok := req.(proto.Message); ok && proto.Size(m) > strangerBytes {
-			return fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "a request of %d bytes: want at most %d", proto.Size(m), strangerBytes)
+			return rpcerr.Invalid("a request of %d bytes: want at most %d", proto.Size(m), strangerBytes)
 		}
 		return nil
 	case needIdentity, needSession, needPeer, needFrames:
@@ -354,7 +355,7 @@ func (n *Node) authorize(ctx context.Context, c *caller, r rule, req any) error 
 		if c.peer || c.open || c.token.mayAnywhere(r.right) {
 			return nil
 		}
-		return fail(kvdv1.ErrorDetail_REASON_DENIED, "token %s has the right to %v in no namespace", c.token.name(), r.right)
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "token %s has the right to %v in no namespace", c.token.name(), r.right)
 	case needNamespaceID:
 		return n.authorizeID(ctx, c, r.right, req.(interface{ GetNamespaceId() uint32 }).GetNamespaceId())
 	case needNamespace:
@@ -364,7 +365,7 @@ func (n *Node) authorize(ctx context.Context, c *caller, r rule, req any) error 
 		}
 		return n.authorizeName(c, r.right, name)
 	}
-	return fail(kvdv1.ErrorDetail_REASON_DENIED, "this node has no rule for this call")
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "this node has no rule for this call")
 }
 
 func failMissing(c *caller, want right, namespace string) error {
@@ -372,18 +373,18 @@ func failMissing(c *caller, want right, namespace string) error {
 	if namespace == anyNamespace {
 		where = "all namespaces"
 	}
-	return fail(kvdv1.ErrorDetail_REASON_DENIED, "token %s (id %s) has no right to %v in %s", c.token.name(), c.token.id(), want, where)
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "token %s (id %s) has no right to %v in %s", c.token.name(), c.token.id(), want, where)
 }
 
 func (n *Node) authorizeName(c *caller, want right, name string) error {
 	if len(name) > maxNamespaceName {
-		return fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "a namespace's name of %d bytes: want at most %d", len(name), maxNamespaceName)
+		return rpcerr.Invalid("a namespace's name of %d bytes: want at most %d", len(name), maxNamespaceName)
 	}
 	if !c.may(want, name) {
 		return failMissing(c, want, name)
 	}
-	if !n.ready.Load() {
-		return errStarting
+	if !n.life.Ready() {
+		return rpcerr.ErrStarting
 	}
 	return wantsSecure(c, n.namespaces.byName(name))
 }
@@ -392,8 +393,8 @@ func (n *Node) authorizeID(ctx context.Context, c *caller, want right, id uint32
 	if c == nil {
 		return nil
 	}
-	if !n.ready.Load() {
-		return errStarting
+	if !n.life.Ready() {
+		return rpcerr.ErrStarting
 	}
 	ns := n.namespaces.byID(id)
 	if ns == nil {
@@ -401,14 +402,14 @@ func (n *Node) authorizeID(ctx context.Context, c *caller, want right, id uint32
 		switch ns, err = n.namespaceByID(ctx, id); {
 		case err != nil && c.may(want, anyNamespace):
 			return err
-		case reasonOf(err) == kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE:
-			return fail(kvdv1.ErrorDetail_REASON_DENIED, "token %s (id %s) has no right to %v in the namespace with id %d", c.token.name(), c.token.id(), want, id)
+		case rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE:
+			return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "token %s (id %s) has no right to %v in the namespace with id %d", c.token.name(), c.token.id(), want, id)
 		case err != nil:
 			return err
 		}
 	}
 	if !c.may(want, ns.GetName()) {
-		return fail(kvdv1.ErrorDetail_REASON_DENIED, "token %s (id %s) has no right to %v in the namespace with id %d", c.token.name(), c.token.id(), want, id)
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "token %s (id %s) has no right to %v in the namespace with id %d", c.token.name(), c.token.id(), want, id)
 	}
 	return wantsSecure(c, ns)
 }
@@ -416,7 +417,7 @@ func (n *Node) authorizeID(ctx context.Context, c *caller, want right, id uint32
 // wantsSecure refuses plain text for a namespace whose owner wants none.
 func wantsSecure(c *caller, ns *kvdv1.NamespaceInfo) error {
 	if ns.GetRequireTls() && c != nil && !c.secure {
-		return fail(kvdv1.ErrorDetail_REASON_DENIED, "namespace %s requires TLS, and this call came without: give the client the CA of the nodes", ns.GetName())
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "namespace %s requires TLS, and this call came without: give the client the CA of the nodes", ns.GetName())
 	}
 	return nil
 }
@@ -466,7 +467,7 @@ func came(ctx context.Context) {
 func (n *Node) admitCall(ctx context.Context, method string) (context.Context, *caller, rule, error) {
 	r, ok := rules[method]
 	if !ok {
-		return ctx, nil, r, n.refused(ctx, method, fail(kvdv1.ErrorDetail_REASON_DENIED, "this node has no rule for %s", method))
+		return ctx, nil, r, n.refused(ctx, method, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "this node has no rule for %s", method))
 	}
 	c, err := n.identify(ctx, r)
 	if err != nil {
@@ -554,7 +555,7 @@ func (s *guardedStream) RecvMsg(m any) error {
 
 // refused notes a refusal, and returns it.
 func (n *Node) refused(ctx context.Context, method string, err error) error {
-	why := reasonOf(err)
+	why := rpcerr.ReasonOf(err)
 	if why != kvdv1.ErrorDetail_REASON_UNAUTHENTICATED && why != kvdv1.ErrorDetail_REASON_DENIED {
 		return err // starting, for example
 	}

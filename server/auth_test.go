@@ -24,6 +24,7 @@ import (
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -270,7 +271,7 @@ func TestWhoMay(t *testing.T) {
 			}
 			for _, key := range []string{"present", "absent"} {
 				err := callMethod(ctx, g.conns[0], method, a, key, session)
-				why := reasonOf(err)
+				why := rpcerr.ReasonOf(err)
 				refused := why == kvdv1.ErrorDetail_REASON_DENIED || why == kvdv1.ErrorDetail_REASON_UNAUTHENTICATED || why == kvdv1.ErrorDetail_REASON_SESSION_CLOSED
 				require.Equal(t, slices.Contains(allowed, who), !refused, "%s as %s: %v", method, who, err)
 				if !refused {
@@ -355,7 +356,7 @@ func callMethod(ctx context.Context, conn *grpc.ClientConn, method string, names
 			return rerr
 		}
 		if r.GetDetail() != nil {
-			err = failDetail(r.GetDetail(), "%s", r.GetMessage())
+			err = rpcerr.Detailed(r.GetDetail(), "%s", r.GetMessage())
 		}
 	case kvdv1.KV_OpenWriter_FullMethodName:
 		_, err = kv.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: 1})

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
@@ -54,7 +55,7 @@ type export struct {
 func newBackups(n *Node) *backups {
 	b := &backups{n: n}
 	b.mu.open = map[uint64]*export{}
-	n.background(b.sweep)
+	n.life.Go(b.sweep)
 	return b
 }
 
@@ -112,9 +113,9 @@ func (b *backups) keep(snap *engine.Snapshot, owner string) (uint64, error) {
 	var err error
 	switch {
 	case b.mu.closed:
-		err = failShuttingDown(b.n.id())
+		err = rpcerr.ErrShuttingDown
 	case len(b.mu.open) >= maxExports:
-		err = failDetail(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED, RetryAfterMs: 500}, "node %d keeps %d exports, the limit: try again when another backup is done", b.n.id(), maxExports)
+		err = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, 500*time.Millisecond, "node %d keeps %d exports, the limit: try again when another backup is done", b.n.id(), maxExports)
 	}
 	if err != nil {
 		return 0, errors.Join(err, x.close())
@@ -139,13 +140,13 @@ func (b *backups) get(id uint64, c *caller) (*export, error) {
 	return x, nil
 }
 
-var errExportGone = fail(kvdv1.ErrorDetail_REASON_SESSION_CLOSED, "this export does not exist here (any more): open a new one")
+var errExportGone = rpcerr.New(kvdv1.ErrorDetail_REASON_SESSION_CLOSED, "this export does not exist here (any more): open a new one")
 
 // OpenExport implements kvdv1.BackupServer.
 func (b *backups) OpenExport(ctx context.Context, req *kvdv1.OpenExportRequest) (*kvdv1.OpenExportResponse, error) {
 	n := b.n
-	if !n.ready.Load() {
-		return nil, errStarting
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
 	}
 	if req.GetShard() == 0 {
 		return b.exportCluster(ctx)
@@ -160,7 +161,7 @@ func (b *backups) OpenExport(ctx context.Context, req *kvdv1.OpenExportRequest) 
 	}
 	snap, err := sh.Store.OpenSnapshot()
 	if err != nil {
-		return nil, failEngine(err)
+		return nil, rpcerr.FromEngine(err)
 	}
 	if err := stillServed(sh, g, term); err != nil {
 		return nil, errors.Join(err, snap.Close())
@@ -183,7 +184,7 @@ func (b *backups) exportCluster(ctx context.Context) (resp *kvdv1.OpenExportResp
 	}
 	snap, err := n.engine.Group(0).OpenSnapshot()
 	if err != nil {
-		return nil, failEngine(err)
+		return nil, rpcerr.FromEngine(err)
 	}
 	defer func() { err = errors.Join(err, snap.Close()) }()
 	meta, m := snap.Meta(), n.identity.Load().Manifest
@@ -204,7 +205,7 @@ func (b *backups) exportCluster(ctx context.Context) (resp *kvdv1.OpenExportResp
 		})
 	}
 	if err != nil {
-		return nil, failEngine(err)
+		return nil, rpcerr.FromEngine(err)
 	}
 	return &kvdv1.OpenExportResponse{Shard: &kvdv1.BackupShard{Index: meta.Applied, Term: meta.AppliedTerm}, Cluster: c}, nil
 }
@@ -237,7 +238,7 @@ func (b *backups) ReadExport(ctx context.Context, req *kvdv1.ReadExportRequest) 
 		return true, ctx.Err()
 	})
 	if err != nil {
-		return nil, failEngine(err)
+		return nil, rpcerr.FromEngine(err)
 	}
 	return r, nil
 }
@@ -255,7 +256,7 @@ func (b *backups) CloseExport(ctx context.Context, req *kvdv1.CloseExportRequest
 func (b *backups) Import(ctx context.Context, req *kvdv1.ImportRequest) (*kvdv1.ImportResponse, error) {
 	n := b.n
 	if len(req.GetItems()) > maxImportItems {
-		return nil, fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "%d keys in one call: want at most %d", len(req.GetItems()), maxImportItems)
+		return nil, rpcerr.Invalid("%d keys in one call: want at most %d", len(req.GetItems()), maxImportItems)
 	}
 	// All are looked at before the first is put.
 	infos := map[uint32]*kvdv1.NamespaceInfo{}
@@ -320,7 +321,7 @@ func (n *Node) importItem(ctx context.Context, ns *kvdv1.NamespaceInfo, it *kvdv
 	// What was applied with the answer is in the engine.
 	v, ok, err := sh.Store.Get(ns.GetId(), it.GetKey())
 	if err != nil {
-		return nil, failEngine(err)
+		return nil, rpcerr.FromEngine(err)
 	}
 	if ok && string(v.Data) == string(it.GetValue()) && v.Expiry == it.GetExpiresUnixMs() {
 		return importedSame, nil
@@ -331,8 +332,8 @@ func (n *Node) importItem(ctx context.Context, ns *kvdv1.NamespaceInfo, it *kvdv
 // ImportCluster implements kvdv1.BackupServer.
 func (b *backups) ImportCluster(ctx context.Context, req *kvdv1.ImportClusterRequest) (*kvdv1.ImportClusterResponse, error) {
 	n := b.n
-	if !n.ready.Load() {
-		return nil, errStarting
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
 	}
 	if err := n.metaBarrier(ctx); err != nil {
 		return nil, err
@@ -341,18 +342,18 @@ func (b *backups) ImportCluster(ctx context.Context, req *kvdv1.ImportClusterReq
 	for _, ns := range req.GetNamespaces() {
 		switch have := n.namespaces.byName(ns.GetName()); {
 		case have != nil && !sameNamespace(have, ns):
-			return nil, fail(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "namespace %s exists here with other settings than in the backup: restore into a cluster that has no namespaces of its own", ns.GetName())
+			return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "namespace %s exists here with other settings than in the backup: restore into a cluster that has no namespaces of its own", ns.GetName())
 		case have != nil:
 			continue
 		case !namespaceName.MatchString(ns.GetName()) || ns.GetPlaintextReads() && !ns.GetRequireTls():
-			return nil, fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "namespace %q can not be made: its name or its settings are not possible", ns.GetName())
+			return nil, rpcerr.Invalid("namespace %q can not be made: its name or its settings are not possible", ns.GetName())
 		case ns.GetRequireTls() && n.auth.tls == nil:
-			return nil, fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "namespace %s requires TLS, and node %d has none: give every node tls-cert and tls-key first", ns.GetName(), n.id())
+			return nil, rpcerr.Invalid("namespace %s requires TLS, and node %d has none: give every node tls-cert and tls-key first", ns.GetName(), n.id())
 		}
 		namespaces = append(namespaces, ns)
 	}
 	if have := n.namespaces.count(); have+len(namespaces) > maxNamespaces {
-		return nil, fail(kvdv1.ErrorDetail_REASON_EXHAUSTED, "there are %d namespaces, and %d are to be made: the limit is %d", have, len(namespaces), maxNamespaces)
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "there are %d namespaces, and %d are to be made: the limit is %d", have, len(namespaces), maxNamespaces)
 	}
 	tokens, err := n.tokensToImport(req.GetTokens())
 	if err != nil {
@@ -381,7 +382,7 @@ func sameNamespace(a, b *kvdv1.NamespaceInfo) bool {
 }
 
 func failTokenExists(rec *kvdv1.TokenRecord) error {
-	return fail(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "there is another token named %s, or with id %s, here than in the backup: revoke it first", rec.GetInfo().GetName(), rec.GetInfo().GetId())
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "there is another token named %s, or with id %s, here than in the backup: revoke it first", rec.GetInfo().GetName(), rec.GetInfo().GetId())
 }
 
 // tokensToImport leaves out those that are here already, and those whose time is over.
@@ -392,7 +393,7 @@ func (n *Node) tokensToImport(recs []*kvdv1.TokenRecord) (out []*kvdv1.TokenReco
 			_, err = decodeToken([]byte(rec.GetInfo().GetId()), raw)
 		}
 		if err != nil || rec.GetInfo().GetName() == "" {
-			return nil, fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "a token of the backup can not be one: id %q, name %q", rec.GetInfo().GetId(), rec.GetInfo().GetName())
+			return nil, rpcerr.Invalid("a token of the backup can not be one: id %q, name %q", rec.GetInfo().GetId(), rec.GetInfo().GetName())
 		}
 		same, other := false, false
 		for _, have := range n.tokens.records() {
@@ -411,7 +412,7 @@ func (n *Node) tokensToImport(recs []*kvdv1.TokenRecord) (out []*kvdv1.TokenReco
 		}
 	}
 	if have := len(*n.tokens.known.Load()); have+len(out) > maxTokens {
-		return nil, fail(kvdv1.ErrorDetail_REASON_EXHAUSTED, "there are %d tokens, and %d are to be made: the limit is %d", have, len(out), maxTokens)
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "there are %d tokens, and %d are to be made: the limit is %d", have, len(out), maxTokens)
 	}
 	return out, nil
 }
@@ -419,7 +420,7 @@ func (n *Node) tokensToImport(recs []*kvdv1.TokenRecord) (out []*kvdv1.TokenReco
 func (n *Node) importNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 	r, err := n.makeNamespace(ctx, ns)
 	if err == nil && !sameNamespace(r.info, ns) {
-		err = fail(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "namespace %s was made meanwhile, with other settings", ns.GetName())
+		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "namespace %s was made meanwhile, with other settings", ns.GetName())
 	}
 	return err
 }
@@ -427,7 +428,7 @@ func (n *Node) importNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) err
 // checkValue refuses a value that is too large.
 func (n *Node) checkValue(value []byte) error {
 	if len(value) > n.cfg.MaxValueBytes {
-		return fail(kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE, "the value has %d bytes, the limit is %d: split it, or raise max-value-bytes on every node", len(value), n.cfg.MaxValueBytes)
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE, "the value has %d bytes, the limit is %d: split it, or raise max-value-bytes on every node", len(value), n.cfg.MaxValueBytes)
 	}
 	return nil
 }

@@ -14,6 +14,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 func (c *testCluster) backup(i int) kvdv1.BackupClient { return kvdv1.NewBackupClient(c.conns[i]) }
@@ -234,7 +235,7 @@ func TestImportCluster(t *testing.T) {
 		"without TLS":     {Namespaces: []*kvdv1.NamespaceInfo{fresh, {Name: "secret", RequireTls: true}}},
 	} {
 		_, err := c.backup(0).ImportCluster(ctx, bad)
-		why := reasonOf(err)
+		why := rpcerr.ReasonOf(err)
 		require.True(t, why == kvdv1.ErrorDetail_REASON_ALREADY_EXISTS || why == kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "%s: %v", name, err)
 		require.Len(t, c.export(0, 0).GetCluster().GetNamespaces(), 3, name)
 	}

@@ -7,6 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/lifecycle"
 )
 
 // A node was cut off while others joined, and one of these leads group 0 when it is back. It
@@ -21,7 +22,7 @@ func TestNewLeaderIsHeardByWhoWasCutOff(t *testing.T) {
 	c.leadMeta(0)
 	// Nothing of the others reaches node 3.
 	cut := c.nodes[2]
-	cut.hosting.Store(false)
+	cut.life.Set(lifecycle.Starting)
 	for _, n := range c.nodes[:2] {
 		n.peers.forget(cut.Address())
 	}
@@ -32,7 +33,7 @@ func TestNewLeaderIsHeardByWhoWasCutOff(t *testing.T) {
 	within(t, time.Minute, "five vote", func() bool { return len(c.voters()) == 5 })
 	c.leadMeta(3)
 	require.Nil(t, cut.registry.find(4))
-	cut.hosting.Store(true)
+	cut.life.Set(lifecycle.Serving)
 	eventually(t, "it knows who joined", func() bool { return cut.registry.find(4) != nil })
 }
 
@@ -46,8 +47,7 @@ func TestGoneWhileCutOff(t *testing.T) {
 	}
 	within(t, time.Minute, "all are active", func() bool { return c.nodes[0].registry.able() == 4 })
 	cut := c.nodes[3]
-	cut.hosting.Store(false)
-	cut.ready.Store(false)
+	cut.life.Set(lifecycle.Starting)
 	for _, n := range c.nodes[:3] {
 		n.peers.forget(cut.Address())
 	}
@@ -55,8 +55,7 @@ func TestGoneWhileCutOff(t *testing.T) {
 	_, err := c.cluster(0).Decommission(testContext(t), &kvdv1.DecommissionRequest{NodeId: 4})
 	require.NoError(t, err)
 	within(t, time.Minute, "it is gone", func() bool { return c.nodes[0].registry.find(4).GetState() == isGone })
-	cut.hosting.Store(true) // first: what it learns before is no news behind it
-	cut.ready.Store(true)
+	cut.life.Set(lifecycle.Serving)
 	for _, n := range c.nodes[:3] {
 		cut.peers.forget(n.Address()) // the network was away for both directions
 	}

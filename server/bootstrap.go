@@ -17,6 +17,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 // Bootstrap is two-phase. The node that was told to bootstrap draws the manifest and
@@ -478,7 +479,7 @@ func (n *Node) Adopt(_ context.Context, req *kvdv1.AdoptRequest) (*kvdv1.AdoptRe
 	n.adoptMu.Lock()
 	defer n.adoptMu.Unlock()
 	refuse := func(format string, args ...any) (*kvdv1.AdoptResponse, error) {
-		return nil, fail(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, format, args...)
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, format, args...)
 	}
 	m := req.GetManifest()
 	switch id := n.identity.Load(); {
@@ -512,7 +513,7 @@ func (n *Node) Adopt(_ context.Context, req *kvdv1.AdoptRequest) (*kvdv1.AdoptRe
 func (n *Node) Activate(_ context.Context, req *kvdv1.ActivateRequest) (*kvdv1.ActivateResponse, error) {
 	id := n.identity.Load()
 	if id == nil || id.Manifest.GetClusterId() != req.GetClusterId() {
-		return nil, fail(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, "this directory was never adopted into cluster %s", req.GetClusterId())
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, "this directory was never adopted into cluster %s", req.GetClusterId())
 	}
 	if !id.Active {
 		if err := n.becomeActive(); err != nil {

@@ -14,6 +14,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 // Status implements kvdv1.ClusterServer. Who is not the operator is told which node
@@ -24,7 +25,7 @@ func (n *Node) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.Statu
 	if id != nil {
 		r.ClusterId = id.Manifest.GetClusterId()
 	}
-	if n.ready.Load() {
+	if n.life.Ready() {
 		r.Members, _ = n.members()
 	}
 	if !callerOf(ctx).operator() {
@@ -34,7 +35,7 @@ func (n *Node) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.Statu
 	if id != nil {
 		r.Incarnation = id.Incarnation()
 	}
-	if !n.ready.Load() {
+	if !n.life.Ready() {
 		return r, nil
 	}
 	r.Transports, r.ReadOnlyReason = n.export.names(), n.disk.ReadOnlyReason()
@@ -105,7 +106,7 @@ func (n *Node) metaLeaderConn(ctx context.Context, local func(context.Context) e
 	defer cancel()
 	g := n.host.Group(0)
 	if isForwarded(ctx) && !g.Status().Leading {
-		return failNotLeader(0, g)
+		return rpcerr.NotLeader(0, g)
 	}
 	forward := metadata.AppendToOutgoingContext(ctx, forwardedKey, "1")
 	for {
@@ -121,7 +122,7 @@ func (n *Node) metaLeaderConn(ctx context.Context, local func(context.Context) e
 			}
 			err = remote(forward, conn)
 		default:
-			err = failNotLeader(0, g)
+			err = rpcerr.NotLeader(0, g)
 		}
 		if status.Code(err) != codes.Unavailable {
 			return err
@@ -136,16 +137,16 @@ func (n *Node) metaLeaderConn(ctx context.Context, local func(context.Context) e
 // CreateNamespace implements kvdv1.ClusterServer. A node that does not lead group 0
 // passes it on.
 func (n *Node) CreateNamespace(ctx context.Context, req *kvdv1.CreateNamespaceRequest) (*kvdv1.CreateNamespaceResponse, error) {
-	if !n.ready.Load() {
-		return nil, errStarting
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
 	}
 	switch {
 	case !namespaceName.MatchString(req.GetName()):
-		return nil, fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "namespace name %q: want 1 to 63 of a-z, 0-9, dot, dash, underscore, with a letter or digit at both ends", req.GetName())
+		return nil, rpcerr.Invalid("namespace name %q: want 1 to 63 of a-z, 0-9, dot, dash, underscore, with a letter or digit at both ends", req.GetName())
 	case req.GetPlaintextReads() && !req.GetRequireTls():
-		return nil, fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "namespace %s: READs in plain text are an exception from requiring TLS, which it does not", req.GetName())
+		return nil, rpcerr.Invalid("namespace %s: READs in plain text are an exception from requiring TLS, which it does not", req.GetName())
 	case req.GetRequireTls() && n.auth.tls == nil:
-		return nil, fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "namespace %s is to require TLS, and node %d has none: give every node tls-cert and tls-key first", req.GetName(), n.id())
+		return nil, rpcerr.Invalid("namespace %s is to require TLS, and node %d has none: give every node tls-cert and tls-key first", req.GetName(), n.id())
 	}
 	var resp *kvdv1.CreateNamespaceResponse
 	lost := false // the answer of a leader that may have made it
@@ -154,12 +155,12 @@ func (n *Node) CreateNamespace(ctx context.Context, req *kvdv1.CreateNamespaceRe
 		return err
 	}, func(ctx context.Context, c kvdv1.ClusterClient) (err error) {
 		resp, err = c.CreateNamespace(ctx, req)
-		lost = lost || status.Code(err) == codes.Unavailable && reasonOf(err) == kvdv1.ErrorDetail_REASON_UNSPECIFIED
+		lost = lost || status.Code(err) == codes.Unavailable && rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_UNSPECIFIED
 		return err
 	})
 	switch {
-	case lost && reasonOf(err) == kvdv1.ErrorDetail_REASON_ALREADY_EXISTS:
-		return nil, fail(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN, "namespace %s exists, and may have been made by this very call: list the namespaces", req.GetName())
+	case lost && rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_ALREADY_EXISTS:
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN, "namespace %s exists, and may have been made by this very call: list the namespaces", req.GetName())
 	case err != nil:
 		return nil, err
 	}
@@ -170,7 +171,7 @@ func (n *Node) CreateNamespace(ctx context.Context, req *kvdv1.CreateNamespaceRe
 
 func (n *Node) createHere(ctx context.Context, req *kvdv1.CreateNamespaceRequest) (*kvdv1.CreateNamespaceResponse, error) {
 	if n.namespaces.byName(req.GetName()) == nil && n.namespaces.count() >= maxNamespaces {
-		return nil, fail(kvdv1.ErrorDetail_REASON_EXHAUSTED, "there are %d namespaces, the limit: each has memory of its own on every node", maxNamespaces)
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "there are %d namespaces, the limit: each has memory of its own on every node", maxNamespaces)
 	}
 	info := &kvdv1.NamespaceInfo{
 		Name: req.GetName(), Immutable: req.GetImmutable(), OneSided: !req.GetTwoSidedOnly(),
@@ -182,7 +183,7 @@ func (n *Node) createHere(ctx context.Context, req *kvdv1.CreateNamespaceRequest
 		return nil, err
 	}
 	if r.existed {
-		return nil, fail(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "namespace %s exists already (id %d, immutable %t)", r.info.GetName(), r.info.GetId(), r.info.GetImmutable())
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "namespace %s exists already (id %d, immutable %t)", r.info.GetName(), r.info.GetId(), r.info.GetImmutable())
 	}
 	return &kvdv1.CreateNamespaceResponse{Namespace: r.info}, nil
 }
@@ -206,8 +207,8 @@ func (n *Node) ListNamespaces(ctx context.Context, req *kvdv1.ListNamespacesRequ
 }
 
 func (n *Node) allNamespaces(ctx context.Context, req *kvdv1.ListNamespacesRequest) (*kvdv1.ListNamespacesResponse, error) {
-	if !n.ready.Load() {
-		return nil, errStarting
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
 	}
 	var resp *kvdv1.ListNamespacesResponse
 	err := n.metaLeader(ctx, func(ctx context.Context) error {
@@ -241,7 +242,7 @@ func (n *Node) findNamespace(ctx context.Context, name string) (*kvdv1.Namespace
 			return n.namespaces.byName(name), nil
 		}
 	}
-	return nil, fail(kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE, "there is no namespace %q: kvctl namespace create makes one, kvctl namespace ls lists them", name)
+	return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE, "there is no namespace %q: kvctl namespace create makes one, kvctl namespace ls lists them", name)
 }
 
 // awaitNamespace returns once this node has applied the namespace's creation.
@@ -255,7 +256,7 @@ func (n *Node) awaitNamespace(ctx context.Context, name string) error {
 			return nil
 		}
 		if err := n.meta.WaitApplied(ctx, next); err != nil {
-			return failDetail(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY, RetryAfterMs: 100}, "namespace %s exists, but has not reached node %d yet", name, n.id())
+			return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond, "namespace %s exists, but has not reached node %d yet", name, n.id())
 		}
 	}
 }
@@ -274,17 +275,17 @@ func (n *Node) namespaceByID(ctx context.Context, id uint32) (*kvdv1.NamespaceIn
 			return ns, nil
 		}
 	}
-	return nil, fail(kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE, "there is no namespace with id %d", id)
+	return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE, "there is no namespace with id %d", id)
 }
 
 // TransferLeader implements kvdv1.ClusterServer.
 func (n *Node) TransferLeader(ctx context.Context, req *kvdv1.TransferLeaderRequest) (*kvdv1.TransferLeaderResponse, error) {
-	if !n.ready.Load() {
-		return nil, errStarting
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
 	}
 	g := n.host.Group(raft.GroupID(req.GetShard()))
 	if g == nil {
-		return nil, failNoReplica(req.GetShard())
+		return nil, rpcerr.NoReplica(req.GetShard())
 	}
 	st := g.Status()
 	if err := n.checkTransfer(st, req.GetToNode()); err != nil {
@@ -294,7 +295,7 @@ func (n *Node) TransferLeader(ctx context.Context, req *kvdv1.TransferLeaderRequ
 		return nil, err
 	}
 	if err := g.TransferLeader(ctx, raft.NodeID(req.GetToNode())); err != nil {
-		return nil, failRaft(err, req.GetShard(), g)
+		return nil, rpcerr.FromRaft(err, req.GetShard(), g)
 	}
 	return &kvdv1.TransferLeaderResponse{}, nil
 }

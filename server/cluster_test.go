@@ -18,6 +18,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/ports"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -160,7 +161,7 @@ func (c *testCluster) leader(key []byte, f func(kvdv1.KVClient) error) error {
 		}
 		err := f(kvdv1.NewKVClient(conn))
 		// Canceled: the node was stopped, and its connection closed.
-		if status.Code(err) != codes.Unavailable && status.Code(err) != codes.Canceled && reasonOf(err) != kvdv1.ErrorDetail_REASON_NO_REPLICA || time.Now().After(deadline) {
+		if status.Code(err) != codes.Unavailable && status.Code(err) != codes.Canceled && rpcerr.ReasonOf(err) != kvdv1.ErrorDetail_REASON_NO_REPLICA || time.Now().After(deadline) {
 			return err
 		}
 		i = next
@@ -175,7 +176,7 @@ func (c *testCluster) put(key, value string, p *kvdv1.Precondition) (*kvdv1.Writ
 		defer cancel()
 		r, err = kv.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: []byte(key), Value: []byte(value), Precondition: p})
 		if p == nil && status.Code(err) == codes.Unknown {
-			return errStarting // an election came between: the same put again does no harm
+			return rpcerr.ErrStarting // an election came between: the same put again does no harm
 		}
 		return err
 	})
@@ -251,7 +252,7 @@ func requireReason(t testing.TB, err error, want kvdv1.ErrorDetail_Reason, what 
 	for _, d := range status.Convert(err).Details() {
 		if d, ok := d.(*kvdv1.ErrorDetail); ok {
 			require.Equal(t, want, d.GetReason(), "%v: %v", what, err)
-			require.Equal(t, codeOf[want], status.Code(err), "%v: %v", what, err)
+			require.Equal(t, rpcerr.Code(want), status.Code(err), "%v: %v", what, err)
 			return d
 		}
 	}

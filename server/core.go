@@ -13,6 +13,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/proposal"
 )
 
 // Core is a node without its surroundings: storage, memory, groups and services, but no
@@ -77,8 +79,7 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 			return nil, err
 		}
 	}
-	n.hosting.Store(true)
-	n.ready.Store(true)
+	n.life.Set(lifecycle.Serving)
 	return c, nil
 }
 
@@ -107,7 +108,7 @@ func (c *Core) Expire(ctx context.Context) { c.n.expireOnce(ctx) }
 // be, or where they are.
 func (c *Core) Place(ctx context.Context, op *kvdv1.ShardOp) error {
 	cmd := &kvdv1.Command{LeaderUnixMs: c.n.cfg.Clock.Now().UnixMilli(), Op: &kvdv1.Command_Shard{Shard: op}}
-	_, _, err := c.n.propose(ctx, 0, c.n.host.Group(0), cmd)
+	_, _, err := proposal.Submit(ctx, c.n.life, 0, c.n.host.Group(0), cmd)
 	return err
 }
 
@@ -143,13 +144,12 @@ func (c *Core) Move(ctx context.Context, shard uint32) error {
 func (c *Core) Evictions() uint64 { return c.n.arena.Stats().Evictions }
 
 // Fatal yields the error that the node can not go on with.
-func (c *Core) Fatal() <-chan error { return c.n.fatal }
+func (c *Core) Fatal() <-chan error { return c.n.life.Fatal() }
 
 // Close gives everything up at once, as far as a process that dies would: nothing is
 // handed over. Calls that are under way are answered.
 func (c *Core) Close() error {
-	close(c.n.stopping)
-	close(c.n.deaf)
+	c.n.life.StopStreams()
 	return c.n.release()
 }
 

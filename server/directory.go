@@ -74,11 +74,11 @@ func (n *Node) learn(index uint64, nodes []*kvdv1.NodeRecord) {
 			n.log.Warn("what is known of the other nodes could not be noted", "err", err)
 		}
 	}
-	if n.hosting.Load() && n.core == nil {
+	if n.life.Hosting() && n.core == nil {
 		n.peers.greet()
 	}
-	if mine := next.find(n.id()); mine.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED && n.hosting.Load() {
-		n.fail(fmt.Errorf("%w: %s", ErrRefused, goneAdvice(mine)))
+	if mine := next.find(n.id()); mine.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED && n.life.Hosting() {
+		n.life.Fail(fmt.Errorf("%w: %s", ErrRefused, goneAdvice(mine)))
 	}
 	select {
 	case n.stewardWake <- struct{}{}:

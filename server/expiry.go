@@ -6,6 +6,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/proposal"
 	"github.com/kvd-io/kvd/server/internal/replica"
 )
 
@@ -105,7 +106,7 @@ func (n *Node) expireShard(ctx context.Context, sh *replica.Replica, g *raft.Gro
 	}
 	ctx, cancel := context.WithTimeout(ctx, expireWait)
 	defer cancel()
-	if _, _, err := n.propose(ctx, sh.Number, g, &kvdv1.Command{LeaderUnixMs: now, Op: &kvdv1.Command_Expire{Expire: op}}); err != nil {
+	if _, _, err := proposal.Submit(ctx, n.life, sh.Number, g, &kvdv1.Command{LeaderUnixMs: now, Op: &kvdv1.Command_Expire{Expire: op}}); err != nil {
 		n.log.Info("expiry was not proposed; it will be tried again", "shard", sh.Number, "err", err)
 		return false
 	}

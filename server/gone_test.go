@@ -12,6 +12,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/server/internal/lifecycle"
 )
 
 // slowly puts 4 MiB, in a cluster whose snapshots take about a minute for that.
@@ -70,9 +71,9 @@ func TestNodeWithTheOnlyCopyIsNotGone(t *testing.T) {
 	t.Parallel()
 	t.Run("silent for a moment", func(t *testing.T) {
 		c, by := leavesForAnother(t)
-		c.nodes[0].ready.Store(false)
+		c.nodes[0].life.Set(lifecycle.Hosting)
 		c.rounds(3)
-		c.nodes[0].ready.Store(true)
+		c.nodes[0].life.Set(lifecycle.Serving)
 		require.Equal(t, isDecommissioned, c.nodes[by].registry.find(1).GetState())
 	})
 	t.Run("restarted", func(t *testing.T) {
@@ -114,11 +115,11 @@ func TestNodesWithTheOnlyCopiesAreNotGone(t *testing.T) {
 		return begun && len(conf.GetVotersOutgoing()) == 0
 	})
 	for _, n := range c.nodes[:3] {
-		n.ready.Store(false)
+		n.life.Set(lifecycle.Hosting)
 	}
 	c.rounds(3)
 	for _, n := range c.nodes[:3] {
-		n.ready.Store(true)
+		n.life.Set(lifecycle.Serving)
 	}
 	for id := uint64(1); id <= 3; id++ {
 		require.Equal(t, isDecommissioned, c.nodes[3].registry.find(id).GetState(), "node %d", id)

@@ -24,6 +24,7 @@ import (
 	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/internal/gossip"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 // GossipConfig of a node. Gossip is a hint: it tells operators which nodes seem to live,
@@ -133,7 +134,7 @@ func (n *Node) checkGossipKey(req *kvdv1.JoinRequest) error {
 	default:
 		seen = fmt.Sprintf("the gossip-key-file of the new node is not that of node %d", n.id())
 	}
-	return fail(kvdv1.ErrorDetail_REASON_DENIED, "%s: give every node the same gossip-key-file. Nothing was changed", seen)
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "%s: give every node the same gossip-key-file. Nothing was changed", seen)
 }
 
 // openGossip listens, if this node is to gossip. The cluster must be known.
@@ -180,7 +181,7 @@ func (n *Node) openGossip(ctx context.Context) error {
 	}
 	n.gossip.Store(gs)
 	n.metrics.registry.MustRegister(newGossipCollector(gs.g))
-	n.background(gs.joinOthers)
+	n.life.Go(gs.joinOthers)
 	n.log.Info("gossips", "address", gs.g.Addr().String(), "start", kept.Generation)
 	return nil
 }

@@ -16,6 +16,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/gossip"
 	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 const (
@@ -185,7 +186,7 @@ func TestGossipDecidesNothing(t *testing.T) {
 	c.stopNode(1)
 	eventually(t, "the two that are left decide", func() bool {
 		_, err := kvdv1.NewClusterClient(c.conns[0]).CreateNamespace(testContext(t), &kvdv1.CreateNamespaceRequest{Name: "after"})
-		return err == nil || reasonOf(err) == kvdv1.ErrorDetail_REASON_ALREADY_EXISTS
+		return err == nil || rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_ALREADY_EXISTS
 	})
 	require.ElementsMatch(t, []uint64{1, 2, 3}, c.nodes[0].host.Group(0).Status().Conf.GetVoters())
 }

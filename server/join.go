@@ -24,6 +24,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 // DefaultPort is that of an address to join that has none.
@@ -186,7 +187,7 @@ func (n *Node) askToJoin(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.Jo
 		if err == nil {
 			return resp, nil
 		}
-		switch reasonOf(err) {
+		switch rpcerr.ReasonOf(err) {
 		case kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, kvdv1.ErrorDetail_REASON_DENIED, kvdv1.ErrorDetail_REASON_PROTOCOL:
 			return nil, fmt.Errorf("%w to join by %s: %s", ErrRefused, t.address, status.Convert(err).Message())
 		}
@@ -279,7 +280,7 @@ func (n *Node) awaitRegistry(ctx context.Context) error {
 		}
 		n.announce(ctx) // it may have been elsewhere when it was given its id
 		select {
-		case err := <-n.fatal:
+		case err := <-n.life.Fatal():
 			return err
 		default:
 		}
@@ -291,8 +292,8 @@ func (n *Node) awaitRegistry(ctx context.Context) error {
 
 // Join implements kvdv1.PeerServer.
 func (n *Node) Join(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error) {
-	if !n.ready.Load() {
-		return nil, errStarting
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
 	}
 	if err := checkJoin(req.GetNode()); err != nil {
 		return nil, err
@@ -313,7 +314,7 @@ func (n *Node) Join(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.JoinRes
 
 func checkJoin(r *kvdv1.NodeRecord) error {
 	refuse := func(format string, args ...any) error {
-		return fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, format, args...)
+		return rpcerr.Invalid(format, args...)
 	}
 	switch {
 	case r.GetNodeId() != 0:
@@ -329,11 +330,11 @@ func checkNodeTexts(r *kvdv1.NodeRecord) error {
 		{"address", r.GetAddress()}, {"zone", r.GetZone()}, {"rack", r.GetRack()}, {"host", r.GetHost()}, {"version", r.GetVersion()},
 	} {
 		if len(t.text) > maxNodeText {
-			return fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "the node's %s has %d bytes: want at most %d", t.what, len(t.text), maxNodeText)
+			return rpcerr.Invalid("the node's %s has %d bytes: want at most %d", t.what, len(t.text), maxNodeText)
 		}
 	}
 	if host, port, err := net.SplitHostPort(r.GetAddress()); err != nil || host == "" || port == "" || port == "0" {
-		return fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "the node's address is %q: want the HOST:PORT at which the others reach it (advertise)", r.GetAddress())
+		return rpcerr.Invalid("the node's address is %q: want the HOST:PORT at which the others reach it (advertise)", r.GetAddress())
 	}
 	return nil
 }
@@ -360,7 +361,7 @@ func (n *Node) joinHere(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.Joi
 		return nil, err
 	}
 	if s := r.node.GetState(); s == kvdv1.NodeState_NODE_STATE_DECOMMISSIONING || s == kvdv1.NodeState_NODE_STATE_REMOVED {
-		return nil, fail(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, "%s", goneAdvice(r.node))
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, "%s", goneAdvice(r.node))
 	}
 	if n.cfg.Gossip.Listen != "" && !req.GetGossipEnabled() {
 		n.log.Warn("a node joins that does not gossip, as this one does: give it gossip-listen, and the gossip-key-file that the others have", "member", r.node.GetNodeId(), "address", r.node.GetAddress())
@@ -384,7 +385,7 @@ func (n *Node) reachesJoiner(ctx context.Context, req *kvdv1.JoinRequest) error 
 		return failJoinLater("node %d, which leads group 0, does not reach the new node at %s (%s): give it an address that the others reach (advertise)", n.id(), addr, status.Convert(err).Message())
 	}
 	if r.GetSelf().GetBootId() != req.GetBootId() {
-		return fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "another node answers at %s, the address that the new one gives (node %d of cluster %q): give it an address of its own (advertise)", addr, r.GetSelf().GetNodeId(), r.GetSelf().GetClusterId())
+		return rpcerr.Invalid("another node answers at %s, the address that the new one gives (node %d of cluster %q): give it an address of its own (advertise)", addr, r.GetSelf().GetNodeId(), r.GetSelf().GetClusterId())
 	}
 	return n.checkProtocol(r.GetSelf())
 }
@@ -412,7 +413,7 @@ func (n *Node) checkJoinsOnce(ctx context.Context, req *kvdv1.JoinRequest) error
 		case self.GetClusterId() == "":
 			return failJoinLater("a node without an id answers at %s, where node %d is looked for: ask again when it has one", home, r.GetNodeId())
 		case self.GetClusterId() == n.ClusterID() && self.GetIncarnation() == r.GetIncarnation():
-			return fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "node %d runs already (it answers at %s): the directory of the one at %s is a copy, or the other process must be stopped first", r.GetNodeId(), home, req.GetNode().GetAddress())
+			return rpcerr.Invalid("node %d runs already (it answers at %s): the directory of the one at %s is a copy, or the other process must be stopped first", r.GetNodeId(), home, req.GetNode().GetAddress())
 		}
 	}
 	return nil
@@ -429,7 +430,7 @@ func (n *Node) checkPlaceFree(joiner *kvdv1.NodeRecord) error {
 		if r.GetState() != kvdv1.NodeState_NODE_STATE_DECOMMISSIONING {
 			first = fmt.Sprintf("kvctl decommission %d (if too few nodes would be left, let another join first, at an address of its own), ", id)
 		}
-		return fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "%s is the address of node %d, which is %s. If that node lost its directory: %swait until kvctl members says that it is gone, and start this one again. If not, give this one an address of its own (advertise)", r.GetAddress(), id, stateName(r.GetState()), first)
+		return rpcerr.Invalid("%s is the address of node %d, which is %s. If that node lost its directory: %swait until kvctl members says that it is gone, and start this one again. If not, give this one an address of its own (advertise)", r.GetAddress(), id, stateName(r.GetState()), first)
 	}
 	return nil
 }
@@ -483,8 +484,8 @@ func (n *Node) announce(ctx context.Context) {
 
 // Announce implements kvdv1.PeerServer.
 func (n *Node) Announce(ctx context.Context, req *kvdv1.AnnounceRequest) (*kvdv1.AnnounceResponse, error) {
-	if !n.ready.Load() {
-		return nil, errStarting
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
 	}
 	if err := checkNodeTexts(req.GetNode()); err != nil {
 		return nil, err
@@ -492,7 +493,7 @@ func (n *Node) Announce(ctx context.Context, req *kvdv1.AnnounceRequest) (*kvdv1
 	err := n.metaLeaderConn(ctx, func(ctx context.Context) error {
 		r, err := n.proposeNode(ctx, &kvdv1.NodeOp{Change: &kvdv1.NodeOp_Update{Update: req.GetNode()}})
 		if err == nil && r.refused != "" {
-			err = fail(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, "%s", r.refused)
+			err = rpcerr.New(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, "%s", r.refused)
 		}
 		return err
 	}, func(ctx context.Context, c grpc.ClientConnInterface) error {

@@ -16,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 // grow prepares one more node that joins by the addresses.
@@ -113,7 +114,7 @@ func TestClusterGrows(t *testing.T) {
 	c.cfgs[0].Bootstrap = false
 	eventually(t, "the others decide without it", func() bool {
 		_, err := kvdv1.NewClusterClient(c.conns[1]).CreateNamespace(testContext(t), &kvdv1.CreateNamespaceRequest{Name: "without"})
-		return err == nil || reasonOf(err) == kvdv1.ErrorDetail_REASON_ALREADY_EXISTS
+		return err == nil || rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_ALREADY_EXISTS
 	})
 	require.NoError(t, c.start(0))
 	require.NoError(t, c.nodes[0].awaitNamespace(testContext(t), "without"))

@@ -14,7 +14,9 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/placement"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/proposal"
 	"github.com/kvd-io/kvd/server/internal/replica"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 // How much the leader of group 0 has under way at once.
@@ -155,7 +157,7 @@ func (n *Node) keepOnce(ctx context.Context, k *keeper) (busy bool, err error) {
 	n.tellProblems(k, plan.Problems)
 	if len(op.GetPlacements()) > 0 || len(op.GetReports()) > 0 {
 		step, cancel := context.WithTimeout(ctx, metaWait)
-		_, _, err = n.propose(step, 0, n.host.Group(0), &kvdv1.Command{LeaderUnixMs: n.cfg.Clock.Now().UnixMilli(), Op: &kvdv1.Command_Shard{Shard: op}})
+		_, _, err = proposal.Submit(step, n.life, 0, n.host.Group(0), &kvdv1.Command{LeaderUnixMs: n.cfg.Clock.Now().UnixMilli(), Op: &kvdv1.Command_Shard{Shard: op}})
 		cancel()
 	}
 	n.transferLeaders(ctx, plan.Transfers, moving)
@@ -564,15 +566,15 @@ func (n *Node) GetReplicaStats(_ context.Context, req *kvdv1.GetReplicaStatsRequ
 	if err := n.checkPeer(req.GetFrom(), req.GetToIncarnation()); err != nil {
 		return nil, err
 	}
-	if !n.ready.Load() {
-		return nil, errStarting
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
 	}
 	return n.loadHere(), nil
 }
 
 func (n *Node) loadHere() *kvdv1.GetReplicaStatsResponse {
 	// Who stops takes no writes either: what it has just handed over must not come back.
-	r := &kvdv1.GetReplicaStatsResponse{Self: n.self(), ReadOnly: n.disk.ReadOnlyReason() != "" || n.writes.isClosed(), LowDisk: n.disk.Low()}
+	r := &kvdv1.GetReplicaStatsResponse{Self: n.self(), ReadOnly: n.disk.ReadOnlyReason() != "" || n.life.Proposals.Closed(), LowDisk: n.disk.Low()}
 	if room := n.disk.Available(); n.arena.RecordsLeft() == 0 {
 		r.AvailableBytes = new(uint64(0))
 	} else if room < maxRoom {

@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/proposal"
 )
 
 // A keeper that rests asks again in time, also where the clock was a day ahead when it
@@ -48,7 +49,7 @@ func TestShardsWithoutQuorumHoldUpNobody(t *testing.T) {
 		op.Reports = append(op.Reports, at)
 		facts[number] = f
 	}
-	_, _, err := n.propose(testContext(t), 0, n.host.Group(0), &kvdv1.Command{LeaderUnixMs: 1, Op: &kvdv1.Command_Shard{Shard: op}})
+	_, _, err := proposal.Submit(testContext(t), n.life, 0, n.host.Group(0), &kvdv1.Command{LeaderUnixMs: 1, Op: &kvdv1.Command_Shard{Shard: op}})
 	require.NoError(t, err)
 	now := n.cfg.Clock.Now()
 	k := &keeper{since: now.Add(-time.Hour), heard: map[uint64]time.Time{}, answered: map[uint64]bool{}}

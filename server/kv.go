@@ -2,17 +2,15 @@ package server
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"time"
-
-	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/proposal"
 	"github.com/kvd-io/kvd/server/internal/replica"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -33,7 +31,7 @@ func (n *Node) replica(key []byte) (*replica.Replica, *raft.Group, error) {
 func (n *Node) replicaOf(number uint32) (*replica.Replica, *raft.Group, error) {
 	sh := n.shard(number)
 	if sh == nil {
-		return nil, nil, failNoReplica(number)
+		return nil, nil, rpcerr.NoReplica(number)
 	}
 	return sh, sh.Raft, nil
 }
@@ -41,14 +39,14 @@ func (n *Node) replicaOf(number uint32) (*replica.Replica, *raft.Group, error) {
 // check looks at what every call on a key has: the node is up, the key is one, the
 // namespace exists.
 func (n *Node) check(ctx context.Context, namespace uint32, key []byte) (*kvdv1.NamespaceInfo, error) {
-	if !n.ready.Load() {
-		return nil, errStarting
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
 	}
 	switch {
 	case len(key) == 0:
-		return nil, fail(kvdv1.ErrorDetail_REASON_INVALID_KEY, "the key is empty: want 1 to %d bytes", layout.MaxKeySize)
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY, "the key is empty: want 1 to %d bytes", layout.MaxKeySize)
 	case len(key) > layout.MaxKeySize:
-		return nil, fail(kvdv1.ErrorDetail_REASON_INVALID_KEY, "the key has %d bytes: want at most %d", len(key), layout.MaxKeySize)
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY, "the key has %d bytes: want at most %d", len(key), layout.MaxKeySize)
 	}
 	return n.namespaceByID(ctx, namespace)
 }
@@ -69,7 +67,7 @@ func (n *Node) Get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetRespon
 	}
 	v, ok, err := sh.Store.Get(req.GetNamespaceId(), req.GetKey())
 	if err != nil {
-		return nil, failEngine(err)
+		return nil, rpcerr.FromEngine(err)
 	}
 	if err := stillServed(sh, g, term); err != nil {
 		return nil, err
@@ -89,7 +87,7 @@ func (n *Node) Get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetRespon
 	}
 	loc, resident, err := sh.Readmit(req.GetNamespaceId(), req.GetKey())
 	if err != nil {
-		return nil, failEngine(err)
+		return nil, rpcerr.FromEngine(err)
 	}
 	if resident && loc.Version == v.Version {
 		r.Location = n.location(loc)
@@ -108,7 +106,7 @@ const sessionWait = time.Second
 // stillServed; 0 at the other levels.
 func (n *Node) readBarrier(ctx context.Context, sh *replica.Replica, g *raft.Group, level kvdv1.Consistency, minApplied uint64) (term uint64, err error) {
 	if relaxed := level == kvdv1.Consistency_CONSISTENCY_STALE || level == kvdv1.Consistency_CONSISTENCY_SESSION; relaxed && sh.AppliedIndex() == 0 {
-		return 0, fail(kvdv1.ErrorDetail_REASON_NOT_READY, "the replica of shard %d was just made here and has nothing yet: ask another", sh.Number)
+		return 0, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "the replica of shard %d was just made here and has nothing yet: ask another", sh.Number)
 	}
 	switch level {
 	case kvdv1.Consistency_CONSISTENCY_STALE:
@@ -117,22 +115,22 @@ func (n *Node) readBarrier(ctx context.Context, sh *replica.Replica, g *raft.Gro
 		ctx, cancel := context.WithTimeout(ctx, sessionWait)
 		defer cancel()
 		if err := sh.WaitApplied(ctx, minApplied); err != nil {
-			return 0, fail(kvdv1.ErrorDetail_REASON_NOT_READY, "shard %d is at index %d here, the session needs %d: ask another replica", sh.Number, sh.AppliedIndex(), minApplied)
+			return 0, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "shard %d is at index %d here, the session needs %d: ask another replica", sh.Number, sh.AppliedIndex(), minApplied)
 		}
 		return 0, nil
 	}
 	if term = sh.ServedTerm(); term == 0 {
 		if g.Status().Leading {
-			return 0, failRaft(raft.ErrNotReady, sh.Number, g)
+			return 0, rpcerr.FromRaft(raft.ErrNotReady, sh.Number, g)
 		}
-		return 0, failNotLeader(sh.Number, g)
+		return 0, rpcerr.NotLeader(sh.Number, g)
 	}
 	index, err := g.ReadIndex(ctx)
 	if err != nil {
-		return 0, failRaft(err, sh.Number, g)
+		return 0, rpcerr.FromRaft(err, sh.Number, g)
 	}
 	if err := sh.WaitApplied(ctx, index); err != nil {
-		return 0, failRaft(err, sh.Number, g)
+		return 0, rpcerr.FromRaft(err, sh.Number, g)
 	}
 	return term, nil
 }
@@ -143,10 +141,10 @@ func (n *Node) readBarrier(ctx context.Context, sh *replica.Replica, g *raft.Gro
 // is served, everything in the engine was applied by its leader, memory first.
 func stillServed(sh *replica.Replica, g *raft.Group, term uint64) error {
 	if sh.Retired() { // and what was read may have been half of it
-		return failNoReplica(sh.Number)
+		return rpcerr.NoReplica(sh.Number)
 	}
 	if term != 0 && sh.ServedTerm() != term {
-		return failNotLeader(sh.Number, g)
+		return rpcerr.NotLeader(sh.Number, g)
 	}
 	return nil
 }
@@ -159,13 +157,6 @@ func levelName(l kvdv1.Consistency) string {
 		return "stale"
 	}
 	return "linearizable"
-}
-
-func failEngine(err error) error {
-	if errors.Is(err, engine.ErrCorrupt) {
-		return fail(kvdv1.ErrorDetail_REASON_CORRUPT, "%v", err)
-	}
-	return fail(kvdv1.ErrorDetail_REASON_NOT_READY, "%v", err)
 }
 
 func (n *Node) location(l arena.Location) *kvdv1.Location {
@@ -181,10 +172,10 @@ func (n *Node) checkWrite(ctx context.Context, namespace uint32, key []byte, p *
 		return nil, err
 	}
 	if p.GetIfAbsent() && p.GetIfVersion() != 0 {
-		return nil, fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "a write can be conditional on absence or on a version, not on both")
+		return nil, rpcerr.Invalid("a write can be conditional on absence or on a version, not on both")
 	}
 	if w.GetWriterId() != 0 && w.GetSequence() == 0 {
-		return nil, fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "the write is stamped by writer %d without a sequence: want one from 1 on, a new one for each write", w.GetWriterId())
+		return nil, rpcerr.Invalid("the write is stamped by writer %d without a sequence: want one from 1 on, a new one for each write", w.GetWriterId())
 	}
 	return ns, nil
 }
@@ -196,7 +187,7 @@ func (n *Node) checkRoom(g *raft.Group, deletes bool) error {
 		return nil
 	}
 	if why := n.disk.ReadOnlyReason(); why != "" && g.Status().Leading {
-		return failDetail(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_READ_ONLY, RetryAfterMs: 1000}, "%s", why)
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_READ_ONLY, time.Second, "%s", why)
 	}
 	return nil
 }
@@ -208,7 +199,7 @@ func (n *Node) Put(ctx context.Context, req *kvdv1.PutRequest) (*kvdv1.WriteResp
 		return nil, err
 	}
 	if len(req.GetValue()) > n.cfg.MaxValueBytes {
-		return nil, fail(kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE, "the value has %d bytes, the limit is %d: split it, or raise max-value-bytes on every node", len(req.GetValue()), n.cfg.MaxValueBytes)
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE, "the value has %d bytes, the limit is %d: split it, or raise max-value-bytes on every node", len(req.GetValue()), n.cfg.MaxValueBytes)
 	}
 	now := n.cfg.Clock.Now().UnixMilli()
 	op := &kvdv1.PutOp{
@@ -232,7 +223,7 @@ func (n *Node) Delete(ctx context.Context, req *kvdv1.DeleteRequest) (*kvdv1.Wri
 		return nil, err
 	}
 	if req.GetPrecondition().GetIfAbsent() {
-		return nil, fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "a delete can not be conditional on absence")
+		return nil, rpcerr.Invalid("a delete can not be conditional on absence")
 	}
 	op := &kvdv1.DeleteOp{
 		NamespaceId: req.GetNamespaceId(), Key: req.GetKey(), Precondition: req.GetPrecondition(),
@@ -249,7 +240,7 @@ func (n *Node) write(ctx context.Context, key []byte, cmd *kvdv1.Command) (*kvdv
 	if err := n.checkRoom(g, cmd.GetDelete() != nil); err != nil {
 		return nil, err
 	}
-	result, index, err := n.propose(ctx, sh.Number, g, cmd)
+	result, index, err := proposal.Submit(ctx, n.life, sh.Number, g, cmd)
 	if err != nil {
 		return nil, err
 	}
@@ -259,7 +250,7 @@ func (n *Node) write(ctx context.Context, key []byte, cmd *kvdv1.Command) (*kvdv
 	}
 	if !ok {
 		// The entry lay below a snapshot: it was applied, but not here.
-		return nil, fail(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN, "shard %d: entry %d was applied by way of a snapshot, its result is not known here", sh.Number, index)
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN, "shard %d: entry %d was applied by way of a snapshot, its result is not known here", sh.Number, index)
 	}
 	r := &kvdv1.WriteResponse{Outcome: w.Outcome, Version: w.Version, Applied: index}
 	if w.Resident {
@@ -268,42 +259,25 @@ func (n *Node) write(ctx context.Context, key []byte, cmd *kvdv1.Command) (*kvdv
 	return r, nil
 }
 
-// propose encodes and proposes a command and waits for its result.
-func (n *Node) propose(ctx context.Context, number uint32, g *raft.Group, cmd *kvdv1.Command) (any, uint64, error) {
-	data, err := proto.Marshal(cmd)
-	if err != nil {
-		panic(fmt.Sprintf("server: encode command: %v", err)) // bug: commands are always encodable
-	}
-	if !n.writes.enter() {
-		return nil, 0, failDetail(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY, RetryAfterMs: 20}, "shard %d: node %d hands its shards over: try again in a moment", number, n.id())
-	}
-	defer n.writes.leave()
-	result, index, err := g.Propose(ctx, data)
-	if err != nil {
-		return nil, 0, failRaft(err, number, g)
-	}
-	return result, index, nil
-}
-
 // decide has group 0, which this node must lead, apply a command, and returns its result.
 // The words say what may or may not have been done where that is not known here.
 func decide[R any](ctx context.Context, n *Node, cmd *kvdv1.Command, unknown string) (r R, err error) {
 	cmd.LeaderUnixMs = n.cfg.Clock.Now().UnixMilli()
-	result, _, err := n.propose(ctx, 0, n.host.Group(0), cmd)
+	result, _, err := proposal.Submit(ctx, n.life, 0, n.host.Group(0), cmd)
 	if err != nil {
 		return r, err
 	}
 	r, ok := result.(R)
 	if !ok { // applied by way of a snapshot
-		return r, fail(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN, "%s", unknown)
+		return r, rpcerr.New(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN, "%s", unknown)
 	}
 	return r, nil
 }
 
 // OpenWriter implements kvdv1.KVServer.
 func (n *Node) OpenWriter(ctx context.Context, req *kvdv1.OpenWriterRequest) (*kvdv1.OpenWriterResponse, error) {
-	if !n.ready.Load() {
-		return nil, errStarting
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
 	}
 	sh, g, err := n.replicaOf(req.GetShard())
 	if err != nil {
@@ -313,7 +287,7 @@ func (n *Node) OpenWriter(ctx context.Context, req *kvdv1.OpenWriterRequest) (*k
 		return nil, err
 	}
 	cmd := &kvdv1.Command{LeaderUnixMs: n.cfg.Clock.Now().UnixMilli(), Op: &kvdv1.Command_OpenWriter{OpenWriter: &kvdv1.OpenWriterOp{Owner: callerOf(ctx).owner()}}}
-	_, index, err := n.propose(ctx, sh.Number, g, cmd)
+	_, index, err := proposal.Submit(ctx, n.life, sh.Number, g, cmd)
 	if err != nil {
 		return nil, err
 	}
@@ -322,8 +296,8 @@ func (n *Node) OpenWriter(ctx context.Context, req *kvdv1.OpenWriterRequest) (*k
 
 // List implements kvdv1.KVServer.
 func (n *Node) List(ctx context.Context, req *kvdv1.ListRequest) (*kvdv1.ListResponse, error) {
-	if !n.ready.Load() {
-		return nil, errStarting
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
 	}
 	if _, err := n.namespaceByID(ctx, req.GetNamespaceId()); err != nil {
 		return nil, err
@@ -345,7 +319,7 @@ func (n *Node) List(ctx context.Context, req *kvdv1.ListRequest) (*kvdv1.ListRes
 		Limit: limit, MaxBytes: listMaxBytes, KeysOnly: req.GetKeysOnly(),
 	})
 	if err != nil {
-		return nil, failEngine(err)
+		return nil, rpcerr.FromEngine(err)
 	}
 	if err := stillServed(sh, g, term); err != nil {
 		return nil, err

@@ -21,6 +21,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -161,8 +163,8 @@ func TestReasons(t *testing.T) {
 	})
 	t.Run("starting", func(t *testing.T) {
 		n := c.nodes[leader]
-		n.ready.Store(false)
-		defer n.ready.Store(true)
+		n.life.Set(lifecycle.Hosting)
+		defer n.life.Set(lifecycle.Serving)
 		_, err := at.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key})
 		require.NotZero(t, requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY).GetRetryAfterMs())
 		_, err = at.List(ctx, &kvdv1.ListRequest{NamespaceId: 1, Shard: 1})
@@ -188,7 +190,7 @@ func TestReasons(t *testing.T) {
 		var g *kvdv1.GetResponse
 		eventually(t, "the follower is there in time", func() bool { // it waits for a second, and its disk may hang as long
 			g, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_SESSION, MinApplied: w.GetApplied()})
-			return reasonOf(err) != kvdv1.ErrorDetail_REASON_NOT_READY
+			return rpcerr.ReasonOf(err) != kvdv1.ErrorDetail_REASON_NOT_READY
 		})
 		require.NoError(t, err)
 		require.Equal(t, "newest", string(g.GetValue()))
@@ -213,7 +215,7 @@ func TestReasons(t *testing.T) {
 	})
 	t.Run("translated", func(t *testing.T) {
 		g := c.nodes[0].host.Group(1)
-		require.NoError(t, failRaft(nil, 1, g))
+		require.NoError(t, rpcerr.FromRaft(nil, 1, g))
 		for err, want := range map[error]kvdv1.ErrorDetail_Reason{
 			raft.ErrNotLeader: kvdv1.ErrorDetail_REASON_NOT_LEADER, raft.ErrOverloaded: kvdv1.ErrorDetail_REASON_EXHAUSTED,
 			fmt.Errorf("%w: %w", raft.ErrOutcomeUnknown, context.Canceled): kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,
@@ -221,12 +223,12 @@ func TestReasons(t *testing.T) {
 			raft.ErrClosed:    kvdv1.ErrorDetail_REASON_NOT_READY,
 			engine.ErrCorrupt: kvdv1.ErrorDetail_REASON_CORRUPT,
 		} {
-			requireReason(t, failRaft(err, 1, g), want)
+			requireReason(t, rpcerr.FromRaft(err, 1, g), want)
 		}
-		require.Equal(t, codes.Canceled, status.Code(failRaft(context.Canceled, 1, g)))
-		require.Equal(t, codes.DeadlineExceeded, status.Code(failRaft(context.DeadlineExceeded, 1, g)))
-		requireReason(t, failEngine(engine.ErrCorrupt), kvdv1.ErrorDetail_REASON_CORRUPT)
-		requireReason(t, failEngine(engine.ErrClosed), kvdv1.ErrorDetail_REASON_NOT_READY)
+		require.Equal(t, codes.Canceled, status.Code(rpcerr.FromRaft(context.Canceled, 1, g)))
+		require.Equal(t, codes.DeadlineExceeded, status.Code(rpcerr.FromRaft(context.DeadlineExceeded, 1, g)))
+		requireReason(t, rpcerr.FromEngine(engine.ErrCorrupt), kvdv1.ErrorDetail_REASON_CORRUPT)
+		requireReason(t, rpcerr.FromEngine(engine.ErrClosed), kvdv1.ErrorDetail_REASON_NOT_READY)
 	})
 }
 
@@ -234,7 +236,7 @@ func TestReasons(t *testing.T) {
 func TestEveryReasonHasACode(t *testing.T) {
 	for number, text := range kvdv1.ErrorDetail_Reason_name {
 		if number != 0 {
-			require.NotEqual(t, codes.OK, codeOf[kvdv1.ErrorDetail_Reason(number)], text)
+			require.NotEqual(t, codes.OK, rpcerr.Code(kvdv1.ErrorDetail_Reason(number)), text)
 		}
 	}
 }

@@ -234,7 +234,7 @@ func (c *nodeCollector) Describe(ch chan<- *prometheus.Desc) {
 // Collect implements prometheus.Collector.
 func (c *nodeCollector) Collect(ch chan<- prometheus.Metric) {
 	n := c.node
-	if !n.ready.Load() {
+	if !n.life.Ready() {
 		return
 	}
 	gauge := func(d *prometheus.Desc, v float64, labels ...string) {

@@ -12,6 +12,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/replica"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 // The leader of a shard moves its replicas to where group 0 wishes them. It alone can
@@ -280,7 +281,7 @@ func (n *Node) leaveIfLeft(ctx context.Context, sh *replica.Replica) bool {
 		return false
 	}
 	if err := n.dropReplicaLocked(sh); err != nil && !errors.Is(err, raft.ErrClosed) {
-		n.fail(err)
+		n.life.Fail(err)
 	}
 	return true
 }
@@ -319,16 +320,16 @@ func (n *Node) Configuration(ctx context.Context, req *kvdv1.ConfigurationReques
 	if err := n.checkPeer(req.GetFrom(), req.GetToIncarnation()); err != nil {
 		return nil, err
 	}
-	if !n.ready.Load() {
-		return nil, errStarting
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
 	}
 	sh := n.shard(req.GetShard())
 	if sh == nil {
-		return nil, failNoReplica(req.GetShard())
+		return nil, rpcerr.NoReplica(req.GetShard())
 	}
 	// It leads still, and has applied what was committed.
 	if _, err := sh.Raft.ReadIndex(ctx); err != nil {
-		return nil, failRaft(err, sh.Number, sh.Raft)
+		return nil, rpcerr.FromRaft(err, sh.Number, sh.Raft)
 	}
 	return &kvdv1.ConfigurationResponse{Self: n.self(), Report: reportOf(sh.Number, sh.Raft.Status())}, nil
 }

@@ -13,7 +13,6 @@ import (
 
 	"golang.org/x/sys/unix"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/health"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/reflection"
@@ -23,7 +22,9 @@ import (
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/replica"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
 )
@@ -80,20 +81,12 @@ type Node struct {
 
 	listener net.Listener
 	grpc     *grpc.Server
-	health   *health.Server
 
-	ready   atomic.Bool
-	hosting atomic.Bool // peers' messages are taken; before ready, where the node joins
-	doubted atomic.Bool // another process may be this node: see beginDoubt
-	calls   *gate       // unary calls in progress
-	writes  *gate       // proposals in progress
-	load    *load       // of clients
+	life *lifecycle.State
+	load *load // of clients
 	// strangers is the load of those who need not say who they are: they take no room of
 	// clients.
 	strangers *load
-	stopping  chan struct{} // closed when sessions are to end
-	deaf      chan struct{} // closed when peers' streams are to end
-	fatal     chan error    // capacity 1: what stopped the node
 
 	lost        lostNodes // as keep sees it
 	lastWords   lastWords
@@ -101,9 +94,6 @@ type Node struct {
 	moving      chan struct{} // capacity 1: a node is being drained or taken out; see moveNode
 	moverWake   chan struct{} // capacity 1
 
-	bgCtx    context.Context
-	bgCancel context.CancelFunc
-	bg       sync.WaitGroup
 }
 
 const (
@@ -133,12 +123,11 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 func newNode(cfg Config, bootID uint64) *Node {
 	n := &Node{
 		cfg: cfg, log: cfg.Logger, bootID: bootID, started: cfg.Clock.Now(),
-		activated: make(chan struct{}, 1), calls: newGate(), writes: newGate(), load: newLoad(defaultLoadLimits), strangers: newLoad(strangerLimits), stopping: make(chan struct{}), deaf: make(chan struct{}), fatal: make(chan error, 1),
+		activated: make(chan struct{}, 1), life: lifecycle.New(cfg.Logger), load: newLoad(defaultLoadLimits), strangers: newLoad(strangerLimits),
 		stewardWake: make(chan struct{}, 1), moving: make(chan struct{}, 1), moverWake: make(chan struct{}, 1),
 		sessions: newSessions(), metrics: newMetrics(), leaders: newLeaderNews(), topology: newTopology(),
 		disk: datadir.NewDiskMonitor(cfg.FS, cfg.DataDir, cfg.MinFreeDisk),
 	}
-	n.bgCtx, n.bgCancel = context.WithCancel(context.Background())
 	throttled := func(d time.Duration) { n.metrics.snapshotThrottled.Add(d.Seconds()) }
 	n.pace, n.intake = newPace(cfg.SnapshotRate, throttled), newPace(cfg.SnapshotRate, throttled)
 	n.peers, n.boots, n.export = newPeers(n), newBoots(cfg.Clock.Now), newExporter(n)
@@ -217,32 +206,31 @@ func (n *Node) start(ctx context.Context) (err error) {
 	if _, err := n.disk.Refresh(); err != nil {
 		return err
 	}
-	n.hosting.Store(true)
+	n.life.Set(lifecycle.Hosting)
 	// From here on learn sees to it; what was known before may have come when nobody could be
 	// asked, and is no news to it any more.
 	if mine := n.directory().find(n.id()); mine.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
 		return fmt.Errorf("%w: %s", ErrRefused, goneAdvice(mine))
 	}
 	if n.identity.Load().Joined == 0 {
-		n.ready.Store(true)
+		n.life.Set(lifecycle.Ready)
 	}
 	n.host.Start()
 	n.peers.greet() // their answers may end it again: see beginDoubt
 	if err := n.awaitRegistry(ctx); err != nil {
 		return err
 	}
-	n.ready.Store(true)
-	n.health.SetServingStatus("", healthpb.HealthCheckResponse_SERVING)
-	n.background(n.upkeep)
-	n.background(n.watchHolders)
-	n.background(n.expiry)
-	n.background(n.tellLeaders)
-	n.background(n.watchTopology)
-	n.background(n.steward)
-	n.background(n.mover)
-	n.background(n.keep)
+	n.life.Set(lifecycle.Serving)
+	n.life.Go(n.upkeep)
+	n.life.Go(n.watchHolders)
+	n.life.Go(n.expiry)
+	n.life.Go(n.tellLeaders)
+	n.life.Go(n.watchTopology)
+	n.life.Go(n.steward)
+	n.life.Go(n.mover)
+	n.life.Go(n.keep)
 	if n.cfg.Gossip.Listen == "" {
-		n.background(n.warnOfSilence)
+		n.life.Go(n.warnOfSilence)
 	}
 	n.log.Info("node serves", "cluster", n.identity.Load().Manifest.GetClusterId(), "node", n.id(), "boot", fmt.Sprintf("%016x", n.bootID),
 		"address", n.advertise, "transports", n.export.names(), "shards", len(n.localShards()))
@@ -329,14 +317,12 @@ func (n *Node) listen() (err error) {
 	kvdv1.RegisterGossipServer(n.grpc, gossipService{n: n})
 	kvdv1.RegisterBackupServer(n.grpc, newBackups(n))
 	kvdv1.RegisterOperatorServer(n.grpc, operator{n: n})
-	n.health = health.NewServer()
-	n.health.SetServingStatus("", healthpb.HealthCheckResponse_NOT_SERVING)
-	healthpb.RegisterHealthServer(n.grpc, n.health)
+	healthpb.RegisterHealthServer(n.grpc, n.life.Health())
 	reflection.Register(n.grpc)
 	n.warnOfOpenDoors()
-	n.background(func(context.Context) {
+	n.life.Go(func(context.Context) {
 		if err := n.grpc.Serve(n.listener); err != nil && !errors.Is(err, grpc.ErrServerStopped) {
-			n.fail(fmt.Errorf("server: gRPC on %s: %w", n.listener.Addr(), err))
+			n.life.Fail(fmt.Errorf("server: gRPC on %s: %w", n.listener.Addr(), err))
 		}
 	})
 	return nil
@@ -371,10 +357,10 @@ func (n *Node) advertised() string {
 
 // observe counts and times every unary call.
 func (n *Node) observe(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-	if !n.calls.enter() {
-		return nil, failShuttingDown(n.id())
+	if !n.life.Requests.Enter() {
+		return nil, rpcerr.ErrShuttingDown
 	}
-	defer n.calls.leave()
+	defer n.life.Requests.Leave()
 	began := time.Now()
 	resp, err := handler(ctx, req)
 	n.metrics.rpc.WithLabelValues(info.FullMethod, status.Code(err).String()).Inc()
@@ -385,7 +371,7 @@ func (n *Node) observe(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 func (n *Node) openStorage() (err error) {
 	stores := engine.Config{
 		Dir: n.cfg.DataDir, FS: n.cfg.FS, CacheBytes: n.cfg.CacheBytes, Logger: n.log, OnSync: n.metrics.onSync, KeepStagings: true,
-		OnFatal: n.fail,
+		OnFatal: n.life.Fail,
 		OnDiskSlow: func(path string, took time.Duration) {
 			n.log.Warn("the disk is slow", "path", path, "since", took)
 		},
@@ -436,26 +422,8 @@ func (n *Node) groupHere(g raft.GroupID) (*raft.Group, *fsm.StateMachine) {
 	return nil, nil
 }
 
-// background runs f until the node stops; f ends when its context does.
-func (n *Node) background(f func(context.Context)) {
-	n.bg.Add(1)
-	go func() {
-		defer n.bg.Done()
-		f(n.bgCtx)
-	}()
-}
-
-// fail records what the node can not go on with.
-func (n *Node) fail(err error) {
-	select {
-	case n.fatal <- err:
-		n.log.Error("the node can not go on", "err", err)
-	default:
-	}
-}
-
 // Fatal yields the error that the node can not go on with. The owner should Stop it.
-func (n *Node) Fatal() <-chan error { return n.fatal }
+func (n *Node) Fatal() <-chan error { return n.life.Fatal() }
 
 // id is this node's; 0: it has none yet.
 func (n *Node) id() uint64 {
@@ -480,25 +448,24 @@ func (n *Node) Stop(ctx context.Context) (err error) {
 }
 
 func (n *Node) stop(ctx context.Context) error {
-	n.health.Shutdown()
+	n.life.Drain()
 	left := n.leaveGossip(ctx)
 	// A proposal that is under way when leadership goes has an unknown outcome. So
 	// there are none: for the moment of the hand-over, new ones are told to try again.
 	drained, cancel := context.WithTimeout(ctx, time.Duration(n.cfg.ElectionTicks)*n.cfg.TickInterval)
 	select {
-	case <-n.writes.close():
+	case <-n.life.Proposals.Close():
 	case <-drained.Done():
 		n.log.Warn("writes in progress were not waited for any longer")
 	}
 	cancel()
 	n.handOver(ctx)
 	select {
-	case <-n.calls.close():
+	case <-n.life.Requests.Close():
 	case <-ctx.Done():
 		n.log.Warn("calls in progress were not waited for any longer")
 	}
-	close(n.stopping)
-	close(n.deaf)
+	n.life.StopStreams()
 	done := make(chan struct{})
 	go func() {
 		n.grpc.GracefulStop()
@@ -563,13 +530,12 @@ func bestFollower(st raft.Status) raft.NodeID {
 // release gives up everything that start took, in reverse, as far as it came.
 func (n *Node) release() error {
 	var errs []error
-	n.ready.Store(false)
-	n.hosting.Store(false)
+	n.life.Set(lifecycle.Starting)
 	// From here on no one-sided reader is confirmed by this node any more.
 	for _, sh := range n.localShards() {
 		sh.Record.Retire()
 	}
-	n.bgCancel()
+	n.life.Cancel()
 	errs = append(errs, n.closeGossip())
 	n.peers.cancel()
 	// Before the handlers are waited for: one may wait for the end of a group, which does not
@@ -585,7 +551,7 @@ func (n *Node) release() error {
 	n.peers.close()
 	exposed := n.export.close()
 	errs = append(errs, exposed)
-	n.bg.Wait()
+	n.life.Wait()
 	if n.arena != nil {
 		errs = append(errs, n.arena.Close())
 	}

@@ -36,7 +36,7 @@ func (n *Node) openGroups() (err error) {
 				n.leaders.changed()
 				n.topology.stir()
 			},
-			OnFatal: func(g raft.GroupID, err error) { n.fail(fmt.Errorf("group %d: %w", g, err)) },
+			OnFatal: func(g raft.GroupID, err error) { n.life.Fail(fmt.Errorf("group %d: %w", g, err)) },
 		},
 	}
 	if n.core != nil {

@@ -11,14 +11,15 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 // What an operator does with nodes. All of it is decided by the leader of group 0.
 
 // Members implements kvdv1.ClusterServer; the answer is the leader's.
 func (n *Node) Members(ctx context.Context, req *kvdv1.MembersRequest) (*kvdv1.MembersResponse, error) {
-	if !n.ready.Load() {
-		return nil, errStarting
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
 	}
 	var resp *kvdv1.MembersResponse
 	err := n.metaLeader(ctx, func(ctx context.Context) error {
@@ -92,8 +93,8 @@ func (n *Node) mayHold(number uint32, f *shardFacts, id uint64) bool {
 
 // Drain implements kvdv1.ClusterServer.
 func (n *Node) Drain(ctx context.Context, req *kvdv1.DrainRequest) (*kvdv1.DrainResponse, error) {
-	if !n.ready.Load() {
-		return nil, errStarting
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
 	}
 	to := &kvdv1.NodeStateChange{NodeId: req.GetNodeId(), To: kvdv1.NodeState_NODE_STATE_DRAINING, LeadersOnly: req.GetLeadersOnly()}
 	if req.GetUndo() {
@@ -113,8 +114,8 @@ func (n *Node) Drain(ctx context.Context, req *kvdv1.DrainRequest) (*kvdv1.Drain
 
 // Decommission implements kvdv1.ClusterServer.
 func (n *Node) Decommission(ctx context.Context, req *kvdv1.DecommissionRequest) (*kvdv1.DecommissionResponse, error) {
-	if !n.ready.Load() {
-		return nil, errStarting
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
 	}
 	to := &kvdv1.NodeStateChange{NodeId: req.GetNodeId(), To: kvdv1.NodeState_NODE_STATE_DECOMMISSIONING}
 	err := n.metaLeader(ctx, func(ctx context.Context) error {
@@ -138,13 +139,13 @@ func (n *Node) moveNode(ctx context.Context, to *kvdv1.NodeStateChange, what str
 	case n.moving <- struct{}{}:
 		defer func() { <-n.moving }()
 	case <-ctx.Done():
-		return fail(kvdv1.ErrorDetail_REASON_NOT_READY, "others are being drained or decommissioned at this moment: try again")
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "others are being drained or decommissioned at this moment: try again")
 	}
 	if err := n.metaBarrier(ctx); err != nil {
 		return err
 	}
 	refuse := func(format string, args ...any) error {
-		return fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, format, args...)
+		return rpcerr.Invalid(format, args...)
 	}
 	have := n.registry.find(to.GetNodeId())
 	if have == nil || have.GetState() != to.GetTo() {
@@ -210,8 +211,8 @@ func (n *Node) beginRegistry(ctx context.Context, leaving uint64) error {
 
 // Rebalance implements kvdv1.ClusterServer.
 func (n *Node) Rebalance(ctx context.Context, req *kvdv1.RebalanceRequest) (*kvdv1.RebalanceResponse, error) {
-	if !n.ready.Load() {
-		return nil, errStarting
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
 	}
 	var resp *kvdv1.RebalanceResponse
 	err := n.metaLeader(ctx, func(ctx context.Context) (err error) {

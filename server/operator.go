@@ -4,11 +4,13 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/server/internal/replica"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -21,8 +23,8 @@ type operator struct {
 // Shards implements kvdv1.OperatorServer.
 func (o operator) Shards(ctx context.Context, req *kvdv1.ShardsRequest) (*kvdv1.ShardsResponse, error) {
 	n := o.n
-	if !n.ready.Load() {
-		return nil, errStarting
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
 	}
 	r := &kvdv1.ShardsResponse{NodeId: n.id()}
 	want := func(number uint32) bool { return len(req.GetShards()) == 0 || slices.Contains(req.GetShards(), number) }
@@ -73,7 +75,7 @@ func (n *Node) checkTransfer(st raft.Status, to uint64) error {
 		return nil // raft says it
 	}
 	bad := func(format string, args ...any) error {
-		return fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "shard %d: %s", st.ID, fmt.Sprintf(format, args...))
+		return rpcerr.Invalid("shard %d: %s", st.ID, fmt.Sprintf(format, args...))
 	}
 	switch {
 	case slices.Contains(st.Conf.GetLearners(), to):
@@ -85,9 +87,9 @@ func (n *Node) checkTransfer(st raft.Status, to uint64) error {
 		switch {
 		case uint64(f.Node) != to || to == n.id():
 		case !f.Active:
-			return failDetail(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY, RetryAfterMs: 200}, "shard %d: node %d has not been heard of lately: see that it runs, or choose another of %v", st.ID, to, st.Conf.GetVoters())
+			return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 200*time.Millisecond, "shard %d: node %d has not been heard of lately: see that it runs, or choose another of %v", st.ID, to, st.Conf.GetVoters())
 		case f.Snapshot:
-			return failDetail(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY, RetryAfterMs: 200}, "shard %d: node %d is so far behind that it is sent a snapshot: wait, or choose another of %v", st.ID, to, st.Conf.GetVoters())
+			return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 200*time.Millisecond, "shard %d: node %d is so far behind that it is sent a snapshot: wait, or choose another of %v", st.ID, to, st.Conf.GetVoters())
 		}
 	}
 	return nil
@@ -99,7 +101,7 @@ func (n *Node) checkMayLead(ctx context.Context, st raft.Status, to uint64) erro
 		return nil
 	}
 	if r := n.registry.find(to); n.registry.written() && r.GetState() != kvdv1.NodeState_NODE_STATE_ACTIVE {
-		return fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "shard %d: node %d is %s, so others would lead at once: choose another, or kvctl drain %d --undo first", st.ID, to, stateName(r.GetState()), to)
+		return rpcerr.Invalid("shard %d: node %d is %s, so others would lead at once: choose another, or kvctl drain %d --undo first", st.ID, to, stateName(r.GetState()), to)
 	}
 	ctx, cancel := context.WithTimeout(ctx, loadWait)
 	defer cancel()
@@ -109,7 +111,7 @@ func (n *Node) checkMayLead(ctx context.Context, st raft.Status, to uint64) erro
 	}
 	l, err := kvdv1.NewPeerClient(conn).GetReplicaStats(ctx, &kvdv1.GetReplicaStatsRequest{From: n.self(), ToIncarnation: n.recorded(to)})
 	if err == nil && l.GetReadOnly() && n.disk.ReadOnlyReason() == "" {
-		return fail(kvdv1.ErrorDetail_REASON_EXHAUSTED, "shard %d: node %d takes no writes, for its disk is full or it is about to stop: choose another", st.ID, to)
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "shard %d: node %d takes no writes, for its disk is full or it is about to stop: choose another", st.ID, to)
 	}
 	return nil
 }
@@ -146,7 +148,7 @@ func (o operator) Explain(ctx context.Context, req *kvdv1.ExplainRequest) (*kvdv
 	r.LayoutGen = sh.Record.Load().LayoutGen
 	v, ok, err := sh.Store.Get(ns.GetId(), req.GetKey())
 	if err != nil {
-		return nil, failEngine(err)
+		return nil, rpcerr.FromEngine(err)
 	}
 	if !ok {
 		r.Reason, r.Detail = whyAbsent, neverOrGone

@@ -2,8 +2,10 @@ package server
 
 import (
 	"sync"
+	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 // What clients can make a node hold at a time. A call that waits for a quorum holds its
@@ -57,7 +59,7 @@ func (l *load) enter(c *caller, cost loadLimits) (leave func(), err error) {
 		limits.add(limits.over(operatorReserve))
 	}
 	if what := l.mu.all.exceeds(cost, limits); what != "" {
-		return nil, failDetail(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED, RetryAfterMs: 50}, "this node has its limit of %s: try again in a moment", what)
+		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, 50*time.Millisecond, "this node has its limit of %s: try again in a moment", what)
 	}
 	if owner != "" {
 		mine := l.mu.owners[owner]
@@ -65,7 +67,7 @@ func (l *load) enter(c *caller, cost loadLimits) (leave func(), err error) {
 			mine = &loadLimits{}
 		}
 		if what := mine.exceeds(cost, limits.over(ownerShare)); what != "" {
-			return nil, failDetail(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED, RetryAfterMs: 50}, "token %s has its share of what this node takes, half of the limit of %s: try again in a moment", c.token.name(), what)
+			return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, 50*time.Millisecond, "token %s has its share of what this node takes, half of the limit of %s: try again in a moment", c.token.name(), what)
 		}
 		mine.add(cost)
 		l.mu.owners[owner] = mine

@@ -2,8 +2,6 @@ package server
 
 import (
 	"slices"
-	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -13,44 +11,6 @@ import (
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/datadir"
 )
-
-func TestGate(t *testing.T) {
-	g := newGate()
-	require.True(t, g.enter())
-	require.True(t, g.enter())
-	drained := g.close()
-	require.False(t, g.enter())
-	require.Equal(t, drained, g.close(), "again")
-	g.leave()
-	select {
-	case <-drained:
-		t.Fatal("one is still inside")
-	default:
-	}
-	g.leave()
-	<-drained
-	require.False(t, g.enter())
-	<-newGate().close()
-
-	// Whoever was let in has left when it is drained.
-	for range 200 {
-		g := newGate()
-		var inside atomic.Int64
-		var wg sync.WaitGroup
-		for range 4 {
-			wg.Go(func() {
-				for g.enter() {
-					inside.Add(1)
-					inside.Add(-1)
-					g.leave()
-				}
-			})
-		}
-		<-g.close()
-		require.Zero(t, inside.Load())
-		wg.Wait()
-	}
-}
 
 func TestConfigIsChecked(t *testing.T) {
 	good := Config{NodeID: 1, DataDir: "d", Peers: []PeerConfig{{1, "a:1"}, {2, "b:1"}, {3, "c:1"}}}

@@ -15,6 +15,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 const (
@@ -320,7 +321,7 @@ func (l *link) run(ctx context.Context) {
 		}
 		l.clear()
 		l.peers.node.host.ReportUnreachable(l.to)
-		switch reasonOf(err) {
+		switch rpcerr.ReasonOf(err) {
 		case kvdv1.ErrorDetail_REASON_DUPLICATE_NODE:
 			l.peers.node.beginDoubt(l.to)
 		case kvdv1.ErrorDetail_REASON_WRONG_CLUSTER:

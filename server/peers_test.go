@@ -313,7 +313,7 @@ func TestRaftStreamIsRefused(t *testing.T) {
 	_, err := c.put("key", "value", nil)
 	require.NoError(t, err)
 	for _, n := range c.nodes {
-		require.Empty(t, n.fatal)
+		require.Empty(t, n.life.Fatal())
 	}
 }
 

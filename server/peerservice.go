@@ -12,6 +12,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 // checkPeer refuses whoever is not a node of this cluster as it was recorded, and
@@ -19,10 +20,10 @@ import (
 func (n *Node) checkPeer(from *kvdv1.Identity, toIncarnation uint64) error {
 	id := n.identity.Load()
 	if id == nil || !id.Active {
-		return errStarting
+		return rpcerr.ErrStarting
 	}
 	refuse := func(format string, args ...any) error {
-		return fail(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, format, args...)
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, format, args...)
 	}
 	node := n.directory().find(from.GetNodeId())
 	switch want := node.GetIncarnation(); {
@@ -46,7 +47,7 @@ func (n *Node) Raft(s kvdv1.Peer_RaftServer) error {
 	if err != nil {
 		return err
 	}
-	if n.hosting.Load() && first.GetFrom().GetClusterId() == n.ClusterID() && n.recorded(first.GetFrom().GetNodeId()) == 0 {
+	if n.life.Hosting() && first.GetFrom().GetClusterId() == n.ClusterID() && n.recorded(first.GetFrom().GetNodeId()) == 0 {
 		// It may have joined while this node was cut off, and lead group 0: then nobody else
 		// brings the news.
 		n.askHello(s.Context())
@@ -55,8 +56,8 @@ func (n *Node) Raft(s kvdv1.Peer_RaftServer) error {
 		n.log.Warn("refused a peer", "node", first.GetFrom().GetNodeId(), "err", status.Convert(err).Message())
 		return err
 	}
-	if !n.hosting.Load() {
-		return errStarting
+	if !n.life.Hosting() {
+		return rpcerr.ErrStarting
 	}
 	from := first.GetFrom().GetNodeId()
 	in, err := n.admit(s.Context(), first.GetFrom())
@@ -67,14 +68,14 @@ func (n *Node) Raft(s kvdv1.Peer_RaftServer) error {
 	defer n.boots.leave(from, in)
 	n.peers.isUp(raft.NodeID(from))
 	ended := make(chan error, 1)
-	n.background(func(context.Context) { ended <- n.receive(s, from, in) })
+	n.life.Go(func(context.Context) { ended <- n.receive(s, from, in) })
 	select {
 	case err := <-ended:
 		return err
 	case <-in.evicted:
 		return failTwin(from)
-	case <-n.deaf: // returning ends the stream, and with it receive
-		return fail(kvdv1.ErrorDetail_REASON_NOT_READY, "node %d is shutting down", n.id())
+	case <-n.life.Stopping(): // returning ends the stream, and with it receive
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "node %d is shutting down", n.id())
 	}
 }
 

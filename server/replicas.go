@@ -20,6 +20,7 @@ import (
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/replica"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
@@ -328,12 +329,12 @@ func (n *Node) Replica(_ context.Context, req *kvdv1.ReplicaRequest) (*kvdv1.Rep
 	if err := n.checkPeer(req.GetFrom(), req.GetToIncarnation()); err != nil {
 		return nil, err
 	}
-	if !n.ready.Load() {
-		return nil, errStarting
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
 	}
 	number := req.GetShard()
 	if number == 0 || number > n.identity.Load().Manifest.GetShards() {
-		return nil, fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "there is no shard %d", number)
+		return nil, rpcerr.Invalid("there is no shard %d", number)
 	}
 	if req.GetCreate() {
 		if err := n.makeRoom(req); err != nil {
@@ -362,24 +363,24 @@ func (n *Node) makeRoom(req *kvdv1.ReplicaRequest) error {
 			// no acknowledgement of (checkAppendRespLocked).
 			return nil
 		case st.Term > req.GetTerm():
-			return fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "shard %d has term %d here, and node %d leads it in term %d only: another may have been elected", number, st.Term, req.GetFrom().GetNodeId(), req.GetTerm())
+			return rpcerr.Invalid("shard %d has term %d here, and node %d leads it in term %d only: another may have been elected", number, st.Term, req.GetFrom().GetNodeId(), req.GetTerm())
 		case st.ConfigID > req.GetConfigId():
-			return fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "shard %d has configuration %d here, and node %d goes by configuration %d", number, st.ConfigID, req.GetFrom().GetNodeId(), req.GetConfigId())
+			return rpcerr.Invalid("shard %d has configuration %d here, and node %d goes by configuration %d", number, st.ConfigID, req.GetFrom().GetNodeId(), req.GetConfigId())
 		}
 		if err := n.dropReplicaLocked(sh); err != nil {
 			if errors.Is(err, raft.ErrClosed) {
-				return failShuttingDown(n.id())
+				return rpcerr.ErrShuttingDown
 			}
-			n.fail(fmt.Errorf("server: replica of shard %d can not be deleted: %w", number, err))
-			return fail(kvdv1.ErrorDetail_REASON_NOT_READY, "%v", err)
+			n.life.Fail(fmt.Errorf("server: replica of shard %d can not be deleted: %w", number, err))
+			return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "%v", err)
 		}
 	}
 	// What was here before has gone: that makes room.
 	if why := n.disk.FullReason(); why != "" {
-		return failDetail(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED, RetryAfterMs: retryWithoutRoom}, "shard %d can not be taken in by node %d: %s", number, n.id(), why)
+		return rpcerr.Detailed(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED, RetryAfterMs: retryWithoutRoom}, "shard %d can not be taken in by node %d: %s", number, n.id(), why)
 	}
 	if err := n.makeReplicaLocked(number, req.GetTerm()); err != nil {
-		return fail(kvdv1.ErrorDetail_REASON_EXHAUSTED, "shard %d can not be taken in: %v", number, err)
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "shard %d can not be taken in: %v", number, err)
 	}
 	n.shard(number).CreatedAt = req.GetConfigId()
 	return nil

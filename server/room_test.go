@@ -15,6 +15,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/proposal"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 const testMinFree = 64 << 20
@@ -61,9 +63,9 @@ func withRoom(cfg *Config, left uint64) *roomFS {
 func TestRetryAfter(t *testing.T) {
 	require.Zero(t, retryAfter(nil))
 	require.Zero(t, retryAfter(errRefused))
-	require.Zero(t, retryAfter(fail(kvdv1.ErrorDetail_REASON_EXHAUSTED, "no")))
+	require.Zero(t, retryAfter(rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "no")))
 	later := func(ms uint32) error {
-		return failDetail(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED, RetryAfterMs: ms}, "no")
+		return rpcerr.Detailed(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED, RetryAfterMs: ms}, "no")
 	}
 	require.Equal(t, 70*time.Millisecond, retryAfter(later(70)))
 	require.Equal(t, snapshotStall, retryAfter(later(1<<31)), "no peer holds up another for long")
@@ -311,7 +313,7 @@ func TestFullNodeHoldsUpNobody(t *testing.T) {
 		op.Placements = append(op.Placements, &kvdv1.DesiredPlacement{Shard: number, Nodes: []uint64{2}})
 	}
 	n := c.nodes[0]
-	_, _, err = n.propose(testContext(t), 0, n.host.Group(0), &kvdv1.Command{LeaderUnixMs: time.Now().UnixMilli(), Op: &kvdv1.Command_Shard{Shard: op}})
+	_, _, err = proposal.Submit(testContext(t), n.life, 0, n.host.Group(0), &kvdv1.Command{LeaderUnixMs: time.Now().UnixMilli(), Op: &kvdv1.Command_Shard{Shard: op}})
 	require.NoError(t, err)
 
 	other := c.grow(n.Address())

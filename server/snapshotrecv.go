@@ -17,6 +17,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
@@ -223,8 +224,8 @@ func (n *Node) SnapshotProgress(ctx context.Context, req *kvdv1.SnapshotProgress
 	if err := n.checkPeer(req.GetFrom(), req.GetToIncarnation()); err != nil {
 		return nil, err
 	}
-	if !n.hosting.Load() {
-		return nil, errStarting
+	if !n.life.Hosting() {
+		return nil, rpcerr.ErrStarting
 	}
 	m := n.machine(raft.GroupID(req.GetGroup()))
 	if m == nil {
@@ -253,8 +254,8 @@ func (n *Node) Snapshot(s kvdv1.Peer_SnapshotServer) error {
 	if err := n.checkPeer(h.GetFrom(), h.GetToIncarnation()); err != nil {
 		return err
 	}
-	if !n.hosting.Load() {
-		return errStarting
+	if !n.life.Hosting() {
+		return rpcerr.ErrStarting
 	}
 	// The state of a copy would be as old as the copy.
 	if len(n.boots.others(h.GetFrom().GetNodeId(), h.GetFrom().GetBootId())) > 0 {
@@ -285,7 +286,7 @@ func (n *Node) Snapshot(s kvdv1.Peer_SnapshotServer) error {
 		return failNoRoom(sm, slotOf(sm).keeps(name), why)
 	}
 	if waiting := sm.NumStaged(); waiting >= fsm.MaxStaged {
-		return failDetail(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED, RetryAfterMs: retryWithoutRoom}, "%d snapshots of group %d came and are still to be installed", waiting, h.GetGroup())
+		return rpcerr.Detailed(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED, RetryAfterMs: retryWithoutRoom}, "%d snapshots of group %d came and are still to be installed", waiting, h.GetGroup())
 	}
 	r, earlier := slotOf(sm).beginReceiving(name)
 	if r == nil {
@@ -337,7 +338,7 @@ func failNoRoom(sm *fsm.StateMachine, kept bool, why string) error {
 	if kept {
 		reason = kvdv1.ErrorDetail_REASON_NOT_READY
 	}
-	return failDetail(&kvdv1.ErrorDetail{Reason: reason, RetryAfterMs: retryWithoutRoom}, "the snapshot of group %d finds no room: %s", sm.ID, why)
+	return rpcerr.Detailed(&kvdv1.ErrorDetail{Reason: reason, RetryAfterMs: retryWithoutRoom}, "the snapshot of group %d finds no room: %s", sm.ID, why)
 }
 
 // beginIncoming goes on with what came earlier, or begins anew in its place.
@@ -393,7 +394,7 @@ func sameState(said *raftpb.SnapshotMetadata, got engine.Meta) error {
 // what they bring takes its disk and processors from the writes of the shards that it has.
 func (n *Node) chunks(s kvdv1.Peer_SnapshotServer, done <-chan struct{}) <-chan arrival {
 	c := make(chan arrival)
-	n.background(func(context.Context) {
+	n.life.Go(func(context.Context) {
 		for {
 			chunk, err := s.Recv()
 			select {
@@ -431,8 +432,8 @@ func (n *Node) receiveItems(s kvdv1.Peer_SnapshotServer, r *receiving, sm *fsm.S
 		var a arrival
 		select {
 		case a = <-arrivals:
-		case <-n.deaf:
-			return broke(fail(kvdv1.ErrorDetail_REASON_NOT_READY, "node %d is shutting down", n.id()))
+		case <-n.life.Stopping():
+			return broke(rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "node %d is shutting down", n.id()))
 		case <-r.displaced:
 			return broke(status.Error(codes.Aborted, "another stream goes on with this snapshot"))
 		}

@@ -10,6 +10,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 // metaScene makes the nodes 1 to n, all active, and what is seen of them: down ones are not
@@ -160,7 +161,7 @@ func TestDeadVoterOfMetaIsReplaced(t *testing.T) {
 	c.stopNode(2)
 	within(t, time.Minute, "the others decide", func() bool {
 		_, err := c.cluster(3).CreateNamespace(testContext(t), &kvdv1.CreateNamespaceRequest{Name: "after"})
-		return err == nil || reasonOf(err) == kvdv1.ErrorDetail_REASON_ALREADY_EXISTS
+		return err == nil || rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_ALREADY_EXISTS
 	})
 	// Back again they learn, and vote no more than is needed.
 	require.NoError(t, c.start(1))

@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/proposal"
 )
 
 // A node that can not go on ends, although it was letting go of a replica, on behalf of a
@@ -20,7 +21,7 @@ func TestStopAfterFailureWhileAReplicaLeaves(t *testing.T) {
 	// What no version writes stops the node, as a log that can not be written does.
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
-	_, _, err := n.propose(ctx, 2, n.shard(2).Raft, &kvdv1.Command{})
+	_, _, err := proposal.Submit(ctx, n.life, 2, n.shard(2).Raft, &kvdv1.Command{})
 	require.Error(t, err)
 	require.Error(t, <-n.Fatal())
 

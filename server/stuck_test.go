@@ -12,6 +12,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/placement"
+	"github.com/kvd-io/kvd/server/internal/proposal"
 )
 
 // The disk of a shard's leader is full while one of the shard's other replicas is on its way to
@@ -131,7 +132,7 @@ func TestStoppingNodeGetsNoLeaders(t *testing.T) {
 	within(t, time.Minute, "each leads its part", func() bool { return leads(0) == 4 && leads(1) == 4 && leads(2) == 4 })
 	c.leadMeta(0)
 	n := c.nodes[1]
-	<-n.writes.close() // as Stop does
+	<-n.life.Proposals.Close() // as Stop does
 	n.handOver(testContext(t))
 	require.Zero(t, leads(1))
 	looks := time.NewTicker(10 * time.Millisecond)
@@ -156,7 +157,7 @@ func TestWishTakenBackKeepsReplicas(t *testing.T) {
 		Placements: []*kvdv1.DesiredPlacement{{Shard: 1, Nodes: []uint64{4, 5, 6}}},
 		Reports:    []*kvdv1.ShardReport{{Shard: 1, ConfigId: 5, Voters: []uint64{1, 2, 3}, Learners: []uint64{4}}},
 	}
-	_, _, err := n.propose(testContext(t), 0, n.host.Group(0), &kvdv1.Command{LeaderUnixMs: 1, Op: &kvdv1.Command_Shard{Shard: op}})
+	_, _, err := proposal.Submit(testContext(t), n.life, 0, n.host.Group(0), &kvdv1.Command{LeaderUnixMs: 1, Op: &kvdv1.Command_Shard{Shard: op}})
 	require.NoError(t, err)
 	k := &keeper{fullSince: map[uint64]time.Time{4: time.Now().Add(-time.Hour), 5: time.Now()}}
 	facts := map[uint32]*shardFacts{1: {report: &kvdv1.ShardReport{Shard: 1}, held: map[uint64]uint64{4: 0}}}
@@ -188,7 +189,7 @@ func TestNodeThatFlapsHoldsUpNobody(t *testing.T) {
 		op.Reports = append(op.Reports, at)
 		facts[number] = &shardFacts{report: at, leader: 3, held: map[uint64]uint64{at.Voters[0]: 1, at.Voters[1]: 1, at.Voters[2]: 1}}
 	}
-	_, _, err = n.propose(testContext(t), 0, n.host.Group(0), &kvdv1.Command{LeaderUnixMs: 1, Op: &kvdv1.Command_Shard{Shard: op}})
+	_, _, err = proposal.Submit(testContext(t), n.life, 0, n.host.Group(0), &kvdv1.Command{LeaderUnixMs: 1, Op: &kvdv1.Command_Shard{Shard: op}})
 	require.NoError(t, err)
 	now := n.cfg.Clock.Now()
 	k := &keeper{since: now.Add(-time.Hour), heard: map[uint64]time.Time{}, answered: map[uint64]bool{}}
@@ -206,7 +207,7 @@ func TestWishToAwayNodeIsTakenBack(t *testing.T) {
 	c := startAlone(t, 2)
 	n := c.nodes[0]
 	now := n.cfg.Clock.Now()
-	_, _, err := n.propose(testContext(t), 0, n.host.Group(0), &kvdv1.Command{LeaderUnixMs: now.UnixMilli(), Op: &kvdv1.Command_Shard{Shard: &kvdv1.ShardOp{
+	_, _, err := proposal.Submit(testContext(t), n.life, 0, n.host.Group(0), &kvdv1.Command{LeaderUnixMs: now.UnixMilli(), Op: &kvdv1.Command_Shard{Shard: &kvdv1.ShardOp{
 		Placements: []*kvdv1.DesiredPlacement{{Shard: 1, Nodes: []uint64{2}}, {Shard: 2, Nodes: []uint64{3}}},
 	}}})
 	require.NoError(t, err)

@@ -35,6 +35,7 @@ import (
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/simnic"
 	"github.com/kvd-io/kvd/rdma/tcp"
+	"github.com/kvd-io/kvd/server/internal/proposal"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -434,7 +435,7 @@ func TestNamespaceRequiresTLS(t *testing.T) {
 	plain.leaderOf(1)
 	cmd := &kvdv1.Command{Op: &kvdv1.Command_Namespace{Namespace: &kvdv1.NamespaceOp{Create: &kvdv1.NamespaceInfo{Name: "strict", RequireTls: true, OneSided: true}}}}
 	eventually(t, "group 0 has a leader that takes it", func() bool {
-		_, _, err = n.propose(testContext(t), 0, n.host.Group(0), cmd)
+		_, _, err = proposal.Submit(testContext(t), n.life, 0, n.host.Group(0), cmd)
 		return err == nil
 	})
 	ns := n.namespaces.byName("strict").GetId()

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
@@ -140,7 +141,7 @@ type tokens struct {
 type watch struct{ end context.CancelCauseFunc }
 
 // errTokenEnded is the cause with which everything ends that a token had open.
-var errTokenEnded = fail(kvdv1.ErrorDetail_REASON_UNAUTHENTICATED, "the token was revoked, or its time is over: ask the cluster's operator for another")
+var errTokenEnded = rpcerr.New(kvdv1.ErrorDetail_REASON_UNAUTHENTICATED, "the token was revoked, or its time is over: ask the cluster's operator for another")
 
 func newTokens(root *token) *tokens {
 	t := &tokens{root: root}

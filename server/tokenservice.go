@@ -6,13 +6,14 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 // CreateToken implements kvdv1.ClusterServer. The caller drew the id and the secret, so
 // the secret is never sent, and the same request once more makes the same token.
 func (n *Node) CreateToken(ctx context.Context, req *kvdv1.CreateTokenRequest) (*kvdv1.CreateTokenResponse, error) {
-	if !n.ready.Load() {
-		return nil, errStarting
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
 	}
 	if err := checkTokenRequest(req); err != nil {
 		return nil, err
@@ -34,14 +35,14 @@ func (n *Node) CreateToken(ctx context.Context, req *kvdv1.CreateTokenRequest) (
 		return n.tokens.find(req.GetId()) != nil || ends != 0 && ends <= n.cfg.Clock.Now().UnixMilli()
 	})
 	if err != nil {
-		return nil, failDetail(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY, RetryAfterMs: 100}, "token %s was made, but has not reached node %d yet", req.GetName(), n.id())
+		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond, "token %s was made, but has not reached node %d yet", req.GetName(), n.id())
 	}
 	return resp, nil
 }
 
 func checkTokenRequest(req *kvdv1.CreateTokenRequest) error {
 	bad := func(format string, args ...any) error {
-		return fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, format, args...)
+		return rpcerr.Invalid(format, args...)
 	}
 	switch {
 	case !tokenID.MatchString(req.GetId()):
@@ -72,7 +73,7 @@ func checkTokenRequest(req *kvdv1.CreateTokenRequest) error {
 
 func (n *Node) createTokenHere(ctx context.Context, req *kvdv1.CreateTokenRequest) (*kvdv1.CreateTokenResponse, error) {
 	if len(*n.tokens.known.Load()) >= maxTokens {
-		return nil, fail(kvdv1.ErrorDetail_REASON_EXHAUSTED, "there are %d tokens, the limit: revoke some", maxTokens)
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "there are %d tokens, the limit: revoke some", maxTokens)
 	}
 	now := n.cfg.Clock.Now().UnixMilli()
 	rec := &kvdv1.TokenRecord{
@@ -91,7 +92,7 @@ func (n *Node) createTokenHere(ctx context.Context, req *kvdv1.CreateTokenReques
 		return nil, err
 	}
 	if r.existed {
-		return nil, fail(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "there is a token named %s already (id %s): revoke it first, or choose another name", r.info.GetName(), r.info.GetId())
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "there is a token named %s already (id %s): revoke it first, or choose another name", r.info.GetName(), r.info.GetId())
 	}
 	return &kvdv1.CreateTokenResponse{Token: r.info}, nil
 }
@@ -124,8 +125,8 @@ func (n *Node) awaitMeta(ctx context.Context, done func() bool) error {
 
 // ListTokens implements kvdv1.ClusterServer; the answer is the leader's.
 func (n *Node) ListTokens(ctx context.Context, req *kvdv1.ListTokensRequest) (*kvdv1.ListTokensResponse, error) {
-	if !n.ready.Load() {
-		return nil, errStarting
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
 	}
 	var resp *kvdv1.ListTokensResponse
 	err := n.metaLeader(ctx, func(ctx context.Context) error {
@@ -149,16 +150,16 @@ func (n *Node) metaBarrier(ctx context.Context) error {
 	if err == nil {
 		err = n.meta.WaitApplied(ctx, index)
 	}
-	return failRaft(err, 0, g)
+	return rpcerr.FromRaft(err, 0, g)
 }
 
 // RevokeToken implements kvdv1.ClusterServer.
 func (n *Node) RevokeToken(ctx context.Context, req *kvdv1.RevokeTokenRequest) (*kvdv1.RevokeTokenResponse, error) {
-	if !n.ready.Load() {
-		return nil, errStarting
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
 	}
 	if req.GetId() == rootTokenID {
-		return nil, fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "the root token is in a file of each node (auth-root-token-file): change it there and restart the nodes")
+		return nil, rpcerr.Invalid("the root token is in a file of each node (auth-root-token-file): change it there and restart the nodes")
 	}
 	var resp *kvdv1.RevokeTokenResponse
 	err := n.metaLeader(ctx, func(ctx context.Context) error {
@@ -183,16 +184,16 @@ func (n *Node) RevokeToken(ctx context.Context, req *kvdv1.RevokeTokenRequest) (
 		return nil, err
 	}
 	if err := n.awaitMeta(ctx, func() bool { return n.tokens.find(req.GetId()) == nil }); err != nil {
-		return nil, failDetail(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY, RetryAfterMs: 100}, "the token is revoked, but node %d has not heard of it yet", n.id())
+		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond, "the token is revoked, but node %d has not heard of it yet", n.id())
 	}
 	if err := n.sessions.awaitOwner(ctx, req.GetId()); err != nil {
-		return nil, failDetail(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY, RetryAfterMs: 100}, "the token is revoked, but node %d has not ended yet all that it had open: it goes on with that", n.id())
+		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond, "the token is revoked, but node %d has not ended yet all that it had open: it goes on with that", n.id())
 	}
 	return resp, nil
 }
 
 func failUnknownToken(id string) error {
-	return fail(kvdv1.ErrorDetail_REASON_UNKNOWN_TOKEN, "there is no token with id %q: kvctl token ls lists them", id)
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_TOKEN, "there is no token with id %q: kvctl token ls lists them", id)
 }
 
 // expireTokens proposes what is past its time, where this node leads group 0, and ends
@@ -216,8 +217,8 @@ func (n *Node) expireTokens(ctx context.Context) {
 
 // RotateKeys implements kvdv1.ClusterServer: for the answering node.
 func (n *Node) RotateKeys(ctx context.Context, req *kvdv1.RotateKeysRequest) (*kvdv1.RotateKeysResponse, error) {
-	if !n.ready.Load() {
-		return nil, errStarting
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
 	}
 	name := req.GetNamespace()
 	if name == "" {

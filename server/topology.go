@@ -171,7 +171,7 @@ func (n *Node) serveSession(s *session, wanted bool, told uint64, stream kvdv1.A
 		// Who does not read its stream keeps a send waiting, but not its rights.
 		over := make(chan struct{})
 		defer close(over)
-		n.background(func(context.Context) {
+		n.life.Go(func(context.Context) {
 			select {
 			case <-s.evicted:
 				n.sessions.close(s)
@@ -196,7 +196,7 @@ func (n *Node) serveSession(s *session, wanted bool, told uint64, stream kvdv1.A
 			return ""
 		case <-s.evicted:
 			return s.why
-		case <-n.stopping:
+		case <-n.life.Stopping():
 			return "the node is shutting down"
 		case <-more:
 		}

@@ -10,12 +10,12 @@ import (
 	"time"
 
 	"google.golang.org/grpc/codes"
-	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 // A twin is a second process with the identity of a node: one that was started on a
@@ -143,7 +143,7 @@ func (n *Node) admit(ctx context.Context, from *kvdv1.Identity) (*inbound, error
 }
 
 func failTwin(node uint64) error {
-	return fail(kvdv1.ErrorDetail_REASON_DUPLICATE_NODE, "node %d runs already, and its streams are heard here: its directory was copied, or the other process must be stopped first", node)
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_DUPLICATE_NODE, "node %d runs already, and its streams are heard here: its directory was copied, or the other process must be stopped first", node)
 }
 
 // bootAt asks which boot of a peer answers at the peer's address. 0: none does.
@@ -202,7 +202,7 @@ type twinWatch struct{ since time.Time }
 
 // ended is told how a stream to a peer ended that was opened at began.
 func (w *twinWatch) ended(n *Node, peer raft.NodeID, began time.Time, err error) {
-	if reasonOf(err) != kvdv1.ErrorDetail_REASON_DUPLICATE_NODE {
+	if rpcerr.ReasonOf(err) != kvdv1.ErrorDetail_REASON_DUPLICATE_NODE {
 		w.since = time.Time{}
 		return
 	}
@@ -211,7 +211,7 @@ func (w *twinWatch) ended(n *Node, peer raft.NodeID, began time.Time, err error)
 	}
 	if time.Since(w.since) >= n.cfg.TwinPatience {
 		addr, _ := n.peers.addressOf(peer)
-		n.fail(n.refuseTwin(fmt.Sprintf("heard by node %d at %s, which for %v refused this one", peer, addr, n.cfg.TwinPatience)))
+		n.life.Fail(n.refuseTwin(fmt.Sprintf("heard by node %d at %s, which for %v refused this one", peer, addr, n.cfg.TwinPatience)))
 	}
 }
 
@@ -221,17 +221,15 @@ func (w *twinWatch) ended(n *Node, peer raft.NodeID, began time.Time, err error)
 // care, for that asks a quorum. The doubt ends when no peer hears the other one any more;
 // where that lasts, twinWatch stops the node.
 func (n *Node) beginDoubt(peer raft.NodeID) {
-	if !n.doubted.CompareAndSwap(false, true) {
+	if !n.life.SetConflicted(true) {
 		return
 	}
 	n.log.Warn("a peer hears another process speak as this node: no client may read this one's memory until that is cleared up; if it lasts, this one stops, for its directory may be a copy", "peer", uint64(peer), "directory", n.cfg.DataDir, "stops in", n.cfg.TwinPatience)
-	n.health.SetServingStatus("", healthpb.HealthCheckResponse_NOT_SERVING)
 	n.sessions.evictAll("another process speaks as this node")
-	n.background(func(ctx context.Context) {
+	n.life.Go(func(ctx context.Context) {
 		for ctx.Err() == nil {
 			if heard, sure, err := n.askPeers(ctx, n.identity.Load()); err == nil && heard == "" && sure {
-				n.doubted.Store(false)
-				n.health.SetServingStatus("", healthpb.HealthCheckResponse_SERVING)
+				n.life.SetConflicted(false)
 				n.log.Info("no other process speaks as this node any more")
 				return
 			}
@@ -246,14 +244,4 @@ func (s *sessions) evictAll(why string) {
 	for _, x := range s.mu.byID {
 		x.evict(why)
 	}
-}
-
-// reasonOf a status; unspecified where it carries none.
-func reasonOf(err error) reason {
-	for _, d := range status.Convert(err).Details() {
-		if d, ok := d.(*kvdv1.ErrorDetail); ok {
-			return d.GetReason()
-		}
-	}
-	return kvdv1.ErrorDetail_REASON_UNSPECIFIED
 }

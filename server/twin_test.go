@@ -18,6 +18,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/simnic"
+	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -49,7 +51,7 @@ func (c *testCluster) requireUnharmed() {
 	_, err := c.put("key", "value", nil)
 	require.NoError(c.t, err)
 	for _, n := range c.nodes {
-		require.Empty(c.t, n.fatal)
+		require.Empty(c.t, n.life.Fatal())
 	}
 }
 
@@ -218,11 +220,11 @@ func TestTwinIsNotReadInDoubt(t *testing.T) {
 		return err
 	}
 	// The original may come and go with its peers while they start, and the doubt with it.
-	eventually(t, "no session is opened", func() bool { return reasonOf(open()) == kvdv1.ErrorDetail_REASON_NOT_READY })
+	eventually(t, "no session is opened", func() bool { return rpcerr.ReasonOf(open()) == kvdv1.ErrorDetail_REASON_NOT_READY })
 	c.requireUnharmed()
 	c.stopNode(0)
 	eventually(t, "it may be the node now", func() bool { return open() == nil })
-	require.Empty(t, twin.fatal)
+	require.Empty(t, twin.life.Fatal())
 }
 
 // raw opens a message stream to a node, as some boot of another, and returns what ends
@@ -343,21 +345,21 @@ func TestTwinQuickRestart(t *testing.T) {
 
 // One refusal proves nothing: only a peer that goes on refusing stops the node.
 func TestTwinWatch(t *testing.T) {
-	n := &Node{cfg: Config{NodeID: 1, DataDir: "/data", TwinPatience: time.Minute, Peers: []PeerConfig{{2, "b:1"}}}, log: testLogger(t), fatal: make(chan error, 1)}
+	n := &Node{cfg: Config{NodeID: 1, DataDir: "/data", TwinPatience: time.Minute, Peers: []PeerConfig{{2, "b:1"}}}, log: testLogger(t), life: lifecycle.New(testLogger(t))}
 	n.peers = newPeers(n)
 	defer n.peers.close()
 	var w twinWatch
 	refused := failTwin(1)
 	w.ended(n, 2, time.Now(), refused)
-	require.Empty(t, n.fatal)
+	require.Empty(t, n.life.Fatal())
 	w.since = w.since.Add(-2 * time.Minute)
-	w.ended(n, 2, time.Now(), errStarting)
+	w.ended(n, 2, time.Now(), rpcerr.ErrStarting)
 	w.ended(n, 2, time.Now(), refused)
-	require.Empty(t, n.fatal, "another end came between")
+	require.Empty(t, n.life.Fatal(), "another end came between")
 	w.since = w.since.Add(-2 * time.Minute)
 	w.ended(n, 2, time.Now().Add(-2*time.Minute), refused)
-	require.Empty(t, n.fatal, "it was let in between")
+	require.Empty(t, n.life.Fatal(), "it was let in between")
 	w.since = w.since.Add(-2 * time.Minute)
 	w.ended(n, 2, time.Now(), refused)
-	require.ErrorContains(t, <-n.fatal, "heard by node 2 at b:1")
+	require.ErrorContains(t, <-n.life.Fatal(), "heard by node 2 at b:1")
 }

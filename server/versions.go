@@ -6,6 +6,7 @@ import (
 	"sync"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 // What carries a version, who checks it and how it is raised: docs/versions.md.
@@ -44,7 +45,7 @@ const needsNewer = "node %d needs protocol %d, and node %d understands %d: start
 func goTogether(a, b *kvdv1.Identity) error {
 	for range 2 {
 		if has := b.GetProtocol(); has != 0 && has < a.GetMinProtocol() {
-			return fail(kvdv1.ErrorDetail_REASON_PROTOCOL, needsNewer, a.GetNodeId(), a.GetMinProtocol(), b.GetNodeId(), has, b.GetNodeId())
+			return rpcerr.New(kvdv1.ErrorDetail_REASON_PROTOCOL, needsNewer, a.GetNodeId(), a.GetMinProtocol(), b.GetNodeId(), has, b.GetNodeId())
 		}
 		a, b = b, a
 	}
@@ -85,7 +86,7 @@ func (n *Node) allUnderstand(ctx context.Context, need uint32, to string, leavin
 		r, err := n.hello(ctx, p)
 		answers := err == nil && n.isMember(r.GetSelf(), p.NodeID)
 		if answers && r.GetProtocol() < need {
-			return fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "node %d at %s runs a version that can not %s (it understands protocol %d, and %d is needed): run this version there first", p.NodeID, p.Address, to, r.GetProtocol(), need)
+			return rpcerr.Invalid("node %d at %s runs a version that can not %s (it understands protocol %d, and %d is needed): run this version there first", p.NodeID, p.Address, to, r.GetProtocol(), need)
 		}
 		last := n.lastWords.get(p.NodeID)
 		if answers || p.NodeID == leaving || n.lost.has(p.NodeID) || last != nil && last.GetProtocol() >= need {
@@ -113,7 +114,7 @@ func (n *Node) checkSpeaks(from *kvdv1.Identity) error {
 	id := from.GetNodeId()
 	last := n.lastWords.get(id)
 	if needs := n.needs(); last != nil && last.GetProtocol() < needs {
-		return fail(kvdv1.ErrorDetail_REASON_PROTOCOL, needsNewer, n.id(), needs, id, last.GetProtocol(), id)
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_PROTOCOL, needsNewer, n.id(), needs, id, last.GetProtocol(), id)
 	}
 	return nil
 }

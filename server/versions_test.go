@@ -15,6 +15,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 // otherVersion answers Hello, and nothing else, as a node of another version.
@@ -165,7 +166,7 @@ func TestRegistryWaitsForOldVersions(t *testing.T) {
 		require.Equal(t, "v0", third.GetNode().GetVersion())
 		for _, n := range c.nodes[:2] {
 			eventually(t, "it answers, so it matters though it is to leave", func() bool {
-				return reasonOf(n.allUnderstand(testContext(t), registryProtocol, "grow", 3)) == kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT
+				return rpcerr.ReasonOf(n.allUnderstand(testContext(t), registryProtocol, "grow", 3)) == kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT
 			})
 		}
 	})
@@ -216,7 +217,7 @@ func TestOldVersionComesBackTooLate(t *testing.T) {
 	})
 	eventually(t, "node 1 knows of the registry", func() bool { return c.nodes[0].needs() == registryProtocol })
 	c.replaceBy(2, &kvdv1.HelloResponse{Self: from, Active: true}, func() {
-		eventually(t, "it is refused", func() bool { return reasonOf(stream()) == kvdv1.ErrorDetail_REASON_PROTOCOL })
+		eventually(t, "it is refused", func() bool { return rpcerr.ReasonOf(stream()) == kvdv1.ErrorDetail_REASON_PROTOCOL })
 		require.ErrorContains(t, stream(), "node 1 needs protocol 1, and node 3 understands 0: start a newer kvd as node 3")
 	})
 	require.NoError(t, c.start(2), "this version is taken again")

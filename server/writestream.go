@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 const (
@@ -62,8 +63,8 @@ func (n *Node) Write(stream kvdv1.KV_WriteServer) error {
 	case <-w.ending:
 	case <-stream.Context().Done():
 		w.end(context.Cause(stream.Context())) // the client's end, or that of its token
-	case <-n.stopping: // returning ends the stream, and with it who receives
-		w.end(failShuttingDown(n.id()))
+	case <-n.life.Stopping(): // returning ends the stream, and with it who receives
+		w.end(rpcerr.ErrShuttingDown)
 	}
 	<-w.drained
 	return w.mu.err
@@ -110,7 +111,7 @@ func (w *writeStream) passTurn() {
 	w.turn <- struct{}{}
 	// Whoever is idle takes the turn sooner or later, and nobody else can have it.
 	if w.idle.Load() == 0 {
-		w.n.background(func(context.Context) { w.work() })
+		w.n.life.Go(func(context.Context) { w.work() })
 	}
 }
 
@@ -126,7 +127,7 @@ func (w *writeStream) receive() (*kvdv1.WriteFrame, error) {
 			return frame, err
 		}
 		// Sent by who receives, so that a client which takes no answers is not read.
-		err = failDetail(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED, RetryAfterMs: 20},
+		err = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, 20*time.Millisecond,
 			"this stream has %d writes under way, the limit: wait for some answers", maxStreamWrites)
 		w.n.metrics.rpc.WithLabelValues(kvdv1.KV_Write_FullMethodName, codes.ResourceExhausted.String()).Inc()
 		w.send(writeResultOf(frame.GetId(), nil, err))
@@ -143,9 +144,9 @@ func (w *writeStream) admit(id uint64) (bool, error) {
 	case w.mu.ended:
 		return false, errStreamEnded
 	case id == 0:
-		return false, fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "a write without an id: want one that is not in use on this stream")
+		return false, rpcerr.Invalid("a write without an id: want one that is not in use on this stream")
 	case used:
-		return false, fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "a write with id %d, which another one has that was not answered yet", id)
+		return false, rpcerr.Invalid("a write with id %d, which another one has that was not answered yet", id)
 	case len(w.mu.open) >= maxStreamWrites:
 		return false, nil
 	}
@@ -192,7 +193,7 @@ func (n *Node) writeFrame(ctx context.Context, req any) (any, error) {
 		}
 		return n.Delete(ctx, op.Delete)
 	}
-	return nil, fail(kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, "a write that is neither a put nor a delete that this version knows")
+	return nil, rpcerr.Invalid("a write that is neither a put nor a delete that this version knows")
 }
 
 // admitFrame decides about a write as about the call of its kind.

@@ -89,9 +89,7 @@ func (c *testCluster) stall(node int, shard uint32) (goOn func()) {
 
 // underWay is how many calls and writes the node carries out.
 func (n *Node) underWay() int {
-	n.calls.mu.Lock()
-	defer n.calls.mu.Unlock()
-	return n.calls.mu.inside
+	return n.life.Requests.InFlight()
 }
 
 // streamGoroutines that serve streams of writes in this process: of every test, so those

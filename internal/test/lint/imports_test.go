@@ -21,7 +21,7 @@ const modulePrefix = "github.com/kvd-io/kvd/"
 // import only those before it, and never the parent package that wires them together.
 var layers = map[string][]string{
 	"server": {
-		"rpcerr", "lifecycle", "datadir", "admission", "fsm", "meta", "auth", "peer", "membership",
+		"rpcerr", "lifecycle", "proposal", "datadir", "admission", "fsm", "meta", "auth", "peer", "membership",
 		"snapshot", "replica", "session", "kv", "controller", "grpcapi",
 	},
 	"client": {"conn", "loccache", "writer"},

@@ -1,0 +1,44 @@
+// Package proposal submits commands to Raft groups.
+//
+// A proposal in flight during a leadership transfer has an unknown outcome. Every proposal
+// therefore passes through the lifecycle's gate, which shutdown drains before it transfers
+// leadership.
+package proposal
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+)
+
+// Group is the part of a raft.Group that accepts proposals.
+type Group interface {
+	Propose(ctx context.Context, data []byte) (result any, index uint64, err error)
+	Status() raft.Status
+}
+
+// Submit proposes cmd to g, the group of the given shard (0 for the meta group), and waits until it
+// is applied. It returns the state machine's result and the log index. The result is nil if the
+// entry was applied as part of a snapshot. Errors are gRPC status errors.
+func Submit(
+	ctx context.Context, life *lifecycle.State, shard uint32, g Group, cmd *kvdv1.Command,
+) (result any, index uint64, err error) {
+	data, err := proto.Marshal(cmd)
+	if err != nil {
+		panic(fmt.Sprintf("proposal: encode command: %v", err))
+	}
+	if !life.Proposals.Enter() {
+		return nil, 0, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 20*time.Millisecond,
+			"shard %d: node is transferring leadership before shutdown; retry later", shard)
+	}
+	defer life.Proposals.Leave()
+	result, index, err = g.Propose(ctx, data)
+	return result, index, rpcerr.FromRaft(err, shard, g)
+}
