@@ -11,6 +11,7 @@ import (
 
 	"github.com/dustin/go-humanize"
 
+	"github.com/kvd-io/kvd/internal/logutil"
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -72,7 +73,7 @@ func newExporter(n *Node) *exporter {
 func (e *exporter) open() error {
 	cfg := &e.node.cfg
 	var without []error
-	log := slog.New(newCalmHandler(e.node.log.Handler())) // others can make a target complain
+	log := logutil.RateLimited(e.node.log) // others can make a target complain
 	for _, p := range cfg.Providers {
 		t, err := p.NewTarget(rdma.TargetConfig{NodeID: e.node.id(), BootID: e.node.bootID, Logger: log.With("transport", p.Name())})
 		if errors.Is(err, rdma.ErrUnsupported) {

@@ -1,18 +1,23 @@
 package server
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"log/slog"
 	"maps"
+	"net"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/logutil"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/rdma/tcp"
 )
 
 // fakeTarget registers in a list, when it is let.
@@ -450,4 +455,25 @@ func TestPreflight(t *testing.T) {
 			require.NoError(t, e.close())
 		})
 	}
+}
+
+// Failed handshakes on the read port cannot flood the log.
+func TestBadHandshakesDoNotFillTheLog(t *testing.T) {
+	out := &syncBuffer{}
+	e := newExporter(&Node{log: slog.New(slog.NewTextHandler(out, nil)), metrics: newMetrics(), cfg: Config{NodeID: 1, Providers: []rdma.Provider{tcp.Provider{ListenAddr: "127.0.0.1:0"}}}})
+	require.NoError(t, e.open())
+	_, addr, ok := strings.Cut(out.String(), "addr=")
+	require.True(t, ok)
+	addr, _, _ = strings.Cut(addr, " ")
+	for range 5 * logutil.Burst {
+		c, err := net.Dial("tcp", addr)
+		require.NoError(t, err)
+		_, err = c.Write(bytes.Repeat([]byte("GET / "), 100))
+		require.NoError(t, err)
+		_, err = c.Read(make([]byte, 1))
+		require.Error(t, err, "hung up on")
+		require.NoError(t, c.Close())
+	}
+	require.NoError(t, e.close())
+	require.Equal(t, logutil.Burst, strings.Count(out.String(), `msg="handshake failed"`))
 }

@@ -23,6 +23,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/internal/gossip"
+	"github.com/kvd-io/kvd/internal/logutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
@@ -152,7 +153,7 @@ func (n *Node) openGossip(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	gs := &gossiper{node: n, log: slog.New(newCalmHandler(n.log.Handler())), remedy: filepath.Join(n.cfg.DataDir, gossipFile)}
+	gs := &gossiper{node: n, log: logutil.RateLimited(n.log), remedy: filepath.Join(n.cfg.DataDir, gossipFile)}
 	gs.mu.addresses = map[uint64]string{}
 	kept := gs.load()
 	kept.Generation = max(kept.Generation+1, uint64(max(1, n.cfg.Clock.Now().UnixMilli())))

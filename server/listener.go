@@ -6,6 +6,8 @@ import (
 	"syscall"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/kvd-io/kvd/internal/logutil"
 )
 
 // sparingListener hangs up on connections that would use up the process's descriptors:
@@ -23,7 +25,7 @@ func spareDescriptors(l net.Listener, log *slog.Logger) net.Listener {
 	if err := unix.Getrlimit(unix.RLIMIT_NOFILE, &limit); err != nil {
 		return l
 	}
-	return sparingListener{l, uintptr(limit.Cur - limit.Cur/4), slog.New(newCalmHandler(log.Handler()))}
+	return sparingListener{l, uintptr(limit.Cur - limit.Cur/4), logutil.RateLimited(log)}
 }
 
 // Accept implements net.Listener.

@@ -2,10 +2,13 @@ package server
 
 import (
 	"bytes"
+	"fmt"
+	"log/slog"
 	"maps"
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -137,4 +140,16 @@ func lastOf(here []uint32, shards uint32) uint32 {
 		}
 	}
 	panic("a test has all shards here") // bug: the test waits for half of them
+}
+
+// Leader changes of many shards are summarized in a few log lines.
+func TestLeadersInALine(t *testing.T) {
+	t.Parallel()
+	const shards = 64
+	out := &syncBuffer{}
+	startCluster(t, 1, shards, func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(out, nil)) })
+	eventually(t, "all shards have a leader", func() bool {
+		return strings.Contains(out.String(), fmt.Sprintf("leads=%d \"without leader\"=0 shards=%d", shards, shards))
+	})
+	require.Less(t, strings.Count(out.String(), "leads="), shards/4)
 }
