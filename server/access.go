@@ -451,7 +451,7 @@ func (n *Node) members() (ms []*kvdv1.Member, version uint64) {
 			continue
 		}
 		addr := m.GetAddress()
-		if a, ok := n.peers.addressOf(raft.NodeID(m.GetNodeId())); ok {
+		if a, ok := n.addressOf(raft.NodeID(m.GetNodeId())); ok {
 			addr = a
 		}
 		ms = append(ms, &kvdv1.Member{NodeId: m.GetNodeId(), Address: addr})

@@ -74,11 +74,11 @@ func TestStrangerAtMembersAddress(t *testing.T) {
 	}
 
 	// As a node passes a call on to a leader that it believes to be node 3.
-	conn, err := leader.memberConn(3)
+	conn, err := leader.peers.MemberConn(3)
 	require.NoError(t, err)
 	_, err = kvdv1.NewClusterClient(conn).CreateNamespace(testContext(t), &kvdv1.CreateNamespaceRequest{Name: "ours"})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
-	require.ErrorContains(t, err, "answers at its address")
+	require.ErrorContains(t, err, other.nodes[2].ClusterID())
 	_, err = kvdv1.NewClusterClient(conn).Drain(testContext(t), &kvdv1.DrainRequest{NodeId: 3, LeadersOnly: true})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
 	require.Equal(t, isActive, other.member(3).GetNode().GetState())

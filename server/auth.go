@@ -13,12 +13,13 @@ import (
 	"google.golang.org/grpc/credentials"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
-	"google.golang.org/grpc/peer"
+	grpcpeer "google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/tap"
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/peer"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
@@ -174,7 +175,7 @@ type connection struct {
 
 func connectionOf(ctx context.Context) connection {
 	var c connection
-	p, ok := peer.FromContext(ctx)
+	p, ok := grpcpeer.FromContext(ctx)
 	if !ok {
 		return c
 	}
@@ -434,7 +435,7 @@ const (
 type comingKey struct{}
 
 // admitHeaders decides before a request comes. gRPC holds what has come of one, up to
-// maxMessageBytes on each stream, before an interceptor sees the call: so whoever is not
+// peer.MaxMessageBytes on each stream, before an interceptor sees the call: so whoever is not
 // known is refused here, and where nobody need be the rest must come soon.
 func (n *Node) admitHeaders(ctx context.Context, info *tap.Info) (context.Context, error) {
 	r, ok := rules[info.FullMethodName]
@@ -486,7 +487,7 @@ func (n *Node) guardUnary(ctx context.Context, req any, info *grpc.UnaryServerIn
 	if err := n.authorize(ctx, c, r, req); err != nil {
 		return nil, n.refused(ctx, info.FullMethod, err)
 	}
-	if err := n.checkAddressee(ctx); err != nil {
+	if err := peer.CheckRecipient(ctx, n.self()); err != nil {
 		return nil, err
 	}
 	if r.need != needNothing { // health answers whatever the load

@@ -24,7 +24,7 @@ func TestNewLeaderIsHeardByWhoWasCutOff(t *testing.T) {
 	cut := c.nodes[2]
 	cut.life.Set(lifecycle.Starting)
 	for _, n := range c.nodes[:2] {
-		n.peers.forget(cut.Address())
+		n.peers.Forget(cut.Address())
 	}
 	eventually(t, "it hears nobody", func() bool { return !cut.boots.hears(1) && !cut.boots.hears(2) })
 	for range 2 {
@@ -49,7 +49,7 @@ func TestGoneWhileCutOff(t *testing.T) {
 	cut := c.nodes[3]
 	cut.life.Set(lifecycle.Starting)
 	for _, n := range c.nodes[:3] {
-		n.peers.forget(cut.Address())
+		n.peers.Forget(cut.Address())
 	}
 	eventually(t, "it hears nobody", func() bool { return !cut.boots.hears(1) && !cut.boots.hears(2) && !cut.boots.hears(3) })
 	_, err := c.cluster(0).Decommission(testContext(t), &kvdv1.DecommissionRequest{NodeId: 4})
@@ -57,7 +57,7 @@ func TestGoneWhileCutOff(t *testing.T) {
 	within(t, time.Minute, "it is gone", func() bool { return c.nodes[0].registry.find(4).GetState() == isGone })
 	cut.life.Set(lifecycle.Serving)
 	for _, n := range c.nodes[:3] {
-		cut.peers.forget(n.Address()) // the network was away for both directions
+		cut.peers.Forget(n.Address()) // the network was away for both directions
 	}
 	select {
 	case err := <-cut.Fatal():

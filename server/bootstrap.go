@@ -206,7 +206,7 @@ func pause(ctx context.Context, d time.Duration) {
 func (n *Node) hello(ctx context.Context, p PeerConfig) (*kvdv1.HelloResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, helloTimeout)
 	defer cancel()
-	conn, err := n.peers.conn(p.Address)
+	conn, err := n.peers.Conn(p.Address)
 	if err != nil {
 		return nil, err
 	}
@@ -262,7 +262,7 @@ func (n *Node) activateAll(ctx context.Context, id *datadir.Identity) error {
 // untilDone repeats f on one peer until it succeeds, is refused, or ctx ends.
 func (n *Node) untilDone(ctx context.Context, m *kvdv1.NodeRecord, f func(kvdv1.PeerClient, *kvdv1.NodeRecord) error) error {
 	for {
-		conn, err := n.peers.conn(m.GetAddress())
+		conn, err := n.peers.Conn(m.GetAddress())
 		if err == nil {
 			err = f(kvdv1.NewPeerClient(conn), m)
 		}

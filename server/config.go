@@ -131,6 +131,10 @@ type Config struct {
 	// Version of the program, for Status.
 	Version string
 
+	// Listen and Dial, if set, replace TCP for gRPC traffic. Tests use in-memory connections.
+	Listen func(network, addr string) (net.Listener, error)
+	Dial   func(ctx context.Context, addr string) (net.Conn, error)
+
 	FS     vfs.FS // of the engine; default the host's
 	Clock  clock.Clock
 	Logger *slog.Logger
@@ -187,6 +191,9 @@ func (c Config) withDefaults() Config {
 	def(&c.FenceDelay, 250*time.Millisecond)
 	if c.Clock == nil {
 		c.Clock = clock.System
+	}
+	if c.Listen == nil {
+		c.Listen = net.Listen
 	}
 	if c.Lookup == nil {
 		c.Lookup = net.DefaultResolver.LookupHost

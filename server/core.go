@@ -51,7 +51,7 @@ type CoreConfig struct {
 
 // coreTransport sends snapshots as every node does, and the rest by the owner's hand.
 type coreTransport struct {
-	*peers
+	*snapshotSender
 	cfg *CoreConfig
 }
 
@@ -66,10 +66,9 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	n := newNode(cfg.Config.withDefaults(), cfg.BootID)
+	n := newNode(cfg.Config.withDefaults(), cfg.BootID, cfg.Dial)
 	n.core = &cfg
-	n.peers.dial = cfg.Dial
-	n.transport = coreTransport{n.peers, &cfg}
+	n.transport = coreTransport{n.sender, &cfg}
 	n.advertise = n.cfg.ListenAddr
 	n.identity.Store(&datadir.Identity{Manifest: cfg.Manifest, NodeID: cfg.NodeID, Active: true, Opened: cfg.Reopened})
 	c := &Core{n: n}

@@ -75,7 +75,7 @@ func (n *Node) learn(index uint64, nodes []*kvdv1.NodeRecord) {
 		}
 	}
 	if n.life.Hosting() && n.core == nil {
-		n.peers.greet()
+		n.greet()
 	}
 	if mine := next.find(n.id()); mine.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED && n.life.Hosting() {
 		n.life.Fail(fmt.Errorf("%w: %s", ErrRefused, goneAdvice(mine)))
@@ -102,7 +102,7 @@ func (n *Node) others() []PeerConfig {
 	for _, r := range n.directory().nodes {
 		if id := r.GetNodeId(); !seen[id] && r.GetState() != kvdv1.NodeState_NODE_STATE_REMOVED {
 			seen[id] = true
-			if addr, ok := n.peers.addressOf(raft.NodeID(id)); ok {
+			if addr, ok := n.addressOf(raft.NodeID(id)); ok {
 				all = append(all, PeerConfig{NodeID: id, Address: addr})
 			}
 		}

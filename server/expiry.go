@@ -44,7 +44,7 @@ func (n *Node) upkeep(ctx context.Context) {
 			}
 		}
 		n.flushForTheLog()
-		n.peers.sweepOutgoing()
+		n.sender.sweepOutgoing()
 		n.sweepStaged()
 		n.sweepIncoming()
 		if now := n.cfg.Clock.Now(); now.Sub(n.retried) >= retryRefused {

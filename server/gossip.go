@@ -18,7 +18,6 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/prometheus/client_golang/prometheus"
-	"google.golang.org/grpc/connectivity"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/fsutil"
@@ -295,7 +294,7 @@ func (n *Node) askContacts(ctx context.Context) (at []string) {
 		wg.Add(1)
 		go func() {
 			defer wg.Done()
-			conn, err := n.peers.connTo(raft.NodeID(p.NodeID))
+			conn, err := n.peers.ConnTo(raft.NodeID(p.NodeID))
 			if err != nil {
 				return
 			}
@@ -333,7 +332,7 @@ func (gs *gossiper) event(e gossip.Event, generation uint64) {
 	gs.mu.addresses[m.NodeID] = m.Address
 	gs.mu.Unlock()
 	if m.State == gossip.Alive && e.Before.State != gossip.Alive || e.Moved() {
-		gs.node.peers.isUp(raft.NodeID(m.NodeID))
+		gs.node.peers.ReportUp(raft.NodeID(m.NodeID))
 	}
 	if e.Before.GossipAddr == m.GossipAddr {
 		return
@@ -355,20 +354,6 @@ func (gs *gossiper) addressOf(id raft.NodeID) string {
 	gs.mu.Lock()
 	defer gs.mu.Unlock()
 	return gs.mu.addresses[uint64(id)]
-}
-
-// reachable is the connection to use for a node: the one to the address that is recorded,
-// but where nobody answers there and the node says that it is elsewhere, that one. Who
-// answers has to prove that it is the node, as ever.
-func (p *peers) reachable(id raft.NodeID, recorded string) (string, error) {
-	c, err := p.conn(recorded)
-	if err != nil {
-		return "", err
-	}
-	if told := p.node.gossip.Load().addressOf(id); told != "" && told != recorded && c.GetState() == connectivity.TransientFailure {
-		return told, nil
-	}
-	return recorded, nil
 }
 
 // leaveGossip tells the others that this node stops; what it returns is closed when they

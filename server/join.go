@@ -81,7 +81,7 @@ func (n *Node) joinTargets(ctx context.Context) (targets []joinTarget, err error
 // withTarget calls f with a client of the node at an address. The connection has the
 // name as its authority: that is what a certificate is for.
 func (n *Node) withTarget(t joinTarget, f func(kvdv1.PeerClient) error) error {
-	c, err := grpc.NewClient("passthrough:///"+t.address, append(n.peers.options(), grpc.WithAuthority(t.authority))...)
+	c, err := n.peers.NewConn(t.address, grpc.WithAuthority(t.authority))
 	if err != nil {
 		return fmt.Errorf("server: address %q: %w", t.address, err)
 	}
@@ -376,7 +376,7 @@ func (n *Node) reachesJoiner(ctx context.Context, req *kvdv1.JoinRequest) error 
 	ctx, cancel := context.WithTimeout(ctx, helloTimeout)
 	defer cancel()
 	addr := req.GetNode().GetAddress()
-	conn, err := n.peers.conn(addr)
+	conn, err := n.peers.Conn(addr)
 	if err != nil {
 		return err
 	}
@@ -401,7 +401,7 @@ func (n *Node) checkJoinsOnce(ctx context.Context, req *kvdv1.JoinRequest) error
 		}
 		ctx, cancel := context.WithTimeout(ctx, helloTimeout)
 		defer cancel()
-		conn, err := n.peers.conn(home)
+		conn, err := n.peers.Conn(home)
 		if err != nil {
 			return nil // nobody can be there
 		}
@@ -466,7 +466,7 @@ func (n *Node) announce(ctx context.Context) {
 		if err == nil || ctx.Err() != nil {
 			break
 		}
-		conn, cerr := n.peers.conn(p.Address)
+		conn, cerr := n.peers.Conn(p.Address)
 		if cerr != nil {
 			continue
 		}

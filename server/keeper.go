@@ -483,7 +483,7 @@ func (n *Node) askLoads(ctx context.Context, k *keeper) map[uint32]*shardFacts {
 	answers := map[uint64]*kvdv1.GetReplicaStatsResponse{n.id(): n.loadHere()}
 	for _, p := range n.others() {
 		wg.Go(func() {
-			conn, err := n.peers.conn(p.Address)
+			conn, err := n.peers.Conn(p.Address)
 			if err != nil {
 				return
 			}
@@ -632,7 +632,7 @@ func (n *Node) transferLeaders(ctx context.Context, all []placement.Transfer, mo
 				_, _ = n.TransferLeader(ctx, req) // it comes up again
 				return
 			}
-			conn, err := n.memberConn(raft.NodeID(t.From))
+			conn, err := n.peers.MemberConn(raft.NodeID(t.From))
 			if err == nil {
 				_, _ = kvdv1.NewClusterClient(conn).TransferLeader(metadata.AppendToOutgoingContext(ctx, forwardedKey, "1"), req)
 			}

@@ -22,6 +22,7 @@ import (
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/peer"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -396,7 +397,7 @@ func TestLargeValues(t *testing.T) {
 	_, err := c.put("key", string(value), nil)
 	require.NoError(t, err)
 	eventually(t, "the leader lists it", func() bool { // on a busy machine such an entry may cost the lead
-		r, err := c.kv(c.leaderOf(1)).List(testContext(t), &kvdv1.ListRequest{NamespaceId: 1, Shard: 1}, grpc.MaxCallRecvMsgSize(maxMessageBytes))
+		r, err := c.kv(c.leaderOf(1)).List(testContext(t), &kvdv1.ListRequest{NamespaceId: 1, Shard: 1}, grpc.MaxCallRecvMsgSize(peer.MaxMessageBytes))
 		return err == nil && len(r.GetItems()) > 0
 	})
 	for i, n := range c.nodes {

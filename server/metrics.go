@@ -16,15 +16,14 @@ import (
 
 // metrics of one node, in a registry of its own.
 type metrics struct {
-	registry    *prometheus.Registry
-	gets        *prometheus.CounterVec
-	fallbacks   *fallbackCounts
-	rpc         *prometheus.CounterVec
-	rpcSeconds  *prometheus.HistogramVec
-	logSync     prometheus.Histogram
-	raftDropped prometheus.Counter
-	snapshots   *prometheus.CounterVec
-	elections   prometheus.Counter
+	registry   *prometheus.Registry
+	gets       *prometheus.CounterVec
+	fallbacks  *fallbackCounts
+	rpc        *prometheus.CounterVec
+	rpcSeconds *prometheus.HistogramVec
+	logSync    prometheus.Histogram
+	snapshots  *prometheus.CounterVec
+	elections  prometheus.Counter
 
 	snapshotBytesSent, snapshotBytesReceived, snapshotsResumed, snapshotThrottled prometheus.Counter
 
@@ -50,9 +49,6 @@ func newMetrics() *metrics {
 		logSync: prometheus.NewHistogram(prometheus.HistogramOpts{
 			Name: "kvd_log_sync_seconds", Help: "Duration of one synced write of the Raft log, all ready groups together.",
 			Buckets: prometheus.ExponentialBuckets(20e-6, 2, 18),
-		}),
-		raftDropped: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "kvd_raft_messages_dropped_total", Help: "Raft messages that found their peer's queue full.",
 		}),
 		snapshots: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_snapshots_sent_total", Help: "Raft snapshots sent to followers, by outcome.",
@@ -83,7 +79,7 @@ func newMetrics() *metrics {
 			Name: "kvd_refused_calls_total", Help: "Calls refused for want of a valid token (unauthenticated) or of a right (denied).",
 		}, []string{"reason"}),
 	}
-	m.registry.MustRegister(m.gets, m.fallbacks.counts, m.rpc, m.rpcSeconds, m.logSync, m.raftDropped, m.snapshots, m.snapshotBytesSent, m.snapshotBytesReceived, m.snapshotsResumed, m.snapshotThrottled, m.elections, m.registering, m.refused, m.refusals,
+	m.registry.MustRegister(m.gets, m.fallbacks.counts, m.rpc, m.rpcSeconds, m.logSync, m.snapshots, m.snapshotBytesSent, m.snapshotBytesReceived, m.snapshotsResumed, m.snapshotThrottled, m.elections, m.registering, m.refused, m.refusals,
 		collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	return m
 }

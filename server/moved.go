@@ -24,7 +24,7 @@ func (n *Node) meet(who *kvdv1.Identity, r *kvdv1.NodeRecord) {
 		return // it may be a copy: the one that is heard stays where it is
 	}
 	n.moved.Store(id, r.GetAddress())
-	n.peers.isUp(raft.NodeID(id))
+	n.peers.ReportUp(raft.NodeID(id))
 }
 
 // whereNow is the address of a member as far as it is known; empty: it is not. Where nobody
@@ -33,7 +33,7 @@ func (n *Node) meet(who *kvdv1.Identity, r *kvdv1.NodeRecord) {
 func (n *Node) whereNow(id uint64) string {
 	recorded := n.directory().find(id).GetAddress()
 	if now, ok := n.moved.Load(id); ok {
-		c, err := n.peers.conn(now.(string))
+		c, err := n.peers.Conn(now.(string))
 		if recorded == "" || err == nil && c.GetState() != connectivity.TransientFailure {
 			return now.(string)
 		}

@@ -248,7 +248,7 @@ func (n *Node) takeMoveStep(ctx context.Context, sh *replica.Replica) error {
 
 // askReplica asks a node after its replica, or to make an empty one.
 func (n *Node) askReplica(ctx context.Context, sh *replica.Replica, st raft.Status, node uint64, makeIt bool) (*kvdv1.ReplicaResponse, error) {
-	conn, err := n.peers.connTo(raft.NodeID(node))
+	conn, err := n.peers.ConnTo(raft.NodeID(node))
 	if err != nil {
 		return nil, err
 	}
@@ -296,7 +296,7 @@ func (n *Node) askConfiguration(ctx context.Context, number uint32) *kvdv1.Shard
 	var newest *kvdv1.ShardReport
 	for _, p := range n.others() {
 		wg.Go(func() {
-			conn, err := n.peers.connAt(p)
+			conn, err := n.peers.ConnTo(raft.NodeID(p.NodeID))
 			if err != nil {
 				return
 			}

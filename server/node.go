@@ -23,6 +23,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/peer"
 	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/arena"
@@ -51,7 +52,8 @@ type Node struct {
 	engine     *engine.Engine
 	arena      *arena.Arena
 	host       *raft.Host
-	peers      *peers
+	peers      *peer.Transport
+	sender     *snapshotSender
 	transport  raft.Transport // peers, but in a Core
 	core       *CoreConfig    // nil: this is a whole node
 	boots      *boots
@@ -113,14 +115,14 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 		return nil, err
 	}
 	cfg = cfg.withDefaults()
-	n := newNode(cfg, randomID())
+	n := newNode(cfg, randomID(), nil)
 	if err := n.start(ctx); err != nil {
 		return nil, errors.Join(err, n.release())
 	}
 	return n, nil
 }
 
-func newNode(cfg Config, bootID uint64) *Node {
+func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientConnInterface, error)) *Node {
 	n := &Node{
 		cfg: cfg, log: cfg.Logger, bootID: bootID, started: cfg.Clock.Now(),
 		activated: make(chan struct{}, 1), life: lifecycle.New(cfg.Logger), load: newLoad(defaultLoadLimits), strangers: newLoad(strangerLimits),
@@ -130,9 +132,10 @@ func newNode(cfg Config, bootID uint64) *Node {
 	}
 	throttled := func(d time.Duration) { n.metrics.snapshotThrottled.Add(d.Seconds()) }
 	n.pace, n.intake = newPace(cfg.SnapshotRate, throttled), newPace(cfg.SnapshotRate, throttled)
-	n.peers, n.boots, n.export = newPeers(n), newBoots(cfg.Clock.Now), newExporter(n)
+	n.peers, n.boots, n.export = n.newPeers(dialNode), newBoots(cfg.Clock.Now), newExporter(n)
 	n.shards.Store(&map[uint32]*replica.Replica{})
-	n.transport = n.peers
+	n.sender = newSnapshotSender(n)
+	n.transport = raftTransport{n.peers, n.sender}
 	return n
 }
 
@@ -216,7 +219,7 @@ func (n *Node) start(ctx context.Context) (err error) {
 		n.life.Set(lifecycle.Ready)
 	}
 	n.host.Start()
-	n.peers.greet() // their answers may end it again: see beginDoubt
+	n.greet() // their answers may end it again: see beginDoubt
 	if err := n.awaitRegistry(ctx); err != nil {
 		return err
 	}
@@ -277,7 +280,7 @@ func (n *Node) findOut(id *datadir.Identity) error {
 }
 
 func (n *Node) listen() (err error) {
-	n.listener, err = net.Listen("tcp", n.cfg.ListenAddr)
+	n.listener, err = n.cfg.Listen("tcp", n.cfg.ListenAddr)
 	switch {
 	case errors.Is(err, unix.EADDRINUSE):
 		return fmt.Errorf("%w: listen on %s: %w: is another node running there?", ErrConfig, n.cfg.ListenAddr, err)
@@ -292,7 +295,7 @@ func (n *Node) listen() (err error) {
 		n.cfg.Peers = n.alone()
 	}
 	opts := []grpc.ServerOption{
-		grpc.MaxRecvMsgSize(maxMessageBytes), grpc.MaxSendMsgSize(maxMessageBytes), grpc.MaxConcurrentStreams(maxStreams),
+		grpc.MaxRecvMsgSize(peer.MaxMessageBytes), grpc.MaxSendMsgSize(peer.MaxMessageBytes), grpc.MaxConcurrentStreams(maxStreams),
 		// What release closes, a handler may be using: Stop returns after the last.
 		grpc.WaitForHandlers(true),
 		// An end waits for handshakes, too: who connects and says nothing must not hold it up for
@@ -300,7 +303,7 @@ func (n *Node) listen() (err error) {
 		grpc.ConnectionTimeout(handshakeTimeout),
 		// Fixed windows: with the default gRPC measures the bandwidth by a ping for every
 		// few messages, which costs a small put more than it gains.
-		grpc.InitialWindowSize(flowWindow), grpc.InitialConnWindowSize(flowWindow),
+		grpc.InitialWindowSize(peer.WindowBytes), grpc.InitialConnWindowSize(peer.WindowBytes),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
 		grpc.InTapHandle(n.admitHeaders), grpc.MaxHeaderListSize(maxHeaderBytes),
@@ -537,7 +540,8 @@ func (n *Node) release() error {
 	}
 	n.life.Cancel()
 	errs = append(errs, n.closeGossip())
-	n.peers.cancel()
+	n.peers.StopStreams()
+	n.sender.cancel()
 	// Before the handlers are waited for: one may wait for the end of a group, which does not
 	// come where the host has failed (see RemoveGroup), and others for what that one holds.
 	if n.host != nil {
@@ -548,7 +552,8 @@ func (n *Node) release() error {
 	} else if n.listener != nil {
 		errs = append(errs, n.listener.Close())
 	}
-	n.peers.close()
+	n.sender.close()
+	n.peers.Close()
 	exposed := n.export.close()
 	errs = append(errs, exposed)
 	n.life.Wait()

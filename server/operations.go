@@ -47,7 +47,7 @@ func (n *Node) membersHere(ctx context.Context) *kvdv1.MembersResponse {
 	for _, node := range n.registry.nodes() {
 		id := node.GetNodeId()
 		m := &kvdv1.MemberStatus{Node: proto.Clone(node).(*kvdv1.NodeRecord), Voter: slices.Contains(st.Conf.GetVoters(), id) || slices.Contains(st.Conf.GetVotersOutgoing(), id)}
-		if addr, ok := n.peers.addressOf(raft.NodeID(id)); ok {
+		if addr, ok := n.addressOf(raft.NodeID(id)); ok {
 			m.Node.Address = addr
 		}
 		m.Live = n.boots.hears(id) || id == n.id()

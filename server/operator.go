@@ -105,7 +105,7 @@ func (n *Node) checkMayLead(ctx context.Context, st raft.Status, to uint64) erro
 	}
 	ctx, cancel := context.WithTimeout(ctx, loadWait)
 	defer cancel()
-	conn, err := n.peers.connTo(raft.NodeID(to))
+	conn, err := n.peers.ConnTo(raft.NodeID(to))
 	if err != nil {
 		return nil // raft says whether it is there
 	}

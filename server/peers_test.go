@@ -18,7 +18,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
@@ -378,23 +377,6 @@ func TestStopHandsOver(t *testing.T) {
 	require.GreaterOrEqual(t, g.GetVersion(), uint64(written.Load()))
 }
 
-// A node that shows up is spoken to at once, however long it was away.
-func TestPeerIsUp(t *testing.T) {
-	p := newPeers(&Node{cfg: Config{Peers: []PeerConfig{{NodeID: 2, Address: "127.0.0.1:1"}}}})
-	defer p.close()
-	p.mu.links[2] = &link{peers: p, to: 2, retry: make(chan struct{}, 1)}
-	for range 3 { // nobody has to take it
-		p.isUp(2)
-	}
-	for _, l := range p.mu.links {
-		require.True(t, l.pause(context.Background(), time.Hour))
-		require.False(t, l.pause(context.Background(), time.Nanosecond))
-		ctx, cancel := context.WithCancel(context.Background())
-		cancel()
-		require.False(t, l.pause(ctx, time.Hour))
-	}
-}
-
 // requirePrompt allows for a busy machine: on a quiet one a stop takes half a second.
 func requirePrompt(t testing.TB, took time.Duration) {
 	limit := 10 * time.Second
@@ -402,64 +384,6 @@ func requirePrompt(t testing.TB, took time.Duration) {
 		limit *= 2
 	}
 	require.Less(t, took, limit)
-}
-
-// What waits for a peer is bounded, keeps its order, and goes in batches.
-func TestLinkQueue(t *testing.T) {
-	l := &link{wake: make(chan struct{}, 1)}
-	message := func(group uint64, size int) raft.GroupMessage {
-		return raft.GroupMessage{Group: raft.GroupID(group), Message: &raftpb.Message{Context: make([]byte, size)}}
-	}
-	require.True(t, l.enqueue([]raft.GroupMessage{message(1, queueLimit+1)}), "one may be larger")
-	require.False(t, l.enqueue([]raft.GroupMessage{message(2, 1)}))
-	require.Len(t, l.take().GetMessages(), 1)
-	require.Nil(t, l.take())
-	require.Zero(t, l.mu.bytes)
-	for i := range uint64(10) {
-		require.True(t, l.enqueue([]raft.GroupMessage{message(i, batchLimit/3)}))
-	}
-	for next, want := uint64(0), []int{3, 3, 3, 1}; len(want) > 0; want = want[1:] {
-		batch := l.take().GetMessages()
-		require.Len(t, batch, want[0])
-		for _, m := range batch {
-			require.Equal(t, next, m.GetGroup())
-			next++
-		}
-	}
-	require.Zero(t, l.mu.bytes)
-	require.True(t, l.enqueue([]raft.GroupMessage{message(1, 1)}))
-	l.clear()
-	require.Nil(t, l.take())
-	require.Len(t, l.wake, 1)
-}
-
-// A heartbeat overtakes what waits for the peer, and is not kept for a new stream.
-func TestLinkHeartbeat(t *testing.T) {
-	p := &peers{}
-	l := &link{wake: make(chan struct{}, 1)}
-	p.mu.links = map[raft.NodeID]*link{2: l}
-	for i := range 3 {
-		require.True(t, l.enqueue([]raft.GroupMessage{{Group: 1, Message: &raftpb.Message{Context: make([]byte, batchLimit)}, Quiesce: uint64(i)}}))
-	}
-	p.SendHeartbeat(2, raft.NodeHeartbeat{Boot: 6})
-	p.SendHeartbeat(2, raft.NodeHeartbeat{Boot: 7})
-	require.Len(t, l.wake, 1)
-	for i := range 3 {
-		b := l.take()
-		require.Len(t, b.GetMessages(), 1)
-		require.EqualValues(t, i, b.GetMessages()[0].GetQuiesce())
-		require.Equal(t, i == 0, b.GetHeartbeat().GetBoot() == 7, "batch %d: %v", i, b.GetHeartbeat())
-	}
-	require.Nil(t, l.take())
-	<-l.wake
-	p.SendHeartbeat(2, raft.NodeHeartbeat{Boot: 8})
-	require.Len(t, l.wake, 1, "it is sent with nothing else to send")
-	b := l.take()
-	require.Empty(t, b.GetMessages())
-	require.EqualValues(t, 8, b.GetHeartbeat().GetBoot())
-	p.SendHeartbeat(2, raft.NodeHeartbeat{Boot: 9})
-	l.clear()
-	require.Nil(t, l.take())
 }
 
 // The hash covers where one item ends and the next begins.

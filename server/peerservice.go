@@ -2,16 +2,12 @@ package server
 
 import (
 	"context"
-	"errors"
-	"io"
 
-	"go.etcd.io/raft/v3/raftpb"
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/peer"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
@@ -66,9 +62,11 @@ func (n *Node) Raft(s kvdv1.Peer_RaftServer) error {
 		return err
 	}
 	defer n.boots.leave(from, in)
-	n.peers.isUp(raft.NodeID(from))
+	n.peers.ReportUp(raft.NodeID(from))
 	ended := make(chan error, 1)
-	n.life.Go(func(context.Context) { ended <- n.receive(s, from, in) })
+	n.life.Go(func(context.Context) {
+		ended <- peer.Receive(s, from, n.id(), n.host, func() { in.heard(n.cfg.Clock.Now()) })
+	})
 	select {
 	case err := <-ended:
 		return err
@@ -76,39 +74,5 @@ func (n *Node) Raft(s kvdv1.Peer_RaftServer) error {
 		return failTwin(from)
 	case <-n.life.Stopping(): // returning ends the stream, and with it receive
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "node %d is shutting down", n.id())
-	}
-}
-
-// receive hands a peer's messages to their groups until the stream ends.
-func (n *Node) receive(s kvdv1.Peer_RaftServer, from uint64, in *inbound) error {
-	for {
-		batch, err := s.Recv()
-		if errors.Is(err, io.EOF) {
-			return s.SendAndClose(&kvdv1.RaftAck{})
-		}
-		if err != nil {
-			return err
-		}
-		in.heard(n.cfg.Clock.Now())
-		if hb := batch.GetHeartbeat(); hb != nil {
-			n.host.Heartbeat(raft.NodeID(from), raft.NodeHeartbeat{Boot: hb.GetBoot()})
-		}
-		msgs := make([]raft.GroupMessage, 0, len(batch.GetMessages()))
-		for _, gm := range batch.GetMessages() {
-			m := &raftpb.Message{}
-			if err := proto.Unmarshal(gm.GetMessage(), m); err != nil {
-				return status.Errorf(codes.InvalidArgument, "a message of group %d from node %d can not be decoded: %v", gm.GetGroup(), from, err)
-			}
-			if m.GetFrom() != from || m.GetTo() != n.id() {
-				return status.Errorf(codes.InvalidArgument, "node %d sent a message of node %d to node %d", from, m.GetFrom(), m.GetTo())
-			}
-			if m.GetType() == raftpb.MessageType_MsgSnap {
-				return status.Errorf(codes.InvalidArgument, "node %d sent a snapshot in the message stream", from)
-			}
-			msgs = append(msgs, raft.GroupMessage{Group: raft.GroupID(gm.GetGroup()), Message: m, Quiesce: gm.GetQuiesce()})
-		}
-		if len(msgs) > 0 {
-			n.host.Step(msgs)
-		}
 	}
 }

@@ -310,7 +310,7 @@ func (n *Node) dropReplicaLocked(sh *replica.Replica) error {
 		return err
 	}
 	sh.FreeMemory()
-	n.peers.forgetOutgoing(raft.GroupID(number))
+	n.sender.forgetOutgoing(raft.GroupID(number))
 	if err := closeSlot(sh.StateMachine, (*engine.Staging).Abort); err != nil {
 		return err
 	}

@@ -244,7 +244,7 @@ func TestSnapshotWaitsForRoom(t *testing.T) {
 	done := make(chan bool, 1)
 	m := b.fakeLeader().snapMessage(1)
 	began := time.Now()
-	lead.peers.SendSnapshot(raft.NodeID(b.away+1), 1, m, func(ok bool) { done <- ok })
+	lead.sender.SendSnapshot(raft.NodeID(b.away+1), 1, m, func(ok bool) { done <- ok })
 	require.False(t, <-done)
 	require.GreaterOrEqual(t, time.Since(began), time.Duration(retryWithoutRoom)*time.Millisecond)
 

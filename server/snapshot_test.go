@@ -18,9 +18,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/raft/v3/raftpb"
 	"golang.org/x/sync/errgroup"
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
@@ -212,9 +210,9 @@ func (b *behind) stateBytes() float64 {
 func (b *behind) nothingKept() {
 	b.t.Helper()
 	for i, n := range b.nodes {
-		n.peers.outbox.mu.Lock()
-		require.Empty(b.t, n.peers.outbox.mu.kept)
-		n.peers.outbox.mu.Unlock()
+		n.sender.outbox.mu.Lock()
+		require.Empty(b.t, n.sender.outbox.mu.kept)
+		n.sender.outbox.mu.Unlock()
 		require.Empty(b.t, n.keptIncoming())
 		left, err := filepath.Glob(filepath.Join(b.cfgs[i].DataDir, "staging", "*"))
 		require.NoError(b.t, err)
@@ -582,9 +580,9 @@ func TestKeptSnapshotsAreBounded(t *testing.T) {
 	now := manual.Now()
 	for i := range 8 {
 		g := raft.GroupID(i + 1)
-		o, err := n.peers.outgoing(2, g)
+		o, err := n.sender.outgoing(2, g)
 		require.NoError(t, err)
-		n.peers.keepOutgoing(o)
+		n.sender.keepOutgoing(o)
 		o.broke = now.Add(time.Duration(i-8) * time.Second)
 		staging, err := n.engine.NewStaging(uint64(g))
 		require.NoError(t, err)
@@ -593,7 +591,7 @@ func TestKeptSnapshotsAreBounded(t *testing.T) {
 		}))
 		n.sweepIncoming()
 	}
-	kept := n.peers.outbox.mu.kept
+	kept := n.sender.outbox.mu.kept
 	require.Len(t, kept, maxOutgoing)
 	require.EqualValues(t, 5, kept[0].group)
 	in := n.keptIncoming()
@@ -610,36 +608,36 @@ func TestKeptSnapshotsAreBounded(t *testing.T) {
 			{Type: raftpb.ConfChangeAddLearnerNode.Enum(), NodeId: new(3 + node)},
 		}}))
 	}
-	o, err := n.peers.outgoing(2, 6)
+	o, err := n.sender.outgoing(2, 6)
 	require.NoError(t, err)
 	require.Greater(t, o.number, old)
-	n.peers.keepOutgoing(o)
+	n.sender.keepOutgoing(o)
 
 	// The same one goes on, if the log does.
-	again, err := n.peers.outgoing(2, 6)
+	again, err := n.sender.outgoing(2, 6)
 	require.NoError(t, err)
 	require.Equal(t, o.number, again.number)
-	n.peers.keepOutgoing(again)
+	n.sender.keepOutgoing(again)
 	kept[2].meta.Applied = 0 // group 7: as if the log began behind it
-	o, err = n.peers.outgoing(2, 7)
+	o, err = n.sender.outgoing(2, 7)
 	require.NoError(t, err)
 	require.Greater(t, o.number, uint64(8), "a snapshot behind which there is no log is no use")
-	n.peers.giveUp(o)
-	require.Len(t, n.peers.outbox.mu.kept, 3)
+	n.sender.giveUp(o)
+	require.Len(t, n.sender.outbox.mu.kept, 3)
 
 	// Time ends them, one by one.
-	for i, o := range n.peers.outbox.mu.kept {
+	for i, o := range n.sender.outbox.mu.kept {
 		o.broke = now.Add(time.Duration(i-1) * (outgoingKept + time.Second))
 	}
-	n.peers.sweepOutgoing()
-	require.Len(t, n.peers.outbox.mu.kept, 2)
-	o, err = n.peers.outgoing(3, 5)
+	n.sender.sweepOutgoing()
+	require.Len(t, n.sender.outbox.mu.kept, 2)
+	o, err = n.sender.outgoing(3, 5)
 	require.NoError(t, err)
 	o.opened = now.Add(-outgoingAge - time.Second)
-	n.peers.keepOutgoing(o)
-	require.Len(t, n.peers.outbox.mu.kept, 2, "it is too old to be kept once more")
-	n.peers.forgetOutgoing(8)
-	require.Len(t, n.peers.outbox.mu.kept, 1)
+	n.sender.keepOutgoing(o)
+	require.Len(t, n.sender.outbox.mu.kept, 2, "it is too old to be kept once more")
+	n.sender.forgetOutgoing(8)
+	require.Len(t, n.sender.outbox.mu.kept, 1)
 	// The others are closed with the node: what is not, its engine complains of.
 }
 
@@ -677,41 +675,6 @@ func (o *oldPeer) Snapshot(s kvdv1.Peer_SnapshotServer) error {
 	}
 }
 
-// A node of an older version is sent the whole snapshot again, with the check sum that it
-// knows. (What an older one sends, TestSnapshotIsRefused sends as well.)
-func TestSnapshotToAnOlderVersion(t *testing.T) {
-	t.Parallel()
-	c := startCluster(t, 1, 1)
-	for i := range 40 {
-		_, err := c.put(fmt.Sprint("key-", i), string(make([]byte, 64<<10)), nil)
-		require.NoError(t, err)
-	}
-	n := c.nodes[0]
-	old := &oldPeer{got: make(chan uint64, 1)}
-	old.breaks.Store(1)
-	srv := grpc.NewServer()
-	kvdv1.RegisterPeerServer(srv, old)
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
-	served := make(chan error, 1)
-	go func() { served <- srv.Serve(l) }()
-	conn, err := grpc.NewClient("passthrough:///"+l.Addr().String(), grpc.WithTransportCredentials(insecure.NewCredentials()))
-	require.NoError(t, err)
-	p := newPeers(n)
-	p.dial = func(raft.NodeID) (grpc.ClientConnInterface, error) { return conn, nil }
-	m := &raftpb.Message{Type: raftpb.MessageType_MsgSnap.Enum(), From: proto.Uint64(1), To: proto.Uint64(2), Term: proto.Uint64(1)}
-	require.Error(t, p.sendSnapshot(t.Context(), 2, 1, m))
-	require.Len(t, p.outbox.mu.kept, 1)
-	require.NoError(t, p.sendSnapshot(t.Context(), 2, 1, m))
-	require.EqualValues(t, len(dump(t, n.shard(1).Store)), <-old.got)
-	require.Zero(t, counted(t, n, "kvd_snapshots_resumed_total", ""))
-	require.Empty(t, p.outbox.mu.kept)
-	p.close()
-	require.NoError(t, conn.Close())
-	srv.Stop()
-	require.NoError(t, <-served)
-}
-
 // A sender goes on only from where it was itself.
 func TestSenderKnowsWhereItWas(t *testing.T) {
 	t.Parallel()
@@ -721,9 +684,9 @@ func TestSenderKnowsWhereItWas(t *testing.T) {
 		require.NoError(t, err)
 	}
 	n := c.nodes[0]
-	o, err := n.peers.outgoing(2, 1)
+	o, err := n.sender.outgoing(2, 1)
 	require.NoError(t, err)
-	defer n.peers.giveUp(o)
+	defer n.sender.giveUp(o)
 	var all []snapshotPosition
 	var at snapshotPosition
 	require.NoError(t, o.snap.Items(func(k, v []byte) error {

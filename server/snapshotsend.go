@@ -15,6 +15,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/peer"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
@@ -30,6 +31,28 @@ type outgoing struct {
 	broke  time.Time // zero: no stream of it did
 	// marks are positions that went out, snapshotMarkBytes apart.
 	marks []snapshotPosition
+}
+
+// snapshotSender sends snapshots, one at a time to each node.
+type snapshotSender struct {
+	node   *Node
+	slots  sync.Map // a semaphore for each node ID
+	outbox outbox
+	wg     sync.WaitGroup
+	ctx    context.Context
+	cancel context.CancelFunc
+}
+
+func newSnapshotSender(n *Node) *snapshotSender {
+	p := &snapshotSender{node: n}
+	p.ctx, p.cancel = context.WithCancel(context.Background())
+	return p
+}
+
+func (p *snapshotSender) close() {
+	p.cancel()
+	p.wg.Wait()
+	p.giveUp(p.outbox.close()...)
 }
 
 // outbox has the snapshots that are kept.
@@ -84,7 +107,7 @@ func (b *outbox) close() []*outgoing {
 }
 
 // keepOutgoing keeps a snapshot whose stream broke, and gives up what is too much then.
-func (p *peers) keepOutgoing(o *outgoing) {
+func (p *snapshotSender) keepOutgoing(o *outgoing) {
 	o.broke = p.node.cfg.Clock.Now()
 	if o.broke.Sub(o.opened) > outgoingAge || !p.outbox.put(o) {
 		p.giveUp(o)
@@ -94,7 +117,7 @@ func (p *peers) keepOutgoing(o *outgoing) {
 }
 
 // sweepOutgoing gives up what nobody asked for in time, and what is too much.
-func (p *peers) sweepOutgoing() {
+func (p *snapshotSender) sweepOutgoing() {
 	now := p.node.cfg.Clock.Now()
 	n := 0
 	p.outbox.mu.Lock()
@@ -106,11 +129,11 @@ func (p *peers) sweepOutgoing() {
 }
 
 // forgetOutgoing gives up what is kept of a group, which leaves this node.
-func (p *peers) forgetOutgoing(g raft.GroupID) {
+func (p *snapshotSender) forgetOutgoing(g raft.GroupID) {
 	p.giveUp(p.outbox.takeOut(func(_ int, o *outgoing) bool { return o.group == g })...)
 }
 
-func (p *peers) giveUp(all ...*outgoing) {
+func (p *snapshotSender) giveUp(all ...*outgoing) {
 	for _, o := range all {
 		if g := p.node.group(o.group); g != nil {
 			g.ReleaseLog(o.to, false)
@@ -133,7 +156,7 @@ func (n *Node) group(g raft.GroupID) *raft.Group {
 // holds all that was there before the present configuration, or the state as it is now. For
 // the node may have left the group since and come back, and what its replica acknowledged in
 // between must not be missing in the one that it has now: see raft's checkVoteLocked.
-func (p *peers) outgoing(to raft.NodeID, g raft.GroupID) (*outgoing, error) {
+func (p *snapshotSender) outgoing(to raft.NodeID, g raft.GroupID) (*outgoing, error) {
 	group := p.node.group(g)
 	if group == nil {
 		return nil, fmt.Errorf("group %d has left this node", g)
@@ -157,9 +180,10 @@ func (p *peers) outgoing(to raft.NodeID, g raft.GroupID) (*outgoing, error) {
 }
 
 // SendSnapshot implements raft.Transport.
-func (p *peers) SendSnapshot(to raft.NodeID, g raft.GroupID, m *raftpb.Message, done func(ok bool)) {
-	l := p.link(to)
-	if l == nil {
+func (p *snapshotSender) SendSnapshot(to raft.NodeID, g raft.GroupID, m *raftpb.Message, done func(ok bool)) {
+	v, _ := p.slots.LoadOrStore(to, make(chan struct{}, 1))
+	slot := v.(chan struct{})
+	if p.ctx.Err() != nil {
 		done(false)
 		return
 	}
@@ -167,13 +191,13 @@ func (p *peers) SendSnapshot(to raft.NodeID, g raft.GroupID, m *raftpb.Message, 
 	go func() {
 		defer p.wg.Done()
 		select {
-		case l.snapshots <- struct{}{}:
+		case slot <- struct{}{}:
 		case <-p.ctx.Done():
 			done(false)
 			return
 		}
 		err := p.sendSnapshot(p.ctx, to, g, m)
-		<-l.snapshots
+		<-slot
 		p.node.metrics.snapshotSent(err)
 		// Raft would ask for it again as soon as the follower answers a heartbeat.
 		if later := retryAfter(err); later > 0 {
@@ -183,7 +207,7 @@ func (p *peers) SendSnapshot(to raft.NodeID, g raft.GroupID, m *raftpb.Message, 
 	}()
 }
 
-func (p *peers) sendSnapshot(ctx context.Context, to raft.NodeID, g raft.GroupID, m *raftpb.Message) error {
+func (p *snapshotSender) sendSnapshot(ctx context.Context, to raft.NodeID, g raft.GroupID, m *raftpb.Message) error {
 	log := p.node.log.With("shard", uint64(g), "to", uint64(to))
 	o, err := p.outgoing(to, g)
 	if err != nil {
@@ -236,7 +260,7 @@ func goesOn(err error) bool {
 }
 
 // streamSnapshot sends it in one stream, from where the receiver is.
-func (p *peers) streamSnapshot(ctx context.Context, o *outgoing, m *raftpb.Message) (w *snapshotWriter, err error) {
+func (p *snapshotSender) streamSnapshot(ctx context.Context, o *outgoing, m *raftpb.Message) (w *snapshotWriter, err error) {
 	n := p.node
 	w = &snapshotWriter{sum: newSnapshotHash(), mark: o.mark}
 	m.Snapshot = &raftpb.Snapshot{Metadata: &raftpb.SnapshotMetadata{
@@ -246,22 +270,22 @@ func (p *peers) streamSnapshot(ctx context.Context, o *outgoing, m *raftpb.Messa
 	if err != nil {
 		return w, fmt.Errorf("encode: %w", err)
 	}
-	conn, err := p.connTo(o.to)
+	conn, err := p.node.peers.ConnTo(o.to)
 	if err != nil {
 		return w, err
 	}
-	peer := kvdv1.NewPeerClient(conn)
+	client := kvdv1.NewPeerClient(conn)
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	// A peer that takes nothing for so long is not waited for.
 	stall := stallAt(n.cfg.SnapshotRate)
 	stalled := time.AfterFunc(stall, cancel)
 	defer stalled.Stop()
-	if w.at, err = p.progress(ctx, peer, o); err != nil {
+	if w.at, err = p.progress(ctx, client, o); err != nil {
 		return w, err
 	}
 	w.from = w.at.Items
-	s, err := peer.Snapshot(ctx, keepNothing)
+	s, err := client.Snapshot(ctx, peer.NoRetryBuffer)
 	if err != nil {
 		return w, err
 	}
@@ -309,7 +333,7 @@ func (p *peers) streamSnapshot(ctx context.Context, o *outgoing, m *raftpb.Messa
 
 // progress asks how far the receiver came in earlier streams. Only what this node can see
 // to be what it sent counts; else the snapshot is sent from its start.
-func (p *peers) progress(ctx context.Context, peer kvdv1.PeerClient, o *outgoing) (at snapshotPosition, err error) {
+func (p *snapshotSender) progress(ctx context.Context, peer kvdv1.PeerClient, o *outgoing) (at snapshotPosition, err error) {
 	if o.broke.IsZero() {
 		return at, nil
 	}

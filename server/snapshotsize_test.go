@@ -36,6 +36,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/peer"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
@@ -186,7 +187,7 @@ func TestSnapshotSizeReceiver(t *testing.T) {
 		return
 	}
 	c := sizeCore(t, 2, dir, 2, sizeOldBytes, func(*CoreConfig) {})
-	srv := grpc.NewServer(grpc.MaxRecvMsgSize(maxMessageBytes), grpc.InitialWindowSize(flowWindow), grpc.InitialConnWindowSize(flowWindow))
+	srv := grpc.NewServer(grpc.MaxRecvMsgSize(peer.MaxMessageBytes), grpc.InitialWindowSize(peer.WindowBytes), grpc.InitialConnWindowSize(peer.WindowBytes))
 	c.Register(srv)
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
@@ -233,13 +234,13 @@ func moveShard(t *testing.T, bytes int64) (sender, receiver peaks) {
 	c := sizeCore(t, 1, src, sizeIndex, bytes, func(cfg *CoreConfig) {
 		cfg.Dial = func(raft.NodeID) (grpc.ClientConnInterface, error) { return conn.Load(), nil }
 	})
-	cc, err := grpc.NewClient("passthrough:///"+said("at"), c.n.peers.options()...)
+	cc, err := grpc.NewClient("passthrough:///"+said("at"), peer.DialOptions()...)
 	require.NoError(t, err)
 	conn.Store(cc)
 	end := watchPeaks(src)
 	began := time.Now()
 	m := &raftpb.Message{Type: raftpb.MessageType_MsgSnap.Enum(), From: proto.Uint64(1), To: proto.Uint64(2), Term: proto.Uint64(5)}
-	require.NoError(t, c.n.peers.sendSnapshot(t.Context(), 2, 1, m))
+	require.NoError(t, c.n.sender.sendSnapshot(t.Context(), 2, 1, m))
 	sent := time.Since(began)
 	sender = end()
 	require.NoError(t, json.Unmarshal([]byte(said("peaks")), &receiver))

@@ -25,7 +25,7 @@ func TestStopAfterFailureWhileAReplicaLeaves(t *testing.T) {
 	require.Error(t, err)
 	require.Error(t, <-n.Fatal())
 
-	conn, err := c.nodes[0].peers.connTo(2)
+	conn, err := c.nodes[0].peers.ConnTo(2)
 	require.NoError(t, err)
 	asked := make(chan error, 1)
 	go func() {

@@ -22,6 +22,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/peer"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -88,7 +89,7 @@ func begunCalls(t *testing.T, addr, method string, streams, part int) {
 		mu.Lock()
 		require.NoError(t, fr.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: block.Bytes(), EndHeaders: true}))
 		mu.Unlock()
-		head := binary.BigEndian.AppendUint32([]byte{0}, maxMessageBytes-1)
+		head := binary.BigEndian.AppendUint32([]byte{0}, peer.MaxMessageBytes-1)
 		for sent := 0; sent < part; sent += len(chunk) {
 			copy(chunk, head)
 			head = nil

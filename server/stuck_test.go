@@ -105,7 +105,7 @@ func TestMovedThereAndBack(t *testing.T) {
 			return c.nodes[0].registry.find(2).GetAddress() == at.addr && c.nodes[2].registry.find(2).GetAddress() == at.addr
 		})
 	}
-	addr, _ := c.nodes[0].peers.addressOf(2)
+	addr, _ := c.nodes[0].addressOf(2)
 	require.Equal(t, first, addr)
 	c.leadMeta(0)
 	eventually(t, "the leader of group 0 reaches it", func() bool {

@@ -148,7 +148,7 @@ func failTwin(node uint64) error {
 
 // bootAt asks which boot of a peer answers at the peer's address. 0: none does.
 func (n *Node) bootAt(ctx context.Context, peer *kvdv1.Identity) uint64 {
-	addr, ok := n.peers.addressOf(raft.NodeID(peer.GetNodeId()))
+	addr, ok := n.addressOf(raft.NodeID(peer.GetNodeId()))
 	if !ok {
 		return 0
 	}
@@ -169,7 +169,7 @@ func (n *Node) twinAtHome(ctx context.Context, id *datadir.Identity) (heard stri
 	if home == "" || slices.ContainsFunc(n.cfg.Peers, func(p PeerConfig) bool { return p.Address == home }) {
 		return "", true // this node itself, or one that took its place
 	}
-	defer n.peers.forget(home)
+	defer n.peers.Forget(home)
 	r, err := n.hello(ctx, PeerConfig{NodeID: n.id(), Address: home})
 	if self := r.GetSelf(); err != nil || self.GetClusterId() != id.Manifest.GetClusterId() || self.GetIncarnation() != id.Incarnation() || self.GetBootId() == n.bootID {
 		return "", !ranOutOfTime(err)
@@ -210,7 +210,7 @@ func (w *twinWatch) ended(n *Node, peer raft.NodeID, began time.Time, err error)
 		w.since = time.Now()
 	}
 	if time.Since(w.since) >= n.cfg.TwinPatience {
-		addr, _ := n.peers.addressOf(peer)
+		addr, _ := n.addressOf(peer)
 		n.life.Fail(n.refuseTwin(fmt.Sprintf("heard by node %d at %s, which for %v refused this one", peer, addr, n.cfg.TwinPatience)))
 	}
 }

@@ -346,8 +346,6 @@ func TestTwinQuickRestart(t *testing.T) {
 // One refusal proves nothing: only a peer that goes on refusing stops the node.
 func TestTwinWatch(t *testing.T) {
 	n := &Node{cfg: Config{NodeID: 1, DataDir: "/data", TwinPatience: time.Minute, Peers: []PeerConfig{{2, "b:1"}}}, log: testLogger(t), life: lifecycle.New(testLogger(t))}
-	n.peers = newPeers(n)
-	defer n.peers.close()
 	var w twinWatch
 	refused := failTwin(1)
 	w.ended(n, 2, time.Now(), refused)

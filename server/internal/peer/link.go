@@ -1,0 +1,121 @@
+package peer
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/raft"
+)
+
+const (
+	// maxQueueBytes bounds the messages queued for one peer. An empty queue accepts any size.
+	maxQueueBytes = 64 << 20
+	// maxBatchBytes is the size at which a batch takes no further messages.
+	maxBatchBytes = 4 << 20
+	// messageOverhead is the estimated framing of one message, in bytes.
+	messageOverhead = 16
+)
+
+// link is the send queue for one node.
+type link struct {
+	to    raft.NodeID
+	wake  chan struct{} // signaled when there is something to send
+	retry chan struct{} // signaled to cut the reconnection backoff short
+
+	mu struct {
+		sync.Mutex
+		queue     []*kvdv1.GroupMessage
+		bytes     int
+		heartbeat *kvdv1.NodeHeartbeat // nil if no heartbeat is pending
+	}
+}
+
+func newLink(to raft.NodeID) *link {
+	return &link{to: to, wake: make(chan struct{}, 1), retry: make(chan struct{}, 1)}
+}
+
+func notify(c chan<- struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}
+
+func (l *link) setHeartbeat(hb raft.NodeHeartbeat) {
+	l.mu.Lock()
+	l.mu.heartbeat = &kvdv1.NodeHeartbeat{Boot: hb.Boot}
+	l.mu.Unlock()
+	notify(l.wake)
+}
+
+// enqueue appends msgs to the queue. It returns false if they do not fit.
+func (l *link) enqueue(msgs []raft.GroupMessage) bool {
+	encoded := make([]*kvdv1.GroupMessage, 0, len(msgs))
+	size := 0
+	for _, m := range msgs {
+		b, err := proto.Marshal(m.Message)
+		if err != nil {
+			panic(fmt.Sprintf("peer: encode raft message: %v", err))
+		}
+		size += len(b) + messageOverhead
+		encoded = append(encoded, &kvdv1.GroupMessage{Group: uint64(m.Group), Message: b, Quiesce: m.Quiesce})
+	}
+	l.mu.Lock()
+	full := l.mu.bytes+size > maxQueueBytes && l.mu.bytes > 0
+	if !full {
+		l.mu.queue = append(l.mu.queue, encoded...)
+		l.mu.bytes += size
+	}
+	l.mu.Unlock()
+	if full {
+		return false
+	}
+	notify(l.wake)
+	return true
+}
+
+// take removes the next batch from the queue. It returns nil if there is nothing to send.
+func (l *link) take() *kvdv1.RaftBatch {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	size, n := 0, 0
+	for n < len(l.mu.queue) && (n == 0 || size < maxBatchBytes) {
+		size += len(l.mu.queue[n].GetMessage()) + messageOverhead
+		n++
+	}
+	if n == 0 && l.mu.heartbeat == nil {
+		return nil
+	}
+	batch := &kvdv1.RaftBatch{Messages: l.mu.queue[:n:n], Heartbeat: l.mu.heartbeat}
+	l.mu.heartbeat = nil
+	l.mu.queue = l.mu.queue[n:]
+	l.mu.bytes -= size
+	if len(l.mu.queue) == 0 {
+		l.mu.queue, l.mu.bytes = nil, 0
+	}
+	return batch
+}
+
+func (l *link) clear() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.mu.queue, l.mu.bytes, l.mu.heartbeat = nil, 0, nil
+}
+
+// backOff waits for d. It returns true early if the peer is reported to be up.
+func (l *link) backOff(ctx context.Context, d time.Duration) bool {
+	t := time.NewTimer(d)
+	defer t.Stop()
+	select {
+	case <-l.retry:
+		return true
+	case <-t.C:
+	case <-ctx.Done():
+	}
+	return false
+}

@@ -1,0 +1,68 @@
+package peer
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"go.etcd.io/raft/v3/raftpb"
+
+	"github.com/kvd-io/kvd/raft"
+)
+
+// The queue is bounded, preserves order and is drained in batches.
+func TestLinkQueue(t *testing.T) {
+	l := newLink(2)
+	message := func(group uint64, size int) raft.GroupMessage {
+		return raft.GroupMessage{Group: raft.GroupID(group), Message: &raftpb.Message{Context: make([]byte, size)}}
+	}
+	require.True(t, l.enqueue([]raft.GroupMessage{message(1, maxQueueBytes+1)}), "an empty queue accepts an oversized message")
+	require.False(t, l.enqueue([]raft.GroupMessage{message(2, 1)}))
+	require.Len(t, l.take().GetMessages(), 1)
+	require.Nil(t, l.take())
+	require.Zero(t, l.mu.bytes)
+	for i := range uint64(10) {
+		require.True(t, l.enqueue([]raft.GroupMessage{message(i, maxBatchBytes/3)}))
+	}
+	for next, want := uint64(0), []int{3, 3, 3, 1}; len(want) > 0; want = want[1:] {
+		batch := l.take().GetMessages()
+		require.Len(t, batch, want[0])
+		for _, m := range batch {
+			require.Equal(t, next, m.GetGroup())
+			next++
+		}
+	}
+	require.Zero(t, l.mu.bytes)
+	require.True(t, l.enqueue([]raft.GroupMessage{message(1, 1)}))
+	l.clear()
+	require.Nil(t, l.take())
+	require.Len(t, l.wake, 1)
+}
+
+// A heartbeat overtakes queued messages and is discarded when the stream breaks.
+func TestLinkHeartbeat(t *testing.T) {
+	p := &Transport{}
+	l := newLink(2)
+	p.mu.links = map[raft.NodeID]*link{2: l}
+	for i := range 3 {
+		require.True(t, l.enqueue([]raft.GroupMessage{{Group: 1, Message: &raftpb.Message{Context: make([]byte, maxBatchBytes)}, Quiesce: uint64(i)}}))
+	}
+	p.SendHeartbeat(2, raft.NodeHeartbeat{Boot: 6})
+	p.SendHeartbeat(2, raft.NodeHeartbeat{Boot: 7})
+	require.Len(t, l.wake, 1)
+	for i := range 3 {
+		b := l.take()
+		require.Len(t, b.GetMessages(), 1)
+		require.EqualValues(t, i, b.GetMessages()[0].GetQuiesce())
+		require.Equal(t, i == 0, b.GetHeartbeat().GetBoot() == 7, "batch %d: %v", i, b.GetHeartbeat())
+	}
+	require.Nil(t, l.take())
+	<-l.wake
+	p.SendHeartbeat(2, raft.NodeHeartbeat{Boot: 8})
+	require.Len(t, l.wake, 1, "a heartbeat alone wakes the sender")
+	b := l.take()
+	require.Empty(t, b.GetMessages())
+	require.EqualValues(t, 8, b.GetHeartbeat().GetBoot())
+	p.SendHeartbeat(2, raft.NodeHeartbeat{Boot: 9})
+	l.clear()
+	require.Nil(t, l.take())
+}

@@ -1,0 +1,111 @@
+package peer
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/keepalive"
+
+	"github.com/kvd-io/kvd/raft"
+)
+
+const (
+	// MaxMessageBytes bounds a gRPC message. It fits a Raft entry that holds the largest value.
+	MaxMessageBytes = 64 << 20
+	// WindowBytes is the flow control window of a stream and of a connection.
+	WindowBytes = 16 << 20
+)
+
+// NoRetryBuffer disables gRPC's transparent retry of a stream. A peer responds only when a stream
+// ends, so gRPC would otherwise retain the first 256 KiB of messages for the stream's lifetime.
+var NoRetryBuffer = grpc.MaxRetryRPCBufferSize(0)
+
+// DialOptions returns the options for a plaintext connection between nodes.
+func DialOptions() []grpc.DialOption {
+	return []grpc.DialOption{
+		// Hosts often set https_proxy for internet access. Cluster traffic must ignore it.
+		grpc.WithNoProxy(),
+		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(MaxMessageBytes), grpc.MaxCallSendMsgSize(MaxMessageBytes)),
+		grpc.WithInitialWindowSize(WindowBytes),
+		grpc.WithInitialConnWindowSize(WindowBytes),
+		grpc.WithConnectParams(grpc.ConnectParams{
+			Backoff: backoff.Config{
+				BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: time.Second,
+			},
+			MinConnectTimeout: 2 * time.Second,
+		}),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{
+			Time: 10 * time.Second, Timeout: 5 * time.Second, PermitWithoutStream: true,
+		}),
+	}
+}
+
+// Conn returns the shared connection to addr, creating it on first use. The caller must not close
+// it.
+func (t *Transport) Conn(addr string) (*grpc.ClientConn, error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.mu.closed {
+		return nil, context.Canceled
+	}
+	if c := t.mu.conns[addr]; c != nil {
+		return c, nil
+	}
+	c, err := t.NewConn(addr)
+	if err != nil {
+		return nil, err
+	}
+	t.mu.conns[addr] = c
+	return c, nil
+}
+
+// NewConn returns an unshared connection to addr, which the caller must close.
+func (t *Transport) NewConn(addr string, extra ...grpc.DialOption) (*grpc.ClientConn, error) {
+	opts := DialOptions()
+	if t.cfg.Credentials != nil {
+		opts = append(opts, t.cfg.Credentials()...)
+	}
+	if t.cfg.Dial != nil {
+		opts = append(opts, grpc.WithContextDialer(t.cfg.Dial))
+	}
+	c, err := grpc.NewClient("passthrough:///"+addr, append(opts, extra...)...)
+	if err != nil {
+		return nil, fmt.Errorf("connect to peer at %q: %w", addr, err)
+	}
+	return c, nil
+}
+
+// ConnTo returns a connection to the current address of a member.
+func (t *Transport) ConnTo(id raft.NodeID) (grpc.ClientConnInterface, error) {
+	if t.cfg.DialNode != nil {
+		return t.cfg.DialNode(id)
+	}
+	addr, ok := t.cfg.Resolve(id)
+	if !ok {
+		return nil, fmt.Errorf("no known address for node %d", id)
+	}
+	return t.Conn(addr)
+}
+
+// Failing reports whether the last attempt to connect to addr failed.
+func (t *Transport) Failing(addr string) bool {
+	c, err := t.Conn(addr)
+	return err != nil || c.GetState() == connectivity.TransientFailure
+}
+
+// Forget closes the connection to addr, if there is one.
+func (t *Transport) Forget(addr string) {
+	t.mu.Lock()
+	c := t.mu.conns[addr]
+	delete(t.mu.conns, addr)
+	t.mu.Unlock()
+	if c != nil {
+		_ = c.Close()
+	}
+}

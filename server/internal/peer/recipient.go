@@ -1,0 +1,52 @@
+package peer
+
+import (
+	"context"
+	"fmt"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+)
+
+// recipientKey is the metadata key that names the node a forwarded request is intended for.
+const recipientKey = "kvd-to"
+
+func recipient(cluster string, id, incarnation uint64) string {
+	return fmt.Sprintf("%s/%d/%016x", cluster, id, incarnation)
+}
+
+type memberConn struct {
+	grpc.ClientConnInterface
+	to string
+}
+
+func (c memberConn) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
+	ctx = metadata.AppendToOutgoingContext(ctx, recipientKey, c.to)
+	return c.ClientConnInterface.Invoke(ctx, method, args, reply, opts...)
+}
+
+// MemberConn returns a connection whose unary RPCs only the given member accepts. Use it to forward
+// client requests, which, unlike those of the Peer service, have no field for the recipient.
+func (t *Transport) MemberConn(id raft.NodeID) (grpc.ClientConnInterface, error) {
+	c, err := t.ConnTo(id)
+	if err != nil {
+		return nil, err
+	}
+	incarnation := t.cfg.Record(uint64(id)).GetIncarnation()
+	return memberConn{c, recipient(t.cfg.Self().GetClusterId(), uint64(id), incarnation)}, nil
+}
+
+// CheckRecipient returns a retryable error if the incoming RPC names a recipient other than self.
+func CheckRecipient(ctx context.Context, self *kvdv1.Identity) error {
+	for _, to := range metadata.ValueFromIncomingContext(ctx, recipientKey) {
+		if me := recipient(self.GetClusterId(), self.GetNodeId(), self.GetIncarnation()); to != me {
+			return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
+				"request for node %s reached node %s instead (cluster/ID/incarnation)", to, me)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,130 @@
+package peer
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"time"
+
+	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/raft"
+)
+
+const (
+	minBackoff     = 50 * time.Millisecond
+	initialBackoff = 200 * time.Millisecond
+	maxBackoff     = time.Second
+	// A stream that lasted for stableAfter is reopened after minBackoff.
+	stableAfter = 5 * time.Second
+)
+
+// run keeps a stream to the peer open until ctx is canceled or the peer leaves the cluster.
+func (t *Transport) run(ctx context.Context, l *link) {
+	delay, lastLogged := initialBackoff, ""
+	for ctx.Err() == nil && t.cfg.Record(uint64(l.to)).GetState() != kvdv1.NodeState_NODE_STATE_REMOVED {
+		opened := time.Now()
+		err := t.stream(ctx, l)
+		if ctx.Err() != nil {
+			return
+		}
+		l.clear()
+		t.cfg.OnUnreachable(l.to)
+		t.cfg.OnStreamEnd(ctx, l.to, opened, err)
+		if msg := fmt.Sprint(err); msg != lastLogged {
+			t.cfg.Logger.Warn("message stream to peer ended", "peer", uint64(l.to), "err", err)
+			lastLogged = msg
+		}
+		if time.Since(opened) > stableAfter {
+			delay, lastLogged = minBackoff, ""
+		}
+		if l.backOff(ctx, delay) {
+			delay = initialBackoff
+		} else {
+			delay = min(2*delay, maxBackoff)
+		}
+	}
+}
+
+// stream opens one stream and sends queued messages until it fails.
+func (t *Transport) stream(ctx context.Context, l *link) error {
+	conn, err := t.ConnTo(l.to)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	s, err := kvdv1.NewPeerClient(conn).Raft(ctx, NoRetryBuffer)
+	if err != nil {
+		return err
+	}
+	// A failed Send only reports io.EOF. RecvMsg returns the cause.
+	ended := make(chan error, 1)
+	t.wg.Go(func() { ended <- s.RecvMsg(&kvdv1.RaftAck{}) })
+	hello := &kvdv1.RaftBatch{From: t.cfg.Self(), ToIncarnation: t.cfg.Record(uint64(l.to)).GetIncarnation()}
+	if err := s.Send(hello); err != nil {
+		return <-ended
+	}
+	for {
+		select {
+		case <-l.wake:
+		case err := <-ended:
+			return err
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+		for batch := l.take(); batch != nil; batch = l.take() {
+			if err := s.Send(batch); err != nil {
+				return <-ended
+			}
+		}
+	}
+}
+
+// Handler consumes the messages received from peers. It is implemented by *raft.Host.
+type Handler interface {
+	Heartbeat(from raft.NodeID, hb raft.NodeHeartbeat)
+	Step([]raft.GroupMessage)
+}
+
+// Receive passes the messages of an incoming stream to h until the stream ends, and calls onBatch
+// for every batch. The caller must have read the first batch and verified the sender's identity.
+func Receive(s kvdv1.Peer_RaftServer, from, to uint64, h Handler, onBatch func()) error {
+	for {
+		batch, err := s.Recv()
+		if errors.Is(err, io.EOF) {
+			return s.SendAndClose(&kvdv1.RaftAck{})
+		}
+		if err != nil {
+			return err
+		}
+		onBatch()
+		if hb := batch.GetHeartbeat(); hb != nil {
+			h.Heartbeat(raft.NodeID(from), raft.NodeHeartbeat{Boot: hb.GetBoot()})
+		}
+		msgs := make([]raft.GroupMessage, 0, len(batch.GetMessages()))
+		for _, gm := range batch.GetMessages() {
+			m := &raftpb.Message{}
+			if err := proto.Unmarshal(gm.GetMessage(), m); err != nil {
+				return status.Errorf(codes.InvalidArgument,
+					"failed to decode message for group %d from node %d: %v", gm.GetGroup(), from, err)
+			}
+			if m.GetFrom() != from || m.GetTo() != to {
+				return status.Errorf(codes.InvalidArgument,
+					"stream from node %d carried a message from node %d to node %d", from, m.GetFrom(), m.GetTo())
+			}
+			if m.GetType() == raftpb.MessageType_MsgSnap {
+				return status.Errorf(codes.InvalidArgument, "node %d sent a snapshot in the message stream", from)
+			}
+			msgs = append(msgs, raft.GroupMessage{Group: raft.GroupID(gm.GetGroup()), Message: m, Quiesce: gm.GetQuiesce()})
+		}
+		if len(msgs) > 0 {
+			h.Step(msgs)
+		}
+	}
+}

@@ -1,0 +1,146 @@
+// Package peer manages a node's connections to other nodes and carries Raft messages over them.
+//
+// All Raft groups share one outgoing stream per peer. Sending never blocks: messages wait in a
+// bounded queue and are dropped when it is full or the stream breaks, because Raft retransmits.
+//
+// An address does not identify a node: while a member is down, another node, possibly of another
+// cluster, may listen at its address. Streams and forwarded requests therefore name their intended
+// recipient, which checks that name before it acts.
+package peer
+
+import (
+	"context"
+	"log/slog"
+	"net"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/connectivity"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/raft"
+)
+
+// Config configures a Transport. Its functions are called concurrently.
+type Config struct {
+	// Self returns the identity of this node.
+	Self func() *kvdv1.Identity
+	// Record returns the registry record of a node, or nil if the node is unknown.
+	Record func(id uint64) *kvdv1.NodeRecord
+	// Resolve returns the current address of a node.
+	Resolve func(raft.NodeID) (addr string, ok bool)
+
+	// OnUnreachable is called when messages to a node may have been lost. It must not block.
+	OnUnreachable func(raft.NodeID)
+	// OnStreamEnd is called when the stream to a node fails. The next stream to that node is opened
+	// only after it returns.
+	OnStreamEnd func(ctx context.Context, to raft.NodeID, opened time.Time, err error)
+
+	// Credentials, if set, returns the TLS and authentication options for a new connection.
+	Credentials func() []grpc.DialOption
+	// Dial, if set, replaces the TCP dialer.
+	Dial func(ctx context.Context, addr string) (net.Conn, error)
+	// DialNode, if set, replaces ConnTo. The simulator uses it to bypass gRPC's transport.
+	DialNode func(raft.NodeID) (grpc.ClientConnInterface, error)
+
+	Logger  *slog.Logger
+	Metrics prometheus.Registerer
+}
+
+// Transport holds the connections and send queues to other nodes. It implements raft.Transport
+// except for snapshots, and is safe for concurrent use.
+type Transport struct {
+	cfg     Config
+	dropped prometheus.Counter
+
+	ctx    context.Context
+	cancel context.CancelFunc
+	wg     sync.WaitGroup
+
+	mu struct {
+		sync.Mutex
+		conns  map[string]*grpc.ClientConn
+		links  map[raft.NodeID]*link
+		closed bool
+	}
+}
+
+// New returns a Transport that connects on demand.
+func New(cfg Config) *Transport {
+	t := &Transport{cfg: cfg}
+	t.dropped = promauto.With(cfg.Metrics).NewCounter(prometheus.CounterOpts{
+		Name: "kvd_raft_messages_dropped_total",
+		Help: "Raft messages dropped because the send queue to a peer was full.",
+	})
+	t.ctx, t.cancel = context.WithCancel(context.Background())
+	t.mu.conns = map[string]*grpc.ClientConn{}
+	t.mu.links = map[raft.NodeID]*link{}
+	return t
+}
+
+// link returns the link to a node, starting it if necessary. It may return nil after Close.
+func (t *Transport) link(id raft.NodeID) *link {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.mu.links[id] == nil && !t.mu.closed {
+		l := newLink(id)
+		t.mu.links[id] = l
+		t.wg.Go(func() { t.run(t.ctx, l) })
+	}
+	return t.mu.links[id]
+}
+
+// Connect opens the stream to a node even if there is nothing to send. The node learns the boot ID
+// of this process from it, which it needs to detect duplicate nodes.
+func (t *Transport) Connect(id raft.NodeID) { t.link(id) }
+
+// Send queues messages for a node, or drops them if its queue is full.
+func (t *Transport) Send(to raft.NodeID, msgs []raft.GroupMessage) {
+	if l := t.link(to); l != nil && !l.enqueue(msgs) {
+		t.dropped.Add(float64(len(msgs)))
+		t.cfg.OnUnreachable(to)
+	}
+}
+
+// SendHeartbeat sends a heartbeat ahead of queued messages, replacing any unsent heartbeat.
+func (t *Transport) SendHeartbeat(to raft.NodeID, hb raft.NodeHeartbeat) {
+	if l := t.link(to); l != nil {
+		l.setHeartbeat(hb)
+	}
+}
+
+// ReportUp resets the reconnection backoff for a node that is known to be running. Otherwise a
+// restarted node would receive nothing from its leaders until the backoff expired.
+func (t *Transport) ReportUp(id raft.NodeID) {
+	t.mu.Lock()
+	if l := t.mu.links[id]; l != nil {
+		notify(l.retry)
+	}
+	t.mu.Unlock()
+	if c, err := t.ConnTo(id); err == nil {
+		// Only a failed connection backs off, and resetting one that is still connecting causes a
+		// data race in gRPC v1.85.
+		if c, ok := c.(*grpc.ClientConn); ok && c.GetState() == connectivity.TransientFailure {
+			c.ResetConnectBackoff()
+		}
+	}
+}
+
+// StopStreams cancels all outgoing streams. Connections remain usable until Close.
+func (t *Transport) StopStreams() { t.cancel() }
+
+// Close stops all streams, waits for them and closes all connections.
+func (t *Transport) Close() {
+	t.cancel()
+	t.mu.Lock()
+	conns := t.mu.conns
+	t.mu.conns, t.mu.closed = nil, true
+	t.mu.Unlock()
+	t.wg.Wait()
+	for _, c := range conns {
+		_ = c.Close()
+	}
+}
