@@ -34,24 +34,6 @@ func readIdentity(t testing.TB, dir string) *datadir.Identity {
 	return id
 }
 
-// startAll starts the named nodes together and returns their errors.
-func (c *testCluster) startAll(nodes ...int) map[int]error {
-	type result struct {
-		i   int
-		err error
-	}
-	results := make(chan result)
-	for _, i := range nodes {
-		go func() { results <- result{i, c.start(i)} }()
-	}
-	errs := map[int]error{}
-	for range nodes {
-		r := <-results
-		errs[r.i] = r.err
-	}
-	return errs
-}
-
 func prepareCluster(t testing.TB, nodes int) *testCluster {
 	return newTestCluster(t, testConfigs(t, nodes, 2))
 }

@@ -3,6 +3,7 @@ package server
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"slices"
@@ -10,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -17,16 +19,17 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/ports"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// testCluster is several nodes in this process, on loopback.
+// testCluster runs several nodes in this process. Nodes are addressed by index, normally ID minus 1.
 type testCluster struct {
 	t    testing.TB
 	cfgs []Config
-	// Only the test's goroutine changes these, under mu; others read them under it.
+	// Only the test's goroutine writes nodes and conns. Other goroutines must hold mu to read them.
 	mu    sync.RWMutex
 	nodes []*Node
 	conns []*grpc.ClientConn
@@ -39,30 +42,32 @@ func testLogger(t testing.TB) *slog.Logger {
 	return slog.New(slog.DiscardHandler)
 }
 
-func freeAddrs(t testing.TB, n int) []string {
-	addrs, err := ports.TakeAddrs("127.0.0.1", n)
-	require.NoError(t, err)
-	return addrs
-}
-
-// testTick is short, for the tests' time, but a disk or a processor that is away for most of
-// a second must not have another elected: most tests ask only once who leads.
+// testTick is the Raft tick of test clusters. In real time it tolerates pauses of 800 ms.
 func testTick() time.Duration { return 80 * time.Millisecond }
 
-func testConfigs(t testing.TB, nodes int, shards uint32) []Config {
-	addrs := freeAddrs(t, nodes)
-	var peers []PeerConfig
-	for i, a := range addrs {
-		peers = append(peers, PeerConfig{NodeID: uint64(i + 1), Address: a})
+// testConfig returns the settings that all test nodes share, for the node at index i.
+func testConfig(t testing.TB, i int, shards uint32) Config {
+	cfg := Config{
+		DataDir: t.TempDir(), ListenAddr: freeAddrs(t, 1)[0], Shards: shards, TickInterval: testTick(),
+		ArenaBytes: 64 << 20, MinFreeDisk: 1, BootstrapTimeout: 20 * time.Second,
+		Logger: testLogger(t).With("node", i+1),
 	}
-	var cfgs []Config
-	for i := range nodes {
-		cfgs = append(cfgs, Config{
-			NodeID: uint64(i + 1), DataDir: t.TempDir(), ListenAddr: addrs[i], Peers: peers, Bootstrap: i == 0,
-			Shards: shards, TickInterval: testTick(), ArenaBytes: 64 << 20, MinFreeDisk: 1,
-			BootstrapTimeout: 20 * time.Second,
-			Logger:           testLogger(t).With("node", i+1),
-		})
+	if _, benchmark := t.(*testing.B); !benchmark {
+		cfg.FS = noSyncFS{vfs.Default}
+	}
+	if virtualNet != nil {
+		cfg.Listen, cfg.Dial = virtualNet.Listen, virtualNet.Dial
+	}
+	return cfg
+}
+
+// testConfigs returns the configurations of a new cluster that the first node bootstraps.
+func testConfigs(t testing.TB, nodes int, shards uint32) []Config {
+	cfgs, peers := make([]Config, nodes), make([]PeerConfig, nodes)
+	for i := range cfgs {
+		cfg := testConfig(t, i, shards)
+		cfg.NodeID, cfg.Peers, cfg.Bootstrap = uint64(i+1), peers, i == 0
+		cfgs[i], peers[i] = cfg, PeerConfig{NodeID: cfg.NodeID, Address: cfg.ListenAddr}
 	}
 	return cfgs
 }
@@ -70,19 +75,19 @@ func testConfigs(t testing.TB, nodes int, shards uint32) []Config {
 func newTestCluster(t testing.TB, cfgs []Config) *testCluster {
 	c := &testCluster{t: t, cfgs: cfgs, nodes: make([]*Node, len(cfgs)), conns: make([]*grpc.ClientConn, len(cfgs))}
 	t.Cleanup(c.stop)
-	t.Cleanup(c.tellIfFailed)
+	t.Cleanup(c.logStateIfFailed)
 	return c
 }
 
-// tellIfFailed logs what each node knows of the cluster's own group.
-func (c *testCluster) tellIfFailed() {
+// logStateIfFailed logs each node's Raft status and registry if the test failed.
+func (c *testCluster) logStateIfFailed() {
 	for i, n := range c.nodes {
 		if !c.t.Failed() || n == nil {
 			continue
 		}
-		c.t.Logf("node %d: group 0: %+v", i+1, n.host.Group(0).Status())
+		c.t.Logf("node %d: meta group: %+v", i+1, n.host.Group(0).Status())
 		for _, r := range n.registry.nodes() {
-			c.t.Logf("node %d: knows %v", i+1, r)
+			c.t.Logf("node %d: registry record %v", i+1, r)
 		}
 		for _, sh := range n.localShards() {
 			c.t.Logf("node %d: shard %d: %+v", i+1, sh.Number, sh.Raft.Status())
@@ -104,10 +109,46 @@ func startCluster(t testing.TB, nodes int, shards uint32, change ...func(*Config
 	for range nodes {
 		require.NoError(t, <-errs)
 	}
-	eventually(t, "a leader of group 0", func() bool {
-		return slices.ContainsFunc(c.nodes, func(n *Node) bool { return n.host.Group(0).Status().Leading })
-	})
+	c.metaLeader()
 	return c
+}
+
+// startAlone starts a single-node cluster without a configured ID or peers.
+func startAlone(t testing.TB, shards uint32) *testCluster {
+	c := newTestCluster(t, testConfigs(t, 1, shards))
+	c.cfgs[0].NodeID, c.cfgs[0].Peers = 0, nil
+	require.NoError(t, c.start(0))
+	c.metaLeader()
+	return c
+}
+
+// grow configures another node that will join through the given addresses and returns its index.
+func (c *testCluster) grow(join ...string) int {
+	i := len(c.cfgs)
+	cfg := testConfig(c.t, i, c.cfgs[0].Shards)
+	cfg.Join, cfg.Host, cfg.TwinPatience = join, fmt.Sprintf("host-%d", i+1), c.cfgs[0].TwinPatience
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.cfgs, c.nodes, c.conns = append(c.cfgs, cfg), append(c.nodes, nil), append(c.conns, nil)
+	return i
+}
+
+// startAll starts the nodes at the given indexes concurrently and returns their errors.
+func (c *testCluster) startAll(nodes ...int) map[int]error {
+	type result struct {
+		i   int
+		err error
+	}
+	results := make(chan result)
+	for _, i := range nodes {
+		go func() { results <- result{i, c.start(i)} }()
+	}
+	errs := map[int]error{}
+	for range nodes {
+		r := <-results
+		errs[r.i] = r.err
+	}
+	return errs
 }
 
 func (c *testCluster) start(i int) error {
@@ -117,7 +158,8 @@ func (c *testCluster) start(i int) error {
 	if err != nil {
 		return err
 	}
-	conn, err := grpc.NewClient("passthrough:///"+n.Address(), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	conn, err := grpc.NewClient("passthrough:///"+n.Address(),
+		grpc.WithContextDialer(testDial), grpc.WithTransportCredentials(insecure.NewCredentials()))
 	c.mu.Lock()
 	c.nodes[i], c.conns[i] = n, conn
 	c.mu.Unlock()
@@ -146,27 +188,47 @@ func (c *testCluster) stop() {
 
 func (c *testCluster) kv(i int) kvdv1.KVClient { return kvdv1.NewKVClient(c.conns[i]) }
 
-// leader calls f on the node that leads the key's shard, until f does not say that
-// another one does.
-func (c *testCluster) leader(key []byte, f func(kvdv1.KVClient) error) error {
-	deadline := time.Now().Add(time.Minute)
-	i := 0
-	for {
+func (c *testCluster) cluster(i int) kvdv1.ClusterClient { return kvdv1.NewClusterClient(c.conns[i]) }
+
+// leaderKV returns a client whose unary RPCs reach the current leader of the shard. Use it instead
+// of kv(leaderOf(shard)), which fails after an election.
+func (c *testCluster) leaderKV() kvdv1.KVClient { return kvdv1.NewKVClient(leaderConn{c: c}) }
+
+// leaderConn is a connection for unary RPCs that follows leader changes.
+type leaderConn struct {
+	grpc.ClientConnInterface
+	c *testCluster
+}
+
+func (l leaderConn) Invoke(ctx context.Context, method string, req, resp any, opts ...grpc.CallOption) error {
+	return l.c.onLeader(func(conn *grpc.ClientConn) error { return conn.Invoke(ctx, method, req, resp, opts...) })
+}
+
+// onLeader calls f on each running node in turn until one of them handles the request.
+func (c *testCluster) onLeader(f func(*grpc.ClientConn) error) error {
+	err := errors.New("no node is running")
+	for i, deadline := 0, time.Now().Add(testutil.WaitTimeout); time.Now().Before(deadline); i++ {
 		c.mu.RLock()
-		up, conn, next := c.nodes[i] != nil, c.conns[i], (i+1)%len(c.nodes)
+		i %= len(c.nodes)
+		up, conn, last := c.nodes[i] != nil, c.conns[i], i == len(c.nodes)-1
 		c.mu.RUnlock()
-		if !up {
-			i = next
-			continue
+		if up {
+			err = f(conn)
+			// Canceled means that stopNode closed the connection.
+			if code := status.Code(err); code != codes.Unavailable && code != codes.Canceled &&
+				rpcerr.ReasonOf(err) != kvdv1.ErrorDetail_REASON_NO_REPLICA {
+				break
+			}
 		}
-		err := f(kvdv1.NewKVClient(conn))
-		// Canceled: the node was stopped, and its connection closed.
-		if status.Code(err) != codes.Unavailable && status.Code(err) != codes.Canceled && rpcerr.ReasonOf(err) != kvdv1.ErrorDetail_REASON_NO_REPLICA || time.Now().After(deadline) {
-			return err
+		if last {
+			<-time.After(10 * time.Millisecond)
 		}
-		i = next
-		<-time.After(5 * time.Millisecond)
 	}
+	return err
+}
+
+func (c *testCluster) leader(_ []byte, f func(kvdv1.KVClient) error) error {
+	return c.onLeader(func(conn *grpc.ClientConn) error { return f(kvdv1.NewKVClient(conn)) })
 }
 
 func (c *testCluster) put(key, value string, p *kvdv1.Precondition) (*kvdv1.WriteResponse, error) {
@@ -176,7 +238,8 @@ func (c *testCluster) put(key, value string, p *kvdv1.Precondition) (*kvdv1.Writ
 		defer cancel()
 		r, err = kv.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: []byte(key), Value: []byte(value), Precondition: p})
 		if p == nil && status.Code(err) == codes.Unknown {
-			return rpcerr.ErrStarting // an election came between: the same put again does no harm
+			// An election interrupted the put. Repeating it is harmless.
+			return status.Error(codes.Unavailable, err.Error())
 		}
 		return err
 	})
@@ -184,68 +247,12 @@ func (c *testCluster) put(key, value string, p *kvdv1.Precondition) (*kvdv1.Writ
 }
 
 func (c *testCluster) get(key string) (*kvdv1.GetResponse, error) {
-	var r *kvdv1.GetResponse
-	err := c.leader([]byte(key), func(kv kvdv1.KVClient) (err error) {
-		ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
-		defer cancel()
-		r, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: []byte(key)})
-		return err
-	})
-	return r, err
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	return c.leaderKV().Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: []byte(key)})
 }
 
-func TestOneNode(t *testing.T) {
-	t.Parallel()
-	c := startCluster(t, 1, 4)
-	for i := range 100 {
-		key, value := fmt.Sprintf("key-%d", i), fmt.Sprintf("value-%d", i)
-		r, err := c.put(key, value, nil)
-		require.NoError(t, err)
-		require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, r.GetOutcome())
-		g, err := c.get(key)
-		require.NoError(t, err)
-		require.Equal(t, value, string(g.GetValue()))
-		require.NotNil(t, g.GetLocation())
-	}
-	c.stopNode(0)
-	require.NoError(t, c.start(0))
-	for i := range 100 {
-		g, err := c.get(fmt.Sprintf("key-%d", i))
-		require.NoError(t, err)
-		require.Equal(t, fmt.Sprintf("value-%d", i), string(g.GetValue()))
-		require.NotNil(t, g.GetLocation(), "after a restart the memory is filled from the state")
-	}
-}
-
-func TestThreeNodes(t *testing.T) {
-	t.Parallel()
-	c := startCluster(t, 3, 8)
-	big := bytes.Repeat([]byte("x"), 300_000)
-	for i := range 50 {
-		_, err := c.put(fmt.Sprintf("key-%d", i), string(big[:i*5000]), nil)
-		require.NoError(t, err)
-	}
-	// Every replica shows the same, in its arena and in its engine.
-	for i := range 50 {
-		key := []byte(fmt.Sprintf("key-%d", i))
-		g, err := c.get(string(key))
-		require.NoError(t, err)
-		require.Len(t, g.GetValue(), i*5000)
-		shard := layout.HashKey(c.nodes[0].identity.Load().Manifest.GetHashSeed(), key).Shard(8)
-		for _, n := range c.nodes {
-			sh := n.shard(shard)
-			ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
-			require.NoError(t, sh.WaitApplied(ctx, g.GetApplied()))
-			cancel()
-			loc, resident := sh.Space(1).Lookup(key)
-			require.True(t, resident)
-			require.Equal(t, g.GetVersion(), loc.Version)
-			require.GreaterOrEqual(t, sh.Record.Load().Applied, g.GetApplied()) // an election adds an entry
-		}
-	}
-}
-
-// requireReason wants the error to carry that reason, with the code that belongs to it.
+// requireReason asserts that err has the given reason and the matching gRPC code.
 func requireReason(t testing.TB, err error, want kvdv1.ErrorDetail_Reason, what ...any) *kvdv1.ErrorDetail {
 	t.Helper()
 	require.Error(t, err, what...)
@@ -256,6 +263,194 @@ func requireReason(t testing.TB, err error, want kvdv1.ErrorDetail_Reason, what 
 			return d
 		}
 	}
-	require.Failf(t, "no detail", "%v: %v", what, err)
+	require.Failf(t, "error has no ErrorDetail", "%v: %v", what, err)
 	return nil
+}
+
+func (c *testCluster) shardOf(key []byte) uint32 {
+	m := c.nodes[0].identity.Load().Manifest
+	return layout.HashKey(m.GetHashSeed(), key).Shard(m.GetShards())
+}
+
+// keyOf returns a key that belongs to the given shard.
+func (c *testCluster) keyOf(number, shards uint32) string {
+	for i := 0; ; i++ {
+		key := fmt.Sprintf("key-%d", i)
+		if layout.HashKey(c.nodes[0].identity.Load().Manifest.GetHashSeed(), []byte(key)).Shard(shards) == number {
+			return key
+		}
+	}
+}
+
+// leaderOf waits until all running nodes agree on the leader of a shard and returns its index.
+func (c *testCluster) leaderOf(shard uint32) (leader int) {
+	c.t.Helper()
+	eventually(c.t, "all nodes agree on the leader", func() bool {
+		leader = -1
+		for i, n := range c.nodes {
+			if n != nil && n.shard(shard).ServedTerm() != 0 {
+				leader = i
+			}
+		}
+		if leader < 0 {
+			return false
+		}
+		for _, n := range c.nodes {
+			if n != nil && n.host.Group(raft.GroupID(shard)).Status().Leader != raft.NodeID(leader+1) {
+				return false
+			}
+		}
+		return true
+	})
+	return leader
+}
+
+// metaLeader waits for a leader of the meta group and returns it.
+func (c *testCluster) metaLeader() *Node {
+	c.t.Helper()
+	var i int
+	eventually(c.t, "the meta group has a leader", func() bool {
+		i = slices.IndexFunc(c.nodes, func(n *Node) bool { return n != nil && n.host.Group(0).Status().Leading })
+		return i >= 0
+	})
+	return c.nodes[i]
+}
+
+// leadMeta makes the node at index i the leader of the meta group.
+func (c *testCluster) leadMeta(i int) {
+	c.t.Helper()
+	eventually(c.t, "the node leads the meta group", func() bool {
+		n := c.metaLeader()
+		if n != c.nodes[i] {
+			_ = n.host.Group(0).TransferLeader(testContext(c.t), raft.NodeID(c.nodes[i].id()))
+		}
+		return n == c.nodes[i]
+	})
+}
+
+// members lists the members through the node at index i, retrying during elections.
+func (c *testCluster) members(i int) (r *kvdv1.MembersResponse) {
+	c.t.Helper()
+	eventually(c.t, "the Members RPC succeeds", func() bool {
+		var err error
+		r, err = kvdv1.NewClusterClient(c.conns[i]).Members(testContext(c.t), &kvdv1.MembersRequest{})
+		return err == nil
+	})
+	return r
+}
+
+func (c *testCluster) member(id uint64) *kvdv1.MemberStatus {
+	for i, n := range c.nodes {
+		if n != nil {
+			for _, m := range c.members(i).GetMembers() {
+				if m.GetNode().GetNodeId() == id {
+					return m
+				}
+			}
+		}
+	}
+	return nil
+}
+
+// voters returns the voters of the meta group.
+func (c *testCluster) voters() (ids []uint64) {
+	for _, m := range c.members(0).GetMembers() {
+		if m.GetVoter() {
+			ids = append(ids, m.GetNode().GetNodeId())
+		}
+	}
+	return ids
+}
+
+// replicasOf returns the sorted voters of a shard, or nil if it has no leader or is being moved.
+func (c *testCluster) replicasOf(number uint32) []uint64 {
+	for _, n := range c.nodes {
+		if n == nil {
+			continue
+		}
+		if sh := n.shard(number); sh != nil && sh.ServedTerm() != 0 {
+			st := sh.Raft.Status()
+			if len(st.Conf.GetVotersOutgoing()) == 0 && len(st.Conf.GetLearners()) == 0 {
+				return slices.Sorted(slices.Values(st.Conf.GetVoters()))
+			}
+		}
+	}
+	return nil
+}
+
+// spread reports whether no shard is being moved and the voters of each satisfy want.
+func (c *testCluster) spread(shards uint32, want func(voters []uint64) bool) bool {
+	for number := uint32(1); number <= shards; number++ {
+		if at := c.replicasOf(number); at == nil || !want(at) {
+			return false
+		}
+	}
+	return true
+}
+
+func testContext(t testing.TB) context.Context {
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	t.Cleanup(cancel)
+	return ctx
+}
+
+var eventually = testutil.Eventually
+
+// within is like eventually with an explicit timeout.
+func within(t testing.TB, d time.Duration, what string, f func() bool) {
+	t.Helper()
+	require.Eventually(t, f, d, 20*time.Millisecond, what)
+}
+
+func TestOneNode(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		c := startCluster(t, 1, 4)
+		for i := range 100 {
+			key, value := fmt.Sprintf("key-%d", i), fmt.Sprintf("value-%d", i)
+			r, err := c.put(key, value, nil)
+			require.NoError(t, err)
+			require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, r.GetOutcome())
+			g, err := c.get(key)
+			require.NoError(t, err)
+			require.Equal(t, value, string(g.GetValue()))
+			require.NotNil(t, g.GetLocation())
+		}
+		c.stopNode(0)
+		require.NoError(t, c.start(0))
+		for i := range 100 {
+			g, err := c.get(fmt.Sprintf("key-%d", i))
+			require.NoError(t, err)
+			require.Equal(t, fmt.Sprintf("value-%d", i), string(g.GetValue()))
+			require.NotNil(t, g.GetLocation(), "after a restart the arena is reloaded from disk")
+		}
+	})
+}
+
+func TestThreeNodes(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		c := startCluster(t, 3, 8)
+		big := bytes.Repeat([]byte("x"), 300_000)
+		for i := range 50 {
+			_, err := c.put(fmt.Sprintf("key-%d", i), string(big[:i*5000]), nil)
+			require.NoError(t, err)
+		}
+		// Every replica publishes the same version.
+		for i := range 50 {
+			key := []byte(fmt.Sprintf("key-%d", i))
+			g, err := c.get(string(key))
+			require.NoError(t, err)
+			require.Len(t, g.GetValue(), i*5000)
+			shard := layout.HashKey(c.nodes[0].identity.Load().Manifest.GetHashSeed(), key).Shard(8)
+			for _, n := range c.nodes {
+				sh := n.shard(shard)
+				ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+				require.NoError(t, sh.WaitApplied(ctx, g.GetApplied()))
+				cancel()
+				loc, resident := sh.Space(1).Lookup(key)
+				require.True(t, resident)
+				require.Equal(t, g.GetVersion(), loc.Version)
+				require.GreaterOrEqual(t, sh.Record.Load().Applied, g.GetApplied()) // an election adds an entry
+			}
+		}
+	})
 }

@@ -19,49 +19,6 @@ import (
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
-// grow prepares one more node that joins by the addresses.
-func (c *testCluster) grow(join ...string) int {
-	addr := freeAddrs(c.t, 1)[0]
-	c.cfgs = append(c.cfgs, Config{
-		DataDir: c.t.TempDir(), ListenAddr: addr, Join: join, Shards: c.cfgs[0].Shards, TickInterval: testTick(),
-		ArenaBytes: 64 << 20, MinFreeDisk: 1, BootstrapTimeout: 20 * time.Second, Host: fmt.Sprintf("host-%d", len(c.cfgs)+1),
-		TwinPatience: c.cfgs[0].TwinPatience, Logger: testLogger(c.t).With("node", len(c.cfgs)+1),
-	})
-	c.mu.Lock()
-	c.nodes, c.conns = append(c.nodes, nil), append(c.conns, nil)
-	c.mu.Unlock()
-	return len(c.cfgs) - 1
-}
-
-// startAlone makes a cluster of one that says nothing of ids or peers.
-func startAlone(t testing.TB, shards uint32) *testCluster {
-	c := newTestCluster(t, testConfigs(t, 1, shards))
-	c.cfgs[0].NodeID, c.cfgs[0].Peers = 0, nil
-	require.NoError(t, c.start(0))
-	eventually(t, "it leads", func() bool { return c.nodes[0].host.Group(0).Status().Leading })
-	return c
-}
-
-// members are as the leader of group 0 has them; there may be none for a while.
-func (c *testCluster) members(i int) (r *kvdv1.MembersResponse) {
-	c.t.Helper()
-	eventually(c.t, "group 0 answers", func() bool {
-		var err error
-		r, err = kvdv1.NewClusterClient(c.conns[i]).Members(testContext(c.t), &kvdv1.MembersRequest{})
-		return err == nil
-	})
-	return r
-}
-
-func (c *testCluster) voters() (ids []uint64) {
-	for _, m := range c.members(0).GetMembers() {
-		if m.GetVoter() {
-			ids = append(ids, m.GetNode().GetNodeId())
-		}
-	}
-	return ids
-}
-
 // A node alone is a cluster, and grows: each node gets the next id, learns group 0 and
 // in the end votes there, and starts again as who it is with nothing told.
 func TestClusterGrows(t *testing.T) {

@@ -28,46 +28,6 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-func testContext(t testing.TB) context.Context {
-	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
-	t.Cleanup(cancel)
-	return ctx
-}
-
-func (c *testCluster) shardOf(key []byte) uint32 {
-	m := c.nodes[0].identity.Load().Manifest
-	return layout.HashKey(m.GetHashSeed(), key).Shard(m.GetShards())
-}
-
-// eventually waits for a condition: for less than the minute after which much is given up.
-func eventually(t testing.TB, what string, f func() bool) {
-	t.Helper()
-	require.Eventually(t, f, 45*time.Second, 2*time.Millisecond, what)
-}
-
-// leaderOf waits until exactly the leader of a shard serves it and all know.
-func (c *testCluster) leaderOf(shard uint32) (leader int) {
-	c.t.Helper()
-	eventually(c.t, "a leader that all know", func() bool {
-		leader = -1
-		for i, n := range c.nodes {
-			if n != nil && n.shard(shard).ServedTerm() != 0 {
-				leader = i
-			}
-		}
-		if leader < 0 {
-			return false
-		}
-		for _, n := range c.nodes {
-			if n != nil && n.host.Group(raft.GroupID(shard)).Status().Leader != raft.NodeID(leader+1) {
-				return false
-			}
-		}
-		return true
-	})
-	return leader
-}
-
 // A call that is refused says why, by a reason that clients branch on.
 func TestReasons(t *testing.T) {
 	t.Parallel()

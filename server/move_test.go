@@ -171,32 +171,6 @@ func (l *traffic) end() {
 	}
 }
 
-// replicasOf is where each shard's voters are, as its own group has it: by a replica that
-// serves.
-func (c *testCluster) replicasOf(number uint32) []uint64 {
-	for _, n := range c.nodes {
-		if n == nil {
-			continue
-		}
-		if sh := n.shard(number); sh != nil && sh.ServedTerm() != 0 {
-			st := sh.Raft.Status()
-			if len(st.Conf.GetVotersOutgoing()) == 0 && len(st.Conf.GetLearners()) == 0 {
-				return slices.Sorted(slices.Values(st.Conf.GetVoters()))
-			}
-		}
-	}
-	return nil
-}
-
-func (c *testCluster) spread(shards uint32, want func(voters []uint64) bool) bool {
-	for number := uint32(1); number <= shards; number++ {
-		if at := c.replicasOf(number); at == nil || !want(at) {
-			return false
-		}
-	}
-	return true
-}
-
 // One node grows to three under load: every shard gets its three replicas, leaders are
 // shared, and all replicas show the same, in memory too.
 func TestGrowUnderLoad(t *testing.T) {
@@ -317,21 +291,6 @@ func (c *testCluster) move(id uint64, to kvdv1.NodeState) {
 		}
 		return false
 	})
-}
-
-// keyOf finds a key of a shard.
-func (c *testCluster) keyOf(number, shards uint32) string {
-	for i := 0; ; i++ {
-		key := fmt.Sprintf("key-%d", i)
-		if layout.HashKey(c.nodes[0].identity.Load().Manifest.GetHashSeed(), []byte(key)).Shard(shards) == number {
-			return key
-		}
-	}
-}
-
-func within(t testing.TB, d time.Duration, what string, f func() bool) {
-	t.Helper()
-	require.Eventually(t, f, d, 10*time.Millisecond, what)
 }
 
 // What is done to a replica can be cut off at every step: the next start finishes it, and

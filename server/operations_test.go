@@ -10,43 +10,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/raft"
 )
-
-func (c *testCluster) cluster(i int) kvdv1.ClusterClient { return kvdv1.NewClusterClient(c.conns[i]) }
-
-// leadMeta makes a node the leader of group 0.
-func (c *testCluster) leadMeta(i int) {
-	c.t.Helper()
-	to := raft.NodeID(c.nodes[i].id())
-	eventually(c.t, "the node leads group 0", func() bool {
-		for _, n := range c.nodes {
-			if n == nil {
-				continue
-			}
-			switch st := n.host.Group(0).Status(); {
-			case st.Leading && st.Leader == to:
-				return true
-			case st.Leading:
-				_ = n.host.Group(0).TransferLeader(testContext(c.t), to) // tried again
-			}
-		}
-		return false
-	})
-}
-
-func (c *testCluster) member(id uint64) *kvdv1.MemberStatus {
-	for i, n := range c.nodes {
-		if n != nil {
-			for _, m := range c.members(i).GetMembers() {
-				if m.GetNode().GetNodeId() == id {
-					return m
-				}
-			}
-		}
-	}
-	return nil
-}
 
 // terms changes with each election.
 func (c *testCluster) terms() (sum uint64) {
