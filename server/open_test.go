@@ -26,7 +26,7 @@ func TestRecordsAreInOrder(t *testing.T) {
 	}
 }
 
-// Over gRPC nobody notices, but for the missing location.
+// Evicted values remain readable over gRPC.
 func TestSmallMemory(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 1, 2, func(cfg *Config) { cfg.ArenaBytes = 1 << 20 })
@@ -48,7 +48,7 @@ func TestSmallMemory(t *testing.T) {
 			located++
 		}
 	}
-	require.Greater(t, located, keys/2, "what was asked for is in memory again, and the answer says where")
+	require.Greater(t, located, keys/2, "reads should readmit values and return their locations")
 	st, err := kvdv1.NewClusterClient(c.conns[0]).Status(ctx, &kvdv1.StatusRequest{})
 	require.NoError(t, err)
 	require.LessOrEqual(t, st.GetArena().GetRegisteredBytes(), uint64(1<<20))

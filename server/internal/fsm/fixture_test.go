@@ -21,13 +21,12 @@ import (
 
 const rigSeed = 0x5eed
 
-// rig is the content of one data shard with a real engine and a real arena, and
-// nothing else: what Raft would call is called by the test.
+// fixture is a Shard with a real engine and arena. The test plays the role of Raft.
 type rig struct {
 	t      testing.TB
 	fs     *memfs.FS
 	limits writerLimits
-	bytes  uint64 // of the arena
+	bytes  uint64 // arena size
 	shards uint32
 
 	eng    *engine.Engine
@@ -75,7 +74,7 @@ func (r *rig) close() {
 	require.NoError(r.t, r.arena.Close())
 }
 
-// crash loses what was not synced and starts again.
+// crash discards unsynced data and reopens the shard.
 func (r *rig) crash() {
 	left := r.fs.CrashClone(vfs.CrashCloneCfg{})
 	r.close()
@@ -97,7 +96,7 @@ func (r *rig) apply(entries ...raft.Entry) []any {
 	return results
 }
 
-// one applies a single command at the next index.
+// applyOne applies a single command at the next index.
 func (r *rig) one(cmd *kvdv1.Command) any {
 	return r.apply(command(r.t, r.shard.AppliedIndex()+1, cmd))[0]
 }
@@ -116,8 +115,7 @@ func (r *rig) memory(namespace uint32) layout.Memory {
 	}
 }
 
-// lookup finds a key the way a client does: from the address of the table, through
-// registered memory alone.
+// lookup finds a key as a client does, using only registered memory.
 func (r *rig) lookup(namespace uint32, key []byte) (layout.Object, layout.AnswerKind) {
 	sp := r.shard.Space(namespace)
 	if sp == nil {
@@ -138,7 +136,7 @@ func (r *rig) lookup(namespace uint32, key []byte) (layout.Object, layout.Answer
 	return o, answer.Kind
 }
 
-// items is everything that a snapshot of the shard would carry.
+// items returns the contents of a snapshot of the shard.
 func (r *rig) items() []string {
 	s, err := r.eng.Group(1).OpenSnapshot()
 	require.NoError(r.t, err)
@@ -151,7 +149,7 @@ func (r *rig) items() []string {
 	return all
 }
 
-// send installs this rig's state on another, as a snapshot stream would.
+// send installs a snapshot of r on to.
 func (r *rig) send(to *rig) {
 	said, name := r.stage(to)
 	st, err := to.shard.InstallSnapshot(said, name)
@@ -159,7 +157,7 @@ func (r *rig) send(to *rig) {
 	require.Equal(r.t, said.GetIndex(), st.Index)
 }
 
-// stage sends this rig's state to another, which does not install it yet.
+// stage stages a snapshot of r on to without installing it.
 func (r *rig) stage(to *rig) (said *raftpb.SnapshotMetadata, name []byte) {
 	s, err := r.eng.Group(1).OpenSnapshot()
 	require.NoError(r.t, err)

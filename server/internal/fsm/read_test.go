@@ -19,20 +19,19 @@ const tinyArena = 256 << 10 // bytes
 
 func bigValue(i int) string { return strings.Repeat(string(rune('a'+i%26)), 4000) + fmt.Sprint(i) }
 
-// crowded is a shard with several times as many values as its memory holds.
+// overfilled returns a shard with several times more data than its arena can hold.
 func crowded(t testing.TB, keys int, expiry int64) *rig {
 	r := newRig(t, smallLimits, tinyArena)
 	for i := range keys {
 		op := put(1, fmt.Sprint("key", i), bigValue(i))
 		op.ExpiresUnixMs = expiry
 		res := r.one(putCommand(1, op)).(WriteResult)
-		require.Equal(t, applied, res.Outcome, "a write never fails for lack of room")
+		require.Equal(t, applied, res.Outcome, "a full arena must not fail a write")
 	}
 	return r
 }
 
-// What does not fit is in the engine, and the memory owns up to it: it never says
-// absent. A key that was asked for comes back, and says where it is.
+// The arena reports an evicted key as incomplete, never as absent, and Readmit restores it.
 func TestNonResidentKeys(t *testing.T) {
 	const keys = 200
 	r := crowded(t, keys, 0)
@@ -70,14 +69,14 @@ func TestNonResidentKeys(t *testing.T) {
 	_, resident, err := r.shard.Readmit(1, []byte("never"))
 	require.NoError(t, err)
 	require.False(t, resident)
-	// A shard opened from a state that is larger than the memory.
+	// The same holds after loading a state that is larger than the arena.
 	require.NoError(t, r.eng.Flush())
 	r.crash()
 	check()
 	require.Greater(t, missing, keys/2)
 }
 
-// Expiry and deletion reach what is not resident.
+// Expiry and deletion also remove keys that are not in the arena.
 func TestNonResidentKeysEnd(t *testing.T) {
 	const keys = 120
 	r := crowded(t, keys, 50)
@@ -102,12 +101,12 @@ func TestNonResidentKeysEnd(t *testing.T) {
 	require.NoError(t, err)
 	require.Zero(t, meta.Keys)
 	require.NoError(t, r.shard.Store.ScanAux(auxExpiry, nil, nil, func(k, _ []byte) (bool, error) {
-		t.Errorf("expiry %x is left", k)
+		t.Errorf("expiry record %x was not deleted", k)
 		return true, nil
 	}))
 }
 
-// Bringing values back while newer ones are written never shows an older one again.
+// Readmitting values concurrently with writes never publishes a stale version.
 func TestTakeBackOvertakesNothing(t *testing.T) {
 	const keys = 100
 	r := crowded(t, keys, 0)
@@ -130,7 +129,7 @@ func TestTakeBackOvertakesNothing(t *testing.T) {
 					took.Add(1)
 				}
 				if resident && loc.Version < v.Version {
-					return fmt.Errorf("%s was at version %d and is shown at %d", key, v.Version, loc.Version)
+					return fmt.Errorf("%s: read version %d, but the arena has %d", key, v.Version, loc.Version)
 				}
 			}
 			return nil

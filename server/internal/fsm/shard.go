@@ -13,18 +13,18 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Kinds of the engine's auxiliary keys.
+// Kinds of auxiliary records that a shard stores in the engine.
 const (
 	auxExpiry = 'x' // expiry | namespace | key -> version
-	auxWriter = 'w' // writer -> last use
+	auxWriter = 'w' // writer -> last use | acknowledged sequence | owner
 	auxResult = 'r' // writer | sequence -> result
 )
 
-// WriteResult is what a write did; it is replicated state while its writer may retry.
+// WriteResult is the result of a put or delete. Outcome and Version are the same on all replicas.
 type WriteResult struct {
 	Outcome kvdv1.WriteOutcome
 	Version uint64
-	// Location of the new object on this node; not replicated.
+	// Location is the new object's position in this node's arena. It is valid if Resident is true.
 	Location arena.Location
 	Resident bool
 }
@@ -89,10 +89,10 @@ func (s *Shard) FreeMemory() {
 // Spaces returns the shard's arena indexes by namespace. The caller must not modify the map.
 func (s *Shard) Spaces() map[uint32]*arena.Shard { return *s.spaces.Load() }
 
-// Space returns the namespace's part of this shard; nil where it has none.
+// Space returns the shard's arena index for a namespace, or nil if it has none.
 func (s *Shard) Space(namespace uint32) *arena.Shard { return s.Spaces()[namespace] }
 
-// openSpace makes it where it has none. Under applyMu.
+// openSpace is like Space but creates a missing index. The caller must hold applyMu.
 func (s *Shard) openSpace(namespace uint32) *arena.Shard {
 	if sp := s.Space(namespace); sp != nil {
 		return sp
@@ -106,8 +106,7 @@ func (s *Shard) openSpace(namespace uint32) *arena.Shard {
 	return sp
 }
 
-// Load implements content: everything in the engine is shown at once, in place of
-// whatever was shown.
+// Load implements Applier. It replaces the shard's arena contents with the state in the engine.
 func (s *Shard) Load(engine.Meta) (err error) {
 	loads := map[uint32]*arena.Load{}
 	defer func() {
@@ -117,7 +116,7 @@ func (s *Shard) Load(engine.Meta) (err error) {
 			}
 		}
 	}()
-	// What was shown and is not in the new state must go too.
+	// Reload every existing namespace, so that one missing from the new state is emptied.
 	for id, sp := range s.Spaces() {
 		loads[id] = sp.StartLoad()
 	}
@@ -143,7 +142,7 @@ func (s *Shard) Load(engine.Meta) (err error) {
 	return nil
 }
 
-// Validate implements content: a peer may send anything.
+// Validate implements Applier.
 func (s *Shard) Validate(it engine.Item) error {
 	switch it.Aux {
 	case 0:
@@ -154,7 +153,7 @@ func (s *Shard) Validate(it engine.Item) error {
 	return nil
 }
 
-// checkKey refuses a key that no client can have written to this shard.
+// checkKey returns engine.ErrCorrupt if key has an invalid length or belongs to another shard.
 func (s *Shard) checkKey(key []byte) error {
 	if len(key) == 0 || len(key) > layout.MaxKeySize {
 		return fmt.Errorf("%w: shard %d has a key of %d bytes, want 1 to %d", engine.ErrCorrupt, s.Number, len(key), layout.MaxKeySize)
@@ -184,18 +183,17 @@ func (s *Shard) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) 
 	case *kvdv1.Command_Expire:
 		return nil, s.expire(b, op.Expire)
 	default:
-		return nil, fmt.Errorf("%w: a command that this version does not know (%T): all nodes of a shard need a version that knows it", engine.ErrCorrupt, op)
+		return nil, fmt.Errorf("%w: unknown shard command %T; upgrade kvd on this node", engine.ErrCorrupt, op)
 	}
 }
 
-// stamped is a write that may be repeated.
+// stamped is a write that may carry a writer ID and sequence number.
 type stamped interface {
 	GetWriter() *kvdv1.WriterStamp
 	GetOwner() string
 }
 
-// once applies a stamped write if it was not applied before, and else repeats its
-// result.
+// once calls write unless op is a retry, in which case it returns the original result.
 func (s *Shard) once(b *engine.Batch, now int64, op stamped, write func() (WriteResult, error)) (any, error) {
 	w := op.GetWriter()
 	if w.GetWriterId() == 0 {
@@ -211,15 +209,14 @@ func (s *Shard) once(b *engine.Batch, now int64, op stamped, write func() (Write
 	return r, s.writers.record(b, w, now, r)
 }
 
-// present is the key's value unless it is past its expiry. What is expired by the
-// entry's own time is absent, on every replica alike, whether or not the expiry was
-// carried out yet.
+// currentValue reads key. A stored value is live unless it has expired at now. Because now comes
+// from the log entry, all replicas agree even before the value is removed.
 func present(b *engine.Batch, namespace uint32, key []byte, now int64) (old engine.Value, stored, live bool, err error) {
 	old, stored, err = b.Get(namespace, key)
 	return old, stored, stored && (old.Expiry == 0 || old.Expiry > now), err
 }
 
-// conflicts tells whether the precondition fails for what is there.
+// conflicts reports whether the current value violates the precondition.
 func conflicts(p *kvdv1.Precondition, old engine.Value, live bool) bool {
 	switch {
 	case p.GetIfAbsent():
@@ -246,7 +243,7 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 		if string(old.Data) != string(op.GetValue()) {
 			return conflict, nil
 		}
-		// The same content again is a success that changes nothing.
+		// Rewriting an immutable key with the same value is a successful no-op.
 		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: old.Version}, nil
 	}
 	if stored {
@@ -286,7 +283,7 @@ func (s *Shard) delete(b *engine.Batch, index uint64, now int64, op *kvdv1.Delet
 		}
 		return r, nil
 	case !live:
-		// What is stored and past its expiry is left to the expiry.
+		// If an expired value is still stored, a later ExpireOp removes it.
 		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND}, nil
 	case op.GetImmutable():
 		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT, Version: old.Version}, nil
@@ -315,7 +312,7 @@ func (s *Shard) expire(b *engine.Batch, op *kvdv1.ExpireOp) error {
 		if err != nil {
 			return err
 		}
-		// Only a key that is stored can match, and what is stored was checked.
+		// No checkKey is needed: only stored keys match, and those were validated when written.
 		same := old.Version == k.GetVersion() || chaos.Broken(chaos.ExpiryUnfenced)
 		if !stored || !same || old.Expiry == 0 {
 			continue
@@ -349,14 +346,14 @@ func (s *Shard) Readmit(namespace uint32, key []byte) (loc arena.Location, resid
 	return loc, resident, nil
 }
 
-// expiryKey sorts by time.
+// expiryKey encodes a key of the expiry index, which is ordered by expiry time.
 func expiryKey(expiry int64, namespace uint32, key []byte) []byte {
 	b := binary.BigEndian.AppendUint64(make([]byte, 0, 12+len(key)), uint64(expiry))
 	b = binary.BigEndian.AppendUint32(b, namespace)
 	return append(b, key...)
 }
 
-var errExpiryKey = errors.New("server: malformed expiry key")
+var errExpiryKey = errors.New("malformed expiry key")
 
 func parseExpiryKey(b []byte) (expiry int64, namespace uint32, key []byte, err error) {
 	if len(b) < 13 {

@@ -25,7 +25,7 @@ const (
 	gone     = kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED
 )
 
-// twin says, as plainly as possible, what a log means.
+// model is a simple reference implementation of Shard.
 type twin struct {
 	values  map[string]twinValue // by namespace/key
 	writers map[uint64]*twinWriter
@@ -169,7 +169,7 @@ func (t *twin) delete(index uint64, now int64, op *kvdv1.DeleteOp) twinResult {
 	return twinResult{applied, index}
 }
 
-// comparable takes from a result what all replicas have alike.
+// replicatedPart strips the node-local fields from a result.
 func comparable(r any) any {
 	if w, ok := r.(WriteResult); ok {
 		return twinResult{w.Outcome, w.Version}
@@ -177,7 +177,7 @@ func comparable(r any) any {
 	return r
 }
 
-// storyteller makes up a log.
+// generator produces a random log.
 type storyteller struct {
 	*rand.Rand
 	now     int64
@@ -198,7 +198,7 @@ func newStoryteller(seed uint64, l writerLimits) *storyteller {
 	return s
 }
 
-// Namespace 2 is immutable.
+// pickKey returns a random namespace and key. Namespace 2 is immutable.
 func (s *storyteller) place() (namespace uint32, key []byte) {
 	return uint32(1 + s.IntN(2)), s.keys[s.IntN(keyCount)]
 }
@@ -224,10 +224,10 @@ func (s *storyteller) stamp() *kvdv1.WriterStamp {
 	return &kvdv1.WriterStamp{WriterId: id, Sequence: seq, AckedBelow: s.Uint64N(seq + 2)}
 }
 
-// next makes a command and tells the twin.
+// next returns a random command and the result of applying it to the model.
 func (s *storyteller) next() (*kvdv1.Command, any) {
 	s.index++
-	s.now += s.Int64N(120) - 20 // leaders' clocks go back at times
+	s.now += s.Int64N(120) - 20 // leader clocks sometimes go backward
 	c := s.make()
 	return c, s.twin.apply(s.index, c)
 }
@@ -266,7 +266,7 @@ func (s *storyteller) make() *kvdv1.Command {
 		}
 		return c
 	case x < 80 && len(s.stamped) > 0:
-		return s.stamped[max(0, len(s.stamped)-1-s.IntN(8))] // a retry, word for word
+		return s.stamped[max(0, len(s.stamped)-1-s.IntN(8))] // an exact retry
 	case x < 88:
 		s.writers = append(s.writers, s.index)
 		if s.IntN(5) == 0 {
@@ -287,7 +287,7 @@ func (s *storyteller) make() *kvdv1.Command {
 	return expireCommand(s.now, op)
 }
 
-// agree compares engine and registered memory with the twin.
+// requireModel checks that the engine and the arena match the model.
 func (r *rig) agree(s *storyteller) {
 	r.t.Helper()
 	require.Equal(r.t, s.index, r.shard.AppliedIndex())
@@ -321,8 +321,8 @@ func (r *rig) agree(s *storyteller) {
 	r.agreeAux(s, expiries)
 }
 
-// agreeAux: the expiry index names exactly what expires, and writers are remembered as
-// the twin has them, in memory and on disk.
+// requireModelAux checks the expiry index and the writers, in memory and on disk, against the
+// model.
 func (r *rig) agreeAux(s *storyteller, expiries int) {
 	r.t.Helper()
 	require.NoError(r.t, r.shard.Store.ScanAux(auxExpiry, nil, nil, func(k, v []byte) (bool, error) {
@@ -352,9 +352,8 @@ func (r *rig) agreeAux(s *storyteller, expiries int) {
 
 var smallLimits = writerLimits{writers: 4, results: 3}
 
-// A random log means the same to the shard and to the twin: results, engine, memory.
-// Entries come in batches of any size, and again after crashes that lose what was
-// not flushed. Another replica with other batches ends with the same bytes.
+// TestShardMatchesModel applies a random log in random batches, with crashes and replays. Replicas
+// that use different batches or install a snapshot must reach byte-identical state.
 func TestContentAgreesWithTwin(t *testing.T) {
 	seeds, entries := 4, 500
 	if testing.Short() {
@@ -396,7 +395,7 @@ func agreesWithTwin(t *testing.T, seed uint64, entries int) {
 			require.NoError(t, r.eng.Flush())
 		case 1:
 			r.crash()
-			// The log starts at or below what survived.
+			// Replay from at or before the recovered index.
 			replay(r, s.IntN(int(r.shard.AppliedIndex())))
 			r.agree(s)
 		}
@@ -423,14 +422,13 @@ func agreesWithTwin(t *testing.T, seed uint64, entries int) {
 	third.agree(s)
 	for namespace := range uint32(4) {
 		_, found := third.lookup(namespace, []byte("only here"))
-		require.NotEqual(t, layout.AnswerFound, found, "what was there before is gone")
+		require.NotEqual(t, layout.AnswerFound, found, "the snapshot must replace existing keys")
 	}
 	c, want := s.next()
-	require.Equal(t, want, comparable(third.one(c)), "writers came with the snapshot")
+	require.Equal(t, want, comparable(third.one(c)), "the snapshot must include writers")
 	third.agree(s)
 }
 
-// Entries at or below the applied index are left out, whatever they say.
 func TestAppliedEntriesAreSkipped(t *testing.T) {
 	r := newRig(t, smallLimits, 16<<20)
 	r.apply(command(t, 2, putCommand(1, put(1, "a", "first"))), command(t, 3, putCommand(1, put(1, "b", "x"))))
@@ -447,7 +445,7 @@ func TestAppliedEntriesAreSkipped(t *testing.T) {
 	require.EqualValues(t, 4, r.shard.AppliedIndex())
 }
 
-// What no client can have written is an error, not a panic, and changes nothing.
+// Invalid entries and snapshot items return an error and leave the state unchanged.
 func TestForeignEntriesAndItems(t *testing.T) {
 	r := newRig(t, smallLimits, 16<<20)
 	r.shards = 4 // this is shard 1 of 4
@@ -465,8 +463,8 @@ func TestForeignEntriesAndItems(t *testing.T) {
 	r.one(putCommand(1, put(1, string(mine), "v")))
 	before := r.items()
 	for what, c := range map[string]*kvdv1.Command{
-		"put of another shard":    putCommand(1, put(1, string(foreign), "v")),
-		"delete of another shard": deleteCommand(1, &kvdv1.DeleteOp{NamespaceId: 1, Key: foreign}),
+		"put to wrong shard":      putCommand(1, put(1, string(foreign), "v")),
+		"delete from wrong shard": deleteCommand(1, &kvdv1.DeleteOp{NamespaceId: 1, Key: foreign}),
 		"put without a key":       putCommand(1, put(1, "", "v")),
 		"long key":                putCommand(1, put(1, strings.Repeat("k", layout.MaxKeySize+1), "v")),
 		"no operation":            {LeaderUnixMs: 1},
@@ -477,7 +475,7 @@ func TestForeignEntriesAndItems(t *testing.T) {
 	}
 	_, err := r.shard.Apply([]raft.Entry{{Index: 3, Term: 1, Data: []byte{0xff}}}, 3, 1)
 	require.ErrorIs(t, err, engine.ErrCorrupt)
-	// Naming a foreign key in an expiry is without effect.
+	// Expiring a key that belongs to another shard is a no-op.
 	require.Nil(t, r.one(expireCommand(1, &kvdv1.ExpireOp{Keys: []*kvdv1.ExpireOp_Key{{NamespaceId: 1, Key: foreign, Version: 1}, {}}})))
 	require.Equal(t, before[1:], r.items()[1:])
 
@@ -493,7 +491,7 @@ func TestForeignEntriesAndItems(t *testing.T) {
 	require.NoError(t, r.shard.Validate(engine.Item{Aux: auxWriter, Key: make([]byte, 8), Value: make([]byte, 16)}))
 }
 
-// A writer that uses the largest sequences leaves nothing behind when it is forgotten.
+// Removing a writer deletes all its records, including those with the largest sequence numbers.
 func TestForgottenWriterLeavesNothing(t *testing.T) {
 	r := newRig(t, smallLimits, 16<<20)
 	id := r.one(openWriterCommand(10)).(uint64)
@@ -505,13 +503,13 @@ func TestForgottenWriterLeavesNothing(t *testing.T) {
 	r.one(expireCommand(20, &kvdv1.ExpireOp{Writers: []uint64{id, 999}, WritersIdleSinceUnixMs: 10}))
 	for _, kind := range []byte{auxWriter, auxResult} {
 		require.NoError(t, r.shard.Store.ScanAux(kind, nil, nil, func(k, _ []byte) (bool, error) {
-			t.Errorf("%c record %x is left", kind, k)
+			t.Errorf("%c record %x was not deleted", kind, k)
 			return true, nil
 		}))
 	}
 }
 
-// Keys of the expiry index sort by time, whatever the rest is.
+// Expiry keys round-trip and sort by time.
 func FuzzExpiryKey(f *testing.F) {
 	f.Add(int64(1), uint32(1), []byte("a"), int64(2), uint32(0), []byte(""))
 	f.Add(int64(math.MaxInt64), uint32(math.MaxUint32), []byte{0xff}, int64(0), uint32(7), []byte("abc"))

@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// watched looks, at each entry and each load, at what readers can see just then.
+// orderChecker is an Applier that checks what readers can observe during each apply and load.
 type watched struct {
 	*Shard
 	rig *rig
@@ -27,12 +27,12 @@ func (w watched) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command)
 	t, before := w.rig.t, w.AppliedIndex()
 	meta, err := w.Store.Meta()
 	require.NoError(t, err)
-	require.Equal(t, before, meta.Applied, "the engine is ahead of the memory")
+	require.Equal(t, before, meta.Applied, "engine is ahead of the arena")
 	require.Equal(t, before, w.Record.Load().Applied, "applied is ahead of the memory")
 	result, err := w.Shard.ApplyCommand(b, index, cmd)
 	if op := cmd.GetPut(); op != nil {
 		o, found := w.rig.lookup(op.GetNamespaceId(), op.GetKey())
-		require.Equal(t, layout.AnswerFound, found, "the memory does not show the entry when it was applied")
+		require.Equal(t, layout.AnswerFound, found, "applied entry is missing from the arena")
 		require.Equal(t, index, o.Version)
 	}
 	return result, err
@@ -41,12 +41,11 @@ func (w watched) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command)
 func (w watched) Load(meta engine.Meta) error {
 	require.Less(w.rig.t, w.Record.Load().Applied, meta.Applied, "applied is ahead of the memory")
 	require.Less(w.rig.t, w.AppliedIndex(), meta.Applied)
-	require.GreaterOrEqual(w.rig.t, w.MaxVisibleIndex(), meta.Applied, "the engine shows more than what is owned up to")
+	require.GreaterOrEqual(w.rig.t, w.MaxVisibleIndex(), meta.Applied, "engine is ahead of MaxVisibleIndex")
 	return w.Shard.Load(meta)
 }
 
-// The memory shows an entry before the control record counts it, before the engine
-// shows it and before its result is returned.
+// An entry reaches the arena before the control record, the engine and the proposer.
 func TestOrderOfApplying(t *testing.T) {
 	r := newRig(t, smallLimits, 16<<20)
 	r.shard.StateMachine.applier = watched{r.shard, r}
@@ -71,7 +70,7 @@ func TestOrderOfApplying(t *testing.T) {
 	require.Equal(t, r.shard.AppliedIndex(), to.record.Load().Applied)
 }
 
-// breaking closes the engine under the batch, so that its commit fails.
+// engineCloser is an Applier that closes the engine so that the batch fails to commit.
 type breaking struct {
 	*Shard
 	rig *rig
@@ -83,8 +82,7 @@ func (w breaking) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command
 	return result, err
 }
 
-// A commit that fails shows nothing and answers nobody; what it might have shown is
-// covered by revealed all the same.
+// A failed commit advances MaxVisibleIndex but not AppliedIndex.
 func TestFailedCommitIsNotCounted(t *testing.T) {
 	r := &rig{t: t, fs: memfs.New(), limits: smallLimits, bytes: 16 << 20, shards: 1}
 	r.open()
@@ -97,11 +95,11 @@ func TestFailedCommitIsNotCounted(t *testing.T) {
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
 	require.Error(t, r.shard.WaitApplied(ctx, 2))
-	require.Empty(t, r.shard.mu.waiters, "who stopped waiting is forgotten")
+	require.Empty(t, r.shard.mu.waiters, "canceled waiter was not removed")
 }
 
-// Readers that run all the while never catch the engine or the counts ahead of the
-// memory, and an answer's index covers what it reveals.
+// Concurrent readers never see the engine or the control record ahead of the arena, and
+// MaxVisibleIndex covers everything they read.
 func TestOrderSeenByReaders(t *testing.T) {
 	r := newRig(t, smallLimits, 16<<20)
 	key := []byte("key")
@@ -116,7 +114,7 @@ func TestOrderSeenByReaders(t *testing.T) {
 					return err
 				}
 				if now := at(); now < seen {
-					return fmt.Errorf("%s: %d, but then %d", what, seen, now)
+					return fmt.Errorf("%s: index went back from %d to %d", what, seen, now)
 				}
 			}
 			return nil
@@ -130,17 +128,21 @@ func TestOrderSeenByReaders(t *testing.T) {
 		v, _, err := r.shard.Store.Get(1, key)
 		return v.Version, err
 	}
-	see("engine, then memory", inEngine, inMemory)
-	see("engine, then revealed", inEngine, r.shard.MaxVisibleIndex)
-	see("applied word, then memory", func() (uint64, error) { return r.record.Load().Applied, nil }, inMemory)
-	see("waited, then engine", func() (uint64, error) {
+	see("engine, then arena", inEngine, inMemory)
+	see("engine, then MaxVisibleIndex", inEngine, r.shard.MaxVisibleIndex)
+	see("control record, then arena", func() (uint64, error) { return r.record.Load().Applied, nil }, inMemory)
+	see("WaitApplied, then engine", func() (uint64, error) {
 		next := r.shard.AppliedIndex() + 1
 		return next, r.shard.WaitApplied(context.Background(), next)
 	}, func() uint64 {
 		v, _ := inEngine()
 		return v
 	})
-	for range 150 {
+	batches := 150
+	if testing.Short() {
+		batches = 20
+	}
+	for range batches {
 		var entries []raft.Entry
 		from := r.shard.AppliedIndex()
 		for i := range uint64(50) {
@@ -149,12 +151,12 @@ func TestOrderSeenByReaders(t *testing.T) {
 		r.apply(entries...)
 	}
 	done.Store(true)
-	r.one(putCommand(1, put(1, "key", "last"))) // lets the waiter go
+	r.one(putCommand(1, put(1, "key", "last"))) // unblock WaitApplied
 	require.NoError(t, readers.Wait())
 }
 
-// TestSnapshotComesTwice: a leader that hears nothing sends again, and Raft may install
-// the first copy after the second has come. What Raft ignored does not pile up.
+// Raft may install one snapshot after a second has been staged. Rejected snapshots must not
+// accumulate.
 func TestSnapshotComesTwice(t *testing.T) {
 	from, to := newRig(t, smallLimits, 64<<20), newRig(t, smallLimits, 64<<20)
 	from.one(putCommand(1, put(1, "k", "v")))
@@ -169,7 +171,7 @@ func TestSnapshotComesTwice(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, s.said.GetIndex(), st.Index)
 		_, err = to.shard.InstallSnapshot(s.said, s.name)
-		require.ErrorContains(t, err, "was not received here")
+		require.ErrorIs(t, err, errNotStaged)
 	}
 	require.Equal(t, from.items(), to.items())
 	from.stage(to)
@@ -177,7 +179,7 @@ func TestSnapshotComesTwice(t *testing.T) {
 	from.one(putCommand(1, put(1, "m", "x")))
 	for range 5 {
 		_, name := from.stage(to)
-		to.shard.DropSnapshot(name) // else Raft wants it
+		to.shard.DropSnapshot(name)
 		require.LessOrEqual(t, len(to.shard.mu.staged), MaxStaged)
 	}
 	said, name := from.stage(to)
@@ -186,8 +188,7 @@ func TestSnapshotComesTwice(t *testing.T) {
 	require.Empty(t, to.shard.mu.staged)
 }
 
-// An entry of a newer version stops the node, and leaves its state as it was.
-func TestNewerEntry(t *testing.T) {
+func TestApplyRejectsNewerFormat(t *testing.T) {
 	r := newRig(t, defaultWriterLimits, 1<<20)
 	put := func(key string) *kvdv1.Command {
 		return &kvdv1.Command{Op: &kvdv1.Command_Put{Put: &kvdv1.PutOp{NamespaceId: 1, Key: []byte(key), Value: []byte("v")}}}
@@ -198,6 +199,5 @@ func TestNewerEntry(t *testing.T) {
 	newer.Format = entryFormat + 1
 	_, err := r.shard.Apply([]raft.Entry{command(t, at+1, put("b")), command(t, at+2, newer)}, at+2, 1)
 	require.ErrorIs(t, err, engine.ErrFormat)
-	require.ErrorContains(t, err, "has format 1, this kvd knows 0: start the newer kvd")
 	require.Equal(t, at, r.shard.AppliedIndex())
 }

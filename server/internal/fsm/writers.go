@@ -10,36 +10,35 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// writerLimits bound what is remembered of writers. They are part of the meaning of
-// the log: all replicas must have the same.
+// writerLimits bounds the deduplication state. The limits affect the results of entries, so they
+// must be the same on all replicas.
 type writerLimits struct {
-	writers int // of one shard
-	results int // of one writer, not yet acknowledged
+	writers int // per shard
+	results int // unacknowledged results per writer
 }
 
 var defaultWriterLimits = writerLimits{writers: 16384, results: 1024}
 
-// writers remembers the results of stamped writes, so that a retried write is
-// answered and not applied again. It mirrors auxiliary keys of the engine; it changes
-// by log entries only.
+// writers retains write results so that retries are not applied twice. It mirrors auxiliary records
+// in the engine and changes only when entries are applied.
 type writers struct {
 	limits writerLimits
 	mu     struct {
-		sync.Mutex // applying writes, looking for idle ones reads
+		sync.Mutex // idle runs concurrently with apply
 		byID       map[uint64]*writer
 	}
 }
 
 type writer struct {
-	lastUse    int64 // leader's Unix milliseconds of the last entry
+	lastUse    int64 // leader's timestamp of the latest entry, in Unix milliseconds
 	ackedBelow uint64
 	results    map[uint64]WriteResult
-	// owner is the id of the token that opened it, or "": ids are easily guessed, and who
-	// wrote under another's could have that one's next write taken for done.
+	// owner is the ID of the token that opened the writer, if any. Writer IDs are guessable;
+	// without this check, one client could make another's next write look like a duplicate.
 	owner string
 }
 
-// maxOwner is the length of a token's id.
+// maxOwner is the length of a token ID.
 const maxOwner = 16
 
 func newWriters(l writerLimits) *writers {
@@ -92,21 +91,21 @@ func (w *writers) load(g *engine.Group) error {
 	return nil
 }
 
-// checkWriterRecord is for what a peer sent.
+// checkWriterRecord validates the size of a writer or result record in a snapshot.
 func checkWriterRecord(it engine.Item) error {
 	key, value, more := 8, 16, maxOwner
 	if it.Aux == auxResult {
 		key, value, more = 16, 12, 0
 	}
 	if len(it.Key) != key || len(it.Value) < value || len(it.Value) > value+more {
-		return fmt.Errorf("%w: writer record %q of %d and %d bytes, want %d and %d to %d", engine.ErrCorrupt, it.Aux, len(it.Key), len(it.Value), key, value, value+more)
+		return fmt.Errorf("%w: writer record %q has key size %d and value size %d, want %d and %d to %d", engine.ErrCorrupt, it.Aux, len(it.Key), len(it.Value), key, value, value+more)
 	}
 	return nil
 }
 
-// lookup returns the result that a retried write already has. An unknown writer, or a
-// sequence that was acknowledged and forgotten, can not be told from one that was
-// applied: its result says that the writer is gone. So does that of another's writer.
+// lookup returns a result and true if the write must not be applied. A retry gets its original
+// result. If the writer is unknown or has another owner, or the result has been discarded, a
+// duplicate cannot be ruled out and the outcome is WRITER_EXPIRED.
 func (w *writers) lookup(s *kvdv1.WriterStamp, owner string) (WriteResult, bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -148,12 +147,12 @@ func (w *writers) save(b *engine.Batch, id uint64, wr *writer) error {
 	return b.PutAux(auxWriter, writerKey(id), append(v, wr.owner...))
 }
 
-// record remembers a result and forgets what the writer has acknowledged.
+// record stores a result and discards those that the writer has acknowledged.
 func (w *writers) record(b *engine.Batch, s *kvdv1.WriterStamp, now int64, r WriteResult) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	id, wr := s.GetWriterId(), w.mu.byID[s.GetWriterId()]
-	r.Resident = false // a place in memory is not for later
+	r.Resident = false // the location may be stale by the time of a retry
 	wr.results[s.GetSequence()] = r
 	v := binary.BigEndian.AppendUint32(nil, uint32(r.Outcome))
 	if err := b.PutAux(auxResult, resultKey(id, s.GetSequence()), binary.BigEndian.AppendUint64(v, r.Version)); err != nil {
@@ -161,7 +160,7 @@ func (w *writers) record(b *engine.Batch, s *kvdv1.WriterStamp, now int64, r Wri
 	}
 	below := max(wr.ackedBelow, min(s.GetAckedBelow(), s.GetSequence()))
 	for len(wr.results) > w.limits.results {
-		// A writer that never acknowledges keeps its newest results only.
+		// Over the limit, treat the oldest result as acknowledged.
 		oldest := s.GetSequence()
 		for seq := range wr.results {
 			oldest = min(oldest, seq)
@@ -190,7 +189,7 @@ func (w *writers) dropBelowLocked(b *engine.Batch, id uint64, wr *writer, below 
 	return nil
 }
 
-// expire forgets the named writers unless they were used after idleSince.
+// expire removes the given writers unless they were used after idleSince.
 func (w *writers) expire(b *engine.Batch, ids []uint64, idleSince int64) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -214,7 +213,7 @@ func (w *writers) forgetLocked(b *engine.Batch, id uint64) error {
 	return b.DeleteAux(auxWriter, writerKey(id))
 }
 
-// idle lists up to limit writers that were not used since.
+// idle returns up to limit writers that have not been used after the given time.
 func (w *writers) idle(since int64, limit int) []uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
