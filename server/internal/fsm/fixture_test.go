@@ -19,10 +19,10 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-const rigSeed = 0x5eed
+const hashSeed = 0x5eed
 
 // fixture is a Shard with a real engine and arena. The test plays the role of Raft.
-type rig struct {
+type fixture struct {
 	t      testing.TB
 	fs     *memfs.FS
 	limits writerLimits
@@ -35,18 +35,18 @@ type rig struct {
 	shard  *Shard
 }
 
-func newRig(t testing.TB, limits writerLimits, arenaBytes uint64) *rig {
-	r := &rig{t: t, fs: memfs.New(), limits: limits, bytes: arenaBytes, shards: 1}
+func newFixture(t testing.TB, limits writerLimits, arenaBytes uint64) *fixture {
+	r := &fixture{t: t, fs: memfs.New(), limits: limits, bytes: arenaBytes, shards: 1}
 	r.open()
 	t.Cleanup(r.close)
 	return r
 }
 
-func (r *rig) open() {
+func (r *fixture) open() {
 	var err error
 	r.eng, err = engine.Open(engine.Config{Dir: "data", FS: r.fs, CacheBytes: 1 << 20})
 	require.NoError(r.t, err)
-	r.arena, err = arena.New(arena.Config{HashSeed: rigSeed, BootID: 7, Shards: r.shards, Slots: 8, LimitBytes: r.bytes, ReuseDelay: time.Nanosecond})
+	r.arena, err = arena.New(arena.Config{HashSeed: hashSeed, BootID: 7, Shards: r.shards, Slots: 8, LimitBytes: r.bytes, ReuseDelay: time.Nanosecond})
 	require.NoError(r.t, err)
 	r.record, err = r.arena.NewRecord(1, 1, 1)
 	require.NoError(r.t, err)
@@ -60,7 +60,7 @@ func (r *rig) open() {
 		require.NoError(r.t, r.eng.Flush())
 	}
 	r.shard = NewShard(ShardConfig{
-		Number: 1, HashSeed: rigSeed, NumShards: r.shards, Store: g, Arena: r.arena, Record: r.record,
+		Number: 1, HashSeed: hashSeed, NumShards: r.shards, Store: g, Arena: r.arena, Record: r.record,
 	})
 	r.shard.writers.limits = r.limits
 	st, err := r.shard.Open()
@@ -68,14 +68,14 @@ func (r *rig) open() {
 	require.Equal(r.t, st.Index, r.shard.AppliedIndex())
 }
 
-func (r *rig) close() {
+func (r *fixture) close() {
 	require.NoError(r.t, r.shard.Close())
 	require.NoError(r.t, r.eng.Close())
 	require.NoError(r.t, r.arena.Close())
 }
 
 // crash discards unsynced data and reopens the shard.
-func (r *rig) crash() {
+func (r *fixture) crash() {
 	left := r.fs.CrashClone(vfs.CrashCloneCfg{})
 	r.close()
 	r.fs = left
@@ -89,7 +89,7 @@ func command(t testing.TB, index uint64, cmd *kvdv1.Command) raft.Entry {
 	return raft.Entry{Index: index, Term: 1, Data: data}
 }
 
-func (r *rig) apply(entries ...raft.Entry) []any {
+func (r *fixture) apply(entries ...raft.Entry) []any {
 	results, err := r.shard.Apply(entries, entries[len(entries)-1].Index, 1)
 	require.NoError(r.t, err)
 	require.Len(r.t, results, len(entries))
@@ -97,17 +97,17 @@ func (r *rig) apply(entries ...raft.Entry) []any {
 }
 
 // applyOne applies a single command at the next index.
-func (r *rig) one(cmd *kvdv1.Command) any {
+func (r *fixture) applyOne(cmd *kvdv1.Command) any {
 	return r.apply(command(r.t, r.shard.AppliedIndex()+1, cmd))[0]
 }
 
-func (r *rig) memory(namespace uint32) layout.Memory {
-	chunks := map[rdma.RegionID]*rdma.Memory{}
+func (r *fixture) memory(namespace uint32) layout.Memory {
+	regions := map[rdma.RegionID]*rdma.Memory{}
 	if n := r.arena.Namespace(namespace); n != nil {
-		chunks = n.Regions()
+		regions = n.Regions()
 	}
-	return func(chunk uint32, offset, length uint64) []byte {
-		m := chunks[rdma.RegionID(chunk)]
+	return func(region uint32, offset, length uint64) []byte {
+		m := regions[rdma.RegionID(region)]
 		if m == nil || offset+length > m.Size() {
 			return nil
 		}
@@ -116,7 +116,7 @@ func (r *rig) memory(namespace uint32) layout.Memory {
 }
 
 // lookup finds a key as a client does, using only registered memory.
-func (r *rig) lookup(namespace uint32, key []byte) (layout.Object, layout.AnswerKind) {
+func (r *fixture) lookup(namespace uint32, key []byte) (layout.Object, layout.AnswerKind) {
 	sp := r.shard.Space(namespace)
 	if sp == nil {
 		return layout.Object{}, layout.AnswerAbsent
@@ -125,11 +125,11 @@ func (r *rig) lookup(namespace uint32, key []byte) (layout.Object, layout.Answer
 	if !ok {
 		return layout.Object{}, layout.AnswerAbsent
 	}
-	answer := layout.DecodeAnswer(layout.AnswerQuery(r.memory(namespace), layout.AppendQuery(nil, table, rigSeed, key), nil))
+	answer := layout.DecodeAnswer(layout.AnswerQuery(r.memory(namespace), layout.AppendQuery(nil, table, hashSeed, key), nil))
 	if answer.Kind != layout.AnswerFound {
 		return layout.Object{}, answer.Kind
 	}
-	o, verdict := layout.DecodeObject(answer.Object, rigSeed, answer.Place)
+	o, verdict := layout.DecodeObject(answer.Object, hashSeed, answer.Place)
 	require.Equal(r.t, layout.Valid, verdict)
 	require.Equal(r.t, layout.StateLive, o.State)
 	require.Equal(r.t, string(key), string(o.Key))
@@ -137,7 +137,7 @@ func (r *rig) lookup(namespace uint32, key []byte) (layout.Object, layout.Answer
 }
 
 // items returns the contents of a snapshot of the shard.
-func (r *rig) items() []string {
+func (r *fixture) items() []string {
 	s, err := r.eng.Group(1).OpenSnapshot()
 	require.NoError(r.t, err)
 	defer func() { require.NoError(r.t, s.Close()) }()
@@ -150,15 +150,15 @@ func (r *rig) items() []string {
 }
 
 // send installs a snapshot of r on to.
-func (r *rig) send(to *rig) {
-	said, name := r.stage(to)
-	st, err := to.shard.InstallSnapshot(said, name)
+func (r *fixture) send(to *fixture) {
+	md, name := r.stage(to)
+	st, err := to.shard.InstallSnapshot(md, name)
 	require.NoError(r.t, err)
-	require.Equal(r.t, said.GetIndex(), st.Index)
+	require.Equal(r.t, md.GetIndex(), st.Index)
 }
 
 // stage stages a snapshot of r on to without installing it.
-func (r *rig) stage(to *rig) (said *raftpb.SnapshotMetadata, name []byte) {
+func (r *fixture) stage(to *fixture) (md *raftpb.SnapshotMetadata, name []byte) {
 	s, err := r.eng.Group(1).OpenSnapshot()
 	require.NoError(r.t, err)
 	staging, err := to.eng.NewStaging(1)
@@ -170,11 +170,11 @@ func (r *rig) stage(to *rig) (said *raftpb.SnapshotMetadata, name []byte) {
 	require.NoError(r.t, staging.Finish())
 	meta := s.Meta()
 	require.NoError(r.t, s.Close())
-	said = &raftpb.SnapshotMetadata{Index: &meta.Applied, Term: &meta.AppliedTerm, ConfState: meta.Conf}
+	md = &raftpb.SnapshotMetadata{Index: &meta.Applied, Term: &meta.AppliedTerm, ConfState: meta.Conf}
 	require.Equal(r.t, meta.Applied, staging.Meta().Applied)
 	name, ok := to.shard.Stage(staging, meta.Applied)
 	require.True(r.t, ok)
-	return said, name
+	return md, name
 }
 
 func put(namespace uint32, key, value string) *kvdv1.PutOp {

@@ -20,12 +20,12 @@ const tinyArena = 256 << 10 // bytes
 func bigValue(i int) string { return strings.Repeat(string(rune('a'+i%26)), 4000) + fmt.Sprint(i) }
 
 // overfilled returns a shard with several times more data than its arena can hold.
-func crowded(t testing.TB, keys int, expiry int64) *rig {
-	r := newRig(t, smallLimits, tinyArena)
+func overfilled(t testing.TB, keys int, expiry int64) *fixture {
+	r := newFixture(t, smallLimits, tinyArena)
 	for i := range keys {
 		op := put(1, fmt.Sprint("key", i), bigValue(i))
 		op.ExpiresUnixMs = expiry
-		res := r.one(putCommand(1, op)).(WriteResult)
+		res := r.applyOne(putCommand(1, op)).(WriteResult)
 		require.Equal(t, applied, res.Outcome, "a full arena must not fail a write")
 	}
 	return r
@@ -34,7 +34,7 @@ func crowded(t testing.TB, keys int, expiry int64) *rig {
 // The arena reports an evicted key as incomplete, never as absent, and Readmit restores it.
 func TestNonResidentKeys(t *testing.T) {
 	const keys = 200
-	r := crowded(t, keys, 0)
+	r := overfilled(t, keys, 0)
 	missing := 0
 	check := func() {
 		missing = 0
@@ -77,16 +77,16 @@ func TestNonResidentKeys(t *testing.T) {
 }
 
 // Expiry and deletion also remove keys that are not in the arena.
-func TestNonResidentKeysEnd(t *testing.T) {
+func TestRemoveNonResidentKeys(t *testing.T) {
 	const keys = 120
-	r := crowded(t, keys, 50)
+	r := overfilled(t, keys, 50)
 	op := &kvdv1.ExpireOp{}
 	for i := range keys / 2 {
 		op.Keys = append(op.Keys, &kvdv1.ExpireOp_Key{NamespaceId: 1, Key: []byte(fmt.Sprint("key", i)), Version: uint64(i + 2)})
 	}
-	r.one(expireCommand(100, op))
+	r.applyOne(expireCommand(100, op))
 	for i := keys / 2; i < keys; i++ {
-		res := r.one(deleteCommand(1, &kvdv1.DeleteOp{NamespaceId: 1, Key: []byte(fmt.Sprint("key", i))})).(WriteResult)
+		res := r.applyOne(deleteCommand(1, &kvdv1.DeleteOp{NamespaceId: 1, Key: []byte(fmt.Sprint("key", i))})).(WriteResult)
 		require.Equal(t, applied, res.Outcome)
 	}
 	for i := range keys {
@@ -107,9 +107,9 @@ func TestNonResidentKeysEnd(t *testing.T) {
 }
 
 // Readmitting values concurrently with writes never publishes a stale version.
-func TestTakeBackOvertakesNothing(t *testing.T) {
+func TestReadmitConcurrentWithWrites(t *testing.T) {
 	const keys = 100
-	r := crowded(t, keys, 0)
+	r := overfilled(t, keys, 0)
 	var done atomic.Bool
 	var took atomic.Int64
 	var g errgroup.Group

@@ -211,7 +211,7 @@ func (s *Shard) once(b *engine.Batch, now int64, op stamped, write func() (Write
 
 // currentValue reads key. A stored value is live unless it has expired at now. Because now comes
 // from the log entry, all replicas agree even before the value is removed.
-func present(b *engine.Batch, namespace uint32, key []byte, now int64) (old engine.Value, stored, live bool, err error) {
+func currentValue(b *engine.Batch, namespace uint32, key []byte, now int64) (old engine.Value, stored, live bool, err error) {
 	old, stored, err = b.Get(namespace, key)
 	return old, stored, stored && (old.Expiry == 0 || old.Expiry > now), err
 }
@@ -228,7 +228,7 @@ func conflicts(p *kvdv1.Precondition, old engine.Value, live bool) bool {
 }
 
 func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (WriteResult, error) {
-	old, stored, live, err := present(b, op.GetNamespaceId(), op.GetKey(), now)
+	old, stored, live, err := currentValue(b, op.GetNamespaceId(), op.GetKey(), now)
 	if err != nil {
 		return WriteResult{}, err
 	}
@@ -271,7 +271,7 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 }
 
 func (s *Shard) delete(b *engine.Batch, index uint64, now int64, op *kvdv1.DeleteOp) (WriteResult, error) {
-	old, stored, live, err := present(b, op.GetNamespaceId(), op.GetKey(), now)
+	old, stored, live, err := currentValue(b, op.GetNamespaceId(), op.GetKey(), now)
 	if err != nil {
 		return WriteResult{}, err
 	}
@@ -292,11 +292,11 @@ func (s *Shard) delete(b *engine.Batch, index uint64, now int64, op *kvdv1.Delet
 	return r, s.remove(b, op.GetNamespaceId(), op.GetKey(), old, stored, layout.StateDeleted)
 }
 
-func (s *Shard) remove(b *engine.Batch, namespace uint32, key []byte, old engine.Value, stored bool, why layout.State) error {
+func (s *Shard) remove(b *engine.Batch, namespace uint32, key []byte, old engine.Value, stored bool, state layout.State) error {
 	if sp := s.openSpace(namespace); chaos.Enabled && chaos.Broken(chaos.EngineAhead) {
-		chaos.Later(s.StateMachine, func() { sp.Delete(key, why) })
+		chaos.Later(s.StateMachine, func() { sp.Delete(key, state) })
 	} else {
-		sp.Delete(key, why)
+		sp.Delete(key, state)
 	}
 	if stored {
 		if err := dropExpiry(b, namespace, key, old.Expiry); err != nil {

@@ -19,52 +19,52 @@ import (
 )
 
 const (
-	applied  = kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED
-	conflict = kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT
-	notFound = kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND
-	gone     = kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED
+	applied       = kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED
+	conflict      = kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT
+	notFound      = kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND
+	writerExpired = kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED
 )
 
 // model is a simple reference implementation of Shard.
-type twin struct {
-	values  map[string]twinValue // by namespace/key
-	writers map[uint64]*twinWriter
+type model struct {
+	values  map[string]modelValue // by namespace/key
+	writers map[uint64]*modelWriter
 	limits  writerLimits
 }
 
-type twinValue struct {
+type modelValue struct {
 	data      string
 	version   uint64
 	expiry    int64
 	immutable bool
 }
 
-type twinWriter struct {
+type modelWriter struct {
 	lastUse int64
 	acked   uint64
-	results map[uint64]twinResult
+	results map[uint64]modelResult
 }
 
-type twinResult struct {
+type modelResult struct {
 	outcome kvdv1.WriteOutcome
 	version uint64
 }
 
-func newTwin(l writerLimits) *twin {
-	return &twin{values: map[string]twinValue{}, writers: map[uint64]*twinWriter{}, limits: l}
+func newModel(l writerLimits) *model {
+	return &model{values: map[string]modelValue{}, writers: map[uint64]*modelWriter{}, limits: l}
 }
 
-func name(namespace uint32, key []byte) string { return fmt.Sprintf("%d/%s", namespace, key) }
+func modelKey(namespace uint32, key []byte) string { return fmt.Sprintf("%d/%s", namespace, key) }
 
-func (t *twin) apply(index uint64, c *kvdv1.Command) any {
+func (t *model) apply(index uint64, c *kvdv1.Command) any {
 	now := c.GetLeaderUnixMs()
 	switch {
 	case c.GetPut() != nil:
 		op := c.GetPut()
-		return t.stamped(now, op.GetWriter(), func() twinResult { return t.put(index, now, op) })
+		return t.stamped(now, op.GetWriter(), func() modelResult { return t.put(index, now, op) })
 	case c.GetDelete() != nil:
 		op := c.GetDelete()
-		return t.stamped(now, op.GetWriter(), func() twinResult { return t.delete(index, now, op) })
+		return t.stamped(now, op.GetWriter(), func() modelResult { return t.delete(index, now, op) })
 	case c.GetOpenWriter() != nil:
 		if len(t.writers) >= t.limits.writers {
 			ids := make([]uint64, 0, len(t.writers))
@@ -79,12 +79,12 @@ func (t *twin) apply(index uint64, c *kvdv1.Command) any {
 			})
 			delete(t.writers, ids[0])
 		}
-		t.writers[index] = &twinWriter{lastUse: now, results: map[uint64]twinResult{}}
+		t.writers[index] = &modelWriter{lastUse: now, results: map[uint64]modelResult{}}
 		return index
 	default:
 		op := c.GetExpire()
 		for _, k := range op.GetKeys() {
-			n := name(k.GetNamespaceId(), k.GetKey())
+			n := modelKey(k.GetNamespaceId(), k.GetKey())
 			if v, ok := t.values[n]; ok && v.version == k.GetVersion() && v.expiry != 0 {
 				delete(t.values, n)
 			}
@@ -98,13 +98,13 @@ func (t *twin) apply(index uint64, c *kvdv1.Command) any {
 	}
 }
 
-func (t *twin) stamped(now int64, s *kvdv1.WriterStamp, write func() twinResult) twinResult {
+func (t *model) stamped(now int64, s *kvdv1.WriterStamp, write func() modelResult) modelResult {
 	if s.GetWriterId() == 0 {
 		return write()
 	}
 	w := t.writers[s.GetWriterId()]
 	if w == nil || s.GetSequence() < w.acked {
-		return twinResult{outcome: gone}
+		return modelResult{outcome: writerExpired}
 	}
 	if r, ok := w.results[s.GetSequence()]; ok {
 		return r
@@ -129,69 +129,69 @@ func (t *twin) stamped(now int64, s *kvdv1.WriterStamp, write func() twinResult)
 	}
 }
 
-func (t *twin) live(n string, now int64) (twinValue, bool) {
+func (t *model) live(n string, now int64) (modelValue, bool) {
 	v, ok := t.values[n]
 	return v, ok && (v.expiry == 0 || v.expiry > now)
 }
 
-func (t *twin) put(index uint64, now int64, op *kvdv1.PutOp) twinResult {
-	n := name(op.GetNamespaceId(), op.GetKey())
+func (t *model) put(index uint64, now int64, op *kvdv1.PutOp) modelResult {
+	n := modelKey(op.GetNamespaceId(), op.GetKey())
 	v, live := t.live(n, now)
 	p := op.GetPrecondition()
 	switch {
 	case p.GetIfAbsent() && live, p.GetIfVersion() != 0 && live && v.version != p.GetIfVersion(),
 		op.GetImmutable() && live && v.data != string(op.GetValue()):
-		return twinResult{conflict, v.version}
+		return modelResult{conflict, v.version}
 	case p.GetIfVersion() != 0 && !live:
-		return twinResult{conflict, 0}
+		return modelResult{conflict, 0}
 	case op.GetImmutable() && live:
-		return twinResult{applied, v.version}
+		return modelResult{applied, v.version}
 	}
-	t.values[n] = twinValue{string(op.GetValue()), index, op.GetExpiresUnixMs(), op.GetImmutable()}
-	return twinResult{applied, index}
+	t.values[n] = modelValue{string(op.GetValue()), index, op.GetExpiresUnixMs(), op.GetImmutable()}
+	return modelResult{applied, index}
 }
 
-func (t *twin) delete(index uint64, now int64, op *kvdv1.DeleteOp) twinResult {
-	n := name(op.GetNamespaceId(), op.GetKey())
+func (t *model) delete(index uint64, now int64, op *kvdv1.DeleteOp) modelResult {
+	n := modelKey(op.GetNamespaceId(), op.GetKey())
 	v, live := t.live(n, now)
 	want := op.GetPrecondition().GetIfVersion()
 	switch {
 	case want != 0 && !live:
-		return twinResult{conflict, 0}
+		return modelResult{conflict, 0}
 	case want != 0 && v.version != want:
-		return twinResult{conflict, v.version}
+		return modelResult{conflict, v.version}
 	case !live:
-		return twinResult{outcome: notFound}
+		return modelResult{outcome: notFound}
 	case op.GetImmutable():
-		return twinResult{conflict, v.version}
+		return modelResult{conflict, v.version}
 	}
 	delete(t.values, n)
-	return twinResult{applied, index}
+	return modelResult{applied, index}
 }
 
 // replicatedPart strips the node-local fields from a result.
-func comparable(r any) any {
+func replicatedPart(r any) any {
 	if w, ok := r.(WriteResult); ok {
-		return twinResult{w.Outcome, w.Version}
+		return modelResult{w.Outcome, w.Version}
 	}
 	return r
 }
 
 // generator produces a random log.
-type storyteller struct {
+type generator struct {
 	*rand.Rand
 	now     int64
 	index   uint64
 	keys    [][]byte
-	twin    *twin
+	model   *model
 	writers []uint64
 	stamped []*kvdv1.Command
 }
 
 const keyCount = 12
 
-func newStoryteller(seed uint64, l writerLimits) *storyteller {
-	s := &storyteller{Rand: rand.New(rand.NewPCG(seed, 1)), now: 1_000_000, index: 1, twin: newTwin(l)}
+func newGenerator(seed uint64, l writerLimits) *generator {
+	s := &generator{Rand: rand.New(rand.NewPCG(seed, 1)), now: 1_000_000, index: 1, model: newModel(l)}
 	for i := range keyCount {
 		s.keys = append(s.keys, []byte(strings.Repeat("k", 1+i*7)+fmt.Sprint(i)))
 	}
@@ -199,24 +199,24 @@ func newStoryteller(seed uint64, l writerLimits) *storyteller {
 }
 
 // pickKey returns a random namespace and key. Namespace 2 is immutable.
-func (s *storyteller) place() (namespace uint32, key []byte) {
+func (s *generator) pickKey() (namespace uint32, key []byte) {
 	return uint32(1 + s.IntN(2)), s.keys[s.IntN(keyCount)]
 }
 
-func (s *storyteller) version(namespace uint32, key []byte) uint64 {
-	if v, ok := s.twin.values[name(namespace, key)]; ok && s.IntN(3) > 0 {
+func (s *generator) version(namespace uint32, key []byte) uint64 {
+	if v, ok := s.model.values[modelKey(namespace, key)]; ok && s.IntN(3) > 0 {
 		return v.version
 	}
 	return 1 + s.Uint64N(s.index)
 }
 
-func (s *storyteller) stamp() *kvdv1.WriterStamp {
+func (s *generator) stamp() *kvdv1.WriterStamp {
 	if len(s.writers) == 0 || s.IntN(2) == 0 {
 		return nil
 	}
 	id := s.writers[s.IntN(len(s.writers))]
 	seq := 1 + s.Uint64N(12)
-	if w := s.twin.writers[id]; w != nil && s.IntN(4) > 0 {
+	if w := s.model.writers[id]; w != nil && s.IntN(4) > 0 {
 		for q := range w.results {
 			seq = max(seq, q+1)
 		}
@@ -225,20 +225,20 @@ func (s *storyteller) stamp() *kvdv1.WriterStamp {
 }
 
 // next returns a random command and the result of applying it to the model.
-func (s *storyteller) next() (*kvdv1.Command, any) {
+func (s *generator) next() (*kvdv1.Command, any) {
 	s.index++
 	s.now += s.Int64N(120) - 20 // leader clocks sometimes go backward
-	c := s.make()
-	return c, s.twin.apply(s.index, c)
+	c := s.command()
+	return c, s.model.apply(s.index, c)
 }
 
-func (s *storyteller) make() *kvdv1.Command {
-	namespace, key := s.place()
+func (s *generator) command() *kvdv1.Command {
+	namespace, key := s.pickKey()
 	switch x := s.IntN(100); {
 	case x < 50:
 		op := &kvdv1.PutOp{NamespaceId: namespace, Key: key, Immutable: namespace == 2, Writer: s.stamp()}
 		op.Value = []byte(strings.Repeat(string('a'+rune(s.IntN(3))), s.IntN(4)*s.IntN(300)))
-		if v, ok := s.twin.values[name(namespace, key)]; ok && s.IntN(2) == 0 {
+		if v, ok := s.model.values[modelKey(namespace, key)]; ok && s.IntN(2) == 0 {
 			op.Value = []byte(v.data)
 		}
 		switch s.IntN(6) {
@@ -276,7 +276,7 @@ func (s *storyteller) make() *kvdv1.Command {
 	}
 	op := &kvdv1.ExpireOp{WritersIdleSinceUnixMs: s.now - 300}
 	for range s.IntN(6) {
-		namespace, key := s.place()
+		namespace, key := s.pickKey()
 		op.Keys = append(op.Keys, &kvdv1.ExpireOp_Key{NamespaceId: namespace, Key: key, Version: s.version(namespace, key)})
 	}
 	for _, id := range s.writers {
@@ -288,14 +288,14 @@ func (s *storyteller) make() *kvdv1.Command {
 }
 
 // requireModel checks that the engine and the arena match the model.
-func (r *rig) agree(s *storyteller) {
+func (r *fixture) requireModel(s *generator) {
 	r.t.Helper()
 	require.Equal(r.t, s.index, r.shard.AppliedIndex())
 	require.Equal(r.t, s.index, r.record.Load().Applied)
 	expiries := 0
 	for namespace := uint32(1); namespace <= 2; namespace++ {
 		for _, key := range s.keys {
-			want, ok := s.twin.values[name(namespace, key)]
+			want, ok := s.model.values[modelKey(namespace, key)]
 			v, stored, err := r.shard.Store.Get(namespace, key)
 			require.NoError(r.t, err)
 			require.Equal(r.t, ok, stored)
@@ -318,17 +318,17 @@ func (r *rig) agree(s *storyteller) {
 			require.Equal(r.t, want.data, string(o.Value))
 		}
 	}
-	r.agreeAux(s, expiries)
+	r.requireModelAux(s, expiries)
 }
 
 // requireModelAux checks the expiry index and the writers, in memory and on disk, against the
 // model.
-func (r *rig) agreeAux(s *storyteller, expiries int) {
+func (r *fixture) requireModelAux(s *generator, expiries int) {
 	r.t.Helper()
 	require.NoError(r.t, r.shard.Store.ScanAux(auxExpiry, nil, nil, func(k, v []byte) (bool, error) {
 		expiry, namespace, key, err := parseExpiryKey(k)
 		require.NoError(r.t, err)
-		require.Equal(r.t, expiry, s.twin.values[name(namespace, key)].expiry)
+		require.Equal(r.t, expiry, s.model.values[modelKey(namespace, key)].expiry)
 		expiries--
 		return true, nil
 	}))
@@ -336,15 +336,15 @@ func (r *rig) agreeAux(s *storyteller, expiries int) {
 	fresh := newWriters(r.limits)
 	require.NoError(r.t, fresh.load(r.shard.Store))
 	for _, ws := range []*writers{r.shard.writers, fresh} {
-		require.Len(r.t, ws.mu.byID, len(s.twin.writers))
-		for id, want := range s.twin.writers {
+		require.Len(r.t, ws.mu.byID, len(s.model.writers))
+		for id, want := range s.model.writers {
 			w := ws.mu.byID[id]
 			require.NotNil(r.t, w)
 			require.Equal(r.t, want.lastUse, w.lastUse)
 			require.Equal(r.t, want.acked, w.ackedBelow)
 			require.Len(r.t, w.results, len(want.results))
 			for q, res := range want.results {
-				require.Equal(r.t, res, comparable(w.results[q]))
+				require.Equal(r.t, res, replicatedPart(w.results[q]))
 			}
 		}
 	}
@@ -354,7 +354,7 @@ var smallLimits = writerLimits{writers: 4, results: 3}
 
 // TestShardMatchesModel applies a random log in random batches, with crashes and replays. Replicas
 // that use different batches or install a snapshot must reach byte-identical state.
-func TestContentAgreesWithTwin(t *testing.T) {
+func TestShardMatchesModel(t *testing.T) {
 	seeds, entries := 4, 500
 	if testing.Short() {
 		seeds, entries = 1, 200
@@ -362,20 +362,20 @@ func TestContentAgreesWithTwin(t *testing.T) {
 	first := testutil.Seed(t)
 	for i := range uint64(seeds) {
 		seed := first + i
-		t.Run(fmt.Sprintf("seed=%d", seed), func(t *testing.T) { agreesWithTwin(t, seed, entries) })
+		t.Run(fmt.Sprintf("seed=%d", seed), func(t *testing.T) { runModel(t, seed, entries) })
 	}
 }
 
-func agreesWithTwin(t *testing.T, seed uint64, entries int) {
-	s := newStoryteller(seed, smallLimits)
-	r, other := newRig(t, smallLimits, 64<<20), newRig(t, smallLimits, 64<<20)
+func runModel(t *testing.T, seed uint64, entries int) {
+	s := newGenerator(seed, smallLimits)
+	r, other := newFixture(t, smallLimits, 64<<20), newFixture(t, smallLimits, 64<<20)
 	var log []raft.Entry
 	var results []any
-	replay := func(r *rig, from int) {
+	replay := func(r *fixture, from int) {
 		got := r.apply(log[from:]...)
 		for i := range got {
 			if log[from+i].Index > 1 && got[i] != nil {
-				require.Equal(t, results[from+i], comparable(got[i]), "entry %d", log[from+i].Index)
+				require.Equal(t, results[from+i], replicatedPart(got[i]), "entry %d", log[from+i].Index)
 			}
 		}
 	}
@@ -387,9 +387,9 @@ func agreesWithTwin(t *testing.T, seed uint64, entries int) {
 		}
 		got := r.apply(log[from:]...)
 		for i := range got {
-			require.Equal(t, results[from+i], comparable(got[i]), "entry %d", log[from+i].Index)
+			require.Equal(t, results[from+i], replicatedPart(got[i]), "entry %d", log[from+i].Index)
 		}
-		r.agree(s)
+		r.requireModel(s)
 		switch s.IntN(25) {
 		case 0:
 			require.NoError(t, r.eng.Flush())
@@ -397,44 +397,44 @@ func agreesWithTwin(t *testing.T, seed uint64, entries int) {
 			r.crash()
 			// Replay from at or before the recovered index.
 			replay(r, s.IntN(int(r.shard.AppliedIndex())))
-			r.agree(s)
+			r.requireModel(s)
 		}
 	}
 	for from := 0; from < len(log); {
 		to := min(len(log), from+1+s.IntN(40))
 		got := other.apply(log[from:to]...)
 		for i := range got {
-			require.Equal(t, results[from+i], comparable(got[i]), "entry %d", log[from+i].Index)
+			require.Equal(t, results[from+i], replicatedPart(got[i]), "entry %d", log[from+i].Index)
 		}
 		from = to
 	}
-	other.agree(s)
+	other.requireModel(s)
 	require.Equal(t, r.items(), other.items())
 
-	third := newRig(t, smallLimits, 64<<20)
-	third.one(putCommand(1, put(1, "only here", "old")))
-	third.one(putCommand(1, put(3, "only here", "old")))
-	third.one(putCommand(1, put(1, string(s.keys[0]), "old")))
+	third := newFixture(t, smallLimits, 64<<20)
+	third.applyOne(putCommand(1, put(1, "only here", "old")))
+	third.applyOne(putCommand(1, put(3, "only here", "old")))
+	third.applyOne(putCommand(1, put(1, string(s.keys[0]), "old")))
 	gen := third.record.Load().LayoutGen
 	r.send(third)
 	require.Greater(t, third.record.Load().LayoutGen, gen)
 	require.Equal(t, r.items(), third.items())
-	third.agree(s)
+	third.requireModel(s)
 	for namespace := range uint32(4) {
 		_, found := third.lookup(namespace, []byte("only here"))
 		require.NotEqual(t, layout.AnswerFound, found, "the snapshot must replace existing keys")
 	}
 	c, want := s.next()
-	require.Equal(t, want, comparable(third.one(c)), "the snapshot must include writers")
-	third.agree(s)
+	require.Equal(t, want, replicatedPart(third.applyOne(c)), "the snapshot must include writers")
+	third.requireModel(s)
 }
 
 func TestAppliedEntriesAreSkipped(t *testing.T) {
-	r := newRig(t, smallLimits, 16<<20)
+	r := newFixture(t, smallLimits, 16<<20)
 	r.apply(command(t, 2, putCommand(1, put(1, "a", "first"))), command(t, 3, putCommand(1, put(1, "b", "x"))))
 	got := r.apply(command(t, 2, putCommand(1, put(1, "a", "second"))), command(t, 3, putCommand(1, put(1, "b", "y"))),
 		command(t, 4, putCommand(1, put(1, "c", "z"))))
-	require.Equal(t, []any{nil, nil, twinResult{applied, 4}}, []any{got[0], got[1], comparable(got[2])})
+	require.Equal(t, []any{nil, nil, modelResult{applied, 4}}, []any{got[0], got[1], replicatedPart(got[2])})
 	for key, want := range map[string]string{"a": "first", "b": "x", "c": "z"} {
 		o, found := r.lookup(1, []byte(key))
 		require.Equal(t, layout.AnswerFound, found)
@@ -446,21 +446,21 @@ func TestAppliedEntriesAreSkipped(t *testing.T) {
 }
 
 // Invalid entries and snapshot items return an error and leave the state unchanged.
-func TestForeignEntriesAndItems(t *testing.T) {
-	r := newRig(t, smallLimits, 16<<20)
+func TestInvalidEntriesAndItems(t *testing.T) {
+	r := newFixture(t, smallLimits, 16<<20)
 	r.shards = 4 // this is shard 1 of 4
 	r.close()
 	r.open()
 	var mine, foreign []byte
 	for i := 0; mine == nil || foreign == nil; i++ {
 		key := fmt.Appendf(nil, "key-%d", i)
-		if layout.HashKey(rigSeed, key).Shard(4) == 1 {
+		if layout.HashKey(hashSeed, key).Shard(4) == 1 {
 			mine = key
 		} else {
 			foreign = key
 		}
 	}
-	r.one(putCommand(1, put(1, string(mine), "v")))
+	r.applyOne(putCommand(1, put(1, string(mine), "v")))
 	before := r.items()
 	for what, c := range map[string]*kvdv1.Command{
 		"put to wrong shard":      putCommand(1, put(1, string(foreign), "v")),
@@ -476,7 +476,7 @@ func TestForeignEntriesAndItems(t *testing.T) {
 	_, err := r.shard.Apply([]raft.Entry{{Index: 3, Term: 1, Data: []byte{0xff}}}, 3, 1)
 	require.ErrorIs(t, err, engine.ErrCorrupt)
 	// Expiring a key that belongs to another shard is a no-op.
-	require.Nil(t, r.one(expireCommand(1, &kvdv1.ExpireOp{Keys: []*kvdv1.ExpireOp_Key{{NamespaceId: 1, Key: foreign, Version: 1}, {}}})))
+	require.Nil(t, r.applyOne(expireCommand(1, &kvdv1.ExpireOp{Keys: []*kvdv1.ExpireOp_Key{{NamespaceId: 1, Key: foreign, Version: 1}, {}}})))
 	require.Equal(t, before[1:], r.items()[1:])
 
 	for what, it := range map[string]engine.Item{
@@ -492,15 +492,15 @@ func TestForeignEntriesAndItems(t *testing.T) {
 }
 
 // Removing a writer deletes all its records, including those with the largest sequence numbers.
-func TestForgottenWriterLeavesNothing(t *testing.T) {
-	r := newRig(t, smallLimits, 16<<20)
-	id := r.one(openWriterCommand(10)).(uint64)
+func TestExpireWriterDeletesRecords(t *testing.T) {
+	r := newFixture(t, smallLimits, 16<<20)
+	id := r.applyOne(openWriterCommand(10)).(uint64)
 	for _, seq := range []uint64{1, 2, ^uint64(0) - 1, ^uint64(0)} {
 		op := put(1, "a", fmt.Sprint(seq))
 		op.Writer = &kvdv1.WriterStamp{WriterId: id, Sequence: seq}
-		require.Equal(t, applied, r.one(putCommand(10, op)).(WriteResult).Outcome)
+		require.Equal(t, applied, r.applyOne(putCommand(10, op)).(WriteResult).Outcome)
 	}
-	r.one(expireCommand(20, &kvdv1.ExpireOp{Writers: []uint64{id, 999}, WritersIdleSinceUnixMs: 10}))
+	r.applyOne(expireCommand(20, &kvdv1.ExpireOp{Writers: []uint64{id, 999}, WritersIdleSinceUnixMs: 10}))
 	for _, kind := range []byte{auxWriter, auxResult} {
 		require.NoError(t, r.shard.Store.ScanAux(kind, nil, nil, func(k, _ []byte) (bool, error) {
 			t.Errorf("%c record %x was not deleted", kind, k)

@@ -18,37 +18,37 @@ import (
 )
 
 // orderChecker is an Applier that checks what readers can observe during each apply and load.
-type watched struct {
+type orderChecker struct {
 	*Shard
-	rig *rig
+	fixture *fixture
 }
 
-func (w watched) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) (any, error) {
-	t, before := w.rig.t, w.AppliedIndex()
+func (w orderChecker) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) (any, error) {
+	t, before := w.fixture.t, w.AppliedIndex()
 	meta, err := w.Store.Meta()
 	require.NoError(t, err)
 	require.Equal(t, before, meta.Applied, "engine is ahead of the arena")
 	require.Equal(t, before, w.Record.Load().Applied, "applied is ahead of the memory")
 	result, err := w.Shard.ApplyCommand(b, index, cmd)
 	if op := cmd.GetPut(); op != nil {
-		o, found := w.rig.lookup(op.GetNamespaceId(), op.GetKey())
+		o, found := w.fixture.lookup(op.GetNamespaceId(), op.GetKey())
 		require.Equal(t, layout.AnswerFound, found, "applied entry is missing from the arena")
 		require.Equal(t, index, o.Version)
 	}
 	return result, err
 }
 
-func (w watched) Load(meta engine.Meta) error {
-	require.Less(w.rig.t, w.Record.Load().Applied, meta.Applied, "applied is ahead of the memory")
-	require.Less(w.rig.t, w.AppliedIndex(), meta.Applied)
-	require.GreaterOrEqual(w.rig.t, w.MaxVisibleIndex(), meta.Applied, "engine is ahead of MaxVisibleIndex")
+func (w orderChecker) Load(meta engine.Meta) error {
+	require.Less(w.fixture.t, w.Record.Load().Applied, meta.Applied, "applied is ahead of the memory")
+	require.Less(w.fixture.t, w.AppliedIndex(), meta.Applied)
+	require.GreaterOrEqual(w.fixture.t, w.MaxVisibleIndex(), meta.Applied, "engine is ahead of MaxVisibleIndex")
 	return w.Shard.Load(meta)
 }
 
 // An entry reaches the arena before the control record, the engine and the proposer.
-func TestOrderOfApplying(t *testing.T) {
-	r := newRig(t, smallLimits, 16<<20)
-	r.shard.StateMachine.applier = watched{r.shard, r}
+func TestApplyOrder(t *testing.T) {
+	r := newFixture(t, smallLimits, 16<<20)
+	r.shard.StateMachine.applier = orderChecker{r.shard, r}
 	for range 20 {
 		var entries []raft.Entry
 		from := r.shard.AppliedIndex()
@@ -56,7 +56,7 @@ func TestOrderOfApplying(t *testing.T) {
 			entries = append(entries, command(t, from+1+i, putCommand(1, put(1, fmt.Sprint("key", i%4), fmt.Sprint(i)))))
 		}
 		for i, res := range r.apply(entries...) {
-			require.Equal(t, twinResult{applied, from + 1 + uint64(i)}, comparable(res))
+			require.Equal(t, modelResult{applied, from + 1 + uint64(i)}, replicatedPart(res))
 		}
 		require.Equal(t, from+10, r.record.Load().Applied)
 		require.Equal(t, from+10, r.shard.AppliedIndex())
@@ -64,30 +64,30 @@ func TestOrderOfApplying(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, from+10, v.Version)
 	}
-	to := newRig(t, smallLimits, 16<<20)
-	to.shard.StateMachine.applier = watched{to.shard, to}
+	to := newFixture(t, smallLimits, 16<<20)
+	to.shard.StateMachine.applier = orderChecker{to.shard, to}
 	r.send(to)
 	require.Equal(t, r.shard.AppliedIndex(), to.record.Load().Applied)
 }
 
 // engineCloser is an Applier that closes the engine so that the batch fails to commit.
-type breaking struct {
+type engineCloser struct {
 	*Shard
-	rig *rig
+	fixture *fixture
 }
 
-func (w breaking) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) (any, error) {
+func (w engineCloser) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) (any, error) {
 	result, err := w.Shard.ApplyCommand(b, index, cmd)
-	require.NoError(w.rig.t, w.rig.eng.Close())
+	require.NoError(w.fixture.t, w.fixture.eng.Close())
 	return result, err
 }
 
 // A failed commit advances MaxVisibleIndex but not AppliedIndex.
-func TestFailedCommitIsNotCounted(t *testing.T) {
-	r := &rig{t: t, fs: memfs.New(), limits: smallLimits, bytes: 16 << 20, shards: 1}
+func TestFailedCommit(t *testing.T) {
+	r := &fixture{t: t, fs: memfs.New(), limits: smallLimits, bytes: 16 << 20, shards: 1}
 	r.open()
 	defer func() { require.NoError(t, r.arena.Close()) }()
-	r.shard.StateMachine.applier = breaking{r.shard, r}
+	r.shard.StateMachine.applier = engineCloser{r.shard, r}
 	_, err := r.shard.Apply([]raft.Entry{command(t, 2, putCommand(1, put(1, "key", "v")))}, 2, 1)
 	require.ErrorIs(t, err, engine.ErrClosed)
 	require.EqualValues(t, 1, r.shard.AppliedIndex())
@@ -100,10 +100,10 @@ func TestFailedCommitIsNotCounted(t *testing.T) {
 
 // Concurrent readers never see the engine or the control record ahead of the arena, and
 // MaxVisibleIndex covers everything they read.
-func TestOrderSeenByReaders(t *testing.T) {
-	r := newRig(t, smallLimits, 16<<20)
+func TestApplyOrderConcurrent(t *testing.T) {
+	r := newFixture(t, smallLimits, 16<<20)
 	key := []byte("key")
-	r.one(putCommand(1, put(1, "key", "v")))
+	r.applyOne(putCommand(1, put(1, "key", "v")))
 	var done atomic.Bool
 	var readers errgroup.Group
 	see := func(what string, read func() (uint64, error), at func() uint64) {
@@ -151,49 +151,49 @@ func TestOrderSeenByReaders(t *testing.T) {
 		r.apply(entries...)
 	}
 	done.Store(true)
-	r.one(putCommand(1, put(1, "key", "last"))) // unblock WaitApplied
+	r.applyOne(putCommand(1, put(1, "key", "last"))) // unblock WaitApplied
 	require.NoError(t, readers.Wait())
 }
 
 // Raft may install one snapshot after a second has been staged. Rejected snapshots must not
 // accumulate.
-func TestSnapshotComesTwice(t *testing.T) {
-	from, to := newRig(t, smallLimits, 64<<20), newRig(t, smallLimits, 64<<20)
-	from.one(putCommand(1, put(1, "k", "v")))
+func TestStageMultipleSnapshots(t *testing.T) {
+	from, to := newFixture(t, smallLimits, 64<<20), newFixture(t, smallLimits, 64<<20)
+	from.applyOne(putCommand(1, put(1, "k", "v")))
 	first, firstName := from.stage(to)
-	from.one(putCommand(1, put(1, "l", "w")))
+	from.applyOne(putCommand(1, put(1, "l", "w")))
 	second, secondName := from.stage(to)
 	for _, s := range []struct {
-		said *raftpb.SnapshotMetadata
+		md   *raftpb.SnapshotMetadata
 		name []byte
 	}{{first, firstName}, {second, secondName}} {
-		st, err := to.shard.InstallSnapshot(s.said, s.name)
+		st, err := to.shard.InstallSnapshot(s.md, s.name)
 		require.NoError(t, err)
-		require.Equal(t, s.said.GetIndex(), st.Index)
-		_, err = to.shard.InstallSnapshot(s.said, s.name)
+		require.Equal(t, s.md.GetIndex(), st.Index)
+		_, err = to.shard.InstallSnapshot(s.md, s.name)
 		require.ErrorIs(t, err, errNotStaged)
 	}
 	require.Equal(t, from.items(), to.items())
 	from.stage(to)
 	require.Len(t, to.shard.mu.staged, 1)
-	from.one(putCommand(1, put(1, "m", "x")))
+	from.applyOne(putCommand(1, put(1, "m", "x")))
 	for range 5 {
 		_, name := from.stage(to)
 		to.shard.DropSnapshot(name)
 		require.LessOrEqual(t, len(to.shard.mu.staged), MaxStaged)
 	}
-	said, name := from.stage(to)
-	_, err := to.shard.InstallSnapshot(said, name)
+	md, name := from.stage(to)
+	_, err := to.shard.InstallSnapshot(md, name)
 	require.NoError(t, err)
 	require.Empty(t, to.shard.mu.staged)
 }
 
 func TestApplyRejectsNewerFormat(t *testing.T) {
-	r := newRig(t, defaultWriterLimits, 1<<20)
+	r := newFixture(t, defaultWriterLimits, 1<<20)
 	put := func(key string) *kvdv1.Command {
 		return &kvdv1.Command{Op: &kvdv1.Command_Put{Put: &kvdv1.PutOp{NamespaceId: 1, Key: []byte(key), Value: []byte("v")}}}
 	}
-	r.one(put("a"))
+	r.applyOne(put("a"))
 	at := r.shard.AppliedIndex()
 	newer := put("c")
 	newer.Format = entryFormat + 1

@@ -121,7 +121,7 @@ func (w *writers) open(b *engine.Batch, id uint64, now int64, owner string) erro
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if len(w.mu.byID) >= w.limits.writers {
-		if err := w.forgetLocked(b, w.oldestLocked()); err != nil {
+		if err := w.removeLocked(b, w.oldestLocked()); err != nil {
 			return err
 		}
 	}
@@ -195,7 +195,7 @@ func (w *writers) expire(b *engine.Batch, ids []uint64, idleSince int64) error {
 	defer w.mu.Unlock()
 	for _, id := range ids {
 		if wr := w.mu.byID[id]; wr != nil && wr.lastUse <= idleSince {
-			if err := w.forgetLocked(b, id); err != nil {
+			if err := w.removeLocked(b, id); err != nil {
 				return err
 			}
 		}
@@ -203,7 +203,7 @@ func (w *writers) expire(b *engine.Batch, ids []uint64, idleSince int64) error {
 	return nil
 }
 
-func (w *writers) forgetLocked(b *engine.Batch, id uint64) error {
+func (w *writers) removeLocked(b *engine.Batch, id uint64) error {
 	for seq := range w.mu.byID[id].results {
 		if err := b.DeleteAux(auxResult, resultKey(id, seq)); err != nil {
 			return err
