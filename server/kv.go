@@ -65,7 +65,7 @@ func (n *Node) Get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetRespon
 	if err != nil {
 		return nil, err
 	}
-	v, ok, err := sh.Store.Get(req.GetNamespaceId(), req.GetKey())
+	v, ok, err := sh.Get(req.GetNamespaceId(), req.GetKey())
 	if err != nil {
 		return nil, rpcerr.FromEngine(err)
 	}
@@ -78,18 +78,7 @@ func (n *Node) Get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetRespon
 		return r, nil
 	}
 	r.Found, r.Value, r.Version, r.ExpiresUnixMs = true, v.Data, v.Version, v.Expiry
-	if sp := sh.Space(req.GetNamespaceId()); sp != nil {
-		if loc, resident := sp.Lookup(req.GetKey()); resident && loc.Version == v.Version {
-			sp.Touch(req.GetKey())
-			r.Location = n.location(loc)
-			return r, nil
-		}
-	}
-	loc, resident, err := sh.Readmit(req.GetNamespaceId(), req.GetKey())
-	if err != nil {
-		return nil, rpcerr.FromEngine(err)
-	}
-	if resident && loc.Version == v.Version {
+	if loc, ok := sh.Readmit(req.GetNamespaceId(), req.GetKey(), v); ok {
 		r.Location = n.location(loc)
 	}
 	return r, nil

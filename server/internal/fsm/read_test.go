@@ -12,6 +12,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -53,20 +54,20 @@ func TestNonResidentKeys(t *testing.T) {
 	require.Greater(t, missing, keys/2)
 	for i := range keys {
 		key := []byte(fmt.Sprint("key", i))
-		loc, resident, err := r.shard.Readmit(1, key)
+		loc, resident, err := r.read(key)
 		require.NoError(t, err)
 		require.True(t, resident)
 		o, found := r.lookup(1, key)
 		require.Equal(t, layout.AnswerFound, found)
 		require.Equal(t, bigValue(i), string(o.Value))
 		require.Equal(t, loc.Version, o.Version)
-		again, resident, err := r.shard.Readmit(1, key)
+		again, resident, err := r.read(key)
 		require.NoError(t, err)
 		require.True(t, resident)
 		require.Equal(t, loc, again)
 	}
 	check()
-	_, resident, err := r.shard.Readmit(1, []byte("never"))
+	_, resident, err := r.read([]byte("never"))
 	require.NoError(t, err)
 	require.False(t, resident)
 	// The same holds after loading a state that is larger than the arena.
@@ -93,7 +94,7 @@ func TestRemoveNonResidentKeys(t *testing.T) {
 		key := []byte(fmt.Sprint("key", i))
 		_, found := r.lookup(1, key)
 		require.NotEqual(t, layout.AnswerFound, found)
-		_, resident, err := r.shard.Readmit(1, key)
+		_, resident, err := r.read(key)
 		require.NoError(t, err)
 		require.False(t, resident)
 	}
@@ -121,7 +122,7 @@ func TestReadmitConcurrentWithWrites(t *testing.T) {
 				if err != nil {
 					return err
 				}
-				loc, resident, err := r.shard.Readmit(1, key)
+				loc, resident, err := r.read(key)
 				if err != nil {
 					return err
 				}
@@ -154,5 +155,48 @@ func TestReadmitConcurrentWithWrites(t *testing.T) {
 			require.Equal(t, v.Version, o.Version)
 			require.True(t, bytes.Equal(v.Data, o.Value))
 		}
+	}
+}
+
+// read reads and readmits a key, as a gRPC get does.
+func (r *fixture) read(key []byte) (loc arena.Location, resident bool, err error) {
+	v, ok, err := r.shard.Get(1, key)
+	if ok {
+		loc, resident = r.shard.Readmit(1, key, v)
+	}
+	return loc, resident, err
+}
+
+func TestReadmitAfterChange(t *testing.T) {
+	key := []byte("key")
+	del := deleteCommand(1, &kvdv1.DeleteOp{NamespaceId: 1, Key: key})
+	expire := expireCommand(9, &kvdv1.ExpireOp{Keys: []*kvdv1.ExpireOp_Key{{NamespaceId: 1, Key: key, Version: 2}}})
+	for name, tc := range map[string]struct {
+		change func(r *fixture)
+		want   bool
+	}{
+		// Readmit holds the apply lock, so it must not access the engine.
+		"engine unavailable": {func(r *fixture) { r.shard.Store = nil }, true},
+		"other key written":  {func(r *fixture) { r.applyOne(putCommand(1, put(1, "other", "v"))) }, true},
+		"overwritten":        {func(r *fixture) { r.applyOne(putCommand(1, put(1, "key", "new"))) }, false},
+		"deleted":            {func(r *fixture) { r.applyOne(del) }, false},
+		"expired":            {func(r *fixture) { r.applyOne(expire) }, false},
+		"retired":            {func(r *fixture) { r.shard.Retire() }, false},
+		"snapshot installed": {func(r *fixture) { overfilled(r.t, 3, 0).send(r) }, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			r := newFixture(t, smallLimits, 16<<20)
+			r.applyOne(putCommand(1, &kvdv1.PutOp{NamespaceId: 1, Key: key, ExpiresUnixMs: 5}))
+			v, ok, err := r.shard.Get(1, key)
+			require.NoError(t, err)
+			require.True(t, ok)
+			tc.change(r)
+			r.shard.Space(1).Delete(key, layout.StateDeleted) // simulate eviction
+
+			_, ok = r.shard.Readmit(1, key, v)
+			require.Equal(t, tc.want, ok)
+			_, ok = r.shard.Space(1).Lookup(key)
+			require.Equal(t, tc.want, ok)
+		})
 	}
 }

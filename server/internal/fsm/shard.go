@@ -53,6 +53,10 @@ type Shard struct {
 	writers *writers
 	spaces  atomic.Pointer[map[uint32]*arena.Shard] // by namespace; copy-on-write
 	retired atomic.Bool
+
+	// lastWrite holds, for each stripe of the key space, the index of the latest change. It lets
+	// Readmit detect a stale value without reading the engine. Guarded by applyMu.
+	lastWrite [256]uint64
 }
 
 var _ Applier = (*Shard)(nil)
@@ -107,7 +111,10 @@ func (s *Shard) openSpace(namespace uint32) *arena.Shard {
 }
 
 // Load implements Applier. It replaces the shard's arena contents with the state in the engine.
-func (s *Shard) Load(engine.Meta) (err error) {
+func (s *Shard) Load(meta engine.Meta) (err error) {
+	for i := range s.lastWrite {
+		s.lastWrite[i] = meta.Applied
+	}
 	loads := map[uint32]*arena.Load{}
 	defer func() {
 		for _, l := range loads {
@@ -164,7 +171,7 @@ func (s *Shard) checkKey(key []byte) error {
 	return nil
 }
 
-// ApplyCommand implements content.
+// ApplyCommand implements Applier.
 func (s *Shard) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) (any, error) {
 	now := cmd.GetLeaderUnixMs()
 	switch op := cmd.GetOp().(type) {
@@ -181,7 +188,7 @@ func (s *Shard) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) 
 	case *kvdv1.Command_OpenWriter:
 		return index, s.writers.open(b, index, now, op.OpenWriter.GetOwner())
 	case *kvdv1.Command_Expire:
-		return nil, s.expire(b, op.Expire)
+		return nil, s.expire(b, index, op.Expire)
 	default:
 		return nil, fmt.Errorf("%w: unknown shard command %T; upgrade kvd on this node", engine.ErrCorrupt, op)
 	}
@@ -256,7 +263,9 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 		v.Flags |= layout.FlagImmutable
 	}
 	r := WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: index}
-	sp, it := s.openSpace(op.GetNamespaceId()), arena.Item{Key: op.GetKey(), Value: v.Data, Version: v.Version, Expiry: v.Expiry, Flags: v.Flags}
+	s.lastWrite[s.stripe(op.GetKey())] = index
+	sp := s.openSpace(op.GetNamespaceId())
+	it := arena.Item{Key: op.GetKey(), Value: v.Data, Version: v.Version, Expiry: v.Expiry, Flags: v.Flags}
 	if chaos.Enabled && chaos.Broken(chaos.EngineAhead) {
 		chaos.Later(s.StateMachine, func() { sp.Put(it) })
 	} else {
@@ -271,7 +280,7 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 }
 
 func (s *Shard) delete(b *engine.Batch, index uint64, now int64, op *kvdv1.DeleteOp) (WriteResult, error) {
-	old, stored, live, err := currentValue(b, op.GetNamespaceId(), op.GetKey(), now)
+	old, _, live, err := currentValue(b, op.GetNamespaceId(), op.GetKey(), now)
 	if err != nil {
 		return WriteResult{}, err
 	}
@@ -289,24 +298,23 @@ func (s *Shard) delete(b *engine.Batch, index uint64, now int64, op *kvdv1.Delet
 		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT, Version: old.Version}, nil
 	}
 	r := WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: index}
-	return r, s.remove(b, op.GetNamespaceId(), op.GetKey(), old, stored, layout.StateDeleted)
+	return r, s.remove(b, index, op.GetNamespaceId(), op.GetKey(), old.Expiry, layout.StateDeleted)
 }
 
-func (s *Shard) remove(b *engine.Batch, namespace uint32, key []byte, old engine.Value, stored bool, state layout.State) error {
+func (s *Shard) remove(b *engine.Batch, index uint64, namespace uint32, key []byte, expiry int64, state layout.State) error {
+	s.lastWrite[s.stripe(key)] = index
 	if sp := s.openSpace(namespace); chaos.Enabled && chaos.Broken(chaos.EngineAhead) {
 		chaos.Later(s.StateMachine, func() { sp.Delete(key, state) })
 	} else {
 		sp.Delete(key, state)
 	}
-	if stored {
-		if err := dropExpiry(b, namespace, key, old.Expiry); err != nil {
-			return err
-		}
+	if err := dropExpiry(b, namespace, key, expiry); err != nil {
+		return err
 	}
 	return b.Delete(namespace, key)
 }
 
-func (s *Shard) expire(b *engine.Batch, op *kvdv1.ExpireOp) error {
+func (s *Shard) expire(b *engine.Batch, index uint64, op *kvdv1.ExpireOp) error {
 	for _, k := range op.GetKeys() {
 		old, stored, err := b.Get(k.GetNamespaceId(), k.GetKey())
 		if err != nil {
@@ -317,33 +325,11 @@ func (s *Shard) expire(b *engine.Batch, op *kvdv1.ExpireOp) error {
 		if !stored || !same || old.Expiry == 0 {
 			continue
 		}
-		if err := s.remove(b, k.GetNamespaceId(), k.GetKey(), old, true, layout.StateExpired); err != nil {
+		if err := s.remove(b, index, k.GetNamespaceId(), k.GetKey(), old.Expiry, layout.StateExpired); err != nil {
 			return err
 		}
 	}
 	return s.writers.expire(b, op.GetWriters(), op.GetWritersIdleSinceUnixMs())
-}
-
-// Readmit shows again, in memory, a key that is in the engine only, and returns where
-// it lies now. The apply lock keeps a newer write from being overtaken.
-func (s *Shard) Readmit(namespace uint32, key []byte) (loc arena.Location, resident bool, err error) {
-	if !s.applyMu.TryLock() {
-		return arena.Location{}, false, nil // busy with writes: some later read will do it
-	}
-	defer s.applyMu.Unlock()
-	if s.retired.Load() {
-		return arena.Location{}, false, nil
-	}
-	sp := s.openSpace(namespace)
-	if loc, resident := sp.Lookup(key); resident {
-		return loc, true, nil
-	}
-	v, ok, err := s.Store.Get(namespace, key)
-	if err != nil || !ok {
-		return arena.Location{}, false, err
-	}
-	loc, resident = sp.Put(arena.Item{Key: key, Value: v.Data, Version: v.Version, Expiry: v.Expiry, Flags: v.Flags})
-	return loc, resident, nil
 }
 
 // expiryKey encodes a key of the expiry index, which is ordered by expiry time.

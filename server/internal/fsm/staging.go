@@ -55,7 +55,7 @@ func (m *StateMachine) NumStaged() (n int) {
 	return n
 }
 
-// unstageLocked takes out what f chooses.
+// unstageLocked removes and returns the staged snapshots that match f.
 func (m *StateMachine) unstageLocked(f func(s stagedSnapshot) bool) (out []stagedSnapshot) {
 	var keep []stagedSnapshot
 	for _, s := range m.mu.staged {
@@ -78,7 +78,7 @@ func abort(staged []stagedSnapshot) error {
 	return errors.Join(errs...)
 }
 
-// DropSnapshot implements raft.StateMachine. Deleting takes a while, so SweepStaged does it.
+// DropSnapshot implements raft.StateMachine. It must not block, so SweepStaged does the deletion.
 func (m *StateMachine) DropSnapshot(data []byte) {
 	token := stagedToken(data)
 	m.mu.Lock()

@@ -85,7 +85,7 @@ func (m *StateMachine) Open() (raft.AppliedState, error) {
 func (m *StateMachine) reloadLocked() (raft.AppliedState, error) {
 	meta, err := m.Store.Meta()
 	if err != nil {
-		return raft.AppliedState{}, fmt.Errorf("server: group %d: %w", m.ID, err)
+		return raft.AppliedState{}, fmt.Errorf("read metadata of group %d: %w", m.ID, err)
 	}
 	if meta.Conf == nil {
 		return raft.AppliedState{}, fmt.Errorf("%w: group %d has no Raft configuration; its state store is empty", engine.ErrCorrupt, m.ID)
@@ -188,7 +188,7 @@ func (m *StateMachine) Apply(entries []raft.Entry, through, throughTerm uint64) 
 func (m *StateMachine) commitLocked(b *engine.Batch, meta engine.Meta) error {
 	if err := b.SetMeta(meta); err != nil {
 		b.Discard()
-		return fmt.Errorf("server: group %d: %w", m.ID, err)
+		return fmt.Errorf("write metadata of group %d: %w", m.ID, err)
 	}
 	if m.Record != nil {
 		m.Record.SetApplied(meta.Applied)
@@ -217,8 +217,8 @@ func (m *StateMachine) publishApplied(index uint64) {
 // AppliedIndex returns an index that all subsequent reads of Store reflect.
 func (m *StateMachine) AppliedIndex() uint64 { return m.applied.Load() }
 
-// MaxVisibleIndex, asked after a read of the engine, is not below anything that the
-// read saw. AppliedIndex may be: the engine shows a batch before it is counted.
+// MaxVisibleIndex returns an index that covers everything an earlier read of Store observed.
+// AppliedIndex may be lower, because it advances only after the engine commits.
 func (m *StateMachine) MaxVisibleIndex() uint64 { return m.maxVisible.Load() }
 
 // ServedTerm returns the term in which this replica serves as leader, or 0. It requires a Record.

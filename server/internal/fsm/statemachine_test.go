@@ -28,7 +28,7 @@ func (w orderChecker) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Com
 	meta, err := w.Store.Meta()
 	require.NoError(t, err)
 	require.Equal(t, before, meta.Applied, "engine is ahead of the arena")
-	require.Equal(t, before, w.Record.Load().Applied, "applied is ahead of the memory")
+	require.Equal(t, before, w.Record.Load().Applied, "control record is ahead of the arena")
 	result, err := w.Shard.ApplyCommand(b, index, cmd)
 	if op := cmd.GetPut(); op != nil {
 		o, found := w.fixture.lookup(op.GetNamespaceId(), op.GetKey())
@@ -39,7 +39,7 @@ func (w orderChecker) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Com
 }
 
 func (w orderChecker) Load(meta engine.Meta) error {
-	require.Less(w.fixture.t, w.Record.Load().Applied, meta.Applied, "applied is ahead of the memory")
+	require.Less(w.fixture.t, w.Record.Load().Applied, meta.Applied, "control record is ahead of the arena")
 	require.Less(w.fixture.t, w.AppliedIndex(), meta.Applied)
 	require.GreaterOrEqual(w.fixture.t, w.MaxVisibleIndex(), meta.Applied, "engine is ahead of MaxVisibleIndex")
 	return w.Shard.Load(meta)

@@ -1,0 +1,47 @@
+package fsm
+
+import (
+	"github.com/kvd-io/kvd/storage/arena"
+	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/zeebo/xxh3"
+)
+
+// Value is the result of Shard.Get.
+type Value struct {
+	engine.Value
+	readAt uint64 // applied index before the read
+}
+
+// Get reads key from the engine, even if it has expired. The caller owns the returned data.
+func (s *Shard) Get(namespace uint32, key []byte) (v Value, ok bool, err error) {
+	v.readAt = s.AppliedIndex()
+	v.Value, ok, err = s.Store.Get(namespace, key)
+	return v, ok, err
+}
+
+// Readmit returns the arena location of a value that Get found, first copying it into the arena if
+// it was evicted. It returns false if the value does not fit, may have changed since Get, or the
+// shard is busy applying entries. It does no disk I/O, which would stall writes.
+func (s *Shard) Readmit(namespace uint32, key []byte, v Value) (loc arena.Location, ok bool) {
+	if sp := s.Space(namespace); sp != nil {
+		if loc, ok := sp.Lookup(key); ok && loc.Version == v.Version {
+			sp.Touch(key)
+			return loc, true
+		}
+	}
+	if !s.applyMu.TryLock() {
+		return loc, false
+	}
+	defer s.applyMu.Unlock()
+	if s.Retired() || s.lastWrite[s.stripe(key)] > v.readAt {
+		return loc, false
+	}
+	sp := s.openSpace(namespace)
+	if loc, ok := sp.Lookup(key); ok { // readmitted by a concurrent reader
+		return loc, loc.Version == v.Version
+	}
+	return sp.Put(arena.Item{Key: key, Value: v.Data, Version: v.Version, Expiry: v.Expiry, Flags: v.Flags})
+}
+
+// stripe returns the position of key in lastWrite.
+func (s *Shard) stripe(key []byte) uint64 { return xxh3.Hash(key) % uint64(len(s.lastWrite)) }
