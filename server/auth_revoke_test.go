@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// told is the system's clock with a time that the test sets.
+// manualNow has real timers, but the test controls Now.
 type told struct {
 	clock.Clock
 	now *clock.Manual
@@ -25,9 +25,8 @@ type told struct {
 
 func (c told) Now() time.Time { return c.now.Now() }
 
-// TestEndOfToken: what a token has open ends with it, on every node: sessions, and with
-// them connections, so that a READ fails; streams of writes; and calls are refused. What
-// others have open stays.
+// Revocation or expiry of a token closes its sessions, RDMA connections and write streams on every
+// node. Other tokens are unaffected.
 func TestEndOfToken(t *testing.T) {
 	t.Parallel()
 	fabric, err := simnic.New(simnic.Config{})
@@ -56,7 +55,7 @@ func TestEndOfToken(t *testing.T) {
 				conns []rdma.Conn
 			}
 			open := func(node int, token string) opened {
-				eventually(t, "the token has come", func() bool {
+				eventually(t, "the token to be replicated", func() bool {
 					id, _ := sumOf(t, token)
 					return g.nodes[node].tokens.find(id) != nil && g.nodes[node].namespaces.byName("a") != nil
 				})
@@ -99,11 +98,11 @@ func TestEndOfToken(t *testing.T) {
 				requireReason(t, err, kvdv1.ErrorDetail_REASON_UNAUTHENTICATED)
 				for _, conn := range others[i].conns {
 					_, err := read(conn, 0, 0, layout.RecordSize)
-					require.NoError(t, err, "another's connection")
+					require.NoError(t, err, "connection of another token")
 				}
 			}
 			for i, n := range g.nodes {
-				eventually(t, "only the others' connections are left", func() bool {
+				eventually(t, "only the other token's connections to remain", func() bool {
 					for _, st := range n.export.stats() {
 						if st.Connections != 1 {
 							return false
@@ -112,9 +111,9 @@ func TestEndOfToken(t *testing.T) {
 					return n.sessions.count() == 1
 				})
 				others[i].close()
-				eventually(t, "nothing is left", func() bool { return n.sessions.count() == 0 })
+				eventually(t, "all sessions to close", func() bool { return n.sessions.count() == 0 })
 			}
-			eventually(t, "its record is gone", func() bool {
+			eventually(t, "the token to be removed", func() bool {
 				r, err := g.cluster(1).ListTokens(as(testContext(t), g.root), &kvdv1.ListTokensRequest{})
 				require.NoError(t, err)
 				id, _ := sumOf(t, token)
@@ -129,7 +128,7 @@ func TestEndOfToken(t *testing.T) {
 	}
 }
 
-// When RevokeToken has answered, nothing of the token's is open on the node that answered.
+// RevokeToken returns only after the responding node has closed the token's sessions.
 func TestRevokeWaits(t *testing.T) {
 	t.Parallel()
 	g := startGuarded(t, 1, 1, func(c *Config) { c.Providers = []rdma.Provider{tcp.Provider{}} })
@@ -144,8 +143,8 @@ func TestRevokeWaits(t *testing.T) {
 	}
 }
 
-// A session is for the token that opened it; who may only write gets no memory; and what
-// a node tells of itself depends on who asks.
+// A session is bound to the token that opened it, a write-only token gets no memory access, and
+// Status and ListNamespaces are filtered by the caller's rights.
 func TestSessionIsItsOwners(t *testing.T) {
 	t.Parallel()
 	g := startGuarded(t, 1, 1, func(c *Config) { c.Providers = []rdma.Provider{tcp.Provider{}} })
@@ -169,7 +168,7 @@ func TestSessionIsItsOwners(t *testing.T) {
 	_, err = w.access.Connect(ctx, &kvdv1.ConnectRequest{SessionId: w.opened.GetSessionId(), Transport: "tcp"})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_DENIED)
 	_, err = w.access.Routes(ctx, &kvdv1.RoutesRequest{SessionId: w.opened.GetSessionId()})
-	require.NoError(t, err, "a writer finds the leader")
+	require.NoError(t, err, "a write-only token needs routes to find the leader")
 
 	all, err := g.cluster(0).ListNamespaces(as(ctx, reads), &kvdv1.ListNamespacesRequest{})
 	require.NoError(t, err)
@@ -184,14 +183,13 @@ func TestSessionIsItsOwners(t *testing.T) {
 	require.NotEmpty(t, st.GetMembers())
 	require.Empty(t, st.GetShards())
 	require.Nil(t, st.GetArena())
-	require.Zero(t, st.GetIncarnation(), "with it a peer could be played")
+	require.Zero(t, st.GetIncarnation(), "the incarnation would help to impersonate a peer")
 	st, err = g.cluster(0).Status(as(ctx, g.root), &kvdv1.StatusRequest{})
 	require.NoError(t, err)
 	require.NotEmpty(t, st.GetShards())
 }
 
-// A writer is its owner's: under another's id nothing is written, and nothing of what
-// the owner did can be learnt or taken for done.
+// A writer ID is bound to its token: another token can neither write with it nor see its results.
 func TestWriterIsItsOwners(t *testing.T) {
 	t.Parallel()
 	g := startGuarded(t, 1, 1)
@@ -213,14 +211,14 @@ func TestWriterIsItsOwners(t *testing.T) {
 	g.stopNode(0)
 	require.NoError(t, g.start(0))
 	g.leaderOf(1)
-	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, put(mine, 3, "three"), "it survives a restart, and so do tokens")
+	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, put(mine, 3, "three"), "writers and tokens must survive a restart")
 	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED, put(other, 4, "forged"))
 	v, err := g.kv(0).Get(as(ctx, mine), &kvdv1.GetRequest{NamespaceId: 1, Key: []byte("k")})
 	require.NoError(t, err)
 	require.Equal(t, "three", string(v.GetValue()))
 }
 
-// A stream of writes asks for each of them: a right in one namespace is none in another.
+// Each write on a stream is authorized against its own namespace.
 func TestFramesAreJudgedOneByOne(t *testing.T) {
 	t.Parallel()
 	g := startGuarded(t, 1, 1)
@@ -238,7 +236,7 @@ func TestFramesAreJudgedOneByOne(t *testing.T) {
 	require.ErrorIs(t, err, io.EOF)
 }
 
-// Rotating ends the namespace's sessions and connections, and no others'.
+// Key rotation closes the sessions and connections of that namespace only.
 func TestRotateKeysEndsSessions(t *testing.T) {
 	t.Parallel()
 	c, _ := served(t)
@@ -269,12 +267,11 @@ func TestRotateKeysEndsSessions(t *testing.T) {
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE)
 }
 
-// Between the nodes: a call that one passes on is taken, and a message stream of somebody
-// without the secret is not, whatever identity it claims.
+// Nodes accept requests forwarded by peers, but reject a Raft stream that lacks the peer secret.
 func TestPeersKnowEachOther(t *testing.T) {
 	t.Parallel()
 	g := startGuarded(t, 3, 1)
-	for i := range g.nodes { // two of them pass it on
+	for i := range g.nodes { // two nodes forward the request to the leader
 		_, err := g.cluster(i).CreateNamespace(as(testContext(t), g.root), &kvdv1.CreateNamespaceRequest{Name: fmt.Sprint("by", i)})
 		require.NoError(t, err)
 	}

@@ -28,16 +28,16 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-const peerSecret = "a secret of the nodes, for tests, of more than 32 bytes"
+const peerSecret = "a peer secret for tests that is longer than 32 bytes"
 
-// secretFile has mode 0600.
+// secretFile writes content to a temporary file with mode 0600.
 func secretFile(t testing.TB, content string) string {
 	file := filepath.Join(t.TempDir(), "secret")
 	require.NoError(t, os.WriteFile(file, []byte(content+"\n"), 0o600))
 	return file
 }
 
-// tokenOf is a token that tests know the secret of.
+// tokenOf returns a deterministic token.
 func tokenOf(id, secret string) string {
 	sum := sha256.Sum256([]byte(secret))
 	return "kvd_" + id + "_" + hex.EncodeToString(sum[:])
@@ -50,7 +50,7 @@ func sumOf(t testing.TB, token string) (id string, sum []byte) {
 	return id, s[:]
 }
 
-// as makes calls with a token.
+// as returns a context whose RPCs carry token.
 func as(ctx context.Context, token string) context.Context {
 	if token == "" {
 		return ctx
@@ -58,7 +58,7 @@ func as(ctx context.Context, token string) context.Context {
 	return metadata.AppendToOutgoingContext(ctx, authorizationKey, "Bearer "+token)
 }
 
-// guarded is a cluster with tokens, and the root's.
+// authCluster is a test cluster with token authentication enabled.
 type guarded struct {
 	*testCluster
 	root string
@@ -94,7 +94,7 @@ func (g *guarded) namespace(name string) uint32 {
 	return r.GetNamespace().GetId()
 }
 
-// token makes one with these grants, such as "a:read,write".
+// token creates a token with the given grants, such as "a:read,write".
 func (g *guarded) token(ttl time.Duration, grants ...string) string {
 	g.made++
 	token := tokenOf(fmt.Sprintf("%016x", g.made), fmt.Sprint("secret ", g.made))
@@ -145,7 +145,7 @@ func TestEveryMethodHasARule(t *testing.T) {
 	}
 }
 
-// callers of TestWhoMay, by name. The namespaces are "a" and "b"; requests are about a.
+// The callers in TestAuthorization. Namespaces "a" and "b" exist, and all requests target "a".
 const (
 	whoNobody   = "nobody"
 	whoWrong    = "wrong secret"
@@ -160,7 +160,7 @@ const (
 	whoOperates = "*:admin"
 	whoRoot     = "root"
 	whoNode     = "node"
-	whoForwards = "node that forwards"
+	whoForwards = "forwarding node"
 )
 
 var (
@@ -171,7 +171,7 @@ var (
 	everyone  = append([]string{whoNobody, whoWrong, whoGarbled, whoExpired, whoRevoked, whoNode, whoForwards}, known...)
 )
 
-// whoMay lists, for each method, those who are not refused.
+// allowedCallers lists the callers that each method must accept.
 var whoMay = map[string][]string{
 	kvdv1.KV_Get_FullMethodName:        readers,
 	kvdv1.KV_List_FullMethodName:       readers,
@@ -181,7 +181,7 @@ var whoMay = map[string][]string{
 	kvdv1.KV_OpenWriter_FullMethodName: append([]string{whoElse}, writers_...),
 
 	kvdv1.Access_OpenSession_FullMethodName: append([]string{whoWrites}, readers...),
-	// The session of these is the reader's.
+	// These methods use a session opened by whoReads.
 	kvdv1.Access_Connect_FullMethodName: {whoReads},
 	kvdv1.Access_Regions_FullMethodName: {whoReads},
 	kvdv1.Access_Routes_FullMethodName:  {whoReads},
@@ -231,8 +231,8 @@ var whoMay = map[string][]string{
 	"/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": known,
 }
 
-// TestWhoMay calls every method as everyone. A refusal has the reason and the code that
-// clients take for one, and does not tell whether the key is there.
+// TestAuthorization calls every method as every kind of caller. A rejection must have the expected
+// reason and reveal neither the key nor the secret.
 func TestWhoMay(t *testing.T) {
 	t.Parallel()
 	g := startGuarded(t, 1, 1, func(c *Config) {
@@ -266,7 +266,7 @@ func TestWhoMay(t *testing.T) {
 				ctx = metadata.AppendToOutgoingContext(ctx, forwardedKey, "1")
 			}
 			if rules[method].need == needSession {
-				// A new one: those who may rotate the keys end it.
+				// RotateKeys may have closed the previous session.
 				session = openSessionAs(t, g.testCluster, "a", tokens[whoReads])
 			}
 			for _, key := range []string{"present", "absent"} {
@@ -289,7 +289,7 @@ func TestWhoMay(t *testing.T) {
 				}
 				require.NotContains(t, err.Error(), key)
 				if token := tokens[who]; len(token) > 20 {
-					require.NotContains(t, err.Error(), token[len(token)-20:], "a refusal repeats the secret")
+					require.NotContains(t, err.Error(), token[len(token)-20:], "the error contains the secret")
 				}
 			}
 		}
@@ -309,7 +309,7 @@ func openSessionAs(t testing.TB, c *testCluster, namespace, token string) *clien
 	return s
 }
 
-// accessAs calls with a token.
+// accessAs adds a token to each RPC.
 type accessAs struct {
 	kvdv1.AccessClient
 	token string
@@ -327,8 +327,7 @@ func (a accessAs) Routes(ctx context.Context, req *kvdv1.RoutesRequest, o ...grp
 	return a.AccessClient.Routes(as(ctx, a.token), req, o...)
 }
 
-// callMethod makes one call, of a kind that changes nothing that matters here. Streams
-// are opened, given one message and read once.
+// callMethod sends one harmless request. On a stream, it sends one message and receives one.
 func callMethod(ctx context.Context, conn *grpc.ClientConn, method string, namespace uint32, key string, s *clientSession) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -404,7 +403,6 @@ func callMethod(ctx context.Context, conn *grpc.ClientConn, method string, names
 	case kvdv1.Cluster_RevokeToken_FullMethodName:
 		_, err = cluster.RevokeToken(ctx, &kvdv1.RevokeTokenRequest{Id: "ffffffffffffffff"})
 	case kvdv1.Cluster_RotateKeys_FullMethodName:
-		// Of a namespace without sessions: that of the others is needed.
 		_, err = cluster.RotateKeys(ctx, &kvdv1.RotateKeysRequest{Namespace: "a"})
 	case kvdv1.Backup_OpenExport_FullMethodName, kvdv1.Backup_ReadExport_FullMethodName, kvdv1.Backup_CloseExport_FullMethodName,
 		kvdv1.Backup_Import_FullMethodName, kvdv1.Backup_ImportCluster_FullMethodName:
@@ -446,7 +444,7 @@ func callMethod(ctx context.Context, conn *grpc.ClientConn, method string, names
 		if err = serr; err == nil {
 			_, err = st.Recv()
 		}
-	default: // reflection: a stream of messages that are of no interest
+	default: // reflection
 		st, serr := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method)
 		if err = serr; err == nil {
 			_ = st.SendMsg(&healthpb.HealthCheckRequest{Service: "x"})

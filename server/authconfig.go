@@ -12,31 +12,30 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// AuthMode says whether calls need a token.
+// Mode selects whether requests require a token.
 type AuthMode string
 
-// The modes.
+// Authentication modes.
 const (
 	AuthOff    AuthMode = "off"
 	AuthTokens AuthMode = "tokens"
 )
 
-// AuthConfig says who may do what.
+// Config configures authentication.
 type AuthConfig struct {
-	// Mode; default AuthOff: who reaches the node may do everything.
+	// Mode defaults to ModeOff, which gives full access to any client that can reach the node.
 	Mode AuthMode
-	// RootTokenFile holds the token of the first operator, as kvctl token generate writes
-	// it: admin in all namespaces. Nobody else may read the file. It is read at the start.
+	// RootTokenFile contains a token with admin rights in all namespaces, as written by "kvctl
+	// token generate". It is read at startup and must be accessible only to its owner.
 	RootTokenFile string
-	// PeerSecretFile holds what the nodes of a cluster without TLS know each other by: at
-	// least 32 bytes, the same on every node.
+	// PeerSecretFile contains the secret with which nodes authenticate each other in the absence of
+	// TLS. It must be at least 32 bytes long and the same on every node.
 	PeerSecretFile string
-	// AllowPlaintext takes tokens, and the peers' secret, from other hosts over
-	// connections without TLS.
+	// AllowPlaintext accepts tokens and peer credentials from other hosts without TLS.
 	AllowPlaintext bool
 }
 
-// minSecretBytes of a PeerSecretFile.
+// minSecretBytes is the minimum length of the peer secret.
 const minSecretBytes = 32
 
 func (c Config) validateAuth() error {
@@ -47,29 +46,29 @@ func (c Config) validateAuth() error {
 	switch a := c.Auth; a.Mode {
 	case AuthOff, "":
 		if a.RootTokenFile != "" || a.PeerSecretFile != "" || a.AllowPlaintext {
-			return fmt.Errorf("settings of tokens with auth %s, which mean nothing: set auth to %s, or leave them out", AuthOff, AuthTokens)
+			return fmt.Errorf("token settings have no effect with --auth=%s; set --auth=%s or remove them", AuthOff, AuthTokens)
 		}
 	case AuthTokens:
 		switch {
 		case a.PeerSecretFile != "" && c.TLS.PeerCAFile != "":
-			return fmt.Errorf("both auth-peer-secret-file and tls-peer-ca: with TLS the nodes know each other by their certificates, leave the secret out")
+			return fmt.Errorf("--auth-peer-secret-file and --tls-peer-ca are mutually exclusive")
 		case nodes > 1 && a.PeerSecretFile == "" && c.TLS.PeerCAFile == "":
-			return fmt.Errorf("auth %s on a cluster of %d nodes that have no way to know each other: set up TLS with tls-peer-ca, or give every node the same auth-peer-secret-file", AuthTokens, nodes)
+			return fmt.Errorf("--auth=%s on a cluster of %d nodes requires --tls-peer-ca or --auth-peer-secret-file", AuthTokens, nodes)
 		}
 	default:
-		return fmt.Errorf("auth %q: want %s or %s", a.Mode, AuthOff, AuthTokens)
+		return fmt.Errorf("invalid --auth %q: must be %s or %s", a.Mode, AuthOff, AuthTokens)
 	}
 	return nil
 }
 
-// readSecret reads a file that nobody but its owner may read.
+// readSecret reads a file that must be accessible only to its owner.
 func readSecret(file string) ([]byte, error) {
 	info, err := os.Stat(file)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrConfig, err)
 	}
 	if mode := info.Mode().Perm(); mode&0o077 != 0 {
-		return nil, fmt.Errorf("%w: %s has mode %04o, so others can read it: want 0600 (chmod 600 %s), and take what it holds for known", ErrConfig, file, mode, file)
+		return nil, fmt.Errorf("%w: %s is accessible to other users (mode %04o); run chmod 600 %s and replace the secret", ErrConfig, file, mode, file)
 	}
 	b, err := os.ReadFile(file)
 	if err != nil {
@@ -78,7 +77,7 @@ func readSecret(file string) ([]byte, error) {
 	return bytes.TrimSpace(b), nil
 }
 
-// loadRootToken returns nil where there is no file.
+// LoadRootToken reads RootTokenFile. It returns nil if none is configured.
 func (a AuthConfig) loadRootToken() (*token, error) {
 	if a.RootTokenFile == "" {
 		return nil, nil
@@ -89,7 +88,7 @@ func (a AuthConfig) loadRootToken() (*token, error) {
 	}
 	id, secret, err := parseToken(string(b))
 	if err != nil || id != rootTokenID {
-		return nil, fmt.Errorf("%w: %s holds no root token: kvctl token generate --file %s makes one", ErrConfig, a.RootTokenFile, a.RootTokenFile)
+		return nil, fmt.Errorf("%w: %s does not contain a root token; create one with kvctl token generate --file %s", ErrConfig, a.RootTokenFile, a.RootTokenFile)
 	}
 	sum := sha256.Sum256(secret[:])
 	return &token{&kvdv1.TokenRecord{
@@ -98,8 +97,8 @@ func (a AuthConfig) loadRootToken() (*token, error) {
 	}}, nil
 }
 
-// loadPeerProof returns what nodes show each other; "" where there is no file. It is not
-// the secret itself, which may be used for more.
+// loadPeerProof derives the credential that nodes send each other from PeerSecretFile, so that the
+// secret itself is never transmitted. It returns "" if no file is configured.
 func (a AuthConfig) loadPeerProof() (string, error) {
 	if a.PeerSecretFile == "" {
 		return "", nil
@@ -109,7 +108,7 @@ func (a AuthConfig) loadPeerProof() (string, error) {
 		return "", err
 	}
 	if len(b) < minSecretBytes {
-		return "", fmt.Errorf("%w: %s holds %d bytes: want at least %d, drawn at random", ErrConfig, a.PeerSecretFile, len(b), minSecretBytes)
+		return "", fmt.Errorf("%w: peer secret in %s is %d bytes long; use at least %d random bytes", ErrConfig, a.PeerSecretFile, len(b), minSecretBytes)
 	}
 	h := hmac.New(sha256.New, b)
 	_, _ = h.Write([]byte("kvd peer 1"))

@@ -16,13 +16,12 @@ import (
 )
 
 const (
-	// maxExports of a node are open at a time: each keeps files and memory of the store
-	// from being given free.
+	// maxExports limits the open exports of a node, because each pins files and memory in the
+	// engine.
 	maxExports = 16
-	// exportIdle is how long one is kept that nobody reads.
+	// exportIdle is how long an unused export stays open.
 	exportIdle = 2 * time.Minute
-	// exportPageBytes of keys and values are in one page, and one item more; and
-	// exportPageItems at most.
+	// A page ends once it holds exportPageBytes of keys and values or exportPageItems items.
 	exportPageBytes = 1 << 20
 	exportPageItems = 1 << 14
 	// maxImportItems of one call; importing is how many of them are proposed at once.
@@ -30,7 +29,7 @@ const (
 	importing      = 128
 )
 
-// backups implements kvdv1.BackupServer: a service of its own, for it keeps exports.
+// backupService implements kvdv1.BackupServer.
 type backups struct {
 	kvdv1.UnimplementedBackupServer
 	n  *Node
@@ -41,13 +40,13 @@ type backups struct {
 	}
 }
 
-// export is a shard's content at one index.
+// export is a snapshot of a shard that a client reads page by page.
 type export struct {
 	owner string
 	used  time.Time // guarded by backups.mu
 	mu    struct {
 		sync.Mutex
-		snap *engine.Snapshot // nil: closed
+		snap *engine.Snapshot // nil once closed
 	}
 }
 
@@ -59,7 +58,7 @@ func newBackups(n *Node) *backups {
 	return b
 }
 
-// sweep gives up what nobody reads, and in the end everything.
+// sweep closes idle exports periodically, and all exports when ctx is canceled.
 func (b *backups) sweep(ctx context.Context) {
 	tick := b.n.cfg.Clock.NewTicker(exportIdle / 8)
 	defer tick.Stop()
@@ -74,7 +73,7 @@ func (b *backups) sweep(ctx context.Context) {
 	b.drop(true, func(uint64, *export) bool { return true })
 }
 
-// drop closes the exports that f chooses; with last no others are taken in any more.
+// drop closes the exports selected by f. If last is set, no new exports are accepted afterward.
 func (b *backups) drop(last bool, f func(id uint64, x *export) bool) {
 	var gone []*export
 	b.mu.Lock()
@@ -88,7 +87,7 @@ func (b *backups) drop(last bool, f func(id uint64, x *export) bool) {
 	b.mu.Unlock()
 	for _, x := range gone {
 		if err := x.close(); err != nil {
-			b.n.log.Warn("an export was closed with an error", "err", err)
+			b.n.log.Warn("failed to close backup export", "err", err)
 		}
 	}
 }
@@ -104,7 +103,7 @@ func (x *export) close() error {
 	return snap.Close()
 }
 
-// keep takes the snapshot in, or closes it.
+// add takes ownership of snap and returns its export ID. On error, it closes snap.
 func (b *backups) keep(snap *engine.Snapshot, owner string) (uint64, error) {
 	x := &export{owner: owner, used: b.n.cfg.Clock.Now()}
 	x.mu.snap = snap
@@ -115,7 +114,7 @@ func (b *backups) keep(snap *engine.Snapshot, owner string) (uint64, error) {
 	case b.mu.closed:
 		err = rpcerr.ErrShuttingDown
 	case len(b.mu.open) >= maxExports:
-		err = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, 500*time.Millisecond, "node %d keeps %d exports, the limit: try again when another backup is done", b.n.id(), maxExports)
+		err = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, 500*time.Millisecond, "node %d has reached its limit of %d open exports; retry when another backup has finished", b.n.id(), maxExports)
 	}
 	if err != nil {
 		return 0, errors.Join(err, x.close())
@@ -140,7 +139,7 @@ func (b *backups) get(id uint64, c *caller) (*export, error) {
 	return x, nil
 }
 
-var errExportGone = rpcerr.New(kvdv1.ErrorDetail_REASON_SESSION_CLOSED, "this export does not exist here (any more): open a new one")
+var errExportGone = rpcerr.New(kvdv1.ErrorDetail_REASON_SESSION_CLOSED, "export does not exist or was closed; open a new one")
 
 // OpenExport implements kvdv1.BackupServer.
 func (b *backups) OpenExport(ctx context.Context, req *kvdv1.OpenExportRequest) (*kvdv1.OpenExportResponse, error) {
@@ -176,7 +175,7 @@ func (b *backups) OpenExport(ctx context.Context, req *kvdv1.OpenExportRequest) 
 	}}, nil
 }
 
-// exportCluster answers what group 0 holds, at one index.
+// exportCluster returns a consistent snapshot of the namespaces and tokens.
 func (b *backups) exportCluster(ctx context.Context) (resp *kvdv1.OpenExportResponse, err error) {
 	n := b.n
 	if err := n.metaBarrier(ctx); err != nil {
@@ -246,7 +245,7 @@ func (b *backups) ReadExport(ctx context.Context, req *kvdv1.ReadExportRequest) 
 // CloseExport implements kvdv1.BackupServer.
 func (b *backups) CloseExport(ctx context.Context, req *kvdv1.CloseExportRequest) (*kvdv1.CloseExportResponse, error) {
 	if _, err := b.get(req.GetExportId(), callerOf(ctx)); err != nil {
-		return &kvdv1.CloseExportResponse{}, nil // it is closed
+		return &kvdv1.CloseExportResponse{}, nil // already closed
 	}
 	b.drop(false, func(id uint64, _ *export) bool { return id == req.GetExportId() })
 	return &kvdv1.CloseExportResponse{}, nil
@@ -342,7 +341,7 @@ func (b *backups) ImportCluster(ctx context.Context, req *kvdv1.ImportClusterReq
 	for _, ns := range req.GetNamespaces() {
 		switch have := n.namespaces.byName(ns.GetName()); {
 		case have != nil && !sameNamespace(have, ns):
-			return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "namespace %s exists here with other settings than in the backup: restore into a cluster that has no namespaces of its own", ns.GetName())
+			return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "namespace %s exists with different settings than in the backup; restore into an empty cluster", ns.GetName())
 		case have != nil:
 			continue
 		case !namespaceName.MatchString(ns.GetName()) || ns.GetPlaintextReads() && !ns.GetRequireTls():
@@ -353,7 +352,7 @@ func (b *backups) ImportCluster(ctx context.Context, req *kvdv1.ImportClusterReq
 		namespaces = append(namespaces, ns)
 	}
 	if have := n.namespaces.count(); have+len(namespaces) > maxNamespaces {
-		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "there are %d namespaces, and %d are to be made: the limit is %d", have, len(namespaces), maxNamespaces)
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "cluster has %d namespaces and importing %d more would exceed the limit of %d", have, len(namespaces), maxNamespaces)
 	}
 	tokens, err := n.tokensToImport(req.GetTokens())
 	if err != nil {
@@ -374,7 +373,7 @@ func (b *backups) ImportCluster(ctx context.Context, req *kvdv1.ImportClusterReq
 	return &kvdv1.ImportClusterResponse{Namespaces: n.namespaces.list()}, nil
 }
 
-// sameNamespace tells whether two have the same name and settings; ids are given anew.
+// sameNamespace compares names and settings. It ignores IDs, which an import reassigns.
 func sameNamespace(a, b *kvdv1.NamespaceInfo) bool {
 	a, b = proto.Clone(a).(*kvdv1.NamespaceInfo), proto.Clone(b).(*kvdv1.NamespaceInfo)
 	a.Id, b.Id = 0, 0
@@ -382,10 +381,10 @@ func sameNamespace(a, b *kvdv1.NamespaceInfo) bool {
 }
 
 func failTokenExists(rec *kvdv1.TokenRecord) error {
-	return rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "there is another token named %s, or with id %s, here than in the backup: revoke it first", rec.GetInfo().GetName(), rec.GetInfo().GetId())
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "a different token with name %s or ID %s already exists; revoke it first", rec.GetInfo().GetName(), rec.GetInfo().GetId())
 }
 
-// tokensToImport leaves out those that are here already, and those whose time is over.
+// tokensToImport validates recs and returns those that are neither present nor expired.
 func (n *Node) tokensToImport(recs []*kvdv1.TokenRecord) (out []*kvdv1.TokenRecord, err error) {
 	for _, rec := range recs {
 		raw, err := proto.Marshal(rec)
@@ -393,7 +392,7 @@ func (n *Node) tokensToImport(recs []*kvdv1.TokenRecord) (out []*kvdv1.TokenReco
 			_, err = decodeToken([]byte(rec.GetInfo().GetId()), raw)
 		}
 		if err != nil || rec.GetInfo().GetName() == "" {
-			return nil, rpcerr.Invalid("a token of the backup can not be one: id %q, name %q", rec.GetInfo().GetId(), rec.GetInfo().GetName())
+			return nil, rpcerr.Invalid("backup contains an invalid token (ID %q, name %q)", rec.GetInfo().GetId(), rec.GetInfo().GetName())
 		}
 		same, other := false, false
 		for _, have := range n.tokens.records() {
@@ -412,7 +411,7 @@ func (n *Node) tokensToImport(recs []*kvdv1.TokenRecord) (out []*kvdv1.TokenReco
 		}
 	}
 	if have := len(*n.tokens.known.Load()); have+len(out) > maxTokens {
-		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "there are %d tokens, and %d are to be made: the limit is %d", have, len(out), maxTokens)
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "cluster has %d tokens and importing %d more would exceed the limit of %d", have, len(out), maxTokens)
 	}
 	return out, nil
 }
@@ -420,7 +419,7 @@ func (n *Node) tokensToImport(recs []*kvdv1.TokenRecord) (out []*kvdv1.TokenReco
 func (n *Node) importNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 	r, err := n.makeNamespace(ctx, ns)
 	if err == nil && !sameNamespace(r.info, ns) {
-		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "namespace %s was made meanwhile, with other settings", ns.GetName())
+		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "namespace %s was created concurrently with different settings", ns.GetName())
 	}
 	return err
 }

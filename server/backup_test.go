@@ -19,7 +19,7 @@ import (
 
 func (c *testCluster) backup(i int) kvdv1.BackupClient { return kvdv1.NewBackupClient(c.conns[i]) }
 
-// callBackup is TestWhoMay's.
+// callBackup calls one Backup method for TestAuthorization.
 func callBackup(ctx context.Context, b kvdv1.BackupClient, method string, namespace uint32, key []byte) error {
 	opened, err := b.OpenExport(ctx, &kvdv1.OpenExportRequest{Shard: 1})
 	id := opened.GetExportId()
@@ -46,7 +46,7 @@ func (c *testCluster) export(i int, shard uint32) *kvdv1.OpenExportResponse {
 	return r
 }
 
-// read reads an export to its end.
+// readExport reads all pages of an export.
 func (c *testCluster) read(i int, id uint64) (items []*kvdv1.BackupItem, pages int) {
 	c.t.Helper()
 	req := &kvdv1.ReadExportRequest{ExportId: id}
@@ -55,7 +55,7 @@ func (c *testCluster) read(i int, id uint64) (items []*kvdv1.BackupItem, pages i
 		require.NoError(c.t, err)
 		again, err := c.backup(i).ReadExport(testContext(c.t), req)
 		require.NoError(c.t, err)
-		require.Equal(c.t, fmt.Sprint(r), fmt.Sprint(again), "the same page once more")
+		require.Equal(c.t, fmt.Sprint(r), fmt.Sprint(again), "reading a page must be repeatable")
 		pages++
 		items = append(items, r.GetItems()...)
 		if !r.GetMore() {
@@ -66,8 +66,8 @@ func (c *testCluster) read(i int, id uint64) (items []*kvdv1.BackupItem, pages i
 	}
 }
 
-// An export holds what was acknowledged before it was opened, at the index that it names,
-// and nothing that came later; by the leader's word, which a follower does not have.
+// An export contains exactly the writes acknowledged before it was opened. Only the leader can open
+// one.
 func TestExport(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 3, 1)
@@ -95,7 +95,7 @@ func TestExport(t *testing.T) {
 		_, err := kv.Delete(ctx, &kvdv1.DeleteRequest{NamespaceId: 1, Key: []byte("key-00")})
 		return err
 	}))
-	// Leading is not needed to go on.
+	// An open export survives the loss of leadership.
 	require.NoError(t, c.nodes[leader].host.Group(1).TransferLeader(ctx, raft.NodeID((leader+1)%3+1)))
 	items, pages := c.read(leader, e.GetExportId())
 	require.Len(t, items, 30)
@@ -106,7 +106,7 @@ func TestExport(t *testing.T) {
 	}
 	_, err = c.backup(leader).CloseExport(ctx, &kvdv1.CloseExportRequest{ExportId: e.GetExportId()})
 	require.NoError(t, err)
-	for range 2 { // again does no harm
+	for range 2 { // closing is idempotent
 		_, err = c.backup(leader).CloseExport(ctx, &kvdv1.CloseExportRequest{ExportId: e.GetExportId()})
 		require.NoError(t, err)
 		_, err = c.backup(leader).ReadExport(ctx, &kvdv1.ReadExportRequest{ExportId: e.GetExportId()})
@@ -114,7 +114,7 @@ func TestExport(t *testing.T) {
 	}
 }
 
-// A node keeps a few exports, gives up those that nobody reads, and all when it stops.
+// A node limits its open exports and closes them when they are idle or it stops.
 func TestExportsAreBounded(t *testing.T) {
 	t.Parallel()
 	now := clock.NewManual(time.Now())
@@ -126,14 +126,14 @@ func TestExportsAreBounded(t *testing.T) {
 	_, err := c.backup(0).OpenExport(testContext(t), &kvdv1.OpenExportRequest{Shard: 1})
 	require.Positive(t, requireReason(t, err, kvdv1.ErrorDetail_REASON_EXHAUSTED).GetRetryAfterMs())
 	now.Advance(exportIdle + exportIdle/8)
-	eventually(t, "room for another", func() bool {
+	eventually(t, "the idle exports to be closed", func() bool {
 		_, err := c.backup(0).OpenExport(testContext(t), &kvdv1.OpenExportRequest{Shard: 1})
 		return err == nil
 	})
-	// The engine does not close with one open: stopping fails then.
+	// One export is left open: Stop fails unless it closes the export before the engine.
 }
 
-// sweeping lets the test decide when exports have been idle for long.
+// sweeping lets the test trigger the sweep of idle exports.
 type sweeping struct{ ticking }
 
 func (c sweeping) NewTicker(d time.Duration) clock.Ticker {
@@ -143,7 +143,7 @@ func (c sweeping) NewTicker(d time.Duration) clock.Ticker {
 	return c.ticking.NewTicker(d)
 }
 
-// Import puts what is absent and leaves what is there, and so may be repeated.
+// Import writes only absent keys, so it is idempotent.
 func TestImport(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 3, 1)
@@ -175,7 +175,7 @@ func TestImport(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, "before", string(g.GetValue()))
 
-	// One that can not be put keeps all others out.
+	// One invalid item rejects the whole request.
 	for _, tc := range []struct {
 		item *kvdv1.BackupItem
 		why  kvdv1.ErrorDetail_Reason
@@ -194,13 +194,13 @@ func TestImport(t *testing.T) {
 	require.False(t, g.GetFound())
 }
 
-// Namespaces and tokens come over with all that they are, once; where one differs from
-// what is there nothing is made.
+// ImportCluster restores namespaces and tokens idempotently, and creates nothing if any of them is
+// invalid or conflicts.
 func TestImportCluster(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 1, 1)
 	ctx := testContext(t)
-	eventually(t, "group 0 has a leader", func() bool {
+	eventually(t, "a meta group leader", func() bool {
 		_, err := c.backup(0).OpenExport(ctx, &kvdv1.OpenExportRequest{})
 		return status.Code(err) == codes.OK
 	})
@@ -222,17 +222,17 @@ func TestImportCluster(t *testing.T) {
 	require.Equal(t, fmt.Sprint(req.Tokens[:1]), fmt.Sprint(has.GetTokens()))
 	for i, ns := range has.GetNamespaces() {
 		require.True(t, sameNamespace(req.Namespaces[i], ns), ns)
-		require.Equal(t, uint32(i+1), ns.GetId(), "ids have no holes")
+		require.Equal(t, uint32(i+1), ns.GetId(), "IDs must be consecutive")
 	}
 	require.Equal(t, c.nodes[0].ClusterID(), has.GetClusterId())
 
 	fresh := &kvdv1.NamespaceInfo{Name: "fresh"}
 	for name, bad := range map[string]*kvdv1.ImportClusterRequest{
-		"another default": {Namespaces: []*kvdv1.NamespaceInfo{fresh, {Name: DefaultNamespace}}},
-		"another token":   {Namespaces: []*kvdv1.NamespaceInfo{fresh}, Tokens: []*kvdv1.TokenRecord{{Info: &kvdv1.TokenInfo{Id: "0123456789abcdef", Name: "u"}, SecretSha256: make([]byte, 32)}}},
-		"no name":         {Namespaces: []*kvdv1.NamespaceInfo{fresh, {Name: "/"}}},
-		"no sum":          {Namespaces: []*kvdv1.NamespaceInfo{fresh}, Tokens: []*kvdv1.TokenRecord{{Info: &kvdv1.TokenInfo{Id: "0000000000000000", Name: "x"}}}},
-		"without TLS":     {Namespaces: []*kvdv1.NamespaceInfo{fresh, {Name: "secret", RequireTls: true}}},
+		"conflicting namespace": {Namespaces: []*kvdv1.NamespaceInfo{fresh, {Name: DefaultNamespace}}},
+		"conflicting token":     {Namespaces: []*kvdv1.NamespaceInfo{fresh}, Tokens: []*kvdv1.TokenRecord{{Info: &kvdv1.TokenInfo{Id: "0123456789abcdef", Name: "u"}, SecretSha256: make([]byte, 32)}}},
+		"invalid name":          {Namespaces: []*kvdv1.NamespaceInfo{fresh, {Name: "/"}}},
+		"missing secret hash":   {Namespaces: []*kvdv1.NamespaceInfo{fresh}, Tokens: []*kvdv1.TokenRecord{{Info: &kvdv1.TokenInfo{Id: "0000000000000000", Name: "x"}}}},
+		"without TLS":           {Namespaces: []*kvdv1.NamespaceInfo{fresh, {Name: "secret", RequireTls: true}}},
 	} {
 		_, err := c.backup(0).ImportCluster(ctx, bad)
 		why := rpcerr.ReasonOf(err)

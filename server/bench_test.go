@@ -14,8 +14,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// BenchmarkPut replicates values of 1 KiB over three nodes in this process, each on a
-// real disk (TMPDIR), from one caller.
+// BenchmarkPut measures sequential 1 KiB puts on three in-process nodes that store data in TMPDIR.
 func BenchmarkPut(b *testing.B) {
 	c := startCluster(b, 3, 8)
 	value := make([]byte, 1024)

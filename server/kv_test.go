@@ -28,13 +28,13 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// A call that is refused says why, by a reason that clients branch on.
+// Every rejection carries a reason that clients can act on.
 func TestReasons(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 3, 4, func(cfg *Config) {
 		withRoom(cfg, 1<<40)
 		cfg.MaxValueBytes = 1000
-		cfg.Clock = ticking{clock.System, clock.NewManual(time.Now())} // no upkeep: it would find room on the disks
+		cfg.Clock = ticking{clock.System, clock.NewManual(time.Now())} // disables disk checks
 	})
 	ctx := testContext(t)
 	key := []byte("key")
@@ -101,7 +101,7 @@ func TestReasons(t *testing.T) {
 		requireReason(t, err, kvdv1.ErrorDetail_REASON_NO_REPLICA)
 	})
 	t.Run("read only", func(t *testing.T) {
-		for _, n := range c.nodes { // all: who has room would lead
+		for _, n := range c.nodes { // on all nodes, or leadership would move
 			fillDisk(t, n)
 		}
 		_, err := at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key})
@@ -111,10 +111,10 @@ func TestReasons(t *testing.T) {
 		_, err = at.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: shard})
 		requireReason(t, err, kvdv1.ErrorDetail_REASON_READ_ONLY)
 		g, err := at.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key})
-		require.NoError(t, err, "reads go on")
+		require.NoError(t, err, "reads must still succeed")
 		require.Equal(t, "value", string(g.GetValue()))
 	})
-	t.Run("read only where another leads", func(t *testing.T) {
+	t.Run("read-only follower", func(t *testing.T) {
 		fillDisk(t, c.nodes[follower])
 		at := kvdv1.NewKVClient(c.conns[follower])
 		_, err := at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key})
@@ -140,7 +140,7 @@ func TestReasons(t *testing.T) {
 		_, err = cl.TransferLeader(ctx, &kvdv1.TransferLeaderRequest{Shard: 1})
 		requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
 		st, err := cl.Status(ctx, &kvdv1.StatusRequest{})
-		require.NoError(t, err, "who it is can be asked at any time")
+		require.NoError(t, err, "Status must work during startup")
 		require.NotEmpty(t, st.GetClusterId())
 		require.Empty(t, st.GetShards())
 	})
@@ -149,7 +149,7 @@ func TestReasons(t *testing.T) {
 		w, err := at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key, Value: []byte("newest")})
 		require.NoError(t, err)
 		var g *kvdv1.GetResponse
-		eventually(t, "the follower is there in time", func() bool { // it waits for a second, and its disk may hang as long
+		eventually(t, "the follower to catch up", func() bool {
 			g, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_SESSION, MinApplied: w.GetApplied()})
 			return rpcerr.ReasonOf(err) != kvdv1.ErrorDetail_REASON_NOT_READY
 		})
@@ -170,7 +170,7 @@ func TestReasons(t *testing.T) {
 		require.NotZero(t, term)
 		require.NoError(t, stillServed(sh, g, term))
 		require.NoError(t, g.TransferLeader(ctx, raft.NodeID(follower+1)))
-		// What the engine shows from here on may not be in the new leader's memory yet.
+		// From now on the engine may be ahead of the new leader's memory.
 		requireReason(t, stillServed(sh, g, term), kvdv1.ErrorDetail_REASON_NOT_LEADER)
 		require.NoError(t, stillServed(sh, g, 0), "other levels do not care")
 	})
@@ -193,7 +193,6 @@ func TestReasons(t *testing.T) {
 	})
 }
 
-// Every reason has a code of its own choice.
 func TestEveryReasonHasACode(t *testing.T) {
 	for number, text := range kvdv1.ErrorDetail_Reason_name {
 		if number != 0 {
@@ -202,8 +201,7 @@ func TestEveryReasonHasACode(t *testing.T) {
 	}
 }
 
-// Time comes from the node's clock: what is past its time is gone for readers at once
-// and for writers' conditions too, and is removed for good by an entry.
+// An expired key is immediately invisible to reads and preconditions. A log entry removes it later.
 func TestExpiryAndPages(t *testing.T) {
 	t.Parallel()
 	manual := clock.NewManual(time.Unix(1_700_000_000, 0))
@@ -232,12 +230,12 @@ func TestExpiryAndPages(t *testing.T) {
 			if !r.GetMore() {
 				return keys
 			}
-			require.Greater(t, string(r.GetLastKey()), string(after), "each page gets further, items or not")
+			require.Greater(t, string(r.GetLastKey()), string(after), "every page must advance, even if it is empty")
 			after = r.GetLastKey()
 		}
 	}
 	require.Len(t, pages(), 25)
-	manual.Advance(time.Second) // the upkeep's clock stands still: nothing is removed yet
+	manual.Advance(time.Second) // background expiry is disabled, so nothing is removed yet
 	require.Equal(t, []string{"key-00", "key-05", "key-10", "key-15", "key-20"}, pages())
 	g, err := kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: []byte("key-01")})
 	require.NoError(t, err)
@@ -260,7 +258,7 @@ func TestExpiryAndPages(t *testing.T) {
 	require.Len(t, l.GetItems(), 6)
 	require.Empty(t, l.GetItems()[0].GetValue())
 
-	// More than one entry's worth, and an idle writer.
+	// Idle writers expire too.
 	o, err := kv.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: 1})
 	require.NoError(t, err)
 	s := n.shard(1)
@@ -276,7 +274,7 @@ func TestExpiryAndPages(t *testing.T) {
 	require.Equal(t, gone, w.GetOutcome())
 }
 
-// ticking has the time of one clock and the timers of another.
+// ticking has real timers and a manual Now, and disables the node's periodic maintenance.
 type ticking struct {
 	clock.Clock
 	now *clock.Manual
@@ -285,7 +283,7 @@ type ticking struct {
 func (c ticking) Now() time.Time { return c.now.Now() }
 func (c ticking) NewTicker(d time.Duration) clock.Ticker {
 	if d == upkeepInterval {
-		return c.now.NewTicker(1 << 60) // the test does the upkeep
+		return c.now.NewTicker(1 << 60) // never fires
 	}
 	return c.Clock.NewTicker(d)
 }
@@ -295,17 +293,17 @@ func TestNamespaces(t *testing.T) {
 	c := startCluster(t, 3, 2)
 	ctx := testContext(t)
 	var meta int
-	eventually(t, "a leader of group 0", func() bool {
+	eventually(t, "a meta group leader", func() bool {
 		meta = slices.IndexFunc(c.nodes, func(n *Node) bool { return n.host.Group(0).Status().Leading })
 		return meta >= 0
 	})
 	other := kvdv1.NewClusterClient(c.conns[(meta+1)%3])
 	r, err := other.CreateNamespace(ctx, &kvdv1.CreateNamespaceRequest{Name: "data", Immutable: true, DefaultTtlMs: 60_000, TwoSidedOnly: true})
-	require.NoError(t, err, "it is passed on to the leader")
+	require.NoError(t, err, "the request must be forwarded to the leader")
 	ns := r.GetNamespace()
 	require.True(t, ns.GetImmutable())
 	require.False(t, ns.GetOneSided())
-	require.NotNil(t, c.nodes[(meta+1)%3].namespaces.byID(ns.GetId()), "it can be used there at once")
+	require.NotNil(t, c.nodes[(meta+1)%3].namespaces.byID(ns.GetId()), "the namespace must be usable immediately")
 	for i, n := range c.nodes {
 		require.NoError(t, n.awaitNamespace(ctx, "data"))
 		all, err := kvdv1.NewClusterClient(c.conns[i]).ListNamespaces(ctx, &kvdv1.ListNamespacesRequest{})
@@ -322,11 +320,11 @@ func TestNamespaces(t *testing.T) {
 		_, err := other.CreateNamespace(ctx, &kvdv1.CreateNamespaceRequest{Name: name})
 		require.NoError(t, err, name)
 	}
-	// What was passed on once is not passed on again.
+	// A request is forwarded at most once.
 	_, err = other.CreateNamespace(metadata.AppendToOutgoingContext(ctx, forwardedKey, "1"), &kvdv1.CreateNamespaceRequest{Name: "b"})
 	require.EqualValues(t, meta+1, requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER).GetLeaderNode())
 
-	// The namespace's own settings hold wherever the write goes.
+	// The namespace's settings apply on whichever node handles the write.
 	key := []byte("key")
 	at := c.kv(c.leaderOf(c.shardOf(key)))
 	w, err := at.Put(ctx, &kvdv1.PutRequest{NamespaceId: ns.GetId(), Key: key, Value: []byte("v")})
@@ -342,36 +340,36 @@ func TestNamespaces(t *testing.T) {
 	require.InDelta(t, time.Now().UnixMilli()+60_000, g.GetExpiresUnixMs(), 30_000)
 	g, err = at.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key})
 	require.NoError(t, err)
-	require.False(t, g.GetFound(), "the same key of another namespace is another key")
+	require.False(t, g.GetFound(), "namespaces must not share keys")
 }
 
-// A put of the largest value and a page of it go through gRPC's limits.
+// The largest value fits within the gRPC message limits for Put and List.
 func TestLargeValues(t *testing.T) {
 	t.Parallel()
 	nodes := 3
 	if raceEnabled {
-		nodes = 1 // such an entry takes seconds between nodes then
+		nodes = 1 // replicating it takes seconds under the race detector
 	}
 	c := startCluster(t, nodes, 1, func(cfg *Config) { cfg.MaxValueBytes, cfg.TickInterval = MaxValueLimit, 100*time.Millisecond })
 	value := bytes.Repeat([]byte("x"), MaxValueLimit)
 	_, err := c.put("key", string(value), nil)
 	require.NoError(t, err)
-	eventually(t, "the leader lists it", func() bool { // on a busy machine such an entry may cost the lead
+	eventually(t, "the leader to list the key", func() bool { // a large entry may trigger an election
 		r, err := c.kv(c.leaderOf(1)).List(testContext(t), &kvdv1.ListRequest{NamespaceId: 1, Shard: 1}, grpc.MaxCallRecvMsgSize(peer.MaxMessageBytes))
 		return err == nil && len(r.GetItems()) > 0
 	})
 	for i, n := range c.nodes {
-		eventually(t, fmt.Sprintf("node %d has it", i+1), func() bool {
+		eventually(t, fmt.Sprintf("node %d to store the value", i+1), func() bool {
 			v, ok, err := n.shard(1).Store.Get(1, []byte("key"))
 			return err == nil && ok && bytes.Equal(v.Data, value)
 		})
 	}
 }
 
-// Get and List look at the served term again after they have read: while it keeps
-// changing, some of them must refuse to reveal what they saw.
+// Get and List check the served term again after reading. While the term keeps changing, some reads
+// must fail.
 func TestReadsLookAtTheTermAgain(t *testing.T) {
-	if was := runtime.GOMAXPROCS(0); was == 1 { // then nothing would come between the two looks
+	if was := runtime.GOMAXPROCS(0); was == 1 { // the term must change between the two checks
 		runtime.GOMAXPROCS(2)
 		defer runtime.GOMAXPROCS(was)
 	}
@@ -407,11 +405,11 @@ func TestReadsLookAtTheTermAgain(t *testing.T) {
 			return true
 		}
 	}
-	eventually(t, "a get that reveals nothing", refused(func() error {
+	eventually(t, "a rejected Get", refused(func() error {
 		_, err := kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: []byte("key")})
 		return err
 	}))
-	eventually(t, "a list that reveals nothing", refused(func() error {
+	eventually(t, "a rejected List", refused(func() error {
 		_, err := kv.List(ctx, &kvdv1.ListRequest{NamespaceId: 1, Shard: 1})
 		return err
 	}))

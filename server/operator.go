@@ -14,7 +14,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// operator implements kvdv1.OperatorServer.
+// operatorService implements kvdv1.OperatorServer.
 type operator struct {
 	kvdv1.UnimplementedOperatorServer
 	n *Node
@@ -69,54 +69,55 @@ func (n *Node) describeReplica(number uint32, m *fsm.StateMachine) *kvdv1.ShardR
 	return r
 }
 
-// checkTransfer refuses what can not come to a good end. Only the leader knows enough.
+// checkTransfer rejects a leadership transfer that cannot succeed. Only the leader has the
+// information needed.
 func (n *Node) checkTransfer(st raft.Status, to uint64) error {
 	if !st.Leading {
-		return nil // raft says it
+		return nil // the transfer itself reports this
 	}
 	bad := func(format string, args ...any) error {
 		return rpcerr.Invalid("shard %d: %s", st.ID, fmt.Sprintf(format, args...))
 	}
 	switch {
 	case slices.Contains(st.Conf.GetLearners(), to):
-		return bad("node %d is a learner, which can not lead: wait until it is a voter", to)
+		return bad("node %d is a learner and cannot lead; wait until it is a voter", to)
 	case !slices.Contains(st.Conf.GetVoters(), to):
-		return bad("node %d is none of its voters, which are %v", to, st.Conf.GetVoters())
+		return bad("node %d is not one of the voters %v", to, st.Conf.GetVoters())
 	}
 	for _, f := range st.Followers {
 		switch {
 		case uint64(f.Node) != to || to == n.id():
 		case !f.Active:
-			return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 200*time.Millisecond, "shard %d: node %d has not been heard of lately: see that it runs, or choose another of %v", st.ID, to, st.Conf.GetVoters())
+			return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 200*time.Millisecond, "shard %d: node %d is not responding; check that it is running or choose another of %v", st.ID, to, st.Conf.GetVoters())
 		case f.Snapshot:
-			return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 200*time.Millisecond, "shard %d: node %d is so far behind that it is sent a snapshot: wait, or choose another of %v", st.ID, to, st.Conf.GetVoters())
+			return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 200*time.Millisecond, "shard %d: node %d is still receiving a snapshot; wait or choose another of %v", st.ID, to, st.Conf.GetVoters())
 		}
 	}
 	return nil
 }
 
-// checkMayLead refuses a node that would not lead for long, or would refuse the writes.
+// checkMayLead rejects a target that would immediately lose leadership again or reject writes.
 func (n *Node) checkMayLead(ctx context.Context, st raft.Status, to uint64) error {
 	if !st.Leading || to == n.id() {
 		return nil
 	}
 	if r := n.registry.find(to); n.registry.written() && r.GetState() != kvdv1.NodeState_NODE_STATE_ACTIVE {
-		return rpcerr.Invalid("shard %d: node %d is %s, so others would lead at once: choose another, or kvctl drain %d --undo first", st.ID, to, stateName(r.GetState()), to)
+		return rpcerr.Invalid("shard %d: node %d is %s and cannot keep leadership; choose another or run kvctl drain %d --undo", st.ID, to, stateName(r.GetState()), to)
 	}
 	ctx, cancel := context.WithTimeout(ctx, loadWait)
 	defer cancel()
 	conn, err := n.peers.ConnTo(raft.NodeID(to))
 	if err != nil {
-		return nil // raft says whether it is there
+		return nil // the transfer itself fails if the target is unreachable
 	}
 	l, err := kvdv1.NewPeerClient(conn).GetReplicaStats(ctx, &kvdv1.GetReplicaStatsRequest{From: n.self(), ToIncarnation: n.recorded(to)})
 	if err == nil && l.GetReadOnly() && n.disk.ReadOnlyReason() == "" {
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "shard %d: node %d takes no writes, for its disk is full or it is about to stop: choose another", st.ID, to)
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "shard %d: node %d is out of disk space or shutting down; choose another", st.ID, to)
 	}
 	return nil
 }
 
-// Why a key is not in memory, in words for programs.
+// Machine-readable reasons why a key cannot be read from memory.
 const (
 	whyAbsent     = "absent"
 	whyExpired    = "expired"
@@ -127,11 +128,11 @@ const (
 	whyGone       = "evicted_or_no_room"
 	whyNotLoaded  = "not_loaded"
 	whyOutOfDate  = "out_of_date"
-	neverOrGone   = "the store has no such key: it was never put, was deleted, or expired and was removed"
-	readsTakeBack = "the next get over gRPC puts it back if there is room then"
+	neverOrGone   = "the key does not exist: it was never written, was deleted, or has expired"
+	readsTakeBack = "the next get over gRPC loads it into memory if there is space"
 )
 
-// Explain implements kvdv1.OperatorServer.
+// Explain reports the state of a key on this node and, if it is not in memory, why.
 func (o operator) Explain(ctx context.Context, req *kvdv1.ExplainRequest) (*kvdv1.ExplainResponse, error) {
 	n := o.n
 	ns, err := n.check(ctx, req.GetNamespaceId(), req.GetKey())
@@ -160,8 +161,8 @@ func (o operator) Explain(ctx context.Context, req *kvdv1.ExplainRequest) (*kvdv
 	if sp := sh.Space(ns.GetId()); sp != nil {
 		if loc, resident := sp.Lookup(req.GetKey()); resident {
 			r.Location = n.location(loc)
-			if loc.Version != v.Version { // an entry is being applied
-				r.Reason, r.Detail = whyOutOfDate, fmt.Sprintf("memory shows version %d already: a write is being applied", loc.Version)
+			if loc.Version != v.Version {
+				r.Reason, r.Detail = whyOutOfDate, fmt.Sprintf("a write is being applied; version %d is already in memory", loc.Version)
 			}
 		}
 	}
@@ -169,33 +170,32 @@ func (o operator) Explain(ctx context.Context, req *kvdv1.ExplainRequest) (*kvdv
 		r.Reason, r.Detail = n.whyNotResident(sh, ns, size)
 	}
 	if v.Expiry != 0 && v.Expiry <= n.cfg.Clock.Now().UnixMilli() {
-		r.Reason, r.Detail = whyExpired, "its time is over: readers take it for absent, and the leader removes it within a second or so"
+		r.Reason, r.Detail = whyExpired, "the key has expired; reads treat it as absent, and the leader will remove it shortly"
 	}
 	return r, nil
 }
 
-// whyNotResident draws the reason from what is counted: memory itself does not remember
-// keys that it does not have.
+// whyNotResident infers the reason from counters, because the arena keeps no record of absent keys.
 func (n *Node) whyNotResident(sh *replica.Replica, ns *kvdv1.NamespaceInfo, size int) (why, detail string) {
 	limit := n.cfg.ArenaBytes
 	if q := ns.GetQuotaBytes(); q > 0 {
 		limit = min(limit, q)
 	}
 	if layout.ClassFor(size) == 0 || uint64(size) > limit {
-		return whyTooLarge, fmt.Sprintf("its object of %d bytes is larger than any that memory can hold (namespace %s has %d bytes here)", size, ns.GetName(), limit)
+		return whyTooLarge, fmt.Sprintf("the object (%d bytes) is too large to keep in memory (namespace %s is limited to %d bytes)", size, ns.GetName(), limit)
 	}
 	sp := sh.Space(ns.GetId())
 	if sp == nil {
-		return whyNotLoaded, "nothing of this namespace and shard was shown in memory since the node started: " + readsTakeBack
+		return whyNotLoaded, "no key of this namespace and shard has been loaded since startup; " + readsTakeBack
 	}
 	st := sp.Stats()
 	switch {
 	case st.Evictions > 0 && st.NonResident == 0:
-		return whyEvicted, fmt.Sprintf("it made room for others (%d keys of this shard did since the node started; namespace %s may have %d bytes here): %s", st.Evictions, ns.GetName(), limit, readsTakeBack)
+		return whyEvicted, fmt.Sprintf("the key was evicted (%d evictions in this shard; namespace %s is limited to %d bytes); %s", st.Evictions, ns.GetName(), limit, readsTakeBack)
 	case st.Evictions == 0 && st.NonResident > 0:
-		return whyNoRoom, fmt.Sprintf("memory was full when it was put or loaded (%d times in this shard since the node started; namespace %s may have %d bytes here): %s", st.NonResident, ns.GetName(), limit, readsTakeBack)
+		return whyNoRoom, fmt.Sprintf("memory was full (%d failed allocations in this shard; namespace %s is limited to %d bytes); %s", st.NonResident, ns.GetName(), limit, readsTakeBack)
 	case st.Evictions == 0:
-		return whyNotLoaded, "it was not shown in memory since the node started: " + readsTakeBack
+		return whyNotLoaded, "the key has not been loaded since startup; " + readsTakeBack
 	}
-	return whyGone, fmt.Sprintf("it made room for others, or found none itself (%d and %d times in this shard since the node started; namespace %s may have %d bytes here): %s", st.Evictions, st.NonResident, ns.GetName(), limit, readsTakeBack)
+	return whyGone, fmt.Sprintf("the key was evicted or memory was full (%d evictions and %d failed allocations in this shard; namespace %s is limited to %d bytes); %s", st.Evictions, st.NonResident, ns.GetName(), limit, readsTakeBack)
 }

@@ -33,8 +33,8 @@ func testToken(id string, grants ...*kvdv1.Grant) *caller {
 	return &caller{token: &token{&kvdv1.TokenRecord{Info: &kvdv1.TokenInfo{Id: id, Name: id, Grants: grants}}}}
 }
 
-// Whatever comes and goes: no limit is passed, no token has more than its share, nobody is
-// refused while there is room, and nothing stays behind.
+// TestLimiterAgainstModel checks random operations against a model: a request is rejected exactly
+// if it would exceed a limit or its token's share, and nothing leaks.
 func TestLoadAgainstTwin(t *testing.T) {
 	seed := uint64(time.Now().UnixNano())
 	t.Logf("seed %d", seed)
@@ -98,8 +98,8 @@ func TestLoadAgainstTwin(t *testing.T) {
 	require.True(t, l.idle())
 }
 
-// A token that holds all it can leaves room for others; what is refused was not done, and
-// is taken once there is room.
+// A token that exhausts its share leaves capacity for others, and its requests succeed again once
+// the load drops.
 func TestOverload(t *testing.T) {
 	t.Parallel()
 	g := startGuarded(t, 1, 1)
@@ -118,7 +118,7 @@ func TestOverload(t *testing.T) {
 	for i := range 4 {
 		go func() { held <- put(hog, fmt.Sprintf("held-%d", i)) }()
 	}
-	eventually(t, "four calls under way", func() bool {
+	eventually(t, "four requests in flight", func() bool {
 		n.load.mu.Lock()
 		defer n.load.mu.Unlock()
 		return n.load.mu.all.calls == 4
@@ -127,9 +127,9 @@ func TestOverload(t *testing.T) {
 	require.Positive(t, requireReason(t, err, kvdv1.ErrorDetail_REASON_EXHAUSTED).GetRetryAfterMs())
 	require.ErrorContains(t, err, "half of the limit of calls under way")
 	_, err = kvdv1.NewClusterClient(g.conns[0]).ListNamespaces(as(ctx, other), &kvdv1.ListNamespacesRequest{})
-	require.NoError(t, err, "another token finds room")
+	require.NoError(t, err, "another token must still be admitted")
 
-	// A frame on a stream is a call like others.
+	// A streamed write counts like a unary request.
 	w, err := g.kv(0).Write(as(ctx, hog))
 	require.NoError(t, err)
 	require.NoError(t, w.Send(&kvdv1.WriteFrame{Id: 1, Op: &kvdv1.WriteFrame_Put{Put: &kvdv1.PutRequest{NamespaceId: id, Key: []byte("k")}}}))
@@ -138,7 +138,7 @@ func TestOverload(t *testing.T) {
 	require.Equal(t, kvdv1.ErrorDetail_REASON_EXHAUSTED, r.GetDetail().GetReason())
 	require.Positive(t, r.GetDetail().GetRetryAfterMs())
 
-	// Streams: four of eight for one token.
+	// One token may open four of the eight streams.
 	var opened []context.CancelFunc
 	for range 3 {
 		sctx, cancel := context.WithCancel(as(ctx, hog))
@@ -164,7 +164,7 @@ func TestOverload(t *testing.T) {
 		cancel()
 	}
 	require.NoError(t, w.CloseSend())
-	eventually(t, "nothing is counted any more", n.load.idle)
+	eventually(t, "all capacity to be released", n.load.idle)
 }
 
 // One token can not have all sessions of a node.
@@ -190,21 +190,21 @@ func TestSessionsOfOneToken(t *testing.T) {
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_EXHAUSTED)
 }
 
-// Clients that take nothing of what they asked for, answers to writes on a stream and
-// pages of large values, hold up nobody else on the same shard.
+// Clients that never read their write results or list pages do not block other clients of the
+// shard.
 func TestSlowClientsSlowNobody(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 1, 1)
 	c.leaderOf(1)
 	n := c.nodes[0]
-	// Not testContext: the slow clients are waited for, and each other call has its own time.
+	// No overall deadline: each request below has its own.
 	ctx := t.Context()
 	value := make([]byte, 512<<10)
 	for i := range 8 {
 		_, err := c.kv(0).Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: fmt.Appendf(nil, "large-%d", i), Value: value})
 		require.NoError(t, err)
 	}
-	// The slow ones' connection has the smallest windows that there are, and nobody reads.
+	// The slow client uses minimal flow control windows and never reads.
 	slow, err := grpc.NewClient("passthrough:///"+n.Address(), grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithStaticStreamWindowSize(1<<16), grpc.WithStaticConnWindowSize(1<<16))
 	require.NoError(t, err)
@@ -217,7 +217,7 @@ func TestSlowClientsSlowNobody(t *testing.T) {
 	require.NoError(t, pages.CloseSend())
 	writes, err := kvdv1.NewKVClient(slow).Write(sctx)
 	require.NoError(t, err)
-	var stuck atomic.Uint64 // frames that were sent
+	var stuck atomic.Uint64 // frames sent
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
@@ -229,7 +229,7 @@ func TestSlowClientsSlowNobody(t *testing.T) {
 			stuck.Store(id)
 		}
 	}()
-	// Until the node takes no more of it.
+	// Wait until the node stops reading from the stream.
 	before, same := uint64(0), 0
 	require.Eventually(t, func() bool {
 		now := stuck.Load()
@@ -237,7 +237,7 @@ func TestSlowClientsSlowNobody(t *testing.T) {
 			before, same = now, 0
 		}
 		return same > 250
-	}, 2*time.Minute, 2*time.Millisecond, "the slow client is not stuck")
+	}, 2*time.Minute, 2*time.Millisecond, "the slow client was never blocked")
 	for i := range 100 {
 		key := fmt.Appendf(nil, "key-%d", i)
 		cctx, cancel := context.WithTimeout(ctx, time.Minute)
@@ -250,5 +250,5 @@ func TestSlowClientsSlowNobody(t *testing.T) {
 	}
 	cancel()
 	<-ended
-	eventually(t, "nothing is counted any more", n.load.idle)
+	eventually(t, "all capacity to be released", n.load.idle)
 }

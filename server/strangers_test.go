@@ -26,7 +26,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Who shows no token can ask for a node's health, and so take none of the room of those who do.
+// Unauthenticated health watchers do not consume the capacity of clients.
 func TestStrangersLeaveRoom(t *testing.T) {
 	c := startCluster(t, 1, 1)
 	c.leaderOf(1)
@@ -44,7 +44,7 @@ func TestStrangersLeaveRoom(t *testing.T) {
 	require.NoError(t, err)
 }
 
-// begunCalls sends the first part of a large request on many streams, and no token.
+// sendPartialRequests sends the beginning of a large request on many streams, without a token.
 func begunCalls(t *testing.T, addr, method string, streams, part int) {
 	conn, err := net.Dial("tcp", addr)
 	require.NoError(t, err)
@@ -102,10 +102,10 @@ func begunCalls(t *testing.T, addr, method string, streams, part int) {
 	mu.Lock()
 	require.NoError(t, fr.WritePing(false, [8]byte{}))
 	mu.Unlock()
-	<-pinged // all that came before was taken in
+	<-pinged // the server has processed all earlier frames
 }
 
-// heapMiB is what is in use after a collection.
+// heapMiB returns the size of the live heap.
 func heapMiB() uint64 {
 	runtime.GC()
 	runtime.GC()
@@ -114,7 +114,7 @@ func heapMiB() uint64 {
 	return m.HeapAlloc >> 20
 }
 
-// A call that was refused leaves nothing behind, however late its deadline.
+// A rejected request retains no memory, however distant its deadline.
 func TestRefusedCallsAreForgotten(t *testing.T) {
 	c := startCluster(t, 1, 1, func(cfg *Config) { cfg.Auth.Mode = AuthTokens })
 	ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
@@ -125,17 +125,18 @@ func TestRefusedCallsAreForgotten(t *testing.T) {
 		calls.Go(func() error {
 			for range 2000 {
 				if _, err := c.kv(0).Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: []byte("key")}); status.Code(err) != codes.Unauthenticated {
-					return fmt.Errorf("want a refusal: %w", err)
+					return fmt.Errorf("expected Unauthenticated, got %w", err)
 				}
 			}
 			return nil
 		})
 	}
 	require.NoError(t, calls.Wait())
-	eventually(t, "what they took is free: it would be 9 MiB", func() bool { return heapMiB() <= before+4 })
+	eventually(t, "the memory to be freed (a leak would be 9 MiB)", func() bool { return heapMiB() <= before+4 })
 }
 
-// A request that is not whole is held by the node before anybody has asked for a token.
+// gRPC buffers a partial request before interceptors run. Unauthenticated clients must not be able
+// to exhaust memory that way.
 func TestStrangersRequestsAreNotHeld(t *testing.T) {
 	c := startCluster(t, 1, 1, func(cfg *Config) { cfg.Auth.Mode = AuthTokens })
 	before := heapMiB()
@@ -145,12 +146,11 @@ func TestStrangersRequestsAreNotHeld(t *testing.T) {
 	require.NoError(t, err)
 	_, err = w.Recv()
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
-	// Health is anybody's, so there it is a matter of time.
+	// Health checks need no token, so partial ones are dropped after a timeout.
 	begunCalls(t, c.nodes[0].Address(), healthpb.Health_Check_FullMethodName, 24, 8<<20)
-	eventually(t, "nothing of it is held", func() bool { return heapMiB() < before+64 })
+	eventually(t, "the partial requests to be freed", func() bool { return heapMiB() < before+64 })
 }
 
-// Connections leave descriptors for the node's files.
 func TestConnectionsSpareDescriptors(t *testing.T) {
 	for _, most := range []uintptr{0, 1 << 20} {
 		l, err := net.Listen("tcp", "127.0.0.1:0")

@@ -9,8 +9,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// What a verdict on the cluster needs beyond the replicas: how many shards there are, how
-// many voters each should have, and how long a configuration is in force.
+// Status and Shards report the inputs of a health check: shard count, replication targets,
+// configuration age and read-only state.
 func TestStatusSaysWhatIsWanted(t *testing.T) {
 	const shards = 3
 	c := startAlone(t, shards)
@@ -23,7 +23,7 @@ func TestStatusSaysWhatIsWanted(t *testing.T) {
 		r, err := kvdv1.NewOperatorClient(c.conns[0]).Shards(testContext(t), &kvdv1.ShardsRequest{Shards: []uint32{1}})
 		require.NoError(t, err)
 		if len(r.GetReplicas()) == 0 {
-			return nil // of two nodes the other may have it for a while
+			return nil // the replica may temporarily be on another node
 		}
 		return r.GetReplicas()[0]
 	}
@@ -37,13 +37,13 @@ func TestStatusSaysWhatIsWanted(t *testing.T) {
 	for range 2 {
 		require.NoError(t, c.start(c.grow(c.nodes[0].Address())))
 	}
-	within(t, time.Minute, "three are wanted, and there are three", func() bool {
+	within(t, time.Minute, "the shard to have three voters", func() bool {
 		return status().GetReplication() == 3 && len(replica().GetVoters()) == 3
 	})
 	after := replica()
 	require.Greater(t, after.GetConfigId(), before.GetConfigId())
-	require.LessOrEqual(t, after.GetConfigAgeMs(), uint64(time.Since(began).Milliseconds()), "it was changed since")
-	within(t, time.Minute, "it is in force", func() bool {
+	require.LessOrEqual(t, after.GetConfigAgeMs(), uint64(time.Since(began).Milliseconds()), "a configuration change must reset the age")
+	within(t, time.Minute, "the configuration age to increase", func() bool {
 		now := replica()
 		return now.GetConfigId() > after.GetConfigId() || now.GetConfigAgeMs() > after.GetConfigAgeMs()
 	})

@@ -39,7 +39,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// authority is a CA of a test.
+// authority is a certificate authority for tests.
 type authority struct {
 	t    testing.TB
 	cert *x509.Certificate
@@ -61,7 +61,7 @@ func newAuthority(t testing.TB, name string) *authority {
 	return &authority{t, cert, key, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})}
 }
 
-// issue signs a certificate for hosts, for servers and clients, with the key.
+// issue returns a server and client certificate for hosts, and its key.
 func (a *authority) issue(name string, until time.Time, hosts ...string) (certPEM, keyPEM []byte) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	require.NoError(a.t, err)
@@ -85,7 +85,7 @@ func (a *authority) issue(name string, until time.Time, hosts ...string) (certPE
 	return pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: k})
 }
 
-// files writes a node's certificate below dir and returns its settings.
+// files writes a node's TLS files to dir and returns their configuration.
 func (a *authority) files(dir string, hosts ...string) TLSConfig {
 	cert, key := a.issue("node", time.Now().Add(time.Hour), hosts...)
 	c := TLSConfig{CertFile: filepath.Join(dir, "cert.pem"), KeyFile: filepath.Join(dir, "key.pem"), PeerCAFile: filepath.Join(dir, "peers.pem")}
@@ -95,7 +95,7 @@ func (a *authority) files(dir string, hosts ...string) TLSConfig {
 	return c
 }
 
-// write replaces a file, as whoever renews certificates does.
+// replaceFile replaces a file atomically, as certificate renewal tools do.
 func write(t testing.TB, file string, b []byte) {
 	require.NoError(t, os.WriteFile(file+".new", b, 0o600))
 	require.NoError(t, os.Rename(file+".new", file))
@@ -107,20 +107,22 @@ func (a *authority) pool() *x509.CertPool {
 	return p
 }
 
-// client trusts a and shows a certificate of ca's; nil: none.
+// client returns a configuration that trusts a and, unless ca is nil, presents a certificate from
+// ca.
 func (a *authority) client(ca *authority, until time.Time, hosts ...string) *tls.Config {
 	cfg := &tls.Config{RootCAs: a.pool()}
 	if ca != nil {
 		c, k := ca.issue("client", until, hosts...)
 		pair, err := tls.X509KeyPair(c, k)
 		require.NoError(a.t, err)
-		// Also where the server names other CAs: it is to be refused there.
+		// Present the certificate even if the server requests other CAs, so that the server must
+		// reject it.
 		cfg.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &pair, nil }
 	}
 	return cfg
 }
 
-// dial returns what a status call over TLS says.
+// statusOver calls Status over TLS and returns its error.
 func statusOver(t testing.TB, addr string, cfg *tls.Config) error {
 	conn := dialTLS(t, addr, cfg)
 	_, err := kvdv1.NewClusterClient(conn).Status(testContext(t), &kvdv1.StatusRequest{})
@@ -134,7 +136,7 @@ func dialTLS(t testing.TB, addr string, cfg *tls.Config) *grpc.ClientConn {
 	return conn
 }
 
-// lines is a log that tests look at.
+// lines captures log output.
 type lines struct {
 	mu  sync.Mutex
 	buf bytes.Buffer
@@ -152,8 +154,7 @@ func (l *lines) count(words string) int {
 	return bytes.Count(l.buf.Bytes(), []byte(words))
 }
 
-// TestTLS: who has no certificate of the right CA is not served, nor whoever speaks plain
-// text, who is told so; a renewed certificate is used at once, and a broken one is not.
+// TestTLS covers client verification, the error for plaintext clients, and reloading of the files.
 func TestTLS(t *testing.T) {
 	t.Parallel()
 	nodes, clients, others := newAuthority(t, "nodes"), newAuthority(t, "clients"), newAuthority(t, "others")
@@ -172,10 +173,10 @@ func TestTLS(t *testing.T) {
 		cfg *tls.Config
 		ok  bool
 	}{
-		"a client's certificate":              {nodes.client(clients, later), true},
-		"a node's certificate":                {nodes.client(nodes, later), true},
+		"client certificate":                  {nodes.client(clients, later), true},
+		"node certificate":                    {nodes.client(nodes, later), true},
 		"none":                                {nodes.client(nil, later), false},
-		"of another CA":                       {nodes.client(others, later), false},
+		"certificate from another CA":         {nodes.client(others, later), false},
 		"expired":                             {nodes.client(clients, past), false},
 		"the client does not trust the nodes": {others.client(clients, later), false},
 		"TLS 1.1":                             {func() *tls.Config { c := nodes.client(clients, later); c.MaxVersion = tls.VersionTLS11; return c }(), false},
@@ -188,7 +189,7 @@ func TestTLS(t *testing.T) {
 		}
 	}
 
-	// In plain text it is told what is wanted, by each call and by each stream.
+	// Plaintext RPCs and streams receive an error that mentions TLS.
 	for range 50 {
 		plain, err := grpc.NewClient("passthrough:///"+addr, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDisableRetry())
 		require.NoError(t, err)
@@ -202,7 +203,7 @@ func TestTLS(t *testing.T) {
 		require.Equal(t, codes.Unauthenticated, status.Code(err), "%v", err)
 		require.NoError(t, plain.Close())
 	}
-	// One that calls nothing is sent away, also while it waits with its side open.
+	// So does a client that keeps the connection open without sending an RPC.
 	waits, err := net.Dial("tcp", addr)
 	require.NoError(t, err)
 	_, err = waits.Write([]byte("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"))
@@ -211,7 +212,7 @@ func TestTLS(t *testing.T) {
 	require.True(t, strings.HasSuffix(string(heard), wantsTLS), "%q", heard)
 	require.NoError(t, waits.Close())
 
-	// What speaks something else is not answered so.
+	// Only HTTP/2 clients receive the message.
 	for _, sent := range []string{"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\xff\xff\xff\x00\x00\x00\x00\x00\x00", "PRI", "GET / HTTP/1.1\r\n\r\n"} {
 		raw, err := net.Dial("tcp", addr)
 		require.NoError(t, err)
@@ -223,7 +224,7 @@ func TestTLS(t *testing.T) {
 		require.NoError(t, raw.Close())
 	}
 
-	// Renewed, by another CA even: from the next connection on.
+	// A renewed certificate applies from the next connection, even if its CA differs.
 	serves := func() string {
 		conn, err := tls.Dial("tcp", addr, &tls.Config{InsecureSkipVerify: true, NextProtos: []string{"h2"}})
 		require.NoError(t, err)
@@ -233,18 +234,18 @@ func TestTLS(t *testing.T) {
 	require.Equal(t, "nodes", serves())
 	cert, key := others.issue("renewed", later, "127.0.0.1")
 	write(t, cfg.CertFile, cert)
-	require.Equal(t, "nodes", serves(), "the new certificate is there and its key is not: the old pair stays")
-	require.Equal(t, 1, log.count("can not be used"))
+	require.Equal(t, "nodes", serves(), "the old pair must stay in use until the new key is written")
+	require.Equal(t, 1, log.count("failed to reload"))
 	require.Equal(t, "nodes", serves())
-	require.Equal(t, 1, log.count("can not be used"), "said once")
+	require.Equal(t, 1, log.count("failed to reload"), "the failure must be logged only once")
 	write(t, cfg.KeyFile, key)
 	require.Equal(t, "others", serves())
 	write(t, cfg.CertFile, []byte("garbage"))
 	require.Equal(t, "others", serves())
 	require.NoError(t, os.Remove(cfg.KeyFile))
 	require.Equal(t, "others", serves())
-	require.Equal(t, 3, log.count("can not be used"))
-	// So are CAs.
+	require.Equal(t, 3, log.count("failed to reload"))
+	// CAs are reloaded too.
 	write(t, cfg.CertFile, cert)
 	write(t, cfg.KeyFile, key)
 	require.Error(t, statusOver(t, addr, others.client(others, later)))
@@ -253,8 +254,7 @@ func TestTLS(t *testing.T) {
 	require.Error(t, statusOver(t, addr, others.client(clients, later)))
 }
 
-// A certificate that nobody takes any more, or soon will not, is told of: at the start, and
-// when it is read again.
+// An expired or expiring certificate is logged at startup and on reload.
 func TestEndOfCertificateIsTold(t *testing.T) {
 	nodes := newAuthority(t, "nodes")
 	dir := t.TempDir()
@@ -268,23 +268,22 @@ func TestEndOfCertificateIsTold(t *testing.T) {
 	renew(-time.Minute)
 	files, err := LoadTLS(cfg, slog.New(slog.NewTextHandler(said, nil)))
 	require.NoError(t, err)
-	require.Equal(t, 1, said.count("the certificate has expired"))
+	require.Equal(t, 1, said.count("certificate has expired"))
 	renew(2 * renewBefore)
 	files.material()
 	require.Zero(t, said.count("expires soon"))
 	renew(renewBefore / 2)
 	files.material()
 	require.Equal(t, 1, said.count("expires soon"))
-	require.Equal(t, 1, said.count("the certificate has expired"))
+	require.Equal(t, 1, said.count("certificate has expired"))
 }
 
-// A private key that others can read is used, and told of: at the start, and when it is
-// read again.
+// A private key that other users can read is accepted with a warning.
 func TestOpenKeyIsTold(t *testing.T) {
 	nodes, said := newAuthority(t, "nodes"), &lines{}
 	cfg := nodes.files(t.TempDir(), "127.0.0.1")
 	log := slog.New(slog.NewTextHandler(said, nil))
-	const words = "others than its owner can use the private key"
+	const words = "private key is accessible"
 	_, err := LoadTLS(cfg, log)
 	require.NoError(t, err)
 	require.Zero(t, said.count(words))
@@ -295,7 +294,7 @@ func TestOpenKeyIsTold(t *testing.T) {
 	require.Equal(t, 1, said.count("mode=0644"))
 	write(t, cfg.KeyFile, append(mustRead(t, cfg.KeyFile), '\n'))
 	files.material()
-	require.Equal(t, 1, said.count(words), "the new one is for its owner alone")
+	require.Equal(t, 1, said.count(words), "the new key has mode 0600")
 }
 
 func mustRead(t testing.TB, file string) []byte {
@@ -315,11 +314,10 @@ func TestOptionalClientCertificates(t *testing.T) {
 	addr, later := c.nodes[0].Address(), time.Now().Add(time.Hour)
 	require.NoError(t, statusOver(t, addr, nodes.client(nil, later)))
 	require.NoError(t, statusOver(t, addr, nodes.client(clients, later)))
-	require.Error(t, statusOver(t, addr, nodes.client(others, later)), "one that is shown is looked at")
+	require.Error(t, statusOver(t, addr, nodes.client(others, later)), "an optional certificate must still be verified")
 }
 
-// TestPeersWithTLS: three nodes know each other by certificates. Who has a client's, or a
-// node's of another CA, or one of the right CA for no host of the cluster, is no peer.
+// Peer RPCs require a certificate that the peer CA signed for the host of a cluster member.
 func TestPeersWithTLS(t *testing.T) {
 	t.Parallel()
 	nodes, clients, others := newAuthority(t, "nodes"), newAuthority(t, "clients"), newAuthority(t, "others")
@@ -333,7 +331,7 @@ func TestPeersWithTLS(t *testing.T) {
 		write(t, n.TLS.ClientCAFile, clients.pem)
 		n.Auth = AuthConfig{Mode: AuthTokens, RootTokenFile: rootFile}
 	})
-	for i := range c.nodes { // two of them pass it on to the third
+	for i := range c.nodes { // two nodes forward the request to the leader
 		conn := dialTLS(t, c.nodes[i].Address(), nodes.client(nil, later))
 		_, err := kvdv1.NewClusterClient(conn).ListNamespaces(as(testContext(t), root), &kvdv1.ListNamespacesRequest{})
 		require.NoError(t, err)
@@ -348,14 +346,14 @@ func TestPeersWithTLS(t *testing.T) {
 	requireReason(t, hello(nodes.client(clients, later, "127.0.0.1")), kvdv1.ErrorDetail_REASON_DENIED)
 	requireReason(t, hello(nodes.client(nodes, later, "client.example")), kvdv1.ErrorDetail_REASON_DENIED)
 	require.Error(t, hello(nodes.client(others, later, "127.0.0.1")))
-	// What a node passes on has no token; who is no node can not do the same.
+	// Forwarded requests need no token, so a client must not be able to forge one.
 	conn := dialTLS(t, c.nodes[0].Address(), nodes.client(clients, later, "127.0.0.1"))
 	ctx := metadata.AppendToOutgoingContext(testContext(t), forwardedKey, "1")
 	_, err := kvdv1.NewClusterClient(conn).ListTokens(ctx, &kvdv1.ListTokensRequest{})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_DENIED)
 }
 
-// A node with a certificate that its peers do not accept takes no part, and both say why.
+// Nodes with different CAs fail to form a cluster and report the certificate error.
 func TestPeerOfAnotherCA(t *testing.T) {
 	nodes, others := newAuthority(t, "nodes"), newAuthority(t, "others")
 	cfgs := testConfigs(t, 2, 1)
@@ -386,8 +384,8 @@ func TestPeerOfAnotherCA(t *testing.T) {
 	require.NotZero(t, logs[0].count(why))
 }
 
-// TestNamespaceRequiresTLS: READs only where nobody on the network can read along, unless
-// its owner says otherwise, and no call in plain text.
+// A namespace that requires TLS rejects plaintext RPCs and, unless PlaintextReads is set,
+// unencrypted network transports.
 func TestNamespaceRequiresTLS(t *testing.T) {
 	t.Parallel()
 	nodes := newAuthority(t, "nodes")
@@ -430,11 +428,11 @@ func TestNamespaceRequiresTLS(t *testing.T) {
 		}
 	}
 
-	// A node that was given no TLS hears of such a namespace all the same.
+	// A node without TLS can still receive such a namespace through replication.
 	n := plain.nodes[0]
 	plain.leaderOf(1)
 	cmd := &kvdv1.Command{Op: &kvdv1.Command_Namespace{Namespace: &kvdv1.NamespaceOp{Create: &kvdv1.NamespaceInfo{Name: "strict", RequireTls: true, OneSided: true}}}}
-	eventually(t, "group 0 has a leader that takes it", func() bool {
+	eventually(t, "the meta group to accept the proposal", func() bool {
 		_, _, err = proposal.Submit(testContext(t), n.life, 0, n.host.Group(0), cmd)
 		return err == nil
 	})

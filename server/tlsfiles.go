@@ -18,26 +18,22 @@ import (
 	"google.golang.org/grpc/credentials"
 )
 
-// TLSConfig names the files of a node's TLS. Without a certificate the node speaks plain
-// text. The files are looked at for every connection, so a renewed certificate or CA is
-// used without a restart; what can not be used is refused with a log line, and the old
-// one kept.
+// TLSConfig names a node's TLS files. TLS is disabled if CertFile is empty. The files are checked
+// for changes on every new connection, so certificates and CAs can be renewed without a restart. If
+// the new files are invalid, the node logs an error and keeps the previous ones.
 type TLSConfig struct {
-	// CertFile and KeyFile are PEM. The certificate serves clients and peers, and proves
-	// this node to its peers; so it is valid, for servers and for clients, for the host by
-	// which the peers know this node.
+	// CertFile and KeyFile are in PEM format. The certificate must allow both server and client
+	// authentication and be valid for the host at which peers reach this node.
 	CertFile, KeyFile string
-	// ClientCAFile holds the CAs of clients' certificates.
+	// ClientCAFile contains the CAs that sign client certificates.
 	ClientCAFile string
-	// ClientCerts tells whether clients must have one: "required", the default with a
-	// ClientCAFile, or "optional".
+	// ClientCerts is "required" (the default if ClientCAFile is set) or "optional".
 	ClientCerts string
-	// PeerCAFile holds the CAs of the nodes' certificates. A cluster of several nodes
-	// needs it.
+	// PeerCAFile contains the CAs that sign node certificates. A multi-node cluster requires it.
 	PeerCAFile string
 }
 
-// Enabled tells whether the node speaks TLS.
+// Enabled reports whether TLS is configured.
 func (c TLSConfig) Enabled() bool { return c.CertFile != "" }
 
 const (
@@ -48,35 +44,35 @@ const (
 func (c TLSConfig) validate(nodes int) error {
 	switch {
 	case !c.Enabled() && c != TLSConfig{}:
-		return errors.New("TLS settings without tls-cert: give tls-cert and tls-key, or none of them")
+		return errors.New("TLS settings require --tls-cert and --tls-key")
 	case !c.Enabled():
 		return nil
 	case c.KeyFile == "":
-		return errors.New("tls-cert without tls-key: want both")
+		return errors.New("--tls-cert requires --tls-key")
 	case c.ClientCerts != "" && c.ClientCerts != clientCertsRequired && c.ClientCerts != clientCertsOptional:
-		return fmt.Errorf("tls-client-certs %q: want required or optional", c.ClientCerts)
+		return fmt.Errorf("invalid --tls-client-certs %q: must be required or optional", c.ClientCerts)
 	case c.ClientCerts != "" && c.ClientCAFile == "":
-		return fmt.Errorf("tls-client-certs %s without tls-client-ca: name the CAs of clients", c.ClientCerts)
+		return fmt.Errorf("--tls-client-certs=%s requires --tls-client-ca", c.ClientCerts)
 	case nodes > 1 && c.PeerCAFile == "":
-		return fmt.Errorf("TLS on a cluster of %d nodes without tls-peer-ca: the nodes know each other by certificates of a CA that you name there; it should sign nodes only", nodes)
+		return fmt.Errorf("TLS on a cluster of %d nodes requires --tls-peer-ca, a CA that signs only nodes", nodes)
 	}
 	return nil
 }
 
-// tlsMaterial is what one state of the files says. Immutable.
+// tlsMaterial is one immutable version of the parsed TLS files.
 type tlsMaterial struct {
 	cert    tls.Certificate
 	leaf    *x509.Certificate
-	clients *x509.CertPool // nil: no ClientCAFile
-	peers   *x509.CertPool // nil: no PeerCAFile
-	all     *x509.CertPool // both; nil: neither
+	clients *x509.CertPool // nil without ClientCAFile
+	peers   *x509.CertPool // nil without PeerCAFile
+	all     *x509.CertPool // union of clients and peers; nil if both are
 }
 
 func (c TLSConfig) load() (*tlsMaterial, error) {
 	m := &tlsMaterial{}
 	var err error
 	if m.cert, err = tls.LoadX509KeyPair(c.CertFile, c.KeyFile); err != nil {
-		return nil, fmt.Errorf("certificate %s with key %s: %w", c.CertFile, c.KeyFile, err)
+		return nil, fmt.Errorf("load certificate %s with key %s: %w", c.CertFile, c.KeyFile, err)
 	}
 	m.leaf = m.cert.Leaf
 	addTo := func(pool *x509.CertPool, file string) (*x509.CertPool, error) {
@@ -88,7 +84,7 @@ func (c TLSConfig) load() (*tlsMaterial, error) {
 			return nil, err
 		}
 		if !pool.AppendCertsFromPEM(pem) {
-			return nil, fmt.Errorf("%s holds no PEM certificate: want those of one or more CAs", file)
+			return nil, fmt.Errorf("CA file %s contains no PEM certificate", file)
 		}
 		return pool, nil
 	}
@@ -109,9 +105,9 @@ func (c TLSConfig) load() (*tlsMaterial, error) {
 	return m, nil
 }
 
-// fileState tells one content of a file from another without reading it.
+// fileState detects that a file has changed without reading it.
 type fileState struct {
-	info fs.FileInfo // nil: there is none
+	info fs.FileInfo // nil if the file does not exist
 	file string
 }
 
@@ -122,7 +118,7 @@ func (s fileState) same(o fileState) bool {
 	return os.SameFile(s.info, o.info) && s.info.ModTime().Equal(o.info.ModTime()) && s.info.Size() == o.info.Size()
 }
 
-// TLS is a node's TLS, kept up to date with its files.
+// TLS holds a node's certificate and CAs and reloads them when their files change.
 type TLS struct {
 	cfg TLSConfig
 	log *slog.Logger
@@ -133,8 +129,7 @@ type TLS struct {
 	}
 }
 
-// LoadTLS reads the files once; they must be usable now. It returns nil where cfg has no
-// certificate. Errors: ErrConfig.
+// LoadTLS loads the files named by cfg. It returns nil if TLS is disabled.
 func LoadTLS(cfg TLSConfig, log *slog.Logger) (*TLS, error) {
 	if !cfg.Enabled() {
 		return nil, nil
@@ -150,24 +145,23 @@ func LoadTLS(cfg TLSConfig, log *slog.Logger) (*TLS, error) {
 	return t, nil
 }
 
-// warnOfReaders tells of a private key that others can read. It is used all the same:
-// who mounts keys into containers can not always choose the mode.
+// warnIfReadable warns about a private key that other users can access. This is not an error,
+// because the mode of a key mounted into a container cannot always be chosen.
 func warnOfReaders(log *slog.Logger, file string) {
 	if info, err := os.Stat(file); err == nil && info.Mode().Perm()&0o077 != 0 {
-		log.Warn("TLS: others than its owner can use the private key: chmod 600 it, and if others could read it, renew it", "file", file, "mode", fmt.Sprintf("%04o", info.Mode().Perm()))
+		log.Warn("TLS private key is accessible to other users; run chmod 600 and consider replacing it", "file", file, "mode", fmt.Sprintf("%04o", info.Mode().Perm()))
 	}
 }
 
-// renewBefore a certificate's end is when a node starts to say so.
+// renewBefore is how long before a certificate expires the node starts to warn.
 const renewBefore = 7 * 24 * time.Hour
 
-// warnOfEnd tells of a certificate that clients do not take, or soon will not.
 func (m *tlsMaterial) warnOfEnd(log *slog.Logger, file string) {
 	switch left := time.Until(m.leaf.NotAfter); {
 	case left <= 0:
-		log.Error("TLS: the certificate has expired, and nobody will take it: renew it in place, it is read again by itself", "file", file, "expired", m.leaf.NotAfter)
+		log.Error("TLS certificate has expired; replace the file (no restart needed)", "file", file, "expired", m.leaf.NotAfter)
 	case left < renewBefore:
-		log.Warn("TLS: the certificate expires soon: renew it in place, it is read again by itself", "file", file, "expires", m.leaf.NotAfter)
+		log.Warn("TLS certificate expires soon; replace the file (no restart needed)", "file", file, "expires", m.leaf.NotAfter)
 	}
 }
 
@@ -186,7 +180,7 @@ func (t *TLS) states() []fileState {
 	return all
 }
 
-// material is the newest one that could be used.
+// material reloads the files if they changed and returns the latest valid version.
 func (t *TLS) material() *tlsMaterial {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -200,18 +194,18 @@ func (t *TLS) material() *tlsMaterial {
 	t.mu.seen = now
 	next, err := t.cfg.load()
 	if err != nil {
-		t.log.Error("TLS: the changed files can not be used, the old ones stay in use", "err", err)
+		t.log.Error("failed to reload TLS files; keeping the previous ones", "err", err)
 		return t.mu.current
 	}
 	t.mu.current = next
 	next.warnOfEnd(t.log, t.cfg.CertFile)
 	warnOfReaders(t.log, t.cfg.KeyFile)
-	t.log.Info("TLS: the files were read again", "certificate", t.cfg.CertFile, "until", next.leaf.NotAfter)
+	t.log.Info("reloaded TLS files", "certificate", t.cfg.CertFile, "until", next.leaf.NotAfter)
 	return next
 }
 
-// ServerConfig is for a listener of clients' connections: what it asks of them is asked
-// anew for each.
+// ServerConfig returns a configuration for listeners that uses the current files for each
+// connection.
 func (t *TLS) ServerConfig() *tls.Config {
 	return &tls.Config{
 		MinVersion:         tls.VersionTLS12,
@@ -223,7 +217,7 @@ func (t *TLS) serverConfig() *tls.Config {
 	m := t.material()
 	cfg := &tls.Config{
 		MinVersion: tls.VersionTLS12, Certificates: []tls.Certificate{m.cert},
-		// A session that was resumed would be one under the CAs of yesterday.
+		// A resumed session would bypass verification against the current CAs.
 		SessionTicketsDisabled: true,
 		NextProtos:             []string{"h2"},
 	}
@@ -236,26 +230,25 @@ func (t *TLS) serverConfig() *tls.Config {
 	return cfg
 }
 
-// peerConfig is for connections to other nodes.
+// peerConfig returns the configuration for dialing other nodes.
 func (t *TLS) peerConfig() *tls.Config {
 	m := t.material()
 	pool := m.peers
 	if pool == nil {
-		pool = x509.NewCertPool() // trusts nobody, where the default would be the host's CAs
+		pool = x509.NewCertPool() // nil would trust the system CAs
 	}
 	return &tls.Config{MinVersion: tls.VersionTLS12, Certificates: []tls.Certificate{m.cert}, RootCAs: pool}
 }
 
-// provesPeer tells why a certificate is not that of a node of this cluster; nil: it is.
-// The peers' CA is not enough where it signs others too: the certificate must also be
-// valid for the host of one of the nodes.
+// verifyPeer checks that a connection's certificate belongs to a node of this cluster. The peer CA
+// may sign other certificates too, so the certificate must also be valid for one of hosts.
 func (t *TLS) provesPeer(state tls.ConnectionState, hosts []string) error {
 	m := t.material()
 	if m.peers == nil {
-		return errors.New("this node has no tls-peer-ca")
+		return errors.New("--tls-peer-ca is not set on this node")
 	}
 	if len(state.PeerCertificates) == 0 {
-		return errors.New("no certificate was shown")
+		return errors.New("no client certificate was presented")
 	}
 	leaf, between := state.PeerCertificates[0], x509.NewCertPool()
 	for _, c := range state.PeerCertificates[1:] {
@@ -272,7 +265,7 @@ func (t *TLS) provesPeer(state tls.ConnectionState, hosts []string) error {
 	return fmt.Errorf("the certificate of %q is not valid for the host of any node (%v)", leaf.Subject.String(), hosts)
 }
 
-// creds are gRPC's view of a TLS, for both directions.
+// creds adapts TLS to gRPC, for both incoming and outgoing connections.
 type creds struct {
 	credentials.TransportCredentials
 	tls *TLS
@@ -295,17 +288,17 @@ func (c *creds) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, e
 	case err != nil:
 	case string(begun.first) == plainHTTP2:
 		wantTLS(begun)
-		err = errors.New("the client speaks HTTP/2 in plain text")
+		err = errors.New("client sent plaintext HTTP/2")
 	default:
 		conn = tls.Server(begun, c.tls.serverConfig())
 		if err = conn.Handshake(); err == nil && conn.ConnectionState().NegotiatedProtocol == "" {
-			err = errors.New("the client did not negotiate HTTP/2 by ALPN, as gRPC wants")
+			err = errors.New("client did not negotiate HTTP/2 with ALPN")
 		}
 	}
 	if err != nil {
 		hangUp(raw)
 		_ = raw.Close()
-		return nil, nil, fmt.Errorf("server: TLS with %s: %w", raw.RemoteAddr(), err)
+		return nil, nil, fmt.Errorf("TLS handshake with %s: %w", raw.RemoteAddr(), err)
 	}
 	return conn, credentials.TLSInfo{
 		State:          conn.ConnectionState(),
@@ -313,7 +306,7 @@ func (c *creds) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, e
 	}, nil
 }
 
-// begun is a connection whose first bytes were looked at. They are read again.
+// peekedConn is a connection that replays the bytes already read from it.
 type begun struct {
 	net.Conn
 	first []byte
@@ -335,44 +328,44 @@ func (b *begun) Read(p []byte) (int, error) {
 	return n, nil
 }
 
-// plainHTTP2 begins a connection of HTTP/2 in plain text, and none of TLS.
+// plainHTTP2 starts the HTTP/2 connection preface. No TLS handshake starts with it.
 const plainHTTP2 = "PRI"
 
-// wantsTLS is what a client reads that speaks gRPC in plain text.
-const wantsTLS = "this port wants TLS: give the client the CA of the nodes"
+// tlsRequired is the error message that a plaintext gRPC client receives.
+const wantsTLS = "this port requires TLS; configure the client with the cluster's CA"
 
-// wantTLS says it in HTTP/2, which such a client speaks, as the answer to its first call:
-// else it would only see the end of the connection. A client that calls nothing is told
-// when it is sent away. It is a courtesy: one that is gone gets nothing.
+// rejectPlaintext fails a plaintext client's first RPC with tlsRequired and repeats the message in
+// a GOAWAY frame. Otherwise the client would see only a closed connection. It is best effort.
 func wantTLS(conn net.Conn) {
 	const (
 		headers, settings, goAway = 1, 4, 7
 		endStreamAndHeaders       = 1 | 4
 		inadequateSecurity        = 0xc
-		unauthenticated           = "16" // as gRPC numbers its codes
+		unauthenticated           = "16" // codes.Unauthenticated
 	)
 	_ = conn.SetDeadline(time.Now().Add(3 * time.Second))
-	// Without settings there is no connection, and it calls nothing.
+	// The client sends no RPC until it has received a SETTINGS frame.
 	if _, err := conn.Write(frame(settings, 0, 0, nil)); err != nil {
 		return
 	}
-	// Where it did not call, stream 1 counts as seen: it does not try that again by itself.
+	// If no RPC arrives, GOAWAY marks stream 1 as processed to prevent a transparent retry.
 	stream, called := callOn(conn)
 	var b []byte
 	if called {
-		// HPACK, without tables of our own: two entries of the static one, and two names.
+		// HPACK: ":status: 200" and content-type from the static table, then two literal fields.
 		block := append([]byte{0x88, 0x0f, 31 - 15}, word("application/grpc")...)
 		block = append(append(append(block, 0), word("grpc-status")...), word(unauthenticated)...)
 		block = append(append(append(block, 0), word("grpc-message")...), word(wantsTLS)...)
 		b = frame(headers, endStreamAndHeaders, stream, block)
 	}
-	_ = conn.SetDeadline(time.Now().Add(time.Second)) // the one before may be what ended the reading
+	_ = conn.SetDeadline(time.Now().Add(time.Second)) // the previous deadline may have expired
 	why := binary.BigEndian.AppendUint32(nil, stream)
 	why = binary.BigEndian.AppendUint32(why, inadequateSecurity)
 	_, _ = conn.Write(append(b, frame(goAway, 0, 0, append(why, wantsTLS...))...))
 }
 
-// callOn reads what an HTTP/2 client sends until it opens a stream.
+// awaitStream reads HTTP/2 frames until the client opens a stream. It returns 1, false if it does
+// not.
 func callOn(conn io.Reader) (stream uint32, called bool) {
 	const headers, preface, most = 1, 24, 64
 	if _, err := io.CopyN(io.Discard, conn, preface); err != nil {
@@ -393,18 +386,18 @@ func callOn(conn io.Reader) (stream uint32, called bool) {
 	return 1, false
 }
 
-// frame of HTTP/2 (RFC 9113, section 4.1).
+// frame encodes an HTTP/2 frame (RFC 9113, section 4.1).
 func frame(kind, flags byte, stream uint32, payload []byte) []byte {
 	n := len(payload)
 	b := []byte{byte(n >> 16), byte(n >> 8), byte(n), kind, flags}
 	return append(binary.BigEndian.AppendUint32(b, stream), payload...)
 }
 
-// word is a string of HPACK (RFC 7541, section 5.2) that is shorter than 127 bytes.
+// hpackString encodes a string shorter than 127 bytes (RFC 7541, section 5.2).
 func word(s string) []byte { return append([]byte{byte(len(s))}, s...) }
 
-// hangUp lets the other side hear the last words, an alert of TLS or those of wantTLS: what
-// was not read when the connection is closed would take them with it.
+// linger half-closes and drains conn. Closing with unread data would reset the connection, and the
+// client could lose the TLS alert or error that was just sent.
 func hangUp(conn net.Conn) {
 	_ = conn.SetDeadline(time.Now().Add(time.Second))
 	if half, ok := conn.(interface{ CloseWrite() error }); ok && half.CloseWrite() == nil {

@@ -46,25 +46,25 @@ func checkTokenRequest(req *kvdv1.CreateTokenRequest) error {
 	}
 	switch {
 	case !tokenID.MatchString(req.GetId()):
-		return bad("token id: want 16 hexadecimal digits, drawn at random")
+		return bad("token ID must be 16 random hexadecimal digits")
 	case !tokenName.MatchString(req.GetName()) || req.GetName() == rootTokenID:
-		return bad("token name %q: want 1 to 63 of letters, digits, dot, dash, underscore and @, with a letter or digit at both ends, and not %s", req.GetName(), rootTokenID)
+		return bad("invalid token name %q: use 1 to 63 letters, digits and .-_@, starting and ending with a letter or digit (%s is reserved)", req.GetName(), rootTokenID)
 	case len(req.GetSecretSha256()) != sha256.Size:
-		return bad("the sum of the token's secret has %d bytes: want the %d of its SHA-256", len(req.GetSecretSha256()), sha256.Size)
+		return bad("token secret hash is %d bytes long; a SHA-256 hash has %d", len(req.GetSecretSha256()), sha256.Size)
 	case len(req.GetGrants()) == 0 || len(req.GetGrants()) > maxGrants:
-		return bad("%d grants: want 1 to %d", len(req.GetGrants()), maxGrants)
+		return bad("token has %d grants; it must have 1 to %d", len(req.GetGrants()), maxGrants)
 	case req.GetTtlMs() > uint64(1)<<50:
-		return bad("the token is to live for %d ms: leave its expiry out instead", req.GetTtlMs())
+		return bad("token TTL of %d ms is too long; omit it for a token that never expires", req.GetTtlMs())
 	}
 	seen := map[string]bool{}
 	for _, g := range req.GetGrants() {
 		switch {
 		case g.GetNamespace() != anyNamespace && !namespaceName.MatchString(g.GetNamespace()):
-			return bad("a grant for namespace %q: want the name of a namespace, or * for all", g.GetNamespace())
+			return bad("invalid namespace %q in grant: use a namespace name, or * for all", g.GetNamespace())
 		case seen[g.GetNamespace()]:
-			return bad("two grants for namespace %s: want one with all its rights", g.GetNamespace())
+			return bad("duplicate grant for namespace %s; combine the rights in one grant", g.GetNamespace())
 		case rightsOf(g) == 0:
-			return bad("a grant without rights for namespace %s: want read, write or admin", g.GetNamespace())
+			return bad("grant for namespace %s has no rights; specify read, write or admin", g.GetNamespace())
 		}
 		seen[g.GetNamespace()] = true
 	}

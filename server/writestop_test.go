@@ -25,13 +25,13 @@ func putFrame(id uint64, key, value string) *kvdv1.WriteFrame {
 	return &kvdv1.WriteFrame{Id: id, Op: &kvdv1.WriteFrame_Put{Put: &kvdv1.PutRequest{NamespaceId: 1, Key: []byte(key), Value: []byte(value)}}}
 }
 
-// A node that stops answers what it carries out; what it did not answer it did not do.
+// When a node stops under load, exactly the acknowledged writes have been applied.
 func TestWriteStreamEndsWithNode(t *testing.T) {
 	c := startCluster(t, 1, 2)
 	c.leaderOf(1)
 	c.leaderOf(2)
 	s, mute := openWriteStream(t, c, 0), openWriteStream(t, c, 0)
-	for i := range uint64(50) { // from a client that takes no answers
+	for i := range uint64(50) { // this client never reads its results
 		require.NoError(t, mute.Send(putFrame(i+1, fmt.Sprint("mute", i), "")))
 	}
 	sent := make(chan uint64, 1)
@@ -56,7 +56,7 @@ func TestWriteStreamEndsWithNode(t *testing.T) {
 		case codes.Code(r.GetCode()) == codes.Unavailable || codes.Code(r.GetCode()) == codes.ResourceExhausted:
 			refused++
 		default:
-			require.Failf(t, "an answer that tells nothing", "%v", r)
+			require.Failf(t, "ambiguous write result", "%v", r)
 		}
 		if len(done) == 200 {
 			go func() {
@@ -82,5 +82,5 @@ func TestWriteStreamEndsWithNode(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, done[id], ok, "write %d", id)
 	}
-	t.Logf("%d done, %d refused, %d sent", len(done), refused, last)
+	t.Logf("%d applied, %d rejected, %d sent", len(done), refused, last)
 }

@@ -17,39 +17,38 @@ import (
 )
 
 const (
-	// maxStreamWrites of one stream may be under way; a write counts until its answer
-	// was sent. More are refused.
+	// maxStreamWrites limits the writes in flight on one stream. A write is in flight until its
+	// result has been sent.
 	maxStreamWrites = 1024
-	// maxIdleWriters of one stream wait for the next burst. More end.
+	// maxIdleWriters limits the goroutines of one stream that wait for the next burst of writes.
 	maxIdleWriters = 32
 )
 
-// writeStream carries one client's writes. Its goroutines take turns to receive: who
-// received a frame gives the turn away and carries the write out itself. So a lone
-// write changes hands once, and a goroutine's grown stack is used again.
+// writeStream serves one client's stream of writes. Its goroutines take turns receiving: the one
+// that receives a frame passes the turn on and executes the write itself. This avoids a handoff on
+// the write's path and reuses stacks that have already grown.
 type writeStream struct {
 	n      *Node
 	stream kvdv1.KV_WriteServer
-	turn   chan struct{} // capacity 1: holds the right to receive while nobody has it
-	idle   atomic.Int32  // goroutines that wait for the turn
-	sendMu sync.Mutex    // held while a result is sent: gRPC wants one sender at a time
+	turn   chan struct{} // capacity 1; holds the turn to receive while no goroutine has it
+	idle   atomic.Int32  // goroutines waiting for the turn
+	sendMu sync.Mutex    // gRPC allows only one sender at a time
 
-	ending  chan struct{} // closed when nothing more is received
-	drained chan struct{} // closed when, after that, every write was answered
+	ending  chan struct{} // closed when the stream stops accepting writes
+	drained chan struct{} // closed when, after that, every result has been sent
 
 	mu struct {
 		sync.Mutex
-		open  map[uint64]struct{} // writes not yet answered, by id
+		open  map[uint64]struct{} // IDs of the writes in flight
 		ended bool
 		err   error // the stream's status, set when it ends
 	}
 }
 
-// Write implements kvdv1.KVServer. It ends with REASON_NOT_READY when the node stops,
-// and then every write that it carried out was answered: what was not answered was
-// not done.
+// Write serves a stream of writes. On shutdown the stream ends with REASON_NOT_READY after the
+// result of every executed write has been sent, so a write without a result had no effect.
 func (n *Node) Write(stream kvdv1.KV_WriteServer) error {
-	// At once, so that a stream which never got as far can be told from one that broke.
+	// The header lets the client distinguish a stream that never started from one that broke.
 	if err := stream.SendHeader(nil); err != nil {
 		return err
 	}
@@ -62,19 +61,19 @@ func (n *Node) Write(stream kvdv1.KV_WriteServer) error {
 	select {
 	case <-w.ending:
 	case <-stream.Context().Done():
-		w.end(context.Cause(stream.Context())) // the client's end, or that of its token
-	case <-n.life.Stopping(): // returning ends the stream, and with it who receives
+		w.end(context.Cause(stream.Context())) // the client left or its token became invalid
+	case <-n.life.Stopping(): // returning unblocks the goroutine in Recv
 		w.end(rpcerr.ErrShuttingDown)
 	}
 	<-w.drained
 	return w.mu.err
 }
 
-// work receives and carries out writes until the stream ends or enough others do.
+// work receives and executes writes until the stream ends or enough other goroutines are idle.
 func (w *writeStream) work() {
 	for w.takeTurn() {
 		frame, err := w.receive()
-		if errors.Is(err, io.EOF) { // the client has no more writes, and waits for answers
+		if errors.Is(err, io.EOF) { // the client is done sending and awaits its results
 			w.end(nil)
 			return
 		}
@@ -87,7 +86,7 @@ func (w *writeStream) work() {
 	}
 }
 
-// takeTurn is false where nothing is left to do for this goroutine.
+// takeTurn waits for the turn to receive. It returns false if the goroutine should exit.
 func (w *writeStream) takeTurn() bool {
 	select {
 	case <-w.turn:
@@ -106,16 +105,16 @@ func (w *writeStream) takeTurn() bool {
 	}
 }
 
-// passTurn makes sure that somebody receives.
+// passTurn releases the turn and ensures that a goroutine will take it.
 func (w *writeStream) passTurn() {
 	w.turn <- struct{}{}
-	// Whoever is idle takes the turn sooner or later, and nobody else can have it.
+	// An idle goroutine is certain to take the turn, so start a new one only if there is none.
 	if w.idle.Load() == 0 {
 		w.n.life.Go(func(context.Context) { w.work() })
 	}
 }
 
-// receive returns the next write that is to be carried out.
+// receive returns the next write to execute.
 func (w *writeStream) receive() (*kvdv1.WriteFrame, error) {
 	for {
 		frame, err := w.stream.Recv()
@@ -126,16 +125,16 @@ func (w *writeStream) receive() (*kvdv1.WriteFrame, error) {
 		if err != nil || admitted {
 			return frame, err
 		}
-		// Sent by who receives, so that a client which takes no answers is not read.
+		// Sending the rejection from here applies backpressure to a client that reads no results.
 		err = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, 20*time.Millisecond,
-			"this stream has %d writes under way, the limit: wait for some answers", maxStreamWrites)
+			"stream has reached its limit of %d writes in flight; wait for results", maxStreamWrites)
 		w.n.metrics.rpc.WithLabelValues(kvdv1.KV_Write_FullMethodName, codes.ResourceExhausted.String()).Inc()
 		w.send(writeResultOf(frame.GetId(), nil, err))
 	}
 }
 
-// admit takes the write in, if there is room. An error ends the stream: an answer
-// under such an id would mean nothing.
+// admit registers a write, or returns false if the stream is full. An invalid ID is an error that
+// ends the stream, because the client could not match a result to it.
 func (w *writeStream) admit(id uint64) (bool, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -144,9 +143,9 @@ func (w *writeStream) admit(id uint64) (bool, error) {
 	case w.mu.ended:
 		return false, errStreamEnded
 	case id == 0:
-		return false, rpcerr.Invalid("a write without an id: want one that is not in use on this stream")
+		return false, rpcerr.Invalid("write ID must not be zero")
 	case used:
-		return false, rpcerr.Invalid("a write with id %d, which another one has that was not answered yet", id)
+		return false, rpcerr.Invalid("write ID %d is already in flight on this stream", id)
 	case len(w.mu.open) >= maxStreamWrites:
 		return false, nil
 	}
@@ -154,10 +153,10 @@ func (w *writeStream) admit(id uint64) (bool, error) {
 	return true, nil
 }
 
-// errStreamEnded is seen by nobody: the stream has its status already.
-var errStreamEnded = errors.New("server: the stream has ended")
+// errStreamEnded never reaches a client, because the stream already has its status.
+var errStreamEnded = errors.New("write stream has ended")
 
-// carryOut does one write as the call of its kind would, and answers it.
+// execute performs one write like the equivalent unary RPC and sends its result.
 func (w *writeStream) carryOut(frame *kvdv1.WriteFrame) {
 	ctx := w.stream.Context()
 	if ms := frame.GetTimeoutMs(); ms > 0 {
@@ -193,7 +192,7 @@ func (n *Node) writeFrame(ctx context.Context, req any) (any, error) {
 		}
 		return n.Delete(ctx, op.Delete)
 	}
-	return nil, rpcerr.Invalid("a write that is neither a put nor a delete that this version knows")
+	return nil, rpcerr.Invalid("write frame contains neither a put nor a delete")
 }
 
 // admitFrame decides about a write as about the call of its kind.
@@ -204,7 +203,7 @@ func (n *Node) admitFrame(ctx context.Context, namespace uint32) error {
 	return nil
 }
 
-// writeResultOf carries what a call would have returned.
+// writeResultOf converts the return values of a unary write to a stream result.
 func writeResultOf(id uint64, resp *kvdv1.WriteResponse, err error) *kvdv1.WriteResult {
 	if err == nil {
 		return &kvdv1.WriteResult{Id: id, Response: resp}
@@ -219,7 +218,7 @@ func writeResultOf(id uint64, resp *kvdv1.WriteResponse, err error) *kvdv1.Write
 	return r
 }
 
-// send may find the stream broken, which who receives finds too.
+// send ignores errors, because the receiving goroutine also detects a broken stream.
 func (w *writeStream) send(r *kvdv1.WriteResult) {
 	w.sendMu.Lock()
 	defer w.sendMu.Unlock()
@@ -233,7 +232,7 @@ func (w *writeStream) answered(id uint64) {
 	w.drainedLocked()
 }
 
-// end lets no more writes in. The first caller's err is the stream's status.
+// end stops accepting writes. The first caller's err becomes the stream's status.
 func (w *writeStream) end(err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -245,7 +244,8 @@ func (w *writeStream) end(err error) {
 	w.drainedLocked()
 }
 
-// drainedLocked is called once for each change, so it sees the last one once.
+// drainedLocked closes drained after the last write of an ended stream. It must be called exactly
+// once per state change.
 func (w *writeStream) drainedLocked() {
 	if w.mu.ended && len(w.mu.open) == 0 {
 		close(w.drained)

@@ -20,7 +20,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// writesClient is a client's end of a stream of writes.
+// writesClient is the client side of a write stream.
 type writesClient struct {
 	t      testing.TB
 	stream kvdv1.KV_WriteClient
@@ -39,7 +39,7 @@ func (w *writesClient) send(id uint64, req proto.Message) {
 	w.sendFor(id, 0, req)
 }
 
-// sendFor gives the write that long; any message that is no write goes as none.
+// sendFor sends a write with a timeout. If req is not a put or delete, the frame is empty.
 func (w *writesClient) sendFor(id uint64, timeout time.Duration, req proto.Message) {
 	f := &kvdv1.WriteFrame{Id: id, TimeoutMs: uint32(timeout.Milliseconds())}
 	switch req := req.(type) {
@@ -58,7 +58,7 @@ func (w *writesClient) recv() *kvdv1.WriteResult {
 	return r
 }
 
-// ends waits for the stream's status; answers before it are given back.
+// drain returns the remaining results and the stream's status.
 func (w *writesClient) ends() (answers []*kvdv1.WriteResult, err error) {
 	for {
 		r, err := w.stream.Recv()
@@ -78,8 +78,7 @@ func requireApplied(t testing.TB, r *kvdv1.WriteResult) {
 	require.Equal(t, applied, r.GetResponse().GetOutcome(), "%v", r)
 }
 
-// stall keeps a shard from applying, and so its writes from being answered, until
-// the function is called.
+// stall blocks a shard from applying entries until the returned function is called.
 func (c *testCluster) stall(node int, shard uint32) (goOn func()) {
 	sh := c.nodes[node].shard(shard)
 	goOn = sh.Pause()
@@ -87,20 +86,19 @@ func (c *testCluster) stall(node int, shard uint32) (goOn func()) {
 	return goOn
 }
 
-// underWay is how many calls and writes the node carries out.
 func (n *Node) underWay() int {
 	return n.life.Requests.InFlight()
 }
 
-// streamGoroutines that serve streams of writes in this process: of every test, so those
-// that ask are not parallel.
+// streamGoroutines counts the write stream goroutines in the whole process, so its callers must not
+// be parallel tests.
 func streamGoroutines(t testing.TB) int {
 	var b bytes.Buffer
 	require.NoError(t, pprof.Lookup("goroutine").WriteTo(&b, 2))
 	return bytes.Count(b.Bytes(), []byte(".(*writeStream).work(")) + bytes.Count(b.Bytes(), []byte(".(*Node).Write("))
 }
 
-// A write means the same on a stream and as a call: outcomes, codes, reasons, texts.
+// Streamed and unary writes return the same outcomes, codes, reasons and messages.
 func TestWriteStreamMeansTheSame(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 3, 2, func(cfg *Config) { cfg.MaxValueBytes = 1000 })
@@ -111,16 +109,16 @@ func TestWriteStreamMeansTheSame(t *testing.T) {
 	both := &kvdv1.Precondition{IfAbsent: true, IfVersion: 1}
 	absent := &kvdv1.Precondition{IfAbsent: true}
 	for name, req := range map[string]proto.Message{
-		"conflict":            &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key"), Precondition: absent},
-		"expired writer":      &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key"), Writer: &kvdv1.WriterStamp{WriterId: 77, Sequence: 1}},
-		"delete conflict":     &kvdv1.DeleteRequest{NamespaceId: 1, Key: []byte("key"), Precondition: &kvdv1.Precondition{IfVersion: 1 << 40}},
-		"unknown namespace":   &kvdv1.PutRequest{NamespaceId: 99, Key: []byte("key")},
-		"no key":              &kvdv1.PutRequest{NamespaceId: 1},
-		"long key":            &kvdv1.DeleteRequest{NamespaceId: 1, Key: make([]byte, layout.MaxKeySize+1)},
-		"large value":         &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key"), Value: make([]byte, 1001)},
-		"contradiction":       &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key"), Precondition: both},
-		"no sequence":         &kvdv1.DeleteRequest{NamespaceId: 1, Key: []byte("key"), Writer: &kvdv1.WriterStamp{WriterId: 5}},
-		"delete of an absent": &kvdv1.DeleteRequest{NamespaceId: 1, Key: []byte("key"), Precondition: absent},
+		"conflict":          &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key"), Precondition: absent},
+		"expired writer":    &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key"), Writer: &kvdv1.WriterStamp{WriterId: 77, Sequence: 1}},
+		"delete conflict":   &kvdv1.DeleteRequest{NamespaceId: 1, Key: []byte("key"), Precondition: &kvdv1.Precondition{IfVersion: 1 << 40}},
+		"unknown namespace": &kvdv1.PutRequest{NamespaceId: 99, Key: []byte("key")},
+		"no key":            &kvdv1.PutRequest{NamespaceId: 1},
+		"long key":          &kvdv1.DeleteRequest{NamespaceId: 1, Key: make([]byte, layout.MaxKeySize+1)},
+		"large value":       &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key"), Value: make([]byte, 1001)},
+		"contradiction":     &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key"), Precondition: both},
+		"no sequence":       &kvdv1.DeleteRequest{NamespaceId: 1, Key: []byte("key"), Writer: &kvdv1.WriterStamp{WriterId: 5}},
+		"delete if absent":  &kvdv1.DeleteRequest{NamespaceId: 1, Key: []byte("key"), Precondition: absent},
 	} {
 		for node := range c.nodes {
 			w := c.openWrites(node)
@@ -150,7 +148,7 @@ func TestWriteStreamMeansTheSame(t *testing.T) {
 		}
 	}
 
-	// Many at once, each answered under its own id.
+	// Each concurrent write gets a result with its own ID.
 	w := c.openWrites(leader)
 	const n = 200
 	for i := range uint64(n) {
@@ -172,7 +170,7 @@ func TestWriteStreamMeansTheSame(t *testing.T) {
 	w.send(1, &kvdv1.DeleteRequest{NamespaceId: 1, Key: []byte("key")})
 	require.Equal(t, notFound, w.recv().GetResponse().GetOutcome())
 
-	require.Equal(t, float64(n+1+1), rpcCount(t, c.nodes[leader], "OK")-3, "beside the three outcomes of the table")
+	require.Equal(t, float64(n+1+1), rpcCount(t, c.nodes[leader], "OK")-3, "excluding the three successful RPCs in the table")
 	require.Positive(t, rpcCount(t, c.nodes[leader], codes.InvalidArgument.String()))
 }
 
@@ -194,7 +192,7 @@ func rpcCount(t testing.TB, n *Node, code string) (count float64) {
 	return count
 }
 
-// What is no write, or has no id of its own, does not touch the others.
+// An empty frame or an invalid ID does not affect the other writes on a stream.
 func TestWriteStreamMalformed(t *testing.T) {
 	c := startCluster(t, 1, 1)
 	c.leaderOf(1)
@@ -210,11 +208,11 @@ func TestWriteStreamMalformed(t *testing.T) {
 	goOn := c.stall(0, 1)
 	w.send(2, putOf("a", "2"))
 	w.send(2, putOf("a", "3"))
-	eventually(t, "one write", func() bool { return c.nodes[0].underWay() == 1 })
+	eventually(t, "one write in flight", func() bool { return c.nodes[0].underWay() == 1 })
 	goOn()
 	answers, err := w.ends()
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
-	require.Len(t, answers, 1, "what was under way is answered before the end")
+	require.Len(t, answers, 1, "a write in flight must get its result before the stream ends")
 	requireApplied(t, answers[0])
 	g, err := c.get("a")
 	require.NoError(t, err)
@@ -232,11 +230,10 @@ func TestWriteStreamMalformed(t *testing.T) {
 	require.ErrorIs(t, err, io.EOF)
 	require.Len(t, answers, 1)
 	requireApplied(t, answers[0])
-	eventually(t, "nobody serves streams that ended", func() bool { return streamGoroutines(t) == 0 })
+	eventually(t, "the stream goroutines to exit", func() bool { return streamGoroutines(t) == 0 })
 }
 
-// A stream has room for so many writes; one more is refused and the others are not
-// held up.
+// A write beyond the stream's limit is rejected without blocking the others.
 func TestWriteStreamLimits(t *testing.T) {
 	c := startCluster(t, 1, 2)
 	c.leaderOf(1)
@@ -251,17 +248,17 @@ func TestWriteStreamLimits(t *testing.T) {
 	for i := range uint64(maxStreamWrites - 1) {
 		w.send(i+1, putOf(keys[1], "v"))
 	}
-	// Another shard's write overtakes them all.
+	// A write to another shard overtakes the stalled ones.
 	w.send(5000, putOf(keys[2], "v"))
 	r := w.recv()
 	require.EqualValues(t, 5000, r.GetId())
 	requireApplied(t, r)
-	eventually(t, "all under way", func() bool { return c.nodes[0].underWay() == maxStreamWrites-1 })
+	eventually(t, "all writes to be in flight", func() bool { return c.nodes[0].underWay() == maxStreamWrites-1 })
 	w.sendFor(6000, 20*time.Millisecond, putOf(keys[1], "v"))
 	r = w.recv()
 	require.EqualValues(t, 6000, r.GetId())
-	require.Equal(t, kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN, r.GetDetail().GetReason(), "its time was up")
-	eventually(t, "its place is free again", func() bool { return c.nodes[0].underWay() == maxStreamWrites-1 })
+	require.Equal(t, kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN, r.GetDetail().GetReason(), "the write must time out")
+	eventually(t, "the timed-out write to be released", func() bool { return c.nodes[0].underWay() == maxStreamWrites-1 })
 	w.send(7000, putOf(keys[1], "v"))
 	w.send(7001, putOf(keys[2], "w"))
 	r = w.recv()
@@ -277,24 +274,23 @@ func TestWriteStreamLimits(t *testing.T) {
 	requireApplied(t, w.recv())
 	eventually(t, "the burst's goroutines to end", func() bool { return streamGoroutines(t) <= maxIdleWriters+2 })
 
-	// A client that leaves in the middle leaves nobody behind.
+	// A client that disconnects with writes in flight leaks no goroutines.
 	goOn = c.stall(0, 1)
 	for i := range uint64(100) {
 		w.send(i+1, putOf(keys[1], "x"))
 	}
-	eventually(t, "all under way", func() bool { return c.nodes[0].underWay() == 100 })
+	eventually(t, "all writes to be in flight", func() bool { return c.nodes[0].underWay() == 100 })
 	w.cancel()
-	eventually(t, "nobody serves the stream", func() bool { return streamGoroutines(t) == 0 })
+	eventually(t, "the stream goroutines to exit", func() bool { return streamGoroutines(t) == 0 })
 	require.Zero(t, c.nodes[0].underWay())
 	goOn()
-	eventually(t, "what was proposed is applied", func() bool {
+	eventually(t, "the proposed writes to be applied", func() bool {
 		g, err := c.get(keys[1])
 		return err == nil && string(g.GetValue()) == "x"
 	})
 }
 
-// A node that stops finishes the writes it has and says of the others that they were
-// not done.
+// A stopping node completes the writes in flight and rejects new ones.
 func TestWriteStreamStop(t *testing.T) {
 	c := startCluster(t, 1, 1)
 	c.leaderOf(1)
@@ -303,7 +299,7 @@ func TestWriteStreamStop(t *testing.T) {
 	for i := range uint64(10) {
 		w.send(i+1, putOf("key", "v"))
 	}
-	eventually(t, "all under way", func() bool { return c.nodes[0].underWay() == 10 })
+	eventually(t, "all writes to be in flight", func() bool { return c.nodes[0].underWay() == 10 })
 	stopped := make(chan struct{})
 	go func() {
 		defer close(stopped)
@@ -329,8 +325,7 @@ func TestWriteStreamStop(t *testing.T) {
 	require.Zero(t, streamGoroutines(t))
 }
 
-// A client that takes no answers is not read any further, and holds nothing up when
-// the node stops.
+// A client that reads no results is subject to backpressure and does not block shutdown.
 func TestWriteStreamSlowClient(t *testing.T) {
 	c := startCluster(t, 1, 1)
 	c.leaderOf(1)
@@ -351,7 +346,7 @@ func TestWriteStreamSlowClient(t *testing.T) {
 	require.True(t, errors.Is(<-sent, io.EOF))
 }
 
-// What is under way on a stream is bounded and has ids that differ.
+// The writes in flight on a stream are bounded and have distinct IDs.
 func TestWriteStreamAdmits(t *testing.T) {
 	w := &writeStream{ending: make(chan struct{}), drained: make(chan struct{})}
 	w.mu.open = map[uint64]struct{}{}
@@ -370,7 +365,7 @@ func TestWriteStreamAdmits(t *testing.T) {
 	}
 	require.False(t, admit(1<<40))
 	w.answered(1)
-	require.True(t, admit(1), "the id is free again, and there is room")
+	require.True(t, admit(1), "a completed write must free its ID and its slot")
 	w.end(nil)
 	w.end(io.ErrUnexpectedEOF)
 	_, err := w.admit(1 << 40)
@@ -378,11 +373,11 @@ func TestWriteStreamAdmits(t *testing.T) {
 	for i := range uint64(maxStreamWrites) {
 		select {
 		case <-w.drained:
-			t.Fatal("some are not answered yet")
+			t.Fatal("stream drained with writes in flight")
 		default:
 		}
 		w.answered(i + 1)
 	}
 	<-w.drained
-	require.NoError(t, w.mu.err, "the first end counts")
+	require.NoError(t, w.mu.err, "the first call to end must set the status")
 }

@@ -18,7 +18,7 @@ func TestGate(t *testing.T) {
 	g.Leave()
 	select {
 	case <-drained:
-		t.Fatal("one is still inside")
+		t.Fatal("gate drained with an operation in flight")
 	default:
 	}
 	g.Leave()
@@ -26,7 +26,7 @@ func TestGate(t *testing.T) {
 	require.False(t, g.Enter())
 	<-newGate().Close()
 
-	// Whoever was let in has left when it is drained.
+	// No operation is in flight once the gate has drained.
 	for range 200 {
 		g := newGate()
 		var inside atomic.Int64
