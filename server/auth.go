@@ -273,7 +273,7 @@ func (n *Node) provesJoiner(ctx context.Context, req *kvdv1.JoinRequest) error {
 	return n.provesPeer(ctx, connectionOf(ctx), hosts)
 }
 
-// provesPeer refuses whoever does not prove that it is a node of this cluster, on one
+// verifyPeer refuses whoever does not prove that it is a node of this cluster, on one
 // of those hosts.
 func (n *Node) provesPeer(ctx context.Context, conn connection, hosts []string) error {
 	refuse := func(format string, args ...any) error {
@@ -283,7 +283,7 @@ func (n *Node) provesPeer(ctx context.Context, conn connection, hosts []string) 
 	case n.auth.tls != nil && conn.tls == nil:
 		return refuse("it came without TLS")
 	case n.auth.tls != nil:
-		if err := n.auth.tls.provesPeer(conn.tls.State, hosts); err != nil {
+		if err := n.auth.tls.verifyPeer(conn.tls.State, hosts); err != nil {
 			return refuse("%v", err)
 		}
 		return nil

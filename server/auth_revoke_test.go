@@ -18,24 +18,24 @@ import (
 )
 
 // manualNow has real timers, but the test controls Now.
-type told struct {
+type manualNow struct {
 	clock.Clock
 	now *clock.Manual
 }
 
-func (c told) Now() time.Time { return c.now.Now() }
+func (c manualNow) Now() time.Time { return c.now.Now() }
 
 // Revocation or expiry of a token closes its sessions, RDMA connections and write streams on every
 // node. Other tokens are unaffected.
-func TestEndOfToken(t *testing.T) {
+func TestTokenInvalidation(t *testing.T) {
 	t.Parallel()
 	fabric, err := simnic.New(simnic.Config{})
 	require.NoError(t, err)
 	t.Cleanup(fabric.Close)
 	hosts, manual := 0, clock.NewManual(time.Unix(1_700_000_000, 0))
-	g := startGuarded(t, 3, 2, func(c *Config) {
+	g := startAuthCluster(t, 3, 2, func(c *Config) {
 		hosts++
-		c.Clock = told{clock.System, manual}
+		c.Clock = manualNow{clock.System, manual}
 		c.Providers = []rdma.Provider{tcp.Provider{}, fabric.Host(fmt.Sprint("node", hosts))}
 	})
 	readers := map[string]rdma.Provider{"tcp": tcp.Provider{}, "simnic": fabric.Host("client")}
@@ -56,7 +56,7 @@ func TestEndOfToken(t *testing.T) {
 			}
 			open := func(node int, token string) opened {
 				eventually(t, "the token to be replicated", func() bool {
-					id, _ := sumOf(t, token)
+					id, _ := hashToken(t, token)
 					return g.nodes[node].tokens.find(id) != nil && g.nodes[node].namespaces.byName("a") != nil
 				})
 				c := &testCluster{t: t, conns: g.conns[node : node+1]}
@@ -116,7 +116,7 @@ func TestEndOfToken(t *testing.T) {
 			eventually(t, "the token to be removed", func() bool {
 				r, err := g.cluster(1).ListTokens(as(testContext(t), g.root), &kvdv1.ListTokensRequest{})
 				require.NoError(t, err)
-				id, _ := sumOf(t, token)
+				id, _ := hashToken(t, token)
 				for _, x := range r.GetTokens() {
 					if x.GetId() == id {
 						return false
@@ -131,7 +131,7 @@ func TestEndOfToken(t *testing.T) {
 // RevokeToken returns only after the responding node has closed the token's sessions.
 func TestRevokeWaits(t *testing.T) {
 	t.Parallel()
-	g := startGuarded(t, 1, 1, func(c *Config) { c.Providers = []rdma.Provider{tcp.Provider{}} })
+	g := startAuthCluster(t, 1, 1, func(c *Config) { c.Providers = []rdma.Provider{tcp.Provider{}} })
 	for range 20 {
 		token := g.token(0, "default:read")
 		s := openSessionAs(t, g.testCluster, "", token)
@@ -145,9 +145,9 @@ func TestRevokeWaits(t *testing.T) {
 
 // A session is bound to the token that opened it, a write-only token gets no memory access, and
 // Status and ListNamespaces are filtered by the caller's rights.
-func TestSessionIsItsOwners(t *testing.T) {
+func TestSessionOwnership(t *testing.T) {
 	t.Parallel()
-	g := startGuarded(t, 1, 1, func(c *Config) { c.Providers = []rdma.Provider{tcp.Provider{}} })
+	g := startAuthCluster(t, 1, 1, func(c *Config) { c.Providers = []rdma.Provider{tcp.Provider{}} })
 	g.namespace("a")
 	ctx := testContext(t)
 	reads, alsoReads, writes := g.token(0, "a:read"), g.token(0, "a:read"), g.token(0, "a:write")
@@ -190,9 +190,9 @@ func TestSessionIsItsOwners(t *testing.T) {
 }
 
 // A writer ID is bound to its token: another token can neither write with it nor see its results.
-func TestWriterIsItsOwners(t *testing.T) {
+func TestWriterOwnership(t *testing.T) {
 	t.Parallel()
-	g := startGuarded(t, 1, 1)
+	g := startAuthCluster(t, 1, 1)
 	ctx := testContext(t)
 	mine, other := g.token(0, "default:read,write"), g.token(0, "default:write")
 	w, err := g.kv(0).OpenWriter(as(ctx, mine), &kvdv1.OpenWriterRequest{Shard: 1})
@@ -219,9 +219,9 @@ func TestWriterIsItsOwners(t *testing.T) {
 }
 
 // Each write on a stream is authorized against its own namespace.
-func TestFramesAreJudgedOneByOne(t *testing.T) {
+func TestWriteStreamAuthorization(t *testing.T) {
 	t.Parallel()
-	g := startGuarded(t, 1, 1)
+	g := startAuthCluster(t, 1, 1)
 	a, b := g.namespace("a"), g.namespace("b")
 	w, err := g.kv(0).Write(as(testContext(t), g.token(0, "a:write", "b:read")))
 	require.NoError(t, err)
@@ -268,9 +268,9 @@ func TestRotateKeysEndsSessions(t *testing.T) {
 }
 
 // Nodes accept requests forwarded by peers, but reject a Raft stream that lacks the peer secret.
-func TestPeersKnowEachOther(t *testing.T) {
+func TestPeerSecret(t *testing.T) {
 	t.Parallel()
-	g := startGuarded(t, 3, 1)
+	g := startAuthCluster(t, 3, 1)
 	for i := range g.nodes { // two nodes forward the request to the leader
 		_, err := g.cluster(i).CreateNamespace(as(testContext(t), g.root), &kvdv1.CreateNamespaceRequest{Name: fmt.Sprint("by", i)})
 		require.NoError(t, err)

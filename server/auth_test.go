@@ -43,7 +43,7 @@ func tokenOf(id, secret string) string {
 	return "kvd_" + id + "_" + hex.EncodeToString(sum[:])
 }
 
-func sumOf(t testing.TB, token string) (id string, sum []byte) {
+func hashToken(t testing.TB, token string) (id string, sum []byte) {
 	id, secret, err := parseToken(token)
 	require.NoError(t, err)
 	s := sha256.Sum256(secret[:])
@@ -59,14 +59,14 @@ func as(ctx context.Context, token string) context.Context {
 }
 
 // authCluster is a test cluster with token authentication enabled.
-type guarded struct {
+type authCluster struct {
 	*testCluster
 	root string
 	made int
 }
 
-func startGuarded(t testing.TB, nodes int, shards uint32, change ...func(*Config)) *guarded {
-	g := &guarded{root: tokenOf(rootTokenID, "root")}
+func startAuthCluster(t testing.TB, nodes int, shards uint32, change ...func(*Config)) *authCluster {
+	g := &authCluster{root: tokenOf(rootTokenID, "root")}
 	rootFile, peerFile := secretFile(t, g.root), secretFile(t, peerSecret)
 	auth := func(c *Config) {
 		c.Auth = AuthConfig{Mode: AuthTokens, RootTokenFile: rootFile}
@@ -86,19 +86,19 @@ func startGuarded(t testing.TB, nodes int, shards uint32, change ...func(*Config
 	return g
 }
 
-func (g *guarded) cluster(i int) kvdv1.ClusterClient { return kvdv1.NewClusterClient(g.conns[i]) }
+func (g *authCluster) cluster(i int) kvdv1.ClusterClient { return kvdv1.NewClusterClient(g.conns[i]) }
 
-func (g *guarded) namespace(name string) uint32 {
+func (g *authCluster) namespace(name string) uint32 {
 	r, err := g.cluster(0).CreateNamespace(as(testContext(g.t), g.root), &kvdv1.CreateNamespaceRequest{Name: name})
 	require.NoError(g.t, err)
 	return r.GetNamespace().GetId()
 }
 
 // token creates a token with the given grants, such as "a:read,write".
-func (g *guarded) token(ttl time.Duration, grants ...string) string {
+func (g *authCluster) token(ttl time.Duration, grants ...string) string {
 	g.made++
 	token := tokenOf(fmt.Sprintf("%016x", g.made), fmt.Sprint("secret ", g.made))
-	id, sum := sumOf(g.t, token)
+	id, sum := hashToken(g.t, token)
 	req := &kvdv1.CreateTokenRequest{Id: id, Name: fmt.Sprintf("token-%d", g.made), SecretSha256: sum, TtlMs: uint64(ttl / time.Millisecond)}
 	for _, text := range grants {
 		ns, rights, _ := strings.Cut(text, ":")
@@ -120,8 +120,8 @@ func (g *guarded) token(ttl time.Duration, grants ...string) string {
 	return token
 }
 
-func (g *guarded) revoke(token string) {
-	id, _ := sumOf(g.t, token)
+func (g *authCluster) revoke(token string) {
+	id, _ := hashToken(g.t, token)
 	_, err := g.cluster(0).RevokeToken(as(testContext(g.t), g.root), &kvdv1.RevokeTokenRequest{Id: id})
 	require.NoError(g.t, err)
 }
@@ -136,7 +136,7 @@ func TestEveryMethodHasARule(t *testing.T) {
 			method := "/" + service + "/" + m.Name
 			served[method] = true
 			require.Contains(t, rules, method, "who may call it? give it a rule in auth.go and a line in TestWhoMay")
-			require.Contains(t, whoMay, method, "give it a line in TestWhoMay")
+			require.Contains(t, allowedCallers, method, "give it a line in TestWhoMay")
 		}
 	}
 	for method, r := range rules {
@@ -147,38 +147,38 @@ func TestEveryMethodHasARule(t *testing.T) {
 
 // The callers in TestAuthorization. Namespaces "a" and "b" exist, and all requests target "a".
 const (
-	whoNobody   = "nobody"
-	whoWrong    = "wrong secret"
-	whoGarbled  = "garbled"
-	whoExpired  = "expired"
-	whoRevoked  = "revoked"
-	whoReads    = "a:read"
-	whoWrites   = "a:write"
-	whoAdmin    = "a:admin"
-	whoElse     = "b:read,write,admin"
-	whoReadsAll = "*:read"
-	whoOperates = "*:admin"
-	whoRoot     = "root"
-	whoNode     = "node"
-	whoForwards = "forwarding node"
+	whoAnonymous      = "nobody"
+	whoWrong          = "wrong secret"
+	whoGarbled        = "garbled"
+	whoExpired        = "expired"
+	whoRevoked        = "revoked"
+	whoReads          = "a:read"
+	whoWrites         = "a:write"
+	whoAdmin          = "a:admin"
+	whoOtherNamespace = "b:read,write,admin"
+	whoReadsAll       = "*:read"
+	whoOperates       = "*:admin"
+	whoRoot           = "root"
+	whoNode           = "node"
+	whoForwards       = "forwarding node"
 )
 
 var (
-	known     = []string{whoReads, whoWrites, whoAdmin, whoElse, whoReadsAll, whoOperates, whoRoot}
+	known     = []string{whoReads, whoWrites, whoAdmin, whoOtherNamespace, whoReadsAll, whoOperates, whoRoot}
 	readers   = []string{whoReads, whoAdmin, whoReadsAll, whoOperates, whoRoot}
 	writers_  = []string{whoWrites, whoAdmin, whoOperates, whoRoot}
 	operators = []string{whoOperates, whoRoot}
-	everyone  = append([]string{whoNobody, whoWrong, whoGarbled, whoExpired, whoRevoked, whoNode, whoForwards}, known...)
+	everyone  = append([]string{whoAnonymous, whoWrong, whoGarbled, whoExpired, whoRevoked, whoNode, whoForwards}, known...)
 )
 
 // allowedCallers lists the callers that each method must accept.
-var whoMay = map[string][]string{
+var allowedCallers = map[string][]string{
 	kvdv1.KV_Get_FullMethodName:        readers,
 	kvdv1.KV_List_FullMethodName:       readers,
 	kvdv1.KV_Put_FullMethodName:        writers_,
 	kvdv1.KV_Delete_FullMethodName:     writers_,
 	kvdv1.KV_Write_FullMethodName:      writers_,
-	kvdv1.KV_OpenWriter_FullMethodName: append([]string{whoElse}, writers_...),
+	kvdv1.KV_OpenWriter_FullMethodName: append([]string{whoOtherNamespace}, writers_...),
 
 	kvdv1.Access_OpenSession_FullMethodName: append([]string{whoWrites}, readers...),
 	// These methods use a session opened by whoReads.
@@ -233,19 +233,19 @@ var whoMay = map[string][]string{
 
 // TestAuthorization calls every method as every kind of caller. A rejection must have the expected
 // reason and reveal neither the key nor the secret.
-func TestWhoMay(t *testing.T) {
+func TestAuthorization(t *testing.T) {
 	t.Parallel()
-	g := startGuarded(t, 1, 1, func(c *Config) {
+	g := startAuthCluster(t, 1, 1, func(c *Config) {
 		c.Providers = []rdma.Provider{tcp.Provider{}}
 		c.Auth.PeerSecretFile = secretFile(t, peerSecret)
 	})
 	a := g.namespace("a")
 	g.namespace("b")
 	tokens := map[string]string{
-		whoNobody: "", whoGarbled: "kvd_0000000000000001_x", whoRoot: g.root, whoNode: "", whoForwards: "",
+		whoAnonymous: "", whoGarbled: "kvd_0000000000000001_x", whoRoot: g.root, whoNode: "", whoForwards: "",
 		whoWrong: tokenOf(rootTokenID, "wrong"),
 	}
-	for _, grants := range []string{whoReads, whoWrites, whoAdmin, whoElse, whoReadsAll, whoOperates} {
+	for _, grants := range []string{whoReads, whoWrites, whoAdmin, whoOtherNamespace, whoReadsAll, whoOperates} {
 		tokens[grants] = g.token(0, grants)
 	}
 	tokens[whoRevoked] = g.token(0, whoOperates)
@@ -256,7 +256,7 @@ func TestWhoMay(t *testing.T) {
 	require.NoError(t, err)
 	session := openSessionAs(t, g.testCluster, "a", tokens[whoReads])
 
-	for method, allowed := range whoMay {
+	for method, allowed := range allowedCallers {
 		for _, who := range everyone {
 			ctx := as(testContext(t), tokens[who])
 			if who == whoNode || who == whoForwards {
@@ -279,7 +279,7 @@ func TestWhoMay(t *testing.T) {
 				}
 				want := kvdv1.ErrorDetail_REASON_DENIED
 				switch {
-				case slices.Contains([]string{whoNobody, whoWrong, whoGarbled, whoExpired, whoRevoked, whoNode, whoForwards}, who) && rules[method].need != needPeer && rules[method].need != needJoiner:
+				case slices.Contains([]string{whoAnonymous, whoWrong, whoGarbled, whoExpired, whoRevoked, whoNode, whoForwards}, who) && rules[method].need != needPeer && rules[method].need != needJoiner:
 					want = kvdv1.ErrorDetail_REASON_UNAUTHENTICATED
 				case rules[method].need == needSession:
 					want = kvdv1.ErrorDetail_REASON_SESSION_CLOSED
@@ -467,7 +467,7 @@ func connFrom(addr string) context.Context {
 // the peers' secret, unless the operator trusts the network. Loopback is no network.
 func TestPlaintextFromAfar(t *testing.T) {
 	t.Parallel()
-	n := startGuarded(t, 1, 1, func(c *Config) { c.Auth.PeerSecretFile = secretFile(t, peerSecret) }).nodes[0]
+	n := startAuthCluster(t, 1, 1, func(c *Config) { c.Auth.PeerSecretFile = secretFile(t, peerSecret) }).nodes[0]
 	shown := tokenOf(rootTokenID, "root")
 	with := func(ctx context.Context, kv ...string) context.Context {
 		return metadata.NewIncomingContext(ctx, metadata.Pairs(kv...))

@@ -30,7 +30,7 @@ const (
 )
 
 // backupService implements kvdv1.BackupServer.
-type backups struct {
+type backupService struct {
 	kvdv1.UnimplementedBackupServer
 	n  *Node
 	mu struct {
@@ -51,15 +51,15 @@ type export struct {
 }
 
 // newBackups returns the service; what it keeps is given up when the node stops.
-func newBackups(n *Node) *backups {
-	b := &backups{n: n}
+func newBackups(n *Node) *backupService {
+	b := &backupService{n: n}
 	b.mu.open = map[uint64]*export{}
 	n.life.Go(b.sweep)
 	return b
 }
 
 // sweep closes idle exports periodically, and all exports when ctx is canceled.
-func (b *backups) sweep(ctx context.Context) {
+func (b *backupService) sweep(ctx context.Context) {
 	tick := b.n.cfg.Clock.NewTicker(exportIdle / 8)
 	defer tick.Stop()
 	for ctx.Err() == nil {
@@ -74,7 +74,7 @@ func (b *backups) sweep(ctx context.Context) {
 }
 
 // drop closes the exports selected by f. If last is set, no new exports are accepted afterward.
-func (b *backups) drop(last bool, f func(id uint64, x *export) bool) {
+func (b *backupService) drop(last bool, f func(id uint64, x *export) bool) {
 	var gone []*export
 	b.mu.Lock()
 	b.mu.closed = b.mu.closed || last
@@ -104,7 +104,7 @@ func (x *export) close() error {
 }
 
 // add takes ownership of snap and returns its export ID. On error, it closes snap.
-func (b *backups) keep(snap *engine.Snapshot, owner string) (uint64, error) {
+func (b *backupService) add(snap *engine.Snapshot, owner string) (uint64, error) {
 	x := &export{owner: owner, used: b.n.cfg.Clock.Now()}
 	x.mu.snap = snap
 	b.mu.Lock()
@@ -128,7 +128,7 @@ func (b *backups) keep(snap *engine.Snapshot, owner string) (uint64, error) {
 }
 
 // get returns an export to the caller that opened it.
-func (b *backups) get(id uint64, c *caller) (*export, error) {
+func (b *backupService) get(id uint64, c *caller) (*export, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	x := b.mu.open[id]
@@ -142,7 +142,7 @@ func (b *backups) get(id uint64, c *caller) (*export, error) {
 var errExportGone = rpcerr.New(kvdv1.ErrorDetail_REASON_SESSION_CLOSED, "export does not exist or was closed; open a new one")
 
 // OpenExport implements kvdv1.BackupServer.
-func (b *backups) OpenExport(ctx context.Context, req *kvdv1.OpenExportRequest) (*kvdv1.OpenExportResponse, error) {
+func (b *backupService) OpenExport(ctx context.Context, req *kvdv1.OpenExportRequest) (*kvdv1.OpenExportResponse, error) {
 	n := b.n
 	if !n.life.Ready() {
 		return nil, rpcerr.ErrStarting
@@ -166,7 +166,7 @@ func (b *backups) OpenExport(ctx context.Context, req *kvdv1.OpenExportRequest) 
 		return nil, errors.Join(err, snap.Close())
 	}
 	meta := snap.Meta()
-	id, err := b.keep(snap, callerOf(ctx).owner())
+	id, err := b.add(snap, callerOf(ctx).owner())
 	if err != nil {
 		return nil, err
 	}
@@ -176,7 +176,7 @@ func (b *backups) OpenExport(ctx context.Context, req *kvdv1.OpenExportRequest) 
 }
 
 // exportCluster returns a consistent snapshot of the namespaces and tokens.
-func (b *backups) exportCluster(ctx context.Context) (resp *kvdv1.OpenExportResponse, err error) {
+func (b *backupService) exportCluster(ctx context.Context) (resp *kvdv1.OpenExportResponse, err error) {
 	n := b.n
 	if err := n.metaBarrier(ctx); err != nil {
 		return nil, err
@@ -210,7 +210,7 @@ func (b *backups) exportCluster(ctx context.Context) (resp *kvdv1.OpenExportResp
 }
 
 // ReadExport implements kvdv1.BackupServer.
-func (b *backups) ReadExport(ctx context.Context, req *kvdv1.ReadExportRequest) (*kvdv1.ReadExportResponse, error) {
+func (b *backupService) ReadExport(ctx context.Context, req *kvdv1.ReadExportRequest) (*kvdv1.ReadExportResponse, error) {
 	x, err := b.get(req.GetExportId(), callerOf(ctx))
 	if err != nil {
 		return nil, err
@@ -243,7 +243,7 @@ func (b *backups) ReadExport(ctx context.Context, req *kvdv1.ReadExportRequest) 
 }
 
 // CloseExport implements kvdv1.BackupServer.
-func (b *backups) CloseExport(ctx context.Context, req *kvdv1.CloseExportRequest) (*kvdv1.CloseExportResponse, error) {
+func (b *backupService) CloseExport(ctx context.Context, req *kvdv1.CloseExportRequest) (*kvdv1.CloseExportResponse, error) {
 	if _, err := b.get(req.GetExportId(), callerOf(ctx)); err != nil {
 		return &kvdv1.CloseExportResponse{}, nil // already closed
 	}
@@ -252,7 +252,7 @@ func (b *backups) CloseExport(ctx context.Context, req *kvdv1.CloseExportRequest
 }
 
 // Import implements kvdv1.BackupServer.
-func (b *backups) Import(ctx context.Context, req *kvdv1.ImportRequest) (*kvdv1.ImportResponse, error) {
+func (b *backupService) Import(ctx context.Context, req *kvdv1.ImportRequest) (*kvdv1.ImportResponse, error) {
 	n := b.n
 	if len(req.GetItems()) > maxImportItems {
 		return nil, rpcerr.Invalid("%d keys in one call: want at most %d", len(req.GetItems()), maxImportItems)
@@ -329,7 +329,7 @@ func (n *Node) importItem(ctx context.Context, ns *kvdv1.NamespaceInfo, it *kvdv
 }
 
 // ImportCluster implements kvdv1.BackupServer.
-func (b *backups) ImportCluster(ctx context.Context, req *kvdv1.ImportClusterRequest) (*kvdv1.ImportClusterResponse, error) {
+func (b *backupService) ImportCluster(ctx context.Context, req *kvdv1.ImportClusterRequest) (*kvdv1.ImportClusterResponse, error) {
 	n := b.n
 	if !n.life.Ready() {
 		return nil, rpcerr.ErrStarting

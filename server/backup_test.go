@@ -47,7 +47,7 @@ func (c *testCluster) export(i int, shard uint32) *kvdv1.OpenExportResponse {
 }
 
 // readExport reads all pages of an export.
-func (c *testCluster) read(i int, id uint64) (items []*kvdv1.BackupItem, pages int) {
+func (c *testCluster) readExport(i int, id uint64) (items []*kvdv1.BackupItem, pages int) {
 	c.t.Helper()
 	req := &kvdv1.ReadExportRequest{ExportId: id}
 	for {
@@ -97,7 +97,7 @@ func TestExport(t *testing.T) {
 	}))
 	// An open export survives the loss of leadership.
 	require.NoError(t, c.nodes[leader].host.Group(1).TransferLeader(ctx, raft.NodeID((leader+1)%3+1)))
-	items, pages := c.read(leader, e.GetExportId())
+	items, pages := c.readExport(leader, e.GetExportId())
 	require.Len(t, items, 30)
 	require.Equal(t, 3, pages, "30 values of 100 kB in pages of about 1 MiB")
 	for i, it := range items {

@@ -368,7 +368,7 @@ func TestLargeValues(t *testing.T) {
 
 // Get and List check the served term again after reading. While the term keeps changing, some reads
 // must fail.
-func TestReadsLookAtTheTermAgain(t *testing.T) {
+func TestReadsRecheckTerm(t *testing.T) {
 	if was := runtime.GOMAXPROCS(0); was == 1 { // the term must change between the two checks
 		runtime.GOMAXPROCS(2)
 		defer runtime.GOMAXPROCS(was)

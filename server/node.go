@@ -319,7 +319,7 @@ func (n *Node) listen() (err error) {
 	kvdv1.RegisterPeerServer(n.grpc, n)
 	kvdv1.RegisterGossipServer(n.grpc, gossipService{n: n})
 	kvdv1.RegisterBackupServer(n.grpc, newBackups(n))
-	kvdv1.RegisterOperatorServer(n.grpc, operator{n: n})
+	kvdv1.RegisterOperatorServer(n.grpc, operatorService{n: n})
 	healthpb.RegisterHealthServer(n.grpc, n.life.Health())
 	reflection.Register(n.grpc)
 	n.warnOfOpenDoors()

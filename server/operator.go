@@ -15,13 +15,13 @@ import (
 )
 
 // operatorService implements kvdv1.OperatorServer.
-type operator struct {
+type operatorService struct {
 	kvdv1.UnimplementedOperatorServer
 	n *Node
 }
 
 // Shards implements kvdv1.OperatorServer.
-func (o operator) Shards(ctx context.Context, req *kvdv1.ShardsRequest) (*kvdv1.ShardsResponse, error) {
+func (o operatorService) Shards(ctx context.Context, req *kvdv1.ShardsRequest) (*kvdv1.ShardsResponse, error) {
 	n := o.n
 	if !n.life.Ready() {
 		return nil, rpcerr.ErrStarting
@@ -119,21 +119,21 @@ func (n *Node) checkMayLead(ctx context.Context, st raft.Status, to uint64) erro
 
 // Machine-readable reasons why a key cannot be read from memory.
 const (
-	whyAbsent     = "absent"
-	whyExpired    = "expired"
-	whyNoReplica  = "no_replica"
-	whyTooLarge   = "too_large"
-	whyNoRoom     = "no_room"
-	whyEvicted    = "evicted"
-	whyGone       = "evicted_or_no_room"
-	whyNotLoaded  = "not_loaded"
-	whyOutOfDate  = "out_of_date"
-	neverOrGone   = "the key does not exist: it was never written, was deleted, or has expired"
-	readsTakeBack = "the next get over gRPC loads it into memory if there is space"
+	whyAbsent        = "absent"
+	whyExpired       = "expired"
+	whyNoReplica     = "no_replica"
+	whyTooLarge      = "too_large"
+	whyMemoryFull    = "no_room"
+	whyEvicted       = "evicted"
+	whyEvictedOrFull = "evicted_or_no_room"
+	whyNotLoaded     = "not_loaded"
+	whyOutOfDate     = "out_of_date"
+	absentDetail     = "the key does not exist: it was never written, was deleted, or has expired"
+	readmitHint      = "the next get over gRPC loads it into memory if there is space"
 )
 
 // Explain reports the state of a key on this node and, if it is not in memory, why.
-func (o operator) Explain(ctx context.Context, req *kvdv1.ExplainRequest) (*kvdv1.ExplainResponse, error) {
+func (o operatorService) Explain(ctx context.Context, req *kvdv1.ExplainRequest) (*kvdv1.ExplainResponse, error) {
 	n := o.n
 	ns, err := n.check(ctx, req.GetNamespaceId(), req.GetKey())
 	if err != nil {
@@ -152,7 +152,7 @@ func (o operator) Explain(ctx context.Context, req *kvdv1.ExplainRequest) (*kvdv
 		return nil, rpcerr.FromEngine(err)
 	}
 	if !ok {
-		r.Reason, r.Detail = whyAbsent, neverOrGone
+		r.Reason, r.Detail = whyAbsent, absentDetail
 		return r, nil
 	}
 	r.Stored, r.Version, r.ValueBytes, r.ExpiresUnixMs = true, v.Version, uint64(len(v.Data)), v.Expiry
@@ -186,16 +186,16 @@ func (n *Node) whyNotResident(sh *replica.Replica, ns *kvdv1.NamespaceInfo, size
 	}
 	sp := sh.Space(ns.GetId())
 	if sp == nil {
-		return whyNotLoaded, "no key of this namespace and shard has been loaded since startup; " + readsTakeBack
+		return whyNotLoaded, "no key of this namespace and shard has been loaded since startup; " + readmitHint
 	}
 	st := sp.Stats()
 	switch {
 	case st.Evictions > 0 && st.NonResident == 0:
-		return whyEvicted, fmt.Sprintf("the key was evicted (%d evictions in this shard; namespace %s is limited to %d bytes); %s", st.Evictions, ns.GetName(), limit, readsTakeBack)
+		return whyEvicted, fmt.Sprintf("the key was evicted (%d evictions in this shard; namespace %s is limited to %d bytes); %s", st.Evictions, ns.GetName(), limit, readmitHint)
 	case st.Evictions == 0 && st.NonResident > 0:
-		return whyNoRoom, fmt.Sprintf("memory was full (%d failed allocations in this shard; namespace %s is limited to %d bytes); %s", st.NonResident, ns.GetName(), limit, readsTakeBack)
+		return whyMemoryFull, fmt.Sprintf("memory was full (%d failed allocations in this shard; namespace %s is limited to %d bytes); %s", st.NonResident, ns.GetName(), limit, readmitHint)
 	case st.Evictions == 0:
-		return whyNotLoaded, "the key has not been loaded since startup; " + readsTakeBack
+		return whyNotLoaded, "the key has not been loaded since startup; " + readmitHint
 	}
-	return whyGone, fmt.Sprintf("the key was evicted or memory was full (%d evictions and %d failed allocations in this shard; namespace %s is limited to %d bytes); %s", st.Evictions, st.NonResident, ns.GetName(), limit, readsTakeBack)
+	return whyEvictedOrFull, fmt.Sprintf("the key was evicted or memory was full (%d evictions and %d failed allocations in this shard; namespace %s is limited to %d bytes); %s", st.Evictions, st.NonResident, ns.GetName(), limit, readmitHint)
 }

@@ -35,7 +35,7 @@ func testToken(id string, grants ...*kvdv1.Grant) *caller {
 
 // TestLimiterAgainstModel checks random operations against a model: a request is rejected exactly
 // if it would exceed a limit or its token's share, and nothing leaks.
-func TestLoadAgainstTwin(t *testing.T) {
+func TestLimiterAgainstModel(t *testing.T) {
 	seed := uint64(time.Now().UnixNano())
 	t.Logf("seed %d", seed)
 	rng := rand.New(rand.NewPCG(seed, 0))
@@ -102,7 +102,7 @@ func TestLoadAgainstTwin(t *testing.T) {
 // the load drops.
 func TestOverload(t *testing.T) {
 	t.Parallel()
-	g := startGuarded(t, 1, 1)
+	g := startAuthCluster(t, 1, 1)
 	id := g.namespace("a")
 	hog, other := g.token(0, "a:read,write"), g.token(0, "a:read,write")
 	ctx := testContext(t)
@@ -192,7 +192,7 @@ func TestSessionsOfOneToken(t *testing.T) {
 
 // Clients that never read their write results or list pages do not block other clients of the
 // shard.
-func TestSlowClientsSlowNobody(t *testing.T) {
+func TestSlowClientIsolation(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 1, 1)
 	c.leaderOf(1)

@@ -27,7 +27,7 @@ import (
 )
 
 // Unauthenticated health watchers do not consume the capacity of clients.
-func TestStrangersLeaveRoom(t *testing.T) {
+func TestHealthWatchersHaveSeparateLimit(t *testing.T) {
 	c := startCluster(t, 1, 1)
 	c.leaderOf(1)
 	n := c.nodes[0]
@@ -45,7 +45,7 @@ func TestStrangersLeaveRoom(t *testing.T) {
 }
 
 // sendPartialRequests sends the beginning of a large request on many streams, without a token.
-func begunCalls(t *testing.T, addr, method string, streams, part int) {
+func sendPartialRequests(t *testing.T, addr, method string, streams, part int) {
 	conn, err := net.Dial("tcp", addr)
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = conn.Close() })
@@ -115,7 +115,7 @@ func heapMiB() uint64 {
 }
 
 // A rejected request retains no memory, however distant its deadline.
-func TestRefusedCallsAreForgotten(t *testing.T) {
+func TestRejectedRequestsRetainNoMemory(t *testing.T) {
 	c := startCluster(t, 1, 1, func(cfg *Config) { cfg.Auth.Mode = AuthTokens })
 	ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 	defer cancel()
@@ -137,21 +137,21 @@ func TestRefusedCallsAreForgotten(t *testing.T) {
 
 // gRPC buffers a partial request before interceptors run. Unauthenticated clients must not be able
 // to exhaust memory that way.
-func TestStrangersRequestsAreNotHeld(t *testing.T) {
+func TestUnauthenticatedRequestsAreNotBuffered(t *testing.T) {
 	c := startCluster(t, 1, 1, func(cfg *Config) { cfg.Auth.Mode = AuthTokens })
 	before := heapMiB()
-	begunCalls(t, c.nodes[0].Address(), kvdv1.KV_Put_FullMethodName, 24, 8<<20)
+	sendPartialRequests(t, c.nodes[0].Address(), kvdv1.KV_Put_FullMethodName, 24, 8<<20)
 	require.Less(t, heapMiB(), before+64, "MiB")
 	w, err := healthpb.NewHealthClient(c.conns[0]).Watch(t.Context(), &healthpb.HealthCheckRequest{Service: strings.Repeat("x", strangerBytes)})
 	require.NoError(t, err)
 	_, err = w.Recv()
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
 	// Health checks need no token, so partial ones are dropped after a timeout.
-	begunCalls(t, c.nodes[0].Address(), healthpb.Health_Check_FullMethodName, 24, 8<<20)
+	sendPartialRequests(t, c.nodes[0].Address(), healthpb.Health_Check_FullMethodName, 24, 8<<20)
 	eventually(t, "the partial requests to be freed", func() bool { return heapMiB() < before+64 })
 }
 
-func TestConnectionsSpareDescriptors(t *testing.T) {
+func TestReserveDescriptors(t *testing.T) {
 	for _, most := range []uintptr{0, 1 << 20} {
 		l, err := net.Listen("tcp", "127.0.0.1:0")
 		require.NoError(t, err)

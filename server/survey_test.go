@@ -11,7 +11,7 @@ import (
 
 // Status and Shards report the inputs of a health check: shard count, replication targets,
 // configuration age and read-only state.
-func TestStatusSaysWhatIsWanted(t *testing.T) {
+func TestStatusReportsReplication(t *testing.T) {
 	const shards = 3
 	c := startAlone(t, shards)
 	status := func() *kvdv1.StatusResponse {

@@ -89,14 +89,14 @@ func (a *authority) issue(name string, until time.Time, hosts ...string) (certPE
 func (a *authority) files(dir string, hosts ...string) TLSConfig {
 	cert, key := a.issue("node", time.Now().Add(time.Hour), hosts...)
 	c := TLSConfig{CertFile: filepath.Join(dir, "cert.pem"), KeyFile: filepath.Join(dir, "key.pem"), PeerCAFile: filepath.Join(dir, "peers.pem")}
-	write(a.t, c.CertFile, cert)
-	write(a.t, c.KeyFile, key)
-	write(a.t, c.PeerCAFile, a.pem)
+	replaceFile(a.t, c.CertFile, cert)
+	replaceFile(a.t, c.KeyFile, key)
+	replaceFile(a.t, c.PeerCAFile, a.pem)
 	return c
 }
 
 // replaceFile replaces a file atomically, as certificate renewal tools do.
-func write(t testing.TB, file string, b []byte) {
+func replaceFile(t testing.TB, file string, b []byte) {
 	require.NoError(t, os.WriteFile(file+".new", b, 0o600))
 	require.NoError(t, os.Rename(file+".new", file))
 }
@@ -162,7 +162,7 @@ func TestTLS(t *testing.T) {
 	dir := t.TempDir()
 	cfg := nodes.files(dir, "127.0.0.1")
 	cfg.ClientCAFile = filepath.Join(dir, "clients.pem")
-	write(t, cfg.ClientCAFile, clients.pem)
+	replaceFile(t, cfg.ClientCAFile, clients.pem)
 	log := &lines{}
 	c := startCluster(t, 1, 1, func(n *Config) {
 		n.TLS, n.Logger = cfg, slog.New(slog.NewTextHandler(log, nil))
@@ -195,7 +195,7 @@ func TestTLS(t *testing.T) {
 		require.NoError(t, err)
 		_, err = kvdv1.NewClusterClient(plain).Status(testContext(t), &kvdv1.StatusRequest{}, grpc.WaitForReady(false))
 		require.Equal(t, codes.Unauthenticated, status.Code(err), "%v", err)
-		require.Equal(t, wantsTLS, status.Convert(err).Message())
+		require.Equal(t, tlsRequired, status.Convert(err).Message())
 		stream, err := kvdv1.NewAccessClient(plain).OpenSession(testContext(t), &kvdv1.OpenSessionRequest{})
 		if err == nil {
 			_, err = stream.Recv()
@@ -209,7 +209,7 @@ func TestTLS(t *testing.T) {
 	_, err = waits.Write([]byte("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"))
 	require.NoError(t, err)
 	heard, _ := io.ReadAll(waits)
-	require.True(t, strings.HasSuffix(string(heard), wantsTLS), "%q", heard)
+	require.True(t, strings.HasSuffix(string(heard), tlsRequired), "%q", heard)
 	require.NoError(t, waits.Close())
 
 	// Only HTTP/2 clients receive the message.
@@ -220,7 +220,7 @@ func TestTLS(t *testing.T) {
 		require.NoError(t, err)
 		require.NoError(t, raw.(*net.TCPConn).CloseWrite())
 		answer, _ := io.ReadAll(raw)
-		require.Equal(t, strings.HasPrefix(sent, "PRI"), strings.HasSuffix(string(answer), wantsTLS), "%q: %q", sent, answer)
+		require.Equal(t, strings.HasPrefix(sent, "PRI"), strings.HasSuffix(string(answer), tlsRequired), "%q: %q", sent, answer)
 		require.NoError(t, raw.Close())
 	}
 
@@ -233,36 +233,36 @@ func TestTLS(t *testing.T) {
 	}
 	require.Equal(t, "nodes", serves())
 	cert, key := others.issue("renewed", later, "127.0.0.1")
-	write(t, cfg.CertFile, cert)
+	replaceFile(t, cfg.CertFile, cert)
 	require.Equal(t, "nodes", serves(), "the old pair must stay in use until the new key is written")
 	require.Equal(t, 1, log.count("failed to reload"))
 	require.Equal(t, "nodes", serves())
 	require.Equal(t, 1, log.count("failed to reload"), "the failure must be logged only once")
-	write(t, cfg.KeyFile, key)
+	replaceFile(t, cfg.KeyFile, key)
 	require.Equal(t, "others", serves())
-	write(t, cfg.CertFile, []byte("garbage"))
+	replaceFile(t, cfg.CertFile, []byte("garbage"))
 	require.Equal(t, "others", serves())
 	require.NoError(t, os.Remove(cfg.KeyFile))
 	require.Equal(t, "others", serves())
 	require.Equal(t, 3, log.count("failed to reload"))
 	// CAs are reloaded too.
-	write(t, cfg.CertFile, cert)
-	write(t, cfg.KeyFile, key)
+	replaceFile(t, cfg.CertFile, cert)
+	replaceFile(t, cfg.KeyFile, key)
 	require.Error(t, statusOver(t, addr, others.client(others, later)))
-	write(t, cfg.ClientCAFile, others.pem)
+	replaceFile(t, cfg.ClientCAFile, others.pem)
 	require.NoError(t, statusOver(t, addr, others.client(others, later)))
 	require.Error(t, statusOver(t, addr, others.client(clients, later)))
 }
 
 // An expired or expiring certificate is logged at startup and on reload.
-func TestEndOfCertificateIsTold(t *testing.T) {
+func TestCertificateExpiryWarning(t *testing.T) {
 	nodes := newAuthority(t, "nodes")
 	dir := t.TempDir()
 	cfg := nodes.files(dir, "127.0.0.1")
 	renew := func(left time.Duration) {
 		cert, key := nodes.issue("node", time.Now().Add(left), "127.0.0.1")
-		write(t, cfg.KeyFile, key)
-		write(t, cfg.CertFile, cert)
+		replaceFile(t, cfg.KeyFile, key)
+		replaceFile(t, cfg.CertFile, cert)
 	}
 	said := &lines{}
 	renew(-time.Minute)
@@ -279,7 +279,7 @@ func TestEndOfCertificateIsTold(t *testing.T) {
 }
 
 // A private key that other users can read is accepted with a warning.
-func TestOpenKeyIsTold(t *testing.T) {
+func TestReadableKeyWarning(t *testing.T) {
 	nodes, said := newAuthority(t, "nodes"), &lines{}
 	cfg := nodes.files(t.TempDir(), "127.0.0.1")
 	log := slog.New(slog.NewTextHandler(said, nil))
@@ -292,7 +292,7 @@ func TestOpenKeyIsTold(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, 1, said.count(words))
 	require.Equal(t, 1, said.count("mode=0644"))
-	write(t, cfg.KeyFile, append(mustRead(t, cfg.KeyFile), '\n'))
+	replaceFile(t, cfg.KeyFile, append(mustRead(t, cfg.KeyFile), '\n'))
 	files.material()
 	require.Equal(t, 1, said.count(words), "the new key has mode 0600")
 }
@@ -309,7 +309,7 @@ func TestOptionalClientCertificates(t *testing.T) {
 	dir := t.TempDir()
 	cfg := nodes.files(dir, "127.0.0.1")
 	cfg.ClientCAFile, cfg.ClientCerts = filepath.Join(dir, "clients.pem"), clientCertsOptional
-	write(t, cfg.ClientCAFile, clients.pem)
+	replaceFile(t, cfg.ClientCAFile, clients.pem)
 	c := startCluster(t, 1, 1, func(n *Config) { n.TLS = cfg })
 	addr, later := c.nodes[0].Address(), time.Now().Add(time.Hour)
 	require.NoError(t, statusOver(t, addr, nodes.client(nil, later)))
@@ -328,7 +328,7 @@ func TestPeersWithTLS(t *testing.T) {
 		dir := t.TempDir()
 		n.TLS = nodes.files(dir, "127.0.0.1")
 		n.TLS.ClientCAFile, n.TLS.ClientCerts = filepath.Join(dir, "clients.pem"), clientCertsOptional
-		write(t, n.TLS.ClientCAFile, clients.pem)
+		replaceFile(t, n.TLS.ClientCAFile, clients.pem)
 		n.Auth = AuthConfig{Mode: AuthTokens, RootTokenFile: rootFile}
 	})
 	for i := range c.nodes { // two nodes forward the request to the leader
@@ -439,10 +439,10 @@ func TestNamespaceRequiresTLS(t *testing.T) {
 	ns := n.namespaces.byName("strict").GetId()
 	_, err = plain.kv(0).Get(testContext(t), &kvdv1.GetRequest{NamespaceId: ns, Key: []byte("k")})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_DENIED)
-	_, err = plain.kv(0).Put(testContext(t), putOf2(ns, "k", "v"))
+	_, err = plain.kv(0).Put(testContext(t), putIn(ns, "k", "v"))
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_DENIED)
 	w := plain.openWrites(0)
-	w.send(1, putOf2(ns, "k", "v"))
+	w.send(1, putIn(ns, "k", "v"))
 	require.Equal(t, kvdv1.ErrorDetail_REASON_DENIED, w.recv().GetDetail().GetReason())
 	s, err := kvdv1.NewAccessClient(plain.conns[0]).OpenSession(testContext(t), &kvdv1.OpenSessionRequest{Namespace: "strict", LayoutVersion: layout.Version})
 	require.NoError(t, err)
@@ -450,6 +450,6 @@ func TestNamespaceRequiresTLS(t *testing.T) {
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_DENIED)
 }
 
-func putOf2(namespace uint32, key, value string) *kvdv1.PutRequest {
+func putIn(namespace uint32, key, value string) *kvdv1.PutRequest {
 	return &kvdv1.PutRequest{NamespaceId: namespace, Key: []byte(key), Value: []byte(value)}
 }

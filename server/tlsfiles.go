@@ -140,14 +140,14 @@ func LoadTLS(cfg TLSConfig, log *slog.Logger) (*TLS, error) {
 	if t.mu.current, err = cfg.load(); err != nil {
 		return nil, fmt.Errorf("%w: TLS: %w", ErrConfig, err)
 	}
-	t.mu.current.warnOfEnd(log, cfg.CertFile)
-	warnOfReaders(log, cfg.KeyFile)
+	t.mu.current.warnIfExpiring(log, cfg.CertFile)
+	warnIfReadable(log, cfg.KeyFile)
 	return t, nil
 }
 
 // warnIfReadable warns about a private key that other users can access. This is not an error,
 // because the mode of a key mounted into a container cannot always be chosen.
-func warnOfReaders(log *slog.Logger, file string) {
+func warnIfReadable(log *slog.Logger, file string) {
 	if info, err := os.Stat(file); err == nil && info.Mode().Perm()&0o077 != 0 {
 		log.Warn("TLS private key is accessible to other users; run chmod 600 and consider replacing it", "file", file, "mode", fmt.Sprintf("%04o", info.Mode().Perm()))
 	}
@@ -156,7 +156,7 @@ func warnOfReaders(log *slog.Logger, file string) {
 // renewBefore is how long before a certificate expires the node starts to warn.
 const renewBefore = 7 * 24 * time.Hour
 
-func (m *tlsMaterial) warnOfEnd(log *slog.Logger, file string) {
+func (m *tlsMaterial) warnIfExpiring(log *slog.Logger, file string) {
 	switch left := time.Until(m.leaf.NotAfter); {
 	case left <= 0:
 		log.Error("TLS certificate has expired; replace the file (no restart needed)", "file", file, "expired", m.leaf.NotAfter)
@@ -198,8 +198,8 @@ func (t *TLS) material() *tlsMaterial {
 		return t.mu.current
 	}
 	t.mu.current = next
-	next.warnOfEnd(t.log, t.cfg.CertFile)
-	warnOfReaders(t.log, t.cfg.KeyFile)
+	next.warnIfExpiring(t.log, t.cfg.CertFile)
+	warnIfReadable(t.log, t.cfg.KeyFile)
 	t.log.Info("reloaded TLS files", "certificate", t.cfg.CertFile, "until", next.leaf.NotAfter)
 	return next
 }
@@ -242,7 +242,7 @@ func (t *TLS) peerConfig() *tls.Config {
 
 // verifyPeer checks that a connection's certificate belongs to a node of this cluster. The peer CA
 // may sign other certificates too, so the certificate must also be valid for one of hosts.
-func (t *TLS) provesPeer(state tls.ConnectionState, hosts []string) error {
+func (t *TLS) verifyPeer(state tls.ConnectionState, hosts []string) error {
 	m := t.material()
 	if m.peers == nil {
 		return errors.New("--tls-peer-ca is not set on this node")
@@ -283,11 +283,11 @@ func (c *creds) ClientHandshake(ctx context.Context, authority string, conn net.
 // ServerHandshake implements credentials.TransportCredentials.
 func (c *creds) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	var conn *tls.Conn
-	begun, err := begin(raw) // gRPC has set the connection's deadline
+	begun, err := peek(raw) // gRPC has set the connection's deadline
 	switch {
 	case err != nil:
 	case string(begun.first) == plainHTTP2:
-		wantTLS(begun)
+		rejectPlaintext(begun)
 		err = errors.New("client sent plaintext HTTP/2")
 	default:
 		conn = tls.Server(begun, c.tls.serverConfig())
@@ -296,7 +296,7 @@ func (c *creds) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, e
 		}
 	}
 	if err != nil {
-		hangUp(raw)
+		linger(raw)
 		_ = raw.Close()
 		return nil, nil, fmt.Errorf("TLS handshake with %s: %w", raw.RemoteAddr(), err)
 	}
@@ -307,19 +307,19 @@ func (c *creds) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, e
 }
 
 // peekedConn is a connection that replays the bytes already read from it.
-type begun struct {
+type peekedConn struct {
 	net.Conn
 	first []byte
 }
 
-func begin(conn net.Conn) (*begun, error) {
-	b := &begun{conn, make([]byte, len(plainHTTP2))}
+func peek(conn net.Conn) (*peekedConn, error) {
+	b := &peekedConn{conn, make([]byte, len(plainHTTP2))}
 	_, err := io.ReadFull(conn, b.first)
 	return b, err
 }
 
 // Read implements net.Conn.
-func (b *begun) Read(p []byte) (int, error) {
+func (b *peekedConn) Read(p []byte) (int, error) {
 	if len(b.first) == 0 {
 		return b.Conn.Read(p)
 	}
@@ -332,11 +332,11 @@ func (b *begun) Read(p []byte) (int, error) {
 const plainHTTP2 = "PRI"
 
 // tlsRequired is the error message that a plaintext gRPC client receives.
-const wantsTLS = "this port requires TLS; configure the client with the cluster's CA"
+const tlsRequired = "this port requires TLS; configure the client with the cluster's CA"
 
 // rejectPlaintext fails a plaintext client's first RPC with tlsRequired and repeats the message in
 // a GOAWAY frame. Otherwise the client would see only a closed connection. It is best effort.
-func wantTLS(conn net.Conn) {
+func rejectPlaintext(conn net.Conn) {
 	const (
 		headers, settings, goAway = 1, 4, 7
 		endStreamAndHeaders       = 1 | 4
@@ -349,24 +349,24 @@ func wantTLS(conn net.Conn) {
 		return
 	}
 	// If no RPC arrives, GOAWAY marks stream 1 as processed to prevent a transparent retry.
-	stream, called := callOn(conn)
+	stream, called := awaitStream(conn)
 	var b []byte
 	if called {
 		// HPACK: ":status: 200" and content-type from the static table, then two literal fields.
-		block := append([]byte{0x88, 0x0f, 31 - 15}, word("application/grpc")...)
-		block = append(append(append(block, 0), word("grpc-status")...), word(unauthenticated)...)
-		block = append(append(append(block, 0), word("grpc-message")...), word(wantsTLS)...)
+		block := append([]byte{0x88, 0x0f, 31 - 15}, hpackString("application/grpc")...)
+		block = append(append(append(block, 0), hpackString("grpc-status")...), hpackString(unauthenticated)...)
+		block = append(append(append(block, 0), hpackString("grpc-message")...), hpackString(tlsRequired)...)
 		b = frame(headers, endStreamAndHeaders, stream, block)
 	}
 	_ = conn.SetDeadline(time.Now().Add(time.Second)) // the previous deadline may have expired
 	why := binary.BigEndian.AppendUint32(nil, stream)
 	why = binary.BigEndian.AppendUint32(why, inadequateSecurity)
-	_, _ = conn.Write(append(b, frame(goAway, 0, 0, append(why, wantsTLS...))...))
+	_, _ = conn.Write(append(b, frame(goAway, 0, 0, append(why, tlsRequired...))...))
 }
 
 // awaitStream reads HTTP/2 frames until the client opens a stream. It returns 1, false if it does
 // not.
-func callOn(conn io.Reader) (stream uint32, called bool) {
+func awaitStream(conn io.Reader) (stream uint32, called bool) {
 	const headers, preface, most = 1, 24, 64
 	if _, err := io.CopyN(io.Discard, conn, preface); err != nil {
 		return 1, false
@@ -394,11 +394,11 @@ func frame(kind, flags byte, stream uint32, payload []byte) []byte {
 }
 
 // hpackString encodes a string shorter than 127 bytes (RFC 7541, section 5.2).
-func word(s string) []byte { return append([]byte{byte(len(s))}, s...) }
+func hpackString(s string) []byte { return append([]byte{byte(len(s))}, s...) }
 
 // linger half-closes and drains conn. Closing with unread data would reset the connection, and the
 // client could lose the TLS alert or error that was just sent.
-func hangUp(conn net.Conn) {
+func linger(conn net.Conn) {
 	_ = conn.SetDeadline(time.Now().Add(time.Second))
 	if half, ok := conn.(interface{ CloseWrite() error }); ok && half.CloseWrite() == nil {
 		_, _ = io.CopyN(io.Discard, conn, 64<<10)

@@ -26,7 +26,7 @@ func putFrame(id uint64, key, value string) *kvdv1.WriteFrame {
 }
 
 // When a node stops under load, exactly the acknowledged writes have been applied.
-func TestWriteStreamEndsWithNode(t *testing.T) {
+func TestWriteStreamStopUnderLoad(t *testing.T) {
 	c := startCluster(t, 1, 2)
 	c.leaderOf(1)
 	c.leaderOf(2)

@@ -82,7 +82,7 @@ func (w *writeStream) work() {
 			return
 		}
 		w.passTurn()
-		w.carryOut(frame)
+		w.execute(frame)
 	}
 }
 
@@ -157,7 +157,7 @@ func (w *writeStream) admit(id uint64) (bool, error) {
 var errStreamEnded = errors.New("write stream has ended")
 
 // execute performs one write like the equivalent unary RPC and sends its result.
-func (w *writeStream) carryOut(frame *kvdv1.WriteFrame) {
+func (w *writeStream) execute(frame *kvdv1.WriteFrame) {
 	ctx := w.stream.Context()
 	if ms := frame.GetTimeoutMs(); ms > 0 {
 		var cancel context.CancelFunc
@@ -167,7 +167,7 @@ func (w *writeStream) carryOut(frame *kvdv1.WriteFrame) {
 	resp, err := w.n.observe(ctx, frame, writeMethod, w.n.writeFrame)
 	answer, _ := resp.(*kvdv1.WriteResponse)
 	w.send(writeResultOf(frame.GetId(), answer, err))
-	w.answered(frame.GetId())
+	w.complete(frame.GetId())
 }
 
 var writeMethod = &grpc.UnaryServerInfo{FullMethod: kvdv1.KV_Write_FullMethodName}
@@ -225,7 +225,7 @@ func (w *writeStream) send(r *kvdv1.WriteResult) {
 	_ = w.stream.Send(r)
 }
 
-func (w *writeStream) answered(id uint64) {
+func (w *writeStream) complete(id uint64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	delete(w.mu.open, id)

@@ -59,7 +59,7 @@ func (w *writesClient) recv() *kvdv1.WriteResult {
 }
 
 // drain returns the remaining results and the stream's status.
-func (w *writesClient) ends() (answers []*kvdv1.WriteResult, err error) {
+func (w *writesClient) drain() (answers []*kvdv1.WriteResult, err error) {
 	for {
 		r, err := w.stream.Recv()
 		if err != nil {
@@ -99,7 +99,7 @@ func streamGoroutines(t testing.TB) int {
 }
 
 // Streamed and unary writes return the same outcomes, codes, reasons and messages.
-func TestWriteStreamMeansTheSame(t *testing.T) {
+func TestWriteStreamMatchesUnary(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 3, 2, func(cfg *Config) { cfg.MaxValueBytes = 1000 })
 	ctx := testContext(t)
@@ -210,7 +210,7 @@ func TestWriteStreamMalformed(t *testing.T) {
 	w.send(2, putOf("a", "3"))
 	eventually(t, "one write in flight", func() bool { return c.nodes[0].underWay() == 1 })
 	goOn()
-	answers, err := w.ends()
+	answers, err := w.drain()
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
 	require.Len(t, answers, 1, "a write in flight must get its result before the stream ends")
 	requireApplied(t, answers[0])
@@ -220,13 +220,13 @@ func TestWriteStreamMalformed(t *testing.T) {
 
 	w = c.openWrites(0)
 	w.send(0, putOf("a", "4"))
-	_, err = w.ends()
+	_, err = w.drain()
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
 
 	w = c.openWrites(0)
 	w.send(1, putOf("a", "5"))
 	require.NoError(t, w.stream.CloseSend())
-	answers, err = w.ends()
+	answers, err = w.drain()
 	require.ErrorIs(t, err, io.EOF)
 	require.Len(t, answers, 1)
 	requireApplied(t, answers[0])
@@ -313,13 +313,13 @@ func TestWriteStreamStop(t *testing.T) {
 		}
 	}
 	goOn()
-	answers, err := w.ends()
+	answers, err := w.drain()
 	require.Len(t, answers, 10)
 	for _, r := range answers {
 		requireApplied(t, r)
 	}
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
-	_, err = idle.ends()
+	_, err = idle.drain()
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
 	<-stopped
 	require.Zero(t, streamGoroutines(t))
@@ -364,7 +364,7 @@ func TestWriteStreamAdmits(t *testing.T) {
 		require.True(t, admit(i+2))
 	}
 	require.False(t, admit(1<<40))
-	w.answered(1)
+	w.complete(1)
 	require.True(t, admit(1), "a completed write must free its ID and its slot")
 	w.end(nil)
 	w.end(io.ErrUnexpectedEOF)
@@ -376,7 +376,7 @@ func TestWriteStreamAdmits(t *testing.T) {
 			t.Fatal("stream drained with writes in flight")
 		default:
 		}
-		w.answered(i + 1)
+		w.complete(i + 1)
 	}
 	<-w.drained
 	require.NoError(t, w.mu.err, "the first call to end must set the status")
