@@ -23,12 +23,11 @@ import (
 )
 
 const (
-	// stepTimeout is how long a backup or a restore may make no progress, unless
-	// --timeout says so.
+	// stepTimeout is the default time that a backup or restore may go without progress.
 	stepTimeout = time.Minute
-	// waitSaid is how long a step has to wait before that is said: leaders change in less.
+	// minReportedWait suppresses messages about short waits, such as a routine leader change.
 	waitSaid = time.Second
-	// exportTries of one shard, each from its first key, when nodes that keep it die.
+	// maxExportAttempts limits how often a shard's export is started when nodes fail.
 	exportTries = 5
 )
 
@@ -36,25 +35,19 @@ func newBackup(s *settings) *cobra.Command {
 	var overwrite bool
 	cmd := &cobra.Command{
 		Use:   "backup FILE",
-		Short: "Write all keys of all namespaces to a file",
-		Long: `Writes a backup of the whole cluster to FILE, or with - to standard output. Wants an operator's token.
+		Short: "Back up the cluster to a file",
+		Long: `Write a backup to FILE, or to standard output if FILE is -. Requires an operator token.
 
-Each shard is backed up as it is at one index of its log, which its leader confirms and the file
-states: every write that was acknowledged before the backup came to the shard is in it, and nothing
-that is half done. The shards' indexes are not of one moment: what was written meanwhile may be in
-one shard and not in another. Writes go on, and are not slowed but by what the reading costs.
+Each shard is captured at one log index and includes every write acknowledged before its export
+began. Writes continue during the backup, so different shards reflect different points in time.
 
-In the file are: all keys with their namespaces, values and times of expiry; the namespaces with their
-ids and settings; the tokens with their grants and the SHA-256 of their secrets (not the secrets, and
-not the root token). Not in it: versions (a restored key gets a new one), writers, settings of nodes,
-certificates. Nothing in it is encrypted; the file is made so that nobody but its owner can read it.
+The backup contains keys, values, expiration times, namespaces and token hashes, but not key
+versions, the root token or node configuration. It is compressed and checksummed, but not
+encrypted. It is written to FILE.partial with mode 0600 and renamed when complete.
 
-It is written to FILE.partial and renamed when it is whole and synced. Blocks are compressed by zstd and
-check-summed. --timeout is how long there may be no progress (default 1m0s), as where a shard or the
-cluster's own group has no leader: what it waits for then is told on standard error.`,
+For this command, --timeout limits the time without progress and defaults to 1m.`,
 		Example: `  kvctl backup /backups/kvd-$(date +%F).kvdbak
-  kvctl backup - | ssh backups 'cat > kvd.kvdbak'
-  kvctl restore --dry-run kvd.kvdbak        # verify it and show what is in it`,
+  kvctl backup - | ssh backups 'cat > kvd.kvdbak'`,
 		Args: exactArgs("FILE"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return s.backup(cmd, args[0], overwrite)
@@ -64,8 +57,8 @@ cluster's own group has no leader: what it waits for then is told on standard er
 	return cmd
 }
 
-// withSteps runs f with an admin client; the timeout is for each step of f. The context
-// called first is for the first of them.
+// withSteps calls f with an admin client whose timeout applies to each request rather than to the
+// whole command. f must use the context named first for its first request.
 func (s *settings) withSteps(cmd *cobra.Command, f func(ctx, first context.Context, a *client.Admin) error) error {
 	cfg := s.config()
 	if !cmd.Flags().Changed("timeout") {
@@ -77,8 +70,8 @@ func (s *settings) withSteps(cmd *cobra.Command, f func(ctx, first context.Conte
 	}
 	defer func() { _ = a.Close() }()
 	a.OnWait((&waitTeller{out: cmd.ErrOrStderr(), what: cmd.Name()}).tell)
-	// Steps outlast the loss of nodes, but one that answers has to be there to begin with. The
-	// first step has what that left of the timeout: nothing has come forward yet.
+	// Later requests retry through node failures, but fail fast if no node is reachable now. This
+	// probe is not progress, so it shares its timeout with the first request.
 	first, cancel := context.WithTimeout(cmd.Context(), cfg.CallTimeout)
 	defer cancel()
 	if _, err := a.Status(first); err != nil {
@@ -86,12 +79,12 @@ func (s *settings) withSteps(cmd *cobra.Command, f func(ctx, first context.Conte
 	}
 	err = f(cmd.Context(), first, a)
 	if errors.Is(err, client.ErrUnavailable) && !errors.Is(err, client.ErrReadOnly) && !errors.Is(err, client.ErrExportGone) && cmd.Context().Err() == nil {
-		err = fmt.Errorf("%w; no progress for %v (--timeout): kvctl cluster health says what is the matter", err, cfg.CallTimeout)
+		err = fmt.Errorf("%w; no progress for %v (--timeout); run kvctl cluster health for details", err, cfg.CallTimeout)
 	}
 	return err
 }
 
-// waitTeller says now and then what a step waits for.
+// waitReporter periodically prints what a blocked request is waiting for.
 type waitTeller struct {
 	out  io.Writer
 	what string
@@ -108,14 +101,14 @@ func (t *waitTeller) tell(w client.Waiting) {
 	t.said = time.Now()
 	whose := fmt.Sprintf("shard %d", w.Shard)
 	if w.Shard == 0 {
-		whose = "group 0 (the cluster's own)"
+		whose = "the meta group"
 	}
-	// Whoever writes the progress writes whole lines, too, or a bar that is drawn anew.
+	// Progress output is written in whole lines or redrawn, so interleaving with it is harmless.
 	if errors.Is(w.Err, client.ErrReadOnly) {
-		_, _ = fmt.Fprintf(t.out, "%s: waits for room on the disk of the leader of %s, or for one that has room, to %s, for %v now and for %v at most: %v\n", t.what, whose, w.Op, w.For.Round(time.Second), (w.For + w.Left).Round(time.Second), w.Err)
+		_, _ = fmt.Fprintf(t.out, "%s: waiting for disk space on the leader of %s (%s; %v of %v elapsed): %v\n", t.what, whose, w.Op, w.For.Round(time.Second), (w.For + w.Left).Round(time.Second), w.Err)
 		return
 	}
-	_, _ = fmt.Fprintf(t.out, "%s: waits for the leader of %s to %s, for %v now and for %v at most: %v\n", t.what, whose, w.Op, w.For.Round(time.Second), (w.For + w.Left).Round(time.Second), w.Err)
+	_, _ = fmt.Fprintf(t.out, "%s: waiting for the leader of %s (%s; %v of %v elapsed): %v\n", t.what, whose, w.Op, w.For.Round(time.Second), (w.For + w.Left).Round(time.Second), w.Err)
 }
 
 func (s *settings) backup(cmd *cobra.Command, file string, overwrite bool) error {
@@ -131,9 +124,9 @@ func (s *settings) backup(cmd *cobra.Command, file string, overwrite bool) error
 		return b.run(ctx, first)
 	})
 	if err != nil && cmd.Context().Err() != nil {
-		err = fmt.Errorf("%w: what went to standard output is no whole backup", errInterrupted)
+		err = fmt.Errorf("%w: the backup written to standard output is incomplete", errInterrupted)
 		if out.f != nil {
-			err = fmt.Errorf("%w: %s was not written, and %s is removed", errInterrupted, file, out.f.Name())
+			err = fmt.Errorf("%w: %s was not written; removed %s", errInterrupted, file, out.f.Name())
 		}
 	}
 	if err = out.done(err); err != nil {
@@ -148,17 +141,17 @@ func (s *settings) printBackup(cmd *cobra.Command, file string, b *backupRun, to
 			Cluster: b.cluster, Namespaces: b.cluster.GetNamespaces(), Shards: b.shards, End: b.end, FileBytes: b.out.size,
 		}))
 	}
-	_, err := fmt.Fprintf(cmd.ErrOrStderr(), "backup of cluster %s: %s, %s, %s in %s of file, after %v\n", b.cluster.GetClusterId(), counted(b.end.GetShards(), "shard"),
+	_, err := fmt.Fprintf(cmd.ErrOrStderr(), "backed up cluster %s: %s, %s, %s (file size %s) in %v\n", b.cluster.GetClusterId(), counted(b.end.GetShards(), "shard"),
 		counted(b.end.GetKeys(), "key"), humanize.IBytes(b.end.GetBytes()), humanize.IBytes(uint64(b.out.size)), took.Round(time.Millisecond))
 	return err
 }
 
-// backupFile is what a backup is written to.
+// backupFile is the destination of a backup: a file or standard output.
 type backupFile struct {
 	w     io.Writer
 	size  int64 // bytes written
 	f     *os.File
-	final string // "": standard output, which can not be taken back
+	final string // the name after completion; empty for standard output
 	pipe  *bufio.Writer
 }
 
@@ -171,19 +164,19 @@ func (o *backupFile) Write(b []byte) (int, error) {
 func newBackupFile(cmd *cobra.Command, file string, overwrite bool) (*backupFile, error) {
 	if file == "-" {
 		if isTerminal(cmd.OutOrStdout()) {
-			return nil, usagef("a backup is no text: give a FILE, or send standard output elsewhere")
+			return nil, usagef("refusing to write a backup to a terminal; specify a file or redirect standard output")
 		}
 		pipe := bufio.NewWriterSize(cmd.OutOrStdout(), 1<<16)
 		return &backupFile{w: pipe, pipe: pipe}, nil
 	}
 	if file == "" {
-		return nil, usagef("the name of the FILE is empty: want the name of a file, or - for standard output")
+		return nil, usagef("FILE is empty: specify a file name, or - for standard output")
 	}
 	if info, err := os.Stat(file); err == nil && !info.Mode().IsRegular() {
-		return nil, usagef("%s is a directory or a device: want the name of a file, or - for standard output", file)
+		return nil, usagef("%s is not a regular file: specify a file name, or - for standard output", file)
 	}
 	if _, err := os.Lstat(file); err == nil && !overwrite {
-		return nil, usagef("%s exists already: give another name, or --overwrite", file)
+		return nil, usagef("%s already exists; use --overwrite to replace it", file)
 	} else if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, usageError{err}
 	}
@@ -192,13 +185,13 @@ func newBackupFile(cmd *cobra.Command, file string, overwrite bool) (*backupFile
 	if err != nil {
 		return nil, usageError{err}
 	}
-	// What another run left behind is nobody's; what it is writing is its own.
+	// The lock distinguishes a leftover partial file from one that is still being written.
 	if err := unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB); err != nil {
 		return nil, errors.Join(usagef("%s is being written by another kvctl", partial), f.Close())
 	}
-	// It may have been finished, and be a backup by now, before this one had the lock.
+	// Another process may have completed and renamed the file before we acquired the lock.
 	if !isStill(f, partial) {
-		return nil, errors.Join(usagef("%s was written by another kvctl until now: see whether that is what you want, and try again", partial), f.Close())
+		return nil, errors.Join(usagef("another kvctl just finished writing %s; check its backup before retrying", partial), f.Close())
 	}
 	if err := errors.Join(f.Chmod(0o600), f.Truncate(0)); err != nil {
 		return nil, errors.Join(err, f.Close())
@@ -206,14 +199,15 @@ func newBackupFile(cmd *cobra.Command, file string, overwrite bool) (*backupFile
 	return &backupFile{w: f, f: f, final: file}, nil
 }
 
-// isStill tells whether the open file has that name.
+// hasName reports whether name still refers to the open file f.
 func isStill(f *os.File, name string) bool {
 	mine, err := f.Stat()
 	there, err2 := os.Lstat(name)
 	return err == nil && err2 == nil && os.SameFile(mine, there)
 }
 
-// back cuts the file to a length that it had; false where that can not be.
+// truncate discards everything after size bytes. It returns false if that data has already gone to
+// standard output.
 func (o *backupFile) back(size int64) (bool, error) {
 	if o.f == nil {
 		return o.size == size, nil
@@ -226,7 +220,7 @@ func (o *backupFile) back(size int64) (bool, error) {
 	return true, err
 }
 
-// done keeps the file under its name, or after an error removes it.
+// finish syncs and renames the file if err is nil, and removes it otherwise.
 func (o *backupFile) done(err error) error {
 	if o.f == nil {
 		if err == nil {
@@ -251,7 +245,7 @@ func (o *backupFile) done(err error) error {
 	return errors.Join(err, o.f.Close())
 }
 
-// backupRun is one backup.
+// backupRun holds the state of a running backup.
 type backupRun struct {
 	admin    *client.Admin
 	out      *backupFile
@@ -259,7 +253,7 @@ type backupRun struct {
 	progress *progress
 
 	cluster *kvdv1.BackupCluster
-	known   map[uint32]bool // namespaces in the file
+	known   map[uint32]bool // IDs of the namespaces written so far
 	shards  []*kvdv1.BackupShard
 	end     *kvdv1.BackupEnd
 }
@@ -292,7 +286,7 @@ func (b *backupRun) learn(c *kvdv1.BackupCluster) {
 	}
 }
 
-// aboutBytes is about how much there is, for the progress alone.
+// estimateBytes returns the approximate data size for progress reporting, or 0 if unknown.
 func (b *backupRun) aboutBytes(ctx context.Context) (total uint64) {
 	nodes, err := b.admin.Shards(ctx)
 	if err != nil {
@@ -310,9 +304,9 @@ func (b *backupRun) aboutBytes(ctx context.Context) (total uint64) {
 	return total
 }
 
-// shard writes one shard, anew where the node that keeps it is lost on the way.
+// shard writes one shard, starting over if the exporting node fails.
 func (b *backupRun) shard(ctx context.Context, shard uint32) error {
-	mark, known := b.w.Mark(), b.known // learn replaces it
+	mark, known := b.w.Mark(), b.known // setNamespaces replaces the map, so no copy is needed
 	for try := 1; ; try++ {
 		err := b.tryShard(ctx, shard)
 		if err == nil || !errors.Is(err, client.ErrExportGone) || try == exportTries {
@@ -323,11 +317,11 @@ func (b *backupRun) shard(ctx context.Context, shard uint32) error {
 			return cut
 		}
 		if !ok {
-			return fmt.Errorf("shard %d has to be begun anew, and what is written to standard output can not be taken back: run it again, or write to a file: %w", shard, err)
+			return fmt.Errorf("cannot restart the export of shard %d when writing to standard output; retry or write to a file: %w", shard, err)
 		}
 		b.w.Rollback(mark)
-		b.known = known // what told of the others is cut off, too
-		b.progress.note("shard %d is begun anew: %v", shard, err)
+		b.known = known // later namespace records were truncated too
+		b.progress.note("restarting export of shard %d: %v", shard, err)
 	}
 }
 
@@ -340,7 +334,7 @@ func (b *backupRun) tryShard(ctx context.Context, shard uint32) error {
 	if err := b.w.BeginShard(e.Shard); err != nil {
 		return err
 	}
-	// One page is read while the one before it is compressed and written.
+	// Fetch the next page while the previous one is compressed and written.
 	pages := make(chan []*kvdv1.BackupItem, 1)
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error {
@@ -383,13 +377,13 @@ func (b *backupRun) page(ctx context.Context, page []*kvdv1.BackupItem) error {
 		if b.known[it.GetNamespaceId()] {
 			continue
 		}
-		// It was made while the backup ran.
+		// The namespace was created after the backup started.
 		c, err := b.admin.BackupCluster(ctx)
 		if err != nil {
 			return err
 		}
 		if b.learn(c); !b.known[it.GetNamespaceId()] {
-			return fmt.Errorf("key %q is in a namespace with id %d, which the cluster does not know", it.GetKey(), it.GetNamespaceId())
+			return fmt.Errorf("key %q belongs to unknown namespace ID %d", it.GetKey(), it.GetNamespaceId())
 		}
 		if err := b.w.Namespaces(c); err != nil {
 			return err

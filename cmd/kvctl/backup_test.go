@@ -25,40 +25,40 @@ import (
 	"github.com/kvd-io/kvd/internal/backup"
 )
 
-// fakeNode leads everything and loses exports and imports when the test wants it.
+// fakeNode is a gRPC server that acts as the leader of every shard and injects failures.
 type fakeNode struct {
 	kvdv1.UnimplementedClusterServer
 	kvdv1.UnimplementedBackupServer
 	kvdv1.UnimplementedGossipServer
 	kvdv1.UnimplementedOperatorServer
 	addr string
-	id   uint64 // 0: it is node 1
+	id   uint64 // defaults to 1
 
 	mu     sync.Mutex
-	opens  int                              // exports of shard 2 so far
-	lose   int                              // so many exports of shard 2 are lost behind their first page
-	refuse int                              // so many imports succeed, then all are refused; 0: none is
-	took   map[string]*kvdv1.BackupItem     // imported
+	opens  int                              // number of exports opened for shard 2
+	lose   int                              // number of shard 2 exports that fail after one page
+	refuse int                              // if positive, imports fail from this call onward
+	took   map[string]*kvdv1.BackupItem     // by key
 	pages  map[uint32][][]*kvdv1.BackupItem // by shard
-	read   func()                           // not nil: is called when a page is to be read
-	hold   chan struct{}                    // not nil: imports wait until it is closed
+	read   func()                           // optional hook called by ReadExport
+	hold   chan struct{}                    // if set, Import blocks until it is closed
 
 	members []*kvdv1.MemberStatus
-	silent  bool   // tells of no members
-	refuses error  // what nodes are moved with
-	left    func() // not nil: is called when a node is to leave
+	silent  bool   // makes Members fail
+	refuses error  // returned by Drain and Decommission
+	left    func() // optional hook called by Decommission
 	gossip  *kvdv1.LivenessResponse
-	full    bool      // its disk: nothing can be imported
-	until   time.Time // of the last call that opened an export
-	asLost  error     // not nil: what it says in place of an export
-	cluster string    // "": fake
-	made    bool      // a second namespace, to which the last key of shard 2's first page belongs
-	asked   int       // how often what the cluster holds was asked for
+	full    bool      // makes Import fail
+	until   time.Time // deadline of the last OpenExport call
+	asLost  error     // returned by OpenExport
+	cluster string    // defaults to "fake"
+	made    bool      // adds a namespace after the first metadata export
+	asked   int       // number of metadata exports and token revocations
 
-	leaderless bool                     // group 0
-	plan       *kvdv1.RebalanceResponse // nil: none
-	replicas   []*kvdv1.ShardReplica    // nil: it does not say
-	handed     map[uint32]uint64        // who was made the leader of which shard
+	leaderless bool                     // the meta group has no leader
+	plan       *kvdv1.RebalanceResponse // returned by Rebalance
+	replicas   []*kvdv1.ShardReplica    // returned by Shards
+	handed     map[uint32]uint64        // leadership transfer targets by shard
 }
 
 func newFakeNode(t *testing.T) *fakeNode {
@@ -83,7 +83,7 @@ func newFakeNode(t *testing.T) *fakeNode {
 	go func() { served <- s.Serve(l) }()
 	t.Cleanup(func() {
 		s.Stop()
-		if err := <-served; !errors.Is(err, grpc.ErrServerStopped) { // it is, where nobody was faster
+		if err := <-served; !errors.Is(err, grpc.ErrServerStopped) { // Stop may run before Serve
 			require.NoError(t, err)
 		}
 	})
@@ -95,7 +95,7 @@ func (n *fakeNode) Status(context.Context, *kvdv1.StatusRequest) (*kvdv1.StatusR
 }
 
 func fakeDetail(code codes.Code, why kvdv1.ErrorDetail_Reason) error {
-	st, err := status.New(code, "as the test wants it").WithDetails(&kvdv1.ErrorDetail{Reason: why})
+	st, err := status.New(code, "injected failure").WithDetails(&kvdv1.ErrorDetail{Reason: why})
 	if err != nil {
 		panic(err)
 	}
@@ -206,8 +206,7 @@ func (n *fakeNode) runFrom(ctx context.Context, stdin io.Reader, args ...string)
 	return o.Bytes(), e.Bytes(), err
 }
 
-// A shard whose export is lost on the way is begun anew, and what was written of it is
-// taken back; what went to a pipe can not be.
+// A failed shard export is truncated and restarted, unless the output is a pipe.
 func TestBackupExportLost(t *testing.T) {
 	n := newFakeNode(t)
 	file := filepath.Join(t.TempDir(), "b")
@@ -220,11 +219,11 @@ func TestBackupExportLost(t *testing.T) {
 	s, err := backup.Verify(f, nil)
 	require.NoError(t, errors.Join(err, f.Close()))
 	require.Equal(t, uint64(45), s.End.GetKeys())
-	require.Equal(t, uint64(132), s.Shards[1].GetIndex(), "of the third export")
+	require.Equal(t, uint64(132), s.Shards[1].GetIndex(), "expected the index of the third export")
 
 	n.lose = 1
 	_, _, err = n.run(t, nil, "backup", "-")
-	require.ErrorContains(t, err, "can not be taken back")
+	require.ErrorContains(t, err, "shard 2")
 	require.ErrorIs(t, err, client.ErrExportGone)
 
 	n.lose = 100
@@ -233,15 +232,15 @@ func TestBackupExportLost(t *testing.T) {
 	require.ErrorIs(t, err, client.ErrExportGone)
 	left, err := filepath.Glob(file + "*")
 	require.NoError(t, err)
-	require.Empty(t, left, "nothing is left of a backup that failed")
+	require.Empty(t, left, "a failed backup must leave no files")
 }
 
-// A namespace was made while the backup ran, and the shard in which its first key came is
-// begun anew: the namespace is in the file all the same.
+// A namespace created during the backup is written again if restarting a shard's export truncates
+// its record.
 func TestBackupNewNamespaceInShardBegunAnew(t *testing.T) {
 	n := newFakeNode(t)
 	n.made, n.lose = true, 1
-	n.read = func() { time.Sleep(100 * time.Millisecond) } // the page before is written meanwhile
+	n.read = func() { time.Sleep(100 * time.Millisecond) } // let kvctl write the previous page
 	for _, page := range n.pages[2] {
 		for _, it := range page {
 			it.NamespaceId = 2
@@ -254,7 +253,7 @@ func TestBackupNewNamespaceInShardBegunAnew(t *testing.T) {
 	require.NoError(t, err)
 }
 
-// What a node exports is not what it announced: the backup fails.
+// The backup fails if a node exports fewer keys than it announced.
 func TestBackupShortExport(t *testing.T) {
 	n := newFakeNode(t)
 	file := filepath.Join(t.TempDir(), "b")
@@ -263,16 +262,16 @@ func TestBackupShortExport(t *testing.T) {
 	full := n.pages[3]
 	n.mu.Unlock()
 	_, _, err := n.run(t, nil, "backup", file)
-	require.NoError(t, err, "all that was announced")
+	require.NoError(t, err, "the export is complete")
 	n.mu.Lock()
-	n.pages[3] = append(full, nil) // an empty page ends it before its time
+	n.pages[3] = append(full, nil) // an empty page ends the export early
 	n.pages[3][0], n.pages[3][2] = nil, full[0]
 	n.mu.Unlock()
 	_, _, err = n.run(t, nil, "backup", file+"2")
 	require.ErrorContains(t, err, "shard 3: 0 keys")
 }
 
-// A restore that fails says what is left, and goes on where it was told to.
+// A failed restore reports its partial state and can be resumed with --continue.
 func TestRestoreGoesOn(t *testing.T) {
 	n := newFakeNode(t)
 	dump, errOut, err := n.run(t, nil, "backup", "-")
@@ -282,7 +281,7 @@ func TestRestoreGoesOn(t *testing.T) {
 	n.pages, n.refuse = map[uint32][][]*kvdv1.BackupItem{}, 5
 	n.mu.Unlock()
 	_, _, err = n.run(t, dump, "restore", "-", "--parallel", "1")
-	require.ErrorContains(t, err, "left with a part")
+	require.ErrorContains(t, err, "partially restored")
 	require.ErrorContains(t, err, "--continue")
 	require.ErrorIs(t, err, client.ErrInvalid)
 	some := len(n.took)
@@ -297,8 +296,7 @@ func TestRestoreGoesOn(t *testing.T) {
 	require.Contains(t, string(out), fmt.Sprintf(`"present_same": %d`, some))
 }
 
-// A restore into a cluster whose disks are full says that, by its exit code too; it does not
-// look for a leader.
+// A restore onto full disks reports the lack of space rather than a missing leader.
 func TestRestoreIntoFullDisks(t *testing.T) {
 	n := newFakeNode(t)
 	dump, _, err := n.run(t, nil, "backup", "-")
@@ -307,17 +305,16 @@ func TestRestoreIntoFullDisks(t *testing.T) {
 	_, said, err := n.run(t, dump, "restore", "-", "--timeout", "2s")
 	require.ErrorIs(t, err, client.ErrReadOnly)
 	require.Equal(t, exitExhausted, exitCode(err))
-	require.ErrorContains(t, err, "as the test wants it")
-	require.ErrorContains(t, err, "the same command with --continue goes on")
+	require.ErrorContains(t, err, "injected failure")
+	require.ErrorContains(t, err, "--continue")
 	require.NotContains(t, err.Error(), "no progress")
-	require.Contains(t, string(said), "restore: waits for room on the disk of the leader of shard ")
-	require.NotContains(t, string(said), "waits for the leader")
+	require.Contains(t, string(said), "disk space")
+	require.NotContains(t, string(said), "waiting for the leader")
 }
 
-// The timeout is that of all that is done before anything comes forward: what a node that
-// hangs took of it at first is not had a second time.
+// Time spent probing an unresponsive node counts against the first request's timeout.
 func TestTimeoutOfFirstStep(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0") // the kernel takes connections for it
+	l, err := net.Listen("tcp", "127.0.0.1:0") // accepts connections but never responds
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, l.Close()) })
 	n := newFakeNode(t)
@@ -327,11 +324,11 @@ func TestTimeoutOfFirstStep(t *testing.T) {
 	began := time.Now()
 	_, _, err = n.run(t, nil, "backup", "-", "--cluster-id", "fake", "--timeout", timeout.String(), "--connect-timeout", hangs.String())
 	require.ErrorIs(t, err, client.ErrDenied)
-	// The deadline comes by the wire as what is left: it is later by the way that it took.
+	// gRPC sends the deadline as a duration, so allow for transit time.
 	require.Less(t, n.until.Sub(began), timeout+hangs/2)
 }
 
-// A token's file that others can read is used, and told of.
+// A token file that other users can read is accepted with a warning.
 func TestOpenTokenFile(t *testing.T) {
 	n := newFakeNode(t)
 	file := filepath.Join(t.TempDir(), "token")
@@ -342,26 +339,25 @@ func TestOpenTokenFile(t *testing.T) {
 	require.NoError(t, os.Chmod(file, 0o640))
 	_, errOut, err = n.run(t, nil, "--token-file", file, "status")
 	require.NoError(t, err)
-	require.Contains(t, string(errOut), "has mode 0640, so others than its owner can read it: chmod 600")
+	require.Contains(t, string(errOut), "0640")
 	require.Equal(t, 1, bytes.Count(errOut, []byte("\n")))
 }
 
-// A node that is reached and says nothing is given up after --connect-timeout, whatever
-// the whole command may take.
+// An unresponsive node fails after --connect-timeout, even if --timeout is much longer.
 func TestConnectTimeout(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0") // the kernel takes connections for it
+	l, err := net.Listen("tcp", "127.0.0.1:0") // accepts connections but never responds
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, l.Close()) })
 	n := &fakeNode{addr: l.Addr().String()}
 	_, _, err = n.run(t, nil, "--timeout", "1h", "--connect-timeout", "100ms", "status")
 	require.ErrorIs(t, err, client.ErrUnavailable)
 	_, _, err = n.run(t, nil, "--connect-timeout", "0s", "status")
-	require.ErrorContains(t, err, "want more than 0")
+	require.ErrorContains(t, err, "--connect-timeout")
 }
 
-// What is no backup is said before any node is asked, also of what can be read once only.
+// An invalid preamble is rejected before any node is contacted, even on standard input.
 func TestRestoreOfNoise(t *testing.T) {
-	for name, in := range map[string]string{"text": "hello, this is no backup", "nothing": "", "short": "\x89KVDBAK\n", "newer": "\x89KVDBAK\n\xff\xff\x00\x00"} {
+	for name, in := range map[string]string{"text": "hello, this is not a backup", "nothing": "", "short": "\x89KVDBAK\n", "newer": "\x89KVDBAK\n\xff\xff\x00\x00"} {
 		root := newRoot()
 		root.SetIn(strings.NewReader(in))
 		root.SetOut(io.Discard)

@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// credentials are the flags that say who the caller is, and who the nodes must be.
+// credentials holds the TLS and token flags.
 type credentials struct {
 	tls        bool
 	files      client.TLSFiles
@@ -19,27 +19,26 @@ type credentials struct {
 	plainReads bool
 
 	tokenFile  string
-	token      string // of the environment
+	token      string // from KVD_TOKEN
 	plainToken bool
 
-	loaded *tls.Config // by load
+	loaded *tls.Config // set by load
 }
 
 func (c *credentials) addFlags(fs *pflag.FlagSet) {
-	fs.BoolVar(&c.tls, "tls", os.Getenv("KVD_TLS") == "1", "use TLS, with the system's authorities (KVD_TLS=1)")
-	fs.StringVar(&c.files.CA, "ca", os.Getenv("KVD_CA"), "use TLS, with the authorities in this PEM file (KVD_CA)")
-	fs.StringVar(&c.files.Cert, "cert", os.Getenv("KVD_CERT"), "use TLS, with this certificate of one's own (KVD_CERT)")
-	fs.StringVar(&c.files.Key, "key", os.Getenv("KVD_KEY"), "key of --cert (KVD_KEY)")
-	fs.StringVar(&c.files.ServerName, "server-name", os.Getenv("KVD_SERVER_NAME"), "name that the nodes' certificates are for, where it is not the address (KVD_SERVER_NAME)")
-	fs.BoolVar(&c.requireTLS, "require-tls", false, "refuse to work, and to read, without TLS")
-	fs.BoolVar(&c.plainReads, "allow-plaintext-reads", false, "with --require-tls: read by RDMA and TCP all the same")
-	fs.StringVar(&c.tokenFile, "token-file", os.Getenv("KVD_TOKEN_FILE"), "file with the token (KVD_TOKEN_FILE; KVD_TOKEN holds the token itself)")
-	fs.BoolVar(&c.plainToken, "allow-plaintext-token", false, "send the token to other hosts without TLS")
+	fs.BoolVar(&c.tls, "tls", os.Getenv("KVD_TLS") == "1", "use TLS with the system CAs (KVD_TLS=1)")
+	fs.StringVar(&c.files.CA, "ca", os.Getenv("KVD_CA"), "use TLS with this PEM CA bundle (KVD_CA)")
+	fs.StringVar(&c.files.Cert, "cert", os.Getenv("KVD_CERT"), "use TLS with this client certificate (KVD_CERT)")
+	fs.StringVar(&c.files.Key, "key", os.Getenv("KVD_KEY"), "private key for --cert (KVD_KEY)")
+	fs.StringVar(&c.files.ServerName, "server-name", os.Getenv("KVD_SERVER_NAME"), "name to verify in server certificates instead of the address (KVD_SERVER_NAME)")
+	fs.BoolVar(&c.requireTLS, "require-tls", false, "refuse unencrypted requests and reads")
+	fs.BoolVar(&c.plainReads, "allow-plaintext-reads", false, "exempt RDMA and TCP reads from --require-tls")
+	fs.StringVar(&c.tokenFile, "token-file", os.Getenv("KVD_TOKEN_FILE"), "file containing the access token (KVD_TOKEN_FILE; or set KVD_TOKEN)")
+	fs.BoolVar(&c.plainToken, "allow-plaintext-token", false, "allow sending the token to other hosts without TLS")
 	c.token = os.Getenv("KVD_TOKEN")
 }
 
-// load reads the files of TLS, if there is to be any. A flag for the token's file wins over
-// the environment's token.
+// load reads the TLS files and warns about insecure file modes. A token file overrides KVD_TOKEN.
 func (c *credentials) load(warn io.Writer) error {
 	if c.tokenFile != "" {
 		c.token = ""
@@ -51,7 +50,7 @@ func (c *credentials) load(warn io.Writer) error {
 	}
 	if !c.tls && c.files == (client.TLSFiles{}) {
 		if c.requireTLS {
-			return usagef("--require-tls without TLS: want --tls or --ca as well")
+			return usagef("--require-tls requires --tls or --ca")
 		}
 		return nil
 	}

@@ -13,8 +13,8 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
-// errProblems: the report is printed, and says what is wrong.
-var errProblems = errors.New("problems were found")
+// errProblems indicates that the printed doctor report contains problems.
+var errProblems = errors.New("problems found")
 
 func newDoctor(s *settings) *cobra.Command {
 	var (
@@ -26,16 +26,11 @@ func newDoctor(s *settings) *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "doctor",
-		Short: "Say how memory is read from here, and what stands in the way of RDMA",
-		Long: `Looks at the RDMA libraries and devices of this host, at what they hang on (memlock, huge pages,
-NUMA, kernel modules, device files), and tries and times every transport to every node of the
-cluster. Each problem comes with what to do. It is as useful on a host without any device, and
-without a cluster: --local leaves that out.
+		Short: "Diagnose RDMA setup and test the read transports",
+		Long: `Check this host's RDMA libraries, devices, kernel modules, memlock limit, huge pages and NUMA
+layout, then test and time every transport to every node. Each finding includes a remedy.
 
-Exit code 0 where nothing is wrong, 9 where problems were found; notices are no problems. With
--o json the fields are: healthy; findings (level, area, what, do); host; rdma (libraries, devices
-with their ports and GIDs and a verdict on each, memlock, verdict); cluster (tls, token, error, denied,
-nodes with paths: transport, usable, reason, detail, confidential, connect_ns, p50_ns, p99_ns).`,
+The exit code is 9 if there are problems. Notices do not affect it.`,
 		Example: `  kvctl doctor
   kvctl doctor --local --arena 16GiB
   kvctl doctor --require-rdma --rdma-devices mlx5_0
@@ -43,12 +38,12 @@ nodes with paths: transport, usable, reason, detail, confidential, connect_ns, p
 		Args: exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if reads < 1 || reads > 1_000_000 {
-				return usagef("--reads %d: want 1 to 1000000", reads)
+				return usagef("--reads %d: must be between 1 and 1000000", reads)
 			}
 			if arena != "" {
 				n, err := humanize.ParseBytes(arena)
 				if err != nil {
-					return usagef("--arena %q: want a size such as 16GiB", arena)
+					return usagef("--arena %q: expected a size such as 16GiB", arena)
 				}
 				wish.ArenaBytes = n
 			}
@@ -77,10 +72,10 @@ nodes with paths: transport, usable, reason, detail, confidential, connect_ns, p
 	}
 	fs := cmd.Flags()
 	fs.SortFlags = false
-	fs.BoolVar(&local, "local", false, "look at this host only")
-	fs.IntVar(&reads, "reads", doctor.DefaultReads, "READs to measure on each transport to each node")
-	fs.StringVar(&arena, "arena", "", "judge by what a node here with this arena would need, such as 16GiB")
-	fs.BoolVar(&wish.HugePages, "huge-pages", false, "judge by what a node here with huge pages would need")
+	fs.BoolVar(&local, "local", false, "check this host only, without contacting the cluster")
+	fs.IntVar(&reads, "reads", doctor.DefaultReads, "number of READs to time per transport and node")
+	fs.StringVar(&arena, "arena", "", "check that this host can run a node with this arena size")
+	fs.BoolVar(&wish.HugePages, "huge-pages", false, "check that huge pages are available")
 	verbsflags.Define(fs, &devices)
 	return cmd
 }

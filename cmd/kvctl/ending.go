@@ -5,17 +5,17 @@ import (
 	"io"
 )
 
-// endingReader ends a Read when its context ends, although the reader below may be stuck.
-// Not for use by several at once; ctx may be changed between Reads. Whoever lets a Read
-// end early leaves a goroutine behind that waits for the reader below.
+// contextReader makes a blocking reader cancelable. A canceled Read leaves a goroutine waiting on
+// r, whose result goes to the next Read. It is not safe for concurrent use, but ctx may be replaced
+// between calls.
 type endingReader struct {
 	ctx context.Context
 	r   io.Reader
 
 	buf  []byte
-	rest []byte    // of buf, read and not taken yet
-	err  error     // behind rest
-	came chan came // not nil: a Read of r is under way
+	rest []byte    // the part of buf not yet returned
+	err  error     // returned after the buffered data
+	came chan came // non-nil while a read of r is in flight
 }
 
 type came struct {

@@ -17,15 +17,10 @@ import (
 func newExplain(s *settings) *cobra.Command {
 	return &cobra.Command{
 		Use:   "explain KEY",
-		Short: "Show where a key lies, how it is read, and why not in a better way",
-		Long: `Shows a key's shard with its leader, term and voters; what each replica has of the key: version, where
-it lies in memory (chunk, offset, size of its block), or why it is not in memory; and by which
-transport this host reads each node, and why not by a better one.
-
-Memory does not remember what it does not have, so where keys were both evicted and refused for lack of
-room the reason is one of the two. A key that is in no memory is read over gRPC, which is slower and
-right. kvctl makes one get of its own, and shows how that one was answered and whether the key's place
-is remembered after it. Wants the right to read the namespace.`,
+		Short: "Show where a key is stored and how it is read",
+		Long: `Get a key, then show its shard, its version and memory location on each replica, and the
+transport chosen for each node. Keys that are not in memory are read over gRPC. Nodes do not
+record per key whether it was evicted or never admitted. Requires read permission.`,
 		Example: `  kvctl explain model/step
   kvctl -n imagenet explain train/0001 -o json
   kvctl explain model/step --transport tcp`,
@@ -44,14 +39,14 @@ type explainReplica struct {
 	Leader     bool     `json:"leader"`
 	Transport  string   `json:"transport"`
 	Why        string   `json:"transport_reason"`
-	PassedOver []string `json:"passed_over,omitempty"`
+	PassedOver []string `json:"skipped_transports,omitempty"`
 	Cached     bool     `json:"location_cached"`
 	Stored     bool     `json:"stored"`
 	Version    uint64   `json:"version,omitempty"`
 	Size       uint64   `json:"value_bytes,omitempty"`
 	Expires    string   `json:"expires,omitempty"`
 	Resident   bool     `json:"resident"`
-	Chunk      uint32   `json:"chunk,omitempty"`
+	Chunk      uint32   `json:"region,omitempty"`
 	Offset     uint64   `json:"offset,omitempty"`
 	Length     uint32   `json:"object_bytes,omitempty"`
 	Class      uint32   `json:"class_bytes,omitempty"`
@@ -77,7 +72,7 @@ type explainJSON struct {
 }
 
 func (s *settings) explain(ctx context.Context, cmd *cobra.Command, c *client.Client, key []byte) error {
-	// How a get fares, before anything is asked: asking changes nothing.
+	// Capture the statistics of a single get before sending any other requests.
 	_, err := c.Get(ctx, key)
 	if err != nil && !errors.Is(err, client.ErrNotFound) {
 		return fmt.Errorf("explain %q: %w", key, err)
@@ -100,14 +95,14 @@ func (s *settings) explain(ctx context.Context, cmd *cobra.Command, c *client.Cl
 	return printExplained(cmd, key, j)
 }
 
-// howRead says in words what the only get did.
+// describeGet summarizes the statistics of a single get.
 func howRead(st client.Stats) string {
 	var parts []string
 	for _, g := range st.Gets {
-		parts = append(parts, "answered by "+g.Via)
+		parts = append(parts, "served via "+g.Via)
 	}
 	for reason := range st.Fallbacks {
-		parts = append(parts, "over gRPC because of "+reason)
+		parts = append(parts, "fell back to gRPC: "+reason)
 	}
 	parts = append(parts, fmt.Sprintf("%s, %s, %s, %s", counted(uint64(st.ObjectReads), "object READ"), counted(uint64(st.BucketReads), "bucket READ"), counted(uint64(st.RecordReads), "record READ"), counted(uint64(st.Queries), "query")))
 	return strings.Join(parts, ", ")
@@ -135,12 +130,12 @@ func explainRow(r client.ReplicaExplanation, leader uint64) explainReplica {
 
 func printExplained(cmd *cobra.Command, key []byte, j explainJSON) error {
 	out := cmd.OutOrStdout()
-	leader := "none known"
+	leader := "unknown"
 	if j.Leader != 0 {
 		leader = "node " + strconv.FormatUint(j.Leader, 10)
 	}
-	_, _ = fmt.Fprintf(out, "key %s of namespace %s: shard %d, leader %s, term %d, voters %s, configuration %d\n", printableKey(key), j.Namespace, j.Shard, leader, j.Term, ids(j.Voters), j.ConfigID)
-	_, _ = fmt.Fprintf(out, "a get now: %s\n", j.Get)
+	_, _ = fmt.Fprintf(out, "key %s in namespace %s: shard %d, leader %s, term %d, voters %s, configuration %d\n", printableKey(key), j.Namespace, j.Shard, leader, j.Term, ids(j.Voters), j.ConfigID)
+	_, _ = fmt.Fprintf(out, "get: %s\n", j.Get)
 	for _, r := range j.Replicas {
 		role := ""
 		if r.Leader {
@@ -148,30 +143,30 @@ func printExplained(cmd *cobra.Command, key []byte, j explainJSON) error {
 		}
 		_, _ = fmt.Fprintf(out, "node %d%s at %s\n", r.Node, role, r.Address)
 		if r.Error != "" {
-			_, _ = fmt.Fprintf(out, "  does not answer: %s\n", r.Error)
+			_, _ = fmt.Fprintf(out, "  unreachable: %s\n", r.Error)
 			continue
 		}
 		if r.Stored {
-			_, _ = fmt.Fprintf(out, "  store:     version %d, value of %s%s\n", r.Version, humanize.IBytes(r.Size), expiryText(r.Expires))
+			_, _ = fmt.Fprintf(out, "  store:     version %d, size %s%s\n", r.Version, humanize.IBytes(r.Size), expiryText(r.Expires))
 		} else {
 			_, _ = fmt.Fprintf(out, "  store:     %s\n", r.Detail)
 		}
 		switch {
 		case r.Resident:
-			_, _ = fmt.Fprintf(out, "  memory:    chunk %d, offset %d, object of %d bytes in a block of %d, layout %d\n", r.Chunk, r.Offset, r.Length, r.Class, r.LayoutGen)
+			_, _ = fmt.Fprintf(out, "  memory:    region %d, offset %d, object size %d, block size %d, layout generation %d\n", r.Chunk, r.Offset, r.Length, r.Class, r.LayoutGen)
 			if r.Reason != "" {
 				_, _ = fmt.Fprintf(out, "             %s: %s\n", r.Reason, r.Detail)
 			}
 		case r.Stored:
-			_, _ = fmt.Fprintf(out, "  memory:    not there: %s: %s\n", r.Reason, r.Detail)
+			_, _ = fmt.Fprintf(out, "  memory:    not resident: %s: %s\n", r.Reason, r.Detail)
 		default:
-			_, _ = fmt.Fprintf(out, "  memory:    nothing\n")
+			_, _ = fmt.Fprintf(out, "  memory:    absent\n")
 		}
-		_, _ = fmt.Fprintf(out, "  read by:   %s: %s\n", r.Transport, r.Why)
+		_, _ = fmt.Fprintf(out, "  transport: %s: %s\n", r.Transport, r.Why)
 		for _, p := range r.PassedOver {
-			_, _ = fmt.Fprintf(out, "             not by %s\n", p)
+			_, _ = fmt.Fprintf(out, "             skipped %s\n", p)
 		}
-		_, _ = fmt.Fprintf(out, "  place:     %s\n", map[bool]string{true: "remembered by this client", false: "not remembered by this client"}[r.Cached])
+		_, _ = fmt.Fprintf(out, "  location:  %s\n", map[bool]string{true: "cached", false: "not cached"}[r.Cached])
 	}
 	return nil
 }

@@ -18,12 +18,11 @@ func newGet(s *settings) *cobra.Command {
 	var file, level string
 	cmd := &cobra.Command{
 		Use:   "get KEY",
-		Short: "Print a value, byte for byte",
-		Long: `Prints the value as it is, with nothing added, or stores it in a file. With -o json the
-answer is an object with the value in base64.
+		Short: "Print a value",
+		Long: `Write the raw value to standard output or a file. With -o json, the value is base64-encoded.
 
-Levels: linearizable (default) sees every write that was acknowledged before; session sees
-this client's own writes, which for a single command is not much; stale sees any committed value.`,
+A linearizable read sees every acknowledged write. A session read is only guaranteed to see the
+same process's writes, and a stale read may return any committed value.`,
 		Example: `  kvctl get greeting
   kvctl get model.bin --file /tmp/model.bin
   kvctl get greeting --level stale --transport tcp
@@ -56,13 +55,13 @@ this client's own writes, which for a single command is not much; stale sees any
 			})
 		},
 	}
-	cmd.Flags().StringVar(&file, "file", "", "store the value in this file instead; it is replaced as a whole")
+	cmd.Flags().StringVar(&file, "file", "", "write the value to this file, replacing it atomically")
 	addLevel(cmd, &level)
 	return cmd
 }
 
 func addLevel(cmd *cobra.Command, level *string) {
-	cmd.Flags().StringVar(level, "level", "linearizable", "linearizable, session or stale")
+	cmd.Flags().StringVar(level, "level", "linearizable", "read consistency: linearizable, session or stale")
 	_ = cmd.RegisterFlagCompletionFunc("level", cobra.FixedCompletions([]string{"linearizable", "session", "stale"}, cobra.ShellCompDirectiveNoFileComp))
 }
 
@@ -76,7 +75,7 @@ func parseLevel(name string) (client.Level, error) {
 
 func explainRead(w io.Writer, st client.Stats) {
 	for _, g := range st.Gets {
-		fmt.Fprintf(w, "answered by %s (%s): %s, %s, %s, %s, %s\n",
+		fmt.Fprintf(w, "served via %s (%s): %s, %s, %s, %s, %s\n",
 			g.Via, g.Level, counted(uint64(st.ObjectReads), "object READ"), counted(uint64(st.BucketReads), "bucket READ"), counted(uint64(st.RecordReads), "record READ"),
 			counted(uint64(st.Queries), "query"), counted(uint64(st.Confirmations), "confirmation"))
 	}
@@ -85,25 +84,24 @@ func explainRead(w io.Writer, st client.Stats) {
 	}
 }
 
-// checkFile tells what is wrong with the place before anything is read.
+// checkFile validates the output path, so that a mistake is reported before the value is fetched.
 func checkFile(path string) error {
 	dir := filepath.Dir(path)
 	switch info, err := os.Stat(dir); {
 	case errors.Is(err, fs.ErrNotExist):
-		return usagef("--file %s: there is no folder %s: make it first", path, dir)
+		return usagef("--file %s: directory %s does not exist", path, dir)
 	case err != nil:
 		return usagef("--file %s: %w", path, err)
 	case !info.IsDir():
-		return usagef("--file %s: %s is no folder", path, dir)
+		return usagef("--file %s: %s is not a directory", path, dir)
 	}
 	if info, err := os.Stat(path); err == nil && info.IsDir() {
-		return usagef("--file %s: that is a folder: want a file", path)
+		return usagef("--file %s: is a directory", path)
 	}
 	return nil
 }
 
-// writeFile replaces the file as a whole: whoever reads it sees the old or the new
-// content.
+// writeFile replaces the file at path atomically.
 func writeFile(path string, content []byte) (err error) {
 	tmp, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*")
 	if err != nil {

@@ -21,18 +21,17 @@ func newLs(s *settings) *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "ls [PREFIX]",
-		Short: "List keys by prefix, in order",
-		Long: `Lists the keys that begin with PREFIX (all, without one), in the order of their bytes, page by
-page from the nodes' stores. With -o json there is one object a line.
+		Short: "List keys by prefix",
+		Long: `List the keys that start with PREFIX in byte order. With -o json, print one object per line.
 
-Each page of each shard is linearizable; the list as a whole is not one snapshot: keys written
-meanwhile may or may not show.`,
+Each page of each shard is linearizable, but the listing is not a snapshot: concurrent writes
+may or may not appear.`,
 		Example: `  kvctl ls train/
   kvctl ls train/ --limit 100 --start-after train/000099
   kvctl ls -o json | jq -r .key`,
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) > 1 {
-				return usagef("%d arguments: want at most one PREFIX", len(args))
+				return usagef("got %d arguments, expected at most one PREFIX", len(args))
 			}
 			return nil
 		},
@@ -42,7 +41,7 @@ meanwhile may or may not show.`,
 				return err
 			}
 			if limit < 0 {
-				return usagef("--limit %d: want more than 0", limit)
+				return usagef("--limit %d: must not be negative", limit)
 			}
 			prefix := ""
 			if len(args) == 1 {
@@ -69,27 +68,27 @@ meanwhile may or may not show.`,
 			})
 		},
 	}
-	cmd.Flags().IntVar(&limit, "limit", 0, "end after so many keys (default: all)")
-	cmd.Flags().StringVar(&after, "start-after", "", "begin behind this key")
+	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of keys (default: all)")
+	cmd.Flags().StringVar(&after, "start-after", "", "list only keys after this one")
 	addLevel(cmd, &level)
 	return cmd
 }
 
-// listPrinter prints as it goes, so that a list of any length needs little memory.
+// listPrinter streams a listing in bounded memory.
 type listPrinter struct {
 	json *json.Encoder
 	tab  *tabwriter.Writer
 	n    int
 }
 
-const listPage = 500 // rows that share their column widths
+const listPage = 500 // rows buffered to compute column widths
 
 func newListPrinter(w io.Writer, output string) *listPrinter {
 	if output == "json" {
 		return &listPrinter{json: json.NewEncoder(w)}
 	}
 	p := &listPrinter{tab: tabwriter.NewWriter(w, 0, 4, 2, ' ', 0)}
-	_, _ = fmt.Fprintln(p.tab, "KEY\tSIZE\tVERSION\tEXPIRES") // errors show at flush
+	_, _ = fmt.Fprintln(p.tab, "KEY\tSIZE\tVERSION\tEXPIRES") // flush reports write errors
 	return p
 }
 

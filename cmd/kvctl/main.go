@@ -22,13 +22,13 @@ import (
 	"github.com/kvd-io/kvd/internal/flagwords"
 )
 
-// Set by the build: see the Makefile.
+// The Makefile sets these at link time.
 var (
 	version = "dev"
 	commit  = "unknown"
 )
 
-// Exit codes; the help text of the root command lists them.
+// Exit codes. Keep them in sync with the root command's help.
 const (
 	exitFailed      = 1
 	exitUsage       = 2
@@ -44,7 +44,7 @@ const (
 
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	context.AfterFunc(ctx, stop) // a second signal ends what does not heed the first
+	context.AfterFunc(ctx, stop) // a second signal kills the process
 	err := execute(ctx, newRoot())
 	if ctx.Err() != nil && errors.Is(err, context.Canceled) {
 		err = fmt.Errorf("%w: %w", errInterrupted, err)
@@ -56,8 +56,8 @@ func main() {
 	}
 }
 
-// execute fails, too, where what the command printed did not get out: a script must not
-// take half a table for all of it.
+// execute runs root. It also fails if output could not be written, so that scripts do not mistake
+// truncated output for success.
 func execute(ctx context.Context, root *cobra.Command) error {
 	out := &written{Writer: root.OutOrStdout()}
 	root.SetOut(out)
@@ -67,10 +67,10 @@ func execute(ctx context.Context, root *cobra.Command) error {
 	return out.err
 }
 
-// errInterrupted: a signal came before the command was done.
+// errInterrupted indicates that a signal canceled the command.
 var errInterrupted = errors.New("interrupted")
 
-// usageError marks what the user wrote wrongly.
+// usageError marks an error caused by invalid user input.
 type usageError struct{ error }
 
 func (u usageError) Unwrap() error { return u.error }
@@ -104,18 +104,17 @@ func exitCode(err error) int {
 	return exitFailed
 }
 
-// transports that --transport takes.
+// transports lists the valid values of --transport.
 var transports = []string{client.TransportAuto, "shm", "verbs", "tcp", client.TransportGRPC}
 
-// settings are the flags of every command.
+// settings holds the global flags.
 type settings struct {
-	endpoints []string
-	namespace string
-	clusterID string
-	transport string
-	rdma      bool
-	timeout   time.Duration
-	// connectTimeout is for each attempt to reach one node.
+	endpoints      []string
+	namespace      string
+	clusterID      string
+	transport      string
+	rdma           bool
+	timeout        time.Duration
 	connectTimeout time.Duration
 	output         string
 	verbose        bool
@@ -128,14 +127,21 @@ func newRoot() *cobra.Command {
 	root := &cobra.Command{
 		Use:   "kvctl",
 		Short: "Read, write and inspect a kvd cluster",
-		Long: `kvctl reads and writes keys of a kvd cluster and shows its state. One endpoint is enough:
-the other nodes are learnt from it.
+		Long: `kvctl reads and writes keys and administers a kvd cluster. It discovers all nodes from any one
+endpoint.
 
-Exit codes: 0 success, 1 failed (also: interrupted, or not agreed to), 2 usage (also: empty or
-long key, large value), 3 not found (key, namespace, shard or node), 4 conflict (also: the state of
-the cluster does not allow it), 5 unavailable, 6 denied (also: another cluster), 7 outcome unknown
-(the write may have been applied), 8 exhausted (memory, disk or queue), 9 doctor found problems,
-10 the cluster is degraded (cluster health).`,
+Exit codes:
+  0   success
+  1   interrupted, declined or other error
+  2   invalid usage, key or value
+  3   key, namespace, shard or node not found
+  4   conflict with the state of the key or cluster
+  5   unavailable
+  6   permission denied or wrong cluster
+  7   outcome unknown: the write may have been applied
+  8   out of memory, disk space or queue capacity
+  9   doctor found problems
+  10  cluster is degraded`,
 		Example: `  kvctl put greeting hello
   kvctl get greeting
   kvctl put model.bin --file ./model.bin --if-absent
@@ -152,7 +158,7 @@ the cluster does not allow it), 5 unavailable, 6 denied (also: another cluster),
 		},
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) > 0 {
-				return usagef("unknown command %q: kvctl --help lists them", args[0])
+				return usagef("unknown command %q; see kvctl --help", args[0])
 			}
 			return nil
 		},
@@ -161,16 +167,16 @@ the cluster does not allow it), 5 unavailable, 6 denied (also: another cluster),
 	root.SetFlagErrorFunc(badFlag)
 	fs := root.PersistentFlags()
 	fs.SortFlags = false
-	fs.StringSliceVar(&s.endpoints, "endpoints", endpointsFromEnv(), "gRPC addresses of some nodes, HOST:PORT,... (environment: KVD_ENDPOINTS)")
-	fs.StringVarP(&s.namespace, "namespace", "n", "default", "namespace of the keys")
-	fs.StringVar(&s.clusterID, "cluster-id", "", "refuse any other cluster than this one")
-	fs.StringVar(&s.transport, "transport", "auto", "how to read: "+strings.Join(transports, ", "))
-	fs.BoolVar(&s.rdma, "require-rdma", false, "fail unless every node that answers is read by an RDMA device")
-	fs.DurationVar(&s.timeout, "timeout", 10*time.Second, "for the whole command")
-	fs.DurationVar(&s.connectTimeout, "connect-timeout", 2*time.Second, "for each attempt to reach one node")
-	fs.StringVarP(&s.output, "output", "o", "table", "table or json")
+	fs.StringSliceVar(&s.endpoints, "endpoints", endpointsFromEnv(), "gRPC addresses of one or more nodes, as HOST:PORT,... (KVD_ENDPOINTS)")
+	fs.StringVarP(&s.namespace, "namespace", "n", "default", "namespace to use")
+	fs.StringVar(&s.clusterID, "cluster-id", "", "fail unless the cluster has this ID")
+	fs.StringVar(&s.transport, "transport", "auto", "read transport: "+strings.Join(transports, ", "))
+	fs.BoolVar(&s.rdma, "require-rdma", false, "fail unless every reachable node can be read over RDMA")
+	fs.DurationVar(&s.timeout, "timeout", 10*time.Second, "timeout for the whole command")
+	fs.DurationVar(&s.connectTimeout, "connect-timeout", 2*time.Second, "timeout for each connection attempt")
+	fs.StringVarP(&s.output, "output", "o", "table", "output format: table or json")
 	s.addFlags(fs)
-	fs.BoolVarP(&s.verbose, "verbose", "v", false, "log to standard error, and show how a read was answered")
+	fs.BoolVarP(&s.verbose, "verbose", "v", false, "print debug logs and read statistics to standard error")
 	complete := func(flag string, words ...string) {
 		_ = root.RegisterFlagCompletionFunc(flag, cobra.FixedCompletions(words, cobra.ShellCompDirectiveNoFileComp))
 	}
@@ -181,8 +187,8 @@ the cluster does not allow it), 5 unavailable, 6 denied (also: another cluster),
 	return root
 }
 
-// badFlag is a usage error that says what was seen, for an argument that begins with a dash
-// too: pflag speaks of a shorthand there, which is not what was meant by -1.
+// flagError converts a flag parsing error to a usage error. It adds a hint for arguments such as
+// -1, which pflag reports as unknown shorthand flags.
 func badFlag(cmd *cobra.Command, err error) error {
 	var invalid *pflag.InvalidValueError
 	if errors.As(err, &invalid) {
@@ -196,9 +202,9 @@ func badFlag(cmd *cobra.Command, err error) error {
 	want := strings.TrimSuffix(cmd.UseLine(), " [flags]")
 	takesNumber := strings.Contains(cmd.Use, "SHARD") || strings.Contains(cmd.Use, "NODE")
 	if _, err := strconv.ParseInt(seen, 10, 64); err == nil && takesNumber {
-		return usagef("%s: there is no such flag, and no number of a shard or a node is below 0: want %s", seen, want)
+		return usagef("%s: shard and node IDs cannot be negative; usage: %s", seen, want)
 	}
-	return usagef("%s: there is no such flag of %s: want %s; put -- in front of an argument that begins with a dash", seen, cmd.CommandPath(), want)
+	return usagef("%s: unknown flag for %s; usage: %s; put -- before an argument that starts with a dash", seen, cmd.CommandPath(), want)
 }
 
 func endpointsFromEnv() []string {
@@ -212,16 +218,16 @@ func (s *settings) check(warn io.Writer) error {
 	switch s.output {
 	case "table", "json":
 	default:
-		return usagef("-o %s: want table or json", s.output)
+		return usagef("-o %s: must be table or json", s.output)
 	}
 	if !slices.Contains(transports, s.transport) {
-		return usagef("--transport %s: want one of %s", s.transport, strings.Join(transports, ", "))
+		return usagef("--transport %s: must be one of %s", s.transport, strings.Join(transports, ", "))
 	}
 	if s.timeout <= 0 {
-		return usagef("--timeout %v: want more than 0", s.timeout)
+		return usagef("--timeout %v: must be positive", s.timeout)
 	}
 	if s.connectTimeout <= 0 {
-		return usagef("--connect-timeout %v: want more than 0", s.connectTimeout)
+		return usagef("--connect-timeout %v: must be positive", s.connectTimeout)
 	}
 	return s.load(warn)
 }
@@ -238,7 +244,7 @@ func (s *settings) config() client.Config {
 	return cfg
 }
 
-// withClient runs f with a client, within the timeout.
+// withClient calls f with a client and a context bounded by --timeout.
 func (s *settings) withClient(ctx context.Context, f func(context.Context, *client.Client) error) error {
 	ctx, cancel := context.WithTimeout(ctx, s.timeout)
 	defer cancel()
@@ -250,7 +256,7 @@ func (s *settings) withClient(ctx context.Context, f func(context.Context, *clie
 	return f(ctx, c)
 }
 
-// withAdmin runs f with an admin client, within the timeout.
+// withAdmin calls f with an admin client and a context bounded by --timeout.
 func (s *settings) withAdmin(ctx context.Context, f func(context.Context, *client.Admin) error) error {
 	ctx, cancel := context.WithTimeout(ctx, s.timeout)
 	defer cancel()
@@ -262,12 +268,12 @@ func (s *settings) withAdmin(ctx context.Context, f func(context.Context, *clien
 	a.OnWait(s.teller.tell)
 	err = f(ctx, a)
 	if errors.Is(err, client.ErrNoLeader) && !errors.Is(err, errDegraded) {
-		err = fmt.Errorf("%w; kvctl cluster health says what is the matter", err)
+		err = fmt.Errorf("%w; run kvctl cluster health for details", err)
 	}
 	return err
 }
 
-// exactArgs is cobra's, with an error that is a usage error and names the arguments.
+// exactArgs is like cobra.ExactArgs, but returns a usage error that names the arguments.
 func exactArgs(names ...string) cobra.PositionalArgs {
 	return func(_ *cobra.Command, args []string) error {
 		if len(args) != len(names) {
@@ -275,7 +281,7 @@ func exactArgs(names ...string) cobra.PositionalArgs {
 			if want == "" {
 				return usagef("unexpected argument %q", args[0])
 			}
-			return usagef("%d arguments: want %s", len(args), want)
+			return usagef("wrong number of arguments (%d): expected %s", len(args), want)
 		}
 		return nil
 	}

@@ -20,39 +20,40 @@ import (
 	"github.com/kvd-io/kvd/internal/health"
 )
 
-// memberRow is one node as the leader of group 0 knows it.
+// memberRow describes a node as seen by the meta group leader.
 type memberRow struct {
 	Node    uint64 `json:"node"`
 	Address string `json:"address"`
 	State   string `json:"state"`
 	Live    bool   `json:"live"`
-	// SilentMs is since the leader of group 0 received anything of the node; unset: nothing
-	// was since that leader started, or its version does not say.
-	SilentMs *uint64 `json:"silent_ms,omitempty"`
-	Voter    bool    `json:"votes_in_group_0"`
+	// LastSeenMs is the time since the meta group leader last received a message from the node. It
+	// is nil if there has been none since the leader started.
+	SilentMs *uint64 `json:"last_seen_ms,omitempty"`
+	Voter    bool    `json:"meta_voter"`
 	Replicas uint32  `json:"replicas"`
-	Leads    uint32  `json:"leads"`
+	Leads    uint32  `json:"leaders"`
 	Bytes    uint64  `json:"bytes"`
 	Zone     string  `json:"zone,omitempty"`
 	Rack     string  `json:"rack,omitempty"`
 	Host     string  `json:"host,omitempty"`
 	Version  string  `json:"version,omitempty"`
-	// Protocol is what that version understands; unset: the node did not answer.
+	// Protocol is the node's peer protocol version, or nil if the node did not respond.
 	Protocol *uint32 `json:"protocol,omitempty"`
 	Since    string  `json:"since,omitempty"`
-	// Gossip is a hint of whether the node lives; unset where no node gossips.
+	// Gossip is the node's advisory liveness state, or nil if no node has gossip enabled.
 	Gossip *gossipRow `json:"gossip,omitempty"`
 }
 
-// gossipRow is what the others hear of a node beside Raft.
+// gossipRow is a node's liveness according to gossip.
 type gossipRow struct {
-	State    string `json:"state"` // alive, suspect, dead, left, never heard, or off: it does not gossip
+	State    string `json:"state"` // alive, suspect, dead, left, unknown or off
 	Since    string `json:"since,omitempty"`
-	Heard    string `json:"heard,omitempty"` // when it last answered the observer
-	Observer uint64 `json:"observer"`        // the node that says so
+	Heard    string `json:"last_seen,omitempty"` // time of the last response to the observer
+	Observer uint64 `json:"observer"`            // the reporting node
 }
 
-// addGossip asks the nodes that live whom they hear; it tells whether any gossips.
+// addGossip adds the gossip state reported by live nodes to rows. It reports whether any node has
+// gossip enabled.
 func addGossip(ctx context.Context, a *client.Admin, rows []memberRow) bool {
 	ask := map[uint64]string{}
 	for _, r := range rows {
@@ -73,7 +74,7 @@ func addGossip(ctx context.Context, a *client.Admin, rows []memberRow) bool {
 			rows[i].Gossip = &gossipRow{State: h.Word(), Since: timeOrNone(h.Since), Heard: timeOrNone(h.Heard), Observer: h.Observer}
 		}
 		if l := said[r.Node]; l != nil && !l.GetEnabled() && len(views) > 0 {
-			// What the others make of it says nothing: it was never to be heard.
+			// Other nodes' views are meaningless for a node that has gossip disabled.
 			rows[i].Gossip = &gossipRow{State: "off", Observer: r.Node}
 		}
 	}
@@ -87,7 +88,7 @@ func timeOrNone(t time.Time) string {
 	return t.UTC().Format(time.RFC3339)
 }
 
-// String is for a column.
+// String formats g as a table cell.
 func (g *gossipRow) String() string {
 	switch {
 	case g == nil:
@@ -111,7 +112,7 @@ func rowOf(m *kvdv1.MemberStatus) memberRow {
 	return r
 }
 
-// silence for a column: "-" where it is not known.
+// formatLastSeen formats an age in milliseconds as a table cell.
 func silence(ms *uint64) string {
 	if ms == nil {
 		return "-"
@@ -130,7 +131,7 @@ func orDash(v *uint32) any {
 	return *v
 }
 
-// commonProtocol says what the cluster as a whole can use.
+// commonProtocol describes the highest protocol version that all members support.
 func commonProtocol(rows []memberRow) string {
 	least, silent := uint32(math.MaxUint32), []string{}
 	for _, r := range rows {
@@ -143,9 +144,9 @@ func commonProtocol(rows []memberRow) string {
 		}
 	}
 	if len(silent) > 0 {
-		return "protocol of all: not known, for there is no answer of node " + strings.Join(silent, ", ")
+		return "cluster protocol version: unknown; no response from node " + strings.Join(silent, ", ")
 	}
-	return fmt.Sprintf("protocol of all: %d", least)
+	return fmt.Sprintf("cluster protocol version: %d", least)
 }
 
 func nodeState(n *kvdv1.NodeRecord) string {
@@ -160,21 +161,15 @@ func newMembers(s *settings) *cobra.Command {
 	var all bool
 	cmd := &cobra.Command{
 		Use:   "members",
-		Short: "Show the nodes of the cluster",
-		Long: `Shows the nodes as the leader of the cluster's own group knows them: state, whether it has a connection
-of theirs (live), how long it received nothing of them (silent), how many replicas they hold and lead,
-and their failure domains. A node is joining until it has what the cluster knows, then active; draining
-or decommissioned while its replicas are moved away; gone when it has left.
+		Short: "List cluster members",
+		Long: `List the nodes as seen by the meta group leader. Requires an operator token.
 
-A node sends a sign of life every heartbeat: one that runs is silent for some tenths of a second, or for
-a few seconds under heavy load. The connection of one that hangs, or whose host is gone, ends only after
-some 20 s: until then it is live, and silent for longer and longer. A node that did not answer the
-leader when it was asked just now has no protocol.
-
-Where nodes gossip (kvd start --gossip-listen) a column shows what they hear of each other beside that:
-alive, suspect, dead, left (it said that it stops), never heard, or off (the node itself does not
-gossip). That is a hint; nothing is decided by it. The protocol is what a node's version understands;
-what is new in one is used only when all nodes are known to understand it. Wants an operator's token.`,
+  STATE      joining, active, draining, decommissioning or removed
+  LIVE       whether the node is connected; a hung node stays connected for about 20s
+  LAST SEEN  time since the node's last message, normally under a second
+  META ROLE  voter or learner in the meta group
+  PROTOCOL   peer protocol version; features are enabled once all nodes support them
+  GOSSIP     advisory state: alive, suspect, dead, left, unknown or off`,
 		Example: `  kvctl members
   kvctl members --all -o json`,
 		Args: exactArgs(),
@@ -194,15 +189,15 @@ what is new in one is used only when all nodes are known to understand it. Wants
 				if s.output == "json" {
 					return printJSON(cmd.OutOrStdout(), rows)
 				}
-				header := []any{"node", "address", "state", "live", "silent", "group 0", "replicas", "leads", "bytes", "zone", "rack", "host", "version", "protocol"}
+				header := []any{"node", "address", "state", "live", "last seen", "meta role", "replicas", "leaders", "bytes", "zone", "rack", "host", "version", "protocol"}
 				if gossips {
 					header = append(header, "gossip")
 				}
 				t := newTable(cmd.OutOrStdout(), header...)
 				for _, r := range rows {
-					part := "learns"
+					part := "learner"
 					if r.Voter {
-						part = "votes"
+						part = "voter"
 					}
 					row := []any{r.Node, r.Address, r.State, r.Live, silence(r.SilentMs), part, r.Replicas, r.Leads, humanize.IBytes(r.Bytes), r.Zone, r.Rack, r.Host, r.Version, orDash(r.Protocol)}
 					if gossips {
@@ -216,26 +211,26 @@ what is new in one is used only when all nodes are known to understand it. Wants
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&all, "all", false, "also those that have left")
+	cmd.Flags().BoolVar(&all, "all", false, "include removed nodes")
 	return cmd
 }
 
 func parseNode(s string) (uint64, error) {
 	node, err := strconv.ParseUint(s, 10, 64)
 	if err != nil || node == 0 {
-		return 0, usagef("node %q: want the number of a node, from 1; kvctl members lists them", s)
+		return 0, usagef("invalid node ID %q: expected a positive integer; see kvctl members", s)
 	}
 	return node, nil
 }
 
-// agree asks a person before something dangerous. Without one to ask it wants --yes.
+// confirm prompts for confirmation unless yes is set. It fails if standard input is not a terminal.
 func agree(cmd *cobra.Command, yes bool, question string) error {
 	if yes {
 		return nil
 	}
 	in := cmd.InOrStdin()
 	if !isTerminal(in) {
-		return usagef("%s: nobody is there to ask, so give --yes", question)
+		return usagef("cannot prompt without a terminal; pass --yes to %s", question)
 	}
 	fmt.Fprintf(cmd.ErrOrStderr(), "%s? [y/N] ", question)
 	line, err := bufio.NewReader(&endingReader{ctx: cmd.Context(), r: in}).ReadString('\n')
@@ -243,49 +238,48 @@ func agree(cmd *cobra.Command, yes bool, question string) error {
 		return err
 	}
 	if a := strings.ToLower(strings.TrimSpace(line)); a != "y" && a != "yes" {
-		return errors.New("nothing was done")
+		return errors.New("aborted")
 	}
 	return nil
 }
 
-// errNotSafe: what can be moved was moved, and the node must not stop all the same.
+// errNotSafe indicates that a drain has finished but stopping the node would lose a quorum.
 var errNotSafe = errors.New("it is not safe")
 
-// leaving is how a node gives away what it has.
+// drainRun holds the options of a drain or decommission command.
 type leaving struct {
 	s       *settings
 	node    uint64
 	noWait  bool
 	wait    time.Duration
 	yes     bool
-	leaders bool // only those count
+	leaders bool // leave replicas in place
 	end     kvdv1.NodeState
 }
 
 func (l *leaving) define(cmd *cobra.Command) {
-	cmd.Flags().BoolVar(&l.noWait, "no-wait", false, "return when it is decided; kvctl members tells how far it is")
-	cmd.Flags().DurationVar(&l.wait, "wait", time.Hour, "how long to wait until nothing is left; 0: not at all, as --no-wait")
-	cmd.Flags().BoolVarP(&l.yes, "yes", "y", false, "do not ask")
+	cmd.Flags().BoolVar(&l.noWait, "no-wait", false, "return as soon as the request is accepted")
+	cmd.Flags().DurationVar(&l.wait, "wait", time.Hour, "how long to wait for completion; 0 is the same as --no-wait")
+	cmd.Flags().BoolVarP(&l.yes, "yes", "y", false, "skip the confirmation prompt")
 }
 
-// check what was given before anything is asked of anyone. A wait of 0 is none: what was
-// ordered is under way then, and that is a success.
+// check validates --wait and treats 0 as --no-wait.
 func (l *leaving) check() error {
 	if l.wait < 0 {
-		return usagef("--wait %v: want 0 (return when it is decided, as --no-wait) or more", l.wait)
+		return usagef("--wait %v: must not be negative", l.wait)
 	}
 	l.noWait = l.noWait || l.wait == 0
 	return nil
 }
 
-// waitHelp is for the commands that wait until a node is empty.
+// waitHelp is the help text shared by drain and decommission.
 const waitHelp = `
 
-Exit code 0 where nothing is left; with --no-wait or --wait 0, where it is decided: it goes on, and
-kvctl members tells how far it is. 5 where something is left when --wait is over; it goes on then, too.`
+The exit code is 4 if too few nodes would remain for the replicas, and 5 if --wait expires. After
+a timeout the operation continues; follow it with kvctl members. Requires an operator token.`
 
-// find is what the cluster knows of the node. It lets a learn where the others are, too:
-// the one that was asked may be the one that leaves.
+// find returns the node's record. As a side effect, the client discovers the other members, which
+// it needs if its only endpoint is the node being removed.
 func (l *leaving) find(ctx context.Context, a *client.Admin) (*kvdv1.NodeRecord, error) {
 	return findNode(ctx, a, l.node)
 }
@@ -300,10 +294,10 @@ func findNode(ctx context.Context, a *client.Admin, node uint64) (*kvdv1.NodeRec
 			return m.GetNode(), nil
 		}
 	}
-	return nil, fmt.Errorf("%w: there never was a node %d: kvctl members lists them", client.ErrNotFound, node)
+	return nil, fmt.Errorf("%w: node %d does not exist; see kvctl members", client.ErrNotFound, node)
 }
 
-// awaitEmpty shows the progress until the node has nothing any more.
+// awaitEmpty reports progress until the node is drained or the wait expires.
 func (l *leaving) awaitEmpty(parent context.Context, cmd *cobra.Command, a *client.Admin) error {
 	ctx, cancel := context.WithTimeout(parent, l.wait)
 	defer cancel()
@@ -317,7 +311,7 @@ func (l *leaving) awaitEmpty(parent context.Context, cmd *cobra.Command, a *clie
 		case err == nil:
 			left, problem, known = now, why, true
 		case known && ctx.Err() != nil && !errors.Is(err, errNotSafe):
-			err = nil // the wait was over in the midst of it: what was known a moment ago counts
+			err = nil // the wait expired during the poll; report the previous result
 		default:
 			known = false
 		}
@@ -337,10 +331,10 @@ func (l *leaving) awaitEmpty(parent context.Context, cmd *cobra.Command, a *clie
 				if bar == nil {
 					bar = progressbar.NewOptions(most+1, progressbar.OptionSetWriter(out), progressbar.OptionClearOnFinish())
 				}
-				// One step more than there are: a bar at its end shows nothing any more, and a vote
-				// or the lead of group 0 may be what is left.
+				// The bar has one extra step because it disappears when full, and the node may
+				// still have a role in the meta group.
 				bar.Describe(fmt.Sprintf("node %d still has %s%s", l.node, left, problem))
-				_ = bar.Set(most - goal) // a bar that can not be drawn is no reason to stop
+				_ = bar.Set(most - goal) // rendering errors are not fatal
 			} else if time.Since(said) >= sayEvery {
 				said = time.Now()
 				share := ""
@@ -354,27 +348,27 @@ func (l *leaving) awaitEmpty(parent context.Context, cmd *cobra.Command, a *clie
 			if bar != nil {
 				_ = bar.Clear()
 			}
-			fmt.Fprintf(out, "node %d: how far it is, is not known now: %v\n", l.node, err)
+			fmt.Fprintf(out, "node %d: failed to check progress: %v\n", l.node, err)
 		}
 		select {
 		case <-time.After(300 * time.Millisecond):
 		case <-ctx.Done():
 			if parent.Err() != nil {
-				return fmt.Errorf("%w: what was begun with node %d goes on, and kvctl members tells how far it is", errInterrupted, l.node)
+				return fmt.Errorf("%w: node %d continues to drain; see kvctl members for progress", errInterrupted, l.node)
 			}
 			if err != nil {
-				return fmt.Errorf("whether node %d is empty is not known: %w", l.node, err)
+				return fmt.Errorf("failed to check whether node %d is drained: %w", l.node, err)
 			}
-			return fmt.Errorf("%w: node %d still has %s%s; it goes on: kvctl members tells how far it is, and kvctl cluster health whether anything stands in its way", client.ErrUnavailable, l.node, left, problem)
+			return fmt.Errorf("%w: node %d still has %s%s; the drain continues; see kvctl members for progress and kvctl cluster health for problems", client.ErrUnavailable, l.node, left, problem)
 		}
 	}
 }
 
 func (l *leaving) notSafe(why string) error {
-	return fmt.Errorf("%w: node %d leads nothing, but %w to stop: %s", client.ErrUnavailable, l.node, errNotSafe, why)
+	return fmt.Errorf("%w: node %d leads no shards, but %w to stop: %s", client.ErrUnavailable, l.node, errNotSafe, why)
 }
 
-// look tells what the node still has.
+// poll returns what the node still holds and any known reason for the delay.
 func (l *leaving) look(ctx context.Context, a *client.Admin) (left rest, problem string, err error) {
 	call, cancel := context.WithTimeout(ctx, l.s.timeout)
 	defer cancel()
@@ -390,7 +384,7 @@ func (l *leaving) look(ctx context.Context, a *client.Admin) (left rest, problem
 	}
 	if lacks := quorumWithout(list, l.node); lacks != "" && l.end == 0 {
 		if l.leaders && left.count() == 0 {
-			// It keeps its vote: nothing is to be waited for.
+			// A leaders-only drain keeps the node's vote, so waiting would not help.
 			return rest{}, "", l.notSafe(lacks)
 		}
 		if !l.leaders {
@@ -398,14 +392,14 @@ func (l *leaving) look(ctx context.Context, a *client.Admin) (left rest, problem
 			problem = ": " + lacks
 		}
 	}
-	// While group 0 elects a leader anew nobody decides about nodes and namespaces. Who
-	// leaves for good is awaited until it has left.
+	// Stopping the meta group leader would block metadata changes until the next election. A
+	// decommission skips this check because it waits for the node's removal.
 	if left.count() == 0 && l.end == 0 {
 		if left.group0, err = l.leadsGroup0(call, a); err != nil {
 			return rest{}, "", err
 		}
 		if left.group0 {
-			problem = ": the cluster hands it to another node that is active, votes there and is heard; if that lasts, kvctl transfer 0 NODE does it"
+			problem = ": waiting for a leadership transfer; if this persists, run kvctl transfer 0 NODE"
 		}
 	}
 	if left.count() == 0 && l.leaders {
@@ -415,10 +409,10 @@ func (l *leaving) look(ctx context.Context, a *client.Admin) (left rest, problem
 		}
 		lost, soon := health.LostWithout(survey, l.node)
 		if len(lost) > 0 {
-			return rest{}, "", l.notSafe(fmt.Sprintf("too few of those that vote in %s would be left: see that the other nodes run (kvctl cluster health), and undo the drain of those that are back", health.NameShards(lost)))
+			return rest{}, "", l.notSafe(fmt.Sprintf("%s would lose quorum; check the other nodes with kvctl cluster health and undo the drain of any that have restarted", health.NameShards(lost)))
 		}
 		if left.needed = len(soon); left.needed > 0 {
-			problem = ": others that vote in " + health.NameShards(soon) + " are still being sent a snapshot"
+			problem = ": other voters of " + health.NameShards(soon) + " are still receiving a snapshot"
 		}
 	}
 	if left.count() == 0 {
@@ -435,12 +429,9 @@ func newDrain(s *settings) *cobra.Command {
 	var undo bool
 	cmd := &cobra.Command{
 		Use:   "drain NODE",
-		Short: "Move leaders and replicas away from a node",
-		Long: `Has the leaders and then the replicas of NODE moved to others, and waits until it has none: then it is
-safe to stop, for the cluster's own group too. It stays a member, gets nothing new, and with --undo its
-share again. Where the other nodes are too few to hold all replicas this is refused (exit code 4); with
---leaders-only replicas stay, which is what a restart needs. The cluster hands over the lead of group 0
-(its own) too, and that is awaited. Clients notice nothing. Wants an operator's token.` + waitHelp,
+		Short: "Move leaders and replicas off a node",
+		Long: `Move all leaders and replicas off NODE and wait until it is safe to stop. The node remains a
+member but is assigned nothing until --undo. Use --leaders-only before a restart.` + waitHelp,
 		Example: `  kvctl drain 3
   kvctl drain 3 --leaders-only --yes && ssh node3 systemctl restart kvd && kvctl drain 3 --undo`,
 		Args: exactArgs("NODE"),
@@ -451,12 +442,12 @@ share again. Where the other nodes are too few to hold all replicas this is refu
 			if err := l.check(); err != nil {
 				return err
 			}
-			question := fmt.Sprintf("move all leaders and replicas away from node %d", l.node)
+			question := fmt.Sprintf("move all leaders and replicas off node %d", l.node)
 			if l.leaders {
-				question = fmt.Sprintf("move all leaders away from node %d", l.node)
+				question = fmt.Sprintf("move all leaders off node %d", l.node)
 			}
 			if undo && l.leaders {
-				return usagef("--undo and --leaders-only: give one of them")
+				return usagef("--undo and --leaders-only are mutually exclusive")
 			}
 			if !undo {
 				if err := agree(cmd, l.yes, question); err != nil {
@@ -469,7 +460,7 @@ share again. Where the other nodes are too few to hold all replicas this is refu
 					return err
 				}
 				if n.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
-					return fmt.Errorf("%w: node %d has left the cluster, and its id is never used again: with an empty directory and --join it comes back under another", client.ErrConflict, l.node)
+					return fmt.Errorf("%w: node %d has been removed; to rejoin under a new ID, start it with --join and an empty data directory", client.ErrConflict, l.node)
 				}
 				if err := a.Drain(ctx, l.node, client.DrainOptions{LeadersOnly: l.leaders, Undo: undo}); err != nil {
 					return err
@@ -485,8 +476,8 @@ share again. Where the other nodes are too few to hold all replicas this is refu
 		},
 	}
 	l.define(cmd)
-	cmd.Flags().BoolVar(&l.leaders, "leaders-only", false, "let replicas stay: for a node that is back soon")
-	cmd.Flags().BoolVar(&undo, "undo", false, "let the node have its share again")
+	cmd.Flags().BoolVar(&l.leaders, "leaders-only", false, "move leaders but keep replicas")
+	cmd.Flags().BoolVar(&undo, "undo", false, "return the node to service")
 	return cmd
 }
 
@@ -494,11 +485,10 @@ func newDecommission(s *settings) *cobra.Command {
 	l := &leaving{s: s, end: kvdv1.NodeState_NODE_STATE_REMOVED}
 	cmd := &cobra.Command{
 		Use:   "decommission NODE",
-		Short: "Take a node out of the cluster for good",
-		Long: `Has everything that NODE holds moved to others, and then has it leave. A node that is lost is taken out
-in the same way: what it held is made anew from the other replicas. Its id is never used again; with
-an empty directory and --join it comes back under another. It can not be undone, and is refused (exit code 4)
-where the nodes that are left are too few to hold all replicas. To repeat it does no harm. Wants an operator's token.` + waitHelp,
+		Short: "Permanently remove a node",
+		Long: `Move all replicas off NODE and remove it from the cluster. If the node is lost, its replicas are
+rebuilt from other copies. The command is idempotent and cannot be undone. The node can rejoin
+under a new ID with an empty data directory.` + waitHelp,
 		Example: `  kvctl decommission 3 --yes`,
 		Args:    exactArgs("NODE"),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
@@ -508,7 +498,7 @@ where the nodes that are left are too few to hold all replicas. To repeat it doe
 			if err := l.check(); err != nil {
 				return err
 			}
-			if err := agree(cmd, l.yes, fmt.Sprintf("take node %d out of the cluster for good", l.node)); err != nil {
+			if err := agree(cmd, l.yes, fmt.Sprintf("permanently remove node %d from the cluster", l.node)); err != nil {
 				return err
 			}
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
@@ -517,7 +507,7 @@ where the nodes that are left are too few to hold all replicas. To repeat it doe
 					return err
 				}
 				if n.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
-					return s.sayNode(cmd, l.node, "gone already")
+					return s.sayNode(cmd, l.node, "removed already")
 				}
 				if err := a.Decommission(ctx, l.node); err != nil {
 					return err
@@ -541,8 +531,8 @@ func (s *settings) sayNode(cmd *cobra.Command, node uint64, state string) error 
 		return printJSON(cmd.OutOrStdout(), map[string]any{"node": node, "state": strings.TrimSuffix(state, " already")})
 	}
 	words := map[string]string{
-		"drained": "is drained: it is safe to stop", "removed": "has left the cluster; its id is never used again", "gone already": "has left the cluster already; its id is never used again",
-		"draining": "is being drained", "decommissioning": "is leaving", "active": "is active again",
+		"drained": "is drained and safe to stop", "removed": "has been removed", "removed already": "has already been removed",
+		"draining": "is draining", "decommissioning": "is decommissioning", "active": "is active again",
 	}
 	_, err := fmt.Fprintf(cmd.OutOrStdout(), "node %d %s\n", node, words[state])
 	return err

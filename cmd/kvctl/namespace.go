@@ -15,11 +15,11 @@ func newNamespace(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "namespace",
 		Aliases: []string{"ns"},
-		Short:   "Create and list namespaces, rotate their keys",
-		Long: `A namespace is a domain of its own for access and memory. In an immutable one a key, once
-present, never changes: a hit then needs no confirmation, one READ is all.`,
+		Short:   "Manage namespaces",
+		Long: `A namespace is the unit of access control and memory isolation. Values in an immutable
+namespace cannot be overwritten, so a get needs only one READ.`,
 		Args: exactArgs(),
-		RunE: func(*cobra.Command, []string) error { return usagef("want a command: create, ls or rotate-keys") },
+		RunE: func(*cobra.Command, []string) error { return usagef("expected a command: create, ls or rotate-keys") },
 	}
 	cmd.AddCommand(newNamespaceCreate(s), newNamespaceLs(s), newRotateKeys(s))
 	return cmd
@@ -38,10 +38,10 @@ func newNamespaceCreate(s *settings) *cobra.Command {
 		RunE: func(cmd *cobra.Command, args []string) error {
 			spec.Name = args[0]
 			if spec.DefaultTTL < 0 {
-				return usagef("--default-ttl %v: want more than 0", spec.DefaultTTL)
+				return usagef("--default-ttl %v: must not be negative", spec.DefaultTTL)
 			}
 			if spec.PlaintextReads && !spec.RequireTLS {
-				return usagef("--plaintext-reads excepts READs from --require-tls: want both")
+				return usagef("--plaintext-reads requires --require-tls")
 			}
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
 				ns, err := a.CreateNamespace(ctx, spec)
@@ -52,21 +52,21 @@ func newNamespaceCreate(s *settings) *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&spec.Immutable, "immutable", false, "a key that is present never changes")
-	cmd.Flags().BoolVar(&spec.TwoSidedOnly, "two-sided-only", false, "keep it out of one-sided READs: all reads go over gRPC")
-	cmd.Flags().DurationVar(&spec.DefaultTTL, "default-ttl", 0, "let values expire after this time (default: never)")
-	cmd.Flags().BoolVar(&spec.RequireTLS, "require-tls", false, "refuse calls without TLS, and READs by transports that a network can read along (verbs, tcp without TLS)")
-	cmd.Flags().BoolVar(&spec.PlaintextReads, "plaintext-reads", false, "with --require-tls: allow those READs")
+	cmd.Flags().BoolVar(&spec.Immutable, "immutable", false, "forbid overwriting existing keys")
+	cmd.Flags().BoolVar(&spec.TwoSidedOnly, "two-sided-only", false, "disable one-sided READs and serve all reads over gRPC")
+	cmd.Flags().DurationVar(&spec.DefaultTTL, "default-ttl", 0, "default time to live of values (default: no expiration)")
+	cmd.Flags().BoolVar(&spec.RequireTLS, "require-tls", false, "reject unencrypted requests and network READs (verbs, or tcp without TLS)")
+	cmd.Flags().BoolVar(&spec.PlaintextReads, "plaintext-reads", false, "exempt one-sided READs from --require-tls")
 	return cmd
 }
 
 func newRotateKeys(s *settings) *cobra.Command {
 	return &cobra.Command{
 		Use:   "rotate-keys NAME",
-		Short: "Make useless what was given out of a namespace's memory",
-		Long: `Has every node register the namespace's memory under new keys, and ends the namespace's sessions
-and connections there; clients open new ones by themselves. Wants the right to admin in the
-namespace. It fails where a node does not answer, which then goes on with its old keys.`,
+		Short: "Rotate a namespace's memory access keys and close its sessions",
+		Long: `Re-register the namespace's memory with new access keys on every node and close its sessions.
+Clients reconnect automatically. An unreachable node keeps its old keys and makes the command
+fail. Requires admin permission on the namespace.`,
 		Args: exactArgs("NAME"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
@@ -92,7 +92,7 @@ func (s *settings) printRotated(cmd *cobra.Command, nodes []client.KeysRotated) 
 			Node     uint64 `json:"node"`
 			Address  string `json:"address"`
 			Rotated  bool   `json:"rotated"`
-			Sessions int    `json:"sessions_ended"`
+			Sessions int    `json:"sessions_closed"`
 			Error    string `json:"error,omitempty"`
 		}
 		rows := []row{}
@@ -101,7 +101,7 @@ func (s *settings) printRotated(cmd *cobra.Command, nodes []client.KeysRotated) 
 		}
 		return printJSON(cmd.OutOrStdout(), rows)
 	}
-	t := newTable(cmd.OutOrStdout(), "node", "address", "rotated", "sessions ended", "error")
+	t := newTable(cmd.OutOrStdout(), "node", "address", "rotated", "sessions closed", "error")
 	for _, n := range nodes {
 		t.AppendRow([]any{n.NodeID, n.Address, n.Err == nil, n.Sessions, text(n.Err)})
 	}
@@ -112,7 +112,7 @@ func (s *settings) printRotated(cmd *cobra.Command, nodes []client.KeysRotated) 
 func newNamespaceLs(s *settings) *cobra.Command {
 	return &cobra.Command{
 		Use:     "ls",
-		Short:   "List the namespaces",
+		Short:   "List namespaces",
 		Example: `  kvctl namespace ls -o json`,
 		Args:    exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -160,7 +160,7 @@ func (s *settings) printNamespaces(cmd *cobra.Command, all []client.Namespace) e
 func tlsText(n client.Namespace) string {
 	switch {
 	case n.RequireTLS && n.PlaintextReads:
-		return "required, but for READs"
+		return "required except for READs"
 	case n.RequireTLS:
 		return "required"
 	}

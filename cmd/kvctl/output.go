@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// written remembers that a write failed, which tables do not tell.
+// errWriter records the first write error, which the table renderer would otherwise discard.
 type written struct {
 	io.Writer
 	err error
@@ -31,7 +31,7 @@ func (w *written) Write(b []byte) (int, error) {
 	return n, err
 }
 
-// isTerminal tells whether a person is at the other end of a stream.
+// isTerminal reports whether stream is a terminal.
 func isTerminal(stream any) bool {
 	if o, ok := stream.(*written); ok {
 		stream = o.Writer
@@ -55,8 +55,7 @@ func newTable(w io.Writer, header ...any) table.Writer {
 	return t
 }
 
-// printableKey shows a key on a terminal: as it is where it is plain text, quoted
-// where it could do harm or be misread.
+// printableKey returns key as is if it is printable UTF-8, and quoted otherwise.
 func printableKey(key []byte) string {
 	s := string(key)
 	if utf8.ValidString(s) && !strings.ContainsFunc(s, func(r rune) bool { return !unicode.IsPrint(r) }) {
@@ -65,8 +64,7 @@ func printableKey(key []byte) string {
 	return strconv.Quote(s)
 }
 
-// keyJSON is the key as a JSON string can hold it; keyBase64 is exact where that is
-// not.
+// keyJSON replaces invalid UTF-8 in key. For such keys, keyBase64 provides the exact bytes.
 func keyJSON(key string) string { return strings.ToValidUTF8(key, "\uFFFD") }
 
 func keyBase64(key []byte) string {

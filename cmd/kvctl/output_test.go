@@ -11,7 +11,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// Output that does not get out fails the command, also that of tables and of the help.
+// A command fails if its output cannot be written, including tables and help.
 func TestOutputIsWritten(t *testing.T) {
 	full, err := os.OpenFile("/dev/full", os.O_WRONLY, 0)
 	require.NoError(t, err)
@@ -28,7 +28,6 @@ func TestOutputIsWritten(t *testing.T) {
 	}
 }
 
-// A file that another process has renamed meanwhile is not this one's to cut.
 func TestIsStill(t *testing.T) {
 	name := filepath.Join(t.TempDir(), "b.partial")
 	f, err := os.Create(name)

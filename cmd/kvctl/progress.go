@@ -10,10 +10,10 @@ import (
 	"github.com/schollz/progressbar/v3"
 )
 
-// sayEvery is the pause between two lines about the progress.
+// progressInterval is the minimum time between progress messages.
 const sayEvery = 5 * time.Second
 
-// progress of bytes: a bar where a person watches, and a line now and then where not.
+// progress reports bytes processed, as a bar on a terminal and as periodic lines otherwise.
 type progress struct {
 	out   io.Writer
 	title string
@@ -21,7 +21,7 @@ type progress struct {
 
 	mu    sync.Mutex
 	bar   *progressbar.ProgressBar
-	total uint64 // 0: not known
+	total uint64 // 0 if unknown
 	done  uint64
 	said  time.Time
 }
@@ -30,7 +30,7 @@ func newProgress(out io.Writer, title string) *progress {
 	return &progress{out: out, title: title, said: time.Now(), tty: isTerminal(out)}
 }
 
-// setTotal begins anew with so many bytes to come; 0: nobody knows.
+// setTotal resets the progress and sets the expected size, which is 0 if unknown.
 func (p *progress) setTotal(bytes uint64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -51,11 +51,11 @@ func (p *progress) add(bytes uint64) {
 	defer p.mu.Unlock()
 	p.done += bytes
 	if p.bar != nil {
-		if p.total > 0 && p.done > p.total { // there is more than was thought
+		if p.total > 0 && p.done > p.total { // the estimate was too low
 			p.total = p.done
 			p.bar.ChangeMax64(int64(p.done) + 1)
 		}
-		_ = p.bar.Set64(int64(p.done)) // a bar that can not be drawn is no reason to stop
+		_ = p.bar.Set64(int64(p.done)) // rendering errors are not fatal
 		return
 	}
 	p.sayLocked("%s", p.shareLocked())
@@ -68,7 +68,7 @@ func (p *progress) shareLocked() string {
 	return fmt.Sprintf("%s of about %s", humanize.IBytes(p.done), humanize.IBytes(max(p.total, p.done)))
 }
 
-// note says where the work is, unless something was said a moment ago.
+// note prints a status message, at most once per progressInterval.
 func (p *progress) note(format string, args ...any) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -12,8 +12,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// inputLimit bounds, in bytes, what is read before the server is asked for its own
-// limit: no value can be larger.
+// inputLimit caps the bytes read for a value. It is above any limit that a server can have.
 const inputLimit = 64 << 20
 
 func newPut(s *settings) *cobra.Command {
@@ -26,8 +25,8 @@ func newPut(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "put KEY [VALUE | - | --file F]",
 		Short: "Store a value",
-		Long: `Stores a value given as an argument, read from standard input (-) or from a file, and prints
-its version. A put that was retried is applied once.`,
+		Long: `Store a value from an argument, standard input (-) or a file, and print its version. A put is
+applied at most once, even if kvctl retries it.`,
 		Example: `  kvctl put greeting hello
   gzip -c data | kvctl put data.gz -
   kvctl put model.bin --file ./model.bin
@@ -37,20 +36,20 @@ its version. A put that was retried is applied once.`,
 		Args: func(_ *cobra.Command, args []string) error {
 			switch {
 			case len(args) == 0:
-				return usagef("no key given: want KEY and a VALUE, - or --file F")
+				return usagef("missing KEY")
 			case len(args) == 1 && file == "":
-				return usagef("no value given: want a VALUE, - for standard input, or --file F")
+				return usagef("missing value: specify VALUE, - for standard input, or --file")
 			case len(args) == 2 && file != "":
-				return usagef("both a value and --file %s given: want one", file)
+				return usagef("VALUE and --file %s are mutually exclusive", file)
 			case len(args) > 2:
-				return usagef("%d arguments: want KEY and one VALUE (quote a value with spaces)", len(args))
+				return usagef("got %d arguments, expected KEY and VALUE (quote a value that contains spaces)", len(args))
 			}
 			return nil
 		},
 		RunE: func(cmd *cobra.Command, args []string) error {
 			var opts []client.WriteOption
 			if ifAbsent && cmd.Flags().Changed("if-version") {
-				return usagef("--if-absent and --if-version exclude each other")
+				return usagef("--if-absent and --if-version are mutually exclusive")
 			}
 			if ifAbsent {
 				opts = append(opts, client.IfAbsent())
@@ -59,7 +58,7 @@ its version. A put that was retried is applied once.`,
 				opts = append(opts, client.IfVersion(ifVersion))
 			}
 			if ttl < 0 {
-				return usagef("--ttl %v: want more than 0", ttl)
+				return usagef("--ttl %v: must not be negative", ttl)
 			}
 			if ttl > 0 {
 				opts = append(opts, client.TTL(ttl))
@@ -78,9 +77,9 @@ its version. A put that was retried is applied once.`,
 		},
 	}
 	cmd.Flags().StringVar(&file, "file", "", "read the value from this file")
-	cmd.Flags().BoolVar(&ifAbsent, "if-absent", false, "only if the key is absent")
-	cmd.Flags().Uint64Var(&ifVersion, "if-version", 0, "only if the key has this version (0: is absent)")
-	cmd.Flags().DurationVar(&ttl, "ttl", 0, "let the value expire after this time (default: the namespace's)")
+	cmd.Flags().BoolVar(&ifAbsent, "if-absent", false, "write only if the key does not exist")
+	cmd.Flags().Uint64Var(&ifVersion, "if-version", 0, "write only if the key has this version (0 means absent)")
+	cmd.Flags().DurationVar(&ttl, "ttl", 0, "time to live (default: the namespace's default TTL)")
 	return cmd
 }
 
@@ -105,7 +104,7 @@ func readLimited(r io.Reader, name string) ([]byte, error) {
 		return nil, usagef("read %s: %w", name, err)
 	}
 	if len(b) > inputLimit {
-		return nil, usagef("%s has more than %d bytes, which no value can have", name, inputLimit)
+		return nil, usagef("%s is too large for a value: more than %d bytes", name, inputLimit)
 	}
 	return b, nil
 }
@@ -123,7 +122,7 @@ func newDel(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "del KEY",
 		Short: "Delete a key",
-		Long:  `Deletes a key and prints the version of the deletion. A key that is absent is an error (exit code 3).`,
+		Long:  `Delete a key and print the version of the deletion. The exit code is 3 if it does not exist.`,
 		Example: `  kvctl del greeting
   kvctl del counter --if-version 41`,
 		Args: exactArgs("KEY"),
@@ -131,7 +130,7 @@ func newDel(s *settings) *cobra.Command {
 			var opts []client.WriteOption
 			if cmd.Flags().Changed("if-version") {
 				if ifVersion == 0 {
-					return usagef("--if-version 0: a key that is absent can not be deleted")
+					return usagef("--if-version 0: cannot delete an absent key")
 				}
 				opts = append(opts, client.IfVersion(ifVersion))
 			}
@@ -144,6 +143,6 @@ func newDel(s *settings) *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().Uint64Var(&ifVersion, "if-version", 0, "only if the key has this version")
+	cmd.Flags().Uint64Var(&ifVersion, "if-version", 0, "delete only if the key has this version")
 	return cmd
 }

@@ -6,12 +6,12 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// silentMs: who was not heard for as long is not counted on, though its connection is
-// still there. A busy node is heard sooner; and if not, a drain waits a little longer.
+// unresponsiveMs is the time without messages after which a connected node no longer counts toward
+// a quorum. A false positive only delays a drain.
 const silentMs = 5000
 
-// quorumWithout tells what group 0 would lack if a node were stopped, and all that are
-// drained as well; "": nothing. Who is silent is not counted on.
+// quorumWithout explains why the meta group would lose quorum if node and all draining nodes
+// stopped. It returns "" if the quorum would hold.
 func quorumWithout(list []*kvdv1.MemberStatus, node uint64) string {
 	voters, left := 0, 0
 	for _, m := range list {
@@ -22,7 +22,7 @@ func quorumWithout(list []*kvdv1.MemberStatus, node uint64) string {
 		stops := m.GetNode().GetNodeId() == node
 		switch m.GetNode().GetState() {
 		case kvdv1.NodeState_NODE_STATE_DRAINING, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING, kvdv1.NodeState_NODE_STATE_REMOVED:
-			stops = true // it was said, or will be, that it is safe to stop
+			stops = true // the operator may stop this node at any time
 		}
 		if m.GetLive() && m.GetLastSeenAgoMs() < silentMs && !stops {
 			left++
@@ -32,6 +32,6 @@ func quorumWithout(list []*kvdv1.MemberStatus, node uint64) string {
 	if voters == 0 || left >= need {
 		return ""
 	}
-	return fmt.Sprintf("group 0 (the cluster's own), which decides about nodes, would stand still: %d of its %d voters would be left that are neither stopped, drained nor silent, and it needs %d; start a node that is silent, let another join, or undo a drain",
+	return fmt.Sprintf("the meta group would lose quorum: %d of its %d voters would remain available, but it needs %d; start an unreachable node, add a node or undo a drain",
 		left, voters, need)
 }

@@ -14,7 +14,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// fakeMembers is a cluster that only says who its members are.
+// fakeMembers is a server that reports a configurable member list.
 type fakeMembers struct {
 	kvdv1.UnimplementedClusterServer
 	list func() []*kvdv1.MemberStatus
@@ -36,7 +36,7 @@ func (f *fakeMembers) serve(t *testing.T) *client.Admin {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		_ = s.Serve(l) // ends with Stop
+		_ = s.Serve(l) // returns when the server is stopped
 	}()
 	t.Cleanup(func() { s.Stop(); <-done })
 	a, err := client.DialAdmin(client.Config{Endpoints: []string{l.Addr().String()}})
@@ -50,7 +50,7 @@ const (
 	isDraining = kvdv1.NodeState_NODE_STATE_DRAINING
 )
 
-// voting is a member without replicas that votes in group 0.
+// voting returns a live meta group voter that has no shard replicas.
 func voting(id uint64, state kvdv1.NodeState) *kvdv1.MemberStatus {
 	return &kvdv1.MemberStatus{Node: &kvdv1.NodeRecord{NodeId: id, State: state}, Voter: true, Live: true}
 }
@@ -62,18 +62,18 @@ func TestQuorumWithout(t *testing.T) {
 	for what, x := range map[string]struct {
 		list []*kvdv1.MemberStatus
 		node uint64
-		says string // "": it is safe
+		says string // empty if the node is safe to stop
 	}{
-		"one of three":                 {[]*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), voting(3, isActive)}, 2, ""},
-		"a second of three":            {[]*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), voting(3, isDraining)}, 3, "1 of its 3 voters would be left"},
-		"both learn now":               {[]*kvdv1.MemberStatus{voting(1, isActive), learns(voting(2, isDraining)), learns(voting(3, isDraining))}, 3, ""},
-		"another is silent":            {[]*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), silent(voting(3, isActive))}, 2, "it needs 2"},
-		"for a restart":                {[]*kvdv1.MemberStatus{voting(1, isActive), restarts(voting(2, isDraining)), voting(3, isActive)}, 2, ""},
-		"two at once for a restart":    {[]*kvdv1.MemberStatus{voting(1, isActive), restarts(voting(2, isDraining)), restarts(voting(3, isDraining))}, 3, "1 of its 3 voters"},
-		"for a restart, one of two":    {[]*kvdv1.MemberStatus{voting(1, isActive), restarts(voting(2, isDraining))}, 2, "1 of its 2 voters"},
-		"nobody said who votes":        {[]*kvdv1.MemberStatus{learns(voting(1, isActive))}, 1, ""},
-		"the only one":                 {[]*kvdv1.MemberStatus{voting(1, isDraining), learns(voting(2, isActive))}, 1, "0 of its 1 voters"},
-		"another is to leave for ever": {[]*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), voting(3, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING)}, 2, "1 of its 3"},
+		"one of three":                  {[]*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), voting(3, isActive)}, 2, ""},
+		"two of three":                  {[]*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), voting(3, isDraining)}, 3, "1 of its 3 voters"},
+		"both demoted to learners":      {[]*kvdv1.MemberStatus{voting(1, isActive), learns(voting(2, isDraining)), learns(voting(3, isDraining))}, 3, ""},
+		"another voter unreachable":     {[]*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), silent(voting(3, isActive))}, 2, "it needs 2"},
+		"leaders only":                  {[]*kvdv1.MemberStatus{voting(1, isActive), restarts(voting(2, isDraining)), voting(3, isActive)}, 2, ""},
+		"leaders only, two of three":    {[]*kvdv1.MemberStatus{voting(1, isActive), restarts(voting(2, isDraining)), restarts(voting(3, isDraining))}, 3, "1 of its 3 voters"},
+		"leaders only, one of two":      {[]*kvdv1.MemberStatus{voting(1, isActive), restarts(voting(2, isDraining))}, 2, "1 of its 2 voters"},
+		"no known voters":               {[]*kvdv1.MemberStatus{learns(voting(1, isActive))}, 1, ""},
+		"only voter":                    {[]*kvdv1.MemberStatus{voting(1, isDraining), learns(voting(2, isActive))}, 1, "0 of its 1 voters"},
+		"another voter decommissioning": {[]*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), voting(3, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING)}, 2, "1 of its 3"},
 	} {
 		says := quorumWithout(x.list, x.node)
 		if x.says == "" {
@@ -84,7 +84,7 @@ func TestQuorumWithout(t *testing.T) {
 	}
 }
 
-// A drain ends when group 0 does without the node as well, and else says what it waits for.
+// A drain waits until the meta group has a quorum without the node.
 func TestDrainWaitsForGroup0(t *testing.T) {
 	asked := 0
 	f := &fakeMembers{list: func() []*kvdv1.MemberStatus {
@@ -103,12 +103,12 @@ func TestDrainWaitsForGroup0(t *testing.T) {
 	l.wait = 500 * time.Millisecond
 	err := l.awaitEmpty(context.Background(), &cobra.Command{}, a)
 	require.ErrorIs(t, err, client.ErrUnavailable)
-	require.ErrorContains(t, err, "group 0 (the cluster's own)")
+	require.ErrorContains(t, err, "meta group")
 	require.Equal(t, exitUnavailable, exitCode(err))
 
-	// A node that is back soon keeps its vote: nothing is to be waited for.
+	// A leaders-only drain keeps the node's vote, so it fails instead of waiting.
 	l.leaders, l.wait = true, time.Minute
 	err = l.awaitEmpty(context.Background(), &cobra.Command{}, a)
 	require.ErrorIs(t, err, client.ErrUnavailable)
-	require.ErrorContains(t, err, "it is not safe to stop: group 0")
+	require.ErrorIs(t, err, errNotSafe)
 }

@@ -15,15 +15,9 @@ func newRebalance(s *settings) *cobra.Command {
 	var dry bool
 	cmd := &cobra.Command{
 		Use:   "rebalance",
-		Short: "Show what is moved next, and have it moved",
-		Long: `Shows the next moves of replicas and leaders, with the reason of each. A cluster that nodes joined moves
-them by itself, a few at a time; one whose nodes were all named when it was made only after this was
-said once. With --dry-run nothing is changed. Wants an operator's token.
-
-On a cluster that was made with --peers the first such order that has something to move writes which
-nodes there are into the log, where until then each went by its settings. That is for good: it is
-refused while a node runs a version that does not understand it, and afterwards no such older version
-can be started on any node's directory again. So before it, be sure not to go back to one.`,
+		Short: "Show and start replica and leader moves",
+		Long: `Show the next replica and leader moves, with the reason for each, and start them. Requires an
+operator token.`,
 		Example: `  kvctl rebalance --dry-run`,
 		Args:    exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -42,11 +36,11 @@ can be started on any node's directory again. So before it, be sure not to go ba
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&dry, "dry-run", false, "only show it")
+	cmd.Flags().BoolVar(&dry, "dry-run", false, "show the moves without starting them")
 	return cmd
 }
 
-// notMoved tells of each node that is to give something away what it still has.
+// unfinishedDrains describes what each draining or decommissioning node still holds.
 func notMoved(ctx context.Context, a *client.Admin) (left []string, err error) {
 	list, err := a.Members(ctx)
 	for _, m := range list {
@@ -61,13 +55,13 @@ func notMoved(ctx context.Context, a *client.Admin) (left []string, err error) {
 	return left, err
 }
 
-// printPlan: left is what is still to be moved where no move is planned or under way.
+// printPlan prints the planned moves. left lists unfinished drains to show if nothing is moving.
 func (s *settings) printPlan(cmd *cobra.Command, r *kvdv1.RebalanceResponse, left []string) error {
 	type move struct {
 		Shard  uint32 `json:"shard"`
-		What   string `json:"what"` // replica or leader
-		From   uint64 `json:"from"` // 0: none
-		To     uint64 `json:"to"`   // 0: none
+		What   string `json:"kind"` // replica or leader
+		From   uint64 `json:"from"` // 0 if a replica is only added
+		To     uint64 `json:"to"`   // 0 if a replica is only removed
 		Reason string `json:"reason"`
 	}
 	moves := []move{}
@@ -83,7 +77,7 @@ func (s *settings) printPlan(cmd *cobra.Command, r *kvdv1.RebalanceResponse, lef
 		return printJSON(cmd.OutOrStdout(), map[string]any{"moves": moves, "problems": problems, "moving": r.GetMoving()})
 	}
 	if len(moves) > 0 {
-		t := newTable(cmd.OutOrStdout(), "shard", "what", "from", "to", "reason")
+		t := newTable(cmd.OutOrStdout(), "shard", "kind", "from", "to", "reason")
 		for _, m := range moves {
 			t.AppendRow([]any{m.Shard, m.What, nodeOrNone(m.From), nodeOrNone(m.To), m.Reason})
 		}
@@ -95,16 +89,16 @@ func (s *settings) printPlan(cmd *cobra.Command, r *kvdv1.RebalanceResponse, lef
 	out := cmd.OutOrStdout()
 	switch n := r.GetMoving(); {
 	case n == 1:
-		fmt.Fprintln(out, "1 shard is on its way")
+		fmt.Fprintln(out, "1 shard is moving")
 	case n > 1:
-		fmt.Fprintf(out, "%d shards are on their way\n", n)
+		fmt.Fprintf(out, "%d shards are moving\n", n)
 	case len(moves) > 0:
 	case len(left) > 0:
-		fmt.Fprintf(out, "nothing can be moved now: %s; kvctl cluster health says what stands in the way\n", strings.Join(left, "; "))
+		fmt.Fprintf(out, "no move is possible: %s; run kvctl cluster health for details\n", strings.Join(left, "; "))
 	case len(r.GetProblems()) > 0:
-		fmt.Fprintln(out, "no move would mend that")
+		fmt.Fprintln(out, "rebalancing cannot fix these problems")
 	default:
-		fmt.Fprintln(out, "everything is where it belongs")
+		fmt.Fprintln(out, "the cluster is balanced")
 	}
 	return nil
 }

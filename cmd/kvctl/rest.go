@@ -12,16 +12,16 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// rest is what a node still has that it is to give away.
+// remaining describes what a draining node still holds.
 type rest struct {
-	replicas, leads int  // of shards
-	vote            bool // which group 0 needs
-	group0          bool // it leads it
-	place           bool // among the members
-	needed          int  // shards that have no quorum without it, for now
+	replicas, leads int  // shard replicas held and shards led
+	vote            bool // the meta group needs the node for a quorum
+	group0          bool // the node leads the meta group
+	place           bool // the node has not been removed yet
+	needed          int  // shards that temporarily need the node for a quorum
 }
 
-// restOf leaves replicas out where only the leaders are to go.
+// remainingOf returns what m still holds, ignoring replicas if leadersOnly is set.
 func restOf(m *kvdv1.MemberStatus, leadersOnly bool) rest {
 	r := rest{replicas: int(m.GetReplicas()), leads: int(m.GetLeaders())}
 	if leadersOnly {
@@ -40,35 +40,34 @@ func (r rest) count() int {
 	return n
 }
 
-// goal is what the progress is measured by, for people to whom a vote or a place is no
-// part of a number: the replicas, or where only the leaders are to go, these.
+// goal returns the count and unit by which progress is measured.
 func (r rest) goal(leadersOnly bool) (n int, thing string) {
 	if leadersOnly {
-		return r.leads, "lead"
+		return r.leads, "leader"
 	}
 	return r.replicas, "replica"
 }
 
-// String says it in words, to stand behind "still has".
+// String returns a phrase that completes "node N still has".
 func (r rest) String() string {
 	var parts []string
 	if r.replicas > 0 {
 		parts = append(parts, counted(r.replicas, "replica"))
 	}
 	if r.leads > 0 {
-		parts = append(parts, "the lead of "+counted(r.leads, "shard"))
+		parts = append(parts, "leadership of "+counted(r.leads, "shard"))
 	}
 	if r.vote {
-		parts = append(parts, "a vote in group 0 (the cluster's own)")
+		parts = append(parts, "a vote in the meta group")
 	}
 	if r.group0 {
-		parts = append(parts, "the lead of group 0 (the cluster's own)")
+		parts = append(parts, "leadership of the meta group")
 	}
 	if r.place {
-		parts = append(parts, "its place in the cluster")
+		parts = append(parts, "cluster membership")
 	}
 	if r.needed > 0 {
-		parts = append(parts, "a vote that "+countedAre(r.needed, "shard", "needs", "need"))
+		parts = append(parts, "a vote needed by "+counted(r.needed, "shard"))
 	}
 	if last := len(parts) - 1; last > 0 {
 		return strings.Join(parts[:last], ", ") + " and " + parts[last]
@@ -81,29 +80,19 @@ func counted[N int | uint32 | uint64](n N, thing string) string {
 		return "1 " + thing
 	}
 	if stem, y := strings.CutSuffix(thing, "ry"); y {
-		thing = stem + "rie" // queries
+		thing = stem + "rie"
 	}
 	return humanize.Comma(int64(n)) + " " + thing + "s"
 }
 
-// countedAre is counted with the verb behind it.
-func countedAre[N int | uint32 | uint64](n N, thing, one, more string) string {
-	if n == 1 {
-		more = one
-	}
-	return counted(n, thing) + " " + more
-}
-
-// leadsGroup0 tells whether the node leads group 0 still. The cluster hands that over by
-// itself when a node is drained: a node that does not know how, being of a version before
-// drains, keeps a drain from being taken on.
+// leadsMeta reports whether the node still leads the meta group.
 func (l *leaving) leadsGroup0(ctx context.Context, a *client.Admin) (bool, error) {
 	now, err := shardNow(ctx, a, 0)
 	if errors.Is(err, client.ErrIncompatible) {
-		return false, nil // nodes of a version that does not say so
+		return false, nil // the nodes do not implement the Shards RPC
 	}
 	if err != nil {
-		return false, fmt.Errorf("whether node %d leads group 0 (the cluster's own) is not known: %w", l.node, err)
+		return false, fmt.Errorf("failed to check whether node %d leads the meta group: %w", l.node, err)
 	}
 	return now.Leader == l.node, nil
 }

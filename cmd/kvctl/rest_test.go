@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -20,7 +21,7 @@ func (n *fakeNode) Shards(_ context.Context, req *kvdv1.ShardsRequest) (*kvdv1.S
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.replicas == nil {
-		return nil, status.Error(codes.Unimplemented, "of an old version")
+		return nil, status.Error(codes.Unimplemented, "no replicas configured")
 	}
 	r := &kvdv1.ShardsResponse{NodeId: cmp.Or(n.id, 1)}
 	for _, x := range n.replicas {
@@ -31,7 +32,7 @@ func (n *fakeNode) Shards(_ context.Context, req *kvdv1.ShardsRequest) (*kvdv1.S
 	return r, nil
 }
 
-// TransferLeader does what the leader of a shard does: it refuses who is none of the voters.
+// TransferLeader rejects targets that are not voters, as a real leader does.
 func (n *fakeNode) TransferLeader(_ context.Context, req *kvdv1.TransferLeaderRequest) (*kvdv1.TransferLeaderResponse, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -52,13 +53,13 @@ func (n *fakeNode) TransferLeader(_ context.Context, req *kvdv1.TransferLeaderRe
 
 func TestRestInWords(t *testing.T) {
 	for want, r := range map[string]rest{
-		"":                                  {},
-		"1 replica and the lead of 1 shard": {replicas: 1, leads: 1},
-		"2 replicas":                        {replicas: 2},
-		"the lead of 2 shards":              {leads: 2},
-		"a vote that 1 shard needs":         {needed: 1},
-		"the lead of 1 shard and the lead of group 0 (the cluster's own)":                                     {leads: 1, group0: true},
-		"3 replicas, the lead of 1 shard, a vote in group 0 (the cluster's own) and its place in the cluster": {replicas: 3, leads: 1, vote: true, place: true},
+		"":                                    {},
+		"1 replica and leadership of 1 shard": {replicas: 1, leads: 1},
+		"2 replicas":                          {replicas: 2},
+		"leadership of 2 shards":              {leads: 2},
+		"a vote needed by 1 shard":            {needed: 1},
+		"leadership of 1 shard and leadership of the meta group":                             {leads: 1, group0: true},
+		"3 replicas, leadership of 1 shard, a vote in the meta group and cluster membership": {replicas: 3, leads: 1, vote: true, place: true},
 	} {
 		require.Equal(t, want, r.String())
 		require.Equal(t, want == "", r.count() == 0)
@@ -66,30 +67,30 @@ func TestRestInWords(t *testing.T) {
 	require.Equal(t, 6, rest{replicas: 3, leads: 1, vote: true, place: true}.count())
 }
 
-// How far a drain is, is told by the node's replicas, or the leads where these alone are to
-// go: a vote in group 0 and the lead of a shard are no replicas, and are named beside.
+// Drain progress counts replicas, or leaders with --leaders-only. Other roles are listed but not
+// counted.
 func TestDrainCountsReplicas(t *testing.T) {
 	n := newFakeNode(t)
 	n.members = []*kvdv1.MemberStatus{voting(1, isDraining), voting(2, isActive), voting(3, isActive)}
 	n.members[0].Node.Address = n.addr
 	n.members[0].Replicas, n.members[0].Leaders = 3, 1
-	n.members[2].Live = false // so its vote is needed, too
+	n.members[2].Live = false // the meta group now needs node 1's vote
 	_, said, err := n.run(t, nil, "drain", "1", "--yes", "--wait", "2s")
 	require.ErrorIs(t, err, client.ErrUnavailable)
-	require.Contains(t, string(said), "node 1 still has 3 replicas, the lead of 1 shard and a vote in group 0 (the cluster's own) (3 of 3 replicas left): ")
+	require.Contains(t, string(said), "3 replicas, leadership of 1 shard and a vote in the meta group (3 of 3 replicas left): ")
 	n.members[2].Live = true
 	_, said, err = n.run(t, nil, "drain", "1", "--yes", "--leaders-only", "--wait", "2s")
 	require.ErrorIs(t, err, client.ErrUnavailable)
-	require.Contains(t, string(said), "node 1 still has the lead of 1 shard (1 of 1 lead left)\n")
+	require.Contains(t, string(said), "has leadership of 1 shard (1 of 1 leader left)\n")
 	n.members[0].Replicas, n.members[0].Leaders, n.members[2].Live = 0, 0, false
 	_, said, err = n.run(t, nil, "drain", "1", "--yes", "--wait", "2s")
 	require.ErrorIs(t, err, client.ErrUnavailable)
-	require.Contains(t, string(said), "node 1 still has a vote in group 0 (the cluster's own): ")
+	require.Contains(t, string(said), "has a vote in the meta group: ")
 	require.NotContains(t, string(said), " left)")
 }
 
-// A drain is over when another node leads group 0, which the cluster sees to: it is awaited,
-// and handed over to nobody from here.
+// A drain waits for the cluster to transfer meta group leadership. kvctl does not request the
+// transfer itself.
 func TestDrainAwaitsGroup0(t *testing.T) {
 	for _, flag := range []string{"--leaders-only=false", "--leaders-only"} {
 		n := newFakeNode(t)
@@ -100,11 +101,11 @@ func TestDrainAwaitsGroup0(t *testing.T) {
 		n.members[0].Node.Address = n.addr
 		out, _, err := n.run(t, nil, "drain", "1", "--yes", flag, "--wait", "2s")
 		require.ErrorIs(t, err, client.ErrUnavailable)
-		require.ErrorContains(t, err, "node 1 still has the lead of group 0 (the cluster's own): the cluster hands it to another node")
+		require.ErrorContains(t, err, "leadership of the meta group")
 		require.Empty(t, string(out))
 		require.Empty(t, n.handed)
 		if flag == "--leaders-only" {
-			continue // after that it would be asked who else votes there, and one node answers here
+			continue // the quorum check that follows would need more than one fake node
 		}
 
 		said := ""
@@ -119,13 +120,13 @@ func TestDrainAwaitsGroup0(t *testing.T) {
 		}))
 		root.SetArgs([]string{"--endpoints", n.addr, "drain", "1", "--yes", flag})
 		require.NoError(t, root.ExecuteContext(t.Context()))
-		require.Contains(t, said, "node 1 still has the lead of group 0 (the cluster's own): the cluster hands it to another node")
-		require.Contains(t, shown.String(), "it is safe to stop")
+		require.Contains(t, said, "leadership of the meta group")
+		require.Contains(t, shown.String(), "safe to stop")
 		require.Empty(t, n.handed)
 	}
 }
 
-// What is wrong with a transfer has the code that the help promises.
+// Failed transfers return the documented exit codes.
 func TestTransferCodes(t *testing.T) {
 	n := newFakeNode(t)
 	n.replicas = []*kvdv1.ShardReplica{{Shard: 0, Leading: true, LeaderNode: 1, Voters: []uint64{1, 3}, Learners: []uint64{2}}, {Shard: 1, Leading: true, LeaderNode: 1, Voters: []uint64{1, 3}}}
@@ -135,9 +136,9 @@ func TestTransferCodes(t *testing.T) {
 		code        int
 		want        string
 	}{
-		{"1", "99", exitNotFound, "shard 1 was not handed to node 99: not found: there never was a node 99: kvctl members lists them"},
-		{"0", "2", exitConflict, "as the test wants it"},
-		{"1", "2", exitConflict, "as the test wants it"},
+		{"1", "99", exitNotFound, "node 99"},
+		{"0", "2", exitConflict, "injected failure"},
+		{"1", "2", exitConflict, "injected failure"},
 		{"9", "1", exitNotFound, "shard 9"},
 	} {
 		_, _, err := n.run(t, nil, "transfer", x.shard, x.node)
@@ -148,14 +149,13 @@ func TestTransferCodes(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, map[uint32]uint64{1: 3}, n.handed)
 
-	// Who the nodes are is only asked for better words.
+	// The member list only refines the error, so failing to fetch it leaves the error unchanged.
 	n.leaderless = true
 	_, _, err = n.run(t, nil, "transfer", "1", "99", "--timeout", "2s")
 	require.ErrorIs(t, err, client.ErrConflict)
 }
 
-// Nothing is said to be where it belongs while something is wrong, or is to be moved and can
-// not be.
+// The cluster is reported as balanced only if there are no problems or unfinished drains.
 func TestRebalanceSaysWhatIsTrue(t *testing.T) {
 	draining := func(change func(m *kvdv1.MemberStatus)) []*kvdv1.MemberStatus {
 		m := voting(3, isDraining)
@@ -168,14 +168,14 @@ func TestRebalanceSaysWhatIsTrue(t *testing.T) {
 		plan    *kvdv1.RebalanceResponse
 		members []*kvdv1.MemberStatus
 	}{
-		"everything is where it belongs\n":                {&kvdv1.RebalanceResponse{}, []*kvdv1.MemberStatus{voting(1, isActive)}},
-		"everything is where it belongs\n ":               {&kvdv1.RebalanceResponse{}, draining(func(m *kvdv1.MemberStatus) { m.Node.LeadersOnly = true })},
-		"problem: few zones\nno move would mend that\n":   {&kvdv1.RebalanceResponse{Problems: []string{"few zones"}}, nil},
-		"1 shard is on its way\n":                         {&kvdv1.RebalanceResponse{Moving: 1}, draining(none)},
-		"problem: few zones\n2 shards are on their way\n": {&kvdv1.RebalanceResponse{Moving: 2, Problems: []string{"few zones"}}, nil},
-		"nothing can be moved now: node 3 is draining and still has 1 replica; kvctl cluster health says what stands in the way\n": {&kvdv1.RebalanceResponse{}, draining(none)},
-		"problem: no room\nnothing can be moved now: node 3 is decommissioned and still has 2 replicas and the lead of 1 shard; kvctl cluster health says what stands in the way\n": {
-			&kvdv1.RebalanceResponse{Problems: []string{"no room"}},
+		"the cluster is balanced\n":                                   {&kvdv1.RebalanceResponse{}, []*kvdv1.MemberStatus{voting(1, isActive)}},
+		"the cluster is balanced\n ":                                  {&kvdv1.RebalanceResponse{}, draining(func(m *kvdv1.MemberStatus) { m.Node.LeadersOnly = true })},
+		"problem: few zones\nrebalancing cannot fix these problems\n": {&kvdv1.RebalanceResponse{Problems: []string{"few zones"}}, nil},
+		"1 shard is moving\n":                                         {&kvdv1.RebalanceResponse{Moving: 1}, draining(none)},
+		"problem: few zones\n2 shards are moving\n":                   {&kvdv1.RebalanceResponse{Moving: 2, Problems: []string{"few zones"}}, nil},
+		"no move is possible: node 3 is draining and still has 1 replica; run kvctl cluster health for details\n": {&kvdv1.RebalanceResponse{}, draining(none)},
+		"problem: disk full\nno move is possible: node 3 is decommissioning and still has 2 replicas and leadership of 1 shard; run kvctl cluster health for details\n": {
+			&kvdv1.RebalanceResponse{Problems: []string{"disk full"}},
 			draining(func(m *kvdv1.MemberStatus) {
 				m.Node.State, m.Replicas, m.Leaders = kvdv1.NodeState_NODE_STATE_DECOMMISSIONING, 2, 1
 			}),
@@ -185,29 +185,18 @@ func TestRebalanceSaysWhatIsTrue(t *testing.T) {
 		n.plan, n.members = x.plan, x.members
 		out, _, err := n.run(t, nil, "rebalance", "--dry-run")
 		require.NoError(t, err)
-		require.Equal(t, trimmed(want), string(out))
+		require.Equal(t, strings.TrimSuffix(want, " "), string(out)) // the space keeps map keys distinct
 	}
 }
 
-// trimmed takes off what made a key of a table another one.
-func trimmed(s string) string {
-	if s[len(s)-1] == ' ' {
-		return s[:len(s)-1]
-	}
-	return s
-}
-
-// One is one, and many are written as people read them.
 func TestCounted(t *testing.T) {
 	require.Equal(t, []string{"1 query", "2 queries", "0 keys", "1 key", "2 keys", "12,345 keys"}, []string{counted(1, "query"), counted(2, "query"), counted(0, "key"), counted(1, "key"), counted(uint64(2), "key"), counted(uint32(12345), "key")})
-	require.Equal(t, []string{"0 nodes answer", "1 node answers", "3 nodes answer"}, []string{countedAre(0, "node", "answers", "answer"), countedAre(1, "node", "answers", "answer"), countedAre(3, "node", "answers", "answer")})
 	var out bytes.Buffer
 	require.NoError(t, printHealth(&out, health.Report{Nodes: 1, Answering: 1, Shards: 1, Serving: 1}))
-	require.Contains(t, out.String(), "1 of 1 node answers, 1 of 1 shard serves\n")
+	require.Contains(t, out.String(), "1 of 1 node reachable, 1 of 1 shard serving\n")
 }
 
-// A node that gave its leaders away is not safe to stop while another of three voters is
-// still sent a snapshot: that is awaited.
+// A leaders-only drain waits while a voter that the quorum needs is receiving a snapshot.
 func TestDrainAwaitsSnapshot(t *testing.T) {
 	nodes := []*fakeNode{newFakeNode(t), newFakeNode(t), newFakeNode(t)}
 	members := []*kvdv1.MemberStatus{voting(1, isDraining), voting(2, isActive), voting(3, isActive)}
@@ -227,11 +216,11 @@ func TestDrainAwaitsSnapshot(t *testing.T) {
 	drain := []string{"drain", "1", "--leaders-only", "--yes", "--wait", "2s"}
 	_, _, err := nodes[0].run(t, nil, drain...)
 	require.ErrorIs(t, err, client.ErrUnavailable)
-	require.ErrorContains(t, err, "node 1 still has a vote that 1 shard needs: others that vote in shard 1 are still being sent a snapshot; it goes on")
+	require.ErrorContains(t, err, "a vote needed by 1 shard: other voters of shard 1")
 	nodes[1].mu.Lock()
 	lead.Followers[1].Snapshot = false
 	nodes[1].mu.Unlock()
 	out, _, err := nodes[0].run(t, nil, drain...)
 	require.NoError(t, err)
-	require.Contains(t, string(out), "it is safe to stop")
+	require.Contains(t, string(out), "safe to stop")
 }

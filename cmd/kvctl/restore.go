@@ -25,7 +25,7 @@ import (
 
 const (
 	restoreParallel = 8
-	// restoreChunk is how many keys go to a shard by one call.
+	// restoreBatchSize is the maximum number of keys per import request.
 	restoreChunk = 4096
 	readSize     = 1 << 20
 )
@@ -34,59 +34,52 @@ func newRestore(s *settings) *cobra.Command {
 	var r restoreRun
 	cmd := &cobra.Command{
 		Use:   "restore FILE",
-		Short: "Put a backup into an empty cluster",
-		Long: `Puts the content of a backup into a cluster that has no keys and no namespaces but default. Such a
-cluster was bootstrapped anew and has an id of its own; its number of shards and of nodes may be other
-ones than those of the backup's. Wants an operator's token. With - the backup comes from standard input.
+		Short: "Restore a backup into an empty cluster",
+		Long: `Restore FILE, or standard input if FILE is -, into a cluster that has no keys and only the default
+namespace. The shard and node counts may differ from the original. Requires an operator token.
 
-A file is verified as a whole first: where it is damaged, cut short, or of a newer format, nothing is
-changed. What comes from standard input is verified block by block, so there a part may be restored
-before damage shows; the error says which.
+A file is verified before anything is written. Standard input is verified as it is read, so
+corruption can leave a partial restore. Keys get new versions, expired keys are skipped, and
+restored tokens are valid immediately.
 
-Keys get their namespaces, values and times of expiry back, and new versions; those past their time are
-left out. Tokens come back too, and are valid at once where nodes want tokens.
-
-A restore that was cut off is finished by the same command with --continue: keys that are there stay as
-they are, whoever wrote them. Memory stays bounded: so many blocks of 1 MiB as --parallel says.
---timeout is how long there may be no progress (default 1m0s).`,
-		Example: `  kvctl restore kvd.kvdbak
-  kvctl restore --continue kvd.kvdbak
-  kvctl restore --dry-run kvd.kvdbak        # verify it and show what is in it; no cluster is asked
+For this command, --timeout limits the time without progress and defaults to 1m.`,
+		Example: `  kvctl restore --dry-run kvd.kvdbak
+  kvctl restore kvd.kvdbak
   ssh backups cat kvd.kvdbak | kvctl restore -`,
 		Args: exactArgs("FILE"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if r.parallel < 1 {
-				return usagef("--parallel %d: want at least 1", r.parallel)
+				return usagef("--parallel %d: must be positive", r.parallel)
 			}
 			return s.restore(cmd, args[0], &r)
 		},
 	}
-	cmd.Flags().BoolVar(&r.goOn, "continue", false, "finish a restore that was cut off: keep what is there")
-	cmd.Flags().BoolVar(&r.dryRun, "dry-run", false, "verify the file and show what is in it, and do nothing else")
-	cmd.Flags().IntVar(&r.parallel, "parallel", restoreParallel, "calls under way at a time")
+	cmd.Flags().BoolVar(&r.goOn, "continue", false, "resume an interrupted restore, keeping existing keys")
+	cmd.Flags().BoolVar(&r.dryRun, "dry-run", false, "verify and summarize the backup without contacting a cluster")
+	cmd.Flags().IntVar(&r.parallel, "parallel", restoreParallel, "number of concurrent import requests")
 	return cmd
 }
 
-// restoreRun is one restore.
+// restoreRun holds the state of a running restore.
 type restoreRun struct {
 	goOn, dryRun bool
 	parallel     int
 
 	in       *bufio.Reader
-	below    *endingReader   // of in
-	file     *os.File        // nil: what comes can be read once only
-	summary  *backup.Summary // nil: not verified yet
+	below    *endingReader   // the reader that in buffers
+	file     *os.File        // nil if the input is not seekable
+	summary  *backup.Summary // nil until the input is verified
 	progress *progress
 	importer *client.Importer
 
-	names  map[uint32]string // namespaces of the file, by the ids that they have in it
+	names  map[uint32]string // namespace names by their ID in the backup
 	tokens []*kvdv1.TokenRecord
-	ids    map[string]uint32 // ids in the cluster
+	ids    map[string]uint32 // namespace IDs in the target cluster by name
 
 	mu   sync.Mutex
 	sum  kvdv1.ImportResponse
 	done []*kvdv1.BackupShard
-	at   *kvdv1.BackupShard // begun and not yet at its end
+	at   *kvdv1.BackupShard // the shard being read, if any
 }
 
 func (s *settings) restore(cmd *cobra.Command, name string, r *restoreRun) error {
@@ -110,7 +103,7 @@ func (s *settings) restore(cmd *cobra.Command, name string, r *restoreRun) error
 	if r.dryRun {
 		return s.printSummary(cmd, r.summary)
 	}
-	if r.file == nil { // what can be read once only is not verified; but no cluster is asked for nothing
+	if r.file == nil { // a stream cannot be verified in advance, so check only its preamble
 		head, err := r.in.Peek(backup.PreambleLen)
 		if err == nil || errors.Is(err, io.EOF) {
 			err = backup.CheckPreamble(head)
@@ -146,7 +139,7 @@ func (r *restoreRun) open(cmd *cobra.Command, name string) error {
 		return nil
 	}
 	if name == "" {
-		return usagef("the name of the FILE is empty: want the name of a file that kvctl backup wrote, or - for standard input")
+		return usagef("FILE is empty: specify a backup file, or - for standard input")
 	}
 	f, err := os.Open(name)
 	if err != nil {
@@ -157,7 +150,7 @@ func (r *restoreRun) open(cmd *cobra.Command, name string) error {
 	case err != nil:
 		return errors.Join(err, f.Close())
 	case info.IsDir():
-		return errors.Join(usagef("%s is a directory: want a file that kvctl backup wrote", name), f.Close())
+		return errors.Join(usagef("%s is a directory, not a backup file", name), f.Close())
 	}
 	r.read(cmd.Context(), f)
 	if info.Mode().IsRegular() {
@@ -171,7 +164,7 @@ func (r *restoreRun) read(ctx context.Context, from io.Reader) {
 	r.in = bufio.NewReaderSize(r.below, readSize)
 }
 
-// verify reads the whole file and goes back to its beginning.
+// verify checks the entire input and rewinds it if it is a file.
 func (r *restoreRun) verify() (err error) {
 	var size uint64
 	if r.file != nil {
@@ -195,19 +188,19 @@ func (r *restoreRun) verify() (err error) {
 	return nil
 }
 
-// prepare refuses clusters that a restore could harm.
+// prepare checks that the cluster can accept the backup and, unless resuming, that it is empty.
 func (r *restoreRun) prepare(ctx, first context.Context, a *client.Admin) (err error) {
 	if r.importer, err = a.NewImporter(first); err != nil {
 		return err
 	}
 	c := r.importer.Cluster()
 	if r.summary != nil && r.summary.MaxValue > c.GetMaxValueBytes() {
-		return fmt.Errorf("%w: the backup has a value of %d bytes, the nodes take at most %d: raise max-value-bytes on every node; nothing was changed", client.ErrInvalid, r.summary.MaxValue, c.GetMaxValueBytes())
+		return fmt.Errorf("%w: the backup contains a value of %d bytes, but the cluster's limit is %d; raise --max-value-bytes on every node; nothing was changed", client.ErrInvalid, r.summary.MaxValue, c.GetMaxValueBytes())
 	}
 	if r.goOn {
 		return nil
 	}
-	const advice = "bootstrap a new one to restore into, or give --continue to finish a restore; nothing was changed"
+	const advice = "restore into a new cluster, or use --continue to resume a restore; nothing was changed"
 	var others []string
 	for _, ns := range c.GetNamespaces() {
 		if ns.GetName() != "default" {
@@ -215,11 +208,11 @@ func (r *restoreRun) prepare(ctx, first context.Context, a *client.Admin) (err e
 		}
 	}
 	if len(others) > 0 {
-		return fmt.Errorf("%w: cluster %s is not empty: it has %s beside default (%s): %s", client.ErrConflict, c.GetClusterId(), counted(len(others), "namespace"), shortList(others), advice)
+		return fmt.Errorf("%w: cluster %s is not empty: it has %s besides default (%s); %s", client.ErrConflict, c.GetClusterId(), counted(len(others), "namespace"), shortList(others), advice)
 	}
 	keys, err := r.importer.Keys(ctx, false)
 	if err == nil && keys > 0 {
-		err = fmt.Errorf("%w: cluster %s is not empty: it has keys: %s", client.ErrConflict, c.GetClusterId(), advice)
+		err = fmt.Errorf("%w: cluster %s is not empty: it has keys; %s", client.ErrConflict, c.GetClusterId(), advice)
 	}
 	return err
 }
@@ -231,7 +224,7 @@ func shortList(names []string) string {
 	return strings.Join(names, ", ")
 }
 
-// run restores everything. Blocks are read one after the other and put side by side.
+// run reads records sequentially and imports them concurrently.
 func (r *restoreRun) run(ctx context.Context) error {
 	x, err := backup.NewReader(r.in)
 	if err != nil {
@@ -244,7 +237,7 @@ func (r *restoreRun) run(ctx context.Context) error {
 	r.progress.setTotal(total)
 	puts, pctx := errgroup.WithContext(ctx)
 	puts.SetLimit(r.parallel)
-	r.below.ctx = pctx // there is nothing to wait for once a put has failed
+	r.below.ctx = pctx // stop waiting for input once an import fails
 	readErr := func() error {
 		for pctx.Err() == nil {
 			rec, err := x.Next()
@@ -264,7 +257,8 @@ func (r *restoreRun) run(ctx context.Context) error {
 	if err == nil || !errors.Is(readErr, context.Canceled) {
 		err = errors.Join(err, readErr)
 	}
-	// Last, for a restore that goes on would bring back those that were revoked meanwhile.
+	// Restore tokens last. Otherwise a resumed restore could recreate tokens that were revoked
+	// after the first attempt.
 	if err == nil && ctx.Err() == nil && len(r.tokens) > 0 {
 		_, err = r.importer.Prepare(ctx, nil, r.tokens)
 	}
@@ -310,7 +304,7 @@ func (r *restoreRun) take(ctx, pctx context.Context, puts *errgroup.Group, rec b
 	return nil
 }
 
-// make makes the namespaces in the order of their ids, so that they get the same ones.
+// createNamespaces creates the namespaces in ID order, so that they keep their IDs.
 func (r *restoreRun) make(ctx context.Context, namespaces []*kvdv1.NamespaceInfo) (err error) {
 	namespaces = slices.Clone(namespaces)
 	slices.SortFunc(namespaces, func(a, b *kvdv1.NamespaceInfo) int { return int(int64(a.GetId()) - int64(b.GetId())) })
@@ -321,18 +315,18 @@ func (r *restoreRun) make(ctx context.Context, namespaces []*kvdv1.NamespaceInfo
 	for _, ns := range namespaces {
 		r.names[ns.GetId()] = ns.GetName()
 		if r.ids[ns.GetName()] == 0 {
-			return fmt.Errorf("namespace %s was not made", ns.GetName())
+			return fmt.Errorf("namespace %s was not created", ns.GetName())
 		}
 	}
 	return nil
 }
 
-// checkTokens refuses, before anything is put, what would be refused in the end.
+// checkTokens detects token conflicts before any key is written.
 func (r *restoreRun) checkTokens() error {
 	for _, have := range r.importer.Cluster().GetTokens() {
 		for _, t := range r.tokens {
 			if a, b := have.GetInfo(), t.GetInfo(); (a.GetId() == b.GetId() || a.GetName() == b.GetName()) && !proto.Equal(have, t) {
-				return fmt.Errorf("%w: there is another token named %s, or with id %s, here than in the backup: revoke it first", client.ErrAlreadyExists, b.GetName(), b.GetId())
+				return fmt.Errorf("%w: the cluster has a different token with name %s or ID %s; revoke it first", client.ErrAlreadyExists, b.GetName(), b.GetId())
 			}
 		}
 	}
@@ -361,26 +355,26 @@ func (r *restoreRun) put(ctx context.Context, shard uint32, items []*kvdv1.Backu
 	return nil
 }
 
-// unfinished says what state is left.
+// partialError adds to err how far the restore got and how to proceed.
 func (r *restoreRun) unfinished(err error) error {
 	if r.names == nil {
 		return fmt.Errorf("%w; nothing was restored", err)
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	where := counted(len(r.done), "shard") + " of the backup " + map[bool]string{true: "was", false: "were"}[len(r.done) == 1] + " read"
+	where := counted(len(r.done), "shard")
 	if r.at != nil {
-		where += fmt.Sprintf(", and a part of shard %d", r.at.GetShard())
+		where += fmt.Sprintf(" and part of shard %d", r.at.GetShard())
 	}
-	advice := "the same command with --continue goes on"
+	advice := "rerun with --continue to resume"
 	if errors.Is(err, backup.ErrDamaged) || errors.Is(err, backup.ErrTruncated) {
-		advice = "throw the cluster away, or complete it with --continue and a whole copy of the backup"
+		advice = "discard the cluster, or rerun with --continue and an intact copy of the backup"
 	}
-	counts := counted(r.sum.GetApplied(), "key") + " put"
+	counts := counted(r.sum.GetApplied(), "key") + " written"
 	if n := r.sum.GetIdentical() + r.sum.GetConflicting(); n > 0 {
-		counts += fmt.Sprintf(" (%d %s there already)", n, map[bool]string{true: "was", false: "were"}[n == 1])
+		counts += fmt.Sprintf(" (%d already present)", n)
 	}
-	return fmt.Errorf("%w; the cluster is left with a part of the backup: %s, and %s: %s", err, where, counts, advice)
+	return fmt.Errorf("%w; the cluster is partially restored: %s read, %s; %s", err, where, counts, advice)
 }
 
 func (s *settings) printRestored(cmd *cobra.Command, r *restoreRun, took time.Duration) error {
@@ -395,17 +389,17 @@ func (s *settings) printRestored(cmd *cobra.Command, r *restoreRun, took time.Du
 			Expired  uint64 `json:"expired"`
 		}{r.importer.Cluster().GetClusterId(), len(r.done), n.GetApplied(), n.GetIdentical(), n.GetConflicting(), n.GetExpired()})
 	}
-	_, err := fmt.Fprintf(cmd.OutOrStdout(), "restored %s into cluster %s after %v\n", counted(n.GetApplied(), "key"), r.importer.Cluster().GetClusterId(), took.Round(time.Millisecond))
+	_, err := fmt.Fprintf(cmd.OutOrStdout(), "restored %s into cluster %s in %v\n", counted(n.GetApplied(), "key"), r.importer.Cluster().GetClusterId(), took.Round(time.Millisecond))
 	for _, more := range []struct {
-		n         uint64
-		one, more string
+		n       uint64
+		outcome string
 	}{
-		{n.GetIdentical(), "was there already", "were there already"},
-		{n.GetConflicting(), "was there already with another value or expiry, and stays so", "were there already with another value or expiry, and stay so"},
-		{n.GetExpired(), "is past its time, and was left out", "are past their time, and were left out"},
+		{n.GetIdentical(), "already present"},
+		{n.GetConflicting(), "already present with a different value or expiration (not overwritten)"},
+		{n.GetExpired(), "expired (skipped)"},
 	} {
 		if more.n > 0 && err == nil {
-			_, err = fmt.Fprintf(cmd.OutOrStdout(), "%s\n", countedAre(more.n, "key", more.one, more.more))
+			_, err = fmt.Fprintf(cmd.OutOrStdout(), "%s %s\n", counted(more.n, "key"), more.outcome)
 		}
 	}
 	return err
@@ -448,14 +442,13 @@ func summaryJSON(b *backup.Summary) backupJSON {
 }
 
 func (s *settings) printSummary(cmd *cobra.Command, b *backup.Summary) error {
-	s.output = strings.TrimSpace(s.output)
 	j := summaryJSON(b)
 	if s.output == "json" {
 		return printJSON(cmd.OutOrStdout(), j)
 	}
 	out := cmd.OutOrStdout()
-	fmt.Fprintf(out, "whole and sound: cluster %s, taken %s by kvd %s, check sum %s\n", j.ClusterID, j.Taken, j.Version, j.Checksum)
-	fmt.Fprintf(out, "%s, %s in %s of file; %s; namespaces %s\n", counted(j.Keys, "key"), humanize.IBytes(j.Bytes), humanize.IBytes(uint64(j.FileBytes)), counted(j.Tokens, "token"), strings.Join(j.Namespaces, " "))
+	fmt.Fprintf(out, "backup verified: cluster %s, taken %s by kvd %s, checksum %s\n", j.ClusterID, j.Taken, j.Version, j.Checksum)
+	fmt.Fprintf(out, "%s, %s (file size %s); %s; namespaces %s\n", counted(j.Keys, "key"), humanize.IBytes(j.Bytes), humanize.IBytes(uint64(j.FileBytes)), counted(j.Tokens, "token"), strings.Join(j.Namespaces, " "))
 	t := newTable(out, "shard", "index", "term", "keys", "bytes")
 	for _, sh := range j.Shards {
 		t.AppendRow([]any{sh.Shard, sh.Index, sh.Term, sh.Keys, sh.Bytes})

@@ -15,7 +15,7 @@ func (n *fakeNode) ListTokens(context.Context, *kvdv1.ListTokensRequest) (*kvdv1
 	return &kvdv1.ListTokensResponse{}, nil
 }
 
-// RevokeToken waits for a leader of group 0 at first, for longer than it is given.
+// RevokeToken times out on the first call, as during an election, then reports an unknown token.
 func (n *fakeNode) RevokeToken(ctx context.Context, _ *kvdv1.RevokeTokenRequest) (*kvdv1.RevokeTokenResponse, error) {
 	n.mu.Lock()
 	n.asked++
@@ -28,8 +28,7 @@ func (n *fakeNode) RevokeToken(ctx context.Context, _ *kvdv1.RevokeTokenRequest)
 	return nil, fakeDetail(codes.NotFound, kvdv1.ErrorDetail_REASON_UNKNOWN_TOKEN)
 }
 
-// Who mistypes the id of a token that leaked is not told that it is revoked, also where the
-// first try came while group 0 had no leader.
+// Revoking a mistyped token ID must not report success, even if the first attempt timed out.
 func TestRevokeUnknownTokenWhileElecting(t *testing.T) {
 	n := newFakeNode(t)
 	out, _, err := n.run(t, nil, "--connect-timeout", "300ms", "token", "revoke", "0123456789abcdef")

@@ -15,11 +15,11 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// shardRow is one shard by its leader's word; without a leader by that of the replica
-// with the highest term.
+// shardRow describes a shard as reported by its leader or, without one, by its most up-to-date
+// replica.
 type shardRow struct {
 	Shard    uint32       `json:"shard"`
-	Leader   uint64       `json:"leader"` // 0: none
+	Leader   uint64       `json:"leader"` // 0 if there is no leader
 	Term     uint64       `json:"term"`
 	ConfigID uint64       `json:"config_id"`
 	Voters   []uint64     `json:"voters"`
@@ -33,23 +33,21 @@ type shardRow struct {
 
 type replicaRow struct {
 	Node uint64 `json:"node"`
-	// Lag is how far what it has applied is behind what its leader has; nil: nobody can say.
+	// Lag is the number of entries by which the replica trails its leader, or nil if unknown.
 	Lag      *uint64 `json:"lag_entries"`
 	Resident uint64  `json:"resident_keys"`
-	State    string  `json:"state"` // leader, follower, learner, snapshot, silent, unreachable
+	State    string  `json:"state"` // leader, follower, learner, snapshot, inactive or unreachable
 }
 
 func newShards(s *settings) *cobra.Command {
 	return &cobra.Command{
 		Use:   "shards [SHARD...]",
 		Short: "Show each shard's leader, replicas, size and lag",
-		Long: `Shows each shard as its leader sees it: term, index of the configuration, voters and learners, keys and
-bytes, and of each replica how many log entries it is behind (0: none, ?: nobody can say). Shard 0 is the cluster's own.
-Sizes are those of keys and values. A shard without a leader has - there, and is shown by the word of
-the replica that is furthest. Wants an operator's token.
+		Long: `Show each shard as seen by its leader or, without one, by its most up-to-date replica. Shard 0 is
+the meta group. Lag is in log entries (? if unknown). Requires an operator token.
 
-A replica's state is leader, follower, learner, snapshot (it is being sent one), silent (its leader has
-not heard of it lately), or unreachable (kvctl can not ask it).`,
+A replica's state is leader, follower, learner, snapshot (receiving one), inactive (not responding
+to its leader) or unreachable (not responding to kvctl).`,
 		Example: `  kvctl shards
   kvctl shards 1 2 -o json`,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -69,7 +67,7 @@ not heard of it lately), or unreachable (kvctl can not ask it).`,
 				rows := shardRows(nodes)
 				for _, n := range only {
 					if !slices.ContainsFunc(rows, func(r shardRow) bool { return r.Shard == n }) {
-						return fmt.Errorf("%w: no node that answers has a replica of shard %d", client.ErrNotFound, n)
+						return fmt.Errorf("%w: no reachable node has a replica of shard %d", client.ErrNotFound, n)
 					}
 				}
 				return s.printShardRows(cmd, nodes, rows)
@@ -81,12 +79,12 @@ not heard of it lately), or unreachable (kvctl can not ask it).`,
 func parseShard(s string) (uint32, error) {
 	n, err := strconv.ParseUint(s, 10, 32)
 	if err != nil {
-		return 0, usagef("shard %q: want the number of a shard, from 1, or 0 for the cluster's own group; kvctl shards lists them", s)
+		return 0, usagef("invalid shard ID %q: expected a positive integer, or 0 for the meta group; see kvctl shards", s)
 	}
 	return uint32(n), nil
 }
 
-// shardRows puts together what the nodes said.
+// shardRows merges the nodes' replica reports into one row per shard.
 func shardRows(nodes []client.NodeShards) []shardRow {
 	type said struct {
 		node uint64
@@ -116,7 +114,7 @@ func shardRows(nodes []client.NodeShards) []shardRow {
 		for _, id := range slices.Compact(members) {
 			r := replicaRow{Node: id, State: "unreachable"}
 			for _, o := range best.GetFollowers() {
-				if o.GetNodeId() == id && (o.GetMatch() > 0 || o.GetLearner()) { // else this leader has not heard yet
+				if o.GetNodeId() == id && (o.GetMatch() > 0 || o.GetLearner()) { // otherwise its progress is unknown
 					r.Lag = new(behind(best.GetApplied(), o.GetMatch()))
 				}
 			}
@@ -144,7 +142,7 @@ func stateOf(r replicaRow, best *kvdv1.ShardReplica) string {
 		case o.GetSnapshot():
 			return "snapshot"
 		case !o.GetActive() && r.State != "unreachable":
-			return "silent"
+			return "inactive"
 		}
 	}
 	switch {
@@ -164,10 +162,10 @@ func (s *settings) printShardRows(cmd *cobra.Command, nodes []client.NodeShards,
 	}
 	for _, n := range nodes {
 		if n.Err != nil {
-			_, _ = fmt.Fprintf(cmd.ErrOrStderr(), "node %d does not answer: %v\n", n.NodeID, n.Err)
+			_, _ = fmt.Fprintf(cmd.ErrOrStderr(), "node %d is unreachable: %v\n", n.NodeID, n.Err)
 		}
 	}
-	t := newTable(cmd.OutOrStdout(), "shard", "leader", "term", "config", "voters", "learners", "keys", "size", "lag of each replica")
+	t := newTable(cmd.OutOrStdout(), "shard", "leader", "term", "config", "voters", "learners", "keys", "size", "replica lag")
 	for _, r := range rows {
 		leader := "-"
 		if r.Leader != 0 {

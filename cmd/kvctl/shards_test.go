@@ -10,8 +10,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// What several nodes say of one shard becomes one row: the leader's word of the highest
-// term counts, and each replica is shown as it is.
+// When reports disagree, the leader with the highest term takes precedence.
 func TestShardRows(t *testing.T) {
 	voters := []uint64{1, 2, 3}
 	of := func(r *kvdv1.ShardReplica) []*kvdv1.ShardReplica {
@@ -32,14 +31,14 @@ func TestShardRows(t *testing.T) {
 	r := rows[0]
 	require.Equal(t, []uint64{2, 4, 6, 9, 99, 90}, []uint64{r.Leader, r.Term, r.ConfigID, r.Keys, r.Bytes, r.Applied})
 	require.Equal(t, []replicaRow{
-		{Node: 1, Lag: new(uint64(40)), State: "silent"}, {Node: 2, Lag: new(uint64(0)), State: "leader"}, {Node: 3, Lag: new(uint64(10)), State: "unreachable"}, {Node: 4, Lag: new(uint64(80)), Resident: 2, State: "snapshot"},
+		{Node: 1, Lag: new(uint64(40)), State: "inactive"}, {Node: 2, Lag: new(uint64(0)), State: "leader"}, {Node: 3, Lag: new(uint64(10)), State: "unreachable"}, {Node: 4, Lag: new(uint64(80)), Resident: 2, State: "snapshot"},
 	}, r.Replicas)
 
-	// A leader that was just elected has not heard of the one that does not answer.
+	// A newly elected leader does not know the progress of an unreachable replica.
 	nodes[1].Replicas[0].Followers[1].Match = 0
 	require.Nil(t, shardRows(nodes)[0].Replicas[2].Lag)
 
-	// Without a leader the replica that is furthest has the word.
+	// Without a leader, the most up-to-date replica takes precedence.
 	nodes[1].Replicas[0].Leading, nodes[1].Replicas[0].LeaderNode, nodes[1].Replicas[0].Followers = false, 0, nil
 	r = shardRows(nodes)[0]
 	require.Zero(t, r.Leader)

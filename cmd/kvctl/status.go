@@ -18,9 +18,9 @@ func newStatus(s *settings) *cobra.Command {
 	var shards bool
 	cmd := &cobra.Command{
 		Use:   "status",
-		Short: "Show the nodes and what they hold",
-		Long: `Asks every node that the endpoints name. A node that does not answer is shown with the reason; exit code 5 if none does,
-and 6, with nothing shown, where the endpoints are of two clusters or of another one than --cluster-id.`,
+		Short: "Show node status",
+		Long: `Show the status of each node. The exit code is 5 if no node responds, and 6 if the endpoints
+belong to different clusters or do not match --cluster-id.`,
 		Example: `  kvctl status
   kvctl status --shards
   kvctl status -o json`,
@@ -42,7 +42,7 @@ and 6, with nothing shown, where the endpoints are of two clusters or of another
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&shards, "shards", false, "show every shard as well")
+	cmd.Flags().BoolVar(&shards, "shards", false, "also show every replica")
 	return cmd
 }
 
@@ -71,17 +71,17 @@ func printStatusJSON(cmd *cobra.Command, nodes []client.NodeStatus) error {
 }
 
 func printNodes(cmd *cobra.Command, nodes []client.NodeStatus) {
-	t := newTable(cmd.OutOrStdout(), "node", "address", "state", "leads", "keys in memory", "memory", "transports", "up", "version")
+	t := newTable(cmd.OutOrStdout(), "node", "address", "state", "leaders", "keys in memory", "memory", "transports", "uptime", "version")
 	cluster := ""
 	for _, n := range nodes {
 		if n.Err != nil {
-			t.AppendRow([]any{nodeOrNone(n.NodeID), n.Address, "no answer: " + n.Err.Error()})
+			t.AppendRow([]any{nodeOrNone(n.NodeID), n.Address, "unreachable: " + n.Err.Error()})
 			continue
 		}
 		st := n.Status
 		cluster = st.GetClusterId()
 		if st.GetStartedUnixMs() == 0 {
-			t.AppendRow([]any{st.GetNodeId(), st.GetAddress(), "answers; the rest is not shown to this token", "", "", "", strings.Join(st.GetTransports(), " "), "", st.GetVersion()})
+			t.AppendRow([]any{st.GetNodeId(), st.GetAddress(), "reachable (details require an operator token)", "", "", "", strings.Join(st.GetTransports(), " "), "", st.GetVersion()})
 			continue
 		}
 		state := "serving"
@@ -89,7 +89,7 @@ func printNodes(cmd *cobra.Command, nodes []client.NodeStatus) {
 		case len(st.GetShards()) == 0:
 			state = "starting"
 		case st.GetReadOnly():
-			state = "writes refused"
+			state = "read-only"
 		}
 		leads := 0
 		for _, sh := range st.GetShards() {
@@ -109,7 +109,7 @@ func printNodes(cmd *cobra.Command, nodes []client.NodeStatus) {
 }
 
 func printShards(cmd *cobra.Command, nodes []client.NodeStatus) {
-	t := newTable(cmd.OutOrStdout(), "shard", "node", "leader", "term", "served", "applied", "commit", "log", "keys", "in memory")
+	t := newTable(cmd.OutOrStdout(), "shard", "node", "leader", "term", "served term", "applied", "commit", "log", "keys", "in memory")
 	for _, n := range nodes {
 		for _, sh := range n.Status.GetShards() {
 			t.AppendRow([]any{

@@ -20,13 +20,12 @@ func newToken(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "token",
 		Short: "Create, list and revoke tokens",
-		Long: `A token says what its holder may do in which namespaces. Nodes started with --auth tokens want
-one with every call. Only the SHA-256 of its secret is kept, so a lost token can not be shown again: make another.
-
-The first operator's token is in a file of each node (--auth-root-token-file), which
-"kvctl token generate" makes.`,
+		Long: `A token grants permissions on namespaces. Nodes started with --auth tokens require one on every
+request. Only a hash is stored, so a lost token cannot be recovered.`,
 		Args: exactArgs(),
-		RunE: func(*cobra.Command, []string) error { return usagef("want a command: create, ls, revoke or generate") },
+		RunE: func(*cobra.Command, []string) error {
+			return usagef("expected a command: create, ls, revoke or generate")
+		},
 	}
 	cmd.AddCommand(newTokenCreate(s), newTokenLs(s), newTokenRevoke(s), newTokenGenerate())
 	return cmd
@@ -38,13 +37,12 @@ func newTokenCreate(s *settings) *cobra.Command {
 		expires, file string
 	)
 	cmd := &cobra.Command{
-		Use:   "create NAME --grant NAMESPACE:RIGHT,...",
-		Short: "Create a token and show it, once",
-		Long: `Creates a token and writes it to standard output, or with --file to a new file that nobody else
-can read. It is shown this once.
+		Use:   "create NAME --grant NAMESPACE:PERMISSION,...",
+		Short: "Create a token",
+		Long: `Create a token and print it. It cannot be displayed again.
 
-Rights are read, write and admin, which includes both and allows to rotate the namespace's keys. The
-namespace * means all of them; *:admin makes an operator, who may do everything, tokens included.`,
+The permissions are read, write and admin, which includes both and allows key rotation. The
+namespace * matches all namespaces. A token with *:admin is an operator token and has full access.`,
 		Example: `  kvctl token create trainer --grant imagenet:read --expires 30d
   kvctl token create loader --grant imagenet:read,write --grant scratch:admin --file loader.token
   kvctl token create alice --grant '*:admin'`,
@@ -59,7 +57,7 @@ namespace * means all of them; *:admin makes an operator, who may do everything,
 				spec.Grants = append(spec.Grants, grant)
 			}
 			if len(spec.Grants) == 0 {
-				return usagef("no --grant: a token without rights is of no use; want --grant NAMESPACE:RIGHT,...")
+				return usagef("at least one --grant NAMESPACE:PERMISSION,... is required")
 			}
 			var err error
 			if spec.TTL, err = parseDays(expires); err != nil {
@@ -68,13 +66,13 @@ namespace * means all of them; *:admin makes an operator, who may do everything,
 			return s.createToken(cmd, spec, file)
 		},
 	}
-	cmd.Flags().StringArrayVar(&grants, "grant", nil, "NAMESPACE:RIGHT,... with rights of read, write and admin; may be given several times")
-	cmd.Flags().StringVar(&expires, "expires", "", "after this time, such as 12h or 30d (default: never)")
-	cmd.Flags().StringVar(&file, "file", "", "write the token to this file, which must not exist, instead of standard output")
+	cmd.Flags().StringArrayVar(&grants, "grant", nil, "permissions to grant, as NAMESPACE:PERMISSION,... (repeatable)")
+	cmd.Flags().StringVar(&expires, "expires", "", "token lifetime, such as 12h or 30d (default: unlimited)")
+	cmd.Flags().StringVar(&file, "file", "", "write the token to this new file (mode 0600) instead of standard output")
 	return cmd
 }
 
-// createToken opens the file before it makes the token: one that can not be kept is lost.
+// createToken opens the output file first, because a token that cannot be saved is lost.
 func (s *settings) createToken(cmd *cobra.Command, spec client.TokenSpec, file string) (err error) {
 	out := cmd.OutOrStdout()
 	if file != "" {
@@ -96,7 +94,7 @@ func (s *settings) createToken(cmd *cobra.Command, spec client.TokenSpec, file s
 		}
 		if file != "" || s.output != "json" {
 			if _, err := fmt.Fprintln(out, text); err != nil {
-				return fmt.Errorf("token %s was made, and could not be written (%w): revoke it", made.ID, err)
+				return fmt.Errorf("created token %s but failed to write it: %w; revoke it and create another", made.ID, err)
 			}
 		}
 		if s.output == "json" {
@@ -106,17 +104,17 @@ func (s *settings) createToken(cmd *cobra.Command, spec client.TokenSpec, file s
 			}
 			return printJSON(cmd.OutOrStdout(), row)
 		}
-		_, err = fmt.Fprintf(cmd.ErrOrStderr(), "token %s (id %s): it is not shown again\n", made.Name, made.ID)
+		_, err = fmt.Fprintf(cmd.ErrOrStderr(), "created token %s (ID %s); it will not be shown again\n", made.Name, made.ID)
 		return err
 	})
 }
 
-// newSecretFile makes a file that only its owner can read.
+// newSecretFile creates a file that only its owner can read. It fails if the file exists.
 func newSecretFile(file string) (*os.File, error) {
 	f, err := os.OpenFile(file, os.O_CREATE|os.O_EXCL|os.O_WRONLY, 0o600)
 	switch {
 	case errors.Is(err, fs.ErrExist):
-		return nil, usagef("--file %s exists already: a token is not written over another file", file)
+		return nil, usagef("--file %s already exists", file)
 	case err != nil:
 		return nil, usageError{err}
 	}
@@ -125,11 +123,11 @@ func newSecretFile(file string) (*os.File, error) {
 
 func parseGrant(s string) (client.Grant, error) {
 	bad := func(why string) (client.Grant, error) {
-		return client.Grant{}, usagef("--grant %q: %s: want NAMESPACE:RIGHT,... with rights of read, write and admin", s, why)
+		return client.Grant{}, usagef("--grant %q: %s; expected NAMESPACE:PERMISSION,... with read, write or admin", s, why)
 	}
 	namespace, rights, ok := strings.Cut(s, ":")
 	if !ok || namespace == "" {
-		return bad("no namespace")
+		return bad("missing namespace")
 	}
 	g := client.Grant{Namespace: namespace}
 	for _, r := range strings.Split(rights, ",") {
@@ -141,13 +139,13 @@ func parseGrant(s string) (client.Grant, error) {
 		case "admin":
 			g.Admin = true
 		default:
-			return bad(fmt.Sprintf("%q is no right", r))
+			return bad(fmt.Sprintf("unknown permission %q", r))
 		}
 	}
 	return g, nil
 }
 
-// parseDays takes what time.ParseDuration takes, and days.
+// parseDays is like time.ParseDuration but also accepts days, such as "30d".
 func parseDays(s string) (time.Duration, error) {
 	if s == "" {
 		return 0, nil
@@ -159,7 +157,7 @@ func parseDays(s string) (time.Duration, error) {
 		d = time.Duration(n) * 24 * time.Hour
 	}
 	if err != nil || d < time.Millisecond {
-		return 0, usagef("--expires %q: want a time such as 90m, 12h or 30d", s)
+		return 0, usagef("--expires %q: expected a duration such as 90m, 12h or 30d", s)
 	}
 	return d, nil
 }
@@ -196,7 +194,7 @@ func tokenRow(t client.Token) tokenJSON {
 func newTokenLs(s *settings) *cobra.Command {
 	return &cobra.Command{
 		Use:     "ls",
-		Short:   "List the tokens, without their secrets",
+		Short:   "List tokens",
 		Example: `  kvctl token ls -o json`,
 		Args:    exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -230,9 +228,9 @@ func (s *settings) printTokens(out io.Writer, all []client.Token) error {
 func newTokenRevoke(s *settings) *cobra.Command {
 	return &cobra.Command{
 		Use:   "revoke ID",
-		Short: "End a token, its sessions and its connections",
-		Long: `Ends a token for good. Each node ends the sessions, connections and streams that the token has open
-as soon as it applies the change; a node that is cut off from the cluster does when it is back.`,
+		Short: "Revoke a token and close its sessions",
+		Long: `Permanently revoke a token. Each node closes the token's sessions, connections and streams when
+it applies the change. A partitioned node does so after it reconnects.`,
 		Args: exactArgs("ID"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
@@ -252,10 +250,9 @@ as soon as it applies the change; a node that is cut off from the cluster does w
 func newTokenGenerate() *cobra.Command {
 	var file string
 	cmd := &cobra.Command{
-		Use:   "generate",
-		Short: "Draw the first operator's token, for the nodes' files",
-		Long: `Draws a root token and writes it to standard output, or with --file to a new file that nobody
-else can read. Give the file to every node (--auth-root-token-file). No node is asked.`,
+		Use:     "generate",
+		Short:   "Generate a root token",
+		Long:    `Generate a root token locally. Pass it to every node with --auth-root-token-file.`,
 		Example: `  kvctl token generate --file root.token`,
 		Args:    exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {
@@ -272,6 +269,6 @@ else can read. Give the file to every node (--auth-root-token-file). No node is 
 			return err
 		},
 	}
-	cmd.Flags().StringVar(&file, "file", "", "write the token to this file, which must not exist, instead of standard output")
+	cmd.Flags().StringVar(&file, "file", "", "write the token to this new file (mode 0600) instead of standard output")
 	return cmd
 }

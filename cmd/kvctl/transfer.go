@@ -14,12 +14,11 @@ import (
 func newTransfer(s *settings) *cobra.Command {
 	return &cobra.Command{
 		Use:   "transfer SHARD NODE",
-		Short: "Hand a shard's leadership to another of its voters",
-		Long: `Hands a shard's leadership to NODE, which must be one of its voters. Writes under way are finished
-first; for the moment of the hand-over clients try again by themselves. Shard 0 is the cluster's own.
-Nothing happens where NODE leads already. Leadership stays where it went until something else moves
-it. Exit code 3 where there never was such a shard or node, 4 where NODE is a learner or has no replica.
-Wants an operator's token.`,
+		Short: "Transfer a shard's leadership",
+		Long: `Transfer the leadership of SHARD (0 for the meta group) to NODE. In-flight writes complete first,
+and clients retry automatically. Requires an operator token.
+
+The exit code is 3 if the shard or node does not exist, and 4 if NODE is not a voter.`,
 		Example: `  kvctl transfer 7 2
   kvctl shards 7`,
 		Args: exactArgs("SHARD", "NODE"),
@@ -51,7 +50,7 @@ func (s *settings) transfer(ctx context.Context, cmd *cobra.Command, a *client.A
 				err = never
 			}
 		}
-		return fmt.Errorf("shard %d was not handed to node %d: %w", shard, node, err)
+		return fmt.Errorf("transfer leadership of shard %d to node %d: %w", shard, node, err)
 	}
 	after, err := shardNow(ctx, a, shard)
 	if err != nil {
@@ -61,14 +60,14 @@ func (s *settings) transfer(ctx context.Context, cmd *cobra.Command, a *client.A
 		return printJSON(cmd.OutOrStdout(), map[string]uint64{"shard": uint64(shard), "from": before.Leader, "to": node, "term": after.Term})
 	}
 	if before.Leader == node {
-		_, err = fmt.Fprintf(cmd.OutOrStdout(), "node %d leads shard %d already\n", node, shard)
+		_, err = fmt.Fprintf(cmd.OutOrStdout(), "node %d already leads shard %d\n", node, shard)
 		return err
 	}
-	_, err = fmt.Fprintf(cmd.OutOrStdout(), "node %d leads shard %d now, in term %d; before: node %d; took %v\n", node, shard, after.Term, before.Leader, time.Since(began).Round(time.Millisecond))
+	_, err = fmt.Fprintf(cmd.OutOrStdout(), "node %d now leads shard %d in term %d (previous leader: node %d, took %v)\n", node, shard, after.Term, before.Leader, time.Since(began).Round(time.Millisecond))
 	return err
 }
 
-// shardNow is one shard by its nodes' word.
+// fetchShard returns the current state of a shard.
 func shardNow(ctx context.Context, a *client.Admin, shard uint32) (shardRow, error) {
 	nodes, err := a.Shards(ctx, shard)
 	if err != nil {
@@ -76,7 +75,7 @@ func shardNow(ctx context.Context, a *client.Admin, shard uint32) (shardRow, err
 	}
 	rows := shardRows(nodes)
 	if len(rows) == 0 {
-		return shardRow{}, fmt.Errorf("%w: no node that answers has a replica of shard %d: kvctl shards lists them", client.ErrNotFound, shard)
+		return shardRow{}, fmt.Errorf("%w: no reachable node has a replica of shard %d; see kvctl shards", client.ErrNotFound, shard)
 	}
 	return rows[0], nil
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/kvd-io/kvd/server"
 )
 
-// chaosSettings are of programs that were built with the tag chaos.
+// chaosSettings is empty in builds without the chaos tag.
 type chaosSettings struct{}
 
 func (chaosSettings) define(*pflag.FlagSet) {}

@@ -13,27 +13,26 @@ import (
 	"github.com/kvd-io/kvd/server"
 )
 
-// chaosSettings are of programs that were built with the tag chaos: never run one with
-// data that anybody needs.
+// chaosSettings configures fault injection. Never run a chaos build on real data.
 type chaosSettings struct {
 	socket string
 	broken string
 }
 
 func (s *chaosSettings) define(fs *pflag.FlagSet) {
-	fs.StringVar(&s.socket, "chaos-socket", "", "path of a unix socket for orders that make disk and clock misbehave (default: none)")
-	// Package chaos has read the variable already. As a setting the log shows it.
-	fs.StringVar(&s.broken, "chaos-break", "", "in the environment only ("+chaos.EnvBreak+"): rules that this process does not keep")
+	fs.StringVar(&s.socket, "chaos-socket", "", "Unix socket that accepts disk and clock fault injection commands")
+	// Package chaos reads the variable itself. The flag exists so that the value is logged.
+	fs.StringVar(&s.broken, "chaos-break", "", "deliberate bugs to enable (can only be set through "+chaos.EnvBreak+")")
 }
 
-// begin puts disk and clock of the node under orders.
+// setup installs the fault-injecting file system and clock in cfg.
 func (s *chaosSettings) begin(cfg *server.Config) (stop func(), err error) {
-	// The variants were switched before there were settings: another value here would be
-	// logged and not kept.
+	// Package chaos enabled the bugs before flags were parsed, so a different value here would be
+	// logged but have no effect.
 	if set := os.Getenv(chaos.EnvBreak); s.broken != set {
-		return nil, usageError{fmt.Errorf("--chaos-break %q: it is read from the environment only, where %s is %q: set that instead", s.broken, chaos.EnvBreak, set)}
+		return nil, usageError{fmt.Errorf("--chaos-break %q: can only be set through %s, which is %q", s.broken, chaos.EnvBreak, set)}
 	}
-	cfg.Logger.Warn("this program was built to be broken: it is for tests alone", "broken", s.broken, "socket", s.socket)
+	cfg.Logger.Warn("this binary has fault injection enabled; use it for testing only", "broken", s.broken, "socket", s.socket)
 	if s.socket == "" {
 		return func() {}, nil
 	}

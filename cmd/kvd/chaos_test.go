@@ -12,7 +12,6 @@ import (
 	"github.com/kvd-io/kvd/server"
 )
 
-// What the log says is broken is what is broken.
 func TestBreakInTheEnvironmentOnly(t *testing.T) {
 	begin := func(broken string) error {
 		s := chaosSettings{broken: broken}
@@ -24,8 +23,8 @@ func TestBreakInTheEnvironmentOnly(t *testing.T) {
 	}
 	t.Setenv(chaos.EnvBreak, "")
 	require.NoError(t, begin(""))
-	require.ErrorContains(t, begin("engine-ahead"), `--chaos-break "engine-ahead": it is read from the environment only`)
-	t.Setenv(chaos.EnvBreak, "engine-ahead") // as a setting it comes from there
+	require.ErrorContains(t, begin("engine-ahead"), chaos.EnvBreak)
+	t.Setenv(chaos.EnvBreak, "engine-ahead") // loadSettings copies this to the flag
 	require.NoError(t, begin("engine-ahead"))
 	require.Error(t, begin(""))
 }

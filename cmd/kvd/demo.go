@@ -21,7 +21,7 @@ import (
 	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
-// demo is what `kvd dev --once` does on a running cluster.
+// demo runs the workload of "kvd dev --once" against a cluster.
 type demo struct {
 	settings *devSettings
 	cluster  *devcluster.Cluster
@@ -31,11 +31,11 @@ type demo struct {
 
 	client *client.Client
 	files  []file
-	left   []file // above the value limit
+	left   []file // files larger than demoValueLimit
 	report report
 }
 
-// file of the tree. The sum is that of what was put.
+// file is an input file, with the checksum of the content that was stored.
 type file struct {
 	key  string
 	size int64
@@ -43,8 +43,8 @@ type file struct {
 }
 
 const (
-	demoValueLimit = 1 << 20 // bytes: the nodes' default
-	victimID       = 1       // node that is killed
+	demoValueLimit = 1 << 20 // the default of --max-value-bytes
+	victimID       = 1       // the node that the demo kills
 )
 
 func (d *demo) run(ctx context.Context) error {
@@ -61,7 +61,7 @@ func (d *demo) run(ctx context.Context) error {
 	}
 	d.report.print(d.out)
 	if d.report.differing > 0 {
-		return fmt.Errorf("%d of %d files came back with other bytes than were put", d.report.differing, len(d.files))
+		return fmt.Errorf("checksum mismatch in %d of %d files", d.report.differing, len(d.files))
 	}
 	return nil
 }
@@ -98,7 +98,7 @@ func (d *demo) scan(context.Context) error {
 	return nil
 }
 
-// each calls f for every file, from several callers at once, and shows the progress.
+// each calls f concurrently for every file and reports progress.
 func (d *demo) each(ctx context.Context, title string, f func(ctx context.Context, i int) error) error {
 	p := newProgress(d.errOut, title, len(d.files))
 	defer p.finish()
@@ -144,7 +144,7 @@ func (d *demo) load(ctx context.Context) error {
 	return err
 }
 
-// readBack gets every file, and kills a node in the middle.
+// readBack verifies every file and kills a node halfway through.
 func (d *demo) readBack(ctx context.Context) error {
 	victim, err := d.makeLeaderOfHalf(ctx)
 	if err != nil {
@@ -157,7 +157,7 @@ func (d *demo) readBack(ctx context.Context) error {
 	failed := make(chan error, 1)
 	err = d.each(ctx, "read back", func(call context.Context, i int) error {
 		if int(done.Add(1)) > len(d.files)/2 {
-			// The others go on reading while this caller kills.
+			// The other goroutines keep reading while this one kills the node.
 			once.Do(func() {
 				killed, err := time.Now(), victim.Kill()
 				go func() { failed <- errors.Join(err, d.failOver(ctx, victim, killed)) }()
@@ -171,7 +171,7 @@ func (d *demo) readBack(ctx context.Context) error {
 		}
 		if sha256.Sum256(v.Data) != d.files[i].sum {
 			differing.Add(1)
-			fmt.Fprintf(d.errOut, "%s came back with other bytes\n", d.files[i].key)
+			fmt.Fprintf(d.errOut, "%s: checksum mismatch\n", d.files[i].key)
 		}
 		return nil
 	})
@@ -187,7 +187,7 @@ func (d *demo) readBack(ctx context.Context) error {
 	return err
 }
 
-// makeLeaderOfHalf moves leaders until one node leads half of the shards.
+// makeLeaderOfHalf transfers leadership until the victim leads at least half of the shards.
 func (d *demo) makeLeaderOfHalf(ctx context.Context) (*devcluster.Node, error) {
 	admin, err := client.DialAdmin(client.Config{Endpoints: d.cluster.Endpoints()})
 	if err != nil {
@@ -208,7 +208,7 @@ func (d *demo) makeLeaderOfHalf(ctx context.Context) (*devcluster.Node, error) {
 			}
 		}
 		if time.Now().After(deadline) {
-			return nil, fmt.Errorf("node %d could not be made leader of %d shards: %w", victimID, want, err)
+			return nil, fmt.Errorf("failed to make node %d the leader of %d shards: %w", victimID, want, err)
 		}
 		select {
 		case <-time.After(100 * time.Millisecond):
@@ -218,7 +218,7 @@ func (d *demo) makeLeaderOfHalf(ctx context.Context) (*devcluster.Node, error) {
 	}
 }
 
-// leaders sorts the shards by whether the node leads them.
+// leaders partitions the shards by whether node leads them.
 func (d *demo) leaders(ctx context.Context, admin *client.Admin, node uint64) (led, others []uint32, err error) {
 	nodes, err := admin.Status(ctx)
 	if err != nil {
@@ -239,8 +239,8 @@ func (d *demo) leaders(ctx context.Context, admin *client.Admin, node uint64) (l
 	return led, others, nil
 }
 
-// failOver measures, for each shard that the victim led, how long after it was killed a
-// linearizable get succeeds again.
+// measureFailover records, for each shard that the victim led, the time from the kill to the first
+// successful linearizable get.
 func (d *demo) failOver(ctx context.Context, victim *devcluster.Node, began time.Time) error {
 	keys := map[uint32]string{}
 	for _, f := range d.files {
@@ -266,8 +266,8 @@ func (d *demo) failOver(ctx context.Context, victim *devcluster.Node, began time
 	return errors.Join(errs...)
 }
 
-// warm puts values of 1 KiB on the whole cluster, into a namespace of each kind, and
-// measures warm gets of one caller.
+// measureWarmGets restarts the victim, stores 1 KiB values in a mutable and an immutable namespace,
+// and measures sequential gets with a warm location cache.
 func (d *demo) warm(ctx context.Context) error {
 	if victim := d.cluster.Node(victimID); !victim.Running() {
 		if err := victim.Start(); err != nil {
@@ -305,10 +305,10 @@ func (d *demo) warm(ctx context.Context) error {
 	return err
 }
 
-// sideGets is how many gets the levels beside the linearizable one are measured with.
+// comparisonGets is the number of gets in the session and immutable measurements.
 const sideGets = 200_000
 
-// warmSet is keys and values of 1 KiB.
+// warmSet holds the keys and 1 KiB values for the warm measurements.
 type warmSet struct{ keys, values [][]byte }
 
 func newWarmSet(n int) *warmSet {
@@ -337,13 +337,13 @@ func (d *demo) putWarm(ctx context.Context, title string, c *client.Client, w *w
 	return errors.Join(errs...)
 }
 
-// measure gets every key once to learn where it is, and then n times in turn.
+// measure reads every key once to cache its location, then times n gets.
 func (w *warmSet) measure(ctx context.Context, c *client.Client, n int, opts ...client.ReadOption) (gets, error) {
 	buf := make([]byte, 4096)
 	get := func(i int) error {
 		v, err := c.GetInto(ctx, w.keys[i], buf, opts...)
 		if err == nil && !bytes.Equal(v.Data, w.values[i]) {
-			err = errors.New("other bytes came back than were put")
+			err = errors.New("value mismatch")
 		}
 		if err != nil {
 			return fmt.Errorf("get %s: %w", w.keys[i], err)
@@ -366,8 +366,8 @@ func (w *warmSet) measure(ctx context.Context, c *client.Client, n int, opts ...
 	return getsOf(c.Stats().Sub(before), times, time.Since(began)), nil
 }
 
-// measureLinearizable also compares the servers' CPU during the gets with that during
-// as long a rest.
+// measureLinearizable times linearizable gets and compares the server CPU time they use with that
+// of an idle period of the same length.
 func (d *demo) measureLinearizable(ctx context.Context, w *warmSet) error {
 	cpu0, err := d.serverCPU(ctx)
 	if err != nil {
@@ -393,8 +393,8 @@ func (d *demo) measureLinearizable(ctx context.Context, w *warmSet) error {
 	return err
 }
 
-// serverCPU is the CPU time, in seconds, of all server processes so far. A node that was
-// started again a moment ago may not be connected yet.
+// serverCPU returns the total CPU time of all nodes in seconds. It retries because the client may
+// not have reconnected to the restarted node yet.
 func (d *demo) serverCPU(ctx context.Context) (sum float64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, 20*time.Second)
 	defer cancel()
@@ -425,7 +425,7 @@ func (d *demo) serverCPUOnce(ctx context.Context) (float64, error) {
 	return sum, nil
 }
 
-// warmValue is 1 KiB that differs from key to key.
+// warmValue returns 1 KiB of pseudorandom data derived from i.
 func warmValue(i int) []byte {
 	v := make([]byte, 1024)
 	x := uint64(i)*0x9e3779b97f4a7c15 + 1
@@ -438,7 +438,7 @@ func warmValue(i int) []byte {
 	return v
 }
 
-// times is a histogram that several callers may write.
+// latencies is a histogram that supports concurrent recording.
 type times struct {
 	mu sync.Mutex
 	h  *hdrhistogram.Histogram // nanoseconds
@@ -449,7 +449,7 @@ func newTimes() *times { return &times{h: hdrhistogram.New(1, int64(time.Minute)
 func (t *times) record(d time.Duration) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	_ = t.h.RecordValue(min(int64(d), int64(time.Minute))) // within the range by construction
+	_ = t.h.RecordValue(min(int64(d), int64(time.Minute))) // cannot fail: the value is clamped
 }
 
 func (t *times) quantile(q float64) time.Duration { return time.Duration(t.h.ValueAtQuantile(q)) }

@@ -18,7 +18,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// report is what the demo prints in the end.
+// report holds the results of the demo.
 type report struct {
 	tree      string
 	files     int
@@ -36,12 +36,12 @@ type report struct {
 	victimShards []uint32
 	failover     []time.Duration
 
-	cpuGets, cpuIdle float64 // seconds of all servers
+	cpuGets, cpuIdle float64 // CPU seconds, summed over all nodes
 	cpuTook          time.Duration
 	peers            []client.PeerStats
 }
 
-// gets sums up a step of gets.
+// getStats summarizes the gets of one phase.
 type gets struct {
 	count, reads, confirmations, fallbacks uint64
 	via                                    string
@@ -87,37 +87,37 @@ func (r *report) print(out io.Writer) {
 	}
 	t.AppendRow(table.Row{"files", humanize.Comma(int64(r.files))})
 	t.AppendRow(table.Row{"bytes", humanize.IBytes(uint64(r.bytes))})
-	t.AppendRow(table.Row{"loaded in", r.loadTook.Round(time.Millisecond)})
-	t.AppendRow(table.Row{"files that differ", r.differing})
-	row("gets answered by", func(g gets) any { return g.via })
+	t.AppendRow(table.Row{"load time", r.loadTook.Round(time.Millisecond)})
+	t.AppendRow(table.Row{"checksum mismatches", r.differing})
+	row("gets by transport", func(g gets) any { return g.via })
 	row("gets", func(g gets) any { return humanize.Comma(int64(g.count)) })
-	row("READs a get", func(g gets) any { return per(g.reads, g.count) })
-	row("confirmations a get", func(g gets) any { return per(g.confirmations, g.count) })
+	row("READs per get", func(g gets) any { return per(g.reads, g.count) })
+	row("confirmations per get", func(g gets) any { return per(g.confirmations, g.count) })
 	row("fallbacks to gRPC", func(g gets) any { return humanize.Comma(int64(g.fallbacks)) })
 	row("p50", func(g gets) any { return g.p50 })
 	row("p99", func(g gets) any { return g.p99 })
 	t.Render()
-	fmt.Fprintf(out, "tree: %s, read by several callers; the other columns are one caller, warm; all but session and immutable are linearizable\n", r.tree)
-	fmt.Fprintf(out, "server CPU, all nodes: %.3f s during the %s warm gets, which took %v, and %.3f s during as long a rest\n",
+	fmt.Fprintf(out, "tree: %s, concurrent linearizable gets\nother columns: sequential gets with cached locations (warm 1 KiB is linearizable)\n", r.tree)
+	fmt.Fprintf(out, "server CPU, all nodes: %.3f s during %s warm gets (%v), %.3f s when idle for the same time\n",
 		r.cpuGets, humanize.Comma(int64(r.warmGets.count)), r.cpuTook.Round(time.Millisecond), r.cpuIdle)
 	for _, p := range r.peers {
-		fmt.Fprintf(out, "node %d read by %s: %s\n", p.NodeID, p.Transport, p.Reason)
+		fmt.Fprintf(out, "node %d uses %s: %s\n", p.NodeID, p.Transport, p.Reason)
 	}
 	if len(r.failover) > 0 {
-		fmt.Fprintln(out, "the tree's READs and confirmations a get include those of gets that waited for the new leader")
+		fmt.Fprintln(out, "the tree column includes retries during failover")
 		sorted := slices.Sorted(slices.Values(r.failover))
-		fmt.Fprintf(out, "node %d, leader of shards %v, was killed in the middle: linearizable gets of these shards went on after %v (median) to %v (last)\n",
+		fmt.Fprintf(out, "failover: killed node %d, leader of shards %v; linearizable gets resumed after %v (median), %v (max)\n",
 			r.victim, r.victimShards, sorted[len(sorted)/2].Round(time.Millisecond), sorted[len(sorted)-1].Round(time.Millisecond))
 	}
 	if len(r.left) > 0 {
-		fmt.Fprintf(out, "left out, above the value limit of %s: %d files\n", humanize.IBytes(demoValueLimit), len(r.left))
+		fmt.Fprintf(out, "skipped (larger than %s): %d files\n", humanize.IBytes(demoValueLimit), len(r.left))
 		for _, f := range r.left {
 			fmt.Fprintf(out, "  %s (%s)\n", f.key, humanize.IBytes(uint64(f.size)))
 		}
 	}
 }
 
-// progress is a bar where a person watches, and a line now and then where not.
+// progress draws a progress bar on a terminal and prints periodic lines otherwise.
 type progress struct {
 	bar   *progressbar.ProgressBar
 	out   io.Writer
@@ -141,7 +141,7 @@ func newProgress(out io.Writer, title string, total int) *progress {
 
 func (p *progress) add(n int) {
 	if p.bar != nil {
-		_ = p.bar.Add(n) // a bar that can not be drawn is no reason to stop
+		_ = p.bar.Add(n) // rendering errors are not fatal
 		return
 	}
 	p.mu.Lock()

@@ -10,9 +10,9 @@ import (
 	"github.com/kvd-io/kvd/internal/flagwords"
 )
 
-// durationLimits are the least and the most that each duration of kvd start may be. What
-// lies outside is a slip of the pen: with it a node would count all others as dead, give
-// memory free under a reader's eyes, or seem to hang.
+// durationLimits holds the valid range of each duration flag. A value outside it is probably a
+// typo, and could make a node consider its peers dead, reuse memory during a READ or appear to
+// hang.
 var durationLimits = map[string]struct{ least, most time.Duration }{
 	"replace-after":     {time.Second, year},
 	"bootstrap-timeout": {time.Millisecond, week},
@@ -33,27 +33,26 @@ const (
 	year = 365 * 24 * time.Hour
 )
 
-// refuseDurations tells of durations outside of their limits. A 0 is refuseZeros' to
-// refuse.
+// validateDurations checks flags against durationLimits. It leaves zeros to rejectZeros.
 func refuseDurations(fs *pflag.FlagSet) (err error) {
 	fs.Visit(func(f *pflag.Flag) {
 		limits, ok := durationLimits[f.Name]
 		if !ok {
 			return
 		}
-		d, bad := time.ParseDuration(f.Value.String()) // of a duration it can not fail
+		d, bad := time.ParseDuration(f.Value.String())
 		switch {
 		case bad == nil && d == 0:
 		case bad == nil && d < 0 && limits.least == time.Nanosecond:
-			err = errors.Join(err, usageError{fmt.Errorf("%s is %v: want more than 0", f.Name, d)})
+			err = errors.Join(err, usageError{fmt.Errorf("%s is %v: must be positive", f.Name, d)})
 		case bad != nil || d < limits.least || d > limits.most:
-			err = errors.Join(err, usageError{fmt.Errorf("%s is %s: want %v to %v", f.Name, f.Value, limits.least, limits.most)})
+			err = errors.Join(err, usageError{fmt.Errorf("%s is %s: must be between %v and %v", f.Name, f.Value, limits.least, limits.most)})
 		}
 	})
 	return err
 }
 
-// badFlag is a usage error in our words: the libraries speak of their functions.
+// flagError converts a flag parsing error to a usage error.
 func badFlag(err error) error {
 	var invalid *pflag.InvalidValueError
 	if errors.As(err, &invalid) {

@@ -1,5 +1,4 @@
-// Command kvd is a node of a kvd cluster, and a whole cluster on this machine to try
-// it out (kvd dev).
+// Command kvd runs a kvd node ("kvd start") or a local development cluster ("kvd dev").
 package main
 
 import (
@@ -16,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/server"
 )
 
-// Set by the build: see the Makefile.
+// The Makefile sets these at link time.
 var (
 	version = "dev"
 	commit  = "unknown"
@@ -24,16 +23,16 @@ var (
 
 // Exit codes.
 const (
-	exitFailed  = 1 // something did not work
-	exitUsage   = 2 // the command line, the environment or the configuration file is wrong
-	exitRefused = 3 // this data directory must not take part in that cluster
-	exitData    = 4 // the data directory can not be used (locked, damaged, read-only)
+	exitFailed  = 1 // any other error
+	exitUsage   = 2 // invalid flags, environment or configuration file
+	exitRefused = 3 // the cluster rejected this node
+	exitData    = 4 // the data directory is locked, corrupt or read-only
 )
 
 func main() {
 	ends := []os.Signal{os.Interrupt, syscall.SIGTERM}
-	if !signal.Ignored(syscall.SIGHUP) { // as by nohup
-		ends = append(ends, syscall.SIGHUP) // else kvd dev would leave its nodes behind when the terminal closes
+	if !signal.Ignored(syscall.SIGHUP) { // respect nohup
+		ends = append(ends, syscall.SIGHUP) // lets "kvd dev" stop its nodes when the terminal closes
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), ends...)
 	err := newRoot().ExecuteContext(ctx)
@@ -44,7 +43,7 @@ func main() {
 	}
 }
 
-// usageError marks what the user wrote wrongly.
+// usageError marks an error caused by invalid user input.
 type usageError struct{ error }
 
 func (u usageError) Unwrap() error { return u.error }
@@ -65,17 +64,21 @@ func exitCode(err error) int {
 func newRoot() *cobra.Command {
 	root := &cobra.Command{
 		Use:   "kvd",
-		Short: "A replicated key-value store that is read by one-sided READs",
-		Long: `kvd keeps keys and values on several nodes, replicated by Raft, and lets clients read
-them from the nodes' registered memory without their CPU.
+		Short: "A replicated key-value store with one-sided RDMA reads",
+		Long: `kvd is a Raft-replicated key-value store. Clients read values directly from a node's
+registered memory, bypassing its CPU.
 
-Exit codes: 0 success, 1 failed, 2 wrong usage or configuration, 3 refused to take part in
-the cluster, 4 the data directory can not be used.`,
+Exit codes:
+  0  success
+  1  other error
+  2  invalid usage or configuration
+  3  node rejected by the cluster
+  4  data directory unusable`,
 		SilenceUsage:  true,
 		SilenceErrors: true,
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) > 0 {
-				return usageError{fmt.Errorf("unknown command %q: kvd --help lists them", args[0])}
+				return usageError{fmt.Errorf("unknown command %q; see kvd --help", args[0])}
 			}
 			return nil
 		},

@@ -14,14 +14,14 @@ import (
 	"github.com/kvd-io/kvd/server"
 )
 
-// metricsServer serves /metrics, from when the node is there, and /debug/pprof from the
-// start: a start that hangs is worth looking at. nil serves nothing.
+// metricsServer serves /metrics and /debug/pprof. Profiles are available before the node has
+// started, to help debug a stuck startup. A nil metricsServer is valid and does nothing.
 type metricsServer struct {
 	http *http.Server
 	node atomic.Pointer[server.Node]
 }
 
-// listenMetrics begins to serve on addr; "" means nowhere.
+// listenMetrics starts a server on addr. It returns nil if addr is empty.
 func listenMetrics(addr string, log *slog.Logger) (*metricsServer, error) {
 	if addr == "" {
 		return nil, nil
@@ -46,24 +46,24 @@ func listenMetrics(addr string, log *slog.Logger) (*metricsServer, error) {
 	m.http = &http.Server{Handler: mux, ReadHeaderTimeout: 5 * time.Second}
 	go func() {
 		if err := m.http.Serve(l); !errors.Is(err, http.ErrServerClosed) {
-			log.Error("metrics are not served any more", "err", err)
+			log.Error("metrics server failed", "err", err)
 		}
 	}()
 	return m, nil
 }
 
-// of has it serve the node's metrics from now on.
+// setNode starts serving the metrics of n.
 func (m *metricsServer) of(n *server.Node) {
 	if m != nil {
 		m.node.Store(n)
 	}
 }
 
-// metricsGrace is how long requests in progress are waited for. A profile takes longer, and
-// a client may never take its answer: the node's own end must not wait for either.
+// metricsGrace limits how long shutdown waits for in-flight requests, so that a long profile or a
+// stalled client cannot delay it.
 const metricsGrace = time.Second
 
-// stop finishes the requests that are in progress, or breaks them off.
+// stop shuts the server down, aborting requests that outlast metricsGrace.
 func (m *metricsServer) stop(ctx context.Context) error {
 	if m == nil {
 		return nil
@@ -76,7 +76,7 @@ func (m *metricsServer) stop(ctx context.Context) error {
 	return m.http.Close()
 }
 
-// close ends it at once, if it was not stopped.
+// close shuts the server down immediately. It is safe to call after stop.
 func (m *metricsServer) close() {
 	if m != nil {
 		_ = m.http.Close()

@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/internal/ports"
 )
 
-// A profile that is being taken when the node is to stop leaves it the time to do so in order.
+// A running CPU profile must not use up the node's shutdown timeout.
 func TestStopDoesNotWaitForProfiles(t *testing.T) {
 	addrs, err := ports.TakeAddrs("127.0.0.1", 1)
 	require.NoError(t, err)
@@ -35,13 +35,13 @@ func TestStopDoesNotWaitForProfiles(t *testing.T) {
 			code, _ = profile("60")
 		}
 	}()
-	require.Eventually(t, func() bool { // one at a time: so the long one is under way
+	require.Eventually(t, func() bool { // a second profile fails once the first is running
 		code, err := profile("1")
 		return err == nil && code == http.StatusInternalServerError
 	}, 20*time.Second, 10*time.Millisecond)
-	ctx, cancel := context.WithTimeout(t.Context(), 15*time.Second) // stop-timeout
+	ctx, cancel := context.WithTimeout(t.Context(), 15*time.Second) // the default --stop-timeout
 	defer cancel()
 	require.NoError(t, m.stop(ctx))
-	require.NoError(t, ctx.Err(), "no time is left for the node")
+	require.NoError(t, ctx.Err(), "the shutdown timeout expired")
 	<-long
 }

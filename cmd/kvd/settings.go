@@ -17,9 +17,8 @@ import (
 	"github.com/kvd-io/kvd/internal/flagwords"
 )
 
-// A setting has one name. As a flag it is --max-value-bytes, in a file
-// max-value-bytes, in the environment KVD_MAX_VALUE_BYTES. A flag wins over the
-// environment, the environment over the file, the file over the default.
+// Every setting can come from a flag (--max-value-bytes), the environment (KVD_MAX_VALUE_BYTES) or
+// the configuration file (max-value-bytes), in that order of precedence.
 
 const envPrefix = "KVD_"
 
@@ -27,16 +26,16 @@ func envName(flag string) string {
 	return envPrefix + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
 }
 
-// loadSettings fills in, from the environment and the file, the flags that were not
-// given. It returns the names of KVD_ variables that mean nothing here: under
-// Kubernetes a service called kvd puts some into every pod, so they are no error.
+// loadSettings fills unset flags from the environment and the configuration file. It returns the
+// names of unknown KVD_ variables. They are not an error, because Kubernetes injects such variables
+// for a service named kvd.
 func loadSettings(fs *pflag.FlagSet, file string, environ []string) (strange []string, err error) {
 	given := map[string]bool{}
 	fs.Visit(func(f *pflag.Flag) { given[f.Name] = true })
 	for _, kv := range environ {
 		name, value, _ := strings.Cut(kv, "=")
 		if !strings.HasPrefix(name, envPrefix) || name == envName("config") || name == envName("endpoints") {
-			continue // not ours, read elsewhere, or kvctl's
+			continue // unrelated, handled by the caller, or meant for kvctl
 		}
 		f := fs.Lookup(strings.ReplaceAll(strings.ToLower(strings.TrimPrefix(name, envPrefix)), "_", "-"))
 		if f == nil {
@@ -57,7 +56,7 @@ func loadSettings(fs *pflag.FlagSet, file string, environ []string) (strange []s
 	}
 	content, err := os.ReadFile(file)
 	if err != nil {
-		return nil, usageError{fmt.Errorf("configuration file: %w", err)}
+		return nil, usageError{fmt.Errorf("read configuration file: %w", err)}
 	}
 	return strange, loadFile(fs, given, file, content)
 }
@@ -74,28 +73,28 @@ func loadFile(fs *pflag.FlagSet, given map[string]bool, file string, content []b
 		return usageError{fmt.Errorf("%s: %w", file, err)}
 	}
 	if err := dec.Decode(&yaml.Node{}); !errors.Is(err, io.EOF) {
-		return usageError{fmt.Errorf("%s: more than one document: want one", file)}
+		return usageError{fmt.Errorf("%s: contains more than one document", file)}
 	}
 	top := doc.Content[0]
 	if top.Kind == yaml.ScalarNode && top.Tag == "!!null" {
 		return nil
 	}
 	if top.Kind != yaml.MappingNode {
-		return at(top, "want settings, one `name: value` a line")
+		return at(top, "expected a mapping of setting names to values")
 	}
 	l := fileLoader{fs: fs, given: given, seen: map[string]int{}, at: at}
 	return l.load(top, "")
 }
 
-// fileLoader sets flags from a file's settings.
+// fileLoader sets flags from a YAML configuration file.
 type fileLoader struct {
 	fs    *pflag.FlagSet
-	given map[string]bool // flags that were set elsewhere, with more weight
-	seen  map[string]int  // lines, by flag
+	given map[string]bool // flags set by a source with higher precedence
+	seen  map[string]int  // line number of each setting, to detect duplicates
 	at    func(n *yaml.Node, format string, args ...any) error
 }
 
-// load takes the settings of a mapping, whose names all begin with prefix.
+// load applies the settings in a YAML mapping, prepending prefix to each key.
 func (l fileLoader) load(top *yaml.Node, prefix string) error {
 	for i := 0; i+1 < len(top.Content); i += 2 {
 		key, value := top.Content[i], top.Content[i+1]
@@ -108,10 +107,10 @@ func (l fileLoader) load(top *yaml.Node, prefix string) error {
 		}
 		f := l.fs.Lookup(name)
 		if f == nil || f.Name == "config" || f.Name == "help" {
-			return l.at(key, "unknown setting %q%s: kvd start --help lists them", name, suggestion(l.fs, name))
+			return l.at(key, "unknown setting %q%s; see kvd start --help", name, suggestion(l.fs, name))
 		}
 		if line, twice := l.seen[f.Name]; twice {
-			return l.at(key, "%s was set in line %d already", f.Name, line)
+			return l.at(key, "%s is already set on line %d", f.Name, line)
 		}
 		l.seen[f.Name] = key.Line
 		text, err := scalar(value)
@@ -128,10 +127,11 @@ func (l fileLoader) load(top *yaml.Node, prefix string) error {
 	return nil
 }
 
-// sections of a file: below rdma:, devices: means rdma-devices.
+// sections lists the flag prefixes that can be written as nested mappings. For example, "devices"
+// under "rdma" sets rdma-devices.
 var sections = []string{"rdma", "shm", "tcp", "tls"}
 
-// scalar turns a YAML value into what the flag takes: lists are joined by commas.
+// scalar converts a YAML value to flag syntax, joining lists with commas.
 func scalar(n *yaml.Node) (string, error) {
 	switch n.Kind {
 	case yaml.ScalarNode:
@@ -140,16 +140,16 @@ func scalar(n *yaml.Node) (string, error) {
 		var parts []string
 		for _, c := range n.Content {
 			if c.Kind != yaml.ScalarNode {
-				return "", errors.New("want a list of plain values")
+				return "", errors.New("expected a list of scalars")
 			}
 			parts = append(parts, c.Value)
 		}
 		return strings.Join(parts, ","), nil
 	}
-	return "", errors.New("want a plain value or a list of them")
+	return "", errors.New("expected a scalar or a list")
 }
 
-// suggestion names the setting that differs only in dashes, underscores and case.
+// suggestion returns a hint if a setting matches name apart from punctuation and case.
 func suggestion(fs *pflag.FlagSet, name string) string {
 	plain := func(s string) string {
 		return strings.NewReplacer("-", "", "_", "", ".", "").Replace(strings.ToLower(s))
@@ -163,7 +163,7 @@ func suggestion(fs *pflag.FlagSet, name string) string {
 	return found
 }
 
-// bytesValue is a flag that takes 64MiB, 1GB, 4096.
+// bytesValue is a pflag.Value for sizes such as 64MiB, 1GB or 4096.
 type bytesValue uint64
 
 func newBytes(p *uint64, def uint64) *bytesValue {
@@ -185,7 +185,7 @@ func (b *bytesValue) String() string {
 func (b *bytesValue) Set(s string) error {
 	n, err := humanize.ParseBytes(s)
 	if err != nil {
-		return errors.New("want a size such as 64MiB, 1GB or 4096")
+		return errors.New("expected a size such as 64MiB, 1GB or 4096")
 	}
 	*b = bytesValue(n)
 	return nil

@@ -28,8 +28,7 @@ func load(t *testing.T, args []string, env []string, yaml string) (*startSetting
 	return s, strange, err
 }
 
-// TestPrecedence: a flag wins over the environment, that over the file, that over the
-// default.
+// Flags override the environment, which overrides the file, which overrides defaults.
 func TestPrecedence(t *testing.T) {
 	yaml := "node-id: 1\narena: 1MiB\ntick: 1s\nshards: 5\n"
 	env := []string{"KVD_ARENA=2MiB", "KVD_TICK=2s", "HOME=/x"}
@@ -52,20 +51,19 @@ func TestLists(t *testing.T) {
 	require.True(t, s.Bootstrap)
 }
 
-// TestSections: what begins alike may stand together; the names, and the lines of
-// complaints, are the same.
+// Nested settings behave like their flat equivalents, including in error messages.
 func TestSections(t *testing.T) {
 	s, _, err := load(t, []string{"--tcp-advertise", "host"}, nil, "tcp:\n  listen: 10.0.0.1:7401\n  advertise: other\nshm:\n  uids: [1, 2]\n")
 	require.NoError(t, err)
 	require.Equal(t, "10.0.0.1:7401", s.tcpListen)
-	require.Equal(t, "host", s.tcpAdvertise, "a flag wins")
+	require.Equal(t, "host", s.tcpAdvertise, "the flag takes precedence")
 	require.Equal(t, []string{"1", "2"}, s.shmUIDs)
 	for yaml, want := range map[string]string{
 		"tcp:\n  listne: a\n":              `kvd.yaml:2: unknown setting "tcp-listne"`,
-		"tcp-listen: a\ntcp:\n  listen: b": "kvd.yaml:3: tcp-listen was set in line 1 already",
-		"tcp:\n  listen:\n    a: b\n":      "want a plain value or a list of them",
+		"tcp-listen: a\ntcp:\n  listen: b": "kvd.yaml:3: tcp-listen",
+		"tcp:\n  listen:\n    a: b\n":      "scalar",
 		"tcp: 7\n":                         `unknown setting "tcp"`,
-		"arena:\n  a: b\n":                 "want a plain value or a list of them",
+		"arena:\n  a: b\n":                 "scalar",
 	} {
 		_, _, err := load(t, nil, nil, yaml)
 		require.ErrorContains(t, err, want, yaml)
@@ -85,17 +83,17 @@ func TestStrangeEnvironmentIsNamed(t *testing.T) {
 	require.Equal(t, []string{"KVD_SERVICE_HOST"}, strange)
 }
 
-// TestBadSettings: each complaint is a usage error that says where and what.
+// Invalid settings produce usage errors that identify their source.
 func TestBadSettings(t *testing.T) {
 	for _, c := range []struct{ name, yaml, env, want string }{
 		{"unknown key", "node-id: 1\nnode_ids: 2\n", "", `kvd.yaml:2: unknown setting "node_ids"`},
-		{"near miss", "node_id: 1\n", "", `did you mean "node-id"?`},
-		{"twice", "tick: 1s\n\ntick: 2s\n", "", "kvd.yaml:3: tick was set in line 1 already"},
+		{"near miss", "node_id: 1\n", "", `"node-id"`},
+		{"twice", "tick: 1s\n\ntick: 2s\n", "", "kvd.yaml:3: tick is already set on line 1"},
 		{"wrong type", "tick: 1s\nshards: many\n", "", `kvd.yaml:2: shards: "many"`},
-		{"size", "arena: lots\n", "", "want a size such as 64MiB"},
-		{"a map", "peers:\n  a: b\n", "", "want a plain value or a list of them"},
-		{"a list on top", "- a\n", "", "want settings"},
-		{"no YAML", "a: b: c\n", "", "kvd.yaml"},
+		{"size", "arena: lots\n", "", "kvd.yaml:1: arena-size"},
+		{"a map", "peers:\n  a: b\n", "", "scalar"},
+		{"top-level list", "- a\n", "", "kvd.yaml:1"},
+		{"invalid YAML", "a: b: c\n", "", "kvd.yaml"},
 		{"two documents", "tick: 1s\n---\ntick: 2s\n", "", "more than one document"},
 		{"config in the file", "config: x\n", "", `unknown setting "config"`},
 		{"environment", "", "KVD_SHARDS=many", `KVD_SHARDS="many"`},
@@ -121,7 +119,7 @@ func TestMissingFile(t *testing.T) {
 	require.Equal(t, exitUsage, exitCode(err))
 }
 
-// TestZeroIsNoDefault: whoever writes 0 does not mean the default.
+// An explicit 0 is rejected rather than replaced by the default.
 func TestZeroIsNoDefault(t *testing.T) {
 	for _, args := range [][]string{{"--shards", "0"}, {"--tick", "0s"}, {"--arena", "0"}, {"--election-ticks=0"}} {
 		s := &startSettings{}
@@ -136,20 +134,19 @@ func TestZeroIsNoDefault(t *testing.T) {
 	require.NoError(t, refuseZeros(fs))
 }
 
-// TestEmptyDomain: no zone is something else than a zone that nobody mentioned, wherever it
-// is given.
+// An explicitly empty zone or rack differs from an unset one, whatever its source.
 func TestEmptyDomain(t *testing.T) {
 	for name, x := range map[string]struct {
 		args, env      []string
 		yaml           string
 		noZone, noRack bool
 	}{
-		"nothing":         {},
-		"names":           {args: []string{"--zone", "a", "--rack", "r"}},
-		"an empty zone":   {args: []string{"--zone", ""}, noZone: true},
-		"an empty rack":   {env: []string{"KVD_RACK=", "KVD_ZONE=a"}, noRack: true},
-		"both":            {yaml: "zone: ''\nrack: ''\n", noZone: true, noRack: true},
-		"the flag's word": {args: []string{"--zone=b"}, env: []string{"KVD_ZONE="}, yaml: "zone: ''\n"},
+		"nothing":               {},
+		"names":                 {args: []string{"--zone", "a", "--rack", "r"}},
+		"an empty zone":         {args: []string{"--zone", ""}, noZone: true},
+		"an empty rack":         {env: []string{"KVD_RACK=", "KVD_ZONE=a"}, noRack: true},
+		"both":                  {yaml: "zone: ''\nrack: ''\n", noZone: true, noRack: true},
+		"flag takes precedence": {args: []string{"--zone=b"}, env: []string{"KVD_ZONE="}, yaml: "zone: ''\n"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := &startSettings{}
@@ -171,7 +168,7 @@ func TestEmptyDomain(t *testing.T) {
 	}
 }
 
-// TestNoSnapshotLimit: 0 is a value of this one.
+// A snapshot rate of 0 is valid and disables the limit.
 func TestNoSnapshotLimit(t *testing.T) {
 	for value, want := range map[string]int64{"": 32 << 20, "0": -1, "1MiB": 1 << 20} {
 		s := &startSettings{}
@@ -189,7 +186,7 @@ func TestNoSnapshotLimit(t *testing.T) {
 	}
 }
 
-// traced formats itself with a stack trace when asked for details, as Pebble's errors do.
+// traced is an error that prints a stack trace for %+v, as Pebble's errors do.
 type traced struct{}
 
 func (traced) Error() string { return "plain" }

@@ -28,25 +28,25 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// gcPercent lets the Go heap grow further between collections than Go does by itself:
-// values lie outside of it, so it is small beside the node's memory.
+// gcPercent is the default GOGC. Values are stored off-heap, so the heap is a small part of the
+// node's memory and can be collected less often.
 const gcPercent = 400
 
 func isEngineError(err error) bool {
 	return errors.Is(err, engine.ErrCorrupt) || errors.Is(err, engine.ErrFormat)
 }
 
-// defaultTransports: a host without RDMA devices serves the others.
+// defaultTransports lists all transports. A host without RDMA devices skips verbs.
 var defaultTransports = []string{"shm", "verbs", "tcp"}
 
-// startSettings is what kvd start can be told.
+// startSettings holds the settings of "kvd start".
 type startSettings struct {
 	server.Config
 
 	file     string
 	peers    []string
 	maxValue uint64
-	// replicationGiven: it was chosen, not the default.
+	// replicationGiven is true if the replication factor was set explicitly.
 	replicationGiven bool
 	cache            uint64
 	snapshotRate     uint64
@@ -64,87 +64,84 @@ type startSettings struct {
 }
 
 func (s *startSettings) define(fs *pflag.FlagSet) {
-	fs.StringVar(&s.file, "config", "", "YAML file with any of these settings, one name: value a line")
-	fs.Uint64Var(&s.NodeID, "node-id", 0, "number of this node, from 1, among the peers (default: what the data directory says, or the cluster gives)")
-	fs.StringVar(&s.DataDir, "data-dir", "", "directory of this node's data")
-	fs.StringVar(&s.ListenAddr, "listen", "127.0.0.1:7400", "host:port for gRPC")
-	fs.StringVar(&s.AdvertiseAddr, "advertise", "", "host:port under which others reach this node's gRPC (default: what it listens on)")
-	fs.StringSliceVar(&s.peers, "peers", nil, "all nodes with which a cluster begins, this one included, as ID=HOST:PORT,... (default: this node alone)")
-	fs.BoolVar(&s.Bootstrap, "bootstrap", false, "make a new cluster if the data directory is empty; on one node of a cluster, for its very first start only")
-	fs.StringSliceVar(&s.Join, "join", nil, "members of a cluster, as HOST[:PORT],..., of which one is to let this node in; a name may stand for several. It may stay once the node has joined")
-	fs.StringVar(&s.Zone, "zone", "", "failure domain of this node; replicas of a shard are kept apart by zone, rack and host (default: what the cluster has recorded of this node; an empty one that is given: none)")
-	fs.StringVar(&s.Rack, "rack", "", "failure domain within the zone (default: what the cluster has recorded of this node; an empty one that is given: none)")
-	fs.StringVar(&s.Host, "host", "", "failure domain within the rack (default: this host's name)")
-	fs.DurationVar(&s.ReplaceAfter, "replace-after", 10*time.Minute, "how long a node may be silent until its replicas are made anew on others")
-	fs.DurationVar(&s.BootstrapTimeout, "bootstrap-timeout", 2*time.Minute, "how long to wait at the first start for all peers, or to be let in")
-	fs.Uint32Var(&s.Shards, "shards", 128, "number of shards; fixed when the cluster is made")
-	fs.Uint32Var(&s.Replication, "replication", 3, "replicas of a shard, odd; fixed when the cluster is made, and reached when there are nodes enough")
+	fs.StringVar(&s.file, "config", "", "YAML configuration file")
+	fs.Uint64Var(&s.NodeID, "node-id", 0, "ID of this node in --peers (default: read from the data directory or assigned on join)")
+	fs.StringVar(&s.DataDir, "data-dir", "", "data directory (required)")
+	fs.StringVar(&s.ListenAddr, "listen", "127.0.0.1:7400", "gRPC listen address")
+	fs.StringVar(&s.AdvertiseAddr, "advertise", "", "gRPC address advertised to peers and clients (default: --listen)")
+	fs.StringSliceVar(&s.peers, "peers", nil, "initial members, including this node, as ID=HOST:PORT,... (default: only this node)")
+	fs.BoolVar(&s.Bootstrap, "bootstrap", false, "create a cluster if the data directory is empty; use on one node, for its first start")
+	fs.StringSliceVar(&s.Join, "join", nil, "members to join through, as HOST[:PORT],...; a DNS name may have several addresses")
+	fs.StringVar(&s.Zone, "zone", "", "zone of this node; replicas are spread across zones, racks and hosts (default: the recorded zone; \"\" clears it)")
+	fs.StringVar(&s.Rack, "rack", "", "rack of this node (default: the recorded rack; \"\" clears it)")
+	fs.StringVar(&s.Host, "host", "", "physical host of this node (default: the hostname)")
+	fs.DurationVar(&s.ReplaceAfter, "replace-after", 10*time.Minute, "how long a node may be unreachable before its replicas are rebuilt elsewhere")
+	fs.DurationVar(&s.BootstrapTimeout, "bootstrap-timeout", 2*time.Minute, "how long the first start waits for peers or for the join to complete")
+	fs.Uint32Var(&s.Shards, "shards", 128, "number of shards; fixed at bootstrap")
+	fs.Uint32Var(&s.Replication, "replication", 3, "replicas per shard; must be odd; fixed at bootstrap")
 
-	fs.Var(newBytes(&s.ArenaBytes, 1<<30), "arena", "cap of the memory that clients read")
-	fs.Var(newBytes(&s.MaxChunkBytes, 64<<20), "max-chunk", "largest piece in which that memory is registered")
-	fs.BoolVar(&s.HugePages, "huge-pages", false, "ask for huge pages; without any, plain ones are used")
-	fs.DurationVar(&s.Quarantine, "quarantine", 10*time.Second, "before memory serves another purpose; longer than any client's READ takes")
-	fs.Var(newBytes(&s.cache, 64<<20), "cache", "block cache of the durable store")
-	fs.Var(newBytes(&s.maxValue, 1<<20), "max-value-bytes", "largest value; the same on every node")
-	fs.DurationVar(&s.WriterTTL, "writer-ttl", time.Hour, "how long an idle writer's results are remembered")
-	fs.Var(newBytes(&s.snapshotRate, 32<<20), noLimitAtZero, "bytes of snapshots a second that this node sends to others, and that it takes from them; 0: no limit")
-	fs.Var(newBytes(&s.MinFreeDisk, 256<<20), "min-free-disk", "free space below which writes are refused")
+	fs.Var(newBytes(&s.ArenaBytes, 1<<30), "arena", "maximum registered memory for one-sided reads")
+	fs.Var(newBytes(&s.MaxChunkBytes, 64<<20), "max-chunk", "maximum size of one registered memory region")
+	fs.BoolVar(&s.HugePages, "huge-pages", false, "use huge pages if available")
+	fs.DurationVar(&s.Quarantine, "quarantine", 10*time.Second, "delay before freed memory is repurposed; must exceed the longest client READ")
+	fs.Var(newBytes(&s.cache, 64<<20), "cache", "size of the storage engine's block cache")
+	fs.Var(newBytes(&s.maxValue, 1<<20), "max-value-bytes", "maximum value size; must be the same on all nodes")
+	fs.DurationVar(&s.WriterTTL, "writer-ttl", time.Hour, "how long to keep an idle writer's deduplication state")
+	fs.Var(newBytes(&s.snapshotRate, 32<<20), noLimitAtZero, "snapshot bytes per second in each direction; 0 is unlimited")
+	fs.Var(newBytes(&s.MinFreeDisk, 256<<20), "min-free-disk", "reject writes when free disk space falls below this size")
 
-	fs.DurationVar(&s.TickInterval, "tick", 100*time.Millisecond, "Raft's unit of time: a heartbeat is sent every tick")
-	fs.IntVar(&s.ElectionTicks, "election-ticks", 10, "ticks without a leader before an election")
-	fs.IntVar(&s.QuiesceTicks, "quiesce-ticks", 0, "ticks without anything to do before a shard stops its own heartbeats, for which those between the nodes stand then; 0: as many as election-ticks, below: never")
+	fs.DurationVar(&s.TickInterval, "tick", 100*time.Millisecond, "Raft tick and heartbeat interval")
+	fs.IntVar(&s.ElectionTicks, "election-ticks", 10, "election timeout in ticks")
+	fs.IntVar(&s.QuiesceTicks, "quiesce-ticks", 0, "idle ticks before a shard stops sending heartbeats; negative disables (default: --election-ticks)")
 
-	fs.DurationVar(&s.FenceDelay, "fence-delay", 250*time.Millisecond, "wait before anything is served when the process before did not stop by itself: what the kernel tears down for it may answer READs a moment longer")
+	fs.DurationVar(&s.FenceDelay, "fence-delay", 250*time.Millisecond, "startup delay after a crash, while the old process's memory may still answer READs")
 
-	fs.StringSliceVar(&s.transports, "transports", defaultTransports, "how clients may read memory, most preferred first: shm, verbs (RDMA devices), tcp")
-	fs.BoolVar(&s.RequireRDMA, "require-rdma", false, "refuse to start where no RDMA device can serve the whole arena")
-	fs.StringVar(&s.shmDir, "shm-dir", "", "directory of the unix socket for clients on this host (default: below the temporary directory)")
-	fs.StringSliceVar(&s.shmUIDs, "shm-uids", nil, "user ids that may map this node's memory (default: the node's own)")
-	fs.StringVar(&s.tcpListen, "tcp-listen", "127.0.0.1:0", "host:port for READs over TCP")
-	fs.StringVar(&s.tcpAdvertise, "tcp-advertise", "", "host or host:port under which clients reach that (default: what it listens on)")
+	fs.StringSliceVar(&s.transports, "transports", defaultTransports, "read transports in order of preference: shm, verbs (RDMA), tcp")
+	fs.BoolVar(&s.RequireRDMA, "require-rdma", false, "fail to start unless an RDMA device can serve the whole arena")
+	fs.StringVar(&s.shmDir, "shm-dir", "", "directory for the shm transport's Unix socket (default: under the temporary directory)")
+	fs.StringSliceVar(&s.shmUIDs, "shm-uids", nil, "user IDs allowed to map this node's memory (default: the current user)")
+	fs.StringVar(&s.tcpListen, "tcp-listen", "127.0.0.1:0", "listen address of the tcp transport")
+	fs.StringVar(&s.tcpAdvertise, "tcp-advertise", "", "HOST[:PORT] advertised for the tcp transport (default: --tcp-listen)")
 
-	fs.StringVar(&s.TLS.CertFile, "tls-cert", "", "PEM certificate for clients and peers, of the host by which they know this node (default: no TLS)")
-	fs.StringVar(&s.TLS.KeyFile, "tls-key", "", "its PEM key")
-	fs.StringVar(&s.TLS.ClientCAFile, "tls-client-ca", "", "PEM file with the CAs of clients' certificates (default: clients need none)")
-	fs.StringVar(&s.TLS.ClientCerts, "tls-client-certs", "", "with tls-client-ca: required or optional (default: required)")
-	fs.StringVar(&s.TLS.PeerCAFile, "tls-peer-ca", "", "PEM file with the CAs of the nodes' certificates; a cluster of several nodes with TLS needs it")
-	fs.StringVar((*string)(&s.Auth.Mode), "auth", string(server.AuthOff), "who may do what: off (everyone everything) or tokens")
-	fs.StringVar(&s.Auth.RootTokenFile, "auth-root-token-file", "", "file of mode 0600 with the first operator's token, from kvctl token generate")
-	fs.StringVar(&s.Auth.PeerSecretFile, "auth-peer-secret-file", "", "file of mode 0600 with at least 32 random bytes, the same on every node, by which nodes without TLS know each other")
-	fs.BoolVar(&s.Auth.AllowPlaintext, "auth-allow-plaintext", false, "take tokens and the peers' secret from other hosts without TLS too, where others may read them")
+	fs.StringVar(&s.TLS.CertFile, "tls-cert", "", "PEM certificate presented to clients and peers; enables TLS")
+	fs.StringVar(&s.TLS.KeyFile, "tls-key", "", "PEM private key for --tls-cert")
+	fs.StringVar(&s.TLS.ClientCAFile, "tls-client-ca", "", "PEM CA bundle for verifying client certificates")
+	fs.StringVar(&s.TLS.ClientCerts, "tls-client-certs", "", "client certificate policy with --tls-client-ca: required (default) or optional")
+	fs.StringVar(&s.TLS.PeerCAFile, "tls-peer-ca", "", "PEM CA bundle for verifying peers; required for a multi-node cluster with TLS")
+	fs.StringVar((*string)(&s.Auth.Mode), "auth", string(server.AuthOff), "authentication mode: off or tokens")
+	fs.StringVar(&s.Auth.RootTokenFile, "auth-root-token-file", "", "file (mode 0600) containing the root token from kvctl token generate")
+	fs.StringVar(&s.Auth.PeerSecretFile, "auth-peer-secret-file", "", "file (mode 0600) containing a shared secret of at least 32 bytes that authenticates peers without TLS")
+	fs.BoolVar(&s.Auth.AllowPlaintext, "auth-allow-plaintext", false, "accept tokens and the peer secret from other hosts without TLS")
 
-	fs.StringVar(&s.Gossip.Listen, "gossip-listen", "", "IP:PORT for gossip among the nodes by UDP and TCP: who seems to live, and where nodes moved to; a hint that decides nothing (default: none)")
-	fs.StringVar(&s.Gossip.KeyFile, "gossip-key-file", "", "file of mode 0600 with the key of gossip, the same on every node: 32 bytes in base64 or hexadecimal (default: derived from auth-peer-secret-file; without that no secret)")
+	fs.StringVar(&s.Gossip.Listen, "gossip-listen", "", "IP:PORT (UDP and TCP) for gossiping node liveness and addresses (default: disabled)")
+	fs.StringVar(&s.Gossip.KeyFile, "gossip-key-file", "", "file (mode 0600) containing the shared 32-byte gossip key in base64 or hex (default: derived from the peer secret, if any)")
 
-	fs.StringVar(&s.metricsListen, "metrics-listen", "", "host:port for Prometheus' /metrics and Go's /debug/pprof (default: none)")
+	fs.StringVar(&s.metricsListen, "metrics-listen", "", "listen address for /metrics and /debug/pprof (default: disabled)")
 	verbsflags.Define(fs, &s.verbs)
 
-	fs.StringVar(&s.logLevel, "log-level", "info", "debug, info, warn or error")
-	fs.StringVar(&s.logFormat, "log-format", "text", "text or json")
+	fs.StringVar(&s.logLevel, "log-level", "info", "log level: debug, info, warn or error")
+	fs.StringVar(&s.logFormat, "log-format", "text", "log format: text or json")
 	s.chaos.define(fs)
-	fs.DurationVar(&s.stopTimeout, "stop-timeout", 15*time.Second, "how long SIGTERM waits for work in progress")
+	fs.DurationVar(&s.stopTimeout, "stop-timeout", 15*time.Second, "graceful shutdown timeout")
 }
 
 func newStart() *cobra.Command {
 	s := &startSettings{}
 	cmd := &cobra.Command{
 		Use:   "start",
-		Short: "Run one node",
-		Long: `Runs one node until SIGTERM or an interrupt: it then hands leadership over, finishes what is
-in progress and leaves.
+		Short: "Run a node",
+		Long: `Run a node. On SIGTERM or SIGINT, the node transfers leadership, finishes in-flight requests
+and exits.
 
-Every flag may also stand in the file given by --config (without the dashes in front) or in the
-environment (--node-id is KVD_NODE_ID). A flag wins over the environment, that over the file.`,
-		Example: `  # a node alone, and another one that comes to it, on another host
+Every flag can also be set in the environment (KVD_NODE_ID for --node-id) or in the --config
+file (node-id: 1). Flags override the environment, which overrides the file.`,
+		Example: `  # Create a cluster, then add a node on another host.
   kvd start --data-dir /var/lib/kvd --listen 10.0.0.1:7400 --tcp-listen 10.0.0.1:0 --bootstrap
   kvd start --data-dir /var/lib/kvd --listen 10.0.0.2:7400 --tcp-listen 10.0.0.2:0 --join 10.0.0.1
 
-  # three nodes at once; the first has --bootstrap, and may keep it
+  # Create a three-node cluster. Pass --bootstrap to the first node only.
   kvd start --node-id 1 --data-dir /var/lib/kvd --listen 10.0.0.1:7400 --tcp-listen 10.0.0.1:0 \
-    --peers 1=10.0.0.1:7400,2=10.0.0.2:7400,3=10.0.0.3:7400 --bootstrap
-
-  # the same from a file
-  kvd start --config /etc/kvd.yaml`,
+    --peers 1=10.0.0.1:7400,2=10.0.0.2:7400,3=10.0.0.3:7400 --bootstrap`,
 		Args: noArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return s.run(cmd.Context(), cmd.Flags()) },
 	}
@@ -167,7 +164,7 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	}
 	slog.SetDefault(log)
 	for _, name := range strange {
-		log.Warn("environment variable means nothing here", "name", name)
+		log.Warn("ignoring unknown environment variable", "name", name)
 	}
 	if err := errors.Join(refuseZeros(fs), refuseDurations(fs)); err != nil {
 		return err
@@ -188,7 +185,7 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	if os.Getenv("GOGC") == "" {
 		debug.SetGCPercent(gcPercent)
 	}
-	// Before the node takes part in anything: what can not be listened on is found first.
+	// Listen first, so that a bad address fails before the node joins the cluster.
 	metrics, err := listenMetrics(s.metricsListen, log)
 	if err != nil {
 		return err
@@ -196,7 +193,7 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	defer metrics.close()
 	node, err := server.Start(ctx, cfg)
 	if ctx.Err() == nil && slices.Contains(s.transports, "verbs") {
-		// After the start, which takes the directory's lock before it opens any device.
+		// Inspect devices only after Start, which locks the data directory before opening any.
 		report := doctor.Here(version, s.verbs, doctor.Wish{RequireRDMA: cfg.RequireRDMA, ArenaBytes: cfg.ArenaBytes, HugePages: cfg.HugePages})
 		report.Log(log)
 	}
@@ -211,7 +208,7 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	return s.serve(ctx, node, metrics, log)
 }
 
-// serve runs until ctx ends or the node can not go on.
+// serve waits until ctx is done or the node fails, then shuts the node down.
 func (s *startSettings) serve(ctx context.Context, node *server.Node, metrics *metricsServer, log *slog.Logger) (err error) {
 	select {
 	case err = <-node.Fatal():
@@ -225,14 +222,14 @@ func (s *startSettings) serve(ctx context.Context, node *server.Node, metrics *m
 	case err == nil:
 		err = stopErr
 	case stopErr != nil:
-		// What stopped the node says itself again here; the user gets one sentence.
-		log.Warn("stopped badly", "err", stopErr)
+		// stopErr usually repeats the fatal error, so log it instead of returning both.
+		log.Warn("failed to shut down cleanly", "err", stopErr)
 	}
 	log.Info("stopped")
 	return err
 }
 
-// logEffective says once what the node was told, wherever it was told.
+// logEffective logs the final value of every setting.
 func logEffective(log *slog.Logger, fs *pflag.FlagSet) {
 	var attrs []any
 	fs.VisitAll(func(f *pflag.Flag) {
@@ -246,7 +243,7 @@ func logEffective(log *slog.Logger, fs *pflag.FlagSet) {
 func (s *startSettings) logger() (*slog.Logger, error) {
 	var level slog.Level
 	if err := level.UnmarshalText([]byte(s.logLevel)); err != nil {
-		return nil, usageError{fmt.Errorf("log-level %q: want debug, info, warn or error", s.logLevel)}
+		return nil, usageError{fmt.Errorf("log-level %q: must be debug, info, warn or error", s.logLevel)}
 	}
 	opts := &slog.HandlerOptions{Level: level, ReplaceAttr: plainErrors}
 	switch s.logFormat {
@@ -255,10 +252,10 @@ func (s *startSettings) logger() (*slog.Logger, error) {
 	case "json":
 		return slog.New(slog.NewJSONHandler(os.Stderr, opts)), nil
 	}
-	return nil, usageError{fmt.Errorf("log-format %q: want text or json", s.logFormat)}
+	return nil, usageError{fmt.Errorf("log-format %q: must be text or json", s.logFormat)}
 }
 
-// changed tells whether a setting was made whose name begins with one of these.
+// changed reports whether any flag with one of the prefixes was set.
 func changed(fs *pflag.FlagSet, prefixes ...string) (found bool) {
 	fs.Visit(func(f *pflag.Flag) {
 		for _, p := range prefixes {
@@ -268,27 +265,26 @@ func changed(fs *pflag.FlagSet, prefixes ...string) (found bool) {
 	return found
 }
 
-// readDomains tells an empty zone or rack that was given from one that was not.
+// readDomains records whether the zone or rack was explicitly set to the empty string.
 func (s *startSettings) readDomains(fs *pflag.FlagSet) {
 	s.NoZone, s.NoRack = changed(fs, "zone") && s.Zone == "", changed(fs, "rack") && s.Rack == ""
 }
 
-// noLimitAtZero is the setting that has another default than 0, and takes it.
+// snapshotRateFlag is exempt from rejectZeros because 0 means unlimited.
 const noLimitAtZero = "snapshot-rate"
 
-// refuseZeros: in a Config 0 means the default, which is not what a user means who
-// writes 0.
+// rejectZeros rejects flags explicitly set to 0, which server.Config would silently replace with
+// the default.
 func refuseZeros(fs *pflag.FlagSet) (err error) {
 	fs.Visit(func(f *pflag.Flag) {
 		if v := f.Value.String(); (v == "0" || v == "0s") && f.Name != noLimitAtZero && !verbsflags.MayBeZero(f.Name) {
-			err = errors.Join(err, usageError{fmt.Errorf("%s is %s: want more than 0", f.Name, v)})
+			err = errors.Join(err, usageError{fmt.Errorf("%s is %s: must be positive", f.Name, v)})
 		}
 	})
 	return err
 }
 
-// plainErrors keeps the stack traces that some errors carry out of the log: slog would
-// format errors by %+v.
+// plainErrors keeps stack traces out of the log. By default, slog formats errors with %+v.
 func plainErrors(_ []string, a slog.Attr) slog.Attr {
 	if err, ok := a.Value.Any().(error); ok {
 		return slog.String(a.Key, err.Error())
@@ -301,21 +297,21 @@ func (s *startSettings) config(log *slog.Logger) (server.Config, error) {
 	cfg.Logger, cfg.Version = log, version
 	cfg.CacheBytes, cfg.MaxValueBytes = int64(s.cache), int(s.maxValue)
 	if cfg.SnapshotRate = int64(min(s.snapshotRate, math.MaxInt64)); cfg.SnapshotRate == 0 {
-		cfg.SnapshotRate = -1 // the default of a Config is another
+		cfg.SnapshotRate = -1 // unlimited; 0 would select the default
 	}
 	for _, p := range s.peers {
 		id, addr, ok := strings.Cut(p, "=")
 		n, err := strconv.ParseUint(strings.TrimSpace(id), 10, 64)
 		if !ok || err != nil {
-			return cfg, usageError{fmt.Errorf("peer %q: want ID=HOST:PORT", p)}
+			return cfg, usageError{fmt.Errorf("peer %q: expected ID=HOST:PORT", p)}
 		}
 		cfg.Peers = append(cfg.Peers, server.PeerConfig{NodeID: n, Address: strings.TrimSpace(addr)})
 	}
 	if n := len(s.peers); n > 0 && s.replicationGiven && int(cfg.Replication) > n {
-		return cfg, usageError{fmt.Errorf("replication %d over %d peers: want at most as many replicas of a shard as nodes", cfg.Replication, n)}
+		return cfg, usageError{fmt.Errorf("replication %d exceeds the number of peers (%d)", cfg.Replication, n)}
 	}
 	if cfg.Host == "" {
-		cfg.Host, _ = os.Hostname() // without a name it is no domain
+		cfg.Host, _ = os.Hostname() // on error, the node has no host failure domain
 	}
 	secure, err := server.LoadTLS(cfg.TLS, log)
 	if err != nil {
@@ -332,7 +328,7 @@ func (s *startSettings) config(log *slog.Logger) (server.Config, error) {
 	return cfg, nil
 }
 
-// providers of the configured transports; secure may be nil.
+// providers returns the configured transports. secure is nil if TLS is disabled.
 func (s *startSettings) providers(secure *server.TLS) ([]rdma.Provider, error) {
 	var out []rdma.Provider
 	for _, name := range s.transports {
@@ -342,7 +338,7 @@ func (s *startSettings) providers(secure *server.TLS) ([]rdma.Provider, error) {
 			for _, u := range s.shmUIDs {
 				uid, err := strconv.ParseUint(u, 10, 32)
 				if err != nil {
-					return nil, usageError{fmt.Errorf("shm-uids: %q is not a user id", u)}
+					return nil, usageError{fmt.Errorf("shm-uids: invalid user ID %q", u)}
 				}
 				p.AllowedUIDs = append(p.AllowedUIDs, uint32(uid))
 			}
@@ -361,18 +357,18 @@ func (s *startSettings) providers(secure *server.TLS) ([]rdma.Provider, error) {
 			}
 			out = append(out, p)
 		default:
-			return nil, usageError{fmt.Errorf("transports: %q: want shm, verbs or tcp", name)}
+			return nil, usageError{fmt.Errorf("transports: %q: must be shm, verbs or tcp", name)}
 		}
 	}
 	isVerbs := func(p rdma.Provider) bool { return p.Name() == "verbs" }
 	if s.RequireRDMA && !slices.ContainsFunc(out, isVerbs) {
-		return nil, usageError{fmt.Errorf("RDMA is required, and transports (%s) has no verbs", strings.Join(s.transports, ","))}
+		return nil, usageError{fmt.Errorf("--require-rdma is set, but --transports (%s) does not include verbs", strings.Join(s.transports, ","))}
 	}
 	return out, nil
 }
 
-// ownAddress is the IP address at which others reach this node, as far as the settings
-// tell: of a device's GIDs the one with that address is the likeliest to reach them too.
+// ownAddress returns this node's advertised IP address, or the zero Addr if it is unknown. The GID
+// with that address is the one most likely to be routable.
 func (s *startSettings) ownAddress() netip.Addr {
 	candidates := []string{s.AdvertiseAddr}
 	for _, p := range s.peers {

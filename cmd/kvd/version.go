@@ -13,7 +13,7 @@ import (
 func newVersion() *cobra.Command {
 	return &cobra.Command{
 		Use:   "version",
-		Short: "Print version, commit, Go, and what is built in",
+		Short: "Print version and build information",
 		Args:  noArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			_, err := fmt.Fprintf(cmd.OutOrStdout(), "kvd %s\ncommit %s\n%s %s/%s\nmemory layout %d\nverbs %s\n",
@@ -23,17 +23,16 @@ func newVersion() *cobra.Command {
 	}
 }
 
-// verbsBuild says whether one-sided READs over RDMA devices are in this binary, and
-// whether this host has what they need.
+// verbsBuild describes the binary's RDMA support and the libraries found on this host.
 func verbsBuild() string {
 	s := ibv.Status()
 	switch {
 	case !s.Built:
 		return "not built in: " + s.BuildNote
 	case !s.Verbs.Found:
-		return fmt.Sprintf("built in, not usable here: %s: %s", s.Verbs.Name, s.Verbs.Err)
+		return fmt.Sprintf("built in, but unusable on this host: %s: %s", s.Verbs.Name, s.Verbs.Err)
 	case !s.RDMACM.Found:
-		return fmt.Sprintf("built in (%s), without iWARP here: %s: %s", described(s.Verbs), s.RDMACM.Name, s.RDMACM.Err)
+		return fmt.Sprintf("built in (%s), iWARP unavailable: %s: %s", described(s.Verbs), s.RDMACM.Name, s.RDMACM.Err)
 	}
 	return fmt.Sprintf("built in (%s, %s)", described(s.Verbs), described(s.RDMACM))
 }

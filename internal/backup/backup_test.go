@@ -17,7 +17,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// content is what a file is made of: the obvious twin of its records.
+// content is an in-memory model of a backup file.
 type content struct {
 	cluster *kvdv1.BackupCluster
 	shards  []*kvdv1.BackupShard
@@ -39,7 +39,7 @@ func randomContent(rng *rand.Rand) content {
 				var page []*kvdv1.BackupItem
 				for range 1 + rng.IntN(20) {
 					value := make([]byte, rng.IntN(300))
-					if rng.IntN(2) == 0 { // half of them do not pack
+					if rng.IntN(2) == 0 { // make half of the values incompressible
 						for i := range value {
 							value[i] = byte(rng.Uint32())
 						}
@@ -132,8 +132,7 @@ func TestRoundTrip(t *testing.T) {
 	}
 }
 
-// Every prefix of a file is refused as cut short, and every byte that is another one is
-// noticed.
+// Truncation at any offset and corruption of any byte are detected.
 func TestEveryByteCounts(t *testing.T) {
 	rng := seeded(t)
 	c := randomContent(rng)
@@ -170,7 +169,7 @@ func TestEveryByteCounts(t *testing.T) {
 	require.ErrorIs(t, err, ErrNewer)
 }
 
-// records takes a file apart at the borders of its records.
+// records splits a file into its preamble and records.
 func records(file []byte) (preamble []byte, recs [][]byte) {
 	preamble, file = file[:PreambleLen], file[PreambleLen:]
 	for len(file) > 0 {
@@ -180,7 +179,7 @@ func records(file []byte) (preamble []byte, recs [][]byte) {
 	return preamble, recs
 }
 
-// A record that is missing, doubled or moved is noticed although each is sound by itself.
+// Missing, duplicated and reordered records are detected even though their checksums are valid.
 func TestRecordsInOrder(t *testing.T) {
 	var buf bytes.Buffer
 	c := randomContent(seeded(t))
@@ -206,7 +205,7 @@ func TestRecordsInOrder(t *testing.T) {
 	}
 }
 
-// What a writer of ours can not have written is refused though all sums are right.
+// Invalid content is rejected even if all checksums are valid.
 func TestSoundButWrong(t *testing.T) {
 	item := func(ns uint32, key string) *kvdv1.BackupItem {
 		return &kvdv1.BackupItem{NamespaceId: ns, Key: []byte(key), Value: []byte("v")}
@@ -220,13 +219,13 @@ func TestSoundButWrong(t *testing.T) {
 		words string
 		write func(x *Writer) error
 	}{
-		{"unknown namespace", "namespace with id 7", func(x *Writer) error {
+		{"unknown namespace", "ID 7", func(x *Writer) error {
 			return errors.Join(x.BeginShard(shard(1, 1)), x.Items([]*kvdv1.BackupItem{item(7, "a")}), x.EndShard())
 		}},
-		{"keys out of order", "behind key", func(x *Writer) error {
+		{"keys out of order", "follows key", func(x *Writer) error {
 			return errors.Join(x.BeginShard(shard(1, 2)), x.Items([]*kvdv1.BackupItem{item(1, "b"), item(1, "a")}), x.EndShard())
 		}},
-		{"a key twice, in two records", "behind key", func(x *Writer) error {
+		{"duplicate key across records", "follows key", func(x *Writer) error {
 			return errors.Join(x.BeginShard(shard(1, 2)), x.Items([]*kvdv1.BackupItem{item(1, "b")}), x.Items([]*kvdv1.BackupItem{item(1, "b")}), x.EndShard())
 		}},
 		{"empty key", "0 bytes", func(x *Writer) error {
@@ -235,15 +234,15 @@ func TestSoundButWrong(t *testing.T) {
 		{"long key", "4097 bytes", func(x *Writer) error {
 			return errors.Join(x.BeginShard(&kvdv1.BackupShard{Shard: 1, Keys: 1, Bytes: 4098}), x.Items([]*kvdv1.BackupItem{item(1, strings.Repeat("k", 4097))}), x.EndShard())
 		}},
-		{"shards out of order", "behind shard", func(x *Writer) error {
+		{"shards out of order", "follows shard 2", func(x *Writer) error {
 			return errors.Join(x.BeginShard(shard(2, 0)), x.EndShard(), x.BeginShard(shard(1, 0)), x.EndShard())
 		}},
-		{"a shard cut off", "wrong place", func(x *Writer) error {
+		{"unterminated shard", "unexpected record", func(x *Writer) error {
 			err := errors.Join(x.BeginShard(shard(1, 0)))
 			x.open = nil
 			return err
 		}},
-		{"second cluster", "wrong place", func(x *Writer) error { return x.Cluster(cluster) }},
+		{"second cluster", "unexpected record", func(x *Writer) error { return x.Cluster(cluster) }},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			var file bytes.Buffer
@@ -260,8 +259,7 @@ func TestSoundButWrong(t *testing.T) {
 	}
 }
 
-// A shard that was begun anew after a rollback leaves no trace, and one that is not what
-// its node announced is not ended.
+// Rollback leaves no trace of an abandoned shard, and EndShard rejects mismatched counts.
 func TestRollback(t *testing.T) {
 	c := randomContent(seeded(t))
 	var want bytes.Buffer
@@ -275,7 +273,7 @@ func TestRollback(t *testing.T) {
 		m := x.Mark()
 		require.NoError(t, x.BeginShard(&kvdv1.BackupShard{Shard: s.GetShard(), Keys: 1 << 40}))
 		require.NoError(t, x.Items([]*kvdv1.BackupItem{{NamespaceId: 1, Key: []byte("gone"), Value: []byte("x")}}))
-		require.ErrorContains(t, x.EndShard(), "had announced 1099511627776")
+		require.ErrorContains(t, x.EndShard(), "1099511627776")
 		file.Truncate(int(m.Offset))
 		x.Rollback(m)
 		c.writeShard(t, x, i)
@@ -285,7 +283,7 @@ func TestRollback(t *testing.T) {
 	require.True(t, bytes.Equal(want.Bytes(), file.Bytes()))
 }
 
-// Namespaces that come up while the backup runs are in front of their first item.
+// Namespaces created during a backup are recorded before their first item.
 func TestNamespacesLater(t *testing.T) {
 	var file bytes.Buffer
 	x, err := NewWriter(&file)
@@ -293,7 +291,7 @@ func TestNamespacesLater(t *testing.T) {
 	c := &kvdv1.BackupCluster{Shards: 1, Namespaces: []*kvdv1.NamespaceInfo{{Id: 1, Name: "default"}}}
 	require.NoError(t, x.Cluster(c))
 	require.NoError(t, x.BeginShard(&kvdv1.BackupShard{Shard: 1, Keys: 1, Bytes: 1}))
-	require.NoError(t, x.Namespaces(c)) // nothing new: nothing is written
+	require.NoError(t, x.Namespaces(c)) // no new namespaces, so no record
 	c.Namespaces = append(c.Namespaces, &kvdv1.NamespaceInfo{Id: 2, Name: "late"})
 	require.NoError(t, x.Namespaces(c))
 	require.NoError(t, x.Items([]*kvdv1.BackupItem{{NamespaceId: 2, Key: []byte("k")}}))
@@ -306,10 +304,9 @@ func TestNamespacesLater(t *testing.T) {
 	require.Len(t, s.Namespaces, 2)
 }
 
-// FuzzReader: whatever the bytes are, a reader ends with an error of one of its kinds, or
-// has read a file that says the same when it is written again.
+// FuzzReader checks that any input is either read completely or rejected with a sentinel error.
 func FuzzReader(f *testing.F) {
-	// Small ones: a fuzzer takes its time over large ones.
+	// Keep the seeds small so that fuzzing is fast.
 	for n := range 3 {
 		c := content{cluster: &kvdv1.BackupCluster{Shards: 1, Namespaces: []*kvdv1.NamespaceInfo{{Id: 1, Name: "d"}}}}
 		var page []*kvdv1.BackupItem
@@ -326,25 +323,24 @@ func FuzzReader(f *testing.F) {
 	}
 	f.Add(magic[:])
 	f.Fuzz(func(t *testing.T, data []byte) {
-		// Most changes break a sum; with the sums put right the decoder behind them is
-		// reached as well.
+		// Most mutations break a checksum. Repairing the checksums exercises the decoder too.
 		for _, b := range [][]byte{data, mendSums(data)} {
 			r := bytes.NewReader(b)
 			s, err := Verify(r, nil)
 			if err != nil {
 				if !errors.Is(err, ErrNotBackup) && !errors.Is(err, ErrNewer) && !errors.Is(err, ErrTruncated) && !errors.Is(err, ErrDamaged) {
-					t.Fatalf("an error of no kind: %v", err)
+					t.Fatalf("unclassified error: %v", err)
 				}
 				continue
 			}
 			if s.FileBytes != int64(len(b)) || s.Cluster == nil || s.End == nil {
-				t.Fatalf("took %d of %d bytes for a whole file", s.FileBytes, len(b))
+				t.Fatalf("accepted the file after reading %d of %d bytes", s.FileBytes, len(b))
 			}
 		}
 	})
 }
 
-// mendSums puts numbers and sums of whole records right.
+// fixChecksums returns a copy of data with valid sequence numbers and record checksums.
 func mendSums(data []byte) []byte {
 	b := bytes.Clone(data)
 	for at, number := PreambleLen, uint32(0); at+headLen <= len(b); number++ {

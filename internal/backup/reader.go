@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Record is one record of a file; one field is set. It is the caller's.
+// Record is a decoded record with exactly one field set. The caller owns its contents.
 type Record struct {
 	Cluster    *kvdv1.BackupCluster
 	Begin      *kvdv1.BackupShard
@@ -25,7 +25,7 @@ type Record struct {
 	Finish     *kvdv1.BackupEnd
 }
 
-// Reader reads one file and refuses everything that Writer can not have written.
+// Reader reads a backup file and validates its checksums, ordering and totals.
 type Reader struct {
 	r      io.Reader
 	unpack *zstd.Decoder
@@ -34,17 +34,17 @@ type Reader struct {
 	offset int64
 
 	names map[uint32]bool
-	// shard is the one that is being read; got is what came of it so far.
+	// shard is the shard being read, and got counts its items so far.
 	shard   *kvdv1.BackupShard
 	got     counts
-	last    uint32 // number of the shard that was read last
+	last    uint32 // ID of the most recent shard
 	total   counts
 	lastNS  uint32
 	lastKey []byte
 	done    bool
 }
 
-// NewReader reads the preamble. Errors: ErrNotBackup, ErrNewer, ErrTruncated, those of r.
+// NewReader reads the preamble and validates it with CheckPreamble.
 func NewReader(r io.Reader) (*Reader, error) {
 	x := &Reader{r: r, hash: xxh3.New(), names: map[uint32]bool{}}
 	b := make([]byte, PreambleLen)
@@ -61,20 +61,20 @@ func NewReader(r io.Reader) (*Reader, error) {
 	return x, err
 }
 
-// CheckPreamble looks at the first PreambleLen bytes of a file, or at all of one that is
-// shorter. Errors: ErrNotBackup, ErrNewer, ErrTruncated, ErrDamaged.
+// CheckPreamble validates the first PreambleLen bytes of a file, or all of a shorter one. Errors
+// wrap ErrNotBackup, ErrNewer, ErrTruncated or ErrCorrupt.
 func CheckPreamble(b []byte) error {
 	if m := min(len(b), len(magic)); m == 0 || !bytes.Equal(b[:m], magic[:m]) {
-		return fmt.Errorf("%w: it does not begin as one does", ErrNotBackup)
+		return fmt.Errorf("%w: invalid magic number", ErrNotBackup)
 	}
 	if len(b) < PreambleLen {
 		return cutShort(io.ErrUnexpectedEOF, 0)
 	}
 	switch v := binary.LittleEndian.Uint16(b[len(magic):]); {
 	case v > Version:
-		return fmt.Errorf("%w: it has version %d, this program reads up to %d: use the kvctl of the kvd that wrote it, or a later one", ErrNewer, v, Version)
+		return fmt.Errorf("%w: version %d is newer than the supported version %d; use a newer kvctl", ErrNewer, v, Version)
 	case v == 0 || binary.LittleEndian.Uint16(b[len(magic)+2:]) != 0:
-		return damagedf("its preamble says version %d", v)
+		return damagedf("invalid preamble (version %d)", v)
 	}
 	return nil
 }
@@ -83,28 +83,28 @@ func isEnd(err error) bool { return errors.Is(err, io.EOF) || errors.Is(err, io.
 
 func cutShort(err error, offset int64) error {
 	if isEnd(err) {
-		return fmt.Errorf("%w: it ends after byte %d, in front of its last record", ErrTruncated, offset)
+		return fmt.Errorf("%w: unexpected end of file at byte %d", ErrTruncated, offset)
 	}
 	return err
 }
 
-// Offset is how many bytes were read so far.
+// Offset returns the number of bytes read so far.
 func (x *Reader) Offset() int64 { return x.offset }
 
-// Next returns the next record, and io.EOF behind the last one. Errors: ErrTruncated,
-// ErrDamaged, those of the reader below.
+// Next returns the next record, or io.EOF after the last one. Other errors wrap ErrTruncated or
+// ErrCorrupt, or come from the underlying reader.
 func (x *Reader) Next() (Record, error) {
 	if x.done {
 		var b [1]byte
 		if n, err := io.ReadFull(x.r, b[:]); n > 0 {
-			return Record{}, damagedf("something follows its last record, at byte %d", x.offset)
+			return Record{}, damagedf("trailing data at byte %d", x.offset)
 		} else if !isEnd(err) {
 			return Record{}, err
 		}
 		x.unpack.Close()
 		return Record{}, io.EOF
 	}
-	sum := x.hash.Sum64() // of all before this record
+	sum := x.hash.Sum64() // covers everything before this record
 	at := x.offset
 	k, raw, err := x.payload()
 	if err != nil {
@@ -117,7 +117,7 @@ func (x *Reader) Next() (Record, error) {
 	return r, nil
 }
 
-// payload reads one record, and returns its payload unpacked.
+// payload reads one record and returns its kind and decompressed payload.
 func (x *Reader) payload() (kind, []byte, error) {
 	at := x.offset
 	bad := func(format string, args ...any) (kind, []byte, error) {
@@ -129,9 +129,9 @@ func (x *Reader) payload() (kind, []byte, error) {
 	}
 	stored, raw := binary.LittleEndian.Uint32(head[4:]), binary.LittleEndian.Uint32(head[8:])
 	if stored > maxRecord || raw > maxRecord {
-		return bad("it says that it has %d bytes, unpacked %d: at most %d are possible", stored, raw, maxRecord)
+		return bad("length %d (%d uncompressed) exceeds the limit of %d bytes", stored, raw, maxRecord)
 	}
-	// Not at once: what is damaged may say that there is much.
+	// Grow the buffer as data arrives, because a corrupt header may overstate the length.
 	var payload bytes.Buffer
 	if n, err := io.CopyN(&payload, x.r, int64(stored)); err != nil {
 		return 0, nil, cutShort(err, at+headLen+n)
@@ -139,10 +139,10 @@ func (x *Reader) payload() (kind, []byte, error) {
 	b := payload.Bytes()
 	x.offset += headLen + int64(stored)
 	if recordSum(head[:], b) != binary.LittleEndian.Uint64(head[sumAt:]) {
-		return bad("its check sum is another one")
+		return bad("checksum mismatch")
 	}
 	if n := binary.LittleEndian.Uint32(head[12:]); n != x.number {
-		return bad("it has number %d", n)
+		return bad("unexpected sequence number %d", n)
 	}
 	_, _ = x.hash.Write(head[:])
 	_, _ = x.hash.Write(b)
@@ -151,13 +151,13 @@ func (x *Reader) payload() (kind, []byte, error) {
 	case flagPacked:
 		var err error
 		if b, err = x.unpack.DecodeAll(b, make([]byte, 0, min(int(raw), 4<<20))); err != nil {
-			return bad("it can not be unpacked: %v", err)
+			return bad("failed to decompress: %v", err)
 		}
 	default:
-		return bad("it has flags %#x", head[1])
+		return bad("unknown flags %#x", head[1])
 	}
 	if len(b) != int(raw) || head[2] != 0 || head[3] != 0 {
-		return bad("it has %d bytes unpacked, and says %d", len(b), raw)
+		return bad("invalid header: payload has %d bytes, header specifies %d", len(b), raw)
 	}
 	x.number++
 	return kind(head[0]), b, nil
@@ -165,7 +165,7 @@ func (x *Reader) payload() (kind, []byte, error) {
 
 func (x *Reader) decode(k kind, raw []byte, sum uint64) (r Record, err error) {
 	if (k == kindCluster) != (x.number == 1) {
-		return r, damagedf("a record of kind %d in the wrong place", k)
+		return r, damagedf("unexpected record of kind %d", k)
 	}
 	get := func(m proto.Message) error {
 		if err := proto.Unmarshal(raw, m); err != nil {
@@ -181,7 +181,7 @@ func (x *Reader) decode(k kind, raw []byte, sum uint64) (r Record, err error) {
 			return r, err
 		}
 		if r.Cluster.GetShards() == 0 {
-			return r, damagedf("a cluster without shards")
+			return r, damagedf("shard count is zero")
 		}
 		return r, x.learnNames(r.Cluster.GetNamespaces())
 	case k == kindNamespaces:
@@ -217,19 +217,19 @@ func (x *Reader) decode(k kind, raw []byte, sum uint64) (r Record, err error) {
 		}
 		t := x.total
 		if !proto.Equal(r.Finish, &kvdv1.BackupEnd{Shards: t.shards, Keys: t.keys, Bytes: t.bytes, Checksum: sum}) {
-			return r, damagedf("%d shards, %d keys, %d bytes and check sum %016x were read, its end says %d, %d, %d and %016x", t.shards, t.keys, t.bytes, sum, r.Finish.GetShards(), r.Finish.GetKeys(), r.Finish.GetBytes(), r.Finish.GetChecksum())
+			return r, damagedf("read %d shards, %d keys and %d bytes with checksum %016x, expected %d, %d, %d and %016x", t.shards, t.keys, t.bytes, sum, r.Finish.GetShards(), r.Finish.GetKeys(), r.Finish.GetBytes(), r.Finish.GetChecksum())
 		}
 		x.done = true
 		return r, nil
 	}
-	return r, damagedf("a record of kind %d in the wrong place", k)
+	return r, damagedf("unexpected record of kind %d", k)
 }
 
 func (x *Reader) learnNames(all []*kvdv1.NamespaceInfo) error {
 	seen := map[string]bool{}
 	for _, ns := range all {
 		if ns.GetId() == 0 || ns.GetName() == "" || seen[ns.GetName()] {
-			return damagedf("namespace %q with id %d", ns.GetName(), ns.GetId())
+			return damagedf("invalid or duplicate namespace %q (ID %d)", ns.GetName(), ns.GetId())
 		}
 		seen[ns.GetName()], x.names[ns.GetId()] = true, true
 	}
@@ -238,7 +238,7 @@ func (x *Reader) learnNames(all []*kvdv1.NamespaceInfo) error {
 
 func (x *Reader) begin(s *kvdv1.BackupShard) error {
 	if s.GetShard() <= x.last {
-		return damagedf("shard %d behind shard %d", s.GetShard(), x.last)
+		return damagedf("out of order: shard %d follows shard %d", s.GetShard(), x.last)
 	}
 	x.last, x.shard, x.lastNS, x.lastKey = s.GetShard(), s, 0, nil
 	x.got = counts{}
@@ -247,19 +247,19 @@ func (x *Reader) begin(s *kvdv1.BackupShard) error {
 
 func (x *Reader) items(items []*kvdv1.BackupItem) error {
 	if len(items) == 0 {
-		return damagedf("no items where some must be")
+		return damagedf("empty items record")
 	}
 	for _, it := range items {
 		ns, key := it.GetNamespaceId(), it.GetKey()
 		switch {
 		case !x.names[ns]:
-			return damagedf("key %q in a namespace with id %d, which there is not", key, ns)
+			return damagedf("key %q has unknown namespace ID %d", key, ns)
 		case len(key) == 0 || len(key) > layout.MaxKeySize:
-			return damagedf("a key of %d bytes", len(key))
+			return damagedf("invalid key length: %d bytes", len(key))
 		case it.GetExpiresUnixMs() < 0:
-			return damagedf("key %q expires at %d", key, it.GetExpiresUnixMs())
+			return damagedf("key %q has invalid expiration time %d", key, it.GetExpiresUnixMs())
 		case ns < x.lastNS || ns == x.lastNS && bytes.Compare(key, x.lastKey) <= 0:
-			return damagedf("key %q of namespace %d behind key %q of namespace %d", key, ns, x.lastKey, x.lastNS)
+			return damagedf("out of order: key %q in namespace %d follows key %q in namespace %d", key, ns, x.lastKey, x.lastNS)
 		}
 		x.lastNS, x.lastKey = ns, key
 		x.got.keys++
@@ -270,7 +270,7 @@ func (x *Reader) items(items []*kvdv1.BackupItem) error {
 
 func (x *Reader) end(s *kvdv1.BackupShard) error {
 	if !proto.Equal(s, x.shard) || x.got.keys != s.GetKeys() || x.got.bytes != s.GetBytes() {
-		return damagedf("shard %d: %d keys of %d bytes were read, its end says %d of %d", x.shard.GetShard(), x.got.keys, x.got.bytes, s.GetKeys(), s.GetBytes())
+		return damagedf("shard %d: read %d keys (%d bytes), expected %d (%d bytes)", x.shard.GetShard(), x.got.keys, x.got.bytes, s.GetKeys(), s.GetBytes())
 	}
 	x.shard = nil
 	x.total.shards++
@@ -279,19 +279,19 @@ func (x *Reader) end(s *kvdv1.BackupShard) error {
 	return nil
 }
 
-// Summary is what a file says of itself.
+// Summary describes the contents of a backup file.
 type Summary struct {
 	Cluster *kvdv1.BackupCluster
-	// Namespaces are all, those included that were made while the backup ran.
+	// Namespaces includes those created during the backup.
 	Namespaces []*kvdv1.NamespaceInfo
 	Shards     []*kvdv1.BackupShard
 	End        *kvdv1.BackupEnd
-	MaxValue   uint64 // bytes of the largest value
+	MaxValue   uint64 // size of the largest value in bytes
 	FileBytes  int64
 }
 
-// Verify reads a whole file. seen, if it is not nil, is told how many bytes were read so
-// far. Errors as those of NewReader and Next.
+// Verify reads and validates an entire file. If progress is not nil, it is called with the offset
+// after each record. Verify returns the same errors as NewReader and Next.
 func Verify(r io.Reader, seen func(bytes int64)) (*Summary, error) {
 	x, err := NewReader(r)
 	if err != nil {

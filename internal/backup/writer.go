@@ -12,14 +12,14 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// Writer writes one file. The calls come in the order of the records; after an error
-// only Rollback makes sense.
+// Writer writes a backup file. Call its methods in record order. After an error, only Rollback may
+// be called.
 type Writer struct {
 	w     io.Writer
 	pack  *zstd.Encoder
 	state Mark
 	open  *kvdv1.BackupShard // the shard that is being written
-	got   counts             // what came of it
+	got   counts             // totals written for the open shard
 }
 
 type counts struct {
@@ -27,7 +27,7 @@ type counts struct {
 	keys, bytes uint64
 }
 
-// Mark is a place between two shards to which Rollback goes back.
+// Mark is a position between shards that Rollback can return to.
 type Mark struct {
 	// Offset is the length of the file at the mark, in bytes.
 	Offset int64
@@ -38,7 +38,7 @@ type Mark struct {
 	names  int // namespaces written so far
 }
 
-// NewWriter writes the preamble. w gets each record by one call of Write.
+// NewWriter writes the preamble to w. Each record is later written in a single Write call.
 func NewWriter(w io.Writer) (*Writer, error) {
 	pack, err := zstd.NewWriter(nil, zstd.WithEncoderConcurrency(1))
 	if err != nil {
@@ -65,7 +65,7 @@ func (x *Writer) record(k kind, m proto.Message) error {
 		return fmt.Errorf("backup: encode: %w", err)
 	}
 	if len(raw) > maxRecord {
-		return fmt.Errorf("backup: a record of %d bytes: want at most %d", len(raw), maxRecord)
+		return fmt.Errorf("backup: record of %d bytes exceeds the limit of %d", len(raw), maxRecord)
 	}
 	b := make([]byte, headLen, headLen+len(raw)/2+64)
 	b[0] = byte(k)
@@ -84,7 +84,7 @@ func (x *Writer) record(k kind, m proto.Message) error {
 	return x.write(b)
 }
 
-// recordSum is over a record without its sum.
+// recordSum returns the checksum of a record, excluding its checksum field.
 func recordSum(head, payload []byte) uint64 {
 	h := xxh3.New()
 	_, _ = h.Write(head[:sumAt])
@@ -92,13 +92,13 @@ func recordSum(head, payload []byte) uint64 {
 	return h.Sum64()
 }
 
-// Cluster writes where the backup is from; it comes first.
+// Cluster writes the cluster metadata. It must be called first.
 func (x *Writer) Cluster(c *kvdv1.BackupCluster) error {
 	x.state.names = len(c.GetNamespaces())
 	return x.record(kindCluster, c)
 }
 
-// Namespaces writes all namespaces again where there are more than were written before.
+// Namespaces writes the namespace list of c if it has grown since it was last written.
 func (x *Writer) Namespaces(c *kvdv1.BackupCluster) error {
 	if len(c.GetNamespaces()) <= x.state.names {
 		return nil
@@ -107,18 +107,18 @@ func (x *Writer) Namespaces(c *kvdv1.BackupCluster) error {
 	return x.record(kindNamespaces, &kvdv1.BackupCluster{Index: c.GetIndex(), Term: c.GetTerm(), Namespaces: c.GetNamespaces()})
 }
 
-// BeginShard begins a shard of which s says what will come.
+// BeginShard starts a shard whose expected totals are given by s.
 func (x *Writer) BeginShard(s *kvdv1.BackupShard) error {
 	if x.open != nil {
-		panic("backup: BeginShard before EndShard") // bug of the caller
+		panic("backup: BeginShard before EndShard") // caller bug
 	}
 	x.open = proto.Clone(s).(*kvdv1.BackupShard)
 	x.got = counts{}
 	return x.record(kindBegin, s)
 }
 
-// Items writes some of the shard, all behind what came before. The items are borrowed
-// until it returns.
+// Items appends items to the open shard. They must sort after all previous items. Items does not
+// retain them.
 func (x *Writer) Items(items []*kvdv1.BackupItem) error {
 	for _, it := range items {
 		x.got.keys++
@@ -127,11 +127,11 @@ func (x *Writer) Items(items []*kvdv1.BackupItem) error {
 	return x.record(kindItems, &kvdv1.BackupItems{Items: items})
 }
 
-// EndShard ends it. It fails where not all came that was to come.
+// EndShard ends the open shard. It fails if the totals differ from those passed to BeginShard.
 func (x *Writer) EndShard() error {
 	s := x.open
 	if x.got.keys != s.GetKeys() || x.got.bytes != s.GetBytes() {
-		return fmt.Errorf("backup: shard %d: %d keys of %d bytes came, its node had announced %d of %d",
+		return fmt.Errorf("backup: shard %d: received %d keys (%d bytes), expected %d (%d bytes)",
 			s.GetShard(), x.got.keys, x.got.bytes, s.GetKeys(), s.GetBytes())
 	}
 	x.open = nil
@@ -141,11 +141,10 @@ func (x *Writer) EndShard() error {
 	return x.record(kindEnd, s)
 }
 
-// Mark remembers the present place, which lies between two shards.
+// Mark returns the current position. It must be called between shards.
 func (x *Writer) Mark() Mark { return x.state }
 
-// Rollback forgets what was written since the mark. The caller has cut the file back to
-// its Offset.
+// Rollback resets the writer to m. The caller must truncate the file to m.Offset.
 func (x *Writer) Rollback(m Mark) { x.open, x.state = nil, m }
 
 // Finish writes the last record and returns the totals.

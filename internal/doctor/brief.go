@@ -6,9 +6,8 @@ import (
 	"strings"
 )
 
-// Log writes the report in short: what is used, and a line for each finding. Of a host
-// without a device that is not asked for one there is nothing to say that the transport
-// did not say by itself.
+// Log logs a summary and one line per finding. It logs nothing on a host that neither has nor
+// requires an RDMA device, because the transport already reports that.
 func (r *Report) Log(log *slog.Logger) {
 	if r.Healthy && len(r.RDMA.Devices) == 0 && len(r.Host.Devices) == 0 {
 		return
@@ -26,7 +25,7 @@ func (r *Report) Log(log *slog.Logger) {
 		if f.Level == Problem {
 			level = slog.LevelWarn
 		}
-		log.Log(context.Background(), level, "RDMA "+string(f.Level)+": "+f.What, "where", f.Area, "do", f.Do)
+		log.Log(context.Background(), level, "RDMA "+string(f.Level)+": "+f.What, "area", f.Area, "remedy", f.Do)
 	}
 }
 

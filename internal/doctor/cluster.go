@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
-// Here looks at this host. devices are the settings of the verbs transport.
+// Inspect examines the local host, using devices as the configuration of the verbs transport.
 func Here(version string, devices verbs.Provider, w Wish) Report {
 	r := Report{Version: version, Time: time.Now().UTC(), Host: thisHost().look(), RDMA: devices.Discover()}
 	r.RDMA.Libraries, r.RDMA.Devices, r.RDMA.Rails = orEmpty(r.RDMA.Libraries), orEmpty(r.RDMA.Devices), orEmpty(r.RDMA.Rails)
@@ -20,14 +20,13 @@ func Here(version string, devices verbs.Provider, w Wish) Report {
 	return r
 }
 
-// DefaultReads is how many READs of each transport are measured.
+// DefaultReads is the default number of READs timed per transport.
 const DefaultReads = 300
 
-// AddCluster dials the cluster as any client of cfg would, tries every transport to every
-// node, and adds what that brings to the report. That no node is there is part of it.
-// ctx bounds everything.
+// AddCluster probes every transport to every node and adds the results to the report. A connection
+// failure is recorded as a finding.
 func (r *Report) AddCluster(ctx context.Context, cfg client.Config, devices verbs.Provider, reads int, w Wish) {
-	// What is required is judged below, beside everything else: it is no reason not to look.
+	// Missing RDMA support becomes a finding and must not prevent the probes.
 	cfg.RequireRDMA = false
 	cfg.Providers = []rdma.Provider{&shm.Provider{}, devices, tcp.Provider{ClientTLS: cfg.TLS}}
 	c := &Cluster{Endpoints: cfg.Endpoints, Namespace: cfg.Namespace, TLS: cfg.TLS != nil, Token: cfg.Token != "" || cfg.TokenFile != "", ReadsMeasured: reads, Nodes: []Node{}}

@@ -43,10 +43,10 @@ func TestGuestDevices(t *testing.T) {
 	}
 }
 
-// A device whose interface is down is a problem for who named it, until it is up again.
+// A required device is reported as a problem while its interface is down.
 func TestGuestPortDown(t *testing.T) {
 	netdev := os.Getenv("KVD_GUEST_RXE_NETDEV")
-	require.NotEmpty(t, netdev, "KVD_GUEST_RXE_NETDEV is not set: this test runs in a guest, by make test-rdma")
+	require.NotEmpty(t, netdev, "KVD_GUEST_RXE_NETDEV is not set; run this test with make test-rdma")
 	require.True(t, Here("v", rxeOnly(), Wish{}).Healthy)
 	ip(t, "link", "set", netdev, "down")
 	defer ip(t, "link", "set", netdev, "up")
@@ -75,8 +75,8 @@ func await(t *testing.T, ok func(Report) bool) Report {
 	}
 }
 
-// A name that does not exist, and memory that may not be pinned: iWARP counts it for root
-// too.
+// An unknown device name and a low memlock limit are problems. iWARP enforces the limit even for
+// root.
 func TestGuestProblems(t *testing.T) {
 	r := Here("v", verbs.Provider{Devices: []string{"mlx5_0"}}, Wish{})
 	require.False(t, r.Healthy)

@@ -13,10 +13,10 @@ import (
 	"github.com/kvd-io/kvd/rdma/shm"
 )
 
-// sources of what is known of a host.
+// sources provides access to the host, so that tests can substitute a fake.
 type sources struct {
-	root   fs.FS                   // "/"
-	access func(path string) error // whether this process may read and write it
+	root   fs.FS                   // the root file system
+	access func(path string) error // checks read and write permission
 	env    func(string) string
 	uid    int
 	hostID string
@@ -32,13 +32,14 @@ func thisHost() sources {
 	}
 }
 
-// modules that are looked for. Any of the devices' drivers may be built into the kernel.
+// modules lists the kernel modules to check for. Device drivers may also be built in.
 var modules = []string{
 	"ib_core", "ib_uverbs", "rdma_cm", "rdma_ucm", "mlx5_ib", "mlx4_ib", "irdma", "bnxt_re", "qedr", "iw_cxgb4", "hns_roce", "erdma", "efa",
 	"rdma_rxe", "siw",
 }
 
-// rdmaVendors make network adapters most of which do RDMA. Others make too many that do not.
+// rdmaVendors maps PCI vendor IDs to RDMA drivers. It lists only vendors whose adapters usually
+// support RDMA.
 var rdmaVendors = map[string]string{"15b3": "mlx5_ib", "1425": "iw_cxgb4", "1d0f": "efa"}
 
 const (
@@ -47,7 +48,7 @@ const (
 	capIPCLock      = 14
 )
 
-// look gathers the facts. What a host does not have is left empty.
+// collect gathers facts about the host, leaving unavailable ones empty.
 func (s sources) look() Host {
 	h := Host{
 		Kernel: s.text("proc/sys/kernel/osrelease"), ID: s.hostID, UID: s.uid, Container: s.container(),
@@ -81,7 +82,7 @@ func (s sources) look() Host {
 	return h
 }
 
-// orEmpty makes the JSON of a list a list.
+// orEmpty replaces a nil slice with an empty one, so that it encodes as [] rather than null.
 func orEmpty[T any](s []T) []T {
 	if s == nil {
 		return []T{}
@@ -89,7 +90,7 @@ func orEmpty[T any](s []T) []T {
 	return s
 }
 
-// text of a small file, without the spaces around it; empty where it cannot be read.
+// text returns the trimmed content of a file, or "" if it cannot be read.
 func (s sources) text(name string) string {
 	b, err := fs.ReadFile(s.root, name)
 	if err != nil {
@@ -110,7 +111,7 @@ func (s sources) names(dir string) []string {
 	return out
 }
 
-// field finds "Name: value" among the lines of text.
+// field returns the value of the "name: value" line in text.
 func field(text, name string) string {
 	for line := range strings.Lines(text) {
 		if rest, ok := strings.CutPrefix(line, name+":"); ok {
@@ -120,7 +121,7 @@ func field(text, name string) string {
 	return ""
 }
 
-// chosen is the word in brackets: "always [madvise] never".
+// chosen returns the bracketed option in a sysfs value such as "always [madvise] never".
 func chosen(s string) string {
 	_, rest, ok := strings.Cut(s, "[")
 	word, _, closed := strings.Cut(rest, "]")
@@ -149,7 +150,7 @@ func (s sources) container() string {
 	return ""
 }
 
-// deviceFiles below /dev/infiniband that READs need: uverbs, and rdma_cm for iWARP.
+// deviceFiles returns the files in /dev/infiniband that READs need: uverbs*, and rdma_cm for iWARP.
 func (s sources) deviceFiles() []DeviceFile {
 	var out []DeviceFile
 	for _, name := range s.names("dev/infiniband") {
@@ -195,7 +196,7 @@ func driverOf(uevent string) string {
 	return ""
 }
 
-// cgroupLimits are the lines of rdma.max that limit something.
+// cgroupLimits returns the lines of the cgroup's rdma.max that set a limit.
 func (s sources) cgroupLimits() []string {
 	for line := range strings.Lines(s.text("proc/self/cgroup")) {
 		at, ok := strings.CutPrefix(strings.TrimSpace(line), "0::/")
@@ -253,10 +254,10 @@ func (s sources) numa() []NUMANode {
 	return out
 }
 
-// maxCPU bounds what a damaged list may ask for.
+// maxCPU bounds the memory used to parse a malformed CPU list.
 const maxCPU = 1 << 16
 
-// cpuList reads "0-3,8,10-11".
+// cpuList parses a list such as "0-3,8,10-11".
 func cpuList(s string) map[int]bool {
 	out := map[int]bool{}
 	for part := range strings.SplitSeq(s, ",") {

@@ -42,7 +42,7 @@ func TestLook(t *testing.T) {
 		"sys/bus/pci/devices/0000:81:00.0/infiniband/mlx5_0/x":       "",
 		"sys/bus/pci/devices/0000:82:00.0/class":                     "0x020700\n",
 		"sys/bus/pci/devices/0000:82:00.0/vendor":                    "0x1077\n",
-		"sys/bus/pci/devices/0000:00:03.0/class":                     "0x020000\n", // a plain NIC
+		"sys/bus/pci/devices/0000:00:03.0/class":                     "0x020000\n", // a NIC without RDMA
 		"sys/bus/pci/devices/0000:00:03.0/vendor":                    "0x8086\n",
 		"sys/bus/pci/devices/0000:00:1f.0/class":                     "0x060100\n",
 		"sys/kernel/mm/transparent_hugepage/enabled":                 "always [madvise] never\n",
@@ -114,8 +114,7 @@ func TestContainer(t *testing.T) {
 	}
 }
 
-// A host that shows nothing at all, and this one, are looked at without a complaint, and
-// lists stay lists in JSON.
+// Collection works on an empty file system and on the real host, and never encodes a list as null.
 func TestLookAnywhere(t *testing.T) {
 	for _, h := range []Host{on(fstest.MapFS{}).look(), thisHost().look()} {
 		b, err := json.Marshal(h)

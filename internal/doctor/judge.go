@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
-// judge draws findings from facts, problems first. It is a function of its arguments.
+// diagnose derives findings from the collected facts, with problems first. It performs no I/O.
 func judge(h Host, v verbs.Report, c *Cluster, w Wish) []Finding {
 	var j judgement
 	j.devices(h, v, w)
@@ -43,15 +43,15 @@ func (j *judgement) add(level Level, area, do, what string, args ...any) {
 	*j = append(*j, Finding{Level: level, Area: area, What: fmt.Sprintf(what, args...), Do: do})
 }
 
-// hasDevice: the kernel has an RDMA device for this host, whether or not it can be used.
+// hasDevice reports whether the kernel has an RDMA device, usable or not.
 func hasDevice(h Host, v verbs.Report) bool { return len(h.Devices) > 0 || len(v.Devices) > 0 }
 
-// devices says why RDMA cannot be used, one cause at a time: what follows from an earlier
-// one would only hide it.
+// devices reports why RDMA is unusable. It stops at the first cause, because later checks would
+// only report its symptoms.
 func (j *judgement) devices(h Host, v verbs.Report, w Wish) {
 	if v.Usable {
 		for _, p := range v.Problems {
-			j.add(Problem, "devices", "correct the setting, or the device", "%s", p)
+			j.add(Problem, "devices", "correct the --rdma-* flags or the device configuration", "%s", p)
 		}
 		return
 	}
@@ -62,7 +62,7 @@ func (j *judgement) devices(h Host, v verbs.Report, w Wish) {
 	names := strings.Join(deviceNames(h, v), ", ")
 	switch {
 	case !builtWithVerbs(v):
-		j.add(Problem, "libraries", "use a binary that was built with cgo and the headers of rdma-core (Debian: libibverbs-dev, librdmacm-dev)",
+		j.add(Problem, "libraries", "install the rdma-core headers (Debian: libibverbs-dev librdmacm-dev) and run make build with cgo enabled",
 			"this host has %s, but this program cannot use it: %s", names, v.Build)
 		return
 	case missing(v, "libibverbs") != "":
@@ -73,7 +73,7 @@ func (j *judgement) devices(h Host, v verbs.Report, w Wish) {
 	if j.deviceFiles(h, names) {
 		return
 	}
-	j.add(Problem, "devices", "see the verdict on each device and port below", "this host has %s, but: %s", names, strings.TrimPrefix(v.Verdict, "not used: "))
+	j.add(Problem, "devices", "see the verdict for each device and port in kvctl doctor", "this host has %s, but RDMA is unavailable: %s", names, strings.TrimPrefix(v.Verdict, "not used: "))
 }
 
 func (j *judgement) noDevice(h Host, w Wish) {
@@ -85,31 +85,32 @@ func (j *judgement) noDevice(h Host, w Wish) {
 		if a.Device != "" {
 			continue
 		}
-		do := "load its RDMA driver, and ib_uverbs"
+		do := "load the adapter's RDMA driver and ib_uverbs"
 		if m := rdmaVendors[a.Vendor]; m != "" {
 			do = fmt.Sprintf("modprobe %s ib_uverbs", m)
 		}
 		if h.Container != "" {
-			do += " on the host, and give the device to this container"
+			do += " on the host and expose the device to this container"
 		}
-		j.add(level, "devices", do, "the adapter at PCI %s may do RDMA, but the kernel shows no RDMA device for it", a.Address)
+		j.add(level, "devices", do, "the adapter at PCI %s may support RDMA, but the kernel has no RDMA device for it", a.Address)
 		return
 	}
-	do := "nothing, if that is meant; without hardware, for trials: rdma link add rxe0 type rxe netdev eth0"
+	do := "to try software RDMA, run: rdma link add rxe0 type rxe netdev eth0"
 	if h.Container != "" {
-		do = "nothing, if that is meant; else give the host's device to this container (" + containerHint(h.Container) + ")"
+		do = "to use RDMA, expose the host's device to this container (" + containerHint(h.Container) + ")"
 	}
-	j.add(level, "devices", do, "this host has no RDMA device: memory is read by shm on the same host, and by tcp from others")
+	j.add(level, "devices", do, "this host has no RDMA device; reads use shm locally and tcp between hosts")
 }
 
 func containerHint(kind string) string {
 	if kind == "kubernetes" {
-		return "an RDMA device plugin, or the network operator's"
+		return "use an RDMA device plugin"
 	}
 	return "--device=/dev/infiniband"
 }
 
-// deviceFiles: true where they are what is wrong.
+// deviceFiles checks for missing or inaccessible device files and reports whether it found a
+// problem.
 func (j *judgement) deviceFiles(h Host, names string) bool {
 	var uverbs []DeviceFile
 	for _, f := range h.DeviceFiles {
@@ -120,21 +121,21 @@ func (j *judgement) deviceFiles(h Host, names string) bool {
 	if len(uverbs) == 0 {
 		switch {
 		case h.Container != "":
-			j.add(Problem, "devices", "give them to the container: "+containerHint(h.Container), "the kernel has %s, but this container has no /dev/infiniband/uverbs*", names)
+			j.add(Problem, "devices", "expose the devices to the container: "+containerHint(h.Container), "the kernel has %s, but this container has no /dev/infiniband/uverbs*", names)
 		case !loaded(h, "ib_uverbs"):
-			j.add(Problem, "devices", "modprobe ib_uverbs, and name it in /etc/modules-load.d", "the kernel has %s, but the module ib_uverbs is not loaded: there is no /dev/infiniband/uverbs*", names)
+			j.add(Problem, "devices", "run modprobe ib_uverbs and add the module to /etc/modules-load.d", "the kernel has %s, but the module ib_uverbs is not loaded: there is no /dev/infiniband/uverbs*", names)
 		default:
-			j.add(Problem, "devices", "start udev, or make the files that /sys/class/infiniband_verbs names", "the kernel has %s, but there is no /dev/infiniband/uverbs*", names)
+			j.add(Problem, "devices", "start udev, or create the device files listed in /sys/class/infiniband_verbs", "the kernel has %s, but there is no /dev/infiniband/uverbs*", names)
 		}
 		return true
 	}
 	for _, f := range uverbs {
 		if f.Problem == "" {
-			return false // one at least can be opened: it is something else
+			return false // one accessible device is enough
 		}
 	}
 	f := uverbs[0]
-	j.add(Problem, "devices", "let user "+fmt.Sprint(h.UID)+" read and write it: a udev rule, or its group; in a container also its device cgroup",
+	j.add(Problem, "devices", "grant user "+fmt.Sprint(h.UID)+" read and write access with a udev rule or group membership; in a container, also check the device cgroup",
 		"%s (%s) cannot be opened by user %d: %s", f.Path, f.Mode, h.UID, f.Problem)
 	return true
 }
@@ -149,8 +150,8 @@ func deviceNames(h Host, v verbs.Report) []string {
 	return names
 }
 
-// builtWithVerbs: without the shim no library was looked for, and the note on the build
-// stands for what was found of each.
+// builtWithVerbs reports whether the binary has verbs support. Without it, every library reports
+// the build note as its problem.
 func builtWithVerbs(v verbs.Report) bool {
 	for _, l := range v.Libraries {
 		if l.Found || l.Problem != v.Build {
@@ -160,7 +161,7 @@ func builtWithVerbs(v verbs.Report) bool {
 	return false
 }
 
-// missing is why a library cannot be used; empty where it can.
+// missing returns why a library could not be loaded, or "" if it was.
 func missing(v verbs.Report, prefix string) string {
 	for _, l := range v.Libraries {
 		if strings.HasPrefix(l.Name, prefix) && !l.Found {
@@ -174,10 +175,10 @@ func loaded(h Host, module string) bool {
 	return slices.ContainsFunc(h.Modules, func(m Module) bool { return m.Name == module && m.Loaded })
 }
 
-// jumboMTU leaves room for a path MTU of 4096 and its headers.
+// jumboMTU is an interface MTU that fits a path MTU of 4096 plus headers.
 const jumboMTU = 4200
 
-// ports looks at what is used for what would make it slow.
+// ports reports unused devices and configurations that limit performance.
 func (j *judgement) ports(h Host, v verbs.Report) {
 	for _, d := range v.Devices {
 		if !d.Used {
@@ -185,11 +186,11 @@ func (j *judgement) ports(h Host, v verbs.Report) {
 			continue
 		}
 		if n := d.Limits.ReadsServed; n > 0 && n < 4 {
-			j.add(Notice, "device "+d.Name, "nothing can be set for that", "it serves %d READs at a time on a queue pair: want 16 for full throughput", n)
+			j.add(Notice, "device "+d.Name, "none; this is a device limit", "the device serves %d READs at a time per queue pair; full throughput needs 16", n)
 		}
 		if far(h, d.NUMANode) {
-			j.add(Notice, "device "+d.Name, fmt.Sprintf("run on that node: numactl --cpunodebind=%d --membind=%d", d.NUMANode, d.NUMANode),
-				"it belongs to NUMA node %d, on none of whose CPUs this process may run", d.NUMANode)
+			j.add(Notice, "device "+d.Name, fmt.Sprintf("bind the process with numactl --cpunodebind=%d --membind=%d", d.NUMANode, d.NUMANode),
+				"the device is on NUMA node %d, which is outside this process's CPU affinity", d.NUMANode)
 		}
 		for _, p := range d.Ports {
 			if p.Used && p.LinkLayer == "Ethernet" {
@@ -198,14 +199,14 @@ func (j *judgement) ports(h Host, v verbs.Report) {
 		}
 	}
 	if len(h.CgroupRDMA) > 0 {
-		j.add(Notice, "devices", "raise them in the cgroup's rdma.max if queue pairs or registrations are refused", "the cgroup limits RDMA: %s", strings.Join(h.CgroupRDMA, "; "))
+		j.add(Notice, "devices", "raise the cgroup's rdma.max if creating queue pairs or registering memory fails", "the cgroup limits RDMA: %s", strings.Join(h.CgroupRDMA, "; "))
 	}
 }
 
-// unused devices are mostly meant to be. One whose port is only down is most often not.
+// unused reports why a device is not used. This is only a notice because it is often intentional.
 func (j *judgement) unused(h Host, d verbs.Device) {
 	if d.Transport == "iwarp" && !slices.ContainsFunc(h.DeviceFiles, func(f DeviceFile) bool { return strings.HasSuffix(f.Path, "rdma_cm") && f.Problem == "" }) {
-		j.add(Notice, "device "+d.Name, "modprobe rdma_ucm, and make /dev/infiniband/rdma_cm accessible", "it is an iWARP device, which needs /dev/infiniband/rdma_cm: %s", d.Verdict)
+		j.add(Notice, "device "+d.Name, "run modprobe rdma_ucm and make /dev/infiniband/rdma_cm accessible", "this iWARP device needs /dev/infiniband/rdma_cm: %s", d.Verdict)
 		return
 	}
 	what := d.Verdict
@@ -214,10 +215,10 @@ func (j *judgement) unused(h Host, d verbs.Device) {
 			what += fmt.Sprintf("; port %d: %s", p.Number, p.Verdict)
 		}
 	}
-	j.add(Notice, "device "+d.Name, "nothing, if that is meant", "not used: %s", what)
+	j.add(Notice, "device "+d.Name, "none needed if this is intended", "not used: %s", what)
 }
 
-// far: the NUMA node is known, and this process may run on another only.
+// isRemoteNUMA reports whether the NUMA node exists and the process cannot run on its CPUs.
 func far(h Host, node int) bool {
 	for _, n := range h.NUMA {
 		if n.ID == node {
@@ -234,8 +235,8 @@ func (j *judgement) ethernet(h Host, d verbs.Device, p verbs.Port) {
 			continue
 		}
 		if d.Transport != "iwarp" && g.Rank > 1 {
-			j.add(Notice, area, "give the interface "+g.Netdev+" an IP address, or name another GID by --rdma-gid-index",
-				"the GID in use is not a routable one of RoCE v2: %s (%s)", g.Address, g.Verdict)
+			j.add(Notice, area, "give the interface "+g.Netdev+" an IP address, or select another GID with --rdma-gid-index",
+				"the selected GID is not a routable RoCE v2 GID: %s (%s)", g.Address, g.Verdict)
 		}
 		mtu := interfaceMTU(h, g.Netdev)
 		if d.Transport != "iwarp" && p.MTU > 0 && p.MTU < min(p.MaxMTU, 4096) && mtu > 0 && mtu < jumboMTU {
@@ -255,7 +256,7 @@ func interfaceMTU(h Host, name string) int {
 	return 0
 }
 
-// memory compares what may be pinned with what a node would pin.
+// memory compares the memlock limit with the amount of memory that a node would pin.
 func (j *judgement) memory(h Host, v verbs.Report, w Wish) {
 	soft := v.Memlock.Soft
 	used, iwarp := 0, false
@@ -268,13 +269,13 @@ func (j *judgement) memory(h Host, v verbs.Report, w Wish) {
 	if soft < 0 || h.IPCLock && !iwarp || used == 0 {
 		return
 	}
-	do := "raise it: ulimit -l, LimitMEMLOCK= in the systemd unit; in Kubernetes the container runtime's LimitMEMLOCK, or the capability IPC_LOCK"
+	do := "raise the limit with ulimit -l or systemd's LimitMEMLOCK (for the container runtime in Kubernetes), or grant CAP_IPC_LOCK"
 	need := w.ArenaBytes * uint64(used)
 	switch {
 	case w.ArenaBytes == 0 && soft < 16<<20:
-		j.add(Notice, "memory", do, "RLIMIT_MEMLOCK is %s: enough for few connections of a client, and for no node", humanize.IBytes(uint64(soft)))
+		j.add(Notice, "memory", do, "RLIMIT_MEMLOCK is %s, enough for a few client connections but not for a node", humanize.IBytes(uint64(soft)))
 	case need > uint64(soft):
-		j.add(Problem, "memory", do, "RLIMIT_MEMLOCK is %s, and %s are needed: an arena of %s, on %d devices", humanize.IBytes(uint64(soft)), humanize.IBytes(need), humanize.IBytes(w.ArenaBytes), used)
+		j.add(Problem, "memory", do, "RLIMIT_MEMLOCK is %s, but %s are needed (arena size %s, device count %d)", humanize.IBytes(uint64(soft)), humanize.IBytes(need), humanize.IBytes(w.ArenaBytes), used)
 	}
 }
 
@@ -287,24 +288,24 @@ func (j *judgement) hugePages(h Host, w Wish) {
 			return
 		}
 	}
-	j.add(Notice, "memory", "reserve some: sysctl vm.nr_hugepages=N; in Kubernetes the resource hugepages-2Mi", "huge pages are asked for and none is free: plain pages are used")
+	j.add(Notice, "memory", "reserve huge pages with sysctl vm.nr_hugepages=N, or request hugepages-2Mi in Kubernetes", "huge pages were requested but none is free; regular pages will be used")
 }
 
-// farReason tells of what is no failure of a path.
+// isBenign reports whether a probe's reason code means success or an inapplicable transport.
 func farReason(reason string) bool {
 	return slices.Contains([]string{"none", "not_served", "another_host", "two_sided"}, reason)
 }
 
 func (j *judgement) cluster(h Host, v verbs.Report, c *Cluster, w Wish) {
 	if c.Error != "" {
-		do := "start a node, or name those that run by --endpoints, and, where they speak TLS, their CA by --ca; --local leaves the cluster out"
+		do := "check that the nodes are running and that --endpoints and --ca are correct; use --local to skip the cluster"
 		if c.Denied {
-			do = "give what is said to be missing: a token with the right to read the namespace, by --token-file, or the CA of the nodes, by --ca; --local leaves the cluster out"
+			do = "pass a token with read permission (--token-file) or the cluster's CA (--ca); use --local to skip the cluster"
 		}
-		j.add(Problem, "cluster", do, "no node can be used: %s", c.Error)
+		j.add(Problem, "cluster", do, "failed to connect to the cluster: %s", c.Error)
 	}
 	if c.Token && !c.TLS && slices.ContainsFunc(c.Nodes, func(n Node) bool { return !loopback(n.Address) }) {
-		j.add(Problem, "cluster", "use TLS: whoever reads along has the token", "a token is sent without TLS")
+		j.add(Problem, "cluster", "enable TLS to protect the token from eavesdropping", "the token is sent without TLS")
 	}
 	for _, n := range c.Nodes {
 		j.node(h, v, n, w)
@@ -314,7 +315,7 @@ func (j *judgement) cluster(h Host, v verbs.Report, c *Cluster, w Wish) {
 func (j *judgement) node(h Host, v verbs.Report, n Node, w Wish) {
 	area := fmt.Sprintf("node %d", n.ID)
 	if n.Error != "" {
-		j.add(Problem, area, "see whether it runs and can be reached at "+n.Address, "%s", n.Error)
+		j.add(Problem, area, "check that the node is running and reachable at "+n.Address, "%s", n.Error)
 		return
 	}
 	before := len(*j)
@@ -323,24 +324,24 @@ func (j *judgement) node(h Host, v verbs.Report, n Node, w Wish) {
 		switch {
 		case farReason(p.Reason):
 		case p.Reason == "unsupported" && p.Transport == "verbs" && !hasDevice(h, v) && !w.RequireRDMA:
-			// Said once, of the host.
+			// The missing device was already reported for the host.
 		case chosen >= 0 && i > chosen && p.Transport != "grpc":
-			j.add(Notice, area, remedy(p, h), "it could not be read by %s instead of %s: %s", p.Transport, n.Transport, p.Detail)
+			j.add(Notice, area, remedy(p, h), "transport %s is unavailable as a fallback for %s: %s", p.Transport, n.Transport, p.Detail)
 		default:
-			j.add(Problem, area, remedy(p, h), "it cannot be read by %s: %s", p.Transport, p.Detail)
+			j.add(Problem, area, remedy(p, h), "transport %s failed: %s", p.Transport, p.Detail)
 		}
 	}
 	if w.RequireRDMA && n.Transport != "verbs" && len(*j) == before {
-		j.add(Problem, area, "let it serve verbs: --transports on the node, and a device there", "it is read over %s (%s), and RDMA is required", n.Transport, n.Reason)
+		j.add(Problem, area, "give the node an RDMA device and include verbs in its --transports", "reads use %s (%s), but RDMA is required", n.Transport, n.Reason)
 	}
 	if n.Transport == "grpc" && len(*j) == before && !slices.ContainsFunc(n.Paths, func(p Path) bool { return p.Reason == "two_sided" }) {
-		j.add(Notice, area, "let kvd serve another transport (--transports), or allow one here (--transport auto)", "it is read over gRPC, the slowest way: %s", n.Reason)
+		j.add(Notice, area, "enable another transport on the node (--transports) or the client (--transport auto)", "reads use gRPC, the slowest transport: %s", n.Reason)
 	}
 	j.speed(area, n, chosen)
 }
 
-// speed: a way that is preferred and slower in the measure than one further down. Below a
-// difference of half nothing is said: the measure is a short one.
+// speed reports a selected transport that is slower than a fallback. The sample is small, so
+// differences under 50% are ignored.
 func (j *judgement) speed(area string, n Node, chosen int) {
 	if chosen < 0 || !n.Paths[chosen].Usable {
 		return
@@ -348,33 +349,33 @@ func (j *judgement) speed(area string, n Node, chosen int) {
 	is := n.Paths[chosen]
 	for _, p := range n.Paths[chosen+1:] {
 		if p.Usable && p.Transport != "grpc" && p.P50NS*3 < is.P50NS*2 {
-			j.add(Notice, area, "measure again on an idle host; --transport "+p.Transport+" would use the faster way (a software device costs what tcp does)",
-				"a READ by %s took %s in the median, by %s %s", is.Transport, time.Duration(is.P50NS), p.Transport, time.Duration(p.P50NS))
+			j.add(Notice, area, "measure again on an idle host, or use --transport "+p.Transport+" (software RDMA is no faster than tcp)",
+				"median READ latency over %s is %s, but over %s only %s", is.Transport, time.Duration(is.P50NS), p.Transport, time.Duration(p.P50NS))
 			return
 		}
 	}
 }
 
-// remedy for a path that failed.
+// remedy returns advice for a failed transport probe.
 func remedy(p Path, h Host) string {
 	switch {
 	case p.Reason == "plaintext":
-		return "let the node serve READs over tcp with TLS, or allow READs in plain text where the network is trusted"
+		return "enable the tcp transport with TLS on the node, or allow plaintext reads on a trusted network"
 	case p.Reason == "exhausted":
-		return "a limit of the node, of a device or of memlock is reached: the text names it"
+		return "raise the node, device or memlock limit named in the error"
 	case p.Reason == "denied":
-		return "check the token and its rights, and the namespace"
+		return "check the namespace and the token's permissions"
 	case p.Transport == "shm":
-		// Also where it is revoked, which is what the node calls a user that it refuses.
-		return fmt.Sprintf("let the node admit user %d (--shm-uids), and share its --shm-dir with this process (the same mount, in containers)", h.UID)
+		// This case precedes "revoked" because shm reports a rejected user with that reason.
+		return fmt.Sprintf("add user %d to the node's --shm-uids and make its --shm-dir accessible to this process", h.UID)
 	case p.Reason == "revoked":
-		return "try again: the node took the connection back; its log says why"
+		return "the node revoked the connection; retry and check its log"
 	case p.Transport == "tcp":
-		return "let the node listen where this host reaches it (--tcp-listen, --tcp-advertise), and the firewall let it through"
+		return "check the node's --tcp-listen and --tcp-advertise addresses and the firewall"
 	case p.Transport == "verbs" && p.Reason == "unsupported":
-		return "see the devices of this host below"
+		return "check this host's RDMA devices, listed below"
 	case p.Transport == "verbs":
-		return "see that both ports are active and in one network: the same VLAN, MTU and (InfiniBand) partition; ping between the addresses of the GIDs"
+		return "check that both ports are active with the same VLAN, MTU and partition, and ping between the GID addresses"
 	}
 	return "see the node's log"
 }

@@ -8,14 +8,14 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
-// The facts of hosts, from which each case takes one and changes it.
+// Baseline hosts that test cases modify.
 var (
 	libraries = []verbs.Library{{Name: "libibverbs.so.1", Found: true}, {Name: "librdmacm.so.1", Found: true}}
 
 	bare = func() (Host, verbs.Report) {
 		return Host{Kernel: "6.1"}, verbs.Report{Build: "built with verbs", Libraries: libraries, Verdict: "not used: this host has no RDMA device"}
 	}
-	// roce has one good port.
+	// roce is a host with one working RoCE port.
 	roce = func() (Host, verbs.Report) {
 		h := Host{
 			Kernel: "6.1", UID: 1000, Devices: []string{"mlx5_0"}, DeviceFiles: []DeviceFile{{Path: "/dev/infiniband/uverbs0", Mode: "crw-rw-rw-"}},
@@ -41,7 +41,7 @@ var (
 	}
 )
 
-// want is a finding of a case: its level, and words of what and do.
+// want describes an expected finding. The message and remedy are matched as substrings.
 type want struct {
 	level Level
 	area  string
@@ -59,7 +59,7 @@ func TestJudgeHost(t *testing.T) {
 		wish   Wish
 		want   []want
 	}{
-		"no device":           {base: bare, want: []want{{Notice, "devices", "no RDMA device", "nothing, if that is meant"}}},
+		"no device":           {base: bare, want: []want{{Notice, "devices", "no RDMA device", "rdma link add"}}},
 		"no device, required": {base: bare, wish: Wish{RequireRDMA: true}, want: []want{{Problem, "devices", "no RDMA device", "rdma link add"}}},
 		"no device in a container": {
 			base: bare, change: func(h *Host, _ *verbs.Report) { h.Container = "kubernetes" },
@@ -69,7 +69,7 @@ func TestJudgeHost(t *testing.T) {
 			base: bare, change: func(h *Host, _ *verbs.Report) { h.Adapters = []Adapter{{Address: "0000:81:00.0", Vendor: "15b3"}} },
 			want: []want{{Notice, "devices", "PCI 0000:81:00.0", "modprobe mlx5_ib ib_uverbs"}},
 		},
-		"all well": {base: roce},
+		"healthy": {base: roce},
 		"no headers at build": {
 			base: func() (Host, verbs.Report) { return broken(roce()) },
 			change: func(_ *Host, v *verbs.Report) {
@@ -107,7 +107,7 @@ func TestJudgeHost(t *testing.T) {
 			change: func(h *Host, _ *verbs.Report) { h.DeviceFiles, h.Container = nil, "docker" },
 			want:   []want{{Problem, "devices", "this container has no /dev/infiniband/uverbs*", "--device=/dev/infiniband"}},
 		},
-		"device file of root": {
+		"device file owned by root": {
 			base: func() (Host, verbs.Report) { return broken(roce()) },
 			change: func(h *Host, _ *verbs.Report) {
 				h.DeviceFiles[0].Mode, h.DeviceFiles[0].Problem = "crw-------", "permission denied"
@@ -119,19 +119,19 @@ func TestJudgeHost(t *testing.T) {
 			change: func(_ *Host, v *verbs.Report) {
 				v.Verdict = "not used: no device can be used: mlx5_0: port 1 is down (polling)"
 			},
-			want: []want{{Problem, "devices", "mlx5_0, but: no device can be used: mlx5_0: port 1 is down", "verdict"}},
+			want: []want{{Problem, "devices", "mlx5_0: port 1 is down", "verdict"}},
 		},
-		"setting that cannot be met": {
+		"unknown device name": {
 			base:   roce,
 			change: func(_ *Host, v *verbs.Report) { v.Problems = []string{`device "mlx9" does not exist`} },
 			want:   []want{{Problem, "devices", "mlx9", "correct"}},
 		},
-		"one of two": {
+		"one of two devices unused": {
 			base: roce,
 			change: func(_ *Host, v *verbs.Report) {
 				v.Devices = append(v.Devices, verbs.Device{Name: "mlx5_1", Verdict: "no port can be used", Ports: []verbs.Port{{Number: 1, Verdict: "it is down"}}})
 			},
-			want: []want{{Notice, "device mlx5_1", "no port can be used; port 1: it is down", "nothing"}},
+			want: []want{{Notice, "device mlx5_1", "no port can be used; port 1: it is down", "none"}},
 		},
 		"iWARP without rdma_cm": {
 			base: roce,
@@ -140,20 +140,20 @@ func TestJudgeHost(t *testing.T) {
 			},
 			want: []want{{Notice, "device siw0", "needs /dev/infiniband/rdma_cm", "modprobe rdma_ucm"}},
 		},
-		"far from its memory": {
+		"remote NUMA node": {
 			base: roce, change: func(_ *Host, v *verbs.Report) { v.Devices[0].NUMANode = 1 },
 			want: []want{{Notice, "device mlx5_0", "NUMA node 1", "--cpunodebind=1"}},
 		},
-		"NUMA unknown": {base: roce, change: func(_ *Host, v *verbs.Report) { v.Devices[0].NUMANode = -1 }},
-		"few READs":    {base: roce, change: func(_ *Host, v *verbs.Report) { v.Devices[0].Limits.ReadsServed = 1 }, want: []want{{Notice, "device mlx5_0", "1 READs at a time", ""}}},
-		"plain Ethernet frames": {
+		"NUMA unknown":   {base: roce, change: func(_ *Host, v *verbs.Report) { v.Devices[0].NUMANode = -1 }},
+		"low READ depth": {base: roce, change: func(_ *Host, v *verbs.Report) { v.Devices[0].Limits.ReadsServed = 1 }, want: []want{{Notice, "device mlx5_0", "1 READs at a time", ""}}},
+		"no jumbo frames": {
 			base: roce,
 			change: func(h *Host, v *verbs.Report) {
 				h.Interfaces[0].MTU, v.Devices[0].Ports[0].MTU = 1500, 1024
 			},
 			want: []want{{Notice, "device mlx5_0 port 1", "path MTU is 1024, because the MTU of eth0 is 1500", "mtu 9000"}},
 		},
-		"small frames of iWARP do not matter": {base: roce, change: func(h *Host, v *verbs.Report) { h.Interfaces[0].MTU = 1500; iwarp(v) }},
+		"MTU ignored for iWARP": {base: roce, change: func(h *Host, v *verbs.Report) { h.Interfaces[0].MTU = 1500; iwarp(v) }},
 		"GID is link-local": {
 			base: roce,
 			change: func(_ *Host, v *verbs.Report) {
@@ -168,7 +168,7 @@ func TestJudgeHost(t *testing.T) {
 		},
 		"memlock of a node": {
 			base: roce, change: func(_ *Host, v *verbs.Report) { v.Memlock.Soft = 1 << 30 }, wish: Wish{ArenaBytes: 16 << 30},
-			want: []want{{Problem, "memory", "is 1.0 GiB, and 16 GiB are needed", "LimitMEMLOCK"}},
+			want: []want{{Problem, "memory", "is 1.0 GiB, but 16 GiB are needed", "LimitMEMLOCK"}},
 		},
 		"memlock suffices": {base: roce, change: func(_ *Host, v *verbs.Report) { v.Memlock.Soft = 16 << 30 }, wish: Wish{ArenaBytes: 16 << 30}},
 		"memlock times devices": {
@@ -177,10 +177,10 @@ func TestJudgeHost(t *testing.T) {
 				v.Memlock.Soft = 16 << 30
 				v.Devices = append(v.Devices, v.Devices[0])
 			},
-			want: []want{{Problem, "memory", "32 GiB are needed: an arena of 16 GiB, on 2 devices", ""}},
+			want: []want{{Problem, "memory", "32 GiB are needed (arena size 16 GiB, device count 2)", ""}},
 		},
-		"memlock lifted":           {base: roce, wish: Wish{ArenaBytes: 16 << 30}, change: func(h *Host, v *verbs.Report) { v.Memlock.Soft, h.IPCLock = 8<<20, true }},
-		"not lifted for iWARP":     {base: roce, wish: Wish{ArenaBytes: 16 << 30}, change: func(h *Host, v *verbs.Report) { v.Memlock.Soft, h.IPCLock = 8<<20, true; iwarp(v) }, want: []want{{Problem, "memory", "16 GiB are needed", ""}}},
+		"CAP_IPC_LOCK":             {base: roce, wish: Wish{ArenaBytes: 16 << 30}, change: func(h *Host, v *verbs.Report) { v.Memlock.Soft, h.IPCLock = 8<<20, true }},
+		"CAP_IPC_LOCK with iWARP":  {base: roce, wish: Wish{ArenaBytes: 16 << 30}, change: func(h *Host, v *verbs.Report) { v.Memlock.Soft, h.IPCLock = 8<<20, true; iwarp(v) }, want: []want{{Problem, "memory", "16 GiB are needed", ""}}},
 		"memlock without a device": {base: bare, wish: Wish{ArenaBytes: 16 << 30}, change: func(_ *Host, v *verbs.Report) { v.Memlock.Soft = 8 << 20 }, want: []want{{Notice, "devices", "no RDMA device", ""}}},
 		"no huge pages": {
 			base: roce, wish: Wish{HugePages: true}, change: func(h *Host, _ *verbs.Report) { h.HugePages = []HugePages{{Bytes: 2 << 20, Total: 8}} },
@@ -208,7 +208,7 @@ func mustFind(t *testing.T, wanted []want, got []Finding) {
 		require.Equal(t, w.area, f.Area, "%+v", f)
 		require.Contains(t, f.What, w.what)
 		require.Contains(t, f.Do, w.do)
-		require.NotEmpty(t, f.Do, "a finding says what to do")
+		require.NotEmpty(t, f.Do, "every finding needs a remedy")
 	}
 }
 
@@ -227,9 +227,9 @@ func TestJudgeCluster(t *testing.T) {
 		wish   Wish
 		want   []want
 	}{
-		"all well":   {change: func(*Cluster, *Node) {}},
-		"no cluster": {change: func(c *Cluster, _ *Node) { c.Error, c.Nodes = "connection refused", nil }, want: []want{{Problem, "cluster", "connection refused", "--endpoints"}}},
-		"node away":  {change: func(_ *Cluster, n *Node) { *n = Node{ID: 2, Address: n.Address, Error: "did not answer"} }, want: []want{{Problem, "node 2", "did not answer", "10.0.0.2:7400"}}},
+		"healthy":          {change: func(*Cluster, *Node) {}},
+		"no cluster":       {change: func(c *Cluster, _ *Node) { c.Error, c.Nodes = "connection refused", nil }, want: []want{{Problem, "cluster", "connection refused", "--endpoints"}}},
+		"node unreachable": {change: func(_ *Cluster, n *Node) { *n = Node{ID: 2, Address: n.Address, Error: "timeout"} }, want: []want{{Problem, "node 2", "timeout", "10.0.0.2:7400"}}},
 		"no device here": {
 			base: bare,
 			change: func(_ *Cluster, n *Node) {
@@ -242,13 +242,13 @@ func TestJudgeCluster(t *testing.T) {
 			change: func(_ *Cluster, n *Node) {
 				n.Transport, n.Paths[1] = "tcp", Path{Transport: "verbs", Reason: "unsupported", Detail: "no RDMA device"}
 			},
-			want: []want{{Problem, "devices", "no RDMA device", ""}, {Problem, "node 2", "cannot be read by verbs", "devices of this host"}},
+			want: []want{{Problem, "devices", "no RDMA device", ""}, {Problem, "node 2", "verbs failed", "RDMA devices"}},
 		},
 		"verbs do not connect": {
 			change: func(_ *Cluster, n *Node) {
 				n.Transport, n.Paths[1] = "tcp", Path{Transport: "verbs", Reason: "timeout", Detail: "RTR: ETIMEDOUT"}
 			},
-			want: []want{{Problem, "node 2", "cannot be read by verbs: RTR: ETIMEDOUT", "ping"}},
+			want: []want{{Problem, "node 2", "verbs failed: RTR: ETIMEDOUT", "ping"}},
 		},
 		"shm of another user": {
 			change: func(_ *Cluster, n *Node) {
@@ -256,11 +256,11 @@ func TestJudgeCluster(t *testing.T) {
 			},
 			want: []want{{Problem, "node 2", "user 1000 is not admitted", "--shm-uids"}},
 		},
-		"second best broken": {
+		"fallback unavailable": {
 			change: func(_ *Cluster, n *Node) {
 				n.Paths[2] = Path{Transport: "tcp", Reason: "timeout", Detail: "dial timeout"}
 			},
-			want: []want{{Notice, "node 2", "by tcp instead of verbs: dial timeout", "firewall"}},
+			want: []want{{Notice, "node 2", "fallback for verbs: dial timeout", "firewall"}},
 		},
 		"plain text, TLS required": {
 			change: func(_ *Cluster, n *Node) {
@@ -275,7 +275,7 @@ func TestJudgeCluster(t *testing.T) {
 					n.Paths[i] = Path{Transport: n.Paths[i].Transport, Reason: "not_served"}
 				}
 			},
-			want: []want{{Notice, "node 2", "over gRPC", "--transports"}},
+			want: []want{{Notice, "node 2", "gRPC", "--transports"}},
 		},
 		"two-sided namespace": {
 			change: func(_ *Cluster, n *Node) {
@@ -290,16 +290,16 @@ func TestJudgeCluster(t *testing.T) {
 			change: func(_ *Cluster, n *Node) {
 				n.Transport, n.Paths[1] = "tcp", Path{Transport: "verbs", Reason: "not_served"}
 			},
-			want: []want{{Problem, "node 2", "read over tcp", "let it serve verbs"}},
+			want: []want{{Problem, "node 2", "tcp", "--transports"}},
 		},
-		"slower than the next": {
+		"slower than the fallback": {
 			change: func(_ *Cluster, n *Node) { n.Paths[1].P50NS = 90_000 },
-			want:   []want{{Notice, "node 2", "by verbs took 90µs in the median, by tcp 40µs", "--transport tcp"}},
+			want:   []want{{Notice, "node 2", "verbs is 90µs, but over tcp only 40µs", "--transport tcp"}},
 		},
-		"hardly slower":                 {change: func(_ *Cluster, n *Node) { n.Paths[1].P50NS = 50_000 }},
-		"token in the clear":            {change: func(c *Cluster, _ *Node) { c.Token = true }, want: []want{{Problem, "cluster", "token", "TLS"}}},
-		"token under TLS":               {change: func(c *Cluster, _ *Node) { c.Token, c.TLS = true, true }},
-		"token in the clear, this host": {change: func(c *Cluster, n *Node) { c.Token, n.Address = true, "127.0.0.1:7400" }},
+		"slightly slower than the fallback": {change: func(_ *Cluster, n *Node) { n.Paths[1].P50NS = 50_000 }},
+		"token in the clear":                {change: func(c *Cluster, _ *Node) { c.Token = true }, want: []want{{Problem, "cluster", "token", "TLS"}}},
+		"token under TLS":                   {change: func(c *Cluster, _ *Node) { c.Token, c.TLS = true, true }},
+		"token in the clear, this host":     {change: func(c *Cluster, n *Node) { c.Token, n.Address = true, "127.0.0.1:7400" }},
 	} {
 		t.Run(name, func(t *testing.T) {
 			base := c.base
@@ -327,5 +327,5 @@ func TestProblemsComeFirst(t *testing.T) {
 	c.Error = ""
 	r.judged(Wish{})
 	require.True(t, r.Healthy)
-	require.Equal(t, "nothing to mend, 1 notice", r.Summary())
+	require.Equal(t, "no problems, 1 notice", r.Summary())
 }

@@ -14,10 +14,10 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
-// textWidth is where sentences in tables are broken.
+// textWidth is the width at which table cells wrap.
 const textWidth = 60
 
-// Print writes the report for people: what was found first, what it was drawn from below.
+// Print writes the findings as a table, followed by the underlying facts.
 func (r *Report) Print(w io.Writer) {
 	p := printer{w}
 	p.findings(r)
@@ -28,7 +28,7 @@ func (r *Report) Print(w io.Writer) {
 	}
 }
 
-// Summary is one line.
+// Summary returns a one-line count of problems and notices.
 func (r *Report) Summary() string {
 	problems := 0
 	for _, f := range r.Findings {
@@ -39,9 +39,9 @@ func (r *Report) Summary() string {
 	notices := len(r.Findings) - problems
 	switch {
 	case problems == 0 && notices == 0:
-		return "nothing to mend"
+		return "no problems"
 	case problems == 0:
-		return "nothing to mend, " + count(notices, "notice")
+		return "no problems, " + count(notices, "notice")
 	}
 	return count(problems, "problem") + ", " + count(notices, "notice")
 }
@@ -65,7 +65,7 @@ func (p printer) table(header ...any) table.Writer {
 	return t
 }
 
-// sentences breaks the long columns, counted from 1.
+// wrapColumns wraps the text in the given columns, numbered from 1.
 func sentences(t table.Writer, columns ...int) {
 	var c []table.ColumnConfig
 	for _, n := range columns {
@@ -79,7 +79,7 @@ func (p printer) findings(r *Report) {
 	if len(r.Findings) == 0 {
 		return
 	}
-	t := p.table("", "where", "what", "what to do")
+	t := p.table("level", "area", "finding", "remedy")
 	sentences(t, 3, 4)
 	t.Style().Options.SeparateRows = true
 	for _, f := range r.Findings {
@@ -96,12 +96,12 @@ func (p printer) host(h Host) {
 	row("kernel", "%s", orNone(h.Kernel))
 	row("user", "%d", h.UID)
 	row("container", "%s", orNone(h.Container))
-	row("id for shared memory", "%s", orNone(h.ID))
+	row("shared memory host ID", "%s", orNone(h.ID))
 	var numa []string
 	for _, n := range h.NUMA {
 		s := fmt.Sprintf("node %d: CPUs %s", n.ID, n.CPUs)
 		if !n.Allowed {
-			s += " (none for this process)"
+			s += " (outside CPU affinity)"
 		}
 		numa = append(numa, s)
 	}
@@ -111,7 +111,7 @@ func (p printer) host(h Host) {
 		huge = append(huge, fmt.Sprintf("%s: %d of %d free", humanize.IBytes(p.Bytes), p.Free, p.Total))
 	}
 	row("huge pages", "%s", orNone(strings.Join(huge, "; ")))
-	row("transparent huge pages", "%s, of shared memory: %s", orNone(h.THP), orNone(h.THPShared))
+	row("transparent huge pages", "%s (shared memory: %s)", orNone(h.THP), orNone(h.THPShared))
 	var modules []string
 	for _, m := range h.Modules {
 		if m.Loaded {
@@ -163,7 +163,7 @@ func (p printer) rdma(r *Report) {
 		t.AppendRow(table.Row{l.Name, yes(l.Found), l.Version, l.Path + l.Problem})
 	}
 	t.Render()
-	p.line("%s; memory that may be pinned: %s", v.Build, v.Memlock.Verdict)
+	p.line("%s; memlock limit: %s", v.Build, v.Memlock.Verdict)
 	if len(v.Devices) == 0 {
 		return
 	}
@@ -210,7 +210,7 @@ func (p printer) cluster(c *Cluster) {
 		p.line("%s", c.Error)
 		return
 	}
-	t := p.table("node", "address", "this host", "by", "usable", "READ p50", "p99", "connect", "private", "why")
+	t := p.table("node", "address", "same host", "transport", "usable", "READ p50", "p99", "connect", "confidential", "detail")
 	sentences(t, 10)
 	for i, n := range c.Nodes {
 		if i > 0 {
@@ -232,7 +232,7 @@ func (p printer) cluster(c *Cluster) {
 		}
 	}
 	t.Render()
-	p.line("READs of a control record (64 bytes), %d of each transport after as many as a tenth to warm up; grpc: calls.", c.ReadsMeasured)
+	p.line("Latency is measured with %d READs of 64 bytes per transport after a warm-up (RPCs for grpc).", c.ReadsMeasured)
 }
 
 func took(ns int64) string {

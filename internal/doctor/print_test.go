@@ -21,13 +21,13 @@ func fullReport() Report {
 			{Transport: "verbs", Usable: true, Reason: "none", P50NS: 3210, P99NS: 5000, ConnectNS: 1_500_000},
 			{Transport: "tcp", Reason: "timeout", Detail: "dial timeout"},
 		}},
-		{ID: 3, Address: "10.0.0.3:7400", Error: "did not answer in time"},
+		{ID: 3, Address: "10.0.0.3:7400", Error: "request timed out"},
 	}}}
 	r.judged(Wish{})
 	return r
 }
 
-// Everything that a user would act on is on the page, findings above what they rest on.
+// Findings are printed first, followed by the host, device and cluster details.
 func TestPrint(t *testing.T) {
 	r := fullReport()
 	var out bytes.Buffer
@@ -35,12 +35,12 @@ func TestPrint(t *testing.T) {
 	text := out.String()
 	at := -1
 	for _, words := range []string{
-		"1 problem, 2 notices", "problem", "did not answer in time", "NUMA node 1", "--cpunodebind=1",
+		"1 problem, 2 notices", "problem", "request timed out", "NUMA node 1", "--cpunodebind=1",
 		"THIS HOST", "uverbs0", "RDMA DEVICES", "mlx5_0", "RoCE v2, routable",
 		"CLUSTER at 10.0.0.2:7400", "verbs (chosen)", "3.21µs", "dial timeout",
 	} {
 		i := strings.Index(text[at+1:], words)
-		require.NotEqual(t, -1, i, "%q is missing behind byte %d of\n%s", words, at, text)
+		require.NotEqual(t, -1, i, "%q not found after byte %d of\n%s", words, at, text)
 		at += 1 + i
 	}
 }
@@ -51,19 +51,19 @@ func TestPrintWithout(t *testing.T) {
 	r.judged(Wish{})
 	var out bytes.Buffer
 	r.Print(&out)
-	require.Contains(t, out.String(), "nothing to mend, 1 notice")
+	require.Contains(t, out.String(), "no problems, 1 notice")
 	require.NotContains(t, out.String(), "CLUSTER")
 	require.NotContains(t, out.String(), "GID")
 }
 
-// The names of the fields are what scripts rely on.
+// Scripts depend on the JSON field names.
 func TestJSON(t *testing.T) {
 	r := fullReport()
 	b, err := json.Marshal(r)
 	require.NoError(t, err)
 	var got struct {
 		Healthy  *bool
-		Findings []struct{ Level, Area, What, Do string }
+		Findings []struct{ Level, Area, Message, Remedy string }
 		RDMA     struct {
 			Verdict string
 			Devices []struct {
@@ -92,7 +92,7 @@ func TestJSON(t *testing.T) {
 	require.Equal(t, "RoCE v2, routable", got.RDMA.Devices[0].Ports[0].GIDs[0].Verdict)
 	require.Equal(t, "verbs", got.Cluster.Nodes[0].Paths[1].Transport)
 	require.EqualValues(t, 3210, got.Cluster.Nodes[0].Paths[1].P50)
-	require.Equal(t, "did not answer in time", got.Cluster.Nodes[1].Error)
+	require.Equal(t, "request timed out", got.Cluster.Nodes[1].Error)
 }
 
 func TestLog(t *testing.T) {
@@ -104,7 +104,7 @@ func TestLog(t *testing.T) {
 	h, v := bare()
 	r := Report{Host: h, RDMA: v}
 	r.judged(Wish{})
-	require.Equal(t, []string{""}, lines(r), "the transport says it by itself")
+	require.Equal(t, []string{""}, lines(r), "the transport already logs a missing device")
 
 	r.judged(Wish{RequireRDMA: true})
 	require.Len(t, lines(r), 2)

@@ -6,70 +6,70 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
-// Report is everything that was looked at. Its JSON is what kvctl -o json doctor prints;
-// fields are added to it, and never change their meaning.
+// Report holds the collected facts and findings. Its JSON encoding is the output of "kvctl -o json
+// doctor", so existing fields must keep their meaning.
 type Report struct {
-	Version string    `json:"version"` // of the program that looked
+	Version string    `json:"version"` // version of the reporting binary
 	Time    time.Time `json:"time"`
-	Healthy bool      `json:"healthy"` // no finding is a problem
-	// Findings, problems first.
+	Healthy bool      `json:"healthy"` // true if no finding is a Problem
+	// Findings lists problems before notices.
 	Findings []Finding    `json:"findings"`
 	Host     Host         `json:"host"`
 	RDMA     verbs.Report `json:"rdma"`
-	// Cluster is missing where it was not asked for.
+	// Cluster is nil unless AddCluster was called.
 	Cluster *Cluster `json:"cluster,omitempty"`
 }
 
-// Level of a Finding.
+// Level is the severity of a Finding.
 type Level string
 
 const (
-	// Problem: something that is wanted does not work, or worse than it should.
+	// Problem means that a required feature is broken or impaired.
 	Problem Level = "problem"
-	// Notice: nothing is wrong with it, but it is good to know.
+	// Notice is informational.
 	Notice Level = "notice"
 )
 
-// Finding is one sentence on what is, and one on what to do.
+// Finding describes a condition and its remedy.
 type Finding struct {
 	Level Level  `json:"level"`
-	Area  string `json:"area"` // libraries, devices, memory, node 2, ...
-	What  string `json:"what"`
-	Do    string `json:"do,omitempty"`
+	Area  string `json:"area"` // for example "libraries", "memory" or "node 2"
+	What  string `json:"message"`
+	Do    string `json:"remedy,omitempty"`
 }
 
-// Wish is what the host is to be good for.
+// Requirements describes what the host must support.
 type Wish struct {
 	// RequireRDMA makes the lack of an RDMA device a problem.
 	RequireRDMA bool
-	// ArenaBytes that a node here would register; 0: no node is to run here.
+	// ArenaBytes is the arena size of a node on this host, or 0 for a client-only host.
 	ArenaBytes uint64
-	// HugePages are asked for by that node.
+	// HugePages is true if the node requests huge pages.
 	HugePages bool
 }
 
-// Host is this machine, or this container of it.
+// Host describes the local machine or container.
 type Host struct {
 	Kernel    string `json:"kernel"`
-	ID        string `json:"id"` // the same on both sides: shared memory may work
+	ID        string `json:"id"` // shared memory requires matching host IDs
 	UID       int    `json:"uid"`
-	Container string `json:"container,omitempty"` // kubernetes, docker, podman, or another word; empty: none seen
-	IPCLock   bool   `json:"cap_ipc_lock"`        // lifts the memlock limit
+	Container string `json:"container,omitempty"` // detected runtime, such as kubernetes or docker
+	IPCLock   bool   `json:"cap_ipc_lock"`        // CAP_IPC_LOCK bypasses the memlock limit
 
-	Devices     []string     `json:"rdma_devices"` // as the kernel names them
-	DeviceFiles []DeviceFile `json:"device_files"` // below /dev/infiniband
+	Devices     []string     `json:"rdma_devices"` // kernel device names
+	DeviceFiles []DeviceFile `json:"device_files"` // files in /dev/infiniband
 	Modules     []Module     `json:"modules"`
-	Adapters    []Adapter    `json:"adapters"` // PCI devices that may do RDMA
+	Adapters    []Adapter    `json:"adapters"` // PCI devices that may support RDMA
 	CgroupRDMA  []string     `json:"cgroup_rdma_limits,omitempty"`
 
 	HugePages  []HugePages `json:"huge_pages"`
-	THP        string      `json:"transparent_huge_pages"`        // always, madvise, never
-	THPShared  string      `json:"transparent_huge_pages_shared"` // of shared memory: always, within_size, advise, never, deny, force
+	THP        string      `json:"transparent_huge_pages"`        // always, madvise or never
+	THPShared  string      `json:"transparent_huge_pages_shared"` // the mode for shared memory
 	NUMA       []NUMANode  `json:"numa_nodes"`
 	Interfaces []Interface `json:"interfaces"` // network interfaces that are up
 }
 
-// DeviceFile is a file by which programs reach RDMA devices.
+// DeviceFile describes an RDMA character device.
 type DeviceFile struct {
 	Path    string `json:"path"`
 	Mode    string `json:"mode"`
@@ -79,29 +79,29 @@ type DeviceFile struct {
 // Module is a kernel module that RDMA may need.
 type Module struct {
 	Name   string `json:"name"`
-	Loaded bool   `json:"loaded"` // or built in
+	Loaded bool   `json:"loaded"` // also true if built into the kernel
 }
 
-// Adapter is a PCI device of a kind that often does RDMA.
+// Adapter is a PCI device that probably supports RDMA.
 type Adapter struct {
 	Address string `json:"address"`
-	Vendor  string `json:"vendor"` // hexadecimal
+	Vendor  string `json:"vendor"` // PCI vendor ID in hexadecimal
 	Driver  string `json:"driver,omitempty"`
-	Device  string `json:"rdma_device,omitempty"` // that it is
+	Device  string `json:"rdma_device,omitempty"` // name of the adapter's RDMA device
 }
 
-// HugePages of one size.
+// HugePages describes the pool of huge pages of one size.
 type HugePages struct {
 	Bytes uint64 `json:"page_bytes"`
 	Total uint64 `json:"total"`
 	Free  uint64 `json:"free"`
 }
 
-// NUMANode of the machine.
+// NUMANode describes a NUMA node of the host.
 type NUMANode struct {
 	ID   int    `json:"id"`
 	CPUs string `json:"cpus"`
-	// Allowed: this process may run on some of them.
+	// Allowed is true if this process may run on any of the node's CPUs.
 	Allowed bool `json:"allowed"`
 }
 
@@ -111,45 +111,45 @@ type Interface struct {
 	MTU  int    `json:"mtu"`
 }
 
-// Cluster is what the nodes said and how they can be read.
+// Cluster holds the results of probing a cluster.
 type Cluster struct {
 	Endpoints     []string `json:"endpoints"`
 	Namespace     string   `json:"namespace"`
-	TLS           bool     `json:"tls"`   // gRPC and, where they are offered, READs over tcp
-	Token         bool     `json:"token"` // one is sent
+	TLS           bool     `json:"tls"`   // whether gRPC and the tcp transport use TLS
+	Token         bool     `json:"token"` // whether a token is sent
 	Error         string   `json:"error,omitempty"`
-	Denied        bool     `json:"denied,omitempty"` // Error is that a token, a right, or TLS is missing
+	Denied        bool     `json:"denied,omitempty"` // whether Error is an authentication or permission error
 	Nodes         []Node   `json:"nodes"`
-	ReadsMeasured int      `json:"reads_measured"` // asked for, on each one-sided transport
+	ReadsMeasured int      `json:"reads_measured"` // READs requested per one-sided transport
 }
 
-// Node of the cluster.
+// Node holds the probe results for one node.
 type Node struct {
 	ID       uint64 `json:"node_id"`
 	Address  string `json:"address"`
 	SameHost bool   `json:"same_host"`
-	// Transport is how gets read the node, and Reason why.
+	// Transport is the transport selected for gets, and Reason explains the choice.
 	Transport string `json:"transport,omitempty"`
 	Reason    string `json:"reason,omitempty"`
 	Error     string `json:"error,omitempty"`
 	Paths     []Path `json:"paths"`
 }
 
-// Path is one transport to a node, tried.
+// Path is the result of probing one transport to a node.
 type Path struct {
 	Transport    string `json:"transport"`
 	Usable       bool   `json:"usable"`
-	Reason       string `json:"reason"` // none, not_served, another_host, two_sided, plaintext, unsupported, denied, ...
+	Reason       string `json:"reason"` // a code such as none, not_served or denied
 	Detail       string `json:"detail,omitempty"`
 	Confidential bool   `json:"confidential"`
 	ConnectNS    int64  `json:"connect_ns,omitempty"`
-	Reads        int    `json:"reads,omitempty"` // of a control record; grpc: calls
+	Reads        int    `json:"reads,omitempty"` // number of timed READs, or RPCs for grpc
 	ReadBytes    int    `json:"read_bytes,omitempty"`
 	P50NS        int64  `json:"p50_ns,omitempty"`
 	P99NS        int64  `json:"p99_ns,omitempty"`
 }
 
-// judged draws the findings.
+// evaluate recomputes Findings and Healthy from the collected facts.
 func (r *Report) judged(w Wish) {
 	r.Findings = orEmpty(judge(r.Host, r.RDMA, r.Cluster, w))
 	r.Healthy = true

@@ -1,5 +1,5 @@
-// Package flagwords tells in our words why the value of a flag does not fit: pflag and what
-// it calls speak of their functions.
+// Package cliflags provides the flag definitions, error messages, help layout and reference
+// generator shared by kvd and kvctl.
 package flagwords
 
 import (
@@ -11,8 +11,9 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// Refusal is why a value does not fit, without the flag and the value; err itself where it
-// is no *pflag.InvalidValueError.
+// ValueError describes the syntax that a flag expects, replacing the strconv message in a
+// *pflag.InvalidValueError. The result omits the flag and value. Other errors are returned
+// unchanged.
 func Refusal(err error) error {
 	var invalid *pflag.InvalidValueError
 	if !errors.As(err, &invalid) {
@@ -20,14 +21,14 @@ func Refusal(err error) error {
 	}
 	switch kind := invalid.GetFlag().Value.Type(); {
 	case kind == "duration":
-		return errors.New("want a time such as 500ms, 10s or 5m")
+		return errors.New("expected a duration such as 500ms, 10s or 5m")
 	case kind == "bool":
-		return errors.New("want true or false")
+		return errors.New("expected true or false")
 	case kind == "int":
-		return errors.New("want a whole number")
+		return errors.New("expected an integer")
 	case strings.HasPrefix(kind, "uint"):
-		bits, _ := strconv.Atoi(strings.TrimPrefix(kind, "uint")) // pflag's types end in them
-		return fmt.Errorf("want a whole number from 0 to %d", ^uint64(0)>>(64-bits))
+		bits, _ := strconv.Atoi(strings.TrimPrefix(kind, "uint")) // for example, "uint32"
+		return fmt.Errorf("expected an integer from 0 to %d", ^uint64(0)>>(64-bits))
 	}
 	return invalid.Unwrap()
 }

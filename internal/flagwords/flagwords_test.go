@@ -16,11 +16,11 @@ func TestRefusal(t *testing.T) {
 	fs.Uint16("uint16", 0, "")
 	fs.Uint64("uint64", 0, "")
 	for flag, want := range map[string]string{
-		"duration": "want a time such as 500ms, 10s or 5m",
-		"bool":     "want true or false",
-		"int":      "want a whole number",
-		"uint16":   "want a whole number from 0 to 65535",
-		"uint64":   "want a whole number from 0 to 18446744073709551615",
+		"duration": "expected a duration such as 500ms, 10s or 5m",
+		"bool":     "expected true or false",
+		"int":      "expected an integer",
+		"uint16":   "expected an integer from 0 to 65535",
+		"uint64":   "expected an integer from 0 to 18446744073709551615",
 	} {
 		require.EqualError(t, Refusal(fs.Parse([]string{"--" + flag + "=often"})), want)
 	}

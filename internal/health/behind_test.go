@@ -7,8 +7,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Who is sent a snapshot acknowledges nothing before it has it, so it does not stand in for a
-// node that stops: of three voters the one that is left would be alone.
+// A voter that is receiving a snapshot cannot acknowledge entries, so it does not count toward the
+// quorum until it has caught up.
 func TestWhoIsSentASnapshotIsNotCountedOn(t *testing.T) {
 	s := wellCluster()
 	const shard = 1

@@ -9,8 +9,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// A node that was drained is safe to stop only where the groups in which it still votes,
-// group 0 above all, go on without it.
+// A drained node is safe to stop only if every group in which it votes keeps a quorum without it.
 func TestDrainedIsNeeded(t *testing.T) {
 	for _, c := range []struct {
 		name   string
@@ -18,9 +17,9 @@ func TestDrainedIsNeeded(t *testing.T) {
 		level  Verdict
 		text   string
 	}{
-		{"the others are there", func(*scene) {}, Info, "it is safe to stop"},
-		{"another voter is gone", func(s *scene) { s.kill(2) }, Degraded, "too few of those that vote in group 0 (the cluster's own) and shards 1-4 would be left"},
-		{"it votes in group 0 only", func(s *scene) {
+		{"all other voters available", func(*scene) {}, Info, "it is safe to stop"},
+		{"another voter down", func(s *scene) { s.kill(2) }, Degraded, "the meta group and shards 1-4 would lose quorum"},
+		{"votes only in the meta group", func(s *scene) {
 			s.kill(2)
 			for _, n := range []uint64{1, 3} {
 				for _, r := range s.node(n).Replicas {
@@ -29,8 +28,8 @@ func TestDrainedIsNeeded(t *testing.T) {
 					}
 				}
 			}
-		}, Degraded, "too few of those that vote in group 0 (the cluster's own) would be left"},
-		{"it votes nowhere", func(s *scene) {
+		}, Degraded, "the meta group would lose quorum"},
+		{"not a voter", func(s *scene) {
 			s.kill(2)
 			for _, n := range []uint64{1, 3} {
 				for _, r := range s.node(n).Replicas {
@@ -38,18 +37,18 @@ func TestDrainedIsNeeded(t *testing.T) {
 				}
 			}
 		}, Info, "it is safe to stop"},
-		{"an older configuration counts for nothing", func(s *scene) {
+		{"stale configuration ignored", func(s *scene) {
 			s.kill(2)
 			for _, r := range s.node(1).Replicas {
 				r.Voters, r.ConfigId = []uint64{1}, r.GetConfigId()+1
 			}
 		}, Info, "it is safe to stop"},
-		{"the old half of a joint configuration", func(s *scene) {
+		{"outgoing voter in a joint configuration", func(s *scene) {
 			s.kill(2)
 			for _, r := range s.node(1).Replicas {
 				r.Voters, r.VotersOutgoing, r.ConfigId = []uint64{1}, []uint64{1, 2, 3}, r.GetConfigId()+1
 			}
-		}, Degraded, "group 0 (the cluster's own) and shards 1-4"},
+		}, Degraded, "the meta group and shards 1-4"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			s := wellCluster()

@@ -1,6 +1,5 @@
-// Package health judges a cluster by what its nodes said: one verdict, and the reasons for
-// it in sentences that name the thing, what was seen, what was wanted and what to do. It
-// asks nobody and keeps nothing: see client.Admin.Survey for the asking.
+// Package health derives a cluster's health from its nodes' reports. The result is a verdict and a
+// list of reasons, each with a code, a description and a remedy. The package performs no I/O.
 package health
 
 import (
@@ -12,96 +11,95 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// Verdict on a cluster, and the level of a reason: the verdict is that of the weightiest.
+// Verdict is the health of a cluster or the severity of a reason. The most severe reason determines
+// the cluster's verdict.
 type Verdict string
 
-// From the best to the worst.
+// Verdicts in order of increasing severity.
 const (
 	Healthy Verdict = "healthy"
-	// Info is the level of a reason that is only worth knowing, such as a move under way: the
-	// cluster is healthy.
+	// Info marks a reason that leaves the cluster healthy, such as a replica move in progress.
 	Info Verdict = "info"
-	// Degraded: all keys can be read and written, and something is not as it was wanted.
+	// Degraded means that all keys are available but the cluster needs attention.
 	Degraded Verdict = "degraded"
-	// Unavailable: some keys can not be read, or not be written, as seen from here.
+	// Unavailable means that some keys cannot be read or written from the observing host.
 	Unavailable Verdict = "unavailable"
 )
 
 var weights = map[Verdict]int{Healthy: 0, Info: 0, Degraded: 1, Unavailable: 2}
 
-// Code of a reason, for programs.
+// Code is the machine-readable identifier of a reason.
 type Code string
 
-// Codes of what can be the matter.
+// Reason codes are documented in docs/reference/health.md.
 const (
-	NoNodeAnswers   Code = "no_node_answers"
-	NodeSilent      Code = "node_silent"
+	NoNodeAnswers   Code = "cluster_unreachable"
+	NodeSilent      Code = "node_unreachable"
 	NodeStarting    Code = "node_starting"
-	NodeMute        Code = "node_mute" // says who it is and nothing else
-	NodeUnheard     Code = "node_unheard"
+	NodeMute        Code = "replicas_unknown"
+	NodeUnheard     Code = "node_disconnected"
 	NodeJoining     Code = "node_joining"
 	NodeDraining    Code = "node_draining"
-	NodeLeaving     Code = "node_leaving"
+	NodeLeaving     Code = "node_decommissioning"
 	EndpointUnknown Code = "endpoint_unknown"
 	ReadOnly        Code = "read_only"
-	Versions        Code = "versions"
-	Transports      Code = "transports"
+	Versions        Code = "version_skew"
+	Transports      Code = "transport_missing"
 	MembersUnknown  Code = "members_unknown"
 	Placement       Code = "placement"
-	GossipDoubts    Code = "gossip_doubts"
-	GossipMissing   Code = "gossip_missing"
-	GossipUnheard   Code = "gossip_unheard"
+	GossipDoubts    Code = "gossip_suspect"
+	GossipMissing   Code = "gossip_disabled"
+	GossipUnheard   Code = "gossip_isolated"
 	NoReplica       Code = "no_replica"
 	NoLeader        Code = "no_leader"
 	NoQuorum        Code = "no_quorum"
-	NotServing      Code = "not_serving" // a leader that does not serve yet
-	NoSpare         Code = "no_spare"    // a bare quorum
-	TooFewVoters    Code = "too_few_voters"
+	NotServing      Code = "not_serving"
+	NoSpare         Code = "quorum_at_risk"
+	TooFewVoters    Code = "under_replicated"
 	Moving          Code = "moving"
 	MoveStuck       Code = "move_stuck"
-	ReplicaUnheard  Code = "replica_unheard"
-	ReplicaBehind   Code = "replica_behind"
+	ReplicaUnheard  Code = "replica_inactive"
+	ReplicaBehind   Code = "replica_lagging"
 )
 
-// Reason is one thing that is the matter.
+// Reason describes one condition that contributes to the verdict.
 type Reason struct {
 	Level  Verdict  `json:"level"`
 	Code   Code     `json:"code"`
 	Nodes  []uint64 `json:"nodes,omitempty"`
-	Shards []uint32 `json:"shards,omitempty"` // 0: the cluster's own group
+	Shards []uint32 `json:"shards,omitempty"` // 0 is the meta group
 	Text   string   `json:"text"`
 }
 
-// Report is the judgement.
+// Report is the result of a health check.
 type Report struct {
 	Verdict   Verdict `json:"verdict"`
 	ClusterID string  `json:"cluster_id,omitempty"`
-	// Nodes that are known, without those that have left; how many of them answer, and
-	// gossip.
+	// Nodes counts the known nodes, excluding removed ones. Reachable and Gossiping count subsets.
 	Nodes     int `json:"nodes"`
-	Answering int `json:"nodes_answering"`
+	Answering int `json:"nodes_reachable"`
 	Gossiping int `json:"nodes_gossiping"`
-	// Shards that are known, group 0 not counted, and how many have a leader that serves.
+	// Shards counts the data shards, and Serving those that have a serving leader.
 	Shards  int `json:"shards"`
 	Serving int `json:"shards_serving"`
-	// Reasons, the weightiest first.
+	// Reasons is sorted by decreasing severity.
 	Reasons []Reason `json:"reasons"`
 }
 
-// Limits of what still counts as healthy. Zero means the default.
+// Limits holds the thresholds above which a cluster is degraded. Zero fields use DefaultLimits.
 type Limits struct {
-	// LagEntries is how many log entries a replica may be behind its leader. Default
-	// 10000: nodes are not asked at the same instant, so a busy shard always shows some.
+	// LagEntries is the number of log entries by which a voter may trail its leader. A busy shard
+	// always shows some lag because nodes are not sampled at the same instant.
 	LagEntries uint64
-	// MoveTime is how long a change that was meant may be under way: a move of a replica, a
-	// node that joins or leaves, a start, a change of versions. Default 10 minutes.
+	// MoveTime is how long a planned change may take, such as a replica move, join, drain or
+	// upgrade.
 	MoveTime time.Duration
 }
 
-// DefaultLimits are those of the zero Limits.
+// DefaultLimits holds the default thresholds.
 var DefaultLimits = Limits{LagEntries: 10_000, MoveTime: 10 * time.Minute}
 
-// judge holds what is looked up again and again.
+// checker indexes the input and accumulates the report.
 type judge struct {
 	s       client.Survey
 	limits  Limits
@@ -109,10 +107,10 @@ type judge struct {
 	nodes   map[uint64]*client.NodeSurvey
 	hints   map[uint64]Hint
 	report  Report
-	merged  map[string]int // place in report.Reasons
+	merged  map[string]int // index into report.Reasons; see addShard
 }
 
-// Judge is a pure function of the survey and the limits.
+// Check evaluates the cluster state s against the limits l.
 func Judge(s client.Survey, l Limits) Report {
 	if l.LagEntries == 0 {
 		l.LagEntries = DefaultLimits.LagEntries
@@ -131,7 +129,7 @@ func Judge(s client.Survey, l Limits) Report {
 	j.s.Nodes = slices.Clone(s.Nodes)
 	for i := range j.s.Nodes {
 		n := &j.s.Nodes[i]
-		if n.NodeID == 0 { // it was given its id just now, and does not know it yet
+		if n.NodeID == 0 { // a joining node may not know its assigned ID yet
 			n.NodeID = memberAt(s.Members, n.Address)
 		}
 		if n.NodeID != 0 {
@@ -159,13 +157,12 @@ func memberAt(members []*kvdv1.MemberStatus, address string) uint64 {
 	return 0
 }
 
-// add notes a reason.
 func (j *judge) add(level Verdict, code Code, nodes []uint64, text string, shards ...uint32) {
 	j.report.Reasons = append(j.report.Reasons, Reason{Level: level, Code: code, Nodes: nodes, Shards: shards, Text: text})
 }
 
-// addShard notes a reason whose text is yet to be put behind the names of the shards:
-// reasons that are the same but for the shard become one.
+// addShard records a reason for a shard, merging reasons that differ only in the shard. finish
+// later prefixes the text with the shard list.
 func (j *judge) addShard(level Verdict, code Code, shard uint32, nodes []uint64, text string) {
 	key := string(level) + "\x00" + string(code) + "\x00" + text
 	if i, ok := j.merged[key]; ok {
@@ -176,7 +173,7 @@ func (j *judge) addShard(level Verdict, code Code, shard uint32, nodes []uint64,
 	j.report.Reasons = append(j.report.Reasons, Reason{Level: level, Code: code, Nodes: nodes, Shards: []uint32{shard}, Text: text})
 }
 
-// end names the shards in the texts, sorts and draws the verdict.
+// finish completes the merged reasons, sets the verdict and sorts the reasons by severity.
 func (j *judge) end() {
 	r := &j.report
 	r.Verdict = Healthy

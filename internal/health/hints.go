@@ -7,33 +7,32 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// View is what one node hears of the others by gossip; nil: it does not say.
+// View is one node's gossip state. Liveness is nil if the node did not report it.
 type View struct {
 	Observer uint64
 	Heard    *kvdv1.LivenessResponse
 }
 
-// Hint is what gossip says of a node. It decides nothing.
+// Hint is the advisory liveness of a node according to gossip.
 type Hint struct {
-	Observer uint64 // who says so
+	Observer uint64 // the reporting node
 	State    kvdv1.LivenessState
-	Since    time.Time // in this state, by the observer's clock
-	Heard    time.Time // when it last answered the observer; zero: never
-	Address  string    // as the node told it itself
+	Since    time.Time // when State last changed, on the observer's clock
+	Heard    time.Time // time of the last response to the observer, or zero
+	Address  string    // the address that the node advertises
 	Version  string
 }
 
-// Word for the state: alive, suspect, dead, left, or never heard.
+// StateName returns "alive", "suspect", "dead", "left" or "unknown".
 func (h Hint) Word() string {
 	if h.State == kvdv1.LivenessState_LIVENESS_STATE_UNSPECIFIED {
-		return "never heard"
+		return "unknown"
 	}
 	return strings.ToLower(strings.TrimPrefix(h.State.String(), "LIVENESS_STATE_"))
 }
 
-// Hints draws what is said of each node from several views: the one of whoever heard it
-// last, of two that did at once the later change. What a node says of itself counts only
-// where nobody else gossips of it.
+// Hints merges views into one hint per node. The observer with the most recent contact wins, and
+// ties go to the later state change. A node's view of itself is used only if there is no other.
 func Hints(views ...View) map[uint64]Hint {
 	best := map[uint64]Hint{}
 	for _, v := range views {

@@ -9,10 +9,9 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// stuck tells why what a node is to give away has nowhere to go as the cluster is now, and
-// what to do; "": nothing is known to stand in the way. It looks at all nodes, as the leader
-// of group 0 does where it plans: a node that does not answer, has no room on its disk or
-// gives away what it has itself gets nothing. For as long as that is so, waiting is in vain.
+// drainBlocker explains why the drain of node cannot finish and how to fix that, or returns empty
+// strings if nothing blocks it. It mirrors the scheduler, which assigns nothing to nodes that are
+// unreachable, low on disk space or draining.
 func (j *judge) stuck(node uint64) (why, do string) {
 	replication := uint32(0)
 	for _, n := range j.s.Nodes {
@@ -20,9 +19,10 @@ func (j *judge) stuck(node uint64) (why, do string) {
 	}
 	record := j.members[node].GetNode()
 	if replication == 0 {
-		return "", "" // nobody says how many replicas there should be
+		return "", "" // no node reported the replication factor
 	}
-	// lacking: what has it is away. room: there is no place for it.
+	// noSource means that too few replicas are reachable. noTarget means that no node can accept
+	// one.
 	blocked, lacking, room := map[string][]uint32{}, false, false
 	for number, r := range newestReplicas(j.s) {
 		voters := union(r.GetVoters(), r.GetVotersOutgoing())
@@ -33,7 +33,7 @@ func (j *judge) stuck(node uint64) (why, do string) {
 			continue
 		case spareVoters(r, j.answer()) < 0:
 			lacking = true
-			what = fmt.Sprintf("too few of those that vote there answer (%s), and without most of them nothing can be moved", ranges(r.GetVoters()))
+			what = fmt.Sprintf("a move requires a quorum of voters %s", ranges(r.GetVoters()))
 		case record.GetLeadersOnly():
 			if !j.leads(node, number) {
 				continue
@@ -43,9 +43,9 @@ func (j *judge) stuck(node uint64) (why, do string) {
 			case free:
 				continue
 			case len(others) == 0:
-				what = "no other node votes there, and so none can lead"
+				what = "there is no other voter to become leader"
 			default:
-				what = fmt.Sprintf("none of the others that vote there (%s) can lead", nameNodes(others))
+				what = fmt.Sprintf("no other voter (%s) can become leader", nameNodes(others))
 			}
 		default:
 			stay := slices.DeleteFunc(slices.Clone(others), func(id uint64) bool { return leavesWithAll(j.members[id].GetNode()) })
@@ -58,7 +58,7 @@ func (j *judge) stuck(node uint64) (why, do string) {
 			if len(stay)+free >= int(replication) {
 				continue
 			}
-			what = fmt.Sprintf("%s %s wanted, and without node %d there %s %s for them", count(uint64(replication), "replica"), are(uint64(replication)), node, are(uint64(len(stay)+free)), count(uint64(len(stay)+free), "node"))
+			what = fmt.Sprintf("replication is %d with only %s", replication, count(uint64(len(stay)+free), "eligible node"))
 		}
 		blocked[what] = append(blocked[what], number)
 		room = room || spareVoters(r, j.answer()) >= 0
@@ -66,7 +66,7 @@ func (j *judge) stuck(node uint64) (why, do string) {
 	n := j.nodes[node]
 	silent := n == nil || n.Err != nil
 	if nowhere := j.heldNowhere(); silent && len(nowhere) > 0 && j.members[node].GetReplicas() > 0 && !record.GetLeadersOnly() {
-		blocked["no node that answers has a replica, and so there is nothing to copy"] = nowhere
+		blocked["no reachable replica to copy from"] = nowhere
 		lacking = true
 	}
 	if len(blocked) == 0 {
@@ -79,15 +79,15 @@ func (j *judge) stuck(node uint64) (why, do string) {
 	}
 	slices.Sort(reasons)
 	causes, cures := j.unfitNodes(node)
-	if silent && lacking { // what it has may be what is lacking
-		causes, cures = append([]string{fmt.Sprintf("node %d does not answer", node)}, causes...), append([]string{fmt.Sprintf("start node %d", node)}, cures...)
+	if silent && lacking { // the draining node may hold the missing replicas
+		causes, cures = append([]string{fmt.Sprintf("node %d is unreachable", node)}, causes...), append([]string{fmt.Sprintf("start node %d", node)}, cures...)
 	}
 	why = strings.Join(reasons, "; ")
 	if len(causes) > 0 {
 		why += " (" + strings.Join(causes, ", ") + ")"
 	}
 	if room || len(cures) == 0 {
-		cures = append(cures, "let another node join (kvd start --join)")
+		cures = append(cures, "add a node (kvd start --join)")
 	}
 	if record.GetState() == kvdv1.NodeState_NODE_STATE_DRAINING {
 		cures = append(cures, fmt.Sprintf("undo the drain (kvctl drain %d --undo)", node))
@@ -95,12 +95,12 @@ func (j *judge) stuck(node uint64) (why, do string) {
 	return why, joinOr(cures)
 }
 
-// heldNowhere lists the shards of which no node that answers has a replica.
+// missingShards returns the shards that have no replica on a reachable node.
 func (j *judge) heldNowhere() (shards []uint32) {
 	count := uint32(0)
 	for _, n := range j.s.Nodes {
 		if n.Err == nil && n.ReplicasErr != nil {
-			return nil // it may have what the others have not
+			return nil // this node may hold any of the shards
 		}
 		count = max(count, n.Status.GetShardCount())
 	}
@@ -120,7 +120,7 @@ func joinOr(words []string) string {
 	return strings.Join(words, "")
 }
 
-// newestReplicas is each group's newest configuration of those that nodes told.
+// newestReplicas returns, for each group, the replica with the newest configuration.
 func newestReplicas(s client.Survey) map[uint32]*kvdv1.ShardReplica {
 	newest := map[uint32]*kvdv1.ShardReplica{}
 	for _, n := range s.Nodes {
@@ -133,7 +133,7 @@ func newestReplicas(s client.Survey) map[uint32]*kvdv1.ShardReplica {
 	return newest
 }
 
-// answer lists the nodes that do.
+// reachable returns the IDs of the nodes that responded.
 func (j *judge) answer() (nodes []uint64) {
 	for id, n := range j.nodes {
 		if n.Err == nil {
@@ -143,13 +143,13 @@ func (j *judge) answer() (nodes []uint64) {
 	return nodes
 }
 
-// leads tells whether the node leads the shard, by its own word.
+// leads reports whether node considers itself the leader of the shard.
 func (j *judge) leads(node uint64, number uint32) bool {
 	n := j.nodes[node]
 	return n != nil && slices.ContainsFunc(n.Replicas, func(r *kvdv1.ShardReplica) bool { return r.GetShard() == number && r.GetLeading() })
 }
 
-// leavesWithAll: what the node has is to go, its replicas too.
+// shedsReplicas reports whether the node is giving up its replicas as well as its leaders.
 func leavesWithAll(r *kvdv1.NodeRecord) bool {
 	switch r.GetState() {
 	case kvdv1.NodeState_NODE_STATE_DRAINING:
@@ -160,31 +160,31 @@ func leavesWithAll(r *kvdv1.NodeRecord) bool {
 	return false
 }
 
-// unfit is why a node gets no replica and no leader; "": it may get some.
+// ineligible returns why a node cannot accept replicas or leaders, or "" if it can.
 func (j *judge) unfit(id uint64) string {
 	n, r := j.nodes[id], j.members[id].GetNode()
 	switch {
 	case r.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED:
-		return "has left"
+		return "has been removed"
 	case n == nil || n.Err != nil:
-		return "does not answer"
+		return "is unreachable"
 	case leavesWithAll(r):
-		return "gives away what it has, too"
+		return "is also draining"
 	case r.GetState() == kvdv1.NodeState_NODE_STATE_DRAINING:
-		return "is drained of its leaders"
+		return "is draining its leaders"
 	case n.Status.GetReadOnly() && !j.allReadOnly():
-		return "has no room on its disk"
+		return "is low on disk space"
 	}
 	return ""
 }
 
-// allReadOnly: then no node is better than another, and things are moved all the same.
+// allReadOnly reports whether every reachable node is low on disk space, in which case the
+// scheduler ignores disk space.
 func (j *judge) allReadOnly() bool {
 	return !slices.ContainsFunc(j.s.Nodes, func(n client.NodeSurvey) bool { return n.Err == nil && !n.Status.GetReadOnly() })
 }
 
-// unfitNodes tells of the other nodes which of them get nothing and why, and what would
-// change that.
+// ineligibleNodes returns why other nodes cannot take over from node, and the remedies.
 func (j *judge) unfitNodes(node uint64) (causes, cures []string) {
 	var ids []uint64
 	for id := range j.members {
@@ -205,7 +205,7 @@ func (j *judge) unfitNodes(node uint64) (causes, cures []string) {
 			cures = append(cures, fmt.Sprintf("undo the drain of node %d (kvctl drain %d --undo)", id, id))
 		case r.GetState() == kvdv1.NodeState_NODE_STATE_DECOMMISSIONING:
 		default:
-			cures = append(cures, fmt.Sprintf("make room on the disk of node %d", id))
+			cures = append(cures, fmt.Sprintf("free disk space on node %d", id))
 		}
 	}
 	return causes, cures

@@ -1,6 +1,7 @@
 package health
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -10,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// judgeNodes looks at each node by itself.
+// checkNodes counts the nodes and checks each one individually.
 func (j *judge) judgeNodes() {
 	for _, n := range j.s.Nodes {
 		if n.Err == nil {
@@ -21,17 +22,17 @@ func (j *judge) judgeNodes() {
 		}
 	}
 	if j.report.Answering == 0 {
-		none := fmt.Sprintf("none of %d addresses answers", len(j.s.Nodes))
+		none := fmt.Sprintf("none of the %d addresses is reachable", len(j.s.Nodes))
 		if len(j.s.Nodes) == 1 {
-			none = "the one address that is known does not answer"
+			none = "the only known address is unreachable"
 		}
-		j.add(Unavailable, NoNodeAnswers, nil, none+", so nothing is known of the cluster; one answer is enough to say more: see that its nodes run, and that --endpoints names them")
+		j.add(Unavailable, NoNodeAnswers, nil, none+"; check that the nodes are running and that --endpoints is correct")
 	}
 	for _, n := range j.s.Nodes {
 		switch {
 		case n.NodeID == 0 && n.Err != nil && j.report.Answering > 0:
 			j.add(Info, EndpointUnknown, nil, fmt.Sprintf(
-				"at %s nothing answers (%v), and no node of the cluster is known to be there; an endpoint should be the gRPC address of a node: correct --endpoints", n.Address, n.Err))
+				"endpoint %s is unreachable (%v) and matches no known node; correct --endpoints", n.Address, n.Err))
 			continue
 		case n.Err != nil:
 			j.silent(n)
@@ -45,32 +46,32 @@ func (j *judge) judgeNodes() {
 		if j.nodes[r.GetNodeId()] == nil && r.GetState() != kvdv1.NodeState_NODE_STATE_REMOVED {
 			j.report.Nodes++
 			j.add(Degraded, NodeSilent, []uint64{r.GetNodeId()}, fmt.Sprintf(
-				"node %d is a member, and no node that answers tells where it is; its address should be known: start it, and see that it reaches the others", r.GetNodeId()))
+				"node %d is a member, but no reachable node knows its address; start it and check that it can reach its peers", r.GetNodeId()))
 		}
 	}
 }
 
-// silent: a node that does not answer.
+// checkUnreachable reports a node that did not respond.
 func (j *judge) silent(n client.NodeSurvey) {
 	m := j.members[n.NodeID]
-	level, do := Degraded, "start it, or look at what lies between it and here"
-	// It was drained: then it is safe to stop.
+	level, do := Degraded, "start it or check the network"
+	// Stopping a fully drained node does not degrade the cluster.
 	state := m.GetNode().GetState()
 	if m != nil && m.GetReplicas() == 0 && m.GetLeaders() == 0 && !m.GetNode().GetLeadersOnly() &&
 		(state == kvdv1.NodeState_NODE_STATE_DRAINING || state == kvdv1.NodeState_NODE_STATE_DECOMMISSIONING) {
-		level, do = Info, fmt.Sprintf("it was drained and holds nothing, so this does no harm: start it and undo (kvctl drain %d --undo), or take it out (kvctl decommission %d)", n.NodeID, n.NodeID)
+		level, do = Info, fmt.Sprintf("it is drained, so no data is affected; restart it and run kvctl drain %d --undo, or remove it with kvctl decommission %d", n.NodeID, n.NodeID)
 	}
 	who := fmt.Sprintf("node %d at %s", n.NodeID, n.Address)
 	if n.NodeID == 0 {
 		who = "the node at " + n.Address
 	}
-	text := fmt.Sprintf("%s does not answer (%s); an answer is wanted within the connect timeout%s: %s", who, shortError(n), j.heardOtherwise(n.NodeID, m), do)
+	text := fmt.Sprintf("%s is unreachable (%s)%s; %s", who, shortError(n), j.heardOtherwise(n.NodeID, m), do)
 	var nodes []uint64
 	if n.NodeID != 0 {
 		nodes = []uint64{n.NodeID}
 	}
 	j.add(level, NodeSilent, nodes, text)
-	// A node that is lost is taken out by this: then it is to be known that it has no end.
+	// Lost nodes are removed by decommissioning, so report a blocked or overdue drain here too.
 	if level != Info && (state == kvdv1.NodeState_NODE_STATE_DRAINING || state == kvdv1.NodeState_NODE_STATE_DECOMMISSIONING) {
 		if why, _ := j.stuck(n.NodeID); why != "" || j.overdue(m) {
 			j.lifecycle(n.NodeID)
@@ -78,7 +79,7 @@ func (j *judge) silent(n client.NodeSurvey) {
 	}
 }
 
-// overdue: it has things to give away for longer than that should take.
+// overdue reports whether m has been draining for longer than the limit.
 func (j *judge) overdue(m *kvdv1.MemberStatus) bool {
 	r := m.GetNode()
 	if r.GetSinceUnixMs() == 0 || r.GetLeadersOnly() && m.GetLeaders() == 0 {
@@ -87,20 +88,20 @@ func (j *judge) overdue(m *kvdv1.MemberStatus) bool {
 	return j.s.At.Sub(time.UnixMilli(r.GetSinceUnixMs())) > j.limits.MoveTime
 }
 
-// heardOtherwise is what others know of a node that is silent here.
+// peerView describes how the rest of the cluster sees a node that the observer cannot reach.
 func (j *judge) heardOtherwise(node uint64, m *kvdv1.MemberStatus) (text string) {
 	switch {
 	case m == nil:
 	case m.GetLive():
-		text = "; the leader of group 0 still has its connection"
+		text = "; it is still connected to the meta group leader"
 		if m.LastSeenAgoMs != nil {
-			text += ", and has received nothing of it for " + length(time.Duration(m.GetLastSeenAgoMs())*time.Millisecond)
+			text += ", last message " + length(time.Duration(m.GetLastSeenAgoMs())*time.Millisecond) + " ago"
 		}
 	default:
-		text = "; the leader of group 0 does not hear it either"
+		text = "; it is also disconnected from the meta group leader"
 	}
 	if h, ok := j.hints[node]; ok && h.Observer != node {
-		text += fmt.Sprintf("; gossip at node %d says: %s", h.Observer, j.sayHint(h))
+		text += fmt.Sprintf("; gossip on node %d reports: %s", h.Observer, j.sayHint(h))
 	}
 	return text
 }
@@ -111,18 +112,18 @@ func (j *judge) sayHint(h Hint) string {
 		text += " for " + length(j.s.At.Sub(h.Since))
 	}
 	if !h.Heard.IsZero() {
-		text += ", last heard at " + clockTime(h.Heard.UnixMilli())
+		text += ", last seen at " + clockTime(h.Heard.UnixMilli())
 	}
 	return text
 }
 
-// shortError leaves out what the sentence says already.
+// shortError returns the node's error without the address prefix, which the caller already prints.
 func shortError(n client.NodeSurvey) string {
 	text := strings.TrimPrefix(n.Err.Error(), "node at "+n.Address)
 	return strings.TrimSpace(strings.TrimPrefix(strings.TrimSpace(text), ":"))
 }
 
-// answering: a node that says who it is.
+// checkReachable checks a node that responded to the status request.
 func (j *judge) answering(n client.NodeSurvey) {
 	who := fmt.Sprintf("node %d at %s", n.NodeID, n.Address)
 	id := []uint64{n.NodeID}
@@ -133,42 +134,42 @@ func (j *judge) answering(n client.NodeSurvey) {
 	state := j.members[n.NodeID].GetNode().GetState()
 	switch {
 	case n.ReplicasErr != nil && (n.NodeID == 0 || n.Starting && state == kvdv1.NodeState_NODE_STATE_JOINING):
-		j.add(Info, NodeJoining, id, fmt.Sprintf("%s runs, and has no part in the cluster yet; it has one once it was let in and holds what the cluster knows: wait, and read its log if this lasts", who))
+		j.add(Info, NodeJoining, id, fmt.Sprintf("%s is running but has not joined yet; check its log if this persists", who))
 		return
 	case n.Starting || n.ReplicasErr == nil && st.GetShardCount() == 0 && len(st.GetShards()) == 0:
 		up := j.s.At.Sub(time.UnixMilli(st.GetStartedUnixMs()))
 		j.add(Degraded, NodeStarting, id, fmt.Sprintf(
-			"%s runs for %s and does not serve yet; it should serve once it has read its data: wait, and read its log if it takes longer than the size of its data explains", who, length(up)))
+			"%s started %s ago and is not serving yet; wait for it to load its data, and check its log if this persists", who, length(up)))
 	case n.ReplicasErr != nil:
 		j.add(Degraded, NodeMute, id, fmt.Sprintf(
-			"%s says who it is, and not what replicas it has (%v); it should say both within the connect timeout: look at its load and its log, or give --connect-timeout more", who, n.ReplicasErr))
+			"%s is reachable but failed to report its replicas (%v); check its load and log, or raise --connect-timeout", who, n.ReplicasErr))
 	}
 	if st.GetReadOnly() {
 		j.readOnly(n, who)
 	}
 	if n.NoGossip && n.ReplicasErr == nil && j.gossips() {
 		j.add(Info, GossipMissing, id, fmt.Sprintf(
-			"%s does not gossip, and others do: they can not tell whether it lives, and it finds none that moves; all nodes should gossip, or none: give it --gossip-listen, and the --gossip-key-file that the others have", who))
+			"%s has gossip disabled, unlike other nodes; start it with --gossip-listen and the same --gossip-key-file", who))
 	}
 	j.lifecycle(n.NodeID)
 	if m := j.members[n.NodeID]; m != nil && !m.GetLive() {
 		j.add(Degraded, NodeUnheard, id, fmt.Sprintf(
-			"%s answers here, and the leader of group 0 does not hear it; nodes should have connections to each other: look at the network between them, and at whether its advertised address is right", who))
+			"%s is reachable but not connected to the meta group leader; check the network and its advertised address", who))
 	}
 	if h, ok := j.hints[n.NodeID]; ok && (h.State == kvdv1.LivenessState_LIVENESS_STATE_SUSPECT || h.State == kvdv1.LivenessState_LIVENESS_STATE_DEAD) {
 		j.add(Info, GossipDoubts, id, fmt.Sprintf(
-			"%s answers here, and gossip at node %d says: %s; gossip should hear it by UDP and TCP at its --gossip-listen, and is a hint only: if this lasts, let its packets through, and see that it has the --gossip-key-file of the others", who, h.Observer, j.sayHint(h)))
+			"%s is reachable, but gossip on node %d reports: %s; if this persists, allow UDP and TCP to its --gossip-listen address and check its --gossip-key-file", who, h.Observer, j.sayHint(h)))
 	} else if what := j.gossipAlone(n); what != "" {
 		j.add(Info, GossipUnheard, id, fmt.Sprintf(
-			"%s answers here and gossips, and for more than %s %s; all nodes that gossip should hear each other: give all the same --gossip-key-file, and let UDP and TCP through to its --gossip-listen; its log and its counter kvd_gossip_refused_total say which of the two it is", who, length(gossipSettles), what))
+			"%s is reachable, but for more than %s it has %s; allow UDP and TCP to its --gossip-listen address and use the same --gossip-key-file on all nodes", who, length(gossipSettles), what))
 	}
 }
 
-// gossipSettles is how long nodes that gossip may take to hear of each other.
+// gossipGracePeriod is how long nodes may take to discover each other through gossip.
 const gossipSettles = time.Minute
 
-// gossipAlone tells what is missing between a node that gossips and the others that do:
-// each was up for long enough. "": nothing is.
+// gossipIsolation describes in which direction gossip between n and its peers fails, or returns ""
+// if it works. It ignores nodes that started within the grace period.
 func (j *judge) gossipAlone(n client.NodeSurvey) string {
 	settled := func(n client.NodeSurvey) bool {
 		return n.Err == nil && n.NodeID != 0 && n.Gossip != nil && j.s.At.Sub(time.UnixMilli(n.Status.GetStartedUnixMs())) > gossipSettles
@@ -188,14 +189,14 @@ func (j *judge) gossipAlone(n client.NodeSurvey) string {
 	case !others || heard && hears:
 		return ""
 	case heard:
-		return "it has heard no other node by gossip"
+		return "received no gossip from its peers"
 	case hears:
-		return "no other node has heard it by gossip"
+		return "delivered no gossip to its peers"
 	}
-	return "no other node has heard it by gossip, nor it any other"
+	return "exchanged no gossip with its peers"
 }
 
-// hearsByGossip tells whether a node hears another, or did until just now.
+// seesByGossip reports whether the observer had gossip contact with node within the grace period.
 func (j *judge) hearsByGossip(by client.NodeSurvey, node uint64) bool {
 	return slices.ContainsFunc(by.Gossip.GetNodes(), func(l *kvdv1.NodeLiveness) bool {
 		switch l.GetState() {
@@ -208,12 +209,12 @@ func (j *judge) hearsByGossip(by client.NodeSurvey, node uint64) bool {
 	})
 }
 
-// gossips tells whether any node does.
+// anyGossip reports whether any node has gossip enabled.
 func (j *judge) gossips() bool {
 	return slices.ContainsFunc(j.s.Nodes, func(n client.NodeSurvey) bool { return n.Gossip != nil })
 }
 
-// readOnly: a node that refuses writes. Only leaders take any.
+// checkReadOnly reports a node that rejects writes. Only the shards that it leads are unavailable.
 func (j *judge) readOnly(n client.NodeSurvey, who string) {
 	var leads []uint32
 	for _, r := range n.Replicas {
@@ -221,75 +222,77 @@ func (j *judge) readOnly(n client.NodeSurvey, who string) {
 			leads = append(leads, r.GetShard())
 		}
 	}
-	why := orElse(n.Status.GetReadOnlyReason(), "its disk has too little space left: make room; reads go on, and writes go on by themselves then")
+	why := cmp.Or(n.Status.GetReadOnlyReason(), "low disk space; writes resume automatically once space is freed")
 	if len(leads) == 0 {
-		j.add(Degraded, ReadOnly, []uint64{n.NodeID}, fmt.Sprintf("%s would refuse writes, and leads no shard now: %s", who, why))
+		j.add(Degraded, ReadOnly, []uint64{n.NodeID}, fmt.Sprintf("%s is read-only but leads no shards: %s", who, why))
 		return
 	}
-	j.add(Unavailable, ReadOnly, []uint64{n.NodeID}, fmt.Sprintf("%s refuses the writes of what it leads, %s: %s", who, NameShards(leads), why), leads...)
+	j.add(Unavailable, ReadOnly, []uint64{n.NodeID}, fmt.Sprintf("%s is rejecting writes to %s: %s", who, NameShards(leads), why), leads...)
 }
 
-// lifecycle: a node that comes or goes.
+// lifecycle reports a node that is joining, draining or decommissioning.
 func (j *judge) lifecycle(node uint64) {
 	m := j.members[node]
 	r := m.GetNode()
 	var code Code
-	var doing, want, do string
-	left := count(uint64(m.GetReplicas()), "replica") + ", " + count(uint64(m.GetLeaders()), "leader")
-	limit := j.limits.MoveTime
+	var state string
 	switch r.GetState() {
 	case kvdv1.NodeState_NODE_STATE_JOINING:
-		code, doing, want, do = NodeJoining, "is joining", "it becomes active when it holds what the cluster knows", "see that it reaches the other nodes, and read its log"
+		code, state = NodeJoining, "joining"
 	case kvdv1.NodeState_NODE_STATE_DECOMMISSIONING:
-		code, doing, want, do = NodeLeaving, "is leaving for good and still has "+left, "it goes when it has none", "kvctl rebalance --dry-run says what stands in the way"
+		code, state = NodeLeaving, "decommissioning"
 	case kvdv1.NodeState_NODE_STATE_DRAINING:
-		has := m.GetReplicas() + m.GetLeaders()
-		if r.GetLeadersOnly() {
-			has = m.GetLeaders()
+		if m.GetLeaders() == 0 && (r.GetLeadersOnly() || m.GetReplicas() == 0) {
+			j.checkDrained(node)
+			return
 		}
-		code, doing, want, do = NodeDraining, "is being drained and still has "+left, "it should have none", "kvctl rebalance --dry-run says what stands in the way"
-		if has == 0 {
-			doing, want, do = "is drained", "it is safe to stop and gets nothing new", fmt.Sprintf("undo with kvctl drain %d --undo when it is to have its share again", node)
-			limit = 0
-		}
+		code, state = NodeDraining, "draining"
 	default:
 		return
 	}
-	level, since := Info, ""
-	if code == NodeDraining && limit == 0 {
-		switch lost, soon := LostWithout(j.s, node); {
-		case len(lost) > 0:
-			level, want = Degraded, "it should be safe to stop, and is not: without it too few of those that vote in "+NameShards(lost)+" would be left"
-			do = "start the other nodes that vote there, or see why they do not answer, and undo the drain of those that are back, before it is stopped"
-		case len(soon) > 0:
-			level, want = Degraded, "it should be safe to stop, and is not yet: others that vote in "+NameShards(soon)+" are still being sent a snapshot"
-			do = "wait for that before it is stopped"
-		}
-	}
+	text := fmt.Sprintf("node %d is %s", node, state)
+	var age time.Duration
 	if ms := r.GetSinceUnixMs(); ms != 0 {
-		age := j.s.At.Sub(time.UnixMilli(ms))
-		since = " for " + length(age)
-		if limit != 0 && age > limit {
-			level = Degraded
-			want += fmt.Sprintf(", and within %s", length(limit))
-		}
+		age = j.s.At.Sub(time.UnixMilli(ms))
+		text = fmt.Sprintf("node %d has been %s for %s", node, state, length(age))
 	}
-	if limit != 0 && code != NodeJoining {
-		if why, cure := j.stuck(node); why != "" {
-			level, do = Degraded, cure
-			want += ", and can not come to that as the cluster is now: " + why
-		}
+	level, remedy := Degraded, "check its log and that it can reach its peers"
+	var blocker, fix string
+	if code != NodeJoining {
+		text += " and still has " + count(uint64(m.GetReplicas()), "replica") + ", " + count(uint64(m.GetLeaders()), "leader")
+		remedy = "run kvctl rebalance --dry-run for details"
+		blocker, fix = j.stuck(node)
 	}
-	if level == Info && limit != 0 {
-		do = "nothing is to be done but wait"
+	switch {
+	case blocker != "":
+		text += "; it is blocked on " + blocker
+		remedy = fix
+	case age > j.limits.MoveTime:
+		text += fmt.Sprintf(" (expected to finish within %s)", length(j.limits.MoveTime))
+	default:
+		level, remedy = Info, "wait for it to finish"
 	}
-	j.add(level, code, []uint64{node}, fmt.Sprintf("node %d %s%s; %s: %s", node, doing, since, want, do))
+	j.add(level, code, []uint64{node}, text+"; "+remedy)
 }
 
-// LostWithout lists the groups, 0 being the cluster's own, that would have no quorum any
-// more if the node stopped now, with all that are drained of their leaders: each may have
-// been called safe to stop. Who does not answer counts as gone. Who needs a snapshot
-// acknowledges nothing before it has it: soon are the groups that only wait for that.
+// checkDrained reports a drained node and whether it is safe to stop.
+func (j *judge) checkDrained(node uint64) {
+	level, text := Degraded, ""
+	switch lost, catchingUp := LostWithout(j.s, node); {
+	case len(lost) > 0:
+		text = "but not safe to stop: " + NameShards(lost) + " would lose quorum; start the other voters and undo the drain of any that have restarted"
+	case len(catchingUp) > 0:
+		text = "but not safe to stop until other voters of " + NameShards(catchingUp) + " have received a snapshot"
+	default:
+		level, text = Info, fmt.Sprintf("and it is safe to stop; run kvctl drain %d --undo to return it to service", node)
+	}
+	j.add(level, NodeDraining, []uint64{node}, fmt.Sprintf("node %d is drained %s", node, text))
+}
+
+// QuorumWithout returns the groups that would have no quorum if node stopped now. It assumes that
+// nodes in a leaders-only drain stop too, since each may have been declared safe to stop, and that
+// unreachable nodes are down. Groups that would regain a quorum once a pending snapshot is
+// installed are returned in catchingUp instead of lost.
 func LostWithout(s client.Survey, node uint64) (lost, soon []uint32) {
 	stops := map[uint64]bool{node: true}
 	for _, m := range s.Members {
@@ -342,27 +345,26 @@ func LostWithout(s client.Survey, node uint64) (lost, soon []uint32) {
 	return lost, soon
 }
 
-// needsSnapshot tells whether the leader's log does not reach a replica any more. A leader
-// that has just been elected does not know that yet, but its log begins where it begins.
+// needsSnapshot reports whether replica r is too far behind to catch up from the leader's log. It
+// also compares log indexes, because a new leader does not yet know its followers' progress.
 func needsSnapshot(leader *kvdv1.ShardReplica, node uint64, r *kvdv1.ShardReplica) bool {
 	return r.GetLastIndex()+1 < leader.GetFirstIndex() || slices.ContainsFunc(leader.GetFollowers(), func(o *kvdv1.ReplicaProgress) bool {
 		return o.GetNodeId() == node && o.GetSnapshot()
 	})
 }
 
-// judgeMembers: whether it is known who belongs to the cluster, and whether all of it can
-// be placed.
+// checkMembers reports an unavailable member list and unsatisfied placement constraints.
 func (j *judge) judgeMembers() {
 	if j.s.MembersErr != nil {
 		j.add(Degraded, MembersUnknown, nil, fmt.Sprintf(
-			"who the members are is not known (%v); the leader of group 0 should say so: see that most of the nodes that vote in it run and reach each other", j.s.MembersErr))
+			"failed to list members (%v); check that a majority of the meta group's voters are running and connected", j.s.MembersErr))
 	}
 	for _, p := range j.s.Placement {
 		j.add(Info, Placement, nil, p)
 	}
 }
 
-// judgeSameness: nodes should not differ for long.
+// checkUniformity reports nodes that differ in version or transports.
 func (j *judge) judgeSameness() {
 	versions, transports := map[string][]uint64{}, map[string][]uint64{}
 	var served []string
@@ -385,7 +387,7 @@ func (j *judge) judgeSameness() {
 		if ago > j.limits.MoveTime {
 			level = Degraded
 		}
-		j.add(level, Versions, nil, fmt.Sprintf("nodes run different versions (%s), and the last start of a node was %s ago; all should run the same: finish the change, one node after the other", byWhom(versions), length(ago)))
+		j.add(level, Versions, nil, fmt.Sprintf("nodes run different versions (%s) and the last restart was %s ago; finish the rolling upgrade", byWhom(versions), length(ago)))
 	}
 	slices.Sort(served)
 	for _, t := range slices.Compact(served) {
@@ -396,16 +398,16 @@ func (j *judge) judgeSameness() {
 		}
 	}
 	if len(transports) > 0 {
-		j.add(Info, Transports, nil, fmt.Sprintf("a transport is not served by all nodes (missing: %s); clients fall back there, node by node, to the next best: kvctl doctor says on each host what stands in the way", byWhom(transports)))
+		j.add(Info, Transports, nil, fmt.Sprintf("some nodes do not serve every transport (missing: %s), so clients fall back to slower ones; run kvctl doctor on those hosts", byWhom(transports)))
 	}
 }
 
-// byWhom lists what nodes have in common.
+// formatGroups formats a map from values to nodes, such as "1.0 on nodes 1, 2; 1.1 on node 3".
 func byWhom(groups map[string][]uint64) string {
 	var words []string
 	for what, nodes := range groups {
-		words = append(words, fmt.Sprintf("%s at %s", orElse(what, "unknown"), nameNodes(nodes)))
+		words = append(words, fmt.Sprintf("%s on %s", cmp.Or(what, "unknown"), nameNodes(nodes)))
 	}
 	slices.Sort(words)
-	return strings.Join(words, ", ")
+	return strings.Join(words, "; ")
 }

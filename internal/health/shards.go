@@ -9,17 +9,17 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// said is one replica by its own node's word.
+// replica is the state of a replica as reported by its node.
 type said struct {
 	node uint64
 	*kvdv1.ShardReplica
 }
 
-// judgeShards looks at each shard, and at group 0.
+// checkShards checks the meta group and every data shard.
 func (j *judge) judgeShards() {
 	byShard := map[uint32][]said{}
 	last, replication, wanted := uint32(0), uint32(0), uint32(0)
-	complete := false // one node at least said how many shards there are, or has all
+	complete := false // whether any node reported its replicas
 	for _, n := range j.s.Nodes {
 		last = max(last, n.Status.GetShardCount())
 		complete = complete || n.Err == nil && n.ReplicasErr == nil
@@ -31,7 +31,7 @@ func (j *judge) judgeShards() {
 	}
 	j.report.Shards = int(last)
 	if !complete {
-		j.add(Unavailable, NoReplica, nil, "no node that answers says what replicas it has, so nothing is known of the shards; a node that serves should: see the reasons of the nodes")
+		j.add(Unavailable, NoReplica, nil, "shard state is unknown because no node reported its replicas; resolve the node problems first")
 		return
 	}
 	behind := map[uint64]*lagging{}
@@ -43,24 +43,24 @@ func (j *judge) judgeShards() {
 	j.tellLagging(behind)
 	if wanted > replication && replication > 0 {
 		j.add(Info, TooFewVoters, nil, fmt.Sprintf(
-			"each shard is to have as many voters as the active nodes allow, %d, and %d in the end: more nodes have to join for that (kvd start --join)", replication, wanted))
+			"the active nodes can hold only %d of the configured %d replicas per shard; add nodes with kvd start --join", replication, wanted))
 	}
 }
 
-// lost is how bad it is that a group can not decide anything: without group 0 data is
-// still read and written, and nothing about the cluster can be changed.
+// outageImpact returns the severity and effect of a group's outage. Data remains available without
+// the meta group.
 func lost(number uint32) (level Verdict, means string) {
 	if number == 0 {
-		return Degraded, "until then nodes, namespaces and tokens can not be changed, while keys of shards with a leader are read and written"
+		return Degraded, "membership, namespaces and tokens cannot be changed"
 	}
-	return Unavailable, "until then its keys can not be written, and read only where that is asked for as stale"
+	return Unavailable, "only stale reads are possible"
 }
 
-// judgeShard tells whether the shard serves.
+// checkShard checks one group and reports whether it is serving.
 func (j *judge) judgeShard(number uint32, all []said, replication uint32, behind map[uint64]*lagging) bool {
 	level, means := lost(number)
 	if len(all) == 0 {
-		j.addShard(level, NoReplica, number, nil, fmt.Sprintf("no node that answers has a replica; a leader and most of the voters should; %s: start the nodes that do not answer", means))
+		j.addShard(level, NoReplica, number, nil, fmt.Sprintf("no reachable node has a replica; %s; start the unreachable nodes", means))
 		return false
 	}
 	best := slices.MaxFunc(all, func(a, b said) int {
@@ -87,26 +87,26 @@ func (j *judge) judgeShard(number uint32, all []said, replication uint32, behind
 	spare := spareVoters(best.ShardReplica, heard)
 	switch {
 	case spare < 0:
-		j.addShard(level, NoQuorum, number, missing, fmt.Sprintf("its leader, node %d, has not heard lately of %s of its voters %s; it needs most of them; %s: start %s, or mend the network between there and node %d",
+		j.addShard(level, NoQuorum, number, missing, fmt.Sprintf("the leader (node %d) has lost contact with %s (voters %s) and has no quorum; %s; start %s or check the network to node %d",
 			best.node, nameNodes(missing), ranges(voters), means, nameNodes(missing), best.node))
 		return false
 	case number != 0 && best.GetServedTerm() != best.GetTerm():
-		j.addShard(level, NotServing, number, []uint64{best.node}, fmt.Sprintf("node %d was elected leader and does not serve yet; it should within a moment, once it has applied what was committed: look again, and read its log if this lasts", best.node))
+		j.addShard(level, NotServing, number, []uint64{best.node}, fmt.Sprintf("node %d was elected leader but is still applying committed entries; check its log if this persists", best.node))
 		return false
 	case spare == 0 && len(voters) > 1 && len(missing) > 0:
-		j.addShard(Degraded, NoSpare, number, missing, fmt.Sprintf("no voter may fail any more, as its leader, node %d, has not heard lately of %s of its voters %s; all should be heard: start %s, or have another node take over (kvctl decommission)",
+		j.addShard(Degraded, NoSpare, number, missing, fmt.Sprintf("one more failure would lose quorum: the leader (node %d) has lost contact with %s (voters %s); start or decommission %s",
 			best.node, nameNodes(missing), ranges(voters), nameNodes(missing)))
 	default:
 		for _, id := range missing {
 			if n := j.nodes[id]; n != nil && n.Err == nil {
-				j.addShard(Degraded, ReplicaUnheard, number, []uint64{id}, fmt.Sprintf("its leader, node %d, has not heard lately of its voter on node %d, which answers here; they should be connected: look at the network between the two, and at the log of node %d", best.node, id, id))
+				j.addShard(Degraded, ReplicaUnheard, number, []uint64{id}, fmt.Sprintf("the leader (node %d) has lost contact with node %d, which is running; check the network between them and the log of node %d", best.node, id, id))
 			}
 		}
 	}
 	if number != 0 {
 		j.judgeConfiguration(number, best, replication)
 	} else if len(best.GetVotersOutgoing()) > 0 {
-		j.move(number, best, fmt.Sprintf("its voters change from %s to %s", ranges(best.GetVotersOutgoing()), ranges(best.GetVoters())))
+		j.move(number, best, fmt.Sprintf("changing voters from %s to %s", ranges(best.GetVotersOutgoing()), ranges(best.GetVoters())))
 	}
 	j.judgeLag(number, best, all, heard, behind)
 	return true
@@ -123,33 +123,33 @@ func (j *judge) noLeader(number uint32, best said, all []said) {
 	}
 	absent := without(voters, here)
 	if named := best.GetLeaderNode(); slices.Contains(absent, named) {
-		j.addShard(level, NoLeader, number, absent, fmt.Sprintf("%s name node %d as the leader, which does not answer here; a leader should answer; %s: an election follows within seconds if it is lost and most of the voters %s run; start node %d, or look at the network if it runs",
+		j.addShard(level, NoLeader, number, absent, fmt.Sprintf("the leader according to %s is node %d, which is unreachable; %s; wait for voters %s to elect a new leader, start node %d or check the network",
 			nameNodes(nodesOf(all)), named, means, ranges(voters), named))
 		return
 	}
 	if spareVoters(best.ShardReplica, here) < 0 {
-		j.addShard(level, NoQuorum, number, absent, fmt.Sprintf("there is no leader, as of its voters %s not enough answer (%s); most of them are needed; %s: start %s",
+		j.addShard(level, NoQuorum, number, absent, fmt.Sprintf("no leader and no quorum (voters %s; reachable: %s); %s; start %s",
 			ranges(voters), nameNodes(here), means, nameNodes(absent)))
 		return
 	}
-	j.addShard(level, NoLeader, number, nil, fmt.Sprintf("there is no leader, though of its voters %s enough answer (%s); one should be elected within seconds; %s: look again, and if this lasts at the network between these nodes and at their logs",
+	j.addShard(level, NoLeader, number, nil, fmt.Sprintf("no leader despite a quorum (voters %s; reachable: %s); %s; retry in a few seconds, then check the network and the node logs",
 		ranges(voters), nameNodes(here), means))
 }
 
-// judgeConfiguration: who votes in a shard, and whether that is changing.
+// checkConfiguration reports under-replication and configuration changes in progress.
 func (j *judge) judgeConfiguration(number uint32, best said, replication uint32) {
 	voters := len(best.GetVoters())
 	switch {
 	case len(best.GetVotersOutgoing()) > 0:
-		j.move(number, best, fmt.Sprintf("its voters change from %s to %s", ranges(best.GetVotersOutgoing()), ranges(best.GetVoters())))
+		j.move(number, best, fmt.Sprintf("changing voters from %s to %s", ranges(best.GetVotersOutgoing()), ranges(best.GetVoters())))
 	case len(best.GetLearners()) > 0:
-		what := fmt.Sprintf("%s takes in a replica", nameNodes(best.GetLearners()))
+		what := fmt.Sprintf("adding a replica on %s", nameNodes(best.GetLearners()))
 		j.move(number, best, what)
 		if voters < int(replication) && j.age(best) > j.limits.MoveTime {
 			j.fewVoters(Degraded, number, best, replication)
 		}
 	case voters < int(replication):
-		level := Info // nodes have joined, and replicas are spread a few at a time
+		level := Info // replicas are added gradually after nodes join
 		if j.age(best) > j.limits.MoveTime {
 			level = Degraded
 		}
@@ -158,28 +158,28 @@ func (j *judge) judgeConfiguration(number uint32, best said, replication uint32)
 }
 
 func (j *judge) fewVoters(level Verdict, number uint32, best said, replication uint32) {
-	do := "it is given more soon, a few shards at a time"
+	do := "replicas are being added automatically"
 	if level != Info {
-		do = fmt.Sprintf("this has been so for more than %s: kvctl rebalance --dry-run says what stands in the way", length(j.limits.MoveTime))
+		do = fmt.Sprintf("no change for more than %s; run kvctl rebalance --dry-run for details", length(j.limits.MoveTime))
 	}
-	j.addShard(level, TooFewVoters, number, nil, fmt.Sprintf("its voters are on %s, and it should have %s with the nodes that there are: %s", nameNodes(best.GetVoters()), count(uint64(replication), "voter"), do))
+	j.addShard(level, TooFewVoters, number, nil, fmt.Sprintf("under-replicated: voters on %s, expected %s; %s", nameNodes(best.GetVoters()), count(uint64(replication), "voter"), do))
 }
 
 func (j *judge) age(best said) time.Duration {
 	return time.Duration(best.GetConfigAgeMs()) * time.Millisecond
 }
 
-// move is information, until it takes too long.
+// reportMove records a replica move, which degrades the cluster only if it exceeds the limit.
 func (j *judge) move(number uint32, best said, what string) {
 	if j.age(best) > j.limits.MoveTime {
-		j.addShard(Degraded, MoveStuck, number, nil, fmt.Sprintf("a move is under way, %s, and has not come further for more than %s; it should be over by then: see that the nodes that it goes to run and have room, and kvctl shards for how far they are",
+		j.addShard(Degraded, MoveStuck, number, nil, fmt.Sprintf("%s has taken more than %s; check that the target nodes are running and have disk space, and see kvctl shards for progress",
 			what, length(j.limits.MoveTime)))
 		return
 	}
-	j.addShard(Info, Moving, number, nil, fmt.Sprintf("a move is under way, %s; it ends by itself: wait", what))
+	j.addShard(Info, Moving, number, nil, fmt.Sprintf("move in progress: %s", what))
 }
 
-// lagging is in how many shards a node is behind, and by how much at worst.
+// lagging records the shards in which a node is behind and its largest lag.
 type lagging struct {
 	shards   []uint32
 	snapshot []uint32
@@ -187,7 +187,7 @@ type lagging struct {
 	at       uint32
 }
 
-// judgeLag: only of replicas that the leader hears of. Learners are expected to be behind.
+// checkLag records the lag of active voters. Learners are expected to be behind.
 func (j *judge) judgeLag(number uint32, best said, all []said, heard []uint64, behind map[uint64]*lagging) {
 	of := func(node uint64) *lagging {
 		if behind[node] == nil {
@@ -200,7 +200,7 @@ func (j *judge) judgeLag(number uint32, best said, all []said, heard []uint64, b
 			continue
 		}
 		lag := uint64(0)
-		if o.GetMatch() > 0 { // else this leader has not heard how far it is
+		if o.GetMatch() > 0 { // otherwise the leader does not know the voter's progress
 			lag = minus(best.GetApplied(), o.GetMatch())
 		}
 		for _, r := range all {
@@ -231,19 +231,19 @@ func (j *judge) tellLagging(behind map[uint64]*lagging) {
 	for _, id := range nodes {
 		l := behind[id]
 		if len(l.shards) > 0 {
-			j.add(Degraded, ReplicaBehind, []uint64{id}, fmt.Sprintf("node %d is behind in %s, by up to %d log entries (%s); at most %d are wanted: it catches up by itself if it can; look at its disk, processor and network if this lasts",
+			j.add(Degraded, ReplicaBehind, []uint64{id}, fmt.Sprintf("node %d is behind in %s by up to %d log entries (%s; limit %d); check its disk, CPU and network if this persists",
 				id, NameShards(l.shards), l.worst, NameShards([]uint32{l.at}), j.limits.LagEntries), l.shards...)
 		}
 		if len(l.snapshot) > 0 {
-			j.add(Degraded, ReplicaBehind, []uint64{id}, fmt.Sprintf("node %d is so far behind in %s that it is sent a snapshot; voters should follow by the log: wait until it has caught up before another node is stopped", id, NameShards(l.snapshot)), l.snapshot...)
+			j.add(Degraded, ReplicaBehind, []uint64{id}, fmt.Sprintf("node %d is catching up on %s from a snapshot; wait for it to finish before stopping another node", id, NameShards(l.snapshot)), l.snapshot...)
 		}
 	}
 }
 
 func minus(a, b uint64) uint64 { return a - min(a, b) }
 
-// spareVoters is how many more of those that are heard may fail before there is no quorum;
-// below 0 there is none. A joint configuration needs most of both halves.
+// spareVoters returns how many of the active voters can fail without losing quorum. It is negative
+// if there is no quorum. A joint configuration needs a majority of both voter sets.
 func spareVoters(r *kvdv1.ShardReplica, heard []uint64) int {
 	spare := func(half []uint64) int {
 		n := 0

@@ -8,11 +8,11 @@ import (
 	"time"
 )
 
-// NameShards names shards in ascending order, runs of three and more as ranges.
+// FormatShards formats shard IDs, such as "the meta group and shards 1-3, 5".
 func NameShards(shards []uint32) string {
 	if len(shards) == 1 {
 		if shards[0] == 0 {
-			return "group 0 (the cluster's own)"
+			return "the meta group"
 		}
 		return fmt.Sprintf("shard %d", shards[0])
 	}
@@ -20,7 +20,7 @@ func NameShards(shards []uint32) string {
 	prefix := ""
 	for _, s := range shards {
 		if s == 0 {
-			prefix = "group 0 (the cluster's own) and "
+			prefix = "the meta group and "
 		} else {
 			data = append(data, uint64(s))
 		}
@@ -28,7 +28,7 @@ func NameShards(shards []uint32) string {
 	return prefix + counted("shard", data)
 }
 
-// nameNodes names nodes as nameShards does shards.
+// formatNodes formats node IDs, such as "nodes 1-3, 5".
 func nameNodes(nodes []uint64) string { return counted("node", nodes) }
 
 func counted(noun string, ids []uint64) string {
@@ -38,19 +38,12 @@ func counted(noun string, ids []uint64) string {
 	return noun + " " + ranges(ids)
 }
 
-// count says how many, to stand before a verb or alone.
+// count formats n with a singular or plural noun.
 func count(n uint64, thing string) string {
 	if n == 1 {
 		return "1 " + thing
 	}
 	return fmt.Sprintf("%d %ss", n, thing)
-}
-
-func are(n uint64) string {
-	if n == 1 {
-		return "is"
-	}
-	return "are"
 }
 
 func ranges(ids []uint64) string {
@@ -76,7 +69,7 @@ func ranges(ids []uint64) string {
 	return strings.Join(words, ", ")
 }
 
-// length of time for people.
+// formatDuration rounds d for display.
 func length(d time.Duration) string {
 	d = max(d, 0)
 	if d >= 10*time.Second {
@@ -87,11 +80,4 @@ func length(d time.Duration) string {
 
 func clockTime(unixMs int64) string {
 	return time.UnixMilli(unixMs).UTC().Format(time.RFC3339)
-}
-
-func orElse(text, other string) string {
-	if text == "" {
-		return other
-	}
-	return text
 }

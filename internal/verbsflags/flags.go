@@ -15,41 +15,40 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
-// Prefix of the flags' names.
+// RDMAPrefix is the common prefix of the verbs transport's flags.
 const Prefix = "rdma-"
 
-// Define adds a flag for every setting of p, whose fields the flags then set. A field of
-// p that stays at zero has the provider's default.
+// DefineRDMA binds a flag to each setting of p. Fields left at zero use the provider's defaults.
 func Define(fs *pflag.FlagSet, p *verbs.Provider) {
 	v := func(value pflag.Value, name, usage string) { fs.Var(value, Prefix+name, usage) }
 	number := func(to *int, name, usage string) { v((*number)(to), name, usage) }
 	d := func(to *time.Duration, name, usage string) { fs.DurationVar(to, Prefix+name, 0, usage) }
 
-	fs.StringSliceVar(&p.Devices, Prefix+"devices", nil, "RDMA devices to use, as names or patterns (mlx5_*); a name must exist, and is used even where others are faster (default: all)")
-	fs.StringSliceVar(&p.DenyDevices, Prefix+"deny-devices", nil, "RDMA devices never to use, as names or patterns")
-	number(&p.Port, "port", "port to use on every device, from 1 (default 0: all that are active)")
-	fs.IntSliceVar(&p.GIDIndexes, Prefix+"gid-index", nil, "GID indexes to use on every port, each a rail of its own (default: by rank, see kvctl doctor)")
-	v((*addresses)(&p.GIDAddresses), "gid-address", "IP addresses whose GIDs are used, wherever they are, and no others (default: any; the address that others reach the node at is preferred)")
-	v((*partition)(&p.PKey), "pkey", "partition, such as 0x8001 (default: entry 0 of the port's table)")
-	number(&p.MaxMTU, "max-mtu", "cap of the path MTU: 256, 512, 1024, 2048 or 4096 (default 0: none)")
-	number(&p.MaxReadDepth, "max-read-depth", "cap of the READs under way on one queue pair (default 0: what both devices can)")
-	number(&p.TrafficClass, "traffic-class", "of RoCE packets: the DSCP times four (default 0)")
-	number(&p.ServiceLevel, "service-level", "of InfiniBand, 0 to 15 (default 0)")
-	number(&p.Timeout, "timeout", "exponent of the wait for an acknowledgement, 4.096 us * 2^N (default 14: 67 ms)")
-	number(&p.Retry, "retry", "how often an unacknowledged request is sent again, 1 to 7 (default 6; 7 never ends on some devices)")
-	number(&p.MinRNRTimer, "min-rnr-timer", "code of the wait for a peer that is not ready, 1 to 31 (default 12: 0.64 ms)")
-	number(&p.CMPort, "cm-port", "TCP port at which iWARP devices wait for clients, on each of their addresses (default 0: a free one)")
-	number(&p.MaxQueuePairs, "max-queue-pairs", "budget of active queue pairs on each device; beyond it the one idle for longest is closed, and its client reads otherwise (default 1024)")
-	number(&p.QueueDepth, "queue-depth", "READs posted on one queue pair at a time (default 256)")
-	number(&p.MaxInFlight, "max-in-flight", "batches outstanding on one connection (default 16384)")
-	v((*size)(&p.BounceBytes), "bounce", "registered memory of each queue pair for READs into ordinary memory (default 512KiB)")
-	d(&p.SpinTime, "spin", "how long a reader looks at the completion queue before it sleeps (default 200us)")
-	d(&p.ReadTimeout, "read-timeout", "ends a queue pair on which READs are outstanding and nothing completes (default 5s)")
+	fs.StringSliceVar(&p.Devices, Prefix+"devices", nil, "devices to use, as names or patterns such as mlx5_*; named devices must exist and are always used (default: all)")
+	fs.StringSliceVar(&p.DenyDevices, Prefix+"deny-devices", nil, "devices to exclude, as names or patterns")
+	number(&p.Port, "port", "port number to use on each device (default: all active ports)")
+	fs.IntSliceVar(&p.GIDIndexes, Prefix+"gid-index", nil, "GID indexes to use on each port (default: the best ranked; see kvctl doctor)")
+	v((*addresses)(&p.GIDAddresses), "gid-address", "use only GIDs with these IP addresses (default: any, preferring the advertised address)")
+	v((*partition)(&p.PKey), "pkey", "partition key, such as 0x8001 (default: the port's first key)")
+	number(&p.MaxMTU, "max-mtu", "maximum path MTU: 256, 512, 1024, 2048 or 4096 (default: no limit)")
+	number(&p.MaxReadDepth, "max-read-depth", "maximum in-flight READs per queue pair (default: the device limit)")
+	number(&p.TrafficClass, "traffic-class", "RoCE traffic class (DSCP times 4)")
+	number(&p.ServiceLevel, "service-level", "InfiniBand service level, 0 to 15")
+	number(&p.Timeout, "timeout", "ACK timeout exponent N, for 4.096 us * 2^N (default 14: 67 ms)")
+	number(&p.Retry, "retry", "retransmission count, 1 to 7; some devices treat 7 as unlimited (default 6)")
+	number(&p.MinRNRTimer, "min-rnr-timer", "receiver-not-ready timer code, 1 to 31 (default 12: 0.64 ms)")
+	number(&p.CMPort, "cm-port", "TCP listen port for iWARP connections (default: any free port)")
+	number(&p.MaxQueuePairs, "max-queue-pairs", "maximum queue pairs per device; the longest idle one is closed when exceeded (default 1024)")
+	number(&p.QueueDepth, "queue-depth", "maximum posted READs per queue pair (default 256)")
+	number(&p.MaxInFlight, "max-in-flight", "maximum in-flight batches per connection (default 16384)")
+	v((*size)(&p.BounceBytes), "bounce", "bounce buffer per queue pair for READs into unregistered memory (default 512KiB)")
+	d(&p.SpinTime, "spin", "how long to poll the completion queue before sleeping (default 200us)")
+	d(&p.ReadTimeout, "read-timeout", "close a queue pair whose READs make no progress for this long (default 5s)")
 	d(&p.AcceptTimeout, "accept-timeout", "how long a client has to connect (default 10s)")
-	d(&p.RescanInterval, "rescan", "how often devices that went or came are looked for (default 1s)")
+	d(&p.RescanInterval, "rescan", "interval between scans for added or removed devices (default 1s)")
 }
 
-// flagOf names the flag of each field that Validate looks at.
+// flagOf maps verbs.Provider field names to flag names without RDMAPrefix.
 var flagOf = map[string]string{
 	"Devices": "devices", "DenyDevices": "deny-devices", "Port": "port", "GIDIndexes": "gid-index", "GIDAddresses": "gid-address", "PKey": "pkey",
 	"MaxMTU": "max-mtu", "MaxReadDepth": "max-read-depth", "TrafficClass": "traffic-class", "ServiceLevel": "service-level", "Timeout": "timeout",
@@ -58,23 +57,23 @@ var flagOf = map[string]string{
 	"RescanInterval": "rescan",
 }
 
-// Validate is the provider's, with the names of the flags in place of the fields'.
+// ValidateRDMA validates p and reports errors by flag name instead of field name.
 func Validate(p verbs.Provider) error {
 	err := p.Validate()
 	all := []error{err}
 	if joined, ok := err.(interface{ Unwrap() []error }); ok {
-		all = slices.Clone(joined.Unwrap()) // the slice is the error's
+		all = slices.Clone(joined.Unwrap()) // the error owns the slice
 	}
 	for i, e := range all {
 		var f *verbs.FieldError
 		if errors.As(e, &f) && flagOf[f.Field] != "" {
-			all[i] = fmt.Errorf("--%s%s is %v: want %s", Prefix, flagOf[f.Field], f.Got, f.Want)
+			all[i] = fmt.Errorf("--%s%s is %v: expected %s", Prefix, flagOf[f.Field], f.Got, f.Want)
 		}
 	}
 	return errors.Join(all...)
 }
 
-// MayBeZero tells of a flag that 0 is a value of, and not only the word for the default.
+// MayBeZero reports whether 0 is a valid explicit value for the named RDMA flag.
 func MayBeZero(name string) bool {
 	switch strings.TrimPrefix(name, Prefix) {
 	case "port", "pkey", "max-mtu", "max-read-depth", "traffic-class", "service-level", "cm-port":
@@ -83,7 +82,7 @@ func MayBeZero(name string) bool {
 	return false
 }
 
-// number is an int in decimal, or in hexadecimal with 0x.
+// number is a pflag.Value for a decimal or 0x-prefixed hexadecimal int.
 type number int
 
 func (n *number) String() string { return strconv.Itoa(int(*n)) }
@@ -92,7 +91,7 @@ func (n *number) Type() string   { return "int" }
 func (n *number) Set(s string) error {
 	i, err := strconv.ParseInt(s, 0, 32)
 	if err != nil {
-		return errors.New("want a number")
+		return errors.New("expected an integer")
 	}
 	*n = number(i)
 	return nil
@@ -112,13 +111,13 @@ func (p *partition) Type() string { return "pkey" }
 func (p *partition) Set(s string) error {
 	i, err := strconv.ParseUint(s, 0, 16)
 	if err != nil {
-		return errors.New("want a partition key such as 0x8001")
+		return errors.New("expected a partition key such as 0x8001")
 	}
 	*p = partition(i)
 	return nil
 }
 
-// size is an int that takes 64KiB, 1MB, 65536.
+// size is a pflag.Value for sizes such as 64KiB, 1MB or 65536.
 type size int
 
 func (b *size) String() string {
@@ -133,13 +132,13 @@ func (b *size) Type() string { return "size" }
 func (b *size) Set(s string) error {
 	n, err := humanize.ParseBytes(s)
 	if err != nil || n > 1<<31 {
-		return errors.New("want a size such as 512KiB or 65536")
+		return errors.New("expected a size such as 512KiB or 65536")
 	}
 	*b = size(n)
 	return nil
 }
 
-// addresses takes IP addresses with commas between them, and adds them.
+// addresses is a repeatable pflag.Value for comma-separated IP addresses.
 type addresses []netip.Addr
 
 func (a *addresses) String() string {
@@ -156,7 +155,7 @@ func (a *addresses) Set(s string) error {
 	for part := range strings.SplitSeq(s, ",") {
 		addr, err := netip.ParseAddr(strings.TrimSpace(part))
 		if err != nil {
-			return fmt.Errorf("%q is no IP address", part)
+			return fmt.Errorf("invalid IP address %q", part)
 		}
 		*a = append(*a, addr.Unmap())
 	}

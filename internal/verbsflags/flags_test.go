@@ -13,7 +13,6 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
-// Every setting of the provider has a flag, and each flag sets its own.
 func TestEverySettingHasAFlag(t *testing.T) {
 	p := verbs.Provider{}
 	fs := pflag.NewFlagSet("test", pflag.ContinueOnError)
@@ -34,7 +33,7 @@ func TestEverySettingHasAFlag(t *testing.T) {
 		SpinTime: 50 * time.Microsecond, ReadTimeout: 2 * time.Second, AcceptTimeout: 3 * time.Second, RescanInterval: 4 * time.Second,
 	}
 	require.Equal(t, want, p)
-	// Set by the program, from the address that it knows.
+	// kvd derives PreferAddress from its advertised address.
 	without := map[string]bool{"PreferAddress": true}
 	v := reflect.ValueOf(p)
 	for i := range v.NumField() {
@@ -44,16 +43,15 @@ func TestEverySettingHasAFlag(t *testing.T) {
 	}
 	fs.VisitAll(func(f *pflag.Flag) {
 		require.True(t, strings.HasPrefix(f.Name, Prefix))
-		require.True(t, f.Changed, "%s is not tried here", f.Name)
-		// What is shown can be given again.
+		require.True(t, f.Changed, "the test does not cover %s", f.Name)
+		// The printed value must be valid input.
 		require.NoError(t, pflagSet(f.Name, f.Value.String()), f.Name)
 	})
 }
 
-// What is wrong is told by the names that its setter knows.
 func TestValidateNamesFlags(t *testing.T) {
 	err := Validate(verbs.Provider{GIDIndexes: []int{1, 2, 1}, BounceBytes: 5, Port: -1, AcceptTimeout: -1})
-	for _, words := range []string{"--rdma-gid-index is [1 2 1]: want each index once", "--rdma-bounce is 5: want", "--rdma-port is -1: want 0 to 255", "--rdma-accept-timeout is"} {
+	for _, words := range []string{"--rdma-gid-index is [1 2 1]", "--rdma-bounce is 5", "--rdma-port is -1", "--rdma-accept-timeout is"} {
 		require.ErrorContains(t, err, words)
 	}
 	for _, field := range []string{"GIDIndexes", "BounceBytes", "AcceptTimeout"} {
@@ -73,7 +71,7 @@ func TestValidateNamesFlags(t *testing.T) {
 	require.Len(t, flagOf, n)
 }
 
-// pflagSet sets one flag of a fresh set.
+// pflagSet sets one flag in a new flag set.
 func pflagSet(name, value string) error {
 	fs := pflag.NewFlagSet("test", pflag.ContinueOnError)
 	Define(fs, &verbs.Provider{})
@@ -97,6 +95,6 @@ func TestBadValues(t *testing.T) {
 		require.Error(t, pflagSet(name, value), "%s=%s", name, value)
 	}
 	require.True(t, MayBeZero("rdma-port"))
-	require.False(t, MayBeZero("rdma-timeout"), "there 0 would mean without end")
+	require.False(t, MayBeZero("rdma-timeout"), "a timeout of 0 would be infinite")
 	require.False(t, MayBeZero("shards"))
 }
