@@ -58,7 +58,7 @@ func TestSecondRestartWaitsForTheFirst(t *testing.T) {
 	leader, second = second, leader
 	s, err := admin.Survey(testContext(t))
 	require.NoError(t, err)
-	_, soon := health.LostWithout(s, uint64(second+1))
+	_, soon := health.QuorumWithout(s, uint64(second+1))
 
 	c.stopNode(second)
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)

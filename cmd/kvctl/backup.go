@@ -26,9 +26,9 @@ const (
 	// stepTimeout is the default time that a backup or restore may go without progress.
 	stepTimeout = time.Minute
 	// minReportedWait suppresses messages about short waits, such as a routine leader change.
-	waitSaid = time.Second
+	minReportedWait = time.Second
 	// maxExportAttempts limits how often a shard's export is started when nodes fail.
-	exportTries = 5
+	maxExportAttempts = 5
 )
 
 func newBackup(s *settings) *cobra.Command {
@@ -69,7 +69,7 @@ func (s *settings) withSteps(cmd *cobra.Command, f func(ctx, first context.Conte
 		return err
 	}
 	defer func() { _ = a.Close() }()
-	a.OnWait((&waitTeller{out: cmd.ErrOrStderr(), what: cmd.Name()}).tell)
+	a.OnWait((&waitReporter{out: cmd.ErrOrStderr(), command: cmd.Name()}).report)
 	// Later requests retry through node failures, but fail fast if no node is reachable now. This
 	// probe is not progress, so it shares its timeout with the first request.
 	first, cancel := context.WithTimeout(cmd.Context(), cfg.CallTimeout)
@@ -85,34 +85,34 @@ func (s *settings) withSteps(cmd *cobra.Command, f func(ctx, first context.Conte
 }
 
 // waitReporter periodically prints what a blocked request is waiting for.
-type waitTeller struct {
-	out  io.Writer
-	what string
-	mu   sync.Mutex
-	said time.Time
+type waitReporter struct {
+	out       io.Writer
+	command   string
+	mu        sync.Mutex
+	lastPrint time.Time
 }
 
-func (t *waitTeller) tell(w client.Waiting) {
+func (t *waitReporter) report(w client.Waiting) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if w.For < waitSaid || time.Since(t.said) < sayEvery {
+	if w.For < minReportedWait || time.Since(t.lastPrint) < progressInterval {
 		return
 	}
-	t.said = time.Now()
-	whose := fmt.Sprintf("shard %d", w.Shard)
+	t.lastPrint = time.Now()
+	group := fmt.Sprintf("shard %d", w.Shard)
 	if w.Shard == 0 {
-		whose = "the meta group"
+		group = "the meta group"
 	}
 	// Progress output is written in whole lines or redrawn, so interleaving with it is harmless.
 	if errors.Is(w.Err, client.ErrReadOnly) {
-		_, _ = fmt.Fprintf(t.out, "%s: waiting for disk space on the leader of %s (%s; %v of %v elapsed): %v\n", t.what, whose, w.Op, w.For.Round(time.Second), (w.For + w.Left).Round(time.Second), w.Err)
+		_, _ = fmt.Fprintf(t.out, "%s: waiting for disk space on the leader of %s (%s; %v of %v elapsed): %v\n", t.command, group, w.Op, w.For.Round(time.Second), (w.For + w.Left).Round(time.Second), w.Err)
 		return
 	}
-	_, _ = fmt.Fprintf(t.out, "%s: waiting for the leader of %s (%s; %v of %v elapsed): %v\n", t.what, whose, w.Op, w.For.Round(time.Second), (w.For + w.Left).Round(time.Second), w.Err)
+	_, _ = fmt.Fprintf(t.out, "%s: waiting for the leader of %s (%s; %v of %v elapsed): %v\n", t.command, group, w.Op, w.For.Round(time.Second), (w.For + w.Left).Round(time.Second), w.Err)
 }
 
 func (s *settings) backup(cmd *cobra.Command, file string, overwrite bool) error {
-	began := time.Now()
+	start := time.Now()
 	out, err := newBackupFile(cmd, file, overwrite)
 	if err != nil {
 		return err
@@ -129,20 +129,20 @@ func (s *settings) backup(cmd *cobra.Command, file string, overwrite bool) error
 			err = fmt.Errorf("%w: %s was not written; removed %s", errInterrupted, file, out.f.Name())
 		}
 	}
-	if err = out.done(err); err != nil {
+	if err = out.finish(err); err != nil {
 		return fmt.Errorf("backup: %w", err)
 	}
-	return s.printBackup(cmd, file, b, time.Since(began))
+	return s.printBackup(cmd, file, b, time.Since(start))
 }
 
-func (s *settings) printBackup(cmd *cobra.Command, file string, b *backupRun, took time.Duration) error {
+func (s *settings) printBackup(cmd *cobra.Command, file string, b *backupRun, elapsed time.Duration) error {
 	if s.output == "json" && file != "-" {
 		return printJSON(cmd.OutOrStdout(), summaryJSON(&backup.Summary{
 			Cluster: b.cluster, Namespaces: b.cluster.GetNamespaces(), Shards: b.shards, End: b.end, FileBytes: b.out.size,
 		}))
 	}
-	_, err := fmt.Fprintf(cmd.ErrOrStderr(), "backed up cluster %s: %s, %s, %s (file size %s) in %v\n", b.cluster.GetClusterId(), counted(b.end.GetShards(), "shard"),
-		counted(b.end.GetKeys(), "key"), humanize.IBytes(b.end.GetBytes()), humanize.IBytes(uint64(b.out.size)), took.Round(time.Millisecond))
+	_, err := fmt.Fprintf(cmd.ErrOrStderr(), "backed up cluster %s: %s, %s, %s (file size %s) in %v\n", b.cluster.GetClusterId(), plural(b.end.GetShards(), "shard"),
+		plural(b.end.GetKeys(), "key"), humanize.IBytes(b.end.GetBytes()), humanize.IBytes(uint64(b.out.size)), elapsed.Round(time.Millisecond))
 	return err
 }
 
@@ -190,7 +190,7 @@ func newBackupFile(cmd *cobra.Command, file string, overwrite bool) (*backupFile
 		return nil, errors.Join(usagef("%s is being written by another kvctl", partial), f.Close())
 	}
 	// Another process may have completed and renamed the file before we acquired the lock.
-	if !isStill(f, partial) {
+	if !hasName(f, partial) {
 		return nil, errors.Join(usagef("another kvctl just finished writing %s; check its backup before retrying", partial), f.Close())
 	}
 	if err := errors.Join(f.Chmod(0o600), f.Truncate(0)); err != nil {
@@ -200,15 +200,15 @@ func newBackupFile(cmd *cobra.Command, file string, overwrite bool) (*backupFile
 }
 
 // hasName reports whether name still refers to the open file f.
-func isStill(f *os.File, name string) bool {
-	mine, err := f.Stat()
-	there, err2 := os.Lstat(name)
-	return err == nil && err2 == nil && os.SameFile(mine, there)
+func hasName(f *os.File, name string) bool {
+	opened, err := f.Stat()
+	named, err2 := os.Lstat(name)
+	return err == nil && err2 == nil && os.SameFile(opened, named)
 }
 
 // truncate discards everything after size bytes. It returns false if that data has already gone to
 // standard output.
-func (o *backupFile) back(size int64) (bool, error) {
+func (o *backupFile) truncate(size int64) (bool, error) {
 	if o.f == nil {
 		return o.size == size, nil
 	}
@@ -221,7 +221,7 @@ func (o *backupFile) back(size int64) (bool, error) {
 }
 
 // finish syncs and renames the file if err is nil, and removes it otherwise.
-func (o *backupFile) done(err error) error {
+func (o *backupFile) finish(err error) error {
 	if o.f == nil {
 		if err == nil {
 			err = o.pipe.Flush()
@@ -262,14 +262,14 @@ func (b *backupRun) run(ctx, first context.Context) (err error) {
 	if b.cluster, err = b.admin.BackupCluster(first); err != nil {
 		return err
 	}
-	b.progress.setTotal(b.aboutBytes(ctx))
+	b.progress.setTotal(b.estimateBytes(ctx))
 	if b.w, err = backup.NewWriter(b.out); err != nil {
 		return err
 	}
 	if err := b.w.Cluster(b.cluster); err != nil {
 		return err
 	}
-	b.learn(b.cluster)
+	b.setNamespaces(b.cluster)
 	for shard := uint32(1); shard <= b.cluster.GetShards(); shard++ {
 		if err := b.shard(ctx, shard); err != nil {
 			return err
@@ -279,7 +279,7 @@ func (b *backupRun) run(ctx, first context.Context) (err error) {
 	return err
 }
 
-func (b *backupRun) learn(c *kvdv1.BackupCluster) {
+func (b *backupRun) setNamespaces(c *kvdv1.BackupCluster) {
 	b.known = map[uint32]bool{}
 	for _, ns := range c.GetNamespaces() {
 		b.known[ns.GetId()] = true
@@ -287,7 +287,7 @@ func (b *backupRun) learn(c *kvdv1.BackupCluster) {
 }
 
 // estimateBytes returns the approximate data size for progress reporting, or 0 if unknown.
-func (b *backupRun) aboutBytes(ctx context.Context) (total uint64) {
+func (b *backupRun) estimateBytes(ctx context.Context) (total uint64) {
 	nodes, err := b.admin.Shards(ctx)
 	if err != nil {
 		return 0
@@ -309,12 +309,12 @@ func (b *backupRun) shard(ctx context.Context, shard uint32) error {
 	mark, known := b.w.Mark(), b.known // setNamespaces replaces the map, so no copy is needed
 	for try := 1; ; try++ {
 		err := b.tryShard(ctx, shard)
-		if err == nil || !errors.Is(err, client.ErrExportGone) || try == exportTries {
+		if err == nil || !errors.Is(err, client.ErrExportGone) || try == maxExportAttempts {
 			return err
 		}
-		ok, cut := b.out.back(mark.Offset)
-		if cut != nil {
-			return cut
+		ok, truncateErr := b.out.truncate(mark.Offset)
+		if truncateErr != nil {
+			return truncateErr
 		}
 		if !ok {
 			return fmt.Errorf("cannot restart the export of shard %d when writing to standard output; retry or write to a file: %w", shard, err)
@@ -366,7 +366,7 @@ func (b *backupRun) tryShard(ctx context.Context, shard uint32) error {
 		return err
 	}
 	b.shards = append(b.shards, e.Shard)
-	b.progress.note("shard %d of %d: %s at index %d", shard, b.cluster.GetShards(), counted(e.Shard.GetKeys(), "key"), e.Shard.GetIndex())
+	b.progress.note("shard %d of %d: %s at index %d", shard, b.cluster.GetShards(), plural(e.Shard.GetKeys(), "key"), e.Shard.GetIndex())
 	return nil
 }
 
@@ -382,7 +382,7 @@ func (b *backupRun) page(ctx context.Context, page []*kvdv1.BackupItem) error {
 		if err != nil {
 			return err
 		}
-		if b.learn(c); !b.known[it.GetNamespaceId()] {
+		if b.setNamespaces(c); !b.known[it.GetNamespaceId()] {
 			return fmt.Errorf("key %q belongs to unknown namespace ID %d", it.GetKey(), it.GetNamespaceId())
 		}
 		if err := b.w.Namespaces(c); err != nil {

@@ -34,37 +34,37 @@ type fakeNode struct {
 	addr string
 	id   uint64 // defaults to 1
 
-	mu     sync.Mutex
-	opens  int                              // number of exports opened for shard 2
-	lose   int                              // number of shard 2 exports that fail after one page
-	refuse int                              // if positive, imports fail from this call onward
-	took   map[string]*kvdv1.BackupItem     // by key
-	pages  map[uint32][][]*kvdv1.BackupItem // by shard
-	read   func()                           // optional hook called by ReadExport
-	hold   chan struct{}                    // if set, Import blocks until it is closed
+	mu           sync.Mutex
+	opens        int                              // number of exports opened for shard 2
+	failExports  int                              // number of shard 2 exports that fail after one page
+	failImportAt int                              // if positive, imports fail from this call onward
+	imported     map[string]*kvdv1.BackupItem     // by key
+	pages        map[uint32][][]*kvdv1.BackupItem // by shard
+	onRead       func()                           // optional hook called by ReadExport
+	importGate   chan struct{}                    // if set, Import blocks until it is closed
 
-	members []*kvdv1.MemberStatus
-	silent  bool   // makes Members fail
-	refuses error  // returned by Drain and Decommission
-	left    func() // optional hook called by Decommission
-	gossip  *kvdv1.LivenessResponse
-	full    bool      // makes Import fail
-	until   time.Time // deadline of the last OpenExport call
-	asLost  error     // returned by OpenExport
-	cluster string    // defaults to "fake"
-	made    bool      // adds a namespace after the first metadata export
-	asked   int       // number of metadata exports and token revocations
+	members        []*kvdv1.MemberStatus
+	notReady       bool   // makes Members fail
+	drainErr       error  // returned by Drain and Decommission
+	onDecommission func() // optional hook called by Decommission
+	gossip         *kvdv1.LivenessResponse
+	diskFull       bool      // makes Import fail
+	exportDeadline time.Time // deadline of the last OpenExport call
+	exportErr      error     // returned by OpenExport
+	cluster        string    // defaults to "fake"
+	addNamespace   bool      // adds a namespace after the first metadata export
+	calls          int       // number of metadata exports and token revocations
 
 	leaderless bool                     // the meta group has no leader
 	plan       *kvdv1.RebalanceResponse // returned by Rebalance
 	replicas   []*kvdv1.ShardReplica    // returned by Shards
-	handed     map[uint32]uint64        // leadership transfer targets by shard
+	transfers  map[uint32]uint64        // leadership transfer targets by shard
 }
 
 func newFakeNode(t *testing.T) *fakeNode {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
-	n := &fakeNode{addr: l.Addr().String(), took: map[string]*kvdv1.BackupItem{}, pages: map[uint32][][]*kvdv1.BackupItem{}}
+	n := &fakeNode{addr: l.Addr().String(), imported: map[string]*kvdv1.BackupItem{}, pages: map[uint32][][]*kvdv1.BackupItem{}}
 	for shard := uint32(1); shard <= 3; shard++ {
 		for page := range 3 {
 			var items []*kvdv1.BackupItem
@@ -94,7 +94,7 @@ func (n *fakeNode) Status(context.Context, *kvdv1.StatusRequest) (*kvdv1.StatusR
 	return &kvdv1.StatusResponse{NodeId: cmp.Or(n.id, 1), ClusterId: cmp.Or(n.cluster, "fake"), Address: n.addr}, nil
 }
 
-func fakeDetail(code codes.Code, why kvdv1.ErrorDetail_Reason) error {
+func injectedError(code codes.Code, why kvdv1.ErrorDetail_Reason) error {
 	st, err := status.New(code, "injected failure").WithDetails(&kvdv1.ErrorDetail{Reason: why})
 	if err != nil {
 		panic(err)
@@ -112,13 +112,13 @@ func (n *fakeNode) Liveness(context.Context, *kvdv1.LivenessRequest) (*kvdv1.Liv
 func (n *fakeNode) OpenExport(ctx context.Context, req *kvdv1.OpenExportRequest) (*kvdv1.OpenExportResponse, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.until, _ = ctx.Deadline()
-	if n.asLost != nil {
-		return nil, n.asLost
+	n.exportDeadline, _ = ctx.Deadline()
+	if n.exportErr != nil {
+		return nil, n.exportErr
 	}
 	if req.GetShard() == 0 {
 		all := []*kvdv1.NamespaceInfo{{Id: 1, Name: "default", OneSided: true}}
-		if n.asked++; n.made && n.asked > 1 {
+		if n.calls++; n.addNamespace && n.calls > 1 {
 			all = append(all, &kvdv1.NamespaceInfo{Id: 2, Name: "new", OneSided: true})
 		}
 		return &kvdv1.OpenExportResponse{Cluster: &kvdv1.BackupCluster{ClusterId: "fake", Shards: 3, HashSeed: 5, MaxValueBytes: 1 << 20, Namespaces: all}}, nil
@@ -139,8 +139,8 @@ func (n *fakeNode) OpenExport(ctx context.Context, req *kvdv1.OpenExportRequest)
 }
 
 func (n *fakeNode) ReadExport(_ context.Context, req *kvdv1.ReadExportRequest) (*kvdv1.ReadExportResponse, error) {
-	if n.read != nil {
-		n.read()
+	if n.onRead != nil {
+		n.onRead()
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -148,9 +148,9 @@ func (n *fakeNode) ReadExport(_ context.Context, req *kvdv1.ReadExportRequest) (
 	if len(req.GetAfterKey()) > 0 {
 		page = int(req.GetAfterKey()[2]-'0') + 1
 	}
-	if shard == 2 && page == 1 && n.lose > 0 {
-		n.lose--
-		return nil, fakeDetail(codes.Unauthenticated, kvdv1.ErrorDetail_REASON_SESSION_CLOSED)
+	if shard == 2 && page == 1 && n.failExports > 0 {
+		n.failExports--
+		return nil, injectedError(codes.Unauthenticated, kvdv1.ErrorDetail_REASON_SESSION_CLOSED)
 	}
 	if page == len(n.pages[shard]) {
 		return &kvdv1.ReadExportResponse{}, nil
@@ -167,25 +167,25 @@ func (n *fakeNode) ImportCluster(_ context.Context, req *kvdv1.ImportClusterRequ
 }
 
 func (n *fakeNode) Import(_ context.Context, req *kvdv1.ImportRequest) (*kvdv1.ImportResponse, error) {
-	if n.hold != nil {
-		<-n.hold
+	if n.importGate != nil {
+		<-n.importGate
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if n.full {
-		return nil, fakeDetail(codes.ResourceExhausted, kvdv1.ErrorDetail_REASON_READ_ONLY)
+	if n.diskFull {
+		return nil, injectedError(codes.ResourceExhausted, kvdv1.ErrorDetail_REASON_READ_ONLY)
 	}
-	if n.refuse == 1 {
-		return nil, fakeDetail(codes.InvalidArgument, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
+	if n.failImportAt == 1 {
+		return nil, injectedError(codes.InvalidArgument, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
 	}
-	n.refuse = max(0, n.refuse-1)
+	n.failImportAt = max(0, n.failImportAt-1)
 	r := &kvdv1.ImportResponse{}
 	for _, it := range req.GetItems() {
-		if n.took[string(it.GetKey())] != nil {
+		if n.imported[string(it.GetKey())] != nil {
 			r.Identical++
 			continue
 		}
-		n.took[string(it.GetKey())] = it
+		n.imported[string(it.GetKey())] = it
 		r.Applied++
 	}
 	return r, nil
@@ -210,7 +210,7 @@ func (n *fakeNode) runFrom(ctx context.Context, stdin io.Reader, args ...string)
 func TestBackupExportLost(t *testing.T) {
 	n := newFakeNode(t)
 	file := filepath.Join(t.TempDir(), "b")
-	n.lose = 2
+	n.failExports = 2
 	_, _, err := n.run(t, nil, "backup", file)
 	require.NoError(t, err)
 	require.Equal(t, 3, n.opens)
@@ -221,12 +221,12 @@ func TestBackupExportLost(t *testing.T) {
 	require.Equal(t, uint64(45), s.End.GetKeys())
 	require.Equal(t, uint64(132), s.Shards[1].GetIndex(), "expected the index of the third export")
 
-	n.lose = 1
+	n.failExports = 1
 	_, _, err = n.run(t, nil, "backup", "-")
 	require.ErrorContains(t, err, "shard 2")
 	require.ErrorIs(t, err, client.ErrExportGone)
 
-	n.lose = 100
+	n.failExports = 100
 	file += "2"
 	_, _, err = n.run(t, nil, "backup", file)
 	require.ErrorIs(t, err, client.ErrExportGone)
@@ -237,10 +237,10 @@ func TestBackupExportLost(t *testing.T) {
 
 // A namespace created during the backup is written again if restarting a shard's export truncates
 // its record.
-func TestBackupNewNamespaceInShardBegunAnew(t *testing.T) {
+func TestBackupRestartKeepsNewNamespace(t *testing.T) {
 	n := newFakeNode(t)
-	n.made, n.lose = true, 1
-	n.read = func() { time.Sleep(100 * time.Millisecond) } // let kvctl write the previous page
+	n.addNamespace, n.failExports = true, 1
+	n.onRead = func() { time.Sleep(100 * time.Millisecond) } // let kvctl write the previous page
 	for _, page := range n.pages[2] {
 		for _, it := range page {
 			it.NamespaceId = 2
@@ -272,27 +272,27 @@ func TestBackupShortExport(t *testing.T) {
 }
 
 // A failed restore reports its partial state and can be resumed with --continue.
-func TestRestoreGoesOn(t *testing.T) {
+func TestRestoreResume(t *testing.T) {
 	n := newFakeNode(t)
 	dump, errOut, err := n.run(t, nil, "backup", "-")
 	require.NoError(t, err)
 	require.Contains(t, string(errOut), "3 shards, 45 keys")
 	n.mu.Lock()
-	n.pages, n.refuse = map[uint32][][]*kvdv1.BackupItem{}, 5
+	n.pages, n.failImportAt = map[uint32][][]*kvdv1.BackupItem{}, 5
 	n.mu.Unlock()
 	_, _, err = n.run(t, dump, "restore", "-", "--parallel", "1")
 	require.ErrorContains(t, err, "partially restored")
 	require.ErrorContains(t, err, "--continue")
 	require.ErrorIs(t, err, client.ErrInvalid)
-	some := len(n.took)
+	some := len(n.imported)
 	require.NotZero(t, some)
 	require.Less(t, some, 45)
 	n.mu.Lock()
-	n.refuse = 0
+	n.failImportAt = 0
 	n.mu.Unlock()
 	out, _, err := n.run(t, dump, "-o", "json", "restore", "-", "--continue")
 	require.NoError(t, err)
-	require.Len(t, n.took, 45)
+	require.Len(t, n.imported, 45)
 	require.Contains(t, string(out), fmt.Sprintf(`"present_same": %d`, some))
 }
 
@@ -301,15 +301,15 @@ func TestRestoreIntoFullDisks(t *testing.T) {
 	n := newFakeNode(t)
 	dump, _, err := n.run(t, nil, "backup", "-")
 	require.NoError(t, err)
-	n.pages, n.full = map[uint32][][]*kvdv1.BackupItem{}, true
-	_, said, err := n.run(t, dump, "restore", "-", "--timeout", "2s")
+	n.pages, n.diskFull = map[uint32][][]*kvdv1.BackupItem{}, true
+	_, stderr, err := n.run(t, dump, "restore", "-", "--timeout", "2s")
 	require.ErrorIs(t, err, client.ErrReadOnly)
 	require.Equal(t, exitExhausted, exitCode(err))
 	require.ErrorContains(t, err, "injected failure")
 	require.ErrorContains(t, err, "--continue")
 	require.NotContains(t, err.Error(), "no progress")
-	require.Contains(t, string(said), "disk space")
-	require.NotContains(t, string(said), "waiting for the leader")
+	require.Contains(t, string(stderr), "disk space")
+	require.NotContains(t, string(stderr), "waiting for the leader")
 }
 
 // Time spent probing an unresponsive node counts against the first request's timeout.
@@ -318,18 +318,18 @@ func TestTimeoutOfFirstStep(t *testing.T) {
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, l.Close()) })
 	n := newFakeNode(t)
-	n.asLost = fakeDetail(codes.PermissionDenied, kvdv1.ErrorDetail_REASON_DENIED)
+	n.exportErr = injectedError(codes.PermissionDenied, kvdv1.ErrorDetail_REASON_DENIED)
 	n.addr += "," + l.Addr().String()
 	const timeout, hangs = 4 * time.Second, 2 * time.Second
-	began := time.Now()
+	start := time.Now()
 	_, _, err = n.run(t, nil, "backup", "-", "--cluster-id", "fake", "--timeout", timeout.String(), "--connect-timeout", hangs.String())
 	require.ErrorIs(t, err, client.ErrDenied)
 	// gRPC sends the deadline as a duration, so allow for transit time.
-	require.Less(t, n.until.Sub(began), timeout+hangs/2)
+	require.Less(t, n.exportDeadline.Sub(start), timeout+hangs/2)
 }
 
 // A token file that other users can read is accepted with a warning.
-func TestOpenTokenFile(t *testing.T) {
+func TestTokenFileMode(t *testing.T) {
 	n := newFakeNode(t)
 	file := filepath.Join(t.TempDir(), "token")
 	require.NoError(t, os.WriteFile(file, []byte("kvd_x"), 0o600))
@@ -356,7 +356,7 @@ func TestConnectTimeout(t *testing.T) {
 }
 
 // An invalid preamble is rejected before any node is contacted, even on standard input.
-func TestRestoreOfNoise(t *testing.T) {
+func TestRestoreInvalidPreamble(t *testing.T) {
 	for name, in := range map[string]string{"text": "hello, this is not a backup", "nothing": "", "short": "\x89KVDBAK\n", "newer": "\x89KVDBAK\n\xff\xff\x00\x00"} {
 		root := newRoot()
 		root.SetIn(strings.NewReader(in))

@@ -19,7 +19,7 @@ var errProblems = errors.New("problems found")
 func newDoctor(s *settings) *cobra.Command {
 	var (
 		devices verbs.Provider
-		wish    doctor.Wish
+		req     doctor.Requirements
 		arena   string
 		local   bool
 		reads   int
@@ -45,17 +45,17 @@ The exit code is 9 if there are problems. Notices do not affect it.`,
 				if err != nil {
 					return usagef("--arena %q: expected a size such as 16GiB", arena)
 				}
-				wish.ArenaBytes = n
+				req.ArenaBytes = n
 			}
-			wish.RequireRDMA = s.rdma
-			if err := verbsflags.Validate(devices); err != nil {
+			req.RequireRDMA = s.rdma
+			if err := verbsflags.ValidateRDMA(devices); err != nil {
 				return usageError{err}
 			}
-			report := doctor.Here(version, devices, wish)
+			report := doctor.Inspect(version, devices, req)
 			if !local {
 				ctx, cancel := context.WithTimeout(cmd.Context(), s.timeout)
 				defer cancel()
-				report.AddCluster(ctx, s.config(), devices, reads, wish)
+				report.AddCluster(ctx, s.config(), devices, reads, req)
 			}
 			if s.output == "json" {
 				if err := printJSON(cmd.OutOrStdout(), report); err != nil {
@@ -75,7 +75,7 @@ The exit code is 9 if there are problems. Notices do not affect it.`,
 	fs.BoolVar(&local, "local", false, "check this host only, without contacting the cluster")
 	fs.IntVar(&reads, "reads", doctor.DefaultReads, "number of READs to time per transport and node")
 	fs.StringVar(&arena, "arena", "", "check that this host can run a node with this arena size")
-	fs.BoolVar(&wish.HugePages, "huge-pages", false, "check that huge pages are available")
-	verbsflags.Define(fs, &devices)
+	fs.BoolVar(&req.HugePages, "huge-pages", false, "check that huge pages are available")
+	verbsflags.DefineRDMA(fs, &devices)
 	return cmd
 }

@@ -34,27 +34,27 @@ record per key whether it was evicted or never admitted. Requires read permissio
 }
 
 type explainReplica struct {
-	Node       uint64   `json:"node"`
-	Address    string   `json:"address"`
-	Leader     bool     `json:"leader"`
-	Transport  string   `json:"transport"`
-	Why        string   `json:"transport_reason"`
-	PassedOver []string `json:"skipped_transports,omitempty"`
-	Cached     bool     `json:"location_cached"`
-	Stored     bool     `json:"stored"`
-	Version    uint64   `json:"version,omitempty"`
-	Size       uint64   `json:"value_bytes,omitempty"`
-	Expires    string   `json:"expires,omitempty"`
-	Resident   bool     `json:"resident"`
-	Chunk      uint32   `json:"region,omitempty"`
-	Offset     uint64   `json:"offset,omitempty"`
-	Length     uint32   `json:"object_bytes,omitempty"`
-	Class      uint32   `json:"class_bytes,omitempty"`
-	LayoutGen  uint64   `json:"layout_gen,omitempty"`
-	Applied    uint64   `json:"applied,omitempty"`
-	Reason     string   `json:"reason,omitempty"`
-	Detail     string   `json:"detail,omitempty"`
-	Error      string   `json:"error,omitempty"`
+	Node            uint64   `json:"node"`
+	Address         string   `json:"address"`
+	Leader          bool     `json:"leader"`
+	Transport       string   `json:"transport"`
+	TransportReason string   `json:"transport_reason"`
+	Skipped         []string `json:"skipped_transports,omitempty"`
+	Cached          bool     `json:"location_cached"`
+	Stored          bool     `json:"stored"`
+	Version         uint64   `json:"version,omitempty"`
+	Size            uint64   `json:"value_bytes,omitempty"`
+	Expires         string   `json:"expires,omitempty"`
+	Resident        bool     `json:"resident"`
+	Region          uint32   `json:"region,omitempty"`
+	Offset          uint64   `json:"offset,omitempty"`
+	Length          uint32   `json:"object_bytes,omitempty"`
+	Class           uint32   `json:"class_bytes,omitempty"`
+	LayoutGen       uint64   `json:"layout_gen,omitempty"`
+	Applied         uint64   `json:"applied,omitempty"`
+	Reason          string   `json:"reason,omitempty"`
+	Detail          string   `json:"detail,omitempty"`
+	Error           string   `json:"error,omitempty"`
 }
 
 type explainJSON struct {
@@ -84,7 +84,7 @@ func (s *settings) explain(ctx context.Context, cmd *cobra.Command, c *client.Cl
 	}
 	j := explainJSON{
 		Namespace: x.Namespace, Key: keyJSON(string(key)), KeyBase64: keyBase64(key), Shard: x.Shard, Leader: x.Leader, Term: x.Term, ConfigID: x.ConfigID,
-		Voters: x.Voters, Learners: x.Learns, Get: howRead(st), Replicas: []explainReplica{},
+		Voters: x.Voters, Learners: x.Learns, Get: describeGet(st), Replicas: []explainReplica{},
 	}
 	for _, r := range x.Replicas {
 		j.Replicas = append(j.Replicas, explainRow(r, x.Leader))
@@ -96,7 +96,7 @@ func (s *settings) explain(ctx context.Context, cmd *cobra.Command, c *client.Cl
 }
 
 // describeGet summarizes the statistics of a single get.
-func howRead(st client.Stats) string {
+func describeGet(st client.Stats) string {
 	var parts []string
 	for _, g := range st.Gets {
 		parts = append(parts, "served via "+g.Via)
@@ -104,13 +104,13 @@ func howRead(st client.Stats) string {
 	for reason := range st.Fallbacks {
 		parts = append(parts, "fell back to gRPC: "+reason)
 	}
-	parts = append(parts, fmt.Sprintf("%s, %s, %s, %s", counted(uint64(st.ObjectReads), "object READ"), counted(uint64(st.BucketReads), "bucket READ"), counted(uint64(st.RecordReads), "record READ"), counted(uint64(st.Queries), "query")))
+	parts = append(parts, fmt.Sprintf("%s, %s, %s, %s", plural(uint64(st.ObjectReads), "object READ"), plural(uint64(st.BucketReads), "bucket READ"), plural(uint64(st.RecordReads), "record READ"), plural(uint64(st.Queries), "query")))
 	return strings.Join(parts, ", ")
 }
 
 func explainRow(r client.ReplicaExplanation, leader uint64) explainReplica {
 	row := explainReplica{
-		Node: r.NodeID, Address: r.Address, Leader: r.NodeID == leader, Transport: r.Transport, Why: r.Reason, PassedOver: r.PassedOver, Cached: r.Cached,
+		Node: r.NodeID, Address: r.Address, Leader: r.NodeID == leader, Transport: r.Transport, TransportReason: r.Reason, Skipped: r.PassedOver, Cached: r.Cached,
 	}
 	if r.Err != nil {
 		row.Error = r.Err.Error()
@@ -123,7 +123,7 @@ func explainRow(r client.ReplicaExplanation, leader uint64) explainReplica {
 		row.Expires = time.UnixMilli(ms).Format(time.RFC3339)
 	}
 	if l := n.GetLocation(); l != nil {
-		row.Resident, row.Chunk, row.Offset, row.Length = true, l.GetRegion(), l.GetOffset(), l.GetLength()
+		row.Resident, row.Region, row.Offset, row.Length = true, l.GetRegion(), l.GetOffset(), l.GetLength()
 	}
 	return row
 }
@@ -153,7 +153,7 @@ func printExplained(cmd *cobra.Command, key []byte, j explainJSON) error {
 		}
 		switch {
 		case r.Resident:
-			_, _ = fmt.Fprintf(out, "  memory:    region %d, offset %d, object size %d, block size %d, layout generation %d\n", r.Chunk, r.Offset, r.Length, r.Class, r.LayoutGen)
+			_, _ = fmt.Fprintf(out, "  memory:    region %d, offset %d, object size %d, block size %d, layout generation %d\n", r.Region, r.Offset, r.Length, r.Class, r.LayoutGen)
 			if r.Reason != "" {
 				_, _ = fmt.Fprintf(out, "             %s: %s\n", r.Reason, r.Detail)
 			}
@@ -162,8 +162,8 @@ func printExplained(cmd *cobra.Command, key []byte, j explainJSON) error {
 		default:
 			_, _ = fmt.Fprintf(out, "  memory:    absent\n")
 		}
-		_, _ = fmt.Fprintf(out, "  transport: %s: %s\n", r.Transport, r.Why)
-		for _, p := range r.PassedOver {
+		_, _ = fmt.Fprintf(out, "  transport: %s: %s\n", r.Transport, r.TransportReason)
+		for _, p := range r.Skipped {
 			_, _ = fmt.Fprintf(out, "             skipped %s\n", p)
 		}
 		_, _ = fmt.Fprintf(out, "  location:  %s\n", map[bool]string{true: "cached", false: "not cached"}[r.Cached])

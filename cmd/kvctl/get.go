@@ -15,7 +15,7 @@ import (
 )
 
 func newGet(s *settings) *cobra.Command {
-	var file, level string
+	var file, consistency string
 	cmd := &cobra.Command{
 		Use:   "get KEY",
 		Short: "Print a value",
@@ -29,7 +29,7 @@ same process's writes, and a stale read may return any committed value.`,
   kvctl get greeting -o json`,
 		Args: exactArgs("KEY"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			l, err := parseLevel(level)
+			l, err := parseConsistency(consistency)
 			if err == nil && file != "" {
 				err = checkFile(file)
 			}
@@ -56,16 +56,16 @@ same process's writes, and a stale read may return any committed value.`,
 		},
 	}
 	cmd.Flags().StringVar(&file, "file", "", "write the value to this file, replacing it atomically")
-	addLevel(cmd, &level)
+	addConsistencyFlag(cmd, &consistency)
 	return cmd
 }
 
-func addLevel(cmd *cobra.Command, level *string) {
-	cmd.Flags().StringVar(level, "level", "linearizable", "read consistency: linearizable, session or stale")
+func addConsistencyFlag(cmd *cobra.Command, consistency *string) {
+	cmd.Flags().StringVar(consistency, "level", "linearizable", "read consistency: linearizable, session or stale")
 	_ = cmd.RegisterFlagCompletionFunc("level", cobra.FixedCompletions([]string{"linearizable", "session", "stale"}, cobra.ShellCompDirectiveNoFileComp))
 }
 
-func parseLevel(name string) (client.Level, error) {
+func parseConsistency(name string) (client.Level, error) {
 	l, err := client.ParseLevel(name)
 	if err != nil {
 		return 0, usageError{err}
@@ -76,11 +76,11 @@ func parseLevel(name string) (client.Level, error) {
 func explainRead(w io.Writer, st client.Stats) {
 	for _, g := range st.Gets {
 		fmt.Fprintf(w, "served via %s (%s): %s, %s, %s, %s, %s\n",
-			g.Via, g.Level, counted(uint64(st.ObjectReads), "object READ"), counted(uint64(st.BucketReads), "bucket READ"), counted(uint64(st.RecordReads), "record READ"),
-			counted(uint64(st.Queries), "query"), counted(uint64(st.Confirmations), "confirmation"))
+			g.Via, g.Level, plural(uint64(st.ObjectReads), "object READ"), plural(uint64(st.BucketReads), "bucket READ"), plural(uint64(st.RecordReads), "record READ"),
+			plural(uint64(st.Queries), "query"), plural(uint64(st.Confirmations), "confirmation"))
 	}
 	for reason, n := range st.Fallbacks {
-		fmt.Fprintf(w, "fell back to gRPC %s: %s\n", counted(uint64(n), "time"), reason)
+		fmt.Fprintf(w, "fell back to gRPC %s: %s\n", plural(uint64(n), "time"), reason)
 	}
 }
 

@@ -61,7 +61,7 @@ See docs/reference/health.md for the reason codes.`,
 				if err != nil {
 					return err
 				}
-				r := health.Judge(survey, limits)
+				r := health.Check(survey, limits)
 				if s.output == "json" {
 					err = printJSON(cmd.OutOrStdout(), r)
 				} else {
@@ -79,7 +79,7 @@ See docs/reference/health.md for the reason codes.`,
 }
 
 func printHealth(w io.Writer, r health.Report) error {
-	if _, err := fmt.Fprintf(w, "%s: %d of %s reachable, %d of %s serving\n", r.Verdict, r.Answering, counted(r.Nodes, "node"), r.Serving, counted(r.Shards, "shard")); err != nil {
+	if _, err := fmt.Fprintf(w, "%s: %d of %s reachable, %d of %s serving\n", r.Verdict, r.Reachable, plural(r.Nodes, "node"), r.Serving, plural(r.Shards, "shard")); err != nil {
 		return err
 	}
 	if len(r.Reasons) == 0 {

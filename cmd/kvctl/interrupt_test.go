@@ -23,15 +23,15 @@ func TestBackupInterrupted(t *testing.T) {
 	for _, to := range []string{"file", "-"} {
 		n := newFakeNode(t)
 		ctx, interrupt := context.WithCancel(t.Context())
-		n.read = interrupt
-		file, words := "-", "standard output"
+		n.onRead = interrupt
+		file, parts := "-", "standard output"
 		if to != "-" {
 			file = filepath.Join(t.TempDir(), "b")
-			words = file + ".partial"
+			parts = file + ".partial"
 		}
 		_, _, err := n.runFrom(ctx, nil, "backup", file)
 		require.ErrorIs(t, err, errInterrupted)
-		require.ErrorContains(t, err, words)
+		require.ErrorContains(t, err, parts)
 		require.Equal(t, exitFailed, exitCode(err))
 		left, err := filepath.Glob(file + "*")
 		require.NoError(t, err)
@@ -40,19 +40,19 @@ func TestBackupInterrupted(t *testing.T) {
 }
 
 // stallingReader returns its data and then blocks until the test ends.
-type stalling struct {
+type stallingReader struct {
 	io.Reader
 	stalled func() // called when the data is exhausted
 	closed  chan struct{}
 }
 
-func newStalling(t *testing.T, data []byte, stalled func()) *stalling {
-	s := &stalling{bytes.NewReader(data), stalled, make(chan struct{})}
+func newStallingReader(t *testing.T, data []byte, stalled func()) *stallingReader {
+	s := &stallingReader{bytes.NewReader(data), stalled, make(chan struct{})}
 	t.Cleanup(func() { close(s.closed) })
 	return s
 }
 
-func (s *stalling) Read(b []byte) (int, error) {
+func (s *stallingReader) Read(b []byte) (int, error) {
 	if n, _ := s.Reader.Read(b); n > 0 {
 		return n, nil
 	}
@@ -69,13 +69,13 @@ func TestRestoreInterrupted(t *testing.T) {
 
 	// The input stalls before the first byte.
 	ctx, interrupt := context.WithCancel(t.Context())
-	_, _, err = n.runFrom(ctx, newStalling(t, nil, interrupt), "restore", "--continue", "-")
+	_, _, err = n.runFrom(ctx, newStallingReader(t, nil, interrupt), "restore", "--continue", "-")
 	require.EqualError(t, err, "restore: interrupted; nothing was changed")
 	require.Equal(t, exitFailed, exitCode(err))
 
 	// The input stalls before the last byte.
 	ctx, interrupt = context.WithCancel(t.Context())
-	_, _, err = n.runFrom(ctx, newStalling(t, dump[:len(dump)-1], interrupt), "restore", "--continue", "-")
+	_, _, err = n.runFrom(ctx, newStallingReader(t, dump[:len(dump)-1], interrupt), "restore", "--continue", "-")
 	require.ErrorIs(t, err, errInterrupted)
 	require.ErrorContains(t, err, "partially restored")
 	require.ErrorContains(t, err, "--continue")
@@ -91,12 +91,12 @@ func TestRestoreInterrupted(t *testing.T) {
 func TestPutInterrupted(t *testing.T) {
 	n := newFakeNode(t)
 	ctx, interrupt := context.WithCancel(t.Context())
-	_, _, err := n.runFrom(ctx, newStalling(t, []byte("val"), interrupt), "put", "key", "-")
+	_, _, err := n.runFrom(ctx, newStallingReader(t, []byte("val"), interrupt), "put", "key", "-")
 	require.ErrorIs(t, err, context.Canceled)
 }
 
 // Keys that already exist are not counted as restored.
-func TestRestoreCountsApart(t *testing.T) {
+func TestRestoreCountsExistingKeys(t *testing.T) {
 	n := newFakeNode(t)
 	dump, _, err := n.run(t, nil, "backup", "-")
 	require.NoError(t, err)
@@ -112,9 +112,9 @@ func TestRestoreFailsWhileInputWaits(t *testing.T) {
 	dump, _, err := n.run(t, nil, "backup", "-")
 	require.NoError(t, err)
 	n.mu.Lock()
-	n.refuse, n.hold = 1, make(chan struct{})
+	n.failImportAt, n.importGate = 1, make(chan struct{})
 	n.mu.Unlock()
-	in := newStalling(t, dump[:len(dump)-1], func() { close(n.hold) })
+	in := newStallingReader(t, dump[:len(dump)-1], func() { close(n.importGate) })
 	_, _, err = n.runFrom(t.Context(), in, "restore", "--continue", "-", "--parallel", "64")
 	require.ErrorIs(t, err, client.ErrInvalid)
 	require.NotErrorIs(t, err, context.Canceled)
@@ -140,17 +140,17 @@ func TestBackupWithoutNodes(t *testing.T) {
 // Without a meta group leader, a backup reports that it is waiting and fails after --timeout.
 func TestBackupWithoutLeader(t *testing.T) {
 	n := newFakeNode(t)
-	n.asLost = fakeDetail(codes.FailedPrecondition, kvdv1.ErrorDetail_REASON_NOT_LEADER)
+	n.exportErr = injectedError(codes.FailedPrecondition, kvdv1.ErrorDetail_REASON_NOT_LEADER)
 	file := filepath.Join(t.TempDir(), "b")
 	ctx, interrupt := context.WithCancel(t.Context())
-	said := ""
+	stderr := ""
 	root := newRoot()
-	root.SetErr(saidTo(func(b []byte) { said += string(b); interrupt() }))
+	root.SetErr(writerFunc(func(b []byte) { stderr += string(b); interrupt() }))
 	root.SetArgs([]string{"--endpoints", n.addr, "backup", file, "--timeout", "1h"})
 	err := root.ExecuteContext(ctx)
 	require.ErrorIs(t, err, errInterrupted)
-	require.Regexp(t, `backup: .*meta group.*1h0m0s`, said)
-	require.Contains(t, said, "injected failure")
+	require.Regexp(t, `backup: .*meta group.*1h0m0s`, stderr)
+	require.Contains(t, stderr, "injected failure")
 
 	_, _, err = n.run(t, nil, "backup", file, "--timeout", "5s")
 	require.ErrorIs(t, err, client.ErrUnavailable)
@@ -180,7 +180,7 @@ func TestBackupWithoutName(t *testing.T) {
 }
 
 // A directory or device is rejected as the destination before any export starts.
-func TestBackupToFolder(t *testing.T) {
+func TestBackupToDirectory(t *testing.T) {
 	n := newFakeNode(t)
 	dir := t.TempDir()
 	for _, args := range [][]string{{"backup", dir}, {"backup", "--overwrite", dir}, {"backup", "--overwrite", "/dev/null"}} {
@@ -193,26 +193,26 @@ func TestBackupToFolder(t *testing.T) {
 }
 
 // contextReader passes through the data and errors of the underlying reader.
-func TestEndingReader(t *testing.T) {
+func TestContextReader(t *testing.T) {
 	data := bytes.Repeat([]byte("0123456789"), 300_000)
 	broken := errors.New("broken")
-	for name, below := range map[string]io.Reader{
+	for name, source := range map[string]io.Reader{
 		"plain":         bytes.NewReader(data),
 		"EOF with data": iotest.DataErrReader(bytes.NewReader(data)),
 		"halves":        iotest.HalfReader(bytes.NewReader(data)),
 	} {
-		got, err := io.ReadAll(&endingReader{ctx: t.Context(), r: below})
+		got, err := io.ReadAll(&contextReader{ctx: t.Context(), r: source})
 		require.NoError(t, err, name)
 		require.True(t, bytes.Equal(data, got), name)
 	}
-	got, err := io.ReadAll(&endingReader{ctx: t.Context(), r: io.MultiReader(bytes.NewReader(data[:5]), iotest.ErrReader(broken))})
+	got, err := io.ReadAll(&contextReader{ctx: t.Context(), r: io.MultiReader(bytes.NewReader(data[:5]), iotest.ErrReader(broken))})
 	require.ErrorIs(t, err, broken)
 	require.Equal(t, data[:5], got)
 
 	// No data is lost after a canceled Read.
 	in, w := io.Pipe()
 	ctx, cancel := context.WithCancel(t.Context())
-	e := &endingReader{ctx: ctx, r: in}
+	e := &contextReader{ctx: ctx, r: in}
 	cancel()
 	_, err = e.Read(make([]byte, 1))
 	require.ErrorIs(t, err, context.Canceled)

@@ -16,8 +16,8 @@ import (
 
 func newLs(s *settings) *cobra.Command {
 	var (
-		level, after string
-		limit        int
+		consistency, after string
+		limit              int
 	)
 	cmd := &cobra.Command{
 		Use:   "ls [PREFIX]",
@@ -36,7 +36,7 @@ may or may not appear.`,
 			return nil
 		},
 		RunE: func(cmd *cobra.Command, args []string) error {
-			l, err := parseLevel(level)
+			l, err := parseConsistency(consistency)
 			if err != nil {
 				return err
 			}
@@ -70,7 +70,7 @@ may or may not appear.`,
 	}
 	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of keys (default: all)")
 	cmd.Flags().StringVar(&after, "start-after", "", "list only keys after this one")
-	addLevel(cmd, &level)
+	addConsistencyFlag(cmd, &consistency)
 	return cmd
 }
 

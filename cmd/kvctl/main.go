@@ -59,7 +59,7 @@ func main() {
 // execute runs root. It also fails if output could not be written, so that scripts do not mistake
 // truncated output for success.
 func execute(ctx context.Context, root *cobra.Command) error {
-	out := &written{Writer: root.OutOrStdout()}
+	out := &errWriter{Writer: root.OutOrStdout()}
 	root.SetOut(out)
 	if err := root.ExecuteContext(ctx); err != nil {
 		return err
@@ -118,7 +118,7 @@ type settings struct {
 	connectTimeout time.Duration
 	output         string
 	verbose        bool
-	teller         waitTeller
+	waits          waitReporter
 	credentials
 }
 
@@ -153,7 +153,7 @@ Exit codes:
 		SilenceUsage:  true,
 		SilenceErrors: true,
 		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error {
-			s.teller.out, s.teller.what = cmd.ErrOrStderr(), strings.TrimPrefix(cmd.CommandPath(), "kvctl ")
+			s.waits.out, s.waits.command = cmd.ErrOrStderr(), strings.TrimPrefix(cmd.CommandPath(), "kvctl ")
 			return s.check(cmd.ErrOrStderr())
 		},
 		Args: func(_ *cobra.Command, args []string) error {
@@ -164,7 +164,7 @@ Exit codes:
 		},
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
-	root.SetFlagErrorFunc(badFlag)
+	root.SetFlagErrorFunc(flagError)
 	fs := root.PersistentFlags()
 	fs.SortFlags = false
 	fs.StringSliceVar(&s.endpoints, "endpoints", endpointsFromEnv(), "gRPC addresses of one or more nodes, as HOST:PORT,... (KVD_ENDPOINTS)")
@@ -177,8 +177,8 @@ Exit codes:
 	fs.StringVarP(&s.output, "output", "o", "table", "output format: table or json")
 	s.addFlags(fs)
 	fs.BoolVarP(&s.verbose, "verbose", "v", false, "print debug logs and read statistics to standard error")
-	complete := func(flag string, words ...string) {
-		_ = root.RegisterFlagCompletionFunc(flag, cobra.FixedCompletions(words, cobra.ShellCompDirectiveNoFileComp))
+	complete := func(flag string, parts ...string) {
+		_ = root.RegisterFlagCompletionFunc(flag, cobra.FixedCompletions(parts, cobra.ShellCompDirectiveNoFileComp))
 	}
 	complete("transport", transports...)
 	complete("output", "table", "json")
@@ -189,10 +189,10 @@ Exit codes:
 
 // flagError converts a flag parsing error to a usage error. It adds a hint for arguments such as
 // -1, which pflag reports as unknown shorthand flags.
-func badFlag(cmd *cobra.Command, err error) error {
+func flagError(cmd *cobra.Command, err error) error {
 	var invalid *pflag.InvalidValueError
 	if errors.As(err, &invalid) {
-		return usagef("--%s %s: %w", invalid.GetFlag().Name, invalid.GetValue(), flagwords.Refusal(err))
+		return usagef("--%s %s: %w", invalid.GetFlag().Name, invalid.GetValue(), flagwords.ValueError(err))
 	}
 	var none *pflag.NotExistError
 	if !errors.As(err, &none) || none.GetSpecifiedShortnames() == "" {
@@ -265,7 +265,7 @@ func (s *settings) withAdmin(ctx context.Context, f func(context.Context, *clien
 		return err
 	}
 	defer func() { _ = a.Close() }()
-	a.OnWait(s.teller.tell)
+	a.OnWait(s.waits.report)
 	err = f(ctx, a)
 	if errors.Is(err, client.ErrNoLeader) && !errors.Is(err, errDegraded) {
 		err = fmt.Errorf("%w; run kvctl cluster health for details", err)

@@ -28,15 +28,15 @@ type memberRow struct {
 	Live    bool   `json:"live"`
 	// LastSeenMs is the time since the meta group leader last received a message from the node. It
 	// is nil if there has been none since the leader started.
-	SilentMs *uint64 `json:"last_seen_ms,omitempty"`
-	Voter    bool    `json:"meta_voter"`
-	Replicas uint32  `json:"replicas"`
-	Leads    uint32  `json:"leaders"`
-	Bytes    uint64  `json:"bytes"`
-	Zone     string  `json:"zone,omitempty"`
-	Rack     string  `json:"rack,omitempty"`
-	Host     string  `json:"host,omitempty"`
-	Version  string  `json:"version,omitempty"`
+	LastSeenMs *uint64 `json:"last_seen_ms,omitempty"`
+	Voter      bool    `json:"meta_voter"`
+	Replicas   uint32  `json:"replicas"`
+	Leaders    uint32  `json:"leaders"`
+	Bytes      uint64  `json:"bytes"`
+	Zone       string  `json:"zone,omitempty"`
+	Rack       string  `json:"rack,omitempty"`
+	Host       string  `json:"host,omitempty"`
+	Version    string  `json:"version,omitempty"`
 	// Protocol is the node's peer protocol version, or nil if the node did not respond.
 	Protocol *uint32 `json:"protocol,omitempty"`
 	Since    string  `json:"since,omitempty"`
@@ -48,32 +48,32 @@ type memberRow struct {
 type gossipRow struct {
 	State    string `json:"state"` // alive, suspect, dead, left, unknown or off
 	Since    string `json:"since,omitempty"`
-	Heard    string `json:"last_seen,omitempty"` // time of the last response to the observer
+	LastSeen string `json:"last_seen,omitempty"` // time of the last response to the observer
 	Observer uint64 `json:"observer"`            // the reporting node
 }
 
 // addGossip adds the gossip state reported by live nodes to rows. It reports whether any node has
 // gossip enabled.
 func addGossip(ctx context.Context, a *client.Admin, rows []memberRow) bool {
-	ask := map[uint64]string{}
+	addrs := map[uint64]string{}
 	for _, r := range rows {
 		if r.Live && r.Address != "" {
-			ask[r.Node] = r.Address
+			addrs[r.Node] = r.Address
 		}
 	}
 	var views []health.View
-	said := a.Liveness(ctx, ask)
-	for node, heard := range said {
-		if heard.GetEnabled() {
-			views = append(views, health.View{Observer: node, Heard: heard})
+	responses := a.Liveness(ctx, addrs)
+	for node, liveness := range responses {
+		if liveness.GetEnabled() {
+			views = append(views, health.View{Observer: node, Liveness: liveness})
 		}
 	}
 	hints := health.Hints(views...)
 	for i, r := range rows {
 		if h, ok := hints[r.Node]; ok {
-			rows[i].Gossip = &gossipRow{State: h.Word(), Since: timeOrNone(h.Since), Heard: timeOrNone(h.Heard), Observer: h.Observer}
+			rows[i].Gossip = &gossipRow{State: h.StateName(), Since: timeOrNone(h.Since), LastSeen: timeOrNone(h.LastSeen), Observer: h.Observer}
 		}
-		if l := said[r.Node]; l != nil && !l.GetEnabled() && len(views) > 0 {
+		if l := responses[r.Node]; l != nil && !l.GetEnabled() && len(views) > 0 {
 			// Other nodes' views are meaningless for a node that has gossip disabled.
 			rows[i].Gossip = &gossipRow{State: "off", Observer: r.Node}
 		}
@@ -102,8 +102,8 @@ func (g *gossipRow) String() string {
 func rowOf(m *kvdv1.MemberStatus) memberRow {
 	n := m.GetNode()
 	r := memberRow{
-		Node: n.GetNodeId(), Address: n.GetAddress(), State: nodeState(n), Live: m.GetLive(), SilentMs: m.LastSeenAgoMs, Voter: m.GetVoter(),
-		Replicas: m.GetReplicas(), Leads: m.GetLeaders(), Bytes: m.GetBytes(),
+		Node: n.GetNodeId(), Address: n.GetAddress(), State: nodeState(n), Live: m.GetLive(), LastSeenMs: m.LastSeenAgoMs, Voter: m.GetVoter(),
+		Replicas: m.GetReplicas(), Leaders: m.GetLeaders(), Bytes: m.GetBytes(),
 		Zone: n.GetZone(), Rack: n.GetRack(), Host: n.GetHost(), Version: n.GetVersion(), Protocol: m.Protocol,
 	}
 	if ms := n.GetSinceUnixMs(); ms != 0 {
@@ -113,7 +113,7 @@ func rowOf(m *kvdv1.MemberStatus) memberRow {
 }
 
 // formatLastSeen formats an age in milliseconds as a table cell.
-func silence(ms *uint64) string {
+func formatLastSeen(ms *uint64) string {
 	if ms == nil {
 		return "-"
 	}
@@ -133,18 +133,18 @@ func orDash(v *uint32) any {
 
 // commonProtocol describes the highest protocol version that all members support.
 func commonProtocol(rows []memberRow) string {
-	least, silent := uint32(math.MaxUint32), []string{}
+	least, unreachable := uint32(math.MaxUint32), []string{}
 	for _, r := range rows {
 		switch {
 		case r.State == "removed":
 		case r.Protocol == nil:
-			silent = append(silent, strconv.FormatUint(r.Node, 10))
+			unreachable = append(unreachable, strconv.FormatUint(r.Node, 10))
 		default:
 			least = min(least, *r.Protocol)
 		}
 	}
-	if len(silent) > 0 {
-		return "cluster protocol version: unknown; no response from node " + strings.Join(silent, ", ")
+	if len(unreachable) > 0 {
+		return "cluster protocol version: unknown; no response from node " + strings.Join(unreachable, ", ")
 	}
 	return fmt.Sprintf("cluster protocol version: %d", least)
 }
@@ -195,11 +195,11 @@ func newMembers(s *settings) *cobra.Command {
 				}
 				t := newTable(cmd.OutOrStdout(), header...)
 				for _, r := range rows {
-					part := "learner"
+					role := "learner"
 					if r.Voter {
-						part = "voter"
+						role = "voter"
 					}
-					row := []any{r.Node, r.Address, r.State, r.Live, silence(r.SilentMs), part, r.Replicas, r.Leads, humanize.IBytes(r.Bytes), r.Zone, r.Rack, r.Host, r.Version, orDash(r.Protocol)}
+					row := []any{r.Node, r.Address, r.State, r.Live, formatLastSeen(r.LastSeenMs), role, r.Replicas, r.Leaders, humanize.IBytes(r.Bytes), r.Zone, r.Rack, r.Host, r.Version, orDash(r.Protocol)}
 					if gossips {
 						row = append(row, r.Gossip)
 					}
@@ -224,7 +224,7 @@ func parseNode(s string) (uint64, error) {
 }
 
 // confirm prompts for confirmation unless yes is set. It fails if standard input is not a terminal.
-func agree(cmd *cobra.Command, yes bool, question string) error {
+func confirm(cmd *cobra.Command, yes bool, question string) error {
 	if yes {
 		return nil
 	}
@@ -233,7 +233,7 @@ func agree(cmd *cobra.Command, yes bool, question string) error {
 		return usagef("cannot prompt without a terminal; pass --yes to %s", question)
 	}
 	fmt.Fprintf(cmd.ErrOrStderr(), "%s? [y/N] ", question)
-	line, err := bufio.NewReader(&endingReader{ctx: cmd.Context(), r: in}).ReadString('\n')
+	line, err := bufio.NewReader(&contextReader{ctx: cmd.Context(), r: in}).ReadString('\n')
 	if err != nil && !errors.Is(err, io.EOF) {
 		return err
 	}
@@ -247,24 +247,24 @@ func agree(cmd *cobra.Command, yes bool, question string) error {
 var errNotSafe = errors.New("it is not safe")
 
 // drainRun holds the options of a drain or decommission command.
-type leaving struct {
-	s       *settings
-	node    uint64
-	noWait  bool
-	wait    time.Duration
-	yes     bool
-	leaders bool // leave replicas in place
-	end     kvdv1.NodeState
+type drainRun struct {
+	s           *settings
+	node        uint64
+	noWait      bool
+	wait        time.Duration
+	yes         bool
+	leadersOnly bool // leave replicas in place
+	finalState  kvdv1.NodeState
 }
 
-func (l *leaving) define(cmd *cobra.Command) {
+func (l *drainRun) define(cmd *cobra.Command) {
 	cmd.Flags().BoolVar(&l.noWait, "no-wait", false, "return as soon as the request is accepted")
 	cmd.Flags().DurationVar(&l.wait, "wait", time.Hour, "how long to wait for completion; 0 is the same as --no-wait")
 	cmd.Flags().BoolVarP(&l.yes, "yes", "y", false, "skip the confirmation prompt")
 }
 
 // check validates --wait and treats 0 as --no-wait.
-func (l *leaving) check() error {
+func (l *drainRun) check() error {
 	if l.wait < 0 {
 		return usagef("--wait %v: must not be negative", l.wait)
 	}
@@ -280,7 +280,7 @@ a timeout the operation continues; follow it with kvctl members. Requires an ope
 
 // find returns the node's record. As a side effect, the client discovers the other members, which
 // it needs if its only endpoint is the node being removed.
-func (l *leaving) find(ctx context.Context, a *client.Admin) (*kvdv1.NodeRecord, error) {
+func (l *drainRun) find(ctx context.Context, a *client.Admin) (*kvdv1.NodeRecord, error) {
 	return findNode(ctx, a, l.node)
 }
 
@@ -298,15 +298,15 @@ func findNode(ctx context.Context, a *client.Admin, node uint64) (*kvdv1.NodeRec
 }
 
 // awaitEmpty reports progress until the node is drained or the wait expires.
-func (l *leaving) awaitEmpty(parent context.Context, cmd *cobra.Command, a *client.Admin) error {
+func (l *drainRun) awaitEmpty(parent context.Context, cmd *cobra.Command, a *client.Admin) error {
 	ctx, cancel := context.WithTimeout(parent, l.wait)
 	defer cancel()
 	out := cmd.ErrOrStderr()
 	var bar *progressbar.ProgressBar
-	most, said, failed := 0, time.Time{}, time.Time{}
-	left, problem, known := rest{}, "", false
+	total, lastPrint, lastFailure := 0, time.Time{}, time.Time{}
+	left, problem, known := remaining{}, "", false
 	for {
-		now, why, err := l.look(ctx, a)
+		now, why, err := l.poll(ctx, a)
 		switch {
 		case err == nil:
 			left, problem, known = now, why, true
@@ -325,26 +325,26 @@ func (l *leaving) awaitEmpty(parent context.Context, cmd *cobra.Command, a *clie
 			return nil
 		}
 		if err == nil {
-			goal, thing := left.goal(l.leaders)
-			most = max(most, goal)
+			goal, noun := left.goal(l.leadersOnly)
+			total = max(total, goal)
 			if isTerminal(out) {
 				if bar == nil {
-					bar = progressbar.NewOptions(most+1, progressbar.OptionSetWriter(out), progressbar.OptionClearOnFinish())
+					bar = progressbar.NewOptions(total+1, progressbar.OptionSetWriter(out), progressbar.OptionClearOnFinish())
 				}
 				// The bar has one extra step because it disappears when full, and the node may
 				// still have a role in the meta group.
 				bar.Describe(fmt.Sprintf("node %d still has %s%s", l.node, left, problem))
-				_ = bar.Set(most - goal) // rendering errors are not fatal
-			} else if time.Since(said) >= sayEvery {
-				said = time.Now()
+				_ = bar.Set(total - goal) // rendering errors are not fatal
+			} else if time.Since(lastPrint) >= progressInterval {
+				lastPrint = time.Now()
 				share := ""
-				if most > 0 {
-					share = fmt.Sprintf(" (%d of %s left)", goal, counted(most, thing))
+				if total > 0 {
+					share = fmt.Sprintf(" (%d of %s left)", goal, plural(total, noun))
 				}
 				fmt.Fprintf(out, "node %d still has %s%s%s\n", l.node, left, share, problem)
 			}
-		} else if ctx.Err() == nil && time.Since(failed) >= sayEvery {
-			failed = time.Now()
+		} else if ctx.Err() == nil && time.Since(lastFailure) >= progressInterval {
+			lastFailure = time.Now()
 			if bar != nil {
 				_ = bar.Clear()
 			}
@@ -364,59 +364,59 @@ func (l *leaving) awaitEmpty(parent context.Context, cmd *cobra.Command, a *clie
 	}
 }
 
-func (l *leaving) notSafe(why string) error {
+func (l *drainRun) notSafe(why string) error {
 	return fmt.Errorf("%w: node %d leads no shards, but %w to stop: %s", client.ErrUnavailable, l.node, errNotSafe, why)
 }
 
 // poll returns what the node still holds and any known reason for the delay.
-func (l *leaving) look(ctx context.Context, a *client.Admin) (left rest, problem string, err error) {
+func (l *drainRun) poll(ctx context.Context, a *client.Admin) (left remaining, problem string, err error) {
 	call, cancel := context.WithTimeout(ctx, l.s.timeout)
 	defer cancel()
 	list, err := a.Members(call)
 	if err != nil {
-		return rest{}, "", err
+		return remaining{}, "", err
 	}
 	for _, m := range list {
 		if m.GetNode().GetNodeId() == l.node {
-			left = restOf(m, l.leaders)
-			left.place = l.end != 0 && m.GetNode().GetState() != l.end
+			left = remainingOf(m, l.leadersOnly)
+			left.member = l.finalState != 0 && m.GetNode().GetState() != l.finalState
 		}
 	}
-	if lacks := quorumWithout(list, l.node); lacks != "" && l.end == 0 {
-		if l.leaders && left.count() == 0 {
+	if quorumRisk := quorumWithout(list, l.node); quorumRisk != "" && l.finalState == 0 {
+		if l.leadersOnly && left.count() == 0 {
 			// A leaders-only drain keeps the node's vote, so waiting would not help.
-			return rest{}, "", l.notSafe(lacks)
+			return remaining{}, "", l.notSafe(quorumRisk)
 		}
-		if !l.leaders {
-			left.vote = true
-			problem = ": " + lacks
+		if !l.leadersOnly {
+			left.metaVote = true
+			problem = ": " + quorumRisk
 		}
 	}
 	// Stopping the meta group leader would block metadata changes until the next election. A
 	// decommission skips this check because it waits for the node's removal.
-	if left.count() == 0 && l.end == 0 {
-		if left.group0, err = l.leadsGroup0(call, a); err != nil {
-			return rest{}, "", err
+	if left.count() == 0 && l.finalState == 0 {
+		if left.metaLeader, err = l.leadsMeta(call, a); err != nil {
+			return remaining{}, "", err
 		}
-		if left.group0 {
+		if left.metaLeader {
 			problem = ": waiting for a leadership transfer; if this persists, run kvctl transfer 0 NODE"
 		}
 	}
-	if left.count() == 0 && l.leaders {
+	if left.count() == 0 && l.leadersOnly {
 		survey, err := a.Survey(call)
 		if err != nil {
-			return rest{}, "", err
+			return remaining{}, "", err
 		}
-		lost, soon := health.LostWithout(survey, l.node)
+		lost, catchingUp := health.QuorumWithout(survey, l.node)
 		if len(lost) > 0 {
-			return rest{}, "", l.notSafe(fmt.Sprintf("%s would lose quorum; check the other nodes with kvctl cluster health and undo the drain of any that have restarted", health.NameShards(lost)))
+			return remaining{}, "", l.notSafe(fmt.Sprintf("%s would lose quorum; check the other nodes with kvctl cluster health and undo the drain of any that have restarted", health.FormatShards(lost)))
 		}
-		if left.needed = len(soon); left.needed > 0 {
-			problem = ": other voters of " + health.NameShards(soon) + " are still receiving a snapshot"
+		if left.needed = len(catchingUp); left.needed > 0 {
+			problem = ": other voters of " + health.FormatShards(catchingUp) + " are still receiving a snapshot"
 		}
 	}
 	if left.count() == 0 {
-		return rest{}, "", nil
+		return remaining{}, "", nil
 	}
 	if r, err := a.Rebalance(call, true); err == nil && len(r.GetProblems()) > 0 {
 		problem += ": " + strings.Join(r.GetProblems(), "; ")
@@ -425,7 +425,7 @@ func (l *leaving) look(ctx context.Context, a *client.Admin) (left rest, problem
 }
 
 func newDrain(s *settings) *cobra.Command {
-	l := &leaving{s: s}
+	l := &drainRun{s: s}
 	var undo bool
 	cmd := &cobra.Command{
 		Use:   "drain NODE",
@@ -443,14 +443,14 @@ member but is assigned nothing until --undo. Use --leaders-only before a restart
 				return err
 			}
 			question := fmt.Sprintf("move all leaders and replicas off node %d", l.node)
-			if l.leaders {
+			if l.leadersOnly {
 				question = fmt.Sprintf("move all leaders off node %d", l.node)
 			}
-			if undo && l.leaders {
+			if undo && l.leadersOnly {
 				return usagef("--undo and --leaders-only are mutually exclusive")
 			}
 			if !undo {
-				if err := agree(cmd, l.yes, question); err != nil {
+				if err := confirm(cmd, l.yes, question); err != nil {
 					return err
 				}
 			}
@@ -462,27 +462,27 @@ member but is assigned nothing until --undo. Use --leaders-only before a restart
 				if n.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
 					return fmt.Errorf("%w: node %d has been removed; to rejoin under a new ID, start it with --join and an empty data directory", client.ErrConflict, l.node)
 				}
-				if err := a.Drain(ctx, l.node, client.DrainOptions{LeadersOnly: l.leaders, Undo: undo}); err != nil {
+				if err := a.Drain(ctx, l.node, client.DrainOptions{LeadersOnly: l.leadersOnly, Undo: undo}); err != nil {
 					return err
 				}
 				if undo || l.noWait {
-					return s.sayNode(cmd, l.node, map[bool]string{true: "active", false: "draining"}[undo])
+					return s.printNodeState(cmd, l.node, map[bool]string{true: "active", false: "draining"}[undo])
 				}
 				if err := l.awaitEmpty(cmd.Context(), cmd, a); err != nil {
 					return err
 				}
-				return s.sayNode(cmd, l.node, "drained")
+				return s.printNodeState(cmd, l.node, "drained")
 			})
 		},
 	}
 	l.define(cmd)
-	cmd.Flags().BoolVar(&l.leaders, "leaders-only", false, "move leaders but keep replicas")
+	cmd.Flags().BoolVar(&l.leadersOnly, "leaders-only", false, "move leaders but keep replicas")
 	cmd.Flags().BoolVar(&undo, "undo", false, "return the node to service")
 	return cmd
 }
 
 func newDecommission(s *settings) *cobra.Command {
-	l := &leaving{s: s, end: kvdv1.NodeState_NODE_STATE_REMOVED}
+	l := &drainRun{s: s, finalState: kvdv1.NodeState_NODE_STATE_REMOVED}
 	cmd := &cobra.Command{
 		Use:   "decommission NODE",
 		Short: "Permanently remove a node",
@@ -498,7 +498,7 @@ under a new ID with an empty data directory.` + waitHelp,
 			if err := l.check(); err != nil {
 				return err
 			}
-			if err := agree(cmd, l.yes, fmt.Sprintf("permanently remove node %d from the cluster", l.node)); err != nil {
+			if err := confirm(cmd, l.yes, fmt.Sprintf("permanently remove node %d from the cluster", l.node)); err != nil {
 				return err
 			}
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
@@ -507,18 +507,18 @@ under a new ID with an empty data directory.` + waitHelp,
 					return err
 				}
 				if n.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
-					return s.sayNode(cmd, l.node, "removed already")
+					return s.printNodeState(cmd, l.node, "removed already")
 				}
 				if err := a.Decommission(ctx, l.node); err != nil {
 					return err
 				}
 				if l.noWait {
-					return s.sayNode(cmd, l.node, "decommissioning")
+					return s.printNodeState(cmd, l.node, "decommissioning")
 				}
 				if err := l.awaitEmpty(cmd.Context(), cmd, a); err != nil {
 					return err
 				}
-				return s.sayNode(cmd, l.node, "removed")
+				return s.printNodeState(cmd, l.node, "removed")
 			})
 		},
 	}
@@ -526,15 +526,15 @@ under a new ID with an empty data directory.` + waitHelp,
 	return cmd
 }
 
-func (s *settings) sayNode(cmd *cobra.Command, node uint64, state string) error {
+func (s *settings) printNodeState(cmd *cobra.Command, node uint64, state string) error {
 	if s.output == "json" {
 		return printJSON(cmd.OutOrStdout(), map[string]any{"node": node, "state": strings.TrimSuffix(state, " already")})
 	}
-	words := map[string]string{
+	messages := map[string]string{
 		"drained": "is drained and safe to stop", "removed": "has been removed", "removed already": "has already been removed",
 		"draining": "is draining", "decommissioning": "is decommissioning", "active": "is active again",
 	}
-	_, err := fmt.Fprintf(cmd.OutOrStdout(), "node %d %s\n", node, words[state])
+	_, err := fmt.Fprintf(cmd.OutOrStdout(), "node %d %s\n", node, messages[state])
 	return err
 }
 

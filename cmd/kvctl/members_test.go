@@ -20,13 +20,13 @@ func (n *fakeNode) Members(context.Context, *kvdv1.MembersRequest) (*kvdv1.Membe
 	if n.leaderless {
 		return nil, errLeaderless
 	}
-	if n.silent {
-		return nil, fakeDetail(codes.Unavailable, kvdv1.ErrorDetail_REASON_NOT_READY)
+	if n.notReady {
+		return nil, injectedError(codes.Unavailable, kvdv1.ErrorDetail_REASON_NOT_READY)
 	}
 	return &kvdv1.MembersResponse{LeaderNode: 1, Members: n.members}, nil
 }
 
-var errLeaderless = fakeDetail(codes.Unavailable, kvdv1.ErrorDetail_REASON_NOT_LEADER)
+var errLeaderless = injectedError(codes.Unavailable, kvdv1.ErrorDetail_REASON_NOT_LEADER)
 
 func (n *fakeNode) ListNamespaces(context.Context, *kvdv1.ListNamespacesRequest) (*kvdv1.ListNamespacesResponse, error) {
 	if n.leaderless {
@@ -48,14 +48,14 @@ func (n *fakeNode) Rebalance(context.Context, *kvdv1.RebalanceRequest) (*kvdv1.R
 }
 
 func (n *fakeNode) Drain(context.Context, *kvdv1.DrainRequest) (*kvdv1.DrainResponse, error) {
-	return &kvdv1.DrainResponse{}, n.refuses
+	return &kvdv1.DrainResponse{}, n.drainErr
 }
 
 func (n *fakeNode) Decommission(context.Context, *kvdv1.DecommissionRequest) (*kvdv1.DecommissionResponse, error) {
-	if n.left != nil {
-		n.left()
+	if n.onDecommission != nil {
+		n.onDecommission()
 	}
-	return &kvdv1.DecommissionResponse{}, n.refuses
+	return &kvdv1.DecommissionResponse{}, n.drainErr
 }
 
 func member(node uint64, addr string, state kvdv1.NodeState) *kvdv1.MemberStatus {
@@ -84,12 +84,12 @@ func TestCommonProtocol(t *testing.T) {
 
 // A state change that the cluster rejects is a conflict rather than a usage error. Decommissioning
 // a removed node succeeds.
-func TestNodesThatCanNotMove(t *testing.T) {
+func TestDrainRejected(t *testing.T) {
 	n := newFakeNode(t)
 	n.members = []*kvdv1.MemberStatus{
 		member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE), member(3, "127.0.0.1:1", kvdv1.NodeState_NODE_STATE_REMOVED),
 	}
-	n.refuses = fakeDetail(codes.InvalidArgument, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
+	n.drainErr = injectedError(codes.InvalidArgument, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
 	for _, args := range [][]string{{"drain", "1", "--yes"}, {"drain", "1", "--undo"}, {"decommission", "1", "--yes"}} {
 		_, _, err := n.run(t, nil, args...)
 		require.ErrorIs(t, err, client.ErrConflict, "%q", args)
@@ -127,7 +127,7 @@ func TestDecommissionThroughItself(t *testing.T) {
 	s := grpc.NewServer()
 	kvdv1.RegisterClusterServer(s, leaves)
 	stopped := make(chan struct{})
-	leaves.left = func() {
+	leaves.onDecommission = func() {
 		go func() { s.GracefulStop(); close(stopped) }()
 	}
 	go func() { _ = s.Serve(l) }() // returns when the server is stopped
@@ -138,23 +138,23 @@ func TestDecommissionThroughItself(t *testing.T) {
 }
 
 // A failed progress check is reported, and the wait can be interrupted.
-func TestAwaitUnknown(t *testing.T) {
+func TestDrainProgressUnknown(t *testing.T) {
 	n := newFakeNode(t)
 	n.members = []*kvdv1.MemberStatus{member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE)}
 	ctx, interrupt := context.WithCancel(t.Context())
 	defer interrupt()
-	var said saidTo = func(b []byte) {
+	var stderr writerFunc = func(b []byte) {
 		if len(b) > 0 {
 			interrupt()
 		}
 	}
-	n.left = func() {
+	n.onDecommission = func() {
 		n.mu.Lock()
 		defer n.mu.Unlock()
-		n.silent = true
+		n.notReady = true
 	}
 	root := newRoot()
-	root.SetErr(said)
+	root.SetErr(stderr)
 	root.SetArgs([]string{"--endpoints", n.addr, "decommission", "1", "--yes", "--timeout", "1s"})
 	err := root.ExecuteContext(ctx)
 	require.ErrorIs(t, err, errInterrupted)
@@ -162,15 +162,15 @@ func TestAwaitUnknown(t *testing.T) {
 	require.Equal(t, exitFailed, exitCode(err))
 }
 
-type saidTo func([]byte)
+type writerFunc func([]byte)
 
-func (s saidTo) Write(b []byte) (int, error) {
+func (s writerFunc) Write(b []byte) (int, error) {
 	s(b)
 	return len(b), nil
 }
 
 // The last-seen time is shown independently of the connection state and omitted when unknown.
-func TestMembersTellSilence(t *testing.T) {
+func TestMembersLastSeen(t *testing.T) {
 	n := newFakeNode(t)
 	n.members = []*kvdv1.MemberStatus{
 		member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE), member(2, "127.0.0.1:1", kvdv1.NodeState_NODE_STATE_ACTIVE), member(3, "127.0.0.1:2", kvdv1.NodeState_NODE_STATE_ACTIVE),
@@ -204,7 +204,7 @@ func TestMembersTellSilence(t *testing.T) {
 }
 
 // A node with gossip disabled is shown as "off" rather than "unknown".
-func TestMembersTellWhoDoesNotGossip(t *testing.T) {
+func TestMembersGossipDisabled(t *testing.T) {
 	off, on := newFakeNode(t), newFakeNode(t)
 	on.gossip = &kvdv1.LivenessResponse{Enabled: true, Nodes: []*kvdv1.NodeLiveness{
 		{NodeId: 1}, {NodeId: 2, State: kvdv1.LivenessState_LIVENESS_STATE_ALIVE, SinceUnixMs: 1000},
@@ -223,15 +223,15 @@ func TestMembersTellWhoDoesNotGossip(t *testing.T) {
 }
 
 // A meta group voter that is connected but unresponsive does not count toward the quorum.
-func TestSilentVoterIsNotCountedOn(t *testing.T) {
+func TestQuorumWithoutUnresponsiveVoter(t *testing.T) {
 	list := []*kvdv1.MemberStatus{
 		member(1, "a", kvdv1.NodeState_NODE_STATE_ACTIVE), member(2, "b", kvdv1.NodeState_NODE_STATE_ACTIVE), member(3, "c", kvdv1.NodeState_NODE_STATE_ACTIVE),
 	}
 	for _, m := range list {
-		m.Live, m.Voter, m.LastSeenAgoMs = true, true, new(uint64(silentMs-1))
+		m.Live, m.Voter, m.LastSeenAgoMs = true, true, new(uint64(unresponsiveMs-1))
 	}
 	require.Empty(t, quorumWithout(list, 3))
-	list[1].LastSeenAgoMs = new(uint64(silentMs))
+	list[1].LastSeenAgoMs = new(uint64(unresponsiveMs))
 	require.Contains(t, quorumWithout(list, 3), "1 of its 3 voters")
 	list[1].LastSeenAgoMs = nil
 	require.Empty(t, quorumWithout(list, 3), "an unknown last-seen time counts as responsive")
@@ -258,7 +258,7 @@ func TestDrainWithoutWait(t *testing.T) {
 }
 
 // An invalid argument produces a usage error that quotes it.
-func TestWordsForWrongNumbers(t *testing.T) {
+func TestInvalidArguments(t *testing.T) {
 	n := newFakeNode(t)
 	for want, args := range map[string][]string{
 		"-1: shard and node IDs":  {"transfer", "7", "-1"},
@@ -284,7 +284,7 @@ func TestWordsForWrongNumbers(t *testing.T) {
 }
 
 // When --wait expires, the error lists what the node still holds.
-func TestDrainIsNotOver(t *testing.T) {
+func TestDrainTimeout(t *testing.T) {
 	n := newFakeNode(t)
 	n.members = []*kvdv1.MemberStatus{member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE)}
 	n.members[0].Replicas, n.members[0].Leaders = 3, 1
@@ -329,10 +329,10 @@ func TestMembersWithoutLeader(t *testing.T) {
 	n := newFakeNode(t)
 	n.leaderless = true
 	ctx, interrupt := context.WithCancel(t.Context())
-	said := ""
+	stderr := ""
 	root := newRoot()
-	root.SetErr(saidTo(func(b []byte) { said += string(b); interrupt() }))
+	root.SetErr(writerFunc(func(b []byte) { stderr += string(b); interrupt() }))
 	root.SetArgs([]string{"--endpoints", n.addr, "namespace", "ls", "--timeout", "1h"})
 	require.ErrorIs(t, root.ExecuteContext(ctx), context.Canceled)
-	require.Regexp(t, `namespace ls: .*meta group.*1h0m0s`, said)
+	require.Regexp(t, `namespace ls: .*meta group.*1h0m0s`, stderr)
 }

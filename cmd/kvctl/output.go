@@ -18,12 +18,12 @@ import (
 )
 
 // errWriter records the first write error, which the table renderer would otherwise discard.
-type written struct {
+type errWriter struct {
 	io.Writer
 	err error
 }
 
-func (w *written) Write(b []byte) (int, error) {
+func (w *errWriter) Write(b []byte) (int, error) {
 	n, err := w.Writer.Write(b)
 	if w.err == nil {
 		w.err = err
@@ -33,7 +33,7 @@ func (w *written) Write(b []byte) (int, error) {
 
 // isTerminal reports whether stream is a terminal.
 func isTerminal(stream any) bool {
-	if o, ok := stream.(*written); ok {
+	if o, ok := stream.(*errWriter); ok {
 		stream = o.Writer
 	}
 	f, ok := stream.(*os.File)

@@ -12,7 +12,7 @@ import (
 )
 
 // A command fails if its output cannot be written, including tables and help.
-func TestOutputIsWritten(t *testing.T) {
+func TestOutputWriteError(t *testing.T) {
 	full, err := os.OpenFile("/dev/full", os.O_WRONLY, 0)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, full.Close()) })
@@ -28,14 +28,14 @@ func TestOutputIsWritten(t *testing.T) {
 	}
 }
 
-func TestIsStill(t *testing.T) {
+func TestHasName(t *testing.T) {
 	name := filepath.Join(t.TempDir(), "b.partial")
 	f, err := os.Create(name)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, f.Close()) })
-	require.True(t, isStill(f, name))
+	require.True(t, hasName(f, name))
 	require.NoError(t, os.Rename(name, name+".done"))
-	require.False(t, isStill(f, name))
+	require.False(t, hasName(f, name))
 	require.NoError(t, os.WriteFile(name, nil, 0o600))
-	require.False(t, isStill(f, name))
+	require.False(t, hasName(f, name))
 }

@@ -11,7 +11,7 @@ import (
 )
 
 // progressInterval is the minimum time between progress messages.
-const sayEvery = 5 * time.Second
+const progressInterval = 5 * time.Second
 
 // progress reports bytes processed, as a bar on a terminal and as periodic lines otherwise.
 type progress struct {
@@ -19,15 +19,15 @@ type progress struct {
 	title string
 	tty   bool
 
-	mu    sync.Mutex
-	bar   *progressbar.ProgressBar
-	total uint64 // 0 if unknown
-	done  uint64
-	said  time.Time
+	mu        sync.Mutex
+	bar       *progressbar.ProgressBar
+	total     uint64 // 0 if unknown
+	done      uint64
+	lastPrint time.Time
 }
 
 func newProgress(out io.Writer, title string) *progress {
-	return &progress{out: out, title: title, said: time.Now(), tty: isTerminal(out)}
+	return &progress{out: out, title: title, lastPrint: time.Now(), tty: isTerminal(out)}
 }
 
 // setTotal resets the progress and sets the expected size, which is 0 if unknown.
@@ -58,10 +58,10 @@ func (p *progress) add(bytes uint64) {
 		_ = p.bar.Set64(int64(p.done)) // rendering errors are not fatal
 		return
 	}
-	p.sayLocked("%s", p.shareLocked())
+	p.printLocked("%s", p.statusLocked())
 }
 
-func (p *progress) shareLocked() string {
+func (p *progress) statusLocked() string {
 	if p.total == 0 {
 		return humanize.IBytes(p.done)
 	}
@@ -73,15 +73,15 @@ func (p *progress) note(format string, args ...any) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.bar == nil {
-		p.sayLocked("%s; %s", fmt.Sprintf(format, args...), p.shareLocked())
+		p.printLocked("%s; %s", fmt.Sprintf(format, args...), p.statusLocked())
 	}
 }
 
-func (p *progress) sayLocked(format string, args ...any) {
-	if time.Since(p.said) < sayEvery {
+func (p *progress) printLocked(format string, args ...any) {
+	if time.Since(p.lastPrint) < progressInterval {
 		return
 	}
-	p.said = time.Now()
+	p.lastPrint = time.Now()
 	_, _ = fmt.Fprintf(p.out, "%s: %s\n", p.title, fmt.Sprintf(format, args...))
 }
 

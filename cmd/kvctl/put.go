@@ -63,7 +63,7 @@ applied at most once, even if kvctl retries it.`,
 			if ttl > 0 {
 				opts = append(opts, client.TTL(ttl))
 			}
-			value, err := readValue(&endingReader{ctx: cmd.Context(), r: cmd.InOrStdin()}, args, file)
+			value, err := readValue(&contextReader{ctx: cmd.Context(), r: cmd.InOrStdin()}, args, file)
 			if err != nil {
 				return err
 			}

@@ -8,7 +8,7 @@ import (
 
 // unresponsiveMs is the time without messages after which a connected node no longer counts toward
 // a quorum. A false positive only delays a drain.
-const silentMs = 5000
+const unresponsiveMs = 5000
 
 // quorumWithout explains why the meta group would lose quorum if node and all draining nodes
 // stopped. It returns "" if the quorum would hold.
@@ -24,7 +24,7 @@ func quorumWithout(list []*kvdv1.MemberStatus, node uint64) string {
 		case kvdv1.NodeState_NODE_STATE_DRAINING, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING, kvdv1.NodeState_NODE_STATE_REMOVED:
 			stops = true // the operator may stop this node at any time
 		}
-		if m.GetLive() && m.GetLastSeenAgoMs() < silentMs && !stops {
+		if m.GetLive() && m.GetLastSeenAgoMs() < unresponsiveMs && !stops {
 			left++
 		}
 	}

@@ -62,7 +62,7 @@ func TestQuorumWithout(t *testing.T) {
 	for what, x := range map[string]struct {
 		list []*kvdv1.MemberStatus
 		node uint64
-		says string // empty if the node is safe to stop
+		want string // empty if the node is safe to stop
 	}{
 		"one of three":                  {[]*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), voting(3, isActive)}, 2, ""},
 		"two of three":                  {[]*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), voting(3, isDraining)}, 3, "1 of its 3 voters"},
@@ -75,31 +75,31 @@ func TestQuorumWithout(t *testing.T) {
 		"only voter":                    {[]*kvdv1.MemberStatus{voting(1, isDraining), learns(voting(2, isActive))}, 1, "0 of its 1 voters"},
 		"another voter decommissioning": {[]*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), voting(3, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING)}, 2, "1 of its 3"},
 	} {
-		says := quorumWithout(x.list, x.node)
-		if x.says == "" {
-			require.Empty(t, says, what)
+		want := quorumWithout(x.list, x.node)
+		if x.want == "" {
+			require.Empty(t, want, what)
 			continue
 		}
-		require.Contains(t, says, x.says, what)
+		require.Contains(t, want, x.want, what)
 	}
 }
 
 // A drain waits until the meta group has a quorum without the node.
-func TestDrainWaitsForGroup0(t *testing.T) {
-	asked := 0
+func TestDrainAwaitsMetaQuorum(t *testing.T) {
+	calls := 0
 	f := &fakeMembers{list: func() []*kvdv1.MemberStatus {
 		list := []*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), voting(3, isDraining)}
-		if asked++; asked > 2 {
+		if calls++; calls > 2 {
 			list[1].Voter, list[2].Voter = false, false
 		}
 		return list
 	}}
 	a := f.serve(t)
-	l := &leaving{s: &settings{timeout: 10 * time.Second}, node: 3, wait: time.Minute}
+	l := &drainRun{s: &settings{timeout: 10 * time.Second}, node: 3, wait: time.Minute}
 	require.NoError(t, l.awaitEmpty(context.Background(), &cobra.Command{}, a))
-	require.Equal(t, 3, asked)
+	require.Equal(t, 3, calls)
 
-	asked = -1000
+	calls = -1000
 	l.wait = 500 * time.Millisecond
 	err := l.awaitEmpty(context.Background(), &cobra.Command{}, a)
 	require.ErrorIs(t, err, client.ErrUnavailable)
@@ -107,7 +107,7 @@ func TestDrainWaitsForGroup0(t *testing.T) {
 	require.Equal(t, exitUnavailable, exitCode(err))
 
 	// A leaders-only drain keeps the node's vote, so it fails instead of waiting.
-	l.leaders, l.wait = true, time.Minute
+	l.leadersOnly, l.wait = true, time.Minute
 	err = l.awaitEmpty(context.Background(), &cobra.Command{}, a)
 	require.ErrorIs(t, err, client.ErrUnavailable)
 	require.ErrorIs(t, err, errNotSafe)

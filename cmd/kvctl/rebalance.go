@@ -28,7 +28,7 @@ operator token.`,
 				}
 				var left []string
 				if s.output != "json" && len(r.GetMoves()) == 0 && r.GetMoving() == 0 {
-					if left, err = notMoved(ctx, a); err != nil {
+					if left, err = unfinishedDrains(ctx, a); err != nil {
 						return err
 					}
 				}
@@ -41,13 +41,13 @@ operator token.`,
 }
 
 // unfinishedDrains describes what each draining or decommissioning node still holds.
-func notMoved(ctx context.Context, a *client.Admin) (left []string, err error) {
+func unfinishedDrains(ctx context.Context, a *client.Admin) (left []string, err error) {
 	list, err := a.Members(ctx)
 	for _, m := range list {
 		n := m.GetNode()
 		switch n.GetState() {
 		case kvdv1.NodeState_NODE_STATE_DRAINING, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING:
-			if has := restOf(m, n.GetLeadersOnly()); has.count() > 0 {
+			if has := remainingOf(m, n.GetLeadersOnly()); has.count() > 0 {
 				left = append(left, fmt.Sprintf("node %d is %s and still has %s", n.GetNodeId(), nodeState(n), has))
 			}
 		}
@@ -59,7 +59,7 @@ func notMoved(ctx context.Context, a *client.Admin) (left []string, err error) {
 func (s *settings) printPlan(cmd *cobra.Command, r *kvdv1.RebalanceResponse, left []string) error {
 	type move struct {
 		Shard  uint32 `json:"shard"`
-		What   string `json:"kind"` // replica or leader
+		Kind   string `json:"kind"` // replica or leader
 		From   uint64 `json:"from"` // 0 if a replica is only added
 		To     uint64 `json:"to"`   // 0 if a replica is only removed
 		Reason string `json:"reason"`
@@ -79,7 +79,7 @@ func (s *settings) printPlan(cmd *cobra.Command, r *kvdv1.RebalanceResponse, lef
 	if len(moves) > 0 {
 		t := newTable(cmd.OutOrStdout(), "shard", "kind", "from", "to", "reason")
 		for _, m := range moves {
-			t.AppendRow([]any{m.Shard, m.What, nodeOrNone(m.From), nodeOrNone(m.To), m.Reason})
+			t.AppendRow([]any{m.Shard, m.Kind, nodeOrNone(m.From), nodeOrNone(m.To), m.Reason})
 		}
 		t.Render()
 	}

@@ -13,26 +13,26 @@ import (
 )
 
 // remaining describes what a draining node still holds.
-type rest struct {
-	replicas, leads int  // shard replicas held and shards led
-	vote            bool // the meta group needs the node for a quorum
-	group0          bool // the node leads the meta group
-	place           bool // the node has not been removed yet
-	needed          int  // shards that temporarily need the node for a quorum
+type remaining struct {
+	replicas, leaders int  // shard replicas held and shards led
+	metaVote          bool // the meta group needs the node for a quorum
+	metaLeader        bool // the node leads the meta group
+	member            bool // the node has not been removed yet
+	needed            int  // shards that temporarily need the node for a quorum
 }
 
 // remainingOf returns what m still holds, ignoring replicas if leadersOnly is set.
-func restOf(m *kvdv1.MemberStatus, leadersOnly bool) rest {
-	r := rest{replicas: int(m.GetReplicas()), leads: int(m.GetLeaders())}
+func remainingOf(m *kvdv1.MemberStatus, leadersOnly bool) remaining {
+	r := remaining{replicas: int(m.GetReplicas()), leaders: int(m.GetLeaders())}
 	if leadersOnly {
 		r.replicas = 0
 	}
 	return r
 }
 
-func (r rest) count() int {
-	n := r.replicas + r.leads + r.needed
-	for _, has := range []bool{r.vote, r.group0, r.place} {
+func (r remaining) count() int {
+	n := r.replicas + r.leaders + r.needed
+	for _, has := range []bool{r.metaVote, r.metaLeader, r.member} {
 		if has {
 			n++
 		}
@@ -41,33 +41,33 @@ func (r rest) count() int {
 }
 
 // goal returns the count and unit by which progress is measured.
-func (r rest) goal(leadersOnly bool) (n int, thing string) {
+func (r remaining) goal(leadersOnly bool) (n int, noun string) {
 	if leadersOnly {
-		return r.leads, "leader"
+		return r.leaders, "leader"
 	}
 	return r.replicas, "replica"
 }
 
 // String returns a phrase that completes "node N still has".
-func (r rest) String() string {
+func (r remaining) String() string {
 	var parts []string
 	if r.replicas > 0 {
-		parts = append(parts, counted(r.replicas, "replica"))
+		parts = append(parts, plural(r.replicas, "replica"))
 	}
-	if r.leads > 0 {
-		parts = append(parts, "leadership of "+counted(r.leads, "shard"))
+	if r.leaders > 0 {
+		parts = append(parts, "leadership of "+plural(r.leaders, "shard"))
 	}
-	if r.vote {
+	if r.metaVote {
 		parts = append(parts, "a vote in the meta group")
 	}
-	if r.group0 {
+	if r.metaLeader {
 		parts = append(parts, "leadership of the meta group")
 	}
-	if r.place {
+	if r.member {
 		parts = append(parts, "cluster membership")
 	}
 	if r.needed > 0 {
-		parts = append(parts, "a vote needed by "+counted(r.needed, "shard"))
+		parts = append(parts, "a vote needed by "+plural(r.needed, "shard"))
 	}
 	if last := len(parts) - 1; last > 0 {
 		return strings.Join(parts[:last], ", ") + " and " + parts[last]
@@ -75,19 +75,19 @@ func (r rest) String() string {
 	return strings.Join(parts, "")
 }
 
-func counted[N int | uint32 | uint64](n N, thing string) string {
+func plural[N int | uint32 | uint64](n N, noun string) string {
 	if n == 1 {
-		return "1 " + thing
+		return "1 " + noun
 	}
-	if stem, y := strings.CutSuffix(thing, "ry"); y {
-		thing = stem + "rie"
+	if stem, y := strings.CutSuffix(noun, "ry"); y {
+		noun = stem + "rie"
 	}
-	return humanize.Comma(int64(n)) + " " + thing + "s"
+	return humanize.Comma(int64(n)) + " " + noun + "s"
 }
 
 // leadsMeta reports whether the node still leads the meta group.
-func (l *leaving) leadsGroup0(ctx context.Context, a *client.Admin) (bool, error) {
-	now, err := shardNow(ctx, a, 0)
+func (l *drainRun) leadsMeta(ctx context.Context, a *client.Admin) (bool, error) {
+	now, err := fetchShard(ctx, a, 0)
 	if errors.Is(err, client.ErrIncompatible) {
 		return false, nil // the nodes do not implement the Shards RPC
 	}

@@ -40,31 +40,31 @@ func (n *fakeNode) TransferLeader(_ context.Context, req *kvdv1.TransferLeaderRe
 		switch {
 		case x.GetShard() != req.GetShard():
 		case !slices.Contains(x.GetVoters(), req.GetToNode()):
-			return nil, fakeDetail(codes.InvalidArgument, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
+			return nil, injectedError(codes.InvalidArgument, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
 		default:
-			if n.handed == nil {
-				n.handed = map[uint32]uint64{}
+			if n.transfers == nil {
+				n.transfers = map[uint32]uint64{}
 			}
-			n.handed[req.GetShard()], x.LeaderNode = req.GetToNode(), req.GetToNode()
+			n.transfers[req.GetShard()], x.LeaderNode = req.GetToNode(), req.GetToNode()
 		}
 	}
 	return &kvdv1.TransferLeaderResponse{}, nil
 }
 
-func TestRestInWords(t *testing.T) {
-	for want, r := range map[string]rest{
+func TestRemainingString(t *testing.T) {
+	for want, r := range map[string]remaining{
 		"":                                    {},
-		"1 replica and leadership of 1 shard": {replicas: 1, leads: 1},
+		"1 replica and leadership of 1 shard": {replicas: 1, leaders: 1},
 		"2 replicas":                          {replicas: 2},
-		"leadership of 2 shards":              {leads: 2},
+		"leadership of 2 shards":              {leaders: 2},
 		"a vote needed by 1 shard":            {needed: 1},
-		"leadership of 1 shard and leadership of the meta group":                             {leads: 1, group0: true},
-		"3 replicas, leadership of 1 shard, a vote in the meta group and cluster membership": {replicas: 3, leads: 1, vote: true, place: true},
+		"leadership of 1 shard and leadership of the meta group":                             {leaders: 1, metaLeader: true},
+		"3 replicas, leadership of 1 shard, a vote in the meta group and cluster membership": {replicas: 3, leaders: 1, metaVote: true, member: true},
 	} {
 		require.Equal(t, want, r.String())
 		require.Equal(t, want == "", r.count() == 0)
 	}
-	require.Equal(t, 6, rest{replicas: 3, leads: 1, vote: true, place: true}.count())
+	require.Equal(t, 6, remaining{replicas: 3, leaders: 1, metaVote: true, member: true}.count())
 }
 
 // Drain progress counts replicas, or leaders with --leaders-only. Other roles are listed but not
@@ -75,23 +75,23 @@ func TestDrainCountsReplicas(t *testing.T) {
 	n.members[0].Node.Address = n.addr
 	n.members[0].Replicas, n.members[0].Leaders = 3, 1
 	n.members[2].Live = false // the meta group now needs node 1's vote
-	_, said, err := n.run(t, nil, "drain", "1", "--yes", "--wait", "2s")
+	_, stderr, err := n.run(t, nil, "drain", "1", "--yes", "--wait", "2s")
 	require.ErrorIs(t, err, client.ErrUnavailable)
-	require.Contains(t, string(said), "3 replicas, leadership of 1 shard and a vote in the meta group (3 of 3 replicas left): ")
+	require.Contains(t, string(stderr), "3 replicas, leadership of 1 shard and a vote in the meta group (3 of 3 replicas left): ")
 	n.members[2].Live = true
-	_, said, err = n.run(t, nil, "drain", "1", "--yes", "--leaders-only", "--wait", "2s")
+	_, stderr, err = n.run(t, nil, "drain", "1", "--yes", "--leaders-only", "--wait", "2s")
 	require.ErrorIs(t, err, client.ErrUnavailable)
-	require.Contains(t, string(said), "has leadership of 1 shard (1 of 1 leader left)\n")
+	require.Contains(t, string(stderr), "has leadership of 1 shard (1 of 1 leader left)\n")
 	n.members[0].Replicas, n.members[0].Leaders, n.members[2].Live = 0, 0, false
-	_, said, err = n.run(t, nil, "drain", "1", "--yes", "--wait", "2s")
+	_, stderr, err = n.run(t, nil, "drain", "1", "--yes", "--wait", "2s")
 	require.ErrorIs(t, err, client.ErrUnavailable)
-	require.Contains(t, string(said), "has a vote in the meta group: ")
-	require.NotContains(t, string(said), " left)")
+	require.Contains(t, string(stderr), "has a vote in the meta group: ")
+	require.NotContains(t, string(stderr), " left)")
 }
 
 // A drain waits for the cluster to transfer meta group leadership. kvctl does not request the
 // transfer itself.
-func TestDrainAwaitsGroup0(t *testing.T) {
+func TestDrainAwaitsMetaLeadership(t *testing.T) {
 	for _, flag := range []string{"--leaders-only=false", "--leaders-only"} {
 		n := newFakeNode(t)
 		lead := &kvdv1.ShardReplica{Shard: 0, Leading: true, LeaderNode: 1, Term: 3, Voters: []uint64{1, 2, 3, 4, 5}}
@@ -103,26 +103,26 @@ func TestDrainAwaitsGroup0(t *testing.T) {
 		require.ErrorIs(t, err, client.ErrUnavailable)
 		require.ErrorContains(t, err, "leadership of the meta group")
 		require.Empty(t, string(out))
-		require.Empty(t, n.handed)
+		require.Empty(t, n.transfers)
 		if flag == "--leaders-only" {
 			continue // the quorum check that follows would need more than one fake node
 		}
 
-		said := ""
+		stderr := ""
 		var shown bytes.Buffer
 		root := newRoot()
 		root.SetOut(&shown)
-		root.SetErr(saidTo(func(b []byte) {
+		root.SetErr(writerFunc(func(b []byte) {
 			n.mu.Lock()
 			defer n.mu.Unlock()
-			said += string(b)
+			stderr += string(b)
 			lead.LeaderNode = 4
 		}))
 		root.SetArgs([]string{"--endpoints", n.addr, "drain", "1", "--yes", flag})
 		require.NoError(t, root.ExecuteContext(t.Context()))
-		require.Contains(t, said, "leadership of the meta group")
+		require.Contains(t, stderr, "leadership of the meta group")
 		require.Contains(t, shown.String(), "safe to stop")
-		require.Empty(t, n.handed)
+		require.Empty(t, n.transfers)
 	}
 }
 
@@ -147,7 +147,7 @@ func TestTransferCodes(t *testing.T) {
 	}
 	_, _, err := n.run(t, nil, "transfer", "1", "3")
 	require.NoError(t, err)
-	require.Equal(t, map[uint32]uint64{1: 3}, n.handed)
+	require.Equal(t, map[uint32]uint64{1: 3}, n.transfers)
 
 	// The member list only refines the error, so failing to fetch it leaves the error unchanged.
 	n.leaderless = true
@@ -156,7 +156,7 @@ func TestTransferCodes(t *testing.T) {
 }
 
 // The cluster is reported as balanced only if there are no problems or unfinished drains.
-func TestRebalanceSaysWhatIsTrue(t *testing.T) {
+func TestRebalanceSummary(t *testing.T) {
 	draining := func(change func(m *kvdv1.MemberStatus)) []*kvdv1.MemberStatus {
 		m := voting(3, isDraining)
 		m.Replicas, m.Leaders = 1, 0
@@ -189,10 +189,10 @@ func TestRebalanceSaysWhatIsTrue(t *testing.T) {
 	}
 }
 
-func TestCounted(t *testing.T) {
-	require.Equal(t, []string{"1 query", "2 queries", "0 keys", "1 key", "2 keys", "12,345 keys"}, []string{counted(1, "query"), counted(2, "query"), counted(0, "key"), counted(1, "key"), counted(uint64(2), "key"), counted(uint32(12345), "key")})
+func TestPlural(t *testing.T) {
+	require.Equal(t, []string{"1 query", "2 queries", "0 keys", "1 key", "2 keys", "12,345 keys"}, []string{plural(1, "query"), plural(2, "query"), plural(0, "key"), plural(1, "key"), plural(uint64(2), "key"), plural(uint32(12345), "key")})
 	var out bytes.Buffer
-	require.NoError(t, printHealth(&out, health.Report{Nodes: 1, Answering: 1, Shards: 1, Serving: 1}))
+	require.NoError(t, printHealth(&out, health.Report{Nodes: 1, Reachable: 1, Shards: 1, Serving: 1}))
 	require.Contains(t, out.String(), "1 of 1 node reachable, 1 of 1 shard serving\n")
 }
 

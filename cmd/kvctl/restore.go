@@ -26,8 +26,8 @@ import (
 const (
 	restoreParallel = 8
 	// restoreBatchSize is the maximum number of keys per import request.
-	restoreChunk = 4096
-	readSize     = 1 << 20
+	restoreBatchSize = 4096
+	readSize         = 1 << 20
 )
 
 func newRestore(s *settings) *cobra.Command {
@@ -54,7 +54,7 @@ For this command, --timeout limits the time without progress and defaults to 1m.
 			return s.restore(cmd, args[0], &r)
 		},
 	}
-	cmd.Flags().BoolVar(&r.goOn, "continue", false, "resume an interrupted restore, keeping existing keys")
+	cmd.Flags().BoolVar(&r.resume, "continue", false, "resume an interrupted restore, keeping existing keys")
 	cmd.Flags().BoolVar(&r.dryRun, "dry-run", false, "verify and summarize the backup without contacting a cluster")
 	cmd.Flags().IntVar(&r.parallel, "parallel", restoreParallel, "number of concurrent import requests")
 	return cmd
@@ -62,11 +62,11 @@ For this command, --timeout limits the time without progress and defaults to 1m.
 
 // restoreRun holds the state of a running restore.
 type restoreRun struct {
-	goOn, dryRun bool
-	parallel     int
+	resume, dryRun bool
+	parallel       int
 
 	in       *bufio.Reader
-	below    *endingReader   // the reader that in buffers
+	source   *contextReader  // the reader that in buffers
 	file     *os.File        // nil if the input is not seekable
 	summary  *backup.Summary // nil until the input is verified
 	progress *progress
@@ -76,14 +76,14 @@ type restoreRun struct {
 	tokens []*kvdv1.TokenRecord
 	ids    map[string]uint32 // namespace IDs in the target cluster by name
 
-	mu   sync.Mutex
-	sum  kvdv1.ImportResponse
-	done []*kvdv1.BackupShard
-	at   *kvdv1.BackupShard // the shard being read, if any
+	mu      sync.Mutex
+	sum     kvdv1.ImportResponse
+	done    []*kvdv1.BackupShard
+	current *kvdv1.BackupShard // the shard being read, if any
 }
 
 func (s *settings) restore(cmd *cobra.Command, name string, r *restoreRun) error {
-	began := time.Now()
+	start := time.Now()
 	if err := r.open(cmd, name); err != nil {
 		return err
 	}
@@ -130,7 +130,7 @@ func (s *settings) restore(cmd *cobra.Command, name string, r *restoreRun) error
 		return fmt.Errorf("restore: %w", err)
 	}
 	r.progress.finish()
-	return s.printRestored(cmd, r, time.Since(began))
+	return s.printRestored(cmd, r, time.Since(start))
 }
 
 func (r *restoreRun) open(cmd *cobra.Command, name string) error {
@@ -160,8 +160,8 @@ func (r *restoreRun) open(cmd *cobra.Command, name string) error {
 }
 
 func (r *restoreRun) read(ctx context.Context, from io.Reader) {
-	r.below = &endingReader{ctx: ctx, r: from}
-	r.in = bufio.NewReaderSize(r.below, readSize)
+	r.source = &contextReader{ctx: ctx, r: from}
+	r.in = bufio.NewReaderSize(r.source, readSize)
 }
 
 // verify checks the entire input and rewinds it if it is a file.
@@ -184,7 +184,7 @@ func (r *restoreRun) verify() (err error) {
 	if _, err := r.file.Seek(0, io.SeekStart); err != nil {
 		return err
 	}
-	r.read(r.below.ctx, r.file)
+	r.read(r.source.ctx, r.file)
 	return nil
 }
 
@@ -197,7 +197,7 @@ func (r *restoreRun) prepare(ctx, first context.Context, a *client.Admin) (err e
 	if r.summary != nil && r.summary.MaxValue > c.GetMaxValueBytes() {
 		return fmt.Errorf("%w: the backup contains a value of %d bytes, but the cluster's limit is %d; raise --max-value-bytes on every node; nothing was changed", client.ErrInvalid, r.summary.MaxValue, c.GetMaxValueBytes())
 	}
-	if r.goOn {
+	if r.resume {
 		return nil
 	}
 	const advice = "restore into a new cluster, or use --continue to resume a restore; nothing was changed"
@@ -208,7 +208,7 @@ func (r *restoreRun) prepare(ctx, first context.Context, a *client.Admin) (err e
 		}
 	}
 	if len(others) > 0 {
-		return fmt.Errorf("%w: cluster %s is not empty: it has %s besides default (%s); %s", client.ErrConflict, c.GetClusterId(), counted(len(others), "namespace"), shortList(others), advice)
+		return fmt.Errorf("%w: cluster %s is not empty: it has %s besides default (%s); %s", client.ErrConflict, c.GetClusterId(), plural(len(others), "namespace"), shortList(others), advice)
 	}
 	keys, err := r.importer.Keys(ctx, false)
 	if err == nil && keys > 0 {
@@ -237,7 +237,7 @@ func (r *restoreRun) run(ctx context.Context) error {
 	r.progress.setTotal(total)
 	puts, pctx := errgroup.WithContext(ctx)
 	puts.SetLimit(r.parallel)
-	r.below.ctx = pctx // stop waiting for input once an import fails
+	r.source.ctx = pctx // stop waiting for input once an import fails
 	readErr := func() error {
 		for pctx.Err() == nil {
 			rec, err := x.Next()
@@ -245,7 +245,7 @@ func (r *restoreRun) run(ctx context.Context) error {
 				return nil
 			}
 			if err == nil {
-				err = r.take(ctx, pctx, puts, rec)
+				err = r.importRecord(ctx, pctx, puts, rec)
 			}
 			if err != nil {
 				return err
@@ -266,12 +266,12 @@ func (r *restoreRun) run(ctx context.Context) error {
 		err = errInterrupted
 	}
 	if err != nil {
-		return r.unfinished(err)
+		return r.partialError(err)
 	}
 	return nil
 }
 
-func (r *restoreRun) take(ctx, pctx context.Context, puts *errgroup.Group, rec backup.Record) error {
+func (r *restoreRun) importRecord(ctx, pctx context.Context, puts *errgroup.Group, rec backup.Record) error {
 	switch {
 	case rec.Cluster != nil:
 		all := rec.Cluster.GetNamespaces()
@@ -282,13 +282,13 @@ func (r *restoreRun) take(ctx, pctx context.Context, puts *errgroup.Group, rec b
 		if err := r.checkTokens(); err != nil {
 			return err
 		}
-		return r.make(ctx, all)
+		return r.createNamespaces(ctx, all)
 	case rec.Namespaces != nil && r.summary == nil:
-		return r.make(ctx, rec.Namespaces)
+		return r.createNamespaces(ctx, rec.Namespaces)
 	case rec.Begin != nil:
-		r.at = rec.Begin
+		r.current = rec.Begin
 	case rec.End != nil:
-		r.done, r.at = append(r.done, rec.End), nil
+		r.done, r.current = append(r.done, rec.End), nil
 		r.progress.note("shard %d of the backup", rec.End.GetShard())
 	case rec.Items != nil:
 		for _, it := range rec.Items {
@@ -296,7 +296,7 @@ func (r *restoreRun) take(ctx, pctx context.Context, puts *errgroup.Group, rec b
 		}
 		split := r.importer.Split(rec.Items)
 		for _, shard := range slices.Sorted(maps.Keys(split)) {
-			for chunk := range slices.Chunk(split[shard], restoreChunk) {
+			for chunk := range slices.Chunk(split[shard], restoreBatchSize) {
 				puts.Go(func() error { return r.put(pctx, shard, chunk) })
 			}
 		}
@@ -305,7 +305,7 @@ func (r *restoreRun) take(ctx, pctx context.Context, puts *errgroup.Group, rec b
 }
 
 // createNamespaces creates the namespaces in ID order, so that they keep their IDs.
-func (r *restoreRun) make(ctx context.Context, namespaces []*kvdv1.NamespaceInfo) (err error) {
+func (r *restoreRun) createNamespaces(ctx context.Context, namespaces []*kvdv1.NamespaceInfo) (err error) {
 	namespaces = slices.Clone(namespaces)
 	slices.SortFunc(namespaces, func(a, b *kvdv1.NamespaceInfo) int { return int(int64(a.GetId()) - int64(b.GetId())) })
 	if r.ids, err = r.importer.Prepare(ctx, namespaces, nil); err != nil {
@@ -356,28 +356,28 @@ func (r *restoreRun) put(ctx context.Context, shard uint32, items []*kvdv1.Backu
 }
 
 // partialError adds to err how far the restore got and how to proceed.
-func (r *restoreRun) unfinished(err error) error {
+func (r *restoreRun) partialError(err error) error {
 	if r.names == nil {
 		return fmt.Errorf("%w; nothing was restored", err)
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	where := counted(len(r.done), "shard")
-	if r.at != nil {
-		where += fmt.Sprintf(" and part of shard %d", r.at.GetShard())
+	where := plural(len(r.done), "shard")
+	if r.current != nil {
+		where += fmt.Sprintf(" and part of shard %d", r.current.GetShard())
 	}
 	advice := "rerun with --continue to resume"
-	if errors.Is(err, backup.ErrDamaged) || errors.Is(err, backup.ErrTruncated) {
+	if errors.Is(err, backup.ErrCorrupt) || errors.Is(err, backup.ErrTruncated) {
 		advice = "discard the cluster, or rerun with --continue and an intact copy of the backup"
 	}
-	counts := counted(r.sum.GetApplied(), "key") + " written"
+	counts := plural(r.sum.GetApplied(), "key") + " written"
 	if n := r.sum.GetIdentical() + r.sum.GetConflicting(); n > 0 {
 		counts += fmt.Sprintf(" (%d already present)", n)
 	}
 	return fmt.Errorf("%w; the cluster is partially restored: %s read, %s; %s", err, where, counts, advice)
 }
 
-func (s *settings) printRestored(cmd *cobra.Command, r *restoreRun, took time.Duration) error {
+func (s *settings) printRestored(cmd *cobra.Command, r *restoreRun, elapsed time.Duration) error {
 	var n = &r.sum
 	if s.output == "json" {
 		return printJSON(cmd.OutOrStdout(), struct {
@@ -389,7 +389,7 @@ func (s *settings) printRestored(cmd *cobra.Command, r *restoreRun, took time.Du
 			Expired  uint64 `json:"expired"`
 		}{r.importer.Cluster().GetClusterId(), len(r.done), n.GetApplied(), n.GetIdentical(), n.GetConflicting(), n.GetExpired()})
 	}
-	_, err := fmt.Fprintf(cmd.OutOrStdout(), "restored %s into cluster %s in %v\n", counted(n.GetApplied(), "key"), r.importer.Cluster().GetClusterId(), took.Round(time.Millisecond))
+	_, err := fmt.Fprintf(cmd.OutOrStdout(), "restored %s into cluster %s in %v\n", plural(n.GetApplied(), "key"), r.importer.Cluster().GetClusterId(), elapsed.Round(time.Millisecond))
 	for _, more := range []struct {
 		n       uint64
 		outcome string
@@ -399,7 +399,7 @@ func (s *settings) printRestored(cmd *cobra.Command, r *restoreRun, took time.Du
 		{n.GetExpired(), "expired (skipped)"},
 	} {
 		if more.n > 0 && err == nil {
-			_, err = fmt.Fprintf(cmd.OutOrStdout(), "%s %s\n", counted(more.n, "key"), more.outcome)
+			_, err = fmt.Fprintf(cmd.OutOrStdout(), "%s %s\n", plural(more.n, "key"), more.outcome)
 		}
 	}
 	return err
@@ -448,7 +448,7 @@ func (s *settings) printSummary(cmd *cobra.Command, b *backup.Summary) error {
 	}
 	out := cmd.OutOrStdout()
 	fmt.Fprintf(out, "backup verified: cluster %s, taken %s by kvd %s, checksum %s\n", j.ClusterID, j.Taken, j.Version, j.Checksum)
-	fmt.Fprintf(out, "%s, %s (file size %s); %s; namespaces %s\n", counted(j.Keys, "key"), humanize.IBytes(j.Bytes), humanize.IBytes(uint64(j.FileBytes)), counted(j.Tokens, "token"), strings.Join(j.Namespaces, " "))
+	fmt.Fprintf(out, "%s, %s (file size %s); %s; namespaces %s\n", plural(j.Keys, "key"), humanize.IBytes(j.Bytes), humanize.IBytes(uint64(j.FileBytes)), plural(j.Tokens, "token"), strings.Join(j.Namespaces, " "))
 	t := newTable(out, "shard", "index", "term", "keys", "bytes")
 	for _, sh := range j.Shards {
 		t.AppendRow([]any{sh.Shard, sh.Index, sh.Term, sh.Keys, sh.Bytes})

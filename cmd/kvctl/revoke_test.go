@@ -18,14 +18,14 @@ func (n *fakeNode) ListTokens(context.Context, *kvdv1.ListTokensRequest) (*kvdv1
 // RevokeToken times out on the first call, as during an election, then reports an unknown token.
 func (n *fakeNode) RevokeToken(ctx context.Context, _ *kvdv1.RevokeTokenRequest) (*kvdv1.RevokeTokenResponse, error) {
 	n.mu.Lock()
-	n.asked++
-	first := n.asked == 1
+	n.calls++
+	first := n.calls == 1
 	n.mu.Unlock()
 	if first {
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
-	return nil, fakeDetail(codes.NotFound, kvdv1.ErrorDetail_REASON_UNKNOWN_TOKEN)
+	return nil, injectedError(codes.NotFound, kvdv1.ErrorDetail_REASON_UNKNOWN_TOKEN)
 }
 
 // Revoking a mistyped token ID must not report success, even if the first attempt timed out.

@@ -86,19 +86,19 @@ func parseShard(s string) (uint32, error) {
 
 // shardRows merges the nodes' replica reports into one row per shard.
 func shardRows(nodes []client.NodeShards) []shardRow {
-	type said struct {
+	type report struct {
 		node uint64
 		*kvdv1.ShardReplica
 	}
-	byShard := map[uint32][]said{}
+	byShard := map[uint32][]report{}
 	for _, n := range nodes {
 		for _, r := range n.Replicas {
-			byShard[r.GetShard()] = append(byShard[r.GetShard()], said{n.NodeID, r})
+			byShard[r.GetShard()] = append(byShard[r.GetShard()], report{n.NodeID, r})
 		}
 	}
 	rows := []shardRow{}
 	for number, all := range byShard {
-		best := slices.MaxFunc(all, func(a, b said) int {
+		best := slices.MaxFunc(all, func(a, b report) int {
 			if a.GetLeading() != b.GetLeading() && a.GetTerm() == b.GetTerm() {
 				return map[bool]int{true: 1, false: -1}[a.GetLeading()]
 			}
@@ -133,7 +133,7 @@ func shardRows(nodes []client.NodeShards) []shardRow {
 	return rows
 }
 
-func behind(of, is uint64) uint64 { return of - min(of, is) }
+func behind(leader, follower uint64) uint64 { return leader - min(leader, follower) }
 
 func stateOf(r replicaRow, best *kvdv1.ShardReplica) string {
 	for _, o := range best.GetFollowers() {
@@ -193,9 +193,9 @@ func (s *settings) printShardRows(cmd *cobra.Command, nodes []client.NodeShards,
 }
 
 func ids(list []uint64) string {
-	var words []string
+	var parts []string
 	for _, id := range list {
-		words = append(words, strconv.FormatUint(id, 10))
+		parts = append(parts, strconv.FormatUint(id, 10))
 	}
-	return strings.Join(words, " ")
+	return strings.Join(parts, " ")
 }

@@ -91,15 +91,15 @@ func printNodes(cmd *cobra.Command, nodes []client.NodeStatus) {
 		case st.GetReadOnly():
 			state = "read-only"
 		}
-		leads := 0
+		leaders := 0
 		for _, sh := range st.GetShards() {
 			if sh.GetShard() != 0 && sh.GetLeaderNode() == st.GetNodeId() {
-				leads++
+				leaders++
 			}
 		}
 		a := st.GetArena()
 		t.AppendRow([]any{
-			st.GetNodeId(), st.GetAddress(), state, leads, humanize.Comma(int64(a.GetObjects())),
+			st.GetNodeId(), st.GetAddress(), state, leaders, humanize.Comma(int64(a.GetObjects())),
 			fmt.Sprintf("%s of %s", humanize.IBytes(a.GetRegisteredBytes()), humanize.IBytes(a.GetLimitBytes())),
 			strings.Join(st.GetTransports(), " "), time.Since(time.UnixMilli(st.GetStartedUnixMs())).Round(time.Second), st.GetVersion(),
 		})

@@ -88,23 +88,23 @@ func (s *settings) createToken(cmd *cobra.Command, spec client.TokenSpec, file s
 		out = f
 	}
 	return s.withAdmin(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
-		text, made, err := a.CreateToken(ctx, spec)
+		text, token, err := a.CreateToken(ctx, spec)
 		if err != nil {
 			return fmt.Errorf("create token %q: %w", spec.Name, err)
 		}
 		if file != "" || s.output != "json" {
 			if _, err := fmt.Fprintln(out, text); err != nil {
-				return fmt.Errorf("created token %s but failed to write it: %w; revoke it and create another", made.ID, err)
+				return fmt.Errorf("created token %s but failed to write it: %w; revoke it and create another", token.ID, err)
 			}
 		}
 		if s.output == "json" {
-			row := tokenRow(made)
+			row := tokenRow(token)
 			if file == "" {
 				row.Token = text
 			}
 			return printJSON(cmd.OutOrStdout(), row)
 		}
-		_, err = fmt.Fprintf(cmd.ErrOrStderr(), "created token %s (ID %s); it will not be shown again\n", made.Name, made.ID)
+		_, err = fmt.Fprintf(cmd.ErrOrStderr(), "created token %s (ID %s); it will not be shown again\n", token.Name, token.ID)
 		return err
 	})
 }

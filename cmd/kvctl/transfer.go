@@ -39,20 +39,20 @@ The exit code is 3 if the shard or node does not exist, and 4 if NODE is not a v
 }
 
 func (s *settings) transfer(ctx context.Context, cmd *cobra.Command, a *client.Admin, shard uint32, node uint64) error {
-	began := time.Now()
-	before, err := shardNow(ctx, a, shard)
+	start := time.Now()
+	before, err := fetchShard(ctx, a, shard)
 	if err != nil {
 		return err
 	}
 	if err := a.TransferLeader(ctx, shard, node); err != nil {
 		if errors.Is(err, client.ErrConflict) {
-			if _, never := findNode(ctx, a, node); errors.Is(never, client.ErrNotFound) {
-				err = never
+			if _, findErr := findNode(ctx, a, node); errors.Is(findErr, client.ErrNotFound) {
+				err = findErr
 			}
 		}
 		return fmt.Errorf("transfer leadership of shard %d to node %d: %w", shard, node, err)
 	}
-	after, err := shardNow(ctx, a, shard)
+	after, err := fetchShard(ctx, a, shard)
 	if err != nil {
 		return err
 	}
@@ -63,12 +63,12 @@ func (s *settings) transfer(ctx context.Context, cmd *cobra.Command, a *client.A
 		_, err = fmt.Fprintf(cmd.OutOrStdout(), "node %d already leads shard %d\n", node, shard)
 		return err
 	}
-	_, err = fmt.Fprintf(cmd.OutOrStdout(), "node %d now leads shard %d in term %d (previous leader: node %d, took %v)\n", node, shard, after.Term, before.Leader, time.Since(began).Round(time.Millisecond))
+	_, err = fmt.Fprintf(cmd.OutOrStdout(), "node %d now leads shard %d in term %d (previous leader: node %d, took %v)\n", node, shard, after.Term, before.Leader, time.Since(start).Round(time.Millisecond))
 	return err
 }
 
 // fetchShard returns the current state of a shard.
-func shardNow(ctx context.Context, a *client.Admin, shard uint32) (shardRow, error) {
+func fetchShard(ctx context.Context, a *client.Admin, shard uint32) (shardRow, error) {
 	nodes, err := a.Shards(ctx, shard)
 	if err != nil {
 		return shardRow{}, err

@@ -13,4 +13,4 @@ type chaosSettings struct{}
 
 func (chaosSettings) define(*pflag.FlagSet) {}
 
-func (chaosSettings) begin(*server.Config) (stop func(), err error) { return func() {}, nil }
+func (chaosSettings) setup(*server.Config) (stop func(), err error) { return func() {}, nil }

@@ -26,7 +26,7 @@ func (s *chaosSettings) define(fs *pflag.FlagSet) {
 }
 
 // setup installs the fault-injecting file system and clock in cfg.
-func (s *chaosSettings) begin(cfg *server.Config) (stop func(), err error) {
+func (s *chaosSettings) setup(cfg *server.Config) (stop func(), err error) {
 	// Package chaos enabled the bugs before flags were parsed, so a different value here would be
 	// logged but have no effect.
 	if set := os.Getenv(chaos.EnvBreak); s.broken != set {

@@ -12,10 +12,10 @@ import (
 	"github.com/kvd-io/kvd/server"
 )
 
-func TestBreakInTheEnvironmentOnly(t *testing.T) {
+func TestChaosBreakRequiresEnv(t *testing.T) {
 	begin := func(broken string) error {
 		s := chaosSettings{broken: broken}
-		stop, err := s.begin(&server.Config{Logger: slog.New(slog.DiscardHandler)})
+		stop, err := s.setup(&server.Config{Logger: slog.New(slog.DiscardHandler)})
 		if err == nil {
 			stop()
 		}

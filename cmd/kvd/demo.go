@@ -29,10 +29,10 @@ type demo struct {
 	out      io.Writer
 	errOut   io.Writer
 
-	client *client.Client
-	files  []file
-	left   []file // files larger than demoValueLimit
-	report report
+	client  *client.Client
+	files   []file
+	skipped []file // files larger than demoValueLimit
+	report  report
 }
 
 // file is an input file, with the checksum of the content that was stored.
@@ -54,14 +54,14 @@ func (d *demo) run(ctx context.Context) error {
 	}
 	defer func() { _ = c.Close() }()
 	d.client = c
-	for _, step := range []func(context.Context) error{d.scan, d.load, d.readBack, d.warm} {
+	for _, step := range []func(context.Context) error{d.scan, d.load, d.readBack, d.measureWarmGets} {
 		if err := step(ctx); err != nil {
 			return err
 		}
 	}
 	d.report.print(d.out)
-	if d.report.differing > 0 {
-		return fmt.Errorf("checksum mismatch in %d of %d files", d.report.differing, len(d.files))
+	if d.report.mismatches > 0 {
+		return fmt.Errorf("checksum mismatch in %d of %d files", d.report.mismatches, len(d.files))
 	}
 	return nil
 }
@@ -82,7 +82,7 @@ func (d *demo) scan(context.Context) error {
 		}
 		f := file{key: filepath.ToSlash(rel), size: info.Size()}
 		if f.size > demoValueLimit {
-			d.left = append(d.left, f)
+			d.skipped = append(d.skipped, f)
 		} else {
 			d.files = append(d.files, f)
 		}
@@ -94,7 +94,7 @@ func (d *demo) scan(context.Context) error {
 	if len(d.files) == 0 {
 		return usageError{fmt.Errorf("tree %s has no file of at most %d bytes", d.tree, demoValueLimit)}
 	}
-	d.report.tree, d.report.files, d.report.left = d.tree, len(d.files), d.left
+	d.report.tree, d.report.files, d.report.skipped = d.tree, len(d.files), d.skipped
 	return nil
 }
 
@@ -129,7 +129,7 @@ func (d *demo) each(ctx context.Context, title string, f func(ctx context.Contex
 
 func (d *demo) load(ctx context.Context) error {
 	var bytes atomic.Int64
-	began := time.Now()
+	start := time.Now()
 	err := d.each(ctx, "load", func(ctx context.Context, i int) error {
 		content, err := os.ReadFile(filepath.Join(d.tree, filepath.FromSlash(d.files[i].key)))
 		if err != nil {
@@ -140,7 +140,7 @@ func (d *demo) load(ctx context.Context) error {
 		_, err = d.client.Put(ctx, []byte(d.files[i].key), content)
 		return err
 	})
-	d.report.bytes, d.report.loadTook = bytes.Load(), time.Since(began)
+	d.report.bytes, d.report.loadTime = bytes.Load(), time.Since(start)
 	return err
 }
 
@@ -150,9 +150,9 @@ func (d *demo) readBack(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	before, began := d.client.Stats(), time.Now()
-	times := newTimes()
-	var done, differing atomic.Int64
+	before, start := d.client.Stats(), time.Now()
+	times := newLatencies()
+	var done, mismatches atomic.Int64
 	var once sync.Once
 	failed := make(chan error, 1)
 	err = d.each(ctx, "read back", func(call context.Context, i int) error {
@@ -160,7 +160,7 @@ func (d *demo) readBack(ctx context.Context) error {
 			// The other goroutines keep reading while this one kills the node.
 			once.Do(func() {
 				killed, err := time.Now(), victim.Kill()
-				go func() { failed <- errors.Join(err, d.failOver(ctx, victim, killed)) }()
+				go func() { failed <- errors.Join(err, d.measureFailover(ctx, victim, killed)) }()
 			})
 		}
 		t := time.Now()
@@ -170,7 +170,7 @@ func (d *demo) readBack(ctx context.Context) error {
 			return err
 		}
 		if sha256.Sum256(v.Data) != d.files[i].sum {
-			differing.Add(1)
+			mismatches.Add(1)
 			fmt.Fprintf(d.errOut, "%s: checksum mismatch\n", d.files[i].key)
 		}
 		return nil
@@ -182,8 +182,8 @@ func (d *demo) readBack(ctx context.Context) error {
 			err = ctx.Err()
 		}
 	}
-	d.report.differing = int(differing.Load())
-	d.report.treeGets = getsOf(d.client.Stats().Sub(before), times, time.Since(began))
+	d.report.mismatches = int(mismatches.Load())
+	d.report.treeGets = summarizeGets(d.client.Stats().Sub(before), times, time.Since(start))
 	return err
 }
 
@@ -241,13 +241,13 @@ func (d *demo) leaders(ctx context.Context, admin *client.Admin, node uint64) (l
 
 // measureFailover records, for each shard that the victim led, the time from the kill to the first
 // successful linearizable get.
-func (d *demo) failOver(ctx context.Context, victim *devcluster.Node, began time.Time) error {
+func (d *demo) measureFailover(ctx context.Context, victim *devcluster.Node, start time.Time) error {
 	keys := map[uint32]string{}
 	for _, f := range d.files {
 		keys[d.client.ShardOf([]byte(f.key))] = f.key
 	}
-	took := make([]time.Duration, len(d.report.victimShards))
-	errs := make([]error, len(took))
+	elapsed := make([]time.Duration, len(d.report.victimShards))
+	errs := make([]error, len(elapsed))
 	var wg sync.WaitGroup
 	for i, shard := range d.report.victimShards {
 		key, ok := keys[shard]
@@ -258,17 +258,17 @@ func (d *demo) failOver(ctx context.Context, victim *devcluster.Node, began time
 		go func() {
 			defer wg.Done()
 			_, errs[i] = d.client.Get(ctx, []byte(key))
-			took[i] = time.Since(began)
+			elapsed[i] = time.Since(start)
 		}()
 	}
 	wg.Wait()
-	d.report.victim, d.report.failover = victim.ID, took
+	d.report.victim, d.report.failover = victim.ID, elapsed
 	return errors.Join(errs...)
 }
 
 // measureWarmGets restarts the victim, stores 1 KiB values in a mutable and an immutable namespace,
 // and measures sequential gets with a warm location cache.
-func (d *demo) warm(ctx context.Context) error {
+func (d *demo) measureWarmGets(ctx context.Context) error {
 	if victim := d.cluster.Node(victimID); !victim.Running() {
 		if err := victim.Start(); err != nil {
 			return err
@@ -287,7 +287,7 @@ func (d *demo) warm(ctx context.Context) error {
 		return err
 	}
 	var err error
-	if d.report.session, err = w.measure(ctx, d.client, sideGets, client.WithLevel(client.Session)); err != nil {
+	if d.report.session, err = w.measure(ctx, d.client, comparisonGets, client.WithLevel(client.Session)); err != nil {
 		return err
 	}
 	if _, err := d.client.CreateNamespace(ctx, client.NamespaceSpec{Name: "demo-immutable", Immutable: true}); err != nil {
@@ -301,12 +301,12 @@ func (d *demo) warm(ctx context.Context) error {
 	if err := d.putWarm(ctx, "put immutable values", im, w); err != nil {
 		return err
 	}
-	d.report.immutable, err = w.measure(ctx, im, sideGets)
+	d.report.immutable, err = w.measure(ctx, im, comparisonGets)
 	return err
 }
 
 // comparisonGets is the number of gets in the session and immutable measurements.
-const sideGets = 200_000
+const comparisonGets = 200_000
 
 // warmSet holds the keys and 1 KiB values for the warm measurements.
 type warmSet struct{ keys, values [][]byte }
@@ -338,7 +338,7 @@ func (d *demo) putWarm(ctx context.Context, title string, c *client.Client, w *w
 }
 
 // measure reads every key once to cache its location, then times n gets.
-func (w *warmSet) measure(ctx context.Context, c *client.Client, n int, opts ...client.ReadOption) (gets, error) {
+func (w *warmSet) measure(ctx context.Context, c *client.Client, n int, opts ...client.ReadOption) (getStats, error) {
 	buf := make([]byte, 4096)
 	get := func(i int) error {
 		v, err := c.GetInto(ctx, w.keys[i], buf, opts...)
@@ -352,18 +352,18 @@ func (w *warmSet) measure(ctx context.Context, c *client.Client, n int, opts ...
 	}
 	for i := range w.keys {
 		if err := get(i); err != nil {
-			return gets{}, err
+			return getStats{}, err
 		}
 	}
-	before, began, times := c.Stats(), time.Now(), newTimes()
+	before, start, times := c.Stats(), time.Now(), newLatencies()
 	for i := range n {
 		t := time.Now()
 		if err := get(i % len(w.keys)); err != nil {
-			return gets{}, err
+			return getStats{}, err
 		}
 		times.record(time.Since(t))
 	}
-	return getsOf(c.Stats().Sub(before), times, time.Since(began)), nil
+	return summarizeGets(c.Stats().Sub(before), times, time.Since(start)), nil
 }
 
 // measureLinearizable times linearizable gets and compares the server CPU time they use with that
@@ -373,22 +373,22 @@ func (d *demo) measureLinearizable(ctx context.Context, w *warmSet) error {
 	if err != nil {
 		return err
 	}
-	began := time.Now()
+	start := time.Now()
 	if d.report.warmGets, err = w.measure(ctx, d.client, d.settings.gets); err != nil {
 		return err
 	}
-	took := time.Since(began)
+	elapsed := time.Since(start)
 	cpu1, err := d.serverCPU(ctx)
 	if err != nil {
 		return err
 	}
 	select {
-	case <-time.After(took):
+	case <-time.After(elapsed):
 	case <-ctx.Done():
 		return ctx.Err()
 	}
 	cpu2, err := d.serverCPU(ctx)
-	d.report.cpuGets, d.report.cpuIdle, d.report.cpuTook = cpu1-cpu0, cpu2-cpu1, took
+	d.report.cpuGets, d.report.cpuIdle, d.report.cpuPeriod = cpu1-cpu0, cpu2-cpu1, elapsed
 	d.report.peers = d.client.Stats().Peers
 	return err
 }
@@ -439,17 +439,17 @@ func warmValue(i int) []byte {
 }
 
 // latencies is a histogram that supports concurrent recording.
-type times struct {
+type latencies struct {
 	mu sync.Mutex
 	h  *hdrhistogram.Histogram // nanoseconds
 }
 
-func newTimes() *times { return &times{h: hdrhistogram.New(1, int64(time.Minute), 3)} }
+func newLatencies() *latencies { return &latencies{h: hdrhistogram.New(1, int64(time.Minute), 3)} }
 
-func (t *times) record(d time.Duration) {
+func (t *latencies) record(d time.Duration) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	_ = t.h.RecordValue(min(int64(d), int64(time.Minute))) // cannot fail: the value is clamped
 }
 
-func (t *times) quantile(q float64) time.Duration { return time.Duration(t.h.ValueAtQuantile(q)) }
+func (t *latencies) quantile(q float64) time.Duration { return time.Duration(t.h.ValueAtQuantile(q)) }

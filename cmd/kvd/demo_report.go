@@ -20,39 +20,39 @@ import (
 
 // report holds the results of the demo.
 type report struct {
-	tree      string
-	files     int
-	bytes     int64
-	left      []file
-	loadTook  time.Duration
-	differing int
+	tree       string
+	files      int
+	bytes      int64
+	skipped    []file
+	loadTime   time.Duration
+	mismatches int
 
-	treeGets  gets
-	warmGets  gets
-	session   gets
-	immutable gets
+	treeGets  getStats
+	warmGets  getStats
+	session   getStats
+	immutable getStats
 
 	victim       uint64
 	victimShards []uint32
 	failover     []time.Duration
 
 	cpuGets, cpuIdle float64 // CPU seconds, summed over all nodes
-	cpuTook          time.Duration
+	cpuPeriod        time.Duration
 	peers            []client.PeerStats
 }
 
 // getStats summarizes the gets of one phase.
-type gets struct {
+type getStats struct {
 	count, reads, confirmations, fallbacks uint64
 	via                                    string
 	p50, p99                               time.Duration
-	took                                   time.Duration
+	elapsed                                time.Duration
 }
 
-func getsOf(s client.Stats, t *times, took time.Duration) gets {
-	g := gets{
+func summarizeGets(s client.Stats, t *latencies, elapsed time.Duration) getStats {
+	g := getStats{
 		count: s.TotalGets(), reads: s.TotalReads() + s.Queries, confirmations: s.Confirmations,
-		p50: t.quantile(50), p99: t.quantile(99), took: took,
+		p50: t.quantile(50), p99: t.quantile(99), elapsed: elapsed,
 	}
 	via := map[string]uint64{}
 	for _, c := range s.Gets {
@@ -70,7 +70,7 @@ func getsOf(s client.Stats, t *times, took time.Duration) gets {
 	return g
 }
 
-func per(n, of uint64) string {
+func ratio(n, of uint64) string {
 	if of == 0 {
 		return "-"
 	}
@@ -82,24 +82,24 @@ func (r *report) print(out io.Writer) {
 	t.SetOutputMirror(out)
 	t.SetStyle(table.StyleLight)
 	t.AppendHeader(table.Row{"", "tree", "warm 1 KiB", "session", "immutable"})
-	row := func(name string, f func(g gets) any) {
+	row := func(name string, f func(g getStats) any) {
 		t.AppendRow(table.Row{name, f(r.treeGets), f(r.warmGets), f(r.session), f(r.immutable)})
 	}
 	t.AppendRow(table.Row{"files", humanize.Comma(int64(r.files))})
 	t.AppendRow(table.Row{"bytes", humanize.IBytes(uint64(r.bytes))})
-	t.AppendRow(table.Row{"load time", r.loadTook.Round(time.Millisecond)})
-	t.AppendRow(table.Row{"checksum mismatches", r.differing})
-	row("gets by transport", func(g gets) any { return g.via })
-	row("gets", func(g gets) any { return humanize.Comma(int64(g.count)) })
-	row("READs per get", func(g gets) any { return per(g.reads, g.count) })
-	row("confirmations per get", func(g gets) any { return per(g.confirmations, g.count) })
-	row("fallbacks to gRPC", func(g gets) any { return humanize.Comma(int64(g.fallbacks)) })
-	row("p50", func(g gets) any { return g.p50 })
-	row("p99", func(g gets) any { return g.p99 })
+	t.AppendRow(table.Row{"load time", r.loadTime.Round(time.Millisecond)})
+	t.AppendRow(table.Row{"checksum mismatches", r.mismatches})
+	row("gets by transport", func(g getStats) any { return g.via })
+	row("gets", func(g getStats) any { return humanize.Comma(int64(g.count)) })
+	row("READs per get", func(g getStats) any { return ratio(g.reads, g.count) })
+	row("confirmations per get", func(g getStats) any { return ratio(g.confirmations, g.count) })
+	row("fallbacks to gRPC", func(g getStats) any { return humanize.Comma(int64(g.fallbacks)) })
+	row("p50", func(g getStats) any { return g.p50 })
+	row("p99", func(g getStats) any { return g.p99 })
 	t.Render()
 	fmt.Fprintf(out, "tree: %s, concurrent linearizable gets\nother columns: sequential gets with cached locations (warm 1 KiB is linearizable)\n", r.tree)
 	fmt.Fprintf(out, "server CPU, all nodes: %.3f s during %s warm gets (%v), %.3f s when idle for the same time\n",
-		r.cpuGets, humanize.Comma(int64(r.warmGets.count)), r.cpuTook.Round(time.Millisecond), r.cpuIdle)
+		r.cpuGets, humanize.Comma(int64(r.warmGets.count)), r.cpuPeriod.Round(time.Millisecond), r.cpuIdle)
 	for _, p := range r.peers {
 		fmt.Fprintf(out, "node %d uses %s: %s\n", p.NodeID, p.Transport, p.Reason)
 	}
@@ -109,9 +109,9 @@ func (r *report) print(out io.Writer) {
 		fmt.Fprintf(out, "failover: killed node %d, leader of shards %v; linearizable gets resumed after %v (median), %v (max)\n",
 			r.victim, r.victimShards, sorted[len(sorted)/2].Round(time.Millisecond), sorted[len(sorted)-1].Round(time.Millisecond))
 	}
-	if len(r.left) > 0 {
-		fmt.Fprintf(out, "skipped (larger than %s): %d files\n", humanize.IBytes(demoValueLimit), len(r.left))
-		for _, f := range r.left {
+	if len(r.skipped) > 0 {
+		fmt.Fprintf(out, "skipped (larger than %s): %d files\n", humanize.IBytes(demoValueLimit), len(r.skipped))
+		for _, f := range r.skipped {
 			fmt.Fprintf(out, "  %s (%s)\n", f.key, humanize.IBytes(uint64(f.size)))
 		}
 	}
@@ -127,11 +127,11 @@ type progress struct {
 	mu     sync.Mutex
 	done   int
 	tenths int
-	began  time.Time
+	start  time.Time
 }
 
 func newProgress(out io.Writer, title string, total int) *progress {
-	p := &progress{out: out, title: title, total: total, began: time.Now()}
+	p := &progress{out: out, title: title, total: total, start: time.Now()}
 	if f, ok := out.(*os.File); ok && term.IsTerminal(int(f.Fd())) {
 		p.bar = progressbar.NewOptions(total, progressbar.OptionSetWriter(out), progressbar.OptionSetDescription(title),
 			progressbar.OptionShowCount(), progressbar.OptionShowIts(), progressbar.OptionThrottle(100*time.Millisecond), progressbar.OptionClearOnFinish())
@@ -149,7 +149,7 @@ func (p *progress) add(n int) {
 	p.done += n
 	if t := 10 * p.done / max(p.total, 1); t > p.tenths && t%2 == 0 {
 		p.tenths = t
-		fmt.Fprintf(p.out, "%s: %d of %d after %v\n", p.title, p.done, p.total, time.Since(p.began).Round(time.Millisecond))
+		fmt.Fprintf(p.out, "%s: %d of %d after %v\n", p.title, p.done, p.total, time.Since(p.start).Round(time.Millisecond))
 	}
 }
 

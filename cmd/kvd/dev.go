@@ -19,20 +19,20 @@ import (
 )
 
 type devSettings struct {
-	once      bool
-	tree      string
-	dir       string
-	keep      bool
-	nodes     int
-	shards    int
-	transport string
-	values    int
-	gets      int
-	callers   int
-	arena     uint64
-	hosts     []string
-	nodeArgs  []string
-	patience  time.Duration
+	once         bool
+	tree         string
+	dir          string
+	keep         bool
+	nodes        int
+	shards       int
+	transport    string
+	values       int
+	gets         int
+	callers      int
+	arena        uint64
+	hosts        []string
+	nodeArgs     []string
+	startTimeout time.Duration
 }
 
 func newDev() *cobra.Command {
@@ -70,7 +70,7 @@ if any checksum differs.`,
 	fs.Var(newBytes(&s.arena, 1<<30), "arena", "maximum registered memory per node")
 	fs.StringSliceVar(&s.hosts, "hosts", nil, "local IP addresses, one per node (default: loopback)")
 	fs.StringArrayVar(&s.nodeArgs, "node-arg", nil, "extra argument for kvd start on every node (repeatable)")
-	fs.DurationVar(&s.patience, "start-timeout", time.Minute, "how long to wait for the nodes to start")
+	fs.DurationVar(&s.startTimeout, "start-timeout", time.Minute, "how long to wait for the nodes to start")
 	fs.StringVar(&s.dir, "dir", "", "data directory (default: a temporary directory)")
 	fs.BoolVar(&s.keep, "keep", false, "keep the temporary directory on exit")
 	return cmd
@@ -112,7 +112,7 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 	}
 	// Writing to a closed pipe must not kill this process before it has stopped its nodes.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
-	start, cancel := context.WithTimeout(ctx, s.patience)
+	start, cancel := context.WithTimeout(ctx, s.startTimeout)
 	defer cancel()
 	fmt.Fprintf(errOut, "starting %d nodes with %d shards in %s\n", s.nodes, s.shards, dir)
 	c, err := devcluster.Start(start, devcluster.Config{

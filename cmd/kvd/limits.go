@@ -13,7 +13,7 @@ import (
 // durationLimits holds the valid range of each duration flag. A value outside it is probably a
 // typo, and could make a node consider its peers dead, reuse memory during a READ or appear to
 // hang.
-var durationLimits = map[string]struct{ least, most time.Duration }{
+var durationLimits = map[string]struct{ min, max time.Duration }{
 	"replace-after":     {time.Second, year},
 	"bootstrap-timeout": {time.Millisecond, week},
 	"quarantine":        {100 * time.Millisecond, time.Hour},
@@ -34,7 +34,7 @@ const (
 )
 
 // validateDurations checks flags against durationLimits. It leaves zeros to rejectZeros.
-func refuseDurations(fs *pflag.FlagSet) (err error) {
+func validateDurations(fs *pflag.FlagSet) (err error) {
 	fs.Visit(func(f *pflag.Flag) {
 		limits, ok := durationLimits[f.Name]
 		if !ok {
@@ -43,20 +43,20 @@ func refuseDurations(fs *pflag.FlagSet) (err error) {
 		d, bad := time.ParseDuration(f.Value.String())
 		switch {
 		case bad == nil && d == 0:
-		case bad == nil && d < 0 && limits.least == time.Nanosecond:
+		case bad == nil && d < 0 && limits.min == time.Nanosecond:
 			err = errors.Join(err, usageError{fmt.Errorf("%s is %v: must be positive", f.Name, d)})
-		case bad != nil || d < limits.least || d > limits.most:
-			err = errors.Join(err, usageError{fmt.Errorf("%s is %s: must be between %v and %v", f.Name, f.Value, limits.least, limits.most)})
+		case bad != nil || d < limits.min || d > limits.max:
+			err = errors.Join(err, usageError{fmt.Errorf("%s is %s: must be between %v and %v", f.Name, f.Value, limits.min, limits.max)})
 		}
 	})
 	return err
 }
 
 // flagError converts a flag parsing error to a usage error.
-func badFlag(err error) error {
+func flagError(err error) error {
 	var invalid *pflag.InvalidValueError
 	if errors.As(err, &invalid) {
-		return usageError{fmt.Errorf("--%s %s: %w", invalid.GetFlag().Name, invalid.GetValue(), flagwords.Refusal(err))}
+		return usageError{fmt.Errorf("--%s %s: %w", invalid.GetFlag().Name, invalid.GetValue(), flagwords.ValueError(err))}
 	}
 	return usageError{err}
 }

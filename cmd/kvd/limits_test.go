@@ -13,7 +13,7 @@ import (
 )
 
 // Out-of-range durations are rejected, whether set by flag or environment variable.
-func TestAbsurdDurations(t *testing.T) {
+func TestDurationLimits(t *testing.T) {
 	// A valid value gets as far as the check for the missing data directory.
 	const accepted = "data directory"
 	for arg, want := range map[string]string{
@@ -74,13 +74,13 @@ func TestEveryDurationHasLimits(t *testing.T) {
 		seen++
 		d, err := time.ParseDuration(f.DefValue)
 		require.NoError(t, err)
-		require.True(t, d >= limits.least && d <= limits.most || strings.HasPrefix(f.Name, verbsflags.Prefix) && d == 0, f.Name)
+		require.True(t, d >= limits.min && d <= limits.max || strings.HasPrefix(f.Name, verbsflags.RDMAPrefix) && d == 0, f.Name)
 	})
 	require.Len(t, durationLimits, seen)
 }
 
 // A parse error names the flag or variable and the invalid value.
-func TestWordsForWrongValues(t *testing.T) {
+func TestInvalidFlagValues(t *testing.T) {
 	for want, args := range map[string][]string{
 		"--shards -1":           {"start", "--shards", "-1"},
 		"--shards 4294967296":   {"start", "--shards", "4294967296"},

@@ -30,11 +30,11 @@ const (
 )
 
 func main() {
-	ends := []os.Signal{os.Interrupt, syscall.SIGTERM}
+	signals := []os.Signal{os.Interrupt, syscall.SIGTERM}
 	if !signal.Ignored(syscall.SIGHUP) { // respect nohup
-		ends = append(ends, syscall.SIGHUP) // lets "kvd dev" stop its nodes when the terminal closes
+		signals = append(signals, syscall.SIGHUP) // lets "kvd dev" stop its nodes when the terminal closes
 	}
-	ctx, stop := signal.NotifyContext(context.Background(), ends...)
+	ctx, stop := signal.NotifyContext(context.Background(), signals...)
 	err := newRoot().ExecuteContext(ctx)
 	stop()
 	if err != nil {
@@ -84,7 +84,7 @@ Exit codes:
 		},
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
-	root.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return badFlag(err) })
+	root.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return flagError(err) })
 	root.AddCommand(newStart(), newDev(), newVersion())
 	return root
 }

@@ -53,7 +53,7 @@ func listenMetrics(addr string, log *slog.Logger) (*metricsServer, error) {
 }
 
 // setNode starts serving the metrics of n.
-func (m *metricsServer) of(n *server.Node) {
+func (m *metricsServer) setNode(n *server.Node) {
 	if m != nil {
 		m.node.Store(n)
 	}

@@ -29,7 +29,7 @@ func envName(flag string) string {
 // loadSettings fills unset flags from the environment and the configuration file. It returns the
 // names of unknown KVD_ variables. They are not an error, because Kubernetes injects such variables
 // for a service named kvd.
-func loadSettings(fs *pflag.FlagSet, file string, environ []string) (strange []string, err error) {
+func loadSettings(fs *pflag.FlagSet, file string, environ []string) (unknown []string, err error) {
 	given := map[string]bool{}
 	fs.Visit(func(f *pflag.Flag) { given[f.Name] = true })
 	for _, kv := range environ {
@@ -39,26 +39,26 @@ func loadSettings(fs *pflag.FlagSet, file string, environ []string) (strange []s
 		}
 		f := fs.Lookup(strings.ReplaceAll(strings.ToLower(strings.TrimPrefix(name, envPrefix)), "_", "-"))
 		if f == nil {
-			strange = append(strange, name)
+			unknown = append(unknown, name)
 			continue
 		}
 		if given[f.Name] {
 			continue
 		}
 		if err := fs.Set(f.Name, value); err != nil {
-			return nil, usageError{fmt.Errorf("%s=%q: %w", name, value, flagwords.Refusal(err))}
+			return nil, usageError{fmt.Errorf("%s=%q: %w", name, value, flagwords.ValueError(err))}
 		}
 		given[f.Name] = true
 	}
-	sort.Strings(strange)
+	sort.Strings(unknown)
 	if file == "" {
-		return strange, nil
+		return unknown, nil
 	}
 	content, err := os.ReadFile(file)
 	if err != nil {
 		return nil, usageError{fmt.Errorf("read configuration file: %w", err)}
 	}
-	return strange, loadFile(fs, given, file, content)
+	return unknown, loadFile(fs, given, file, content)
 }
 
 func loadFile(fs *pflag.FlagSet, given map[string]bool, file string, content []byte) error {
@@ -121,7 +121,7 @@ func (l fileLoader) load(top *yaml.Node, prefix string) error {
 			continue
 		}
 		if err := l.fs.Set(f.Name, text); err != nil {
-			return l.at(value, "%s: %q: %v", f.Name, text, flagwords.Refusal(err))
+			return l.at(value, "%s: %q: %v", f.Name, text, flagwords.ValueError(err))
 		}
 	}
 	return nil

@@ -24,17 +24,17 @@ func load(t *testing.T, args []string, env []string, yaml string) (*startSetting
 		file = filepath.Join(t.TempDir(), "kvd.yaml")
 		require.NoError(t, os.WriteFile(file, []byte(yaml), 0o600))
 	}
-	strange, err := loadSettings(fs, file, env)
-	return s, strange, err
+	unknown, err := loadSettings(fs, file, env)
+	return s, unknown, err
 }
 
 // Flags override the environment, which overrides the file, which overrides defaults.
 func TestPrecedence(t *testing.T) {
 	yaml := "node-id: 1\narena: 1MiB\ntick: 1s\nshards: 5\n"
 	env := []string{"KVD_ARENA=2MiB", "KVD_TICK=2s", "HOME=/x"}
-	s, strange, err := load(t, []string{"--tick", "3s"}, env, yaml)
+	s, unknown, err := load(t, []string{"--tick", "3s"}, env, yaml)
 	require.NoError(t, err)
-	require.Empty(t, strange)
+	require.Empty(t, unknown)
 	require.Equal(t, uint64(1), s.NodeID)
 	require.Equal(t, uint32(5), s.Shards)
 	require.Equal(t, uint64(2<<20), s.ArenaBytes)
@@ -70,17 +70,17 @@ func TestSections(t *testing.T) {
 	}
 }
 
-func TestEmptyFileIsFine(t *testing.T) {
+func TestEmptyFile(t *testing.T) {
 	for _, yaml := range []string{"\n", "# nothing\n", "---\n", "{}\n"} {
 		_, _, err := load(t, nil, nil, yaml)
 		require.NoError(t, err, "%q", yaml)
 	}
 }
 
-func TestStrangeEnvironmentIsNamed(t *testing.T) {
-	_, strange, err := load(t, nil, []string{"KVD_SERVICE_HOST=10.0.0.1", "KVD_CONFIG=/x", "KVD_NODE_ID=3"}, "")
+func TestUnknownEnvironmentVariable(t *testing.T) {
+	_, unknown, err := load(t, nil, []string{"KVD_SERVICE_HOST=10.0.0.1", "KVD_CONFIG=/x", "KVD_NODE_ID=3"}, "")
 	require.NoError(t, err)
-	require.Equal(t, []string{"KVD_SERVICE_HOST"}, strange)
+	require.Equal(t, []string{"KVD_SERVICE_HOST"}, unknown)
 }
 
 // Invalid settings produce usage errors that identify their source.
@@ -120,18 +120,18 @@ func TestMissingFile(t *testing.T) {
 }
 
 // An explicit 0 is rejected rather than replaced by the default.
-func TestZeroIsNoDefault(t *testing.T) {
+func TestRejectZeros(t *testing.T) {
 	for _, args := range [][]string{{"--shards", "0"}, {"--tick", "0s"}, {"--arena", "0"}, {"--election-ticks=0"}} {
 		s := &startSettings{}
 		fs := pflag.NewFlagSet("start", pflag.ContinueOnError)
 		s.define(fs)
 		require.NoError(t, fs.Parse(args))
-		require.Equal(t, exitUsage, exitCode(refuseZeros(fs)), "%v", args)
+		require.Equal(t, exitUsage, exitCode(rejectZeros(fs)), "%v", args)
 	}
 	fs := pflag.NewFlagSet("start", pflag.ContinueOnError)
 	(&startSettings{}).define(fs)
 	require.NoError(t, fs.Parse([]string{"--shards", "1"}))
-	require.NoError(t, refuseZeros(fs))
+	require.NoError(t, rejectZeros(fs))
 }
 
 // An explicitly empty zone or rack differs from an unset one, whatever its source.
@@ -179,7 +179,7 @@ func TestNoSnapshotLimit(t *testing.T) {
 			args = append(args, "--snapshot-rate", value)
 		}
 		require.NoError(t, fs.Parse(args))
-		require.NoError(t, refuseZeros(fs))
+		require.NoError(t, rejectZeros(fs))
 		cfg, err := s.config(slog.New(slog.DiscardHandler))
 		require.NoError(t, err)
 		require.Equal(t, want, cfg.SnapshotRate)

@@ -87,7 +87,7 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 	fs.Var(newBytes(&s.cache, 64<<20), "cache", "size of the storage engine's block cache")
 	fs.Var(newBytes(&s.maxValue, 1<<20), "max-value-bytes", "maximum value size; must be the same on all nodes")
 	fs.DurationVar(&s.WriterTTL, "writer-ttl", time.Hour, "how long to keep an idle writer's deduplication state")
-	fs.Var(newBytes(&s.snapshotRate, 32<<20), noLimitAtZero, "snapshot bytes per second in each direction; 0 is unlimited")
+	fs.Var(newBytes(&s.snapshotRate, 32<<20), snapshotRateFlag, "snapshot bytes per second in each direction; 0 is unlimited")
 	fs.Var(newBytes(&s.MinFreeDisk, 256<<20), "min-free-disk", "reject writes when free disk space falls below this size")
 
 	fs.DurationVar(&s.TickInterval, "tick", 100*time.Millisecond, "Raft tick and heartbeat interval")
@@ -117,7 +117,7 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 	fs.StringVar(&s.Gossip.KeyFile, "gossip-key-file", "", "file (mode 0600) containing the shared 32-byte gossip key in base64 or hex (default: derived from the peer secret, if any)")
 
 	fs.StringVar(&s.metricsListen, "metrics-listen", "", "listen address for /metrics and /debug/pprof (default: disabled)")
-	verbsflags.Define(fs, &s.verbs)
+	verbsflags.DefineRDMA(fs, &s.verbs)
 
 	fs.StringVar(&s.logLevel, "log-level", "info", "log level: debug, info, warn or error")
 	fs.StringVar(&s.logFormat, "log-format", "text", "log format: text or json")
@@ -154,7 +154,7 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	if s.file == "" {
 		s.file = os.Getenv(envName("config"))
 	}
-	strange, err := loadSettings(fs, s.file, os.Environ())
+	unknown, err := loadSettings(fs, s.file, os.Environ())
 	if err != nil {
 		return err
 	}
@@ -163,20 +163,20 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 		return err
 	}
 	slog.SetDefault(log)
-	for _, name := range strange {
+	for _, name := range unknown {
 		log.Warn("ignoring unknown environment variable", "name", name)
 	}
-	if err := errors.Join(refuseZeros(fs), refuseDurations(fs)); err != nil {
+	if err := errors.Join(rejectZeros(fs), validateDurations(fs)); err != nil {
 		return err
 	}
 	s.replicationGiven = changed(fs, "replication")
 	s.readDomains(fs)
-	s.TransportsByDefault = !changed(fs, "transports", verbsflags.Prefix)
+	s.TransportsByDefault = !changed(fs, "transports", verbsflags.RDMAPrefix)
 	cfg, err := s.config(log)
 	if err != nil {
 		return err
 	}
-	stopChaos, err := s.chaos.begin(&cfg)
+	stopChaos, err := s.chaos.setup(&cfg)
 	if err != nil {
 		return err
 	}
@@ -194,7 +194,7 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	node, err := server.Start(ctx, cfg)
 	if ctx.Err() == nil && slices.Contains(s.transports, "verbs") {
 		// Inspect devices only after Start, which locks the data directory before opening any.
-		report := doctor.Here(version, s.verbs, doctor.Wish{RequireRDMA: cfg.RequireRDMA, ArenaBytes: cfg.ArenaBytes, HugePages: cfg.HugePages})
+		report := doctor.Inspect(version, s.verbs, doctor.Requirements{RequireRDMA: cfg.RequireRDMA, ArenaBytes: cfg.ArenaBytes, HugePages: cfg.HugePages})
 		report.Log(log)
 	}
 	switch {
@@ -204,7 +204,7 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	case err != nil:
 		return err
 	}
-	metrics.of(node)
+	metrics.setNode(node)
 	return s.serve(ctx, node, metrics, log)
 }
 
@@ -271,13 +271,13 @@ func (s *startSettings) readDomains(fs *pflag.FlagSet) {
 }
 
 // snapshotRateFlag is exempt from rejectZeros because 0 means unlimited.
-const noLimitAtZero = "snapshot-rate"
+const snapshotRateFlag = "snapshot-rate"
 
 // rejectZeros rejects flags explicitly set to 0, which server.Config would silently replace with
 // the default.
-func refuseZeros(fs *pflag.FlagSet) (err error) {
+func rejectZeros(fs *pflag.FlagSet) (err error) {
 	fs.Visit(func(f *pflag.Flag) {
-		if v := f.Value.String(); (v == "0" || v == "0s") && f.Name != noLimitAtZero && !verbsflags.MayBeZero(f.Name) {
+		if v := f.Value.String(); (v == "0" || v == "0s") && f.Name != snapshotRateFlag && !verbsflags.MayBeZero(f.Name) {
 			err = errors.Join(err, usageError{fmt.Errorf("%s is %s: must be positive", f.Name, v)})
 		}
 	})
@@ -352,7 +352,7 @@ func (s *startSettings) providers(secure *server.TLS) ([]rdma.Provider, error) {
 		case "verbs":
 			p := s.verbs
 			p.PreferAddress = s.ownAddress()
-			if err := verbsflags.Validate(p); err != nil {
+			if err := verbsflags.ValidateRDMA(p); err != nil {
 				return nil, usageError{err}
 			}
 			out = append(out, p)

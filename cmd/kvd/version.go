@@ -32,12 +32,12 @@ func verbsBuild() string {
 	case !s.Verbs.Found:
 		return fmt.Sprintf("built in, but unusable on this host: %s: %s", s.Verbs.Name, s.Verbs.Err)
 	case !s.RDMACM.Found:
-		return fmt.Sprintf("built in (%s), iWARP unavailable: %s: %s", described(s.Verbs), s.RDMACM.Name, s.RDMACM.Err)
+		return fmt.Sprintf("built in (%s), iWARP unavailable: %s: %s", describeLibrary(s.Verbs), s.RDMACM.Name, s.RDMACM.Err)
 	}
-	return fmt.Sprintf("built in (%s, %s)", described(s.Verbs), described(s.RDMACM))
+	return fmt.Sprintf("built in (%s, %s)", describeLibrary(s.Verbs), describeLibrary(s.RDMACM))
 }
 
-func described(l ibv.Library) string {
+func describeLibrary(l ibv.Library) string {
 	if l.Version == "" {
 		return l.Name
 	}

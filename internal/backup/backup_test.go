@@ -133,7 +133,7 @@ func TestRoundTrip(t *testing.T) {
 }
 
 // Truncation at any offset and corruption of any byte are detected.
-func TestEveryByteCounts(t *testing.T) {
+func TestTruncationAndCorruption(t *testing.T) {
 	rng := seeded(t)
 	c := randomContent(rng)
 	for len(c.shards) > 2 {
@@ -156,11 +156,11 @@ func TestEveryByteCounts(t *testing.T) {
 		_, err := Verify(bytes.NewReader(b), nil)
 		require.Error(t, err, "byte %d of %d", i, len(file))
 		if i >= PreambleLen {
-			require.True(t, errors.Is(err, ErrDamaged) || errors.Is(err, ErrTruncated), "byte %d: %v", i, err)
+			require.True(t, errors.Is(err, ErrCorrupt) || errors.Is(err, ErrTruncated), "byte %d: %v", i, err)
 		}
 	}
 	_, err := Verify(bytes.NewReader(append(bytes.Clone(file), 0)), nil)
-	require.ErrorIs(t, err, ErrDamaged)
+	require.ErrorIs(t, err, ErrCorrupt)
 	_, err = Verify(strings.NewReader("PK\x03\x04 something else"), nil)
 	require.ErrorIs(t, err, ErrNotBackup)
 	newer := bytes.Clone(file)
@@ -173,7 +173,7 @@ func TestEveryByteCounts(t *testing.T) {
 func records(file []byte) (preamble []byte, recs [][]byte) {
 	preamble, file = file[:PreambleLen], file[PreambleLen:]
 	for len(file) > 0 {
-		n := headLen + int(binary.LittleEndian.Uint32(file[4:]))
+		n := headerLen + int(binary.LittleEndian.Uint32(file[4:]))
 		recs, file = append(recs, file[:n]), file[n:]
 	}
 	return preamble, recs
@@ -195,18 +195,18 @@ func TestRecordsInOrder(t *testing.T) {
 		require.Error(t, err, "without record %d", i)
 		twice := append(append([][]byte{}, recs[:i+1]...), recs[i:]...)
 		_, err = Verify(join(twice...), nil)
-		require.ErrorIs(t, err, ErrDamaged, "record %d twice", i)
+		require.ErrorIs(t, err, ErrCorrupt, "record %d twice", i)
 		if i > 0 {
 			swapped := append([][]byte{}, recs...)
 			swapped[i-1], swapped[i] = swapped[i], swapped[i-1]
 			_, err = Verify(join(swapped...), nil)
-			require.ErrorIs(t, err, ErrDamaged, "records %d and %d swapped", i-1, i)
+			require.ErrorIs(t, err, ErrCorrupt, "records %d and %d swapped", i-1, i)
 		}
 	}
 }
 
 // Invalid content is rejected even if all checksums are valid.
-func TestSoundButWrong(t *testing.T) {
+func TestInvalidContent(t *testing.T) {
 	item := func(ns uint32, key string) *kvdv1.BackupItem {
 		return &kvdv1.BackupItem{NamespaceId: ns, Key: []byte(key), Value: []byte("v")}
 	}
@@ -216,7 +216,7 @@ func TestSoundButWrong(t *testing.T) {
 	cluster := &kvdv1.BackupCluster{Shards: 4, Namespaces: []*kvdv1.NamespaceInfo{{Id: 1, Name: "default"}}}
 	for _, tc := range []struct {
 		name  string
-		words string
+		want  string
 		write func(x *Writer) error
 	}{
 		{"unknown namespace", "ID 7", func(x *Writer) error {
@@ -253,8 +253,8 @@ func TestSoundButWrong(t *testing.T) {
 			_, err = x.Finish()
 			require.NoError(t, err)
 			_, err = Verify(&file, nil)
-			require.ErrorIs(t, err, ErrDamaged)
-			require.ErrorContains(t, err, tc.words)
+			require.ErrorIs(t, err, ErrCorrupt)
+			require.ErrorContains(t, err, tc.want)
 		})
 	}
 }
@@ -284,7 +284,7 @@ func TestRollback(t *testing.T) {
 }
 
 // Namespaces created during a backup are recorded before their first item.
-func TestNamespacesLater(t *testing.T) {
+func TestNamespaceCreatedDuringBackup(t *testing.T) {
 	var file bytes.Buffer
 	x, err := NewWriter(&file)
 	require.NoError(t, err)
@@ -324,11 +324,11 @@ func FuzzReader(f *testing.F) {
 	f.Add(magic[:])
 	f.Fuzz(func(t *testing.T, data []byte) {
 		// Most mutations break a checksum. Repairing the checksums exercises the decoder too.
-		for _, b := range [][]byte{data, mendSums(data)} {
+		for _, b := range [][]byte{data, fixChecksums(data)} {
 			r := bytes.NewReader(b)
 			s, err := Verify(r, nil)
 			if err != nil {
-				if !errors.Is(err, ErrNotBackup) && !errors.Is(err, ErrNewer) && !errors.Is(err, ErrTruncated) && !errors.Is(err, ErrDamaged) {
+				if !errors.Is(err, ErrNotBackup) && !errors.Is(err, ErrNewer) && !errors.Is(err, ErrTruncated) && !errors.Is(err, ErrCorrupt) {
 					t.Fatalf("unclassified error: %v", err)
 				}
 				continue
@@ -341,16 +341,16 @@ func FuzzReader(f *testing.F) {
 }
 
 // fixChecksums returns a copy of data with valid sequence numbers and record checksums.
-func mendSums(data []byte) []byte {
+func fixChecksums(data []byte) []byte {
 	b := bytes.Clone(data)
-	for at, number := PreambleLen, uint32(0); at+headLen <= len(b); number++ {
+	for at, number := PreambleLen, uint32(0); at+headerLen <= len(b); number++ {
 		n := int(binary.LittleEndian.Uint32(b[at+4:]))
-		if n > len(b)-at-headLen {
+		if n > len(b)-at-headerLen {
 			break
 		}
 		binary.LittleEndian.PutUint32(b[at+12:], number)
-		binary.LittleEndian.PutUint64(b[at+sumAt:], recordSum(b[at:at+headLen], b[at+headLen:at+headLen+n]))
-		at += headLen + n
+		binary.LittleEndian.PutUint64(b[at+checksumOffset:], recordSum(b[at:at+headerLen], b[at+headerLen:at+headerLen+n]))
+		at += headerLen + n
 	}
 	return b
 }

@@ -39,15 +39,15 @@ var magic = [8]byte{0x89, 'K', 'V', 'D', 'B', 'A', 'K', '\n'}
 
 const (
 	// PreambleLen is the length in bytes of the preamble that identifies a backup file.
-	PreambleLen = len(magic) + 4
-	headLen     = 24 // length of a record header
-	sumAt       = 16
+	PreambleLen    = len(magic) + 4
+	headerLen      = 24 // length of a record header
+	checksumOffset = 16
 
 	// maxRecord limits the compressed and uncompressed size of a payload. It exceeds the largest
 	// possible page, which holds one value of the maximum size.
 	maxRecord = 64 << 20
 
-	flagPacked = 1
+	flagCompressed = 1
 )
 
 type kind byte
@@ -70,11 +70,11 @@ var (
 	// ErrTruncated means that the file ends before its final record.
 	ErrTruncated = errors.New("backup is truncated")
 	// ErrCorrupt means that a checksum or structural check failed.
-	ErrDamaged = errors.New("backup is corrupt")
+	ErrCorrupt = errors.New("backup is corrupt")
 )
 
-func damagedf(format string, args ...any) error {
-	return fmt.Errorf("%w: %s", ErrDamaged, fmt.Sprintf(format, args...))
+func corruptf(format string, args ...any) error {
+	return fmt.Errorf("%w: %s", ErrCorrupt, fmt.Sprintf(format, args...))
 }
 
 // ItemBytes returns the size of an item's key and value, as counted in shard totals.

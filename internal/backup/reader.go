@@ -27,11 +27,11 @@ type Record struct {
 
 // Reader reads a backup file and validates its checksums, ordering and totals.
 type Reader struct {
-	r      io.Reader
-	unpack *zstd.Decoder
-	hash   *xxh3.Hasher
-	number uint32
-	offset int64
+	r       io.Reader
+	decoder *zstd.Decoder
+	hash    *xxh3.Hasher
+	number  uint32
+	offset  int64
 
 	names map[uint32]bool
 	// shard is the shard being read, and got counts its items so far.
@@ -49,7 +49,7 @@ func NewReader(r io.Reader) (*Reader, error) {
 	x := &Reader{r: r, hash: xxh3.New(), names: map[uint32]bool{}}
 	b := make([]byte, PreambleLen)
 	n, err := io.ReadFull(r, b)
-	if err != nil && !isEnd(err) {
+	if err != nil && !isEOF(err) {
 		return nil, err
 	}
 	if err := CheckPreamble(b[:n]); err != nil {
@@ -57,7 +57,7 @@ func NewReader(r io.Reader) (*Reader, error) {
 	}
 	_, _ = x.hash.Write(b)
 	x.offset = int64(n)
-	x.unpack, err = zstd.NewReader(nil, zstd.WithDecoderConcurrency(1), zstd.WithDecoderMaxMemory(maxRecord))
+	x.decoder, err = zstd.NewReader(nil, zstd.WithDecoderConcurrency(1), zstd.WithDecoderMaxMemory(maxRecord))
 	return x, err
 }
 
@@ -68,21 +68,21 @@ func CheckPreamble(b []byte) error {
 		return fmt.Errorf("%w: invalid magic number", ErrNotBackup)
 	}
 	if len(b) < PreambleLen {
-		return cutShort(io.ErrUnexpectedEOF, 0)
+		return wrapEOF(io.ErrUnexpectedEOF, 0)
 	}
 	switch v := binary.LittleEndian.Uint16(b[len(magic):]); {
 	case v > Version:
 		return fmt.Errorf("%w: version %d is newer than the supported version %d; use a newer kvctl", ErrNewer, v, Version)
 	case v == 0 || binary.LittleEndian.Uint16(b[len(magic)+2:]) != 0:
-		return damagedf("invalid preamble (version %d)", v)
+		return corruptf("invalid preamble (version %d)", v)
 	}
 	return nil
 }
 
-func isEnd(err error) bool { return errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) }
+func isEOF(err error) bool { return errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) }
 
-func cutShort(err error, offset int64) error {
-	if isEnd(err) {
+func wrapEOF(err error, offset int64) error {
+	if isEOF(err) {
 		return fmt.Errorf("%w: unexpected end of file at byte %d", ErrTruncated, offset)
 	}
 	return err
@@ -97,11 +97,11 @@ func (x *Reader) Next() (Record, error) {
 	if x.done {
 		var b [1]byte
 		if n, err := io.ReadFull(x.r, b[:]); n > 0 {
-			return Record{}, damagedf("trailing data at byte %d", x.offset)
-		} else if !isEnd(err) {
+			return Record{}, corruptf("trailing data at byte %d", x.offset)
+		} else if !isEOF(err) {
 			return Record{}, err
 		}
-		x.unpack.Close()
+		x.decoder.Close()
 		return Record{}, io.EOF
 	}
 	sum := x.hash.Sum64() // covers everything before this record
@@ -121,11 +121,11 @@ func (x *Reader) Next() (Record, error) {
 func (x *Reader) payload() (kind, []byte, error) {
 	at := x.offset
 	bad := func(format string, args ...any) (kind, []byte, error) {
-		return 0, nil, damagedf("record %d, at byte %d: %s", x.number, at, fmt.Sprintf(format, args...))
+		return 0, nil, corruptf("record %d, at byte %d: %s", x.number, at, fmt.Sprintf(format, args...))
 	}
-	var head [headLen]byte
+	var head [headerLen]byte
 	if n, err := io.ReadFull(x.r, head[:]); err != nil {
-		return 0, nil, cutShort(err, at+int64(n))
+		return 0, nil, wrapEOF(err, at+int64(n))
 	}
 	stored, raw := binary.LittleEndian.Uint32(head[4:]), binary.LittleEndian.Uint32(head[8:])
 	if stored > maxRecord || raw > maxRecord {
@@ -134,11 +134,11 @@ func (x *Reader) payload() (kind, []byte, error) {
 	// Grow the buffer as data arrives, because a corrupt header may overstate the length.
 	var payload bytes.Buffer
 	if n, err := io.CopyN(&payload, x.r, int64(stored)); err != nil {
-		return 0, nil, cutShort(err, at+headLen+n)
+		return 0, nil, wrapEOF(err, at+headerLen+n)
 	}
 	b := payload.Bytes()
-	x.offset += headLen + int64(stored)
-	if recordSum(head[:], b) != binary.LittleEndian.Uint64(head[sumAt:]) {
+	x.offset += headerLen + int64(stored)
+	if recordSum(head[:], b) != binary.LittleEndian.Uint64(head[checksumOffset:]) {
 		return bad("checksum mismatch")
 	}
 	if n := binary.LittleEndian.Uint32(head[12:]); n != x.number {
@@ -148,9 +148,9 @@ func (x *Reader) payload() (kind, []byte, error) {
 	_, _ = x.hash.Write(b)
 	switch head[1] {
 	case 0:
-	case flagPacked:
+	case flagCompressed:
 		var err error
-		if b, err = x.unpack.DecodeAll(b, make([]byte, 0, min(int(raw), 4<<20))); err != nil {
+		if b, err = x.decoder.DecodeAll(b, make([]byte, 0, min(int(raw), 4<<20))); err != nil {
 			return bad("failed to decompress: %v", err)
 		}
 	default:
@@ -165,11 +165,11 @@ func (x *Reader) payload() (kind, []byte, error) {
 
 func (x *Reader) decode(k kind, raw []byte, sum uint64) (r Record, err error) {
 	if (k == kindCluster) != (x.number == 1) {
-		return r, damagedf("unexpected record of kind %d", k)
+		return r, corruptf("unexpected record of kind %d", k)
 	}
 	get := func(m proto.Message) error {
 		if err := proto.Unmarshal(raw, m); err != nil {
-			return damagedf("%v", err)
+			return corruptf("%v", err)
 		}
 		return nil
 	}
@@ -181,16 +181,16 @@ func (x *Reader) decode(k kind, raw []byte, sum uint64) (r Record, err error) {
 			return r, err
 		}
 		if r.Cluster.GetShards() == 0 {
-			return r, damagedf("shard count is zero")
+			return r, corruptf("shard count is zero")
 		}
-		return r, x.learnNames(r.Cluster.GetNamespaces())
+		return r, x.addNamespaces(r.Cluster.GetNamespaces())
 	case k == kindNamespaces:
 		c := &kvdv1.BackupCluster{}
 		if err := get(c); err != nil {
 			return r, err
 		}
 		r.Namespaces = c.GetNamespaces()
-		return r, x.learnNames(r.Namespaces)
+		return r, x.addNamespaces(r.Namespaces)
 	case k == kindBegin && between:
 		r.Begin = &kvdv1.BackupShard{}
 		if err := get(r.Begin); err != nil {
@@ -217,19 +217,19 @@ func (x *Reader) decode(k kind, raw []byte, sum uint64) (r Record, err error) {
 		}
 		t := x.total
 		if !proto.Equal(r.Finish, &kvdv1.BackupEnd{Shards: t.shards, Keys: t.keys, Bytes: t.bytes, Checksum: sum}) {
-			return r, damagedf("read %d shards, %d keys and %d bytes with checksum %016x, expected %d, %d, %d and %016x", t.shards, t.keys, t.bytes, sum, r.Finish.GetShards(), r.Finish.GetKeys(), r.Finish.GetBytes(), r.Finish.GetChecksum())
+			return r, corruptf("read %d shards, %d keys and %d bytes with checksum %016x, expected %d, %d, %d and %016x", t.shards, t.keys, t.bytes, sum, r.Finish.GetShards(), r.Finish.GetKeys(), r.Finish.GetBytes(), r.Finish.GetChecksum())
 		}
 		x.done = true
 		return r, nil
 	}
-	return r, damagedf("unexpected record of kind %d", k)
+	return r, corruptf("unexpected record of kind %d", k)
 }
 
-func (x *Reader) learnNames(all []*kvdv1.NamespaceInfo) error {
+func (x *Reader) addNamespaces(all []*kvdv1.NamespaceInfo) error {
 	seen := map[string]bool{}
 	for _, ns := range all {
 		if ns.GetId() == 0 || ns.GetName() == "" || seen[ns.GetName()] {
-			return damagedf("invalid or duplicate namespace %q (ID %d)", ns.GetName(), ns.GetId())
+			return corruptf("invalid or duplicate namespace %q (ID %d)", ns.GetName(), ns.GetId())
 		}
 		seen[ns.GetName()], x.names[ns.GetId()] = true, true
 	}
@@ -238,7 +238,7 @@ func (x *Reader) learnNames(all []*kvdv1.NamespaceInfo) error {
 
 func (x *Reader) begin(s *kvdv1.BackupShard) error {
 	if s.GetShard() <= x.last {
-		return damagedf("out of order: shard %d follows shard %d", s.GetShard(), x.last)
+		return corruptf("out of order: shard %d follows shard %d", s.GetShard(), x.last)
 	}
 	x.last, x.shard, x.lastNS, x.lastKey = s.GetShard(), s, 0, nil
 	x.got = counts{}
@@ -247,19 +247,19 @@ func (x *Reader) begin(s *kvdv1.BackupShard) error {
 
 func (x *Reader) items(items []*kvdv1.BackupItem) error {
 	if len(items) == 0 {
-		return damagedf("empty items record")
+		return corruptf("empty items record")
 	}
 	for _, it := range items {
 		ns, key := it.GetNamespaceId(), it.GetKey()
 		switch {
 		case !x.names[ns]:
-			return damagedf("key %q has unknown namespace ID %d", key, ns)
+			return corruptf("key %q has unknown namespace ID %d", key, ns)
 		case len(key) == 0 || len(key) > layout.MaxKeySize:
-			return damagedf("invalid key length: %d bytes", len(key))
+			return corruptf("invalid key length: %d bytes", len(key))
 		case it.GetExpiresUnixMs() < 0:
-			return damagedf("key %q has invalid expiration time %d", key, it.GetExpiresUnixMs())
+			return corruptf("key %q has invalid expiration time %d", key, it.GetExpiresUnixMs())
 		case ns < x.lastNS || ns == x.lastNS && bytes.Compare(key, x.lastKey) <= 0:
-			return damagedf("out of order: key %q in namespace %d follows key %q in namespace %d", key, ns, x.lastKey, x.lastNS)
+			return corruptf("out of order: key %q in namespace %d follows key %q in namespace %d", key, ns, x.lastKey, x.lastNS)
 		}
 		x.lastNS, x.lastKey = ns, key
 		x.got.keys++
@@ -270,7 +270,7 @@ func (x *Reader) items(items []*kvdv1.BackupItem) error {
 
 func (x *Reader) end(s *kvdv1.BackupShard) error {
 	if !proto.Equal(s, x.shard) || x.got.keys != s.GetKeys() || x.got.bytes != s.GetBytes() {
-		return damagedf("shard %d: read %d keys (%d bytes), expected %d (%d bytes)", x.shard.GetShard(), x.got.keys, x.got.bytes, s.GetKeys(), s.GetBytes())
+		return corruptf("shard %d: read %d keys (%d bytes), expected %d (%d bytes)", x.shard.GetShard(), x.got.keys, x.got.bytes, s.GetKeys(), s.GetBytes())
 	}
 	x.shard = nil
 	x.total.shards++
@@ -292,7 +292,7 @@ type Summary struct {
 
 // Verify reads and validates an entire file. If progress is not nil, it is called with the offset
 // after each record. Verify returns the same errors as NewReader and Next.
-func Verify(r io.Reader, seen func(bytes int64)) (*Summary, error) {
+func Verify(r io.Reader, progress func(bytes int64)) (*Summary, error) {
 	x, err := NewReader(r)
 	if err != nil {
 		return nil, err
@@ -308,8 +308,8 @@ func Verify(r io.Reader, seen func(bytes int64)) (*Summary, error) {
 			return nil, err
 		}
 		s.add(rec)
-		if seen != nil {
-			seen(x.Offset())
+		if progress != nil {
+			progress(x.Offset())
 		}
 	}
 }

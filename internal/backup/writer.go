@@ -15,11 +15,11 @@ import (
 // Writer writes a backup file. Call its methods in record order. After an error, only Rollback may
 // be called.
 type Writer struct {
-	w     io.Writer
-	pack  *zstd.Encoder
-	state Mark
-	open  *kvdv1.BackupShard // the shard that is being written
-	got   counts             // totals written for the open shard
+	w       io.Writer
+	encoder *zstd.Encoder
+	state   Mark
+	open    *kvdv1.BackupShard // the shard that is being written
+	got     counts             // totals written for the open shard
 }
 
 type counts struct {
@@ -40,11 +40,11 @@ type Mark struct {
 
 // NewWriter writes the preamble to w. Each record is later written in a single Write call.
 func NewWriter(w io.Writer) (*Writer, error) {
-	pack, err := zstd.NewWriter(nil, zstd.WithEncoderConcurrency(1))
+	encoder, err := zstd.NewWriter(nil, zstd.WithEncoderConcurrency(1))
 	if err != nil {
 		return nil, fmt.Errorf("backup: %w", err)
 	}
-	x := &Writer{w: w, pack: pack}
+	x := &Writer{w: w, encoder: encoder}
 	x.state.hash = *xxh3.New()
 	b := append([]byte(nil), magic[:]...)
 	b = binary.LittleEndian.AppendUint16(b, Version)
@@ -67,19 +67,19 @@ func (x *Writer) record(k kind, m proto.Message) error {
 	if len(raw) > maxRecord {
 		return fmt.Errorf("backup: record of %d bytes exceeds the limit of %d", len(raw), maxRecord)
 	}
-	b := make([]byte, headLen, headLen+len(raw)/2+64)
+	b := make([]byte, headerLen, headerLen+len(raw)/2+64)
 	b[0] = byte(k)
 	if k == kindItems || k == kindCluster || k == kindNamespaces {
-		b[1] = flagPacked
-		b = x.pack.EncodeAll(raw, b)
+		b[1] = flagCompressed
+		b = x.encoder.EncodeAll(raw, b)
 	}
-	if b[1] == 0 || len(b)-headLen >= len(raw) {
-		b[1], b = 0, append(b[:headLen], raw...)
+	if b[1] == 0 || len(b)-headerLen >= len(raw) {
+		b[1], b = 0, append(b[:headerLen], raw...)
 	}
-	binary.LittleEndian.PutUint32(b[4:], uint32(len(b)-headLen))
+	binary.LittleEndian.PutUint32(b[4:], uint32(len(b)-headerLen))
 	binary.LittleEndian.PutUint32(b[8:], uint32(len(raw)))
 	binary.LittleEndian.PutUint32(b[12:], x.state.number)
-	binary.LittleEndian.PutUint64(b[sumAt:], recordSum(b[:headLen], b[headLen:]))
+	binary.LittleEndian.PutUint64(b[checksumOffset:], recordSum(b[:headerLen], b[headerLen:]))
 	x.state.number++
 	return x.write(b)
 }
@@ -87,7 +87,7 @@ func (x *Writer) record(k kind, m proto.Message) error {
 // recordSum returns the checksum of a record, excluding its checksum field.
 func recordSum(head, payload []byte) uint64 {
 	h := xxh3.New()
-	_, _ = h.Write(head[:sumAt])
+	_, _ = h.Write(head[:checksumOffset])
 	_, _ = h.Write(payload)
 	return h.Sum64()
 }
@@ -154,5 +154,5 @@ func (x *Writer) Finish() (*kvdv1.BackupEnd, error) {
 	if err := x.record(kindFinish, end); err != nil {
 		return nil, err
 	}
-	return end, x.pack.Close()
+	return end, x.encoder.Close()
 }

@@ -25,7 +25,7 @@ func (r *Report) Log(log *slog.Logger) {
 		if f.Level == Problem {
 			level = slog.LevelWarn
 		}
-		log.Log(context.Background(), level, "RDMA "+string(f.Level)+": "+f.What, "area", f.Area, "remedy", f.Do)
+		log.Log(context.Background(), level, "RDMA "+string(f.Level)+": "+f.Message, "area", f.Area, "remedy", f.Remedy)
 	}
 }
 

@@ -13,10 +13,10 @@ import (
 )
 
 // Inspect examines the local host, using devices as the configuration of the verbs transport.
-func Here(version string, devices verbs.Provider, w Wish) Report {
-	r := Report{Version: version, Time: time.Now().UTC(), Host: thisHost().look(), RDMA: devices.Discover()}
+func Inspect(version string, devices verbs.Provider, req Requirements) Report {
+	r := Report{Version: version, Time: time.Now().UTC(), Host: thisHost().collect(), RDMA: devices.Discover()}
 	r.RDMA.Libraries, r.RDMA.Devices, r.RDMA.Rails = orEmpty(r.RDMA.Libraries), orEmpty(r.RDMA.Devices), orEmpty(r.RDMA.Rails)
-	r.judged(w)
+	r.evaluate(req)
 	return r
 }
 
@@ -25,13 +25,13 @@ const DefaultReads = 300
 
 // AddCluster probes every transport to every node and adds the results to the report. A connection
 // failure is recorded as a finding.
-func (r *Report) AddCluster(ctx context.Context, cfg client.Config, devices verbs.Provider, reads int, w Wish) {
+func (r *Report) AddCluster(ctx context.Context, cfg client.Config, devices verbs.Provider, reads int, req Requirements) {
 	// Missing RDMA support becomes a finding and must not prevent the probes.
 	cfg.RequireRDMA = false
 	cfg.Providers = []rdma.Provider{&shm.Provider{}, devices, tcp.Provider{ClientTLS: cfg.TLS}}
 	c := &Cluster{Endpoints: cfg.Endpoints, Namespace: cfg.Namespace, TLS: cfg.TLS != nil, Token: cfg.Token != "" || cfg.TokenFile != "", ReadsMeasured: reads, Nodes: []Node{}}
 	r.Cluster = c
-	defer r.judged(w)
+	defer r.evaluate(req)
 	cl, err := client.Dial(ctx, cfg)
 	if err != nil {
 		c.Error, c.Denied = err.Error(), errors.Is(err, client.ErrDenied)

@@ -26,7 +26,7 @@ func ip(t *testing.T, args ...string) {
 func rxeOnly() verbs.Provider { return verbs.Provider{Devices: []string{"rxe0"}} }
 
 func TestGuestDevices(t *testing.T) {
-	r := Here("v", verbs.Provider{}, Wish{RequireRDMA: true, ArenaBytes: 64 << 20})
+	r := Inspect("v", verbs.Provider{}, Requirements{RequireRDMA: true, ArenaBytes: 64 << 20})
 	require.True(t, r.RDMA.Usable, r.RDMA.Verdict)
 	require.ElementsMatch(t, []string{"rxe0", "siw0"}, r.Host.Devices)
 	require.True(t, loaded(r.Host, "ib_uverbs"))
@@ -47,13 +47,13 @@ func TestGuestDevices(t *testing.T) {
 func TestGuestPortDown(t *testing.T) {
 	netdev := os.Getenv("KVD_GUEST_RXE_NETDEV")
 	require.NotEmpty(t, netdev, "KVD_GUEST_RXE_NETDEV is not set; run this test with make test-rdma")
-	require.True(t, Here("v", rxeOnly(), Wish{}).Healthy)
+	require.True(t, Inspect("v", rxeOnly(), Requirements{}).Healthy)
 	ip(t, "link", "set", netdev, "down")
 	defer ip(t, "link", "set", netdev, "up")
 	r := await(t, func(r Report) bool { return !r.Healthy })
 	require.False(t, r.RDMA.Usable)
 	require.Equal(t, Problem, r.Findings[0].Level)
-	require.Contains(t, r.Findings[0].What, "down")
+	require.Contains(t, r.Findings[0].Message, "down")
 	ip(t, "link", "set", netdev, "up")
 	await(t, func(r Report) bool { return r.Healthy && r.RDMA.Usable })
 }
@@ -63,7 +63,7 @@ func await(t *testing.T, ok func(Report) bool) Report {
 	tick := time.NewTicker(10 * time.Millisecond)
 	defer tick.Stop()
 	for late := time.After(30 * time.Second); ; {
-		r := Here("v", rxeOnly(), Wish{RequireRDMA: true})
+		r := Inspect("v", rxeOnly(), Requirements{RequireRDMA: true})
 		if ok(r) {
 			return r
 		}
@@ -78,9 +78,9 @@ func await(t *testing.T, ok func(Report) bool) Report {
 // An unknown device name and a low memlock limit are problems. iWARP enforces the limit even for
 // root.
 func TestGuestProblems(t *testing.T) {
-	r := Here("v", verbs.Provider{Devices: []string{"mlx5_0"}}, Wish{})
+	r := Inspect("v", verbs.Provider{Devices: []string{"mlx5_0"}}, Requirements{})
 	require.False(t, r.Healthy)
-	require.Contains(t, r.Findings[0].What, "mlx5_0")
+	require.Contains(t, r.Findings[0].Message, "mlx5_0")
 
 	var before unix.Rlimit
 	require.NoError(t, unix.Getrlimit(unix.RLIMIT_MEMLOCK, &before))
@@ -88,9 +88,9 @@ func TestGuestProblems(t *testing.T) {
 	low.Cur = 8 << 20
 	require.NoError(t, unix.Setrlimit(unix.RLIMIT_MEMLOCK, &low))
 	defer func() { require.NoError(t, unix.Setrlimit(unix.RLIMIT_MEMLOCK, &before)) }()
-	r = Here("v", verbs.Provider{Devices: []string{"siw0"}}, Wish{ArenaBytes: 64 << 20})
+	r = Inspect("v", verbs.Provider{Devices: []string{"siw0"}}, Requirements{ArenaBytes: 64 << 20})
 	require.False(t, r.Healthy)
 	require.Equal(t, "memory", r.Findings[0].Area)
-	require.Contains(t, r.Findings[0].What, "8.0 MiB")
-	require.Contains(t, r.Findings[0].What, "64 MiB are needed")
+	require.Contains(t, r.Findings[0].Message, "8.0 MiB")
+	require.Contains(t, r.Findings[0].Message, "64 MiB are needed")
 }

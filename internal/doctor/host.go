@@ -49,7 +49,7 @@ const (
 )
 
 // collect gathers facts about the host, leaving unavailable ones empty.
-func (s sources) look() Host {
+func (s sources) collect() Host {
 	h := Host{
 		Kernel: s.text("proc/sys/kernel/osrelease"), ID: s.hostID, UID: s.uid, Container: s.container(),
 		Devices: s.names("sys/class/infiniband"), THP: chosen(s.text("sys/kernel/mm/transparent_hugepage/enabled")),

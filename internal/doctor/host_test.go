@@ -20,11 +20,11 @@ func files(content map[string]string) fstest.MapFS {
 	return m
 }
 
-func on(root fs.FS) sources {
+func fakeSources(root fs.FS) sources {
 	return sources{root: root, access: func(string) error { return nil }, env: func(string) string { return "" }, uid: 1000, hostID: "host/1"}
 }
 
-func TestLook(t *testing.T) {
+func TestCollect(t *testing.T) {
 	root := files(map[string]string{
 		"proc/sys/kernel/osrelease":                                  "6.1.0-18-amd64\n",
 		"proc/self/status":                                           "Name:\tkvd\nCapEff:\t0000000000004000\nCpus_allowed_list:\t4-5\n",
@@ -59,14 +59,14 @@ func TestLook(t *testing.T) {
 		"sys/class/net/eth1/operstate":                               "down\n",
 		"sys/class/net/eth1/mtu":                                     "1500\n",
 	})
-	s := on(root)
+	s := fakeSources(root)
 	s.access = func(p string) error {
 		if p == "/dev/infiniband/uverbs0" {
 			return unix.EACCES
 		}
 		return nil
 	}
-	h := s.look()
+	h := s.collect()
 	require.Equal(t, "6.1.0-18-amd64", h.Kernel)
 	require.Equal(t, "host/1", h.ID)
 	require.Equal(t, 1000, h.UID)
@@ -108,20 +108,20 @@ func TestContainer(t *testing.T) {
 		{map[string]string{".dockerenv": ""}, "", "docker"},
 		{nil, "container", "x"},
 	} {
-		s := on(files(c.files))
+		s := fakeSources(files(c.files))
 		s.env = env(c.env)
 		require.Equal(t, c.want, s.container(), "%+v", c)
 	}
 }
 
 // Collection works on an empty file system and on the real host, and never encodes a list as null.
-func TestLookAnywhere(t *testing.T) {
-	for _, h := range []Host{on(fstest.MapFS{}).look(), thisHost().look()} {
+func TestCollectEmptyHost(t *testing.T) {
+	for _, h := range []Host{fakeSources(fstest.MapFS{}).collect(), thisHost().collect()} {
 		b, err := json.Marshal(h)
 		require.NoError(t, err)
 		require.NotContains(t, string(b), "null")
 	}
-	r := Here("v", verbs.Provider{}, Wish{})
+	r := Inspect("v", verbs.Provider{}, Requirements{})
 	require.NotEmpty(t, r.RDMA.Verdict)
 	require.NotEmpty(t, r.Host.Kernel)
 }

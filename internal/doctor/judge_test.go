@@ -43,24 +43,24 @@ var (
 
 // want describes an expected finding. The message and remedy are matched as substrings.
 type want struct {
-	level Level
-	area  string
-	what  string
-	do    string
+	level   Level
+	area    string
+	message string
+	advice  string
 }
 
-func TestJudgeHost(t *testing.T) {
+func TestDiagnoseHost(t *testing.T) {
 	iwarp := func(v *verbs.Report) {
 		v.Devices[0].Transport, v.Devices[0].Ports[0].MTU = "iwarp", 1024
 	}
 	for name, c := range map[string]struct {
 		base   func() (Host, verbs.Report)
 		change func(h *Host, v *verbs.Report)
-		wish   Wish
+		req    Requirements
 		want   []want
 	}{
 		"no device":           {base: bare, want: []want{{Notice, "devices", "no RDMA device", "rdma link add"}}},
-		"no device, required": {base: bare, wish: Wish{RequireRDMA: true}, want: []want{{Problem, "devices", "no RDMA device", "rdma link add"}}},
+		"no device, required": {base: bare, req: Requirements{RequireRDMA: true}, want: []want{{Problem, "devices", "no RDMA device", "rdma link add"}}},
 		"no device in a container": {
 			base: bare, change: func(h *Host, _ *verbs.Report) { h.Container = "kubernetes" },
 			want: []want{{Notice, "devices", "no RDMA device", "device plugin"}},
@@ -167,26 +167,26 @@ func TestJudgeHost(t *testing.T) {
 			want: []want{{Notice, "memory", "8.0 MiB", "ulimit -l"}},
 		},
 		"memlock of a node": {
-			base: roce, change: func(_ *Host, v *verbs.Report) { v.Memlock.Soft = 1 << 30 }, wish: Wish{ArenaBytes: 16 << 30},
+			base: roce, change: func(_ *Host, v *verbs.Report) { v.Memlock.Soft = 1 << 30 }, req: Requirements{ArenaBytes: 16 << 30},
 			want: []want{{Problem, "memory", "is 1.0 GiB, but 16 GiB are needed", "LimitMEMLOCK"}},
 		},
-		"memlock suffices": {base: roce, change: func(_ *Host, v *verbs.Report) { v.Memlock.Soft = 16 << 30 }, wish: Wish{ArenaBytes: 16 << 30}},
+		"memlock suffices": {base: roce, change: func(_ *Host, v *verbs.Report) { v.Memlock.Soft = 16 << 30 }, req: Requirements{ArenaBytes: 16 << 30}},
 		"memlock times devices": {
-			base: roce, wish: Wish{ArenaBytes: 16 << 30},
+			base: roce, req: Requirements{ArenaBytes: 16 << 30},
 			change: func(_ *Host, v *verbs.Report) {
 				v.Memlock.Soft = 16 << 30
 				v.Devices = append(v.Devices, v.Devices[0])
 			},
 			want: []want{{Problem, "memory", "32 GiB are needed (arena size 16 GiB, device count 2)", ""}},
 		},
-		"CAP_IPC_LOCK":             {base: roce, wish: Wish{ArenaBytes: 16 << 30}, change: func(h *Host, v *verbs.Report) { v.Memlock.Soft, h.IPCLock = 8<<20, true }},
-		"CAP_IPC_LOCK with iWARP":  {base: roce, wish: Wish{ArenaBytes: 16 << 30}, change: func(h *Host, v *verbs.Report) { v.Memlock.Soft, h.IPCLock = 8<<20, true; iwarp(v) }, want: []want{{Problem, "memory", "16 GiB are needed", ""}}},
-		"memlock without a device": {base: bare, wish: Wish{ArenaBytes: 16 << 30}, change: func(_ *Host, v *verbs.Report) { v.Memlock.Soft = 8 << 20 }, want: []want{{Notice, "devices", "no RDMA device", ""}}},
+		"CAP_IPC_LOCK":             {base: roce, req: Requirements{ArenaBytes: 16 << 30}, change: func(h *Host, v *verbs.Report) { v.Memlock.Soft, h.IPCLock = 8<<20, true }},
+		"CAP_IPC_LOCK with iWARP":  {base: roce, req: Requirements{ArenaBytes: 16 << 30}, change: func(h *Host, v *verbs.Report) { v.Memlock.Soft, h.IPCLock = 8<<20, true; iwarp(v) }, want: []want{{Problem, "memory", "16 GiB are needed", ""}}},
+		"memlock without a device": {base: bare, req: Requirements{ArenaBytes: 16 << 30}, change: func(_ *Host, v *verbs.Report) { v.Memlock.Soft = 8 << 20 }, want: []want{{Notice, "devices", "no RDMA device", ""}}},
 		"no huge pages": {
-			base: roce, wish: Wish{HugePages: true}, change: func(h *Host, _ *verbs.Report) { h.HugePages = []HugePages{{Bytes: 2 << 20, Total: 8}} },
+			base: roce, req: Requirements{HugePages: true}, change: func(h *Host, _ *verbs.Report) { h.HugePages = []HugePages{{Bytes: 2 << 20, Total: 8}} },
 			want: []want{{Notice, "memory", "none is free", "vm.nr_hugepages"}},
 		},
-		"huge pages":    {base: roce, wish: Wish{HugePages: true}, change: func(h *Host, _ *verbs.Report) { h.HugePages = []HugePages{{Bytes: 2 << 20, Total: 8, Free: 1}} }},
+		"huge pages":    {base: roce, req: Requirements{HugePages: true}, change: func(h *Host, _ *verbs.Report) { h.HugePages = []HugePages{{Bytes: 2 << 20, Total: 8, Free: 1}} }},
 		"cgroup limits": {base: roce, change: func(h *Host, _ *verbs.Report) { h.CgroupRDMA = []string{"mlx5_0 hca_handle=2 hca_object=max"} }, want: []want{{Notice, "devices", "hca_handle=2", "rdma.max"}}},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -194,7 +194,7 @@ func TestJudgeHost(t *testing.T) {
 			if c.change != nil {
 				c.change(&h, &v)
 			}
-			mustFind(t, c.want, judge(h, v, nil, c.wish))
+			mustFind(t, c.want, diagnose(h, v, nil, c.req))
 		})
 	}
 }
@@ -206,13 +206,13 @@ func mustFind(t *testing.T, wanted []want, got []Finding) {
 		f := got[i]
 		require.Equal(t, w.level, f.Level, "%+v", f)
 		require.Equal(t, w.area, f.Area, "%+v", f)
-		require.Contains(t, f.What, w.what)
-		require.Contains(t, f.Do, w.do)
-		require.NotEmpty(t, f.Do, "every finding needs a remedy")
+		require.Contains(t, f.Message, w.message)
+		require.Contains(t, f.Remedy, w.advice)
+		require.NotEmpty(t, f.Remedy, "every finding needs a remedy")
 	}
 }
 
-func TestJudgeCluster(t *testing.T) {
+func TestDiagnoseCluster(t *testing.T) {
 	good := func() Node {
 		return Node{ID: 2, Address: "10.0.0.2:7400", Transport: "verbs", Reason: "shm: another host", Paths: []Path{
 			{Transport: "shm", Reason: "another_host"},
@@ -224,7 +224,7 @@ func TestJudgeCluster(t *testing.T) {
 	for name, c := range map[string]struct {
 		base   func() (Host, verbs.Report)
 		change func(c *Cluster, n *Node)
-		wish   Wish
+		req    Requirements
 		want   []want
 	}{
 		"healthy":          {change: func(*Cluster, *Node) {}},
@@ -238,7 +238,7 @@ func TestJudgeCluster(t *testing.T) {
 			want: []want{{Notice, "devices", "no RDMA device", ""}},
 		},
 		"no device here, required": {
-			base: bare, wish: Wish{RequireRDMA: true},
+			base: bare, req: Requirements{RequireRDMA: true},
 			change: func(_ *Cluster, n *Node) {
 				n.Transport, n.Paths[1] = "tcp", Path{Transport: "verbs", Reason: "unsupported", Detail: "no RDMA device"}
 			},
@@ -286,7 +286,7 @@ func TestJudgeCluster(t *testing.T) {
 			},
 		},
 		"tcp, RDMA required": {
-			wish: Wish{RequireRDMA: true},
+			req: Requirements{RequireRDMA: true},
 			change: func(_ *Cluster, n *Node) {
 				n.Transport, n.Paths[1] = "tcp", Path{Transport: "verbs", Reason: "not_served"}
 			},
@@ -310,7 +310,7 @@ func TestJudgeCluster(t *testing.T) {
 			cluster := &Cluster{Nodes: []Node{good()}}
 			n := &cluster.Nodes[0]
 			c.change(cluster, n)
-			mustFind(t, c.want, judge(h, v, cluster, c.wish))
+			mustFind(t, c.want, diagnose(h, v, cluster, c.req))
 		})
 	}
 }
@@ -320,12 +320,12 @@ func TestProblemsComeFirst(t *testing.T) {
 	v.Devices[0].NUMANode = 1
 	c := &Cluster{Error: "refused", Nodes: []Node{}}
 	r := Report{Host: h, RDMA: v, Cluster: c}
-	r.judged(Wish{})
+	r.evaluate(Requirements{})
 	require.False(t, r.Healthy)
 	require.Equal(t, []Level{Problem, Notice}, []Level{r.Findings[0].Level, r.Findings[1].Level})
 	require.Equal(t, "1 problem, 1 notice", r.Summary())
 	c.Error = ""
-	r.judged(Wish{})
+	r.evaluate(Requirements{})
 	require.True(t, r.Healthy)
 	require.Equal(t, "no problems, 1 notice", r.Summary())
 }

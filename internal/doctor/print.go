@@ -46,11 +46,11 @@ func (r *Report) Summary() string {
 	return count(problems, "problem") + ", " + count(notices, "notice")
 }
 
-func count(n int, what string) string {
+func count(n int, noun string) string {
 	if n == 1 {
-		return "1 " + what
+		return "1 " + noun
 	}
-	return strconv.Itoa(n) + " " + what + "s"
+	return strconv.Itoa(n) + " " + noun + "s"
 }
 
 type printer struct{ w io.Writer }
@@ -66,7 +66,7 @@ func (p printer) table(header ...any) table.Writer {
 }
 
 // wrapColumns wraps the text in the given columns, numbered from 1.
-func sentences(t table.Writer, columns ...int) {
+func wrapColumns(t table.Writer, columns ...int) {
 	var c []table.ColumnConfig
 	for _, n := range columns {
 		c = append(c, table.ColumnConfig{Number: n, WidthMax: textWidth, WidthMaxEnforcer: text.WrapSoft})
@@ -80,10 +80,10 @@ func (p printer) findings(r *Report) {
 		return
 	}
 	t := p.table("level", "area", "finding", "remedy")
-	sentences(t, 3, 4)
+	wrapColumns(t, 3, 4)
 	t.Style().Options.SeparateRows = true
 	for _, f := range r.Findings {
-		t.AppendRow(table.Row{f.Level, f.Area, f.What, f.Do})
+		t.AppendRow(table.Row{f.Level, f.Area, f.Message, f.Remedy})
 	}
 	t.Render()
 }
@@ -146,7 +146,7 @@ func orNone(s string) string {
 	return s
 }
 
-func yes(b bool) string {
+func yesNo(b bool) string {
 	if b {
 		return "yes"
 	}
@@ -158,9 +158,9 @@ func (p printer) rdma(r *Report) {
 	p.line("\nRDMA DEVICES")
 	p.line("%s", v.Verdict)
 	t := p.table("library", "found", "version", "file")
-	sentences(t, 4)
+	wrapColumns(t, 4)
 	for _, l := range v.Libraries {
-		t.AppendRow(table.Row{l.Name, yes(l.Found), l.Version, l.Path + l.Problem})
+		t.AppendRow(table.Row{l.Name, yesNo(l.Found), l.Version, l.Path + l.Problem})
 	}
 	t.Render()
 	p.line("%s; memlock limit: %s", v.Build, v.Memlock.Verdict)
@@ -170,21 +170,21 @@ func (p printer) rdma(r *Report) {
 	devices := p.table("device", "used", "kind", "driver", "firmware", "NUMA", "queue pairs", "regions", "READs in/out", "verdict")
 	ports := p.table("device", "port", "used", "state", "link", "rate", "MTU", "LID", "verdict")
 	gids := p.table("device", "port", "index", "GID", "type", "interface", "rank", "used", "verdict")
-	sentences(devices, 10)
-	sentences(ports, 9)
-	sentences(gids, 9)
+	wrapColumns(devices, 10)
+	wrapColumns(ports, 9)
+	wrapColumns(gids, 9)
 	rows := 0
 	for _, d := range v.Devices {
 		numa := "unknown"
 		if d.NUMANode >= 0 {
 			numa = strconv.Itoa(d.NUMANode)
 		}
-		devices.AppendRow(table.Row{d.Name, yes(d.Used), d.Transport, d.Driver, d.Firmware, numa, d.Limits.QueuePairs, d.Limits.Regions,
+		devices.AppendRow(table.Row{d.Name, yesNo(d.Used), d.Transport, d.Driver, d.Firmware, numa, d.Limits.QueuePairs, d.Limits.Regions,
 			fmt.Sprintf("%d/%d", d.Limits.ReadsServed, d.Limits.ReadsOutbound), d.Verdict})
 		for _, port := range d.Ports {
-			ports.AppendRow(table.Row{d.Name, port.Number, yes(port.Used), port.State + ", " + port.PhysicalState, port.LinkLayer, rate(port), fmt.Sprintf("%d of %d", port.MTU, port.MaxMTU), port.LID, port.Verdict})
+			ports.AppendRow(table.Row{d.Name, port.Number, yesNo(port.Used), port.State + ", " + port.PhysicalState, port.LinkLayer, rate(port), fmt.Sprintf("%d of %d", port.MTU, port.MaxMTU), port.LID, port.Verdict})
 			for _, g := range port.GIDs {
-				gids.AppendRow(table.Row{d.Name, port.Number, g.Index, g.Address, g.Type, g.Netdev, g.Rank, yes(g.Used), g.Verdict})
+				gids.AppendRow(table.Row{d.Name, port.Number, g.Index, g.Address, g.Type, g.Netdev, g.Rank, yesNo(g.Used), g.Verdict})
 				rows++
 			}
 		}
@@ -205,13 +205,13 @@ func rate(p verbs.Port) string {
 
 func (p printer) cluster(c *Cluster) {
 	p.line("\nCLUSTER at %s, namespace %s", strings.Join(c.Endpoints, ", "), c.Namespace)
-	p.line("TLS: %s; token: %s", yes(c.TLS), yes(c.Token))
+	p.line("TLS: %s; token: %s", yesNo(c.TLS), yesNo(c.Token))
 	if c.Error != "" {
 		p.line("%s", c.Error)
 		return
 	}
 	t := p.table("node", "address", "same host", "transport", "usable", "READ p50", "p99", "connect", "confidential", "detail")
-	sentences(t, 10)
+	wrapColumns(t, 10)
 	for i, n := range c.Nodes {
 		if i > 0 {
 			t.AppendSeparator()
@@ -228,14 +228,14 @@ func (p printer) cluster(c *Cluster) {
 					why = n.Reason
 				}
 			}
-			t.AppendRow(table.Row{n.ID, n.Address, yes(n.SameHost), by, yes(path.Usable), took(path.P50NS), took(path.P99NS), took(path.ConnectNS), yes(path.Confidential), why})
+			t.AppendRow(table.Row{n.ID, n.Address, yesNo(n.SameHost), by, yesNo(path.Usable), formatLatency(path.P50NS), formatLatency(path.P99NS), formatLatency(path.ConnectNS), yesNo(path.Confidential), why})
 		}
 	}
 	t.Render()
 	p.line("Latency is measured with %d READs of 64 bytes per transport after a warm-up (RPCs for grpc).", c.ReadsMeasured)
 }
 
-func took(ns int64) string {
+func formatLatency(ns int64) string {
 	switch d := time.Duration(ns); {
 	case d == 0:
 		return ""

@@ -23,7 +23,7 @@ func fullReport() Report {
 		}},
 		{ID: 3, Address: "10.0.0.3:7400", Error: "request timed out"},
 	}}}
-	r.judged(Wish{})
+	r.evaluate(Requirements{})
 	return r
 }
 
@@ -45,10 +45,10 @@ func TestPrint(t *testing.T) {
 	}
 }
 
-func TestPrintWithout(t *testing.T) {
+func TestPrintWithoutDevices(t *testing.T) {
 	h, v := bare()
 	r := Report{Host: h, RDMA: v}
-	r.judged(Wish{})
+	r.evaluate(Requirements{})
 	var out bytes.Buffer
 	r.Print(&out)
 	require.Contains(t, out.String(), "no problems, 1 notice")
@@ -103,23 +103,23 @@ func TestLog(t *testing.T) {
 	}
 	h, v := bare()
 	r := Report{Host: h, RDMA: v}
-	r.judged(Wish{})
+	r.evaluate(Requirements{})
 	require.Equal(t, []string{""}, lines(r), "the transport already logs a missing device")
 
-	r.judged(Wish{RequireRDMA: true})
+	r.evaluate(Requirements{RequireRDMA: true})
 	require.Len(t, lines(r), 2)
 	require.Contains(t, lines(r)[0], "no RDMA device")
 	require.Contains(t, lines(r)[1], "level=WARN")
 
 	h, v = roce()
 	r = Report{Host: h, RDMA: v}
-	r.judged(Wish{})
+	r.evaluate(Requirements{})
 	require.Len(t, lines(r), 1)
 	require.Contains(t, lines(r)[0], "used: mlx5_0 port 1")
 
 	v.Memlock = verbs.Memlock{Soft: 1 << 20}
 	r = Report{Host: h, RDMA: v}
-	r.judged(Wish{ArenaBytes: 1 << 30})
+	r.evaluate(Requirements{ArenaBytes: 1 << 30})
 	require.Len(t, lines(r), 2)
 	require.Contains(t, lines(r)[1], "level=WARN")
 	require.Contains(t, lines(r)[1], "1.0 GiB are needed")

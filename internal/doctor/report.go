@@ -32,14 +32,14 @@ const (
 
 // Finding describes a condition and its remedy.
 type Finding struct {
-	Level Level  `json:"level"`
-	Area  string `json:"area"` // for example "libraries", "memory" or "node 2"
-	What  string `json:"message"`
-	Do    string `json:"remedy,omitempty"`
+	Level   Level  `json:"level"`
+	Area    string `json:"area"` // for example "libraries", "memory" or "node 2"
+	Message string `json:"message"`
+	Remedy  string `json:"remedy,omitempty"`
 }
 
 // Requirements describes what the host must support.
-type Wish struct {
+type Requirements struct {
 	// RequireRDMA makes the lack of an RDMA device a problem.
 	RequireRDMA bool
 	// ArenaBytes is the arena size of a node on this host, or 0 for a client-only host.
@@ -150,8 +150,8 @@ type Path struct {
 }
 
 // evaluate recomputes Findings and Healthy from the collected facts.
-func (r *Report) judged(w Wish) {
-	r.Findings = orEmpty(judge(r.Host, r.RDMA, r.Cluster, w))
+func (r *Report) evaluate(req Requirements) {
+	r.Findings = orEmpty(diagnose(r.Host, r.RDMA, r.Cluster, req))
 	r.Healthy = true
 	for _, f := range r.Findings {
 		r.Healthy = r.Healthy && f.Level != Problem

@@ -14,7 +14,7 @@ import (
 // ValueError describes the syntax that a flag expects, replacing the strconv message in a
 // *pflag.InvalidValueError. The result omits the flag and value. Other errors are returned
 // unchanged.
-func Refusal(err error) error {
+func ValueError(err error) error {
 	var invalid *pflag.InvalidValueError
 	if !errors.As(err, &invalid) {
 		return err

@@ -8,7 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestRefusal(t *testing.T) {
+func TestValueError(t *testing.T) {
 	fs := pflag.NewFlagSet("test", pflag.ContinueOnError)
 	fs.Duration("duration", 0, "")
 	fs.Bool("bool", false, "")
@@ -22,8 +22,8 @@ func TestRefusal(t *testing.T) {
 		"uint16":   "expected an integer from 0 to 65535",
 		"uint64":   "expected an integer from 0 to 18446744073709551615",
 	} {
-		require.EqualError(t, Refusal(fs.Parse([]string{"--" + flag + "=often"})), want)
+		require.EqualError(t, ValueError(fs.Parse([]string{"--" + flag + "=often"})), want)
 	}
 	other := errors.New("another")
-	require.Equal(t, other, Refusal(other))
+	require.Equal(t, other, ValueError(other))
 }

@@ -26,40 +26,40 @@ const (
 	Unavailable Verdict = "unavailable"
 )
 
-var weights = map[Verdict]int{Healthy: 0, Info: 0, Degraded: 1, Unavailable: 2}
+var severity = map[Verdict]int{Healthy: 0, Info: 0, Degraded: 1, Unavailable: 2}
 
 // Code is the machine-readable identifier of a reason.
 type Code string
 
 // Reason codes are documented in docs/reference/health.md.
 const (
-	NoNodeAnswers   Code = "cluster_unreachable"
-	NodeSilent      Code = "node_unreachable"
-	NodeStarting    Code = "node_starting"
-	NodeMute        Code = "replicas_unknown"
-	NodeUnheard     Code = "node_disconnected"
-	NodeJoining     Code = "node_joining"
-	NodeDraining    Code = "node_draining"
-	NodeLeaving     Code = "node_decommissioning"
-	EndpointUnknown Code = "endpoint_unknown"
-	ReadOnly        Code = "read_only"
-	Versions        Code = "version_skew"
-	Transports      Code = "transport_missing"
-	MembersUnknown  Code = "members_unknown"
-	Placement       Code = "placement"
-	GossipDoubts    Code = "gossip_suspect"
-	GossipMissing   Code = "gossip_disabled"
-	GossipUnheard   Code = "gossip_isolated"
-	NoReplica       Code = "no_replica"
-	NoLeader        Code = "no_leader"
-	NoQuorum        Code = "no_quorum"
-	NotServing      Code = "not_serving"
-	NoSpare         Code = "quorum_at_risk"
-	TooFewVoters    Code = "under_replicated"
-	Moving          Code = "moving"
-	MoveStuck       Code = "move_stuck"
-	ReplicaUnheard  Code = "replica_inactive"
-	ReplicaBehind   Code = "replica_lagging"
+	ClusterUnreachable  Code = "cluster_unreachable"
+	NodeUnreachable     Code = "node_unreachable"
+	NodeStarting        Code = "node_starting"
+	ReplicasUnknown     Code = "replicas_unknown"
+	NodeDisconnected    Code = "node_disconnected"
+	NodeJoining         Code = "node_joining"
+	NodeDraining        Code = "node_draining"
+	NodeDecommissioning Code = "node_decommissioning"
+	EndpointUnknown     Code = "endpoint_unknown"
+	ReadOnly            Code = "read_only"
+	VersionSkew         Code = "version_skew"
+	TransportMissing    Code = "transport_missing"
+	MembersUnknown      Code = "members_unknown"
+	Placement           Code = "placement"
+	GossipSuspect       Code = "gossip_suspect"
+	GossipDisabled      Code = "gossip_disabled"
+	GossipIsolated      Code = "gossip_isolated"
+	NoReplica           Code = "no_replica"
+	NoLeader            Code = "no_leader"
+	NoQuorum            Code = "no_quorum"
+	NotServing          Code = "not_serving"
+	QuorumAtRisk        Code = "quorum_at_risk"
+	UnderReplicated     Code = "under_replicated"
+	Moving              Code = "moving"
+	MoveStuck           Code = "move_stuck"
+	ReplicaInactive     Code = "replica_inactive"
+	ReplicaLagging      Code = "replica_lagging"
 )
 
 // Reason describes one condition that contributes to the verdict.
@@ -77,7 +77,7 @@ type Report struct {
 	ClusterID string  `json:"cluster_id,omitempty"`
 	// Nodes counts the known nodes, excluding removed ones. Reachable and Gossiping count subsets.
 	Nodes     int `json:"nodes"`
-	Answering int `json:"nodes_reachable"`
+	Reachable int `json:"nodes_reachable"`
 	Gossiping int `json:"nodes_gossiping"`
 	// Shards counts the data shards, and Serving those that have a serving leader.
 	Shards  int `json:"shards"`
@@ -100,8 +100,8 @@ type Limits struct {
 var DefaultLimits = Limits{LagEntries: 10_000, MoveTime: 10 * time.Minute}
 
 // checker indexes the input and accumulates the report.
-type judge struct {
-	s       client.Survey
+type checker struct {
+	cluster client.Survey
 	limits  Limits
 	members map[uint64]*kvdv1.MemberStatus
 	nodes   map[uint64]*client.NodeSurvey
@@ -111,41 +111,41 @@ type judge struct {
 }
 
 // Check evaluates the cluster state s against the limits l.
-func Judge(s client.Survey, l Limits) Report {
+func Check(s client.Survey, l Limits) Report {
 	if l.LagEntries == 0 {
 		l.LagEntries = DefaultLimits.LagEntries
 	}
 	if l.MoveTime == 0 {
 		l.MoveTime = DefaultLimits.MoveTime
 	}
-	j := &judge{
-		s: s, limits: l, members: map[uint64]*kvdv1.MemberStatus{}, nodes: map[uint64]*client.NodeSurvey{}, merged: map[string]int{},
+	c := &checker{
+		cluster: s, limits: l, members: map[uint64]*kvdv1.MemberStatus{}, nodes: map[uint64]*client.NodeSurvey{}, merged: map[string]int{},
 		report: Report{ClusterID: s.ClusterID, Reasons: []Reason{}},
 	}
 	views := []View{}
 	for _, m := range s.Members {
-		j.members[m.GetNode().GetNodeId()] = m
+		c.members[m.GetNode().GetNodeId()] = m
 	}
-	j.s.Nodes = slices.Clone(s.Nodes)
-	for i := range j.s.Nodes {
-		n := &j.s.Nodes[i]
+	c.cluster.Nodes = slices.Clone(s.Nodes)
+	for i := range c.cluster.Nodes {
+		n := &c.cluster.Nodes[i]
 		if n.NodeID == 0 { // a joining node may not know its assigned ID yet
 			n.NodeID = memberAt(s.Members, n.Address)
 		}
 		if n.NodeID != 0 {
-			j.nodes[n.NodeID] = n
+			c.nodes[n.NodeID] = n
 		}
 		views = append(views, View{n.NodeID, n.Gossip})
 	}
-	j.hints = Hints(views...)
-	j.judgeNodes()
-	if j.report.Answering > 0 {
-		j.judgeShards()
-		j.judgeMembers()
-		j.judgeSameness()
+	c.hints = Hints(views...)
+	c.checkNodes()
+	if c.report.Reachable > 0 {
+		c.checkShards()
+		c.checkMembers()
+		c.checkUniformity()
 	}
-	j.end()
-	return j.report
+	c.finish()
+	return c.report
 }
 
 func memberAt(members []*kvdv1.MemberStatus, address string) uint64 {
@@ -157,33 +157,33 @@ func memberAt(members []*kvdv1.MemberStatus, address string) uint64 {
 	return 0
 }
 
-func (j *judge) add(level Verdict, code Code, nodes []uint64, text string, shards ...uint32) {
-	j.report.Reasons = append(j.report.Reasons, Reason{Level: level, Code: code, Nodes: nodes, Shards: shards, Text: text})
+func (c *checker) add(level Verdict, code Code, nodes []uint64, text string, shards ...uint32) {
+	c.report.Reasons = append(c.report.Reasons, Reason{Level: level, Code: code, Nodes: nodes, Shards: shards, Text: text})
 }
 
 // addShard records a reason for a shard, merging reasons that differ only in the shard. finish
 // later prefixes the text with the shard list.
-func (j *judge) addShard(level Verdict, code Code, shard uint32, nodes []uint64, text string) {
+func (c *checker) addShard(level Verdict, code Code, shard uint32, nodes []uint64, text string) {
 	key := string(level) + "\x00" + string(code) + "\x00" + text
-	if i, ok := j.merged[key]; ok {
-		j.report.Reasons[i].Shards = append(j.report.Reasons[i].Shards, shard)
+	if i, ok := c.merged[key]; ok {
+		c.report.Reasons[i].Shards = append(c.report.Reasons[i].Shards, shard)
 		return
 	}
-	j.merged[key] = len(j.report.Reasons)
-	j.report.Reasons = append(j.report.Reasons, Reason{Level: level, Code: code, Nodes: nodes, Shards: []uint32{shard}, Text: text})
+	c.merged[key] = len(c.report.Reasons)
+	c.report.Reasons = append(c.report.Reasons, Reason{Level: level, Code: code, Nodes: nodes, Shards: []uint32{shard}, Text: text})
 }
 
 // finish completes the merged reasons, sets the verdict and sorts the reasons by severity.
-func (j *judge) end() {
-	r := &j.report
+func (c *checker) finish() {
+	r := &c.report
 	r.Verdict = Healthy
-	for _, i := range j.merged {
-		r.Reasons[i].Text = NameShards(r.Reasons[i].Shards) + ": " + r.Reasons[i].Text
+	for _, i := range c.merged {
+		r.Reasons[i].Text = FormatShards(r.Reasons[i].Shards) + ": " + r.Reasons[i].Text
 	}
 	for _, x := range r.Reasons {
-		if weights[x.Level] > weights[r.Verdict] {
+		if severity[x.Level] > severity[r.Verdict] {
 			r.Verdict = x.Level
 		}
 	}
-	slices.SortStableFunc(r.Reasons, func(a, b Reason) int { return cmp.Compare(weights[b.Level], weights[a.Level]) })
+	slices.SortStableFunc(r.Reasons, func(a, b Reason) int { return cmp.Compare(severity[b.Level], severity[a.Level]) })
 }

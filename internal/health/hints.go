@@ -10,7 +10,7 @@ import (
 // View is one node's gossip state. Liveness is nil if the node did not report it.
 type View struct {
 	Observer uint64
-	Heard    *kvdv1.LivenessResponse
+	Liveness *kvdv1.LivenessResponse
 }
 
 // Hint is the advisory liveness of a node according to gossip.
@@ -18,13 +18,13 @@ type Hint struct {
 	Observer uint64 // the reporting node
 	State    kvdv1.LivenessState
 	Since    time.Time // when State last changed, on the observer's clock
-	Heard    time.Time // time of the last response to the observer, or zero
+	LastSeen time.Time // time of the last response to the observer, or zero
 	Address  string    // the address that the node advertises
 	Version  string
 }
 
 // StateName returns "alive", "suspect", "dead", "left" or "unknown".
-func (h Hint) Word() string {
+func (h Hint) StateName() string {
 	if h.State == kvdv1.LivenessState_LIVENESS_STATE_UNSPECIFIED {
 		return "unknown"
 	}
@@ -36,13 +36,13 @@ func (h Hint) Word() string {
 func Hints(views ...View) map[uint64]Hint {
 	best := map[uint64]Hint{}
 	for _, v := range views {
-		for _, l := range v.Heard.GetNodes() {
+		for _, l := range v.Liveness.GetNodes() {
 			h := Hint{Observer: v.Observer, State: l.GetState(), Address: l.GetAddress(), Version: l.GetVersion()}
 			if ms := l.GetSinceUnixMs(); ms != 0 {
 				h.Since = time.UnixMilli(ms)
 			}
 			if ms := l.GetLastSeenUnixMs(); ms != 0 {
-				h.Heard = time.UnixMilli(ms)
+				h.LastSeen = time.UnixMilli(ms)
 			}
 			have, ok := best[l.GetNodeId()]
 			if !ok || h.better(have, l.GetNodeId()) {
@@ -57,8 +57,8 @@ func (h Hint) better(than Hint, node uint64) bool {
 	switch {
 	case (h.Observer == node) != (than.Observer == node):
 		return than.Observer == node
-	case !h.Heard.Equal(than.Heard):
-		return h.Heard.After(than.Heard)
+	case !h.LastSeen.Equal(than.LastSeen):
+		return h.LastSeen.After(than.LastSeen)
 	}
 	return h.Since.After(than.Since)
 }

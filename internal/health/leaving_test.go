@@ -10,37 +10,37 @@ import (
 )
 
 // A blocked drain is distinguished from a slow one and reported with its cause and remedy.
-func TestDrainWithoutEnd(t *testing.T) {
+func TestDrainBlocker(t *testing.T) {
 	const draining, leaving = kvdv1.NodeState_NODE_STATE_DRAINING, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING
-	noRoom := func(s *scene, id uint64) { s.node(id).Status.ReadOnly = true }
+	fillDisk := func(s *fixture, id uint64) { s.node(id).Status.ReadOnly = true }
 	for _, c := range []struct {
 		name   string
-		change func(s *scene)
-		words  []string // nil if the drain is not blocked
+		change func(s *fixture)
+		parts  []string // nil if the drain is not blocked
 		not    string
 	}{
-		{"target available", func(s *scene) { s.join(4) }, nil, ""},
-		{"no target", func(*scene) {}, []string{
+		{"target available", func(s *fixture) { s.join(4) }, nil, ""},
+		{"no target", func(*fixture) {}, []string{
 			"shards 1-4: replication is 3 with only 2 eligible nodes; add a node (kvd start --join), or undo the drain (kvctl drain 3 --undo)",
 		}, "wait"},
-		{"target unreachable", func(s *scene) { s.join(4); s.kill(4) }, []string{"2 eligible nodes (node 4 is unreachable); start node 4, add a node"}, ""},
-		{"target disk full", func(s *scene) { s.join(4); noRoom(s, 4) }, []string{"(node 4 is low on disk space); free disk space on node 4, add"}, ""},
-		{"all disks full", func(s *scene) {
+		{"target unreachable", func(s *fixture) { s.join(4); s.kill(4) }, []string{"2 eligible nodes (node 4 is unreachable); start node 4, add a node"}, ""},
+		{"target disk full", func(s *fixture) { s.join(4); fillDisk(s, 4) }, []string{"(node 4 is low on disk space); free disk space on node 4, add"}, ""},
+		{"all disks full", func(s *fixture) {
 			s.join(4)
 			for id := range uint64(4) {
-				noRoom(s, id+1)
+				fillDisk(s, id+1)
 			}
 		}, nil, ""},
-		{"target draining", func(s *scene) { s.join(4); s.member(4).Node.State = draining }, []string{
+		{"target draining", func(s *fixture) { s.join(4); s.member(4).Node.State = draining }, []string{
 			"(node 4 is also draining); undo the drain of node 4 (kvctl drain 4 --undo), add",
 		}, ""},
-		{"target draining leaders", func(s *scene) {
+		{"target draining leaders", func(s *fixture) {
 			s.join(4)
 			s.member(4).Node.State, s.member(4).Node.LeadersOnly = draining, true
 		}, []string{"(node 4 is draining its leaders); undo the drain of node 4"}, ""},
-		{"target removed", func(s *scene) { s.join(4); s.member(4).Node.State = kvdv1.NodeState_NODE_STATE_REMOVED; s.kill(4) }, []string{"2 eligible nodes; add"}, "node 4"},
-		{"target joining", func(s *scene) { s.join(4); s.member(4).Node.State = kvdv1.NodeState_NODE_STATE_JOINING }, nil, ""},
-		{"some shards blocked", func(s *scene) {
+		{"target removed", func(s *fixture) { s.join(4); s.member(4).Node.State = kvdv1.NodeState_NODE_STATE_REMOVED; s.kill(4) }, []string{"2 eligible nodes; add"}, "node 4"},
+		{"target joining", func(s *fixture) { s.join(4); s.member(4).Node.State = kvdv1.NodeState_NODE_STATE_JOINING }, nil, ""},
+		{"some shards blocked", func(s *fixture) {
 			s.join(4)
 			for _, n := range s.Nodes[:3] {
 				for _, r := range n.Replicas[1:3] {
@@ -49,32 +49,32 @@ func TestDrainWithoutEnd(t *testing.T) {
 			}
 			s.kill(2)
 		}, []string{"shards 1, 2: replication is 3 with only 2 eligible nodes (node 2 is unreachable); start node 2"}, "shards 1-4"},
-		{"replication factor 1", func(s *scene) {
+		{"replication factor 1", func(s *fixture) {
 			for i := range s.Nodes {
 				s.Nodes[i].Status.Replication = 1
 			}
 		}, nil, ""},
-		{"replication factor unknown", func(s *scene) {
+		{"replication factor unknown", func(s *fixture) {
 			for i := range s.Nodes {
 				s.Nodes[i].Status.Replication = 0
 			}
 		}, nil, ""},
-		{"no quorum", func(s *scene) { s.join(4); s.kill(1); s.kill(2) }, []string{
+		{"no quorum", func(s *fixture) { s.join(4); s.kill(1); s.kill(2) }, []string{
 			"shards 1-4: a move requires a quorum of voters 1-3 (node 1 is unreachable, node 2 is unreachable); start node 1, start node 2",
 		}, ""},
-		{"decommission cannot be undone", func(s *scene) { s.member(3).Node.State = leaving }, []string{"2 eligible nodes; add a node (kvd start --join)"}, "undo"},
-		{"decommissioning a lost node", func(s *scene) { s.member(3).Node.State = leaving; s.kill(3) }, []string{"2 eligible nodes; add a node (kvd start --join)"}, "undo"},
-		{"source and another voter unreachable", func(s *scene) { s.join(4); s.kill(2); s.kill(3) }, []string{
+		{"decommission cannot be undone", func(s *fixture) { s.member(3).Node.State = leaving }, []string{"2 eligible nodes; add a node (kvd start --join)"}, "undo"},
+		{"decommissioning a lost node", func(s *fixture) { s.member(3).Node.State = leaving; s.kill(3) }, []string{"2 eligible nodes; add a node (kvd start --join)"}, "undo"},
+		{"source and another voter unreachable", func(s *fixture) { s.join(4); s.kill(2); s.kill(3) }, []string{
 			"shards 1-4: a move requires a quorum of voters 1-3 (node 3 is unreachable, node 2 is unreachable); start node 3, start node 2, or undo the drain",
 		}, ""},
-		{"unreachable source has the only replica", func(s *scene) {
+		{"unreachable source has the only replica", func(s *fixture) {
 			s.join(4)
 			s.kill(3)
 			for i := range s.Nodes {
 				s.Nodes[i].Replicas = slices.DeleteFunc(s.Nodes[i].Replicas, func(r *kvdv1.ShardReplica) bool { return r.GetShard() == 2 })
 			}
 		}, []string{"still has 4 replicas", "shard 2: no reachable replica to copy from (node 3 is unreachable); start node 3, or undo the drain"}, "join"},
-		{"lost decommissioning node has the only replica", func(s *scene) {
+		{"lost decommissioning node has the only replica", func(s *fixture) {
 			s.join(4)
 			s.member(3).Node.State = leaving
 			s.kill(3)
@@ -82,41 +82,41 @@ func TestDrainWithoutEnd(t *testing.T) {
 				s.Nodes[i].Replicas = nil
 			}
 		}, []string{"shards 1-4: no reachable replica to copy from (node 3 is unreachable); start node 3"}, " or "},
-		{"unreachable source past the limit", func(s *scene) {
+		{"unreachable source past the limit", func(s *fixture) {
 			s.join(4)
 			s.kill(3)
 			s.member(3).Node.SinceUnixMs = start
 		}, []string{"10m0s); run kvctl rebalance --dry-run"}, "start node 3"},
-		{"leaders only", func(s *scene) { s.member(3).Node.LeadersOnly = true }, nil, ""},
-		{"leaders only, one voter down", func(s *scene) { s.member(3).Node.LeadersOnly = true; s.kill(1) }, nil, ""},
-		{"leaders only, no eligible voter", func(s *scene) {
+		{"leaders only", func(s *fixture) { s.member(3).Node.LeadersOnly = true }, nil, ""},
+		{"leaders only, one voter down", func(s *fixture) { s.member(3).Node.LeadersOnly = true; s.kill(1) }, nil, ""},
+		{"leaders only, no eligible voter", func(s *fixture) {
 			s.member(3).Node.LeadersOnly = true
-			noRoom(s, 1)
+			fillDisk(s, 1)
 			s.member(2).Node.State, s.member(2).Node.LeadersOnly = draining, true
 		}, []string{"shard 3: no other voter (nodes 1, 2) can become leader (node 1 is low on disk space, node 2 is draining its leaders); free disk space"}, ""},
-		{"leaders only, single voter", func(s *scene) {
+		{"leaders only, single voter", func(s *fixture) {
 			s.member(3).Node.LeadersOnly = true
 			r := s.leading(3)
 			r.Voters, r.ConfigId = []uint64{3}, 9
 		}, []string{"shard 3: there is no other voter to become leader; add a node"}, ""},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			s := wellCluster()
+			s := healthyCluster()
 			s.member(3).Node.State, s.member(3).Node.SinceUnixMs = draining, now.UnixMilli()
 			c.change(s)
-			reasons := Judge(s.Survey, Limits{}).Reasons
+			reasons := Check(s.Survey, Limits{}).Reasons
 			i := slices.IndexFunc(reasons, func(r Reason) bool {
-				return slices.Equal(r.Nodes, []uint64{3}) && (r.Code == NodeDraining || r.Code == NodeLeaving)
+				return slices.Equal(r.Nodes, []uint64{3}) && (r.Code == NodeDraining || r.Code == NodeDecommissioning)
 			})
 			require.GreaterOrEqual(t, i, 0, "%v", reasons)
 			got := reasons[i]
-			if c.words == nil {
+			if c.parts == nil {
 				require.Equal(t, Info, got.Level, got.Text)
 				require.Contains(t, got.Text, "wait")
 				return
 			}
 			require.Equal(t, Degraded, got.Level, got.Text)
-			for _, w := range c.words {
+			for _, w := range c.parts {
 				require.Contains(t, got.Text, w)
 			}
 			if c.not != "" {

@@ -12,107 +12,107 @@ import (
 )
 
 // checkNodes counts the nodes and checks each one individually.
-func (j *judge) judgeNodes() {
-	for _, n := range j.s.Nodes {
+func (c *checker) checkNodes() {
+	for _, n := range c.cluster.Nodes {
 		if n.Err == nil {
-			j.report.Answering++
+			c.report.Reachable++
 		}
 		if n.Gossip != nil {
-			j.report.Gossiping++
+			c.report.Gossiping++
 		}
 	}
-	if j.report.Answering == 0 {
-		none := fmt.Sprintf("none of the %d addresses is reachable", len(j.s.Nodes))
-		if len(j.s.Nodes) == 1 {
+	if c.report.Reachable == 0 {
+		none := fmt.Sprintf("none of the %d addresses is reachable", len(c.cluster.Nodes))
+		if len(c.cluster.Nodes) == 1 {
 			none = "the only known address is unreachable"
 		}
-		j.add(Unavailable, NoNodeAnswers, nil, none+"; check that the nodes are running and that --endpoints is correct")
+		c.add(Unavailable, ClusterUnreachable, nil, none+"; check that the nodes are running and that --endpoints is correct")
 	}
-	for _, n := range j.s.Nodes {
+	for _, n := range c.cluster.Nodes {
 		switch {
-		case n.NodeID == 0 && n.Err != nil && j.report.Answering > 0:
-			j.add(Info, EndpointUnknown, nil, fmt.Sprintf(
+		case n.NodeID == 0 && n.Err != nil && c.report.Reachable > 0:
+			c.add(Info, EndpointUnknown, nil, fmt.Sprintf(
 				"endpoint %s is unreachable (%v) and matches no known node; correct --endpoints", n.Address, n.Err))
 			continue
 		case n.Err != nil:
-			j.silent(n)
+			c.checkUnreachable(n)
 		default:
-			j.answering(n)
+			c.checkReachable(n)
 		}
-		j.report.Nodes++
+		c.report.Nodes++
 	}
-	for _, m := range j.s.Members {
+	for _, m := range c.cluster.Members {
 		r := m.GetNode()
-		if j.nodes[r.GetNodeId()] == nil && r.GetState() != kvdv1.NodeState_NODE_STATE_REMOVED {
-			j.report.Nodes++
-			j.add(Degraded, NodeSilent, []uint64{r.GetNodeId()}, fmt.Sprintf(
+		if c.nodes[r.GetNodeId()] == nil && r.GetState() != kvdv1.NodeState_NODE_STATE_REMOVED {
+			c.report.Nodes++
+			c.add(Degraded, NodeUnreachable, []uint64{r.GetNodeId()}, fmt.Sprintf(
 				"node %d is a member, but no reachable node knows its address; start it and check that it can reach its peers", r.GetNodeId()))
 		}
 	}
 }
 
 // checkUnreachable reports a node that did not respond.
-func (j *judge) silent(n client.NodeSurvey) {
-	m := j.members[n.NodeID]
-	level, do := Degraded, "start it or check the network"
+func (c *checker) checkUnreachable(n client.NodeSurvey) {
+	m := c.members[n.NodeID]
+	level, remedy := Degraded, "start it or check the network"
 	// Stopping a fully drained node does not degrade the cluster.
 	state := m.GetNode().GetState()
 	if m != nil && m.GetReplicas() == 0 && m.GetLeaders() == 0 && !m.GetNode().GetLeadersOnly() &&
 		(state == kvdv1.NodeState_NODE_STATE_DRAINING || state == kvdv1.NodeState_NODE_STATE_DECOMMISSIONING) {
-		level, do = Info, fmt.Sprintf("it is drained, so no data is affected; restart it and run kvctl drain %d --undo, or remove it with kvctl decommission %d", n.NodeID, n.NodeID)
+		level, remedy = Info, fmt.Sprintf("it is drained, so no data is affected; restart it and run kvctl drain %d --undo, or remove it with kvctl decommission %d", n.NodeID, n.NodeID)
 	}
-	who := fmt.Sprintf("node %d at %s", n.NodeID, n.Address)
+	subject := fmt.Sprintf("node %d at %s", n.NodeID, n.Address)
 	if n.NodeID == 0 {
-		who = "the node at " + n.Address
+		subject = "the node at " + n.Address
 	}
-	text := fmt.Sprintf("%s is unreachable (%s)%s; %s", who, shortError(n), j.heardOtherwise(n.NodeID, m), do)
+	text := fmt.Sprintf("%s is unreachable (%s)%s; %s", subject, shortError(n), c.peerView(n.NodeID, m), remedy)
 	var nodes []uint64
 	if n.NodeID != 0 {
 		nodes = []uint64{n.NodeID}
 	}
-	j.add(level, NodeSilent, nodes, text)
+	c.add(level, NodeUnreachable, nodes, text)
 	// Lost nodes are removed by decommissioning, so report a blocked or overdue drain here too.
 	if level != Info && (state == kvdv1.NodeState_NODE_STATE_DRAINING || state == kvdv1.NodeState_NODE_STATE_DECOMMISSIONING) {
-		if why, _ := j.stuck(n.NodeID); why != "" || j.overdue(m) {
-			j.lifecycle(n.NodeID)
+		if reason, _ := c.drainBlocker(n.NodeID); reason != "" || c.overdue(m) {
+			c.checkLifecycle(n.NodeID)
 		}
 	}
 }
 
 // overdue reports whether m has been draining for longer than the limit.
-func (j *judge) overdue(m *kvdv1.MemberStatus) bool {
+func (c *checker) overdue(m *kvdv1.MemberStatus) bool {
 	r := m.GetNode()
 	if r.GetSinceUnixMs() == 0 || r.GetLeadersOnly() && m.GetLeaders() == 0 {
 		return false
 	}
-	return j.s.At.Sub(time.UnixMilli(r.GetSinceUnixMs())) > j.limits.MoveTime
+	return c.cluster.At.Sub(time.UnixMilli(r.GetSinceUnixMs())) > c.limits.MoveTime
 }
 
 // peerView describes how the rest of the cluster sees a node that the observer cannot reach.
-func (j *judge) heardOtherwise(node uint64, m *kvdv1.MemberStatus) (text string) {
+func (c *checker) peerView(node uint64, m *kvdv1.MemberStatus) (text string) {
 	switch {
 	case m == nil:
 	case m.GetLive():
 		text = "; it is still connected to the meta group leader"
 		if m.LastSeenAgoMs != nil {
-			text += ", last message " + length(time.Duration(m.GetLastSeenAgoMs())*time.Millisecond) + " ago"
+			text += ", last message " + formatDuration(time.Duration(m.GetLastSeenAgoMs())*time.Millisecond) + " ago"
 		}
 	default:
 		text = "; it is also disconnected from the meta group leader"
 	}
-	if h, ok := j.hints[node]; ok && h.Observer != node {
-		text += fmt.Sprintf("; gossip on node %d reports: %s", h.Observer, j.sayHint(h))
+	if h, ok := c.hints[node]; ok && h.Observer != node {
+		text += fmt.Sprintf("; gossip on node %d reports: %s", h.Observer, c.formatHint(h))
 	}
 	return text
 }
 
-func (j *judge) sayHint(h Hint) string {
-	text := h.Word()
+func (c *checker) formatHint(h Hint) string {
+	text := h.StateName()
 	if !h.Since.IsZero() {
-		text += " for " + length(j.s.At.Sub(h.Since))
+		text += " for " + formatDuration(c.cluster.At.Sub(h.Since))
 	}
-	if !h.Heard.IsZero() {
-		text += ", last seen at " + clockTime(h.Heard.UnixMilli())
+	if !h.LastSeen.IsZero() {
+		text += ", last seen at " + clockTime(h.LastSeen.UnixMilli())
 	}
 	return text
 }
@@ -124,115 +124,115 @@ func shortError(n client.NodeSurvey) string {
 }
 
 // checkReachable checks a node that responded to the status request.
-func (j *judge) answering(n client.NodeSurvey) {
-	who := fmt.Sprintf("node %d at %s", n.NodeID, n.Address)
+func (c *checker) checkReachable(n client.NodeSurvey) {
+	subject := fmt.Sprintf("node %d at %s", n.NodeID, n.Address)
 	id := []uint64{n.NodeID}
 	st := n.Status
 	if n.NodeID == 0 {
-		who, id = "the node at "+n.Address, nil
+		subject, id = "the node at "+n.Address, nil
 	}
-	state := j.members[n.NodeID].GetNode().GetState()
+	state := c.members[n.NodeID].GetNode().GetState()
 	switch {
 	case n.ReplicasErr != nil && (n.NodeID == 0 || n.Starting && state == kvdv1.NodeState_NODE_STATE_JOINING):
-		j.add(Info, NodeJoining, id, fmt.Sprintf("%s is running but has not joined yet; check its log if this persists", who))
+		c.add(Info, NodeJoining, id, fmt.Sprintf("%s is running but has not joined yet; check its log if this persists", subject))
 		return
 	case n.Starting || n.ReplicasErr == nil && st.GetShardCount() == 0 && len(st.GetShards()) == 0:
-		up := j.s.At.Sub(time.UnixMilli(st.GetStartedUnixMs()))
-		j.add(Degraded, NodeStarting, id, fmt.Sprintf(
-			"%s started %s ago and is not serving yet; wait for it to load its data, and check its log if this persists", who, length(up)))
+		up := c.cluster.At.Sub(time.UnixMilli(st.GetStartedUnixMs()))
+		c.add(Degraded, NodeStarting, id, fmt.Sprintf(
+			"%s started %s ago and is not serving yet; wait for it to load its data, and check its log if this persists", subject, formatDuration(up)))
 	case n.ReplicasErr != nil:
-		j.add(Degraded, NodeMute, id, fmt.Sprintf(
-			"%s is reachable but failed to report its replicas (%v); check its load and log, or raise --connect-timeout", who, n.ReplicasErr))
+		c.add(Degraded, ReplicasUnknown, id, fmt.Sprintf(
+			"%s is reachable but failed to report its replicas (%v); check its load and log, or raise --connect-timeout", subject, n.ReplicasErr))
 	}
 	if st.GetReadOnly() {
-		j.readOnly(n, who)
+		c.checkReadOnly(n, subject)
 	}
-	if n.NoGossip && n.ReplicasErr == nil && j.gossips() {
-		j.add(Info, GossipMissing, id, fmt.Sprintf(
-			"%s has gossip disabled, unlike other nodes; start it with --gossip-listen and the same --gossip-key-file", who))
+	if n.NoGossip && n.ReplicasErr == nil && c.anyGossip() {
+		c.add(Info, GossipDisabled, id, fmt.Sprintf(
+			"%s has gossip disabled, unlike other nodes; start it with --gossip-listen and the same --gossip-key-file", subject))
 	}
-	j.lifecycle(n.NodeID)
-	if m := j.members[n.NodeID]; m != nil && !m.GetLive() {
-		j.add(Degraded, NodeUnheard, id, fmt.Sprintf(
-			"%s is reachable but not connected to the meta group leader; check the network and its advertised address", who))
+	c.checkLifecycle(n.NodeID)
+	if m := c.members[n.NodeID]; m != nil && !m.GetLive() {
+		c.add(Degraded, NodeDisconnected, id, fmt.Sprintf(
+			"%s is reachable but not connected to the meta group leader; check the network and its advertised address", subject))
 	}
-	if h, ok := j.hints[n.NodeID]; ok && (h.State == kvdv1.LivenessState_LIVENESS_STATE_SUSPECT || h.State == kvdv1.LivenessState_LIVENESS_STATE_DEAD) {
-		j.add(Info, GossipDoubts, id, fmt.Sprintf(
-			"%s is reachable, but gossip on node %d reports: %s; if this persists, allow UDP and TCP to its --gossip-listen address and check its --gossip-key-file", who, h.Observer, j.sayHint(h)))
-	} else if what := j.gossipAlone(n); what != "" {
-		j.add(Info, GossipUnheard, id, fmt.Sprintf(
-			"%s is reachable, but for more than %s it has %s; allow UDP and TCP to its --gossip-listen address and use the same --gossip-key-file on all nodes", who, length(gossipSettles), what))
+	if h, ok := c.hints[n.NodeID]; ok && (h.State == kvdv1.LivenessState_LIVENESS_STATE_SUSPECT || h.State == kvdv1.LivenessState_LIVENESS_STATE_DEAD) {
+		c.add(Info, GossipSuspect, id, fmt.Sprintf(
+			"%s is reachable, but gossip on node %d reports: %s; if this persists, allow UDP and TCP to its --gossip-listen address and check its --gossip-key-file", subject, h.Observer, c.formatHint(h)))
+	} else if what := c.gossipIsolation(n); what != "" {
+		c.add(Info, GossipIsolated, id, fmt.Sprintf(
+			"%s is reachable, but for more than %s it has %s; allow UDP and TCP to its --gossip-listen address and use the same --gossip-key-file on all nodes", subject, formatDuration(gossipGracePeriod), what))
 	}
 }
 
 // gossipGracePeriod is how long nodes may take to discover each other through gossip.
-const gossipSettles = time.Minute
+const gossipGracePeriod = time.Minute
 
 // gossipIsolation describes in which direction gossip between n and its peers fails, or returns ""
 // if it works. It ignores nodes that started within the grace period.
-func (j *judge) gossipAlone(n client.NodeSurvey) string {
+func (c *checker) gossipIsolation(n client.NodeSurvey) string {
 	settled := func(n client.NodeSurvey) bool {
-		return n.Err == nil && n.NodeID != 0 && n.Gossip != nil && j.s.At.Sub(time.UnixMilli(n.Status.GetStartedUnixMs())) > gossipSettles
+		return n.Err == nil && n.NodeID != 0 && n.Gossip != nil && c.cluster.At.Sub(time.UnixMilli(n.Status.GetStartedUnixMs())) > gossipGracePeriod
 	}
 	if !settled(n) {
 		return ""
 	}
-	var others, heard, hears bool
-	for _, o := range j.s.Nodes {
+	var others, delivers, receives bool
+	for _, o := range c.cluster.Nodes {
 		if o.NodeID != n.NodeID && settled(o) {
 			others = true
-			heard = heard || j.hearsByGossip(o, n.NodeID)
-			hears = hears || j.hearsByGossip(n, o.NodeID)
+			delivers = delivers || c.seesByGossip(o, n.NodeID)
+			receives = receives || c.seesByGossip(n, o.NodeID)
 		}
 	}
 	switch {
-	case !others || heard && hears:
+	case !others || delivers && receives:
 		return ""
-	case heard:
+	case delivers:
 		return "received no gossip from its peers"
-	case hears:
+	case receives:
 		return "delivered no gossip to its peers"
 	}
 	return "exchanged no gossip with its peers"
 }
 
 // seesByGossip reports whether the observer had gossip contact with node within the grace period.
-func (j *judge) hearsByGossip(by client.NodeSurvey, node uint64) bool {
-	return slices.ContainsFunc(by.Gossip.GetNodes(), func(l *kvdv1.NodeLiveness) bool {
+func (c *checker) seesByGossip(observer client.NodeSurvey, node uint64) bool {
+	return slices.ContainsFunc(observer.Gossip.GetNodes(), func(l *kvdv1.NodeLiveness) bool {
 		switch l.GetState() {
 		case kvdv1.LivenessState_LIVENESS_STATE_UNSPECIFIED:
 			return false
 		case kvdv1.LivenessState_LIVENESS_STATE_DEAD, kvdv1.LivenessState_LIVENESS_STATE_LEFT:
-			return l.GetNodeId() == node && j.s.At.Sub(time.UnixMilli(l.GetSinceUnixMs())) <= gossipSettles
+			return l.GetNodeId() == node && c.cluster.At.Sub(time.UnixMilli(l.GetSinceUnixMs())) <= gossipGracePeriod
 		}
 		return l.GetNodeId() == node
 	})
 }
 
 // anyGossip reports whether any node has gossip enabled.
-func (j *judge) gossips() bool {
-	return slices.ContainsFunc(j.s.Nodes, func(n client.NodeSurvey) bool { return n.Gossip != nil })
+func (c *checker) anyGossip() bool {
+	return slices.ContainsFunc(c.cluster.Nodes, func(n client.NodeSurvey) bool { return n.Gossip != nil })
 }
 
 // checkReadOnly reports a node that rejects writes. Only the shards that it leads are unavailable.
-func (j *judge) readOnly(n client.NodeSurvey, who string) {
+func (c *checker) checkReadOnly(n client.NodeSurvey, subject string) {
 	var leads []uint32
 	for _, r := range n.Replicas {
 		if r.GetLeading() && r.GetShard() != 0 {
 			leads = append(leads, r.GetShard())
 		}
 	}
-	why := cmp.Or(n.Status.GetReadOnlyReason(), "low disk space; writes resume automatically once space is freed")
+	reason := cmp.Or(n.Status.GetReadOnlyReason(), "low disk space; writes resume automatically once space is freed")
 	if len(leads) == 0 {
-		j.add(Degraded, ReadOnly, []uint64{n.NodeID}, fmt.Sprintf("%s is read-only but leads no shards: %s", who, why))
+		c.add(Degraded, ReadOnly, []uint64{n.NodeID}, fmt.Sprintf("%s is read-only but leads no shards: %s", subject, reason))
 		return
 	}
-	j.add(Unavailable, ReadOnly, []uint64{n.NodeID}, fmt.Sprintf("%s is rejecting writes to %s: %s", who, NameShards(leads), why), leads...)
+	c.add(Unavailable, ReadOnly, []uint64{n.NodeID}, fmt.Sprintf("%s is rejecting writes to %s: %s", subject, FormatShards(leads), reason), leads...)
 }
 
-// lifecycle reports a node that is joining, draining or decommissioning.
-func (j *judge) lifecycle(node uint64) {
-	m := j.members[node]
+// checkLifecycle reports a node that is joining, draining or decommissioning.
+func (c *checker) checkLifecycle(node uint64) {
+	m := c.members[node]
 	r := m.GetNode()
 	var code Code
 	var state string
@@ -240,10 +240,10 @@ func (j *judge) lifecycle(node uint64) {
 	case kvdv1.NodeState_NODE_STATE_JOINING:
 		code, state = NodeJoining, "joining"
 	case kvdv1.NodeState_NODE_STATE_DECOMMISSIONING:
-		code, state = NodeLeaving, "decommissioning"
+		code, state = NodeDecommissioning, "decommissioning"
 	case kvdv1.NodeState_NODE_STATE_DRAINING:
 		if m.GetLeaders() == 0 && (r.GetLeadersOnly() || m.GetReplicas() == 0) {
-			j.checkDrained(node)
+			c.checkDrained(node)
 			return
 		}
 		code, state = NodeDraining, "draining"
@@ -253,68 +253,68 @@ func (j *judge) lifecycle(node uint64) {
 	text := fmt.Sprintf("node %d is %s", node, state)
 	var age time.Duration
 	if ms := r.GetSinceUnixMs(); ms != 0 {
-		age = j.s.At.Sub(time.UnixMilli(ms))
-		text = fmt.Sprintf("node %d has been %s for %s", node, state, length(age))
+		age = c.cluster.At.Sub(time.UnixMilli(ms))
+		text = fmt.Sprintf("node %d has been %s for %s", node, state, formatDuration(age))
 	}
 	level, remedy := Degraded, "check its log and that it can reach its peers"
 	var blocker, fix string
 	if code != NodeJoining {
 		text += " and still has " + count(uint64(m.GetReplicas()), "replica") + ", " + count(uint64(m.GetLeaders()), "leader")
 		remedy = "run kvctl rebalance --dry-run for details"
-		blocker, fix = j.stuck(node)
+		blocker, fix = c.drainBlocker(node)
 	}
 	switch {
 	case blocker != "":
 		text += "; it is blocked on " + blocker
 		remedy = fix
-	case age > j.limits.MoveTime:
-		text += fmt.Sprintf(" (expected to finish within %s)", length(j.limits.MoveTime))
+	case age > c.limits.MoveTime:
+		text += fmt.Sprintf(" (expected to finish within %s)", formatDuration(c.limits.MoveTime))
 	default:
 		level, remedy = Info, "wait for it to finish"
 	}
-	j.add(level, code, []uint64{node}, text+"; "+remedy)
+	c.add(level, code, []uint64{node}, text+"; "+remedy)
 }
 
 // checkDrained reports a drained node and whether it is safe to stop.
-func (j *judge) checkDrained(node uint64) {
+func (c *checker) checkDrained(node uint64) {
 	level, text := Degraded, ""
-	switch lost, catchingUp := LostWithout(j.s, node); {
+	switch lost, catchingUp := QuorumWithout(c.cluster, node); {
 	case len(lost) > 0:
-		text = "but not safe to stop: " + NameShards(lost) + " would lose quorum; start the other voters and undo the drain of any that have restarted"
+		text = "but not safe to stop: " + FormatShards(lost) + " would lose quorum; start the other voters and undo the drain of any that have restarted"
 	case len(catchingUp) > 0:
-		text = "but not safe to stop until other voters of " + NameShards(catchingUp) + " have received a snapshot"
+		text = "but not safe to stop until other voters of " + FormatShards(catchingUp) + " have received a snapshot"
 	default:
 		level, text = Info, fmt.Sprintf("and it is safe to stop; run kvctl drain %d --undo to return it to service", node)
 	}
-	j.add(level, NodeDraining, []uint64{node}, fmt.Sprintf("node %d is drained %s", node, text))
+	c.add(level, NodeDraining, []uint64{node}, fmt.Sprintf("node %d is drained %s", node, text))
 }
 
 // QuorumWithout returns the groups that would have no quorum if node stopped now. It assumes that
 // nodes in a leaders-only drain stop too, since each may have been declared safe to stop, and that
 // unreachable nodes are down. Groups that would regain a quorum once a pending snapshot is
 // installed are returned in catchingUp instead of lost.
-func LostWithout(s client.Survey, node uint64) (lost, soon []uint32) {
+func QuorumWithout(s client.Survey, node uint64) (lost, catchingUp []uint32) {
 	stops := map[uint64]bool{node: true}
 	for _, m := range s.Members {
 		if r := m.GetNode(); r.GetState() == kvdv1.NodeState_NODE_STATE_DRAINING && r.GetLeadersOnly() {
 			stops[r.GetNodeId()] = true
 		}
 	}
-	answer := map[uint32]map[uint64]*kvdv1.ShardReplica{} // by shard and node
+	replicas := map[uint32]map[uint64]*kvdv1.ShardReplica{} // by shard and node
 	leading := map[uint32]*kvdv1.ShardReplica{}
 	for _, n := range s.Nodes {
 		for _, r := range n.Replicas {
-			number := r.GetShard()
-			if answer[number] == nil {
-				answer[number] = map[uint64]*kvdv1.ShardReplica{}
+			shard := r.GetShard()
+			if replicas[shard] == nil {
+				replicas[shard] = map[uint64]*kvdv1.ShardReplica{}
 			}
-			answer[number][n.NodeID] = r
-			if r.GetLeading() && r.GetTerm() >= leading[number].GetTerm() {
-				leading[number] = r
+			replicas[shard][n.NodeID] = r
+			if r.GetLeading() && r.GetTerm() >= leading[shard].GetTerm() {
+				leading[shard] = r
 			}
 		}
 	}
-	for number, newest := range newestReplicas(s) {
+	for shard, newest := range newestReplicas(s) {
 		short, waits := false, false
 		for _, voters := range [][]uint64{newest.GetVoters(), newest.GetVotersOutgoing()} {
 			if !slices.Contains(voters, node) {
@@ -322,9 +322,9 @@ func LostWithout(s client.Survey, node uint64) (lost, soon []uint32) {
 			}
 			left, behind := 0, 0
 			for _, id := range voters {
-				switch r := answer[number][id]; {
+				switch r := replicas[shard][id]; {
 				case stops[id] || r == nil:
-				case needsSnapshot(leading[number], id, r):
+				case needsSnapshot(leading[shard], id, r):
 					behind++
 				default:
 					left++
@@ -335,14 +335,14 @@ func LostWithout(s client.Survey, node uint64) (lost, soon []uint32) {
 		}
 		switch {
 		case short:
-			lost = append(lost, number)
+			lost = append(lost, shard)
 		case waits:
-			soon = append(soon, number)
+			catchingUp = append(catchingUp, shard)
 		}
 	}
 	slices.Sort(lost)
-	slices.Sort(soon)
-	return lost, soon
+	slices.Sort(catchingUp)
+	return lost, catchingUp
 }
 
 // needsSnapshot reports whether replica r is too far behind to catch up from the leader's log. It
@@ -354,22 +354,22 @@ func needsSnapshot(leader *kvdv1.ShardReplica, node uint64, r *kvdv1.ShardReplic
 }
 
 // checkMembers reports an unavailable member list and unsatisfied placement constraints.
-func (j *judge) judgeMembers() {
-	if j.s.MembersErr != nil {
-		j.add(Degraded, MembersUnknown, nil, fmt.Sprintf(
-			"failed to list members (%v); check that a majority of the meta group's voters are running and connected", j.s.MembersErr))
+func (c *checker) checkMembers() {
+	if c.cluster.MembersErr != nil {
+		c.add(Degraded, MembersUnknown, nil, fmt.Sprintf(
+			"failed to list members (%v); check that a majority of the meta group's voters are running and connected", c.cluster.MembersErr))
 	}
-	for _, p := range j.s.Placement {
-		j.add(Info, Placement, nil, p)
+	for _, p := range c.cluster.Placement {
+		c.add(Info, Placement, nil, p)
 	}
 }
 
 // checkUniformity reports nodes that differ in version or transports.
-func (j *judge) judgeSameness() {
+func (c *checker) checkUniformity() {
 	versions, transports := map[string][]uint64{}, map[string][]uint64{}
 	var served []string
 	var lastStart time.Time
-	for _, n := range j.s.Nodes {
+	for _, n := range c.cluster.Nodes {
 		if n.Err != nil {
 			continue
 		}
@@ -383,31 +383,31 @@ func (j *judge) judgeSameness() {
 	}
 	if len(versions) > 1 {
 		level := Info
-		ago := j.s.At.Sub(lastStart)
-		if ago > j.limits.MoveTime {
+		ago := c.cluster.At.Sub(lastStart)
+		if ago > c.limits.MoveTime {
 			level = Degraded
 		}
-		j.add(level, Versions, nil, fmt.Sprintf("nodes run different versions (%s) and the last restart was %s ago; finish the rolling upgrade", byWhom(versions), length(ago)))
+		c.add(level, VersionSkew, nil, fmt.Sprintf("nodes run different versions (%s) and the last restart was %s ago; finish the rolling upgrade", formatGroups(versions), formatDuration(ago)))
 	}
 	slices.Sort(served)
 	for _, t := range slices.Compact(served) {
-		for _, n := range j.s.Nodes {
+		for _, n := range c.cluster.Nodes {
 			if n.Err == nil && n.ReplicasErr == nil && !slices.Contains(n.Status.GetTransports(), t) {
 				transports[t] = append(transports[t], n.NodeID)
 			}
 		}
 	}
 	if len(transports) > 0 {
-		j.add(Info, Transports, nil, fmt.Sprintf("some nodes do not serve every transport (missing: %s), so clients fall back to slower ones; run kvctl doctor on those hosts", byWhom(transports)))
+		c.add(Info, TransportMissing, nil, fmt.Sprintf("some nodes do not serve every transport (missing: %s), so clients fall back to slower ones; run kvctl doctor on those hosts", formatGroups(transports)))
 	}
 }
 
 // formatGroups formats a map from values to nodes, such as "1.0 on nodes 1, 2; 1.1 on node 3".
-func byWhom(groups map[string][]uint64) string {
-	var words []string
+func formatGroups(groups map[string][]uint64) string {
+	var parts []string
 	for what, nodes := range groups {
-		words = append(words, fmt.Sprintf("%s on %s", cmp.Or(what, "unknown"), nameNodes(nodes)))
+		parts = append(parts, fmt.Sprintf("%s on %s", cmp.Or(what, "unknown"), formatNodes(nodes)))
 	}
-	slices.Sort(words)
-	return strings.Join(words, "; ")
+	slices.Sort(parts)
+	return strings.Join(parts, "; ")
 }

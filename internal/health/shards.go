@@ -10,61 +10,61 @@ import (
 )
 
 // replica is the state of a replica as reported by its node.
-type said struct {
+type replica struct {
 	node uint64
 	*kvdv1.ShardReplica
 }
 
 // checkShards checks the meta group and every data shard.
-func (j *judge) judgeShards() {
-	byShard := map[uint32][]said{}
+func (c *checker) checkShards() {
+	byShard := map[uint32][]replica{}
 	last, replication, wanted := uint32(0), uint32(0), uint32(0)
 	complete := false // whether any node reported its replicas
-	for _, n := range j.s.Nodes {
+	for _, n := range c.cluster.Nodes {
 		last = max(last, n.Status.GetShardCount())
 		complete = complete || n.Err == nil && n.ReplicasErr == nil
 		replication, wanted = max(replication, n.Status.GetReplication()), max(wanted, n.Status.GetTargetReplication())
 		for _, r := range n.Replicas {
-			byShard[r.GetShard()] = append(byShard[r.GetShard()], said{n.NodeID, r})
+			byShard[r.GetShard()] = append(byShard[r.GetShard()], replica{n.NodeID, r})
 			last = max(last, r.GetShard())
 		}
 	}
-	j.report.Shards = int(last)
+	c.report.Shards = int(last)
 	if !complete {
-		j.add(Unavailable, NoReplica, nil, "shard state is unknown because no node reported its replicas; resolve the node problems first")
+		c.add(Unavailable, NoReplica, nil, "shard state is unknown because no node reported its replicas; resolve the node problems first")
 		return
 	}
 	behind := map[uint64]*lagging{}
-	for number := range last + 1 {
-		if j.judgeShard(number, byShard[number], replication, behind) && number != 0 {
-			j.report.Serving++
+	for shard := range last + 1 {
+		if c.checkShard(shard, byShard[shard], replication, behind) && shard != 0 {
+			c.report.Serving++
 		}
 	}
-	j.tellLagging(behind)
+	c.reportLagging(behind)
 	if wanted > replication && replication > 0 {
-		j.add(Info, TooFewVoters, nil, fmt.Sprintf(
+		c.add(Info, UnderReplicated, nil, fmt.Sprintf(
 			"the active nodes can hold only %d of the configured %d replicas per shard; add nodes with kvd start --join", replication, wanted))
 	}
 }
 
 // outageImpact returns the severity and effect of a group's outage. Data remains available without
 // the meta group.
-func lost(number uint32) (level Verdict, means string) {
-	if number == 0 {
+func outageImpact(shard uint32) (level Verdict, impact string) {
+	if shard == 0 {
 		return Degraded, "membership, namespaces and tokens cannot be changed"
 	}
 	return Unavailable, "only stale reads are possible"
 }
 
 // checkShard checks one group and reports whether it is serving.
-func (j *judge) judgeShard(number uint32, all []said, replication uint32, behind map[uint64]*lagging) bool {
-	level, means := lost(number)
+func (c *checker) checkShard(shard uint32, all []replica, replication uint32, behind map[uint64]*lagging) bool {
+	level, impact := outageImpact(shard)
 	if len(all) == 0 {
-		j.addShard(level, NoReplica, number, nil, fmt.Sprintf("no reachable node has a replica; %s; start the unreachable nodes", means))
+		c.addShard(level, NoReplica, shard, nil, fmt.Sprintf("no reachable node has a replica; %s; start the unreachable nodes", impact))
 		return false
 	}
-	best := slices.MaxFunc(all, func(a, b said) int {
-		leads := func(s said) int {
+	best := slices.MaxFunc(all, func(a, b replica) int {
+		leads := func(s replica) int {
 			if s.GetLeading() {
 				return 1
 			}
@@ -73,110 +73,110 @@ func (j *judge) judgeShard(number uint32, all []said, replication uint32, behind
 		return cmp.Or(cmp.Compare(a.GetTerm(), b.GetTerm()), cmp.Compare(leads(a), leads(b)), cmp.Compare(a.GetConfigId(), b.GetConfigId()), cmp.Compare(a.GetApplied(), b.GetApplied()))
 	})
 	if !best.GetLeading() {
-		j.noLeader(number, best, all)
+		c.reportNoLeader(shard, best, all)
 		return false
 	}
-	heard := []uint64{best.node}
+	active := []uint64{best.node}
 	for _, o := range best.GetFollowers() {
 		if o.GetActive() {
-			heard = append(heard, o.GetNodeId())
+			active = append(active, o.GetNodeId())
 		}
 	}
 	voters := union(best.GetVoters(), best.GetVotersOutgoing())
-	missing := without(voters, heard)
-	spare := spareVoters(best.ShardReplica, heard)
+	missing := without(voters, active)
+	spare := spareVoters(best.ShardReplica, active)
 	switch {
 	case spare < 0:
-		j.addShard(level, NoQuorum, number, missing, fmt.Sprintf("the leader (node %d) has lost contact with %s (voters %s) and has no quorum; %s; start %s or check the network to node %d",
-			best.node, nameNodes(missing), ranges(voters), means, nameNodes(missing), best.node))
+		c.addShard(level, NoQuorum, shard, missing, fmt.Sprintf("the leader (node %d) has lost contact with %s (voters %s) and has no quorum; %s; start %s or check the network to node %d",
+			best.node, formatNodes(missing), ranges(voters), impact, formatNodes(missing), best.node))
 		return false
-	case number != 0 && best.GetServedTerm() != best.GetTerm():
-		j.addShard(level, NotServing, number, []uint64{best.node}, fmt.Sprintf("node %d was elected leader but is still applying committed entries; check its log if this persists", best.node))
+	case shard != 0 && best.GetServedTerm() != best.GetTerm():
+		c.addShard(level, NotServing, shard, []uint64{best.node}, fmt.Sprintf("node %d was elected leader but is still applying committed entries; check its log if this persists", best.node))
 		return false
 	case spare == 0 && len(voters) > 1 && len(missing) > 0:
-		j.addShard(Degraded, NoSpare, number, missing, fmt.Sprintf("one more failure would lose quorum: the leader (node %d) has lost contact with %s (voters %s); start or decommission %s",
-			best.node, nameNodes(missing), ranges(voters), nameNodes(missing)))
+		c.addShard(Degraded, QuorumAtRisk, shard, missing, fmt.Sprintf("one more failure would lose quorum: the leader (node %d) has lost contact with %s (voters %s); start or decommission %s",
+			best.node, formatNodes(missing), ranges(voters), formatNodes(missing)))
 	default:
 		for _, id := range missing {
-			if n := j.nodes[id]; n != nil && n.Err == nil {
-				j.addShard(Degraded, ReplicaUnheard, number, []uint64{id}, fmt.Sprintf("the leader (node %d) has lost contact with node %d, which is running; check the network between them and the log of node %d", best.node, id, id))
+			if n := c.nodes[id]; n != nil && n.Err == nil {
+				c.addShard(Degraded, ReplicaInactive, shard, []uint64{id}, fmt.Sprintf("the leader (node %d) has lost contact with node %d, which is running; check the network between them and the log of node %d", best.node, id, id))
 			}
 		}
 	}
-	if number != 0 {
-		j.judgeConfiguration(number, best, replication)
+	if shard != 0 {
+		c.checkConfiguration(shard, best, replication)
 	} else if len(best.GetVotersOutgoing()) > 0 {
-		j.move(number, best, fmt.Sprintf("changing voters from %s to %s", ranges(best.GetVotersOutgoing()), ranges(best.GetVoters())))
+		c.reportMove(shard, best, fmt.Sprintf("changing voters from %s to %s", ranges(best.GetVotersOutgoing()), ranges(best.GetVoters())))
 	}
-	j.judgeLag(number, best, all, heard, behind)
+	c.checkLag(shard, best, all, active, behind)
 	return true
 }
 
-func (j *judge) noLeader(number uint32, best said, all []said) {
-	level, means := lost(number)
+func (c *checker) reportNoLeader(shard uint32, best replica, all []replica) {
+	level, impact := outageImpact(shard)
 	voters := union(best.GetVoters(), best.GetVotersOutgoing())
-	var here []uint64
+	var reachable []uint64
 	for _, r := range all {
 		if slices.Contains(voters, r.node) {
-			here = append(here, r.node)
+			reachable = append(reachable, r.node)
 		}
 	}
-	absent := without(voters, here)
+	absent := without(voters, reachable)
 	if named := best.GetLeaderNode(); slices.Contains(absent, named) {
-		j.addShard(level, NoLeader, number, absent, fmt.Sprintf("the leader according to %s is node %d, which is unreachable; %s; wait for voters %s to elect a new leader, start node %d or check the network",
-			nameNodes(nodesOf(all)), named, means, ranges(voters), named))
+		c.addShard(level, NoLeader, shard, absent, fmt.Sprintf("the leader according to %s is node %d, which is unreachable; %s; wait for voters %s to elect a new leader, start node %d or check the network",
+			formatNodes(nodesOf(all)), named, impact, ranges(voters), named))
 		return
 	}
-	if spareVoters(best.ShardReplica, here) < 0 {
-		j.addShard(level, NoQuorum, number, absent, fmt.Sprintf("no leader and no quorum (voters %s; reachable: %s); %s; start %s",
-			ranges(voters), nameNodes(here), means, nameNodes(absent)))
+	if spareVoters(best.ShardReplica, reachable) < 0 {
+		c.addShard(level, NoQuorum, shard, absent, fmt.Sprintf("no leader and no quorum (voters %s; reachable: %s); %s; start %s",
+			ranges(voters), formatNodes(reachable), impact, formatNodes(absent)))
 		return
 	}
-	j.addShard(level, NoLeader, number, nil, fmt.Sprintf("no leader despite a quorum (voters %s; reachable: %s); %s; retry in a few seconds, then check the network and the node logs",
-		ranges(voters), nameNodes(here), means))
+	c.addShard(level, NoLeader, shard, nil, fmt.Sprintf("no leader despite a quorum (voters %s; reachable: %s); %s; retry in a few seconds, then check the network and the node logs",
+		ranges(voters), formatNodes(reachable), impact))
 }
 
 // checkConfiguration reports under-replication and configuration changes in progress.
-func (j *judge) judgeConfiguration(number uint32, best said, replication uint32) {
+func (c *checker) checkConfiguration(shard uint32, best replica, replication uint32) {
 	voters := len(best.GetVoters())
 	switch {
 	case len(best.GetVotersOutgoing()) > 0:
-		j.move(number, best, fmt.Sprintf("changing voters from %s to %s", ranges(best.GetVotersOutgoing()), ranges(best.GetVoters())))
+		c.reportMove(shard, best, fmt.Sprintf("changing voters from %s to %s", ranges(best.GetVotersOutgoing()), ranges(best.GetVoters())))
 	case len(best.GetLearners()) > 0:
-		what := fmt.Sprintf("adding a replica on %s", nameNodes(best.GetLearners()))
-		j.move(number, best, what)
-		if voters < int(replication) && j.age(best) > j.limits.MoveTime {
-			j.fewVoters(Degraded, number, best, replication)
+		what := fmt.Sprintf("adding a replica on %s", formatNodes(best.GetLearners()))
+		c.reportMove(shard, best, what)
+		if voters < int(replication) && c.age(best) > c.limits.MoveTime {
+			c.reportUnderReplicated(Degraded, shard, best, replication)
 		}
 	case voters < int(replication):
 		level := Info // replicas are added gradually after nodes join
-		if j.age(best) > j.limits.MoveTime {
+		if c.age(best) > c.limits.MoveTime {
 			level = Degraded
 		}
-		j.fewVoters(level, number, best, replication)
+		c.reportUnderReplicated(level, shard, best, replication)
 	}
 }
 
-func (j *judge) fewVoters(level Verdict, number uint32, best said, replication uint32) {
-	do := "replicas are being added automatically"
+func (c *checker) reportUnderReplicated(level Verdict, shard uint32, best replica, replication uint32) {
+	remedy := "replicas are being added automatically"
 	if level != Info {
-		do = fmt.Sprintf("no change for more than %s; run kvctl rebalance --dry-run for details", length(j.limits.MoveTime))
+		remedy = fmt.Sprintf("no change for more than %s; run kvctl rebalance --dry-run for details", formatDuration(c.limits.MoveTime))
 	}
-	j.addShard(level, TooFewVoters, number, nil, fmt.Sprintf("under-replicated: voters on %s, expected %s; %s", nameNodes(best.GetVoters()), count(uint64(replication), "voter"), do))
+	c.addShard(level, UnderReplicated, shard, nil, fmt.Sprintf("under-replicated: voters on %s, expected %s; %s", formatNodes(best.GetVoters()), count(uint64(replication), "voter"), remedy))
 }
 
-func (j *judge) age(best said) time.Duration {
+func (c *checker) age(best replica) time.Duration {
 	return time.Duration(best.GetConfigAgeMs()) * time.Millisecond
 }
 
 // reportMove records a replica move, which degrades the cluster only if it exceeds the limit.
-func (j *judge) move(number uint32, best said, what string) {
-	if j.age(best) > j.limits.MoveTime {
-		j.addShard(Degraded, MoveStuck, number, nil, fmt.Sprintf("%s has taken more than %s; check that the target nodes are running and have disk space, and see kvctl shards for progress",
-			what, length(j.limits.MoveTime)))
+func (c *checker) reportMove(shard uint32, best replica, what string) {
+	if c.age(best) > c.limits.MoveTime {
+		c.addShard(Degraded, MoveStuck, shard, nil, fmt.Sprintf("%s has taken more than %s; check that the target nodes are running and have disk space, and see kvctl shards for progress",
+			what, formatDuration(c.limits.MoveTime)))
 		return
 	}
-	j.addShard(Info, Moving, number, nil, fmt.Sprintf("move in progress: %s", what))
+	c.addShard(Info, Moving, shard, nil, fmt.Sprintf("move in progress: %s", what))
 }
 
 // lagging records the shards in which a node is behind and its largest lag.
@@ -188,7 +188,7 @@ type lagging struct {
 }
 
 // checkLag records the lag of active voters. Learners are expected to be behind.
-func (j *judge) judgeLag(number uint32, best said, all []said, heard []uint64, behind map[uint64]*lagging) {
+func (c *checker) checkLag(shard uint32, best replica, all []replica, active []uint64, behind map[uint64]*lagging) {
 	of := func(node uint64) *lagging {
 		if behind[node] == nil {
 			behind[node] = &lagging{}
@@ -196,7 +196,7 @@ func (j *judge) judgeLag(number uint32, best said, all []said, heard []uint64, b
 		return behind[node]
 	}
 	for _, o := range best.GetFollowers() {
-		if o.GetLearner() || !slices.Contains(heard, o.GetNodeId()) {
+		if o.GetLearner() || !slices.Contains(active, o.GetNodeId()) {
 			continue
 		}
 		lag := uint64(0)
@@ -211,18 +211,18 @@ func (j *judge) judgeLag(number uint32, best said, all []said, heard []uint64, b
 		switch {
 		case o.GetSnapshot():
 			l := of(o.GetNodeId())
-			l.snapshot = append(l.snapshot, number)
-		case lag > j.limits.LagEntries:
+			l.snapshot = append(l.snapshot, shard)
+		case lag > c.limits.LagEntries:
 			l := of(o.GetNodeId())
-			l.shards = append(l.shards, number)
+			l.shards = append(l.shards, shard)
 			if lag > l.worst {
-				l.worst, l.at = lag, number
+				l.worst, l.at = lag, shard
 			}
 		}
 	}
 }
 
-func (j *judge) tellLagging(behind map[uint64]*lagging) {
+func (c *checker) reportLagging(behind map[uint64]*lagging) {
 	var nodes []uint64
 	for id := range behind {
 		nodes = append(nodes, id)
@@ -231,11 +231,11 @@ func (j *judge) tellLagging(behind map[uint64]*lagging) {
 	for _, id := range nodes {
 		l := behind[id]
 		if len(l.shards) > 0 {
-			j.add(Degraded, ReplicaBehind, []uint64{id}, fmt.Sprintf("node %d is behind in %s by up to %d log entries (%s; limit %d); check its disk, CPU and network if this persists",
-				id, NameShards(l.shards), l.worst, NameShards([]uint32{l.at}), j.limits.LagEntries), l.shards...)
+			c.add(Degraded, ReplicaLagging, []uint64{id}, fmt.Sprintf("node %d is behind in %s by up to %d log entries (%s; limit %d); check its disk, CPU and network if this persists",
+				id, FormatShards(l.shards), l.worst, FormatShards([]uint32{l.at}), c.limits.LagEntries), l.shards...)
 		}
 		if len(l.snapshot) > 0 {
-			j.add(Degraded, ReplicaBehind, []uint64{id}, fmt.Sprintf("node %d is catching up on %s from a snapshot; wait for it to finish before stopping another node", id, NameShards(l.snapshot)), l.snapshot...)
+			c.add(Degraded, ReplicaLagging, []uint64{id}, fmt.Sprintf("node %d is catching up on %s from a snapshot; wait for it to finish before stopping another node", id, FormatShards(l.snapshot)), l.snapshot...)
 		}
 	}
 }
@@ -244,11 +244,11 @@ func minus(a, b uint64) uint64 { return a - min(a, b) }
 
 // spareVoters returns how many of the active voters can fail without losing quorum. It is negative
 // if there is no quorum. A joint configuration needs a majority of both voter sets.
-func spareVoters(r *kvdv1.ShardReplica, heard []uint64) int {
+func spareVoters(r *kvdv1.ShardReplica, active []uint64) int {
 	spare := func(half []uint64) int {
 		n := 0
 		for _, id := range half {
-			if slices.Contains(heard, id) {
+			if slices.Contains(active, id) {
 				n++
 			}
 		}
@@ -269,7 +269,7 @@ func without(all, some []uint64) []uint64 {
 	return slices.DeleteFunc(slices.Clone(all), func(id uint64) bool { return slices.Contains(some, id) })
 }
 
-func nodesOf(all []said) (nodes []uint64) {
+func nodesOf(all []replica) (nodes []uint64) {
 	for _, r := range all {
 		nodes = append(nodes, r.node)
 	}

@@ -9,7 +9,7 @@ import (
 )
 
 // FormatShards formats shard IDs, such as "the meta group and shards 1-3, 5".
-func NameShards(shards []uint32) string {
+func FormatShards(shards []uint32) string {
 	if len(shards) == 1 {
 		if shards[0] == 0 {
 			return "the meta group"
@@ -25,13 +25,13 @@ func NameShards(shards []uint32) string {
 			data = append(data, uint64(s))
 		}
 	}
-	return prefix + counted("shard", data)
+	return prefix + formatIDs("shard", data)
 }
 
 // formatNodes formats node IDs, such as "nodes 1-3, 5".
-func nameNodes(nodes []uint64) string { return counted("node", nodes) }
+func formatNodes(nodes []uint64) string { return formatIDs("node", nodes) }
 
-func counted(noun string, ids []uint64) string {
+func formatIDs(noun string, ids []uint64) string {
 	if len(ids) != 1 {
 		noun += "s"
 	}
@@ -39,11 +39,11 @@ func counted(noun string, ids []uint64) string {
 }
 
 // count formats n with a singular or plural noun.
-func count(n uint64, thing string) string {
+func count(n uint64, noun string) string {
 	if n == 1 {
-		return "1 " + thing
+		return "1 " + noun
 	}
-	return fmt.Sprintf("%d %ss", n, thing)
+	return fmt.Sprintf("%d %ss", n, noun)
 }
 
 func ranges(ids []uint64) string {
@@ -51,7 +51,7 @@ func ranges(ids []uint64) string {
 	if len(ids) == 0 {
 		return "none"
 	}
-	var words []string
+	var parts []string
 	for i := 0; i < len(ids); {
 		end := i
 		for end+1 < len(ids) && ids[end+1] == ids[end]+1 {
@@ -59,18 +59,18 @@ func ranges(ids []uint64) string {
 		}
 		switch {
 		case end >= i+2:
-			words = append(words, fmt.Sprintf("%d-%d", ids[i], ids[end]))
+			parts = append(parts, fmt.Sprintf("%d-%d", ids[i], ids[end]))
 			i = end + 1
 		default:
-			words = append(words, strconv.FormatUint(ids[i], 10))
+			parts = append(parts, strconv.FormatUint(ids[i], 10))
 			i++
 		}
 	}
-	return strings.Join(words, ", ")
+	return strings.Join(parts, ", ")
 }
 
 // formatDuration rounds d for display.
-func length(d time.Duration) string {
+func formatDuration(d time.Duration) string {
 	d = max(d, 0)
 	if d >= 10*time.Second {
 		return d.Round(time.Second).String()

@@ -16,18 +16,18 @@ import (
 )
 
 // RDMAPrefix is the common prefix of the verbs transport's flags.
-const Prefix = "rdma-"
+const RDMAPrefix = "rdma-"
 
 // DefineRDMA binds a flag to each setting of p. Fields left at zero use the provider's defaults.
-func Define(fs *pflag.FlagSet, p *verbs.Provider) {
-	v := func(value pflag.Value, name, usage string) { fs.Var(value, Prefix+name, usage) }
+func DefineRDMA(fs *pflag.FlagSet, p *verbs.Provider) {
+	v := func(value pflag.Value, name, usage string) { fs.Var(value, RDMAPrefix+name, usage) }
 	number := func(to *int, name, usage string) { v((*number)(to), name, usage) }
-	d := func(to *time.Duration, name, usage string) { fs.DurationVar(to, Prefix+name, 0, usage) }
+	d := func(to *time.Duration, name, usage string) { fs.DurationVar(to, RDMAPrefix+name, 0, usage) }
 
-	fs.StringSliceVar(&p.Devices, Prefix+"devices", nil, "devices to use, as names or patterns such as mlx5_*; named devices must exist and are always used (default: all)")
-	fs.StringSliceVar(&p.DenyDevices, Prefix+"deny-devices", nil, "devices to exclude, as names or patterns")
+	fs.StringSliceVar(&p.Devices, RDMAPrefix+"devices", nil, "devices to use, as names or patterns such as mlx5_*; named devices must exist and are always used (default: all)")
+	fs.StringSliceVar(&p.DenyDevices, RDMAPrefix+"deny-devices", nil, "devices to exclude, as names or patterns")
 	number(&p.Port, "port", "port number to use on each device (default: all active ports)")
-	fs.IntSliceVar(&p.GIDIndexes, Prefix+"gid-index", nil, "GID indexes to use on each port (default: the best ranked; see kvctl doctor)")
+	fs.IntSliceVar(&p.GIDIndexes, RDMAPrefix+"gid-index", nil, "GID indexes to use on each port (default: the best ranked; see kvctl doctor)")
 	v((*addresses)(&p.GIDAddresses), "gid-address", "use only GIDs with these IP addresses (default: any, preferring the advertised address)")
 	v((*partition)(&p.PKey), "pkey", "partition key, such as 0x8001 (default: the port's first key)")
 	number(&p.MaxMTU, "max-mtu", "maximum path MTU: 256, 512, 1024, 2048 or 4096 (default: no limit)")
@@ -58,7 +58,7 @@ var flagOf = map[string]string{
 }
 
 // ValidateRDMA validates p and reports errors by flag name instead of field name.
-func Validate(p verbs.Provider) error {
+func ValidateRDMA(p verbs.Provider) error {
 	err := p.Validate()
 	all := []error{err}
 	if joined, ok := err.(interface{ Unwrap() []error }); ok {
@@ -67,7 +67,7 @@ func Validate(p verbs.Provider) error {
 	for i, e := range all {
 		var f *verbs.FieldError
 		if errors.As(e, &f) && flagOf[f.Field] != "" {
-			all[i] = fmt.Errorf("--%s%s is %v: expected %s", Prefix, flagOf[f.Field], f.Got, f.Want)
+			all[i] = fmt.Errorf("--%s%s is %v: expected %s", RDMAPrefix, flagOf[f.Field], f.Got, f.Want)
 		}
 	}
 	return errors.Join(all...)
@@ -75,7 +75,7 @@ func Validate(p verbs.Provider) error {
 
 // MayBeZero reports whether 0 is a valid explicit value for the named RDMA flag.
 func MayBeZero(name string) bool {
-	switch strings.TrimPrefix(name, Prefix) {
+	switch strings.TrimPrefix(name, RDMAPrefix) {
 	case "port", "pkey", "max-mtu", "max-read-depth", "traffic-class", "service-level", "cm-port":
 		return true
 	}

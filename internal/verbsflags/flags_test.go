@@ -16,7 +16,7 @@ import (
 func TestEverySettingHasAFlag(t *testing.T) {
 	p := verbs.Provider{}
 	fs := pflag.NewFlagSet("test", pflag.ContinueOnError)
-	Define(fs, &p)
+	DefineRDMA(fs, &p)
 	require.NoError(t, fs.Parse([]string{
 		"--rdma-devices=mlx5_*,rxe0", "--rdma-deny-devices=mlx5_3", "--rdma-port=2", "--rdma-gid-index=0,3",
 		"--rdma-gid-address=10.0.0.1,::ffff:10.0.0.2", "--rdma-gid-address=fd00::1",
@@ -42,7 +42,7 @@ func TestEverySettingHasAFlag(t *testing.T) {
 		}
 	}
 	fs.VisitAll(func(f *pflag.Flag) {
-		require.True(t, strings.HasPrefix(f.Name, Prefix))
+		require.True(t, strings.HasPrefix(f.Name, RDMAPrefix))
 		require.True(t, f.Changed, "the test does not cover %s", f.Name)
 		// The printed value must be valid input.
 		require.NoError(t, pflagSet(f.Name, f.Value.String()), f.Name)
@@ -50,19 +50,19 @@ func TestEverySettingHasAFlag(t *testing.T) {
 }
 
 func TestValidateNamesFlags(t *testing.T) {
-	err := Validate(verbs.Provider{GIDIndexes: []int{1, 2, 1}, BounceBytes: 5, Port: -1, AcceptTimeout: -1})
+	err := ValidateRDMA(verbs.Provider{GIDIndexes: []int{1, 2, 1}, BounceBytes: 5, Port: -1, AcceptTimeout: -1})
 	for _, words := range []string{"--rdma-gid-index is [1 2 1]", "--rdma-bounce is 5", "--rdma-port is -1", "--rdma-accept-timeout is"} {
 		require.ErrorContains(t, err, words)
 	}
 	for _, field := range []string{"GIDIndexes", "BounceBytes", "AcceptTimeout"} {
 		require.NotContains(t, err.Error(), field)
 	}
-	require.NoError(t, Validate(verbs.Provider{}))
+	require.NoError(t, ValidateRDMA(verbs.Provider{}))
 	fs := pflag.NewFlagSet("test", pflag.ContinueOnError)
-	Define(fs, &verbs.Provider{})
+	DefineRDMA(fs, &verbs.Provider{})
 	v := reflect.TypeOf(verbs.Provider{})
 	for field, flag := range flagOf {
-		require.NotNil(t, fs.Lookup(Prefix+flag), flag)
+		require.NotNil(t, fs.Lookup(RDMAPrefix+flag), flag)
 		_, ok := v.FieldByName(field)
 		require.True(t, ok, field)
 	}
@@ -74,14 +74,14 @@ func TestValidateNamesFlags(t *testing.T) {
 // pflagSet sets one flag in a new flag set.
 func pflagSet(name, value string) error {
 	fs := pflag.NewFlagSet("test", pflag.ContinueOnError)
-	Define(fs, &verbs.Provider{})
+	DefineRDMA(fs, &verbs.Provider{})
 	return fs.Set(name, strings.Trim(value, "[]"))
 }
 
 func TestDefaults(t *testing.T) {
 	p := verbs.Provider{}
 	fs := pflag.NewFlagSet("test", pflag.ContinueOnError)
-	Define(fs, &p)
+	DefineRDMA(fs, &p)
 	require.NoError(t, fs.Parse(nil))
 	require.Zero(t, p.Port+p.MaxMTU+p.Timeout+p.Retry+p.MaxQueuePairs+p.BounceBytes)
 	require.NoError(t, p.Validate())

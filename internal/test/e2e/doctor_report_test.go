@@ -29,7 +29,7 @@ func diagnosed(t testing.TB, r result) doctor.Report {
 		require.Equal(t, 1, strings.Count(r.stderr, "\n"), r.stderr)
 	}
 	for _, f := range report.Findings {
-		require.NotEmpty(t, f.Do, "%+v", f)
+		require.NotEmpty(t, f.Remedy, "%+v", f)
 	}
 	return report
 }

@@ -56,7 +56,7 @@ func TestDoctorWithoutCluster(t *testing.T) {
 	r := diagnosed(t, kvctl(t, nil, "--endpoints", nowhere, "--timeout", "2s", "-o", "json", "doctor"))
 	require.False(t, r.Healthy)
 	require.Len(t, about(r, "cluster"), 1)
-	require.Contains(t, about(r, "cluster")[0].What, nowhere)
+	require.Contains(t, about(r, "cluster")[0].Message, nowhere)
 	require.NotEmpty(t, r.Host.Kernel)
 	require.NotEmpty(t, r.RDMA.Verdict)
 
@@ -94,8 +94,8 @@ func TestDoctorFindsWhatIsWrong(t *testing.T) {
 			found := about(r, fmt.Sprintf("node %d", n.ID))
 			require.Len(t, found, 1)
 			require.Equal(t, doctor.Problem, found[0].Level)
-			require.Contains(t, found[0].Do, "--shm-uids")
-			require.Contains(t, found[0].Do, fmt.Sprint(user.Uid))
+			require.Contains(t, found[0].Remedy, "--shm-uids")
+			require.Contains(t, found[0].Remedy, fmt.Sprint(user.Uid))
 		}
 	}
 	require.NoError(t, c.Node(3).Kill())
@@ -105,7 +105,7 @@ func TestDoctorFindsWhatIsWrong(t *testing.T) {
 	gone := about(r, "node 3")
 	require.Len(t, gone, 1)
 	require.Equal(t, doctor.Problem, gone[0].Level)
-	require.Contains(t, gone[0].What, "cannot be reached")
+	require.Contains(t, gone[0].Message, "cannot be reached")
 	require.True(t, pathBy(t, r.Cluster.Nodes[0], "shm").Usable)
 }
 
@@ -147,8 +147,8 @@ func TestDoctorSecured(t *testing.T) {
 			require.NotEmpty(t, r.Host.Kernel, "the local part is there")
 			found := about(r, "cluster")
 			require.Len(t, found, 1)
-			require.Contains(t, found[0].What, tc.what)
-			require.Contains(t, found[0].Do, tc.do)
+			require.Contains(t, found[0].Message, tc.what)
+			require.Contains(t, found[0].Remedy, tc.do)
 		})
 	}
 }

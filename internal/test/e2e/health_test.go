@@ -71,7 +71,7 @@ func TestClusterHealth(t *testing.T) {
 	well := func() {
 		t.Helper()
 		r := c.awaitHealth(t, health.Healthy, shards)
-		require.Equal(t, []int{3, 3, 3, shards}, []int{r.Nodes, r.Answering, r.Gossiping, r.Shards})
+		require.Equal(t, []int{3, 3, 3, shards}, []int{r.Nodes, r.Reachable, r.Gossiping, r.Shards})
 		for _, x := range r.Reasons {
 			require.Equal(t, health.Info, x.Level)
 		}
@@ -101,14 +101,14 @@ func TestClusterHealth(t *testing.T) {
 	})
 
 	require.NoError(t, c.Node(3).Kill())
-	r := c.awaitHealth(t, health.Degraded, shards, health.NodeSilent, health.NoSpare)
-	silent := reasonOf(t, r, health.NodeSilent)
+	r := c.awaitHealth(t, health.Degraded, shards, health.NodeUnreachable, health.QuorumAtRisk)
+	silent := reasonOf(t, r, health.NodeUnreachable)
 	require.Equal(t, []uint64{3}, silent.Nodes)
 	require.Contains(t, silent.Text, fmt.Sprintf("node 3 at %s does not answer", c.Node(3).Address))
 	require.Contains(t, silent.Text, "gossip at node ")
-	spare := reasonOf(t, r, health.NoSpare)
+	spare := reasonOf(t, r, health.QuorumAtRisk)
 	require.Equal(t, []uint64{3}, spare.Nodes)
-	require.Equal(t, []int{3, 2, shards}, []int{r.Nodes, r.Answering, r.Shards})
+	require.Equal(t, []int{3, 2, shards}, []int{r.Nodes, r.Reachable, r.Shards})
 	degraded := table(10).stdout
 	require.Contains(t, degraded, "degraded: 2 of 3 nodes answer")
 	require.Contains(t, degraded, "node_silent")
@@ -118,11 +118,11 @@ func TestClusterHealth(t *testing.T) {
 	quorum := reasonOf(t, r, health.NoQuorum)
 	require.Equal(t, []uint64{2, 3}, quorum.Nodes)
 	require.Contains(t, quorum.Text, "start nodes 2, 3")
-	require.Equal(t, []int{3, 1}, []int{r.Nodes, r.Answering})
+	require.Equal(t, []int{3, 1}, []int{r.Nodes, r.Reachable})
 
 	require.NoError(t, c.Node(1).Kill())
-	r = c.awaitHealth(t, health.Unavailable, 0, health.NoNodeAnswers)
-	require.Equal(t, []int{3, 0}, []int{r.Nodes, r.Answering})
+	r = c.awaitHealth(t, health.Unavailable, 0, health.ClusterUnreachable)
+	require.Equal(t, []int{3, 0}, []int{r.Nodes, r.Reachable})
 
 	for id := range uint64(3) {
 		require.NoError(t, c.Node(id+1).Start())
@@ -134,9 +134,9 @@ func TestClusterHealth(t *testing.T) {
 
 	// A node that hangs takes connections and answers nothing: it costs one wait.
 	require.NoError(t, c.Node(2).Signal(syscall.SIGSTOP))
-	r = c.awaitHealth(t, health.Degraded, shards, health.NodeSilent)
-	require.Equal(t, []uint64{2}, reasonOf(t, r, health.NodeSilent).Nodes)
-	require.Contains(t, reasonOf(t, r, health.NodeSilent).Text, "did not answer in time")
+	r = c.awaitHealth(t, health.Degraded, shards, health.NodeUnreachable)
+	require.Equal(t, []uint64{2}, reasonOf(t, r, health.NodeUnreachable).Nodes)
+	require.Contains(t, reasonOf(t, r, health.NodeUnreachable).Text, "did not answer in time")
 	_, hung := c.health(t, "--connect-timeout", "1s")
 	t.Logf("with a node that hangs, and a connect timeout of 1 s: %v", hung.took)
 	// Its connections are there for a while yet, and are no sign of life.
