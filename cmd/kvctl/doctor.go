@@ -8,8 +8,8 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/doctor"
-	"github.com/kvd-io/kvd/internal/verbsflags"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
@@ -48,7 +48,7 @@ The exit code is 9 if there are problems. Notices do not affect it.`,
 				req.ArenaBytes = n
 			}
 			req.RequireRDMA = s.rdma
-			if err := verbsflags.ValidateRDMA(devices); err != nil {
+			if err := cliflags.ValidateRDMA(devices); err != nil {
 				return usageError{err}
 			}
 			report := doctor.Inspect(version, devices, req)
@@ -76,6 +76,6 @@ The exit code is 9 if there are problems. Notices do not affect it.`,
 	fs.IntVar(&reads, "reads", doctor.DefaultReads, "number of READs to time per transport and node")
 	fs.StringVar(&arena, "arena", "", "check that this host can run a node with this arena size")
 	fs.BoolVar(&req.HugePages, "huge-pages", false, "check that huge pages are available")
-	verbsflags.DefineRDMA(fs, &devices)
+	cliflags.DefineRDMA(fs, &devices)
 	return cmd
 }

@@ -19,7 +19,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/flagwords"
+	"github.com/kvd-io/kvd/internal/cliflags"
 )
 
 // The Makefile sets these at link time.
@@ -192,7 +192,7 @@ Exit codes:
 func flagError(cmd *cobra.Command, err error) error {
 	var invalid *pflag.InvalidValueError
 	if errors.As(err, &invalid) {
-		return usagef("--%s %s: %w", invalid.GetFlag().Name, invalid.GetValue(), flagwords.ValueError(err))
+		return usagef("--%s %s: %w", invalid.GetFlag().Name, invalid.GetValue(), cliflags.ValueError(err))
 	}
 	var none *pflag.NotExistError
 	if !errors.As(err, &none) || none.GetSpecifiedShortnames() == "" {

@@ -11,6 +11,7 @@ import (
 	"unicode"
 	"unicode/utf8"
 
+	"github.com/dustin/go-humanize"
 	"github.com/jedib0t/go-pretty/v6/table"
 	"golang.org/x/term"
 
@@ -87,4 +88,14 @@ func valueJSON(key string, v client.Value) any {
 		j.Expires = v.Expires.Format(time.RFC3339Nano)
 	}
 	return j
+}
+
+func plural[N int | uint32 | uint64](n N, noun string) string {
+	if n == 1 {
+		return "1 " + noun
+	}
+	if stem, y := strings.CutSuffix(noun, "ry"); y {
+		noun = stem + "rie"
+	}
+	return humanize.Comma(int64(n)) + " " + noun + "s"
 }

@@ -1,14 +1,15 @@
 package main
 
 import (
+	"bytes"
 	"os"
-	"path/filepath"
 	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/health"
 )
 
 // A command fails if its output cannot be written, including tables and help.
@@ -28,14 +29,9 @@ func TestOutputWriteError(t *testing.T) {
 	}
 }
 
-func TestHasName(t *testing.T) {
-	name := filepath.Join(t.TempDir(), "b.partial")
-	f, err := os.Create(name)
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, f.Close()) })
-	require.True(t, hasName(f, name))
-	require.NoError(t, os.Rename(name, name+".done"))
-	require.False(t, hasName(f, name))
-	require.NoError(t, os.WriteFile(name, nil, 0o600))
-	require.False(t, hasName(f, name))
+func TestPlural(t *testing.T) {
+	require.Equal(t, []string{"1 query", "2 queries", "0 keys", "1 key", "2 keys", "12,345 keys"}, []string{plural(1, "query"), plural(2, "query"), plural(0, "key"), plural(1, "key"), plural(uint64(2), "key"), plural(uint32(12345), "key")})
+	var out bytes.Buffer
+	require.NoError(t, printHealth(&out, health.Report{Nodes: 1, Reachable: 1, Shards: 1, Serving: 1}))
+	require.Contains(t, out.String(), "1 of 1 node reachable, 1 of 1 shard serving\n")
 }

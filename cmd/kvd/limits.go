@@ -7,7 +7,7 @@ import (
 
 	"github.com/spf13/pflag"
 
-	"github.com/kvd-io/kvd/internal/flagwords"
+	"github.com/kvd-io/kvd/internal/cliflags"
 )
 
 // durationLimits holds the valid range of each duration flag. A value outside it is probably a
@@ -56,7 +56,7 @@ func validateDurations(fs *pflag.FlagSet) (err error) {
 func flagError(err error) error {
 	var invalid *pflag.InvalidValueError
 	if errors.As(err, &invalid) {
-		return usageError{fmt.Errorf("--%s %s: %w", invalid.GetFlag().Name, invalid.GetValue(), flagwords.ValueError(err))}
+		return usageError{fmt.Errorf("--%s %s: %w", invalid.GetFlag().Name, invalid.GetValue(), cliflags.ValueError(err))}
 	}
 	return usageError{err}
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/spf13/pflag"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/verbsflags"
+	"github.com/kvd-io/kvd/internal/cliflags"
 )
 
 // Out-of-range durations are rejected, whether set by flag or environment variable.
@@ -74,7 +74,7 @@ func TestEveryDurationHasLimits(t *testing.T) {
 		seen++
 		d, err := time.ParseDuration(f.DefValue)
 		require.NoError(t, err)
-		require.True(t, d >= limits.min && d <= limits.max || strings.HasPrefix(f.Name, verbsflags.RDMAPrefix) && d == 0, f.Name)
+		require.True(t, d >= limits.min && d <= limits.max || strings.HasPrefix(f.Name, cliflags.RDMAPrefix) && d == 0, f.Name)
 	})
 	require.Len(t, durationLimits, seen)
 }

@@ -14,7 +14,7 @@ import (
 	"github.com/spf13/pflag"
 	"go.yaml.in/yaml/v3"
 
-	"github.com/kvd-io/kvd/internal/flagwords"
+	"github.com/kvd-io/kvd/internal/cliflags"
 )
 
 // Every setting can come from a flag (--max-value-bytes), the environment (KVD_MAX_VALUE_BYTES) or
@@ -46,7 +46,7 @@ func loadSettings(fs *pflag.FlagSet, file string, environ []string) (unknown []s
 			continue
 		}
 		if err := fs.Set(f.Name, value); err != nil {
-			return nil, usageError{fmt.Errorf("%s=%q: %w", name, value, flagwords.ValueError(err))}
+			return nil, usageError{fmt.Errorf("%s=%q: %w", name, value, cliflags.ValueError(err))}
 		}
 		given[f.Name] = true
 	}
@@ -121,7 +121,7 @@ func (l fileLoader) load(top *yaml.Node, prefix string) error {
 			continue
 		}
 		if err := l.fs.Set(f.Name, text); err != nil {
-			return l.at(value, "%s: %q: %v", f.Name, text, flagwords.ValueError(err))
+			return l.at(value, "%s: %q: %v", f.Name, text, cliflags.ValueError(err))
 		}
 	}
 	return nil

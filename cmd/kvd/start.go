@@ -18,8 +18,8 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/kvd-io/kvd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/doctor"
-	"github.com/kvd-io/kvd/internal/verbsflags"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/tcp"
@@ -117,7 +117,7 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 	fs.StringVar(&s.Gossip.KeyFile, "gossip-key-file", "", "file (mode 0600) containing the shared 32-byte gossip key in base64 or hex (default: derived from the peer secret, if any)")
 
 	fs.StringVar(&s.metricsListen, "metrics-listen", "", "listen address for /metrics and /debug/pprof (default: disabled)")
-	verbsflags.DefineRDMA(fs, &s.verbs)
+	cliflags.DefineRDMA(fs, &s.verbs)
 
 	fs.StringVar(&s.logLevel, "log-level", "info", "log level: debug, info, warn or error")
 	fs.StringVar(&s.logFormat, "log-format", "text", "log format: text or json")
@@ -171,7 +171,7 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	}
 	s.replicationGiven = changed(fs, "replication")
 	s.readDomains(fs)
-	s.TransportsByDefault = !changed(fs, "transports", verbsflags.RDMAPrefix)
+	s.TransportsByDefault = !changed(fs, "transports", cliflags.RDMAPrefix)
 	cfg, err := s.config(log)
 	if err != nil {
 		return err
@@ -277,7 +277,7 @@ const snapshotRateFlag = "snapshot-rate"
 // the default.
 func rejectZeros(fs *pflag.FlagSet) (err error) {
 	fs.Visit(func(f *pflag.Flag) {
-		if v := f.Value.String(); (v == "0" || v == "0s") && f.Name != snapshotRateFlag && !verbsflags.MayBeZero(f.Name) {
+		if v := f.Value.String(); (v == "0" || v == "0s") && f.Name != snapshotRateFlag && !cliflags.MayBeZero(f.Name) {
 			err = errors.Join(err, usageError{fmt.Errorf("%s is %s: must be positive", f.Name, v)})
 		}
 	})
@@ -352,7 +352,7 @@ func (s *startSettings) providers(secure *server.TLS) ([]rdma.Provider, error) {
 		case "verbs":
 			p := s.verbs
 			p.PreferAddress = s.ownAddress()
-			if err := verbsflags.ValidateRDMA(p); err != nil {
+			if err := cliflags.ValidateRDMA(p); err != nil {
 				return nil, usageError{err}
 			}
 			out = append(out, p)

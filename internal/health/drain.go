@@ -210,3 +210,81 @@ func (c *checker) ineligibleNodes(node uint64) (causes, remedies []string) {
 	}
 	return causes, remedies
 }
+
+// checkDrained reports a drained node and whether it is safe to stop.
+func (c *checker) checkDrained(node uint64) {
+	level, text := Degraded, ""
+	switch lost, catchingUp := QuorumWithout(c.cluster, node); {
+	case len(lost) > 0:
+		text = "but not safe to stop: " + FormatShards(lost) + " would lose quorum; start the other voters and undo the drain of any that have restarted"
+	case len(catchingUp) > 0:
+		text = "but not safe to stop until other voters of " + FormatShards(catchingUp) + " have received a snapshot"
+	default:
+		level, text = Info, fmt.Sprintf("and it is safe to stop; run kvctl drain %d --undo to return it to service", node)
+	}
+	c.add(level, NodeDraining, []uint64{node}, fmt.Sprintf("node %d is drained %s", node, text))
+}
+
+// QuorumWithout returns the groups that would have no quorum if node stopped now. It assumes that
+// nodes in a leaders-only drain stop too, since each may have been declared safe to stop, and that
+// unreachable nodes are down. Groups that would regain a quorum once a pending snapshot is
+// installed are returned in catchingUp instead of lost.
+func QuorumWithout(s client.Survey, node uint64) (lost, catchingUp []uint32) {
+	stops := map[uint64]bool{node: true}
+	for _, m := range s.Members {
+		if r := m.GetNode(); r.GetState() == kvdv1.NodeState_NODE_STATE_DRAINING && r.GetLeadersOnly() {
+			stops[r.GetNodeId()] = true
+		}
+	}
+	replicas := map[uint32]map[uint64]*kvdv1.ShardReplica{} // by shard and node
+	leading := map[uint32]*kvdv1.ShardReplica{}
+	for _, n := range s.Nodes {
+		for _, r := range n.Replicas {
+			shard := r.GetShard()
+			if replicas[shard] == nil {
+				replicas[shard] = map[uint64]*kvdv1.ShardReplica{}
+			}
+			replicas[shard][n.NodeID] = r
+			if r.GetLeading() && r.GetTerm() >= leading[shard].GetTerm() {
+				leading[shard] = r
+			}
+		}
+	}
+	for shard, newest := range newestReplicas(s) {
+		short, waits := false, false
+		for _, voters := range [][]uint64{newest.GetVoters(), newest.GetVotersOutgoing()} {
+			if !slices.Contains(voters, node) {
+				continue
+			}
+			left, behind := 0, 0
+			for _, id := range voters {
+				switch r := replicas[shard][id]; {
+				case stops[id] || r == nil:
+				case needsSnapshot(leading[shard], id, r):
+					behind++
+				default:
+					left++
+				}
+			}
+			short = short || 2*(left+behind) <= len(voters)
+			waits = waits || 2*left <= len(voters)
+		}
+		switch {
+		case short:
+			lost = append(lost, shard)
+		case waits:
+			catchingUp = append(catchingUp, shard)
+		}
+	}
+	slices.Sort(lost)
+	slices.Sort(catchingUp)
+	return lost, catchingUp
+}
+
+// needsSnapshot reports whether replica r is too far behind to catch up from the leader's log. It
+// also compares log indexes, because a new leader does not yet know its followers' progress.
+func needsSnapshot(leader *kvdv1.ShardReplica, node uint64, r *kvdv1.ShardReplica) bool {
+	return r.GetLastIndex()+1 < leader.GetFirstIndex() || slices.ContainsFunc(leader.GetFollowers(), func(o *kvdv1.ReplicaProgress) bool {
+		return o.GetNodeId() == node && o.GetSnapshot()
+	})
+}

@@ -1,4 +1,4 @@
-package verbsflags
+package cliflags
 
 import (
 	"net/netip"

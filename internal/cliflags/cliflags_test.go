@@ -1,4 +1,4 @@
-package flagwords
+package cliflags
 
 import (
 	"errors"

@@ -1,6 +1,6 @@
 // Package cliflags provides the flag definitions, error messages, help layout and reference
 // generator shared by kvd and kvctl.
-package flagwords
+package cliflags
 
 import (
 	"errors"

@@ -1,0 +1,425 @@
+package main
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+	"time"
+
+	"github.com/schollz/progressbar/v3"
+	"github.com/spf13/cobra"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/health"
+)
+
+func newDrain(s *settings) *cobra.Command {
+	l := &drainRun{s: s}
+	var undo bool
+	cmd := &cobra.Command{
+		Use:   "drain NODE",
+		Short: "Move leaders and replicas off a node",
+		Long: `Move all leaders and replicas off NODE and wait until it is safe to stop. The node remains a
+member but is assigned nothing until --undo. Use --leaders-only before a restart.` + waitHelp,
+		Example: `  kvctl drain 3
+  kvctl drain 3 --leaders-only --yes && ssh node3 systemctl restart kvd && kvctl drain 3 --undo`,
+		Args: exactArgs("NODE"),
+		RunE: func(cmd *cobra.Command, args []string) (err error) {
+			if l.node, err = parseNode(args[0]); err != nil {
+				return err
+			}
+			if err := l.check(); err != nil {
+				return err
+			}
+			question := fmt.Sprintf("move all leaders and replicas off node %d", l.node)
+			if l.leadersOnly {
+				question = fmt.Sprintf("move all leaders off node %d", l.node)
+			}
+			if undo && l.leadersOnly {
+				return usagef("--undo and --leaders-only are mutually exclusive")
+			}
+			if !undo {
+				if err := confirm(cmd, l.yes, question); err != nil {
+					return err
+				}
+			}
+			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+				n, err := l.find(ctx, a)
+				if err != nil {
+					return err
+				}
+				if n.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
+					return fmt.Errorf("%w: node %d has been removed; to rejoin under a new ID, start it with --join and an empty data directory", client.ErrConflict, l.node)
+				}
+				if err := a.Drain(ctx, l.node, client.DrainOptions{LeadersOnly: l.leadersOnly, Undo: undo}); err != nil {
+					return err
+				}
+				if undo || l.noWait {
+					return s.printNodeState(cmd, l.node, map[bool]string{true: "active", false: "draining"}[undo])
+				}
+				if err := l.awaitEmpty(cmd.Context(), cmd, a); err != nil {
+					return err
+				}
+				return s.printNodeState(cmd, l.node, "drained")
+			})
+		},
+	}
+	l.define(cmd)
+	cmd.Flags().BoolVar(&l.leadersOnly, "leaders-only", false, "move leaders but keep replicas")
+	cmd.Flags().BoolVar(&undo, "undo", false, "return the node to service")
+	return cmd
+}
+
+func newDecommission(s *settings) *cobra.Command {
+	l := &drainRun{s: s, finalState: kvdv1.NodeState_NODE_STATE_REMOVED}
+	cmd := &cobra.Command{
+		Use:   "decommission NODE",
+		Short: "Permanently remove a node",
+		Long: `Move all replicas off NODE and remove it from the cluster. If the node is lost, its replicas are
+rebuilt from other copies. The command is idempotent and cannot be undone. The node can rejoin
+under a new ID with an empty data directory.` + waitHelp,
+		Example: `  kvctl decommission 3 --yes`,
+		Args:    exactArgs("NODE"),
+		RunE: func(cmd *cobra.Command, args []string) (err error) {
+			if l.node, err = parseNode(args[0]); err != nil {
+				return err
+			}
+			if err := l.check(); err != nil {
+				return err
+			}
+			if err := confirm(cmd, l.yes, fmt.Sprintf("permanently remove node %d from the cluster", l.node)); err != nil {
+				return err
+			}
+			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+				n, err := l.find(ctx, a)
+				if err != nil {
+					return err
+				}
+				if n.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
+					return s.printNodeState(cmd, l.node, "removed already")
+				}
+				if err := a.Decommission(ctx, l.node); err != nil {
+					return err
+				}
+				if l.noWait {
+					return s.printNodeState(cmd, l.node, "decommissioning")
+				}
+				if err := l.awaitEmpty(cmd.Context(), cmd, a); err != nil {
+					return err
+				}
+				return s.printNodeState(cmd, l.node, "removed")
+			})
+		},
+	}
+	l.define(cmd)
+	return cmd
+}
+
+// waitHelp is the help text shared by drain and decommission.
+const waitHelp = `
+
+The exit code is 4 if too few nodes would remain for the replicas, and 5 if --wait expires. After
+a timeout the operation continues; follow it with kvctl members. Requires an operator token.`
+
+// errNotSafe indicates that a drain has finished but stopping the node would lose a quorum.
+var errNotSafe = errors.New("it is not safe")
+
+// drainRun holds the options of a drain or decommission command.
+type drainRun struct {
+	s           *settings
+	node        uint64
+	noWait      bool
+	wait        time.Duration
+	yes         bool
+	leadersOnly bool // leave replicas in place
+	finalState  kvdv1.NodeState
+}
+
+func (l *drainRun) define(cmd *cobra.Command) {
+	cmd.Flags().BoolVar(&l.noWait, "no-wait", false, "return as soon as the request is accepted")
+	cmd.Flags().DurationVar(&l.wait, "wait", time.Hour, "how long to wait for completion; 0 is the same as --no-wait")
+	cmd.Flags().BoolVarP(&l.yes, "yes", "y", false, "skip the confirmation prompt")
+}
+
+// check validates --wait and treats 0 as --no-wait.
+func (l *drainRun) check() error {
+	if l.wait < 0 {
+		return usagef("--wait %v: must not be negative", l.wait)
+	}
+	l.noWait = l.noWait || l.wait == 0
+	return nil
+}
+
+// find returns the node's record. As a side effect, the client discovers the other members, which
+// it needs if its only endpoint is the node being removed.
+func (l *drainRun) find(ctx context.Context, a *client.Admin) (*kvdv1.NodeRecord, error) {
+	return findNode(ctx, a, l.node)
+}
+
+// awaitEmpty reports progress until the node is drained or the wait expires.
+func (l *drainRun) awaitEmpty(parent context.Context, cmd *cobra.Command, a *client.Admin) error {
+	ctx, cancel := context.WithTimeout(parent, l.wait)
+	defer cancel()
+	out := cmd.ErrOrStderr()
+	var bar *progressbar.ProgressBar
+	total, lastPrint, lastFailure := 0, time.Time{}, time.Time{}
+	left, problem, known := remaining{}, "", false
+	for {
+		now, why, err := l.poll(ctx, a)
+		switch {
+		case err == nil:
+			left, problem, known = now, why, true
+		case known && ctx.Err() != nil && !errors.Is(err, errNotSafe):
+			err = nil // the wait expired during the poll; report the previous result
+		default:
+			known = false
+		}
+		if errors.Is(err, errNotSafe) {
+			return err
+		}
+		if err == nil && left.count() == 0 {
+			if bar != nil {
+				_ = bar.Finish()
+			}
+			return nil
+		}
+		if err == nil {
+			goal, noun := left.goal(l.leadersOnly)
+			total = max(total, goal)
+			if isTerminal(out) {
+				if bar == nil {
+					bar = progressbar.NewOptions(total+1, progressbar.OptionSetWriter(out), progressbar.OptionClearOnFinish())
+				}
+				// The bar has one extra step because it disappears when full, and the node may
+				// still have a role in the meta group.
+				bar.Describe(fmt.Sprintf("node %d still has %s%s", l.node, left, problem))
+				_ = bar.Set(total - goal) // rendering errors are not fatal
+			} else if time.Since(lastPrint) >= progressInterval {
+				lastPrint = time.Now()
+				share := ""
+				if total > 0 {
+					share = fmt.Sprintf(" (%d of %s left)", goal, plural(total, noun))
+				}
+				fmt.Fprintf(out, "node %d still has %s%s%s\n", l.node, left, share, problem)
+			}
+		} else if ctx.Err() == nil && time.Since(lastFailure) >= progressInterval {
+			lastFailure = time.Now()
+			if bar != nil {
+				_ = bar.Clear()
+			}
+			fmt.Fprintf(out, "node %d: failed to check progress: %v\n", l.node, err)
+		}
+		select {
+		case <-time.After(300 * time.Millisecond):
+		case <-ctx.Done():
+			if parent.Err() != nil {
+				return fmt.Errorf("%w: node %d continues to drain; see kvctl members for progress", errInterrupted, l.node)
+			}
+			if err != nil {
+				return fmt.Errorf("failed to check whether node %d is drained: %w", l.node, err)
+			}
+			return fmt.Errorf("%w: node %d still has %s%s; the drain continues; see kvctl members for progress and kvctl cluster health for problems", client.ErrUnavailable, l.node, left, problem)
+		}
+	}
+}
+
+func (l *drainRun) notSafe(why string) error {
+	return fmt.Errorf("%w: node %d leads no shards, but %w to stop: %s", client.ErrUnavailable, l.node, errNotSafe, why)
+}
+
+// poll returns what the node still holds and any known reason for the delay.
+func (l *drainRun) poll(ctx context.Context, a *client.Admin) (left remaining, problem string, err error) {
+	call, cancel := context.WithTimeout(ctx, l.s.timeout)
+	defer cancel()
+	list, err := a.Members(call)
+	if err != nil {
+		return remaining{}, "", err
+	}
+	for _, m := range list {
+		if m.GetNode().GetNodeId() == l.node {
+			left = remainingOf(m, l.leadersOnly)
+			left.member = l.finalState != 0 && m.GetNode().GetState() != l.finalState
+		}
+	}
+	if quorumRisk := quorumWithout(list, l.node); quorumRisk != "" && l.finalState == 0 {
+		if l.leadersOnly && left.count() == 0 {
+			// A leaders-only drain keeps the node's vote, so waiting would not help.
+			return remaining{}, "", l.notSafe(quorumRisk)
+		}
+		if !l.leadersOnly {
+			left.metaVote = true
+			problem = ": " + quorumRisk
+		}
+	}
+	// Stopping the meta group leader would block metadata changes until the next election. A
+	// decommission skips this check because it waits for the node's removal.
+	if left.count() == 0 && l.finalState == 0 {
+		if left.metaLeader, err = l.leadsMeta(call, a); err != nil {
+			return remaining{}, "", err
+		}
+		if left.metaLeader {
+			problem = ": waiting for a leadership transfer; if this persists, run kvctl transfer 0 NODE"
+		}
+	}
+	if left.count() == 0 && l.leadersOnly {
+		survey, err := a.Survey(call)
+		if err != nil {
+			return remaining{}, "", err
+		}
+		lost, catchingUp := health.QuorumWithout(survey, l.node)
+		if len(lost) > 0 {
+			return remaining{}, "", l.notSafe(fmt.Sprintf("%s would lose quorum; check the other nodes with kvctl cluster health and undo the drain of any that have restarted", health.FormatShards(lost)))
+		}
+		if left.needed = len(catchingUp); left.needed > 0 {
+			problem = ": other voters of " + health.FormatShards(catchingUp) + " are still receiving a snapshot"
+		}
+	}
+	if left.count() == 0 {
+		return remaining{}, "", nil
+	}
+	if r, err := a.Rebalance(call, true); err == nil && len(r.GetProblems()) > 0 {
+		problem += ": " + strings.Join(r.GetProblems(), "; ")
+	}
+	return left, problem, nil
+}
+
+// confirm prompts for confirmation unless yes is set. It fails if standard input is not a terminal.
+func confirm(cmd *cobra.Command, yes bool, question string) error {
+	if yes {
+		return nil
+	}
+	in := cmd.InOrStdin()
+	if !isTerminal(in) {
+		return usagef("cannot prompt without a terminal; pass --yes to %s", question)
+	}
+	fmt.Fprintf(cmd.ErrOrStderr(), "%s? [y/N] ", question)
+	line, err := bufio.NewReader(&contextReader{ctx: cmd.Context(), r: in}).ReadString('\n')
+	if err != nil && !errors.Is(err, io.EOF) {
+		return err
+	}
+	if a := strings.ToLower(strings.TrimSpace(line)); a != "y" && a != "yes" {
+		return errors.New("aborted")
+	}
+	return nil
+}
+
+func (s *settings) printNodeState(cmd *cobra.Command, node uint64, state string) error {
+	if s.output == "json" {
+		return printJSON(cmd.OutOrStdout(), map[string]any{"node": node, "state": strings.TrimSuffix(state, " already")})
+	}
+	messages := map[string]string{
+		"drained": "is drained and safe to stop", "removed": "has been removed", "removed already": "has already been removed",
+		"draining": "is draining", "decommissioning": "is decommissioning", "active": "is active again",
+	}
+	_, err := fmt.Fprintf(cmd.OutOrStdout(), "node %d %s\n", node, messages[state])
+	return err
+}
+
+// remaining describes what a draining node still holds.
+type remaining struct {
+	replicas, leaders int  // shard replicas held and shards led
+	metaVote          bool // the meta group needs the node for a quorum
+	metaLeader        bool // the node leads the meta group
+	member            bool // the node has not been removed yet
+	needed            int  // shards that temporarily need the node for a quorum
+}
+
+// remainingOf returns what m still holds, ignoring replicas if leadersOnly is set.
+func remainingOf(m *kvdv1.MemberStatus, leadersOnly bool) remaining {
+	r := remaining{replicas: int(m.GetReplicas()), leaders: int(m.GetLeaders())}
+	if leadersOnly {
+		r.replicas = 0
+	}
+	return r
+}
+
+func (r remaining) count() int {
+	n := r.replicas + r.leaders + r.needed
+	for _, has := range []bool{r.metaVote, r.metaLeader, r.member} {
+		if has {
+			n++
+		}
+	}
+	return n
+}
+
+// goal returns the count and unit by which progress is measured.
+func (r remaining) goal(leadersOnly bool) (n int, noun string) {
+	if leadersOnly {
+		return r.leaders, "leader"
+	}
+	return r.replicas, "replica"
+}
+
+// String returns a phrase that completes "node N still has".
+func (r remaining) String() string {
+	var parts []string
+	if r.replicas > 0 {
+		parts = append(parts, plural(r.replicas, "replica"))
+	}
+	if r.leaders > 0 {
+		parts = append(parts, "leadership of "+plural(r.leaders, "shard"))
+	}
+	if r.metaVote {
+		parts = append(parts, "a vote in the meta group")
+	}
+	if r.metaLeader {
+		parts = append(parts, "leadership of the meta group")
+	}
+	if r.member {
+		parts = append(parts, "cluster membership")
+	}
+	if r.needed > 0 {
+		parts = append(parts, "a vote needed by "+plural(r.needed, "shard"))
+	}
+	if last := len(parts) - 1; last > 0 {
+		return strings.Join(parts[:last], ", ") + " and " + parts[last]
+	}
+	return strings.Join(parts, "")
+}
+
+// leadsMeta reports whether the node still leads the meta group.
+func (l *drainRun) leadsMeta(ctx context.Context, a *client.Admin) (bool, error) {
+	now, err := fetchShard(ctx, a, 0)
+	if errors.Is(err, client.ErrIncompatible) {
+		return false, nil // the nodes do not implement the Shards RPC
+	}
+	if err != nil {
+		return false, fmt.Errorf("failed to check whether node %d leads the meta group: %w", l.node, err)
+	}
+	return now.Leader == l.node, nil
+}
+
+// unresponsiveMs is the time without messages after which a connected node no longer counts toward
+// a quorum. A false positive only delays a drain.
+const unresponsiveMs = 5000
+
+// quorumWithout explains why the meta group would lose quorum if node and all draining nodes
+// stopped. It returns "" if the quorum would hold.
+func quorumWithout(list []*kvdv1.MemberStatus, node uint64) string {
+	voters, left := 0, 0
+	for _, m := range list {
+		if !m.GetVoter() {
+			continue
+		}
+		voters++
+		stops := m.GetNode().GetNodeId() == node
+		switch m.GetNode().GetState() {
+		case kvdv1.NodeState_NODE_STATE_DRAINING, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING, kvdv1.NodeState_NODE_STATE_REMOVED:
+			stops = true // the operator may stop this node at any time
+		}
+		if m.GetLive() && m.GetLastSeenAgoMs() < unresponsiveMs && !stops {
+			left++
+		}
+	}
+	need := voters/2 + 1
+	if voters == 0 || left >= need {
+		return ""
+	}
+	return fmt.Sprintf("the meta group would lose quorum: %d of its %d voters would remain available, but it needs %d; start an unreachable node, add a node or undo a drain",
+		left, voters, need)
+}

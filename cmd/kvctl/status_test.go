@@ -1,0 +1,26 @@
+package main
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// The status command prints nothing if the endpoints belong to different clusters.
+func TestStatusOfTwoClusters(t *testing.T) {
+	n, other := newFakeNode(t), newFakeNode(t)
+	other.cluster = "other"
+	for _, args := range [][]string{
+		{"status"}, {"status", "--shards"}, {"-o", "json", "status"}, {"--cluster-id", "fake", "status"}, {"--cluster-id", "other", "-o", "json", "status"},
+	} {
+		out, _, err := n.run(t, nil, append([]string{"--endpoints", n.addr + "," + other.addr}, args...)...)
+		require.ErrorIs(t, err, client.ErrWrongCluster, "%q", args)
+		require.Equal(t, exitDenied, exitCode(err), "%q", args)
+		require.Empty(t, string(out), "%q", args)
+	}
+	out, _, err := n.run(t, nil, "--endpoints", n.addr, "--cluster-id", "fake", "status")
+	require.NoError(t, err)
+	require.Contains(t, string(out), "cluster fake")
+}

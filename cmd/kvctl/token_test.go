@@ -1,0 +1,16 @@
+package main
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// Revoking a mistyped token ID must not report success, even if the first attempt timed out.
+func TestRevokeUnknownTokenWhileElecting(t *testing.T) {
+	n := newFakeNode(t)
+	out, _, err := n.run(t, nil, "--connect-timeout", "300ms", "token", "revoke", "0123456789abcdef")
+	require.ErrorIs(t, err, client.ErrNotFound, string(out))
+}
