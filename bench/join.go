@@ -49,7 +49,7 @@ until then stand beside those before.`,
 			}
 			settings := map[string]string{"bytes": amount.String(), "in values of": piece.String()}
 			// All values stay in memory: eviction is not what is measured.
-			arena := fmt.Sprintf("--arena=%d", max(1<<30, uint64(amount)*3/2))
+			arena := fmt.Sprintf("--arena-size=%d", max(1<<30, uint64(amount)*3/2))
 			return f.run(cmd, kvdNodes, settings, []string{arena}, func(ctx context.Context, l *life) error {
 				return l.join(ctx, uint64(amount), int(piece), calm)
 			})

@@ -74,7 +74,7 @@ func (o *restart) run(cmd *cobra.Command, arena byteSize) error {
 		"nodes": fmt.Sprint(o.nodes), "shards": fmt.Sprint(o.shards), "keys": fmt.Sprint(o.keys), "value bytes": fmt.Sprint(o.size), "arena": arena.String(),
 	}
 	return o.nodeFlags.run(cmd, settings, func(ctx context.Context, r *aRun) (err error) {
-		c, err := o.start(ctx, r.dir, o.nodes, o.shards, fmt.Sprintf("--arena=%d", uint64(arena)))
+		c, err := o.start(ctx, r.dir, o.nodes, o.shards, fmt.Sprintf("--arena-size=%d", uint64(arena)))
 		if err != nil {
 			return err
 		}

@@ -141,7 +141,7 @@ func (r *run) prepare(ctx context.Context) error {
 		Earlier: f.earlier, Binary: f.programs.kvd, Self: f.programs.worker, Chaos: f.programs.chaos, Broken: f.broken, DataDir: r.data, LogDir: r.dir, Nodes: f.nodes, Shards: f.shards,
 		Namespaces: namespaces, Addrs: f.addresses, Clients: []string{"beside", "apart"},
 		Args: []string{
-			"--tick", "50ms", "--arena", f.arena, "--max-chunk", "2MiB", "--cache", "16MiB", "--min-free-disk", nemesis.MinFreeDisk,
+			"--tick", "50ms", "--arena-size", f.arena, "--max-region-size", "2MiB", "--block-cache-size", "16MiB", "--min-free-disk", nemesis.MinFreeDisk,
 			"--replication", strconv.Itoa(f.replicas()),
 		},
 	}

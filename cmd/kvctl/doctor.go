@@ -32,7 +32,7 @@ layout, then test and time every transport to every node. Each finding includes 
 
 The exit code is 9 if there are problems. Notices do not affect it.`,
 		Example: `  kvctl doctor
-  kvctl doctor --local --arena 16GiB
+  kvctl doctor --local --arena-size 16GiB
   kvctl doctor --require-rdma --rdma-devices mlx5_0
   kvctl -o json doctor | jq '.findings[] | select(.level == "problem")'`,
 		Args: exactArgs(),
@@ -43,7 +43,7 @@ The exit code is 9 if there are problems. Notices do not affect it.`,
 			if arena != "" {
 				n, err := humanize.ParseBytes(arena)
 				if err != nil {
-					return usagef("--arena %q: expected a size such as 16GiB", arena)
+					return usagef("--arena-size %q: expected a size such as 16GiB", arena)
 				}
 				req.ArenaBytes = n
 			}
@@ -74,7 +74,7 @@ The exit code is 9 if there are problems. Notices do not affect it.`,
 	fs.SortFlags = false
 	fs.BoolVar(&local, "local", false, "check this host only, without contacting the cluster")
 	fs.IntVar(&reads, "reads", doctor.DefaultReads, "number of READs to time per transport and node")
-	fs.StringVar(&arena, "arena", "", "check that this host can run a node with this arena size")
+	fs.StringVar(&arena, "arena-size", "", "check that this host can run a node with this arena size")
 	fs.BoolVar(&req.HugePages, "huge-pages", false, "check that huge pages are available")
 	cliflags.DefineRDMA(fs, &devices)
 	return cmd

@@ -25,7 +25,7 @@ A linearizable read sees every acknowledged write. A session read is only guaran
 same process's writes, and a stale read may return any committed value.`,
 		Example: `  kvctl get greeting
   kvctl get model.bin --file /tmp/model.bin
-  kvctl get greeting --level stale --transport tcp
+  kvctl get greeting --consistency stale --transport tcp
   kvctl get greeting -o json`,
 		Args: exactArgs("KEY"),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -61,8 +61,8 @@ same process's writes, and a stale read may return any committed value.`,
 }
 
 func addConsistencyFlag(cmd *cobra.Command, consistency *string) {
-	cmd.Flags().StringVar(consistency, "level", "linearizable", "read consistency: linearizable, session or stale")
-	_ = cmd.RegisterFlagCompletionFunc("level", cobra.FixedCompletions([]string{"linearizable", "session", "stale"}, cobra.ShellCompDirectiveNoFileComp))
+	cmd.Flags().StringVar(consistency, "consistency", "linearizable", "read consistency: linearizable, session or stale")
+	_ = cmd.RegisterFlagCompletionFunc("consistency", cobra.FixedCompletions([]string{"linearizable", "session", "stale"}, cobra.ShellCompDirectiveNoFileComp))
 }
 
 func parseConsistency(name string) (client.Level, error) {

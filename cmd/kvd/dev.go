@@ -67,7 +67,7 @@ if any checksum differs.`,
 	fs.StringVar(&s.transport, "transport", "auto", "read transport: auto, shm, verbs or tcp")
 	fs.IntVar(&s.nodes, "nodes", 3, "number of nodes: 1, 3, 5 or 7")
 	fs.IntVar(&s.shards, "shards", 8, "number of shards")
-	fs.Var(newBytes(&s.arena, 1<<30), "arena", "maximum registered memory per node")
+	fs.Var(newBytes(&s.arena, 1<<30), "arena-size", "maximum registered memory per node")
 	fs.StringSliceVar(&s.hosts, "hosts", nil, "local IP addresses, one per node (default: loopback)")
 	fs.StringArrayVar(&s.nodeArgs, "node-arg", nil, "extra argument for kvd start on every node (repeatable)")
 	fs.DurationVar(&s.startTimeout, "start-timeout", time.Minute, "how long to wait for the nodes to start")
@@ -117,7 +117,7 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 	fmt.Fprintf(errOut, "starting %d nodes with %d shards in %s\n", s.nodes, s.shards, dir)
 	c, err := devcluster.Start(start, devcluster.Config{
 		Binary: self, Dir: dir, Nodes: s.nodes, Shards: s.shards, Hosts: s.hosts,
-		Args: append([]string{"--arena", fmt.Sprint(s.arena), "--shm-dir", filepath.Join(dir, "shm"), "--replication", fmt.Sprint(min(s.nodes, 3)), "--gossip-listen", "127.0.0.1:0"}, s.nodeArgs...),
+		Args: append([]string{"--arena-size", fmt.Sprint(s.arena), "--shm-dir", filepath.Join(dir, "shm"), "--replication", fmt.Sprint(min(s.nodes, 3)), "--gossip-listen", "127.0.0.1:0"}, s.nodeArgs...),
 	})
 	if err != nil {
 		return err

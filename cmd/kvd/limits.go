@@ -14,18 +14,18 @@ import (
 // typo, and could make a node consider its peers dead, reuse memory during a READ or appear to
 // hang.
 var durationLimits = map[string]struct{ min, max time.Duration }{
-	"replace-after":     {time.Second, year},
-	"bootstrap-timeout": {time.Millisecond, week},
-	"quarantine":        {100 * time.Millisecond, time.Hour},
-	"writer-ttl":        {time.Second, year},
-	"tick":              {time.Millisecond, 10 * time.Second},
-	"fence-delay":       {time.Nanosecond, 10 * time.Minute},
-	"stop-timeout":      {time.Nanosecond, week},
+	"replace-after":      {time.Second, year},
+	"bootstrap-timeout":  {time.Millisecond, week},
+	"memory-reuse-delay": {100 * time.Millisecond, time.Hour},
+	"writer-ttl":         {time.Second, year},
+	"tick":               {time.Millisecond, 10 * time.Second},
+	"fence-delay":        {time.Nanosecond, 10 * time.Minute},
+	"stop-timeout":       {time.Nanosecond, week},
 
-	"rdma-spin":           {time.Nanosecond, time.Second},
-	"rdma-read-timeout":   {time.Millisecond, time.Hour},
-	"rdma-accept-timeout": {time.Millisecond, time.Hour},
-	"rdma-rescan":         {time.Millisecond, time.Hour},
+	"rdma-spin-time":       {time.Nanosecond, time.Second},
+	"rdma-read-timeout":    {time.Millisecond, time.Hour},
+	"rdma-accept-timeout":  {time.Millisecond, time.Hour},
+	"rdma-rescan-interval": {time.Millisecond, time.Hour},
 }
 
 const (

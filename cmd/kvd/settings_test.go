@@ -30,8 +30,8 @@ func load(t *testing.T, args []string, env []string, yaml string) (*startSetting
 
 // Flags override the environment, which overrides the file, which overrides defaults.
 func TestPrecedence(t *testing.T) {
-	yaml := "node-id: 1\narena: 1MiB\ntick: 1s\nshards: 5\n"
-	env := []string{"KVD_ARENA=2MiB", "KVD_TICK=2s", "HOME=/x"}
+	yaml := "node-id: 1\narena-size: 1MiB\ntick: 1s\nshards: 5\n"
+	env := []string{"KVD_ARENA_SIZE=2MiB", "KVD_TICK=2s", "HOME=/x"}
 	s, unknown, err := load(t, []string{"--tick", "3s"}, env, yaml)
 	require.NoError(t, err)
 	require.Empty(t, unknown)
@@ -63,7 +63,7 @@ func TestSections(t *testing.T) {
 		"tcp-listen: a\ntcp:\n  listen: b": "kvd.yaml:3: tcp-listen",
 		"tcp:\n  listen:\n    a: b\n":      "scalar",
 		"tcp: 7\n":                         `unknown setting "tcp"`,
-		"arena:\n  a: b\n":                 "scalar",
+		"arena-size:\n  a: b\n":            "scalar",
 	} {
 		_, _, err := load(t, nil, nil, yaml)
 		require.ErrorContains(t, err, want, yaml)
@@ -90,7 +90,7 @@ func TestBadSettings(t *testing.T) {
 		{"near miss", "node_id: 1\n", "", `"node-id"`},
 		{"twice", "tick: 1s\n\ntick: 2s\n", "", "kvd.yaml:3: tick is already set on line 1"},
 		{"wrong type", "tick: 1s\nshards: many\n", "", `kvd.yaml:2: shards: "many"`},
-		{"size", "arena: lots\n", "", "kvd.yaml:1: arena-size"},
+		{"size", "arena-size: lots\n", "", "kvd.yaml:1: arena-size"},
 		{"a map", "peers:\n  a: b\n", "", "scalar"},
 		{"top-level list", "- a\n", "", "kvd.yaml:1"},
 		{"invalid YAML", "a: b: c\n", "", "kvd.yaml"},
@@ -121,7 +121,7 @@ func TestMissingFile(t *testing.T) {
 
 // An explicit 0 is rejected rather than replaced by the default.
 func TestRejectZeros(t *testing.T) {
-	for _, args := range [][]string{{"--shards", "0"}, {"--tick", "0s"}, {"--arena", "0"}, {"--election-ticks=0"}} {
+	for _, args := range [][]string{{"--shards", "0"}, {"--tick", "0s"}, {"--arena-size", "0"}, {"--election-ticks=0"}} {
 		s := &startSettings{}
 		fs := pflag.NewFlagSet("start", pflag.ContinueOnError)
 		s.define(fs)

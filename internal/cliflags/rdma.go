@@ -41,11 +41,11 @@ func DefineRDMA(fs *pflag.FlagSet, p *verbs.Provider) {
 	number(&p.MaxQueuePairs, "max-queue-pairs", "maximum queue pairs per device; the longest idle one is closed when exceeded (default 1024)")
 	number(&p.QueueDepth, "queue-depth", "maximum posted READs per queue pair (default 256)")
 	number(&p.MaxInFlight, "max-in-flight", "maximum in-flight batches per connection (default 16384)")
-	v((*size)(&p.BounceBytes), "bounce", "bounce buffer per queue pair for READs into unregistered memory (default 512KiB)")
-	d(&p.SpinTime, "spin", "how long to poll the completion queue before sleeping (default 200us)")
+	v((*size)(&p.BounceBytes), "bounce-size", "bounce buffer per queue pair for READs into unregistered memory (default 512KiB)")
+	d(&p.SpinTime, "spin-time", "how long to poll the completion queue before sleeping (default 200us)")
 	d(&p.ReadTimeout, "read-timeout", "close a queue pair whose READs make no progress for this long (default 5s)")
 	d(&p.AcceptTimeout, "accept-timeout", "how long a client has to connect (default 10s)")
-	d(&p.RescanInterval, "rescan", "interval between scans for added or removed devices (default 1s)")
+	d(&p.RescanInterval, "rescan-interval", "interval between scans for added or removed devices (default 1s)")
 }
 
 // flagOf maps verbs.Provider field names to flag names without RDMAPrefix.
@@ -53,8 +53,8 @@ var flagOf = map[string]string{
 	"Devices": "devices", "DenyDevices": "deny-devices", "Port": "port", "GIDIndexes": "gid-index", "GIDAddresses": "gid-address", "PKey": "pkey",
 	"MaxMTU": "max-mtu", "MaxReadDepth": "max-read-depth", "TrafficClass": "traffic-class", "ServiceLevel": "service-level", "Timeout": "timeout",
 	"Retry": "retry", "MinRNRTimer": "min-rnr-timer", "CMPort": "cm-port", "MaxQueuePairs": "max-queue-pairs", "QueueDepth": "queue-depth",
-	"MaxInFlight": "max-in-flight", "BounceBytes": "bounce", "SpinTime": "spin", "ReadTimeout": "read-timeout", "AcceptTimeout": "accept-timeout",
-	"RescanInterval": "rescan",
+	"MaxInFlight": "max-in-flight", "BounceBytes": "bounce-size", "SpinTime": "spin-time", "ReadTimeout": "read-timeout", "AcceptTimeout": "accept-timeout",
+	"RescanInterval": "rescan-interval",
 }
 
 // ValidateRDMA validates p and reports errors by flag name instead of field name.

@@ -22,7 +22,7 @@ func TestEverySettingHasAFlag(t *testing.T) {
 		"--rdma-gid-address=10.0.0.1,::ffff:10.0.0.2", "--rdma-gid-address=fd00::1",
 		"--rdma-pkey=0x8001", "--rdma-max-mtu=1024", "--rdma-max-read-depth=16", "--rdma-traffic-class=0x68", "--rdma-service-level=3",
 		"--rdma-timeout=15", "--rdma-retry=5", "--rdma-min-rnr-timer=13", "--rdma-cm-port=7402", "--rdma-max-queue-pairs=64", "--rdma-queue-depth=128",
-		"--rdma-max-in-flight=100", "--rdma-bounce=256KiB", "--rdma-spin=50us", "--rdma-read-timeout=2s", "--rdma-accept-timeout=3s", "--rdma-rescan=4s",
+		"--rdma-max-in-flight=100", "--rdma-bounce-size=256KiB", "--rdma-spin-time=50us", "--rdma-read-timeout=2s", "--rdma-accept-timeout=3s", "--rdma-rescan-interval=4s",
 	}))
 	require.NoError(t, p.Validate())
 	want := verbs.Provider{
@@ -51,7 +51,7 @@ func TestEverySettingHasAFlag(t *testing.T) {
 
 func TestValidateNamesFlags(t *testing.T) {
 	err := ValidateRDMA(verbs.Provider{GIDIndexes: []int{1, 2, 1}, BounceBytes: 5, Port: -1, AcceptTimeout: -1})
-	for _, words := range []string{"--rdma-gid-index is [1 2 1]", "--rdma-bounce is 5", "--rdma-port is -1", "--rdma-accept-timeout is"} {
+	for _, words := range []string{"--rdma-gid-index is [1 2 1]", "--rdma-bounce-size is 5", "--rdma-port is -1", "--rdma-accept-timeout is"} {
 		require.ErrorContains(t, err, words)
 	}
 	for _, field := range []string{"GIDIndexes", "BounceBytes", "AcceptTimeout"} {
@@ -89,8 +89,8 @@ func TestDefaults(t *testing.T) {
 
 func TestBadValues(t *testing.T) {
 	for name, value := range map[string]string{
-		"rdma-port": "one", "rdma-pkey": "0x18001", "rdma-bounce": "much", "rdma-gid-address": "host", "rdma-gid-index": "a",
-		"rdma-timeout": "1.5", "rdma-spin": "200",
+		"rdma-port": "one", "rdma-pkey": "0x18001", "rdma-bounce-size": "much", "rdma-gid-address": "host", "rdma-gid-index": "a",
+		"rdma-timeout": "1.5", "rdma-spin-time": "200",
 	} {
 		require.Error(t, pflagSet(name, value), "%s=%s", name, value)
 	}

@@ -596,7 +596,7 @@ func (r *Runner) outrun(ctx context.Context, shard uint32, index, away uint64) (
 }
 
 // tinyArena is less than what the workloads keep under way.
-var tinyArena = []string{"--arena", "4MiB", "--max-chunk", "2MiB"}
+var tinyArena = []string{"--arena-size", "4MiB", "--max-region-size", "2MiB"}
 
 func (r *Runner) tiny(ctx context.Context, e Event, n *env.Node, f *history.Fault) error {
 	rng := rand.New(rand.NewPCG(e.Seed, 0))

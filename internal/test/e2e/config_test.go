@@ -26,7 +26,7 @@ func TestConfigFileMistakes(t *testing.T) {
 		{"almost right", "node_id: 1\n", 1, `did you mean "node-id"?`},
 		{"duplicate", "node-id: 1\n\nshards: 2\nnode-id: 2\n", 4, "was set in line 1 already"},
 		{"wrong type", "node-id: one\n", 1, "node-id"},
-		{"wrong size", "# sizes\narena: huge\n", 2, "want a size"},
+		{"wrong size", "# sizes\narena-size: huge\n", 2, "want a size"},
 		{"wrong duration", "tick: 5\n", 1, "tick"},
 		{"wrong bool", "bootstrap: perhaps\n", 1, "bootstrap"},
 		{"nested", "net:\n  cert: x\n", 1, "net"},
@@ -81,9 +81,9 @@ func TestStartMistakes(t *testing.T) {
 		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--log-format", "xml"}, "text or json"},
 		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--shm-uids", "root"}, "user id"},
 		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--max-value-bytes", "1TiB"}, "value limit"},
-		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--max-chunk", "1MiB"}, "MaxChunkBytes"},
-		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--max-chunk", "1GiB"}, "MaxChunkBytes"},
-		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--arena", "1"}, "LimitBytes"},
+		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--max-region-size", "1MiB"}, "MaxChunkBytes"},
+		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--max-region-size", "1GiB"}, "MaxChunkBytes"},
+		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--arena-size", "1"}, "LimitBytes"},
 		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--tick", "1us"}, "tick"},
 	} {
 		t.Run(strings.Join(tc.args, " "), func(t *testing.T) {
@@ -129,21 +129,21 @@ func TestStartMistakes(t *testing.T) {
 func TestPrecedence(t *testing.T) {
 	dir := tempDir(t)
 	file := filepath.Join(dir, "kvd.yaml")
-	require.NoError(t, os.WriteFile(file, []byte("# all four\nquarantine: 11s\nwriter-ttl: 11m\ncache: 11MiB\nshm-uids: [11, 12]\n"), 0o600))
+	require.NoError(t, os.WriteFile(file, []byte("# all four\nmemory-reuse-delay: 11s\nwriter-ttl: 11m\nblock-cache-size: 11MiB\nshm-uids: [11, 12]\n"), 0o600))
 	c := newClusterIn(t, dir, devcluster.Config{
 		Nodes: 1,
-		Env:   []string{"KVD_CONFIG=" + file, "KVD_QUARANTINE=12s", "KVD_WRITER_TTL=12m", "KVD_STOP_TIMEOUT=12s", "KVD_SERVICE_PORT=tcp://10.0.0.1:1"},
-		Args:  []string{"--quarantine", "13s"},
+		Env:   []string{"KVD_CONFIG=" + file, "KVD_MEMORY_REUSE_DELAY=12s", "KVD_WRITER_TTL=12m", "KVD_STOP_TIMEOUT=12s", "KVD_SERVICE_PORT=tcp://10.0.0.1:1"},
+		Args:  []string{"--memory-reuse-delay", "13s"},
 	})
 	log := c.logOf(t, 1)
 	require.Equal(t, 1, strings.Count(log, "effective configuration"))
 	for _, want := range []string{
-		"quarantine=13s",    // flag
-		"writer-ttl=12m0s",  // environment over file
-		"stop-timeout=12s",  // environment over default
-		"cache=11MiB",       // file
-		"shm-uids=[11,12]",  // a list
-		"election-ticks=10", // default
+		"memory-reuse-delay=13s", // flag
+		"writer-ttl=12m0s",       // environment over file
+		"stop-timeout=12s",       // environment over default
+		"block-cache-size=11MiB", // file
+		"shm-uids=[11,12]",       // a list
+		"election-ticks=10",      // default
 		"config=" + file,
 	} {
 		require.Contains(t, log, want)

@@ -291,7 +291,7 @@ func followerKill(t testing.TB, transport string, d time.Duration) (before, afte
 // TestTinyArena: more data than memory. Each key is readable with its bytes, an absent
 // one is not mistaken for one that was evicted.
 func TestTinyArena(t *testing.T) {
-	c := newCluster(t, devcluster.Config{Args: []string{"--arena", "8MiB", "--max-chunk", "2MiB", "--quarantine", "500ms"}})
+	c := newCluster(t, devcluster.Config{Args: []string{"--arena-size", "8MiB", "--max-region-size", "2MiB", "--memory-reuse-delay", "500ms"}})
 	cl := c.dial(t, nil)
 	held := fill(t, cl, "tiny", 4000, 5000) // 20 MB
 	for _, transport := range []string{"shm", "tcp"} {

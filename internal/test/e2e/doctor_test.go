@@ -74,7 +74,7 @@ func TestDoctorWithoutCluster(t *testing.T) {
 	require.NotEmpty(t, about(required, "devices"))
 
 	kvctl(t, nil, "doctor", "--local", "--reads", "0").failed(t, 2, "--reads")
-	kvctl(t, nil, "doctor", "--local", "--arena", "much").failed(t, 2, "--arena")
+	kvctl(t, nil, "doctor", "--local", "--arena-size", "much").failed(t, 2, "--arena-size")
 	kvctl(t, nil, "doctor", "--local", "--rdma-max-mtu", "9000").failed(t, 2, "--rdma-max-mtu")
 }
 

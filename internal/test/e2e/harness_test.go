@@ -102,7 +102,7 @@ func startCluster(dir string, cfg devcluster.Config) (*cluster, error) {
 	if cfg.Shards == 0 {
 		cfg.Shards = 4
 	}
-	common := []string{"--tick", tick, "--arena", "64MiB", "--max-chunk", "4MiB", "--min-free-disk", "16MiB", "--shm-dir", filepath.Join(dir, "shm")}
+	common := []string{"--tick", tick, "--arena-size", "64MiB", "--max-region-size", "4MiB", "--min-free-disk", "16MiB", "--shm-dir", filepath.Join(dir, "shm")}
 	cfg.Args = append(common, cfg.Args...)
 	ctx, cancel := within(startTimeout)
 	defer cancel()

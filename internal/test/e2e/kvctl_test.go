@@ -151,7 +151,7 @@ func TestKvctlBadInput(t *testing.T) {
 		{"no such CA", nil, []string{"get", "x", "--ca", "/nonexistent/ca.pem"}, 2, "/nonexistent/ca.pem"},
 		{"certificate without a key", nil, []string{"get", "x", "--cert", "/tmp/x.pem"}, 2, "want both or none"},
 		{"no such token file", nil, []string{"get", "x", "--token-file", "/nonexistent/token"}, 2, "/nonexistent/token"},
-		{"bad level", nil, []string{"get", "x", "--level", "fresh"}, 2, "linearizable, session or stale"},
+		{"bad level", nil, []string{"get", "x", "--consistency", "fresh"}, 2, "linearizable, session or stale"},
 		{"bad transport", nil, []string{"get", "x", "--transport", "pigeon"}, 2, "want one of auto, shm"},
 		{"bad output", nil, []string{"get", "x", "-o", "xml"}, 2, "table or json"},
 		{"bad timeout", nil, []string{"get", "x", "--timeout", "0"}, 2, "timeout"},
@@ -266,7 +266,7 @@ func TestKvctlHalfTheServers(t *testing.T) {
 			require.Less(t, r.took, timeout+7*time.Second) // less than without --timeout
 		}
 		t.Run("stale by "+transport, func(t *testing.T) {
-			r := c.kvctl(t, "get", "half/000003", "--level", "stale", "--timeout", "5s", "--transport", transport)
+			r := c.kvctl(t, "get", "half/000003", "--consistency", "stale", "--timeout", "5s", "--transport", transport)
 			require.Zero(t, r.code, r.text())
 			require.Equal(t, valueOf("half/000003", 100), r.stdout)
 		})
@@ -309,7 +309,7 @@ func TestKvctlList(t *testing.T) {
 	require.Equal(t, keys[2990:], listJSON(t, c, "list/many/00299"))
 	require.Empty(t, listJSON(t, c, "list/none"))
 	require.Empty(t, listJSON(t, c, "list/many/", "--start-after", "list/many/9"))
-	require.Equal(t, keys, listJSON(t, c, "list/many/", "--level", "session"))
+	require.Equal(t, keys, listJSON(t, c, "list/many/", "--consistency", "session"))
 }
 
 func listJSON(t testing.TB, c *cluster, args ...string) []string {

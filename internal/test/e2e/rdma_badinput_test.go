@@ -27,7 +27,7 @@ func TestRDMABadInput(t *testing.T) {
 		dir := tempDir(t)
 		return command{bin: kvdBin, limit: patience, args: append([]string{
 			"start", "--node-id", "1", "--data-dir", filepath.Join(dir, "data"), "--listen", host + ":0",
-			"--bootstrap", "--shards", "1", "--replication", "1", "--arena", "64MiB", "--max-chunk", "4MiB", "--min-free-disk", "16MiB",
+			"--bootstrap", "--shards", "1", "--replication", "1", "--arena-size", "64MiB", "--max-region-size", "4MiB", "--min-free-disk", "16MiB",
 			"--transports", "verbs,tcp", "--require-rdma",
 		}, args...)}.run(t)
 	}
