@@ -14,6 +14,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -155,7 +156,7 @@ func (s *sessions) open(client string, c *caller, ns *kvdv1.NamespaceInfo) (*ses
 		panic("server: no randomness: " + err.Error()) // bug: crypto/rand never fails on Linux
 	}
 	x := &session{
-		id: string(id[:]), client: client, owner: c.owner(), namespace: ns, reads: c.may(rightRead, ns.GetName()),
+		id: string(id[:]), client: client, owner: c.owner(), namespace: ns, reads: c.may(meta.RightRead, ns.GetName()),
 		evicted: make(chan struct{}),
 	}
 	x.mu.endpoints = map[rdma.Endpoint]struct{}{}
@@ -166,7 +167,7 @@ func (s *sessions) open(client string, c *caller, ns *kvdv1.NamespaceInfo) (*ses
 	}
 	if x.owner != "" {
 		if s.mu.owned[x.owner] >= maxSessionsOwned {
-			return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second, "token %s has %d sessions with this node, the limit of one token: share a client in each process", c.token.name(), maxSessionsOwned)
+			return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second, "token %s has %d sessions with this node, the limit of one token: share a client in each process", c.token.Name(), maxSessionsOwned)
 		}
 		s.mu.owned[x.owner]++
 	}
@@ -258,7 +259,7 @@ func (n *Node) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access_Op
 	}
 	name := req.GetNamespace()
 	if name == "" {
-		name = DefaultNamespace
+		name = meta.DefaultNamespace
 	}
 	ns, err := n.findNamespace(stream.Context(), name)
 	if err != nil {
@@ -350,7 +351,7 @@ func (n *Node) sessionDomain(ctx context.Context, id []byte, transport string) (
 	}
 	switch {
 	case !s.reads:
-		return nil, nil, failMissing(callerOf(ctx), rightRead, s.namespace.GetName())
+		return nil, nil, failMissing(callerOf(ctx), meta.RightRead, s.namespace.GetName())
 	case !s.namespace.GetOneSided():
 		return nil, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "namespace %s is kept out of one-sided reads: read it over gRPC", s.namespace.GetName())
 	}
@@ -424,7 +425,7 @@ func (n *Node) route(number, namespace uint32) *kvdv1.Route {
 	sh := n.shard(number)
 	if sh == nil {
 		// Group 0, or the manifest, tells who to ask.
-		at := n.shardMap.whereabouts(number)
+		at := n.shardMap.Observed(number)
 		r.Voters, r.VotersOutgoing, r.Learners = at.GetVoters(), at.GetVotersOutgoing(), at.GetLearners()
 		return r
 	}

@@ -21,6 +21,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/tcp"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -250,7 +251,7 @@ func TestAccessIsRefused(t *testing.T) {
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
 	_, err = s.access.Regions(ctx, &kvdv1.RegionsRequest{SessionId: s.opened.GetSessionId(), Transport: "tcp", Regions: make([]uint32, maxRegionsAsked+1)})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
-	_, err = cluster.RotateKeys(ctx, &kvdv1.RotateKeysRequest{Namespace: strings.Repeat("x", maxNamespaceName+1)})
+	_, err = cluster.RotateKeys(ctx, &kvdv1.RotateKeysRequest{Namespace: strings.Repeat("x", meta.MaxNamespaceName+1)})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
 	stream, err := s.access.OpenSession(ctx, &kvdv1.OpenSessionRequest{LayoutVersion: layout.Version, ClientName: strings.Repeat("x", maxClientName+1)})
 	require.NoError(t, err)

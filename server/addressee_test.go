@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/proposal"
 )
 
@@ -70,7 +71,7 @@ func TestStrangerAtMembersAddress(t *testing.T) {
 	require.Contains(t, k.heard, uint64(1))
 	require.NotContains(t, k.heard, uint64(3), "a stranger's answer is not node 3's")
 	for number := uint32(1); number <= shards; number++ {
-		require.ElementsMatch(t, []uint64{1, 2, 3}, leader.shardMap.whereabouts(number).GetVoters(), "shard %d", number)
+		require.ElementsMatch(t, []uint64{1, 2, 3}, leader.shardMap.Observed(number).GetVoters(), "shard %d", number)
 	}
 
 	// As a node passes a call on to a leader that it believes to be node 3.
@@ -81,7 +82,7 @@ func TestStrangerAtMembersAddress(t *testing.T) {
 	require.ErrorContains(t, err, other.nodes[2].ClusterID())
 	_, err = kvdv1.NewClusterClient(conn).Drain(testContext(t), &kvdv1.DrainRequest{NodeId: 3, LeadersOnly: true})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
-	require.Equal(t, isActive, other.member(3).GetNode().GetState())
+	require.Equal(t, meta.Active, other.member(3).GetNode().GetState())
 	names, err := other.cluster(2).ListNamespaces(testContext(t), &kvdv1.ListNamespacesRequest{})
 	require.NoError(t, err)
 	for _, ns := range names.GetNamespaces() {
@@ -132,7 +133,7 @@ func TestReplicaStaysUntilItsLeaderLetsGo(t *testing.T) {
 		return err == nil
 	})
 	for _, n := range c.nodes {
-		eventually(t, "it is told", func() bool { return n.shardMap.whereabouts(1).GetConfigId() == 1<<40 })
+		eventually(t, "it is told", func() bool { return n.shardMap.Observed(1).GetConfigId() == 1<<40 })
 		sh := n.shard(1)
 		require.NotNil(t, sh)
 		if st := sh.Raft.Status(); !st.Leading {

@@ -19,6 +19,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/peer"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
@@ -44,21 +45,21 @@ const (
 
 type rule struct {
 	need  need
-	right right
+	right meta.Right
 	// forwarded: a peer may call it, for a caller that it has looked at.
 	forwarded bool
 }
 
 var rules = map[string]rule{
-	kvdv1.KV_Get_FullMethodName:        {need: needNamespaceID, right: rightRead},
-	kvdv1.KV_List_FullMethodName:       {need: needNamespaceID, right: rightRead},
-	kvdv1.KV_Put_FullMethodName:        {need: needNamespaceID, right: rightWrite},
-	kvdv1.KV_Delete_FullMethodName:     {need: needNamespaceID, right: rightWrite},
-	kvdv1.KV_Write_FullMethodName:      {need: needFrames, right: rightWrite},
-	kvdv1.KV_OpenWriter_FullMethodName: {need: needSomewhere, right: rightWrite},
+	kvdv1.KV_Get_FullMethodName:        {need: needNamespaceID, right: meta.RightRead},
+	kvdv1.KV_List_FullMethodName:       {need: needNamespaceID, right: meta.RightRead},
+	kvdv1.KV_Put_FullMethodName:        {need: needNamespaceID, right: meta.RightWrite},
+	kvdv1.KV_Delete_FullMethodName:     {need: needNamespaceID, right: meta.RightWrite},
+	kvdv1.KV_Write_FullMethodName:      {need: needFrames, right: meta.RightWrite},
+	kvdv1.KV_OpenWriter_FullMethodName: {need: needSomewhere, right: meta.RightWrite},
 
 	// Who may only write needs a session too, to learn where; it gets no memory.
-	kvdv1.Access_OpenSession_FullMethodName: {need: needNamespace, right: rightRead | rightWrite},
+	kvdv1.Access_OpenSession_FullMethodName: {need: needNamespace, right: meta.RightRead | meta.RightWrite},
 	kvdv1.Access_Connect_FullMethodName:     {need: needSession},
 	kvdv1.Access_Regions_FullMethodName:     {need: needSession},
 	kvdv1.Access_Routes_FullMethodName:      {need: needSession},
@@ -75,7 +76,7 @@ var rules = map[string]rule{
 	kvdv1.Cluster_Drain_FullMethodName:           {need: needOperator, forwarded: true},
 	kvdv1.Cluster_Decommission_FullMethodName:    {need: needOperator, forwarded: true},
 	kvdv1.Cluster_Rebalance_FullMethodName:       {need: needOperator, forwarded: true},
-	kvdv1.Cluster_RotateKeys_FullMethodName:      {need: needNamespace, right: rightAdmin},
+	kvdv1.Cluster_RotateKeys_FullMethodName:      {need: needNamespace, right: meta.RightAdmin},
 
 	kvdv1.Backup_OpenExport_FullMethodName:    {need: needOperator},
 	kvdv1.Backup_ReadExport_FullMethodName:    {need: needOperator},
@@ -84,7 +85,7 @@ var rules = map[string]rule{
 	kvdv1.Backup_ImportCluster_FullMethodName: {need: needOperator},
 
 	kvdv1.Operator_Shards_FullMethodName:  {need: needOperator},
-	kvdv1.Operator_Explain_FullMethodName: {need: needNamespaceID, right: rightRead},
+	kvdv1.Operator_Explain_FullMethodName: {need: needNamespaceID, right: meta.RightRead},
 
 	kvdv1.Gossip_Contact_FullMethodName:  {need: needPeer},
 	kvdv1.Gossip_Liveness_FullMethodName: {need: needOperator},
@@ -129,17 +130,17 @@ func (n *Node) openAuth() (err error) {
 	if err != nil {
 		return err
 	}
-	n.tokens = newTokens(root)
+	n.tokens = meta.NewTokens(root)
 	return nil
 }
 
 // caller is whom a call comes from. Immutable.
 type caller struct {
-	from   string // address, for logs
-	secure bool   // TLS
-	peer   bool   // a node, that passes a call on
-	open   bool   // there are no tokens: everyone may do everything
-	token  *token // nil with peer and open
+	from   string      // address, for logs
+	secure bool        // TLS
+	peer   bool        // a node, that passes a call on
+	open   bool        // there are no tokens: everyone may do everything
+	token  *meta.Token // nil with peer and open
 }
 
 // owner tells one caller from another; "" without tokens.
@@ -147,15 +148,15 @@ func (c *caller) owner() string {
 	if c == nil || c.token == nil {
 		return ""
 	}
-	return c.token.id()
+	return c.token.ID()
 }
 
-func (c *caller) may(want right, namespace string) bool {
-	return c == nil || c.peer || c.open || c.token.may(want, namespace)
+func (c *caller) may(want meta.Right, namespace string) bool {
+	return c == nil || c.peer || c.open || c.token.Allows(want, namespace)
 }
 
 func (c *caller) operator() bool {
-	return c == nil || c.peer || c.open || c.token.may(rightAdmin, anyNamespace)
+	return c == nil || c.peer || c.open || c.token.Allows(meta.RightAdmin, meta.AnyNamespace)
 }
 
 type callerKey struct{}
@@ -241,23 +242,23 @@ func (n *Node) identify(ctx context.Context, r rule) (*caller, error) {
 // errWrongToken says as little as can be: not even whether there is such an id.
 var errWrongToken = rpcerr.New(kvdv1.ErrorDetail_REASON_UNAUTHENTICATED, "the token is not valid here: it is wrong, or was revoked, or its time is over")
 
-func (n *Node) findToken(shown string) (*token, error) {
+func (n *Node) findToken(shown string) (*meta.Token, error) {
 	if len(shown) < len(bearer) || !strings.EqualFold(shown[:len(bearer)], bearer) {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNAUTHENTICATED, "the authorization is not a bearer token: want %q followed by the token", bearer)
 	}
-	id, secret, err := parseToken(shown[len(bearer):])
+	id, secret, err := meta.ParseToken(shown[len(bearer):])
 	if err != nil {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNAUTHENTICATED, "the token can not be one: %v", err)
 	}
-	if id != rootTokenID && !n.life.Ready() {
+	if id != meta.RootTokenID && !n.life.Ready() {
 		return nil, rpcerr.ErrStarting
 	}
-	t := n.tokens.find(id)
+	t := n.tokens.Find(id)
 	if t == nil {
 		// As long as for a token that exists.
-		t = &token{&kvdv1.TokenRecord{SecretSha256: make([]byte, secretBytes)}}
+		t = &meta.Token{Record: &kvdv1.TokenRecord{SecretSha256: make([]byte, meta.SecretBytes)}}
 	}
-	if !t.has(secret) || !n.tokens.alive(t, n.cfg.Clock.Now()) {
+	if !t.HasSecret(secret) || !n.tokens.Valid(t, n.cfg.Clock.Now()) {
 		return nil, errWrongToken
 	}
 	return t, nil
@@ -351,35 +352,35 @@ func (n *Node) authorize(ctx context.Context, c *caller, r rule, req any) error 
 		if c.operator() {
 			return nil
 		}
-		return failMissing(c, rightAdmin, anyNamespace)
+		return failMissing(c, meta.RightAdmin, meta.AnyNamespace)
 	case needSomewhere:
-		if c.peer || c.open || c.token.mayAnywhere(r.right) {
+		if c.peer || c.open || c.token.AllowsAnywhere(r.right) {
 			return nil
 		}
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "token %s has the right to %v in no namespace", c.token.name(), r.right)
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "token %s has the right to %v in no namespace", c.token.Name(), r.right)
 	case needNamespaceID:
 		return n.authorizeID(ctx, c, r.right, req.(interface{ GetNamespaceId() uint32 }).GetNamespaceId())
 	case needNamespace:
 		name := req.(interface{ GetNamespace() string }).GetNamespace()
 		if name == "" {
-			name = DefaultNamespace
+			name = meta.DefaultNamespace
 		}
 		return n.authorizeName(c, r.right, name)
 	}
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "this node has no rule for this call")
 }
 
-func failMissing(c *caller, want right, namespace string) error {
+func failMissing(c *caller, want meta.Right, namespace string) error {
 	where := "namespace " + namespace
-	if namespace == anyNamespace {
+	if namespace == meta.AnyNamespace {
 		where = "all namespaces"
 	}
-	return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "token %s (id %s) has no right to %v in %s", c.token.name(), c.token.id(), want, where)
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "token %s (id %s) has no right to %v in %s", c.token.Name(), c.token.ID(), want, where)
 }
 
-func (n *Node) authorizeName(c *caller, want right, name string) error {
-	if len(name) > maxNamespaceName {
-		return rpcerr.Invalid("a namespace's name of %d bytes: want at most %d", len(name), maxNamespaceName)
+func (n *Node) authorizeName(c *caller, want meta.Right, name string) error {
+	if len(name) > meta.MaxNamespaceName {
+		return rpcerr.Invalid("a namespace's name of %d bytes: want at most %d", len(name), meta.MaxNamespaceName)
 	}
 	if !c.may(want, name) {
 		return failMissing(c, want, name)
@@ -387,30 +388,30 @@ func (n *Node) authorizeName(c *caller, want right, name string) error {
 	if !n.life.Ready() {
 		return rpcerr.ErrStarting
 	}
-	return wantsSecure(c, n.namespaces.byName(name))
+	return wantsSecure(c, n.namespaces.ByName(name))
 }
 
-func (n *Node) authorizeID(ctx context.Context, c *caller, want right, id uint32) error {
+func (n *Node) authorizeID(ctx context.Context, c *caller, want meta.Right, id uint32) error {
 	if c == nil {
 		return nil
 	}
 	if !n.life.Ready() {
 		return rpcerr.ErrStarting
 	}
-	ns := n.namespaces.byID(id)
+	ns := n.namespaces.ByID(id)
 	if ns == nil {
 		var err error
 		switch ns, err = n.namespaceByID(ctx, id); {
-		case err != nil && c.may(want, anyNamespace):
+		case err != nil && c.may(want, meta.AnyNamespace):
 			return err
 		case rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE:
-			return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "token %s (id %s) has no right to %v in the namespace with id %d", c.token.name(), c.token.id(), want, id)
+			return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "token %s (id %s) has no right to %v in the namespace with id %d", c.token.Name(), c.token.ID(), want, id)
 		case err != nil:
 			return err
 		}
 	}
 	if !c.may(want, ns.GetName()) {
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "token %s (id %s) has no right to %v in the namespace with id %d", c.token.name(), c.token.id(), want, id)
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "token %s (id %s) has no right to %v in the namespace with id %d", c.token.Name(), c.token.ID(), want, id)
 	}
 	return wantsSecure(c, ns)
 }
@@ -519,11 +520,11 @@ func (n *Node) guardStream(srv any, ss grpc.ServerStream, info *grpc.StreamServe
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	if c.token != nil {
-		defer n.tokens.watch(c.token, cancel, n.cfg.Clock.Now())()
+		defer n.tokens.Watch(c.token, cancel, n.cfg.Clock.Now())()
 	}
 	err = handler(srv, &guardedStream{ServerStream: ss, n: n, ctx: ctx, caller: c, rule: r, method: info.FullMethod})
-	if errors.Is(context.Cause(ctx), errTokenEnded) {
-		return errTokenEnded
+	if errors.Is(context.Cause(ctx), meta.ErrTokenRevoked) {
+		return meta.ErrTokenRevoked
 	}
 	return err
 }
@@ -545,8 +546,8 @@ func (s *guardedStream) RecvMsg(m any) error {
 		return err
 	}
 	came(s.ctx)
-	if s.caller.token != nil && errors.Is(context.Cause(s.ctx), errTokenEnded) {
-		return errTokenEnded
+	if s.caller.token != nil && errors.Is(context.Cause(s.ctx), meta.ErrTokenRevoked) {
+		return meta.ErrTokenRevoked
 	}
 	if err := s.n.authorize(s.ctx, s.caller, s.rule, m); err != nil {
 		return s.n.refused(s.ctx, s.method, err)

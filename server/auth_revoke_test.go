@@ -57,7 +57,7 @@ func TestTokenInvalidation(t *testing.T) {
 			open := func(node int, token string) opened {
 				eventually(t, "the token to be replicated", func() bool {
 					id, _ := hashToken(t, token)
-					return g.nodes[node].tokens.find(id) != nil && g.nodes[node].namespaces.byName("a") != nil
+					return g.nodes[node].tokens.Find(id) != nil && g.nodes[node].namespaces.ByName("a") != nil
 				})
 				c := &testCluster{t: t, conns: g.conns[node : node+1]}
 				o := opened{clientSession: openSessionAs(t, c, "a", token)}

@@ -24,6 +24,7 @@ import (
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -44,7 +45,7 @@ func tokenOf(id, secret string) string {
 }
 
 func hashToken(t testing.TB, token string) (id string, sum []byte) {
-	id, secret, err := parseToken(token)
+	id, secret, err := meta.ParseToken(token)
 	require.NoError(t, err)
 	s := sha256.Sum256(secret[:])
 	return id, s[:]
@@ -66,7 +67,7 @@ type authCluster struct {
 }
 
 func startAuthCluster(t testing.TB, nodes int, shards uint32, change ...func(*Config)) *authCluster {
-	g := &authCluster{root: tokenOf(rootTokenID, "root")}
+	g := &authCluster{root: tokenOf(meta.RootTokenID, "root")}
 	rootFile, peerFile := secretFile(t, g.root), secretFile(t, peerSecret)
 	auth := func(c *Config) {
 		c.Auth = AuthConfig{Mode: AuthTokens, RootTokenFile: rootFile}
@@ -98,8 +99,8 @@ func (g *authCluster) namespace(name string) uint32 {
 func (g *authCluster) token(ttl time.Duration, grants ...string) string {
 	g.made++
 	token := tokenOf(fmt.Sprintf("%016x", g.made), fmt.Sprint("secret ", g.made))
-	id, sum := hashToken(g.t, token)
-	req := &kvdv1.CreateTokenRequest{Id: id, Name: fmt.Sprintf("token-%d", g.made), SecretSha256: sum, TtlMs: uint64(ttl / time.Millisecond)}
+	ID, sum := hashToken(g.t, token)
+	req := &kvdv1.CreateTokenRequest{Id: ID, Name: fmt.Sprintf("token-%d", g.made), SecretSha256: sum, TtlMs: uint64(ttl / time.Millisecond)}
 	for _, text := range grants {
 		ns, rights, _ := strings.Cut(text, ":")
 		grant := &kvdv1.Grant{Namespace: ns}
@@ -243,7 +244,7 @@ func TestAuthorization(t *testing.T) {
 	g.namespace("b")
 	tokens := map[string]string{
 		whoAnonymous: "", whoGarbled: "kvd_0000000000000001_x", whoRoot: g.root, whoNode: "", whoForwards: "",
-		whoWrong: tokenOf(rootTokenID, "wrong"),
+		whoWrong: tokenOf(meta.RootTokenID, "wrong"),
 	}
 	for _, grants := range []string{whoReads, whoWrites, whoAdmin, whoOtherNamespace, whoReadsAll, whoOperates} {
 		tokens[grants] = g.token(0, grants)
@@ -468,7 +469,7 @@ func connFrom(addr string) context.Context {
 func TestPlaintextFromAfar(t *testing.T) {
 	t.Parallel()
 	n := startAuthCluster(t, 1, 1, func(c *Config) { c.Auth.PeerSecretFile = secretFile(t, peerSecret) }).nodes[0]
-	shown := tokenOf(rootTokenID, "root")
+	shown := tokenOf(meta.RootTokenID, "root")
 	with := func(ctx context.Context, kv ...string) context.Context {
 		return metadata.NewIncomingContext(ctx, metadata.Pairs(kv...))
 	}

@@ -10,6 +10,7 @@ import (
 	"os"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/meta"
 )
 
 // Mode selects whether requests require a token.
@@ -78,7 +79,7 @@ func readSecret(file string) ([]byte, error) {
 }
 
 // LoadRootToken reads RootTokenFile. It returns nil if none is configured.
-func (a AuthConfig) loadRootToken() (*token, error) {
+func (a AuthConfig) loadRootToken() (*meta.Token, error) {
 	if a.RootTokenFile == "" {
 		return nil, nil
 	}
@@ -86,13 +87,13 @@ func (a AuthConfig) loadRootToken() (*token, error) {
 	if err != nil {
 		return nil, err
 	}
-	id, secret, err := parseToken(string(b))
-	if err != nil || id != rootTokenID {
+	id, secret, err := meta.ParseToken(string(b))
+	if err != nil || id != meta.RootTokenID {
 		return nil, fmt.Errorf("%w: %s does not contain a root token; create one with kvctl token generate --file %s", ErrConfig, a.RootTokenFile, a.RootTokenFile)
 	}
 	sum := sha256.Sum256(secret[:])
-	return &token{&kvdv1.TokenRecord{
-		Info:         &kvdv1.TokenInfo{Id: rootTokenID, Name: rootTokenID, Grants: []*kvdv1.Grant{{Namespace: anyNamespace, Admin: true}}},
+	return &meta.Token{Record: &kvdv1.TokenRecord{
+		Info:         &kvdv1.TokenInfo{Id: meta.RootTokenID, Name: meta.RootTokenID, Grants: []*kvdv1.Grant{{Namespace: meta.AnyNamespace, Admin: true}}},
 		SecretSha256: sum[:],
 	}}, nil
 }

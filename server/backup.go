@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/engine"
 )
@@ -165,13 +166,13 @@ func (b *backupService) OpenExport(ctx context.Context, req *kvdv1.OpenExportReq
 	if err := stillServed(sh, g, term); err != nil {
 		return nil, errors.Join(err, snap.Close())
 	}
-	meta := snap.Meta()
+	stored := snap.Meta()
 	id, err := b.add(snap, callerOf(ctx).owner())
 	if err != nil {
 		return nil, err
 	}
 	return &kvdv1.OpenExportResponse{ExportId: id, Shard: &kvdv1.BackupShard{
-		Shard: req.GetShard(), Index: meta.Applied, Term: meta.AppliedTerm, Keys: meta.Keys, Bytes: meta.Bytes,
+		Shard: req.GetShard(), Index: stored.Applied, Term: stored.AppliedTerm, Keys: stored.Keys, Bytes: stored.Bytes,
 	}}, nil
 }
 
@@ -186,19 +187,19 @@ func (b *backupService) exportCluster(ctx context.Context) (resp *kvdv1.OpenExpo
 		return nil, rpcerr.FromEngine(err)
 	}
 	defer func() { err = errors.Join(err, snap.Close()) }()
-	meta, m := snap.Meta(), n.identity.Load().Manifest
+	stored, m := snap.Meta(), n.identity.Load().Manifest
 	c := &kvdv1.BackupCluster{
-		ClusterId: m.GetClusterId(), HashSeed: m.GetHashSeed(), Shards: m.GetShards(), Index: meta.Applied, Term: meta.AppliedTerm,
+		ClusterId: m.GetClusterId(), HashSeed: m.GetHashSeed(), Shards: m.GetShards(), Index: stored.Applied, Term: stored.AppliedTerm,
 		Version: n.cfg.Version, TakenUnixMs: n.cfg.Clock.Now().UnixMilli(), MaxValueBytes: uint64(n.cfg.MaxValueBytes),
 	}
-	err = snap.Aux(auxNamespace, func(_, value []byte) (bool, error) {
+	err = snap.Aux(meta.AuxNamespace, func(_, value []byte) (bool, error) {
 		ns := &kvdv1.NamespaceInfo{}
 		c.Namespaces = append(c.Namespaces, ns)
 		return true, proto.Unmarshal(value, ns)
 	})
 	if err == nil {
-		err = snap.Aux(auxToken, func(key, value []byte) (bool, error) {
-			rec, err := decodeToken(key, value)
+		err = snap.Aux(meta.AuxToken, func(key, value []byte) (bool, error) {
+			rec, err := meta.DecodeToken(key, value)
 			c.Tokens = append(c.Tokens, rec)
 			return true, err
 		})
@@ -206,7 +207,7 @@ func (b *backupService) exportCluster(ctx context.Context) (resp *kvdv1.OpenExpo
 	if err != nil {
 		return nil, rpcerr.FromEngine(err)
 	}
-	return &kvdv1.OpenExportResponse{Shard: &kvdv1.BackupShard{Index: meta.Applied, Term: meta.AppliedTerm}, Cluster: c}, nil
+	return &kvdv1.OpenExportResponse{Shard: &kvdv1.BackupShard{Index: stored.Applied, Term: stored.AppliedTerm}, Cluster: c}, nil
 }
 
 // ReadExport implements kvdv1.BackupServer.
@@ -339,20 +340,20 @@ func (b *backupService) ImportCluster(ctx context.Context, req *kvdv1.ImportClus
 	}
 	var namespaces []*kvdv1.NamespaceInfo
 	for _, ns := range req.GetNamespaces() {
-		switch have := n.namespaces.byName(ns.GetName()); {
+		switch have := n.namespaces.ByName(ns.GetName()); {
 		case have != nil && !sameNamespace(have, ns):
 			return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "namespace %s exists with different settings than in the backup; restore into an empty cluster", ns.GetName())
 		case have != nil:
 			continue
-		case !namespaceName.MatchString(ns.GetName()) || ns.GetPlaintextReads() && !ns.GetRequireTls():
+		case !meta.NamespaceName.MatchString(ns.GetName()) || ns.GetPlaintextReads() && !ns.GetRequireTls():
 			return nil, rpcerr.Invalid("namespace %q can not be made: its name or its settings are not possible", ns.GetName())
 		case ns.GetRequireTls() && n.auth.tls == nil:
 			return nil, rpcerr.Invalid("namespace %s requires TLS, and node %d has none: give every node tls-cert and tls-key first", ns.GetName(), n.id())
 		}
 		namespaces = append(namespaces, ns)
 	}
-	if have := n.namespaces.count(); have+len(namespaces) > maxNamespaces {
-		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "cluster has %d namespaces and importing %d more would exceed the limit of %d", have, len(namespaces), maxNamespaces)
+	if have := n.namespaces.Count(); have+len(namespaces) > meta.MaxNamespaces {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "cluster has %d namespaces and importing %d more would exceed the limit of %d", have, len(namespaces), meta.MaxNamespaces)
 	}
 	tokens, err := n.tokensToImport(req.GetTokens())
 	if err != nil {
@@ -366,11 +367,11 @@ func (b *backupService) ImportCluster(ctx context.Context, req *kvdv1.ImportClus
 	for _, rec := range tokens {
 		if r, err := n.changeTokens(ctx, &kvdv1.TokenOp{Create: rec}); err != nil {
 			return nil, err
-		} else if r.existed {
+		} else if r.Existed {
 			return nil, failTokenExists(rec)
 		}
 	}
-	return &kvdv1.ImportClusterResponse{Namespaces: n.namespaces.list()}, nil
+	return &kvdv1.ImportClusterResponse{Namespaces: n.namespaces.List()}, nil
 }
 
 // sameNamespace compares names and settings. It ignores IDs, which an import reassigns.
@@ -389,13 +390,13 @@ func (n *Node) tokensToImport(recs []*kvdv1.TokenRecord) (out []*kvdv1.TokenReco
 	for _, rec := range recs {
 		raw, err := proto.Marshal(rec)
 		if err == nil {
-			_, err = decodeToken([]byte(rec.GetInfo().GetId()), raw)
+			_, err = meta.DecodeToken([]byte(rec.GetInfo().GetId()), raw)
 		}
 		if err != nil || rec.GetInfo().GetName() == "" {
 			return nil, rpcerr.Invalid("backup contains an invalid token (ID %q, name %q)", rec.GetInfo().GetId(), rec.GetInfo().GetName())
 		}
 		same, other := false, false
-		for _, have := range n.tokens.records() {
+		for _, have := range n.tokens.Records() {
 			switch {
 			case proto.Equal(have, rec):
 				same = true
@@ -406,19 +407,19 @@ func (n *Node) tokensToImport(recs []*kvdv1.TokenRecord) (out []*kvdv1.TokenReco
 		if other {
 			return nil, failTokenExists(rec)
 		}
-		if !same && !(&token{rec}).expired(n.cfg.Clock.Now().UnixMilli()) {
+		if !same && !(&meta.Token{Record: rec}).Expired(n.cfg.Clock.Now().UnixMilli()) {
 			out = append(out, rec)
 		}
 	}
-	if have := len(*n.tokens.known.Load()); have+len(out) > maxTokens {
-		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "cluster has %d tokens and importing %d more would exceed the limit of %d", have, len(out), maxTokens)
+	if have := len(n.tokens.Records()); have+len(out) > meta.MaxTokens {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "cluster has %d tokens and importing %d more would exceed the limit of %d", have, len(out), meta.MaxTokens)
 	}
 	return out, nil
 }
 
 func (n *Node) importNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 	r, err := n.makeNamespace(ctx, ns)
-	if err == nil && !sameNamespace(r.info, ns) {
+	if err == nil && !sameNamespace(r.Info, ns) {
 		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "namespace %s was created concurrently with different settings", ns.GetName())
 	}
 	return err

@@ -14,6 +14,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
@@ -206,7 +207,7 @@ func TestImportCluster(t *testing.T) {
 	})
 	req := &kvdv1.ImportClusterRequest{
 		Namespaces: []*kvdv1.NamespaceInfo{
-			{Id: 1, Name: DefaultNamespace, OneSided: true}, {Id: 2, Name: "fixed", Immutable: true, OneSided: true}, {Id: 5, Name: "ttl", DefaultTtlMs: 500, QuotaBytes: 1 << 20},
+			{Id: 1, Name: meta.DefaultNamespace, OneSided: true}, {Id: 2, Name: "fixed", Immutable: true, OneSided: true}, {Id: 5, Name: "ttl", DefaultTtlMs: 500, QuotaBytes: 1 << 20},
 		},
 		Tokens: []*kvdv1.TokenRecord{
 			{Info: &kvdv1.TokenInfo{Id: "0123456789abcdef", Name: "t", CreatedUnixMs: 5, Grants: []*kvdv1.Grant{{Namespace: "*", Read: true}}}, SecretSha256: make([]byte, 32)},
@@ -228,7 +229,7 @@ func TestImportCluster(t *testing.T) {
 
 	fresh := &kvdv1.NamespaceInfo{Name: "fresh"}
 	for name, bad := range map[string]*kvdv1.ImportClusterRequest{
-		"conflicting namespace": {Namespaces: []*kvdv1.NamespaceInfo{fresh, {Name: DefaultNamespace}}},
+		"conflicting namespace": {Namespaces: []*kvdv1.NamespaceInfo{fresh, {Name: meta.DefaultNamespace}}},
 		"conflicting token":     {Namespaces: []*kvdv1.NamespaceInfo{fresh}, Tokens: []*kvdv1.TokenRecord{{Info: &kvdv1.TokenInfo{Id: "0123456789abcdef", Name: "u"}, SecretSha256: make([]byte, 32)}}},
 		"invalid name":          {Namespaces: []*kvdv1.NamespaceInfo{fresh, {Name: "/"}}},
 		"missing secret hash":   {Namespaces: []*kvdv1.NamespaceInfo{fresh}, Tokens: []*kvdv1.TokenRecord{{Info: &kvdv1.TokenInfo{Id: "0000000000000000", Name: "x"}}}},

@@ -17,6 +17,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
@@ -62,40 +63,11 @@ func drawManifest(cfg Config, grows bool) *kvdv1.Manifest {
 		m.Nodes = append(m.Nodes, &kvdv1.NodeRecord{NodeId: p.NodeID, Incarnation: randomID(), Address: p.Address, State: kvdv1.NodeState_NODE_STATE_ACTIVE})
 	}
 	sort.Slice(m.Nodes, func(i, j int) bool { return m.Nodes[i].NodeId < m.Nodes[j].NodeId })
-	m.Replication = min(cfg.Replication, oddAtMost(uint32(len(m.Nodes))))
+	m.Replication = min(cfg.Replication, meta.OddAtMost(uint32(len(m.Nodes))))
 	if m.Replication < cfg.Replication && grows {
 		m.TargetReplication = cfg.Replication
 	}
 	return m
-}
-
-func oddAtMost(n uint32) uint32 {
-	if n%2 == 0 {
-		n--
-	}
-	return n
-}
-
-// manifestPlacement of a group in a cluster as it begins: Replication nodes, starting at a
-// different one for each shard. Group 0 is on all nodes: each needs its content.
-func manifestPlacement(m *kvdv1.Manifest, group uint64) (voters, learners []uint64) {
-	n := len(m.GetNodes())
-	want := int(m.GetReplication())
-	if group == 0 {
-		for i, node := range m.GetNodes() {
-			if i < max(want, min(int(oddAtMost(uint32(n))), 5)) {
-				voters = append(voters, node.GetNodeId())
-			} else {
-				learners = append(learners, node.GetNodeId())
-			}
-		}
-		return voters, learners
-	}
-	for i := range want {
-		voters = append(voters, m.GetNodes()[(int(group-1)+i)%n].GetNodeId())
-	}
-	sort.Slice(voters, func(i, j int) bool { return voters[i] < voters[j] })
-	return voters, nil
 }
 
 // joinCluster returns once this node's identity is durable and its cluster active.
@@ -439,7 +411,7 @@ func (n *Node) askPeers(ctx context.Context, id *datadir.Identity) (heard string
 			return "", false, fmt.Errorf("%w: %s", ErrRefused, status.Convert(err).Message())
 		}
 		n.learn(r.GetNodesIndex(), r.GetNodes())
-		if mine := findNode(r.GetNodes(), id.NodeID); mine.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
+		if mine := meta.FindNode(r.GetNodes(), id.NodeID); mine.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
 			return "", false, fmt.Errorf("%w: %s", ErrRefused, goneAdvice(mine))
 		}
 		if got := r.GetRecordedIncarnation(); got == 0 && r.GetNodesIndex() < n.directory().index {

@@ -14,6 +14,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
@@ -41,7 +42,7 @@ func (n *Node) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.Statu
 	r.Transports, r.ReadOnlyReason = n.export.names(), n.disk.ReadOnlyReason()
 	r.ReadOnly = r.GetReadOnlyReason() != ""
 	r.ShardCount = id.Manifest.GetShards()
-	r.Replication = uint32(n.replication(id.Manifest, n.registry.able()))
+	r.Replication = uint32(n.replication(id.Manifest, n.registry.Eligible()))
 	r.TargetReplication = max(id.Manifest.GetReplication(), id.Manifest.GetTargetReplication())
 	a := n.arena.Stats()
 	r.Arena = &kvdv1.ArenaStatus{
@@ -141,7 +142,7 @@ func (n *Node) CreateNamespace(ctx context.Context, req *kvdv1.CreateNamespaceRe
 		return nil, rpcerr.ErrStarting
 	}
 	switch {
-	case !namespaceName.MatchString(req.GetName()):
+	case !meta.NamespaceName.MatchString(req.GetName()):
 		return nil, rpcerr.Invalid("namespace name %q: want 1 to 63 of a-z, 0-9, dot, dash, underscore, with a letter or digit at both ends", req.GetName())
 	case req.GetPlaintextReads() && !req.GetRequireTls():
 		return nil, rpcerr.Invalid("namespace %s: READs in plain text are an exception from requiring TLS, which it does not", req.GetName())
@@ -170,8 +171,8 @@ func (n *Node) CreateNamespace(ctx context.Context, req *kvdv1.CreateNamespaceRe
 }
 
 func (n *Node) createHere(ctx context.Context, req *kvdv1.CreateNamespaceRequest) (*kvdv1.CreateNamespaceResponse, error) {
-	if n.namespaces.byName(req.GetName()) == nil && n.namespaces.count() >= maxNamespaces {
-		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "there are %d namespaces, the limit: each has memory of its own on every node", maxNamespaces)
+	if n.namespaces.ByName(req.GetName()) == nil && n.namespaces.Count() >= meta.MaxNamespaces {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "there are %d namespaces, the limit: each has memory of its own on every node", meta.MaxNamespaces)
 	}
 	info := &kvdv1.NamespaceInfo{
 		Name: req.GetName(), Immutable: req.GetImmutable(), OneSided: !req.GetTwoSidedOnly(),
@@ -182,15 +183,15 @@ func (n *Node) createHere(ctx context.Context, req *kvdv1.CreateNamespaceRequest
 	if err != nil {
 		return nil, err
 	}
-	if r.existed {
-		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "namespace %s exists already (id %d, immutable %t)", r.info.GetName(), r.info.GetId(), r.info.GetImmutable())
+	if r.Existed {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "namespace %s exists already (id %d, immutable %t)", r.Info.GetName(), r.Info.GetId(), r.Info.GetImmutable())
 	}
-	return &kvdv1.CreateNamespaceResponse{Namespace: r.info}, nil
+	return &kvdv1.CreateNamespaceResponse{Namespace: r.Info}, nil
 }
 
 // makeNamespace proposes a namespace. This node leads group 0.
-func (n *Node) makeNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) (namespaceResult, error) {
-	return decide[namespaceResult](ctx, n, &kvdv1.Command{Op: &kvdv1.Command_Namespace{Namespace: &kvdv1.NamespaceOp{Create: ns}}},
+func (n *Node) makeNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) (meta.NamespaceResult, error) {
+	return decide[meta.NamespaceResult](ctx, n, &kvdv1.Command{Op: &kvdv1.Command_Namespace{Namespace: &kvdv1.NamespaceOp{Create: ns}}},
 		"namespace "+ns.GetName()+" may or may not have been made: list the namespaces")
 }
 
@@ -200,7 +201,7 @@ func (n *Node) ListNamespaces(ctx context.Context, req *kvdv1.ListNamespacesRequ
 	resp, err := n.allNamespaces(ctx, req)
 	if c := callerOf(ctx); err == nil && !c.operator() {
 		resp.Namespaces = slices.DeleteFunc(resp.Namespaces, func(ns *kvdv1.NamespaceInfo) bool {
-			return !c.may(rightRead|rightWrite|rightAdmin, ns.GetName())
+			return !c.may(meta.RightRead|meta.RightWrite|meta.RightAdmin, ns.GetName())
 		})
 	}
 	return resp, err
@@ -215,7 +216,7 @@ func (n *Node) allNamespaces(ctx context.Context, req *kvdv1.ListNamespacesReque
 		if err := n.metaBarrier(ctx); err != nil {
 			return err
 		}
-		resp = &kvdv1.ListNamespacesResponse{Namespaces: n.namespaces.list()}
+		resp = &kvdv1.ListNamespacesResponse{Namespaces: n.namespaces.List()}
 		return nil
 	}, func(ctx context.Context, c kvdv1.ClusterClient) (err error) {
 		resp, err = c.ListNamespaces(ctx, req)
@@ -227,7 +228,7 @@ func (n *Node) allNamespaces(ctx context.Context, req *kvdv1.ListNamespacesReque
 // findNamespace looks the name up here and, where it is unknown, at the leader of
 // group 0: this node may be behind.
 func (n *Node) findNamespace(ctx context.Context, name string) (*kvdv1.NamespaceInfo, error) {
-	if ns := n.namespaces.byName(name); ns != nil {
+	if ns := n.namespaces.ByName(name); ns != nil {
 		return ns, nil
 	}
 	all, err := n.allNamespaces(ctx, &kvdv1.ListNamespacesRequest{})
@@ -239,7 +240,7 @@ func (n *Node) findNamespace(ctx context.Context, name string) (*kvdv1.Namespace
 			if err := n.awaitNamespace(ctx, name); err != nil {
 				return nil, err
 			}
-			return n.namespaces.byName(name), nil
+			return n.namespaces.ByName(name), nil
 		}
 	}
 	return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE, "there is no namespace %q: kvctl namespace create makes one, kvctl namespace ls lists them", name)
@@ -252,7 +253,7 @@ func (n *Node) awaitNamespace(ctx context.Context, name string) error {
 	for {
 		// The index first: what is applied after it is waited for, whatever comes between.
 		next := n.meta.AppliedIndex() + 1
-		if n.namespaces.byName(name) != nil {
+		if n.namespaces.ByName(name) != nil {
 			return nil
 		}
 		if err := n.meta.WaitApplied(ctx, next); err != nil {
@@ -263,7 +264,7 @@ func (n *Node) awaitNamespace(ctx context.Context, name string) error {
 
 // namespaceByID is for calls that carry an id which some node gave out.
 func (n *Node) namespaceByID(ctx context.Context, id uint32) (*kvdv1.NamespaceInfo, error) {
-	if ns := n.namespaces.byID(id); ns != nil {
+	if ns := n.namespaces.ByID(id); ns != nil {
 		return ns, nil
 	}
 	all, err := n.allNamespaces(ctx, &kvdv1.ListNamespacesRequest{})

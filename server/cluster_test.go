@@ -86,7 +86,7 @@ func (c *testCluster) logStateIfFailed() {
 			continue
 		}
 		c.t.Logf("node %d: meta group: %+v", i+1, n.host.Group(0).Status())
-		for _, r := range n.registry.nodes() {
+		for _, r := range n.registry.Nodes() {
 			c.t.Logf("node %d: registry record %v", i+1, r)
 		}
 		for _, sh := range n.localShards() {
@@ -453,4 +453,8 @@ func TestThreeNodes(t *testing.T) {
 			}
 		}
 	})
+}
+
+func joinOp(incarnation uint64, addr string) *kvdv1.NodeOp {
+	return &kvdv1.NodeOp{Change: &kvdv1.NodeOp_Join{Join: &kvdv1.NodeRecord{Incarnation: incarnation, Address: addr}}}
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -251,8 +252,8 @@ func (c Config) Validate() error {
 		}
 	}
 	for _, t := range []struct{ name, text string }{{"zone", c.Zone}, {"rack", c.Rack}, {"host", c.Host}} {
-		if len(t.text) > maxNodeText {
-			return bad("%s of %d bytes: want at most %d", t.name, len(t.text), maxNodeText)
+		if len(t.text) > meta.MaxNodeText {
+			return bad("%s of %d bytes: want at most %d", t.name, len(t.text), meta.MaxNodeText)
 		}
 	}
 	if c.NoZone && c.Zone != "" || c.NoRack && c.Rack != "" {

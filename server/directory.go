@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/meta"
 )
 
 // directory is what a node knows of the nodes of its cluster: as of an index of group 0,
@@ -32,7 +33,7 @@ func (d *directory) find(id uint64) *kvdv1.NodeRecord {
 	if d == nil {
 		return nil
 	}
-	return findNode(d.nodes, id)
+	return meta.FindNode(d.nodes, id)
 }
 
 // directory never returns nil.
@@ -42,7 +43,7 @@ func (n *Node) directory() *directory {
 	}
 	d := &directory{}
 	if id := n.identity.Load(); id != nil {
-		d.nodes = manifestNodes(id.Manifest)
+		d.nodes = meta.ManifestNodes(id.Manifest)
 	}
 	return d
 }

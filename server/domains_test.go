@@ -107,7 +107,7 @@ func TestDomainsBeforeTheRegistry(t *testing.T) {
 		return slices.ContainsFunc(r.GetMoves(), func(m *kvdv1.PlannedMove) bool { return m.GetAdd() == 4 && m.GetRemove() < 3 })
 	})
 	for i, n := range c.nodes {
-		require.False(t, n.registry.written(), "an older version can follow node %d", i+1)
+		require.False(t, n.registry.Written(), "an older version can follow node %d", i+1)
 	}
 
 	const by = 0
@@ -115,7 +115,7 @@ func TestDomainsBeforeTheRegistry(t *testing.T) {
 	require.NoError(t, c.nodes[by].metaBarrier(testContext(t)))
 	require.NoError(t, c.nodes[by].beginRegistry(testContext(t), 0))
 	for i, d := range at {
-		r := c.nodes[by].registry.find(uint64(i + 1))
+		r := c.nodes[by].registry.Find(uint64(i + 1))
 		require.Equal(t, d, domains{Zone: r.GetZone(), Rack: r.GetRack(), Host: r.GetHost()}, "node %d", i+1)
 	}
 }
@@ -132,7 +132,7 @@ func TestDomainsOfTheFirstNode(t *testing.T) {
 	require.NoError(t, c.start(0))
 	by := c.grow(c.nodes[0].Address())
 	require.NoError(t, c.start(by))
-	r := c.nodes[by].registry.find(1)
+	r := c.nodes[by].registry.Find(1)
 	require.Equal(t, "a", r.GetZone(), "it was recorded before the other was let in")
 }
 

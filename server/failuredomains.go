@@ -117,7 +117,7 @@ func (n *Node) keepDomains() error {
 // is empty where it has.
 func (n *Node) ownWords(hellos map[uint64]*kvdv1.HelloResponse) map[uint64]*kvdv1.NodeRecord {
 	words := map[uint64]*kvdv1.NodeRecord{}
-	if n.registry.written() {
+	if n.registry.Written() {
 		return words
 	}
 	for id, h := range hellos {
@@ -134,7 +134,7 @@ func (n *Node) recordAll(ctx context.Context) error {
 	hellos := n.askHello(ctx)
 	n.lastWords.addTo(hellos)
 	words := n.ownWords(hellos)
-	for _, r := range n.registry.nodes() {
+	for _, r := range n.registry.Nodes() {
 		mine := words[r.GetNodeId()]
 		if mine == nil {
 			continue // it tells by itself when it can: see announce

@@ -4,6 +4,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/server/internal/meta"
 )
 
 // All nodes start after a power cut, and an address to join of one that left is another
@@ -14,7 +16,7 @@ func TestFirstToStartBesideAForeignAddress(t *testing.T) {
 	c := startAlone(t, 1)
 	by := c.grow(c.nodes[0].Address())
 	require.NoError(t, c.start(by))
-	eventually(t, "it is active", func() bool { return c.stateOf(2) == isActive })
+	eventually(t, "it is active", func() bool { return c.stateOf(2) == meta.Active })
 	home := c.nodes[0].Address()
 	c.stopNode(by)
 	c.stopNode(0)

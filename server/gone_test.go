@@ -13,6 +13,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/meta"
 )
 
 // slowly puts 4 MiB, in a cluster whose snapshots take about a minute for that.
@@ -54,7 +55,7 @@ func leavesForAnother(t *testing.T) (c *testCluster, by int) {
 	c.slowly()
 	by = c.grow(c.nodes[0].Address())
 	require.NoError(t, c.start(by))
-	eventually(t, "it is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == isActive })
+	eventually(t, "it is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == meta.Active })
 	_, err := c.cluster(by).Decommission(testContext(t), &kvdv1.DecommissionRequest{NodeId: 1})
 	require.NoError(t, err)
 	eventually(t, "the shard is on its way", func() bool {
@@ -74,13 +75,13 @@ func TestNodeWithTheOnlyCopyIsNotGone(t *testing.T) {
 		c.nodes[0].life.Set(lifecycle.Hosting)
 		c.rounds(3)
 		c.nodes[0].life.Set(lifecycle.Serving)
-		require.Equal(t, isDecommissioned, c.nodes[by].registry.find(1).GetState())
+		require.Equal(t, meta.Decommissioning, c.nodes[by].registry.Find(1).GetState())
 	})
 	t.Run("restarted", func(t *testing.T) {
 		c, by := leavesForAnother(t)
 		c.stopNode(0)
 		c.rounds(3)
-		require.Equal(t, isDecommissioned, c.nodes[by].registry.find(1).GetState())
+		require.Equal(t, meta.Decommissioning, c.nodes[by].registry.Find(1).GetState())
 		c.cfgs[0].Bootstrap = false
 		require.NoError(t, c.start(0))
 		g, err := c.get("key")
@@ -97,7 +98,7 @@ func TestNodesWithTheOnlyCopiesAreNotGone(t *testing.T) {
 	for range 3 {
 		require.NoError(t, c.start(c.grow(c.nodes[0].Address())))
 	}
-	within(t, time.Minute, "all are active", func() bool { return c.nodes[0].registry.able() == 6 })
+	within(t, time.Minute, "all are active", func() bool { return c.nodes[0].registry.Eligible() == 6 })
 	for id := uint64(1); id <= 3; id++ {
 		_, err := c.cluster(3).Decommission(testContext(t), &kvdv1.DecommissionRequest{NodeId: id})
 		require.NoError(t, err)
@@ -122,7 +123,7 @@ func TestNodesWithTheOnlyCopiesAreNotGone(t *testing.T) {
 		n.life.Set(lifecycle.Serving)
 	}
 	for id := uint64(1); id <= 3; id++ {
-		require.Equal(t, isDecommissioned, c.nodes[3].registry.find(id).GetState(), "node %d", id)
+		require.Equal(t, meta.Decommissioning, c.nodes[3].registry.Find(id).GetState(), "node %d", id)
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/meta"
 )
 
 // A node heard that it was taken out, and ended. Its supervisor starts it again while it reaches
@@ -16,11 +17,11 @@ func TestGoneNodeStartsAlone(t *testing.T) {
 	c := startAlone(t, 1)
 	by := c.grow(c.nodes[0].Address())
 	require.NoError(t, c.start(by))
-	eventually(t, "it is active", func() bool { return c.stateOf(2) == isActive })
+	eventually(t, "it is active", func() bool { return c.stateOf(2) == meta.Active })
 	n := c.nodes[by]
 	_, err := c.cluster(0).Decommission(testContext(t), &kvdv1.DecommissionRequest{NodeId: 2})
 	require.NoError(t, err)
-	within(t, time.Minute, "it is gone", func() bool { return c.stateOf(2) == isGone })
+	within(t, time.Minute, "it is gone", func() bool { return c.stateOf(2) == meta.Removed })
 	select {
 	case err := <-n.Fatal():
 		require.ErrorIs(t, err, ErrRefused)

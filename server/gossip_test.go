@@ -327,7 +327,7 @@ func TestJoinWithAnotherGossipKey(t *testing.T) {
 			require.ErrorIs(t, err, ErrRefused)
 			require.ErrorContains(t, err, x.says)
 			require.ErrorContains(t, err, "Nothing was changed")
-			require.False(t, c.nodes[0].registry.written())
+			require.False(t, c.nodes[0].registry.Written())
 			_, err = os.Stat(filepath.Join(c.cfgs[by].DataDir, datadir.IdentityFile))
 			require.ErrorIs(t, err, os.ErrNotExist)
 			c.cfgs[by].Gossip = GossipConfig{}

@@ -24,6 +24,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
@@ -248,7 +249,7 @@ func (n *Node) acceptJoin(resp *kvdv1.JoinResponse, inc uint64) error {
 		return fmt.Errorf("%w to join: the cluster's manifest has format %d, this kvd knows %d: start the kvd that the others run", ErrRefused, m.GetFormat(), datadir.ManifestFormat)
 	case id.Validate() != nil:
 		return fmt.Errorf("%w to join: the cluster's manifest can not be one: %w", ErrRefused, id.Validate())
-	case id.NodeID == 0 || findNode(resp.GetNodes(), id.NodeID).GetIncarnation() != inc:
+	case id.NodeID == 0 || meta.FindNode(resp.GetNodes(), id.NodeID).GetIncarnation() != inc:
 		return fmt.Errorf("%w to join: the answer gives this node id %d, but does not list it with incarnation %016x", ErrRefused, id.NodeID, inc)
 	}
 	// Who this node is is written last: from then on it is a member.
@@ -275,7 +276,7 @@ func (n *Node) awaitRegistry(ctx context.Context) error {
 	defer cancel()
 	for {
 		next := n.meta.AppliedIndex() + 1
-		if r := n.registry.find(n.id()); n.registry.written() && r != nil {
+		if r := n.registry.Find(n.id()); n.registry.Written() && r != nil {
 			return nil
 		}
 		n.announce(ctx) // it may have been elsewhere when it was given its id
@@ -329,8 +330,8 @@ func checkNodeTexts(r *kvdv1.NodeRecord) error {
 	for _, t := range []struct{ what, text string }{
 		{"address", r.GetAddress()}, {"zone", r.GetZone()}, {"rack", r.GetRack()}, {"host", r.GetHost()}, {"version", r.GetVersion()},
 	} {
-		if len(t.text) > maxNodeText {
-			return rpcerr.Invalid("the node's %s has %d bytes: want at most %d", t.what, len(t.text), maxNodeText)
+		if len(t.text) > meta.MaxNodeText {
+			return rpcerr.Invalid("the node's %s has %d bytes: want at most %d", t.what, len(t.text), meta.MaxNodeText)
 		}
 	}
 	if host, port, err := net.SplitHostPort(r.GetAddress()); err != nil || host == "" || port == "" || port == "0" {
@@ -360,14 +361,14 @@ func (n *Node) joinHere(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.Joi
 	if err != nil {
 		return nil, err
 	}
-	if s := r.node.GetState(); s == kvdv1.NodeState_NODE_STATE_DECOMMISSIONING || s == kvdv1.NodeState_NODE_STATE_REMOVED {
-		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, "%s", goneAdvice(r.node))
+	if s := r.Node.GetState(); s == kvdv1.NodeState_NODE_STATE_DECOMMISSIONING || s == kvdv1.NodeState_NODE_STATE_REMOVED {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, "%s", goneAdvice(r.Node))
 	}
 	if n.cfg.Gossip.Listen != "" && !req.GetGossipEnabled() {
-		n.log.Warn("a node joins that does not gossip, as this one does: give it gossip-listen, and the gossip-key-file that the others have", "member", r.node.GetNodeId(), "address", r.node.GetAddress())
+		n.log.Warn("a node joins that does not gossip, as this one does: give it gossip-listen, and the gossip-key-file that the others have", "member", r.Node.GetNodeId(), "address", r.Node.GetAddress())
 	}
 	d := n.directory()
-	return &kvdv1.JoinResponse{Manifest: n.identity.Load().Manifest, NodeId: r.node.GetNodeId(), Nodes: d.nodes, NodesIndex: d.index}, nil
+	return &kvdv1.JoinResponse{Manifest: n.identity.Load().Manifest, NodeId: r.Node.GetNodeId(), Nodes: d.nodes, NodesIndex: d.index}, nil
 }
 
 // reachesJoiner looks whether it is this joiner that answers at its address, before an id
@@ -394,7 +395,7 @@ func (n *Node) reachesJoiner(ctx context.Context, req *kvdv1.JoinRequest) error 
 // directory is a copy of one that had no id yet. It would be given the id of the other. One
 // that has no id yet is not known to be it, so then the joiner is to ask again.
 func (n *Node) checkJoinsOnce(ctx context.Context, req *kvdv1.JoinRequest) error {
-	for _, r := range n.registry.nodes() {
+	for _, r := range n.registry.Nodes() {
 		home := r.GetAddress()
 		if r.GetIncarnation() != req.GetNode().GetIncarnation() || home == req.GetNode().GetAddress() {
 			continue
@@ -422,7 +423,7 @@ func (n *Node) checkJoinsOnce(ctx context.Context, req *kvdv1.JoinRequest) error
 // checkPlaceFree refuses a new node at the address of one that has not left: the others
 // would go on to look for that one there.
 func (n *Node) checkPlaceFree(joiner *kvdv1.NodeRecord) error {
-	for _, r := range n.registry.nodes() {
+	for _, r := range n.registry.Nodes() {
 		if r.GetAddress() != joiner.GetAddress() || r.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED || r.GetIncarnation() == joiner.GetIncarnation() {
 			continue
 		}
@@ -430,7 +431,7 @@ func (n *Node) checkPlaceFree(joiner *kvdv1.NodeRecord) error {
 		if r.GetState() != kvdv1.NodeState_NODE_STATE_DECOMMISSIONING {
 			first = fmt.Sprintf("kvctl decommission %d (if too few nodes would be left, let another join first, at an address of its own), ", id)
 		}
-		return rpcerr.Invalid("%s is the address of node %d, which is %s. If that node lost its directory: %swait until kvctl members says that it is gone, and start this one again. If not, give this one an address of its own (advertise)", r.GetAddress(), id, stateName(r.GetState()), first)
+		return rpcerr.Invalid("%s is the address of node %d, which is %s. If that node lost its directory: %swait until kvctl members says that it is gone, and start this one again. If not, give this one an address of its own (advertise)", r.GetAddress(), id, meta.StateName(r.GetState()), first)
 	}
 	return nil
 }
@@ -442,7 +443,7 @@ func failJoinLater(format string, args ...any) error {
 }
 
 func goneAdvice(r *kvdv1.NodeRecord) string {
-	return fmt.Sprintf("node %d is %s: its id is never used again. To come back, start it with an empty directory and --join", r.GetNodeId(), stateName(r.GetState()))
+	return fmt.Sprintf("node %d is %s: its id is never used again. To come back, start it with an empty directory and --join", r.GetNodeId(), meta.StateName(r.GetState()))
 }
 
 // announce tells group 0 where this node is, if what it knows is something else.
@@ -492,8 +493,8 @@ func (n *Node) Announce(ctx context.Context, req *kvdv1.AnnounceRequest) (*kvdv1
 	}
 	err := n.metaLeaderConn(ctx, func(ctx context.Context) error {
 		r, err := n.proposeNode(ctx, &kvdv1.NodeOp{Change: &kvdv1.NodeOp_Update{Update: req.GetNode()}})
-		if err == nil && r.refused != "" {
-			err = rpcerr.New(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, "%s", r.refused)
+		if err == nil && r.Rejected != "" {
+			err = rpcerr.New(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, "%s", r.Rejected)
 		}
 		return err
 	}, func(ctx context.Context, c grpc.ClientConnInterface) error {

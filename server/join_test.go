@@ -16,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
@@ -37,7 +38,7 @@ func TestClusterGrows(t *testing.T) {
 	}
 	eventually(t, "all are active, three vote", func() bool {
 		for _, m := range c.members(3).GetMembers() {
-			if m.GetNode().GetState() != isActive {
+			if m.GetNode().GetState() != meta.Active {
 				return false
 			}
 		}
@@ -81,11 +82,11 @@ func TestClusterGrows(t *testing.T) {
 func TestStaticClusterGrows(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 3, 2)
-	require.False(t, c.nodes[0].registry.written())
+	require.False(t, c.nodes[0].registry.Written())
 	by := c.grow(c.nodes[1].Address(), c.nodes[2].Address())
 	require.NoError(t, c.start(by))
 	require.Equal(t, uint64(4), c.nodes[by].id())
-	eventually(t, "it is active", func() bool { return c.members(by).GetMembers()[3].GetNode().GetState() == isActive })
+	eventually(t, "it is active", func() bool { return c.members(by).GetMembers()[3].GetNode().GetState() == meta.Active })
 	require.Len(t, c.voters(), 3)
 	for i, m := range c.members(0).GetMembers()[:3] {
 		require.Equal(t, c.cfgs[i].ListenAddr, m.GetNode().GetAddress())
@@ -101,7 +102,7 @@ func TestJoinedNodeMoves(t *testing.T) {
 	c := startAlone(t, 1)
 	by := c.grow(c.nodes[0].Address())
 	require.NoError(t, c.start(by))
-	eventually(t, "it is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == isActive })
+	eventually(t, "it is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == meta.Active })
 	c.stopNode(by)
 	moved := freeAddrs(t, 1)[0]
 	c.cfgs[by].ListenAddr, c.cfgs[by].Zone = moved, "elsewhere"
@@ -159,7 +160,7 @@ func TestJoinIsRefused(t *testing.T) {
 		require.ErrorContains(t, err, x.says, name)
 		_, err = os.Stat(filepath.Join(c.cfgs[by].DataDir, datadir.IdentityFile))
 		require.ErrorIs(t, err, os.ErrNotExist, name)
-		require.False(t, c.nodes[0].registry.written(), name)
+		require.False(t, c.nodes[0].registry.Written(), name)
 	}
 	// A name that stands for a node.
 	by := c.grow("two.test:" + portOf(c.nodes[0].Address()))
@@ -206,7 +207,7 @@ func TestJoinGoesOnAfterCrash(t *testing.T) {
 	require.NoError(t, d.Close())
 	r, err := c.nodes[0].proposeNode(testContext(t), joinOp(inc, c.cfgs[by].ListenAddr))
 	require.NoError(t, err)
-	require.Equal(t, uint64(2), r.node.GetNodeId())
+	require.Equal(t, uint64(2), r.Node.GetNodeId())
 	require.NoError(t, c.start(by))
 	require.Equal(t, uint64(2), c.nodes[by].id())
 
@@ -217,7 +218,7 @@ func TestJoinGoesOnAfterCrash(t *testing.T) {
 	inc, err = joiningAs(d)
 	require.NoError(t, err)
 	require.NoError(t, d.Close())
-	for _, op := range []*kvdv1.NodeOp{joinOp(inc, "127.0.0.1:1"), moveOp(3, isDecommissioned), moveOp(3, isGone)} {
+	for _, op := range []*kvdv1.NodeOp{joinOp(inc, "127.0.0.1:1"), meta.StateChange(3, meta.Decommissioning), meta.StateChange(3, meta.Removed)} {
 		_, err = c.nodes[0].proposeNode(testContext(t), op)
 		require.NoError(t, err)
 	}
@@ -253,7 +254,7 @@ func TestStartWhereAnotherAnswers(t *testing.T) {
 	c := startAlone(t, 1)
 	by := c.grow(c.nodes[0].Address())
 	require.NoError(t, c.start(by))
-	eventually(t, "it is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == isActive })
+	eventually(t, "it is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == meta.Active })
 	c.stopNode(by)
 
 	anew := c.grow(freeAddrs(t, 1)[0])
@@ -283,7 +284,7 @@ func TestStartWhereAnotherAnswers(t *testing.T) {
 	require.NoError(t, c.start(anew))
 	c.stopNode(0)
 	require.NoError(t, c.start(0), "node 3 answers in the place of node 2")
-	eventually(t, "it is active", func() bool { return c.members(0).GetMembers()[2].GetNode().GetState() == isActive })
+	eventually(t, "it is active", func() bool { return c.members(0).GetMembers()[2].GetNode().GetState() == meta.Active })
 }
 
 // Nodes that are started together all come in, whoever finds whom half started.
@@ -339,7 +340,7 @@ func TestJoinAtAddressOfLostNode(t *testing.T) {
 	c := startAlone(t, 1)
 	by := c.grow(c.nodes[0].Address())
 	require.NoError(t, c.start(by))
-	eventually(t, "it is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == isActive })
+	eventually(t, "it is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == meta.Active })
 	c.stopNode(by)
 	anew := c.grow(c.nodes[0].Address())
 	c.cfgs[anew].ListenAddr = c.cfgs[by].ListenAddr
@@ -349,8 +350,8 @@ func TestJoinAtAddressOfLostNode(t *testing.T) {
 		require.ErrorContains(t, err, "kvctl decommission 2")
 	}
 	require.Len(t, c.members(0).GetMembers(), 2, "no id was spent")
-	for _, to := range []kvdv1.NodeState{isDecommissioned, isGone} {
-		_, err := c.nodes[0].proposeNode(testContext(t), moveOp(2, to))
+	for _, to := range []kvdv1.NodeState{meta.Decommissioning, meta.Removed} {
+		_, err := c.nodes[0].proposeNode(testContext(t), meta.StateChange(2, to))
 		require.NoError(t, err)
 	}
 	require.NoError(t, c.start(anew))
@@ -363,11 +364,11 @@ func TestGoneNodeIsRefused(t *testing.T) {
 	c := startAlone(t, 1)
 	by := c.grow(c.nodes[0].Address())
 	require.NoError(t, c.start(by))
-	eventually(t, "it is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == isActive })
+	eventually(t, "it is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == meta.Active })
 	from := c.nodes[by].self()
 	c.stopNode(by)
-	for _, to := range []kvdv1.NodeState{isDecommissioned, isGone} {
-		_, err := c.nodes[0].proposeNode(testContext(t), moveOp(2, to))
+	for _, to := range []kvdv1.NodeState{meta.Decommissioning, meta.Removed} {
+		_, err := c.nodes[0].proposeNode(testContext(t), meta.StateChange(2, to))
 		require.NoError(t, err)
 	}
 	err := c.nodes[0].checkPeer(from, c.nodes[0].identity.Load().Incarnation())
@@ -385,7 +386,7 @@ func TestGoneNodeIsRefused(t *testing.T) {
 func TestJoinIsGuarded(t *testing.T) {
 	t.Parallel()
 	nodes, others := newAuthority(t, "nodes"), newAuthority(t, "others")
-	root := secretFile(t, tokenOf(rootTokenID, "root"))
+	root := secretFile(t, tokenOf(meta.RootTokenID, "root"))
 	secure := func(ca *authority, host string) func(cfg *Config) {
 		return func(cfg *Config) {
 			cfg.TLS, cfg.Auth = ca.files(t.TempDir(), host), AuthConfig{Mode: AuthTokens, RootTokenFile: root}
@@ -433,7 +434,7 @@ func TestJoinIsGuarded(t *testing.T) {
 				require.ErrorIs(t, err, ErrRefused, what)
 				require.ErrorContains(t, err, try.says, what)
 			}
-			require.Len(t, c.nodes[0].registry.nodes(), 2, "who was refused got no id")
+			require.Len(t, c.nodes[0].registry.Nodes(), 2, "who was refused got no id")
 		})
 	}
 }
@@ -450,7 +451,7 @@ func TestJoinElsewhereAfterCrash(t *testing.T) {
 	require.NoError(t, errors.Join(err, d.Close()))
 	r, err := c.nodes[0].proposeNode(testContext(t), joinOp(inc, freeAddrs(t, 1)[0]))
 	require.NoError(t, err)
-	require.Equal(t, uint64(2), r.node.GetNodeId())
+	require.Equal(t, uint64(2), r.Node.GetNodeId())
 	require.NoError(t, c.start(by))
 	require.Equal(t, uint64(2), c.nodes[by].id())
 }
@@ -484,7 +485,7 @@ func TestNodesMoveTogether(t *testing.T) {
 			require.NoError(t, starts.Wait())
 			within(t, time.Minute, "it is recorded where they are", func() bool {
 				for i, n := range c.nodes {
-					if n.registry.find(uint64(i+1)).GetAddress() != now[i] {
+					if n.registry.Find(uint64(i+1)).GetAddress() != now[i] {
 						return false
 					}
 				}

@@ -14,6 +14,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/placement"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/proposal"
 	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
@@ -69,7 +70,7 @@ func (n *Node) keep(ctx context.Context) {
 			return
 		}
 		now := n.cfg.Clock.Now()
-		if !n.registry.written() && n.disk.Low() && alone.due(now) && !n.leadNothing(ctx) {
+		if !n.registry.Written() && n.disk.Low() && alone.due(now) && !n.leadNothing(ctx) {
 			alone.next = now.Add(keepRest)
 		}
 		switch {
@@ -84,7 +85,7 @@ func (n *Node) keep(ctx context.Context) {
 			continue
 		}
 		step := n.keepOnce
-		if !n.registry.written() {
+		if !n.registry.Written() {
 			step = n.keepStatic
 		}
 		busy, err := step(ctx, k)
@@ -140,7 +141,7 @@ func (n *Node) keepOnce(ctx context.Context, k *keeper) (busy bool, err error) {
 	op := &kvdv1.ShardOp{}
 	for _, number := range slices.Sorted(maps.Keys(facts)) {
 		// Only what differs from the manifest, or has, needs to be told.
-		if f := facts[number]; f.report.GetConfigId() > n.shardMap.whereabouts(number).GetConfigId() {
+		if f := facts[number]; f.report.GetConfigId() > n.shardMap.Observed(number).GetConfigId() {
 			op.Reports = append(op.Reports, f.report)
 		}
 	}
@@ -235,7 +236,7 @@ func (n *Node) leadNothing(ctx context.Context) bool {
 // began to keep.
 func (n *Node) hearStreams(k *keeper) {
 	now := n.cfg.Clock.Now()
-	for _, r := range n.registry.nodes() {
+	for _, r := range n.registry.Nodes() {
 		id := r.GetNodeId()
 		if d, ever := n.boots.silent(id); ever {
 			if at := now.Add(-d); at.After(k.since) && at.After(k.heard[id]) {
@@ -250,7 +251,7 @@ func (n *Node) hearStreams(k *keeper) {
 // not answer is taken at the word of group 0 and of those who lead the shards.
 func (n *Node) letGo(ctx context.Context, facts map[uint32]*shardFacts) error {
 	st := n.host.Group(0).Status()
-	for _, r := range n.registry.nodes() {
+	for _, r := range n.registry.Nodes() {
 		id := r.GetNodeId()
 		if r.GetState() != kvdv1.NodeState_NODE_STATE_DECOMMISSIONING || slices.Contains(st.Conf.GetVoters(), id) || slices.Contains(st.Conf.GetVotersOutgoing(), id) {
 			continue
@@ -281,7 +282,7 @@ func (n *Node) letGo(ctx context.Context, facts map[uint32]*shardFacts) error {
 func (n *Node) takeBack(k *keeper, facts map[uint32]*shardFacts) (wishes []*kvdv1.DesiredPlacement) {
 	now := n.cfg.Clock.Now()
 	for _, number := range slices.Sorted(maps.Keys(facts)) {
-		at, wish := n.newest(number, facts[number]), n.shardMap.wish(number)
+		at, wish := n.newest(number, facts[number]), n.shardMap.Desired(number)
 		better := slices.DeleteFunc(slices.Clone(wish), func(id uint64) bool {
 			since, full := k.fullSince[id]
 			return !slices.Contains(at.GetVoters(), id) &&
@@ -346,10 +347,10 @@ func (n *Node) planNow(k *keeper, facts map[uint32]*shardFacts) (placement.Resul
 
 // target is where a shard's replicas are to be, as far as anything was wished.
 func (n *Node) target(number uint32) []uint64 {
-	if w := n.shardMap.wish(number); len(w) > 0 {
+	if w := n.shardMap.Desired(number); len(w) > 0 {
 		return w
 	}
-	return n.shardMap.whereabouts(number).GetVoters()
+	return n.shardMap.Observed(number).GetVoters()
 }
 
 func afterMove(at []uint64, m placement.Move) []uint64 {
@@ -380,7 +381,7 @@ func (n *Node) clusterNow(k *keeper, facts map[uint32]*shardFacts) (placement.Cl
 	var c placement.Cluster
 	now := n.cfg.Clock.Now()
 	k.leadersOnly = map[uint64]bool{}
-	for _, r := range n.registry.nodes() {
+	for _, r := range n.registry.Nodes() {
 		if w := k.words[r.GetNodeId()]; w != nil {
 			r = proto.Clone(r).(*kvdv1.NodeRecord)
 			r.Zone, r.Rack, r.Host = w.GetZone(), w.GetRack(), w.GetHost()
@@ -411,7 +412,7 @@ func (n *Node) clusterNow(k *keeper, facts map[uint32]*shardFacts) (placement.Cl
 		}
 		c.Nodes = append(c.Nodes, node)
 	}
-	c.Replication = n.replication(m, n.registry.able())
+	c.Replication = n.replication(m, n.registry.Eligible())
 	moving := map[uint32]bool{}
 	for number := uint32(1); number <= m.GetShards(); number++ {
 		s := placement.Shard{ID: number, Voters: n.target(number)}
@@ -420,11 +421,11 @@ func (n *Node) clusterNow(k *keeper, facts map[uint32]*shardFacts) (placement.Cl
 			if stuck := withoutQuorum(&c, n.newest(number, f)); stuck != nil {
 				s.Voters = stuck // where it is, for it can go nowhere
 			}
-			if !settled(n.shardMap.wish(number), f.report) {
+			if !settled(n.shardMap.Desired(number), f.report) {
 				moving[number] = true
 			}
 		}
-		if !settled(n.shardMap.wish(number), n.shardMap.whereabouts(number)) {
+		if !settled(n.shardMap.Desired(number), n.shardMap.Observed(number)) {
 			moving[number] = true
 		}
 		if !slices.Contains(s.Voters, s.Leader) {
@@ -438,7 +439,7 @@ func (n *Node) clusterNow(k *keeper, facts map[uint32]*shardFacts) (placement.Cl
 // newest is the newest configuration of a shard that is known: what answered may be a replica
 // that was just made, or is behind, and know less than group 0 does. f may be nil.
 func (n *Node) newest(number uint32, f *shardFacts) *kvdv1.ShardReport {
-	at := n.shardMap.whereabouts(number)
+	at := n.shardMap.Observed(number)
 	if f != nil && f.report.GetConfigId() > at.GetConfigId() {
 		return f.report
 	}
@@ -470,7 +471,7 @@ func (n *Node) replication(m *kvdv1.Manifest, able int) int {
 	for number := uint32(1); number <= m.GetShards(); number++ {
 		most = max(most, len(n.target(number)))
 	}
-	return max(int(m.GetReplication()), min(int(wanted), max(int(oddAtMost(uint32(max(able, 1)))), most)))
+	return max(int(m.GetReplication()), min(int(wanted), max(int(meta.OddAtMost(uint32(max(able, 1)))), most)))
 }
 
 // askLoads asks all nodes which replicas they have. Who answers at a member's address and
@@ -608,7 +609,7 @@ func (n *Node) notToLead(k *keeper, facts map[uint32]*shardFacts, moving map[uin
 			continue
 		}
 		for _, id := range f.report.GetVoters() {
-			if id != f.leader && k.answered[id] && !k.readOnly[id] && !k.leadersOnly[id] && n.registry.find(id).GetState() == kvdv1.NodeState_NODE_STATE_ACTIVE {
+			if id != f.leader && k.answered[id] && !k.readOnly[id] && !k.leadersOnly[id] && n.registry.Find(id).GetState() == kvdv1.NodeState_NODE_STATE_ACTIVE {
 				all = append(all, placement.Transfer{Shard: number, From: f.leader, To: id})
 				break
 			}

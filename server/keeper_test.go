@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/proposal"
 )
 
@@ -33,7 +34,7 @@ func TestShardsWithoutQuorumHoldUpNobody(t *testing.T) {
 	for id := uint64(2); id <= 8; id++ { // nodes of which there is nothing but the record; the node's own keeper waits for them
 		_, err := n.proposeNode(testContext(t), joinOp(id<<32, fmt.Sprintf("127.0.0.1:%d", id)))
 		require.NoError(t, err)
-		_, err = n.proposeNode(testContext(t), moveOp(id, isActive))
+		_, err = n.proposeNode(testContext(t), meta.StateChange(id, meta.Active))
 		require.NoError(t, err)
 	}
 	op, facts := &kvdv1.ShardOp{}, map[uint32]*shardFacts{}

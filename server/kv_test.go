@@ -303,7 +303,7 @@ func TestNamespaces(t *testing.T) {
 	ns := r.GetNamespace()
 	require.True(t, ns.GetImmutable())
 	require.False(t, ns.GetOneSided())
-	require.NotNil(t, c.nodes[(meta+1)%3].namespaces.byID(ns.GetId()), "the namespace must be usable immediately")
+	require.NotNil(t, c.nodes[(meta+1)%3].namespaces.ByID(ns.GetId()), "the namespace must be usable immediately")
 	for i, n := range c.nodes {
 		require.NoError(t, n.awaitNamespace(ctx, "data"))
 		all, err := kvdv1.NewClusterClient(c.conns[i]).ListNamespaces(ctx, &kvdv1.ListNamespacesRequest{})

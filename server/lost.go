@@ -19,7 +19,7 @@ func (l *lostNodes) set(ids []uint64) { l.ids.Store(&ids) }
 // silentNodes are those nodes by what the keeper has just heard.
 func (n *Node) silentNodes(k *keeper) (ids []uint64) {
 	now := n.cfg.Clock.Now()
-	for _, r := range n.registry.nodes() {
+	for _, r := range n.registry.Nodes() {
 		if now.Sub(k.lastHeard(r.GetNodeId())) > n.cfg.ReplaceAfter {
 			ids = append(ids, r.GetNodeId())
 		}

@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/meta"
 )
 
 func (c *testCluster) stateOf(id uint64) kvdv1.NodeState { return c.member(id).GetNode().GetState() }
@@ -26,17 +27,17 @@ func TestLostNodeOfStaticCluster(t *testing.T) {
 	c.leaderOf(1)
 	_, err = c.cluster(0).Decommission(testContext(t), &kvdv1.DecommissionRequest{NodeId: 3})
 	require.ErrorContains(t, err, "let another join first")
-	require.False(t, c.nodes[0].registry.written())
+	require.False(t, c.nodes[0].registry.Written())
 	by := c.grow(c.nodes[0].Address())
 	require.NoError(t, c.start(by))
 	require.Equal(t, uint64(4), c.nodes[by].id())
 	require.Equal(t, "zone-3", c.member(3).GetNode().GetZone(), "it said so when it lived")
-	within(t, time.Minute, "it is active", func() bool { return c.stateOf(4) == isActive })
+	within(t, time.Minute, "it is active", func() bool { return c.stateOf(4) == meta.Active })
 	_, err = c.cluster(0).Decommission(testContext(t), &kvdv1.DecommissionRequest{NodeId: 3})
 	require.NoError(t, err)
 	within(t, time.Minute, "three that live have all of it", func() bool {
 		return c.spread(shards, func(v []uint64) bool { return slices.Equal(v, []uint64{1, 2, 4}) }) &&
-			c.stateOf(3) == isGone && slices.Equal(c.voters(), []uint64{1, 2, 4})
+			c.stateOf(3) == meta.Removed && slices.Equal(c.voters(), []uint64{1, 2, 4})
 	})
 	g, err := c.get("key")
 	require.NoError(t, err)
@@ -81,11 +82,11 @@ func TestLostNodeIsDecommissioned(t *testing.T) {
 	}
 	_, err := c.cluster(0).Drain(testContext(t), &kvdv1.DrainRequest{NodeId: 2, LeadersOnly: true})
 	require.ErrorContains(t, err, "node 4 at "+c.cfgs[3].ListenAddr+" does not answer, and whether its version can be in a cluster that grows is not known")
-	require.False(t, c.nodes[0].registry.written())
+	require.False(t, c.nodes[0].registry.Written())
 	_, err = c.cluster(0).Decommission(testContext(t), &kvdv1.DecommissionRequest{NodeId: 4})
 	require.NoError(t, err)
 	within(t, time.Minute, "it is gone, and nothing is where it was", func() bool {
-		return c.spread(shards, func(v []uint64) bool { return slices.Equal(v, []uint64{1, 2, 3}) }) && c.stateOf(4) == isGone
+		return c.spread(shards, func(v []uint64) bool { return slices.Equal(v, []uint64{1, 2, 3}) }) && c.stateOf(4) == meta.Removed
 	})
 }
 
@@ -108,14 +109,14 @@ func TestLostNodeOfStaticClusterIsReplaced(t *testing.T) {
 		require.WithinDuration(t, time.Now(), k.heard[2], time.Minute, "a node that has no stream here is asked")
 	}
 	for _, n := range c.nodes {
-		require.False(t, n.registry.written())
+		require.False(t, n.registry.Written())
 	}
 	const dead = 3
 	c.stopNode(dead - 1)
 	within(t, time.Minute, "it is replaced", func() bool {
 		return c.spread(shards, func(v []uint64) bool { return slices.Equal(v, []uint64{1, 2, 4}) })
 	})
-	require.Equal(t, isActive, c.stateOf(dead), "nobody said that it is to leave")
+	require.Equal(t, meta.Active, c.stateOf(dead), "nobody said that it is to leave")
 	require.NoError(t, c.start(dead-1))
 	within(t, time.Minute, "it lets go of what it had", func() bool {
 		for _, sh := range c.nodes[dead-1].localShards() {
@@ -123,7 +124,7 @@ func TestLostNodeOfStaticClusterIsReplaced(t *testing.T) {
 				return false
 			}
 		}
-		return c.nodes[dead-1].registry.written()
+		return c.nodes[dead-1].registry.Written()
 	})
 }
 
@@ -139,5 +140,5 @@ func TestLostNodeWithoutRoom(t *testing.T) {
 	require.NoError(t, err)
 	require.False(t, busy)
 	require.NotEmpty(t, k.told, "the operator is told")
-	require.False(t, c.nodes[0].registry.written())
+	require.False(t, c.nodes[0].registry.Written())
 }

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -237,12 +238,12 @@ func TestReplicaLeavesAndComesBack(t *testing.T) {
 	c := startAlone(t, 1)
 	by := c.grow(c.nodes[0].Address())
 	require.NoError(t, c.start(by))
-	eventually(t, "it is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == isActive })
+	eventually(t, "it is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == meta.Active })
 	_, err := c.put("key", "value", nil)
 	require.NoError(t, err)
 	to := func(node uint64) {
-		c.move(node, isActive)
-		c.move(3-node, isDraining)
+		c.move(node, meta.Active)
+		c.move(3-node, meta.Draining)
 		eventually(t, "the shard moves", func() bool { return slices.Equal(c.replicasOf(1), []uint64{node}) })
 		eventually(t, "the other lets go", func() bool { return c.nodes[2-node].shard(1) == nil })
 		c.nodes[2-node].replicas.Lock() // until all of it is gone
@@ -284,7 +285,7 @@ func (c *testCluster) move(id uint64, to kvdv1.NodeState) {
 		for _, n := range c.nodes {
 			if n != nil && n.host.Group(0).Status().Leading {
 				ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
-				_, err := n.proposeNode(ctx, moveOp(id, to))
+				_, err := n.proposeNode(ctx, meta.StateChange(id, to))
 				cancel()
 				return err == nil
 			}
@@ -355,7 +356,7 @@ func TestDrainPastSilentNode(t *testing.T) {
 			}
 		}
 		for number := uint32(1); number <= 8; number++ {
-			if m := c.nodes[0].shardMap; !settled(m.wish(number), m.whereabouts(number)) {
+			if m := c.nodes[0].shardMap; !settled(m.Desired(number), m.Observed(number)) {
 				return false
 			}
 		}
@@ -363,7 +364,7 @@ func TestDrainPastSilentNode(t *testing.T) {
 	})
 	c.leadMeta(0)
 	c.stopNode(4)
-	c.move(2, isDraining)
+	c.move(2, meta.Draining)
 	// Longer than what was just being wished there is waited for (learnerPatience).
 	within(t, 3*time.Minute, "it is empty", func() bool { return len(c.nodes[1].localShards()) == 0 })
 }

@@ -6,6 +6,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/meta"
 )
 
 // A node told another that it moved, and came back to where it is recorded before group 0 had
@@ -15,7 +16,7 @@ func TestNodeIsBackBeforeItsMoveWasRecorded(t *testing.T) {
 	c := startAlone(t, 1)
 	by := c.grow(c.nodes[0].Address())
 	require.NoError(t, c.start(by))
-	eventually(t, "it is active", func() bool { return c.stateOf(2) == isActive })
+	eventually(t, "it is active", func() bool { return c.stateOf(2) == meta.Active })
 	self, home := c.nodes[by].self(), c.nodes[by].Address()
 	c.stopNode(by)
 	self.BootId++

@@ -11,6 +11,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
@@ -118,7 +119,7 @@ func (n *Node) mover(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		if !n.registry.written() {
+		if !n.registry.Written() {
 			continue // nobody has a wish
 		}
 		for _, sh := range n.localShards() {
@@ -158,7 +159,7 @@ func (n *Node) mover(ctx context.Context) {
 }
 
 func (n *Node) planMoveOf(sh *replica.Replica, st raft.Status) moveStep {
-	step := planMove(n.id(), st.Conf, n.shardMap.wish(sh.Number), func(id uint64) bool { return caughtUp(st, id) })
+	step := planMove(n.id(), st.Conf, n.shardMap.Desired(sh.Number), func(id uint64) bool { return caughtUp(st, id) })
 	if step.none() {
 		step.forget = n.staleLearner(sh, st)
 	}
@@ -261,8 +262,8 @@ func (n *Node) askReplica(ctx context.Context, sh *replica.Replica, st raft.Stat
 // configuration was reported that is newer than the replica's own, or the same, and has no
 // part for this node, and nobody wishes one here.
 func (n *Node) seemsLeft(sh *replica.Replica, st raft.Status) bool {
-	at, me := n.shardMap.whereabouts(sh.Number), n.id()
-	if holds(at, me) || slices.Contains(n.shardMap.wish(sh.Number), me) || at.GetConfigId() < st.ConfigID {
+	at, me := n.shardMap.Observed(sh.Number), n.id()
+	if meta.Holds(at, me) || slices.Contains(n.shardMap.Desired(sh.Number), me) || at.GetConfigId() < st.ConfigID {
 		return false
 	}
 	// An empty one may have been made a moment ago, for a wish that is not known here yet.
@@ -277,7 +278,7 @@ func (n *Node) leaveIfLeft(ctx context.Context, sh *replica.Replica) bool {
 	n.replicas.Lock()
 	defer n.replicas.Unlock()
 	st := sh.Raft.Status()
-	if n.shard(sh.Number) != sh || at == nil || holds(at, n.id()) || at.GetConfigId() < st.ConfigID || !n.seemsLeft(sh, st) {
+	if n.shard(sh.Number) != sh || at == nil || meta.Holds(at, n.id()) || at.GetConfigId() < st.ConfigID || !n.seemsLeft(sh, st) {
 		return false
 	}
 	if err := n.dropReplicaLocked(sh); err != nil && !errors.Is(err, raft.ErrClosed) {

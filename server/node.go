@@ -23,6 +23,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/peer"
 	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
@@ -58,9 +59,9 @@ type Node struct {
 	core       *CoreConfig    // nil: this is a whole node
 	boots      *boots
 	export     *exporter
-	namespaces *namespaces
-	registry   *registry
-	shardMap   *shardMap
+	namespaces *meta.Namespaces
+	registry   *meta.Registry
+	shardMap   *meta.ShardMap
 	gossip     atomic.Pointer[gossiper]  // nil: this node does not gossip
 	known      atomic.Pointer[directory] // nil: what the manifest says
 	kept       atomic.Pointer[domains]   // nil: what is recorded
@@ -71,7 +72,7 @@ type Node struct {
 	heard      atomic.Pointer[keeper] // what keep heard, while it keeps; never changed
 	sessions   *sessions
 	auth       auth
-	tokens     *tokens
+	tokens     *meta.Tokens
 	disk       *datadir.DiskMonitor
 	leaders    *leaderNews
 	topology   *topology

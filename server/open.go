@@ -9,6 +9,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/storage/engine"
 )
@@ -54,9 +55,11 @@ func (n *Node) openGroups() (err error) {
 	if err := n.ensureInitialState(m, local); err != nil {
 		return err
 	}
-	n.namespaces, n.registry = newNamespaces(n.arena), newRegistry(m, n.learn)
-	n.shardMap = newShardMap(m, n.wakeMover)
-	n.meta = fsm.New(0, n.engine.Group(0), metaContent{n.namespaces, n.tokens, n.registry, n.shardMap, n.engine.Group(0)})
+	n.namespaces, n.registry = meta.NewNamespaces(n.arena), meta.NewRegistry(m, n.learn)
+	n.shardMap = meta.NewShardMap(m, n.wakeMover)
+	n.meta = fsm.New(0, n.engine.Group(0), meta.State{
+		Namespaces: n.namespaces, Tokens: n.tokens, Registry: n.registry, Shards: n.shardMap, Store: n.engine.Group(0),
+	})
 	for _, id := range local {
 		if id == 0 {
 			if _, err := n.host.AddGroup(raft.GroupConfig{ID: 0, StateMachine: n.meta}); err != nil {
@@ -105,7 +108,7 @@ func (n *Node) manifestGroups(m *kvdv1.Manifest) (groups []uint64) {
 		return []uint64{0}
 	}
 	for id := uint64(0); id <= uint64(m.GetShards()); id++ {
-		voters, learners := manifestPlacement(m, id)
+		voters, learners := meta.InitialPlacement(m, id)
 		for _, node := range append(voters, learners...) {
 			if node == n.id() {
 				groups = append(groups, id)
@@ -123,7 +126,7 @@ func (n *Node) ensureInitialState(m *kvdv1.Manifest, groups []uint64) error {
 	var empty []uint64
 	for _, id := range groups {
 		g := n.engine.Group(id)
-		meta, err := g.Meta()
+		stored, err := g.Meta()
 		if err != nil {
 			return err
 		}
@@ -131,11 +134,11 @@ func (n *Node) ensureInitialState(m *kvdv1.Manifest, groups []uint64) error {
 		if err != nil {
 			return err
 		}
-		if err := n.checkWhole(id, meta, log); err != nil {
+		if err := n.checkWhole(id, stored, log); err != nil {
 			return err
 		}
-		if meta.Conf != nil {
-			if meta.Applied == 0 && log.Hard == nil {
+		if stored.Conf != nil {
+			if stored.Applied == 0 && log.Hard == nil {
 				empty = append(empty, id)
 			}
 			continue
@@ -145,13 +148,13 @@ func (n *Node) ensureInitialState(m *kvdv1.Manifest, groups []uint64) error {
 		if !bornHere {
 			empty = append(empty, id)
 		} else {
-			voters, learners := manifestPlacement(m, id)
+			voters, learners := meta.InitialPlacement(m, id)
 			first = engine.Meta{Applied: 1, AppliedTerm: 1, ConfigID: 1, Conf: &raftpb.ConfState{Voters: voters, Learners: learners}}
 		}
 		b := g.NewBatch()
 		err = b.SetMeta(first)
 		if err == nil && id == 0 && bornHere {
-			err = putNamespace(b, &kvdv1.NamespaceInfo{Id: defaultNamespaceID, Name: DefaultNamespace, OneSided: true})
+			err = meta.Bootstrap(b, m)
 		}
 		if err != nil {
 			b.Discard()
@@ -188,12 +191,12 @@ func (n *Node) markEmpty(groups []uint64) error {
 
 // checkWhole refuses a group of which one store is missing: a replica that forgot its
 // term or its vote must not take part.
-func (n *Node) checkWhole(group uint64, meta engine.Meta, log engine.LogState) error {
+func (n *Node) checkWhole(group uint64, stored engine.Meta, log engine.LogState) error {
 	lost := ""
 	switch {
-	case meta.Conf == nil && (log.Hard != nil || n.identity.Load().Opened):
+	case stored.Conf == nil && (log.Hard != nil || n.identity.Load().Opened):
 		lost = "state"
-	case meta.Conf != nil && log.Hard == nil && (meta.Applied > 1 || meta.Applied == 1 && n.identity.Load().Opened):
+	case stored.Conf != nil && log.Hard == nil && (stored.Applied > 1 || stored.Applied == 1 && n.identity.Load().Opened):
 		lost = "log"
 	default:
 		return nil

@@ -11,6 +11,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
@@ -44,7 +45,7 @@ func (n *Node) membersHere(ctx context.Context) *kvdv1.MembersResponse {
 	facts := n.askLoads(ctx, &keeper{heard: map[uint64]time.Time{}})
 	asked.Wait()
 	words := n.ownWords(hellos)
-	for _, node := range n.registry.nodes() {
+	for _, node := range n.registry.Nodes() {
 		id := node.GetNodeId()
 		m := &kvdv1.MemberStatus{Node: proto.Clone(node).(*kvdv1.NodeRecord), Voter: slices.Contains(st.Conf.GetVoters(), id) || slices.Contains(st.Conf.GetVotersOutgoing(), id)}
 		if addr, ok := n.addressOf(raft.NodeID(id)); ok {
@@ -88,7 +89,7 @@ func (n *Node) mayHold(number uint32, f *shardFacts, id uint64) bool {
 			return true
 		}
 	}
-	return holds(n.newest(number, f), id) || slices.Contains(n.shardMap.wish(number), id)
+	return meta.Holds(n.newest(number, f), id) || slices.Contains(n.shardMap.Desired(number), id)
 }
 
 // Drain implements kvdv1.ClusterServer.
@@ -147,9 +148,9 @@ func (n *Node) moveNode(ctx context.Context, to *kvdv1.NodeStateChange, what str
 	refuse := func(format string, args ...any) error {
 		return rpcerr.Invalid(format, args...)
 	}
-	have := n.registry.find(to.GetNodeId())
+	have := n.registry.Find(to.GetNodeId())
 	if have == nil || have.GetState() != to.GetTo() {
-		if why := whyNoMove(have, to); why != "" {
+		if why := meta.CheckTransition(have, to); why != "" {
 			return refuse("%s", why)
 		}
 		// Who joins becomes active when it has caught up, and not because someone says so.
@@ -159,7 +160,7 @@ func (n *Node) moveNode(ctx context.Context, to *kvdv1.NodeStateChange, what str
 	}
 	if to.GetTo() != kvdv1.NodeState_NODE_STATE_ACTIVE {
 		left := 0
-		for _, r := range n.registry.nodes() {
+		for _, r := range n.registry.Nodes() {
 			if r.GetNodeId() != to.GetNodeId() && r.GetState() == kvdv1.NodeState_NODE_STATE_ACTIVE {
 				left++
 			}
@@ -182,8 +183,8 @@ func (n *Node) moveNode(ctx context.Context, to *kvdv1.NodeStateChange, what str
 		return err
 	}
 	r, err := n.proposeNode(ctx, &kvdv1.NodeOp{Change: &kvdv1.NodeOp_StateChange{StateChange: to}})
-	if err == nil && r.refused != "" {
-		err = refuse("%s", r.refused)
+	if err == nil && r.Rejected != "" {
+		err = refuse("%s", r.Rejected)
 	}
 	return err
 }
@@ -200,7 +201,7 @@ func (n *Node) replicasOfEach() int {
 // beginRegistry is asked before the first entry of a kind that older versions do not
 // know. leaving is as for allUnderstand.
 func (n *Node) beginRegistry(ctx context.Context, leaving uint64) error {
-	if n.registry.written() {
+	if n.registry.Written() {
 		return nil
 	}
 	if err := n.allUnderstand(ctx, registryProtocol, "be in a cluster that grows", leaving); err != nil {
@@ -230,7 +231,7 @@ func (n *Node) rebalanceHere(ctx context.Context, req *kvdv1.RebalanceRequest) (
 		return nil, err
 	}
 	k := n.keeperNow()
-	if !n.registry.written() {
+	if !n.registry.Written() {
 		k.words = n.ownWords(n.askHello(ctx))
 	}
 	plan, moving := n.planNow(k, n.askLoads(ctx, k))
@@ -241,7 +242,7 @@ func (n *Node) rebalanceHere(ctx context.Context, req *kvdv1.RebalanceRequest) (
 	for _, m := range plan.Moves {
 		r.Moves = append(r.Moves, &kvdv1.PlannedMove{Shard: m.Shard, Add: m.Add, Remove: m.Remove, Reason: m.Reason})
 	}
-	if req.GetDryRun() || n.registry.written() || len(r.GetMoves()) == 0 {
+	if req.GetDryRun() || n.registry.Written() || len(r.GetMoves()) == 0 {
 		return r, nil // it is under way by itself, or is not to be
 	}
 	// A cluster that is as its manifest says is left alone until it is told otherwise.

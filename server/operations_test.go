@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/meta"
 )
 
 // terms changes with each election.
@@ -52,7 +53,7 @@ func TestDrainAndDecommission(t *testing.T) {
 	_, err = c.cluster(0).Drain(testContext(t), &kvdv1.DrainRequest{NodeId: 3})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
 	require.ErrorContains(t, err, "would leave 2 nodes for the 3 replicas")
-	require.Equal(t, isActive, c.member(3).GetNode().GetState(), "nothing was changed")
+	require.Equal(t, meta.Active, c.member(3).GetNode().GetState(), "nothing was changed")
 
 	_, err = c.cluster(0).Drain(testContext(t), &kvdv1.DrainRequest{NodeId: 2, Undo: true})
 	require.NoError(t, err)
@@ -69,7 +70,7 @@ func TestDrainAndDecommission(t *testing.T) {
 		}
 		i := slices.IndexFunc(c.nodes, func(n *Node) bool { return n != nil })
 		if c.nodes[0] == nil {
-			return c.members(i).GetMembers()[0].GetNode().GetState() == isGone
+			return c.members(i).GetMembers()[0].GetNode().GetState() == meta.Removed
 		}
 		return false
 	})
@@ -96,10 +97,10 @@ func TestDrainLeadersOfStaticCluster(t *testing.T) {
 	for _, m := range r.GetMoves() {
 		require.True(t, m.GetLeader(), "%v", m)
 	}
-	require.False(t, c.nodes[0].registry.written(), "a dry run changes nothing")
+	require.False(t, c.nodes[0].registry.Written(), "a dry run changes nothing")
 	_, err = c.cluster(0).Drain(testContext(t), &kvdv1.DrainRequest{NodeId: 2})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
-	require.False(t, c.nodes[0].registry.written(), "what is refused changes nothing")
+	require.False(t, c.nodes[0].registry.Written(), "what is refused changes nothing")
 	c.leadMeta(1)
 	_, err = c.cluster(0).Drain(testContext(t), &kvdv1.DrainRequest{NodeId: 2, LeadersOnly: true})
 	require.NoError(t, err)
@@ -127,7 +128,7 @@ func TestLastNodeIsNotDrained(t *testing.T) {
 	}
 	_, err := c.cluster(0).Decommission(testContext(t), &kvdv1.DecommissionRequest{NodeId: 1})
 	require.ErrorContains(t, err, "node 1 is the last that can hold replicas")
-	require.False(t, c.nodes[0].registry.written())
+	require.False(t, c.nodes[0].registry.Written())
 }
 
 // A node whose disk has no room for writes leads nothing, as long as others have room.
@@ -180,7 +181,7 @@ func TestDrainsAtOnce(t *testing.T) {
 		require.NoError(t, c.start(c.grow(c.nodes[0].Address())))
 	}
 	within(t, time.Minute, "four are active, with three replicas of each", func() bool {
-		return c.nodes[0].registry.able() == 4 && c.spread(shards, func(v []uint64) bool { return len(v) == 3 })
+		return c.nodes[0].registry.Eligible() == 4 && c.spread(shards, func(v []uint64) bool { return len(v) == 3 })
 	})
 	errs := make([]error, 3)
 	var wg sync.WaitGroup

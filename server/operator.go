@@ -9,6 +9,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -101,8 +102,8 @@ func (n *Node) checkMayLead(ctx context.Context, st raft.Status, to uint64) erro
 	if !st.Leading || to == n.id() {
 		return nil
 	}
-	if r := n.registry.find(to); n.registry.written() && r.GetState() != kvdv1.NodeState_NODE_STATE_ACTIVE {
-		return rpcerr.Invalid("shard %d: node %d is %s and cannot keep leadership; choose another or run kvctl drain %d --undo", st.ID, to, stateName(r.GetState()), to)
+	if r := n.registry.Find(to); n.registry.Written() && r.GetState() != kvdv1.NodeState_NODE_STATE_ACTIVE {
+		return rpcerr.Invalid("shard %d: node %d is %s and cannot keep leadership; choose another or run kvctl drain %d --undo", st.ID, to, meta.StateName(r.GetState()), to)
 	}
 	ctx, cancel := context.WithTimeout(ctx, loadWait)
 	defer cancel()

@@ -67,7 +67,7 @@ func (l *load) enter(c *caller, cost loadLimits) (leave func(), err error) {
 			mine = &loadLimits{}
 		}
 		if what := mine.exceeds(cost, limits.over(ownerShare)); what != "" {
-			return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, 50*time.Millisecond, "token %s has its share of what this node takes, half of the limit of %s: try again in a moment", c.token.name(), what)
+			return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, 50*time.Millisecond, "token %s has its share of what this node takes, half of the limit of %s: try again in a moment", c.token.Name(), what)
 		}
 		mine.add(cost)
 		l.mu.owners[owner] = mine

@@ -14,6 +14,7 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/meta"
 )
 
 func (l *load) setLimits(limits loadLimits) {
@@ -30,7 +31,7 @@ func (l *load) idle() bool {
 }
 
 func testToken(id string, grants ...*kvdv1.Grant) *caller {
-	return &caller{token: &token{&kvdv1.TokenRecord{Info: &kvdv1.TokenInfo{Id: id, Name: id, Grants: grants}}}}
+	return &caller{token: &meta.Token{Record: &kvdv1.TokenRecord{Info: &kvdv1.TokenInfo{Id: id, Name: id, Grants: grants}}}}
 }
 
 // TestLimiterAgainstModel checks random operations against a model: a request is rejected exactly
@@ -41,7 +42,7 @@ func TestLimiterAgainstModel(t *testing.T) {
 	rng := rand.New(rand.NewPCG(seed, 0))
 	limits := loadLimits{calls: 32, bytes: 6400, streams: 16}
 	l := newLoad(limits)
-	callers := []*caller{testToken("a"), testToken("b"), testToken("op", &kvdv1.Grant{Namespace: anyNamespace, Admin: true}), {open: true}}
+	callers := []*caller{testToken("a"), testToken("b"), testToken("op", &kvdv1.Grant{Namespace: meta.AnyNamespace, Admin: true}), {open: true}}
 	type inside struct {
 		who   int
 		cost  loadLimits
@@ -169,7 +170,7 @@ func TestOverload(t *testing.T) {
 
 // One token can not have all sessions of a node.
 func TestSessionsOfOneToken(t *testing.T) {
-	all, hog := newSessions(), testToken("hog", &kvdv1.Grant{Namespace: anyNamespace, Read: true})
+	all, hog := newSessions(), testToken("hog", &kvdv1.Grant{Namespace: meta.AnyNamespace, Read: true})
 	ns := &kvdv1.NamespaceInfo{Name: "default"}
 	var some []*session
 	for range maxSessionsOwned {

@@ -10,6 +10,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/meta"
 )
 
 func TestConfigIsChecked(t *testing.T) {
@@ -38,13 +39,13 @@ func TestConfigIsChecked(t *testing.T) {
 // everywhere.
 func TestPlacement(t *testing.T) {
 	for nodes := 1; nodes <= 9; nodes++ {
-		m := &kvdv1.Manifest{Shards: 64, Replication: min(3, oddAtMost(uint32(nodes)))}
+		m := &kvdv1.Manifest{Shards: 64, Replication: min(3, meta.OddAtMost(uint32(nodes)))}
 		for i := range nodes {
 			m.Nodes = append(m.Nodes, &kvdv1.NodeRecord{NodeId: uint64(10 + i)})
 		}
 		held := map[uint64]int{}
 		for g := uint64(1); g <= 64; g++ {
-			voters, learners := manifestPlacement(m, g)
+			voters, learners := meta.InitialPlacement(m, g)
 			require.Empty(t, learners)
 			require.Len(t, voters, int(m.GetReplication()))
 			require.True(t, slices.IsSorted(voters))
@@ -57,7 +58,7 @@ func TestPlacement(t *testing.T) {
 		for _, n := range held {
 			require.InDelta(t, 64*int(m.GetReplication())/nodes, n, 3)
 		}
-		voters, learners := manifestPlacement(m, 0)
+		voters, learners := meta.InitialPlacement(m, 0)
 		require.Len(t, append(slices.Clone(voters), learners...), nodes)
 		require.Equal(t, 1, len(voters)%2)
 		require.LessOrEqual(t, len(voters), 5)

@@ -15,6 +15,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/proposal"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
@@ -266,10 +267,10 @@ func TestNoReplicaWithoutRoom(t *testing.T) {
 	by := c.grow(c.nodes[0].Address())
 	disk := withRoom(&c.cfgs[by], testMinFree+1)
 	require.NoError(t, c.start(by))
-	eventually(t, "it is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == isActive })
+	eventually(t, "it is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == meta.Active })
 	_, err := c.put("key", "value", nil)
 	require.NoError(t, err)
-	c.move(1, isDraining)
+	c.move(1, meta.Draining)
 	n := c.nodes[by]
 	st := c.nodes[0].shard(1).Raft.Status()
 	_, err = c.nodes[0].askReplica(testContext(t), c.nodes[0].shard(1), st, 2, true)
@@ -281,7 +282,7 @@ func TestNoReplicaWithoutRoom(t *testing.T) {
 		within(t, time.Minute, "the keeper looks again", func() bool { return looks() != seen })
 		require.Nil(t, n.shard(1))
 		require.Equal(t, []uint64{1}, c.replicasOf(1))
-		require.NotContains(t, c.nodes[0].shardMap.wish(1), uint64(2))
+		require.NotContains(t, c.nodes[0].shardMap.Desired(1), uint64(2))
 	}
 	disk.left.Store(1 << 40)
 	within(t, time.Minute, "it moves", func() bool { return slices.Equal(c.replicasOf(1), []uint64{2}) })
@@ -303,7 +304,7 @@ func TestFullNodeHoldsUpNobody(t *testing.T) {
 	active := func(i int) {
 		eventually(t, "it is active", func() bool {
 			m := c.members(0).GetMembers()
-			return len(m) > i && m[i].GetNode().GetState() == isActive
+			return len(m) > i && m[i].GetNode().GetState() == meta.Active
 		})
 	}
 	active(full)
@@ -319,7 +320,7 @@ func TestFullNodeHoldsUpNobody(t *testing.T) {
 	other := c.grow(n.Address())
 	require.NoError(t, c.start(other))
 	active(other)
-	c.move(1, isDraining)
+	c.move(1, meta.Draining)
 	within(t, time.Minute, "all is at node 3", func() bool { return len(c.nodes[other].localShards()) == 8 && len(n.localShards()) == 0 })
 	require.Empty(t, c.nodes[full].localShards())
 

@@ -11,15 +11,12 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/meta"
 )
 
 // stewardPause is how often the leader of group 0 looks at the nodes without being told
 // of a change.
 const stewardPause = 500 * time.Millisecond
-
-// maxMetaVoters is the number of nodes that vote in group 0; the others learn what it
-// decides. More would make each decision slower and hardly less likely to be lost.
-const maxMetaVoters = 5
 
 // caughtUpEntries is how far behind its leader's commit a learner may be that is given a
 // vote: it has to make that up before it helps to commit.
@@ -37,7 +34,7 @@ func (n *Node) steward(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		if !n.registry.written() {
+		if !n.registry.Written() {
 			continue // the cluster is as its manifest says
 		}
 		n.announce(ctx)
@@ -72,7 +69,7 @@ type metaMember struct {
 // planMeta chooses the next step. of tells of each node what is seen of it.
 //
 // Voters are the nodes that have a vote already, in the order of their ids, and then
-// others, up to maxMetaVoters and to an odd number: a second voter would only be one
+// others, up to MaxVoters and to an odd number: a second voter would only be one
 // more that must not fail. Nobody loses a vote for the sake of that order.
 //
 // Who is drained, or silent for too long, gives its vote to others. While it is without
@@ -99,7 +96,7 @@ func planMeta(nodes []*kvdv1.NodeRecord, conf *raftpb.ConfState, of func(uint64)
 	}
 	var keep, spare, demote, remove, able []uint64
 	for _, id := range voters {
-		switch r := findNode(nodes, id); {
+		switch r := meta.FindNode(nodes, id); {
 		case r.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED:
 			remove = append(remove, id)
 		case r.GetState() == kvdv1.NodeState_NODE_STATE_DECOMMISSIONING:
@@ -111,7 +108,7 @@ func planMeta(nodes []*kvdv1.NodeRecord, conf *raftpb.ConfState, of func(uint64)
 		}
 	}
 	for _, id := range learners {
-		switch r := findNode(nodes, id); {
+		switch r := meta.FindNode(nodes, id); {
 		case r.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED:
 			remove = append(remove, id)
 		case r.GetState() == kvdv1.NodeState_NODE_STATE_ACTIVE && of(id).caughtUp && !of(id).silent:
@@ -128,7 +125,7 @@ func planMeta(nodes []*kvdv1.NodeRecord, conf *raftpb.ConfState, of func(uint64)
 		}
 		return 1
 	})
-	promote := able[:min(len(able), max(0, maxMetaVoters-len(keep)))]
+	promote := able[:min(len(able), max(0, meta.MaxVoters-len(keep)))]
 	then := len(keep) + len(promote)
 	switch {
 	case then == 0 && len(spare) > 0:
@@ -173,11 +170,11 @@ func (n *Node) tendMeta(ctx context.Context) {
 func (n *Node) leaveLead(ctx context.Context) {
 	g := n.host.Group(0)
 	st := g.Status()
-	if !st.Leading || !drained(n.registry.find(n.id())) {
+	if !st.Leading || !drained(n.registry.Find(n.id())) {
 		return
 	}
 	var unfit []uint64
-	for _, r := range n.registry.nodes() {
+	for _, r := range n.registry.Nodes() {
 		if r.GetState() != kvdv1.NodeState_NODE_STATE_ACTIVE {
 			unfit = append(unfit, r.GetNodeId())
 		}
@@ -203,7 +200,7 @@ func drained(r *kvdv1.NodeRecord) bool {
 }
 
 func (n *Node) tendMetaOnce(ctx context.Context, g *raft.Group) (more bool, err error) {
-	if planMeta(n.registry.nodes(), g.Status().Conf, n.metaMembers(g.Status())).none() {
+	if planMeta(n.registry.Nodes(), g.Status().Conf, n.metaMembers(g.Status())).none() {
 		return false, nil
 	}
 	// What is decided here rests on what this node has applied: it must be the leader
@@ -212,7 +209,7 @@ func (n *Node) tendMetaOnce(ctx context.Context, g *raft.Group) (more bool, err 
 		return false, err
 	}
 	st := g.Status()
-	c := planMeta(n.registry.nodes(), st.Conf, n.metaMembers(st))
+	c := planMeta(n.registry.Nodes(), st.Conf, n.metaMembers(st))
 	change := &raftpb.ConfChangeV2{Transition: raftpb.ConfChangeTransitionAuto.Enum()}
 	add := func(kind raftpb.ConfChangeType, ids ...uint64) {
 		for _, id := range ids {
@@ -224,8 +221,8 @@ func (n *Node) tendMetaOnce(ctx context.Context, g *raft.Group) (more bool, err 
 		return false, nil
 	case c.active != 0:
 		r, err := n.proposeNode(ctx, &kvdv1.NodeOp{Change: &kvdv1.NodeOp_StateChange{StateChange: &kvdv1.NodeStateChange{NodeId: c.active, To: kvdv1.NodeState_NODE_STATE_ACTIVE}}})
-		if err == nil && r.refused == "" {
-			n.log.Info("a node has joined", "member", c.active, "address", r.node.GetAddress())
+		if err == nil && r.Rejected == "" {
+			n.log.Info("a node has joined", "member", c.active, "address", r.Node.GetAddress())
 		}
 		return err == nil, err
 	case c.learn != 0:
@@ -276,6 +273,6 @@ func withoutFollowers(st raft.Status, ids []uint64) raft.Status {
 }
 
 // proposeNode has group 0 apply a change of nodes. This node must lead it.
-func (n *Node) proposeNode(ctx context.Context, op *kvdv1.NodeOp) (nodeResult, error) {
-	return decide[nodeResult](ctx, n, &kvdv1.Command{Op: &kvdv1.Command_Node{Node: op}}, "the change of nodes may or may not have been made: list the members")
+func (n *Node) proposeNode(ctx context.Context, op *kvdv1.NodeOp) (meta.NodeResult, error) {
+	return decide[meta.NodeResult](ctx, n, &kvdv1.Command{Op: &kvdv1.Command_Node{Node: op}}, "the change of nodes may or may not have been made: list the members")
 }

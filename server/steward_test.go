@@ -10,6 +10,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
@@ -18,7 +19,7 @@ import (
 func metaScene(n uint64, down, silent []uint64) ([]*kvdv1.NodeRecord, func(uint64) metaMember) {
 	var nodes []*kvdv1.NodeRecord
 	for id := uint64(1); id <= n; id++ {
-		nodes = append(nodes, &kvdv1.NodeRecord{NodeId: id, State: isActive})
+		nodes = append(nodes, &kvdv1.NodeRecord{NodeId: id, State: meta.Active})
 	}
 	return nodes, func(id uint64) metaMember {
 		live := !slices.Contains(down, id) && !slices.Contains(silent, id)
@@ -62,9 +63,9 @@ func TestPlanMetaGivesVotesToOthers(t *testing.T) {
 		for _, r := range nodes {
 			switch id := r.GetNodeId(); {
 			case slices.Contains(x.gone, id):
-				r.State = isGone
+				r.State = meta.Removed
 			case slices.Contains(x.draining, id), slices.Contains(x.leaders, id):
-				r.State, r.LeadersOnly = isDraining, slices.Contains(x.leaders, id)
+				r.State, r.LeadersOnly = meta.Draining, slices.Contains(x.leaders, id)
 			}
 		}
 		conf := &raftpb.ConfState{Voters: slices.Clone(x.voters), Learners: slices.Clone(x.learners)}
@@ -96,8 +97,8 @@ func TestPlanMetaKeepsQuorum(t *testing.T) {
 		}
 		nodes, of := metaScene(count, down, silent)
 		for _, r := range nodes {
-			r.State = []kvdv1.NodeState{isActive, isActive, isDraining, isDecommissioned}[rnd.IntN(4)]
-			r.LeadersOnly = r.State == isDraining && rnd.IntN(3) == 0
+			r.State = []kvdv1.NodeState{meta.Active, meta.Active, meta.Draining, meta.Decommissioning}[rnd.IntN(4)]
+			r.LeadersOnly = r.State == meta.Draining && rnd.IntN(3) == 0
 		}
 		conf := &raftpb.ConfState{}
 		most := 1 + 2*rnd.IntN(3)
@@ -131,8 +132,8 @@ func TestPlanMetaKeepsQuorum(t *testing.T) {
 			// Those that are to stay are a quorum without those that are spare.
 			var stay []uint64
 			for _, id := range conf.GetVoters() {
-				r := findNode(nodes, id)
-				if !of(id).silent && (r.GetState() == isActive || r.GetLeadersOnly()) {
+				r := meta.FindNode(nodes, id)
+				if !of(id).silent && (r.GetState() == meta.Active || r.GetLeadersOnly()) {
 					stay = append(stay, id)
 				}
 			}
@@ -178,8 +179,8 @@ func TestDrainedNodesDoNotDecide(t *testing.T) {
 		require.NoError(t, c.start(c.grow(c.nodes[0].Address())))
 	}
 	within(t, time.Minute, "three vote, three replicas", func() bool { return len(c.voters()) == 3 })
-	c.move(2, isDraining)
-	c.move(3, isDraining)
+	c.move(2, meta.Draining)
+	c.move(3, meta.Draining)
 	within(t, time.Minute, "only node 1 votes", func() bool { return slices.Equal(c.voters(), []uint64{1}) })
 	c.stopNode(1)
 	c.stopNode(2)
@@ -195,12 +196,104 @@ func TestOnlyVoterOfMetaIsDrained(t *testing.T) {
 	c := startAlone(t, 1)
 	by := c.grow(c.nodes[0].Address())
 	require.NoError(t, c.start(by))
-	eventually(t, "it is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == isActive })
+	eventually(t, "it is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == meta.Active })
 	require.Equal(t, []uint64{1}, c.voters())
-	c.move(1, isDraining)
+	c.move(1, meta.Draining)
 	within(t, time.Minute, "node 2 votes", func() bool { return slices.Equal(c.voters(), []uint64{2}) })
 	within(t, time.Minute, "the shard moves", func() bool { return slices.Equal(c.replicasOf(1), []uint64{2}) })
 	c.stopNode(0)
 	_, err := c.cluster(by).CreateNamespace(testContext(t), &kvdv1.CreateNamespaceRequest{Name: "alone"})
 	require.NoError(t, err)
+}
+
+// applyMeta is what the change makes of the members, in one step.
+func applyMeta(conf *raftpb.ConfState, c metaChange) {
+	without := func(list []uint64, ids ...uint64) []uint64 {
+		return slices.DeleteFunc(list, func(x uint64) bool { return slices.Contains(ids, x) })
+	}
+	if c.learn != 0 {
+		conf.Learners = append(conf.Learners, c.learn)
+	}
+	conf.Learners = without(conf.Learners, append(slices.Clone(c.promote), c.remove...)...)
+	conf.Voters = append(without(conf.Voters, append(slices.Clone(c.demote), c.remove...)...), c.promote...)
+	conf.Learners = append(conf.Learners, c.demote...)
+}
+
+// Whatever the nodes do, the members of group 0 come to rest, and then every node that
+// is not gone is one, few vote, nobody who must not does, and somebody votes always.
+func TestPlanMetaComesToRest(t *testing.T) {
+	for seed := range uint64(300) {
+		rnd := rand.New(rand.NewPCG(seed, 1))
+		nodes := []*kvdv1.NodeRecord{{NodeId: 1, Incarnation: 1, State: meta.Active}}
+		conf := &raftpb.ConfState{Voters: []uint64{1}}
+		for range 40 {
+			switch n := nodes[rnd.IntN(len(nodes))]; rnd.IntN(3) {
+			case 0:
+				if len(nodes) < 12 {
+					nodes = append(nodes, &kvdv1.NodeRecord{NodeId: uint64(len(nodes) + 1), Incarnation: 1, State: meta.Joining})
+				}
+			case 1:
+				to := meta.Transitions[n.GetState()]
+				live := slices.DeleteFunc(slices.Clone(nodes), func(x *kvdv1.NodeRecord) bool { return x.GetState() != meta.Active })
+				if len(to) > 0 && n.GetState() != meta.Joining && (len(live) > 1 || n.GetState() != meta.Active) {
+					n.State = to[rnd.IntN(len(to))]
+				}
+			}
+			steps := 0
+			for ; ; steps++ {
+				require.Less(t, steps, 50, "seed %d: no end", seed)
+				c := planMeta(nodes, conf, healthy)
+				if c.none() {
+					break
+				}
+				require.NotContains(t, conf.GetVoters(), c.learn)
+				if c.active != 0 {
+					meta.FindNode(nodes, c.active).State = meta.Active
+				}
+				applyMeta(conf, c)
+				require.NotEmpty(t, conf.GetVoters(), "seed %d", seed)
+				require.LessOrEqual(t, len(conf.GetVoters()), meta.MaxVoters)
+			}
+			able := 0
+			for _, n := range nodes {
+				id := n.GetNodeId()
+				votes, learns := slices.Contains(conf.GetVoters(), id), slices.Contains(conf.GetLearners(), id)
+				require.False(t, votes && learns, "seed %d: node %d", seed, id)
+				if n.GetState() == meta.Active {
+					able++
+				}
+				switch n.GetState() {
+				case meta.Removed:
+					require.False(t, votes && len(conf.GetVoters()) > 1 || learns, "seed %d: node %d is gone", seed, id)
+				case meta.Decommissioning:
+					require.True(t, learns || votes && len(conf.GetVoters()) == 1, "seed %d: node %d", seed, id)
+				default:
+					require.True(t, votes || learns, "seed %d: node %d", seed, id)
+				}
+			}
+			if able >= 3 {
+				require.GreaterOrEqual(t, len(conf.GetVoters()), 3, "seed %d: %d nodes are able to vote", seed, able)
+			}
+		}
+	}
+}
+
+func healthy(uint64) metaMember { return metaMember{live: true, caughtUp: true} }
+
+// ahead sees all nodes alive, and some that have caught up.
+func ahead(ids ...uint64) func(uint64) metaMember {
+	return func(id uint64) metaMember { return metaMember{live: true, caughtUp: slices.Contains(ids, id)} }
+}
+
+// Nobody gets a vote who has not what is committed, nor becomes active.
+func TestPlanMetaWaitsForLearners(t *testing.T) {
+	nodes := []*kvdv1.NodeRecord{{NodeId: 1, State: meta.Active}, {NodeId: 2, State: meta.Joining}, {NodeId: 3, State: meta.Active}}
+	conf := &raftpb.ConfState{Voters: []uint64{1}, Learners: []uint64{2, 3}}
+	require.True(t, planMeta(nodes, conf, ahead()).none())
+	require.Equal(t, uint64(2), planMeta(nodes, conf, ahead(2)).active)
+	require.True(t, planMeta(nodes, conf, ahead(3)).none(), "a second voter alone helps nobody")
+	nodes[1].State = meta.Active
+	require.Equal(t, []uint64{2, 3}, planMeta(nodes, conf, healthy).promote)
+	conf.VotersOutgoing = []uint64{1}
+	require.True(t, planMeta(nodes, conf, healthy).none(), "one change at a time")
 }

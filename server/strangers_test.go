@@ -22,6 +22,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/peer"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -38,7 +39,7 @@ func TestHealthWatchersHaveSeparateLimit(t *testing.T) {
 		_, err = w.Recv()
 		require.NoError(t, err)
 	}
-	s, err := kvdv1.NewAccessClient(c.conns[0]).OpenSession(t.Context(), &kvdv1.OpenSessionRequest{Namespace: DefaultNamespace, LayoutVersion: layout.Version})
+	s, err := kvdv1.NewAccessClient(c.conns[0]).OpenSession(t.Context(), &kvdv1.OpenSessionRequest{Namespace: meta.DefaultNamespace, LayoutVersion: layout.Version})
 	require.NoError(t, err)
 	_, err = s.Recv()
 	require.NoError(t, err)

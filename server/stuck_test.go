@@ -12,6 +12,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/placement"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/proposal"
 )
 
@@ -31,13 +32,13 @@ func TestFullLeaderOfMovingShard(t *testing.T) {
 	}
 	by := c.grow(c.nodes[0].Address())
 	require.NoError(t, c.start(by))
-	within(t, time.Minute, "it is active", func() bool { return c.nodes[0].registry.able() == 4 })
+	within(t, time.Minute, "it is active", func() bool { return c.nodes[0].registry.Eligible() == 4 })
 	var lead int
 	eventually(t, "a leader", func() bool {
 		lead = slices.IndexFunc(c.nodes[:3], func(n *Node) bool { return n.shard(1).ServedTerm() != 0 })
 		return lead >= 0
 	})
-	c.move(uint64((lead+1)%3+1), isDraining)
+	c.move(uint64((lead+1)%3+1), meta.Draining)
 	within(t, time.Minute, "a replica is on its way", func() bool {
 		return slices.Contains(c.nodes[lead].shard(1).Raft.Status().Conf.GetLearners(), 4)
 	})
@@ -78,7 +79,7 @@ func TestMovedWhileOldStreamsLive(t *testing.T) {
 			require.NoError(t, starts.Wait())
 			within(t, 30*time.Second, "group 0 has a leader", func() bool { return n.host.Group(0).Status().Leader != 0 })
 			within(t, 30*time.Second, "it is recorded where they are", func() bool {
-				return n.registry.find(2).GetAddress() == c.cfgs[1].ListenAddr && n.registry.find(3).GetAddress() == c.cfgs[2].ListenAddr
+				return n.registry.Find(2).GetAddress() == c.cfgs[1].ListenAddr && n.registry.Find(3).GetAddress() == c.cfgs[2].ListenAddr
 			})
 		})
 	}
@@ -102,7 +103,7 @@ func TestMovedThereAndBack(t *testing.T) {
 		c.cfgs[1].ListenAddr, c.cfgs[1].Join = at.addr, at.join
 		require.NoError(t, c.start(1))
 		eventually(t, "it is recorded where it is", func() bool {
-			return c.nodes[0].registry.find(2).GetAddress() == at.addr && c.nodes[2].registry.find(2).GetAddress() == at.addr
+			return c.nodes[0].registry.Find(2).GetAddress() == at.addr && c.nodes[2].registry.Find(2).GetAddress() == at.addr
 		})
 	}
 	addr, _ := c.nodes[0].addressOf(2)
@@ -175,10 +176,10 @@ func TestNodeThatFlapsHoldsUpNobody(t *testing.T) {
 	for id := uint64(2); id <= 6; id++ { // nodes of which there is nothing but the record
 		_, err := n.proposeNode(testContext(t), joinOp(id<<32, fmt.Sprintf("127.0.0.1:%d", id)))
 		require.NoError(t, err)
-		_, err = n.proposeNode(testContext(t), moveOp(id, isActive))
+		_, err = n.proposeNode(testContext(t), meta.StateChange(id, meta.Active))
 		require.NoError(t, err)
 	}
-	_, err := n.proposeNode(testContext(t), moveOp(2, isDraining))
+	_, err := n.proposeNode(testContext(t), meta.StateChange(2, meta.Draining))
 	require.NoError(t, err)
 	op, facts := &kvdv1.ShardOp{}, map[uint32]*shardFacts{}
 	for number := uint32(1); number <= 8; number++ {

@@ -35,6 +35,7 @@ import (
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/simnic"
 	"github.com/kvd-io/kvd/rdma/tcp"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/proposal"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -322,7 +323,7 @@ func TestPeersWithTLS(t *testing.T) {
 	t.Parallel()
 	nodes, clients, others := newAuthority(t, "nodes"), newAuthority(t, "clients"), newAuthority(t, "others")
 	later := time.Now().Add(time.Hour)
-	root := tokenOf(rootTokenID, "root")
+	root := tokenOf(meta.RootTokenID, "root")
 	rootFile := secretFile(t, root)
 	c := startCluster(t, 3, 1, func(n *Config) {
 		dir := t.TempDir()
@@ -436,7 +437,7 @@ func TestNamespaceRequiresTLS(t *testing.T) {
 		_, _, err = proposal.Submit(testContext(t), n.life, 0, n.host.Group(0), cmd)
 		return err == nil
 	})
-	ns := n.namespaces.byName("strict").GetId()
+	ns := n.namespaces.ByName("strict").GetId()
 	_, err = plain.kv(0).Get(testContext(t), &kvdv1.GetRequest{NamespaceId: ns, Key: []byte("k")})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_DENIED)
 	_, err = plain.kv(0).Put(testContext(t), putIn(ns, "k", "v"))

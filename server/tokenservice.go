@@ -6,6 +6,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
@@ -32,7 +33,7 @@ func (n *Node) CreateToken(ctx context.Context, req *kvdv1.CreateTokenRequest) (
 	// So that it can be used here at once.
 	err = n.awaitMeta(ctx, func() bool {
 		ends := resp.GetToken().GetExpiresUnixMs()
-		return n.tokens.find(req.GetId()) != nil || ends != 0 && ends <= n.cfg.Clock.Now().UnixMilli()
+		return n.tokens.Find(req.GetId()) != nil || ends != 0 && ends <= n.cfg.Clock.Now().UnixMilli()
 	})
 	if err != nil {
 		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond, "token %s was made, but has not reached node %d yet", req.GetName(), n.id())
@@ -45,25 +46,25 @@ func checkTokenRequest(req *kvdv1.CreateTokenRequest) error {
 		return rpcerr.Invalid(format, args...)
 	}
 	switch {
-	case !tokenID.MatchString(req.GetId()):
+	case !meta.TokenID.MatchString(req.GetId()):
 		return bad("token ID must be 16 random hexadecimal digits")
-	case !tokenName.MatchString(req.GetName()) || req.GetName() == rootTokenID:
-		return bad("invalid token name %q: use 1 to 63 letters, digits and .-_@, starting and ending with a letter or digit (%s is reserved)", req.GetName(), rootTokenID)
+	case !meta.TokenName.MatchString(req.GetName()) || req.GetName() == meta.RootTokenID:
+		return bad("invalid token name %q: use 1 to 63 letters, digits and .-_@, starting and ending with a letter or digit (%s is reserved)", req.GetName(), meta.RootTokenID)
 	case len(req.GetSecretSha256()) != sha256.Size:
 		return bad("token secret hash is %d bytes long; a SHA-256 hash has %d", len(req.GetSecretSha256()), sha256.Size)
-	case len(req.GetGrants()) == 0 || len(req.GetGrants()) > maxGrants:
-		return bad("token has %d grants; it must have 1 to %d", len(req.GetGrants()), maxGrants)
+	case len(req.GetGrants()) == 0 || len(req.GetGrants()) > meta.MaxGrants:
+		return bad("token has %d grants; it must have 1 to %d", len(req.GetGrants()), meta.MaxGrants)
 	case req.GetTtlMs() > uint64(1)<<50:
 		return bad("token TTL of %d ms is too long; omit it for a token that never expires", req.GetTtlMs())
 	}
 	seen := map[string]bool{}
 	for _, g := range req.GetGrants() {
 		switch {
-		case g.GetNamespace() != anyNamespace && !namespaceName.MatchString(g.GetNamespace()):
+		case g.GetNamespace() != meta.AnyNamespace && !meta.NamespaceName.MatchString(g.GetNamespace()):
 			return bad("invalid namespace %q in grant: use a namespace name, or * for all", g.GetNamespace())
 		case seen[g.GetNamespace()]:
 			return bad("duplicate grant for namespace %s; combine the rights in one grant", g.GetNamespace())
-		case rightsOf(g) == 0:
+		case meta.RightsOf(g) == 0:
 			return bad("grant for namespace %s has no rights; specify read, write or admin", g.GetNamespace())
 		}
 		seen[g.GetNamespace()] = true
@@ -72,8 +73,8 @@ func checkTokenRequest(req *kvdv1.CreateTokenRequest) error {
 }
 
 func (n *Node) createTokenHere(ctx context.Context, req *kvdv1.CreateTokenRequest) (*kvdv1.CreateTokenResponse, error) {
-	if len(*n.tokens.known.Load()) >= maxTokens {
-		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "there are %d tokens, the limit: revoke some", maxTokens)
+	if len(n.tokens.Records()) >= meta.MaxTokens {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "there are %d tokens, the limit: revoke some", meta.MaxTokens)
 	}
 	now := n.cfg.Clock.Now().UnixMilli()
 	rec := &kvdv1.TokenRecord{
@@ -84,17 +85,17 @@ func (n *Node) createTokenHere(ctx context.Context, req *kvdv1.CreateTokenReques
 		rec.Info.ExpiresUnixMs = now + int64(req.GetTtlMs())
 	}
 	// A retried request has another time, and means the token that is there.
-	if have := n.tokens.find(req.GetId()); have != nil && sameToken(have.rec, rec) {
-		return &kvdv1.CreateTokenResponse{Token: have.rec.GetInfo()}, nil
+	if have := n.tokens.Find(req.GetId()); have != nil && sameToken(have.Record, rec) {
+		return &kvdv1.CreateTokenResponse{Token: have.Record.GetInfo()}, nil
 	}
 	r, err := n.changeTokens(ctx, &kvdv1.TokenOp{Create: rec})
 	if err != nil {
 		return nil, err
 	}
-	if r.existed {
-		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "there is a token named %s already (id %s): revoke it first, or choose another name", r.info.GetName(), r.info.GetId())
+	if r.Existed {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "there is a token named %s already (id %s): revoke it first, or choose another name", r.Info.GetName(), r.Info.GetId())
 	}
-	return &kvdv1.CreateTokenResponse{Token: r.info}, nil
+	return &kvdv1.CreateTokenResponse{Token: r.Info}, nil
 }
 
 // sameToken tells whether two records are of one request.
@@ -103,8 +104,8 @@ func sameToken(a, b *kvdv1.TokenRecord) bool {
 }
 
 // changeTokens proposes a change and returns its outcome. This node leads group 0.
-func (n *Node) changeTokens(ctx context.Context, op *kvdv1.TokenOp) (tokenResult, error) {
-	return decide[tokenResult](ctx, n, &kvdv1.Command{Op: &kvdv1.Command_Token{Token: op}}, "the tokens may or may not have been changed: list them")
+func (n *Node) changeTokens(ctx context.Context, op *kvdv1.TokenOp) (meta.TokenResult, error) {
+	return decide[meta.TokenResult](ctx, n, &kvdv1.Command{Op: &kvdv1.Command_Token{Token: op}}, "the tokens may or may not have been changed: list them")
 }
 
 // awaitMeta returns once what this node has applied of group 0 makes done true.
@@ -133,7 +134,7 @@ func (n *Node) ListTokens(ctx context.Context, req *kvdv1.ListTokensRequest) (*k
 		if err := n.metaBarrier(ctx); err != nil {
 			return err
 		}
-		resp = &kvdv1.ListTokensResponse{Tokens: n.tokens.infos()}
+		resp = &kvdv1.ListTokensResponse{Tokens: n.tokens.Infos()}
 		return nil
 	}, func(ctx context.Context, c kvdv1.ClusterClient) (err error) {
 		resp, err = c.ListTokens(ctx, req)
@@ -158,7 +159,7 @@ func (n *Node) RevokeToken(ctx context.Context, req *kvdv1.RevokeTokenRequest) (
 	if !n.life.Ready() {
 		return nil, rpcerr.ErrStarting
 	}
-	if req.GetId() == rootTokenID {
+	if req.GetId() == meta.RootTokenID {
 		return nil, rpcerr.Invalid("the root token is in a file of each node (auth-root-token-file): change it there and restart the nodes")
 	}
 	var resp *kvdv1.RevokeTokenResponse
@@ -167,11 +168,11 @@ func (n *Node) RevokeToken(ctx context.Context, req *kvdv1.RevokeTokenRequest) (
 		if err := n.metaBarrier(ctx); err != nil {
 			return err
 		}
-		if n.tokens.find(req.GetId()) == nil {
+		if n.tokens.Find(req.GetId()) == nil {
 			return failUnknownToken(req.GetId())
 		}
 		r, err := n.changeTokens(ctx, &kvdv1.TokenOp{Revoke: req.GetId()})
-		if err == nil && r.unknown {
+		if err == nil && r.Unknown {
 			err = failUnknownToken(req.GetId())
 		}
 		resp = &kvdv1.RevokeTokenResponse{}
@@ -183,7 +184,7 @@ func (n *Node) RevokeToken(ctx context.Context, req *kvdv1.RevokeTokenRequest) (
 	if err != nil {
 		return nil, err
 	}
-	if err := n.awaitMeta(ctx, func() bool { return n.tokens.find(req.GetId()) == nil }); err != nil {
+	if err := n.awaitMeta(ctx, func() bool { return n.tokens.Find(req.GetId()) == nil }); err != nil {
 		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond, "the token is revoked, but node %d has not heard of it yet", n.id())
 	}
 	if err := n.sessions.awaitOwner(ctx, req.GetId()); err != nil {
@@ -200,9 +201,9 @@ func failUnknownToken(id string) error {
 // here what such tokens have open.
 func (n *Node) expireTokens(ctx context.Context) {
 	now := n.cfg.Clock.Now()
-	n.tokens.endDead(now)
+	n.tokens.CancelInvalid(now)
 	g := n.host.Group(0)
-	ids := n.tokens.overdue(now)
+	ids := n.tokens.Expired(now)
 	if len(ids) == 0 || !g.Status().Leading {
 		return
 	}
@@ -222,7 +223,7 @@ func (n *Node) RotateKeys(ctx context.Context, req *kvdv1.RotateKeysRequest) (*k
 	}
 	name := req.GetNamespace()
 	if name == "" {
-		name = DefaultNamespace
+		name = meta.DefaultNamespace
 	}
 	ns, err := n.findNamespace(ctx, name)
 	if err != nil {

@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -158,7 +159,7 @@ func TestTopologyUnread(t *testing.T) {
 			ctx, cancel := context.WithCancel(context.Background())
 			defer cancel()
 			stream := &stuckStream{ctx: ctx, sending: make(chan *kvdv1.SessionEvent), release: make(chan struct{})}
-			ns, err := n.findNamespace(ctx, DefaultNamespace)
+			ns, err := n.findNamespace(ctx, meta.DefaultNamespace)
 			require.NoError(t, err)
 			s, err := n.sessions.open("slow", nil, ns)
 			require.NoError(t, err)

@@ -176,14 +176,14 @@ func TestRegistryWaitsForOldVersions(t *testing.T) {
 		n.forgetWords()
 	}
 	require.ErrorContains(t, drain(), "does not answer, and whether its version can be in a cluster that grows is not known: start it. If it is lost, decommission it")
-	require.False(t, c.nodes[0].registry.written())
+	require.False(t, c.nodes[0].registry.Written())
 	require.NoError(t, c.start(2))
 	eventually(t, "it is heard by both", func() bool {
 		return c.nodes[0].lastWords.get(3) != nil && c.nodes[1].lastWords.get(3) != nil
 	})
 	c.stopNode(2)
 	eventually(t, "it is known of the one that is down", func() bool { return drain() == nil })
-	require.True(t, c.nodes[0].registry.written())
+	require.True(t, c.nodes[0].registry.Written())
 }
 
 // A node was down when the registry was begun, so the format of its directory does not keep
@@ -221,7 +221,7 @@ func TestOldVersionComesBackTooLate(t *testing.T) {
 		require.ErrorContains(t, stream(), "node 1 needs protocol 1, and node 3 understands 0: start a newer kvd as node 3")
 	})
 	require.NoError(t, c.start(2), "this version is taken again")
-	eventually(t, "it knows of the registry", func() bool { return c.nodes[2].registry.written() })
+	eventually(t, "it knows of the registry", func() bool { return c.nodes[2].registry.Written() })
 }
 
 // A list of replicas of a newer version is refused by its number, whatever it looks like.

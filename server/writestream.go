@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
@@ -197,7 +198,7 @@ func (n *Node) writeFrame(ctx context.Context, req any) (any, error) {
 
 // admitFrame decides about a write as about the call of its kind.
 func (n *Node) admitFrame(ctx context.Context, namespace uint32) error {
-	if err := n.authorizeID(ctx, callerOf(ctx), rightWrite, namespace); err != nil {
+	if err := n.authorizeID(ctx, callerOf(ctx), meta.RightWrite, namespace); err != nil {
 		return n.refused(ctx, kvdv1.KV_Write_FullMethodName, err)
 	}
 	return nil

@@ -1,4 +1,4 @@
-package server
+package meta
 
 import (
 	"encoding/binary"
@@ -13,45 +13,43 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// shardMap is the part of group 0 that says of each shard where its replicas should be
+// ShardMap is the part of group 0 that says of each shard where its replicas should be
 // and where they were last known to be. What is true is in the shard's own group: its
 // configuration. The wish outlives who had it, and the report lets a node find out that
 // it has been left, and whom to ask.
-type shardMap struct {
+type ShardMap struct {
 	manifest *kvdv1.Manifest
 	onChange func() // must not block
 	// known is replaced, never changed.
 	known atomic.Pointer[map[uint32]*kvdv1.ShardRecord]
 }
 
-func newShardMap(m *kvdv1.Manifest, onChange func()) *shardMap {
-	s := &shardMap{manifest: m, onChange: onChange}
+func NewShardMap(m *kvdv1.Manifest, onChange func()) *ShardMap {
+	s := &ShardMap{manifest: m, onChange: onChange}
 	s.known.Store(&map[uint32]*kvdv1.ShardRecord{})
 	return s
 }
 
-// wish returns where the shard's replicas should be; nil: where they are.
-func (s *shardMap) wish(number uint32) []uint64 {
+// Desired returns where the shard's replicas should be; nil: where they are.
+func (s *ShardMap) Desired(number uint32) []uint64 {
 	return (*s.known.Load())[number].GetDesired().GetNodes()
 }
 
-// whereabouts returns where they were last known to be.
-func (s *shardMap) whereabouts(number uint32) *kvdv1.ShardReport {
+// Observed returns where they were last known to be.
+func (s *ShardMap) Observed(number uint32) *kvdv1.ShardReport {
 	if r := (*s.known.Load())[number].GetReport(); r != nil {
 		return r
 	}
-	voters, learners := manifestPlacement(s.manifest, uint64(number))
+	voters, learners := InitialPlacement(s.manifest, uint64(number))
 	return &kvdv1.ShardReport{Shard: number, ConfigId: 1, Voters: voters, Learners: learners}
 }
 
-// holds tells whether the node has a part in a configuration.
-func holds(r *kvdv1.ShardReport, node uint64) bool {
+// Holds tells whether the node has a part in a configuration.
+func Holds(r *kvdv1.ShardReport, node uint64) bool {
 	return slices.Contains(r.GetVoters(), node) || slices.Contains(r.GetVotersOutgoing(), node) || slices.Contains(r.GetLearners(), node)
 }
 
-func shardKey(number uint32) []byte { return binary.BigEndian.AppendUint32(nil, number) }
-
-func (s *shardMap) load(eng *engine.Group) error {
+func (s *ShardMap) load(eng *engine.Group) error {
 	all := map[uint32]*kvdv1.ShardRecord{}
 	err := eng.ScanAux(auxShard, nil, nil, func(key, value []byte) (bool, error) {
 		r, err := decodeShardRecord(key, value)
@@ -86,7 +84,7 @@ func decodeShardRecord(key, value []byte) (*kvdv1.ShardRecord, error) {
 }
 
 // apply is a function of the log alone.
-func (s *shardMap) apply(b *engine.Batch, op *kvdv1.ShardOp) error {
+func (s *ShardMap) apply(b *engine.Batch, op *kvdv1.ShardOp) error {
 	next := maps.Clone(*s.known.Load())
 	changed := map[uint32]bool{}
 	record := func(number uint32) *kvdv1.ShardRecord {
@@ -110,15 +108,44 @@ func (s *shardMap) apply(b *engine.Batch, op *kvdv1.ShardOp) error {
 		}
 	}
 	for number := range changed {
-		v, err := proto.Marshal(next[number])
-		if err != nil {
-			return fmt.Errorf("server: encode shard record: %w", err)
-		}
-		if err := b.PutAux(auxShard, shardKey(number), v); err != nil {
+		if err := putRecord(b, auxShard, uint32Key(number), next[number]); err != nil {
 			return err
 		}
 	}
 	s.known.Store(&next)
 	s.onChange()
 	return nil
+}
+
+// MaxVoters bounds the voters of the meta group; other nodes are learners. More voters would slow
+// every commit and add little fault tolerance.
+const MaxVoters = 5
+
+// InitialPlacement returns the members of a group at bootstrap. Shards are placed round-robin.
+func InitialPlacement(m *kvdv1.Manifest, group uint64) (voters, learners []uint64) {
+	n := len(m.GetNodes())
+	want := int(m.GetReplication())
+	if group == 0 {
+		for i, node := range m.GetNodes() {
+			if i < max(want, min(int(OddAtMost(uint32(n))), MaxVoters)) {
+				voters = append(voters, node.GetNodeId())
+			} else {
+				learners = append(learners, node.GetNodeId())
+			}
+		}
+		return voters, learners
+	}
+	for i := range want {
+		voters = append(voters, m.GetNodes()[(int(group-1)+i)%n].GetNodeId())
+	}
+	slices.Sort(voters)
+	return voters, nil
+}
+
+// OddAtMost returns the largest odd number that does not exceed n, which must be positive.
+func OddAtMost(n uint32) uint32 {
+	if n%2 == 0 {
+		n--
+	}
+	return n
 }

@@ -1,0 +1,223 @@
+package meta
+
+import (
+	"cmp"
+	"encoding/binary"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync/atomic"
+
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/engine"
+)
+
+// Short names for the node states.
+const (
+	Joining         = kvdv1.NodeState_NODE_STATE_JOINING
+	Active          = kvdv1.NodeState_NODE_STATE_ACTIVE
+	Draining        = kvdv1.NodeState_NODE_STATE_DRAINING
+	Decommissioning = kvdv1.NodeState_NODE_STATE_DECOMMISSIONING
+	Removed         = kvdv1.NodeState_NODE_STATE_REMOVED
+)
+
+// Registry is the part of group 0 that says which nodes there are. Records are never
+// deleted, so the next id is above all that were ever given. Until the first entry
+// that changes it, it is what the manifest says: a cluster whose nodes were all named at
+// bootstrap writes nothing that an older version does not know.
+type Registry struct {
+	manifest *kvdv1.Manifest
+	// onChange gets what is known as of the index. It must not block.
+	onChange func(index uint64, Nodes []*kvdv1.NodeRecord)
+	// known is replaced, never changed; nil: nothing was ever written.
+	known atomic.Pointer[map[uint64]*kvdv1.NodeRecord]
+}
+
+// MaxNodeText bounds, in bytes, each text of a record.
+const MaxNodeText = 255
+
+func NewRegistry(m *kvdv1.Manifest, onChange func(index uint64, nodes []*kvdv1.NodeRecord)) *Registry {
+	return &Registry{manifest: m, onChange: onChange}
+}
+
+// ManifestNodes are the nodes with which a cluster begins.
+func ManifestNodes(m *kvdv1.Manifest) []*kvdv1.NodeRecord {
+	var all []*kvdv1.NodeRecord
+	for _, n := range m.GetNodes() {
+		all = append(all, &kvdv1.NodeRecord{
+			NodeId: n.GetNodeId(), Incarnation: n.GetIncarnation(), Address: n.GetAddress(), State: Active,
+		})
+	}
+	return all
+}
+
+// Written tells whether the registry goes beyond the manifest.
+func (r *Registry) Written() bool { return r.known.Load() != nil }
+
+// Nodes lists all records, in the order of their ids. They must not be changed.
+func (r *Registry) Nodes() []*kvdv1.NodeRecord {
+	known := r.known.Load()
+	if known == nil {
+		return ManifestNodes(r.manifest)
+	}
+	return slices.SortedFunc(maps.Values(*known), func(a, b *kvdv1.NodeRecord) int { return cmp.Compare(a.GetNodeId(), b.GetNodeId()) })
+}
+
+// Eligible counts the nodes that can hold replicas.
+func (r *Registry) Eligible() (able int) {
+	for _, n := range r.Nodes() {
+		switch n.GetState() {
+		case Active:
+			able++
+		case Draining, Decommissioning:
+			if n.GetLeadersOnly() {
+				able++
+			}
+		}
+	}
+	return able
+}
+
+func (r *Registry) Find(id uint64) *kvdv1.NodeRecord { return FindNode(r.Nodes(), id) }
+
+func FindNode(nodes []*kvdv1.NodeRecord, id uint64) *kvdv1.NodeRecord {
+	i := slices.IndexFunc(nodes, func(n *kvdv1.NodeRecord) bool { return n.GetNodeId() == id })
+	if i < 0 {
+		return nil
+	}
+	return nodes[i]
+}
+
+func (r *Registry) set(index uint64, all []*kvdv1.NodeRecord) {
+	if len(all) == 0 {
+		r.known.Store(nil)
+		return
+	}
+	next := map[uint64]*kvdv1.NodeRecord{}
+	for _, n := range all {
+		next[n.GetNodeId()] = n
+	}
+	r.known.Store(&next)
+	r.onChange(index, r.Nodes())
+}
+
+func nodeKey(id uint64) []byte { return binary.BigEndian.AppendUint64(nil, id) }
+
+// decodeNode refuses, by ErrCorrupt, what apply can not have stored.
+func decodeNode(key, value []byte) (*kvdv1.NodeRecord, error) {
+	n := &kvdv1.NodeRecord{}
+	if err := proto.Unmarshal(value, n); err != nil {
+		return nil, fmt.Errorf("%w: node record: %w", engine.ErrCorrupt, err)
+	}
+	if len(key) != 8 || binary.BigEndian.Uint64(key) != n.GetNodeId() || n.GetNodeId() == 0 || n.GetIncarnation() == 0 || n.GetState() == kvdv1.NodeState_NODE_STATE_UNSPECIFIED {
+		return nil, fmt.Errorf("%w: the node record with key %x has id %d, incarnation %016x and state %v", engine.ErrCorrupt, key, n.GetNodeId(), n.GetIncarnation(), n.GetState())
+	}
+	return n, nil
+}
+
+// NodeResult is the outcome of a NodeOp.
+type NodeResult struct {
+	Node     *kvdv1.NodeRecord
+	Rejected string // why nothing was changed; "": it was, or had been before
+}
+
+// apply is a function of the log and the manifest alone.
+func (r *Registry) apply(b *engine.Batch, index uint64, now int64, op *kvdv1.NodeOp) (NodeResult, error) {
+	nodes := r.Nodes()
+	var changed *kvdv1.NodeRecord
+	switch c := op.GetChange().(type) {
+	case *kvdv1.NodeOp_Join:
+		for _, n := range nodes {
+			if n.GetIncarnation() == c.Join.GetIncarnation() {
+				return NodeResult{Node: n}, nil // the same once more
+			}
+		}
+		changed = proto.Clone(c.Join).(*kvdv1.NodeRecord)
+		changed.NodeId, changed.State = 1, Joining
+		if len(nodes) > 0 {
+			changed.NodeId = nodes[len(nodes)-1].GetNodeId() + 1
+		}
+		changed.JoinedUnixMs, changed.SinceUnixMs = now, now
+	case *kvdv1.NodeOp_Update:
+		have := FindNode(nodes, c.Update.GetNodeId())
+		if why := checkUpdate(have, c.Update); why != "" {
+			return NodeResult{Node: have, Rejected: why}, nil
+		}
+		changed = proto.Clone(have).(*kvdv1.NodeRecord)
+		changed.Address, changed.Version = c.Update.GetAddress(), c.Update.GetVersion()
+		changed.Zone, changed.Rack, changed.Host = c.Update.GetZone(), c.Update.GetRack(), c.Update.GetHost()
+	case *kvdv1.NodeOp_StateChange:
+		have := FindNode(nodes, c.StateChange.GetNodeId())
+		if have != nil && have.GetState() == c.StateChange.GetTo() && have.GetLeadersOnly() == c.StateChange.GetLeadersOnly() {
+			return NodeResult{Node: have}, nil
+		}
+		if why := CheckTransition(have, c.StateChange); why != "" {
+			return NodeResult{Node: have, Rejected: why}, nil
+		}
+		changed = proto.Clone(have).(*kvdv1.NodeRecord)
+		changed.State, changed.SinceUnixMs = c.StateChange.GetTo(), now
+		changed.LeadersOnly = c.StateChange.GetLeadersOnly() && changed.State == Draining
+	default:
+		return NodeResult{}, errUnsupported(op)
+	}
+	if !r.Written() {
+		for _, n := range nodes {
+			if err := putNode(b, n); err != nil {
+				return NodeResult{}, err
+			}
+		}
+	}
+	if err := putNode(b, changed); err != nil {
+		return NodeResult{}, err
+	}
+	nodes = slices.DeleteFunc(nodes, func(n *kvdv1.NodeRecord) bool { return n.GetNodeId() == changed.GetNodeId() })
+	r.set(index, append(nodes, changed))
+	return NodeResult{Node: changed}, nil
+}
+
+func putNode(b *engine.Batch, n *kvdv1.NodeRecord) error {
+	return putRecord(b, auxNode, nodeKey(n.GetNodeId()), n)
+}
+
+func checkUpdate(have, want *kvdv1.NodeRecord) string {
+	switch {
+	case have == nil:
+		return fmt.Sprintf("there never was a node %d", want.GetNodeId())
+	case have.GetIncarnation() != want.GetIncarnation():
+		return fmt.Sprintf("node %d has incarnation %016x, not %016x", want.GetNodeId(), have.GetIncarnation(), want.GetIncarnation())
+	case have.GetState() == Removed:
+		return fmt.Sprintf("node %d has left the cluster", want.GetNodeId())
+	}
+	return ""
+}
+
+// Transitions are the states that may follow each state.
+var Transitions = map[kvdv1.NodeState][]kvdv1.NodeState{
+	Joining:         {Active, Decommissioning},
+	Active:          {Draining, Decommissioning},
+	Draining:        {Draining, Active, Decommissioning},
+	Decommissioning: {Removed},
+}
+
+func CheckTransition(have *kvdv1.NodeRecord, m *kvdv1.NodeStateChange) string {
+	switch {
+	case have == nil:
+		return fmt.Sprintf("there never was a node %d: kvctl members lists them", m.GetNodeId())
+	case !slices.Contains(Transitions[have.GetState()], m.GetTo()):
+		return fmt.Sprintf("node %d is %s, which %s can not follow", m.GetNodeId(), StateName(have.GetState()), StateName(m.GetTo()))
+	}
+	return ""
+}
+
+// StateName returns the lowercase name of a state, for messages.
+func StateName(s kvdv1.NodeState) string {
+	return strings.ToLower(strings.TrimPrefix(s.String(), "NODE_STATE_"))
+}
+
+// StateChange returns the operation that moves a node to the given state.
+func StateChange(id uint64, to kvdv1.NodeState) *kvdv1.NodeOp {
+	return &kvdv1.NodeOp{Change: &kvdv1.NodeOp_StateChange{StateChange: &kvdv1.NodeStateChange{NodeId: id, To: to}}}
+}

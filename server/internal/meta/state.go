@@ -1,0 +1,116 @@
+// Package meta holds the replicated state of the meta group: namespaces, tokens, the node registry
+// and the shard map. The meta group is Raft group 0, and every node has a replica of it.
+//
+// The state is small, so all of it is cached in memory. Only the state machine writes the caches,
+// and it replaces them instead of modifying them. Readers need no lock but must not modify the
+// records they receive. A local read may be stale unless it follows a read barrier.
+package meta
+
+import (
+	"encoding/binary"
+	"fmt"
+
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/engine"
+)
+
+// Kinds of records in the store.
+const (
+	AuxNamespace = 'n' // namespace ID -> NamespaceInfo
+	AuxToken     = 't' // token ID -> TokenRecord
+	auxNode      = 'm' // node ID -> NodeRecord
+	auxShard     = 's' // shard number -> ShardRecord
+)
+
+// State is the state of the meta group. It implements fsm.Applier.
+type State struct {
+	Namespaces *Namespaces
+	Tokens     *Tokens
+	Registry   *Registry
+	Shards     *ShardMap
+	Store      *engine.Group
+}
+
+// Bootstrap adds the initial state of a new cluster to b.
+func Bootstrap(b *engine.Batch, m *kvdv1.Manifest) error {
+	ns := &kvdv1.NamespaceInfo{Id: DefaultNamespaceID, Name: DefaultNamespace, OneSided: true}
+	return putRecord(b, AuxNamespace, uint32Key(ns.GetId()), ns)
+}
+
+// Load rebuilds the caches from the store, at startup and after a snapshot is installed.
+func (s State) Load(m engine.Meta) error {
+	namespaces, err := loadRecords(s.Store, AuxNamespace, decodeNamespace)
+	if err != nil {
+		return err
+	}
+	tokens, err := loadRecords(s.Store, AuxToken, DecodeToken)
+	if err != nil {
+		return err
+	}
+	nodes, err := loadRecords(s.Store, auxNode, decodeNode)
+	if err != nil {
+		return err
+	}
+	s.Namespaces.set(namespaces)
+	s.Tokens.set(tokens)
+	s.Registry.set(m.Applied, nodes)
+	return s.Shards.load(s.Store)
+}
+
+// Validate returns engine.ErrCorrupt for a snapshot item that Load would reject.
+func (State) Validate(it engine.Item) (err error) {
+	switch it.Aux {
+	case AuxNamespace:
+		_, err = decodeNamespace(it.Key, it.Value)
+	case AuxToken:
+		_, err = DecodeToken(it.Key, it.Value)
+	case auxNode:
+		_, err = decodeNode(it.Key, it.Value)
+	case auxShard:
+		_, err = decodeShardRecord(it.Key, it.Value)
+	}
+	return err
+}
+
+// ApplyCommand applies cmd to the caches and to b. The result is a NamespaceResult, TokenResult or
+// NodeResult, or nil for a ShardOp. It depends only on the log, never on the local clock.
+func (s State) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) (any, error) {
+	switch op := cmd.GetOp().(type) {
+	case *kvdv1.Command_Namespace:
+		return s.Namespaces.apply(b, op.Namespace)
+	case *kvdv1.Command_Token:
+		return s.Tokens.apply(b, cmd.GetLeaderUnixMs(), op.Token)
+	case *kvdv1.Command_Node:
+		return s.Registry.apply(b, index, cmd.GetLeaderUnixMs(), op.Node)
+	case *kvdv1.Command_Shard:
+		return nil, s.Shards.apply(b, op.Shard)
+	}
+	return nil, errUnsupported(cmd.GetOp())
+}
+
+func errUnsupported(op any) error {
+	return fmt.Errorf("%w: meta group log contains a %T that this version cannot apply", engine.ErrCorrupt, op)
+}
+
+func uint32Key(id uint32) []byte { return binary.BigEndian.AppendUint32(nil, id) }
+
+func putRecord(b *engine.Batch, kind byte, key []byte, rec proto.Message) error {
+	v, err := proto.Marshal(rec)
+	if err != nil {
+		return fmt.Errorf("encode %T: %w", rec, err)
+	}
+	return b.PutAux(kind, key, v)
+}
+
+// loadRecords decodes all records of a kind, in key order.
+func loadRecords[R any](store *engine.Group, kind byte, decode func(key, value []byte) (R, error)) ([]R, error) {
+	var all []R
+	err := store.ScanAux(kind, nil, nil, func(key, value []byte) (bool, error) {
+		rec, err := decode(key, value)
+		all = append(all, rec)
+		return err == nil, err
+	})
+	return all, err
+}
