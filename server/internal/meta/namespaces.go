@@ -14,24 +14,25 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// DefaultNamespace exists from the first moment of a cluster.
+// DefaultNamespace is the name of the namespace that is created at bootstrap.
 const DefaultNamespace = "default"
 
 const (
 	DefaultNamespaceID = 1
-	// MaxNamespaces is looked at by who proposes one; a few more do no harm.
+	// MaxNamespaces is a soft limit. It is checked before proposing, so concurrent requests may
+	// exceed it.
 	MaxNamespaces = 1024
 )
 
-// MaxNamespaceName is in bytes. A name that goes to logs and errors is looked at before.
+// MaxNamespaceName is the maximum length of a namespace name, in bytes.
 const MaxNamespaceName = 63
 
+// NamespaceName matches valid namespace names.
 var NamespaceName = regexp.MustCompile(`^[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?$`)
 
-// Namespaces is the content of group 0.
+// Namespaces is the set of namespaces. It opens each one in the local arena.
 type Namespaces struct {
 	arena *arena.Arena
-	// known is replaced, never changed.
 	known atomic.Pointer[namespaceSet]
 }
 
@@ -40,19 +41,25 @@ type namespaceSet struct {
 	byName map[string]*kvdv1.NamespaceInfo
 }
 
+// NewNamespaces returns an empty set of namespaces backed by a.
 func NewNamespaces(a *arena.Arena) *Namespaces {
 	n := &Namespaces{arena: a}
 	n.known.Store(&namespaceSet{})
 	return n
 }
 
+// ByID returns the namespace with the given ID, or nil.
 func (n *Namespaces) ByID(id uint32) *kvdv1.NamespaceInfo { return n.known.Load().byID[id] }
+
+// ByName returns the namespace with the given name, or nil.
 func (n *Namespaces) ByName(name string) *kvdv1.NamespaceInfo {
 	return n.known.Load().byName[name]
 }
 
+// Count returns the number of namespaces.
 func (n *Namespaces) Count() int { return len(n.known.Load().byID) }
 
+// List returns all namespaces, sorted by ID.
 func (n *Namespaces) List() []*kvdv1.NamespaceInfo {
 	var all []*kvdv1.NamespaceInfo
 	for _, ns := range n.known.Load().byID {

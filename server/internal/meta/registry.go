@@ -24,21 +24,19 @@ const (
 	Removed         = kvdv1.NodeState_NODE_STATE_REMOVED
 )
 
-// Registry is the part of group 0 that says which nodes there are. Records are never
-// deleted, so the next id is above all that were ever given. Until the first entry
-// that changes it, it is what the manifest says: a cluster whose nodes were all named at
-// bootstrap writes nothing that an older version does not know.
+// Registry holds a record for every node that has ever been a member. Records are never deleted, so
+// node IDs are never reused.
 type Registry struct {
 	manifest *kvdv1.Manifest
-	// onChange gets what is known as of the index. It must not block.
+	// onChange receives all records as of a log index. It must not block.
 	onChange func(index uint64, Nodes []*kvdv1.NodeRecord)
-	// known is replaced, never changed; nil: nothing was ever written.
-	known atomic.Pointer[map[uint64]*kvdv1.NodeRecord]
+	known    atomic.Pointer[map[uint64]*kvdv1.NodeRecord]
 }
 
-// MaxNodeText bounds, in bytes, each text of a record.
+// MaxNodeText is the maximum length of each string in a node record, in bytes.
 const MaxNodeText = 255
 
+// NewRegistry returns an empty registry that reports changes to onChange.
 func NewRegistry(m *kvdv1.Manifest, onChange func(index uint64, nodes []*kvdv1.NodeRecord)) *Registry {
 	return &Registry{manifest: m, onChange: onChange}
 }
@@ -57,7 +55,7 @@ func ManifestNodes(m *kvdv1.Manifest) []*kvdv1.NodeRecord {
 // Written tells whether the registry goes beyond the manifest.
 func (r *Registry) Written() bool { return r.known.Load() != nil }
 
-// Nodes lists all records, in the order of their ids. They must not be changed.
+// Nodes returns all records, sorted by node ID. The caller must not modify them.
 func (r *Registry) Nodes() []*kvdv1.NodeRecord {
 	known := r.known.Load()
 	if known == nil {
@@ -66,7 +64,7 @@ func (r *Registry) Nodes() []*kvdv1.NodeRecord {
 	return slices.SortedFunc(maps.Values(*known), func(a, b *kvdv1.NodeRecord) int { return cmp.Compare(a.GetNodeId(), b.GetNodeId()) })
 }
 
-// Eligible counts the nodes that can hold replicas.
+// Eligible returns the number of nodes that can hold replicas.
 func (r *Registry) Eligible() (able int) {
 	for _, n := range r.Nodes() {
 		switch n.GetState() {
@@ -81,8 +79,10 @@ func (r *Registry) Eligible() (able int) {
 	return able
 }
 
+// Find returns the record of a node, or nil.
 func (r *Registry) Find(id uint64) *kvdv1.NodeRecord { return FindNode(r.Nodes(), id) }
 
+// FindNode returns the record in nodes with the given ID, or nil.
 func FindNode(nodes []*kvdv1.NodeRecord, id uint64) *kvdv1.NodeRecord {
 	i := slices.IndexFunc(nodes, func(n *kvdv1.NodeRecord) bool { return n.GetNodeId() == id })
 	if i < 0 {
@@ -106,14 +106,16 @@ func (r *Registry) set(index uint64, all []*kvdv1.NodeRecord) {
 
 func nodeKey(id uint64) []byte { return binary.BigEndian.AppendUint64(nil, id) }
 
-// decodeNode refuses, by ErrCorrupt, what apply can not have stored.
+// decodeNode decodes and validates a stored record. Errors wrap engine.ErrCorrupt.
 func decodeNode(key, value []byte) (*kvdv1.NodeRecord, error) {
 	n := &kvdv1.NodeRecord{}
 	if err := proto.Unmarshal(value, n); err != nil {
 		return nil, fmt.Errorf("%w: node record: %w", engine.ErrCorrupt, err)
 	}
-	if len(key) != 8 || binary.BigEndian.Uint64(key) != n.GetNodeId() || n.GetNodeId() == 0 || n.GetIncarnation() == 0 || n.GetState() == kvdv1.NodeState_NODE_STATE_UNSPECIFIED {
-		return nil, fmt.Errorf("%w: the node record with key %x has id %d, incarnation %016x and state %v", engine.ErrCorrupt, key, n.GetNodeId(), n.GetIncarnation(), n.GetState())
+	if len(key) != 8 || binary.BigEndian.Uint64(key) != n.GetNodeId() ||
+		n.GetNodeId() == 0 || n.GetIncarnation() == 0 || n.GetState() == kvdv1.NodeState_NODE_STATE_UNSPECIFIED {
+		return nil, fmt.Errorf("%w: invalid node record at key %x: ID %d, incarnation %016x, state %v",
+			engine.ErrCorrupt, key, n.GetNodeId(), n.GetIncarnation(), n.GetState())
 	}
 	return n, nil
 }
@@ -121,10 +123,10 @@ func decodeNode(key, value []byte) (*kvdv1.NodeRecord, error) {
 // NodeResult is the outcome of a NodeOp.
 type NodeResult struct {
 	Node     *kvdv1.NodeRecord
-	Rejected string // why nothing was changed; "": it was, or had been before
+	Rejected string // why the operation was rejected; empty on success
 }
 
-// apply is a function of the log and the manifest alone.
+// apply is idempotent, so an operation with an unknown outcome can be retried.
 func (r *Registry) apply(b *engine.Batch, index uint64, now int64, op *kvdv1.NodeOp) (NodeResult, error) {
 	nodes := r.Nodes()
 	var changed *kvdv1.NodeRecord
@@ -132,7 +134,7 @@ func (r *Registry) apply(b *engine.Batch, index uint64, now int64, op *kvdv1.Nod
 	case *kvdv1.NodeOp_Join:
 		for _, n := range nodes {
 			if n.GetIncarnation() == c.Join.GetIncarnation() {
-				return NodeResult{Node: n}, nil // the same once more
+				return NodeResult{Node: n}, nil // a retried join
 			}
 		}
 		changed = proto.Clone(c.Join).(*kvdv1.NodeRecord)
@@ -185,16 +187,17 @@ func putNode(b *engine.Batch, n *kvdv1.NodeRecord) error {
 func checkUpdate(have, want *kvdv1.NodeRecord) string {
 	switch {
 	case have == nil:
-		return fmt.Sprintf("there never was a node %d", want.GetNodeId())
+		return fmt.Sprintf("node %d does not exist", want.GetNodeId())
 	case have.GetIncarnation() != want.GetIncarnation():
-		return fmt.Sprintf("node %d has incarnation %016x, not %016x", want.GetNodeId(), have.GetIncarnation(), want.GetIncarnation())
+		return fmt.Sprintf("node %d has incarnation %016x, not %016x",
+			want.GetNodeId(), have.GetIncarnation(), want.GetIncarnation())
 	case have.GetState() == Removed:
 		return fmt.Sprintf("node %d has left the cluster", want.GetNodeId())
 	}
 	return ""
 }
 
-// Transitions are the states that may follow each state.
+// Transitions lists the valid next states for each node state.
 var Transitions = map[kvdv1.NodeState][]kvdv1.NodeState{
 	Joining:         {Active, Decommissioning},
 	Active:          {Draining, Decommissioning},
@@ -202,12 +205,14 @@ var Transitions = map[kvdv1.NodeState][]kvdv1.NodeState{
 	Decommissioning: {Removed},
 }
 
+// CheckTransition returns why m cannot be applied to the record, or "" if it can.
 func CheckTransition(have *kvdv1.NodeRecord, m *kvdv1.NodeStateChange) string {
 	switch {
 	case have == nil:
-		return fmt.Sprintf("there never was a node %d: kvctl members lists them", m.GetNodeId())
+		return fmt.Sprintf("node %d does not exist; list the nodes with kvctl members", m.GetNodeId())
 	case !slices.Contains(Transitions[have.GetState()], m.GetTo()):
-		return fmt.Sprintf("node %d is %s, which %s can not follow", m.GetNodeId(), StateName(have.GetState()), StateName(m.GetTo()))
+		return fmt.Sprintf("node %d cannot change from %s to %s",
+			m.GetNodeId(), StateName(have.GetState()), StateName(m.GetTo()))
 	}
 	return ""
 }

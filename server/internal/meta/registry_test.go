@@ -18,7 +18,7 @@ func joinOp(incarnation uint64, addr string) *kvdv1.NodeOp {
 	return &kvdv1.NodeOp{Change: &kvdv1.NodeOp_Join{Join: &kvdv1.NodeRecord{Incarnation: incarnation, Address: addr}}}
 }
 
-// Ids are drawn once, also when a node is gone and the state is read again.
+// Node IDs are not reused after a removal or a restart.
 func TestRegistryNeverReusesIDs(t *testing.T) {
 	f := newFixture(t)
 	require.False(t, f.Registry.Written())
@@ -29,16 +29,16 @@ func TestRegistryNeverReusesIDs(t *testing.T) {
 	require.Equal(t, uint64(3), first.Node.GetNodeId())
 	require.Equal(t, Joining, first.Node.GetState())
 	require.Equal(t, f.index, f.notified)
-	require.True(t, proto.Equal(first.Node, f.applyNode(joinOp(100, "elsewhere:1")).Node), "the same asks again")
+	require.True(t, proto.Equal(first.Node, f.applyNode(joinOp(100, "elsewhere:1")).Node), "join is idempotent")
 	require.Equal(t, uint64(3), f.applyNode(joinOp(100, "c:1")).Node.GetNodeId())
 
 	require.NotEmpty(t, f.applyNode(StateChange(3, Removed)).Rejected)
 	require.NotEmpty(t, f.applyNode(StateChange(3, Draining)).Rejected)
 	require.NotEmpty(t, f.applyNode(StateChange(9, Active)).Rejected)
 	require.Empty(t, f.applyNode(StateChange(3, Decommissioning)).Rejected)
-	require.Empty(t, f.applyNode(StateChange(3, Decommissioning)).Rejected, "it is already")
+	require.Empty(t, f.applyNode(StateChange(3, Decommissioning)).Rejected, "a state change is idempotent")
 	require.Empty(t, f.applyNode(StateChange(3, Removed)).Rejected)
-	require.NotEmpty(t, f.applyNode(StateChange(3, Active)).Rejected, "nobody comes back")
+	require.NotEmpty(t, f.applyNode(StateChange(3, Active)).Rejected, "removal is final")
 	require.Equal(t, uint64(4), f.applyNode(joinOp(101, "c:1")).Node.GetNodeId())
 
 	before := f.Registry.Nodes()
@@ -57,7 +57,7 @@ func TestRegistryUpdate(t *testing.T) {
 		return f.applyNode(&kvdv1.NodeOp{Change: &kvdv1.NodeOp_Update{Update: &kvdv1.NodeRecord{NodeId: id, Incarnation: inc, Address: addr, Zone: "z", State: Removed}}})
 	}
 	require.NotEmpty(t, update(3, 1, "x:1").Rejected)
-	require.NotEmpty(t, update(2, 1, "x:1").Rejected, "another incarnation")
+	require.NotEmpty(t, update(2, 1, "x:1").Rejected, "wrong incarnation")
 	require.False(t, f.Registry.Written(), "what is refused writes nothing")
 	r := update(2, 12, "x:1")
 	require.Empty(t, r.Rejected)
@@ -69,11 +69,10 @@ func TestRegistryUpdate(t *testing.T) {
 	require.NotEmpty(t, update(2, 12, "y:1").Rejected)
 }
 
-// What a snapshot may bring is looked at before it counts.
 func TestValidateNodeRecord(t *testing.T) {
 	good := &kvdv1.NodeRecord{NodeId: 3, Incarnation: 7, State: Active}
 	for what, corrupt := range map[string]func(n *kvdv1.NodeRecord){
-		"good": nil, "other id": func(n *kvdv1.NodeRecord) { n.NodeId = 4 },
+		"good": nil, "wrong ID": func(n *kvdv1.NodeRecord) { n.NodeId = 4 },
 		"no incarnation": func(n *kvdv1.NodeRecord) { n.Incarnation = 0 }, "no state": func(n *kvdv1.NodeRecord) { n.State = 0 },
 	} {
 		n := proto.Clone(good).(*kvdv1.NodeRecord)

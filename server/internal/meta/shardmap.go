@@ -13,29 +13,28 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// ShardMap is the part of group 0 that says of each shard where its replicas should be
-// and where they were last known to be. What is true is in the shard's own group: its
-// configuration. The wish outlives who had it, and the report lets a node find out that
-// it has been left, and whom to ask.
+// ShardMap records the desired placement and the last observed configuration of each shard. The
+// shard's own Raft configuration is authoritative. The desired placement lets a move survive leader
+// changes, and the observed configuration lets a node discover that its replica was removed.
 type ShardMap struct {
 	manifest *kvdv1.Manifest
 	onChange func() // must not block
-	// known is replaced, never changed.
-	known atomic.Pointer[map[uint32]*kvdv1.ShardRecord]
+	known    atomic.Pointer[map[uint32]*kvdv1.ShardRecord]
 }
 
+// NewShardMap returns a shard map that starts from the initial placement of m.
 func NewShardMap(m *kvdv1.Manifest, onChange func()) *ShardMap {
 	s := &ShardMap{manifest: m, onChange: onChange}
 	s.known.Store(&map[uint32]*kvdv1.ShardRecord{})
 	return s
 }
 
-// Desired returns where the shard's replicas should be; nil: where they are.
+// Desired returns the nodes that should hold the shard, or nil if no move was ever scheduled.
 func (s *ShardMap) Desired(number uint32) []uint64 {
 	return (*s.known.Load())[number].GetDesired().GetNodes()
 }
 
-// Observed returns where they were last known to be.
+// Observed returns the last recorded configuration of the shard.
 func (s *ShardMap) Observed(number uint32) *kvdv1.ShardReport {
 	if r := (*s.known.Load())[number].GetReport(); r != nil {
 		return r
@@ -44,9 +43,10 @@ func (s *ShardMap) Observed(number uint32) *kvdv1.ShardReport {
 	return &kvdv1.ShardReport{Shard: number, ConfigId: 1, Voters: voters, Learners: learners}
 }
 
-// Holds tells whether the node has a part in a configuration.
+// Holds reports whether node is a voter, outgoing voter or learner in r.
 func Holds(r *kvdv1.ShardReport, node uint64) bool {
-	return slices.Contains(r.GetVoters(), node) || slices.Contains(r.GetVotersOutgoing(), node) || slices.Contains(r.GetLearners(), node)
+	return slices.Contains(r.GetVoters(), node) || slices.Contains(r.GetVotersOutgoing(), node) ||
+		slices.Contains(r.GetLearners(), node)
 }
 
 func (s *ShardMap) load(eng *engine.Group) error {
@@ -66,24 +66,24 @@ func (s *ShardMap) load(eng *engine.Group) error {
 	return nil
 }
 
-// decodeShardRecord refuses, by ErrCorrupt, what apply can not have stored.
+// decodeShardRecord decodes and validates a stored record. Errors wrap engine.ErrCorrupt.
 func decodeShardRecord(key, value []byte) (*kvdv1.ShardRecord, error) {
 	r := &kvdv1.ShardRecord{}
 	if err := proto.Unmarshal(value, r); err != nil {
 		return nil, fmt.Errorf("%w: shard record: %w", engine.ErrCorrupt, err)
 	}
 	if len(key) != 4 || binary.BigEndian.Uint32(key) == 0 {
-		return nil, fmt.Errorf("%w: a shard record has the key %x", engine.ErrCorrupt, key)
+		return nil, fmt.Errorf("%w: shard record has invalid key %x", engine.ErrCorrupt, key)
 	}
 	for _, of := range []uint32{r.GetDesired().GetShard(), r.GetReport().GetShard()} {
 		if of != 0 && of != binary.BigEndian.Uint32(key) {
-			return nil, fmt.Errorf("%w: the record of shard %x is about shard %d", engine.ErrCorrupt, key, of)
+			return nil, fmt.Errorf("%w: shard record at key %x describes shard %d", engine.ErrCorrupt, key, of)
 		}
 	}
 	return r, nil
 }
 
-// apply is a function of the log alone.
+// apply ignores unknown shards, empty placements and reports older than the recorded one.
 func (s *ShardMap) apply(b *engine.Batch, op *kvdv1.ShardOp) error {
 	next := maps.Clone(*s.known.Load())
 	changed := map[uint32]bool{}
@@ -103,7 +103,8 @@ func (s *ShardMap) apply(b *engine.Batch, op *kvdv1.ShardOp) error {
 	}
 	for _, r := range op.GetReports() {
 		have := next[r.GetShard()].GetReport()
-		if r.GetShard() != 0 && r.GetShard() <= s.manifest.GetShards() && len(r.GetVoters()) > 0 && r.GetConfigId() > have.GetConfigId() {
+		if r.GetShard() != 0 && r.GetShard() <= s.manifest.GetShards() &&
+			len(r.GetVoters()) > 0 && r.GetConfigId() > have.GetConfigId() {
 			record(r.GetShard()).Report = r
 		}
 	}

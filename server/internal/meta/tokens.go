@@ -23,15 +23,14 @@ import (
 
 const (
 	tokenPrefix = "kvd"
-	// RootTokenID is that of the token in a file of the node: it is in no list, and no
-	// other token can have it.
+	// RootTokenID is the reserved ID of the root token, which each node reads from a file.
 	RootTokenID = "root"
 	SecretBytes = 32
-	// MaxTokens is looked at by who proposes one; a few more do no harm.
+	// MaxTokens is a soft limit, like MaxNamespaces.
 	MaxTokens = 4096
-	// MaxGrants of one token.
+	// MaxGrants is the maximum number of grants per token.
 	MaxGrants = 256
-	// AnyNamespace in a grant means all of them.
+	// AnyNamespace is the wildcard that makes a grant apply to all namespaces.
 	AnyNamespace = "*"
 )
 
@@ -40,13 +39,14 @@ var (
 	TokenName = regexp.MustCompile(`^[A-Za-z0-9]([A-Za-z0-9._@-]{0,61}[A-Za-z0-9])?$`)
 )
 
-var errTokenFormat = errors.New("want kvd_ID_SECRET as kvctl token create printed it")
+var errTokenFormat = errors.New("expected kvd_ID_SECRET, as printed by kvctl token create")
 
-// ParseToken takes a token apart. The error never repeats any of it.
+// ParseToken splits a token into its ID and secret. The error never contains any of the input.
 func ParseToken(s string) (id string, secret [SecretBytes]byte, err error) {
 	prefix, rest, _ := strings.Cut(s, "_")
 	id, digits, ok := strings.Cut(rest, "_")
-	if !ok || prefix != tokenPrefix || id != RootTokenID && !TokenID.MatchString(id) || len(digits) != 2*SecretBytes || digits != strings.ToLower(digits) {
+	if !ok || prefix != tokenPrefix || id != RootTokenID && !TokenID.MatchString(id) ||
+		len(digits) != 2*SecretBytes || digits != strings.ToLower(digits) {
 		return "", secret, errTokenFormat
 	}
 	if _, err := hex.Decode(secret[:], []byte(digits)); err != nil {
@@ -55,27 +55,30 @@ func ParseToken(s string) (id string, secret [SecretBytes]byte, err error) {
 	return id, secret, nil
 }
 
-// Token is one that this node knows. Immutable: who holds one sees by tokens.alive
-// whether it still counts.
+// Token is an immutable access token. Use Tokens.Valid to check that it has not been revoked.
 type Token struct {
 	Record *kvdv1.TokenRecord
 }
 
-func (t *Token) ID() string   { return t.Record.GetInfo().GetId() }
+// ID returns the token's ID.
+func (t *Token) ID() string { return t.Record.GetInfo().GetId() }
+
+// Name returns the token's name.
 func (t *Token) Name() string { return t.Record.GetInfo().GetName() }
 
-// Expired tells whether the token's time is over at that time.
+// Expired reports whether the token has expired at the given time.
 func (t *Token) Expired(nowUnixMs int64) bool {
 	e := t.Record.GetInfo().GetExpiresUnixMs()
 	return e != 0 && e <= nowUnixMs
 }
 
+// HasSecret reports, in constant time, whether secret is the token's secret.
 func (t *Token) HasSecret(secret [SecretBytes]byte) bool {
 	sum := sha256.Sum256(secret[:])
 	return subtle.ConstantTimeCompare(sum[:], t.Record.GetSecretSha256()) == 1
 }
 
-// Right is what a grant gives.
+// Right is a bit set of permissions.
 type Right uint8
 
 const (
@@ -96,6 +99,7 @@ func (r Right) String() string {
 	return "read or write"
 }
 
+// RightsOf returns the rights of a grant. Admin implies read and write.
 func RightsOf(g *kvdv1.Grant) Right {
 	var r Right
 	switch {
@@ -111,7 +115,7 @@ func RightsOf(g *kvdv1.Grant) Right {
 	return r
 }
 
-// Allows tells whether the token has one of the rights in the namespace.
+// Allows reports whether the token grants any of the given rights in the namespace.
 func (t *Token) Allows(want Right, namespace string) bool {
 	for _, g := range t.Record.GetInfo().GetGrants() {
 		if (g.GetNamespace() == AnyNamespace || g.GetNamespace() == namespace) && RightsOf(g)&want != 0 {
@@ -121,28 +125,29 @@ func (t *Token) Allows(want Right, namespace string) bool {
 	return false
 }
 
-// AllowsAnywhere tells whether there is a namespace in which it has one of the rights.
+// AllowsAnywhere reports whether the token grants any of the given rights in some namespace.
 func (t *Token) AllowsAnywhere(want Right) bool {
 	return slices.ContainsFunc(t.Record.GetInfo().GetGrants(), func(g *kvdv1.Grant) bool { return RightsOf(g)&want != 0 })
 }
 
-// Tokens are those of group 0 and the one in the node's file.
+// Tokens holds the replicated tokens and the node's root token.
 type Tokens struct {
-	root *Token // nil: none; never changes
-	// known is replaced, never changed.
+	root  *Token // may be nil
 	known atomic.Pointer[map[string]*Token]
 	mu    struct {
 		sync.Mutex
-		// watches end what was opened by a token when the token ends.
+		// watches holds the streams and sessions to cancel when a token becomes invalid.
 		watches map[*Token]map[*watch]struct{}
 	}
 }
 
 type watch struct{ end context.CancelCauseFunc }
 
-// ErrTokenRevoked is the cause with which everything ends that a token had open.
-var ErrTokenRevoked = rpcerr.New(kvdv1.ErrorDetail_REASON_UNAUTHENTICATED, "the token was revoked, or its time is over: ask the cluster's operator for another")
+// ErrTokenRevoked ends the streams and sessions of a revoked or expired token.
+var ErrTokenRevoked = rpcerr.New(kvdv1.ErrorDetail_REASON_UNAUTHENTICATED,
+	"token was revoked or has expired; request a new one from the cluster operator")
 
+// NewTokens returns a set that contains only root, which may be nil.
 func NewTokens(root *Token) *Tokens {
 	t := &Tokens{root: root}
 	t.known.Store(&map[string]*Token{})
@@ -150,7 +155,7 @@ func NewTokens(root *Token) *Tokens {
 	return t
 }
 
-// Find returns the token of that id; nil where there is none.
+// Find returns the token with the given ID, or nil.
 func (t *Tokens) Find(id string) *Token {
 	if id == RootTokenID {
 		return t.root
@@ -158,12 +163,13 @@ func (t *Tokens) Find(id string) *Token {
 	return (*t.known.Load())[id]
 }
 
-// Valid tells whether what was found by find still counts.
+// Valid reports whether x, an earlier result of Find, is neither revoked nor expired.
 func (t *Tokens) Valid(x *Token, now time.Time) bool {
 	return t.Find(x.ID()) == x && !x.Expired(now.UnixMilli())
 }
 
-// Watch calls end once the token is no more; it may be at once. forget must follow.
+// Watch calls end when x becomes invalid, possibly before returning. The caller must call forget to
+// release the watch.
 func (t *Tokens) Watch(x *Token, end context.CancelCauseFunc, now time.Time) (forget func()) {
 	w := &watch{end}
 	t.mu.Lock()
@@ -172,7 +178,7 @@ func (t *Tokens) Watch(x *Token, end context.CancelCauseFunc, now time.Time) (fo
 	}
 	t.mu.watches[x][w] = struct{}{}
 	t.mu.Unlock()
-	// After it was noted: whoever takes the token away later finds it.
+	// Check after registering, so that a concurrent revocation is not missed.
 	if !t.Valid(x, now) {
 		end(ErrTokenRevoked)
 	}
@@ -186,8 +192,8 @@ func (t *Tokens) Watch(x *Token, end context.CancelCauseFunc, now time.Time) (fo
 	}
 }
 
-// CancelInvalid ends what was opened by tokens that are no more, or whose time is over by
-// this node's clock: a node that is cut off hears of no expiry.
+// CancelInvalid ends the watches of revoked and expired tokens. Expiry uses the local clock,
+// because a partitioned node never receives the log entry that deletes the token.
 func (t *Tokens) CancelInvalid(now time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -200,7 +206,7 @@ func (t *Tokens) CancelInvalid(now time.Time) {
 	}
 }
 
-// set replaces all tokens of group 0. One that stays the same stays itself.
+// set replaces all replicated tokens. Unchanged tokens keep their pointer, which Valid compares.
 func (t *Tokens) set(recs []*kvdv1.TokenRecord) {
 	old, next := *t.known.Load(), map[string]*Token{}
 	for _, rec := range recs {
@@ -212,9 +218,10 @@ func (t *Tokens) set(recs []*kvdv1.TokenRecord) {
 		next[id] = &Token{rec}
 	}
 	t.known.Store(&next)
-	t.CancelInvalid(time.UnixMilli(0)) // of no expiry here: that is up to the entry, or to the node's clock
+	t.CancelInvalid(time.UnixMilli(0)) // at time zero, only deleted tokens are invalid
 }
 
+// Records returns the replicated tokens, sorted by name.
 func (t *Tokens) Records() []*kvdv1.TokenRecord {
 	var all []*kvdv1.TokenRecord
 	for _, x := range *t.known.Load() {
@@ -226,7 +233,7 @@ func (t *Tokens) Records() []*kvdv1.TokenRecord {
 	return all
 }
 
-// Infos is what may be told of the tokens.
+// Infos returns the public part of each replicated token, sorted by name.
 func (t *Tokens) Infos() []*kvdv1.TokenInfo {
 	var all []*kvdv1.TokenInfo
 	for _, rec := range t.Records() {
@@ -235,7 +242,7 @@ func (t *Tokens) Infos() []*kvdv1.TokenInfo {
 	return all
 }
 
-// Expired lists the tokens whose time is over.
+// Expired returns the IDs of the expired tokens.
 func (t *Tokens) Expired(now time.Time) []string {
 	var ids []string
 	for id, x := range *t.known.Load() {
@@ -253,19 +260,20 @@ func DecodeToken(key, value []byte) (*kvdv1.TokenRecord, error) {
 		return nil, fmt.Errorf("%w: token record: %w", engine.ErrCorrupt, err)
 	}
 	if rec.GetInfo().GetId() != string(key) || !TokenID.Match(key) || len(rec.GetSecretSha256()) != sha256.Size {
-		return nil, fmt.Errorf("%w: token record %q has id %q and a sum of %d bytes", engine.ErrCorrupt, key, rec.GetInfo().GetId(), len(rec.GetSecretSha256()))
+		return nil, fmt.Errorf("%w: invalid token record at key %q: ID %q, %d-byte hash",
+			engine.ErrCorrupt, key, rec.GetInfo().GetId(), len(rec.GetSecretSha256()))
 	}
 	return rec, nil
 }
 
 // TokenResult is the outcome of a TokenOp.
 type TokenResult struct {
-	Info    *kvdv1.TokenInfo // create: what is stored
-	Existed bool             // create: another one has the name or the id
-	Unknown bool             // revoke: there is none
+	Info    *kvdv1.TokenInfo // create: the stored token
+	Existed bool             // create: another token has the same name or ID
+	Unknown bool             // revoke: the token does not exist
 }
 
-// apply is a function of the log alone; what is open by a token that goes ends here.
+// apply applies op at the leader's time now, and ends the watches of the tokens it deletes.
 func (t *Tokens) apply(b *engine.Batch, now int64, op *kvdv1.TokenOp) (r TokenResult, err error) {
 	recs := t.Records()
 	drop := func(id string) error {
@@ -278,7 +286,7 @@ func (t *Tokens) apply(b *engine.Batch, now int64, op *kvdv1.TokenOp) (r TokenRe
 		info := rec.GetInfo()
 		for _, have := range recs {
 			if proto.Equal(have, rec) {
-				return TokenResult{Info: info}, nil // the same once more
+				return TokenResult{Info: info}, nil // a retried request
 			}
 			if have.GetInfo().GetId() == info.GetId() || have.GetInfo().GetName() == info.GetName() {
 				return TokenResult{Info: have.GetInfo(), Existed: true}, nil
@@ -286,7 +294,7 @@ func (t *Tokens) apply(b *engine.Batch, now int64, op *kvdv1.TokenOp) (r TokenRe
 		}
 		v, err := proto.Marshal(rec)
 		if err != nil {
-			return r, fmt.Errorf("server: encode token: %w", err)
+			return r, fmt.Errorf("encode token: %w", err)
 		}
 		if _, err := DecodeToken([]byte(info.GetId()), v); err != nil {
 			return r, err

@@ -35,7 +35,7 @@ func TestParseToken(t *testing.T) {
 	}
 }
 
-// FuzzParseToken: what is taken for a token is the one text that such a token has.
+// FuzzParseToken checks that only the canonical encoding of a token is accepted.
 func FuzzParseToken(f *testing.F) {
 	f.Add("kvd_root_" + strings.Repeat("00", 32))
 	f.Add("kvd_0123456789abcdef_" + strings.Repeat("a1", 32))
@@ -54,13 +54,11 @@ func FuzzParseToken(f *testing.F) {
 			again = append(again, hexDigits[b>>4], hexDigits[b&15])
 		}
 		if string(again) != s {
-			t.Fatalf("%q is taken for %q", s, again)
+			t.Fatalf("accepted %q, but the canonical form is %q", s, again)
 		}
 	})
 }
 
-// Group 0 keeps tokens: what comes of each change, and that a restart and a snapshot
-// bring the same.
 func TestTokens(t *testing.T) {
 	f := newFixture(t)
 	rec := func(id, name string, expires int64) *kvdv1.TokenRecord {
@@ -80,20 +78,20 @@ func TestTokens(t *testing.T) {
 	}
 	a, c := rec("a", "one", 0), rec("c", "three", 100)
 	require.False(t, create(a).Existed)
-	require.False(t, create(a).Existed, "the same once more")
-	require.True(t, create(rec("b", "one", 0)).Existed, "the name")
-	require.True(t, create(rec("a", "two", 0)).Existed, "the id")
+	require.False(t, create(a).Existed, "create is idempotent")
+	require.True(t, create(rec("b", "one", 0)).Existed, "duplicate name")
+	require.True(t, create(rec("a", "two", 0)).Existed, "duplicate ID")
 	require.False(t, create(rec("b", "two", 0)).Existed)
 	require.False(t, create(c).Existed)
 	held := known.Find(c.GetInfo().GetId())
 	require.NotNil(t, held)
 	expire(99, c.GetInfo().GetId(), a.GetInfo().GetId(), "ffff")
-	require.Same(t, held, known.Find(c.GetInfo().GetId()), "by the entry's time it still counts, and other changes leave it what it is")
+	require.Same(t, held, known.Find(c.GetInfo().GetId()), "an unexpired token keeps its identity")
 	require.True(t, known.Valid(held, time.UnixMilli(99)))
 	require.False(t, known.Valid(held, time.UnixMilli(100)))
 	expire(100, c.GetInfo().GetId(), a.GetInfo().GetId())
 	require.Nil(t, known.Find(c.GetInfo().GetId()))
-	require.NotNil(t, known.Find(a.GetInfo().GetId()), "it never expires")
+	require.NotNil(t, known.Find(a.GetInfo().GetId()), "a token without an expiry time remains")
 	require.True(t, apply(1, &kvdv1.TokenOp{Revoke: "ffff"}).Unknown)
 	require.False(t, apply(1, &kvdv1.TokenOp{Revoke: a.GetInfo().GetId()}).Unknown)
 	require.True(t, apply(1, &kvdv1.TokenOp{Revoke: a.GetInfo().GetId()}).Unknown)
