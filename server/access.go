@@ -261,7 +261,7 @@ func (n *Node) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access_Op
 	if name == "" {
 		name = meta.DefaultNamespace
 	}
-	ns, err := n.findNamespace(stream.Context(), name)
+	ns, err := n.metaClient.NamespaceByName(stream.Context(), name)
 	if err != nil {
 		return err
 	}

@@ -401,7 +401,7 @@ func (n *Node) authorizeID(ctx context.Context, c *caller, want meta.Right, id u
 	ns := n.namespaces.ByID(id)
 	if ns == nil {
 		var err error
-		switch ns, err = n.namespaceByID(ctx, id); {
+		switch ns, err = n.metaClient.NamespaceByID(ctx, id); {
 		case err != nil && c.may(want, meta.AnyNamespace):
 			return err
 		case rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE:

@@ -8,10 +8,8 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
-	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/engine"
 )
@@ -178,36 +176,14 @@ func (b *backupService) OpenExport(ctx context.Context, req *kvdv1.OpenExportReq
 
 // exportCluster returns a consistent snapshot of the namespaces and tokens.
 func (b *backupService) exportCluster(ctx context.Context) (resp *kvdv1.OpenExportResponse, err error) {
-	n := b.n
-	if err := n.metaBarrier(ctx); err != nil {
+	c, err := b.n.metaClient.Export(ctx)
+	if err != nil {
 		return nil, err
 	}
-	snap, err := n.engine.Group(0).OpenSnapshot()
-	if err != nil {
-		return nil, rpcerr.FromEngine(err)
-	}
-	defer func() { err = errors.Join(err, snap.Close()) }()
-	stored, m := snap.Meta(), n.identity.Load().Manifest
-	c := &kvdv1.BackupCluster{
-		ClusterId: m.GetClusterId(), HashSeed: m.GetHashSeed(), Shards: m.GetShards(), Index: stored.Applied, Term: stored.AppliedTerm,
-		Version: n.cfg.Version, TakenUnixMs: n.cfg.Clock.Now().UnixMilli(), MaxValueBytes: uint64(n.cfg.MaxValueBytes),
-	}
-	err = snap.Aux(meta.AuxNamespace, func(_, value []byte) (bool, error) {
-		ns := &kvdv1.NamespaceInfo{}
-		c.Namespaces = append(c.Namespaces, ns)
-		return true, proto.Unmarshal(value, ns)
-	})
-	if err == nil {
-		err = snap.Aux(meta.AuxToken, func(key, value []byte) (bool, error) {
-			rec, err := meta.DecodeToken(key, value)
-			c.Tokens = append(c.Tokens, rec)
-			return true, err
-		})
-	}
-	if err != nil {
-		return nil, rpcerr.FromEngine(err)
-	}
-	return &kvdv1.OpenExportResponse{Shard: &kvdv1.BackupShard{Index: stored.Applied, Term: stored.AppliedTerm}, Cluster: c}, nil
+	m := b.n.identity.Load().Manifest
+	c.ClusterId, c.HashSeed, c.Shards = m.GetClusterId(), m.GetHashSeed(), m.GetShards()
+	c.Version, c.MaxValueBytes = b.n.cfg.Version, uint64(b.n.cfg.MaxValueBytes)
+	return &kvdv1.OpenExportResponse{Shard: &kvdv1.BackupShard{Index: c.GetIndex(), Term: c.GetTerm()}, Cluster: c}, nil
 }
 
 // ReadExport implements kvdv1.BackupServer.
@@ -329,106 +305,18 @@ func (n *Node) importItem(ctx context.Context, ns *kvdv1.NamespaceInfo, it *kvdv
 	return importedOther, nil
 }
 
-// ImportCluster implements kvdv1.BackupServer.
-func (b *backupService) ImportCluster(ctx context.Context, req *kvdv1.ImportClusterRequest) (*kvdv1.ImportClusterResponse, error) {
-	n := b.n
-	if !n.life.Ready() {
-		return nil, rpcerr.ErrStarting
-	}
-	if err := n.metaBarrier(ctx); err != nil {
-		return nil, err
-	}
-	var namespaces []*kvdv1.NamespaceInfo
-	for _, ns := range req.GetNamespaces() {
-		switch have := n.namespaces.ByName(ns.GetName()); {
-		case have != nil && !sameNamespace(have, ns):
-			return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "namespace %s exists with different settings than in the backup; restore into an empty cluster", ns.GetName())
-		case have != nil:
-			continue
-		case !meta.NamespaceName.MatchString(ns.GetName()) || ns.GetPlaintextReads() && !ns.GetRequireTls():
-			return nil, rpcerr.Invalid("namespace %q can not be made: its name or its settings are not possible", ns.GetName())
-		case ns.GetRequireTls() && n.auth.tls == nil:
-			return nil, rpcerr.Invalid("namespace %s requires TLS, and node %d has none: give every node tls-cert and tls-key first", ns.GetName(), n.id())
-		}
-		namespaces = append(namespaces, ns)
-	}
-	if have := n.namespaces.Count(); have+len(namespaces) > meta.MaxNamespaces {
-		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "cluster has %d namespaces and importing %d more would exceed the limit of %d", have, len(namespaces), meta.MaxNamespaces)
-	}
-	tokens, err := n.tokensToImport(req.GetTokens())
-	if err != nil {
-		return nil, err
-	}
-	for _, ns := range namespaces {
-		if err := n.importNamespace(ctx, ns); err != nil {
-			return nil, err
-		}
-	}
-	for _, rec := range tokens {
-		if r, err := n.changeTokens(ctx, &kvdv1.TokenOp{Create: rec}); err != nil {
-			return nil, err
-		} else if r.Existed {
-			return nil, failTokenExists(rec)
-		}
-	}
-	return &kvdv1.ImportClusterResponse{Namespaces: n.namespaces.List()}, nil
-}
-
-// sameNamespace compares names and settings. It ignores IDs, which an import reassigns.
-func sameNamespace(a, b *kvdv1.NamespaceInfo) bool {
-	a, b = proto.Clone(a).(*kvdv1.NamespaceInfo), proto.Clone(b).(*kvdv1.NamespaceInfo)
-	a.Id, b.Id = 0, 0
-	return proto.Equal(a, b)
-}
-
-func failTokenExists(rec *kvdv1.TokenRecord) error {
-	return rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "a different token with name %s or ID %s already exists; revoke it first", rec.GetInfo().GetName(), rec.GetInfo().GetId())
-}
-
-// tokensToImport validates recs and returns those that are neither present nor expired.
-func (n *Node) tokensToImport(recs []*kvdv1.TokenRecord) (out []*kvdv1.TokenRecord, err error) {
-	for _, rec := range recs {
-		raw, err := proto.Marshal(rec)
-		if err == nil {
-			_, err = meta.DecodeToken([]byte(rec.GetInfo().GetId()), raw)
-		}
-		if err != nil || rec.GetInfo().GetName() == "" {
-			return nil, rpcerr.Invalid("backup contains an invalid token (ID %q, name %q)", rec.GetInfo().GetId(), rec.GetInfo().GetName())
-		}
-		same, other := false, false
-		for _, have := range n.tokens.Records() {
-			switch {
-			case proto.Equal(have, rec):
-				same = true
-			case have.GetInfo().GetId() == rec.GetInfo().GetId() || have.GetInfo().GetName() == rec.GetInfo().GetName():
-				other = true
-			}
-		}
-		if other {
-			return nil, failTokenExists(rec)
-		}
-		if !same && !(&meta.Token{Record: rec}).Expired(n.cfg.Clock.Now().UnixMilli()) {
-			out = append(out, rec)
-		}
-	}
-	if have := len(n.tokens.Records()); have+len(out) > meta.MaxTokens {
-		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "cluster has %d tokens and importing %d more would exceed the limit of %d", have, len(out), meta.MaxTokens)
-	}
-	return out, nil
-}
-
-func (n *Node) importNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
-	r, err := n.makeNamespace(ctx, ns)
-	if err == nil && !sameNamespace(r.Info, ns) {
-		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "namespace %s was created concurrently with different settings", ns.GetName())
-	}
-	return err
-}
-
 // checkValue refuses a value that is too large.
 func (n *Node) checkValue(value []byte) error {
 	if len(value) > n.cfg.MaxValueBytes {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE, "the value has %d bytes, the limit is %d: split it, or raise max-value-bytes on every node", len(value), n.cfg.MaxValueBytes)
 	}
 	return nil
+}
+
+// ImportCluster implements kvdv1.BackupServer.
+func (b *backupService) ImportCluster(ctx context.Context, req *kvdv1.ImportClusterRequest) (*kvdv1.ImportClusterResponse, error) {
+	if !b.n.life.Ready() {
+		return nil, rpcerr.ErrStarting
+	}
+	return b.n.metaClient.Import(ctx, req)
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
@@ -222,8 +223,8 @@ func TestImportCluster(t *testing.T) {
 	has := c.export(0, 0).GetCluster()
 	require.Equal(t, fmt.Sprint(req.Tokens[:1]), fmt.Sprint(has.GetTokens()))
 	for i, ns := range has.GetNamespaces() {
-		require.True(t, sameNamespace(req.Namespaces[i], ns), ns)
-		require.Equal(t, uint32(i+1), ns.GetId(), "IDs must be consecutive")
+		req.Namespaces[i].Id = uint32(i + 1) // IDs are reassigned consecutively
+		require.True(t, proto.Equal(req.Namespaces[i], ns), ns)
 	}
 	require.Equal(t, c.nodes[0].ClusterID(), has.GetClusterId())
 

@@ -66,7 +66,7 @@ func (n *Node) expiry(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		n.expireTokens(ctx)
+		n.metaClient.ExpireTokens(ctx)
 		n.expireOnce(ctx)
 	}
 }

@@ -48,7 +48,7 @@ func (n *Node) check(ctx context.Context, namespace uint32, key []byte) (*kvdv1.
 	case len(key) > layout.MaxKeySize:
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY, "the key has %d bytes: want at most %d", len(key), layout.MaxKeySize)
 	}
-	return n.namespaceByID(ctx, namespace)
+	return n.metaClient.NamespaceByID(ctx, namespace)
 }
 
 // Get implements kvdv1.KVServer.
@@ -248,21 +248,6 @@ func (n *Node) write(ctx context.Context, key []byte, cmd *kvdv1.Command) (*kvdv
 	return r, nil
 }
 
-// decide has group 0, which this node must lead, apply a command, and returns its result.
-// The words say what may or may not have been done where that is not known here.
-func decide[R any](ctx context.Context, n *Node, cmd *kvdv1.Command, unknown string) (r R, err error) {
-	cmd.LeaderUnixMs = n.cfg.Clock.Now().UnixMilli()
-	result, _, err := proposal.Submit(ctx, n.life, 0, n.host.Group(0), cmd)
-	if err != nil {
-		return r, err
-	}
-	r, ok := result.(R)
-	if !ok { // applied by way of a snapshot
-		return r, rpcerr.New(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN, "%s", unknown)
-	}
-	return r, nil
-}
-
 // OpenWriter implements kvdv1.KVServer.
 func (n *Node) OpenWriter(ctx context.Context, req *kvdv1.OpenWriterRequest) (*kvdv1.OpenWriterResponse, error) {
 	if !n.life.Ready() {
@@ -288,7 +273,7 @@ func (n *Node) List(ctx context.Context, req *kvdv1.ListRequest) (*kvdv1.ListRes
 	if !n.life.Ready() {
 		return nil, rpcerr.ErrStarting
 	}
-	if _, err := n.namespaceByID(ctx, req.GetNamespaceId()); err != nil {
+	if _, err := n.metaClient.NamespaceByID(ctx, req.GetNamespaceId()); err != nil {
 		return nil, err
 	}
 	sh, g, err := n.replicaOf(req.GetShard())

@@ -305,7 +305,7 @@ func TestNamespaces(t *testing.T) {
 	require.False(t, ns.GetOneSided())
 	require.NotNil(t, c.nodes[(meta+1)%3].namespaces.ByID(ns.GetId()), "the namespace must be usable immediately")
 	for i, n := range c.nodes {
-		require.NoError(t, n.awaitNamespace(ctx, "data"))
+		require.NoError(t, n.metaClient.Await(ctx, func() bool { return n.namespaces.ByName("data") != nil }))
 		all, err := kvdv1.NewClusterClient(c.conns[i]).ListNamespaces(ctx, &kvdv1.ListNamespacesRequest{})
 		require.NoError(t, err)
 		require.Len(t, all.GetNamespaces(), 2)
@@ -425,3 +425,8 @@ const (
 	notFound = kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND
 	gone     = kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED
 )
+
+// awaitNamespace waits until n has applied the creation of a namespace.
+func (n *Node) awaitNamespace(ctx context.Context, name string) error {
+	return n.metaClient.Await(ctx, func() bool { return n.namespaces.ByName(name) != nil })
+}

@@ -67,6 +67,7 @@ type Node struct {
 	kept       atomic.Pointer[domains]   // nil: what is recorded
 	moved      sync.Map                  // addresses that members gave themselves, by node id: see meet
 	meta       *fsm.StateMachine
+	metaClient *meta.Client                                // usable once the groups are open
 	shards     atomic.Pointer[map[uint32]*replica.Replica] // replaced, never changed
 	replicas   replicas
 	heard      atomic.Pointer[keeper] // what keep heard, while it keeps; never changed
@@ -126,7 +127,7 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientConnInterface, error)) *Node {
 	n := &Node{
 		cfg: cfg, log: cfg.Logger, bootID: bootID, started: cfg.Clock.Now(),
-		activated: make(chan struct{}, 1), life: lifecycle.New(cfg.Logger), load: newLoad(defaultLoadLimits), strangers: newLoad(strangerLimits),
+		activated: make(chan struct{}, 1), life: lifecycle.New(cfg.Logger), metaClient: &meta.Client{}, load: newLoad(defaultLoadLimits), strangers: newLoad(strangerLimits),
 		stewardWake: make(chan struct{}, 1), moving: make(chan struct{}, 1), moverWake: make(chan struct{}, 1),
 		sessions: newSessions(), metrics: newMetrics(), leaders: newLeaderNews(), topology: newTopology(),
 		disk: datadir.NewDiskMonitor(cfg.FS, cfg.DataDir, cfg.MinFreeDisk),

@@ -65,6 +65,10 @@ func (n *Node) openGroups() (err error) {
 			if _, err := n.host.AddGroup(raft.GroupConfig{ID: 0, StateMachine: n.meta}); err != nil {
 				return fmt.Errorf("server: open group 0: %w", err)
 			}
+			*n.metaClient = meta.Client{
+				Group: n.host.Group(0), Machine: n.meta, Namespaces: n.namespaces, Tokens: n.tokens,
+				Dial: n.peers.MemberConn, TLSEnabled: n.cfg.TLS.Enabled(), Life: n.life, Clock: n.cfg.Clock, Logger: n.log,
+			}
 			continue
 		}
 		if err := n.openShard(uint32(id)); err != nil {

@@ -159,7 +159,7 @@ func TestTopologyUnread(t *testing.T) {
 			ctx, cancel := context.WithCancel(context.Background())
 			defer cancel()
 			stream := &stuckStream{ctx: ctx, sending: make(chan *kvdv1.SessionEvent), release: make(chan struct{})}
-			ns, err := n.findNamespace(ctx, meta.DefaultNamespace)
+			ns, err := n.metaClient.NamespaceByName(ctx, meta.DefaultNamespace)
 			require.NoError(t, err)
 			s, err := n.sessions.open("slow", nil, ns)
 			require.NoError(t, err)

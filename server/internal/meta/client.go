@@ -1,0 +1,153 @@
+package meta
+
+import (
+	"context"
+	"log/slog"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/proposal"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+)
+
+const (
+	// Timeout bounds an operation that waits for the meta group.
+	Timeout = 5 * time.Second
+	// ForwardedKey is the metadata key that marks a forwarded request. Such a request is never
+	// forwarded again, which could loop between two nodes that each consider the other the leader.
+	ForwardedKey = "kvd-forwarded"
+
+	leaderRetryDelay = 50 * time.Millisecond
+)
+
+// IsForwarded reports whether the incoming request claims to have been forwarded by a peer.
+func IsForwarded(ctx context.Context) bool {
+	return len(metadata.ValueFromIncomingContext(ctx, ForwardedKey)) > 0
+}
+
+// Group is the part of the meta group's raft.Group that a Client uses.
+type Group interface {
+	proposal.Group
+	ReadIndex(ctx context.Context) (uint64, error)
+}
+
+// Client reads and changes the meta group's state from any node, forwarding to the leader where
+// necessary. It does not authorize requests. Its errors are gRPC status errors.
+//
+// All fields must be set before the first method call and must not change afterward.
+type Client struct {
+	// Group, Machine, Namespaces and Tokens belong to this node's replica of the meta group.
+	Group      Group
+	Machine    *fsm.StateMachine
+	Namespaces *Namespaces
+	Tokens     *Tokens
+	// Dial returns a connection to another node.
+	Dial func(raft.NodeID) (grpc.ClientConnInterface, error)
+	// TLSEnabled reports whether this node can serve namespaces that require TLS.
+	TLSEnabled bool
+
+	Life   *lifecycle.State
+	Clock  clock.Clock
+	Logger *slog.Logger
+}
+
+// Barrier waits until this node, which must be the leader, has applied every change that was
+// acknowledged before the call.
+func (c *Client) Barrier(ctx context.Context) error {
+	index, err := c.Group.ReadIndex(ctx)
+	if err == nil {
+		err = c.Machine.WaitApplied(ctx, index)
+	}
+	return rpcerr.FromRaft(err, 0, c.Group)
+}
+
+// Propose commits cmd and returns its result. This node must be the leader. If the result was lost
+// because the entry arrived in a snapshot, Propose fails with REASON_OUTCOME_UNKNOWN and unknownMsg.
+func Propose[R any](ctx context.Context, c *Client, cmd *kvdv1.Command, unknownMsg string) (R, error) {
+	cmd.LeaderUnixMs = c.Clock.Now().UnixMilli()
+	result, _, err := proposal.Submit(ctx, c.Life, 0, c.Group, cmd)
+	r, ok := result.(R)
+	if err == nil && !ok {
+		err = rpcerr.New(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN, "%s", unknownMsg)
+	}
+	return r, err
+}
+
+// AtLeader calls local if this node is the leader, and otherwise remote with a connection to the
+// leader. It retries Unavailable errors for up to Timeout. Both functions must use the context
+// passed to them.
+func (c *Client) AtLeader(
+	ctx context.Context, local func(context.Context) error, remote func(context.Context, grpc.ClientConnInterface) error,
+) error {
+	if IsForwarded(ctx) && !c.Group.Status().Leading {
+		return rpcerr.NotLeader(0, c.Group)
+	}
+	ctx, cancel := context.WithTimeout(ctx, Timeout)
+	defer cancel()
+	for {
+		var err error
+		switch st := c.Group.Status(); {
+		case st.Leading:
+			err = local(ctx)
+		case st.Leader != 0:
+			conn, dialErr := c.Dial(st.Leader)
+			if dialErr != nil {
+				return dialErr
+			}
+			err = remote(metadata.AppendToOutgoingContext(ctx, ForwardedKey, "1"), conn)
+		default:
+			err = rpcerr.NotLeader(0, c.Group)
+		}
+		if status.Code(err) != codes.Unavailable {
+			return err
+		}
+		select {
+		case <-time.After(leaderRetryDelay):
+		case <-ctx.Done():
+			return err
+		}
+	}
+}
+
+// Serve handles a unary RPC on the leader: it calls local, or forwards req to the given method.
+func Serve[Req, Resp any](
+	ctx context.Context, c *Client, method string, req *Req, local func(context.Context, *Req) (*Resp, error),
+) (resp *Resp, err error) {
+	err = c.AtLeader(ctx, func(ctx context.Context) (err error) {
+		resp, err = local(ctx, req)
+		return err
+	}, func(ctx context.Context, conn grpc.ClientConnInterface) error {
+		resp = new(Resp)
+		return conn.Invoke(ctx, method, req, resp)
+	})
+	if err != nil {
+		return nil, err
+	}
+	return resp, nil
+}
+
+// Await waits for up to Timeout until the local replica's state satisfies done.
+func (c *Client) Await(ctx context.Context, done func() bool) error {
+	ctx, cancel := context.WithTimeout(ctx, Timeout)
+	defer cancel()
+	for {
+		// Read the index before the state, so that an entry applied in between is not missed.
+		next := c.Machine.AppliedIndex() + 1
+		if done() {
+			return nil
+		}
+		if err := c.Machine.WaitApplied(ctx, next); err != nil {
+			return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
+				"the change is committed, but this node has not applied it yet")
+		}
+	}
+}

@@ -1,0 +1,135 @@
+package meta
+
+import (
+	"context"
+	"errors"
+
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+)
+
+// Export returns the namespaces and tokens at a single log index that covers every acknowledged
+// change. This node must be the leader.
+func (c *Client) Export(ctx context.Context) (_ *kvdv1.BackupCluster, err error) {
+	if err := c.Barrier(ctx); err != nil {
+		return nil, err
+	}
+	snap, err := c.Machine.Store.OpenSnapshot()
+	if err != nil {
+		return nil, rpcerr.FromEngine(err)
+	}
+	defer func() { err = errors.Join(err, snap.Close()) }()
+	out := &kvdv1.BackupCluster{
+		Index: snap.Meta().Applied, Term: snap.Meta().AppliedTerm, TakenUnixMs: c.Clock.Now().UnixMilli(),
+	}
+	err = snap.Aux(AuxNamespace, func(_, value []byte) (bool, error) {
+		ns := &kvdv1.NamespaceInfo{}
+		out.Namespaces = append(out.Namespaces, ns)
+		return true, proto.Unmarshal(value, ns)
+	})
+	if err == nil {
+		err = snap.Aux(AuxToken, func(key, value []byte) (bool, error) {
+			rec, err := DecodeToken(key, value)
+			out.Tokens = append(out.Tokens, rec)
+			return true, err
+		})
+	}
+	if err != nil {
+		return nil, rpcerr.FromEngine(err)
+	}
+	return out, nil
+}
+
+// Import restores namespaces and tokens. It validates all of them before creating any, and is
+// idempotent. This node must be the leader.
+func (c *Client) Import(ctx context.Context, req *kvdv1.ImportClusterRequest) (*kvdv1.ImportClusterResponse, error) {
+	if err := c.Barrier(ctx); err != nil {
+		return nil, err
+	}
+	var namespaces []*kvdv1.NamespaceInfo
+	for _, ns := range req.GetNamespaces() {
+		switch have := c.Namespaces.ByName(ns.GetName()); {
+		case have != nil && !sameNamespace(have, ns):
+			return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "namespace %s exists with different settings than in the backup; restore into an empty cluster", ns.GetName())
+		case have != nil:
+			continue
+		}
+		if err := c.validateNamespace(ns); err != nil {
+			return nil, err
+		}
+		namespaces = append(namespaces, ns)
+	}
+	if have := c.Namespaces.Count(); have+len(namespaces) > MaxNamespaces {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "cluster has %d namespaces and importing %d more would exceed the limit of %d", have, len(namespaces), MaxNamespaces)
+	}
+	tokens, err := c.tokensToImport(req.GetTokens())
+	if err != nil {
+		return nil, err
+	}
+	for _, ns := range namespaces {
+		if err := c.importNamespace(ctx, ns); err != nil {
+			return nil, err
+		}
+	}
+	for _, rec := range tokens {
+		if r, err := c.proposeToken(ctx, &kvdv1.TokenOp{Create: rec}); err != nil {
+			return nil, err
+		} else if r.Existed {
+			return nil, tokenConflict(rec)
+		}
+	}
+	return &kvdv1.ImportClusterResponse{Namespaces: c.Namespaces.List()}, nil
+}
+
+// sameNamespace compares names and settings. It ignores IDs, which an import reassigns.
+func sameNamespace(a, b *kvdv1.NamespaceInfo) bool {
+	a, b = proto.Clone(a).(*kvdv1.NamespaceInfo), proto.Clone(b).(*kvdv1.NamespaceInfo)
+	a.Id, b.Id = 0, 0
+	return proto.Equal(a, b)
+}
+
+func tokenConflict(rec *kvdv1.TokenRecord) error {
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "a different token with name %s or ID %s already exists; revoke it first", rec.GetInfo().GetName(), rec.GetInfo().GetId())
+}
+
+// tokensToImport validates recs and returns those that are neither present nor expired.
+func (c *Client) tokensToImport(recs []*kvdv1.TokenRecord) (out []*kvdv1.TokenRecord, err error) {
+	for _, rec := range recs {
+		raw, err := proto.Marshal(rec)
+		if err == nil {
+			_, err = DecodeToken([]byte(rec.GetInfo().GetId()), raw)
+		}
+		if err != nil || rec.GetInfo().GetName() == "" {
+			return nil, rpcerr.Invalid("backup contains an invalid token (ID %q, name %q)", rec.GetInfo().GetId(), rec.GetInfo().GetName())
+		}
+		same, other := false, false
+		for _, have := range c.Tokens.Records() {
+			switch {
+			case proto.Equal(have, rec):
+				same = true
+			case have.GetInfo().GetId() == rec.GetInfo().GetId() || have.GetInfo().GetName() == rec.GetInfo().GetName():
+				other = true
+			}
+		}
+		if other {
+			return nil, tokenConflict(rec)
+		}
+		if !same && !(&Token{Record: rec}).Expired(c.Clock.Now().UnixMilli()) {
+			out = append(out, rec)
+		}
+	}
+	if have := len(c.Tokens.Records()); have+len(out) > MaxTokens {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "cluster has %d tokens and importing %d more would exceed the limit of %d", have, len(out), MaxTokens)
+	}
+	return out, nil
+}
+
+func (c *Client) importNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
+	r, err := c.proposeNamespace(ctx, ns)
+	if err == nil && !sameNamespace(r.Info, ns) {
+		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "namespace %s was created concurrently with different settings", ns.GetName())
+	}
+	return err
+}

@@ -1,0 +1,130 @@
+package meta
+
+import (
+	"context"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+)
+
+// CreateNamespace creates a namespace and waits until this node has applied the change.
+func (c *Client) CreateNamespace(
+	ctx context.Context, req *kvdv1.CreateNamespaceRequest,
+) (*kvdv1.CreateNamespaceResponse, error) {
+	ns := &kvdv1.NamespaceInfo{
+		Name: req.GetName(), Immutable: req.GetImmutable(), OneSided: !req.GetTwoSidedOnly(),
+		DefaultTtlMs: req.GetDefaultTtlMs(), QuotaBytes: req.GetQuotaBytes(),
+		RequireTls: req.GetRequireTls(), PlaintextReads: req.GetPlaintextReads(),
+	}
+	if err := c.validateNamespace(ns); err != nil {
+		return nil, err
+	}
+	var resp *kvdv1.CreateNamespaceResponse
+	responseLost := false // an earlier attempt may have created the namespace
+	err := c.AtLeader(ctx, func(ctx context.Context) (err error) {
+		resp, err = c.createNamespace(ctx, ns)
+		return err
+	}, func(ctx context.Context, conn grpc.ClientConnInterface) (err error) {
+		resp, err = kvdv1.NewClusterClient(conn).CreateNamespace(ctx, req)
+		responseLost = responseLost || status.Code(err) == codes.Unavailable && rpcerr.DetailOf(err) == nil
+		return err
+	})
+	switch {
+	case responseLost && rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_ALREADY_EXISTS:
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,
+			"namespace %s exists and may have been created by this request; check kvctl namespace ls", ns.GetName())
+	case err != nil:
+		return nil, err
+	}
+	_ = c.awaitNamespace(ctx, ns.GetName()) // the namespace exists even if this node lags
+	return resp, nil
+}
+
+func (c *Client) validateNamespace(ns *kvdv1.NamespaceInfo) error {
+	switch name := ns.GetName(); {
+	case !NamespaceName.MatchString(name):
+		return rpcerr.Invalid("invalid namespace name %q: use 1 to 63 lowercase letters, digits and .-_, "+
+			"starting and ending with a letter or digit", name)
+	case ns.GetPlaintextReads() && !ns.GetRequireTls():
+		return rpcerr.Invalid("namespace %s: plaintext reads can be allowed only if TLS is required", name)
+	case ns.GetRequireTls() && !c.TLSEnabled:
+		return rpcerr.Invalid("namespace %s requires TLS; set --tls-cert and --tls-key on every node first", name)
+	}
+	return nil
+}
+
+func (c *Client) createNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) (*kvdv1.CreateNamespaceResponse, error) {
+	if c.Namespaces.ByName(ns.GetName()) == nil && c.Namespaces.Count() >= MaxNamespaces {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED,
+			"cluster has reached its limit of %d namespaces", MaxNamespaces)
+	}
+	r, err := c.proposeNamespace(ctx, ns)
+	if err != nil {
+		return nil, err
+	}
+	if r.Existed {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS,
+			"namespace %s already exists (ID %d, immutable %t)", ns.GetName(), r.Info.GetId(), r.Info.GetImmutable())
+	}
+	return &kvdv1.CreateNamespaceResponse{Namespace: r.Info}, nil
+}
+
+func (c *Client) proposeNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) (NamespaceResult, error) {
+	cmd := &kvdv1.Command{Op: &kvdv1.Command_Namespace{Namespace: &kvdv1.NamespaceOp{Create: ns}}}
+	return Propose[NamespaceResult](ctx, c, cmd,
+		"namespace "+ns.GetName()+" may or may not have been created; check kvctl namespace ls")
+}
+
+func (c *Client) awaitNamespace(ctx context.Context, name string) error {
+	return c.Await(ctx, func() bool { return c.Namespaces.ByName(name) != nil })
+}
+
+// ListNamespaces returns all namespaces with a linearizable read. The caller owns the slice.
+func (c *Client) ListNamespaces(ctx context.Context) ([]*kvdv1.NamespaceInfo, error) {
+	resp, err := Serve(ctx, c, kvdv1.Cluster_ListNamespaces_FullMethodName, &kvdv1.ListNamespacesRequest{},
+		func(ctx context.Context, _ *kvdv1.ListNamespacesRequest) (*kvdv1.ListNamespacesResponse, error) {
+			err := c.Barrier(ctx)
+			return &kvdv1.ListNamespacesResponse{Namespaces: c.Namespaces.List()}, err
+		})
+	return resp.GetNamespaces(), err
+}
+
+// NamespaceByName returns a namespace. If only the leader has it so far, NamespaceByName waits for
+// the local replica to catch up.
+func (c *Client) NamespaceByName(ctx context.Context, name string) (*kvdv1.NamespaceInfo, error) {
+	if ns := c.Namespaces.ByName(name); ns != nil {
+		return ns, nil
+	}
+	all, err := c.ListNamespaces(ctx)
+	if err != nil {
+		return nil, err
+	}
+	for _, ns := range all {
+		if ns.GetName() == name {
+			return ns, c.awaitNamespace(ctx, name)
+		}
+	}
+	return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE,
+		"namespace %q does not exist; see kvctl namespace ls and kvctl namespace create", name)
+}
+
+// NamespaceByID returns a namespace. It consults the leader if the local replica does not have it.
+func (c *Client) NamespaceByID(ctx context.Context, id uint32) (*kvdv1.NamespaceInfo, error) {
+	if ns := c.Namespaces.ByID(id); ns != nil {
+		return ns, nil
+	}
+	all, err := c.ListNamespaces(ctx)
+	if err != nil {
+		return nil, err
+	}
+	for _, ns := range all {
+		if ns.GetId() == id {
+			return ns, nil
+		}
+	}
+	return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE, "no namespace has ID %d", id)
+}
