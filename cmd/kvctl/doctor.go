@@ -76,6 +76,6 @@ The exit code is 9 if there are problems. Notices do not affect it.`,
 	fs.IntVar(&reads, "reads", doctor.DefaultReads, "number of READs to time per transport and node")
 	fs.StringVar(&arena, "arena-size", "", "check that this host can run a node with this arena size")
 	fs.BoolVar(&req.HugePages, "huge-pages", false, "check that huge pages are available")
-	cliflags.DefineRDMA(fs, &devices)
+	cliflags.Group(fs, "RDMA", func() { cliflags.DefineRDMA(fs, &devices) })
 	return cmd
 }

@@ -164,9 +164,10 @@ Exit codes:
 		},
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
+	root.SetUsageFunc(cliflags.Usage)
 	root.SetFlagErrorFunc(flagError)
 	fs := root.PersistentFlags()
-	fs.SortFlags = false
+	fs.SortFlags, root.Flags().SortFlags = false, false
 	fs.StringSliceVar(&s.endpoints, "endpoints", endpointsFromEnv(), "gRPC addresses of one or more nodes, as HOST:PORT,... (KVD_ENDPOINTS)")
 	fs.StringVarP(&s.namespace, "namespace", "n", "default", "namespace to use")
 	fs.StringVar(&s.clusterID, "cluster-id", "", "fail unless the cluster has this ID")
@@ -175,7 +176,7 @@ Exit codes:
 	fs.DurationVar(&s.timeout, "timeout", 10*time.Second, "timeout for the whole command")
 	fs.DurationVar(&s.connectTimeout, "connect-timeout", 2*time.Second, "timeout for each connection attempt")
 	fs.StringVarP(&s.output, "output", "o", "table", "output format: table or json")
-	s.addFlags(fs)
+	cliflags.Group(fs, "Security", func() { s.addFlags(fs) })
 	fs.BoolVarP(&s.verbose, "verbose", "v", false, "print debug logs and read statistics to standard error")
 	complete := func(flag string, parts ...string) {
 		_ = root.RegisterFlagCompletionFunc(flag, cobra.FixedCompletions(parts, cobra.ShellCompDirectiveNoFileComp))

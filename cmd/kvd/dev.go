@@ -15,6 +15,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
@@ -59,12 +60,6 @@ if any checksum differs.`,
 	}
 	fs := cmd.Flags()
 	fs.SortFlags = false
-	fs.BoolVar(&s.once, "once", false, "run the demo and exit")
-	fs.StringVar(&s.tree, "tree", "", "directory to load (default: $GOROOT/src)")
-	fs.IntVar(&s.values, "values", 10_000, "number of 1 KiB values for the latency measurement")
-	fs.IntVar(&s.gets, "gets", 1_000_000, "number of gets in the latency measurement")
-	fs.IntVar(&s.callers, "callers", 8, "number of goroutines that load and verify the tree")
-	fs.StringVar(&s.transport, "transport", "auto", "read transport: auto, shm, verbs or tcp")
 	fs.IntVar(&s.nodes, "nodes", 3, "number of nodes: 1, 3, 5 or 7")
 	fs.IntVar(&s.shards, "shards", 8, "number of shards")
 	fs.Var(newBytes(&s.arena, 1<<30), "arena-size", "maximum registered memory per node")
@@ -73,6 +68,14 @@ if any checksum differs.`,
 	fs.DurationVar(&s.startTimeout, "start-timeout", time.Minute, "how long to wait for the nodes to start")
 	fs.StringVar(&s.dir, "dir", "", "data directory (default: a temporary directory)")
 	fs.BoolVar(&s.keep, "keep", false, "keep the temporary directory on exit")
+	cliflags.Group(fs, "Demo", func() {
+		fs.BoolVar(&s.once, "once", false, "run the demo and exit")
+		fs.StringVar(&s.tree, "tree", "", "directory to load (default: $GOROOT/src)")
+		fs.IntVar(&s.values, "values", 10_000, "number of 1 KiB values for the latency measurement")
+		fs.IntVar(&s.gets, "gets", 1_000_000, "number of gets in the latency measurement")
+		fs.IntVar(&s.callers, "callers", 8, "number of goroutines that load and verify the tree")
+		fs.StringVar(&s.transport, "transport", "auto", "read transport: auto, shm, verbs or tcp")
+	})
 	return cmd
 }
 

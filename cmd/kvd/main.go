@@ -11,6 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/internal/cliflags"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server"
 )
@@ -84,6 +85,7 @@ Exit codes:
 		},
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
+	root.SetUsageFunc(cliflags.Usage)
 	root.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return flagError(err) })
 	root.AddCommand(newStart(), newDev(), newVersion())
 	return root

@@ -64,65 +64,101 @@ type startSettings struct {
 }
 
 func (s *startSettings) define(fs *pflag.FlagSet) {
-	fs.StringVar(&s.file, "config", "", "YAML configuration file")
-	fs.Uint64Var(&s.NodeID, "node-id", 0, "ID of this node in --peers (default: read from the data directory or assigned on join)")
-	fs.StringVar(&s.DataDir, "data-dir", "", "data directory (required)")
-	fs.StringVar(&s.ListenAddr, "listen", "127.0.0.1:7400", "gRPC listen address")
-	fs.StringVar(&s.AdvertiseAddr, "advertise", "", "gRPC address advertised to peers and clients (default: --listen)")
-	fs.StringSliceVar(&s.peers, "peers", nil, "initial members, including this node, as ID=HOST:PORT,... (default: only this node)")
-	fs.BoolVar(&s.Bootstrap, "bootstrap", false, "create a cluster if the data directory is empty; use on one node, for its first start")
-	fs.StringSliceVar(&s.Join, "join", nil, "members to join through, as HOST[:PORT],...; a DNS name may have several addresses")
-	fs.StringVar(&s.Zone, "zone", "", "zone of this node; replicas are spread across zones, racks and hosts (default: the recorded zone; \"\" clears it)")
-	fs.StringVar(&s.Rack, "rack", "", "rack of this node (default: the recorded rack; \"\" clears it)")
-	fs.StringVar(&s.Host, "host", "", "physical host of this node (default: the hostname)")
-	fs.DurationVar(&s.ReplaceAfter, "replace-after", 10*time.Minute, "how long a node may be unreachable before its replicas are rebuilt elsewhere")
-	fs.DurationVar(&s.BootstrapTimeout, "bootstrap-timeout", 2*time.Minute, "how long the first start waits for peers or for the join to complete")
-	fs.Uint32Var(&s.Shards, "shards", 128, "number of shards; fixed at bootstrap")
-	fs.Uint32Var(&s.Replication, "replication", 3, "replicas per shard; must be odd; fixed at bootstrap")
-
-	fs.Var(newBytes(&s.ArenaBytes, 1<<30), "arena-size", "maximum registered memory for one-sided reads")
-	fs.Var(newBytes(&s.MaxChunkBytes, 64<<20), "max-region-size", "maximum size of one registered memory region")
-	fs.BoolVar(&s.HugePages, "huge-pages", false, "use huge pages if available")
-	fs.DurationVar(&s.Quarantine, "memory-reuse-delay", 10*time.Second, "delay before freed memory is repurposed; must exceed the longest client READ")
-	fs.Var(newBytes(&s.cache, 64<<20), "block-cache-size", "size of the storage engine's block cache")
-	fs.Var(newBytes(&s.maxValue, 1<<20), "max-value-bytes", "maximum value size; must be the same on all nodes")
-	fs.DurationVar(&s.WriterTTL, "writer-ttl", time.Hour, "how long to keep an idle writer's deduplication state")
-	fs.Var(newBytes(&s.snapshotRate, 32<<20), snapshotRateFlag, "snapshot bytes per second in each direction; 0 is unlimited")
-	fs.Var(newBytes(&s.MinFreeDisk, 256<<20), "min-free-disk", "reject writes when free disk space falls below this size")
-
-	fs.DurationVar(&s.TickInterval, "tick", 100*time.Millisecond, "Raft tick and heartbeat interval")
-	fs.IntVar(&s.ElectionTicks, "election-ticks", 10, "election timeout in ticks")
-	fs.IntVar(&s.QuiesceTicks, "quiesce-ticks", 0, "idle ticks before a shard stops sending heartbeats; negative disables (default: --election-ticks)")
-
-	fs.DurationVar(&s.FenceDelay, "fence-delay", 250*time.Millisecond, "startup delay after a crash, while the old process's memory may still answer READs")
-
-	fs.StringSliceVar(&s.transports, "transports", defaultTransports, "read transports in order of preference: shm, verbs (RDMA), tcp")
-	fs.BoolVar(&s.RequireRDMA, "require-rdma", false, "fail to start unless an RDMA device can serve the whole arena")
-	fs.StringVar(&s.shmDir, "shm-dir", "", "directory for the shm transport's Unix socket (default: under the temporary directory)")
-	fs.StringSliceVar(&s.shmUIDs, "shm-uids", nil, "user IDs allowed to map this node's memory (default: the current user)")
-	fs.StringVar(&s.tcpListen, "tcp-listen", "127.0.0.1:0", "listen address of the tcp transport")
-	fs.StringVar(&s.tcpAdvertise, "tcp-advertise", "", "HOST[:PORT] advertised for the tcp transport (default: --tcp-listen)")
-
-	fs.StringVar(&s.TLS.CertFile, "tls-cert", "", "PEM certificate presented to clients and peers; enables TLS")
-	fs.StringVar(&s.TLS.KeyFile, "tls-key", "", "PEM private key for --tls-cert")
-	fs.StringVar(&s.TLS.ClientCAFile, "tls-client-ca", "", "PEM CA bundle for verifying client certificates")
-	fs.StringVar(&s.TLS.ClientCerts, "tls-client-certs", "", "client certificate policy with --tls-client-ca: required (default) or optional")
-	fs.StringVar(&s.TLS.PeerCAFile, "tls-peer-ca", "", "PEM CA bundle for verifying peers; required for a multi-node cluster with TLS")
-	fs.StringVar((*string)(&s.Auth.Mode), "auth", string(server.AuthOff), "authentication mode: off or tokens")
-	fs.StringVar(&s.Auth.RootTokenFile, "auth-root-token-file", "", "file (mode 0600) containing the root token from kvctl token generate")
-	fs.StringVar(&s.Auth.PeerSecretFile, "auth-peer-secret-file", "", "file (mode 0600) containing a shared secret of at least 32 bytes that authenticates peers without TLS")
-	fs.BoolVar(&s.Auth.AllowPlaintext, "auth-allow-plaintext", false, "accept tokens and the peer secret from other hosts without TLS")
-
-	fs.StringVar(&s.Gossip.Listen, "gossip-listen", "", "IP:PORT (UDP and TCP) for gossiping node liveness and addresses (default: disabled)")
-	fs.StringVar(&s.Gossip.KeyFile, "gossip-key-file", "", "file (mode 0600) containing the shared 32-byte gossip key in base64 or hex (default: derived from the peer secret, if any)")
-
-	fs.StringVar(&s.metricsListen, "metrics-listen", "", "listen address for /metrics and /debug/pprof (default: disabled)")
-	cliflags.DefineRDMA(fs, &s.verbs)
-
-	fs.StringVar(&s.logLevel, "log-level", "info", "log level: debug, info, warn or error")
-	fs.StringVar(&s.logFormat, "log-format", "text", "log format: text or json")
+	cliflags.Group(fs, "Node", func() {
+		fs.StringVar(&s.file, "config", "", "YAML configuration file")
+		fs.Uint64Var(&s.NodeID, "node-id", 0,
+			"ID of this node in --peers (default: read from the data directory or assigned on join)")
+		fs.StringVar(&s.DataDir, "data-dir", "", "data directory (required)")
+		fs.StringVar(&s.ListenAddr, "listen", "127.0.0.1:7400", "gRPC listen address")
+		fs.StringVar(&s.AdvertiseAddr, "advertise", "",
+			"gRPC address advertised to peers and clients (default: --listen)")
+		fs.DurationVar(&s.stopTimeout, "stop-timeout", 15*time.Second, "graceful shutdown timeout")
+	})
+	cliflags.Group(fs, "Cluster", func() {
+		fs.StringSliceVar(&s.peers, "peers", nil,
+			"initial members, including this node, as ID=HOST:PORT,... (default: only this node)")
+		fs.BoolVar(&s.Bootstrap, "bootstrap", false,
+			"create a cluster if the data directory is empty; use on one node, for its first start")
+		fs.StringSliceVar(&s.Join, "join", nil,
+			"members to join through, as HOST[:PORT],...; a DNS name may have several addresses")
+		fs.DurationVar(&s.BootstrapTimeout, "bootstrap-timeout", 2*time.Minute,
+			"how long the first start waits for peers or for the join to complete")
+		fs.Uint32Var(&s.Shards, "shards", 128, "number of shards; fixed at bootstrap")
+		fs.Uint32Var(&s.Replication, "replication", 3, "replicas per shard; must be odd; fixed at bootstrap")
+		fs.StringVar(&s.Gossip.Listen, "gossip-listen", "",
+			"IP:PORT (UDP and TCP) for gossiping node liveness and addresses (default: disabled)")
+		fs.StringVar(&s.Gossip.KeyFile, "gossip-key-file", "",
+			"file (mode 0600) containing the shared 32-byte gossip key in base64 or hex (default: derived from the peer secret, if any)")
+	})
+	cliflags.Group(fs, "Placement", func() {
+		fs.StringVar(&s.Zone, "zone", "",
+			"zone of this node; replicas are spread across zones, racks and hosts (default: the recorded zone; \"\" clears it)")
+		fs.StringVar(&s.Rack, "rack", "", "rack of this node (default: the recorded rack; \"\" clears it)")
+		fs.StringVar(&s.Host, "host", "", "physical host of this node (default: the hostname)")
+		fs.DurationVar(&s.ReplaceAfter, "replace-after", 10*time.Minute,
+			"how long a node may be unreachable before its replicas are rebuilt elsewhere")
+	})
+	cliflags.Group(fs, "Memory", func() {
+		fs.Var(newBytes(&s.ArenaBytes, 1<<30), "arena-size", "maximum registered memory for one-sided reads")
+		fs.Var(newBytes(&s.MaxChunkBytes, 64<<20), "max-region-size", "maximum size of one registered memory region")
+		fs.BoolVar(&s.HugePages, "huge-pages", false, "use huge pages if available")
+		fs.DurationVar(&s.Quarantine, "memory-reuse-delay", 10*time.Second,
+			"delay before freed memory is repurposed; must exceed the longest client READ")
+		fs.DurationVar(&s.FenceDelay, "fence-delay", 250*time.Millisecond,
+			"startup delay after a crash, while the old process's memory may still answer READs")
+	})
+	cliflags.Group(fs, "Storage", func() {
+		fs.Var(newBytes(&s.cache, 64<<20), "block-cache-size", "size of the storage engine's block cache")
+		fs.Var(newBytes(&s.maxValue, 1<<20), "max-value-bytes", "maximum value size; must be the same on all nodes")
+		fs.DurationVar(&s.WriterTTL, "writer-ttl", time.Hour, "how long to keep an idle writer's deduplication state")
+		fs.Var(newBytes(&s.MinFreeDisk, 256<<20), "min-free-disk",
+			"reject writes when free disk space falls below this size")
+	})
+	cliflags.Group(fs, "Raft", func() {
+		fs.Var(newBytes(&s.snapshotRate, 32<<20), snapshotRateFlag,
+			"snapshot bytes per second in each direction; 0 is unlimited")
+		fs.DurationVar(&s.TickInterval, "tick", 100*time.Millisecond, "Raft tick and heartbeat interval")
+		fs.IntVar(&s.ElectionTicks, "election-ticks", 10, "election timeout in ticks")
+		fs.IntVar(&s.QuiesceTicks, "quiesce-ticks", 0,
+			"idle ticks before a shard stops sending heartbeats; negative disables (default: --election-ticks)")
+	})
+	cliflags.Group(fs, "Transport", func() {
+		fs.StringSliceVar(&s.transports, "transports", defaultTransports,
+			"read transports in order of preference: shm, verbs (RDMA), tcp")
+		fs.BoolVar(&s.RequireRDMA, "require-rdma", false,
+			"fail to start unless an RDMA device can serve the whole arena")
+		fs.StringVar(&s.shmDir, "shm-dir", "",
+			"directory for the shm transport's Unix socket (default: under the temporary directory)")
+		fs.StringSliceVar(&s.shmUIDs, "shm-uids", nil,
+			"user IDs allowed to map this node's memory (default: the current user)")
+		fs.StringVar(&s.tcpListen, "tcp-listen", "127.0.0.1:0", "listen address of the tcp transport")
+		fs.StringVar(&s.tcpAdvertise, "tcp-advertise", "",
+			"HOST[:PORT] advertised for the tcp transport (default: --tcp-listen)")
+	})
+	cliflags.Group(fs, "Security", func() {
+		fs.StringVar(&s.TLS.CertFile, "tls-cert", "", "PEM certificate presented to clients and peers; enables TLS")
+		fs.StringVar(&s.TLS.KeyFile, "tls-key", "", "PEM private key for --tls-cert")
+		fs.StringVar(&s.TLS.ClientCAFile, "tls-client-ca", "", "PEM CA bundle for verifying client certificates")
+		fs.StringVar(&s.TLS.ClientCerts, "tls-client-certs", "",
+			"client certificate policy with --tls-client-ca: required (default) or optional")
+		fs.StringVar(&s.TLS.PeerCAFile, "tls-peer-ca", "",
+			"PEM CA bundle for verifying peers; required for a multi-node cluster with TLS")
+		fs.StringVar((*string)(&s.Auth.Mode), "auth", string(server.AuthOff), "authentication mode: off or tokens")
+		fs.StringVar(&s.Auth.RootTokenFile, "auth-root-token-file", "",
+			"file (mode 0600) containing the root token from kvctl token generate")
+		fs.StringVar(&s.Auth.PeerSecretFile, "auth-peer-secret-file", "",
+			"file (mode 0600) containing a shared secret of at least 32 bytes that authenticates peers without TLS")
+		fs.BoolVar(&s.Auth.AllowPlaintext, "auth-allow-plaintext", false,
+			"accept tokens and the peer secret from other hosts without TLS")
+	})
+	cliflags.Group(fs, "Logging and metrics", func() {
+		fs.StringVar(&s.metricsListen, "metrics-listen", "",
+			"listen address for /metrics and /debug/pprof (default: disabled)")
+		fs.StringVar(&s.logLevel, "log-level", "info", "log level: debug, info, warn or error")
+		fs.StringVar(&s.logFormat, "log-format", "text", "log format: text or json")
+	})
+	cliflags.Group(fs, "RDMA", func() { cliflags.DefineRDMA(fs, &s.verbs) })
 	s.chaos.define(fs)
-	fs.DurationVar(&s.stopTimeout, "stop-timeout", 15*time.Second, "graceful shutdown timeout")
 }
 
 func newStart() *cobra.Command {
