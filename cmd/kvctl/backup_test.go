@@ -15,6 +15,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/backup"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // A failed shard export is truncated and restarted, unless the output is a pipe.
@@ -84,6 +85,7 @@ func TestBackupShortExport(t *testing.T) {
 
 // Time spent probing an unresponsive node counts against the first request's timeout.
 func TestTimeoutOfFirstStep(t *testing.T) {
+	t.Parallel()
 	l, err := net.Listen("tcp", "127.0.0.1:0") // accepts connections but never responds
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, l.Close()) })
@@ -91,11 +93,9 @@ func TestTimeoutOfFirstStep(t *testing.T) {
 	n.exportErr = injectedError(codes.PermissionDenied, kvdv1.ErrorDetail_REASON_DENIED)
 	n.addr += "," + l.Addr().String()
 	const timeout, hangs = 4 * time.Second, 2 * time.Second
-	start := time.Now()
 	_, _, err = n.run(t, nil, "backup", "-", "--cluster-id", "fake", "--timeout", timeout.String(), "--connect-timeout", hangs.String())
 	require.ErrorIs(t, err, client.ErrDenied)
-	// gRPC sends the deadline as a duration, so allow for transit time.
-	require.Less(t, n.exportDeadline.Sub(start), timeout+hangs/2)
+	require.Less(t, n.exportTimeout, timeout-hangs/2)
 }
 
 // An interrupted backup reports the interruption and leaves no files.
@@ -138,6 +138,8 @@ func TestBackupWithoutNodes(t *testing.T) {
 
 // Without a meta group leader, a backup reports that it is waiting and fails after --timeout.
 func TestBackupWithoutLeader(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
 	n := newFakeNode(t)
 	n.exportErr = injectedError(codes.FailedPrecondition, kvdv1.ErrorDetail_REASON_NOT_LEADER)
 	file := filepath.Join(t.TempDir(), "b")

@@ -168,8 +168,9 @@ func (l *drainRun) awaitEmpty(parent context.Context, cmd *cobra.Command, a *cli
 	var bar *progressbar.ProgressBar
 	total, lastPrint, lastFailure := 0, time.Time{}, time.Time{}
 	left, problem, known := remaining{}, "", false
-	for {
-		now, why, err := l.poll(ctx, a)
+	// The first poll ignores --wait, so that even a short wait reports the node's state.
+	for pollCtx := parent; ; pollCtx = ctx {
+		now, why, err := l.poll(pollCtx, a)
 		switch {
 		case err == nil:
 			left, problem, known = now, why, true

@@ -102,7 +102,7 @@ func TestDrainAwaitsMetaQuorum(t *testing.T) {
 	require.Equal(t, 3, calls)
 
 	calls = -1000
-	l.wait = 500 * time.Millisecond
+	l.wait = time.Millisecond
 	err := l.awaitEmpty(context.Background(), &cobra.Command{}, a)
 	require.ErrorIs(t, err, client.ErrUnavailable)
 	require.ErrorContains(t, err, "meta group")
@@ -172,6 +172,7 @@ func TestDecommissionThroughItself(t *testing.T) {
 
 // A failed progress check is reported, and the wait can be interrupted.
 func TestDrainProgressUnknown(t *testing.T) {
+	t.Parallel()
 	n := newFakeNode(t)
 	n.members = []*kvdv1.MemberStatus{member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE)}
 	ctx, interrupt := context.WithCancel(t.Context())
@@ -235,7 +236,7 @@ func TestDrainTimeout(t *testing.T) {
 	n := newFakeNode(t)
 	n.members = []*kvdv1.MemberStatus{member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE)}
 	n.members[0].Replicas, n.members[0].Leaders = 3, 1
-	_, _, err := n.run(t, nil, "drain", "1", "--yes", "--wait", "700ms")
+	_, _, err := n.run(t, nil, "drain", "1", "--yes", "--wait", "1ms")
 	require.ErrorIs(t, err, client.ErrUnavailable)
 	require.Equal(t, exitUnavailable, exitCode(err))
 	require.ErrorContains(t, err, "3 replicas and leadership of 1 shard")
@@ -265,15 +266,15 @@ func TestDrainCountsReplicas(t *testing.T) {
 	n.members[0].Node.Address = n.addr
 	n.members[0].Replicas, n.members[0].Leaders = 3, 1
 	n.members[2].Live = false // the meta group now needs node 1's vote
-	_, stderr, err := n.run(t, nil, "drain", "1", "--yes", "--wait", "2s")
+	_, stderr, err := n.run(t, nil, "drain", "1", "--yes", "--wait", "1ms")
 	require.ErrorIs(t, err, client.ErrUnavailable)
 	require.Contains(t, string(stderr), "3 replicas, leadership of 1 shard and a vote in the meta group (3 of 3 replicas left): ")
 	n.members[2].Live = true
-	_, stderr, err = n.run(t, nil, "drain", "1", "--yes", "--leaders-only", "--wait", "2s")
+	_, stderr, err = n.run(t, nil, "drain", "1", "--yes", "--leaders-only", "--wait", "1ms")
 	require.ErrorIs(t, err, client.ErrUnavailable)
 	require.Contains(t, string(stderr), "has leadership of 1 shard (1 of 1 leader left)\n")
 	n.members[0].Replicas, n.members[0].Leaders, n.members[2].Live = 0, 0, false
-	_, stderr, err = n.run(t, nil, "drain", "1", "--yes", "--wait", "2s")
+	_, stderr, err = n.run(t, nil, "drain", "1", "--yes", "--wait", "1ms")
 	require.ErrorIs(t, err, client.ErrUnavailable)
 	require.Contains(t, string(stderr), "has a vote in the meta group: ")
 	require.NotContains(t, string(stderr), " left)")
@@ -289,7 +290,7 @@ func TestDrainAwaitsMetaLeadership(t *testing.T) {
 		n.replicas = []*kvdv1.ShardReplica{lead}
 		n.members = []*kvdv1.MemberStatus{voting(1, isDraining), voting(2, isActive), voting(3, isActive), voting(4, isActive), voting(5, isActive)}
 		n.members[0].Node.Address = n.addr
-		out, _, err := n.run(t, nil, "drain", "1", "--yes", flag, "--wait", "2s")
+		out, _, err := n.run(t, nil, "drain", "1", "--yes", flag, "--wait", "1ms")
 		require.ErrorIs(t, err, client.ErrUnavailable)
 		require.ErrorContains(t, err, "leadership of the meta group")
 		require.Empty(t, string(out))
@@ -333,7 +334,7 @@ func TestDrainAwaitsSnapshot(t *testing.T) {
 		n.replicas = []*kvdv1.ShardReplica{follower(0), follower(1)}
 	}
 	nodes[1].replicas = []*kvdv1.ShardReplica{meta, lead}
-	drain := []string{"drain", "1", "--leaders-only", "--yes", "--wait", "2s"}
+	drain := []string{"drain", "1", "--leaders-only", "--yes", "--wait", "1ms"}
 	_, _, err := nodes[0].run(t, nil, drain...)
 	require.ErrorIs(t, err, client.ErrUnavailable)
 	require.ErrorContains(t, err, "a vote needed by 1 shard: other voters of shard 1")

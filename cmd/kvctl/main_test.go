@@ -48,12 +48,12 @@ type fakeNode struct {
 	drainErr       error  // returned by Drain and Decommission
 	onDecommission func() // optional hook called by Decommission
 	gossip         *kvdv1.LivenessResponse
-	diskFull       bool      // makes Import fail
-	exportDeadline time.Time // deadline of the last OpenExport call
-	exportErr      error     // returned by OpenExport
-	cluster        string    // defaults to "fake"
-	addNamespace   bool      // adds a namespace after the first metadata export
-	calls          int       // number of metadata exports and token revocations
+	diskFull       bool          // makes Import fail
+	exportTimeout  time.Duration // time left for the last OpenExport call
+	exportErr      error         // returned by OpenExport
+	cluster        string        // defaults to "fake"
+	addNamespace   bool          // adds a namespace after the first metadata export
+	calls          int           // number of metadata exports and token revocations
 
 	leaderless bool                     // the meta group has no leader
 	plan       *kvdv1.RebalanceResponse // returned by Rebalance
@@ -127,7 +127,8 @@ func (n *fakeNode) Liveness(context.Context, *kvdv1.LivenessRequest) (*kvdv1.Liv
 func (n *fakeNode) OpenExport(ctx context.Context, req *kvdv1.OpenExportRequest) (*kvdv1.OpenExportResponse, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.exportDeadline, _ = ctx.Deadline()
+	deadline, _ := ctx.Deadline()
+	n.exportTimeout = time.Until(deadline)
 	if n.exportErr != nil {
 		return nil, n.exportErr
 	}

@@ -9,6 +9,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // The cluster protocol version is the minimum over all members, or unknown if one is unreachable.
@@ -86,6 +87,8 @@ func TestMembersGossipDisabled(t *testing.T) {
 
 // A missing meta group leader is reported as such, both while waiting and in the final error.
 func TestMembersWithoutLeader(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
 	for _, args := range [][]string{{"members"}, {"drain", "1", "--yes"}, {"decommission", "1", "--yes"}, {"rebalance"}, {"namespace", "ls"}} {
 		t.Run(args[0], func(t *testing.T) {
 			t.Parallel()

@@ -15,6 +15,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/backup"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // A failed restore reports its partial state and can be resumed with --continue.
@@ -44,6 +45,8 @@ func TestRestoreResume(t *testing.T) {
 
 // A restore onto full disks reports the lack of space rather than a missing leader.
 func TestRestoreIntoFullDisks(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
 	n := newFakeNode(t)
 	dump, _, err := n.run(t, nil, "backup", "-")
 	require.NoError(t, err)

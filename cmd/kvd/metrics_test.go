@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/ports"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // A running CPU profile must not use up the node's shutdown timeout.
@@ -35,10 +36,10 @@ func TestStopDoesNotWaitForProfiles(t *testing.T) {
 			code, _ = profile("60")
 		}
 	}()
-	require.Eventually(t, func() bool { // a second profile fails once the first is running
+	testutil.Eventually(t, "the profile to start", func() bool { // a second profile fails once the first is running
 		code, err := profile("1")
 		return err == nil && code == http.StatusInternalServerError
-	}, 20*time.Second, 10*time.Millisecond)
+	})
 	ctx, cancel := context.WithTimeout(t.Context(), 15*time.Second) // the default --stop-timeout
 	defer cancel()
 	require.NoError(t, m.stop(ctx))

@@ -9,12 +9,12 @@ import (
 	"math/rand/v2"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // content is an in-memory model of a backup file.
@@ -110,9 +110,7 @@ func (c content) read(t testing.TB, r io.Reader) error {
 }
 
 func seeded(t testing.TB) *rand.Rand {
-	seed := uint64(time.Now().UnixNano())
-	t.Logf("seed %d", seed)
-	return rand.New(rand.NewPCG(seed, 0))
+	return rand.New(rand.NewPCG(testutil.Seed(t), 0))
 }
 
 func TestRoundTrip(t *testing.T) {

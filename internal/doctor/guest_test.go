@@ -7,11 +7,11 @@ import (
 	"os"
 	"os/exec"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
@@ -58,21 +58,13 @@ func TestGuestPortDown(t *testing.T) {
 	await(t, func(r Report) bool { return r.Healthy && r.RDMA.Usable })
 }
 
-func await(t *testing.T, ok func(Report) bool) Report {
+func await(t *testing.T, ok func(Report) bool) (r Report) {
 	t.Helper()
-	tick := time.NewTicker(10 * time.Millisecond)
-	defer tick.Stop()
-	for late := time.After(30 * time.Second); ; {
-		r := Inspect("v", rxeOnly(), Requirements{RequireRDMA: true})
-		if ok(r) {
-			return r
-		}
-		select {
-		case <-tick.C:
-		case <-late:
-			t.Fatalf("not after 30 s: %+v", r.Findings)
-		}
-	}
+	testutil.Eventually(t, "the port state to change", func() bool {
+		r = Inspect("v", rxeOnly(), Requirements{RequireRDMA: true})
+		return ok(r)
+	})
+	return r
 }
 
 // An unknown device name and a low memlock limit are problems. iWARP enforces the limit even for

@@ -125,3 +125,15 @@ func TestLog(t *testing.T) {
 	require.Contains(t, lines(r)[1], "1.0 GiB are needed")
 	require.Contains(t, lines(r)[1], "LimitMEMLOCK")
 }
+
+// A binary built without verbs warns at startup if the host has an RDMA device.
+func TestLogBuildWithoutVerbs(t *testing.T) {
+	h, v := broken(roce())
+	v.Build = "built without cgo"
+	v.Libraries = []verbs.Library{{Name: "libibverbs.so.1", Problem: v.Build}}
+	r := Report{Host: h, RDMA: v}
+	r.evaluate(Requirements{})
+	var out bytes.Buffer
+	r.Log(slog.New(slog.NewTextHandler(&out, nil)))
+	require.Regexp(t, "level=WARN.*mlx5_0.*make build", out.String())
+}
