@@ -80,7 +80,7 @@ func TestBackupShortExport(t *testing.T) {
 	n.pages[3][0], n.pages[3][2] = nil, full[0]
 	n.mu.Unlock()
 	_, _, err = n.run(t, nil, "backup", file+"2")
-	require.ErrorContains(t, err, "shard 3: 0 keys")
+	require.ErrorContains(t, err, "shard 3: received 0 keys")
 }
 
 // Time spent probing an unresponsive node counts against the first request's timeout.

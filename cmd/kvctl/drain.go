@@ -18,7 +18,7 @@ import (
 )
 
 func newDrain(s *settings) *cobra.Command {
-	l := &drainRun{s: s}
+	d := &drainRun{s: s}
 	var undo bool
 	cmd := &cobra.Command{
 		Use:   "drain NODE",
@@ -29,53 +29,53 @@ member but is assigned nothing until --undo. Use --leaders-only before a restart
   kvctl drain 3 --leaders-only --yes && ssh node3 systemctl restart kvd && kvctl drain 3 --undo`,
 		Args: exactArgs("NODE"),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
-			if l.node, err = parseNode(args[0]); err != nil {
+			if d.node, err = parseNode(args[0]); err != nil {
 				return err
 			}
-			if err := l.check(); err != nil {
+			if err := d.check(); err != nil {
 				return err
 			}
-			question := fmt.Sprintf("move all leaders and replicas off node %d", l.node)
-			if l.leadersOnly {
-				question = fmt.Sprintf("move all leaders off node %d", l.node)
+			question := fmt.Sprintf("move all leaders and replicas off node %d", d.node)
+			if d.leadersOnly {
+				question = fmt.Sprintf("move all leaders off node %d", d.node)
 			}
-			if undo && l.leadersOnly {
+			if undo && d.leadersOnly {
 				return usagef("--undo and --leaders-only are mutually exclusive")
 			}
 			if !undo {
-				if err := confirm(cmd, l.yes, question); err != nil {
+				if err := confirm(cmd, d.yes, question); err != nil {
 					return err
 				}
 			}
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
-				n, err := l.find(ctx, a)
+				n, err := d.find(ctx, a)
 				if err != nil {
 					return err
 				}
 				if n.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
-					return fmt.Errorf("%w: node %d has been removed; to rejoin under a new ID, start it with --join and an empty data directory", client.ErrConflict, l.node)
+					return fmt.Errorf("%w: node %d has been removed; to rejoin under a new ID, start it with --join and an empty data directory", client.ErrConflict, d.node)
 				}
-				if err := a.Drain(ctx, l.node, client.DrainOptions{LeadersOnly: l.leadersOnly, Undo: undo}); err != nil {
+				if err := a.Drain(ctx, d.node, client.DrainOptions{LeadersOnly: d.leadersOnly, Undo: undo}); err != nil {
 					return err
 				}
-				if undo || l.noWait {
-					return s.printNodeState(cmd, l.node, map[bool]string{true: "active", false: "draining"}[undo])
+				if undo || d.noWait {
+					return s.printNodeState(cmd, d.node, map[bool]string{true: "active", false: "draining"}[undo])
 				}
-				if err := l.awaitEmpty(cmd.Context(), cmd, a); err != nil {
+				if err := d.awaitEmpty(cmd.Context(), cmd, a); err != nil {
 					return err
 				}
-				return s.printNodeState(cmd, l.node, "drained")
+				return s.printNodeState(cmd, d.node, "drained")
 			})
 		},
 	}
-	l.define(cmd)
-	cmd.Flags().BoolVar(&l.leadersOnly, "leaders-only", false, "move leaders but keep replicas")
+	d.define(cmd)
+	cmd.Flags().BoolVar(&d.leadersOnly, "leaders-only", false, "move leaders but keep replicas")
 	cmd.Flags().BoolVar(&undo, "undo", false, "return the node to service")
 	return cmd
 }
 
 func newDecommission(s *settings) *cobra.Command {
-	l := &drainRun{s: s, finalState: kvdv1.NodeState_NODE_STATE_REMOVED}
+	d := &drainRun{s: s, finalState: kvdv1.NodeState_NODE_STATE_REMOVED}
 	cmd := &cobra.Command{
 		Use:   "decommission NODE",
 		Short: "Permanently remove a node",
@@ -85,37 +85,37 @@ under a new ID with an empty data directory.` + waitHelp,
 		Example: `  kvctl decommission 3 --yes`,
 		Args:    exactArgs("NODE"),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
-			if l.node, err = parseNode(args[0]); err != nil {
+			if d.node, err = parseNode(args[0]); err != nil {
 				return err
 			}
-			if err := l.check(); err != nil {
+			if err := d.check(); err != nil {
 				return err
 			}
-			if err := confirm(cmd, l.yes, fmt.Sprintf("permanently remove node %d from the cluster", l.node)); err != nil {
+			if err := confirm(cmd, d.yes, fmt.Sprintf("permanently remove node %d from the cluster", d.node)); err != nil {
 				return err
 			}
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
-				n, err := l.find(ctx, a)
+				n, err := d.find(ctx, a)
 				if err != nil {
 					return err
 				}
 				if n.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
-					return s.printNodeState(cmd, l.node, "removed already")
+					return s.printNodeState(cmd, d.node, "removed already")
 				}
-				if err := a.Decommission(ctx, l.node); err != nil {
+				if err := a.Decommission(ctx, d.node); err != nil {
 					return err
 				}
-				if l.noWait {
-					return s.printNodeState(cmd, l.node, "decommissioning")
+				if d.noWait {
+					return s.printNodeState(cmd, d.node, "decommissioning")
 				}
-				if err := l.awaitEmpty(cmd.Context(), cmd, a); err != nil {
+				if err := d.awaitEmpty(cmd.Context(), cmd, a); err != nil {
 					return err
 				}
-				return s.printNodeState(cmd, l.node, "removed")
+				return s.printNodeState(cmd, d.node, "removed")
 			})
 		},
 	}
-	l.define(cmd)
+	d.define(cmd)
 	return cmd
 }
 
@@ -139,30 +139,30 @@ type drainRun struct {
 	finalState  kvdv1.NodeState
 }
 
-func (l *drainRun) define(cmd *cobra.Command) {
-	cmd.Flags().BoolVar(&l.noWait, "no-wait", false, "return as soon as the request is accepted")
-	cmd.Flags().DurationVar(&l.wait, "wait", time.Hour, "how long to wait for completion; 0 is the same as --no-wait")
-	cmd.Flags().BoolVarP(&l.yes, "yes", "y", false, "skip the confirmation prompt")
+func (d *drainRun) define(cmd *cobra.Command) {
+	cmd.Flags().BoolVar(&d.noWait, "no-wait", false, "return as soon as the request is accepted")
+	cmd.Flags().DurationVar(&d.wait, "wait", time.Hour, "how long to wait for completion; 0 is the same as --no-wait")
+	cmd.Flags().BoolVarP(&d.yes, "yes", "y", false, "skip the confirmation prompt")
 }
 
 // check validates --wait and treats 0 as --no-wait.
-func (l *drainRun) check() error {
-	if l.wait < 0 {
-		return usagef("--wait %v: must not be negative", l.wait)
+func (d *drainRun) check() error {
+	if d.wait < 0 {
+		return usagef("--wait %v: must not be negative", d.wait)
 	}
-	l.noWait = l.noWait || l.wait == 0
+	d.noWait = d.noWait || d.wait == 0
 	return nil
 }
 
 // find returns the node's record. As a side effect, the client discovers the other members, which
 // it needs if its only endpoint is the node being removed.
-func (l *drainRun) find(ctx context.Context, a *client.Admin) (*kvdv1.NodeRecord, error) {
-	return findNode(ctx, a, l.node)
+func (d *drainRun) find(ctx context.Context, a *client.Admin) (*kvdv1.NodeRecord, error) {
+	return findNode(ctx, a, d.node)
 }
 
 // awaitEmpty reports progress until the node is drained or the wait expires.
-func (l *drainRun) awaitEmpty(parent context.Context, cmd *cobra.Command, a *client.Admin) error {
-	ctx, cancel := context.WithTimeout(parent, l.wait)
+func (d *drainRun) awaitEmpty(parent context.Context, cmd *cobra.Command, a *client.Admin) error {
+	ctx, cancel := context.WithTimeout(parent, d.wait)
 	defer cancel()
 	out := cmd.ErrOrStderr()
 	var bar *progressbar.ProgressBar
@@ -170,7 +170,7 @@ func (l *drainRun) awaitEmpty(parent context.Context, cmd *cobra.Command, a *cli
 	left, problem, known := remaining{}, "", false
 	// The first poll ignores --wait, so that even a short wait reports the node's state.
 	for pollCtx := parent; ; pollCtx = ctx {
-		now, why, err := l.poll(pollCtx, a)
+		now, why, err := d.poll(pollCtx, a)
 		switch {
 		case err == nil:
 			left, problem, known = now, why, true
@@ -189,7 +189,7 @@ func (l *drainRun) awaitEmpty(parent context.Context, cmd *cobra.Command, a *cli
 			return nil
 		}
 		if err == nil {
-			goal, noun := left.goal(l.leadersOnly)
+			goal, noun := left.goal(d.leadersOnly)
 			total = max(total, goal)
 			if isTerminal(out) {
 				if bar == nil {
@@ -197,7 +197,7 @@ func (l *drainRun) awaitEmpty(parent context.Context, cmd *cobra.Command, a *cli
 				}
 				// The bar has one extra step because it disappears when full, and the node may
 				// still have a role in the meta group.
-				bar.Describe(fmt.Sprintf("node %d still has %s%s", l.node, left, problem))
+				bar.Describe(fmt.Sprintf("node %d still has %s%s", d.node, left, problem))
 				_ = bar.Set(total - goal) // rendering errors are not fatal
 			} else if time.Since(lastPrint) >= progressInterval {
 				lastPrint = time.Now()
@@ -205,75 +205,75 @@ func (l *drainRun) awaitEmpty(parent context.Context, cmd *cobra.Command, a *cli
 				if total > 0 {
 					share = fmt.Sprintf(" (%d of %s left)", goal, plural(total, noun))
 				}
-				fmt.Fprintf(out, "node %d still has %s%s%s\n", l.node, left, share, problem)
+				fmt.Fprintf(out, "node %d still has %s%s%s\n", d.node, left, share, problem)
 			}
 		} else if ctx.Err() == nil && time.Since(lastFailure) >= progressInterval {
 			lastFailure = time.Now()
 			if bar != nil {
 				_ = bar.Clear()
 			}
-			fmt.Fprintf(out, "node %d: failed to check progress: %v\n", l.node, err)
+			fmt.Fprintf(out, "node %d: failed to check progress: %v\n", d.node, err)
 		}
 		select {
 		case <-time.After(300 * time.Millisecond):
 		case <-ctx.Done():
 			if parent.Err() != nil {
-				return fmt.Errorf("%w: node %d continues to drain; see kvctl members for progress", errInterrupted, l.node)
+				return fmt.Errorf("%w: node %d continues to drain; see kvctl members for progress", errInterrupted, d.node)
 			}
 			if err != nil {
-				return fmt.Errorf("failed to check whether node %d is drained: %w", l.node, err)
+				return fmt.Errorf("failed to check whether node %d is drained: %w", d.node, err)
 			}
-			return fmt.Errorf("%w: node %d still has %s%s; the drain continues; see kvctl members for progress and kvctl cluster health for problems", client.ErrUnavailable, l.node, left, problem)
+			return fmt.Errorf("%w: node %d still has %s%s; the drain continues; see kvctl members for progress and kvctl cluster health for problems", client.ErrUnavailable, d.node, left, problem)
 		}
 	}
 }
 
-func (l *drainRun) notSafe(why string) error {
-	return fmt.Errorf("%w: node %d leads no shards, but %w to stop: %s", client.ErrUnavailable, l.node, errNotSafe, why)
+func (d *drainRun) notSafe(why string) error {
+	return fmt.Errorf("%w: node %d leads no shards, but %w to stop: %s", client.ErrUnavailable, d.node, errNotSafe, why)
 }
 
 // poll returns what the node still holds and any known reason for the delay.
-func (l *drainRun) poll(ctx context.Context, a *client.Admin) (left remaining, problem string, err error) {
-	call, cancel := context.WithTimeout(ctx, l.s.timeout)
+func (d *drainRun) poll(ctx context.Context, a *client.Admin) (left remaining, problem string, err error) {
+	call, cancel := context.WithTimeout(ctx, d.s.timeout)
 	defer cancel()
 	list, err := a.Members(call)
 	if err != nil {
 		return remaining{}, "", err
 	}
 	for _, m := range list {
-		if m.GetNode().GetNodeId() == l.node {
-			left = remainingOf(m, l.leadersOnly)
-			left.member = l.finalState != 0 && m.GetNode().GetState() != l.finalState
+		if m.GetNode().GetNodeId() == d.node {
+			left = remainingOf(m, d.leadersOnly)
+			left.member = d.finalState != 0 && m.GetNode().GetState() != d.finalState
 		}
 	}
-	if quorumRisk := quorumWithout(list, l.node); quorumRisk != "" && l.finalState == 0 {
-		if l.leadersOnly && left.count() == 0 {
+	if quorumRisk := quorumWithout(list, d.node); quorumRisk != "" && d.finalState == 0 {
+		if d.leadersOnly && left.count() == 0 {
 			// A leaders-only drain keeps the node's vote, so waiting would not help.
-			return remaining{}, "", l.notSafe(quorumRisk)
+			return remaining{}, "", d.notSafe(quorumRisk)
 		}
-		if !l.leadersOnly {
+		if !d.leadersOnly {
 			left.metaVote = true
 			problem = ": " + quorumRisk
 		}
 	}
 	// Stopping the meta group leader would block metadata changes until the next election. A
 	// decommission skips this check because it waits for the node's removal.
-	if left.count() == 0 && l.finalState == 0 {
-		if left.metaLeader, err = l.leadsMeta(call, a); err != nil {
+	if left.count() == 0 && d.finalState == 0 {
+		if left.metaLeader, err = d.leadsMeta(call, a); err != nil {
 			return remaining{}, "", err
 		}
 		if left.metaLeader {
 			problem = ": waiting for a leadership transfer; if this persists, run kvctl transfer 0 NODE"
 		}
 	}
-	if left.count() == 0 && l.leadersOnly {
+	if left.count() == 0 && d.leadersOnly {
 		survey, err := a.Survey(call)
 		if err != nil {
 			return remaining{}, "", err
 		}
-		lost, catchingUp := health.QuorumWithout(survey, l.node)
+		lost, catchingUp := health.QuorumWithout(survey, d.node)
 		if len(lost) > 0 {
-			return remaining{}, "", l.notSafe(fmt.Sprintf("%s would lose quorum; check the other nodes with kvctl cluster health and undo the drain of any that have restarted", health.FormatShards(lost)))
+			return remaining{}, "", d.notSafe(fmt.Sprintf("%s would lose quorum; check the other nodes with kvctl cluster health and undo the drain of any that have restarted", health.FormatShards(lost)))
 		}
 		if left.needed = len(catchingUp); left.needed > 0 {
 			problem = ": other voters of " + health.FormatShards(catchingUp) + " are still receiving a snapshot"
@@ -384,15 +384,15 @@ func (r remaining) String() string {
 }
 
 // leadsMeta reports whether the node still leads the meta group.
-func (l *drainRun) leadsMeta(ctx context.Context, a *client.Admin) (bool, error) {
+func (d *drainRun) leadsMeta(ctx context.Context, a *client.Admin) (bool, error) {
 	now, err := fetchShard(ctx, a, 0)
 	if errors.Is(err, client.ErrIncompatible) {
 		return false, nil // the nodes do not implement the Shards RPC
 	}
 	if err != nil {
-		return false, fmt.Errorf("failed to check whether node %d leads the meta group: %w", l.node, err)
+		return false, fmt.Errorf("failed to check whether node %d leads the meta group: %w", d.node, err)
 	}
-	return now.Leader == l.node, nil
+	return now.Leader == d.node, nil
 }
 
 // unresponsiveMs is the time without messages after which a connected node no longer counts toward

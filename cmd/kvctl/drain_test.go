@@ -58,8 +58,8 @@ func voting(id uint64, state kvdv1.NodeState) *kvdv1.MemberStatus {
 }
 
 func TestQuorumWithout(t *testing.T) {
-	learns := func(m *kvdv1.MemberStatus) *kvdv1.MemberStatus { m.Voter = false; return m }
-	silent := func(m *kvdv1.MemberStatus) *kvdv1.MemberStatus { m.Live = false; return m }
+	learner := func(m *kvdv1.MemberStatus) *kvdv1.MemberStatus { m.Voter = false; return m }
+	down := func(m *kvdv1.MemberStatus) *kvdv1.MemberStatus { m.Live = false; return m }
 	restarts := func(m *kvdv1.MemberStatus) *kvdv1.MemberStatus { m.Node.LeadersOnly = true; return m }
 	for what, x := range map[string]struct {
 		list []*kvdv1.MemberStatus
@@ -68,13 +68,13 @@ func TestQuorumWithout(t *testing.T) {
 	}{
 		"one of three":                  {[]*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), voting(3, isActive)}, 2, ""},
 		"two of three":                  {[]*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), voting(3, isDraining)}, 3, "1 of its 3 voters"},
-		"both demoted to learners":      {[]*kvdv1.MemberStatus{voting(1, isActive), learns(voting(2, isDraining)), learns(voting(3, isDraining))}, 3, ""},
-		"another voter unreachable":     {[]*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), silent(voting(3, isActive))}, 2, "it needs 2"},
+		"both demoted to learners":      {[]*kvdv1.MemberStatus{voting(1, isActive), learner(voting(2, isDraining)), learner(voting(3, isDraining))}, 3, ""},
+		"another voter unreachable":     {[]*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), down(voting(3, isActive))}, 2, "it needs 2"},
 		"leaders only":                  {[]*kvdv1.MemberStatus{voting(1, isActive), restarts(voting(2, isDraining)), voting(3, isActive)}, 2, ""},
 		"leaders only, two of three":    {[]*kvdv1.MemberStatus{voting(1, isActive), restarts(voting(2, isDraining)), restarts(voting(3, isDraining))}, 3, "1 of its 3 voters"},
 		"leaders only, one of two":      {[]*kvdv1.MemberStatus{voting(1, isActive), restarts(voting(2, isDraining))}, 2, "1 of its 2 voters"},
-		"no known voters":               {[]*kvdv1.MemberStatus{learns(voting(1, isActive))}, 1, ""},
-		"only voter":                    {[]*kvdv1.MemberStatus{voting(1, isDraining), learns(voting(2, isActive))}, 1, "0 of its 1 voters"},
+		"no known voters":               {[]*kvdv1.MemberStatus{learner(voting(1, isActive))}, 1, ""},
+		"only voter":                    {[]*kvdv1.MemberStatus{voting(1, isDraining), learner(voting(2, isActive))}, 1, "0 of its 1 voters"},
 		"another voter decommissioning": {[]*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), voting(3, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING)}, 2, "1 of its 3"},
 	} {
 		want := quorumWithout(x.list, x.node)

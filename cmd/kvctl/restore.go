@@ -296,8 +296,8 @@ func (r *restoreRun) importRecord(ctx, pctx context.Context, puts *errgroup.Grou
 		}
 		split := r.importer.Split(rec.Items)
 		for _, shard := range slices.Sorted(maps.Keys(split)) {
-			for chunk := range slices.Chunk(split[shard], restoreBatchSize) {
-				puts.Go(func() error { return r.put(pctx, shard, chunk) })
+			for batch := range slices.Chunk(split[shard], restoreBatchSize) {
+				puts.Go(func() error { return r.put(pctx, shard, batch) })
 			}
 		}
 	}

@@ -42,7 +42,7 @@ type Mark struct {
 func NewWriter(w io.Writer) (*Writer, error) {
 	encoder, err := zstd.NewWriter(nil, zstd.WithEncoderConcurrency(1))
 	if err != nil {
-		return nil, fmt.Errorf("backup: %w", err)
+		return nil, fmt.Errorf("create compressor: %w", err)
 	}
 	x := &Writer{w: w, encoder: encoder}
 	x.state.hash = *xxh3.New()
@@ -62,10 +62,10 @@ func (x *Writer) write(b []byte) error {
 func (x *Writer) record(k kind, m proto.Message) error {
 	raw, err := proto.Marshal(m)
 	if err != nil {
-		return fmt.Errorf("backup: encode: %w", err)
+		return fmt.Errorf("encode record: %w", err)
 	}
 	if len(raw) > maxRecord {
-		return fmt.Errorf("backup: record of %d bytes exceeds the limit of %d", len(raw), maxRecord)
+		return fmt.Errorf("record of %d bytes exceeds the limit of %d", len(raw), maxRecord)
 	}
 	b := make([]byte, headerLen, headerLen+len(raw)/2+64)
 	b[0] = byte(k)
@@ -131,7 +131,7 @@ func (x *Writer) Items(items []*kvdv1.BackupItem) error {
 func (x *Writer) EndShard() error {
 	s := x.open
 	if x.got.keys != s.GetKeys() || x.got.bytes != s.GetBytes() {
-		return fmt.Errorf("backup: shard %d: received %d keys (%d bytes), expected %d (%d bytes)",
+		return fmt.Errorf("shard %d: received %d keys (%d bytes), expected %d (%d bytes)",
 			s.GetShard(), x.got.keys, x.got.bytes, s.GetKeys(), s.GetBytes())
 	}
 	x.open = nil

@@ -89,8 +89,8 @@ func TestCollect(t *testing.T) {
 
 func TestContainer(t *testing.T) {
 	env := func(name string) func(string) string {
-		return func(asked string) string {
-			if asked == name {
+		return func(key string) string {
+			if key == name {
 				return "x"
 			}
 			return ""
