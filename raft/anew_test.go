@@ -7,14 +7,13 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// A replica that was made anew takes no state that lies before what the one before it
-// acknowledged. Node 4 has the whole log, applies late, and so is elected by a configuration
-// in which node 2 still has a vote; its state would have made of node 2 a voter for node 3,
-// which lacks the entry, and goes by an older configuration still.
+// A recreated replica must reject a snapshot that lacks entries its predecessor acknowledged. Node
+// 4 has the full log but lags in applying, so it is elected under a configuration in which node 2
+// still votes. Its snapshot would let node 2 elect node 3, which lacks an acknowledged entry.
 func TestReplicaMadeAnewTakesNoOldState(t *testing.T) {
 	m := newManual(t, 3, 1, nil)
 	m.addNode(4)
-	lazy := NodeID(0) // applies nothing
+	lazy := NodeID(0) // the node that does not apply entries
 	run := func(node NodeID) bool {
 		n := m.nodes[node]
 		return n.work() || n.write() || node != lazy && n.apply() || n.late()
@@ -56,7 +55,7 @@ func TestReplicaMadeAnewTakesNoOldState(t *testing.T) {
 	m.nodes[1].proposeConf(0, &raftpb.ConfChangeV2{Changes: []*raftpb.ConfChangeSingle{change(raftpb.ConfChangeAddLearnerNode, 4)}})
 	m.settle()
 	ticks(3, nil, 1)
-	// 4 comes and 2 goes. Of that 3 gets the entry, and hears nothing after it.
+	// Replace node 2 with node 4. Node 3 receives that entry and is then partitioned.
 	explicit := raftpb.ConfChangeTransitionJointExplicit
 	m.nodes[1].proposeConf(0, &raftpb.ConfChangeV2{Transition: explicit.Enum(), Changes: []*raftpb.ConfChangeSingle{
 		change(raftpb.ConfChangeAddNode, 4), change(raftpb.ConfChangeRemoveNode, 2),
@@ -85,14 +84,14 @@ func TestReplicaMadeAnewTakesNoOldState(t *testing.T) {
 	ticks(1, without(3), 1)
 	acknowledged := <-put.done
 	require.NoError(t, acknowledged.err)
-	m.nodes[1].proposeConf(0, &raftpb.ConfChangeV2{}) // the end of the joint configuration, of which 4 learns only the entry
+	m.nodes[1].proposeConf(0, &raftpb.ConfChangeV2{}) // leave the joint configuration; node 4 misses the commit
 	settle(func(p packet) bool {
 		return p.from == 3 || p.to == 3 || p.to == 4 && p.beat == nil && p.gm.Message.GetCommit() > acknowledged.index
 	})
 	require.Equal(t, acknowledged.index+1, m.applied(1))
 	require.Equal(t, joint, m.applied(4))
 
-	// 2 has left, and gets the shard again; 1 crashes before it has more to say.
+	// Recreate node 2's replica, then crash node 1.
 	n, had := m.nodes[2], m.nodes[2].log.durable[0].hard
 	n.log, n.sms[0] = newMemLog(), newMachine(0)
 	n.log.durable[0] = &memGroupLog{hard: &raftpb.HardState{Term: had.Term, Vote: had.Vote, Commit: new(uint64(0))}}
@@ -102,23 +101,23 @@ func TestReplicaMadeAnewTakesNoOldState(t *testing.T) {
 	m.nodes[1].crash(99)
 	require.NoError(t, m.nodes[1].start())
 
-	// 1 and 3 elect 4, which can then speak with 2 alone, and only until that has a state.
+	// Nodes 1 and 3 elect node 4, which then reaches only node 2, until that is initialized.
 	ticks(60, nobody, 3, 4)
 	m.nodes[4].group(0).Campaign()
 	settle(func(p packet) bool { return p.from == 2 || p.to == 2 || status(4).Leading })
 	require.True(t, status(4).Leading)
 	ticks(3, func(p packet) bool { return between(4, 2)(p) || status(2).LastIndex > 0 }, 4)
-	// And now 2 and 3 with each other.
+	// Connect only nodes 2 and 3.
 	ticks(60, nobody, 2, 3)
 	ticks(60, between(2, 3), 3)
 
 	entry := machineEntry{acknowledged.index, 2, "acknowledged"}
 	for id := range m.nodes {
 		if status(id).Applied >= entry.Index {
-			require.Contains(t, m.nodes[id].sms[0].entries(), entry, "node %d has another history", id)
+			require.Contains(t, m.nodes[id].sms[0].entries(), entry, "node %d diverged", id)
 		}
 	}
-	// All hear each other again, and 2 gets its state of whoever leads.
+	// Heal the network. All members must have the acknowledged entry.
 	lazy = 0
 	ticks(100, nil, 1, 2, 3, 4)
 	for _, id := range []NodeID{1, 3, 4} {

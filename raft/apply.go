@@ -9,33 +9,33 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// applyQueue is what a group's state machine has to do, in order. One goroutine at
-// a time works it off.
+// applyQueue holds a group's pending state machine tasks. One goroutine at a time runs them, in
+// order.
 type applyQueue struct {
 	mu struct {
 		sync.Mutex
 		tasks []*applyTask
-		busy  bool // queued for an applier, or with one
+		busy  bool // the group is queued for or owned by an applier
 	}
 }
 
 // applyTask is a run of committed entries, or a snapshot to install.
 type applyTask struct {
 	entries   []*raftpb.Entry
-	responses []*raftpb.Message // to the core, when applied
+	responses []*raftpb.Message // stepped into the core after the entries are applied
 	install   *logWork
-	end       chan struct{} // the last task of a group that was removed: closed when it is reached
+	end       chan struct{} // set on a removed group's final task; closed when it runs
 }
 
-// appliedBatch goes back to the group when a task is done.
+// appliedBatch reports a finished applyTask back to the group.
 type appliedBatch struct {
 	entries     []*raftpb.Entry
-	values      []any // by entry; nil where nobody may be waiting
+	values      []any // the result of each entry, or nil
 	responses   []*raftpb.Message
 	index, term uint64
 }
 
-// add returns true when the group must be given to an applier.
+// add enqueues t and reports whether the caller must schedule the group on an applier.
 func (q *applyQueue) add(t *applyTask) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -47,7 +47,7 @@ func (q *applyQueue) add(t *applyTask) bool {
 	return true
 }
 
-// next returns nil, and sets the queue free, when there is nothing to do.
+// next dequeues a task. If there is none, it marks the queue idle and returns nil.
 func (q *applyQueue) next() *applyTask {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -61,7 +61,7 @@ func (q *applyQueue) next() *applyTask {
 	return t
 }
 
-// empty sets the queue free if there is nothing to do.
+// empty reports whether the queue is empty and, if so, marks it idle.
 func (q *applyQueue) empty() bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -74,12 +74,12 @@ func (q *applyQueue) empty() bool {
 
 func (h *Host) applyLoop() {
 	for h.applyStep(true) {
-		runtime.Gosched() // who was answered goes first
+		runtime.Gosched() // let the proposers that were just woken run first
 	}
 }
 
-// applyStep does one task of one group. Without wait it returns false when there
-// is none.
+// applyStep runs one task of one group. It returns false if the host is closed, or if wait is false
+// and no task is pending.
 func (h *Host) applyStep(wait bool) bool {
 	g := h.applies.pop(wait, h.done)
 	if g == nil {
@@ -95,7 +95,7 @@ func (h *Host) applyStep(wait bool) bool {
 		return true
 	}
 	if t.install != nil && wait {
-		// Installing may take seconds, which would cost the other groups an applier.
+		// Installation can take seconds, so it must not occupy an applier shared with other groups.
 		h.wg.Go(func() {
 			g.installSnapshot(t.install)
 			g.applyMore()
@@ -111,15 +111,15 @@ func (h *Host) applyStep(wait bool) bool {
 	return true
 }
 
-// applyMore gives the group to an applier again, behind the others.
+// applyMore reschedules the group at the back of the apply queue if it has more tasks.
 func (g *Group) applyMore() {
 	if !g.apply.empty() {
 		g.h.applies.push(g)
 	}
 }
 
-// applyEntries brings committed entries to the state machine. Configuration
-// changes cut them into runs.
+// applyEntries applies committed entries to the state machine. Consecutive normal entries are
+// applied together; each configuration change is applied separately.
 func (g *Group) applyEntries(t *applyTask) {
 	if g.h.failed() {
 		return
@@ -166,11 +166,11 @@ func (g *Group) applyRun(b *appliedBatch, from, to int) error {
 		return nil
 	}
 	run := make([]Entry, 0, to-from)
-	at := make([]int, 0, to-from) // where in b
+	at := make([]int, 0, to-from) // the position in b of each entry in run
 	for i := from; i < to; i++ {
 		e := b.entries[i]
 		if len(e.GetData()) == 0 {
-			continue // a leader's first, or a refused configuration change
+			continue // a new leader's no-op or a rejected configuration change
 		}
 		if len(e.GetData()) < headerBytes {
 			return fmt.Errorf("raft: group %d: entry %d has %d bytes, want a header of %d", g.id, e.GetIndex(), len(e.GetData()), headerBytes)
@@ -193,13 +193,13 @@ func (g *Group) applyRun(b *appliedBatch, from, to int) error {
 	return nil
 }
 
-// applyConf applies a configuration change. config_id is published before the
-// change takes effect in the core. A change that can not follow the present
-// configuration changes nothing, on every replica alike; its error is the result.
+// applyConf applies a configuration change. It publishes config_id before the change takes effect
+// in the core. Every replica skips a change that is invalid for the current configuration; the
+// validation error becomes the entry's result.
 func (g *Group) applyConf(e *raftpb.Entry) (result any, err error) {
 	old := g.storage.appliedState()
 	if e.GetIndex() <= old.Index {
-		return nil, nil // below a snapshot that was installed meanwhile
+		return nil, nil // already covered by an installed snapshot
 	}
 	cc, err := decodeConfChange(e)
 	if err != nil {
@@ -220,10 +220,9 @@ func (g *Group) applyConf(e *raftpb.Entry) (result any, err error) {
 	return result, nil
 }
 
-// changeConf brings the change at index, which leads to conf, into the core. The core is
-// ahead where it has taken a snapshot that is still to be installed: it has the
-// configuration of that already, and an older change on top of it would give it one that
-// never was, and other quorums than its peers have.
+// changeConf applies the change at index to the core and checks that the result equals conf. It
+// does nothing if the core has already accepted a newer snapshot: an old change on top of the
+// snapshot's configuration would give this replica different quorums from its peers.
 func (g *Group) changeConf(index uint64, cc *raftpb.ConfChangeV2, conf *raftpb.ConfState) error {
 	p := g.h.newPass()
 	defer p.flush()
@@ -237,22 +236,23 @@ func (g *Group) changeConf(index uint64, cc *raftpb.ConfChangeV2, conf *raftpb.C
 	}
 	return g.guard(func() error {
 		if err := g.core.ApplyConfChange(cc).Equivalent(conf); err != nil {
-			return fmt.Errorf("raft: group %d: the core's configuration after entry %d is another one than the state's: %w", g.id, index, err)
+			return fmt.Errorf("raft: group %d: core and state machine disagree on the configuration after entry %d: %w", g.id, index, err)
 		}
 		g.noteJoinedLocked(index, &config{conf: conf})
 		if len(conf.GetVoters()) == 1 && len(conf.GetVotersOutgoing()) == 0 {
 			g.askAgainLocked()
 		}
-		// A leader that was removed no longer leads: that is published here.
+		// If the change removed this leader, publish that it stepped down.
 		return g.drainLocked(p)
 	})
 }
 
-// finishApplyLocked comes after the state machine shows what b applied.
+// finishApplyLocked completes the proposals and reads that waited for b. The entries of b must
+// already be visible to readers.
 func (g *Group) finishApplyLocked(p *pass, b *appliedBatch) {
 	c := &g.mu.core
 	g.applied.Store(max(g.applied.Load(), b.index))
-	// Terms of entries only rise: if any is of our term, the last one is.
+	// Entry terms never decrease, so checking the last entry is enough.
 	if c.leadTerm != 0 && b.term == c.leadTerm && c.serving != c.leadTerm {
 		c.serving = c.leadTerm
 		g.sm.SetServing(c.leadTerm)
@@ -274,31 +274,30 @@ func (g *Group) finishApplyLocked(p *pass, b *appliedBatch) {
 	}
 }
 
-// queueInstall is called by the log writer, which holds back the group's further
-// work until the snapshot's comes again.
+// queueInstall schedules a snapshot installation. The log writer blocks the group's later writes
+// until installSnapshot requeues w.
 func (g *Group) queueInstall(w *logWork) {
 	if g.apply.add(&applyTask{install: w}) {
 		g.h.applies.push(g)
 	}
 }
 
-// installSnapshot runs between two applies. When it returns, the state is durable
-// and the log is not yet emptied: a crash here is seen at open. The configuration
-// took effect in the core when the snapshot was stepped, but this replica can
-// neither lead nor apply before the log writer has answered.
+// installSnapshot makes the snapshot's state durable and then asks the log writer to reset the log.
+// If the node crashes in between, reconcile finishes the reset. The core adopted the snapshot's
+// configuration earlier, but the replica can neither lead nor apply until the log writer responds.
 func (g *Group) installSnapshot(w *logWork) {
 	if g.h.failed() {
 		return
 	}
 	meta := w.snap.GetMetadata()
-	g.h.log.Info("raft: installs a snapshot", "group", uint64(g.id), "index", meta.GetIndex(), "term", meta.GetTerm())
+	g.h.log.Info("raft: installing snapshot", "group", uint64(g.id), "index", meta.GetIndex(), "term", meta.GetTerm())
 	st, err := g.sm.InstallSnapshot(meta, w.snap.GetData())
 	if err == nil && (st.Index != meta.GetIndex() || st.Term != meta.GetTerm()) {
-		err = fmt.Errorf("the state is then at index %d term %d, want index %d term %d", st.Index, st.Term, meta.GetIndex(), meta.GetTerm())
+		err = fmt.Errorf("installed state is at index %d term %d, want index %d term %d", st.Index, st.Term, meta.GetIndex(), meta.GetTerm())
 	}
 	if err != nil {
 		g.h.fail(g, fmt.Errorf("raft: group %d: install the snapshot at index %d: %w", g.id, meta.GetIndex(), err))
-		if g.removed.Load() { // then nothing failed, and who removes it waits behind this
+		if g.removed.Load() { // the error is not fatal, and RemoveGroup must be unblocked
 			w.void = true
 			g.h.writer.queue(w)
 			g.h.writer.wakeUp(false)
@@ -312,7 +311,7 @@ func (g *Group) installSnapshot(w *logWork) {
 	g.applied.Store(st.Index)
 	g.config.Store(&config{st.ConfigID, st.Conf, g.h.cfg.Clock.Now()})
 	g.h.count.snapsGot.Add(1)
-	w.snap.Data = nil // it may be large, and the answers keep the snapshot
+	w.snap.Data = nil // the responses still reference the snapshot, which may be large
 	w.installed = true
 	g.h.writer.queue(w)
 	g.h.writer.wakeUp(false)

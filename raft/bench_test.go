@@ -10,9 +10,8 @@ import (
 	"time"
 )
 
-// BenchmarkPut puts 1 KiB through three hosts in this process with a simulated
-// sync. p50-us is to be read beside sync: a put can not be faster than two syncs
-// side by side and a round trip.
+// BenchmarkPut replicates 1 KiB values across three in-process hosts. The simulated sync time is a
+// lower bound on the latency.
 func BenchmarkPut(b *testing.B) {
 	for _, sync := range []time.Duration{0, time.Millisecond} {
 		for _, callers := range []int{1, 64} {

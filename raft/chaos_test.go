@@ -11,10 +11,9 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestChaos runs real goroutines, for the race detector's eye: callers on all
-// nodes, links that come and go, leaders that are moved, disks that take their
-// time, logs that are cut, snapshots. What was acknowledged is there in the end,
-// once and in the same place on every replica.
+// TestChaos proposes concurrently during partitions, leadership transfers, slow syncs, truncations
+// and snapshots. Every acknowledged write must appear exactly once, at the same index on all
+// replicas.
 func TestChaos(t *testing.T) {
 	const groups, callers, each = 6, 12, 60
 	c := startLive(t, 3, groups, func(cfg *Config) {
@@ -76,7 +75,7 @@ func TestChaos(t *testing.T) {
 		at := map[string]uint64{}
 		for _, e := range want {
 			if e.Data != "last" {
-				require.Zero(t, at[e.Data], "%s is there twice", e.Data)
+				require.Zero(t, at[e.Data], "%s was applied twice", e.Data)
 				at[e.Data] = e.Index
 			}
 		}

@@ -17,8 +17,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// loop connects running hosts by calls: a node's messages are stepped by one
-// goroutine, as a connection's reader would.
+// loopback is an in-process transport with one delivery goroutine per pair of nodes.
 type loop struct {
 	mu    sync.RWMutex
 	links map[[2]NodeID]chan []GroupMessage
@@ -106,7 +105,7 @@ func (e loopEnd) SendSnapshot(to NodeID, g GroupID, m *raftpb.Message, done func
 	done(true)
 }
 
-// live is a cluster of running hosts.
+// liveCluster is a cluster of started hosts.
 type live struct {
 	t     testing.TB
 	loop  *loop
@@ -126,7 +125,7 @@ func startLive(t testing.TB, nodes, groups int, conf func(*Config), disk func(*m
 		if disk != nil {
 			disk(c.logs[n])
 		}
-		cfg := Config{NodeID: n, Log: c.logs[n], Transport: loopEnd{c.loop, n}, TickInterval: 20 * time.Millisecond, ElectionTicks: 50, // a loaded machine must not elect by itself
+		cfg := Config{NodeID: n, Log: c.logs[n], Transport: loopEnd{c.loop, n}, TickInterval: 20 * time.Millisecond, ElectionTicks: 50,
 			Logger: slog.New(slog.DiscardHandler)}
 		if conf != nil {
 			conf(&cfg)
@@ -161,7 +160,7 @@ func startLive(t testing.TB, nodes, groups int, conf func(*Config), disk func(*m
 
 func (c *live) group(n NodeID, g GroupID) *Group { return c.loop.hosts[n].Group(g) }
 
-// leader waits for one that serves.
+// leader waits for a leader that serves reads.
 func (c *live) leader(g GroupID) *Group {
 	c.t.Helper()
 	var found *Group
@@ -178,7 +177,6 @@ func (c *live) leader(g GroupID) *Group {
 	return found
 }
 
-// waitFor polls, since what it waits for has no channel of its own.
 func waitFor(t testing.TB, what string, ok func() bool) {
 	t.Helper()
 	deadline := time.Now().Add(20 * time.Second)
@@ -202,7 +200,7 @@ func TestLivePut(t *testing.T) {
 			require.Equal(t, fmt.Sprintf("v%d@%d", i, index), v)
 		}
 		for _, n := range c.nodes {
-			waitFor(t, "replica that caught up", func() bool { return len(c.loop.sms[n][g].entries()) == 20 })
+			waitFor(t, "replica to catch up", func() bool { return len(c.loop.sms[n][g].entries()) == 20 })
 			if n != c.group(n, g).Status().Leader {
 				_, _, err := c.group(n, g).Propose(t.Context(), []byte("x"))
 				require.ErrorIs(t, err, ErrNotLeader)

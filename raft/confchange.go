@@ -9,7 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// decodeConfChange reads either form of a configuration entry.
+// decodeConfChange decodes a V1 or V2 configuration change entry.
 func decodeConfChange(e *raftpb.Entry) (*raftpb.ConfChangeV2, error) {
 	if e.GetType() == raftpb.EntryConfChange {
 		var cc raftpb.ConfChange
@@ -25,7 +25,7 @@ func decodeConfChange(e *raftpb.Entry) (*raftpb.ConfChangeV2, error) {
 	return &cc, nil
 }
 
-// changerFor starts from conf as the core would.
+// changerFor returns a Changer initialized with conf.
 func changerFor(conf *raftpb.ConfState) (confchange.Changer, error) {
 	c := confchange.Changer{Tracker: tracker.MakeProgressTracker(1, 0)}
 	cfg, progress, err := confchange.Restore(c, conf)
@@ -36,19 +36,19 @@ func changerFor(conf *raftpb.ConfState) (confchange.Changer, error) {
 	return c, nil
 }
 
-// checkConfState says whether the core could start from conf; it panics otherwise.
+// checkConfState validates conf. The core panics on an invalid configuration.
 func checkConfState(conf *raftpb.ConfState) error {
 	c, err := changerFor(conf)
 	if err != nil {
 		return err
 	}
-	// A node that is twice in it, say.
+	// The round trip catches errors such as a duplicate node.
 	got := c.Tracker.ConfState()
 	return got.Equivalent(conf)
 }
 
-// afterConfChange is what follows conf by cc, or says why it can not; the core panics then.
-// It depends on nothing else, so all replicas agree on it.
+// afterConfChange returns the result of applying cc to conf, or an error if the core would panic on
+// cc. It is deterministic, so all replicas reach the same result.
 func afterConfChange(conf *raftpb.ConfState, cc *raftpb.ConfChangeV2) (*raftpb.ConfState, error) {
 	c, err := changerFor(conf)
 	if err != nil {
@@ -73,8 +73,8 @@ func afterConfChange(conf *raftpb.ConfState, cc *raftpb.ConfChangeV2) (*raftpb.C
 	return t.ConfState(), nil
 }
 
-// proposeConfLocked checks before it proposes. The core's own validation stays on
-// behind it.
+// proposeConfLocked validates a configuration change and proposes it. The core's own validation
+// still applies.
 func (g *Group) proposeConfLocked(w *proposal) {
 	if _, err := afterConfChange(g.config.Load().conf, w.conf); err != nil {
 		w.answer(outcome{err: fmt.Errorf("raft: group %d: %w: %w", g.id, ErrConfChangeRefused, err)})
@@ -83,23 +83,22 @@ func (g *Group) proposeConfLocked(w *proposal) {
 	_ = g.stepProposalsLocked([]*proposal{w})
 }
 
-// leavesItself tells that the core is to leave this joint configuration by itself.
+// autoLeaves reports whether c is a joint configuration that the leader should leave automatically.
 func (c *config) leavesItself() bool {
 	return c.conf.GetAutoLeave() && len(c.conf.GetVotersOutgoing()) > 0
 }
 
-// leaveJointLocked proposes again what the core proposes once, when it has applied a joint
-// configuration, and drops where leadership is being handed over just then. If nobody took it
-// the core thinks of it with the next entry only, and there may be none for ever.
+// leaveJointLocked retries leaving a joint configuration. The core drops its own proposal during a
+// leadership transfer and retries only on the next entry, which an idle group may never have.
 func (g *Group) leaveJointLocked() {
 	c := &g.mu.core
 	if g.config.Load().leavesItself() && c.ticks%uint64(g.h.cfg.ElectionTicks) == 0 && g.applied.Load() == c.last {
-		_ = g.core.ProposeConfChange(&raftpb.ConfChangeV2{}) // dropped again: the next time
+		_ = g.core.ProposeConfChange(&raftpb.ConfChangeV2{}) // if dropped, a later tick retries
 	}
 }
 
-// noteJoinedLocked remembers which nodes the change at index brought. They begin with a state
-// that has it, so whatever is acknowledged below it was said by a replica that was there before.
+// noteJoinedLocked records the nodes added by the change at index. Their initial state includes
+// that change, so an acknowledgment below index must come from an earlier replica on the same node.
 func (g *Group) noteJoinedLocked(index uint64, next *config) {
 	if g.mu.core.leadTerm == 0 {
 		return

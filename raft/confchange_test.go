@@ -41,8 +41,7 @@ func TestAfterConfChange(t *testing.T) {
 	require.Error(t, checkConfState(&raftpb.ConfState{Voters: []uint64{1}, Learners: []uint64{1}}))
 }
 
-// A change that does not fit and is in the log nonetheless, say by an older
-// version that did not check, changes nothing on any replica and stops none.
+// Every replica skips an invalid configuration change that reached the log.
 func TestMisfitInTheLog(t *testing.T) {
 	m := newManual(t, 3, 1, nil)
 	m.elect(1, 0)
@@ -62,12 +61,12 @@ func TestMisfitInTheLog(t *testing.T) {
 		require.Equal(t, []uint64{1, 2, 3}, st.Conf.GetVoters())
 		require.EqualValues(t, 3, st.Applied)
 	}
-	w := n.propose(0, "goes on")
+	w := n.propose(0, "next")
 	m.settle()
 	require.NoError(t, (<-w.done).err)
 }
 
-// A joint change is left by the leader itself.
+// The leader leaves a joint configuration automatically.
 func TestJoint(t *testing.T) {
 	m := newManual(t, 3, 1, nil)
 	m.addNode(4)
@@ -87,13 +86,12 @@ func TestJoint(t *testing.T) {
 	require.Empty(t, m.broken)
 }
 
-// The core takes the configuration of a snapshot when it hears of it, and applies are behind:
-// a change that is older than the snapshot is no more news to the core, though still to the
-// state, which would be all there is after a crash. (Found by the simulator: seed 1671.)
+// The core adopts a snapshot's configuration on receipt. An older change that is still queued must
+// be applied to the state machine, in case of a crash, but not to the core.
 func TestConfChangeBehindSnapshot(t *testing.T) {
 	for name, second := range map[string]*raftpb.ConfChangeV2{
 		"joint": {Transition: raftpb.ConfChangeTransitionJointExplicit.Enum(), Changes: change(t, "v4 r2").Changes},
-		"plain": change(t, "v4"), // the older change would make a learner of node 4 again
+		"plain": change(t, "v4"), // the older change would demote node 4 to a learner
 	} {
 		t.Run(name, func(t *testing.T) {
 			m := newManual(t, 3, 1, func(c *Config) { c.LogRetainEntries = 2 })
@@ -144,9 +142,9 @@ func TestConfChangeBehindSnapshot(t *testing.T) {
 				}
 			}
 			require.Greater(t, restored(), learner)
-			// The commit that it knew before is of the change alone.
+			// Apply up to the old change, which node 3 committed before its crash.
 			for n.group(0).storage.appliedState().Index < learner {
-				require.True(t, n.apply(), "the change is still to be applied")
+				require.True(t, n.apply(), "the old change should be queued")
 			}
 			require.NoError(t, n.fate)
 			require.Equal(t, []uint64{4}, n.group(0).storage.appliedState().Conf.GetLearners())

@@ -9,96 +9,90 @@ import (
 	"github.com/kvd-io/kvd/internal/clock"
 )
 
-// Config describes a Host. Zero values mean the default that is named at the field.
+// Config configures a Host. A zero field selects its documented default.
 type Config struct {
-	// NodeID is this node. It must not be 0, nor one of the two highest values,
-	// which etcd's raft uses for itself.
+	// NodeID identifies this node. Zero and the two highest values are reserved by etcd/raft.
 	NodeID NodeID
-	// Log keeps the logs of all groups.
+	// Log stores the logs of all groups.
 	Log LogStore
 	// Transport carries messages to other nodes.
 	Transport Transport
-	// Clock gives the ticks. Default: the system's.
+	// Clock drives ticks and timers. The default is the system clock.
 	Clock clock.Clock
-	// Logger gets what an operator should know. Default: slog.Default().
+	// Logger defaults to slog.Default().
 	Logger *slog.Logger
 
-	// TickInterval is the unit of the two below. Default 100 ms. Lower: failures are
-	// noticed sooner, at more messages for idle groups.
+	// TickInterval is the duration of a tick. A shorter interval detects failures sooner but sends
+	// more heartbeats. The default is 100 ms.
 	TickInterval time.Duration
-	// ElectionTicks without word from the leader start an election (each replica adds
-	// up to as many again, at random). It must exceed the worst stall of a disk, and
-	// HeartbeatTicks by several times. Default 10.
+	// ElectionTicks is the election timeout; each replica randomly extends it by up to 100%. It
+	// should exceed the longest disk stall and be several times HeartbeatTicks. The default is 10.
 	ElectionTicks int
-	// HeartbeatTicks between two heartbeats of a leader. Default 1.
+	// HeartbeatTicks is the interval between a leader's heartbeats. The default is 1.
 	HeartbeatTicks int
 
-	// QuiesceTicks without anything to do, and a group ticks no more until there is; see
-	// quiesce.go. Nodes send each other heartbeats then, one for all groups. 0: never, and
-	// so does no group that a replica of this node is in.
+	// QuiesceTicks is how long a group must be idle before it stops ticking (see quiesce.go). Zero
+	// disables quiescence for every group with a replica on this node.
 	QuiesceTicks int
 
-	// MaxMessageBytes bounds the entries in one append message. Default 1 MiB. One
-	// entry may be larger and then travels alone.
+	// MaxMessageBytes limits the size of the entries in one append. A larger entry is sent alone.
+	// The default is 1 MiB.
 	MaxMessageBytes uint64
-	// MaxInflightBytes and MaxInflightMessages bound the unacknowledged appends to
-	// one follower of one group. Defaults 16 MiB, 256.
+	// MaxInflightBytes and MaxInflightMessages limit the unacknowledged appends per group and
+	// follower. The defaults are 16 MiB and 256.
 	MaxInflightBytes    uint64
 	MaxInflightMessages int
-	// MaxUncommittedBytes of proposals of one group; above, Propose returns
-	// ErrOverloaded. Default 32 MiB.
+	// MaxUncommittedBytes limits a group's uncommitted proposals. Beyond it, Propose returns
+	// ErrOverloaded. The default is 32 MiB.
 	MaxUncommittedBytes uint64
-	// MaxApplyingBytes of one group handed to the state machine and not yet applied.
-	// Default 8 MiB.
+	// MaxApplyingBytes limits the entries queued for a group's state machine. The default is 8 MiB.
 	MaxApplyingBytes uint64
-	// MaxInboxMessages of one group received and not yet stepped; more are dropped,
-	// which raft takes as loss on the network. Default 4096.
+	// MaxInboxMessages limits a group's unprocessed incoming messages. Excess messages are dropped,
+	// which Raft treats as network loss. The default is 4096.
 	MaxInboxMessages int
 
-	// LogRetainEntries and LogRetainBytes are kept in the log behind what is applied,
-	// so that a follower that was away for a moment needs no snapshot; whichever is
-	// reached first counts. More is kept for a follower that is alive but behind, or is
-	// being sent a snapshot, up to the size of the state. Defaults 16384, 64 MiB.
+	// LogRetainEntries and LogRetainBytes set how much log is retained so that a briefly
+	// disconnected follower needs no snapshot. The limit reached first applies. For a follower that
+	// is active or receiving a snapshot, retention extends up to the size of the state. The
+	// defaults are 16384 and 64 MiB.
 	LogRetainEntries uint64
 	LogRetainBytes   uint64
-	// DiskLow tells that the log's disk is short of room: no more than LogRetain is kept
-	// then. It must not block. Nil: it never is.
+	// DiskLow, if set, reports whether the log's disk is low on space, which disables extended
+	// retention for followers. It must not block.
 	DiskLow func() bool
 
-	// CommitDelay is how long followers may wait to hear that entries were committed,
-	// if nothing else is sent to them meanwhile. 0: they are told at once, by a message
-	// of its own. Their answers to readers lag by as much.
+	// CommitDelay is how long a new commit index may wait to be piggybacked on another message.
+	// Reads from followers can lag by this much. Zero sends it immediately.
 	CommitDelay time.Duration
-	// AppendDelay is how long a follower whose acknowledgement is not needed may wait for
-	// entries, while its group has nothing else under way. It is also what a write takes
-	// longer when a follower that was relied upon fails. 0: all are sent them at once.
+	// AppendDelay is how long an otherwise idle leader may defer appends to followers that the
+	// quorum does not need. If a needed follower fails, one write is delayed by up to this much.
+	// Zero sends to all followers immediately.
 	AppendDelay time.Duration
 
-	// Workers finish what the goroutines that bring work leave over. Default 2.
+	// Workers is the number of goroutines that take over busy groups from callers. The default is
+	// 2.
 	Workers int
-	// Appliers is the number of groups that apply at the same time. Default 4.
+	// Appliers is the number of groups that can apply entries concurrently. The default is 4.
 	Appliers int
-	// Seed starts the numbering of proposals; 0 draws it. Only tests set it: two runs
-	// of a node must not number alike, or a late entry of the first may answer a
-	// caller of the second.
+	// Seed initializes proposal IDs; zero picks a random value. Only tests should set it: if IDs
+	// repeat after a restart, an old entry can complete a new proposal.
 	Seed uint64
 
 	Hooks Hooks
 }
 
-// Hooks tell of events. They are called without locks held, must not block, and
-// must not wait for a method of Host or Group. Nil ones are skipped.
+// Hooks are optional event callbacks. They are called without locks held and must not block or wait
+// for a Host or Group method.
 type Hooks struct {
-	// OnLeaderChange: leader 0 is unknown.
+	// OnLeaderChange is called when the leader or term changes. A leader of 0 means unknown.
 	OnLeaderChange func(g GroupID, leader NodeID, term uint64)
-	// OnApplied: the state machine holds everything up to index.
+	// OnApplied is called after the entries up to index are applied.
 	OnApplied func(g GroupID, index uint64)
-	// OnFatal: the host stopped working and must be closed. It is called once. g is
-	// the group in which the error showed.
+	// OnFatal is called once if an error in group g stops the host. The host must then be closed.
 	OnFatal func(g GroupID, err error)
-	// OnLogSync: one batch for so many groups was written, and synced or not.
+	// OnLogSync is called after each log batch is written, with the number of groups in it.
 	OnLogSync func(groups int, synced bool, took time.Duration)
-	// OnApply: so many entries were applied.
+	// OnApply is called after each batch of entries is applied.
 	OnApply func(g GroupID, entries int, took time.Duration)
 }
 
@@ -139,8 +133,7 @@ func setUint(v *uint64, def uint64) {
 	}
 }
 
-// Validate says what is wrong with c after the defaults are filled in. It changes
-// nothing.
+// Validate checks c, treating zero fields as their defaults.
 func (c Config) Validate() error {
 	c = c.withDefaults()
 	var errs []error

@@ -1,13 +1,11 @@
-// Package raft hosts many groups of go.etcd.io/raft/v3 on one node: the Ready
-// loop, batching, group commit, snapshots, membership. Consensus itself is etcd's;
-// log, state machine, message transport and clock are small interfaces declared
-// here and implemented elsewhere.
+// Package raft runs many go.etcd.io/raft/v3 groups on one node. It provides the Ready loop,
+// batching, group commit, snapshots and membership changes. The caller supplies the log store,
+// state machines, transport and clock. In this package, "the core" is a group's etcd/raft RawNode.
 //
-// A Host is made with NewHost, gets its groups with AddGroup, and runs from Start
-// to Close. The transport gives it what it receives with Host.Step. Callers use a
-// Group: Propose waits until this replica, as leader, has applied; ReadIndex
-// confirms leadership; Status is free.
+// Create a Host with NewHost, add groups with AddGroup, and call Start. The transport delivers
+// incoming messages to Host.Step. On the leader, Group.Propose replicates a write and
+// Group.ReadIndex prepares a linearizable read.
 //
-// DESIGN.md tells which goroutine does what, in which order terms and leadership
-// are published, and what a crash leaves behind.
+// DESIGN.md describes the goroutines, the order in which terms and leadership are published, and
+// crash recovery.
 package raft

@@ -11,8 +11,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// Of each snapshot the state machine hears one thing: install it, or drop it. It holds a
-// disk's worth of files for it until then.
+// Every received snapshot must be installed or dropped, or its staged files would leak.
 func TestSnapshotIsInstalledOrDropped(t *testing.T) {
 	m := newManual(t, 1, 1, nil)
 	m.addNode(4)
@@ -31,11 +30,11 @@ func TestSnapshotIsInstalledOrDropped(t *testing.T) {
 		in   []GroupMessage
 		want []string
 	}{
-		{"the first, which comes twice", []GroupMessage{snap(5, 10), snap(5, 10)}, []string{"Drop 10", "Install 10"}},
-		{"its sender was deposed", []GroupMessage{snap(4, 20)}, []string{"Drop 20"}},
-		{"what it holds is there", []GroupMessage{snap(5, 9)}, []string{"Drop 9"}},
-		{"it can not be", []GroupMessage{snap(5, 0)}, []string{"Drop 0"}},
-		{"two at once", []GroupMessage{snap(5, 11), snap(5, 12)}, []string{"Install 11", "Install 12"}},
+		{"duplicate snapshot", []GroupMessage{snap(5, 10), snap(5, 10)}, []string{"Drop 10", "Install 10"}},
+		{"deposed sender", []GroupMessage{snap(4, 20)}, []string{"Drop 20"}},
+		{"stale index", []GroupMessage{snap(5, 9)}, []string{"Drop 9"}},
+		{"invalid index", []GroupMessage{snap(5, 0)}, []string{"Drop 0"}},
+		{"two snapshots in one batch", []GroupMessage{snap(5, 11), snap(5, 12)}, []string{"Install 11", "Install 12"}},
 	} {
 		m.trace = nil
 		n.host.Step(step.in)
@@ -57,7 +56,7 @@ func TestSnapshotIsInstalledOrDropped(t *testing.T) {
 	}
 	require.NoError(t, n.fate)
 
-	// For this very replica, which takes no more.
+	// Group.Step also drops the snapshot if the inbox is full.
 	m.trace = nil
 	g := n.group(0)
 	g.h.cfg.MaxInboxMessages = 0

@@ -8,7 +8,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// committing calls after each commit, before the log writer goes on.
+// hookedLog runs a callback after each commit, before the log writer continues.
 type committing struct {
 	LogStore
 	after func()
@@ -29,8 +29,7 @@ func (b committingBatch) Commit(sync bool) error {
 	return err
 }
 
-// The truncater looks at a follower's log in the moment in which that was emptied for a
-// snapshot, and the host does not know it yet.
+// Truncation must tolerate a log that was reset for a snapshot before the host updated its bounds.
 func TestTruncateWhileALogIsEmptied(t *testing.T) {
 	var logs []*committing
 	m := newManual(t, 2, 1, func(c *Config) {
@@ -65,6 +64,6 @@ func TestTruncateWhileALogIsEmptied(t *testing.T) {
 		Snapshot: &raftpb.Snapshot{Data: data, Metadata: &raftpb.SnapshotMetadata{Index: new(uint64(100)), Term: new(uint64(5)), ConfState: conf}},
 	}}})
 	work()
-	require.NoError(t, n.fate, "the node stops, with all of its groups")
+	require.NoError(t, n.fate, "truncation must not stop the host")
 	require.EqualValues(t, 100, g.Status().LastIndex)
 }

@@ -10,9 +10,8 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// FuzzStep lets a peer send anything: as raw protobuf, and built so that it comes
-// far. Nothing may panic, and nothing may stop the node but the news that its log
-// was lost.
+// FuzzStep feeds a host arbitrary and nearly valid messages. None may cause a panic or any fatal
+// error other than ErrLogLost.
 func FuzzStep(f *testing.F) {
 	f.Add([]byte{})
 	for kind := range byte(20) {
@@ -47,8 +46,7 @@ func FuzzStep(f *testing.F) {
 	})
 }
 
-// craft builds a message whose fields are near what the group is at: term 2, log
-// up to 3.
+// craft builds a message with fields close to the group's state: term 2, last index 3.
 func craft(data []byte) *raftpb.Message {
 	next := func() uint64 {
 		if len(data) == 0 {
@@ -89,7 +87,7 @@ func craft(data []byte) *raftpb.Message {
 			if next()%4 > 0 {
 				m.Snapshot.Metadata.ConfState = &raftpb.ConfState{Voters: []uint64{1, 2, next()}, Learners: []uint64{next()}}
 			}
-			// The transport vouches for the data.
+			// The transport validates the payload, so keep it well formed.
 			meta := m.Snapshot.GetMetadata()
 			m.Snapshot.Data, _ = json.Marshal(machineState{Index: meta.GetIndex(), Term: meta.GetTerm(), Conf: meta.GetConfState()})
 		}

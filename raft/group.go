@@ -14,14 +14,13 @@ import (
 	"github.com/kvd-io/kvd/internal/chaos"
 )
 
-// GroupConfig names a group and its state.
+// GroupConfig describes a group to add to a Host.
 type GroupConfig struct {
 	ID           GroupID
 	StateMachine StateMachine
 }
 
-// Group is this node's replica of one group. Its methods may be called from any
-// goroutine.
+// Group is this node's replica of a Raft group. It is safe for concurrent use.
 type Group struct {
 	h       *Host
 	id      GroupID
@@ -30,7 +29,7 @@ type Group struct {
 	inbox   inbox
 	turn    turn
 	apply   applyQueue
-	written writtenState // the log writer's
+	written writtenState // owned by the log writer
 
 	role     atomic.Pointer[role]
 	commit   atomic.Uint64
@@ -38,57 +37,56 @@ type Group struct {
 	config   atomic.Pointer[config]
 	progress atomic.Pointer[[]FollowerProgress]
 
-	// quiesced: no tick is due. 0: it is not; else liveness.boots, one more, as it was then.
-	// Set under the group's lock.
+	// quiesced is 0 while the group is awake. Otherwise it is one more than the value of
+	// liveness.boots that the group last saw. The group quiesces and wakes under mu.
 	quiesced atomic.Uint64
 
 	wantTruncate atomic.Bool
-	removed      atomic.Bool // from the host: what fails now is of no interest
+	removed      atomic.Bool // set by RemoveGroup; later errors are ignored
 	logSize      logSize
 	needs        logNeeds
 
-	// mu is held while the core is used. Nothing under it waits for a disk sync, an
-	// apply, or the network.
+	// mu guards the core. It is never held while waiting for a disk sync, an apply or the network.
 	mu struct {
 		sync.Mutex
 		core     coreState
-		waiters  map[uint64]*proposal // proposed and not yet answered
+		waiters  map[uint64]*proposal // in-flight proposals by ID
 		reads    readers
 		handover []*transfer
 		held     heldState
 		quiesce  quiesceState
-		heard    map[NodeID]uint64 // while leading: ticks, when a node said something last
-		joined   map[NodeID]uint64 // while leading: the change that brought a node in this term
-		stopped  error             // why nothing more is done
+		heard    map[NodeID]uint64 // leader only: tick of each peer's last message
+		joined   map[NodeID]uint64 // leader only: index that added each peer in this term
+		stopped  error             // non-nil once the group has stopped
 	}
 	core *etcdraft.RawNode // guarded by mu
 }
 
-// coreState is what the last Ready said.
+// coreState mirrors the core's state as of the last Ready.
 type coreState struct {
 	term      uint64
 	lead      uint64
-	leadTerm  uint64            // the term this replica leads, else 0
-	leadSince uint64            // in ticks: when leadTerm changed
-	serving   uint64            // as published
-	last      uint64            // last index of the log, unstable part included
-	restored  uint64            // index of the last snapshot that the core took; it may be installed later
-	took      bool              // a snapshot, since the last one was stepped
-	readSeq   uint64            // read rounds begun in this term
-	ticks     uint64            // more than an election timeout from the start, so that what was before it has a time
-	queuedHS  *raftpb.HardState // last one given to the log writer
-	acked     acknowledged      // see late.go
+	leadTerm  uint64            // the term this replica leads, or 0
+	leadSince uint64            // tick at which leadTerm last changed
+	serving   uint64            // last value passed to SetServing
+	last      uint64            // last log index, including unstable entries
+	restored  uint64            // index of the last snapshot accepted by the core
+	took      bool              // the core accepted the most recent MsgSnap
+	readSeq   uint64            // ReadIndex rounds started in this term
+	ticks     uint64            // starts above ElectionTicks to avoid underflow
+	queuedHS  *raftpb.HardState // last hard state queued for the log writer
+	acked     acknowledged      // highest acknowledgment queued for the leader
 }
 
-// role changes seldom and together.
+// role holds the leadership fields that must be read atomically.
 type role struct {
 	Leader  NodeID
 	Term    uint64
 	Leading bool
 }
 
-// config is the configuration and the index of its entry: they change together, since
-// readers take one for the proof of the other.
+// config pairs a configuration with the index of its log entry. They are stored together because
+// clients use the index to validate a cached configuration.
 type config struct {
 	id    uint64
 	conf  *raftpb.ConfState
@@ -104,7 +102,7 @@ func openGroup(h *Host, gc GroupConfig) (*Group, error) {
 		st.Conf = &raftpb.ConfState{}
 	}
 	if err := checkConfState(st.Conf); err != nil {
-		return nil, fmt.Errorf("raft: group %d: configuration in the state: %w", gc.ID, err)
+		return nil, fmt.Errorf("raft: group %d: invalid stored configuration: %w", gc.ID, err)
 	}
 	ls, err := h.cfg.Log.Open(gc.ID)
 	if err != nil {
@@ -130,7 +128,7 @@ func openGroup(h *Host, gc GroupConfig) (*Group, error) {
 	g.applied.Store(st.Index)
 	g.config.Store(&config{st.ConfigID, st.Conf, g.h.cfg.Clock.Now()})
 	g.role.Store(&role{Term: ls.Hard.GetTerm()})
-	// Before the core can answer anyone.
+	// Publish the term before the core can respond to any message.
 	g.sm.SetTerm(ls.Hard.GetTerm())
 	g.sm.SetServing(0)
 	err = g.guard(func() error {
@@ -144,22 +142,21 @@ func openGroup(h *Host, gc GroupConfig) (*Group, error) {
 	return g, nil
 }
 
-// ID is the group's.
+// ID returns the group's ID.
 func (g *Group) ID() GroupID { return g.id }
 
-// kick has the inbox processed, here and now if nobody else is at it.
+// kick processes the inbox on this goroutine, unless another goroutine is already processing it.
 func (g *Group) kick() {
 	p := g.h.newPass()
 	p.add(g)
 	p.run()
 }
 
-// Propose replicates data and returns when this replica has applied it: what
-// StateMachine.Apply returned for it, and its index. data is copied.
+// Propose replicates a copy of data and waits until this replica has applied it. It returns the
+// result of StateMachine.Apply and the entry's index.
 //
-// Errors: ErrNotLeader, ErrOverloaded, ErrClosed and an error of ctx alone mean
-// that nothing was proposed. ErrOutcomeUnknown (it may wrap an error of ctx) means
-// that the proposal may be applied, now, later or never.
+// If the error matches ErrOutcomeUnknown, the proposal may or may not be applied. Any other error
+// (ErrNotLeader, ErrOverloaded, ErrClosed or a context error) means that nothing was proposed.
 func (g *Group) Propose(ctx context.Context, data []byte) (result any, index uint64, err error) {
 	if err := ctx.Err(); err != nil {
 		return nil, 0, err
@@ -169,10 +166,9 @@ func (g *Group) Propose(ctx context.Context, data []byte) (result any, index uin
 	return r.value, r.index, r.err
 }
 
-// ProposeConfChange replicates a change of the group's members and returns when
-// this replica has applied it. cc.Context is kept for the host's own use. A change
-// that can not follow the present configuration, or comes while another is under
-// way, is refused with ErrConfChangeRefused. Else as Propose.
+// ProposeConfChange replicates a membership change and waits until this replica has applied it.
+// cc.Context is ignored. It returns ErrConfChangeRefused if the change is invalid or another is in
+// progress, and otherwise fails like Propose.
 func (g *Group) ProposeConfChange(ctx context.Context, cc *raftpb.ConfChangeV2) error {
 	if err := ctx.Err(); err != nil {
 		return err
@@ -205,12 +201,10 @@ func (g *Group) propose(ctx context.Context, w *proposal) outcome {
 	return r
 }
 
-// ReadIndex returns an index such that a state which holds it holds everything
-// that was committed before the call; this replica's state does when it returns.
-// It works at the leader only, which it confirms with a quorum of the group.
+// ReadIndex confirms leadership with a quorum and waits until this replica has applied everything
+// committed before the call. It returns that commit index.
 //
-// Errors: ErrNotLeader, ErrNotReady (a new leader has not yet applied an entry of
-// its own term), ErrClosed, those of ctx.
+// It fails with ErrNotLeader, ErrNotReady, ErrClosed or a context error.
 func (g *Group) ReadIndex(ctx context.Context) (index uint64, err error) {
 	if err := ctx.Err(); err != nil {
 		return 0, err
@@ -228,9 +222,11 @@ func (g *Group) ReadIndex(ctx context.Context) (index uint64, err error) {
 	}
 }
 
-// TransferLeader hands leadership to a voter and returns when this replica knows
-// it to lead. What is under way is finished first, for half an election timeout at
-// most; new proposals are refused meanwhile. ErrNotLeader: this replica did not lead. ErrTransfer: after two election timeouts, or because another was elected.
+// TransferLeader transfers leadership to a voter and waits until this replica sees it as leader.
+// In-flight proposals get up to half an election timeout to finish, and new ones are rejected.
+//
+// It returns ErrNotLeader on a follower, and ErrTransfer if another node is elected or two election
+// timeouts pass.
 func (g *Group) TransferLeader(ctx context.Context, to NodeID) error {
 	if err := ctx.Err(); err != nil {
 		return err
@@ -246,8 +242,8 @@ func (g *Group) TransferLeader(ctx context.Context, to NodeID) error {
 	}
 }
 
-// Step takes a message for this very replica: unlike with Host.Step, one that was made in
-// its place does not get it. The message is the group's from here on.
+// Step delivers m to this replica and takes ownership of m. Unlike Host.Step, it never delivers to
+// a replica that was recreated under the same group ID.
 func (g *Group) Step(m *raftpb.Message) {
 	h := g.h
 	h.count.messagesIn.Add(1)
@@ -259,7 +255,7 @@ func (g *Group) Step(m *raftpb.Message) {
 	g.kick()
 }
 
-// take puts a message into the inbox, or counts it as too much.
+// enqueue adds a message to the inbox. It returns false if the inbox is full.
 func (g *Group) take(gm GroupMessage) bool {
 	if !g.inbox.addMessage(gm, g.h.cfg.MaxInboxMessages) {
 		g.h.count.droppedFull.Add(1)
@@ -268,13 +264,13 @@ func (g *Group) take(gm GroupMessage) bool {
 	return true
 }
 
-// Campaign starts an election, if this replica may.
+// Campaign starts an election if this replica is eligible to lead.
 func (g *Group) Campaign() {
 	g.inbox.addOp(func(g *Group) { _ = g.core.Campaign() })
 	g.kick()
 }
 
-// campaignAlone has the group's only voter elected.
+// campaignIfSoleVoter starts an election if this replica is the only voter.
 func (g *Group) campaignAlone() {
 	c := g.config.Load().conf
 	if v := c.GetVoters(); len(v) == 1 && NodeID(v[0]) == g.h.cfg.NodeID && len(c.GetVotersOutgoing()) == 0 {
@@ -282,7 +278,7 @@ func (g *Group) campaignAlone() {
 	}
 }
 
-// stop ends the group: everyone who waits is answered, nothing more is done.
+// stop permanently stops the group and fails all pending requests.
 func (g *Group) stop(err error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -302,7 +298,7 @@ func (g *Group) stop(err error) {
 	g.refuse(g.inbox.take())
 }
 
-// refuse answers what was never begun.
+// refuse fails unprocessed requests with ErrClosed.
 func (g *Group) refuse(in work) {
 	for _, w := range in.proposals {
 		w.answer(outcome{err: ErrClosed})

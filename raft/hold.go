@@ -12,26 +12,23 @@ import (
 	"go.etcd.io/raft/v3/tracker"
 )
 
-// An entry is committed when a quorum has it, and the core sends it to everybody. While
-// a group has nothing else under way, only as many followers as the quorum needs get it
-// at once, the ones that acknowledged soonest of late. For the others the append is held
-// back, for Config.AppendDelay at most; what comes meanwhile joins it, so that they get
-// and sync several entries at a time. A put then costs a follower less work, and less of
-// it falls into the time in which somebody waits for the answer.
+// An entry commits once a quorum stores it. When only one entry is in flight, the leader sends it
+// immediately to the fastest followers that complete a quorum, and defers it for the rest. Later
+// entries are merged into the deferred append, so those followers sync less often and off the
+// critical path.
 //
-// To the protocol a held append is a message on its way. It leaves, in its place before
-// whatever else its group sends to that node, with the first of
+// To Raft, a deferred append is just a delayed message. It is sent, ahead of any later message from
+// the group to that follower, as soon as:
 //
-//   - the timer: where a chosen follower fails to answer, that is when others are asked;
-//   - an append that is not held, as when the group has more under way;
-//   - any other message of the group to that node, as a heartbeat;
-//   - the loss of messages to whomever, and the wish to hand leadership over.
+//   - Config.AppendDelay elapses, which also covers the failure of a chosen follower;
+//   - the group sends that follower another message, such as a heartbeat; or
+//   - a peer is reported unreachable or a leadership transfer is requested.
 //
-// With leadership it is dropped.
+// It is dropped if the leader steps down.
 
-// holds are the groups that hold appends back, and how soon nodes acknowledge.
+// appendDeferrer tracks the groups with deferred appends and each peer's acknowledgment latency.
 type holds struct {
-	wake chan struct{} // capacity 1: a group is in it
+	wake chan struct{} // signaled when a group is added
 	mu   struct {
 		sync.Mutex
 		groups []*Group
@@ -51,7 +48,7 @@ func (h *holds) add(g *Group) {
 	signal(h.wake)
 }
 
-// take gives the groups, in order of their ids.
+// take removes and returns all groups, sorted by ID.
 func (h *holds) take() []*Group {
 	h.mu.Lock()
 	groups := h.mu.groups
@@ -61,7 +58,7 @@ func (h *holds) take() []*Group {
 	return groups
 }
 
-// acknowledged takes in how long a node took.
+// observeLatency adds a sample to the moving average of a node's latency.
 func (h *holds) acknowledged(n NodeID, took time.Duration) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -71,8 +68,8 @@ func (h *holds) acknowledged(n NodeID, took time.Duration) {
 	h.mu.pace[n] = took
 }
 
-// soonest sorts the nodes by what their next acknowledgement is expected to take. Those
-// in favour go before others that are hardly better: a change costs one slow write.
+// sortByLatency sorts nodes from fastest to slowest. A preferred node wins unless another is much
+// faster, because switching followers costs one slow write.
 func (h *holds) soonest(nodes, favour []NodeID) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -97,13 +94,13 @@ func (h *holds) soonest(nodes, favour []NodeID) {
 	})
 }
 
-// heldState is what a leading group holds back. Guarded by the group's lock.
+// deferredAppends holds one leader's deferred appends. It is guarded by Group.mu.
 type heldState struct {
 	appends map[NodeID]*raftpb.Message
-	chosen  []NodeID // who was asked at once the last time
-	// asked is what a node was sent and has not acknowledged yet.
+	chosen  []NodeID // followers that last received an append immediately
+	// sampled holds, per follower, the append whose latency is being measured.
 	asked  map[NodeID]askedAppend
-	listed bool // in the host's holds
+	listed bool // the group is registered with the appendDeferrer
 }
 
 type askedAppend struct {
@@ -117,8 +114,8 @@ func (s *heldState) clear() {
 	s.chosen = nil
 }
 
-// spareLocked returns the followers that can wait for the entry of the Ready: it must be
-// the only one that is under way.
+// deferrableLocked returns the followers that are not needed to commit the entry in rd. It returns
+// nil unless that entry is the only one in flight.
 func (g *Group) spareLocked(rd *etcdraft.Ready) []NodeID {
 	n := len(rd.Entries)
 	if n != 1 || g.h.cfg.AppendDelay <= 0 || g.mu.core.leadTerm == 0 {
@@ -146,7 +143,7 @@ func (g *Group) spareLocked(rd *etcdraft.Ready) []NodeID {
 		if m := s.appends[NodeID(id)]; m != nil {
 			sent = m.GetIndex()
 		}
-		if pr.Match == sent { // it owes no answer
+		if pr.Match == sent { // the follower has acknowledged everything sent to it
 			ready = append(ready, NodeID(id))
 		}
 	})
@@ -158,14 +155,13 @@ func (g *Group) spareLocked(rd *etcdraft.Ready) []NodeID {
 	return slices.DeleteFunc(can, func(n NodeID) bool { return slices.Contains(s.chosen, n) })
 }
 
-// holdLocked holds an append back, until the timer at the latest. It returns false where
-// what is held would become too large.
+// deferAppendLocked defers m. It returns false if the merged append would be too large.
 func (g *Group) holdLocked(m *raftpb.Message) bool {
 	s, to := &g.mu.held, NodeID(m.GetTo())
-	g.h.late.drop(to, g.id) // the append brings that commit too
+	g.h.late.drop(to, g.id) // m carries the commit index
 	switch old := s.appends[to]; {
 	case old == nil || !continues(old, m):
-		// What was held is void where the core begins anew.
+		// If the core restarted from another index, the old append is obsolete.
 		if s.appends == nil {
 			s.appends = make(map[NodeID]*raftpb.Message)
 		}
@@ -173,7 +169,7 @@ func (g *Group) holdLocked(m *raftpb.Message) bool {
 	case entriesSize(old.GetEntries())+entriesSize(m.GetEntries()) > g.h.cfg.MaxMessageBytes:
 		return false
 	default:
-		// Never in place: the core has a use for its slices.
+		// Copy instead of appending: the slices share memory with the core.
 		old.Entries = slices.Concat(old.GetEntries(), m.GetEntries())
 		old.Commit = m.Commit
 	}
@@ -184,7 +180,7 @@ func (g *Group) holdLocked(m *raftpb.Message) bool {
 	return true
 }
 
-// continues tells whether m begins where the entries of old end.
+// continues reports whether m starts where the entries of old end.
 func continues(old, m *raftpb.Message) bool {
 	return old.GetTerm() == m.GetTerm() && old.GetIndex()+uint64(len(old.GetEntries())) == m.GetIndex()
 }
@@ -196,8 +192,8 @@ func entriesSize(entries []*raftpb.Entry) (size uint64) {
 	return size
 }
 
-// addCommitLocked gives what is held for the node of m, an append without entries, that
-// one's commit. False: nothing is held there.
+// addCommitLocked merges the commit index of the empty append m into the append deferred for the
+// same follower. It returns false if there is no matching append.
 func (g *Group) addCommitLocked(m *raftpb.Message) bool {
 	old := g.mu.held.appends[NodeID(m.GetTo())]
 	if old == nil || !continues(old, m) {
@@ -207,7 +203,7 @@ func (g *Group) addCommitLocked(m *raftpb.Message) bool {
 	return true
 }
 
-// sendHeldLocked sends what is held for the node, before something else of the group.
+// sendDeferredLocked sends the append deferred for a follower, if any.
 func (g *Group) sendHeldLocked(p *pass, to NodeID) {
 	s := &g.mu.held
 	m := s.appends[to]
@@ -219,15 +215,15 @@ func (g *Group) sendHeldLocked(p *pass, to NodeID) {
 	p.out.add(to, GroupMessage{Group: g.id, Message: m})
 }
 
-// releaseLocked sends all that is held.
+// flushDeferredLocked sends all of the group's deferred appends.
 func (g *Group) releaseLocked(p *pass) {
 	for _, to := range slices.Sorted(maps.Keys(g.mu.held.appends)) {
 		g.sendHeldLocked(p, to)
 	}
 }
 
-// askedLocked begins to measure how long a node takes to acknowledge, unless it is
-// being measured already.
+// startSampleLocked starts timing the acknowledgment of m, unless another append to the same
+// follower is being timed.
 func (g *Group) askedLocked(m *raftpb.Message) {
 	n, s, to := len(m.GetEntries()), &g.mu.held, NodeID(m.GetTo())
 	if _, ok := s.asked[to]; ok || n == 0 || g.h.cfg.AppendDelay <= 0 {
@@ -239,7 +235,7 @@ func (g *Group) askedLocked(m *raftpb.Message) {
 	s.asked[to] = askedAppend{m.GetEntries()[n-1].GetIndex(), g.h.cfg.Clock.Now()}
 }
 
-// acknowledgedLocked ends it.
+// endSampleLocked records the follower's latency if m acknowledges the append being timed.
 func (g *Group) acknowledgedLocked(m *raftpb.Message) {
 	from := NodeID(m.GetFrom())
 	a, ok := g.mu.held.asked[from]
@@ -254,8 +250,8 @@ func (g *Group) acknowledgedLocked(m *raftpb.Message) {
 	}
 }
 
-// holdStep sends what is held now; false: nothing is. It goes by the groups' turns, so
-// that what they send meanwhile comes behind.
+// flushAppends sends all deferred appends and reports whether any group had registered one. It goes
+// through each group's inbox to preserve message order.
 func (h *Host) holdStep() bool {
 	groups := h.holds.take()
 	p := h.newPass()

@@ -9,15 +9,15 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// holding is a cluster of which node 1 leads group 0 and holds appends back. Followers
-// are as quick as each other, so the one with the lower id is chosen.
+// newDeferringCluster returns a cluster led by node 1 with deferred appends enabled. All latencies
+// are equal, so the followers with the lowest IDs form the quorum.
 func holding(t *testing.T, nodes int) (*manual, *manualNode) {
 	m := newManual(t, nodes, 1, func(c *Config) { c.CommitDelay, c.AppendDelay = 1, 1 })
 	m.elect(1, 0)
 	return m, m.nodes[1]
 }
 
-// entriesTo are the indexes of the entries on their way to a node.
+// entriesTo returns the indexes of the entries in flight to a node.
 func (m *manual) entriesTo(to NodeID) (indexes []uint64) {
 	for _, p := range m.net {
 		if p.to != to || p.gm.Message.GetType() != raftpb.MsgApp {
@@ -30,8 +30,7 @@ func (m *manual) entriesTo(to NodeID) (indexes []uint64) {
 	return indexes
 }
 
-// runTo delivers to and from the leader and the given nodes, and has them work, but
-// without the timers.
+// runTo runs the leader and the given nodes until they are idle, without firing timers.
 func (m *manual) runTo(nodes ...NodeID) {
 	nodes = append(nodes, 1)
 	in := func(id NodeID) bool {
@@ -62,9 +61,8 @@ func (m *manual) runTo(nodes ...NodeID) {
 
 func (m *manual) applied(id NodeID) uint64 { return m.nodes[id].group(0).Status().Applied }
 
-// TestHold: a lone proposal is sent to as many followers as the quorum needs, and is
-// committed with them. What is held for the other meanwhile leaves as one append, with
-// the commit, when it is due.
+// A single proposal goes only to a quorum. The other followers later receive one merged append with
+// the latest commit index.
 func TestHold(t *testing.T) {
 	for _, c := range []struct {
 		nodes        int
@@ -79,22 +77,22 @@ func TestHold(t *testing.T) {
 		for i := range uint64(3) {
 			leader.propose(0, "a")
 			for _, n := range c.asked {
-				require.Equal(t, []uint64{before + i + 1}, m.entriesTo(n), "of %d nodes, node %d", c.nodes, n)
+				require.Equal(t, []uint64{before + i + 1}, m.entriesTo(n), "cluster size %d, node %d", c.nodes, n)
 			}
 			for _, n := range c.spare {
-				require.Empty(t, m.entriesTo(n), "of %d nodes, node %d", c.nodes, n)
+				require.Empty(t, m.entriesTo(n), "cluster size %d, node %d", c.nodes, n)
 			}
 			m.runTo(c.asked...)
-			require.Equal(t, before+i+1, m.applied(1), "of %d nodes", c.nodes)
+			require.Equal(t, before+i+1, m.applied(1), "cluster size %d", c.nodes)
 		}
 		require.True(t, leader.host.holdStep())
 		for _, n := range c.spare {
 			require.Equal(t, []uint64{before + 1, before + 2, before + 3}, m.entriesTo(n))
 		}
-		require.Len(t, m.net, len(c.spare), "one append each")
+		require.Len(t, m.net, len(c.spare), "want one append per follower")
 		m.runTo(c.spare...)
 		for _, n := range c.spare {
-			require.Equal(t, before+3, m.applied(n), "the append brought the commit")
+			require.Equal(t, before+3, m.applied(n), "the append should carry the commit index")
 		}
 		require.False(t, leader.host.holdStep())
 		m.settle()
@@ -102,21 +100,20 @@ func TestHold(t *testing.T) {
 	}
 }
 
-// TestHoldChosenFails: when the follower that was asked does not answer, the other gets
-// the append by the timer, the proposal is committed, and the next one goes to the other
-// at once. When the first is back it is sent everything as well.
+// If the chosen follower does not respond, the timer sends the append to the other one, which is
+// chosen from then on.
 func TestHoldChosenFails(t *testing.T) {
 	m, leader := holding(t, 3)
 	before := m.applied(1)
 	leader.propose(0, "a")
 	m.runTo()
-	require.Equal(t, before, m.applied(1), "node 2 is not heard of, and node 3 was not asked")
+	require.Equal(t, before, m.applied(1), "no follower has acknowledged the entry")
 	require.True(t, leader.host.holdStep())
 	m.runTo(3)
 	require.Equal(t, before+1, m.applied(1))
 
 	leader.propose(0, "b")
-	require.Contains(t, m.entriesTo(3), before+2, "it is relied upon now")
+	require.Contains(t, m.entriesTo(3), before+2, "node 3 should now be chosen")
 	m.runTo(3)
 	require.Equal(t, before+2, m.applied(1))
 	m.settle()
@@ -124,8 +121,7 @@ func TestHoldChosenFails(t *testing.T) {
 	require.Empty(t, m.broken)
 }
 
-// TestHoldUnderLoad: with something under way, nothing is held, and what was held leaves
-// first, in one append.
+// A second in-flight proposal flushes the deferred append and is not deferred itself.
 func TestHoldUnderLoad(t *testing.T) {
 	m, leader := holding(t, 3)
 	before := m.applied(1)
@@ -140,7 +136,6 @@ func TestHoldUnderLoad(t *testing.T) {
 	require.Empty(t, m.broken)
 }
 
-// TestHoldLeavesWith: what else makes the leader send what it holds.
 func TestHoldLeavesWith(t *testing.T) {
 	for name, do := range map[string]func(m *manual, leader *manualNode){
 		"heartbeat": func(m *manual, leader *manualNode) { leader.host.tick() },
@@ -155,7 +150,7 @@ func TestHoldLeavesWith(t *testing.T) {
 			require.Len(t, m.entriesTo(3), 1)
 			for i, p := range m.net {
 				if p.to == 3 {
-					require.Equal(t, raftpb.MsgApp, m.net[i].gm.Message.GetType(), "it goes before the rest")
+					require.Equal(t, raftpb.MsgApp, m.net[i].gm.Message.GetType(), "the deferred append must be sent first")
 					break
 				}
 			}
@@ -165,12 +160,12 @@ func TestHoldLeavesWith(t *testing.T) {
 	}
 }
 
-// TestHoldEndsWithLeadership: what a leader held is not sent after it stepped down.
+// A leader that steps down discards its deferred appends.
 func TestHoldEndsWithLeadership(t *testing.T) {
 	m, leader := holding(t, 3)
 	leader.propose(0, "a")
 	require.Empty(t, m.entriesTo(3))
-	m.net = nil // node 2 did not get it either
+	m.net = nil // drop the append to node 2 as well
 	term := leader.group(0).Status().Term + 1
 	leader.host.Step([]GroupMessage{{Message: &raftpb.Message{
 		Type: raftpb.MsgHeartbeat.Enum(), From: new(uint64(2)), To: new(uint64(1)), Term: &term,
@@ -180,12 +175,12 @@ func TestHoldEndsWithLeadership(t *testing.T) {
 	require.Empty(t, m.entriesTo(3))
 }
 
-// TestHoldBounded: an append that would grow beyond MaxMessageBytes is not held.
+// A deferred append does not grow beyond MaxMessageBytes.
 func TestHoldBounded(t *testing.T) {
 	m := newManual(t, 3, 1, func(c *Config) { c.CommitDelay, c.AppendDelay, c.MaxMessageBytes = 1, 1, 100 })
 	m.elect(1, 0)
 	leader, before := m.nodes[1], m.applied(1)
-	for range 2 { // of 16 + 40 bytes each
+	for range 2 { // each entry has 16 + 40 bytes
 		leader.propose(0, "0123456789012345678901234567890123456789")
 		m.runTo(2)
 	}
@@ -195,7 +190,7 @@ func TestHoldBounded(t *testing.T) {
 	require.Empty(t, m.broken)
 }
 
-// TestPace: who acknowledges sooner is chosen, but not for a small difference.
+// The faster follower is chosen, but a small difference does not cause a switch.
 func TestPace(t *testing.T) {
 	var h holds
 	h.init()
@@ -205,7 +200,7 @@ func TestPace(t *testing.T) {
 		return nodes[0]
 	}
 	require.Equal(t, NodeID(2), soonest())
-	require.Equal(t, NodeID(3), soonest(3), "equal: no reason to change")
+	require.Equal(t, NodeID(3), soonest(3), "the preferred node wins a tie")
 	h.acknowledged(2, 100*time.Microsecond)
 	h.acknowledged(3, 90*time.Microsecond)
 	require.Equal(t, NodeID(3), soonest())

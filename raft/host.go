@@ -13,22 +13,22 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// Host runs the groups of one node. Its methods may be called from any goroutine.
+// Host runs all Raft groups on a node. It is safe for concurrent use.
 type Host struct {
 	cfg   Config
 	log   *slog.Logger
 	count counters
-	ids   atomic.Uint64 // of proposals and reads
+	ids   atomic.Uint64 // last ID assigned to a proposal or read
 
 	writer  logWriter
-	ready   runQueue // groups whose turn a worker has to finish
-	applies runQueue // groups that have something to apply
-	// truncates are groups whose log may be long enough to be cut.
+	ready   runQueue // groups handed off to a worker
+	applies runQueue // groups with pending apply tasks
+	// truncates holds the groups whose logs may need truncation.
 	truncates runQueue
-	late      lateBox // appends that are put off
-	holds     holds   // and those that are held back
+	late      lateBox
+	holds     holds
 	live      liveness
-	boot      uint64 // for NodeHeartbeat
+	boot      uint64 // sent in NodeHeartbeat.Boot
 	done      chan struct{}
 	wg        sync.WaitGroup
 
@@ -37,16 +37,16 @@ type Host struct {
 		sync.Mutex
 		started bool
 		closed  bool
-		fatal   error // why the host stopped, if not by Close
+		fatal   error // the error that stopped the host, if any
 	}
 }
 
 type groupSet struct {
 	byID map[GroupID]*Group
-	list []*Group // in order of id
+	list []*Group // sorted by ID
 }
 
-// NewHost checks cfg. Nothing runs before Start.
+// NewHost validates cfg and returns a Host that is not yet started.
 func NewHost(cfg Config) (*Host, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -69,8 +69,8 @@ func NewHost(cfg Config) (*Host, error) {
 	return h, nil
 }
 
-// Start begins to tick, to write and to apply. Groups of which this node is the only
-// voter have nobody to wait for, and elect it at once.
+// Start starts the background goroutines. Groups in which this node is the only voter elect it
+// immediately.
 func (h *Host) Start() {
 	if !h.start() {
 		return
@@ -101,10 +101,8 @@ func (h *Host) start() bool {
 	return true
 }
 
-// Close stops all groups, answers everyone who waits, and returns when the host's
-// goroutines are gone. It waits for calls into the state machines and the log
-// store that are under way. It returns the error that stopped the host before, if
-// there was one.
+// Close stops all groups, fails pending requests and waits for the background goroutines, including
+// their calls to state machines and the log store. It returns the host's fatal error, if any.
 func (h *Host) Close() error {
 	h.mu.Lock()
 	first := !h.mu.closed
@@ -120,16 +118,15 @@ func (h *Host) Close() error {
 	return h.mu.fatal
 }
 
-// AddGroup opens a group from the log store and its state machine, before or after
-// Start. An empty log and an applied index above 0 are a new replica with its
-// initial state, or a crash while a snapshot was installed; both are set right and
-// synced before the group is used.
+// AddGroup opens a group from its log and state machine. It may be called before or after Start. If
+// the state is ahead of the log, as for a new replica or after a crash during snapshot
+// installation, AddGroup first durably resets the log.
 func (h *Host) AddGroup(gc GroupConfig) (*Group, error) {
 	if gc.StateMachine == nil {
 		return nil, fmt.Errorf("raft: group %d: StateMachine is missing", gc.ID)
 	}
 	if h.Group(gc.ID) != nil {
-		return nil, fmt.Errorf("raft: group %d: already there", gc.ID)
+		return nil, fmt.Errorf("raft: group %d already exists", gc.ID)
 	}
 	g, err := openGroup(h, gc)
 	if err != nil {
@@ -145,7 +142,7 @@ func (h *Host) AddGroup(gc GroupConfig) (*Group, error) {
 	return g, nil
 }
 
-// enter makes the group one of the host's, and tells whether that was started.
+// register adds g to the host and reports whether the host has started.
 func (h *Host) enter(g *Group) (started bool, err error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -154,7 +151,7 @@ func (h *Host) enter(g *Group) (started bool, err error) {
 	}
 	old := h.groups.Load()
 	if old.byID[g.id] != nil {
-		return false, fmt.Errorf("raft: group %d: already there", g.id)
+		return false, fmt.Errorf("raft: group %d already exists", g.id)
 	}
 	next := &groupSet{byID: maps.Clone(old.byID)}
 	if next.byID == nil {
@@ -167,12 +164,11 @@ func (h *Host) enter(g *Group) (started bool, err error) {
 	return h.mu.started, nil
 }
 
-// RemoveGroup stops this node's replica of a group and returns when nothing of it is
-// written or applied any more: then its log and state may be deleted. The log's hard
-// state must be kept, though, if the replica may ever be made again under this id: it
-// would forget a vote otherwise. Who waits for a proposal gets ErrOutcomeUnknown. The
-// host must have been started. Errors: ErrNoGroup, and ErrClosed where the host was
-// closed meanwhile.
+// RemoveGroup stops the local replica of a group and waits for its pending writes and applies.
+// In-flight proposals fail with ErrOutcomeUnknown. The caller may then delete the log and state,
+// but must keep the hard state so that a recreated replica cannot vote twice in a term.
+//
+// The host must be started. RemoveGroup fails with ErrNoGroup or ErrClosed.
 func (h *Host) RemoveGroup(id GroupID) error {
 	h.mu.Lock()
 	old := h.groups.Load()
@@ -190,8 +186,7 @@ func (h *Host) RemoveGroup(id GroupID) error {
 	g.removed.Store(true)
 	g.stop(ErrNoGroup)
 	h.late.dropGroup(id)
-	// What was queued before is worked off in order: first the log, then, since a snapshot
-	// gets from there to the applier, what is applied.
+	// Drain the log writer first, because it can add snapshot installations to the apply queue.
 	written, applied := make(chan struct{}), make(chan struct{})
 	h.writer.queue(&logWork{g: g, end: written})
 	h.writer.wakeUp(false)
@@ -211,15 +206,14 @@ func (h *Host) RemoveGroup(id GroupID) error {
 	}
 }
 
-// Group returns nil where this node has no replica of the group.
+// Group returns the local replica of a group, or nil if there is none.
 func (h *Host) Group(id GroupID) *Group { return h.groups.Load().byID[id] }
 
 func (h *Host) groupList() []*Group { return h.groups.Load().list }
 
-// Step takes messages that the transport received. It may process them in the
-// caller's goroutine, but waits for no disk sync and no apply. What is malformed,
-// not for this node, of an unknown group, or too much is dropped and counted. The
-// messages are the host's from here on.
+// Step delivers incoming messages and takes ownership of them. It may process them on the calling
+// goroutine but never waits for a disk sync or an apply. Messages are dropped and counted if they
+// are malformed or misaddressed, or if the group is unknown or its inbox is full.
 func (h *Host) Step(msgs []GroupMessage) {
 	h.count.messagesIn.Add(uint64(len(msgs)))
 	p := h.newPass()
@@ -236,7 +230,8 @@ func (h *Host) Step(msgs []GroupMessage) {
 			}
 		}
 		if g.take(gm) && g != last {
-			// Its turn is asked for behind the last message: who has it may give it back between two.
+			// Request a group's turn only after enqueuing its last message. Otherwise the current
+			// holder could release the turn between two messages and miss the second.
 			if last != nil {
 				p.add(last)
 			}
@@ -249,7 +244,7 @@ func (h *Host) Step(msgs []GroupMessage) {
 	p.run()
 }
 
-// admits tells whether a message is well formed and for this node, or counts it as invalid.
+// admits reports whether gm has a valid envelope. It logs and counts invalid messages.
 func (h *Host) admits(gm GroupMessage) bool {
 	err := checkEnvelope(h.cfg.NodeID, gm)
 	if err != nil {
@@ -259,8 +254,8 @@ func (h *Host) admits(gm GroupMessage) bool {
 	return err == nil
 }
 
-// ReportUnreachable tells all groups that messages to a node were lost, so that
-// leaders stop to send ahead of what the node acknowledges. It never blocks.
+// ReportUnreachable reports that messages to a node were lost, so that leaders stop pipelining
+// appends to it. It never blocks.
 func (h *Host) ReportUnreachable(node NodeID) {
 	p := h.newPass()
 	for _, g := range h.groupList() {
@@ -287,11 +282,11 @@ func (h *Host) tickLoop() {
 	}
 }
 
-// groupsPerPass bounds how long a group's turn is held for the sake of others
-// whose messages go out in the same call.
+// groupsPerPass limits how many groups a tick batches together, and so how long it holds each
+// group's turn.
 const groupsPerPass = 32
 
-// tick lets all groups know that a tick has passed, but for those that are quiesced.
+// tick advances the logical clock of every group that is not quiesced.
 func (h *Host) tick() {
 	stalled := h.writer.stalled()
 	if stalled {
@@ -306,7 +301,7 @@ func (h *Host) tick() {
 			if g.quiesced.Load() != 0 {
 				if !leaves && !out.concern(g) {
 					if out.ticks%truncateEveryTicks == 0 {
-						g.considerTruncation() // the state may have been flushed since
+						g.considerTruncation() // a flush may have made more of the log obsolete
 					}
 					continue
 				}
@@ -320,7 +315,6 @@ func (h *Host) tick() {
 		}
 		p.run()
 	}
-	// Commits that were put off are written now.
 	h.writer.onTick()
 }
 
@@ -329,8 +323,8 @@ func (h *Host) workLoop() {
 	}
 }
 
-// workStep finishes the turn of one group. Without wait it returns false when
-// there is none.
+// workStep processes one group that was handed off to the workers. It returns false if the host is
+// closed, or if wait is false and no group is queued.
 func (h *Host) workStep(wait bool) bool {
 	g := h.ready.pop(wait, h.done)
 	if g == nil {
@@ -342,8 +336,7 @@ func (h *Host) workStep(wait bool) bool {
 	return true
 }
 
-// fail stops the host because of an error that it can not go on with. It must not
-// be called with a group's lock held.
+// fail stops the host after an unrecoverable error. The caller must not hold Group.mu.
 func (h *Host) fail(g *Group, err error) {
 	if g.removed.Load() {
 		return
@@ -355,7 +348,7 @@ func (h *Host) fail(g *Group, err error) {
 	}
 	h.mu.fatal = err
 	h.mu.Unlock()
-	h.log.Error("raft: this node stops", "group", uint64(g.id), "err", err)
+	h.log.Error("raft: stopping after fatal error", "group", uint64(g.id), "err", err)
 	h.stopGroups(err)
 	if f := h.cfg.Hooks.OnFatal; f != nil {
 		f(g.id, err)
@@ -374,8 +367,8 @@ func (h *Host) stopGroups(err error) {
 	}
 }
 
-// coreConfig is how every group runs etcd's raft. What is fixed here is what the
-// read protocol rests on; see DESIGN.md.
+// coreConfig returns the etcd/raft configuration for g. The read protocol depends on the hard-coded
+// options; see DESIGN.md.
 func (h *Host) coreConfig(g *Group, applied uint64) *etcdraft.Config {
 	return &etcdraft.Config{
 		ID:                        uint64(h.cfg.NodeID),
@@ -398,13 +391,13 @@ func (h *Host) coreConfig(g *Group, applied uint64) *etcdraft.Config {
 	}
 }
 
-// runQueue is a FIFO of groups. A group is in it at most once, by its owner's care.
+// runQueue is a FIFO queue of groups. Callers ensure that a group is queued at most once.
 type runQueue struct {
 	mu struct {
 		sync.Mutex
 		groups []*Group
 	}
-	wake chan struct{} // capacity 1: there may be something
+	wake chan struct{} // signaled when the queue may be non-empty
 }
 
 func (q *runQueue) init() { q.wake = make(chan struct{}, 1) }
@@ -416,13 +409,13 @@ func (q *runQueue) push(g *Group) {
 	signal(q.wake)
 }
 
-// pop returns nil when done is closed, or when there is nothing and it may not
-// wait.
+// pop dequeues a group. It returns nil if done is closed, or if wait is false and the queue is
+// empty.
 func (q *runQueue) pop(wait bool, done <-chan struct{}) *Group {
 	for {
 		select {
 		case <-done:
-			return nil // what is queued is not begun any more
+			return nil
 		default:
 		}
 		q.mu.Lock()
@@ -432,7 +425,7 @@ func (q *runQueue) pop(wait bool, done <-chan struct{}) *Group {
 			q.mu.groups = q.mu.groups[1:]
 			q.mu.Unlock()
 			if n > 1 {
-				signal(q.wake) // for the next worker
+				signal(q.wake) // wake another worker for the remaining groups
 			}
 			return g
 		}
@@ -455,7 +448,7 @@ func signal(c chan struct{}) {
 	}
 }
 
-// envelope fields that every message must have right, whatever its group.
+// checkEnvelope validates the message fields that do not depend on group state.
 func checkEnvelope(self NodeID, gm GroupMessage) error {
 	m := gm.Message
 	switch {
@@ -464,17 +457,17 @@ func checkEnvelope(self NodeID, gm GroupMessage) error {
 	case m.GetTo() != uint64(self):
 		return fmt.Errorf("%v from node %d is for node %d, this is node %d", m.GetType(), m.GetFrom(), m.GetTo(), self)
 	case m.GetFrom() == 0 || m.GetFrom() == uint64(self) || m.GetFrom() >= maxNodeID:
-		return fmt.Errorf("%v claims to be from node %d", m.GetType(), m.GetFrom())
+		return fmt.Errorf("%v has invalid sender %d", m.GetType(), m.GetFrom())
 	case !peerMessage(m.GetType()):
-		return fmt.Errorf("%v from node %d is not sent between replicas", m.GetType(), m.GetFrom())
+		return fmt.Errorf("%v from node %d is not a peer message type", m.GetType(), m.GetFrom())
 	case m.GetTerm() == 0:
 		return fmt.Errorf("%v from node %d has no term", m.GetType(), m.GetFrom())
 	}
 	return nil
 }
 
-// peerMessage lists what replicas send each other. All else is local to a node, or
-// forwarding, which is off.
+// peerMessage reports whether replicas send messages of type t to each other. Other types are
+// node-local or belong to forwarding, which is disabled.
 func peerMessage(t raftpb.MessageType) bool {
 	switch t {
 	case raftpb.MsgApp, raftpb.MsgAppResp, raftpb.MsgVote, raftpb.MsgVoteResp,

@@ -39,7 +39,7 @@ func TestConfigValidate(t *testing.T) {
 	}
 }
 
-// What the read protocol rests on is not to be had otherwise.
+// The read protocol depends on these options.
 func TestCoreConfig(t *testing.T) {
 	h, err := NewHost(Config{NodeID: 1, Log: newMemLog(), Transport: loopEnd{}})
 	require.NoError(t, err)
@@ -53,7 +53,7 @@ func TestCoreConfig(t *testing.T) {
 	require.Zero(t, c.ReadOnlyOption)
 }
 
-// asking tells when votes are asked for.
+// preVoteCounter is a transport that counts pre-vote requests.
 type asking struct {
 	loopEnd
 	asked *atomic.Int64
@@ -83,8 +83,7 @@ func TestTicksComeFromTheClock(t *testing.T) {
 	})
 }
 
-// A group's only voter has nobody to wait for: it leads although no time passes, whether
-// the group was there when the host started or came later.
+// A sole voter becomes leader without a tick, whether its group is added before or after Start.
 func TestOnlyVoterLeadsAtOnce(t *testing.T) {
 	clk := clock.NewManual(time.Unix(0, 0))
 	tr := asking{loopEnd{newLoop(), 1}, &atomic.Int64{}}
@@ -115,7 +114,7 @@ func TestOnlyVoterLeadsAtOnce(t *testing.T) {
 	require.Zero(t, tr.asked.Load())
 }
 
-// A stall is no reason to run for election at once.
+// Ticks missed during a stall must not trigger an election.
 func TestTicksAreNotMadeUpFor(t *testing.T) {
 	var b inbox
 	for range 50 {
@@ -151,7 +150,7 @@ func TestProposeGivesUp(t *testing.T) {
 	require.GreaterOrEqual(t, len(sm.entries()), before)
 }
 
-// A proposal that is given up before it was stepped is left out.
+// A proposal that is canceled while in the inbox is never proposed.
 func TestAbandonedBeforeProposed(t *testing.T) {
 	m := newManual(t, 1, 1, nil)
 	m.elect(1, 0)
@@ -166,7 +165,7 @@ func TestAbandonedBeforeProposed(t *testing.T) {
 	require.Empty(t, m.nodes[1].sms[0].entries())
 }
 
-// An entry answers only in the term in which it was proposed.
+// An entry completes a proposal only if their terms match.
 func TestAnswerInOwnTermOnly(t *testing.T) {
 	m := newManual(t, 1, 1, nil)
 	m.elect(1, 0)
@@ -182,7 +181,7 @@ func TestAnswerInOwnTermOnly(t *testing.T) {
 		o := <-w.done
 		require.ErrorIs(t, o.err, c.err)
 	}
-	// Nor does another node's entry that happens to have the same number.
+	// Another node's entry with the same proposal ID must not complete it.
 	w := g.newProposal([]byte("x"))
 	w.term = 2
 	g.mu.waiters[w.id] = w
@@ -200,7 +199,7 @@ func TestOverload(t *testing.T) {
 	require.ErrorIs(t, (<-b.done).err, ErrOverloaded)
 	m.settle()
 	require.NoError(t, (<-a.done).err)
-	// Several at once that are too much together: as many as fit.
+	// From a batch that exceeds the limit, as many proposals as fit are admitted.
 	g := n.group(0)
 	ws := []*proposal{n.propose(0, "01234567890123456789")}
 	for range 3 {
@@ -228,7 +227,7 @@ func TestInboxIsBounded(t *testing.T) {
 	m := newManual(t, 2, 1, func(c *Config) { c.MaxInboxMessages = 3 })
 	n := m.nodes[1]
 	g := n.group(0)
-	require.True(t, g.turn.ask()) // somebody is at it
+	require.True(t, g.turn.ask()) // keep the inbox from being processed
 	msg := &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), From: new(uint64(2)), To: new(uint64(1)), Term: new(uint64(5))}
 	for range 5 {
 		n.host.Step([]GroupMessage{{Message: msg}})
@@ -268,7 +267,8 @@ func TestCloseAnswersEverybody(t *testing.T) {
 	require.Zero(t, sm.serving)
 }
 
-// The first error of log, state or core stops the node: once, with everybody told.
+// An error in the log, state machine or core stops the host, calls OnFatal once and fails all
+// pending requests.
 func TestFatal(t *testing.T) {
 	boom := errors.New("boom")
 	for name, broken := range map[string]func(*manualNode){
@@ -276,10 +276,10 @@ func TestFatal(t *testing.T) {
 		"state": func(n *manualNode) { n.sms[0].fail = boom },
 		"core storage": func(n *manualNode) {
 			n.group(0).storage.log = brokenLog{n.log, boom}
-			n.group(0).storage.mu.last++ // as if there were more to be read
+			n.group(0).storage.mu.last++ // force a read from the log store
 		},
 		"core": func(n *manualNode) {
-			n.group(0).inbox.addOp(func(g *Group) { coreLogger{}.Panicf("core says %v", boom) })
+			n.group(0).inbox.addOp(func(g *Group) { coreLogger{}.Panicf("core: %v", boom) })
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -324,7 +324,7 @@ func (l brokenLog) Entries(GroupID, uint64, uint64, uint64) ([]*raftpb.Entry, er
 }
 func (l brokenLog) Term(GroupID, uint64) (uint64, error) { return 0, l.err }
 
-// One group whose state machine hangs does not hold up the others.
+// A blocked state machine does not block other groups.
 func TestSlowGroup(t *testing.T) {
 	c := startLive(t, 1, 8, func(cfg *Config) { cfg.Appliers = 2 }, nil)
 	slow := c.loop.sms[1][0]
@@ -349,8 +349,8 @@ func TestSlowGroup(t *testing.T) {
 	require.NoError(t, <-done)
 }
 
-// A follower that was away gets a snapshot; while it is installed its other groups
-// go on.
+// A reconnected follower receives snapshots. One blocked installation does not block its other
+// groups.
 func TestLiveSnapshot(t *testing.T) {
 	c := startLive(t, 3, 4, func(cfg *Config) { cfg.LogRetainEntries = 10; cfg.Appliers = 1 }, nil)
 	for g := range GroupID(4) {
@@ -422,7 +422,7 @@ func TestLiveTransfer(t *testing.T) {
 	require.ErrorIs(t, lead.TransferLeader(t.Context(), 17), ErrTransfer)
 }
 
-// 128 groups on a node share syncs and calls.
+// Groups on the same node share syncs and Send calls.
 func TestManyGroups(t *testing.T) {
 	const groups = 128
 	c := startLive(t, 3, groups, nil, func(l *memLog) { l.syncDelay = time.Millisecond })
@@ -440,11 +440,11 @@ func TestManyGroups(t *testing.T) {
 	require.EqualValues(t, groups*5, applied.Load())
 	s := c.loop.hosts[1].Stats()
 	require.EqualValues(t, groups, s.Groups)
-	require.Less(t, s.LogSyncs, s.LogEntries, "syncs are shared")
-	require.Less(t, s.SendCalls, s.MessagesOut, "calls are shared")
+	require.Less(t, s.LogSyncs, s.LogEntries, "syncs should be batched")
+	require.Less(t, s.SendCalls, s.MessagesOut, "messages should be batched")
 }
 
-// The core learns of what the transport lost, and sends again.
+// The leader resends entries that the transport reports as lost.
 func TestReportUnreachable(t *testing.T) {
 	m := newManual(t, 3, 1, nil)
 	m.elect(1, 0)
@@ -454,7 +454,7 @@ func TestReportUnreachable(t *testing.T) {
 	}
 	n := m.nodes[1]
 	n.host.ReportUnreachable(2)
-	// No longer ahead of what node 2 acknowledged, while node 3 is.
+	// Pipelining stops for node 2 but continues for node 3.
 	n.group(0).mu.Lock()
 	n.group(0).publishProgressLocked()
 	n.group(0).mu.Unlock()
@@ -470,7 +470,7 @@ func TestReportUnreachable(t *testing.T) {
 	require.Len(t, m.nodes[2].sms[0].entries(), 1)
 }
 
-// A read that was not confirmed ends with the leadership that it asked about.
+// An unconfirmed read fails when the leader steps down.
 func TestReadEndsWithLeadership(t *testing.T) {
 	m := newManual(t, 3, 1, nil)
 	m.elect(1, 0)
@@ -488,13 +488,13 @@ func TestReadEndsWithLeadership(t *testing.T) {
 func TestAddGroupTwice(t *testing.T) {
 	m := newManual(t, 1, 1, nil)
 	_, err := m.nodes[1].host.AddGroup(GroupConfig{ID: 0, StateMachine: newMachine(0, 1)})
-	require.ErrorContains(t, err, "already there")
+	require.ErrorContains(t, err, "group 0")
 	_, err = m.nodes[1].host.AddGroup(GroupConfig{ID: 1})
-	require.ErrorContains(t, err, "StateMachine is missing")
+	require.ErrorContains(t, err, "StateMachine")
 	require.Nil(t, m.nodes[1].host.Group(1))
 }
 
-// A leader whose disk hangs leaves the lead to others, and serves no longer.
+// A leader with a stalled disk transfers leadership.
 func TestDiskStall(t *testing.T) {
 	c := startLive(t, 3, 2, nil, nil)
 	lead := c.leader(0)
@@ -523,8 +523,8 @@ func TestDiskStall(t *testing.T) {
 	c.leader(0)
 }
 
-// A group leaves under load: everyone who waits is answered, nothing of it is written or
-// applied afterwards, the others go on, and it can be made again.
+// Removing a group under load fails its pending requests and stops its writes. Other groups
+// continue, and the group can be added again.
 func TestRemoveGroup(t *testing.T) {
 	c := startLive(t, 1, 2, nil, nil)
 	h := c.loop.hosts[1]
@@ -543,7 +543,7 @@ func TestRemoveGroup(t *testing.T) {
 			}
 		})
 	}
-	waitFor(t, "something is applied", func() bool { return g.Status().Applied > 5 })
+	waitFor(t, "entries to be applied", func() bool { return g.Status().Applied > 5 })
 	require.NoError(t, h.RemoveGroup(1))
 	wrote, applied := g.Status().LastIndex, g.Status().Applied
 	wg.Wait()

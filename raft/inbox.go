@@ -7,7 +7,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// inbox holds what waits to be stepped into a group. Its lock is a leaf.
+// inbox holds a group's unprocessed input. No other lock is acquired while its lock is held.
 type inbox struct {
 	mu struct {
 		sync.Mutex
@@ -16,24 +16,23 @@ type inbox struct {
 	}
 }
 
-// work is everything that can happen to a group.
+// work is a batch of input for a group.
 type work struct {
-	local     []*raftpb.Message // answers of the log writer; never dropped
+	local     []*raftpb.Message // log writer responses; never dropped
 	applied   []*appliedBatch
-	messages  []GroupMessage // from peers
+	messages  []GroupMessage // received from peers
 	ticks     int
-	wake      bool           // from being quiesced
-	release   bool           // what is held: see hold.go
+	wake      bool           // wake the group if it is quiesced
+	release   bool           // send the deferred appends
 	ops       []func(*Group) // run under the group's lock
-	lost      []NodeID       // messages to them were lost; each once
+	lost      []NodeID       // peers reported unreachable, without duplicates
 	transfers []*transfer
 	reads     []*read
 	proposals []*proposal
 }
 
-// maxTicks pending at a time. A group that was stalled for longer does not make up
-// for it: its peers' messages may be waiting right behind, and a burst of ticks
-// would be taken for their silence.
+// maxTicks limits a group's pending ticks. After a stall, a burst of ticks would trigger an
+// election even though the leader's messages may be about to arrive.
 const maxTicks = 2
 
 func (b *inbox) take() work {
@@ -91,8 +90,8 @@ func (b *inbox) addOp(f func(*Group)) {
 	b.mu.Unlock()
 }
 
-// addLost returns false if the group knows already. A transport without a
-// connection reports every call.
+// addUnreachable records an unreachable peer and returns false if it is already recorded. A
+// disconnected transport reports every failed send.
 func (b *inbox) addLost(n NodeID) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -115,7 +114,7 @@ func (b *inbox) addRead(r *read) {
 	b.mu.Unlock()
 }
 
-// addProposal refuses what would make the proposals not yet stepped exceed limit.
+// addProposal enqueues w. It returns false if the queued proposals would exceed limit bytes.
 func (b *inbox) addProposal(w *proposal, limit uint64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()

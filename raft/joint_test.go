@@ -6,9 +6,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A joint configuration was applied while leadership was being handed to a node that did not
-// take it: the core drops its own proposal to leave it, and makes another with the next entry
-// only. A group that has nothing to do has none.
+// During a leadership transfer, the core drops its proposal to leave a joint configuration. If the
+// transfer fails, an idle group must still leave it.
 func TestJointIsLeftAfterFailedTransfer(t *testing.T) {
 	m := newManual(t, 3, 1, nil)
 	m.addNode(4)
@@ -27,7 +26,7 @@ func TestJointIsLeftAfterFailedTransfer(t *testing.T) {
 	m.settle()
 	m.nodes[1].transfer(0, 2)
 	half := m.nodes[1].host.cfg.ElectionTicks/2 + 1
-	for range half { // the others do not tick: they would elect
+	for range half { // tick only the leader to avoid an election
 		m.tick(1)
 		m.settle()
 	}
@@ -38,7 +37,7 @@ func TestJointIsLeftAfterFailedTransfer(t *testing.T) {
 	}
 	require.NoError(t, (<-w.done).err)
 	require.NotEmpty(t, m.nodes[1].group(0).Status().Conf.GetVotersOutgoing())
-	for range 3 * half { // node 2 stays away until the transfer has failed
+	for range 3 * half { // node 2 stays partitioned until the transfer times out
 		m.tick(1)
 		m.settle()
 	}

@@ -10,20 +10,18 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// When entries are committed the core tells every follower at once, by an append
-// without entries, which each of them acknowledges. A put would cost a follower four
-// messages instead of two, and the next append carries the commit anyway. So such an
-// append is put off for Config.CommitDelay. It leaves earlier with whatever else is
-// sent to that node, of any group, but for acknowledgements: what a leader has to apply as
-// a follower of another group would come just when it is about to answer a caller. It is
-// dropped when its group sends another append there. To the protocol it is a message that was late or lost.
+// When the commit index advances, the core notifies each follower with an empty append, which the
+// follower acknowledges. That doubles the messages per write, so the notification is deferred for
+// up to Config.CommitDelay. It is dropped if the group sends a newer append first. To Raft, it is
+// just a delayed or lost message.
 //
-// Its acknowledgement says nothing new, and waits for the log writer's next batch: see
-// sayNothingNewLocked.
+// A pending notification is piggybacked on any group's messages to the same node, except
+// acknowledgments: those go to a leader that is about to complete a write and should not be given
+// extra work. The follower's response is redundant, so it waits for the log writer's next batch.
 
-// lateBox holds the messages that are put off.
+// commitNotifier holds the pending commit notifications of all groups.
 type lateBox struct {
-	wake chan struct{} // capacity 1: something is in it
+	wake chan struct{} // signaled when a notification is added
 	mu   struct {
 		sync.Mutex
 		to map[NodeID]map[GroupID]*raftpb.Message
@@ -52,7 +50,7 @@ func (b *lateBox) drop(to NodeID, g GroupID) {
 	b.mu.Unlock()
 }
 
-// dropGroup forgets what a group no longer has to say.
+// dropGroup discards a group's pending notifications.
 func (b *lateBox) dropGroup(g GroupID) {
 	b.mu.Lock()
 	for _, of := range b.mu.to {
@@ -61,8 +59,7 @@ func (b *lateBox) dropGroup(g GroupID) {
 	b.mu.Unlock()
 }
 
-// take empties the box of what is for the node, and appends it to msgs, in order of
-// the groups.
+// take removes a node's pending notifications and appends them to msgs, sorted by group.
 func (b *lateBox) take(to NodeID, msgs []GroupMessage) []GroupMessage {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -83,8 +80,8 @@ func (b *lateBox) nodes() []NodeID {
 	return slices.SortedFunc(maps.Keys(b.mu.to), cmp.Compare)
 }
 
-// putOffLocked keeps m back if it is an append without entries. An append with
-// entries takes the place of what was kept back.
+// deferCommitLocked defers m if it is an empty append, and reports whether it did. An append with
+// entries supersedes the pending notification.
 func (g *Group) putOffLocked(m *raftpb.Message) bool {
 	if g.h.cfg.CommitDelay <= 0 || m.GetType() != raftpb.MsgApp {
 		return false
@@ -99,8 +96,8 @@ func (g *Group) putOffLocked(m *raftpb.Message) bool {
 	return true
 }
 
-// sayNothingNewLocked tells whether the answers acknowledge only what was
-// acknowledged before: then nobody waits for them.
+// onlyDuplicateAcksLocked reports whether the responses only repeat earlier acknowledgments and can
+// therefore be delayed.
 func (g *Group) sayNothingNewLocked(answers []*raftpb.Message) bool {
 	if g.h.cfg.CommitDelay <= 0 {
 		return len(answers) == 0
@@ -120,11 +117,11 @@ func (g *Group) sayNothingNewLocked(answers []*raftpb.Message) bool {
 	return nothing
 }
 
-// acknowledged is the furthest that a follower told its leader of.
+// appendAck identifies a follower's acknowledgment of an append.
 type acknowledged struct{ to, term, index uint64 }
 
-// delayLoop sends by step, a delay after each wake, what has been kept back. What is kept
-// back while it waits is sent with the rest, earlier than it need be.
+// delayLoop calls step once, after delay, for each signal on wake. Messages deferred during the
+// wait are sent by the same call.
 func (h *Host) delayLoop(wake <-chan struct{}, delay time.Duration, step func() bool) {
 	for {
 		select {
@@ -143,7 +140,7 @@ func (h *Host) delayLoop(wake <-chan struct{}, delay time.Duration, step func() 
 	}
 }
 
-// lateStep sends what is put off now; false: nothing is.
+// flushCommits sends all pending commit notifications and reports whether there were any.
 func (h *Host) lateStep() (any bool) {
 	for _, to := range h.late.nodes() {
 		if msgs := h.late.take(to, nil); len(msgs) > 0 {
@@ -154,7 +151,7 @@ func (h *Host) lateStep() (any bool) {
 	return any
 }
 
-// send hands messages to the transport. No lock may be held.
+// send passes messages to the transport. The caller must not hold any lock.
 func (h *Host) send(to NodeID, msgs []GroupMessage) {
 	h.count.sendCalls.Add(1)
 	h.count.messagesOut.Add(uint64(len(msgs)))

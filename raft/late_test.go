@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/internal/clock"
 )
 
-// TestDelayLoop: one step a delay after each wake, none before and none without.
+// delayLoop calls step exactly once per signal, after the delay.
 func TestDelayLoop(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := &Host{cfg: Config{Clock: clock.System}, done: make(chan struct{})}
@@ -32,14 +32,13 @@ func TestDelayLoop(t *testing.T) {
 			synctest.Wait()
 		}
 		wake <- struct{}{}
-		close(h.done) // ends it while it waits, too
+		close(h.done) // closing interrupts the delay
 		<-ended
 		require.Equal(t, []time.Duration{3 * time.Millisecond, 13 * time.Millisecond}, steps)
 	})
 }
 
-// TestCommitDelay: a commit alone is not sent at once; the next append carries it
-// instead, and without one it is sent when it is due.
+// A new commit index is sent with the next append, or alone after the delay.
 func TestCommitDelay(t *testing.T) {
 	m := newManual(t, 3, 1, func(c *Config) { c.CommitDelay = 1 })
 	leader := m.nodes[1]
@@ -55,12 +54,12 @@ func TestCommitDelay(t *testing.T) {
 		}
 		return n
 	}
-	// run takes every step but that of what is late.
+	// run does all work except sending deferred messages.
 	run := func() {
 		for busy := true; busy; {
 			busy = false
 			for len(m.net) > 0 {
-				require.Zero(t, empties(), "a commit was sent on its own")
+				require.Zero(t, empties(), "commit notification was not deferred")
 				m.deliver(0)
 				busy = true
 			}
@@ -80,7 +79,7 @@ func TestCommitDelay(t *testing.T) {
 	require.Equal(t, before, applied(2), "followers wait for the next append")
 	leader.propose(0, "b")
 	run()
-	require.Equal(t, before+1, applied(2), "it brought the commit of the first")
+	require.Equal(t, before+1, applied(2), "the second append should commit the first")
 
 	require.True(t, leader.late())
 	require.Equal(t, 2, empties())
@@ -90,8 +89,8 @@ func TestCommitDelay(t *testing.T) {
 	require.False(t, leader.late())
 }
 
-// TestCommitTravelsAlong: what is put off for one group leaves with the next message
-// of another, and a put costs a follower one append and one answer.
+// A commit notification is piggybacked on another group's message, so a write costs each follower
+// one append and one response.
 func TestCommitTravelsAlong(t *testing.T) {
 	m := newManual(t, 3, 2, func(c *Config) { c.CommitDelay = 1 })
 	for g := range 2 {
@@ -99,7 +98,7 @@ func TestCommitTravelsAlong(t *testing.T) {
 		m.settle()
 	}
 	sent := map[raftpb.MessageType]int{}
-	// run delivers and works without the tick and without the delay.
+	// run does all work without firing ticks or timers.
 	run := func() {
 		for busy := true; busy; {
 			busy = false
@@ -121,8 +120,8 @@ func TestCommitTravelsAlong(t *testing.T) {
 	require.Equal(t, before, m.nodes[2].group(0).Status().Applied)
 	m.nodes[1].propose(1, "b")
 	run()
-	require.Equal(t, before+1, m.nodes[2].group(0).Status().Applied, "the commit of group 0 came with the append of group 1")
-	// Two followers: two puts are four appends with entries, and two commits came along.
+	require.Equal(t, before+1, m.nodes[2].group(0).Status().Applied, "the commit should be piggybacked on the other group's append")
+	// Each of the two followers received two appends and one commit notification.
 	require.Equal(t, 6, sent[raftpb.MsgApp])
 	before = m.nodes[2].group(1).Status().Applied
 	clear(sent)
@@ -130,13 +129,13 @@ func TestCommitTravelsAlong(t *testing.T) {
 		m.nodes[1].propose(0, "c")
 		run()
 	}
-	require.Equal(t, 2*10+2, sent[raftpb.MsgApp], "one append a follower and put, and once the commit of group 1")
+	require.Equal(t, 2*10+2, sent[raftpb.MsgApp], "want one append per follower and write, plus one commit notification each")
 	require.LessOrEqual(t, sent[raftpb.MsgAppResp], 2*10+2)
 	require.Equal(t, before+1, m.nodes[2].group(1).Status().Applied)
 }
 
-// TestAnswerToCommitWaits: to acknowledge a commit alone does not wake the follower's
-// log writer. The answer goes out with the next batch, at the latest with the tick.
+// A commit notification does not wake the follower's log writer. The response is sent with the next
+// batch or tick.
 func TestAnswerToCommitWaits(t *testing.T) {
 	m := newManual(t, 3, 1, func(c *Config) { c.CommitDelay = 1 })
 	leader, follower := m.nodes[1], m.nodes[2]
@@ -150,7 +149,7 @@ func TestAnswerToCommitWaits(t *testing.T) {
 			return false
 		}
 	}
-	// deliverAll hands over what is under way and counts the answers among it.
+	// deliverAll delivers all messages and counts node 2's acknowledgments.
 	deliverAll := func() (answers int) {
 		for len(m.net) > 0 {
 			if p := m.net[0]; p.from == 2 && p.gm.Message.GetType() == raftpb.MsgAppResp {
@@ -163,7 +162,7 @@ func TestAnswerToCommitWaits(t *testing.T) {
 	woken()
 	leader.propose(0, "a")
 	deliverAll()
-	require.True(t, woken(), "an append with entries has the writer woken")
+	require.True(t, woken(), "an append with entries should wake the writer")
 	for _, id := range m.ids() {
 		m.nodes[id].write()
 	}
@@ -172,9 +171,9 @@ func TestAnswerToCommitWaits(t *testing.T) {
 
 	require.True(t, leader.late())
 	require.Zero(t, deliverAll())
-	require.False(t, woken(), "the commit alone has not")
+	require.False(t, woken(), "a commit notification should not wake the writer")
 	follower.host.tick()
 	require.True(t, woken())
 	follower.write()
-	require.Equal(t, 1, deliverAll(), "nor is its answer lost")
+	require.Equal(t, 1, deliverAll(), "the response should be sent after the tick")
 }

@@ -8,8 +8,8 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// A node leaves a group, and gets it again from the same leader. What its earlier replica
-// acknowledged comes only now.
+// A node is removed and added again in the same term. Delayed acknowledgments from its old replica
+// must be ignored.
 func TestLateAcknowledgementOfEarlierLife(t *testing.T) {
 	m := newManual(t, 3, 1, nil)
 	m.addNode(4)
@@ -19,7 +19,7 @@ func TestLateAcknowledgementOfEarlierLife(t *testing.T) {
 	m.ticks(3)
 	require.Equal(t, m.applied(1), m.applied(4))
 
-	// Its answers to the leader are stuck on their way.
+	// Delay node 4's acknowledgments.
 	var stuck []packet
 	m.cut = func(p packet) bool {
 		if p.from == 4 && p.beat == nil && p.gm.Message.GetType() == raftpb.MsgAppResp {
@@ -39,7 +39,7 @@ func TestLateAcknowledgementOfEarlierLife(t *testing.T) {
 	require.Empty(t, m.nodes[1].group(0).Status().Conf.GetLearners())
 	require.NotEmpty(t, stuck)
 
-	// Made anew, with the term and vote of before.
+	// Recreate the replica, keeping its term and vote.
 	n, had := m.nodes[4], m.nodes[4].log.durable[0].hard
 	n.log, n.sms[0] = newMemLog(), newMachine(0)
 	n.log.durable[0] = &memGroupLog{hard: &raftpb.HardState{Term: had.Term, Vote: had.Vote, Commit: new(uint64(0))}}
@@ -48,7 +48,7 @@ func TestLateAcknowledgementOfEarlierLife(t *testing.T) {
 	w := m.nodes[1].proposeConf(0, change(t, "l4"))
 	for len(w.done) == 0 {
 		for i := 0; i < len(m.net); {
-			if p := m.net[i]; p.from == 4 { // its stream keeps the order
+			if p := m.net[i]; p.from == 4 { // must not overtake the delayed messages
 				i++
 			} else {
 				m.deliver(i)
@@ -61,7 +61,7 @@ func TestLateAcknowledgementOfEarlierLife(t *testing.T) {
 	}
 	m.net = slices.Concat(stuck, m.net)
 
-	// Now all is well, and the leader goes on writing.
+	// Resume normal operation with more writes.
 	packets, bytes := 0, 0
 	for i := range 200 {
 		if i < 50 {
@@ -86,5 +86,5 @@ func TestLateAcknowledgementOfEarlierLife(t *testing.T) {
 	}
 	t.Logf("node 4 was sent %d messages with %d entries; leader's view: %+v", packets, bytes, m.nodes[1].group(0).Status().Followers)
 	require.NoError(t, n.fate)
-	require.Equal(t, m.applied(1), m.applied(4), "the new replica never gets a state")
+	require.Equal(t, m.applied(1), m.applied(4), "the new replica did not catch up")
 }

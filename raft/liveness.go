@@ -6,18 +6,15 @@ import (
 	"sync"
 )
 
-// Nodes tell each other at every heartbeat interval that they live, by one message for
-// all the groups that they share. It stands for the heartbeats of the groups that are
-// quiesced; see quiesce.go.
-
-// NodeHeartbeat is what a node tells of itself.
+// NodeHeartbeat is the liveness message that nodes exchange every heartbeat interval. It replaces
+// the heartbeats of all quiesced groups that two nodes share.
 type NodeHeartbeat struct {
-	// Boot is drawn by the sending Host when it is made. With another one the node has
-	// started anew: it leads nothing of what it led, and knows nobody who leads.
+	// Boot is chosen at random by NewHost. A new value means that the sender restarted and lost its
+	// leadership state.
 	Boot uint64
 }
 
-// Heartbeat takes what the transport received from a node. It never blocks.
+// Heartbeat delivers an incoming node heartbeat. It never blocks.
 func (h *Host) Heartbeat(from NodeID, hb NodeHeartbeat) {
 	h.count.nodeHeartbeatsIn.Add(1)
 	if from != h.cfg.NodeID {
@@ -25,7 +22,7 @@ func (h *Host) Heartbeat(from NodeID, hb NodeHeartbeat) {
 	}
 }
 
-// sendHeartbeats tells all nodes with which this one shares a group, unless it stopped.
+// sendHeartbeats sends a heartbeat, if one is due, to every node that shares a group with this one.
 func (h *Host) sendHeartbeats(ticks uint64) {
 	if h.cfg.QuiesceTicks <= 0 || ticks%uint64(h.cfg.HeartbeatTicks) != 0 || h.failed() {
 		return
@@ -45,20 +42,20 @@ func (h *Host) sendHeartbeats(ticks uint64) {
 	}
 }
 
-// liveness is what this node knows of the life of the others, by their heartbeats.
+// liveness tracks the heartbeats of other nodes.
 type liveness struct {
 	mu struct {
 		sync.Mutex
-		ticks uint64 // of the host
-		boots uint64 // how many boots were heard, of all nodes
+		ticks uint64 // host ticks so far
+		boots uint64 // number of peer boots observed so far
 		nodes map[NodeID]nodeLife
 	}
 }
 
 type nodeLife struct {
 	boot  uint64
-	heard uint64 // in ticks of the host: when, last
-	since uint64 // what boots became when this boot was first heard
+	heard uint64 // host tick of the last heartbeat
+	since uint64 // value of liveness.boots when this boot was first seen
 }
 
 func (l *liveness) init() { l.mu.nodes = make(map[NodeID]nodeLife) }
@@ -75,7 +72,7 @@ func (l *liveness) heard(n NodeID, boot uint64) {
 	l.mu.nodes[n] = was
 }
 
-// silence is for how many ticks a node was not heard; of one that never was, for ever.
+// silence returns the ticks since the node's last heartbeat, or MaxUint64 if it never sent one.
 func (l *liveness) silence(n NodeID) uint64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -86,15 +83,14 @@ func (l *liveness) silence(n NodeID) uint64 {
 	return l.mu.ticks - life.heard
 }
 
-// boots tells how many were heard. Who asks before it relies on a node sees later, by
-// changes, whether that was started anew since.
+// boots returns the number of peer boots observed. Pass it to bootedSince later to detect restarts.
 func (l *liveness) boots() uint64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.mu.boots
 }
 
-// tick lets a tick pass.
+// tick advances time and returns the nodes that have sent no heartbeat for limit ticks.
 func (l *liveness) tick(limit uint64) outages {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -108,24 +104,24 @@ func (l *liveness) tick(limit uint64) outages {
 	return o
 }
 
-// bootedSince tells whether a boot of the node was first heard after boots were so many.
+// bootedSince reports whether n has restarted since boots returned the given count.
 func (l *liveness) bootedSince(n NodeID, boots uint64) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.mu.nodes[n].since > boots
 }
 
-// outages are what a tick found.
+// outages is the liveness of all peers as of one tick.
 type outages struct {
 	live   *liveness
-	ticks  uint64   // of the host
-	boots  uint64   // as liveness.boots
-	silent []NodeID // that were not heard for an election timeout
+	ticks  uint64
+	boots  uint64
+	silent []NodeID // nodes with no heartbeat for an election timeout
 }
 
-// concern tells whether a quiesced group relies on a node that fell silent or was started
-// anew: a follower on its leader, a leader on all the others. What does not concern it is
-// not asked again.
+// affect reports whether the quiesced group g depends on a node that timed out or restarted. A
+// follower depends on its leader, and a leader on all followers. Unrelated restarts are marked as
+// seen so that they are not checked again.
 func (o *outages) concern(g *Group) bool {
 	seen := g.quiesced.Load() - 1
 	if len(o.silent) == 0 && seen == o.boots {

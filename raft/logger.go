@@ -8,15 +8,14 @@ import (
 	etcdraft "go.etcd.io/raft/v3"
 )
 
-// corePanic is what etcd's raft throws when it finds that it can not go on. It is
-// caught where the core was entered and stops the host in order.
+// corePanic is the panic value for a fatal error logged by etcd/raft. Group.guard recovers it so
+// that the host can stop cleanly.
 type corePanic struct{ msg string }
 
 func (p corePanic) Error() string { return p.msg }
 
-// coreLogger passes the core's words to slog. All below errors is for debugging:
-// with hundreds of groups, what the core calls a warning (each proposal over the
-// limit, say) would drown what matters; the host says itself who leads.
+// coreLogger adapts slog to etcd/raft. Everything below error level is logged at debug level,
+// because routine warnings from hundreds of groups would flood the log.
 type coreLogger struct{ l *slog.Logger }
 
 var _ etcdraft.Logger = coreLogger{}

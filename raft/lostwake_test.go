@@ -24,8 +24,8 @@ func (o onLog) Handle(_ context.Context, r slog.Record) error {
 func (o onLog) WithAttrs([]slog.Attr) slog.Handler { return o }
 func (o onLog) WithGroup(string) slog.Handler      { return o }
 
-// Two messages for a group come in one packet, while another goroutine has the group's turn
-// and gives it back between them.
+// Two messages for a group arrive in one batch, and another goroutine releases the group's turn
+// between them. Both must be processed.
 func TestStepLeavesNothingBehind(t *testing.T) {
 	var between func()
 	m := newManual(t, 3, 1, func(c *Config) { c.Logger = slog.New(onLog{f: func() { between() }}) })
@@ -36,12 +36,12 @@ func TestStepLeavesNothingBehind(t *testing.T) {
 	beat := func(to uint64) GroupMessage {
 		return GroupMessage{Group: 0, Message: &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), From: new(uint64(1)), To: new(to), Term: new(g.Status().Term)}}
 	}
-	require.True(t, g.turn.ask()) // an applier, say, has it
+	require.True(t, g.turn.ask()) // simulate another goroutine holding the turn
 	between = func() {
 		p := n.host.newPass()
 		p.takeOver(g)
 		p.run()
 	}
 	n.host.Step([]GroupMessage{beat(2), beat(77), beat(2)})
-	require.Empty(t, g.inbox.take().messages, "nobody will look at it before the next tick")
+	require.Empty(t, g.inbox.take().messages, "a message was left in the inbox")
 }

@@ -11,22 +11,22 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// machine is a state machine that keeps all it was ever given, and tells the order
-// in which it was called. Its disk forgets what was not flushed.
+// machine is a StateMachine that keeps every entry and traces its calls. A crash loses its
+// unflushed state.
 type machine struct {
 	group GroupID
-	tell  func(string) // may be nil
+	tell  func(string) // optional trace callback
 	block chan struct{}
-	hold  atomic.Pointer[chan struct{}] // for what is to be installed from now on
+	hold  atomic.Pointer[chan struct{}] // blocks InstallSnapshot until closed
 	fail  error
-	size  atomic.Uint64 // what StateBytes says
-	// applied is told of each entry when it is first applied; may be nil.
+	size  atomic.Uint64 // returned by StateBytes
+	// applied, if set, is called for each newly applied entry.
 	applied func(machineEntry)
 
 	mu      sync.Mutex
 	live    machineState
 	durable machineState
-	// published
+	// The published control record.
 	term, serving, configID uint64
 }
 
@@ -46,7 +46,7 @@ func (s machineState) clone() machineState {
 	return s
 }
 
-// newMachine starts with a configuration drawn at bootstrap, or empty for none.
+// newMachine returns a machine bootstrapped with voters, or an uninitialized one if there are none.
 func newMachine(g GroupID, voters ...uint64) *machine {
 	m := &machine{group: g}
 	if len(voters) > 0 {
@@ -62,7 +62,7 @@ func (m *machine) say(format string, args ...any) {
 	}
 }
 
-// crash forgets what was not flushed; a new process publishes from nothing.
+// crash discards the unflushed state and resets the control record.
 func (m *machine) crash() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -95,7 +95,7 @@ func (m *machine) SetTerm(term uint64) {
 	defer m.mu.Unlock()
 	m.say("SetTerm(%d)", term)
 	if term < m.term {
-		panic(fmt.Sprintf("term falls from %d to %d", m.term, term))
+		panic(fmt.Sprintf("term decreased from %d to %d", m.term, term))
 	}
 	m.term = term
 }
@@ -194,7 +194,7 @@ func (m *machine) InstallSnapshot(meta *raftpb.SnapshotMetadata, data []byte) (A
 
 func (m *machine) DropSnapshot(data []byte) {
 	var s machineState
-	_ = json.Unmarshal(data, &s) // it may be dropped for what it is
+	_ = json.Unmarshal(data, &s) // a dropped snapshot may be malformed
 	m.say("DropSnapshot(%d)", s.Index)
 }
 

@@ -16,8 +16,7 @@ import (
 	"github.com/kvd-io/kvd/internal/clock"
 )
 
-// manual is a cluster whose hosts are never started: the test takes each step that
-// a goroutine would take, so equal steps give equal results.
+// manualCluster is a cluster of unstarted hosts that the test drives step by step.
 type manual struct {
 	t      testing.TB
 	nodes  map[NodeID]*manualNode
@@ -25,12 +24,12 @@ type manual struct {
 	conf   func(*Config)
 	clock  *clock.Manual
 	net    []packet
-	// cut tells what the net loses; nil: nothing.
+	// cut, if set, selects the packets to drop.
 	cut   func(packet) bool
 	trace []string
-	// broken is what the invariants found.
+	// violations lists the invariant violations found so far.
 	broken []string
-	// leaders by group and term.
+	// leaders records the leader of each group and term.
 	leaders map[GroupID]map[uint64]NodeID
 }
 
@@ -38,8 +37,8 @@ type manualNode struct {
 	id   NodeID
 	log  *memLog
 	sms  map[GroupID]*machine
-	host *Host // nil: down
-	fate error // of OnFatal
+	host *Host // nil while the node is down
+	fate error // the error passed to OnFatal
 	m    *manual
 	runs uint64
 }
@@ -47,8 +46,8 @@ type manualNode struct {
 type packet struct {
 	from, to NodeID
 	gm       GroupMessage
-	done     func(bool)     // of a snapshot
-	beat     *NodeHeartbeat // in place of gm
+	done     func(bool)     // completion callback of a snapshot
+	beat     *NodeHeartbeat // set instead of gm for a node heartbeat
 }
 
 func (p packet) kind() string {
@@ -74,7 +73,7 @@ func newManual(t testing.TB, nodes, groups int, conf func(*Config)) *manual {
 	return m
 }
 
-// addNode without voters makes an empty replica that waits for a snapshot.
+// addNode adds a node. Without voters, its replicas are uninitialized and wait for a snapshot.
 func (m *manual) addNode(id NodeID, voters ...uint64) {
 	n := &manualNode{id: id, log: newMemLog(), sms: map[GroupID]*machine{}, m: m}
 	n.log.onWrite = func(desc string) { n.say(desc) }
@@ -112,8 +111,7 @@ func (n *manualNode) start() error {
 	return nil
 }
 
-// crash ends the process: what is not durable is gone, except keep batches of the
-// log that happened to reach the disk.
+// crash stops the node and discards its unsynced data, except for the first keep log batches.
 func (n *manualNode) crash(keep int) {
 	n.host = nil
 	n.log.crash(keep)
@@ -135,7 +133,7 @@ func (e manualEnd) Send(to NodeID, msgs []GroupMessage) {
 	}
 }
 
-// SendHeartbeat is left out of the trace, but on the net like everything else.
+// SendHeartbeat queues a heartbeat without tracing it.
 func (e manualEnd) SendHeartbeat(to NodeID, hb NodeHeartbeat) {
 	e.n.m.net = append(e.n.m.net, packet{from: e.n.id, to: to, beat: &hb})
 }
@@ -176,13 +174,13 @@ func describe(m *raftpb.Message) string {
 	return b.String()
 }
 
-// checkSend holds the rule that one-sided readers rest on: no message leaves
-// before the term it is of is published, nor while an older term is served.
+// checkSend checks the invariant that one-sided reads rely on: no message is sent before its term
+// is published or while an older term is served.
 func (n *manualNode) checkSend(gm GroupMessage) {
 	sm := n.sms[gm.Group]
 	m := gm.Message
 	if m.GetType() == raftpb.MsgPreVote || m.GetType() == raftpb.MsgPreVoteResp {
-		return // of a term that nobody has adopted
+		return // pre-votes carry a term that is not adopted yet
 	}
 	if m.GetTerm() > sm.term {
 		n.m.breach("node %d group %d sends %s but publishes term %d", n.id, gm.Group, describe(m), sm.term)
@@ -191,12 +189,12 @@ func (n *manualNode) checkSend(gm GroupMessage) {
 		n.m.breach("node %d group %d sends %s but serves term %d", n.id, gm.Group, describe(m), sm.serving)
 	}
 	leads := m.GetType() == raftpb.MsgApp || m.GetType() == raftpb.MsgHeartbeat || m.GetType() == raftpb.MsgSnap
-	// Whom it defeated may have asked for its vote in the same term, and hears of it late.
+	// A leader may reject a delayed vote request from its own term.
 	refuses := m.GetType() == raftpb.MsgVoteResp && m.GetReject() && m.GetTerm() == sm.serving
 	if !leads && !refuses && sm.serving != 0 && m.GetType() != raftpb.MsgTimeoutNow && m.GetType() != raftpb.MsgAppResp && m.GetTerm() >= sm.serving {
 		n.m.breach("node %d group %d sends %s while it serves term %d", n.id, gm.Group, describe(m), sm.serving)
 	}
-	// What is acknowledged must be on the disk: term, vote, and the entries.
+	// An acknowledged term, vote or entry must be durable.
 	d := n.log.durable[gm.Group]
 	if d == nil {
 		d = &memGroupLog{}
@@ -207,8 +205,8 @@ func (n *manualNode) checkSend(gm GroupMessage) {
 			n.m.breach("node %d group %d sends %s but its disk ends at %d in term %d", n.id, gm.Group, describe(m), d.last(), d.hard.GetTerm())
 		}
 	case raftpb.MsgVoteResp:
-		// One batch may hold this vote and, above it, that of a later term, which keeps
-		// the replica from voting again in this one as well (seed 126 of TestSim).
+		// The same batch may have stored a later term, which also prevents a second vote in this
+		// one.
 		later := d.hard.GetTerm() > m.GetTerm()
 		if !m.GetReject() && !later && (d.hard.GetTerm() != m.GetTerm() || d.hard.GetVote() != m.GetTo()) {
 			n.m.breach("node %d group %d sends %s but its disk has term %d vote %d", n.id, gm.Group, describe(m), d.hard.GetTerm(), d.hard.GetVote())
@@ -227,14 +225,14 @@ func (m *manual) breach(format string, args ...any) {
 	m.broken = append(m.broken, fmt.Sprintf(format, args...))
 }
 
-// write, apply and truncate take one step; false: nothing to do.
+// These methods each run one step and report whether there was work.
 func (n *manualNode) write() bool    { return n.host != nil && n.host.writer.step() }
 func (n *manualNode) apply() bool    { return n.host != nil && n.host.applyStep(false) }
 func (n *manualNode) truncate() bool { return n.host != nil && n.host.truncateStep(false) }
 func (n *manualNode) late() bool     { return n.host != nil && n.host.Steps().SendDeferred() }
 func (n *manualNode) work() bool     { return n.host != nil && n.host.workStep(false) }
 
-// deliver hands over the i-th packet on the net.
+// deliver delivers the i-th in-flight packet.
 func (m *manual) deliver(i int) {
 	p := m.net[i]
 	m.net = slices.Delete(m.net, i, i+1)
@@ -269,7 +267,7 @@ func (m *manual) ids() []NodeID {
 	return ids
 }
 
-// settle takes steps until nothing is left to do without a tick.
+// settle runs the cluster until it is idle, without ticking.
 func (m *manual) settle() {
 	for range 10000 {
 		busy := false
@@ -287,7 +285,7 @@ func (m *manual) settle() {
 			return
 		}
 	}
-	m.t.Fatal("the cluster does not settle")
+	m.t.Fatal("the cluster did not become idle")
 }
 
 func (m *manual) tick(id NodeID) {
@@ -296,7 +294,7 @@ func (m *manual) tick(id NodeID) {
 	}
 }
 
-// propose does not wait.
+// propose submits a proposal without waiting for its result.
 func (n *manualNode) propose(g GroupID, data string) *proposal {
 	gr := n.group(g)
 	w := gr.newProposal([]byte(data))
@@ -332,7 +330,7 @@ func (n *manualNode) transfer(g GroupID, to NodeID) *transfer {
 	return t
 }
 
-// ticks lets the nodes tick n times, each followed by all that comes of it.
+// ticks ticks each node n times and settles after every tick.
 func (m *manual) ticks(n int) {
 	for range n {
 		for _, id := range m.ids() {

@@ -12,13 +12,12 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// memLog is a log store in memory with a disk that forgets: what was committed
-// without sync is lost in a crash, from some batch on.
+// memLog is an in-memory LogStore that can lose unsynced batches in a simulated crash.
 type memLog struct {
 	syncDelay time.Duration
 	onWrite   func(desc string)             // called before Commit returns
-	failNext  error                         // of the next Commit
-	gate      atomic.Pointer[chan struct{}] // Commit hangs until it is closed
+	failNext  error                         // returned by the next Commit
+	gate      atomic.Pointer[chan struct{}] // blocks Commit until closed
 
 	mu       sync.Mutex
 	live     map[GroupID]*memGroupLog
@@ -31,7 +30,7 @@ type memGroupLog struct {
 	hard          *raftpb.HardState
 	truncated     uint64
 	truncatedTerm uint64
-	entries       []*raftpb.Entry // truncated+1 ...
+	entries       []*raftpb.Entry // starts at index truncated+1
 }
 
 func (g *memGroupLog) clone() *memGroupLog {
@@ -59,7 +58,7 @@ func (l *memLog) group(m map[GroupID]*memGroupLog, g GroupID) *memGroupLog {
 	return m[g]
 }
 
-// crash loses what was not synced, except for the first keep batches of it.
+// crash discards all but the first keep unsynced batches.
 func (l *memLog) crash(keep int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -175,7 +174,7 @@ func (b *memBatch) Commit(sync bool) error {
 		<-*g
 	}
 	if sync && b.l.syncDelay > 0 {
-		<-time.NewTimer(b.l.syncDelay).C // the disk is slow
+		<-time.NewTimer(b.l.syncDelay).C
 	}
 	b.l.mu.Lock()
 	defer b.l.mu.Unlock()

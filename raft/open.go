@@ -6,16 +6,14 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// reconcile brings the log in line with the state before a group is used, and
-// returns the log's state after that. The log is written only where a crash (or a
-// first start) left it behind the state:
+// reconcile durably updates the log to match the state machine and returns the new log state. It
+// repairs two conditions that a crash or a first start can leave:
 //
-//   - the state is ahead of the log's end, or another history: a snapshot was
-//     installed, or the initial state drawn, and the log not yet emptied;
-//   - the hard state's commit is behind the applied index: commits are written
-//     without a sync of their own.
+//   - The state is ahead of the log or diverges from it, because a snapshot or the initial state
+//     was installed but the log was not reset.
+//   - The commit index is below the applied index, because commit indexes are not synced.
 //
-// Both are durable when it returns. Anything else that does not fit is refused.
+// Any other mismatch is an error.
 func reconcile(g GroupID, log LogStore, ls LogState, st AppliedState) (LogState, error) {
 	if st.Index < ls.Truncated {
 		return ls, fmt.Errorf("raft: group %d: the state is at index %d but the log begins after %d: "+
@@ -43,12 +41,11 @@ func reconcile(g GroupID, log LogStore, ls LogState, st AppliedState) (LogState,
 	}
 	batch := log.NewBatch()
 	if reset {
-		// A commit above the snapshot was of entries that go with the log; they were
-		// committed elsewhere and come again.
+		// The reset discards any committed entries after the snapshot. The leader resends them.
 		*hs.Commit = st.Index
 		if err := batch.Reset(g, st.Index, st.Term); err != nil {
 			batch.Discard()
-			return ls, fmt.Errorf("raft: group %d: empty the log: %w", g, err)
+			return ls, fmt.Errorf("raft: group %d: reset log: %w", g, err)
 		}
 		ls.Truncated, ls.TruncatedTerm, ls.Last = st.Index, st.Term, st.Index
 	}
@@ -63,7 +60,7 @@ func reconcile(g GroupID, log LogStore, ls LogState, st AppliedState) (LogState,
 	return ls, nil
 }
 
-// needsReset tells whether the log belongs to a history before the state.
+// needsReset reports whether the state is ahead of the log or diverges from it.
 func needsReset(g GroupID, log LogStore, ls LogState, st AppliedState) (bool, error) {
 	if st.Index > ls.Last {
 		return true, nil
@@ -79,8 +76,8 @@ func needsReset(g GroupID, log LogStore, ls LogState, st AppliedState) (bool, er
 		}
 	} else if term != st.Term {
 		return false, fmt.Errorf("raft: group %d: entry %d has term %d in the log and %d in the state: "+
-			"they are not of one replica", g, st.Index, term, st.Term)
+			"they belong to different replicas", g, st.Index, term, st.Term)
 	}
-	// An uncommitted tail of a deposed leader may reach past the snapshot.
+	// A deposed leader's uncommitted entries may extend past the snapshot.
 	return term != st.Term, nil
 }

@@ -8,8 +8,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// TestReconcile covers the states in which a crash can leave log and state, and
-// those in which only loss can.
+// TestReconcile covers the log and state mismatches caused by crashes and by data loss.
 func TestReconcile(t *testing.T) {
 	entries := func(first uint64, terms ...uint64) []*raftpb.Entry {
 		var es []*raftpb.Entry
@@ -29,25 +28,25 @@ func TestReconcile(t *testing.T) {
 		written bool
 		err     string
 	}{
-		{name: "nothing at all"},
-		{name: "initial state drawn", st: AppliedState{Index: 1, Term: 1},
+		{name: "empty"},
+		{name: "bootstrap", st: AppliedState{Index: 1, Term: 1},
 			want: LogState{Hard: hard(1, 0, 1), Truncated: 1, TruncatedTerm: 1, Last: 1}, written: true},
-		{name: "in order", log: memGroupLog{hard: hard(3, 2, 4), truncated: 1, truncatedTerm: 1, entries: entries(2, 2, 2, 3, 3)},
+		{name: "consistent", log: memGroupLog{hard: hard(3, 2, 4), truncated: 1, truncatedTerm: 1, entries: entries(2, 2, 2, 3, 3)},
 			st: AppliedState{Index: 3, Term: 2}, want: LogState{Hard: hard(3, 2, 4), Truncated: 1, TruncatedTerm: 1, Last: 5}},
 		{name: "commit behind applied", log: memGroupLog{hard: hard(3, 2, 2), truncated: 1, truncatedTerm: 1, entries: entries(2, 2, 2, 3, 3)},
 			st: AppliedState{Index: 4, Term: 3}, want: LogState{Hard: hard(3, 2, 4), Truncated: 1, TruncatedTerm: 1, Last: 5}, written: true},
-		{name: "snapshot installed, log not emptied", log: memGroupLog{hard: hard(3, 2, 4), truncated: 1, truncatedTerm: 1, entries: entries(2, 2, 2, 3, 3)},
+		{name: "snapshot installed before log reset", log: memGroupLog{hard: hard(3, 2, 4), truncated: 1, truncatedTerm: 1, entries: entries(2, 2, 2, 3, 3)},
 			st: AppliedState{Index: 9, Term: 3}, want: LogState{Hard: hard(3, 2, 9), Truncated: 9, TruncatedTerm: 3, Last: 9}, written: true},
-		{name: "the same, of a later term", log: memGroupLog{hard: hard(3, 2, 4), truncated: 1, truncatedTerm: 1, entries: entries(2, 2, 2, 3)},
+		{name: "snapshot from a later term", log: memGroupLog{hard: hard(3, 2, 4), truncated: 1, truncatedTerm: 1, entries: entries(2, 2, 2, 3)},
 			st: AppliedState{Index: 9, Term: 5}, want: LogState{Hard: hard(5, 0, 9), Truncated: 9, TruncatedTerm: 5, Last: 9}, written: true},
-		{name: "the same, over a longer log of a deposed leader", log: memGroupLog{hard: hard(5, 2, 2), truncated: 1, truncatedTerm: 1, entries: entries(2, 2, 3, 3, 3, 3, 3)},
+		{name: "snapshot over a longer divergent log", log: memGroupLog{hard: hard(5, 2, 2), truncated: 1, truncatedTerm: 1, entries: entries(2, 2, 3, 3, 3, 3, 3)},
 			st: AppliedState{Index: 4, Term: 4}, want: LogState{Hard: hard(5, 2, 4), Truncated: 4, TruncatedTerm: 4, Last: 4}, written: true},
 		{name: "state lost", log: memGroupLog{hard: hard(3, 2, 6), truncated: 5, truncatedTerm: 2, entries: entries(6, 2)},
-			st: AppliedState{Index: 4, Term: 2}, err: "the state was lost or is older"},
+			st: AppliedState{Index: 4, Term: 2}, err: "index 4"},
 		{name: "end of the log lost", log: memGroupLog{hard: hard(3, 2, 8), truncated: 5, truncatedTerm: 2, entries: entries(6, 2)},
-			st: AppliedState{Index: 6, Term: 2}, err: "log was lost"},
-		{name: "not of one replica", log: memGroupLog{hard: hard(3, 2, 5), truncated: 5, truncatedTerm: 2},
-			st: AppliedState{Index: 5, Term: 3}, err: "not of one replica"},
+			st: AppliedState{Index: 6, Term: 2}, err: "index 8"},
+		{name: "term mismatch", log: memGroupLog{hard: hard(3, 2, 5), truncated: 5, truncatedTerm: 2},
+			st: AppliedState{Index: 5, Term: 3}, err: "entry 5"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			l := newMemLog()
@@ -65,7 +64,7 @@ func TestReconcile(t *testing.T) {
 			c.want.Hard, ls.Hard = nil, nil
 			require.Equal(t, c.want, ls)
 			require.Equal(t, c.written, l.syncs == 1)
-			// It is durable, and done: the second time there is nothing to do.
+			// The repair is durable: a second call after a crash writes nothing.
 			l.crash(0)
 			again, err := l.Open(7)
 			require.NoError(t, err)
@@ -76,7 +75,7 @@ func TestReconcile(t *testing.T) {
 	}
 }
 
-// A term is published from the disk before the replica can answer anybody.
+// Opening a group publishes its stored term.
 func TestTermAtOpen(t *testing.T) {
 	m := newManual(t, 3, 1, nil)
 	m.elect(1, 0)

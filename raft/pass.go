@@ -2,20 +2,19 @@ package raft
 
 import "sync/atomic"
 
-// A group is processed by one goroutine at a time: the one that has its turn.
-// Whoever brings work puts it into the inbox and asks for the turn; if another has
-// it, that one is told that there is more, and nobody waits. So a put that finds
-// its group free is stepped, sent and handed to the log writer in the caller's own
-// goroutine.
+// turn is the exclusive right to process a group. A goroutine adds work to the inbox and then tries
+// to acquire the turn. If the turn is taken, its holder does the work, so no goroutine blocks. An
+// uncontended proposal is therefore processed entirely on the caller's goroutine.
 type turn struct{ state atomic.Uint32 }
 
 const (
 	turnFree uint32 = iota
 	turnHeld
-	turnMore // held, and the inbox was filled since
+	turnMore // held, and more work has arrived
 )
 
-// ask takes the turn, or leaves word that there is more to do.
+// acquire takes the turn. If the turn is held, it notifies the holder of more work and returns
+// false.
 func (t *turn) ask() bool {
 	for {
 		switch t.state.Load() {
@@ -33,8 +32,8 @@ func (t *turn) ask() bool {
 	}
 }
 
-// yield gives the turn back, unless there is more to do: then it is kept and the
-// result is false.
+// release frees the turn. If more work has arrived, the caller keeps the turn and release returns
+// false.
 func (t *turn) yield() bool {
 	if t.state.CompareAndSwap(turnHeld, turnFree) {
 		return true
@@ -43,25 +42,24 @@ func (t *turn) yield() bool {
 	return false
 }
 
-// pass processes some groups and sends what they want sent, in one call a node.
-// The turns are kept until that is done, so the messages of a group leave in the
-// order in which they were made.
+// pass processes a set of groups and batches their messages into one Send per node. It holds their
+// turns until the messages are sent, which preserves each group's message order.
 type pass struct {
 	h      *Host
-	groups []*Group // turns held
+	groups []*Group // groups whose turns this pass holds
 	out    outbox
 	snaps  []GroupMessage
 	events []func()
 
 	wakeWriter bool
-	applies    []*Group // to be put on the apply queue
-	// answers: somebody waits for these messages, and nothing that can wait goes with them.
+	applies    []*Group // groups to schedule on the appliers
+	// urgent marks latency-critical messages, on which commit notifications are not piggybacked.
 	answers bool
 }
 
 func (h *Host) newPass() *pass { return &pass{h: h} }
 
-// add asks for the group's turn.
+// add includes g in the pass if its turn can be acquired.
 func (p *pass) add(g *Group) {
 	if g.turn.ask() {
 		p.groups = append(p.groups, g)
@@ -71,8 +69,8 @@ func (p *pass) add(g *Group) {
 // takeOver adds a group whose turn the caller already has.
 func (p *pass) takeOver(g *Group) { p.groups = append(p.groups, g) }
 
-// roundsPerPass bounds how long a caller works for others who bring more to the
-// groups whose turns it has. Then a worker goes on.
+// roundsPerPass limits how long a caller processes work queued by other goroutines before it hands
+// the group off to a worker.
 const roundsPerPass = 3
 
 func (p *pass) run() {
@@ -88,7 +86,7 @@ func (p *pass) run() {
 			}
 			if round >= roundsPerPass {
 				p.h.count.handovers.Add(1)
-				p.h.ready.push(g) // with its turn
+				p.h.ready.push(g) // the worker inherits the turn
 				continue
 			}
 			more = append(more, g)
@@ -97,7 +95,8 @@ func (p *pass) run() {
 	}
 }
 
-// flush sends. It is called without a lock held: the transport may report at once.
+// flush sends the collected messages and runs the collected callbacks. No lock may be held, because
+// the transport may call back into the host.
 func (p *pass) flush() {
 	sent := len(p.out) > 0
 	for i := range p.out {
@@ -107,14 +106,14 @@ func (p *pass) flush() {
 		}
 		p.h.send(p.out[i].to, msgs)
 	}
-	clear(p.out) // the slices are the transport's now
+	clear(p.out) // the transport now owns the slices
 	p.out = p.out[:0]
 	for _, g := range p.applies {
 		p.h.applies.push(g)
 	}
 	p.applies = p.applies[:0]
-	// Last, since the scheduler begins with what was woken last: a follower has time to
-	// apply during the sync.
+	// Go runs the most recently woken goroutine first. Waking the writer last starts the sync
+	// early, and the appliers run during it.
 	if p.wakeWriter {
 		p.wakeWriter = false
 		p.h.writer.wakeUp(sent)
@@ -129,7 +128,7 @@ func (p *pass) flush() {
 	p.events = p.events[:0]
 }
 
-// outbox collects messages by node. There are few nodes: a list is enough.
+// outbox groups messages by destination. A slice is enough for the few nodes involved.
 type outbox []nodeMessages
 
 type nodeMessages struct {

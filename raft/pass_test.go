@@ -6,8 +6,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Whoever has a turn works for others for some rounds only. What is left is done
-// by a worker, and nothing is forgotten.
+// After roundsPerPass, the holder of a turn hands the remaining work to a worker.
 func TestTurnIsHandedOver(t *testing.T) {
 	m := newManual(t, 1, 1, nil)
 	n := m.nodes[1]
@@ -17,7 +16,7 @@ func TestTurnIsHandedOver(t *testing.T) {
 	var again func(*Group)
 	again = func(g *Group) {
 		if did++; did < want {
-			g.inbox.addOp(again) // others bring more, all the time
+			g.inbox.addOp(again) // simulate a steady stream of new work
 			g.kick()
 		}
 	}
@@ -28,7 +27,7 @@ func TestTurnIsHandedOver(t *testing.T) {
 	}
 	require.Equal(t, want, did)
 	require.NotZero(t, n.host.Stats().WorkerHandoffs)
-	require.True(t, g.turn.ask(), "the turn is free again")
+	require.True(t, g.turn.ask(), "the turn should be free")
 }
 
 func TestTurn(t *testing.T) {
@@ -36,13 +35,13 @@ func TestTurn(t *testing.T) {
 	require.True(t, turn.ask())
 	require.False(t, turn.ask())
 	require.False(t, turn.ask())
-	require.False(t, turn.yield(), "there is more to do")
+	require.False(t, turn.yield(), "release should fail while work is pending")
 	require.True(t, turn.yield())
 	require.True(t, turn.ask())
 	require.True(t, turn.yield())
 }
 
-// A pass sends all that its groups have for a node in one call.
+// A pass makes one Send call per node.
 func TestOneCallANode(t *testing.T) {
 	m := newManual(t, 3, 5, nil)
 	for _, g := range m.groups {

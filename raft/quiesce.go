@@ -6,40 +6,35 @@ import (
 	"go.etcd.io/raft/v3/tracker"
 )
 
-// A group that has nothing to do is quiesced: no replica of it ticks, and no message of
-// it is sent. The heartbeats between nodes stand for its own then.
+// An idle group quiesces: its replicas stop ticking and sending messages, and node heartbeats
+// replace its own.
 //
-//  1. A leader that had nothing to do for Config.QuiesceTicks, and whose followers all
-//     have the whole log and are heard, marks its heartbeats with the log's last index,
-//     which is committed.
-//  2. A follower to which that is true as well, and which hears the leader's node,
-//     quiesces and marks its answer. One that knows no marks answers without.
-//  3. When all have agreed to the same round of heartbeats, the leader quiesces.
+//  1. A leader that has been idle for Config.QuiesceTicks, and whose followers are all live and
+//     caught up, marks its heartbeats with its last log index, which is committed.
+//  2. A follower that has the same last and commit index, and receives the leader's node
+//     heartbeats, quiesces and marks its response.
+//  3. The leader quiesces once all followers have agreed in the same heartbeat round.
 //
-// So when a leader is quiesced, everybody is; and a follower that is while the leader
-// is not lives on the leader's heartbeats, as always. Whatever else comes wakes a replica:
-// a proposal, a read, any other message of a peer, a connection that broke. So does a
-// node that was not heard for an election timeout or that was started anew: the
-// leader's node wakes its followers, a follower's its leaders. A leader that woke goes on
-// with heartbeats without a mark, and they wake the others.
+// A replica wakes on a proposal, a read, any other message or a broken connection, or when a node
+// it depends on times out or restarts. An awake leader sends unmarked heartbeats, which wake its
+// followers.
 //
-// Nothing here is relied upon for safety: to the protocol a quiesced replica is one whose
-// clock is slow.
+// Safety does not depend on this: to Raft, a quiesced replica just has a slow clock.
 
-// quiesceState is guarded by the group's lock.
+// quiesceState tracks the quiescence handshake. It is guarded by Group.mu.
 type quiesceState struct {
-	busyAt uint64 // leader, in ticks: when there was something to do last
-	// offer is the index with which a leader marks the heartbeats of this tick; 0: not.
+	busyAt uint64 // leader only: tick of the last activity
+	// offer is the index that marks the leader's heartbeats in this tick, or 0.
 	offer  uint64
-	boots  uint64 // what was heard, before it was looked whether all live
+	boots  uint64 // liveness.boots, read before checking that the followers are live
 	agreed []NodeID
 
-	asked quiesceMark // follower: what the leader's last message was marked with
+	asked quiesceMark // follower only: the mark on the leader's last message
 }
 
 type quiesceMark struct{ from, index uint64 }
 
-// rouseLocked wakes a quiesced group if one of the things in the inbox is a reason to.
+// noteActivityLocked resets the idle timer and wakes the group if the input requires it.
 func (g *Group) rouseLocked(in *work) {
 	q := &g.mu.quiesce
 	if g.busiesLocked(in) {
@@ -50,7 +45,8 @@ func (g *Group) rouseLocked(in *work) {
 	}
 }
 
-// busiesLocked: a leader has more to do than to listen to the answers to its heartbeats.
+// isActivityLocked reports whether the input holds work for a leader other than heartbeat
+// responses.
 func (g *Group) busiesLocked(in *work) bool {
 	for _, gm := range in.messages {
 		if m := gm.Message; m.GetType() != raftpb.MsgHeartbeatResp || m.GetTerm() != g.mu.core.leadTerm {
@@ -60,7 +56,7 @@ func (g *Group) busiesLocked(in *work) bool {
 	return len(in.applied) > 0 || in.begins()
 }
 
-// begins: what callers and transport ask for.
+// hasRequests reports whether w holds requests from callers or the transport.
 func (w *work) begins() bool {
 	return len(w.ops)+len(w.lost)+len(w.transfers)+len(w.reads)+len(w.proposals) > 0
 }
@@ -79,32 +75,31 @@ func (g *Group) wakesLocked(in *work) bool {
 	return in.begins()
 }
 
-// hears tells whether a node was heard within an election timeout.
+// isLive reports whether n sent a heartbeat within the last election timeout.
 func (h *Host) hears(n NodeID) bool { return h.live.silence(n) < uint64(h.cfg.ElectionTicks) }
 
-// wakeLocked goes on as if the group had ticked all the time, and the heartbeats of the
-// nodes had been its own.
+// wakeLocked resumes the group as if it had kept ticking and the node heartbeats had been its own.
 func (g *Group) wakeLocked() {
 	c := &g.mu.core
 	g.quiesced.Store(0)
 	g.h.count.wakes.Add(1)
 	g.mu.quiesce.busyAt, g.mu.quiesce.offer = c.ticks, 0
 	if c.leadTerm != 0 {
-		// It has heard of all since it began to lead: without that it would not have quiesced.
+		// Every follower responded before the group quiesced, so end the new leader's grace period.
 		c.leadSince = min(c.leadSince, c.ticks-uint64(g.h.cfg.ElectionTicks)-1)
 		g.config.Load().eachOther(g.h.cfg.NodeID, func(n NodeID) {
 			g.mu.heard[n] = c.ticks - min(g.h.live.silence(n), uint64(g.h.cfg.ElectionTicks)+1)
 		})
 		return
 	}
-	// The last tick of an election timeout is left to the ticker: what woke the group may be
-	// a message of the leader.
+	// Stop one tick short of an election timeout: a message from the leader may have woken the
+	// group.
 	for range min(g.h.live.silence(NodeID(c.lead)), uint64(g.h.cfg.ElectionTicks)-1) {
 		g.core.Tick()
 	}
 }
 
-// offerLocked decides at a leader's tick whether its heartbeats are marked.
+// offerLocked decides whether the leader offers to quiesce in this tick's heartbeats.
 func (g *Group) offerLocked() {
 	q := &g.mu.quiesce
 	q.offer, q.agreed = 0, q.agreed[:0]
@@ -113,18 +108,17 @@ func (g *Group) offerLocked() {
 		return
 	}
 	q.offer = g.mu.core.last
-	g.quiesceIfAgreedLocked() // it may be alone
+	g.quiesceIfAgreedLocked() // a group without followers quiesces immediately
 }
 
-// idleLocked tells whether a leader has nothing to do, its followers have everything, and
-// all of them live.
+// idleLocked reports whether the leader is idle and all followers are live and caught up.
 func (g *Group) idleLocked() bool {
 	c, ticks := &g.mu.core, uint64(g.h.cfg.QuiesceTicks)
 	if g.h.cfg.QuiesceTicks <= 0 || c.leadTerm == 0 || c.ticks-c.leadSince < ticks || c.ticks-g.mu.quiesce.busyAt < ticks {
 		return false
 	}
-	// What is proposed, read, or not yet known to be committed shows in these: all of the
-	// log is applied, the own term's first entry too.
+	// A fully applied log implies that no proposal is in flight and the leader's no-op has
+	// committed.
 	if g.applied.Load() != c.last || len(g.mu.handover) > 0 || g.core.BasicStatus().LeadTransferee != 0 || g.config.Load().leavesItself() {
 		return false
 	}
@@ -140,7 +134,7 @@ func (g *Group) idleLocked() bool {
 	return idle
 }
 
-// agreedLocked is told of a heartbeat's answer that was marked.
+// agreedLocked records a follower's agreement to quiesce at index.
 func (g *Group) agreedLocked(from NodeID, index uint64) {
 	q := &g.mu.quiesce
 	if q.offer == 0 || index != q.offer {
@@ -160,14 +154,13 @@ func (g *Group) quiesceIfAgreedLocked() {
 		all = all && found
 	})
 	if all {
-		g.publishProgressLocked() // no tick comes that would: all were heard just now
+		g.publishProgressLocked() // no tick will refresh it while quiesced
 		g.quiesced.Store(q.boots + 1)
 	}
 }
 
-// markLocked is what a message to a peer is marked with. Of a follower that agrees it is
-// the moment in which it quiesces: the Ready that brought the answer has also said what
-// this replica knows.
+// markLocked returns the quiesce mark for an outgoing message, or 0. An agreeing follower quiesces
+// here, once the Ready with its response has updated coreState.
 func (g *Group) markLocked(m *raftpb.Message) uint64 {
 	q := &g.mu.quiesce
 	switch {
@@ -190,8 +183,8 @@ func (g *Group) agreesLocked() bool {
 	return true
 }
 
-// eachOther calls f for the nodes of the configuration but for self; twice for some, where
-// it is joint.
+// eachOther calls f for every member except self. In a joint configuration it may visit a node
+// twice.
 func (c *config) eachOther(self NodeID, f func(NodeID)) {
 	for _, ids := range [...][]uint64{c.conf.GetVoters(), c.conf.GetVotersOutgoing(), c.conf.GetLearners(), c.conf.GetLearnersNext()} {
 		for _, id := range ids {

@@ -15,8 +15,7 @@ import (
 
 const idleGroups = 24
 
-// startIdle makes a cluster whose groups all have nothing to do and are quiesced; each node
-// leads some.
+// startIdle returns a cluster of quiesced groups whose leaders are spread over the nodes.
 func startIdle(t *testing.T, nodes int, conf func(*Config)) *manual {
 	m := newManual(t, nodes, idleGroups, func(c *Config) {
 		c.QuiesceTicks = 3
@@ -35,7 +34,7 @@ func startIdle(t *testing.T, nodes int, conf func(*Config)) *manual {
 
 func idleLeader(m *manual, g GroupID) NodeID { return NodeID(1 + uint64(g)%uint64(len(m.nodes))) }
 
-// rounds lets ticks pass on all nodes, and what comes of each.
+// rounds ticks all nodes together n times and settles after each round.
 func (m *manual) rounds(n int) {
 	for range n {
 		for _, id := range m.ids() {
@@ -65,7 +64,7 @@ func (m *manual) requireQuiesced() {
 	require.Empty(m.t, m.broken)
 }
 
-// leads is who leads the group according to all that run; 0: they do not agree.
+// leads returns the leader that all running nodes agree on, or 0.
 func (m *manual) leads(g GroupID) NodeID {
 	up := m.up()
 	l := up[0].group(g).Status().Leader
@@ -84,7 +83,7 @@ func (m *manual) term(g GroupID) (term uint64) {
 	return term
 }
 
-// requireProgress demands that what is proposed at the leader is applied.
+// requireProgress checks that the group can apply a new proposal.
 func (m *manual) requireProgress(g GroupID) {
 	m.t.Helper()
 	w := m.nodes[m.leads(g)].propose(g, "more")
@@ -97,13 +96,12 @@ func (m *manual) requireProgress(g GroupID) {
 	}
 }
 
-// cuts loses what is sent from one node to another; 0 stands for all.
+// cuts returns a filter that drops packets from one node to another. Zero matches any node.
 func cuts(from, to NodeID) func(packet) bool {
 	return func(p packet) bool { return (from == 0 || p.from == from) && (to == 0 || p.to == to) }
 }
 
-// However many groups are idle: each node sends each other one message a tick, and
-// nothing else happens.
+// With all groups quiesced, the only activity is one heartbeat per peer and tick.
 func TestQuiescedCostNothing(t *testing.T) {
 	const nodes, ticks = 3, 1000
 	m := startIdle(t, nodes, nil)
@@ -132,7 +130,7 @@ func TestQuiescedCostNothing(t *testing.T) {
 			for _, f := range n.group(g).Status().Followers {
 				require.True(t, f.Active, "group %d: node %d", g, f.Node)
 			}
-			// One that was on its way when the group fell quiet.
+			// A tick queued before the group quiesced is ignored.
 			n.group(g).inbox.addTick()
 			n.group(g).kick()
 			require.Empty(t, m.net)
@@ -140,10 +138,10 @@ func TestQuiescedCostNothing(t *testing.T) {
 	}
 }
 
-// A node that stopped by an error is one that does not live.
+// A failed host stops sending heartbeats, so its groups elect new leaders.
 func TestFailedNodeIsNotHeard(t *testing.T) {
 	m := startIdle(t, 3, nil)
-	m.nodes[1].host.fail(m.nodes[1].group(0), errors.New("the disk is gone"))
+	m.nodes[1].host.fail(m.nodes[1].group(0), errors.New("disk failed"))
 	m.rounds(12 * m.nodes[2].host.cfg.ElectionTicks) // votes may be split a few times
 	for _, g := range m.groups {
 		leads := 0
@@ -156,8 +154,8 @@ func TestFailedNodeIsNotHeard(t *testing.T) {
 	}
 }
 
-// When a node dies the groups that it led elect others, as soon as groups that tick do
-// and no sooner, and not all at once. Those that it followed know that it is not active.
+// When a node dies, the quiesced groups it led hold staggered elections after the usual timeout.
+// The other leaders mark it inactive.
 func TestQuiescedElectWhenNodeDies(t *testing.T) {
 	m := startIdle(t, 3, nil)
 	election := m.nodes[1].host.cfg.ElectionTicks
@@ -172,7 +170,7 @@ func TestQuiescedElectWhenNodeDies(t *testing.T) {
 	for _, g := range m.groups {
 		require.False(t, m.nodes[2].group(g).Status().Quiesced && idleLeader(m, g) != 3, "group %d relies on node 1", g)
 	}
-	elected := map[int]int{}                               // by the tick
+	elected := map[int]int{}                               // number of elections won -> first tick
 	for tick := election + 1; tick < 12*election; tick++ { // votes may be split a few times
 		m.rounds(1)
 		done := 0
@@ -185,8 +183,8 @@ func TestQuiescedElectWhenNodeDies(t *testing.T) {
 			elected[done] = tick
 		}
 	}
-	require.Contains(t, elected, idleGroups/3, "elections won by the ticks: %v", elected)
-	require.Greater(t, len(elected), 1, "all in one tick: %v", elected)
+	require.Contains(t, elected, idleGroups/3, "not all groups elected a leader: %v", elected)
+	require.Greater(t, len(elected), 1, "elections were not staggered: %v", elected)
 	m.rounds(election)
 	for _, g := range m.groups {
 		if idleLeader(m, g) != 1 {
@@ -203,7 +201,7 @@ func TestQuiescedElectWhenNodeDies(t *testing.T) {
 	m.requireQuiesced()
 }
 
-// A dead follower is known to be inactive as late as in a group that ticks, and not later.
+// A quiesced leader marks a dead follower inactive at the same tick as an awake leader would.
 func TestQuiescedFollowerInactive(t *testing.T) {
 	m := startIdle(t, 3, nil)
 	election := m.nodes[1].host.cfg.ElectionTicks
@@ -224,8 +222,8 @@ func TestQuiescedFollowerInactive(t *testing.T) {
 	require.False(t, active())
 }
 
-// The heartbeats of a node that was silent come first, then the answers of its replicas: all
-// agree at once that there is nothing to do, and the leader knows that it was heard.
+// If a group quiesces on a recovered follower's first response, that follower must still be
+// reported as active.
 func TestQuiescedFollowerActiveAgain(t *testing.T) {
 	m := startIdle(t, 3, nil)
 	m.cut = func(p packet) bool { return p.from == 3 }
@@ -242,8 +240,7 @@ func TestQuiescedFollowerActiveAgain(t *testing.T) {
 	}
 }
 
-// A node that starts anew knows nobody who leads, and nobody may go on to take it for the
-// leader that it was, however soon it is back.
+// Quiesced groups detect a node's restart, however short, and reestablish their leaders.
 func TestQuiescedNodeRestarts(t *testing.T) {
 	m := startIdle(t, 3, nil)
 	election := m.nodes[1].host.cfg.ElectionTicks
@@ -253,17 +250,17 @@ func TestQuiescedNodeRestarts(t *testing.T) {
 	}
 	m.nodes[1].crash(0)
 	require.NoError(t, m.nodes[1].start())
-	// Votes are not asked for: it is the others that must notice.
+	// Drop node 1's pre-votes, so that only its heartbeats can reveal the restart.
 	m.cut = func(p packet) bool { return p.kind() == "MsgPreVote" && p.from == 1 }
 	m.rounds(3)
 	for _, g := range m.groups {
 		if l := idleLeader(m, g); l != 1 {
-			require.Equal(t, l, m.nodes[1].group(g).Status().Leader, "group %d: it was told who leads", g)
+			require.Equal(t, l, m.nodes[1].group(g).Status().Leader, "group %d: the restarted node should know the leader", g)
 			require.Equal(t, terms[g], m.term(g), "group %d", g)
 		}
 		for _, n := range m.up() {
 			if idleLeader(m, g) == 1 {
-				require.False(t, n.group(g).Status().Quiesced, "group %d, which it led, on node %d", g, n.id)
+				require.False(t, n.group(g).Status().Quiesced, "group %d lost its leader and should be awake on node %d", g, n.id)
 			}
 		}
 	}
@@ -277,19 +274,19 @@ func TestQuiescedNodeRestarts(t *testing.T) {
 	m.requireQuiesced()
 }
 
-// Whatever is cut, and in whichever direction: a group goes on as one that ticks would,
-// and when all is healed everybody knows one leader and is quiet again.
+// Quiesced groups handle one-way and two-way partitions like awake groups, and quiesce again after
+// the network heals.
 func TestQuiescedCuts(t *testing.T) {
 	for _, c := range []struct {
 		name     string
 		cut      func(packet) bool
-		stays    []NodeID // whose groups must keep leader and term
+		stays    []NodeID // nodes that must remain leaders in the same term
 		inactive map[NodeID]NodeID
 	}{
-		{"one does not hear another", cuts(1, 2), []NodeID{1, 2, 3}, map[NodeID]NodeID{1: 2, 2: 1}},
-		{"a node is deaf", cuts(0, 1), []NodeID{2, 3}, map[NodeID]NodeID{2: 1, 3: 1}},
-		{"a node is mute", cuts(1, 0), []NodeID{2, 3}, map[NodeID]NodeID{2: 1, 3: 1}},
-		{"a node is alone", func(p packet) bool { return p.from == 1 || p.to == 1 }, []NodeID{2, 3}, map[NodeID]NodeID{2: 1, 3: 1}},
+		{"one direction of one link", cuts(1, 2), []NodeID{1, 2, 3}, map[NodeID]NodeID{1: 2, 2: 1}},
+		{"node cannot receive", cuts(0, 1), []NodeID{2, 3}, map[NodeID]NodeID{2: 1, 3: 1}},
+		{"node cannot send", cuts(1, 0), []NodeID{2, 3}, map[NodeID]NodeID{2: 1, 3: 1}},
+		{"node isolated", func(p packet) bool { return p.from == 1 || p.to == 1 }, []NodeID{2, 3}, map[NodeID]NodeID{2: 1, 3: 1}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			m := startIdle(t, 3, nil)
@@ -299,7 +296,7 @@ func TestQuiescedCuts(t *testing.T) {
 				terms[g] = m.term(g)
 			}
 			m.cut = c.cut
-			// A leader notices that all are silent, then that it has no quorum, then others stand.
+			// Allow time for the leader to wake and step down, and for the followers to campaign.
 			m.rounds(7 * election)
 			leadersOf := func(g GroupID) (leads []NodeID) {
 				for _, n := range m.up() {
@@ -309,7 +306,7 @@ func TestQuiescedCuts(t *testing.T) {
 				}
 				return leads
 			}
-			// Elections are drawn by lot, and votes may be split a few times.
+			// Election timeouts are random, so votes may split a few times.
 			settled := func(g GroupID) bool { return slices.Contains(c.stays, idleLeader(m, g)) || len(leadersOf(g)) == 1 }
 			for n := 0; n < 20 && !allOf(m.groups, settled); n++ {
 				m.rounds(election)
@@ -349,11 +346,10 @@ func allOf[T any](xs []T, f func(T) bool) bool {
 	return !slices.ContainsFunc(xs, func(x T) bool { return !f(x) })
 }
 
-// A node of a version that knows no marks, or that does not want them, is sent the
-// heartbeats of all groups.
+// A follower that does not agree to quiesce keeps receiving group heartbeats.
 func TestQuiesceNeedsAll(t *testing.T) {
 	for name, old := range map[string]func(*manual){
-		"answers without marks": func(m *manual) {
+		"unmarked responses": func(m *manual) {
 			m.cut = func(p packet) bool {
 				if p.beat == nil && p.from == 3 && p.gm.Quiesce != 0 {
 					p.gm.Quiesce = 0
@@ -363,7 +359,7 @@ func TestQuiesceNeedsAll(t *testing.T) {
 				return p.beat != nil && p.from == 3
 			}
 		},
-		"does not want to": func(m *manual) {
+		"quiescence disabled": func(m *manual) {
 			m.conf = func(c *Config) { c.QuiesceTicks = 0 }
 			m.nodes[3].crash(0)
 			require.NoError(m.t, m.nodes[3].start())
@@ -401,7 +397,7 @@ func TestQuiesceNeedsAll(t *testing.T) {
 	}
 }
 
-// What is still on its way to be told, or to be done, keeps a group awake.
+// Any unfinished work keeps a group awake.
 func TestBusyGroupsTick(t *testing.T) {
 	awake := func(t *testing.T, m *manual, ticks int, why string) {
 		t.Helper()
@@ -409,16 +405,16 @@ func TestBusyGroupsTick(t *testing.T) {
 		require.False(t, m.nodes[1].group(0).Status().Quiesced, why)
 		require.Empty(t, m.broken)
 	}
-	t.Run("a follower that lacks entries", func(t *testing.T) {
+	t.Run("lagging follower", func(t *testing.T) {
 		m := startIdle(t, 3, nil)
 		m.cut = func(p packet) bool { return p.to == 2 && p.kind() == "MsgApp" }
 		m.nodes[1].propose(0, "x")
-		awake(t, m, 20, "node 2 lacks it")
+		awake(t, m, 20, "node 2 lacks the entry")
 		m.cut = nil
 		m.rounds(20)
 		m.requireQuiesced()
 	})
-	t.Run("work now and then", func(t *testing.T) {
+	t.Run("intermittent writes", func(t *testing.T) {
 		m := startIdle(t, 3, nil)
 		for i := range 10 {
 			m.nodes[1].propose(0, "x")
@@ -427,7 +423,7 @@ func TestBusyGroupsTick(t *testing.T) {
 			require.False(t, m.nodes[1].group(0).Status().Quiesced, "tick %d", i)
 		}
 	})
-	t.Run("work that comes between the marks and the answers", func(t *testing.T) {
+	t.Run("write during the handshake", func(t *testing.T) {
 		m := startIdle(t, 3, nil)
 		n := m.nodes[1]
 		n.propose(0, "x")
@@ -442,16 +438,16 @@ func TestBusyGroupsTick(t *testing.T) {
 		m.rounds(20)
 		m.requireQuiesced()
 	})
-	t.Run("a follower whose acknowledgement is lost", func(t *testing.T) {
+	t.Run("lost acknowledgment", func(t *testing.T) {
 		m := startIdle(t, 3, nil)
 		m.cut = func(p packet) bool { return p.from == 2 && p.kind() == "MsgAppResp" }
 		m.nodes[1].propose(0, "x")
-		awake(t, m, 20, "node 1 does not know that node 2 has it")
+		awake(t, m, 20, "node 2 has not acknowledged the entry")
 		m.cut = nil
 		m.rounds(20)
 		m.requireQuiesced()
 	})
-	t.Run("answers of different rounds", func(t *testing.T) {
+	t.Run("responses from different rounds", func(t *testing.T) {
 		m := startIdle(t, 3, nil)
 		m.nodes[1].propose(0, "x")
 		m.settle()
@@ -465,26 +461,26 @@ func TestBusyGroupsTick(t *testing.T) {
 		m.rounds(1)
 		m.requireQuiesced()
 	})
-	t.Run("a handover that does not come about", func(t *testing.T) {
+	t.Run("failing leadership transfer", func(t *testing.T) {
 		m := startIdle(t, 3, nil)
 		m.cut = func(p packet) bool { return p.kind() == "MsgTimeoutNow" }
 		w := m.nodes[1].transfer(0, 2)
-		awake(t, m, 15, "who asked for it waits")
+		awake(t, m, 15, "the transfer is pending")
 		m.rounds(6)
 		require.ErrorIs(t, <-w.done, ErrTransfer)
 		m.rounds(4)
 		m.requireQuiesced()
 	})
-	t.Run("a follower that is probed", func(t *testing.T) {
+	t.Run("follower in probe state", func(t *testing.T) {
 		m := startIdle(t, 3, nil)
 		m.cut = func(p packet) bool { return p.to == 2 && p.kind() == "MsgApp" }
 		m.nodes[1].host.ReportUnreachable(2)
-		awake(t, m, 20, "what is sent to node 2 is lost")
+		awake(t, m, 20, "appends to node 2 are dropped")
 		m.cut = nil
 		m.rounds(20)
 		m.requireQuiesced()
 	})
-	t.Run("a leader that has not applied", func(t *testing.T) {
+	t.Run("unapplied entry", func(t *testing.T) {
 		m := startIdle(t, 1, nil)
 		n := m.nodes[1]
 		w := n.propose(0, "x")
@@ -499,25 +495,25 @@ func TestBusyGroupsTick(t *testing.T) {
 		m.rounds(5)
 		m.requireQuiesced()
 	})
-	t.Run("a read that is not confirmed", func(t *testing.T) {
+	t.Run("unconfirmed read", func(t *testing.T) {
 		m := startIdle(t, 3, nil)
 		m.cut = func(p packet) bool { return p.kind() == "MsgHeartbeatResp" && len(p.gm.Message.GetContext()) > 0 }
 		r := m.nodes[1].read(0)
-		awake(t, m, 8, "the read waits")
+		awake(t, m, 8, "the read is pending")
 		m.cut = nil
 		m.rounds(20)
 		require.NoError(t, (<-r.done).err)
 		m.requireQuiesced()
 	})
-	t.Run("a node that is not heard", func(t *testing.T) {
+	t.Run("missing node heartbeats", func(t *testing.T) {
 		m := startIdle(t, 3, nil)
 		m.cut = func(p packet) bool { return p.beat != nil && p.from == 2 && p.to == 1 }
-		awake(t, m, 20, "node 2 is not heard")
+		awake(t, m, 20, "heartbeats from node 2 are dropped")
 		m.cut = func(p packet) bool { return p.beat != nil && p.from == 1 && p.to == 2 }
-		awake(t, m, 20, "node 2 does not hear")
+		awake(t, m, 20, "heartbeats to node 2 are dropped")
 		require.Equal(t, NodeID(1), m.leads(0))
 	})
-	t.Run("a disk that hangs", func(t *testing.T) {
+	t.Run("stalled disk", func(t *testing.T) {
 		m := startIdle(t, 3, nil)
 		h := m.nodes[1].host
 		m.cut = func(p packet) bool { return p.kind() == "MsgTimeoutNow" }
@@ -527,7 +523,7 @@ func TestBusyGroupsTick(t *testing.T) {
 		m.tick(1)
 		h.writer.busySince.Store(0)
 		m.settle()
-		awake(t, m, 8, "leadership is being handed over, and nothing can be proposed")
+		awake(t, m, 8, "a leadership transfer is in progress")
 		m.rounds(4)
 		m.requireQuiesced()
 
@@ -537,13 +533,13 @@ func TestBusyGroupsTick(t *testing.T) {
 		m.tick(1)
 		h.writer.busySince.Store(0)
 		m.settle()
-		require.NotEqual(t, NodeID(1), m.leads(0), "leadership was handed to who can write")
+		require.NotEqual(t, NodeID(1), m.leads(0), "leadership should move to a healthy node")
 		m.rounds(20)
 		m.requireQuiesced()
 	})
 }
 
-// A group that is alone agrees with itself.
+// A single-replica group quiesces without a handshake.
 func TestQuiesceAlone(t *testing.T) {
 	m := startIdle(t, 1, nil)
 	before := m.nodes[1].host.Stats()
@@ -553,7 +549,7 @@ func TestQuiesceAlone(t *testing.T) {
 	require.False(t, m.nodes[1].group(0).Status().Quiesced)
 }
 
-// A log whose state was flushed after its group fell quiet is cut all the same.
+// The log is truncated even if the state is flushed after the group quiesces.
 func TestQuiescedLogIsCut(t *testing.T) {
 	m := startIdle(t, 3, func(c *Config) { c.LogRetainEntries = 2 })
 	n := m.nodes[1]
@@ -574,7 +570,7 @@ func TestQuiescedLogIsCut(t *testing.T) {
 	require.True(t, n.group(0).Status().Quiesced)
 }
 
-// Marks of a broken peer keep nobody from electing.
+// A follower does not quiesce on an invalid mark.
 func TestQuiesceMarksAreChecked(t *testing.T) {
 	m := startIdle(t, 3, nil)
 	n := m.nodes[2]
@@ -587,15 +583,15 @@ func TestQuiesceMarksAreChecked(t *testing.T) {
 		return n.group(0).Status().Quiesced
 	}
 	require.True(t, step(raftpb.MsgHeartbeat, 1, st.Term, st.Commit, st.Commit))
-	require.False(t, step(raftpb.MsgHeartbeat, 1, st.Term, st.Commit, st.Commit+1), "an index that this log has not")
-	require.False(t, step(raftpb.MsgHeartbeat, 1, st.Term, st.Commit, 1), "one long past")
+	require.False(t, step(raftpb.MsgHeartbeat, 1, st.Term, st.Commit, st.Commit+1), "mark past the end of the log")
+	require.False(t, step(raftpb.MsgHeartbeat, 1, st.Term, st.Commit, 1), "stale mark")
 	require.True(t, step(raftpb.MsgHeartbeat, 1, st.Term, st.Commit, st.Commit))
-	require.False(t, step(raftpb.MsgHeartbeatResp, 3, st.Term, 0, st.Commit), "no leader")
+	require.False(t, step(raftpb.MsgHeartbeatResp, 3, st.Term, 0, st.Commit), "response sent to a follower")
 	require.True(t, step(raftpb.MsgHeartbeat, 1, st.Term, st.Commit, st.Commit))
-	require.False(t, step(raftpb.MsgHeartbeat, 3, st.Term-1, st.Commit, st.Commit), "a leader of the past")
-	require.False(t, step(raftpb.MsgPreVote, 3, st.Term+1, 0, st.Commit), "no heartbeat")
+	require.False(t, step(raftpb.MsgHeartbeat, 3, st.Term-1, st.Commit, st.Commit), "mark from a deposed leader")
+	require.False(t, step(raftpb.MsgPreVote, 3, st.Term+1, 0, st.Commit), "mark on a pre-vote")
 
-	// An entry that is not committed.
+	// Append an uncommitted entry.
 	n.host.Step([]GroupMessage{{Group: 0, Message: &raftpb.Message{
 		Type: raftpb.MsgApp.Enum(), From: new(uint64(1)), To: new(uint64(2)), Term: &st.Term, Commit: &st.Commit,
 		Index: &st.LastIndex, LogTerm: &st.Term, Entries: []*raftpb.Entry{{Index: new(st.LastIndex + 1), Term: &st.Term}},
@@ -603,11 +599,11 @@ func TestQuiesceMarksAreChecked(t *testing.T) {
 	for n.write() {
 	}
 	require.Equal(t, st.LastIndex+1, n.group(0).Status().LastIndex)
-	require.False(t, step(raftpb.MsgHeartbeat, 1, st.Term, st.Commit, st.Commit), "it has more than that")
-	require.False(t, step(raftpb.MsgHeartbeat, 1, st.Term, st.Commit, st.LastIndex+1), "it is not committed")
+	require.False(t, step(raftpb.MsgHeartbeat, 1, st.Term, st.Commit, st.Commit), "mark before the end of the log")
+	require.False(t, step(raftpb.MsgHeartbeat, 1, st.Term, st.Commit, st.LastIndex+1), "mark on an uncommitted entry")
 	require.True(t, step(raftpb.MsgHeartbeat, 1, st.Term, st.LastIndex+1, st.LastIndex+1))
 
-	// A candidate ticks, whatever it was asked just before.
+	// A candidate stays awake even if it has just received a valid mark.
 	g := n.group(0)
 	require.True(t, g.inbox.addMessage(GroupMessage{Quiesce: st.LastIndex + 1, Message: &raftpb.Message{
 		Type: raftpb.MsgHeartbeat.Enum(), From: new(uint64(1)), To: new(uint64(2)), Term: &st.Term, Commit: new(st.LastIndex + 1),
@@ -637,7 +633,7 @@ func TestLiveQuiesce(t *testing.T) {
 				require.NoError(t, lead.TransferLeader(t.Context(), to))
 			}
 		}
-		waitFor(t, "rest", quiesced)
+		waitFor(t, "groups to quiesce", quiesced)
 	}
 	gone := c.group(1, 0).Status().Leader
 	for _, n := range c.nodes {
@@ -656,5 +652,5 @@ func TestLiveQuiesce(t *testing.T) {
 		return false
 	})
 	c.loop.setDown(gone, false)
-	waitFor(t, "rest again", quiesced)
+	waitFor(t, "groups to quiesce again", quiesced)
 }

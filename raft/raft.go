@@ -6,29 +6,28 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// GroupID names a Raft group. Group 0 holds the cluster's own state, the others
-// are the data shards.
+// GroupID identifies a Raft group. The meta group has ID 0; the others are data shards.
 type GroupID uint64
 
-// NodeID names a node. It is also the id of the node's replica in each group: a
-// node has at most one replica of a group, and ids are never used twice.
+// NodeID identifies a node and its replica in each group. A node has at most one replica per group,
+// and node IDs are never reused.
 type NodeID uint64
 
-// What a caller may do about it is said at each.
 var (
-	// ErrNotLeader: nothing was proposed. Ask Status who leads, and go there.
+	// ErrNotLeader means that nothing was proposed. Retry on the leader reported by Status.
 	ErrNotLeader = errors.New("raft: not the leader")
-	// ErrOutcomeUnknown: the proposal may or may not be applied some day. Retry
-	// only what is safe to apply twice.
+	// ErrOutcomeUnknown means that the proposal may or may not be applied. Retry only idempotent
+	// operations.
 	ErrOutcomeUnknown = errors.New("raft: outcome unknown")
-	// ErrOverloaded: nothing was proposed, too much is uncommitted. Retry after a
-	// pause.
+	// ErrOverloaded means that nothing was proposed because too much is uncommitted. Retry with
+	// backoff.
 	ErrOverloaded = errors.New("raft: too many uncommitted proposals")
-	// ErrNoGroup: this node has no replica of that group.
-	ErrNoGroup = errors.New("raft: no such group here")
-	// ErrClosed: the host was closed; nothing was proposed.
+	// ErrNoGroup means that this node has no replica of the group.
+	ErrNoGroup = errors.New("raft: group not found on this node")
+	// ErrClosed means that the host or group has stopped.
 	ErrClosed = errors.New("raft: closed")
-	// ErrNotReady: no entry of the leader's own term is applied yet; retry.
+	// ErrNotReady means that a new leader has not yet applied an entry from its own term. Retry
+	// shortly.
 	ErrNotReady = errors.New("raft: not ready")
 )
 
@@ -36,100 +35,91 @@ var (
 type Entry struct {
 	Index uint64
 	Term  uint64
-	Data  []byte // borrowed until Apply returns
+	Data  []byte // valid only until Apply returns
 }
 
-// StateMachine is the replicated state of one group, and the place where the
-// group's control record is written. The host calls it in exactly the order that
-// the read protocol needs; see DESIGN.md.
+// StateMachine is a group's replicated state. It also publishes the control record that clients
+// read over RDMA. The host calls it in the order the read protocol requires; see DESIGN.md.
 //
-// Apply, ApplyConfig and InstallSnapshot are never called at the same time. The
-// Set methods are called while the host holds the group's lock: they only store
-// words and must not block. SetTerm, SetServing, BeginConfig and Apply may be
-// called from different goroutines.
+// Apply, ApplyConfig and InstallSnapshot never run concurrently with each other. SetTerm and
+// SetServing may run concurrently with them, are called under the group's lock, and must not block.
 type StateMachine interface {
-	// Open returns what the state holds, at start, before anything else is called.
+	// Open returns the current applied state. It is called before any other method.
 	Open() (AppliedState, error)
-	// SetTerm publishes a term, before any message or storage work of the Ready that
-	// brought it is handed on. Terms only rise.
+	// SetTerm publishes a new term before any message or log write of that term is dispatched.
+	// Terms never decrease.
 	SetTerm(term uint64)
-	// SetServing publishes served_term: T once this replica leads term T and has
-	// applied an entry of term T; 0 as soon as it no longer leads, before any
-	// message of the Ready that said so is handed on.
+	// SetServing publishes served_term. It is T once this replica leads term T and has applied an
+	// entry from T. On stepping down, it is reset to 0 before any further message is dispatched.
 	SetServing(term uint64)
 	// BeginConfig publishes config_id, before the configuration of the entry at
 	// index takes effect in the Raft node.
 	BeginConfig(index uint64)
-	// ApplyConfig persists, in one batch, the configuration and the applied index.
+	// ApplyConfig atomically stores the configuration and the applied index.
 	ApplyConfig(index, term uint64, conf *raftpb.ConfState) error
-	// Apply applies committed entries, in order and without gaps except for those
-	// that ApplyConfig took and empty ones. When it returns, both kinds of readers
-	// see them: the arena first, then the engine. results[i] belongs to entries[i]
-	// and is handed to the waiter, if there is one. An entry at or below the applied
-	// index is skipped with a nil result. through is the index up to which the log
-	// has now been applied (at least the last entry's).
+	// Apply applies committed entries in order and advances the applied index to through. Empty
+	// entries and configuration changes are omitted. Before returning, Apply must make the entries
+	// visible in the arena and then in the engine. results[i] is returned to the proposer of
+	// entries[i]; an entry that was already applied is skipped and has a nil result.
 	//
-	// An error stops the node: it means that the replica can not go on.
+	// An error stops the host.
 	Apply(entries []Entry, through, throughTerm uint64) (results []any, err error)
-	// InstallSnapshot replaces the whole state, durably, by the snapshot which the
-	// transport received; data is what the transport put there. It returns what the
-	// state now holds.
+	// InstallSnapshot durably replaces the state with a received snapshot and returns the new
+	// applied state. data is the opaque payload set by the transport.
 	InstallSnapshot(meta *raftpb.SnapshotMetadata, data []byte) (AppliedState, error)
-	// DropSnapshot tells that a snapshot which was stepped into the group will not be
-	// installed: its sender was deposed, or the log has its state already. data is as for
-	// InstallSnapshot; the group's lock may be held, so it must not block. A group that is
-	// removed says nothing of what it had.
+	// DropSnapshot releases a received snapshot that will not be installed, for example because it
+	// is stale. It may be called under the group's lock and must not block. It is not called for
+	// the pending snapshots of a removed group.
 	DropSnapshot(data []byte)
-	// DurableApplied is the applied index that would be found after a crash now: the
-	// log may be cut up to there.
+	// DurableApplied returns the applied index that would survive a crash. The log may be truncated
+	// up to it.
 	DurableApplied() (uint64, error)
-	// StateBytes is about how many bytes a snapshot would carry now: log that a follower
-	// needs is kept while it is less.
+	// StateBytes estimates the size of a snapshot. It limits how much log is retained for slow
+	// followers.
 	StateBytes() (uint64, error)
 }
 
-// AppliedState is what a state machine holds.
+// AppliedState describes the progress of a state machine.
 type AppliedState struct {
-	Index    uint64 // applied
-	Term     uint64 // of the entry at Index
+	Index    uint64 // index of the last applied entry
+	Term     uint64 // term of the last applied entry
 	ConfigID uint64 // index of the last configuration entry applied
 	Conf     *raftpb.ConfState
 }
 
-// LogState is what the log store holds of one group.
+// LogState describes a group's stored log.
 type LogState struct {
-	Hard *raftpb.HardState // nil: nothing was ever written
-	// Entries (Truncated, Last] are there. Last == Truncated: none.
+	Hard *raftpb.HardState // nil if never written
+	// The log holds the entries in (Truncated, Last].
 	Truncated     uint64
 	TruncatedTerm uint64
 	Last          uint64
 }
 
-// LogStore keeps the logs of all groups.
+// LogStore stores the logs of all groups.
 type LogStore interface {
-	// Open returns what is there for the group.
+	// Open returns the state of a group's log.
 	Open(g GroupID) (LogState, error)
 	// NewBatch starts a batch.
 	NewBatch() LogBatch
-	// Entries returns [lo, hi) up to about maxBytes, but at least one. The entries
-	// are the caller's to read, never to change.
+	// Entries returns the entries in [lo, hi), limited to about maxBytes but at least one. The
+	// caller must not modify them.
 	Entries(g GroupID, lo, hi, maxBytes uint64) ([]*raftpb.Entry, error)
-	// Term of an entry in (Truncated, Last].
+	// Term returns the term of an entry in (Truncated, Last].
 	Term(g GroupID, index uint64) (uint64, error)
 }
 
-// LogBatch collects the writes of several groups; Commit makes them durable at
-// once, all or nothing.
+// LogBatch collects log writes for several groups and commits them atomically.
 type LogBatch interface {
-	// Append stores entries; existing ones from the first one's index on are removed.
+	// Append stores entries, replacing all existing entries from the first new index on.
 	Append(g GroupID, entries []*raftpb.Entry) error
 	SetHardState(g GroupID, hs *raftpb.HardState) error
 	// Truncate removes the entries up to index, whose term is given.
 	Truncate(g GroupID, index, term uint64) error
 	// Reset empties the log: the next entry is index+1 (a snapshot was installed).
 	Reset(g GroupID, index, term uint64) error
-	// Commit writes the batch and, with sync, returns once it is durable. The batch
-	// is not used afterwards.
+	// Commit writes the batch and, if sync is set, waits until it is durable. The batch cannot be
+	// reused.
 	Commit(sync bool) error
 	// Discard drops an uncommitted batch.
 	Discard()
@@ -139,22 +129,20 @@ type LogBatch interface {
 type GroupMessage struct {
 	Group   GroupID
 	Message *raftpb.Message
-	// Quiesce marks heartbeats and their answers, see quiesce.go: the last index of the
-	// sender's log, if as far as it knows its group has nothing to do. 0: no mark.
+	// Quiesce, on a heartbeat or its response, is the log index at which the sender is ready to
+	// quiesce, or 0. See quiesce.go.
 	Quiesce uint64
 }
 
 // Transport carries messages to other nodes.
 type Transport interface {
-	// Send hands over messages and never blocks. What can not be queued is dropped
-	// and reported with Host.ReportUnreachable. The messages must not be changed.
+	// Send queues messages without blocking or modifying them. It drops messages that it cannot
+	// queue and reports the loss with Host.ReportUnreachable.
 	Send(to NodeID, msgs []GroupMessage)
-	// SendSnapshot streams the group's state to a follower and then delivers m, whose
-	// snapshot metadata the transport replaces by that of what it streams. It never
-	// blocks and calls done exactly once.
+	// SendSnapshot streams the group's state to a follower and then delivers m, with its metadata
+	// updated to match the streamed state. It never blocks and calls done exactly once.
 	SendSnapshot(to NodeID, g GroupID, m *raftpb.Message, done func(ok bool))
-	// SendHeartbeat hands over a sign of life, for Host.Heartbeat there. It never blocks.
-	// It may be dropped without a word, as when another one waits to be sent; it must
-	// not wait behind messages of groups for longer than they do.
+	// SendHeartbeat queues hb for the peer's Host.Heartbeat without blocking. It may silently drop
+	// hb, but must not delay it longer than group messages.
 	SendHeartbeat(to NodeID, hb NodeHeartbeat)
 }

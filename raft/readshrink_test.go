@@ -7,7 +7,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// settleUnapplied does all that settle does, but applies nothing.
+// settleUnapplied delivers messages and writes logs, but applies nothing.
 func (m *manual) settleUnapplied() {
 	for busy := true; busy; {
 		busy = false
@@ -23,7 +23,7 @@ func (m *manual) settleUnapplied() {
 	}
 }
 
-// A read asks a quorum, and the only other member leaves before its answer comes.
+// A read completes even if the only follower is removed before confirming it.
 func TestReadWhileTheLastPeerLeaves(t *testing.T) {
 	m := newManual(t, 2, 1, nil)
 	m.elect(1, 0)
@@ -31,7 +31,7 @@ func TestReadWhileTheLastPeerLeaves(t *testing.T) {
 	w := n.proposeConf(0, change(t, "r2"))
 	m.settleUnapplied()
 	require.Empty(t, w.done)
-	r := n.read(0) // its heartbeat is on the net
+	r := n.read(0) // the confirming heartbeat is now in flight
 	for n.apply() {
 	}
 	for range 100 {
@@ -43,10 +43,10 @@ func TestReadWhileTheLastPeerLeaves(t *testing.T) {
 	later := n.read(0)
 	m.settle()
 	require.Len(t, later.done, 1)
-	require.Len(t, r.done, 1, "the read is never answered")
+	require.Len(t, r.done, 1, "the read did not complete")
 }
 
-// The same where a group of one replica moves, as the server does it.
+// A read completes while a single-replica group moves to another node.
 func TestReadWhileTheOnlyReplicaMoves(t *testing.T) {
 	m := newManual(t, 1, 1, nil)
 	m.addNode(2)
@@ -71,5 +71,5 @@ func TestReadWhileTheOnlyReplicaMoves(t *testing.T) {
 	require.NoError(t, (<-w.done).err)
 	require.Equal(t, []uint64{2}, n.group(0).Status().Conf.GetVoters())
 	require.True(t, n.group(0).Status().Leading)
-	require.Len(t, r.done, 1, "the read is never answered")
+	require.Len(t, r.done, 1, "the read did not complete")
 }

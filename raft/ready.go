@@ -12,8 +12,8 @@ import (
 	"github.com/kvd-io/kvd/internal/chaos"
 )
 
-// process steps what the inbox holds and takes what the core then has ready. The
-// caller has the group's turn.
+// process steps the inbox into the core and handles the resulting Readys. The caller must hold the
+// group's turn.
 func (g *Group) process(p *pass) {
 	g.mu.Lock()
 	in := g.inbox.take()
@@ -35,18 +35,18 @@ func (g *Group) process(p *pass) {
 	}
 }
 
-// guard turns what the core throws into an error. It throws when its storage
-// fails, and when it meets what must not be.
+// guard runs f and converts a panic to an error. The core panics on storage errors and invariant
+// violations.
 func (g *Group) guard(f func() error) (err error) {
 	defer func() {
 		switch r := recover().(type) {
 		case nil:
 		case corePanic:
-			err = fmt.Errorf("raft: group %d: the core stopped: %w", g.id, r)
+			err = fmt.Errorf("raft: group %d: panic: %w", g.id, r)
 		case error:
-			err = fmt.Errorf("raft: group %d: the core stopped: %w\n%s", g.id, r, debug.Stack())
+			err = fmt.Errorf("raft: group %d: panic: %w\n%s", g.id, r, debug.Stack())
 		default:
-			err = fmt.Errorf("raft: group %d: the core stopped: %v\n%s", g.id, r, debug.Stack())
+			err = fmt.Errorf("raft: group %d: panic: %v\n%s", g.id, r, debug.Stack())
 		}
 	}()
 	return f()
@@ -80,14 +80,14 @@ func (g *Group) stepAllLocked(p *pass, in work) error {
 		op(g)
 	}
 	for _, t := range in.transfers {
-		// Whether this replica leads must be up to date.
+		// Refresh the leadership state before starting the transfer.
 		if err := g.drainLocked(p); err != nil {
 			return err
 		}
 		g.beginTransferLocked(t)
 	}
 	if len(in.reads) > 0 || len(in.proposals) > 0 {
-		// Losing leadership must be seen before something new is accepted.
+		// Detect a loss of leadership before accepting new requests.
 		if err := g.drainLocked(p); err != nil {
 			return err
 		}
@@ -98,13 +98,12 @@ func (g *Group) stepAllLocked(p *pass, in work) error {
 	return nil
 }
 
-// stepMessageLocked steps a message from a peer, once it is known to be one which
-// the core can take.
+// stepMessageLocked validates a peer's message and steps it into the core.
 func (g *Group) stepMessageLocked(p *pass, gm GroupMessage) error {
 	m := gm.Message
 	err := g.checkMessageLocked(m)
 	if errors.Is(err, errNeedsReady) {
-		// It may be about entries which the core has and this host has not yet seen.
+		// The message may refer to entries in a Ready that has not been handled yet.
 		if err := g.drainLocked(p); err != nil {
 			return err
 		}
@@ -123,7 +122,7 @@ func (g *Group) stepMessageLocked(p *pass, gm GroupMessage) error {
 		g.mu.heard[NodeID(m.GetFrom())] = c.ticks
 	}
 	g.acknowledgedLocked(m)
-	// Errors of Step are about messages of peers that are no longer members.
+	// Step fails only for messages from removed members, which can be ignored.
 	_ = g.core.Step(m)
 	g.mu.quiesce.asked = quiesceMark{}
 	switch {
@@ -139,8 +138,8 @@ func (g *Group) stepMessageLocked(p *pass, gm GroupMessage) error {
 	return nil
 }
 
-// settleSnapshotLocked lets go of a snapshot that the core ignored. It says so to nobody:
-// only what it took is in its next Ready.
+// settleSnapshotLocked releases the snapshot in m if the core ignored it. The only sign of that is
+// its absence from the next Ready.
 func (g *Group) settleSnapshotLocked(p *pass, m *raftpb.Message) error {
 	g.mu.core.took = false
 	if err := g.drainLocked(p); err != nil {
@@ -160,7 +159,7 @@ func (g *Group) dropSnapshot(m *raftpb.Message) {
 
 func (g *Group) tickLocked() {
 	if g.quiesced.Load() != 0 {
-		return // it was on its way
+		return // the tick was queued before the group quiesced
 	}
 	g.core.Tick()
 	chaos.RunLater(g)
@@ -173,7 +172,7 @@ func (g *Group) tickLocked() {
 		g.leaveJointLocked()
 	}
 	if c.ticks%truncateEveryTicks == 0 && (c.leadTerm == 0 || c.ticks-c.leadSince > uint64(g.h.cfg.ElectionTicks)) {
-		g.considerTruncation() // who has just begun to lead does not know yet what others have
+		g.considerTruncation() // a new leader first waits to learn its followers' progress
 	}
 }
 
@@ -191,7 +190,7 @@ func (g *Group) proposeLocked(all []*proposal) {
 			continue
 		}
 		if to != 0 {
-			w.answer(outcome{err: fmt.Errorf("%w: leadership is about to be handed to node %d", ErrNotLeader, to)})
+			w.answer(outcome{err: fmt.Errorf("%w: leadership transfer to node %d is pending", ErrNotLeader, to)})
 			continue
 		}
 		if w.conf != nil {
@@ -206,14 +205,14 @@ func (g *Group) proposeLocked(all []*proposal) {
 	if g.stepProposalsLocked(batch) == nil || len(batch) == 1 {
 		return
 	}
-	// Too much together. One by one, as much as fits.
+	// The batch exceeds the uncommitted size limit. Propose individually to admit as many as fit.
 	for _, w := range batch {
 		_ = g.stepProposalsLocked([]*proposal{w})
 	}
 }
 
-// stepProposalsLocked answers a single proposal that is dropped; several are left
-// for another try.
+// stepProposalsLocked proposes ws in one message. If the core drops it, a single proposal is
+// failed, while several are left for the caller to retry.
 func (g *Group) stepProposalsLocked(ws []*proposal) error {
 	m := &raftpb.Message{Type: raftpb.MsgProp.Enum(), From: new(uint64(g.h.cfg.NodeID))}
 	m.Entries = make([]*raftpb.Entry, len(ws))
@@ -225,7 +224,7 @@ func (g *Group) stepProposalsLocked(ws []*proposal) error {
 	case err == nil:
 		for i, w := range ws {
 			if w.conf != nil && m.Entries[i].GetType() != raftpb.EntryConfChangeV2 {
-				// The core put an empty entry in its place.
+				// The core rejected the change by replacing it with an empty entry.
 				w.answer(outcome{err: fmt.Errorf("raft: group %d: %w", g.id, ErrConfChangeRefused)})
 				continue
 			}
@@ -238,7 +237,7 @@ func (g *Group) stepProposalsLocked(ws []*proposal) error {
 	return err
 }
 
-// whyDroppedLocked: the core has one error for all reasons.
+// dropReasonLocked maps the core's generic ErrProposalDropped to a specific error.
 func (g *Group) whyDroppedLocked(err error) error {
 	if !errors.Is(err, etcdraft.ErrProposalDropped) {
 		return fmt.Errorf("raft: group %d: propose: %w", g.id, err)
@@ -247,12 +246,12 @@ func (g *Group) whyDroppedLocked(err error) error {
 	case s.RaftState != etcdraft.StateLeader:
 		return ErrNotLeader
 	case s.LeadTransferee != 0:
-		return fmt.Errorf("%w: leadership is being handed to node %d", ErrNotLeader, s.LeadTransferee)
+		return fmt.Errorf("%w: leadership transfer to node %d is in progress", ErrNotLeader, s.LeadTransferee)
 	}
 	return ErrOverloaded
 }
 
-// drainLocked takes everything that the core has ready.
+// drainLocked handles all pending Readys.
 func (g *Group) drainLocked(p *pass) error {
 	for g.core.HasReady() {
 		rd := g.core.Ready()
@@ -268,9 +267,8 @@ func (g *Group) drainLocked(p *pass) error {
 	return nil
 }
 
-// publishLocked makes known what a Ready says of term and leadership, before
-// anything of that Ready is handed on. This order is what one-sided readers rest
-// on: whoever sees an effect of a new term can also see the term.
+// publishLocked publishes the term and leadership in rd. It must run before rd is dispatched:
+// one-sided reads rely on a new term being visible before any of its effects.
 func (g *Group) publishLocked(p *pass, rd *etcdraft.Ready) {
 	c := &g.mu.core
 	termChanged := false
@@ -328,15 +326,14 @@ func (g *Group) changeLeadTermLocked(leadTerm uint64) {
 			g.sm.SetServing(leadTerm)
 		}
 		g.h.count.leaderStarts.Add(1)
-		g.h.log.Debug("raft: leads", "group", uint64(g.id), "term", leadTerm)
+		g.h.log.Debug("raft: became leader", "group", uint64(g.id), "term", leadTerm)
 		g.publishProgressLocked()
 	}
 }
 
-// dispatchLocked hands the messages of a Ready on: those for the disk to the log
-// writer, committed entries to the apply queue, the rest to the pass. The two local
-// queues are filled here, under the group's lock, since their order must be the
-// order of the Readys; the goroutines behind are woken when the messages are sent.
+// dispatchLocked routes the messages of rd to the log writer, the apply queue and the pass. The
+// local queues are filled under the group's lock to preserve Ready order; the pass wakes their
+// goroutines after sending.
 func (g *Group) dispatchLocked(p *pass, rd *etcdraft.Ready) error {
 	c := &g.mu.core
 	if !etcdraft.IsEmptySnap(rd.Snapshot) {
@@ -349,7 +346,7 @@ func (g *Group) dispatchLocked(p *pass, rd *etcdraft.Ready) error {
 	if n := len(rd.Entries); n > 0 {
 		c.last = rd.Entries[n-1].GetIndex()
 	}
-	var requests []*raftpb.Message // for votes
+	var requests []*raftpb.Message
 	spare := g.spareLocked(rd)
 	for _, m := range rd.Messages {
 		switch m.GetTo() {
@@ -378,16 +375,15 @@ func (g *Group) dispatchLocked(p *pass, rd *etcdraft.Ready) error {
 		}
 	}
 	if len(requests) > 0 {
-		panic("raft: requests for votes without a term to be stored") // bug: of the core, which makes both in one step
+		panic("raft: vote requests without a hard state write") // bug: the core emits both in one Ready
 	}
 	return nil
 }
 
-// queueAppendLocked queues what a Ready has for the disk. The requests for votes of the
-// same Ready leave when that is durable. The core would let them go at once and hold back
-// its own vote alone; but then two others may elect a candidate whose disk hangs, and
-// after a crash it knows nothing of its term: it may win the same one again, with other
-// entries at the same index and term.
+// queueAppendLocked queues a Ready's log write. Its vote requests are sent only once the write is
+// durable, which is stricter than etcd/raft requires. Otherwise a candidate with a stalled disk
+// could be elected by its peers, crash, forget its term, win the same term again and write
+// different entries at the same index and term.
 func (g *Group) queueAppendLocked(p *pass, m *raftpb.Message, requests []*raftpb.Message) {
 	c := &g.mu.core
 	w := &logWork{g: g, entries: m.GetEntries(), responses: m.GetResponses()}
@@ -407,13 +403,13 @@ func (g *Group) queueAppendLocked(p *pass, m *raftpb.Message, requests []*raftpb
 		w.responses = slices.Concat(w.responses, requests)
 	}
 	g.h.writer.queue(w)
-	// A commit alone, with nobody who waits for an answer, is not worth waking the writer.
+	// A write that only advances the commit index can wait for the next batch.
 	if !lazy {
 		p.wakeWriter = true
 	}
 }
 
-// sameVote tells whether a and b differ at most in their commit.
+// sameVote reports whether a and b have the same term and vote.
 func sameVote(a, b *raftpb.HardState) bool {
 	return a.GetTerm() == b.GetTerm() && a.GetVote() == b.GetVote()
 }
@@ -421,7 +417,7 @@ func sameVote(a, b *raftpb.HardState) bool {
 func (h *Host) sendSnapshot(gm GroupMessage) {
 	h.count.snapsSent.Add(1)
 	to := gm.Message.GetTo()
-	h.log.Info("raft: sends a snapshot", "group", uint64(gm.Group), "to", to,
+	h.log.Info("raft: sending snapshot", "group", uint64(gm.Group), "to", to,
 		"index", gm.Message.GetSnapshot().GetMetadata().GetIndex())
 	h.cfg.Transport.SendSnapshot(NodeID(to), gm.Group, gm.Message, func(ok bool) {
 		g := h.Group(gm.Group)

@@ -8,8 +8,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// A replica leaves while a snapshot is being installed, and that fails, say for lack of room
-// on the disk. The server holds its list of replicas while it waits.
+// RemoveGroup returns even if a concurrent snapshot installation fails.
 func TestRemoveGroupWhileASnapshotFails(t *testing.T) {
 	c := startLive(t, 3, 1, nil, nil)
 	lead := c.leader(0)
@@ -24,7 +23,7 @@ func TestRemoveGroupWhileASnapshotFails(t *testing.T) {
 	st := lead.Status()
 	g.Step(&raftpb.Message{
 		Type: raftpb.MsgSnap.Enum(), From: new(uint64(lead.h.cfg.NodeID)), To: new(uint64(to)), Term: new(st.Term),
-		Snapshot: &raftpb.Snapshot{Data: []byte("not what it can install"), Metadata: &raftpb.SnapshotMetadata{
+		Snapshot: &raftpb.Snapshot{Data: []byte("malformed"), Metadata: &raftpb.SnapshotMetadata{
 			Index: new(uint64(1000)), Term: new(st.Term), ConfState: st.Conf,
 		}},
 	})

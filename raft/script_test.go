@@ -11,8 +11,8 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// TestScripts runs the stories in testdata/scripts. Each opens with what it proves. The
-// trace shows, in order, what each node published, wrote, sent and applied.
+// TestScripts runs testdata/scripts. The expected output lists, in order, what each node published,
+// wrote, sent and applied.
 func TestScripts(t *testing.T) {
 	datadriven.Walk(t, "testdata/scripts", func(t *testing.T, path string) {
 		s := &script{t: t, proposals: map[string]*proposal{}, reads: map[string]*read{}, transfers: map[string]*transfer{}}
@@ -110,7 +110,7 @@ func (s *script) do(t *testing.T, d *datadriven.TestData) string {
 				s.m.tick(NodeID(node))
 				continue
 			}
-			for _, id := range s.m.ids() { // with what comes of it
+			for _, id := range s.m.ids() {
 				s.m.tick(id)
 			}
 			s.m.settle()
@@ -136,7 +136,7 @@ func (s *script) do(t *testing.T, d *datadriven.TestData) string {
 		return s.status()
 	case "quiesced":
 		return s.quiesced()
-	case "fate":
+	case "fatal-error":
 		return fmt.Sprint(n.fate)
 	default:
 		t.Fatalf("unknown command %s", d.Cmd)
@@ -144,7 +144,7 @@ func (s *script) do(t *testing.T, d *datadriven.TestData) string {
 	return ""
 }
 
-// net delivers (do=deliver), drops or doubles the packets that match.
+// net lists, delivers, drops or duplicates the matching packets.
 func (s *script) net(d *datadriven.TestData, from, to NodeID, typ string) string {
 	do := "list"
 	d.MaybeScanArgs(s.t, "do", &do)
@@ -178,7 +178,7 @@ func (s *script) net(d *datadriven.TestData, from, to NodeID, typ string) string
 	return ""
 }
 
-// step hands a node a message as a broken or hostile peer might.
+// step injects an arbitrary message into a node.
 func (s *script) step(d *datadriven.TestData, n *manualNode, g GroupID) string {
 	var typ string
 	m := &raftpb.Message{}
@@ -224,18 +224,18 @@ func (s *script) result(id string) string {
 		case err := <-s.transfers[id].done:
 			return fmt.Sprintf("transfer: %v\n", err)
 		default:
-			return "waits\n"
+			return "pending\n"
 		}
 	}
 	select {
 	case o := <-c:
 		return show(o) + "\n"
 	default:
-		return "waits\n"
+		return "pending\n"
 	}
 }
 
-// quiesced tells of each replica whether it ticks.
+// quiesced prints whether each replica is quiesced.
 func (s *script) quiesced() string {
 	var b strings.Builder
 	for _, id := range s.m.ids() {

@@ -17,14 +17,13 @@ import (
 )
 
 var (
-	simSeed  = flag.Uint64("raft.seed", 0, "replay this one seed of TestSim")
-	simSeeds = flag.Int("raft.seeds", 60, "number of seeds of TestSim")
+	simSeed  = flag.Uint64("raft.seed", 0, "run TestSim with only this seed")
+	simSeeds = flag.Int("raft.seeds", 60, "number of seeds for TestSim")
 )
 
-// TestSim runs whole clusters by hand from a seed, with crashes, lost, late and
-// doubled messages, partitions, snapshots, changes of members and of leaders, and
-// checks what must hold in every moment. Then all faults end, and the cluster must
-// go on and agree.
+// TestSim runs seeded simulations with crashes, unreliable messages, partitions, snapshots, and
+// membership and leader changes, checking invariants after every step. Once the faults stop, the
+// cluster must make progress and converge.
 func TestSim(t *testing.T) {
 	if *simSeed != 0 {
 		runSim(t, *simSeed)
@@ -35,7 +34,7 @@ func TestSim(t *testing.T) {
 	}
 }
 
-// TestSimReplays: a seed is worth nothing if it does not give the same run again.
+// The same seed must produce the same trace.
 func TestSimReplays(t *testing.T) {
 	require.Equal(t, runSim(t, 7), runSim(t, 7))
 }
@@ -54,7 +53,7 @@ type sim struct {
 	cut      map[[2]NodeID]bool
 	pending  []simProposal
 	reading  []simRead
-	entries  map[GroupID]map[uint64]machineEntry // what any replica applied
+	entries  map[GroupID]map[uint64]machineEntry // entries applied by any replica
 	acked    map[GroupID][]machineEntry
 	maxAcked map[GroupID]uint64
 	burnt    map[GroupID]map[uint64]bool // members that were removed
@@ -74,7 +73,7 @@ type simProposal struct {
 type simRead struct {
 	node NodeID
 	g    GroupID
-	from uint64 // acknowledged when it began
+	from uint64 // highest acknowledged index when the read started
 	r    *read
 }
 
@@ -104,7 +103,7 @@ func runSim(t *testing.T, seed uint64) uint64 {
 		c.MaxMessageBytes = 150
 		c.MaxInflightBytes = 600
 		if seed%2 == 0 {
-			c.CommitDelay = 1 // what is late is sent by a step and not by the clock
+			c.CommitDelay = 1 // any positive value works: a step sends deferred messages
 		}
 		if seed%4 < 2 {
 			c.AppendDelay = 1
@@ -128,7 +127,7 @@ func runSim(t *testing.T, seed uint64) uint64 {
 		}
 	}()
 	for i := range simSteps {
-		// Faults come in spells, or nothing would ever get going.
+		// Alternate faulty and healthy phases so that the cluster makes progress.
 		if s.rough = i/200%2 == 1; !s.rough && i%200 == 0 {
 			s.calm()
 		}
@@ -141,7 +140,7 @@ func runSim(t *testing.T, seed uint64) uint64 {
 	return hash.Sum64()
 }
 
-// onApplied: replicas agree on the committed prefix.
+// onApplied checks that all replicas apply the same entry at each index.
 func (s *sim) onApplied(n NodeID, g GroupID, e machineEntry) {
 	if was, ok := s.entries[g][e.Index]; ok && was != e {
 		s.m.breach("group %d: node %d applies %v, another applied %v", g, n, e, was)
@@ -211,7 +210,7 @@ func (s *sim) step() {
 	}
 }
 
-// calm repairs everything and lets a leader be found.
+// stabilize clears all faults and allows time for an election.
 func (s *sim) calm() {
 	clear(s.cut)
 	for _, id := range s.m.ids() {
@@ -252,7 +251,7 @@ func (s *sim) propose(n *manualNode, g GroupID) {
 	if n.host == nil {
 		return
 	}
-	// Mostly at a leader, or little would ever happen.
+	// Send most proposals to the leader so that they can succeed.
 	if !n.group(g).Status().Leading && s.rnd.IntN(10) > 0 {
 		if o := s.leader(g); o != nil {
 			n = o
@@ -292,7 +291,7 @@ func (s *sim) changeConf(g GroupID) {
 		add(raftpb.ConfChangeAddNode, any)
 		if s.rnd.IntN(2) == 0 && len(conf.GetVoters()) > 2 {
 			other := conf.GetVoters()[s.rnd.IntN(len(conf.GetVoters()))]
-			add(raftpb.ConfChangeAddLearnerNode, other) // joint
+			add(raftpb.ConfChangeAddLearnerNode, other) // two changes require a joint configuration
 		}
 	case voter && len(conf.GetVoters()) > 2 && s.rnd.IntN(4) == 0:
 		add(raftpb.ConfChangeRemoveNode, any)
@@ -316,7 +315,7 @@ func (s *sim) crash(n *manualNode) {
 	s.reading = slices.DeleteFunc(s.reading, func(r simRead) bool { return r.node == n.id })
 	for i := len(s.m.net) - 1; i >= 0; i-- {
 		if s.m.net[i].done != nil && s.m.net[i].from == n.id {
-			s.m.net = slices.Delete(s.m.net, i, i+1) // the stream broke
+			s.m.net = slices.Delete(s.m.net, i, i+1) // the crash aborts the snapshot stream
 		}
 	}
 }
@@ -327,7 +326,7 @@ func (s *sim) restart(n *manualNode) {
 	}
 }
 
-// check looks at everything that must hold between any two steps.
+// check verifies the invariants that must hold after every step.
 func (s *sim) check() {
 	s.collect()
 	for _, g := range s.m.groups {
@@ -350,7 +349,7 @@ func (s *sim) check() {
 	}
 }
 
-// collect judges the answers that came.
+// collect validates the completed proposals and reads.
 func (s *sim) collect() {
 	s.pending = slices.DeleteFunc(s.pending, func(p simProposal) bool {
 		select {
@@ -361,7 +360,7 @@ func (s *sim) collect() {
 			s.answered++
 			e := s.entries[p.g][o.index]
 			if e.Data != p.data || e.Term != p.w.term || o.value != fmt.Sprintf("%s@%d", p.data, o.index) {
-				s.m.breach("group %d: %q, proposed in term %d, is answered by %v (%v)", p.g, p.data, p.w.term, e, o.value)
+				s.m.breach("group %d: %q, proposed in term %d, was completed by %v (%v)", p.g, p.data, p.w.term, e, o.value)
 			}
 			s.acked[p.g] = append(s.acked[p.g], e)
 			s.maxAcked[p.g] = max(s.maxAcked[p.g], o.index)
@@ -389,9 +388,8 @@ func (s *sim) collect() {
 	})
 }
 
-// checkConfirmedRead makes the one-sided read of the protocol, in one instant: if
-// a replica shows that it serves term T, and a quorum of its configuration shows
-// no higher term, then its state holds everything that was ever acknowledged.
+// checkConfirmedRead models an instantaneous one-sided read. If a replica serves term T and a
+// quorum publishes no higher term, its state must include every acknowledged write.
 func (s *sim) checkConfirmedRead(l *manualNode, g GroupID) {
 	if l.host == nil || l.sms[g].serving == 0 {
 		return
@@ -414,12 +412,12 @@ func (s *sim) checkConfirmedRead(l *manualNode, g GroupID) {
 		return
 	}
 	if sm.live.Index < s.maxAcked[g] {
-		s.m.breach("group %d: node %d serves term %d and is confirmed, but shows index %d of %d acknowledged",
+		s.m.breach("group %d: node %d is the confirmed leader of term %d, but applied only %d of %d acknowledged entries",
 			g, l.id, sm.serving, sm.live.Index, s.maxAcked[g])
 	}
 }
 
-// heal ends all faults and demands progress and agreement.
+// heal clears all faults and checks for progress and convergence.
 func (s *sim) heal() {
 	clear(s.cut)
 	for _, id := range s.m.ids() {
@@ -459,9 +457,8 @@ func (s *sim) heal() {
 	}
 }
 
-// rest demands that what has nothing to do does nothing, on all nodes that are in it. A
-// replica that was removed may know nothing of it and ask for votes for ever; the server
-// deletes such.
+// checkQuiesces checks that idle groups quiesce on all members. It disconnects removed replicas,
+// which could campaign forever; in production the server deletes them.
 func (s *sim) rest() {
 	members := map[GroupID][]uint64{}
 	for _, g := range s.m.groups {
@@ -504,21 +501,21 @@ func (s *sim) agree(g GroupID) {
 		at[e.Index] = e
 	}
 	for _, e := range s.acked[g] {
-		require.Equal(s.t, e, at[e.Index], "group %d: acknowledged", g)
+		require.Equal(s.t, e, at[e.Index], "group %d lost an acknowledged write", g)
 	}
 }
 
-// report shows that a run did something.
+// report logs statistics and checks that some proposals succeeded.
 func (s *sim) report() {
 	var snaps, terms, cuts, wakes uint64
 	for _, id := range s.m.ids() {
-		st := s.m.nodes[id].host.Stats() // of the last run of each node
+		st := s.m.nodes[id].host.Stats() // counted since the node's last restart
 		snaps += st.SnapshotsInstalled
 		terms += st.LeaderStarts
 		cuts += st.Truncations
 		wakes += st.Wakes
 	}
-	s.t.Logf("proposals %d, answered %d, reads %d, leaders %d, since the last restart: snapshots %d, elections won %d, logs cut %d, woken %d, removed %v",
+	s.t.Logf("proposals %d, acknowledged %d, reads %d, leaders %d; since the last restart: snapshots %d, elections won %d, truncations %d, wakes %d; removed %v",
 		s.n, s.answered, s.served, len(s.m.leaders[0]), snaps, terms, cuts, wakes, s.burnt)
 	require.NotZero(s.t, s.answered)
 }

@@ -7,8 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A follower whose disk hangs slows nobody: the others make a quorum. What waits for it
-// is bounded, and it catches up.
+// A follower with a stalled disk does not block writes and catches up afterwards.
 func TestFollowerStall(t *testing.T) {
 	c := startLive(t, 3, 1, func(cfg *Config) { cfg.MaxInflightBytes, cfg.MaxMessageBytes = 1<<20, 256<<10 }, nil)
 	lead := c.leader(0)
@@ -35,10 +34,10 @@ func TestFollowerStall(t *testing.T) {
 	}
 	for _, f := range lead.Status().Followers {
 		if f.Node == slow {
-			require.Less(t, f.Match, lead.Status().Commit, "it takes part although its disk hangs")
+			require.Less(t, f.Match, lead.Status().Commit, "the stalled follower should be behind")
 		}
 	}
 	c.logs[slow].gate.Store(nil)
 	open()
-	waitFor(t, "it catches up", func() bool { return c.group(slow, 0).Status().Applied >= lead.Status().Commit })
+	waitFor(t, "follower to catch up", func() bool { return c.group(slow, 0).Status().Applied >= lead.Status().Commit })
 }

@@ -2,44 +2,44 @@ package raft
 
 import "sync/atomic"
 
-// Stats counts since the host was made. Durations are sums, in nanoseconds.
+// Stats holds a host's current group counts and its cumulative counters.
 type Stats struct {
 	Groups  int
 	Leading int
-	// Quiesced groups have no tick due.
+	// Quiesced is the number of idle groups that have stopped ticking.
 	Quiesced int
 
-	LogBatches         uint64 // written
-	LogSyncs           uint64 // of these, synced
-	LogGroups          uint64 // groups in all batches
+	LogBatches         uint64 // log batches written
+	LogSyncs           uint64 // log batches synced
+	LogGroups          uint64 // groups per batch, summed over all batches
 	LogEntries         uint64
-	LogNanos           uint64 // in Commit
+	LogNanos           uint64 // time spent in LogBatch.Commit
 	ApplyBatches       uint64
 	AppliedEntries     uint64
-	ApplyNanos         uint64 // in Apply
+	ApplyNanos         uint64 // time spent applying entries
 	Proposals          uint64
-	Overloaded         uint64 // proposals refused for that
+	Overloaded         uint64 // proposals rejected with ErrOverloaded
 	OutcomeUnknown     uint64
 	ReadIndexes        uint64
-	ReadIndexRounds    uint64 // each confirms all reads that waited for it
+	ReadIndexRounds    uint64 // quorum rounds; concurrent reads share one
 	TermChanges        uint64
-	LeaderStarts       uint64 // times that a group began to lead here
+	LeaderStarts       uint64 // elections won by local replicas
 	MessagesIn         uint64
 	MessagesOut        uint64
 	SendCalls          uint64
-	DroppedFull        uint64 // inbox of the group full
-	DroppedInvalid     uint64 // malformed, or not for this node
+	DroppedFull        uint64 // messages dropped because an inbox was full
+	DroppedInvalid     uint64 // malformed or misaddressed messages
 	DroppedNoGroup     uint64
 	SnapshotsSent      uint64
 	SnapshotsFailed    uint64
 	SnapshotsInstalled uint64
 	Truncations        uint64
-	DiskStalls         uint64 // ticks during which one batch took longer than an election
+	DiskStalls         uint64 // ticks at which a log write had exceeded the election timeout
 	Wakes              uint64 // times that a quiesced group woke
-	// NodeHeartbeats are no messages of groups, and not counted among them.
+	// Node heartbeats are not included in MessagesIn and MessagesOut.
 	NodeHeartbeatsIn  uint64
 	NodeHeartbeatsOut uint64
-	WorkerHandoffs    uint64 // times that a worker had to finish a group's work
+	WorkerHandoffs    uint64 // times a busy group was handed off to a worker
 }
 
 type counters struct {
@@ -53,7 +53,7 @@ type counters struct {
 	diskStalls, wakes, nodeHeartbeatsIn, nodeHeartbeatsOut   atomic.Uint64
 }
 
-// Stats reads the counters.
+// Stats returns the host's current statistics.
 func (h *Host) Stats() Stats {
 	c := &h.count
 	s := Stats{

@@ -8,37 +8,38 @@ import (
 	"go.etcd.io/raft/v3/tracker"
 )
 
-// Status is what a group knew a moment ago. Leader, Term and Leading belong
-// together; the others may be a little newer or older.
+// Status is a recent view of a replica. Leader, Term and Leading are mutually consistent; the other
+// fields are sampled separately.
 type Status struct {
 	ID         GroupID
-	Leader     NodeID // 0: unknown
+	Leader     NodeID // 0 if unknown
 	Term       uint64
 	Leading    bool
-	Quiesced   bool // see quiesce.go
+	Quiesced   bool // the replica is idle and has stopped ticking
 	Commit     uint64
 	Applied    uint64
-	FirstIndex uint64 // of the log
-	LastIndex  uint64 // durable
+	FirstIndex uint64 // first index in the log
+	LastIndex  uint64 // last durable index in the log
 	ConfigID   uint64
-	Conf       *raftpb.ConfState // shared: not to be changed
-	// ConfigSince is when this replica applied the configuration, or opened with it.
+	Conf       *raftpb.ConfState // must not be modified
+	// ConfigSince is when this replica applied or loaded the configuration.
 	ConfigSince time.Time
-	// Followers is set while leading, as of the last tick.
-	Followers []FollowerProgress // shared: not to be changed
+	// Followers is the replication progress as of the last tick. It is set only on the leader and
+	// must not be modified.
+	Followers []FollowerProgress
 }
 
-// FollowerProgress is what a leader knows of another replica.
+// FollowerProgress is the leader's view of another replica.
 type FollowerProgress struct {
 	Node     NodeID
-	Match    uint64 // it has the log up to here
+	Match    uint64 // highest index known to be replicated
 	Next     uint64
 	Learner  bool
-	Active   bool // heard within the last election timeout: in this term, or its node while quiesced
-	Snapshot bool // it is being sent a snapshot
+	Active   bool // the replica (its node, if quiesced) responded within an election timeout
+	Snapshot bool // a snapshot is being sent to the replica
 }
 
-// Status is cheap.
+// Status returns the replica's status without taking the group's lock.
 func (g *Group) Status() Status {
 	r, conf := g.role.Load(), g.config.Load()
 	s := Status{
@@ -53,7 +54,7 @@ func (g *Group) Status() Status {
 	return s
 }
 
-// publishRoleLocked refreshes role; p may be nil when nobody is to be told.
+// publishRoleLocked updates g.role and, unless p is nil, schedules OnLeaderChange.
 func (g *Group) publishRoleLocked(p *pass) {
 	c := &g.mu.core
 	next := &role{Leader: NodeID(c.lead), Term: c.term, Leading: c.leadTerm != 0}
@@ -66,10 +67,9 @@ func (g *Group) publishRoleLocked(p *pass) {
 	}
 }
 
-// heardOfLocked tells whether a node said anything to this leader of late. The core's own
-// mark of that is not it: each check of the quorum takes it back from everybody, and who
-// looked just then would take all for dead. Who has just begun to lead does not know yet,
-// and takes all for living.
+// recentlyActiveLocked reports whether n sent this leader a message within an election timeout. A
+// new leader assumes that all followers are active. The core's RecentActive flag is unsuitable
+// because every quorum check clears it.
 func (g *Group) heardOfLocked(n NodeID) bool {
 	c := &g.mu.core
 	return c.ticks-max(g.mu.heard[n], c.leadSince) <= uint64(g.h.cfg.ElectionTicks)

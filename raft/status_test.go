@@ -6,9 +6,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A follower that answers is active at every tick, also at those at which the core checks
-// its quorum and forgets whom it heard; one that is silent is not, an election timeout
-// later.
+// A responsive follower is active at every tick, including quorum checks. An unresponsive one
+// becomes inactive after an election timeout.
 func TestActiveFollowers(t *testing.T) {
 	m := newManual(t, 3, 1, nil)
 	m.elect(1, 0)
@@ -33,7 +32,7 @@ func TestActiveFollowers(t *testing.T) {
 		m.settle()
 	}
 	require.Equal(t, map[NodeID]bool{2: true, 3: false}, active())
-	// Who has just begun to lead gives everybody one election timeout.
+	// A new leader treats all followers as active for one election timeout.
 	m.nodes[1].crash(0)
 	require.NoError(t, m.nodes[3].start())
 	m.elect(2, 0)

@@ -1,32 +1,29 @@
 package raft
 
-// Steps takes the work of a Host that is not started, one piece at a time and in the
-// caller's goroutine: what ticker, log writer, appliers and the others would do. So a
-// simulation decides what happens next, and equal steps give equal results. The Host
-// must not be started before or after. Each method returns false where there was
-// nothing to do; none waits, but for the disk.
+// Steps runs a Host's background work one step at a time on the calling goroutine, for
+// deterministic simulation. The Host must never be started. The methods block only on the disk and
+// return false if there was no work.
 type Steps struct{ h *Host }
 
-// Steps of the host.
+// Steps returns the manual driver for h.
 func (h *Host) Steps() Steps { return Steps{h} }
 
-// Tick lets all groups know that a tick has passed.
+// Tick advances the host's logical clock by one tick.
 func (s Steps) Tick() { s.h.tick() }
 
-// Write makes durable what the groups have queued, by one batch, and delivers the
-// answers of it.
+// Write commits the queued log writes in one batch and delivers their responses.
 func (s Steps) Write() bool { return s.h.writer.step() }
 
-// Apply brings one group's next entries, or its snapshot, to the state machine.
+// Apply applies one group's next entries or snapshot.
 func (s Steps) Apply() bool { return s.h.applyStep(false) }
 
-// Work finishes the turn of one group.
+// Work processes one group that was handed off to the workers.
 func (s Steps) Work() bool { return s.h.workStep(false) }
 
-// Truncate cuts one group's log, if it is long enough.
+// Truncate truncates one group's log if it exceeds the retention limits.
 func (s Steps) Truncate() bool { return s.h.truncateStep(false) }
 
-// SendDeferred sends what was put off and what is held back.
+// SendDeferred sends the deferred appends and commit notifications.
 func (s Steps) SendDeferred() bool {
 	held := s.h.holdStep()
 	return s.h.lateStep() || held

@@ -9,12 +9,12 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// coreStorage shows one group's part of the log store to the core. The core reads
-// it under the group's lock; the log writer moves its bounds.
+// coreStorage implements etcdraft.Storage for one group. The core reads it under the group's lock
+// while the log writer updates its bounds.
 type coreStorage struct {
 	group GroupID
 	log   LogStore
-	hard  *raftpb.HardState // as found at open, for InitialState
+	hard  *raftpb.HardState // loaded at open, for InitialState
 
 	mu struct {
 		sync.Mutex
@@ -22,10 +22,10 @@ type coreStorage struct {
 		// (truncated, last] can be read from the log store.
 		truncated, truncatedTerm uint64
 		last                     uint64
-		// What the state machine holds: a snapshot would be of this.
+		// applied is the state machine's progress, used as snapshot metadata.
 		applied AppliedState
-		// emptying: that is of a snapshot, and the log is being emptied for it. The log store
-		// may have done it already.
+		// resetting is set from a snapshot's installation until the bounds are reset. During that
+		// time the log store may already be empty.
 		emptying bool
 	}
 }
@@ -61,7 +61,7 @@ func (s *coreStorage) Entries(lo, hi, maxBytes uint64) ([]*raftpb.Entry, error) 
 	if err == nil && len(ents) > 0 {
 		return ents[:len(ents):len(ents)], nil
 	}
-	// The log may have been cut while we read.
+	// The log may have been truncated concurrently.
 	if first, _ := s.bounds(); lo < first {
 		return nil, etcdraft.ErrCompacted
 	}
@@ -105,8 +105,8 @@ func (s *coreStorage) FirstIndex() (uint64, error) {
 	return first, nil
 }
 
-// Snapshot names what the state machine holds now. The transport streams that, or
-// something newer, and says so in the message which it delivers.
+// Snapshot returns metadata for the current applied state. The transport may stream a newer state
+// and updates the metadata accordingly.
 func (s *coreStorage) Snapshot() (*raftpb.Snapshot, error) {
 	st := s.appliedState()
 	if st.Index == 0 {
@@ -145,15 +145,15 @@ func (s *coreStorage) setAppliedState(st AppliedState) {
 	s.mu.applied = st
 }
 
-// appended is called when entries up to last are durable; what was behind is gone.
+// appended records that the durable log now ends at last.
 func (s *coreStorage) appended(last uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.mu.last = last
 }
 
-// cut is called before the entries up to index are removed, so that no reader
-// finds a hole.
+// truncate advances the lower bound. It must be called before the entries are deleted, so that
+// readers never see a gap.
 func (s *coreStorage) cut(index, term uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -169,14 +169,14 @@ func (s *coreStorage) reset(index, term uint64) {
 	s.mu.emptying = false
 }
 
-// installed is called when a snapshot was, and before the log is emptied.
+// installed records an installed snapshot. It must be called before the log is reset.
 func (s *coreStorage) installed(st AppliedState) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.mu.applied, s.mu.emptying = st, true
 }
 
-// mayBeGone tells whether it is no damage that the log store lacks an entry.
+// mayBeDeleted reports whether truncation or a snapshot can explain a missing entry.
 func (s *coreStorage) mayBeGone(index uint64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -10,8 +10,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Leadership that is handed over leaves no proposal behind whose outcome is unknown: what
-// was under way is finished first, and what comes meanwhile is told to go elsewhere.
+// A leadership transfer never causes ErrOutcomeUnknown: in-flight proposals finish first, and new
+// ones are rejected.
 func TestTransferFinishesProposals(t *testing.T) {
 	c := startLive(t, 3, 1, nil, func(l *memLog) { l.syncDelay = 3 * time.Millisecond })
 	var applied, refused, unknown atomic.Int64

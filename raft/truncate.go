@@ -9,27 +9,26 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// truncateEveryTicks is how often a group looks at the length of its log.
+// truncateEveryTicks is how often a group checks the size of its log.
 const truncateEveryTicks = 8
 
-// logSize knows roughly how many bytes of the log lie behind an index: it
-// remembers marks, one for each stretch of at least markBytes. Entries from before
-// the start are not counted.
+// logSize estimates the size of log suffixes. It keeps one mark per run of at least markBytes.
+// Entries written before the process started are not counted.
 type logSize struct {
 	mu struct {
 		sync.Mutex
-		marks []logMark // indexes ascending
+		marks []logMark // sorted by index
 	}
 }
 
 type logMark struct {
-	last  uint64 // of the stretch
+	last  uint64 // last index of the run
 	bytes uint64
 }
 
 const (
 	markBytes = 256 << 10
-	// entryBytes is about what an entry takes beside its data.
+	// entryBytes is the approximate overhead per entry.
 	entryBytes = 32
 )
 
@@ -42,7 +41,7 @@ func (s *logSize) add(entries []*raftpb.Entry) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for n := len(s.mu.marks); n > 0 && s.mu.marks[n-1].last >= first; n = len(s.mu.marks) {
-		s.mu.marks = s.mu.marks[:n-1] // overwritten
+		s.mu.marks = s.mu.marks[:n-1] // the new entries overwrite this run
 	}
 	if n := len(s.mu.marks); n > 0 && s.mu.marks[n-1].bytes < markBytes {
 		s.mu.marks[n-1].last = last
@@ -68,8 +67,8 @@ func (s *logSize) cut(index uint64) {
 	s.mu.marks = append([]logMark(nil), s.mu.marks[n:]...)
 }
 
-// keep returns the lowest index up to which the log may be cut and still hold at
-// least limit bytes; 0 if it is shorter than that.
+// keep returns the highest mark up to which truncation leaves at least limit bytes, or 0 if there
+// is none.
 func (s *logSize) keep(limit uint64) uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -83,7 +82,7 @@ func (s *logSize) keep(limit uint64) uint64 {
 	return 0
 }
 
-// after returns about how many bytes lie behind the index.
+// after estimates the size in bytes of the entries after index.
 func (s *logSize) after(index uint64) (sum uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -93,8 +92,8 @@ func (s *logSize) after(index uint64) (sum uint64) {
 	return sum
 }
 
-// logNeeds are followers that get a snapshot, or are to go on with one whose stream
-// broke: what they will need of the log begins behind it, wherever they are themselves.
+// logPins tracks followers with an in-flight or resumable snapshot. They need the log from the
+// snapshot's index on, regardless of their match index.
 type logNeeds struct {
 	mu struct {
 		sync.Mutex
@@ -104,12 +103,12 @@ type logNeeds struct {
 
 type logNeed struct {
 	index uint64
-	sent  bool // the follower has the snapshot, and does not show it yet
+	sent  bool // the snapshot was delivered but is not yet acknowledged
 }
 
-// KeepLog tells that a snapshot at the index is being sent to a node, or is kept for it:
-// the log behind it is kept as it is for a live follower at that index. One for each node
-// counts, the last. It ends with ReleaseLog.
+// KeepLog retains the log after index, as for an active follower, while a snapshot at that index is
+// being sent to a node or can be resumed. It replaces any earlier call for the node and lasts until
+// ReleaseLog.
 func (g *Group) KeepLog(to NodeID, index uint64) {
 	g.needs.mu.Lock()
 	defer g.needs.mu.Unlock()
@@ -119,8 +118,8 @@ func (g *Group) KeepLog(to NodeID, index uint64) {
 	g.needs.mu.at[to] = logNeed{index: index}
 }
 
-// ReleaseLog ends what KeepLog began. If the node took the snapshot that is when it
-// acknowledges its index, or is silent.
+// ReleaseLog undoes KeepLog. If the snapshot was delivered, the log is retained until the node
+// acknowledges it or becomes inactive.
 func (g *Group) ReleaseLog(to NodeID, took bool) {
 	g.needs.mu.Lock()
 	defer g.needs.mu.Unlock()
@@ -132,8 +131,7 @@ func (g *Group) ReleaseLog(to NodeID, took bool) {
 	delete(g.needs.mu.at, to)
 }
 
-// positions are the indexes behind which followers need the log. It is the leader's
-// business alone: others keep what LogRetain says.
+// positions returns the indexes after which the followers need the log, and removes obsolete pins.
 func (n *logNeeds) positions(followers []FollowerProgress) (all []uint64) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -160,7 +158,8 @@ func (n *logNeeds) positions(followers []FollowerProgress) (all []uint64) {
 	return all
 }
 
-// considerTruncation leaves it to a goroutine of its own, since it reads from disk.
+// considerTruncation schedules a truncation if the log exceeds the retention limits. Truncation
+// reads from disk, so it runs on a separate goroutine.
 func (g *Group) considerTruncation() {
 	first, last := g.storage.bounds()
 	if last-first+1 <= g.h.cfg.LogRetainEntries && g.logSize.keep(g.h.cfg.LogRetainBytes) < first {
@@ -171,10 +170,9 @@ func (g *Group) considerTruncation() {
 	}
 }
 
-// cutPoint is the index up to which the log may go: never beyond what the state would
-// still hold after a crash, nor what a follower needs, unless the state is smaller than
-// that: then a snapshot is cheaper, for the follower and for the disk here. So the log
-// held for followers is never larger than the state.
+// truncationIndex returns the index up to which the log can be truncated. It never exceeds the
+// durable applied index. Entries that a follower needs are kept unless they are larger than the
+// state, in which case a snapshot is cheaper.
 func (g *Group) cutPoint(durable, first, last, stateBytes uint64) uint64 {
 	cfg := &g.h.cfg
 	cut := g.logSize.keep(cfg.LogRetainBytes)
@@ -189,7 +187,7 @@ func (g *Group) cutPoint(durable, first, last, stateBytes uint64) uint64 {
 		followers = *ps
 	}
 	for _, at := range g.needs.positions(followers) {
-		// To whom the log does not reach any more, it is no use.
+		// Ignore followers that need entries which are already truncated.
 		if at+1 >= first && at < cut && g.logSize.after(at) <= stateBytes {
 			cut = at
 		}
@@ -202,7 +200,8 @@ func (h *Host) truncateLoop() {
 	}
 }
 
-// truncateStep looks at one group. Without wait it returns false when none asks.
+// truncateStep truncates one queued group's log. It returns false if the host is closed, or if wait
+// is false and no group is queued.
 func (h *Host) truncateStep(wait bool) bool {
 	g := h.truncates.pop(wait, h.done)
 	if g == nil {
@@ -213,7 +212,7 @@ func (h *Host) truncateStep(wait bool) bool {
 	return true
 }
 
-// truncate runs without the group's lock.
+// truncate queues a truncation of the log. It runs without the group's lock.
 func (g *Group) truncate() {
 	durable, err := g.sm.DurableApplied()
 	if err != nil {
@@ -233,13 +232,13 @@ func (g *Group) truncate() {
 	term, err := g.storage.Term(cut)
 	if err != nil {
 		if errors.Is(err, etcdraft.ErrCompacted) || g.storage.mayBeGone(cut) {
-			return // a snapshot came meanwhile
+			return // a snapshot was installed concurrently
 		}
 		g.h.fail(g, fmt.Errorf("raft: group %d: term of entry %d: %w", g.id, cut, err))
 		return
 	}
 	g.logSize.cut(cut)
 	g.h.count.truncations.Add(1)
-	// It rides with the next batch.
+	// Do not wake the writer: truncation can wait for the next batch.
 	g.h.writer.queue(&logWork{g: g, truncate: cut, cutTerm: term})
 }

@@ -10,47 +10,47 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// An entry of the log in this test has a mark's bytes, so 100 entries are behind 900.
+// Each entry in this test has a size of markBytes. Retaining 100 of 1000 entries truncates at 900.
 func TestCutPoint(t *testing.T) {
 	const last, small, large = 1000, 150 * markBytes, 450 * markBytes
 	at := func(match uint64) FollowerProgress { return FollowerProgress{Node: 2, Match: match, Active: true} }
 	silent := func(match uint64) FollowerProgress { return FollowerProgress{Node: 2, Match: match} }
 	type need struct {
 		index    uint64
-		released bool // and the node took the snapshot
+		released bool // the snapshot was delivered
 	}
 	for _, c := range []struct {
 		name      string
-		durable   uint64 // 0: all
-		first     uint64 // 0: 1
+		durable   uint64 // defaults to last
+		first     uint64 // defaults to 1
 		state     uint64
-		bytes     uint64 // LogRetainBytes, in entries; 0: no bound
+		bytes     uint64 // LogRetainBytes in entries, or 0 for no limit
 		followers []FollowerProgress
 		need      *need
 		low       bool
 		want      uint64
 	}{
-		{name: "keeps some", state: small, want: 900},
-		{name: "keeps fewer bytes", state: small, bytes: 30, want: 970},
-		{name: "never beyond what is durable", durable: 300, state: small, want: 300},
-		{name: "waits for one behind", state: small, followers: []FollowerProgress{at(860), at(1000)}, want: 860},
-		{name: "for the slowest", state: large, followers: []FollowerProgress{at(860), at(600), at(1000)}, want: 600},
-		{name: "not for one that is gone", state: large, followers: []FollowerProgress{silent(860)}, want: 900},
-		{name: "nor for one that needs what is no more", first: 10, state: 2000 * markBytes, followers: []FollowerProgress{at(5)}, want: 900},
-		{name: "for one at the log's begin", first: 10, state: 2000 * markBytes, followers: []FollowerProgress{at(9)}, want: 9},
-		{name: "a snapshot is as dear", state: large, followers: []FollowerProgress{at(550)}, want: 550},
-		{name: "a snapshot is cheaper", state: large, followers: []FollowerProgress{at(549)}, want: 900},
-		{name: "cheaper for one, not for the other", state: large, followers: []FollowerProgress{at(400), at(700)}, want: 700},
-		{name: "an empty state", followers: []FollowerProgress{at(899)}, want: 900},
-		{name: "one ahead of the cut", followers: []FollowerProgress{at(950)}, want: 900},
-		{name: "a disk that is nearly full", state: large, low: true, followers: []FollowerProgress{at(860)}, want: 900},
-		{name: "a snapshot on its way", state: large, followers: []FollowerProgress{at(0)}, need: &need{index: 700}, want: 700},
-		{name: "kept for one that is silent", state: large, followers: []FollowerProgress{silent(0)}, need: &need{index: 700}, want: 700},
-		{name: "the next one is cheaper", state: small, followers: []FollowerProgress{at(0)}, need: &need{index: 700}, want: 900},
-		{name: "taken, and being installed", state: large, followers: []FollowerProgress{at(0)}, need: &need{index: 700, released: true}, want: 700},
-		{name: "taken, then silent", state: large, followers: []FollowerProgress{silent(0)}, need: &need{index: 700, released: true}, want: 900},
+		{name: "entry limit", state: small, want: 900},
+		{name: "byte limit", state: small, bytes: 30, want: 970},
+		{name: "limited by durable index", durable: 300, state: small, want: 300},
+		{name: "lagging follower", state: small, followers: []FollowerProgress{at(860), at(1000)}, want: 860},
+		{name: "slowest follower", state: large, followers: []FollowerProgress{at(860), at(600), at(1000)}, want: 600},
+		{name: "inactive follower", state: large, followers: []FollowerProgress{silent(860)}, want: 900},
+		{name: "follower before start of log", first: 10, state: 2000 * markBytes, followers: []FollowerProgress{at(5)}, want: 900},
+		{name: "follower at start of log", first: 10, state: 2000 * markBytes, followers: []FollowerProgress{at(9)}, want: 9},
+		{name: "snapshot as large as log", state: large, followers: []FollowerProgress{at(550)}, want: 550},
+		{name: "snapshot smaller than log", state: large, followers: []FollowerProgress{at(549)}, want: 900},
+		{name: "snapshot smaller for one follower", state: large, followers: []FollowerProgress{at(400), at(700)}, want: 700},
+		{name: "empty state", followers: []FollowerProgress{at(899)}, want: 900},
+		{name: "follower within retention", followers: []FollowerProgress{at(950)}, want: 900},
+		{name: "low disk space", state: large, low: true, followers: []FollowerProgress{at(860)}, want: 900},
+		{name: "snapshot in flight", state: large, followers: []FollowerProgress{at(0)}, need: &need{index: 700}, want: 700},
+		{name: "resumable snapshot for inactive follower", state: large, followers: []FollowerProgress{silent(0)}, need: &need{index: 700}, want: 700},
+		{name: "new snapshot smaller than pinned log", state: small, followers: []FollowerProgress{at(0)}, need: &need{index: 700}, want: 900},
+		{name: "snapshot delivered", state: large, followers: []FollowerProgress{at(0)}, need: &need{index: 700, released: true}, want: 700},
+		{name: "snapshot delivered to inactive follower", state: large, followers: []FollowerProgress{silent(0)}, need: &need{index: 700, released: true}, want: 900},
 		{name: "installed", state: large, followers: []FollowerProgress{at(720)}, need: &need{index: 700, released: true}, want: 720},
-		{name: "of a node that has left", state: large, followers: []FollowerProgress{{Node: 3, Match: 1000, Active: true}}, need: &need{index: 700}, want: 900},
+		{name: "snapshot for removed node", state: large, followers: []FollowerProgress{{Node: 3, Match: 1000, Active: true}}, need: &need{index: 700}, want: 900},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			cfg := Config{LogRetainEntries: 100, LogRetainBytes: max(c.bytes, 1) * markBytes, DiskLow: func() bool { return c.low }}
@@ -81,8 +81,8 @@ func TestCutPoint(t *testing.T) {
 	require.Zero(t, short.cutPoint(50, 1, 50, 0))
 }
 
-// What a snapshot keeps of the log is given up when the transport says so, when it
-// shows, and when nobody is left to whom it could.
+// A pin ends when the transfer fails, the follower acknowledges the snapshot, or the follower is
+// removed.
 func TestKeepLogEnds(t *testing.T) {
 	g := &Group{h: &Host{cfg: Config{LogRetainEntries: 10, LogRetainBytes: 1 << 40}}}
 	cut := func(followers ...FollowerProgress) uint64 {
@@ -93,10 +93,10 @@ func TestKeepLogEnds(t *testing.T) {
 	g.KeepLog(2, 50)
 	require.EqualValues(t, 50, cut(behind))
 	g.KeepLog(2, 60)
-	require.EqualValues(t, 60, cut(behind), "the last one counts")
+	require.EqualValues(t, 60, cut(behind), "the latest pin replaces the earlier one")
 	g.ReleaseLog(2, false)
 	require.EqualValues(t, 90, cut(behind))
-	g.ReleaseLog(2, true) // of none
+	g.ReleaseLog(2, true) // no effect without a pin
 	require.Empty(t, g.needs.mu.at)
 
 	g.KeepLog(2, 60)
@@ -104,24 +104,23 @@ func TestKeepLogEnds(t *testing.T) {
 	behind.Active = true
 	require.EqualValues(t, 60, cut(behind))
 	behind.Match = 60
-	require.EqualValues(t, 60, cut(behind), "it is a follower as any")
+	require.EqualValues(t, 60, cut(behind), "the follower's match index now retains the log")
 	require.Empty(t, g.needs.mu.at)
 
 	g.KeepLog(2, 60)
 	g.ReleaseLog(2, true)
 	require.EqualValues(t, 90, cut())
-	require.Empty(t, g.needs.mu.at, "it was removed from the group")
+	require.Empty(t, g.needs.mu.at, "a removed follower's pin should be dropped")
 }
 
-// A live follower whose disk hangs for a while comes back by the log where the state is
-// large, and by a snapshot where it is smaller than that.
+// After a disk stall, a follower catches up from the log or from a snapshot, whichever is smaller.
 func TestSlowFollowerKeepsTheLog(t *testing.T) {
-	for name, size := range map[string]uint64{"by the log": 1 << 30, "by a snapshot": 1} {
+	for name, size := range map[string]uint64{"large state": 1 << 30, "small state": 1} {
 		t.Run(name, func(t *testing.T) {
 			c := startLive(t, 3, 1, func(cfg *Config) { cfg.LogRetainEntries = 20 }, nil)
 			lead := c.leader(0)
 			slow := NodeID(1 + uint64(lead.h.cfg.NodeID)%3)
-			waitFor(t, "who has just begun to lead hears of all", func() bool {
+			waitFor(t, "leader to learn follower progress", func() bool {
 				fs := lead.Status().Followers
 				return len(fs) == 2 && fs[0].Match > 0 && fs[1].Match > 0
 			})
@@ -144,13 +143,13 @@ func TestSlowFollowerKeepsTheLog(t *testing.T) {
 			}
 			c.logs[slow].gate.Store(nil)
 			open()
-			waitFor(t, "it catches up", func() bool { return c.group(slow, 0).Status().Applied >= lead.Status().Commit })
+			waitFor(t, "follower to catch up", func() bool { return c.group(slow, 0).Status().Applied >= lead.Status().Commit })
 			if size == 1 {
 				require.NotZero(t, c.loop.hosts[slow].Stats().SnapshotsInstalled)
 				return
 			}
 			require.Zero(t, c.loop.hosts[slow].Stats().SnapshotsInstalled)
-			waitFor(t, "the log is cut when nobody needs it any more", func() bool {
+			waitFor(t, "log truncation", func() bool {
 				c.loop.sms[lead.h.cfg.NodeID][0].flush()
 				proposeAnyhow(t, c, 0, "more")
 				return lead.h.count.truncations.Load() > looked && lead.Status().FirstIndex > stalled+50
@@ -181,7 +180,7 @@ func TestLogSize(t *testing.T) {
 	require.Zero(t, s.keep(1))
 }
 
-// Two looks at the log may ask for the same cut, or a snapshot be faster.
+// Duplicate and outdated truncations are ignored.
 func TestCutTwice(t *testing.T) {
 	m := newManual(t, 1, 1, nil)
 	m.elect(1, 0)

@@ -10,25 +10,25 @@ import (
 	"github.com/kvd-io/kvd/internal/chaos"
 )
 
-const maxNodeID = math.MaxUint64 - 1 // it and the one above are the core's local targets
+const maxNodeID = math.MaxUint64 - 1 // etcd/raft reserves the two highest IDs
 
 var (
-	// ErrLogLost: a leader knows this replica to hold entries that it does not hold.
-	// Its disk was wiped or an old copy was put back; it may have voted and
-	// acknowledged what it no longer knows, so it must not go on under its id.
+	// ErrLogLost means that this replica lacks entries it acknowledged, because its disk was wiped
+	// or restored from an old copy. It may also have forgotten votes, so it must not continue under
+	// the same node ID.
 	ErrLogLost = errors.New("raft: log was lost")
-	// ErrConfChangeRefused: the change can not follow the present configuration, or
-	// another is under way. Nothing changed.
+	// ErrConfChangeRefused means that a configuration change is invalid or another is in progress.
+	// The configuration is unchanged.
 	ErrConfChangeRefused = errors.New("raft: configuration change refused")
-	// ErrTransfer: leadership did not go where it was to go. Ask Status.
-	ErrTransfer = errors.New("raft: leadership not transferred")
+	// ErrTransfer means that the target of a leadership transfer did not become leader.
+	ErrTransfer = errors.New("raft: leadership transfer failed")
 
 	errNilMessage = errors.New("raft: nil message")
-	errNeedsReady = errors.New("raft: must be checked against the newest log")
+	errNeedsReady = errors.New("raft: pending Ready must be handled before validation")
 )
 
-// checkMessageLocked finds what would make the core panic, or believe what can not
-// be. The envelope has been checked before.
+// checkMessageLocked rejects messages that would crash the core or corrupt its state. The envelope
+// must already be validated.
 func (g *Group) checkMessageLocked(m *raftpb.Message) error {
 	switch m.GetType() {
 	case raftpb.MsgApp:
@@ -47,11 +47,10 @@ func (g *Group) checkMessageLocked(m *raftpb.Message) error {
 	return nil
 }
 
-// checkVoteLocked: a replica that was just made does not vote before it has the state of a
-// leader. Its node may have had another before, which acknowledged entries and left; to a
-// candidate that was away meanwhile, and goes by the configuration of then, its empty log
-// would be the vote that makes a quorum without those entries. The state that it takes lies
-// behind all that the one before acknowledged: see checkSnapshotLocked.
+// checkVoteLocked prevents an uninitialized replica from voting. An earlier replica on this node
+// may have acknowledged entries. With an empty log, this one could help a candidate with an
+// outdated configuration win without those entries. checkSnapshotLocked ensures that its first
+// snapshot contains them.
 func (g *Group) checkVoteLocked(m *raftpb.Message) error {
 	if c := &g.mu.core; c.last > 0 || chaos.Broken(chaos.EmptyReplicaVotes) {
 		return nil
@@ -59,10 +58,10 @@ func (g *Group) checkVoteLocked(m *raftpb.Message) error {
 	if g.core.HasReady() {
 		return errNeedsReady
 	}
-	return fmt.Errorf("node %d asks for a vote in term %d, and this replica was just made: it has none before a leader brings it the state", m.GetFrom(), m.GetTerm())
+	return fmt.Errorf("vote request from node %d in term %d: replica is not initialized", m.GetFrom(), m.GetTerm())
 }
 
-// checkAppend: entries follow each other and the entry before them.
+// checkAppend checks that entry indexes are consecutive and that terms are in order.
 func checkAppend(m *raftpb.Message) error {
 	index, term := m.GetIndex(), m.GetLogTerm()
 	for i, e := range m.GetEntries() {
@@ -80,8 +79,8 @@ func checkAppend(m *raftpb.Message) error {
 	return nil
 }
 
-// checkHeartbeatLocked: a leader sends at most what this replica acknowledged as
-// commit, so this replica must have it.
+// checkHeartbeatLocked detects a lost log. A heartbeat's commit index never exceeds what the
+// follower acknowledged, so the entry must exist.
 func (g *Group) checkHeartbeatLocked(m *raftpb.Message) error {
 	c := &g.mu.core
 	if m.GetTerm() < c.term || m.GetCommit() <= c.last {
@@ -91,20 +90,20 @@ func (g *Group) checkHeartbeatLocked(m *raftpb.Message) error {
 		return errNeedsReady
 	}
 	if c.last == 0 {
-		// It never held anything, and so lost nothing: this was said to a replica that was
-		// here before.
-		return fmt.Errorf("heartbeat from node %d commits entry %d, and this replica was just made", m.GetFrom(), m.GetCommit())
+		// An uninitialized replica has lost nothing. The heartbeat was meant for an earlier replica
+		// on this node.
+		return fmt.Errorf("heartbeat from node %d commits entry %d, but the replica is not initialized", m.GetFrom(), m.GetCommit())
 	}
-	return fmt.Errorf("%w: node %d, which leads group %d in term %d, says that this node %d acknowledged entry %d, "+
-		"but its log ends at %d: take this node out of the cluster (kvctl decommission), and let it join again with an empty directory",
+	return fmt.Errorf("%w: node %d, leader of group %d in term %d, reports that this node (%d) acknowledged entry %d, "+
+		"but the local log ends at %d; run kvctl decommission for this node and rejoin with an empty data directory",
 		ErrLogLost, m.GetFrom(), g.id, m.GetTerm(), g.h.cfg.NodeID, m.GetCommit(), c.last)
 }
 
 func (g *Group) checkAppendRespLocked(m *raftpb.Message) error {
 	c := &g.mu.core
 	if joined := g.mu.joined[NodeID(m.GetFrom())]; m.GetTerm() == c.term && !m.GetReject() && m.GetIndex() < joined {
-		// The core would take it for what the new one has, and never look below it again.
-		return fmt.Errorf("node %d acknowledges entry %d, and has a replica since entry %d: an earlier one said so", m.GetFrom(), m.GetIndex(), joined)
+		// The core would credit the new replica with these entries and never send them.
+		return fmt.Errorf("stale acknowledgment from node %d: entry %d precedes entry %d, which added its replica", m.GetFrom(), m.GetIndex(), joined)
 	}
 	if m.GetTerm() != c.term || m.GetReject() || m.GetIndex() <= c.last {
 		return nil
@@ -123,22 +122,21 @@ func (g *Group) checkHeartbeatRespLocked(m *raftpb.Message) error {
 	if len(ctx) != 8 {
 		return fmt.Errorf("heartbeat response from node %d has a context of %d bytes, want 8", m.GetFrom(), len(ctx))
 	}
-	// The core counts the read rounds of a term, and slices by that count.
+	// The context is a read round number, which the core uses as a slice index.
 	var n uint64
 	for i := range ctx {
 		n |= uint64(ctx[i]) << (8 * i)
 	}
 	if n > g.mu.core.readSeq {
-		return fmt.Errorf("heartbeat response from node %d confirms read %d, but there were %d in this term", m.GetFrom(), n, g.mu.core.readSeq)
+		return fmt.Errorf("heartbeat response from node %d confirms read round %d, but only %d were started in this term", m.GetFrom(), n, g.mu.core.readSeq)
 	}
 	return nil
 }
 
-// checkSnapshotLocked: a replica that was just made takes its state only from a leader that
-// has applied an entry of its own term, and with that all that was committed before. One that
-// was elected a moment ago may have a log that is complete, and a state, and a configuration
-// with this node, from before what the replica that was here acknowledged: with such a state
-// this one would vote as if it had never done so. Any other leader comes that far soon.
+// checkSnapshotLocked requires an uninitialized replica's first snapshot to end in the sender's
+// term, which proves that it includes everything committed in earlier terms. A newly elected
+// leader's applied state may lack entries that an earlier replica on this node acknowledged, and
+// voting with that state could lose them.
 func (g *Group) checkSnapshotLocked(m *raftpb.Message) error {
 	if err := checkSnapshot(m); err != nil {
 		return err
@@ -149,14 +147,14 @@ func (g *Group) checkSnapshotLocked(m *raftpb.Message) error {
 	if g.core.HasReady() {
 		return errNeedsReady
 	}
-	return fmt.Errorf("snapshot from node %d ends in term %d, and this replica was just made: it wants one of term %d, in which that node leads",
+	return fmt.Errorf("snapshot from node %d ends in term %d, but an uninitialized replica requires the leader's term %d",
 		m.GetFrom(), m.GetSnapshot().GetMetadata().GetTerm(), m.GetTerm())
 }
 
 func checkSnapshot(m *raftpb.Message) error {
 	meta := m.GetSnapshot().GetMetadata()
 	if meta.GetIndex() == 0 || meta.GetTerm() == 0 || meta.GetTerm() > m.GetTerm() {
-		return fmt.Errorf("snapshot from node %d is of index %d term %d in a message of term %d",
+		return fmt.Errorf("snapshot from node %d has invalid index %d or term %d for message term %d",
 			m.GetFrom(), meta.GetIndex(), meta.GetTerm(), m.GetTerm())
 	}
 	if meta.GetConfState() == nil {

@@ -7,8 +7,8 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// A replica that was made anew does not vote for one that was away: what the replica before
-// it had acknowledged may be missing there.
+// An uninitialized replica must not vote, because the candidate may lack entries that an earlier
+// replica on this node acknowledged.
 func TestEmptyReplicaDoesNotVote(t *testing.T) {
 	m := newManual(t, 1, 1, nil)
 	m.addNode(4)

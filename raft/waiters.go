@@ -11,17 +11,16 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// outcome answers a proposal or a read.
+// outcome is the result of a proposal or read.
 type outcome struct {
 	value any
 	index uint64
 	err   error
 }
 
-// A normal entry's data begins with a header, by which the proposer finds who
-// waits for it: its proposal's id and its node, 8 bytes each, big endian. Ids start
-// at a random number in each run, so an entry that an earlier run left in the log
-// answers nobody. A configuration entry has the same bytes as its context.
+// headerBytes is the size of the header that matches an entry to its proposal: the proposal ID and
+// node ID as big-endian uint64s. It prefixes a normal entry's data and is a configuration change's
+// context. IDs start at a random value so that entries from before a restart match nothing.
 const headerBytes = 16
 
 func putHeader(b []byte, id uint64, node NodeID) {
@@ -36,16 +35,16 @@ func header(b []byte) (id uint64, node NodeID, ok bool) {
 	return binary.BigEndian.Uint64(b), NodeID(binary.BigEndian.Uint64(b[8:])), true
 }
 
-// proposal waits for its entry to be applied.
+// proposal is a request that waits for its entry to be applied.
 type proposal struct {
 	id    uint64
-	entry *raftpb.Entry // ours until proposed, then the core's
+	entry *raftpb.Entry // owned by the core once proposed
 	conf  *raftpb.ConfChangeV2
-	done  chan outcome // capacity 1, sent to once
+	done  chan outcome // buffered; receives one value
 
 	// Guarded by the group's lock.
-	term  uint64 // in which it was proposed; 0: not yet
-	gone  bool   // nobody waits any more
+	term  uint64 // term of the proposal, or 0 until it is proposed
+	gone  bool   // the caller stopped waiting
 	ended bool
 }
 
@@ -87,15 +86,14 @@ func (g *Group) abandon(w *proposal, cause error) outcome {
 	}
 	w.gone = true
 	if w.term == 0 {
-		return outcome{err: cause} // it will be left out
+		return outcome{err: cause} // proposeLocked will skip it
 	}
 	delete(g.mu.waiters, w.id)
 	return outcome{err: fmt.Errorf("%w: %w", ErrOutcomeUnknown, cause)}
 }
 
-// resolveLocked answers who waits for the entry with that header. An entry answers
-// only in the term in which it was proposed: with another term it is not the entry
-// that this replica appended as leader.
+// resolveLocked completes the proposal identified by hdr. If the entry's term differs from the
+// proposal's, it is not the entry this replica appended, and the outcome is unknown.
 func (g *Group) resolveLocked(hdr []byte, e *raftpb.Entry, value any) {
 	id, node, ok := header(hdr)
 	if !ok || node != g.h.cfg.NodeID {
@@ -117,7 +115,7 @@ func (g *Group) resolveLocked(hdr []byte, e *raftpb.Entry, value any) {
 	w.answer(o)
 }
 
-// noteIndexesLocked remembers where proposals came to lie, for acknowledgeLocked.
+// noteIndexesLocked records each proposal's log index for ackUncommittedLocked.
 func (g *Group) noteIndexesLocked(entries []*raftpb.Entry) {
 	for _, e := range entries {
 		if id, _, ok := header(e.GetData()); ok && g.mu.waiters[id] != nil {
@@ -126,8 +124,8 @@ func (g *Group) noteIndexesLocked(entries []*raftpb.Entry) {
 	}
 }
 
-// acknowledgeLocked acknowledges what was proposed, for a broken variant alone: another
-// leader's entries may come to lie there.
+// ackUncommittedLocked implements the deliberate bug chaos.OldTermAcknowledged: it reports success
+// for proposals that a new leader may overwrite.
 func (g *Group) acknowledgeLocked() {
 	for id, w := range g.mu.waiters {
 		if index := w.entry.GetIndex(); index > 0 {
@@ -144,19 +142,19 @@ func (g *Group) failProposalsLocked(err error) {
 	}
 }
 
-// read waits for an index that a quorum confirms.
+// read is a pending ReadIndex call.
 type read struct {
-	done chan outcome // capacity 1, sent to once
+	done chan outcome // buffered; receives one value
 	gone atomic.Bool
 }
 
 func (r *read) answer(o outcome) { r.done <- o }
 
-// readers are the reads of one group, in three stages: in the inbox, asked of a
-// quorum (by round), confirmed but not yet applied.
+// readers tracks the reads that wait for quorum confirmation, keyed by round, and the confirmed
+// reads that wait for their index to be applied.
 type readers struct {
 	asked     map[uint64][]*read
-	confirmed []confirmedReads // indexes ascending
+	confirmed []confirmedReads // sorted by index
 }
 
 type confirmedReads struct {
@@ -180,7 +178,7 @@ func answerReads(rs []*read, o outcome) {
 	}
 }
 
-// release answers the reads that applied covers.
+// release completes the confirmed reads up to the applied index.
 func (r *readers) release(applied uint64) {
 	n := 0
 	for n < len(r.confirmed) && r.confirmed[n].index <= applied {
@@ -190,7 +188,7 @@ func (r *readers) release(applied uint64) {
 	r.confirmed = r.confirmed[n:]
 }
 
-// beginReadsLocked asks a quorum once for all reads that came since the last time.
+// beginReadsLocked starts one ReadIndex round for a batch of reads.
 func (g *Group) beginReadsLocked(reads []*read) {
 	c := &g.mu.core
 	live := reads[:0]
@@ -219,8 +217,8 @@ func (g *Group) beginReadsLocked(reads []*read) {
 	g.core.ReadIndex(binary.BigEndian.AppendUint64(nil, id))
 }
 
-// askAgainLocked is for a leader that has become the only voter: the core confirms by itself
-// then, but what it had asked others before it hears no answers to, if they have left.
+// retryReadsLocked reissues the unconfirmed rounds after the leader becomes the only voter. They
+// would otherwise wait forever for removed peers.
 func (g *Group) askAgainLocked() {
 	if g.mu.core.leadTerm == 0 {
 		return
@@ -244,12 +242,12 @@ func (g *Group) confirmReadLocked(ctx []byte, index uint64) {
 	g.mu.reads.confirmed = append(g.mu.reads.confirmed, confirmedReads{index, rs})
 }
 
-// transfer waits for another replica to lead.
+// transfer is a pending TransferLeader call.
 type transfer struct {
 	to       NodeID
-	begun    bool   // the core was told
-	patience uint64 // in ticks of the group: it is told then, whatever is under way
-	deadline uint64 // in ticks of the group
+	begun    bool   // the transfer was passed to the core
+	patience uint64 // tick at which to start even if proposals are in flight
+	deadline uint64 // tick at which the transfer fails
 	done     chan error
 }
 
@@ -269,9 +267,8 @@ func (g *Group) beginTransferLocked(t *transfer) {
 	}
 }
 
-// beginHandoverLocked tells the core of transfers, once everything that was proposed is
-// applied: what is under way when leadership goes has an unknown outcome. Nothing new is
-// taken meanwhile.
+// startTransfersLocked passes pending transfers to the core once the in-flight proposals are
+// applied. Starting earlier would fail those with ErrOutcomeUnknown.
 func (g *Group) beginHandoverLocked() {
 	c := &g.mu.core
 	for _, t := range g.mu.handover {
@@ -282,7 +279,7 @@ func (g *Group) beginHandoverLocked() {
 	}
 }
 
-// handingOverLocked is the node to which leadership is about to go, or 0.
+// pendingTransfereeLocked returns the target of a transfer that has not started yet, or 0.
 func (g *Group) handingOverLocked() NodeID {
 	for _, t := range g.mu.handover {
 		if !t.begun {
@@ -292,9 +289,8 @@ func (g *Group) handingOverLocked() NodeID {
 	return 0
 }
 
-// leaveToOthersLocked hands leadership to the follower that has most of the log.
-// It is called while this node's disk hangs: its heartbeats still go out, so nobody
-// else would think of an election, but it can apply nothing and answer nobody.
+// shedLeadershipLocked transfers leadership to the most up-to-date follower. A leader with a
+// stalled disk needs this: it cannot apply entries, yet its heartbeats prevent an election.
 func (g *Group) leaveToOthersLocked() {
 	if g.mu.core.leadTerm == 0 {
 		return
@@ -307,11 +303,11 @@ func (g *Group) leaveToOthersLocked() {
 		}
 	}
 	if best.Node != 0 {
-		g.core.TransferLeader(uint64(best.Node)) // again: no effect
+		g.core.TransferLeader(uint64(best.Node)) // repeated calls have no effect
 	}
 }
 
-// checkTransfersLocked answers those whose end is known.
+// checkTransfersLocked completes the transfers that have succeeded, failed or timed out.
 func (g *Group) checkTransfersLocked() {
 	c := &g.mu.core
 	rest := g.mu.handover[:0]
@@ -322,7 +318,7 @@ func (g *Group) checkTransfersLocked() {
 		case c.lead != 0 && c.lead != uint64(g.h.cfg.NodeID):
 			t.done <- fmt.Errorf("raft: group %d: node %d was elected instead: %w", g.id, c.lead, ErrTransfer)
 		case c.ticks >= t.deadline:
-			t.done <- fmt.Errorf("raft: group %d: node %d did not take over in time: %w", g.id, t.to, ErrTransfer)
+			t.done <- fmt.Errorf("raft: group %d: timed out waiting for node %d to become leader: %w", g.id, t.to, ErrTransfer)
 		default:
 			rest = append(rest, t)
 		}

@@ -14,57 +14,54 @@ import (
 	"github.com/kvd-io/kvd/internal/clock"
 )
 
-// logWriter writes the logs of all groups. One goroutine takes everything that is
-// queued, writes it as one batch, syncs once if something in it must be durable,
-// and then delivers the answers of all. What comes meanwhile makes the next batch:
-// under load batches grow by themselves, and alone nobody waits for company.
+// logWriter implements group commit. One goroutine writes the queued work of all groups as a batch,
+// syncs at most once and delivers the responses. Work that arrives meanwhile forms the next batch,
+// so batches grow with load and a single write is never delayed.
 type logWriter struct {
 	h    *Host
-	wake chan struct{} // capacity 1
+	wake chan struct{}
 	mu   struct {
 		sync.Mutex
 		works []*logWork
 	}
-	yield atomic.Bool // see wakeUp
-	// lateDue asks for the late hard states to be written.
+	yield atomic.Bool // yield before the next batch; see wakeUp
+	// lazyDue forces the next step to write the lazy hard states.
 	lateDue  atomic.Bool
 	haveLate atomic.Bool
-	// busySince is when the batch that is being written was begun, by steady; 0: none
-	// is.
+	// busySince is the start time of the current write on the steady clock, or 0 when idle.
 	busySince atomic.Int64
-	steady    clock.Steady // of the host's clock
+	steady    clock.Steady
 
-	// The rest is the writing goroutine's own.
+	// The remaining fields are owned by the writer goroutine.
 
-	spare []*logWork // the queue before, for reuse
-	// late are hard states in which only the commit index changed. A commit is worth
-	// no batch of its own: it goes with the next one, or with the next tick. If it is
-	// lost, it is learnt again.
+	spare []*logWork // the previous queue slice, kept for reuse
+	// lazy holds hard states in which only the commit index changed. They are written with the next
+	// batch or tick. Losing one is safe because the leader resends the commit index.
 	late map[*Group]*raftpb.HardState
 }
 
-// logWork is one step of one group's log.
+// logWork is one operation on a group's log.
 type logWork struct {
 	g         *Group
 	entries   []*raftpb.Entry
-	hard      *raftpb.HardState // nil: unchanged
-	snap      *raftpb.Snapshot  // to be installed before entries and hard are written
-	installed bool              // it has been
-	void      bool              // it was not, for the group leaves: nothing more of that is written
-	truncate  uint64            // cut the log up to here; nothing else is set then
+	hard      *raftpb.HardState // nil if unchanged
+	snap      *raftpb.Snapshot  // installed before entries and hard are written
+	installed bool              // snap has been installed
+	void      bool              // installing snap failed during the group's removal
+	truncate  uint64            // if nonzero, only truncate up to this index
 	cutTerm   uint64
-	responses []*raftpb.Message // to be delivered when this, and all before it, is durable
-	end       chan struct{}     // the last of a group that was removed: closed when all before it is written
+	responses []*raftpb.Message // delivered once this and all earlier work is durable
+	end       chan struct{}     // set on a removed group's final work; closed when done
 }
 
-// writtenState belongs to the log writer.
+// writtenState is the log writer's private state for one group.
 type writtenState struct {
 	hard       *raftpb.HardState
-	truncated  uint64 // the log begins behind it
+	truncated  uint64 // last truncated index
 	installing bool
-	ended      bool       // the group was removed: nothing more is written
-	void       bool       // but for its end
-	held       []*logWork // queued behind the snapshot that is being installed
+	ended      bool       // the group was removed; ignore all work
+	void       bool       // ignore all work except the end marker
+	held       []*logWork // work blocked by the snapshot installation
 }
 
 func (w *logWriter) init(h *Host) {
@@ -80,9 +77,8 @@ func (w *logWriter) queue(work *logWork) {
 	w.mu.Unlock()
 }
 
-// wakeUp has the queue written. With sent, messages were handed to the transport just
-// before: whoever carries them goes first, for followers are to write while this node does,
-// and a sync may keep others from the processor.
+// wakeUp wakes the writer. Set sent if messages were just passed to the transport: the writer then
+// yields first, so that its sync does not delay them and followers write in parallel.
 func (w *logWriter) wakeUp(sent bool) {
 	if sent {
 		w.yield.Store(true)
@@ -90,14 +86,15 @@ func (w *logWriter) wakeUp(sent bool) {
 	signal(w.wake)
 }
 
-// lone tells whether at most one group waits: with more, whoever yields waits for long.
+// nearlyIdle reports whether at most one write is queued. Under load, yielding would delay the
+// writer too long.
 func (w *logWriter) lone() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return len(w.mu.works) <= 1
 }
 
-// onTick has the commits written that were put off.
+// onTick flushes the writes that did not wake the writer.
 func (w *logWriter) onTick() {
 	w.mu.Lock()
 	queued := len(w.mu.works) > 0
@@ -108,8 +105,7 @@ func (w *logWriter) onTick() {
 	}
 }
 
-// stalled tells whether the disk has been at one batch for longer than an election
-// takes.
+// stalled reports whether the current write has taken longer than an election timeout.
 func (w *logWriter) stalled() bool {
 	since := w.busySince.Load()
 	cfg := &w.h.cfg
@@ -161,7 +157,7 @@ func (w *logWriter) step() bool {
 	return true
 }
 
-// fill returns the group whose work could not be written.
+// fill adds works to b. On error, it also returns the affected group.
 func (w *logWriter) fill(b *batchInMaking, works []*logWork, lateDue bool) (*Group, error) {
 	for _, work := range works {
 		if err := w.add(b, work); err != nil {
@@ -180,13 +176,13 @@ func (w *logWriter) fill(b *batchInMaking, works []*logWork, lateDue bool) (*Gro
 	return nil, nil
 }
 
-// batchInMaking is what one step writes.
+// pendingBatch accumulates the writes of one step.
 type batchInMaking struct {
 	log     LogStore
-	batch   LogBatch // nil: nothing to write yet
+	batch   LogBatch // nil until the first write
 	sync    bool
 	entries int
-	done    []*logWork // in order
+	done    []*logWork // work to complete after the commit, in order
 }
 
 func (b *batchInMaking) open() LogBatch {
@@ -210,7 +206,7 @@ func (w *logWriter) add(b *batchInMaking, work *logWork) error {
 				return w.add(b, later)
 			}
 		}
-		s.void = true // the end is still to come
+		s.void = true // RemoveGroup has not queued the end marker yet
 		return nil
 	case s.void && work.end == nil:
 		return nil
@@ -231,8 +227,8 @@ func (w *logWriter) add(b *batchInMaking, work *logWork) error {
 		s.held = append(s.held, work)
 		return nil
 	case work.snap != nil:
-		// It may take seconds: the state machine's goroutine does it, and queues the
-		// work again. Only this group waits.
+		// Installation can take seconds, so it runs through the apply queue and blocks only this
+		// group. The work is requeued afterwards.
 		s.installing = true
 		work.g.queueInstall(work)
 		return nil
@@ -256,7 +252,7 @@ func (w *logWriter) write(b *batchInMaking, work *logWork) error {
 		meta := work.snap.GetMetadata()
 		s.truncated = meta.GetIndex()
 		if err := b.open().Reset(g.id, meta.GetIndex(), meta.GetTerm()); err != nil {
-			return failed(g, "empty the log", err)
+			return failed(g, "reset log", err)
 		}
 	}
 	if len(work.entries) > 0 {
@@ -283,12 +279,12 @@ func (w *logWriter) write(b *batchInMaking, work *logWork) error {
 func (w *logWriter) writeTruncate(b *batchInMaking, work *logWork) error {
 	g := work.g
 	if work.truncate <= g.written.truncated {
-		return nil // a snapshot, or an earlier look at the log, has done it
+		return nil // already covered by a snapshot or an earlier truncation
 	}
 	g.written.truncated = work.truncate
 	g.storage.cut(work.truncate, work.cutTerm)
 	b.done = append(b.done, work)
-	return failed(g, "cut the log", b.open().Truncate(g.id, work.truncate, work.cutTerm))
+	return failed(g, "truncate log", b.open().Truncate(g.id, work.truncate, work.cutTerm))
 }
 
 func failed(g *Group, what string, err error) error {
@@ -300,7 +296,7 @@ func failed(g *Group, what string, err error) error {
 
 func byID(a, b *Group) int { return cmp.Compare(a.id, b.id) }
 
-// commit returns, with an error, some group that was in the batch.
+// commit writes b. On error, it also returns a group to attribute the error to.
 func (w *logWriter) commit(b *batchInMaking) (*Group, error) {
 	if b.batch == nil {
 		return nil, nil
@@ -344,8 +340,8 @@ func countGroups(works []*logWork) int {
 	return len(seen)
 }
 
-// deliver tells the core's storage what is there now, and then sends the answers:
-// those for other nodes first, since they have further to go.
+// deliver updates the log bounds and then delivers the responses, remote ones first because they
+// take longer to arrive.
 func (w *logWriter) deliver(done []*logWork) {
 	p := w.h.newPass()
 	for _, work := range done {

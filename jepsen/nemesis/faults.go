@@ -64,7 +64,7 @@ func (r *Runner) network() network {
 }
 
 // installs is what a node logs when it begins to install a snapshot.
-const installs = "installs a snapshot"
+const installs = "installing snapshot"
 
 // Run makes the faults happen until the plan or ctx ends. Faults under way when ctx ends
 // are cut short; Env.Heal undoes what is left.

@@ -14,7 +14,7 @@ const (
 	KillAll       = "kill-all"       // SIGKILL of all nodes at once
 	Stop          = "stop"           // SIGSTOP, later SIGCONT: its memory stays readable meanwhile
 	Transfer      = "transfer"       // leaders moved to and fro
-	Snapshot      = "snapshot"       // SIGKILL while a node installs a snapshot
+	Snapshot      = "snapshot"       // SIGKILL while a node installing snapshot
 	Tiny          = "tiny"           // a node restarted with hardly any memory to show: it evicts all the time
 	OOM           = "oom"            // the kernel kills a node for lack of memory
 	Grow          = "grow"           // so many keys that an index is replaced all the time

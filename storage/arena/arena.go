@@ -15,30 +15,28 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Config of a node's arena.
+// Config configures an Arena.
 type Config struct {
-	HashSeed uint64 // the cluster's: hashes and check sums depend on it
+	HashSeed uint64 // cluster-wide seed for hashes and checksums
 	BootID   uint64
 	Shards   uint32 // data shards are 1..Shards
-	Slots    int    // control records; default 4096
+	Slots    int    // number of control records; default 4096
 
-	LimitBytes     uint64        // hard cap over all chunks of the node; default 1 GiB
-	MinRegionBytes uint64        // first chunk of a namespace; default 2 MiB
-	MaxRegionBytes uint64        // default and at most layout.MaxChunkSize
-	ReuseDelay     time.Duration // before tables and slabs serve another purpose; default 10 s
+	LimitBytes     uint64        // limit on the total size of all regions; default 1 GiB
+	MinRegionBytes uint64        // size of a namespace's first region; default 2 MiB
+	MaxRegionBytes uint64        // default and maximum: layout.MaxRegionSize
+	ReuseDelay     time.Duration // wait before retired pages are reused; default 10 s
 	HugePages      bool
-	Name           string // prefix of the memfds' names, shown in /proc/PID/maps
+	Name           string // prefix of the memfd names in /proc/PID/maps
 
-	// OnRegionAdded is called, with no lock held that a reader of the arena needs, when a
-	// chunk was made and before anything in it can be found. Namespace.Chunks lists
-	// the chunk already, so that whoever lists and listens misses none; it may see
-	// one twice. OnRegionRemoved is called before its memory is freed. An error from
-	// OnRegionAdded refuses the chunk; OnRegionRemoved follows.
+	// OnRegionAdded is called before any data in a new region becomes reachable, without holding
+	// locks that lookups need. Namespace.Regions already includes the region, so a caller that
+	// subscribes and then lists may see it twice but cannot miss it. An error rejects the region.
+	// OnRegionRemoved is called before a region is freed, including a rejected one.
 	OnRegionAdded   func(namespace uint32, id rdma.RegionID, m *rdma.Memory) error
 	OnRegionRemoved func(namespace uint32, id rdma.RegionID)
-	// OnStore, when not nil, is called right after each store that a reader can see, in a
-	// control record or elsewhere, so that a simulation can have it READ between two of
-	// them. It must not use the arena.
+	// OnStore, if set, is called after each store that readers can observe, so that a simulation
+	// can interleave reads. It must not call into the arena.
 	OnStore func(inRecord bool)
 
 	Clock  clock.Clock  // default clock.System
@@ -47,8 +45,8 @@ type Config struct {
 
 const (
 	pageShift = 12
-	pageSize  = 1 << pageShift // bytes
-	hugePage  = 2 << 20        // bytes
+	pageSize  = 1 << pageShift
+	hugePage  = 2 << 20
 )
 
 func (c Config) withDefaults() Config {
@@ -76,7 +74,7 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// Validate tells the first setting that cannot work. It changes nothing.
+// Validate returns an error for the first invalid setting.
 func (c Config) Validate() error {
 	c = c.withDefaults()
 	switch {
@@ -97,18 +95,17 @@ func (c Config) Validate() error {
 	return nil
 }
 
-// Arena is all registered memory of one node in one boot. Its methods may be called
-// from any goroutine.
+// Arena manages a node's registered memory for the lifetime of the process. It is safe for
+// concurrent use.
 type Arena struct {
 	cfg     Config
 	control *controlTable
 
-	registered atomic.Uint64 // bytes of all chunks; Invariant: <= cfg.LimitBytes
-	starved    atomic.Bool   // a namespace met LimitBytes since the last Tick
-	tables     atomic.Uint64 // table ids given out
+	registered atomic.Uint64 // total bytes of all regions; at most cfg.LimitBytes
+	starved    atomic.Bool   // an allocation hit LimitBytes since the last Tick
+	tables     atomic.Uint64 // number of table IDs issued
 
-	// hook, set by tests before the first write, sees every store that readers can
-	// see, right after it was made.
+	// hook, if set, is called after each store that readers can observe.
 	hook func(event)
 
 	mu struct {
@@ -117,7 +114,7 @@ type Arena struct {
 	}
 }
 
-// New makes an arena with its control table and no chunk.
+// New creates an arena with a control table and no data regions.
 func New(cfg Config) (*Arena, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -135,8 +132,8 @@ func New(cfg Config) (*Arena, error) {
 	return a, nil
 }
 
-// Close frees all memory. Nothing may have it registered any more, and the arena
-// must not be used again.
+// Close frees all memory. The caller must deregister it first and must not use the arena
+// afterwards.
 func (a *Arena) Close() error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -148,12 +145,11 @@ func (a *Arena) Close() error {
 	return err
 }
 
-// ControlMemory is the table of control records (region 0 of every domain).
+// ControlMemory returns the control table, which is region 0 of every protection domain.
 func (a *Arena) ControlMemory() *rdma.Memory { return a.control.mem }
 
-// OpenNamespace makes the namespace known (or returns it when it is). quota 0
-// means the arena's limit alone, or leaves the quota that it has. A quota below what
-// is registered takes effect as an end to growing.
+// OpenNamespace returns a namespace, creating it if needed. A nonzero quotaBytes sets its quota; a
+// new namespace has none. A quota below the current size stops growth but frees nothing.
 func (a *Arena) OpenNamespace(id uint32, quotaBytes uint64) *Namespace {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -168,14 +164,14 @@ func (a *Arena) OpenNamespace(id uint32, quotaBytes uint64) *Namespace {
 	return n
 }
 
-// Namespace by id; nil where it was not opened.
+// Namespace returns an open namespace, or nil.
 func (a *Arena) Namespace(id uint32) *Namespace {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return a.mu.namespaces[id]
 }
 
-// namespaces are listed by their ids: what is done to them in turn readers see in that order.
+// namespaces returns all namespaces sorted by ID, which keeps the order of stores deterministic.
 func (a *Arena) namespaces() []*Namespace {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -186,8 +182,7 @@ func (a *Arena) namespaces() []*Namespace {
 	return all
 }
 
-// Tick frees what has been in quarantine long enough. The node calls it about once
-// a second.
+// Tick reclaims memory and frees pages whose reuse delay has passed. Call it about once per second.
 func (a *Arena) Tick() {
 	now := a.cfg.Clock.Now()
 	starved := a.starved.Swap(false)
@@ -196,8 +191,8 @@ func (a *Arena) Tick() {
 	}
 }
 
-// nextTableID is never the same twice in a boot, nor, but by a chance of one in
-// 2^64, in two boots: an old table's buckets do not pass for a new one's.
+// nextTableID returns an ID that is unique within this process and almost certainly across
+// restarts, so that an old table's buckets never validate for a new table.
 func (a *Arena) nextTableID() uint64 {
 	for {
 		if id := splitMix(splitMix(a.cfg.BootID^a.cfg.HashSeed) + a.tables.Add(1)); id != 0 {

@@ -18,17 +18,17 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 const testSeed = 0x5eed
 
-// rig is an arena with one namespace and all its shards.
+// fixture is an arena with one namespace and all its shards.
 type rig struct {
 	t      testing.TB
 	a      *Arena
 	n      *Namespace
 	clock  *clock.Manual
-	shards []*Shard // by shard-1
+	shards []*Shard // indexed by shard-1
 	recs   []*Record
 
-	// reading is held while a reader touches a chunk: as with a NIC, a chunk that goes
-	// away waits for the READ and ends the next one.
+	// reading is held during each read. As with a NIC, removing a region waits for the current read
+	// and fails later ones.
 	reading sync.RWMutex
 }
 
@@ -77,7 +77,7 @@ func (r *rig) put(key, value string, version uint64) bool {
 	return ok
 }
 
-// get reads the key's object as the arena has it.
+// get returns the key's resident value.
 func (r *rig) get(key string) (value string, version uint64, ok bool) {
 	loc, ok := r.shard(key).Lookup([]byte(key))
 	if !ok {

@@ -7,8 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestBumpsInOrderOfShards: a reader sees each store by itself, so their order must not be
-// another one each time.
+// Generations must be incremented in a fixed order for simulations to be deterministic.
 func TestBumpsInOrderOfShards(t *testing.T) {
 	r := newRig(t, Config{Shards: 16, Slots: 32})
 	var order []uint32

@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// inOverflow puts keys until one lies in an overflow bucket.
+// inOverflow inserts keys until one is stored in an overflow bucket.
 func inOverflow(t *testing.T, r *rig) (key string, at slotRef) {
 	for i := range 1000 {
 		key := fmt.Sprintf("key-%05d", i)
@@ -24,8 +24,8 @@ func inOverflow(t *testing.T, r *rig) (key string, at slotRef) {
 	return "", slotRef{}
 }
 
-// A reader has seen the home bucket, complete, when a key behind it in the chain is
-// made non-resident. The bucket that it reads next has to tell.
+// A key in an overflow bucket becomes non-resident after a reader has read the home bucket. The
+// overflow bucket must be marked incomplete.
 func TestEvictionBehindAReaderInTheChain(t *testing.T) {
 	for name, remove := range map[string]func(r *rig, key string){
 		"evicted": func(r *rig, key string) {
@@ -34,7 +34,7 @@ func TestEvictionBehindAReaderInTheChain(t *testing.T) {
 			_, b, _ := r.shards[0].table.find(r.n, r.hash(key), []byte(key))
 			require.True(r.t, r.n.evictLocked(b))
 		},
-		"overwritten by what has no room": func(r *rig, key string) {
+		"overwritten by an oversized value": func(r *rig, key string) {
 			_, ok := r.shards[0].Put(Item{Key: []byte(key), Value: make([]byte, layout.MaxObjectSize), Version: 2})
 			require.False(r.t, ok)
 		},
@@ -51,7 +51,7 @@ func TestEvictionBehindAReaderInTheChain(t *testing.T) {
 		_, _, out := g.get(0, r.route(0), key)
 		require.Equal(t, unknown, out, name)
 
-		// What the chain knows is inherited when the table grows.
+		// The incomplete flag survives table growth.
 		for i := 0; r.a.Stats().TableGrowths == 0; i++ {
 			require.True(t, r.put(fmt.Sprintf("more-%05d", i), "value", 3))
 		}
@@ -61,7 +61,7 @@ func TestEvictionBehindAReaderInTheChain(t *testing.T) {
 	}
 }
 
-// A key that is deleted from an overflow bucket is absent, and the bucket used again.
+// A key deleted from an overflow bucket is provably absent, and its slot is reused.
 func TestDeleteInOverflow(t *testing.T) {
 	r := newRig(t, Config{Shards: 1})
 	key, at := inOverflow(t, r)

@@ -7,9 +7,9 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Check verifies the arena's invariants, for tests, while nothing is written: every
-// slot leads to a live object of that bucket, no block is in two places, every page
-// has one purpose, the counts agree. It returns all that it finds wrong.
+// Check verifies that every slot points to a live object of its bucket, that blocks and pages have
+// a single owner, and that the counters are correct. It is for tests and must not run concurrently
+// with writes.
 func (a *Arena) Check() error {
 	var errs []error
 	var registered uint64
@@ -30,7 +30,7 @@ func (a *Arena) Check() error {
 type checker struct {
 	n       *Namespace
 	linked  map[*slab][]uint32 // for each block, the shard that links it
-	index   map[*chunk]int     // pages of tables
+	index   map[*chunk]int     // table pages per region
 	errs    []error
 	objects uint64
 	bytes   uint64
@@ -52,13 +52,13 @@ func (c *checker) run() {
 	c.pools()
 	c.pages()
 	if st := c.n.mu.stats; st.Objects != c.objects || st.ObjectBytes != c.bytes {
-		c.failf("counts %d objects of %d bytes, slots lead to %d of %d", st.Objects, st.ObjectBytes, c.objects, c.bytes)
+		c.failf("counters report %d objects of %d bytes, found %d of %d", st.Objects, st.ObjectBytes, c.objects, c.bytes)
 	}
 }
 
 func (c *checker) table(s *Shard, t *table) {
 	if t.chunk.owner[t.page] != tablePages || t.chunk.owner[t.page+t.pages-1] != tablePages {
-		c.failf("table of shard %d lies in pages of another purpose", s.id)
+		c.failf("shard %d: table occupies pages not allocated to a table", s.id)
 	}
 	c.index[t.chunk] += t.pages
 	seen := make(map[uint32]bool)
@@ -72,7 +72,7 @@ func (c *checker) table(s *Shard, t *table) {
 			seen[bucket] = true
 			b := layout.DecodeBucket(t.mem[t.at(bucket, 0):], t.ID, bucket)
 			if !b.Valid {
-				c.failf("shard %d: bucket %d: check sum does not match", s.id, bucket)
+				c.failf("shard %d: bucket %d: checksum does not match", s.id, bucket)
 			}
 			for _, slot := range b.Slots {
 				if slot != 0 {
@@ -90,22 +90,22 @@ func (c *checker) table(s *Shard, t *table) {
 		c.failf("shard %d: %d buckets reached, %d in use", s.id, len(seen), t.Buckets+t.overflowUsed)
 	}
 	if s.stats.Objects != objects || s.stats.ObjectBytes != bytes {
-		c.failf("shard %d: counts %d objects of %d bytes, found %d of %d", s.id, s.stats.Objects, s.stats.ObjectBytes, objects, bytes)
+		c.failf("shard %d: counters report %d objects of %d bytes, found %d of %d", s.id, s.stats.Objects, s.stats.ObjectBytes, objects, bytes)
 	}
 	c.objects += objects
 	c.bytes += bytes
 }
 
-// object checks what a slot leads to and returns the size of its block.
+// object checks the object that slot points to and returns its block size.
 func (c *checker) object(s *Shard, t *table, home uint32, slot layout.Slot) uint64 {
 	at := slot.Place()
 	if at.Region == 0 || int(at.Region) > len(c.n.mu.chunks) || c.n.chunkLocked(at.Region) == nil {
-		c.failf("shard %d: slot leads to chunk %d, which does not exist", s.id, at.Region)
+		c.failf("shard %d: slot points to nonexistent region %d", s.id, at.Region)
 		return 0
 	}
 	b := c.n.blockLocked(at)
 	if b.slab.size == 0 || b.place() != at || !b.slab.holds(b.i) || b.slab.class != slot.Class() {
-		c.failf("shard %d: slot %x leads to %+v, no used block of class %d", s.id, uint64(slot), at, slot.Class())
+		c.failf("shard %d: slot %x points to %+v, which is not an allocated block of class %d", s.id, uint64(slot), at, slot.Class())
 		return 0
 	}
 	by := c.linked[b.slab]
@@ -124,7 +124,7 @@ func (c *checker) object(s *Shard, t *table, home uint32, slot layout.Slot) uint
 	}
 	h := layout.HashKey(c.n.a.cfg.HashSeed, o.Key)
 	if b.slab.hashes[b.i] != uint32(h.Hi>>32) || b.homeBucket(c.n.a.cfg.HashSeed, t.Buckets) != home {
-		c.failf("shard %d: wrong half hash of key %q", s.id, o.Key)
+		c.failf("shard %d: wrong cached hash for key %q", s.id, o.Key)
 	}
 	if h.Shard(c.n.a.cfg.Shards) != s.id || h.HomeBucket(t.Buckets) != home || h.Fingerprint() != slot.Fingerprint() {
 		c.failf("shard %d: object with key %q does not belong in bucket %d", s.id, o.Key, home)
@@ -165,12 +165,12 @@ func (c *checker) slab(p *pool, i int, s *slab) {
 		case s.holds(at):
 			used++
 			if !linked && b.state() == layout.StateLive {
-				c.failf("live object at %+v is in no slot", b.place())
+				c.failf("live object at %+v is not indexed", b.place())
 			}
 		case linked:
-			c.failf("object at %+v lies in a free block", b.place())
+			c.failf("indexed object at %+v is in a free block", b.place())
 		case b.state() == layout.StateLive:
-			c.failf("free block at %+v looks live", b.place())
+			c.failf("free block at %+v is marked live", b.place())
 		}
 	}
 	if used != s.used || s.index != i || s.class != p.class {
@@ -198,7 +198,7 @@ func (c *checker) pages() {
 			case s == tablePages:
 				tables++
 			case s != retiredPages && (s.chunk != ch || page < s.page || page >= s.page+s.pages):
-				c.failf("chunk %d page %d is owned by a slab that lies elsewhere", ch.id, page)
+				c.failf("region %d page %d is outside the slab that owns it", ch.id, page)
 			}
 		}
 		if free != ch.freePages || ch.longest > ch.pages() {

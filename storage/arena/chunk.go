@@ -6,29 +6,27 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// chunk is one registered memory and the purpose of each of its pages. All but the
-// immutable fields is guarded by its namespace's lock.
+// region is a piece of registered memory with its page allocator. The namespace lock guards its
+// mutable fields.
 type chunk struct {
 	id    uint32       // immutable
 	mem   *rdma.Memory // immutable
 	bytes []byte       // immutable
 
-	free      []uint64 // a bit for each page: 1 free
+	free      []uint64 // bitmap of free pages
 	freePages int
-	// longest is an upper bound of the longest free run, so that a search which must
-	// fail is skipped.
+	// longest is an upper bound on the longest free run, used to skip futile searches.
 	longest int
-	owner   []*slab // of each page that is not free; or one of the marks below
+	owner   []*slab // per page: a slab, a sentinel, or nil if free
 }
 
-// Marks in chunk.owner.
+// Sentinel values for region.owner.
 var (
 	tablePages   = &slab{} // an index table
-	retiredPages = &slab{} // in quarantine
+	retiredPages = &slab{} // waiting for the reuse delay
 )
 
-// newChunk uses the first size bytes of mem, which has more where the host's pages
-// are larger than ours.
+// newRegion uses the first size bytes of mem, which may be rounded up to the host's page size.
 func newChunk(id uint32, mem *rdma.Memory, size uint64) *chunk {
 	pages := int(size >> pageShift)
 	c := &chunk{id: id, mem: mem, bytes: mem.Bytes()[:size], free: make([]uint64, (pages+63)/64), owner: make([]*slab, pages)}
@@ -42,7 +40,7 @@ func (c *chunk) span(page, pages int) []byte {
 	return c.bytes[page<<pageShift:][: pages<<pageShift : pages<<pageShift]
 }
 
-// takeRun takes the first run of n free pages for owner.
+// allocRun allocates the first run of n free pages to owner.
 func (c *chunk) takeRun(n int, owner *slab) (page int, ok bool) {
 	if c.longest < n {
 		return 0, false
@@ -91,7 +89,7 @@ func (c *chunk) mark(page, n int, owner *slab) {
 	c.freePages -= n
 }
 
-// giveRun makes pages free; neighbouring free runs become one.
+// freeRun frees n pages starting at page.
 func (c *chunk) giveRun(page, n int) {
 	for p := page; p < page+n; p++ {
 		c.free[p/64] |= 1 << (p % 64)

@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// The page allocator against a slice of booleans.
+// TestPageRuns compares the page allocator with a slice of booleans.
 func TestPageRuns(t *testing.T) {
 	mem, err := rdma.AllocMemory("test", 300*pageSize, rdma.MemoryOptions{})
 	require.NoError(t, err)
@@ -71,9 +71,9 @@ func TestChunksAreAnnouncedBeforeUse(t *testing.T) {
 		require.EqualValues(t, 1, namespace)
 		require.Contains(t, r.n.Regions(), id)
 		require.GreaterOrEqual(t, m.FD(), 0)
-		r.n.Stats() // no lock is held that a reader needs
+		r.n.Stats() // would deadlock if the namespace lock were held
 		r.shards[0].Lookup([]byte("key"))
-		require.Equal(t, len(m.Bytes()), bytes.Count(m.Bytes(), []byte{0}), "something is in it already")
+		require.Equal(t, len(m.Bytes()), bytes.Count(m.Bytes(), []byte{0}), "a new region must be empty")
 		seen = append(seen, id)
 		return nil
 	}
@@ -92,7 +92,7 @@ func TestChunksAreAnnouncedBeforeUse(t *testing.T) {
 }
 
 func TestRefusedChunk(t *testing.T) {
-	refuse := errors.New("device says no")
+	refuse := errors.New("registration failed")
 	var gone, asked []rdma.RegionID
 	r := newRig(t, Config{
 		OnRegionAdded: func(_ uint32, id rdma.RegionID, _ *rdma.Memory) error {
@@ -103,15 +103,15 @@ func TestRefusedChunk(t *testing.T) {
 	})
 	require.False(t, r.put("key", "value", 1))
 	require.False(t, r.put("key", "value", 2))
-	require.Equal(t, []rdma.RegionID{1}, asked, "no new attempt at once")
+	require.Equal(t, []rdma.RegionID{1}, asked, "allocation should back off")
 	require.Equal(t, asked, gone)
 	require.Zero(t, r.a.Stats().RegisteredBytes)
 	refuse = nil
 	r.clock.Advance(2 * time.Second)
 	require.True(t, r.put("key", "value", 3))
-	require.Equal(t, []rdma.RegionID{1, 2}, asked, "an id is never used twice")
+	require.Equal(t, []rdma.RegionID{1, 2}, asked, "region IDs must not be reused")
 
-	// What was lost before there was a table is not absent.
+	// A key became non-resident before the table existed, so no key is provably absent.
 	g := &reader{r: r, rng: rand.New(rand.NewPCG(1, 1)), pause: func() {}}
 	_, _, out := g.get(0, r.route(0), "other")
 	require.Equal(t, unknown, out)
@@ -122,7 +122,7 @@ func TestQuotaAndLimit(t *testing.T) {
 	small := r.a.OpenNamespace(2, 100_000)
 	require.Same(t, small, r.a.OpenNamespace(2, 0))
 	require.Same(t, small, r.a.Namespace(2))
-	require.EqualValues(t, 100_000, small.quota.Load(), "0 leaves it")
+	require.EqualValues(t, 100_000, small.quota.Load(), "a zero quota should keep the old one")
 	require.Nil(t, r.a.Namespace(3))
 	s := small.OpenShard(1, r.recs[0])
 	for i := range 2000 {
@@ -138,8 +138,8 @@ func TestQuotaAndLimit(t *testing.T) {
 	require.Equal(t, r.n.Stats().RegisteredBytes+small.Stats().RegisteredBytes, st.RegisteredBytes)
 }
 
-// A namespace that nobody uses any more gives its chunks back, after the quarantine,
-// and its number can be used again with fresh chunk ids.
+// A namespace without shards releases its regions after the reuse delay. Reopened shards get new
+// region IDs.
 func TestDroppedNamespaceReleasesItsChunks(t *testing.T) {
 	var gone []rdma.RegionID
 	r := newRig(t, Config{Shards: 2, OnRegionRemoved: func(_ uint32, id rdma.RegionID) { gone = append(gone, id) }})
@@ -160,9 +160,9 @@ func TestDroppedNamespaceReleasesItsChunks(t *testing.T) {
 		_, ok = s.Put(Item{Key: []byte(keyOf(r, s)), Version: 9})
 		require.False(t, ok)
 	}
-	require.Equal(t, layout.StateDropped, layout.LoadState(raw), "who remembers it sees that it is gone")
+	require.Equal(t, layout.StateDropped, layout.LoadState(raw), "a cached address must not appear live")
 	r.a.Tick()
-	require.Empty(t, gone, "not before the quarantine")
+	require.Empty(t, gone, "regions were released before the reuse delay")
 	r.clock.Advance(11 * time.Second)
 	r.a.Tick()
 	require.Len(t, gone, chunks)

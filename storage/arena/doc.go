@@ -1,13 +1,10 @@
-// Package arena is the writer's side of registered memory: control records,
-// chunks, slabs, index tables, quarantine, residency and eviction.
+// Package arena manages the registered memory that clients read with one-sided operations: control
+// records, objects and index tables. Package layout defines their format.
 //
-// What is in the arena can be read by others at any moment, in any order of its
-// words, without the arena noticing. So every change is a sequence of atomic
-// stores, each of which leaves something true behind; DESIGN.md says which
-// sequences, and why. Readers are defined by storage/layout.
+// Clients may read any word at any time, in any order, without the arena's knowledge. Every update
+// is therefore a sequence of atomic stores in which each intermediate state is safe to observe.
+// DESIGN.md lists the sequences and explains why they are correct.
 //
-// A Namespace is cut into chunks (registered memory), a chunk into pages of 4 KiB,
-// and runs of pages serve one of three purposes: a slab of equal blocks for
-// objects, an index table, or nothing. Reading order: record.go, chunk.go, slab.go,
-// table.go, unlink.go, shard.go, then evict.go, reclaim.go, grow.go and load.go.
+// A Namespace owns regions of registered memory, divided into 4 KiB pages. A run of pages holds
+// either an index table or a slab of equal-sized blocks for objects.
 package arena

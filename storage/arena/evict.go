@@ -7,17 +7,16 @@ import (
 )
 
 const (
-	// clockSteps bounds the blocks one put looks at for a victim. Each look takes a
-	// second chance away, so a later put finds what this one did not.
+	// clockSteps limits the blocks that one put scans for a victim. Scanning clears reference bits,
+	// so a failed scan helps later puts succeed.
 	clockSteps = 512
-	// widerClasses is how many classes further up a large object may take a block
-	// from: at most a quarter larger, and better than emptying slabs.
+	// widerClasses is how many larger size classes a large object may borrow a block from. This
+	// wastes at most 25% and is cheaper than draining slabs.
 	widerClasses = 4
 )
 
-// allocLocked finds a block for an object of the class: a free one, one in new
-// memory, or that of a victim. The block's class may be larger. It may let go of the
-// lock.
+// allocLocked returns a block of class c or larger. It tries a free block, then a new region, then
+// eviction. It may temporarily release the lock.
 func (n *Namespace) allocLocked(c layout.Class) (block, bool) {
 	least := (layout.ClassSize(c) + pageSize - 1) >> pageShift
 	for {
@@ -48,9 +47,8 @@ func (n *Namespace) allocLocked(c layout.Class) (block, bool) {
 	return block{}, false
 }
 
-// evictFromLocked frees a block of the pool: second-chance FIFO, known as CLOCK
-// (Corbato, 1968). The hand goes round the blocks; one that was touched since it
-// last came by is spared once.
+// evictFromLocked frees one block of p using the CLOCK algorithm: a block that was touched since
+// the last sweep gets a second chance.
 func (n *Namespace) evictFromLocked(p *pool) bool {
 	for range clockSteps {
 		if len(p.slabs) == 0 {
@@ -81,8 +79,8 @@ func (n *Namespace) evictFromLocked(p *pool) bool {
 	return false
 }
 
-// evictLocked makes the block's object non-resident, unless it is not live (being
-// written, or loaded) or its shard is working on its table.
+// evictLocked evicts the object in b. It returns false if the object is not live or its shard is
+// frozen.
 func (n *Namespace) evictLocked(b block) bool {
 	if b.state() != layout.StateLive {
 		return false
@@ -94,7 +92,7 @@ func (n *Namespace) evictLocked(b block) bool {
 	}
 	r, ok := s.table.findPlace(h, b.place())
 	if !ok {
-		panic(fmt.Sprintf("arena: live object at %+v is in no slot of shard %d", b.place(), s.id))
+		panic(fmt.Sprintf("arena: live object at %+v is missing from the index of shard %d", b.place(), s.id))
 	}
 	s.evictSlotLocked(r)
 	return true
@@ -106,9 +104,8 @@ func (s *Shard) evictSlotLocked(r slotRef) {
 	s.unlinkLocked(s.table, r, layout.StateEvicted, true, successor{})
 }
 
-// evictFromChainLocked makes an empty slot where the chain is full and the table
-// cannot grow. The first object that was not touched goes; if all were, the first,
-// and the others lose their second chance.
+// evictFromChainLocked frees a slot in a full chain by evicting its first untouched object. If all
+// were touched, it clears their reference bits and evicts the first.
 func (s *Shard) evictFromChainLocked(t *table, h layout.KeyHash) slotRef {
 	home := h.HomeBucket(t.Buckets)
 	victim := slotRef{home, 0}

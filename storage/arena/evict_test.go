@@ -7,7 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// At the cap a put evicts of its own class and stays resident itself.
+// At the memory limit, a put evicts an object of its own class and stays resident.
 func TestEvictionAtTheCap(t *testing.T) {
 	const limit = 256 << 10
 	r := newRig(t, Config{Shards: 4, LimitBytes: limit, MinRegionBytes: 64 << 10})

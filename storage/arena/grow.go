@@ -9,11 +9,11 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// chunkRetry is how long no other chunk is asked for after one was refused.
+// regionRetry is the backoff after a failed region allocation.
 const chunkRetry = time.Second
 
-// growLocked adds a chunk with room for a run of that many pages and tells whether
-// there is a new one. It lets go of the lock meanwhile.
+// growLocked adds a region of at least the given number of pages and reports whether the namespace
+// grew. It temporarily releases the lock.
 func (n *Namespace) growLocked(pages int) bool {
 	if n.chunkSize(pages) == 0 {
 		return false
@@ -28,8 +28,8 @@ func (n *Namespace) growLocked(pages int) bool {
 	return grown
 }
 
-// chunkSize is the size in bytes that the next chunk should have; 0 where a run of
-// that many pages is beyond the limits.
+// regionSize returns the size in bytes of the next region, or 0 if the requested pages would exceed
+// the quota or limit.
 func (n *Namespace) chunkSize(pages int) uint64 {
 	cfg, need, total := &n.a.cfg, uint64(pages)<<pageShift, n.registered.Load()
 	size := cfg.MinRegionBytes
@@ -58,7 +58,8 @@ func roomLeft(limit, used uint64) uint64 {
 	return limit - used
 }
 
-// makeChunk makes a chunk unless somebody else has, since made was seen.
+// addRegion adds a region, unless another goroutine has added one since n.mu.added was equal to
+// seen.
 func (n *Namespace) makeChunk(seen uint64, pages int) bool {
 	n.growMu.Lock()
 	defer n.growMu.Unlock()
@@ -76,11 +77,11 @@ func (n *Namespace) makeChunk(seen uint64, pages int) bool {
 	mem, err := n.allocChunk(id, size)
 	if err != nil {
 		n.a.registered.Add(-size)
-		n.a.cfg.Logger.Warn("arena: no new chunk; going on with what there is", "namespace", n.id, "chunk", id, "bytes", size, "err", err)
+		n.a.cfg.Logger.Warn("arena: failed to add memory region; continuing with existing memory", "namespace", n.id, "chunk", id, "bytes", size, "err", err)
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		if n.mu.made == seen {
-			n.mu.chunks = append(n.mu.chunks, nil) // the id may have been seen
+			n.mu.chunks = append(n.mu.chunks, nil) // clients may have seen the ID, so skip it
 			n.mu.noChunk = n.a.cfg.Clock.Now().Add(chunkRetry)
 		}
 		return false
@@ -95,8 +96,8 @@ func (n *Namespace) makeChunk(seen uint64, pages int) bool {
 	return true
 }
 
-// reserve takes the next chunk's size from the node's limit; several namespaces may
-// do so at once.
+// reserve charges the next region against the arena's limit and returns its size, or 0. Namespaces
+// may call it concurrently.
 func (n *Namespace) reserve(pages int) uint64 {
 	for {
 		used := n.a.registered.Load()
@@ -110,11 +111,11 @@ func (n *Namespace) reserve(pages int) uint64 {
 	}
 }
 
-// allocChunk maps and announces a chunk.
+// allocRegion maps a region and passes it to OnRegionAdded.
 func (n *Namespace) allocChunk(id uint32, size uint64) (*rdma.Memory, error) {
 	mem, err := rdma.AllocMemory(fmt.Sprintf("%sns%d-chunk%d", n.a.cfg.Name, n.id, id), size, rdma.MemoryOptions{
 		Shareable: true,
-		HugePages: n.a.cfg.HugePages && size%hugePage == 0, // else it would be rounded up, beyond the limit
+		HugePages: n.a.cfg.HugePages && size%hugePage == 0, // rounding up could exceed the limit
 	})
 	if err != nil {
 		return nil, err
@@ -126,12 +127,12 @@ func (n *Namespace) allocChunk(id uint32, size uint64) (*rdma.Memory, error) {
 	}
 	if err := n.a.cfg.OnRegionAdded(n.id, region, mem); err != nil {
 		n.discard(region, mem)
-		return nil, fmt.Errorf("arena: chunk %d of namespace %d refused: %w", id, n.id, err)
+		return nil, fmt.Errorf("arena: register region %d of namespace %d: %w", id, n.id, err)
 	}
 	return mem, nil
 }
 
-// setListed changes what Chunks returns; nil removes.
+// setListed updates the map that Regions returns. A nil mem removes the entry.
 func (n *Namespace) setListed(id rdma.RegionID, mem *rdma.Memory) {
 	list := maps.Clone(*n.list.Load())
 	if mem == nil {
@@ -142,19 +143,18 @@ func (n *Namespace) setListed(id rdma.RegionID, mem *rdma.Memory) {
 	n.list.Store(&list)
 }
 
-// discard takes a chunk from everybody's sight and frees it.
+// discard unpublishes and frees a region.
 func (n *Namespace) discard(id rdma.RegionID, mem *rdma.Memory) {
 	n.setListed(id, nil)
 	if n.a.cfg.OnRegionRemoved != nil {
 		n.a.cfg.OnRegionRemoved(n.id, id)
 	}
 	if err := mem.Free(); err != nil {
-		n.a.cfg.Logger.Error("arena: freeing a chunk", "namespace", n.id, "chunk", id, "err", err)
+		n.a.cfg.Logger.Error("arena: failed to free memory region", "namespace", n.id, "chunk", id, "err", err)
 	}
 }
 
-// releaseChunks frees the chunks in which every page is free: their quarantine is
-// over and nothing can be found in them.
+// releaseRegions frees the regions whose pages are all free, and therefore past the reuse delay.
 func (n *Namespace) releaseChunks() {
 	n.growMu.Lock()
 	defer n.growMu.Unlock()

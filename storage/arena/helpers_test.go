@@ -11,19 +11,19 @@ import (
 
 func regionID(chunk uint32) rdma.RegionID { return rdma.RegionID(chunk) }
 
-// The reader twin: it looks keys up as a client does, by READs that may be torn at
-// every word, and knows nothing of the arena but what layout says.
+// The reader below models a client. It relies only on package layout, and its READs can be torn at
+// any word.
 
 type outcome int
 
 const (
-	retry outcome = iota // being written, or the route is old
+	retry outcome = iota // concurrent write or stale route
 	present
 	absent
-	unknown // not resident: the leader would be asked
+	unknown // not resident; a client would fall back to an RPC
 )
 
-// route is what a client learnt before its get starts.
+// route is the table location that a client caches.
 type route struct {
 	table layout.Table
 	gen   uint64
@@ -35,15 +35,15 @@ func (r *rig) route(shard int) route {
 	return route{t, gen, ok}
 }
 
-// reader is one get. pause is called before each word of a READ.
+// reader performs gets. It calls pause between the words of a READ.
 type reader struct {
 	r     *rig
 	rng   *rand.Rand
 	pause func()
 }
 
-// readAt is a READ: whole words, each at its own moment, in no particular order. It
-// is short at the end of the chunk and empty where there is no chunk.
+// readAt models a READ that loads each word at a different time, in random order. The result is
+// short at the end of a region and empty if the region does not exist.
 func (g *reader) readAt(at layout.Place, n int) []byte {
 	n = len(g.copyAt(at, make([]byte, n)))
 	dst := make([]byte, n)
@@ -60,7 +60,7 @@ func (g *reader) readAt(at layout.Place, n int) []byte {
 			g.pause()
 		}
 		if len(g.copyAt(layout.Place{Region: at.Region, Offset: at.Offset + uint64(8*w)}, dst[8*w:8*w+8])) < 8 {
-			return nil // revoked meanwhile
+			return nil // the region was removed during the read
 		}
 		w = (w + step) % whole
 	}
@@ -68,7 +68,7 @@ func (g *reader) readAt(at layout.Place, n int) []byte {
 	return dst
 }
 
-// copyAt copies what there is, at one moment where it is a word.
+// copyAt copies the bytes at an address. A single word is copied atomically.
 func (g *reader) copyAt(at layout.Place, dst []byte) []byte {
 	g.r.reading.RLock()
 	defer g.r.reading.RUnlock()
@@ -84,7 +84,7 @@ func (g *reader) copyAt(at layout.Place, dst []byte) []byte {
 	return dst[:copy(dst, src)]
 }
 
-// get looks the key up in the table of the route.
+// get looks up a key in the route's table and then validates layout_gen.
 func (g *reader) get(shard int, rt route, key string) (o layout.Object, at layout.Place, out outcome) {
 	if !rt.ok {
 		return o, at, unknown
@@ -137,7 +137,7 @@ func (g *reader) lookup(t layout.Table, key string) (layout.Object, layout.Place
 	return layout.Object{}, layout.Place{}, retry
 }
 
-// remembered reads an object where it was found before.
+// getCached reads an object from a cached location.
 func (g *reader) remembered(shard int, loc Location, key string) (layout.Object, outcome) {
 	o, verdict := layout.DecodeObject(g.readAt(loc.Place, loc.Length), testSeed, loc.Place)
 	g.pause()
@@ -148,18 +148,18 @@ func (g *reader) remembered(shard int, loc Location, key string) (layout.Object,
 	return o, present
 }
 
-// fact is what is known about one key: enough to judge any get of it. A key is
-// written by one goroutine, with rising versions.
+// keyHistory tracks enough about one key to validate any get. One goroutine writes the key, with
+// increasing versions.
 type fact struct {
 	key     string
 	shard   int
-	acked   atomic.Uint64 // version<<1 of the last write that returned, |1: it left a value
-	started atomic.Uint64 // version of the last put begun
-	deleted atomic.Uint64 // version of the last delete begun
+	acked   atomic.Uint64 // version<<1 of the last completed write; bit 0 is set for a put
+	started atomic.Uint64 // version of the last put started
+	deleted atomic.Uint64 // version of the last delete started
 	seen    atomic.Uint64 // highest version that any get returned
 }
 
-// valueOf is the content of a version; its length is part of it.
+// valueOf derives a value and its length from a key and version.
 func valueOf(key string, version uint64, maxLen int) []byte {
 	rng := rand.New(rand.NewPCG(version, uint64(len(key))))
 	b := make([]byte, rng.IntN(maxLen+1))
@@ -169,7 +169,7 @@ func valueOf(key string, version uint64, maxLen int) []byte {
 	return b
 }
 
-// begin is what must be noted before a get, for judge.
+// begin returns the oldest version that a get starting now may observe, and whether it has a value.
 func (f *fact) begin() (floor uint64, present bool) {
 	seen, acked := f.seen.Load(), f.acked.Load()
 	if seen > acked>>1 {
@@ -178,13 +178,13 @@ func (f *fact) begin() (floor uint64, present bool) {
 	return acked >> 1, acked&1 != 0
 }
 
-// judge a get that began with that floor.
+// check validates a get against the result of begin.
 func (f *fact) judge(o layout.Object, out outcome, floor uint64, was bool, maxLen int) error {
 	switch out {
 	case present:
 		switch {
 		case o.Version < floor || o.Version == floor && !was:
-			return fmt.Errorf("key %q: got version %d, but %d (value: %v) was known before", f.key, o.Version, floor, was)
+			return fmt.Errorf("key %q: got stale version %d, want at least %d (present: %v)", f.key, o.Version, floor, was)
 		case o.Version > f.started.Load():
 			return fmt.Errorf("key %q: got version %d, never written", f.key, o.Version)
 		case string(o.Value) != string(valueOf(f.key, o.Version, maxLen)):
@@ -198,13 +198,13 @@ func (f *fact) judge(o layout.Object, out outcome, floor uint64, was bool, maxLe
 		}
 	case absent:
 		if was && f.deleted.Load() <= floor {
-			return fmt.Errorf("key %q: absent, but version %d was there and no delete began", f.key, floor)
+			return fmt.Errorf("key %q: reported absent, but version %d exists and was not deleted", f.key, floor)
 		}
 	}
 	return nil
 }
 
-// write makes the next change of the key. rng decides which.
+// write performs a random put or delete.
 func (f *fact) write(s *Shard, rng *rand.Rand, version uint64, maxLen, deletes int) {
 	if rng.IntN(100) < deletes {
 		f.deleted.Store(version)

@@ -2,23 +2,20 @@ package arena
 
 import "github.com/kvd-io/kvd/storage/layout"
 
-// Load replaces the whole content of a shard: a snapshot, or the state found at
-// start. Its objects stay pending, in a table that nobody can find, until Commit.
-// They are not evicted before, so a content larger than the memory is loaded in
-// part; the rest is non-resident.
+// Load replaces a shard's contents, at startup or from a snapshot. Its objects stay pending in an
+// unpublished table until Commit and cannot be evicted. Items that do not fit become non-resident.
 type Load struct {
 	s     *Shard
 	table *table
-	lost  bool // a key became non-resident while there was no table
+	lost  bool // a key became non-resident before the table existed
 	done  bool
 }
 
-// StartLoad begins to replace the shard's content. Commit bumps layout_gen, marks
-// every old object as dropped and shows the new table. Abort frees it. Between
-// StartLoad and either of them the Shard is not written otherwise.
+// StartLoad starts replacing the shard's contents. The caller must not write to the Shard until it
+// calls Commit or Abort.
 func (s *Shard) StartLoad() *Load { return &Load{s: s} }
 
-// Put adds the item, or replaces one of the same key in this Load.
+// Put adds or replaces an item in the load and reports whether it fit in memory.
 func (l *Load) Put(it Item) (resident bool) {
 	s := l.s
 	h := s.hash(it.Key)
@@ -44,9 +41,9 @@ func (l *Load) check() {
 	}
 }
 
-// Commit shows the loaded content in place of the old one. In order: layout_gen, so
-// that no address of the old content is believed any more; the old objects, marked
-// and freed; the new ones, live; the new table. Meanwhile there is no table.
+// Commit publishes the loaded contents. In order, it increments layout_gen to invalidate cached
+// addresses, drops the old objects, makes the new ones live and publishes the new table. The shard
+// has no table in between.
 func (l *Load) Commit() {
 	s, n := l.s, l.s.n
 	n.mu.Lock()
@@ -83,7 +80,7 @@ func (l *Load) Commit() {
 	s.showTableLocked(l.table)
 }
 
-// Abort frees what was loaded. The shard keeps its content.
+// Abort frees the loaded objects and leaves the shard unchanged.
 func (l *Load) Abort() {
 	l.s.n.mu.Lock()
 	defer l.s.n.mu.Unlock()
@@ -93,7 +90,8 @@ func (l *Load) Abort() {
 	}
 }
 
-// discardLocked frees the loaded objects and the table: no reader ever knew either.
+// discardLocked frees the loaded objects and table. They were never published, so no reuse delay
+// applies.
 func (l *Load) discardLocked() {
 	if t := l.table; t != nil {
 		l.s.dropLocked(t, 0, t.Buckets+t.overflowUsed)

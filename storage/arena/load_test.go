@@ -10,8 +10,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Nothing of a Load can be found or believed before Commit, and nothing of the old
-// content after it began to show the new.
+// Loaded objects are invisible before Commit, and old and new objects are never live together.
 func TestLoadIsBesideTheOldContent(t *testing.T) {
 	r := newRig(t, Config{Shards: 1})
 	s := r.shards[0]
@@ -42,8 +41,8 @@ func TestLoadIsBesideTheOldContent(t *testing.T) {
 	_, _, ok = r.get("old-00000")
 	require.True(t, ok)
 
-	// From the first store on that Commit makes, the old addresses are refused; and no
-	// new object is live before every old one is marked.
+	// Commit must increment layout_gen first and drop every old object before making a new one
+	// live.
 	var steps []op
 	dropped := 0
 	r.a.hook = func(e event) {
@@ -93,7 +92,7 @@ func TestAbortedLoadLeavesEverything(t *testing.T) {
 	require.Equal(t, used.IndexBytes, r.a.Stats().IndexBytes)
 }
 
-// Content larger than the memory: the rest is non-resident, never absent.
+// Items that do not fit must appear non-resident, not absent.
 func TestLoadLargerThanMemory(t *testing.T) {
 	r := newRig(t, Config{Shards: 1, LimitBytes: 128 << 10, MinRegionBytes: 64 << 10})
 	l := r.shards[0].StartLoad()

@@ -1,6 +1,6 @@
 //go:build !race
 
-// One goroutine counts here: the race detector would take minutes and find nothing.
+// These tests are single-threaded and would take minutes under the race detector.
 
 package arena
 
@@ -12,10 +12,9 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A million values of 100 bytes under keys of 20 over 8 shards: registered memory
-// per byte of them, index, slack of chunks and everything in quarantine included.
-// The puts are spread over simulated time, since tables that were replaced within
-// the last ten seconds still take memory.
+// TestRegisteredBytesPerObject bounds the memory overhead of a million 100-byte values with 20-byte
+// keys. The puts are spread over simulated time, because retired tables use memory until the reuse
+// delay ends.
 func TestRegisteredBytesPerObject(t *testing.T) {
 	const objects, payload = 1_000_000, 120
 	if testing.Short() {
@@ -38,7 +37,7 @@ func TestRegisteredBytesPerObject(t *testing.T) {
 		done()
 		st := r.a.Stats()
 		ratio := float64(st.RegisteredBytes) / objects / payload
-		t.Logf("%s at %d/s: registered %.2f of the values' and keys' bytes: %.1f B each, blocks %.1f, index %.1f, pages in use or quarantine %.1f; %d growths",
+		t.Logf("%s at %d/s: registered %.2f times the payload; bytes per object: total %.1f, block %.1f, index %.1f, used or retired %.1f; %d table growths",
 			name, rate, ratio, ratio*payload, float64(st.ObjectBytes)/objects, float64(st.IndexBytes)/objects, float64(st.UsedBytes)/objects, st.TableGrowths)
 		require.EqualValues(t, objects, st.Objects)
 		require.LessOrEqual(t, ratio, most)
@@ -61,7 +60,7 @@ func TestRegisteredBytesPerObject(t *testing.T) {
 	fill("load", 1_000_000, 1.5, loads)
 }
 
-// Many namespaces times many shards with a key each.
+// A nearly empty shard needs only one page of index.
 func TestSmallShardsCostLittle(t *testing.T) {
 	const shards = 128
 	r := newRig(t, Config{Shards: shards, Slots: shards})

@@ -12,37 +12,38 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Namespace is a domain of its own chunks. One lock guards the metadata of all its
-// shards, because a put in one shard may evict an object of another; large values
-// are copied, chunks made and large tables rebuilt without it.
+// Namespace owns the regions that hold one namespace's data. A single lock guards all its shards,
+// because a put in one shard may evict from another. The lock is released while copying large
+// values, adding regions and rebuilding large tables.
 type Namespace struct {
 	a  *Arena
 	id uint32
 
-	quota      atomic.Uint64 // bytes of the chunks at most; 0: no quota
-	registered atomic.Uint64 // bytes of the chunks
+	quota      atomic.Uint64 // limit on registered, or 0 for none
+	registered atomic.Uint64 // total bytes of all regions
 	list       atomic.Pointer[map[rdma.RegionID]*rdma.Memory]
-	growMu     sync.Mutex // one maker or releaser of chunks at a time; taken before mu
+	growMu     sync.Mutex // serializes adding and releasing regions; acquired before mu
 
 	mu struct {
 		sync.Mutex
-		chunks     []*chunk // by id-1; nil: released, the id is not used again
-		made       uint64   // chunks ever added
+		chunks     []*chunk // indexed by ID-1; nil once released, as IDs are never reused
+		made       uint64   // number of regions ever added
 		shards     map[uint32]*Shard
 		pools      [layout.MaxClass + 1]*pool
-		quarantine []retired // in the order of their times
+		quarantine []retired // oldest first
 		reclaim    reclaim
 
-		freed      uint64 // counts events that may have made room for a page run
-		emptyPages int    // pages of slabs without any object
+		freed      uint64 // incremented whenever pages become available
+		emptyPages int    // pages in empty slabs
 		slabPages  int
-		heldPages  int       // not free: slabs, tables, quarantine
-		noChunk    time.Time // no new chunk before, the last attempt was refused
+		heldPages  int       // pages in slabs and tables, or retired
+		noChunk    time.Time // end of the backoff after a failed allocation
 		stats      counters
 	}
 }
 
-// retired pages wait until readers that might still look at them have given up.
+// retiredRun is a run of pages that waits for the reuse delay, because slow readers may still
+// access it.
 type retired struct {
 	chunk       *chunk
 	page, pages int
@@ -56,12 +57,12 @@ func newNamespace(a *Arena, id uint32) *Namespace {
 	return n
 }
 
-// Regions lists the memory that exists now. The map is the caller's; the memory is
-// freed after OnRegionRemoved.
+// Regions returns a copy of the namespace's region map. Each region's memory is valid until
+// OnRegionRemoved returns for it.
 func (n *Namespace) Regions() map[rdma.RegionID]*rdma.Memory { return maps.Clone(*n.list.Load()) }
 
-// OpenShard attaches a shard replica; its addresses are invalidated through rec. It
-// panics where the shard is attached already.
+// OpenShard attaches a shard replica whose control record is rec. It panics if the shard is already
+// open.
 func (n *Namespace) OpenShard(shard uint32, rec *Record) *Shard {
 	if shard == 0 || shard > n.a.cfg.Shards {
 		panic("arena: shard number outside of 1..Shards")
@@ -87,7 +88,7 @@ func (n *Namespace) poolLocked(c layout.Class) *pool {
 
 func (n *Namespace) chunkLocked(id uint32) *chunk { return n.mu.chunks[id-1] }
 
-// blockLocked is the block that starts at the place.
+// blockLocked returns the block that starts at the given address.
 func (n *Namespace) blockLocked(at layout.Place) block { return blockAt(n.mu.chunks, at) }
 
 func blockAt(chunks []*chunk, at layout.Place) block {
@@ -95,8 +96,7 @@ func blockAt(chunks []*chunk, at layout.Place) block {
 	return block{s, int(at.Offset-uint64(s.page)<<pageShift) / s.size}
 }
 
-// takeBlockLocked gives out a block of exactly that class, from a slab there is or
-// one made in free pages.
+// allocBlockLocked allocates a block of exactly class c, creating a slab from free pages if needed.
 func (n *Namespace) takeBlockLocked(c layout.Class) (block, bool) {
 	p := n.poolLocked(c)
 	b, ok := p.take()
@@ -112,7 +112,7 @@ func (n *Namespace) takeBlockLocked(c layout.Class) (block, bool) {
 	return b, true
 }
 
-// giveBlockLocked frees a block whose object is not live and in no slot any more.
+// freeBlockLocked frees a block. Its object must be neither live nor indexed.
 func (n *Namespace) giveBlockLocked(b block) {
 	n.traceBlock(opFree, b)
 	n.mu.pools[b.slab.class].give(b)
@@ -125,7 +125,7 @@ func (n *Namespace) addSlabLocked(p *pool) bool {
 	pages := p.slabPages()
 	c, page, ok := n.takePagesLocked(pages, nil)
 	if !ok {
-		// The largest slab that is worth having may fit nowhere; a small one may.
+		// The preferred slab size does not fit. Try the minimum.
 		least := (layout.ClassSize(p.class) + pageSize - 1) >> pageShift
 		if pages = least; pages > fullSlabPages || p.class > layout.MaxSlabClass {
 			return false
@@ -144,7 +144,7 @@ func (n *Namespace) addSlabLocked(p *pool) bool {
 	return true
 }
 
-// takePagesLocked takes a run of free pages; their bytes are what they were.
+// allocPagesLocked allocates a run of pages without clearing them.
 func (n *Namespace) takePagesLocked(pages int, owner *slab) (*chunk, int, bool) {
 	for again := true; ; again = false {
 		for _, c := range n.mu.chunks {
@@ -162,23 +162,23 @@ func (n *Namespace) takePagesLocked(pages int, owner *slab) (*chunk, int, bool) 
 	}
 }
 
-// freePagesLocked gives pages back that no reader can know.
+// freePagesLocked frees pages immediately. They must be unpublished or past the reuse delay.
 func (n *Namespace) freePagesLocked(c *chunk, page, pages int) {
 	c.giveRun(page, pages)
 	n.mu.heldPages -= pages
 	n.mu.freed++
 }
 
-// retirePagesLocked starts the quarantine of pages. layout_gen was bumped before,
-// for everyone who may remember an address in them.
+// retirePagesLocked starts the reuse delay for a run of pages. The caller must first increment
+// layout_gen for every shard that had data in them.
 func (n *Namespace) retirePagesLocked(c *chunk, page, pages int) {
 	c.setOwner(page, pages, retiredPages)
 	n.mu.quarantine = append(n.mu.quarantine, retired{c, page, pages, n.a.cfg.Clock.Now()})
 	n.trace(event{Op: opRetire, Place: layout.Place{Region: c.id, Offset: uint64(page) << pageShift}, Value: uint64(pages)})
 }
 
-// endQuarantineLocked frees the pages whose time is over and tells whether there
-// were any.
+// freeRetiredLocked frees the pages whose reuse delay has passed and reports whether there were
+// any.
 func (n *Namespace) endQuarantineLocked() bool {
 	if len(n.mu.quarantine) == 0 {
 		return false
@@ -195,8 +195,8 @@ func (n *Namespace) endQuarantineLocked() bool {
 	return done > 0
 }
 
-// bumpAllLocked invalidates what readers remember of any shard of the namespace. In the order
-// of the shards: readers see each store, and a simulated one has to see the same again.
+// bumpAllLocked invalidates the cached addresses of every shard. It goes in shard order to keep
+// simulations deterministic.
 func (n *Namespace) bumpAllLocked() {
 	for _, id := range slices.Sorted(maps.Keys(n.mu.shards)) {
 		n.mu.shards[id].bumpLocked()
@@ -208,7 +208,7 @@ func (n *Namespace) tick(now time.Time, starved bool) {
 	n.endQuarantineLocked()
 	n.reclaimStepLocked(tickBudget)
 	if n.mu.emptyPages > n.mu.heldPages/8 && !now.Before(n.mu.reclaim.nextTidy) {
-		// Not more often: every reader of the namespace forgets its addresses.
+		// Rate-limit this, because it invalidates every client's cached addresses.
 		n.mu.reclaim.nextTidy = now.Add(n.a.cfg.ReuseDelay)
 		n.retireEmptyLocked(0)
 	}

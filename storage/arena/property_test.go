@@ -12,12 +12,11 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// twin is what the keys should have. Residency is the arena's choice; what is
-// resident must be right.
+// itemModel holds the expected items. The arena may evict any of them, but resident ones must
+// match.
 type twin map[string]Item
 
-// Random operations against a map, with Check after every few, in arenas so small
-// that everything is evicted all the time.
+// TestAgainstMap compares random operations with a map, in arenas small enough to evict constantly.
 func TestAgainstMap(t *testing.T) {
 	sizes := map[string]func(*rand.Rand) int{
 		"one class":     func(*rand.Rand) int { return 100 },
@@ -128,7 +127,7 @@ func compare(r *rig, keys []string, model twin) {
 		if !there {
 			continue
 		}
-		// Not resident: nobody may prove that it is absent.
+		// A non-resident key must not be reported absent.
 		s := r.shard(key)
 		g := &reader{r: r, rng: rand.New(rand.NewPCG(1, 1)), pause: func() {}}
 		_, _, out := g.get(int(s.id-1), r.route(int(s.id-1)), key)

@@ -16,13 +16,13 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// mix of writes that a test makes.
+// workload describes a mix of writes.
 type workload struct {
 	name    string
 	keys    int
-	maxLen  int // bytes of values
-	deletes int // percent
-	loads   int // percent
+	maxLen  int // maximum value size in bytes
+	deletes int // percentage of writes that are deletes
+	loads   int // relative frequency of reloads
 	cfg     Config
 }
 
@@ -36,7 +36,7 @@ var workloads = []workload{
 	{name: "loads", keys: 100, maxLen: 100, deletes: 10, loads: 5, cfg: Config{Shards: 2, LimitBytes: 96 << 10, MinRegionBytes: 32 << 10, ReuseDelay: 1}},
 }
 
-// load replaces the shard's content by what is acknowledged, as a snapshot would.
+// load replaces the shard's contents with the acknowledged values, as a snapshot would.
 func (r *rig) load(shard int, facts []*fact, maxLen int) {
 	l := r.shards[shard].StartLoad()
 	for _, f := range facts {
@@ -47,9 +47,9 @@ func (r *rig) load(shard int, facts []*fact, maxLen int) {
 	l.Commit()
 }
 
-// Gets that are torn at every word and interleaved with the writer at every store,
-// from a seed: the version of a key never goes back, a key that is there is never
-// found absent, and nothing but what was written is seen.
+// TestReadersBetweenStores deterministically interleaves torn reads with the writer's stores.
+// Versions must never decrease, existing keys must never appear absent, and only written values may
+// be returned.
 func TestReadersBetweenStores(t *testing.T) {
 	for _, w := range workloads {
 		t.Run(w.name, func(t *testing.T) {
@@ -60,7 +60,7 @@ func TestReadersBetweenStores(t *testing.T) {
 	}
 }
 
-var errStopped = errors.New("the test is over")
+var errStopped = errors.New("reader stopped")
 
 func interleave(t *testing.T, w workload, seed uint64) {
 	r := newRig(t, w.cfg)
@@ -70,7 +70,7 @@ func interleave(t *testing.T, w workload, seed uint64) {
 	outcomes := map[outcome]int{}
 	routes := make([]route, len(r.shards))
 
-	// Each get is a coroutine that runs some words further at each store.
+	// Each reader is a coroutine that advances a few words after every store.
 	const readers = 4
 	resume := make([]func() (struct{}, bool), readers)
 	for i := range readers {
@@ -142,7 +142,7 @@ func interleave(t *testing.T, w workload, seed uint64) {
 	require.Greater(t, outcomes[present], 100, "seed %d: %v", seed, outcomes)
 }
 
-// The same with real goroutines.
+// TestReadersAgainstWriters is like TestReadersBetweenStores but uses concurrent goroutines.
 func TestReadersAgainstWriters(t *testing.T) {
 	for _, w := range workloads {
 		t.Run(w.name, func(t *testing.T) {

@@ -10,31 +10,31 @@ const (
 	// reclaimBudget bounds the objects that one put evicts to empty slabs.
 	reclaimBudget = 64
 	tickBudget    = 4096
-	// reclaimTries: passes over slabs that do not get empty (an object is being
-	// written for long, or loaded) before they are left alone.
+	// reclaimTries is how many passes to make before giving up on slabs with objects that cannot be
+	// evicted, such as those of a Load.
 	reclaimTries = 32
-	// searchPages bounds the search for a run to empty.
+	// searchPages limits the pages scanned to find a run to reclaim.
 	searchPages = 1 << 16
 )
 
-// reclaim is how pages change their purpose while objects lie in them: slabs that
-// make up a run of pages are emptied, a few objects with each put, then retired.
+// reclaim tracks the recovery of a run of pages for another size class or a table. Each put evicts
+// a few objects from the run's slabs, which are retired once empty.
 type reclaim struct {
-	slabs []*slab // being emptied
-	pages int     // of the run they lie in
+	slabs []*slab // slabs being drained
+	pages int     // length of the run
 	tries int
 
-	chunk int // where the next search begins
+	chunk int // position at which the next search starts
 	page  int
 
-	promised    int // pages of the last run, free at about promisedAt
+	promised    int // pages that will become free at about expectedAt
 	promisedAt  time.Time
 	nextBalance time.Time
 	nextTidy    time.Time
 }
 
-// reclaimLocked sees to it that there will be a run of that many free pages, for a
-// class or (0) a table: not now, since pages have to wait out the quarantine.
+// reclaimLocked starts reclaiming a run of pages for a size class, or for a table if the class is
+// 0. The pages become available only after the reuse delay.
 func (n *Namespace) reclaimLocked(pages int, taker layout.Class) {
 	r := &n.mu.reclaim
 	if len(r.slabs) > 0 {
@@ -49,7 +49,7 @@ func (n *Namespace) reclaimLocked(pages int, taker layout.Class) {
 	}
 	r.slabs, r.pages, r.tries = n.chooseRunLocked(pages), pages, 0
 	if len(r.slabs) == 0 {
-		n.promiseLocked(pages) // either they are in quarantine, or there are none: look again then
+		n.promiseLocked(pages) // nothing to drain; retry after the reuse delay
 	}
 	for _, s := range r.slabs {
 		s.draining = true
@@ -62,9 +62,9 @@ func (n *Namespace) promiseLocked(pages int) {
 	n.mu.reclaim.promisedAt = n.a.cfg.Clock.Now().Add(n.a.cfg.ReuseDelay)
 }
 
-// chooseRunLocked finds slabs which, with the pages between them that are free or in
-// quarantine, make up a run of that many pages. The search goes round all memory, so
-// that every class gives in proportion to what it has.
+// chooseRunLocked returns slabs that, together with adjacent free or retired pages, form a run of
+// the given length. The search cycles through all memory, so each class gives up pages in
+// proportion to its size.
 func (n *Namespace) chooseRunLocked(pages int) []*slab {
 	r := &n.mu.reclaim
 	var slabs []*slab
@@ -101,8 +101,8 @@ func (n *Namespace) chooseRunLocked(pages int) []*slab {
 	return nil
 }
 
-// reclaimStepLocked evicts up to budget objects from the slabs that are to be
-// emptied, and retires them when they are.
+// reclaimStepLocked evicts up to budget objects from the draining slabs and retires the slabs once
+// they are all empty.
 func (n *Namespace) reclaimStepLocked(budget int) {
 	r := &n.mu.reclaim
 	if len(r.slabs) == 0 {
@@ -140,8 +140,8 @@ func (n *Namespace) reclaimStepLocked(budget int) {
 	n.promiseLocked(r.pages)
 }
 
-// retireEmptyLocked retires the slabs without objects of all classes but one, and
-// returns their pages.
+// retireEmptyLocked retires the empty slabs of all classes but one and returns the number of pages
+// retired.
 func (n *Namespace) retireEmptyLocked(but layout.Class) int {
 	if n.mu.emptyPages == 0 {
 		return 0
@@ -163,8 +163,8 @@ func (n *Namespace) retireEmptyLocked(but layout.Class) int {
 	return pages
 }
 
-// retireSlabsLocked takes empty slabs from their classes. No slot leads to them; but
-// a reader may remember an address in them, and soon something else will lie there.
+// retireSlabsLocked retires empty slabs. No slot points into them, but clients may have cached such
+// addresses, so it increments layout_gen first.
 func (n *Namespace) retireSlabsLocked(slabs []*slab) {
 	if len(slabs) == 0 {
 		return
@@ -178,10 +178,9 @@ func (n *Namespace) retireSlabsLocked(slabs []*slab) {
 	}
 }
 
-// balanceLocked gives a class more room that has turned over all of its objects by
-// eviction while it has less than half of the memory. Without it the classes keep
-// for ever what they had when memory ran out. It is rare, since every reader forgets
-// its addresses each time.
+// balanceLocked reclaims pages for a class that has evicted its whole capacity while holding at
+// most half of the memory. Otherwise each class would keep forever the share it had when memory
+// filled up. It is rate-limited because it invalidates cached addresses.
 func (n *Namespace) balanceLocked(p *pool) {
 	if p.evicted < max(p.blocks, 64) {
 		return

@@ -10,8 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// An old table stays readable and unchanged for the quarantine, and layout_gen was
-// raised before anything was written to the new one.
+// Growing a table increments layout_gen and leaves the old table unchanged for the reuse delay.
 func TestOldTableStaysForTheQuarantine(t *testing.T) {
 	r := newRig(t, Config{Shards: 1, LimitBytes: 192 << 10, MinRegionBytes: 64 << 10})
 	require.True(t, r.put("first", "value", 1))
@@ -36,11 +35,11 @@ func TestOldTableStaysForTheQuarantine(t *testing.T) {
 	for i := 0; i < 3000 && bytes.Equal(frozen, tbl.mem); i++ {
 		r.put(fmt.Sprintf("later-%05d", i), strings.Repeat("v", i%60), uint64(i+20000))
 	}
-	require.False(t, bytes.Equal(frozen, tbl.mem), "pages are used again after the quarantine")
+	require.False(t, bytes.Equal(frozen, tbl.mem), "pages should be reused after the delay")
 }
 
-// Pages serve another class only after every shard's layout_gen was raised, with
-// nothing live in them, and the quarantine went by.
+// Pages move to another class only after every shard's layout_gen is incremented and the reuse
+// delay has passed.
 func TestPagesChangeTheirPurpose(t *testing.T) {
 	r := newRig(t, Config{Shards: 3, LimitBytes: 256 << 10, MinRegionBytes: 64 << 10})
 	gens := func() (g []uint64) {
@@ -66,10 +65,10 @@ func TestPagesChangeTheirPurpose(t *testing.T) {
 			r.clock.Advance(11 * time.Second)
 		}
 	}
-	require.GreaterOrEqual(t, tries, 50, "used again before the quarantine was over")
+	require.GreaterOrEqual(t, tries, 50, "pages were reused before the delay")
 	require.NoError(t, r.a.Check())
 
-	// And back: the small ones get their room again.
+	// Small objects can still be stored afterwards.
 	evicted := r.a.Stats().Evictions
 	for i := range 3000 {
 		require.True(t, r.put(fmt.Sprintf("small-%05d", i), strings.Repeat("v", 60), uint64(i+20000)))
@@ -77,7 +76,7 @@ func TestPagesChangeTheirPurpose(t *testing.T) {
 	require.Greater(t, r.a.Stats().Evictions, evicted)
 }
 
-// Emptied slabs go back to the namespace even if nobody asks.
+// Tick frees empty slabs even without memory pressure.
 func TestTickRetiresEmptySlabs(t *testing.T) {
 	r := newRig(t, Config{Shards: 1})
 	for i := range 3000 {
@@ -95,7 +94,7 @@ func TestTickRetiresEmptySlabs(t *testing.T) {
 	require.NoError(t, r.a.Check())
 }
 
-// A class that came late to a full memory gets its share in time.
+// A class first used after memory is full eventually gets its share.
 func TestClassesShareTheMemory(t *testing.T) {
 	r := newRig(t, Config{Shards: 1, LimitBytes: 1 << 20, MinRegionBytes: 64 << 10})
 	for i := range 20000 {
@@ -118,11 +117,11 @@ func TestClassesShareTheMemory(t *testing.T) {
 		}
 	}
 	require.Greater(t, resident, 60*200*9/10)
-	require.Greater(t, held, 256/4, "pages held by the class that is written")
+	require.Greater(t, held, 256/4, "pages held by the active class")
 }
 
-// The touched are spared, once memory has settled: a slab that is emptied for a table
-// goes as a whole.
+// Touched objects survive eviction. The test fills the arena first, because reclaiming slabs for
+// table growth ignores reference bits.
 func TestSecondChance(t *testing.T) {
 	r := newRig(t, Config{Shards: 2, LimitBytes: 512 << 10, MinRegionBytes: 64 << 10})
 	for i := range 20000 {
@@ -147,7 +146,7 @@ func TestSecondChance(t *testing.T) {
 	}
 }
 
-// Every put does a bounded amount of work, however large the run that it asks for.
+// A put evicts a bounded number of objects, regardless of its size.
 func TestWorkPerPutIsBounded(t *testing.T) {
 	r := newRig(t, Config{Shards: 1, LimitBytes: 8 << 20})
 	for i := range 60000 {

@@ -9,9 +9,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// ErrNoSlot: every control record of this boot was given out. A restart gives
-// fresh ones; a larger Config.Slots more of them.
-var ErrNoSlot = errors.New("arena: no control record left in this boot")
+// ErrNoSlot means that all control records are used. Restart the node or raise Config.Slots.
+var ErrNoSlot = errors.New("arena: control table is full")
 
 // controlTable is the memory of all control records.
 type controlTable struct {
@@ -19,32 +18,31 @@ type controlTable struct {
 	bytes []byte
 	slots uint32
 	boot  uint64
-	taken atomic.Uint32 // slots given out; never given back: see Record
+	taken atomic.Uint32 // slots allocated; they are never reused
 
-	onStore func(inRecord bool) // Config's
+	onStore func(inRecord bool) // Config.OnStore
 }
 
 func newControlTable(cfg Config) (*controlTable, error) {
 	size := uint64(cfg.Slots) * layout.RecordSize
 	mem, err := rdma.AllocMemory(cfg.Name+"control", size, rdma.MemoryOptions{Shareable: true})
 	if err != nil {
-		return nil, fmt.Errorf("arena: control table of %d records: %w", cfg.Slots, err)
+		return nil, fmt.Errorf("arena: allocate control table of %d records: %w", cfg.Slots, err)
 	}
 	return &controlTable{mem: mem, bytes: mem.Bytes(), slots: uint32(cfg.Slots), boot: cfg.BootID, onStore: cfg.OnStore}, nil
 }
 
-// NewRecord takes a fresh slot for a replica, or returns ErrNoSlot. Slots are given
-// out in order, so open replicas in the order of their shards, and are never used
-// twice in a boot: who remembers a slot can trust that it is still about the same
-// replica. The record is published (all words stored, shard, replica and boot id
-// last) before it returns; term starts at the given one. layout_gen starts above that of the
-// shard's records before, whose replicas must be dropped by now: readers remember by shard
-// which addresses are old.
+// NewRecord allocates and publishes a control record for a replica, or returns ErrNoSlot. The
+// identity words are stored last.
+//
+// Slots are allocated sequentially, so open replicas in shard order. They are not reused until a
+// restart, so a cached slot always refers to the same replica. Clients track layout_gen per shard,
+// so it continues from the shard's earlier records, whose replicas must already be dropped.
 func (a *Arena) NewRecord(shard, replica, term uint64) (*Record, error) {
 	slot := a.control.taken.Add(1) - 1
 	if slot >= a.control.slots {
 		a.control.taken.Store(a.control.slots)
-		return nil, fmt.Errorf("%w: shard %d replica %d wants one, all %d are used: restart the node or raise the number of slots",
+		return nil, fmt.Errorf("%w: cannot open shard %d replica %d because all %d records are used; restart the node or raise the number of slots",
 			ErrNoSlot, shard, replica, a.control.slots)
 	}
 	r := &Record{slot: slot, onStore: a.control.onStore, words: a.control.bytes[slot*layout.RecordSize:][:layout.RecordSize]}
@@ -59,13 +57,12 @@ func (a *Arena) NewRecord(shard, replica, term uint64) (*Record, error) {
 	return r, nil
 }
 
-// RecordsLeft is how many more NewRecord gives out in this boot.
+// RecordsLeft returns the number of records that NewRecord can still allocate.
 func (a *Arena) RecordsLeft() int {
 	return int(a.control.slots - min(a.control.taken.Load(), a.control.slots))
 }
 
-// lastGen is the highest layout_gen that the shard had in the slots before that one; 0:
-// it had none.
+// lastGen returns the shard's highest layout_gen in the records before slot, or 0.
 func (c *controlTable) lastGen(shard uint64, slot uint32) (gen uint64) {
 	for before := range slot {
 		words := c.bytes[before*layout.RecordSize:][:layout.RecordSize]
@@ -76,14 +73,13 @@ func (c *controlTable) lastGen(shard uint64, slot uint32) (gen uint64) {
 	return gen
 }
 
-// Record is the control record of one shard replica. Each setter is one atomic
-// store and may be called from any goroutine; terms, applied and layout_gen only
-// rise (a lower value is ignored).
+// Record is a shard replica's control record. Its setters are atomic and safe for concurrent use.
+// The term, applied index and layout_gen never decrease.
 type Record struct {
 	slot    uint32
 	words   []byte // this record's bytes of the control table
 	retired atomic.Bool
-	onStore func(inRecord bool) // Config's
+	onStore func(inRecord bool) // Config.OnStore
 }
 
 func (r *Record) store(word int, v uint64) {
@@ -102,19 +98,20 @@ func (r *Record) raise(word int, v uint64) {
 
 func (r *Record) load(word int) uint64 { return layout.LoadWord(r.words, uint64(word)*8) }
 
-// Slot is the record's number in the control table.
+// Slot returns the record's index in the control table.
 func (r *Record) Slot() uint32 { return r.slot }
 
-// SetTerm raises the highest term adopted.
+// SetTerm publishes the replica's term. A lower term is ignored.
 func (r *Record) SetTerm(term uint64) { r.raise(layout.WordTerm, term) }
 
-// SetServedTerm stores the term served, or 0. A retired record serves none.
+// SetServedTerm publishes the term in which the replica serves as leader, or 0. It has no effect
+// after Retire.
 func (r *Record) SetServedTerm(term uint64) {
 	if r.retired.Load() {
 		return
 	}
 	r.store(layout.WordServedTerm, term)
-	if r.retired.Load() { // Retire may have come between
+	if r.retired.Load() { // Retire ran concurrently
 		r.store(layout.WordServedTerm, 0)
 	}
 }
@@ -122,10 +119,10 @@ func (r *Record) SetServedTerm(term uint64) {
 // SetConfigID stores the index of the last configuration applied.
 func (r *Record) SetConfigID(index uint64) { r.store(layout.WordConfigID, index) }
 
-// SetApplied raises the index up to which the arena shows the log.
+// SetApplied publishes the last log index applied to the arena. A lower index is ignored.
 func (r *Record) SetApplied(index uint64) { r.raise(layout.WordApplied, index) }
 
-// Retire stores term = MaxUint64 and served_term = 0, for good.
+// Retire permanently sets term to RetiredTerm and served_term to 0.
 func (r *Record) Retire() {
 	r.retired.Store(true)
 	r.store(layout.WordTerm, layout.RetiredTerm)
@@ -142,6 +139,5 @@ func (r *Record) Load() layout.Record {
 
 func (r *Record) layoutGen() uint64 { return r.load(layout.WordLayoutGen) }
 
-// bumpLayoutGen takes the truth from every address remembered under an older
-// generation. It comes before the change that would make one lie.
+// bumpLayoutGen invalidates all cached addresses. It must precede the change that makes them stale.
 func (r *Record) bumpLayoutGen() uint64 { return layout.AddWord(r.words, layout.WordLayoutGen*8, 1) }

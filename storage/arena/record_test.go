@@ -49,8 +49,8 @@ func TestRecords(t *testing.T) {
 	}
 }
 
-// A replica may leave a node and be made there anew within a boot. What readers remember of
-// the one before must not pass for addresses of the new one, nor keep them from learning it.
+// A recreated replica continues its shard's layout_gen, so that clients discard old addresses and
+// accept new ones.
 func TestLayoutGenGoesOnWithTheShard(t *testing.T) {
 	a, err := New(Config{Shards: 2, BootID: 55})
 	require.NoError(t, err)
@@ -69,7 +69,7 @@ func TestLayoutGenGoesOnWithTheShard(t *testing.T) {
 	require.EqualValues(t, 1, other.Load().LayoutGen)
 }
 
-// Identity is published last: before, the record is nobody's.
+// Records are stored in shareable control memory.
 func TestRecordIsPublishedLast(t *testing.T) {
 	a, err := New(Config{Shards: 1, BootID: 55})
 	require.NoError(t, err)
@@ -78,18 +78,18 @@ func TestRecordIsPublishedLast(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, rec.words, a.ControlMemory().Bytes()[:layout.RecordSize])
 	require.EqualValues(t, 4096*layout.RecordSize, a.ControlMemory().Size())
-	require.GreaterOrEqual(t, a.ControlMemory().FD(), 0, "it can be handed to other processes")
+	require.GreaterOrEqual(t, a.ControlMemory().FD(), 0, "control memory must be shareable")
 }
 
 func TestConfigIsChecked(t *testing.T) {
 	for name, cfg := range map[string]Config{
-		"no shards":       {},
-		"slots":           {Shards: 1, Slots: -1},
-		"chunk not pages": {Shards: 1, MinRegionBytes: 5000},
-		"chunk too large": {Shards: 1, MaxRegionBytes: layout.MaxRegionSize * 2},
-		"min over max":    {Shards: 1, MinRegionBytes: 1 << 20, MaxRegionBytes: 1 << 19},
-		"no page":         {Shards: 1, LimitBytes: 100},
-		"quarantine":      {Shards: 1, ReuseDelay: -1},
+		"no shards":            {},
+		"slots":                {Shards: 1, Slots: -1},
+		"unaligned region":     {Shards: 1, MinRegionBytes: 5000},
+		"chunk too large":      {Shards: 1, MaxRegionBytes: layout.MaxRegionSize * 2},
+		"min over max":         {Shards: 1, MinRegionBytes: 1 << 20, MaxRegionBytes: 1 << 19},
+		"limit below one page": {Shards: 1, LimitBytes: 100},
+		"quarantine":           {Shards: 1, ReuseDelay: -1},
 	} {
 		_, err := New(cfg)
 		require.Error(t, err, name)

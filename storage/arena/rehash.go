@@ -7,16 +7,15 @@ import (
 )
 
 const (
-	// lockedRehash is the largest number of entries that are moved to a larger table
-	// under the namespace's lock.
+	// lockedRehash is the entry count above which a table is rebuilt without the namespace lock.
 	lockedRehash = 2048
-	// rebuilds of a table that turned out too small for its overflow.
+	// maxRebuilds limits the attempts to grow a table when the new one runs out of overflow
+	// buckets.
 	maxRebuilds = 4
 )
 
-// roomLocked finds an empty slot for a key that has none, in *t, which it replaces
-// by a larger table where need be. It may let go of the lock before the slot
-// is found.
+// findSlotLocked returns an empty slot for a new key, growing *t or evicting if necessary. It may
+// temporarily release the lock.
 func (s *Shard) roomLocked(t **table, h layout.KeyHash) (slotRef, bool) {
 	if (*t).full() {
 		s.growTableLocked(t)
@@ -25,7 +24,7 @@ func (s *Shard) roomLocked(t **table, h layout.KeyHash) (slotRef, bool) {
 		return r, true
 	}
 	s.growTableLocked(t)
-	// Even where it could not grow: the attempt may have evicted from this chain.
+	// Retry even if growing failed: the attempt may have evicted from this chain.
 	if r, ok := s.freeSlotLocked(*t, h); ok {
 		return r, true
 	}
@@ -48,8 +47,8 @@ func (s *Shard) freeSlotLocked(t *table, h layout.KeyHash) (slotRef, bool) {
 	return r, ok
 }
 
-// takeTablePagesLocked is takePagesLocked, with a new chunk if need be. It may let
-// go of the lock.
+// allocTablePagesLocked allocates pages for a table, adding a region if necessary. It may
+// temporarily release the lock.
 func (n *Namespace) takeTablePagesLocked(pages int) (*chunk, int, bool) {
 	for {
 		if c, page, ok := n.takePagesLocked(pages, tablePages); ok {
@@ -63,7 +62,7 @@ func (n *Namespace) takeTablePagesLocked(pages int) (*chunk, int, bool) {
 	}
 }
 
-// makeTableLocked makes the first table, of one page.
+// makeTableLocked creates the initial one-page table.
 func (s *Shard) makeTableLocked(t **table) bool {
 	c, page, ok := s.n.takeTablePagesLocked(1)
 	if !ok {
@@ -71,7 +70,7 @@ func (s *Shard) makeTableLocked(t **table) bool {
 	}
 	made := newTable(s.n.a.nextTableID(), c, page, 1)
 	if t != &s.table {
-		*t = made // a Load's: nobody sees it before Commit
+		*t = made // a Load's table is published by Commit
 		return true
 	}
 	if s.lost {
@@ -82,16 +81,15 @@ func (s *Shard) makeTableLocked(t **table) bool {
 	return true
 }
 
-// growTableLocked replaces *t by a larger table with the same entries. It may let go
-// of the lock, and is then the only one who touches *t.
+// growTableLocked replaces *t with a larger table. It may temporarily release the lock, during
+// which no other goroutine modifies *t.
 //
-// A reader with the old table cannot see what is written to the new one. So
-// layout_gen is bumped before the new one is shown, and with it before any write to
-// it; the old one stays unchanged for the quarantine.
+// A reader of the old table would miss writes to the new one, so layout_gen is incremented before
+// the new table is published. The old table stays unchanged for the reuse delay.
 func (s *Shard) growTableLocked(t **table) bool {
 	n, old := s.n, *t
 	if s.noGrow == n.mu.freed+1 {
-		return false // nothing was freed since it found no room
+		return false // no pages were freed since the last failed attempt
 	}
 	visible := old == s.table
 	for pages, try := s.grownPages(old, visible), 0; try < maxRebuilds; pages, try = pages+pages/4+1, try+1 {
@@ -120,10 +118,9 @@ func (s *Shard) growTableLocked(t **table) bool {
 	return false
 }
 
-// grownPages is the size of the table that replaces t. Small steps leave little
-// unused, but each step leaves an old table in quarantine; so the step is larger the
-// more of the table came within one quarantine. It also differs a little from table
-// to table, so that shards which fill evenly do not all grow at the same moment.
+// grownPages returns the size of the table that replaces t. Small steps waste little space, but
+// each one retires a table for the reuse delay, so the step grows with the insert rate. Jitter
+// keeps evenly loaded shards from growing at the same time.
 func (s *Shard) grownPages(t *table, visible bool) int {
 	const smallest, largest = 1.25, 2.0
 	factor := smallest
@@ -136,15 +133,15 @@ func (s *Shard) grownPages(t *table, visible bool) int {
 	return max(t.pages+1, int(float64(t.pages)*factor+0.5))
 }
 
-// showTableLocked makes t the shard's table.
+// publishTableLocked makes t the shard's current table.
 func (s *Shard) showTableLocked(t *table) {
 	t.made, t.madeWith = s.n.a.cfg.Clock.Now(), t.entries
 	s.table = t
 	s.n.trace(event{Op: opTable, Shard: s.id, Value: uint64(t.Buckets)})
 }
 
-// homeBucket of the object in a table of that many buckets. Half of the hash decides
-// it, except where a border between two buckets lies in the other half's range.
+// homeBucket returns the object's home bucket in a table of the given size. It rehashes the key
+// only if the cached high 32 bits do not determine the bucket.
 func (b block) homeBucket(seed uint64, buckets uint32) uint32 {
 	high := uint64(b.slab.hashes[b.i]) << 32
 	first := layout.KeyHash{Hi: high}.HomeBucket(buckets)
@@ -154,9 +151,9 @@ func (b block) homeBucket(seed uint64, buckets uint32) uint32 {
 	return layout.HashKey(seed, b.key()).HomeBucket(buckets)
 }
 
-// rebuildLocked fills a new table in those pages with the entries of old; ok is
-// false where they do not fit. Without the lock it looks only at what cannot change:
-// the table of a frozen shard, and the slabs in which its objects lie.
+// rebuildLocked builds a table with the entries of old in the given pages, or returns false if they
+// do not fit. For a large table it freezes the shard and releases the lock; a frozen shard's table
+// and objects cannot change.
 func (s *Shard) rebuildLocked(old *table, c *chunk, page, pages int, chunks []*chunk) (*table, bool) {
 	id := s.n.a.nextTableID()
 	if old.entries > lockedRehash {
@@ -188,8 +185,8 @@ func (s *Shard) rebuildLocked(old *table, c *chunk, page, pages int, chunks []*c
 	return grown, true
 }
 
-// inherit marks every bucket incomplete in whose range of hashes an incomplete
-// chain of old lies: the keys that made it so are not known any more.
+// inherit marks a bucket incomplete if its hash range overlaps an incomplete chain of old, because
+// the missing keys are unknown.
 func (t *table) inherit(old *table) {
 	from, to := uint64(old.Buckets), uint64(t.Buckets)
 	for bucket := range old.Buckets {
@@ -200,7 +197,7 @@ func (t *table) inherit(old *table) {
 	}
 }
 
-// setIncomplete marks home buckets first to last of a table that nobody knows yet.
+// setIncomplete marks the home buckets in [first, last] of an unpublished table as incomplete.
 func (t *table) setIncomplete(first, last uint32) {
 	for bucket := first; bucket <= last; bucket++ {
 		flags, chain := t.header(bucket)

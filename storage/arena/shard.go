@@ -7,13 +7,12 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// lockedCopy is the largest object in bytes that is copied under the namespace's
-// lock: below it, letting go and taking it again costs more than the copy.
+// lockedCopy is the largest object size in bytes that is copied under the namespace lock. Smaller
+// copies cost less than releasing and reacquiring the lock.
 const lockedCopy = 16 << 10
 
-// Shard is the index and the objects of one (namespace, shard replica). Writes to
-// one Shard are made by one goroutine at a time; different Shards of a namespace
-// may be written at the same time, and all else may be called at any time.
+// Shard holds the index and objects of one shard replica in one namespace. The caller must
+// serialize writes to a Shard. Reads, and writes to other Shards, may run concurrently.
 type Shard struct {
 	n   *Namespace
 	id  uint32
@@ -21,35 +20,33 @@ type Shard struct {
 
 	// Guarded by n.mu.
 	table   *table // nil before the first write
-	frozen  bool   // its writer works on the table without the lock: nobody evicts from it
-	hidden  bool   // being replaced or dropped: there is no table to look up
+	frozen  bool   // the table is in use without the lock; do not evict
+	hidden  bool   // the table is being replaced or dropped; lookups fail
 	dropped bool
-	lost    bool   // a key became non-resident while there was no table to say so
-	noGrow  uint64 // Namespace.mu.freed+1 when the table last found no room to grow
+	lost    bool   // a key became non-resident before the table existed
+	noGrow  uint64 // Namespace.mu.freed+1 when the table last failed to grow
 	stats   counters
 }
 
-// Item is a key-value to be shown. The slices are copied.
+// Item is a key-value pair to publish. The arena copies its slices.
 type Item struct {
 	Key     []byte
 	Value   []byte
 	Version uint64
-	Expiry  int64 // Unix milliseconds; 0: never
+	Expiry  int64 // Unix milliseconds, or 0 for no expiry
 	Flags   uint8
 }
 
-// Location of a resident object.
+// Location describes where a resident object is stored.
 type Location struct {
 	Place     layout.Place
-	Length    int // bytes: header, key, value
+	Length    int // total bytes of header, key and value
 	Version   uint64
 	LayoutGen uint64
 }
 
-// Put shows the item in place of whatever the key had. It never fails: where there
-// is no room even after eviction, or the item is larger than any object can be, the
-// key becomes non-resident (its old object marked, its bucket incomplete) and
-// resident is false.
+// Put publishes the item, replacing the key's previous value. It never fails: if the item does not
+// fit, the old object is invalidated, the bucket is marked incomplete and resident is false.
 func (s *Shard) Put(it Item) (loc Location, resident bool) {
 	h := s.hash(it.Key)
 	s.n.mu.Lock()
@@ -65,8 +62,8 @@ func (s *Shard) Put(it Item) (loc Location, resident bool) {
 	return Location{Place: slot.Place(), Length: b.header().Size(), Version: it.Version, LayoutGen: s.rec.layoutGen()}, true
 }
 
-// hash of a key, which must be one of this shard's: eviction finds an object's shard
-// by its key.
+// hash returns the key's hash. It panics if the key belongs to another shard, because eviction
+// derives an object's shard from its key.
 func (s *Shard) hash(key []byte) layout.KeyHash {
 	h := layout.HashKey(s.n.a.cfg.HashSeed, key)
 	if of := h.Shard(s.n.a.cfg.Shards); of != s.id {
@@ -75,15 +72,15 @@ func (s *Shard) hash(key []byte) layout.KeyHash {
 	return h
 }
 
-// showLocked writes the item's object and links it in *t, which is the shard's table
-// or that of a Load. It may let go of the lock before anything is linked.
+// insertLocked writes the item's object and links it into *t, the table of the shard or of a Load.
+// It may temporarily release the lock before linking.
 func (s *Shard) showLocked(t **table, h layout.KeyHash, it Item) (block, layout.Slot, bool) {
 	n := s.n
 	c := layout.ClassFor(layout.ObjectSize(len(it.Key), len(it.Value)))
 	if c == 0 || len(it.Key) == 0 || len(it.Key) > layout.MaxKeySize {
 		return block{}, 0, false
 	}
-	// The table first: without one, objects could take all the memory and never be found.
+	// Allocate the table first, so that objects cannot use up the memory it needs.
 	if *t == nil && !s.makeTableLocked(t) {
 		return block{}, 0, false
 	}
@@ -94,8 +91,8 @@ func (s *Shard) showLocked(t **table, h layout.KeyHash, it Item) (block, layout.
 	b.slab.hashes[b.i] = uint32(h.Hi >> 32)
 	n.encodeLocked(b, it)
 	slot := layout.MakeSlot(h.Fingerprint(), b.slab.class, b.place())
-	// From here on other shards may have evicted, but nobody else adds keys to this
-	// one: what is looked up now stays so until the slot is stored.
+	// Look up the key only now: other shards may have evicted it while the lock was released. They
+	// cannot insert it, so a miss stays valid.
 	if r, old, ok := (*t).find(n, h, it.Key); ok {
 		if old.touched() {
 			b.touch()
@@ -113,8 +110,8 @@ func (s *Shard) showLocked(t **table, h layout.KeyHash, it Item) (block, layout.
 	return b, slot, true
 }
 
-// encodeLocked writes a pending object; a large one without the lock. The block is
-// in no slot, so nobody evicts it meanwhile.
+// encodeLocked writes a pending object, releasing the lock if it is large. The block is not indexed
+// yet, so it cannot be evicted.
 func (n *Namespace) encodeLocked(b block, it Item) {
 	if layout.ObjectSize(len(it.Key), len(it.Value)) > lockedCopy {
 		n.mu.Unlock()
@@ -126,7 +123,7 @@ func (n *Namespace) encodeLocked(b block, it Item) {
 	n.traceBlock(opState, b)
 }
 
-// nonResidentLocked makes the key one that only the engine has.
+// nonResidentLocked records that the key's value is stored only in the engine.
 func (s *Shard) nonResidentLocked(t *table, h layout.KeyHash, key []byte) {
 	s.stats.NonResident++
 	s.n.mu.stats.NonResident++
@@ -141,8 +138,8 @@ func (s *Shard) nonResidentLocked(t *table, h layout.KeyHash, key []byte) {
 	s.markIncompleteLocked(t, h.HomeBucket(t.Buckets))
 }
 
-// Delete unlinks the key; why becomes the object's state (StateDeleted or
-// StateExpired). A key that is not resident stays covered by its incomplete bucket.
+// Delete unlinks the key and sets its object's state to reason, which must be StateDeleted or
+// StateExpired. For a non-resident key, the bucket stays incomplete.
 func (s *Shard) Delete(key []byte, why layout.State) {
 	if why != layout.StateDeleted && why != layout.StateExpired {
 		panic(fmt.Sprintf("arena: Delete with state %d: want deleted or expired", why))
@@ -158,8 +155,8 @@ func (s *Shard) Delete(key []byte, why layout.State) {
 	}
 }
 
-// Lookup finds a resident key. ok is false where it is not resident, which says
-// nothing about its existence.
+// Lookup returns the location of a resident key. A key that is not resident may still exist in the
+// engine.
 func (s *Shard) Lookup(key []byte) (loc Location, ok bool) {
 	h := s.hash(key)
 	s.n.mu.Lock()
@@ -175,7 +172,7 @@ func (s *Shard) Lookup(key []byte) (loc Location, ok bool) {
 	return Location{Place: b.place(), Length: head.Size(), Version: head.Version, LayoutGen: s.rec.layoutGen()}, true
 }
 
-// Touch tells the eviction policy that the key was used.
+// Touch marks the key as recently used, which delays its eviction.
 func (s *Shard) Touch(key []byte) {
 	h := s.hash(key)
 	s.n.mu.Lock()
@@ -188,9 +185,8 @@ func (s *Shard) Touch(key []byte) {
 	}
 }
 
-// Table is the index as readers may look it up now, with the layout_gen under which
-// it is valid; ok is false before the first write, while a Load is committed, and
-// after Drop. Without a table nothing is known about any key.
+// Table returns the current index and the layout_gen for which it is valid. ok is false before the
+// first write, during Load.Commit and after Drop; that does not mean that the shard is empty.
 func (s *Shard) Table() (t layout.Table, layoutGen uint64, ok bool) {
 	s.n.mu.Lock()
 	defer s.n.mu.Unlock()
@@ -200,8 +196,8 @@ func (s *Shard) Table() (t layout.Table, layoutGen uint64, ok bool) {
 	return s.table.Table, s.rec.layoutGen(), true
 }
 
-// Drop marks all objects as dropped, frees them and bumps layout_gen; the shard
-// has left this node and takes no writes any more. Its number may be opened again.
+// Drop invalidates and frees all objects of a shard that has left this node. Later writes are
+// ignored. The shard number can be opened again.
 func (s *Shard) Drop() {
 	n := s.n
 	n.mu.Lock()
@@ -214,11 +210,10 @@ func (s *Shard) Drop() {
 	delete(n.mu.shards, s.id)
 }
 
-// discardTableLocked takes the table from readers and frees its objects. It lets go
-// of the lock now and then; the shard has no table meanwhile and stays frozen until
-// it returns.
+// discardTableLocked unpublishes the table and frees its objects. It releases the lock between
+// batches and keeps the shard frozen and hidden meanwhile.
 func (s *Shard) discardTableLocked() {
-	const batch = 64 // buckets under one lock
+	const batch = 64 // buckets per lock acquisition
 	if s.dropped || !chaos.Broken(chaos.SnapshotUnannounced) {
 		s.bumpLocked()
 	}

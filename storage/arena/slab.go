@@ -12,32 +12,29 @@ const (
 	largeBlock     = 8 << 10
 )
 
-// slab is a run of pages cut into equal blocks, each of which holds one object or
-// nothing. Objects start at block boundaries and nowhere else. A class above
-// layout.MaxSlabClass has one block in a slab.
-//
-// What the arena remembers about an object is two bits, used and touched, and half
-// of its hash; the rest is in the object itself. Guarded by the namespace's lock.
+// slab is a run of pages divided into equal blocks, each holding at most one object. Classes above
+// layout.MaxSlabClass have one block per slab. The only metadata outside registered memory is two
+// bits and a partial hash per block. The namespace lock guards it.
 type slab struct {
 	chunk  *chunk
 	class  layout.Class
-	size   int // bytes of a block
+	size   int // block size in bytes
 	page   int
 	pages  int
 	blocks int
 
-	used    int      // Invariant: the number of bits set in inUse
-	inUse   []uint64 // a bit for each block
-	touched []uint64 // second chances, see evict.go
-	hint    int      // no word of inUse below has a zero bit
-	hashes  []uint32 // high 32 bits of KeyHash.Hi, so that a table can grow without a look at its objects
+	used    int      // number of allocated blocks
+	inUse   []uint64 // bitmap of allocated blocks
+	touched []uint64 // CLOCK reference bits
+	hint    int      // all words of inUse before this index are full
+	hashes  []uint32 // high 32 bits of KeyHash.Hi, to rehash without reading objects
 
-	index    int  // in pool.slabs
-	partial  int  // in pool.partial, -1: not there
-	draining bool // being emptied: gives out no block
+	index    int  // position in pool.slabs
+	partial  int  // position in pool.partial, or -1
+	draining bool // being reclaimed; do not allocate from it
 }
 
-// block is one block of a slab; the zero block is none.
+// block identifies one block of a slab.
 type block struct {
 	slab *slab
 	i    int
@@ -49,7 +46,6 @@ func (b block) place() layout.Place {
 	return layout.Place{Region: b.slab.chunk.id, Offset: b.offset()}
 }
 
-// bytes of the whole block.
 func (b block) bytes() []byte {
 	off := b.offset()
 	return b.slab.chunk.bytes[off:][:b.slab.size:b.slab.size]
@@ -61,37 +57,35 @@ func (b block) touch()        { b.slab.touched[b.i/64] |= 1 << (b.i % 64) }
 func (b block) untouch()      { b.slab.touched[b.i/64] &^= 1 << (b.i % 64) }
 func (b block) touched() bool { return b.slab.touched[b.i/64]>>(b.i%64)&1 != 0 }
 
-// header of the object in the block.
 func (b block) header() layout.HeaderInfo {
 	h, _ := layout.PeekHeader(b.bytes())
 	return h
 }
 
-// key of the object in the block, borrowed until the block is freed.
+// key returns the object's key, which is valid until the block is freed.
 func (b block) key() []byte {
 	raw := b.bytes()
 	h, _ := layout.PeekHeader(raw)
 	return raw[layout.HeaderSize:][:h.KeyLen:h.KeyLen]
 }
 
-// pool is all slabs of one class in a namespace.
+// pool holds a namespace's slabs of one size class.
 type pool struct {
 	class   layout.Class
 	slabs   []*slab
-	partial []*slab // those with a free block that are not draining
+	partial []*slab // slabs that have a free block and are not draining
 	blocks  int
 	pages   int
 
-	next int // slabPages, computed once for each number of pages; 0: not known
+	next int // cached result of slabPages, or 0
 
-	hand    int // slab and block that the clock looks at next
+	hand    int // CLOCK hand: the next slab and block to scan
 	handAt  int
-	evicted int // since the class last asked for more room
+	evicted int // evictions since the last rebalancing check
 }
 
-// slabPages is how many pages the next slab of the class takes. Slabs grow with the
-// pool, so that a class with a single object costs about a page; full ones are
-// sized so that the rest behind the last block is small.
+// slabPages returns the size of the pool's next slab. Slabs grow with the pool, so a class with one
+// object costs about a page, and are sized to waste little space after the last block.
 func (p *pool) slabPages() int {
 	if p.next == 0 {
 		p.next = p.nextSlabPages()
@@ -133,20 +127,20 @@ func newSlab(c layout.Class, pages int) *slab {
 	s.inUse, s.touched = bitmaps[:words:words], bitmaps[words:]
 	s.hashes = make([]uint32, s.blocks)
 	if rest := s.blocks % 64; rest != 0 {
-		s.inUse[words-1] = ^uint64(0) << rest // no blocks there
+		s.inUse[words-1] = ^uint64(0) << rest // bits past the last block are never free
 	}
 	return s
 }
 
-// clear leaves no block that looks like a live object, whatever lay in the pages
-// before. Invariant from here on: a free block's state is never live.
+// clear resets the state word of every block. It establishes the invariant that a free block never
+// appears live.
 func (s *slab) clear() {
 	for i := range s.blocks {
 		layout.StoreWord(block{s, i}.bytes(), 0, 0)
 	}
 }
 
-// take gives out a free block; there must be one.
+// alloc allocates a block. The slab must not be full.
 func (s *slab) take() block {
 	for ; ; s.hint++ {
 		if free := ^s.inUse[s.hint]; free != 0 {
@@ -200,7 +194,7 @@ func (p *pool) clearPartial(s *slab) {
 	s.partial = -1
 }
 
-// take gives out a free block of the class, if one of its slabs has one.
+// alloc allocates a block from an existing slab, if one has space.
 func (p *pool) take() (block, bool) {
 	if len(p.partial) == 0 {
 		return block{}, false
@@ -213,7 +207,7 @@ func (p *pool) take() (block, bool) {
 	return b, true
 }
 
-// give takes a block back; the next object of the class may have it at once.
+// free makes b available for immediate reuse within its class.
 func (p *pool) give(b block) {
 	s := b.slab
 	s.inUse[b.i/64] &^= 1 << (b.i % 64)

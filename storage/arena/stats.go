@@ -1,18 +1,18 @@
 package arena
 
-// Stats of a shard, a namespace or the node.
+// Stats describes the memory use of a shard, a namespace or the whole arena.
 type Stats struct {
-	RegisteredBytes uint64 // chunks; 0 for a shard, which has none of its own
-	UsedBytes       uint64 // pages of slabs, runs and tables that hold something or wait in quarantine; of a shard: blocks and table
-	ObjectBytes     uint64 // blocks of objects
-	IndexBytes      uint64 // tables in use
+	RegisteredBytes uint64 // total size of regions; 0 for a shard
+	UsedBytes       uint64 // occupied or retired pages; for a shard, its blocks and table
+	ObjectBytes     uint64 // size of the blocks that hold objects
+	IndexBytes      uint64 // size of the current tables
 	Objects         uint64
 	Evictions       uint64
-	NonResident     uint64 // puts that found no room
+	NonResident     uint64 // puts that did not fit in memory
 	TableGrowths    uint64
 }
 
-// counters are the part of Stats that is counted as it happens.
+// counters holds the fields of Stats that are updated incrementally.
 type counters struct {
 	ObjectBytes  uint64
 	Objects      uint64
@@ -28,7 +28,7 @@ func (c *counters) stats() Stats {
 	}
 }
 
-// Stats of the shard.
+// Stats returns the shard's statistics.
 func (s *Shard) Stats() Stats {
 	s.n.mu.Lock()
 	defer s.n.mu.Unlock()
@@ -45,7 +45,7 @@ func (s *Shard) indexBytesLocked() uint64 {
 	return s.table.Size()
 }
 
-// Stats of the namespace.
+// Stats returns the namespace's statistics.
 func (n *Namespace) Stats() Stats {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -58,7 +58,7 @@ func (n *Namespace) Stats() Stats {
 	return st
 }
 
-// Stats of the node.
+// Stats returns the totals over all namespaces.
 func (a *Arena) Stats() Stats {
 	var sum Stats
 	for _, n := range a.namespaces() {

@@ -11,15 +11,14 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Scripts in testdata print every store that readers can see, in order. The order is
-// the contract: a change there is a change of what readers may conclude.
+// TestSteps runs the scripts in testdata, which list every observable store in order. Readers
+// depend on this order, so review any change to it. The commands are:
 //
-//	new shards=N limit=BYTES chunk=BYTES
+//	new shards=N limit=BYTES region=BYTES
 //	put KEY VERSION [size=BYTES]   delete KEY   expire KEY   touch KEY
 //	load KEY VERSION ... then commit   drop shard=N   advance SECONDS
 //
-// With quiet only a summary is printed, with pages only what concerns tables and
-// pages.
+// The quiet option prints only a summary, and pages prints only table and page events.
 func TestSteps(t *testing.T) {
 	datadriven.Walk(t, "testdata", func(t *testing.T, path string) {
 		var s *script
@@ -37,7 +36,7 @@ type script struct {
 	*rig
 	log   strings.Builder
 	count map[string]int
-	pages bool // log only what concerns tables and pages
+	pages bool // log only table and page events
 	load  *Load
 }
 

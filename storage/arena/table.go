@@ -9,18 +9,16 @@ import (
 
 const (
 	bucketsPerPage = pageSize / layout.BucketSize
-	// overflowShare of a table's buckets is for overflow. With seven slots in a
-	// bucket and random hashes that is used up at a load of about 0.7, so it, not
-	// maxLoad, usually decides when a large table grows.
+	// One in overflowShare buckets is reserved for overflow. These run out at a load factor of
+	// about 0.7, so a large table usually grows before it reaches maxLoad.
 	overflowShare = 8
-	// maxLoad in percent of the home buckets' slots.
+	// maxLoad is the maximum load factor, as a percentage of the slots in home buckets.
 	maxLoad = 80
-	// maxChain in buckets: a reader pays a round trip for each.
+	// maxChain limits the buckets per chain, because each costs a reader one round trip.
 	maxChain = 6
 )
 
-// table is an index that is written. Guarded by the namespace's lock while the
-// shard is not frozen.
+// table is the writer's view of an index. The namespace lock guards it unless the shard is frozen.
 type table struct {
 	layout.Table
 	chunk *chunk
@@ -31,18 +29,17 @@ type table struct {
 	entries      int
 	overflowUsed uint32
 
-	made     time.Time // when it was shown
-	madeWith int       // entries then
+	made     time.Time
+	madeWith int // entries at publishedAt
 }
 
-// slotRef names a slot: bucket number and place in it.
+// slotRef identifies a slot by its bucket and its position in the bucket.
 type slotRef struct {
 	bucket uint32
 	i      int
 }
 
-// newTable makes an empty table in a run of pages. Every bucket's header is valid
-// before anybody can look for it.
+// newTable initializes an empty table, with valid bucket headers, in a run of pages.
 func newTable(id uint64, c *chunk, page, pages int) *table {
 	total := uint32(pages * bucketsPerPage)
 	overflow := total / overflowShare
@@ -61,7 +58,7 @@ func newTable(id uint64, c *chunk, page, pages int) *table {
 	return t
 }
 
-// at is the offset in mem of a word of a bucket.
+// at returns the offset in t.mem of a word in a bucket.
 func (t *table) at(bucket uint32, word int) uint64 {
 	return uint64(bucket)*layout.BucketSize + 8*uint64(word)
 }
@@ -74,7 +71,7 @@ func (t *table) storeSlot(r slotRef, s layout.Slot) {
 	layout.StoreWord(t.mem, t.at(r.bucket, 1+r.i), uint64(s))
 }
 
-// header's flags and chain of a bucket.
+// header returns a bucket's flags and chain link.
 func (t *table) header(bucket uint32) (flags uint8, chain uint32) {
 	w := layout.LoadWord(t.mem, t.at(bucket, 0))
 	return uint8(w >> 56), uint32(w>>32) & layout.MaxChain
@@ -88,13 +85,13 @@ func (t *table) storeHeader(bucket uint32, flags uint8, chain uint32) {
 	layout.StoreWord(t.mem, t.at(bucket, 0), layout.BucketHeader(t.ID, bucket, flags, chain, &slots))
 }
 
-// seal makes the bucket's check sum that of its slots.
+// seal recomputes a bucket's checksum.
 func (t *table) seal(bucket uint32) {
 	flags, chain := t.header(bucket)
 	t.storeHeader(bucket, flags, chain)
 }
 
-// incomplete tells whether a bucket of the chain lacks a key.
+// incomplete reports whether any bucket in the chain is marked incomplete.
 func (t *table) incomplete(home uint32) bool {
 	for bucket, ok := home, true; ok; bucket, ok = t.next(bucket) {
 		if flags, _ := t.header(bucket); flags&layout.BucketIncomplete != 0 {
@@ -104,13 +101,12 @@ func (t *table) incomplete(home uint32) bool {
 	return false
 }
 
-// full tells that the table should be replaced before the next entry.
+// full reports whether the table should grow before the next insert.
 func (t *table) full() bool {
 	return t.entries*100 >= int(t.Buckets)*layout.SlotsPerBucket*maxLoad
 }
 
-// find the slot of the key. The key is compared with the object's, whatever its
-// state.
+// find returns the key's slot and block, regardless of the object's state.
 func (t *table) find(n *Namespace, h layout.KeyHash, key []byte) (slotRef, block, bool) {
 	fp, bucket := h.Fingerprint(), h.HomeBucket(t.Buckets)
 	for {
@@ -132,7 +128,7 @@ func (t *table) find(n *Namespace, h layout.KeyHash, key []byte) (slotRef, block
 	}
 }
 
-// findPlace finds the slot that leads to the place, in the chain of that hash.
+// findPlace returns the slot in the chain of h that points to the given address.
 func (t *table) findPlace(h layout.KeyHash, at layout.Place) (slotRef, bool) {
 	bucket := h.HomeBucket(t.Buckets)
 	for {
@@ -155,11 +151,11 @@ func (t *table) next(bucket uint32) (uint32, bool) {
 	return t.Next(chain)
 }
 
-// freeSlot finds an empty slot in the chain of home; where there is none it links
-// another overflow bucket, if there is one left and the chain is not too long.
+// freeSlot returns an empty slot in the chain of home, extending the chain if necessary and
+// possible.
 //
-// An overflow bucket is linked while it is empty, and never unlinked: a reader who
-// came before the link sees the chain as it was, complete in itself.
+// Overflow buckets are linked while empty and never unlinked, so a reader that misses the link
+// still sees a consistent chain.
 func (t *table) freeSlot(home uint32) (slotRef, bool) {
 	bucket := home
 	for length := 1; ; length++ {

@@ -4,26 +4,25 @@ import "github.com/kvd-io/kvd/storage/layout"
 
 type op string
 
-// What a test can see happening, in order. All but free and retire are stores to
-// memory that readers see.
+// The operations reported to Arena.hook. Readers can observe all except opFree and opRetire.
 const (
 	opState  op = "state"
 	opSlot   op = "slot"
 	opHeader op = "header"
 	opGen    op = "layout_gen"
-	opTable  op = "table" // Shard.Table answers with another table from here on
+	opTable  op = "table" // Shard.Table returns a new table from now on
 	opFree   op = "free"
 	opRetire op = "retire"
 )
 
-// event is one step of the arena.
+// event describes one traced operation.
 type event struct {
 	Op     op
 	Shard  uint32
-	Place  layout.Place // of the object or pages
+	Place  layout.Place // address of the object or pages
 	State  layout.State
 	Bucket uint32
-	Index  int // of the slot
+	Index  int // position of the slot in its bucket
 	Slot   layout.Slot
 	Flags  uint8
 	Chain  uint32

@@ -6,24 +6,22 @@ import (
 	"github.com/kvd-io/kvd/internal/chaos"
 )
 
-// successor is what takes an unlinked object's slot: a pending object, or nothing.
+// successor is the pending object that replaces an unlinked one. The zero value empties the slot.
 type successor struct {
 	slot  layout.Slot
 	block block
 }
 
-// unlinkLocked is the one place where an object stops being its key's value while
-// its table is in use. The order is the contract with readers:
+// unlinkLocked removes or replaces the object in a slot. Readers depend on this order:
 //
-//  1. where the key will still have a value, but not in memory: the slot's bucket
-//     becomes incomplete, before the slot can be read as empty. Not the home bucket: a
-//     reader may have read that one already;
-//  2. the object's state: who remembers its address learns from the object itself;
-//  3. the slot;
-//  4. the successor becomes live: the linearization point of an overwrite. Between
-//     2 and 4 a reader finds an object that is not live, and retries;
-//  5. the bucket's check sum. Until then nobody concludes an absence from it;
-//  6. the block is free, for its class at once.
+//  1. If the key still exists outside memory, mark the slot's bucket incomplete. Marking the home
+//     bucket would not work, because a reader may already be past it.
+//  2. Store the old object's state, which readers with a cached address check.
+//  3. Store the slot.
+//  4. Make the successor live. This is the linearization point of an overwrite; between steps 2 and
+//     4 readers find no live object and retry.
+//  5. Store the bucket's checksum. Until then the bucket cannot prove a key absent.
+//  6. Free the old block for immediate reuse within its class.
 func (s *Shard) unlinkLocked(t *table, r slotRef, why layout.State, leavesValue bool, next successor) {
 	n := s.n
 	old := n.blockLocked(t.slot(r).Place())
@@ -50,12 +48,11 @@ func (s *Shard) unlinkLocked(t *table, r slotRef, why layout.State, leavesValue 
 	n.giveBlockLocked(old)
 }
 
-// linkLocked makes a pending object the value of a key that had none: slot, check
-// sum, live.
+// linkLocked inserts a new key. It stores the slot, then the bucket's checksum, then the live
+// state.
 //
-// The check sum comes before live. Otherwise a header from before, which has this
-// slot empty and is complete, could be read after the object was live, and the slot
-// after it was evicted again: a wrong absence with a matching check sum.
+// If the object became live first, a reader could read the old header while the key exists, and the
+// slot after the key is evicted. The checksum would match and wrongly prove the key absent.
 func (s *Shard) linkLocked(t *table, r slotRef, slot layout.Slot, b block) {
 	s.setSlotLocked(t, r, slot)
 	t.entries++
@@ -63,8 +60,7 @@ func (s *Shard) linkLocked(t *table, r slotRef, slot layout.Slot, b block) {
 	s.goLiveLocked(t, b)
 }
 
-// goLiveLocked shows an object, unless its table is still being loaded: then Commit
-// does.
+// goLiveLocked makes an object live. For an object in a Load, that is left to Commit.
 func (s *Shard) goLiveLocked(t *table, b block) {
 	s.accountLocked(b, +1)
 	if t == s.table {
@@ -72,9 +68,8 @@ func (s *Shard) goLiveLocked(t *table, b block) {
 	}
 }
 
-// dropLocked marks and frees the objects in some buckets of a table that nobody can
-// find any more or, after layout_gen was bumped, nobody can believe. The table
-// itself stays as it is.
+// dropLocked marks as dropped and frees the objects in buckets [from, to), leaving the slots
+// unchanged. The table must be unpublished or already invalidated through layout_gen.
 func (s *Shard) dropLocked(t *table, from, to uint32) {
 	for bucket := from; bucket < to; bucket++ {
 		for i := range layout.SlotsPerBucket {
@@ -88,7 +83,7 @@ func (s *Shard) dropLocked(t *table, from, to uint32) {
 	}
 }
 
-// accountLocked counts a linked object in or out.
+// accountLocked adds (+1) or removes (-1) an object in the statistics.
 func (s *Shard) accountLocked(b block, by int) {
 	delta := uint64(by)
 	size := delta * uint64(b.slab.size)
@@ -117,7 +112,7 @@ func (s *Shard) sealLocked(t *table, bucket uint32) {
 	s.traceHeader(t, bucket)
 }
 
-// markIncompleteLocked says of a bucket that its chain lacks a key.
+// markIncompleteLocked flags that the bucket's chain omits a non-resident key.
 func (s *Shard) markIncompleteLocked(t *table, bucket uint32) {
 	flags, chain := t.header(bucket)
 	if flags&layout.BucketIncomplete != 0 {
@@ -134,7 +129,7 @@ func (s *Shard) traceHeader(t *table, bucket uint32) {
 	}
 }
 
-// bumpLocked takes the truth from addresses that readers remember of this shard.
+// bumpLocked invalidates the addresses that clients have cached for this shard.
 func (s *Shard) bumpLocked() {
 	gen := s.rec.bumpLayoutGen()
 	s.n.trace(event{Op: opGen, Shard: s.id, Value: gen})

@@ -8,36 +8,36 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// Batch of changes to one group. Get, GetAux and ScanAux see the batch's own writes
-// over the committed state. It is used by one goroutine.
+// Batch is an atomic set of changes to one group. Its read methods see its own writes. It is not
+// safe for concurrent use.
 //
-// Its writes lie in a plain Pebble batch, with a map over them, instead of
-// Pebble's indexed batch, whose skip list orders keys that hardly anyone iterates.
+// It uses a plain Pebble batch plus a map, because an indexed batch would pay for key ordering that
+// is rarely needed.
 type Batch struct {
 	g    *Group
 	b    *pebble.Batch
 	meta Meta
-	err  error // of starting: returned by the first call
+	err  error // error from NewBatch, returned by later calls
 
-	// What is known of raw keys, written or looked up. It also spares the second
-	// look-up of a key that is read and then written.
+	// known caches the raw keys that the batch read or wrote, which saves a second lookup in a
+	// read-modify-write.
 	known   map[string]knownValue
 	scratch []byte
-	auxes   int // aux writes in known
+	auxes   int // number of auxiliary writes
 	metaSet bool
 	done    bool
 }
 
-// knownValue of a raw key.
+// knownValue is the batch's view of one raw key.
 type knownValue struct {
 	exists bool
-	// raw value in the batch, borrowed from it; nil where the batch did not write it
+	// raw is the encoded value inside the Pebble batch, or nil if the batch did not write it.
 	raw     []byte
 	written bool
-	size    int // of the value's data
+	size    int // length of Value.Data
 }
 
-// NewBatch starts a batch which reads its own writes: Commit or Discard it.
+// NewBatch starts a batch. The caller must call Commit or Discard.
 func (g *Group) NewBatch() *Batch {
 	b := &Batch{g: g, known: make(map[string]knownValue)}
 	if b.err = g.e.writable(); b.err != nil {
@@ -65,7 +65,7 @@ func (b *Batch) kvKey(namespace uint32, key []byte) []byte {
 	return b.scratch
 }
 
-// Get sees the batch's own writes. The check sum was verified; Data is the caller's.
+// Get is like Group.Get but sees the batch's own writes.
 func (b *Batch) Get(namespace uint32, key []byte) (Value, bool, error) {
 	if err := b.usable(); err != nil {
 		return Value{}, false, err
@@ -91,8 +91,8 @@ func (b *Batch) Get(namespace uint32, key []byte) (Value, bool, error) {
 	return v, found, nil
 }
 
-// before tells what is at a key-value's raw key now. A key that was neither read nor
-// written in this batch is looked up: the counts need it.
+// lookup returns the existence and size of the current value at a raw key, which are needed to
+// maintain the counts in Meta.
 func (b *Batch) before(raw []byte) (knownValue, error) {
 	if k, ok := b.known[string(raw)]; ok {
 		return k, nil
@@ -107,8 +107,8 @@ func (b *Batch) before(raw []byte) (knownValue, error) {
 	return knownValue{exists: true, size: max(0, len(value)-valueHeaderLen)}, closer.Close()
 }
 
-// Put writes a key-value; v.Data and key are copied. It keeps Meta's Keys and Bytes:
-// a key that this batch has read (or written) before costs no look-up.
+// Put stores a copy of key and v and updates Meta.Keys and Meta.Bytes. It looks up the old value
+// unless the batch has already accessed the key.
 func (b *Batch) Put(namespace uint32, key []byte, v Value) error {
 	if err := b.usable(); err != nil {
 		return err
@@ -132,7 +132,7 @@ func (b *Batch) Put(namespace uint32, key []byte, v Value) error {
 	return nil
 }
 
-// Delete of an absent key does nothing. See Put for the counts.
+// Delete removes a key, if it exists, and updates the counts like Put.
 func (b *Batch) Delete(namespace uint32, key []byte) error {
 	if err := b.usable(); err != nil {
 		return err
@@ -159,7 +159,7 @@ func (b *Batch) uncount(key []byte, old knownValue) {
 	}
 }
 
-// GetAux sees the batch's own writes. The value is the caller's.
+// GetAux is like Group.GetAux but sees the batch's own writes.
 func (b *Batch) GetAux(kind byte, key []byte) ([]byte, bool, error) {
 	if err := b.usable(); err != nil {
 		return nil, false, err
@@ -174,7 +174,7 @@ func (b *Batch) GetAux(kind byte, key []byte) ([]byte, bool, error) {
 	return b.g.e.getAux(b.scratch)
 }
 
-// PutAux copies key and value.
+// PutAux stores a copy of an auxiliary key and value.
 func (b *Batch) PutAux(kind byte, key, value []byte) error {
 	if err := b.usable(); err != nil {
 		return err
@@ -189,7 +189,7 @@ func (b *Batch) PutAux(kind byte, key, value []byte) error {
 	return storeError("state", op.Finish())
 }
 
-// DeleteAux of an absent key does nothing.
+// DeleteAux removes an auxiliary key, if it exists.
 func (b *Batch) DeleteAux(kind byte, key []byte) error {
 	if err := b.usable(); err != nil {
 		return err
@@ -200,8 +200,8 @@ func (b *Batch) DeleteAux(kind byte, key []byte) error {
 	return storeError("state", b.b.Delete(b.scratch, nil))
 }
 
-// ScanAux is Group.ScanAux over the committed state and the batch's own writes. f may
-// write to the batch; what it writes is not seen by this scan.
+// ScanAux is like Group.ScanAux but sees the batch's own writes. f may write to the batch; the scan
+// does not see those writes.
 func (b *Batch) ScanAux(kind byte, prefix, start []byte, f func(key, value []byte) (bool, error)) error {
 	if err := b.usable(); err != nil {
 		return err
@@ -212,7 +212,8 @@ func (b *Batch) ScanAux(kind byte, prefix, start []byte, f func(key, value []byt
 	lower, upper := b.g.auxBounds(kind, prefix, start)
 	own := b.ownPairs(lower, upper)
 	stopped := false
-	// ownBefore hands out the batch's pairs below raw (nil: all that are left).
+	// ownBefore yields the batch's pairs that sort before raw, or all remaining pairs if raw is
+	// nil.
 	ownBefore := func(raw []byte) (bool, error) {
 		for len(own) > 0 && (raw == nil || own[0].key < string(raw)) {
 			p := own[0]
@@ -271,8 +272,8 @@ func (b *Batch) ownPairs(lower, upper []byte) []ownPair {
 	return own
 }
 
-// SetMeta sets what Commit writes with the data. Its Keys and Bytes are ignored: the
-// batch keeps them. Without SetMeta the other fields stay as they are.
+// SetMeta sets the metadata to commit with the data. It ignores m.Keys and m.Bytes, which the batch
+// maintains.
 func (b *Batch) SetMeta(m Meta) error {
 	if err := b.usable(); err != nil {
 		return err
@@ -283,7 +284,7 @@ func (b *Batch) SetMeta(m Meta) error {
 	return nil
 }
 
-// Commit makes the batch visible at once. It is durable after the next flush.
+// Commit applies the batch atomically. It becomes durable with the next flush.
 func (b *Batch) Commit() error {
 	if err := b.usable(); err != nil {
 		return err

@@ -12,7 +12,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// Benchmarks run on the disk below this folder, not on a file system in memory.
+// benchConfig uses the package directory, because the temporary directory may be in memory.
 func benchConfig(b *testing.B) Config {
 	dir, err := os.MkdirTemp(".", "bench-")
 	require.NoError(b, err)
@@ -20,8 +20,7 @@ func benchConfig(b *testing.B) Config {
 	return Config{Dir: dir}
 }
 
-// BenchmarkSyncedAppend is the durable part of an acknowledged write. "plain" is
-// without prepared segments.
+// BenchmarkSyncedAppend measures a synced log write. The "plain" variants disable WAL prefilling.
 func BenchmarkSyncedAppend(b *testing.B) {
 	for _, prepared := range []bool{true, false} {
 		for _, n := range []int{1, 64} {
@@ -58,7 +57,7 @@ func benchAppend(b *testing.B, n int, prepared bool) {
 		batch := e.NewLogBatch()
 		require.NoError(b, batch.Append(1, es))
 		require.NoError(b, batch.SetHardState(1, hardState(1, 1, next-1)))
-		// The host cuts the log from time to time.
+		// Truncate periodically, as the Raft host does.
 		if next%4096 == 1 && next > 8192 {
 			require.NoError(b, batch.Truncate(1, next-8192, 1))
 		}
@@ -133,7 +132,7 @@ func BenchmarkGet(b *testing.B) {
 	}
 }
 
-// BenchmarkScan reports the time for one key; a start reads all of them.
+// BenchmarkScan measures the per-key cost of the scan at startup.
 func BenchmarkScan(b *testing.B) {
 	const keys = 500_000
 	e := open(b, benchConfig(b))

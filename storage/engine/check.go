@@ -9,9 +9,8 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// Check verifies the engine's invariants, for tests: every value's check sum, meta
-// counts against the data, log continuity, the cached tails against the disk. Nothing
-// may be written meanwhile.
+// Check verifies all checksums, the counts in Meta, log continuity and the log cache. It is for
+// tests and must not run concurrently with writes.
 func (e *Engine) Check() error {
 	if err := e.usable(); err != nil {
 		return err
@@ -55,14 +54,14 @@ func (e *Engine) checkState() error {
 			return corrupt(what, errors.New("data without a meta record"))
 		}
 		if c.meta.Keys != c.keys || c.meta.Bytes != c.bytes {
-			return corrupt(what, fmt.Errorf("%d keys of %d bytes, its meta says %d of %d", c.keys, c.bytes, c.meta.Keys, c.meta.Bytes))
+			return corrupt(what, fmt.Errorf("found %d keys of %d bytes, metadata records %d of %d", c.keys, c.bytes, c.meta.Keys, c.meta.Bytes))
 		}
 	}
 	return nil
 }
 
 func (e *Engine) checkLog() error {
-	next := make(map[uint64]uint64) // index after the last one seen
+	next := make(map[uint64]uint64) // next expected index per group
 	err := e.iterateAll(e.log, func(raw, value []byte) error {
 		group := binary.BigEndian.Uint64(raw)
 		what := fmt.Sprintf("log of group %d, key %x", group, raw)
@@ -99,7 +98,7 @@ func (e *Engine) checkLog() error {
 	return nil
 }
 
-// checkLogGroup compares what is in memory with what is on disk.
+// checkLogGroup compares a group's cached log with the disk.
 func (e *Engine) checkLogGroup(g *logGroup) error {
 	st, err := e.readLogState(g.id)
 	if err != nil {
@@ -141,7 +140,7 @@ func (e *Engine) iterateAll(db *pebble.DB, f func(raw, value []byte) error) erro
 	}
 	err = eachPair(it, func(raw, value []byte) (bool, error) {
 		if len(raw) < groupLen+1 {
-			return false, corrupt(describeKey(raw), errors.New("too short"))
+			return false, corrupt(describeKey(raw), errors.New("key too short"))
 		}
 		return true, f(raw, value)
 	})

@@ -13,23 +13,22 @@ import (
 	"github.com/kvd-io/kvd/internal/fsutil"
 )
 
-// checkpointFile of a staging says what of it is durable. It is written anew, under
-// another name first, at each Checkpoint: there is never half of it.
+// checkpointFile records the durable part of a staged snapshot. It is replaced atomically.
 const checkpointFile = "CHECKPOINT"
 
-// checkpoint is what the file holds, behind a check sum that is seeded with its name.
+// checkpoint is the content of checkpointFile, stored as JSON after a checksum.
 type checkpoint struct {
 	Group       uint64
-	Tables      []int64 // their lengths, in order
-	Last        []byte  // raw key
+	Tables      []int64 // size of each table file, in order
+	Last        []byte  // last raw key added
 	Keys, Bytes uint64
 	Meta        []byte `json:",omitempty"`
 	Note        []byte `json:",omitempty"`
 }
 
-// Checkpoint makes durable what was added so far, with a note of the owner's: after a
-// crash the staging goes on from here, if Open keeps stagings. It ends the table that is
-// being written, so it should not follow the last one by too little.
+// Checkpoint makes the pairs added so far durable, along with an opaque note. With
+// Config.KeepStagings, staging can resume from here after a restart. Each call ends the current
+// table, so frequent calls produce small files.
 func (s *Staging) Checkpoint(note []byte) error {
 	if s.finished || s.done {
 		return errors.New("engine: staging: Checkpoint after Finish")
@@ -59,7 +58,8 @@ func (s *Staging) Checkpoint(note []byte) error {
 	b = append(make([]byte, sumLen), b...)
 	seal([]byte(checkpointFile), b)
 	path := f.PathJoin(s.dir, checkpointFile)
-	// Should a crash keep this and lose a table's entry, nothing is gone on with.
+	// If a crash keeps the checkpoint but loses a table's directory entry, Open discards the
+	// staging.
 	if err := fsutil.WriteFile(f, path, b); err != nil {
 		return openError(path, err)
 	}
@@ -69,16 +69,16 @@ func (s *Staging) Checkpoint(note []byte) error {
 
 func (s *Staging) metaKey() []byte { return appendGroup(nil, s.group, stateMeta) }
 
-// Unsaved is how many bytes were added since the last checkpoint.
+// Unsaved returns the bytes added since the last checkpoint.
 func (s *Staging) Unsaved() int { return s.unsaved }
 
-// Group whose state is being received.
+// Group returns the ID of the group being staged.
 func (s *Staging) Group() uint64 { return s.group }
 
-// Note of the last checkpoint.
+// Note returns the note saved with the last checkpoint.
 func (s *Staging) Note() []byte { return s.note }
 
-// Last is the key of the last pair, as Add was given it; nil: there is none.
+// Last returns the last key passed to Add, or nil.
 func (s *Staging) Last() []byte {
 	if s.last == nil {
 		return nil
@@ -86,8 +86,8 @@ func (s *Staging) Last() []byte {
 	return s.last[groupLen:]
 }
 
-// Suspend gives the staging up and keeps its files, up to the last checkpoint, for the
-// next Open.
+// Suspend closes the staging but keeps its files, so that the next Open can recover it up to the
+// last checkpoint.
 func (s *Staging) Suspend() error {
 	if s.done {
 		return nil
@@ -96,8 +96,8 @@ func (s *Staging) Suspend() error {
 	return s.closeTable()
 }
 
-// RecoveredStagings hands over, once, the stagings that Open kept: go on with them, or Abort
-// them.
+// RecoveredStagings returns the stagings recovered by Open; later calls return nil. The caller must
+// resume or abort each one.
 func (e *Engine) RecoveredStagings() []*Staging {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -106,8 +106,8 @@ func (e *Engine) RecoveredStagings() []*Staging {
 	return kept
 }
 
-// findStagings looks at what an earlier run left behind. What can not be gone on with is
-// removed; that is no failure: it is received again.
+// findStagings recovers the stagings left by a previous process. It deletes those that cannot be
+// resumed; the leader will send them again.
 func (e *Engine) findStagings() error {
 	root := e.fs.PathJoin(e.cfg.Dir, stagingDir)
 	removed := func(path string) error {
@@ -128,14 +128,14 @@ func (e *Engine) findStagings() error {
 	}
 	for _, name := range names {
 		dir := e.fs.PathJoin(root, name)
-		// No number is used twice in a directory: not that of one which is removed, either.
+		// Do not reuse the number, even if this staging is deleted below.
 		_, after, _ := strings.Cut(name, "-")
 		if n, err := strconv.ParseUint(after, 10, 64); err == nil {
 			e.mu.nextStaging = max(e.mu.nextStaging, n)
 		}
 		s, err := e.reopenStaging(dir)
 		if err != nil {
-			e.cfg.Logger.Info("engine: what was received of a snapshot is not gone on with", "dir", dir, "why", err)
+			e.cfg.Logger.Info("engine: discarding partial snapshot that cannot be resumed", "dir", dir, "err", err)
 			if err := removed(dir); err != nil {
 				return err
 			}
@@ -166,11 +166,11 @@ func (e *Engine) reopenStaging(dir string) (*Staging, error) {
 			return nil, err
 		}
 		if info.Size() != size {
-			return nil, fmt.Errorf("%s has %d bytes, its checkpoint says %d", path, info.Size(), size)
+			return nil, fmt.Errorf("%s has %d bytes, checkpoint records %d", path, info.Size(), size)
 		}
 		s.tables = append(s.tables, path)
 	}
-	// What came after the checkpoint comes again; a table of the same name is made anew.
+	// Tables written after the checkpoint are overwritten when the transfer resumes.
 	return s, nil
 }
 

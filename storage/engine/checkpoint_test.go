@@ -19,7 +19,7 @@ func keepingConfig(fs vfs.FS) Config {
 	return cfg
 }
 
-// pairsOf is all that a snapshot of the group gives, in order.
+// pairsOf returns all pairs in a snapshot of g, in order.
 func pairsOf(t *testing.T, g *Group) (pairs []string) {
 	t.Helper()
 	s, err := g.OpenSnapshot()
@@ -32,7 +32,7 @@ func pairsOf(t *testing.T, g *Group) (pairs []string) {
 	return pairs
 }
 
-// peerState is a group to be sent: its meta, keys in two namespaces, auxiliary pairs.
+// peerState returns a source group with metadata, two namespaces and auxiliary pairs.
 func peerState(t *testing.T, applied uint64) *Group {
 	t.Helper()
 	g := openChecked(t, testConfig(vfs.NewMem())).Group(1)
@@ -46,8 +46,8 @@ func peerState(t *testing.T, applied uint64) *Group {
 	return g
 }
 
-// receive adds what comes behind the staging's last pair, with a checkpoint behind every
-// so many pairs, until stop (0: never) of them came.
+// receive resumes copying a snapshot into st with periodic checkpoints. If stop is nonzero, it
+// copies only that many pairs.
 func receive(t *testing.T, from *Group, st *Staging, every, stop int) {
 	t.Helper()
 	s, err := from.OpenSnapshot()
@@ -76,7 +76,7 @@ func receive(t *testing.T, from *Group, st *Staging, every, stop int) {
 	require.NoError(t, err)
 }
 
-// ItemsAfter gives what Items gives behind the key, from wherever.
+// ItemsAfter can resume from any key.
 func TestItemsAfter(t *testing.T) {
 	g := peerState(t, 50)
 	all := pairsOf(t, g)
@@ -99,8 +99,8 @@ func TestItemsAfter(t *testing.T) {
 	}
 }
 
-// A crash at any step of receiving with checkpoints leaves the old state, and something
-// to go on from that ends in the very state which was sent; or the new one.
+// A crash while receiving a snapshot leaves either the new state, or the old state and a transfer
+// that can be completed.
 func TestCrashWhileReceiving(t *testing.T) {
 	src := peerState(t, 50)
 	want := pairsOf(t, src)
@@ -118,8 +118,8 @@ func TestCrashWhileReceiving(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, e.Close())
 	images := c.stop()
-	require.Less(t, len(images), cap(c.images), "there were more crash points than were kept")
-	from := map[int]int{} // how often there was how much to go on from
+	require.Less(t, len(images), cap(c.images), "some crash images were dropped")
+	from := map[int]int{} // crash images by resume position
 	for _, image := range images {
 		e := open(t, keepingConfig(image))
 		kept := e.RecoveredStagings()
@@ -159,14 +159,14 @@ func TestCrashWhileReceiving(t *testing.T) {
 		}
 		require.NoError(t, e.Close())
 	}
-	t.Logf("crash images by what there was to go on from (-1: it was installed): %v", from)
+	t.Logf("crash images by resume position (-1 if installed): %v", from)
 	for n := 0; n <= 56; n += 7 {
 		require.Positive(t, from[n], "no crash with %d pairs saved", n)
 	}
 	require.Positive(t, from[-1])
 }
 
-// What was left behind is found again if that is wanted, and only what is whole.
+// Open recovers only intact stagings, and only with KeepStagings.
 func TestKeptStagings(t *testing.T) {
 	src := peerState(t, 50)
 	leave := func(t *testing.T, saved bool) *memfs.FS {
@@ -185,7 +185,7 @@ func TestKeptStagings(t *testing.T) {
 		return fs
 	}
 	const dir = "data/" + stagingDir + "/1-1/"
-	// rewrite changes a file in a way that its own format does not show.
+	// rewrite returns a function that modifies a staged file.
 	rewrite := func(name string, change func([]byte) []byte) func(*testing.T, *memfs.FS) {
 		return func(t *testing.T, fs *memfs.FS) {
 			f, err := fs.Open(dir + name)
@@ -210,15 +210,15 @@ func TestKeptStagings(t *testing.T) {
 		spoil       func(*testing.T, *memfs.FS)
 		want        int
 	}{
-		"saved":                   {saved: true, keep: true, want: 1},
-		"not saved":               {keep: true},
-		"not wanted":              {saved: true},
-		"damaged checkpoint":      {saved: true, keep: true, spoil: rewrite(checkpointFile, otherKeys)},
-		"table of another length": {saved: true, keep: true, spoil: rewrite("000001.sst", longer)},
-		"table gone": {saved: true, keep: true, spoil: func(t *testing.T, fs *memfs.FS) {
+		"saved":              {saved: true, keep: true, want: 1},
+		"not saved":          {keep: true},
+		"recovery disabled":  {saved: true},
+		"damaged checkpoint": {saved: true, keep: true, spoil: rewrite(checkpointFile, otherKeys)},
+		"wrong table size":   {saved: true, keep: true, spoil: rewrite("000001.sst", longer)},
+		"missing table": {saved: true, keep: true, spoil: func(t *testing.T, fs *memfs.FS) {
 			require.NoError(t, fs.Remove(dir+"000000.sst"))
 		}},
-		"no staging": {saved: true, keep: true, want: 1, spoil: func(t *testing.T, fs *memfs.FS) {
+		"unrelated directory": {saved: true, keep: true, want: 1, spoil: func(t *testing.T, fs *memfs.FS) {
 			require.NoError(t, fs.MkdirAll("data/"+stagingDir+"/else", 0o755))
 		}},
 	} {
@@ -232,12 +232,12 @@ func TestKeptStagings(t *testing.T) {
 			e := openChecked(t, cfg)
 			kept := e.RecoveredStagings()
 			require.Len(t, kept, c.want)
-			require.Empty(t, e.RecoveredStagings(), "they are handed over once")
+			require.Empty(t, e.RecoveredStagings(), "stagings should be returned only once")
 			names, _ := fs.List("data/" + stagingDir)
 			require.Len(t, names, c.want)
 			another, err := e.NewStaging(1)
 			require.NoError(t, err)
-			require.Equal(t, c.keep, another.dir == "data/"+stagingDir+"/1-2", "a number was used twice: %s", another.dir)
+			require.Equal(t, c.keep, another.dir == "data/"+stagingDir+"/1-2", "unexpected staging number: %s", another.dir)
 			require.NoError(t, another.Abort())
 			for _, st := range kept {
 				require.Equal(t, "20", string(st.Note()))

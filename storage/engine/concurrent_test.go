@@ -12,11 +12,10 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// Readers, writers of several groups, snapshots and checkpoints at the same time; for
-// the race detector, and for what a reader may see: entries that belong together.
+// Readers see consistent data during concurrent writes and checkpoints.
 func TestConcurrentUse(t *testing.T) {
 	cfg := testConfig(vfs.NewMem())
-	cfg.LogCacheBytes = 1 // down to tailKeepBytes: some reads go to the disk
+	cfg.LogCacheBytes = 1 // force some reads to go to disk
 	e := openChecked(t, cfg)
 	const groups, rounds = 3, 20
 	var done atomic.Int64
@@ -98,15 +97,14 @@ func readGroup(e *Engine, g uint64) error {
 	version := uint64(0)
 	return e.Group(g).Scan(func(_ uint32, key []byte, v Value) error {
 		if version != 0 && v.Version != version {
-			return fmt.Errorf("key %q at version %d beside %d", key, v.Version, version)
+			return fmt.Errorf("key %q has version %d, other keys have %d", key, v.Version, version)
 		}
 		version = v.Version
 		return nil
 	})
 }
 
-// Who reads a group's state for the first time, while somebody who was faster cuts its log,
-// sees it as it was at one moment, and does not take it for damaged.
+// Loading a log during a concurrent truncation must not report corruption.
 func TestLoadBesideCuts(t *testing.T) {
 	e := openChecked(t, testConfig(vfs.NewMem()))
 	for group := range uint64(500) {

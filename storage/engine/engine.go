@@ -14,56 +14,52 @@ import (
 )
 
 var (
-	// ErrCorrupt: bytes on disk do not have the check sum they were written with, or
-	// a file is damaged. The message names the file or key and says what to do.
+	// ErrCorrupt means a checksum mismatch or a damaged file. The message names the file or key.
 	ErrCorrupt = errors.New("engine: corrupt")
-	// ErrClosed: the engine was closed.
+	// ErrClosed is returned after Close.
 	ErrClosed = errors.New("engine: closed")
-	// ErrCompacted: the entry was cut off the log.
+	// ErrCompacted means that the entry was removed by log truncation.
 	ErrCompacted = errors.New("engine: entry compacted")
-	// ErrUnavailable: the entry is not in the log (yet).
+	// ErrUnavailable means that the index is past the end of the log.
 	ErrUnavailable = errors.New("engine: entry not in the log")
-	// ErrFormat: the directory was written by a newer version, or is none of ours.
+	// ErrFormat means that the directory was written by a newer version or by another program.
 	ErrFormat = errors.New("engine: data directory")
-	// ErrFailed: a write to the disk failed before. What was acknowledged is safe;
-	// nothing more is accepted until the engine is opened again.
+	// ErrFailed means that a disk write failed. Synced writes are safe, but new writes are rejected
+	// until the engine is reopened.
 	ErrFailed = errors.New("engine: stopped after a failed write")
 )
 
-// Config of an engine.
+// Config configures an Engine.
 type Config struct {
-	Dir        string // below it log/ and state/ are made
-	FS         vfs.FS // default: the host's
-	CacheBytes int64  // of the state store; default 64 MiB
+	Dir        string // parent directory of both stores
+	FS         vfs.FS // default vfs.Default
+	CacheBytes int64  // block cache size of the state store; default 64 MiB
 	Logger     *slog.Logger
-	// OnSync is told how long each synced log write took. It must not block.
+	// OnSync is called with the duration of each synced log write. It must not block.
 	OnSync func(took time.Duration)
 
-	// LogCacheBytes bounds the recent entries kept in memory, over all groups;
-	// default 64 MiB. Lower: followers that lag are read from disk earlier.
+	// LogCacheBytes limits the recent entries cached across all groups. Older entries are read from
+	// disk. The default is 64 MiB.
 	LogCacheBytes int64
-	// OnFatal is told, once and in a goroutine of its own, that a write failed and the
-	// engine accepts no more (see ErrFailed). It may call Close.
+	// OnFatal is called once, on its own goroutine, when a write fails (see ErrFailed). It may call
+	// Close.
 	OnFatal func(err error)
-	// OnDiskSlow is told that a file operation has been going on for longer than
-	// DiskSlowAfter. It must not block.
+	// OnDiskSlow is called while a file operation exceeds DiskSlowAfter. It must not block.
 	OnDiskSlow func(path string, took time.Duration)
-	// DiskSlowAfter: default 2 s; negative: no check.
+	// DiskSlowAfter defaults to 2 s. A negative value disables the check.
 	DiskSlowAfter time.Duration
-	// OnBackgroundError is told of a failed flush or compaction (a full disk, mostly).
-	// Pebble tries again; until it succeeds DurableApplied stands still. It must not
-	// block.
+	// OnBackgroundError is called when a flush or compaction fails, usually on a full disk. Pebble
+	// retries, and DurableApplied does not advance until a flush succeeds. It must not block.
 	OnBackgroundError func(err error)
 
-	// KeepStagings has Open keep what was received of snapshots up to their last
-	// checkpoint, for RecoveredStagings.
+	// KeepStagings makes Open recover partially received snapshots. See RecoveredStagings.
 	KeepStagings bool
 
-	// DisableWALPrefill leaves out that new segments of the log are filled with zeros: a
-	// file system in memory gains nothing by it.
+	// DisableWALPrefill skips zero-filling new WAL segments, which is useless on an in-memory file
+	// system.
 	DisableWALPrefill bool
 
-	// walBytes is what new segments of the log are prepared to; negative: not at all.
+	// walBytes is the size of prefilled WAL segments. A negative value disables prefilling.
 	walBytes int64
 }
 
@@ -95,23 +91,23 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// Validate changes nothing.
+// Validate returns an error for the first invalid setting.
 func (c Config) Validate() error {
 	switch {
 	case c.Dir == "":
-		return errors.New("engine: Dir is empty; name the data directory")
+		return errors.New("engine: Dir is required")
 	case c.CacheBytes < 0:
-		return fmt.Errorf("engine: CacheBytes is %d; give a positive size or 0 for the default", c.CacheBytes)
+		return fmt.Errorf("engine: CacheBytes is %d, must not be negative", c.CacheBytes)
 	case c.LogCacheBytes < 0:
-		return fmt.Errorf("engine: LogCacheBytes is %d; give a positive size or 0 for the default", c.LogCacheBytes)
+		return fmt.Errorf("engine: LogCacheBytes is %d, must not be negative", c.LogCacheBytes)
 	}
 	return nil
 }
 
-// Engine is both stores. Its methods may be called from several goroutines.
+// Engine holds the log and state stores. It is safe for concurrent use.
 type Engine struct {
 	cfg    Config
-	fs     vfs.FS // cfg.FS, watched and paced
+	fs     vfs.FS // cfg.FS with health checks and flush backoff
 	log    *pebble.DB
 	state  *pebble.DB
 	health io.Closer
@@ -132,15 +128,16 @@ type Engine struct {
 		kept        []*Staging
 	}
 
-	// cut is held shared by commits that remove log entries, and exclusively while a
-	// checkpoint copies the two stores, so that the copied log still has what the
-	// copied state lacks. It is held across I/O on purpose.
+	// truncateMu is held shared by commits that truncate the log and exclusively by Checkpoint, so
+	// that the copied log has every entry the copied state lacks. It is deliberately held across
+	// I/O.
 	cut sync.RWMutex
 }
 
 type failure struct{ err error }
 
-// Open opens or creates the stores. Errors name the path; ErrCorrupt, ErrFormat.
+// Open opens or creates the stores. It returns ErrCorrupt or ErrFormat if their contents are
+// unusable.
 func Open(cfg Config) (_ *Engine, err error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -175,16 +172,16 @@ func Open(cfg Config) (_ *Engine, err error) {
 	return e, nil
 }
 
-// Close makes everything applied durable and closes both stores. Snapshots must be
-// closed before. After a failure nothing more is written.
+// Close flushes and closes both stores. All snapshots must be closed first. A failed engine is not
+// flushed.
 func (e *Engine) Close() error {
 	if e.closed.Swap(true) {
 		return ErrClosed
 	}
 	var err error
 	if e.failed.Load() == nil {
-		// The log is in its WAL already. But Pebble takes a damaged record in the last
-		// segment for its end, while a damaged table is always noticed.
+		// Flush the log too, although it is durable: Pebble treats corruption in the last WAL
+		// segment as the end of the log, but always detects it in a table.
 		err = errors.Join(e.flushStore(e.state, "state"), e.flushStore(e.log, "log"))
 	}
 	return errors.Join(err, e.closeStores())
@@ -207,7 +204,7 @@ func (e *Engine) closeStores() error {
 	return errors.Join(errs...)
 }
 
-// usable is asked before each operation.
+// usable returns ErrClosed after Close.
 func (e *Engine) usable() error {
 	if e.closed.Load() {
 		return ErrClosed
@@ -215,8 +212,7 @@ func (e *Engine) usable() error {
 	return nil
 }
 
-// writable is asked before and after each write: Pebble reports a failed commit to
-// its logger only.
+// writable returns an error if the engine has failed or is closed.
 func (e *Engine) writable() error {
 	if err := e.failure(); err != nil {
 		return err
@@ -231,14 +227,14 @@ func (e *Engine) failure() error {
 	return nil
 }
 
-// fail stops all writing. The first failure counts.
+// fail rejects all further writes. Only the first error is kept.
 func (e *Engine) fail(err error) {
 	if !e.failed.CompareAndSwap(nil, &failure{err}) {
 		return
 	}
-	e.cfg.Logger.Error("engine: a write failed; no more writes are accepted", "dir", e.cfg.Dir, "err", err)
+	e.cfg.Logger.Error("engine: disk write failed; rejecting further writes", "dir", e.cfg.Dir, "err", err)
 	if e.cfg.OnFatal != nil {
-		// Its own goroutine: Pebble holds locks here, and OnFatal may close us.
+		// Pebble holds locks here, and OnFatal may call Close.
 		go e.cfg.OnFatal(err)
 	}
 }

@@ -16,7 +16,6 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// newRand prints its seed; KVD_SEED replays one.
 func newRand(t *testing.T) *rand.Rand {
 	seed := time.Now().UnixNano()
 	if s := os.Getenv("KVD_SEED"); s != "" {
@@ -28,7 +27,7 @@ func newRand(t *testing.T) *rand.Rand {
 	return rand.New(rand.NewSource(seed))
 }
 
-// testConfig prepares short log segments: most tests open many engines.
+// testConfig uses small WAL segments to make Open fast.
 func testConfig(fs vfs.FS) Config {
 	return Config{Dir: "data", FS: fs, DiskSlowAfter: -1, walBytes: 64 << 10}
 }
@@ -40,7 +39,7 @@ func open(t testing.TB, cfg Config) *Engine {
 	return e
 }
 
-// openChecked is closed, after a check, when the test ends.
+// openChecked opens an engine that is checked and closed when the test ends.
 func openChecked(t testing.TB, cfg Config) *Engine {
 	t.Helper()
 	e := open(t, cfg)

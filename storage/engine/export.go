@@ -5,28 +5,28 @@ import (
 	"errors"
 )
 
-// Position of a key-value in the order of namespaces and keys.
+// Position identifies a key in a scan ordered by namespace and key.
 type Position struct {
 	Namespace uint32
 	Key       []byte
 }
 
-// KeyValues calls f for the key-values of the group, in order of namespace and key, from
-// the first one behind after on; nil: from the first. The slices are borrowed until f
-// returns; check sums were verified. f returns false to stop.
+// KeyValues calls f for each key-value pair after the given position, or from the start if it is
+// nil, until f returns false or an error. Checksums are verified. The slices are valid only until f
+// returns.
 func (s *Snapshot) KeyValues(after *Position, f func(namespace uint32, key []byte, v Value) (bool, error)) error {
 	if s.it == nil {
 		return errors.New("engine: snapshot used after Close")
 	}
 	from := appendGroup(nil, s.group, stateKV)
 	if after != nil {
-		// The smallest key above k is k and a zero byte.
+		// Appending a zero byte gives the key's immediate successor.
 		from = append(appendKVKey(nil, s.group, after.Namespace, after.Key), 0)
 	}
 	for ok := s.it.SeekGE(from); ok; ok = s.it.Next() {
 		raw := s.it.Key()
 		if raw[groupLen] != stateKV {
-			return nil // behind the last one
+			return nil // past the last key-value pair
 		}
 		b, err := s.it.ValueAndErr()
 		if err != nil {
@@ -34,7 +34,7 @@ func (s *Snapshot) KeyValues(after *Position, f func(namespace uint32, key []byt
 		}
 		v, err := decodeValue(raw, b)
 		if err == nil && len(raw) < kvPrefixLen {
-			err = errors.New("the key is cut short")
+			err = errors.New("key too short")
 		}
 		if err != nil {
 			return corrupt(describeKey(raw), err)
@@ -46,7 +46,7 @@ func (s *Snapshot) KeyValues(after *Position, f func(namespace uint32, key []byt
 	return storeError("state", s.it.Error())
 }
 
-// Aux calls f for the auxiliary pairs of a kind, in order of their keys. As KeyValues.
+// Aux is like KeyValues for the auxiliary pairs of one kind.
 func (s *Snapshot) Aux(kind byte, f func(key, value []byte) (bool, error)) error {
 	if s.it == nil {
 		return errors.New("engine: snapshot used after Close")

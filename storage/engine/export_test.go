@@ -10,12 +10,12 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// A snapshot is read in pages of any size, from any key on, and stays what it was.
+// A snapshot can be read in pages of any size and is unaffected by later writes.
 func TestSnapshotPages(t *testing.T) {
 	rng := newRand(t)
 	e := openChecked(t, testConfig(vfs.NewMem()))
 	g, twin := e.Group(3), newStateTwin()
-	next := e.Group(4).NewBatch() // a neighbour, whose keys are not ours
+	next := e.Group(4).NewBatch() // an adjacent group whose keys must not appear
 	require.NoError(t, next.Put(1, []byte("k"), Value{Data: []byte("other")}))
 	require.NoError(t, next.SetMeta(Meta{Applied: 1, Conf: &raftpb.ConfState{}}))
 	require.NoError(t, next.Commit())

@@ -21,12 +21,12 @@ import (
 	"github.com/kvd-io/kvd/internal/test/memfs"
 )
 
-// faults makes operations fail while it is set.
+// faults fails the matching operations with ENOSPC while it is on.
 type faults struct {
 	match func(op errorfs.Op) bool
 	on    atomic.Bool
 	met   atomic.Int64
-	next  atomic.Pointer[faults] // to be asked as well
+	next  atomic.Pointer[faults] // an additional injector
 }
 
 func (f *faults) MaybeError(op errorfs.Op) error {
@@ -44,7 +44,7 @@ func (f *faults) MaybeError(op errorfs.Op) error {
 
 func (f *faults) String() string { return "faults" }
 
-// injectFS asks inj also about files that are used again, which errorfs lets pass.
+// injectFS extends errorfs to recycled files, which it does not wrap.
 type injectFS struct {
 	vfs.FS
 	inj errorfs.Injector
@@ -73,8 +73,8 @@ func kindOf(suffix string, kinds ...errorfs.OpKind) func(op errorfs.Op) bool {
 	}
 }
 
-// Whatever step of writing the log fails: the commit says so, OnFatal is told once,
-// reads go on, Close returns, and what was acknowledged is there afterwards.
+// After any log write failure, the commit fails, OnFatal is called once, reads and Close still
+// work, and acknowledged entries survive.
 func TestLogWriteFails(t *testing.T) {
 	for name, match := range map[string]func(op errorfs.Op) bool{
 		"write":       kindOf(".log", errorfs.OpFileWrite),
@@ -83,8 +83,7 @@ func TestLogWriteFails(t *testing.T) {
 		"rotationdir": func(op errorfs.Op) bool { return op.Kind == errorfs.OpFileSync && strings.HasSuffix(op.Path, "/wal") },
 		"manifest":    kindOf("MANIFEST", errorfs.OpFileWrite, errorfs.OpFileSync),
 	} {
-		// In the first segment, which has zeros behind its last record, and in a later one,
-		// which has nothing.
+		// Fail both in the first segment, which is prefilled, and in a later one, which is not.
 		for before := 1; before <= 3; before += 2 {
 			t.Run(fmt.Sprint(name, before), func(t *testing.T) { testLogWriteFails(t, name, match, before) })
 		}
@@ -95,7 +94,7 @@ func testLogWriteFails(t *testing.T, name string, match func(op errorfs.Op) bool
 	mem := memfs.New()
 	f := &faults{match: match}
 	cfg := testConfig(inject(mem, f))
-	cfg.walBytes = 4 << 20 // zeros behind the last record
+	cfg.walBytes = 4 << 20 // leave zeros after the last record
 	fatal := make(chan error, 10)
 	cfg.OnFatal = func(err error) { fatal <- err }
 	e := open(t, cfg)
@@ -135,24 +134,24 @@ func testLogWriteFails(t *testing.T, name string, match func(op errorfs.Op) bool
 	clone := func(when string) {
 		images[when] = mem.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: 100, RNG: rand.New(rand.NewPCG(1, 2))})
 	}
-	clone("at once")
-	if name != "manifest" { // without which no flush ends
-		// Pebble begins a segment for each memtable that it flushes. The one that failed has
-		// no proper end, which only the last may lack.
+	clone("immediately")
+	if name != "manifest" { // a flush cannot finish without the MANIFEST
+		// A flush starts a new segment. It must not reach the disk, because only the last segment
+		// may be incomplete.
 		tables := &faults{match: kindOf(".sst", errorfs.OpCreate, errorfs.OpFileWrite)}
 		tables.on.Store(true)
 		f.next.Store(tables)
 		done, err := e.log.AsyncFlush()
 		require.NoError(t, err)
 		require.Eventually(t, func() bool { return tables.met.Load() > 0 }, time.Minute, time.Millisecond)
-		clone("after a segment more")
+		clone("after WAL rotation")
 		tables.on.Store(false)
 		f.on.Store(false)
 		<-done
 		clone("after a flush")
 	}
 	f.on.Store(false)
-	_ = e.Close() // it may complain; it has to return
+	_ = e.Close() // may fail, but must not hang
 	clone("after Close")
 	require.Empty(t, fatal)
 	for when, fs := range images {
@@ -160,13 +159,13 @@ func testLogWriteFails(t *testing.T, name string, match func(op errorfs.Op) bool
 		e := openChecked(t, testConfig(fs))
 		st, err := e.OpenLog(1)
 		require.NoError(t, err)
-		// The failed one may have reached the disk.
+		// The failed append may have reached the disk.
 		require.GreaterOrEqual(t, st.Last, twin.last())
 		require.LessOrEqual(t, st.Last, twin.last()+1)
 	}
 }
 
-// A flush that finds the disk full is tried again; nothing is lost but time.
+// A flush that fails on a full disk is retried without losing data.
 func TestFlushFindsDiskFull(t *testing.T) {
 	mem := vfs.NewMem()
 	f := &faults{match: kindOf(".sst", errorfs.OpCreate, errorfs.OpFileWrite)}
@@ -228,7 +227,7 @@ type crashPoints struct {
 	every  int64
 	n      atomic.Int64
 	images chan *memfs.FS
-	taking sync.RWMutex // held shared from the look at on to the image's being kept
+	taking sync.RWMutex // held shared while an image is being taken
 }
 
 func (c *crashPoints) MaybeError(op errorfs.Op) error {
@@ -245,8 +244,8 @@ func (c *crashPoints) MaybeError(op errorfs.Op) error {
 
 func (c *crashPoints) String() string { return "crash points" }
 
-// stop returns what was taken, and first how the disk is now. It awaits the image that a flush
-// in the background is at, which would else be found among those of later.
+// stop returns the current disk image followed by the captured ones. It waits for a capture in
+// progress, which would otherwise appear in the next call's result.
 func (c *crashPoints) stop() []*memfs.FS {
 	c.taking.Lock()
 	defer c.taking.Unlock()
@@ -268,8 +267,7 @@ func putAll(t *testing.T, g *Group, applied uint64, n int, data string) {
 	require.NoError(t, b.Commit())
 }
 
-// A crash at any step of receiving and installing a snapshot leaves the old state or
-// the new one, whole; and nothing of the old one comes back.
+// A crash while installing a snapshot leaves exactly the old state or the new one.
 func TestCrashWhileInstalling(t *testing.T) {
 	src := openChecked(t, testConfig(vfs.NewMem()))
 	putAll(t, src.Group(1), 50, 30, "new")
@@ -317,7 +315,7 @@ func TestCrashWhileInstalling(t *testing.T) {
 		names, err := image.List("data")
 		require.NoError(t, err)
 		require.NotContains(t, names, stagingDir)
-		// The owner's way to see that the log's reset is missing.
+		// The log is reset only after the state is installed.
 		log, err := e.OpenLog(1)
 		require.NoError(t, err)
 		require.True(t, log.Last == 0 || log.Last == 50 && m.Applied == 50)
@@ -327,14 +325,13 @@ func TestCrashWhileInstalling(t *testing.T) {
 	for _, image := range images {
 		check(image)
 	}
-	require.EqualValues(t, 50, check(after), "installed must be durable")
+	require.EqualValues(t, 50, check(after), "Install must be durable")
 	require.Positive(t, seen[10]+seen[11])
 	require.Positive(t, seen[50])
 }
 
-// A crash at any step: the log is what it was after one of the batches, none older
-// than the last acknowledged one. Segments are as long as in production, so that
-// there is a tail of zeros.
+// A crash during a commit leaves the log as it was before or after that batch. The segments are
+// large enough to end in zeros.
 func TestCrashWhileLogging(t *testing.T) {
 	rng := newRand(t)
 	c := &crashPoints{mem: memfs.New(), every: 7, images: make(chan *memfs.FS, 60)}
@@ -372,8 +369,8 @@ func TestCrashWhileLogging(t *testing.T) {
 	}
 }
 
-// Even where memtables overlap, which Install avoids, an ingestion is durable when it
-// returns: Pebble would else queue it behind them, in a WAL that the state lacks.
+// An ingestion is durable on return even if it overlaps a memtable. By default Pebble would queue
+// it and rely on the WAL, which the state store lacks.
 func TestIngestionIsDurable(t *testing.T) {
 	mem := memfs.New()
 	e := open(t, testConfig(mem))

@@ -20,32 +20,30 @@ const (
 	formatFile    = "FORMAT"
 	formatVersion = 1
 	logDir        = "log"
-	walDir        = "wal" // below log/
+	walDir        = "wal" // a subdirectory of logDir
 	stateDir      = "state"
 	stagingDir    = "staging"
 
-	// storeFormat is Pebble's own format of both stores. Pebble raises what it opens to
-	// it, and never goes back; so it is not "the newest", which another Pebble would raise
-	// unnoticed. To raise it is to raise formatVersion.
+	// storeFormat pins Pebble's format version. Pebble upgrades a store irreversibly on open, so a
+	// dependency update must not change this value. Raise formatVersion along with it.
 	storeFormat = pebble.FormatValueSeparation
 )
 
-// checkStoreFormat refuses a store of a newer version, which Pebble could not tell from a
-// damaged one.
+// checkStoreFormat rejects a store with a newer format, which Pebble would report as corrupt.
 func checkStoreFormat(f vfs.FS, dir string) error {
 	text, err := atomicfs.ReadMarker(f, dir, "format-version")
 	if err != nil || text == "" {
-		return nil // none yet; the rest is for Pebble to find
+		return nil // the store is new, or Pebble will report the problem
 	}
 	if n, err := strconv.Atoi(text); err == nil && n > int(storeFormat) {
-		return fmt.Errorf("%w %s was written with Pebble's format %d, this version knows up to %d: run the newer kvd, or restore a backup of the older format",
+		return fmt.Errorf("%w %s was written with Pebble's format %d, but this version supports up to %d: run the newer kvd, or restore a backup of the older format",
 			ErrFormat, dir, n, storeFormat)
 	}
 	return nil
 }
 
-// prepareDir makes the directory, or checks that it has a format that we know. The
-// format is written before the stores are made, so stores without one are not ours.
+// prepareDir initializes the directory or checks its format. The format file is written before the
+// stores, so stores without one are rejected.
 func prepareDir(f vfs.FS, dir string) error {
 	if err := makeDir(f, dir); err != nil {
 		return err
@@ -53,7 +51,7 @@ func prepareDir(f vfs.FS, dir string) error {
 	if _, err := f.Stat(f.PathJoin(dir, formatFile)); errors.Is(err, fs.ErrNotExist) {
 		for _, sub := range []string{logDir, stateDir} {
 			if _, err := f.Stat(f.PathJoin(dir, sub)); err == nil {
-				return fmt.Errorf("%w %s has %s/ but no %s file: it was not made by kvd, or the file was lost; restore it from a backup or give an empty directory",
+				return fmt.Errorf("%w %s contains %s/ but no %s file; restore the file from a backup or use an empty directory",
 					ErrFormat, dir, sub, formatFile)
 			}
 		}
@@ -62,8 +60,8 @@ func prepareDir(f vfs.FS, dir string) error {
 	return CheckFormat(f, dir)
 }
 
-// CheckFormat refuses a directory that was written by a newer version, and changes
-// nothing. One that has no stores yet is all right. Errors: ErrFormat, ErrCorrupt.
+// CheckFormat checks the directory's format without modifying it. It returns ErrFormat for a newer
+// format and ErrCorrupt for a damaged format file. An uninitialized directory is valid.
 func CheckFormat(f vfs.FS, dir string) error {
 	path := f.PathJoin(dir, formatFile)
 	file, err := f.Open(path)
@@ -82,20 +80,19 @@ func CheckFormat(f vfs.FS, dir string) error {
 		return fmt.Errorf("%w: %s holds %q, want \"kvd-engine %d\"; restore the file from a backup", ErrCorrupt, path, b, formatVersion)
 	}
 	if version > formatVersion {
-		return fmt.Errorf("%w %s was written with format %d, this version knows up to %d: run the newer kvd, or restore a backup of the older format",
+		return fmt.Errorf("%w %s was written with format %d, but this version supports up to %d: run the newer kvd, or restore a backup of the older format",
 			ErrFormat, dir, version, formatVersion)
 	}
 	return errors.Join(checkStoreFormat(f, f.PathJoin(dir, logDir)), checkStoreFormat(f, f.PathJoin(dir, stateDir)))
 }
 
-// writeFormat creates the file under another name first: there is never half of it.
 func writeFormat(f vfs.FS, dir string) error {
 	path := f.PathJoin(dir, formatFile)
 	return openError(path, fsutil.WriteFile(f, path, fmt.Appendf(nil, "kvd-engine %d\n", formatVersion)))
 }
 
-// makeDir makes a directory and what is missing above it, durably: without the syncs
-// a crash can take away a directory with all that was synced below it.
+// makeDir creates dir and any missing parents, syncing each parent. Otherwise a crash could lose
+// the directory along with the synced files in it.
 func makeDir(f vfs.FS, dir string) error {
 	if _, err := f.Stat(dir); err == nil || dir == "" {
 		return nil
@@ -114,13 +111,14 @@ func makeDir(f vfs.FS, dir string) error {
 
 func syncDir(f vfs.FS, dir string) error { return openError(dir, fsutil.SyncDir(f, dir)) }
 
-// openError adds path and advice to what the system said.
+// pathError adds the path, and advice if there is any, to a file system error. It returns nil if
+// err is nil.
 func openError(path string, err error) error {
 	switch {
 	case err == nil:
 		return nil
 	case errors.Is(err, os.ErrPermission) || vfs.IsNoSpaceError(err) || isReadOnly(err):
-		return fmt.Errorf("engine: %s can not be written: %w; give the process write access and free space there", path, err)
+		return fmt.Errorf("engine: cannot write %s: %w; check write access and free space", path, err)
 	}
 	return fmt.Errorf("engine: %s: %w", path, err)
 }

@@ -12,29 +12,29 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// Meta of a group's state; it is written in the same batch as the data.
+// Meta is a group's metadata. It is committed atomically with the data.
 type Meta struct {
 	Applied     uint64
 	AppliedTerm uint64
 	ConfigID    uint64
 	Conf        *raftpb.ConfState // never nil once written
-	Keys        uint64            // live keys; kept by Batch
-	Bytes       uint64            // their keys' and values' bytes; kept by Batch
+	Keys        uint64            // number of keys; maintained by Batch
+	Bytes       uint64            // total size of keys and values; maintained by Batch
 }
 
-// Value is what the state holds for a key.
+// Value is a stored value with its attributes.
 type Value struct {
-	Data    []byte // copied: the caller's
+	Data    []byte
 	Version uint64
-	Expiry  int64 // Unix milliseconds; 0: never
+	Expiry  int64 // Unix milliseconds, or 0 for no expiry
 	Flags   uint8
 }
 
-// groupState remembers a group's committed meta, which every batch starts from.
+// groupState caches a group's committed Meta.
 type groupState struct {
 	mu struct {
 		sync.Mutex
-		meta *Meta // nil: not read yet
+		meta *Meta // nil until loaded
 	}
 }
 
@@ -55,20 +55,20 @@ func (s *groupState) set(m Meta) {
 	s.mu.meta = &m
 }
 
-// Group gives access to one group's state. It is cheap; nothing is opened.
+// Group returns a handle to a group's state. It performs no I/O.
 func (e *Engine) Group(id uint64) *Group {
 	return &Group{e: e, id: id, state: e.groupState(id)}
 }
 
-// Group is the state of one group. Reads may run at any time; batches are made by
-// one goroutine at a time.
+// Group is the state of one Raft group. Reads are safe for concurrent use, but only one batch may
+// be open at a time.
 type Group struct {
 	e     *Engine
 	id    uint64
 	state *groupState
 }
 
-// Meta returns the zero Meta where the group was never written. It is the caller's.
+// Meta returns a copy of the group's metadata, which is zero if the group was never written.
 func (g *Group) Meta() (Meta, error) {
 	if err := g.e.usable(); err != nil {
 		return Meta{}, err
@@ -85,7 +85,7 @@ func (g *Group) Meta() (Meta, error) {
 	}
 	g.state.mu.Lock()
 	defer g.state.mu.Unlock()
-	// A commit may have been faster.
+	// A concurrent commit may have cached a newer value.
 	if g.state.mu.meta == nil {
 		g.state.mu.meta = &m
 	}
@@ -108,7 +108,7 @@ func readMeta(r pebble.Reader, group uint64) (m Meta, err error) {
 	return m, errors.Join(err, closer.Close())
 }
 
-// DurableApplied is the applied index that is certain to survive a crash.
+// DurableApplied returns the applied index that is guaranteed to survive a crash.
 func (g *Group) DurableApplied() (uint64, error) {
 	if err := g.e.usable(); err != nil {
 		return 0, err
@@ -138,7 +138,7 @@ func (g *Group) DurableApplied() (uint64, error) {
 	return m.Applied, derr
 }
 
-// Get reads a committed key-value. The check sum was verified. ErrCorrupt.
+// Get returns a copy of a key's committed value, or ErrCorrupt if its checksum does not match.
 func (g *Group) Get(namespace uint32, key []byte) (v Value, ok bool, err error) {
 	if err := g.e.usable(); err != nil {
 		return Value{}, false, err
@@ -162,9 +162,8 @@ func (e *Engine) getValue(raw []byte) (v Value, ok bool, err error) {
 	return v, true, closer.Close()
 }
 
-// GetAux reads from a small ordered key space beside the key-values, for what else
-// is replicated (writers, expiry index, namespaces). kind keeps uses apart. The value
-// is the caller's.
+// GetAux returns a copy of an auxiliary value. Auxiliary keys hold replicated bookkeeping, such as
+// the expiry index, in a separate ordered key space for each kind.
 func (g *Group) GetAux(kind byte, key []byte) (value []byte, ok bool, err error) {
 	if err := g.e.usable(); err != nil {
 		return nil, false, err
@@ -187,23 +186,23 @@ func (e *Engine) getAux(raw []byte) (value []byte, ok bool, err error) {
 	return append([]byte{}, p...), true, closer.Close()
 }
 
-// ListOptions of Group.List.
+// ListOptions selects the page that Group.List returns.
 type ListOptions struct {
 	Prefix     []byte
 	StartAfter []byte // exclusive
 	Limit      int    // 0: no limit
-	MaxBytes   int    // of keys and values, about; at least one item is returned; 0: no limit
+	MaxBytes   int    // limit on key and value bytes, or 0; the first item may exceed it
 	KeysOnly   bool
 }
 
-// ListItem is one item of a page; the slices are the caller's.
+// ListItem is one result of Group.List. The caller owns its slices.
 type ListItem struct {
 	Key   []byte
-	Value Value // with KeysOnly Data is nil
-	Size  int   // bytes of the value
+	Value Value // Data is nil if KeysOnly is set
+	Size  int   // value size in bytes
 }
 
-// List returns a page in key order; more tells that there are further keys.
+// List returns a page of items in key order and reports whether more follow.
 func (g *Group) List(namespace uint32, o ListOptions) (items []ListItem, more bool, err error) {
 	if err := g.e.usable(); err != nil {
 		return nil, false, err
@@ -211,7 +210,7 @@ func (g *Group) List(namespace uint32, o ListOptions) (items []ListItem, more bo
 	lower := appendKVKey(nil, g.id, namespace, o.Prefix)
 	upper := prefixEnd(lower)
 	if o.StartAfter != nil {
-		// The smallest key above k is k and a zero byte.
+		// Appending a zero byte gives the key's immediate successor.
 		after := append(appendKVKey(nil, g.id, namespace, o.StartAfter), 0)
 		if bytes.Compare(after, lower) > 0 {
 			lower = after
@@ -248,9 +247,8 @@ func (g *Group) List(namespace uint32, o ListOptions) (items []ListItem, more bo
 	return items, more, nil
 }
 
-// Scan calls f for every key-value of the group, in order of namespace and key,
-// from one consistent view. The slices are borrowed until f returns. An error of f
-// ends it.
+// Scan calls f for every key-value pair in a consistent view of the group, ordered by namespace and
+// key, until f returns an error. The slices are valid only until f returns.
 func (g *Group) Scan(f func(namespace uint32, key []byte, v Value) error) error {
 	if err := g.e.usable(); err != nil {
 		return err
@@ -259,7 +257,7 @@ func (g *Group) Scan(f func(namespace uint32, key []byte, v Value) error) error 
 	return g.e.iterate(g.e.state, lower, upper, func(raw, b []byte) (bool, error) {
 		v, err := decodeValue(raw, b)
 		if err == nil && len(raw) < kvPrefixLen {
-			err = fmt.Errorf("key of %d bytes", len(raw))
+			err = fmt.Errorf("key too short: %d bytes", len(raw))
 		}
 		if err != nil {
 			return false, corrupt(describeKey(raw), err)
@@ -268,9 +266,8 @@ func (g *Group) Scan(f func(namespace uint32, key []byte, v Value) error) error 
 	})
 }
 
-// ScanAux calls f in key order for the keys with the prefix, from start on (inclusive;
-// nil: from the first). The slices are borrowed until f returns. f returns false to
-// stop.
+// ScanAux calls f, in key order, for the auxiliary keys that have the prefix and are not less than
+// start, until f returns false or an error. The slices are valid only until f returns.
 func (g *Group) ScanAux(kind byte, prefix, start []byte, f func(key, value []byte) (bool, error)) error {
 	if err := g.e.usable(); err != nil {
 		return err
@@ -312,7 +309,7 @@ func eachPair(it *pebble.Iterator, f func(key, value []byte) (bool, error)) erro
 	return pairsFrom(it, nil, f)
 }
 
-// pairsFrom begins at the key or behind it; every key is behind nil.
+// pairsFrom calls f for each pair whose key is not less than from.
 func pairsFrom(it *pebble.Iterator, from []byte, f func(key, value []byte) (bool, error)) error {
 	for ok := it.SeekGE(from); ok; ok = it.Next() {
 		b, err := it.ValueAndErr()

@@ -5,18 +5,18 @@ import (
 	"fmt"
 )
 
-// Keys of both stores start with the group, big endian, so that a group is one
-// range, and a kind. The kinds stay below groupEnd, which closes the range.
+// Keys in both stores start with the big-endian group ID and a kind byte, so each group occupies
+// one range. Every kind is less than groupEnd, the range's upper bound.
 const (
 	groupLen = 8
 	groupEnd = 0xff
 
-	// log store
+	// Key kinds in the log store, with their key suffixes and values.
 	logHard  = 0x01 // -> raftpb.HardState
 	logTrunc = 0x02 // -> truncated index, term
 	logEntry = 0x03 // index, big endian -> raftpb.Entry
 
-	// state store
+	// Key kinds in the state store.
 	stateMeta = 0x01 // -> Meta
 	stateKV   = 0x02 // namespace, big endian; key -> Value
 	stateAux  = 0x03 // kind; key -> bytes
@@ -45,13 +45,13 @@ func appendAuxKey(b []byte, group uint64, kind byte, key []byte) []byte {
 	return append(b, key...)
 }
 
-// groupBounds is the half-open range which holds all of a group.
+// groupBounds returns the half-open range of a group's keys.
 func groupBounds(group uint64) (lower, upper []byte) {
 	return appendGroup(nil, group, 0), appendGroup(nil, group, groupEnd)
 }
 
-// prefixEnd is the smallest key above all keys with the prefix. Every prefix in
-// use has a kind below 0xff in it, so there is one.
+// prefixEnd returns the smallest key greater than all keys with the prefix. One exists because
+// every prefix contains a kind byte below 0xff.
 func prefixEnd(prefix []byte) []byte {
 	end := append([]byte(nil), prefix...)
 	for i := len(end) - 1; i >= 0; i-- {
@@ -60,10 +60,10 @@ func prefixEnd(prefix []byte) []byte {
 			return end[:i+1]
 		}
 	}
-	panic("engine: prefix without an end")
+	panic("engine: key prefix has no upper bound")
 }
 
-// describeKey names a raw key of the state store in messages.
+// describeKey formats a raw state store key for error messages.
 func describeKey(key []byte) string {
 	if len(key) < groupLen+1 {
 		return fmt.Sprintf("malformed key %x", key)
@@ -71,7 +71,7 @@ func describeKey(key []byte) string {
 	group, rest := binary.BigEndian.Uint64(key), key[groupLen+1:]
 	switch kind := key[groupLen]; {
 	case kind == stateMeta && len(rest) == 0:
-		return fmt.Sprintf("meta of group %d", group)
+		return fmt.Sprintf("metadata of group %d", group)
 	case kind == stateKV && len(rest) >= 4:
 		return fmt.Sprintf("group %d namespace %d key %q", group, binary.BigEndian.Uint32(rest), rest[4:])
 	case kind == stateAux && len(rest) >= 1:

@@ -12,16 +12,15 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// LogState of a group; the fields are those of raft.LogState.
+// LogState describes a group's stored log. It mirrors raft.LogState.
 type LogState struct {
-	Hard          *raftpb.HardState // nil: nothing was ever written
+	Hard          *raftpb.HardState // nil if never written
 	Truncated     uint64
 	TruncatedTerm uint64
-	Last          uint64 // entries (Truncated, Last] are there
+	Last          uint64 // the log holds the entries in (Truncated, Last]
 }
 
-// logGroup is what is known in memory of one group's log: what was committed, not
-// what a batch still collects.
+// logGroup caches the state of a group's log as of the last committed batch.
 type logGroup struct {
 	id uint64
 	mu struct {
@@ -29,10 +28,10 @@ type logGroup struct {
 		loaded bool
 		LogState
 		tail tail
-		// Pebble shows a commit before it is synced, and this struct only afterwards. In
-		// between, entries can be missing on disk which LogState still has.
-		removing chan struct{} // closed when the commit is over; nil: none under way
-		version  uint64        // of LogState
+		// Pebble exposes a batch before syncing it, while LogState is updated afterwards. In
+		// between, LogState may include entries that are already deleted.
+		removing chan struct{} // non-nil during a commit that deletes entries; closed after it
+		version  uint64        // incremented when LogState changes
 	}
 }
 
@@ -48,7 +47,7 @@ func (e *Engine) logGroup(group uint64) *logGroup {
 	return g
 }
 
-// loadedLogGroup reads the group's state at first use.
+// loadedLogGroup returns the group's cached log state, loading it on first use.
 func (e *Engine) loadedLogGroup(group uint64) (*logGroup, error) {
 	if err := e.usable(); err != nil {
 		return nil, err
@@ -70,30 +69,24 @@ func (e *Engine) loadedLogGroup(group uint64) (*logGroup, error) {
 	}
 	if m.Applied > 0 && m.Applied < st.Truncated {
 		return nil, corrupt(fmt.Sprintf("group %d", group),
-			fmt.Errorf("the state has applied %d, the log starts only at %d: the state lost what was durable", m.Applied, st.Truncated+1))
+			fmt.Errorf("state lost durable data: applied index is %d, but the log starts at %d", m.Applied, st.Truncated+1))
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	// A batch may have been faster.
+	// Another goroutine may have loaded and updated the state meanwhile.
 	if !g.mu.loaded {
 		g.mu.loaded, g.mu.LogState = true, st
 	}
 	return g, nil
 }
 
-// OpenLog returns what is there for the group; the zero LogState where nothing is.
-// ErrCorrupt where the entries do not follow the truncation marker without a gap, or
-// where the state has applied something, but less than what was cut off the log.
+// OpenLog returns the state of a group's log, which is zero for a new group. It returns ErrCorrupt
+// if there is a gap before the first entry, or if a non-empty state is behind the truncated index.
+// See the package documentation for the recovery steps that must follow.
 //
-// Damage that takes whole entries away without a trace can not be seen here, but by
-// the owner: a state with Applied and a log without a hard state do not go together
-// (the hard state is written before anything is applied or installed); nor does an
-// empty state with Truncated above 0. Such a replica must not vote: it may have
-// forgotten a vote. Remove it and let the peers rebuild it under a new id.
-//
-// Where Group.Meta's Applied is beyond Last, a snapshot was installed and the crash
-// came before the log was reset: Reset it to (Meta.Applied, Meta.AppliedTerm). A
-// hard state's commit below Applied is to be raised to it before raft sees it.
+// Some data loss is detectable only by the caller: an applied index without a hard state, or a
+// truncated log with an empty state. Such a replica may have forgotten a vote and must be rebuilt
+// under a new ID.
 func (e *Engine) OpenLog(group uint64) (LogState, error) {
 	g, err := e.loadedLogGroup(group)
 	if err != nil {
@@ -108,9 +101,8 @@ func (e *Engine) OpenLog(group uint64) (LogState, error) {
 	return st, nil
 }
 
-// readLogState reads all from one snapshot: another goroutine, which was faster to load
-// the group, may be cutting the log meanwhile, and a marker of before does not go with
-// entries of after.
+// readLogState reads from a Pebble snapshot, so that the truncation marker and the entries are
+// consistent even if the log is truncated concurrently.
 func (e *Engine) readLogState(group uint64) (st LogState, err error) {
 	snap := e.log.NewSnapshot()
 	defer func() { err = cmp.Or(err, snap.Close()) }()
@@ -157,7 +149,7 @@ func logEnds(r pebble.Reader, group uint64) (first, last uint64, err error) {
 	if it.First() {
 		first = binary.BigEndian.Uint64(it.Key()[groupLen+1:])
 	}
-	// Asked here: positioning anew forgets an error.
+	// Check now, because repositioning the iterator clears its error.
 	err = it.Error()
 	if err == nil && it.Last() {
 		last = binary.BigEndian.Uint64(it.Key()[groupLen+1:])
@@ -165,7 +157,7 @@ func logEnds(r pebble.Reader, group uint64) (first, last uint64, err error) {
 	return first, last, cmp.Or(err, it.Error(), it.Close())
 }
 
-// errDecode marks what a decoder said, other than an error of the store.
+// errDecode distinguishes a decoding error from a Pebble error.
 type errDecode struct{ err error }
 
 func (e errDecode) Error() string { return e.err.Error() }
@@ -201,9 +193,9 @@ func logError(group uint64, what string, err error) error {
 	return storeError(what, err)
 }
 
-// LogEntries returns [lo, hi), about maxBytes of them but at least one. ErrCompacted
-// or ErrUnavailable where the first is not there; where only later ones are missing,
-// what is there. The entries are shared with the cache: read them, never change them.
+// LogEntries returns the available entries in [lo, hi), limited to about maxBytes but at least one.
+// It returns ErrCompacted or ErrUnavailable if lo is outside the log. The entries are shared with
+// the cache and must not be modified.
 func (e *Engine) LogEntries(group, lo, hi, maxBytes uint64) ([]*raftpb.Entry, error) {
 	g, err := e.loadedLogGroup(group)
 	if err != nil {
@@ -236,8 +228,8 @@ func (e *Engine) LogEntries(group, lo, hi, maxBytes uint64) ([]*raftpb.Entry, er
 	}
 }
 
-// changedSince waits for a commit that removes entries, if there is one under way, and
-// tells whether the log is another one than it was at the version.
+// changedSince waits for any commit that is deleting entries and reports whether the log has
+// changed since version.
 func (g *logGroup) changedSince(version uint64) bool {
 	g.mu.RLock()
 	removing := g.mu.removing
@@ -250,7 +242,8 @@ func (g *logGroup) changedSince(version uint64) bool {
 	return g.mu.version != version
 }
 
-// readEntries reads without a gap from lo on; nothing where lo is missing.
+// readEntries reads consecutive entries from disk, starting at lo. It returns none if lo is
+// missing.
 func (e *Engine) readEntries(group, lo, hi, maxBytes uint64) (entries []*raftpb.Entry, err error) {
 	it, err := e.log.NewIter(&pebble.IterOptions{
 		LowerBound: appendEntryKey(nil, group, lo),
@@ -286,8 +279,8 @@ func (e *Engine) readEntries(group, lo, hi, maxBytes uint64) (entries []*raftpb.
 	return entries, nil
 }
 
-// LogTerm of an entry in (Truncated, Last], and of Truncated itself. ErrCompacted,
-// ErrUnavailable.
+// LogTerm returns the term at an index in [Truncated, Last]. For other indexes it returns
+// ErrCompacted or ErrUnavailable.
 func (e *Engine) LogTerm(group, index uint64) (uint64, error) {
 	g, err := e.loadedLogGroup(group)
 	if err != nil {

@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/memfs"
 )
 
-// logTwin is the obvious log: a slice.
+// logModel is a reference implementation of the log.
 type logTwin struct {
 	hard      *raftpb.HardState
 	trunc     uint64
@@ -51,7 +51,7 @@ func (l *logTwin) term(index uint64) uint64 {
 	return l.entries[index-l.trunc-1].GetTerm()
 }
 
-// requireLog compares a group with its twin, entry by entry.
+// requireLog compares a group's log with the model.
 func requireLog(t *testing.T, e *Engine, group uint64, want *logTwin) {
 	t.Helper()
 	st, err := e.OpenLog(group)
@@ -90,7 +90,7 @@ func requireLog(t *testing.T, e *Engine, group uint64, want *logTwin) {
 	}
 }
 
-// isLog tells whether the group's log is the twin's.
+// isLog reports whether a group's log matches the model.
 func isLog(t *testing.T, e *Engine, group uint64, want *logTwin) bool {
 	t.Helper()
 	st, err := e.OpenLog(group)
@@ -106,7 +106,7 @@ func isLog(t *testing.T, e *Engine, group uint64, want *logTwin) bool {
 	return slices.EqualFunc(es, want.entries, func(a, b *raftpb.Entry) bool { return proto.Equal(a, b) })
 }
 
-// requireEither is for a crash in the middle of a batch.
+// requireEither checks that the log matches one of two models.
 func requireEither(t *testing.T, e *Engine, group uint64, before, after *logTwin) {
 	t.Helper()
 	if isLog(t, e, group, after) {
@@ -115,7 +115,7 @@ func requireEither(t *testing.T, e *Engine, group uint64, before, after *logTwin
 	requireLog(t, e, group, before)
 }
 
-// step adds one random operation to the batch and to the twin.
+// step applies one random operation to the batch and the model.
 func (l *logTwin) step(t *testing.T, rng *rand.Rand, b *LogBatch, group uint64, maxEntries int) {
 	switch p := rng.Intn(100); {
 	case p < 60: // append, or overwrite a suffix
@@ -152,8 +152,7 @@ func (l *logTwin) step(t *testing.T, rng *rand.Rand, b *LogBatch, group uint64, 
 	}
 }
 
-// What was acknowledged survives every crash; a batch is there as a whole or not at
-// all; the cache never differs from the disk.
+// Synced batches survive crashes intact, and the cache always matches the disk.
 func TestLogAgainstTwin(t *testing.T) {
 	rng := newRand(t)
 	fs := memfs.New()
@@ -173,7 +172,7 @@ func TestLogAgainstTwin(t *testing.T) {
 		}
 		require.NoError(t, b.Commit(true))
 		switch rng.Intn(12) {
-		case 0: // in order
+		case 0: // clean restart
 			require.NoError(t, e.Close())
 			e = open(t, cfg)
 		case 1: // crash
@@ -194,7 +193,7 @@ func TestLogAgainstTwin(t *testing.T) {
 	require.NoError(t, e.Close())
 }
 
-// A batch that was not synced may be lost, but never in part.
+// An unsynced batch may be lost, but never partially.
 func TestUnsyncedBatchIsWholeOrAbsent(t *testing.T) {
 	rng := newRand(t)
 	for range 30 {
@@ -224,17 +223,17 @@ func TestLogRefusesWhatDoesNotFit(t *testing.T) {
 	commitLog(t, e, func(b *LogBatch) error { return b.Append(1, entriesOf(1, 11, 1)) })
 	commitLog(t, e, func(b *LogBatch) error { return b.Truncate(1, 4, 1) })
 	for name, f := range map[string]func(b *LogBatch) error{
-		"gap":             func(b *LogBatch) error { return b.Append(1, entriesOf(12, 13, 1)) },
-		"truncated":       func(b *LogBatch) error { return b.Append(1, entriesOf(4, 6, 1)) },
-		"not contiguous":  func(b *LogBatch) error { return b.Append(1, append(entriesOf(5, 6, 1), entriesOf(7, 8, 1)...)) },
-		"truncate beyond": func(b *LogBatch) error { return b.Truncate(1, 11, 1) },
+		"gap":               func(b *LogBatch) error { return b.Append(1, entriesOf(12, 13, 1)) },
+		"truncated":         func(b *LogBatch) error { return b.Append(1, entriesOf(4, 6, 1)) },
+		"not contiguous":    func(b *LogBatch) error { return b.Append(1, append(entriesOf(5, 6, 1), entriesOf(7, 8, 1)...)) },
+		"truncate past end": func(b *LogBatch) error { return b.Truncate(1, 11, 1) },
 	} {
 		b := e.NewLogBatch()
 		require.Error(t, f(b), name)
 		b.Discard()
 		require.Error(t, b.Commit(true), name)
 	}
-	commitLog(t, e, func(b *LogBatch) error { return b.Truncate(1, 3, 1) }) // done already
+	commitLog(t, e, func(b *LogBatch) error { return b.Truncate(1, 3, 1) }) // already truncated
 	st, err := e.OpenLog(1)
 	require.NoError(t, err)
 	require.Equal(t, LogState{Truncated: 4, TruncatedTerm: 1, Last: 10}, st)
@@ -246,7 +245,7 @@ func TestLogRefusesWhatDoesNotFit(t *testing.T) {
 	require.Empty(t, es)
 }
 
-// What a batch appends and truncates again has still overwritten what followed it.
+// An append removes the old suffix even if the same batch truncates the appended entries.
 func TestOverwrittenThenTruncated(t *testing.T) {
 	e := openChecked(t, testConfig(vfs.NewMem()))
 	commitLog(t, e, func(b *LogBatch) error { return b.Append(1, entriesOf(1, 11, 1)) })

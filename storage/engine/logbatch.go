@@ -11,17 +11,17 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// A short overwritten suffix is deleted entry by entry: range tombstones make every
-// iterator over the memtable sort them.
+// maxPointDeletes is the longest range that is deleted entry by entry. Range tombstones slow down
+// every memtable iterator.
 const pointDeletesAtMost = 32
 
-// LogBatch collects log writes of several groups. Commit is atomic. A batch is used
-// by one goroutine, and a group is in one batch at a time.
+// LogBatch collects log writes for several groups and commits them atomically. It is not safe for
+// concurrent use, and a group may be in only one batch at a time.
 type LogBatch struct {
 	e       *Engine
 	b       *pebble.Batch
 	pending map[uint64]*pendingLog
-	cuts    bool // removes entries from the front: see Engine.cut
+	cuts    bool // Commit must hold Engine.truncateMu
 	scratch []byte
 	done    bool
 }
@@ -30,12 +30,12 @@ type LogBatch struct {
 type pendingLog struct {
 	g *logGroup
 	LogState
-	reset bool            // the cached tail is void
-	gone  bool            // entries are removed
+	reset bool            // the cached tail must be cleared
+	gone  bool            // the batch deletes entries
 	added []*raftpb.Entry // contiguous, up to Last
 }
 
-// NewLogBatch starts an empty batch: Commit or Discard it.
+// NewLogBatch starts a batch. The caller must call Commit or Discard.
 func (e *Engine) NewLogBatch() *LogBatch {
 	return &LogBatch{e: e, pending: make(map[uint64]*pendingLog, 1)}
 }
@@ -64,9 +64,9 @@ func (b *LogBatch) start(group uint64) (*pendingLog, error) {
 	return p, nil
 }
 
-// Append stores entries; existing ones from the first one's index on are removed in
-// the same batch. The entries must be contiguous, start in (Truncated, Last+1], and
-// not be changed afterwards: the cache keeps them.
+// Append stores entries, replacing all existing entries from the first new index on. The entries
+// must be consecutive and start in (Truncated, Last+1]. The cache retains them, so they must not be
+// modified afterwards.
 func (b *LogBatch) Append(group uint64, entries []*raftpb.Entry) error {
 	if len(entries) == 0 {
 		return nil
@@ -77,7 +77,7 @@ func (b *LogBatch) Append(group uint64, entries []*raftpb.Entry) error {
 	}
 	first := entries[0].GetIndex()
 	if first <= p.Truncated || first > p.Last+1 {
-		return fmt.Errorf("engine: group %d: append at index %d does not fit the log (%d, %d]", group, first, p.Truncated, p.Last)
+		return fmt.Errorf("engine: group %d: append at index %d is out of range for log (%d, %d]", group, first, p.Truncated, p.Last)
 	}
 	for i, e := range entries {
 		if e.GetIndex() != first+uint64(i) {
@@ -102,14 +102,14 @@ func (b *LogBatch) Append(group uint64, entries []*raftpb.Entry) error {
 	return nil
 }
 
-// put encodes straight into the batch.
+// put encodes e directly into the Pebble batch's buffer.
 func (b *LogBatch) put(group uint64, e *raftpb.Entry) error {
 	size := proto.Size(e)
 	op := b.b.SetDeferred(entryKeyLen, sumLen+size)
 	appendEntryKey(op.Key[:0], group, e.GetIndex())
 	out, err := proto.MarshalOptions{UseCachedSize: true}.MarshalAppend(op.Value[:sumLen], e)
 	if err != nil || len(out) != sumLen+size {
-		// The batch now has an undefined value: it can not be committed any more.
+		// The batch holds a partial value and must not be committed.
 		b.Discard()
 		return fmt.Errorf("engine: group %d: encoding entry %d (%d bytes, got %d): %w", group, e.GetIndex(), size, len(out)-sumLen, err)
 	}
@@ -152,8 +152,8 @@ func (b *LogBatch) SetHardState(group uint64, hs *raftpb.HardState) error {
 	return b.b.Set(b.scratch, value, nil)
 }
 
-// Truncate removes the entries up to index, whose term is given. An index at or below
-// the present one does nothing; one beyond the last entry is an error (see Reset).
+// Truncate removes the entries up to and including index, which has the given term. It does nothing
+// if they are already removed, and fails if index is past the last entry.
 func (b *LogBatch) Truncate(group, index, term uint64) error {
 	p, err := b.start(group)
 	if err != nil {
@@ -198,9 +198,9 @@ func (b *LogBatch) setTruncated(p *pendingLog, index, term uint64) error {
 	return b.b.Set(b.scratch, value, nil)
 }
 
-// Commit writes the batch and, with sync, returns once it is durable; only then do
-// LogEntries and LogTerm see it. After an error nothing is known about the batch, and
-// the engine takes no more writes (ErrFailed). The batch is not used afterwards.
+// Commit writes the batch and, if sync is set, waits until it is durable. LogEntries and LogTerm
+// see it only afterwards. If the write fails, its outcome is unknown and the engine fails with
+// ErrFailed. The batch cannot be reused.
 func (b *LogBatch) Commit(sync bool) error {
 	if b.done {
 		return errors.New("engine: log batch used after Commit or Discard")
@@ -243,7 +243,7 @@ func (p *pendingLog) begin() {
 	p.g.mu.removing = make(chan struct{})
 }
 
-// end shows the batch to readers, if it was committed.
+// end unblocks waiting readers and, if the batch committed, updates the cache.
 func (p *pendingLog) end(committed bool) {
 	p.g.mu.Lock()
 	defer p.g.mu.Unlock()
@@ -259,8 +259,8 @@ func (p *pendingLog) end(committed bool) {
 	if p.reset {
 		t.clear()
 	}
-	// What was added may be truncated again in the same batch, and then no longer tells
-	// the tail what it overwrote.
+	// The batch may have truncated its own appends, so p.added does not always reveal the
+	// overwritten suffix.
 	t.cutFrom(p.Last + 1)
 	t.add(p.added)
 	t.cutTo(p.Truncated)
@@ -276,8 +276,8 @@ func (b *LogBatch) Discard() {
 	}
 }
 
-// commit is the only way into either store's commit pipeline. Pebble reports a failed
-// commit to its logger and then returns nil, or panics: both end in fail.
+// commit is the only path for committing to either store. Pebble may report a failure by logging it
+// and returning nil, or by panicking. Either way the engine fails.
 func (e *Engine) commit(b *pebble.Batch, o *pebble.WriteOptions) (err error) {
 	defer func() {
 		if r := recover(); r != nil {

@@ -15,59 +15,54 @@ import (
 )
 
 const (
-	// One memtable of the log, and so about one WAL segment.
+	// logMemTableBytes also determines the approximate size of a WAL segment.
 	logMemTableBytes = 16 << 20
-	// A batch can pass the memtable's size by its own overhead, and the memtable's
-	// overhead for small entries is above the WAL's. A tenth more is Pebble's own
-	// estimate for preallocation.
+	// A segment can slightly exceed its memtable. Pebble uses the same 10% margin for
+	// preallocation.
 	walSegmentBytes    = logMemTableBytes + logMemTableBytes/10
 	logCacheBytes      = 8 << 20
 	stateMemTableBytes = 64 << 20
-	// Pebble takes the memory of memtables out of the block cache's size: one that is
-	// filled, one that is flushed and one that is kept for use again. Without room for
-	// them the cache holds nothing, not even filters (measured: Get of 24 µs, not 3).
+	// Pebble charges memtables to the block cache: one active, one flushing and one kept for reuse.
+	// The cache is enlarged by that much, or it would hold no blocks at all.
 	memTablesUsual    = 3
 	compactionsAtMost = 2
 	stagingTableBytes = 64 << 20
-	// As Pebble has it for its own tables.
+	// This matches Pebble's default for its own tables.
 	stagingBytesPerSync = 512 << 10
 )
 
-// logOptions: the log is written once, synced, and cut off soon; it is read from
-// disk only at start and for followers that lag far behind.
+// logOptions tunes the log store for data that is written once, synced and soon truncated. It is
+// read only at startup and for lagging followers.
 func (e *Engine) logOptions(fs *walFS) *pebble.Options {
 	o := e.commonOptions(fs, "log")
-	// A directory of its own, so that walFS can tell its syncs from those for tables.
-	// It is always below Dir; Pebble would refuse a Dir that was moved or copied.
+	// A separate directory lets walFS recognize WAL directory syncs. Allowing a missing previous
+	// WAL directory lets Dir be moved or copied.
 	o.WALDir = fs.dir
 	o.Unsafe.AllowMissingWALDirs = true
-	// Entries that are cut before their memtable is flushed never reach a table. A
-	// larger memtable catches more of them, but costs memory and replay at start.
+	// Entries truncated before a flush never reach a table. A larger memtable catches more of them
+	// but costs memory and recovery time.
 	o.MemTableSize = logMemTableBytes
-	// Room for bursts while one memtable is being flushed: no write stall. It also
-	// bounds how many WAL files are kept for recycling (one more than this).
+	// Absorb bursts during a flush without stalling writes. Pebble also keeps this many WAL files,
+	// plus one, for recycling.
 	o.MemTableStopWritesThreshold = 4
-	// Compactions only serve to drop what was cut off. A few more tables in level 0
-	// do not hurt, since hardly anything is read from them.
+	// Compactions only drop truncated entries, and reads are rare, so level 0 may grow.
 	o.L0CompactionThreshold = 8
 	o.L0CompactionFileThreshold = 1000
 	o.L0StopWritesThreshold = 1000
 	o.CacheSize = logCacheBytes + memTablesUsual*logMemTableBytes
-	// Each commit that matters is synced; a background sync_file_range of the WAL
-	// would only compete with it.
+	// Commits sync explicitly, and background writeback would compete with them.
 	o.WALBytesPerSync = 0
-	// No artificial delay: the host already syncs once for all groups that are ready.
+	// The Raft host already batches syncs across groups.
 	o.WALMinSyncInterval = nil
 	o.EnsureDefaults()
 	return o
 }
 
-// stateOptions: the state is written without a WAL, and read at random.
+// stateOptions tunes the state store for random reads and writes without a WAL.
 func (e *Engine) stateOptions(fs vfs.FS) *pebble.Options {
 	o := e.commonOptions(fs, "state")
 	o.DisableWAL = true
-	// The larger, the fewer flushes; the cost is the log that is kept for it, which is
-	// replayed after a crash.
+	// A larger memtable flushes less often but leaves more Raft log to retain and replay.
 	o.MemTableSize = stateMemTableBytes
 	o.MemTableStopWritesThreshold = 4
 	o.L0CompactionThreshold = 4
@@ -75,13 +70,13 @@ func (e *Engine) stateOptions(fs vfs.FS) *pebble.Options {
 	o.L0StopWritesThreshold = 1000
 	o.LBaseMaxBytes = 64 << 20
 	o.CacheSize = e.cfg.CacheBytes + memTablesUsual*stateMemTableBytes
-	// Get of an absent key should not read a block. Ten bits: one in a hundred does.
+	// Ten bits per key let 99% of lookups for absent keys skip the block read.
 	for i := range o.Levels {
 		o.Levels[i].FilterPolicy = bloom.FilterPolicy(10)
 		o.Levels[i].FilterType = pebble.TableFilter
 	}
-	// Without a WAL an ingestion that is queued behind memtables would be lost in a
-	// crash. This way it is in the MANIFEST, synced, when Install returns.
+	// Without a WAL, an ingestion queued behind memtables would be lost in a crash. Force it into
+	// the synced MANIFEST before Install returns.
 	o.Experimental.DisableIngestAsFlushable = func() bool { return true }
 	o.EnsureDefaults()
 	return o
@@ -92,7 +87,7 @@ func (e *Engine) commonOptions(fs vfs.FS, store string) *pebble.Options {
 		FS:                 fs,
 		FormatMajorVersion: storeFormat,
 		Logger:             &storeLogger{e: e, store: store},
-		// Half of a small machine; a flush is not counted.
+		// Leave CPU for requests on small machines. Flushes do not count toward this limit.
 		CompactionConcurrencyRange: func() (int, int) { return 1, compactionsAtMost },
 		EventListener: &pebble.EventListener{
 			BackgroundError: func(err error) { e.backgroundError(store, err) },
@@ -100,7 +95,7 @@ func (e *Engine) commonOptions(fs vfs.FS, store string) *pebble.Options {
 				e.cfg.Logger.Error("engine: corrupt file", "store", store, "path", info.Path, "err", info.Details)
 			},
 			WriteStallBegin: func(info pebble.WriteStallBeginInfo) {
-				e.cfg.Logger.Warn("engine: writes stall", "store", store, "reason", info.Reason)
+				e.cfg.Logger.Warn("engine: writes stalled", "store", store, "reason", info.Reason)
 			},
 		},
 	}
@@ -110,7 +105,7 @@ func (e *Engine) commonOptions(fs vfs.FS, store string) *pebble.Options {
 	return o
 }
 
-// healthFS reports file operations that hang.
+// healthFS wraps the file system to report slow operations.
 func (e *Engine) healthFS() vfs.FS {
 	if e.cfg.DiskSlowAfter < 0 {
 		return e.cfg.FS
@@ -140,9 +135,8 @@ func openStore(dir string, o *pebble.Options) (db *pebble.DB, err error) {
 	return db, nil
 }
 
-// openStoreError also takes for damage what Pebble found wrong by itself and does not
-// mark so, as a table of another length than the MANIFEST says: it comes from no
-// system call.
+// openStoreError classifies an error from pebble.Open. Pebble does not mark all corruption, such as
+// a wrong table size, so anything but a system call or lock error counts as corruption.
 func openStoreError(dir string, err error) error {
 	var errno syscall.Errno
 	if !pebble.IsCorruptionError(err) && !errors.As(err, &errno) && !strings.Contains(err.Error(), "lock held") {
@@ -151,13 +145,13 @@ func openStoreError(dir string, err error) error {
 	return storeError(dir, err)
 }
 
-// damaged keeps Pebble's first line; details follow it on others.
+// damaged wraps the first line of a Pebble error in ErrCorrupt.
 func damaged(where string, err error) error {
 	line, _, _ := strings.Cut(err.Error(), "\n")
 	return fmt.Errorf("%w: %s: %s; restore it from a backup or rebuild this replica from its peers", ErrCorrupt, where, line)
 }
 
-// closeStore turns Pebble's complaint about leaked iterators into an error.
+// closeStore closes db and converts a panic, such as for a leaked iterator, to an error.
 func closeStore(db *pebble.DB) (err error) {
 	defer func() {
 		if r := recover(); r != nil {
@@ -167,7 +161,7 @@ func closeStore(db *pebble.DB) (err error) {
 	return db.Close()
 }
 
-// storeError sorts what Pebble returned.
+// storeError translates a Pebble error into this package's errors.
 func storeError(where string, err error) error {
 	switch {
 	case err == nil:
@@ -180,17 +174,16 @@ func storeError(where string, err error) error {
 	return openError(where, err)
 }
 
-// backgroundError: a flush or compaction failed. Pebble starts it again at once, so
-// the next table is held back for a moment (see storeFS).
+// backgroundError reports a failed flush or compaction and starts the backoff in storeFS.
 func (e *Engine) backgroundError(store string, err error) {
 	e.background.note()
-	e.cfg.Logger.Error("engine: flush or compaction failed; trying again", "store", store, "err", err)
+	e.cfg.Logger.Error("engine: flush or compaction failed; retrying", "store", store, "err", err)
 	if e.cfg.OnBackgroundError != nil {
 		e.cfg.OnBackgroundError(fmt.Errorf("engine: %s: %w", store, err))
 	}
 }
 
-// storeLogger is Pebble's logger.
+// storeLogger adapts slog to pebble.Logger.
 type storeLogger struct {
 	e     *Engine
 	store string
@@ -206,14 +199,13 @@ func (l *storeLogger) Errorf(format string, args ...any) {
 	l.e.cfg.Logger.Error(fmt.Sprintf(format, args...), "store", l.store)
 }
 
-// Fatalf is called where Pebble can not go on: mostly a MANIFEST that could not be
-// written. It returns, other than Pebble's own, which ends the process: the callers
-// then return their error, and each commit of ours asks writable() afterwards.
+// Fatalf fails the engine instead of exiting the process. Pebble calls it mainly when it cannot
+// write the MANIFEST. Returning is safe because every commit checks for failure afterwards.
 func (l *storeLogger) Fatalf(format string, args ...any) {
 	l.e.fail(fmt.Errorf("engine: %s store: %s", l.store, fmt.Sprintf(format, args...)))
 }
 
-// flushStore waits for a flush, but not for a disk that stays full.
+// flushStore flushes db and waits. It gives up after flushAttempts background errors.
 func (e *Engine) flushStore(db *pebble.DB, name string) error {
 	if err := e.failure(); err != nil {
 		return err

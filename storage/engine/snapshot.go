@@ -13,8 +13,7 @@ func (g *Group) OpenSnapshot() (*Snapshot, error) {
 		return nil, err
 	}
 	lower, upper := groupBounds(g.id)
-	// An iterator, not a Pebble snapshot: the excision at the end of a staging takes
-	// data from under the latter.
+	// Use an iterator: Staging.Install excises data even from open Pebble snapshots.
 	it, err := g.e.state.NewIter(&pebble.IterOptions{LowerBound: lower, UpperBound: upper})
 	if err != nil {
 		return nil, storeError("state", err)
@@ -38,28 +37,29 @@ func (g *Group) OpenSnapshot() (*Snapshot, error) {
 	return s, nil
 }
 
-// Snapshot is a consistent view of one group; it holds memory and disk space until
-// Close. It is used by one goroutine.
+// Snapshot is a consistent view of one group. It pins memory and disk space until Close and is not
+// safe for concurrent use.
 type Snapshot struct {
 	it    *pebble.Iterator
 	group uint64
 	meta  Meta
 }
 
+// Meta returns a copy of the group's metadata as of the snapshot.
 func (s *Snapshot) Meta() Meta { return s.meta.clone() }
 
-// Items calls f for every raw pair of the group (key below the group's prefix), in
-// order. The slices are borrowed until f returns. Check sums were verified.
+// Items calls f for every raw pair in order, with the group prefix removed from the key. Checksums
+// are verified. The slices are valid only until f returns.
 func (s *Snapshot) Items(f func(key, value []byte) error) error { return s.ItemsAfter(nil, f) }
 
-// ItemsAfter begins behind the pair of that key, as f was given it; nil: with the first.
+// ItemsAfter is like Items but starts after key. A nil key starts at the beginning.
 func (s *Snapshot) ItemsAfter(key []byte, f func(key, value []byte) error) error {
 	if s.it == nil {
 		return errors.New("engine: snapshot used after Close")
 	}
 	from, _ := groupBounds(s.group)
 	if len(key) > 0 {
-		// The smallest key above k is k and a zero byte.
+		// Appending a zero byte gives the key's immediate successor.
 		from = append(append(from[:groupLen], key...), 0)
 	}
 	return pairsFrom(s.it, from, func(raw, value []byte) (bool, error) {
@@ -70,7 +70,7 @@ func (s *Snapshot) ItemsAfter(key []byte, f func(key, value []byte) error) error
 	})
 }
 
-// Close may be called again.
+// Close releases the snapshot. It is idempotent.
 func (s *Snapshot) Close() error {
 	if s.it == nil {
 		return nil
@@ -91,7 +91,7 @@ func verifyPair(raw, value []byte) error {
 	case kind == stateAux && len(raw) >= auxPrefixLen:
 		_, err = unseal(raw, value)
 	default:
-		err = errors.New("no such kind of key")
+		err = errors.New("unknown key kind")
 	}
 	if err != nil {
 		return corrupt(describeKey(raw), err)
@@ -99,17 +99,16 @@ func verifyPair(raw, value []byte) error {
 	return nil
 }
 
-// Item is what a pair of Snapshot.Items says.
+// Item is a decoded pair from Snapshot.Items. Its slices alias the pair.
 type Item struct {
-	Namespace uint32 // of a key-value
-	Aux       byte   // kind of an auxiliary pair; 0: it is a key-value
-	Key       []byte // borrowed from the pair
-	Value     []byte // of an auxiliary pair; borrowed
+	Namespace uint32 // set for key-value pairs
+	Aux       byte   // kind of an auxiliary pair, or 0 for a key-value pair
+	Key       []byte
+	Value     []byte // set for auxiliary pairs
 }
 
-// DecodeItem takes a pair of Snapshot.Items apart, so that a receiver can look at what
-// a peer sent before it is installed. ok is false for the group's meta and for what
-// is no pair of a group. The check sum is not looked at: Staging.Add does that.
+// DecodeItem decodes a pair from Snapshot.Items so that a receiver can validate it. ok is false for
+// the metadata record and for malformed pairs. The checksum is left to Staging.Add.
 func DecodeItem(key, value []byte) (it Item, ok bool) {
 	const kvLen, auxLen = kvPrefixLen - groupLen, auxPrefixLen - groupLen
 	switch {

@@ -13,14 +13,11 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// Staging collects a received snapshot in tables beside the store, so that memory
-// stays bounded (a block and an index per table) however large the group is. It is
-// used by one goroutine.
+// Staging writes an incoming snapshot to tables outside the store, using bounded memory. It is not
+// safe for concurrent use.
 //
-// Install ingests the tables and excises the group's old range in one edit of the
-// MANIFEST, which Pebble syncs. A batch would not do: without a WAL it is not durable,
-// and memtables written before it could be flushed alone. The excision also covers
-// what was in memtables: Install flushes them first, so nothing old comes back.
+// Install ingests the tables and excises the group's old data in one synced MANIFEST edit. A batch
+// would not be durable, because the state store has no WAL.
 type Staging struct {
 	e     *Engine
 	group uint64
@@ -30,19 +27,18 @@ type Staging struct {
 	wBytes  int
 	unsaved int // bytes added since the last checkpoint
 	tables  []string
-	last    []byte // raw key, for the order
+	last    []byte // last raw key added, to check the order
 
 	meta        *Meta
 	keys, bytes uint64
 
 	finished, done bool
 
-	note []byte // of the last checkpoint
+	note []byte // saved with the last checkpoint
 }
 
-// NewStaging starts a staging: Install or Abort it, or Leave it behind. A crash before
-// Install leaves the old state; of stagings left behind Open keeps those that were
-// checkpointed, if it is asked to, and removes the others.
+// NewStaging starts staging a snapshot. The caller must call Install, Abort or Suspend. A crash
+// before Install leaves the group's state unchanged.
 func (e *Engine) NewStaging(group uint64) (*Staging, error) {
 	if err := e.writable(); err != nil {
 		return nil, err
@@ -52,15 +48,15 @@ func (e *Engine) NewStaging(group uint64) (*Staging, error) {
 	n := e.mu.nextStaging
 	e.mu.Unlock()
 	dir := e.fs.PathJoin(e.cfg.Dir, stagingDir, fmt.Sprintf("%d-%d", group, n))
-	// Durably: what a checkpoint says is there must not lose its directory.
+	// The directory must be durable before a checkpoint relies on it.
 	if err := makeDir(e.fs, dir); err != nil {
 		return nil, err
 	}
 	return &Staging{e: e, group: group, dir: dir}, nil
 }
 
-// Add takes pairs in the order in which Items gave them; they are copied. ErrCorrupt
-// where a pair's check sum does not match.
+// Add copies the next pair from Snapshot.Items. It returns ErrCorrupt if the pair is out of order
+// or its checksum does not match.
 func (s *Staging) Add(key, value []byte) error {
 	if s.finished || s.done {
 		return errors.New("engine: staging: Add after Finish")
@@ -70,7 +66,7 @@ func (s *Staging) Add(key, value []byte) error {
 	}
 	raw := append(appendGroup(make([]byte, 0, groupLen+len(key)), s.group, key[0]), key[1:]...)
 	if s.last != nil && bytes.Compare(raw, s.last) <= 0 {
-		return corrupt("received snapshot", fmt.Errorf("%s comes after %s", describeKey(raw), describeKey(s.last)))
+		return corrupt("received snapshot", fmt.Errorf("keys out of order: %s after %s", describeKey(raw), describeKey(s.last)))
 	}
 	if err := verifyPair(raw, value); err != nil {
 		return err
@@ -98,8 +94,8 @@ func (s *Staging) write(raw, value []byte) error {
 			return openError(path, err)
 		}
 		s.tables = append(s.tables, path)
-		// Written out as it comes: at the end all of it would stand in front of the
-		// syncs of the log, which writers wait for.
+		// Sync incrementally. One large sync at the end would delay the log's syncs, and so client
+		// writes.
 		f = vfs.NewSyncingFile(f, vfs.SyncingFileOptions{BytesPerSync: stagingBytesPerSync})
 		// The level only picks the compression and the filter.
 		o := s.e.stateOptions(s.e.fs).MakeWriterOptions(6, s.e.state.TableFormat())
@@ -115,7 +111,7 @@ func (s *Staging) write(raw, value []byte) error {
 	return nil
 }
 
-// closeTable also syncs the table.
+// closeTable finishes and syncs the current table.
 func (s *Staging) closeTable() error {
 	if s.w == nil {
 		return nil
@@ -128,8 +124,8 @@ func (s *Staging) closeTable() error {
 	return nil
 }
 
-// Finish completes the collecting; no Add may follow. ErrCorrupt where the meta is
-// missing or does not fit the data.
+// Finish marks the snapshot complete. It returns ErrCorrupt if the metadata is missing or does not
+// match the data.
 func (s *Staging) Finish() error {
 	if s.finished || s.done {
 		return errors.New("engine: staging: already finished")
@@ -139,16 +135,16 @@ func (s *Staging) Finish() error {
 	}
 	what := fmt.Sprintf("received snapshot of group %d", s.group)
 	if s.meta == nil {
-		return corrupt(what, errors.New("it has no meta record"))
+		return corrupt(what, errors.New("metadata record is missing"))
 	}
 	if s.meta.Keys != s.keys || s.meta.Bytes != s.bytes {
-		return corrupt(what, fmt.Errorf("%d keys of %d bytes arrived, its meta says %d of %d", s.keys, s.bytes, s.meta.Keys, s.meta.Bytes))
+		return corrupt(what, fmt.Errorf("received %d keys of %d bytes, metadata records %d of %d", s.keys, s.bytes, s.meta.Keys, s.meta.Bytes))
 	}
 	s.finished = true
 	return nil
 }
 
-// Meta of what was received; the zero Meta before Finish.
+// Meta returns the snapshot's metadata, which is zero before Finish.
 func (s *Staging) Meta() Meta {
 	if !s.finished {
 		return Meta{}
@@ -156,10 +152,9 @@ func (s *Staging) Meta() Meta {
 	return s.meta.clone()
 }
 
-// Install replaces the group's state by the staged one, atomically and durably, and
-// returns its Meta. No batch of the group may be open. Only afterwards reset the
-// group's log to (Meta.Applied, Meta.AppliedTerm); a crash in between is seen at
-// OpenLog.
+// Install atomically and durably replaces the group's state and returns the new Meta. The group
+// must have no open batch. Afterwards, the caller must reset the log to Meta.Applied and
+// Meta.AppliedTerm.
 func (s *Staging) Install() (Meta, error) {
 	if !s.finished || s.done {
 		return Meta{}, errors.New("engine: staging: Install without Finish")
@@ -167,8 +162,8 @@ func (s *Staging) Install() (Meta, error) {
 	if err := s.e.writable(); err != nil {
 		return Meta{}, err
 	}
-	// Memtables that overlap would be flushed by the ingestion, with all commits
-	// waiting for it.
+	// Flush first. Otherwise the ingestion would flush overlapping memtables while blocking all
+	// commits.
 	if err := s.e.flushStore(s.e.state, "state"); err != nil {
 		return Meta{}, err
 	}
@@ -193,8 +188,8 @@ func (e *Engine) ingest(tables []string, span pebble.KeyRange) (err error) {
 	return e.failure()
 }
 
-// Destroy deletes the group's state, durably: Meta is zero then, as if the group had
-// never been written. No batch, snapshot or staging of the group may be open.
+// Destroy durably deletes the group's state, including its Meta. The group must have no open batch,
+// snapshot or staging.
 func (g *Group) Destroy() error {
 	if err := g.e.writable(); err != nil {
 		return err
@@ -207,7 +202,7 @@ func (g *Group) Destroy() error {
 	if err := g.e.commit(b, pebble.NoSync); err != nil {
 		return err
 	}
-	// The store has no log of its own.
+	// Without a WAL, only a flush makes the deletion durable.
 	if err := g.e.flushStore(g.e.state, "state"); err != nil {
 		return err
 	}
@@ -215,14 +210,14 @@ func (g *Group) Destroy() error {
 	return nil
 }
 
-// Abort removes what was staged. It may be called again, and after Install.
+// Abort deletes the staged files. It is idempotent and may be called after Install.
 func (s *Staging) Abort() error {
 	if s.done {
 		return nil
 	}
 	s.done = true
 	err := s.closeTable()
-	// Its checkpoint goes first: a crash in the midst of this leaves nothing to go on from.
+	// Remove the checkpoint first, so that a partly deleted staging is never resumed.
 	if rerr := s.e.fs.Remove(s.e.fs.PathJoin(s.dir, checkpointFile)); rerr != nil && !errors.Is(rerr, fs.ErrNotExist) {
 		err = errors.Join(err, openError(s.dir, rerr))
 	}

@@ -12,8 +12,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// What is received reaches the disk as it comes: none of it may pile up until a sync at the
-// end, in front of the log's.
+// Staging syncs incrementally, so that a large final sync cannot delay the log.
 func TestStagingIsWrittenOutAsItComes(t *testing.T) {
 	const values, bytes = 40, 256 << 10
 	g := openChecked(t, testConfig(vfs.NewMem())).Group(1)
@@ -21,7 +20,7 @@ func TestStagingIsWrittenOutAsItComes(t *testing.T) {
 	random := rand.NewChaCha8([32]byte{1})
 	for i := range values {
 		data := make([]byte, bytes)
-		_, _ = random.Read(data) // it does not shrink by compression
+		_, _ = random.Read(data) // incompressible
 		require.NoError(t, b.Put(1, benchKey(i), Value{Data: data, Version: 7}))
 	}
 	require.NoError(t, b.SetMeta(Meta{Applied: 7, AppliedTerm: 2, ConfigID: 3, Conf: &raftpb.ConfState{Voters: []uint64{1, 2}}}))
@@ -29,7 +28,7 @@ func TestStagingIsWrittenOutAsItComes(t *testing.T) {
 
 	var began atomic.Int64
 	fs := inject(vfs.NewMem(), errorfs.InjectorFunc(func(op errorfs.Op) error {
-		switch op.Kind { // the file system in memory knows no SyncTo
+		switch op.Kind { // MemFS falls back from SyncTo to a full sync
 		case errorfs.OpFileSyncTo, errorfs.OpFileSync, errorfs.OpFileSyncData:
 			if strings.Contains(op.Path, stagingDir) {
 				began.Add(1)
@@ -40,7 +39,7 @@ func TestStagingIsWrittenOutAsItComes(t *testing.T) {
 	st, err := openChecked(t, testConfig(fs)).NewStaging(1)
 	require.NoError(t, err)
 	receive(t, g, st, values*2, 0)
-	// One behind each MiB and a half: the last MiB is left, since it may be written again.
+	// Pebble syncs about every 1.5 MiB, because it leaves the last MiB unsynced.
 	require.Greater(t, began.Load(), int64(values*bytes/(2<<20)))
 	require.NoError(t, st.Finish())
 	_, err = st.Install()

@@ -18,10 +18,10 @@ import (
 
 func newRandV2(r *rand.Rand) *randv2.Rand { return randv2.New(randv2.NewPCG(r.Uint64(), r.Uint64())) }
 
-// stateTwin is the obvious state: maps.
+// stateModel is a reference implementation of a group's state.
 type stateTwin struct {
 	meta Meta
-	kv   map[string]Value // namespace as one byte, key
+	kv   map[string]Value // keyed by modelKey
 	aux  map[string]string
 }
 
@@ -52,7 +52,7 @@ func sortedKeys[V any](m map[string]V) []string {
 
 func twinKey(ns uint32, key []byte) string { return string([]byte{byte(ns)}) + string(key) }
 
-// auxOf lists what ScanAux should give.
+// auxOf returns the expected result of ScanAux.
 func (s *stateTwin) auxOf(kind byte, prefix, start []byte) []string {
 	pairs := []string{}
 	for _, k := range sortedKeys(s.aux) {
@@ -118,7 +118,7 @@ func randomKey(rng *rand.Rand) []byte {
 	return key
 }
 
-// step does one random operation on a batch and its twin, and compares reads.
+// step applies one random operation to the batch and the model, and compares any reads.
 func (s *stateTwin) step(t *testing.T, rng *rand.Rand, b *Batch) {
 	ns, key, kind := uint32(rng.Intn(3)), randomKey(rng), byte(rng.Intn(3))
 	k, a := twinKey(ns, key), string([]byte{kind})+string(key)
@@ -163,8 +163,8 @@ func (s *stateTwin) step(t *testing.T, rng *rand.Rand, b *Batch) {
 	}
 }
 
-// Everything that a batch and a group show equals a map, through reopening; after a
-// crash the state is one that was committed, not older than DurableApplied said.
+// The state matches the model across restarts. A crash restores a committed state no older than
+// DurableApplied.
 func TestStateAgainstTwin(t *testing.T) {
 	rng := newRand(t)
 	fs := memfs.New()
@@ -320,7 +320,7 @@ func TestSnapshotAndStaging(t *testing.T) {
 	require.NoError(t, st.Finish())
 	requireState(t, dst.Group(9), old)
 
-	view, err := dst.Group(9).OpenSnapshot() // stays what it was
+	view, err := dst.Group(9).OpenSnapshot() // must be unaffected by Install
 	require.NoError(t, err)
 	m, err := st.Install()
 	require.NoError(t, err)
@@ -342,8 +342,7 @@ func TestSnapshotAndStaging(t *testing.T) {
 	requireState(t, dst.Group(9), twin)
 }
 
-// A group that is destroyed is gone, also after a crash; its neighbours stay, and it can
-// begin anew.
+// Destroy is durable, leaves other groups intact and allows the group to be recreated.
 func TestDestroy(t *testing.T) {
 	fs := memfs.New()
 	e := open(t, testConfig(fs))
@@ -389,5 +388,5 @@ func TestDestroy(t *testing.T) {
 	require.NoError(t, b.Commit())
 	meta, err := e.Group(2).Meta()
 	require.NoError(t, err)
-	require.Equal(t, uint64(1), meta.Keys, "it counts from nothing")
+	require.Equal(t, uint64(1), meta.Keys, "the key count should restart from zero")
 }

@@ -18,8 +18,8 @@ const (
 // background counts failed flushes and compactions.
 type background struct {
 	count atomic.Uint64
-	// last is the time as time.Now gave it: a clock that is set back between a failure and the
-	// next table must not hold that one until it has caught up.
+	// last is the time of the latest failure. It keeps the monotonic reading so that a wall clock
+	// change cannot extend the backoff.
 	last atomic.Pointer[time.Time]
 }
 
@@ -29,9 +29,8 @@ func (b *background) note() {
 	b.count.Add(1)
 }
 
-// storeFS keeps a failing flush from being retried in a tight loop: Pebble has no
-// pause of its own, and its callbacks run under its lock, but its tables are created
-// with no lock held.
+// storeFS adds backoff to failing flushes, which Pebble retries in a tight loop. It sleeps when a
+// table is created because, unlike in event callbacks, Pebble holds no lock there.
 type storeFS struct {
 	vfs.FS
 	background *background

@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/memfs"
 )
 
-// story is a node's engine and, for snapshots, a peer's.
+// script holds the engine under test and a peer that supplies snapshots.
 type story struct {
 	fs   *memfs.FS
 	e    *Engine
@@ -21,7 +21,7 @@ type story struct {
 	st   *Staging
 }
 
-// TestStories runs the scripts in testdata; each opens with what it shows.
+// TestScripts runs the scripts in testdata.
 func TestStories(t *testing.T) {
 	datadriven.Walk(t, "testdata", func(t *testing.T, path string) {
 		s := &story{fs: memfs.New()}
@@ -77,7 +77,7 @@ func (s *story) run(t *testing.T, d *datadriven.TestData) (string, error) {
 		m, err := s.st.Install()
 		return fmt.Sprintf("applied %d term %d\n", m.Applied, m.AppliedTerm), err
 	}
-	return "", fmt.Errorf("no command %s", d.Cmd)
+	return "", fmt.Errorf("unknown command %s", d.Cmd)
 }
 
 func (s *story) logBatch(group uint64, f func(b *LogBatch) error) (string, error) {

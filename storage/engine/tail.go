@@ -7,12 +7,11 @@ import (
 )
 
 const (
-	// A group keeps at most this much, so that one busy group does not push out the
-	// others.
+	// tailGroupBytes limits one group's cache, so that a busy group cannot displace the others.
 	tailGroupBytes = 8 << 20
-	// When all groups together are over the budget, each still keeps this much.
+	// tailKeepBytes is how much each group may cache even when the shared budget is exceeded.
 	tailKeepBytes = 64 << 10
-	// What an entry takes besides its data.
+	// tailEntryBytes is the approximate overhead per entry.
 	tailEntryBytes = 128
 )
 
@@ -24,13 +23,14 @@ const (
 type tail struct {
 	entries []*raftpb.Entry
 	bytes   int64
-	total   *atomic.Int64 // of all groups
+	total   *atomic.Int64 // bytes cached by all groups
 	budget  int64
 }
 
 func entrySize(e *raftpb.Entry) int64 { return int64(len(e.GetData())) + tailEntryBytes }
 
-// add appends entries after cutting what they overwrite.
+// add appends entries, replacing any they overwrite, and evicts old entries to stay within the
+// limits.
 func (t *tail) add(entries []*raftpb.Entry) {
 	if len(entries) == 0 {
 		return
@@ -93,8 +93,8 @@ func (t *tail) clear() {
 	t.entries = nil
 }
 
-// slice returns a copy of [lo, hi) up to maxBytes of data but at least one, or nil
-// where lo is not cached.
+// slice returns the entries in [lo, hi), limited to maxBytes but at least one. It returns nil if lo
+// is not cached.
 func (t *tail) slice(lo, hi, maxBytes uint64) []*raftpb.Entry {
 	i, ok := t.position(lo)
 	if !ok {

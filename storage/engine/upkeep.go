@@ -7,8 +7,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// Flush makes everything applied durable (at shutdown, before cutting logs). It gives
-// up with an error where the disk stays full.
+// Flush makes all applied state durable. It fails if the disk stays full.
 func (e *Engine) Flush() error {
 	if err := e.writable(); err != nil {
 		return err
@@ -16,18 +15,17 @@ func (e *Engine) Flush() error {
 	return e.flushStore(e.state, "state")
 }
 
-// Checkpoint writes a consistent copy of both stores below dir, which must not exist.
-// Tables are hard links where the file system allows it. It can be opened as it is.
+// Checkpoint writes a consistent copy of both stores to dir, which must not exist. Tables are
+// hard-linked where possible. The copy can be passed to Open.
 //
-// The state is copied first: the log, which is copied later, then reaches at least as
-// far; and while the two are copied nothing is cut off the log, so it also reaches
-// back to what the copied state has applied. Commits that cut wait meanwhile.
+// The state is copied first and log truncation is blocked meanwhile, so the copied log covers the
+// copied state's applied index.
 func (e *Engine) Checkpoint(dir string) error {
 	if err := e.Flush(); err != nil {
 		return err
 	}
 	if _, err := e.fs.Stat(dir); err == nil {
-		return fmt.Errorf("engine: checkpoint: %s exists; name a new directory", dir)
+		return fmt.Errorf("engine: checkpoint directory %s already exists", dir)
 	}
 	if err := makeDir(e.fs, dir); err != nil {
 		return err
@@ -43,12 +41,11 @@ func (e *Engine) Checkpoint(dir string) error {
 	if err := e.moveWALs(e.fs.PathJoin(dir, logDir)); err != nil {
 		return err
 	}
-	// The format comes last: a copy without one is incomplete, and Open refuses it.
+	// Write the format file last, so that Open rejects an incomplete copy.
 	return writeFormat(e.fs, dir)
 }
 
-// moveWALs puts the segments of a copied log store, which Pebble leaves beside the
-// tables, where Open looks for them.
+// moveWALs moves a checkpoint's WAL segments into the subdirectory where Open expects them.
 func (e *Engine) moveWALs(log string) error {
 	wals := e.fs.PathJoin(log, walDir)
 	if err := makeDir(e.fs, wals); err != nil {
@@ -69,18 +66,18 @@ func (e *Engine) moveWALs(log string) error {
 	return errors.Join(syncDir(e.fs, wals), syncDir(e.fs, log))
 }
 
-// Metrics for the status page.
+// Metrics describes the engine's disk use and health.
 type Metrics struct {
-	LogBytes   uint64 // on disk, with the WAL
-	StateBytes uint64 // on disk
-	FreeBytes  uint64 // of the file system below Dir; 0 where unknown
+	LogBytes   uint64 // disk space used by the log store, including its WAL
+	StateBytes uint64 // disk space used by the state store
+	FreeBytes  uint64 // available space on the file system, or 0 if unknown
 
-	LogCachedBytes   int64  // recent entries in memory
+	LogCachedBytes   int64  // size of the cached log entries
 	BackgroundErrors uint64 // failed flushes and compactions since Open
 	Failed           bool   // see ErrFailed
 }
 
-// Metrics returns the zero value after Close.
+// Metrics returns the current metrics, or the zero value after Close.
 func (e *Engine) Metrics() Metrics {
 	if e.usable() != nil {
 		return Metrics{}

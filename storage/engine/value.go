@@ -10,30 +10,27 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// Every value of both stores starts with an 8-byte xxh3 of what follows, seeded
-// with the xxh3 of its key. So a value that turns up at another key, group or
-// namespace does not validate, and no copy is made to bind the two.
-//
-// Pebble has check sums of its own for blocks. Ours cover the way from the caller's
-// memory to the caller's memory, and go along with snapshots.
+// Every stored value starts with an 8-byte XXH3 checksum of the rest, seeded with the hash of its
+// key, so it does not validate under any other key. Unlike Pebble's block checksums, these are
+// end-to-end and travel with snapshots.
 const (
 	sumLen = 8
-	// sum, flags, version, expiry
+	// The header holds the checksum, flags, version and expiry.
 	valueHeaderLen = sumLen + 1 + 8 + 8
 	metaFixedLen   = 5 * 8
 )
 
-var errSum = errors.New("check sum mismatch")
+var errSum = errors.New("checksum mismatch")
 
-// seal puts the sum of b[sumLen:] in front.
+// seal writes the checksum of b[sumLen:] to the start of b.
 func seal(key, b []byte) {
 	binary.LittleEndian.PutUint64(b, xxh3.HashSeed(b[sumLen:], xxh3.Hash(key)))
 }
 
-// unseal verifies b and returns what is behind the sum, borrowed from b.
+// unseal verifies the checksum and returns the rest of b.
 func unseal(key, b []byte) ([]byte, error) {
 	if len(b) < sumLen {
-		return nil, fmt.Errorf("%d bytes where the check sum alone has %d", len(b), sumLen)
+		return nil, fmt.Errorf("value has %d bytes, less than its %d-byte checksum", len(b), sumLen)
 	}
 	if binary.LittleEndian.Uint64(b) != xxh3.HashSeed(b[sumLen:], xxh3.Hash(key)) {
 		return nil, errSum
@@ -59,7 +56,7 @@ func decodeValue(key, b []byte) (Value, error) {
 		return Value{}, err
 	}
 	if len(b) < valueHeaderLen {
-		return Value{}, fmt.Errorf("%d bytes where the header alone has %d", len(b), valueHeaderLen)
+		return Value{}, fmt.Errorf("value has %d bytes, less than its %d-byte header", len(b), valueHeaderLen)
 	}
 	return Value{
 		Flags:   p[0],
@@ -92,7 +89,7 @@ func decodeMeta(key, b []byte) (Meta, error) {
 		return Meta{}, err
 	}
 	if len(p) < metaFixedLen {
-		return Meta{}, fmt.Errorf("%d bytes where a meta record has at least %d", len(p), metaFixedLen)
+		return Meta{}, fmt.Errorf("metadata record has %d bytes, want at least %d", len(p), metaFixedLen)
 	}
 	u := func(i int) uint64 { return binary.LittleEndian.Uint64(p[8*i:]) }
 	m := Meta{Applied: u(0), AppliedTerm: u(1), ConfigID: u(2), Keys: u(3), Bytes: u(4), Conf: &raftpb.ConfState{}}
@@ -109,8 +106,8 @@ func (m Meta) clone() Meta {
 	return m
 }
 
-// decodeEntry verifies b and that the entry is the one its key names. The entry owns
-// its bytes.
+// decodeEntry verifies b and checks that the entry's index matches its key. The result does not
+// alias b.
 func decodeEntry(key, b []byte) (*raftpb.Entry, error) {
 	p, err := unseal(key, b)
 	if err != nil {
@@ -124,12 +121,12 @@ func decodeEntry(key, b []byte) (*raftpb.Entry, error) {
 		return nil, fmt.Errorf("key of %d bytes, want %d", len(key), entryKeyLen)
 	}
 	if want := binary.BigEndian.Uint64(key[groupLen+1:]); e.GetIndex() != want {
-		return nil, fmt.Errorf("holds index %d, want %d", e.GetIndex(), want)
+		return nil, fmt.Errorf("entry has index %d, want %d", e.GetIndex(), want)
 	}
 	return e, nil
 }
 
-// corrupt wraps what a decoder said.
+// corrupt wraps a decoding error in ErrCorrupt.
 func corrupt(what string, err error) error {
-	return fmt.Errorf("%w: %s: %v; do not serve it: rebuild this replica from its peers", ErrCorrupt, what, err)
+	return fmt.Errorf("%w: %s: %v; rebuild this replica from its peers", ErrCorrupt, what, err)
 }

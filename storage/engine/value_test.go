@@ -20,7 +20,7 @@ func FuzzDecodeValue(f *testing.F) {
 	f.Fuzz(func(t *testing.T, key, b []byte) {
 		v, err := decodeValue(key, b)
 		if err != nil {
-			// Whatever it holds: sealed, it decodes unless it is too short.
+			// With a valid checksum, any sufficiently long input must decode.
 			if c := bytes.Clone(b); len(c) >= valueHeaderLen {
 				seal(key, c)
 				_, err = decodeValue(key, c)
@@ -42,11 +42,11 @@ func FuzzDecodeEntry(f *testing.F) {
 	f.Add(key[:4], b)
 	f.Fuzz(func(t *testing.T, key, b []byte) {
 		if len(b) >= sumLen {
-			seal(key, b) // get behind the check sum
+			seal(key, b) // let the input pass the checksum test
 		}
 		e, err := decodeEntry(key, b)
 		if err == nil {
-			// Not the kind: an iterator's bounds see to that.
+			// The key kind is not checked, because iterator bounds guarantee it.
 			require.Len(t, key, entryKeyLen)
 			require.Equal(t, binary.BigEndian.Uint64(key[groupLen+1:]), e.GetIndex())
 		}
@@ -72,8 +72,7 @@ func FuzzDecodeMeta(f *testing.F) {
 	})
 }
 
-// A value does not validate at any key but its own: not in another group, namespace,
-// kind or entry.
+// A value validates only under its own group, namespace, kind and key.
 func TestValueIsBoundToItsKey(t *testing.T) {
 	key := appendKVKey(nil, 1, 2, []byte("key"))
 	v := Value{Data: []byte("data"), Version: 1}

@@ -13,34 +13,26 @@ import (
 
 const (
 	preparedPrefix = "prepared-"
-	// Zeros are written and synced little by little, with pauses, so that the log's own
-	// syncs are not held up behind them: 17 MiB take about half a second.
+	// Segments are zero-filled in small, paced writes so as not to delay log syncs. One segment
+	// takes about half a second.
 	zeroChunk = 128 << 10
 	zeroPause = 2 * time.Millisecond
-	// Segments that are written with zeros in one run of the process. After these,
-	// Pebble recycles them.
+	// maxPrepared limits the segments prefilled per process. By then Pebble has enough to recycle.
 	preparedAtMost = 8
-	// roomFactor times a segment has to be free for one to be prepared.
+	// A segment is prefilled only if minFreeSegments times its size is free.
 	roomFactor = 4
 )
 
-// walFS gives Pebble's write-ahead log two things:
+// walFS wraps the file system of Pebble's write-ahead log for two purposes.
 //
-// New segments have been filled with zeros and synced beforehand, in the background.
-// A sync of a file that grows must also write its size and its extents; of a file whose blocks
-// are written already it is the data alone. Pebble recycles old segments for that
-// reason, but its first ones are new and small. Its reader takes zeros as the end of
-// the log (record.ErrZeroedChunk, then no synced offset beyond).
+// First, it zero-fills new segments in the background. Syncing a growing file also writes its
+// metadata, while syncing an overwrite does not. Pebble recycles segments for the same reason, but
+// its first ones are new. Its reader treats zeros as the end of the log.
 //
-// An error while writing the log is reported to fail and hidden from Pebble, which
-// would panic with its locks held. After it nothing is written any more: every commit
-// asks Engine.writable after Pebble returned, so nothing that was not written is
-// acknowledged.
-//
-// Nor is a segment created after it: the one that failed has no proper end, and only the
-// last one may lack that. A flush begins a segment, and behind the failed one even an empty
-// one would make Pebble take the log for corrupt at the next start. (Found by jepsen:
-// disk-full.)
+// Second, it reports write errors to fail and hides them from Pebble, which would panic with locks
+// held. Later writes are discarded; every commit checks Engine.failure, so none is acknowledged. No
+// further segment is created either, because Pebble tolerates an incomplete segment only if it is
+// the last.
 type walFS struct {
 	vfs.FS
 	dir   string
@@ -59,8 +51,8 @@ type walFS struct {
 	}
 }
 
-// newWALFS removes what a crash left and prepares the first segment: Pebble asks for
-// it at once. (Some 40 ms on a disk that takes 500 MB/s.)
+// newWALFS removes leftover prefilled segments and synchronously prepares the first one, which
+// Pebble needs immediately.
 func newWALFS(fs vfs.FS, dir string, bytes int64, fail func(error)) (*walFS, error) {
 	w := &walFS{FS: fs, dir: dir, bytes: bytes, fail: fail, closing: make(chan struct{})}
 	if err := makeDir(fs, dir); err != nil {
@@ -82,7 +74,7 @@ func newWALFS(fs vfs.FS, dir string, bytes int64, fail func(error)) (*walFS, err
 	return w, nil
 }
 
-// Close waits for the preparing and removes what was not used.
+// Close stops prefilling and removes the unused segment, if any.
 func (w *walFS) Close() error {
 	w.mu.Lock()
 	w.mu.closed = true
@@ -101,7 +93,7 @@ func (w *walFS) Close() error {
 
 func (w *walFS) Unwrap() vfs.FS { return w.FS }
 
-// prepareNext starts the preparing of one segment, if none is there or on the way.
+// prepareNext starts prefilling a segment, unless one is ready or in progress.
 func (w *walFS) prepareNext(pause time.Duration) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -116,7 +108,7 @@ func (w *walFS) prepareNext(pause time.Duration) {
 		defer w.wg.Done()
 		err := w.fill(path, pause)
 		if err != nil {
-			// Only speed is lost; a full disk will be met elsewhere.
+			// Prefilling is only an optimization, so the error is ignored.
 			_ = w.FS.Remove(path)
 			path = ""
 		}
@@ -126,8 +118,8 @@ func (w *walFS) prepareNext(pause time.Duration) {
 	}()
 }
 
-// room tells whether the disk has so much that a segment more is not the end of it: the last
-// of a disk is for what was acknowledged. A file system that can not tell has room.
+// hasSpace reports whether the disk can spare a prefilled segment. It returns true if the free
+// space is unknown.
 func (w *walFS) room() bool {
 	u, err := w.FS.GetDiskUsage(w.dir)
 	return err != nil || u.AvailBytes >= uint64(roomFactor*w.bytes)
@@ -141,7 +133,7 @@ func (w *walFS) fill(path string, pause time.Duration) error {
 	timer := time.NewTimer(pause)
 	defer timer.Stop()
 	for left := w.bytes; left > 0 && err == nil; left -= zeroChunk {
-		// Made anew: File.Write may change what it is given.
+		// Use a new buffer each time, because File.Write may modify it.
 		if _, err = f.Write(make([]byte, min(left, zeroChunk))); err != nil {
 			break
 		}
@@ -181,11 +173,11 @@ func (w *walFS) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error) {
 	return w.wrap(w.FS.Create(name, c))
 }
 
-// nowhere is a segment of which nothing is kept.
+// discardFile returns a segment that discards all writes.
 func (w *walFS) nowhere() vfs.File { return &walFile{File: vfs.NewMemFile(nil), w: w} }
 
-// ReuseForWrite may by its contract leave oldname alone and take another file, which
-// it does for an old segment that is short and would grow.
+// ReuseForWrite recycles oldname, or substitutes a prefilled segment if oldname is too short. The
+// vfs.FS contract allows that.
 func (w *walFS) ReuseForWrite(oldname, newname string, c vfs.DiskWriteCategory) (vfs.File, error) {
 	if w.dead.Load() {
 		return w.nowhere(), nil
@@ -201,7 +193,7 @@ func (w *walFS) ReuseForWrite(oldname, newname string, c vfs.DiskWriteCategory) 
 	return w.wrap(w.FS.ReuseForWrite(oldname, newname, c))
 }
 
-// prepared gives the prepared segment, if there is one, its new name.
+// prepared renames and opens the prefilled segment. It returns nil if there is none.
 func (w *walFS) prepared(name string, c vfs.DiskWriteCategory) vfs.File {
 	defer w.prepareNext(zeroPause)
 	path := w.take()
@@ -210,13 +202,13 @@ func (w *walFS) prepared(name string, c vfs.DiskWriteCategory) vfs.File {
 	}
 	f, err := w.FS.ReuseForWrite(path, name, c)
 	if err != nil {
-		_ = w.FS.Remove(path) // the usual way will show whether the disk is at fault
+		_ = w.FS.Remove(path) // the caller's fallback reports any disk failure
 		return nil
 	}
 	return &walFile{File: f, w: w}
 }
 
-// OpenDir is what Pebble syncs after it created a segment; nothing else lies there.
+// OpenDir intercepts errors from syncing the WAL directory.
 func (w *walFS) OpenDir(name string) (vfs.File, error) {
 	f, err := w.FS.OpenDir(name)
 	if err != nil || name != w.dir {
@@ -234,12 +226,12 @@ func (w *walFS) wrap(f vfs.File, err error) (vfs.File, error) {
 }
 
 func (w *walFS) failed(err error) {
-	// In this order: whoever sees success after this sees the failure as well.
+	// Record the failure before discarding writes, so that a discarded write is never acknowledged.
 	w.fail(fmt.Errorf("engine: writing the log in %s: %w", w.dir, err))
 	w.dead.Store(true)
 }
 
-// walFile hides errors, see walFS.
+// walFile is a WAL segment that reports errors to walFS instead of Pebble.
 type walFile struct {
 	vfs.File
 	w *walFS
@@ -269,7 +261,7 @@ func (f *walFile) SyncData() error { return f.do(f.File.SyncData) }
 // write changes metadata just as growth does.
 func (f *walFile) Preallocate(int64, int64) error { return nil }
 
-// Close always closes.
+// Close closes the underlying file even after a failure.
 func (f *walFile) Close() error {
 	if err := f.File.Close(); err != nil && !f.w.dead.Load() {
 		f.w.failed(err)

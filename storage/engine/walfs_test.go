@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/memfs"
 )
 
-// smallDisk says how much room it has, and counts the segments that are prepared.
+// smallDisk reports a fixed amount of free space and counts prefilled segments.
 type smallDisk struct {
 	vfs.FS
 	free     uint64
@@ -29,8 +29,7 @@ func (d *smallDisk) Create(name string, c vfs.DiskWriteCategory) (vfs.File, erro
 	return d.FS.Create(name, c)
 }
 
-// Segments are not prepared with the last of the disk, whatever room the node's owner wants
-// to keep; the log works without.
+// Prefilling is skipped on a nearly full disk, and the log still works.
 func TestSegmentsAreNotPreparedOnAFullDisk(t *testing.T) {
 	for _, c := range []struct {
 		free uint64

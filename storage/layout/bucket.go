@@ -23,8 +23,8 @@ func (s Slot) Place() Place {
 
 // Bucket flags.
 const (
-	// BucketIncomplete: a key of this home bucket may be in the engine only. It stays
-	// set while the table lives.
+	// BucketIncomplete means that a key in this chain may exist only in the engine. The flag is
+	// never cleared.
 	BucketIncomplete uint8 = 1 << 0
 )
 
@@ -36,8 +36,8 @@ const MaxOverflow = MaxChain - 1
 
 // Bucket is a decoded index bucket.
 type Bucket struct {
-	// Sound: the check sum matched. Without it the slots may still be used to look
-	// for an object, but not to conclude that there is none.
+	// Valid is set if the checksum matched. An invalid bucket can still locate an object but cannot
+	// prove that a key is absent.
 	Valid bool
 	Flags uint8
 	// Chain is the number of the next overflow bucket plus one; 0 ends the chain.
@@ -45,7 +45,7 @@ type Bucket struct {
 	Slots [SlotsPerBucket]Slot
 }
 
-// Complete tells whether the bucket may take part in the proof of an absence.
+// Complete reports whether the bucket can be used to prove that a key is absent.
 func (b *Bucket) Complete() bool { return b.Valid && b.Flags&BucketIncomplete == 0 }
 
 func bucketSum(tableID uint64, number uint32, flags uint8, chain uint32, slots *[SlotsPerBucket]Slot) uint32 {
@@ -63,8 +63,8 @@ func BucketHeader(tableID uint64, number uint32, flags uint8, chain uint32, slot
 	return uint64(bucketSum(tableID, number, flags, chain, slots)) | uint64(chain&MaxChain)<<32 | uint64(flags)<<56
 }
 
-// DecodeBucket decodes the first BucketSize bytes of b; with fewer the bucket is
-// not Sound and empty.
+// DecodeBucket decodes the first BucketSize bytes of b. If b is shorter, the result is empty and
+// invalid.
 func DecodeBucket(b []byte, tableID uint64, number uint32) Bucket {
 	var k Bucket
 	if len(b) < BucketSize {
@@ -80,22 +80,22 @@ func DecodeBucket(b []byte, tableID uint64, number uint32) Bucket {
 	return k
 }
 
-// Table is the address of an index.
+// Table describes the location and size of an index.
 type Table struct {
 	ID       uint64 // random; 0: no table
 	Place    Place
 	Buckets  uint32 // home buckets
-	Overflow uint32 // overflow buckets behind them
+	Overflow uint32 // overflow buckets, stored after the home buckets
 }
 
-// Size in bytes.
+// Size returns the table's size in bytes.
 func (t Table) Size() uint64 { return (uint64(t.Buckets) + uint64(t.Overflow)) * BucketSize }
 
-// Offset in the chunk of the bucket with that number.
+// Offset returns a bucket's byte offset in the table's region.
 func (t Table) Offset(number uint32) uint64 { return t.Place.Offset + uint64(number)*BucketSize }
 
-// Next is the number of the bucket that chain names; ok is false where the chain
-// ends there or leads out of the table.
+// Next returns the bucket number for a chain link. ok is false if the link ends the chain or is out
+// of range.
 func (t Table) Next(chain uint32) (number uint32, ok bool) {
 	if chain == 0 || chain > t.Overflow {
 		return 0, false

@@ -2,18 +2,18 @@ package layout
 
 import "math/bits"
 
-// Class numbers a size class, 1..MaxClass. 0 is no class.
+// Class is a block size class from 1 to MaxClass. Zero is invalid.
 //
-// Up to 512 bytes classes are 8 bytes apart; from there to 32 KiB there are 8 in
-// each doubling (at most 12.5 % unused), above 16 (at most 6.25 %). All sizes above
-// 512 are multiples of 64, those above 32 KiB multiples of 2 KiB.
+// Up to 512 bytes, classes are 8 bytes apart. Up to 32 KiB there are 8 per doubling (at most 12.5%
+// waste), all multiples of 64 bytes. Beyond that there are 16 per doubling (6.25%), all multiples
+// of 2 KiB.
 type Class uint8
 
 const (
 	minClassSize   = 40  // header and one byte of key, rounded up
-	linearLimit    = 512 // bytes; last class of the linear part
+	linearLimit    = 512 // size of the largest evenly spaced class
 	linearClasses  = (linearLimit-minClassSize)/8 + 1
-	slabLimit      = 32 << 10 // bytes; last class whose objects share slabs
+	slabLimit      = 32 << 10 // size of MaxSlabClass
 	midPerDoubling = 8
 	midClasses     = 6 * midPerDoubling // 512 -> 32 KiB
 	topPerDoubling = 16
@@ -26,7 +26,7 @@ const (
 	MaxClass Class = linearClasses + midClasses + topClasses
 )
 
-// ClassSize is the size in bytes of the class's blocks, 0 for no class.
+// ClassSize returns the block size of c in bytes, or 0 if c is invalid.
 func ClassSize(c Class) int {
 	switch {
 	case c == 0 || c > MaxClass:
@@ -40,13 +40,13 @@ func ClassSize(c Class) int {
 	}
 }
 
-// stepSize is the size of step i (from 0) above base with n steps a doubling.
+// stepSize returns the size of the zero-based step i above base, with n steps per doubling.
 func stepSize(i, base, n int) int {
 	start := base << (i / n)
 	return start + start/n*(i%n+1)
 }
 
-// ClassFor is the smallest class that holds size bytes; 0 where none does.
+// ClassFor returns the smallest class that holds size bytes, or 0 if there is none.
 func ClassFor(size int) Class {
 	switch {
 	case size <= 0 || size > MaxObjectSize:

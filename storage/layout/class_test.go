@@ -21,7 +21,7 @@ func TestClassTable(t *testing.T) {
 		size := ClassSize(c)
 		require.Greater(t, size, last, "class %d", c)
 		require.Equal(t, c, ClassFor(size), "class %d holds its own size", c)
-		require.Equal(t, c, ClassFor(last+1), "class %d is the smallest for one byte more than the last", c)
+		require.Equal(t, c, ClassFor(last+1), "class %d should start one byte after the previous class", c)
 		require.Zero(t, size%Unit)
 		if size > 512 {
 			require.Zero(t, size%64, "class %d of %d bytes", c, size)

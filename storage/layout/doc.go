@@ -1,61 +1,56 @@
-// Package layout defines the bytes of registered memory: what a server writes
-// and what a client reads by one-sided READs. It encodes, decodes and validates;
-// it does no I/O and keeps no state.
+// Package layout defines the format of the registered memory that servers write and clients read
+// with one-sided READs. It performs no I/O and keeps no state.
 //
-// All integers are little-endian. Version is the number of this layout; a
-// client refuses a node that speaks another one. A reader treats everything as
-// untrusted: nothing here panics or reads outside of its argument, whatever the
-// bytes are.
+// Integers are little-endian. Decoders treat their input as untrusted and never panic or read out
+// of bounds. Clients reject nodes with a different Version.
 //
-// # Control record, 64 bytes, one for each shard replica (region 0)
+// # Control record
 //
-//	offset  0  term         highest Raft term adopted; MaxUint64: retired
-//	        8  served_term  T while leading term T with an entry of T shown; else 0
-//	       16  config_id    index of the last Raft configuration applied
-//	       24  applied      index up to which the arena shows the log
-//	       32  layout_gen   generation of remembered addresses
+// Region 0 holds a 64-byte record per shard replica. Each word is stored atomically.
+//
+//	offset  0  term         current Raft term; MaxUint64 if retired
+//	        8  served_term  T while leading term T with an entry of T applied; otherwise 0
+//	       16  config_id    index of the last applied Raft configuration
+//	       24  applied      last log index applied to the arena
+//	       32  layout_gen   incremented to invalidate cached addresses
 //	       40  shard
 //	       48  replica
 //	       56  boot_id
 //
-// Each word is stored atomically.
+// # Object
 //
-// # Object, at a multiple of 8 bytes in a chunk
+// Objects are 8-byte aligned.
 //
-//	offset  0  bits 0..7 state, 8..63 check sum (its low 56 bits)
+//	offset  0  bits 0..7 state, 8..63 checksum
 //	        8  version: Raft index of the write
-//	       16  expiry, Unix milliseconds; 0: never
+//	       16  expiry in Unix milliseconds, or 0 for none
 //	       24  bits 0..7 flags, 8..15 zero, 16..31 key length, 32..63 value length
 //	       32  key, then value
 //
-// The check sum covers everything but the state, and also the chunk and the
-// offset, and a seed of the cluster: bytes that were copied to another place do
-// not validate. Only the state changes during an object's life, by one 8-byte
-// store. State and check sum share a word, so a torn read cannot join the state of
-// one object to the bytes of the next object in the same block.
+// The checksum covers everything except the state, plus the object's address and the cluster's
+// seed, so a copy elsewhere does not validate. Only the state changes after an object is written.
+// It shares a word with the checksum, so a torn read cannot pair one object's state with another's
+// data.
 //
-// # Index bucket, 64 bytes (a cache line)
+// # Index bucket
 //
-//	word 0     bits 0..31 check sum, 32..55 chain, 56..63 flags
-//	words 1..7 slots: bits 0..39 location, 40..47 size class, 48..63 finger print
+// A bucket is one 64-byte cache line.
 //
-// A location is bits 0..23 offset in units of 8 bytes, bits 24..39 chunk. An empty
-// slot is 0. chain is the number of the next bucket plus one, counted in the
-// overflow area; 0 ends the chain. The check sum covers the seven slots, flags,
-// chain, the bucket's number and the table's id. A hit needs no valid check sum:
-// the object itself is the proof. "Absent" needs one in every bucket of the
-// chain, none of them marked incomplete, and no slot with the key's finger print:
-// such a slot may lead to another key's object because the block changed hands
-// after the bucket was read. Whoever meets that asks the leader.
+//	word 0      bits 0..31 checksum, 32..55 chain, 56..63 flags
+//	words 1..7  slots: bits 0..23 offset/8, 24..39 region, 40..47 size class, 48..63 fingerprint
+//
+// An empty slot is 0. The size class gives the number of bytes to read. chain is the one-based
+// number of the next overflow bucket, or 0. The checksum covers the slots, flags, chain, bucket
+// number and table ID.
+//
+// A hit does not need a valid bucket, because the object validates itself. A key is absent only if
+// every bucket in its chain is valid and complete and no slot has its fingerprint. A matching slot
+// that points to another key proves nothing, because the block may have been reused; the client
+// then falls back to an RPC.
 //
 // # Index table
 //
-// Buckets home buckets, then Overflow overflow buckets, contiguous in one chunk.
-// A key's home bucket is the high word of hash.Hi * Buckets, its finger print the
-// low 16 bits of hash.Hi.
-//
-// # Size classes
-//
-// A slot names the class, so that a reader knows how many bytes to READ before
-// it knows the object: see ClassSize.
+// A table is an array of home buckets followed by overflow buckets, in one region. A key's home
+// bucket is the high word of KeyHash.Hi * Buckets, and its fingerprint is the low 16 bits of
+// KeyHash.Hi.
 package layout

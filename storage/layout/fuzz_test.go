@@ -14,7 +14,7 @@ func FuzzDecodeObject(f *testing.F) {
 		o, verdict := DecodeObject(b, seed, Place{chunk, offset})
 		if verdict != Valid {
 			if o.Key != nil || o.Value != nil {
-				t.Fatal("an object that is not valid")
+				t.Fatal("invalid object has a key or value")
 			}
 			return
 		}
@@ -24,9 +24,9 @@ func FuzzDecodeObject(f *testing.F) {
 		again := aligned(len(b) + 8)
 		n := EncodeObject(again, seed, Place{chunk, offset}, o)
 		StoreState(again, o.State)
-		// Byte 25 is covered by the check sum, but no encoder sets it.
+		// Byte 25 is covered by the checksum, but no encoder sets it.
 		if string(again[:n]) != string(b[:n]) && b[25] == 0 {
-			t.Fatal("decoded, but not what the encoder writes")
+			t.Fatal("object does not round-trip")
 		}
 	})
 }
@@ -36,11 +36,11 @@ func FuzzDecodeBucket(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte, id uint64, number uint32) {
 		k := DecodeBucket(b[:len(b):len(b)], id, number)
 		if k.Valid && binary.LittleEndian.Uint64(b) != BucketHeader(id, number, k.Flags, k.Chain, &k.Slots) {
-			t.Fatal("sound, but not what the encoder writes")
+			t.Fatal("bucket does not round-trip")
 		}
 		for _, s := range k.Slots {
 			if at := s.Place(); at.Region > MaxRegion || at.Offset >= MaxRegionSize || at.Offset%Unit != 0 {
-				t.Fatalf("slot %x leads to %+v", uint64(s), at)
+				t.Fatalf("slot %x has invalid address %+v", uint64(s), at)
 			}
 		}
 	})
@@ -51,7 +51,7 @@ func FuzzDecodeRecord(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		r, ok := DecodeRecord(b[:len(b):len(b)])
 		if ok && string(AppendRecord(nil, r)) != string(b[:RecordSize]) {
-			t.Fatal("not what was decoded")
+			t.Fatal("record does not round-trip")
 		}
 	})
 }
@@ -61,12 +61,12 @@ func FuzzDecodeAnswer(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		a := DecodeAnswer(b[:len(b):len(b)])
 		if len(a.Object)+AnswerHeaderSize > max(len(b), AnswerHeaderSize) {
-			t.Fatal("more object than bytes")
+			t.Fatal("object is longer than the input")
 		}
 	})
 }
 
-// FuzzAnswerQuery lets a target answer any query over any memory.
+// FuzzAnswerQuery runs arbitrary queries against arbitrary memory.
 func FuzzAnswerQuery(f *testing.F) {
 	w := newWorld(1, 2)
 	w.put(0, 0, "key", "key", "value", StateLive)
@@ -76,7 +76,7 @@ func FuzzAnswerQuery(f *testing.F) {
 	f.Add(w.mem[:w.next], AppendQuery(nil, w.table, testSeed, []byte("absent")), uint8(3))
 	f.Fuzz(func(t *testing.T, raw, query []byte, skew uint8) {
 		bytes := aligned(len(raw) + 8)
-		skip := uint64(skew % 8) // memory that begins anywhere
+		skip := uint64(skew % 8) // also test unaligned memory
 		bytes = bytes[skip : int(skip)+len(raw) : int(skip)+len(raw)]
 		copy(bytes, raw)
 		mem := func(chunk uint32, offset, length uint64) []byte {
@@ -88,7 +88,7 @@ func FuzzAnswerQuery(f *testing.F) {
 		prefix := []byte("before")
 		out := AnswerQuery(mem, query, prefix)
 		if string(out[:len(prefix)]) != "before" {
-			t.Fatal("answer overwrote what was there")
+			t.Fatal("AnswerQuery overwrote the prefix of dst")
 		}
 		a := DecodeAnswer(out[len(prefix):])
 		if a.Kind > AnswerBusy {

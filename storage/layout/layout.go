@@ -7,7 +7,7 @@ import (
 	"github.com/zeebo/xxh3"
 )
 
-// Version of the layout. It changes with any change of meaning of a byte.
+// Version identifies the memory format. Increment it on any change to the format.
 const Version = 1
 
 const (
@@ -16,46 +16,45 @@ const (
 	HeaderSize     = 32 // bytes of an object before its key
 	SlotsPerBucket = 7
 
-	// MaxKeySize in bytes. The field would hold more; the limit is the store's.
+	// MaxKeySize is the maximum key length in bytes.
 	MaxKeySize = 4096
-	// MaxObjectSize in bytes, header and key included: the largest class.
+	// MaxObjectSize is the maximum size in bytes of an object, including its header and key.
 	MaxObjectSize = 16 << 20
 
-	// Unit is what an offset in a location counts, in bytes.
+	// Unit is the granularity in bytes of the offset in a slot.
 	Unit = 8
-	// MaxRegionSize in bytes: what a location can address.
+	// MaxRegionSize is the size in bytes of the largest region a slot can address.
 	MaxRegionSize = (1 << 24) * Unit
-	// MaxRegion is the largest chunk number of a namespace in one boot. Chunk 0 does
-	// not exist: region 0 is the control table.
+	// MaxRegion is the largest region ID. Data regions start at 1; region 0 is the control table.
 	MaxRegion = 1<<16 - 1
 
-	// RetiredTerm in a control record: this replica never confirms anything again.
+	// RetiredTerm marks the control record of a removed replica, which can never confirm a read.
 	RetiredTerm = math.MaxUint64
 )
 
 // KeyHash is the 128-bit hash of a key: Lo chooses the shard, Hi the bucket and
-// the finger print.
+// the fingerprint.
 type KeyHash struct{ Lo, Hi uint64 }
 
-// HashKey hashes a key under the cluster's seed. Source: XXH3, 128 bits.
+// HashKey returns the 128-bit XXH3 hash of key with the cluster's seed.
 func HashKey(seed uint64, key []byte) KeyHash {
 	h := xxh3.Hash128Seed(key, seed)
 	return KeyHash{Lo: h.Lo, Hi: h.Hi}
 }
 
-// Shard of the key, 1..shards.
+// Shard returns the key's shard number, from 1 to shards.
 func (h KeyHash) Shard(shards uint32) uint32 {
 	hi, _ := bits.Mul64(h.Lo, uint64(shards))
 	return uint32(hi) + 1
 }
 
-// HomeBucket of the key in a table of that many home buckets (at least 1).
+// HomeBucket returns the key's first bucket in a table with the given number of home buckets.
 func (h KeyHash) HomeBucket(buckets uint32) uint32 {
 	hi, _ := bits.Mul64(h.Hi, uint64(buckets))
 	return uint32(hi)
 }
 
-// Fingerprint of the key.
+// Fingerprint returns the part of the hash that is stored in a slot.
 func (h KeyHash) Fingerprint() uint16 { return uint16(h.Hi) }
 
 // mix folds v into h. Source: the finalizer of SplitMix64 (Steele, Lea, Flood).

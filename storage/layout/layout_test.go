@@ -13,7 +13,7 @@ import (
 
 const testSeed = 0x0123456789abcdef
 
-// aligned returns n zeroed bytes at a multiple of 64.
+// aligned returns n zeroed bytes with 64-byte alignment.
 func aligned(n int) []byte {
 	b := make([]byte, n+64)
 	skip := -int(uintptr(unsafe.Pointer(&b[0]))) & 63
@@ -36,7 +36,7 @@ const (
 	goldenHash   = "488cdbc08d8e7423 90169e50fc3fb66f"
 )
 
-// The bytes themselves. A change here is a new Version, not a new expectation.
+// TestGoldenBytes pins the format. Changing these bytes requires a new Version.
 func TestGoldenBytes(t *testing.T) {
 	rec := AppendRecord(nil, Record{Term: 1, ServedTerm: 2, ConfigID: 3, Applied: 4, LayoutGen: 5, Shard: 6, Replica: 7, BootID: 0x0807060504030201})
 	require.Equal(t, "01000000000000000200000000000000030000000000000004000000000000000500000000000000060000000000000007000000000000000102030405060708", hex.EncodeToString(rec))
@@ -100,8 +100,8 @@ func TestObjectLargestKeyAndValue(t *testing.T) {
 	require.Equal(t, Torn, verdict)
 }
 
-// Any flipped bit outside of the state makes an object torn (or short, where it is
-// in a length), and a flipped bit of the state changes nothing but the state.
+// Flipping a bit outside the state invalidates the object. Flipping a state bit changes only the
+// state.
 func TestObjectBitFlips(t *testing.T) {
 	o, at := sample()
 	good := encoded(o, at)
@@ -119,7 +119,7 @@ func TestObjectBitFlips(t *testing.T) {
 		if bit < 24*8 || bit >= HeaderSize*8 {
 			require.Equal(t, Torn, verdict, "bit %d", bit)
 		}
-		// With all the bytes that the flipped length asks for it is torn.
+		// Even with enough bytes for the corrupted length, the checksum must fail.
 		copy(long, b)
 		_, verdict = DecodeObject(long, testSeed, at)
 		require.Equal(t, Torn, verdict, "bit %d", bit)
@@ -141,16 +141,15 @@ func TestObjectIsBoundToPlaceAndCluster(t *testing.T) {
 	require.Equal(t, Short, verdict)
 }
 
-// A READ may take each word at another moment. While one object gives way to
-// another of equal lengths in the same block, every mixture of their words either
-// validates as exactly one of them, with a state which that one had, or is torn.
+// A READ may mix the words of two objects that successively occupy a block. Every mixture must be
+// torn or decode as one of them, with that object's own state.
 func TestNoMixtureOfTwoObjectsValidates(t *testing.T) {
 	_, at := sample()
 	older := Object{Version: 1, Key: []byte("key00001"), Value: []byte("the old value...")}
 	newer := Object{Version: 2, Key: []byte("key00001"), Value: []byte("the new value...")}
 	was := encoded(older, at)
 	StoreState(was, StateLive)
-	pending := encoded(newer, at) // not live yet: nobody may see it so
+	pending := encoded(newer, at) // must never be seen as live
 	words := len(was) / 8
 	for mask := range 1 << words {
 		mixed := append([]byte(nil), was...)

@@ -9,34 +9,34 @@ import (
 	"github.com/kvd-io/kvd/internal/chaos"
 )
 
-// State of an object.
+// State is the lifecycle state of an object.
 type State uint8
 
 const (
-	// StateNone: never an object. Zeroed memory has it.
+	// StateNone is the state of zeroed memory.
 	StateNone State = iota
-	// StatePending: written, not yet the key's value. A reader retries.
+	// StatePending means that the object is not published yet. Readers retry.
 	StatePending
-	// StateLive: the key's value. Storing it is the linearization point of the write.
+	// StateLive marks the key's current value. Storing it is the write's linearization point.
 	StateLive
-	// The others say why the object is no longer the key's value. A reader that came
-	// by a remembered location looks the key up again.
+	// The remaining states record why an object was unlinked. A reader that used a cached address
+	// must look up the key again.
 	StateSuperseded
 	StateDeleted
 	StateExpired
 	StateEvicted // still the key's value, but no longer in memory
 	StateMoved
-	StateDropped // the namespace, the shard replica or the table's content was dropped
+	StateDropped // the namespace or replica was removed, or its contents replaced
 )
 
 // Object flags.
 const (
-	// FlagImmutable: the namespace never changes a present key, so a hit needs no
+	// FlagImmutable means that the namespace never overwrites a key, so a hit needs no leadership
 	// confirmation.
 	FlagImmutable uint8 = 1 << 0
 )
 
-// Place is where bytes lie: offset is in bytes and a multiple of Unit.
+// Place is an address in registered memory. Offset is in bytes and is a multiple of Unit.
 type Place struct {
 	Region uint32
 	Offset uint64
@@ -48,28 +48,26 @@ type Object struct {
 	State   State
 	Flags   uint8
 	Version uint64
-	Expiry  int64 // Unix milliseconds; 0: never
+	Expiry  int64 // Unix milliseconds, or 0 for no expiry
 	Key     []byte
 	Value   []byte
 }
 
-// ObjectSize is the size in bytes of an object with that key and value.
+// ObjectSize returns the encoded size of an object in bytes.
 func ObjectSize(keyLen, valueLen int) int { return HeaderSize + keyLen + valueLen }
 
-// StateWord encodes word 0 of an object: its state and the low 56 bits of its check
-// sum. They share a word on purpose: whoever reads the word whole knows which object
-// the state belongs to, even if the block was given to another object while the
-// rest of it was being read.
+// StateWord encodes an object's first word from its state and the low 56 bits of its checksum.
+// Sharing a word ties the state to one object even if the block is reused during a read.
 func StateWord(s State, sum uint64) uint64 { return uint64(s) | sum<<8 }
 
-// WithState is word 0 with another state.
+// WithState returns an object's first word with the state replaced by s.
 func WithState(word uint64, s State) uint64 { return word&^0xff | uint64(s) }
 
 func sizeWord(flags uint8, keyLen, valueLen int) uint64 {
 	return uint64(flags) | uint64(uint16(keyLen))<<16 | uint64(uint32(valueLen))<<32
 }
 
-// HeaderInfo is what the first 32 bytes say, unverified.
+// HeaderInfo is a decoded but unverified object header.
 type HeaderInfo struct {
 	State    State
 	Flags    uint8
@@ -79,17 +77,17 @@ type HeaderInfo struct {
 	Expiry   int64
 }
 
-// Size in bytes of the object that the header describes.
+// Size returns the object's encoded size in bytes.
 func (h HeaderInfo) Size() int { return HeaderSize + h.KeyLen + h.ValueLen }
 
-// plausible: the lengths are those of an object that can exist.
+// plausible reports whether the key and value lengths are within their limits.
 func (h HeaderInfo) plausible() bool {
 	return h.KeyLen > 0 && h.KeyLen <= MaxKeySize &&
 		h.ValueLen >= 0 && h.ValueLen <= MaxObjectSize && h.Size() <= MaxObjectSize
 }
 
-// PeekHeader reads the header without verifying it; ok is false where b is too
-// short. Nothing in it may be believed: use it to decide how much to read.
+// PeekHeader decodes the header without verifying it, so readers should use it only to decide how
+// much to read. ok is false if b is too short.
 func PeekHeader(b []byte) (h HeaderInfo, ok bool) {
 	if len(b) < HeaderSize {
 		return HeaderInfo{}, false
@@ -105,7 +103,7 @@ func PeekHeader(b []byte) (h HeaderInfo, ok bool) {
 	}, true
 }
 
-// objectSum is the check sum: everything but the state, bound to its place.
+// objectSum computes the checksum of an object's address and all its fields except the state.
 func objectSum(seed uint64, at Place, sizes, version, expiry uint64, keyValue []byte) uint64 {
 	h := mix(seed, uint64(at.Region))
 	h = mix(h, at.Offset)
@@ -115,14 +113,11 @@ func objectSum(seed uint64, at Place, sizes, version, expiry uint64, keyValue []
 	return mix(h, xxh3.Hash(keyValue))
 }
 
-// EncodeObject writes header, key and value to dst, whose length must be at
-// least ObjectSize and which must be 8-byte aligned, and returns the bytes used.
+// EncodeObject writes o to dst in StatePending and returns its size. dst must be 8-byte aligned and
+// at least ObjectSize long. Publish the object with StoreState.
 //
-// dst may be memory which readers are looking at, also because another object lay
-// there; that object must no longer be live. Word 0 is written by two atomic stores:
-// first StatePending without a check sum, before any other byte changes, then
-// StatePending with it. So no reader takes the bytes for an object before they are
-// one. The writer publishes by StoreState. Key and value are copied.
+// Readers may access dst concurrently, but it must not hold a live object. The checksum is cleared
+// atomically before any other byte changes and stored last, so a partial object never validates.
 func EncodeObject(dst []byte, seed uint64, at Place, o Object) int {
 	size := ObjectSize(len(o.Key), len(o.Value))
 	body := dst[HeaderSize:size]
@@ -139,32 +134,32 @@ func EncodeObject(dst []byte, seed uint64, at Place, o Object) int {
 	return size
 }
 
-// StoreState changes the state of the object at the start of b by one atomic store.
-// b must be 8-byte aligned. One goroutine at a time may change a state.
+// StoreState atomically stores the state of the object at the start of b, which must be 8-byte
+// aligned. Calls for the same object must not run concurrently.
 func StoreState(b []byte, s State) {
 	word := stateWord(b)
 	atomic.StoreUint64(word, hostOrder(WithState(hostOrder(atomic.LoadUint64(word)), s)))
 }
 
-// LoadState reads the state of the object at the start of b, 8-byte aligned.
+// LoadState atomically loads the state of the object at the start of b, which must be 8-byte
+// aligned.
 func LoadState(b []byte) State { return State(hostOrder(atomic.LoadUint64(stateWord(b)))) }
 
-// Verdict on bytes that were read.
+// Verdict is the result of validating an object.
 type Verdict uint8
 
 const (
-	// Valid: the bytes are one whole object that was written at this place. Its
-	// state and key are still to be looked at.
+	// Valid means that the object is intact and was written at this address. The caller must still
+	// check its state and key.
 	Valid Verdict = iota
-	// Short: the header describes more bytes than were read.
+	// Short means that the object is longer than the bytes read.
 	Short
-	// Torn: the check sum does not match: read while being written, or never an
-	// object of this place.
+	// Torn means that the bytes were read during a write or are not an object.
 	Torn
 )
 
-// DecodeObject validates b, read from place at. b may be longer than the object.
-// The object aliases b and is set only where the verdict is Valid.
+// DecodeObject decodes and validates the object at the start of b, which was read from the given
+// address. The result aliases b and is set only if the verdict is Valid.
 func DecodeObject(b []byte, seed uint64, at Place) (Object, Verdict) {
 	h, ok := PeekHeader(b)
 	if !ok {

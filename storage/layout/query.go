@@ -2,41 +2,39 @@ package layout
 
 import "encoding/binary"
 
-// A query is a look-up which a target runs in its own memory on behalf of a
-// client (see rdma.Querier): the chain of dependent READs that the client would
-// have posted, in one round trip. It decides nothing: the client validates the
-// answer exactly as it validates READs.
+// A query is a lookup that the server runs in its own memory for a client (see rdma.Querier). It
+// replaces a chain of dependent READs with one round trip. The client validates the answer just as
+// it would validate READs.
 
-// AnswerKind says what a look-up found.
+// AnswerKind is the outcome of a query.
 type AnswerKind uint8
 
 const (
-	// AnswerBad: the query was malformed or pointed outside of the memory.
+	// AnswerBad means that the query was malformed or out of bounds.
 	AnswerBad AnswerKind = iota
-	// AnswerFound: a live object with that key lay at Place; its bytes follow.
+	// AnswerFound means that the answer contains the key's live object.
 	AnswerFound
-	// AnswerAbsent: every bucket of the chain was complete, no live object.
+	// AnswerAbsent means that the chain is complete and does not contain the key.
 	AnswerAbsent
-	// AnswerIncomplete: not found, and the chain cannot prove absence: a bucket is
-	// incomplete, or a slot has the key's finger print but leads to another key.
+	// AnswerIncomplete means that the key was not found but may exist: a bucket is incomplete, or a
+	// slot with the key's fingerprint points to another key.
 	AnswerIncomplete
-	// AnswerBusy: the chain or an object was being written; try again.
+	// AnswerBusy means that the lookup raced with a write and should be retried.
 	AnswerBusy
 )
 
 const (
 	querySize = 40
-	// AnswerHeaderSize is what precedes the object in an answer.
+	// AnswerHeaderSize is the number of bytes before the object in an answer.
 	AnswerHeaderSize = 24
 
-	// What one query may cost its target, whatever the bytes say: a table that a
-	// writer of values made up must not turn one query into gigabytes of copying.
+	// These limit the cost of a query. Otherwise a forged table stored inside a value could make
+	// the server copy gigabytes.
 	maxChainWalk   = 64
 	maxObjectReads = 8
 )
 
-// AppendQuery appends the query for key in table t. seed is the cluster's hash
-// seed, with which objects are check-summed.
+// AppendQuery appends a query for key in table t to dst. seed is the cluster's hash seed.
 func AppendQuery(dst []byte, t Table, seed uint64, key []byte) []byte {
 	dst = binary.LittleEndian.AppendUint64(dst, t.ID)
 	dst = binary.LittleEndian.AppendUint64(dst, t.Place.Offset)
@@ -48,14 +46,14 @@ func AppendQuery(dst []byte, t Table, seed uint64, key []byte) []byte {
 	return append(dst, key...)
 }
 
-// Answer is a decoded answer. Object aliases the buffer.
+// Answer is the response to a query.
 type Answer struct {
 	Kind   AnswerKind
 	Place  Place
-	Object []byte // undecoded; AnswerFound only
+	Object []byte // the encoded object, if Kind is AnswerFound
 }
 
-// DecodeAnswer decodes an answer.
+// DecodeAnswer decodes b, which the result aliases. Truncated input yields AnswerBad.
 func DecodeAnswer(b []byte) Answer {
 	if len(b) < AnswerHeaderSize {
 		return Answer{}
@@ -74,9 +72,8 @@ func DecodeAnswer(b []byte) Answer {
 	return a
 }
 
-// Memory gives the target's view of a region: the bytes of
-// [offset, offset+length), or nil where they do not exist. They may change while
-// they are looked at.
+// Memory returns the bytes at [offset, offset+length) of a region, or nil if they are out of
+// bounds. They may be modified concurrently.
 type Memory func(chunk uint32, offset, length uint64) []byte
 
 // AnswerQuery runs the query and appends the answer to dst.
@@ -98,7 +95,7 @@ func AnswerQuery(mem Memory, query, dst []byte) []byte {
 	return l.dst
 }
 
-// lookup is one query being answered.
+// lookup holds the state of a running query.
 type lookup struct {
 	mem   Memory
 	table Table
@@ -107,9 +104,9 @@ type lookup struct {
 	dst   []byte // answer so far
 
 	found    Place
-	objects  int  // objects looked at
-	complete bool // nothing seen forbids concluding absence
-	busy     bool // something seen was being written
+	objects  int  // number of objects examined
+	complete bool // a miss would prove the key absent
+	busy     bool // a concurrent write was detected
 }
 
 func (l *lookup) parse(query []byte) bool {
@@ -149,7 +146,7 @@ func (l *lookup) walk() AnswerKind {
 		}
 		next, ok := l.table.Next(b.Chain)
 		if !ok {
-			// A chain that leads out of the table is one that was being written.
+			// An out-of-range link indicates a concurrent write.
 			return l.verdict(l.busy || b.Chain != 0)
 		}
 		number = next
@@ -168,7 +165,7 @@ func (l *lookup) verdict(busy bool) AnswerKind {
 	}
 }
 
-// scan looks at the bucket's slots with that finger print.
+// scan checks the slots with fingerprint fp and reports whether it found the key.
 func (l *lookup) scan(b *Bucket, fp uint16) bool {
 	for _, s := range b.Slots {
 		if s == 0 || s.Fingerprint() != fp {
@@ -193,10 +190,9 @@ func (l *lookup) scan(b *Bucket, fp uint16) bool {
 	return false
 }
 
-// appendObject copies the object of slot s to the answer. AnswerFound: it is live
-// and the key's. AnswerIncomplete: an object of another key. That may be a chance
-// match of finger prints, but also what became of the key's own block after the
-// bucket was read, so it proves nothing. AnswerBusy: anything else.
+// appendObject copies the object in slot s to the answer and returns AnswerFound if it is the key's
+// live object. Another key's object yields AnswerIncomplete, because a fingerprint collision is
+// indistinguishable from a reused block. Anything else yields AnswerBusy.
 func (l *lookup) appendObject(s Slot) AnswerKind {
 	at := s.Place()
 	head := l.mem(at.Region, at.Offset, HeaderSize)
@@ -214,7 +210,7 @@ func (l *lookup) appendObject(s Slot) AnswerKind {
 	if len(raw) < size {
 		return AnswerBusy
 	}
-	// The key first: another key's value need not be copied.
+	// Compare the key first to avoid copying another key's value.
 	from, keyEnd := len(l.dst), HeaderSize+info.KeyLen
 	l.dst = append(append(l.dst, h[:]...), raw[HeaderSize:keyEnd]...)
 	if string(l.dst[from+HeaderSize:]) != string(l.key) {

@@ -6,12 +6,12 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// world is one chunk with a table of a few buckets and objects behind it.
+// testRegion is a region that holds a small table followed by objects.
 type world struct {
 	table Table
 	mem   []byte
-	next  uint64 // where the next object goes
-	log   uint64 // bytes handed out by memory
+	next  uint64 // offset of the next object
+	log   uint64 // total bytes returned by memory
 }
 
 func newWorld(buckets, overflow uint32) *world {
@@ -39,7 +39,7 @@ func (w *world) seal(bucket uint32, flags uint8, chain uint32) {
 	StoreWord(w.mem, w.table.Offset(bucket), BucketHeader(w.table.ID, bucket, flags, chain, &slots))
 }
 
-// put writes an object and a slot for it that has the finger print of key as.
+// put writes an object for key and indexes it under the fingerprint of fpKey.
 func (w *world) put(bucket uint32, slot int, key, as, value string, st State) Place {
 	at := Place{Region: 1, Offset: w.next}
 	o := Object{Version: 7, Key: []byte(key), Value: []byte(value)}
@@ -61,8 +61,8 @@ func TestAnswerQuery(t *testing.T) {
 	require.Equal(t, AnswerAbsent, w.ask("key").Kind)
 
 	at := w.put(0, 3, "key", "key", "value", StateLive)
-	require.Equal(t, AnswerFound, w.ask("key").Kind, "a hit needs no valid check sum of the bucket")
-	require.Equal(t, AnswerBusy, w.ask("other").Kind, "an absence does")
+	require.Equal(t, AnswerFound, w.ask("key").Kind, "a hit does not need a valid bucket checksum")
+	require.Equal(t, AnswerBusy, w.ask("other").Kind, "a miss needs a valid bucket checksum")
 	w.seal(0, 0, 0)
 	require.Equal(t, AnswerAbsent, w.ask("other").Kind)
 	got := w.ask("key")
@@ -91,16 +91,16 @@ func TestAnswerQueryFollowsTheChain(t *testing.T) {
 	w.seal(1, BucketIncomplete, 0)
 	require.Equal(t, AnswerIncomplete, w.ask("other").Kind)
 	w.seal(1, 0, 3)
-	require.Equal(t, AnswerBusy, w.ask("other").Kind, "a chain out of the table")
+	require.Equal(t, AnswerBusy, w.ask("other").Kind, "out-of-range chain link")
 	w.seal(1, 0, 2)
-	require.Equal(t, AnswerBusy, w.ask("other").Kind, "a chain in a circle")
+	require.Equal(t, AnswerBusy, w.ask("other").Kind, "cyclic chain")
 }
 
-// A slot with the key's finger print that leads to another key may be what became of
-// the key's old block after the bucket was read.
+// A matching fingerprint with a different key does not prove absence: the block may have been
+// reused after the bucket was read.
 func TestAnswerQueryForeignKeyProvesNothing(t *testing.T) {
 	w := newWorld(1, 0)
-	w.put(0, 0, "somebody else", "key", "value", StateLive)
+	w.put(0, 0, "other key", "key", "value", StateLive)
 	w.seal(0, 0, 0)
 	require.Equal(t, AnswerIncomplete, w.ask("key").Kind)
 }
@@ -109,22 +109,22 @@ func TestAnswerQueryRefuses(t *testing.T) {
 	w := newWorld(1, 0)
 	good := AppendQuery(nil, w.table, testSeed, []byte("key"))
 	for name, spoil := range map[string]func(q []byte) []byte{
-		"short":           func(q []byte) []byte { return q[:querySize-1] },
-		"no key":          func(q []byte) []byte { return q[:querySize] },
-		"key cut":         func(q []byte) []byte { return q[:len(q)-1] },
-		"key longer":      func(q []byte) []byte { return append(q, 0) },
-		"no buckets":      func(q []byte) []byte { copy(q[20:24], make([]byte, 4)); return q },
-		"no such chunk":   func(q []byte) []byte { q[16]++; return q },
-		"offset far away": func(q []byte) []byte { q[15] = 0xff; return q },
-		"offset odd":      func(q []byte) []byte { q[8] += 8; return q },
-		"overflow":        func(q []byte) []byte { q[27] = 0xff; return q },
+		"short":               func(q []byte) []byte { return q[:querySize-1] },
+		"no key":              func(q []byte) []byte { return q[:querySize] },
+		"key too short":       func(q []byte) []byte { return q[:len(q)-1] },
+		"key too long":        func(q []byte) []byte { return append(q, 0) },
+		"no buckets":          func(q []byte) []byte { copy(q[20:24], make([]byte, 4)); return q },
+		"no such chunk":       func(q []byte) []byte { q[16]++; return q },
+		"offset out of range": func(q []byte) []byte { q[15] = 0xff; return q },
+		"unaligned offset":    func(q []byte) []byte { q[8] += 8; return q },
+		"overflow":            func(q []byte) []byte { q[27] = 0xff; return q },
 	} {
 		q := spoil(append([]byte(nil), good...))
 		require.Equal(t, AnswerBad, DecodeAnswer(AnswerQuery(w.memory, q, nil)).Kind, name)
 	}
 }
 
-// However the memory was made up, one query costs its target little.
+// The cost of a query is bounded even for a forged table.
 func TestAnswerQueryIsBounded(t *testing.T) {
 	w := newWorld(1, 1)
 	value := make([]byte, 20000)
@@ -135,7 +135,7 @@ func TestAnswerQueryIsBounded(t *testing.T) {
 		}
 	}
 	w.seal(0, 0, 1)
-	w.seal(1, 0, 1) // for ever
+	w.seal(1, 0, 1) // create a cycle
 	w.log = 0
 	require.Equal(t, AnswerBusy, w.ask("key").Kind)
 	require.Less(t, w.log, uint64(9*21000+maxChainWalk*BucketSize))

@@ -27,8 +27,7 @@ type Record struct {
 	BootID     uint64
 }
 
-// DecodeRecord decodes the first RecordSize bytes of b; ok is false where there
-// are fewer.
+// DecodeRecord decodes the first RecordSize bytes of b. ok is false if b is shorter.
 func DecodeRecord(b []byte) (r Record, ok bool) {
 	if len(b) < RecordSize {
 		return Record{}, false

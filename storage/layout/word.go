@@ -9,8 +9,7 @@ import (
 
 var bigEndianHost = binary.NativeEndian.Uint16([]byte{0, 1}) == 1
 
-// hostOrder turns a word of the layout (little-endian) into the host's order and
-// back, so that an atomic store of it writes the layout's bytes.
+// hostOrder converts a word between little-endian and host byte order.
 func hostOrder(w uint64) uint64 {
 	if bigEndianHost {
 		return bits.ReverseBytes64(w)
@@ -22,16 +21,13 @@ func wordAt(b []byte, at uint64) *uint64 { return (*uint64)(unsafe.Pointer(&b[at
 
 func stateWord(b []byte) *uint64 { return wordAt(b, 0) }
 
-// StoreWord stores a word of the layout at b[at:] by one atomic store; its address
-// must be a multiple of 8.
+// StoreWord atomically stores a little-endian word at b[at:], which must be 8-byte aligned.
 func StoreWord(b []byte, at uint64, w uint64) { atomic.StoreUint64(wordAt(b, at), hostOrder(w)) }
 
-// LoadWord loads the word of the layout at b[at:] by one atomic load; its address
-// must be a multiple of 8.
+// LoadWord atomically loads the little-endian word at b[at:], which must be 8-byte aligned.
 func LoadWord(b []byte, at uint64) uint64 { return hostOrder(atomic.LoadUint64(wordAt(b, at))) }
 
-// AddWord adds to the word of the layout at b[at:] and returns the sum; its address
-// must be a multiple of 8.
+// AddWord atomically adds n to the aligned word at b[at:] and returns the new value.
 func AddWord(b []byte, at uint64, n uint64) uint64 {
 	for {
 		old := LoadWord(b, at)
@@ -41,8 +37,7 @@ func AddWord(b []byte, at uint64, n uint64) uint64 {
 	}
 }
 
-// RaiseWord stores w in the word of the layout at b[at:] where that is higher than
-// what is there; the address must be a multiple of 8.
+// RaiseWord atomically sets the aligned word at b[at:] to w if w is greater.
 func RaiseWord(b []byte, at uint64, w uint64) {
 	for {
 		old := LoadWord(b, at)
@@ -52,9 +47,8 @@ func RaiseWord(b []byte, at uint64, w uint64) {
 	}
 }
 
-// CopyWords copies len(dst) bytes, a multiple of 8, by atomic loads of 8-byte
-// words. src must be at least as long; where it is not 8-byte aligned, nothing is
-// atomic.
+// CopyWords copies len(dst) bytes, a multiple of 8, from src. If src is 8-byte aligned, each word
+// is loaded atomically.
 func CopyWords(dst, src []byte) {
 	src = src[:len(dst)]
 	if len(src) == 0 {

@@ -142,7 +142,7 @@ func (c *cluster) installsSnapshot(t testing.TB, id uint64) {
 	before := len(c.logOf(t, id))
 	c.restart(t, id)
 	c.hasCaughtUp(t, id)
-	require.Contains(t, c.logOf(t, id)[before:], "installs a snapshot")
+	require.Contains(t, c.logOf(t, id)[before:], "installing snapshot")
 }
 
 // leadMeta makes a node the leader of group 0.

@@ -149,7 +149,7 @@ func (r *fixture) items() []string {
 	return all
 }
 
-// send installs a snapshot of r on to.
+// send installing snapshot of r on to.
 func (r *fixture) send(to *fixture) {
 	md, name := r.stage(to)
 	st, err := to.shard.InstallSnapshot(md, name)
