@@ -10,13 +10,13 @@ import (
 // A recreated replica must reject a snapshot that lacks entries its predecessor acknowledged. Node
 // 4 has the full log but lags in applying, so it is elected under a configuration in which node 2
 // still votes. Its snapshot would let node 2 elect node 3, which lacks an acknowledged entry.
-func TestReplicaMadeAnewTakesNoOldState(t *testing.T) {
+func TestRecreatedReplicaRejectsStaleSnapshot(t *testing.T) {
 	m := newManual(t, 3, 1, nil)
 	m.addNode(4)
 	lazy := NodeID(0) // the node that does not apply entries
 	run := func(node NodeID) bool {
 		n := m.nodes[node]
-		return n.work() || n.write() || node != lazy && n.apply() || n.late()
+		return n.work() || n.write() || node != lazy && n.apply() || n.sendDeferred()
 	}
 	settle := func(cut func(packet) bool) {
 		m.cut = cut
@@ -45,7 +45,7 @@ func TestReplicaMadeAnewTakesNoOldState(t *testing.T) {
 		return func(p packet) bool { return !(p.from == a && p.to == b || p.from == b && p.to == a) }
 	}
 	without := func(n NodeID) func(packet) bool { return func(p packet) bool { return p.from == n || p.to == n } }
-	nobody := func(packet) bool { return true }
+	dropAll := func(packet) bool { return true }
 	change := func(kind raftpb.ConfChangeType, node uint64) *raftpb.ConfChangeSingle {
 		return &raftpb.ConfChangeSingle{Type: kind.Enum(), NodeId: new(node)}
 	}
@@ -102,13 +102,13 @@ func TestReplicaMadeAnewTakesNoOldState(t *testing.T) {
 	require.NoError(t, m.nodes[1].start())
 
 	// Nodes 1 and 3 elect node 4, which then reaches only node 2, until that is initialized.
-	ticks(60, nobody, 3, 4)
+	ticks(60, dropAll, 3, 4)
 	m.nodes[4].group(0).Campaign()
 	settle(func(p packet) bool { return p.from == 2 || p.to == 2 || status(4).Leading })
 	require.True(t, status(4).Leading)
 	ticks(3, func(p packet) bool { return between(4, 2)(p) || status(2).LastIndex > 0 }, 4)
 	// Connect only nodes 2 and 3.
-	ticks(60, nobody, 2, 3)
+	ticks(60, dropAll, 2, 3)
 	ticks(60, between(2, 3), 3)
 
 	entry := machineEntry{acknowledged.index, 2, "acknowledged"}
@@ -123,5 +123,5 @@ func TestReplicaMadeAnewTakesNoOldState(t *testing.T) {
 	for _, id := range []NodeID{1, 3, 4} {
 		require.Contains(t, m.nodes[id].sms[0].entries(), entry, "node %d", id)
 	}
-	require.Empty(t, m.broken)
+	require.Empty(t, m.violations)
 }

@@ -240,7 +240,7 @@ func (g *Group) changeConf(index uint64, cc *raftpb.ConfChangeV2, conf *raftpb.C
 		}
 		g.noteJoinedLocked(index, &config{conf: conf})
 		if len(conf.GetVoters()) == 1 && len(conf.GetVotersOutgoing()) == 0 {
-			g.askAgainLocked()
+			g.retryReadsLocked()
 		}
 		// If the change removed this leader, publish that it stepped down.
 		return g.drainLocked(p)
@@ -298,7 +298,7 @@ func (g *Group) installSnapshot(w *logWork) {
 	if err != nil {
 		g.h.fail(g, fmt.Errorf("raft: group %d: install the snapshot at index %d: %w", g.id, meta.GetIndex(), err))
 		if g.removed.Load() { // the error is not fatal, and RemoveGroup must be unblocked
-			w.void = true
+			w.aborted = true
 			g.h.writer.queue(w)
 			g.h.writer.wakeUp(false)
 		}
@@ -310,7 +310,7 @@ func (g *Group) installSnapshot(w *logWork) {
 	g.storage.installed(st)
 	g.applied.Store(st.Index)
 	g.config.Store(&config{st.ConfigID, st.Conf, g.h.cfg.Clock.Now()})
-	g.h.count.snapsGot.Add(1)
+	g.h.count.snapsInstalled.Add(1)
 	w.snap.Data = nil // the responses still reference the snapshot, which may be large
 	w.installed = true
 	g.h.writer.queue(w)

@@ -24,8 +24,8 @@ func TestChaos(t *testing.T) {
 		c.leader(g)
 	}
 	stop := make(chan struct{})
-	var trouble sync.WaitGroup
-	trouble.Go(func() { c.makeTrouble(stop, groups) })
+	var faults sync.WaitGroup
+	faults.Go(func() { c.injectFaults(stop, groups) })
 
 	var mu sync.Mutex
 	acked := map[GroupID]map[string]uint64{}
@@ -56,13 +56,13 @@ func TestChaos(t *testing.T) {
 	}
 	wg.Wait()
 	close(stop)
-	trouble.Wait()
+	faults.Wait()
 	for _, n := range c.nodes {
 		c.loop.setDown(n, false)
 	}
 	total := 0
 	for g := range GroupID(groups) {
-		proposeAnyhow(t, c, g, "last")
+		proposeToLeader(t, c, g, "last")
 		c.leader(g)
 		agreed := func() bool {
 			a, b, d := c.loop.sms[1][g].entries(), c.loop.sms[2][g].entries(), c.loop.sms[3][g].entries()
@@ -88,7 +88,7 @@ func TestChaos(t *testing.T) {
 	t.Logf("%d of %d acknowledged", total, callers*each)
 }
 
-func (c *live) makeTrouble(stop chan struct{}, groups int) {
+func (c *liveCluster) injectFaults(stop chan struct{}, groups int) {
 	rnd := rand.New(rand.NewPCG(1, 1))
 	tick := time.NewTicker(15 * time.Millisecond)
 	defer tick.Stop()

@@ -18,7 +18,7 @@ import (
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // loopback is an in-process transport with one delivery goroutine per pair of nodes.
-type loop struct {
+type loopback struct {
 	mu    sync.RWMutex
 	links map[[2]NodeID]chan []GroupMessage
 	hosts map[NodeID]*Host
@@ -28,30 +28,30 @@ type loop struct {
 	done  chan struct{}
 }
 
-func newLoop() *loop {
-	return &loop{
+func newLoopback() *loopback {
+	return &loopback{
 		links: map[[2]NodeID]chan []GroupMessage{}, hosts: map[NodeID]*Host{},
 		sms: map[NodeID]map[GroupID]*machine{}, down: map[NodeID]bool{}, done: make(chan struct{}),
 	}
 }
 
-func (l *loop) close() {
+func (l *loopback) close() {
 	close(l.done)
 	l.wg.Wait()
 }
 
-func (l *loop) setDown(n NodeID, down bool) {
+func (l *loopback) setDown(n NodeID, down bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.down[n] = down
 }
 
-type loopEnd struct {
-	l    *loop
+type loopbackTransport struct {
+	l    *loopback
 	self NodeID
 }
 
-func (e loopEnd) Send(to NodeID, msgs []GroupMessage) {
+func (e loopbackTransport) Send(to NodeID, msgs []GroupMessage) {
 	l := e.l
 	l.mu.Lock()
 	key := [2]NodeID{e.self, to}
@@ -68,7 +68,7 @@ func (e loopEnd) Send(to NodeID, msgs []GroupMessage) {
 	}
 }
 
-func (l *loop) pump(key [2]NodeID, c chan []GroupMessage) {
+func (l *loopback) pump(key [2]NodeID, c chan []GroupMessage) {
 	for {
 		select {
 		case msgs := <-c:
@@ -84,7 +84,7 @@ func (l *loop) pump(key [2]NodeID, c chan []GroupMessage) {
 	}
 }
 
-func (e loopEnd) SendHeartbeat(to NodeID, hb NodeHeartbeat) {
+func (e loopbackTransport) SendHeartbeat(to NodeID, hb NodeHeartbeat) {
 	l := e.l
 	l.mu.RLock()
 	h, down := l.hosts[to], l.down[e.self] || l.down[to]
@@ -94,7 +94,7 @@ func (e loopEnd) SendHeartbeat(to NodeID, hb NodeHeartbeat) {
 	}
 }
 
-func (e loopEnd) SendSnapshot(to NodeID, g GroupID, m *raftpb.Message, done func(bool)) {
+func (e loopbackTransport) SendSnapshot(to NodeID, g GroupID, m *raftpb.Message, done func(bool)) {
 	e.l.mu.RLock()
 	sm := e.l.sms[e.self][g]
 	e.l.mu.RUnlock()
@@ -106,15 +106,15 @@ func (e loopEnd) SendSnapshot(to NodeID, g GroupID, m *raftpb.Message, done func
 }
 
 // liveCluster is a cluster of started hosts.
-type live struct {
+type liveCluster struct {
 	t     testing.TB
-	loop  *loop
+	loop  *loopback
 	logs  map[NodeID]*memLog
 	nodes []NodeID
 }
 
-func startLive(t testing.TB, nodes, groups int, conf func(*Config), disk func(*memLog)) *live {
-	c := &live{t: t, loop: newLoop(), logs: map[NodeID]*memLog{}}
+func startLive(t testing.TB, nodes, groups int, conf func(*Config), disk func(*memLog)) *liveCluster {
+	c := &liveCluster{t: t, loop: newLoopback(), logs: map[NodeID]*memLog{}}
 	var voters []uint64
 	for i := range nodes {
 		c.nodes = append(c.nodes, NodeID(i+1))
@@ -125,7 +125,7 @@ func startLive(t testing.TB, nodes, groups int, conf func(*Config), disk func(*m
 		if disk != nil {
 			disk(c.logs[n])
 		}
-		cfg := Config{NodeID: n, Log: c.logs[n], Transport: loopEnd{c.loop, n}, TickInterval: 20 * time.Millisecond, ElectionTicks: 50,
+		cfg := Config{NodeID: n, Log: c.logs[n], Transport: loopbackTransport{c.loop, n}, TickInterval: 20 * time.Millisecond, ElectionTicks: 50,
 			Logger: slog.New(slog.DiscardHandler)}
 		if conf != nil {
 			conf(&cfg)
@@ -158,10 +158,10 @@ func startLive(t testing.TB, nodes, groups int, conf func(*Config), disk func(*m
 	return c
 }
 
-func (c *live) group(n NodeID, g GroupID) *Group { return c.loop.hosts[n].Group(g) }
+func (c *liveCluster) group(n NodeID, g GroupID) *Group { return c.loop.hosts[n].Group(g) }
 
 // leader waits for a leader that serves reads.
-func (c *live) leader(g GroupID) *Group {
+func (c *liveCluster) leader(g GroupID) *Group {
 	c.t.Helper()
 	var found *Group
 	waitFor(c.t, fmt.Sprintf("a leader of group %d", g), func() bool {

@@ -77,14 +77,14 @@ func afterConfChange(conf *raftpb.ConfState, cc *raftpb.ConfChangeV2) (*raftpb.C
 // still applies.
 func (g *Group) proposeConfLocked(w *proposal) {
 	if _, err := afterConfChange(g.config.Load().conf, w.conf); err != nil {
-		w.answer(outcome{err: fmt.Errorf("raft: group %d: %w: %w", g.id, ErrConfChangeRefused, err)})
+		w.complete(outcome{err: fmt.Errorf("raft: group %d: %w: %w", g.id, ErrConfChangeRefused, err)})
 		return
 	}
 	_ = g.stepProposalsLocked([]*proposal{w})
 }
 
 // autoLeaves reports whether c is a joint configuration that the leader should leave automatically.
-func (c *config) leavesItself() bool {
+func (c *config) autoLeaves() bool {
 	return c.conf.GetAutoLeave() && len(c.conf.GetVotersOutgoing()) > 0
 }
 
@@ -92,7 +92,7 @@ func (c *config) leavesItself() bool {
 // leadership transfer and retries only on the next entry, which an idle group may never have.
 func (g *Group) leaveJointLocked() {
 	c := &g.mu.core
-	if g.config.Load().leavesItself() && c.ticks%uint64(g.h.cfg.ElectionTicks) == 0 && g.applied.Load() == c.last {
+	if g.config.Load().autoLeaves() && c.ticks%uint64(g.h.cfg.ElectionTicks) == 0 && g.applied.Load() == c.last {
 		_ = g.core.ProposeConfChange(&raftpb.ConfChangeV2{}) // if dropped, a later tick retries
 	}
 }

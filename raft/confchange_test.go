@@ -42,7 +42,7 @@ func TestAfterConfChange(t *testing.T) {
 }
 
 // Every replica skips an invalid configuration change that reached the log.
-func TestMisfitInTheLog(t *testing.T) {
+func TestInvalidConfChangeIsSkipped(t *testing.T) {
 	m := newManual(t, 3, 1, nil)
 	m.elect(1, 0)
 	n := m.nodes[1]
@@ -56,7 +56,7 @@ func TestMisfitInTheLog(t *testing.T) {
 	m.tick(1)
 	m.settle()
 	for _, id := range m.ids() {
-		require.NoError(t, m.nodes[id].fate)
+		require.NoError(t, m.nodes[id].fatalErr)
 		st := m.nodes[id].group(0).Status()
 		require.Equal(t, []uint64{1, 2, 3}, st.Conf.GetVoters())
 		require.EqualValues(t, 3, st.Applied)
@@ -83,7 +83,7 @@ func TestJoint(t *testing.T) {
 		require.Equal(t, []uint64{1, 2, 4}, st.Conf.GetVoters())
 		require.Empty(t, st.Conf.GetVotersOutgoing())
 	}
-	require.Empty(t, m.broken)
+	require.Empty(t, m.violations)
 }
 
 // The core adopts a snapshot's configuration on receipt. An older change that is still queued must
@@ -132,7 +132,7 @@ func TestConfChangeBehindSnapshot(t *testing.T) {
 			for i := 0; i < 1000 && restored() == 0; i++ { // node 3 applies nothing
 				m.tick(1)
 				for _, id := range []NodeID{1, 2, 4} {
-					for o := m.nodes[id]; o.work() || o.write() || o.apply() || o.late(); {
+					for o := m.nodes[id]; o.work() || o.write() || o.apply() || o.sendDeferred(); {
 					}
 				}
 				for len(m.net) > 0 {
@@ -146,15 +146,15 @@ func TestConfChangeBehindSnapshot(t *testing.T) {
 			for n.group(0).storage.appliedState().Index < learner {
 				require.True(t, n.apply(), "the old change should be queued")
 			}
-			require.NoError(t, n.fate)
+			require.NoError(t, n.fatalErr)
 			require.Equal(t, []uint64{4}, n.group(0).storage.appliedState().Conf.GetLearners())
 			require.Equal(t, leader.core.Status().Config.String(), n.group(0).core.Status().Config.String())
 			m.settle()
 			ticks(3)
-			require.NoError(t, n.fate)
+			require.NoError(t, n.fatalErr)
 			require.NoError(t, leader.Status().Conf.Equivalent(n.group(0).Status().Conf))
 			require.Equal(t, leader.core.Status().Config.String(), n.group(0).core.Status().Config.String())
-			require.Empty(t, m.broken)
+			require.Empty(t, m.violations)
 		})
 	}
 }

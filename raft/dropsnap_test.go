@@ -38,7 +38,7 @@ func TestSnapshotIsInstalledOrDropped(t *testing.T) {
 	} {
 		m.trace = nil
 		n.host.Step(step.in)
-		for n.work() || n.write() || n.apply() || n.late() {
+		for n.work() || n.write() || n.apply() || n.sendDeferred() {
 		}
 		var got []string
 		for _, line := range m.trace {
@@ -54,7 +54,7 @@ func TestSnapshotIsInstalledOrDropped(t *testing.T) {
 		slices.Sort(got)
 		require.Equal(t, step.want, got, step.why)
 	}
-	require.NoError(t, n.fate)
+	require.NoError(t, n.fatalErr)
 
 	// Group.Step also drops the snapshot if the inbox is full.
 	m.trace = nil

@@ -9,19 +9,19 @@ import (
 )
 
 // hookedLog runs a callback after each commit, before the log writer continues.
-type committing struct {
+type hookedLog struct {
 	LogStore
 	after func()
 }
 
-type committingBatch struct {
+type hookedBatch struct {
 	LogBatch
-	l *committing
+	l *hookedLog
 }
 
-func (l *committing) NewBatch() LogBatch { return committingBatch{l.LogStore.NewBatch(), l} }
+func (l *hookedLog) NewBatch() LogBatch { return hookedBatch{l.LogStore.NewBatch(), l} }
 
-func (b committingBatch) Commit(sync bool) error {
+func (b hookedBatch) Commit(sync bool) error {
 	err := b.LogBatch.Commit(sync)
 	if b.l.after != nil {
 		b.l.after()
@@ -30,17 +30,17 @@ func (b committingBatch) Commit(sync bool) error {
 }
 
 // Truncation must tolerate a log that was reset for a snapshot before the host updated its bounds.
-func TestTruncateWhileALogIsEmptied(t *testing.T) {
-	var logs []*committing
+func TestTruncateDuringLogReset(t *testing.T) {
+	var logs []*hookedLog
 	m := newManual(t, 2, 1, func(c *Config) {
-		l := &committing{LogStore: c.Log}
+		l := &hookedLog{LogStore: c.Log}
 		logs = append(logs, l)
 		c.Log, c.LogRetainEntries = l, 2
 	})
 	n := m.nodes[2]
 	g := n.group(0)
 	work := func() {
-		for n.work() || n.write() || n.apply() || n.late() {
+		for n.work() || n.write() || n.apply() || n.sendDeferred() {
 		}
 	}
 	app := &raftpb.Message{Type: raftpb.MsgApp.Enum(), From: new(uint64(1)), To: new(uint64(2)), Term: new(uint64(5)), Index: new(uint64(1)), LogTerm: new(uint64(1)), Commit: new(uint64(1))}
@@ -64,6 +64,6 @@ func TestTruncateWhileALogIsEmptied(t *testing.T) {
 		Snapshot: &raftpb.Snapshot{Data: data, Metadata: &raftpb.SnapshotMetadata{Index: new(uint64(100)), Term: new(uint64(5)), ConfState: conf}},
 	}}})
 	work()
-	require.NoError(t, n.fate, "truncation must not stop the host")
+	require.NoError(t, n.fatalErr, "truncation must not stop the host")
 	require.EqualValues(t, 100, g.Status().LastIndex)
 }

@@ -39,8 +39,8 @@ func FuzzStep(f *testing.F) {
 				n.host.tick()
 				m.net = nil
 			}
-			if n.fate != nil && !errors.Is(n.fate, ErrLogLost) {
-				t.Fatalf("a message stopped the node: %v", n.fate)
+			if n.fatalErr != nil && !errors.Is(n.fatalErr, ErrLogLost) {
+				t.Fatalf("a message stopped the node: %v", n.fatalErr)
 			}
 		}
 	})

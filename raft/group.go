@@ -44,38 +44,38 @@ type Group struct {
 	wantTruncate atomic.Bool
 	removed      atomic.Bool // set by RemoveGroup; later errors are ignored
 	logSize      logSize
-	needs        logNeeds
+	pins         logPins
 
 	// mu guards the core. It is never held while waiting for a disk sync, an apply or the network.
 	mu struct {
 		sync.Mutex
-		core     coreState
-		waiters  map[uint64]*proposal // in-flight proposals by ID
-		reads    readers
-		handover []*transfer
-		held     heldState
-		quiesce  quiesceState
-		heard    map[NodeID]uint64 // leader only: tick of each peer's last message
-		joined   map[NodeID]uint64 // leader only: index that added each peer in this term
-		stopped  error             // non-nil once the group has stopped
+		core      coreState
+		waiters   map[uint64]*proposal // in-flight proposals by ID
+		reads     readers
+		transfers []*transfer
+		deferred  deferredAppends
+		quiesce   quiesceState
+		lastSeen  map[NodeID]uint64 // leader only: tick of each peer's last message
+		joined    map[NodeID]uint64 // leader only: index that added each peer in this term
+		stopped   error             // non-nil once the group has stopped
 	}
 	core *etcdraft.RawNode // guarded by mu
 }
 
 // coreState mirrors the core's state as of the last Ready.
 type coreState struct {
-	term      uint64
-	lead      uint64
-	leadTerm  uint64            // the term this replica leads, or 0
-	leadSince uint64            // tick at which leadTerm last changed
-	serving   uint64            // last value passed to SetServing
-	last      uint64            // last log index, including unstable entries
-	restored  uint64            // index of the last snapshot accepted by the core
-	took      bool              // the core accepted the most recent MsgSnap
-	readSeq   uint64            // ReadIndex rounds started in this term
-	ticks     uint64            // starts above ElectionTicks to avoid underflow
-	queuedHS  *raftpb.HardState // last hard state queued for the log writer
-	acked     acknowledged      // highest acknowledgment queued for the leader
+	term         uint64
+	lead         uint64
+	leadTerm     uint64            // the term this replica leads, or 0
+	leadSince    uint64            // tick at which leadTerm last changed
+	serving      uint64            // last value passed to SetServing
+	last         uint64            // last log index, including unstable entries
+	restored     uint64            // index of the last snapshot accepted by the core
+	acceptedSnap bool              // the core accepted the most recent MsgSnap
+	readSeq      uint64            // ReadIndex rounds started in this term
+	ticks        uint64            // starts above ElectionTicks to avoid underflow
+	queuedHS     *raftpb.HardState // last hard state queued for the log writer
+	acked        appendAck         // highest acknowledgment queued for the leader
 }
 
 // role holds the leadership fields that must be read atomically.
@@ -118,7 +118,7 @@ func openGroup(h *Host, gc GroupConfig) (*Group, error) {
 	g.storage = newCoreStorage(g.id, h.cfg.Log, ls, st)
 	g.written.hard, g.written.truncated = ls.Hard, ls.Truncated
 	g.mu.waiters = make(map[uint64]*proposal)
-	g.mu.heard = make(map[NodeID]uint64)
+	g.mu.lastSeen = make(map[NodeID]uint64)
 	g.mu.joined = make(map[NodeID]uint64)
 	g.mu.core.term = ls.Hard.GetTerm()
 	g.mu.core.last = ls.Last
@@ -217,7 +217,7 @@ func (g *Group) ReadIndex(ctx context.Context) (index uint64, err error) {
 	case o := <-r.done:
 		return o.index, o.err
 	case <-ctx.Done():
-		r.gone.Store(true)
+		r.abandoned.Store(true)
 		return 0, ctx.Err()
 	}
 }
@@ -248,7 +248,7 @@ func (g *Group) Step(m *raftpb.Message) {
 	h := g.h
 	h.count.messagesIn.Add(1)
 	gm := GroupMessage{Group: g.id, Message: m}
-	if !h.admits(gm) || !g.take(gm) {
+	if !h.admits(gm) || !g.enqueue(gm) {
 		g.dropSnapshot(m)
 		return
 	}
@@ -256,7 +256,7 @@ func (g *Group) Step(m *raftpb.Message) {
 }
 
 // enqueue adds a message to the inbox. It returns false if the inbox is full.
-func (g *Group) take(gm GroupMessage) bool {
+func (g *Group) enqueue(gm GroupMessage) bool {
 	if !g.inbox.addMessage(gm, g.h.cfg.MaxInboxMessages) {
 		g.h.count.droppedFull.Add(1)
 		return false
@@ -271,7 +271,7 @@ func (g *Group) Campaign() {
 }
 
 // campaignIfSoleVoter starts an election if this replica is the only voter.
-func (g *Group) campaignAlone() {
+func (g *Group) campaignIfSoleVoter() {
 	c := g.config.Load().conf
 	if v := c.GetVoters(); len(v) == 1 && NodeID(v[0]) == g.h.cfg.NodeID && len(c.GetVotersOutgoing()) == 0 {
 		g.Campaign()
@@ -301,10 +301,10 @@ func (g *Group) stop(err error) {
 // refuse fails unprocessed requests with ErrClosed.
 func (g *Group) refuse(in work) {
 	for _, w := range in.proposals {
-		w.answer(outcome{err: ErrClosed})
+		w.complete(outcome{err: ErrClosed})
 	}
 	for _, r := range in.reads {
-		r.answer(outcome{err: ErrClosed})
+		r.complete(outcome{err: ErrClosed})
 	}
 	for _, t := range in.transfers {
 		t.done <- ErrClosed

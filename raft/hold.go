@@ -27,21 +27,21 @@ import (
 // It is dropped if the leader steps down.
 
 // appendDeferrer tracks the groups with deferred appends and each peer's acknowledgment latency.
-type holds struct {
+type appendDeferrer struct {
 	wake chan struct{} // signaled when a group is added
 	mu   struct {
 		sync.Mutex
-		groups []*Group
-		pace   map[NodeID]time.Duration
+		groups  []*Group
+		latency map[NodeID]time.Duration
 	}
 }
 
-func (h *holds) init() {
+func (h *appendDeferrer) init() {
 	h.wake = make(chan struct{}, 1)
-	h.mu.pace = make(map[NodeID]time.Duration)
+	h.mu.latency = make(map[NodeID]time.Duration)
 }
 
-func (h *holds) add(g *Group) {
+func (h *appendDeferrer) add(g *Group) {
 	h.mu.Lock()
 	h.mu.groups = append(h.mu.groups, g)
 	h.mu.Unlock()
@@ -49,7 +49,7 @@ func (h *holds) add(g *Group) {
 }
 
 // take removes and returns all groups, sorted by ID.
-func (h *holds) take() []*Group {
+func (h *appendDeferrer) take() []*Group {
 	h.mu.Lock()
 	groups := h.mu.groups
 	h.mu.groups = nil
@@ -59,29 +59,29 @@ func (h *holds) take() []*Group {
 }
 
 // observeLatency adds a sample to the moving average of a node's latency.
-func (h *holds) acknowledged(n NodeID, took time.Duration) {
+func (h *appendDeferrer) observeLatency(n NodeID, took time.Duration) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if old, ok := h.mu.pace[n]; ok {
+	if old, ok := h.mu.latency[n]; ok {
 		took = old + (took-old)/8
 	}
-	h.mu.pace[n] = took
+	h.mu.latency[n] = took
 }
 
 // sortByLatency sorts nodes from fastest to slowest. A preferred node wins unless another is much
 // faster, because switching followers costs one slow write.
-func (h *holds) soonest(nodes, favour []NodeID) {
+func (h *appendDeferrer) sortByLatency(nodes, preferred []NodeID) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	expected := func(n NodeID) time.Duration {
-		d := h.mu.pace[n]
-		if !slices.Contains(favour, n) {
+		d := h.mu.latency[n]
+		if !slices.Contains(preferred, n) {
 			d += d / 2
 		}
 		return d
 	}
-	inFavour := func(a, b NodeID) int {
-		switch fa, fb := slices.Contains(favour, a), slices.Contains(favour, b); {
+	byPreference := func(a, b NodeID) int {
+		switch fa, fb := slices.Contains(preferred, a), slices.Contains(preferred, b); {
 		case fa && !fb:
 			return 1
 		case fb && !fa:
@@ -90,33 +90,33 @@ func (h *holds) soonest(nodes, favour []NodeID) {
 		return 0
 	}
 	slices.SortFunc(nodes, func(a, b NodeID) int {
-		return cmp.Or(cmp.Compare(expected(a), expected(b)), -inFavour(a, b), cmp.Compare(a, b))
+		return cmp.Or(cmp.Compare(expected(a), expected(b)), -byPreference(a, b), cmp.Compare(a, b))
 	})
 }
 
 // deferredAppends holds one leader's deferred appends. It is guarded by Group.mu.
-type heldState struct {
+type deferredAppends struct {
 	appends map[NodeID]*raftpb.Message
 	chosen  []NodeID // followers that last received an append immediately
 	// sampled holds, per follower, the append whose latency is being measured.
-	asked  map[NodeID]askedAppend
-	listed bool // the group is registered with the appendDeferrer
+	sampled map[NodeID]sampledAppend
+	listed  bool // the group is registered with the appendDeferrer
 }
 
-type askedAppend struct {
+type sampledAppend struct {
 	index uint64
 	at    time.Time
 }
 
-func (s *heldState) clear() {
+func (s *deferredAppends) clear() {
 	clear(s.appends)
-	clear(s.asked)
+	clear(s.sampled)
 	s.chosen = nil
 }
 
 // deferrableLocked returns the followers that are not needed to commit the entry in rd. It returns
 // nil unless that entry is the only one in flight.
-func (g *Group) spareLocked(rd *etcdraft.Ready) []NodeID {
+func (g *Group) deferrableLocked(rd *etcdraft.Ready) []NodeID {
 	n := len(rd.Entries)
 	if n != 1 || g.h.cfg.AppendDelay <= 0 || g.mu.core.leadTerm == 0 {
 		return nil
@@ -132,13 +132,13 @@ func (g *Group) spareLocked(rd *etcdraft.Ready) []NodeID {
 	if slices.Contains(conf.GetVoters(), self) {
 		need--
 	}
-	s := &g.mu.held
-	var can, ready []NodeID
+	s := &g.mu.deferred
+	var eligible, ready []NodeID
 	g.core.WithProgress(func(id uint64, t etcdraft.ProgressType, pr tracker.Progress) {
 		if id == self || t != etcdraft.ProgressTypePeer || pr.State != tracker.StateReplicate || pr.Next != last+1 {
 			return
 		}
-		can = append(can, NodeID(id))
+		eligible = append(eligible, NodeID(id))
 		sent := before
 		if m := s.appends[NodeID(id)]; m != nil {
 			sent = m.GetIndex()
@@ -147,18 +147,18 @@ func (g *Group) spareLocked(rd *etcdraft.Ready) []NodeID {
 			ready = append(ready, NodeID(id))
 		}
 	})
-	if len(ready) < need || len(can) == need {
+	if len(ready) < need || len(eligible) == need {
 		return nil
 	}
-	g.h.holds.soonest(ready, s.chosen)
+	g.h.deferrer.sortByLatency(ready, s.chosen)
 	s.chosen = ready[:need]
-	return slices.DeleteFunc(can, func(n NodeID) bool { return slices.Contains(s.chosen, n) })
+	return slices.DeleteFunc(eligible, func(n NodeID) bool { return slices.Contains(s.chosen, n) })
 }
 
 // deferAppendLocked defers m. It returns false if the merged append would be too large.
-func (g *Group) holdLocked(m *raftpb.Message) bool {
-	s, to := &g.mu.held, NodeID(m.GetTo())
-	g.h.late.drop(to, g.id) // m carries the commit index
+func (g *Group) deferAppendLocked(m *raftpb.Message) bool {
+	s, to := &g.mu.deferred, NodeID(m.GetTo())
+	g.h.commits.drop(to, g.id) // m carries the commit index
 	switch old := s.appends[to]; {
 	case old == nil || !continues(old, m):
 		// If the core restarted from another index, the old append is obsolete.
@@ -175,7 +175,7 @@ func (g *Group) holdLocked(m *raftpb.Message) bool {
 	}
 	if !s.listed {
 		s.listed = true
-		g.h.holds.add(g)
+		g.h.deferrer.add(g)
 	}
 	return true
 }
@@ -195,7 +195,7 @@ func entriesSize(entries []*raftpb.Entry) (size uint64) {
 // addCommitLocked merges the commit index of the empty append m into the append deferred for the
 // same follower. It returns false if there is no matching append.
 func (g *Group) addCommitLocked(m *raftpb.Message) bool {
-	old := g.mu.held.appends[NodeID(m.GetTo())]
+	old := g.mu.deferred.appends[NodeID(m.GetTo())]
 	if old == nil || !continues(old, m) {
 		return false
 	}
@@ -204,59 +204,59 @@ func (g *Group) addCommitLocked(m *raftpb.Message) bool {
 }
 
 // sendDeferredLocked sends the append deferred for a follower, if any.
-func (g *Group) sendHeldLocked(p *pass, to NodeID) {
-	s := &g.mu.held
+func (g *Group) sendDeferredLocked(p *pass, to NodeID) {
+	s := &g.mu.deferred
 	m := s.appends[to]
 	if m == nil {
 		return
 	}
 	delete(s.appends, to)
-	g.askedLocked(m)
+	g.startSampleLocked(m)
 	p.out.add(to, GroupMessage{Group: g.id, Message: m})
 }
 
 // flushDeferredLocked sends all of the group's deferred appends.
-func (g *Group) releaseLocked(p *pass) {
-	for _, to := range slices.Sorted(maps.Keys(g.mu.held.appends)) {
-		g.sendHeldLocked(p, to)
+func (g *Group) flushDeferredLocked(p *pass) {
+	for _, to := range slices.Sorted(maps.Keys(g.mu.deferred.appends)) {
+		g.sendDeferredLocked(p, to)
 	}
 }
 
 // startSampleLocked starts timing the acknowledgment of m, unless another append to the same
 // follower is being timed.
-func (g *Group) askedLocked(m *raftpb.Message) {
-	n, s, to := len(m.GetEntries()), &g.mu.held, NodeID(m.GetTo())
-	if _, ok := s.asked[to]; ok || n == 0 || g.h.cfg.AppendDelay <= 0 {
+func (g *Group) startSampleLocked(m *raftpb.Message) {
+	n, s, to := len(m.GetEntries()), &g.mu.deferred, NodeID(m.GetTo())
+	if _, ok := s.sampled[to]; ok || n == 0 || g.h.cfg.AppendDelay <= 0 {
 		return
 	}
-	if s.asked == nil {
-		s.asked = make(map[NodeID]askedAppend)
+	if s.sampled == nil {
+		s.sampled = make(map[NodeID]sampledAppend)
 	}
-	s.asked[to] = askedAppend{m.GetEntries()[n-1].GetIndex(), g.h.cfg.Clock.Now()}
+	s.sampled[to] = sampledAppend{m.GetEntries()[n-1].GetIndex(), g.h.cfg.Clock.Now()}
 }
 
 // endSampleLocked records the follower's latency if m acknowledges the append being timed.
-func (g *Group) acknowledgedLocked(m *raftpb.Message) {
+func (g *Group) endSampleLocked(m *raftpb.Message) {
 	from := NodeID(m.GetFrom())
-	a, ok := g.mu.held.asked[from]
+	a, ok := g.mu.deferred.sampled[from]
 	if !ok || m.GetType() != raftpb.MsgAppResp || m.GetTerm() != g.mu.core.term {
 		return
 	}
 	if m.GetReject() || m.GetIndex() >= a.index {
-		delete(g.mu.held.asked, from)
+		delete(g.mu.deferred.sampled, from)
 	}
 	if !m.GetReject() && m.GetIndex() >= a.index {
-		g.h.holds.acknowledged(from, g.h.cfg.Clock.Now().Sub(a.at))
+		g.h.deferrer.observeLatency(from, g.h.cfg.Clock.Now().Sub(a.at))
 	}
 }
 
 // flushAppends sends all deferred appends and reports whether any group had registered one. It goes
 // through each group's inbox to preserve message order.
-func (h *Host) holdStep() bool {
-	groups := h.holds.take()
+func (h *Host) flushAppends() bool {
+	groups := h.deferrer.take()
 	p := h.newPass()
 	for _, g := range groups {
-		g.inbox.addRelease()
+		g.inbox.addFlush()
 		p.add(g)
 	}
 	p.run()

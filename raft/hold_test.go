@@ -11,14 +11,14 @@ import (
 
 // newDeferringCluster returns a cluster led by node 1 with deferred appends enabled. All latencies
 // are equal, so the followers with the lowest IDs form the quorum.
-func holding(t *testing.T, nodes int) (*manual, *manualNode) {
+func newDeferringCluster(t *testing.T, nodes int) (*manualCluster, *manualNode) {
 	m := newManual(t, nodes, 1, func(c *Config) { c.CommitDelay, c.AppendDelay = 1, 1 })
 	m.elect(1, 0)
 	return m, m.nodes[1]
 }
 
 // entriesTo returns the indexes of the entries in flight to a node.
-func (m *manual) entriesTo(to NodeID) (indexes []uint64) {
+func (m *manualCluster) entriesTo(to NodeID) (indexes []uint64) {
 	for _, p := range m.net {
 		if p.to != to || p.gm.Message.GetType() != raftpb.MsgApp {
 			continue
@@ -31,7 +31,7 @@ func (m *manual) entriesTo(to NodeID) (indexes []uint64) {
 }
 
 // runTo runs the leader and the given nodes until they are idle, without firing timers.
-func (m *manual) runTo(nodes ...NodeID) {
+func (m *manualCluster) runTo(nodes ...NodeID) {
 	nodes = append(nodes, 1)
 	in := func(id NodeID) bool {
 		for _, n := range nodes {
@@ -59,56 +59,56 @@ func (m *manual) runTo(nodes ...NodeID) {
 	}
 }
 
-func (m *manual) applied(id NodeID) uint64 { return m.nodes[id].group(0).Status().Applied }
+func (m *manualCluster) applied(id NodeID) uint64 { return m.nodes[id].group(0).Status().Applied }
 
 // A single proposal goes only to a quorum. The other followers later receive one merged append with
 // the latest commit index.
-func TestHold(t *testing.T) {
+func TestDeferredAppend(t *testing.T) {
 	for _, c := range []struct {
-		nodes        int
-		asked, spare []NodeID
+		nodes            int
+		chosen, deferred []NodeID
 	}{
 		{3, []NodeID{2}, []NodeID{3}},
 		{4, []NodeID{2, 3}, []NodeID{4}},
 		{5, []NodeID{2, 3}, []NodeID{4, 5}},
 	} {
-		m, leader := holding(t, c.nodes)
+		m, leader := newDeferringCluster(t, c.nodes)
 		before := m.applied(1)
 		for i := range uint64(3) {
 			leader.propose(0, "a")
-			for _, n := range c.asked {
+			for _, n := range c.chosen {
 				require.Equal(t, []uint64{before + i + 1}, m.entriesTo(n), "cluster size %d, node %d", c.nodes, n)
 			}
-			for _, n := range c.spare {
+			for _, n := range c.deferred {
 				require.Empty(t, m.entriesTo(n), "cluster size %d, node %d", c.nodes, n)
 			}
-			m.runTo(c.asked...)
+			m.runTo(c.chosen...)
 			require.Equal(t, before+i+1, m.applied(1), "cluster size %d", c.nodes)
 		}
-		require.True(t, leader.host.holdStep())
-		for _, n := range c.spare {
+		require.True(t, leader.host.flushAppends())
+		for _, n := range c.deferred {
 			require.Equal(t, []uint64{before + 1, before + 2, before + 3}, m.entriesTo(n))
 		}
-		require.Len(t, m.net, len(c.spare), "want one append per follower")
-		m.runTo(c.spare...)
-		for _, n := range c.spare {
+		require.Len(t, m.net, len(c.deferred), "want one append per follower")
+		m.runTo(c.deferred...)
+		for _, n := range c.deferred {
 			require.Equal(t, before+3, m.applied(n), "the append should carry the commit index")
 		}
-		require.False(t, leader.host.holdStep())
+		require.False(t, leader.host.flushAppends())
 		m.settle()
-		require.Empty(t, m.broken)
+		require.Empty(t, m.violations)
 	}
 }
 
 // If the chosen follower does not respond, the timer sends the append to the other one, which is
 // chosen from then on.
-func TestHoldChosenFails(t *testing.T) {
-	m, leader := holding(t, 3)
+func TestDeferredAppendFollowerFailure(t *testing.T) {
+	m, leader := newDeferringCluster(t, 3)
 	before := m.applied(1)
 	leader.propose(0, "a")
 	m.runTo()
 	require.Equal(t, before, m.applied(1), "no follower has acknowledged the entry")
-	require.True(t, leader.host.holdStep())
+	require.True(t, leader.host.flushAppends())
 	m.runTo(3)
 	require.Equal(t, before+1, m.applied(1))
 
@@ -118,12 +118,12 @@ func TestHoldChosenFails(t *testing.T) {
 	require.Equal(t, before+2, m.applied(1))
 	m.settle()
 	require.Equal(t, before+2, m.applied(2))
-	require.Empty(t, m.broken)
+	require.Empty(t, m.violations)
 }
 
 // A second in-flight proposal flushes the deferred append and is not deferred itself.
-func TestHoldUnderLoad(t *testing.T) {
-	m, leader := holding(t, 3)
+func TestDeferredAppendUnderLoad(t *testing.T) {
+	m, leader := newDeferringCluster(t, 3)
 	before := m.applied(1)
 	leader.propose(0, "a")
 	require.Empty(t, m.entriesTo(3))
@@ -133,17 +133,17 @@ func TestHoldUnderLoad(t *testing.T) {
 	m.runTo(2, 3)
 	require.Equal(t, before+2, m.applied(1))
 	m.settle()
-	require.Empty(t, m.broken)
+	require.Empty(t, m.violations)
 }
 
-func TestHoldLeavesWith(t *testing.T) {
-	for name, do := range map[string]func(m *manual, leader *manualNode){
-		"heartbeat": func(m *manual, leader *manualNode) { leader.host.tick() },
-		"loss":      func(m *manual, leader *manualNode) { leader.host.ReportUnreachable(2) },
-		"transfer":  func(m *manual, leader *manualNode) { leader.transfer(0, 3) },
+func TestDeferredAppendFlushTriggers(t *testing.T) {
+	for name, do := range map[string]func(m *manualCluster, leader *manualNode){
+		"heartbeat": func(m *manualCluster, leader *manualNode) { leader.host.tick() },
+		"loss":      func(m *manualCluster, leader *manualNode) { leader.host.ReportUnreachable(2) },
+		"transfer":  func(m *manualCluster, leader *manualNode) { leader.transfer(0, 3) },
 	} {
 		t.Run(name, func(t *testing.T) {
-			m, leader := holding(t, 3)
+			m, leader := newDeferringCluster(t, 3)
 			leader.propose(0, "a")
 			require.Empty(t, m.entriesTo(3))
 			do(m, leader)
@@ -155,14 +155,14 @@ func TestHoldLeavesWith(t *testing.T) {
 				}
 			}
 			m.settle()
-			require.Empty(t, m.broken)
+			require.Empty(t, m.violations)
 		})
 	}
 }
 
 // A leader that steps down discards its deferred appends.
-func TestHoldEndsWithLeadership(t *testing.T) {
-	m, leader := holding(t, 3)
+func TestDeferredAppendDroppedOnStepDown(t *testing.T) {
+	m, leader := newDeferringCluster(t, 3)
 	leader.propose(0, "a")
 	require.Empty(t, m.entriesTo(3))
 	m.net = nil // drop the append to node 2 as well
@@ -171,12 +171,12 @@ func TestHoldEndsWithLeadership(t *testing.T) {
 		Type: raftpb.MsgHeartbeat.Enum(), From: new(uint64(2)), To: new(uint64(1)), Term: &term,
 	}}})
 	require.False(t, leader.group(0).Status().Leading)
-	leader.host.holdStep()
+	leader.host.flushAppends()
 	require.Empty(t, m.entriesTo(3))
 }
 
 // A deferred append does not grow beyond MaxMessageBytes.
-func TestHoldBounded(t *testing.T) {
+func TestDeferredAppendSizeLimit(t *testing.T) {
 	m := newManual(t, 3, 1, func(c *Config) { c.CommitDelay, c.AppendDelay, c.MaxMessageBytes = 1, 1, 100 })
 	m.elect(1, 0)
 	leader, before := m.nodes[1], m.applied(1)
@@ -187,26 +187,26 @@ func TestHoldBounded(t *testing.T) {
 	require.Equal(t, before+2, m.applied(1))
 	require.Equal(t, []uint64{before + 1, before + 2}, m.entriesTo(3))
 	m.settle()
-	require.Empty(t, m.broken)
+	require.Empty(t, m.violations)
 }
 
 // The faster follower is chosen, but a small difference does not cause a switch.
-func TestPace(t *testing.T) {
-	var h holds
+func TestSortByLatency(t *testing.T) {
+	var h appendDeferrer
 	h.init()
-	soonest := func(favour ...NodeID) NodeID {
+	fastest := func(preferred ...NodeID) NodeID {
 		nodes := []NodeID{2, 3}
-		h.soonest(nodes, favour)
+		h.sortByLatency(nodes, preferred)
 		return nodes[0]
 	}
-	require.Equal(t, NodeID(2), soonest())
-	require.Equal(t, NodeID(3), soonest(3), "the preferred node wins a tie")
-	h.acknowledged(2, 100*time.Microsecond)
-	h.acknowledged(3, 90*time.Microsecond)
-	require.Equal(t, NodeID(3), soonest())
-	require.Equal(t, NodeID(2), soonest(2))
+	require.Equal(t, NodeID(2), fastest())
+	require.Equal(t, NodeID(3), fastest(3), "the preferred node wins a tie")
+	h.observeLatency(2, 100*time.Microsecond)
+	h.observeLatency(3, 90*time.Microsecond)
+	require.Equal(t, NodeID(3), fastest())
+	require.Equal(t, NodeID(2), fastest(2))
 	for range 30 {
-		h.acknowledged(2, 200*time.Microsecond)
+		h.observeLatency(2, 200*time.Microsecond)
 	}
-	require.Equal(t, NodeID(3), soonest(2))
+	require.Equal(t, NodeID(3), fastest(2))
 }

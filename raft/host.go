@@ -25,8 +25,8 @@ type Host struct {
 	applies runQueue // groups with pending apply tasks
 	// truncates holds the groups whose logs may need truncation.
 	truncates runQueue
-	late      lateBox
-	holds     holds
+	commits   commitNotifier
+	deferrer  appendDeferrer
 	live      liveness
 	boot      uint64 // sent in NodeHeartbeat.Boot
 	done      chan struct{}
@@ -64,8 +64,8 @@ func NewHost(cfg Config) (*Host, error) {
 	h.ready.init()
 	h.applies.init()
 	h.truncates.init()
-	h.late.init()
-	h.holds.init()
+	h.commits.init()
+	h.deferrer.init()
 	return h, nil
 }
 
@@ -76,7 +76,7 @@ func (h *Host) Start() {
 		return
 	}
 	for _, g := range h.groupList() {
-		g.campaignAlone()
+		g.campaignIfSoleVoter()
 	}
 }
 
@@ -90,8 +90,8 @@ func (h *Host) start() bool {
 	h.wg.Go(h.writer.run)
 	h.wg.Go(h.tickLoop)
 	h.wg.Go(h.truncateLoop)
-	h.wg.Go(func() { h.delayLoop(h.late.wake, h.cfg.CommitDelay, h.lateStep) })
-	h.wg.Go(func() { h.delayLoop(h.holds.wake, h.cfg.AppendDelay, h.holdStep) })
+	h.wg.Go(func() { h.delayLoop(h.commits.wake, h.cfg.CommitDelay, h.flushCommits) })
+	h.wg.Go(func() { h.delayLoop(h.deferrer.wake, h.cfg.AppendDelay, h.flushAppends) })
 	for range h.cfg.Workers {
 		h.wg.Go(h.workLoop)
 	}
@@ -132,18 +132,18 @@ func (h *Host) AddGroup(gc GroupConfig) (*Group, error) {
 	if err != nil {
 		return nil, err
 	}
-	started, err := h.enter(g)
+	started, err := h.register(g)
 	if err != nil {
 		return nil, err
 	}
 	if started {
-		g.campaignAlone()
+		g.campaignIfSoleVoter()
 	}
 	return g, nil
 }
 
 // register adds g to the host and reports whether the host has started.
-func (h *Host) enter(g *Group) (started bool, err error) {
+func (h *Host) register(g *Group) (started bool, err error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.mu.closed || h.mu.fatal != nil {
@@ -185,7 +185,7 @@ func (h *Host) RemoveGroup(id GroupID) error {
 
 	g.removed.Store(true)
 	g.stop(ErrNoGroup)
-	h.late.dropGroup(id)
+	h.commits.dropGroup(id)
 	// Drain the log writer first, because it can add snapshot installations to the apply queue.
 	written, applied := make(chan struct{}), make(chan struct{})
 	h.writer.queue(&logWork{g: g, end: written})
@@ -229,7 +229,7 @@ func (h *Host) Step(msgs []GroupMessage) {
 				continue
 			}
 		}
-		if g.take(gm) && g != last {
+		if g.enqueue(gm) && g != last {
 			// Request a group's turn only after enqueuing its last message. Otherwise the current
 			// holder could release the turn between two messages and miss the second.
 			if last != nil {
@@ -262,7 +262,7 @@ func (h *Host) ReportUnreachable(node NodeID) {
 		if g.quiesced.Load() != 0 && !g.config.Load().has(node) {
 			continue
 		}
-		if g.role.Load().Leading && g.inbox.addLost(node) {
+		if g.role.Load().Leading && g.inbox.addUnreachable(node) {
 			p.add(g)
 		}
 	}
@@ -297,9 +297,9 @@ func (h *Host) tick() {
 	for chunk := range slices.Chunk(h.groupList(), groupsPerPass) {
 		p := h.newPass()
 		for _, g := range chunk {
-			leaves := stalled && g.role.Load().Leading
+			stepDown := stalled && g.role.Load().Leading
 			if g.quiesced.Load() != 0 {
-				if !leaves && !out.concern(g) {
+				if !stepDown && !out.affect(g) {
 					if out.ticks%truncateEveryTicks == 0 {
 						g.considerTruncation() // a flush may have made more of the log obsolete
 					}
@@ -308,8 +308,8 @@ func (h *Host) tick() {
 				g.inbox.addWake()
 			}
 			g.inbox.addTick()
-			if leaves {
-				g.inbox.addOp((*Group).leaveToOthersLocked)
+			if stepDown {
+				g.inbox.addOp((*Group).shedLeadershipLocked)
 			}
 			p.add(g)
 		}

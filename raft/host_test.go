@@ -17,7 +17,7 @@ import (
 )
 
 func TestConfigValidate(t *testing.T) {
-	good := Config{NodeID: 1, Log: newMemLog(), Transport: loopEnd{}}
+	good := Config{NodeID: 1, Log: newMemLog(), Transport: loopbackTransport{}}
 	require.NoError(t, good.Validate())
 	for name, change := range map[string]func(*Config){
 		"NodeID":              func(c *Config) { c.NodeID = 0 },
@@ -41,7 +41,7 @@ func TestConfigValidate(t *testing.T) {
 
 // The read protocol depends on these options.
 func TestCoreConfig(t *testing.T) {
-	h, err := NewHost(Config{NodeID: 1, Log: newMemLog(), Transport: loopEnd{}})
+	h, err := NewHost(Config{NodeID: 1, Log: newMemLog(), Transport: loopbackTransport{}})
 	require.NoError(t, err)
 	c := h.coreConfig(&Group{}, 0)
 	require.True(t, c.AsyncStorageWrites)
@@ -54,39 +54,39 @@ func TestCoreConfig(t *testing.T) {
 }
 
 // preVoteCounter is a transport that counts pre-vote requests.
-type asking struct {
-	loopEnd
-	asked *atomic.Int64
+type preVoteCounter struct {
+	loopbackTransport
+	count *atomic.Int64
 }
 
-func (a asking) Send(_ NodeID, msgs []GroupMessage) {
+func (a preVoteCounter) Send(_ NodeID, msgs []GroupMessage) {
 	for _, m := range msgs {
 		if m.Message.GetType() == raftpb.MsgPreVote {
-			a.asked.Add(1)
+			a.count.Add(1)
 		}
 	}
 }
 
 func TestTicksComeFromTheClock(t *testing.T) {
 	clk := clock.NewManual(time.Unix(0, 0))
-	tr := asking{loopEnd{newLoop(), 1}, &atomic.Int64{}}
+	tr := preVoteCounter{loopbackTransport{newLoopback(), 1}, &atomic.Int64{}}
 	h, err := NewHost(Config{NodeID: 1, Log: newMemLog(), Transport: tr, Clock: clk, Logger: slog.New(slog.DiscardHandler)})
 	require.NoError(t, err)
 	_, err = h.AddGroup(GroupConfig{ID: 1, StateMachine: newMachine(1, 1, 2, 3)})
 	require.NoError(t, err)
 	h.Start()
 	defer func() { require.NoError(t, h.Close()) }()
-	require.Zero(t, tr.asked.Load(), "no time has passed")
+	require.Zero(t, tr.count.Load(), "no time has passed")
 	waitFor(t, "election", func() bool {
 		clk.Advance(100 * time.Millisecond)
-		return tr.asked.Load() > 0
+		return tr.count.Load() > 0
 	})
 }
 
 // A sole voter becomes leader without a tick, whether its group is added before or after Start.
-func TestOnlyVoterLeadsAtOnce(t *testing.T) {
+func TestSoleVoterLeadsImmediately(t *testing.T) {
 	clk := clock.NewManual(time.Unix(0, 0))
-	tr := asking{loopEnd{newLoop(), 1}, &atomic.Int64{}}
+	tr := preVoteCounter{loopbackTransport{newLoopback(), 1}, &atomic.Int64{}}
 	h, err := NewHost(Config{NodeID: 1, Log: newMemLog(), Transport: tr, Clock: clk, Logger: slog.New(slog.DiscardHandler)})
 	require.NoError(t, err)
 	open := func(sm *machine) *Group {
@@ -111,11 +111,11 @@ func TestOnlyVoterLeadsAtOnce(t *testing.T) {
 	for _, g := range others {
 		require.False(t, g.Status().Leading)
 	}
-	require.Zero(t, tr.asked.Load())
+	require.Zero(t, tr.count.Load())
 }
 
 // Ticks missed during a stall must not trigger an election.
-func TestTicksAreNotMadeUpFor(t *testing.T) {
+func TestPendingTicksAreBounded(t *testing.T) {
 	var b inbox
 	for range 50 {
 		b.addTick()
@@ -123,7 +123,7 @@ func TestTicksAreNotMadeUpFor(t *testing.T) {
 	require.Equal(t, maxTicks, b.take().ticks)
 }
 
-func TestProposeGivesUp(t *testing.T) {
+func TestProposeCanceled(t *testing.T) {
 	c := startLive(t, 3, 1, nil, nil)
 	lead := c.leader(0)
 	ctx, cancel := context.WithCancel(t.Context())
@@ -166,7 +166,7 @@ func TestAbandonedBeforeProposed(t *testing.T) {
 }
 
 // An entry completes a proposal only if their terms match.
-func TestAnswerInOwnTermOnly(t *testing.T) {
+func TestProposalRequiresMatchingTerm(t *testing.T) {
 	m := newManual(t, 1, 1, nil)
 	m.elect(1, 0)
 	g := m.nodes[1].group(0)
@@ -227,7 +227,7 @@ func TestInboxIsBounded(t *testing.T) {
 	m := newManual(t, 2, 1, func(c *Config) { c.MaxInboxMessages = 3 })
 	n := m.nodes[1]
 	g := n.group(0)
-	require.True(t, g.turn.ask()) // keep the inbox from being processed
+	require.True(t, g.turn.acquire()) // keep the inbox from being processed
 	msg := &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), From: new(uint64(2)), To: new(uint64(1)), Term: new(uint64(5))}
 	for range 5 {
 		n.host.Step([]GroupMessage{{Message: msg}})
@@ -235,7 +235,7 @@ func TestInboxIsBounded(t *testing.T) {
 	require.EqualValues(t, 2, n.host.Stats().DroppedFull)
 }
 
-func TestCloseAnswersEverybody(t *testing.T) {
+func TestCloseFailsPendingRequests(t *testing.T) {
 	c := startLive(t, 3, 1, nil, nil)
 	lead := c.leader(0)
 	for _, n := range c.nodes {
@@ -300,7 +300,7 @@ func TestFatal(t *testing.T) {
 				m.settle()
 			}
 			require.Equal(t, 1, calls)
-			require.ErrorContains(t, n.fate, "boom")
+			require.ErrorContains(t, n.fatalErr, "boom")
 			for _, w := range []*proposal{w, other} {
 				if o := <-w.done; o.err != nil {
 					require.ErrorIs(t, o.err, ErrOutcomeUnknown)
@@ -360,7 +360,7 @@ func TestLiveSnapshot(t *testing.T) {
 	c.loop.setDown(away, true)
 	for g := range GroupID(4) {
 		for i := range 100 {
-			proposeAnyhow(t, c, g, fmt.Sprint(i))
+			proposeToLeader(t, c, g, fmt.Sprint(i))
 		}
 	}
 	for _, n := range c.nodes {
@@ -391,7 +391,7 @@ func TestLiveSnapshot(t *testing.T) {
 	require.NotZero(t, c.loop.hosts[away].Stats().SnapshotsInstalled)
 }
 
-func proposeAnyhow(t *testing.T, c *live, g GroupID, data string) {
+func proposeToLeader(t *testing.T, c *liveCluster, g GroupID, data string) {
 	t.Helper()
 	waitFor(t, "proposal applied", func() bool {
 		for _, n := range c.nodes {
@@ -431,7 +431,7 @@ func TestManyGroups(t *testing.T) {
 	for g := range GroupID(groups) {
 		wg.Go(func() {
 			for i := range 5 {
-				proposeAnyhow(t, c, g, fmt.Sprint(i))
+				proposeToLeader(t, c, g, fmt.Sprint(i))
 				applied.Add(1)
 			}
 		})

@@ -18,17 +18,17 @@ type inbox struct {
 
 // work is a batch of input for a group.
 type work struct {
-	local     []*raftpb.Message // log writer responses; never dropped
-	applied   []*appliedBatch
-	messages  []GroupMessage // received from peers
-	ticks     int
-	wake      bool           // wake the group if it is quiesced
-	release   bool           // send the deferred appends
-	ops       []func(*Group) // run under the group's lock
-	lost      []NodeID       // peers reported unreachable, without duplicates
-	transfers []*transfer
-	reads     []*read
-	proposals []*proposal
+	local       []*raftpb.Message // log writer responses; never dropped
+	applied     []*appliedBatch
+	messages    []GroupMessage // received from peers
+	ticks       int
+	wake        bool           // wake the group if it is quiesced
+	flush       bool           // send the deferred appends
+	ops         []func(*Group) // run under the group's lock
+	unreachable []NodeID       // peers reported unreachable, without duplicates
+	transfers   []*transfer
+	reads       []*read
+	proposals   []*proposal
 }
 
 // maxTicks limits a group's pending ticks. After a stall, a burst of ticks would trigger an
@@ -78,9 +78,9 @@ func (b *inbox) addWake() {
 	b.mu.Unlock()
 }
 
-func (b *inbox) addRelease() {
+func (b *inbox) addFlush() {
 	b.mu.Lock()
-	b.mu.release = true
+	b.mu.flush = true
 	b.mu.Unlock()
 }
 
@@ -92,13 +92,13 @@ func (b *inbox) addOp(f func(*Group)) {
 
 // addUnreachable records an unreachable peer and returns false if it is already recorded. A
 // disconnected transport reports every failed send.
-func (b *inbox) addLost(n NodeID) bool {
+func (b *inbox) addUnreachable(n NodeID) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if slices.Contains(b.mu.lost, n) {
+	if slices.Contains(b.mu.unreachable, n) {
 		return false
 	}
-	b.mu.lost = append(b.mu.lost, n)
+	b.mu.unreachable = append(b.mu.unreachable, n)
 	return true
 }
 

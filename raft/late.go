@@ -20,7 +20,7 @@ import (
 // extra work. The follower's response is redundant, so it waits for the log writer's next batch.
 
 // commitNotifier holds the pending commit notifications of all groups.
-type lateBox struct {
+type commitNotifier struct {
 	wake chan struct{} // signaled when a notification is added
 	mu   struct {
 		sync.Mutex
@@ -28,12 +28,12 @@ type lateBox struct {
 	}
 }
 
-func (b *lateBox) init() {
+func (b *commitNotifier) init() {
 	b.wake = make(chan struct{}, 1)
 	b.mu.to = make(map[NodeID]map[GroupID]*raftpb.Message)
 }
 
-func (b *lateBox) put(g GroupID, m *raftpb.Message) {
+func (b *commitNotifier) put(g GroupID, m *raftpb.Message) {
 	to := NodeID(m.GetTo())
 	b.mu.Lock()
 	if b.mu.to[to] == nil {
@@ -44,37 +44,37 @@ func (b *lateBox) put(g GroupID, m *raftpb.Message) {
 	signal(b.wake)
 }
 
-func (b *lateBox) drop(to NodeID, g GroupID) {
+func (b *commitNotifier) drop(to NodeID, g GroupID) {
 	b.mu.Lock()
 	delete(b.mu.to[to], g)
 	b.mu.Unlock()
 }
 
 // dropGroup discards a group's pending notifications.
-func (b *lateBox) dropGroup(g GroupID) {
+func (b *commitNotifier) dropGroup(g GroupID) {
 	b.mu.Lock()
-	for _, of := range b.mu.to {
-		delete(of, g)
+	for _, byGroup := range b.mu.to {
+		delete(byGroup, g)
 	}
 	b.mu.Unlock()
 }
 
 // take removes a node's pending notifications and appends them to msgs, sorted by group.
-func (b *lateBox) take(to NodeID, msgs []GroupMessage) []GroupMessage {
+func (b *commitNotifier) take(to NodeID, msgs []GroupMessage) []GroupMessage {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	of := b.mu.to[to]
-	if len(of) == 0 {
+	byGroup := b.mu.to[to]
+	if len(byGroup) == 0 {
 		return msgs
 	}
-	for _, g := range slices.SortedFunc(maps.Keys(of), cmp.Compare) {
-		msgs = append(msgs, GroupMessage{Group: g, Message: of[g]})
+	for _, g := range slices.SortedFunc(maps.Keys(byGroup), cmp.Compare) {
+		msgs = append(msgs, GroupMessage{Group: g, Message: byGroup[g]})
 	}
-	clear(of)
+	clear(byGroup)
 	return msgs
 }
 
-func (b *lateBox) nodes() []NodeID {
+func (b *commitNotifier) nodes() []NodeID {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return slices.SortedFunc(maps.Keys(b.mu.to), cmp.Compare)
@@ -82,43 +82,43 @@ func (b *lateBox) nodes() []NodeID {
 
 // deferCommitLocked defers m if it is an empty append, and reports whether it did. An append with
 // entries supersedes the pending notification.
-func (g *Group) putOffLocked(m *raftpb.Message) bool {
+func (g *Group) deferCommitLocked(m *raftpb.Message) bool {
 	if g.h.cfg.CommitDelay <= 0 || m.GetType() != raftpb.MsgApp {
 		return false
 	}
 	if len(m.GetEntries()) > 0 {
-		g.h.late.drop(NodeID(m.GetTo()), g.id)
+		g.h.commits.drop(NodeID(m.GetTo()), g.id)
 		return false
 	}
 	if !g.addCommitLocked(m) {
-		g.h.late.put(g.id, m)
+		g.h.commits.put(g.id, m)
 	}
 	return true
 }
 
 // onlyDuplicateAcksLocked reports whether the responses only repeat earlier acknowledgments and can
 // therefore be delayed.
-func (g *Group) sayNothingNewLocked(answers []*raftpb.Message) bool {
+func (g *Group) onlyDuplicateAcksLocked(responses []*raftpb.Message) bool {
 	if g.h.cfg.CommitDelay <= 0 {
-		return len(answers) == 0
+		return len(responses) == 0
 	}
 	c := &g.mu.core
-	nothing := true
-	for _, m := range answers {
+	duplicates := true
+	for _, m := range responses {
 		if m.GetType() != raftpb.MsgAppResp || m.GetReject() || m.GetTo() == uint64(g.h.cfg.NodeID) {
-			nothing = false
+			duplicates = false
 			continue
 		}
-		ack := acknowledged{to: m.GetTo(), term: m.GetTerm(), index: m.GetIndex()}
+		ack := appendAck{to: m.GetTo(), term: m.GetTerm(), index: m.GetIndex()}
 		if c.acked.to != ack.to || c.acked.term != ack.term || c.acked.index < ack.index {
-			c.acked, nothing = ack, false
+			c.acked, duplicates = ack, false
 		}
 	}
-	return nothing
+	return duplicates
 }
 
 // appendAck identifies a follower's acknowledgment of an append.
-type acknowledged struct{ to, term, index uint64 }
+type appendAck struct{ to, term, index uint64 }
 
 // delayLoop calls step once, after delay, for each signal on wake. Messages deferred during the
 // wait are sent by the same call.
@@ -141,14 +141,14 @@ func (h *Host) delayLoop(wake <-chan struct{}, delay time.Duration, step func() 
 }
 
 // flushCommits sends all pending commit notifications and reports whether there were any.
-func (h *Host) lateStep() (any bool) {
-	for _, to := range h.late.nodes() {
-		if msgs := h.late.take(to, nil); len(msgs) > 0 {
+func (h *Host) flushCommits() (sent bool) {
+	for _, to := range h.commits.nodes() {
+		if msgs := h.commits.take(to, nil); len(msgs) > 0 {
 			h.send(to, msgs)
-			any = true
+			sent = true
 		}
 	}
-	return any
+	return sent
 }
 
 // send passes messages to the transport. The caller must not hold any lock.

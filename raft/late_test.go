@@ -81,17 +81,17 @@ func TestCommitDelay(t *testing.T) {
 	run()
 	require.Equal(t, before+1, applied(2), "the second append should commit the first")
 
-	require.True(t, leader.late())
+	require.True(t, leader.sendDeferred())
 	require.Equal(t, 2, empties())
 	m.settle()
 	require.Equal(t, before+2, applied(2))
 	require.Equal(t, before+2, applied(3))
-	require.False(t, leader.late())
+	require.False(t, leader.sendDeferred())
 }
 
 // A commit notification is piggybacked on another group's message, so a write costs each follower
 // one append and one response.
-func TestCommitTravelsAlong(t *testing.T) {
+func TestCommitIsPiggybacked(t *testing.T) {
 	m := newManual(t, 3, 2, func(c *Config) { c.CommitDelay = 1 })
 	for g := range 2 {
 		m.nodes[1].group(GroupID(g)).Campaign()
@@ -136,7 +136,7 @@ func TestCommitTravelsAlong(t *testing.T) {
 
 // A commit notification does not wake the follower's log writer. The response is sent with the next
 // batch or tick.
-func TestAnswerToCommitWaits(t *testing.T) {
+func TestCommitAckIsDeferred(t *testing.T) {
 	m := newManual(t, 3, 1, func(c *Config) { c.CommitDelay = 1 })
 	leader, follower := m.nodes[1], m.nodes[2]
 	leader.group(0).Campaign()
@@ -169,7 +169,7 @@ func TestAnswerToCommitWaits(t *testing.T) {
 	require.Equal(t, 1, deliverAll())
 	require.True(t, leader.apply())
 
-	require.True(t, leader.late())
+	require.True(t, leader.sendDeferred())
 	require.Zero(t, deliverAll())
 	require.False(t, woken(), "a commit notification should not wake the writer")
 	follower.host.tick()

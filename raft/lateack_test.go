@@ -10,7 +10,7 @@ import (
 
 // A node is removed and added again in the same term. Delayed acknowledgments from its old replica
 // must be ignored.
-func TestLateAcknowledgementOfEarlierLife(t *testing.T) {
+func TestAckFromPreviousReplicaIsIgnored(t *testing.T) {
 	m := newManual(t, 3, 1, nil)
 	m.addNode(4)
 	m.elect(1, 0)
@@ -55,7 +55,7 @@ func TestLateAcknowledgementOfEarlierLife(t *testing.T) {
 			}
 		}
 		for _, id := range []NodeID{1, 2, 3} {
-			for o := m.nodes[id]; o.work() || o.write() || o.apply() || o.late(); {
+			for o := m.nodes[id]; o.work() || o.write() || o.apply() || o.sendDeferred(); {
 			}
 		}
 	}
@@ -79,12 +79,12 @@ func TestLateAcknowledgementOfEarlierLife(t *testing.T) {
 				m.deliver(0)
 			}
 			for _, id := range m.ids() {
-				for o := m.nodes[id]; o.work() || o.write() || o.apply() || o.late(); {
+				for o := m.nodes[id]; o.work() || o.write() || o.apply() || o.sendDeferred(); {
 				}
 			}
 		}
 	}
 	t.Logf("node 4 was sent %d messages with %d entries; leader's view: %+v", packets, bytes, m.nodes[1].group(0).Status().Followers)
-	require.NoError(t, n.fate)
+	require.NoError(t, n.fatalErr)
 	require.Equal(t, m.applied(1), m.applied(4), "the new replica did not catch up")
 }

@@ -18,7 +18,7 @@ type NodeHeartbeat struct {
 func (h *Host) Heartbeat(from NodeID, hb NodeHeartbeat) {
 	h.count.nodeHeartbeatsIn.Add(1)
 	if from != h.cfg.NodeID {
-		h.live.heard(from, hb.Boot)
+		h.live.observe(from, hb.Boot)
 	}
 }
 
@@ -48,27 +48,27 @@ type liveness struct {
 		sync.Mutex
 		ticks uint64 // host ticks so far
 		boots uint64 // number of peer boots observed so far
-		nodes map[NodeID]nodeLife
+		nodes map[NodeID]peerLiveness
 	}
 }
 
-type nodeLife struct {
-	boot  uint64
-	heard uint64 // host tick of the last heartbeat
-	since uint64 // value of liveness.boots when this boot was first seen
+type peerLiveness struct {
+	boot     uint64
+	lastSeen uint64 // host tick of the last heartbeat
+	since    uint64 // value of liveness.boots when this boot was first seen
 }
 
-func (l *liveness) init() { l.mu.nodes = make(map[NodeID]nodeLife) }
+func (l *liveness) init() { l.mu.nodes = make(map[NodeID]peerLiveness) }
 
-func (l *liveness) heard(n NodeID, boot uint64) {
+func (l *liveness) observe(n NodeID, boot uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	was, ok := l.mu.nodes[n]
 	if !ok || was.boot != boot {
 		l.mu.boots++
-		was = nodeLife{boot: boot, since: l.mu.boots}
+		was = peerLiveness{boot: boot, since: l.mu.boots}
 	}
-	was.heard = l.mu.ticks
+	was.lastSeen = l.mu.ticks
 	l.mu.nodes[n] = was
 }
 
@@ -80,7 +80,7 @@ func (l *liveness) silence(n NodeID) uint64 {
 	if !ok {
 		return math.MaxUint64
 	}
-	return l.mu.ticks - life.heard
+	return l.mu.ticks - life.lastSeen
 }
 
 // boots returns the number of peer boots observed. Pass it to bootedSince later to detect restarts.
@@ -97,7 +97,7 @@ func (l *liveness) tick(limit uint64) outages {
 	l.mu.ticks++
 	o := outages{live: l, ticks: l.mu.ticks, boots: l.mu.boots}
 	for n, life := range l.mu.nodes {
-		if l.mu.ticks-life.heard >= limit {
+		if l.mu.ticks-life.lastSeen >= limit {
 			o.silent = append(o.silent, n)
 		}
 	}
@@ -122,7 +122,7 @@ type outages struct {
 // affect reports whether the quiesced group g depends on a node that timed out or restarted. A
 // follower depends on its leader, and a leader on all followers. Unrelated restarts are marked as
 // seen so that they are not checked again.
-func (o *outages) concern(g *Group) bool {
+func (o *outages) affect(g *Group) bool {
 	seen := g.quiesced.Load() - 1
 	if len(o.silent) == 0 && seen == o.boots {
 		return false

@@ -26,7 +26,7 @@ func (o onLog) WithGroup(string) slog.Handler      { return o }
 
 // Two messages for a group arrive in one batch, and another goroutine releases the group's turn
 // between them. Both must be processed.
-func TestStepLeavesNothingBehind(t *testing.T) {
+func TestStepDrainsInbox(t *testing.T) {
 	var between func()
 	m := newManual(t, 3, 1, func(c *Config) { c.Logger = slog.New(onLog{f: func() { between() }}) })
 	between = func() {}
@@ -36,7 +36,7 @@ func TestStepLeavesNothingBehind(t *testing.T) {
 	beat := func(to uint64) GroupMessage {
 		return GroupMessage{Group: 0, Message: &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), From: new(uint64(1)), To: new(to), Term: new(g.Status().Term)}}
 	}
-	require.True(t, g.turn.ask()) // simulate another goroutine holding the turn
+	require.True(t, g.turn.acquire()) // simulate another goroutine holding the turn
 	between = func() {
 		p := n.host.newPass()
 		p.takeOver(g)

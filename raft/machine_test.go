@@ -14,12 +14,12 @@ import (
 // machine is a StateMachine that keeps every entry and traces its calls. A crash loses its
 // unflushed state.
 type machine struct {
-	group GroupID
-	tell  func(string) // optional trace callback
-	block chan struct{}
-	hold  atomic.Pointer[chan struct{}] // blocks InstallSnapshot until closed
-	fail  error
-	size  atomic.Uint64 // returned by StateBytes
+	group  GroupID
+	onCall func(string) // optional trace callback
+	block  chan struct{}
+	hold   atomic.Pointer[chan struct{}] // blocks InstallSnapshot until closed
+	fail   error
+	size   atomic.Uint64 // returned by StateBytes
 	// applied, if set, is called for each newly applied entry.
 	applied func(machineEntry)
 
@@ -56,9 +56,9 @@ func newMachine(g GroupID, voters ...uint64) *machine {
 	return m
 }
 
-func (m *machine) say(format string, args ...any) {
-	if m.tell != nil {
-		m.tell(fmt.Sprintf("g%d ", m.group) + fmt.Sprintf(format, args...))
+func (m *machine) record(format string, args ...any) {
+	if m.onCall != nil {
+		m.onCall(fmt.Sprintf("g%d ", m.group) + fmt.Sprintf(format, args...))
 	}
 }
 
@@ -93,7 +93,7 @@ func (m *machine) stateLocked() AppliedState {
 func (m *machine) SetTerm(term uint64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.say("SetTerm(%d)", term)
+	m.record("SetTerm(%d)", term)
 	if term < m.term {
 		panic(fmt.Sprintf("term decreased from %d to %d", m.term, term))
 	}
@@ -103,7 +103,7 @@ func (m *machine) SetTerm(term uint64) {
 func (m *machine) SetServing(term uint64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.say("SetServing(%d)", term)
+	m.record("SetServing(%d)", term)
 	if term != 0 && term != m.term {
 		panic(fmt.Sprintf("serves term %d in term %d", term, m.term))
 	}
@@ -116,14 +116,14 @@ func (m *machine) SetServing(term uint64) {
 func (m *machine) BeginConfig(index uint64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.say("BeginConfig(%d)", index)
+	m.record("BeginConfig(%d)", index)
 	m.configID = index
 }
 
 func (m *machine) ApplyConfig(index, term uint64, conf *raftpb.ConfState) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.say("ApplyConfig(%d) %v", index, conf.GetVoters())
+	m.record("ApplyConfig(%d) %v", index, conf.GetVoters())
 	if index != m.live.Index+1 {
 		panic(fmt.Sprintf("configuration of entry %d after %d", index, m.live.Index))
 	}
@@ -144,7 +144,7 @@ func (m *machine) Apply(entries []Entry, through, throughTerm uint64) ([]any, er
 	if m.fail != nil {
 		return nil, m.fail
 	}
-	m.say("Apply(%d entries) through %d term %d", len(entries), through, throughTerm)
+	m.record("Apply(%d entries) through %d term %d", len(entries), through, throughTerm)
 	results := make([]any, len(entries))
 	for i, e := range entries {
 		if e.Index <= m.live.Index {
@@ -182,7 +182,7 @@ func (m *machine) InstallSnapshot(meta *raftpb.SnapshotMetadata, data []byte) (A
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.say("InstallSnapshot(%d)", meta.GetIndex())
+	m.record("InstallSnapshot(%d)", meta.GetIndex())
 	var s machineState
 	if err := json.Unmarshal(data, &s); err != nil {
 		return AppliedState{}, err
@@ -195,7 +195,7 @@ func (m *machine) InstallSnapshot(meta *raftpb.SnapshotMetadata, data []byte) (A
 func (m *machine) DropSnapshot(data []byte) {
 	var s machineState
 	_ = json.Unmarshal(data, &s) // a dropped snapshot may be malformed
-	m.say("DropSnapshot(%d)", s.Index)
+	m.record("DropSnapshot(%d)", s.Index)
 }
 
 func (m *machine) DurableApplied() (uint64, error) {

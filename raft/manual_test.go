@@ -17,7 +17,7 @@ import (
 )
 
 // manualCluster is a cluster of unstarted hosts that the test drives step by step.
-type manual struct {
+type manualCluster struct {
 	t      testing.TB
 	nodes  map[NodeID]*manualNode
 	groups []GroupID
@@ -28,19 +28,19 @@ type manual struct {
 	cut   func(packet) bool
 	trace []string
 	// violations lists the invariant violations found so far.
-	broken []string
+	violations []string
 	// leaders records the leader of each group and term.
 	leaders map[GroupID]map[uint64]NodeID
 }
 
 type manualNode struct {
-	id   NodeID
-	log  *memLog
-	sms  map[GroupID]*machine
-	host *Host // nil while the node is down
-	fate error // the error passed to OnFatal
-	m    *manual
-	runs uint64
+	id       NodeID
+	log      *memLog
+	sms      map[GroupID]*machine
+	host     *Host // nil while the node is down
+	fatalErr error // the error passed to OnFatal
+	m        *manualCluster
+	runs     uint64
 }
 
 type packet struct {
@@ -57,8 +57,8 @@ func (p packet) kind() string {
 	return p.gm.Message.GetType().String()
 }
 
-func newManual(t testing.TB, nodes, groups int, conf func(*Config)) *manual {
-	m := &manual{t: t, nodes: map[NodeID]*manualNode{}, conf: conf, clock: clock.NewManual(time.Unix(0, 0)), leaders: map[GroupID]map[uint64]NodeID{}}
+func newManual(t testing.TB, nodes, groups int, conf func(*Config)) *manualCluster {
+	m := &manualCluster{t: t, nodes: map[NodeID]*manualNode{}, conf: conf, clock: clock.NewManual(time.Unix(0, 0)), leaders: map[GroupID]map[uint64]NodeID{}}
 	var voters []uint64
 	for i := range nodes {
 		voters = append(voters, uint64(i+1))
@@ -74,26 +74,26 @@ func newManual(t testing.TB, nodes, groups int, conf func(*Config)) *manual {
 }
 
 // addNode adds a node. Without voters, its replicas are uninitialized and wait for a snapshot.
-func (m *manual) addNode(id NodeID, voters ...uint64) {
+func (m *manualCluster) addNode(id NodeID, voters ...uint64) {
 	n := &manualNode{id: id, log: newMemLog(), sms: map[GroupID]*machine{}, m: m}
-	n.log.onWrite = func(desc string) { n.say(desc) }
+	n.log.onWrite = func(desc string) { n.record(desc) }
 	for _, g := range m.groups {
 		sm := newMachine(g, voters...)
-		sm.tell = n.say
+		sm.onCall = n.record
 		n.sms[g] = sm
 	}
 	m.nodes[id] = n
 	require.NoError(m.t, n.start())
 }
 
-func (n *manualNode) say(s string) { n.m.trace = append(n.m.trace, fmt.Sprintf("%d %s", n.id, s)) }
+func (n *manualNode) record(s string) { n.m.trace = append(n.m.trace, fmt.Sprintf("%d %s", n.id, s)) }
 
 func (n *manualNode) start() error {
 	n.runs++
 	cfg := Config{
-		NodeID: n.id, Log: n.log, Transport: manualEnd{n}, Clock: n.m.clock, Logger: slog.New(slog.DiscardHandler),
+		NodeID: n.id, Log: n.log, Transport: manualTransport{n}, Clock: n.m.clock, Logger: slog.New(slog.DiscardHandler),
 		Seed:  n.runs<<32 | uint64(n.id)<<16,
-		Hooks: Hooks{OnFatal: func(_ GroupID, err error) { n.fate = err }},
+		Hooks: Hooks{OnFatal: func(_ GroupID, err error) { n.fatalErr = err }},
 	}
 	if n.m.conf != nil {
 		n.m.conf(&cfg)
@@ -122,28 +122,28 @@ func (n *manualNode) crash(keep int) {
 
 func (n *manualNode) group(g GroupID) *Group { return n.host.Group(g) }
 
-type manualEnd struct{ n *manualNode }
+type manualTransport struct{ n *manualNode }
 
-func (e manualEnd) Send(to NodeID, msgs []GroupMessage) {
+func (e manualTransport) Send(to NodeID, msgs []GroupMessage) {
 	for _, gm := range msgs {
 		e.n.checkSend(gm)
 		m := gm.Message
-		e.n.say(fmt.Sprintf("g%d send %s%s", gm.Group, describe(m), describeMark(gm)))
+		e.n.record(fmt.Sprintf("g%d send %s%s", gm.Group, describe(m), describeMark(gm)))
 		e.n.m.net = append(e.n.m.net, packet{from: e.n.id, to: to, gm: GroupMessage{gm.Group, proto.Clone(m).(*raftpb.Message), gm.Quiesce}})
 	}
 }
 
 // SendHeartbeat queues a heartbeat without tracing it.
-func (e manualEnd) SendHeartbeat(to NodeID, hb NodeHeartbeat) {
+func (e manualTransport) SendHeartbeat(to NodeID, hb NodeHeartbeat) {
 	e.n.m.net = append(e.n.m.net, packet{from: e.n.id, to: to, beat: &hb})
 }
 
-func (e manualEnd) SendSnapshot(to NodeID, g GroupID, m *raftpb.Message, done func(bool)) {
+func (e manualTransport) SendSnapshot(to NodeID, g GroupID, m *raftpb.Message, done func(bool)) {
 	e.n.checkSend(GroupMessage{Group: g, Message: m})
 	m = proto.Clone(m).(*raftpb.Message)
 	meta, data := e.n.sms[g].encode()
 	m.Snapshot = &raftpb.Snapshot{Metadata: meta, Data: data}
-	e.n.say(fmt.Sprintf("g%d send %s", g, describe(m)))
+	e.n.record(fmt.Sprintf("g%d send %s", g, describe(m)))
 	e.n.m.net = append(e.n.m.net, packet{from: e.n.id, to: to, gm: GroupMessage{Group: g, Message: m}, done: done})
 }
 
@@ -183,16 +183,16 @@ func (n *manualNode) checkSend(gm GroupMessage) {
 		return // pre-votes carry a term that is not adopted yet
 	}
 	if m.GetTerm() > sm.term {
-		n.m.breach("node %d group %d sends %s but publishes term %d", n.id, gm.Group, describe(m), sm.term)
+		n.m.violationf("node %d group %d sends %s but publishes term %d", n.id, gm.Group, describe(m), sm.term)
 	}
 	if sm.serving != 0 && m.GetTerm() > sm.serving {
-		n.m.breach("node %d group %d sends %s but serves term %d", n.id, gm.Group, describe(m), sm.serving)
+		n.m.violationf("node %d group %d sends %s but serves term %d", n.id, gm.Group, describe(m), sm.serving)
 	}
 	leads := m.GetType() == raftpb.MsgApp || m.GetType() == raftpb.MsgHeartbeat || m.GetType() == raftpb.MsgSnap
 	// A leader may reject a delayed vote request from its own term.
 	refuses := m.GetType() == raftpb.MsgVoteResp && m.GetReject() && m.GetTerm() == sm.serving
 	if !leads && !refuses && sm.serving != 0 && m.GetType() != raftpb.MsgTimeoutNow && m.GetType() != raftpb.MsgAppResp && m.GetTerm() >= sm.serving {
-		n.m.breach("node %d group %d sends %s while it serves term %d", n.id, gm.Group, describe(m), sm.serving)
+		n.m.violationf("node %d group %d sends %s while it serves term %d", n.id, gm.Group, describe(m), sm.serving)
 	}
 	// An acknowledged term, vote or entry must be durable.
 	d := n.log.durable[gm.Group]
@@ -202,38 +202,38 @@ func (n *manualNode) checkSend(gm GroupMessage) {
 	switch m.GetType() {
 	case raftpb.MsgAppResp:
 		if !m.GetReject() && (m.GetIndex() > d.last() || m.GetTerm() > d.hard.GetTerm()) {
-			n.m.breach("node %d group %d sends %s but its disk ends at %d in term %d", n.id, gm.Group, describe(m), d.last(), d.hard.GetTerm())
+			n.m.violationf("node %d group %d sends %s but its disk ends at %d in term %d", n.id, gm.Group, describe(m), d.last(), d.hard.GetTerm())
 		}
 	case raftpb.MsgVoteResp:
 		// The same batch may have stored a later term, which also prevents a second vote in this
 		// one.
 		later := d.hard.GetTerm() > m.GetTerm()
 		if !m.GetReject() && !later && (d.hard.GetTerm() != m.GetTerm() || d.hard.GetVote() != m.GetTo()) {
-			n.m.breach("node %d group %d sends %s but its disk has term %d vote %d", n.id, gm.Group, describe(m), d.hard.GetTerm(), d.hard.GetVote())
+			n.m.violationf("node %d group %d sends %s but its disk has term %d vote %d", n.id, gm.Group, describe(m), d.hard.GetTerm(), d.hard.GetVote())
 		}
 	}
 	if leads {
 		terms := n.m.leaders[gm.Group]
 		if was, ok := terms[m.GetTerm()]; ok && was != n.id {
-			n.m.breach("group %d: nodes %d and %d both lead term %d", gm.Group, was, n.id, m.GetTerm())
+			n.m.violationf("group %d: nodes %d and %d both lead term %d", gm.Group, was, n.id, m.GetTerm())
 		}
 		terms[m.GetTerm()] = n.id
 	}
 }
 
-func (m *manual) breach(format string, args ...any) {
-	m.broken = append(m.broken, fmt.Sprintf(format, args...))
+func (m *manualCluster) violationf(format string, args ...any) {
+	m.violations = append(m.violations, fmt.Sprintf(format, args...))
 }
 
 // These methods each run one step and report whether there was work.
-func (n *manualNode) write() bool    { return n.host != nil && n.host.writer.step() }
-func (n *manualNode) apply() bool    { return n.host != nil && n.host.applyStep(false) }
-func (n *manualNode) truncate() bool { return n.host != nil && n.host.truncateStep(false) }
-func (n *manualNode) late() bool     { return n.host != nil && n.host.Steps().SendDeferred() }
-func (n *manualNode) work() bool     { return n.host != nil && n.host.workStep(false) }
+func (n *manualNode) write() bool        { return n.host != nil && n.host.writer.step() }
+func (n *manualNode) apply() bool        { return n.host != nil && n.host.applyStep(false) }
+func (n *manualNode) truncate() bool     { return n.host != nil && n.host.truncateStep(false) }
+func (n *manualNode) sendDeferred() bool { return n.host != nil && n.host.Steps().SendDeferred() }
+func (n *manualNode) work() bool         { return n.host != nil && n.host.workStep(false) }
 
 // deliver delivers the i-th in-flight packet.
-func (m *manual) deliver(i int) {
+func (m *manualCluster) deliver(i int) {
 	p := m.net[i]
 	m.net = slices.Delete(m.net, i, i+1)
 	to, from := m.nodes[p.to], m.nodes[p.from]
@@ -250,7 +250,7 @@ func (m *manual) deliver(i int) {
 	}
 }
 
-func (m *manual) drop(i int) {
+func (m *manualCluster) drop(i int) {
 	p := m.net[i]
 	m.net = slices.Delete(m.net, i, i+1)
 	if from := m.nodes[p.from]; p.done != nil && from.host != nil {
@@ -258,7 +258,7 @@ func (m *manual) drop(i int) {
 	}
 }
 
-func (m *manual) ids() []NodeID {
+func (m *manualCluster) ids() []NodeID {
 	var ids []NodeID
 	for id := range m.nodes {
 		ids = append(ids, id)
@@ -268,7 +268,7 @@ func (m *manual) ids() []NodeID {
 }
 
 // settle runs the cluster until it is idle, without ticking.
-func (m *manual) settle() {
+func (m *manualCluster) settle() {
 	for range 10000 {
 		busy := false
 		for len(m.net) > 0 {
@@ -277,7 +277,7 @@ func (m *manual) settle() {
 		}
 		for _, id := range m.ids() {
 			n := m.nodes[id]
-			for n.work() || n.write() || n.apply() || n.truncate() || n.late() {
+			for n.work() || n.write() || n.apply() || n.truncate() || n.sendDeferred() {
 				busy = true
 			}
 		}
@@ -288,7 +288,7 @@ func (m *manual) settle() {
 	m.t.Fatal("the cluster did not become idle")
 }
 
-func (m *manual) tick(id NodeID) {
+func (m *manualCluster) tick(id NodeID) {
 	if n := m.nodes[id]; n.host != nil {
 		n.host.tick()
 	}
@@ -299,7 +299,7 @@ func (n *manualNode) propose(g GroupID, data string) *proposal {
 	gr := n.group(g)
 	w := gr.newProposal([]byte(data))
 	if !gr.inbox.addProposal(w, n.host.cfg.MaxUncommittedBytes) {
-		w.answer(outcome{err: ErrOverloaded})
+		w.complete(outcome{err: ErrOverloaded})
 	}
 	gr.kick()
 	return w
@@ -331,7 +331,7 @@ func (n *manualNode) transfer(g GroupID, to NodeID) *transfer {
 }
 
 // ticks ticks each node n times and settles after every tick.
-func (m *manual) ticks(n int) {
+func (m *manualCluster) ticks(n int) {
 	for range n {
 		for _, id := range m.ids() {
 			m.tick(id)
@@ -341,7 +341,7 @@ func (m *manual) ticks(n int) {
 }
 
 // elect makes a node lead a group.
-func (m *manual) elect(id NodeID, g GroupID) {
+func (m *manualCluster) elect(id NodeID, g GroupID) {
 	m.nodes[id].group(g).Campaign()
 	m.settle()
 	require.True(m.t, m.nodes[id].group(g).Status().Leading, "node %d leads group %d", id, g)

@@ -15,7 +15,7 @@ const (
 
 // acquire takes the turn. If the turn is held, it notifies the holder of more work and returns
 // false.
-func (t *turn) ask() bool {
+func (t *turn) acquire() bool {
 	for {
 		switch t.state.Load() {
 		case turnFree:
@@ -34,7 +34,7 @@ func (t *turn) ask() bool {
 
 // release frees the turn. If more work has arrived, the caller keeps the turn and release returns
 // false.
-func (t *turn) yield() bool {
+func (t *turn) release() bool {
 	if t.state.CompareAndSwap(turnHeld, turnFree) {
 		return true
 	}
@@ -54,14 +54,14 @@ type pass struct {
 	wakeWriter bool
 	applies    []*Group // groups to schedule on the appliers
 	// urgent marks latency-critical messages, on which commit notifications are not piggybacked.
-	answers bool
+	urgent bool
 }
 
 func (h *Host) newPass() *pass { return &pass{h: h} }
 
 // add includes g in the pass if its turn can be acquired.
 func (p *pass) add(g *Group) {
-	if g.turn.ask() {
+	if g.turn.acquire() {
 		p.groups = append(p.groups, g)
 	}
 }
@@ -81,11 +81,11 @@ func (p *pass) run() {
 		p.flush()
 		more := p.groups[:0]
 		for _, g := range p.groups {
-			if g.turn.yield() {
+			if g.turn.release() {
 				continue
 			}
 			if round >= roundsPerPass {
-				p.h.count.handovers.Add(1)
+				p.h.count.handoffs.Add(1)
 				p.h.ready.push(g) // the worker inherits the turn
 				continue
 			}
@@ -101,8 +101,8 @@ func (p *pass) flush() {
 	sent := len(p.out) > 0
 	for i := range p.out {
 		msgs := p.out[i].msgs
-		if !p.answers {
-			msgs = p.h.late.take(p.out[i].to, msgs)
+		if !p.urgent {
+			msgs = p.h.commits.take(p.out[i].to, msgs)
 		}
 		p.h.send(p.out[i].to, msgs)
 	}

@@ -7,7 +7,7 @@ import (
 )
 
 // After roundsPerPass, the holder of a turn hands the remaining work to a worker.
-func TestTurnIsHandedOver(t *testing.T) {
+func TestTurnHandoff(t *testing.T) {
 	m := newManual(t, 1, 1, nil)
 	n := m.nodes[1]
 	g := n.group(0)
@@ -27,22 +27,22 @@ func TestTurnIsHandedOver(t *testing.T) {
 	}
 	require.Equal(t, want, did)
 	require.NotZero(t, n.host.Stats().WorkerHandoffs)
-	require.True(t, g.turn.ask(), "the turn should be free")
+	require.True(t, g.turn.acquire(), "the turn should be free")
 }
 
 func TestTurn(t *testing.T) {
 	var turn turn
-	require.True(t, turn.ask())
-	require.False(t, turn.ask())
-	require.False(t, turn.ask())
-	require.False(t, turn.yield(), "release should fail while work is pending")
-	require.True(t, turn.yield())
-	require.True(t, turn.ask())
-	require.True(t, turn.yield())
+	require.True(t, turn.acquire())
+	require.False(t, turn.acquire())
+	require.False(t, turn.acquire())
+	require.False(t, turn.release(), "release should fail while work is pending")
+	require.True(t, turn.release())
+	require.True(t, turn.acquire())
+	require.True(t, turn.release())
 }
 
 // A pass makes one Send call per node.
-func TestOneCallANode(t *testing.T) {
+func TestOneSendPerNode(t *testing.T) {
 	m := newManual(t, 3, 5, nil)
 	for _, g := range m.groups {
 		m.elect(1, g)

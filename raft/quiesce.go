@@ -29,39 +29,39 @@ type quiesceState struct {
 	boots  uint64 // liveness.boots, read before checking that the followers are live
 	agreed []NodeID
 
-	asked quiesceMark // follower only: the mark on the leader's last message
+	received quiesceMark // follower only: the mark on the leader's last message
 }
 
 type quiesceMark struct{ from, index uint64 }
 
 // noteActivityLocked resets the idle timer and wakes the group if the input requires it.
-func (g *Group) rouseLocked(in *work) {
+func (g *Group) noteActivityLocked(in *work) {
 	q := &g.mu.quiesce
-	if g.busiesLocked(in) {
+	if g.isActivityLocked(in) {
 		q.busyAt, q.offer = g.mu.core.ticks, 0
 	}
-	if g.quiesced.Load() != 0 && (in.wake || g.wakesLocked(in)) {
+	if g.quiesced.Load() != 0 && (in.wake || g.shouldWakeLocked(in)) {
 		g.wakeLocked()
 	}
 }
 
 // isActivityLocked reports whether the input holds work for a leader other than heartbeat
 // responses.
-func (g *Group) busiesLocked(in *work) bool {
+func (g *Group) isActivityLocked(in *work) bool {
 	for _, gm := range in.messages {
 		if m := gm.Message; m.GetType() != raftpb.MsgHeartbeatResp || m.GetTerm() != g.mu.core.leadTerm {
 			return true
 		}
 	}
-	return len(in.applied) > 0 || in.begins()
+	return len(in.applied) > 0 || in.hasRequests()
 }
 
 // hasRequests reports whether w holds requests from callers or the transport.
-func (w *work) begins() bool {
-	return len(w.ops)+len(w.lost)+len(w.transfers)+len(w.reads)+len(w.proposals) > 0
+func (w *work) hasRequests() bool {
+	return len(w.ops)+len(w.unreachable)+len(w.transfers)+len(w.reads)+len(w.proposals) > 0
 }
 
-func (g *Group) wakesLocked(in *work) bool {
+func (g *Group) shouldWakeLocked(in *work) bool {
 	c := &g.mu.core
 	for _, gm := range in.messages {
 		m := gm.Message
@@ -72,11 +72,11 @@ func (g *Group) wakesLocked(in *work) bool {
 			return true
 		}
 	}
-	return in.begins()
+	return in.hasRequests()
 }
 
 // isLive reports whether n sent a heartbeat within the last election timeout.
-func (h *Host) hears(n NodeID) bool { return h.live.silence(n) < uint64(h.cfg.ElectionTicks) }
+func (h *Host) isLive(n NodeID) bool { return h.live.silence(n) < uint64(h.cfg.ElectionTicks) }
 
 // wakeLocked resumes the group as if it had kept ticking and the node heartbeats had been its own.
 func (g *Group) wakeLocked() {
@@ -88,7 +88,7 @@ func (g *Group) wakeLocked() {
 		// Every follower responded before the group quiesced, so end the new leader's grace period.
 		c.leadSince = min(c.leadSince, c.ticks-uint64(g.h.cfg.ElectionTicks)-1)
 		g.config.Load().eachOther(g.h.cfg.NodeID, func(n NodeID) {
-			g.mu.heard[n] = c.ticks - min(g.h.live.silence(n), uint64(g.h.cfg.ElectionTicks)+1)
+			g.mu.lastSeen[n] = c.ticks - min(g.h.live.silence(n), uint64(g.h.cfg.ElectionTicks)+1)
 		})
 		return
 	}
@@ -119,7 +119,7 @@ func (g *Group) idleLocked() bool {
 	}
 	// A fully applied log implies that no proposal is in flight and the leader's no-op has
 	// committed.
-	if g.applied.Load() != c.last || len(g.mu.handover) > 0 || g.core.BasicStatus().LeadTransferee != 0 || g.config.Load().leavesItself() {
+	if g.applied.Load() != c.last || len(g.mu.transfers) > 0 || g.core.BasicStatus().LeadTransferee != 0 || g.config.Load().autoLeaves() {
 		return false
 	}
 	idle := true
@@ -127,7 +127,7 @@ func (g *Group) idleLocked() bool {
 		if pr.Match != c.last {
 			idle = false
 		}
-		if id != uint64(g.h.cfg.NodeID) && (pr.State != tracker.StateReplicate || !g.h.hears(NodeID(id))) {
+		if id != uint64(g.h.cfg.NodeID) && (pr.State != tracker.StateReplicate || !g.h.isLive(NodeID(id))) {
 			idle = false
 		}
 	})
@@ -166,17 +166,17 @@ func (g *Group) markLocked(m *raftpb.Message) uint64 {
 	switch {
 	case m.GetType() == raftpb.MsgHeartbeat:
 		return q.offer
-	case m.GetType() == raftpb.MsgHeartbeatResp && m.GetTo() == q.asked.from && g.agreesLocked():
-		return q.asked.index
+	case m.GetType() == raftpb.MsgHeartbeatResp && m.GetTo() == q.received.from && g.agreesLocked():
+		return q.received.index
 	}
 	return 0
 }
 
 func (g *Group) agreesLocked() bool {
-	c, a := &g.mu.core, g.mu.quiesce.asked
+	c, a := &g.mu.core, g.mu.quiesce.received
 	boots := g.h.live.boots()
 	if g.h.cfg.QuiesceTicks <= 0 || a.index == 0 || c.lead != a.from || c.leadTerm != 0 || c.last != a.index ||
-		g.commit.Load() != a.index || !g.h.hears(NodeID(a.from)) {
+		g.commit.Load() != a.index || !g.h.isLive(NodeID(a.from)) {
 		return false
 	}
 	g.quiesced.Store(boots + 1)

@@ -16,7 +16,7 @@ import (
 const idleGroups = 24
 
 // startIdle returns a cluster of quiesced groups whose leaders are spread over the nodes.
-func startIdle(t *testing.T, nodes int, conf func(*Config)) *manual {
+func startIdle(t *testing.T, nodes int, conf func(*Config)) *manualCluster {
 	m := newManual(t, nodes, idleGroups, func(c *Config) {
 		c.QuiesceTicks = 3
 		if conf != nil {
@@ -32,10 +32,12 @@ func startIdle(t *testing.T, nodes int, conf func(*Config)) *manual {
 	return m
 }
 
-func idleLeader(m *manual, g GroupID) NodeID { return NodeID(1 + uint64(g)%uint64(len(m.nodes))) }
+func idleLeader(m *manualCluster, g GroupID) NodeID {
+	return NodeID(1 + uint64(g)%uint64(len(m.nodes)))
+}
 
 // rounds ticks all nodes together n times and settles after each round.
-func (m *manual) rounds(n int) {
+func (m *manualCluster) rounds(n int) {
 	for range n {
 		for _, id := range m.ids() {
 			m.tick(id)
@@ -45,7 +47,7 @@ func (m *manual) rounds(n int) {
 	}
 }
 
-func (m *manual) up() (up []*manualNode) {
+func (m *manualCluster) up() (up []*manualNode) {
 	for _, id := range m.ids() {
 		if n := m.nodes[id]; n.host != nil {
 			up = append(up, n)
@@ -54,18 +56,18 @@ func (m *manual) up() (up []*manualNode) {
 	return up
 }
 
-func (m *manual) requireQuiesced() {
+func (m *manualCluster) requireQuiesced() {
 	m.t.Helper()
 	for _, n := range m.up() {
 		for _, g := range m.groups {
 			require.True(m.t, n.group(g).Status().Quiesced, "group %d on node %d", g, n.id)
 		}
 	}
-	require.Empty(m.t, m.broken)
+	require.Empty(m.t, m.violations)
 }
 
 // leads returns the leader that all running nodes agree on, or 0.
-func (m *manual) leads(g GroupID) NodeID {
+func (m *manualCluster) leads(g GroupID) NodeID {
 	up := m.up()
 	l := up[0].group(g).Status().Leader
 	for _, n := range up {
@@ -76,7 +78,7 @@ func (m *manual) leads(g GroupID) NodeID {
 	return l
 }
 
-func (m *manual) term(g GroupID) (term uint64) {
+func (m *manualCluster) term(g GroupID) (term uint64) {
 	for _, n := range m.up() {
 		term = max(term, n.group(g).Status().Term)
 	}
@@ -84,7 +86,7 @@ func (m *manual) term(g GroupID) (term uint64) {
 }
 
 // requireProgress checks that the group can apply a new proposal.
-func (m *manual) requireProgress(g GroupID) {
+func (m *manualCluster) requireProgress(g GroupID) {
 	m.t.Helper()
 	w := m.nodes[m.leads(g)].propose(g, "more")
 	m.settle()
@@ -102,7 +104,7 @@ func cuts(from, to NodeID) func(packet) bool {
 }
 
 // With all groups quiesced, the only activity is one heartbeat per peer and tick.
-func TestQuiescedCostNothing(t *testing.T) {
+func TestQuiescedGroupsDoNoWork(t *testing.T) {
 	const nodes, ticks = 3, 1000
 	m := startIdle(t, nodes, nil)
 	type cost struct{ messages, calls, batches, beats, terms, leaders, ticks, wakes uint64 }
@@ -139,7 +141,7 @@ func TestQuiescedCostNothing(t *testing.T) {
 }
 
 // A failed host stops sending heartbeats, so its groups elect new leaders.
-func TestFailedNodeIsNotHeard(t *testing.T) {
+func TestFailedHostStopsHeartbeats(t *testing.T) {
 	m := startIdle(t, 3, nil)
 	m.nodes[1].host.fail(m.nodes[1].group(0), errors.New("disk failed"))
 	m.rounds(12 * m.nodes[2].host.cfg.ElectionTicks) // votes may be split a few times
@@ -276,7 +278,7 @@ func TestQuiescedNodeRestarts(t *testing.T) {
 
 // Quiesced groups handle one-way and two-way partitions like awake groups, and quiesce again after
 // the network heals.
-func TestQuiescedCuts(t *testing.T) {
+func TestQuiescedPartitions(t *testing.T) {
 	for _, c := range []struct {
 		name     string
 		cut      func(packet) bool
@@ -348,8 +350,8 @@ func allOf[T any](xs []T, f func(T) bool) bool {
 
 // A follower that does not agree to quiesce keeps receiving group heartbeats.
 func TestQuiesceNeedsAll(t *testing.T) {
-	for name, old := range map[string]func(*manual){
-		"unmarked responses": func(m *manual) {
+	for name, old := range map[string]func(*manualCluster){
+		"unmarked responses": func(m *manualCluster) {
 			m.cut = func(p packet) bool {
 				if p.beat == nil && p.from == 3 && p.gm.Quiesce != 0 {
 					p.gm.Quiesce = 0
@@ -359,7 +361,7 @@ func TestQuiesceNeedsAll(t *testing.T) {
 				return p.beat != nil && p.from == 3
 			}
 		},
-		"quiescence disabled": func(m *manual) {
+		"quiescence disabled": func(m *manualCluster) {
 			m.conf = func(c *Config) { c.QuiesceTicks = 0 }
 			m.nodes[3].crash(0)
 			require.NoError(m.t, m.nodes[3].start())
@@ -399,11 +401,11 @@ func TestQuiesceNeedsAll(t *testing.T) {
 
 // Any unfinished work keeps a group awake.
 func TestBusyGroupsTick(t *testing.T) {
-	awake := func(t *testing.T, m *manual, ticks int, why string) {
+	awake := func(t *testing.T, m *manualCluster, ticks int, why string) {
 		t.Helper()
 		m.rounds(ticks)
 		require.False(t, m.nodes[1].group(0).Status().Quiesced, why)
-		require.Empty(t, m.broken)
+		require.Empty(t, m.violations)
 	}
 	t.Run("lagging follower", func(t *testing.T) {
 		m := startIdle(t, 3, nil)
@@ -452,8 +454,8 @@ func TestBusyGroupsTick(t *testing.T) {
 		m.nodes[1].propose(0, "x")
 		m.settle()
 		for i := range 8 {
-			deaf := NodeID(2 + i%2)
-			m.cut = func(p packet) bool { return p.from == deaf && p.kind() == "MsgHeartbeatResp" }
+			dropped := NodeID(2 + i%2)
+			m.cut = func(p packet) bool { return p.from == dropped && p.kind() == "MsgHeartbeatResp" }
 			m.rounds(1)
 			require.False(t, m.nodes[1].group(0).Status().Quiesced, "tick %d", i)
 		}
@@ -540,7 +542,7 @@ func TestBusyGroupsTick(t *testing.T) {
 }
 
 // A single-replica group quiesces without a handshake.
-func TestQuiesceAlone(t *testing.T) {
+func TestQuiesceSingleReplica(t *testing.T) {
 	m := startIdle(t, 1, nil)
 	before := m.nodes[1].host.Stats()
 	m.rounds(100)
@@ -550,7 +552,7 @@ func TestQuiesceAlone(t *testing.T) {
 }
 
 // The log is truncated even if the state is flushed after the group quiesces.
-func TestQuiescedLogIsCut(t *testing.T) {
+func TestQuiescedLogIsTruncated(t *testing.T) {
 	m := startIdle(t, 3, func(c *Config) { c.LogRetainEntries = 2 })
 	n := m.nodes[1]
 	for i := range 10 {

@@ -8,7 +8,7 @@ import (
 )
 
 // settleUnapplied delivers messages and writes logs, but applies nothing.
-func (m *manual) settleUnapplied() {
+func (m *manualCluster) settleUnapplied() {
 	for busy := true; busy; {
 		busy = false
 		for len(m.net) > 0 {

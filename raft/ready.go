@@ -23,7 +23,7 @@ func (g *Group) process(p *pass) {
 		return
 	}
 	err := g.guard(func() error {
-		g.rouseLocked(&in)
+		g.noteActivityLocked(&in)
 		if err := g.stepAllLocked(p, in); err != nil {
 			return err
 		}
@@ -64,16 +64,16 @@ func (g *Group) stepAllLocked(p *pass, in work) error {
 			return err
 		}
 	}
-	if in.release {
-		g.mu.held.listed = false
+	if in.flush {
+		g.mu.deferred.listed = false
 	}
-	if in.release || len(in.lost) > 0 || len(in.transfers) > 0 {
-		g.releaseLocked(p)
+	if in.flush || len(in.unreachable) > 0 || len(in.transfers) > 0 {
+		g.flushDeferredLocked(p)
 	}
 	for range in.ticks {
 		g.tickLocked()
 	}
-	for _, n := range in.lost {
+	for _, n := range in.unreachable {
 		g.core.ReportUnreachable(uint64(n))
 	}
 	for _, op := range in.ops {
@@ -84,7 +84,7 @@ func (g *Group) stepAllLocked(p *pass, in work) error {
 		if err := g.drainLocked(p); err != nil {
 			return err
 		}
-		g.beginTransferLocked(t)
+		g.queueTransferLocked(t)
 	}
 	if len(in.reads) > 0 || len(in.proposals) > 0 {
 		// Detect a loss of leadership before accepting new requests.
@@ -94,7 +94,7 @@ func (g *Group) stepAllLocked(p *pass, in work) error {
 		g.beginReadsLocked(in.reads)
 		g.proposeLocked(in.proposals)
 	}
-	g.beginHandoverLocked()
+	g.startTransfersLocked()
 	return nil
 }
 
@@ -119,16 +119,16 @@ func (g *Group) stepMessageLocked(p *pass, gm GroupMessage) error {
 		return nil
 	}
 	if c := &g.mu.core; c.leadTerm != 0 && m.GetTerm() == c.leadTerm {
-		g.mu.heard[NodeID(m.GetFrom())] = c.ticks
+		g.mu.lastSeen[NodeID(m.GetFrom())] = c.ticks
 	}
-	g.acknowledgedLocked(m)
+	g.endSampleLocked(m)
 	// Step fails only for messages from removed members, which can be ignored.
 	_ = g.core.Step(m)
-	g.mu.quiesce.asked = quiesceMark{}
+	g.mu.quiesce.received = quiesceMark{}
 	switch {
 	case gm.Quiesce == 0:
 	case m.GetType() == raftpb.MsgHeartbeat:
-		g.mu.quiesce.asked = quiesceMark{m.GetFrom(), gm.Quiesce}
+		g.mu.quiesce.received = quiesceMark{m.GetFrom(), gm.Quiesce}
 	case m.GetType() == raftpb.MsgHeartbeatResp && m.GetTerm() == g.mu.core.leadTerm:
 		g.agreedLocked(NodeID(m.GetFrom()), gm.Quiesce)
 	}
@@ -141,11 +141,11 @@ func (g *Group) stepMessageLocked(p *pass, gm GroupMessage) error {
 // settleSnapshotLocked releases the snapshot in m if the core ignored it. The only sign of that is
 // its absence from the next Ready.
 func (g *Group) settleSnapshotLocked(p *pass, m *raftpb.Message) error {
-	g.mu.core.took = false
+	g.mu.core.acceptedSnap = false
 	if err := g.drainLocked(p); err != nil {
 		return err
 	}
-	if !g.mu.core.took {
+	if !g.mu.core.acceptedSnap {
 		g.dropSnapshot(m)
 	}
 	return nil
@@ -180,17 +180,17 @@ func (g *Group) tickLocked() {
 // one append for them.
 func (g *Group) proposeLocked(all []*proposal) {
 	batch := all[:0]
-	to := g.handingOverLocked()
+	to := g.pendingTransfereeLocked()
 	for _, w := range all {
-		if w.gone {
+		if w.abandoned {
 			continue
 		}
 		if g.mu.core.leadTerm == 0 {
-			w.answer(outcome{err: ErrNotLeader})
+			w.complete(outcome{err: ErrNotLeader})
 			continue
 		}
 		if to != 0 {
-			w.answer(outcome{err: fmt.Errorf("%w: leadership transfer to node %d is pending", ErrNotLeader, to)})
+			w.complete(outcome{err: fmt.Errorf("%w: leadership transfer to node %d is pending", ErrNotLeader, to)})
 			continue
 		}
 		if w.conf != nil {
@@ -225,20 +225,20 @@ func (g *Group) stepProposalsLocked(ws []*proposal) error {
 		for i, w := range ws {
 			if w.conf != nil && m.Entries[i].GetType() != raftpb.EntryConfChangeV2 {
 				// The core rejected the change by replacing it with an empty entry.
-				w.answer(outcome{err: fmt.Errorf("raft: group %d: %w", g.id, ErrConfChangeRefused)})
+				w.complete(outcome{err: fmt.Errorf("raft: group %d: %w", g.id, ErrConfChangeRefused)})
 				continue
 			}
 			w.term = g.mu.core.leadTerm
 			g.mu.waiters[w.id] = w
 		}
 	case len(ws) == 1:
-		ws[0].answer(outcome{err: g.whyDroppedLocked(err)})
+		ws[0].complete(outcome{err: g.dropReasonLocked(err)})
 	}
 	return err
 }
 
 // dropReasonLocked maps the core's generic ErrProposalDropped to a specific error.
-func (g *Group) whyDroppedLocked(err error) error {
+func (g *Group) dropReasonLocked(err error) error {
 	if !errors.Is(err, etcdraft.ErrProposalDropped) {
 		return fmt.Errorf("raft: group %d: propose: %w", g.id, err)
 	}
@@ -308,16 +308,16 @@ func (g *Group) changeLeadTermLocked(leadTerm uint64) {
 		c.serving = 0
 		g.sm.SetServing(0)
 		if chaos.Broken(chaos.OldTermAcknowledged) {
-			g.acknowledgeLocked()
+			g.ackUncommittedLocked()
 		}
 		g.failProposalsLocked(fmt.Errorf("%w: leadership was lost", ErrOutcomeUnknown))
 		g.mu.reads.fail(ErrNotLeader)
 		g.progress.Store(nil)
-		g.h.late.dropGroup(g.id)
-		g.mu.held.clear()
+		g.h.commits.dropGroup(g.id)
+		g.mu.deferred.clear()
 	}
 	c.leadTerm, c.leadSince = leadTerm, c.ticks
-	clear(g.mu.heard)
+	clear(g.mu.lastSeen)
 	clear(g.mu.joined)
 	c.readSeq = 0
 	if leadTerm != 0 {
@@ -338,7 +338,7 @@ func (g *Group) dispatchLocked(p *pass, rd *etcdraft.Ready) error {
 	c := &g.mu.core
 	if !etcdraft.IsEmptySnap(rd.Snapshot) {
 		c.last = rd.Snapshot.GetMetadata().GetIndex()
-		c.restored, c.took = c.last, true
+		c.restored, c.acceptedSnap = c.last, true
 	}
 	if chaos.Broken(chaos.OldTermAcknowledged) {
 		g.noteIndexesLocked(rd.Entries)
@@ -346,13 +346,13 @@ func (g *Group) dispatchLocked(p *pass, rd *etcdraft.Ready) error {
 	if n := len(rd.Entries); n > 0 {
 		c.last = rd.Entries[n-1].GetIndex()
 	}
-	var requests []*raftpb.Message
-	spare := g.spareLocked(rd)
+	var voteRequests []*raftpb.Message
+	deferrable := g.deferrableLocked(rd)
 	for _, m := range rd.Messages {
 		switch m.GetTo() {
 		case etcdraft.LocalAppendThread:
-			g.queueAppendLocked(p, m, requests)
-			requests = nil
+			g.queueAppendLocked(p, m, voteRequests)
+			voteRequests = nil
 		case etcdraft.LocalApplyThread:
 			if g.apply.add(&applyTask{entries: m.GetEntries(), responses: m.GetResponses()}) {
 				p.applies = append(p.applies, g)
@@ -361,20 +361,20 @@ func (g *Group) dispatchLocked(p *pass, rd *etcdraft.Ready) error {
 			gm, to := GroupMessage{Group: g.id, Message: m, Quiesce: g.markLocked(m)}, NodeID(m.GetTo())
 			switch {
 			case m.GetType() == raftpb.MsgSnap:
-				delete(g.mu.held.appends, to)
+				delete(g.mu.deferred.appends, to)
 				p.snaps = append(p.snaps, gm)
 			case m.GetType() == raftpb.MsgVote:
-				requests = append(requests, m)
-			case slices.Contains(spare, to) && len(m.GetEntries()) > 0 && g.holdLocked(m):
-			case g.putOffLocked(m):
+				voteRequests = append(voteRequests, m)
+			case slices.Contains(deferrable, to) && len(m.GetEntries()) > 0 && g.deferAppendLocked(m):
+			case g.deferCommitLocked(m):
 			default:
-				g.sendHeldLocked(p, to)
-				g.askedLocked(m)
+				g.sendDeferredLocked(p, to)
+				g.startSampleLocked(m)
 				p.out.add(to, gm)
 			}
 		}
 	}
-	if len(requests) > 0 {
+	if len(voteRequests) > 0 {
 		panic("raft: vote requests without a hard state write") // bug: the core emits both in one Ready
 	}
 	return nil
@@ -384,13 +384,13 @@ func (g *Group) dispatchLocked(p *pass, rd *etcdraft.Ready) error {
 // durable, which is stricter than etcd/raft requires. Otherwise a candidate with a stalled disk
 // could be elected by its peers, crash, forget its term, win the same term again and write
 // different entries at the same index and term.
-func (g *Group) queueAppendLocked(p *pass, m *raftpb.Message, requests []*raftpb.Message) {
+func (g *Group) queueAppendLocked(p *pass, m *raftpb.Message, voteRequests []*raftpb.Message) {
 	c := &g.mu.core
 	w := &logWork{g: g, entries: m.GetEntries(), responses: m.GetResponses()}
 	if !etcdraft.IsEmptySnap(m.GetSnapshot()) {
 		w.snap = m.GetSnapshot()
 	}
-	quiet := g.sayNothingNewLocked(w.responses)
+	quiet := g.onlyDuplicateAcksLocked(w.responses)
 	lazy := quiet && len(w.entries) == 0 && w.snap == nil
 	if m.GetTerm() != 0 || m.GetVote() != 0 || m.GetCommit() != 0 {
 		w.hard = &raftpb.HardState{Term: m.Term, Vote: m.Vote, Commit: m.Commit}
@@ -399,8 +399,8 @@ func (g *Group) queueAppendLocked(p *pass, m *raftpb.Message, requests []*raftpb
 		}
 		c.queuedHS = w.hard
 	}
-	if len(requests) > 0 {
-		w.responses = slices.Concat(w.responses, requests)
+	if len(voteRequests) > 0 {
+		w.responses = slices.Concat(w.responses, voteRequests)
 	}
 	g.h.writer.queue(w)
 	// A write that only advances the commit index can wait for the next batch.

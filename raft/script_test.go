@@ -18,14 +18,14 @@ func TestScripts(t *testing.T) {
 		s := &script{t: t, proposals: map[string]*proposal{}, reads: map[string]*read{}, transfers: map[string]*transfer{}}
 		datadriven.RunTest(t, path, s.run)
 		if s.m != nil {
-			require.Empty(t, s.m.broken)
+			require.Empty(t, s.m.violations)
 		}
 	})
 }
 
 type script struct {
 	t         *testing.T
-	m         *manual
+	m         *manualCluster
 	proposals map[string]*proposal
 	reads     map[string]*read
 	transfers map[string]*transfer
@@ -137,7 +137,7 @@ func (s *script) do(t *testing.T, d *datadriven.TestData) string {
 	case "quiesced":
 		return s.quiesced()
 	case "fatal-error":
-		return fmt.Sprint(n.fate)
+		return fmt.Sprint(n.fatalErr)
 	default:
 		t.Fatalf("unknown command %s", d.Cmd)
 	}

@@ -47,7 +47,7 @@ const (
 type sim struct {
 	t   *testing.T
 	rnd *rand.Rand
-	m   *manual
+	m   *manualCluster
 	sum interface{ Write([]byte) (int, error) }
 
 	cut      map[[2]NodeID]bool
@@ -56,8 +56,8 @@ type sim struct {
 	entries  map[GroupID]map[uint64]machineEntry // entries applied by any replica
 	acked    map[GroupID][]machineEntry
 	maxAcked map[GroupID]uint64
-	burnt    map[GroupID]map[uint64]bool // members that were removed
-	rough    bool
+	removed  map[GroupID]map[uint64]bool // members that were removed
+	faulty   bool
 	n        int
 	answered int
 	served   int
@@ -89,7 +89,7 @@ func runSim(t *testing.T, seed uint64) uint64 {
 	s := &sim{
 		t: t, rnd: rand.New(rand.NewPCG(seed, 1)), sum: hash,
 		cut: map[[2]NodeID]bool{}, entries: map[GroupID]map[uint64]machineEntry{}, acked: map[GroupID][]machineEntry{},
-		maxAcked: map[GroupID]uint64{}, burnt: map[GroupID]map[uint64]bool{},
+		maxAcked: map[GroupID]uint64{}, removed: map[GroupID]map[uint64]bool{},
 	}
 	voters := 3
 	if seed%3 == 0 {
@@ -116,7 +116,7 @@ func runSim(t *testing.T, seed uint64) uint64 {
 	s.m.addNode(NodeID(voters + 2))
 	for _, g := range s.m.groups {
 		s.entries[g] = map[uint64]machineEntry{}
-		s.burnt[g] = map[uint64]bool{}
+		s.removed[g] = map[uint64]bool{}
 		for _, n := range s.m.nodes {
 			n.sms[g].applied = func(e machineEntry) { s.onApplied(n.id, g, e) }
 		}
@@ -128,14 +128,14 @@ func runSim(t *testing.T, seed uint64) uint64 {
 	}()
 	for i := range simSteps {
 		// Alternate faulty and healthy phases so that the cluster makes progress.
-		if s.rough = i/200%2 == 1; !s.rough && i%200 == 0 {
-			s.calm()
+		if s.faulty = i/200%2 == 1; !s.faulty && i%200 == 0 {
+			s.stabilize()
 		}
 		s.step()
 		s.check()
 	}
 	s.heal()
-	s.rest()
+	s.checkQuiesces()
 	s.report()
 	return hash.Sum64()
 }
@@ -143,7 +143,7 @@ func runSim(t *testing.T, seed uint64) uint64 {
 // onApplied checks that all replicas apply the same entry at each index.
 func (s *sim) onApplied(n NodeID, g GroupID, e machineEntry) {
 	if was, ok := s.entries[g][e.Index]; ok && was != e {
-		s.m.breach("group %d: node %d applies %v, another applied %v", g, n, e, was)
+		s.m.violationf("group %d: node %d applies %v, another applied %v", g, n, e, was)
 	}
 	s.entries[g][e.Index] = e
 }
@@ -159,7 +159,7 @@ func (s *sim) step() {
 	n, g := s.node(), s.group()
 	s.m.clock.Advance(time.Duration(s.rnd.IntN(100)) * time.Microsecond)
 	limit := 1000
-	if !s.rough {
+	if !s.faulty {
 		limit = 965
 	}
 	switch r := s.rnd.IntN(limit); {
@@ -176,7 +176,7 @@ func (s *sim) step() {
 	case r < 815:
 		n.truncate()
 	case r < 830:
-		n.late()
+		n.sendDeferred()
 	case r < 910:
 		s.propose(n, g)
 	case r < 930:
@@ -211,7 +211,7 @@ func (s *sim) step() {
 }
 
 // stabilize clears all faults and allows time for an election.
-func (s *sim) calm() {
+func (s *sim) stabilize() {
 	clear(s.cut)
 	for _, id := range s.m.ids() {
 		s.restart(s.m.nodes[id])
@@ -236,9 +236,9 @@ func (s *sim) deliverSome() {
 		}
 		p := s.m.net[i]
 		switch r := s.rnd.IntN(100); {
-		case s.cut[[2]NodeID{p.from, p.to}] || s.rough && r < 3:
+		case s.cut[[2]NodeID{p.from, p.to}] || s.faulty && r < 3:
 			s.m.drop(i)
-		case s.rough && r < 6 && p.done == nil:
+		case s.faulty && r < 6 && p.done == nil:
 			s.m.net = append(s.m.net, p)
 			s.m.deliver(i)
 		default:
@@ -281,25 +281,25 @@ func (s *sim) changeConf(g GroupID) {
 	add := func(t raftpb.ConfChangeType, id uint64) {
 		cc.Changes = append(cc.Changes, &raftpb.ConfChangeSingle{Type: t.Enum(), NodeId: &id})
 	}
-	any := uint64(s.node().id)
-	if s.burnt[g][any] {
+	id := uint64(s.node().id)
+	if s.removed[g][id] {
 		return
 	}
-	voter := slices.Contains(conf.GetVoters(), any)
+	voter := slices.Contains(conf.GetVoters(), id)
 	switch {
-	case slices.Contains(conf.GetLearners(), any):
-		add(raftpb.ConfChangeAddNode, any)
+	case slices.Contains(conf.GetLearners(), id):
+		add(raftpb.ConfChangeAddNode, id)
 		if s.rnd.IntN(2) == 0 && len(conf.GetVoters()) > 2 {
 			other := conf.GetVoters()[s.rnd.IntN(len(conf.GetVoters()))]
 			add(raftpb.ConfChangeAddLearnerNode, other) // two changes require a joint configuration
 		}
 	case voter && len(conf.GetVoters()) > 2 && s.rnd.IntN(4) == 0:
-		add(raftpb.ConfChangeRemoveNode, any)
-		s.burnt[g][any] = true
+		add(raftpb.ConfChangeRemoveNode, id)
+		s.removed[g][id] = true
 	case voter && len(conf.GetVoters()) > 2:
-		add(raftpb.ConfChangeAddLearnerNode, any)
+		add(raftpb.ConfChangeAddLearnerNode, id)
 	case !voter:
-		add(raftpb.ConfChangeAddLearnerNode, any)
+		add(raftpb.ConfChangeAddLearnerNode, id)
 	}
 	if len(cc.Changes) > 0 {
 		n.proposeConf(g, &cc)
@@ -335,11 +335,11 @@ func (s *sim) check() {
 		}
 	}
 	for _, id := range s.m.ids() {
-		require.NoError(s.t, s.m.nodes[id].fate, "node %d", id)
+		require.NoError(s.t, s.m.nodes[id].fatalErr, "node %d", id)
 	}
-	if len(s.m.broken) > 0 {
+	if len(s.m.violations) > 0 {
 		tail := s.m.trace[max(0, len(s.m.trace)-60):]
-		s.t.Fatalf("%s\nlast events:\n%s", strings.Join(s.m.broken, "\n"), strings.Join(tail, "\n"))
+		s.t.Fatalf("%s\nlast events:\n%s", strings.Join(s.m.violations, "\n"), strings.Join(tail, "\n"))
 	}
 	if len(s.m.trace) > 400 {
 		for _, l := range s.m.trace[:300] {
@@ -360,7 +360,7 @@ func (s *sim) collect() {
 			s.answered++
 			e := s.entries[p.g][o.index]
 			if e.Data != p.data || e.Term != p.w.term || o.value != fmt.Sprintf("%s@%d", p.data, o.index) {
-				s.m.breach("group %d: %q, proposed in term %d, was completed by %v (%v)", p.g, p.data, p.w.term, e, o.value)
+				s.m.violationf("group %d: %q, proposed in term %d, was completed by %v (%v)", p.g, p.data, p.w.term, e, o.value)
 			}
 			s.acked[p.g] = append(s.acked[p.g], e)
 			s.maxAcked[p.g] = max(s.maxAcked[p.g], o.index)
@@ -375,10 +375,10 @@ func (s *sim) collect() {
 			if o.err == nil {
 				s.served++
 				if o.index < r.from {
-					s.m.breach("group %d: a read at node %d got index %d, but %d was acknowledged before it began", r.g, r.node, o.index, r.from)
+					s.m.violationf("group %d: a read at node %d got index %d, but %d was acknowledged before it began", r.g, r.node, o.index, r.from)
 				}
 				if have := s.m.nodes[r.node].sms[r.g].live.Index; have < o.index {
-					s.m.breach("group %d: a read at node %d got index %d, but the state is at %d", r.g, r.node, o.index, have)
+					s.m.violationf("group %d: a read at node %d got index %d, but the state is at %d", r.g, r.node, o.index, have)
 				}
 			}
 			return true
@@ -412,7 +412,7 @@ func (s *sim) checkConfirmedRead(l *manualNode, g GroupID) {
 		return
 	}
 	if sm.live.Index < s.maxAcked[g] {
-		s.m.breach("group %d: node %d is the confirmed leader of term %d, but applied only %d of %d acknowledged entries",
+		s.m.violationf("group %d: node %d is the confirmed leader of term %d, but applied only %d of %d acknowledged entries",
 			g, l.id, sm.serving, sm.live.Index, s.maxAcked[g])
 	}
 }
@@ -453,13 +453,13 @@ func (s *sim) heal() {
 		s.check()
 	}
 	for _, g := range s.m.groups {
-		s.agree(g)
+		s.checkAgreement(g)
 	}
 }
 
 // checkQuiesces checks that idle groups quiesce on all members. It disconnects removed replicas,
 // which could campaign forever; in production the server deletes them.
-func (s *sim) rest() {
+func (s *sim) checkQuiesces() {
 	members := map[GroupID][]uint64{}
 	for _, g := range s.m.groups {
 		conf := s.leader(g).group(g).Status().Conf
@@ -488,7 +488,7 @@ func (s *sim) rest() {
 	}
 }
 
-func (s *sim) agree(g GroupID) {
+func (s *sim) checkAgreement(g GroupID) {
 	lead := s.leader(g)
 	require.NotNil(s.t, lead)
 	want := lead.sms[g].entries()
@@ -516,6 +516,6 @@ func (s *sim) report() {
 		wakes += st.Wakes
 	}
 	s.t.Logf("proposals %d, acknowledged %d, reads %d, leaders %d; since the last restart: snapshots %d, elections won %d, truncations %d, wakes %d; removed %v",
-		s.n, s.answered, s.served, len(s.m.leaders[0]), snaps, terms, cuts, wakes, s.burnt)
+		s.n, s.answered, s.served, len(s.m.leaders[0]), snaps, terms, cuts, wakes, s.removed)
 	require.NotZero(s.t, s.answered)
 }

@@ -43,14 +43,14 @@ type Stats struct {
 }
 
 type counters struct {
-	logBatches, logSyncs, logGroups, logEntries, logNanos    atomic.Uint64
-	applyBatches, appliedEntries, applyNanos                 atomic.Uint64
-	proposals, overloaded, unknown, reads, readRounds        atomic.Uint64
-	terms, leaderStarts                                      atomic.Uint64
-	messagesIn, messagesOut, sendCalls                       atomic.Uint64
-	droppedFull, droppedInvalid, droppedNoGroup              atomic.Uint64
-	snapsSent, snapsFailed, snapsGot, truncations, handovers atomic.Uint64
-	diskStalls, wakes, nodeHeartbeatsIn, nodeHeartbeatsOut   atomic.Uint64
+	logBatches, logSyncs, logGroups, logEntries, logNanos         atomic.Uint64
+	applyBatches, appliedEntries, applyNanos                      atomic.Uint64
+	proposals, overloaded, unknown, reads, readRounds             atomic.Uint64
+	terms, leaderStarts                                           atomic.Uint64
+	messagesIn, messagesOut, sendCalls                            atomic.Uint64
+	droppedFull, droppedInvalid, droppedNoGroup                   atomic.Uint64
+	snapsSent, snapsFailed, snapsInstalled, truncations, handoffs atomic.Uint64
+	diskStalls, wakes, nodeHeartbeatsIn, nodeHeartbeatsOut        atomic.Uint64
 }
 
 // Stats returns the host's current statistics.
@@ -65,8 +65,8 @@ func (h *Host) Stats() Stats {
 		TermChanges: c.terms.Load(), LeaderStarts: c.leaderStarts.Load(),
 		MessagesIn: c.messagesIn.Load(), MessagesOut: c.messagesOut.Load(), SendCalls: c.sendCalls.Load(),
 		DroppedFull: c.droppedFull.Load(), DroppedInvalid: c.droppedInvalid.Load(), DroppedNoGroup: c.droppedNoGroup.Load(),
-		SnapshotsSent: c.snapsSent.Load(), SnapshotsFailed: c.snapsFailed.Load(), SnapshotsInstalled: c.snapsGot.Load(),
-		Truncations: c.truncations.Load(), DiskStalls: c.diskStalls.Load(), WorkerHandoffs: c.handovers.Load(), Wakes: c.wakes.Load(),
+		SnapshotsSent: c.snapsSent.Load(), SnapshotsFailed: c.snapsFailed.Load(), SnapshotsInstalled: c.snapsInstalled.Load(),
+		Truncations: c.truncations.Load(), DiskStalls: c.diskStalls.Load(), WorkerHandoffs: c.handoffs.Load(), Wakes: c.wakes.Load(),
 		NodeHeartbeatsIn: c.nodeHeartbeatsIn.Load(), NodeHeartbeatsOut: c.nodeHeartbeatsOut.Load(),
 	}
 	for _, g := range h.groupList() {

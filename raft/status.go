@@ -70,9 +70,9 @@ func (g *Group) publishRoleLocked(p *pass) {
 // recentlyActiveLocked reports whether n sent this leader a message within an election timeout. A
 // new leader assumes that all followers are active. The core's RecentActive flag is unsuitable
 // because every quorum check clears it.
-func (g *Group) heardOfLocked(n NodeID) bool {
+func (g *Group) recentlyActiveLocked(n NodeID) bool {
 	c := &g.mu.core
-	return c.ticks-max(g.mu.heard[n], c.leadSince) <= uint64(g.h.cfg.ElectionTicks)
+	return c.ticks-max(g.mu.lastSeen[n], c.leadSince) <= uint64(g.h.cfg.ElectionTicks)
 }
 
 func (g *Group) publishProgressLocked() {
@@ -85,7 +85,7 @@ func (g *Group) publishProgressLocked() {
 		all = append(all, FollowerProgress{
 			Node: NodeID(id), Match: pr.Match, Next: pr.Next,
 			Learner:  t == etcdraft.ProgressTypeLearner,
-			Active:   g.heardOfLocked(NodeID(id)),
+			Active:   g.recentlyActiveLocked(NodeID(id)),
 			Snapshot: pr.State == tracker.StateSnapshot,
 		})
 	})

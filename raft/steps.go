@@ -25,6 +25,6 @@ func (s Steps) Truncate() bool { return s.h.truncateStep(false) }
 
 // SendDeferred sends the deferred appends and commit notifications.
 func (s Steps) SendDeferred() bool {
-	held := s.h.holdStep()
-	return s.h.lateStep() || held
+	held := s.h.flushAppends()
+	return s.h.flushCommits() || held
 }

@@ -26,7 +26,7 @@ type coreStorage struct {
 		applied AppliedState
 		// resetting is set from a snapshot's installation until the bounds are reset. During that
 		// time the log store may already be empty.
-		emptying bool
+		resetting bool
 	}
 }
 
@@ -154,7 +154,7 @@ func (s *coreStorage) appended(last uint64) {
 
 // truncate advances the lower bound. It must be called before the entries are deleted, so that
 // readers never see a gap.
-func (s *coreStorage) cut(index, term uint64) {
+func (s *coreStorage) truncate(index, term uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if index > s.mu.truncated {
@@ -166,19 +166,19 @@ func (s *coreStorage) reset(index, term uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.mu.truncated, s.mu.truncatedTerm, s.mu.last = index, term, index
-	s.mu.emptying = false
+	s.mu.resetting = false
 }
 
 // installed records an installed snapshot. It must be called before the log is reset.
 func (s *coreStorage) installed(st AppliedState) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.mu.applied, s.mu.emptying = st, true
+	s.mu.applied, s.mu.resetting = st, true
 }
 
 // mayBeDeleted reports whether truncation or a snapshot can explain a missing entry.
-func (s *coreStorage) mayBeGone(index uint64) bool {
+func (s *coreStorage) mayBeDeleted(index uint64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.mu.emptying || index <= s.mu.truncated
+	return s.mu.resetting || index <= s.mu.truncated
 }

@@ -57,7 +57,7 @@ func (s *logSize) reset() {
 	s.mu.marks = nil
 }
 
-func (s *logSize) cut(index uint64) {
+func (s *logSize) truncate(index uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	n := 0
@@ -94,14 +94,14 @@ func (s *logSize) after(index uint64) (sum uint64) {
 
 // logPins tracks followers with an in-flight or resumable snapshot. They need the log from the
 // snapshot's index on, regardless of their match index.
-type logNeeds struct {
+type logPins struct {
 	mu struct {
 		sync.Mutex
-		at map[NodeID]logNeed
+		at map[NodeID]logPin
 	}
 }
 
-type logNeed struct {
+type logPin struct {
 	index uint64
 	sent  bool // the snapshot was delivered but is not yet acknowledged
 }
@@ -110,34 +110,34 @@ type logNeed struct {
 // being sent to a node or can be resumed. It replaces any earlier call for the node and lasts until
 // ReleaseLog.
 func (g *Group) KeepLog(to NodeID, index uint64) {
-	g.needs.mu.Lock()
-	defer g.needs.mu.Unlock()
-	if g.needs.mu.at == nil {
-		g.needs.mu.at = map[NodeID]logNeed{}
+	g.pins.mu.Lock()
+	defer g.pins.mu.Unlock()
+	if g.pins.mu.at == nil {
+		g.pins.mu.at = map[NodeID]logPin{}
 	}
-	g.needs.mu.at[to] = logNeed{index: index}
+	g.pins.mu.at[to] = logPin{index: index}
 }
 
 // ReleaseLog undoes KeepLog. If the snapshot was delivered, the log is retained until the node
 // acknowledges it or becomes inactive.
-func (g *Group) ReleaseLog(to NodeID, took bool) {
-	g.needs.mu.Lock()
-	defer g.needs.mu.Unlock()
-	need, ok := g.needs.mu.at[to]
-	if need.sent = true; ok && took {
-		g.needs.mu.at[to] = need
+func (g *Group) ReleaseLog(to NodeID, delivered bool) {
+	g.pins.mu.Lock()
+	defer g.pins.mu.Unlock()
+	need, ok := g.pins.mu.at[to]
+	if need.sent = true; ok && delivered {
+		g.pins.mu.at[to] = need
 		return
 	}
-	delete(g.needs.mu.at, to)
+	delete(g.pins.mu.at, to)
 }
 
 // positions returns the indexes after which the followers need the log, and removes obsolete pins.
-func (n *logNeeds) positions(followers []FollowerProgress) (all []uint64) {
+func (n *logPins) positions(followers []FollowerProgress) (all []uint64) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	there := map[NodeID]bool{}
+	isMember := map[NodeID]bool{}
 	for _, f := range followers {
-		there[f.Node] = true
+		isMember[f.Node] = true
 		need, ok := n.mu.at[f.Node]
 		if ok && need.sent && (f.Match >= need.index || !f.Active) {
 			delete(n.mu.at, f.Node)
@@ -151,7 +151,7 @@ func (n *logNeeds) positions(followers []FollowerProgress) (all []uint64) {
 		}
 	}
 	for node, need := range n.mu.at {
-		if need.sent && !there[node] {
+		if need.sent && !isMember[node] {
 			delete(n.mu.at, node)
 		}
 	}
@@ -173,7 +173,7 @@ func (g *Group) considerTruncation() {
 // truncationIndex returns the index up to which the log can be truncated. It never exceeds the
 // durable applied index. Entries that a follower needs are kept unless they are larger than the
 // state, in which case a snapshot is cheaper.
-func (g *Group) cutPoint(durable, first, last, stateBytes uint64) uint64 {
+func (g *Group) truncationIndex(durable, first, last, stateBytes uint64) uint64 {
 	cfg := &g.h.cfg
 	cut := g.logSize.keep(cfg.LogRetainBytes)
 	if n := cfg.LogRetainEntries; last > n {
@@ -186,7 +186,7 @@ func (g *Group) cutPoint(durable, first, last, stateBytes uint64) uint64 {
 	if ps := g.progress.Load(); ps != nil {
 		followers = *ps
 	}
-	for _, at := range g.needs.positions(followers) {
+	for _, at := range g.pins.positions(followers) {
 		// Ignore followers that need entries which are already truncated.
 		if at+1 >= first && at < cut && g.logSize.after(at) <= stateBytes {
 			cut = at
@@ -225,20 +225,20 @@ func (g *Group) truncate() {
 		return
 	}
 	first, last := g.storage.bounds()
-	cut := g.cutPoint(min(durable, g.applied.Load()), first, last, state)
+	cut := g.truncationIndex(min(durable, g.applied.Load()), first, last, state)
 	if cut < first {
 		return
 	}
 	term, err := g.storage.Term(cut)
 	if err != nil {
-		if errors.Is(err, etcdraft.ErrCompacted) || g.storage.mayBeGone(cut) {
+		if errors.Is(err, etcdraft.ErrCompacted) || g.storage.mayBeDeleted(cut) {
 			return // a snapshot was installed concurrently
 		}
 		g.h.fail(g, fmt.Errorf("raft: group %d: term of entry %d: %w", g.id, cut, err))
 		return
 	}
-	g.logSize.cut(cut)
+	g.logSize.truncate(cut)
 	g.h.count.truncations.Add(1)
 	// Do not wake the writer: truncation can wait for the next batch.
-	g.h.writer.queue(&logWork{g: g, truncate: cut, cutTerm: term})
+	g.h.writer.queue(&logWork{g: g, truncate: cut, truncateTerm: term})
 }

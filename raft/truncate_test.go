@@ -11,7 +11,7 @@ import (
 )
 
 // Each entry in this test has a size of markBytes. Retaining 100 of 1000 entries truncates at 900.
-func TestCutPoint(t *testing.T) {
+func TestTruncationIndex(t *testing.T) {
 	const last, small, large = 1000, 150 * markBytes, 450 * markBytes
 	at := func(match uint64) FollowerProgress { return FollowerProgress{Node: 2, Match: match, Active: true} }
 	silent := func(match uint64) FollowerProgress { return FollowerProgress{Node: 2, Match: match} }
@@ -74,11 +74,11 @@ func TestCutPoint(t *testing.T) {
 			if durable == 0 {
 				durable = last
 			}
-			require.Equal(t, c.want, g.cutPoint(durable, first, last, c.state))
+			require.Equal(t, c.want, g.truncationIndex(durable, first, last, c.state))
 		})
 	}
 	short := &Group{h: &Host{cfg: Config{LogRetainEntries: 100, LogRetainBytes: 1 << 40}}}
-	require.Zero(t, short.cutPoint(50, 1, 50, 0))
+	require.Zero(t, short.truncationIndex(50, 1, 50, 0))
 }
 
 // A pin ends when the transfer fails, the follower acknowledges the snapshot, or the follower is
@@ -87,7 +87,7 @@ func TestKeepLogEnds(t *testing.T) {
 	g := &Group{h: &Host{cfg: Config{LogRetainEntries: 10, LogRetainBytes: 1 << 40}}}
 	cut := func(followers ...FollowerProgress) uint64 {
 		g.progress.Store(&followers)
-		return g.cutPoint(100, 1, 100, 1<<40)
+		return g.truncationIndex(100, 1, 100, 1<<40)
 	}
 	behind := FollowerProgress{Node: 2, Active: false}
 	g.KeepLog(2, 50)
@@ -97,7 +97,7 @@ func TestKeepLogEnds(t *testing.T) {
 	g.ReleaseLog(2, false)
 	require.EqualValues(t, 90, cut(behind))
 	g.ReleaseLog(2, true) // no effect without a pin
-	require.Empty(t, g.needs.mu.at)
+	require.Empty(t, g.pins.mu.at)
 
 	g.KeepLog(2, 60)
 	g.ReleaseLog(2, true)
@@ -105,12 +105,12 @@ func TestKeepLogEnds(t *testing.T) {
 	require.EqualValues(t, 60, cut(behind))
 	behind.Match = 60
 	require.EqualValues(t, 60, cut(behind), "the follower's match index now retains the log")
-	require.Empty(t, g.needs.mu.at)
+	require.Empty(t, g.pins.mu.at)
 
 	g.KeepLog(2, 60)
 	g.ReleaseLog(2, true)
 	require.EqualValues(t, 90, cut())
-	require.Empty(t, g.needs.mu.at, "a removed follower's pin should be dropped")
+	require.Empty(t, g.pins.mu.at, "a removed follower's pin should be dropped")
 }
 
 // After a disk stall, a follower catches up from the log or from a snapshot, whichever is smaller.
@@ -133,13 +133,13 @@ func TestSlowFollowerKeepsTheLog(t *testing.T) {
 			c.logs[slow].gate.Store(&gate)
 			stalled := c.group(slow, 0).Status().LastIndex
 			for i := range 300 {
-				proposeAnyhow(t, c, 0, fmt.Sprint(i))
+				proposeToLeader(t, c, 0, fmt.Sprint(i))
 			}
 			looked := lead.h.count.truncations.Load()
 			for i := 0; lead.Status().FirstIndex <= stalled+50 && (size == 1 || i < 100); i++ {
 				c.loop.sms[lead.h.cfg.NodeID][0].flush()
 				lead.truncate()
-				proposeAnyhow(t, c, 0, "more")
+				proposeToLeader(t, c, 0, "more")
 			}
 			c.logs[slow].gate.Store(nil)
 			open()
@@ -151,7 +151,7 @@ func TestSlowFollowerKeepsTheLog(t *testing.T) {
 			require.Zero(t, c.loop.hosts[slow].Stats().SnapshotsInstalled)
 			waitFor(t, "log truncation", func() bool {
 				c.loop.sms[lead.h.cfg.NodeID][0].flush()
-				proposeAnyhow(t, c, 0, "more")
+				proposeToLeader(t, c, 0, "more")
 				return lead.h.count.truncations.Load() > looked && lead.Status().FirstIndex > stalled+50
 			})
 		})
@@ -174,14 +174,14 @@ func TestLogSize(t *testing.T) {
 	require.Zero(t, s.keep(100*markBytes))
 	add(5, 1) // overwrites 5 to 10
 	require.EqualValues(t, 2, s.keep(3*markBytes))
-	s.cut(3)
+	s.truncate(3)
 	require.Zero(t, s.keep(3*markBytes))
 	s.reset()
 	require.Zero(t, s.keep(1))
 }
 
 // Duplicate and outdated truncations are ignored.
-func TestCutTwice(t *testing.T) {
+func TestDuplicateTruncation(t *testing.T) {
 	m := newManual(t, 1, 1, nil)
 	m.elect(1, 0)
 	n := m.nodes[1]
@@ -190,11 +190,11 @@ func TestCutTwice(t *testing.T) {
 		m.settle()
 	}
 	for range 2 {
-		n.host.writer.queue(&logWork{g: n.group(0), truncate: 4, cutTerm: 2})
+		n.host.writer.queue(&logWork{g: n.group(0), truncate: 4, truncateTerm: 2})
 	}
-	n.host.writer.queue(&logWork{g: n.group(0), truncate: 3, cutTerm: 2})
+	n.host.writer.queue(&logWork{g: n.group(0), truncate: 3, truncateTerm: 2})
 	m.settle()
-	require.NoError(t, n.fate)
+	require.NoError(t, n.fatalErr)
 	require.EqualValues(t, 5, n.group(0).Status().FirstIndex)
 	term, err := n.group(0).storage.Term(4)
 	require.NoError(t, err)

@@ -18,7 +18,7 @@ func TestEmptyReplicaDoesNotVote(t *testing.T) {
 			Type: kind.Enum(), From: new(uint64(1)), To: new(uint64(4)), Term: new(uint64(9)), LogTerm: new(uint64(8)), Index: new(uint64(100)),
 		}}})
 		m.net = nil
-		for n.work() || n.write() || n.apply() || n.late() {
+		for n.work() || n.write() || n.apply() || n.sendDeferred() {
 		}
 		for _, p := range m.net {
 			require.True(t, p.gm.Message.GetReject(), "%v", p.gm.Message)

@@ -43,9 +43,9 @@ type proposal struct {
 	done  chan outcome // buffered; receives one value
 
 	// Guarded by the group's lock.
-	term  uint64 // term of the proposal, or 0 until it is proposed
-	gone  bool   // the caller stopped waiting
-	ended bool
+	term      uint64 // term of the proposal, or 0 until it is proposed
+	abandoned bool   // the caller stopped waiting
+	completed bool
 }
 
 func (g *Group) newProposal(data []byte) *proposal {
@@ -70,9 +70,9 @@ func (g *Group) newConfProposal(cc *raftpb.ConfChangeV2) (*proposal, error) {
 	return w, nil
 }
 
-func (w *proposal) answer(o outcome) {
-	if !w.ended {
-		w.ended = true
+func (w *proposal) complete(o outcome) {
+	if !w.completed {
+		w.completed = true
 		w.done <- o
 	}
 }
@@ -81,10 +81,10 @@ func (w *proposal) answer(o outcome) {
 func (g *Group) abandon(w *proposal, cause error) outcome {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if w.ended {
+	if w.completed {
 		return <-w.done
 	}
-	w.gone = true
+	w.abandoned = true
 	if w.term == 0 {
 		return outcome{err: cause} // proposeLocked will skip it
 	}
@@ -105,14 +105,14 @@ func (g *Group) resolveLocked(hdr []byte, e *raftpb.Entry, value any) {
 	}
 	delete(g.mu.waiters, id)
 	if w.term != e.GetTerm() {
-		w.answer(outcome{err: fmt.Errorf("%w: proposed in term %d, applied in term %d", ErrOutcomeUnknown, w.term, e.GetTerm())})
+		w.complete(outcome{err: fmt.Errorf("%w: proposed in term %d, applied in term %d", ErrOutcomeUnknown, w.term, e.GetTerm())})
 		return
 	}
 	o := outcome{value: value, index: e.GetIndex()}
 	if err, ok := value.(error); ok && w.conf != nil {
 		o = outcome{err: err}
 	}
-	w.answer(o)
+	w.complete(o)
 }
 
 // noteIndexesLocked records each proposal's log index for ackUncommittedLocked.
@@ -126,11 +126,11 @@ func (g *Group) noteIndexesLocked(entries []*raftpb.Entry) {
 
 // ackUncommittedLocked implements the deliberate bug chaos.OldTermAcknowledged: it reports success
 // for proposals that a new leader may overwrite.
-func (g *Group) acknowledgeLocked() {
+func (g *Group) ackUncommittedLocked() {
 	for id, w := range g.mu.waiters {
 		if index := w.entry.GetIndex(); index > 0 {
 			delete(g.mu.waiters, id)
-			w.answer(outcome{index: index})
+			w.complete(outcome{index: index})
 		}
 	}
 }
@@ -138,23 +138,23 @@ func (g *Group) acknowledgeLocked() {
 func (g *Group) failProposalsLocked(err error) {
 	for id, w := range g.mu.waiters {
 		delete(g.mu.waiters, id)
-		w.answer(outcome{err: err})
+		w.complete(outcome{err: err})
 	}
 }
 
 // read is a pending ReadIndex call.
 type read struct {
-	done chan outcome // buffered; receives one value
-	gone atomic.Bool
+	done      chan outcome // buffered; receives one value
+	abandoned atomic.Bool
 }
 
-func (r *read) answer(o outcome) { r.done <- o }
+func (r *read) complete(o outcome) { r.done <- o }
 
 // readers tracks the reads that wait for quorum confirmation, keyed by round, and the confirmed
 // reads that wait for their index to be applied.
 type readers struct {
-	asked     map[uint64][]*read
-	confirmed []confirmedReads // sorted by index
+	unconfirmed map[uint64][]*read
+	confirmed   []confirmedReads // sorted by index
 }
 
 type confirmedReads struct {
@@ -163,18 +163,18 @@ type confirmedReads struct {
 }
 
 func (r *readers) fail(err error) {
-	for _, rs := range r.asked {
-		answerReads(rs, outcome{err: err})
+	for _, rs := range r.unconfirmed {
+		completeReads(rs, outcome{err: err})
 	}
 	for _, c := range r.confirmed {
-		answerReads(c.reads, outcome{err: err})
+		completeReads(c.reads, outcome{err: err})
 	}
 	*r = readers{}
 }
 
-func answerReads(rs []*read, o outcome) {
+func completeReads(rs []*read, o outcome) {
 	for _, r := range rs {
-		r.answer(o)
+		r.complete(o)
 	}
 }
 
@@ -182,7 +182,7 @@ func answerReads(rs []*read, o outcome) {
 func (r *readers) release(applied uint64) {
 	n := 0
 	for n < len(r.confirmed) && r.confirmed[n].index <= applied {
-		answerReads(r.confirmed[n].reads, outcome{index: r.confirmed[n].index})
+		completeReads(r.confirmed[n].reads, outcome{index: r.confirmed[n].index})
 		n++
 	}
 	r.confirmed = r.confirmed[n:]
@@ -193,7 +193,7 @@ func (g *Group) beginReadsLocked(reads []*read) {
 	c := &g.mu.core
 	live := reads[:0]
 	for _, r := range reads {
-		if !r.gone.Load() {
+		if !r.abandoned.Load() {
 			live = append(live, r)
 		}
 	}
@@ -201,29 +201,29 @@ func (g *Group) beginReadsLocked(reads []*read) {
 	case len(live) == 0:
 		return
 	case c.leadTerm == 0:
-		answerReads(live, outcome{err: ErrNotLeader})
+		completeReads(live, outcome{err: ErrNotLeader})
 		return
 	case c.serving != c.leadTerm:
-		answerReads(live, outcome{err: ErrNotReady})
+		completeReads(live, outcome{err: ErrNotReady})
 		return
 	}
 	c.readSeq++
 	id := g.h.ids.Add(1)
-	if g.mu.reads.asked == nil {
-		g.mu.reads.asked = make(map[uint64][]*read)
+	if g.mu.reads.unconfirmed == nil {
+		g.mu.reads.unconfirmed = make(map[uint64][]*read)
 	}
-	g.mu.reads.asked[id] = live
+	g.mu.reads.unconfirmed[id] = live
 	g.h.count.readRounds.Add(1)
 	g.core.ReadIndex(binary.BigEndian.AppendUint64(nil, id))
 }
 
 // retryReadsLocked reissues the unconfirmed rounds after the leader becomes the only voter. They
 // would otherwise wait forever for removed peers.
-func (g *Group) askAgainLocked() {
+func (g *Group) retryReadsLocked() {
 	if g.mu.core.leadTerm == 0 {
 		return
 	}
-	for _, id := range slices.Sorted(maps.Keys(g.mu.reads.asked)) {
+	for _, id := range slices.Sorted(maps.Keys(g.mu.reads.unconfirmed)) {
 		g.core.ReadIndex(binary.BigEndian.AppendUint64(nil, id))
 	}
 }
@@ -234,24 +234,24 @@ func (g *Group) confirmReadLocked(ctx []byte, index uint64) {
 		return
 	}
 	id := binary.BigEndian.Uint64(ctx)
-	rs := g.mu.reads.asked[id]
+	rs := g.mu.reads.unconfirmed[id]
 	if rs == nil {
 		return
 	}
-	delete(g.mu.reads.asked, id)
+	delete(g.mu.reads.unconfirmed, id)
 	g.mu.reads.confirmed = append(g.mu.reads.confirmed, confirmedReads{index, rs})
 }
 
 // transfer is a pending TransferLeader call.
 type transfer struct {
 	to       NodeID
-	begun    bool   // the transfer was passed to the core
-	patience uint64 // tick at which to start even if proposals are in flight
+	started  bool   // the transfer was passed to the core
+	startBy  uint64 // tick at which to start even if proposals are in flight
 	deadline uint64 // tick at which the transfer fails
 	done     chan error
 }
 
-func (g *Group) beginTransferLocked(t *transfer) {
+func (g *Group) queueTransferLocked(t *transfer) {
 	c := &g.mu.core
 	switch {
 	case c.leadTerm == 0:
@@ -262,27 +262,27 @@ func (g *Group) beginTransferLocked(t *transfer) {
 		t.done <- fmt.Errorf("raft: group %d: node %d is not a voter: %w", g.id, t.to, ErrTransfer)
 	default:
 		t.deadline = c.ticks + 2*uint64(g.h.cfg.ElectionTicks)
-		t.patience = c.ticks + uint64(g.h.cfg.ElectionTicks)/2
-		g.mu.handover = append(g.mu.handover, t)
+		t.startBy = c.ticks + uint64(g.h.cfg.ElectionTicks)/2
+		g.mu.transfers = append(g.mu.transfers, t)
 	}
 }
 
 // startTransfersLocked passes pending transfers to the core once the in-flight proposals are
 // applied. Starting earlier would fail those with ErrOutcomeUnknown.
-func (g *Group) beginHandoverLocked() {
+func (g *Group) startTransfersLocked() {
 	c := &g.mu.core
-	for _, t := range g.mu.handover {
-		if !t.begun && c.leadTerm != 0 && (len(g.mu.waiters) == 0 || c.ticks >= t.patience) {
-			t.begun = true
+	for _, t := range g.mu.transfers {
+		if !t.started && c.leadTerm != 0 && (len(g.mu.waiters) == 0 || c.ticks >= t.startBy) {
+			t.started = true
 			g.core.TransferLeader(uint64(t.to))
 		}
 	}
 }
 
 // pendingTransfereeLocked returns the target of a transfer that has not started yet, or 0.
-func (g *Group) handingOverLocked() NodeID {
-	for _, t := range g.mu.handover {
-		if !t.begun {
+func (g *Group) pendingTransfereeLocked() NodeID {
+	for _, t := range g.mu.transfers {
+		if !t.started {
 			return t.to
 		}
 	}
@@ -291,7 +291,7 @@ func (g *Group) handingOverLocked() NodeID {
 
 // shedLeadershipLocked transfers leadership to the most up-to-date follower. A leader with a
 // stalled disk needs this: it cannot apply entries, yet its heartbeats prevent an election.
-func (g *Group) leaveToOthersLocked() {
+func (g *Group) shedLeadershipLocked() {
 	if g.mu.core.leadTerm == 0 {
 		return
 	}
@@ -310,8 +310,8 @@ func (g *Group) leaveToOthersLocked() {
 // checkTransfersLocked completes the transfers that have succeeded, failed or timed out.
 func (g *Group) checkTransfersLocked() {
 	c := &g.mu.core
-	rest := g.mu.handover[:0]
-	for _, t := range g.mu.handover {
+	rest := g.mu.transfers[:0]
+	for _, t := range g.mu.transfers {
 		switch {
 		case c.lead == uint64(t.to):
 			t.done <- nil
@@ -323,13 +323,13 @@ func (g *Group) checkTransfersLocked() {
 			rest = append(rest, t)
 		}
 	}
-	clear(g.mu.handover[len(rest):])
-	g.mu.handover = rest
+	clear(g.mu.transfers[len(rest):])
+	g.mu.transfers = rest
 }
 
 func (g *Group) failTransfersLocked(err error) {
-	for _, t := range g.mu.handover {
+	for _, t := range g.mu.transfers {
 		t.done <- err
 	}
-	g.mu.handover = nil
+	g.mu.transfers = nil
 }

@@ -26,8 +26,8 @@ type logWriter struct {
 	}
 	yield atomic.Bool // yield before the next batch; see wakeUp
 	// lazyDue forces the next step to write the lazy hard states.
-	lateDue  atomic.Bool
-	haveLate atomic.Bool
+	lazyDue  atomic.Bool
+	haveLazy atomic.Bool
 	// busySince is the start time of the current write on the steady clock, or 0 when idle.
 	busySince atomic.Int64
 	steady    clock.Steady
@@ -37,21 +37,21 @@ type logWriter struct {
 	spare []*logWork // the previous queue slice, kept for reuse
 	// lazy holds hard states in which only the commit index changed. They are written with the next
 	// batch or tick. Losing one is safe because the leader resends the commit index.
-	late map[*Group]*raftpb.HardState
+	lazy map[*Group]*raftpb.HardState
 }
 
 // logWork is one operation on a group's log.
 type logWork struct {
-	g         *Group
-	entries   []*raftpb.Entry
-	hard      *raftpb.HardState // nil if unchanged
-	snap      *raftpb.Snapshot  // installed before entries and hard are written
-	installed bool              // snap has been installed
-	void      bool              // installing snap failed during the group's removal
-	truncate  uint64            // if nonzero, only truncate up to this index
-	cutTerm   uint64
-	responses []*raftpb.Message // delivered once this and all earlier work is durable
-	end       chan struct{}     // set on a removed group's final work; closed when done
+	g            *Group
+	entries      []*raftpb.Entry
+	hard         *raftpb.HardState // nil if unchanged
+	snap         *raftpb.Snapshot  // installed before entries and hard are written
+	installed    bool              // snap has been installed
+	aborted      bool              // installing snap failed during the group's removal
+	truncate     uint64            // if nonzero, only truncate up to this index
+	truncateTerm uint64
+	responses    []*raftpb.Message // delivered once this and all earlier work is durable
+	end          chan struct{}     // set on a removed group's final work; closed when done
 }
 
 // writtenState is the log writer's private state for one group.
@@ -60,15 +60,15 @@ type writtenState struct {
 	truncated  uint64 // last truncated index
 	installing bool
 	ended      bool       // the group was removed; ignore all work
-	void       bool       // ignore all work except the end marker
-	held       []*logWork // work blocked by the snapshot installation
+	aborted    bool       // ignore all work except the end marker
+	blocked    []*logWork // work blocked by the snapshot installation
 }
 
 func (w *logWriter) init(h *Host) {
 	w.h = h
 	w.steady = clock.NewSteady(h.cfg.Clock)
 	w.wake = make(chan struct{}, 1)
-	w.late = make(map[*Group]*raftpb.HardState)
+	w.lazy = make(map[*Group]*raftpb.HardState)
 }
 
 func (w *logWriter) queue(work *logWork) {
@@ -88,7 +88,7 @@ func (w *logWriter) wakeUp(sent bool) {
 
 // nearlyIdle reports whether at most one write is queued. Under load, yielding would delay the
 // writer too long.
-func (w *logWriter) lone() bool {
+func (w *logWriter) nearlyIdle() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return len(w.mu.works) <= 1
@@ -99,8 +99,8 @@ func (w *logWriter) onTick() {
 	w.mu.Lock()
 	queued := len(w.mu.works) > 0
 	w.mu.Unlock()
-	if queued || w.haveLate.Load() {
-		w.lateDue.Store(true)
+	if queued || w.haveLazy.Load() {
+		w.lazyDue.Store(true)
 		w.wakeUp(false)
 	}
 }
@@ -116,12 +116,12 @@ func (w *logWriter) run() {
 	for {
 		select {
 		case <-w.wake:
-			if w.yield.Swap(false) && w.lone() {
+			if w.yield.Swap(false) && w.nearlyIdle() {
 				runtime.Gosched()
 			}
 			w.step()
 		case <-w.h.done:
-			w.lateDue.Store(true)
+			w.lazyDue.Store(true)
 			w.step()
 			return
 		}
@@ -135,12 +135,12 @@ func (w *logWriter) step() bool {
 	w.mu.works = w.spare[:0]
 	w.mu.Unlock()
 	w.spare = nil
-	lateDue := w.lateDue.Swap(false) && len(w.late) > 0
-	if w.h.failed() || len(works) == 0 && !lateDue {
+	lazyDue := w.lazyDue.Swap(false) && len(w.lazy) > 0
+	if w.h.failed() || len(works) == 0 && !lazyDue {
 		return false
 	}
-	b := batchInMaking{log: w.h.cfg.Log}
-	if g, err := w.fill(&b, works, lateDue); err != nil {
+	b := pendingBatch{log: w.h.cfg.Log}
+	if g, err := w.fill(&b, works, lazyDue); err != nil {
 		if b.batch != nil {
 			b.batch.Discard()
 		}
@@ -158,26 +158,26 @@ func (w *logWriter) step() bool {
 }
 
 // fill adds works to b. On error, it also returns the affected group.
-func (w *logWriter) fill(b *batchInMaking, works []*logWork, lateDue bool) (*Group, error) {
+func (w *logWriter) fill(b *pendingBatch, works []*logWork, lazyDue bool) (*Group, error) {
 	for _, work := range works {
 		if err := w.add(b, work); err != nil {
 			return work.g, err
 		}
 	}
-	if len(w.late) > 0 && (b.batch != nil || lateDue) {
-		for _, g := range slices.SortedFunc(maps.Keys(w.late), byID) {
-			if err := b.open().SetHardState(g.id, w.late[g]); err != nil {
-				return g, failed(g, "write hard state", err)
+	if len(w.lazy) > 0 && (b.batch != nil || lazyDue) {
+		for _, g := range slices.SortedFunc(maps.Keys(w.lazy), byID) {
+			if err := b.open().SetHardState(g.id, w.lazy[g]); err != nil {
+				return g, groupError(g, "write hard state", err)
 			}
 		}
-		clear(w.late)
+		clear(w.lazy)
 	}
-	w.haveLate.Store(len(w.late) > 0)
+	w.haveLazy.Store(len(w.lazy) > 0)
 	return nil, nil
 }
 
 // pendingBatch accumulates the writes of one step.
-type batchInMaking struct {
+type pendingBatch struct {
 	log     LogStore
 	batch   LogBatch // nil until the first write
 	sync    bool
@@ -185,46 +185,46 @@ type batchInMaking struct {
 	done    []*logWork // work to complete after the commit, in order
 }
 
-func (b *batchInMaking) open() LogBatch {
+func (b *pendingBatch) open() LogBatch {
 	if b.batch == nil {
 		b.batch = b.log.NewBatch()
 	}
 	return b.batch
 }
 
-func (w *logWriter) add(b *batchInMaking, work *logWork) error {
+func (w *logWriter) add(b *pendingBatch, work *logWork) error {
 	s := &work.g.written
 	switch {
 	case s.ended:
 		return nil
-	case work.void:
+	case work.aborted:
 		s.installing = false
-		held := s.held
-		s.held = nil
-		for _, later := range held {
+		blocked := s.blocked
+		s.blocked = nil
+		for _, later := range blocked {
 			if later.end != nil {
 				return w.add(b, later)
 			}
 		}
-		s.void = true // RemoveGroup has not queued the end marker yet
+		s.aborted = true // RemoveGroup has not queued the end marker yet
 		return nil
-	case s.void && work.end == nil:
+	case s.aborted && work.end == nil:
 		return nil
 	case work.installed:
 		s.installing = false
 		if err := w.write(b, work); err != nil {
 			return err
 		}
-		held := s.held
-		s.held = nil
-		for _, later := range held {
+		blocked := s.blocked
+		s.blocked = nil
+		for _, later := range blocked {
 			if err := w.add(b, later); err != nil {
 				return err
 			}
 		}
 		return nil
 	case s.installing:
-		s.held = append(s.held, work)
+		s.blocked = append(s.blocked, work)
 		return nil
 	case work.snap != nil:
 		// Installation can take seconds, so it runs through the apply queue and blocks only this
@@ -234,14 +234,14 @@ func (w *logWriter) add(b *batchInMaking, work *logWork) error {
 		return nil
 	case work.end != nil:
 		s.ended = true
-		delete(w.late, work.g)
+		delete(w.lazy, work.g)
 		b.done = append(b.done, work)
 		return nil
 	}
 	return w.write(b, work)
 }
 
-func (w *logWriter) write(b *batchInMaking, work *logWork) error {
+func (w *logWriter) write(b *pendingBatch, work *logWork) error {
 	g, s := work.g, &work.g.written
 	if work.truncate > 0 {
 		return w.writeTruncate(b, work)
@@ -252,14 +252,14 @@ func (w *logWriter) write(b *batchInMaking, work *logWork) error {
 		meta := work.snap.GetMetadata()
 		s.truncated = meta.GetIndex()
 		if err := b.open().Reset(g.id, meta.GetIndex(), meta.GetTerm()); err != nil {
-			return failed(g, "reset log", err)
+			return groupError(g, "reset log", err)
 		}
 	}
 	if len(work.entries) > 0 {
 		b.sync = true
 		b.entries += len(work.entries)
 		if err := b.open().Append(g.id, work.entries); err != nil {
-			return failed(g, "append", err)
+			return groupError(g, "append", err)
 		}
 	}
 	if work.hard == nil {
@@ -268,26 +268,26 @@ func (w *logWriter) write(b *batchInMaking, work *logWork) error {
 	voted := !sameVote(work.hard, s.hard)
 	s.hard = work.hard
 	if !voted && !work.installed && len(work.entries) == 0 {
-		w.late[g] = work.hard
+		w.lazy[g] = work.hard
 		return nil
 	}
 	b.sync = b.sync || voted
-	delete(w.late, g)
-	return failed(g, "write hard state", b.open().SetHardState(g.id, work.hard))
+	delete(w.lazy, g)
+	return groupError(g, "write hard state", b.open().SetHardState(g.id, work.hard))
 }
 
-func (w *logWriter) writeTruncate(b *batchInMaking, work *logWork) error {
+func (w *logWriter) writeTruncate(b *pendingBatch, work *logWork) error {
 	g := work.g
 	if work.truncate <= g.written.truncated {
 		return nil // already covered by a snapshot or an earlier truncation
 	}
 	g.written.truncated = work.truncate
-	g.storage.cut(work.truncate, work.cutTerm)
+	g.storage.truncate(work.truncate, work.truncateTerm)
 	b.done = append(b.done, work)
-	return failed(g, "truncate log", b.open().Truncate(g.id, work.truncate, work.cutTerm))
+	return groupError(g, "truncate log", b.open().Truncate(g.id, work.truncate, work.truncateTerm))
 }
 
-func failed(g *Group, what string, err error) error {
+func groupError(g *Group, what string, err error) error {
 	if err == nil {
 		return nil
 	}
@@ -297,7 +297,7 @@ func failed(g *Group, what string, err error) error {
 func byID(a, b *Group) int { return cmp.Compare(a.id, b.id) }
 
 // commit writes b. On error, it also returns a group to attribute the error to.
-func (w *logWriter) commit(b *batchInMaking) (*Group, error) {
+func (w *logWriter) commit(b *pendingBatch) (*Group, error) {
 	if b.batch == nil {
 		return nil, nil
 	}
@@ -366,9 +366,9 @@ func (w *logWriter) deliver(done []*logWork) {
 			}
 		}
 	}
-	p.answers = true
+	p.urgent = true
 	p.flush()
-	p.answers = false
+	p.urgent = false
 	var last *Group
 	for _, work := range done {
 		if len(work.responses) > 0 && work.g != last {

@@ -83,14 +83,14 @@ func (c Config) Validate() error {
 	case c.Slots < 1:
 		return fmt.Errorf("arena: Slots is %d: want at least 1 control record", c.Slots)
 	case c.MinRegionBytes < pageSize || c.MinRegionBytes%pageSize != 0:
-		return fmt.Errorf("arena: MinChunkBytes is %d: want a multiple of %d", c.MinRegionBytes, pageSize)
+		return fmt.Errorf("arena: MinRegionBytes is %d: want a multiple of %d", c.MinRegionBytes, pageSize)
 	case c.MaxRegionBytes > layout.MaxRegionSize || c.MaxRegionBytes < c.MinRegionBytes || c.MaxRegionBytes%pageSize != 0:
-		return fmt.Errorf("arena: MaxChunkBytes is %d: want a multiple of %d from MinChunkBytes (%d) to %d",
+		return fmt.Errorf("arena: MaxRegionBytes is %d: want a multiple of %d from MinRegionBytes (%d) to %d",
 			c.MaxRegionBytes, pageSize, c.MinRegionBytes, uint64(layout.MaxRegionSize))
 	case c.LimitBytes < pageSize:
 		return fmt.Errorf("arena: LimitBytes is %d: want at least one page of %d", c.LimitBytes, pageSize)
 	case c.ReuseDelay < 0:
-		return fmt.Errorf("arena: Quarantine is %v: want a positive duration", c.ReuseDelay)
+		return fmt.Errorf("arena: ReuseDelay is %v: want a positive duration", c.ReuseDelay)
 	}
 	return nil
 }

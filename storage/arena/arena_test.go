@@ -19,7 +19,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 const testSeed = 0x5eed
 
 // fixture is an arena with one namespace and all its shards.
-type rig struct {
+type fixture struct {
 	t      testing.TB
 	a      *Arena
 	n      *Namespace
@@ -32,9 +32,9 @@ type rig struct {
 	reading sync.RWMutex
 }
 
-func newRig(t testing.TB, cfg Config) *rig {
+func newFixture(t testing.TB, cfg Config) *fixture {
 	t.Helper()
-	r := &rig{t: t, clock: clock.NewManual(time.Unix(1_700_000_000, 0))}
+	r := &fixture{t: t, clock: clock.NewManual(time.Unix(1_700_000_000, 0))}
 	cfg.HashSeed, cfg.BootID, cfg.Name = testSeed, 77, "test-"
 	if cfg.Clock == nil {
 		cfg.Clock = r.clock
@@ -66,19 +66,19 @@ func newRig(t testing.TB, cfg Config) *rig {
 	return r
 }
 
-func (r *rig) hash(key string) layout.KeyHash { return layout.HashKey(testSeed, []byte(key)) }
+func (r *fixture) hash(key string) layout.KeyHash { return layout.HashKey(testSeed, []byte(key)) }
 
-func (r *rig) shard(key string) *Shard {
+func (r *fixture) shard(key string) *Shard {
 	return r.shards[r.hash(key).Shard(uint32(len(r.shards)))-1]
 }
 
-func (r *rig) put(key, value string, version uint64) bool {
+func (r *fixture) put(key, value string, version uint64) bool {
 	_, ok := r.shard(key).Put(Item{Key: []byte(key), Value: []byte(value), Version: version})
 	return ok
 }
 
 // get returns the key's resident value.
-func (r *rig) get(key string) (value string, version uint64, ok bool) {
+func (r *fixture) get(key string) (value string, version uint64, ok bool) {
 	loc, ok := r.shard(key).Lookup([]byte(key))
 	if !ok {
 		return "", 0, false
@@ -93,7 +93,7 @@ func (r *rig) get(key string) (value string, version uint64, ok bool) {
 }
 
 func TestPutLookupDelete(t *testing.T) {
-	r := newRig(t, Config{Shards: 8})
+	r := newFixture(t, Config{Shards: 8})
 	for i := range 20000 {
 		require.True(t, r.put(fmt.Sprintf("key-%d", i), fmt.Sprintf("value-%d", i), uint64(i+1)))
 	}

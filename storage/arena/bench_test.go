@@ -13,7 +13,7 @@ func BenchmarkPut(b *testing.B) {
 		value := make([]byte, size)
 		b.Run(fmt.Sprintf("new/%d", size), func(b *testing.B) {
 			limit := uint64(1 << 30)
-			r := newRig(b, Config{LimitBytes: limit, Clock: clock.System})
+			r := newFixture(b, Config{LimitBytes: limit, Clock: clock.System})
 			key := make([]byte, 20)
 			b.SetBytes(int64(size))
 			b.ReportAllocs()
@@ -23,7 +23,7 @@ func BenchmarkPut(b *testing.B) {
 			}
 		})
 		b.Run(fmt.Sprintf("evicting/%d", size), func(b *testing.B) {
-			r := newRig(b, Config{LimitBytes: 32 << 20, Clock: clock.System})
+			r := newFixture(b, Config{LimitBytes: 32 << 20, Clock: clock.System})
 			key := make([]byte, 20)
 			b.SetBytes(int64(size))
 			b.ReportAllocs()
@@ -33,7 +33,7 @@ func BenchmarkPut(b *testing.B) {
 			}
 		})
 		b.Run(fmt.Sprintf("overwrite/%d", size), func(b *testing.B) {
-			r := newRig(b, Config{Clock: clock.System})
+			r := newFixture(b, Config{Clock: clock.System})
 			key := make([]byte, 20)
 			b.SetBytes(int64(size))
 			b.ReportAllocs()

@@ -8,8 +8,8 @@ import (
 )
 
 // Generations must be incremented in a fixed order for simulations to be deterministic.
-func TestBumpsInOrderOfShards(t *testing.T) {
-	r := newRig(t, Config{Shards: 16, Slots: 32})
+func TestBumpAllOrder(t *testing.T) {
+	r := newFixture(t, Config{Shards: 16, Slots: 32})
 	var order []uint32
 	r.a.hook = func(e event) {
 		if e.Op == opGen {

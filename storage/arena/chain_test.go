@@ -11,7 +11,7 @@ import (
 )
 
 // inOverflow inserts keys until one is stored in an overflow bucket.
-func inOverflow(t *testing.T, r *rig) (key string, at slotRef) {
+func inOverflow(t *testing.T, r *fixture) (key string, at slotRef) {
 	for i := range 1000 {
 		key := fmt.Sprintf("key-%05d", i)
 		require.True(t, r.put(key, "value", 1))
@@ -26,20 +26,20 @@ func inOverflow(t *testing.T, r *rig) (key string, at slotRef) {
 
 // A key in an overflow bucket becomes non-resident after a reader has read the home bucket. The
 // overflow bucket must be marked incomplete.
-func TestEvictionBehindAReaderInTheChain(t *testing.T) {
-	for name, remove := range map[string]func(r *rig, key string){
-		"evicted": func(r *rig, key string) {
+func TestEvictionDuringChainWalk(t *testing.T) {
+	for name, remove := range map[string]func(r *fixture, key string){
+		"evicted": func(r *fixture, key string) {
 			r.n.mu.Lock()
 			defer r.n.mu.Unlock()
 			_, b, _ := r.shards[0].table.find(r.n, r.hash(key), []byte(key))
 			require.True(r.t, r.n.evictLocked(b))
 		},
-		"overwritten by an oversized value": func(r *rig, key string) {
+		"overwritten by an oversized value": func(r *fixture, key string) {
 			_, ok := r.shards[0].Put(Item{Key: []byte(key), Value: make([]byte, layout.MaxObjectSize), Version: 2})
 			require.False(r.t, ok)
 		},
 	} {
-		r := newRig(t, Config{Shards: 1})
+		r := newFixture(t, Config{Shards: 1})
 		key, _ := inOverflow(t, r)
 		words := 0
 		g := &reader{r: r, rng: rand.New(rand.NewPCG(1, 1))}
@@ -63,7 +63,7 @@ func TestEvictionBehindAReaderInTheChain(t *testing.T) {
 
 // A key deleted from an overflow bucket is provably absent, and its slot is reused.
 func TestDeleteInOverflow(t *testing.T) {
-	r := newRig(t, Config{Shards: 1})
+	r := newFixture(t, Config{Shards: 1})
 	key, at := inOverflow(t, r)
 	r.shards[0].Delete([]byte(key), layout.StateDeleted)
 	g := &reader{r: r, rng: rand.New(rand.NewPCG(1, 1)), pause: func() {}}

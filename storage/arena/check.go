@@ -30,7 +30,7 @@ func (a *Arena) Check() error {
 type checker struct {
 	n       *Namespace
 	linked  map[*slab][]uint32 // for each block, the shard that links it
-	index   map[*chunk]int     // table pages per region
+	index   map[*region]int    // table pages per region
 	errs    []error
 	objects uint64
 	bytes   uint64
@@ -43,7 +43,7 @@ func (c *checker) failf(format string, args ...any) {
 }
 
 func (c *checker) run() {
-	c.index = make(map[*chunk]int)
+	c.index = make(map[*region]int)
 	for _, s := range c.n.mu.shards {
 		if s.table != nil {
 			c.table(s, s.table)
@@ -57,10 +57,10 @@ func (c *checker) run() {
 }
 
 func (c *checker) table(s *Shard, t *table) {
-	if t.chunk.owner[t.page] != tablePages || t.chunk.owner[t.page+t.pages-1] != tablePages {
+	if t.region.owner[t.page] != tablePages || t.region.owner[t.page+t.pages-1] != tablePages {
 		c.failf("shard %d: table occupies pages not allocated to a table", s.id)
 	}
-	c.index[t.chunk] += t.pages
+	c.index[t.region] += t.pages
 	seen := make(map[uint32]bool)
 	entries, objects, bytes := 0, uint64(0), uint64(0)
 	for home := range t.Buckets {
@@ -99,7 +99,7 @@ func (c *checker) table(s *Shard, t *table) {
 // object checks the object that slot points to and returns its block size.
 func (c *checker) object(s *Shard, t *table, home uint32, slot layout.Slot) uint64 {
 	at := slot.Place()
-	if at.Region == 0 || int(at.Region) > len(c.n.mu.chunks) || c.n.chunkLocked(at.Region) == nil {
+	if at.Region == 0 || int(at.Region) > len(c.n.mu.regions) || c.n.regionLocked(at.Region) == nil {
 		c.failf("shard %d: slot points to nonexistent region %d", s.id, at.Region)
 		return 0
 	}
@@ -183,7 +183,7 @@ func (c *checker) slab(p *pool, i int, s *slab) {
 
 func (c *checker) pages() {
 	held := 0
-	for _, ch := range c.n.mu.chunks {
+	for _, ch := range c.n.mu.regions {
 		if ch == nil {
 			continue
 		}
@@ -192,20 +192,20 @@ func (c *checker) pages() {
 			isFree := ch.free[page/64]>>(page%64)&1 != 0
 			switch {
 			case isFree != (s == nil):
-				c.failf("chunk %d page %d: free %v, but owned %v", ch.id, page, isFree, s != nil)
+				c.failf("region %d page %d: free %v, but owned %v", ch.id, page, isFree, s != nil)
 			case isFree:
 				free++
 			case s == tablePages:
 				tables++
-			case s != retiredPages && (s.chunk != ch || page < s.page || page >= s.page+s.pages):
+			case s != retiredPages && (s.region != ch || page < s.page || page >= s.page+s.pages):
 				c.failf("region %d page %d is outside the slab that owns it", ch.id, page)
 			}
 		}
 		if free != ch.freePages || ch.longest > ch.pages() {
-			c.failf("chunk %d: counts %d free pages, has %d", ch.id, ch.freePages, free)
+			c.failf("region %d: counts %d free pages, has %d", ch.id, ch.freePages, free)
 		}
 		if tables != c.index[ch] {
-			c.failf("chunk %d: %d pages marked as tables, tables have %d", ch.id, tables, c.index[ch])
+			c.failf("region %d: %d pages marked as tables, tables have %d", ch.id, tables, c.index[ch])
 		}
 		held += ch.pages() - free
 	}

@@ -8,7 +8,7 @@ import (
 
 // region is a piece of registered memory with its page allocator. The namespace lock guards its
 // mutable fields.
-type chunk struct {
+type region struct {
 	id    uint32       // immutable
 	mem   *rdma.Memory // immutable
 	bytes []byte       // immutable
@@ -27,21 +27,21 @@ var (
 )
 
 // newRegion uses the first size bytes of mem, which may be rounded up to the host's page size.
-func newChunk(id uint32, mem *rdma.Memory, size uint64) *chunk {
+func newRegion(id uint32, mem *rdma.Memory, size uint64) *region {
 	pages := int(size >> pageShift)
-	c := &chunk{id: id, mem: mem, bytes: mem.Bytes()[:size], free: make([]uint64, (pages+63)/64), owner: make([]*slab, pages)}
-	c.giveRun(0, pages)
+	c := &region{id: id, mem: mem, bytes: mem.Bytes()[:size], free: make([]uint64, (pages+63)/64), owner: make([]*slab, pages)}
+	c.freeRun(0, pages)
 	return c
 }
 
-func (c *chunk) pages() int { return len(c.owner) }
+func (c *region) pages() int { return len(c.owner) }
 
-func (c *chunk) span(page, pages int) []byte {
+func (c *region) span(page, pages int) []byte {
 	return c.bytes[page<<pageShift:][: pages<<pageShift : pages<<pageShift]
 }
 
 // allocRun allocates the first run of n free pages to owner.
-func (c *chunk) takeRun(n int, owner *slab) (page int, ok bool) {
+func (c *region) allocRun(n int, owner *slab) (page int, ok bool) {
 	if c.longest < n {
 		return 0, false
 	}
@@ -81,7 +81,7 @@ func (c *chunk) takeRun(n int, owner *slab) (page int, ok bool) {
 	return 0, false
 }
 
-func (c *chunk) mark(page, n int, owner *slab) {
+func (c *region) mark(page, n int, owner *slab) {
 	for p := page; p < page+n; p++ {
 		c.free[p/64] &^= 1 << (p % 64)
 		c.owner[p] = owner
@@ -90,7 +90,7 @@ func (c *chunk) mark(page, n int, owner *slab) {
 }
 
 // freeRun frees n pages starting at page.
-func (c *chunk) giveRun(page, n int) {
+func (c *region) freeRun(page, n int) {
 	for p := page; p < page+n; p++ {
 		c.free[p/64] |= 1 << (p % 64)
 		c.owner[p] = nil
@@ -99,7 +99,7 @@ func (c *chunk) giveRun(page, n int) {
 	c.longest = c.freePages
 }
 
-func (c *chunk) setOwner(page, n int, owner *slab) {
+func (c *region) setOwner(page, n int, owner *slab) {
 	for p := page; p < page+n; p++ {
 		c.owner[p] = owner
 	}

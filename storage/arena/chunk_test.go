@@ -20,7 +20,7 @@ func TestPageRuns(t *testing.T) {
 	mem, err := rdma.AllocMemory("test", 300*pageSize, rdma.MemoryOptions{})
 	require.NoError(t, err)
 	defer func() { require.NoError(t, mem.Free()) }()
-	c := newChunk(1, mem, 300*pageSize)
+	c := newRegion(1, mem, 300*pageSize)
 	used := make([]bool, c.pages())
 	type run struct{ page, n int }
 	var runs []run
@@ -28,7 +28,7 @@ func TestPageRuns(t *testing.T) {
 	for range 20000 {
 		if n := 1 + rng.IntN(1<<rng.IntN(8)); rng.IntN(2) == 0 {
 			want := firstRun(used, n)
-			page, ok := c.takeRun(n, tablePages)
+			page, ok := c.allocRun(n, tablePages)
 			require.Equal(t, want >= 0, ok)
 			if ok {
 				require.Equal(t, want, page)
@@ -42,7 +42,7 @@ func TestPageRuns(t *testing.T) {
 			r := runs[i]
 			runs[i] = runs[len(runs)-1]
 			runs = runs[:len(runs)-1]
-			c.giveRun(r.page, r.n)
+			c.freeRun(r.page, r.n)
 			for j := range r.n {
 				used[r.page+j] = false
 			}
@@ -63,8 +63,8 @@ func firstRun(used []bool, n int) int {
 	return -1
 }
 
-func TestChunksAreAnnouncedBeforeUse(t *testing.T) {
-	var r *rig
+func TestRegionsAreAnnouncedBeforeUse(t *testing.T) {
+	var r *fixture
 	var seen []rdma.RegionID
 	cfg := Config{Shards: 1, LimitBytes: 1 << 20, MinRegionBytes: 64 << 10}
 	cfg.OnRegionAdded = func(namespace uint32, id rdma.RegionID, m *rdma.Memory) error {
@@ -77,7 +77,7 @@ func TestChunksAreAnnouncedBeforeUse(t *testing.T) {
 		seen = append(seen, id)
 		return nil
 	}
-	r = newRig(t, cfg)
+	r = newFixture(t, cfg)
 	for i := range 4000 {
 		loc, ok := r.shards[0].Put(Item{Key: fmt.Appendf(nil, "key-%05d", i), Value: make([]byte, 200), Version: 1})
 		if ok {
@@ -91,10 +91,10 @@ func TestChunksAreAnnouncedBeforeUse(t *testing.T) {
 	require.Len(t, r.n.Regions(), len(seen))
 }
 
-func TestRefusedChunk(t *testing.T) {
+func TestRefusedRegion(t *testing.T) {
 	refuse := errors.New("registration failed")
 	var gone, asked []rdma.RegionID
-	r := newRig(t, Config{
+	r := newFixture(t, Config{
 		OnRegionAdded: func(_ uint32, id rdma.RegionID, _ *rdma.Memory) error {
 			asked = append(asked, id)
 			return refuse
@@ -118,7 +118,7 @@ func TestRefusedChunk(t *testing.T) {
 }
 
 func TestQuotaAndLimit(t *testing.T) {
-	r := newRig(t, Config{LimitBytes: 1 << 20, MinRegionBytes: 64 << 10})
+	r := newFixture(t, Config{LimitBytes: 1 << 20, MinRegionBytes: 64 << 10})
 	small := r.a.OpenNamespace(2, 100_000)
 	require.Same(t, small, r.a.OpenNamespace(2, 0))
 	require.Same(t, small, r.a.Namespace(2))
@@ -140,13 +140,13 @@ func TestQuotaAndLimit(t *testing.T) {
 
 // A namespace without shards releases its regions after the reuse delay. Reopened shards get new
 // region IDs.
-func TestDroppedNamespaceReleasesItsChunks(t *testing.T) {
+func TestDroppedNamespaceReleasesItsRegions(t *testing.T) {
 	var gone []rdma.RegionID
-	r := newRig(t, Config{Shards: 2, OnRegionRemoved: func(_ uint32, id rdma.RegionID) { gone = append(gone, id) }})
+	r := newFixture(t, Config{Shards: 2, OnRegionRemoved: func(_ uint32, id rdma.RegionID) { gone = append(gone, id) }})
 	for i := range 5000 {
 		require.True(t, r.put(fmt.Sprintf("key-%05d", i), strings.Repeat("v", 1000), 1))
 	}
-	chunks := len(r.n.Regions())
+	regions := len(r.n.Regions())
 	loc, ok := r.shard("key-00000").Lookup([]byte("key-00000"))
 	require.True(t, ok)
 	raw := r.n.Regions()[regionID(loc.Place.Region)].Bytes()[loc.Place.Offset:]
@@ -165,7 +165,7 @@ func TestDroppedNamespaceReleasesItsChunks(t *testing.T) {
 	require.Empty(t, gone, "regions were released before the reuse delay")
 	r.clock.Advance(11 * time.Second)
 	r.a.Tick()
-	require.Len(t, gone, chunks)
+	require.Len(t, gone, regions)
 	require.Zero(t, r.a.Stats().RegisteredBytes)
 	require.Empty(t, r.n.Regions())
 
@@ -178,7 +178,7 @@ func TestDroppedNamespaceReleasesItsChunks(t *testing.T) {
 	}
 }
 
-func keyOf(r *rig, s *Shard) string {
+func keyOf(r *fixture, s *Shard) string {
 	for i := 0; ; i++ {
 		if key := fmt.Sprint("k", i); r.shard(key) == s {
 			return key

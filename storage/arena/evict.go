@@ -18,12 +18,12 @@ const (
 // allocLocked returns a block of class c or larger. It tries a free block, then a new region, then
 // eviction. It may temporarily release the lock.
 func (n *Namespace) allocLocked(c layout.Class) (block, bool) {
-	least := (layout.ClassSize(c) + pageSize - 1) >> pageShift
+	minPages := (layout.ClassSize(c) + pageSize - 1) >> pageShift
 	for {
-		if b, ok := n.takeBlockLocked(c); ok {
+		if b, ok := n.allocBlockLocked(c); ok {
 			return b, true
 		}
-		if !n.growLocked(least) {
+		if !n.growLocked(minPages) {
 			break
 		}
 	}
@@ -33,17 +33,17 @@ func (n *Namespace) allocLocked(c layout.Class) (block, bool) {
 		last = min(c+widerClasses, layout.MaxClass)
 		for d := c + 1; d <= last; d++ {
 			if p := n.mu.pools[d]; p != nil && len(p.partial) > 0 {
-				return n.takeBlockLocked(d)
+				return n.allocBlockLocked(d)
 			}
 		}
 	}
 	for d := c; d <= last; d++ {
 		if p := n.mu.pools[d]; p != nil && n.evictFromLocked(p) {
 			n.balanceLocked(p)
-			return n.takeBlockLocked(d)
+			return n.allocBlockLocked(d)
 		}
 	}
-	n.reclaimLocked(least, c)
+	n.reclaimLocked(minPages, c)
 	return block{}, false
 }
 

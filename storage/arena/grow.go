@@ -10,48 +10,48 @@ import (
 )
 
 // regionRetry is the backoff after a failed region allocation.
-const chunkRetry = time.Second
+const regionRetry = time.Second
 
 // growLocked adds a region of at least the given number of pages and reports whether the namespace
 // grew. It temporarily releases the lock.
 func (n *Namespace) growLocked(pages int) bool {
-	if n.chunkSize(pages) == 0 {
+	if n.regionSize(pages) == 0 {
 		return false
 	}
-	if !n.mu.noChunk.IsZero() && n.a.cfg.Clock.Now().Before(n.mu.noChunk) {
+	if !n.mu.growAfter.IsZero() && n.a.cfg.Clock.Now().Before(n.mu.growAfter) {
 		return false
 	}
-	seen := n.mu.made
+	seen := n.mu.added
 	n.mu.Unlock()
-	grown := n.makeChunk(seen, pages)
+	grown := n.addRegion(seen, pages)
 	n.mu.Lock()
 	return grown
 }
 
 // regionSize returns the size in bytes of the next region, or 0 if the requested pages would exceed
 // the quota or limit.
-func (n *Namespace) chunkSize(pages int) uint64 {
+func (n *Namespace) regionSize(pages int) uint64 {
 	cfg, need, total := &n.a.cfg, uint64(pages)<<pageShift, n.registered.Load()
 	size := cfg.MinRegionBytes
 	if total > 0 {
 		size = min(max((total/16+hugePage/2)/hugePage*hugePage, cfg.MinRegionBytes), cfg.MaxRegionBytes)
 	}
 	size = max(size, need)
-	room := roomLeft(cfg.LimitBytes, n.a.registered.Load())
-	if room < need {
+	available := remaining(cfg.LimitBytes, n.a.registered.Load())
+	if available < need {
 		n.a.starved.Store(true)
 	}
 	if quota := n.quota.Load(); quota > 0 {
-		room = min(room, roomLeft(quota, total))
+		available = min(available, remaining(quota, total))
 	}
-	size = min(size, room>>pageShift<<pageShift)
+	size = min(size, available>>pageShift<<pageShift)
 	if size < need {
 		return 0
 	}
 	return size
 }
 
-func roomLeft(limit, used uint64) uint64 {
+func remaining(limit, used uint64) uint64 {
 	if used >= limit {
 		return 0
 	}
@@ -60,13 +60,13 @@ func roomLeft(limit, used uint64) uint64 {
 
 // addRegion adds a region, unless another goroutine has added one since n.mu.added was equal to
 // seen.
-func (n *Namespace) makeChunk(seen uint64, pages int) bool {
+func (n *Namespace) addRegion(seen uint64, pages int) bool {
 	n.growMu.Lock()
 	defer n.growMu.Unlock()
 	n.mu.Lock()
-	made, id := n.mu.made, uint32(len(n.mu.chunks)+1)
+	added, id := n.mu.added, uint32(len(n.mu.regions)+1)
 	n.mu.Unlock()
-	if made != seen {
+	if added != seen {
 		return true
 	}
 	size := n.reserve(pages)
@@ -74,25 +74,25 @@ func (n *Namespace) makeChunk(seen uint64, pages int) bool {
 		n.a.registered.Add(-size)
 		return false
 	}
-	mem, err := n.allocChunk(id, size)
+	mem, err := n.allocRegion(id, size)
 	if err != nil {
 		n.a.registered.Add(-size)
-		n.a.cfg.Logger.Warn("arena: failed to add memory region; continuing with existing memory", "namespace", n.id, "chunk", id, "bytes", size, "err", err)
+		n.a.cfg.Logger.Warn("arena: failed to add memory region; continuing with existing memory", "namespace", n.id, "region", id, "bytes", size, "err", err)
 		n.mu.Lock()
 		defer n.mu.Unlock()
-		if n.mu.made == seen {
-			n.mu.chunks = append(n.mu.chunks, nil) // clients may have seen the ID, so skip it
-			n.mu.noChunk = n.a.cfg.Clock.Now().Add(chunkRetry)
+		if n.mu.added == seen {
+			n.mu.regions = append(n.mu.regions, nil) // clients may have seen the ID, so skip it
+			n.mu.growAfter = n.a.cfg.Clock.Now().Add(regionRetry)
 		}
 		return false
 	}
 	n.registered.Add(size)
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.mu.chunks = append(n.mu.chunks, newChunk(id, mem, size))
-	n.mu.made++
+	n.mu.regions = append(n.mu.regions, newRegion(id, mem, size))
+	n.mu.added++
 	n.mu.freed++
-	n.mu.noChunk = time.Time{}
+	n.mu.growAfter = time.Time{}
 	return true
 }
 
@@ -101,7 +101,7 @@ func (n *Namespace) makeChunk(seen uint64, pages int) bool {
 func (n *Namespace) reserve(pages int) uint64 {
 	for {
 		used := n.a.registered.Load()
-		size := n.chunkSize(pages)
+		size := n.regionSize(pages)
 		if size == 0 {
 			return 0
 		}
@@ -112,21 +112,21 @@ func (n *Namespace) reserve(pages int) uint64 {
 }
 
 // allocRegion maps a region and passes it to OnRegionAdded.
-func (n *Namespace) allocChunk(id uint32, size uint64) (*rdma.Memory, error) {
-	mem, err := rdma.AllocMemory(fmt.Sprintf("%sns%d-chunk%d", n.a.cfg.Name, n.id, id), size, rdma.MemoryOptions{
+func (n *Namespace) allocRegion(id uint32, size uint64) (*rdma.Memory, error) {
+	mem, err := rdma.AllocMemory(fmt.Sprintf("%sns%d-region%d", n.a.cfg.Name, n.id, id), size, rdma.MemoryOptions{
 		Shareable: true,
 		HugePages: n.a.cfg.HugePages && size%hugePage == 0, // rounding up could exceed the limit
 	})
 	if err != nil {
 		return nil, err
 	}
-	region := rdma.RegionID(id)
-	n.setListed(region, mem)
+	regionID := rdma.RegionID(id)
+	n.setListed(regionID, mem)
 	if n.a.cfg.OnRegionAdded == nil {
 		return mem, nil
 	}
-	if err := n.a.cfg.OnRegionAdded(n.id, region, mem); err != nil {
-		n.discard(region, mem)
+	if err := n.a.cfg.OnRegionAdded(n.id, regionID, mem); err != nil {
+		n.discard(regionID, mem)
 		return nil, fmt.Errorf("arena: register region %d of namespace %d: %w", id, n.id, err)
 	}
 	return mem, nil
@@ -150,20 +150,20 @@ func (n *Namespace) discard(id rdma.RegionID, mem *rdma.Memory) {
 		n.a.cfg.OnRegionRemoved(n.id, id)
 	}
 	if err := mem.Free(); err != nil {
-		n.a.cfg.Logger.Error("arena: failed to free memory region", "namespace", n.id, "chunk", id, "err", err)
+		n.a.cfg.Logger.Error("arena: failed to free memory region", "namespace", n.id, "region", id, "err", err)
 	}
 }
 
 // releaseRegions frees the regions whose pages are all free, and therefore past the reuse delay.
-func (n *Namespace) releaseChunks() {
+func (n *Namespace) releaseRegions() {
 	n.growMu.Lock()
 	defer n.growMu.Unlock()
-	var gone []*chunk
+	var gone []*region
 	n.mu.Lock()
-	for i, c := range n.mu.chunks {
+	for i, c := range n.mu.regions {
 		if c != nil && c.freePages == c.pages() {
 			gone = append(gone, c)
-			n.mu.chunks[i] = nil
+			n.mu.regions[i] = nil
 		}
 	}
 	n.mu.Unlock()

@@ -9,7 +9,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-func regionID(chunk uint32) rdma.RegionID { return rdma.RegionID(chunk) }
+func regionID(region uint32) rdma.RegionID { return rdma.RegionID(region) }
 
 // The reader below models a client. It relies only on package layout, and its READs can be torn at
 // any word.
@@ -30,14 +30,14 @@ type route struct {
 	ok    bool
 }
 
-func (r *rig) route(shard int) route {
+func (r *fixture) route(shard int) route {
 	t, gen, ok := r.shards[shard].Table()
 	return route{t, gen, ok}
 }
 
 // reader performs gets. It calls pause between the words of a READ.
 type reader struct {
-	r     *rig
+	r     *fixture
 	rng   *rand.Rand
 	pause func()
 }
@@ -138,7 +138,7 @@ func (g *reader) lookup(t layout.Table, key string) (layout.Object, layout.Place
 }
 
 // getCached reads an object from a cached location.
-func (g *reader) remembered(shard int, loc Location, key string) (layout.Object, outcome) {
+func (g *reader) getCached(shard int, loc Location, key string) (layout.Object, outcome) {
 	o, verdict := layout.DecodeObject(g.readAt(loc.Place, loc.Length), testSeed, loc.Place)
 	g.pause()
 	if g.r.recs[shard].layoutGen() != loc.LayoutGen || verdict != layout.Valid ||
@@ -150,7 +150,7 @@ func (g *reader) remembered(shard int, loc Location, key string) (layout.Object,
 
 // keyHistory tracks enough about one key to validate any get. One goroutine writes the key, with
 // increasing versions.
-type fact struct {
+type keyHistory struct {
 	key     string
 	shard   int
 	acked   atomic.Uint64 // version<<1 of the last completed write; bit 0 is set for a put
@@ -170,7 +170,7 @@ func valueOf(key string, version uint64, maxLen int) []byte {
 }
 
 // begin returns the oldest version that a get starting now may observe, and whether it has a value.
-func (f *fact) begin() (floor uint64, present bool) {
+func (f *keyHistory) begin() (floor uint64, present bool) {
 	seen, acked := f.seen.Load(), f.acked.Load()
 	if seen > acked>>1 {
 		return seen, true
@@ -179,7 +179,7 @@ func (f *fact) begin() (floor uint64, present bool) {
 }
 
 // check validates a get against the result of begin.
-func (f *fact) judge(o layout.Object, out outcome, floor uint64, was bool, maxLen int) error {
+func (f *keyHistory) check(o layout.Object, out outcome, floor uint64, was bool, maxLen int) error {
 	switch out {
 	case present:
 		switch {
@@ -205,7 +205,7 @@ func (f *fact) judge(o layout.Object, out outcome, floor uint64, was bool, maxLe
 }
 
 // write performs a random put or delete.
-func (f *fact) write(s *Shard, rng *rand.Rand, version uint64, maxLen, deletes int) {
+func (f *keyHistory) write(s *Shard, rng *rand.Rand, version uint64, maxLen, deletes int) {
 	if rng.IntN(100) < deletes {
 		f.deleted.Store(version)
 		s.Delete([]byte(f.key), layout.StateDeleted)
@@ -217,11 +217,11 @@ func (f *fact) write(s *Shard, rng *rand.Rand, version uint64, maxLen, deletes i
 	f.acked.Store(version<<1 | 1)
 }
 
-func (r *rig) facts(n int) []*fact {
-	facts := make([]*fact, n)
-	for i := range facts {
+func (r *fixture) histories(n int) []*keyHistory {
+	histories := make([]*keyHistory, n)
+	for i := range histories {
 		key := fmt.Sprintf("key-%05d", i)
-		facts[i] = &fact{key: key, shard: int(r.hash(key).Shard(uint32(len(r.shards)))) - 1}
+		histories[i] = &keyHistory{key: key, shard: int(r.hash(key).Shard(uint32(len(r.shards)))) - 1}
 	}
-	return facts
+	return histories
 }

@@ -5,10 +5,10 @@ import "github.com/kvd-io/kvd/storage/layout"
 // Load replaces a shard's contents, at startup or from a snapshot. Its objects stay pending in an
 // unpublished table until Commit and cannot be evicted. Items that do not fit become non-resident.
 type Load struct {
-	s     *Shard
-	table *table
-	lost  bool // a key became non-resident before the table existed
-	done  bool
+	s          *Shard
+	table      *table
+	incomplete bool // a key became non-resident before the table existed
+	done       bool
 }
 
 // StartLoad starts replacing the shard's contents. The caller must not write to the Shard until it
@@ -22,13 +22,13 @@ func (l *Load) Put(it Item) (resident bool) {
 	s.n.mu.Lock()
 	defer s.n.mu.Unlock()
 	l.check()
-	if _, _, ok := s.showLocked(&l.table, h, it); ok {
+	if _, _, ok := s.insertLocked(&l.table, h, it); ok {
 		return true
 	}
 	if l.table == nil {
 		s.stats.NonResident++
 		s.n.mu.stats.NonResident++
-		l.lost = true
+		l.incomplete = true
 		return false
 	}
 	s.nonResidentLocked(l.table, h, it.Key)
@@ -55,13 +55,13 @@ func (l *Load) Commit() {
 		return
 	}
 	s.discardTableLocked()
-	s.lost = l.lost
+	s.incomplete = l.incomplete
 	if l.table == nil {
 		return
 	}
-	if l.lost {
+	if l.incomplete {
 		l.table.setIncomplete(0, l.table.Buckets-1)
-		s.lost = false
+		s.incomplete = false
 	}
 	s.table, s.frozen, s.hidden = l.table, true, true
 	const batch = 64
@@ -77,7 +77,7 @@ func (l *Load) Commit() {
 		n.mu.Lock()
 	}
 	s.frozen, s.hidden = false, false
-	s.showTableLocked(l.table)
+	s.publishTableLocked(l.table)
 }
 
 // Abort frees the loaded objects and leaves the shard unchanged.
@@ -95,6 +95,6 @@ func (l *Load) Abort() {
 func (l *Load) discardLocked() {
 	if t := l.table; t != nil {
 		l.s.dropLocked(t, 0, t.Buckets+t.overflowUsed)
-		l.s.n.freePagesLocked(t.chunk, t.page, t.pages)
+		l.s.n.freePagesLocked(t.region, t.page, t.pages)
 	}
 }

@@ -11,8 +11,8 @@ import (
 )
 
 // Loaded objects are invisible before Commit, and old and new objects are never live together.
-func TestLoadIsBesideTheOldContent(t *testing.T) {
-	r := newRig(t, Config{Shards: 1})
+func TestLoadIsInvisibleUntilCommit(t *testing.T) {
+	r := newFixture(t, Config{Shards: 1})
 	s := r.shards[0]
 	for i := range 500 {
 		require.True(t, r.put(fmt.Sprintf("old-%05d", i), "old", uint64(i+1)))
@@ -74,8 +74,8 @@ func TestLoadIsBesideTheOldContent(t *testing.T) {
 	require.Panics(t, func() { l.Put(Item{Key: []byte("x")}) })
 }
 
-func TestAbortedLoadLeavesEverything(t *testing.T) {
-	r := newRig(t, Config{Shards: 1})
+func TestLoadAbort(t *testing.T) {
+	r := newFixture(t, Config{Shards: 1})
 	require.True(t, r.put("key", "value", 1))
 	before, used := r.route(0), r.a.Stats()
 	l := r.shards[0].StartLoad()
@@ -94,7 +94,7 @@ func TestAbortedLoadLeavesEverything(t *testing.T) {
 
 // Items that do not fit must appear non-resident, not absent.
 func TestLoadLargerThanMemory(t *testing.T) {
-	r := newRig(t, Config{Shards: 1, LimitBytes: 128 << 10, MinRegionBytes: 64 << 10})
+	r := newFixture(t, Config{Shards: 1, LimitBytes: 128 << 10, MinRegionBytes: 64 << 10})
 	l := r.shards[0].StartLoad()
 	resident := 0
 	for i := range 3000 {
@@ -106,7 +106,7 @@ func TestLoadLargerThanMemory(t *testing.T) {
 	require.NoError(t, r.a.Check())
 	require.Greater(t, resident, 300)
 	require.EqualValues(t, resident, r.a.Stats().Objects)
-	model := twin{}
+	model := itemModel{}
 	var keys []string
 	for i := range 3000 {
 		key := fmt.Sprintf("new-%05d", i)

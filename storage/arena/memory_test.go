@@ -20,8 +20,8 @@ func TestRegisteredBytesPerObject(t *testing.T) {
 	if testing.Short() {
 		t.Skip("a million puts")
 	}
-	fill := func(name string, rate int, most float64, open func(r *rig) (put func(s *Shard, it Item) bool, done func())) {
-		r := newRig(t, Config{Shards: 8})
+	fill := func(name string, rate int, most float64, open func(r *fixture) (put func(s *Shard, it Item) bool, done func())) {
+		r := newFixture(t, Config{Shards: 8})
 		put, done := open(r)
 		key, value := make([]byte, 20), make([]byte, 100)
 		for i := range objects {
@@ -42,10 +42,10 @@ func TestRegisteredBytesPerObject(t *testing.T) {
 		require.EqualValues(t, objects, st.Objects)
 		require.LessOrEqual(t, ratio, most)
 	}
-	puts := func(*rig) (func(s *Shard, it Item) bool, func()) {
+	puts := func(*fixture) (func(s *Shard, it Item) bool, func()) {
 		return func(s *Shard, it Item) bool { _, ok := s.Put(it); return ok }, func() {}
 	}
-	loads := func(r *rig) (func(s *Shard, it Item) bool, func()) {
+	loads := func(r *fixture) (func(s *Shard, it Item) bool, func()) {
 		all := make([]*Load, len(r.shards))
 		for i, s := range r.shards {
 			all[i] = s.StartLoad()
@@ -63,7 +63,7 @@ func TestRegisteredBytesPerObject(t *testing.T) {
 // A nearly empty shard needs only one page of index.
 func TestSmallShardsCostLittle(t *testing.T) {
 	const shards = 128
-	r := newRig(t, Config{Shards: shards, Slots: shards})
+	r := newFixture(t, Config{Shards: shards, Slots: shards})
 	for i := range 2000 {
 		r.put(string(rune('a'+i%26))+string(rune(i)), "some value", uint64(i+1))
 	}

@@ -26,26 +26,26 @@ type Namespace struct {
 
 	mu struct {
 		sync.Mutex
-		chunks     []*chunk // indexed by ID-1; nil once released, as IDs are never reused
-		made       uint64   // number of regions ever added
-		shards     map[uint32]*Shard
-		pools      [layout.MaxClass + 1]*pool
-		quarantine []retired // oldest first
-		reclaim    reclaim
+		regions []*region // indexed by ID-1; nil once released, as IDs are never reused
+		added   uint64    // number of regions ever added
+		shards  map[uint32]*Shard
+		pools   [layout.MaxClass + 1]*pool
+		retired []retiredRun // oldest first
+		reclaim reclaim
 
 		freed      uint64 // incremented whenever pages become available
 		emptyPages int    // pages in empty slabs
 		slabPages  int
 		heldPages  int       // pages in slabs and tables, or retired
-		noChunk    time.Time // end of the backoff after a failed allocation
+		growAfter  time.Time // end of the backoff after a failed allocation
 		stats      counters
 	}
 }
 
 // retiredRun is a run of pages that waits for the reuse delay, because slow readers may still
 // access it.
-type retired struct {
-	chunk       *chunk
+type retiredRun struct {
+	region      *region
 	page, pages int
 	since       time.Time
 }
@@ -86,25 +86,25 @@ func (n *Namespace) poolLocked(c layout.Class) *pool {
 	return p
 }
 
-func (n *Namespace) chunkLocked(id uint32) *chunk { return n.mu.chunks[id-1] }
+func (n *Namespace) regionLocked(id uint32) *region { return n.mu.regions[id-1] }
 
 // blockLocked returns the block that starts at the given address.
-func (n *Namespace) blockLocked(at layout.Place) block { return blockAt(n.mu.chunks, at) }
+func (n *Namespace) blockLocked(at layout.Place) block { return blockAt(n.mu.regions, at) }
 
-func blockAt(chunks []*chunk, at layout.Place) block {
-	s := chunks[at.Region-1].owner[at.Offset>>pageShift]
+func blockAt(regions []*region, at layout.Place) block {
+	s := regions[at.Region-1].owner[at.Offset>>pageShift]
 	return block{s, int(at.Offset-uint64(s.page)<<pageShift) / s.size}
 }
 
 // allocBlockLocked allocates a block of exactly class c, creating a slab from free pages if needed.
-func (n *Namespace) takeBlockLocked(c layout.Class) (block, bool) {
+func (n *Namespace) allocBlockLocked(c layout.Class) (block, bool) {
 	p := n.poolLocked(c)
-	b, ok := p.take()
+	b, ok := p.alloc()
 	if !ok {
 		if !n.addSlabLocked(p) {
 			return block{}, false
 		}
-		b, _ = p.take()
+		b, _ = p.alloc()
 	}
 	if b.slab.used == 1 {
 		n.mu.emptyPages -= b.slab.pages
@@ -113,9 +113,9 @@ func (n *Namespace) takeBlockLocked(c layout.Class) (block, bool) {
 }
 
 // freeBlockLocked frees a block. Its object must be neither live nor indexed.
-func (n *Namespace) giveBlockLocked(b block) {
+func (n *Namespace) freeBlockLocked(b block) {
 	n.traceBlock(opFree, b)
-	n.mu.pools[b.slab.class].give(b)
+	n.mu.pools[b.slab.class].free(b)
 	if b.slab.used == 0 {
 		n.mu.emptyPages += b.slab.pages
 	}
@@ -123,19 +123,19 @@ func (n *Namespace) giveBlockLocked(b block) {
 
 func (n *Namespace) addSlabLocked(p *pool) bool {
 	pages := p.slabPages()
-	c, page, ok := n.takePagesLocked(pages, nil)
+	c, page, ok := n.allocPagesLocked(pages, nil)
 	if !ok {
 		// The preferred slab size does not fit. Try the minimum.
-		least := (layout.ClassSize(p.class) + pageSize - 1) >> pageShift
-		if pages = least; pages > fullSlabPages || p.class > layout.MaxSlabClass {
+		minPages := (layout.ClassSize(p.class) + pageSize - 1) >> pageShift
+		if pages = minPages; pages > fullSlabPages || p.class > layout.MaxSlabClass {
 			return false
 		}
-		if c, page, ok = n.takePagesLocked(pages, nil); !ok {
+		if c, page, ok = n.allocPagesLocked(pages, nil); !ok {
 			return false
 		}
 	}
 	s := newSlab(p.class, pages)
-	s.chunk, s.page = c, page
+	s.region, s.page = c, page
 	c.setOwner(page, pages, s)
 	s.clear()
 	p.add(s)
@@ -145,53 +145,53 @@ func (n *Namespace) addSlabLocked(p *pool) bool {
 }
 
 // allocPagesLocked allocates a run of pages without clearing them.
-func (n *Namespace) takePagesLocked(pages int, owner *slab) (*chunk, int, bool) {
+func (n *Namespace) allocPagesLocked(pages int, owner *slab) (*region, int, bool) {
 	for again := true; ; again = false {
-		for _, c := range n.mu.chunks {
+		for _, c := range n.mu.regions {
 			if c == nil {
 				continue
 			}
-			if page, ok := c.takeRun(pages, owner); ok {
+			if page, ok := c.allocRun(pages, owner); ok {
 				n.mu.heldPages += pages
 				return c, page, true
 			}
 		}
-		if !again || !n.endQuarantineLocked() {
+		if !again || !n.freeRetiredLocked() {
 			return nil, 0, false
 		}
 	}
 }
 
 // freePagesLocked frees pages immediately. They must be unpublished or past the reuse delay.
-func (n *Namespace) freePagesLocked(c *chunk, page, pages int) {
-	c.giveRun(page, pages)
+func (n *Namespace) freePagesLocked(c *region, page, pages int) {
+	c.freeRun(page, pages)
 	n.mu.heldPages -= pages
 	n.mu.freed++
 }
 
 // retirePagesLocked starts the reuse delay for a run of pages. The caller must first increment
 // layout_gen for every shard that had data in them.
-func (n *Namespace) retirePagesLocked(c *chunk, page, pages int) {
+func (n *Namespace) retirePagesLocked(c *region, page, pages int) {
 	c.setOwner(page, pages, retiredPages)
-	n.mu.quarantine = append(n.mu.quarantine, retired{c, page, pages, n.a.cfg.Clock.Now()})
+	n.mu.retired = append(n.mu.retired, retiredRun{c, page, pages, n.a.cfg.Clock.Now()})
 	n.trace(event{Op: opRetire, Place: layout.Place{Region: c.id, Offset: uint64(page) << pageShift}, Value: uint64(pages)})
 }
 
 // freeRetiredLocked frees the pages whose reuse delay has passed and reports whether there were
 // any.
-func (n *Namespace) endQuarantineLocked() bool {
-	if len(n.mu.quarantine) == 0 {
+func (n *Namespace) freeRetiredLocked() bool {
+	if len(n.mu.retired) == 0 {
 		return false
 	}
 	now, done := n.a.cfg.Clock.Now(), 0
-	for _, r := range n.mu.quarantine {
+	for _, r := range n.mu.retired {
 		if now.Sub(r.since) < n.a.cfg.ReuseDelay {
 			break
 		}
-		n.freePagesLocked(r.chunk, r.page, r.pages)
+		n.freePagesLocked(r.region, r.page, r.pages)
 		done++
 	}
-	n.mu.quarantine = append(n.mu.quarantine[:0], n.mu.quarantine[done:]...)
+	n.mu.retired = append(n.mu.retired[:0], n.mu.retired[done:]...)
 	return done > 0
 }
 
@@ -205,17 +205,17 @@ func (n *Namespace) bumpAllLocked() {
 
 func (n *Namespace) tick(now time.Time, starved bool) {
 	n.mu.Lock()
-	n.endQuarantineLocked()
+	n.freeRetiredLocked()
 	n.reclaimStepLocked(tickBudget)
-	if n.mu.emptyPages > n.mu.heldPages/8 && !now.Before(n.mu.reclaim.nextTidy) {
+	if n.mu.emptyPages > n.mu.heldPages/8 && !now.Before(n.mu.reclaim.nextSweep) {
 		// Rate-limit this, because it invalidates every client's cached addresses.
-		n.mu.reclaim.nextTidy = now.Add(n.a.cfg.ReuseDelay)
+		n.mu.reclaim.nextSweep = now.Add(n.a.cfg.ReuseDelay)
 		n.retireEmptyLocked(0)
 	}
 	idle := len(n.mu.shards) == 0
 	n.mu.Unlock()
 	if idle || starved {
-		n.releaseChunks()
+		n.releaseRegions()
 	}
 }
 
@@ -225,12 +225,12 @@ func (n *Namespace) free() error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	var err error
-	for _, c := range n.mu.chunks {
+	for _, c := range n.mu.regions {
 		if c != nil {
 			err = errors.Join(err, c.mem.Free())
 		}
 	}
-	n.mu.chunks = nil
+	n.mu.regions = nil
 	n.list.Store(&map[rdma.RegionID]*rdma.Memory{})
 	return err
 }

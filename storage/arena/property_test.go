@@ -14,7 +14,7 @@ import (
 
 // itemModel holds the expected items. The arena may evict any of them, but resident ones must
 // match.
-type twin map[string]Item
+type itemModel map[string]Item
 
 // TestAgainstMap compares random operations with a map, in arenas small enough to evict constantly.
 func TestAgainstMap(t *testing.T) {
@@ -44,8 +44,8 @@ func TestAgainstMap(t *testing.T) {
 
 func againstMap(t *testing.T, cfg Config, rng *rand.Rand, size func(*rand.Rand) int, drift bool) {
 	cfg.ReuseDelay = time.Second
-	r := newRig(t, cfg)
-	model := twin{}
+	r := newFixture(t, cfg)
+	model := itemModel{}
 	keys := make([]string, 200)
 	for i := range keys {
 		keys[i] = fmt.Sprintf("key-%03d%s", i, strings.Repeat("x", rng.IntN(40)))
@@ -77,11 +77,11 @@ func againstMap(t *testing.T, cfg Config, rng *rand.Rand, size func(*rand.Rand) 
 				require.Equal(t, loc, again)
 			}
 		case p < 85:
-			why := layout.StateDeleted
+			reason := layout.StateDeleted
 			if p%2 == 0 {
-				why = layout.StateExpired
+				reason = layout.StateExpired
 			}
-			s.Delete([]byte(key), why)
+			s.Delete([]byte(key), reason)
 			delete(model, key)
 			_, found := s.Lookup([]byte(key))
 			require.False(t, found)
@@ -103,7 +103,7 @@ func againstMap(t *testing.T, cfg Config, rng *rand.Rand, size func(*rand.Rand) 
 	}
 }
 
-func reload(r *rig, s *Shard, model twin) {
+func reload(r *fixture, s *Shard, model itemModel) {
 	l := s.StartLoad()
 	for key, it := range model {
 		if r.shard(key) == s {
@@ -113,7 +113,7 @@ func reload(r *rig, s *Shard, model twin) {
 	l.Commit()
 }
 
-func compare(r *rig, keys []string, model twin) {
+func compare(r *fixture, keys []string, model itemModel) {
 	r.t.Helper()
 	require.NoError(r.t, r.a.Check())
 	for _, key := range keys {

@@ -37,9 +37,9 @@ var workloads = []workload{
 }
 
 // load replaces the shard's contents with the acknowledged values, as a snapshot would.
-func (r *rig) load(shard int, facts []*fact, maxLen int) {
+func (r *fixture) load(shard int, histories []*keyHistory, maxLen int) {
 	l := r.shards[shard].StartLoad()
-	for _, f := range facts {
+	for _, f := range histories {
 		if acked := f.acked.Load(); f.shard == shard && acked&1 != 0 {
 			l.Put(Item{Key: []byte(f.key), Value: valueOf(f.key, acked>>1, maxLen), Version: acked >> 1})
 		}
@@ -63,9 +63,9 @@ func TestReadersBetweenStores(t *testing.T) {
 var errStopped = errors.New("reader stopped")
 
 func interleave(t *testing.T, w workload, seed uint64) {
-	r := newRig(t, w.cfg)
+	r := newFixture(t, w.cfg)
 	rng := rand.New(rand.NewPCG(seed, 1))
-	facts := r.facts(w.keys)
+	histories := r.histories(w.keys)
 	var failure error
 	outcomes := map[outcome]int{}
 	routes := make([]route, len(r.shards))
@@ -85,27 +85,27 @@ func interleave(t *testing.T, w workload, seed uint64) {
 					panic(errStopped)
 				}
 			}}
-			remembered := map[int]Location{}
+			cached := map[int]Location{}
 			for failure == nil {
-				n := rng.IntN(len(facts))
-				f := facts[n]
+				n := rng.IntN(len(histories))
+				f := histories[n]
 				rt := routes[f.shard]
 				g.pause()
 				floor, was := f.begin()
 				var o layout.Object
 				var out outcome
-				if loc, ok := remembered[n]; ok && rng.IntN(2) == 0 {
-					if o, out = g.remembered(f.shard, loc, f.key); out == retry {
-						delete(remembered, n)
+				if loc, ok := cached[n]; ok && rng.IntN(2) == 0 {
+					if o, out = g.getCached(f.shard, loc, f.key); out == retry {
+						delete(cached, n)
 					}
 				} else {
 					var at layout.Place
 					if o, at, out = g.get(f.shard, rt, f.key); out == present {
-						remembered[n] = Location{Place: at, Length: layout.ObjectSize(len(o.Key), len(o.Value)), Version: o.Version, LayoutGen: rt.gen}
+						cached[n] = Location{Place: at, Length: layout.ObjectSize(len(o.Key), len(o.Value)), Version: o.Version, LayoutGen: rt.gen}
 					}
 				}
 				outcomes[out]++
-				if err := f.judge(o, out, floor, was, w.maxLen); err != nil {
+				if err := f.check(o, out, floor, was, w.maxLen); err != nil {
 					failure = err
 				}
 			}
@@ -121,9 +121,9 @@ func interleave(t *testing.T, w workload, seed uint64) {
 		}
 	}
 	for version := uint64(1); version <= 4000 && failure == nil; version++ {
-		f := facts[rng.IntN(len(facts))]
+		f := histories[rng.IntN(len(histories))]
 		if rng.IntN(100) < w.loads && version%8 == 0 {
-			r.load(f.shard, facts, w.maxLen)
+			r.load(f.shard, histories, w.maxLen)
 		} else {
 			f.write(r.shards[f.shard], rng, version, w.maxLen, w.deletes)
 		}
@@ -147,10 +147,10 @@ func TestReadersAgainstWriters(t *testing.T) {
 	for _, w := range workloads {
 		t.Run(w.name, func(t *testing.T) {
 			const seed = 11
-			r := newRig(t, w.cfg)
-			facts := r.facts(w.keys)
-			byShard := make([][]*fact, len(r.shards))
-			for _, f := range facts {
+			r := newFixture(t, w.cfg)
+			histories := r.histories(w.keys)
+			byShard := make([][]*keyHistory, len(r.shards))
+			for _, f := range histories {
 				byShard[f.shard] = append(byShard[f.shard], f)
 			}
 			var writers, readers sync.WaitGroup
@@ -161,7 +161,7 @@ func TestReadersAgainstWriters(t *testing.T) {
 					rng := rand.New(rand.NewPCG(seed, uint64(i)))
 					for version := uint64(1); version <= 10000/uint64(len(byShard)); version++ {
 						if rng.IntN(1000) < w.loads {
-							r.load(i, facts, w.maxLen)
+							r.load(i, histories, w.maxLen)
 						}
 						mine[rng.IntN(len(mine))].write(r.shards[i], rng, version, w.maxLen, w.deletes)
 						if version%16 == 0 {
@@ -182,12 +182,12 @@ func TestReadersAgainstWriters(t *testing.T) {
 					}}
 					var rt route
 					for !done.Load() {
-						f := facts[rng.IntN(len(facts))]
+						f := histories[rng.IntN(len(histories))]
 						rt = r.route(f.shard)
 						floor, was := f.begin()
 						o, _, out := g.get(f.shard, rt, f.key)
 						outcomes[out].Add(1)
-						if err := f.judge(o, out, floor, was, w.maxLen); err != nil {
+						if err := f.check(o, out, floor, was, w.maxLen); err != nil {
 							select {
 							case failures <- err:
 							default:

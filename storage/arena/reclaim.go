@@ -24,32 +24,32 @@ type reclaim struct {
 	pages int     // length of the run
 	tries int
 
-	chunk int // position at which the next search starts
-	page  int
+	region int // position at which the next search starts
+	page   int
 
-	promised    int // pages that will become free at about expectedAt
-	promisedAt  time.Time
+	expected    int // pages that will become free at about expectedAt
+	expectedAt  time.Time
 	nextBalance time.Time
-	nextTidy    time.Time
+	nextSweep   time.Time
 }
 
 // reclaimLocked starts reclaiming a run of pages for a size class, or for a table if the class is
 // 0. The pages become available only after the reuse delay.
-func (n *Namespace) reclaimLocked(pages int, taker layout.Class) {
+func (n *Namespace) reclaimLocked(pages int, class layout.Class) {
 	r := &n.mu.reclaim
 	if len(r.slabs) > 0 {
 		return
 	}
-	if r.promised >= pages && n.a.cfg.Clock.Now().Before(r.promisedAt) {
+	if r.expected >= pages && n.a.cfg.Clock.Now().Before(r.expectedAt) {
 		return
 	}
-	if got := n.retireEmptyLocked(taker); got >= pages {
-		n.promiseLocked(got)
+	if got := n.retireEmptyLocked(class); got >= pages {
+		n.expectPagesLocked(got)
 		return
 	}
 	r.slabs, r.pages, r.tries = n.chooseRunLocked(pages), pages, 0
 	if len(r.slabs) == 0 {
-		n.promiseLocked(pages) // nothing to drain; retry after the reuse delay
+		n.expectPagesLocked(pages) // nothing to drain; retry after the reuse delay
 	}
 	for _, s := range r.slabs {
 		s.draining = true
@@ -57,9 +57,9 @@ func (n *Namespace) reclaimLocked(pages int, taker layout.Class) {
 	}
 }
 
-func (n *Namespace) promiseLocked(pages int) {
-	n.mu.reclaim.promised = pages
-	n.mu.reclaim.promisedAt = n.a.cfg.Clock.Now().Add(n.a.cfg.ReuseDelay)
+func (n *Namespace) expectPagesLocked(pages int) {
+	n.mu.reclaim.expected = pages
+	n.mu.reclaim.expectedAt = n.a.cfg.Clock.Now().Add(n.a.cfg.ReuseDelay)
 }
 
 // chooseRunLocked returns slabs that, together with adjacent free or retired pages, form a run of
@@ -69,17 +69,17 @@ func (n *Namespace) chooseRunLocked(pages int) []*slab {
 	r := &n.mu.reclaim
 	var slabs []*slab
 	run := 0
-	for looked := 0; looked < searchPages; {
-		if r.chunk >= len(n.mu.chunks) {
-			r.chunk = 0
-			if looked == 0 && len(n.mu.chunks) == 0 {
+	for scanned := 0; scanned < searchPages; {
+		if r.region >= len(n.mu.regions) {
+			r.region = 0
+			if scanned == 0 && len(n.mu.regions) == 0 {
 				return nil
 			}
 		}
-		c := n.mu.chunks[r.chunk]
+		c := n.mu.regions[r.region]
 		if c == nil || r.page >= c.pages() {
-			r.chunk, r.page, slabs, run = r.chunk+1, 0, nil, 0
-			looked++
+			r.region, r.page, slabs, run = r.region+1, 0, nil, 0
+			scanned++
 			continue
 		}
 		step := 1
@@ -93,7 +93,7 @@ func (n *Namespace) chooseRunLocked(pages int) []*slab {
 			slabs, run = append(slabs, s), run+s.pages
 		}
 		r.page += step
-		looked += step
+		scanned += step
 		if run >= pages {
 			return slabs
 		}
@@ -137,19 +137,19 @@ func (n *Namespace) reclaimStepLocked(budget int) {
 	}
 	r.slabs = nil
 	n.retireSlabsLocked(slabs)
-	n.promiseLocked(r.pages)
+	n.expectPagesLocked(r.pages)
 }
 
 // retireEmptyLocked retires the empty slabs of all classes but one and returns the number of pages
 // retired.
-func (n *Namespace) retireEmptyLocked(but layout.Class) int {
+func (n *Namespace) retireEmptyLocked(except layout.Class) int {
 	if n.mu.emptyPages == 0 {
 		return 0
 	}
 	var empty []*slab
 	pages := 0
 	for _, p := range n.mu.pools {
-		if p == nil || p.class == but {
+		if p == nil || p.class == except {
 			continue
 		}
 		for _, s := range p.partial {
@@ -174,7 +174,7 @@ func (n *Namespace) retireSlabsLocked(slabs []*slab) {
 		n.mu.pools[s.class].remove(s)
 		n.mu.emptyPages -= s.pages
 		n.mu.slabPages -= s.pages
-		n.retirePagesLocked(s.chunk, s.page, s.pages)
+		n.retirePagesLocked(s.region, s.page, s.pages)
 	}
 }
 

@@ -11,8 +11,8 @@ import (
 )
 
 // Growing a table increments layout_gen and leaves the old table unchanged for the reuse delay.
-func TestOldTableStaysForTheQuarantine(t *testing.T) {
-	r := newRig(t, Config{Shards: 1, LimitBytes: 192 << 10, MinRegionBytes: 64 << 10})
+func TestOldTableSurvivesReuseDelay(t *testing.T) {
+	r := newFixture(t, Config{Shards: 1, LimitBytes: 192 << 10, MinRegionBytes: 64 << 10})
 	require.True(t, r.put("first", "value", 1))
 	old := r.route(0)
 	tbl := r.shards[0].table
@@ -40,8 +40,8 @@ func TestOldTableStaysForTheQuarantine(t *testing.T) {
 
 // Pages move to another class only after every shard's layout_gen is incremented and the reuse
 // delay has passed.
-func TestPagesChangeTheirPurpose(t *testing.T) {
-	r := newRig(t, Config{Shards: 3, LimitBytes: 256 << 10, MinRegionBytes: 64 << 10})
+func TestPagesMoveBetweenClasses(t *testing.T) {
+	r := newFixture(t, Config{Shards: 3, LimitBytes: 256 << 10, MinRegionBytes: 64 << 10})
 	gens := func() (g []uint64) {
 		for _, rec := range r.recs {
 			g = append(g, rec.layoutGen())
@@ -78,7 +78,7 @@ func TestPagesChangeTheirPurpose(t *testing.T) {
 
 // Tick frees empty slabs even without memory pressure.
 func TestTickRetiresEmptySlabs(t *testing.T) {
-	r := newRig(t, Config{Shards: 1})
+	r := newFixture(t, Config{Shards: 1})
 	for i := range 3000 {
 		require.True(t, r.put(fmt.Sprintf("key-%05d", i), strings.Repeat("v", 200), 1))
 	}
@@ -96,7 +96,7 @@ func TestTickRetiresEmptySlabs(t *testing.T) {
 
 // A class first used after memory is full eventually gets its share.
 func TestClassesShareTheMemory(t *testing.T) {
-	r := newRig(t, Config{Shards: 1, LimitBytes: 1 << 20, MinRegionBytes: 64 << 10})
+	r := newFixture(t, Config{Shards: 1, LimitBytes: 1 << 20, MinRegionBytes: 64 << 10})
 	for i := range 20000 {
 		r.put(fmt.Sprintf("small-%06d", i), strings.Repeat("v", 60), 1)
 	}
@@ -123,7 +123,7 @@ func TestClassesShareTheMemory(t *testing.T) {
 // Touched objects survive eviction. The test fills the arena first, because reclaiming slabs for
 // table growth ignores reference bits.
 func TestSecondChance(t *testing.T) {
-	r := newRig(t, Config{Shards: 2, LimitBytes: 512 << 10, MinRegionBytes: 64 << 10})
+	r := newFixture(t, Config{Shards: 2, LimitBytes: 512 << 10, MinRegionBytes: 64 << 10})
 	for i := range 20000 {
 		r.put(fmt.Sprintf("old-%06d", i), strings.Repeat("v", 90), 1)
 	}
@@ -148,7 +148,7 @@ func TestSecondChance(t *testing.T) {
 
 // A put evicts a bounded number of objects, regardless of its size.
 func TestWorkPerPutIsBounded(t *testing.T) {
-	r := newRig(t, Config{Shards: 1, LimitBytes: 8 << 20})
+	r := newFixture(t, Config{Shards: 1, LimitBytes: 8 << 20})
 	for i := range 60000 {
 		r.put(fmt.Sprintf("small-%06d", i), strings.Repeat("v", 60), 1)
 	}

@@ -51,7 +51,7 @@ func TestRecords(t *testing.T) {
 
 // A recreated replica continues its shard's layout_gen, so that clients discard old addresses and
 // accept new ones.
-func TestLayoutGenGoesOnWithTheShard(t *testing.T) {
+func TestLayoutGenSurvivesReplicaRecreation(t *testing.T) {
 	a, err := New(Config{Shards: 2, BootID: 55})
 	require.NoError(t, err)
 	defer func() { require.NoError(t, a.Close()) }()
@@ -70,7 +70,7 @@ func TestLayoutGenGoesOnWithTheShard(t *testing.T) {
 }
 
 // Records are stored in shareable control memory.
-func TestRecordIsPublishedLast(t *testing.T) {
+func TestControlMemory(t *testing.T) {
 	a, err := New(Config{Shards: 1, BootID: 55})
 	require.NoError(t, err)
 	defer func() { require.NoError(t, a.Close()) }()
@@ -86,10 +86,10 @@ func TestConfigIsChecked(t *testing.T) {
 		"no shards":            {},
 		"slots":                {Shards: 1, Slots: -1},
 		"unaligned region":     {Shards: 1, MinRegionBytes: 5000},
-		"chunk too large":      {Shards: 1, MaxRegionBytes: layout.MaxRegionSize * 2},
+		"region too large":     {Shards: 1, MaxRegionBytes: layout.MaxRegionSize * 2},
 		"min over max":         {Shards: 1, MinRegionBytes: 1 << 20, MaxRegionBytes: 1 << 19},
 		"limit below one page": {Shards: 1, LimitBytes: 100},
-		"quarantine":           {Shards: 1, ReuseDelay: -1},
+		"reuse delay":          {Shards: 1, ReuseDelay: -1},
 	} {
 		_, err := New(cfg)
 		require.Error(t, err, name)

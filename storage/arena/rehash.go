@@ -16,7 +16,7 @@ const (
 
 // findSlotLocked returns an empty slot for a new key, growing *t or evicting if necessary. It may
 // temporarily release the lock.
-func (s *Shard) roomLocked(t **table, h layout.KeyHash) (slotRef, bool) {
+func (s *Shard) findSlotLocked(t **table, h layout.KeyHash) (slotRef, bool) {
 	if (*t).full() {
 		s.growTableLocked(t)
 	}
@@ -49,9 +49,9 @@ func (s *Shard) freeSlotLocked(t *table, h layout.KeyHash) (slotRef, bool) {
 
 // allocTablePagesLocked allocates pages for a table, adding a region if necessary. It may
 // temporarily release the lock.
-func (n *Namespace) takeTablePagesLocked(pages int) (*chunk, int, bool) {
+func (n *Namespace) allocTablePagesLocked(pages int) (*region, int, bool) {
 	for {
-		if c, page, ok := n.takePagesLocked(pages, tablePages); ok {
+		if c, page, ok := n.allocPagesLocked(pages, tablePages); ok {
 			return c, page, true
 		}
 		if !n.growLocked(pages) {
@@ -64,7 +64,7 @@ func (n *Namespace) takeTablePagesLocked(pages int) (*chunk, int, bool) {
 
 // makeTableLocked creates the initial one-page table.
 func (s *Shard) makeTableLocked(t **table) bool {
-	c, page, ok := s.n.takeTablePagesLocked(1)
+	c, page, ok := s.n.allocTablePagesLocked(1)
 	if !ok {
 		return false
 	}
@@ -73,11 +73,11 @@ func (s *Shard) makeTableLocked(t **table) bool {
 		*t = made // a Load's table is published by Commit
 		return true
 	}
-	if s.lost {
+	if s.incomplete {
 		made.setIncomplete(0, made.Buckets-1)
-		s.lost = false
+		s.incomplete = false
 	}
-	s.showTableLocked(made)
+	s.publishTableLocked(made)
 	return true
 }
 
@@ -93,11 +93,11 @@ func (s *Shard) growTableLocked(t **table) bool {
 	}
 	visible := old == s.table
 	for pages, try := s.grownPages(old, visible), 0; try < maxRebuilds; pages, try = pages+pages/4+1, try+1 {
-		c, page, ok := n.takeTablePagesLocked(pages)
+		c, page, ok := n.allocTablePagesLocked(pages)
 		if !ok {
 			break
 		}
-		grown, ok := s.rebuildLocked(old, c, page, pages, n.mu.chunks)
+		grown, ok := s.rebuildLocked(old, c, page, pages, n.mu.regions)
 		if !ok {
 			n.freePagesLocked(c, page, pages)
 			continue
@@ -106,12 +106,12 @@ func (s *Shard) growTableLocked(t **table) bool {
 		n.mu.stats.TableGrowths++
 		if !visible {
 			*t = grown
-			n.freePagesLocked(old.chunk, old.page, old.pages)
+			n.freePagesLocked(old.region, old.page, old.pages)
 			return true
 		}
 		s.bumpLocked()
-		s.showTableLocked(grown)
-		n.retirePagesLocked(old.chunk, old.page, old.pages)
+		s.publishTableLocked(grown)
+		n.retirePagesLocked(old.region, old.page, old.pages)
 		return true
 	}
 	s.noGrow = n.mu.freed + 1
@@ -125,8 +125,8 @@ func (s *Shard) grownPages(t *table, visible bool) int {
 	const smallest, largest = 1.25, 2.0
 	factor := smallest
 	if visible {
-		age := max(s.n.a.cfg.Clock.Now().Sub(t.made), 1)
-		gained := float64(t.entries-t.madeWith) / float64(t.entries+1)
+		age := max(s.n.a.cfg.Clock.Now().Sub(t.publishedAt), 1)
+		gained := float64(t.entries-t.initialEntries) / float64(t.entries+1)
 		factor = min(smallest+2*gained*float64(s.n.a.cfg.ReuseDelay)/float64(age), largest)
 	}
 	factor *= 0.95 + 0.1*float64(splitMix(t.ID)>>40)/(1<<24)
@@ -134,8 +134,8 @@ func (s *Shard) grownPages(t *table, visible bool) int {
 }
 
 // publishTableLocked makes t the shard's current table.
-func (s *Shard) showTableLocked(t *table) {
-	t.made, t.madeWith = s.n.a.cfg.Clock.Now(), t.entries
+func (s *Shard) publishTableLocked(t *table) {
+	t.publishedAt, t.initialEntries = s.n.a.cfg.Clock.Now(), t.entries
 	s.table = t
 	s.n.trace(event{Op: opTable, Shard: s.id, Value: uint64(t.Buckets)})
 }
@@ -154,7 +154,7 @@ func (b block) homeBucket(seed uint64, buckets uint32) uint32 {
 // rebuildLocked builds a table with the entries of old in the given pages, or returns false if they
 // do not fit. For a large table it freezes the shard and releases the lock; a frozen shard's table
 // and objects cannot change.
-func (s *Shard) rebuildLocked(old *table, c *chunk, page, pages int, chunks []*chunk) (*table, bool) {
+func (s *Shard) rebuildLocked(old *table, c *region, page, pages int, regions []*region) (*table, bool) {
 	id := s.n.a.nextTableID()
 	if old.entries > lockedRehash {
 		s.frozen = true
@@ -167,7 +167,7 @@ func (s *Shard) rebuildLocked(old *table, c *chunk, page, pages int, chunks []*c
 	grown := newTable(id, c, page, pages)
 	ok := true
 	old.slots(func(_ slotRef, slot layout.Slot) bool {
-		b := blockAt(chunks, slot.Place())
+		b := blockAt(regions, slot.Place())
 		var r slotRef
 		if r, ok = grown.freeSlot(b.homeBucket(s.n.a.cfg.HashSeed, grown.Buckets)); ok {
 			grown.storeSlot(r, slot)

@@ -19,13 +19,13 @@ type Shard struct {
 	rec *Record
 
 	// Guarded by n.mu.
-	table   *table // nil before the first write
-	frozen  bool   // the table is in use without the lock; do not evict
-	hidden  bool   // the table is being replaced or dropped; lookups fail
-	dropped bool
-	lost    bool   // a key became non-resident before the table existed
-	noGrow  uint64 // Namespace.mu.freed+1 when the table last failed to grow
-	stats   counters
+	table      *table // nil before the first write
+	frozen     bool   // the table is in use without the lock; do not evict
+	hidden     bool   // the table is being replaced or dropped; lookups fail
+	dropped    bool
+	incomplete bool   // a key became non-resident before the table existed
+	noGrow     uint64 // Namespace.mu.freed+1 when the table last failed to grow
+	stats      counters
 }
 
 // Item is a key-value pair to publish. The arena copies its slices.
@@ -54,7 +54,7 @@ func (s *Shard) Put(it Item) (loc Location, resident bool) {
 	if s.dropped {
 		return Location{}, false
 	}
-	b, slot, ok := s.showLocked(&s.table, h, it)
+	b, slot, ok := s.insertLocked(&s.table, h, it)
 	if !ok {
 		s.nonResidentLocked(s.table, h, it.Key)
 		return Location{}, false
@@ -74,7 +74,7 @@ func (s *Shard) hash(key []byte) layout.KeyHash {
 
 // insertLocked writes the item's object and links it into *t, the table of the shard or of a Load.
 // It may temporarily release the lock before linking.
-func (s *Shard) showLocked(t **table, h layout.KeyHash, it Item) (block, layout.Slot, bool) {
+func (s *Shard) insertLocked(t **table, h layout.KeyHash, it Item) (block, layout.Slot, bool) {
 	n := s.n
 	c := layout.ClassFor(layout.ObjectSize(len(it.Key), len(it.Value)))
 	if c == 0 || len(it.Key) == 0 || len(it.Key) > layout.MaxKeySize {
@@ -100,10 +100,10 @@ func (s *Shard) showLocked(t **table, h layout.KeyHash, it Item) (block, layout.
 		s.unlinkLocked(*t, r, layout.StateSuperseded, false, successor{slot, b})
 		return b, slot, true
 	}
-	r, ok := s.roomLocked(t, h)
+	r, ok := s.findSlotLocked(t, h)
 	if !ok {
 		s.setStateLocked(b, layout.StateDropped)
-		n.giveBlockLocked(b)
+		n.freeBlockLocked(b)
 		return block{}, 0, false
 	}
 	s.linkLocked(*t, r, slot, b)
@@ -128,7 +128,7 @@ func (s *Shard) nonResidentLocked(t *table, h layout.KeyHash, key []byte) {
 	s.stats.NonResident++
 	s.n.mu.stats.NonResident++
 	if t == nil {
-		s.lost = true
+		s.incomplete = true
 		return
 	}
 	if r, _, ok := t.find(s.n, h, key); ok {
@@ -140,9 +140,9 @@ func (s *Shard) nonResidentLocked(t *table, h layout.KeyHash, key []byte) {
 
 // Delete unlinks the key and sets its object's state to reason, which must be StateDeleted or
 // StateExpired. For a non-resident key, the bucket stays incomplete.
-func (s *Shard) Delete(key []byte, why layout.State) {
-	if why != layout.StateDeleted && why != layout.StateExpired {
-		panic(fmt.Sprintf("arena: Delete with state %d: want deleted or expired", why))
+func (s *Shard) Delete(key []byte, reason layout.State) {
+	if reason != layout.StateDeleted && reason != layout.StateExpired {
+		panic(fmt.Sprintf("arena: Delete with state %d: want deleted or expired", reason))
 	}
 	h := s.hash(key)
 	s.n.mu.Lock()
@@ -151,7 +151,7 @@ func (s *Shard) Delete(key []byte, why layout.State) {
 		return
 	}
 	if r, _, ok := s.table.find(s.n, h, key); ok {
-		s.unlinkLocked(s.table, r, why, false, successor{})
+		s.unlinkLocked(s.table, r, reason, false, successor{})
 	}
 }
 
@@ -228,5 +228,5 @@ func (s *Shard) discardTableLocked() {
 		s.n.mu.Lock()
 	}
 	s.table, s.frozen, s.hidden = nil, false, false
-	s.n.retirePagesLocked(t.chunk, t.page, t.pages)
+	s.n.retirePagesLocked(t.region, t.page, t.pages)
 }

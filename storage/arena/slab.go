@@ -16,7 +16,7 @@ const (
 // layout.MaxSlabClass have one block per slab. The only metadata outside registered memory is two
 // bits and a partial hash per block. The namespace lock guards it.
 type slab struct {
-	chunk  *chunk
+	region *region
 	class  layout.Class
 	size   int // block size in bytes
 	page   int
@@ -43,12 +43,12 @@ type block struct {
 func (b block) offset() uint64 { return uint64(b.slab.page)<<pageShift + uint64(b.i*b.slab.size) }
 
 func (b block) place() layout.Place {
-	return layout.Place{Region: b.slab.chunk.id, Offset: b.offset()}
+	return layout.Place{Region: b.slab.region.id, Offset: b.offset()}
 }
 
 func (b block) bytes() []byte {
 	off := b.offset()
-	return b.slab.chunk.bytes[off:][:b.slab.size:b.slab.size]
+	return b.slab.region.bytes[off:][:b.slab.size:b.slab.size]
 }
 
 func (b block) state() layout.State { return layout.LoadState(b.bytes()) }
@@ -102,9 +102,9 @@ func (p *pool) nextSlabPages() int {
 	if size > largeBlock {
 		limit = largeSlabPages
 	}
-	least := max(min(limit, p.pages), (size+pageSize-1)>>pageShift)
-	best, bestWaste := least, 1.0
-	for n := least; n <= limit; n++ {
+	minPages := max(min(limit, p.pages), (size+pageSize-1)>>pageShift)
+	best, bestWaste := minPages, 1.0
+	for n := minPages; n <= limit; n++ {
 		waste := float64(n<<pageShift%size) / float64(n<<pageShift)
 		if waste <= 1.0/32 {
 			return n
@@ -141,7 +141,7 @@ func (s *slab) clear() {
 }
 
 // alloc allocates a block. The slab must not be full.
-func (s *slab) take() block {
+func (s *slab) alloc() block {
 	for ; ; s.hint++ {
 		if free := ^s.inUse[s.hint]; free != 0 {
 			i := bits.TrailingZeros64(free)
@@ -195,12 +195,12 @@ func (p *pool) clearPartial(s *slab) {
 }
 
 // alloc allocates a block from an existing slab, if one has space.
-func (p *pool) take() (block, bool) {
+func (p *pool) alloc() (block, bool) {
 	if len(p.partial) == 0 {
 		return block{}, false
 	}
 	s := p.partial[len(p.partial)-1]
-	b := s.take()
+	b := s.alloc()
 	if s.used == s.blocks {
 		p.clearPartial(s)
 	}
@@ -208,7 +208,7 @@ func (p *pool) take() (block, bool) {
 }
 
 // free makes b available for immediate reuse within its class.
-func (p *pool) give(b block) {
+func (p *pool) free(b block) {
 	s := b.slab
 	s.inUse[b.i/64] &^= 1 << (b.i % 64)
 	s.used--

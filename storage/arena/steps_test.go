@@ -33,7 +33,7 @@ func TestSteps(t *testing.T) {
 }
 
 type script struct {
-	*rig
+	*fixture
 	log   strings.Builder
 	count map[string]int
 	pages bool // log only table and page events
@@ -41,11 +41,11 @@ type script struct {
 }
 
 func newScript(t *testing.T, d *datadriven.TestData) *script {
-	shards, limit, chunk := 1, 1<<20, 64<<10
+	shards, limit, region := 1, 1<<20, 64<<10
 	d.MaybeScanArgs(t, "shards", &shards)
 	d.MaybeScanArgs(t, "limit", &limit)
-	d.MaybeScanArgs(t, "chunk", &chunk)
-	s := &script{rig: newRig(t, Config{Shards: uint32(shards), LimitBytes: uint64(limit), MinRegionBytes: uint64(chunk)})}
+	d.MaybeScanArgs(t, "region", &region)
+	s := &script{fixture: newFixture(t, Config{Shards: uint32(shards), LimitBytes: uint64(limit), MinRegionBytes: uint64(region)})}
 	s.a.hook = s.record
 	return s
 }
@@ -107,11 +107,11 @@ func (s *script) run(d *datadriven.TestData) string {
 			}
 		}
 	case "delete":
-		s.rig.shard(arg(0)).Delete([]byte(arg(0)), layout.StateDeleted)
+		s.fixture.shard(arg(0)).Delete([]byte(arg(0)), layout.StateDeleted)
 	case "expire":
-		s.rig.shard(arg(0)).Delete([]byte(arg(0)), layout.StateExpired)
+		s.fixture.shard(arg(0)).Delete([]byte(arg(0)), layout.StateExpired)
 	case "touch":
-		s.rig.shard(arg(0)).Touch([]byte(arg(0)))
+		s.fixture.shard(arg(0)).Touch([]byte(arg(0)))
 	case "load":
 		if s.load == nil {
 			s.load = s.shards[0].StartLoad()

@@ -21,16 +21,16 @@ const (
 // table is the writer's view of an index. The namespace lock guards it unless the shard is frozen.
 type table struct {
 	layout.Table
-	chunk *chunk
-	page  int
-	pages int
-	mem   []byte
+	region *region
+	page   int
+	pages  int
+	mem    []byte
 
 	entries      int
 	overflowUsed uint32
 
-	made     time.Time
-	madeWith int // entries at publishedAt
+	publishedAt    time.Time
+	initialEntries int // entries at publishedAt
 }
 
 // slotRef identifies a slot by its bucket and its position in the bucket.
@@ -40,10 +40,10 @@ type slotRef struct {
 }
 
 // newTable initializes an empty table, with valid bucket headers, in a run of pages.
-func newTable(id uint64, c *chunk, page, pages int) *table {
+func newTable(id uint64, c *region, page, pages int) *table {
 	total := uint32(pages * bucketsPerPage)
 	overflow := total / overflowShare
-	t := &table{chunk: c, page: page, pages: pages, mem: c.span(page, pages)}
+	t := &table{region: c, page: page, pages: pages, mem: c.span(page, pages)}
 	t.Table = layout.Table{
 		ID:       id,
 		Place:    layout.Place{Region: c.id, Offset: uint64(page) << pageShift},

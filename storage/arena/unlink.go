@@ -22,11 +22,11 @@ type successor struct {
 //     4 readers find no live object and retry.
 //  5. Store the bucket's checksum. Until then the bucket cannot prove a key absent.
 //  6. Free the old block for immediate reuse within its class.
-func (s *Shard) unlinkLocked(t *table, r slotRef, why layout.State, leavesValue bool, next successor) {
+func (s *Shard) unlinkLocked(t *table, r slotRef, reason layout.State, stillExists bool, next successor) {
 	n := s.n
 	old := n.blockLocked(t.slot(r).Place())
-	unmarked := why == layout.StateEvicted && chaos.Broken(chaos.EvictUnmarked)
-	if leavesValue && !unmarked {
+	unmarked := reason == layout.StateEvicted && chaos.Broken(chaos.EvictUnmarked)
+	if stillExists && !unmarked {
 		s.markIncompleteLocked(t, r.bucket)
 	}
 	if next.slot != 0 && chaos.Broken(chaos.OverwriteReversed) {
@@ -35,7 +35,7 @@ func (s *Shard) unlinkLocked(t *table, r slotRef, why layout.State, leavesValue 
 		chaos.Linger()
 	}
 	if !unmarked {
-		s.setStateLocked(old, why)
+		s.setStateLocked(old, reason)
 	}
 	s.setSlotLocked(t, r, next.slot)
 	if next.slot != 0 {
@@ -45,7 +45,7 @@ func (s *Shard) unlinkLocked(t *table, r slotRef, why layout.State, leavesValue 
 	}
 	s.sealLocked(t, r.bucket)
 	s.accountLocked(old, -1)
-	n.giveBlockLocked(old)
+	n.freeBlockLocked(old)
 }
 
 // linkLocked inserts a new key. It stores the slot, then the bucket's checksum, then the live
@@ -77,7 +77,7 @@ func (s *Shard) dropLocked(t *table, from, to uint32) {
 				b := s.n.blockLocked(slot.Place())
 				s.setStateLocked(b, layout.StateDropped)
 				s.accountLocked(b, -1)
-				s.n.giveBlockLocked(b)
+				s.n.freeBlockLocked(b)
 			}
 		}
 	}

@@ -21,11 +21,11 @@ type Batch struct {
 
 	// known caches the raw keys that the batch read or wrote, which saves a second lookup in a
 	// read-modify-write.
-	known   map[string]knownValue
-	scratch []byte
-	auxes   int // number of auxiliary writes
-	metaSet bool
-	done    bool
+	known     map[string]knownValue
+	scratch   []byte
+	auxWrites int // number of auxiliary writes
+	metaSet   bool
+	done      bool
 }
 
 // knownValue is the batch's view of one raw key.
@@ -93,7 +93,7 @@ func (b *Batch) Get(namespace uint32, key []byte) (Value, bool, error) {
 
 // lookup returns the existence and size of the current value at a raw key, which are needed to
 // maintain the counts in Meta.
-func (b *Batch) before(raw []byte) (knownValue, error) {
+func (b *Batch) lookup(raw []byte) (knownValue, error) {
 	if k, ok := b.known[string(raw)]; ok {
 		return k, nil
 	}
@@ -114,7 +114,7 @@ func (b *Batch) Put(namespace uint32, key []byte, v Value) error {
 		return err
 	}
 	raw := b.kvKey(namespace, key)
-	old, err := b.before(raw)
+	old, err := b.lookup(raw)
 	if err != nil {
 		return err
 	}
@@ -138,7 +138,7 @@ func (b *Batch) Delete(namespace uint32, key []byte) error {
 		return err
 	}
 	raw := b.kvKey(namespace, key)
-	old, err := b.before(raw)
+	old, err := b.lookup(raw)
 	if err != nil {
 		return err
 	}
@@ -184,7 +184,7 @@ func (b *Batch) PutAux(kind byte, key, value []byte) error {
 	copy(op.Key, b.scratch)
 	copy(op.Value[sumLen:], value)
 	seal(b.scratch, op.Value)
-	b.auxes++
+	b.auxWrites++
 	b.known[string(b.scratch)] = knownValue{exists: true, written: true, raw: op.Value}
 	return storeError("state", op.Finish())
 }
@@ -195,7 +195,7 @@ func (b *Batch) DeleteAux(kind byte, key []byte) error {
 		return err
 	}
 	b.scratch = appendAuxKey(b.scratch[:0], b.g.id, kind, key)
-	b.auxes++
+	b.auxWrites++
 	b.known[string(b.scratch)] = knownValue{written: true}
 	return storeError("state", b.b.Delete(b.scratch, nil))
 }
@@ -206,7 +206,7 @@ func (b *Batch) ScanAux(kind byte, prefix, start []byte, f func(key, value []byt
 	if err := b.usable(); err != nil {
 		return err
 	}
-	if b.auxes == 0 {
+	if b.auxWrites == 0 {
 		return b.g.ScanAux(kind, prefix, start, f)
 	}
 	lower, upper := b.g.auxBounds(kind, prefix, start)
@@ -221,7 +221,7 @@ func (b *Batch) ScanAux(kind byte, prefix, start []byte, f func(key, value []byt
 			if !p.exists {
 				continue
 			}
-			if goOn, err := f([]byte(p.key[auxPrefixLen:]), p.raw[sumLen:]); err != nil || !goOn {
+			if more, err := f([]byte(p.key[auxPrefixLen:]), p.raw[sumLen:]); err != nil || !more {
 				stopped = true
 				return false, err
 			}
@@ -229,7 +229,7 @@ func (b *Batch) ScanAux(kind byte, prefix, start []byte, f func(key, value []byt
 		return true, nil
 	}
 	err := b.g.e.iterate(b.g.e.state, lower, upper, func(raw, value []byte) (bool, error) {
-		if goOn, err := ownBefore(raw); err != nil || !goOn {
+		if more, err := ownBefore(raw); err != nil || !more {
 			return false, err
 		}
 		if len(own) > 0 && own[0].key == string(raw) {
@@ -239,9 +239,9 @@ func (b *Batch) ScanAux(kind byte, prefix, start []byte, f func(key, value []byt
 		if err != nil {
 			return false, corrupt(describeKey(raw), err)
 		}
-		goOn, err := f(raw[auxPrefixLen:], p)
-		stopped = !goOn
-		return goOn, err
+		more, err := f(raw[auxPrefixLen:], p)
+		stopped = !more
+		return more, err
 	})
 	if err != nil || stopped {
 		return err

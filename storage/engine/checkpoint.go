@@ -41,7 +41,7 @@ func (s *Staging) Checkpoint(note []byte) error {
 	for _, path := range s.tables {
 		info, err := f.Stat(path)
 		if err != nil {
-			return openError(path, err)
+			return pathError(path, err)
 		}
 		c.Tables = append(c.Tables, info.Size())
 	}
@@ -61,7 +61,7 @@ func (s *Staging) Checkpoint(note []byte) error {
 	// If a crash keeps the checkpoint but loses a table's directory entry, Open discards the
 	// staging.
 	if err := fsutil.WriteFile(f, path, b); err != nil {
-		return openError(path, err)
+		return pathError(path, err)
 	}
 	s.unsaved, s.note = 0, note
 	return nil
@@ -101,8 +101,8 @@ func (s *Staging) Suspend() error {
 func (e *Engine) RecoveredStagings() []*Staging {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	kept := e.mu.kept
-	e.mu.kept = nil
+	kept := e.mu.recovered
+	e.mu.recovered = nil
 	return kept
 }
 
@@ -124,7 +124,7 @@ func (e *Engine) findStagings() error {
 		return nil
 	}
 	if err != nil {
-		return openError(root, err)
+		return pathError(root, err)
 	}
 	for _, name := range names {
 		dir := e.fs.PathJoin(root, name)
@@ -141,7 +141,7 @@ func (e *Engine) findStagings() error {
 			}
 			continue
 		}
-		e.mu.kept = append(e.mu.kept, s)
+		e.mu.recovered = append(e.mu.recovered, s)
 	}
 	return nil
 }

@@ -167,7 +167,7 @@ func TestCrashWhileReceiving(t *testing.T) {
 }
 
 // Open recovers only intact stagings, and only with KeepStagings.
-func TestKeptStagings(t *testing.T) {
+func TestRecoveredStagings(t *testing.T) {
 	src := peerState(t, 50)
 	leave := func(t *testing.T, saved bool) *memfs.FS {
 		fs := memfs.New()
@@ -207,25 +207,25 @@ func TestKeptStagings(t *testing.T) {
 	}
 	for name, c := range map[string]struct {
 		saved, keep bool
-		spoil       func(*testing.T, *memfs.FS)
+		damage      func(*testing.T, *memfs.FS)
 		want        int
 	}{
 		"saved":              {saved: true, keep: true, want: 1},
 		"not saved":          {keep: true},
 		"recovery disabled":  {saved: true},
-		"damaged checkpoint": {saved: true, keep: true, spoil: rewrite(checkpointFile, otherKeys)},
-		"wrong table size":   {saved: true, keep: true, spoil: rewrite("000001.sst", longer)},
-		"missing table": {saved: true, keep: true, spoil: func(t *testing.T, fs *memfs.FS) {
+		"damaged checkpoint": {saved: true, keep: true, damage: rewrite(checkpointFile, otherKeys)},
+		"wrong table size":   {saved: true, keep: true, damage: rewrite("000001.sst", longer)},
+		"missing table": {saved: true, keep: true, damage: func(t *testing.T, fs *memfs.FS) {
 			require.NoError(t, fs.Remove(dir+"000000.sst"))
 		}},
-		"unrelated directory": {saved: true, keep: true, want: 1, spoil: func(t *testing.T, fs *memfs.FS) {
+		"unrelated directory": {saved: true, keep: true, want: 1, damage: func(t *testing.T, fs *memfs.FS) {
 			require.NoError(t, fs.MkdirAll("data/"+stagingDir+"/else", 0o755))
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			fs := leave(t, c.saved)
-			if c.spoil != nil {
-				c.spoil(t, fs)
+			if c.damage != nil {
+				c.damage(t, fs)
 			}
 			cfg := testConfig(fs)
 			cfg.KeepStagings = c.keep

@@ -105,7 +105,7 @@ func readGroup(e *Engine, g uint64) error {
 }
 
 // Loading a log during a concurrent truncation must not report corruption.
-func TestLoadBesideCuts(t *testing.T) {
+func TestOpenLogDuringTruncation(t *testing.T) {
 	e := openChecked(t, testConfig(vfs.NewMem()))
 	for group := range uint64(500) {
 		var w errgroup.Group

@@ -20,11 +20,11 @@ import (
 )
 
 // writeSample creates a crashed data directory with tables and WAL segments.
-func writeSample(t *testing.T, dir string) (*logTwin, *stateTwin) {
+func writeSample(t *testing.T, dir string) (*logModel, *stateModel) {
 	rng := rand.New(rand.NewSource(1))
 	cfg := Config{Dir: dir, walBytes: 64 << 10}
 	e := open(t, cfg)
-	log, state := &logTwin{}, newStateTwin()
+	log, state := &logModel{}, newStateModel()
 	for i := range 20 {
 		commitLog(t, e, func(b *LogBatch) error {
 			es := entriesOf(log.last()+1, log.last()+20, 1)
@@ -54,7 +54,7 @@ func writeSample(t *testing.T, dir string) (*logTwin, *stateTwin) {
 }
 
 // readDamaged reads all data and checks that every value returned is correct.
-func readDamaged(t *testing.T, dir string, log *logTwin, state *stateTwin) (err error) {
+func readDamaged(t *testing.T, dir string, log *logModel, state *stateModel) (err error) {
 	t.Helper()
 	e, err := Open(Config{Dir: dir, walBytes: 64 << 10})
 	if err != nil {
@@ -82,7 +82,7 @@ func readDamaged(t *testing.T, dir string, log *logTwin, state *stateTwin) (err 
 	}
 	n := 0
 	err = e.Group(1).Scan(func(ns uint32, key []byte, v Value) error {
-		if want := state.kv[twinKey(ns, key)]; want.Version == v.Version {
+		if want := state.kv[modelKey(ns, key)]; want.Version == v.Version {
 			requireValue(t, want, v)
 			n++
 		}
@@ -201,9 +201,9 @@ func TestFormat(t *testing.T) {
 		require.NoError(t, f.Close())
 	}
 	for _, c := range []struct {
-		text string
-		is   error
-		says string
+		text     string
+		is       error
+		contains string
 	}{
 		{"kvd-engine 2\n", ErrFormat, "format 2"},
 		{"kvd-engine", ErrCorrupt, "data/FORMAT"},
@@ -218,7 +218,7 @@ func TestFormat(t *testing.T) {
 			continue
 		}
 		require.ErrorIs(t, err, c.is)
-		require.ErrorContains(t, err, c.says)
+		require.ErrorContains(t, err, c.contains)
 	}
 	require.NoError(t, mem.Remove("data/FORMAT"))
 	_, err := Open(testConfig(mem))
@@ -287,7 +287,7 @@ func TestSecondOpenIsRefused(t *testing.T) {
 func TestCheckpoint(t *testing.T) {
 	dir := t.TempDir()
 	e := openChecked(t, Config{Dir: filepath.Join(dir, "data")})
-	log := &logTwin{}
+	log := &logModel{}
 	for i := range 10 {
 		commitLog(t, e, func(b *LogBatch) error {
 			es := entriesOf(log.last()+1, log.last()+11, 1)

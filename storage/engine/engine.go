@@ -116,7 +116,7 @@ type Engine struct {
 	closed atomic.Bool
 	failed atomic.Pointer[failure]
 
-	background background
+	background backgroundErrors
 
 	logCached atomic.Int64 // bytes of all tail caches
 
@@ -125,13 +125,13 @@ type Engine struct {
 		logs        map[uint64]*logGroup
 		groups      map[uint64]*groupState
 		nextStaging uint64
-		kept        []*Staging
+		recovered   []*Staging
 	}
 
 	// truncateMu is held shared by commits that truncate the log and exclusively by Checkpoint, so
 	// that the copied log has every entry the copied state lacks. It is deliberately held across
 	// I/O.
-	cut sync.RWMutex
+	truncateMu sync.RWMutex
 }
 
 type failure struct{ err error }
@@ -160,7 +160,7 @@ func Open(cfg Config) (_ *Engine, err error) {
 	}
 	logPath := fs.PathJoin(e.cfg.Dir, logDir)
 	if e.wals, err = newWALFS(fs, fs.PathJoin(logPath, walDir), e.cfg.walBytes, e.fail); err != nil {
-		return nil, openError(logPath, err)
+		return nil, pathError(logPath, err)
 	}
 	if e.log, err = openStore(logPath, e.logOptions(e.wals)); err != nil {
 		return nil, err

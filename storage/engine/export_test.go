@@ -14,7 +14,7 @@ import (
 func TestSnapshotPages(t *testing.T) {
 	rng := newRand(t)
 	e := openChecked(t, testConfig(vfs.NewMem()))
-	g, twin := e.Group(3), newStateTwin()
+	g, model := e.Group(3), newStateModel()
 	next := e.Group(4).NewBatch() // an adjacent group whose keys must not appear
 	require.NoError(t, next.Put(1, []byte("k"), Value{Data: []byte("other")}))
 	require.NoError(t, next.SetMeta(Meta{Applied: 1, Conf: &raftpb.ConfState{}}))
@@ -22,7 +22,7 @@ func TestSnapshotPages(t *testing.T) {
 	change := func(applied uint64) {
 		b := g.NewBatch()
 		for range 40 {
-			twin.step(t, rng, b)
+			model.step(t, rng, b)
 		}
 		require.NoError(t, b.SetMeta(Meta{Applied: applied, Conf: &raftpb.ConfState{}}))
 		require.NoError(t, b.Commit())
@@ -31,7 +31,7 @@ func TestSnapshotPages(t *testing.T) {
 		change(2*round + 1)
 		s, err := g.OpenSnapshot()
 		require.NoError(t, err)
-		was := twin.clone()
+		was := model.clone()
 		change(2*round + 2)
 		require.Equal(t, 2*round+1, s.Meta().Applied)
 		want := sortedKeys(was.kv)
@@ -46,8 +46,8 @@ func TestSnapshotPages(t *testing.T) {
 					return false, nil
 				}
 				limit--
-				requireValue(t, was.kv[twinKey(n, k)], Value{Data: bytes.Clone(v.Data), Version: v.Version, Expiry: v.Expiry, Flags: v.Flags})
-				got, at = append(got, twinKey(n, k)), &Position{n, bytes.Clone(k)}
+				requireValue(t, was.kv[modelKey(n, k)], Value{Data: bytes.Clone(v.Data), Version: v.Version, Expiry: v.Expiry, Flags: v.Flags})
+				got, at = append(got, modelKey(n, k)), &Position{n, bytes.Clone(k)}
 				return true, nil
 			}))
 		}

@@ -25,7 +25,7 @@ import (
 type faults struct {
 	match func(op errorfs.Op) bool
 	on    atomic.Bool
-	met   atomic.Int64
+	hits  atomic.Int64
 	next  atomic.Pointer[faults] // an additional injector
 }
 
@@ -36,7 +36,7 @@ func (f *faults) MaybeError(op errorfs.Op) error {
 		}
 	}
 	if f.on.Load() && f.match(op) {
-		f.met.Add(1)
+		f.hits.Add(1)
 		return syscall.ENOSPC
 	}
 	return nil
@@ -98,9 +98,9 @@ func testLogWriteFails(t *testing.T, name string, match func(op errorfs.Op) bool
 	fatal := make(chan error, 10)
 	cfg.OnFatal = func(err error) { fatal <- err }
 	e := open(t, cfg)
-	twin := &logTwin{}
+	model := &logModel{}
 	appendOne := func() error {
-		es := entriesOf(twin.last()+1, twin.last()+2, 1)
+		es := entriesOf(model.last()+1, model.last()+2, 1)
 		es[0].Data = bytes.Repeat([]byte("x"), 100<<10)
 		b := e.NewLogBatch()
 		err := b.Append(1, es)
@@ -109,7 +109,7 @@ func testLogWriteFails(t *testing.T, name string, match func(op errorfs.Op) bool
 		}
 		b.Discard()
 		if err == nil {
-			twin.append(es)
+			model.append(es)
 		}
 		return err
 	}
@@ -129,7 +129,7 @@ func testLogWriteFails(t *testing.T, name string, match func(op errorfs.Op) bool
 	require.ErrorIs(t, appendOne(), ErrFailed)
 	require.ErrorIs(t, e.Group(1).NewBatch().Commit(), ErrFailed)
 	require.ErrorContains(t, <-fatal, "log")
-	requireLog(t, e, 1, twin)
+	requireLog(t, e, 1, model)
 	images := map[string]*memfs.FS{}
 	clone := func(when string) {
 		images[when] = mem.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: 100, RNG: rand.New(rand.NewPCG(1, 2))})
@@ -143,7 +143,7 @@ func testLogWriteFails(t *testing.T, name string, match func(op errorfs.Op) bool
 		f.next.Store(tables)
 		done, err := e.log.AsyncFlush()
 		require.NoError(t, err)
-		require.Eventually(t, func() bool { return tables.met.Load() > 0 }, time.Minute, time.Millisecond)
+		require.Eventually(t, func() bool { return tables.hits.Load() > 0 }, time.Minute, time.Millisecond)
 		clone("after WAL rotation")
 		tables.on.Store(false)
 		f.on.Store(false)
@@ -160,8 +160,8 @@ func testLogWriteFails(t *testing.T, name string, match func(op errorfs.Op) bool
 		st, err := e.OpenLog(1)
 		require.NoError(t, err)
 		// The failed append may have reached the disk.
-		require.GreaterOrEqual(t, st.Last, twin.last())
-		require.LessOrEqual(t, st.Last, twin.last()+1)
+		require.GreaterOrEqual(t, st.Last, model.last())
+		require.LessOrEqual(t, st.Last, model.last()+1)
 	}
 }
 
@@ -170,10 +170,10 @@ func TestFlushFindsDiskFull(t *testing.T) {
 	mem := vfs.NewMem()
 	f := &faults{match: kindOf(".sst", errorfs.OpCreate, errorfs.OpFileWrite)}
 	cfg := testConfig(inject(mem, f))
-	var told atomic.Int64
+	var reported atomic.Int64
 	cfg.OnBackgroundError = func(err error) {
 		if errors.Is(err, syscall.ENOSPC) {
-			told.Add(1)
+			reported.Add(1)
 		}
 	}
 	e := openChecked(t, cfg)
@@ -189,7 +189,7 @@ func TestFlushFindsDiskFull(t *testing.T) {
 	f.on.Store(true)
 	put(2)
 	require.ErrorContains(t, e.Flush(), "free space")
-	require.Positive(t, told.Load())
+	require.Positive(t, reported.Load())
 	require.Positive(t, e.Metrics().BackgroundErrors)
 	durable, err := g.DurableApplied()
 	require.NoError(t, err)
@@ -338,25 +338,25 @@ func TestCrashWhileLogging(t *testing.T) {
 	cfg := testConfig(inject(c.mem, c))
 	cfg.walBytes = 2 << 20
 	e := open(t, cfg)
-	twin := &logTwin{}
-	acked := twin.clone()
+	model := &logModel{}
+	acked := model.clone()
 	type image struct {
 		fs           *memfs.FS
-		before, next *logTwin
+		before, next *logModel
 	}
 	var images []image
 	for i := range 120 {
 		b := e.NewLogBatch()
-		twin.step(t, rng, b, 1, 400)
+		model.step(t, rng, b, 1, 400)
 		if i%10 == 0 {
 			require.NoError(t, e.log.Flush())
 		}
 		c.on.Store(true)
 		require.NoError(t, b.Commit(true))
 		for _, fs := range c.stop()[1:] {
-			images = append(images, image{fs, acked, twin.clone()})
+			images = append(images, image{fs, acked, model.clone()})
 		}
-		acked = twin.clone()
+		acked = model.clone()
 	}
 	require.NoError(t, e.Close())
 	require.NotEmpty(t, images)

@@ -69,11 +69,11 @@ func CheckFormat(f vfs.FS, dir string) error {
 	case errors.Is(err, fs.ErrNotExist):
 		return nil
 	case err != nil:
-		return openError(path, err)
+		return pathError(path, err)
 	}
 	b, err := io.ReadAll(io.LimitReader(file, 64))
 	if err = errors.Join(err, file.Close()); err != nil {
-		return openError(path, err)
+		return pathError(path, err)
 	}
 	var version int
 	if n, _ := fmt.Sscanf(string(b), "kvd-engine %d\n", &version); n != 1 || !strings.HasSuffix(string(b), "\n") {
@@ -88,7 +88,7 @@ func CheckFormat(f vfs.FS, dir string) error {
 
 func writeFormat(f vfs.FS, dir string) error {
 	path := f.PathJoin(dir, formatFile)
-	return openError(path, fsutil.WriteFile(f, path, fmt.Appendf(nil, "kvd-engine %d\n", formatVersion)))
+	return pathError(path, fsutil.WriteFile(f, path, fmt.Appendf(nil, "kvd-engine %d\n", formatVersion)))
 }
 
 // makeDir creates dir and any missing parents, syncing each parent. Otherwise a crash could lose
@@ -104,16 +104,16 @@ func makeDir(f vfs.FS, dir string) error {
 		}
 	}
 	if err := f.MkdirAll(dir, 0o755); err != nil {
-		return openError(dir, err)
+		return pathError(dir, err)
 	}
 	return syncDir(f, parent)
 }
 
-func syncDir(f vfs.FS, dir string) error { return openError(dir, fsutil.SyncDir(f, dir)) }
+func syncDir(f vfs.FS, dir string) error { return pathError(dir, fsutil.SyncDir(f, dir)) }
 
 // pathError adds the path, and advice if there is any, to a file system error. It returns nil if
 // err is nil.
-func openError(path string, err error) error {
+func pathError(path string, err error) error {
 	switch {
 	case err == nil:
 		return nil

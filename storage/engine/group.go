@@ -316,7 +316,7 @@ func pairsFrom(it *pebble.Iterator, from []byte, f func(key, value []byte) (bool
 		if err != nil {
 			return storeError(describeKey(it.Key()), err)
 		}
-		if goOn, err := f(it.Key(), b); err != nil || !goOn {
+		if more, err := f(it.Key(), b); err != nil || !more {
 			return err
 		}
 	}

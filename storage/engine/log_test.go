@@ -16,35 +16,35 @@ import (
 )
 
 // logModel is a reference implementation of the log.
-type logTwin struct {
+type logModel struct {
 	hard      *raftpb.HardState
 	trunc     uint64
 	truncTerm uint64
 	entries   []*raftpb.Entry
 }
 
-func (l *logTwin) last() uint64 { return l.trunc + uint64(len(l.entries)) }
+func (l *logModel) last() uint64 { return l.trunc + uint64(len(l.entries)) }
 
-func (l *logTwin) clone() *logTwin {
+func (l *logModel) clone() *logModel {
 	c := *l
 	c.entries = append([]*raftpb.Entry(nil), l.entries...)
 	return &c
 }
 
-func (l *logTwin) append(es []*raftpb.Entry) {
+func (l *logModel) append(es []*raftpb.Entry) {
 	l.entries = append(l.entries[:es[0].GetIndex()-l.trunc-1:es[0].GetIndex()-l.trunc-1], es...)
 }
 
-func (l *logTwin) truncate(index, term uint64) {
+func (l *logModel) truncate(index, term uint64) {
 	l.entries = l.entries[index-l.trunc:]
 	l.trunc, l.truncTerm = index, term
 }
 
-func (l *logTwin) reset(index, term uint64) {
+func (l *logModel) reset(index, term uint64) {
 	l.entries, l.trunc, l.truncTerm = nil, index, term
 }
 
-func (l *logTwin) term(index uint64) uint64 {
+func (l *logModel) term(index uint64) uint64 {
 	if index == l.trunc {
 		return l.truncTerm
 	}
@@ -52,7 +52,7 @@ func (l *logTwin) term(index uint64) uint64 {
 }
 
 // requireLog compares a group's log with the model.
-func requireLog(t *testing.T, e *Engine, group uint64, want *logTwin) {
+func requireLog(t *testing.T, e *Engine, group uint64, want *logModel) {
 	t.Helper()
 	st, err := e.OpenLog(group)
 	require.NoError(t, err)
@@ -91,7 +91,7 @@ func requireLog(t *testing.T, e *Engine, group uint64, want *logTwin) {
 }
 
 // isLog reports whether a group's log matches the model.
-func isLog(t *testing.T, e *Engine, group uint64, want *logTwin) bool {
+func isLog(t *testing.T, e *Engine, group uint64, want *logModel) bool {
 	t.Helper()
 	st, err := e.OpenLog(group)
 	require.NoError(t, err)
@@ -107,7 +107,7 @@ func isLog(t *testing.T, e *Engine, group uint64, want *logTwin) bool {
 }
 
 // requireEither checks that the log matches one of two models.
-func requireEither(t *testing.T, e *Engine, group uint64, before, after *logTwin) {
+func requireEither(t *testing.T, e *Engine, group uint64, before, after *logModel) {
 	t.Helper()
 	if isLog(t, e, group, after) {
 		before = after
@@ -116,7 +116,7 @@ func requireEither(t *testing.T, e *Engine, group uint64, before, after *logTwin
 }
 
 // step applies one random operation to the batch and the model.
-func (l *logTwin) step(t *testing.T, rng *rand.Rand, b *LogBatch, group uint64, maxEntries int) {
+func (l *logModel) step(t *testing.T, rng *rand.Rand, b *LogBatch, group uint64, maxEntries int) {
 	switch p := rng.Intn(100); {
 	case p < 60: // append, or overwrite a suffix
 		first := l.last() + 1
@@ -153,22 +153,22 @@ func (l *logTwin) step(t *testing.T, rng *rand.Rand, b *LogBatch, group uint64, 
 }
 
 // Synced batches survive crashes intact, and the cache always matches the disk.
-func TestLogAgainstTwin(t *testing.T) {
+func TestLogAgainstModel(t *testing.T) {
 	rng := newRand(t)
 	fs := memfs.New()
 	cfg := testConfig(fs)
 	cfg.LogCacheBytes = 4 << 10
 	e := open(t, cfg)
 	const groups = 3
-	twins := make([]*logTwin, groups)
-	for g := range twins {
-		twins[g] = &logTwin{}
+	models := make([]*logModel, groups)
+	for g := range models {
+		models[g] = &logModel{}
 	}
 	for range 400 {
 		b := e.NewLogBatch()
 		for range 1 + rng.Intn(4) {
 			g := rng.Intn(groups)
-			twins[g].step(t, rng, b, uint64(g), 60)
+			models[g].step(t, rng, b, uint64(g), 60)
 		}
 		require.NoError(t, b.Commit(true))
 		switch rng.Intn(12) {
@@ -184,10 +184,10 @@ func TestLogAgainstTwin(t *testing.T) {
 			require.NoError(t, e.log.Flush())
 		}
 		g := rng.Intn(groups)
-		requireLog(t, e, uint64(g), twins[g])
+		requireLog(t, e, uint64(g), models[g])
 	}
-	for g := range twins {
-		requireLog(t, e, uint64(g), twins[g])
+	for g := range models {
+		requireLog(t, e, uint64(g), models[g])
 	}
 	require.NoError(t, e.Check())
 	require.NoError(t, e.Close())
@@ -199,7 +199,7 @@ func TestUnsyncedBatchIsWholeOrAbsent(t *testing.T) {
 	for range 30 {
 		fs := memfs.New()
 		e := open(t, testConfig(fs))
-		before, after := &logTwin{}, &logTwin{}
+		before, after := &logModel{}, &logModel{}
 		commitLog(t, e, func(b *LogBatch) error {
 			es := entriesOf(1, 50, 1)
 			before.append(es)
@@ -218,7 +218,7 @@ func TestUnsyncedBatchIsWholeOrAbsent(t *testing.T) {
 	}
 }
 
-func TestLogRefusesWhatDoesNotFit(t *testing.T) {
+func TestLogRejectsInvalidIndexes(t *testing.T) {
 	e := openChecked(t, testConfig(vfs.NewMem()))
 	commitLog(t, e, func(b *LogBatch) error { return b.Append(1, entriesOf(1, 11, 1)) })
 	commitLog(t, e, func(b *LogBatch) error { return b.Truncate(1, 4, 1) })

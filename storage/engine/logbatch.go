@@ -13,26 +13,26 @@ import (
 
 // maxPointDeletes is the longest range that is deleted entry by entry. Range tombstones slow down
 // every memtable iterator.
-const pointDeletesAtMost = 32
+const maxPointDeletes = 32
 
 // LogBatch collects log writes for several groups and commits them atomically. It is not safe for
 // concurrent use, and a group may be in only one batch at a time.
 type LogBatch struct {
-	e       *Engine
-	b       *pebble.Batch
-	pending map[uint64]*pendingLog
-	cuts    bool // Commit must hold Engine.truncateMu
-	scratch []byte
-	done    bool
+	e         *Engine
+	b         *pebble.Batch
+	pending   map[uint64]*pendingLog
+	truncates bool // Commit must hold Engine.truncateMu
+	scratch   []byte
+	done      bool
 }
 
 // pendingLog is a group's log as it will be after the commit.
 type pendingLog struct {
 	g *logGroup
 	LogState
-	reset bool            // the cached tail must be cleared
-	gone  bool            // the batch deletes entries
-	added []*raftpb.Entry // contiguous, up to Last
+	reset   bool            // the cached tail must be cleared
+	deletes bool            // the batch deletes entries
+	added   []*raftpb.Entry // contiguous, up to Last
 }
 
 // NewLogBatch starts a batch. The caller must call Commit or Discard.
@@ -122,8 +122,8 @@ func (b *LogBatch) deleteEntries(group, from, to uint64) error {
 	if from > to {
 		return nil
 	}
-	b.pending[group].gone = true
-	if to-from < pointDeletesAtMost {
+	b.pending[group].deletes = true
+	if to-from < maxPointDeletes {
 		for i := from; i <= to; i++ {
 			b.scratch = appendEntryKey(b.scratch[:0], group, i)
 			if err := b.b.Delete(b.scratch, nil); err != nil {
@@ -184,12 +184,12 @@ func (b *LogBatch) Reset(group, index, term uint64) error {
 	if err != nil {
 		return storeError("log", err)
 	}
-	p.reset, p.gone, p.added, p.Last = true, true, nil, index
+	p.reset, p.deletes, p.added, p.Last = true, true, nil, index
 	return b.setTruncated(p, index, term)
 }
 
 func (b *LogBatch) setTruncated(p *pendingLog, index, term uint64) error {
-	b.cuts = true
+	b.truncates = true
 	p.Truncated, p.TruncatedTerm = index, term
 	value := binary.LittleEndian.AppendUint64(make([]byte, sumLen, sumLen+16), index)
 	value = binary.LittleEndian.AppendUint64(value, term)
@@ -212,9 +212,9 @@ func (b *LogBatch) Commit(sync bool) error {
 	if b.b == nil || b.b.Empty() {
 		return nil
 	}
-	if b.cuts {
-		b.e.cut.RLock()
-		defer b.e.cut.RUnlock()
+	if b.truncates {
+		b.e.truncateMu.RLock()
+		defer b.e.truncateMu.RUnlock()
 	}
 	o := pebble.NoSync
 	if sync {
@@ -235,7 +235,7 @@ func (b *LogBatch) Commit(sync bool) error {
 }
 
 func (p *pendingLog) begin() {
-	if !p.gone {
+	if !p.deletes {
 		return
 	}
 	p.g.mu.Lock()
@@ -247,7 +247,7 @@ func (p *pendingLog) begin() {
 func (p *pendingLog) end(committed bool) {
 	p.g.mu.Lock()
 	defer p.g.mu.Unlock()
-	if p.gone {
+	if p.deletes {
 		close(p.g.mu.removing)
 		p.g.mu.removing = nil
 	}

@@ -24,8 +24,8 @@ const (
 	stateMemTableBytes = 64 << 20
 	// Pebble charges memtables to the block cache: one active, one flushing and one kept for reuse.
 	// The cache is enlarged by that much, or it would hold no blocks at all.
-	memTablesUsual    = 3
-	compactionsAtMost = 2
+	reservedMemTables = 3
+	maxCompactions    = 2
 	stagingTableBytes = 64 << 20
 	// This matches Pebble's default for its own tables.
 	stagingBytesPerSync = 512 << 10
@@ -49,7 +49,7 @@ func (e *Engine) logOptions(fs *walFS) *pebble.Options {
 	o.L0CompactionThreshold = 8
 	o.L0CompactionFileThreshold = 1000
 	o.L0StopWritesThreshold = 1000
-	o.CacheSize = logCacheBytes + memTablesUsual*logMemTableBytes
+	o.CacheSize = logCacheBytes + reservedMemTables*logMemTableBytes
 	// Commits sync explicitly, and background writeback would compete with them.
 	o.WALBytesPerSync = 0
 	// The Raft host already batches syncs across groups.
@@ -69,7 +69,7 @@ func (e *Engine) stateOptions(fs vfs.FS) *pebble.Options {
 	o.L0CompactionFileThreshold = 500
 	o.L0StopWritesThreshold = 1000
 	o.LBaseMaxBytes = 64 << 20
-	o.CacheSize = e.cfg.CacheBytes + memTablesUsual*stateMemTableBytes
+	o.CacheSize = e.cfg.CacheBytes + reservedMemTables*stateMemTableBytes
 	// Ten bits per key let 99% of lookups for absent keys skip the block read.
 	for i := range o.Levels {
 		o.Levels[i].FilterPolicy = bloom.FilterPolicy(10)
@@ -88,7 +88,7 @@ func (e *Engine) commonOptions(fs vfs.FS, store string) *pebble.Options {
 		FormatMajorVersion: storeFormat,
 		Logger:             &storeLogger{e: e, store: store},
 		// Leave CPU for requests on small machines. Flushes do not count toward this limit.
-		CompactionConcurrencyRange: func() (int, int) { return 1, compactionsAtMost },
+		CompactionConcurrencyRange: func() (int, int) { return 1, maxCompactions },
 		EventListener: &pebble.EventListener{
 			BackgroundError: func(err error) { e.backgroundError(store, err) },
 			DataCorruption: func(info pebble.DataCorruptionInfo) {
@@ -171,12 +171,12 @@ func storeError(where string, err error) error {
 	case pebble.IsCorruptionError(err):
 		return damaged(where, err)
 	}
-	return openError(where, err)
+	return pathError(where, err)
 }
 
 // backgroundError reports a failed flush or compaction and starts the backoff in storeFS.
 func (e *Engine) backgroundError(store string, err error) {
-	e.background.note()
+	e.background.record()
 	e.cfg.Logger.Error("engine: flush or compaction failed; retrying", "store", store, "err", err)
 	if e.cfg.OnBackgroundError != nil {
 		e.cfg.OnBackgroundError(fmt.Errorf("engine: %s: %w", store, err))

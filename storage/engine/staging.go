@@ -91,7 +91,7 @@ func (s *Staging) write(raw, value []byte) error {
 		path := s.tablePath(len(s.tables))
 		f, err := s.e.fs.Create(path, "kvd-staging")
 		if err != nil {
-			return openError(path, err)
+			return pathError(path, err)
 		}
 		s.tables = append(s.tables, path)
 		// Sync incrementally. One large sync at the end would delay the log's syncs, and so client
@@ -102,7 +102,7 @@ func (s *Staging) write(raw, value []byte) error {
 		s.w, s.wBytes = sstable.NewWriter(objstorageprovider.NewFileWritable(f), o), 0
 	}
 	if err := s.w.Set(raw, value); err != nil {
-		return openError(s.dir, err)
+		return pathError(s.dir, err)
 	}
 	s.unsaved += len(raw) + len(value)
 	if s.wBytes += len(raw) + len(value); s.wBytes >= stagingTableBytes {
@@ -119,7 +119,7 @@ func (s *Staging) closeTable() error {
 	err := s.w.Close()
 	s.w = nil
 	if err != nil {
-		return openError(s.dir, err)
+		return pathError(s.dir, err)
 	}
 	return nil
 }
@@ -219,10 +219,10 @@ func (s *Staging) Abort() error {
 	err := s.closeTable()
 	// Remove the checkpoint first, so that a partly deleted staging is never resumed.
 	if rerr := s.e.fs.Remove(s.e.fs.PathJoin(s.dir, checkpointFile)); rerr != nil && !errors.Is(rerr, fs.ErrNotExist) {
-		err = errors.Join(err, openError(s.dir, rerr))
+		err = errors.Join(err, pathError(s.dir, rerr))
 	}
 	if rerr := s.e.fs.RemoveAll(s.dir); rerr != nil {
-		err = errors.Join(err, openError(s.dir, rerr))
+		err = errors.Join(err, pathError(s.dir, rerr))
 	}
 	return err
 }

@@ -13,7 +13,7 @@ import (
 )
 
 // Staging syncs incrementally, so that a large final sync cannot delay the log.
-func TestStagingIsWrittenOutAsItComes(t *testing.T) {
+func TestStagingSyncsIncrementally(t *testing.T) {
 	const values, bytes = 40, 256 << 10
 	g := openChecked(t, testConfig(vfs.NewMem())).Group(1)
 	b := g.NewBatch()

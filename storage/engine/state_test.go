@@ -19,18 +19,18 @@ import (
 func newRandV2(r *rand.Rand) *randv2.Rand { return randv2.New(randv2.NewPCG(r.Uint64(), r.Uint64())) }
 
 // stateModel is a reference implementation of a group's state.
-type stateTwin struct {
+type stateModel struct {
 	meta Meta
 	kv   map[string]Value // keyed by modelKey
 	aux  map[string]string
 }
 
-func newStateTwin() *stateTwin {
-	return &stateTwin{kv: map[string]Value{}, aux: map[string]string{}}
+func newStateModel() *stateModel {
+	return &stateModel{kv: map[string]Value{}, aux: map[string]string{}}
 }
 
-func (s *stateTwin) clone() *stateTwin {
-	c := newStateTwin()
+func (s *stateModel) clone() *stateModel {
+	c := newStateModel()
 	c.meta = s.meta
 	for k, v := range s.kv {
 		c.kv[k] = v
@@ -50,10 +50,10 @@ func sortedKeys[V any](m map[string]V) []string {
 	return keys
 }
 
-func twinKey(ns uint32, key []byte) string { return string([]byte{byte(ns)}) + string(key) }
+func modelKey(ns uint32, key []byte) string { return string([]byte{byte(ns)}) + string(key) }
 
 // auxOf returns the expected result of ScanAux.
-func (s *stateTwin) auxOf(kind byte, prefix, start []byte) []string {
+func (s *stateModel) auxOf(kind byte, prefix, start []byte) []string {
 	pairs := []string{}
 	for _, k := range sortedKeys(s.aux) {
 		if k[0] == kind && strings.HasPrefix(k[1:], string(prefix)) && k[1:] >= string(start) {
@@ -77,7 +77,7 @@ func scanAux(t *testing.T, s auxScanner, kind byte, prefix, start []byte, limit 
 	return pairs
 }
 
-func requireState(t *testing.T, g *Group, want *stateTwin) {
+func requireState(t *testing.T, g *Group, want *stateModel) {
 	t.Helper()
 	m, err := g.Meta()
 	require.NoError(t, err)
@@ -93,7 +93,7 @@ func requireState(t *testing.T, g *Group, want *stateTwin) {
 	keys := sortedKeys(want.kv)
 	require.NoError(t, g.Scan(func(ns uint32, key []byte, v Value) error {
 		require.NotEmpty(t, keys)
-		require.Equal(t, keys[0], twinKey(ns, key))
+		require.Equal(t, keys[0], modelKey(ns, key))
 		requireValue(t, want.kv[keys[0]], v)
 		keys = keys[1:]
 		return nil
@@ -119,9 +119,9 @@ func randomKey(rng *rand.Rand) []byte {
 }
 
 // step applies one random operation to the batch and the model, and compares any reads.
-func (s *stateTwin) step(t *testing.T, rng *rand.Rand, b *Batch) {
+func (s *stateModel) step(t *testing.T, rng *rand.Rand, b *Batch) {
 	ns, key, kind := uint32(rng.Intn(3)), randomKey(rng), byte(rng.Intn(3))
-	k, a := twinKey(ns, key), string([]byte{kind})+string(key)
+	k, a := modelKey(ns, key), string([]byte{kind})+string(key)
 	switch rng.Intn(9) {
 	case 0, 1, 2:
 		v := Value{Data: make([]byte, rng.Intn(300)), Version: rng.Uint64(), Expiry: rng.Int63(), Flags: uint8(rng.Intn(256))}
@@ -165,17 +165,17 @@ func (s *stateTwin) step(t *testing.T, rng *rand.Rand, b *Batch) {
 
 // The state matches the model across restarts. A crash restores a committed state no older than
 // DurableApplied.
-func TestStateAgainstTwin(t *testing.T) {
+func TestStateAgainstModel(t *testing.T) {
 	rng := newRand(t)
 	fs := memfs.New()
 	e := open(t, testConfig(fs))
 	const id = 5
-	twin := newStateTwin()
-	history := map[uint64]*stateTwin{0: twin.clone()}
+	model := newStateModel()
+	history := map[uint64]*stateModel{0: model.clone()}
 	for range 300 {
 		g := e.Group(id)
 		b := g.NewBatch()
-		next := twin.clone()
+		next := model.clone()
 		for range rng.Intn(20) {
 			next.step(t, rng, b)
 		}
@@ -187,8 +187,8 @@ func TestStateAgainstTwin(t *testing.T) {
 			b.Discard()
 		} else {
 			require.NoError(t, b.Commit())
-			twin = next
-			history[twin.meta.Applied] = twin
+			model = next
+			history[model.meta.Applied] = model
 		}
 		switch rng.Intn(15) {
 		case 0:
@@ -198,7 +198,7 @@ func TestStateAgainstTwin(t *testing.T) {
 			require.NoError(t, e.Flush())
 			durable, err := g.DurableApplied()
 			require.NoError(t, err)
-			require.Equal(t, twin.meta.Applied, durable)
+			require.Equal(t, model.meta.Applied, durable)
 		case 2:
 			durable, err := g.DurableApplied()
 			require.NoError(t, err)
@@ -209,9 +209,9 @@ func TestStateAgainstTwin(t *testing.T) {
 			require.NoError(t, err)
 			require.GreaterOrEqual(t, m.Applied, durable)
 			require.Contains(t, history, m.Applied)
-			twin = history[m.Applied].clone()
+			model = history[m.Applied].clone()
 		}
-		requireState(t, e.Group(id), twin)
+		requireState(t, e.Group(id), model)
 	}
 	require.NoError(t, e.Check())
 	require.NoError(t, e.Close())
@@ -221,10 +221,10 @@ func TestList(t *testing.T) {
 	rng := newRand(t)
 	e := openChecked(t, testConfig(vfs.NewMem()))
 	g := e.Group(1)
-	twin := newStateTwin()
+	model := newStateModel()
 	b := g.NewBatch()
 	for range 300 {
-		twin.step(t, rng, b)
+		model.step(t, rng, b)
 	}
 	require.NoError(t, b.Commit())
 	for range 300 {
@@ -237,7 +237,7 @@ func TestList(t *testing.T) {
 			o.StartAfter = randomKey(rng)
 		}
 		var want []string
-		for _, k := range sortedKeys(twin.kv) {
+		for _, k := range sortedKeys(model.kv) {
 			if k[0] == byte(ns) && strings.HasPrefix(k[1:], string(o.Prefix)) && (o.StartAfter == nil || k[1:] > string(o.StartAfter)) {
 				want = append(want, k)
 			}
@@ -246,8 +246,8 @@ func TestList(t *testing.T) {
 		require.NoError(t, err)
 		size := 0
 		for i, item := range items {
-			require.Equal(t, want[i], twinKey(ns, item.Key))
-			v := twin.kv[want[i]]
+			require.Equal(t, want[i], modelKey(ns, item.Key))
+			v := model.kv[want[i]]
 			require.Equal(t, len(v.Data), item.Size)
 			size += len(item.Key)
 			if o.KeysOnly {
@@ -292,8 +292,8 @@ func TestSnapshotAndStaging(t *testing.T) {
 	src := openChecked(t, testConfig(vfs.NewMem()))
 	fs := memfs.New()
 	dst := open(t, testConfig(fs))
-	old, twin, other := newStateTwin(), newStateTwin(), newStateTwin()
-	fill := func(g *Group, tw *stateTwin, applied uint64) {
+	old, model, other := newStateModel(), newStateModel(), newStateModel()
+	fill := func(g *Group, tw *stateModel, applied uint64) {
 		b := g.NewBatch()
 		for range 200 {
 			tw.step(t, rng, b)
@@ -302,16 +302,16 @@ func TestSnapshotAndStaging(t *testing.T) {
 		require.NoError(t, b.SetMeta(tw.meta))
 		require.NoError(t, b.Commit())
 	}
-	fill(src.Group(9), twin, 100)
+	fill(src.Group(9), model, 100)
 	fill(dst.Group(8), other, 1)
 	fill(dst.Group(9), old, 10)
 	require.NoError(t, dst.Flush())
 	fill(dst.Group(9), old, 20)
-	fill(dst.Group(10), newStateTwin(), 1)
+	fill(dst.Group(10), newStateModel(), 1)
 
 	snap, err := src.Group(9).OpenSnapshot()
 	require.NoError(t, err)
-	fill(src.Group(9), twin.clone(), 101) // not seen by the snapshot
+	fill(src.Group(9), model.clone(), 101) // not seen by the snapshot
 	require.EqualValues(t, 100, snap.Meta().Applied)
 	st, err := dst.NewStaging(9)
 	require.NoError(t, err)
@@ -325,7 +325,7 @@ func TestSnapshotAndStaging(t *testing.T) {
 	m, err := st.Install()
 	require.NoError(t, err)
 	require.EqualValues(t, 100, m.Applied)
-	requireState(t, dst.Group(9), twin)
+	requireState(t, dst.Group(9), model)
 	requireState(t, dst.Group(8), other)
 	n := 0
 	require.NoError(t, view.Items(func(_, _ []byte) error { n++; return nil }))
@@ -339,7 +339,7 @@ func TestSnapshotAndStaging(t *testing.T) {
 	require.NoError(t, dst.Check())
 	require.NoError(t, dst.Close())
 	dst = openChecked(t, testConfig(crashed))
-	requireState(t, dst.Group(9), twin)
+	requireState(t, dst.Group(9), model)
 }
 
 // Destroy is durable, leaves other groups intact and allows the group to be recreated.
@@ -357,7 +357,7 @@ func TestDestroy(t *testing.T) {
 	}
 	require.NoError(t, e.Flush())
 	require.NoError(t, e.Group(2).Destroy())
-	look := func(e *Engine) {
+	check := func(e *Engine) {
 		meta, err := e.Group(2).Meta()
 		require.NoError(t, err)
 		require.Zero(t, meta)
@@ -377,11 +377,11 @@ func TestDestroy(t *testing.T) {
 		}
 		require.NoError(t, e.Check())
 	}
-	look(e)
+	check(e)
 	left := fs.CrashClone(vfs.CrashCloneCfg{})
 	require.NoError(t, e.Close())
 	e = openChecked(t, testConfig(left))
-	look(e)
+	check(e)
 	b := e.Group(2).NewBatch()
 	require.NoError(t, b.SetMeta(Meta{Conf: &raftpb.ConfState{}}))
 	require.NoError(t, b.Put(1, []byte("new"), Value{Data: []byte("value"), Version: 1}))

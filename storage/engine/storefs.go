@@ -15,15 +15,15 @@ const (
 	tableBackoff  = 200 * time.Millisecond
 )
 
-// background counts failed flushes and compactions.
-type background struct {
+// backgroundErrors counts failed flushes and compactions.
+type backgroundErrors struct {
 	count atomic.Uint64
 	// last is the time of the latest failure. It keeps the monotonic reading so that a wall clock
 	// change cannot extend the backoff.
 	last atomic.Pointer[time.Time]
 }
 
-func (b *background) note() {
+func (b *backgroundErrors) record() {
 	now := time.Now()
 	b.last.Store(&now)
 	b.count.Add(1)
@@ -33,7 +33,7 @@ func (b *background) note() {
 // table is created because, unlike in event callbacks, Pebble holds no lock there.
 type storeFS struct {
 	vfs.FS
-	background *background
+	background *backgroundErrors
 }
 
 func (f *storeFS) Unwrap() vfs.FS { return f.FS }

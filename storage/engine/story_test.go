@@ -14,7 +14,7 @@ import (
 )
 
 // script holds the engine under test and a peer that supplies snapshots.
-type story struct {
+type script struct {
 	fs   *memfs.FS
 	e    *Engine
 	peer *Engine
@@ -22,9 +22,9 @@ type story struct {
 }
 
 // TestScripts runs the scripts in testdata.
-func TestStories(t *testing.T) {
+func TestScripts(t *testing.T) {
 	datadriven.Walk(t, "testdata", func(t *testing.T, path string) {
-		s := &story{fs: memfs.New()}
+		s := &script{fs: memfs.New()}
 		s.e, s.peer = open(t, testConfig(s.fs)), open(t, testConfig(vfs.NewMem()))
 		defer func() {
 			require.NoError(t, s.e.Close())
@@ -40,7 +40,7 @@ func TestStories(t *testing.T) {
 	})
 }
 
-func (s *story) run(t *testing.T, d *datadriven.TestData) (string, error) {
+func (s *script) run(t *testing.T, d *datadriven.TestData) (string, error) {
 	var group, from, to, term, index uint64 = 1, 0, 0, 1, 0
 	d.MaybeScanArgs(t, "group", &group)
 	d.MaybeScanArgs(t, "from", &from)
@@ -80,7 +80,7 @@ func (s *story) run(t *testing.T, d *datadriven.TestData) (string, error) {
 	return "", fmt.Errorf("unknown command %s", d.Cmd)
 }
 
-func (s *story) logBatch(group uint64, f func(b *LogBatch) error) (string, error) {
+func (s *script) logBatch(group uint64, f func(b *LogBatch) error) (string, error) {
 	b := s.e.NewLogBatch()
 	defer b.Discard()
 	if err := f(b); err != nil {
@@ -92,7 +92,7 @@ func (s *story) logBatch(group uint64, f func(b *LogBatch) error) (string, error
 	return s.showLog(group)
 }
 
-func (s *story) showLog(group uint64) (string, error) {
+func (s *script) showLog(group uint64) (string, error) {
 	st, err := s.e.OpenLog(group)
 	if err != nil {
 		return "", err
@@ -113,7 +113,7 @@ func (s *story) showLog(group uint64) (string, error) {
 	return b.String() + "\n", nil
 }
 
-func (s *story) apply(e *Engine, group, index, term uint64, input string) (string, error) {
+func (s *script) apply(e *Engine, group, index, term uint64, input string) (string, error) {
 	b := e.Group(group).NewBatch()
 	defer b.Discard()
 	for line := range strings.Lines(input) {
@@ -132,7 +132,7 @@ func (s *story) apply(e *Engine, group, index, term uint64, input string) (strin
 	return "", b.Commit()
 }
 
-func (s *story) showState(group uint64) (string, error) {
+func (s *script) showState(group uint64) (string, error) {
 	g := s.e.Group(group)
 	m, err := g.Meta()
 	if err != nil {
@@ -151,7 +151,7 @@ func (s *story) showState(group uint64) (string, error) {
 	return b.String(), err
 }
 
-func (s *story) receive(group uint64) (string, error) {
+func (s *script) receive(group uint64) (string, error) {
 	snap, err := s.peer.Group(group).OpenSnapshot()
 	if err != nil {
 		return "", err

@@ -30,8 +30,8 @@ func (e *Engine) Checkpoint(dir string) error {
 	if err := makeDir(e.fs, dir); err != nil {
 		return err
 	}
-	e.cut.Lock()
-	defer e.cut.Unlock()
+	e.truncateMu.Lock()
+	defer e.truncateMu.Unlock()
 	if err := e.state.Checkpoint(e.fs.PathJoin(dir, stateDir)); err != nil {
 		return storeError(dir, err)
 	}
@@ -53,14 +53,14 @@ func (e *Engine) moveWALs(log string) error {
 	}
 	names, err := e.fs.List(log)
 	if err != nil {
-		return openError(log, err)
+		return pathError(log, err)
 	}
 	for _, name := range names {
 		if !isWAL(name) {
 			continue
 		}
 		if err := e.fs.Rename(e.fs.PathJoin(log, name), e.fs.PathJoin(wals, name)); err != nil {
-			return openError(log, err)
+			return pathError(log, err)
 		}
 	}
 	return errors.Join(syncDir(e.fs, wals), syncDir(e.fs, log))

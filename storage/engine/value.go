@@ -20,7 +20,7 @@ const (
 	metaFixedLen   = 5 * 8
 )
 
-var errSum = errors.New("checksum mismatch")
+var errChecksum = errors.New("checksum mismatch")
 
 // seal writes the checksum of b[sumLen:] to the start of b.
 func seal(key, b []byte) {
@@ -33,7 +33,7 @@ func unseal(key, b []byte) ([]byte, error) {
 		return nil, fmt.Errorf("value has %d bytes, less than its %d-byte checksum", len(b), sumLen)
 	}
 	if binary.LittleEndian.Uint64(b) != xxh3.HashSeed(b[sumLen:], xxh3.Hash(key)) {
-		return nil, errSum
+		return nil, errChecksum
 	}
 	return b[sumLen:], nil
 }

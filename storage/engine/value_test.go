@@ -87,13 +87,13 @@ func TestValueIsBoundToItsKey(t *testing.T) {
 		appendAuxKey(nil, 1, 2, []byte("key")),
 	} {
 		_, err := decodeValue(other, b)
-		require.ErrorIs(t, err, errSum, describeKey(other))
+		require.ErrorIs(t, err, errChecksum, describeKey(other))
 	}
 	for bit := range 8 * len(b) {
 		c := bytes.Clone(b)
 		c[bit/8] ^= 1 << (bit % 8)
 		_, err := decodeValue(key, c)
-		require.ErrorIs(t, err, errSum)
+		require.ErrorIs(t, err, errChecksum)
 	}
 }
 

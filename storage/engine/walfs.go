@@ -18,9 +18,9 @@ const (
 	zeroChunk = 128 << 10
 	zeroPause = 2 * time.Millisecond
 	// maxPrepared limits the segments prefilled per process. By then Pebble has enough to recycle.
-	preparedAtMost = 8
+	maxPrepared = 8
 	// A segment is prefilled only if minFreeSegments times its size is free.
-	roomFactor = 4
+	minFreeSegments = 4
 )
 
 // walFS wraps the file system of Pebble's write-ahead log for two purposes.
@@ -97,7 +97,7 @@ func (w *walFS) Unwrap() vfs.FS { return w.FS }
 func (w *walFS) prepareNext(pause time.Duration) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.bytes <= 0 || w.mu.closed || w.mu.running || w.mu.ready != "" || w.mu.made >= preparedAtMost || !w.room() {
+	if w.bytes <= 0 || w.mu.closed || w.mu.running || w.mu.ready != "" || w.mu.made >= maxPrepared || !w.hasSpace() {
 		return
 	}
 	w.mu.running = true
@@ -120,9 +120,9 @@ func (w *walFS) prepareNext(pause time.Duration) {
 
 // hasSpace reports whether the disk can spare a prefilled segment. It returns true if the free
 // space is unknown.
-func (w *walFS) room() bool {
+func (w *walFS) hasSpace() bool {
 	u, err := w.FS.GetDiskUsage(w.dir)
-	return err != nil || u.AvailBytes >= uint64(roomFactor*w.bytes)
+	return err != nil || u.AvailBytes >= uint64(minFreeSegments*w.bytes)
 }
 
 func (w *walFS) fill(path string, pause time.Duration) error {
@@ -165,7 +165,7 @@ func (w *walFS) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error) {
 		return w.FS.Create(name, c)
 	}
 	if w.dead.Load() {
-		return w.nowhere(), nil
+		return w.discardFile(), nil
 	}
 	if f := w.prepared(name, c); f != nil {
 		return f, nil
@@ -174,13 +174,13 @@ func (w *walFS) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error) {
 }
 
 // discardFile returns a segment that discards all writes.
-func (w *walFS) nowhere() vfs.File { return &walFile{File: vfs.NewMemFile(nil), w: w} }
+func (w *walFS) discardFile() vfs.File { return &walFile{File: vfs.NewMemFile(nil), w: w} }
 
 // ReuseForWrite recycles oldname, or substitutes a prefilled segment if oldname is too short. The
 // vfs.FS contract allows that.
 func (w *walFS) ReuseForWrite(oldname, newname string, c vfs.DiskWriteCategory) (vfs.File, error) {
 	if w.dead.Load() {
-		return w.nowhere(), nil
+		return w.discardFile(), nil
 	}
 	if info, err := w.FS.Stat(oldname); err == nil && info.Size() < w.bytes {
 		if f := w.prepared(newname, c); f != nil {
@@ -220,7 +220,7 @@ func (w *walFS) OpenDir(name string) (vfs.File, error) {
 func (w *walFS) wrap(f vfs.File, err error) (vfs.File, error) {
 	if err != nil {
 		w.failed(err)
-		return w.nowhere(), nil
+		return w.discardFile(), nil
 	}
 	return &walFile{File: f, w: w}, nil
 }

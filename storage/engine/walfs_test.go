@@ -34,12 +34,12 @@ func TestSegmentsAreNotPreparedOnAFullDisk(t *testing.T) {
 	for _, c := range []struct {
 		free uint64
 		want bool
-	}{{roomFactor * 64 << 10, true}, {roomFactor*64<<10 - 1, false}, {0, false}} {
+	}{{minFreeSegments * 64 << 10, true}, {minFreeSegments*64<<10 - 1, false}, {0, false}} {
 		d := &smallDisk{FS: memfs.New(), free: c.free}
 		e := open(t, testConfig(d)) // segments of 64 KiB
 		require.Equal(t, c.want, d.prepared.Load() > 0, "%d bytes are free", c.free)
 		b := e.NewLogBatch()
-		(&logTwin{}).step(t, newRand(t), b, 1, 400)
+		(&logModel{}).step(t, newRand(t), b, 1, 400)
 		require.NoError(t, b.Commit(true))
 		require.NoError(t, e.Close())
 	}

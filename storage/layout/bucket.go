@@ -9,7 +9,7 @@ import (
 // Slot is an index entry. 0 is empty.
 type Slot uint64
 
-// MakeSlot encodes an entry. at must be addressable: chunk 1..MaxRegion, offset a
+// MakeSlot encodes an entry. at must be addressable: region 1..MaxRegion, offset a
 // multiple of Unit below MaxRegionSize.
 func MakeSlot(fp uint16, c Class, at Place) Slot {
 	return Slot(at.Offset/Unit | uint64(at.Region)<<24 | uint64(c)<<40 | uint64(fp)<<48)

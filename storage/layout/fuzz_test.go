@@ -9,9 +9,9 @@ func FuzzDecodeObject(f *testing.F) {
 	o, at := sample()
 	f.Add(encoded(o, at), uint64(testSeed), at.Region, at.Offset)
 	f.Add(make([]byte, HeaderSize), uint64(0), uint32(0), uint64(0))
-	f.Fuzz(func(t *testing.T, b []byte, seed uint64, chunk uint32, offset uint64) {
+	f.Fuzz(func(t *testing.T, b []byte, seed uint64, region uint32, offset uint64) {
 		b = b[:len(b):len(b)]
-		o, verdict := DecodeObject(b, seed, Place{chunk, offset})
+		o, verdict := DecodeObject(b, seed, Place{region, offset})
 		if verdict != Valid {
 			if o.Key != nil || o.Value != nil {
 				t.Fatal("invalid object has a key or value")
@@ -22,7 +22,7 @@ func FuzzDecodeObject(f *testing.F) {
 			t.Fatalf("key %d, value %d of %d bytes", len(o.Key), len(o.Value), len(b))
 		}
 		again := aligned(len(b) + 8)
-		n := EncodeObject(again, seed, Place{chunk, offset}, o)
+		n := EncodeObject(again, seed, Place{region, offset}, o)
 		StoreState(again, o.State)
 		// Byte 25 is covered by the checksum, but no encoder sets it.
 		if string(again[:n]) != string(b[:n]) && b[25] == 0 {
@@ -68,7 +68,7 @@ func FuzzDecodeAnswer(f *testing.F) {
 
 // FuzzAnswerQuery runs arbitrary queries against arbitrary memory.
 func FuzzAnswerQuery(f *testing.F) {
-	w := newWorld(1, 2)
+	w := newTestRegion(1, 2)
 	w.put(0, 0, "key", "key", "value", StateLive)
 	w.put(0, 1, "else", "key", "value", StateLive)
 	w.seal(0, 0, 1)
@@ -79,8 +79,8 @@ func FuzzAnswerQuery(f *testing.F) {
 		skip := uint64(skew % 8) // also test unaligned memory
 		bytes = bytes[skip : int(skip)+len(raw) : int(skip)+len(raw)]
 		copy(bytes, raw)
-		mem := func(chunk uint32, offset, length uint64) []byte {
-			if chunk == 0 || offset > uint64(len(bytes)) || length > uint64(len(bytes))-offset {
+		mem := func(region uint32, offset, length uint64) []byte {
+			if region == 0 || offset > uint64(len(bytes)) || length > uint64(len(bytes))-offset {
 				return nil
 			}
 			return bytes[offset : offset+length : offset+length]

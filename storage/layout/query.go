@@ -74,7 +74,7 @@ func DecodeAnswer(b []byte) Answer {
 
 // Memory returns the bytes at [offset, offset+length) of a region, or nil if they are out of
 // bounds. They may be modified concurrently.
-type Memory func(chunk uint32, offset, length uint64) []byte
+type Memory func(region uint32, offset, length uint64) []byte
 
 // AnswerQuery runs the query and appends the answer to dst.
 func AnswerQuery(mem Memory, query, dst []byte) []byte {
