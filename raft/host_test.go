@@ -11,9 +11,9 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/raft/v3/raftpb"
 
 	"github.com/kvd-io/kvd/internal/clock"
-	"go.etcd.io/raft/v3/raftpb"
 )
 
 func TestConfigValidate(t *testing.T) {
@@ -563,4 +563,68 @@ func TestRemoveGroup(t *testing.T) {
 	again, err := h.AddGroup(GroupConfig{ID: 1, StateMachine: c.loop.sms[1][1]})
 	require.NoError(t, err)
 	require.GreaterOrEqual(t, again.Status().Term, uint64(1))
+}
+
+// RemoveGroup returns even if a concurrent snapshot installation fails.
+func TestRemoveGroupWhileASnapshotFails(t *testing.T) {
+	c := startLive(t, 3, 1, nil, nil)
+	lead := c.leader(0)
+	var to NodeID = 1
+	if lead.h.cfg.NodeID == to {
+		to = 2
+	}
+	h, g := c.loop.hosts[to], c.group(to, 0)
+	m := g.sm.(*machine)
+	hold := make(chan struct{})
+	m.hold.Store(&hold)
+	st := lead.Status()
+	g.Step(&raftpb.Message{
+		Type: raftpb.MsgSnap.Enum(), From: new(uint64(lead.h.cfg.NodeID)), To: new(uint64(to)), Term: new(st.Term),
+		Snapshot: &raftpb.Snapshot{Data: []byte("malformed"), Metadata: &raftpb.SnapshotMetadata{
+			Index: new(uint64(1000)), Term: new(st.Term), ConfState: st.Conf,
+		}},
+	})
+	until := func(f func() bool) { require.Eventually(t, f, 20*time.Second, time.Millisecond) }
+	until(func() bool { g.mu.Lock(); defer g.mu.Unlock(); return g.mu.core.restored == 1000 })
+	done := make(chan error, 1)
+	go func() { done <- h.RemoveGroup(0) }()
+	until(g.removed.Load)
+	close(hold)
+	until(func() bool { return len(done) == 1 })
+	require.NoError(t, <-done)
+}
+
+// A follower with a stalled disk does not block writes and catches up afterwards.
+func TestFollowerStall(t *testing.T) {
+	c := startLive(t, 3, 1, func(cfg *Config) { cfg.MaxInflightBytes, cfg.MaxMessageBytes = 1<<20, 256<<10 }, nil)
+	lead := c.leader(0)
+	slow := NodeID(1 + uint64(lead.h.cfg.NodeID)%3)
+	gate := make(chan struct{})
+	open := sync.OnceFunc(func() { close(gate) })
+	t.Cleanup(open)
+	c.logs[slow].gate.Store(&gate)
+	const callers, each = 8, 40
+	var group sync.WaitGroup
+	errs := make(chan error, callers*each)
+	for range callers {
+		group.Go(func() {
+			for range each {
+				_, _, err := lead.Propose(t.Context(), make([]byte, 16<<10)) // 5 MiB in all
+				errs <- err
+			}
+		})
+	}
+	group.Wait()
+	close(errs)
+	for err := range errs {
+		require.NoError(t, err)
+	}
+	for _, f := range lead.Status().Followers {
+		if f.Node == slow {
+			require.Less(t, f.Match, lead.Status().Commit, "the stalled follower should be behind")
+		}
+	}
+	c.logs[slow].gate.Store(nil)
+	open()
+	waitFor(t, "follower to catch up", func() bool { return c.group(slow, 0).Status().Applied >= lead.Status().Commit })
 }
