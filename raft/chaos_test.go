@@ -6,15 +6,26 @@ import (
 	"math/rand/v2"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // TestChaos proposes concurrently during partitions, leadership transfers, slow syncs, truncations
 // and snapshots. Every acknowledged write must appear exactly once, at the same index on all
 // replicas.
 func TestChaos(t *testing.T) {
+	if testing.Short() {
+		synctest.Test(t, runChaos)
+		return
+	}
+	runChaos(t) // real time produces more interleavings
+}
+
+func runChaos(t *testing.T) {
 	const groups, callers, each = 6, 12, 60
 	c := startLive(t, 3, groups, func(cfg *Config) {
 		cfg.LogRetainEntries = 20
@@ -68,7 +79,7 @@ func TestChaos(t *testing.T) {
 			a, b, d := c.loop.sms[1][g].entries(), c.loop.sms[2][g].entries(), c.loop.sms[3][g].entries()
 			return len(a) == len(b) && len(b) == len(d)
 		}
-		waitFor(t, "agreement", agreed)
+		testutil.Eventually(t, "agreement", agreed)
 		want := c.loop.sms[1][g].entries()
 		require.Equal(t, want, c.loop.sms[2][g].entries())
 		require.Equal(t, want, c.loop.sms[3][g].entries())

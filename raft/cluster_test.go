@@ -6,13 +6,15 @@ import (
 	"log/slog"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/goleak"
 	"google.golang.org/protobuf/proto"
 
-	"go.etcd.io/raft/v3/raftpb"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -105,7 +107,8 @@ func (e loopbackTransport) SendSnapshot(to NodeID, g GroupID, m *raftpb.Message,
 	done(true)
 }
 
-// liveCluster is a cluster of started hosts.
+// liveCluster is a cluster of started hosts. Tests run it in a synctest bubble, where a slow
+// machine cannot cause an election.
 type liveCluster struct {
 	t     testing.TB
 	loop  *loopback
@@ -164,7 +167,7 @@ func (c *liveCluster) group(n NodeID, g GroupID) *Group { return c.loop.hosts[n]
 func (c *liveCluster) leader(g GroupID) *Group {
 	c.t.Helper()
 	var found *Group
-	waitFor(c.t, fmt.Sprintf("a leader of group %d", g), func() bool {
+	testutil.Eventually(c.t, fmt.Sprintf("a leader of group %d", g), func() bool {
 		for _, n := range c.nodes {
 			gr := c.group(n, g)
 			if _, err := gr.ReadIndex(context.Background()); err == nil {
@@ -177,36 +180,25 @@ func (c *liveCluster) leader(g GroupID) *Group {
 	return found
 }
 
-func waitFor(t testing.TB, what string, ok func() bool) {
-	t.Helper()
-	deadline := time.Now().Add(20 * time.Second)
-	tick := time.NewTicker(2 * time.Millisecond)
-	defer tick.Stop()
-	for !ok() {
-		if time.Now().After(deadline) {
-			t.Fatalf("no %s after 20 s", what)
-		}
-		<-tick.C
-	}
-}
-
 func TestLivePut(t *testing.T) {
-	c := startLive(t, 3, 4, nil, nil)
-	for g := range GroupID(4) {
-		lead := c.leader(g)
-		for i := range 20 {
-			v, index, err := lead.Propose(t.Context(), fmt.Appendf(nil, "v%d", i))
-			require.NoError(t, err)
-			require.Equal(t, fmt.Sprintf("v%d@%d", i, index), v)
-		}
-		for _, n := range c.nodes {
-			waitFor(t, "replica to catch up", func() bool { return len(c.loop.sms[n][g].entries()) == 20 })
-			if n != c.group(n, g).Status().Leader {
-				_, _, err := c.group(n, g).Propose(t.Context(), []byte("x"))
-				require.ErrorIs(t, err, ErrNotLeader)
-				_, err = c.group(n, g).ReadIndex(t.Context())
-				require.ErrorIs(t, err, ErrNotLeader)
+	synctest.Test(t, func(t *testing.T) {
+		c := startLive(t, 3, 4, nil, nil)
+		for g := range GroupID(4) {
+			lead := c.leader(g)
+			for i := range 20 {
+				v, index, err := lead.Propose(t.Context(), fmt.Appendf(nil, "v%d", i))
+				require.NoError(t, err)
+				require.Equal(t, fmt.Sprintf("v%d@%d", i, index), v)
+			}
+			for _, n := range c.nodes {
+				testutil.Eventually(t, "replica to catch up", func() bool { return len(c.loop.sms[n][g].entries()) == 20 })
+				if n != c.group(n, g).Status().Leader {
+					_, _, err := c.group(n, g).Propose(t.Context(), []byte("x"))
+					require.ErrorIs(t, err, ErrNotLeader)
+					_, err = c.group(n, g).ReadIndex(t.Context())
+					require.ErrorIs(t, err, ErrNotLeader)
+				}
 			}
 		}
-	}
+	})
 }

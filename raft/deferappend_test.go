@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-
 	"go.etcd.io/raft/v3/raftpb"
 )
 

@@ -8,12 +8,14 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/raft/v3/raftpb"
 
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 func TestConfigValidate(t *testing.T) {
@@ -77,7 +79,7 @@ func TestTicksComeFromTheClock(t *testing.T) {
 	h.Start()
 	defer func() { require.NoError(t, h.Close()) }()
 	require.Zero(t, tr.count.Load(), "no time has passed")
-	waitFor(t, "election", func() bool {
+	testutil.Eventually(t, "election", func() bool {
 		clk.Advance(100 * time.Millisecond)
 		return tr.count.Load() > 0
 	})
@@ -104,7 +106,7 @@ func TestSoleVoterLeadsImmediately(t *testing.T) {
 	defer func() { require.NoError(t, h.Close()) }()
 	groups, others = append(groups, add(4, 1)), append(others, add(5, 1, 2), add(6, 2))
 	for _, g := range groups {
-		waitFor(t, "leader", func() bool { return g.Status().Leading })
+		testutil.Eventually(t, "leader", func() bool { return g.Status().Leading })
 		_, _, err = g.Propose(t.Context(), []byte("alone"))
 		require.NoError(t, err)
 	}
@@ -124,30 +126,32 @@ func TestPendingTicksAreBounded(t *testing.T) {
 }
 
 func TestProposeCanceled(t *testing.T) {
-	c := startLive(t, 3, 1, nil, nil)
-	lead := c.leader(0)
-	ctx, cancel := context.WithCancel(t.Context())
-	cancel()
-	_, _, err := lead.Propose(ctx, []byte("never"))
-	require.ErrorIs(t, err, context.Canceled)
-	require.NotErrorIs(t, err, ErrOutcomeUnknown)
+	synctest.Test(t, func(t *testing.T) {
+		c := startLive(t, 3, 1, nil, nil)
+		lead := c.leader(0)
+		ctx, cancel := context.WithCancel(t.Context())
+		cancel()
+		_, _, err := lead.Propose(ctx, []byte("never"))
+		require.ErrorIs(t, err, context.Canceled)
+		require.NotErrorIs(t, err, ErrOutcomeUnknown)
 
-	sm := c.loop.sms[lead.h.cfg.NodeID][0]
-	before := len(sm.entries())
-	for _, n := range c.nodes {
-		if n != lead.h.cfg.NodeID {
-			c.loop.setDown(n, true)
+		sm := c.loop.sms[lead.h.cfg.NodeID][0]
+		before := len(sm.entries())
+		for _, n := range c.nodes {
+			if n != lead.h.cfg.NodeID {
+				c.loop.setDown(n, true)
+			}
 		}
-	}
-	ctx, cancel = context.WithTimeout(t.Context(), 20*time.Millisecond)
-	defer cancel()
-	_, _, err = lead.Propose(ctx, []byte("perhaps"))
-	require.ErrorIs(t, err, ErrOutcomeUnknown)
-	for _, n := range c.nodes {
-		c.loop.setDown(n, false)
-	}
-	c.leader(0)
-	require.GreaterOrEqual(t, len(sm.entries()), before)
+		ctx, cancel = context.WithTimeout(t.Context(), 20*time.Millisecond)
+		defer cancel()
+		_, _, err = lead.Propose(ctx, []byte("perhaps"))
+		require.ErrorIs(t, err, ErrOutcomeUnknown)
+		for _, n := range c.nodes {
+			c.loop.setDown(n, false)
+		}
+		c.leader(0)
+		require.GreaterOrEqual(t, len(sm.entries()), before)
+	})
 }
 
 // A proposal that is canceled while in the inbox is never proposed.
@@ -236,35 +240,37 @@ func TestInboxIsBounded(t *testing.T) {
 }
 
 func TestCloseFailsPendingRequests(t *testing.T) {
-	c := startLive(t, 3, 1, nil, nil)
-	lead := c.leader(0)
-	for _, n := range c.nodes {
-		c.loop.setDown(n, true)
-	}
-	errs := make(chan error, 1)
-	go func() {
-		_, _, err := lead.Propose(context.Background(), []byte("x"))
-		errs <- err
-	}()
-	waitFor(t, "proposal", func() bool {
-		lead.mu.Lock()
-		defer lead.mu.Unlock()
-		return len(lead.mu.waiters) == 1
+	synctest.Test(t, func(t *testing.T) {
+		c := startLive(t, 3, 1, nil, nil)
+		lead := c.leader(0)
+		for _, n := range c.nodes {
+			c.loop.setDown(n, true)
+		}
+		errs := make(chan error, 1)
+		go func() {
+			_, _, err := lead.Propose(context.Background(), []byte("x"))
+			errs <- err
+		}()
+		testutil.Eventually(t, "proposal", func() bool {
+			lead.mu.Lock()
+			defer lead.mu.Unlock()
+			return len(lead.mu.waiters) == 1
+		})
+		require.NoError(t, lead.h.Close())
+		err := <-errs
+		require.ErrorIs(t, err, ErrOutcomeUnknown)
+		require.ErrorIs(t, err, ErrClosed)
+		_, _, err = lead.Propose(t.Context(), []byte("y"))
+		require.ErrorIs(t, err, ErrClosed)
+		require.NotErrorIs(t, err, ErrOutcomeUnknown)
+		_, err = lead.ReadIndex(t.Context())
+		require.ErrorIs(t, err, ErrClosed)
+		require.ErrorIs(t, lead.TransferLeader(t.Context(), 2), ErrClosed)
+		_, err = lead.h.AddGroup(GroupConfig{ID: 9, StateMachine: newMachine(9, 1)})
+		require.ErrorIs(t, err, ErrClosed)
+		sm := c.loop.sms[lead.h.cfg.NodeID][0]
+		require.Zero(t, sm.serving)
 	})
-	require.NoError(t, lead.h.Close())
-	err := <-errs
-	require.ErrorIs(t, err, ErrOutcomeUnknown)
-	require.ErrorIs(t, err, ErrClosed)
-	_, _, err = lead.Propose(t.Context(), []byte("y"))
-	require.ErrorIs(t, err, ErrClosed)
-	require.NotErrorIs(t, err, ErrOutcomeUnknown)
-	_, err = lead.ReadIndex(t.Context())
-	require.ErrorIs(t, err, ErrClosed)
-	require.ErrorIs(t, lead.TransferLeader(t.Context(), 2), ErrClosed)
-	_, err = lead.h.AddGroup(GroupConfig{ID: 9, StateMachine: newMachine(9, 1)})
-	require.ErrorIs(t, err, ErrClosed)
-	sm := c.loop.sms[lead.h.cfg.NodeID][0]
-	require.Zero(t, sm.serving)
 }
 
 // An error in the log, state machine or core stops the host, calls OnFatal once and fails all
@@ -326,74 +332,78 @@ func (l brokenLog) Term(GroupID, uint64) (uint64, error) { return 0, l.err }
 
 // A blocked state machine does not block other groups.
 func TestSlowGroup(t *testing.T) {
-	c := startLive(t, 1, 8, func(cfg *Config) { cfg.Appliers = 2 }, nil)
-	slow := c.loop.sms[1][0]
-	c.leader(0)
-	block := make(chan struct{})
-	unblock := sync.OnceFunc(func() { close(block) })
-	t.Cleanup(unblock)
-	slow.mu.Lock()
-	slow.block = block
-	slow.mu.Unlock()
-	done := make(chan error, 1)
-	go func() {
-		_, _, err := c.group(1, 0).Propose(context.Background(), []byte("slow"))
-		done <- err
-	}()
-	for g := GroupID(1); g < 8; g++ {
-		_, _, err := c.leader(g).Propose(t.Context(), []byte("x"))
-		require.NoError(t, err)
-	}
-	require.Empty(t, done)
-	unblock()
-	require.NoError(t, <-done)
+	synctest.Test(t, func(t *testing.T) {
+		c := startLive(t, 1, 8, func(cfg *Config) { cfg.Appliers = 2 }, nil)
+		slow := c.loop.sms[1][0]
+		c.leader(0)
+		block := make(chan struct{})
+		unblock := sync.OnceFunc(func() { close(block) })
+		t.Cleanup(unblock)
+		slow.mu.Lock()
+		slow.block = block
+		slow.mu.Unlock()
+		done := make(chan error, 1)
+		go func() {
+			_, _, err := c.group(1, 0).Propose(context.Background(), []byte("slow"))
+			done <- err
+		}()
+		for g := GroupID(1); g < 8; g++ {
+			_, _, err := c.leader(g).Propose(t.Context(), []byte("x"))
+			require.NoError(t, err)
+		}
+		require.Empty(t, done)
+		unblock()
+		require.NoError(t, <-done)
+	})
 }
 
 // A reconnected follower receives snapshots. One blocked installation does not block its other
 // groups.
 func TestLiveSnapshot(t *testing.T) {
-	c := startLive(t, 3, 4, func(cfg *Config) { cfg.LogRetainEntries = 10; cfg.Appliers = 1 }, nil)
-	for g := range GroupID(4) {
-		c.leader(g)
-	}
-	var away NodeID = 3
-	c.loop.setDown(away, true)
-	for g := range GroupID(4) {
-		for i := range 100 {
-			proposeToLeader(t, c, g, fmt.Sprint(i))
-		}
-	}
-	for _, n := range c.nodes {
-		if n == away {
-			continue
-		}
+	synctest.Test(t, func(t *testing.T) {
+		c := startLive(t, 3, 4, func(cfg *Config) { cfg.LogRetainEntries = 10; cfg.Appliers = 1 }, nil)
 		for g := range GroupID(4) {
-			waitFor(t, "truncation", func() bool {
-				c.loop.sms[n][g].flush()
-				return c.group(n, g).Status().FirstIndex > 50
-			})
+			c.leader(g)
 		}
-	}
-	block := make(chan struct{})
-	unblock := sync.OnceFunc(func() { close(block) })
-	t.Cleanup(unblock)
-	blocked := c.loop.sms[away][0]
-	blocked.mu.Lock()
-	blocked.block = block
-	blocked.mu.Unlock()
-	c.loop.setDown(away, false)
-	for g := GroupID(1); g < 4; g++ {
-		waitFor(t, "snapshot", func() bool { return len(c.loop.sms[away][g].entries()) >= 100 })
-	}
-	require.Less(t, len(blocked.entries()), 100)
-	unblock()
-	waitFor(t, "snapshot", func() bool { return len(blocked.entries()) >= 100 })
-	require.NotZero(t, c.loop.hosts[away].Stats().SnapshotsInstalled)
+		var away NodeID = 3
+		c.loop.setDown(away, true)
+		for g := range GroupID(4) {
+			for i := range 100 {
+				proposeToLeader(t, c, g, fmt.Sprint(i))
+			}
+		}
+		for _, n := range c.nodes {
+			if n == away {
+				continue
+			}
+			for g := range GroupID(4) {
+				testutil.Eventually(t, "truncation", func() bool {
+					c.loop.sms[n][g].flush()
+					return c.group(n, g).Status().FirstIndex > 50
+				})
+			}
+		}
+		block := make(chan struct{})
+		unblock := sync.OnceFunc(func() { close(block) })
+		t.Cleanup(unblock)
+		blocked := c.loop.sms[away][0]
+		blocked.mu.Lock()
+		blocked.block = block
+		blocked.mu.Unlock()
+		c.loop.setDown(away, false)
+		for g := GroupID(1); g < 4; g++ {
+			testutil.Eventually(t, "snapshot", func() bool { return len(c.loop.sms[away][g].entries()) >= 100 })
+		}
+		require.Less(t, len(blocked.entries()), 100)
+		unblock()
+		testutil.Eventually(t, "snapshot", func() bool { return len(blocked.entries()) >= 100 })
+		require.NotZero(t, c.loop.hosts[away].Stats().SnapshotsInstalled)
+	})
 }
 
 func proposeToLeader(t *testing.T, c *liveCluster, g GroupID, data string) {
 	t.Helper()
-	waitFor(t, "proposal applied", func() bool {
+	testutil.Eventually(t, "proposal applied", func() bool {
 		for _, n := range c.nodes {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			_, _, err := c.group(n, g).Propose(ctx, []byte(data))
@@ -407,41 +417,41 @@ func proposeToLeader(t *testing.T, c *liveCluster, g GroupID, data string) {
 }
 
 func TestLiveTransfer(t *testing.T) {
-	c := startLive(t, 3, 1, nil, nil)
-	for range 5 {
-		lead := c.leader(0)
-		to := NodeID(1 + uint64(lead.h.cfg.NodeID)%3)
-		err := lead.TransferLeader(t.Context(), to)
-		if errors.Is(err, ErrTransfer) || errors.Is(err, ErrNotLeader) {
-			continue // a slow machine elects by itself
+	synctest.Test(t, func(t *testing.T) {
+		c := startLive(t, 3, 1, nil, nil)
+		for range 5 {
+			lead := c.leader(0)
+			to := NodeID(1 + uint64(lead.h.cfg.NodeID)%3)
+			require.NoError(t, lead.TransferLeader(t.Context(), to))
+			require.Equal(t, to, lead.Status().Leader)
 		}
-		require.NoError(t, err)
-		require.Equal(t, to, lead.Status().Leader)
-	}
-	lead := c.leader(0)
-	require.ErrorIs(t, lead.TransferLeader(t.Context(), 17), ErrTransfer)
+		lead := c.leader(0)
+		require.ErrorIs(t, lead.TransferLeader(t.Context(), 17), ErrTransfer)
+	})
 }
 
 // Groups on the same node share syncs and Send calls.
 func TestManyGroups(t *testing.T) {
-	const groups = 128
-	c := startLive(t, 3, groups, nil, func(l *memLog) { l.syncDelay = time.Millisecond })
-	var wg sync.WaitGroup
-	var applied atomic.Int64
-	for g := range GroupID(groups) {
-		wg.Go(func() {
-			for i := range 5 {
-				proposeToLeader(t, c, g, fmt.Sprint(i))
-				applied.Add(1)
-			}
-		})
-	}
-	wg.Wait()
-	require.EqualValues(t, groups*5, applied.Load())
-	s := c.loop.hosts[1].Stats()
-	require.EqualValues(t, groups, s.Groups)
-	require.Less(t, s.LogSyncs, s.LogEntries, "syncs should be batched")
-	require.Less(t, s.SendCalls, s.MessagesOut, "messages should be batched")
+	synctest.Test(t, func(t *testing.T) {
+		const groups = 128
+		c := startLive(t, 3, groups, nil, func(l *memLog) { l.syncDelay = time.Millisecond })
+		var wg sync.WaitGroup
+		var applied atomic.Int64
+		for g := range GroupID(groups) {
+			wg.Go(func() {
+				for i := range 5 {
+					proposeToLeader(t, c, g, fmt.Sprint(i))
+					applied.Add(1)
+				}
+			})
+		}
+		wg.Wait()
+		require.EqualValues(t, groups*5, applied.Load())
+		s := c.loop.hosts[1].Stats()
+		require.EqualValues(t, groups, s.Groups)
+		require.Less(t, s.LogSyncs, s.LogEntries, "syncs should be batched")
+		require.Less(t, s.SendCalls, s.MessagesOut, "messages should be batched")
+	})
 }
 
 // The leader resends entries that the transport reports as lost.
@@ -496,135 +506,147 @@ func TestAddGroupTwice(t *testing.T) {
 
 // A leader with a stalled disk transfers leadership.
 func TestDiskStall(t *testing.T) {
-	c := startLive(t, 3, 2, nil, nil)
-	lead := c.leader(0)
-	self := lead.h.cfg.NodeID
-	gate := make(chan struct{})
-	open := sync.OnceFunc(func() { close(gate) })
-	t.Cleanup(open)
-	c.logs[self].gate.Store(&gate)
-	done := make(chan error, 1)
-	go func() {
-		_, _, err := lead.Propose(context.Background(), []byte("x"))
-		done <- err
-	}()
-	waitFor(t, "another leader", func() bool {
-		for _, n := range c.nodes {
-			if _, err := c.group(n, 0).ReadIndex(t.Context()); n != self && err == nil {
-				return true
+	synctest.Test(t, func(t *testing.T) {
+		c := startLive(t, 3, 2, nil, nil)
+		lead := c.leader(0)
+		self := lead.h.cfg.NodeID
+		gate := make(chan struct{})
+		open := sync.OnceFunc(func() { close(gate) })
+		t.Cleanup(open)
+		c.logs[self].gate.Store(&gate)
+		done := make(chan error, 1)
+		go func() {
+			_, _, err := lead.Propose(context.Background(), []byte("x"))
+			done <- err
+		}()
+		testutil.Eventually(t, "another leader", func() bool {
+			for _, n := range c.nodes {
+				if _, err := c.group(n, 0).ReadIndex(t.Context()); n != self && err == nil {
+					return true
+				}
 			}
-		}
-		return false
+			return false
+		})
+		require.ErrorIs(t, <-done, ErrOutcomeUnknown)
+		require.NotZero(t, lead.h.Stats().DiskStalls)
+		c.logs[self].gate.Store(nil)
+		open()
+		c.leader(0)
 	})
-	require.ErrorIs(t, <-done, ErrOutcomeUnknown)
-	require.NotZero(t, lead.h.Stats().DiskStalls)
-	c.logs[self].gate.Store(nil)
-	open()
-	c.leader(0)
 }
 
 // Removing a group under load fails its pending requests and stops its writes. Other groups
 // continue, and the group can be added again.
 func TestRemoveGroup(t *testing.T) {
-	c := startLive(t, 1, 2, nil, nil)
-	h := c.loop.hosts[1]
-	g := c.leader(1)
-	var wg sync.WaitGroup
-	for range 4 {
-		wg.Go(func() {
-			for {
-				_, _, err := g.Propose(t.Context(), []byte("x"))
-				if err != nil {
-					if !errors.Is(err, ErrOutcomeUnknown) && !errors.Is(err, ErrClosed) && !errors.Is(err, ErrNotLeader) {
-						t.Errorf("propose: %v", err)
+	synctest.Test(t, func(t *testing.T) {
+		// The sync delay lets virtual time advance while the proposers loop.
+		c := startLive(t, 1, 2, nil, func(l *memLog) { l.syncDelay = time.Millisecond })
+		h := c.loop.hosts[1]
+		g := c.leader(1)
+		var wg sync.WaitGroup
+		for range 4 {
+			wg.Go(func() {
+				for {
+					_, _, err := g.Propose(t.Context(), []byte("x"))
+					if err != nil {
+						if !errors.Is(err, ErrOutcomeUnknown) && !errors.Is(err, ErrClosed) && !errors.Is(err, ErrNotLeader) {
+							t.Errorf("propose: %v", err)
+						}
+						return
 					}
-					return
 				}
-			}
-		})
-	}
-	waitFor(t, "entries to be applied", func() bool { return g.Status().Applied > 5 })
-	require.NoError(t, h.RemoveGroup(1))
-	wrote, applied := g.Status().LastIndex, g.Status().Applied
-	wg.Wait()
-	require.Nil(t, h.Group(1))
-	require.ErrorIs(t, h.RemoveGroup(1), ErrNoGroup)
-	require.False(t, g.Status().Leading)
-	other := c.leader(0)
-	for range 20 {
-		_, _, err := other.Propose(t.Context(), []byte("y"))
+			})
+		}
+		testutil.Eventually(t, "entries to be applied", func() bool { return g.Status().Applied > 5 })
+		require.NoError(t, h.RemoveGroup(1))
+		wrote, applied := g.Status().LastIndex, g.Status().Applied
+		wg.Wait()
+		require.Nil(t, h.Group(1))
+		require.ErrorIs(t, h.RemoveGroup(1), ErrNoGroup)
+		require.False(t, g.Status().Leading)
+		other := c.leader(0)
+		for range 20 {
+			_, _, err := other.Propose(t.Context(), []byte("y"))
+			require.NoError(t, err)
+		}
+		require.Equal(t, wrote, g.Status().LastIndex)
+		require.Equal(t, applied, g.Status().Applied)
+		_, err := g.ReadIndex(t.Context())
+		require.ErrorIs(t, err, ErrClosed)
+		require.Zero(t, c.loop.sms[1][1].serving)
+		again, err := h.AddGroup(GroupConfig{ID: 1, StateMachine: c.loop.sms[1][1]})
 		require.NoError(t, err)
-	}
-	require.Equal(t, wrote, g.Status().LastIndex)
-	require.Equal(t, applied, g.Status().Applied)
-	_, err := g.ReadIndex(t.Context())
-	require.ErrorIs(t, err, ErrClosed)
-	require.Zero(t, c.loop.sms[1][1].serving)
-	again, err := h.AddGroup(GroupConfig{ID: 1, StateMachine: c.loop.sms[1][1]})
-	require.NoError(t, err)
-	require.GreaterOrEqual(t, again.Status().Term, uint64(1))
+		require.GreaterOrEqual(t, again.Status().Term, uint64(1))
+	})
 }
 
 // RemoveGroup returns even if a concurrent snapshot installation fails.
 func TestRemoveGroupWhileASnapshotFails(t *testing.T) {
-	c := startLive(t, 3, 1, nil, nil)
-	lead := c.leader(0)
-	var to NodeID = 1
-	if lead.h.cfg.NodeID == to {
-		to = 2
-	}
-	h, g := c.loop.hosts[to], c.group(to, 0)
-	m := g.sm.(*machine)
-	hold := make(chan struct{})
-	m.hold.Store(&hold)
-	st := lead.Status()
-	g.Step(&raftpb.Message{
-		Type: raftpb.MsgSnap.Enum(), From: new(uint64(lead.h.cfg.NodeID)), To: new(uint64(to)), Term: new(st.Term),
-		Snapshot: &raftpb.Snapshot{Data: []byte("malformed"), Metadata: &raftpb.SnapshotMetadata{
-			Index: new(uint64(1000)), Term: new(st.Term), ConfState: st.Conf,
-		}},
+	synctest.Test(t, func(t *testing.T) {
+		c := startLive(t, 3, 1, nil, nil)
+		lead := c.leader(0)
+		var to NodeID = 1
+		if lead.h.cfg.NodeID == to {
+			to = 2
+		}
+		h, g := c.loop.hosts[to], c.group(to, 0)
+		m := g.sm.(*machine)
+		hold := make(chan struct{})
+		m.hold.Store(&hold)
+		st := lead.Status()
+		g.Step(&raftpb.Message{
+			Type: raftpb.MsgSnap.Enum(), From: new(uint64(lead.h.cfg.NodeID)), To: new(uint64(to)), Term: new(st.Term),
+			Snapshot: &raftpb.Snapshot{Data: []byte("malformed"), Metadata: &raftpb.SnapshotMetadata{
+				Index: new(uint64(1000)), Term: new(st.Term), ConfState: st.Conf,
+			}},
+		})
+		synctest.Wait()
+		g.mu.Lock()
+		restored := g.mu.core.restored
+		g.mu.Unlock()
+		require.EqualValues(t, 1000, restored)
+		done := make(chan error, 1)
+		go func() { done <- h.RemoveGroup(0) }()
+		testutil.Eventually(t, "removal to start", g.removed.Load)
+		close(hold)
+		testutil.Eventually(t, "RemoveGroup to return", func() bool { return len(done) == 1 })
+		require.NoError(t, <-done)
 	})
-	until := func(f func() bool) { require.Eventually(t, f, 20*time.Second, time.Millisecond) }
-	until(func() bool { g.mu.Lock(); defer g.mu.Unlock(); return g.mu.core.restored == 1000 })
-	done := make(chan error, 1)
-	go func() { done <- h.RemoveGroup(0) }()
-	until(g.removed.Load)
-	close(hold)
-	until(func() bool { return len(done) == 1 })
-	require.NoError(t, <-done)
 }
 
 // A follower with a stalled disk does not block writes and catches up afterwards.
 func TestFollowerStall(t *testing.T) {
-	c := startLive(t, 3, 1, func(cfg *Config) { cfg.MaxInflightBytes, cfg.MaxMessageBytes = 1<<20, 256<<10 }, nil)
-	lead := c.leader(0)
-	slow := NodeID(1 + uint64(lead.h.cfg.NodeID)%3)
-	gate := make(chan struct{})
-	open := sync.OnceFunc(func() { close(gate) })
-	t.Cleanup(open)
-	c.logs[slow].gate.Store(&gate)
-	const callers, each = 8, 40
-	var group sync.WaitGroup
-	errs := make(chan error, callers*each)
-	for range callers {
-		group.Go(func() {
-			for range each {
-				_, _, err := lead.Propose(t.Context(), make([]byte, 16<<10)) // 5 MiB in all
-				errs <- err
-			}
-		})
-	}
-	group.Wait()
-	close(errs)
-	for err := range errs {
-		require.NoError(t, err)
-	}
-	for _, f := range lead.Status().Followers {
-		if f.Node == slow {
-			require.Less(t, f.Match, lead.Status().Commit, "the stalled follower should be behind")
+	synctest.Test(t, func(t *testing.T) {
+		c := startLive(t, 3, 1, func(cfg *Config) { cfg.MaxInflightBytes, cfg.MaxMessageBytes = 1<<20, 256<<10 }, nil)
+		lead := c.leader(0)
+		slow := NodeID(1 + uint64(lead.h.cfg.NodeID)%3)
+		gate := make(chan struct{})
+		open := sync.OnceFunc(func() { close(gate) })
+		t.Cleanup(open)
+		c.logs[slow].gate.Store(&gate)
+		const callers, each = 8, 40
+		var group sync.WaitGroup
+		errs := make(chan error, callers*each)
+		for range callers {
+			group.Go(func() {
+				for range each {
+					_, _, err := lead.Propose(t.Context(), make([]byte, 16<<10)) // 5 MiB in all
+					errs <- err
+				}
+			})
 		}
-	}
-	c.logs[slow].gate.Store(nil)
-	open()
-	waitFor(t, "follower to catch up", func() bool { return c.group(slow, 0).Status().Applied >= lead.Status().Commit })
+		group.Wait()
+		close(errs)
+		for err := range errs {
+			require.NoError(t, err)
+		}
+		for _, f := range lead.Status().Followers {
+			if f.Node == slow {
+				require.Less(t, f.Match, lead.Status().Commit, "the stalled follower should be behind")
+			}
+		}
+		c.logs[slow].gate.Store(nil)
+		open()
+		testutil.Eventually(t, "follower to catch up", func() bool { return c.group(slow, 0).Status().Applied >= lead.Status().Commit })
+	})
 }

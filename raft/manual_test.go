@@ -1,19 +1,22 @@
 package raft
 
 import (
+	crand "crypto/rand"
+	"encoding/binary"
 	"fmt"
 	"log/slog"
+	"math/rand/v2"
 	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"go.etcd.io/raft/v3/raftpb"
-
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // manualCluster is a cluster of unstarted hosts that the test drives step by step.
@@ -58,6 +61,17 @@ func (p packet) kind() string {
 }
 
 func newManual(t testing.TB, nodes, groups int, conf func(*Config)) *manualCluster {
+	return newSeededManual(t, testutil.Seed(t), nodes, groups, conf)
+}
+
+func newSeededManual(t testing.TB, seed uint64, nodes, groups int, conf func(*Config)) *manualCluster {
+	// The core draws its election timeouts from crypto/rand.
+	var key [32]byte
+	binary.LittleEndian.PutUint64(key[:], seed)
+	old := crand.Reader
+	crand.Reader = rand.NewChaCha8(key)
+	t.Cleanup(func() { crand.Reader = old })
+
 	m := &manualCluster{t: t, nodes: map[NodeID]*manualNode{}, conf: conf, clock: clock.NewManual(time.Unix(0, 0)), leaders: map[GroupID]map[uint64]NodeID{}}
 	var voters []uint64
 	for i := range nodes {

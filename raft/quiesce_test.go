@@ -6,11 +6,13 @@ import (
 	"fmt"
 	"slices"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
-
 	"go.etcd.io/raft/v3/raftpb"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 const idleGroups = 24
@@ -616,43 +618,45 @@ func TestQuiesceMarksAreChecked(t *testing.T) {
 }
 
 func TestLiveQuiesce(t *testing.T) {
-	c := startLive(t, 3, 4, func(cfg *Config) { cfg.QuiesceTicks = 2 }, nil)
-	quiesced := func() bool {
+	synctest.Test(t, func(t *testing.T) {
+		c := startLive(t, 3, 4, func(cfg *Config) { cfg.QuiesceTicks = 2 }, nil)
+		quiesced := func() bool {
+			for _, n := range c.nodes {
+				if c.loop.hosts[n].Stats().Quiesced < 4 {
+					return false
+				}
+			}
+			return true
+		}
+		for round := range 3 {
+			for g := range GroupID(4) {
+				lead := c.leader(g)
+				_, _, err := lead.Propose(t.Context(), []byte("x"))
+				require.NoError(t, err, "round %d", round)
+				if round == 1 {
+					to := 1 + lead.h.cfg.NodeID%3
+					require.NoError(t, lead.TransferLeader(t.Context(), to))
+				}
+			}
+			testutil.Eventually(t, "groups to quiesce", quiesced)
+		}
+		gone := c.group(1, 0).Status().Leader
 		for _, n := range c.nodes {
-			if c.loop.hosts[n].Stats().Quiesced < 4 {
-				return false
+			if n != gone {
+				continue
 			}
+			c.loop.setDown(n, true)
 		}
-		return true
-	}
-	for round := range 3 {
-		for g := range GroupID(4) {
-			lead := c.leader(g)
-			_, _, err := lead.Propose(t.Context(), []byte("x"))
-			require.NoError(t, err, "round %d", round)
-			if round == 1 {
-				to := 1 + lead.h.cfg.NodeID%3
-				require.NoError(t, lead.TransferLeader(t.Context(), to))
+		testutil.Eventually(t, "another leader", func() bool {
+			for _, n := range c.nodes {
+				if n != gone && c.group(n, 0).Status().Leading {
+					_, _, err := c.group(n, 0).Propose(t.Context(), []byte("y"))
+					return err == nil
+				}
 			}
-		}
-		waitFor(t, "groups to quiesce", quiesced)
-	}
-	gone := c.group(1, 0).Status().Leader
-	for _, n := range c.nodes {
-		if n != gone {
-			continue
-		}
-		c.loop.setDown(n, true)
-	}
-	waitFor(t, "another leader", func() bool {
-		for _, n := range c.nodes {
-			if n != gone && c.group(n, 0).Status().Leading {
-				_, _, err := c.group(n, 0).Propose(t.Context(), []byte("y"))
-				return err == nil
-			}
-		}
-		return false
+			return false
+		})
+		c.loop.setDown(gone, false)
+		testutil.Eventually(t, "groups to quiesce again", quiesced)
 	})
-	c.loop.setDown(gone, false)
-	waitFor(t, "groups to quiesce again", quiesced)
 }

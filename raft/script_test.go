@@ -7,7 +7,6 @@ import (
 
 	"github.com/cockroachdb/datadriven"
 	"github.com/stretchr/testify/require"
-
 	"go.etcd.io/raft/v3/raftpb"
 )
 

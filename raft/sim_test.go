@@ -1,7 +1,6 @@
 package raft
 
 import (
-	crand "crypto/rand"
 	"flag"
 	"fmt"
 	"hash/fnv"
@@ -12,13 +11,12 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-
 	"go.etcd.io/raft/v3/raftpb"
 )
 
 var (
 	simSeed  = flag.Uint64("raft.seed", 0, "run TestSim with only this seed")
-	simSeeds = flag.Int("raft.seeds", 60, "number of seeds for TestSim")
+	simSeeds = flag.Int("raft.seeds", 60, "number of seeds for TestSim; -short runs a fifth of them")
 )
 
 // TestSim runs seeded simulations with crashes, unreliable messages, partitions, snapshots, and
@@ -29,7 +27,11 @@ func TestSim(t *testing.T) {
 		runSim(t, *simSeed)
 		return
 	}
-	for seed := range uint64(*simSeeds) {
+	seeds := *simSeeds
+	if testing.Short() {
+		seeds /= 5
+	}
+	for seed := range uint64(seeds) {
 		t.Run(fmt.Sprintf("seed=%d", seed+1), func(t *testing.T) { runSim(t, seed+1) })
 	}
 }
@@ -78,13 +80,6 @@ type simRead struct {
 }
 
 func runSim(t *testing.T, seed uint64) uint64 {
-	var key [32]byte
-	key[0], key[1], key[2] = byte(seed), byte(seed>>8), byte(seed>>16)
-	// The core draws its election timeouts from here.
-	old := crand.Reader
-	crand.Reader = rand.NewChaCha8(key)
-	defer func() { crand.Reader = old }()
-
 	hash := fnv.New64a()
 	s := &sim{
 		t: t, rnd: rand.New(rand.NewPCG(seed, 1)), sum: hash,
@@ -95,7 +90,7 @@ func runSim(t *testing.T, seed uint64) uint64 {
 	if seed%3 == 0 {
 		voters = 5
 	}
-	s.m = newManual(t, voters, simGroups, func(c *Config) {
+	s.m = newSeededManual(t, seed, voters, simGroups, func(c *Config) {
 		c.LogRetainEntries = 5
 		c.ElectionTicks = 5
 		c.MaxUncommittedBytes = 400

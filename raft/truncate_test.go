@@ -5,9 +5,12 @@ import (
 	"fmt"
 	"sync"
 	"testing"
+	"testing/synctest"
 
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/raft/v3/raftpb"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // Each entry in this test has a size of markBytes. Retaining 100 of 1000 entries truncates at 900.
@@ -117,42 +120,44 @@ func TestKeepLogEnds(t *testing.T) {
 func TestSlowFollowerKeepsTheLog(t *testing.T) {
 	for name, size := range map[string]uint64{"large state": 1 << 30, "small state": 1} {
 		t.Run(name, func(t *testing.T) {
-			c := startLive(t, 3, 1, func(cfg *Config) { cfg.LogRetainEntries = 20 }, nil)
-			lead := c.leader(0)
-			slow := NodeID(1 + uint64(lead.h.cfg.NodeID)%3)
-			waitFor(t, "leader to learn follower progress", func() bool {
-				fs := lead.Status().Followers
-				return len(fs) == 2 && fs[0].Match > 0 && fs[1].Match > 0
-			})
-			for _, sms := range c.loop.sms {
-				sms[0].size.Store(size)
-			}
-			gate := make(chan struct{})
-			open := sync.OnceFunc(func() { close(gate) })
-			t.Cleanup(open)
-			c.logs[slow].gate.Store(&gate)
-			stalled := c.group(slow, 0).Status().LastIndex
-			for i := range 300 {
-				proposeToLeader(t, c, 0, fmt.Sprint(i))
-			}
-			looked := lead.h.count.truncations.Load()
-			for i := 0; lead.Status().FirstIndex <= stalled+50 && (size == 1 || i < 100); i++ {
-				c.loop.sms[lead.h.cfg.NodeID][0].flush()
-				lead.truncate()
-				proposeToLeader(t, c, 0, "more")
-			}
-			c.logs[slow].gate.Store(nil)
-			open()
-			waitFor(t, "follower to catch up", func() bool { return c.group(slow, 0).Status().Applied >= lead.Status().Commit })
-			if size == 1 {
-				require.NotZero(t, c.loop.hosts[slow].Stats().SnapshotsInstalled)
-				return
-			}
-			require.Zero(t, c.loop.hosts[slow].Stats().SnapshotsInstalled)
-			waitFor(t, "log truncation", func() bool {
-				c.loop.sms[lead.h.cfg.NodeID][0].flush()
-				proposeToLeader(t, c, 0, "more")
-				return lead.h.count.truncations.Load() > looked && lead.Status().FirstIndex > stalled+50
+			synctest.Test(t, func(t *testing.T) {
+				c := startLive(t, 3, 1, func(cfg *Config) { cfg.LogRetainEntries = 20 }, nil)
+				lead := c.leader(0)
+				slow := NodeID(1 + uint64(lead.h.cfg.NodeID)%3)
+				testutil.Eventually(t, "leader to learn follower progress", func() bool {
+					fs := lead.Status().Followers
+					return len(fs) == 2 && fs[0].Match > 0 && fs[1].Match > 0
+				})
+				for _, sms := range c.loop.sms {
+					sms[0].size.Store(size)
+				}
+				gate := make(chan struct{})
+				open := sync.OnceFunc(func() { close(gate) })
+				t.Cleanup(open)
+				c.logs[slow].gate.Store(&gate)
+				stalled := c.group(slow, 0).Status().LastIndex
+				for i := range 300 {
+					proposeToLeader(t, c, 0, fmt.Sprint(i))
+				}
+				looked := lead.h.count.truncations.Load()
+				for i := 0; lead.Status().FirstIndex <= stalled+50 && (size == 1 || i < 100); i++ {
+					c.loop.sms[lead.h.cfg.NodeID][0].flush()
+					lead.truncate()
+					proposeToLeader(t, c, 0, "more")
+				}
+				c.logs[slow].gate.Store(nil)
+				open()
+				testutil.Eventually(t, "follower to catch up", func() bool { return c.group(slow, 0).Status().Applied >= lead.Status().Commit })
+				if size == 1 {
+					require.NotZero(t, c.loop.hosts[slow].Stats().SnapshotsInstalled)
+					return
+				}
+				require.Zero(t, c.loop.hosts[slow].Stats().SnapshotsInstalled)
+				testutil.Eventually(t, "log truncation", func() bool {
+					c.loop.sms[lead.h.cfg.NodeID][0].flush()
+					proposeToLeader(t, c, 0, "more")
+					return lead.h.count.truncations.Load() > looked && lead.Status().FirstIndex > stalled+50
+				})
 			})
 		})
 	}

@@ -88,7 +88,8 @@ func TestRecreatedReplicaRejectsStaleSnapshot(t *testing.T) {
 	ticks(1, without(3), 1)
 	acknowledged := <-put.done
 	require.NoError(t, acknowledged.err)
-	m.nodes[1].proposeConf(0, &raftpb.ConfChangeV2{}) // leave the joint configuration; node 4 misses the commit
+	// Leave the joint configuration; node 4 misses the commit.
+	m.nodes[1].proposeConf(0, &raftpb.ConfChangeV2{})
 	settle(func(p packet) bool {
 		return p.from == 3 || p.to == 3 || p.to == 4 && p.beat == nil && p.gm.Message.GetCommit() > acknowledged.index
 	})

@@ -5,10 +5,13 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/raft/v3/raftpb"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // settleUnapplied delivers messages and writes logs, but applies nothing.
@@ -81,40 +84,36 @@ func TestReadWhileTheOnlyReplicaMoves(t *testing.T) {
 // A leadership transfer never causes ErrOutcomeUnknown: in-flight proposals finish first, and new
 // ones are rejected.
 func TestTransferFinishesProposals(t *testing.T) {
-	c := startLive(t, 3, 1, nil, func(l *memLog) { l.syncDelay = 3 * time.Millisecond })
-	var applied, refused, unknown atomic.Int64
-	var stop atomic.Bool
-	var callers sync.WaitGroup
-	for range 8 {
-		callers.Go(func() {
-			for !stop.Load() {
-				lead := c.leader(0)
-				_, _, err := lead.Propose(t.Context(), []byte("x"))
-				switch {
-				case err == nil:
-					applied.Add(1)
-				case errors.Is(err, ErrOutcomeUnknown):
-					unknown.Add(1)
-				default:
-					refused.Add(1)
+	synctest.Test(t, func(t *testing.T) {
+		c := startLive(t, 3, 1, nil, func(l *memLog) { l.syncDelay = 3 * time.Millisecond })
+		var applied, unknown atomic.Int64
+		var stop atomic.Bool
+		var callers sync.WaitGroup
+		for range 8 {
+			callers.Go(func() {
+				for !stop.Load() {
+					lead := c.leader(0)
+					_, _, err := lead.Propose(t.Context(), []byte("x"))
+					switch {
+					case err == nil:
+						applied.Add(1)
+					case errors.Is(err, ErrOutcomeUnknown):
+						unknown.Add(1)
+					default:
+						<-time.After(time.Millisecond) // back off so that virtual time advances
+					}
 				}
-			}
-		})
-	}
-	quiet := 0 // hand-overs without an election of a node's own accord
-	for range 10 {
-		lead := c.leader(0)
-		term, before, done := lead.Status().Term, unknown.Load(), applied.Load()
-		require.Eventually(t, func() bool { return applied.Load() >= done+20 }, 20*time.Second, time.Millisecond)
-		to := NodeID(1 + uint64(lead.h.cfg.NodeID)%3)
-		if lead.TransferLeader(t.Context(), to) != nil || lead.Status().Term != term+1 {
-			continue // a slow machine elects by itself
+			})
 		}
-		quiet++
-		require.Equal(t, before, unknown.Load())
-	}
-	stop.Store(true)
-	callers.Wait()
-	t.Logf("%d hand-overs; %d proposals applied, %d refused", quiet, applied.Load(), refused.Load())
-	require.Positive(t, quiet)
+		defer callers.Wait()
+		defer stop.Store(true)
+		for range 10 {
+			lead := c.leader(0)
+			term, done := lead.Status().Term, applied.Load()
+			testutil.Eventually(t, "proposals to be applied", func() bool { return applied.Load() >= done+20 })
+			require.NoError(t, lead.TransferLeader(t.Context(), 1+lead.h.cfg.NodeID%3))
+			require.Equal(t, term+1, lead.Status().Term)
+			require.Zero(t, unknown.Load())
+		}
+	})
 }

@@ -120,13 +120,13 @@ func (n *Namespace) allocRegion(id uint32, size uint64) (*rdma.Memory, error) {
 	if err != nil {
 		return nil, err
 	}
-	regionID := rdma.RegionID(id)
-	n.setListed(regionID, mem)
+	rid := rdma.RegionID(id)
+	n.setListed(rid, mem)
 	if n.a.cfg.OnRegionAdded == nil {
 		return mem, nil
 	}
-	if err := n.a.cfg.OnRegionAdded(n.id, regionID, mem); err != nil {
-		n.discard(regionID, mem)
+	if err := n.a.cfg.OnRegionAdded(n.id, rid, mem); err != nil {
+		n.discard(rid, mem)
 		return nil, fmt.Errorf("arena: register region %d of namespace %d: %w", id, n.id, err)
 	}
 	return mem, nil

@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // TestRegisteredBytesPerObject bounds the memory overhead of a million 100-byte values with 20-byte
@@ -17,9 +19,7 @@ import (
 // delay ends.
 func TestRegisteredBytesPerObject(t *testing.T) {
 	const objects, payload = 1_000_000, 120
-	if testing.Short() {
-		t.Skip("a million puts")
-	}
+	testutil.Slow(t)
 	fill := func(name string, rate int, most float64, open func(r *fixture) (put func(s *Shard, it Item) bool, done func())) {
 		r := newFixture(t, Config{Shards: 8})
 		put, done := open(r)

@@ -2,7 +2,9 @@ package arena
 
 import (
 	"fmt"
+	"maps"
 	"math/rand/v2"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -52,7 +54,10 @@ func againstMap(t *testing.T, cfg Config, rng *rand.Rand, size func(*rand.Rand) 
 	}
 	value := make([]byte, 4<<20)
 	resident := 0
-	const steps = 1500
+	steps := 1500
+	if testing.Short() {
+		steps = 500
+	}
 	for step := range steps {
 		key := keys[rng.IntN(len(keys))]
 		s := r.shard(key)
@@ -60,7 +65,7 @@ func againstMap(t *testing.T, cfg Config, rng *rand.Rand, size func(*rand.Rand) 
 		case p < 70:
 			n := size(rng)
 			if drift {
-				n += step / 300 * 3000
+				n += step / (steps / 5) * 3000
 			}
 			it := Item{Key: []byte(key), Value: value[:n], Version: uint64(step + 1), Expiry: int64(step), Flags: uint8(step & 1)}
 			if n > 0 {
@@ -105,9 +110,9 @@ func againstMap(t *testing.T, cfg Config, rng *rand.Rand, size func(*rand.Rand) 
 
 func reload(r *fixture, s *Shard, model itemModel) {
 	l := s.StartLoad()
-	for key, it := range model {
+	for _, key := range slices.Sorted(maps.Keys(model)) {
 		if r.shard(key) == s {
-			l.Put(it)
+			l.Put(model[key])
 		}
 	}
 	l.Commit()

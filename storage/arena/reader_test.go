@@ -27,7 +27,7 @@ type workload struct {
 }
 
 var workloads = []workload{
-	{name: "roomy", keys: 40, maxLen: 200, deletes: 30, cfg: Config{Shards: 2}},
+	{name: "no eviction", keys: 40, maxLen: 200, deletes: 30, cfg: Config{Shards: 2}},
 	{name: "overwrites of one size", keys: 4, maxLen: 0, deletes: 5, cfg: Config{Shards: 1}},
 	{name: "growing", keys: 2000, maxLen: 20, deletes: 2, cfg: Config{Shards: 2}},
 	{name: "tiny", keys: 400, maxLen: 600, deletes: 10, cfg: Config{Shards: 2, LimitBytes: 64 << 10, MinRegionBytes: 16 << 10, ReuseDelay: 1}},
@@ -51,9 +51,13 @@ func (r *fixture) load(shard int, histories []*keyHistory, maxLen int) {
 // Versions must never decrease, existing keys must never appear absent, and only written values may
 // be returned.
 func TestReadersBetweenStores(t *testing.T) {
+	seeds := uint64(3)
+	if testing.Short() {
+		seeds = 1
+	}
 	for _, w := range workloads {
 		t.Run(w.name, func(t *testing.T) {
-			for seed := range uint64(3) {
+			for seed := range seeds {
 				interleave(t, w, seed)
 			}
 		})

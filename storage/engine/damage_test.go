@@ -11,12 +11,13 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/cockroachdb/pebble/v2/vfs/atomicfs"
 	"github.com/stretchr/testify/require"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // writeSample creates a crashed data directory with tables and WAL segments.
@@ -104,19 +105,18 @@ func copyDir(t *testing.T, from, to string) {
 // copyLive copies an open engine's directory. It starts over if a compaction changes files during
 // the copy.
 func copyLive(t *testing.T, from, to string) {
-	deadline := time.Now().Add(30 * time.Second)
-	for {
+	testutil.Eventually(t, "directory to stop changing", func() bool {
 		before := filesOf(t, from)
 		err := os.CopyFS(to, os.DirFS(from))
 		if err == nil && maps.Equal(before, filesOf(t, from)) {
-			return
+			return true
 		}
 		if err != nil {
 			require.ErrorIs(t, err, fs.ErrNotExist)
 		}
-		require.False(t, time.Now().After(deadline), "timed out waiting for the directory to stop changing")
 		require.NoError(t, os.RemoveAll(to))
-	}
+		return false
+	})
 }
 
 // filesOf returns the size and modification time of each file.
@@ -277,7 +277,7 @@ func TestConfigIsChecked(t *testing.T) {
 }
 
 func TestSecondOpenIsRefused(t *testing.T) {
-	cfg := Config{Dir: t.TempDir()}
+	cfg := Config{Dir: t.TempDir(), DisableWALPrefill: true}
 	openChecked(t, cfg)
 	_, err := Open(cfg)
 	require.ErrorContains(t, err, cfg.Dir)

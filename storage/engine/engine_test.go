@@ -3,28 +3,20 @@ package engine
 import (
 	"fmt"
 	"math/rand"
-	"os"
-	"strconv"
 	"testing"
-	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/goleak"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 func newRand(t *testing.T) *rand.Rand {
-	seed := time.Now().UnixNano()
-	if s := os.Getenv("KVD_SEED"); s != "" {
-		var err error
-		seed, err = strconv.ParseInt(s, 10, 64)
-		require.NoError(t, err)
-	}
-	t.Logf("KVD_SEED=%d", seed)
-	return rand.New(rand.NewSource(seed))
+	return rand.New(rand.NewSource(int64(testutil.Seed(t))))
 }
 
 // testConfig uses small WAL segments to make Open fast.
@@ -70,4 +62,12 @@ func commitLog(t testing.TB, e *Engine, f func(b *LogBatch) error) {
 	b := e.NewLogBatch()
 	require.NoError(t, f(b))
 	require.NoError(t, b.Commit(true))
+}
+
+// iterations returns n, or a third of n under -short.
+func iterations(n int) int {
+	if testing.Short() {
+		return n / 3
+	}
+	return n
 }

@@ -10,7 +10,6 @@ import (
 	"sync/atomic"
 	"syscall"
 	"testing"
-	"time"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -19,6 +18,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"github.com/kvd-io/kvd/internal/test/memfs"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // faults fails the matching operations with ENOSPC while it is on.
@@ -143,7 +143,7 @@ func testLogWriteFails(t *testing.T, name string, match func(op errorfs.Op) bool
 		f.next.Store(tables)
 		done, err := e.log.AsyncFlush()
 		require.NoError(t, err)
-		require.Eventually(t, func() bool { return tables.hits.Load() > 0 }, time.Minute, time.Millisecond)
+		testutil.Eventually(t, "flush to fail", func() bool { return tables.hits.Load() > 0 })
 		clone("after WAL rotation")
 		tables.on.Store(false)
 		f.on.Store(false)
@@ -345,7 +345,7 @@ func TestCrashWhileLogging(t *testing.T) {
 		before, next *logModel
 	}
 	var images []image
-	for i := range 120 {
+	for i := range iterations(120) {
 		b := e.NewLogBatch()
 		model.step(t, rng, b, 1, 400)
 		if i%10 == 0 {

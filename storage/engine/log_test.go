@@ -164,7 +164,7 @@ func TestLogAgainstModel(t *testing.T) {
 	for g := range models {
 		models[g] = &logModel{}
 	}
-	for range 400 {
+	for range iterations(400) {
 		b := e.NewLogBatch()
 		for range 1 + rng.Intn(4) {
 			g := rng.Intn(groups)
@@ -196,7 +196,7 @@ func TestLogAgainstModel(t *testing.T) {
 // An unsynced batch may be lost, but never partially.
 func TestUnsyncedBatchIsWholeOrAbsent(t *testing.T) {
 	rng := newRand(t)
-	for range 30 {
+	for range iterations(30) {
 		fs := memfs.New()
 		e := open(t, testConfig(fs))
 		before, after := &logModel{}, &logModel{}

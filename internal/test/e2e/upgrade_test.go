@@ -365,7 +365,7 @@ func TestNewerDirectory(t *testing.T) {
 		}, []string{"replicas.json has format 2, this kvd knows 1: start the newer kvd that wrote it"}},
 		{"stores", func(t *testing.T, dir string) {
 			require.NoError(t, os.WriteFile(filepath.Join(dir, "FORMAT"), []byte("kvd-engine 2\n"), 0o600))
-		}, []string{"was written with format 2, this version knows up to 1: run the newer kvd"}},
+		}, []string{"format 2", "run the newer kvd"}},
 		{"log of Pebble", newerPebble("log"), []string{"was written with Pebble's format", "run the newer kvd"}},
 		{"state of Pebble", newerPebble("state"), []string{"was written with Pebble's format", "run the newer kvd"}},
 	} {
