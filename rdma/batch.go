@@ -6,59 +6,49 @@ import (
 	"time"
 )
 
-// Batch is a chain of READs on one connection, and its completion. A Batch is
-// reused by Reset; its zero value needs Reset before the first use. It must not be
-// copied after that.
+// Batch is a chain of READs on one connection, together with its result. Call Reset before each
+// post, including the first. A Batch must not be copied after first use.
 //
-// Invariant: posted at most once between two Resets, completed exactly once for
-// each post.
-//
-// Who may touch what, and when: between Post and completion the batch is the
-// provider's. The caller may call Wait, Ready and Completed once Post has returned,
-// from any number of goroutines. Reset, like any other use of the fields, waits
-// until the batch is complete and no other goroutine is in Wait.
+// Each post completes exactly once, and the provider owns the batch until it does. Once Post has
+// returned, any number of goroutines may call Wait, Ready and Completed. Reset and access to the
+// fields are allowed only when the batch is complete and no goroutine is in Wait.
 type Batch struct {
-	// Reads is the chain. The provider's from Post until completion.
+	// Reads lists the READs in execution order.
 	Reads []Read
 
-	// Work is for the provider that the batch is posted to: state that it keeps
-	// for a posted batch. A provider may leave a value in it to reuse later, and must
-	// check its type before it does.
+	// Work holds the provider's per-batch state. A provider may leave a value here for reuse, but
+	// must check its type because the batch may move between providers.
 	Work any
 
-	// err is written before state says complete and read after, which orders the two.
+	// err is written before state becomes complete and is only read afterwards.
 	err   error
-	state atomic.Uint32 // open or complete
-	// ready has room for one token. One is there after completion, but one may also
-	// be left from the post before: Complete sends it after it stored the state, and
-	// a caller that saw the state may have reset and posted again by then. So a
-	// token only says: look at the state.
+	state atomic.Uint32 // open, complete or inline
+	// ready holds at most one wakeup token. Complete sends it after storing state, by which time
+	// the caller may have reposted the batch, so a receiver must always recheck state.
 	ready chan struct{}
-	wait  WaitFunc                   // of this post; may be nil
-	timer atomic.Pointer[time.Timer] // kept for the next Wait with a limit
+	wait  WaitFunc                   // set per post; may be nil
+	timer atomic.Pointer[time.Timer] // reused across calls to Wait
 }
 
 const (
-	open     = 0 // not complete: idle or posted
+	open     = 0 // idle or in flight
 	complete = 1
-	inline   = 2 // complete, before Post returned: there is no token
+	inline   = 2 // completed during Post; no token is sent
 )
 
-// inlineReady stands in for ready of a batch that was completed inline.
+// inlineReady is the closed channel that Ready returns for a batch completed inline.
 var inlineReady = func() chan struct{} {
 	c := make(chan struct{})
 	close(c)
 	return c
 }()
 
-// WaitFunc drives a provider with the goroutine of a caller that waits for b. It
-// returns when b is complete, ctx is done, or limit (when positive) has passed; it
-// may return early for no reason. It may take the token of b.Ready, on which it
-// must look at b.Completed as anybody else. It must hold for several callers at
-// once.
+// WaitFunc runs a provider's I/O on the goroutine that is waiting for b. It returns no later than
+// when b completes, ctx is done or a positive limit expires. It may consume the token from b.Ready
+// and must be safe for concurrent use.
 type WaitFunc = func(ctx context.Context, b *Batch, limit time.Duration)
 
-// Reset makes the batch ready to be posted. It must not be outstanding.
+// Reset prepares the batch for posting. The batch must not be in flight.
 func (b *Batch) Reset() {
 	if b.ready == nil {
 		b.ready = make(chan struct{}, 1)
@@ -74,19 +64,17 @@ func (b *Batch) Reset() {
 	b.state.Store(open)
 }
 
-// SetWaiter is called by a provider that wants to borrow the goroutine of a waiting
-// caller: during Post, and before anything can complete the batch, for with the
-// completion the batch is no longer the provider's to write to. A func value that
-// lives as long as the connection costs no allocation here.
+// SetWaiter makes Wait call f. A provider must call it during Post, before the batch can complete.
+// To avoid an allocation, create f once per connection.
 func (b *Batch) SetWaiter(f WaitFunc) { b.wait = f }
 
-// Complete is called by the provider, once for each posted batch, after its last
-// access to the batch and its buffers.
+// Complete records the result and wakes all waiters. The provider calls it once per post, after its
+// last access to the batch and its buffers.
 func (b *Batch) Complete(err error) {
 	if b.ready == nil {
 		panic("rdma: batch posted without Reset")
 	}
-	if b.state.Load() != open { // before err is overwritten under a reader's eyes
+	if b.state.Load() != open { // check before overwriting err, which the caller may be reading
 		panic("rdma: batch completed twice, or posted without Reset")
 	}
 	b.err = err
@@ -97,9 +85,8 @@ func (b *Batch) Complete(err error) {
 	signal(ready)
 }
 
-// CompleteInline is Complete for a provider whose Post returns with the batch
-// complete (Conn.Synchronous): it must be called during Post, when nobody can be
-// waiting yet, and so spares the token, which costs more than a short READ.
+// CompleteInline replaces Complete for synchronous connections and must be called during Post.
+// There are no waiters yet, so it skips the wakeup, which costs more than a short READ.
 func (b *Batch) CompleteInline(err error) {
 	if b.state.Load() != open || b.ready == nil {
 		panic("rdma: batch completed twice, or posted without Reset")
@@ -117,16 +104,15 @@ func signal(ready chan struct{}) {
 	}
 }
 
-// Completed tells whether the batch is complete, and so the caller's again.
+// Completed reports whether the batch is complete, which returns ownership to the caller.
 func (b *Batch) Completed() bool { return b.state.Load() != open }
 
-// Err is the outcome; valid once the batch is complete.
+// Err returns the result of a completed batch.
 func (b *Batch) Err() error { return b.err }
 
-// Ready yields a token when the batch is complete, for use in a select. A token
-// may come too early, left over from the post before: whoever takes one looks at
-// Completed, and selects again when it is false. Taking it is the taker's alone;
-// other waiters use Wait, which passes the token on.
+// Ready returns a channel that receives a token on completion, for use in a select. A token may be
+// left over from the previous post, so the receiver must check Completed and select again if it is
+// false. A token wakes only one receiver; concurrent waiters must use Wait.
 func (b *Batch) Ready() <-chan struct{} {
 	if b.state.Load() == inline {
 		return inlineReady
@@ -134,9 +120,8 @@ func (b *Batch) Ready() <-chan struct{} {
 	return b.ready
 }
 
-// Wait returns true when the batch is complete, false when ctx ended or limit
-// (when positive) passed before: then the batch is still outstanding and the
-// provider still owns its buffers.
+// Wait blocks until the batch completes, ctx is done or a positive limit expires, and reports
+// whether the batch is complete. If it returns false, the provider still owns the buffers.
 func (b *Batch) Wait(ctx context.Context, limit time.Duration) bool {
 	if b.Completed() {
 		return true
@@ -148,7 +133,7 @@ func (b *Batch) Wait(ctx context.Context, limit time.Duration) bool {
 	if b.wait != nil {
 		b.wait(ctx, b, limit)
 		if b.Completed() {
-			signal(b.ready) // the function may have taken another waiter's token
+			signal(b.ready) // b.wait may have consumed another waiter's token
 			return true
 		}
 	}
@@ -171,13 +156,13 @@ func (b *Batch) Wait(ctx context.Context, limit time.Duration) bool {
 	return done
 }
 
-// park blocks until the batch is complete, ctx is done or late fires.
+// park blocks until the batch completes, ctx is done or timeout fires.
 func (b *Batch) park(ctx context.Context, late <-chan time.Time) bool {
 	for {
 		select {
 		case <-b.ready:
 			if b.Completed() {
-				signal(b.ready) // for whoever else waits
+				signal(b.ready) // wake the next waiter
 				return true
 			}
 		case <-ctx.Done():

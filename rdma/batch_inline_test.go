@@ -26,7 +26,7 @@ func TestBatchCompleteInline(t *testing.T) {
 		require.Panics(t, func() { b.CompleteInline(nil) })
 		require.Panics(t, func() { b.Complete(nil) })
 	}
-	// Either way of completing may follow the other.
+	// A batch can alternate between Complete and CompleteInline.
 	b.Reset()
 	select {
 	case <-b.Ready():

@@ -11,9 +11,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestBatchCompletedTwiceAtOnce: of two providers that complete a batch at the same
-// moment one panics. It is a race by what it tests, so the race detector does not run
-// it.
+// Exactly one of two concurrent calls to Complete must panic. This is a deliberate data race, so
+// the test is excluded from race builds.
 func TestBatchCompletedTwiceAtOnce(t *testing.T) {
 	for range 1000 {
 		b := fresh()
@@ -21,7 +20,7 @@ func TestBatchCompletedTwiceAtOnce(t *testing.T) {
 		var wg sync.WaitGroup
 		for range 2 {
 			wg.Go(func() {
-				for here.Add(1); here.Load() < 2; { // as close together as it goes
+				for here.Add(1); here.Load() < 2; { // start both calls at the same time
 					runtime.Gosched()
 				}
 				defer func() {

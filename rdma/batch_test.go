@@ -27,7 +27,7 @@ func TestBatchCompletes(t *testing.T) {
 	b.Complete(boom)
 	require.True(t, b.Completed())
 	require.ErrorIs(t, b.Err(), boom)
-	for range 3 { // as often as one likes
+	for range 3 { // Wait is idempotent
 		require.True(t, b.Wait(context.Background(), 0))
 		require.True(t, b.Wait(context.Background(), time.Nanosecond))
 	}
@@ -37,7 +37,7 @@ func TestBatchCompletes(t *testing.T) {
 	require.NoError(t, b.Err())
 	select {
 	case <-b.Ready():
-		t.Fatal("a token right after Reset")
+		t.Fatal("Ready fired after Reset")
 	default:
 	}
 }
@@ -47,7 +47,7 @@ func TestBatchMisuse(t *testing.T) {
 		b := fresh()
 		b.Complete(nil)
 		require.Panics(t, func() { b.Complete(errors.New("second")) })
-		require.NoError(t, b.Err(), "the first outcome stays")
+		require.NoError(t, b.Err(), "the first result must be kept")
 	})
 	t.Run("without Reset", func(t *testing.T) {
 		require.Panics(t, func() { (&Batch{}).Complete(nil) })
@@ -66,13 +66,13 @@ func TestBatchWaitGivesUp(t *testing.T) {
 		require.GreaterOrEqual(t, time.Since(start), 3*time.Millisecond)
 	}
 	b.Complete(nil)
-	require.True(t, b.Wait(gone, 0), "complete wins over cancelled")
+	require.True(t, b.Wait(gone, 0), "completion takes precedence over cancellation")
 }
 
 func TestBatchManyWaiters(t *testing.T) {
 	for round := range 50 {
 		b := fresh()
-		if round%2 == 1 { // a provider's function that takes the token for itself
+		if round%2 == 1 { // use a WaitFunc that consumes the token
 			b.SetWaiter(func(ctx context.Context, b *Batch, _ time.Duration) {
 				select {
 				case <-b.Ready():
@@ -90,14 +90,14 @@ func TestBatchManyWaiters(t *testing.T) {
 					limit = patience
 				}
 				if !b.Wait(context.Background(), limit) {
-					t.Error("Wait gave up on a complete batch")
+					t.Error("Wait returned false for a completed batch")
 				}
 			})
 		}
 		for here.Load() < 8 {
 			runtime.Gosched()
 		}
-		for range 100 { // most have parked by then
+		for range 100 { // let most waiters block
 			runtime.Gosched()
 		}
 		b.Complete(nil)
@@ -107,22 +107,22 @@ func TestBatchManyWaiters(t *testing.T) {
 
 func TestBatchWaiter(t *testing.T) {
 	for name, f := range map[string]WaitFunc{
-		"completes it":     func(_ context.Context, b *Batch, _ time.Duration) { b.Complete(nil) },
-		"returns early":    func(_ context.Context, b *Batch, _ time.Duration) { go b.Complete(nil) },
-		"takes the token":  func(_ context.Context, b *Batch, _ time.Duration) { go b.Complete(nil); <-b.Ready() },
-		"uses up its time": func(_ context.Context, b *Batch, d time.Duration) { <-time.After(d); b.Complete(nil) },
+		"completes the batch":  func(_ context.Context, b *Batch, _ time.Duration) { b.Complete(nil) },
+		"returns early":        func(_ context.Context, b *Batch, _ time.Duration) { go b.Complete(nil) },
+		"takes the token":      func(_ context.Context, b *Batch, _ time.Duration) { go b.Complete(nil); <-b.Ready() },
+		"runs until the limit": func(_ context.Context, b *Batch, d time.Duration) { <-time.After(d); b.Complete(nil) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			b := fresh()
 			b.SetWaiter(f)
 			limit := patience
-			if name == "uses up its time" {
+			if name == "runs until the limit" {
 				limit = time.Millisecond
 			}
 			require.True(t, b.Wait(context.Background(), limit))
 		})
 	}
-	t.Run("gone after Reset", func(t *testing.T) {
+	t.Run("cleared by Reset", func(t *testing.T) {
 		b := fresh()
 		b.SetWaiter(func(context.Context, *Batch, time.Duration) { t.Error("called after Reset") })
 		b.Complete(nil)
@@ -131,24 +131,22 @@ func TestBatchWaiter(t *testing.T) {
 	})
 }
 
-// TestBatchStaleToken is the story that a token alone proves nothing: the caller
-// sees the state, resets and posts again, and only then the first completion gets
-// round to sending its token.
+// A token from the previous completion that arrives after Reset must not end a Wait.
 func TestBatchStaleToken(t *testing.T) {
 	b := fresh()
 	b.Complete(nil)
 	ready := b.ready
 	b.Reset()
 	signal(ready) // the late token
-	require.False(t, b.Wait(context.Background(), time.Millisecond), "a stale token passed for a completion")
+	require.False(t, b.Wait(context.Background(), time.Millisecond), "a stale token was treated as a completion")
 	signal(ready)
 	go b.Complete(nil)
 	require.True(t, b.Wait(context.Background(), patience))
 	require.True(t, b.Completed())
 }
 
-// TestBatchReuse hands one batch to and fro as fast as it goes. The plain counter is
-// the buffer: under -race it shows any hand-over without order.
+// Completion must synchronize provider and caller. The buffer is an unsynchronized variable so that
+// the race detector reports a missing happens-before edge.
 func TestBatchReuse(t *testing.T) {
 	b := fresh()
 	posted := make(chan int)

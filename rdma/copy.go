@@ -7,25 +7,22 @@ import (
 	"unsafe"
 )
 
-// WholeReadBytes is the length up to which a READ promises whole words (see the
-// package comment).
+// WholeReadBytes is the largest READ whose aligned 8-byte words are guaranteed not to be torn.
 const WholeReadBytes = 64
 
-// loadsInOrder: the processor executes a goroutine's loads in program order, and
-// its memory move loads aligned 8-byte words whole or in halves of larger ones.
+// loadsInOrder is true if the CPU does not reorder loads, so a plain copy preserves READ order.
 const loadsInOrder = runtime.GOARCH == "amd64"
 
-// CopyExposed copies len(dst) bytes of exposed memory, which its writer may be
-// storing to, as a READ must: up to WholeReadBytes, each aligned word of src is
-// loaded whole; and what one call loads, it loads before any later call does, so a
-// chain copied READ after READ is executed in order. For providers that move bytes
-// by CPU. src must lie in a Memory (or a mapping of one) and be as long as dst.
+// CopyExposed copies src to dst with the guarantees of a READ, while src may be written
+// concurrently. Up to WholeReadBytes, each aligned word is loaded atomically, and all loads of one
+// call precede those of the next. src must be within a Memory, or a mapping of one, and have the
+// same length as dst.
 //
-// Do not hand exposed memory of that length to write(2) or sendmsg(2) instead: the
-// kernel copies by bytes on some processors.
+// Passing exposed memory directly to write(2) or sendmsg(2) is not equivalent: on some CPUs the
+// kernel copies byte by byte.
 func CopyExposed(dst, src []byte) {
 	if len(dst) != len(src) {
-		panic("rdma: CopyExposed of unequal lengths")
+		panic("rdma: CopyExposed: dst and src differ in length")
 	}
 	if len(src) == 0 {
 		return
@@ -37,8 +34,8 @@ func CopyExposed(dst, src []byte) {
 	copyWords(dst, src)
 }
 
-// copyWords loads every 8-byte word that src touches, whole. The first and the last
-// may reach beyond src, but not out of the page that it lies in.
+// copyWords atomically loads each aligned 8-byte word that overlaps src. The first and last word
+// may extend beyond src, but never into another page.
 func copyWords(dst, src []byte) {
 	first := unsafe.Pointer(unsafe.SliceData(src))
 	skew := int(uintptr(first) & 7)
@@ -51,8 +48,8 @@ func copyWords(dst, src []byte) {
 	}
 	for ; len(dst) >= 8; dst = dst[8:] {
 		if raceEnabled {
-			// A store of eight bytes at once: the race detector remembers few accesses
-			// and would forget the one to be found while it looks at single bytes.
+			// Use a single 8-byte store. The race detector tracks only a few accesses per word, so
+			// bytewise stores would evict the conflicting access.
 			binary.NativeEndian.PutUint64(w[:], atomic.LoadUint64((*uint64)(p)))
 			*(*[8]byte)(dst) = w
 		} else {

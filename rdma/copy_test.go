@@ -22,7 +22,7 @@ func TestCopyExposed(t *testing.T) {
 	for name, f := range map[string]func(dst, src []byte){"CopyExposed": CopyExposed, "copyWords": copyWords} {
 		for off := range 17 {
 			for _, n := range []int{1, 2, 7, 8, 9, 15, 16, 63, 64, 65, 72, 100, 1000, 4096} {
-				for _, at := range []int{off, len(src) - off - n} { // to the last byte of the mapping
+				for _, at := range []int{off, len(src) - off - n} { // both ends of the mapping
 					dst := make([]byte, n+2)
 					dst[0], dst[n+1] = 0xc5, 0xc5
 					f(dst[1:n+1], src[at:at+n])

@@ -1,43 +1,33 @@
-// Package rdma is the transport contract of kvd: memory that a node exposes,
-// connections over which a client READs it, and the errors by class. It moves
-// bytes and knows no message type.
+// Package rdma defines the interface to kvd's one-sided transports: a node exposes memory, and
+// clients fetch it with READ operations. The package does not interpret the bytes.
 //
-// # Who does what
+// # Roles
 //
-// The serving side of a provider is a Target. A Target makes one Domain (a
-// protection domain) for each namespace; a Domain has Regions registered in it
-// and accepts connections. A connection can READ the regions of its own Domain
-// and nothing else, and it can never write.
+// A [Target] is the server side of a [Provider]. It has one [Domain] (protection domain) per
+// namespace. A connection can read only the regions registered in its domain and can never write.
 //
-// The reading side is an Initiator. Connecting is an exchange of two opaque
-// byte strings which some authorized channel (gRPC, in kvd) carries:
+// An [Initiator] is the client side. To connect, the two sides exchange an opaque offer and answer
+// over an authorized channel, which in kvd is gRPC:
 //
-//	dial, _ := initiator.Prepare(ctx)           // client
+//	dial, _ := initiator.Prepare(ctx)                             // client
 //	answer, endpoint, _ := domain.Accept(ctx, peer, dial.Offer()) // server
-//	conn, _ := dial.Connect(ctx, answer)        // client
+//	conn, _ := dial.Connect(ctx, answer)                          // client
 //
-// The server keeps the Endpoint; closing it revokes the connection.
+// The server revokes the connection by closing the [Endpoint].
 //
-// # Who posts, who polls, when a buffer may be reused
+// # Buffer ownership
 //
-// A Batch is a chain of READs on one connection. Conn.Post hands it to the
-// provider and never blocks on the network for longer than it takes to queue the
-// chain. From then until the batch is complete the provider owns the batch and
-// every Dst in it: the caller must neither read nor write nor reuse them. A
-// posted batch always completes, whether or not anyone waits for it: with nil,
-// or with an error that is one of the classes in errors.go. Cancelling a context
-// stops the waiting, not the READ; the buffers stay the provider's until the
-// completion. Conn.Close completes whatever is outstanding before it returns.
+// Conn.Post queues a [Batch] of READs without waiting for the network. Until the batch completes,
+// the provider owns it and every Dst in it, and the caller must not access them. A posted batch
+// always completes, even without a waiter. Canceling a context ends the wait, but does not cancel
+// the READs or release the buffers. Conn.Close completes all outstanding batches before it returns.
 //
-// Batch.Wait may lend the caller's goroutine to the provider (to spin on a
-// completion queue, or to read the socket), so a lone caller pays for no
-// hand-over between goroutines.
+// [Batch.Wait] may poll the completion queue or read the socket on the calling goroutine, which
+// saves a single caller a goroutine switch.
 //
-// # What a READ promises
+// # READ guarantees
 //
-// READs of a chain are executed at the target in the order in which they were
-// posted, each after Post was called. A READ of at most 64 bytes that does not
-// cross a 64-byte boundary, whose offset and length are multiples of 8, sees
-// each 8-byte word whole. Nothing else is promised: a longer READ may be torn,
-// and only a check sum in the data tells.
+// The READs of a batch execute at the target in order, after Post is called. Each 8-byte word is
+// read atomically if the READ's offset and length are multiples of 8 and it does not cross a
+// 64-byte boundary. Any other READ may be torn, which callers must detect with a checksum.
 package rdma

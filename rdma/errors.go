@@ -2,27 +2,25 @@ package rdma
 
 import "errors"
 
-// The classes of failure. Providers wrap them with what was seen and wanted;
-// callers sort by errors.Is.
+// Providers wrap these errors with details. Use errors.Is to classify a failure.
 var (
-	// ErrConnLost: the connection is finished (peer gone, socket closed, queue pair
-	// in error). Nothing read on it since may be used. Dial again.
+	// ErrConnLost means that the peer, socket or queue pair failed. Discard the data of the failed
+	// batch and reconnect.
 	ErrConnLost = errors.New("rdma: connection lost")
-	// ErrRevoked: the target took the connection down or refuses its credentials.
-	// Authorize again before dialling.
+	// ErrRevoked means that the target closed the connection or rejected its credentials.
+	// Reauthorize before reconnecting.
 	ErrRevoked = errors.New("rdma: access revoked")
-	// ErrAccess: the region is unknown to the target or the READ is outside of it.
-	// The connection may be finished with it (as on real queue pairs).
-	ErrAccess = errors.New("rdma: access refused")
-	// ErrClosed: this side closed the connection.
+	// ErrAccess means that the region is unknown or the READ is out of bounds. The connection may
+	// fail as a result, as hardware queue pairs do.
+	ErrAccess = errors.New("rdma: access denied")
+	// ErrClosed means that the connection was closed locally.
 	ErrClosed = errors.New("rdma: closed")
-	// ErrUnsupported: the provider does not work on this host; the text says why.
-	ErrUnsupported = errors.New("rdma: not supported here")
-	// ErrExhausted: a limit of the device or of the configuration was reached.
-	ErrExhausted = errors.New("rdma: exhausted")
-	// ErrHandshake: the peer did not speak the provider's protocol, or another
-	// version of it.
+	// ErrUnsupported means that the provider is unavailable on this host.
+	ErrUnsupported = errors.New("rdma: not supported")
+	// ErrExhausted means that a device limit or a configured limit was reached.
+	ErrExhausted = errors.New("rdma: resource exhausted")
+	// ErrHandshake means that the peer uses a different protocol or protocol version.
 	ErrHandshake = errors.New("rdma: handshake failed")
-	// ErrTimeout: a deadline passed while connecting.
+	// ErrTimeout means that a deadline expired while connecting.
 	ErrTimeout = errors.New("rdma: timed out")
 )

@@ -8,17 +8,16 @@ import (
 	"sync"
 )
 
-// Memory is a span of bytes outside the Go heap that can be exposed to peers.
-// It is page aligned, zeroed, between two guard pages, and stays at one address until
-// Free.
+// Memory is an allocation outside the Go heap that can be exposed to peers. It is page aligned,
+// initially zero and surrounded by guard pages, and it never moves.
 //
-// Its bytes are written by this process only. Exposed words that a reader may
-// look at while they change are stored with sync/atomic.
+// Only this process writes to it. Words that peers may read concurrently must be stored with
+// sync/atomic.
 type Memory struct {
 	name    string
 	size    uint64
 	bytes   []byte
-	fd      int // memfd, or -1 where there is none
+	fd      int // memfd, or -1 if not shareable
 	huge    bool
 	hugeErr error
 	unmap   func() error
@@ -28,39 +27,36 @@ type Memory struct {
 	}
 }
 
-// MemoryOptions of AllocMemory.
+// MemoryOptions configures AllocMemory.
 type MemoryOptions struct {
-	// HugePages asks for huge pages; where there are none it goes on without (see
-	// Memory.Huge and Memory.HugeErr).
+	// HugePages requests huge pages, falling back to regular pages. See Memory.HugeErr.
 	HugePages bool
-	// Shareable makes the memory a memfd, sealed against growing, shrinking and
-	// further writable mappings, so that it can be handed to other processes.
+	// Shareable backs the memory with a memfd that can be passed to other processes. The memfd is
+	// sealed against resizing and new writable mappings.
 	Shareable bool
 }
 
-// Bytes is the memory itself, borrowed until Free. Its owner alone may write it.
+// Bytes returns the memory. The slice is valid until Free.
 func (m *Memory) Bytes() []byte { return m.bytes }
 
-// Size in bytes: what was asked for, rounded up to whole pages. Valid after Free
-// too.
+// Size returns the size in bytes, rounded up to whole pages. It may be called after Free.
 func (m *Memory) Size() uint64 { return m.size }
 
-// Name as given to AllocMemory: it shows in /proc/PID/maps.
+// Name returns the name passed to AllocMemory.
 func (m *Memory) Name() string { return m.name }
 
-// FD is the file descriptor of shareable memory, or -1. It stays Memory's: a user
-// duplicates it or passes it on before Free.
+// FD returns the file descriptor of shareable memory, or -1. Free closes the descriptor.
 func (m *Memory) FD() int { return m.fd }
 
-// Huge tells whether huge pages were asked for and given.
+// Huge reports whether the memory uses huge pages.
 func (m *Memory) Huge() bool { return m.huge }
 
-// HugeErr is why huge pages were asked for and not given, nil otherwise. Worth one
-// line in the log: READs and registration are slower without.
+// HugeErr returns the reason why requested huge pages were unavailable, or nil. Callers should log
+// it, because READs and registration are slower with regular pages.
 func (m *Memory) HugeErr() error { return m.hugeErr }
 
-// Free unmaps the memory. No provider may have it registered any more, and nobody
-// may be using Bytes: touching them afterwards is a crash, on purpose. Idempotent.
+// Free unmaps the memory, which must no longer be registered or in use. Any later access crashes
+// the process. Free is idempotent.
 func (m *Memory) Free() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -72,24 +68,24 @@ func (m *Memory) Free() error {
 	return m.unmap()
 }
 
-// ErrNoMemory: the kernel refused the allocation.
-var ErrNoMemory = errors.New("rdma: no memory")
+// ErrNoMemory means that the kernel rejected an allocation.
+var ErrNoMemory = errors.New("rdma: out of memory")
 
-// maxMemoryName is what a memfd's name may have in bytes.
+// maxMemoryName is the kernel's limit on the length of a memfd name, in bytes.
 const maxMemoryName = 249
 
-// AllocMemory maps size bytes, rounded up to the page size. The name shows in
-// /proc/PID/maps and should say what it is for. It returns ErrNoMemory when the
-// kernel has no room, ErrUnsupported when it cannot seal shareable memory.
+// AllocMemory maps size bytes, rounded up to whole pages. The name appears in /proc/PID/maps. It
+// returns ErrNoMemory if the allocation fails and ErrUnsupported if the kernel cannot seal
+// shareable memory.
 func AllocMemory(name string, size uint64, opt MemoryOptions) (*Memory, error) {
 	if size == 0 {
-		return nil, fmt.Errorf("rdma: memory %q: size 0: want at least one byte", name)
+		return nil, fmt.Errorf("rdma: allocate memory %q: size must be positive", name)
 	}
 	if len(name) > maxMemoryName || strings.ContainsRune(name, 0) {
-		return nil, fmt.Errorf("rdma: memory name %q: want at most %d bytes, none of them 0", name, maxMemoryName)
+		return nil, fmt.Errorf("rdma: invalid memory name %q: must be at most %d bytes and contain no NUL", name, maxMemoryName)
 	}
 	if size > math.MaxInt/2 { // so that rounding up cannot overflow
-		return nil, fmt.Errorf("%w: %d bytes for %q is more than any address space", ErrNoMemory, size, name)
+		return nil, fmt.Errorf("%w: %d bytes for %q exceed the address space", ErrNoMemory, size, name)
 	}
 	return allocMemory(name, size, opt)
 }

@@ -27,14 +27,14 @@ func allocMemory(name string, size uint64, opt MemoryOptions) (*Memory, error) {
 		return nil, err
 	}
 	if m.hugeErr = hugeErr; hugeErr != nil {
-		// The next best: let the kernel use transparent huge pages if it will.
+		// Fall back to transparent huge pages, if enabled.
 		_ = unix.Madvise(m.bytes, unix.MADV_HUGEPAGE)
 	}
 	return m, nil
 }
 
-// mapMemory maps size bytes between two guard pages: what runs past either end crashes
-// instead of writing into memory that a NIC is reading for others.
+// mapMemory maps size bytes between two guard pages, so that an overrun crashes instead of
+// corrupting a neighboring exposed region.
 func mapMemory(name string, size uint64, shareable, huge bool) (*Memory, error) {
 	refused := func(step string, err error) error {
 		return fmt.Errorf("%w: %s %d bytes for %q: %w", ErrNoMemory, step, size, name, err)
@@ -54,13 +54,13 @@ func mapMemory(name string, size uint64, shareable, huge bool) (*Memory, error) 
 	}
 	guard := uint64(os.Getpagesize())
 	if huge {
-		guard = hugePageSize // pages of one size need its alignment
+		guard = hugePageSize // the guard size also determines the alignment
 	}
-	// Reserved as a whole, and then mapped over: nobody can come in between.
+	// Reserve the whole range first so that no other mapping can take the guard pages.
 	whole := uintptr(size + 3*guard)
 	base, err := unix.MmapPtr(-1, 0, nil, whole, unix.PROT_NONE, unix.MAP_PRIVATE|unix.MAP_ANONYMOUS|unix.MAP_NORESERVE)
 	if err != nil {
-		return nil, release(refused("reserve addresses of", err))
+		return nil, release(refused("reserve address space of", err))
 	}
 	at := unsafe.Add(base, roundUp(uint64(uintptr(base))+guard, guard)-uint64(uintptr(base)))
 	flags := unix.MAP_FIXED
@@ -83,9 +83,8 @@ func mapMemory(name string, size uint64, shareable, huge bool) (*Memory, error) 
 	} else {
 		nameMapping(name, b)
 	}
-	// Both best effort, an old kernel without them is no reason to fail. A forked
-	// child must not share pages that a NIC reads: copy-on-write would move them. A
-	// core dump must not carry the users' data, nor take hours.
+	// Both calls are best effort. After a fork, copy-on-write would move pages that a NIC is
+	// reading. Core dumps would be huge and contain user data.
 	_ = unix.Madvise(b, unix.MADV_DONTFORK)
 	_ = unix.Madvise(b, unix.MADV_DONTDUMP)
 	return &Memory{name: name, size: size, bytes: b, fd: fd, huge: huge, unmap: func() error {
@@ -111,19 +110,18 @@ func makeMemfd(name string, size uint64, huge bool) (int, error) {
 	return fd, nil
 }
 
-// sealMemfd is called after our own writable mapping was made: no other can be made
-// then, not even by a peer that was handed the descriptor; nor can it write or punch
-// holes through the file.
+// sealMemfd prevents holders of fd from modifying the file in any way. Existing writable mappings
+// keep working, so the owner must map the file first.
 func sealMemfd(name string, fd int) error {
 	seals := unix.F_SEAL_GROW | unix.F_SEAL_SHRINK | unix.F_SEAL_FUTURE_WRITE | unix.F_SEAL_SEAL
 	if _, err := unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, seals); err != nil {
-		return fmt.Errorf("%w: seal memory %q (wants Linux 5.1 or later): %w", ErrUnsupported, name, err)
+		return fmt.Errorf("%w: seal memory %q (requires Linux 5.1 or later): %w", ErrUnsupported, name, err)
 	}
 	return nil
 }
 
-// nameMapping makes anonymous memory show as [anon:name] in /proc/PID/maps. Best
-// effort: kernels are built with or without it, and refuse some characters.
+// nameMapping labels anonymous memory as [anon:name] in /proc/PID/maps. It is best effort: the
+// kernel feature is optional and rejects some characters.
 func nameMapping(name string, b []byte) {
 	const longest = 79
 	p, err := unix.BytePtrFromString(name[:min(len(name), longest)])

@@ -12,7 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// TestMemorySealed tries all that a peer with the descriptor might.
+// A peer that holds the descriptor must have no way to modify the memory.
 func TestMemorySealed(t *testing.T) {
 	m, err := AllocMemory("kvd-sealed", 8192, MemoryOptions{Shareable: true})
 	require.NoError(t, err)
@@ -24,12 +24,12 @@ func TestMemorySealed(t *testing.T) {
 	defer func() { require.NoError(t, unix.Munmap(ro)) }()
 	require.Equal(t, "before", string(ro[:6]))
 	copy(m.Bytes(), "after!")
-	require.Equal(t, "after!", string(ro[:6]), "the owner's stores show")
+	require.Equal(t, "after!", string(ro[:6]), "the owner's writes must be visible")
 
 	again, err := os.OpenFile(fmt.Sprintf("/proc/self/fd/%d", m.FD()), os.O_RDWR, 0)
 	require.NoError(t, err)
 	defer func() { require.NoError(t, again.Close()) }()
-	for name, fd := range map[string]int{"the descriptor": m.FD(), "opened again": int(again.Fd())} {
+	for name, fd := range map[string]int{"the descriptor": m.FD(), "reopened through /proc": int(again.Fd())} {
 		_, err := unix.Mmap(fd, 0, 8192, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 		require.ErrorIs(t, err, unix.EPERM, "%s: writable mapping", name)
 		_, err = unix.Pwrite(fd, []byte("x"), 0)
@@ -46,7 +46,7 @@ func TestMemorySealed(t *testing.T) {
 
 	cloexec, err := unix.FcntlInt(uintptr(m.FD()), unix.F_GETFD, 0)
 	require.NoError(t, err)
-	require.NotZero(t, cloexec&unix.FD_CLOEXEC, "children must not inherit it")
+	require.NotZero(t, cloexec&unix.FD_CLOEXEC, "child processes must not inherit the descriptor")
 }
 
 func TestMemoryFreeReleases(t *testing.T) {
@@ -74,7 +74,6 @@ func TestMemoryNameShows(t *testing.T) {
 	}
 }
 
-// TestMemoryNotForked: the mapping carries the flag that keeps a child from it.
 func TestMemoryNotForked(t *testing.T) {
 	for _, shareable := range []bool{true, false} {
 		m, err := AllocMemory("kvd-dontfork", 4096, MemoryOptions{Shareable: shareable})
@@ -93,7 +92,6 @@ func TestMemoryNotForked(t *testing.T) {
 	}
 }
 
-// TestMemoryGuarded: the pages before and behind are nobody's.
 func TestMemoryGuarded(t *testing.T) {
 	for _, opt := range []MemoryOptions{{}, {Shareable: true}, {HugePages: true}} {
 		m, err := AllocMemory("kvd-guarded", 8192, opt)

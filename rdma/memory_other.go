@@ -10,10 +10,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-var errNoHugePages = errors.New("rdma: huge pages are asked for on Linux only")
+var errNoHugePages = errors.New("rdma: huge pages are only supported on Linux")
 
-// allocMemory makes plain anonymous memory: without memfds it cannot be handed to
-// another process, so FD is -1 whatever was asked for.
+// allocMemory maps anonymous memory. It ignores Shareable, which requires memfd.
 func allocMemory(name string, size uint64, opt MemoryOptions) (*Memory, error) {
 	size = roundUp(size, uint64(os.Getpagesize()))
 	b, err := unix.Mmap(-1, 0, int(size), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON)

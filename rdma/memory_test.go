@@ -42,7 +42,7 @@ func TestMemoryRefusals(t *testing.T) {
 		{"zero", 0, nil},
 		{"all", math.MaxUint64, ErrNoMemory},
 		{"overflow when rounded", math.MaxInt64, ErrNoMemory},
-		{"more than there is", 1 << 60, ErrNoMemory},
+		{"too large", 1 << 60, ErrNoMemory},
 		{"nul\x00", 1, nil},
 		{strings.Repeat("n", maxMemoryName+1), 1, nil},
 	} {
@@ -57,8 +57,7 @@ func TestMemoryRefusals(t *testing.T) {
 	}
 }
 
-// TestMemoryHugePages holds on any host: huge pages are given, or the memory is as
-// good without and says why.
+// An allocation either gets huge pages or falls back and reports why, depending on the host.
 func TestMemoryHugePages(t *testing.T) {
 	for _, shareable := range []bool{false, true} {
 		m, err := AllocMemory("kvd-huge", 3<<20, MemoryOptions{HugePages: true, Shareable: shareable})

@@ -6,205 +6,186 @@ import (
 	"time"
 )
 
-// RegionID names a region within a Domain. Region 0 is the node's table of
-// control records; the others are the namespace's chunks. An id is never used
-// twice during one boot of the target.
+// RegionID identifies a region within a Domain. Region 0 is ControlRegion; the others hold the
+// namespace's data. IDs are not reused until the target restarts.
 type RegionID uint32
 
-// ControlRegion is the table of control records of the node.
+// ControlRegion holds the node's control records.
 const ControlRegion RegionID = 0
 
-// Peer says who is at the other end, for logs, limits and checks. It proves
-// nothing by itself.
+// Peer describes the client of a connection. It is not a credential.
 type Peer struct {
-	Name    string // what the client calls itself
-	Session string // session it belongs to, for logs (never the secret)
+	Name    string // self-reported client name
+	Session string // session ID for logs; never the session secret
 }
 
-// Provider is one way of moving bytes: shm, tcp, verbs, simnic.
+// Provider is a transport implementation: shm, tcp, verbs or simnic.
 type Provider interface {
-	// Name is the word used in flags, logs and metrics.
+	// Name returns the name used in flags, logs and metrics.
 	Name() string
-	// NewTarget starts the serving side. It returns ErrUnsupported where this host
-	// cannot serve the provider.
+	// NewTarget starts the server side. It returns ErrUnsupported if the transport is unavailable
+	// on this host.
 	NewTarget(cfg TargetConfig) (Target, error)
-	// NewInitiator starts the reading side.
+	// NewInitiator starts the client side.
 	NewInitiator(cfg InitiatorConfig) (Initiator, error)
 }
 
-// TargetConfig holds what every provider's serving side needs. A provider's own
-// settings are fields of its Provider value.
+// TargetConfig holds the server settings common to all providers. Transport-specific settings are
+// fields of the Provider.
 type TargetConfig struct {
 	NodeID uint64
-	BootID uint64 // random, drawn at each start
+	BootID uint64 // random; changes on every start
 	Logger *slog.Logger
 }
 
-// InitiatorConfig holds what every provider's reading side needs.
+// InitiatorConfig holds the client settings common to all providers.
 type InitiatorConfig struct {
 	Logger *slog.Logger
 	// ConnectTimeout bounds a Connect whose context has no earlier deadline.
 	ConnectTimeout time.Duration
 }
 
-// Target is the serving side of a provider on one node. Its methods may be
-// called from several goroutines.
+// Target is the server side of a provider. It is safe for concurrent use.
 type Target interface {
-	// NewDomain makes a protection domain. The name is for logs.
+	// NewDomain creates a protection domain. The name is used in logs.
 	NewDomain(name string) (Domain, error)
-	// Stats of all domains together.
+	// Stats returns totals across all domains.
 	Stats() TargetStats
-	// Close revokes every connection and releases every registration. It does not
-	// release the memory itself. Idempotent.
+	// Close revokes all connections and deregisters all regions, but does not free their memory. It
+	// is idempotent.
 	Close() error
 }
 
-// TargetStats counts what the target's own CPU did. A provider whose READs cost
-// the target nothing (shm, verbs) leaves Reads at 0.
+// TargetStats counts the work done by a target. Transports that bypass the target's CPU (shm and
+// verbs) report only connections.
 type TargetStats struct {
-	Connections int64  // open now
-	Accepted    uint64 // since the start
-	Reads       uint64 // READs answered by this process's CPU
-	Queries     uint64 // queries (see Querier) answered by this process's CPU
-	Bytes       uint64 // sent in answer to both
+	Connections int64  // currently open
+	Accepted    uint64 // total connections accepted
+	Reads       uint64 // READs served
+	Queries     uint64 // queries served; see Querier
+	Bytes       uint64 // response bytes for READs and queries
 }
 
-// Domain is a protection domain: regions, and the connections that may READ
-// them.
+// Domain is a protection domain: a set of regions and the connections allowed to read them.
 type Domain interface {
-	// Register exposes m, READ only, as region id, which must not be in use, and
-	// returns the transport's
-	// description of it (attr), which an authorized client passes to
-	// Conn.AddRegion. m must stay allocated until Deregister has returned.
+	// Register exposes m read-only under an unused id. It returns an opaque region attribute, which
+	// an authorized client passes to Conn.AddRegion. m must not be freed until Deregister returns.
 	Register(id RegionID, m *Memory) (attr []byte, err error)
-	// Deregister ends access to the region: after it returned no READ of it
-	// succeeds, except through what a provider documents that it cannot take back
-	// (a shared mapping).
+	// Deregister revokes access to a region. READs of the region fail once it returns, except where
+	// the provider documents otherwise, as shm does for existing mappings.
 	Deregister(id RegionID) error
-	// Accept answers an offer. The context bounds the exchange only.
+	// Accept processes a client's offer and returns the answer. ctx applies only to this call.
 	Accept(ctx context.Context, peer Peer, offer []byte) (answer []byte, ep Endpoint, err error)
-	// Close revokes the domain's connections and deregisters its regions. Idempotent.
+	// Close revokes the domain's connections and deregisters its regions. It is idempotent.
 	Close() error
 }
 
 // Endpoint is the target's end of one connection.
 type Endpoint interface {
-	// Close revokes the connection: READs that are posted after it returned fail.
-	// Idempotent.
+	// Close revokes the connection: READs posted after it returns fail. It is idempotent.
 	Close() error
-	// Done is closed when the connection has ended, for whichever reason. A
-	// connection which the client never completes ends by itself after the
-	// provider's accept timeout.
+	// Done returns a channel that is closed when the connection ends, or when the client fails to
+	// connect within the provider's accept timeout.
 	Done() <-chan struct{}
 }
 
-// Initiator is the reading side of a provider in one process.
+// Initiator is the client side of a provider.
 type Initiator interface {
-	// Prepare gathers what the other side must know. It returns ErrUnsupported
-	// where this host cannot use the provider.
+	// Prepare starts a connection attempt. It returns ErrUnsupported if the transport is
+	// unavailable on this host.
 	Prepare(ctx context.Context) (Dial, error)
-	// Close closes every connection. Idempotent.
+	// Close closes all connections. It is idempotent.
 	Close() error
 }
 
-// Dial is a connection in the making. Either Connect or Abort must be called,
-// once.
+// Dial is a connection attempt. The caller must call either Connect or Abort exactly once.
 type Dial interface {
-	// Offer is sent to the target's Domain.Accept.
+	// Offer returns the message to pass to Domain.Accept on the target.
 	Offer() []byte
 	// Connect completes the connection with Accept's answer.
 	Connect(ctx context.Context, answer []byte) (Conn, error)
 	Abort()
 }
 
-// Conn READs the regions of one Domain of one Target in one boot of it. Its
-// methods may be called from several goroutines.
+// Conn reads the regions of one Domain. It does not survive a restart of the target. It is safe for
+// concurrent use.
 type Conn interface {
-	// AddRegion makes a region known: attr is Domain.Register's, length its size in
-	// bytes. Adding a known region again does nothing.
+	// AddRegion enables READs of a region, given its length in bytes and the attribute returned by
+	// Domain.Register. Adding a region twice is a no-op.
 	AddRegion(id RegionID, length uint64, attr []byte) error
-	// HasRegion tells whether the region was added.
+	// HasRegion reports whether the region has been added.
 	HasRegion(id RegionID) bool
-	// Post starts the chain b.Reads. See the package comment for who owns what. A
-	// failure to post completes the batch with that error.
+	// Post starts b.Reads and takes ownership of b until it completes. All errors are reported
+	// through the batch.
 	Post(b *Batch)
-	// Done is closed when the connection is finished; Err then says why.
+	// Done returns a channel that is closed when the connection ends. Err then returns the cause.
 	Done() <-chan struct{}
 	Err() error
-	// Synchronous tells that Post returns with the batch complete (shared memory).
-	// Callers then need no sharing of READs.
+	// Synchronous reports whether Post completes the batch before returning, as with shared memory.
+	// Callers gain nothing from coalescing READs on such a connection.
 	Synchronous() bool
-	// Close releases the connection after everything outstanding was completed, with
-	// ErrClosed. Idempotent. Err is ErrClosed then, unless the connection had
-	// finished before for another reason: that one stays.
+	// Close fails outstanding batches with ErrClosed and releases the connection. Afterwards Err
+	// returns ErrClosed, unless the connection had already failed. Close is idempotent.
 	Close() error
 }
 
-// Querier is implemented by connections whose target has to spend CPU on READs
-// anyway and can therefore run a dependent chain of READs (a look-up) in one
-// round trip. The query is opaque here: it is run by TargetQuery. Such a connection executes
-// queries and chains in the order in which they were posted, so a record READ that
-// is posted behind a query is read after the look-up.
+// Querier is implemented by connections whose target serves READs in software and can therefore run
+// a whole lookup in one round trip. Queries are opaque to this package. Queries and READs execute
+// in posting order, so a control record READ posted after a query is at least as recent as the
+// lookup.
 type Querier interface {
-	// PostQuery starts a query. The answer is stored in b.Reads[0].Dst and its
-	// length in b.Reads[0].N; Region and Offset are ignored. An answer that does
-	// not fit completes the batch with ErrExhausted. query is borrowed until
-	// PostQuery returns.
+	// PostQuery starts a query and does not retain the query slice. The response is stored in
+	// b.Reads[0].Dst and its length in b.Reads[0].N; Region and Offset are ignored. If the response
+	// does not fit, the batch fails with ErrExhausted.
 	PostQuery(b *Batch, query []byte)
 }
 
-// Allocator is implemented by initiators whose READs arrive without a copy only in
-// memory that they registered. With all others every Dst is as good as another.
+// Allocator is implemented by initiators that need registered destination memory for zero-copy
+// READs.
 type Allocator interface {
-	// AllocSink makes memory outside the Go heap, of at least size bytes, that the
-	// initiator's connections, present and later ones, write into directly. It returns
-	// ErrExhausted where the device or a limit of the system refuses; the message
-	// names have, need and the setting.
+	// AllocSink allocates at least size bytes outside the Go heap, which all current and future
+	// connections of the initiator can write to directly. It returns ErrExhausted if a device or
+	// system limit is reached.
 	AllocSink(size int) (Sink, error)
 }
 
-// Sink is memory of an Allocator. Any part of it may be a Dst.
+// Sink is registered destination memory. Any part of it may be used as a Read.Dst.
 type Sink interface {
 	Bytes() []byte
-	// Free ends the registrations and unmaps the memory. No batch that names a part of
-	// it may be outstanding, and no slice of it be used afterwards. Idempotent.
+	// Free deregisters and unmaps the memory. No outstanding batch may refer to it, and it must not
+	// be accessed afterwards. Free is idempotent.
 	Free() error
 }
 
-// Confidential is implemented by targets of providers which may be told whether the
-// bytes of a READ can be read along on a network. A target without it sends plain text.
+// Confidential is implemented by targets that can protect READs from eavesdropping. All other
+// targets send plaintext.
 type Confidential interface {
-	// Confidential tells that READs are encrypted or never leave the host.
+	// Confidential reports whether READs are encrypted or never leave the host.
 	Confidential() bool
 }
 
-// Pinning is implemented by targets whose Register pins the pages of a region, which
-// takes time in proportion to its size and counts against a limit of the system
-// (RLIMIT_MEMLOCK) or of the device. Who has others to serve meanwhile registers beside
-// its work.
+// Pinning is implemented by targets that pin registered memory. Pinning counts against
+// RLIMIT_MEMLOCK and device limits and takes time proportional to the region size, so
+// latency-sensitive callers should register in the background.
 type Pinning interface {
-	// TryPin registers that many bytes of memory of its own, on every device, and lets
-	// them go. ErrExhausted where a limit is below it: the text names what there is, what
-	// is needed and where to set it.
+	// TryPin checks that the given amount of memory can be pinned by temporarily registering it
+	// with every device. It returns ErrExhausted, naming the limit to raise, if it cannot.
 	TryPin(bytes uint64) error
 }
 
-// AttrSource is implemented by domains whose regions may get another attr while they are
-// registered: a device went away or came back, so addresses and keys are others. Whoever
-// gives attrs out asks each time instead of keeping what Register returned. Attrs given
-// out before stay good for the connections that can still use them; a connection that
-// cannot has ended, and its client asks again.
+// AttrSource is implemented by domains whose region attributes change when a device is removed or
+// added. Servers must call Attr for each request instead of caching the result of Register.
+// Existing connections either keep working with the old attributes or fail.
 type AttrSource interface {
-	// Attr is the region's attr as of now; ErrAccess for a region that is not
-	// registered, ErrExhausted while no device is there to read it through.
+	// Attr returns the region's current attribute. It returns ErrAccess if the region is not
+	// registered and ErrExhausted if no device is available.
 	Attr(id RegionID) ([]byte, error)
 }
 
-// Read is one READ of a chain. A chain without a READ, or with one of no bytes, is
-// the caller's mistake and completes with ErrAccess.
+// Read describes one READ of a batch. An empty batch or an empty Dst fails with ErrAccess.
 type Read struct {
 	Region RegionID
 	Offset uint64 // bytes from the start of the region
-	Dst    []byte // where the bytes go; its length is the READ's length
-	N      int    // queries: bytes of the answer. READs: len(Dst)
+	Dst    []byte // destination; its length determines the size of the READ
+	N      int    // set on completion: len(Dst), or the response length for a query
 }

@@ -10,14 +10,13 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// held returns a stand whose READs do not complete until release, false where the
-// rig cannot hold them back: then the case does not apply (a READ that is never
-// outstanding cannot be given up either).
+// held returns a fixture whose READs do not complete until release is called. ok is false if the
+// provider cannot delay READs.
 func held(t *testing.T, f Factory) (l *stand, release func(), ok bool) {
 	t.Helper()
 	l = newStand(t, f, 64<<10)
 	if l.rig.Hold == nil {
-		t.Log("does not apply: the rig has no Hold")
+		t.Log("not applicable: Rig.Hold is nil")
 		return nil, nil, false
 	}
 	return l, sync.OnceFunc(l.rig.Hold()), true
@@ -70,11 +69,10 @@ func testRevokeWhileOutstanding(t *testing.T, f Factory) {
 	}
 }
 
-// testCompletesUnwatched: a posted batch completes though nobody ever waits.
 func testCompletesUnwatched(t *testing.T, f Factory) {
 	l := newStand(t, f, 64<<10)
 	for _, b := range l.post(50) {
-		eventually(t, "batch complete", b.Completed, func() string { return "nobody waits for it" })
+		eventually(t, "batch complete", b.Completed, func() string { return "it did not complete without a waiter" })
 		if b.Err() != nil {
 			t.Fatalf("batch: %v", b.Err())
 		}
@@ -83,8 +81,7 @@ func testCompletesUnwatched(t *testing.T, f Factory) {
 	}
 }
 
-// testBacklog posts far more than any buffer between the two sides holds, before
-// anybody waits: Post must not block on answers that nobody has taken yet.
+// testBacklog checks that Post does not block when unread responses exceed every transport buffer.
 func testBacklog(t *testing.T, f Factory) {
 	l := newStand(t, f, 1<<20)
 	batches := make([]*rdma.Batch, 300)
@@ -103,9 +100,8 @@ func testBacklog(t *testing.T, f Factory) {
 	}
 }
 
-// testKilledWhilePosting takes connections down under load, from each side. Every
-// posted batch completes exactly once (a second completion panics in rdma.Batch),
-// with good bytes or an error of the right class, though not all are waited for.
+// testKilledWhilePosting closes connections from either side under load. Every batch must complete
+// exactly once, with correct data or an expected error.
 func testKilledWhilePosting(t *testing.T, f Factory) {
 	for _, k := range []struct {
 		name    string
@@ -170,8 +166,7 @@ func killUnderLoad(t *testing.T, l *stand, kill func() error, classes []error) {
 	wg.Wait()
 }
 
-// mustMatchAsync is mustMatch for goroutines other than the test's, which must not
-// call Fatal.
+// mustMatchAsync is like mustMatch but does not call Fatal, so any goroutine may use it.
 func mustMatchAsync(tb testing.TB, b *rdma.Batch) {
 	for _, r := range b.Reads {
 		for i, c := range r.Dst {
@@ -184,7 +179,7 @@ func mustMatchAsync(tb testing.TB, b *rdma.Batch) {
 	}
 }
 
-// settle checks, without waiting on them, that all posted batches complete.
+// checkAllComplete checks that all batches complete without a call to Wait.
 func settle(t *testing.T, ring []*rdma.Batch, classes []error) {
 	deadline := time.Now().Add(patience)
 	tick := time.NewTicker(time.Millisecond)
@@ -216,8 +211,7 @@ func isAny(err error, classes []error) bool {
 	return false
 }
 
-// testWaitGivesUp: Wait with a limit or a finished context returns, the READ goes
-// on, and its buffers come back only with the completion.
+// testWaitTimeout checks that a timeout or cancellation ends Wait but leaves the READ in flight.
 func testWaitGivesUp(t *testing.T, f Factory) {
 	l, release, ok := held(t, f)
 	if !ok {
@@ -246,7 +240,7 @@ func testWaitGivesUp(t *testing.T, f Factory) {
 	for _, b := range batches {
 		await(t, b)
 		if b.Err() != nil {
-			t.Fatalf("batch, after waiting was given up and taken up again: %v", b.Err())
+			t.Fatalf("batch failed after an earlier Wait timed out: %v", b.Err())
 		}
 		mustMatch(t, b.Reads[0].Dst, 7, b.Reads[0].Offset)
 		if !b.Wait(gone, 0) {
@@ -256,9 +250,8 @@ func testWaitGivesUp(t *testing.T, f Factory) {
 	l.mustRead(7, 7, 0, 64)
 }
 
-// testSharedWait: callers on one connection wait each for their own batch; one that
-// lends its goroutine to the provider must not starve the others, nor leave with
-// their answers.
+// testSharedWait checks that a waiter that runs the provider's I/O does not starve other waiters or
+// lose their completions.
 func testSharedWait(t *testing.T, f Factory) {
 	l := newStand(t, f, 64<<10)
 	var wg sync.WaitGroup
@@ -269,7 +262,7 @@ func testSharedWait(t *testing.T, f Factory) {
 				l.conn.Post(b)
 				ctx, cancel := context.WithCancel(context.Background())
 				if (i+w)%3 == 0 {
-					cancel() // gives up at once, and must wait again
+					cancel() // make the first Wait return immediately
 					b.Wait(ctx, 0)
 				}
 				if !b.Wait(context.Background(), patience) {

@@ -7,54 +7,46 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// Factory makes the provider under test and says which of the contract's
-// permitted ways it goes. New and AcceptTimeout are required; the zero value of
-// every other field is the strictest choice.
+// Factory creates the provider under test and describes its behavior. New and AcceptTimeout are
+// required. The zero value of every other field is the strictest setting.
 type Factory struct {
-	// New starts a fresh Target and a fresh Initiator, both in this process. The
-	// suite closes both, in either order. It may call tb.Skip with a reason.
+	// New starts a Target and an Initiator, which the suite closes in either order. It may call
+	// tb.Skip.
 	New func(tb testing.TB) Rig
 
-	// AcceptTimeout is what New configured: after it an Endpoint whose client never
-	// completed the connection ends by itself. Keep it short (2 s), but longer
-	// than a Connect takes under the race detector on a machine that stands still for a moment.
+	// AcceptTimeout is the accept timeout that New configures. The suite waits for it to expire, so
+	// it should be short (about 2s) but still allow a Connect on a loaded machine.
 	AcceptTimeout time.Duration
 
-	// Synchronous is what Conn.Synchronous must say; then Post must return with the
-	// batch complete.
+	// Synchronous is the expected result of Conn.Synchronous.
 	Synchronous bool
 
-	// TargetServes says that the target's CPU answers READs, and so that
-	// TargetStats.Reads and Bytes count them. Otherwise both must stay 0.
+	// TargetServes is true if the target serves READs in software and counts them in TargetStats.
+	// Otherwise Reads and Bytes must stay zero.
 	TargetServes bool
 
-	// LastingMappings says that what a client has mapped stays readable to it until
-	// it notices that the target took it back (shared memory). Then a READ posted
-	// just after a Deregister or a revocation may still succeed. Deregister may go
-	// unnoticed for good; a revocation must be noticed soon.
+	// LastingMappings allows READs to succeed indefinitely after Deregister and briefly after
+	// revocation, because the client still has the memory mapped.
 	LastingMappings bool
 
-	// MaxConns bounds how many connections the suite opens at once; 0 is no bound.
+	// MaxConns limits concurrent connections. Zero means no limit.
 	MaxConns int
-	// RefusalIsLoss: the device may show a READ that the target's refused as the loss of
-	// the connection, so the suite takes ErrConnLost for ErrAccess.
+	// RefusalIsLoss accepts ErrConnLost in place of ErrAccess, for devices that report a rejected
+	// READ as a connection failure.
 	RefusalIsLoss bool
 
-	// Reconnects is how many connections are made and ended to see that nothing is left.
-	// Default 1000, for a second rig of the same provider fewer will do.
+	// Reconnects is the number of connections that the leak test opens. The default is 1000.
 	Reconnects int
 
 	// MaxAllocs bounds the heap allocations of one Post and Wait in steady state.
 	// The figure is always logged; the bound is not applied under -race.
 	MaxAllocs float64
 
-	// Query is an example of a query, for providers whose Conn is an rdma.Querier.
-	// nil: the Conn must not be one.
+	// Query must be set if and only if the provider's connections implement rdma.Querier.
 	Query *QueryExample
 
-	// ForgeAnswers derives, from a good answer, answers that only this provider's
-	// author can think of (another token, another boot id). None may connect.
-	// Optional. It must not name a host other than this one.
+	// ForgeAnswers optionally derives invalid answers from a valid one, for example by changing the
+	// token or boot ID. Connect must reject all of them. They must only refer to the local host.
 	ForgeAnswers func(answer []byte) [][]byte
 }
 
@@ -63,25 +55,22 @@ type Rig struct {
 	Target    rdma.Target
 	Initiator rdma.Initiator
 
-	// Hold keeps every READ that is posted from now on from completing, until
-	// release is called. Optional: without it the cases that need an outstanding
-	// READ do nothing but say so. release is called once.
+	// Hold delays the completion of subsequent READs until release is called, which happens once.
+	// If Hold is nil, tests that need an outstanding READ do nothing.
 	Hold func() (release func())
 }
 
-// QueryExample is a query with its answer.
+// QueryExample is a query and its expected response.
 type QueryExample struct {
-	// Regions that must be registered for it, with their content.
+	// Regions holds the contents of the regions to register.
 	Regions map[rdma.RegionID][]byte
 	Query   []byte
-	Want    []byte // the answer; not empty
-	// Bad are queries that must complete with an error, or with an answer that says
-	// so, and never take the target down.
+	Want    []byte // expected response; must not be empty
+	// Bad lists malformed queries, which must complete without crashing the target.
 	Bad [][]byte
 }
 
-// patience is how long the suite waits for what must happen. Far longer than any
-// provider needs, so that a loaded machine does not fail a good one.
+// waitTimeout only detects hangs, so it is long enough for a heavily loaded machine.
 const patience = 20 * time.Second
 
 // Run runs the whole suite, each case as a subtest.
@@ -143,7 +132,7 @@ func Run(t *testing.T, f Factory) {
 	}
 }
 
-// refused are the classes of a READ that was refused.
+// accessErrors returns the errors allowed for a rejected READ.
 func (f Factory) refused() []error {
 	if f.RefusalIsLoss {
 		return []error{rdma.ErrAccess, rdma.ErrConnLost}

@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// side is the target's half of a case: a rig, and the memory it exposes.
+// env is a Rig and the memory it exposes.
 type side struct {
 	tb  testing.TB
 	f   Factory
@@ -30,7 +30,7 @@ func newSide(tb testing.TB, f Factory) *side {
 	return s
 }
 
-// close releases in the order that the contract asks for: memory last.
+// close frees the memory last, after it has been deregistered.
 func (s *side) close() {
 	if s.closed {
 		return
@@ -58,7 +58,7 @@ func (s *side) domain(name string) rdma.Domain {
 	return d
 }
 
-// memory allocates at least size bytes, each set to what pattern says for it.
+// memory allocates at least size bytes and fills them with the pattern for salt.
 func (s *side) memory(salt uint64, size int) *rdma.Memory {
 	s.tb.Helper()
 	m, err := rdma.AllocMemory(fmt.Sprintf("rdmatest-%d", salt), uint64(size), rdma.MemoryOptions{Shareable: true})
@@ -123,8 +123,7 @@ func (l *link) addRegion(id rdma.RegionID, m *rdma.Memory, attr []byte) {
 	}
 }
 
-// stand is the usual case: one domain with one region (id 7, salt 7), and a link
-// that has it.
+// fixture is a connection to a domain with one region, whose ID and salt are both 7.
 type stand struct {
 	*link
 	d    rdma.Domain
@@ -144,7 +143,7 @@ func newStand(tb testing.TB, f Factory, size int) *stand {
 	return st
 }
 
-// another is a second link to the same region.
+// another opens another connection to the same region.
 func (s *stand) another() *link {
 	s.tb.Helper()
 	l := s.side.connect(s.d)
@@ -152,7 +151,7 @@ func (s *stand) another() *link {
 	return l
 }
 
-// read does one READ and returns the bytes, or the error of the batch.
+// read performs one READ.
 func (l *link) read(id rdma.RegionID, offset uint64, n int) ([]byte, error) {
 	l.tb.Helper()
 	b := newBatch(rdma.Read{Region: id, Offset: offset, Dst: make([]byte, n)})
@@ -166,8 +165,8 @@ func newBatch(reads ...rdma.Read) *rdma.Batch {
 	return b
 }
 
-// run posts b and waits for it. After that the Dsts are ours: writing to them makes
-// a provider that still uses them a data race.
+// run posts b and waits for it. It then writes to each Dst so that the race detector catches a
+// provider that still uses the buffer.
 func (l *link) run(b *rdma.Batch) error {
 	l.tb.Helper()
 	l.conn.Post(b)
@@ -184,18 +183,17 @@ func (l *link) run(b *rdma.Batch) error {
 	return b.Err()
 }
 
-// await waits for a posted batch, which always completes.
 func await(tb testing.TB, b *rdma.Batch) {
 	tb.Helper()
 	if !b.Wait(context.Background(), patience) {
 		tb.Fatalf("batch of %d READs not complete after %v", len(b.Reads), patience)
 	}
 	if !b.Completed() {
-		tb.Fatal("Wait returned true, Completed says false")
+		tb.Fatal("Wait returned true but Completed returned false")
 	}
 }
 
-// mustRead reads and compares with the pattern of salt.
+// mustRead performs a READ and compares the data with the pattern for salt.
 func (l *link) mustRead(id rdma.RegionID, salt, offset uint64, n int) {
 	l.tb.Helper()
 	got, err := l.read(id, offset, n)
@@ -220,8 +218,8 @@ func mustMatch(tb testing.TB, got []byte, salt, offset uint64) {
 	}
 }
 
-// pattern is the byte at offset of memory filled with salt. Its period is far
-// longer than any region, so a READ of the wrong place shows.
+// pattern returns the expected byte at offset. The sequence does not repeat within a region, so a
+// READ at the wrong offset is detected.
 func pattern(salt, offset uint64) byte {
 	return byte(word(salt, offset/8) >> (8 * (offset % 8)))
 }
@@ -239,7 +237,7 @@ func fill(b []byte, salt uint64) {
 	}
 }
 
-// mustFail checks that err is of one of the classes.
+// mustFail checks that err wraps one of the given errors.
 func mustFail(tb testing.TB, what string, err error, classes ...error) {
 	tb.Helper()
 	if err == nil {
@@ -253,10 +251,10 @@ func mustFail(tb testing.TB, what string, err error, classes ...error) {
 	tb.Fatalf("%s: got %q, want one of the classes %v", what, err, classes)
 }
 
-// finished are the classes that a connection taken down by the other side may show.
+// disconnectErrors are the errors allowed after the peer closes a connection.
 var finished = []error{rdma.ErrRevoked, rdma.ErrConnLost}
 
-// refused are the classes of a handshake that was not accepted.
+// handshakeErrors are the errors allowed for a rejected handshake.
 var refused = []error{rdma.ErrHandshake, rdma.ErrRevoked}
 
 func awaitDone(tb testing.TB, what string, done <-chan struct{}) {
@@ -279,7 +277,6 @@ func isDone(done <-chan struct{}) bool {
 	}
 }
 
-// eventually polls until cond is true; state describes what was seen if it never is.
 func eventually(tb testing.TB, what string, cond func() bool, state func() string) {
 	tb.Helper()
 	deadline := time.Now().Add(patience)
@@ -300,15 +297,13 @@ func (s *side) noConnections() {
 		func() string { return fmt.Sprintf("%+v", stats()) })
 }
 
-// seeded is a random source whose seed is in the log, for replay.
 func seeded(tb testing.TB) *rand.Rand {
 	seed := rand.Uint64()
 	tb.Logf("seed %#x", seed)
 	return rand.New(rand.NewPCG(seed, 0))
 }
 
-// scaled is how often a case repeats what only chance shows: n times, and a fifth of
-// it where the race detector or -short asks for less.
+// scaled reduces an iteration count under -short and -race.
 func scaled(n int) int {
 	if raceEnabled || testing.Short() {
 		return n / 5

@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// within runs fn and fails the case if it takes longer than patience.
+// within fails the test if fn hangs.
 func within(t *testing.T, what string, fn func()) {
 	t.Helper()
 	done := make(chan struct{})
@@ -30,8 +30,8 @@ func (s *side) prepare() rdma.Dial {
 	return dial
 }
 
-// mangled are byte strings that were never a good message: nothing, every
-// truncation, noise, and a good one with its first byte changed.
+// mangled returns invalid messages: empty ones, every prefix of good, random bytes, and good with
+// its first byte changed.
 func mangled(t *testing.T, good []byte) [][]byte {
 	rnd := seeded(t)
 	out := [][]byte{nil, {}, []byte("GET / HTTP/1.1\r\n\r\n")}
@@ -60,7 +60,7 @@ func testBadOffers(t *testing.T, f Factory) {
 	offer := bytes.Clone(dial.Offer())
 	dial.Abort()
 	if len(offer) == 0 {
-		t.Fatal("the offer is empty: it must at least say which protocol and version")
+		t.Fatal("the offer is empty; it must identify the protocol and version")
 	}
 	for _, bad := range mangled(t, offer) {
 		within(t, "Accept of a bad offer", func() {
@@ -102,7 +102,7 @@ func testBadAnswers(t *testing.T, f Factory) {
 	l.mustRead(7, 7, 0, 64)
 }
 
-// mustRefuse dials with an answer that must not connect.
+// mustReject checks that Connect rejects answer.
 func (s *side) mustRefuse(t *testing.T, what string, answer []byte) {
 	t.Helper()
 	dial := s.prepare()
@@ -119,8 +119,6 @@ func (s *side) mustRefuse(t *testing.T, what string, answer []byte) {
 	})
 }
 
-// testAnswerOfAnother: an answer belongs to the dial whose offer it answers, when
-// the provider binds the two, and to one target: here, one that is gone.
 func testAnswerOfAnother(t *testing.T, f Factory) {
 	gone := newSide(t, f)
 	dial := gone.prepare()
@@ -133,21 +131,20 @@ func testAnswerOfAnother(t *testing.T, f Factory) {
 		t.Fatalf("target close: %v", err)
 	}
 	s := newSide(t, f)
-	within(t, "answer of a target that is gone", func() {
+	within(t, "answer from a closed target", func() {
 		ctx, cancel := context.WithTimeout(context.Background(), patience/2)
 		defer cancel()
 		conn, err := s.prepare().Connect(ctx, answer)
 		if err == nil {
-			t.Error("answer of a target that is gone: connected")
+			t.Error("answer from a closed target: connected")
 			_ = conn.Close()
 		} else if !isAny(err, append(refused, rdma.ErrConnLost)) {
-			t.Errorf("answer of a target that is gone: got %q", err)
+			t.Errorf("answer from a closed target: got %q", err)
 		}
 	})
 }
 
-// testAnswerReplayed: an answer connects once, and neither a second dial nor one
-// after the first has gone gets in with it.
+// testAnswerReplayed checks that an answer is valid only once, even after its connection ends.
 func testAnswerReplayed(t *testing.T, f Factory) {
 	s := newSide(t, f)
 	d := s.domain("d")
@@ -184,7 +181,7 @@ func testDialNeverCompleted(t *testing.T, f Factory) {
 		t.Fatalf("accept: %v", err)
 	}
 	start := time.Now()
-	awaitDone(t, "endpoint that nobody connected to", ep.Done())
+	awaitDone(t, "endpoint whose client never connected", ep.Done())
 	if waited := time.Since(start); waited > f.AcceptTimeout+patience/4 {
 		t.Errorf("endpoint ended after %v, want about the accept timeout, %v", waited, f.AcceptTimeout)
 	}
@@ -222,8 +219,7 @@ func testDialAborted(t *testing.T, f Factory) {
 	s.noConnections()
 }
 
-// testConnectCancelled: a context that is already over lets nothing through and
-// leaves nothing behind.
+// testConnectCanceled checks that Connect fails without leaks if its context is already canceled.
 func testConnectCancelled(t *testing.T, f Factory) {
 	s := newSide(t, f)
 	d := s.domain("d")

@@ -11,18 +11,17 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// wordAt is the exposed 8-byte word at offset, to be stored to atomically.
+// wordAt returns a pointer to the 8-byte word at offset, for atomic stores.
 func wordAt(m *rdma.Memory, offset uint64) *uint64 {
 	b := m.Bytes()[offset : offset+8]
 	return (*uint64)(unsafe.Pointer(&b[0]))
 }
 
-// evenWord is a word whose eight bytes are equal: half of it from one store and
-// half from another shows, unless both have the same byte.
+// uniformWord returns a word of eight equal bytes, which makes tearing detectable.
 func evenWord(k uint64) uint64 { return (k & 0xff) * 0x0101010101010101 }
 
-// writeUntil runs fn over and over on its own goroutine until stop is called. It
-// yields between the rounds, lest it starve a provider on a small machine.
+// writeUntil calls fn repeatedly in the background until stop is called. It yields between calls to
+// avoid starving the provider on a machine with few cores.
 func writeUntil(fn func(round uint64)) (stop func()) {
 	quit, done := make(chan struct{}), make(chan struct{})
 	go func() {
@@ -40,9 +39,8 @@ func writeUntil(fn func(round uint64)) (stop func()) {
 	return func() { close(quit); <-done }
 }
 
-// testWordsAreWhole: many connections READ 64-byte records while their words are
-// stored to; each word of each record is whole. Long READs over the same memory
-// may be torn between words, and still stay within their bounds.
+// testAtomicWords reads 64-byte records over many connections during concurrent writes and checks
+// that no word is torn. Longer READs may be torn but must not overrun Dst.
 func testWordsAreWhole(t *testing.T, f Factory) {
 	conns := 50
 	if f.MaxConns > 0 {
@@ -56,7 +54,7 @@ func testWordsAreWhole(t *testing.T, f Factory) {
 	attr := s.register(d, 7, m)
 	links := make([]*link, conns)
 	var wg sync.WaitGroup
-	for i := range links { // at once: accepting must not be serial by accident
+	for i := range links { // connect concurrently
 		wg.Go(func() {
 			l, err := s.tryConnect(d)
 			if err != nil {
@@ -120,8 +118,8 @@ func readRecords(t *testing.T, l *link, seed, records int) {
 	}
 }
 
-// testChainOrder: READs of a chain are executed in order. The writer raises one
-// word, then the other; whoever reads the second first never finds it ahead.
+// testChainOrder checks that the READs of a batch execute in order. The writer updates first and
+// then second, so a reader that goes in the opposite order must never see the value decrease.
 func testChainOrder(t *testing.T, f Factory) {
 	s := newSide(t, f)
 	d := s.domain("d")
@@ -139,7 +137,7 @@ func testChainOrder(t *testing.T, f Factory) {
 	reads := []rdma.Read{
 		{Region: 2, Offset: 32 << 10, Dst: make([]byte, 8)},
 		{Region: 1, Offset: 64, Dst: make([]byte, 64)},
-		{Region: 2, Offset: 0, Dst: make([]byte, 16<<10)}, // something long between
+		{Region: 2, Offset: 0, Dst: make([]byte, 16<<10)}, // mix in a long READ
 		{Region: 1, Offset: 64, Dst: make([]byte, 8)},
 		{Region: 1, Offset: 0, Dst: make([]byte, 4096)},
 		{Region: 1, Offset: 64, Dst: make([]byte, 8)},
@@ -164,8 +162,7 @@ func testChainOrder(t *testing.T, f Factory) {
 	}
 }
 
-// testReadsAreFresh: a READ is executed after it was posted, so it sees what was
-// stored before.
+// testReadsAreFresh checks that a READ observes all stores made before it was posted.
 func testReadsAreFresh(t *testing.T, f Factory) {
 	l := newStand(t, f, 4096)
 	b := newBatch(rdma.Read{Region: 7, Offset: 128, Dst: make([]byte, 8)})

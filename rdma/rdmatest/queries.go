@@ -9,15 +9,14 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// asker is a link whose connection is a Querier, with the example's regions added.
+// queryLink is a connection that supports queries, with the example's regions added.
 type asker struct {
 	*link
 	q  rdma.Querier
 	ex *QueryExample
 }
 
-// newAsker is false where the provider answers no queries; then no connection of it
-// may claim to.
+// newQueryLink returns false if the provider does not support queries.
 func newAsker(t *testing.T, f Factory) (*asker, bool) {
 	t.Helper()
 	s := newSide(t, f)
@@ -26,12 +25,12 @@ func newAsker(t *testing.T, f Factory) (*asker, bool) {
 	q, ok := l.conn.(rdma.Querier)
 	switch {
 	case f.Query == nil && ok:
-		t.Fatal("the connection is a Querier, but the factory has no example of a query")
+		t.Fatal("the connection implements rdma.Querier, but Factory.Query is nil")
 	case f.Query == nil:
-		t.Log("does not apply: the provider answers no queries")
+		t.Log("not applicable: the provider does not support queries")
 		return nil, false
 	case !ok:
-		t.Fatalf("%T is no rdma.Querier, but the factory has an example of a query", l.conn)
+		t.Fatalf("%T does not implement rdma.Querier, but Factory.Query is set", l.conn)
 	}
 	for id, content := range f.Query.Regions {
 		m := s.memory(0, len(content))
@@ -42,8 +41,7 @@ func newAsker(t *testing.T, f Factory) (*asker, bool) {
 	return &asker{link: l, q: q, ex: f.Query}, true
 }
 
-// post asks, and spoils the query at once: it was the provider's only until PostQuery
-// returned.
+// post posts a query and then overwrites it, to check that the provider does not retain it.
 func (a *asker) post(query []byte, room int) *rdma.Batch {
 	b := newBatch(rdma.Read{Dst: bytes.Repeat([]byte{0xc5}, room)})
 	own := bytes.Clone(query)
@@ -64,11 +62,11 @@ func (a *asker) mustAnswer() {
 		}
 		r := b.Reads[0]
 		if r.N != len(a.ex.Want) || !bytes.Equal(r.Dst[:r.N], a.ex.Want) {
-			a.tb.Fatalf("query: answer of %d bytes %x, want %x", r.N, r.Dst[:min(r.N, len(r.Dst))], a.ex.Want)
+			a.tb.Fatalf("query: got %d-byte response %x, want %x", r.N, r.Dst[:min(r.N, len(r.Dst))], a.ex.Want)
 		}
 		for i, c := range r.Dst[r.N:] {
 			if c != 0xc5 {
-				a.tb.Fatalf("query: byte %d behind the answer was written", i)
+				a.tb.Fatalf("query: byte %d past the end of the response was overwritten", i)
 			}
 		}
 	}
@@ -85,12 +83,12 @@ func testQuery(t *testing.T, f Factory) {
 	}
 	b := a.post(a.ex.Query, len(a.ex.Want)-1)
 	await(t, b)
-	mustFail(t, "query whose answer does not fit", b.Err(), rdma.ErrExhausted)
-	a.mustAnswer() // and the connection is fit for more
+	mustFail(t, "query with an oversized response", b.Err(), rdma.ErrExhausted)
+	a.mustAnswer() // the connection remains usable
 	for _, bad := range a.ex.Bad {
-		await(t, a.post(bad, 64)) // an error or an answer: the query's own business
+		await(t, a.post(bad, 64)) // any result is acceptable
 	}
-	// Whatever the bad ones did to that connection, the target lives.
+	// Malformed queries may break the connection, but not the target.
 	if again, ok := newAsker(t, f); ok {
 		again.mustAnswer()
 	}
@@ -99,8 +97,8 @@ func testQuery(t *testing.T, f Factory) {
 	}
 }
 
-// testQueryKilled: queries, like READs, complete exactly once when the connection is
-// taken down under them.
+// testQueryKilled checks that in-flight queries complete exactly once when the connection is
+// revoked.
 func testQueryKilled(t *testing.T, f Factory) {
 	a, ok := newAsker(t, f)
 	if !ok {
@@ -128,7 +126,7 @@ func testQueryKilled(t *testing.T, f Factory) {
 					return
 				}
 				if !bytes.Equal(pair[1].Reads[0].Dst, a.ex.Want) {
-					t.Error("a wrong answer under load")
+					t.Error("incorrect response under load")
 				}
 			}
 		})

@@ -13,10 +13,10 @@ import (
 func testConnect(t *testing.T, f Factory) {
 	l := newStand(t, f, 4096)
 	if got := l.conn.Synchronous(); got != f.Synchronous {
-		t.Fatalf("Synchronous is %v, want %v as the factory says", got, f.Synchronous)
+		t.Fatalf("Synchronous() = %v, want %v", got, f.Synchronous)
 	}
 	if isDone(l.conn.Done()) || isDone(l.ep.Done()) {
-		t.Fatal("a live connection shows Done")
+		t.Fatal("Done is closed on a live connection")
 	}
 	if err := l.conn.Err(); err != nil {
 		t.Fatalf("a live connection has Err %v, want nil", err)
@@ -44,8 +44,7 @@ func testReadUnaligned(t *testing.T, f Factory) {
 	}
 }
 
-// testReadRandomChains posts chains over several regions and compares with the
-// pattern: results land in their own Dst whatever the sizes.
+// testReadRandomChains checks random batches that mix regions and READ sizes.
 func testReadRandomChains(t *testing.T, f Factory) {
 	s := newSide(t, f)
 	d := s.domain("d")
@@ -78,7 +77,6 @@ func testReadRandomChains(t *testing.T, f Factory) {
 	}
 }
 
-// testReadLongChain: a thousand READs, long and short, are one chain like any other.
 func testReadLongChain(t *testing.T, f Factory) {
 	l := newStand(t, f, 1<<20)
 	reads := make([]rdma.Read, 1000)
@@ -98,8 +96,7 @@ func testReadLongChain(t *testing.T, f Factory) {
 	}
 }
 
-// testReadCanaries checks that a READ writes its Dst and not a byte around it,
-// in the destination as at the last byte of the region.
+// testReadCanaries checks that a READ at the end of a region writes nothing outside Dst.
 func testReadCanaries(t *testing.T, f Factory) {
 	l := newStand(t, f, 128<<10)
 	for _, n := range []int{1, 8, 13, 64, 100, 4096, 65537} {
@@ -119,8 +116,7 @@ func testReadCanaries(t *testing.T, f Factory) {
 	}
 }
 
-// testReadEmpty: a READ of nothing, and a chain of none, are the caller's mistakes;
-// they complete with an error and leave the process alone.
+// testReadEmpty checks that empty READs and batches fail without a panic.
 func testReadEmpty(t *testing.T, f Factory) {
 	for name, reads := range map[string][]rdma.Read{
 		"no READ":        {},
@@ -136,7 +132,7 @@ func testReadEmpty(t *testing.T, f Factory) {
 }
 
 func testReadOutOfBounds(t *testing.T, f Factory) {
-	size := uint64(os.Getpagesize()) // of the region
+	size := uint64(os.Getpagesize()) // region size
 	for _, c := range []struct {
 		offset uint64
 		n      int
@@ -148,7 +144,7 @@ func testReadOutOfBounds(t *testing.T, f Factory) {
 			l := newStand(t, f, int(size))
 			_, err := l.read(7, c.offset, c.n)
 			mustFail(t, "READ outside of the region", err, f.refused()...)
-			// At the end of a chain it fails the chain.
+			// One invalid READ fails the whole batch.
 			err = l.another().run(newBatch(
 				rdma.Read{Region: 7, Dst: make([]byte, 64)},
 				rdma.Read{Region: 7, Offset: c.offset, Dst: make([]byte, c.n)}))

@@ -23,16 +23,15 @@ func testReadUnknownRegion(t *testing.T, f Factory) {
 		if err == nil {
 			_, err = l.read(99, 0, 8)
 		}
-		// A transport whose attr is the whole truth (an address and a key) may read
-		// the memory that attr stands for, which this connection may read anyway.
+		// The READ may succeed if the transport ignores the ID and uses the address and key in
+		// attr. The connection is allowed to read that memory.
 		if err != nil {
 			mustFail(t, "READ of a region that was not registered", err, f.refused()...)
 		}
 	})
 }
 
-// testReadLyingLength: the target, not the client, has the last word on how long
-// a region is.
+// testReadForgedLength checks that the target enforces a region's real length.
 func testReadLyingLength(t *testing.T, f Factory) {
 	s := newSide(t, f)
 	d := s.domain("d")
@@ -69,7 +68,7 @@ func testReadGarbageAttr(t *testing.T, f Factory) {
 		if err == nil {
 			var got []byte
 			if got, err = l.read(7, 0, 64); err == nil {
-				mustMatch(t, got, 7, 0) // transport that needs no attr
+				mustMatch(t, got, 7, 0) // this transport ignores attr
 			}
 		}
 		if err != nil {
@@ -79,7 +78,7 @@ func testReadGarbageAttr(t *testing.T, f Factory) {
 	}
 }
 
-// shut ends the link from both sides, so that many can be made in one case.
+// disconnect closes both ends of the connection.
 func (l *link) shut() {
 	l.tb.Helper()
 	if err := errors.Join(l.conn.Close(), l.ep.Close()); err != nil {
@@ -87,8 +86,8 @@ func (l *link) shut() {
 	}
 }
 
-// testDomainsAreApart: no connection reads what is registered in another domain,
-// even when it knows all there is to know about it.
+// testDomainIsolation checks that a connection cannot read another domain's region, even with a
+// valid attribute.
 func testDomainsAreApart(t *testing.T, f Factory) {
 	s := newSide(t, f)
 	a, b := s.domain("a"), s.domain("b")
@@ -109,14 +108,14 @@ func testDomainsAreApart(t *testing.T, f Factory) {
 	if err == nil {
 		var got []byte
 		if got, err = l.read(1, 0, 64); err == nil {
-			mustMatch(t, got, 1, 0) // its own region of that id, never the other's
+			mustMatch(t, got, 1, 0) // must be domain a's region with the same ID
 		}
 	}
 	if err != nil {
 		mustFail(t, "READ with the attr of another domain", err, f.refused()...)
 	}
 
-	// Each domain's own connections are unharmed by what was tried.
+	// The failed attempts do not affect legitimate connections.
 	l = s.connect(a)
 	l.addRegion(1, ma, attrA)
 	l.mustRead(1, 1, 8, 64)
@@ -135,7 +134,7 @@ func testAddRegionTwice(t *testing.T, f Factory) {
 	for range 3 {
 		l.addRegion(7, l.m, l.attr)
 	}
-	// A known region stays as it was: the second word on it is not listened to.
+	// Adding a known region is a no-op, even with different arguments.
 	if err := l.conn.AddRegion(7, 8, nil); err != nil {
 		t.Fatalf("AddRegion of a known region: %v, want it to do nothing", err)
 	}
@@ -216,14 +215,14 @@ func testDeregister(t *testing.T, f Factory) {
 		_, err := l.read(7, 0, 64)
 		mustFail(t, "READ of a deregistered region", err, f.refused()...)
 	}
-	// A connection made later never gets at it, whatever the transport.
+	// On every transport, new connections cannot read the region.
 	late := l.side.connect(l.d)
 	err := late.conn.AddRegion(7, l.m.Size(), l.attr)
 	if err == nil {
 		_, err = late.read(7, 0, 64)
 	}
 	mustFail(t, "READ of a deregistered region by a later connection", err, f.refused()...)
-	// The other region is untouched by it.
+	// Other regions are unaffected.
 	fresh := l.side.connect(l.d)
 	fresh.addRegion(8, kept, attrKept)
 	fresh.mustRead(8, 8, 0, 64)
@@ -245,7 +244,7 @@ func testStats(t *testing.T, f Factory) {
 		reads, size = 0, 0
 	}
 	s := func() rdma.TargetStats { return l.rig.Target.Stats() }
-	// A target may count after it has sent.
+	// The target may update its counters after sending the response.
 	eventually(t, fmt.Sprintf("Reads +%d, Bytes +%d or more", reads, size),
 		func() bool { return s().Reads-was.Reads == reads && s().Bytes-was.Bytes >= size },
 		func() string { return fmt.Sprintf("%+v, before %+v", s(), was) })

@@ -10,8 +10,8 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// testReconnects: many connections, ended in every way, leave nothing behind:
-// no connection in Stats, no goroutine, no file descriptor.
+// testReconnects checks that closing connections from either side leaks no endpoints, goroutines or
+// file descriptors.
 func testReconnects(t *testing.T, f Factory) {
 	rounds := 1000
 	if f.Reconnects > 0 {
@@ -37,7 +37,7 @@ func testReconnects(t *testing.T, f Factory) {
 			c.shut()
 		}
 	}
-	for i := range 6 { // whatever is made once is made now
+	for i := range 6 { // trigger lazy initialization before taking the baseline
 		cycle(i)
 	}
 	l.noConnections()
@@ -57,7 +57,7 @@ func testReconnects(t *testing.T, f Factory) {
 	}
 }
 
-// openFiles counts this process's descriptors, 0 where the host does not say.
+// openFiles returns the number of open file descriptors, or 0 if /proc is unavailable.
 func openFiles() int {
 	e, err := os.ReadDir("/proc/self/fd")
 	if err != nil {
@@ -86,14 +86,14 @@ func testAllocations(t *testing.T, f Factory) {
 			once()
 		}
 		got := testing.AllocsPerRun(500, once)
-		t.Logf("chain of %d: %.1f allocations a Post and Wait", n, got)
+		t.Logf("chain of %d: %.1f allocations per Post and Wait", n, got)
 		if got > f.MaxAllocs && !raceEnabled {
-			t.Errorf("chain of %d: %.1f allocations a Post and Wait, want at most %.1f", n, got, f.MaxAllocs)
+			t.Errorf("chain of %d: %.1f allocations per Post and Wait, want at most %.1f", n, got, f.MaxAllocs)
 		}
 	}
 }
 
-// Benchmark measures Post and Wait by a lone caller: single READs and a chain.
+// Benchmark measures Post and Wait from one goroutine, for single READs and for a chain.
 func Benchmark(b *testing.B, f Factory) {
 	for _, c := range []struct {
 		name        string

@@ -7,8 +7,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// mustBeRevoked checks what the client sees after the target took the link down:
-// Done, a reason, and no READ that succeeds.
+// mustBeRevoked checks that the connection reports its revocation and fails all READs.
 func (l *link) mustBeRevoked() {
 	l.tb.Helper()
 	if !l.f.LastingMappings {
@@ -25,7 +24,7 @@ func (l *link) mustBeRevoked() {
 	if err := l.conn.Close(); err != nil {
 		l.tb.Fatalf("Close of a revoked connection: %v", err)
 	}
-	mustFail(l.tb, "Err stays what it was", l.conn.Err(), finished...)
+	mustFail(l.tb, "Err after closing a revoked connection", l.conn.Err(), finished...)
 	_, err := l.read(7, 0, 64)
 	mustFail(l.tb, "READ posted after Close", err, append(finished, rdma.ErrClosed)...)
 	l.noConnections()
@@ -37,11 +36,11 @@ func testEndpointClose(t *testing.T, f Factory) {
 	l.mustRead(7, 7, 0, 64)
 	for range 2 {
 		if err := l.ep.Close(); err != nil {
-			t.Fatalf("endpoint close: %v, want nil however often", err)
+			t.Fatalf("endpoint close: %v", err)
 		}
 	}
 	awaitDone(t, "conn", l.conn.Done())
-	other.mustRead(7, 7, 0, 64) // only the one is revoked
+	other.mustRead(7, 7, 0, 64) // other connections are unaffected
 	if err := other.ep.Close(); err != nil {
 		t.Fatalf("endpoint close: %v", err)
 	}
@@ -79,19 +78,19 @@ func testConnClose(t *testing.T, f Factory) {
 	l.mustRead(7, 7, 0, 64)
 	for range 2 {
 		if err := l.conn.Close(); err != nil {
-			t.Fatalf("close: %v, want nil however often", err)
+			t.Fatalf("close: %v", err)
 		}
 	}
 	l.mustBeClosed()
 	awaitDone(t, "endpoint, after the client closed", l.ep.Done())
 	l.noConnections()
 	if err := l.ep.Close(); err != nil {
-		t.Fatalf("endpoint close after the client's: %v", err)
+		t.Fatalf("endpoint close after the client closed: %v", err)
 	}
 	l.another().mustRead(7, 7, 0, 64)
 }
 
-// mustBeClosed checks what a connection shows that this side closed.
+// mustBeClosed checks the behavior of a locally closed connection.
 func (l *link) mustBeClosed() {
 	l.tb.Helper()
 	if !isDone(l.conn.Done()) {
@@ -119,8 +118,7 @@ func testInitiatorClose(t *testing.T, f Factory) {
 	}
 }
 
-// testEverythingClosedAtOnce closes every part from its own goroutine, in no order:
-// no deadlock, no panic, and all that is left says that it has ended.
+// testConcurrentClose closes all objects concurrently to detect deadlocks and panics.
 func testEverythingClosedAtOnce(t *testing.T, f Factory) {
 	for range 10 {
 		l := newStand(t, f, 4096)

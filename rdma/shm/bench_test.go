@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// benchBatch makes a batch that shares no cache line with another.
+// benchBatch returns a batch padded to avoid false sharing.
 func benchBatch(reads ...rdma.Read) *rdma.Batch {
 	b := new(struct {
 		_ [128]byte
@@ -32,15 +32,15 @@ func postOnce(tb testing.TB, c rdma.Conn, b *rdma.Batch) {
 	}
 }
 
-// cpuTime is what this process has used.
+// cpuTime returns the CPU time used by this process.
 func cpuTime(b *testing.B) time.Duration {
 	var u unix.Rusage
 	require.NoError(b, unix.Getrusage(unix.RUSAGE_SELF, &u))
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
-// run splits b.N over goroutines. Beside the time it reports CPU time, which says
-// more on a machine that others use too.
+// run splits b.N across goroutines. It also reports CPU time, which is more stable than elapsed
+// time on a shared machine.
 func run(b *testing.B, goroutines int, op func() func()) {
 	b.ReportAllocs()
 	var wg sync.WaitGroup
@@ -106,7 +106,6 @@ func BenchmarkConfirmedGet(b *testing.B) {
 	}
 }
 
-// TestReadAllocates: the path of a READ is free of allocations.
 func TestReadAllocates(t *testing.T) {
 	s := newPair(t, &Provider{})
 	c := s.connect()

@@ -19,11 +19,10 @@ type memoryGroup struct {
 	events string // file with a line "oom_kill N"
 }
 
-// newMemoryGroup makes a group with the given limit, or skips the test saying why
-// there can be none.
+// newMemoryGroup creates a cgroup with the given limit, or skips the test if it cannot.
 func newMemoryGroup(t *testing.T, limitBytes int) *memoryGroup {
 	write := func(dir, file, value string) error {
-		// Not created: without the right file system in place it must fail.
+		// Omit O_CREATE so that this fails outside a cgroup file system.
 		f, err := os.OpenFile(filepath.Join(dir, file), os.O_WRONLY, 0)
 		if err != nil {
 			return err
@@ -49,7 +48,7 @@ func newMemoryGroup(t *testing.T, limitBytes int) *memoryGroup {
 		t.Cleanup(func() { _ = os.Remove(dir) })
 		return &memoryGroup{dir: dir, events: v.events}
 	}
-	t.Skipf("no memory cgroup can be made (v1 or v2) as user %d: the OOM case is not tested here", os.Getuid())
+	t.Skipf("user %d cannot create a memory cgroup (v1 or v2)", os.Getuid())
 	return nil
 }
 
@@ -57,7 +56,7 @@ func (g *memoryGroup) add(t *testing.T, pid int) {
 	require.NoError(t, os.WriteFile(filepath.Join(g.dir, "cgroup.procs"), []byte(strconv.Itoa(pid)), 0o644))
 }
 
-// kills is how many processes of the group the kernel has killed.
+// kills returns the number of OOM kills in the cgroup.
 func (g *memoryGroup) kills(t *testing.T) int {
 	b, err := os.ReadFile(filepath.Join(g.dir, g.events))
 	require.NoError(t, err)

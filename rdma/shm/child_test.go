@@ -21,8 +21,8 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// The test binary starts itself as another process, in a role named by this
-// variable. It is then driven by lines on stdin and answers by lines on stdout.
+// The test binary re-executes itself in the role named by roleEnv. The child reads commands from
+// stdin and responds on stdout, one per line.
 const (
 	roleEnv = "KVD_SHM_TEST_ROLE"
 	argsEnv = "KVD_SHM_TEST_ARGS" // fields separated by spaces
@@ -94,7 +94,7 @@ func serverRole(socket, lock string) error {
 			}
 			fmt.Println("answer", hex.EncodeToString(answer))
 		case "panic":
-			panic("as the test asked")
+			panic("panic requested by the test")
 		case "exit":
 			os.Exit(7)
 		case "close":
@@ -112,7 +112,7 @@ func serverRole(socket, lock string) error {
 	return nil
 }
 
-// heldLock keeps the lock's file reachable: collected, it would be closed.
+// heldLock prevents the garbage collector from closing the lock file.
 var heldLock *os.File
 
 // holderRole keeps memory of a given name mapped.
@@ -151,7 +151,7 @@ func clientRole(answer string) error {
 	return conn.Close()
 }
 
-// child is a process in a role.
+// child is a subprocess running one of the roles above.
 type child struct {
 	t   testing.TB
 	cmd *exec.Cmd
@@ -191,7 +191,7 @@ func (c *child) expect(word string) string {
 	c.t.Helper()
 	require.True(c.t, c.out.Scan(), "child ended early: %s", &c.err)
 	rest, ok := strings.CutPrefix(c.out.Text(), word)
-	require.True(c.t, ok, "child said %q, want %q", c.out.Text(), word)
+	require.True(c.t, ok, "child printed %q, want %q", c.out.Text(), word)
 	return strings.TrimSpace(rest)
 }
 
@@ -202,7 +202,6 @@ func (c *child) expectHex(word string) []byte {
 	return b
 }
 
-// eventually waits for a condition; the interval only bounds how often it looks.
 func eventually(t testing.TB, what string, ok func() bool) {
 	t.Helper()
 	deadline := time.Now().Add(patience)
@@ -210,18 +209,17 @@ func eventually(t testing.TB, what string, ok func() bool) {
 	defer tick.Stop()
 	for !ok() {
 		if time.Now().After(deadline) {
-			t.Fatalf("not within %v: %s", patience, what)
+			t.Fatalf("timed out after %v waiting for: %s", patience, what)
 		}
 		<-tick.C
 	}
 }
 
-// ended waits for a Done channel.
 func ended(t testing.TB, what string, done <-chan struct{}) {
 	t.Helper()
 	select {
 	case <-done:
 	case <-time.After(patience):
-		t.Fatalf("not within %v: %s", patience, what)
+		t.Fatalf("timed out after %v waiting for: %s", patience, what)
 	}
 }

@@ -28,7 +28,7 @@ func TestMain(m *testing.M) {
 var bootCounter atomic.Uint64
 
 func TestConformance(t *testing.T) {
-	const acceptTimeout = 2 * time.Second // a machine may stand still for a moment
+	const acceptTimeout = 2 * time.Second // tolerate scheduling delays
 	rdmatest.Run(t, rdmatest.Factory{
 		AcceptTimeout: acceptTimeout,
 		Synchronous:   true,
@@ -44,7 +44,7 @@ func TestConformance(t *testing.T) {
 	})
 }
 
-// forgeAnswers changes, one at a time, what a client could hope to change.
+// forgeAnswers returns copies of good, each with one field corrupted.
 func forgeAnswers(good []byte) (bad [][]byte) {
 	forge := func(change func(*answer)) {
 		a, err := decodeAnswer(good)

@@ -15,10 +15,8 @@ import (
 
 var errServerDied = fmt.Errorf("%w: shm: the server process died", rdma.ErrConnLost)
 
-// conn implements rdma.Conn.
-//
-// One goroutine (receiveLoop) reads the socket, and it alone maps, unmaps and
-// replaces the table; Post only reads the table.
+// conn implements rdma.Conn. Only receiveLoop reads the socket and changes the mappings; Post just
+// reads the table.
 type conn struct {
 	in      *initiator
 	sock    *net.UnixConn
@@ -30,19 +28,19 @@ type conn struct {
 	table   atomic.Pointer[table] // nil once the connection has ended
 	readers readers
 
-	regions map[rdma.RegionID][]byte // receiveLoop's: what is mapped
-	done    chan struct{}            // closed with the end of the connection
-	left    chan struct{}            // closed when receiveLoop has unmapped all
+	regions map[rdma.RegionID][]byte // current mappings; owned by receiveLoop
+	done    chan struct{}            // closed when the connection ends
+	left    chan struct{}            // closed once receiveLoop has unmapped everything
 
 	mu struct {
 		sync.Mutex
 		err     error // why the connection ended
 		waiting map[rdma.RegionID]*request
-		changed chan struct{} // closed and replaced when the table is
+		changed chan struct{} // closed and replaced whenever the table changes
 	}
 }
 
-// request is an AddRegion under way; others for the same region wait with it.
+// request is an in-flight AddRegion. Concurrent calls for the same region share it.
 type request struct {
 	size uint64
 	done chan struct{}
@@ -75,15 +73,15 @@ func (c *conn) Err() error {
 	return c.mu.err
 }
 
-// Close implements rdma.Conn. It returns when nothing is mapped any more.
+// Close implements rdma.Conn. It waits until all memory is unmapped.
 func (c *conn) Close() error {
 	c.fail(fmt.Errorf("%w: shm: connection", rdma.ErrClosed))
 	<-c.left
 	return nil
 }
 
-// fail ends the connection; the first reason stays. The mappings go later, when
-// receiveLoop has seen everybody leave: fail itself may be called from inside.
+// fail ends the connection, keeping the first reason. It leaves unmapping to receiveLoop, because
+// the caller may be an active reader.
 func (c *conn) fail(reason error) {
 	c.mu.Lock()
 	if c.mu.err != nil {
@@ -111,8 +109,8 @@ func (c *conn) HasRegion(id rdma.RegionID) bool {
 	return t != nil && t.find(id) != nil
 }
 
-// AddRegion implements rdma.Conn: it asks the server for the memory, checks it and
-// maps it. It waits for the answer, at most as long as a Connect may take.
+// AddRegion implements rdma.Conn. It requests the region's memfd from the server, validates it and
+// maps it, within the connect timeout.
 func (c *conn) AddRegion(id rdma.RegionID, length uint64, b []byte) error {
 	if c.HasRegion(id) {
 		return nil
@@ -122,7 +120,7 @@ func (c *conn) AddRegion(id rdma.RegionID, length uint64, b []byte) error {
 		return err
 	}
 	if a.id != id || a.size != length || a.boot != c.answer.boot {
-		return fmt.Errorf("%w: shm: attribute of region %d, %d bytes, boot %#x; want region %d, %d bytes, boot %#x: fetch the region table again",
+		return fmt.Errorf("%w: shm: attribute describes region %d (%d bytes, boot %#x), want region %d (%d bytes, boot %#x); refresh the region table",
 			rdma.ErrAccess, a.id, a.size, a.boot, id, length, c.answer.boot)
 	}
 	w, first, err := c.join(id, length)
@@ -141,7 +139,7 @@ func (c *conn) AddRegion(id rdma.RegionID, length uint64, b []byte) error {
 	case <-w.done:
 		return w.err
 	case <-limit.C:
-		return fmt.Errorf("%w: shm: region %d: no answer within %v: is the server stopped?", rdma.ErrTimeout, id, c.timeout)
+		return fmt.Errorf("%w: shm: add region %d: server did not respond within %v", rdma.ErrTimeout, id, c.timeout)
 	}
 }
 
@@ -160,8 +158,7 @@ func (c *conn) join(id rdma.RegionID, size uint64) (w *request, first bool, err 
 	return w, true, nil
 }
 
-// receiveLoop works in what the server sends, until the socket closes; then it
-// unmaps everything.
+// receiveLoop handles server messages until the socket closes, then unmaps everything.
 func (c *conn) receiveLoop() {
 	defer close(c.left)
 	var buf [maxMessage]byte
@@ -180,7 +177,7 @@ func (c *conn) receiveLoop() {
 	c.in.leave(c)
 }
 
-// explain prefers what the pages say to what the socket shows.
+// closeReason returns the cause recorded in the status pages, falling back to the socket error.
 func (c *conn) explain(err error) error {
 	if state := load64(c.page, offWord); state&stateEnded != 0 {
 		return endError(state)
@@ -191,13 +188,13 @@ func (c *conn) explain(err error) error {
 	return brokenSocket("connection", err)
 }
 
-// handle works in one message. The descriptors are its to close.
+// handle processes one message and takes ownership of fds.
 func (c *conn) handle(msg []byte, fds []int) error {
 	switch msg[0] {
 	case msgRegion:
 		m, err := decodeRegionReply(msg)
 		if err == nil && m.known != (len(fds) == 1) {
-			err = fmt.Errorf("%w: shm: region %d, known %v, came with %d descriptors", rdma.ErrHandshake, m.id, m.known, len(fds))
+			err = fmt.Errorf("%w: shm: response for region %d (known=%v) came with %d descriptors", rdma.ErrHandshake, m.id, m.known, len(fds))
 		}
 		if err != nil {
 			closeFDs(fds)
@@ -217,7 +214,7 @@ func (c *conn) handle(msg []byte, fds []int) error {
 	}
 }
 
-// addMapping answers a request with what the server said.
+// addMapping maps the region in the server's response and completes the pending request.
 func (c *conn) addMapping(m regionReply, fds []int) error {
 	c.mu.Lock()
 	w := c.mu.waiting[m.id]
@@ -225,12 +222,12 @@ func (c *conn) addMapping(m regionReply, fds []int) error {
 	c.mu.Unlock()
 	if w == nil {
 		closeFDs(fds)
-		return fmt.Errorf("%w: shm: region %d was not asked for", rdma.ErrHandshake, m.id)
+		return fmt.Errorf("%w: shm: unsolicited response for region %d", rdma.ErrHandshake, m.id)
 	}
 	defer close(w.done)
 	switch {
 	case !m.known:
-		w.err = fmt.Errorf("%w: shm: the server does not know region %d: fetch the region table again", rdma.ErrAccess, m.id)
+		w.err = fmt.Errorf("%w: shm: region %d is unknown to the server; refresh the region table", rdma.ErrAccess, m.id)
 		return nil
 	case m.size != w.size:
 		closeFDs(fds)
@@ -245,7 +242,7 @@ func (c *conn) addMapping(m regionReply, fds []int) error {
 	if w.err != nil {
 		return nil
 	}
-	if c.regions[m.id] != nil { // asked for again just before the first answer came
+	if c.regions[m.id] != nil { // a duplicate request raced with the first response
 		w.err = unmapAll(mapped)
 		return nil
 	}
@@ -256,11 +253,11 @@ func (c *conn) addMapping(m regionReply, fds []int) error {
 	return nil
 }
 
-// dropMapping unmaps a region that the server took back.
+// dropMapping unmaps a region that the server revoked.
 func (c *conn) dropMapping(m drop) error {
 	mapped, ok := c.regions[m.id]
 	if !ok {
-		return fmt.Errorf("%w: shm: the server took back region %d, which it has not given", rdma.ErrHandshake, m.id)
+		return fmt.Errorf("%w: shm: server revoked unmapped region %d", rdma.ErrHandshake, m.id)
 	}
 	delete(c.regions, m.id)
 	c.publish(func(*table) uint64 { return m.count })
@@ -268,7 +265,7 @@ func (c *conn) dropMapping(m drop) error {
 	return unmapAll(mapped)
 }
 
-// publish replaces the table after regions changed. False: the connection has ended.
+// publish rebuilds the table from c.regions. It returns false if the connection has ended.
 func (c *conn) publish(count func(old *table) uint64) bool {
 	old := c.table.Load()
 	// fail may store nil at any time; it must not be overwritten.
@@ -282,8 +279,7 @@ func (c *conn) publish(count func(old *table) uint64) bool {
 	return true
 }
 
-// unmap releases all mappings. Nobody may be inside, and the table must be gone or
-// never have been used.
+// unmap releases all mappings. There must be no active readers and no way for new ones to start.
 func (c *conn) unmap() {
 	c.table.Store(nil)
 	all := [][]byte{c.death, c.page}
@@ -292,7 +288,7 @@ func (c *conn) unmap() {
 	}
 	c.regions = nil
 	if err := unmapAll(all...); err != nil {
-		c.in.log.Error("shm: mappings not released", "node", c.answer.node, "err", err)
+		c.in.log.Error("shm: failed to unmap memory", "node", c.answer.node, "err", err)
 	}
 }
 

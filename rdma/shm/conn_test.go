@@ -17,8 +17,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// TestRevokedAtOnce: the first READ after Endpoint.Close fails, whether or not the
-// client has read its socket by then.
+// The first READ after Endpoint.Close fails, even if the client has not yet seen the socket close.
 func TestRevokedAtOnce(t *testing.T) {
 	s := newPair(t, &Provider{})
 	for range 100 {
@@ -32,8 +31,7 @@ func TestRevokedAtOnce(t *testing.T) {
 	}
 }
 
-// TestDeregisterAtOnce: with readers going on, the first READ of the region after
-// Deregister fails, READs of others do not.
+// The first READ after Deregister fails, while concurrent READs of other regions succeed.
 func TestDeregisterAtOnce(t *testing.T) {
 	s := newPair(t, &Provider{})
 	c := s.connect()
@@ -46,7 +44,7 @@ func TestDeregisterAtOnce(t *testing.T) {
 				b.Reset()
 				c.Post(b)
 				if b.Err() != nil {
-					t.Errorf("READ of a region that stays: %v", b.Err())
+					t.Errorf("READ of an unaffected region: %v", b.Err())
 					return
 				}
 				runtime.Gosched()
@@ -54,7 +52,7 @@ func TestDeregisterAtOnce(t *testing.T) {
 		})
 	}
 	_, maps := resources(t)
-	for i := range 40 { // slow: the readers leave the sockets' goroutines little time
+	for i := range 40 { // few iterations, because the readers starve the socket goroutines
 		m := s.alloc(8192)
 		id := rdma.RegionID(1000 + i)
 		at, err := s.domain.Register(id, m)
@@ -76,12 +74,11 @@ func TestDeregisterAtOnce(t *testing.T) {
 	wg.Wait()
 	eventually(t, "client's mappings gone", func() bool {
 		_, now := resources(t)
-		return now <= maps+40 // the server's own
+		return now <= maps+40 // the server's mappings remain
 	})
 }
 
-// TestCloseUnderReaders: mappings go while goroutines READ through them. A mapping
-// that goes too early is a crash of this test.
+// The test crashes if a connection unmaps memory while a READ is copying from it.
 func TestCloseUnderReaders(t *testing.T) {
 	s := newPair(t, &Provider{})
 	for round := range 30 {
@@ -114,14 +111,13 @@ func TestCloseUnderReaders(t *testing.T) {
 	}
 }
 
-// TestMappedWhileInside: a mapping stays for who is inside, though it was taken
-// out of the table, and goes with the last of them.
+// A mapping removed from the table stays mapped until the last active reader leaves.
 func TestMappedWhileInside(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		end  func(*pair, *conn)
 	}{
-		{"region taken back", func(s *pair, _ *conn) { require.NoError(t, s.domain.Deregister(pairRegion)) }},
+		{"region revoked", func(s *pair, _ *conn) { require.NoError(t, s.domain.Deregister(pairRegion)) }},
 		{"connection closed", func(_ *pair, c *conn) { c.fail(rdma.ErrClosed) }},
 		{"socket closed", func(_ *pair, c *conn) { _ = c.sock.Close() }},
 	} {
@@ -132,10 +128,10 @@ func TestMappedWhileInside(t *testing.T) {
 			inside := conn.readers.enterAny()
 			m := conn.table.Load().find(pairRegion)
 			c.end(s, conn)
-			eventually(t, "out of the table", func() bool { return !conn.HasRegion(pairRegion) })
+			eventually(t, "region removed from the table", func() bool { return !conn.HasRegion(pairRegion) })
 			for range 300 {
 				_, now := resources(t)
-				require.GreaterOrEqual(t, now+1, before, "unmapped under a reader") // the server's page may go
+				require.GreaterOrEqual(t, now+1, before, "unmapped while a reader was active") // the server may unmap its page
 				require.Equal(t, s.memory.Bytes()[77], m[77])
 			}
 			inside.inside.Add(-1)
@@ -145,7 +141,7 @@ func TestMappedWhileInside(t *testing.T) {
 	}
 }
 
-// TestReconnects: 1,000 connections leave no descriptor, mapping or goroutine.
+// Reconnecting must not leak descriptors, mappings or goroutines.
 func TestReconnects(t *testing.T) {
 	s := newPair(t, &Provider{})
 	cycle := func(i int) {
@@ -169,7 +165,7 @@ func TestReconnects(t *testing.T) {
 	for i := range 1000 {
 		cycle(i)
 	}
-	eventually(t, "all is as it was", func() bool {
+	eventually(t, "resources released", func() bool {
 		nowFDs, nowMaps := resources(t)
 		return settled() && nowFDs <= fds && nowMaps <= maps && runtime.NumGoroutine() <= goroutines
 	})
@@ -183,7 +179,7 @@ func openConns(in rdma.Initiator) int {
 	return len(i.mu.conns)
 }
 
-// TestWordsWhole: up to maxWordCopy bytes, each word is whole while it changes.
+// READs of up to maxWordCopy bytes never return a torn word.
 func TestWordsWhole(t *testing.T) {
 	s := newPair(t, &Provider{})
 	c := s.connect()
@@ -232,7 +228,6 @@ func TestBounds(t *testing.T) {
 	require.NoError(t, s.read(c, size-1, 1))
 }
 
-// TestParallelAddRegion: one request serves all who ask for a region at once.
 func TestParallelAddRegion(t *testing.T) {
 	s := newPair(t, &Provider{})
 	c := s.connect()
@@ -281,7 +276,6 @@ func TestTable(t *testing.T) {
 	}
 }
 
-// TestWaitQuiet: it returns only after those who were inside have left.
 func TestWaitQuiet(t *testing.T) {
 	var r readers
 	b := new(rdma.Batch)
@@ -292,7 +286,7 @@ func TestWaitQuiet(t *testing.T) {
 		defer close(quiet)
 		r.waitQuiet()
 		if !left.Load() {
-			t.Error("quiet with a reader inside")
+			t.Error("waitQuiet returned while a reader was active")
 		}
 	}()
 	for range 1000 {
@@ -303,17 +297,17 @@ func TestWaitQuiet(t *testing.T) {
 	ended(t, "quiet", quiet)
 }
 
-// Who saw no region yet, and asks just after the first answer came, leaves no mapping behind.
+// A second request for a region that was just mapped must not leak a mapping.
 func TestRegionAskedForTwice(t *testing.T) {
 	s := newPair(t, &Provider{})
 	c := s.connect()
 	_, before := resources(t)
-	w, first, err := c.join(pairRegion, s.memory.Size()) // what AddRegion does behind HasRegion
+	w, first, err := c.join(pairRegion, s.memory.Size()) // AddRegion without its HasRegion check
 	require.NoError(t, err)
 	require.True(t, first)
 	_, err = c.sock.Write(encodeGetRegion(pairRegion))
 	require.NoError(t, err)
-	ended(t, "the answer", w.done)
+	ended(t, "response", w.done)
 	require.NoError(t, w.err)
 	require.NoError(t, s.read(c, 3, 100))
 	_, after := resources(t)

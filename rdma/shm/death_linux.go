@@ -16,53 +16,45 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// The kernel keeps, for each thread, the address of a list of "robust" futexes
-// which the thread holds. When the thread dies, however it dies, the kernel walks
-// the list and replaces the thread's id by FUTEX_OWNER_DIED in each word that holds
-// it (see get_robust_list(2), and robust-futex-ABI in the kernel's documentation).
-// It does so before the process's files are closed, so before its locks on files
-// fall and its sockets hang up.
-//
-// So one thread that lives as long as the process, and a list with one entry,
-// make a word that says whether the process is alive; and no code of ours has to
-// run to set it.
+// The death word tells clients whether the server process is alive. It is a robust futex (see
+// get_robust_list(2)) held by a thread that lives as long as the process. However that thread
+// exits, the kernel replaces the thread ID in the word with FUTEX_OWNER_DIED. It does so before
+// closing the process's files, and therefore before another process can acquire its file locks.
 
-// robustList is what the kernel follows. Entry and futex word are futexOffset
-// bytes apart, and may so lie on different pages: the links stay with us, the
-// word is shared.
+// robustList is the kernel's robust_list_head followed by a single entry. The futex word is
+// futexOffset bytes from the entry, so it can be shared with clients without sharing the list.
 type robustList struct {
-	next        uintptr // of the head: the first entry; of the last entry: the head
+	next        uintptr // first entry
 	futexOffset int
-	pending     uintptr // entry being locked or unlocked: never used
+	pending     uintptr // list_op_pending; unused
 	_           [5]uint64
-	entry       uintptr // the only entry: its next
+	entry       uintptr // next pointer of the only entry; points back to the head
 }
 
-// death is the death word of this process.
+// death holds this process's death word.
 type death struct {
 	memory  *rdma.Memory // death page
 	process uint64
 	tid     uint32
 }
 
-// processDeath makes the death word on first use. It belongs to the process, not to
-// a target, so it is the one global here: the thread, the list and the page are
-// needed until the kernel has walked the list, so they are never released.
+// processDeath creates the death word on first use. All targets share it. Its thread and memory are
+// never released, because the kernel needs them when the process exits.
 var processDeath = sync.OnceValues(newDeath)
 
 func newDeath() (*death, error) {
 	m, err := rdma.AllocMemory("kvd-shm-death", pageSize, rdma.MemoryOptions{Shareable: true})
 	if err != nil {
-		return nil, fmt.Errorf("shm: death page: %w", err)
+		return nil, fmt.Errorf("shm: allocate liveness page: %w", err)
 	}
-	// MAP_SHARED, like the death page: the OOM reaper may empty private memory of a
-	// process that was killed before its threads have exited.
+	// Use MAP_SHARED because the OOM reaper may discard a killed process's private memory before
+	// its threads exit.
 	links, err := unix.Mmap(-1, 0, os.Getpagesize(), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED|unix.MAP_ANONYMOUS)
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("shm: page of the robust list: %w", err), m.Free())
+		return nil, errors.Join(fmt.Errorf("shm: allocate robust futex list: %w", err), m.Free())
 	}
-	// Without swap the kernel needs no memory to reach the word. Best effort: the
-	// limit on locked memory may be 0, and two pages in use are seldom swapped out.
+	// Lock the pages so that the kernel can update the word without swapping them in. This is best
+	// effort, since RLIMIT_MEMLOCK may be zero.
 	_ = unix.Mlock(links)
 	_ = unix.Mlock(m.Bytes())
 
@@ -82,10 +74,9 @@ func newDeath() (*death, error) {
 	return d, nil
 }
 
-// holdDeathWord makes its thread the holder of the word, and keeps it until the
-// process ends.
+// holdDeathWord registers the calling thread as the futex owner and blocks forever.
 func holdDeathWord(d *death, links []byte, started chan<- error) {
-	// Never unlocked: an unlocked thread may be ended by the runtime.
+	// The thread stays locked so that the runtime cannot reuse or terminate it.
 	runtime.LockOSThread()
 	list := (*robustList)(unsafe.Pointer(&links[0]))
 	head := uintptr(unsafe.Pointer(list))
@@ -100,8 +91,8 @@ func holdDeathWord(d *death, links []byte, started chan<- error) {
 
 	const headSize = 3 * unsafe.Sizeof(uintptr(0))
 	if _, _, errno := unix.RawSyscall(unix.SYS_SET_ROBUST_LIST, head, headSize, 0); errno != 0 {
-		// Returning ends the thread, with its list still its old one.
-		started <- fmt.Errorf("%w: shm: set_robust_list: %w: clients could not tell when this process dies; use tcp", rdma.ErrUnsupported, errno)
+		// Returning terminates the locked thread.
+		started <- fmt.Errorf("%w: shm: set_robust_list: %w (required to detect server crashes); use tcp", rdma.ErrUnsupported, errno)
 		return
 	}
 	started <- nil

@@ -21,9 +21,8 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// serverChild is a server in another process, a connection to it, and a second
-// connection made by hand, whose pages the test itself has mapped: they stay when
-// the client drops its own.
+// serverChild is a server subprocess with a client connection. The test maps the status pages
+// through a second connection so that it can inspect them after the client unmaps its own.
 type serverChild struct {
 	*child
 	lock        *os.File
@@ -64,7 +63,7 @@ func (s *serverChild) accept(offer []byte) []byte {
 	return s.expectHex("answer")
 }
 
-// read READs once and checks what came.
+// read posts one batch and verifies the data.
 func (s *serverChild) read() error {
 	b := &rdma.Batch{Reads: []rdma.Read{{Region: 1, Offset: 4096, Dst: make([]byte, 1024)}, {Region: 1, Dst: make([]byte, 64)}}}
 	b.Reset()
@@ -105,8 +104,8 @@ func handshakeByHand(t testing.TB, a answer) (death, page []byte, tid uint32) {
 	return death, page, w.tid
 }
 
-// TestDeathWord: however a server dies, the word is set by the time that the lock
-// on a file of it falls, and nothing is accepted from its memory after that.
+// However the server dies, the death word is set before its file lock is released, and later READs
+// fail.
 func TestDeathWord(t *testing.T) {
 	cases := []struct {
 		name string
@@ -133,25 +132,23 @@ func TestDeathWord(t *testing.T) {
 			s := startServer(t)
 			require.Equal(t, s.tid, s.word())
 			c.kill(t, s)
-			// No pause between attempts, so that the word is looked at as soon after the
-			// lock fell as can be.
+			// Spin so that the word is checked as soon as possible after the lock is released.
 			deadline := time.Now().Add(patience)
 			for !s.tryLock() {
 				require.True(t, time.Now().Before(deadline), "the child still holds its lock")
 				runtime.Gosched()
 			}
-			require.Equal(t, uint32(ownerDied), s.word(), "the lock fell before the word was set")
+			require.Equal(t, uint32(ownerDied), s.word(), "the lock was released before the death word was set")
 			require.ErrorIs(t, s.read(), rdma.ErrConnLost)
 			ended(t, "connection", s.conn.Done())
 			require.ErrorIs(t, s.conn.Err(), rdma.ErrConnLost)
-			require.Zero(t, load64(s.page, offWord), "nobody ended the connection in an orderly way")
+			require.Zero(t, load64(s.page, offWord), "the connection must not have been closed gracefully")
 			_ = s.cmd.Wait()
 		})
 	}
 }
 
-// TestDeathWordAlone: without any news from the socket, the word alone makes a READ
-// fail.
+// The death word fails a READ even while the socket is still open.
 func TestDeathWordAlone(t *testing.T) {
 	s := newPair(t, &Provider{})
 	c := s.connect()
@@ -164,7 +161,7 @@ func TestDeathWordAlone(t *testing.T) {
 	require.ErrorIs(t, c.Err(), errServerDied)
 }
 
-// TestStopped: a stopped server is not a dead one; its memory goes on being read.
+// The memory of a server paused by SIGSTOP remains readable.
 func TestStopped(t *testing.T) {
 	s := startServer(t)
 	require.NoError(t, s.cmd.Process.Signal(syscall.SIGSTOP))
@@ -180,21 +177,20 @@ func TestStopped(t *testing.T) {
 	require.NoError(t, s.conn.Err())
 	require.NoError(t, s.cmd.Process.Signal(syscall.SIGCONT))
 	require.NoError(t, s.read())
-	// An orderly end of the target is told apart from a death.
+	// A graceful shutdown is distinguishable from a crash.
 	s.say("close")
 	ended(t, "connection", s.conn.Done())
 	require.ErrorIs(t, s.conn.Err(), rdma.ErrRevoked)
-	eventually(t, "the page says why", func() bool { return load64(s.page, offWord) == stateEnded|endTarget })
+	eventually(t, "connection page records the shutdown", func() bool { return load64(s.page, offWord) == stateEnded|endTarget })
 	_ = s.cmd.Wait()
 }
 
-// TestWelcomedIsNotShaking: Close ends the sockets that still shake hands without a
-// word, so one whose client is welcomed must not be among them: the client would take
-// an orderly end for a loss.
+// Target.Close drops handshaking sockets without recording a reason. A socket must leave that set
+// before the welcome is sent, or the client would mistake a shutdown for a lost connection.
 func TestWelcomedIsNotShaking(t *testing.T) {
 	s := newPair(t, &Provider{})
 	dial, answer, e := s.accept()
-	e.mu.Lock() // the welcome waits
+	e.mu.Lock() // block the welcome message
 	welcome := sync.OnceFunc(e.mu.Unlock)
 	t.Cleanup(welcome)
 	connected := make(chan error, 1)
@@ -214,15 +210,15 @@ func TestWelcomedIsNotShaking(t *testing.T) {
 	require.NoError(t, <-connected)
 }
 
-// TestOneDeathWord: targets of one process share the word.
+// All targets in a process share one death word.
 func TestOneDeathWord(t *testing.T) {
 	a, err := processDeath()
 	require.NoError(t, err)
 	b, err := processDeath()
 	require.NoError(t, err)
 	require.Same(t, a, b)
-	// The thread stays while others end: a goroutine that ends locked takes its
-	// thread with it.
+	// The owner thread must survive the exit of other threads. A goroutine that exits while locked
+	// terminates its thread.
 	for range 20 {
 		var wg, together sync.WaitGroup
 		together.Add(16)

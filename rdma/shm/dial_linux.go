@@ -37,7 +37,7 @@ func (p *Provider) NewInitiator(cfg rdma.InitiatorConfig) (rdma.Initiator, error
 // initiator implements rdma.Initiator.
 type initiator struct {
 	log     *slog.Logger
-	timeout time.Duration // of a Connect, and of an AddRegion
+	timeout time.Duration // for Connect and AddRegion
 
 	mu struct {
 		sync.Mutex
@@ -60,7 +60,7 @@ func (in *initiator) Prepare(ctx context.Context) (rdma.Dial, error) {
 	}
 	host := HostID()
 	if host == "" {
-		return nil, fmt.Errorf("%w: shm: /proc/sys/kernel/random/boot_id cannot be read, so no server can be known to be on this host; use tcp", rdma.ErrUnsupported)
+		return nil, fmt.Errorf("%w: shm: cannot identify this host: /proc/sys/kernel/random/boot_id is unreadable; use tcp", rdma.ErrUnsupported)
 	}
 	return &dial{in: in, host: host}, nil
 }
@@ -113,14 +113,14 @@ func (d *dial) Abort() { d.used.Store(true) }
 // Connect implements rdma.Dial.
 func (d *dial) Connect(ctx context.Context, b []byte) (rdma.Conn, error) {
 	if d.used.Swap(true) {
-		return nil, fmt.Errorf("%w: shm: this dial was connected or aborted before: prepare another", rdma.ErrClosed)
+		return nil, fmt.Errorf("%w: shm: dial was already used or aborted", rdma.ErrClosed)
 	}
 	a, err := decodeAnswer(b)
 	if err != nil {
 		return nil, err
 	}
 	if !sameKernel(a.host, d.host) {
-		return nil, fmt.Errorf("%w: shm: the server runs on host %q, this is host %q; use tcp", rdma.ErrUnsupported, a.host, d.host)
+		return nil, fmt.Errorf("%w: shm: server is on host %q but client is on host %q; use tcp", rdma.ErrUnsupported, a.host, d.host)
 	}
 	ctx, cancel := context.WithTimeout(ctx, d.in.timeout)
 	defer cancel()
@@ -130,7 +130,7 @@ func (d *dial) Connect(ctx context.Context, b []byte) (rdma.Conn, error) {
 		return nil, dialError(ctx, a, d.host, err)
 	}
 	sock := nc.(*net.UnixConn)
-	// A deadline in the past wakes whoever reads or writes.
+	// A deadline in the past interrupts blocked reads and writes.
 	stop := context.AfterFunc(ctx, func() { _ = sock.SetDeadline(time.Unix(1, 0)) })
 	c, err := d.handshake(sock, a)
 	if err == nil && !stop() {
@@ -154,29 +154,28 @@ func (d *dial) Connect(ctx context.Context, b []byte) (rdma.Conn, error) {
 	return c, nil
 }
 
-// dialError sorts a failure to reach the socket.
+// dialError classifies a failure to connect to the socket.
 func dialError(ctx context.Context, a answer, host string, err error) error {
 	switch {
 	case ctx.Err() != nil:
 		return fmt.Errorf("%w: shm: connect to %s: %w", rdma.ErrTimeout, a.path, ctx.Err())
 	case errors.Is(err, unix.ENOENT) && sameMounts(a.host, host):
-		return fmt.Errorf("%w: shm: the server's socket %s is gone: the server has ended", rdma.ErrConnLost, a.path)
+		return fmt.Errorf("%w: shm: server socket %s no longer exists; the server has exited", rdma.ErrConnLost, a.path)
 	case errors.Is(err, unix.ENOENT), errors.Is(err, unix.ENOTDIR):
 		return fmt.Errorf("%w: shm: the server's socket %s does not exist here (server %s, client %s): mount its directory into this container, or use tcp", rdma.ErrUnsupported, a.path, a.host, host)
 	case errors.Is(err, unix.EACCES), errors.Is(err, unix.EPERM):
 		return fmt.Errorf("%w: shm: user %d may not open the server's socket %s: run as an allowed user, or add it to the server's allowed users", rdma.ErrRevoked, os.Geteuid(), a.path)
 	case errors.Is(err, unix.ECONNREFUSED):
-		return fmt.Errorf("%w: shm: nobody listens on %s: the server has ended", rdma.ErrConnLost, a.path)
+		return fmt.Errorf("%w: shm: connection to %s refused; the server has exited", rdma.ErrConnLost, a.path)
 	}
 	return fmt.Errorf("%w: shm: connect to %s: %w", rdma.ErrConnLost, a.path, err)
 }
 
-// handshake shows the token and maps the two pages. On an error nothing is left
-// but the socket.
+// handshake sends the token and maps the status pages. On error, the caller must close sock.
 func (d *dial) handshake(sock *net.UnixConn, a answer) (*conn, error) {
 	if _, err := sock.Write(hello{token: a.token}.encode()); err != nil && !errors.Is(err, unix.EPIPE) {
 		return nil, fmt.Errorf("%w: shm: hello: %w", rdma.ErrConnLost, err)
-	} // after EPIPE there is a refusal to read
+	} // after EPIPE, the server's refusal can still be read
 	var buf [maxMessage]byte
 	msg, fds, err := receive(sock, buf[:], 2)
 	if err != nil {
@@ -192,14 +191,14 @@ func (d *dial) handshake(sock *net.UnixConn, a answer) (*conn, error) {
 	case len(fds) != 2:
 		err = fmt.Errorf("%w: shm: welcome with %d descriptors, want 2", rdma.ErrHandshake, len(fds))
 	case subtle.ConstantTimeCompare(w.proof[:], a.proof[:]) != 1:
-		err = fmt.Errorf("%w: shm: whoever listens on %s is not the server that sent the answer", rdma.ErrHandshake, a.path)
+		err = fmt.Errorf("%w: shm: the process listening on %s failed authentication", rdma.ErrHandshake, a.path)
 	}
 	if err != nil {
 		closeFDs(fds)
 		return nil, err
 	}
 	size := uint64(os.Getpagesize())
-	death, err := mapSealed(fds[0], size, "death page")
+	death, err := mapSealed(fds[0], size, "liveness page")
 	if err != nil {
 		closeFDs(fds[1:])
 		return nil, err
@@ -226,10 +225,10 @@ func refusalError(msg []byte) error {
 	case refuseBusy:
 		class = rdma.ErrExhausted
 	}
-	return fmt.Errorf("%w: shm: the server refused: %s", class, m.text)
+	return fmt.Errorf("%w: shm: server rejected the connection: %s", class, m.text)
 }
 
-// brokenSocket sorts an error of receive.
+// brokenSocket classifies a socket I/O error.
 func brokenSocket(during string, err error) error {
 	switch {
 	case errors.Is(err, rdma.ErrHandshake):

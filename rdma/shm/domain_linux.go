@@ -12,8 +12,8 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// region is registered memory. Its file is a duplicate of the memory's
-// descriptor, so that handing it out cannot meet a closed one.
+// region is registered memory. file duplicates the memory's descriptor so that sending it cannot
+// race with Memory.Free.
 type region struct {
 	file *os.File
 	size uint64
@@ -42,7 +42,7 @@ func (d *domain) Register(id rdma.RegionID, m *rdma.Memory) ([]byte, error) {
 	}
 	fd, err := unix.FcntlInt(uintptr(m.FD()), unix.F_DUPFD_CLOEXEC, 0)
 	if err != nil {
-		return nil, fmt.Errorf("%w: shm: descriptor for memory %q: %w", rdma.ErrExhausted, m.Name(), err)
+		return nil, fmt.Errorf("%w: shm: duplicate descriptor of memory %q: %w", rdma.ErrExhausted, m.Name(), err)
 	}
 	r := &region{file: os.NewFile(uintptr(fd), m.Name()), size: m.Size()}
 	if err := d.add(id, r); err != nil {
@@ -58,7 +58,7 @@ func (d *domain) add(id rdma.RegionID, r *region) error {
 		return d.errClosed()
 	}
 	if d.mu.regions[id] != nil {
-		return fmt.Errorf("shm: domain %q: region %d is registered already", d.name, id)
+		return fmt.Errorf("shm: domain %q: region %d is already registered", d.name, id)
 	}
 	d.mu.regions[id] = r
 	return nil
@@ -70,9 +70,8 @@ func (d *domain) region(id rdma.RegionID) *region {
 	return d.mu.regions[id]
 }
 
-// Deregister implements rdma.Domain. READs of this package's clients that are
-// posted after it returned fail, and their mappings go; what a hostile client mapped
-// stays mapped (see DESIGN.md).
+// Deregister implements rdma.Domain. Clients that use this package fail later READs and unmap the
+// region. A malicious client can keep its mapping; see DESIGN.md.
 func (d *domain) Deregister(id rdma.RegionID) error {
 	d.mu.Lock()
 	r := d.mu.regions[id]

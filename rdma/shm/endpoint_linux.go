@@ -11,8 +11,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// endpoint is the server's end of a connection: expected (from Accept), then
-// connected (from attach), then ended. It implements rdma.Endpoint.
+// endpoint implements rdma.Endpoint. It is pending after Accept and connected after attach.
 type endpoint struct {
 	target *target
 	domain *domain
@@ -21,15 +20,15 @@ type endpoint struct {
 	proof  [proofSize]byte
 	done   chan struct{}
 
-	// mu also orders what is sent: a region is handed out and taken back under it.
-	// Sending never waits (sendNow), so neither does whoever needs mu.
+	// mu also orders the messages that grant and revoke regions. Sending under mu is safe because
+	// sendNow never blocks.
 	mu struct {
 		sync.Mutex
 		expiry *time.Timer
 		sock   *net.UnixConn // nil before attach
 		page   *rdma.Memory  // nil before attach and after the end
 		given  map[rdma.RegionID]struct{}
-		taken  uint64 // regions taken back: the open state of the page
+		taken  uint64 // number of regions revoked; published in the connection page
 		ended  bool
 	}
 }
@@ -38,8 +37,8 @@ func newEndpoint(t *target, d *domain, peer rdma.Peer) *endpoint {
 	return &endpoint{target: t, domain: d, peer: peer, done: make(chan struct{})}
 }
 
-// Close implements rdma.Endpoint: it stores the end in the page that the client
-// checks after each batch, so it holds from now on, and hangs up.
+// Close implements rdma.Endpoint. It takes effect immediately, because the client checks the
+// connection page after every batch.
 func (e *endpoint) Close() error {
 	e.end(endRevoked)
 	return nil
@@ -59,12 +58,12 @@ func (e *endpoint) expireAfter(d time.Duration) {
 	}
 }
 
-// attach joins the endpoint with the socket that brought its token, and welcomes
-// the client. On an error the socket stays the caller's.
+// attach binds the socket that presented the endpoint's token and sends the welcome message. On
+// error, the caller still owns the socket.
 func (e *endpoint) attach(c *net.UnixConn) error {
 	page, err := rdma.AllocMemory("kvd-shm-conn", pageSize, rdma.MemoryOptions{Shareable: true})
 	if err != nil {
-		return fmt.Errorf("shm: connection page: %w", err)
+		return fmt.Errorf("shm: allocate connection page: %w", err)
 	}
 	store64(page.Bytes(), offMagic, connMagic)
 	store64(page.Bytes(), offProcess, e.target.death.process)
@@ -78,7 +77,7 @@ func (e *endpoint) attach(c *net.UnixConn) error {
 	}
 	msg := welcome{proof: e.proof, tid: e.target.death.tid}.encode()
 	if err := sendNow(c, msg, e.target.death.memory.FD(), page.FD()); err != nil {
-		return errors.Join(fmt.Errorf("shm: welcome: %w", err), page.Free())
+		return errors.Join(fmt.Errorf("shm: send handshake response: %w", err), page.Free())
 	}
 	if e.mu.expiry != nil {
 		e.mu.expiry.Stop()
@@ -88,7 +87,7 @@ func (e *endpoint) attach(c *net.UnixConn) error {
 	return nil
 }
 
-// serve answers the client until it hangs up or is hung up on.
+// serve handles region requests until either side closes the socket.
 func (e *endpoint) serve() (reason uint64, err error) {
 	e.mu.Lock()
 	sock := e.mu.sock
@@ -112,7 +111,7 @@ func (e *endpoint) serve() (reason uint64, err error) {
 	}
 }
 
-// give answers a request for a region.
+// grant responds to a region request.
 func (e *endpoint) give(id rdma.RegionID) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -140,8 +139,8 @@ func (e *endpoint) give(id rdma.RegionID) error {
 	return sendErr
 }
 
-// take revokes a region: at once through the page, and with a message that tells
-// the client which region to unmap.
+// revoke invalidates the client's table through the connection page, then sends it the ID of the
+// region to unmap.
 func (e *endpoint) take(id rdma.RegionID) {
 	err := func() error {
 		e.mu.Lock()
@@ -155,12 +154,12 @@ func (e *endpoint) take(id rdma.RegionID) {
 		return sendNow(e.mu.sock, drop{id: id, count: e.mu.taken}.encode())
 	}()
 	if err != nil {
-		e.target.log.Info("shm: client does not read its messages: connection ended", "peer", e.peer.Name, "session", e.peer.Session, "err", err)
+		e.target.log.Info("shm: closing connection because the client stopped reading", "peer", e.peer.Name, "session", e.peer.Session, "err", err)
 		e.end(endStuck)
 	}
 }
 
-// end finishes the connection; only the first call counts.
+// end closes the connection. Only the first call has an effect.
 func (e *endpoint) end(reason uint64) {
 	e.mu.Lock()
 	if e.mu.ended {
@@ -183,7 +182,7 @@ func (e *endpoint) end(reason uint64) {
 	}
 	if page != nil {
 		if err := page.Free(); err != nil {
-			e.target.log.Error("shm: connection page not released", "err", err)
+			e.target.log.Error("shm: failed to free connection page", "err", err)
 		}
 	}
 	e.target.redeem(e.token)

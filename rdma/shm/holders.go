@@ -7,25 +7,24 @@ import (
 	"strings"
 )
 
-// Holder is a process that has memory of a server mapped.
+// Holder is a process that has mapped a server's memory.
 type Holder struct {
 	PID     int
 	Command string
-	Bytes   uint64   // of address space; a mapping made twice counts twice
-	Names   []string // of the memory, as given to rdma.AllocMemory, each once
+	Bytes   uint64   // total size of the mappings, including duplicates
+	Names   []string // distinct names, as passed to rdma.AllocMemory
 }
 
-// Holders is the outcome of a scan.
+// Holders is the result of ScanHolders.
 type Holders struct {
 	Processes []Holder
-	// Unreadable counts the processes that this user may not look into: they may
-	// hold memory too.
+	// Unreadable is the number of processes skipped for lack of permission.
 	Unreadable int
 }
 
-// holderIn adds up the lines of a maps file that name matching memory, such as
+// holderIn sums the matching lines of a /proc/PID/maps file, such as
 //
-//	7f00c0000000-7f00c0200000 r--s 00000000 00:01 1042   /memfd:kvd-1-boot-chunk (deleted)
+//	7f00c0000000-7f00c0200000 r--s 00000000 00:01 1042   /memfd:kvd-1-boot-region (deleted)
 func holderIn(maps []byte, prefix, current string) (h Holder) {
 	mark := []byte("/memfd:" + prefix)
 	for {
@@ -49,7 +48,8 @@ func holderIn(maps []byte, prefix, current string) (h Holder) {
 	}
 }
 
-// rangeSize reads FROM-TO, hexadecimal, at the start of a line; 0 if it is not there.
+// rangeSize returns the size of the hexadecimal FROM-TO range that starts line, or 0 if it is
+// malformed.
 func rangeSize(line []byte) uint64 {
 	span, _, _ := strings.Cut(string(line), " ")
 	from, to, _ := strings.Cut(span, "-")

@@ -9,16 +9,14 @@ import (
 	"strings"
 )
 
-// ScanHolders finds the other processes that have shareable memory mapped whose
-// name (rdma.Memory.Name) begins with prefix but not with current. A node that
-// names its memory PREFIX-BOOT-... finds so who keeps memory of its earlier boots
-// allocated. current "" leaves nothing out. Only mappings are looked at, not open
-// descriptors. It reads /proc/*/maps, 0.1 to 0.2 ms of CPU a process: cheap enough
-// for every half minute.
+// ScanHolders finds other processes that map shareable memory whose name starts with prefix,
+// excluding names that start with current if it is not empty. A node uses it to find clients that
+// still hold memory from before a restart. It reads /proc/*/maps, at 0.1 to 0.2 ms per process, and
+// does not detect descriptors that are open but not mapped.
 func ScanHolders(prefix, current string) (Holders, error) {
 	entries, err := os.ReadDir("/proc")
 	if err != nil {
-		return Holders{}, fmt.Errorf("shm: scan for holders of memory: %w", err)
+		return Holders{}, fmt.Errorf("shm: list processes: %w", err)
 	}
 	var h Holders
 	self := os.Getpid()
@@ -32,7 +30,7 @@ func ScanHolders(prefix, current string) (Holders, error) {
 			h.Unreadable++
 			continue
 		}
-		if err != nil { // it has ended
+		if err != nil { // the process has exited
 			continue
 		}
 		if p := holderIn(maps, prefix, current); p.Bytes > 0 {

@@ -16,13 +16,13 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// fakeServer answers one client with whatever a case wants.
+// fakeServer sends scripted messages to one client.
 type fakeServer struct {
 	t    testing.TB
 	l    *net.UnixListener
 	a    answer
 	sock *net.UnixConn
-	open int // descriptors that file made and Cleanup will close
+	open int // number of descriptors created by file
 }
 
 func newFakeServer(t testing.TB) *fakeServer {
@@ -51,7 +51,7 @@ func (f *fakeServer) greet() error {
 	return err
 }
 
-// file makes a memfd with the given seals and size and gives its descriptor.
+// file creates a memfd with the given size and seals.
 func (f *fakeServer) file(size int, seals int, fill func([]byte)) int {
 	fd, err := unix.MemfdCreate("kvd-shm-fake", unix.MFD_CLOEXEC|unix.MFD_ALLOW_SEALING)
 	require.NoError(f.t, err)
@@ -97,7 +97,7 @@ func (f *fakeServer) welcome() []byte { return welcome{proof: f.a.proof, tid: fa
 
 func (f *fakeServer) send(msg []byte, fds ...int) error { return sendNow(f.sock, msg, fds...) }
 
-// welcomed connects a client properly.
+// welcomed completes a valid handshake and returns the client's connection.
 func (f *fakeServer) welcomed(limit time.Duration) *conn {
 	death, page := f.deathPage(goodSeals), f.connPage(nil)
 	greeted := make(chan error, 1)
@@ -124,7 +124,7 @@ func (f *fakeServer) connect(limit time.Duration) (rdma.Conn, error) {
 	return d.Connect(background, f.a.encode())
 }
 
-// resources are what a refused server must not leave with the client.
+// resources counts open descriptors and shm mappings, for leak checks.
 func resources(t testing.TB) (fds, maps int) {
 	e, err := os.ReadDir("/proc/self/fd")
 	require.NoError(t, err)
@@ -144,7 +144,7 @@ func TestHostileHandshake(t *testing.T) {
 		{"hangs up", func(server) error { return nil }, rdma.ErrConnLost, "hung up"},
 		{"noise", func(f server) error { return f.send([]byte("HTTP/1.1 400 Bad Request")) }, rdma.ErrHandshake, "not a kvd shm peer"},
 		{"too long", func(f server) error { return f.send(make([]byte, maxMessage+1)) }, rdma.ErrHandshake, "more than 512 bytes"},
-		{"cut short", func(f server) error { return f.send(f.welcome()[:9], f.deathPage(goodSeals), f.connPage(nil)) }, rdma.ErrHandshake, "cut short"},
+		{"truncated", func(f server) error { return f.send(f.welcome()[:9], f.deathPage(goodSeals), f.connPage(nil)) }, rdma.ErrHandshake, "truncated"},
 		{"no descriptors", func(f server) error { return f.send(f.welcome()) }, rdma.ErrHandshake, "0 descriptors"},
 		{"one descriptor", func(f server) error { return f.send(f.welcome(), f.deathPage(goodSeals)) }, rdma.ErrHandshake, "1 descriptors"},
 		{"many descriptors", func(f server) error {
@@ -158,7 +158,7 @@ func TestHostileHandshake(t *testing.T) {
 		}, rdma.ErrHandshake, "version 2, want 1"},
 		{"wrong proof", func(f server) error {
 			return f.send(welcome{tid: fakeTID}.encode(), f.deathPage(goodSeals), f.connPage(nil))
-		}, rdma.ErrHandshake, "not the server that sent the answer"},
+		}, rdma.ErrHandshake, "failed authentication"},
 		{"not sealed", func(f server) error { return f.send(f.welcome(), f.deathPage(unix.F_SEAL_GROW), f.connPage(nil)) }, rdma.ErrHandshake, "seals"},
 		{"not a memfd", func(f server) error {
 			r, err := os.Open("/proc/self/exe")
@@ -178,15 +178,15 @@ func TestHostileHandshake(t *testing.T) {
 		{"another node", func(f server) error {
 			return f.send(f.welcome(), f.deathPage(goodSeals), f.connPage(func(b []byte) { store64(b, offNode, 99) }))
 		}, rdma.ErrHandshake, "node id"},
-		{"another process's death", func(f server) error {
+		{"death page of another process", func(f server) error {
 			return f.send(f.welcome(), f.deathPage(goodSeals), f.connPage(func(b []byte) { store64(b, offProcess, 99) }))
 		}, rdma.ErrHandshake, "process"},
 		{"pages swapped", func(f server) error { return f.send(f.welcome(), f.connPage(nil), f.deathPage(goodSeals)) }, rdma.ErrHandshake, "magic"},
-		{"thread id of nobody", func(f server) error {
+		{"zero thread ID", func(f server) error {
 			return f.send(welcome{proof: f.a.proof}.encode(), f.deathPage(goodSeals), f.connPage(nil))
 		}, rdma.ErrHandshake, "thread id"},
 		{"refusal", func(f server) error { return f.send(refusal{code: refuseUID, text: "user 5 may not"}.encode()) }, rdma.ErrRevoked, "user 5 may not"},
-		{"refusal that lies", func(f server) error { return f.send([]byte{msgRefuse, 1, 0, 255, 255}) }, rdma.ErrHandshake, "refusal"},
+		{"refusal with invalid length", func(f server) error { return f.send([]byte{msgRefuse, 1, 0, 255, 255}) }, rdma.ErrHandshake, "refusal"},
 		{"empty message", func(f server) error { return f.send(nil) }, rdma.ErrConnLost, "hung up"},
 	}
 	for _, c := range cases {
@@ -207,22 +207,21 @@ func TestHostileHandshake(t *testing.T) {
 			require.ErrorIs(t, err, c.want)
 			require.ErrorContains(t, err, c.text)
 			nowFDs, nowMaps := resources(t)
-			require.Equal(t, maps, nowMaps, "mappings left")
-			require.Equal(t, fds+f.open, nowFDs, "descriptors left")
+			require.Equal(t, maps, nowMaps, "leaked mappings")
+			require.Equal(t, fds+f.open, nowFDs, "leaked descriptors")
 		})
 	}
 }
 
 func TestSilentServer(t *testing.T) {
-	f := newFakeServer(t) // its kernel accepts, nobody answers
+	f := newFakeServer(t) // listens but never responds
 	start := time.Now()
 	_, err := f.connect(50 * time.Millisecond)
 	require.ErrorIs(t, err, rdma.ErrTimeout)
 	require.Less(t, time.Since(start), patience)
 }
 
-// TestHostileMessages: after a good handshake, a message that does not fit ends the
-// connection; memory that does not fit is not mapped.
+// An invalid message after the handshake ends the connection without mapping any memory.
 func TestHostileMessages(t *testing.T) {
 	const id, size = 4, 1 << 16
 	good := regionReply{id: id, known: true, size: size}.encode()
@@ -233,21 +232,21 @@ func TestHostileMessages(t *testing.T) {
 	}{
 		{"unknown type", func(f *fakeServer) error { return f.send([]byte{200, 1, 2}) }, "unknown type 200"},
 		{"second welcome", func(f *fakeServer) error { return f.send(f.welcome()) }, "unknown type"},
-		{"region cut short", func(f *fakeServer) error { return f.send(good[:5], f.file(size, goodSeals, nil)) }, "cut short"},
+		{"truncated region response", func(f *fakeServer) error { return f.send(good[:5], f.file(size, goodSeals, nil)) }, "truncated"},
 		{"region without memory", func(f *fakeServer) error { return f.send(good) }, "came with 0"},
 		{"unknown with memory", func(f *fakeServer) error {
 			return f.send(regionReply{id: id}.encode(), f.file(size, goodSeals, nil))
 		}, "came with 1"},
-		{"region not asked for", func(f *fakeServer) error {
+		{"unsolicited region", func(f *fakeServer) error {
 			return f.send(regionReply{id: id + 1, known: true, size: size}.encode(), f.file(size, goodSeals, nil))
-		}, "not asked for"},
+		}, "unsolicited"},
 		{"region not sealed", func(f *fakeServer) error { return f.send(good, f.file(size, 0, nil)) }, "seals"},
-		{"region smaller than it says", func(f *fakeServer) error { return f.send(good, f.file(size/2, goodSeals, nil)) }, "bytes, want"},
+		{"region smaller than declared", func(f *fakeServer) error { return f.send(good, f.file(size/2, goodSeals, nil)) }, "bytes, want"},
 		{"region of another size", func(f *fakeServer) error {
 			return f.send(regionReply{id: id, known: true, size: size * 2}.encode(), f.file(size*2, goodSeals, nil))
 		}, "bytes at the server"},
-		{"drop of what was not given", func(f *fakeServer) error { return f.send(drop{id: 9, count: 1}.encode()) }, "has not given"},
-		{"drop cut short", func(f *fakeServer) error { return f.send(drop{id: 9, count: 1}.encode()[:4]) }, "cut short"},
+		{"drop of an unmapped region", func(f *fakeServer) error { return f.send(drop{id: 9, count: 1}.encode()) }, "unmapped region"},
+		{"truncated drop", func(f *fakeServer) error { return f.send(drop{id: 9, count: 1}.encode()[:4]) }, "truncated"},
 	}
 	for _, c := range cases {
 		t.Run(c.name, func(t *testing.T) {
@@ -273,8 +272,7 @@ func TestHostileMessages(t *testing.T) {
 	}
 }
 
-// TestSilentRegion: a server that does not answer a request costs the limit, and no
-// READ that runs meanwhile.
+// An AddRegion timeout does not end the connection.
 func TestSilentRegion(t *testing.T) {
 	f := newFakeServer(t)
 	conn := f.welcomed(time.Second)
@@ -282,14 +280,14 @@ func TestSilentRegion(t *testing.T) {
 	a := attr{id: 4, size: size, boot: f.a.boot}.encode()
 	require.ErrorIs(t, conn.AddRegion(4, size, a), rdma.ErrTimeout)
 	require.NoError(t, conn.Err())
-	// A late answer is still worked in.
+	// A late response is still applied.
 	require.NoError(t, f.send(regionReply{id: 4, known: true, size: size}.encode(), f.file(size, goodSeals, nil)))
 	eventually(t, "region added", func() bool { return conn.HasRegion(4) })
 	require.NoError(t, conn.AddRegion(4, size, a))
 }
 
-// TestUnexplainedState: a page that says more than the messages do ends the
-// connection after the limit, and nothing read meanwhile is accepted.
+// If the connection page counts a revocation but no drop message arrives, READs fail after the
+// timeout.
 func TestUnexplainedState(t *testing.T) {
 	f := newFakeServer(t)
 	conn := f.welcomed(time.Second)
@@ -303,7 +301,7 @@ func TestUnexplainedState(t *testing.T) {
 	b.Reset()
 	conn.Post(b)
 	require.ErrorIs(t, b.Err(), rdma.ErrConnLost)
-	require.ErrorContains(t, b.Err(), "has not said which")
+	require.ErrorContains(t, b.Err(), "revoked region")
 }
 
 func addLate(f *fakeServer, c *conn, size int) error {

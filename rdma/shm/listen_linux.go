@@ -21,13 +21,14 @@ import (
 type listener struct {
 	*net.UnixListener
 	path string
-	file fs.FileInfo // of the socket as we made it
+	file fs.FileInfo // identifies the socket file that this listener created
 }
 
-// lockWait bounds the wait for another process that is just taking a socket.
+// lockWait limits the wait for another process that is binding the same path.
 const lockWait = 5 * time.Second
 
-// socketPath chooses where a target listens, and makes the directory.
+// socketPath chooses the socket path and creates its directory. stale is a glob that matches
+// sockets from the node's earlier runs.
 func (p *Provider) socketPath(cfg rdma.TargetConfig, private bool) (path, stale string, err error) {
 	path = p.SocketPath
 	if path == "" {
@@ -60,12 +61,12 @@ func (p *Provider) socketPath(cfg rdma.TargetConfig, private bool) (path, stale 
 	return path, stale, nil
 }
 
-// ownDirs is how many names are tried for the default directory.
+// ownDirs is the number of candidate names for the default directory.
 const ownDirs = 8
 
-// ownDir returns the default directory, or one beside it where somebody else made that
-// first: in a temporary directory anybody could, and must not keep a node from being read.
-// Clients are told the place with each connection. The next start finds the same one.
+// ownDir returns dir or, if another user owns it, the first usable numbered alternative. Any user
+// can create names in a temporary directory, and that should not disable shm. Clients receive the
+// path in the answer.
 func ownDir(dir string, log *slog.Logger) (string, error) {
 	first := checkOwner(dir)
 	if first == nil || !errors.Is(first, errForeignDir) {
@@ -75,21 +76,22 @@ func ownDir(dir string, log *slog.Logger) (string, error) {
 		other := fmt.Sprintf("%s-%d", dir, i)
 		if checkOwner(other) == nil {
 			if log != nil {
-				log.Warn("shm: the usual socket directory is another user's, so one beside it is used: find out who made it, or set the directory (kvd: --shm-dir)", "reason", first, "dir", other)
+				log.Warn("shm: default socket directory belongs to another user, using an alternative; set --shm-dir to choose one", "reason", first, "dir", other)
 			}
 			return other, nil
 		}
 	}
-	// Without shm a node is read by its other transports.
+	// ErrUnsupported lets the node start with its other transports.
 	if log != nil {
-		log.Warn("shm: NO SHARED MEMORY: other users have taken all usual socket directories; clients on this host read by other transports. Set the directory (kvd: --shm-dir)", "reason", first)
+		log.Warn("shm: transport disabled because all default socket directories belong to other users; set --shm-dir", "reason", first)
 	}
-	return "", fmt.Errorf("%w: %w, and so do %d beside it", rdma.ErrUnsupported, first, ownDirs-1)
+	return "", fmt.Errorf("%w: %w (%d alternatives are also unusable)", rdma.ErrUnsupported, first, ownDirs-1)
 }
 
-var errForeignDir = errors.New("set SocketDir (kvd: --shm-dir) to a directory of your own")
+var errForeignDir = errors.New("set SocketDir (--shm-dir) to a directory that you own")
 
-// checkOwner refuses, by errForeignDir, a directory which somebody else made.
+// checkOwner creates dir if needed and returns errForeignDir unless it is a directory owned by the
+// current user.
 func checkOwner(dir string) error {
 	if err := os.Mkdir(dir, 0o711); err != nil && !errors.Is(err, fs.ErrExist) {
 		return fmt.Errorf("shm: socket directory: %w", err)
@@ -99,13 +101,12 @@ func checkOwner(dir string) error {
 		return fmt.Errorf("shm: socket directory %s: %w", dir, err)
 	}
 	if st.Uid != uint32(os.Geteuid()) || st.Mode&unix.S_IFMT != unix.S_IFDIR {
-		return fmt.Errorf("shm: socket directory %s belongs to user %d, not to %d, or is none: %w", dir, st.Uid, os.Geteuid(), errForeignDir)
+		return fmt.Errorf("shm: %s (owner %d) is not a directory owned by user %d: %w", dir, st.Uid, os.Geteuid(), errForeignDir)
 	}
 	return nil
 }
 
-// listen takes the path. Other sockets that match the pattern stale and have no
-// process behind them are removed.
+// listen binds path and removes dead sockets that match the glob stale.
 func listen(path, stale string, private bool) (*listener, error) {
 	unlock, err := lockFile(path + ".lock")
 	if err != nil {
@@ -118,9 +119,8 @@ func listen(path, stale string, private bool) (*listener, error) {
 	if stale != "" {
 		removeStale(stale)
 	}
-	// Bound under another name and moved into place with its final permissions, so
-	// that nobody finds it before: replacing a dead socket and opening ours is one
-	// step.
+	// Bind under a temporary name and rename, so that the socket atomically replaces a dead one and
+	// appears with its final permissions.
 	temp := path + "~"
 	if err := os.Remove(temp); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("shm: socket %s: %w", temp, err)
@@ -134,8 +134,8 @@ func listen(path, stale string, private bool) (*listener, error) {
 	if private {
 		mode = 0o600
 	}
-	// The sticky bit keeps systemd-tmpfiles from taking an old socket for a dead one: the
-	// kernel lists it under the name that it was bound to.
+	// The kernel lists the socket under its temporary name, so systemd-tmpfiles considers it dead.
+	// The sticky bit prevents its removal.
 	err = errors.Join(os.Chmod(temp, mode|os.ModeSticky), os.Rename(temp, path))
 	info, statErr := os.Lstat(path)
 	if err = errors.Join(err, statErr); err != nil {
@@ -149,14 +149,14 @@ func (l *listener) Close() error {
 	err := l.UnixListener.Close()
 	if info, statErr := os.Lstat(l.path); statErr == nil && os.SameFile(info, l.file) {
 		err = errors.Join(err, os.Remove(l.path))
-		if lockErr := os.Remove(l.path + ".lock"); !errors.Is(lockErr, fs.ErrNotExist) { // cleaners take it
+		if lockErr := os.Remove(l.path + ".lock"); !errors.Is(lockErr, fs.ErrNotExist) { // a tmp cleaner may remove it
 			err = errors.Join(err, lockErr)
 		}
 	}
 	return err
 }
 
-// checkVacant refuses a path at which somebody listens, or which is no socket.
+// checkVacant returns an error unless path is missing or is a dead socket.
 func checkVacant(path string) error {
 	info, err := os.Lstat(path)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -166,16 +166,16 @@ func checkVacant(path string) error {
 		return fmt.Errorf("shm: socket: %w", err)
 	}
 	if info.Mode().Type() != fs.ModeSocket {
-		return fmt.Errorf("shm: socket %s: there is a %s of that name: remove it or choose another path", path, info.Mode().Type())
+		return fmt.Errorf("shm: %s exists and is not a socket (mode %s); remove it or choose another path", path, info.Mode().Type())
 	}
 	if !answered(path) {
 		return nil
 	}
-	return fmt.Errorf("shm: socket %s: another process listens there: stop it or choose another path", path)
+	return fmt.Errorf("shm: socket %s is in use by another process; stop it or choose another path", path)
 }
 
-// answered tells whether a process listens at path. Only a refused connection
-// proves that none does.
+// isListening reports whether a process may be listening at path. Inconclusive errors count as
+// listening.
 func answered(path string) bool {
 	c, err := net.DialTimeout("unixpacket", path, time.Second)
 	if err == nil {
@@ -185,8 +185,7 @@ func answered(path string) bool {
 	return !errors.Is(err, unix.ECONNREFUSED) && !errors.Is(err, unix.ENOENT)
 }
 
-// removeStale clears away what earlier boots of this node left. Best effort: they
-// are in nobody's way.
+// removeStale removes dead sockets from earlier runs. They are harmless, so errors are ignored.
 func removeStale(pattern string) {
 	paths, _ := filepath.Glob(pattern)
 	for _, path := range paths {
@@ -197,13 +196,13 @@ func removeStale(pattern string) {
 	}
 }
 
-// lockFile takes an exclusive lock, which the kernel drops with the process.
+// lockFile takes an exclusive lock, which is also released when the process exits.
 func lockFile(path string) (unlock func(), err error) {
 	deadline := time.Now().Add(lockWait)
 	for {
 		f, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE, 0o600)
 		if err != nil {
-			return nil, fmt.Errorf("shm: lock of the socket: %w", err)
+			return nil, fmt.Errorf("shm: open socket lock file: %w", err)
 		}
 		err = unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB)
 		// The file may have been removed by its last holder between open and lock.
@@ -215,7 +214,7 @@ func lockFile(path string) (unlock func(), err error) {
 			return nil, fmt.Errorf("shm: lock %s: %w", path, err)
 		}
 		if time.Now().After(deadline) {
-			return nil, fmt.Errorf("shm: lock %s is held by another process for more than %v: is it starting with the same socket path?", path, lockWait)
+			return nil, fmt.Errorf("shm: lock %s: timed out after %v; another process may be starting with the same socket path", path, lockWait)
 		}
 		time.Sleep(10 * time.Millisecond)
 	}
@@ -242,7 +241,7 @@ func newUIDSet(configured []uint32) uidSet {
 
 func (s uidSet) has(uid uint32) bool { return slices.Contains(s, uid) }
 
-// private tells that nobody but ourselves is to connect.
+// private reports whether only the current user is allowed.
 func (s uidSet) private() bool {
 	return !slices.ContainsFunc(s, func(uid uint32) bool { return uid != uint32(os.Geteuid()) })
 }

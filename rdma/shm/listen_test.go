@@ -18,7 +18,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// deadSocket leaves a socket file without a process behind it.
+// deadSocket creates a socket file with no listener.
 func deadSocket(t *testing.T, path string) {
 	l, err := net.ListenUnix("unixpacket", &net.UnixAddr{Name: path, Net: "unixpacket"})
 	require.NoError(t, err)
@@ -38,7 +38,7 @@ func newTarget(t *testing.T, p *Provider) (*target, error) {
 }
 
 func TestSocketPath(t *testing.T) {
-	t.Run("stale replaced, removed at the end", func(t *testing.T) {
+	t.Run("stale socket is replaced", func(t *testing.T) {
 		path := filepath.Join(t.TempDir(), "s")
 		deadSocket(t, path)
 		tg, err := newTarget(t, &Provider{SocketPath: path})
@@ -49,15 +49,15 @@ func TestSocketPath(t *testing.T) {
 		require.NoError(t, err)
 		require.Empty(t, left)
 	})
-	t.Run("live refused", func(t *testing.T) {
+	t.Run("live socket is kept", func(t *testing.T) {
 		path := filepath.Join(t.TempDir(), "s")
 		_, err := newTarget(t, &Provider{SocketPath: path})
 		require.NoError(t, err)
 		_, err = newTarget(t, &Provider{SocketPath: path})
-		require.ErrorContains(t, err, "another process listens there")
+		require.ErrorContains(t, err, "in use")
 		require.True(t, answered(path))
 	})
-	t.Run("a file is not touched", func(t *testing.T) {
+	t.Run("regular file is kept", func(t *testing.T) {
 		path := filepath.Join(t.TempDir(), "precious")
 		require.NoError(t, os.WriteFile(path, []byte("data"), 0o600))
 		_, err := newTarget(t, &Provider{SocketPath: path})
@@ -66,14 +66,14 @@ func TestSocketPath(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, "data", string(b))
 	})
-	t.Run("replaced under our feet", func(t *testing.T) {
+	t.Run("socket replaced while listening", func(t *testing.T) {
 		path := filepath.Join(t.TempDir(), "s")
 		tg, err := newTarget(t, &Provider{SocketPath: path})
 		require.NoError(t, err)
 		require.NoError(t, os.Remove(path))
 		require.NoError(t, os.WriteFile(path, nil, 0o600))
 		require.NoError(t, tg.Close())
-		require.FileExists(t, path, "what is not ours stays")
+		require.FileExists(t, path, "Close must not remove a file it did not create")
 	})
 	t.Run("length", func(t *testing.T) {
 		dir := t.TempDir()
@@ -100,7 +100,7 @@ func TestSocketPath(t *testing.T) {
 		require.Equal(t, filepath.Join(dir, "1-2.sock"), tg.listener.path)
 		require.NoFileExists(t, filepath.Join(dir, "1-77.sock"), "an earlier boot of this node")
 		_, err = os.Lstat(filepath.Join(dir, "2-77.sock"))
-		require.NoError(t, err, "another node's")
+		require.NoError(t, err, "another node's socket must be kept")
 	})
 	t.Run("default directory", func(t *testing.T) {
 		base := t.TempDir()
@@ -122,7 +122,7 @@ func TestSocketPath(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, os.FileMode(0o666), mode(t, other))
 	})
-	t.Run("two at a time", func(t *testing.T) {
+	t.Run("concurrent listeners", func(t *testing.T) {
 		path := filepath.Join(t.TempDir(), "s")
 		results := make(chan error, 4)
 		for range 4 {
@@ -139,7 +139,7 @@ func TestSocketPath(t *testing.T) {
 			if err := <-results; err == nil {
 				winners++
 			} else {
-				require.ErrorContains(t, err, "another process listens there")
+				require.ErrorContains(t, err, "in use")
 			}
 		}
 		require.Equal(t, 1, winners)
@@ -161,13 +161,13 @@ func TestValidate(t *testing.T) {
 	require.Equal(t, "shm", (&Provider{}).Name())
 }
 
-// A default directory that somebody else made does not keep a node from being read: one
-// beside it is used, the same at the next start, and a line says so.
+// If another user owns the default directory, the target warns and uses the same alternative on
+// every start.
 func TestForeignDefaultDirectory(t *testing.T) {
 	base := t.TempDir()
 	t.Setenv("XDG_RUNTIME_DIR", base)
 	usual := filepath.Join(base, fmt.Sprintf("kvd-%d", os.Getuid()))
-	require.NoError(t, os.Symlink(t.TempDir(), usual)) // as another user's would be: not ours
+	require.NoError(t, os.Symlink(t.TempDir(), usual)) // a symlink is rejected like another user's directory
 	for range 2 {
 		var said bytes.Buffer
 		tg, err := (&Provider{}).NewTarget(rdma.TargetConfig{NodeID: 1, BootID: 2, Logger: slog.New(slog.NewTextHandler(&said, nil))})
@@ -184,16 +184,16 @@ func TestForeignDefaultDirectory(t *testing.T) {
 	require.NoError(t, os.Symlink(t.TempDir(), usual+"-1"))
 	var said bytes.Buffer
 	_, err := (&Provider{}).NewTarget(rdma.TargetConfig{NodeID: 1, BootID: 2, Logger: slog.New(slog.NewTextHandler(&said, nil))})
-	require.ErrorIs(t, err, rdma.ErrUnsupported, "the node goes on without")
-	require.Contains(t, said.String(), "NO SHARED MEMORY")
-	// A directory that was asked for by name is that one or none.
+	require.ErrorIs(t, err, rdma.ErrUnsupported, "the node must be able to start without shm")
+	require.Contains(t, said.String(), "level=WARN")
+	// An explicitly configured directory has no fallback.
 	_, err = (&Provider{SocketDir: filepath.Join(usual+"-2", "x")}).NewTarget(rdma.TargetConfig{NodeID: 1, BootID: 2})
 	require.Error(t, err)
 	require.NotErrorIs(t, err, rdma.ErrUnsupported)
 }
 
-// systemd-tmpfiles takes a socket for dead whose path is not in /proc/net/unix, and removes it
-// from a temporary directory after ten days. It leaves files with the sticky bit alone.
+// systemd-tmpfiles removes old sockets that are not listed in /proc/net/unix, unless they have the
+// sticky bit.
 func TestSocketIsKeptByCleaners(t *testing.T) {
 	s := newPair(t, &Provider{})
 	alive, err := os.ReadFile("/proc/net/unix")
@@ -206,7 +206,7 @@ func TestSocketIsKeptByCleaners(t *testing.T) {
 	require.NotZero(t, info.Mode()&os.ModeSticky)
 }
 
-// A cleaner took the lock file, which nobody needs any more: the end is in order all the same.
+// Close succeeds even if a temporary file cleaner removed the lock file.
 func TestCloseWithoutLockFile(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "socket")
 	l, err := listen(path, "", false)

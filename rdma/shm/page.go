@@ -8,26 +8,23 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// Two pages tell a client whether what it copied may be used. The server writes
-// them, the client maps them for reading only.
+// A client checks two read-only status pages to decide whether the data it copied is valid.
 //
-// The death page is one for each serving process:
+// Each server process has one death page:
 //
 //	offset  0  u64  deathMagic
-//	        8  u64  process: random, drawn when the page was made
-//	       64  u32  the death word: the id of the thread that holds it; the kernel
-//	                replaces it by ownerDied when that thread, so the process, dies
+//	        8  u64  random process identifier
+//	       64  u32  death word: the owner's thread ID, or ownerDied after the process exits
 //
-// The connection page is one for each connection:
+// Each connection has one connection page:
 //
 //	offset  0  u64  connMagic
-//	        8  u64  process: the same as in the death page, which ties the two
-//	       16  u64  node id
-//	       24  u64  boot id
-//	       64  u64  the state: while the connection is open, the number of regions
-//	                that were taken from it; when it has ended, stateEnded and the reason
+//	        8  u64  process identifier, matching the death page
+//	       16  u64  node ID
+//	       24  u64  boot ID
+//	       64  u64  state: the number of revoked regions, or stateEnded|reason once closed
 //
-// The words that change lie on a cache line of their own.
+// The mutable words have their own cache line.
 const (
 	pageSize   = 4096
 	deathMagic = 0x6b76642d64656164
@@ -55,19 +52,19 @@ const (
 	endGone
 )
 
-// endError explains the state of an ended connection to the client.
+// endError converts the state of a closed connection to an error.
 func endError(state uint64) error {
 	switch state &^ stateEnded {
 	case endRevoked:
-		return fmt.Errorf("%w: shm: the server ended this connection; authorize again", rdma.ErrRevoked)
+		return fmt.Errorf("%w: shm: server closed the connection; reauthorize", rdma.ErrRevoked)
 	case endDomain:
-		return fmt.Errorf("%w: shm: the server closed the namespace; authorize again", rdma.ErrRevoked)
+		return fmt.Errorf("%w: shm: server closed the namespace; reauthorize", rdma.ErrRevoked)
 	case endTarget:
-		return fmt.Errorf("%w: shm: the server is shutting down; authorize again", rdma.ErrRevoked)
+		return fmt.Errorf("%w: shm: server is shutting down", rdma.ErrRevoked)
 	case endProtocol:
-		return fmt.Errorf("%w: shm: the server did not understand a message of ours", rdma.ErrHandshake)
+		return fmt.Errorf("%w: shm: server received a malformed message", rdma.ErrHandshake)
 	case endStuck:
-		return fmt.Errorf("%w: shm: the server gave up on us: its messages were not read", rdma.ErrConnLost)
+		return fmt.Errorf("%w: shm: server closed the connection because the client stopped reading", rdma.ErrConnLost)
 	default:
 		return fmt.Errorf("%w: shm: the server ended the connection, reason %d", rdma.ErrConnLost, state&^stateEnded)
 	}
@@ -80,13 +77,13 @@ func store64(page []byte, off int, v uint64) { atomic.StoreUint64(wordAt(page, o
 
 func deathWord(page []byte) *uint32 { return (*uint32)(unsafe.Pointer(&page[offWord])) }
 
-// checkPages verifies what a server passed as its two pages.
+// checkPages verifies that the status pages belong to the server that issued the answer.
 func checkPages(death, conn []byte, a answer, tid uint32) error {
 	bad := func(what string, got, want uint64) error {
-		return fmt.Errorf("%w: shm: %s is %#x, want %#x: the socket leads to another server", rdma.ErrHandshake, what, got, want)
+		return fmt.Errorf("%w: shm: %s is %#x, want %#x: the socket belongs to a different server", rdma.ErrHandshake, what, got, want)
 	}
 	if got := load64(death, offMagic); got != deathMagic {
-		return bad("death page's magic", got, deathMagic)
+		return bad("liveness page magic", got, deathMagic)
 	}
 	if got := load64(conn, offMagic); got != connMagic {
 		return bad("connection page's magic", got, connMagic)
@@ -101,7 +98,7 @@ func checkPages(death, conn []byte, a answer, tid uint32) error {
 		return bad("boot id", got, a.boot)
 	}
 	if tid == 0 || tid&ownerDied != 0 {
-		return fmt.Errorf("%w: shm: thread id %#x of the death word cannot be one", rdma.ErrHandshake, tid)
+		return fmt.Errorf("%w: shm: invalid server thread id %#x", rdma.ErrHandshake, tid)
 	}
 	return nil
 }

@@ -82,7 +82,7 @@ func (s *pair) connect() *conn {
 	return c
 }
 
-// read READs the pair's region, compares, and returns the outcome.
+// read performs a READ and, if it succeeds, verifies the data.
 func (s *pair) read(c rdma.Conn, offset uint64, n int) error {
 	b := &rdma.Batch{Reads: []rdma.Read{{Region: pairRegion, Offset: offset, Dst: make([]byte, n)}}}
 	b.Reset()

@@ -9,7 +9,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// errOutdated: the server took a region away since the table was made.
+// errOutdated means that the server revoked a region after the table was built.
 var errOutdated = errors.New("shm: region table outdated")
 
 // Post implements rdma.Conn. It returns with the batch complete.
@@ -23,7 +23,7 @@ func (c *conn) Post(b *rdma.Batch) {
 	b.CompleteInline(err)
 }
 
-// read copies the whole chain and then asks whether the copies may be used.
+// read copies the whole batch and then checks that the data is valid.
 func (c *conn) read(b *rdma.Batch) error {
 	s := c.readers.enter(b)
 	t := c.table.Load()
@@ -39,7 +39,7 @@ func (c *conn) read(b *rdma.Batch) error {
 		r := &b.Reads[i]
 		m := t.find(r.Region)
 		n := uint64(len(r.Dst))
-		// Written so that nothing can overflow; a region that is not there has no bytes.
+		// The comparisons avoid overflow. An unknown region has length zero.
 		if n == 0 || n > uint64(len(m)) || r.Offset > uint64(len(m))-n {
 			s.inside.Add(-1)
 			return c.outside(r, m)
@@ -47,8 +47,8 @@ func (c *conn) read(b *rdma.Batch) error {
 		copyOut(r.Dst, m[r.Offset:r.Offset+n])
 		r.N = len(r.Dst)
 	}
-	// After the last copy, not before: a server that dies in between leaves memory
-	// behind that nobody vouches for.
+	// Check after the last copy. Checking first would accept stale data from a server that died
+	// between the check and the copy.
 	alive, state, count := t.serverAlive(), atomic.LoadUint64(t.state), t.count
 	s.inside.Add(-1)
 	if alive && state == count {
@@ -57,12 +57,10 @@ func (c *conn) read(b *rdma.Batch) error {
 	return c.unusable(alive, state)
 }
 
-// maxWordCopy is the longest READ in bytes that is copied word by word; the
-// contract asks for half of it.
+// maxWordCopy is the largest READ, in bytes, that is always copied with atomic loads.
 const maxWordCopy = 2 * rdma.WholeReadBytes
 
-// copyOut copies in the order of the chain: all of it is loaded before anything
-// that the next call, or the checks at the end, load.
+// copyOut copies src to dst. Its loads are ordered before later copies and the status checks.
 func copyOut(dst, src []byte) {
 	if len(src) > rdma.WholeReadBytes && len(src) <= maxWordCopy {
 		rdma.CopyExposed(dst[:rdma.WholeReadBytes], src[:rdma.WholeReadBytes])
@@ -71,7 +69,7 @@ func copyOut(dst, src []byte) {
 	rdma.CopyExposed(dst, src)
 }
 
-// unusable tells why the copies of a batch must not be used.
+// unusable returns the error for a batch that failed the status checks.
 func (c *conn) unusable(alive bool, state uint64) error {
 	switch {
 	case !alive:
@@ -84,22 +82,21 @@ func (c *conn) unusable(alive bool, state uint64) error {
 	return c.Err()
 }
 
-// outside says what is wrong with a READ; an ended connection goes first.
+// accessError returns the error for an invalid READ. A connection error takes precedence.
 func (c *conn) outside(r *rdma.Read, m []byte) error {
 	if err := c.Err(); err != nil {
 		return err
 	}
 	if m == nil {
-		return fmt.Errorf("%w: shm: region %d was not added to this connection, or was taken back", rdma.ErrAccess, r.Region)
+		return fmt.Errorf("%w: shm: region %d was not added to this connection or was revoked", rdma.ErrAccess, r.Region)
 	}
 	if len(r.Dst) == 0 {
-		return fmt.Errorf("%w: shm: READ of 0 bytes in region %d: want at least one", rdma.ErrAccess, r.Region)
+		return fmt.Errorf("%w: shm: zero-length READ in region %d", rdma.ErrAccess, r.Region)
 	}
 	return fmt.Errorf("%w: shm: READ of %d bytes at %d in region %d of %d bytes", rdma.ErrAccess, len(r.Dst), r.Offset, r.Region, len(m))
 }
 
-// awaitTable waits until the message that explains the page's state has been
-// worked in. It is on its way, or the connection is ending.
+// awaitTable waits until receiveLoop has applied every revocation counted in the connection page.
 func (c *conn) awaitTable() error {
 	limit := time.NewTimer(c.timeout)
 	defer limit.Stop()
@@ -118,13 +115,13 @@ func (c *conn) awaitTable() error {
 		case <-c.done:
 			return c.Err()
 		case <-limit.C:
-			c.fail(fmt.Errorf("%w: shm: the server took a region back but has not said which for %v", rdma.ErrConnLost, c.timeout))
+			c.fail(fmt.Errorf("%w: shm: server did not identify the revoked region within %v", rdma.ErrConnLost, c.timeout))
 			return c.Err()
 		}
 	}
 }
 
-// tableCurrent compares the table with the page's state once more.
+// tableCurrent reports whether the table is up to date with the connection page.
 func (c *conn) tableCurrent() (bool, error) {
 	s := c.readers.enterAny()
 	t := c.table.Load()

@@ -10,7 +10,7 @@ import (
 )
 
 func unsupported() error {
-	return fmt.Errorf("%w: shm needs memfd and robust futexes of Linux, this is %s; use tcp", rdma.ErrUnsupported, runtime.GOOS)
+	return fmt.Errorf("%w: shm requires Linux, not %s; use tcp", rdma.ErrUnsupported, runtime.GOOS)
 }
 
 // NewTarget implements rdma.Provider: always ErrUnsupported on this system.
@@ -21,8 +21,8 @@ func (p *Provider) NewInitiator(rdma.InitiatorConfig) (rdma.Initiator, error) {
 	return nil, unsupported()
 }
 
-// HostID is empty on this system: no two processes are known to share a host.
+// HostID returns the empty string on this platform.
 func HostID() string { return "" }
 
-// ScanHolders is ErrUnsupported on this system.
+// ScanHolders returns ErrUnsupported on this platform.
 func ScanHolders(string, string) (Holders, error) { return Holders{}, unsupported() }

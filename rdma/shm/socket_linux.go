@@ -12,11 +12,11 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// maxFDs is the most descriptors that a message carries. The kernel drops, and
-// reports, what a peer sends beyond it.
+// maxFDs is the maximum number of descriptors per message. The kernel drops any excess and sets
+// MSG_CTRUNC.
 const maxFDs = 2
 
-// peerUID is the user that connected, as the kernel recorded it.
+// peerUID returns the user ID of the connected process.
 func peerUID(c *net.UnixConn) (uint32, error) {
 	raw, err := c.SyscallConn()
 	if err != nil {
@@ -30,13 +30,13 @@ func peerUID(c *net.UnixConn) (uint32, error) {
 		return 0, err
 	}
 	if credErr != nil {
-		return 0, fmt.Errorf("shm: credentials of the peer: %w", credErr)
+		return 0, fmt.Errorf("shm: get peer credentials: %w", credErr)
 	}
 	return cred.Uid, nil
 }
 
-// sendNow sends one message without ever waiting: a peer that does not read gets
-// an error here, and so cannot hold up the server.
+// sendNow sends one message and fails if the socket is full, so a slow client cannot block the
+// server.
 func sendNow(c *net.UnixConn, msg []byte, fds ...int) error {
 	raw, err := c.SyscallConn()
 	if err != nil {
@@ -53,9 +53,8 @@ func sendNow(c *net.UnixConn, msg []byte, fds ...int) error {
 	return errors.Join(err, sendErr)
 }
 
-// receive reads one message and up to want descriptors into buf; the message is
-// borrowed from buf, the descriptors are the caller's to close. On any error no
-// descriptor is left open.
+// receive reads one message into buf, along with descriptors if want is positive. The caller must
+// close the descriptors. None are left open on error.
 func receive(c *net.UnixConn, buf []byte, want int) (msg []byte, fds []int, err error) {
 	var oob []byte
 	if want > 0 {
@@ -105,9 +104,8 @@ func closeFDs(fds []int) {
 	}
 }
 
-// mapSealed maps a descriptor that a server passed, for reading, and closes it. The
-// seals are checked first: on a file that can shrink, a READ could end this
-// process with SIGBUS.
+// mapSealed maps fd read-only and closes it. It checks the seals first, because a server that could
+// shrink the file could crash this process with SIGBUS.
 func mapSealed(fd int, size uint64, what string) ([]byte, error) {
 	defer func() { _ = unix.Close(fd) }()
 	const needed = unix.F_SEAL_SHRINK | unix.F_SEAL_GROW

@@ -7,17 +7,16 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// table is all that a READ needs to know. It never changes once it is published:
-// a connection replaces it as a whole. Its mappings may only be touched between
-// readers.enter and leave.
+// table is an immutable snapshot of a connection's mappings. The mapped memory may only be accessed
+// between readers.enter and the matching decrement.
 type table struct {
-	alive *uint32 // the death word, mapped
-	tid   uint32  // its value while the server lives
-	state *uint64 // the state of the connection, mapped
-	count uint64  // its value that this table is up to date with
+	alive *uint32 // death word in shared memory
+	tid   uint32  // value of *alive while the server is running
+	state *uint64 // connection state in shared memory
+	count uint64  // value of *state that this table reflects
 
-	// Open addressing by the low bits of the id: ids are dense, so nearly all
-	// regions are found at once. At most half of the slots are used.
+	// slots is an open-addressed hash table, at most half full, indexed by the low bits of the
+	// region ID. IDs are dense, so collisions are rare.
 	mask  uint32
 	slots []slot
 }
@@ -37,8 +36,7 @@ func (t *table) find(id rdma.RegionID) []byte {
 	}
 }
 
-// serverAlive tells whether the process that owns the memory lived at the moment of
-// the call.
+// serverAlive reports whether the server process still exists.
 func (t *table) serverAlive() bool {
 	return atomic.LoadUint32(t.alive) == t.tid || chaos.Broken(chaos.FrozenMapping)
 }

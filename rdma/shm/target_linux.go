@@ -14,8 +14,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// maxHandshakes bounds the connections that have not shown a token yet, so that
-// who may connect but was not accepted cannot use up descriptors.
+// maxHandshakes limits unauthenticated connections so that they cannot exhaust file descriptors.
 const maxHandshakes = 128
 
 // NewTarget implements rdma.Provider.
@@ -58,9 +57,9 @@ type target struct {
 	uids     uidSet
 	host     string
 	listener *listener
-	running  sync.WaitGroup // accept loop and one goroutine a socket
+	running  sync.WaitGroup // the accept loop and one goroutine per socket
 
-	endpoints atomic.Int64 // expected or connected: bounded by MaxConnections
+	endpoints atomic.Int64 // pending or connected; at most MaxConnections
 	connected atomic.Int64
 	accepted  atomic.Uint64
 
@@ -70,7 +69,7 @@ type target struct {
 		sync.Mutex
 		pending map[token]*endpoint // accepted, not connected yet
 		domains map[*domain]struct{}
-		shaking map[*net.UnixConn]struct{} // have not shown a token yet
+		shaking map[*net.UnixConn]struct{} // sockets that have not sent a token yet
 		closed  bool
 	}
 }
@@ -96,7 +95,7 @@ var _ rdma.Confidential = (*target)(nil)
 // Confidential implements rdma.Confidential: nothing leaves the host.
 func (t *target) Confidential() bool { return true }
 
-// Stats implements rdma.Target. Reads stays 0: clients read by themselves.
+// Stats implements rdma.Target. READs bypass the server and are not counted.
 func (t *target) Stats() rdma.TargetStats {
 	return rdma.TargetStats{Connections: t.connected.Load(), Accepted: t.accepted.Load()}
 }
@@ -112,7 +111,7 @@ func (t *target) Close() error {
 	domains := t.mu.domains
 	t.mu.domains = nil
 	for c := range t.mu.shaking {
-		_ = c.Close() // does not wait; the goroutine that reads it then ends
+		_ = c.Close() // unblocks the goroutine reading from c
 	}
 	t.mu.Unlock()
 
@@ -130,7 +129,7 @@ func (t *target) forget(d *domain) {
 	delete(t.mu.domains, d)
 }
 
-// expect makes the token with which the client of e has to come.
+// expect generates and registers the token that e's client must present.
 func (t *target) expect(e *endpoint) error {
 	if _, err := rand.Read(e.token[:]); err != nil {
 		return fmt.Errorf("shm: token: %w", err)
@@ -147,8 +146,7 @@ func (t *target) expect(e *endpoint) error {
 	return nil
 }
 
-// redeem finds the endpoint of a token, which is good once, and before its
-// expiry: after that the endpoint has ended and taken it back.
+// redeem consumes a token and returns its endpoint, or nil if it is unknown, used or expired.
 func (t *target) redeem(tok token) *endpoint {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -164,13 +162,13 @@ func (t *target) acceptLoop() {
 			return
 		}
 		if err != nil {
-			// Out of descriptors, most likely: connections that end give them back.
+			// The likely cause is a temporary shortage of file descriptors.
 			t.log.Warn("shm: accept failed, trying again", "err", err)
 			time.Sleep(50 * time.Millisecond)
 			continue
 		}
 		if !t.beginHandshake(c) {
-			refuse(c, refuseBusy, fmt.Sprintf("closing, or %d connections have not shown a token yet: try again", maxHandshakes))
+			refuse(c, refuseBusy, fmt.Sprintf("server is shutting down or has %d handshakes in progress; retry", maxHandshakes))
 			_ = c.Close()
 			continue
 		}
@@ -194,14 +192,13 @@ func (t *target) endHandshake(c *net.UnixConn) {
 	delete(t.mu.shaking, c)
 }
 
-// refuse tells the client why, if it can be told without waiting.
+// refuse sends the reason for a rejection, if that is possible without blocking.
 func refuse(c *net.UnixConn, code uint16, text string) {
 	_ = sendNow(c, refusal{code: code, text: text}.encode())
 }
 
-// hangUp closes after the client did, or after the deadline that is set. Closing
-// with a message of the client's unread would destroy the refusal before the client
-// has read it.
+// hangUp drains c until EOF or its read deadline, then closes it. Closing with unread data would
+// reset the socket before the client could read the refusal.
 func hangUp(c *net.UnixConn) {
 	_ = c.CloseWrite()
 	var buf [maxMessage]byte
@@ -233,8 +230,8 @@ func (t *target) serve(c *net.UnixConn) {
 	e.end(reason)
 }
 
-// admit checks who connected and which endpoint is meant, and ends the handshake; nil
-// when it was refused.
+// admit authenticates a client and completes the handshake. It returns nil if the client is
+// rejected.
 func (t *target) admit(c *net.UnixConn) *endpoint {
 	uid, err := peerUID(c)
 	if err != nil {
@@ -249,7 +246,7 @@ func (t *target) admit(c *net.UnixConn) *endpoint {
 	var buf [maxMessage]byte
 	msg, _, err := receive(c, buf[:], 0)
 	if err != nil {
-		return nil // probes of the socket, and clients that went away
+		return nil // a liveness probe, or the client disconnected
 	}
 	h, err := decodeHello(msg)
 	if err != nil {
@@ -263,8 +260,8 @@ func (t *target) admit(c *net.UnixConn) *endpoint {
 		refuse(c, refuseToken, "the token is unknown, used or expired")
 		return nil
 	}
-	// Once the client is welcomed, its socket is the endpoint's to close, which says why
-	// on the page first.
+	// From here on the endpoint closes the socket, after recording the reason in the connection
+	// page.
 	t.endHandshake(c)
 	if err := e.attach(c); err != nil {
 		t.log.Warn("shm: connection refused", "uid", uid, "err", err)
@@ -288,11 +285,11 @@ func (t *target) accept(ctx context.Context, d *domain, peer rdma.Peer, b []byte
 		return nil, nil, err
 	}
 	if !sameKernel(o.host, t.host) {
-		return nil, nil, fmt.Errorf("%w: shm: client %q runs on host %q, this is host %q; use tcp", rdma.ErrUnsupported, peer.Name, o.host, t.host)
+		return nil, nil, fmt.Errorf("%w: shm: client %q is on host %q but server is on host %q; use tcp", rdma.ErrUnsupported, peer.Name, o.host, t.host)
 	}
 	if n := t.endpoints.Add(1); n > int64(t.provider.MaxConnections) {
 		t.endpoints.Add(-1)
-		return nil, nil, fmt.Errorf("%w: shm: %d connections open, the limit is %d: close some, or raise it", rdma.ErrExhausted, n-1, t.provider.MaxConnections)
+		return nil, nil, fmt.Errorf("%w: shm: too many connections (%d open, limit %d)", rdma.ErrExhausted, n-1, t.provider.MaxConnections)
 	}
 	e := newEndpoint(t, d, peer)
 	if err := d.enter(e); err != nil {

@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// rawClient is a client without manners.
+// rawClient connects to the socket without performing a handshake.
 func rawClient(t testing.TB, path string) *net.UnixConn {
 	c, err := net.DialUnix("unixpacket", nil, &net.UnixAddr{Name: path, Net: "unixpacket"})
 	require.NoError(t, err)
@@ -37,8 +37,7 @@ func receiveRefusal(t testing.TB, c *net.UnixConn) refusal {
 	return m
 }
 
-// TestHostileClients: none of them gets in, takes memory, or disturbs another
-// client.
+// Misbehaving clients are disconnected without affecting other clients.
 func TestHostileClients(t *testing.T) {
 	s := newPair(t, &Provider{HandshakeTimeout: 100 * time.Millisecond})
 	good := s.connect()
@@ -88,7 +87,7 @@ func TestHostileClients(t *testing.T) {
 		c := rawClient(t, path)
 		_, err = c.Write(hello{token: a.token}.encode())
 		require.NoError(t, err)
-		for err == nil { // until its answers fill the socket
+		for err == nil { // until unread responses fill the socket
 			_, err = c.Write(encodeGetRegion(99))
 		}
 		require.False(t, errors.Is(err, os.ErrDeadlineExceeded), "the server waited for a client that does not read")
@@ -104,7 +103,7 @@ func TestManyHandshakes(t *testing.T) {
 	for range maxHandshakes {
 		rawClient(t, path)
 	}
-	eventually(t, "another is refused", func() bool {
+	eventually(t, "an additional connection is refused", func() bool {
 		c := rawClient(t, path)
 		_ = c.SetReadDeadline(time.Now().Add(10 * time.Millisecond))
 		var buf [maxMessage]byte
@@ -112,17 +111,17 @@ func TestManyHandshakes(t *testing.T) {
 		_ = c.Close()
 		return err == nil && msg[0] == msgRefuse
 	})
-	// The target's Close (in Cleanup) does not wait for the minute.
+	// Closing the target during cleanup must not wait for the handshake timeout.
 }
 
-// TestOtherUser: the uid is checked though the socket is open to all, and the file's
-// permissions keep others out where they can.
+// Other users are excluded by file permissions or, if the socket is world-writable, by the UID
+// check.
 func TestOtherUser(t *testing.T) {
 	if os.Getuid() != 0 {
-		t.Skip("only root can become another user: the uid check is tested with other lists below")
+		t.Skip("requires root to switch users")
 	}
 	try := func(t *testing.T, allowed []uint32) string {
-		// Not t.TempDir, whose parents only its owner may search.
+		// Other users cannot traverse the parent directories of t.TempDir.
 		dir, err := os.MkdirTemp("", "kvd-shm-test")
 		require.NoError(t, err)
 		t.Cleanup(func() { require.NoError(t, os.RemoveAll(dir)) })
@@ -133,7 +132,7 @@ func TestOtherUser(t *testing.T) {
 		require.True(t, c.out.Scan(), &c.err)
 		return c.out.Text()
 	}
-	t.Run("only us", func(t *testing.T) {
+	t.Run("owner only", func(t *testing.T) {
 		require.Contains(t, try(t, nil), "may not open the server's socket")
 	})
 	t.Run("listed", func(t *testing.T) {
@@ -146,10 +145,10 @@ func TestOtherUser(t *testing.T) {
 	})
 }
 
-// TestRootIsNotSpecial: a user that is not listed is refused, whoever it is.
+// An unlisted user is rejected, even if it is root.
 func TestRootIsNotSpecial(t *testing.T) {
 	s := newPair(t, &Provider{AllowedUIDs: []uint32{uint32(os.Getuid()) + 1}})
-	for range 300 { // the refusal must arrive however the two messages meet
+	for range 300 { // the refusal races with the hello and must always arrive
 		d, answer, ep := s.accept()
 		_, err := d.Connect(background, answer)
 		require.ErrorIs(t, err, rdma.ErrRevoked)
@@ -211,8 +210,7 @@ func TestRegisterNotShareable(t *testing.T) {
 	require.ErrorContains(t, err, "MemoryOptions.Shareable")
 }
 
-// TestMemoryFreedWhileGiven: the memory may be freed as soon as Deregister returned,
-// with a request for it under way.
+// Memory may be freed as soon as Deregister returns, even with a region request in flight.
 func TestMemoryFreedWhileGiven(t *testing.T) {
 	s := newPair(t, &Provider{})
 	c := s.connect()

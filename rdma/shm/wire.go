@@ -7,15 +7,14 @@ import (
 	"github.com/kvd-io/kvd/rdma/wire"
 )
 
-// protocolVersion is part of every message of the exchange; both sides refuse
-// another. It covers wire.go and page.go.
+// protocolVersion covers the formats in wire.go and page.go. Both sides must use the same version.
 const protocolVersion = 1
 
 const (
-	tokenSize = 32 // proves to the server that the client was given the answer
-	proofSize = 16 // proves to the client that the server gave the answer
+	tokenSize = 32 // authenticates the client to the server
+	proofSize = 16 // authenticates the server to the client
 
-	maxMessage  = 512 // bytes, of any message over the socket
+	maxMessage  = 512 // maximum socket message size in bytes
 	maxHostID   = 128
 	maxRefusal  = 300
 	offerMagic  = "kvdshm-o"
@@ -25,19 +24,19 @@ const (
 
 type token [tokenSize]byte
 
-// offer is what a client tells before it connects.
+// offer is the client's connection request.
 type offer struct {
 	host string // HostID of the client
 }
 
-// answer is what an accepted client needs to connect.
+// answer holds the parameters that an accepted client needs to connect.
 type answer struct {
 	node, boot uint64
 	token      token
 	proof      [proofSize]byte
-	path       string // of the socket
+	path       string // socket path
 	host       string // HostID of the server
-	expiry     uint32 // milliseconds until the token is void
+	expiry     uint32 // token lifetime in milliseconds
 }
 
 // attr describes a region.
@@ -111,9 +110,8 @@ func decodeAttr(b []byte) (a attr, err error) {
 	return a, r.End()
 }
 
-// The messages over the socket. Each is one packet (the socket is SOCK_SEQPACKET),
-// its first byte says which; descriptors travel with the packet that
-// announces them.
+// Message types. Each message is one SOCK_SEQPACKET packet that starts with its type and may carry
+// file descriptors.
 const (
 	msgHello     byte = iota + 1 // client: version, token
 	msgWelcome                   // server: version, proof, thread id; death page, connection page
@@ -135,7 +133,7 @@ type hello struct{ token token }
 
 type welcome struct {
 	proof [proofSize]byte
-	tid   uint32 // what the death word holds while the server lives
+	tid   uint32 // value of the death word while the server is running
 }
 
 type refusal struct {
@@ -243,7 +241,7 @@ func decodeDrop(b []byte) (m drop, err error) {
 	return m, r.End()
 }
 
-// newReader reads a message that begins with the mark given.
+// newReader returns a reader for a message that must start with magic.
 func newReader(b []byte, what, magic string) *wire.Reader {
 	r := wire.NewReader(b, "shm "+what)
 	r.Magic(magic, "the peer is not a kvd shm peer")

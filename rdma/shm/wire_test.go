@@ -9,7 +9,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// messages has an example of each, and its decoder followed by its encoder.
+// messages holds a sample of each message type and a function that decodes and re-encodes it.
 var messages = []struct {
 	name   string
 	sample []byte
@@ -66,7 +66,7 @@ func TestMessages(t *testing.T) {
 				require.ErrorIs(t, err, rdma.ErrHandshake, "the first %d bytes", n)
 			}
 			_, err = m.again(append(bytes.Clone(m.sample), 0))
-			require.ErrorIs(t, err, rdma.ErrHandshake, "one byte more")
+			require.ErrorIs(t, err, rdma.ErrHandshake, "trailing byte")
 		})
 	}
 	long := refusal{text: string(bytes.Repeat([]byte("x"), 1000))}.encode()
@@ -79,8 +79,7 @@ func TestMessages(t *testing.T) {
 	}
 }
 
-// FuzzMessages: no input makes a decoder panic, and what is accepted means what it
-// says.
+// FuzzMessages checks that decoders never panic and that accepted messages round-trip.
 func FuzzMessages(f *testing.F) {
 	for i, m := range messages {
 		f.Add(byte(i), m.sample)

@@ -17,8 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestSameSeedSameHistory runs a program of one goroutine full of faults twice with
-// each seed, and with different seeds.
+// A single-threaded workload with faults must be fully determined by its seed.
 func TestSameSeedSameHistory(t *testing.T) {
 	seen := make(map[string]uint64)
 	var failed, good int
@@ -26,18 +25,18 @@ func TestSameSeedSameHistory(t *testing.T) {
 		h := history(t, seed)
 		require.Equal(t, h, history(t, seed), "seed %d", seed)
 		if other, ok := seen[h]; ok {
-			t.Fatalf("seeds %d and %d have the same history: the seed decides nothing", seed, other)
+			t.Fatalf("seeds %d and %d produced the same history", seed, other)
 		}
 		seen[h] = seed
 		failed += strings.Count(h, "rdma: ")
 		good += strings.Count(h, ": ok")
 	}
-	t.Logf("%d READs went well, %d batches or dials failed", good, failed)
+	t.Logf("%d READs succeeded, %d batches or dials failed", good, failed)
 	require.NotZero(t, good)
 	require.NotZero(t, failed)
 }
 
-// history is everything that a client saw, with the times.
+// history runs a random workload and returns a timestamped log of the client's results.
 func history(t *testing.T, seed uint64) string {
 	clk := clock.NewManual(time.Unix(0, 0))
 	const us = time.Microsecond
@@ -134,7 +133,7 @@ func (p *player) post(i int) {
 	c.Post(b)
 }
 
-// step runs the next event and writes down what completed with it.
+// step runs the next event and logs the batches that it completed.
 func (p *player) step() bool {
 	at, ok := p.f.Next()
 	if !ok {
@@ -162,7 +161,7 @@ func (p *player) step() bool {
 	return true
 }
 
-// settle runs until nothing is under way: every batch must have completed.
+// settle runs all remaining events and checks that every batch completed.
 func (p *player) settle() {
 	for p.step() {
 	}
@@ -171,8 +170,7 @@ func (p *player) settle() {
 	}
 }
 
-// TestTornReadsMix: with a writer that always stores one value to all words of a
-// long record, torn READs see two values in one record, and always whole words.
+// Torn READs mix words from different writes, but never tear an individual word.
 func TestTornReadsMix(t *testing.T) {
 	f, err := New(Config{Seed: 5, TearOneIn: 2, Pause: Range{Max: 50 * time.Microsecond}})
 	require.NoError(t, err)
@@ -224,13 +222,12 @@ func TestTornReadsMix(t *testing.T) {
 	}
 	close(stop)
 	<-done
-	require.GreaterOrEqual(t, mixed, 20, "tearing is not real")
+	require.GreaterOrEqual(t, mixed, 20, "too few torn READs")
 	f.Close()
 	require.NoError(t, p.mem.Free())
 }
 
-// TestManualClockServes: a served fabric on a manual clock completes a READ when the
-// clock reaches it, and not before.
+// With a manual clock, the background goroutine completes a READ exactly when it is due.
 func TestManualClockServes(t *testing.T) {
 	clk := clock.NewManual(time.Unix(0, 0))
 	f, err := New(Config{Clock: clk, Delay: Range{Min: time.Second}})
@@ -278,7 +275,7 @@ func postOne(t require.TestingT, f *Fabric) (*rdma.Batch, func()) {
 func TestConfigValidate(t *testing.T) {
 	for _, c := range []Config{{TearOneIn: -1}, {LoseOneIn: -1}, {RevokeOneIn: -1}, {QueueDepth: -1}, {Timeout: -1}, {AcceptTimeout: -1}, {Delay: Range{Min: -1}}} {
 		_, err := New(c)
-		require.ErrorContains(t, err, "want 0 or more", "%+v", c)
+		require.ErrorContains(t, err, "negative", "%+v", c)
 	}
 }
 
@@ -293,7 +290,7 @@ func TestTargetsOfAHost(t *testing.T) {
 	require.NoError(t, first.Close())
 	second, err := f.Host("s").NewTarget(rdma.TargetConfig{BootID: 2})
 	require.NoError(t, err)
-	require.NoError(t, first.Close(), "closing the old one again leaves the new one alone")
+	require.NoError(t, first.Close(), "closing the old target again must not affect the new one")
 	_, err = second.NewDomain("d")
 	require.NoError(t, err)
 	_, err = f.Host(strings.Repeat("x", 256)).NewTarget(rdma.TargetConfig{})

@@ -8,41 +8,39 @@ import (
 	"github.com/kvd-io/kvd/internal/clock"
 )
 
-// Range is a duration drawn evenly from [Min, Max]. A Max below Min counts as Min.
+// Range is a uniform distribution over [Min, Max]. A Max below Min is treated as Min.
 type Range struct{ Min, Max time.Duration }
 
-// Config of a Fabric. The zero value is a NIC that is fast and never fails.
+// Config configures a Fabric. The zero value has no delays or faults.
 type Config struct {
-	// Seed of every choice.
+	// Seed determines all random choices.
 	Seed uint64
-	// Clock tells the time and makes timers; clock.System when nil.
+	// Clock defaults to clock.System.
 	Clock clock.Clock
-	// Stepped leaves it to the caller to run the events, by Step. Without it a
-	// goroutine does, until Close.
+	// Stepped disables the background goroutine. The caller runs events with Step.
 	Stepped bool
 
-	// Delay is from Post to the first READ of the chain being executed. Gap is
-	// between the READs of a chain, Return from the last word read to the completion.
+	// Delay is the latency from Post to the first READ, Gap the time between READs of a batch, and
+	// Return the latency from the last READ to completion.
 	Delay, Gap, Return Range
 
-	// TearOneIn cuts one READ in so many into two to four pieces, in any order, with
-	// Pause between them. 0: none, 1: each of more than one word.
+	// TearOneIn splits one in every N READs into up to four pieces, which execute in random order
+	// with Pause between them. Zero disables tearing.
 	TearOneIn int
 	Pause     Range
 
-	// LoseOneIn loses the connection at one READ in so many, RevokeOneIn has the
-	// target revoke it. 0: never. Both sides are told.
+	// LoseOneIn and RevokeOneIn drop or revoke the connection on one in every N READs, notifying
+	// both sides. Zero disables the fault.
 	LoseOneIn, RevokeOneIn int
 
-	// Mapped is memory that clients have mapped, as shared memory: it outlives the process,
-	// and is as it was when that died. Whether it lives is looked at behind the last word of
-	// a READ, as package shm does by the death word. That the connection has ended is told
-	// after a time from Ended.
+	// Mapped simulates shared memory: a killed target's memory stays readable, and liveness is
+	// checked after each batch, as in package shm. Ended is the delay until an idle connection
+	// notices that the target was killed.
 	Mapped bool
 	Ended  Range
 
-	// Timeout is how long a READ stalls on a broken path, or at a dead target, before
-	// its connection is lost: 500 ms when 0.
+	// Timeout is how long a READ waits for an unreachable target before the connection fails. The
+	// default is 500ms.
 	Timeout time.Duration
 	// AcceptTimeout ends an Endpoint whose client does not connect: 5 s when 0.
 	AcceptTimeout time.Duration
@@ -50,7 +48,7 @@ type Config struct {
 	// fit completes with rdma.ErrExhausted. 0: no bound.
 	QueueDepth int
 
-	// Logger gets one line at debug level for each failure; none when nil.
+	// Logger, if set, receives a debug message for each injected failure.
 	Logger *slog.Logger
 }
 
@@ -70,21 +68,21 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// Validate says what is wrong with the settings; it changes nothing.
+// Validate returns an error if the settings are invalid.
 func (c Config) Validate() error {
 	for name, d := range map[string]time.Duration{
 		"Delay.Min": c.Delay.Min, "Gap.Min": c.Gap.Min, "Return.Min": c.Return.Min, "Pause.Min": c.Pause.Min, "Ended.Min": c.Ended.Min,
 		"Timeout": c.Timeout, "AcceptTimeout": c.AcceptTimeout,
 	} {
 		if d < 0 {
-			return fmt.Errorf("simnic: %s is %v: want 0 or more", name, d)
+			return fmt.Errorf("simnic: %s (%v) must not be negative", name, d)
 		}
 	}
 	for name, n := range map[string]int{
 		"TearOneIn": c.TearOneIn, "LoseOneIn": c.LoseOneIn, "RevokeOneIn": c.RevokeOneIn, "QueueDepth": c.QueueDepth,
 	} {
 		if n < 0 {
-			return fmt.Errorf("simnic: %s is %d: want 0 or more", name, n)
+			return fmt.Errorf("simnic: %s (%d) must not be negative", name, n)
 		}
 	}
 	return nil

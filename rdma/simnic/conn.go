@@ -7,11 +7,10 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// conn is the client's half of a connection and its send queue. All of it but done
-// is guarded by the fabric's lock.
+// conn is the client end of a connection. All fields except done are guarded by Fabric.mu.
 //
-// Invariant: executed <= len(queue); queue[:executed] waits for its completion to
-// arrive, queue[executed] is at the target, the rest has not left.
+// Batches in queue[:executed] await delivery of their completion, queue[executed] is executing, and
+// the rest have not started.
 type conn struct {
 	f    *Fabric
 	id   uint64
@@ -19,21 +18,21 @@ type conn struct {
 	t    *target
 	ep   *endpoint
 	done chan struct{}
-	err  error // why it is finished; nil while it is not
+	err  error // non-nil once the connection has ended
 
 	keys     map[rdma.RegionID]known
 	queue    []request
 	executed int
-	reads    int // in queue, for QueueDepth
+	reads    int // number of READs in queue
 	at       progress
-	held     bool // met a target that holds back
-	stalled  bool // met a broken path
+	held     bool // paused by Fabric.Hold
+	stalled  bool // waiting for an unreachable target
 
 	execute, deliver, timeout event
-	ended                     event // of a dead target whose memory is mapped
+	ended                     event // reports a killed target if Config.Mapped is set
 }
 
-// known is a region as the client was told of it.
+// remoteRegion is a region added by AddRegion.
 type known struct {
 	key    uint64
 	length uint64
@@ -42,8 +41,8 @@ type known struct {
 // request is a posted batch.
 type request struct {
 	b       *rdma.Batch
-	started time.Time // not executed before
-	arrives time.Time // completion, once executed
+	started time.Time // earliest execution time
+	arrives time.Time // completion time; set once executed
 }
 
 func newConn(i *initiator, t *target, ep *endpoint, id uint64) *conn {
@@ -55,9 +54,9 @@ func newConn(i *initiator, t *target, ep *endpoint, id uint64) *conn {
 	c.deliver.run = c.deliverLocked
 	c.timeout.run = func() {
 		c.f.cfg.Logger.Debug("simnic: retransmission timeout", "from", c.ini.host, "to", c.t.host)
-		c.finishLocked(fmt.Errorf("%w: %q did not answer for %v", rdma.ErrConnLost, c.t.host, c.f.cfg.Timeout))
+		c.finishLocked(fmt.Errorf("%w: %q did not respond within %v", rdma.ErrConnLost, c.t.host, c.f.cfg.Timeout))
 	}
-	c.ended.run = func() { c.loseLocked("its process has ended") }
+	c.ended.run = func() { c.loseLocked("target process exited") }
 	return c
 }
 
@@ -113,17 +112,17 @@ func (c *conn) Post(b *rdma.Batch) {
 	}
 }
 
-// refuseLocked says why a chain cannot even be queued. What the client itself knows
-// to be wrong costs no connection.
+// validateLocked checks a batch before it is queued. Errors detected locally do not end the
+// connection.
 func (c *conn) refuseLocked(b *rdma.Batch) error {
 	if c.err != nil {
 		return c.err
 	}
 	if len(b.Reads) == 0 {
-		return fmt.Errorf("%w: a chain of no READ", rdma.ErrAccess)
+		return fmt.Errorf("%w: empty batch", rdma.ErrAccess)
 	}
 	if depth := c.f.cfg.QueueDepth; depth > 0 && c.reads+len(b.Reads) > depth {
-		return fmt.Errorf("%w: %d READs outstanding and %d more, the queue has %d", rdma.ErrExhausted, c.reads, len(b.Reads), depth)
+		return fmt.Errorf("%w: %d outstanding and %d new READs exceed queue depth %d", rdma.ErrExhausted, c.reads, len(b.Reads), depth)
 	}
 	for i := range b.Reads {
 		r := &b.Reads[i]
@@ -132,19 +131,19 @@ func (c *conn) refuseLocked(b *rdma.Batch) error {
 			return fmt.Errorf("%w: READ %d: region %d was not added", rdma.ErrAccess, i, r.Region)
 		}
 		if n := uint64(len(r.Dst)); n == 0 || n > k.length || r.Offset > k.length-n {
-			return fmt.Errorf("%w: READ %d: %d bytes at %d of region %d, which has %d", rdma.ErrAccess, i, n, r.Offset, r.Region, k.length)
+			return fmt.Errorf("%w: READ %d: %d bytes at offset %d do not fit region %d of size %d", rdma.ErrAccess, i, n, r.Offset, r.Region, k.length)
 		}
 	}
 	return nil
 }
 
-// blockedLocked: nothing passes between the two ends.
+// blockedLocked reports whether the target is unreachable.
 func (c *conn) blockedLocked() bool {
 	return c.t.dead && c.t.left == nil || c.f.mu.partitions[pair(c.ini.host, c.t.host)]
 }
 
-// finishLocked ends the connection: what is outstanding completes with err, and the
-// target learns of it if word reaches it.
+// finishLocked ends the connection, fails outstanding batches with err and notifies the target if
+// it is reachable.
 func (c *conn) finishLocked(err error) {
 	if c.err != nil {
 		return
@@ -168,7 +167,7 @@ func (c *conn) finishLocked(err error) {
 
 func (c *conn) loseLocked(why string) {
 	c.f.cfg.Logger.Debug("simnic: connection lost", "from", c.ini.host, "to", c.t.host, "why", why)
-	c.finishLocked(fmt.Errorf("%w: to %q, %s", rdma.ErrConnLost, c.t.host, why))
+	c.finishLocked(fmt.Errorf("%w: target %q: %s", rdma.ErrConnLost, c.t.host, why))
 }
 
 // stallLocked waits for the path to heal, or for the timeout.
@@ -182,7 +181,7 @@ func (c *conn) stallLocked() {
 	c.f.scheduleLocked(&c.timeout, c.f.cfg.Timeout)
 }
 
-// resumeLocked sends again whatever was not completed.
+// resumeLocked retransmits all incomplete batches.
 func (c *conn) resumeLocked() {
 	c.stalled = false
 	c.f.cancelLocked(&c.timeout)

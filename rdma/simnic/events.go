@@ -9,16 +9,15 @@ import (
 	"github.com/kvd-io/kvd/internal/clock"
 )
 
-// event is something that happens at a time. It belongs to a connection or a
-// pending accept, which schedules it again and again.
+// event is a reusable timer owned by a connection or an endpoint.
 type event struct {
 	at time.Time
-	// Order among equal times. of comes first: goroutines that post on two connections at the
-	// same time do so in any order, and what is drawn for their READs should not depend on it.
-	of  uint64 // id of the connection, or the endpoint, that it belongs to
-	seq uint64 // of one of them: first scheduled, first run
-	pos int    // in the queue, plus one; 0 while not in it
-	run func() // with the fabric locked
+	// Simultaneous events are ordered by owner and then by seq. This keeps random draws independent
+	// of the order in which goroutines post to different connections.
+	of  uint64 // connection or endpoint ID
+	seq uint64 // scheduling order
+	pos int    // heap index plus one; 0 if not scheduled
+	run func() // called with Fabric.mu held
 }
 
 type eventQueue []*event
@@ -45,14 +44,14 @@ func (q *eventQueue) Pop() any {
 	return e
 }
 
-// scheduleLocked puts e at d from now, wherever it was before.
+// scheduleLocked schedules or reschedules e to run after d.
 func (f *Fabric) scheduleLocked(e *event, d time.Duration) {
 	f.cancelLocked(e)
 	e.at = f.cfg.Clock.Now().Add(d)
 	f.mu.seq++
 	e.seq = f.mu.seq
 	heap.Push(&f.mu.events, e)
-	if e.pos == 1 { // it is next: whoever sleeps must know
+	if e.pos == 1 { // e is now the earliest event, so wake serve
 		select {
 		case f.kick <- struct{}{}:
 		default:
@@ -66,8 +65,7 @@ func (f *Fabric) cancelLocked(e *event) {
 	}
 }
 
-// Step runs the next event if its time has come, and tells whether there was one.
-// For Config.Stepped; harmless otherwise.
+// Step runs the next event if it is due and reports whether it did. See Config.Stepped.
 func (f *Fabric) Step() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -78,15 +76,15 @@ func (f *Fabric) Step() bool {
 	return true
 }
 
-// Told counts what clients were told so far: completions, and ends of connections. By it
-// a caller of Step learns whether somebody may have gone on because of it.
+// Notifications returns the number of completions and disconnects delivered to clients. A change
+// across Step means that a client goroutine may have been woken.
 func (f *Fabric) Told() uint64 {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.mu.told
 }
 
-// Next is the time of the next event; false when nothing is under way.
+// Next returns the time of the next event, or false if there is none.
 func (f *Fabric) Next() (time.Time, bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -96,8 +94,7 @@ func (f *Fabric) Next() (time.Time, bool) {
 	return f.mu.events[0].at, true
 }
 
-// spinBelow is the wait that is not worth a timer: those of the host come up to a
-// millisecond late, and a READ takes microseconds.
+// spinBelow is the delay below which serve spins, because timers can fire a millisecond late.
 const spinBelow = 30 * time.Microsecond
 
 // serve runs the events as they come due, until Close.
@@ -125,8 +122,8 @@ func (f *Fabric) serve() {
 	}
 }
 
-// arm sets the timer to fire at the given time. A manual clock may be moved between
-// looking at it and setting the timer, which would then fire too late.
+// arm sets timer to fire at the given time. It retries if a manual clock advanced concurrently,
+// which would make the timer fire late.
 func (f *Fabric) arm(timer clock.Timer, at time.Time) {
 	for {
 		now := f.cfg.Clock.Now()

@@ -7,14 +7,14 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// maxPieces is into how many pieces a torn READ is cut at most.
+// maxPieces is the maximum number of pieces in a torn READ.
 const maxPieces = 4
 
-// progress is how far the chain at the target has got.
+// progress tracks the execution of the current batch.
 type progress struct {
 	read    int // index in Reads
 	begun   bool
-	pieces  [maxPieces]piece // of that READ
+	pieces  [maxPieces]piece // pieces of the current READ
 	planned int
 	moved   int // pieces done
 }
@@ -22,8 +22,7 @@ type progress struct {
 // piece is a span of a READ, in bytes from its start.
 type piece struct{ from, to int }
 
-// executeLocked carries on with queue[executed] until it is through or has to
-// pause.
+// executeLocked runs queue[executed] until it finishes or has to pause.
 func (c *conn) executeLocked() {
 	switch {
 	case c.blockedLocked():
@@ -62,15 +61,15 @@ func (c *conn) executeLocked() {
 	c.executedLocked()
 }
 
-// beginLocked draws the fate of one READ; false when it ended the connection.
+// beginLocked chooses the random faults for a READ. It returns false if one ended the connection.
 func (c *conn) beginLocked(r *rdma.Read) bool {
 	cfg := &c.f.cfg
 	switch {
 	case c.f.oneInLocked(cfg.LoseOneIn):
-		c.loseLocked("by chance")
+		c.loseLocked("random fault")
 		return false
 	case c.f.oneInLocked(cfg.RevokeOneIn):
-		cfg.Logger.Debug("simnic: revoked by chance", "from", c.ini.host, "to", c.t.host)
+		cfg.Logger.Debug("simnic: injected random revocation", "from", c.ini.host, "to", c.t.host)
 		c.ep.endLocked()
 		return false
 	}
@@ -82,8 +81,7 @@ func (c *conn) beginLocked(r *rdma.Read) bool {
 	return true
 }
 
-// tearLocked cuts the READ between words, where the words are those of the target's
-// memory, and shuffles the pieces.
+// tearLocked splits a READ at word boundaries of the target's memory and shuffles the pieces.
 func (c *conn) tearLocked(r *rdma.Read) {
 	head := int(-r.Offset & 7) // bytes before the first word boundary
 	cuts := (len(r.Dst) - head - 1) / 8
@@ -100,7 +98,7 @@ func (c *conn) tearLocked(r *rdma.Read) {
 		if head == 0 {
 			at += 8
 		}
-		for i := range p { // split the piece that it falls into, if any
+		for i := range p { // split the piece that contains the cut, if any
 			if q := p[i]; q.from < at && at < q.to {
 				p[i] = piece{q.from, at}
 				p = append(p, piece{at, q.to})
@@ -112,7 +110,7 @@ func (c *conn) tearLocked(r *rdma.Read) {
 	c.at.planned = len(p)
 }
 
-// moveLocked is the target's NIC: look the key up, check it, copy word by word.
+// moveLocked acts as the target's NIC: it checks the key and bounds and copies one piece.
 func (c *conn) moveLocked(r *rdma.Read, p piece) error {
 	key := c.keys[r.Region].key
 	mem := c.t.left[key]
@@ -124,7 +122,7 @@ func (c *conn) moveLocked(r *rdma.Read, p piece) error {
 	}
 	size := uint64(len(mem))
 	if n := uint64(len(r.Dst)); n > size || r.Offset > size-n {
-		return fmt.Errorf("%w: %d bytes at %d of region %d, which has %d", rdma.ErrAccess, n, r.Offset, r.Region, size)
+		return fmt.Errorf("%w: %d bytes at offset %d do not fit region %d of size %d", rdma.ErrAccess, n, r.Offset, r.Region, size)
 	}
 	src := mem[r.Offset:]
 	for from := p.from; from < p.to; {
@@ -135,9 +133,8 @@ func (c *conn) moveLocked(r *rdma.Read, p piece) error {
 	return nil
 }
 
-// rejectLocked: the target refused a READ. What was executed before it completes
-// well, the chain itself with the refusal, and the connection is finished, as a
-// queue pair in error is: everything behind is flushed.
+// rejectLocked handles a remote access error like a hardware queue pair: earlier batches succeed,
+// the current one fails, and later ones are flushed as the connection ends.
 func (c *conn) rejectLocked(refusal error) {
 	for c.executed > 0 {
 		c.popLocked(nil)
@@ -146,8 +143,7 @@ func (c *conn) rejectLocked(refusal error) {
 	c.finishLocked(fmt.Errorf("%w: the target refused a READ: %v", rdma.ErrConnLost, refusal))
 }
 
-// executedLocked puts the chain among those whose completion is on its way, and
-// turns to the next.
+// executedLocked schedules the current batch's completion and starts the next batch.
 func (c *conn) executedLocked() {
 	if c.t.dead && !chaos.Broken(chaos.FrozenMapping) {
 		c.loseLocked("its process has ended")
@@ -179,7 +175,7 @@ func (c *conn) deliverLocked() {
 	}
 }
 
-// popLocked completes queue[0]. The batch is its owner's from then on.
+// popLocked completes queue[0], which returns the batch to its caller.
 func (c *conn) popLocked(err error) {
 	b := c.queue[0].b
 	c.f.mu.told++

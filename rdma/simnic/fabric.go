@@ -11,8 +11,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// Fabric is the network and all NICs on it. Its methods may be called from several
-// goroutines.
+// Fabric simulates a network and its NICs. It is safe for concurrent use.
 type Fabric struct {
 	cfg    Config
 	kick   chan struct{} // capacity 1; the next event changed
@@ -20,10 +19,8 @@ type Fabric struct {
 	served chan struct{}
 	once   sync.Once
 
-	// One lock for the whole fabric: it is a simulation, and one order of all that
-	// happens is what makes it replayable. It is held while words are moved, so that
-	// Deregister waits for the READ that it would pull the memory from under, as the
-	// real one does. Nothing done under it blocks.
+	// A single lock gives all events a total order, which makes runs replayable. It is held while
+	// copying, so Deregister waits for a copy in progress. Nothing blocks while holding it.
 	mu struct {
 		sync.Mutex
 		rnd        *rand.Rand
@@ -32,8 +29,8 @@ type Fabric struct {
 		lastID     uint64
 		told       uint64
 		closed     bool
-		targets    map[string]*target // by host; the one that serves now
-		conns      map[uint64]*conn   // not finished
+		targets    map[string]*target // current target of each host
+		conns      map[uint64]*conn   // open connections
 		endpoints  map[uint64]*endpoint
 		partitions map[[2]string]bool
 	}
@@ -63,7 +60,7 @@ func New(cfg Config) (*Fabric, error) {
 	return f, nil
 }
 
-// Close ends every connection, with rdma.ErrConnLost, and the goroutine. Idempotent.
+// Close fails all connections with rdma.ErrConnLost and stops the fabric. It is idempotent.
 func (f *Fabric) Close() {
 	f.mu.Lock()
 	f.mu.closed = true
@@ -78,8 +75,7 @@ func (f *Fabric) Close() {
 	<-f.served
 }
 
-// Host is the provider as one host of the fabric has it. A host has one target at
-// a time; a new one takes the place of one that was closed or killed.
+// Host returns the provider for the named host. A host can run one target at a time.
 func (f *Fabric) Host(name string) rdma.Provider { return host{f, name} }
 
 type host struct {
@@ -91,16 +87,14 @@ var _ rdma.Provider = host{}
 
 func (host) Name() string { return "simnic" }
 
-// Partition breaks the path between two hosts: READs stall, and neither side hears
-// of what the other ends.
+// Partition disconnects two hosts. READs stall and close notifications are delayed until Heal.
 func (f *Fabric) Partition(a, b string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.mu.partitions[pair(a, b)] = true
 }
 
-// Heal mends the path between two hosts. Stalled READs are executed again from the
-// first of their chain, and each side learns what the other ended meanwhile.
+// Heal reconnects two hosts, restarting stalled batches and delivering close notifications.
 func (f *Fabric) Heal(a, b string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -110,12 +104,11 @@ func (f *Fabric) Heal(a, b string) {
 
 func pair(a, b string) [2]string { return [2]string{min(a, b), max(a, b)} }
 
-// Freeze stops the process of a host's target, as SIGSTOP does: its memory is still
-// read, but it accepts no connection, and neither its timers nor the end of a
-// connection reach it.
+// Freeze simulates SIGSTOP on a host's target. Its memory remains readable, but it does not accept
+// connections, run timers or notice disconnects.
 func (f *Fabric) Freeze(name string) { f.setFrozen(name, true) }
 
-// Thaw lets a frozen target go on.
+// Thaw resumes a frozen target.
 func (f *Fabric) Thaw(name string) { f.setFrozen(name, false) }
 
 func (f *Fabric) setFrozen(name string, frozen bool) {
@@ -127,9 +120,8 @@ func (f *Fabric) setFrozen(name string, frozen bool) {
 	}
 }
 
-// Kill ends the process of a host's target, as SIGKILL does: nothing answers any
-// more, its memory is never read again (but see Config.Mapped), and the clients are not told. NewTarget of
-// the same host is its next boot.
+// Kill simulates SIGKILL on a host's target without notifying clients. Its memory becomes
+// unreadable unless Config.Mapped is set. Call NewTarget to restart it.
 func (f *Fabric) Kill(name string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -137,27 +129,26 @@ func (f *Fabric) Kill(name string) {
 	if t == nil {
 		return
 	}
-	t.dead = true // first: the path counts as broken, so no client hears of the rest
+	t.dead = true // set first so that closeLocked does not notify clients
 	if f.cfg.Mapped {
 		t.leaveMemoryLocked()
 	}
 	t.closeLocked()
 }
 
-// Lose breaks every connection between two hosts; both sides are told.
+// Lose drops all connections between two hosts and notifies both sides.
 func (f *Fabric) Lose(initiator, target string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for _, id := range slices.Sorted(maps.Keys(f.mu.conns)) {
 		if c := f.mu.conns[id]; c.ini.host == initiator && c.t.host == target {
-			c.loseLocked("by request")
+			c.loseLocked("injected fault")
 		}
 	}
 }
 
-// Hold keeps the NIC of a host's target from executing READs, and counts no timeout
-// for them, until release is called. Holds add up; release is idempotent. It does
-// nothing where the host has no target.
+// Hold pauses READs at a host's target, without timeouts, until release is called. Holds nest and
+// release is idempotent. Hold does nothing if the host has no target.
 func (f *Fabric) Hold(name string) (release func()) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -179,8 +170,7 @@ func (f *Fabric) Hold(name string) (release func()) {
 	})
 }
 
-// reconcileLocked lets both ends of every connection learn what could not reach
-// them before, and sends what had stalled.
+// reconcileLocked delivers delayed close notifications and resumes stalled connections.
 func (f *Fabric) reconcileLocked() {
 	for _, id := range slices.Sorted(maps.Keys(f.mu.conns)) {
 		c := f.mu.conns[id]
@@ -199,7 +189,7 @@ func (f *Fabric) reconcileLocked() {
 	}
 }
 
-// drawLocked draws from r. Fixed ranges cost no draw.
+// drawLocked returns a random duration in r. A constant range consumes no randomness.
 func (f *Fabric) drawLocked(r Range) time.Duration {
 	if r.Max <= r.Min {
 		return r.Min

@@ -9,7 +9,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// initiator is the reading NIC of a process on a host.
+// initiator implements rdma.Initiator.
 type initiator struct {
 	f      *Fabric
 	host   string
@@ -46,7 +46,7 @@ func (i *initiator) Close() error {
 	return nil
 }
 
-func closedError() error { return fmt.Errorf("%w: by this side", rdma.ErrClosed) }
+func closedError() error { return fmt.Errorf("%w: connection closed locally", rdma.ErrClosed) }
 
 type dial struct {
 	ini   *initiator
@@ -85,11 +85,11 @@ func (d *dial) Connect(ctx context.Context, msg []byte) (rdma.Conn, error) {
 	}
 	t := f.mu.targets[a.target]
 	if t == nil || t.boot != a.boot {
-		return nil, fmt.Errorf("%w: boot %#x of target %q is gone", rdma.ErrRevoked, a.boot, a.target)
+		return nil, fmt.Errorf("%w: boot %#x of target %q is no longer running", rdma.ErrRevoked, a.boot, a.target)
 	}
 	ep := t.pendingLocked(a.token)
 	if ep == nil || a.nonce != d.nonce || ep.nonce != d.nonce {
-		return nil, fmt.Errorf("%w: target %q does not know this dial: its answer was used, is too old, or is another's", rdma.ErrRevoked, a.target)
+		return nil, fmt.Errorf("%w: target %q rejected the token: already used, expired or issued for another dial", rdma.ErrRevoked, a.target)
 	}
 	c := newConn(d.ini, t, ep, f.idLocked())
 	ep.connectedLocked(c)

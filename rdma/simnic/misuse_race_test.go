@@ -11,8 +11,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestMisuseIsARace: the race detector must see a caller that uses a buffer which
-// is the NIC's. It runs itself as a child, because a race is fatal to a test.
+// The race detector must report access to the buffer of an in-flight READ. The race runs in a
+// subprocess because it would fail this test.
 func TestMisuseIsARace(t *testing.T) {
 	child := exec.Command(os.Args[0])
 	child.Env = append(os.Environ(), misuseEnv+"=1")

@@ -11,8 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestPostsOfOneMomentHaveNoOrder: goroutines that post on two connections at the same time do
-// so in any order. What comes of it is the same.
+// The order of simultaneous posts on different connections must not affect the results.
 func TestPostsOfOneMomentHaveNoOrder(t *testing.T) {
 	differ := false
 	for seed := range uint64(20) {
@@ -20,10 +19,11 @@ func TestPostsOfOneMomentHaveNoOrder(t *testing.T) {
 		require.Equal(t, one, other, "seed %d", seed)
 		differ = differ || !slices.Equal(one, posts(t, seed+1, 0, 1))
 	}
-	require.True(t, differ, "no seed changes anything: nothing was drawn")
+	require.True(t, differ, "the results do not depend on the seed")
 }
 
-// posts has two connections post in the given order at one time, and says what completed when.
+// posts posts to each connection in the given order at one instant and returns the completion
+// times.
 func posts(t *testing.T, seed uint64, order ...int) []string {
 	clk := clock.NewManual(time.Unix(0, 0))
 	const us = time.Microsecond

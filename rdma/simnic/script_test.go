@@ -17,16 +17,15 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestScripts tells the fabric's stories, one file each. Time is a manual clock that
-// starts at 0; nothing happens but by the script's commands:
+// TestScripts runs the scenarios in testdata on a manual clock. The commands are:
 //
-//	new seed=N delay=D ...      a fabric of hosts s (target; region 1 of 8 KiB) and c
-//	connect NAME                from c to s; accept NAME only accepts
-//	store OFFSET VALUE          8 bytes of the region
-//	post CONN BATCH OFF+LEN ... a chain of READs
-//	run D                       lets D pass, prints what completed and ended, when
+//	new seed=N delay=D ...       create client c and server s with one 8 KiB region
+//	connect NAME, accept NAME    connect c to s, or only run Accept
+//	store OFFSET VALUE           write 8 bytes to the region
+//	post CONN BATCH OFF+LEN ...  post a batch
+//	run D                        advance time by D and print completions and disconnects
+//	revoke NAME, close NAME      close the server or the client end
 //	partition, heal, freeze, thaw, kill, boot, lose, hold, release, deregister
-//	revoke NAME, close NAME     the target's half, the client's half
 func TestScripts(t *testing.T) {
 	datadriven.Walk(t, "testdata/stories", func(t *testing.T, path string) {
 		s := &script{t: t}
@@ -46,7 +45,7 @@ type script struct {
 	attr      []byte
 	boots     uint64
 	release   func()
-	names     []string // of connections, in order
+	names     []string // connection names in creation order
 	conns     map[string]rdma.Conn
 	endpoints map[string]rdma.Endpoint
 	batches   []*named
