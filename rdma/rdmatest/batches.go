@@ -196,7 +196,7 @@ func settle(t *testing.T, ring []*rdma.Batch, classes []error) {
 			<-tick.C
 		}
 		if err := b.Err(); err != nil && !isAny(err, classes) {
-			t.Errorf("batch ended with %q, want one of the classes %v", err, classes)
+			t.Errorf("batch ended with %q, want one of %v", err, classes)
 		}
 		clear(b.Reads[0].Dst)
 	}
@@ -225,7 +225,7 @@ func testWaitGivesUp(t *testing.T, f Factory) {
 			t.Fatal("Wait with a limit: true for a READ that is held back")
 		}
 		if b.Wait(gone, 0) || b.Wait(gone, time.Hour) {
-			t.Fatal("Wait with a cancelled context: true for a READ that is held back")
+			t.Fatal("Wait with a canceled context: true for a READ that is held back")
 		}
 		late, cancel := context.WithTimeout(context.Background(), 2*time.Millisecond)
 		if b.Wait(late, 0) {
@@ -244,7 +244,7 @@ func testWaitGivesUp(t *testing.T, f Factory) {
 		}
 		mustMatch(t, b.Reads[0].Dst, 7, b.Reads[0].Offset)
 		if !b.Wait(gone, 0) {
-			t.Fatal("Wait for a complete batch with a cancelled context: false, want true")
+			t.Fatal("Wait for a complete batch with a canceled context: false, want true")
 		}
 	}
 	l.mustRead(7, 7, 0, 64)

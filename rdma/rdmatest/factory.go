@@ -118,7 +118,7 @@ func Run(t *testing.T, f Factory) {
 		{"AnswerReplayed", testAnswerReplayed},
 		{"DialNeverCompleted", testDialNeverCompleted},
 		{"DialAborted", testDialAborted},
-		{"ConnectCancelled", testConnectCancelled},
+		{"ConnectCanceled", testConnectCanceled},
 		{"WordsAreWhole", testWordsAreWhole},
 		{"ChainOrder", testChainOrder},
 		{"ReadsAreFresh", testReadsAreFresh},

@@ -248,7 +248,7 @@ func mustFail(tb testing.TB, what string, err error, classes ...error) {
 			return
 		}
 	}
-	tb.Fatalf("%s: got %q, want one of the classes %v", what, err, classes)
+	tb.Fatalf("%s: got %q, want one of %v", what, err, classes)
 }
 
 // disconnectErrors are the errors allowed after the peer closes a connection.

@@ -69,7 +69,7 @@ func testBadOffers(t *testing.T, f Factory) {
 				t.Errorf("Accept of offer %x (good: %x): succeeded", bad, offer)
 				_ = ep.Close()
 			} else if !isAny(err, refused) {
-				t.Errorf("Accept of offer %x: got %q, want one of the classes %v", bad, err, refused)
+				t.Errorf("Accept of offer %x: got %q, want one of %v", bad, err, refused)
 			}
 		})
 	}
@@ -114,7 +114,7 @@ func (s *side) mustRefuse(t *testing.T, what string, answer []byte) {
 			t.Errorf("%s %x: connected", what, answer)
 			_ = conn.Close()
 		} else if !isAny(err, refused) {
-			t.Errorf("%s %x: got %q, want one of the classes %v", what, answer, err, refused)
+			t.Errorf("%s %x: got %q, want one of %v", what, answer, err, refused)
 		}
 	})
 }
@@ -194,7 +194,7 @@ func testDialNeverCompleted(t *testing.T, f Factory) {
 			t.Error("connect after the accept timeout: succeeded")
 			_ = conn.Close()
 		} else if !isAny(err, refused) {
-			t.Errorf("connect after the accept timeout: got %q, want one of the classes %v", err, refused)
+			t.Errorf("connect after the accept timeout: got %q, want one of %v", err, refused)
 		}
 	})
 	if err := ep.Close(); err != nil {
@@ -220,7 +220,7 @@ func testDialAborted(t *testing.T, f Factory) {
 }
 
 // testConnectCanceled checks that Connect fails without leaks if its context is already canceled.
-func testConnectCancelled(t *testing.T, f Factory) {
+func testConnectCanceled(t *testing.T, f Factory) {
 	s := newSide(t, f)
 	d := s.domain("d")
 	dial := s.prepare()
@@ -230,15 +230,15 @@ func testConnectCancelled(t *testing.T, f Factory) {
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
-	within(t, "connect with a cancelled context", func() {
+	within(t, "connect with a canceled context", func() {
 		conn, err := dial.Connect(ctx, answer)
 		if err == nil {
-			t.Error("connect with a cancelled context: succeeded")
+			t.Error("connect with a canceled context: succeeded")
 			_ = conn.Close()
 		} else if !errors.Is(err, context.Canceled) && !errors.Is(err, rdma.ErrTimeout) {
-			t.Errorf("connect with a cancelled context: got %q, want context.Canceled or ErrTimeout", err)
+			t.Errorf("connect with a canceled context: got %q, want context.Canceled or ErrTimeout", err)
 		}
 	})
-	awaitDone(t, "endpoint of a cancelled connect", ep.Done())
+	awaitDone(t, "endpoint of a canceled connect", ep.Done())
 	s.noConnections()
 }

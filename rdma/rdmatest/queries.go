@@ -121,7 +121,7 @@ func testQueryKilled(t *testing.T, f Factory) {
 				}
 				if err := pair[1].Err(); err != nil {
 					if !isAny(err, finished) {
-						t.Errorf("query ended with %q, want one of the classes %v", err, finished)
+						t.Errorf("query ended with %q, want one of %v", err, finished)
 					}
 					return
 				}

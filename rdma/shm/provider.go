@@ -24,10 +24,10 @@ type Provider struct {
 	// is checked on each connection.
 	AllowedUIDs []uint32
 	// AcceptTimeout is how long a client may take from Accept to the end of the
-	// handshake. Default 10 s.
+	// handshake. The default is 10s.
 	AcceptTimeout time.Duration
 	// HandshakeTimeout bounds each exchange over the socket on both sides; for an
-	// initiator it is also the default of InitiatorConfig.ConnectTimeout. Default 5 s.
+	// initiator it is also the default of InitiatorConfig.ConnectTimeout. The default is 5s.
 	HandshakeTimeout time.Duration
 	// MaxConnections limits a target's pending and established connections. Each uses a page, two
 	// descriptors and a goroutine. The default is 4096.

@@ -166,7 +166,7 @@ func (c *conn) finishLocked(err error) {
 }
 
 func (c *conn) loseLocked(why string) {
-	c.f.cfg.Logger.Debug("simnic: connection lost", "from", c.ini.host, "to", c.t.host, "why", why)
+	c.f.cfg.Logger.Debug("simnic: connection lost", "from", c.ini.host, "to", c.t.host, "reason", why)
 	c.finishLocked(fmt.Errorf("%w: target %q: %s", rdma.ErrConnLost, c.t.host, why))
 }
 

@@ -214,7 +214,7 @@ func (s *script) post(conn, batch string, reads []datadriven.CmdArg) {
 	s.conns[conn].Post(b)
 }
 
-// run lets time pass, event by event, telling what each brings.
+// run advances the clock by d and reports the result of each event.
 func (s *script) run(d time.Duration) {
 	end := s.clock.Now().Add(d)
 	for {
@@ -232,7 +232,7 @@ func (s *script) run(d time.Duration) {
 	require.False(s.t, s.f.Step())
 }
 
-// tell prints what is new.
+// report prints new completions and disconnects.
 func (s *script) tell() {
 	now := s.clock.Now().Sub(epoch)
 	for _, n := range s.batches {

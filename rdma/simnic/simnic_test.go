@@ -13,9 +13,9 @@ import (
 
 func verify(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// factory is a fabric of two hosts for the conformance suite.
+// factory runs the conformance suite on a fabric with two hosts.
 func factory(cfg Config) rdmatest.Factory {
-	const acceptTimeout = 2 * time.Second // a machine may stand still for a moment
+	const acceptTimeout = 2 * time.Second // tolerate scheduling delays
 	return rdmatest.Factory{
 		AcceptTimeout: acceptTimeout,
 		New: func(tb testing.TB) rdmatest.Rig {
@@ -45,8 +45,7 @@ func factory(cfg Config) rdmatest.Factory {
 
 func TestConformance(t *testing.T) { rdmatest.Run(t, factory(Config{Seed: 1})) }
 
-// TestConformanceSlow runs the suite with everything in its way that breaks no
-// connection.
+// TestConformanceSlow runs the suite with delays and torn READs.
 func TestConformanceSlow(t *testing.T) {
 	const us = time.Microsecond
 	rdmatest.Run(t, factory(Config{

@@ -10,8 +10,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// target is the serving NIC of a host in one boot. Everything in it is guarded by
-// the fabric's lock.
+// target implements rdma.Target. All fields are guarded by Fabric.mu.
 type target struct {
 	f      *Fabric
 	host   string
@@ -21,9 +20,9 @@ type target struct {
 	closed bool
 	holds  int
 
-	left map[uint64][]byte // of a dead one whose memory is mapped: what it was, by key
+	left map[uint64][]byte // memory at the time of Kill, by key; see Config.Mapped
 
-	domains map[*domain]uint64 // to an id, for a fixed order
+	domains map[*domain]uint64 // the value is an ID that makes iteration deterministic
 	keys    map[uint64]*region
 	stats   rdma.TargetStats
 }
@@ -41,7 +40,7 @@ func (h host) NewTarget(cfg rdma.TargetConfig) (rdma.Target, error) {
 		return nil, fmt.Errorf("%w: fabric", rdma.ErrClosed)
 	}
 	if f.mu.targets[h.name] != nil {
-		return nil, fmt.Errorf("%w: host %q has a target: close or kill it first", rdma.ErrExhausted, h.name)
+		return nil, fmt.Errorf("%w: host %q already has a target; close or kill it first", rdma.ErrExhausted, h.name)
 	}
 	t := &target{
 		f: f, host: h.name, boot: cfg.BootID,
@@ -89,8 +88,8 @@ func (t *target) closeLocked() {
 	}
 }
 
-// leaveMemoryLocked keeps the memory of a process that dies for those who have it mapped, who
-// hear later that their connections have ended.
+// snapshotMemoryLocked preserves a killed target's memory for its clients and schedules their
+// disconnect notifications.
 func (t *target) leaveMemoryLocked() {
 	t.left = map[uint64][]byte{}
 	for key, r := range t.keys {
@@ -112,7 +111,7 @@ type domain struct {
 	pending map[uint64]*endpoint // by token: accepted, not yet connected
 }
 
-// region is one registration. mem is nil once it is gone.
+// region is a registration. mem is nil after Deregister.
 type region struct {
 	d   *domain
 	key uint64
@@ -127,7 +126,7 @@ func (d *domain) Register(id rdma.RegionID, m *rdma.Memory) ([]byte, error) {
 		return nil, fmt.Errorf("%w: domain %q", rdma.ErrClosed, d.name)
 	}
 	if d.regions[id] != nil {
-		return nil, fmt.Errorf("simnic: region %d of domain %q is registered already: want another id", id, d.name)
+		return nil, fmt.Errorf("simnic: region %d of domain %q is already registered", id, d.name)
 	}
 	r := &region{d: d, key: f.mu.rnd.Uint64(), mem: m.Bytes()}
 	for d.t.keys[r.key] != nil {
@@ -182,7 +181,7 @@ func (d *domain) Accept(ctx context.Context, _ rdma.Peer, offer []byte) ([]byte,
 	return answer{nonce: nonce, boot: d.t.boot, token: ep.token, target: d.t.host}.encode(), ep, nil
 }
 
-// pendingLocked finds the endpoint that waits for a token.
+// pendingLocked returns the unconnected endpoint with the given token, or nil.
 func (t *target) pendingLocked(token uint64) *endpoint {
 	for d := range t.domains {
 		if ep := d.pending[token]; ep != nil {
@@ -223,7 +222,7 @@ type endpoint struct {
 	token   uint64
 	conn    *conn // nil until connected
 	ended   bool
-	overdue bool // its time was up while the target was frozen
+	overdue bool // the accept timeout expired while the target was frozen
 	done    chan struct{}
 	expire  event
 }
@@ -237,7 +236,7 @@ func (ep *endpoint) Close() error {
 	return nil
 }
 
-// endLocked ends the target's half, and the client's if word reaches it.
+// endLocked closes the endpoint and notifies the client if it is reachable.
 func (ep *endpoint) endLocked() {
 	if ep.ended {
 		return
@@ -265,8 +264,8 @@ func (ep *endpoint) expireLocked() {
 	ep.endLocked()
 }
 
-// hearLocked ends the endpoint because of what happened elsewhere, if the target can
-// know of it now.
+// notifyClosedLocked closes the endpoint unless the target is frozen or partitioned from the
+// client.
 func (ep *endpoint) hearLocked() {
 	if ep.d.t.frozen || ep.conn != nil && ep.conn.blockedLocked() {
 		return
@@ -274,7 +273,7 @@ func (ep *endpoint) hearLocked() {
 	ep.endLocked()
 }
 
-// connectedLocked makes the endpoint that of c. Its token is used up.
+// connectedLocked binds the endpoint to c and consumes its token.
 func (ep *endpoint) connectedLocked(c *conn) {
 	ep.conn = c
 	ep.overdue = false

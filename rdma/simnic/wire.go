@@ -7,11 +7,11 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// Offers, answers and attrs never leave the process, and are still encoded: whoever
-// passes them on must be able to treat them as opaque, and tests mangle them.
+// Handshake messages are encoded like those of a real transport, so that callers treat them as
+// opaque and tests can corrupt them.
 //
 //	offer  "knic" 'O' version  nonce u64
-//	answer "knic" 'A' version  nonce u64  boot u64  token u64  target's name
+//	answer "knic" 'A' version  nonce u64  boot u64  token u64  target name
 //	attr   "knic" 'R' version  key u64
 const (
 	magic       = "knic"
@@ -23,7 +23,7 @@ func header(kind byte) []byte { return append([]byte(magic), kind, wireVersion) 
 
 func body(kind byte, msg []byte) ([]byte, error) {
 	if len(msg) < headerLen || string(msg[:len(magic)]) != magic || msg[len(magic)] != kind {
-		return nil, fmt.Errorf("%w: %d bytes that are no simnic message of kind %c", rdma.ErrHandshake, len(msg), kind)
+		return nil, fmt.Errorf("%w: %d-byte message is not a simnic message of kind %c", rdma.ErrHandshake, len(msg), kind)
 	}
 	if v := msg[len(magic)+1]; v != wireVersion {
 		return nil, fmt.Errorf("%w: simnic message of version %d, want %d", rdma.ErrHandshake, v, wireVersion)
@@ -66,7 +66,7 @@ func decodeAnswer(msg []byte) (answer, error) {
 		return answer{}, err
 	}
 	if len(b) < 25 || len(b) != 25+int(b[24]) {
-		return answer{}, fmt.Errorf("%w: simnic answer with a body of %d bytes: cut short, or with more behind it", rdma.ErrHandshake, len(b))
+		return answer{}, fmt.Errorf("%w: simnic answer has invalid body length %d", rdma.ErrHandshake, len(b))
 	}
 	return answer{
 		nonce:  binary.BigEndian.Uint64(b),

@@ -7,8 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// FuzzDecode: whatever comes in, each decoder refuses it as a bad handshake or reads
-// exactly what encoding writes.
+// FuzzDecode checks that every input either fails with ErrHandshake or round-trips.
 func FuzzDecode(f *testing.F) {
 	f.Add(encodeOffer(1))
 	f.Add(encodeAttr(2))

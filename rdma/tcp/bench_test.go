@@ -16,12 +16,10 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// A READ's request and the header of its answer, so that the raw exchange below
-// moves the same bytes.
+// rawRequestSize makes pingPong send as many bytes as a READ request.
 const rawRequestSize = requestHeaderSize + descriptorSize
 
-// pingPong is what the sockets themselves cost: one caller, one connection,
-// blocking reads and writes, no protocol.
+// pingPong returns a function that performs one bare TCP round trip, as a baseline.
 func pingPong(b *testing.B, size int) (once func()) {
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(b, err)
@@ -71,9 +69,8 @@ func BenchmarkPingPong(b *testing.B) {
 	}
 }
 
-// BenchmarkLoneReadRatio sets a lone caller's READ against the bare exchange of the
-// same bytes. The two take turns, and the medians are compared, so that what else
-// the machine does meets both.
+// BenchmarkLoneReadRatio compares a single caller's median READ latency with a bare TCP round trip.
+// The two alternate so that background load affects both equally.
 func BenchmarkLoneReadRatio(b *testing.B) {
 	for _, size := range []int{64, 1024} {
 		b.Run(fmt.Sprintf("%dB", size), func(b *testing.B) {
@@ -108,11 +105,9 @@ func BenchmarkLoneReadRatio(b *testing.B) {
 	}
 }
 
-// BenchmarkRead is READs of one connection by several callers, each waiting for
-// its own.
+// BenchmarkRead measures concurrent callers that share one connection.
 func BenchmarkRead(b *testing.B) { benchRead(b, Provider{}) }
 
-// BenchmarkReadTLS is the same under TLS.
 func BenchmarkReadTLS(b *testing.B) { benchRead(b, mutualTLS(b)) }
 
 func benchRead(b *testing.B, p Provider) {
@@ -157,7 +152,7 @@ func benchCallers(b *testing.B, callers int, post func(*rdma.Batch, int), size i
 	b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "reads/s")
 }
 
-// BenchmarkQuery is look-ups run by the target, whose object is small.
+// BenchmarkQuery measures server-side lookups of a small object.
 func BenchmarkQuery(b *testing.B) {
 	region, query, want := queryExample(b)
 	for _, callers := range []int{1, 8, 64} {
@@ -175,10 +170,9 @@ func BenchmarkQuery(b *testing.B) {
 	}
 }
 
-// BenchmarkLargeRead is one caller reading 1 MiB at a time.
+// BenchmarkLargeRead measures 1 MiB READs from one caller.
 func BenchmarkLargeRead(b *testing.B) { benchLargeRead(b, Provider{}) }
 
-// BenchmarkLargeReadTLS is the same under TLS.
 func BenchmarkLargeReadTLS(b *testing.B) { benchLargeRead(b, mutualTLS(b)) }
 
 func benchLargeRead(b *testing.B, p Provider) {

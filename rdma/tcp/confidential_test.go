@@ -6,8 +6,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Plain text may be called confidential only where no client can be sent off this
-// host for it.
+// Plaintext is confidential only if the listener and every advertised address are loopback.
 func TestStaysHere(t *testing.T) {
 	for _, c := range []struct {
 		listening string

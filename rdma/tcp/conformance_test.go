@@ -13,8 +13,8 @@ import (
 )
 
 const (
-	conformanceAcceptTimeout = 2 * time.Second // a machine may stand still for a moment
-	// Some dozens of handshakes at once, under the race detector, take their time.
+	conformanceAcceptTimeout = 2 * time.Second // tolerate scheduling delays
+	// Dozens of concurrent TLS handshakes are slow under the race detector.
 	conformanceAcceptTimeoutTLS = 3 * time.Second
 )
 
@@ -44,7 +44,7 @@ func conformanceFactory(tb testing.TB, settings Provider) rdmatest.Factory {
 	}
 }
 
-// hold becomes the flusher of every connection and does not flush.
+// hold stalls the requests of all connections until release is called.
 func hold(in *initiator) (release func()) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -59,8 +59,7 @@ func hold(in *initiator) (release func()) {
 	}
 }
 
-// forgeAnswers changes the flags, the node, the boot and the token: each time the rest is
-// right.
+// forgeAnswers corrupts the flags, node ID, boot ID and token, one at a time.
 func forgeAnswers(good []byte) [][]byte {
 	var out [][]byte
 	for _, at := range []int{6, 8, 16, 24, 24 + tokenSize - 1} {
@@ -71,7 +70,7 @@ func forgeAnswers(good []byte) [][]byte {
 	return out
 }
 
-// badQueries are truncations, and fields that point nowhere.
+// badQueries returns truncated queries and queries with invalid addresses.
 func badQueries(good []byte) [][]byte {
 	bad := [][]byte{{}, good[:1], good[:len(good)-1], make([]byte, maxQueryBytes)}
 	for _, at := range []int{8, 16, 20, 24, 28} {
@@ -91,8 +90,8 @@ const (
 	exampleSeed  = 99
 )
 
-// queryExample is a region with a table of one bucket and one object, a query for
-// its key, and the answer that the layout prescribes.
+// queryExample returns a region that holds one bucket and one object, a query for the object's key,
+// and the expected response.
 func queryExample(tb testing.TB) (region, query, want []byte) {
 	region = make([]byte, 8192)
 	key, value := []byte("a key"), []byte("and its value")

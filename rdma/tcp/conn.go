@@ -14,61 +14,57 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// conn is the reading side of one connection. Three parts of it have an owner
-// each: the sender (send.go) is shared by whoever posts, the receiver (receive.go)
-// belongs to the one goroutine that holds the reader role, and the role (role.go)
-// says who that is.
+// conn implements rdma.Conn. All posting goroutines share the sender (send.go). The receiver
+// (receive.go) is owned by the goroutine that holds the reader role (role.go).
 type conn struct {
 	in           *initiator
-	nc           net.Conn     // what is read: the socket, or TLS over it
-	sock         *net.TCPConn // what is written, by the sender, and closed
+	nc           net.Conn     // used for reading; sock, or TLS on top of it
+	sock         *net.TCPConn // used for writing and closing
 	maxReadBytes uint64
 
 	send sender
 	recv receiver
 	role role
 
-	// outstanding counts batches that were posted and are not complete. A post counts
-	// before it is queued.
+	// outstanding counts in-flight batches. It is incremented before a batch is queued.
 	outstanding atomic.Int64
 
-	regions   atomic.Pointer[map[rdma.RegionID]uint64] // id -> length; replaced, never changed
+	regions   atomic.Pointer[map[rdma.RegionID]uint64] // region lengths; copy-on-write
 	regionsMu sync.Mutex                               // serializes AddRegion
 
-	waitFunc rdma.WaitFunc // wait, bound once
+	waitFunc rdma.WaitFunc // c.wait, bound once to avoid allocations
 
-	// mustEnd: the socket is closed or broken, so somebody must read until the error
-	// shows and complete what is outstanding.
+	// mustEnd is set when the socket is closed or broken. A goroutine must then read until it gets
+	// the error and fail the outstanding batches.
 	mustEnd atomic.Bool
 	end     struct {
 		sync.Mutex
-		cause error // why this side closed the socket; nil while it has not
+		cause error // first reason for closing the socket
 		err   error // set before done is closed
 	}
 	done    chan struct{}
 	helpers sync.WaitGroup // the background reader and writer
 }
 
-// work is what the provider keeps for a posted batch: in Batch.Work, reused.
+// work is the per-batch state, stored in Batch.Work and reused across posts.
 type work struct {
 	c   *conn
 	b   *rdma.Batch
-	err error // the first of its frames; the role holder's
+	err error // first error in any frame; owned by the reader
 
-	// claimed: a goroutine is in wait with it. Others that wait for the same batch
-	// sleep on the batch's own channel.
+	// claimed is set while a goroutine is in conn.wait for this batch. Additional waiters block on
+	// the batch's own channel.
 	claimed atomic.Bool
 
 	// The rest is guarded by role.mu.
-	waiting    bool // in role.mu.waiters
+	waiting    bool // on the role's waiter list
 	granted    bool // woken to become the reader
 	next, prev *work
-	wake       chan struct{} // room for one: sent after waiting went from true to false, and only then
-	timer      *time.Timer   // the waiting goroutine's
+	wake       chan struct{} // capacity 1; signaled once when another goroutine clears waiting
+	timer      *time.Timer   // owned by the waiting goroutine
 }
 
-// maxPostedFrames of one batch: its READs in frames of maxFrameReads. A bound for
-// the sender's buffer, far above what a caller can use.
+// maxPostedFrames limits the frames per batch, which bounds the send buffer.
 const maxPostedFrames = 1024
 
 func newConn(in *initiator, nc net.Conn, sock *net.TCPConn, raw syscall.RawConn, maxReadBytes uint64) *conn {
@@ -83,7 +79,7 @@ func newConn(in *initiator, nc net.Conn, sock *net.TCPConn, raw syscall.RawConn,
 	return c
 }
 
-// AddRegion makes a region known.
+// AddRegion implements rdma.Conn.
 func (c *conn) AddRegion(id rdma.RegionID, length uint64, attr []byte) error {
 	c.regionsMu.Lock()
 	defer c.regionsMu.Unlock()
@@ -101,26 +97,26 @@ func (c *conn) AddRegion(id rdma.RegionID, length uint64, attr []byte) error {
 	return nil
 }
 
-// HasRegion tells whether the region was added.
+// HasRegion implements rdma.Conn.
 func (c *conn) HasRegion(id rdma.RegionID) bool {
 	_, ok := (*c.regions.Load())[id]
 	return ok
 }
 
-// Synchronous is false: there is a network in between.
+// Synchronous implements rdma.Conn.
 func (c *conn) Synchronous() bool { return false }
 
-// Done is closed when the connection is finished.
+// Done implements rdma.Conn.
 func (c *conn) Done() <-chan struct{} { return c.done }
 
-// Err says why the connection is finished; nil before.
+// Err implements rdma.Conn.
 func (c *conn) Err() error {
 	c.end.Lock()
 	defer c.end.Unlock()
 	return c.end.err
 }
 
-// Close completes what is outstanding with ErrClosed and waits for the helpers.
+// Close implements rdma.Conn. It waits for the background goroutines to exit.
 func (c *conn) Close() error {
 	c.abandon(fmt.Errorf("%w: tcp", rdma.ErrClosed))
 	<-c.done
@@ -128,8 +124,7 @@ func (c *conn) Close() error {
 	return nil
 }
 
-// abandon closes the socket for the given reason and sees to it that somebody
-// notices. The first reason counts.
+// abandon closes the socket and wakes the background reader to clean up. The first cause is kept.
 func (c *conn) abandon(cause error) {
 	c.end.Lock()
 	if c.end.cause == nil {
@@ -141,8 +136,8 @@ func (c *conn) abandon(cause error) {
 	c.kick()
 }
 
-// finish is called once, by the holder of the reader role, which it keeps for good:
-// nobody reads any more. seen is the error that it met.
+// finish ends the connection after a read error. The caller holds the reader role and never
+// releases it, so finish runs only once.
 func (c *conn) finish(seen error) {
 	c.end.Lock()
 	err := c.end.cause
@@ -163,7 +158,7 @@ func (c *conn) finish(seen error) {
 	c.in.forget(c)
 }
 
-// Post starts the chain b.Reads.
+// Post implements rdma.Conn.
 func (c *conn) Post(b *rdma.Batch) {
 	if err := c.checkReads(b.Reads); err != nil {
 		b.Complete(err)
@@ -172,14 +167,14 @@ func (c *conn) Post(b *rdma.Batch) {
 	c.start(b, nil)
 }
 
-// PostQuery starts a query; it is copied. The answer goes to b.Reads[0].
+// PostQuery implements rdma.Querier.
 func (c *conn) PostQuery(b *rdma.Batch, query []byte) {
 	switch {
 	case len(query) > maxQueryBytes:
-		b.Complete(fmt.Errorf("%w: tcp: query of %d bytes: at most %d", rdma.ErrExhausted, len(query), maxQueryBytes))
+		b.Complete(fmt.Errorf("%w: tcp: query of %d bytes exceeds the limit of %d", rdma.ErrExhausted, len(query), maxQueryBytes))
 		return
 	case len(b.Reads) == 0:
-		b.Complete(fmt.Errorf("%w: tcp: query with no place for its answer, want one READ", rdma.ErrAccess))
+		b.Complete(fmt.Errorf("%w: tcp: query has no response buffer in Reads[0]", rdma.ErrAccess))
 		return
 	}
 	if query == nil {
@@ -188,13 +183,13 @@ func (c *conn) PostQuery(b *rdma.Batch, query []byte) {
 	c.start(b, query)
 }
 
-// checkReads refuses what this side knows to be wrong; the target checks again.
+// checkReads validates a batch locally. The target enforces the same rules.
 func (c *conn) checkReads(reads []rdma.Read) error {
 	if len(reads) == 0 {
-		return fmt.Errorf("%w: tcp: a chain of no READs", rdma.ErrAccess)
+		return fmt.Errorf("%w: tcp: empty batch", rdma.ErrAccess)
 	}
 	if len(reads) > maxPostedFrames*maxFrameReads {
-		return fmt.Errorf("%w: tcp: chain of %d READs: at most %d", rdma.ErrExhausted, len(reads), maxPostedFrames*maxFrameReads)
+		return fmt.Errorf("%w: tcp: batch of %d READs exceeds the limit of %d", rdma.ErrExhausted, len(reads), maxPostedFrames*maxFrameReads)
 	}
 	regions := *c.regions.Load()
 	for i := range reads {
@@ -203,19 +198,19 @@ func (c *conn) checkReads(reads []rdma.Read) error {
 		size, ok := regions[r.Region]
 		switch {
 		case !ok:
-			return fmt.Errorf("%w: tcp: READ %d of region %d, which was not added to this connection", rdma.ErrAccess, i, r.Region)
+			return fmt.Errorf("%w: tcp: READ %d: region %d was not added to this connection", rdma.ErrAccess, i, r.Region)
 		case length == 0:
-			return fmt.Errorf("%w: tcp: READ %d of no bytes", rdma.ErrAccess, i)
+			return fmt.Errorf("%w: tcp: READ %d has zero length", rdma.ErrAccess, i)
 		case r.Offset > size || length > size-r.Offset:
-			return fmt.Errorf("%w: tcp: READ %d of %d bytes at %d of region %d, which has %d", rdma.ErrAccess, i, length, r.Offset, r.Region, size)
+			return fmt.Errorf("%w: tcp: READ %d out of bounds: %d bytes at offset %d in region %d of size %d", rdma.ErrAccess, i, length, r.Offset, r.Region, size)
 		case length > c.maxReadBytes:
-			return fmt.Errorf("%w: tcp: READ %d of %d bytes: the target answers at most %d", rdma.ErrExhausted, i, length, c.maxReadBytes)
+			return fmt.Errorf("%w: tcp: READ %d of %d bytes exceeds the server's limit of %d", rdma.ErrExhausted, i, length, c.maxReadBytes)
 		}
 	}
 	return nil
 }
 
-// start queues a batch and has it sent. query is nil for READs.
+// start queues a batch and flushes it unless another goroutine is flushing. query is nil for READs.
 func (c *conn) start(b *rdma.Batch, query []byte) {
 	w, ok := b.Work.(*work)
 	if !ok {
@@ -225,7 +220,7 @@ func (c *conn) start(b *rdma.Batch, query []byte) {
 	w.c, w.b, w.err = c, b, nil
 	if n := c.outstanding.Add(1); n > int64(c.in.p.MaxInFlight) {
 		c.outstanding.Add(-1)
-		b.Complete(fmt.Errorf("%w: tcp: %d batches outstanding on this connection: wait for some, or raise MaxInFlight", rdma.ErrExhausted, n-1))
+		b.Complete(fmt.Errorf("%w: tcp: too many batches in flight (%d); reduce concurrency or raise MaxInFlight", rdma.ErrExhausted, n-1))
 		return
 	}
 	b.SetWaiter(c.waitFunc)
@@ -235,13 +230,13 @@ func (c *conn) start(b *rdma.Batch, query []byte) {
 		b.Complete(err)
 		return
 	}
-	// The batch may be complete, and the caller's, from here on.
+	// The batch may complete at any time now, so b and w must not be accessed.
 	c.role.postedNow()
 	crowd := c.send.crowd()
 	if flusher {
 		if crowd {
-			// Others were woken together with this caller and are about to post. Let
-			// them: one write takes the requests of all.
+			// Other callers were woken with this one and are about to post. Yield so that one write
+			// carries all the requests.
 			runtime.Gosched()
 		}
 		c.send.flush()

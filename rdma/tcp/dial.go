@@ -15,10 +15,10 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// initiator is the reading side in one process.
+// initiator implements rdma.Initiator.
 type initiator struct {
 	p       Provider
-	timeout time.Duration // of a Connect
+	timeout time.Duration // for Connect
 	log     *slog.Logger
 
 	mu struct {
@@ -28,7 +28,7 @@ type initiator struct {
 	}
 }
 
-// NewInitiator starts the reading side.
+// NewInitiator implements rdma.Provider.
 func (p Provider) NewInitiator(cfg rdma.InitiatorConfig) (rdma.Initiator, error) {
 	if err := p.Validate(); err != nil {
 		return nil, err
@@ -44,7 +44,7 @@ func (p Provider) NewInitiator(cfg rdma.InitiatorConfig) (rdma.Initiator, error)
 	return in, nil
 }
 
-// Prepare needs nothing from the network.
+// Prepare implements rdma.Initiator. It does no I/O.
 func (in *initiator) Prepare(ctx context.Context) (rdma.Dial, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, fmt.Errorf("tcp: prepare: %w", err)
@@ -72,7 +72,7 @@ func (in *initiator) Close() error {
 	return nil
 }
 
-// adopt keeps c until it is finished; false: the initiator was closed meanwhile.
+// adopt tracks c until it ends. It returns false if the initiator is closed.
 func (in *initiator) adopt(c *conn) bool {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -89,33 +89,33 @@ func (in *initiator) forget(c *conn) {
 	delete(in.mu.conns, c)
 }
 
-// dial is a connection in the making. It holds nothing until Connect.
+// dial implements rdma.Dial. It holds no resources until Connect.
 type dial struct {
 	in   *initiator
 	used atomic.Bool
 }
 
-// Offer says which protocol and version this side speaks.
+// Offer implements rdma.Dial.
 func (d *dial) Offer() []byte { return encodeOffer() }
 
-// Abort ends the dial.
+// Abort implements rdma.Dial.
 func (d *dial) Abort() { d.used.Store(true) }
 
-// Connect dials the addresses of the answer in turn. Only not reaching one leads
-// to the next: the token is good for one try.
+// Connect implements rdma.Dial. It tries the next address only if one is unreachable, because a
+// handshake consumes the token.
 func (d *dial) Connect(ctx context.Context, encoded []byte) (rdma.Conn, error) {
 	if d.used.Swap(true) {
-		return nil, fmt.Errorf("%w: tcp: this dial was used or aborted: prepare another", rdma.ErrClosed)
+		return nil, fmt.Errorf("%w: tcp: dial was already used or aborted", rdma.ErrClosed)
 	}
 	a, err := decodeAnswer(encoded)
 	if err != nil {
 		return nil, err
 	}
 	if a.tls && d.in.p.ClientTLS == nil {
-		return nil, fmt.Errorf("%w: tcp: the target speaks TLS, which this client is not set up for: give it the cluster's CA", rdma.ErrHandshake)
+		return nil, fmt.Errorf("%w: tcp: server requires TLS; configure the client with the cluster's CA", rdma.ErrHandshake)
 	}
 	if !a.tls && d.in.p.ClientTLS != nil {
-		return nil, fmt.Errorf("%w: tcp: the target's READs over TCP are plain text, and this client is to use TLS: switch it on at the node, or read otherwise", rdma.ErrHandshake)
+		return nil, fmt.Errorf("%w: tcp: client requires TLS but the server uses plaintext; enable TLS on the node or use another transport", rdma.ErrHandshake)
 	}
 	ctx, cancel := context.WithTimeout(ctx, d.in.timeout)
 	defer cancel()
@@ -137,8 +137,8 @@ func ignoreClosed(err error) error {
 	return err
 }
 
-// reach connects to the first address that answers. Each has an equal share of the
-// time that is left.
+// dialAny connects to the first reachable address, giving each an equal share of the remaining
+// time.
 func (d *dial) reach(ctx context.Context, addrs []string) (*net.TCPConn, string, error) {
 	dialer := net.Dialer{KeepAliveConfig: d.in.p.keepAlive(), KeepAlive: keepAliveOff(d.in.p)}
 	deadline, _ := ctx.Deadline()
@@ -168,7 +168,7 @@ func isTimeout(err error) bool {
 	return errors.As(err, &ne) && ne.Timeout()
 }
 
-// connectTimeout classes the end of a Connect's context.
+// connectTimeout maps a canceled Connect to ErrClosed and an expired one to ErrTimeout.
 func connectTimeout(ctx context.Context, step string, err error) error {
 	if errors.Is(ctx.Err(), context.Canceled) {
 		return fmt.Errorf("%w: tcp: %s: %w", rdma.ErrClosed, step, ctx.Err())
@@ -176,16 +176,16 @@ func connectTimeout(ctx context.Context, step string, err error) error {
 	return fmt.Errorf("%w: tcp: %s: %w", rdma.ErrTimeout, step, err)
 }
 
-// greet runs the handshake. nc is the caller's to close when it fails.
+// handshake authenticates with the target. On error, the caller must close nc.
 func (d *dial) greet(ctx context.Context, nc *net.TCPConn, addr string, a *answer) (*conn, error) {
 	raw, err := nc.SyscallConn()
 	if err != nil {
 		return nil, fmt.Errorf("%w: tcp: %w", rdma.ErrConnLost, err)
 	}
 	if err := setUserTimeout(raw, d.in.p.DeadPeerTimeout); err != nil {
-		d.in.log.Warn("no limit on unacknowledged bytes: a dead peer is found later", "addr", addr, "err", err)
+		d.in.log.Warn("failed to set TCP_USER_TIMEOUT; dead peers will take longer to detect", "addr", addr, "err", err)
 	}
-	// Deadlines, not only the context: they also end a peer that trickles.
+	// An absolute deadline also limits a peer that sends its bytes very slowly.
 	deadline, _ := ctx.Deadline()
 	_ = nc.SetDeadline(deadline)
 	stop := context.AfterFunc(ctx, func() { _ = nc.SetDeadline(time.Unix(1, 0)) })
@@ -196,15 +196,15 @@ func (d *dial) greet(ctx context.Context, nc *net.TCPConn, addr string, a *answe
 	switch {
 	case err == nil:
 	case ctx.Err() != nil || errors.Is(err, os.ErrDeadlineExceeded):
-		// Whoever says nothing within the time may be no kvd at all: both classes hold.
+		// A silent peer may not be a kvd node at all, so report both errors.
 		return nil, fmt.Errorf("%w: %w", rdma.ErrHandshake, connectTimeout(ctx, "handshake with "+addr, err))
 	case errors.Is(err, rdma.ErrRevoked), errors.Is(err, rdma.ErrHandshake):
 		return nil, fmt.Errorf("%w (at %s)", err, addr)
 	default:
-		return nil, fmt.Errorf("%w: tcp: %s hung up or sent no greeting: %w", rdma.ErrHandshake, addr, err)
+		return nil, fmt.Errorf("%w: tcp: no handshake response from %s: %w", rdma.ErrHandshake, addr, err)
 	}
 	if w.nodeID != a.nodeID || w.bootID != a.bootID {
-		return nil, fmt.Errorf("%w: tcp: at %s there is node %d boot %x, wanted node %d boot %x", rdma.ErrHandshake, addr, w.nodeID, w.bootID, a.nodeID, a.bootID)
+		return nil, fmt.Errorf("%w: tcp: %s is node %d (boot %x), want node %d (boot %x)", rdma.ErrHandshake, addr, w.nodeID, w.bootID, a.nodeID, a.bootID)
 	}
 	_ = nc.SetDeadline(time.Time{})
 	c := newConn(d.in, stream, nc, raw, w.maxReadBytes)
@@ -241,7 +241,7 @@ func (d *dial) exchange(sock *net.TCPConn, addr string, a *answer) (net.Conn, we
 	var buf [welcomeSize]byte
 	if _, err := io.ReadFull(nc, buf[:]); err != nil {
 		if isAlert(err) {
-			// In TLS 1.3 a client hears only now what became of its certificate.
+			// In TLS 1.3, a rejected client certificate is only reported on the first read.
 			err = tlsError(err)
 		}
 		return nil, welcome{}, err

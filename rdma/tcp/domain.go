@@ -15,9 +15,8 @@ type domain struct {
 	t    *target
 	name string
 
-	// memory is read-locked by whoever copies out of a region, for the copying of at
-	// most about one output buffer, and never across I/O. So when Deregister has had
-	// the write lock nobody is copying from the region any more.
+	// memory is read-locked while one output buffer is filled, never across I/O. Deregister takes
+	// the write lock to wait for copies in progress.
 	memory struct {
 		sync.RWMutex
 		regions map[rdma.RegionID][]byte
@@ -45,14 +44,13 @@ func (d *domain) Register(id rdma.RegionID, m *rdma.Memory) ([]byte, error) {
 	d.memory.Lock()
 	defer d.memory.Unlock()
 	if _, ok := d.memory.regions[id]; ok {
-		return nil, fmt.Errorf("tcp: region %d of domain %q is registered: take another id", id, d.name)
+		return nil, fmt.Errorf("tcp: region %d of domain %q is already registered", id, d.name)
 	}
 	d.memory.regions[id] = b
 	return encodeAttr(id, uint64(len(b))), nil
 }
 
-// Deregister ends access to the region. When it has returned nothing touches the
-// memory. An unknown region is the caller's mistake.
+// Deregister implements rdma.Domain. The memory is not accessed after it returns.
 func (d *domain) Deregister(id rdma.RegionID) error {
 	d.memory.Lock()
 	defer d.memory.Unlock()
@@ -63,8 +61,8 @@ func (d *domain) Deregister(id rdma.RegionID) error {
 	return nil
 }
 
-// spanRLocked is the bytes [offset, offset+length) of a region, nil where they do
-// not exist. They are borrowed until the read lock is released.
+// spanRLocked returns the given range of a region, or nil if it does not exist. The slice is valid
+// while the read lock is held.
 func (d *domain) spanRLocked(id rdma.RegionID, offset, length uint64) []byte {
 	region, ok := d.memory.regions[id]
 	size := uint64(len(region))
@@ -74,8 +72,8 @@ func (d *domain) spanRLocked(id rdma.RegionID, offset, length uint64) []byte {
 	return region[offset : offset+length : offset+length]
 }
 
-// Accept answers an offer with a token that is good for one connection within
-// the accept timeout.
+// Accept implements rdma.Domain. The answer holds a single-use token that expires after the accept
+// timeout.
 func (d *domain) Accept(ctx context.Context, peer rdma.Peer, offer []byte) ([]byte, rdma.Endpoint, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, nil, fmt.Errorf("tcp: accept: %w", err)
@@ -86,10 +84,10 @@ func (d *domain) Accept(ctx context.Context, peer rdma.Peer, offer []byte) ([]by
 	t := d.t
 	if n := t.slots.Add(1); n > int64(t.p.MaxConnections) {
 		t.slots.Add(-1)
-		return nil, nil, fmt.Errorf("%w: tcp: %d connections: raise MaxConnections or close some", rdma.ErrExhausted, t.p.MaxConnections)
+		return nil, nil, fmt.Errorf("%w: tcp: connection limit of %d reached; raise MaxConnections", rdma.ErrExhausted, t.p.MaxConnections)
 	}
 	ep := &endpoint{d: d, peer: peer, done: make(chan struct{})}
-	_, _ = rand.Read(ep.token[:]) // never fails: crypto/rand ends the process first
+	_, _ = rand.Read(ep.token[:]) // never returns an error
 	d.mu.Lock()
 	if d.mu.closed {
 		d.mu.Unlock()
@@ -124,7 +122,7 @@ func (d *domain) Close() error {
 	for _, ep := range endpoints {
 		_ = ep.Close()
 	}
-	// All were told at once; each says goodbye within goodbyeTimeout.
+	// The endpoints shut down in parallel, each limited by goodbyeTimeout.
 	for _, ep := range endpoints {
 		<-ep.done
 	}

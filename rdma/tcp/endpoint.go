@@ -10,21 +10,20 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// goodbyeTimeout is how long a revoked connection has for what was executed
-// before, for the goodbye, and for the client to hang up.
+// goodbyeTimeout limits how long a revoked connection may take to flush its responses, send the bye
+// frame and see the client disconnect.
 const goodbyeTimeout = 200 * time.Millisecond
 
-// endpoint is the target's end of one connection: waiting for its client, then
-// served, then ended.
+// endpoint implements rdma.Endpoint.
 type endpoint struct {
 	d     *domain
 	peer  rdma.Peer
 	token token
 	done  chan struct{}
-	once  sync.Once // end
+	once  sync.Once // guards end
 
-	// exec is held while requests are executed (memory is copied, nothing else), so
-	// that Close can say: no READ is executed after it returned.
+	// exec is held while executing requests, but not during I/O. It guarantees that no READ
+	// executes after Close returns.
 	exec struct {
 		sync.Mutex
 		revoked bool
@@ -33,15 +32,15 @@ type endpoint struct {
 	mu struct {
 		sync.Mutex
 		expiry *time.Timer
-		nc     net.Conn // nil until the client has come
+		nc     net.Conn // nil until the client connects
 	}
 }
 
 // Done is closed when the connection has ended.
 func (ep *endpoint) Done() <-chan struct{} { return ep.done }
 
-// Close revokes the connection: nothing is executed for it any more. It does not
-// wait for the goodbye; Done tells.
+// Close implements rdma.Endpoint. It stops execution immediately but does not wait for the socket
+// to close; use Done for that.
 func (ep *endpoint) Close() error {
 	ep.exec.Lock()
 	ep.exec.revoked = true
@@ -58,13 +57,13 @@ func (ep *endpoint) Close() error {
 	return nil
 }
 
-// hurry wakes the goroutine that serves nc, wherever it waits.
+// interrupt unblocks the goroutine that serves nc.
 func hurry(nc net.Conn) {
 	_ = nc.SetWriteDeadline(time.Now().Add(goodbyeTimeout))
 	_ = nc.SetReadDeadline(time.Unix(1, 0))
 }
 
-// expire ends an endpoint whose client never came.
+// expire closes the endpoint if its client has not connected.
 func (ep *endpoint) expire() {
 	if ep.d.t.take(ep.token) != nil {
 		ep.d.t.log.Info("the client did not connect in time", "client", ep.peer.Name, "session", ep.peer.Session)
@@ -72,8 +71,7 @@ func (ep *endpoint) expire() {
 	}
 }
 
-// end is called once by whoever took the token, when there is nothing to serve
-// (any more).
+// end releases the endpoint. Only the goroutine that redeemed the token calls it.
 func (ep *endpoint) end() {
 	ep.once.Do(func() {
 		ep.mu.Lock()
@@ -98,7 +96,7 @@ func (ep *endpoint) serve(nc net.Conn) {
 	ep.mu.Unlock()
 	ep.exec.Lock()
 	if ep.exec.revoked {
-		// Close came between the token and here, and found no socket to wake.
+		// Close ran after the token was redeemed, but before there was a socket to interrupt.
 		hurry(nc)
 	}
 	ep.exec.Unlock()
@@ -117,9 +115,8 @@ func (ep *endpoint) serve(nc net.Conn) {
 	ep.end()
 }
 
-// sayGoodbye sends what was answered already and why there is no more, then lets
-// the client hang up: closing a socket with unread bytes in it resets the
-// connection, which may overtake the goodbye.
+// sendBye sends the pending responses and a bye frame, then waits for the client to disconnect.
+// Closing with unread data would send a reset, which could discard the frame.
 func sayGoodbye(nc net.Conn, out []byte, code uint8) {
 	at := len(out)
 	out = append(out, make([]byte, responseHeaderSize)...)

@@ -7,15 +7,13 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// tokenSize in bytes. A token is drawn for each Accept, works once, and is
-// forgotten when the accept timeout has passed.
+// tokenSize is the length in bytes of the random, single-use token issued by Accept.
 const tokenSize = 32
 
 type token [tokenSize]byte
 
-// The offer and the answer travel over the authorized channel; hello and welcome
-// open the TCP connection. All four begin with a magic of their own, so that a
-// mix-up is told from damage.
+// The offer and answer use the control channel; hello and welcome start the TCP connection. Each
+// has its own magic so that a misdirected message is rejected.
 var (
 	offerMagic   = [4]byte{'k', 't', 'c', 'O'}
 	answerMagic  = [4]byte{'k', 't', 'c', 'A'}
@@ -35,7 +33,7 @@ const (
 	flagTLS = 0x01
 )
 
-// offer is what the client says before it is let in.
+// encodeOffer returns the client's offer, which only states the protocol version.
 func encodeOffer() []byte {
 	b := make([]byte, 0, offerSize)
 	b = append(b, offerMagic[:]...)
@@ -45,23 +43,22 @@ func encodeOffer() []byte {
 
 func checkOffer(b []byte) error {
 	if len(b) != offerSize || [4]byte(b) != offerMagic {
-		return fmt.Errorf("%w: tcp: the offer (%d bytes) is not one of this provider", rdma.ErrHandshake, len(b))
+		return fmt.Errorf("%w: tcp: malformed offer (%d bytes)", rdma.ErrHandshake, len(b))
 	}
 	if v := binary.LittleEndian.Uint16(b[4:]); v != protocolVersion {
-		return fmt.Errorf("%w: tcp: the client speaks version %d, this target %d: upgrade the older one", rdma.ErrHandshake, v, protocolVersion)
+		return fmt.Errorf("%w: tcp: protocol version mismatch: client %d, server %d; upgrade the older side", rdma.ErrHandshake, v, protocolVersion)
 	}
 	return nil
 }
 
-// answer tells the client where to connect, with which token, and whom to find
-// there.
+// answer gives the client the target's addresses, its identity and a token.
 type answer struct {
 	tls    bool
 	nodeID uint64
 	bootID uint64
 	token  token
-	addrs  []string // in the order in which to try them
-	name   string   // TLS: in the target's certificate; empty: the dialled host is
+	addrs  []string // in order of preference
+	name   string   // TLS server name to verify; empty means the dialed host
 }
 
 func (a *answer) encode() []byte {
@@ -87,14 +84,14 @@ func (a *answer) encode() []byte {
 
 func decodeAnswer(b []byte) (*answer, error) {
 	if len(b) < answerFixedSize || [4]byte(b) != answerMagic {
-		return nil, fmt.Errorf("%w: tcp: the answer (%d bytes) is not one of this provider", rdma.ErrHandshake, len(b))
+		return nil, fmt.Errorf("%w: tcp: malformed connection parameters (%d bytes)", rdma.ErrHandshake, len(b))
 	}
 	if v := binary.LittleEndian.Uint16(b[4:]); v != protocolVersion {
-		return nil, fmt.Errorf("%w: tcp: the target speaks version %d, this client %d: upgrade the older one", rdma.ErrHandshake, v, protocolVersion)
+		return nil, fmt.Errorf("%w: tcp: protocol version mismatch: server %d, client %d; upgrade the older side", rdma.ErrHandshake, v, protocolVersion)
 	}
 	flags := binary.LittleEndian.Uint16(b[6:])
 	if flags&^flagTLS != 0 {
-		return nil, fmt.Errorf("%w: tcp: the answer's flags are %#x, want at most %#x", rdma.ErrHandshake, flags, flagTLS)
+		return nil, fmt.Errorf("%w: tcp: unknown connection flags %#x (supported: %#x)", rdma.ErrHandshake, flags, flagTLS)
 	}
 	a := &answer{
 		tls:    flags&flagTLS != 0,
@@ -104,23 +101,23 @@ func decodeAnswer(b []byte) (*answer, error) {
 	}
 	count, rest := int(b[56]), b[answerFixedSize:]
 	if count == 0 || count > maxAddrs {
-		return nil, fmt.Errorf("%w: tcp: the answer names %d addresses, want 1 to %d", rdma.ErrHandshake, count, maxAddrs)
+		return nil, fmt.Errorf("%w: tcp: server advertised %d addresses, want 1 to %d", rdma.ErrHandshake, count, maxAddrs)
 	}
 	for range count + 1 {
 		if len(rest) == 0 || len(rest) < 1+int(rest[0]) {
-			return nil, fmt.Errorf("%w: tcp: the answer ends within its addresses or its name", rdma.ErrHandshake)
+			return nil, fmt.Errorf("%w: tcp: truncated connection parameters", rdma.ErrHandshake)
 		}
 		n := 1 + int(rest[0])
 		a.addrs, rest = append(a.addrs, string(rest[1:n])), rest[n:]
 	}
 	a.addrs, a.name = a.addrs[:count], a.addrs[count]
 	if len(rest) != 0 {
-		return nil, fmt.Errorf("%w: tcp: %d bytes after the answer's end", rdma.ErrHandshake, len(rest))
+		return nil, fmt.Errorf("%w: tcp: %d trailing bytes in connection parameters", rdma.ErrHandshake, len(rest))
 	}
 	return a, nil
 }
 
-// hello is the first thing on the socket, from the client.
+// encodeHello returns the client's first message on the socket.
 func encodeHello(t token) []byte {
 	b := make([]byte, 0, helloSize)
 	b = append(b, helloMagic[:]...)
@@ -129,23 +126,23 @@ func encodeHello(t token) []byte {
 	return append(b, t[:]...)
 }
 
-// decodeHello gives the token. The version is returned whenever the magic was
-// right, so that another one can be answered.
+// decodeHello parses a hello. If the magic matches, it returns the version even on error, so that
+// the target can report a mismatch.
 func decodeHello(b []byte) (t token, version uint16, err error) {
 	if len(b) == helloSize && b[0] == 0x16 && b[1] == 3 {
-		return token{}, 0, fmt.Errorf("%w: tcp: the peer speaks TLS, and this target does not", rdma.ErrHandshake)
+		return token{}, 0, fmt.Errorf("%w: tcp: client uses TLS, but TLS is disabled on this server", rdma.ErrHandshake)
 	}
 	if len(b) != helloSize || [8]byte(b) != helloMagic {
-		return token{}, 0, fmt.Errorf("%w: tcp: the peer's first bytes are %q, not a kvd greeting", rdma.ErrHandshake, b[:min(len(b), 8)])
+		return token{}, 0, fmt.Errorf("%w: tcp: peer is not a kvd client (it sent %q)", rdma.ErrHandshake, b[:min(len(b), 8)])
 	}
 	version = binary.LittleEndian.Uint16(b[8:])
 	if version != protocolVersion {
-		return token{}, version, fmt.Errorf("%w: tcp: the peer speaks version %d, this target %d: upgrade the older one", rdma.ErrHandshake, version, protocolVersion)
+		return token{}, version, fmt.Errorf("%w: tcp: protocol version mismatch: client %d, server %d; upgrade the older side", rdma.ErrHandshake, version, protocolVersion)
 	}
 	return token(b[16:]), version, nil
 }
 
-// Verdicts in a welcome.
+// Status codes of a welcome message.
 const (
 	welcomeOK      = 0
 	welcomeVersion = 1
@@ -173,7 +170,7 @@ func (w welcome) encode() []byte {
 
 func decodeWelcome(b []byte) (welcome, error) {
 	if len(b) != welcomeSize || [8]byte(b) != welcomeMagic {
-		return welcome{}, fmt.Errorf("%w: tcp: the peer's first bytes are %q: no kvd node listens there", rdma.ErrHandshake, b[:min(len(b), 8)])
+		return welcome{}, fmt.Errorf("%w: tcp: peer is not a kvd node (it sent %q)", rdma.ErrHandshake, b[:min(len(b), 8)])
 	}
 	w := welcome{
 		verdict:      binary.LittleEndian.Uint16(b[10:]),
@@ -184,17 +181,17 @@ func decodeWelcome(b []byte) (welcome, error) {
 	version := binary.LittleEndian.Uint16(b[8:])
 	switch {
 	case version != protocolVersion || w.verdict == welcomeVersion:
-		return welcome{}, fmt.Errorf("%w: tcp: the target speaks version %d, this client %d: upgrade the older one", rdma.ErrHandshake, version, protocolVersion)
+		return welcome{}, fmt.Errorf("%w: tcp: protocol version mismatch: server %d, client %d; upgrade the older side", rdma.ErrHandshake, version, protocolVersion)
 	case w.verdict == welcomeToken:
-		return welcome{}, fmt.Errorf("%w: tcp: the target does not know the token (used, expired, or of an earlier boot)", rdma.ErrRevoked)
+		return welcome{}, fmt.Errorf("%w: tcp: server rejected the token (already used, expired or issued before a restart)", rdma.ErrRevoked)
 	case w.verdict != welcomeOK:
-		return welcome{}, fmt.Errorf("%w: tcp: the target's verdict is %d, want %d", rdma.ErrHandshake, w.verdict, welcomeOK)
+		return welcome{}, fmt.Errorf("%w: tcp: handshake status is %d, want %d", rdma.ErrHandshake, w.verdict, welcomeOK)
 	}
 	return w, nil
 }
 
-// A region's attr proves nothing: the connection is already bound to its domain.
-// It guards against a mix-up of providers or regions.
+// A region attribute only guards against mixing up providers or regions. Access control comes from
+// the connection's domain.
 const attrSize = 16
 
 var attrMagic = [4]byte{'k', 't', 'c', 'R'}
@@ -208,10 +205,10 @@ func encodeAttr(id rdma.RegionID, length uint64) []byte {
 
 func checkAttr(b []byte, id rdma.RegionID) error {
 	if len(b) != attrSize || [4]byte(b) != attrMagic {
-		return fmt.Errorf("%w: tcp: region %d: its description (%d bytes) is not one of this provider", rdma.ErrAccess, id, len(b))
+		return fmt.Errorf("%w: tcp: region %d: malformed attribute (%d bytes)", rdma.ErrAccess, id, len(b))
 	}
 	if got := rdma.RegionID(binary.LittleEndian.Uint32(b[4:])); got != id {
-		return fmt.Errorf("%w: tcp: region %d: its description is region %d's", rdma.ErrAccess, id, got)
+		return fmt.Errorf("%w: tcp: region %d: attribute belongs to region %d", rdma.ErrAccess, id, got)
 	}
 	return nil
 }

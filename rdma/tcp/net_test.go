@@ -17,14 +17,14 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// proxy stands between client and target and may spoil what it forwards.
+// proxy forwards traffic between a client and a target and can corrupt it.
 type proxy struct {
 	ln net.Listener
 	wg sync.WaitGroup
 }
 
-// newProxy forwards one connection to target. spoil changes a piece of the stream
-// that starts at offset at; returning false ends the connection.
+// newProxy forwards one connection to target. up and down may modify each piece of the stream,
+// which starts at offset at, or return false to close the connection.
 func newProxy(tb testing.TB, target string, up, down func(at int, piece []byte) bool) *proxy {
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(tb, err)
@@ -82,7 +82,7 @@ func (r *rig) connectVia(addr string) (rdma.Conn, error) {
 	return c, err
 }
 
-// spoiler garbles one byte of a proxy's stream in one direction, and may cut it there.
+// corruptor corrupts one random byte in one direction, or closes the connection at that byte.
 func spoiler(rnd *mrand.Rand) (up, down func(from int, piece []byte) bool) {
 	at, cut, upwards := rnd.IntN(20000), rnd.IntN(2) == 0, rnd.IntN(2) == 0
 	noise := byte(1 + rnd.IntN(255))
@@ -99,9 +99,8 @@ func spoiler(rnd *mrand.Rand) (up, down func(from int, piece []byte) bool) {
 	return nil, spoil
 }
 
-// A proxy that tears, cuts and garbles the stream gives errors, never a hang, a
-// panic, or a READ that claims success with another length. Garbled payload is not
-// this package's to notice.
+// A corrupted or truncated stream must not cause a hang, a panic or a READ of the wrong length.
+// Higher layers detect corrupted payloads.
 func TestSpoiledStream(t *testing.T) {
 	r := newUnconnected(t, Provider{HandshakeTimeout: time.Second}, 1<<20)
 	seed := uint64(time.Now().UnixNano())
@@ -135,21 +134,21 @@ func TestSpoiledStream(t *testing.T) {
 		require.NoError(t, c.Close())
 		p.ln.Close()
 	}
-	require.Positive(t, failed, "the proxy spoiled nothing: the test proves nothing")
+	require.Positive(t, failed, "the proxy never caused a failure")
 }
 
-// What is not kvd is told so within the deadline, by either side.
+// Both sides reject an invalid handshake instead of hanging.
 func TestStrangers(t *testing.T) {
 	version3 := encodeHello(token{})
 	version3[8] = protocolVersion + 1
 	for name, say := range map[string][]byte{
-		"http":         []byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n................................"),
-		"noise":        {0xff, 0xfe, 0xfd},
-		"nothing":      {},
-		"half":         encodeHello(token{})[:20],
-		"next version": version3,
-		"no token":     encodeHello(token{1, 2, 3}),
-		"own answer":   welcome{}.encode(),
+		"http":            []byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n................................"),
+		"noise":           {0xff, 0xfe, 0xfd},
+		"nothing":         {},
+		"half":            encodeHello(token{})[:20],
+		"next version":    version3,
+		"no token":        encodeHello(token{1, 2, 3}),
+		"welcome message": welcome{}.encode(),
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newUnconnected(t, Provider{HandshakeTimeout: 100 * time.Millisecond}, 4096)
@@ -160,7 +159,7 @@ func TestStrangers(t *testing.T) {
 			require.NoError(t, err)
 			require.NoError(t, nc.SetDeadline(time.Now().Add(patience)))
 			got, err := io.ReadAll(nc)
-			if err != nil { // a reset, since it did not read all of it
+			if err != nil { // unread data causes a reset
 				require.False(t, isTimeout(err), "the target neither answered nor hung up")
 			}
 			switch name {
@@ -176,7 +175,7 @@ func TestStrangers(t *testing.T) {
 			}
 			require.Zero(t, r.target.Stats().Accepted)
 		})
-		t.Run("dialled "+name, func(t *testing.T) {
+		t.Run("dialed "+name, func(t *testing.T) {
 			r := newUnconnected(t, Provider{}, 4096)
 			in, err := Provider{}.NewInitiator(rdma.InitiatorConfig{ConnectTimeout: 300 * time.Millisecond})
 			require.NoError(t, err)
@@ -200,8 +199,8 @@ func TestStrangers(t *testing.T) {
 	}
 }
 
-// Memory may be unmapped as soon as Deregister returned, whatever is being read: a
-// goroutine that still copied from it would crash the test.
+// Memory may be unmapped as soon as Deregister returns. A copy still in progress would crash the
+// test.
 func TestDeregisterThenFree(t *testing.T) { inBothModes(t, testDeregisterThenFree) }
 
 func testDeregisterThenFree(t *testing.T, p Provider) {
@@ -239,11 +238,11 @@ func testDeregisterThenFree(t *testing.T, p Provider) {
 	}
 	b := newBatch(rdma.Read{Region: 1, Dst: make([]byte, 64)})
 	r.conn.Post(b)
-	require.NoError(t, await(t, b), "the connection outlives a refused READ")
+	require.NoError(t, await(t, b), "the connection must survive a rejected READ")
 }
 
-// A client that asks for much and reads nothing costs the target its buffers only,
-// and nobody else waits for it. Nor does its Post wait.
+// A client that does not read its responses uses bounded server memory and blocks neither other
+// clients nor its own calls to Post.
 func TestSlowClient(t *testing.T) { inBothModes(t, testSlowClient) }
 
 func testSlowClient(t *testing.T, p Provider) {
@@ -255,7 +254,7 @@ func testSlowClient(t *testing.T, p Provider) {
 		batches[i] = newBatch(rdma.Read{Region: 1, Dst: make([]byte, 1<<20)})
 		slow.Post(batches[i])
 	}
-	// Until the target is stuck: no more bytes for a while.
+	// Wait until the target blocks on the full socket.
 	sent := r.target.Stats().Bytes
 	eventually(t, "output stops", func() bool {
 		before := sent
@@ -290,8 +289,7 @@ func holdRole(c *conn) (release func()) {
 	return c.passOn
 }
 
-// Batches that nobody waits for complete, and a Post never waits for the network,
-// however much is posted before anybody reads.
+// Post never blocks on the network, and batches complete without a waiter.
 func TestPostWithoutWait(t *testing.T) { inBothModes(t, testPostWithoutWait) }
 
 func testPostWithoutWait(t *testing.T, p Provider) {
@@ -315,9 +313,8 @@ func testPostWithoutWait(t *testing.T, p Provider) {
 	require.Zero(t, r.conn.outstanding.Load())
 }
 
-// A target that executes nothing, as a stopped process, holds up no Post, however
-// much of it does not fit into the sockets; and batches stay outstanding until it
-// goes on.
+// Post does not block when the target is paused and the socket is full. The batches complete once
+// the target resumes.
 func TestPostToStoppedTarget(t *testing.T) { inBothModes(t, testPostToStoppedTarget) }
 
 func testPostToStoppedTarget(t *testing.T, p Provider) {
@@ -328,7 +325,7 @@ func testPostToStoppedTarget(t *testing.T, p Provider) {
 	go func() {
 		defer close(posted)
 		chain := slices.Repeat([]rdma.Read{{Region: 1, Dst: make([]byte, 8)}}, 2000)
-		for range 600 { // of 32 KB each
+		for range 600 { // 32 KB per request
 			b := newBatch(slices.Clone(chain)...)
 			r.conn.Post(b)
 			batches = append(batches, b)
@@ -339,17 +336,17 @@ func testPostToStoppedTarget(t *testing.T, p Provider) {
 	case <-posted:
 		stuck = batches[0].Wait(context.Background(), 3*time.Millisecond)
 	case <-time.After(patience):
-		t.Error("Post waits for the target")
+		t.Error("Post blocked on the paused target")
 	}
 	r.domain.memory.Unlock()
 	<-posted
-	require.False(t, stuck, "a batch completed that nobody executed")
+	require.False(t, stuck, "a batch completed while the target was paused")
 	for _, b := range batches {
 		require.NoError(t, await(t, b))
 	}
 }
 
-// What a look-up is shown of the memory: whole, aligned, within a region.
+// Lookups can only access aligned ranges inside a region.
 func TestQueryMemory(t *testing.T) {
 	r := newUnconnected(t, Provider{}, 4096)
 	s := newSession(&endpoint{d: r.domain}, nil)
@@ -374,7 +371,7 @@ func TestLimits(t *testing.T) {
 		return b
 	}
 	require.ErrorIs(t, await(t, post(1001)), rdma.ErrExhausted)
-	r.conn.maxReadBytes = 4096 // the target checks for itself
+	r.conn.maxReadBytes = 4096 // bypass the client's check to exercise the target's
 	require.ErrorIs(t, await(t, post(1001)), rdma.ErrExhausted)
 	require.NoError(t, await(t, post(1000)))
 

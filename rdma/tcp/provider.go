@@ -12,52 +12,42 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// Provider makes targets and initiators over TCP. Its zero value serves
-// loopback only.
+// Provider configures the TCP transport. The zero value listens on loopback only.
 type Provider struct {
-	// ListenAddr is where a target listens, host:port. Default "127.0.0.1:0": this
-	// host only, a free port.
+	// ListenAddr is the host:port that a target listens on. The default is "127.0.0.1:0".
 	ListenAddr string
-	// AdvertiseAddr is what clients are told to dial, host or host:port; without a
-	// port it is the listener's. Default: the listening address, or, where that is a
-	// wildcard, every unicast address of the host.
+	// AdvertiseAddr is the host or host:port that clients dial. The default is the listen address
+	// or, if that is a wildcard, all unicast addresses of the host.
 	AdvertiseAddr string
-	// ServerTLS, when set, makes a target speak TLS 1.3 and nothing else. It is cloned.
-	// To renew certificates while it runs, set GetCertificate, or GetConfigForClient,
-	// which renews the client CAs too; both are asked for each connection. Clients are
-	// asked for certificates (mTLS) by ClientAuth and ClientCAs. The token of the answer
-	// stays what authorizes: a certificate alone reads nothing.
+	// ServerTLS, if set, makes a target require TLS 1.3. It is cloned; use GetCertificate or
+	// GetConfigForClient to rotate certificates. Set ClientAuth and ClientCAs for mutual TLS. A
+	// client needs a token even if it has a certificate.
 	ServerTLS *tls.Config
-	// ServerName is told to clients in the answer: a name that is in the certificate.
-	// Default: none where the certificate is for all advertised addresses, else the first
-	// of its names. (For that the functions of ServerTLS are called with a hello that is
-	// nobody's and has no Conn.) Without a name, and without a ServerName in their own
-	// configuration, clients verify the dialled host.
+	// ServerName is the name that clients should verify in the certificate. By default they verify
+	// the dialed host if the certificate covers all advertised addresses, and its first name
+	// otherwise. To inspect the certificate, the target calls the ServerTLS callbacks with a
+	// synthetic ClientHelloInfo that has no Conn.
 	ServerName string
-	// ClientTLS, when set, makes an initiator speak TLS 1.3 and refuse a target that
-	// does not; without it, one that does is refused. It is cloned. Its ServerName wins
-	// over the target's. Renew a client's certificate by GetClientCertificate.
+	// ClientTLS must be set if and only if the target uses TLS. It is cloned; use
+	// GetClientCertificate to rotate certificates. Its ServerName overrides the target's.
 	ClientTLS *tls.Config
 
-	// MaxConnections of a target, those accepted but not yet connected included.
-	// Beyond it Accept gives ErrExhausted. Default 4096.
+	// MaxConnections limits a target's pending and established connections. Beyond it, Accept
+	// returns ErrExhausted. The default is 4096.
 	MaxConnections int
-	// MaxReadBytes is the longest READ that a target answers. Default 16 MiB; at most
-	// 4 GiB - 1.
+	// MaxReadBytes limits the size of one READ. It must be below 4 GiB and defaults to 16 MiB.
 	MaxReadBytes int64
 	// MaxInFlight is how many batches may be outstanding on one connection; a Post
 	// beyond it completes with ErrExhausted. Default 16384.
 	MaxInFlight int
 
-	// AcceptTimeout is how long a client has to connect after Accept. Default 10 s.
+	// AcceptTimeout is how long a client has to connect after Accept. The default is 10s.
 	AcceptTimeout time.Duration
-	// HandshakeTimeout bounds the exchange on a fresh socket, TLS included, at the
-	// target. Default 5 s.
+	// HandshakeTimeout limits the server side of the handshake, including TLS. The default is 5s.
 	HandshakeTimeout time.Duration
-	// DeadPeerTimeout is how long a peer may leave sent bytes, or probes on a silent
-	// connection, without an acknowledgement before the connection is given up.
-	// Lower finds a dead host sooner and mistakes a congested one for it. A stopped
-	// process still acknowledges and is not found by it. Default 30 s; negative: off.
+	// DeadPeerTimeout closes a connection whose data or keepalive probes go unacknowledged for this
+	// long. It does not detect a paused process, whose kernel still acknowledges. The default is
+	// 30s; a negative value disables it.
 	DeadPeerTimeout time.Duration
 }
 
@@ -65,7 +55,7 @@ const defaultConnectTimeout = 5 * time.Second
 
 var _ rdma.Provider = Provider{}
 
-// Name is "tcp".
+// Name implements rdma.Provider.
 func (p Provider) Name() string { return "tcp" }
 
 func (p Provider) withDefaults() Provider {
@@ -86,7 +76,7 @@ func setDefault[T comparable](field *T, value T) {
 	}
 }
 
-// Validate checks the settings and changes nothing.
+// Validate returns an error if the settings are invalid.
 func (p Provider) Validate() error {
 	p = p.withDefaults()
 	var errs []error
@@ -119,18 +109,17 @@ func (p Provider) Validate() error {
 	}
 	if t := p.ServerTLS; t != nil && t.GetConfigForClient == nil {
 		if len(t.Certificates) == 0 && t.GetCertificate == nil {
-			bad("ServerTLS", "without a certificate", "one")
+			bad("ServerTLS", "missing a certificate", "Certificates or GetCertificate")
 		}
 		if t.ClientAuth >= tls.VerifyClientCertIfGiven && t.ClientCAs == nil {
-			// crypto/tls would take the system's: any web server's certificate.
-			bad("ServerTLS", "without ClientCAs, and is to verify clients", "the CA that signs clients' certificates")
+			// crypto/tls would use the system roots and accept any publicly trusted certificate.
+			bad("ServerTLS", "missing ClientCAs", "the CA that signs clients' certificates")
 		}
 	}
 	return errors.Join(errs...)
 }
 
-// keepAlive probes a silent peer so that it is given up after about
-// DeadPeerTimeout.
+// keepAlive returns settings that detect a dead idle peer after about DeadPeerTimeout.
 func (p Provider) keepAlive() net.KeepAliveConfig {
 	if p.DeadPeerTimeout < 0 {
 		return net.KeepAliveConfig{}

@@ -64,7 +64,7 @@ func FuzzDecodeAnswer(f *testing.F) {
 	})
 }
 
-// An unreachable address leads to the next one; another node behind it is refused.
+// Connect skips unreachable addresses and fails if none is reachable.
 func TestAddresses(t *testing.T) {
 	closed, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)

@@ -7,35 +7,32 @@ import (
 )
 
 const (
-	// receiveSize: the answers to 64 callers reading 1 KiB each fit.
+	// receiveSize is large enough for 64 concurrent READs of 1 KiB.
 	receiveSize = 128 << 10
-	// directSize: from here on the rest of an answer is read from the socket straight
-	// to where it belongs.
+	// directSize is the remaining payload size from which the socket is read directly into Dst.
 	directSize = 8 << 10
 )
 
-// receiver parses the stream of answers. It belongs to the holder of the reader
-// role, and keeps its place in the stream when the role moves on.
-//
-// Answers come in the order of the requests, so the queue's head is always what
-// the next frame must answer. Anything else is a violation.
+// receiver parses the response stream. It is owned by the holder of the reader role and keeps its
+// position when the role is handed off. Responses arrive in request order, so each frame must match
+// the head of the queue.
 type receiver struct {
 	c    *conn
 	buf  []byte // buf[r:w] is received and not parsed
 	r, w int
 
-	queue []entry // queue[head:] is unanswered and known here; more may be in the sender
+	queue []entry // queue[head:] awaits responses; the sender may hold later entries
 	head  int
 
-	index int    // READ within the head's frame
-	off   int    // bytes of that READ that have arrived
-	seg   []byte // the segment in progress, in the Dst
-	dst   []byte // what is still missing of it
-	guard bool   // it has a check sum:
+	index int    // index of the current READ in its request frame
+	off   int    // bytes of that READ received so far
+	seg   []byte // part of Dst covered by the current response frame
+	dst   []byte // unfilled remainder of seg
+	guard bool   // whether seg must match sum
 	sum   uint32
 	final bool // the segment completes its READ
 
-	finished []*work // answered, not yet delivered
+	finished []*work // fully received but not yet completed
 }
 
 func (r *receiver) init(c *conn) {
@@ -43,8 +40,7 @@ func (r *receiver) init(c *conn) {
 	r.buf = make([]byte, receiveSize)
 }
 
-// fill reads from the socket once, by read, and parses what came. It blocks as read
-// does. Completed work is in r.finished.
+// fill calls read once, parses the data and appends fully received batches to r.finished.
 func (r *receiver) fill(read func([]byte) (int, error)) error {
 	if len(r.dst) >= directSize {
 		n, err := read(r.dst)
@@ -65,7 +61,7 @@ func (r *receiver) fill(read func([]byte) (int, error)) error {
 	return err
 }
 
-// parse consumes whole headers and whatever there is of their payload.
+// parse consumes all complete headers and any available payload.
 func (r *receiver) parse() error {
 	for {
 		if len(r.dst) > 0 {
@@ -93,8 +89,8 @@ func (r *receiver) parse() error {
 	}
 }
 
-// advance counts n bytes of the segment as arrived. With the last of them it is checked,
-// so that no guarded READ completes with bytes that the target did not send.
+// advance records n received bytes. At the end of a segment it verifies the checksum, if any,
+// before the READ can complete.
 func (r *receiver) advance(n int) error {
 	r.dst = r.dst[n:]
 	r.off += n
@@ -103,7 +99,7 @@ func (r *receiver) advance(n int) error {
 	}
 	if r.guard {
 		if got := check(r.seg); got != r.sum {
-			return fmt.Errorf("%w: check sum of %d bytes of an answer %#x, want %#x", errProtocol, len(r.seg), got, r.sum)
+			return fmt.Errorf("%w: checksum of %d-byte payload is %#x, want %#x", errProtocol, len(r.seg), got, r.sum)
 		}
 	}
 	r.seg = nil
@@ -113,10 +109,10 @@ func (r *receiver) advance(n int) error {
 	return nil
 }
 
-// front is the frame that the next answer belongs to, nil where nothing was asked.
+// front returns the oldest pending request, or nil.
 func (r *receiver) front() *entry {
 	if r.head == len(r.queue) {
-		clear(r.queue) // so that it keeps no batch alive
+		clear(r.queue) // drop references to completed batches
 		r.queue = r.c.send.entriesInto(r.queue)
 		r.head = 0
 		if len(r.queue) == 0 {
@@ -126,21 +122,20 @@ func (r *receiver) front() *entry {
 	return &r.queue[r.head]
 }
 
-// begin takes up a frame, after checking that it can be the answer to what was
-// asked.
+// begin checks a response header against the pending request and prepares for its payload.
 func (r *receiver) begin(h response) error {
 	if h.kind == kindBye {
 		if h.code == codeRevoked {
 			return fmt.Errorf("%w: tcp: the target ended the connection", rdma.ErrRevoked)
 		}
-		return fmt.Errorf("%w: the target says so of what this side sent (code %d)", errProtocol, h.code)
+		return fmt.Errorf("%w: reported by the server (code %d)", errProtocol, h.code)
 	}
 	e := r.front()
 	switch {
 	case e == nil:
-		return fmt.Errorf("%w: an answer (kind %#x) to nothing that was asked", errProtocol, h.kind)
+		return fmt.Errorf("%w: unsolicited response (kind %#x)", errProtocol, h.kind)
 	case h.seq != e.seq || int(h.index) != r.index:
-		return fmt.Errorf("%w: answer to READ %d of request %d, want READ %d of %d", errProtocol, h.index, h.seq, r.index, e.seq)
+		return fmt.Errorf("%w: response for READ %d of request %d, want READ %d of request %d", errProtocol, h.index, h.seq, r.index, e.seq)
 	}
 	read := &e.w.b.Reads[e.from+r.index]
 	missing := uint64(len(read.Dst) - r.off)
@@ -151,21 +146,21 @@ func (r *receiver) begin(h response) error {
 	case h.kind == kindData && !e.query:
 		r.final = h.code == codeLast
 		if h.code&^codeLast != 0 || length > missing || r.final != (length == missing) || length == 0 {
-			return fmt.Errorf("%w: %d bytes (flags %#x) where %d are missing", errProtocol, length, h.code, missing)
+			return fmt.Errorf("%w: segment of %d bytes (flags %#x) does not match the %d bytes remaining", errProtocol, length, h.code, missing)
 		}
 	case h.kind == kindAnswer && e.query:
 		r.final = true
 		if h.code != codeLast || length > missing {
-			return fmt.Errorf("%w: answer of %d bytes (flags %#x) for room of %d", errProtocol, length, h.code, missing)
+			return fmt.Errorf("%w: invalid query response of %d bytes (flags %#x) for a %d-byte buffer", errProtocol, length, h.code, missing)
 		}
 	default:
-		return fmt.Errorf("%w: response of kind %#x to a request of another", errProtocol, h.kind)
+		return fmt.Errorf("%w: response kind %#x does not match the request", errProtocol, h.kind)
 	}
 	r.seg = read.Dst[r.off:][:length]
 	r.dst = r.seg
 	r.guard, r.sum = e.query || guarded(read.Region), h.sum
 	if !r.guard && h.sum != 0 {
-		return fmt.Errorf("%w: check sum %#x of bytes that have none", errProtocol, h.sum)
+		return fmt.Errorf("%w: unexpected payload checksum %#x", errProtocol, h.sum)
 	}
 	if length == 0 {
 		return r.advance(0)
@@ -173,7 +168,7 @@ func (r *receiver) begin(h response) error {
 	return nil
 }
 
-// readDone goes on to the next READ, frame or batch.
+// readDone advances to the next READ, frame or batch.
 func (r *receiver) readDone() {
 	e := &r.queue[r.head]
 	e.w.b.Reads[e.from+r.index].N = r.off
@@ -184,18 +179,18 @@ func (r *receiver) readDone() {
 	}
 }
 
-// refused ends a frame with the target's error.
+// failFrame completes the current request frame with the target's error.
 func (r *receiver) refused(e *entry, code uint8) error {
 	var err error
 	read := &e.w.b.Reads[e.from+r.index]
 	switch {
 	case code == codeAccess && !e.query:
-		err = fmt.Errorf("%w: tcp: the target refuses READ %d (%d bytes at %d of region %d): unknown region, or outside of it",
+		err = fmt.Errorf("%w: tcp: server rejected READ %d (%d bytes at offset %d in region %d): unknown region or out of bounds",
 			rdma.ErrAccess, e.from+r.index, len(read.Dst), read.Offset, read.Region)
 	case code == codeExhausted && e.query:
-		err = fmt.Errorf("%w: tcp: the answer does not fit into %d bytes", rdma.ErrExhausted, len(read.Dst))
+		err = fmt.Errorf("%w: tcp: query response exceeds the %d-byte buffer", rdma.ErrExhausted, len(read.Dst))
 	case code == codeExhausted:
-		err = fmt.Errorf("%w: tcp: the target refuses a READ of %d bytes as too long", rdma.ErrExhausted, len(read.Dst))
+		err = fmt.Errorf("%w: tcp: READ of %d bytes exceeds the server's limit", rdma.ErrExhausted, len(read.Dst))
 	default:
 		return fmt.Errorf("%w: error code %d", errProtocol, code)
 	}
@@ -214,7 +209,7 @@ func (r *receiver) frameDone(e *entry) {
 	r.index, r.off, r.final = 0, 0, false
 }
 
-// failAll completes what is known here and what the sender still had.
+// failAll fails all pending requests, including those still queued in the sender.
 func (r *receiver) failAll(queued []entry, err error) {
 	for _, entries := range [][]entry{r.queue[r.head:], queued} {
 		for i := range entries {

@@ -14,10 +14,10 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// patience bounds every wait of the tests: far more than anything takes.
+// waitTimeout only detects hangs.
 const patience = 30 * time.Second
 
-// rig is a target with one domain with region 1, and a connection to it.
+// rig is a target that exposes region 1, and a connection to it.
 type rig struct {
 	tb     testing.TB
 	target *target
@@ -29,7 +29,7 @@ type rig struct {
 	ep     rdma.Endpoint
 }
 
-// newRig registers size bytes of noise as region 1 and connects.
+// newRig registers size random bytes as region 1 and connects.
 func newRig(tb testing.TB, p Provider, size uint64) *rig {
 	tb.Helper()
 	r := newUnconnected(tb, p, size)
@@ -65,7 +65,7 @@ func newUnconnected(tb testing.TB, p Provider, size uint64) *rig {
 	return r
 }
 
-// connect makes another connection, to which region 1 is known.
+// connect opens another connection and adds region 1 to it.
 func (r *rig) connect() (*conn, rdma.Endpoint) {
 	r.tb.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
@@ -93,7 +93,6 @@ func await(tb testing.TB, b *rdma.Batch) error {
 	return b.Err()
 }
 
-// eventually waits for a condition.
 func eventually(tb testing.TB, what string, cond func() bool) {
 	tb.Helper()
 	for end := time.Now().Add(patience); !cond(); {

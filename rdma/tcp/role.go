@@ -13,35 +13,32 @@ import (
 )
 
 const (
-	// tick is how long a batch may be outstanding with nobody reading, and how long a
-	// caller that reads may be past its limit, before the background reader steps in.
+	// tick is the background reader's polling interval while batches are in flight. It bounds how
+	// long responses go unread and how far a reading caller can overrun its timeout.
 	tick = time.Millisecond
-	// idleTick: a connection idle for so long is read in the background, which is how
-	// its end is noticed.
+	// idleTick is the idle time after which the background reader takes over to detect disconnects.
 	idleTick = 20 * time.Millisecond
 )
 
-// role says who reads the socket: a caller that waits for its own answer, or the
-// background reader. Whoever holds it owns the receiver and completes everybody's
-// batches.
+// role grants one goroutine the right to read the socket: either a caller waiting for its response
+// or the background reader. The holder owns the receiver and completes all batches.
 //
-// Invariant: while batches are outstanding and nobody holds the role, the tick is
-// set to fire within about one tick.
+// Invariant: if batches are in flight and the role is free, timer fires within about one tick.
 type role struct {
 	mu struct {
 		sync.Mutex
 		held       bool
-		background bool // held, and on its way to the background reader
+		background bool // the role is being handed to the background reader
 		takes      uint64
 		first      *work // waiters, in order of arrival
 		last       *work
 	}
-	bursts atomic.Uint64 // reads that brought something
+	bursts atomic.Uint64 // number of socket reads, used to detect progress
 	kicked chan struct{}
 
-	// The timer is the background reader's, but a post may move it closer when lazy.
+	// timer wakes the background reader. Post shortens it if lazy is set.
 	timer *time.Timer
-	lazy  atomic.Bool // set to idleTick
+	lazy  atomic.Bool // timer is set to idleTick
 }
 
 func (ro *role) init() {
@@ -50,7 +47,7 @@ func (ro *role) init() {
 	ro.lazy.Store(true)
 }
 
-// postedNow keeps the invariant when a batch was queued.
+// onPost switches the timer from idleTick to tick after a batch is queued.
 func (ro *role) postedNow() {
 	if ro.lazy.Load() && ro.lazy.CompareAndSwap(true, false) {
 		ro.timer.Reset(tick)
@@ -83,7 +80,7 @@ func (ro *role) unlinkLocked(w *work) {
 	w.next, w.prev = nil, nil
 }
 
-// kick has the background reader look whether it is needed.
+// kick wakes the background reader.
 func (c *conn) kick() {
 	select {
 	case c.role.kicked <- struct{}{}:
@@ -91,8 +88,8 @@ func (c *conn) kick() {
 	}
 }
 
-// wait is the rdma.WaitFunc of every batch of c. The first caller to come reads;
-// the others sleep until they are complete, or are handed the role.
+// wait implements rdma.WaitFunc. The first waiter reads the socket. Others sleep until their batch
+// completes or they are handed the reader role.
 func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 	w := b.Work.(*work)
 	if ctx.Err() != nil || !w.claimed.CompareAndSwap(false, true) {
@@ -127,17 +124,16 @@ func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 	}
 }
 
-// readFor reads until w's batch is complete, then passes the role on and returns
-// false. true: it took too long, the role went to the background reader, and w was
-// put on the list of waiters.
+// readFor reads until w completes, then releases the role and returns false. If interrupted, it
+// hands the role to the background reader, queues w as a waiter and returns true.
 func (c *conn) readFor(w *work) bool {
 	for !w.b.Completed() {
 		err := c.burst(w)
 		switch {
 		case err == nil:
 		case errors.Is(err, os.ErrDeadlineExceeded):
-			// The background reader thinks that this caller has waited for long. Nobody
-			// but a holder clears the deadline.
+			// The background reader interrupted a long wait. Only the role holder clears the
+			// deadline.
 			_ = c.nc.SetReadDeadline(time.Time{})
 			if c.recedeTo(w) {
 				return true
@@ -151,8 +147,8 @@ func (c *conn) readFor(w *work) bool {
 	return false
 }
 
-// recedeTo gives the role to the background reader and makes w a waiter, unless w
-// is complete.
+// yieldToBackground hands the role to the background reader and queues w as a waiter. It does
+// nothing and returns false if w is complete.
 func (c *conn) recedeTo(w *work) bool {
 	ro := &c.role
 	ro.mu.Lock()
@@ -166,7 +162,7 @@ func (c *conn) recedeTo(w *work) bool {
 	return true
 }
 
-// passOn gives the role to a waiter, or to nobody.
+// releaseRole hands the role to the first waiter, or frees it if there is none.
 func (c *conn) passOn() {
 	ro := &c.role
 	ro.mu.Lock()
@@ -189,8 +185,7 @@ func (c *conn) passOn() {
 	}
 }
 
-// sleep blocks until w is complete or granted the role (true), or until the caller
-// gives up.
+// sleep blocks until w completes, is granted the reader role, times out or is canceled.
 func (c *conn) sleep(ctx context.Context, w *work, deadline time.Time) (granted bool) {
 	var late <-chan time.Time
 	if !deadline.IsZero() {
@@ -216,7 +211,8 @@ func (c *conn) sleep(ctx context.Context, w *work, deadline time.Time) (granted 
 	return c.takeGrant(w)
 }
 
-// giveUp takes w off the list. Where somebody else just did, a wake is certain.
+// cancelWait removes w from the waiter list. If another goroutine already did, it consumes the
+// wakeup that must follow.
 func (c *conn) giveUp(w *work) bool {
 	ro := &c.role
 	ro.mu.Lock()
@@ -228,7 +224,7 @@ func (c *conn) giveUp(w *work) bool {
 	ro.mu.Unlock()
 	<-w.wake
 	if c.takeGrant(w) {
-		// The role came too late for somebody who no longer wants it.
+		// The role was granted concurrently with the cancellation, so pass it on.
 		c.passOn()
 	}
 	return false
@@ -243,8 +239,8 @@ func (c *conn) takeGrant(w *work) bool {
 	return granted
 }
 
-// burst reads once and completes what was answered by it. own is the holder's, nil
-// for the background reader. Only the holder calls it.
+// burst reads the socket once and completes the finished batches. The caller must hold the reader
+// role; own is its batch.
 func (c *conn) burst(own *work) error {
 	err := c.recv.fill(c.nc.Read)
 	c.role.bursts.Add(1)
@@ -254,12 +250,12 @@ func (c *conn) burst(own *work) error {
 	return err
 }
 
-// deliver completes the finished work. It returns how many callers it woke.
+// deliver completes the finished batches and returns the number of waiters it woke.
 func (c *conn) deliver(own *work) (woken int) {
 	ro := &c.role
 	finished := c.recv.finished
-	// Waiters leave the list before their batch completes: with the completion the
-	// work is the caller's again, save for one that sleeps until the wake below.
+	// Unlink waiters before completing their batches, because a completed batch may be reused at
+	// once. An unlinked waiter cannot reuse it until it receives the wakeup below.
 	ro.mu.Lock()
 	for i, w := range finished {
 		if w.waiting {
@@ -294,8 +290,8 @@ func (c *conn) complete(w *work, wake bool) {
 	}
 }
 
-// readInBackground holds the role when no caller does and somebody must: batches
-// nobody waits for, callers that gave up, an idle connection, the end.
+// readInBackground takes the reader role when no caller will: for batches without a waiter, after a
+// caller is interrupted, and on idle or closing connections.
 func (c *conn) readInBackground() {
 	ro := &c.role
 	var seen struct{ takes, bursts uint64 }
@@ -313,8 +309,8 @@ func (c *conn) readInBackground() {
 			moved := seen.takes != takes || seen.bursts != ro.bursts.Load()
 			seen.takes, seen.bursts = takes, ro.bursts.Load()
 			if !moved && held && c.outstanding.Load() > 0 {
-				// A caller has been reading in vain for a tick. It may be past its limit or
-				// its context; only a deadline brings it back to look.
+				// A caller has been blocked in Read for a full tick. Interrupt it so that it can
+				// observe its context and timeout.
 				_ = c.nc.SetReadDeadline(time.Unix(1, 0))
 			}
 			if moved || !c.takeIfFree() {
@@ -333,7 +329,7 @@ func (ro *role) observe() (takes uint64, held bool) {
 	return ro.mu.takes, ro.mu.held
 }
 
-// again sets the tick: soon while batches are outstanding.
+// rearm resets the timer to tick if batches are in flight and to idleTick otherwise.
 func (c *conn) again() {
 	ro := &c.role
 	if c.outstanding.Load() > 0 {
@@ -343,13 +339,14 @@ func (c *conn) again() {
 	}
 	ro.timer.Reset(idleTick)
 	ro.lazy.Store(true)
-	// A batch posted since the look above found the tick not lazy and left it.
+	// A concurrent Post may have seen lazy unset and left the timer alone.
 	if c.outstanding.Load() > 0 {
 		ro.postedNow()
 	}
 }
 
-// takeIfNeeded takes the role where it was sent here, or the end must be read.
+// takeIfNeeded acquires the role if it was handed to the background reader, or if it is free and
+// the connection is closing.
 func (c *conn) takeIfNeeded() bool {
 	ro := &c.role
 	ro.mu.Lock()
@@ -378,7 +375,7 @@ func (c *conn) takeIfFree() bool {
 	return true
 }
 
-// holdInBackground reads until callers wait for their answers again.
+// holdInBackground reads until it wakes a waiter, then lets callers do the reading again.
 func (c *conn) holdInBackground() {
 	_ = c.nc.SetReadDeadline(time.Time{})
 	for {
@@ -402,7 +399,7 @@ func (c *conn) holdInBackground() {
 	}
 }
 
-// lost is the class of an error on the socket.
+// connLost wraps a socket error in ErrConnLost.
 func lost(c *conn, err error) error {
 	return fmt.Errorf("%w: tcp: %s: %w", rdma.ErrConnLost, c.nc.RemoteAddr(), err)
 }

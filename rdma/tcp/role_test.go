@@ -29,8 +29,8 @@ func becomeFlusher(s *sender) bool {
 	return free
 }
 
-// A caller that reads the socket stops when its context or its limit ends, and
-// another one, or nobody, finds the stream where it was left.
+// A caller that is reading the socket honors its context and timeout, and the next reader continues
+// from the same position.
 func TestReaderGivesUp(t *testing.T) { inBothModes(t, testReaderGivesUp) }
 
 func testReaderGivesUp(t *testing.T, p Provider) {
@@ -41,7 +41,7 @@ func testReaderGivesUp(t *testing.T, p Provider) {
 			defer cancel()
 			return b.Wait(ctx, 0)
 		},
-		"cancelled": func(b *rdma.Batch) bool {
+		"canceled": func(b *rdma.Batch) bool {
 			ctx, cancel := context.WithCancel(context.Background())
 			defer time.AfterFunc(5*time.Millisecond, cancel).Stop()
 			return b.Wait(ctx, 0)
@@ -67,8 +67,7 @@ func testReaderGivesUp(t *testing.T, p Provider) {
 	}
 }
 
-// The reader leaves in the middle of an answer: what has arrived of it is not
-// lost, and the rest goes where it belongs.
+// No data is lost if the reader times out in the middle of a response.
 func TestReaderGivesUpWithinAnAnswer(t *testing.T) { inBothModes(t, testReaderGivesUpWithinAnAnswer) }
 
 func testReaderGivesUpWithinAnAnswer(t *testing.T, p Provider) {
@@ -98,9 +97,8 @@ func testReaderGivesUpWithinAnAnswer(t *testing.T, p Provider) {
 	require.NoError(t, c.Close())
 }
 
-// Whoever waits, gives up, waits again, waits for another's batch or for none:
-// every batch completes with its own bytes. The reader role changes hands all the
-// time here.
+// Every batch receives the right data while a random mix of waits and timeouts keeps moving the
+// reader role.
 func TestRoleUnderPressure(t *testing.T) { inBothModes(t, testRoleUnderPressure) }
 
 func testRoleUnderPressure(t *testing.T, p Provider) {
@@ -150,7 +148,7 @@ func testRoleUnderPressure(t *testing.T, p Provider) {
 					}
 					read := b.Reads[0]
 					if string(read.Dst) != string(r.memory.Bytes()[read.Offset:][:len(read.Dst)]) {
-						t.Errorf("other bytes for %d at %d", len(read.Dst), read.Offset)
+						t.Errorf("wrong data for %d bytes at offset %d", len(read.Dst), read.Offset)
 						return
 					}
 				}
@@ -171,14 +169,14 @@ func testIdleConnectionEnds(t *testing.T, p Provider) {
 	select {
 	case <-r.conn.Done():
 	case <-time.After(patience):
-		t.Fatal("not done")
+		t.Fatal("the connection did not end")
 	}
 	require.ErrorIs(t, r.conn.Err(), rdma.ErrRevoked)
 	b := newBatch(rdma.Read{Region: 1, Dst: make([]byte, 8)})
 	r.conn.Post(b)
 	require.ErrorIs(t, b.Err(), rdma.ErrRevoked)
 
-	// A target that dies says nothing.
+	// A crashed target sends no bye frame.
 	ep := otherEP.(*endpoint)
 	ep.mu.Lock()
 	require.NoError(t, ep.mu.nc.Close())
@@ -186,7 +184,7 @@ func testIdleConnectionEnds(t *testing.T, p Provider) {
 	select {
 	case <-other.Done():
 	case <-time.After(patience):
-		t.Fatal("not done")
+		t.Fatal("the connection did not end")
 	}
 	require.ErrorIs(t, other.Err(), rdma.ErrConnLost)
 }

@@ -10,32 +10,30 @@ import (
 )
 
 const (
-	// keepBuffer: a larger send buffer is dropped after use.
+	// keepBuffer is the capacity of the largest send buffer that is kept for reuse.
 	keepBuffer = 256 << 10
-	// maxFlushRounds: a caller writes what others append meanwhile this many times,
-	// then it leaves that to the background writer and sees to its own answer.
+	// maxFlushRounds limits how many writes a caller makes before the background writer takes over.
 	maxFlushRounds = 4
-	// brokenGrace is how long after a failed write the other direction may still
-	// bring answers and the target's goodbye.
+	// brokenGrace is how long the client keeps reading responses after a write fails.
 	brokenGrace = time.Second
 )
 
-// entry is a request frame that was queued and not yet answered.
+// entry is a request frame that awaits its response.
 type entry struct {
 	w     *work
 	seq   uint32
-	from  int // its first READ in w.b.Reads
-	count int // READs
+	from  int // index of its first READ in w.b.Reads
+	count int // number of READs
 	query bool
 	last  bool // the last frame of the batch
 }
 
-// sender coalesces the requests of all callers. One of them at a time is the
-// flusher and writes; the others append to the buffer and go on.
+// sender coalesces requests. One caller at a time, the flusher, writes to the socket. The others
+// append to the buffer and return.
 type sender struct {
 	c   *conn
 	raw syscall.RawConn
-	tls *secured // nil: plain text
+	tls *secured // nil for plaintext
 
 	mu struct {
 		sync.Mutex
@@ -46,16 +44,15 @@ type sender struct {
 		flushing bool    // there is a flusher
 	}
 
-	// expected is how many callers were completed by the last burst of answers and
-	// have not posted again.
+	// expected counts callers that were woken by the last read and have not posted again.
 	expected atomic.Int32
 
-	// The flusher's.
+	// The following fields are owned by the flusher.
 	spare []byte
-	rest  []byte // what the background writer has to write first, sealed
+	rest  []byte // unsent bytes handed to the background writer; already encrypted if using TLS
 	kick  chan struct{}
 
-	// try's, bound once so that it does not allocate.
+	// These fields replace a closure in try, which would allocate.
 	tryFunc func(fd uintptr) bool
 	tryBuf  []byte
 	tryN    int
@@ -69,8 +66,8 @@ func (s *sender) init(c *conn, raw syscall.RawConn) {
 	s.tryFunc = s.tryWrite
 }
 
-// queue encodes the batch. flusher tells that nobody is writing: the caller must
-// call flush. A query of nil means READs.
+// queue encodes a batch of READs or, if query is not nil, a query. If it returns true, the caller
+// has become the flusher and must call flush.
 func (s *sender) queue(w *work, query []byte) (flusher bool, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -96,14 +93,13 @@ func (s *sender) queue(w *work, query []byte) (flusher bool, err error) {
 	return flusher, nil
 }
 
-// crowd takes the caller off those that are expected, and tells whether there are
-// others. It is a guess, and nothing but the number of writes hangs on it.
+// morePostsExpected reports whether other recently woken callers are likely to post. This heuristic
+// only affects write coalescing.
 func (s *sender) crowd() bool {
 	return s.expected.Load() > 0 && s.expected.Add(-1) >= 0
 }
 
-// entriesInto moves what was queued since the last call into the receiver's own
-// (empty) queue.
+// entriesInto swaps the newly queued entries for the receiver's drained slice.
 func (s *sender) entriesInto(empty []entry) []entry {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -122,7 +118,8 @@ func (s *sender) stop(err error) []entry {
 	return rest
 }
 
-// takeLocked swaps the buffers; nothing to write ends the flushing.
+// takeLocked swaps the buffers. If nothing is queued, it returns nil and the caller stops being the
+// flusher.
 func (s *sender) takeLocked() []byte {
 	if len(s.mu.buf) == 0 {
 		s.mu.flushing = false
@@ -142,8 +139,7 @@ func (s *sender) take() []byte {
 	return s.takeLocked()
 }
 
-// next is what the flusher has to send now, as it goes onto the socket; nil, and no
-// longer the flusher, where there is nothing.
+// next is like take, but also encrypts the data if the connection uses TLS.
 func (s *sender) next() ([]byte, error) {
 	buf := s.take()
 	if buf == nil || s.tls == nil {
@@ -152,9 +148,8 @@ func (s *sender) next() ([]byte, error) {
 	return s.tls.seal(buf)
 }
 
-// flush writes without waiting for the peer. What the socket does not take is left
-// to the background writer: a Post must not hang where the target is stopped, or
-// waits for somebody to read its answers.
+// flush writes without blocking and leaves any remainder to the background writer. Blocking would
+// hang Post if the target is paused or is itself blocked on unread responses.
 func (s *sender) flush() {
 	for range maxFlushRounds {
 		buf, err := s.next()
@@ -175,12 +170,12 @@ func (s *sender) flush() {
 			return
 		}
 	}
-	// Still the flusher, on paper: that goes to the background writer.
+	// Make the background writer the flusher.
 	s.rest = nil
 	s.kick <- struct{}{}
 }
 
-// try writes as much as the socket takes at once.
+// try writes as much of buf as possible without blocking.
 func (s *sender) try(buf []byte) (int, error) {
 	s.tryBuf, s.tryN, s.tryErr = buf, 0, nil
 	if err := s.raw.Write(s.tryFunc); err != nil {
@@ -207,8 +202,7 @@ func (s *sender) tryWrite(fd uintptr) bool {
 	return true
 }
 
-// broken: the socket takes no more. What was answered can still be read, and the
-// reader will meet the end of it.
+// writeFailed starts closing the connection, but first lets the reader drain pending responses.
 func (s *sender) broken(err error) {
 	c := s.c
 	c.mustEnd.Store(true)
@@ -216,7 +210,7 @@ func (s *sender) broken(err error) {
 	time.AfterFunc(brokenGrace, func() { c.abandon(lost(c, err)) })
 }
 
-// writeInBackground writes what callers could not without waiting.
+// writeInBackground performs the writes that would block a caller.
 func (c *conn) writeInBackground() {
 	s := &c.send
 	for {
@@ -237,7 +231,7 @@ func (c *conn) writeInBackground() {
 			}
 		}
 		if err != nil {
-			s.broken(err) // with flushing left true: nobody writes any more
+			s.broken(err) // flushing stays set, which prevents further writes
 		}
 	}
 }

@@ -12,19 +12,17 @@ import (
 )
 
 const (
-	// inputSize of a connection at the target: any frame fits.
+	// inputSize is the per-connection request buffer size. It must hold the largest frame.
 	inputSize = 32 << 10
-	// outputSize is how much is answered before it is sent. One WRITE takes what a
-	// burst of 64 callers reading 1 KiB each asks for.
+	// outputSize is the response buffer size, large enough for 64 concurrent READs of 1 KiB.
 	outputSize = 128 << 10
-	// minSegment: where less room is left than that, a READ which does not fit waits
-	// for the next output buffer rather than being cut.
+	// minSegment is the least free space worth splitting a READ for. With less, the READ waits for
+	// the next buffer.
 	minSegment = 16 << 10
 )
 
-// session executes the requests of one connection on one goroutine. It holds one
-// input and one output buffer; a client that does not read stops it, and costs
-// nobody else anything.
+// session executes one connection's requests on one goroutine, with bounded buffers. A client that
+// stops reading blocks only its own session.
 type session struct {
 	ep  *endpoint
 	nc  net.Conn
@@ -32,13 +30,13 @@ type session struct {
 
 	in   []byte // in[r:w] is received and not yet executed
 	r, w int
-	out  []byte // answered and not yet sent; at most outputSize and one answer to a query
+	out  []byte // unsent responses; at most outputSize plus one query response
 
-	// The frame in progress, a part of in; size is 0 where there is none.
+	// req is the current frame and aliases in. size is 0 between frames.
 	req  request
 	size int
-	next int    // READ within it
-	done uint64 // bytes of that READ answered so far
+	next int    // index of the current READ
+	done uint64 // bytes of that READ copied so far
 
 	reads, queries uint64 // not yet in the target's statistics
 }
@@ -46,8 +44,7 @@ type session struct {
 func newSession(ep *endpoint, nc net.Conn) *session {
 	s := &session{ep: ep, nc: nc, in: make([]byte, inputSize)}
 	s.mem = func(chunk uint32, offset, length uint64) []byte {
-		// The look-up loads 8-byte words atomically: a place that is not aligned is no
-		// place, whatever the query says.
+		// Lookups load 8-byte words atomically, so reject unaligned offsets.
 		if offset%8 != 0 {
 			return nil
 		}
@@ -56,8 +53,8 @@ func newSession(ep *endpoint, nc net.Conn) *session {
 	return s
 }
 
-// run serves until the connection ends; the error says why. ErrRevoked and
-// errProtocol are still to be told to the client, after s.out.
+// run serves requests until the connection ends. After ErrRevoked or errProtocol, the caller must
+// send s.out followed by a bye frame.
 func (s *session) run() error {
 	for {
 		n, err := s.nc.Read(s.in[s.w:])
@@ -75,7 +72,7 @@ func (s *session) run() error {
 		}
 		if err != nil {
 			if errors.Is(err, os.ErrDeadlineExceeded) {
-				// Nobody but Endpoint.Close sets a deadline.
+				// Only Endpoint.Close sets a deadline.
 				return fmt.Errorf("%w: tcp", rdma.ErrRevoked)
 			}
 			return err
@@ -84,7 +81,7 @@ func (s *session) run() error {
 	}
 }
 
-// compact makes room at the end of the input for the rest of a frame.
+// compact ensures that the input buffer has space for a full frame.
 func (s *session) compact() {
 	if s.r == s.w {
 		s.r, s.w = 0, 0
@@ -94,7 +91,7 @@ func (s *session) compact() {
 	}
 }
 
-// account brings the statistics up to date before the answers are sent.
+// account adds the session's counters to the target's statistics.
 func (s *session) account() {
 	t := s.ep.d.t
 	if s.reads > 0 {
@@ -113,14 +110,13 @@ func (s *session) flush() error {
 	n, err := s.nc.Write(s.out)
 	s.ep.d.t.bytes.Add(uint64(n))
 	if cap(s.out) > 4*outputSize {
-		s.out = nil // a rare large answer must not keep its memory
+		s.out = nil // release an oversized buffer
 	}
 	s.out = s.out[:0]
 	return err
 }
 
-// execute answers requests until the input is used up (more is false) or the
-// output is full (more is true).
+// execute processes buffered requests. It returns true if it stopped because the output is full.
 func (s *session) execute() (more bool, err error) {
 	ep := s.ep
 	ep.exec.Lock()
@@ -156,17 +152,17 @@ func (s *session) execute() (more bool, err error) {
 	}
 }
 
-// answerReads goes on with a chain; false: the output is full.
+// serveReads continues the current frame. It returns false if the output is full.
 func (s *session) answerReads() bool {
 	for s.next < s.req.count {
 		id, offset, length := s.req.readAt(s.next)
-		src := s.ep.d.spanRLocked(id, offset, length) // nil where there is none
+		src := s.ep.d.spanRLocked(id, offset, length)
 		switch {
 		case length > uint64(s.ep.d.t.p.MaxReadBytes):
 			s.fail(codeExhausted)
 			return true
 		case src == nil || length == 0:
-			// Also for a region that was deregistered in the middle of a long READ.
+			// This includes a region that was deregistered during a long READ.
 			s.fail(codeAccess)
 			return true
 		}
@@ -189,9 +185,8 @@ func (s *session) answerReads() bool {
 	return true
 }
 
-// segment appends a data frame. The bytes are copied, not lent to the kernel: the
-// memory may be freed while a slow client's socket is full, and the kernel's copy
-// promises nothing about words.
+// segment appends a data frame. It copies src instead of passing it to the kernel, because the
+// memory may be freed while a write is blocked and the kernel does not copy words atomically.
 func (s *session) segment(src []byte, last, guard bool) {
 	at := len(s.out)
 	s.out = slices.Grow(s.out, responseHeaderSize+len(src))[:at+responseHeaderSize+len(src)]
@@ -200,10 +195,10 @@ func (s *session) segment(src []byte, last, guard bool) {
 		h.code = codeLast
 	}
 	rdma.CopyExposed(s.out[at+responseHeaderSize:], src)
-	h.seal(s.out[at:], guard) // over the copy: the memory may have changed since
+	h.seal(s.out[at:], guard) // checksum the copy, since src may change
 }
 
-// answerQuery appends the answer, or that it does not fit.
+// serveQuery appends the query's response, or an error if it exceeds the client's buffer.
 func (s *session) answerQuery() {
 	query, limit := s.req.query()
 	at := len(s.out)

@@ -7,6 +7,5 @@ import (
 	"time"
 )
 
-// setUserTimeout: only Linux has the option. Elsewhere the system's own
-// retransmission limit finds a dead peer.
+// setUserTimeout does nothing, because TCP_USER_TIMEOUT is specific to Linux.
 func setUserTimeout(syscall.RawConn, time.Duration) error { return nil }

@@ -14,24 +14,22 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// maxGreeting bounds the sockets that have not shown a token yet. Whoever comes
-// on top of that is hung up on: strangers cost a node this much and no more.
+// maxHandshakes limits unauthenticated connections. Additional ones are closed immediately.
 const maxGreeting = 256
 
-// target is the serving side on one node: a listener, and the connections of all
-// its domains.
+// target implements rdma.Target. All its domains share one listener.
 type target struct {
 	p     Provider
 	node  rdma.TargetConfig
 	log   *slog.Logger
 	ln    net.Listener
-	addrs []string // what answers say
+	addrs []string // advertised addresses
 
 	goroutines sync.WaitGroup
-	greeting   chan struct{} // one token for each socket without a valid hello
+	greeting   chan struct{} // semaphore for unauthenticated connections
 
-	slots    atomic.Int64 // endpoints: accepted, connected, not yet ended
-	live     atomic.Int64 // connected
+	slots    atomic.Int64 // pending and connected endpoints
+	live     atomic.Int64 // connected endpoints
 	accepted atomic.Uint64
 	reads    atomic.Uint64
 	queries  atomic.Uint64
@@ -42,11 +40,11 @@ type target struct {
 		closed  bool
 		waiting map[token]*endpoint // accepted, not yet connected
 		domains map[*domain]struct{}
-		sockets map[net.Conn]struct{} // without a valid hello
+		sockets map[net.Conn]struct{} // still handshaking
 	}
 }
 
-// NewTarget starts to listen.
+// NewTarget implements rdma.Provider.
 func (p Provider) NewTarget(cfg rdma.TargetConfig) (rdma.Target, error) {
 	if err := p.Validate(); err != nil {
 		return nil, err
@@ -76,7 +74,7 @@ func (p Provider) NewTarget(cfg rdma.TargetConfig) (rdma.Target, error) {
 	return t, nil
 }
 
-// keepAliveOff is what net wants to be told where there is to be no keep-alive.
+// keepAliveOff returns the KeepAlive value for package net, where a negative value disables probes.
 func keepAliveOff(p Provider) time.Duration {
 	if p.DeadPeerTimeout < 0 {
 		return -1
@@ -84,7 +82,7 @@ func keepAliveOff(p Provider) time.Duration {
 	return 0
 }
 
-// advertised lists what clients are told to dial.
+// advertised returns the addresses that clients should dial.
 func advertised(want string, listening net.Addr) ([]string, error) {
 	host, port, err := net.SplitHostPort(listening.String())
 	if err != nil {
@@ -103,7 +101,7 @@ func advertised(want string, listening net.Addr) ([]string, error) {
 	}
 	all, err := net.InterfaceAddrs()
 	if err != nil {
-		return nil, fmt.Errorf("tcp: addresses of this host: %w: set AdvertiseAddr", err)
+		return nil, fmt.Errorf("tcp: list local addresses: %w; set AdvertiseAddr", err)
 	}
 	var far, near []string
 	for _, a := range all {
@@ -117,11 +115,11 @@ func advertised(want string, listening net.Addr) ([]string, error) {
 			far = append(far, addr)
 		}
 	}
-	// Loopback last: from another host it leads to whatever listens there, which
-	// the token and the node's id tell, but late.
+	// Put loopback last. A remote client would reach an unrelated local listener and only notice
+	// during the handshake.
 	addrs := append(far, near...)
 	if len(addrs) == 0 {
-		return nil, errors.New("tcp: this host has no address to tell clients: set AdvertiseAddr")
+		return nil, errors.New("tcp: no local address to advertise; set AdvertiseAddr")
 	}
 	return addrs[:min(len(addrs), maxAddrs)], nil
 }
@@ -133,7 +131,7 @@ func (t *target) acceptLoop() {
 			return
 		}
 		if err != nil {
-			// Out of descriptors, mostly. Waiting lets some be closed; spinning would not.
+			// The likely cause is a shortage of file descriptors, so back off.
 			t.log.Warn("accept failed, trying again", "err", err)
 			timer := time.NewTimer(10 * time.Millisecond)
 			<-timer.C
@@ -143,13 +141,13 @@ func (t *target) acceptLoop() {
 		case t.greeting <- struct{}{}:
 			t.goroutines.Go(func() { t.greet(nc.(*net.TCPConn)) })
 		default:
-			t.log.Warn("connection refused: too many peers have not shown a token", "peer", nc.RemoteAddr().String(), "limit", maxGreeting)
+			t.log.Warn("rejected connection: too many handshakes in progress", "peer", nc.RemoteAddr().String(), "limit", maxGreeting)
 			_ = nc.Close()
 		}
 	}
 }
 
-// greet reads a stranger's hello and turns the socket over to its endpoint.
+// serveConn authenticates a new connection and hands it to its endpoint.
 func (t *target) greet(nc *net.TCPConn) {
 	if !t.track(nc) {
 		<-t.greeting
@@ -183,21 +181,22 @@ func (t *target) untrack(nc net.Conn) {
 	delete(t.mu.sockets, nc)
 }
 
-// handshake is bounded in time by HandshakeTimeout and in memory by the hello.
+// handshake validates the client's token within HandshakeTimeout and returns its endpoint.
 func (t *target) handshake(sock *net.TCPConn) (net.Conn, *endpoint, error) {
 	if err := sock.SetDeadline(time.Now().Add(t.p.HandshakeTimeout)); err != nil {
 		return nil, nil, fmt.Errorf("%w: tcp: %w", rdma.ErrHandshake, err)
 	}
 	if raw, err := sock.SyscallConn(); err == nil {
 		if err := setUserTimeout(raw, t.p.DeadPeerTimeout); err != nil {
-			t.log.Warn("no limit on unacknowledged bytes: a dead peer is found later", "err", err)
+			t.log.Warn("failed to set TCP_USER_TIMEOUT; dead peers will take longer to detect", "err", err)
 		}
 	}
 	var nc net.Conn = sock
 	if t.p.ServerTLS != nil {
 		s, err := secureServer(sock, t.p.ServerTLS)
 		if err != nil {
-			// A close with unread bytes resets, which may overtake the alert that says why.
+			// Drain the socket. Closing with unread data sends a reset, which could discard the TLS
+			// alert.
 			_ = sock.SetDeadline(time.Now().Add(goodbyeTimeout))
 			if sock.CloseWrite() == nil {
 				_, _ = io.Copy(io.Discard, sock)
@@ -208,12 +207,12 @@ func (t *target) handshake(sock *net.TCPConn) (net.Conn, *endpoint, error) {
 	}
 	var buf [helloSize]byte
 	if n, err := io.ReadFull(nc, buf[:]); err != nil {
-		return nil, nil, fmt.Errorf("%w: tcp: %d of %d bytes of greeting: %w", rdma.ErrHandshake, n, helloSize, err)
+		return nil, nil, fmt.Errorf("%w: tcp: read handshake: got %d of %d bytes: %w", rdma.ErrHandshake, n, helloSize, err)
 	}
 	tok, version, err := decodeHello(buf[:])
 	reply := welcome{nodeID: t.node.NodeID, bootID: t.node.BootID, maxReadBytes: uint64(t.p.MaxReadBytes)}
 	if err != nil {
-		// A stranger hears nothing; another version of kvd hears which one this is.
+		// Reply only to kvd clients with a different protocol version.
 		if version != 0 {
 			reply.verdict = welcomeVersion
 			_, _ = nc.Write(reply.encode())
@@ -224,9 +223,9 @@ func (t *target) handshake(sock *net.TCPConn) (net.Conn, *endpoint, error) {
 	if ep == nil {
 		reply.verdict = welcomeToken
 		_, _ = nc.Write(reply.encode())
-		return nil, nil, fmt.Errorf("%w: tcp: unknown token (used, expired, or of an earlier boot)", rdma.ErrRevoked)
+		return nil, nil, fmt.Errorf("%w: tcp: unknown token (already used, expired or issued before a restart)", rdma.ErrRevoked)
 	}
-	// Counted before the client can know that it is connected.
+	// Update the statistics before the client's Connect can return.
 	t.accepted.Add(1)
 	t.live.Add(1)
 	if err := t.welcome(nc, reply); err != nil {
@@ -239,7 +238,7 @@ func (t *target) handshake(sock *net.TCPConn) (net.Conn, *endpoint, error) {
 
 func (t *target) welcome(nc net.Conn, reply welcome) error {
 	if _, err := nc.Write(reply.encode()); err != nil {
-		return fmt.Errorf("%w: tcp: send welcome: %w", rdma.ErrHandshake, err)
+		return fmt.Errorf("%w: tcp: send handshake response: %w", rdma.ErrHandshake, err)
 	}
 	if err := nc.SetDeadline(time.Time{}); err != nil {
 		return fmt.Errorf("%w: tcp: %w", rdma.ErrHandshake, err)
@@ -247,16 +246,15 @@ func (t *target) welcome(nc net.Conn, reply welcome) error {
 	return nil
 }
 
-// Confidential tells that READs are under TLS, or that nobody was told an address
-// which leads off this host.
+// Confidential implements rdma.Confidential.
 func (t *target) Confidential() bool {
 	return t.p.ServerTLS != nil || staysHere(t.ln.Addr().String(), t.addrs)
 }
 
 var _ rdma.Confidential = (*target)(nil)
 
-// staysHere: a listener on loopback alone, at which no address of another kind
-// points. A forwarded port has one.
+// loopbackOnly reports whether the listener and all advertised addresses are loopback. Advertising
+// any other address implies port forwarding.
 func staysHere(listening string, addrs []string) bool {
 	for _, addr := range append([]string{listening}, addrs...) {
 		host, _, err := net.SplitHostPort(addr)
@@ -267,7 +265,7 @@ func staysHere(listening string, addrs []string) bool {
 	return true
 }
 
-// take redeems a token: the first to come has the endpoint, the next has nil.
+// take consumes a token and returns its endpoint, or nil if it is unknown or already used.
 func (t *target) take(tok token) *endpoint {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -276,7 +274,7 @@ func (t *target) take(tok token) *endpoint {
 	return ep
 }
 
-// NewDomain makes a protection domain.
+// NewDomain implements rdma.Target.
 func (t *target) NewDomain(name string) (rdma.Domain, error) {
 	d := &domain{t: t, name: name}
 	d.memory.regions = make(map[rdma.RegionID][]byte)
@@ -290,7 +288,7 @@ func (t *target) NewDomain(name string) (rdma.Domain, error) {
 	return d, nil
 }
 
-// Stats of all domains together.
+// Stats implements rdma.Target.
 func (t *target) Stats() rdma.TargetStats {
 	return rdma.TargetStats{
 		Connections: t.live.Load(),

@@ -57,7 +57,7 @@ func newAuthority(tb testing.TB) *authority {
 	return a
 }
 
-// issue signs a certificate for the given names, and for 127.0.0.1 where there are none.
+// issue signs a certificate for the given names, or for 127.0.0.1 if there are none.
 func (a *authority) issue(serial int64, notAfter time.Time, names ...string) tls.Certificate {
 	a.tb.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
@@ -83,7 +83,7 @@ func serving(certs ...tls.Certificate) *tls.Config { return &tls.Config{Certific
 
 func (a *authority) trusting() *tls.Config { return &tls.Config{RootCAs: a.pool} }
 
-// mutualTLS is a provider of which both sides show a certificate.
+// mutualTLS returns a provider configured for mutual TLS.
 func mutualTLS(tb testing.TB) Provider {
 	tb.Helper()
 	a := newAuthority(tb)
@@ -93,13 +93,13 @@ func mutualTLS(tb testing.TB) Provider {
 	return Provider{ServerTLS: server, ClientTLS: client}
 }
 
-// inBothModes runs a case in plain text and under TLS.
+// inBothModes runs a test with and without TLS.
 func inBothModes(t *testing.T, run func(t *testing.T, p Provider)) {
 	t.Run("plain", func(t *testing.T) { run(t, Provider{}) })
 	t.Run("tls", func(t *testing.T) { run(t, mutualTLS(t)) })
 }
 
-// tryConnect connects as p's client. The endpoint is closed where it fails.
+// tryConnect connects using p's client settings and closes the endpoint on failure.
 func (r *rig) tryConnect(p Provider) (rdma.Conn, error) {
 	r.tb.Helper()
 	in, err := p.NewInitiator(rdma.InitiatorConfig{ConnectTimeout: patience})
@@ -127,8 +127,6 @@ func (r *rig) mustRead(c rdma.Conn) {
 	require.Equal(r.tb, r.memory.Bytes()[64:128], b.Reads[0].Dst)
 }
 
-// Who may connect to whom, and what the other is told. After each refusal the target
-// has let nobody in.
 func TestTLSWho(t *testing.T) {
 	ours, theirs := newAuthority(t), newAuthority(t)
 	mutual := func() *tls.Config {
@@ -144,14 +142,14 @@ func TestTLSWho(t *testing.T) {
 		server  *tls.Config
 		told    string // Provider.ServerName
 		client  *tls.Config
-		refusal string // empty: connects
+		refusal string // expected error; empty for success
 	}{
 		"address in certificate": {server: serving(ours.certificate()), client: ours.trusting()},
 		"name in answer":         {server: serving(ours.certificate("kvd-1.test")), told: "kvd-1.test", client: ours.trusting()},
 		"name from certificate":  {server: serving(ours.certificate("*.test", "kvd-1.test")), client: ours.trusting()},
-		"no name that fits all":  {server: serving(ours.certificate("*.test")), client: ours.trusting(), refusal: "doesn't contain any IP SANs"},
+		"wildcard only":          {server: serving(ours.certificate("*.test")), client: ours.trusting(), refusal: "doesn't contain any IP SANs"},
 		"other name in answer":   {server: serving(ours.certificate("kvd-1.test")), told: "kvd-2.test", client: ours.trusting(), refusal: "kvd-1.test, not kvd-2.test"},
-		"client insists on a name": {
+		"client overrides server name": {
 			server: serving(ours.certificate("kvd-1.test")), told: "kvd-1.test",
 			client:  with(ours.trusting(), func(c *tls.Config) { c.ServerName = "kvd-9.test" }),
 			refusal: "not kvd-9.test",
@@ -160,15 +158,16 @@ func TestTLSWho(t *testing.T) {
 		"expired": {
 			server: serving(ours.issue(3, time.Now().Add(-time.Minute))), client: ours.trusting(), refusal: "expired",
 		},
-		"plain listener, TLS client": {client: ours.trusting(), refusal: "plain text"},
-		"TLS listener, plain client": {server: serving(ours.certificate()), refusal: "speaks TLS"},
+		"plain listener, TLS client": {client: ours.trusting(), refusal: "plaintext"},
+		"TLS listener, plain client": {server: serving(ours.certificate()), refusal: "requires TLS"},
 		"mutual": {
 			server: mutual(), client: with(ours.trusting(), func(c *tls.Config) { c.Certificates = []tls.Certificate{ours.certificate("a client")} }),
 		},
 		"mutual, no certificate": {server: mutual(), client: ours.trusting(), refusal: "certificate required"},
 		"mutual, other CA's certificate": {
 			server: mutual(),
-			// Forced: crypto/tls shows none that the server's list of CAs does not name.
+			// Use the callback, because crypto/tls would not offer a certificate from an unlisted
+			// CA.
 			client: with(ours.trusting(), func(c *tls.Config) {
 				cert := theirs.certificate("a client")
 				c.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &cert, nil }
@@ -176,18 +175,18 @@ func TestTLSWho(t *testing.T) {
 			refusal: "remote error",
 		},
 		"old TLS": {server: serving(ours.certificate()), client: with(ours.trusting(), func(c *tls.Config) { c.MaxVersion = tls.VersionTLS12 }), refusal: "no supported versions"},
-		"chosen for each client": {
+		"GetConfigForClient": {
 			server: &tls.Config{GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) { return serving(ours.certificate("kvd-1.test")), nil }},
 			client: ours.trusting(),
 		},
-		"got for each client": {
+		"GetCertificate": {
 			server: &tls.Config{GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) {
 				cert := ours.certificate("kvd-1.test")
 				return &cert, nil
 			}},
 			client: ours.trusting(),
 		},
-		"chosen, verifies with no CA": {
+		"GetConfigForClient without ClientCAs": {
 			server: &tls.Config{GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
 				return with(serving(ours.certificate()), func(c *tls.Config) { c.ClientAuth = tls.RequireAndVerifyClientCert }), nil
 			}},
@@ -209,9 +208,8 @@ func TestTLSWho(t *testing.T) {
 	}
 }
 
-// Certificates, and the CA of clients, change while the target runs: the next
-// connection is judged by the new ones, however often that client came before, and
-// those that stand go on.
+// Rotated certificates and client CAs apply to all new connections, even from returning clients.
+// Existing connections keep working.
 func TestTLSReload(t *testing.T) {
 	old, renewed := newAuthority(t), newAuthority(t)
 	config := func(a *authority) *tls.Config {
@@ -247,8 +245,8 @@ func TestTLSReload(t *testing.T) {
 	r.mustRead(before)
 }
 
-// Whoever is at the port without TLS, or with another, gets nowhere within the
-// deadline; a good token in plain text is not taken, and still good afterwards.
+// The target closes connections with an invalid TLS handshake. A valid token sent in plaintext is
+// neither accepted nor consumed.
 func TestTLSStrangers(t *testing.T) {
 	a := newAuthority(t)
 	hello := clientHello(t, a.trusting())
@@ -270,18 +268,18 @@ func TestTLSStrangers(t *testing.T) {
 		return cfg
 	}
 	for name, act := range map[string]func(t *testing.T, nc net.Conn){
-		"nothing":                 say(nil),
-		"http":                    say([]byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n")),
-		"half a hello":            say(hello[:len(hello)/2]),
-		"hello and silence":       say(hello),
-		"hello, damaged":          say(append(bytes.Clone(hello[:40]), bytes.Repeat([]byte{0xff}, len(hello)-40)...)),
-		"a record too long":       say([]byte{0x16, 3, 1, 0xff, 0xff, 1, 2, 3}),
-		"TLS and silence":         secureThen(insecure(func(*tls.Config) {}), nil),
-		"TLS and http":            secureThen(insecure(func(*tls.Config) {}), bytes.Repeat([]byte("GET /"), 20)),
-		"TLS and no token":        secureThen(insecure(func(*tls.Config) {}), encodeHello(token{9})),
-		"TLS 1.2":                 secureThen(insecure(func(c *tls.Config) { c.MaxVersion = tls.VersionTLS12 }), encodeHello(token{9})),
-		"another protocol's TLS":  secureThen(insecure(func(c *tls.Config) { c.NextProtos = []string{"h2"} }), encodeHello(token{9})),
-		"TLS without any of ours": secureThen(insecure(func(c *tls.Config) { c.NextProtos = nil }), encodeHello(token{9})),
+		"nothing":             say(nil),
+		"http":                say([]byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n")),
+		"half a hello":        say(hello[:len(hello)/2]),
+		"hello and silence":   say(hello),
+		"hello, damaged":      say(append(bytes.Clone(hello[:40]), bytes.Repeat([]byte{0xff}, len(hello)-40)...)),
+		"a record too long":   say([]byte{0x16, 3, 1, 0xff, 0xff, 1, 2, 3}),
+		"TLS and silence":     secureThen(insecure(func(*tls.Config) {}), nil),
+		"TLS and http":        secureThen(insecure(func(*tls.Config) {}), bytes.Repeat([]byte("GET /"), 20)),
+		"TLS and no token":    secureThen(insecure(func(*tls.Config) {}), encodeHello(token{9})),
+		"TLS 1.2":             secureThen(insecure(func(c *tls.Config) { c.MaxVersion = tls.VersionTLS12 }), encodeHello(token{9})),
+		"wrong ALPN protocol": secureThen(insecure(func(c *tls.Config) { c.NextProtos = []string{"h2"} }), encodeHello(token{9})),
+		"no ALPN":             secureThen(insecure(func(c *tls.Config) { c.NextProtos = nil }), encodeHello(token{9})),
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newUnconnected(t, Provider{ServerTLS: serving(a.certificate()), HandshakeTimeout: 200 * time.Millisecond}, 4096)
@@ -322,7 +320,7 @@ func TestTLSStrangers(t *testing.T) {
 	})
 }
 
-// clientHello is what a client of cfg sends first.
+// clientHello returns the TLS ClientHello record for cfg.
 func clientHello(t *testing.T, cfg *tls.Config) []byte {
 	here, there := net.Pipe()
 	defer there.Close()
@@ -339,7 +337,7 @@ func clientHello(t *testing.T, cfg *tls.Config) []byte {
 	return buf[:n]
 }
 
-// A peer that trickles its handshake byte by byte is not given more time for it.
+// Sending the handshake one byte at a time does not extend its deadline.
 func TestTLSTrickle(t *testing.T) {
 	a := newAuthority(t)
 	hello := clientHello(t, a.trusting())
@@ -358,10 +356,10 @@ func TestTLSTrickle(t *testing.T) {
 	for sent := 0; ; {
 		select {
 		case <-ended:
-			require.Less(t, sent, len(hello), "the whole hello went through before the deadline: the test proves nothing")
+			require.Less(t, sent, len(hello), "the deadline must expire before the whole hello is sent")
 			return
 		case <-late:
-			t.Fatal("the target waits on")
+			t.Fatal("the target did not close the connection")
 		case <-beat.C:
 			if sent < len(hello) {
 				_, _ = nc.Write(hello[sent : sent+1])
@@ -371,13 +369,12 @@ func TestTLSTrickle(t *testing.T) {
 	}
 }
 
-// Whoever sits between a TLS client and its target and speaks plain text, or TLS with
-// a certificate of another CA, sees no token.
+// A man in the middle cannot obtain the token by using plaintext or an untrusted certificate.
 func TestTLSTokenStaysHidden(t *testing.T) {
 	ours, theirs := newAuthority(t), newAuthority(t)
 	for name, attack := range map[string]func(net.Conn) net.Conn{
-		"plain text": func(nc net.Conn) net.Conn { return nc },
-		"own TLS": func(nc net.Conn) net.Conn {
+		"plaintext": func(nc net.Conn) net.Conn { return nc },
+		"untrusted certificate": func(nc net.Conn) net.Conn {
 			return tls.Server(nc, hardened(serving(theirs.certificate())))
 		},
 	} {
@@ -395,7 +392,7 @@ func TestTLSTokenStaysHidden(t *testing.T) {
 				}
 				defer nc.Close()
 				stream := attack(nc)
-				// A greeting of the target's, in case that draws something out.
+				// Impersonate the target to prompt the client for its token.
 				_, _ = stream.Write(welcome{nodeID: 7, bootID: 0xb007, maxReadBytes: 1 << 20}.encode())
 				got, _ := io.ReadAll(stream)
 				seen <- got
@@ -414,8 +411,7 @@ func TestTLSTokenStaysHidden(t *testing.T) {
 	}
 }
 
-// Under TLS a proxy that changes bytes makes errors and never other bytes, in objects
-// too, which plain TCP does not guard.
+// With TLS, corruption never produces wrong data, even in payloads without a transport checksum.
 func TestTLSSpoiledStream(t *testing.T) {
 	p := mutualTLS(t)
 	p.HandshakeTimeout = time.Second
@@ -439,8 +435,8 @@ func TestTLSSpoiledStream(t *testing.T) {
 			b := newBatch(rdma.Read{Region: 1, Offset: offset, Dst: make([]byte, n)})
 			c.Post(b)
 			if !b.Wait(context.Background(), 5*time.Second) {
-				// A record that says it is longer than it is: its rest is waited for, as long as the
-				// other end lives. Clients go elsewhere meanwhile, and end the connection.
+				// A corrupted record length makes the reader wait indefinitely. Close the
+				// connection, as a real client would.
 				require.NoError(t, c.Close())
 			}
 			if err := await(t, b); err != nil {
@@ -448,16 +444,15 @@ func TestTLSSpoiledStream(t *testing.T) {
 				failed++
 				break
 			}
-			require.True(t, bytes.Equal(r.memory.Bytes()[offset:][:n], b.Reads[0].Dst), "other bytes")
+			require.True(t, bytes.Equal(r.memory.Bytes()[offset:][:n], b.Reads[0].Dst), "wrong data")
 		}
 		require.NoError(t, c.Close())
 		via.ln.Close()
 	}
-	require.Positive(t, failed, "the proxy spoiled nothing: the test proves nothing")
+	require.Positive(t, failed, "the proxy never caused a failure")
 }
 
-// A flush is sealed into records of full size, which one write takes; what TLS sends by
-// itself meanwhile waits for the next.
+// seal produces full-size records and includes any records that crypto/tls generated on its own.
 func TestSealedAtOnce(t *testing.T) {
 	r := newRig(t, mutualTLS(t), 4096)
 	release := stall(r.conn)
@@ -468,13 +463,13 @@ func TestSealedAtOnce(t *testing.T) {
 	const fullRecord, overhead = 16 << 10, 22 // header 5, type 1, tag 16
 	require.Len(t, sealed, size+size/fullRecord*overhead)
 
-	_, err = s.rec.Write([]byte("by the reader")) // as a reply to a key update is
+	_, err = s.rec.Write([]byte("by the reader")) // simulate a key update reply
 	require.NoError(t, err)
 	sealed, err = s.seal([]byte("x"))
 	require.NoError(t, err)
 	require.True(t, bytes.HasPrefix(sealed, []byte("by the reader")))
 	require.Empty(t, s.rec.take())
-	require.NoError(t, r.conn.Close()) // its stream is out of step
+	require.NoError(t, r.conn.Close()) // the sealed records were never sent
 	release()
 }
 
@@ -495,7 +490,7 @@ func TestTLSRevoked(t *testing.T) {
 					return
 				}
 				if string(b.Reads[0].Dst) != string(r.memory.Bytes()[at:][:1+i*1000]) {
-					t.Error("other bytes")
+					t.Error("wrong data")
 				}
 			}
 		})
@@ -506,7 +501,7 @@ func TestTLSRevoked(t *testing.T) {
 	require.ErrorIs(t, r.conn.Err(), rdma.ErrRevoked)
 }
 
-// securedPair is both ends of a socket under TLS.
+// securedPair returns both ends of a TLS connection.
 func securedPair(t *testing.T, keys io.Writer) (server, client *secured) {
 	p := mutualTLS(t)
 	p.ServerTLS.KeyLogWriter = keys
@@ -514,18 +509,18 @@ func securedPair(t *testing.T, keys io.Writer) (server, client *secured) {
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	defer ln.Close()
-	dialled := make(chan *net.TCPConn, 1)
+	dialed := make(chan *net.TCPConn, 1)
 	go func() {
 		nc, err := net.Dial("tcp", ln.Addr().String())
 		if err != nil {
-			close(dialled)
+			close(dialed)
 			return
 		}
-		dialled <- nc.(*net.TCPConn)
+		dialed <- nc.(*net.TCPConn)
 	}()
 	accepted, err := ln.Accept()
 	require.NoError(t, err)
-	under := <-dialled
+	under := <-dialed
 	require.NotNil(t, under)
 	done := make(chan error, 1)
 	go func() {
@@ -543,13 +538,12 @@ func securedPair(t *testing.T, keys io.Writer) (server, client *secured) {
 	return server, client
 }
 
-// arrive puts bytes where the client's next Read finds them, as if all had come at once.
+// arrive injects b into the read buffer as if it had arrived in one piece.
 func (s *secured) arrive(b []byte) {
 	s.rec.r, s.rec.w = 0, copy(s.rec.in, b)
 }
 
-// What was sent in several flushes comes in one Read, and a record of which a part is
-// missing waits.
+// One Read returns all complete records and leaves a partial record buffered.
 func TestReadTakesAllRecords(t *testing.T) {
 	server, client := securedPair(t, nil)
 	var wire []byte
@@ -572,7 +566,7 @@ func TestReadTakesAllRecords(t *testing.T) {
 	sealed, err := server.seal(bytes.Repeat([]byte("x"), 40_000))
 	require.NoError(t, err)
 	client.arrive(sealed)
-	for got := 0; got < 40_000; { // more than there is room for stays for the next
+	for got := 0; got < 40_000; { // data that does not fit is kept for the next Read
 		n, err := client.Read(buf)
 		require.NoError(t, err)
 		require.Equal(t, 100, n)
@@ -580,14 +574,13 @@ func TestReadTakesAllRecords(t *testing.T) {
 	}
 }
 
-// The other side may change keys whenever it likes, although crypto/tls never does. A
-// Read that has data does not wait behind that, and the reply goes out with the next
-// flush, under the old key.
+// A peer may send a key update at any time. It must not block a Read that already has data, and the
+// reply must go out with the next flush.
 func TestKeyUpdate(t *testing.T) {
 	var log bytes.Buffer
 	server, client := securedPair(t, &log)
 	if suite := server.tls.ConnectionState().CipherSuite; suite != tls.TLS_AES_128_GCM_SHA256 {
-		t.Logf("this machine's TLS chose %s: keys were changed for AES-128-GCM only, so not here", tls.CipherSuiteName(suite))
+		t.Logf("not applicable: negotiated %s, but the test only implements AES-128-GCM", tls.CipherSuiteName(suite))
 		return
 	}
 	var secret []byte
@@ -631,7 +624,7 @@ func expandLabel(t *testing.T, secret []byte, label string, length int) []byte {
 	return out
 }
 
-// seal13 makes a record of TLS 1.3 under TLS_AES_128_GCM_SHA256.
+// seal13 builds a TLS 1.3 record using TLS_AES_128_GCM_SHA256.
 func seal13(t *testing.T, secret []byte, seq byte, kind byte, content []byte) []byte {
 	block, err := aes.NewCipher(expandLabel(t, secret, "key", 16))
 	require.NoError(t, err)

@@ -10,19 +10,18 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// protocolVersion is the version of everything that crosses the socket.
+// protocolVersion covers the handshake and all frames.
 const protocolVersion = 3
 
 const (
 	requestHeaderSize  = 20
 	responseHeaderSize = 20
 	descriptorSize     = 16 // one READ in a request
-	queryPrefixSize    = 8  // what precedes the query in a request
+	queryPrefixSize    = 8  // response size limit and padding
 
 	// maxFrameReads bounds the READs of one frame; a longer chain takes several.
 	maxFrameReads = 1024
-	// maxQueryBytes bounds a query: a key of the largest size and its prefix fit
-	// with room to spare.
+	// maxQueryBytes limits a query. It comfortably fits the largest key.
 	maxQueryBytes = 8 << 10
 	// maxBodyBytes bounds what follows a request header.
 	maxBodyBytes = maxFrameReads * descriptorSize
@@ -30,18 +29,17 @@ const (
 	maxRequestBytes = requestHeaderSize + maxBodyBytes
 )
 
-// Kinds of frame. Requests and responses have no value in common, so that a
-// stream echoed back to its sender is refused at the first frame.
+// Frame kinds. Request and response values are disjoint so that an echoed stream is rejected.
 const (
 	kindRead   = 0x01 // a chain of READs
 	kindQuery  = 0x02 // a query
 	kindData   = 0x81 // bytes of one READ
-	kindAnswer = 0x82 // the answer to a query
+	kindAnswer = 0x82 // the response to a query
 	kindError  = 0x83 // ends a request: the rest of it was not executed
 	kindBye    = 0x84 // the target ends the connection
 )
 
-// codeLast in a data frame: it completes its READ.
+// codeLast marks the final data frame of a READ.
 const codeLast = 0x01
 
 // Codes of error and bye frames.
@@ -52,24 +50,22 @@ const (
 	codeProtocol  = 0x04
 )
 
-// errProtocol: the peer sent what the protocol does not allow. The stream cannot
-// be trusted any further.
-var errProtocol = errors.New("tcp: protocol violated")
+// errProtocol means that the peer sent an invalid frame and the stream is unusable.
+var errProtocol = errors.New("tcp: protocol violation")
 
-// check tells damaged bytes from sound ones: a header's before its length is believed,
-// a payload's, where it is guarded, before its READ is complete.
+// checksum detects accidental corruption of headers and payloads.
 func check(b []byte) uint32 { return uint32(xxh3.Hash(b)) }
 
 // request is a decoded request frame. body is borrowed from the buffer it was
 // parsed in.
 type request struct {
 	kind  uint8
-	count int // READs; 1 for a query
+	count int // number of READs; 1 for a query
 	seq   uint32
 	body  []byte
 }
 
-// readAt is READ i of a chain.
+// readAt decodes the i-th READ of the frame.
 func (r *request) readAt(i int) (region rdma.RegionID, offset, length uint64) {
 	d := r.body[i*descriptorSize:][:descriptorSize]
 	return rdma.RegionID(binary.LittleEndian.Uint32(d[8:])),
@@ -77,7 +73,7 @@ func (r *request) readAt(i int) (region rdma.RegionID, offset, length uint64) {
 		uint64(binary.LittleEndian.Uint32(d[12:]))
 }
 
-// query of a query frame, and the most bytes that its answer may have.
+// query returns the frame's query and its maximum response size.
 func (r *request) query() (query []byte, limit uint64) {
 	return r.body[queryPrefixSize:], uint64(binary.LittleEndian.Uint32(r.body))
 }
@@ -97,7 +93,7 @@ func appendReads(dst []byte, seq uint32, reads []rdma.Read) []byte {
 	return dst
 }
 
-// appendQuery appends a query frame. limit is the room for the answer in bytes.
+// appendQuery appends a query frame. limit is the maximum response size in bytes.
 func appendQuery(dst []byte, seq uint32, limit uint32, query []byte) []byte {
 	start := len(dst)
 	dst = append(dst, make([]byte, requestHeaderSize)...)
@@ -119,14 +115,14 @@ func sealRequest(frame []byte, kind uint8, count int, seq uint32) {
 	binary.LittleEndian.PutUint32(frame[16:], check(frame[:16]))
 }
 
-// parseRequest decodes the frame at the start of b. size is its length in bytes,
-// or 0 where b holds only the beginning of it.
+// parseRequest decodes the frame at the start of b and returns its length, or 0 if it is
+// incomplete.
 func parseRequest(b []byte) (r request, size int, err error) {
 	if len(b) < requestHeaderSize {
 		return request{}, 0, nil
 	}
 	if got, want := binary.LittleEndian.Uint32(b[16:]), check(b[:16]); got != want {
-		return request{}, 0, fmt.Errorf("%w: request header check sum %#x, want %#x", errProtocol, got, want)
+		return request{}, 0, fmt.Errorf("%w: request header checksum %#x, want %#x", errProtocol, got, want)
 	}
 	r = request{kind: b[0], count: int(binary.LittleEndian.Uint16(b[2:])), seq: binary.LittleEndian.Uint32(b[8:])}
 	length := uint64(binary.LittleEndian.Uint32(b[4:]))
@@ -138,7 +134,7 @@ func parseRequest(b []byte) (r request, size int, err error) {
 	case r.kind == kindQuery && (r.count != 1 || length < queryPrefixSize || length > queryPrefixSize+maxQueryBytes):
 		err = fmt.Errorf("%w: query of %d bytes: want %d to %d", errProtocol, length, queryPrefixSize, queryPrefixSize+maxQueryBytes)
 	case r.kind != kindRead && r.kind != kindQuery:
-		err = fmt.Errorf("%w: request of kind %#x", errProtocol, r.kind)
+		err = fmt.Errorf("%w: unknown request kind %#x", errProtocol, r.kind)
 	}
 	if err != nil {
 		return request{}, 0, err
@@ -148,29 +144,26 @@ func parseRequest(b []byte) (r request, size int, err error) {
 	}
 	r.body = b[requestHeaderSize:][:length:length]
 	if got, want := binary.LittleEndian.Uint32(b[12:]), check(r.body); got != want {
-		return request{}, 0, fmt.Errorf("%w: request body check sum %#x, want %#x", errProtocol, got, want)
+		return request{}, 0, fmt.Errorf("%w: request body checksum %#x, want %#x", errProtocol, got, want)
 	}
 	return r, requestHeaderSize + int(length), nil
 }
 
-// response is a decoded response header. What is plausible for the request that
-// it answers is for the receiver to say.
+// response is a decoded response header. The receiver validates it against the request.
 type response struct {
 	kind   uint8
 	code   uint8
-	index  uint16 // READ within the frame of the request
-	length uint32 // bytes that follow
-	seq    uint32 // of the frame of the request
-	sum    uint32 // check of a guarded payload, else 0
+	index  uint16 // index of the READ in the request frame
+	length uint32 // payload size
+	seq    uint32 // sequence number of the request frame
+	sum    uint32 // payload checksum, or 0 if there is none
 }
 
-// guarded tells whether what is read from the region needs a check sum of ours. Control
-// records do, which have none of their own; objects and buckets prove themselves, and
-// are most of the bytes.
+// needsChecksum reports whether the transport must checksum data from region. Objects and buckets
+// have their own integrity checks, but control records do not.
 func guarded(region rdma.RegionID) bool { return region == rdma.ControlRegion }
 
-// seal writes the header of a frame whose payload is in place. length and sum are the
-// payload's.
+// seal computes the length and checksum of the payload in frame and writes the header.
 func (r response) seal(frame []byte, guard bool) {
 	payload := frame[responseHeaderSize:]
 	r.length = uint32(len(payload))
@@ -194,7 +187,7 @@ func (r response) put(b []byte) {
 func parseResponse(b []byte) (response, error) {
 	b = b[:responseHeaderSize]
 	if got, want := binary.LittleEndian.Uint32(b[16:]), check(b[:16]); got != want {
-		return response{}, fmt.Errorf("%w: response header check sum %#x, want %#x", errProtocol, got, want)
+		return response{}, fmt.Errorf("%w: response header checksum %#x, want %#x", errProtocol, got, want)
 	}
 	r := response{
 		kind: b[0], code: b[1],

@@ -72,7 +72,7 @@ func FuzzParseRequest(f *testing.F) {
 	f.Add(appendReads(nil, 1, []rdma.Read{{Region: 1, Dst: make([]byte, 8)}}))
 	f.Add(appendQuery(nil, 1, 10, []byte("q")))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		// Both as it came and with sound check sums, or nothing would get past them.
+		// Also try valid checksums, which random input would almost never have.
 		for _, b := range [][]byte{b, sealed(b)} {
 			r, size, err := parseRequest(b)
 			if err != nil || size == 0 {
@@ -92,7 +92,7 @@ func FuzzParseRequest(f *testing.F) {
 	})
 }
 
-// sealed gives the bytes the check sums of a request.
+// sealed returns a copy of b with valid request checksums.
 func sealed(b []byte) []byte {
 	b = bytes.Clone(b)
 	if len(b) < requestHeaderSize {
@@ -103,8 +103,7 @@ func sealed(b []byte) []byte {
 	return b
 }
 
-// asked is a receiver that waits for the answers to a few batches, without a
-// socket.
+// pendingConn returns a socketless connection with one in-flight batch per list of READ lengths.
 func asked(chains ...[]int) (*conn, []*rdma.Batch) {
 	c := &conn{}
 	c.send.init(c, nil)
@@ -127,8 +126,8 @@ func asked(chains ...[]int) (*conn, []*rdma.Batch) {
 	return c, batches
 }
 
-// answered is the stream that answers lengths, in segments of at most cut bytes;
-// the bytes of READ i of request s are all byte(s+i+1).
+// responseStream encodes the responses to request seq in segments of at most cut bytes. READ i is
+// filled with byte(seq+i+1).
 func answered(seq uint32, lengths []int, cut int) []byte {
 	var out []byte
 	for i, n := range lengths {
@@ -163,7 +162,7 @@ func feed(c *conn, stream []byte, n int) error {
 	return nil
 }
 
-// However the stream is cut, between sockets or between frames, the bytes arrive.
+// The receiver handles any split of the data across socket reads and frames.
 func TestReceiverSplits(t *testing.T) {
 	chains := [][]int{{64}, {1, 70, 8}, {40000}, {64, 64}}
 	for _, segment := range []int{1 << 20, 9000, 33} {
@@ -186,8 +185,7 @@ func TestReceiverSplits(t *testing.T) {
 	}
 }
 
-// Every flipped bit of a stream of answers is noticed, in headers and in what was read:
-// the batch that it belongs to does not complete.
+// A bit flip in any header or checksummed payload prevents the batch from succeeding.
 func TestReceiverDamage(t *testing.T) {
 	lengths := []int{64, 8}
 	good := answered(0, lengths, 40)
@@ -200,7 +198,7 @@ func TestReceiverDamage(t *testing.T) {
 			require.False(t, batches[0].Completed(), "bit %d", bit)
 		}
 	}
-	// Read straight to where it belongs.
+	// Cover the path that reads directly into Dst.
 	good = answered(0, []int{3 * directSize}, 3*directSize)
 	for _, at := range []int{responseHeaderSize, responseHeaderSize + 2*directSize, len(good) - 1} {
 		stream := bytes.Clone(good)
@@ -209,7 +207,7 @@ func TestReceiverDamage(t *testing.T) {
 		require.ErrorIs(t, feed(c, stream, directSize), errProtocol, "byte %d", at)
 		require.False(t, batches[0].Completed())
 	}
-	// Other regions have no check sum, and none is accepted.
+	// Data from other regions must not carry a checksum.
 	c, batches := asked([]int{8})
 	batches[0].Reads[0].Region = 1
 	require.ErrorIs(t, feed(c, answered(0, []int{8}, 8), 100), errProtocol)
@@ -221,7 +219,7 @@ func TestReceiverDamage(t *testing.T) {
 	require.True(t, batches[0].Completed())
 }
 
-// A stream that ends anywhere completes nothing early.
+// A truncated stream never completes a batch successfully.
 func TestReceiverTruncation(t *testing.T) {
 	stream := answered(0, []int{64, 8}, 40)
 	for n := range len(stream) {
@@ -233,21 +231,21 @@ func TestReceiverTruncation(t *testing.T) {
 	}
 }
 
-// Sound headers that answer something else than what was asked.
+// The receiver rejects well-formed headers that do not match the request.
 func TestReceiverRefuses(t *testing.T) {
 	for name, h := range map[string]response{
-		"another request":      {kind: kindData, code: codeLast, length: 64, seq: 1},
-		"another READ":         {kind: kindData, code: codeLast, length: 64, index: 1},
-		"too long":             {kind: kindData, code: codeLast, length: 65},
-		"short, called last":   {kind: kindData, code: codeLast, length: 63},
-		"whole, not last":      {kind: kindData, length: 64},
-		"empty":                {kind: kindData},
-		"unknown flag":         {kind: kindData, code: codeLast | 2, length: 64},
-		"answer to no query":   {kind: kindAnswer, code: codeLast, length: 64},
-		"unknown kind":         {kind: 0x99, length: 64},
-		"a request":            {kind: kindRead, length: 64},
-		"unknown error":        {kind: kindError, code: 99},
-		"the peer's complaint": {kind: kindBye, code: codeProtocol},
+		"another request":               {kind: kindData, code: codeLast, length: 64, seq: 1},
+		"another READ":                  {kind: kindData, code: codeLast, length: 64, index: 1},
+		"too long":                      {kind: kindData, code: codeLast, length: 65},
+		"partial segment marked last":   {kind: kindData, code: codeLast, length: 63},
+		"final segment not marked last": {kind: kindData, length: 64},
+		"empty":                         {kind: kindData},
+		"unknown flag":                  {kind: kindData, code: codeLast | 2, length: 64},
+		"query response to a READ":      {kind: kindAnswer, code: codeLast, length: 64},
+		"unknown kind":                  {kind: 0x99, length: 64},
+		"a request":                     {kind: kindRead, length: 64},
+		"unknown error":                 {kind: kindError, code: 99},
+		"protocol error from the peer":  {kind: kindBye, code: codeProtocol},
 	} {
 		c, batches := asked([]int{64})
 		stream := make([]byte, responseHeaderSize)
@@ -256,7 +254,7 @@ func TestReceiverRefuses(t *testing.T) {
 		require.False(t, batches[0].Completed(), name)
 	}
 	c, _ := asked()
-	require.ErrorIs(t, feed(c, answered(0, []int{8}, 8), 1000), errProtocol, "an answer to nothing")
+	require.ErrorIs(t, feed(c, answered(0, []int{8}, 8), 1000), errProtocol, "unsolicited response")
 	c, batches := asked([]int{64})
 	bye := make([]byte, responseHeaderSize)
 	response{kind: kindBye, code: codeRevoked}.put(bye)
@@ -264,8 +262,8 @@ func TestReceiverRefuses(t *testing.T) {
 	require.False(t, batches[0].Completed())
 }
 
-// FuzzReceiver: whatever comes, nothing but a whole answer completes a batch
-// without an error, and no byte lands outside of a Dst.
+// FuzzReceiver checks that only a full response completes a batch successfully and that nothing is
+// written outside Dst.
 func FuzzReceiver(f *testing.F) {
 	f.Add(answered(0, []int{64, 8}, 40), uint16(7), false)
 	f.Add(answered(0, []int{64, 8}, 64), uint16(1), true)
@@ -297,7 +295,7 @@ func FuzzReceiver(f *testing.F) {
 	})
 }
 
-// sealedHeaders repairs the check sums of each frame that the lengths lead to.
+// sealedHeaders returns a copy of b with valid checksums in every frame.
 func sealedHeaders(b []byte) []byte {
 	b = bytes.Clone(b)
 	for at := 0; len(b)-at >= responseHeaderSize; {
@@ -313,7 +311,7 @@ func sealedHeaders(b []byte) []byte {
 	return b
 }
 
-// The target's side, against a slow twin: requests in pieces, executed in order.
+// A session executes requests in order, however the input is split.
 func TestSessionSplits(t *testing.T) {
 	r := newUnconnected(t, Provider{MaxReadBytes: 1 << 20}, 1<<20)
 	rnd := rand.New(rand.NewPCG(3, 4))
@@ -362,7 +360,7 @@ func payloads(t *testing.T, stream []byte) (out []byte) {
 	return out
 }
 
-// FuzzSession: any request stream gives sound frames or a protocol error.
+// FuzzSession checks that any input produces valid frames or a protocol error.
 func FuzzSession(f *testing.F) {
 	region, query, _ := queryExample(f)
 	f.Add(appendReads(nil, 5, []rdma.Read{{Region: exampleChunk, Offset: 64, Dst: make([]byte, 64)}}))

@@ -17,7 +17,7 @@ func indexes(gids []ibv.GIDEntry) []int {
 	return all
 }
 
-// Several nodes on one device, each with an address of its own, use each its own GID.
+// Nodes that share a device each use the GID that matches their IP address.
 func TestGIDByAddress(t *testing.T) {
 	entry := func(index int, addr string, typ ibv.GIDType) ibv.GIDEntry {
 		return ibv.GIDEntry{Index: index, GID: ibv.GID(netip.MustParseAddr(addr).As16()), Type: typ}
@@ -30,7 +30,7 @@ func TestGIDByAddress(t *testing.T) {
 	require.Equal(t, []int{2, 4, 0, 1, 3}, indexes(Provider{}.byAddress(ranked)))
 	require.Equal(t, []int{4, 3, 2, 0, 1}, indexes(Provider{PreferAddress: addr("10.0.0.2")}.byAddress(ranked)))
 	require.Equal(t, []int{4, 3, 2, 0, 1}, indexes(Provider{PreferAddress: addr("::ffff:10.0.0.2")}.byAddress(ranked)))
-	require.Equal(t, []int{2, 4, 0, 1, 3}, indexes(Provider{PreferAddress: addr("192.0.2.1")}.byAddress(ranked)), "of no device: no matter")
+	require.Equal(t, []int{2, 4, 0, 1, 3}, indexes(Provider{PreferAddress: addr("192.0.2.1")}.byAddress(ranked)), "an unknown preferred address is ignored")
 	only := Provider{GIDAddresses: []netip.Addr{addr("10.0.0.1")}}
 	require.Equal(t, []int{2, 1}, indexes(only.byAddress(ranked)))
 
@@ -49,5 +49,5 @@ func TestGIDByAddress(t *testing.T) {
 	chosen = choose(Provider{GIDAddresses: []netip.Addr{addr("10.0.0.2")}}, []deviceView{view, other}, nil)
 	require.NoError(t, chosen.refusal())
 	require.Len(t, chosen.rails, 1)
-	require.Contains(t, chosen.devices[1].Ports[0].Verdict, "left out: no GID with an address that is wanted")
+	require.Contains(t, chosen.devices[1].Ports[0].Verdict, "10.0.0.2")
 }

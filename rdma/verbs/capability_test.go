@@ -10,8 +10,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// withoutIPCLock runs fn on a thread that has lost CAP_IPC_LOCK, and with it the
-// exemption from RLIMIT_MEMLOCK. The thread ends with it.
+// withoutIPCLock runs fn on a temporary thread without CAP_IPC_LOCK, so that RLIMIT_MEMLOCK
+// applies.
 func withoutIPCLock(t *testing.T, fn func() error) error {
 	t.Helper()
 	done := make(chan error, 1)

@@ -10,10 +10,10 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-// deviceView is what is known of a device before anything is decided about it.
+// deviceView is a snapshot of a device's attributes and ports.
 type deviceView struct {
 	info  ibv.DeviceInfo
-	err   error // why it could not be looked at
+	err   error // error opening or querying the device
 	attr  ibv.DeviceAttr
 	ports []portView
 }
@@ -21,32 +21,31 @@ type deviceView struct {
 type portView struct {
 	number int
 	attr   ibv.PortAttr
-	gids   []ibv.GIDEntry // in use, by index
+	gids   []ibv.GIDEntry // populated entries, in index order
 	pkeys  []uint16
 	err    error
 }
 
-// railSpec is a rail that the configuration and the devices allow: one port of one
-// device, and the GIDs to try on it, best first.
+// railSpec describes a usable rail: one port of one device and its candidate GIDs, best first.
 type railSpec struct {
 	device    string
 	port      int
 	gids      []ibv.GIDEntry // at least one
-	present   []ibv.GIDEntry // all of the port: what a connection may be using
+	present   []ibv.GIDEntry // all GIDs of the port, including non-candidates
 	pkeyIndex int
-	speed     uint64 // bits a second, 0 unknown
-	// grhRequired: the port sends no packets without a global header.
+	speed     uint64 // bits per second; 0 if unknown
+	// grhRequired is true if every packet needs a global routing header.
 	grhRequired bool
 }
 
-// slowFraction: a port slower than this part of the best one is left out, unless its
-// device is named. A rail takes whole batches, so a slow one would set the pace.
+// A port slower than 1/slowFraction of the fastest port is skipped unless its device is configured
+// by name. Batches are not split across rails, so a slow rail would dominate latency.
 const slowFraction = 4
 
-// maxGIDChoices is how many GIDs of a port are offered to be tried.
+// maxGIDChoices is the maximum number of candidate GIDs per port.
 const maxGIDChoices = 4
 
-// gidRank orders the GIDs of a port: 1 is best, 0 is never used. why says it in words.
+// gidRank returns a GID's preference and a description. Rank 1 is best and 0 is unusable.
 func gidRank(e ibv.GIDEntry, link ibv.LinkLayer) (rank int, why string) {
 	addr := e.GID.Addr()
 	switch {
@@ -70,10 +69,10 @@ func gidRank(e ibv.GIDEntry, link ibv.LinkLayer) (rank int, why string) {
 	case e.Type == ibv.GIDTypeRoCEv1:
 		return 4, "RoCE v1, link-local"
 	}
-	return 5, "type unknown: the library and the kernel do not tell"
+	return 5, "GID type not reported by the library or kernel"
 }
 
-// rankGIDs returns the usable GIDs, best first, equals by index.
+// rankGIDs returns the usable GIDs, sorted by rank and then by index.
 func rankGIDs(gids []ibv.GIDEntry, link ibv.LinkLayer) []ibv.GIDEntry {
 	out := make([]ibv.GIDEntry, 0, len(gids))
 	for _, e := range gids {
@@ -92,8 +91,7 @@ func rankGIDs(gids []ibv.GIDEntry, link ibv.LinkLayer) []ibv.GIDEntry {
 	return out
 }
 
-// byAddress applies the settings that name addresses to ranked GIDs. InfiniBand's and
-// iWARP's carry none.
+// byAddress applies GIDAddresses and PreferAddress to ranked RoCE GIDs.
 func (p Provider) byAddress(ranked []ibv.GIDEntry) []ibv.GIDEntry {
 	out := make([]ibv.GIDEntry, 0, len(ranked))
 	for _, e := range ranked {
@@ -109,7 +107,7 @@ func (p Provider) prefers(e ibv.GIDEntry) bool {
 	return p.PreferAddress.IsValid() && e.GID.Addr().Unmap() == p.PreferAddress.Unmap()
 }
 
-// missingAddresses are those that no GID of any device carries.
+// missingAddresses returns the GIDAddresses that no device has.
 func (p Provider) missingAddresses(views []deviceView) []netip.Addr {
 	return slices.DeleteFunc(slices.Clone(p.GIDAddresses), func(a netip.Addr) bool {
 		for _, v := range views {
@@ -123,7 +121,7 @@ func (p Provider) missingAddresses(views []deviceView) []netip.Addr {
 	})
 }
 
-// pkeyIndex finds a partition in a port's table; bit 15 is the membership.
+// pkeyIndex finds a partition key in a port's table, preferring full membership (bit 15).
 func pkeyIndex(table []uint16, want uint16) (int, bool) {
 	if want == 0 {
 		return 0, true
@@ -143,15 +141,14 @@ func pkeyIndex(table []uint16, want uint16) (int, bool) {
 	return limited, limited >= 0
 }
 
-// choice is what the configuration makes of the devices: a verdict on each, and the
-// rails to use.
+// choice is the result of device selection.
 type choice struct {
 	rails    []railSpec
-	devices  []Device // with verdicts, in the order of the views
-	problems []string // settings that cannot be met, as sentences
+	devices  []Device // in the same order as the views
+	problems []string // settings that cannot be satisfied
 }
 
-// choose decides. It is a function of its arguments alone.
+// choose selects the rails to use. It is a pure function.
 func choose(p Provider, views []deviceView, cmErr error) choice {
 	var c choice
 	best := uint64(0)
@@ -182,7 +179,7 @@ func choose(p Provider, views []deviceView, cmErr error) choice {
 		}
 	}
 	for _, a := range p.missingAddresses(views) {
-		c.problems = append(c.problems, fmt.Sprintf("no device has a GID with the address %s: give it to the network interface of an RDMA device", a))
+		c.problems = append(c.problems, fmt.Sprintf("no device has a GID with the address %s; assign it to the network interface of an RDMA device", a))
 	}
 	return c
 }
@@ -210,11 +207,11 @@ func (c *choice) judgeDevice(p Provider, v deviceView, d *Device, best uint64, c
 		d.Verdict = "cannot be opened: " + v.err.Error()
 		c.problemIfNamed(p, v, d.Verdict)
 	case v.info.Transport == ibv.TransportIWARP && cmErr != nil:
-		d.Verdict = "iWARP connects by rdma_cm only: " + cmErr.Error()
+		d.Verdict = "iWARP requires rdma_cm: " + cmErr.Error()
 		c.problemIfNamed(p, v, d.Verdict)
 	default:
 		if p.Port > len(v.ports) {
-			d.Verdict = fmt.Sprintf("has %d ports, port %d is wanted", len(v.ports), p.Port)
+			d.Verdict = fmt.Sprintf("has %d ports, but port %d is configured", len(v.ports), p.Port)
 			c.problemIfNamed(p, v, d.Verdict)
 			return
 		}
@@ -229,7 +226,7 @@ func (c *choice) judgeDevice(p Provider, v deviceView, d *Device, best uint64, c
 	}
 }
 
-// problemIfNamed: what keeps a device out matters to a user who named it.
+// problemIfNamed treats an unusable device as an error if it was configured by name.
 func (c *choice) problemIfNamed(p Provider, v deviceView, why string) {
 	if p.names(v.info.Name) {
 		c.problems = append(c.problems, fmt.Sprintf("device %s: %s", v.info.Name, why))
@@ -249,16 +246,16 @@ func (c *choice) judgePort(p Provider, v deviceView, port portView, out *Port, b
 	iwarp := v.info.Transport == ibv.TransportIWARP
 	switch {
 	case p.Port != 0 && p.Port != port.number:
-		refuse(false, "port %d is wanted", p.Port)
+		refuse(false, "skipped: only port %d is configured", p.Port)
 		return
 	case port.err != nil:
-		refuse(named, "cannot be looked at: %v", port.err)
+		refuse(named, "query failed: %v", port.err)
 		return
 	case port.attr.State != ibv.PortActive:
-		refuse(named || p.Port != 0, "it is %s (%s): want active; bring its network interface or link up", port.attr.State, port.attr.PhysState)
+		refuse(named || p.Port != 0, "state is %s (%s), want active; bring up its link or network interface", port.attr.State, port.attr.PhysState)
 		return
 	case !named && rate > 0 && rate < best/slowFraction:
-		refuse(false, "left out: %s, the best port has %s; name the device to use it", rateText(rate), rateText(best))
+		refuse(false, "skipped: %s is much slower than the fastest port (%s); configure the device by name to use it", rateText(rate), rateText(best))
 		return
 	case !iwarp && !pkeyFound:
 		refuse(true, "P_Key %#04x is not in its table, which has %s", p.PKey, pkeyList(port.pkeys))
@@ -270,16 +267,17 @@ func (c *choice) judgePort(p Provider, v deviceView, port portView, out *Port, b
 		ranked = p.byAddress(ranked)
 	}
 	if iwarp {
-		// Its table has one entry made of the MAC; rdma_cm goes by the interface's address.
+		// An iWARP port has one GID, derived from its MAC address. rdma_cm uses IP addresses
+		// instead.
 		ranked = port.gids
 	}
 	if len(p.GIDIndexes) == 0 || iwarp {
 		switch {
 		case len(ranked) == 0 && len(p.GIDAddresses) > 0 && len(port.gids) > 0:
-			refuse(false, "left out: no GID with an address that is wanted (%v); in use are %s", p.GIDAddresses, gidList(port.gids))
+			refuse(false, "skipped: no GID matches the configured addresses %v; available GIDs: %s", p.GIDAddresses, gidList(port.gids))
 			return
 		case len(ranked) == 0:
-			refuse(named, "no usable GID: give its network interface an address")
+			refuse(named, "no usable GID; assign an IP address to its network interface")
 			return
 		}
 		spec.gids = ranked[:min(len(ranked), maxGIDChoices)]
@@ -289,7 +287,7 @@ func (c *choice) judgePort(p Provider, v deviceView, port portView, out *Port, b
 		for _, index := range p.GIDIndexes {
 			e, ok := findGID(ranked, index)
 			if !ok {
-				refuse(true, "GID index %d is empty, zero or outside of its table of %d: in use are %s", index, port.attr.GIDTableLen, gidList(ranked))
+				refuse(true, "GID index %d is unusable or out of range (table size %d); available GIDs: %s", index, port.attr.GIDTableLen, gidList(ranked))
 				continue
 			}
 			one := spec

@@ -54,7 +54,7 @@ func TestRankGIDs(t *testing.T) {
 		entry(3, ibv.GIDTypeRoCEv2, "::ffff:10.0.0.1"), entry(4, ibv.GIDTypeRoCEv2, "::"), entry(5, ibv.GIDTypeRoCEv2, "2001:db8::1"),
 	}
 	want := []int{3, 5, 1, 2, 0}
-	for range 20 { // whatever the order in which they come
+	for range 20 { // the result must not depend on the input order
 		rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 		var got []int
 		for _, e := range rankGIDs(all, ibv.LinkEthernet) {
@@ -64,7 +64,7 @@ func TestRankGIDs(t *testing.T) {
 	}
 }
 
-// roce is a usable device with one port.
+// roce returns a usable single-port device.
 func roce(name string, change ...func(*deviceView)) deviceView {
 	v := deviceView{
 		info: ibv.DeviceInfo{Name: name, Transport: ibv.TransportIB, NodeType: "channel adapter", NUMANode: -1},
@@ -101,36 +101,36 @@ func TestChoose(t *testing.T) {
 		views   []deviceView
 		noCM    bool
 		want    []string // device/port/GID indexes of each rail
-		problem string   // part of what is refused at the start; "" for nothing
-		verdict string   // part of the first device's words
+		problem string   // substring of the startup error, if any
+		verdict string   // substring of the first device's verdict
 	}{
 		{name: "best GID first", views: []deviceView{roce("mlx5_0")}, want: []string{"mlx5_0/1/2,3,1,0"}},
 		{name: "two devices, two rails", views: []deviceView{roce("mlx5_0"), roce("mlx5_1")}, want: []string{"mlx5_0/1/2,3,1,0", "mlx5_1/1/2,3,1,0"}},
 		{name: "both ports", views: []deviceView{roce("mlx5_0", twoPorts)}, want: []string{"mlx5_0/1/2,3,1,0", "mlx5_0/2/2,3,1,0"}},
-		{name: "one port wanted", p: Provider{Port: 2}, views: []deviceView{roce("mlx5_0", twoPorts)}, want: []string{"mlx5_0/2/2,3,1,0"}},
-		{name: "port that is not there", p: Provider{Port: 2}, views: []deviceView{roce("mlx5_0")}, verdict: "has 1 ports, port 2 is wanted"},
-		{name: "EFA skipped with a word", views: []deviceView{roce("rdmap0", efa), roce("mlx5_0")}, want: []string{"mlx5_0/1/2,3,1,0"}, verdict: "EFA has no reliable connections"},
+		{name: "one port configured", p: Provider{Port: 2}, views: []deviceView{roce("mlx5_0", twoPorts)}, want: []string{"mlx5_0/2/2,3,1,0"}},
+		{name: "nonexistent port", p: Provider{Port: 2}, views: []deviceView{roce("mlx5_0")}, verdict: "port 2"},
+		{name: "EFA skipped", views: []deviceView{roce("rdmap0", efa), roce("mlx5_0")}, want: []string{"mlx5_0/1/2,3,1,0"}, verdict: "EFA has no reliable connections"},
 		{name: "EFA named", p: Provider{Devices: []string{"rdmap0"}}, views: []deviceView{roce("rdmap0", efa)}, problem: "device rdmap0: skipped: EFA"},
 		{name: "denied", p: Provider{DenyDevices: []string{"mlx5_*"}}, views: []deviceView{roce("mlx5_0"), roce("rxe0")}, want: []string{"rxe0/1/2,3,1,0"}, verdict: `denied by "mlx5_*"`},
 		{name: "deny wins", p: Provider{Devices: []string{"mlx5_0"}, DenyDevices: []string{"mlx5_0"}}, views: []deviceView{roce("mlx5_0")}, verdict: "denied"},
-		{name: "allowed by pattern", p: Provider{Devices: []string{"rxe*"}}, views: []deviceView{roce("mlx5_0"), roce("rxe0")}, want: []string{"rxe0/1/2,3,1,0"}, verdict: "not among the devices to use (rxe*)"},
+		{name: "allowed by pattern", p: Provider{Devices: []string{"rxe*"}}, views: []deviceView{roce("mlx5_0"), roce("rxe0")}, want: []string{"rxe0/1/2,3,1,0"}, verdict: "(rxe*)"},
 		{name: "named and missing", p: Provider{Devices: []string{"mlx5_7"}}, views: []deviceView{roce("mlx5_0")}, problem: `device "mlx5_7" does not exist: this host has mlx5_0`},
 		{name: "named, no device at all", p: Provider{Devices: []string{"mlx5_7"}}, problem: "this host has no RDMA device"},
 		{name: "port down", views: []deviceView{roce("mlx5_0", down), roce("mlx5_1")}, want: []string{"mlx5_1/1/2,3,1,0"}},
-		{name: "port down, named", p: Provider{Devices: []string{"mlx5_0"}}, views: []deviceView{roce("mlx5_0", down)}, problem: "device mlx5_0 port 1: it is down (polling): want active"},
-		{name: "slow left out", views: []deviceView{roce("mlx5_0"), roce("rxe0", slow)}, want: []string{"mlx5_0/1/2,3,1,0"}},
+		{name: "port down, named", p: Provider{Devices: []string{"mlx5_0"}}, views: []deviceView{roce("mlx5_0", down)}, problem: "device mlx5_0 port 1: state is down (polling)"},
+		{name: "slow port skipped", views: []deviceView{roce("mlx5_0"), roce("rxe0", slow)}, want: []string{"mlx5_0/1/2,3,1,0"}},
 		{name: "slow but named", p: Provider{Devices: []string{"mlx5_*", "rxe0"}}, views: []deviceView{roce("mlx5_0"), roce("rxe0", slow)}, want: []string{"mlx5_0/1/2,3,1,0", "rxe0/1/2,3,1,0"}},
 		{name: "slow and alone", views: []deviceView{roce("rxe0", slow)}, want: []string{"rxe0/1/2,3,1,0"}},
-		{name: "a denied device sets no pace", p: Provider{DenyDevices: []string{"mlx5_0"}}, views: []deviceView{roce("mlx5_0"), roce("rxe0", slow)}, want: []string{"rxe0/1/2,3,1,0"}},
+		{name: "denied device does not affect the speed threshold", p: Provider{DenyDevices: []string{"mlx5_0"}}, views: []deviceView{roce("mlx5_0"), roce("rxe0", slow)}, want: []string{"rxe0/1/2,3,1,0"}},
 		{name: "GID indexes", p: Provider{GIDIndexes: []int{3, 2}}, views: []deviceView{roce("mlx5_0")}, want: []string{"mlx5_0/1/3", "mlx5_0/1/2"}},
-		{name: "GID index out of range", p: Provider{GIDIndexes: []int{40}}, views: []deviceView{roce("mlx5_0")}, problem: "GID index 40 is empty, zero or outside of its table of 16: in use are 2 (10.0.0.1, RoCE v2)"},
+		{name: "GID index out of range", p: Provider{GIDIndexes: []int{40}}, views: []deviceView{roce("mlx5_0")}, problem: "GID index 40 is unusable or out of range (table size 16); available GIDs: 2 (10.0.0.1, RoCE v2)"},
 		{name: "no GID", views: []deviceView{roce("mlx5_0", noGID)}},
 		{name: "no GID, named", p: Provider{Devices: []string{"mlx5_0"}}, views: []deviceView{roce("mlx5_0", noGID)}, problem: "no usable GID"},
 		{name: "P_Key", p: Provider{PKey: 0x8001}, views: []deviceView{roce("mlx5_0")}, want: []string{"mlx5_0/1/2,3,1,0"}},
 		{name: "P_Key absent", p: Provider{PKey: 0x8123}, views: []deviceView{roce("mlx5_0")}, problem: "P_Key 0x8123 is not in its table, which has 0xffff, 0x8001, 0x0002"},
 		{name: "cannot be opened", views: []deviceView{roce("mlx5_0", broken)}, verdict: "cannot be opened: permission denied"},
 		{name: "iWARP", views: []deviceView{roce("siw0", iwarp)}, want: []string{"siw0/1/0,1,2,3"}},
-		{name: "iWARP without rdma_cm", noCM: true, views: []deviceView{roce("siw0", iwarp)}, verdict: "iWARP connects by rdma_cm only: no cm here"},
+		{name: "iWARP without rdma_cm", noCM: true, views: []deviceView{roce("siw0", iwarp)}, verdict: "rdma_cm: no cm here"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			var cm error
@@ -159,7 +159,7 @@ func TestChoose(t *testing.T) {
 				require.Contains(t, got.devices[0].Verdict, c.verdict)
 			}
 			if len(c.want) == 0 {
-				require.Error(t, got.refusal(), "nothing to work with must be an error")
+				require.Error(t, got.refusal(), "having no usable rail must be an error")
 			}
 			for _, d := range got.devices {
 				require.NotEmpty(t, d.Verdict, "every device has a verdict")
@@ -180,6 +180,6 @@ func TestPKeyIndex(t *testing.T) {
 		require.Equal(t, c.index, i, "%#x", c.want)
 	}
 	i, ok := pkeyIndex([]uint16{0xffff, 0x0009}, 0x8009)
-	require.True(t, ok, "a limited member is better than none")
+	require.True(t, ok, "limited membership is the fallback")
 	require.Equal(t, 1, i)
 }

@@ -17,21 +17,19 @@ import (
 	"github.com/kvd-io/kvd/rdma/wire"
 )
 
-// cmAvailable is nil where iWARP devices can be used.
+// cmAvailable returns an error if rdma_cm, which iWARP requires, is unavailable.
 func cmAvailable() error { return ibv.RDMACMAvailable() }
 
-// cmLink connects the queue pairs of one iWARP device by rdma_cm. The answer of the
-// exchange over gRPC names where the target listens and a token; the client's connect
-// request carries the token, which is good for one connection until the endpoint
-// expires. The two files beside this one hold its two ends.
+// cmLink is the connector for an iWARP device. The answer carries the target's rdma_cm addresses
+// and a single-use token, which the client presents in its connect request.
 //
-// What iWARP has not, and what stands in for it:
-//   - SENDs with an immediate: the client's words are of no bytes (it came, it reads),
-//     the target's goodbye carries its reason as payload.
-//   - A sink without remote rights: READ answers are written by the peer with a key to the
-//     sink. So a rail has a domain and a bounce ring of its own, and nothing else is in it.
-//   - A status that tells a refused READ from a lost connection (soft-iWARP): see refusal.
-//   - Completions after the peer is gone: the end is an event of rdma_cm.
+// iWARP differs from InfiniBand and RoCE in these ways:
+//   - SEND has no immediate data. The client sends empty messages, and the target sends its bye
+//     reason as a payload.
+//   - READ destinations must be remotely writable, so each rail isolates its bounce ring in a
+//     separate protection domain.
+//   - Soft-iWARP does not distinguish a rejected READ from a lost connection; see accessError.
+//   - A disconnect is reported by an rdma_cm event rather than by completions.
 type cmLink struct {
 	n   *nic
 	p   Provider
@@ -43,22 +41,21 @@ type cmLink struct {
 
 	mu struct {
 		sync.Mutex
-		addrs     []netip.Addr // of the device's interfaces
+		addrs     []netip.Addr // IP addresses of the device
 		listeners []*ibv.CMID
-		at        []netip.AddrPort // where they listen
+		at        []netip.AddrPort // listen addresses
 		tokens    map[cmToken]*servedRail
 		owners    map[*ibv.CMID]any // *servedRail or *cmDial
 	}
-	// listen is held while listeners are made: the first accept makes them.
+	// listen serializes the creation of listeners on the first accept.
 	listen sync.Mutex
 }
 
-// cmToken lets one client in, once.
+// cmToken authorizes one connection.
 type cmToken [16]byte
 
-// openCM opens a device whose queue pairs connect by rdma_cm. Queue pairs are made on a
-// context of our own: rdma_cm needs their numbers only, and so one registration of a
-// region serves all connections.
+// openCM opens an iWARP device. Queue pairs use our device context rather than rdma_cm's, so one
+// registration of a region serves all connections.
 func openCM(n *nic, p Provider, log *slog.Logger) error {
 	ch, err := ibv.NewCMChannel()
 	if err != nil {
@@ -81,12 +78,10 @@ func openCM(n *nic, p Provider, log *slog.Logger) error {
 	return nil
 }
 
-// fillRefusedKey keeps soft-iWARP's library from refusing one queue for ever. A queue is
-// mapped at an offset of the context's file, which the kernel gives out by first fit. The
-// library takes one of them, 0x90000, for its mark of a queue that can not be mapped
-// (SIW_INVAL_UOBJ_KEY of its ABI) and fails, without an errno; so does every later queue
-// that gets this offset. A completion queue that is made first and lies across it leaves
-// it to no other.
+// reserveInvalidOffset works around a Soft-iWARP bug. The kernel assigns mmap offsets to queues by
+// first fit, but the library mistakes offset 0x90000 for its error marker (SIW_INVAL_UOBJ_KEY) and
+// fails every queue that gets it. A large, unused completion queue created first covers that
+// offset.
 func fillRefusedKey(ctx *ibv.Context) (*ibv.CQ, error) {
 	const softIWARP, refused, entryBytes = 0x626d74, 0x90000, 32
 	attr, err := ctx.QueryDevice()
@@ -98,11 +93,11 @@ func fillRefusedKey(ctx *ibv.Context) (*ibv.CQ, error) {
 
 func (l *cmLink) kind() kind { return kindCM }
 
-// close frees the listeners and the channel; the rails are gone.
+// close releases the listeners and the event channel. All rails must already be closed.
 func (l *cmLink) close() error {
 	close(l.quit)
 	if err := l.ch.SetDeadline(past); err != nil {
-		l.log.Error("verbs: rdma_cm events not woken", "device", l.n.name, "err", err)
+		l.log.Error("verbs: failed to interrupt the rdma_cm event loop", "device", l.n.name, "err", err)
 	}
 	l.running.Wait()
 	l.mu.Lock()
@@ -116,7 +111,7 @@ func (l *cmLink) close() error {
 	return errors.Join(append(errs, l.ch.Close())...)
 }
 
-// run hands out events until the link is closed.
+// run dispatches rdma_cm events until the link is closed.
 func (l *cmLink) run() {
 	for {
 		ev, err := l.ch.Next()
@@ -129,8 +124,8 @@ func (l *cmLink) run() {
 		default:
 		}
 		if err != nil {
-			l.log.Error("verbs: no more rdma_cm events", "device", l.n.name, "err", err)
-			l.n.fatal.Store(true) // the fleet looks at it with its next scan
+			l.log.Error("verbs: failed to read rdma_cm event", "device", l.n.name, "err", err)
+			l.n.fatal.Store(true) // the next rescan removes the device
 			return
 		}
 		if ev.Type == ibv.CMConnectRequest {
@@ -146,7 +141,7 @@ func (l *cmLink) run() {
 		case *cmDial:
 			o.event(ev)
 		default:
-			if ev.Type == ibv.CMDeviceRemoval { // told to a listener
+			if ev.Type == ibv.CMDeviceRemoval { // event on a listener
 				l.n.fatal.Store(true)
 			}
 		}
@@ -159,20 +154,20 @@ func (l *cmLink) own(id *ibv.CMID, owner any) {
 	l.mu.owners[id] = owner
 }
 
-// shut destroys an id.
+// destroyID stops dispatching events for id and closes it.
 func (l *cmLink) shut(id *ibv.CMID) {
 	l.mu.Lock()
 	delete(l.mu.owners, id)
 	l.mu.Unlock()
 	if err := id.Close(); err != nil {
-		l.log.Error("verbs: rdma_cm id not released", "device", l.n.name, "err", err)
+		l.log.Error("verbs: failed to destroy rdma_cm ID", "device", l.n.name, "err", err)
 	}
 }
 
-// maxCMAddrs bounds the addresses of a device that are tried.
+// maxCMAddrs limits the IP addresses used per device.
 const maxCMAddrs = 16
 
-// addresses are the IP addresses that lead to the device: binding to one tells.
+// addresses returns the device's IP addresses, which it finds by test-binding local addresses.
 func (l *cmLink) addresses() ([]netip.Addr, error) {
 	l.mu.Lock()
 	addrs := l.mu.addrs
@@ -182,7 +177,7 @@ func (l *cmLink) addresses() ([]netip.Addr, error) {
 	}
 	host, err := l.hostAddresses()
 	if err != nil {
-		return nil, fmt.Errorf("verbs: %s: addresses of this host: %w", l.n.name, err)
+		return nil, fmt.Errorf("verbs: %s: list local addresses: %w", l.n.name, err)
 	}
 	for _, a := range host {
 		prefix, err := netip.ParsePrefix(a.String())
@@ -205,7 +200,7 @@ func (l *cmLink) addresses() ([]netip.Addr, error) {
 		}
 	}
 	if len(addrs) == 0 {
-		return nil, fmt.Errorf("%w: verbs: no IP address of this host leads to %s, which rdma_cm goes by: give its network interface one", rdma.ErrUnsupported, l.n.name)
+		return nil, fmt.Errorf("%w: verbs: %s has no IP address, which rdma_cm requires; assign one to its network interface", rdma.ErrUnsupported, l.n.name)
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -213,10 +208,9 @@ func (l *cmLink) addresses() ([]netip.Addr, error) {
 	return addrs, nil
 }
 
-// hostAddresses are those that may lead to the device. Binding an id to the address of
-// another one makes librdmacm open that, for as long as the process lives, and the
-// kernel can not remove a device that is open: so only the interface with the hardware
-// address is asked which an iWARP device shows as its GID, where one has it.
+// hostAddresses returns the addresses of the interface whose MAC address matches the device's GID,
+// or all local addresses if none matches. Binding another device's address would make librdmacm
+// keep that device open until the process exits, which blocks its removal.
 func (l *cmLink) hostAddresses() ([]net.Addr, error) {
 	attr, err := l.n.ctx.QueryDevice()
 	if err != nil {
@@ -252,12 +246,12 @@ func (l *cmLink) hostAddresses() ([]net.Addr, error) {
 	return net.InterfaceAddrs()
 }
 
-// nearest puts the addresses first that share most with one of those of the peer.
+// nearest sorts addresses by their longest common prefix with any peer address.
 func (l *cmLink) nearest(at []netip.AddrPort, peer []netip.Addr) []netip.AddrPort {
 	bits := func(a netip.AddrPort) int {
 		best := 0
 		if a.Addr() == l.p.PreferAddress.Unmap() {
-			best++ // among equals
+			best++ // tie breaker
 		}
 		for _, p := range peer {
 			if p.Is4() == a.Addr().Is4() {
@@ -271,14 +265,14 @@ func (l *cmLink) nearest(at []netip.AddrPort, peer []netip.Addr) []netip.AddrPor
 	return out
 }
 
-// What the two sides put into side.extra, and into the connect request.
+// These constants describe side.extra and the private data of a connect request.
 const (
 	maxCMOfferAddrs  = 3
 	maxCMAnswerAddrs = 2
 	cmPrivateMagic   = "kvdv"
 )
 
-// encodeCMOffer names where the client is.
+// encodeCMOffer encodes the client's IP addresses.
 func encodeCMOffer(addrs []netip.Addr) []byte {
 	addrs = addrs[:min(len(addrs), maxCMOfferAddrs)]
 	w := wire.Writer{}
@@ -291,7 +285,7 @@ func encodeCMOffer(addrs []netip.Addr) []byte {
 }
 
 func decodeCMOffer(b []byte) (addrs []netip.Addr, err error) {
-	r := wire.NewReader(b, "verbs offer of rdma_cm")
+	r := wire.NewReader(b, "verbs rdma_cm offer")
 	for range r.Count(maxCMOfferAddrs, "addresses") {
 		if b := r.Take(16); b != nil {
 			addrs = append(addrs, netip.AddrFrom16([16]byte(b)).Unmap())
@@ -300,7 +294,7 @@ func decodeCMOffer(b []byte) (addrs []netip.Addr, err error) {
 	return addrs, r.End()
 }
 
-// cmAnswer says where to connect, and with what.
+// cmAnswer holds the token and the target's listen addresses.
 type cmAnswer struct {
 	token cmToken
 	at    []netip.AddrPort
@@ -318,7 +312,7 @@ func (a cmAnswer) encode() []byte {
 }
 
 func decodeCMAnswer(b []byte) (a cmAnswer, err error) {
-	r := wire.NewReader(b, "verbs answer of rdma_cm")
+	r := wire.NewReader(b, "verbs rdma_cm answer")
 	copy(a.token[:], r.Take(len(a.token)))
 	for range r.Count(maxCMAnswerAddrs, "addresses") {
 		ip := r.Take(16)
@@ -333,22 +327,22 @@ func decodeCMAnswer(b []byte) (a cmAnswer, err error) {
 	return a, r.End()
 }
 
-// cmPrivate is the private data of a connect request.
+// cmPrivate encodes the private data of a connect request.
 func cmPrivate(t cmToken) []byte {
 	w := wire.Writer(cmPrivateMagic)
 	w.U8(protocolVersion)
 	return append(w, t[:]...)
 }
 
-// parseCMPrivate reads it; what follows is padding.
+// parseCMPrivate decodes a connect request's private data, ignoring trailing padding.
 func parseCMPrivate(b []byte) (t cmToken, err error) {
 	r := newReader(b, "connect request", cmPrivateMagic)
 	if v := r.U8(); r.Err() == nil && v != protocolVersion {
-		r.Fail("protocol version %d, want %d: bring both sides to the same release", v, protocolVersion)
+		r.Fail("protocol version %d, want %d; upgrade the older side", v, protocolVersion)
 	}
 	copy(t[:], r.Take(len(t)))
 	return t, r.Err()
 }
 
-// cmWord is the payload of a goodbye.
+// cmPayload encodes a control message as a SEND payload.
 func cmWord(imm uint32) []byte { return binary.LittleEndian.AppendUint32(nil, imm) }

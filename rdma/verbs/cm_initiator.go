@@ -13,25 +13,24 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-// cmRail is the initiator's end of a connection by rdma_cm: rail.extra. The peer has a
-// key to the memory while it answers READs, so nothing but the bounce ring and the
-// places for its words are in it.
+// cmRail is the client's iWARP state, stored in rail.extra. The peer can write to its memory, so it
+// contains only the bounce ring and the receive buffers.
 type cmRail struct {
 	pd   *ibv.PD
 	mem  *rdma.Memory
 	mr   *ibv.MR
-	room []byte // for words, wordSize bytes each; follows the ring
+	room []byte // receive buffers of recvSlotSize bytes, after the ring
 	id   *ibv.CMID
 }
 
-// wordSize keeps words of the peer apart by cache lines.
+// recvSlotSize gives each receive buffer its own cache line.
 const wordSize = 64
 
 // cmDial receives the events of a connection.
 type cmDial struct {
 	r      *rail
 	events chan ibv.CMEvent
-	up     bool // it was established; for the goroutine that hands out events alone
+	up     bool // connection established; accessed only by the event loop
 }
 
 func (l *cmLink) prepare(r *rail, own side) (side, error) {
@@ -56,7 +55,7 @@ func (l *cmLink) prepare(r *rail, own side) (side, error) {
 func (l *cmLink) makeEnd(r *rail, c *cmRail) (err error) {
 	ring := (l.p.BounceBytes + 4095) &^ 4095
 	if c.pd, err = l.n.ctx.NewPD(); err != nil {
-		return fmt.Errorf("%w: verbs: %s has a limit of %d protection domains: %w", rdma.ErrExhausted, l.n.name, l.n.attr.MaxPD, err)
+		return fmt.Errorf("%w: verbs: allocate protection domain on %s (device limit %d): %w", rdma.ErrExhausted, l.n.name, l.n.attr.MaxPD, err)
 	}
 	if c.mem, err = rdma.AllocMemory("kvd-iwarp-sink", uint64(ring+recvSlots*wordSize), rdma.MemoryOptions{}); err != nil {
 		return fmt.Errorf("%w: verbs: %w", rdma.ErrExhausted, err)
@@ -79,8 +78,8 @@ func (l *cmLink) makeEnd(r *rail, c *cmRail) (err error) {
 	return r.postRecvs()
 }
 
-// longest: soft-iWARP of Linux 6.1 answers a READ of up to 32 bytes that crosses a page
-// with the wrong bytes behind the crossing (siw_try_1seg). Such a one is posted in two.
+// maxReadLen splits short READs at page boundaries. Soft-iWARP in Linux 6.1 returns wrong data for
+// READs of up to 32 bytes that cross a page (siw_try_1seg).
 func (l *cmLink) longest(remoteAddr uint64, length int) int {
 	const short, page = 64, 4096
 	if length > short {
@@ -106,7 +105,7 @@ func (l *cmLink) word(r *rail, wc *ibv.Completion) uint32 {
 	return binary.LittleEndian.Uint32(r.extra.(*cmRail).room[slot*wordSize:])
 }
 
-// tell: the target knows what a word of no bytes means, that the client is there.
+// sendMessage sends an empty message, which the target treats as both hello and activity.
 func (l *cmLink) tell(r *rail, id uint64, _ uint32) error { return r.qp.PostWord(id, nil) }
 
 func (l *cmLink) connect(ctx context.Context, r *rail, a answerRail) error {
@@ -139,7 +138,8 @@ func (l *cmLink) connect(ctx context.Context, r *rail, a answerRail) error {
 	return fmt.Errorf("verbs: %s: connect by rdma_cm: %w", l.n.name, errors.Join(errs...))
 }
 
-// dial goes through the steps of rdma_cm. asked tells that the target was sent the token.
+// dial resolves the address and route and connects. tokenSent reports whether the token may have
+// been consumed.
 func (l *cmLink) dial(ctx context.Context, r *rail, d *cmDial, id *ibv.CMID, at netip.AddrPort, token cmToken, depth int) (asked bool, err error) {
 	left := func() time.Duration {
 		if end, ok := ctx.Deadline(); ok {
@@ -158,7 +158,7 @@ func (l *cmLink) dial(ctx context.Context, r *rail, d *cmDial, id *ibv.CMID, at 
 		return false, err
 	}
 	if got := id.DeviceName(); got != l.n.name {
-		return false, fmt.Errorf("the way there is by device %q, this rail's is %q", got, l.n.name)
+		return false, fmt.Errorf("route uses device %q, want %q", got, l.n.name)
 	}
 	if err := id.ResolveRoute(left()); err != nil {
 		return false, err
@@ -192,7 +192,7 @@ func (l *cmLink) leadsHere(ip netip.Addr) bool {
 	return false
 }
 
-// await waits for an event, and no longer than the connection is wanted.
+// await waits for the next event, which must be of type want.
 func (d *cmDial) await(ctx context.Context, want ibv.CMEventType) error {
 	select {
 	case ev := <-d.events:
@@ -204,7 +204,7 @@ func (d *cmDial) await(ctx context.Context, want ibv.CMEventType) error {
 			err = fmt.Errorf("%s, want %s", ev.Type, want)
 		}
 		if ev.Type == ibv.CMRejected {
-			return fmt.Errorf("%w: the target refused: the answer was used before, has expired or was revoked: %w", rdma.ErrHandshake, err)
+			return fmt.Errorf("%w: server rejected the token (already used, expired or revoked): %w", rdma.ErrHandshake, err)
 		}
 		return err
 	case <-d.r.dying:
@@ -214,7 +214,7 @@ func (d *cmDial) await(ctx context.Context, want ibv.CMEventType) error {
 	}
 }
 
-// event runs on the goroutine that hands them out.
+// event is called by the rdma_cm event loop.
 func (d *cmDial) event(ev ibv.CMEvent) {
 	if d.up {
 		if err := ev.Err(); err != nil {
@@ -225,22 +225,21 @@ func (d *cmDial) event(ev ibv.CMEvent) {
 	d.up = ev.Type == ibv.CMEstablished
 	select {
 	case d.events <- ev:
-	default: // more than all its steps have: it is not listened to any more
+	default: // the buffer only fills up after dial has returned
 	}
 }
 
-// leave: the end of the queue pair tells the target.
+// clientBye sends nothing, because rdma_cm reports the disconnect to the target.
 func (l *cmLink) leave(*rail, bye) bool { return false }
 
-// refusal: hardware tells that the target's device refused a READ, soft-iWARP only
-// flushes it, as it does when the target dies. Where other rails are left the READ goes
-// on there, and ends by whichever class they tell. On the last one it is of both classes: the
-// connection has ended, and perhaps the location is wrong.
+// accessError also handles Soft-iWARP, which reports a rejected READ and a dead target in the same
+// way. If other rails remain, the READ is retried there. On the last rail, the error wraps both
+// ErrAccess and ErrConnLost.
 func (l *cmLink) refusal(r *rail, s ibv.WCStatus) error {
 	if err := remoteRefusal(s); err != nil {
 		return err
 	}
-	// Which of the two comes is a race of soft-iWARP with the end of the connection.
+	// Soft-iWARP reports either status, depending on a race with the disconnect.
 	if s != ibv.WCWRFlushErr && s != ibv.WCLocQPOpErr {
 		return nil
 	}
@@ -250,7 +249,7 @@ func (l *cmLink) refusal(r *rail, s ibv.WCStatus) error {
 	if c == nil || c.cause() != nil || r.isDying() || len(*c.alive.Load()) > 1 {
 		return nil
 	}
-	return fmt.Errorf("%w: verbs: refused by the target's device, or %w: %s does not tell which", rdma.ErrAccess, rdma.ErrConnLost, l.n.name)
+	return fmt.Errorf("%w: verbs: READ rejected by the server's device, or %w (%s does not distinguish the two)", rdma.ErrAccess, rdma.ErrConnLost, l.n.name)
 }
 
 func (l *cmLink) drop(r *rail) {
@@ -272,6 +271,6 @@ func (l *cmLink) drop(r *rail) {
 		errs = append(errs, c.mem.Free())
 	}
 	if err := errors.Join(errs...); err != nil {
-		l.log.Error("verbs: sink not released", "device", l.n.name, "err", err)
+		l.log.Error("verbs: failed to release bounce buffer", "device", l.n.name, "err", err)
 	}
 }

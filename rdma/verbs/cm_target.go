@@ -10,18 +10,17 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-// cmServed is the target's end of a connection by rdma_cm: servedRail.extra, guarded by
-// servedRail.mu.
+// cmServed is the target's iWARP state, stored in servedRail.extra and guarded by servedRail.mu.
 type cmServed struct {
 	token cmToken
 	depth int
-	id    *ibv.CMID // nil before the client came
+	id    *ibv.CMID // nil until the client connects
 }
 
-// cmBacklog is how many clients may be waiting to be let in.
+// cmBacklog is the rdma_cm listen backlog.
 const cmBacklog = 128
 
-// listening returns where clients connect; the first call makes the listeners.
+// listening returns the listen addresses, creating the listeners on first use.
 func (l *cmLink) listening() ([]netip.AddrPort, error) {
 	l.listen.Lock()
 	defer l.listen.Unlock()
@@ -54,10 +53,10 @@ func (l *cmLink) listening() ([]netip.AddrPort, error) {
 		ids, at = append(ids, id), append(at, id.LocalAddr())
 	}
 	if len(at) == 0 {
-		return nil, fmt.Errorf("%w: verbs: %s listens nowhere: %w", rdma.ErrUnsupported, l.n.name, errors.Join(errs...))
+		return nil, fmt.Errorf("%w: verbs: failed to listen on any address of %s: %w", rdma.ErrUnsupported, l.n.name, errors.Join(errs...))
 	}
 	if err := errors.Join(errs...); err != nil {
-		l.log.Warn("verbs: not listening on every address", "device", l.n.name, "err", err)
+		l.log.Warn("verbs: failed to listen on some addresses", "device", l.n.name, "err", err)
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -82,11 +81,11 @@ func (l *cmLink) accept(r *servedRail, client side, _ []gidPair) (answerRail, er
 	a.depth = uint8(readDepth(int(client.depth), int(r.own.depth), l.p.MaxReadDepth))
 	a.gids = nil
 	s := &cmServed{depth: int(a.depth)}
-	_, _ = rand.Read(s.token[:]) // never fails: crypto/rand ends the process first
+	_, _ = rand.Read(s.token[:]) // never returns an error
 	at = l.nearest(at, from)
 	a.extra = cmAnswer{token: s.token, at: at[:min(len(at), maxCMAnswerAddrs)]}.encode()
 	err = r.withQP(func(qp *ibv.QP) error {
-		// Peers may READ through it, and nothing else; the kernel moves it on from here.
+		// Grant read access only. The kernel performs the remaining state transitions.
 		if err := qp.ToInit(ibv.InitParams{Port: r.spec.port, Access: ibv.AccessRemoteRead}); err != nil {
 			return err
 		}
@@ -108,7 +107,7 @@ func (l *cmLink) accept(r *servedRail, client side, _ []gidPair) (answerRail, er
 	return a, nil
 }
 
-// request lets a client in whose token is known, and not used before.
+// request accepts a connect request if its token is valid and unused.
 func (l *cmLink) request(ev ibv.CMEvent) {
 	token, err := parseCMPrivate(ev.PrivateData)
 	if err != nil {
@@ -121,7 +120,7 @@ func (l *cmLink) request(ev ibv.CMEvent) {
 	delete(l.mu.tokens, token)
 	l.mu.Unlock()
 	if r == nil {
-		l.log.Info("verbs: connect request refused: its token was used before, has expired or was revoked", "device", l.n.name, "from", ev.ID.RemoteAddr().String())
+		l.log.Info("verbs: rejected connect request: token already used, expired or revoked", "device", l.n.name, "from", ev.ID.RemoteAddr().String())
 		l.turnAway(ev.ID)
 		return
 	}
@@ -132,7 +131,7 @@ func (l *cmLink) request(ev ibv.CMEvent) {
 		return ev.ID.Accept(ibv.CMParams{QP: qp, ResponderResources: s.depth, InitiatorDepth: 1, RetryCount: l.p.Retry, RNRRetryCount: min(l.p.Retry, 6)})
 	})
 	switch {
-	case errors.Is(err, ibv.ErrClosed): // the endpoint ended meanwhile, and knows nothing of the id
+	case errors.Is(err, ibv.ErrClosed): // the endpoint closed before taking ownership of the ID
 		l.turnAway(ev.ID)
 	case err != nil:
 		l.end(r, fmt.Errorf("%w: verbs: %s: %w", rdma.ErrConnLost, l.n.name, err))
@@ -141,21 +140,21 @@ func (l *cmLink) request(ev ibv.CMEvent) {
 
 func (l *cmLink) turnAway(id *ibv.CMID) {
 	if err := id.Reject(nil); err != nil {
-		l.log.Debug("verbs: connect request not rejected", "device", l.n.name, "err", err)
+		l.log.Debug("verbs: failed to reject connect request", "device", l.n.name, "err", err)
 	}
 	l.shut(id)
 }
 
-// servedEvent: the client's first word, not CMEstablished, tells that it is there, for
-// before that word this side must not send.
+// servedEvent handles errors and disconnects. It ignores CMEstablished: the target must not send
+// before the client's first message, so only that message marks the client as connected.
 func (l *cmLink) servedEvent(r *servedRail, ev ibv.CMEvent) {
 	if err := ev.Err(); err != nil {
 		l.end(r, fmt.Errorf("%w: verbs: %s: %w", rdma.ErrConnLost, l.n.name, err))
 	}
 }
 
-// end takes a rail down on a goroutine of its own: its id cannot be destroyed by the one
-// that hands out events, as others may hold the rail and wait for events.
+// end closes a rail asynchronously. Doing so in the event loop could deadlock with a goroutine that
+// holds the rail while waiting for an event.
 func (l *cmLink) end(r *servedRail, why error) {
 	r.tn.t.work.Go(func() { r.ep.railEnded(r, why) })
 }

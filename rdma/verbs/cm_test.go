@@ -74,13 +74,13 @@ func TestCMNearest(t *testing.T) {
 	require.Equal(t, "10.1.0.1", first(l, "10.1.0.200"))
 	require.Equal(t, "fd00::1", first(l, "fd00::2"))
 	require.Equal(t, "10.2.0.9", first(l, "10.2.0.9"))
-	require.Equal(t, "10.1.0.1", first(l), "in their order where nothing is known of the peer")
+	require.Equal(t, "10.1.0.1", first(l), "the order is unchanged without peer addresses")
 	l.p.PreferAddress = netip.MustParseAddr("10.2.0.9")
-	require.Equal(t, "10.2.0.9", first(l), "the preferred one among equals")
+	require.Equal(t, "10.2.0.9", first(l), "PreferAddress breaks ties")
 	require.Len(t, l.nearest(at, nil), 4)
 }
 
-// TestCMLongest: a short READ never crosses a page, and all of it is posted in the end.
+// Short READs are split so that no part crosses a page boundary.
 func TestCMLongest(t *testing.T) {
 	l := &cmLink{}
 	for length := 1; length <= 200; length++ {
@@ -92,7 +92,7 @@ func TestCMLongest(t *testing.T) {
 					first, last := (at+uint64(done))/4096, (at+uint64(done+n)-1)/4096
 					require.Equal(t, first, last, "%d bytes at %d", length, at)
 				} else if done == 0 && n != length {
-					require.Equal(t, length, n, "a longer READ is one")
+					require.Equal(t, length, n, "long READs must not be split")
 				}
 				done += n
 			}
@@ -106,7 +106,7 @@ func FuzzCMMessages(f *testing.F) {
 	f.Add(cmPrivate(cmToken{}))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if a, err := decodeCMOffer(b); err == nil && string(encodeCMOffer(a)) != string(b) {
-			// An IPv4 address has one form on the wire: mapped.
+			// IPv4 addresses are always encoded as IPv4-mapped, so the encoding is unique.
 			t.Errorf("offer %x is encoded as %x", b, encodeCMOffer(a))
 		}
 		if a, err := decodeCMAnswer(b); err == nil && string(a.encode()) != string(b) {

@@ -10,10 +10,9 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// conn implements rdma.Conn: one queue pair on each rail that both sides have. A batch
-// goes whole to one of them, so a chain is executed in order. A rail that fails hands its
-// outstanding batches to the others, as READs may be repeated; with the last one the
-// connection is finished.
+// conn implements rdma.Conn with one queue pair per rail. Each batch uses a single rail, which
+// preserves its order. READs are idempotent, so the batches of a failed rail are retried on the
+// others. The connection ends with its last rail.
 type conn struct {
 	in   *initiator
 	node uint64
@@ -21,18 +20,18 @@ type conn struct {
 	all  []*rail // fixed once connected
 
 	alive       atomic.Pointer[[]*rail]
-	regions     atomic.Pointer[map[rdma.RegionID]*remote] // replaced, never changed
-	outstanding atomic.Int64                              // batches
+	regions     atomic.Pointer[map[rdma.RegionID]*remote] // copy-on-write
+	outstanding atomic.Int64                              // in-flight batches
 	waitFunc    rdma.WaitFunc
 
 	done chan struct{}
 	mu   struct {
 		sync.Mutex
-		cause   error // why it ends; the first reason stays
+		cause   error // first reason for closing
 		err     error // set before done is closed
-		chosen  bool  // alive is what works, not empty because nothing is known yet
+		chosen  bool  // alive has been initialized
 		closing bool
-		left    int // rails that are not gone
+		left    int // rails not yet torn down
 	}
 }
 
@@ -42,7 +41,7 @@ var _ rdma.Conn = (*conn)(nil)
 type remote struct {
 	addr   uint64
 	length uint64
-	// keys by rail.index.
+	// keys is indexed by rail.index.
 	keys []remoteKey
 }
 
@@ -59,13 +58,13 @@ func newConn(in *initiator, a answer) *conn {
 	return c
 }
 
-// adopt makes r a rail of the connection, before any of them is connected.
+// adopt adds r to the connection. It must be called before any rail is connected.
 func (c *conn) adopt(r *rail, a answerRail) {
 	r.index, r.device = len(c.all), a.device
 	c.all = append(c.all, r)
 	r.end.Lock()
 	defer r.end.Unlock()
-	if !r.end.torn { // otherwise its device went meanwhile, and nobody will report it
+	if !r.end.torn { // a rail that is already torn down will never call railGone
 		r.end.c = c
 		c.mu.Lock()
 		c.mu.left++
@@ -73,8 +72,8 @@ func (c *conn) adopt(r *rail, a answerRail) {
 	}
 }
 
-// awaitRails waits until each rail has greeted the target or failed, and returns how
-// many work.
+// awaitRails waits until each rail's hello is acknowledged or fails, and returns the number of
+// working rails.
 func (c *conn) awaitRails(ctx context.Context) (working int, errs []error) {
 	var alive []*rail
 	for _, r := range c.all {
@@ -96,7 +95,8 @@ func (c *conn) awaitRails(ctx context.Context) (working int, errs []error) {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	// One that failed just now was not there to take itself off.
+	// A rail that failed in the meantime could not remove itself from c.alive, which is still
+	// empty.
 	kept := alive[:0]
 	for _, r := range alive {
 		if !r.isDying() {
@@ -108,7 +108,7 @@ func (c *conn) awaitRails(ctx context.Context) (working int, errs []error) {
 	return len(kept), errs
 }
 
-// begin hands the connection over, unless the initiator was closed meanwhile.
+// begin registers the connection with the initiator, or closes it if the initiator is closed.
 func (c *conn) begin() (rdma.Conn, error) {
 	c.in.mu.Lock()
 	if c.in.mu.closed {
@@ -119,7 +119,7 @@ func (c *conn) begin() (rdma.Conn, error) {
 	c.in.mu.conns[c] = struct{}{}
 	c.in.mu.Unlock()
 	select {
-	case <-c.done: // before it was known
+	case <-c.done: // ended before it was registered
 		c.in.forget(c)
 	default:
 	}
@@ -140,11 +140,11 @@ func (c *conn) AddRegion(id rdma.RegionID, length uint64, b []byte) error {
 	}
 	switch {
 	case a.id != id:
-		return fmt.Errorf("%w: verbs: the attr is of region %d, not of %d", rdma.ErrAccess, a.id, id)
+		return fmt.Errorf("%w: verbs: attribute describes region %d, want %d", rdma.ErrAccess, a.id, id)
 	case length > a.length:
-		return fmt.Errorf("%w: verbs: region %d is said to have %d bytes, its attr has %d", rdma.ErrAccess, id, length, a.length)
+		return fmt.Errorf("%w: verbs: region %d: length %d exceeds the registered length %d", rdma.ErrAccess, id, length, a.length)
 	case a.boot != c.boot:
-		return fmt.Errorf("%w: verbs: region %d is of boot %#x, the connection of %#x", rdma.ErrAccess, id, a.boot, c.boot)
+		return fmt.Errorf("%w: verbs: region %d has boot ID %#x, but the connection has %#x", rdma.ErrAccess, id, a.boot, c.boot)
 	}
 	r := &remote{addr: a.addr, length: length, keys: make([]remoteKey, len(c.all))}
 	found := false
@@ -157,7 +157,7 @@ func (c *conn) AddRegion(id rdma.RegionID, length uint64, b []byte) error {
 		}
 	}
 	if !found {
-		return fmt.Errorf("%w: verbs: region %d has no key for a device of this connection: the attr is older than it, or the device has gone: ask for it again", rdma.ErrAccess, id)
+		return fmt.Errorf("%w: verbs: region %d has no key for any device of this connection; refresh the region table", rdma.ErrAccess, id)
 	}
 	grown := make(map[rdma.RegionID]*remote, len(old)+1)
 	maps.Copy(grown, old)
@@ -210,7 +210,7 @@ func (c *conn) Close() error {
 	return nil
 }
 
-// finish ends the connection for a reason that is not one rail's alone.
+// finish fails all rails, ending the connection.
 func (c *conn) finish(why error) {
 	c.mu.Lock()
 	if c.mu.cause == nil {
@@ -229,7 +229,7 @@ func (c *conn) cause() error {
 	return c.mu.cause
 }
 
-// leaving takes a rail that fails out of the choice.
+// removeRail stops routing batches to a failed rail.
 func (c *conn) leaving(r *rail) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -246,8 +246,8 @@ func (c *conn) leaving(r *rail) {
 	}
 }
 
-// railGone takes over what was outstanding on a rail: nothing of it touches a buffer any
-// more. Called once for each rail, by its own goroutine.
+// railGone retries or fails the batches of a destroyed rail, whose device can no longer write to
+// their buffers. The rail's goroutine calls it once.
 func (c *conn) railGone(r *rail, left []*work) {
 	cause := c.cause()
 	for _, w := range left {
@@ -262,7 +262,7 @@ func (c *conn) railGone(r *rail, left []*work) {
 		}
 	}
 	if cause == nil && len(left) > 0 {
-		c.in.log.Warn("verbs: a rail failed, its READs go on by another", "node", c.node, "device", r.n.name, "port", r.spec.port, "batches", len(left), "err", r.reason())
+		c.in.log.Warn("verbs: queue pair failed; retrying its READs on another", "node", c.node, "device", r.n.name, "port", r.spec.port, "batches", len(left), "err", r.reason())
 	}
 	c.mu.Lock()
 	c.mu.left--
@@ -280,7 +280,7 @@ func (c *conn) railGone(r *rail, left []*work) {
 	}
 }
 
-// complete gives a batch back. Nothing of w may be touched afterwards.
+// complete returns a batch to its caller. w must not be accessed afterwards.
 func (c *conn) complete(w *work, err error) {
 	c.outstanding.Add(-1)
 	w.b.Complete(err)

@@ -10,55 +10,52 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-// connector brings the two ends of a queue pair together, in the way that a kind of
-// device needs. It is a nic's, and may hold state of that nic.
+// connector implements connection setup and control messages for one kind of device. Each nic has
+// one.
 type connector interface {
 	kind() kind
 
-	// accept makes the target's end (servedRail.newQP, postRecvs) ready for the client
-	// or for its coming, and says what the client must know. ways are the pairs of GIDs
-	// to try.
+	// accept creates the target's queue pair and returns its parameters for the client. candidates
+	// lists the GID pairs to try.
 	accept(r *servedRail, client side, ways []gidPair) (answerRail, error)
-	// goodbye tells the client of r why it ends, if it can; servedRail.sent is called
-	// when it arrived. False: it cannot.
+	// serverBye posts a bye message to the client and reports whether it succeeded.
+	// servedRail.byeDone is called on completion.
 	goodbye(r *servedRail, why bye) bool
-	// release frees what accept made besides the queue pair, which is closed. Called
-	// once, with r.mu held.
+	// release frees the resources created by accept. It is called once, with r.mu held, after the
+	// queue pair is closed.
 	release(r *servedRail)
 
-	// prepare makes the initiator's end (rail.newQP) and says what the target must know.
+	// prepare creates the client's queue pair and returns its parameters for the target.
 	prepare(r *rail, own side) (side, error)
-	// connect completes it with the target's answer: READs and messages can be posted
-	// when it returns.
+	// connect uses the target's answer to make the queue pair ready to send.
 	connect(ctx context.Context, r *rail, a answerRail) error
-	// leave tells the target that r ends, if it can; rail.said is called when it arrived.
-	// False: it cannot.
+	// clientBye posts a bye message to the target and reports whether it did. rail.messageSent is
+	// called on completion.
 	leave(r *rail, why bye) bool
-	// longest is how much of a READ may be posted in one request.
+	// maxReadLen returns how many bytes of a READ may be posted as one work request.
 	longest(remoteAddr uint64, length int) int
-	// makeRoom posts a receive for a word of the target, in one of recvSlots places.
+	// postRecv posts a receive for a control message in one of recvSlots slots.
 	makeRoom(r *rail, slot uint64) error
-	// word reads what arrived.
+	// readMessage returns the control message received by wc.
 	word(r *rail, wc *ibv.Completion) uint32
-	// tell posts a word for the target.
+	// sendMessage posts a control message to the target.
 	tell(r *rail, id uint64, imm uint32) error
-	// refusal is the class of a failed READ that the target's device refused, nil for
-	// other failures.
+	// accessError returns ErrAccess if s means that the target rejected a READ, and nil otherwise.
 	refusal(r *rail, s ibv.WCStatus) error
-	// drop frees what prepare and connect made besides the queue pair, which is closed.
+	// drop frees the resources created by prepare and connect, after the queue pair is closed.
 	drop(r *rail)
 }
 
-// exchange connects InfiniBand and RoCE: each side learns the other's numbers from the
-// offer or the answer and moves its own queue pair.
+// exchange is the connector for InfiniBand and RoCE. The queue pair parameters travel in the offer
+// and answer, and each side performs its own state transitions.
 type exchange struct{}
 
 func (exchange) kind() kind { return kindExchange }
 
-// randomPSN starts the packet numbers of a connection where a stranger cannot guess it.
+// randomPSN returns an unpredictable initial packet sequence number, which makes spoofing harder.
 func randomPSN() uint32 {
 	var b [4]byte
-	_, _ = rand.Read(b[:]) // never fails: crypto/rand ends the process first
+	_, _ = rand.Read(b[:]) // never returns an error
 	return binary.LittleEndian.Uint32(b[:]) & maxNumber24
 }
 
@@ -73,7 +70,7 @@ func (exchange) accept(r *servedRail, client side, ways []gidPair) (answerRail, 
 	a.mtu = min(client.mtu, r.own.mtu)
 	a.depth = uint8(readDepth(int(client.depth), int(r.own.depth), p.MaxReadDepth))
 	err = r.withQP(func(qp *ibv.QP) error {
-		// Peers may READ through it, and nothing else.
+		// Grant read access only.
 		if err := qp.ToInit(ibv.InitParams{Port: r.spec.port, PKeyIndex: r.spec.pkeyIndex, Access: ibv.AccessRemoteRead}); err != nil {
 			return err
 		}
@@ -92,14 +89,14 @@ func (exchange) accept(r *servedRail, client side, ways []gidPair) (answerRail, 
 		return qp.ToRTS(rtsParams(p, a.psn, 1))
 	})
 	if err != nil {
-		return answerRail{}, fmt.Errorf("%w: verbs: no way from %s port %d to the client (%s): %w",
+		return answerRail{}, fmt.Errorf("%w: verbs: no route from %s port %d to the client (%s): %w",
 			rdma.ErrUnsupported, n.name, r.spec.port, describeSides([]side{client}), err)
 	}
 	return a, nil
 }
 
-// tryWays moves a queue pair by the first way that works; a refused move leaves it
-// where it was.
+// tryGIDPairs returns the first pair for which the state transition succeeds. A failed transition
+// leaves the queue pair unchanged.
 func tryWays(ways []gidPair, move func(gidPair) error) (gidPair, error) {
 	var last error
 	for _, w := range ways {
@@ -110,7 +107,7 @@ func tryWays(ways []gidPair, move func(gidPair) error) (gidPair, error) {
 	return gidPair{}, last
 }
 
-// rtrParams lead to the peer's queue pair by one pair of GIDs.
+// rtrParams returns the parameters for reaching the peer's queue pair over one pair of GIDs.
 func rtrParams(p Provider, spec railSpec, n *nic, peer side, peerGID wireGID, own ibv.GIDEntry, mtu ibv.MTU, depth int) ibv.RTRParams {
 	return ibv.RTRParams{
 		DestQPN: peer.qpn, PSN: peer.psn, PathMTU: mtu, MaxDestRdAtomic: depth, MinRNRTimer: p.MinRNRTimer,
@@ -135,7 +132,7 @@ func (exchange) prepare(r *rail, own side) (side, error) {
 	if err != nil {
 		return side{}, err
 	}
-	// A peer may do nothing to this side.
+	// Grant no remote access.
 	if err := qp.ToInit(ibv.InitParams{Port: r.spec.port, PKeyIndex: r.spec.pkeyIndex}); err != nil {
 		return side{}, err
 	}
@@ -149,11 +146,11 @@ func (exchange) prepare(r *rail, own side) (side, error) {
 
 func (exchange) connect(_ context.Context, r *rail, a answerRail) error {
 	if int(a.clientGID) >= len(r.spec.gids) || len(a.gids) != 1 {
-		return fmt.Errorf("%w: verbs: answer: GID %d of %d, and %d of the target: want one of each", rdma.ErrHandshake, a.clientGID, len(r.spec.gids), len(a.gids))
+		return fmt.Errorf("%w: verbs: server selected client GID %d of %d and %d server GIDs, want one valid GID on each side", rdma.ErrHandshake, a.clientGID, len(r.spec.gids), len(a.gids))
 	}
 	r.gid = r.spec.gids[a.clientGID]
 	if err := r.qp.ToRTR(rtrParams(r.in.p, r.spec, r.n, a.side, a.gids[0], r.gid, a.mtu, 1)); err != nil {
-		return fmt.Errorf("%w: verbs: no way from %s port %d to %s: %w", rdma.ErrUnsupported, r.n.name, r.spec.port, a.gids[0].gid, err)
+		return fmt.Errorf("%w: verbs: no route from %s port %d to %s: %w", rdma.ErrUnsupported, r.n.name, r.spec.port, a.gids[0].gid, err)
 	}
 	if err := r.qp.ToRTS(rtsParams(r.in.p, r.psn, int(a.depth))); err != nil {
 		return fmt.Errorf("%w: verbs: %s: %w", rdma.ErrUnsupported, r.n.name, err)

@@ -6,24 +6,25 @@ import (
 	"sync/atomic"
 )
 
-// RailStats counts what one port carried.
+// RailStats holds the counters of one port.
 type RailStats struct {
 	Device string `json:"device"`
 	Port   int    `json:"port"`
-	// QueuePairs open now.
+	// QueuePairs is the number of open queue pairs.
 	QueuePairs int64 `json:"queue_pairs"`
-	// Of an initiator: batches and READs posted, bytes arrived, queue pairs that failed.
+	// Initiators count posted batches and READs, received bytes and failed queue pairs.
 	Batches  uint64 `json:"batches,omitempty"`
 	Reads    uint64 `json:"reads,omitempty"`
 	Bytes    uint64 `json:"bytes,omitempty"`
 	Failures uint64 `json:"failures,omitempty"`
-	// Of a target: connections closed to make room for others, all its devices together.
+	// Evicted counts the connections that a target closed because of MaxQueuePairs, across all
+	// devices.
 	Evicted uint64 `json:"evicted,omitempty"`
 }
 
 // RailCounter is implemented by the targets and initiators of this provider.
 type RailCounter interface {
-	// RailStats of every port that was used since the start, by device and port.
+	// RailStats returns the counters of every port used so far, sorted by device and port.
 	RailStats() []RailStats
 }
 

@@ -7,18 +7,17 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-// Report is what Discover found, for people and for JSON.
+// Report is the result of Discover.
 type Report struct {
-	Build     string    `json:"build"` // "built with verbs" or why not
+	Build     string    `json:"build"` // see ibv.LibraryStatus.BuildNote
 	Libraries []Library `json:"libraries"`
 	Devices   []Device  `json:"devices"`
-	// Rails are the ports that a target or initiator with these settings would use now,
-	// in words.
+	// Rails describes the ports that these settings would use.
 	Rails []string `json:"rails"`
-	// Problems are settings that this host cannot meet, as sentences. A target and an
-	// initiator refuse to start with any.
+	// Problems lists settings that this host cannot satisfy. Any problem prevents the transport
+	// from starting.
 	Problems []string `json:"problems,omitempty"`
-	// Verdict is one sentence: what would be used, or why nothing can be.
+	// Verdict summarizes which ports would be used, or why none can be.
 	Verdict string  `json:"verdict"`
 	Usable  bool    `json:"usable"`
 	Memlock Memlock `json:"memlock"`
@@ -33,7 +32,7 @@ type Library struct {
 	Problem string `json:"problem,omitempty"`
 }
 
-// Device is an RDMA device with the verdict on it.
+// Device describes an RDMA device and whether it would be used.
 type Device struct {
 	Name      string `json:"name"`
 	Type      string `json:"type"`      // "channel adapter", "RNIC"
@@ -48,22 +47,22 @@ type Device struct {
 	Verdict   string `json:"verdict"`
 }
 
-// Limits of a device. They are hints: other processes use it too.
+// Limits holds a device's limits, which are shared with other processes.
 type Limits struct {
 	QueuePairs      int    `json:"queue_pairs"`
 	QueueDepth      int    `json:"queue_depth"`
 	Completions     int    `json:"completions"`
 	Regions         int    `json:"regions"`
 	RegionBytes     uint64 `json:"region_bytes"`
-	ReadsServed     int    `json:"reads_served"`     // at a time on one queue pair, as target
-	ReadsOutbound   int    `json:"reads_outbound"`   // at a time on one queue pair, as initiator
+	ReadsServed     int    `json:"reads_served"`     // concurrent incoming READs per queue pair
+	ReadsOutbound   int    `json:"reads_outbound"`   // concurrent outgoing READs per queue pair
 	MemoryWindows   int    `json:"memory_windows"`   // 0: none
-	OnDemandPaging  bool   `json:"on_demand_paging"` // of READs
+	OnDemandPaging  bool   `json:"on_demand_paging"` // supported for READs
 	ProtectionDoms  int    `json:"protection_domains"`
 	ScatterElements int    `json:"scatter_elements"`
 }
 
-// Port of a device.
+// Port describes a device port.
 type Port struct {
 	Number        int      `json:"number"`
 	State         string   `json:"state"`
@@ -79,7 +78,7 @@ type Port struct {
 	Verdict       string   `json:"verdict"`
 }
 
-// GID of a port, with its rank.
+// GID describes an entry of a port's GID table.
 type GID struct {
 	Index   int    `json:"index"`
 	Address string `json:"address"`
@@ -99,9 +98,8 @@ func (p *Port) mark(used []ibv.GIDEntry) {
 	}
 }
 
-// Discover looks at the libraries and devices of this host and says what would be used
-// with these settings and why. It opens each device for a moment, registers nothing, and
-// works on a host without any of it.
+// Discover reports the host's RDMA libraries and devices and which of them these settings would
+// use. It opens each device briefly, registers no memory and also works on hosts without RDMA.
 func (p Provider) Discover() Report {
 	p = p.withDefaults()
 	s := ibv.Status()
@@ -141,13 +139,13 @@ func (s railSpec) String() string {
 	return fmt.Sprintf("%s port %d, GID %d (%s, %s), %s", s.device, s.port, s.gids[0].Index, s.gids[0].GID, s.gids[0].Type, rateText(s.speed))
 }
 
-// refusal is nil where there are rails to work with and no setting is violated.
+// err returns an error if a setting cannot be satisfied or no rail is usable.
 func (c choice) refusal() error {
 	switch {
 	case len(c.problems) > 0:
 		return fmt.Errorf("%s", strings.Join(c.problems, "; "))
 	case len(c.devices) == 0:
-		return fmt.Errorf("this host has no RDMA device (a virtual one: rdma link add rxe0 type rxe netdev eth0)")
+		return fmt.Errorf("this host has no RDMA device (to add a software device: rdma link add rxe0 type rxe netdev eth0)")
 	case len(c.rails) == 0:
 		var why []string
 		for _, d := range c.devices {
@@ -164,7 +162,7 @@ func (c choice) refusal() error {
 	return nil
 }
 
-// survey looks at every device. One that cannot be opened is part of the result.
+// inspectDevices queries all devices. Per-device errors are recorded in the views.
 func survey() ([]deviceView, error) {
 	infos, err := ibv.Devices()
 	if err != nil {
@@ -191,7 +189,7 @@ func lookAt(info ibv.DeviceInfo) deviceView {
 	return v
 }
 
-// view fills in what an open device tells.
+// query fills in v from an open device.
 func (v *deviceView) view(ctx *ibv.Context) {
 	if v.attr, v.err = ctx.QueryDevice(); v.err != nil {
 		return
@@ -216,7 +214,7 @@ func viewPort(ctx *ibv.Context, n int, info ibv.DeviceInfo) portView {
 	return p
 }
 
-// describe is a view in words, without a verdict.
+// describe converts a view to its report form, without a selection verdict.
 func describe(v deviceView) Device {
 	a := v.attr
 	d := Device{

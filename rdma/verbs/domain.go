@@ -19,8 +19,8 @@ type domain struct {
 	t    *target
 	name string
 
-	// parts is guarded by target.topo: written under its lock, or by Close, which has
-	// life.
+	// pds is guarded by target.topo. Close modifies it while holding life instead of topo's write
+	// lock.
 	parts map[*nic]*ibv.PD
 
 	// life is read-locked by Register, Deregister and Accept, locked by Close.
@@ -38,8 +38,8 @@ var (
 	_ rdma.AttrSource = (*domain)(nil)
 )
 
-// region is one registered memory. Its mrs change under target.topo's lock, or by the
-// one Register or Deregister that is at work on it.
+// region is registered memory. mrs is modified with target.topo write-locked, or by the call that
+// set busy.
 type region struct {
 	id    rdma.RegionID
 	bytes []byte
@@ -49,7 +49,7 @@ type region struct {
 
 func (d *domain) closedErr() error { return fmt.Errorf("%w: verbs: domain %q", rdma.ErrClosed, d.name) }
 
-// Register implements rdma.Domain. Regions may be registered at the same time.
+// Register implements rdma.Domain. Concurrent calls run in parallel.
 func (d *domain) Register(id rdma.RegionID, m *rdma.Memory) ([]byte, error) {
 	d.t.topo.RLock()
 	defer d.t.topo.RUnlock()
@@ -66,7 +66,7 @@ func (d *domain) Register(id rdma.RegionID, m *rdma.Memory) ([]byte, error) {
 		return nil, d.closedErr()
 	case taken:
 		d.mu.Unlock()
-		return nil, fmt.Errorf("verbs: region %d of domain %q is registered: take another id", id, d.name)
+		return nil, fmt.Errorf("verbs: region %d of domain %q is already registered", id, d.name)
 	}
 	d.mu.regions[id] = r
 	count := len(d.mu.regions)
@@ -82,12 +82,12 @@ func (d *domain) Register(id rdma.RegionID, m *rdma.Memory) ([]byte, error) {
 		return nil, err
 	}
 	if err != nil {
-		d.t.log.Warn("verbs: region not on every device", "domain", d.name, "region", id, "err", err)
+		d.t.log.Warn("verbs: failed to register region on some devices", "domain", d.name, "region", id, "err", err)
 	}
 	return d.attrLocked(r), nil
 }
 
-// registerOn registers on all devices at the same time.
+// registerOnAll registers r with all devices in parallel.
 func (d *domain) registerOn(r *region, count int) error {
 	type outcome struct {
 		n   *nic
@@ -116,10 +116,10 @@ func (d *domain) registerOn(r *region, count int) error {
 func (d *domain) registerAt(n *nic, pd *ibv.PD, r *region, count int) (*ibv.MR, error) {
 	size := uint64(len(r.bytes))
 	if n.attr.MaxMRSize > 0 && size > n.attr.MaxMRSize {
-		return nil, fmt.Errorf("%w: verbs: region %d has %s, a region on %s has at most %s: choose smaller chunks",
+		return nil, fmt.Errorf("%w: verbs: region %d (%s) is too large for %s (limit %s); lower --max-region-size",
 			rdma.ErrExhausted, r.id, sizeText(size), n.name, sizeText(n.attr.MaxMRSize))
 	}
-	// Peers may READ, and nothing else.
+	// Grant read access only.
 	mr, err := pd.RegMR(r.bytes, ibv.AccessRemoteRead)
 	if err != nil {
 		return nil, refusedRegistration(err, n.name, size, count, n.attr)
@@ -159,7 +159,7 @@ func (r *region) release() error {
 	return errors.Join(errs...)
 }
 
-// attrLocked needs d.mu and a topology that stands still.
+// attrLocked encodes the region's attribute. The caller must hold d.mu and target.topo.
 func (d *domain) attrLocked(r *region) []byte {
 	a := attr{id: r.id, boot: d.t.cfg.BootID, addr: uint64(uintptr(unsafe.Pointer(unsafe.SliceData(r.bytes)))), length: uint64(len(r.bytes))}
 	for n, mr := range r.mrs {
@@ -181,12 +181,12 @@ func (d *domain) Attr(id rdma.RegionID) ([]byte, error) {
 		return nil, fmt.Errorf("%w: verbs: region %d of domain %q is not registered", rdma.ErrAccess, id, d.name)
 	}
 	if len(r.mrs) == 0 {
-		return nil, fmt.Errorf("%w: verbs: region %d of domain %q: no device is there", rdma.ErrExhausted, id, d.name)
+		return nil, fmt.Errorf("%w: verbs: region %d of domain %q is not registered with any device", rdma.ErrExhausted, id, d.name)
 	}
 	return d.attrLocked(r), nil
 }
 
-// extend makes the domain exist on a device that came. The caller holds topo's lock.
+// addDevice registers the domain's regions with a new device. The caller must hold target.topo.
 func (d *domain) extend(n *nic) error {
 	d.mu.Lock()
 	if d.mu.closed {
@@ -200,7 +200,7 @@ func (d *domain) extend(n *nic) error {
 	d.mu.Unlock()
 	pd, err := n.ctx.NewPD()
 	if err != nil {
-		return fmt.Errorf("%w: verbs: %s has a limit of %d protection domains: %w", rdma.ErrExhausted, n.name, n.attr.MaxPD, err)
+		return fmt.Errorf("%w: verbs: allocate protection domain on %s (device limit %d): %w", rdma.ErrExhausted, n.name, n.attr.MaxPD, err)
 	}
 	d.parts[n] = pd
 	errs := make([]error, len(regions))
@@ -214,8 +214,7 @@ func (d *domain) extend(n *nic) error {
 	return errors.Join(errs...)
 }
 
-// parallel runs fn for 0 to n-1, a few at a time: registering is the kernel's work on
-// the memory's pages, which more goroutines than processors do not speed up.
+// parallel calls fn for 0 to n-1. Concurrency is limited because registration is CPU-bound.
 func parallel(n int, fn func(int)) {
 	const workers = 8
 	next := make(chan int)
@@ -234,8 +233,8 @@ func parallel(n int, fn func(int)) {
 	wg.Wait()
 }
 
-// retract takes the domain off a device, whose rails have ended. The caller holds topo's
-// lock.
+// removeDevice releases the domain's resources on a device whose rails are closed. The caller must
+// hold target.topo.
 func (d *domain) retract(n *nic) {
 	d.mu.Lock()
 	var errs []error
@@ -251,12 +250,11 @@ func (d *domain) retract(n *nic) {
 		delete(d.parts, n)
 	}
 	if err := errors.Join(errs...); err != nil {
-		d.t.log.Error("verbs: domain not released on a device", "domain", d.name, "device", n.name, "err", err)
+		d.t.log.Error("verbs: failed to release protection domain", "domain", d.name, "device", n.name, "err", err)
 	}
 }
 
-// Accept implements rdma.Domain: it makes a queue pair for each pair of rails that match
-// and has it ready when the client hears of it.
+// Accept implements rdma.Domain. It creates a queue pair for each matching pair of rails.
 func (d *domain) Accept(ctx context.Context, peer rdma.Peer, b []byte) ([]byte, rdma.Endpoint, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, nil, fmt.Errorf("%w: verbs: accept: %w", rdma.ErrTimeout, err)
@@ -285,13 +283,12 @@ func (d *domain) Accept(ctx context.Context, peer rdma.Peer, b []byte) ([]byte, 
 		for _, r := range rails {
 			r.close()
 		}
-		return nil, nil, fmt.Errorf("%w: verbs: the queue pairs failed at once", rdma.ErrConnLost)
+		return nil, nil, fmt.Errorf("%w: verbs: all queue pairs failed during setup", rdma.ErrConnLost)
 	}
 	return a.encode(), ep, nil
 }
 
-// serve makes the endpoint's rails and their part of the answer. With an error nothing
-// is left of them.
+// openRails creates the endpoint's rails and adds them to the answer. It leaves none open on error.
 func (d *domain) serve(ep *endpoint, o offer, a *answer) ([]*servedRail, error) {
 	type place struct {
 		tn   *targetNIC
@@ -306,7 +303,7 @@ func (d *domain) serve(ep *endpoint, o offer, a *answer) ([]*servedRail, error) 
 		for _, spec := range n.specs() {
 			s, _, err := n.side(spec, n.attr.MaxQPRdAtomic, d.t.p)
 			if err != nil {
-				d.t.log.Warn("verbs: rail left out", "device", n.name, "port", spec.port, "err", err)
+				d.t.log.Warn("verbs: failed to query port; skipping it", "device", n.name, "port", spec.port, "err", err)
 				continue
 			}
 			places, own = append(places, place{tn, spec}), append(own, s)
@@ -314,7 +311,7 @@ func (d *domain) serve(ep *endpoint, o offer, a *answer) ([]*servedRail, error) 
 	}
 	pairs := pairRails(o.rails, own)
 	if len(pairs) == 0 {
-		return nil, fmt.Errorf("%w: verbs: client %q has %s; this node has %s: nothing of it matches", rdma.ErrUnsupported, ep.peer.Name, describeSides(o.rails), describeSides(own))
+		return nil, fmt.Errorf("%w: verbs: no compatible ports: client %q has %s; this node has %s", rdma.ErrUnsupported, ep.peer.Name, describeSides(o.rails), describeSides(own))
 	}
 	var errs []error
 	var rails []*servedRail
@@ -337,7 +334,7 @@ func (d *domain) serve(ep *endpoint, o offer, a *answer) ([]*servedRail, error) 
 		return nil, errors.Join(errs...)
 	}
 	for _, err := range errs {
-		d.t.log.Warn("verbs: connection without a rail", "client", ep.peer.Name, "err", err)
+		d.t.log.Warn("verbs: failed to connect one port; continuing with the others", "client", ep.peer.Name, "err", err)
 	}
 	return rails, nil
 }
@@ -387,8 +384,8 @@ func (d *domain) Close() error {
 	return errors.Join(errs...)
 }
 
-// TryPin implements rdma.Pinning. The memory is a few pages mapped over and over: that
-// counts in full against the limits and costs nothing to have.
+// TryPin implements rdma.Pinning. It maps the same pages repeatedly, which counts fully against the
+// limits but uses little memory.
 func (t *target) TryPin(size uint64) error {
 	if size == 0 {
 		return nil
@@ -401,9 +398,9 @@ func (t *target) TryPin(size uint64) error {
 	t.topo.RLock()
 	defer t.topo.RUnlock()
 	if len(t.topo.nics) == 0 {
-		return fmt.Errorf("%w: verbs: no device is there", rdma.ErrExhausted)
+		return fmt.Errorf("%w: verbs: no RDMA device available", rdma.ErrExhausted)
 	}
-	// All at the same time, because all are needed at the same time.
+	// Keep the registrations on all devices until the end, because they add up against the limit.
 	var errs []error
 	var undo []func() error
 	for n := range t.topo.nics {
@@ -413,7 +410,7 @@ func (t *target) TryPin(size uint64) error {
 			continue
 		}
 		undo = append(undo, pd.Close)
-		// In pieces, as chunks will be: no one region has to hold all.
+		// Register in pieces, like the arena, since devices limit the size of one region.
 		for at := uint64(0); at < size; at += trialPiece {
 			mr, err := pd.RegMR(trial[at:min(at+trialPiece, size)], ibv.AccessRemoteRead)
 			if err != nil {
@@ -431,15 +428,15 @@ func (t *target) TryPin(size uint64) error {
 
 const trialPiece = 256 << 20
 
-// nowNanos orders uses of rails.
+// nowNanos returns a monotonic timestamp for LRU eviction.
 func nowNanos() int64 { return int64(time.Since(processStart)) }
 
 var processStart = time.Now()
 
-// past is a deadline that wakes whoever waits.
+// past is an expired deadline, used to interrupt a wait.
 var past = time.Unix(1, 0)
 
-// trialMemory maps size bytes, all on the pages of one small file.
+// trialMemory maps size bytes of address space backed by one small file.
 func trialMemory(size uint64) (b []byte, free func(), err error) {
 	const tile = 64 << 20
 	page := uint64(unix.Getpagesize())

@@ -10,8 +10,8 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-// goodbyeTimeout is how long the end of a connection waits for its goodbye to be
-// acknowledged. A peer that is alive does so within a round trip.
+// goodbyeTimeout limits the wait for a bye message to be acknowledged, which normally takes one
+// round trip.
 const goodbyeTimeout = 100 * time.Millisecond
 
 // endpoint implements rdma.Endpoint: one queue pair on each rail.
@@ -22,9 +22,9 @@ type endpoint struct {
 
 	mu struct {
 		sync.Mutex
-		rails   []*servedRail // fixed with started
-		started bool          // counted, may be evicted
-		met     bool          // the client greeted
+		rails   []*servedRail // immutable once started
+		started bool          // included in the statistics and eligible for eviction
+		met     bool          // the client's hello has arrived
 		ending  bool
 		expiry  *time.Timer
 	}
@@ -39,8 +39,8 @@ func (ep *endpoint) Close() error {
 	return nil
 }
 
-// start counts the endpoint and gives its client time to come. False: it has been ended
-// already.
+// start registers the endpoint and starts the accept timeout. It returns false if the endpoint has
+// already ended.
 func (ep *endpoint) start(rails []*servedRail) bool {
 	ep.mu.Lock()
 	defer ep.mu.Unlock()
@@ -80,7 +80,7 @@ func (ep *endpoint) expire() {
 	}
 }
 
-// connected: the client is there.
+// connected records the client's hello and cancels the accept timeout.
 func (ep *endpoint) connected() {
 	ep.mu.Lock()
 	defer ep.mu.Unlock()
@@ -90,23 +90,23 @@ func (ep *endpoint) connected() {
 	}
 }
 
-// left: the client said goodbye, to one rail or to all.
+// handleBye closes one rail or the whole connection at the client's request.
 func (ep *endpoint) left(r *servedRail, why bye) {
 	if why == byeRail {
-		ep.railEnded(r, fmt.Errorf("%w: verbs: the client gave up this rail", rdma.ErrConnLost))
+		ep.railEnded(r, fmt.Errorf("%w: verbs: client closed the queue pair", rdma.ErrConnLost))
 		return
 	}
 	ep.end(why, false)
 }
 
-// railEnded takes down one rail; with the last one the connection has ended.
+// railEnded closes a rail, and the endpoint too if it was the last one.
 func (ep *endpoint) railEnded(r *servedRail, why error) {
 	if !r.close() {
 		return
 	}
 	for _, o := range ep.rails() {
 		if !o.isClosed() {
-			ep.d.t.log.Warn("verbs: connection lost a rail", "client", ep.peer.Name, "session", ep.peer.Session, "err", why)
+			ep.d.t.log.Warn("verbs: queue pair failed; connection continues on the others", "client", ep.peer.Name, "session", ep.peer.Session, "err", why)
 			return
 		}
 	}
@@ -114,8 +114,8 @@ func (ep *endpoint) railEnded(r *servedRail, why error) {
 	ep.end(byeRail, false)
 }
 
-// end destroys the queue pairs, after telling the client why. Whoever comes second waits
-// for the first.
+// end destroys the queue pairs, first sending a bye message if notify is set. Concurrent calls wait
+// for the first to finish.
 func (ep *endpoint) end(why bye, tell bool) {
 	ep.mu.Lock()
 	if ep.mu.ending {
@@ -130,8 +130,8 @@ func (ep *endpoint) end(why bye, tell bool) {
 	started, rails := ep.mu.started, ep.mu.rails
 	ep.mu.Unlock()
 	if tell {
-		// Also where no greeting has been heard yet: it may be on its way, from a client
-		// that counts as connected since it was acknowledged.
+		// Send it even if no hello has been processed. The device may already have acknowledged
+		// one, in which case the client considers itself connected.
 		limit := time.NewTimer(goodbyeTimeout)
 		for _, r := range rails {
 			r.farewell(why)
@@ -163,23 +163,23 @@ type servedRail struct {
 	pd   *ibv.PD
 	spec railSpec
 	own  side
-	id   uint64 // in the ids of its requests
+	id   uint64 // identifies the rail in work request IDs
 
-	gid      ibv.GIDEntry // the one in use
-	extra    any          // the connector's own
+	gid      ibv.GIDEntry // local GID in use
+	extra    any          // connector-specific state
 	lastUsed atomic.Int64 // nowNanos
 
 	byeOnce sync.Once
-	byeSent chan struct{} // closed when the goodbye was acknowledged, or cannot be
+	byeSent chan struct{} // closed when the bye message is acknowledged or abandoned
 
 	mu struct {
 		sync.Mutex
-		qp     *ibv.QP // nil before it is made
+		qp     *ibv.QP // nil until created
 		closed bool
 	}
 }
 
-// open makes the queue pair, by the connector of the device.
+// open reserves a slot under MaxQueuePairs and creates the queue pair.
 func (r *servedRail) open(client side, ways []gidPair) (answerRail, error) {
 	if err := r.tn.enter(r); err != nil {
 		return answerRail{}, err
@@ -187,7 +187,7 @@ func (r *servedRail) open(client side, ways []gidPair) (answerRail, error) {
 	return r.tn.n.link.accept(r, client, ways)
 }
 
-// newQP makes a queue pair with room for messages; create is what makes it.
+// newQP calls create with queues sized for control messages.
 func (r *servedRail) newQP(create func(ibv.QPConfig) (*ibv.QP, error)) (*ibv.QP, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -196,14 +196,14 @@ func (r *servedRail) newQP(create func(ibv.QPConfig) (*ibv.QP, error)) (*ibv.QP,
 	}
 	qp, err := create(ibv.QPConfig{SendCQ: r.tn.cq, RecvCQ: r.tn.cq, MaxSendWR: messageSlots, MaxRecvWR: recvSlots})
 	if err != nil {
-		return nil, fmt.Errorf("%w: verbs: %s makes no more queue pairs, its limit is said to be %d: %w", rdma.ErrExhausted, r.tn.n.name, r.tn.n.attr.MaxQP, err)
+		return nil, fmt.Errorf("%w: verbs: create queue pair on %s (device limit %d): %w", rdma.ErrExhausted, r.tn.n.name, r.tn.n.attr.MaxQP, err)
 	}
 	r.mu.qp = qp
 	r.tn.t.counters.of(r.tn.n.name, r.spec.port).queuePairs.Add(1)
 	return qp, nil
 }
 
-// withQP runs fn while the queue pair is there.
+// withQP calls fn while preventing the queue pair from being destroyed.
 func (r *servedRail) withQP(fn func(*ibv.QP) error) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -213,7 +213,7 @@ func (r *servedRail) withQP(fn func(*ibv.QP) error) error {
 	return fn(r.mu.qp)
 }
 
-// postRecvs makes room for messages.
+// postRecvs posts the initial receives for control messages.
 func (r *servedRail) postRecvs(qp *ibv.QP) error {
 	for range recvSlots {
 		if err := qp.PostRecv(idRecv | r.id); err != nil {
@@ -223,20 +223,19 @@ func (r *servedRail) postRecvs(qp *ibv.QP) error {
 	return nil
 }
 
-// repost makes room for another message. A failure shows as the end of the connection.
+// repost replaces a consumed receive. A failure surfaces later as a connection error.
 func (r *servedRail) repost() {
 	_ = r.withQP(func(qp *ibv.QP) error { return qp.PostRecv(idRecv | r.id) })
 }
 
-// farewell tells the client that the rail, or the connection, ends; sent follows, unless
-// the client is gone.
+// sendBye posts a bye message. If the client is unreachable, byeSent may stay open.
 func (r *servedRail) farewell(why bye) {
 	if r.isClosed() || !r.tn.n.link.goodbye(r, why) {
 		r.sent()
 	}
 }
 
-// sent: the goodbye arrived, or never will.
+// byeDone ends the wait for the bye message's acknowledgment.
 func (r *servedRail) sent() { r.byeOnce.Do(func() { close(r.byeSent) }) }
 
 func (r *servedRail) isClosed() bool {
@@ -245,8 +244,8 @@ func (r *servedRail) isClosed() bool {
 	return r.mu.closed
 }
 
-// close destroys the queue pair: afterwards no READ on it is answered. False: it was
-// closed before.
+// close destroys the queue pair, which stops all READs on it. It returns false if it was already
+// closed.
 func (r *servedRail) close() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -258,7 +257,7 @@ func (r *servedRail) close() bool {
 	if r.mu.qp != nil {
 		r.tn.t.counters.of(r.tn.n.name, r.spec.port).queuePairs.Add(-1)
 		if err := r.mu.qp.Close(); err != nil {
-			r.ep.d.t.log.Error("verbs: queue pair not released", "device", r.tn.n.name, "err", err)
+			r.ep.d.t.log.Error("verbs: failed to destroy queue pair", "device", r.tn.n.name, "err", err)
 		}
 	}
 	r.tn.n.link.release(r)

@@ -103,13 +103,13 @@ func (p *pair) read(c rdma.Conn, dst []byte, offset uint64) error {
 		return fmt.Errorf("no completion within %v", patience)
 	}
 	if b.Err() == nil && !bytes.Equal(dst, p.mem.Bytes()[offset:offset+uint64(len(dst))]) {
-		return errors.New("the bytes are wrong")
+		return errors.New("wrong data")
 	}
 	return b.Err()
 }
 
-// load reads from several goroutines until stop, and returns how many READs succeeded.
-// The bytes must always be right; the connection may end with an error.
+// load runs verified READs from several goroutines. stop ends them and returns the number of
+// successes and any errors.
 func (p *pair) load(c rdma.Conn, workers int) (stop func() (ok int, errs []error)) {
 	quit := make(chan struct{})
 	var wg sync.WaitGroup
@@ -152,28 +152,28 @@ func twoRails() Provider {
 	return p
 }
 
-// TestRailsSideBySide: a connection over two rails uses both, loses one under load
-// without a failed READ, and ends with the other.
+// A connection uses both of its rails, survives the loss of one without a failed READ, and ends
+// when it loses the other.
 func TestRailsSideBySide(t *testing.T) {
 	p := newPair(t, twoRails(), twoRails(), 1<<20)
 	c, ep := p.connect()
 	require.Len(t, c.all, 2)
 	stop := p.load(c, 8)
 	eventually(t, "both rails used", func() bool { return c.all[0].completions.Load() > 20 && c.all[1].completions.Load() > 20 })
-	c.all[0].fail(fmt.Errorf("%w: the test takes it down", rdma.ErrConnLost))
+	c.all[0].fail(fmt.Errorf("%w: injected failure", rdma.ErrConnLost))
 	<-c.all[0].gone
 	before := c.all[1].completions.Load()
-	eventually(t, "the other rail goes on", func() bool { return c.all[1].completions.Load() > before+100 })
+	eventually(t, "progress on the remaining rail", func() bool { return c.all[1].completions.Load() > before+100 })
 	ok, errs := stop()
-	require.Empty(t, errs, "READs move to the rail that is left")
+	require.Empty(t, errs, "READs must fail over to the remaining rail")
 	require.Greater(t, ok, 100)
 	require.NoError(t, c.Err())
 	stats := p.rig.Initiator.(RailCounter).RailStats()
-	require.Len(t, stats, 1, "two rails of one port")
+	require.Len(t, stats, 1, "both rails use the same port")
 	require.EqualValues(t, 1, stats[0].QueuePairs)
 	require.EqualValues(t, 1, stats[0].Failures)
 	require.GreaterOrEqual(t, stats[0].Reads, uint64(ok))
-	c.all[1].fail(fmt.Errorf("%w: the test takes it down", rdma.ErrConnLost))
+	c.all[1].fail(fmt.Errorf("%w: injected failure", rdma.ErrConnLost))
 	<-c.Done()
 	require.ErrorIs(t, c.Err(), rdma.ErrConnLost)
 	require.ErrorIs(t, p.read(c, make([]byte, 8), 0), rdma.ErrConnLost)
@@ -188,8 +188,7 @@ func TestConformanceTwoRails(t *testing.T) {
 	rdmatest.Run(t, f)
 }
 
-// TestAttacksRefused: what a client's device could be made to do beyond READs is refused
-// by the target's, and changes nothing.
+// The target's device rejects remote writes and atomic operations.
 func TestAttacksRefused(t *testing.T) {
 	p := newPair(t, rxe(), rxe(), 64<<10)
 	sink, err := p.rig.Initiator.(rdma.Allocator).AllocSink(4096)
@@ -208,16 +207,16 @@ func TestAttacksRefused(t *testing.T) {
 			r.post.Lock()
 			err := r.qp.PostAttack(attack, ibv.ReadWR{ID: r.post.nextID, LocalAddr: uint64(s.start), Length: 8, LKey: key, RemoteAddr: m.addr, RKey: m.keys[0].rkey})
 			r.post.Unlock()
-			if err == nil { // else the own device refused it already
+			if err == nil { // otherwise the local device rejected the request
 				r.setup.Lock()
-				if !r.isDying() { // else it is over already, and nobody looks any more
+				if !r.isDying() { // teardown keeps the poll lock, so arming would block
 					r.poke()
 				}
 				r.setup.Unlock()
 				select {
 				case <-c.Done():
 				case <-time.After(patience):
-					t.Fatal("the connection survived it")
+					t.Fatal("the connection survived a forbidden request")
 				}
 				require.ErrorIs(t, c.Err(), rdma.ErrConnLost)
 			}
@@ -232,15 +231,14 @@ func TestAttacksRefused(t *testing.T) {
 
 type sinkAlias = sink
 
-// TestBudget: beyond the limit of queue pairs the connection idle for longest goes, and
-// its client hears why.
+// At MaxQueuePairs, the least recently used connection is evicted and its client gets ErrExhausted.
 func TestBudget(t *testing.T) {
 	server := rxe()
 	server.MaxQueuePairs = 2
 	p := newPair(t, server, rxe(), 64<<10)
 	first, _ := p.connect()
 	second, _ := p.connect()
-	// first is used now, as far as the target can know.
+	// Mark first as recently used.
 	require.NoError(t, first.all[0].say(msgUsed, 0))
 	r := second.all[0]
 	tn := func() *targetNIC {
@@ -252,7 +250,7 @@ func TestBudget(t *testing.T) {
 		}
 		return nil
 	}()
-	eventually(t, "the word arrives", func() bool {
+	eventually(t, "activity message received", func() bool {
 		tn.mu.Lock()
 		defer tn.mu.Unlock()
 		return tn.mu.rails[1].lastUsed.Load() > tn.mu.rails[2].lastUsed.Load()
@@ -260,7 +258,7 @@ func TestBudget(t *testing.T) {
 	third, _ := p.connect()
 	<-second.Done()
 	require.ErrorIs(t, second.Err(), rdma.ErrExhausted)
-	require.ErrorContains(t, second.Err(), "needs the queue pair for others")
+	require.ErrorContains(t, second.Err(), "evicted")
 	<-r.gone
 	require.NoError(t, p.read(first, make([]byte, 64), 0))
 	require.NoError(t, p.read(third, make([]byte, 64), 0))
@@ -269,18 +267,17 @@ func TestBudget(t *testing.T) {
 	require.EqualValues(t, 2, p.rig.Target.(RailCounter).RailStats()[0].QueuePairs)
 }
 
-// TestPeerDies: a target whose queue pair is gone without a word is noticed by the
-// device's retries, and, where these never end, by the own deadline.
+// A target that vanishes is detected by the retry limit or, with unlimited retries, by ReadTimeout.
 func TestPeerDies(t *testing.T) {
 	endless := rxe()
 	endless.Retry, endless.ReadTimeout = 7, time.Second
-	for name, client := range map[string]Provider{"retries": rxe(), "own deadline": endless} {
+	for name, client := range map[string]Provider{"retries": rxe(), "ReadTimeout": endless} {
 		t.Run(name, func(t *testing.T) {
 			p := newPair(t, rxe(), client, 64<<10)
 			c, ep := p.connect()
 			require.NoError(t, p.read(c, make([]byte, 64), 0))
 			for _, r := range ep.(*endpoint).rails() {
-				r.sent() // no goodbye
+				r.sent() // skip the bye message
 				require.True(t, r.close())
 			}
 			start := time.Now()
@@ -293,8 +290,7 @@ func TestPeerDies(t *testing.T) {
 	}
 }
 
-// TestSinks: READs land in registered memory without a copy, anywhere in it, and next to
-// ordinary memory in one chain.
+// READs work at any offset of a sink, and one batch can mix sinks with heap memory.
 func TestSinks(t *testing.T) {
 	p := newPair(t, rxe(), rxe(), 1<<20)
 	in := p.rig.Initiator.(*initiator)
@@ -331,8 +327,7 @@ func TestSinks(t *testing.T) {
 	require.Error(t, err)
 }
 
-// TestMemlockPreflight: a registration beyond the limit says what there is, what is
-// needed and where to set it.
+// A registration beyond RLIMIT_MEMLOCK reports the size, the limit and how to raise it.
 func TestMemlockPreflight(t *testing.T) {
 	p := newPair(t, rxe(), rxe(), 4096)
 	pin := p.rig.Target.(rdma.Pinning)
@@ -343,15 +338,14 @@ func TestMemlockPreflight(t *testing.T) {
 	defer func() { require.NoError(t, unix.Setrlimit(unix.RLIMIT_MEMLOCK, &old)) }()
 	err := withoutIPCLock(t, func() error { return pin.TryPin(64 << 20) })
 	require.ErrorIs(t, err, rdma.ErrExhausted)
-	for _, want := range []string{"refuses to register 64 MiB", "RLIMIT_MEMLOCK is 1 MiB", "ulimit -l", "LimitMEMLOCK=", "Kubernetes"} {
+	for _, want := range []string{"64 MiB", "RLIMIT_MEMLOCK is 1 MiB", "ulimit -l", "LimitMEMLOCK=", "Kubernetes"} {
 		require.ErrorContains(t, err, want)
 	}
 	require.NoError(t, pin.TryPin(64<<20), "with the capability")
 }
 
-// TestDeviceGoesAndComes: a device that is removed under load ends connections; when it
-// is added again, target and initiator have it again, regions and sinks too, with other
-// keys.
+// Removing a device ends its connections. When it returns, regions and sinks are registered again
+// with new keys.
 func TestDeviceGoesAndComes(t *testing.T) {
 	before := ibv.Live()
 	p := newPair(t, rxe(), rxe(), 1<<20)
@@ -361,7 +355,7 @@ func TestDeviceGoesAndComes(t *testing.T) {
 		c, ep := p.connect()
 		stop := p.load(c, 4)
 		eventually(t, "load", func() bool { return c.all[0].completions.Load() > 50 })
-		run(t, "rdma", "link", "delete", "rxe0") // returns when nobody has it open
+		run(t, "rdma", "link", "delete", "rxe0") // blocks until the device is no longer open
 		<-c.Done()
 		<-ep.Done()
 		require.ErrorIs(t, c.Err(), rdma.ErrConnLost, "round %d", round)
@@ -371,11 +365,11 @@ func TestDeviceGoesAndComes(t *testing.T) {
 			require.ErrorIs(t, err, rdma.ErrConnLost)
 		}
 		var err error
-		eventually(t, "no device is there", func() bool {
+		eventually(t, "target removed the device", func() bool {
 			_, err = p.domain.(rdma.AttrSource).Attr(pairRegion)
 			return errors.Is(err, rdma.ErrExhausted)
 		})
-		eventually(t, "nor for who connects", func() bool {
+		eventually(t, "initiator removed the device", func() bool {
 			dial, err := p.rig.Initiator.Prepare(context.Background())
 			if err == nil {
 				dial.Abort()
@@ -396,7 +390,7 @@ func TestDeviceGoesAndComes(t *testing.T) {
 			return err == nil
 		})
 		require.NoError(t, p.read(again, make([]byte, 5000), 3))
-		require.NoError(t, p.read(again, sink.Bytes(), 3), "the sink is registered anew")
+		require.NoError(t, p.read(again, sink.Bytes(), 3), "the sink must be registered again")
 		_, direct := again.all[0].direct(sink.Bytes())
 		require.True(t, direct)
 		require.NoError(t, again.Close())
@@ -404,11 +398,10 @@ func TestDeviceGoesAndComes(t *testing.T) {
 	require.NoError(t, sink.Free())
 	require.NoError(t, p.rig.Initiator.Close())
 	require.NoError(t, p.rig.Target.Close())
-	require.Equal(t, before, ibv.Live(), "objects left behind")
+	require.Equal(t, before, ibv.Live(), "leaked verbs objects")
 }
 
-// TestPortGoesDown: a port that goes down ends its connections at once, and is used
-// again when it is up.
+// A port that goes down ends its connections and is used again once it is up.
 func TestPortGoesDown(t *testing.T) {
 	p := newPair(t, rxe(), rxe(), 64<<10)
 	c, ep := p.connect()
@@ -431,15 +424,14 @@ func run(t *testing.T, name string, args ...string) {
 	require.NoError(t, err, "%s %v: %s", name, args, out)
 }
 
-// TestReconnectsLeaveNothing: a thousand connections, ended in every way, leave no object
-// of the device behind.
+// Aborted and revoked connections must not leak verbs objects.
 func TestReconnectsLeaveNothing(t *testing.T) {
 	p := newPair(t, rxe(), rxe(), 64<<10)
 	c, ep := p.connect()
 	require.NoError(t, c.Close())
 	<-ep.Done()
 	before := ibv.Live()
-	for i := range 90 { // rdmatest's Reconnects does a thousand
+	for i := range 90 {
 		d, err := p.rig.Initiator.Prepare(context.Background())
 		require.NoError(t, err)
 		switch i % 3 {
@@ -464,8 +456,7 @@ func TestReconnectsLeaveNothing(t *testing.T) {
 	require.Equal(t, before, ibv.Live())
 }
 
-// TestTornReads: an object that is rewritten while it is read arrives torn now and then;
-// its check sum tells, and whatever passes it is one whole version.
+// READs of a concurrently written object may be torn, but one with a valid checksum never is.
 func TestTornReads(t *testing.T) {
 	p := newPair(t, rxe(), rxe(), 64<<10)
 	c, _ := p.connect()
@@ -511,7 +502,7 @@ func TestTornReads(t *testing.T) {
 		whole++
 		version := got[:8]
 		for i := 8; i < size-8; i += 8 {
-			require.Equal(t, version, got[i:i+8], "torn, and the check sum is right")
+			require.Equal(t, version, got[i:i+8], "torn READ with a valid checksum")
 		}
 	}
 	close(stop)
@@ -520,11 +511,10 @@ func TestTornReads(t *testing.T) {
 	b.Reset()
 	c.Post(b)
 	require.True(t, b.Wait(context.Background(), patience))
-	require.Equal(t, object, b.Reads[0].Dst, "at rest it is whole")
+	require.Equal(t, object, b.Reads[0].Dst, "a READ without concurrent writes must be intact")
 }
 
-// TestRegisterInParallel: chunks are registered at the same time, and each can be read
-// as soon as its Register returned.
+// Regions can be registered concurrently, and each is readable as soon as Register returns.
 func TestRegisterInParallel(t *testing.T) {
 	p := newPair(t, rxe(), rxe(), 4096)
 	c, _ := p.connect()
@@ -537,7 +527,7 @@ func TestRegisterInParallel(t *testing.T) {
 		wg.Go(func() {
 			id := rdma.RegionID(100 + i)
 			var attr []byte
-			if mems[i], errs[i] = rdma.AllocMemory("verbs-chunk", size, rdma.MemoryOptions{Shareable: true}); errs[i] != nil {
+			if mems[i], errs[i] = rdma.AllocMemory("verbs-region", size, rdma.MemoryOptions{Shareable: true}); errs[i] != nil {
 				return
 			}
 			mems[i].Bytes()[size-1] = byte(i)
@@ -558,7 +548,7 @@ func TestRegisterInParallel(t *testing.T) {
 		})
 	}
 	wg.Wait()
-	t.Logf("%d chunks of %d MiB after %v", chunks, size>>20, time.Since(start))
+	t.Logf("registered %d regions of %d MiB in %v", chunks, size>>20, time.Since(start))
 	for i, m := range mems {
 		require.NoError(t, errs[i])
 		require.NoError(t, p.domain.Deregister(rdma.RegionID(100+i)))

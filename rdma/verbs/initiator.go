@@ -19,18 +19,17 @@ import (
 type initiator struct {
 	p       Provider // with defaults
 	log     *slog.Logger
-	timeout time.Duration // of Connect
+	timeout time.Duration // for Connect
 	fleet   *fleet
 	ids     atomic.Uint64
 	closing sync.Once
 
-	// topo is read-locked by whoever makes objects on devices, locked while the set of
-	// devices changes.
+	// topo is read-locked to create objects on a device and write-locked to add or remove devices.
 	topo struct {
 		sync.RWMutex
 		nics map[*nic]*initiatorNIC
 	}
-	sinks   atomic.Pointer[[]*sink] // of AllocSink, by address; replaced, never changed
+	sinks   atomic.Pointer[[]*sink] // sorted by address; copy-on-write
 	bounces bouncePool
 	noHuge  sync.Once
 	shunned shunList
@@ -42,11 +41,11 @@ type initiator struct {
 		dials  map[*dial]struct{}
 	}
 	counters counterTable
-	held     atomic.Bool // tests keep READs from being posted
+	held     atomic.Bool // set by tests to delay posting
 }
 
-// initiatorNIC is the reading side of one device. All connections share its domain,
-// which grants a peer nothing.
+// initiatorNIC is the client's per-device state. Connections share its protection domain, which
+// grants no remote access.
 type initiatorNIC struct{ pd *ibv.PD }
 
 var (
@@ -55,8 +54,7 @@ var (
 	_ RailCounter    = (*initiator)(nil)
 )
 
-// NewInitiator opens the devices. It returns ErrUnsupported, with the reasons, where none
-// can be used.
+// NewInitiator implements rdma.Provider. It returns ErrUnsupported if no device is usable.
 func (p Provider) NewInitiator(cfg rdma.InitiatorConfig) (rdma.Initiator, error) {
 	in := &initiator{p: p.withDefaults(), log: orDiscard(cfg.Logger), timeout: cfg.ConnectTimeout}
 	if in.timeout <= 0 {
@@ -83,7 +81,7 @@ func (in *initiator) nicAdded(n *nic) error {
 	in.topo.nics[n] = &initiatorNIC{pd: pd}
 	for _, s := range in.allSinks() {
 		if err := s.register(n, pd); err != nil {
-			in.log.Warn("verbs: buffer not on a device that came: READs through it are copied", "device", n.name, "err", err)
+			in.log.Warn("verbs: failed to register buffer with new device; its READs will need a copy", "device", n.name, "err", err)
 		}
 	}
 	return nil
@@ -104,17 +102,17 @@ func (in *initiator) nicRemoved(n *nic, why error) {
 	}
 	errs = append(errs, part.pd.Close())
 	if err := errors.Join(errs...); err != nil {
-		in.log.Error("verbs: objects not released on a device", "device", n.name, "err", err)
+		in.log.Error("verbs: failed to release device resources", "device", n.name, "err", err)
 	}
 }
 
 func (in *initiator) nicChanged(n *nic) {
 	specs := n.specs()
 	in.dropRails(func(r *rail) bool { return r.n == n && r.connected.Load() && !stillUsable(specs, r.spec.port, r.gid) },
-		fmt.Errorf("%w: verbs: the port of %s, or its address, went away", rdma.ErrConnLost, n.name))
+		fmt.Errorf("%w: verbs: port of %s went down or lost its address", rdma.ErrConnLost, n.name))
 }
 
-// dropRails takes rails down and waits until they are gone.
+// dropRails fails the selected rails and waits for their teardown.
 func (in *initiator) dropRails(chosen func(*rail) bool, why error) {
 	in.mu.Lock()
 	var rails []*rail
@@ -134,8 +132,8 @@ func (in *initiator) dropRails(chosen func(*rail) bool, why error) {
 	}
 }
 
-// Close implements rdma.Initiator. Whoever comes second waits for the first. Sinks that
-// were not freed stay memory, without a device.
+// Close implements rdma.Initiator. Concurrent calls wait for the first. Sinks are deregistered but
+// stay mapped until they are freed.
 func (in *initiator) Close() (err error) {
 	in.closing.Do(func() { err = in.close() })
 	return err
@@ -173,7 +171,7 @@ func (in *initiator) close() error {
 	return errors.Join(errs...)
 }
 
-// Prepare implements rdma.Initiator: it makes a queue pair on each rail.
+// Prepare implements rdma.Initiator. It creates a queue pair on each rail.
 func (in *initiator) Prepare(ctx context.Context) (rdma.Dial, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, fmt.Errorf("%w: verbs: prepare: %w", rdma.ErrTimeout, err)
@@ -181,7 +179,7 @@ func (in *initiator) Prepare(ctx context.Context) (rdma.Dial, error) {
 	in.topo.RLock()
 	defer in.topo.RUnlock()
 	d := &dial{in: in}
-	_, _ = rand.Read(d.offer.nonce[:]) // never fails: crypto/rand ends the process first
+	_, _ = rand.Read(d.offer.nonce[:]) // never returns an error
 	var errs []error
 	for n, part := range in.topo.nics {
 		for _, spec := range n.specs() {
@@ -200,12 +198,12 @@ func (in *initiator) Prepare(ctx context.Context) (rdma.Dial, error) {
 	if len(d.rails) == 0 {
 		if len(errs) == 0 {
 			in.fleet.look()
-			return nil, fmt.Errorf("%w: verbs: no device with an active port is there now", rdma.ErrUnsupported)
+			return nil, fmt.Errorf("%w: verbs: no device has an active port", rdma.ErrUnsupported)
 		}
 		return nil, errors.Join(errs...)
 	}
 	for _, err := range errs {
-		in.log.Warn("verbs: rail left out of an offer", "err", err)
+		in.log.Warn("verbs: failed to create queue pair; skipping its port", "err", err)
 	}
 	in.mu.Lock()
 	if !in.mu.closed {
@@ -249,7 +247,7 @@ func (d *dial) Abort() {
 	})
 }
 
-// drop takes down rails that are not, or no more, part of a connection.
+// drop fails the given rails and waits for their teardown.
 func (d *dial) drop(why error, rails []*rail) {
 	for _, r := range rails {
 		r.fail(why)
@@ -261,10 +259,10 @@ func (d *dial) drop(why error, rails []*rail) {
 
 // Connect implements rdma.Dial.
 func (d *dial) Connect(ctx context.Context, b []byte) (conn rdma.Conn, err error) {
-	err = fmt.Errorf("%w: verbs: dial was completed or aborted before", rdma.ErrClosed)
+	err = fmt.Errorf("%w: verbs: dial was already used or aborted", rdma.ErrClosed)
 	d.once.Do(func() {
-		// The dial is forgotten last: until then, or until the connection is known, the
-		// end of a device or of the initiator finds its rails here.
+		// Keep the dial registered until the connection is, so that device removal and Close always
+		// find its rails.
 		defer d.in.forgetDial(d)
 		conn, err = d.connect(ctx, b)
 	})
@@ -286,17 +284,17 @@ func (d *dial) connect(ctx context.Context, b []byte) (rdma.Conn, error) {
 		return fail(err)
 	}
 	if a.nonce != d.offer.nonce {
-		return fail(fmt.Errorf("%w: verbs: the answer is to another offer, or was used before", rdma.ErrHandshake))
+		return fail(fmt.Errorf("%w: verbs: handshake response belongs to a different connection attempt", rdma.ErrHandshake))
 	}
 	c := newConn(d.in, a)
 	used := make([]bool, len(d.rails))
 	for _, ar := range a.rails {
 		if int(ar.clientRail) >= len(d.rails) {
-			return fail(fmt.Errorf("%w: verbs: the answer names rail %d of %d", rdma.ErrHandshake, ar.clientRail, len(d.rails)))
+			return fail(fmt.Errorf("%w: verbs: server selected rail %d, but only %d were offered", rdma.ErrHandshake, ar.clientRail, len(d.rails)))
 		}
 		r := d.rails[ar.clientRail]
 		if r.n.link.kind() != ar.kind {
-			return fail(fmt.Errorf("%w: verbs: the answer connects rail %d by %s, it needs %s", rdma.ErrHandshake, ar.clientRail, ar.kind, r.n.link.kind()))
+			return fail(fmt.Errorf("%w: verbs: server set up rail %d with method %s, want %s", rdma.ErrHandshake, ar.clientRail, ar.kind, r.n.link.kind()))
 		}
 		used[ar.clientRail] = true
 		c.adopt(r, ar)
@@ -319,12 +317,12 @@ func (d *dial) connect(ctx context.Context, b []byte) (rdma.Conn, error) {
 		return nil, connectError(ctx, errs)
 	}
 	for _, err := range errs {
-		d.in.log.Warn("verbs: connection without a rail", "node", a.node, "err", err)
+		d.in.log.Warn("verbs: failed to connect one port; continuing with the others", "node", a.node, "err", err)
 	}
 	return c.begin()
 }
 
-// connectError is the class of a connection that did not come about.
+// connectError classifies a connection attempt in which every rail failed.
 func connectError(ctx context.Context, errs []error) error {
 	err := errors.Join(errs...)
 	if cause := ctx.Err(); cause != nil {
@@ -333,15 +331,14 @@ func connectError(ctx context.Context, errs []error) error {
 	if errors.Is(err, rdma.ErrHandshake) || errors.Is(err, rdma.ErrUnsupported) || errors.Is(err, rdma.ErrClosed) {
 		return err
 	}
-	// A queue pair that is not there does not answer at all.
-	return fmt.Errorf("%w: verbs: the target's queue pair does not answer: it is out of reach, or the answer expired or was revoked: %v", rdma.ErrHandshake, err)
+	// A destroyed queue pair is indistinguishable from an unreachable one.
+	return fmt.Errorf("%w: verbs: server's queue pair did not respond (unreachable, expired or revoked): %v", rdma.ErrHandshake, err)
 }
 
-// shunTime is how long a GID that led nowhere is tried last.
+// gidPenalty is how long a GID is tried last after a failed connection attempt.
 const shunTime = 5 * time.Minute
 
-// shunList remembers GIDs by which connecting failed, so that the next attempt tries
-// the next.
+// failedGIDs records recent connection failures so that the next attempt prefers another GID.
 type shunList struct {
 	sync.Mutex
 	until map[shunKey]time.Time
@@ -368,7 +365,7 @@ func (l *shunList) add(n *nic, e ibv.GIDEntry) {
 	l.until[shunKey{n.instance, e.Index, e.GID}] = now.Add(shunTime)
 }
 
-// order puts GIDs that failed lately behind the others.
+// order moves recently failed GIDs to the end.
 func (l *shunList) order(n *nic, gids []ibv.GIDEntry) []ibv.GIDEntry {
 	l.Lock()
 	defer l.Unlock()

@@ -16,7 +16,7 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-// siw is the settings with which tests reach the guest's soft-iWARP device.
+// siw returns a provider for the guest's Soft-iWARP device.
 func siw() Provider {
 	return Provider{Devices: []string{"siw*"}, AcceptTimeout: 5 * time.Second, RescanInterval: 200 * time.Millisecond}
 }
@@ -24,17 +24,16 @@ func siw() Provider {
 func TestConformanceIWARP(t *testing.T) {
 	before := ibv.Live()
 	p := siw()
-	p.RescanInterval = time.Minute // what it allocates would count as the READs'
+	p.RescanInterval = time.Minute // rescans would distort the allocation test
 	f := factory(p, p)
-	f.RefusalIsLoss = true // now and then soft-iWARP says that the queue pair failed
+	f.RefusalIsLoss = true // Soft-iWARP sometimes reports a rejected READ as a queue pair failure
 	rdmatest.Run(t, f)
-	require.Equal(t, before, ibv.Live(), "objects left behind")
+	require.Equal(t, before, ibv.Live(), "leaked verbs objects")
 }
 
 func BenchmarkReadIWARP(b *testing.B) { rdmatest.Benchmark(b, factory(siw(), siw())) }
 
-// TestIWARPManyQueues: the queues of one context come to every offset that the library
-// of soft-iWARP may refuse, see fillRefusedKey.
+// Create enough queues to reach the mmap offset that Soft-iWARP rejects; see reserveInvalidOffset.
 func TestIWARPManyQueues(t *testing.T) {
 	p := newPair(t, siw(), siw(), 64<<10)
 	for range 60 {
@@ -43,7 +42,7 @@ func TestIWARPManyQueues(t *testing.T) {
 	}
 }
 
-// TestIWARPShortReads: soft-iWARP itself answers some of these wrongly, see longest.
+// Short READs across a page boundary need a workaround on Soft-iWARP; see cmLink.maxReadLen.
 func TestIWARPShortReads(t *testing.T) {
 	p := newPair(t, siw(), siw(), 64<<10)
 	c, _ := p.connect()
@@ -54,8 +53,7 @@ func TestIWARPShortReads(t *testing.T) {
 	}
 }
 
-// TestIWARPSinks: a peer has a key to where READs land, so what a caller registered is
-// reached by a copy.
+// On iWARP the peer can write to READ destinations, so even sinks must go through the bounce ring.
 func TestIWARPSinks(t *testing.T) {
 	p := newPair(t, siw(), siw(), 1<<20)
 	s, err := p.rig.Initiator.(rdma.Allocator).AllocSink(300 << 10)
@@ -67,11 +65,11 @@ func TestIWARPSinks(t *testing.T) {
 	require.False(t, direct)
 	require.NoError(t, p.read(c, s.Bytes()[1:200<<10], 77))
 	other, _ := p.connect()
-	require.NotSame(t, r.pd, other.all[0].pd, "a domain for each connection")
+	require.NotSame(t, r.pd, other.all[0].pd, "each connection must have its own protection domain")
 }
 
-// TestIWARPRefusesWrites: what counts is the memory, and that the connection ends; the
-// status is the device's.
+// A remote write ends the connection and leaves the memory unchanged. The completion status varies
+// by device.
 func TestIWARPRefusesWrites(t *testing.T) {
 	p := newPair(t, siw(), siw(), 64<<10)
 	was := crc32.ChecksumIEEE(p.mem.Bytes())
@@ -86,13 +84,13 @@ func TestIWARPRefusesWrites(t *testing.T) {
 	select {
 	case <-c.Done():
 	case <-time.After(patience):
-		t.Fatal("the connection survived it")
+		t.Fatal("the connection survived a remote write")
 	}
 	require.ErrorIs(t, c.Err(), rdma.ErrConnLost)
 	require.Equal(t, was, crc32.ChecksumIEEE(p.mem.Bytes()), "the region was changed")
 }
 
-// TestIWARPGoodbye: the reason of a target's end reaches the client.
+// The client receives the target's reason for closing a connection.
 func TestIWARPGoodbye(t *testing.T) {
 	server := siw()
 	server.MaxQueuePairs = 1
@@ -107,19 +105,19 @@ func TestIWARPGoodbye(t *testing.T) {
 	require.NoError(t, ep2.Close())
 	<-second.Done()
 	require.ErrorIs(t, second.Err(), rdma.ErrRevoked)
-	// And the other way: the client leaves.
+	// The target also notices when the client closes.
 	third, ep3 := p.connect()
 	require.NoError(t, third.Close())
 	<-ep3.Done()
 }
 
-// TestIWARPPeerDies: the end of a target's queue pair is noticed without any deadline.
+// The client detects a destroyed queue pair without relying on a timeout.
 func TestIWARPPeerDies(t *testing.T) {
 	p := newPair(t, siw(), siw(), 64<<10)
 	c, ep := p.connect()
 	stop := p.load(c, 2)
 	for _, r := range ep.(*endpoint).rails() {
-		r.sent() // no goodbye
+		r.sent() // skip the bye message
 		require.True(t, r.close())
 	}
 	<-c.Done()
@@ -132,8 +130,7 @@ func TestIWARPPeerDies(t *testing.T) {
 	require.NoError(t, ep.Close())
 }
 
-// stranger asks a target for a connection, with private data of its own, and returns how
-// that went.
+// rawConnect sends a connect request with the given private data and returns the resulting event.
 func stranger(t *testing.T, at netip.AddrPort, private []byte) ibv.CMEvent {
 	t.Helper()
 	var closers []func() error
@@ -175,11 +172,10 @@ func stranger(t *testing.T, at netip.AddrPort, private []byte) ibv.CMEvent {
 	return next()
 }
 
-// TestIWARPTokens: nobody gets in without a token, with one twice, or with one whose
-// endpoint has ended, and those who were let in stay.
+// Missing, reused, revoked and expired tokens are rejected without affecting existing connections.
 func TestIWARPTokens(t *testing.T) {
 	server := siw()
-	server.AcceptTimeout = patience // else a slow guest lets a token expire too soon
+	server.AcceptTimeout = patience // keep tokens valid on a slow guest
 	p := newPair(t, server, siw(), 64<<10)
 	c, _ := p.connect()
 	accept := func(p *pair) (cmAnswer, rdma.Endpoint) {
@@ -199,14 +195,14 @@ func TestIWARPTokens(t *testing.T) {
 	wrongVersion := cmPrivate(good.token)
 	wrongVersion[len(cmPrivateMagic)]++
 	for name, private := range map[string][]byte{
-		"nothing": nil, "another protocol": []byte("GET / HTTP/1.1"), "cut short": cmPrivate(good.token)[:12],
-		"a guess": cmPrivate(cmToken{1, 2, 3}), "zeros": make([]byte, ibv.MaxCMPrivateData), "another version": wrongVersion,
+		"nothing": nil, "another protocol": []byte("GET / HTTP/1.1"), "truncated": cmPrivate(good.token)[:12],
+		"unknown token": cmPrivate(cmToken{1, 2, 3}), "zeros": make([]byte, ibv.MaxCMPrivateData), "another version": wrongVersion,
 	} {
 		require.Equal(t, ibv.CMRejected, stranger(t, at, private).Type, name)
 	}
-	require.Equal(t, ibv.CMEstablished, stranger(t, at, cmPrivate(good.token)).Type, "the token itself")
-	require.Equal(t, ibv.CMRejected, stranger(t, at, cmPrivate(good.token)).Type, "used before")
-	<-ep.Done() // the stranger has left
+	require.Equal(t, ibv.CMEstablished, stranger(t, at, cmPrivate(good.token)).Type, "valid token")
+	require.Equal(t, ibv.CMRejected, stranger(t, at, cmPrivate(good.token)).Type, "reused token")
+	<-ep.Done() // rawConnect has disconnected
 	revoked, ep := accept(p)
 	require.NoError(t, ep.Close())
 	require.Equal(t, ibv.CMRejected, stranger(t, at, cmPrivate(revoked.token)).Type, "revoked")
@@ -217,7 +213,7 @@ func TestIWARPTokens(t *testing.T) {
 	require.NoError(t, p.read(c, make([]byte, 64), 0))
 }
 
-// TestIWARPReconnects leave nothing behind.
+// Reconnecting must not leak verbs objects.
 func TestIWARPReconnects(t *testing.T) {
 	p := newPair(t, siw(), siw(), 64<<10)
 	c, _ := p.connect()

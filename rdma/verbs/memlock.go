@@ -14,14 +14,14 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-// Memlock says how much memory this process may pin.
+// Memlock describes how much memory this process may pin.
 type Memlock struct {
 	// Soft and Hard are RLIMIT_MEMLOCK in bytes, -1 for unlimited or unknown.
 	Soft int64 `json:"soft_bytes"`
 	Hard int64 `json:"hard_bytes"`
-	// Pinned by this process now.
+	// Pinned is the number of bytes currently pinned.
 	Pinned int64 `json:"pinned_bytes"`
-	// Exempt: CAP_IPC_LOCK lifts the limit, for all devices but soft-iWARP.
+	// Exempt is true if the process has CAP_IPC_LOCK, which lifts the limit except on Soft-iWARP.
 	Exempt  bool   `json:"exempt"`
 	Verdict string `json:"verdict"`
 }
@@ -44,7 +44,7 @@ func memlock() Memlock {
 	case m.Exempt:
 		m.Verdict = fmt.Sprintf("%s, lifted by CAP_IPC_LOCK (not for iWARP)", sizeText(uint64(m.Soft)))
 	default:
-		m.Verdict = fmt.Sprintf("%s: want the arena times the devices; %s", sizeText(uint64(m.Soft)), memlockRemedy)
+		m.Verdict = fmt.Sprintf("%s; must cover the arena size times the number of devices; %s", sizeText(uint64(m.Soft)), memlockRemedy)
 	}
 	return m
 }
@@ -56,7 +56,7 @@ func limitBytes(v uint64) int64 {
 	return int64(v)
 }
 
-// statusField finds "Name: value" in /proc/self/status; 0 where it is missing.
+// statusField parses a numeric field of /proc/self/status. It returns 0 if the field is missing.
 func statusField(status, name string, base int) int64 {
 	for line := range strings.Lines(status) {
 		rest, ok := strings.CutPrefix(line, name+":")
@@ -73,20 +73,20 @@ func statusField(status, name string, base int) int64 {
 	return 0
 }
 
-const memlockRemedy = "raise it by ulimit -l, LimitMEMLOCK= in the systemd unit, or in Kubernetes by the container runtime's limit or the capability IPC_LOCK"
+const memlockRemedy = "raise it with ulimit -l or systemd's LimitMEMLOCK=, or in Kubernetes with the container runtime's limit or the IPC_LOCK capability"
 
-// refusedRegistration turns a device's refusal into a sentence with have, need and where
-// to set it. need is what was asked for, on that device.
+// registrationError explains a failure to register need bytes, including the relevant limits and
+// how to raise them.
 func refusedRegistration(err error, device string, need uint64, regions int, limits ibv.DeviceAttr) error {
 	if !errors.Is(err, syscall.ENOMEM) && !errors.Is(err, syscall.EAGAIN) && !errors.Is(err, syscall.EPERM) {
-		return fmt.Errorf("%w: verbs: %s refuses to register %s: %w", rdma.ErrExhausted, device, sizeText(need), err)
+		return fmt.Errorf("%w: verbs: %s: failed to register %s: %w", rdma.ErrExhausted, device, sizeText(need), err)
 	}
 	m := memlock()
 	have := "unlimited"
 	if m.Soft >= 0 {
 		have = sizeText(uint64(m.Soft))
 	}
-	return fmt.Errorf("%w: verbs: %s refuses to register %s more: this process has pinned %s, RLIMIT_MEMLOCK is %s (needed is the arena times the devices): %s; the device's own limits are %d regions (%d here) of %s each: %w",
+	return fmt.Errorf("%w: verbs: %s: failed to register %s with %s already pinned; RLIMIT_MEMLOCK is %s and must cover the arena size times the number of devices; %s; the device allows %d regions (%d needed) of up to %s: %w",
 		rdma.ErrExhausted, device, sizeText(need), sizeText(uint64(m.Pinned)), have, memlockRemedy, limits.MaxMR, regions, sizeText(limits.MaxMRSize), err)
 }
 

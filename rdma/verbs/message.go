@@ -2,9 +2,9 @@ package verbs
 
 import "fmt"
 
-// Beside READs, a queue pair carries a few words: SENDs of no bytes whose immediate is the
-// message. The client greets (so that the target knows that it came), says now and then
-// that it reads (which the target cannot see), and both say goodbye.
+// message is the type of a control message, sent as the immediate data of an empty SEND. READs are
+// invisible to the target, so the client announces its connection (msgHello) and periodically its
+// activity (msgUsed). Either side sends msgBye before closing.
 type message uint32
 
 const (
@@ -13,13 +13,13 @@ const (
 	msgBye
 )
 
-// bye is why a connection ends, the value of msgBye.
+// bye is the reason code carried by msgBye.
 type bye uint32
 
 const (
-	byeRevoked bye = 1 + iota // by the target
-	byeBudget                 // the target needs the queue pair for others
-	byeRail                   // this rail only: its port or device goes away
+	byeRevoked bye = 1 + iota // the target revoked the connection
+	byeBudget                 // the target reached MaxQueuePairs
+	byeRail                   // only this rail is closing, because its port or device is unavailable
 	byeLeft                   // the client closed
 )
 
@@ -30,7 +30,7 @@ func (b bye) String() string {
 	case byeBudget:
 		return "evicted: the limit of queue pairs was reached"
 	case byeRail:
-		return "the port or device goes away"
+		return "port or device unavailable"
 	case byeLeft:
 		return "closed by the client"
 	}
@@ -41,8 +41,8 @@ func (m message) with(value uint32) uint32 { return uint32(m)<<24 | value&maxNum
 
 func parseMessage(imm uint32) (message, uint32) { return message(imm >> 24), imm & maxNumber24 }
 
-// Ids of requests: what they are must be in the id, because nothing else is valid in a
-// failed completion. READs have neither bit.
+// Work request IDs encode the request type, because a failed completion has no valid opcode. READs
+// set neither bit.
 const (
 	idRecv    = 1 << 63
 	idMessage = 1 << 62
@@ -50,9 +50,9 @@ const (
 )
 
 const (
-	// messageSlots of the send queue are kept for messages.
+	// messageSlots is the number of send queue entries reserved for control messages.
 	messageSlots = 4
-	// recvSlots is how many messages may arrive before they are looked at. The peer sends
-	// at most a hello, a goodbye and a word every few seconds.
+	// recvSlots is the number of posted receives. A peer sends at most a hello, a bye and one
+	// msgUsed every few seconds.
 	recvSlots = 4
 )

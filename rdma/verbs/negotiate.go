@@ -7,15 +7,14 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-// gidPair is a way between two ports: indexes into the client's and the server's GIDs.
+// gidPair is a candidate path, given as indexes into the client's and the server's GID lists.
 type gidPair struct{ client, server int }
 
 // maxGIDTries bounds the pairs that are tried for one rail: each may wait for an
 // address to be resolved.
 const maxGIDTries = 4
 
-// gidPairs lists the ways between two ports of the same link layer, best first: the
-// server's preference decides, then the client's.
+// gidPairs returns the compatible pairs, ordered by the server's preference and then the client's.
 func gidPairs(client, server []wireGID) []gidPair {
 	var out []gidPair
 	for s := range server {
@@ -28,13 +27,13 @@ func gidPairs(client, server []wireGID) []gidPair {
 	return out
 }
 
-// reaches tells whether packets between two GIDs can be of one kind: the same protocol
-// and address family, and link-local only among themselves.
+// compatible reports whether two GIDs have the same protocol, address family and scope.
 func reaches(a, b wireGID) bool {
 	return a.typ == b.typ && a.gid.Addr().Is4() == b.gid.Addr().Is4() && a.gid.LinkLocal() == b.gid.LinkLocal()
 }
 
-// commonBits is how many leading bits two GIDs share: ports of one subnet come first.
+// commonBits returns the length of the common prefix, which is used to prefer ports on the same
+// subnet.
 func commonBits(a, b ibv.GID) int {
 	for i := range a {
 		if x := a[i] ^ b[i]; x != 0 {
@@ -52,11 +51,11 @@ func commonBits(a, b ibv.GID) int {
 // railPair joins a rail of the client with one of the server.
 type railPair struct {
 	client, server int
-	gids           []gidPair // ways to try; empty for rdma_cm
+	gids           []gidPair // candidate paths; empty for rdma_cm
 }
 
-// pairRails matches each rail of the client with at most one of the server and the other
-// way round: those of the closest addresses first.
+// pairRails matches client and server rails one to one, preferring the longest common address
+// prefix.
 func pairRails(client, server []side) []railPair {
 	type candidate struct {
 		railPair
@@ -100,7 +99,7 @@ func pairRails(client, server []side) []railPair {
 	}
 }
 
-// describeSides is for the sentence that says why nothing matches.
+// describeSides formats rails for error messages.
 func describeSides(sides []side) string {
 	if len(sides) == 0 {
 		return "none"
@@ -111,12 +110,12 @@ func describeSides(sides []side) string {
 		for _, g := range s.gids {
 			gids = append(gids, fmt.Sprintf("%s %s", g.typ, g.gid))
 		}
-		parts[i] = fmt.Sprintf("%s by %s (%s)", s.link, s.kind, strings.Join(gids, ", "))
+		parts[i] = fmt.Sprintf("%s via %s (%s)", s.link, s.kind, strings.Join(gids, ", "))
 	}
 	return strings.Join(parts, "; ")
 }
 
-// lesserMTU is the path MTU of two ports under a cap in bytes (0: none).
+// lesserMTU returns the smaller of two MTUs, limited to capBytes if that is positive.
 func lesserMTU(a, b ibv.MTU, capBytes int) ibv.MTU {
 	m := min(a, b)
 	if capBytes > 0 {
@@ -125,8 +124,8 @@ func lesserMTU(a, b ibv.MTU, capBytes int) ibv.MTU {
 	return m
 }
 
-// readDepth is how many READs may be under way on a queue pair: the least of both
-// devices' limits and the cap (0: none), at least 1.
+// readDepth returns the number of concurrent READs that both devices support, limited to capDepth
+// if that is positive. The result is at least 1.
 func readDepth(initiator, target, capDepth int) int {
 	d := min(initiator, target, 255)
 	if capDepth > 0 {
@@ -135,11 +134,11 @@ func readDepth(initiator, target, capDepth int) int {
 	return max(d, 1)
 }
 
-// hopLimit of routed packets; the usual default of a host.
+// hopLimit matches the usual default IP TTL.
 const hopLimit = 64
 
-// needsGRH: Ethernet always sends the global header, InfiniBand only between subnets or
-// where the port demands it.
+// needsGRH reports whether packets need a global routing header. InfiniBand can usually omit it
+// within a subnet.
 func needsGRH(link ibv.LinkLayer, required bool, own, peer ibv.GID) bool {
 	if link != ibv.LinkInfiniBand {
 		return true

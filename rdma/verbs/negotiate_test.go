@@ -22,10 +22,10 @@ func TestGIDPairs(t *testing.T) {
 		want           []gidPair
 	}{
 		{"same kind", []wireGID{v2("::ffff:10.0.0.1")}, []wireGID{v2("::ffff:10.0.0.2")}, []gidPair{{0, 0}}},
-		{"the server's first choice first", []wireGID{v2("fe80::1"), v2("::ffff:10.0.0.1")}, []wireGID{v2("::ffff:10.0.0.2"), v2("fe80::2")}, []gidPair{{1, 0}, {0, 1}}},
+		{"server preference wins", []wireGID{v2("fe80::1"), v2("::ffff:10.0.0.1")}, []wireGID{v2("::ffff:10.0.0.2"), v2("fe80::2")}, []gidPair{{1, 0}, {0, 1}}},
 		{"no family in common", []wireGID{v2("::ffff:10.0.0.1")}, []wireGID{v2("2001:db8::1")}, nil},
 		{"no version in common", []wireGID{v1("::ffff:10.0.0.1")}, []wireGID{v2("::ffff:10.0.0.1")}, nil},
-		{"link-local stays among itself", []wireGID{v2("fe80::1")}, []wireGID{v2("2001:db8::1")}, nil},
+		{"link-local does not pair with global", []wireGID{v2("fe80::1")}, []wireGID{v2("2001:db8::1")}, nil},
 		{"bounded", []wireGID{v2("fd00::1"), v2("fd00::2"), v2("fd00::3")}, []wireGID{v2("fd00::4"), v2("fd00::5")},
 			[]gidPair{{0, 0}, {1, 0}, {2, 0}, {0, 1}}},
 	} {
@@ -49,7 +49,7 @@ func TestPairRails(t *testing.T) {
 			[]side{end(kindExchange, eth, v2("::ffff:10.1.0.8")), end(kindExchange, eth, v2("::ffff:10.1.0.9"))}, [][2]int{{0, 0}}},
 		{"other link layer", []side{end(kindExchange, ib, wireGID{ibv.GIDTypeIB, gidOf("fe80::1")})}, []side{end(kindExchange, eth, v2("fe80::2"))}, nil},
 		{"InfiniBand", []side{end(kindExchange, ib, wireGID{ibv.GIDTypeIB, gidOf("fe80::1")})}, []side{end(kindExchange, ib, wireGID{ibv.GIDTypeIB, gidOf("fe80::2")})}, [][2]int{{0, 0}}},
-		{"other way of connecting", []side{end(kindCM, eth)}, []side{end(kindExchange, eth, v2("fe80::2"))}, nil},
+		{"different connection method", []side{end(kindCM, eth)}, []side{end(kindExchange, eth, v2("fe80::2"))}, nil},
 		{"rdma_cm needs no GID", []side{end(kindCM, eth)}, []side{end(kindCM, eth)}, [][2]int{{0, 0}}},
 		{"nothing", nil, nil, nil},
 	} {
@@ -90,8 +90,7 @@ func TestCommonBits(t *testing.T) {
 	require.Equal(t, 96+8+8, commonBits(gidOf("::ffff:10.1.0.1"), gidOf("::ffff:10.1.128.1")))
 }
 
-// TestBounceRing: places never overlap, are aligned and in one piece, and come back in
-// order.
+// Allocations are aligned, contiguous and never overlap.
 func TestBounceRing(t *testing.T) {
 	b := bounce{buf: make([]byte, 4096)}
 	type place struct{ at, n, end uint64 }
@@ -110,12 +109,12 @@ func TestBounceRing(t *testing.T) {
 		at, ok := b.take(n)
 		if !ok {
 			full++
-			require.NotEmpty(t, used, "an empty ring has room for a quarter")
+			require.NotEmpty(t, used, "an empty ring must fit a quarter of its size")
 			b.tail, used = used[0].end, used[1:]
 			continue
 		}
 		p := place{at, n, b.head}
-		require.False(t, overlap(p), "place %+v of %+v", p, used)
+		require.False(t, overlap(p), "allocation %+v overlaps one of %+v", p, used)
 		require.Zero(t, at%bounceAlign)
 		require.LessOrEqual(t, at+n, uint64(len(b.buf)))
 		require.LessOrEqual(t, b.head-b.tail, uint64(len(b.buf)))

@@ -17,25 +17,24 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-// nic is one device, open in one target or initiator from when it was found until it
-// goes. A device that comes back is another nic.
+// nic is a device opened by one target or initiator. A device that is removed and added again gets
+// a new nic.
 type nic struct {
 	name string
-	// instance is the nic's number in its owner: attrs name it, and slices of keys are
-	// indexed by it. Never used twice.
+	// instance identifies the nic in region attributes and key slices. It is never reused.
 	instance uint32
 	info     ibv.DeviceInfo
 	attr     ibv.DeviceAttr
-	ctx      *ibv.Context // all objects on the device are made with it
-	events   *ibv.Context // tells what happens to the device; may be nil
+	ctx      *ibv.Context // used to create all objects on the device
+	events   *ibv.Context // source of async events; may be nil
 	link     connector
-	fill     *ibv.CQ      // nil but on soft-iWARP, see fillRefusedKey
-	release  func() error // closes what opening it made besides ctx; may be nil
-	identity string       // of the device's node in the system; "" unknown
+	fill     *ibv.CQ      // Soft-iWARP only; see reserveInvalidOffset
+	release  func() error // closes the connector; may be nil
+	identity string       // see deviceIdentity
 
-	rails atomic.Pointer[[]railSpec] // what may be used of it now; replaced, never changed
-	fatal atomic.Bool                // it said so itself
-	dirty atomic.Bool                // something about its ports changed
+	rails atomic.Pointer[[]railSpec] // currently usable rails; copy-on-write
+	fatal atomic.Bool                // the device reported a fatal error
+	dirty atomic.Bool                // a port changed since the last rescan
 }
 
 func (n *nic) specs() []railSpec {
@@ -45,7 +44,7 @@ func (n *nic) specs() []railSpec {
 	return nil
 }
 
-// side fills in what a peer must know of a rail before there is a queue pair.
+// side returns the handshake parameters of a rail that do not depend on a queue pair.
 func (n *nic) side(spec railSpec, depth int, p Provider) (side, ibv.PortAttr, error) {
 	port, err := n.ctx.QueryPort(spec.port)
 	if err != nil {
@@ -61,18 +60,17 @@ func (n *nic) side(spec railSpec, depth int, p Provider) (side, ibv.PortAttr, er
 	return s, port, nil
 }
 
-// nicOwner is told of every change of the devices, one at a time.
+// nicOwner receives device changes. Calls are serialized.
 type nicOwner interface {
-	// nicAdded prepares the owner's objects on a nic; an error leaves it unused.
+	// nicAdded creates the owner's resources on n. On error, the device is not used.
 	nicAdded(n *nic) error
-	// nicRemoved releases every object on it; when it returned the device is closed.
+	// nicRemoved must release all resources on n, which is closed afterwards.
 	nicRemoved(n *nic, why error)
-	// nicChanged: the rails of it are others (a port went down, GIDs changed).
+	// nicChanged reports that the usable rails of n changed, for example because a port went down.
 	nicChanged(n *nic)
 }
 
-// fleet is the devices of one target or initiator: it finds them, opens those to be
-// used, and follows their comings and goings.
+// deviceManager opens the devices of one target or initiator and handles hotplug and port changes.
 type fleet struct {
 	p     Provider
 	log   *slog.Logger
@@ -80,24 +78,23 @@ type fleet struct {
 
 	kick chan struct{}
 	quit context.CancelFunc
-	// watching is the one goroutine that changes the set, following one for each nic.
+	// watching tracks the watch goroutine, and eventLoops the per-device event goroutines.
 	watching, following sync.WaitGroup
 
-	open atomic.Pointer[[]*nic] // replaced, never changed
+	open atomic.Pointer[[]*nic] // copy-on-write
 
-	// The rest is the one goroutine's that watches, and the opener's before it runs.
+	// The following fields are owned by the watch goroutine once it has started.
 	instances uint32
-	known     string            // names of the devices at the last survey
-	refused   map[string]string // device to why it is not used, as last logged
-	age       int               // looks since the last survey
+	known     string            // device names and identities at the last full scan
+	refused   map[string]string // last logged error per device
+	age       int               // rescans since the last full scan
 }
 
-// surveyEvery looks for devices, all of them are asked for their state though none came
-// or went, where there are some that are not used.
+// fullScanEvery is the number of rescans between checks of whether an unused device has become
+// usable.
 const surveyEvery = 10
 
-// openFleet opens what can be used now. It returns ErrUnsupported with the reasons where
-// nothing can be.
+// newDeviceManager opens all usable devices. It returns ErrUnsupported if there are none.
 func openFleet(p Provider, log *slog.Logger, owner nicOwner) (*fleet, error) {
 	if err := p.Validate(); err != nil {
 		return nil, err
@@ -128,7 +125,7 @@ func openFleet(p Provider, log *slog.Logger, owner nicOwner) (*fleet, error) {
 
 func (f *fleet) nics() []*nic { return *f.open.Load() }
 
-// close ends the watching and removes every nic.
+// close stops watching and removes all devices.
 func (f *fleet) close() {
 	f.quit()
 	f.watching.Wait()
@@ -149,7 +146,7 @@ func (f *fleet) look() {
 	}
 }
 
-// watch follows the devices. Everything that changes the set of nics runs here.
+// watch rescans periodically and on request. It is the only goroutine that adds or removes devices.
 func (f *fleet) watch(ctx context.Context) {
 	tick := time.NewTicker(f.p.RescanInterval)
 	defer tick.Stop()
@@ -203,12 +200,12 @@ func (f *fleet) rescan() {
 		}
 	}
 	if err := f.adopt(choose(f.p, views, cmAvailable()), views); err != nil {
-		f.log.Debug("verbs: devices left out", "err", err)
+		f.log.Debug("verbs: failed to open some devices", "err", err)
 	}
 }
 
-// leavesOut tells whether there is a device that could be used and is not: its port may
-// have come up. Those that are used say so themselves.
+// hasUnused reports whether an allowed device is not open. Such devices must be polled, because
+// only open devices deliver port events.
 func (f *fleet) leavesOut(views []deviceView) bool {
 	for _, v := range views {
 		if ok, _ := f.p.allows(v.info.Name); ok && v.info.Unusable == "" && f.find(v.info.Name) == nil {
@@ -235,7 +232,7 @@ func namesOf(views []deviceView) string {
 	return b.String()
 }
 
-// adopt makes the open nics what was chosen. The error says what could not be opened.
+// apply opens or updates devices to match the selection and returns any errors from opening them.
 func (f *fleet) adopt(c choice, views []deviceView) error {
 	byDevice := map[string][]railSpec{}
 	for _, s := range c.rails {
@@ -248,7 +245,7 @@ func (f *fleet) adopt(c choice, views []deviceView) error {
 		switch {
 		case n != nil && !sameSpecs(n.specs(), specs):
 			n.rails.Store(&specs)
-			f.log.Info("verbs: rails changed", "device", n.name, "rails", specText(specs))
+			f.log.Info("verbs: usable ports or GIDs changed", "device", n.name, "rails", specText(specs))
 			f.owner.nicChanged(n)
 		case n == nil && len(specs) > 0:
 			if err := f.add(v, specs); err != nil {
@@ -260,15 +257,15 @@ func (f *fleet) adopt(c choice, views []deviceView) error {
 	return errors.Join(errs...)
 }
 
-// complain logs why a device is not used, once for each reason.
+// warnOnce logs why a device is unusable, unless the reason is unchanged.
 func (f *fleet) complain(device string, err error) {
 	if f.refused[device] != err.Error() {
 		f.refused[device] = err.Error()
-		f.log.Warn("verbs: device not used", "device", device, "err", err)
+		f.log.Warn("verbs: cannot use device", "device", device, "err", err)
 	}
 }
 
-// sameSpecs compares all there is, GIDs that are not chosen too.
+// sameSpecs reports whether two lists describe the same rails.
 func sameSpecs(a, b []railSpec) bool { return fmt.Sprintf("%+v", a) == fmt.Sprintf("%+v", b) }
 
 func specText(specs []railSpec) string {
@@ -290,7 +287,7 @@ func (f *fleet) add(v deviceView, specs []railSpec) error {
 	f.instances++
 	n := &nic{name: v.info.Name, instance: f.instances, info: v.info, attr: v.attr, identity: deviceIdentity(v.info.Name)}
 	if n.identity == identityGone {
-		n.identity = "" // the class has no entry for it, so its going cannot be seen there
+		n.identity = "" // not listed in sysfs, so removal cannot be detected there
 	}
 	n.rails.Store(&specs)
 	var err error
@@ -310,7 +307,7 @@ func (f *fleet) add(v deviceView, specs []railSpec) error {
 	nics := append(append([]*nic(nil), f.nics()...), n)
 	f.open.Store(&nics)
 	delete(f.refused, n.name)
-	f.log.Info("verbs: device open", "device", n.name, "driver", n.info.Driver, "numa_node", n.info.NUMANode, "rails", specText(specs))
+	f.log.Info("verbs: opened device", "device", n.name, "driver", n.info.Driver, "numa_node", n.info.NUMANode, "rails", specText(specs))
 	if n.events != nil {
 		f.following.Go(func() { f.follow(n) })
 	}
@@ -328,13 +325,13 @@ func (f *fleet) remove(n *nic, why error) {
 	f.open.Store(&nics)
 	n.rails.Store(&[]railSpec{})
 	if !errors.Is(why, rdma.ErrClosed) {
-		f.log.Warn("verbs: device gone", "device", n.name, "err", why)
+		f.log.Warn("verbs: device removed", "device", n.name, "err", why)
 	}
 	f.owner.nicRemoved(n, why)
 	if err := f.shut(n); err != nil {
-		f.log.Error("verbs: device not released", "device", n.name, "err", err)
+		f.log.Error("verbs: failed to close device", "device", n.name, "err", err)
 	}
-	f.known = "" // it may be back already
+	f.known = "" // force a full scan, since the device may already be back
 }
 
 func (f *fleet) shut(n *nic) error {
@@ -349,7 +346,7 @@ func (f *fleet) shut(n *nic) error {
 	return err
 }
 
-// follow waits for what the device itself has to say.
+// handleEvents processes a device's async events until it is closed.
 func (f *fleet) follow(n *nic) {
 	for {
 		ev, err := n.events.NextAsyncEvent()
@@ -357,7 +354,7 @@ func (f *fleet) follow(n *nic) {
 			return
 		}
 		if err != nil {
-			f.log.Warn("verbs: no more events of a device", "device", n.name, "err", err)
+			f.log.Warn("verbs: failed to read device event", "device", n.name, "err", err)
 			n.fatal.Store(true)
 			f.look()
 			return
@@ -367,30 +364,30 @@ func (f *fleet) follow(n *nic) {
 			n.fatal.Store(true)
 			f.look()
 		case ibv.AsyncPortActive, ibv.AsyncPortErr, ibv.AsyncLIDChange, ibv.AsyncPKeyChange, ibv.AsyncGIDChange, ibv.AsyncClientReregister, ibv.AsyncSMChange:
-			f.log.Info("verbs: event", "device", n.name, "event", ev.Type.String(), "port", ev.Port)
+			f.log.Info("verbs: device event", "device", n.name, "event", ev.Type.String(), "port", ev.Port)
 			n.dirty.Store(true)
 			f.look()
 		case ibv.AsyncCQErr:
-			// Queues hold all that is posted, so this is the device's failure.
+			// Completion queues are sized so that they cannot overflow, so this is a device
+			// failure.
 			f.log.Error("verbs: completion queue failed", "device", n.name)
 			n.fatal.Store(true)
 			f.look()
 		default:
-			// Of a queue pair: its own completions say so too.
-			f.log.Debug("verbs: event", "device", n.name, "event", ev.Type.String(), "qpn", ev.QPN)
+			// Queue pair errors are handled through their completions.
+			f.log.Debug("verbs: device event", "device", n.name, "event", ev.Type.String(), "qpn", ev.QPN)
 		}
 	}
 }
 
-// uverbsClass is where the kernel lists the nodes through which devices are used.
+// uverbsClass is the sysfs directory that lists the uverbs device nodes.
 const uverbsClass = "/sys/class/infiniband_verbs"
 
 const identityGone = "gone"
 
-// deviceIdentity tells a device from one of the same name that came after it: the node
-// through which it is used, which goes first when a driver wants the device back. The
-// driver then waits until we let go of it and says nothing. "" where the system does
-// not tell.
+// deviceIdentity identifies a device's uverbs node, which distinguishes it from a later device with
+// the same name. Some drivers signal removal only by deleting this node, and then wait for the
+// device to be closed. The result is "" if sysfs is unavailable.
 func deviceIdentity(name string) string {
 	nodes, err := os.ReadDir(uverbsClass)
 	if err != nil {

@@ -7,21 +7,21 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// mapTiles maps a file of tile bytes again and again until size is covered.
+// mapTiles fills size bytes of address space with repeated mappings of one file of tile bytes.
 func mapTiles(size, tile uint64) (b []byte, free func(), err error) {
 	fd, err := unix.MemfdCreate("kvd-trial", unix.MFD_CLOEXEC)
 	if err != nil {
 		return nil, nil, fmt.Errorf("memfd: %w", err)
 	}
-	defer func() { _ = unix.Close(fd) }() // the mappings stay
+	defer func() { _ = unix.Close(fd) }() // the mappings outlive the descriptor
 	if err := unix.Ftruncate(fd, int64(tile)); err != nil {
 		return nil, nil, fmt.Errorf("reserve %d bytes: %w", tile, err)
 	}
 	base, err := unix.MmapPtr(-1, 0, nil, uintptr(size), unix.PROT_NONE, unix.MAP_PRIVATE|unix.MAP_ANONYMOUS|unix.MAP_NORESERVE)
 	if err != nil {
-		return nil, nil, fmt.Errorf("reserve %d bytes of addresses: %w", size, err)
+		return nil, nil, fmt.Errorf("reserve %d bytes of address space: %w", size, err)
 	}
-	free = func() { _ = unix.MunmapPtr(base, uintptr(size)) } // ours alone: cannot fail
+	free = func() { _ = unix.MunmapPtr(base, uintptr(size)) }
 	for at := uint64(0); at < size; at += tile {
 		n := min(tile, size-at)
 		if _, err := unix.MmapPtr(fd, 0, unsafe.Add(base, at), uintptr(n), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED|unix.MAP_FIXED); err != nil {
@@ -32,6 +32,5 @@ func mapTiles(size, tile uint64) (b []byte, free func(), err error) {
 	return unsafe.Slice((*byte)(base), size), free, nil
 }
 
-// populate makes the pages of b exist, all at once: registering one by one is many times
-// slower. Best effort, kernels before 5.14 do not know it.
+// populate prefaults b, which makes registration much faster. It has no effect before Linux 5.14.
 func populate(b []byte) { _ = unix.Madvise(b, unix.MADV_POPULATE_WRITE) }

@@ -5,7 +5,7 @@ package verbs
 import "errors"
 
 func mapTiles(uint64, uint64) ([]byte, func(), error) {
-	return nil, nil, errors.New("only Linux has devices to register with")
+	return nil, nil, errors.New("memory registration requires Linux")
 }
 
 func populate([]byte) {}

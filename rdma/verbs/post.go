@@ -12,28 +12,28 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-// work is what the provider keeps for a posted batch: in Batch.Work, reused.
+// work is the per-batch state, stored in Batch.Work and reused across posts.
 type work struct {
 	c    *conn
 	b    *rdma.Batch
-	rail atomic.Pointer[rail] // where it is
+	rail atomic.Pointer[rail] // rail that currently carries the batch
 
 	// Guarded by the rail's post lock.
-	regions []*remote // of each READ
+	regions []*remote // one per READ
 	bytes   int64
-	next    int // READ to post next, and
-	offset  int // the byte of it
+	next    int // index of the next READ to post
+	offset  int // bytes of that READ already posted
 	pieces  int // posted and not complete
 	err     error
-	link    *work // in workList
+	link    *work // next entry in a workList
 
-	claimed atomic.Bool // a goroutine is in wait with it
-	timer   *time.Timer // that goroutine's
+	claimed atomic.Bool // a goroutine is in conn.wait for this batch
+	timer   *time.Timer // owned by that goroutine
 }
 
 func (w *work) posted() bool { return w.next == len(w.b.Reads) }
 
-// rewind makes it ready to be posted from its beginning.
+// rewind resets the posting progress.
 func (w *work) rewind() { w.next, w.offset, w.pieces, w.link = 0, 0, 0, nil }
 
 // workList is a queue of batches.
@@ -60,8 +60,8 @@ func (l *workList) pop() *work {
 	return w
 }
 
-// batchLoad is what a batch adds to a rail's load beside its bytes, so that small ones
-// spread too.
+// batchLoad is a fixed cost per batch, in bytes, so that small batches are also spread across
+// rails.
 const batchLoad = 4096
 
 // Post implements rdma.Conn.
@@ -81,18 +81,18 @@ func (c *conn) Post(b *rdma.Batch) {
 		return
 	}
 	if n := c.outstanding.Add(1); n > int64(c.in.p.MaxInFlight) {
-		c.complete(w, fmt.Errorf("%w: verbs: %d batches outstanding on this connection: wait for some, or raise MaxInFlight", rdma.ErrExhausted, n-1))
+		c.complete(w, fmt.Errorf("%w: verbs: too many batches in flight (%d); reduce concurrency or raise MaxInFlight", rdma.ErrExhausted, n-1))
 		return
 	}
 	b.SetWaiter(c.waitFunc)
 	c.route(w)
 }
 
-// check refuses what this side knows to be wrong, before it costs the connection.
+// check validates a batch locally, because a remote access error would end the connection.
 func (c *conn) check(w *work) error {
 	reads := w.b.Reads
 	if len(reads) == 0 {
-		return fmt.Errorf("%w: verbs: a chain of no READs", rdma.ErrAccess)
+		return fmt.Errorf("%w: verbs: empty batch", rdma.ErrAccess)
 	}
 	regions := *c.regions.Load()
 	w.regions, w.bytes = w.regions[:0], batchLoad
@@ -102,11 +102,11 @@ func (c *conn) check(w *work) error {
 		m := regions[r.Region]
 		switch {
 		case m == nil:
-			return fmt.Errorf("%w: verbs: READ %d of region %d, which was not added to this connection", rdma.ErrAccess, i, r.Region)
+			return fmt.Errorf("%w: verbs: READ %d: region %d was not added to this connection", rdma.ErrAccess, i, r.Region)
 		case length == 0:
-			return fmt.Errorf("%w: verbs: READ %d of no bytes", rdma.ErrAccess, i)
+			return fmt.Errorf("%w: verbs: READ %d has zero length", rdma.ErrAccess, i)
 		case length > m.length || r.Offset > m.length-length:
-			return fmt.Errorf("%w: verbs: READ %d of %d bytes at %d of region %d, which has %d", rdma.ErrAccess, i, length, r.Offset, r.Region, m.length)
+			return fmt.Errorf("%w: verbs: READ %d out of bounds: %d bytes at offset %d in region %d of size %d", rdma.ErrAccess, i, length, r.Offset, r.Region, m.length)
 		}
 		r.N = len(r.Dst)
 		w.regions = append(w.regions, m)
@@ -115,7 +115,7 @@ func (c *conn) check(w *work) error {
 	return nil
 }
 
-// reachable tells whether all regions of the batch have a key for the rail.
+// reachable reports whether every region in the batch has a key for r.
 func (w *work) reachable(r *rail) bool {
 	for _, m := range w.regions {
 		if !m.keys[r.index].valid {
@@ -125,8 +125,7 @@ func (w *work) reachable(r *rail) bool {
 	return true
 }
 
-// route puts a batch onto the rail with the least outstanding, or completes it where
-// there is none.
+// route queues a batch on the least loaded rail, or fails it if no rail is usable.
 func (c *conn) route(w *work) {
 	for {
 		var best *rail
@@ -141,18 +140,18 @@ func (c *conn) route(w *work) {
 		}
 		err := c.cause()
 		if err == nil && best == nil {
-			err = fmt.Errorf("%w: verbs: no rail that is left has keys of all its regions", rdma.ErrConnLost)
+			err = fmt.Errorf("%w: verbs: no remaining queue pair can reach all regions of the batch", rdma.ErrConnLost)
 		}
 		if err != nil {
 			c.complete(w, err)
 			return
 		}
-		runtime.Gosched() // the rail is leaving the choice
+		runtime.Gosched() // the rail is about to be removed from c.alive
 	}
 }
 
-// enqueue posts as much of the batch as there is room for; the rest follows with
-// completions. False: the rail takes no more, and w is the caller's.
+// enqueue posts as much of the batch as fits; completions trigger the rest. It returns false,
+// without taking w, if the rail is closed.
 func (r *rail) enqueue(w *work) bool {
 	r.post.Lock()
 	if r.post.closed {
@@ -166,7 +165,7 @@ func (r *rail) enqueue(w *work) bool {
 	r.post.waiting.push(w)
 	err := r.pumpLocked()
 	r.post.Unlock()
-	// The batch may be complete, and the caller's, from here on.
+	// The batch may complete at any time now, so w must not be accessed.
 	if err != nil {
 		r.fail(err)
 	}
@@ -176,7 +175,7 @@ func (r *rail) enqueue(w *work) bool {
 	return true
 }
 
-// pumpLocked posts what waits, in order, until there is no room.
+// pumpLocked posts waiting batches in order until the send queue or bounce ring is full.
 func (r *rail) pumpLocked() error {
 	if r.in.held.Load() {
 		return nil
@@ -193,8 +192,7 @@ func (r *rail) pumpLocked() error {
 	return nil
 }
 
-// postPieceLocked posts the next READs of w as one chain. ok is false where there is no
-// room for any.
+// postPieceLocked posts the next READs of w as one chain. It returns false if none fit.
 func (r *rail) postPieceLocked(w *work) (ok bool, err error) {
 	p := &r.post
 	room := min(p.depth-(p.nextID-p.doneID), uint64(cap(p.wrs)))
@@ -238,22 +236,22 @@ func (r *rail) postPieceLocked(w *work) (ok bool, err error) {
 	p.nextID = last + 1
 	r.count.reads.Add(uint64(len(wrs)))
 	if _, err := r.qp.Post(wrs); err != nil {
-		// What went onto the queue ends with the queue pair.
+		// Teardown cleans up any requests that were posted.
 		return false, fmt.Errorf("%w: verbs: %w", rdma.ErrConnLost, err)
 	}
 	return true, nil
 }
 
-// direct finds the key of a Dst that the device can write to itself.
+// direct returns the local key for dst if the device can write to it without a copy.
 func (r *rail) direct(dst []byte) (key uint32, ok bool) {
-	// On iWARP the peer may write where answers go: nothing of the caller's.
+	// On iWARP the peer can write to READ destinations, so never expose the caller's memory.
 	if s := r.in.sinkOf(dst); s != nil && r.n.link.kind() == kindExchange {
 		return s.lkey(r.n.instance)
 	}
 	return 0, false
 }
 
-// handlePolled works in completions. The caller holds poll.
+// handlePolled processes completions. Like all methods named *Polled, it requires r.poll.
 func (r *rail) handlePolled(wcs []ibv.Completion) {
 	done := uint64(0)
 	for i := range wcs {
@@ -277,8 +275,8 @@ func (r *rail) handlePolled(wcs []ibv.Completion) {
 	r.completions.Add(uint64(len(wcs)))
 }
 
-// retirePolled gives back what is complete: READs before done. Bytes are copied out of
-// the bounce ring without the lock, and their places are free after that.
+// retirePolled completes the READs with IDs below done. It copies data out of the bounce ring
+// without holding r.post, and only then frees the space.
 func (r *rail) retirePolled(done uint64) {
 	p := &r.post
 	retired, finished := r.poll.retired[:0], r.poll.finished[:0]
@@ -331,8 +329,7 @@ func (r *rail) retirePolled(done uint64) {
 	r.poll.retired, r.poll.finished = retired[:0], finished[:0]
 }
 
-// brokenPolled works in a failed completion. The first says what is wrong; the others
-// are flushed behind it.
+// failedPolled handles a failed completion. Only the first carries the cause; the rest are flushes.
 func (r *rail) brokenPolled(wc *ibv.Completion) {
 	if wc.ID&idMessage == 0 {
 		r.poll.flushed = max(r.poll.flushed, wc.ID+1)
@@ -350,8 +347,7 @@ func (r *rail) brokenPolled(wc *ibv.Completion) {
 		r.fail(why)
 		return
 	}
-	// The target's device refused a READ, which another rail would not change. Both queue
-	// pairs are in error with it.
+	// The target rejected a READ, so failing over to another rail would not help.
 	r.post.Lock()
 	for i := r.post.first; i < r.post.last; i++ {
 		at := &r.post.pieces[i%uint64(len(r.post.pieces))]
@@ -360,25 +356,25 @@ func (r *rail) brokenPolled(wc *ibv.Completion) {
 		}
 	}
 	r.post.Unlock()
-	c.finish(fmt.Errorf("%w: verbs: %s port %d: the connection ended with a READ that failed (%s): %v", rdma.ErrConnLost, r.n.name, r.spec.port, wc.Status, refusal))
+	c.finish(fmt.Errorf("%w: verbs: %s port %d: connection closed after a READ failed (%s): %v", rdma.ErrConnLost, r.n.name, r.spec.port, wc.Status, refusal))
 }
 
-// remoteRefusal is the class of a READ that the target's device refused, nil for other
-// failures.
+// remoteAccessError returns ErrAccess if s means that the target rejected a READ, and nil
+// otherwise.
 func remoteRefusal(s ibv.WCStatus) error {
 	switch s {
 	case ibv.WCRemAccessErr, ibv.WCRemInvReqErr, ibv.WCRemOpErr:
-		return fmt.Errorf("%w: verbs: refused by the target's device: %s", rdma.ErrAccess, s)
+		return fmt.Errorf("%w: verbs: READ rejected by the server's device: %s", rdma.ErrAccess, s)
 	}
 	return nil
 }
 
-// hear works in a message of the target.
+// handleMessage processes a control message from the target.
 func (r *rail) hear(wc *ibv.Completion) {
 	imm := r.n.link.word(r, wc)
 	r.post.Lock()
 	if !r.post.closed {
-		_ = r.n.link.makeRoom(r, wc.ID&idNumber) // a failure shows as the end of the rail
+		_ = r.n.link.makeRoom(r, wc.ID&idNumber) // a failure surfaces later as a rail error
 	}
 	r.post.Unlock()
 	m, value := parseMessage(imm)
@@ -391,12 +387,12 @@ func (r *rail) hear(wc *ibv.Completion) {
 	var why error
 	switch bye(value) {
 	case byeRail:
-		r.fail(fmt.Errorf("%w: verbs: the target's port or device goes away", rdma.ErrConnLost))
+		r.fail(fmt.Errorf("%w: verbs: server's port or device became unavailable", rdma.ErrConnLost))
 		return
 	case byeBudget:
-		why = fmt.Errorf("%w: verbs: the target needs the queue pair for others", rdma.ErrExhausted)
+		why = fmt.Errorf("%w: verbs: connection evicted because the server reached its queue pair limit", rdma.ErrExhausted)
 	default:
-		why = fmt.Errorf("%w: verbs: by the target", rdma.ErrRevoked)
+		why = fmt.Errorf("%w: verbs: server closed the connection", rdma.ErrRevoked)
 	}
 	if c == nil {
 		r.fail(why)
@@ -405,5 +401,5 @@ func (r *rail) hear(wc *ibv.Completion) {
 	c.finish(why)
 }
 
-// errStalled is for the log: nothing completes though READs are outstanding.
-var errStalled = errors.New("no completion")
+// errStalled means that in-flight READs made no progress within ReadTimeout.
+var errStalled = errors.New("no READ completed")

@@ -13,83 +13,75 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-// Provider holds the settings of the transport; the zero value uses every suitable
-// device with the defaults below. It is only read: one value may serve several targets
-// and initiators.
+// Provider configures the verbs transport. The zero value uses all suitable devices, and one value
+// may be shared by several targets and initiators.
 type Provider struct {
-	// Devices that may be used, as patterns of path.Match ("mlx5_*", "rxe0"). Default:
-	// all. A pattern that matches no device is an error at the start, and a device that
-	// is named without a wildcard is used even where others are far faster.
+	// Devices lists the allowed devices as path.Match patterns, such as "mlx5_*". The default is
+	// all. A pattern without a match is an error. A device listed by its exact name is used even if
+	// others are much faster.
 	Devices []string
-	// DenyDevices are patterns of devices that must not be used; they win over Devices.
+	// DenyDevices lists patterns of devices to exclude. It takes precedence over Devices.
 	DenyDevices []string
-	// Port to use on every device, counted from 1. Default 0: all that are active.
+	// Port selects one port, numbered from 1, on every device. Zero selects all active ports.
 	Port int
-	// GIDIndexes override the choice of GIDs. Each makes a rail of its own on every port:
-	// with two of them a connection has two queue pairs a port. Default: the best GID
-	// of each port, see the ranking in DESIGN.md.
+	// GIDIndexes overrides automatic GID selection. Each index adds one rail, and thus one queue
+	// pair per connection, on every port.
 	GIDIndexes []int
-	// GIDAddresses limits the choice to GIDs that carry one of these IP addresses; a RoCE
-	// port without any of them is left out. Default: every address.
+	// GIDAddresses, if set, restricts GIDs to these IP addresses. RoCE ports without a match are
+	// skipped.
 	GIDAddresses []netip.Addr
-	// PreferAddress is the address whose GID comes first on a port that has it: the one
-	// at which others reach this process. Default: none.
+	// PreferAddress, if set, is tried first on ports that have it. It is typically the advertised
+	// address.
 	PreferAddress netip.Addr
-	// PKey is the partition, as the subnet manager numbers it (0x8001); bit 15, the
-	// membership, is not compared. Default 0: entry 0 of the port's table.
+	// PKey is the partition key, such as 0x8001, ignoring the membership bit. Zero selects the
+	// first entry of the port's table.
 	PKey uint16
-	// MaxMTU caps the path MTU in bytes: 256, 512, 1024, 2048 or 4096. Both sides use the
-	// lesser of their ports. Default 0: no cap.
+	// MaxMTU limits the negotiated path MTU to 256, 512, 1024, 2048 or 4096 bytes. Zero means no
+	// limit.
 	MaxMTU int
-	// MaxReadDepth caps the READs that are under way at a time on one queue pair. Both
-	// sides use the least of what the devices can. Default 0: no cap; 1 costs most of
-	// the throughput.
+	// MaxReadDepth limits the negotiated number of concurrent READs per queue pair. Zero means no
+	// limit. Low values severely reduce throughput.
 	MaxReadDepth int
-	// TrafficClass of RoCE packets: the DSCP times four. Default 0.
+	// TrafficClass is the traffic class of RoCE packets: the DSCP value times four.
 	TrafficClass int
-	// ServiceLevel of InfiniBand, 0 to 15; the priority of RoCE v1. Default 0.
+	// ServiceLevel is the InfiniBand service level or RoCE v1 priority, from 0 to 15.
 	ServiceLevel int
-	// Timeout is the exponent of how long a queue pair waits for an acknowledgement:
-	// 4.096 us * 2^Timeout, 1 to 31. With Retry it decides how late a dead peer is
-	// noticed: (Retry+1) times that, in practice up to four times longer. Default 14
-	// (67 ms).
+	// Timeout sets the acknowledgment timeout to 4.096us * 2^Timeout, for values from 1 to 31. A
+	// dead peer is detected after Retry+1 timeouts, or up to four times that in practice. The
+	// default is 14 (67ms).
 	Timeout int
-	// Retry is how often an unacknowledged request is sent again, 1 to 7. Default 6. 7
-	// never ends on some software devices; ReadTimeout does then.
+	// Retry is the number of retransmissions, from 1 to 7. The default is 6. Some software devices
+	// treat 7 as infinite, leaving detection to ReadTimeout.
 	Retry int
-	// MinRNRTimer is the code of how long a peer waits that found us not ready, 1 to 31.
-	// Default 12 (0.64 ms); the code 0 would be 655 ms and is not available.
+	// MinRNRTimer encodes how long a peer waits after a receiver-not-ready response, from 1 to 31.
+	// The default is 12 (0.64ms).
 	MinRNRTimer int
 
-	// CMPort is the TCP port on which a target's iWARP devices wait for clients, on each of
-	// their addresses. Default 0: any that is free.
+	// CMPort is the TCP port on which iWARP devices listen. Zero selects a free port.
 	CMPort int
 
-	// MaxQueuePairs bounds a target's active queue pairs on each NIC. The count grows
-	// with client processes times namespaces times rails. Beyond it the connection that
-	// was not used for the longest time is closed, and its client reads by another
-	// transport. Default 1024.
+	// MaxQueuePairs limits a target's queue pairs per device. Each client process needs one per
+	// namespace and rail. At the limit, the least recently used connection is evicted and its
+	// client falls back to another transport. The default is 1024.
 	MaxQueuePairs int
-	// QueueDepth is how many READs are posted on one queue pair at a time; longer
-	// chains are posted in pieces. Default 256, less where the device has less.
+	// QueueDepth limits the READs posted to a queue pair at once; longer batches are split. The
+	// default is 256, capped by the device's limit.
 	QueueDepth int
 	// MaxInFlight is how many batches may be outstanding on one connection; a Post
 	// beyond it completes with ErrExhausted. Default 16384.
 	MaxInFlight int
-	// BounceBytes is the registered memory of each queue pair into which READs go whose
-	// Dst is ordinary memory. Default 512 KiB; at least 64 KiB. It counts against
-	// RLIMIT_MEMLOCK.
+	// BounceBytes is the size of each queue pair's buffer for READs into unregistered memory. It
+	// counts against RLIMIT_MEMLOCK. The default is 512 KiB and the minimum 64 KiB.
 	BounceBytes int
-	// SpinTime is how long a waiting caller looks at the completion queue before it
-	// sleeps on the completion channel. Longer costs CPU while a peer is slow, shorter
-	// costs latency. Default 200 us; negative: sleep at once.
+	// SpinTime is how long a waiter busy-polls before it sleeps, trading CPU for latency. The
+	// default is 200us; a negative value disables polling.
 	SpinTime time.Duration
-	// ReadTimeout ends a queue pair on which nothing completed for so long although READs
-	// are outstanding. It is the last resort behind Timeout and Retry. Default 5 s.
+	// ReadTimeout fails a queue pair whose READs make no progress for this long, as a backstop for
+	// Timeout and Retry. The default is 5s.
 	ReadTimeout time.Duration
-	// AcceptTimeout is how long a client has to connect after Accept. Default 10 s.
+	// AcceptTimeout is how long a client has to connect after Accept. The default is 10s.
 	AcceptTimeout time.Duration
-	// RescanInterval is how often devices that went or came are looked for. Default 1 s.
+	// RescanInterval is the time between checks for added or removed devices. The default is 1s.
 	RescanInterval time.Duration
 }
 
@@ -97,7 +89,7 @@ const defaultConnectTimeout = 5 * time.Second
 
 var _ rdma.Provider = Provider{}
 
-// Name is "verbs".
+// Name implements rdma.Provider.
 func (p Provider) Name() string { return "verbs" }
 
 func (p Provider) withDefaults() Provider {
@@ -122,24 +114,22 @@ func setDefault[T comparable](field *T, value T) {
 	}
 }
 
-// maxGIDIndexes bounds the rails that GIDIndexes makes of a port.
+// maxGIDIndexes limits the number of rails per port.
 const maxGIDIndexes = 4
 
-// FieldError says what is wrong with one field of a Provider. Programs whose settings
-// have other names than the fields put theirs in.
+// FieldError describes an invalid Provider field. Callers may replace Field with a flag name.
 type FieldError struct {
-	Field string // of Provider
+	Field string
 	Got   any
-	Want  string // in words
+	Want  string // description of the valid values
 }
 
-// Error names the field.
+// Error implements error.
 func (e *FieldError) Error() string {
 	return fmt.Sprintf("verbs: %s is %v: want %s", e.Field, e.Got, e.Want)
 }
 
-// Validate checks the settings without looking at any device, and changes nothing. What
-// is wrong it tells all at once: errors that were joined, each a FieldError.
+// Validate checks the settings without accessing any device. It joins one FieldError per problem.
 func (p Provider) Validate() error {
 	p = p.withDefaults()
 	var errs []error
@@ -198,7 +188,7 @@ func (p Provider) Validate() error {
 	return errors.Join(errs...)
 }
 
-// allows tells whether the lists let a device be used; why is the reason where not.
+// allows reports whether Devices and DenyDevices permit a device and, if not, why.
 func (p Provider) allows(device string) (ok bool, why string) {
 	for _, pattern := range p.DenyDevices {
 		if m, _ := path.Match(pattern, device); m {
@@ -213,10 +203,10 @@ func (p Provider) allows(device string) (ok bool, why string) {
 			return true, ""
 		}
 	}
-	return false, fmt.Sprintf("not among the devices to use (%s)", strings.Join(p.Devices, ", "))
+	return false, fmt.Sprintf("not in the configured device list (%s)", strings.Join(p.Devices, ", "))
 }
 
-// names tells whether the configuration means this very device.
+// listsByName reports whether Devices contains the device's exact name.
 func (p Provider) names(device string) bool {
 	for _, name := range p.Devices {
 		if name == device {
@@ -233,5 +223,4 @@ func orDiscard(l *slog.Logger) *slog.Logger {
 	return l
 }
 
-// unsupported wraps a reason of this host or build.
 func unsupported(err error) error { return fmt.Errorf("%w: verbs: %w", rdma.ErrUnsupported, err) }

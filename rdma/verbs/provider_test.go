@@ -18,7 +18,7 @@ func TestDefaults(t *testing.T) {
 	require.Equal(t, 14, p.Timeout)
 	require.Equal(t, 6, p.Retry)
 	require.Equal(t, 12, p.MinRNRTimer)
-	require.Equal(t, p, p.withDefaults(), "once is enough")
+	require.Equal(t, p, p.withDefaults(), "withDefaults must be idempotent")
 }
 
 func TestValidate(t *testing.T) {
@@ -50,11 +50,10 @@ func TestValidate(t *testing.T) {
 	}
 	err := Provider{Port: -1, Retry: 9}.Validate()
 	require.ErrorContains(t, err, "Port")
-	require.ErrorContains(t, err, "Retry", "all that is wrong is told at once")
+	require.ErrorContains(t, err, "Retry", "all invalid fields must be reported")
 }
 
-// TestDiscoverAnywhere: a report makes sense on whatever host this is, and a target and
-// an initiator agree with it.
+// On any host, Discover agrees with NewTarget and NewInitiator.
 func TestDiscoverAnywhere(t *testing.T) {
 	r := Provider{}.Discover()
 	require.NotEmpty(t, r.Build)
@@ -87,8 +86,6 @@ func TestDiscoverBadSettings(t *testing.T) {
 	require.ErrorContains(t, err, "Retry is 9")
 }
 
-// TestNothingNeeded: a device that does not exist is refused with what there is, on any
-// host.
 func TestNothingNeeded(t *testing.T) {
 	_, err := Provider{Devices: []string{"no_such_device"}}.NewTarget(rdma.TargetConfig{})
 	require.ErrorIs(t, err, rdma.ErrUnsupported)
@@ -112,7 +109,7 @@ func TestTrialMemory(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, b, 200<<20)
 	b[0] = 42
-	require.EqualValues(t, 42, b[64<<20], "the same page again")
+	require.EqualValues(t, 42, b[64<<20], "tiles must share the same pages")
 	require.EqualValues(t, 42, b[128<<20])
 	free()
 }

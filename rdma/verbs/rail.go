@@ -12,12 +12,10 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-// rail is the initiator's end of one queue pair. Two locks keep posting and completing
-// apart: post guards the send queue and all that waits for it, poll is held by whoever
-// looks at the completion queue, for as long as it looks. Lock order: setup, poll, post.
+// rail is the client end of a queue pair. Posting and polling use separate locks: post guards the
+// send queue and poll the completion queue. The lock order is setup, poll, post.
 //
-// One goroutine (run) waits for completion events, and takes the rail down when it has
-// failed; nobody else destroys anything.
+// The run goroutine waits for completion events and is the only one that destroys resources.
 type rail struct {
 	in   *initiator
 	n    *nic
@@ -26,41 +24,41 @@ type rail struct {
 	qp   *ibv.QP
 	cq   *ibv.CQ
 	psn  uint32
-	// maxMessage is the longest READ in bytes that the port carries.
+	// maxMessage is the port's maximum READ size in bytes.
 	maxMessage int
 	index      int          // in conn.all
-	device     uint32       // the target's, as attrs name it
-	gid        ibv.GIDEntry // the one in use
-	extra      any          // the connector's own
+	device     uint32       // the target's nic.instance
+	gid        ibv.GIDEntry // local GID in use
+	extra      any          // connector-specific state
 	count      *railCounters
 
-	greeted   chan struct{} // closed when the target has our hello
-	byeSent   chan struct{} // closed when the target has our goodbye
+	greeted   chan struct{} // closed when msgHello is acknowledged
+	byeSent   chan struct{} // closed when msgBye is acknowledged
 	dying     chan struct{} // closed when the rail has failed
-	gone      chan struct{} // closed when nothing is left of it
+	gone      chan struct{} // closed when teardown is complete
 	failed    sync.Once
-	lost      atomic.Pointer[error] // why it is hung up
+	lost      atomic.Pointer[error] // set by hangUp
 	connected atomic.Bool
 	greetOnce sync.Once
 	byeOnce   sync.Once
 
-	setup sync.Mutex // held by what uses the queue pair beside posting; then by the end
+	setup sync.Mutex // keeps teardown from running during connect and sendBye
 
 	post struct {
 		sync.Mutex
 		closed   bool // takes no more batches
 		dead     bool // the queue pair is being destroyed
 		depth    uint64
-		nextID   uint64 // of the next READ
-		doneID   uint64 // all READs before it are complete. Invariant: nextID-doneID <= depth
+		nextID   uint64 // ID of the next READ
+		doneID   uint64 // READs with lower IDs are complete; nextID-doneID <= depth
 		wrs      []ibv.ReadWR
-		slots    []slot  // by id modulo depth: what to do when the READ is complete
-		pieces   []piece // ring of what is posted
-		first    uint64  // counts of pieces. Invariant: last-first <= len(pieces)
+		slots    []slot  // pending copies, indexed by ID modulo depth
+		pieces   []piece // ring buffer of posted chains
+		first    uint64  // first and last index pieces modulo its length
 		last     uint64
 		bounce   bounce
-		waiting  workList // not, or not wholly, posted
-		messages int      // outstanding
+		waiting  workList // batches not yet fully posted
+		messages int      // control messages in flight
 	}
 	poll struct {
 		sync.Mutex
@@ -68,24 +66,24 @@ type rail struct {
 		retired  []piece
 		finished []*work
 		broken   bool   // a completion failed
-		flushed  uint64 // READs before it have failed
+		flushed  uint64 // one past the ID of the last failed READ
 	}
 
-	load        atomic.Int64 // bytes outstanding, and a little for each batch
-	batches     atomic.Int64 // outstanding
+	load        atomic.Int64 // in-flight bytes, plus batchLoad per batch
+	batches     atomic.Int64 // in-flight batches
 	completions atomic.Uint64
 
-	// role has a token for a waiter that is to look at the completion queue.
+	// role wakes one parked waiter to take over polling.
 	role   chan struct{}
 	parked atomic.Int32
 
 	ticking atomic.Bool
 	timer   *time.Timer
-	ticks   struct { // the tick's own
+	ticks   struct { // state of the tick method
 		sync.Mutex
-		seen     uint64 // completions
+		seen     uint64 // value of completions at the previous tick
 		stalled  time.Time
-		lastUsed time.Time // when the target was told
+		lastUsed time.Time // when msgUsed was last sent
 	}
 
 	end struct {
@@ -96,22 +94,23 @@ type rail struct {
 	}
 }
 
-// slot remembers where the bytes of a READ go from the bounce ring. dst is nil for one
-// that went straight to its place.
+// slot describes the copy from the bounce ring that follows a READ. dst is nil for a zero-copy
+// READ.
 type slot struct {
 	dst []byte
 	src []byte
 }
 
-// piece is the part of a batch that was posted in one call: READs first to last, of
-// which the last is signalled.
+// piece is the part of a batch posted in one call. It covers IDs first to last, and only the last
+// is signaled.
 type piece struct {
 	w           *work
 	first, last uint64
-	bounceEnd   uint64 // bounce.head behind it
+	bounceEnd   uint64 // value of bounce.head after this piece
 }
 
-// newRail makes the queue pair and its surroundings. The caller holds topo for reading.
+// newRail creates a queue pair with its completion queue and bounce ring. The caller must hold
+// in.topo.
 func (in *initiator) newRail(n *nic, part *initiatorNIC, spec railSpec) (*rail, side, error) {
 	own, port, err := n.side(spec, n.attr.MaxQPInitRdAtomic, in.p)
 	if err != nil {
@@ -130,7 +129,7 @@ func (in *initiator) newRail(n *nic, part *initiatorNIC, spec railSpec) (*rail, 
 		depth = min(depth, n.attr.MaxCQE-messageSlots-recvSlots)
 	}
 	depth = max(depth, 1)
-	if n.link.kind() == kindExchange { // rdma_cm's connector brings its own
+	if n.link.kind() == kindExchange { // cmLink allocates its own ring
 		if r.post.bounce, err = in.takeBounce(n); err != nil {
 			return nil, side{}, err
 		}
@@ -145,7 +144,7 @@ func (in *initiator) newRail(n *nic, part *initiatorNIC, spec railSpec) (*rail, 
 		in.giveBounce(r.post.bounce)
 		return nil, side{}, err
 	}
-	// It must hold everything that is posted: after a failure each request completes.
+	// Size the queue for all requests, because even unsignaled ones complete after a failure.
 	if r.cq, err = n.ctx.NewCQ(ibv.CQConfig{Depth: depth + messageSlots + recvSlots, Channel: true, Vector: int(in.ids.Add(1))}); err != nil {
 		r.cq = nil
 		return fail(fmt.Errorf("%w: verbs: %w", rdma.ErrExhausted, err))
@@ -166,17 +165,17 @@ func (in *initiator) newRail(n *nic, part *initiatorNIC, spec railSpec) (*rail, 
 	return r, own, nil
 }
 
-// newQP makes the queue pair; create is what makes it.
+// newQP calls create with queues sized for READs and control messages.
 func (r *rail) newQP(create func(ibv.QPConfig) (*ibv.QP, error)) (*ibv.QP, error) {
 	qp, err := create(ibv.QPConfig{SendCQ: r.cq, RecvCQ: r.cq, MaxSendWR: int(r.post.depth) + messageSlots, MaxRecvWR: recvSlots})
 	if err != nil {
-		return nil, fmt.Errorf("%w: verbs: %s makes no more queue pairs, its limit is said to be %d: %w", rdma.ErrExhausted, r.n.name, r.n.attr.MaxQP, err)
+		return nil, fmt.Errorf("%w: verbs: create queue pair on %s (device limit %d): %w", rdma.ErrExhausted, r.n.name, r.n.attr.MaxQP, err)
 	}
 	r.qp = qp
 	return qp, nil
 }
 
-// postRecvs makes room for messages of the target.
+// postRecvs posts the initial receives for control messages.
 func (r *rail) postRecvs() error {
 	for slot := range uint64(recvSlots) {
 		if err := r.n.link.makeRoom(r, slot); err != nil {
@@ -186,7 +185,7 @@ func (r *rail) postRecvs() error {
 	return nil
 }
 
-// connect joins the queue pair with the target's and greets it.
+// connect connects the queue pair to the target's and sends msgHello.
 func (r *rail) connect(ctx context.Context, a answerRail) error {
 	r.setup.Lock()
 	defer r.setup.Unlock()
@@ -198,13 +197,13 @@ func (r *rail) connect(ctx context.Context, a answerRail) error {
 	}
 	r.connected.Store(true)
 	if err := r.say(msgHello, 0); err != nil {
-		return fmt.Errorf("%w: verbs: greet: %w", rdma.ErrConnLost, err)
+		return fmt.Errorf("%w: verbs: send hello message: %w", rdma.ErrConnLost, err)
 	}
 	r.poke()
 	return nil
 }
 
-// say posts a message. It completes like a READ, without a batch.
+// send posts a control message.
 func (r *rail) say(m message, value uint32) error {
 	r.post.Lock()
 	defer r.post.Unlock()
@@ -212,7 +211,7 @@ func (r *rail) say(m message, value uint32) error {
 		return fmt.Errorf("%w: verbs: rail", rdma.ErrClosed)
 	}
 	if r.post.messages >= messageSlots {
-		return fmt.Errorf("%w: verbs: %d messages outstanding", rdma.ErrExhausted, r.post.messages)
+		return fmt.Errorf("%w: verbs: too many control messages in flight (%d)", rdma.ErrExhausted, r.post.messages)
 	}
 	if err := r.n.link.tell(r, idMessage|uint64(m), m.with(value)); err != nil {
 		return err
@@ -221,7 +220,7 @@ func (r *rail) say(m message, value uint32) error {
 	return nil
 }
 
-// said: a message of ours arrived.
+// messageSent handles the acknowledgment of a control message.
 func (r *rail) said(m message) {
 	r.post.Lock()
 	r.post.messages--
@@ -234,7 +233,7 @@ func (r *rail) said(m message) {
 	}
 }
 
-// farewell stops posting and tells the target why, waiting a moment for it to hear.
+// sendBye stops posting, sends msgBye and waits up to goodbyeTimeout for the acknowledgment.
 func (r *rail) farewell(why bye) {
 	r.post.Lock()
 	r.post.closed = true
@@ -257,16 +256,15 @@ func (r *rail) farewell(why bye) {
 	}
 }
 
-// poke makes the next completion raise an event. The caller holds setup, so that the
-// rail is there.
+// arm requests an event for the next completion. The caller must hold r.setup to exclude teardown.
 func (r *rail) poke() {
 	r.poll.Lock()
 	defer r.poll.Unlock()
 	r.armPolled(true)
 }
 
-// armPolled asks for an event and looks once more, for what completes in between raises
-// none. full: at any completion; otherwise at messages only. The caller holds poll.
+// armPolled requests an event for any completion if full is set, and for messages otherwise. It
+// then polls, because completions that arrived before arming raise no event.
 func (r *rail) armPolled(full bool) {
 	arm := r.cq.ArmSolicited
 	if full {
@@ -279,14 +277,13 @@ func (r *rail) armPolled(full bool) {
 	r.drainPolled()
 }
 
-// drainPolled handles all completions that are there. The caller holds poll.
+// drainPolled handles all pending completions.
 func (r *rail) drainPolled() {
 	for r.lookPolled(0) == len(r.poll.wcs) {
 	}
 }
 
-// lookPolled handles the completions that are there or come within spin, and returns how
-// many. The caller holds poll.
+// processPolled polls for up to spin, handles the completions and returns their number.
 func (r *rail) lookPolled(spin time.Duration) int {
 	n, err := r.cq.Poll(r.poll.wcs, spin)
 	if err != nil {
@@ -299,7 +296,7 @@ func (r *rail) lookPolled(spin time.Duration) int {
 	return n
 }
 
-// run waits for events until the rail has failed, then takes it down.
+// run handles completion events until the rail fails, then tears it down.
 func (r *rail) run() {
 	r.poll.Lock()
 	r.armPolled(false)
@@ -311,7 +308,7 @@ func (r *rail) run() {
 		}
 		r.poll.Lock()
 		r.drainPolled()
-		// Whoever waits goes on by looking itself; events are for what nobody waits for.
+		// Prefer polling by a waiter. Events are only needed for batches without one.
 		handed := r.batches.Load() > 0 && r.handRole()
 		r.armPolled(r.batches.Load() > 0 && !handed)
 		r.poll.Unlock()
@@ -319,15 +316,14 @@ func (r *rail) run() {
 	r.teardown()
 }
 
-// hangUp ends the rail because its peer is gone, after what arrived before was handled: a
-// goodbye says why. It returns at once.
+// hangUp asynchronously fails the rail after a disconnect. Pending completions are handled first,
+// because a bye message gives a more precise reason.
 func (r *rail) hangUp(why error) {
 	r.lost.CompareAndSwap(nil, &why)
 	_ = r.cq.SetDeadline(past) // wakes run
 }
 
-// wokenUp: waiting for events ended, because the rail has failed, was hung up, or for
-// the reason given.
+// waitFailed fails the rail after WaitEvent returned err, preferring any reason given to hangUp.
 func (r *rail) wokenUp(err error) {
 	if lost := r.lost.Load(); lost != nil && !r.isDying() {
 		r.poll.Lock()
@@ -340,14 +336,14 @@ func (r *rail) wokenUp(err error) {
 	}
 }
 
-// handRole gives a parked waiter the role of looking. False: there is none.
+// handRole wakes a parked waiter to poll. It returns false if there is none.
 func (r *rail) handRole() bool {
 	if r.parked.Load() == 0 {
 		return false
 	}
 	select {
 	case r.role <- struct{}{}:
-	default: // one is on its way
+	default: // a wakeup is already pending
 	}
 	return true
 }
@@ -367,8 +363,7 @@ func (r *rail) reason() error {
 	return r.end.err
 }
 
-// fail ends the rail; the first reason stays. It returns at once: gone is closed when
-// it is done.
+// fail starts the rail's teardown, keeping the first reason. Wait on r.gone for it to finish.
 func (r *rail) fail(why error) {
 	r.failed.Do(func() {
 		r.end.Lock()
@@ -389,15 +384,15 @@ func (r *rail) fail(why error) {
 	})
 }
 
-// drainTimeout bounds the wait for completions of a queue pair in error. It is a
-// courtesy: when the queue pair is destroyed, nothing writes to buffers any more.
+// drainTimeout limits the wait for flushed completions. Safety does not depend on it, because
+// destroying the queue pair stops all writes to buffers.
 const drainTimeout = 200 * time.Millisecond
 
-// teardown destroys the queue pair and gives back what was outstanding on it.
+// teardown destroys the queue pair and returns its batches to the connection.
 func (r *rail) teardown() {
 	r.timer.Stop()
-	r.setup.Lock() // nobody connects or says goodbye
-	r.poll.Lock()  // for good: nobody looks any more
+	r.setup.Lock() // excludes connect and sendBye
+	r.poll.Lock()  // never unlocked, so the destroyed queue cannot be polled
 	r.poll.broken = true
 	r.post.Lock()
 	r.post.closed = true
@@ -407,7 +402,7 @@ func (r *rail) teardown() {
 		if r.connected.Load() && r.qp.ToError() == nil {
 			for deadline := time.Now().Add(drainTimeout); r.outstandingPolled(last) && time.Now().Before(deadline); {
 				if r.lookPolled(time.Millisecond) == 0 && r.n.link.kind() == kindCM {
-					break // such queues lose what is outstanding without a word
+					break // iWARP may drop requests without completions
 				}
 			}
 		}
@@ -415,12 +410,12 @@ func (r *rail) teardown() {
 		r.post.dead = true
 		r.post.Unlock()
 		if err := r.qp.Close(); err != nil {
-			r.in.log.Error("verbs: queue pair not released", "device", r.n.name, "err", err)
+			r.in.log.Error("verbs: failed to destroy queue pair", "device", r.n.name, "err", err)
 		}
 	}
 	r.n.link.drop(r)
 	if err := r.cq.Close(); err != nil {
-		r.in.log.Error("verbs: completion queue not released", "device", r.n.name, "err", err)
+		r.in.log.Error("verbs: failed to destroy completion queue", "device", r.n.name, "err", err)
 	}
 	r.count.queuePairs.Add(-1)
 	r.setup.Unlock()
@@ -436,21 +431,21 @@ func (r *rail) teardown() {
 	close(r.gone)
 }
 
-// outstandingPolled tells whether READs before last have neither completed nor failed.
+// outstandingPolled reports whether any READ with an ID below last is still in flight.
 func (r *rail) outstandingPolled(last uint64) bool {
 	r.post.Lock()
 	defer r.post.Unlock()
 	return max(r.post.doneID, r.poll.flushed) < last
 }
 
-// collect takes all batches off the rail, those posted first first.
+// collect removes all batches from the rail and returns them in posting order.
 func (r *rail) collect() []*work {
 	r.post.Lock()
 	defer r.post.Unlock()
 	var out []*work
 	take := func(w *work) {
 		for _, o := range out[max(0, len(out)-1):] {
-			if o == w { // pieces of one batch are neighbours
+			if o == w { // pieces of one batch are adjacent
 				return
 			}
 		}

@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-// rxe is the settings with which tests reach the guest's Soft-RoCE device.
+// rxe returns a provider for the guest's Soft-RoCE device.
 func rxe() Provider {
 	return Provider{Devices: []string{"rxe*"}, AcceptTimeout: 2 * time.Second, RescanInterval: 200 * time.Millisecond}
 }
@@ -65,7 +65,7 @@ func factory(server, client Provider) rdmatest.Factory {
 	}
 }
 
-// forgeAnswers changes, one at a time, what a client could hope to change.
+// forgeAnswers returns copies of good, each with one field corrupted.
 func forgeAnswers(good []byte) (bad [][]byte) {
 	forge := func(change func(*answer)) {
 		a, err := decodeAnswer(good)
@@ -87,14 +87,13 @@ func forgeAnswers(good []byte) (bad [][]byte) {
 func TestConformanceRoCE(t *testing.T) {
 	before := ibv.Live()
 	p := rxe()
-	p.RescanInterval = time.Minute // looking for devices allocates, which is not a READ's doing
+	p.RescanInterval = time.Minute // rescans would distort the allocation test
 	rdmatest.Run(t, factory(p, p))
-	require.Equal(t, before, ibv.Live(), "objects left behind")
+	require.Equal(t, before, ibv.Live(), "leaked verbs objects")
 }
 
 func BenchmarkReadRoCE(b *testing.B) { rdmatest.Benchmark(b, factory(rxe(), rxe())) }
 
-// TestDiscoverRoCE shows what doctor would.
 func TestDiscoverRoCE(t *testing.T) {
 	r := rxe().Discover()
 	t.Logf("%+v", r)

@@ -13,13 +13,13 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-// minBounceBytes lets a piece of a long READ be worth its completion.
+// minBounceBytes keeps the pieces of a long READ large enough to amortize their completions.
 const minBounceBytes = 64 << 10
 
 // bounceSlab is how many rings of bounce memory are registered at a time.
 const bounceSlab = 4
 
-// lkey is a key of one device; the zero value is none.
+// lkey is an optional local key.
 type lkey struct {
 	key   uint32
 	valid bool
@@ -32,7 +32,7 @@ type sink struct {
 	bytes      []byte
 	start, end uintptr
 
-	// keys by nic.instance; replaced, never changed, so that a post finds its key without a lock.
+	// keys is indexed by nic.instance. It is copy-on-write so that Post needs no lock.
 	keys atomic.Pointer[[]lkey]
 	mu   struct {
 		sync.Mutex
@@ -49,18 +49,20 @@ func (s *sink) lkey(instance uint32) (uint32, bool) {
 	return keys[instance].key, keys[instance].valid
 }
 
-// newSink maps memory and registers it on all devices that take it; at least one must.
-// The caller holds topo for reading.
+// newSink allocates memory and registers it with every device. It fails only if all devices reject
+// it. The caller must hold in.topo.
 func (in *initiator) newSink(name string, size int, huge bool) (*sink, error) {
 	if size <= 0 {
-		return nil, fmt.Errorf("verbs: sink of %d bytes: want at least 1", size)
+		return nil, fmt.Errorf("verbs: buffer size must be positive, got %d", size)
 	}
 	mem, err := rdma.AllocMemory(name, uint64(size), rdma.MemoryOptions{HugePages: huge})
 	if err != nil {
 		return nil, fmt.Errorf("%w: verbs: %w", rdma.ErrExhausted, err)
 	}
 	if err := mem.HugeErr(); err != nil {
-		in.noHuge.Do(func() { in.log.Info("verbs: registered buffers are without huge pages", "err", err) })
+		in.noHuge.Do(func() {
+			in.log.Info("verbs: huge pages unavailable; using regular pages for registered buffers", "err", err)
+		})
 	}
 	s := &sink{in: in, mem: mem, bytes: mem.Bytes()}
 	s.start = uintptr(unsafe.Pointer(unsafe.SliceData(s.bytes)))
@@ -78,20 +80,20 @@ func (in *initiator) newSink(name string, size int, huge bool) (*sink, error) {
 		return nil, errors.Join(append(errs, mem.Free())...)
 	}
 	for _, err := range errs {
-		in.log.Warn("verbs: buffer not on every device: READs through it are copied", "err", err)
+		in.log.Warn("verbs: failed to register buffer with a device; its READs will need a copy", "err", err)
 	}
 	return s, nil
 }
 
 func (s *sink) register(n *nic, pd *ibv.PD) error {
 	if n.link.kind() == kindCM {
-		return nil // its rails have sinks of their own, see cmRail
+		return nil // iWARP always uses a bounce ring; see cmRail
 	}
 	size := uint64(len(s.bytes))
 	if n.attr.MaxMRSize > 0 && size > n.attr.MaxMRSize {
-		return fmt.Errorf("%w: verbs: buffer of %s, a region on %s has at most %s", rdma.ErrExhausted, sizeText(size), n.name, sizeText(n.attr.MaxMRSize))
+		return fmt.Errorf("%w: verbs: buffer of %s is too large for %s (limit %s)", rdma.ErrExhausted, sizeText(size), n.name, sizeText(n.attr.MaxMRSize))
 	}
-	// The peer has no access: READ answers are written by the own device.
+	// The local device writes READ responses, so no remote access is needed.
 	mr, err := pd.RegMR(s.bytes, ibv.AccessLocalWrite)
 	if err != nil {
 		return refusedRegistration(err, n.name, size, 1, n.attr)
@@ -112,7 +114,7 @@ func (s *sink) setKeyLocked(instance uint32, k lkey) {
 	s.keys.Store(&keys)
 }
 
-// retract takes the sink off a device on which nothing is outstanding any more.
+// removeDevice deregisters the sink from n, which must have no READs in flight.
 func (s *sink) retract(n *nic) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -151,7 +153,7 @@ func (s *sink) free() error {
 	return errors.Join(append(errs, s.mem.Free())...)
 }
 
-// AllocSink implements rdma.Allocator. Once the initiator is closed it is ErrClosed.
+// AllocSink implements rdma.Allocator. It returns ErrClosed if the initiator is closed.
 func (in *initiator) AllocSink(size int) (rdma.Sink, error) {
 	in.topo.RLock()
 	defer in.topo.RUnlock()
@@ -184,8 +186,7 @@ func (in *initiator) forgetSink(s *sink) {
 	in.sinks.Store(&sinks)
 }
 
-// sinkOf finds the sink that b lies in, nil for ordinary memory. Sinks do not overlap
-// and are sorted.
+// sinkOf returns the sink that contains b, or nil.
 func (in *initiator) sinkOf(b []byte) *sink {
 	sinks := *in.sinks.Load()
 	if len(sinks) == 0 {
@@ -207,29 +208,27 @@ func (in *initiator) sinkOf(b []byte) *sink {
 	return nil
 }
 
-// bounce is a queue pair's ring of registered memory: READs into ordinary memory go
-// there and are copied once. Places are freed in the order in which they were taken,
-// as completions come in order.
+// bounce is a ring of registered memory that stages READs into unregistered buffers. Completions
+// arrive in order, so space is freed in allocation order.
 type bounce struct {
 	slab *sink
 	buf  []byte
 	base uint64 // address of buf
 	lkey uint32
 
-	head, tail uint64 // bytes taken and freed since the start; head-tail <= len(buf)
+	head, tail uint64 // total bytes allocated and freed; head-tail <= len(buf)
 }
 
-// bounceAlign keeps what a READ promises about words of one cache line.
+// bounceAlign aligns allocations to cache lines, which preserves the word atomicity of short READs.
 const bounceAlign = 64
 
-// take finds n bytes in one piece: their place in buf, and the new head. False: there is
-// no room now.
+// take allocates n contiguous bytes and returns their offset, or false if the ring is full.
 func (b *bounce) take(n uint64) (at uint64, ok bool) {
 	size := uint64(len(b.buf))
 	n = (n + bounceAlign - 1) &^ (bounceAlign - 1)
 	start := b.head
 	if off := start % size; off+n > size {
-		start += size - off // the rest up to the end is too small
+		start += size - off // skip the remainder and wrap around
 	}
 	if start+n-b.tail > size {
 		return 0, false
@@ -238,7 +237,7 @@ func (b *bounce) take(n uint64) (at uint64, ok bool) {
 	return start % size, true
 }
 
-// bouncePool hands out rings of slabs, which stay for the life of the initiator.
+// bouncePool allocates rings from slabs that live as long as the initiator.
 type bouncePool struct {
 	sync.Mutex
 	slabs []*sink
@@ -263,7 +262,7 @@ func (in *initiator) takeBounce(n *nic) (bounce, error) {
 	size := (in.p.BounceBytes + 4095) &^ 4095
 	count := bounceSlab
 	s, err := in.newSink("kvd-bounce", size*count, false)
-	if err != nil { // memlock may leave room for one
+	if err != nil { // a single ring may still fit within RLIMIT_MEMLOCK
 		count = 1
 		if s, err = in.newSink("kvd-bounce", size, false); err != nil {
 			return bounce{}, err

@@ -23,11 +23,10 @@ type target struct {
 	evicted     atomic.Uint64
 	counters    counterTable
 	closing     sync.Once
-	work        sync.WaitGroup // endpoints being taken down by what arrived
+	work        sync.WaitGroup // asynchronous endpoint teardowns
 
-	// topo is read-locked by whoever makes or releases objects on devices, and locked
-	// while the set of devices changes. Lock order: topo, domain.life, then the others,
-	// which are never held together.
+	// topo is read-locked to create or release objects on a device and write-locked to add or
+	// remove devices. It is acquired first, followed by domain.life.
 	topo struct {
 		sync.RWMutex
 		nics map[*nic]*targetNIC
@@ -45,8 +44,7 @@ var (
 	_ RailCounter  = (*target)(nil)
 )
 
-// NewTarget opens the devices. It returns ErrUnsupported, with the reasons, where none can
-// be used.
+// NewTarget implements rdma.Provider. It returns ErrUnsupported if no device is usable.
 func (p Provider) NewTarget(cfg rdma.TargetConfig) (rdma.Target, error) {
 	t := &target{p: p.withDefaults(), cfg: cfg, log: orDiscard(cfg.Logger)}
 	t.topo.nics = make(map[*nic]*targetNIC)
@@ -71,7 +69,7 @@ func (t *target) NewDomain(name string) (rdma.Domain, error) {
 	for n := range t.topo.nics {
 		pd, err := n.ctx.NewPD()
 		if err != nil {
-			errs = append(errs, fmt.Errorf("%w: verbs: %s has a limit of %d protection domains: %w", rdma.ErrExhausted, n.name, n.attr.MaxPD, err))
+			errs = append(errs, fmt.Errorf("%w: verbs: allocate protection domain on %s (device limit %d): %w", rdma.ErrExhausted, n.name, n.attr.MaxPD, err))
 			continue
 		}
 		d.parts[n] = pd
@@ -80,7 +78,7 @@ func (t *target) NewDomain(name string) (rdma.Domain, error) {
 		return nil, errors.Join(errs...)
 	}
 	for _, err := range errs {
-		t.log.Warn("verbs: domain without a device", "domain", name, "err", err)
+		t.log.Warn("verbs: failed to create protection domain on a device", "domain", name, "err", err)
 	}
 	t.mu.Lock()
 	if !t.mu.closed {
@@ -90,18 +88,18 @@ func (t *target) NewDomain(name string) (rdma.Domain, error) {
 	}
 	t.mu.Unlock()
 	for _, pd := range d.parts {
-		_ = pd.Close() // empty
+		_ = pd.Close()
 	}
 	return nil, errTargetClosed
 }
 
-// Stats implements rdma.Target. Reads stays 0: devices serve them. A connection counts
-// from Accept on, for from then on it can be read through.
+// Stats implements rdma.Target. READs bypass the CPU and are not counted. Connections count from
+// Accept, which is when they can first serve READs.
 func (t *target) Stats() rdma.TargetStats {
 	return rdma.TargetStats{Connections: t.connections.Load(), Accepted: t.accepted.Load()}
 }
 
-// Close implements rdma.Target. Whoever comes second waits for the first.
+// Close implements rdma.Target. Concurrent calls wait for the first.
 func (t *target) Close() (err error) {
 	t.closing.Do(func() { err = t.close() })
 	return err
@@ -142,7 +140,7 @@ func (t *target) allDomains() []*domain {
 	return out
 }
 
-// nicAdded makes every domain, with its regions, exist on the device.
+// nicAdded registers all domains and regions with a new device.
 func (t *target) nicAdded(n *nic) error {
 	t.topo.Lock()
 	defer t.topo.Unlock()
@@ -152,14 +150,14 @@ func (t *target) nicAdded(n *nic) error {
 	}
 	for _, d := range t.allDomains() {
 		if err := d.extend(n); err != nil {
-			t.log.Error("verbs: domain not on a device that came", "domain", d.name, "device", n.name, "err", err)
+			t.log.Error("verbs: failed to register regions with new device", "domain", d.name, "device", n.name, "err", err)
 		}
 	}
 	t.topo.nics[n] = tn
 	return nil
 }
 
-// nicRemoved takes every domain off the device.
+// nicRemoved closes the device's rails and deregisters all domains from it.
 func (t *target) nicRemoved(n *nic, why error) {
 	t.topo.Lock()
 	defer t.topo.Unlock()
@@ -182,11 +180,11 @@ func (t *target) nicChanged(n *nic) {
 	if tn := t.topo.nics[n]; tn != nil {
 		specs := n.specs()
 		tn.dropRails(func(r *servedRail) bool { return !stillUsable(specs, r.spec.port, r.gid) },
-			fmt.Errorf("%w: verbs: the port of %s, or its address, went away", rdma.ErrConnLost, n.name))
+			fmt.Errorf("%w: verbs: port of %s went down or lost its address", rdma.ErrConnLost, n.name))
 	}
 }
 
-// stillUsable tells whether the rails of a device still have this port with this GID.
+// stillUsable reports whether specs still include the given port and GID.
 func stillUsable(specs []railSpec, port int, gid ibv.GIDEntry) bool {
 	for _, s := range specs {
 		if s.port != port {
@@ -201,8 +199,8 @@ func stillUsable(specs []railSpec, port int, gid ibv.GIDEntry) bool {
 	return false
 }
 
-// targetNIC is the serving side of one device: the queue for what its clients say, and
-// the budget of queue pairs.
+// targetNIC is the server's per-device state. It receives control messages and enforces
+// MaxQueuePairs.
 type targetNIC struct {
 	t  *target
 	n  *nic
@@ -218,8 +216,7 @@ type targetNIC struct {
 	}
 }
 
-// newTargetNIC makes the completion queue: it holds all that the queue pairs within the
-// budget can have posted.
+// newTargetNIC creates a completion queue large enough for the messages of MaxQueuePairs rails.
 func newTargetNIC(t *target, n *nic) (*targetNIC, error) {
 	depth := (t.p.MaxQueuePairs + 8) * (recvSlots + messageSlots)
 	if n.attr.MaxCQE > 0 && depth > n.attr.MaxCQE {
@@ -235,8 +232,7 @@ func newTargetNIC(t *target, n *nic) (*targetNIC, error) {
 	return tn, nil
 }
 
-// limit is how many queue pairs the device may have: the setting, or what the queue
-// holds where the device has none that large.
+// limit returns MaxQueuePairs, reduced if the completion queue cannot support that many.
 func (tn *targetNIC) limit() int {
 	return min(tn.t.p.MaxQueuePairs, max(tn.cq.Depth()/(recvSlots+messageSlots), 1))
 }
@@ -244,21 +240,21 @@ func (tn *targetNIC) limit() int {
 func (tn *targetNIC) close() {
 	tn.quit.Store(true)
 	if err := tn.cq.SetDeadline(past); err != nil {
-		tn.t.log.Error("verbs: completion queue not woken", "device", tn.n.name, "err", err)
+		tn.t.log.Error("verbs: failed to interrupt the completion loop", "device", tn.n.name, "err", err)
 	}
 	tn.listening.Wait()
 	if err := tn.cq.Close(); err != nil {
-		tn.t.log.Error("verbs: completion queue not released", "device", tn.n.name, "err", err)
+		tn.t.log.Error("verbs: failed to destroy completion queue", "device", tn.n.name, "err", err)
 	}
 }
 
-// listen hears what clients say. READs do not pass here.
+// listen processes control messages. READs generate no completions on the target.
 func (tn *targetNIC) listen() {
 	wcs := make([]ibv.Completion, 64)
 	for !tn.quit.Load() {
 		if err := tn.cq.Arm(); err != nil {
-			tn.t.log.Error("verbs: completion queue does not wait", "device", tn.n.name, "err", err)
-			tn.n.fatal.Store(true) // the fleet looks at it with its next scan
+			tn.t.log.Error("verbs: failed to wait for completions", "device", tn.n.name, "err", err)
+			tn.n.fatal.Store(true) // the next rescan removes the device
 			return
 		}
 		for {
@@ -272,7 +268,7 @@ func (tn *targetNIC) listen() {
 		}
 		if err := tn.cq.WaitEvent(); err != nil {
 			if !tn.quit.Load() && !errors.Is(err, ibv.ErrClosed) {
-				tn.t.log.Error("verbs: completion queue does not wait", "device", tn.n.name, "err", err)
+				tn.t.log.Error("verbs: failed to wait for completions", "device", tn.n.name, "err", err)
 			}
 			return
 		}
@@ -284,13 +280,13 @@ func (tn *targetNIC) hear(wc ibv.Completion) {
 	r := tn.mu.rails[wc.ID&idNumber]
 	tn.mu.Unlock()
 	if r == nil {
-		return // of a queue pair that is gone
+		return // the queue pair is already closed
 	}
 	switch {
 	case wc.Status != ibv.WCSuccess:
-		// Its queue pair is in error: the client did what it may not, or is gone.
+		// The client made an invalid request or is unreachable.
 		tn.t.work.Go(func() {
-			r.ep.railEnded(r, fmt.Errorf("%w: verbs: queue pair of %s in error: %s", rdma.ErrConnLost, tn.n.name, wc.Status))
+			r.ep.railEnded(r, fmt.Errorf("%w: verbs: queue pair on %s failed: %s", rdma.ErrConnLost, tn.n.name, wc.Status))
 		})
 	case wc.ID&idMessage != 0:
 		r.sent()
@@ -298,7 +294,7 @@ func (tn *targetNIC) hear(wc ibv.Completion) {
 		r.repost()
 		r.lastUsed.Store(nowNanos())
 		switch m, value := parseMessage(wc.Imm); m {
-		case msgHello, 0: // 0 by rdma_cm: it came, or reads
+		case msgHello, 0: // iWARP messages have no immediate data
 			r.ep.connected()
 		case msgBye:
 			tn.t.work.Go(func() { r.ep.left(r, bye(value)) })
@@ -306,8 +302,8 @@ func (tn *targetNIC) hear(wc ibv.Completion) {
 	}
 }
 
-// enter gives a rail its id, within the budget. Where that is used up, the connection
-// which was idle for the longest time makes room.
+// enter registers a rail and assigns its ID. At the limit, it evicts the least recently used
+// connection.
 func (tn *targetNIC) enter(r *servedRail) error {
 	for {
 		tn.mu.Lock()
@@ -326,11 +322,11 @@ func (tn *targetNIC) enter(r *servedRail) error {
 		}
 		tn.mu.Unlock()
 		if victim == nil {
-			return fmt.Errorf("%w: verbs: %s: all %d queue pairs of MaxQueuePairs are being made", rdma.ErrExhausted, tn.n.name, tn.limit())
+			return fmt.Errorf("%w: verbs: %s: queue pair limit of %d reached, and all connections are still being set up", rdma.ErrExhausted, tn.n.name, tn.limit())
 		}
 		tn.t.evicted.Add(1)
-		tn.t.log.Warn("verbs: limit of queue pairs reached, the connection idle for longest is closed: its client reads by another transport",
-			"device", tn.n.name, "limit", tn.limit(), "closed", victim.ep.peer.Name, "session", victim.ep.peer.Session, "for", r.ep.peer.Name)
+		tn.t.log.Warn("verbs: limit of queue pairs reached; evicting the least recently used connection",
+			"device", tn.n.name, "limit", tn.limit(), "evicted_client", victim.ep.peer.Name, "session", victim.ep.peer.Session, "new_client", r.ep.peer.Name)
 		victim.ep.end(byeBudget, true)
 	}
 }
@@ -341,8 +337,7 @@ func (tn *targetNIC) leave(r *servedRail) {
 	delete(tn.mu.rails, r.id)
 }
 
-// dropRails takes down the rails that are chosen, and with the last one of an endpoint
-// that too.
+// dropRails closes the selected rails, and any endpoint that has no rails left.
 func (tn *targetNIC) dropRails(chosen func(*servedRail) bool, why error) {
 	tn.mu.Lock()
 	var drop []*servedRail

@@ -8,21 +8,18 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// tick is how long a batch may be outstanding with nobody looking before an event is
-// asked for.
+// tick is how long batches may go unpolled before the completion queue is armed.
 const tick = time.Millisecond
 
-// slowTick is the tick while an event is awaited: it only watches ReadTimeout.
+// slowTick replaces tick while the queue is armed and only ReadTimeout needs checking.
 const slowTick = 20 * time.Millisecond
 
-// usedEvery is how often a target hears that a connection is in use, which it cannot
-// see: its choice of the least recently used goes by it.
+// usedEvery is the interval between msgUsed messages, which drive the target's LRU eviction.
 const usedEvery = 5 * time.Second
 
-// wait is the rdma.WaitFunc of every batch. The first caller to come looks at the
-// completion queue, in one crossing into C that lasts until something completes; the
-// others sleep until they are complete or get the role. A caller that looked for
-// SpinTime in vain asks for an event and sleeps too.
+// wait implements rdma.WaitFunc. The first waiter busy-polls the completion queue in a single cgo
+// call. Others sleep until their batch completes or they take over polling. After SpinTime without
+// progress, the poller arms the queue and sleeps too.
 func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 	w := b.Work.(*work)
 	if ctx.Err() != nil || !w.claimed.CompareAndSwap(false, true) {
@@ -47,7 +44,7 @@ func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 		}
 		if left > 0 && r.poll.TryLock() {
 			found := r.lookPolled(left) > 0
-			if b.Completed() { // the usual case: one look, and no clock
+			if b.Completed() { // fast path: avoid reading the clock
 				r.poll.Unlock()
 				break
 			}
@@ -64,7 +61,7 @@ func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 			late = w.alarm(limit - now.Sub(start))
 		}
 		r.parked.Add(1)
-		// Whoever looked may have left since: it saw nobody parked to hand the role to.
+		// The poller may have left before parked was incremented, without waking a successor.
 		if left > 0 && r.poll.TryLock() {
 			r.poll.Unlock()
 			r.parked.Add(-1)
@@ -101,8 +98,8 @@ func (w *work) alarm(d time.Duration) <-chan time.Time {
 	return w.timer.C
 }
 
-// tick sees to it that what nobody waits for completes, and that nothing is outstanding
-// for ever. It runs while batches are outstanding.
+// tick runs periodically while batches are in flight. It completes batches that have no waiter and
+// enforces ReadTimeout.
 func (r *rail) tick() {
 	r.ticks.Lock()
 	defer r.ticks.Unlock()
@@ -112,12 +109,12 @@ func (r *rail) tick() {
 	now := time.Now()
 	if now.Sub(r.ticks.lastUsed) > usedEvery {
 		r.ticks.lastUsed = now
-		_ = r.say(msgUsed, 0) // a word lost is told again
+		_ = r.say(msgUsed, 0) // best effort; sent again after usedEvery
 	}
 	if r.batches.Load() == 0 {
 		r.ticks.stalled = time.Time{}
 		r.ticking.Store(false)
-		// A batch posted since the look above found the tick on and left it.
+		// A concurrent Post may have seen ticking still set and left the timer alone.
 		if r.batches.Load() > 0 && r.ticking.CompareAndSwap(false, true) {
 			r.timer.Reset(tick)
 		}
@@ -134,7 +131,7 @@ func (r *rail) tick() {
 			r.fail(fmt.Errorf("%w: verbs: %s port %d: %w for %v", rdma.ErrConnLost, r.n.name, r.spec.port, errStalled, r.in.p.ReadTimeout))
 			return
 		}
-		if r.poll.TryLock() { // otherwise somebody looks
+		if r.poll.TryLock() { // otherwise another goroutine is polling
 			r.armPolled(true)
 			r.poll.Unlock()
 			next = slowTick

@@ -9,8 +9,8 @@ import (
 	"github.com/kvd-io/kvd/rdma/wire"
 )
 
-// protocolVersion is part of every message of the exchange; both sides refuse another. It
-// covers this file and the immediates of message.go.
+// protocolVersion covers the formats in this file and message.go. Both sides must use the same
+// version.
 const protocolVersion = 1
 
 const (
@@ -19,19 +19,19 @@ const (
 	attrMagic   = "kvdverbs-r"
 
 	nonceSize   = 16
-	maxRails    = 16 // of an offer or answer
-	maxExtra    = 64 // bytes of a connector's own
+	maxRails    = 16 // per offer or answer
+	maxExtra    = 64 // bytes of connector-specific data
 	maxAttrKeys = 64
 	maxNumber24 = 1<<24 - 1 // queue pair and packet numbers
 )
 
 type nonce [nonceSize]byte
 
-// kind says how the queue pairs of a rail come together.
+// kind is the method used to connect a rail's queue pairs.
 type kind uint8
 
 const (
-	kindExchange kind = 1 // InfiniBand, RoCE: numbers in offer and answer
+	kindExchange kind = 1 // InfiniBand and RoCE: parameters in the offer and answer
 	kindCM       kind = 2 // iWARP: rdma_cm, with a token from the answer
 )
 
@@ -45,13 +45,13 @@ func (k kind) String() string {
 	return fmt.Sprintf("kind %d", uint8(k))
 }
 
-// wireGID is a GID that a side can be reached at.
+// wireGID is a GID as sent in the handshake.
 type wireGID struct {
 	typ ibv.GIDType
 	gid ibv.GID
 }
 
-// side is one end of a queue pair as the other end must know it.
+// side holds the parameters that a peer needs to connect to a queue pair.
 type side struct {
 	kind  kind
 	link  ibv.LinkLayer
@@ -59,9 +59,9 @@ type side struct {
 	psn   uint32
 	lid   uint16
 	mtu   ibv.MTU
-	depth uint8     // READs: outstanding at a time (offer), served at a time (answer: agreed)
-	gids  []wireGID // offer: to try, best first; answer: the one used
-	extra []byte    // the connector's own
+	depth uint8     // concurrent READs: the client's limit in an offer, the agreed limit in an answer
+	gids  []wireGID // ranked candidates in an offer, the selected GID in an answer
+	extra []byte    // connector-specific data
 }
 
 type offer struct {
@@ -71,20 +71,20 @@ type offer struct {
 
 // answerRail joins one rail of the offer with a device of the target.
 type answerRail struct {
-	clientRail uint8  // index into the offer's
+	clientRail uint8  // index into offer.rails
 	clientGID  uint8  // index into that rail's gids
-	device     uint32 // the target's, as attrs name it
+	device     uint32 // the target's nic.instance
 	side
 }
 
 type answer struct {
-	nonce      nonce // the offer's: an answer is good for its own dial only
+	nonce      nonce // copied from the offer, which binds the answer to one dial
 	node, boot uint64
 	expiry     uint32 // milliseconds that the client has to connect
 	rails      []answerRail
 }
 
-// attrKey is what a READ through one device of the target needs.
+// attrKey is a region's remote key on one of the target's devices.
 type attrKey struct {
 	device uint32
 	rkey   uint32
@@ -136,7 +136,7 @@ func readSide(r *wire.Reader) (s side) {
 	switch {
 	case r.Err() != nil:
 	case s.kind != kindExchange && s.kind != kindCM:
-		r.Fail("%s of connecting, want exchange or rdma_cm", s.kind)
+		r.Fail("unknown connection method (%s), want exchange or rdma_cm", s.kind)
 	case s.qpn > maxNumber24 || s.psn > maxNumber24:
 		r.Fail("queue pair %#x, packet number %#x: want 24 bits", s.qpn, s.psn)
 	case s.mtu.Bytes() == 0:
@@ -202,7 +202,7 @@ func decodeAnswer(b []byte) (a answer, err error) {
 		s := answerRail{clientRail: r.U8(), clientGID: r.U8(), device: r.U32()}
 		s.side = readSide(r)
 		if r.Err() == nil && seen[s.clientRail] {
-			r.Fail("rail %d twice", s.clientRail)
+			r.Fail("duplicate rail %d", s.clientRail)
 		}
 		seen[s.clientRail] = true
 		a.rails = append(a.rails, s)
@@ -239,14 +239,14 @@ func decodeAttr(b []byte) (a attr, err error) {
 		a.keys = append(a.keys, attrKey{device: r.U32(), rkey: r.U32()})
 	}
 	if r.Err() == nil && a.addr+a.length < a.addr {
-		r.Fail("%d bytes at %#x do not end below 2^64", a.length, a.addr)
+		r.Fail("region of %d bytes at %#x overflows the address space", a.length, a.addr)
 	}
 	return a, r.End()
 }
 
-// newReader reads a message that begins with the mark given.
+// newReader returns a reader for a message that must start with magic.
 func newReader(b []byte, what, magic string) *wire.Reader {
 	r := wire.NewReader(b, "verbs "+what)
-	r.Magic(magic, "the peer does not speak kvd's verbs")
+	r.Magic(magic, "the peer is not a kvd verbs peer")
 	return r
 }

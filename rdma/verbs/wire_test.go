@@ -61,12 +61,12 @@ func TestWireRefusals(t *testing.T) {
 		err  error
 		want string
 	}{
-		{"version", second(decodeOffer(version(someOffer().encode(), offerMagic))), "protocol version 2, want 1: bring both sides to the same release"},
+		{"version", second(decodeOffer(version(someOffer().encode(), offerMagic))), "protocol version 2, want 1"},
 		{"version of an answer", second(decodeAnswer(version(someAnswer().encode(), answerMagic))), "protocol version 2, want 1"},
 		{"version of an attr", second(decodeAttr(version(someAttr().encode(), attrMagic))), "protocol version 2, want 1"},
 		{"no rail", second(decodeOffer(offer{}.encode())), "no rail"},
 		{"too many rails", second(decodeOffer(many.encode())), "17 rails, want at most 16"},
-		{"kind", second(decodeOffer(offerWith(func(s *side) { s.kind = 9 }))), "kind 9 of connecting"},
+		{"kind", second(decodeOffer(offerWith(func(s *side) { s.kind = 9 }))), "kind 9"},
 		{"queue pair number", second(decodeOffer(offerWith(func(s *side) { s.qpn = 1 << 24 }))), "want 24 bits"},
 		{"packet number", second(decodeOffer(offerWith(func(s *side) { s.psn = 1 << 24 }))), "want 24 bits"},
 		{"MTU", second(decodeOffer(offerWith(func(s *side) { s.mtu = 6 }))), "path MTU code 6"},
@@ -74,10 +74,10 @@ func TestWireRefusals(t *testing.T) {
 		{"no GID", second(decodeOffer(offerWith(func(s *side) { s.gids = nil }))), "no GID"},
 		{"too many GIDs", second(decodeOffer(offerWith(func(s *side) { s.gids = make([]wireGID, maxGIDChoices+1) }))), "5 GIDs, want at most 4"},
 		{"extra too long", second(decodeOffer(offerWith(func(s *side) { s.extra = make([]byte, maxExtra+1) }))), "65 bytes, want at most 64"},
-		{"rail twice", second(decodeAnswer(twice.encode())), "rail 1 twice"},
-		{"address that wraps", second(decodeAttr(attr{addr: ^uint64(0), length: 2}.encode())), "do not end below 2^64"},
-		{"trailing bytes", second(decodeAttr(append(someAttr().encode(), 0))), "1 bytes too many"},
-		{"another provider", second(decodeOffer([]byte("kvdshm-o and more"))), "does not speak kvd's verbs"},
+		{"rail twice", second(decodeAnswer(twice.encode())), "duplicate rail 1"},
+		{"address that wraps", second(decodeAttr(attr{addr: ^uint64(0), length: 2}.encode())), "overflows"},
+		{"trailing bytes", second(decodeAttr(append(someAttr().encode(), 0))), "1 trailing bytes"},
+		{"another provider", second(decodeOffer([]byte("kvdshm-o and more"))), "bad magic"},
 	} {
 		require.ErrorIs(t, c.err, rdma.ErrHandshake, c.name)
 		require.ErrorContains(t, c.err, c.want, c.name)
@@ -86,8 +86,8 @@ func TestWireRefusals(t *testing.T) {
 
 func second[T any](_ T, err error) error { return err }
 
-// FuzzWire: whatever arrives is refused or means what it says, and never more than a
-// bounded amount of anything.
+// FuzzWire checks that every input either fails with ErrHandshake or round-trips within the size
+// limits.
 func FuzzWire(f *testing.F) {
 	f.Add(someOffer().encode())
 	f.Add(someAnswer().encode())

@@ -1,5 +1,5 @@
-// Package wire encodes and decodes the small messages by which providers of rdma come
-// together: fixed little-endian numbers and texts with their length before them.
+// Package wire encodes and decodes transport handshake messages, which consist of fixed-size
+// little-endian integers and length-prefixed strings.
 package wire
 
 import (
@@ -25,41 +25,38 @@ func (w *Writer) U32(v uint32) { *w = binary.LittleEndian.AppendUint32(*w, v) }
 // U64 appends v.
 func (w *Writer) U64(v uint64) { *w = binary.LittleEndian.AppendUint64(*w, v) }
 
-// Text appends s, of at most 65,535 bytes, with its length before it.
+// Text appends s with a length prefix. s must be at most 65,535 bytes.
 func (w *Writer) Text(s string) {
 	w.U16(uint16(len(s)))
 	*w = append(*w, s...)
 }
 
-// Reader takes values off the front of a message. The first thing wrong sticks;
-// values taken after it are zero.
+// Reader decodes a message sequentially. After the first error, all methods return zero values.
 type Reader struct {
 	what string
 	rest []byte
 	err  error
 }
 
-// NewReader reads b, which stays the caller's. Errors name the message by what.
+// NewReader returns a Reader for b, which it does not copy. what names the message in errors.
 func NewReader(b []byte, what string) *Reader { return &Reader{what: what, rest: b} }
 
-// Magic takes the mark that such a message begins with; other says whose message it
-// is not where it begins otherwise.
+// Magic consumes the expected prefix. On a mismatch, the error includes hint.
 func (r *Reader) Magic(magic, other string) {
 	all := len(r.rest)
 	if len(r.rest) < len(magic) || !bytes.Equal(r.Take(len(magic)), []byte(magic)) {
-		r.Fail("%d bytes that do not begin like one: %s", all, other)
+		r.Fail("bad magic in %d-byte message: %s", all, other)
 	}
 }
 
-// Version takes the version of the protocol; it must be the one that is known.
+// Version consumes a protocol version and fails unless it equals known.
 func (r *Reader) Version(known uint16) {
 	if v := r.U16(); r.err == nil && v != known {
-		r.Fail("protocol version %d, want %d: bring both sides to the same release", v, known)
+		r.Fail("protocol version %d, want %d; upgrade the older side", v, known)
 	}
 }
 
-// Fail notes what is wrong with the message, unless something was before. Err is an
-// rdma.ErrHandshake.
+// Fail records an error that wraps rdma.ErrHandshake, unless one is already recorded.
 func (r *Reader) Fail(format string, args ...any) {
 	if r.err == nil {
 		r.err = fmt.Errorf("%w: %s: %s", rdma.ErrHandshake, r.what, fmt.Sprintf(format, args...))
@@ -67,7 +64,7 @@ func (r *Reader) Fail(format string, args ...any) {
 	r.rest = nil
 }
 
-// Err is the first thing wrong so far.
+// Err returns the first error.
 func (r *Reader) Err() error { return r.err }
 
 // Take returns n bytes, borrowed from the message, or nil after a failure.
@@ -76,7 +73,7 @@ func (r *Reader) Take(n int) []byte {
 		return nil
 	}
 	if len(r.rest) < n {
-		r.Fail("cut short: %d bytes left, want %d", len(r.rest), n)
+		r.Fail("truncated: %d bytes left, want %d", len(r.rest), n)
 		return nil
 	}
 	b := r.rest[:n]
@@ -84,7 +81,7 @@ func (r *Reader) Take(n int) []byte {
 	return b
 }
 
-// U8 takes a number.
+// U8 reads a uint8.
 func (r *Reader) U8() uint8 {
 	if b := r.Take(1); b != nil {
 		return b[0]
@@ -92,7 +89,7 @@ func (r *Reader) U8() uint8 {
 	return 0
 }
 
-// U16 takes a number.
+// U16 reads a uint16.
 func (r *Reader) U16() uint16 {
 	if b := r.Take(2); b != nil {
 		return binary.LittleEndian.Uint16(b)
@@ -100,7 +97,7 @@ func (r *Reader) U16() uint16 {
 	return 0
 }
 
-// U32 takes a number.
+// U32 reads a uint32.
 func (r *Reader) U32() uint32 {
 	if b := r.Take(4); b != nil {
 		return binary.LittleEndian.Uint32(b)
@@ -108,7 +105,7 @@ func (r *Reader) U32() uint32 {
 	return 0
 }
 
-// U64 takes a number.
+// U64 reads a uint64.
 func (r *Reader) U64() uint64 {
 	if b := r.Take(8); b != nil {
 		return binary.LittleEndian.Uint64(b)
@@ -116,7 +113,7 @@ func (r *Reader) U64() uint64 {
 	return 0
 }
 
-// Text takes a text of at most limit bytes.
+// Text reads a length-prefixed string of at most limit bytes.
 func (r *Reader) Text(limit int) string {
 	n := int(r.U16())
 	if n > limit {
@@ -125,7 +122,7 @@ func (r *Reader) Text(limit int) string {
 	return string(r.Take(n))
 }
 
-// Count takes how many things, named by of, follow.
+// Count reads a one-byte element count of at most limit. what names the elements in errors.
 func (r *Reader) Count(limit int, of string) int {
 	n := int(r.U8())
 	if n > limit {
@@ -135,10 +132,10 @@ func (r *Reader) Count(limit int, of string) int {
 	return n
 }
 
-// End returns Err; it is an error if anything is left.
+// End returns the first error, treating unread bytes as an error.
 func (r *Reader) End() error {
 	if r.err == nil && len(r.rest) > 0 {
-		r.Fail("%d bytes too many", len(r.rest))
+		r.Fail("%d trailing bytes", len(r.rest))
 	}
 	return r.err
 }

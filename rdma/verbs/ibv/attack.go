@@ -9,10 +9,7 @@ import "C"
 
 import "fmt"
 
-// What follows exists in test builds only: it posts what kvd never posts, so that tests
-// can see it refused.
-
-// Attack is a request that a reader of kvd must not get through with.
+// Attack is an operation that a kvd target must reject. It exists only in test builds.
 type Attack int
 
 const (
@@ -25,8 +22,7 @@ func (a Attack) String() string {
 	return [...]string{"remote WRITE", "FETCH_ADD", "COMPARE_SWAP"}[a]
 }
 
-// PostAttack posts one signalled request on the local memory and the remote address of
-// wr. Atomics want 8 bytes.
+// PostAttack posts a signaled request using the addresses in wr. Atomics require a length of 8.
 func (q *QP) PostAttack(a Attack, wr ReadWR) error {
 	errno := C.kvd_post_attack(C.uintptr_t(q.handle()), C.int(a), C.uint64_t(wr.ID), C.uint64_t(wr.LocalAddr), C.uint32_t(wr.Length),
 		C.uint32_t(wr.LKey), C.uint64_t(wr.RemoteAddr), C.uint32_t(wr.RKey))

@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// CMEventType of a CMEvent.
+// CMEventType mirrors enum rdma_cm_event_type.
 type CMEventType int
 
 const (
@@ -45,23 +45,23 @@ func (t CMEventType) String() string {
 	return fmt.Sprintf("cm event %d", int(t))
 }
 
-// MaxCMPrivateData is what a connect request carries at most, in bytes.
+// MaxCMPrivateData is the maximum size of a connect request's private data, in bytes.
 const MaxCMPrivateData = 56
 
-// CMEvent is an event of a connection id. It was acknowledged already.
+// CMEvent is an rdma_cm event. It needs no acknowledgment.
 type CMEvent struct {
 	Type CMEventType
 	// Status is a negative errno for errors, a transport's reason for CMRejected.
 	Status int
-	ID     *CMID // for CMConnectRequest the new id, now the receiver's to close
-	Listen *CMID // of CMConnectRequest: the id that listens
-	// PrivateData of the peer, a copy; may be longer than what was sent (zeros).
+	ID     *CMID // for CMConnectRequest, a new ID that the caller must close
+	Listen *CMID // for CMConnectRequest, the listening ID
+	// PrivateData is a copy of the peer's data, possibly padded with zeros.
 	PrivateData        []byte
-	ResponderResources int // READs the peer will have outstanding (of a request)
-	InitiatorDepth     int // READs the peer serves at a time (of a request)
+	ResponderResources int // in a request, the peer's limit on outgoing READs
+	InitiatorDepth     int // in a request, the peer's limit on incoming READs
 }
 
-// Err is the event as an error: nil for those that are none.
+// Err returns an error for failure and disconnect events, and nil for all others.
 func (e CMEvent) Err() error {
 	switch e.Type {
 	case CMAddrError, CMRouteError, CMConnectError, CMUnreachable, CMRejected, CMDeviceRemoval, CMDisconnected:
@@ -77,8 +77,8 @@ func (e CMEvent) Err() error {
 // CMChannel delivers the events of its connection ids.
 type CMChannel struct {
 	events *eventFD
-	// mu also makes taking an event and destroying an id exclude each other: the
-	// library may give a new id the address of an old one.
+	// mu also serializes reading events with destroying IDs, because the library may reuse an ID's
+	// address.
 	mu struct {
 		sync.Mutex
 		h      uintptr
@@ -87,7 +87,7 @@ type CMChannel struct {
 	}
 }
 
-// NewCMChannel opens a channel. It wraps ErrUnavailable without librdmacm.
+// NewCMChannel opens an event channel. It returns ErrUnavailable if librdmacm is missing.
 func NewCMChannel() (*CMChannel, error) {
 	if err := RDMACMAvailable(); err != nil {
 		return nil, err
@@ -108,7 +108,7 @@ func NewCMChannel() (*CMChannel, error) {
 	return c, nil
 }
 
-// Close closes the channel; ErrBusy while ids of it are open. Next returns ErrClosed.
+// Close closes the channel and interrupts Next. It returns ErrBusy if any IDs are open.
 func (c *CMChannel) Close() error {
 	c.mu.Lock()
 	if c.mu.closed {
@@ -121,18 +121,17 @@ func (c *CMChannel) Close() error {
 	}
 	c.mu.closed = true
 	c.mu.Unlock()
-	c.events.close() // waits for Next's look at the descriptor, which takes the lock
+	c.events.close() // waits for Next, so c.mu must not be held
 	cCMDestroyChannel(c.mu.h)
 	live.cmChannels.Add(-1)
 	return nil
 }
 
-// SetDeadline makes a Next, waiting or to come, return ErrDeadline at t; the zero time
-// is none.
+// SetDeadline sets the deadline for current and future calls to Next. Zero means no deadline.
 func (c *CMChannel) SetDeadline(t time.Time) error { return c.events.setDeadline(t) }
 
-// Next parks until the next event of an id that is still open. It returns ErrClosed
-// after Close. One goroutine at a time.
+// Next waits for an event on an open ID. It returns ErrClosed after Close and must not be called
+// concurrently.
 func (c *CMChannel) Next() (CMEvent, error) {
 	for {
 		var ev CMEvent
@@ -167,7 +166,7 @@ func (c *CMChannel) Next() (CMEvent, error) {
 	}
 }
 
-// rawCMEvent has the shim's layout.
+// rawCMEvent mirrors kvd_cm_event.
 type rawCMEvent struct {
 	id, listen         uint64
 	typ                int32
@@ -179,8 +178,8 @@ type rawCMEvent struct {
 	private            [256]byte
 }
 
-// decodeLocked also gives an id that a request made its Go side. ok is false for events
-// of ids that were closed meanwhile.
+// decodeLocked converts an event, creating a CMID for a connect request. It returns false if the
+// event's ID is closed.
 func (c *CMChannel) decodeLocked(raw *rawCMEvent) (ev CMEvent, ok bool) {
 	ev = CMEvent{
 		Type: CMEventType(raw.typ), Status: int(raw.status), PrivateData: append([]byte(nil), raw.private[:raw.privateLen]...),
@@ -203,17 +202,17 @@ func (c *CMChannel) adoptLocked(h uintptr) *CMID {
 	return id
 }
 
-// CMID is a connection, or a listener, of rdma_cm. Calls return at once; their outcome
-// is an event of the channel.
+// CMID is an rdma_cm connection or listener. Its operations are asynchronous and report their
+// results on the channel.
 type CMID struct {
 	channel  *CMChannel
 	h        atomic.Uintptr
 	children atomic.Int64 // queue pairs
-	// Value is the owner's to use.
+	// Value is reserved for the caller.
 	Value any
 }
 
-// NewID makes a connection id for reliable connections.
+// NewID creates an ID for a reliable connection.
 func (c *CMChannel) NewID() (*CMID, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -227,8 +226,7 @@ func (c *CMChannel) NewID() (*CMID, error) {
 	return c.adoptLocked(h), nil
 }
 
-// Close destroys the id; ErrBusy while its queue pair is open. A connection that is up
-// is taken down.
+// Close disconnects and destroys the ID. It returns ErrBusy if its queue pair is open.
 func (id *CMID) Close() error {
 	if n := id.children.Load(); n > 0 {
 		return busy("rdma_cm id", n, "queue pairs")
@@ -247,7 +245,7 @@ func (id *CMID) Close() error {
 
 func (id *CMID) handle() uintptr { return use(id.h.Load(), "rdma_cm id") }
 
-// Bind binds the id to a local address (port 0: any), and so to a device.
+// Bind binds the ID to a local address and its device. Port 0 selects a free port.
 func (id *CMID) Bind(addr netip.AddrPort) error {
 	return refused(cCMBind(id.handle(), addr), "rdma_bind_addr", "%s", addr)
 }
@@ -257,64 +255,61 @@ func (id *CMID) Listen(backlog int) error {
 	return refused(cCMListen(id.handle(), backlog), "rdma_listen", "backlog %d", backlog)
 }
 
-// LocalAddr and RemoteAddr are the id's addresses; not valid before it is bound or
-// resolved.
+// LocalAddr returns the local address of a bound or resolved ID.
 func (id *CMID) LocalAddr() netip.AddrPort { return cCMAddr(id.handle(), false) }
 
-// RemoteAddr is the peer's address.
+// RemoteAddr returns the peer's address.
 func (id *CMID) RemoteAddr() netip.AddrPort { return cCMAddr(id.handle(), true) }
 
-// DeviceName is the device that the id is bound to, "" while it is bound to none.
+// DeviceName returns the name of the ID's device, or "" if it is unbound.
 func (id *CMID) DeviceName() string {
 	name, _ := cCMDevice(id.handle())
 	return name
 }
 
-// Port is the device's port that the id is bound to, 0 while it is bound to none.
+// Port returns the ID's device port, or 0 if it is unbound.
 func (id *CMID) Port() int {
 	_, port := cCMDevice(id.handle())
 	return port
 }
 
-// ResolveAddr finds the device for dst: CMAddrResolved or CMAddrError follows. src may be
-// the zero AddrPort.
+// ResolveAddr finds the device for dst and reports CMAddrResolved or CMAddrError. src may be zero.
 func (id *CMID) ResolveAddr(src, dst netip.AddrPort, timeout time.Duration) error {
 	return refused(cCMResolveAddr(id.handle(), src, dst, timeout), "rdma_resolve_addr", "%s", dst)
 }
 
-// ResolveRoute follows CMAddrResolved: CMRouteResolved or CMRouteError follows.
+// ResolveRoute finds a route to the resolved address and reports CMRouteResolved or CMRouteError.
 func (id *CMID) ResolveRoute(timeout time.Duration) error {
 	return refused(cCMResolveRoute(id.handle(), timeout), "rdma_resolve_route", "")
 }
 
-// Context is the device that the id is bound to, as librdmacm opened it: queue pairs
-// made by NewQP of the id, and their domains, queues and regions, must be made on it. It is
-// valid while any id bound to the device is open; Close of it does nothing.
+// Context returns librdmacm's context for the ID's device. All resources used with CMID.NewQP must
+// be created on it. It is valid while any ID is bound to the device, and closing it is a no-op.
 func (id *CMID) Context() (*Context, error) {
 	h := cCMContext(id.handle())
 	if h == 0 {
-		return nil, errors.New("ibv: rdma_cm id is bound to no device: bind it to an address of one or resolve an address first")
+		return nil, errors.New("ibv: rdma_cm ID is not bound to a device; call Bind or ResolveAddr first")
 	}
 	c := &Context{name: id.DeviceName(), shared: true}
 	c.h.Store(h)
 	return c, nil
 }
 
-// NewQP makes the id's queue pair, in a domain of the id's Context; rdma_cm moves it
-// through its states. Close the QP before the id.
+// NewQP creates a queue pair whose state is managed by rdma_cm. pd must belong to the ID's Context.
+// Close the queue pair before the ID.
 func (id *CMID) NewQP(pd *PD, cfg QPConfig) (*QP, error) {
 	return pd.newQP(cfg, id)
 }
 
-// CMParams of Connect and Accept.
+// CMParams configures Connect and Accept.
 type CMParams struct {
-	// QP is the connection's queue pair where it is not the id's own (NewQP): made on any
-	// context of the device, in state INIT. On iWARP the kernel moves it on, and its access
-	// rights are those of INIT; on InfiniBand and RoCE the caller would have to.
+	// QP is an external queue pair in the INIT state, used instead of CMID.NewQP. On iWARP, the
+	// kernel performs the remaining transitions and keeps its access flags. On InfiniBand and RoCE,
+	// the caller must perform them.
 	QP                 *QP
 	PrivateData        []byte // at most MaxCMPrivateData for Connect; copied
-	ResponderResources int    // READs of the peer that are served at a time
-	InitiatorDepth     int    // own READs outstanding at a time
+	ResponderResources int    // maximum concurrent incoming READs
+	InitiatorDepth     int    // maximum concurrent outgoing READs
 	RetryCount         int    // 0 to 7; not on iWARP
 	RNRRetryCount      int    // 0 to 7; not on iWARP
 }
@@ -334,7 +329,7 @@ func (p CMParams) raw() (r rawCMParams, err error) {
 	return r, err
 }
 
-// rawCMParams has the shim's layout.
+// rawCMParams mirrors kvd_cm_params.
 type rawCMParams struct {
 	qpn                uint32
 	responderResources uint8
@@ -346,8 +341,8 @@ type rawCMParams struct {
 	private            [MaxCMPrivateData]byte
 }
 
-// Connect follows CMRouteResolved, with the queue pair made: CMEstablished, CMRejected,
-// CMUnreachable or CMConnectError follows. The connecting side must send first on iWARP.
+// Connect starts connecting once the route is resolved and a queue pair exists. It reports
+// CMEstablished or an error event. On iWARP, the connecting side must send first.
 func (id *CMID) Connect(p CMParams) error {
 	r, err := p.raw()
 	if err != nil {
@@ -356,8 +351,8 @@ func (id *CMID) Connect(p CMParams) error {
 	return refused(cCMConnect(id.handle(), &r), "rdma_connect", "")
 }
 
-// Accept answers a CMConnectRequest, with the queue pair made: CMEstablished follows, or
-// an error.
+// Accept accepts a connect request once a queue pair exists. It reports CMEstablished or an error
+// event.
 func (id *CMID) Accept(p CMParams) error {
 	r, err := p.raw()
 	if err != nil {
@@ -366,8 +361,8 @@ func (id *CMID) Accept(p CMParams) error {
 	return refused(cCMAccept(id.handle(), &r), "rdma_accept", "")
 }
 
-// Reject refuses a CMConnectRequest; reason is private data for the peer. Close the id
-// afterwards.
+// Reject rejects a connect request, sending reason as private data. The caller must still close the
+// ID.
 func (id *CMID) Reject(reason []byte) error {
 	if len(reason) > MaxCMPrivateData {
 		reason = reason[:MaxCMPrivateData]

@@ -2,7 +2,7 @@ package ibv
 
 import "sync/atomic"
 
-// Counts of the objects that this process has open: for tests of leaks and for metrics.
+// Counts holds the number of open verbs objects of each type, for leak checks and metrics.
 type Counts struct {
 	Contexts, PDs, CQs, MRs, QPs, CMChannels, CMIDs int64
 }
@@ -11,7 +11,7 @@ var live struct {
 	contexts, pds, cqs, mrs, qps, cmChannels, cmIDs atomic.Int64
 }
 
-// Live counts what is open now.
+// Live returns the number of objects open in this process.
 func Live() Counts {
 	return Counts{
 		Contexts: live.contexts.Load(), PDs: live.pds.Load(), CQs: live.cqs.Load(), MRs: live.mrs.Load(),

@@ -10,14 +10,14 @@ import (
 	"time"
 )
 
-// Transport of a device.
+// Transport is a device's RDMA protocol.
 type Transport uint8
 
 const (
 	// TransportUnspecified has no reliable connections that kvd could use (EFA, usNIC).
 	TransportUnspecified Transport = iota
 	TransportIB                    // InfiniBand and RoCE
-	TransportIWARP                 // connects by rdma_cm only
+	TransportIWARP                 // requires rdma_cm
 )
 
 func (t Transport) String() string {
@@ -36,16 +36,15 @@ type DeviceInfo struct {
 	NodeType  string // "channel adapter", "RNIC", ...
 	Transport Transport
 	GUID      uint64
-	// NUMANode of the device's slot, -1 where the system does not tell.
+	// NUMANode is the device's NUMA node, or -1 if unknown.
 	NUMANode int
-	// Driver in the kernel (mlx5_core, efa, rdma_rxe), "" where the system does not tell.
+	// Driver is the kernel driver, such as mlx5_core, or "" if unknown.
 	Driver string
-	// Unusable says why kvd cannot work with such a device (no reliable connections),
-	// "" for all others.
+	// Unusable, if not empty, explains why kvd cannot use this kind of device.
 	Unusable string
 }
 
-// Devices lists the devices; none is no error. It wraps ErrUnavailable without libraries.
+// Devices returns the host's devices, if any. It returns ErrUnavailable if libibverbs is missing.
 func Devices() ([]DeviceInfo, error) {
 	if err := Available(); err != nil {
 		return nil, err
@@ -61,7 +60,7 @@ func Devices() ([]DeviceInfo, error) {
 	return out, nil
 }
 
-// rawDevice is what the shim tells of a device.
+// rawDevice is a device as reported by the C shim.
 type rawDevice struct {
 	name      string
 	nodeType  int32
@@ -91,7 +90,7 @@ func (d rawDevice) info() DeviceInfo {
 		if in.Driver != "" {
 			kind = in.Driver
 		}
-		in.Unusable = fmt.Sprintf("no reliable connections (RC) on this kind of device (%s)", kind)
+		in.Unusable = fmt.Sprintf("device type %s does not support reliable connections (RC)", kind)
 		if in.Driver == "efa" {
 			in.Unusable = "EFA has no reliable connections (RC)"
 		}
@@ -122,16 +121,16 @@ func nodeTypeName(t int32) string {
 	return "unknown"
 }
 
-// Context is an open device. Its methods may be called from several goroutines.
+// Context is an open device. It is safe for concurrent use.
 type Context struct {
 	name     string
 	h        atomic.Uintptr
-	shared   bool // librdmacm's: not ours to close
+	shared   bool // owned by librdmacm
 	children atomic.Int64
 	async    *eventFD
 }
 
-// Open opens the device of that name. It returns ErrNoDevice where there is none.
+// Open opens the named device. It returns ErrNoDevice if it does not exist.
 func Open(name string) (*Context, error) {
 	if err := Available(); err != nil {
 		return nil, err
@@ -142,19 +141,19 @@ func Open(name string) (*Context, error) {
 	}
 	c := &Context{name: name}
 	if c.async, err = newEventFD(asyncFD, name+" async events"); err != nil {
-		_ = cClose(h) // the other error is the one to tell
-		return nil, fmt.Errorf("ibv: async events of %s: %w", name, err)
+		_ = cClose(h)
+		return nil, fmt.Errorf("ibv: open async event channel of %s: %w", name, err)
 	}
 	c.h.Store(h)
 	live.contexts.Add(1)
 	return c, nil
 }
 
-// Name of the device.
+// Name returns the device name.
 func (c *Context) Name() string { return c.name }
 
-// Close closes the device; ErrBusy while domains or queues of it are open.
-// NextAsyncEvent returns ErrClosed then.
+// Close closes the device and interrupts NextAsyncEvent. It returns ErrBusy if any protection
+// domains or completion queues are open.
 func (c *Context) Close() error {
 	h := c.h.Load()
 	if h == 0 || c.shared {
@@ -173,8 +172,7 @@ func (c *Context) Close() error {
 
 func (c *Context) handle() uintptr { return use(c.h.Load(), "device context") }
 
-// use panics for a closed object, which is a bug of ours: C would crash on it, later
-// and elsewhere.
+// mustBeOpen panics on a closed handle, which is easier to debug than a later crash in C.
 func use(h uintptr, what string) uintptr {
 	if h == 0 {
 		panic("ibv: use of a closed " + what)
@@ -182,8 +180,8 @@ func use(h uintptr, what string) uintptr {
 	return h
 }
 
-// DeviceAttr are a device's limits. They are hints: a request within them may still be
-// refused, because other processes use the device too.
+// DeviceAttr holds a device's limits. Other processes share them, so a request within the limits
+// may still fail.
 type DeviceAttr struct {
 	FirmwareVersion string
 	NodeGUID        uint64
@@ -200,10 +198,10 @@ type DeviceAttr struct {
 	MaxMR       int
 	MaxMRSize   uint64 // bytes
 	MaxPD       int
-	MaxMW       int    // memory windows; 0: none, whatever the flags say
+	MaxMW       int    // memory windows; 0 if unsupported, regardless of CapFlags
 	PageSizeCap uint64 // bit mask of the page sizes in bytes
-	// MaxQPRdAtomic READs of a peer are served at a time on one queue pair;
-	// MaxQPInitRdAtomic may be outstanding from here.
+	// MaxQPRdAtomic and MaxQPInitRdAtomic limit concurrent incoming and outgoing READs per queue
+	// pair.
 	MaxQPRdAtomic     int
 	MaxQPInitRdAtomic int
 	MaxResRdAtomic    int
@@ -211,18 +209,18 @@ type DeviceAttr struct {
 	AtomicCap         int // 0 none, 1 this device, 2 all
 	CapFlags          uint32
 	LocalCAAckDelay   int
-	// ODP is on-demand paging: ODPReadRC tells that READs of reliable connections can
-	// be served from such memory.
+	// ODP reports support for on-demand paging, and ODPReadRC for using it with READs on reliable
+	// connections.
 	ODP, ODPReadRC bool
 }
 
-// QueryDevice asks for the limits.
+// QueryDevice returns the device's limits.
 func (c *Context) QueryDevice() (DeviceAttr, error) {
 	a, errno := cQueryDevice(c.handle())
 	return a, refused(errno, "ibv_query_device", "%s", c.name)
 }
 
-// AsyncEventType of an AsyncEvent. Types that kvd does not know are kept as numbers.
+// AsyncEventType mirrors enum ibv_event_type.
 type AsyncEventType int
 
 const (
@@ -262,15 +260,15 @@ func (t AsyncEventType) String() string {
 	return fmt.Sprintf("async event %d", int(t))
 }
 
-// AsyncEvent is something that happened to a device, outside of any request.
+// AsyncEvent is a device event that is not tied to a work request.
 type AsyncEvent struct {
 	Type AsyncEventType
-	Port int    // of port, LID, P_Key, subnet manager and GID events; otherwise 0
-	QPN  uint32 // of queue pair events; otherwise 0
+	Port int    // set for port, LID, P_Key, subnet manager and GID events
+	QPN  uint32 // set for queue pair events
 }
 
-// NextAsyncEvent parks until the next event (it was acknowledged already), or until the
-// context is closed: then ErrClosed. One goroutine at a time.
+// NextAsyncEvent waits for an event and acknowledges it. It returns ErrClosed after Close and must
+// not be called concurrently.
 func (c *Context) NextAsyncEvent() (AsyncEvent, error) {
 	var ev AsyncEvent
 	var errno errnoT
@@ -293,6 +291,6 @@ func (c *Context) NextAsyncEvent() (AsyncEvent, error) {
 	return ev, refused(errno, "ibv_get_async_event", "%s", c.name)
 }
 
-// SetAsyncDeadline makes a NextAsyncEvent, waiting or to come, return ErrDeadline at t;
-// the zero time is none.
+// SetAsyncDeadline sets the deadline for current and future calls to NextAsyncEvent. Zero means no
+// deadline.
 func (c *Context) SetAsyncDeadline(t time.Time) error { return c.async.setDeadline(t) }

@@ -1,29 +1,23 @@
-// Package ibv is a thin layer over libibverbs and librdmacm. It makes the objects of
-// verbs (contexts, protection domains, completion queues, memory regions, queue pairs,
-// connection ids) usable from Go and decides nothing: which device, which GID, who may
-// read what is for package verbs above it.
+// Package ibv provides thin Go bindings for libibverbs and librdmacm. Policy, such as device
+// selection and access control, belongs in package verbs.
 //
-// The libraries are opened by dlopen at the first use, so one binary runs on hosts with
-// and without them. Built without cgo, on another system than Linux or without the
-// headers, every function that needs them returns an error that says so; see Status.
+// The libraries are loaded with dlopen, so one binary runs on hosts with and without them. Building
+// the bindings requires Linux, cgo and the rdma-core headers. Without these, the package compiles
+// to stubs that return ErrUnavailable; see [Status].
 //
-// # Rules of use
+// # Object lifetime
 //
-// Close is idempotent for every object. An object with live children (a domain with
-// regions, a queue with queue pairs) refuses to close with ErrBusy and stays usable, so
-// that a wrong order is seen. Use of a closed object is a bug of the caller and panics;
-// the caller must keep Close apart from other calls in flight on the same object, except
-// those that wait for events: these return ErrClosed.
+// Close is idempotent. It returns ErrBusy, and leaves the object open, while other objects depend
+// on it. Using a closed object panics. Close must not run concurrently with other calls on the same
+// object, except event waits, which return ErrClosed.
 //
-// Nothing here may be given Go heap memory to register: a device writes to a physical
-// page, and the collector neither knows nor waits. Descriptors and completions, which the
-// library copies during the call, may be ordinary Go slices.
+// Never register Go heap memory, because the garbage collector does not know about DMA. Work
+// requests and completions are copied during the call and may be ordinary slices.
 //
 // # Data path
 //
-// QP.PostAndPoll crosses into C once: it posts a chain and then looks at the completion
-// queue for a bounded time. Where that was not enough: CQ.Arm, one more CQ.Poll (a
-// completion between the last look and Arm raises no event), then CQ.WaitEvent, which
-// parks the goroutine in Go's network poller. The completion queue must have room for
-// every request posted, signalled or not: after an error each one completes.
+// [QP.PostAndPoll] posts a chain and polls for a limited time in one cgo call. To block instead,
+// call CQ.Arm, poll again to catch completions that arrived before arming, and call CQ.WaitEvent,
+// which uses Go's network poller. A completion queue must have space for every posted request,
+// because even unsignaled requests complete after an error.
 package ibv

@@ -7,24 +7,22 @@ import (
 )
 
 var (
-	// ErrUnavailable: no verbs in this build or on this host; the text says what is
-	// missing and what to install.
+	// ErrUnavailable means that this build lacks verbs support or this host lacks the libraries.
 	ErrUnavailable = errors.New("ibv: verbs not available")
-	// ErrNoDevice: no device of that name.
+	// ErrNoDevice means that the named device does not exist.
 	ErrNoDevice = errors.New("ibv: no such device")
-	// ErrBusy: Close of an object that others still live on. It stays open.
+	// ErrBusy is returned by Close if other objects still depend on the object.
 	ErrBusy = errors.New("ibv: in use")
-	// ErrClosed: the object was closed while waiting for its events.
+	// ErrClosed means that the object was closed during a wait for events.
 	ErrClosed = errors.New("ibv: closed")
-	// ErrDeadline: the deadline passed while waiting for an event.
-	ErrDeadline = errors.New("ibv: deadline passed")
+	// ErrDeadline means that the deadline expired during a wait for events.
+	ErrDeadline = errors.New("ibv: deadline exceeded")
 )
 
-// Error is a call that the library or the kernel refused. errors.Is finds its Errno
-// (ENOMEM for a registration beyond memlock, EINVAL, ETIMEDOUT, ...).
+// Error describes a failed library call. It unwraps to Errno.
 type Error struct {
-	Op    string // the call: ibv_reg_mr
-	What  string // on which object, with the figures that matter
+	Op    string // function name, such as ibv_reg_mr
+	What  string // the object and relevant arguments
 	Errno syscall.Errno
 }
 
@@ -37,7 +35,7 @@ func (e *Error) Error() string {
 
 func (e *Error) Unwrap() error { return e.Errno }
 
-// refused makes an *Error of a C call's errno, nil of 0.
+// callError converts a C call's errno to an *Error, or to nil if it is zero.
 func refused(errno syscall.Errno, op, what string, args ...any) error {
 	if errno == 0 {
 		return nil

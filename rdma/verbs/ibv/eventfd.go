@@ -13,10 +13,10 @@ const (
 	libRDMACM = "librdmacm.so.1"
 )
 
-// errnoT is what the shim's calls return: 0 is success.
+// errnoT is the result of a shim call. Zero means success.
 type errnoT = syscall.Errno
 
-// errnoClosed stands for "closed meanwhile"; no call of the library returns it.
+// errnoClosed signals a concurrent Close. The libraries never return it.
 const errnoClosed = syscall.ESHUTDOWN
 
 // eventFD waits for a library's event descriptor in Go's network poller. It works on a
@@ -24,11 +24,11 @@ const errnoClosed = syscall.ESHUTDOWN
 type eventFD struct {
 	f      *os.File
 	rc     syscall.RawConn
-	closed atomic.Bool // before f is: package os names that error differently here and there
+	closed atomic.Bool // set before closing f, because package os has no single error for this
 }
 
-// wait parks until try returns true; try is called first, and again whenever the
-// descriptor became readable; its argument is of no use. When close has returned no try is running.
+// wait calls try immediately, and again whenever the descriptor is readable, until it returns true.
+// close waits for a running try.
 func (e *eventFD) wait(try func(uintptr) bool) error {
 	err := e.rc.Read(try)
 	switch {
@@ -46,10 +46,10 @@ func (e *eventFD) setDeadline(t time.Time) error { return e.f.SetReadDeadline(t)
 
 func (e *eventFD) close() {
 	e.closed.Store(true)
-	_ = e.f.Close() // a duplicate: nothing can be lost with it
+	_ = e.f.Close()
 }
 
-// layout compares one struct of the shim with its twin.
+// layout describes a C struct and its Go mirror, for TestLayouts.
 type layout struct {
 	name                                       string
 	goSize, cSize, goFieldOffset, cFieldOffset uintptr

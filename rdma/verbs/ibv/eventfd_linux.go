@@ -35,8 +35,8 @@ func ifnameOf(index int) string {
 	return ""
 }
 
-// ifindexOf reads the system's files instead of asking for every interface: a GID table
-// has hundreds of entries.
+// ifindexOf returns an interface's index, or 0. It reads sysfs because listing all interfaces for
+// each of hundreds of GIDs is slow.
 func ifindexOf(name string) int {
 	if name == "" || strings.ContainsAny(name, "/\x00") {
 		return 0

@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// The waiting for events works on any descriptor that can be polled.
+// A pipe stands in for the library's event descriptor.
 func TestEventFD(t *testing.T) {
 	r, w, err := os.Pipe()
 	if err != nil {
@@ -58,7 +58,7 @@ func TestEventFD(t *testing.T) {
 	if err := <-got; !errors.Is(err, ErrClosed) {
 		t.Errorf("%v, want ErrClosed", err)
 	}
-	if err := e.wait(func(uintptr) bool { t.Error("looked at a closed descriptor"); return true }); !errors.Is(err, ErrClosed) {
+	if err := e.wait(func(uintptr) bool { t.Error("callback ran after close"); return true }); !errors.Is(err, ErrClosed) {
 		t.Errorf("%v, want ErrClosed", err)
 	}
 }

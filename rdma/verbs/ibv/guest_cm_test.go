@@ -10,10 +10,10 @@ import (
 	"time"
 )
 
-// cmSide is one channel with what belongs to it.
+// cmSide is one end of an rdma_cm connection.
 type cmSide struct {
 	ch *CMChannel
-	id *CMID // of the connection
+	id *CMID
 }
 
 func newCMSide(t testing.TB) *cmSide {
@@ -41,8 +41,8 @@ func (s *cmSide) expect(t testing.TB, want CMEventType) CMEvent {
 	return ev
 }
 
-// siwPair connects a reader and a target by rdma_cm, with queue pairs of our own context
-// or of the ids.
+// siwPair connects a reader and a target with rdma_cm. If cmOwnsQP is set, rdma_cm creates the
+// queue pairs.
 func siwPair(t *testing.T, idsOwn bool) (client, server *cmSide, reader, target *end, listener *CMID) {
 	t.Helper()
 	addr := netip.AddrPortFrom(firstAddr(t, "KVD_GUEST_SIW_ADDRS"), 0)
@@ -104,7 +104,7 @@ func siwPair(t *testing.T, idsOwn bool) (client, server *cmSide, reader, target 
 		}
 		return p
 	}
-	// The sink of a READ is written by the peer on iWARP.
+	// On iWARP, the destination of a READ must be remotely writable.
 	reader = mk(client.id, AccessLocalWrite|AccessRemoteWrite)
 	must(t, client.id.Connect(params(reader, "a token of up to 56 bytes")))
 	req := server.expect(t, CMConnectRequest)
@@ -125,7 +125,7 @@ func siwPair(t *testing.T, idsOwn bool) (client, server *cmSide, reader, target 
 }
 
 func TestGuestCMRead(t *testing.T) {
-	for name, idsOwn := range map[string]bool{"queue pair of our own": false, "queue pair of the id": true} {
+	for name, idsOwn := range map[string]bool{"external queue pair": false, "rdma_cm queue pair": true} {
 		t.Run(name, func(t *testing.T) {
 			noLeaks(t)
 			client, server, r, target, _ := siwPair(t, idsOwn)
@@ -134,25 +134,26 @@ func TestGuestCMRead(t *testing.T) {
 					t.Fatalf("%d bytes: %s", n, s)
 				}
 				if !bytes.Equal(r.mem[:n], target.mem[i*13:i*13+n]) {
-					t.Fatalf("%d bytes: other bytes than the target's", n)
+					t.Fatalf("READ of %d bytes returned wrong data", n)
 				}
 			}
-			// Words both ways; the connecting side has spoken first.
+			// Send messages both ways. The READs above satisfied iWARP's rule that the client sends
+			// first.
 			must(t, target.qp.PostRecv(70))
 			must(t, r.qp.PostRecvInto(71, r.mr.Addr()+8192, MaxWord, r.mr.LKey()))
 			must(t, r.qp.PostWord(72, nil))
 			if c := target.wait(t); c.ID != 70 || c.Status != WCSuccess || c.ByteLen != 0 || c.Imm != 0 {
-				t.Errorf("a word of no bytes: %+v", c)
+				t.Errorf("receive empty message: %+v", c)
 			}
 			if c := r.wait(t); c.ID != 72 || c.Status != WCSuccess {
-				t.Errorf("sending a word of no bytes: %+v", c)
+				t.Errorf("send empty message: %+v", c)
 			}
 			must(t, target.qp.PostWord(73, []byte("bye!")))
 			if c := r.wait(t); c.ID != 71 || c.Status != WCSuccess || c.ByteLen != 4 || string(r.mem[8192:8196]) != "bye!" {
-				t.Errorf("a word: %+v, %q", c, r.mem[8192:8196])
+				t.Errorf("receive message: %+v, %q", c, r.mem[8192:8196])
 			}
 			if err := target.qp.PostWord(74, make([]byte, MaxWord+1)); err == nil {
-				t.Error("a word that is too long was posted")
+				t.Error("an oversized message was posted")
 			}
 			a, err := r.qp.Query()
 			t.Logf("state %v %v", a, err)
@@ -205,11 +206,11 @@ func TestGuestCMRejected(t *testing.T) {
 	ev := client.expect(t, CMRejected)
 	t.Logf("%v, private data %q", ev.Err(), ev.PrivateData)
 	if ev.Err() == nil {
-		t.Error("a rejection is no error")
+		t.Error("Err returned nil for a rejection")
 	}
-	// Nobody listens there.
+	// Connect to a closed port.
 	must(t, listener.Close())
-	if err := dial(dst); err != nil { // soft-iWARP knows at once, others by an event
+	if err := dial(dst); err != nil { // Soft-iWARP fails synchronously; other devices send an event
 		t.Log(err)
 	} else {
 		must(t, client.ch.SetDeadline(time.Now().Add(20*time.Second)))
@@ -229,11 +230,11 @@ func TestGuestCMErrors(t *testing.T) {
 	must(t, err)
 	s.id = id
 	if err := id.Bind(netip.MustParseAddrPort("192.0.2.1:0")); err == nil {
-		t.Error("bound to an address that is not ours")
+		t.Error("bound to a non-local address")
 	} else {
 		t.Log(err)
 	}
-	// An address that no RDMA device leads to: refused at once or by an event.
+	// Resolving an unreachable address fails either synchronously or with an event.
 	if err := id.ResolveAddr(netip.AddrPort{}, netip.MustParseAddrPort("192.0.2.1:7"), time.Second); err != nil {
 		t.Log(err)
 	} else if ev, err := s.ch.Next(); err != nil || ev.Err() == nil {
@@ -264,7 +265,7 @@ func TestGuestCMErrors(t *testing.T) {
 	}
 }
 
-// A request posted after the peer is gone may complete never on iWARP: the event tells.
+// On iWARP, a request posted after a disconnect may never complete. Only the event is reliable.
 func TestGuestCMPeerGone(t *testing.T) {
 	noLeaks(t)
 	client, server, r, target, _ := siwPair(t, false)
@@ -276,19 +277,19 @@ func TestGuestCMPeerGone(t *testing.T) {
 	server.id = nil
 	client.expect(t, CMDisconnected)
 	if _, err := r.qp.Post([]ReadWR{r.read(2, target, 0, 0, 64)}); err != nil {
-		t.Logf("a READ after the end: %v", err)
+		t.Logf("READ after disconnect: %v", err)
 	} else {
 		var out [1]Completion
 		n, err := r.cq.Poll(out[:], 100*time.Millisecond)
-		t.Logf("a READ after the end: %d completions, %v, %s", n, err, out[0].Status)
+		t.Logf("READ after disconnect: %d completions, %v, %s", n, err, out[0].Status)
 		if n == 1 && out[0].Status == WCSuccess {
-			t.Error("a READ succeeded after the peer's end")
+			t.Error("a READ succeeded after the peer disconnected")
 		}
 	}
 }
 
-// On soft-iWARP a refused WRITE may complete well here: what counts is that the memory
-// stays, and that the connection ends.
+// Soft-iWARP may report a rejected WRITE as successful, so check only that the memory is unchanged
+// and the connection ends.
 func TestGuestCMWriteRefused(t *testing.T) {
 	noLeaks(t)
 	client, _, r, target, _ := siwPair(t, false)

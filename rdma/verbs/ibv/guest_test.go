@@ -19,7 +19,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// These tests run in a guest that has soft devices: see internal/tools/rdmaguest.
+// These tests run in a virtual machine with software RDMA devices; see internal/tools/rdmaguest.
 
 func guestEnv(t testing.TB, name string) string {
 	t.Helper()
@@ -86,7 +86,7 @@ type end struct {
 
 const testSize = 4 << 20
 
-// newEnd makes everything but the connection. access is that of the region.
+// newEnd creates an unconnected queue pair and a region with the given access.
 func newEnd(t testing.TB, c *Context, access Access, gid GIDEntry) *end {
 	t.Helper()
 	e := &end{gid: gid, psn: rand.Uint32() & maxPSN, mem: mapped(t, testSize)}
@@ -120,7 +120,7 @@ func connect(t testing.TB, port int, mtu MTU, timeout int, ends ...*end) {
 	}
 }
 
-// rxePair is a reader and a target on two GIDs of one soft device.
+// rxePair connects a reader and a target over two GIDs of a Soft-RoCE device.
 func rxePair(t testing.TB) (reader, target *end) {
 	t.Helper()
 	c := openDevice(t, rxeName(t))
@@ -159,7 +159,7 @@ func (e *end) read(id uint64, target *end, localOff, remoteOff, n int) ReadWR {
 	}
 }
 
-// wait polls until a completion is there.
+// wait polls for the next completion.
 func (e *end) wait(t testing.TB) Completion {
 	t.Helper()
 	var out [1]Completion
@@ -264,10 +264,10 @@ func TestGuestRead(t *testing.T) {
 			t.Fatalf("%d bytes: %s", n, s)
 		}
 		if !bytes.Equal(r.mem[:n], target.mem[off:off+n]) {
-			t.Fatalf("%d bytes: other bytes than the target's", n)
+			t.Fatalf("READ of %d bytes returned wrong data", n)
 		}
 	}
-	// A chain longer than what the shim translates at a time, its last READ signalled.
+	// Post a chain that exceeds the shim's BATCH_SIZE, signaling only the last READ.
 	const links, each = 100, 777
 	chain := make([]ReadWR, links)
 	for i := range chain {
@@ -283,7 +283,7 @@ func TestGuestRead(t *testing.T) {
 	}
 	for i := range chain {
 		if !bytes.Equal(r.mem[i*each:(i+1)*each], target.mem[i*5000:i*5000+each]) {
-			t.Fatalf("READ %d of the chain brought other bytes", i)
+			t.Fatalf("READ %d of the chain returned wrong data", i)
 		}
 	}
 	if n, err := r.cq.Poll(out[:], 0); n != 0 || err != nil {
@@ -321,7 +321,7 @@ func TestGuestWaitForEvent(t *testing.T) {
 		t.Errorf("%v, want ErrDeadline", err)
 	}
 	must(t, r.cq.SetDeadline(time.Time{}))
-	// A waiter is let go by Close of the queue: here of one that nothing uses.
+	// Closing a completion queue interrupts its waiter.
 	cq, err := r.pd.Context().NewCQ(CQConfig{Depth: 1, Channel: true})
 	must(t, err)
 	got := make(chan error, 1)
@@ -342,7 +342,7 @@ func TestGuestPostAllocatesNothing(t *testing.T) {
 		}
 	})
 	if n != 0 {
-		t.Errorf("%v allocations a READ by spinning, want 0", n)
+		t.Errorf("%v allocations per polled READ, want 0", n)
 	}
 	n = testing.AllocsPerRun(200, func() {
 		_ = r.cq.Arm()
@@ -357,12 +357,12 @@ func TestGuestPostAllocatesNothing(t *testing.T) {
 		}
 	})
 	if n != 0 {
-		t.Errorf("%v allocations a READ by waiting, want 0", n)
+		t.Errorf("%v allocations per event-driven READ, want 0", n)
 	}
 }
 
-// What a reader must not get through with. After each refusal both queue pairs are
-// finished, so each is tried on a pair of its own.
+// Invalid requests must fail. Each case needs its own connection, because an error breaks both
+// queue pairs.
 func TestGuestRefusals(t *testing.T) {
 	noLeaks(t)
 	attack := func(kind Attack) func(*testing.T, *end, *end) WCStatus {
@@ -420,7 +420,7 @@ func TestGuestRefusals(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			r, target := rxePair(t)
 			if s := r.one(t, r.read(1, target, 0, 0, 64)); s != WCSuccess {
-				t.Fatalf("a READ before: %s", s)
+				t.Fatalf("initial READ: %s", s)
 			}
 			before := bytes.Clone(target.mem[:4096])
 			s := c.run(t, r, target)
@@ -434,7 +434,7 @@ func TestGuestRefusals(t *testing.T) {
 			if !bytes.Equal(before, target.mem[:4096]) {
 				t.Error("the target's memory changed")
 			}
-			// The queue pair is finished: what is posted now is flushed.
+			// The queue pair is in the error state, so new requests are flushed.
 			if s := r.one(t, r.read(9, target, 0, 0, 64)); s != WCWRFlushErr {
 				t.Errorf("a READ after the error: %s, want flushed", s)
 			}
@@ -442,7 +442,7 @@ func TestGuestRefusals(t *testing.T) {
 	}
 }
 
-// An error amid a chain completes every request behind it, unsignalled ones too.
+// An error in a chain flushes all later requests, including unsignaled ones.
 func TestGuestErrorInChain(t *testing.T) {
 	noLeaks(t)
 	r, target := rxePair(t)
@@ -481,7 +481,7 @@ func TestGuestRegistrationRefused(t *testing.T) {
 	if _, err := pd(rxeName(t)).RegMR(ro, AccessLocalWrite|AccessRemoteRead); !errors.Is(err, syscall.EFAULT) {
 		t.Errorf("a read-only mapping for writing: %v, want EFAULT", err)
 	}
-	// soft-iWARP counts memlock for root too.
+	// Soft-iWARP enforces RLIMIT_MEMLOCK even for root.
 	var was unix.Rlimit
 	must(t, unix.Getrlimit(unix.RLIMIT_MEMLOCK, &was))
 	must(t, unix.Setrlimit(unix.RLIMIT_MEMLOCK, &unix.Rlimit{Cur: 64 << 10, Max: was.Max}))
@@ -509,18 +509,18 @@ func TestGuestBadPaths(t *testing.T) {
 		t.Log(err)
 	}
 	if _, err := c.NewCQ(CQConfig{Depth: 1 << 29}); err == nil {
-		t.Error("a completion queue of 2^29 is made")
+		t.Error("created a completion queue of depth 2^29")
 	} else {
 		t.Log(err)
 	}
 	if _, err := e.pd.NewQP(QPConfig{SendCQ: e.cq, RecvCQ: e.cq, MaxSendWR: 1 << 29}); err == nil {
-		t.Error("a queue pair of 2^29 requests is made")
+		t.Error("created a queue pair of depth 2^29")
 	} else {
 		t.Log(err)
 	}
 }
 
-// Objects come and go without a trace, in the process and in the kernel.
+// Reconnecting must not leak resources in the process or the kernel.
 func TestGuestReconnects(t *testing.T) {
 	noLeaks(t)
 	c := openDevice(t, rxeName(t))
@@ -547,7 +547,7 @@ func TestGuestReconnects(t *testing.T) {
 	}
 }
 
-// kernelObjects is what the kernel counts for the device.
+// kernelObjects returns the kernel's resource counts for the device.
 func kernelObjects(t testing.TB) string {
 	out, err := exec.Command("rdma", "resource", "show", rxeName(t)).CombinedOutput()
 	if err != nil {
@@ -606,7 +606,7 @@ func TestGuestAsyncEvents(t *testing.T) {
 	}
 }
 
-// BenchmarkGuestRead is one READ after the other by spinning.
+// BenchmarkGuestRead measures sequential READs with busy polling.
 func BenchmarkGuestRead(b *testing.B) {
 	r, target := rxePair(b)
 	for _, size := range []int{64, 1024, 16384} {

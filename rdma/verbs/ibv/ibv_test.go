@@ -11,14 +11,14 @@ import (
 	"unsafe"
 )
 
-// The shim reads and writes Go's structs as its own.
+// The shim accesses Go structs directly, so their layouts must match.
 func TestLayouts(t *testing.T) {
 	for _, l := range layouts() {
 		if l.goSize != l.cSize || l.goFieldOffset != l.cFieldOffset {
 			t.Errorf("%s: Go has size %d and field offset %d, C %d and %d", l.name, l.goSize, l.goFieldOffset, l.cSize, l.cFieldOffset)
 		}
 	}
-	// Both are arrays in C: no padding that an element would add.
+	// C indexes arrays of these types, so their exact sizes matter.
 	if s := unsafe.Sizeof(ReadWR{}); s != 40 {
 		t.Errorf("ReadWR has %d bytes, want 40", s)
 	}
@@ -27,8 +27,7 @@ func TestLayouts(t *testing.T) {
 	}
 }
 
-// Whatever this host and this build have: the status is consistent, and what cannot work
-// says why with the class that callers look for.
+// On any host and build, Status is consistent and unavailable functions return ErrUnavailable.
 func TestStatusAndRefusals(t *testing.T) {
 	s := Status()
 	t.Logf("%+v", s)
@@ -122,7 +121,7 @@ func TestPortDecode(t *testing.T) {
 		{16, 8, 168_000_000_000},  // FDR 12X
 		{64, 16, 100_000_000_000}, // HDR 2X
 		{32, 1, 25_000_000_000},
-		{3, 2, 0}, // no such code: not known rather than wrong
+		{3, 2, 0}, // unknown speed code
 		{32, 3, 0},
 	} {
 		a := rawPort{activeSpeed: c.speed, activeWidth: c.width}.attr()
@@ -158,7 +157,7 @@ func TestMTU(t *testing.T) {
 		}
 	}
 	if MTU(0).Bytes() != 0 || MTU(6).Bytes() != 0 {
-		t.Error("a code that is none has bytes")
+		t.Error("invalid MTU code has a non-zero size")
 	}
 }
 
@@ -208,14 +207,13 @@ func TestDeviceInfo(t *testing.T) {
 	if in := (rawDevice{name: "kvd-none0", nodeType: 4, transport: 1}).info(); in.Transport != TransportIWARP || in.Unusable != "" {
 		t.Errorf("%+v", in)
 	}
-	in = rawDevice{name: "kvd-none0", nodeType: 7, transport: 4}.info() // as EFA says
+	in = rawDevice{name: "kvd-none0", nodeType: 7, transport: 4}.info() // as reported by EFA
 	if in.Transport != TransportUnspecified || !strings.Contains(in.Unusable, "RC") {
 		t.Errorf("%+v: want it unusable, with the reason", in)
 	}
 }
 
-// What C would cut to a byte is refused with the figure, before C sees it: these queue
-// pairs exist in name only.
+// Out-of-range parameters are rejected before they reach C, so a fake queue pair is enough.
 func TestQPParamsRefused(t *testing.T) {
 	q := &QP{pd: &PD{ctx: &Context{name: "none"}}}
 	gid := GID{15: 1}
@@ -278,7 +276,7 @@ func TestUseAfterClosePanics(t *testing.T) {
 		}()
 	}
 	for _, close := range []func() error{(&QP{}).Close, (&CQ{}).Close, (&PD{}).Close, (&MR{}).Close, (&Context{}).Close} {
-		if err := close(); err != nil { // as after a first Close
+		if err := close(); err != nil { // the zero value looks closed
 			t.Errorf("second Close: %v", err)
 		}
 	}
@@ -332,7 +330,7 @@ func TestCMEvents(t *testing.T) {
 	if got := Live().CMIDs - before; got != 1 {
 		t.Errorf("%d ids counted, want 1", got)
 	}
-	live.cmIDs.Add(-1) // that id exists in name only
+	live.cmIDs.Add(-1) // the fake ID cannot be closed
 }
 
 func TestNames(t *testing.T) {
@@ -348,7 +346,7 @@ func TestNames(t *testing.T) {
 			t.Errorf("%q, want %q", got, want)
 		}
 	}
-	// The last name of each table sits where the library's enums end.
+	// The last constant of each enum must match the library's value.
 	if WCGeneralErr != 21 || AsyncWQFatal != 19 || CMTimewaitExit != 15 {
 		t.Error("an enum has shifted")
 	}

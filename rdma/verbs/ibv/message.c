@@ -27,7 +27,7 @@ int kvd_post_recv(uintptr_t qp, uint64_t id)
 	memset(&wr, 0, sizeof wr);
 	wr.wr_id = id;
 	if (((struct ibv_qp *)qp)->context->device->transport_type == IBV_TRANSPORT_IWARP) {
-		// soft-iWARP refuses a receive without an entry, even of no bytes
+		// Soft-iWARP requires a scatter entry even for an empty receive.
 		wr.sg_list = &none;
 		wr.num_sge = 1;
 	}
@@ -35,7 +35,7 @@ int kvd_post_recv(uintptr_t qp, uint64_t id)
 	return kvd_errno(ibv_post_recv((struct ibv_qp *)qp, &wr, &bad));
 }
 
-// Inline: the bytes are copied, so they need no region of ours.
+// Inline data is copied during the call and needs no registration.
 int kvd_post_word(uintptr_t qp, uint64_t id, const uint8_t *word, int len)
 {
 	struct ibv_sge sge = { (uintptr_t)word, len, 0 };

@@ -1,4 +1,4 @@
-// Messages without bytes: a SEND whose immediate is all there is, and room for one.
+// Sending and receiving small control messages.
 #include <stdint.h>
 
 int kvd_post_message(uintptr_t qp, uint64_t id, uint32_t imm);

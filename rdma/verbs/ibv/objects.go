@@ -8,14 +8,14 @@ import (
 	"unsafe"
 )
 
-// Access to a region or a queue pair.
+// Access is a set of permissions on a region or queue pair.
 type Access uint32
 
 const (
 	AccessLocalWrite   Access = 1 << 0
-	AccessRemoteWrite  Access = 1 << 1 // READ sinks on iWARP; otherwise for tests of refusals only
+	AccessRemoteWrite  Access = 1 << 1 // needed for READ destinations on iWARP
 	AccessRemoteRead   Access = 1 << 2
-	AccessRemoteAtomic Access = 1 << 3 // for tests of refusals only
+	AccessRemoteAtomic Access = 1 << 3 // used only in tests
 )
 
 func (a Access) String() string {
@@ -41,7 +41,7 @@ type PD struct {
 	children atomic.Int64
 }
 
-// NewPD makes a protection domain.
+// NewPD allocates a protection domain.
 func (c *Context) NewPD() (*PD, error) {
 	h, errno := cAllocPD(c.handle())
 	if errno != 0 {
@@ -54,10 +54,10 @@ func (c *Context) NewPD() (*PD, error) {
 	return p, nil
 }
 
-// Context it belongs to.
+// Context returns the domain's device.
 func (p *PD) Context() *Context { return p.ctx }
 
-// Close frees the domain; ErrBusy while regions or queue pairs of it are open.
+// Close frees the domain. It returns ErrBusy if any regions or queue pairs are open.
 func (p *PD) Close() error {
 	if n := p.children.Load(); n > 0 {
 		return busy("protection domain of "+p.ctx.name, n, "regions and queue pairs")
@@ -82,13 +82,12 @@ type MR struct {
 	lkey, rkey uint32
 }
 
-// RegMR registers b, which must be mapped memory outside the Go heap and stay mapped
-// until Close returned. Its pages are pinned: touch them first, that is far faster.
-// errors.Is(err, syscall.ENOMEM) is memlock or the device's limit, EFAULT a mapping that
-// is not writable.
+// RegMR registers and pins b, which must be outside the Go heap and stay mapped until Close
+// returns. Prefaulting the pages makes it much faster. The error wraps ENOMEM if RLIMIT_MEMLOCK or
+// a device limit is reached, and EFAULT if the mapping is not writable.
 func (p *PD) RegMR(b []byte, access Access) (*MR, error) {
 	if len(b) == 0 {
-		return nil, fmt.Errorf("ibv: registration of 0 bytes: want at least one")
+		return nil, fmt.Errorf("ibv: cannot register an empty region")
 	}
 	addr := uintptr(unsafe.Pointer(unsafe.SliceData(b)))
 	h, lkey, rkey, errno := cRegMR(p.handle(), addr, uint64(len(b)), access)
@@ -102,19 +101,19 @@ func (p *PD) RegMR(b []byte, access Access) (*MR, error) {
 	return m, nil
 }
 
-// Addr is the region's first address, for both local and remote use.
+// Addr returns the region's start address, for both local and remote use.
 func (m *MR) Addr() uint64 { return m.addr }
 
-// Length in bytes.
+// Length returns the region's size in bytes.
 func (m *MR) Length() uint64 { return m.length }
 
-// LKey is for own requests.
+// LKey returns the key for local access.
 func (m *MR) LKey() uint32 { return m.lkey }
 
-// RKey is what a peer needs to READ; a capability, not for logs.
+// RKey returns the key for remote access. It is a credential and must not be logged.
 func (m *MR) RKey() uint32 { return m.rkey }
 
-// Close deregisters: when it has returned the device touches the memory no more.
+// Close deregisters the region. The device does not access the memory afterwards.
 func (m *MR) Close() error {
 	h := m.h.Swap(0)
 	if h == 0 {
@@ -125,14 +124,13 @@ func (m *MR) Close() error {
 	return refused(cDeregMR(h), "ibv_dereg_mr", "%d bytes on %s", m.length, m.pd.ctx.name)
 }
 
-// CQConfig of a completion queue.
+// CQConfig configures a completion queue.
 type CQConfig struct {
-	// Depth is how many completions it must hold; the device may give more.
+	// Depth is the minimum capacity.
 	Depth int
-	// Channel makes it able to wait (Arm, WaitEvent). A queue that is only polled needs
-	// none.
+	// Channel creates a completion channel, which Arm and WaitEvent require.
 	Channel bool
-	// Vector of the interrupt, modulo the device's number of them.
+	// Vector selects the interrupt vector, modulo the number that the device has.
 	Vector int
 }
 
@@ -144,13 +142,13 @@ type CQ struct {
 	events   *eventFD // nil without channel
 	depth    int
 	children atomic.Int64
-	// tryEvent is made once, so that waiting allocates nothing. Its results are valid
-	// for the one goroutine that waits.
+	// tryEvent is created once so that WaitEvent does not allocate. It stores its result in
+	// eventErrno.
 	tryEvent   func(uintptr) bool
 	eventErrno errnoT
 }
 
-// NewCQ makes a completion queue.
+// NewCQ creates a completion queue.
 func (c *Context) NewCQ(cfg CQConfig) (*CQ, error) {
 	if cfg.Depth <= 0 {
 		return nil, fmt.Errorf("ibv: completion queue of depth %d: want at least 1", cfg.Depth)
@@ -158,13 +156,13 @@ func (c *Context) NewCQ(cfg CQConfig) (*CQ, error) {
 	q := &CQ{ctx: c}
 	h, channel, fd, depth, errno := cCreateCQ(c.handle(), cfg.Depth, cfg.Channel, cfg.Vector)
 	if errno != 0 {
-		return nil, refused(errno, "ibv_create_cq", "%s with room for %d", c.name, cfg.Depth)
+		return nil, refused(errno, "ibv_create_cq", "%s with depth %d", c.name, cfg.Depth)
 	}
 	if cfg.Channel {
 		var err error
 		if q.events, err = newEventFD(fd, c.name+" completions"); err != nil {
 			cDestroyCQ(h, channel)
-			return nil, fmt.Errorf("ibv: completion channel of %s: %w", c.name, err)
+			return nil, fmt.Errorf("ibv: open completion channel of %s: %w", c.name, err)
 		}
 		q.tryEvent = func(uintptr) bool {
 			var got bool
@@ -179,11 +177,11 @@ func (c *Context) NewCQ(cfg CQConfig) (*CQ, error) {
 	return q, nil
 }
 
-// Depth is how many completions it holds.
+// Depth returns the queue's actual capacity.
 func (q *CQ) Depth() int { return q.depth }
 
-// Poll takes completions, up to len(out). With none there it looks on for spin, at
-// most; spin 0 is one look. It may run beside PostAndPoll on the same queue.
+// Poll reads up to len(out) completions, busy-waiting for at most spin if there are none. It may
+// run concurrently with PostAndPoll.
 func (q *CQ) Poll(out []Completion, spin time.Duration) (int, error) {
 	if len(out) == 0 {
 		return 0, nil
@@ -195,18 +193,17 @@ func (q *CQ) Poll(out []Completion, spin time.Duration) (int, error) {
 	return n, nil
 }
 
-// Arm asks for an event at the next completion. Poll once more after it, then WaitEvent.
+// Arm requests an event for the next completion. Poll again before calling WaitEvent.
 func (q *CQ) Arm() error {
-	if errno := cArm(q.handle()); errno != 0 { // the arguments of refused cost an allocation
+	if errno := cArm(q.handle()); errno != 0 { // avoid allocating callError's arguments on success
 		return refused(errno, "ibv_req_notify_cq", "%s", q.ctx.name)
 	}
 	return nil
 }
 
-// WaitEvent parks until an armed queue has a completion and acknowledges the event; an
-// event may be left from an earlier Arm, so finding nothing afterwards is normal. It
-// returns ErrDeadline (SetDeadline) or, when the queue is closed, ErrClosed. One
-// goroutine at a time.
+// WaitEvent waits for a completion event and acknowledges it. The event may stem from an earlier
+// Arm, so the queue can still be empty. It returns ErrDeadline or ErrClosed if interrupted, and
+// must not be called concurrently.
 func (q *CQ) WaitEvent() error {
 	if q.events == nil {
 		panic("ibv: WaitEvent on a completion queue without a channel")
@@ -220,8 +217,7 @@ func (q *CQ) WaitEvent() error {
 	return nil
 }
 
-// SetDeadline makes a WaitEvent, waiting or to come, return ErrDeadline at t; the zero
-// time is none. A past time wakes a waiter up.
+// SetDeadline sets the deadline for current and future calls to WaitEvent. Zero means no deadline.
 func (q *CQ) SetDeadline(t time.Time) error {
 	if q.events == nil {
 		return nil
@@ -229,7 +225,7 @@ func (q *CQ) SetDeadline(t time.Time) error {
 	return q.events.setDeadline(t)
 }
 
-// Close destroys the queue; ErrBusy while queue pairs use it.
+// Close destroys the queue. It returns ErrBusy if any queue pairs use it.
 func (q *CQ) Close() error {
 	if n := q.children.Load(); n > 0 {
 		return busy("completion queue of "+q.ctx.name, n, "queue pairs")

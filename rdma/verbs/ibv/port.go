@@ -10,11 +10,11 @@ import (
 	"syscall"
 )
 
-// LinkLayer of a port.
+// LinkLayer is a port's link type.
 type LinkLayer uint8
 
 const (
-	LinkUnspecified LinkLayer = iota // as iWARP devices may say
+	LinkUnspecified LinkLayer = iota // reported by some iWARP devices
 	LinkInfiniBand
 	LinkEthernet
 )
@@ -29,7 +29,7 @@ func (l LinkLayer) String() string {
 	return "unspecified"
 }
 
-// PortState of a port; only PortActive carries READs.
+// PortState mirrors enum ibv_port_state. Only active ports carry traffic.
 type PortState uint8
 
 const (
@@ -49,7 +49,7 @@ func (s PortState) String() string {
 	return fmt.Sprintf("state %d", int(s))
 }
 
-// MTU is a path MTU as verbs encode it.
+// MTU mirrors enum ibv_mtu.
 type MTU uint8
 
 const (
@@ -60,7 +60,7 @@ const (
 	MTU4096
 )
 
-// Bytes of the MTU, 0 for a value that is none.
+// Bytes returns the MTU in bytes, or 0 if m is invalid.
 func (m MTU) Bytes() int {
 	if m < MTU256 || m > MTU4096 {
 		return 0
@@ -70,7 +70,7 @@ func (m MTU) Bytes() int {
 
 func (m MTU) String() string { return strconv.Itoa(m.Bytes()) }
 
-// MTUOf is the largest MTU of at most n bytes, 0 where there is none.
+// MTUOf returns the largest MTU of at most n bytes, or 0 if there is none.
 func MTUOf(n int) MTU {
 	var best MTU
 	for m := MTU256; m <= MTU4096; m++ {
@@ -94,14 +94,14 @@ type PortAttr struct {
 	GIDTableLen int
 	PKeyTblLen  int
 	MaxMsgSize  uint32 // bytes
-	// BitsPerSecond is the active rate, 0 where neither the library nor the system tells.
+	// BitsPerSecond is the active rate, or 0 if unknown.
 	BitsPerSecond uint64
 	ActiveWidth   int // lanes
-	// GRHRequired: the port sends no packets without a global routing header.
+	// GRHRequired is true if every packet needs a global routing header.
 	GRHRequired bool
 }
 
-// QueryPort asks for the state of a port, counted from 1.
+// QueryPort returns the state of a port. Ports are numbered from 1.
 func (c *Context) QueryPort(port int) (PortAttr, error) {
 	raw, errno := cQueryPort(c.handle(), port)
 	if errno != 0 {
@@ -120,10 +120,10 @@ func (c *Context) portFile(port int, elem ...string) string {
 	return filepath.Join(append([]string{sysfsDevices, c.name, "ports", strconv.Itoa(port)}, elem...)...)
 }
 
-// rawPort has the shim's layout.
+// rawPort mirrors kvd_port.
 type rawPort struct {
 	maxMsgSize  uint32
-	activeSpeed uint32 // code of a lane's speed
+	activeSpeed uint32 // see laneBits
 	gidTblLen   int32
 	pkeyTblLen  uint16
 	lid, smLID  uint16
@@ -132,7 +132,7 @@ type rawPort struct {
 	activeMTU   uint8
 	lmc         uint8
 	smSL        uint8
-	activeWidth uint8 // code
+	activeWidth uint8 // see widthLanes
 	physState   uint8
 	linkLayer   uint8
 	flags       uint8
@@ -167,8 +167,7 @@ func widthLanes(code uint8) int {
 	return 0
 }
 
-// laneBits is the signalling rate of one lane for a speed code of the standard, 0 for
-// an unknown code.
+// laneBits converts an InfiniBand speed code to bits per second per lane, or 0 if it is unknown.
 func laneBits(code uint32) uint64 {
 	const mega = 1_000_000
 	switch code {
@@ -179,7 +178,7 @@ func laneBits(code uint32) uint64 {
 	case 4, 8:
 		return 10000 * mega // QDR, FDR10
 	case 16:
-		return 14000 * mega // FDR, as the kernel names it
+		return 14000 * mega // FDR, rounded as in the kernel
 	case 32:
 		return 25000 * mega // EDR
 	case 64:
@@ -192,14 +191,14 @@ func laneBits(code uint32) uint64 {
 	return 0
 }
 
-// parseRate reads the kernel's "100 Gb/sec (4X EDR)".
+// parseRate converts a sysfs rate such as "100 Gb/sec (4X EDR)" to bits per second.
 func parseRate(s string) uint64 {
 	f := strings.Fields(s)
 	if len(f) < 2 || f[1] != "Gb/sec" {
 		return 0
 	}
 	g, err := strconv.ParseFloat(f[0], 64)
-	if err != nil || !(g > 0 && g < 1e6) { // nor a NaN
+	if err != nil || !(g > 0 && g < 1e6) { // also rejects NaN
 		return 0
 	}
 	return uint64(g * 1e9)
@@ -216,25 +215,25 @@ func physStateName(s uint8) string {
 // GID is a global id, in network byte order.
 type GID [16]byte
 
-// IsZero tells the GID that must never be used.
+// IsZero reports whether g is the invalid all-zero GID.
 func (g GID) IsZero() bool { return g == GID{} }
 
-// Addr is the GID as an address: IPv4 where it is one (::ffff:a.b.c.d), else IPv6.
+// Addr returns g as an IP address, unmapping IPv4 addresses.
 func (g GID) Addr() netip.Addr { return netip.AddrFrom16(g).Unmap() }
 
-// LinkLocal tells a fe80::/64 GID.
+// LinkLocal reports whether g is a link-local address.
 func (g GID) LinkLocal() bool { return netip.AddrFrom16(g).Unmap().IsLinkLocalUnicast() }
 
 func (g GID) String() string { return g.Addr().String() }
 
-// GIDType says by which protocol packets of a GID travel.
+// GIDType is the protocol associated with a GID.
 type GIDType uint8
 
 const (
-	GIDTypeIB GIDType = iota // InfiniBand; iWARP devices say this too
+	GIDTypeIB GIDType = iota // InfiniBand; also reported by iWARP devices
 	GIDTypeRoCEv1
 	GIDTypeRoCEv2
-	GIDTypeUnknown // the library and the system are too old to tell
+	GIDTypeUnknown // not reported by old libraries and kernels
 )
 
 func (t GIDType) String() string {
@@ -255,10 +254,10 @@ type GIDEntry struct {
 	GID     GID
 	Type    GIDType
 	Netdev  string // network interface it belongs to, "" for none
-	Ifindex int    // 0 for none, or where the system does not tell
+	Ifindex int    // 0 if none or unknown
 }
 
-// GIDs lists the entries of a port's table that are in use; zero GIDs are left out.
+// GIDs returns the non-zero entries of a port's GID table.
 func (c *Context) GIDs(port int) ([]GIDEntry, error) {
 	a, err := c.QueryPort(port)
 	if err != nil {
@@ -278,8 +277,7 @@ func (c *Context) GIDs(port int) ([]GIDEntry, error) {
 	return out, nil
 }
 
-// GID is one entry of a port's table; ok is false where that entry is empty. An index
-// outside of the table is an error.
+// GID returns one entry of a port's GID table. ok is false if the entry is empty.
 func (c *Context) GID(port, index int) (e GIDEntry, ok bool, err error) {
 	a, err := c.QueryPort(port)
 	if err != nil {
@@ -294,12 +292,12 @@ func (c *Context) GID(port, index int) (e GIDEntry, ok bool, err error) {
 func (c *Context) gid(h uintptr, port, index int, link LinkLayer) (GIDEntry, bool, error) {
 	e := GIDEntry{Index: index}
 	errno := cQueryGID(h, port, &e)
-	// The kernel says ENODATA for an empty entry, some versions EINVAL or ENOENT.
+	// The errno for an empty entry depends on the kernel version.
 	if errno == syscall.ENODATA || errno == syscall.ENOENT || errno == syscall.EINVAL {
 		return e, false, nil
 	}
 	if errno != 0 {
-		return e, false, refused(errno, "query of GID", "%s port %d index %d", c.name, port, index)
+		return e, false, refused(errno, "ibv_query_gid", "%s port %d index %d", c.name, port, index)
 	}
 	if e.GID.IsZero() {
 		return e, false, nil
@@ -323,8 +321,7 @@ func (c *Context) gid(h uintptr, port, index int, link LinkLayer) (GIDEntry, boo
 	return e, true, nil
 }
 
-// parseGIDType reads the kernel's words. "IB/RoCE v1" is one word for two types, which
-// the link layer tells apart.
+// parseGIDType parses a sysfs GID type, using the link layer to disambiguate "IB/RoCE v1".
 func parseGIDType(s string, link LinkLayer) GIDType {
 	switch strings.TrimSpace(s) {
 	case "RoCE v2":
@@ -338,8 +335,7 @@ func parseGIDType(s string, link LinkLayer) GIDType {
 	return GIDTypeUnknown
 }
 
-// PKeys is a port's table of partition keys by index; 0 is an empty entry. Bit 15 tells
-// full membership.
+// PKeys returns a port's partition key table. Zero marks an empty entry and bit 15 full membership.
 func (c *Context) PKeys(port int) ([]uint16, error) {
 	a, err := c.QueryPort(port)
 	if err != nil {

@@ -6,32 +6,32 @@ import (
 	"time"
 )
 
-// QPConfig of a reliable connection (RC).
+// QPConfig configures a reliable connection (RC) queue pair.
 type QPConfig struct {
 	SendCQ, RecvCQ *CQ
-	MaxSendWR      int // requests posted at a time
-	MaxRecvWR      int // 0 is well: READs need no receives
+	MaxSendWR      int // send queue depth
+	MaxRecvWR      int // receive queue depth; may be 0, since READs need no receives
 }
 
 // QP is a queue pair of a reliable connection.
 type QP struct {
 	pd     *PD
 	h      atomic.Uintptr
-	cm     *CMID // which made it, or nil
+	cm     *CMID // set if created by rdma_cm
 	num    uint32
 	sendWR int
 	scq    *CQ
 	rcq    *CQ
 }
 
-// NewQP makes a queue pair in state RESET.
+// NewQP creates a queue pair in the RESET state.
 func (p *PD) NewQP(cfg QPConfig) (*QP, error) {
 	return p.newQP(cfg, nil)
 }
 
 func (p *PD) newQP(cfg QPConfig, id *CMID) (*QP, error) {
 	if cfg.SendCQ == nil || cfg.RecvCQ == nil || cfg.MaxSendWR <= 0 || cfg.MaxRecvWR < 0 {
-		return nil, fmt.Errorf("ibv: queue pair: want two completion queues and at least one send request, have %d", cfg.MaxSendWR)
+		return nil, fmt.Errorf("ibv: queue pair requires send and receive completion queues and a positive MaxSendWR (got %d)", cfg.MaxSendWR)
 	}
 	var cmHandle uintptr
 	op := "ibv_create_qp"
@@ -54,18 +54,17 @@ func (p *PD) newQP(cfg QPConfig, id *CMID) (*QP, error) {
 	return q, nil
 }
 
-// Num is the queue pair's number.
+// Num returns the queue pair number.
 func (q *QP) Num() uint32 { return q.num }
 
-// MaxSendWR is how many requests may be posted at a time: at least what was asked for.
+// MaxSendWR returns the actual send queue depth, which may exceed the requested one.
 func (q *QP) MaxSendWR() int { return q.sendWR }
 
-// PD it belongs to.
+// PD returns the queue pair's protection domain.
 func (q *QP) PD() *PD { return q.pd }
 
-// Close destroys the queue pair: afterwards the device answers no READ on it and raises
-// no completions for it. What was outstanding is lost without a completion, so go
-// through ToError and drain first where buffers are to be reused.
+// Close destroys the queue pair, after which the device serves no READs on it. Outstanding requests
+// are dropped without completions; to get them, call ToError and drain the queue first.
 func (q *QP) Close() error {
 	h := q.h.Swap(0)
 	if h == 0 {
@@ -85,21 +84,20 @@ func (q *QP) Close() error {
 
 func (q *QP) handle() uintptr { return use(q.h.Load(), "queue pair") }
 
-// InitParams of the step RESET to INIT.
+// InitParams configures the transition from RESET to INIT.
 type InitParams struct {
 	Port      int
 	PKeyIndex int
-	// Access that the peer has through this queue pair, at most: AccessRemoteRead for a
-	// target, 0 for an initiator.
+	// Access limits what the peer may do: AccessRemoteRead on a target and 0 on an initiator.
 	Access Access
 }
 
-// RTRParams of the step INIT to RTR (ready to receive).
+// RTRParams configures the transition from INIT to RTR (ready to receive).
 type RTRParams struct {
 	DestQPN         uint32
 	PSN             uint32 // the peer's first packet number, 24 bits
 	PathMTU         MTU
-	MaxDestRdAtomic int // READs of the peer that are served at a time
+	MaxDestRdAtomic int // maximum concurrent incoming READs
 	MinRNRTimer     int // code; 12 is 0.64 ms, 0 is 655 ms
 
 	Port        int
@@ -112,21 +110,21 @@ type RTRParams struct {
 	Global       bool
 	DGID         GID
 	SGIDIndex    int
-	HopLimit     int // 64 where routed
+	HopLimit     int // typically 64
 	TrafficClass int
 	FlowLabel    uint32
 }
 
-// RTSParams of the step RTR to RTS (ready to send).
+// RTSParams configures the transition from RTR to RTS (ready to send).
 type RTSParams struct {
-	PSN         uint32 // own first packet number, 24 bits
-	Timeout     int    // code: 4.096 us x 2^Timeout a try; 0 is endless
+	PSN         uint32 // initial packet sequence number, 24 bits
+	Timeout     int    // each attempt waits 4.096us * 2^Timeout; 0 is infinite
 	RetryCount  int    // 0 to 7
-	RNRRetry    int    // 0 to 7; 7 is endless
-	MaxRdAtomic int    // own READs outstanding, at most
+	RNRRetry    int    // 0 to 7; 7 is infinite
+	MaxRdAtomic int    // maximum concurrent outgoing READs
 }
 
-// QPState of a queue pair.
+// QPState mirrors enum ibv_qp_state.
 type QPState uint8
 
 const (
@@ -147,9 +145,9 @@ func (s QPState) String() string {
 	return fmt.Sprintf("state %d", int(s))
 }
 
-// QPAttr is what Query tells.
+// QPAttr is the result of QP.Query.
 type QPAttr struct {
-	State           QPState // soft-iWARP always says RESET
+	State           QPState // always RESET on Soft-iWARP
 	PathMTU         MTU
 	MaxRdAtomic     int
 	MaxDestRdAtomic int
@@ -157,7 +155,7 @@ type QPAttr struct {
 	Access          Access
 }
 
-// rawQPAttr has the shim's layout: one struct for all modifications and the query.
+// rawQPAttr mirrors kvd_qp_attr.
 type rawQPAttr struct {
 	dgid         [16]byte
 	destQPN      uint32
@@ -185,7 +183,8 @@ type rawQPAttr struct {
 	trafficClass uint8
 }
 
-// byteOf checks that a setting fits; the library would cut it silently.
+// byteOf range-checks a setting that the library would silently truncate. It keeps the first error
+// in *err.
 func byteOf(v int, what string, limit int, err *error) uint8 {
 	if v < 0 || v > limit {
 		if *err == nil {
@@ -239,7 +238,7 @@ func (q *QP) ToRTR(p RTRParams) error {
 		a.sgidIndex = byteOf(p.SGIDIndex, "GID index", 255, &err)
 		a.hopLimit = byteOf(p.HopLimit, "hop limit", 255, &err)
 		a.trafficClass = byteOf(p.TrafficClass, "traffic class", 255, &err)
-		dest = fmt.Sprintf("GID %s by own GID index %d", p.DGID, p.SGIDIndex)
+		dest = fmt.Sprintf("GID %s via local GID index %d", p.DGID, p.SGIDIndex)
 	}
 	if err != nil {
 		return err
@@ -263,8 +262,8 @@ func (q *QP) ToRTS(p RTSParams) error {
 	return q.modify(&a, fmt.Sprintf("READ depth %d", p.MaxRdAtomic))
 }
 
-// ToError ends the connection: everything outstanding completes (flushed), and the
-// device answers no READ of the peer any more.
+// ToError moves the queue pair to the error state, which flushes outstanding requests and stops
+// serving READs.
 func (q *QP) ToError() error {
 	return q.modify(&rawQPAttr{state: uint8(QPError)}, "")
 }
@@ -281,7 +280,7 @@ func (q *QP) modify(a *rawQPAttr, detail string) error {
 	return refused(errno, "ibv_modify_qp", "%s", what)
 }
 
-// Query asks the device for the queue pair's state.
+// Query returns the queue pair's current attributes.
 func (q *QP) Query() (QPAttr, error) {
 	var a rawQPAttr
 	if errno := cQueryQP(q.handle(), &a); errno != 0 {
@@ -293,28 +292,28 @@ func (q *QP) Query() (QPAttr, error) {
 	}, nil
 }
 
-// ReadWR is one READ. The layout is the shim's.
+// ReadWR is a READ work request. It mirrors kvd_read.
 type ReadWR struct {
 	ID         uint64 // comes back in the completion
-	LocalAddr  uint64 // sink, within the region of LKey
+	LocalAddr  uint64 // destination, inside the region identified by LKey
 	RemoteAddr uint64
 	Length     uint32 // bytes, at least 1
 	LKey       uint32
 	RKey       uint32
-	// Flags: WRSignaled on at least the last of a chain. Slots of the send queue are
-	// free again when a later signalled request has completed.
+	// Flags must include WRSignaled on the last request of a chain. Send queue slots are only freed
+	// by a later signaled completion.
 	Flags uint32
 }
 
 const (
-	// WRSignaled asks for a completion also when the request succeeds.
+	// WRSignaled generates a completion even if the request succeeds.
 	WRSignaled = 1 << 0
 	// WRFence waits for earlier READs before this request starts.
 	WRFence = 1 << 1
 )
 
-// Completion of a request. The layout is the shim's. After a Status other than WCSuccess
-// only ID, Status, VendorErr and QPN mean something.
+// Completion is a work completion and mirrors kvd_wc. If Status is an error, only ID, VendorErr and
+// QPN are also valid.
 type Completion struct {
 	ID        uint64
 	Status    WCStatus
@@ -322,21 +321,19 @@ type Completion struct {
 	ByteLen   uint32
 	Opcode    uint32
 	QPN       uint32
-	Imm       uint32 // of a message that was received (see PostMessage), otherwise 0
+	Imm       uint32 // immediate data of a received message
 }
 
-// Post posts a chain of READs in one call. posted tells how many went onto the queue:
-// fewer than len(wrs) only with an error (ENOMEM: the send queue is full). What was
-// posted will complete, but a chain cut before its signalled end gives no completion
-// while all goes well: close the connection, or post a signalled one behind it.
-// wrs is borrowed until Post returns.
+// Post posts a chain of READs without retaining wrs. On error (ENOMEM if the send queue is full),
+// only a prefix may have been posted. That prefix may lack a signaled request, so the caller must
+// post one or close the queue pair.
 func (q *QP) Post(wrs []ReadWR) (posted int, err error) {
 	posted, _, err = q.PostAndPoll(wrs, nil, 0)
 	return posted, err
 }
 
-// PostAndPoll is Post followed by Poll of the send queue's completions, in one crossing
-// into C. An error is that of the post, on which it does not poll, or that of the poll.
+// PostAndPoll combines Post with a Poll of the send completion queue in one cgo call. It does not
+// poll if the post fails.
 func (q *QP) PostAndPoll(wrs []ReadWR, out []Completion, spin time.Duration) (posted, n int, err error) {
 	posted, n, postErrno := cPostAndPoll(q.handle(), q.scq.handle(), wrs, out, spin)
 	if postErrno != 0 {
@@ -348,7 +345,7 @@ func (q *QP) PostAndPoll(wrs []ReadWR, out []Completion, spin time.Duration) (po
 	return posted, n, nil
 }
 
-// WCStatus of a completion.
+// WCStatus mirrors enum ibv_wc_status.
 type WCStatus uint32
 
 const (

@@ -1,6 +1,6 @@
-// The boundary between Go and the libraries: plain numbers and structs of fixed layout,
-// so that Go needs no header of the libraries. Handles are pointers as integers. Calls
-// return 0 or a positive errno. The structs have twins in Go, which a test compares.
+// The interface between Go and rdma-core. It uses only integers and fixed-layout structs, so Go
+// needs no library headers. Handles are pointers cast to integers, and calls return 0 or a positive
+// errno. TestLayouts checks the Go mirrors of these structs.
 #ifndef KVD_IBV_SHIM_H
 #define KVD_IBV_SHIM_H
 
@@ -14,7 +14,7 @@ typedef struct {
 } kvd_library;
 
 typedef struct {
-	int32_t built; // with the headers
+	int32_t built; // compiled with the rdma-core headers
 	kvd_library verbs, rdmacm;
 } kvd_status;
 
@@ -82,7 +82,7 @@ typedef struct {
 } kvd_cm_event;
 
 typedef struct {
-	uint32_t qpn; // of a queue pair that the id does not know
+	uint32_t qpn; // number of an external queue pair
 	uint8_t responder_resources, initiator_depth, retry, rnr_retry, private_len, pad[3];
 	uint8_t private_data[56];
 } kvd_cm_params;
@@ -102,9 +102,9 @@ int kvd_open(const char *name, uintptr_t *ctx, int *async_fd);
 int kvd_close(uintptr_t ctx);
 int kvd_query_device(uintptr_t ctx, kvd_device_attr *out);
 int kvd_query_port(uintptr_t ctx, int port, kvd_port *out);
-int kvd_query_gid(uintptr_t ctx, int port, int index, kvd_gid *out); // type 3: not known
+int kvd_query_gid(uintptr_t ctx, int port, int index, kvd_gid *out); // type 3 means unknown
 int kvd_query_pkey(uintptr_t ctx, int port, int index, uint16_t *out);
-int kvd_get_async(uintptr_t ctx, kvd_async *out); // EAGAIN: none
+int kvd_get_async(uintptr_t ctx, kvd_async *out); // EAGAIN if no event is pending
 
 int kvd_alloc_pd(uintptr_t ctx, uintptr_t *pd);
 int kvd_dealloc_pd(uintptr_t pd);
@@ -113,7 +113,7 @@ int kvd_dereg_mr(uintptr_t mr);
 int kvd_create_cq(uintptr_t ctx, int depth, int with_channel, int vector, uintptr_t *cq, uintptr_t *channel, int *fd, int *got);
 int kvd_destroy_cq(uintptr_t cq, uintptr_t channel);
 int kvd_arm(uintptr_t cq);
-int kvd_get_cq_event(uintptr_t channel); // EAGAIN: none
+int kvd_get_cq_event(uintptr_t channel); // EAGAIN if no event is pending
 
 int kvd_create_qp(uintptr_t cm_id, uintptr_t pd, uintptr_t scq, uintptr_t rcq, int send_wr, int recv_wr, uintptr_t *qp, uint32_t *num, int *got);
 int kvd_destroy_qp(uintptr_t cm_id, uintptr_t qp);
@@ -125,13 +125,13 @@ int kvd_poll(uintptr_t cq, kvd_wc *out, int max, int64_t spin_ns); // completion
 
 int kvd_cm_create_channel(uintptr_t *channel, int *fd);
 void kvd_cm_destroy_channel(uintptr_t channel);
-int kvd_cm_get_event(uintptr_t channel, kvd_cm_event *out); // EAGAIN: none
+int kvd_cm_get_event(uintptr_t channel, kvd_cm_event *out); // EAGAIN if no event is pending
 int kvd_cm_create_id(uintptr_t channel, uintptr_t *id);
 int kvd_cm_destroy_id(uintptr_t id);
 int kvd_cm_bind(uintptr_t id, const kvd_addr *addr);
 int kvd_cm_listen(uintptr_t id, int backlog);
 void kvd_cm_addr(uintptr_t id, int remote, kvd_addr *out);
-const char *kvd_cm_device(uintptr_t id, int *port); // NULL: bound to none
+const char *kvd_cm_device(uintptr_t id, int *port); // NULL if unbound
 uintptr_t kvd_cm_context(uintptr_t id);
 int kvd_cm_resolve_addr(uintptr_t id, const kvd_addr *src, const kvd_addr *dst, int timeout_ms);
 int kvd_cm_resolve_route(uintptr_t id, int timeout_ms);

@@ -307,7 +307,7 @@ func cCMDevice(h uintptr) (string, int) {
 
 func cCMContext(h uintptr) uintptr { return uintptr(C.kvd_cm_context(C.uintptr_t(h))) }
 
-// millis rounds up: a limit of 1 us is not "at once".
+// millis converts d to milliseconds, rounding up so that a short timeout does not become zero.
 func millis(d time.Duration) C.int {
 	return C.int(min(max((d+time.Millisecond-1)/time.Millisecond, 1), 1<<30))
 }
@@ -335,8 +335,8 @@ func cCMReject(h uintptr, reason []byte) errnoT {
 
 func cCMDisconnect(h uintptr) errnoT { return no(C.kvd_cm_disconnect(C.uintptr_t(h))) }
 
-// layouts compares the twins of the shim's structs: name, size here, size there, and the
-// offset of a field near the end in both. For the test.
+// layouts returns the Go and C layouts of the shared structs. It is defined here because tests
+// cannot use cgo.
 func layouts() []layout {
 	var (
 		p  C.kvd_port

@@ -1,4 +1,4 @@
-// Connections by rdma_cm.
+// Wrappers for librdmacm.
 #include "shim.h"
 #include "shim_lib.h"
 
@@ -12,7 +12,7 @@
 
 static struct rdma_cm_id *ID(uintptr_t id) { return (struct rdma_cm_id *)id; }
 
-// failed makes an errno of the library's -1.
+// failed converts a librdmacm return value to an errno.
 static int failed(int ret) { return ret ? kvd_errno(-1) : 0; }
 
 int kvd_cm_create_channel(uintptr_t *channel, int *fd)
@@ -45,7 +45,7 @@ int kvd_cm_get_event(uintptr_t channel, kvd_cm_event *out)
 	out->responder_resources = e->param.conn.responder_resources;
 	out->initiator_depth = e->param.conn.initiator_depth;
 	if (e->param.conn.private_data) {
-		out->private_len = e->param.conn.private_data_len; // 8 bits: it fits
+		out->private_len = e->param.conn.private_data_len; // at most 255, so the buffer is large enough
 		memcpy(out->private_data, e->param.conn.private_data, out->private_len);
 	}
 	kvd_f.rdma_ack_cm_event(e);

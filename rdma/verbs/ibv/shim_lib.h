@@ -1,9 +1,8 @@
-// The libraries' functions, found by dlopen (shim_load.c) and used by the rest of the
-// shim. Only for files that saw KVD_HAVE_VERBS.
+// Pointers to the library functions, resolved at run time by shim_load.c.
 #ifndef KVD_IBV_SHIM_LIB_H
 #define KVD_IBV_SHIM_LIB_H
 
-// KVD_NO_VERBS builds as if the headers were missing, for the test of that.
+// Define KVD_NO_VERBS to build as if the headers were missing.
 #if defined(__linux__) && defined(__has_include) && !defined(KVD_NO_VERBS)
 #if __has_include(<infiniband/verbs.h>) && __has_include(<rdma/rdma_cma.h>)
 #define KVD_HAVE_VERBS 1
@@ -16,7 +15,7 @@
 #include <infiniband/verbs.h>
 #include <rdma/rdma_cma.h>
 
-// The header makes macros of these, which would call the library directly.
+// The header defines these as macros that would link directly to the library.
 #undef ibv_get_device_list
 #undef ibv_query_port
 #undef ibv_reg_mr
@@ -27,7 +26,7 @@ struct kvd_gid_entry {
 	uint32_t gid_index, port_num, gid_type, ndev_ifindex;
 };
 
-// Name, result, parameters of each function. Required ones first.
+// The name, return type and parameters of each required function.
 #define KVD_VERBS_FUNCS(X) \
 	X(ibv_get_device_list, struct ibv_device **, (int *)) \
 	X(ibv_free_device_list, void, (struct ibv_device **)) \
@@ -84,8 +83,8 @@ struct kvd_funcs {
 
 extern struct kvd_funcs kvd_f;
 
-// kvd_errno makes a positive errno of what providers return: an errno, its negative, or
-// -1 with errno set.
+// kvd_errno normalizes a driver's return value to a positive errno. Drivers variously return an
+// errno, a negative errno, or -1 with errno set.
 static inline int kvd_errno(int ret)
 {
 	if (ret == 0)

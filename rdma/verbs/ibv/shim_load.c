@@ -1,4 +1,4 @@
-// Opening the libraries at run time.
+// Loads the libraries at run time.
 #define _GNU_SOURCE
 #include "shim.h"
 #include "shim_lib.h"
@@ -14,8 +14,8 @@
 
 struct kvd_funcs kvd_f;
 
-// The first version of an interface is the one whose structs the header describes;
-// libibverbs keeps an older one of some names for programs of 2006.
+// Request the symbol version that matches the header. libibverbs also exports legacy versions with
+// different struct layouts.
 static void *find(void *lib, const char *name, const char *version)
 {
 	void *p = NULL;
@@ -44,8 +44,8 @@ static void *open_library(const char *name, const char *probe, kvd_library *out)
 	return lib;
 }
 
-// What is found stays loaded: the providers that libibverbs loads in turn cannot be
-// unloaded safely.
+// The libraries are never closed, because the drivers that libibverbs loads cannot be unloaded
+// safely.
 #define LOOKUP(name, result, params) \
 	if (!(*(void **)&kvd_f.name = find(lib, #name, version)) && !missing) \
 		missing = #name;

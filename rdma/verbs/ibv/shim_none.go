@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// This file stands in for the shim where there is none. Only cStatus is ever asked:
-// every way to an object starts with Available, so the others cannot be reached.
+// These stubs replace the C shim in builds without cgo. Only cStatus is reachable, because every
+// constructor checks Available first.
 
 const noShim = syscall.ENOSYS
 

@@ -20,7 +20,7 @@ int kvd_create_qp(uintptr_t cm_id, uintptr_t pd, uintptr_t scq, uintptr_t rcq, i
 	a.cap.max_send_sge = 1;
 	a.cap.max_recv_sge = 1;
 	if (((struct ibv_pd *)pd)->context->device->transport_type == IBV_TRANSPORT_IWARP)
-		a.cap.max_inline_data = 8; // kvd_post_word
+		a.cap.max_inline_data = 8; // for kvd_post_inline
 	errno = 0;
 	struct ibv_qp *q;
 	if (cm_id) {
@@ -136,7 +136,7 @@ static inline void relax(void)
 #endif
 }
 
-// CHUNK requests and completions are translated at a time, on the stack.
+// Requests and completions are converted in stack buffers of this many entries.
 #define CHUNK 32
 
 static int poll_once(struct ibv_cq *cq, kvd_wc *out, int max)
@@ -146,7 +146,7 @@ static int poll_once(struct ibv_cq *cq, kvd_wc *out, int max)
 	while (total < max) {
 		int want = max - total < CHUNK ? max - total : CHUNK;
 		int n = ibv_poll_cq(cq, want, wc);
-		if (n < 0) // what was taken before is not lost
+		if (n < 0) // return any completions already collected
 			return total ? total : -kvd_errno(n);
 		for (int i = 0; i < n; i++) {
 			kvd_wc *w = &out[total + i];
@@ -174,7 +174,7 @@ int kvd_poll(uintptr_t q, kvd_wc *out, int max, int64_t spin_ns)
 		return n;
 	int64_t end = now_ns() + spin_ns;
 	for (;;) {
-		for (int i = 0; i < 8; i++) { // a look costs less than the clock
+		for (int i = 0; i < 8; i++) { // polling is cheaper than reading the clock
 			relax();
 			n = poll_once(cq, out, max);
 			if (n)
@@ -215,7 +215,7 @@ kvd_drive kvd_post_and_poll(uintptr_t qp, uintptr_t cq, const kvd_read *reads, i
 		int ret = ibv_post_send((struct ibv_qp *)qp, wr, &bad);
 		if (ret) {
 			d.err = kvd_errno(ret);
-			// A provider that does not say which is taken to have posted none.
+			// If the driver does not identify the failed request, assume that none was posted.
 			if (bad >= wr && bad < wr + n)
 				d.posted += bad - wr;
 			return d;

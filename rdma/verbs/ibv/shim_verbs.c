@@ -1,4 +1,4 @@
-// Devices and the objects of verbs.
+// Wrappers for libibverbs devices, protection domains, regions and completion queues.
 #include "shim.h"
 #include "shim_lib.h"
 
@@ -23,7 +23,7 @@ int kvd_devices(kvd_device *out, int max, int *n)
 	struct ibv_device **list = kvd_f.ibv_get_device_list(n);
 	if (!list) {
 		*n = 0;
-		// A kernel without RDMA: no devices, and no failure.
+		// Treat a kernel without RDMA support as having no devices.
 		return errno == ENOSYS || errno == 0 ? 0 : errno;
 	}
 	for (int i = 0; i < *n && i < max; i++) {

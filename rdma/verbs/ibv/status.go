@@ -6,31 +6,30 @@ import (
 	"strings"
 )
 
-// LibraryStatus says what of RDMA is in this build and on this host.
+// LibraryStatus describes the RDMA support of this binary and host.
 type LibraryStatus struct {
-	// Built tells that the shim was compiled against the headers. BuildNote says so in
-	// a few words, or why not ("built without cgo").
+	// Built reports whether verbs support was compiled in. BuildNote describes the build, for
+	// example "built without cgo".
 	Built     bool
 	BuildNote string
-	Verbs     Library // libibverbs: everything
-	RDMACM    Library // librdmacm: iWARP
+	Verbs     Library // libibverbs; always required
+	RDMACM    Library // librdmacm; required for iWARP
 }
 
 // Library is one shared library.
 type Library struct {
 	Name    string // libibverbs.so.1
 	Found   bool
-	Path    string // of the file that was loaded
-	Version string // from the file's name: 1.14.44.0; "" where it does not tell
-	Err     string // why it was not found, or lacks symbols
+	Path    string // file that was loaded
+	Version string // parsed from the file name; "" if unknown
+	Err     string // why loading failed
 }
 
-// Status looks for the libraries (once in the life of the process) and tells what there
-// is. It needs no device and never fails.
+// Status loads the libraries on first use and reports the result. It does not need a device.
 func Status() LibraryStatus { return cStatus() }
 
-// Available is nil where verbs can be used (a device may still be missing), and wraps
-// ErrUnavailable with the reason and the remedy otherwise.
+// Available returns nil if libibverbs is usable, whether or not there is a device. Otherwise it
+// returns ErrUnavailable with the cause and the fix.
 func Available() error {
 	s := Status()
 	if !s.Built {
@@ -39,7 +38,7 @@ func Available() error {
 	return s.Verbs.available("libibverbs (Debian: libibverbs1 and ibverbs-providers, Fedora: libibverbs)")
 }
 
-// RDMACMAvailable is Available for connections by rdma_cm, which iWARP needs.
+// RDMACMAvailable is like Available but also requires librdmacm.
 func RDMACMAvailable() error {
 	if err := Available(); err != nil {
 		return err
@@ -54,8 +53,8 @@ func (l Library) available(install string) error {
 	return fmt.Errorf("%w: %s: %s: install %s", ErrUnavailable, l.Name, l.Err, install)
 }
 
-// libraryVersion takes the version from a file's name, as distributions name them:
-// libibverbs.so.1.14.44.0 is 1.14.44.0. The soname alone tells none.
+// libraryVersion extracts the version from a file name such as libibverbs.so.1.14.44.0. It returns
+// "" for a bare soname.
 func libraryVersion(soname, path string) string {
 	base := filepath.Base(path)
 	stem, _, _ := strings.Cut(soname, ".so.")
