@@ -157,7 +157,7 @@ func (b *Batch) Wait(ctx context.Context, limit time.Duration) bool {
 }
 
 // park blocks until the batch completes, ctx is done or timeout fires.
-func (b *Batch) park(ctx context.Context, late <-chan time.Time) bool {
+func (b *Batch) park(ctx context.Context, timeout <-chan time.Time) bool {
 	for {
 		select {
 		case <-b.ready:
@@ -167,7 +167,7 @@ func (b *Batch) park(ctx context.Context, late <-chan time.Time) bool {
 			}
 		case <-ctx.Done():
 			return b.Completed()
-		case <-late:
+		case <-timeout:
 			return b.Completed()
 		}
 	}

@@ -13,9 +13,9 @@ import (
 
 // Exactly one of two concurrent calls to Complete must panic. This is a deliberate data race, so
 // the test is excluded from race builds.
-func TestBatchCompletedTwiceAtOnce(t *testing.T) {
+func TestBatchConcurrentComplete(t *testing.T) {
 	for range 1000 {
-		b := fresh()
+		b := newBatch()
 		var panics, here atomic.Int32
 		var wg sync.WaitGroup
 		for range 2 {

@@ -12,16 +12,16 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-const patience = 10 * time.Second
+const waitTimeout = 10 * time.Second
 
-func fresh() *Batch {
+func newBatch() *Batch {
 	b := &Batch{}
 	b.Reset()
 	return b
 }
 
 func TestBatchCompletes(t *testing.T) {
-	b := fresh()
+	b := newBatch()
 	require.False(t, b.Completed())
 	boom := errors.New("boom")
 	b.Complete(boom)
@@ -44,7 +44,7 @@ func TestBatchCompletes(t *testing.T) {
 
 func TestBatchMisuse(t *testing.T) {
 	t.Run("twice", func(t *testing.T) {
-		b := fresh()
+		b := newBatch()
 		b.Complete(nil)
 		require.Panics(t, func() { b.Complete(errors.New("second")) })
 		require.NoError(t, b.Err(), "the first result must be kept")
@@ -54,8 +54,8 @@ func TestBatchMisuse(t *testing.T) {
 	})
 }
 
-func TestBatchWaitGivesUp(t *testing.T) {
-	b := fresh()
+func TestBatchWaitTimeout(t *testing.T) {
+	b := newBatch()
 	gone, cancel := context.WithCancel(context.Background())
 	cancel()
 	require.False(t, b.Wait(gone, 0))
@@ -71,7 +71,7 @@ func TestBatchWaitGivesUp(t *testing.T) {
 
 func TestBatchManyWaiters(t *testing.T) {
 	for round := range 50 {
-		b := fresh()
+		b := newBatch()
 		if round%2 == 1 { // use a WaitFunc that consumes the token
 			b.SetWaiter(func(ctx context.Context, b *Batch, _ time.Duration) {
 				select {
@@ -87,7 +87,7 @@ func TestBatchManyWaiters(t *testing.T) {
 				here.Add(1)
 				var limit time.Duration
 				if w%2 == 1 {
-					limit = patience
+					limit = waitTimeout
 				}
 				if !b.Wait(context.Background(), limit) {
 					t.Error("Wait returned false for a completed batch")
@@ -113,9 +113,9 @@ func TestBatchWaiter(t *testing.T) {
 		"runs until the limit": func(_ context.Context, b *Batch, d time.Duration) { <-time.After(d); b.Complete(nil) },
 	} {
 		t.Run(name, func(t *testing.T) {
-			b := fresh()
+			b := newBatch()
 			b.SetWaiter(f)
-			limit := patience
+			limit := waitTimeout
 			if name == "runs until the limit" {
 				limit = time.Millisecond
 			}
@@ -123,7 +123,7 @@ func TestBatchWaiter(t *testing.T) {
 		})
 	}
 	t.Run("cleared by Reset", func(t *testing.T) {
-		b := fresh()
+		b := newBatch()
 		b.SetWaiter(func(context.Context, *Batch, time.Duration) { t.Error("called after Reset") })
 		b.Complete(nil)
 		b.Reset()
@@ -133,7 +133,7 @@ func TestBatchWaiter(t *testing.T) {
 
 // A token from the previous completion that arrives after Reset must not end a Wait.
 func TestBatchStaleToken(t *testing.T) {
-	b := fresh()
+	b := newBatch()
 	b.Complete(nil)
 	ready := b.ready
 	b.Reset()
@@ -141,14 +141,14 @@ func TestBatchStaleToken(t *testing.T) {
 	require.False(t, b.Wait(context.Background(), time.Millisecond), "a stale token was treated as a completion")
 	signal(ready)
 	go b.Complete(nil)
-	require.True(t, b.Wait(context.Background(), patience))
+	require.True(t, b.Wait(context.Background(), waitTimeout))
 	require.True(t, b.Completed())
 }
 
 // Completion must synchronize provider and caller. The buffer is an unsynchronized variable so that
 // the race detector reports a missing happens-before edge.
 func TestBatchReuse(t *testing.T) {
-	b := fresh()
+	b := newBatch()
 	posted := make(chan int)
 	var buffer int
 	var wg sync.WaitGroup
@@ -167,7 +167,7 @@ func TestBatchReuse(t *testing.T) {
 		case 1:
 			require.True(t, b.Wait(context.Background(), 0))
 		case 2:
-			require.True(t, b.Wait(context.Background(), patience))
+			require.True(t, b.Wait(context.Background(), waitTimeout))
 		}
 		require.Equal(t, i, buffer)
 		b.Reset()
@@ -176,8 +176,8 @@ func TestBatchReuse(t *testing.T) {
 	wg.Wait()
 }
 
-func TestBatchWaitAllocates(t *testing.T) {
-	b := fresh()
+func TestBatchWaitDoesNotAllocate(t *testing.T) {
+	b := newBatch()
 	ctx := context.Background()
 	b.Wait(ctx, time.Nanosecond)
 	got := testing.AllocsPerRun(100, func() {

@@ -60,7 +60,7 @@ func TestMemoryFreeReleases(t *testing.T) {
 	require.ErrorIs(t, err, unix.EBADF)
 }
 
-func TestMemoryNameShows(t *testing.T) {
+func TestMemoryNameInMaps(t *testing.T) {
 	for _, shareable := range []bool{true, false} {
 		m, err := AllocMemory("kvd-visible-name", 4096, MemoryOptions{Shareable: shareable})
 		require.NoError(t, err)
@@ -74,7 +74,7 @@ func TestMemoryNameShows(t *testing.T) {
 	}
 }
 
-func TestMemoryNotForked(t *testing.T) {
+func TestMemoryExcludedFromForkAndDump(t *testing.T) {
 	for _, shareable := range []bool{true, false} {
 		m, err := AllocMemory("kvd-dontfork", 4096, MemoryOptions{Shareable: shareable})
 		require.NoError(t, err)
@@ -92,7 +92,7 @@ func TestMemoryNotForked(t *testing.T) {
 	}
 }
 
-func TestMemoryGuarded(t *testing.T) {
+func TestMemoryGuardPages(t *testing.T) {
 	for _, opt := range []MemoryOptions{{}, {Shareable: true}, {HugePages: true}} {
 		m, err := AllocMemory("kvd-guarded", 8192, opt)
 		require.NoError(t, err)

@@ -33,7 +33,7 @@ func TestMemoryAlloc(t *testing.T) {
 	}
 }
 
-func TestMemoryRefusals(t *testing.T) {
+func TestMemoryInvalidArguments(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		size uint64

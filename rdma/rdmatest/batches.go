@@ -12,9 +12,9 @@ import (
 
 // held returns a fixture whose READs do not complete until release is called. ok is false if the
 // provider cannot delay READs.
-func held(t *testing.T, f Factory) (l *stand, release func(), ok bool) {
+func held(t *testing.T, f Factory) (l *fixture, release func(), ok bool) {
 	t.Helper()
-	l = newStand(t, f, 64<<10)
+	l = newFixture(t, f, 64<<10)
 	if l.rig.Hold == nil {
 		t.Log("not applicable: Rig.Hold is nil")
 		return nil, nil, false
@@ -65,12 +65,12 @@ func testRevokeWhileOutstanding(t *testing.T, f Factory) {
 	awaitDone(t, "conn", l.conn.Done())
 	for _, b := range batches {
 		eventually(t, "batch complete", b.Completed, func() string { return "it is outstanding on a revoked connection" })
-		mustFail(t, "batch outstanding at the revocation", b.Err(), finished...)
+		mustFail(t, "batch outstanding at the revocation", b.Err(), disconnectErrors...)
 	}
 }
 
-func testCompletesUnwatched(t *testing.T, f Factory) {
-	l := newStand(t, f, 64<<10)
+func testCompletesWithoutWaiter(t *testing.T, f Factory) {
+	l := newFixture(t, f, 64<<10)
 	for _, b := range l.post(50) {
 		eventually(t, "batch complete", b.Completed, func() string { return "it did not complete without a waiter" })
 		if b.Err() != nil {
@@ -83,7 +83,7 @@ func testCompletesUnwatched(t *testing.T, f Factory) {
 
 // testBacklog checks that Post does not block when unread responses exceed every transport buffer.
 func testBacklog(t *testing.T, f Factory) {
-	l := newStand(t, f, 1<<20)
+	l := newFixture(t, f, 1<<20)
 	batches := make([]*rdma.Batch, 300)
 	within(t, "posting a backlog", func() {
 		for i := range batches {
@@ -105,26 +105,26 @@ func testBacklog(t *testing.T, f Factory) {
 func testKilledWhilePosting(t *testing.T, f Factory) {
 	for _, k := range []struct {
 		name    string
-		kill    func(*stand) error
+		kill    func(*fixture) error
 		classes []error
 	}{
-		{"endpoint", func(l *stand) error { return l.ep.Close() }, finished},
-		{"domain", func(l *stand) error { return l.d.Close() }, finished},
-		{"target", func(l *stand) error { return l.rig.Target.Close() }, finished},
-		{"conn", func(l *stand) error { return l.conn.Close() }, []error{rdma.ErrClosed}},
-		{"initiator", func(l *stand) error { return l.rig.Initiator.Close() }, []error{rdma.ErrClosed}},
+		{"endpoint", func(l *fixture) error { return l.ep.Close() }, disconnectErrors},
+		{"domain", func(l *fixture) error { return l.d.Close() }, disconnectErrors},
+		{"target", func(l *fixture) error { return l.rig.Target.Close() }, disconnectErrors},
+		{"conn", func(l *fixture) error { return l.conn.Close() }, []error{rdma.ErrClosed}},
+		{"initiator", func(l *fixture) error { return l.rig.Initiator.Close() }, []error{rdma.ErrClosed}},
 	} {
 		t.Run(k.name, func(t *testing.T) {
 			for range 5 {
-				l := newStand(t, f, 64<<10)
+				l := newFixture(t, f, 64<<10)
 				killUnderLoad(t, l, func() error { return k.kill(l) }, k.classes)
-				l.side.close()
+				l.env.close()
 			}
 		})
 	}
 }
 
-func killUnderLoad(t *testing.T, l *stand, kill func() error, classes []error) {
+func killUnderLoad(t *testing.T, l *fixture, kill func() error, classes []error) {
 	t.Helper()
 	const posters, window = 8, 4
 	var wg sync.WaitGroup
@@ -139,8 +139,8 @@ func killUnderLoad(t *testing.T, l *stand, kill func() error, classes []error) {
 						rdma.Read{Region: 7, Offset: uint64(p), Dst: make([]byte, 2000)})
 					ring[i%window] = b
 				} else {
-					if !b.Wait(context.Background(), patience) {
-						t.Errorf("batch not complete after %v", patience)
+					if !b.Wait(context.Background(), waitTimeout) {
+						t.Errorf("batch not complete after %v", waitTimeout)
 						return
 					}
 					if b.Err() != nil {
@@ -154,7 +154,7 @@ func killUnderLoad(t *testing.T, l *stand, kill func() error, classes []error) {
 					warm <- struct{}{}
 				}
 			}
-			settle(t, ring[:], classes)
+			checkAllComplete(t, ring[:], classes)
 		})
 	}
 	for range posters {
@@ -180,8 +180,8 @@ func mustMatchAsync(tb testing.TB, b *rdma.Batch) {
 }
 
 // checkAllComplete checks that all batches complete without a call to Wait.
-func settle(t *testing.T, ring []*rdma.Batch, classes []error) {
-	deadline := time.Now().Add(patience)
+func checkAllComplete(t *testing.T, ring []*rdma.Batch, classes []error) {
+	deadline := time.Now().Add(waitTimeout)
 	tick := time.NewTicker(time.Millisecond)
 	defer tick.Stop()
 	for _, b := range ring {
@@ -212,7 +212,7 @@ func isAny(err error, classes []error) bool {
 }
 
 // testWaitTimeout checks that a timeout or cancellation ends Wait but leaves the READ in flight.
-func testWaitGivesUp(t *testing.T, f Factory) {
+func testWaitTimeout(t *testing.T, f Factory) {
 	l, release, ok := held(t, f)
 	if !ok {
 		return
@@ -253,7 +253,7 @@ func testWaitGivesUp(t *testing.T, f Factory) {
 // testSharedWait checks that a waiter that runs the provider's I/O does not starve other waiters or
 // lose their completions.
 func testSharedWait(t *testing.T, f Factory) {
-	l := newStand(t, f, 64<<10)
+	l := newFixture(t, f, 64<<10)
 	var wg sync.WaitGroup
 	for w := range 16 {
 		wg.Go(func() {
@@ -265,8 +265,8 @@ func testSharedWait(t *testing.T, f Factory) {
 					cancel() // make the first Wait return immediately
 					b.Wait(ctx, 0)
 				}
-				if !b.Wait(context.Background(), patience) {
-					t.Errorf("waiter %d, READ %d: not complete after %v", w, i, patience)
+				if !b.Wait(context.Background(), waitTimeout) {
+					t.Errorf("waiter %d, READ %d: not complete after %v", w, i, waitTimeout)
 				}
 				cancel()
 				if b.Err() != nil {

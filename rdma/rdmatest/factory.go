@@ -71,7 +71,7 @@ type QueryExample struct {
 }
 
 // waitTimeout only detects hangs, so it is long enough for a heavily loaded machine.
-const patience = 20 * time.Second
+const waitTimeout = 20 * time.Second
 
 // Run runs the whole suite, each case as a subtest.
 func Run(t *testing.T, f Factory) {
@@ -91,11 +91,11 @@ func Run(t *testing.T, f Factory) {
 		{"ReadEmpty", testReadEmpty},
 		{"ReadOutOfBounds", testReadOutOfBounds},
 		{"ReadUnknownRegion", testReadUnknownRegion},
-		{"ReadLyingLength", testReadLyingLength},
+		{"ReadForgedLength", testReadForgedLength},
 		{"ReadGarbageAttr", testReadGarbageAttr},
-		{"DomainsAreApart", testDomainsAreApart},
+		{"DomainIsolation", testDomainIsolation},
 		{"AddRegionTwice", testAddRegionTwice},
-		{"RegisterRefusals", testRegisterRefusals},
+		{"RegisterErrors", testRegisterErrors},
 		{"RegionsGrowWhileLive", testRegionsGrowWhileLive},
 		{"Deregister", testDeregister},
 		{"Stats", testStats},
@@ -106,20 +106,20 @@ func Run(t *testing.T, f Factory) {
 		{"InitiatorClose", testInitiatorClose},
 		{"CloseWhileOutstanding", testCloseWhileOutstanding},
 		{"RevokeWhileOutstanding", testRevokeWhileOutstanding},
-		{"CompletesUnwatched", testCompletesUnwatched},
+		{"CompletesWithoutWaiter", testCompletesWithoutWaiter},
 		{"Backlog", testBacklog},
 		{"KilledWhilePosting", testKilledWhilePosting},
-		{"EverythingClosedAtOnce", testEverythingClosedAtOnce},
-		{"WaitGivesUp", testWaitGivesUp},
+		{"ConcurrentClose", testConcurrentClose},
+		{"WaitTimeout", testWaitTimeout},
 		{"SharedWait", testSharedWait},
 		{"BadOffers", testBadOffers},
 		{"BadAnswers", testBadAnswers},
-		{"AnswerOfAnother", testAnswerOfAnother},
+		{"AnswerFromClosedTarget", testAnswerFromClosedTarget},
 		{"AnswerReplayed", testAnswerReplayed},
 		{"DialNeverCompleted", testDialNeverCompleted},
 		{"DialAborted", testDialAborted},
 		{"ConnectCanceled", testConnectCanceled},
-		{"WordsAreWhole", testWordsAreWhole},
+		{"AtomicWords", testAtomicWords},
 		{"ChainOrder", testChainOrder},
 		{"ReadsAreFresh", testReadsAreFresh},
 		{"Query", testQuery},
@@ -133,7 +133,7 @@ func Run(t *testing.T, f Factory) {
 }
 
 // accessErrors returns the errors allowed for a rejected READ.
-func (f Factory) refused() []error {
+func (f Factory) accessErrors() []error {
 	if f.RefusalIsLoss {
 		return []error{rdma.ErrAccess, rdma.ErrConnLost}
 	}

@@ -14,7 +14,7 @@ import (
 )
 
 // env is a Rig and the memory it exposes.
-type side struct {
+type env struct {
 	tb  testing.TB
 	f   Factory
 	rig Rig
@@ -23,15 +23,15 @@ type side struct {
 	closed bool
 }
 
-func newSide(tb testing.TB, f Factory) *side {
+func newEnv(tb testing.TB, f Factory) *env {
 	tb.Helper()
-	s := &side{tb: tb, f: f, rig: f.New(tb)}
+	s := &env{tb: tb, f: f, rig: f.New(tb)}
 	tb.Cleanup(s.close)
 	return s
 }
 
 // close frees the memory last, after it has been deregistered.
-func (s *side) close() {
+func (s *env) close() {
 	if s.closed {
 		return
 	}
@@ -49,7 +49,7 @@ func (s *side) close() {
 	}
 }
 
-func (s *side) domain(name string) rdma.Domain {
+func (s *env) domain(name string) rdma.Domain {
 	s.tb.Helper()
 	d, err := s.rig.Target.NewDomain(name)
 	if err != nil {
@@ -59,7 +59,7 @@ func (s *side) domain(name string) rdma.Domain {
 }
 
 // memory allocates at least size bytes and fills them with the pattern for salt.
-func (s *side) memory(salt uint64, size int) *rdma.Memory {
+func (s *env) memory(salt uint64, size int) *rdma.Memory {
 	s.tb.Helper()
 	m, err := rdma.AllocMemory(fmt.Sprintf("rdmatest-%d", salt), uint64(size), rdma.MemoryOptions{Shareable: true})
 	if err != nil {
@@ -70,7 +70,7 @@ func (s *side) memory(salt uint64, size int) *rdma.Memory {
 	return m
 }
 
-func (s *side) register(d rdma.Domain, id rdma.RegionID, m *rdma.Memory) []byte {
+func (s *env) register(d rdma.Domain, id rdma.RegionID, m *rdma.Memory) []byte {
 	s.tb.Helper()
 	attr, err := d.Register(id, m)
 	if err != nil {
@@ -81,12 +81,12 @@ func (s *side) register(d rdma.Domain, id rdma.RegionID, m *rdma.Memory) []byte 
 
 // link is one connection with both of its ends.
 type link struct {
-	*side
+	*env
 	conn rdma.Conn
 	ep   rdma.Endpoint
 }
 
-func (s *side) connect(d rdma.Domain) *link {
+func (s *env) connect(d rdma.Domain) *link {
 	s.tb.Helper()
 	l, err := s.tryConnect(d)
 	if err != nil {
@@ -95,8 +95,8 @@ func (s *side) connect(d rdma.Domain) *link {
 	return l
 }
 
-func (s *side) tryConnect(d rdma.Domain) (*link, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+func (s *env) tryConnect(d rdma.Domain) (*link, error) {
+	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	defer cancel()
 	dial, err := s.rig.Initiator.Prepare(ctx)
 	if err != nil {
@@ -111,7 +111,7 @@ func (s *side) tryConnect(d rdma.Domain) (*link, error) {
 	if err != nil {
 		return nil, fmt.Errorf("connect: %w", errors.Join(err, ep.Close()))
 	}
-	return &link{side: s, conn: conn, ep: ep}, nil
+	return &link{env: s, conn: conn, ep: ep}, nil
 }
 
 func peer() rdma.Peer { return rdma.Peer{Name: "rdmatest", Session: "s1"} }
@@ -124,29 +124,29 @@ func (l *link) addRegion(id rdma.RegionID, m *rdma.Memory, attr []byte) {
 }
 
 // fixture is a connection to a domain with one region, whose ID and salt are both 7.
-type stand struct {
+type fixture struct {
 	*link
 	d    rdma.Domain
 	m    *rdma.Memory
 	attr []byte
 }
 
-func newStand(tb testing.TB, f Factory, size int) *stand {
+func newFixture(tb testing.TB, f Factory, size int) *fixture {
 	tb.Helper()
-	s := newSide(tb, f)
+	s := newEnv(tb, f)
 	d := s.domain("d")
 	m := s.memory(7, size)
 	attr := s.register(d, 7, m)
-	st := &stand{d: d, m: m, attr: attr}
+	st := &fixture{d: d, m: m, attr: attr}
 	st.link = s.connect(d)
 	st.addRegion(7, m, attr)
 	return st
 }
 
 // another opens another connection to the same region.
-func (s *stand) another() *link {
+func (s *fixture) another() *link {
 	s.tb.Helper()
-	l := s.side.connect(s.d)
+	l := s.env.connect(s.d)
 	l.addRegion(7, s.m, s.attr)
 	return l
 }
@@ -185,8 +185,8 @@ func (l *link) run(b *rdma.Batch) error {
 
 func await(tb testing.TB, b *rdma.Batch) {
 	tb.Helper()
-	if !b.Wait(context.Background(), patience) {
-		tb.Fatalf("batch of %d READs not complete after %v", len(b.Reads), patience)
+	if !b.Wait(context.Background(), waitTimeout) {
+		tb.Fatalf("batch of %d READs not complete after %v", len(b.Reads), waitTimeout)
 	}
 	if !b.Completed() {
 		tb.Fatal("Wait returned true but Completed returned false")
@@ -252,19 +252,19 @@ func mustFail(tb testing.TB, what string, err error, classes ...error) {
 }
 
 // disconnectErrors are the errors allowed after the peer closes a connection.
-var finished = []error{rdma.ErrRevoked, rdma.ErrConnLost}
+var disconnectErrors = []error{rdma.ErrRevoked, rdma.ErrConnLost}
 
 // handshakeErrors are the errors allowed for a rejected handshake.
-var refused = []error{rdma.ErrHandshake, rdma.ErrRevoked}
+var handshakeErrors = []error{rdma.ErrHandshake, rdma.ErrRevoked}
 
 func awaitDone(tb testing.TB, what string, done <-chan struct{}) {
 	tb.Helper()
-	t := time.NewTimer(patience)
+	t := time.NewTimer(waitTimeout)
 	defer t.Stop()
 	select {
 	case <-done:
 	case <-t.C:
-		tb.Fatalf("%s: Done still open after %v", what, patience)
+		tb.Fatalf("%s: Done still open after %v", what, waitTimeout)
 	}
 }
 
@@ -279,18 +279,18 @@ func isDone(done <-chan struct{}) bool {
 
 func eventually(tb testing.TB, what string, cond func() bool, state func() string) {
 	tb.Helper()
-	deadline := time.Now().Add(patience)
+	deadline := time.Now().Add(waitTimeout)
 	tick := time.NewTicker(time.Millisecond)
 	defer tick.Stop()
 	for !cond() {
 		if time.Now().After(deadline) {
-			tb.Fatalf("%s: not after %v; %s", what, patience, state())
+			tb.Fatalf("%s: not after %v; %s", what, waitTimeout, state())
 		}
 		<-tick.C
 	}
 }
 
-func (s *side) noConnections() {
+func (s *env) noConnections() {
 	s.tb.Helper()
 	stats := s.rig.Target.Stats
 	eventually(s.tb, "no connection left in Stats", func() bool { return stats().Connections == 0 },

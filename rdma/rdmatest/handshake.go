@@ -21,7 +21,7 @@ func within(t *testing.T, what string, fn func()) {
 	awaitDone(t, what, done)
 }
 
-func (s *side) prepare() rdma.Dial {
+func (s *env) prepare() rdma.Dial {
 	s.tb.Helper()
 	dial, err := s.rig.Initiator.Prepare(context.Background())
 	if err != nil {
@@ -54,7 +54,7 @@ func mangled(t *testing.T, good []byte) [][]byte {
 }
 
 func testBadOffers(t *testing.T, f Factory) {
-	s := newSide(t, f)
+	s := newEnv(t, f)
 	d := s.domain("d")
 	dial := s.prepare()
 	offer := bytes.Clone(dial.Offer())
@@ -68,8 +68,8 @@ func testBadOffers(t *testing.T, f Factory) {
 			if err == nil {
 				t.Errorf("Accept of offer %x (good: %x): succeeded", bad, offer)
 				_ = ep.Close()
-			} else if !isAny(err, refused) {
-				t.Errorf("Accept of offer %x: got %q, want one of %v", bad, err, refused)
+			} else if !isAny(err, handshakeErrors) {
+				t.Errorf("Accept of offer %x: got %q, want one of %v", bad, err, handshakeErrors)
 			}
 		})
 	}
@@ -77,7 +77,7 @@ func testBadOffers(t *testing.T, f Factory) {
 }
 
 func testBadAnswers(t *testing.T, f Factory) {
-	s := newSide(t, f)
+	s := newEnv(t, f)
 	d := s.domain("d")
 	dial := s.prepare()
 	answer, ep, err := d.Accept(context.Background(), peer(), dial.Offer())
@@ -91,9 +91,9 @@ func testBadAnswers(t *testing.T, f Factory) {
 		bad = append(bad, f.ForgeAnswers(bytes.Clone(answer))...)
 	}
 	for _, b := range bad {
-		s.mustRefuse(t, "bad answer", b)
+		s.mustReject(t, "bad answer", b)
 	}
-	s.mustRefuse(t, "answer whose endpoint is closed", answer)
+	s.mustReject(t, "answer whose endpoint is closed", answer)
 	s.noConnections()
 	m := s.memory(7, 4096)
 	attr := s.register(d, 7, m)
@@ -103,24 +103,24 @@ func testBadAnswers(t *testing.T, f Factory) {
 }
 
 // mustReject checks that Connect rejects answer.
-func (s *side) mustRefuse(t *testing.T, what string, answer []byte) {
+func (s *env) mustReject(t *testing.T, what string, answer []byte) {
 	t.Helper()
 	dial := s.prepare()
 	within(t, what, func() {
-		ctx, cancel := context.WithTimeout(context.Background(), patience/2)
+		ctx, cancel := context.WithTimeout(context.Background(), waitTimeout/2)
 		defer cancel()
 		conn, err := dial.Connect(ctx, answer)
 		if err == nil {
 			t.Errorf("%s %x: connected", what, answer)
 			_ = conn.Close()
-		} else if !isAny(err, refused) {
-			t.Errorf("%s %x: got %q, want one of %v", what, answer, err, refused)
+		} else if !isAny(err, handshakeErrors) {
+			t.Errorf("%s %x: got %q, want one of %v", what, answer, err, handshakeErrors)
 		}
 	})
 }
 
-func testAnswerOfAnother(t *testing.T, f Factory) {
-	gone := newSide(t, f)
+func testAnswerFromClosedTarget(t *testing.T, f Factory) {
+	gone := newEnv(t, f)
 	dial := gone.prepare()
 	answer, _, err := gone.domain("d").Accept(context.Background(), peer(), dial.Offer())
 	if err != nil {
@@ -130,15 +130,15 @@ func testAnswerOfAnother(t *testing.T, f Factory) {
 	if err := gone.rig.Target.Close(); err != nil {
 		t.Fatalf("target close: %v", err)
 	}
-	s := newSide(t, f)
+	s := newEnv(t, f)
 	within(t, "answer from a closed target", func() {
-		ctx, cancel := context.WithTimeout(context.Background(), patience/2)
+		ctx, cancel := context.WithTimeout(context.Background(), waitTimeout/2)
 		defer cancel()
 		conn, err := s.prepare().Connect(ctx, answer)
 		if err == nil {
 			t.Error("answer from a closed target: connected")
 			_ = conn.Close()
-		} else if !isAny(err, append(refused, rdma.ErrConnLost)) {
+		} else if !isAny(err, append(handshakeErrors, rdma.ErrConnLost)) {
 			t.Errorf("answer from a closed target: got %q", err)
 		}
 	})
@@ -146,7 +146,7 @@ func testAnswerOfAnother(t *testing.T, f Factory) {
 
 // testAnswerReplayed checks that an answer is valid only once, even after its connection ends.
 func testAnswerReplayed(t *testing.T, f Factory) {
-	s := newSide(t, f)
+	s := newEnv(t, f)
 	d := s.domain("d")
 	m := s.memory(7, 4096)
 	attr := s.register(d, 7, m)
@@ -160,20 +160,20 @@ func testAnswerReplayed(t *testing.T, f Factory) {
 	if err != nil {
 		t.Fatalf("connect: %v", err)
 	}
-	l := &link{side: s, conn: conn, ep: ep}
+	l := &link{env: s, conn: conn, ep: ep}
 	l.addRegion(7, m, attr)
-	s.mustRefuse(t, "replayed answer", answer)
+	s.mustReject(t, "replayed answer", answer)
 	l.mustRead(7, 7, 0, 64)
 	if got := s.rig.Target.Stats().Connections; got > 1 {
 		t.Fatalf("Connections is %d after a refused replay, want 1", got)
 	}
-	l.shut()
+	l.disconnect()
 	s.noConnections()
-	s.mustRefuse(t, "answer replayed after its connection ended", answer)
+	s.mustReject(t, "answer replayed after its connection ended", answer)
 }
 
 func testDialNeverCompleted(t *testing.T, f Factory) {
-	s := newSide(t, f)
+	s := newEnv(t, f)
 	d := s.domain("d")
 	dial := s.prepare()
 	answer, ep, err := d.Accept(context.Background(), peer(), dial.Offer())
@@ -182,19 +182,19 @@ func testDialNeverCompleted(t *testing.T, f Factory) {
 	}
 	start := time.Now()
 	awaitDone(t, "endpoint whose client never connected", ep.Done())
-	if waited := time.Since(start); waited > f.AcceptTimeout+patience/4 {
+	if waited := time.Since(start); waited > f.AcceptTimeout+waitTimeout/4 {
 		t.Errorf("endpoint ended after %v, want about the accept timeout, %v", waited, f.AcceptTimeout)
 	}
 	s.noConnections()
 	within(t, "connect after the accept timeout", func() {
-		ctx, cancel := context.WithTimeout(context.Background(), patience/2)
+		ctx, cancel := context.WithTimeout(context.Background(), waitTimeout/2)
 		defer cancel()
 		conn, err := dial.Connect(ctx, answer)
 		if err == nil {
 			t.Error("connect after the accept timeout: succeeded")
 			_ = conn.Close()
-		} else if !isAny(err, refused) {
-			t.Errorf("connect after the accept timeout: got %q, want one of %v", err, refused)
+		} else if !isAny(err, handshakeErrors) {
+			t.Errorf("connect after the accept timeout: got %q, want one of %v", err, handshakeErrors)
 		}
 	})
 	if err := ep.Close(); err != nil {
@@ -203,7 +203,7 @@ func testDialNeverCompleted(t *testing.T, f Factory) {
 }
 
 func testDialAborted(t *testing.T, f Factory) {
-	s := newSide(t, f)
+	s := newEnv(t, f)
 	d := s.domain("d")
 	s.prepare().Abort()
 	dial := s.prepare()
@@ -221,7 +221,7 @@ func testDialAborted(t *testing.T, f Factory) {
 
 // testConnectCanceled checks that Connect fails without leaks if its context is already canceled.
 func testConnectCanceled(t *testing.T, f Factory) {
-	s := newSide(t, f)
+	s := newEnv(t, f)
 	d := s.domain("d")
 	dial := s.prepare()
 	answer, ep, err := d.Accept(context.Background(), peer(), dial.Offer())

@@ -18,7 +18,7 @@ func wordAt(m *rdma.Memory, offset uint64) *uint64 {
 }
 
 // uniformWord returns a word of eight equal bytes, which makes tearing detectable.
-func evenWord(k uint64) uint64 { return (k & 0xff) * 0x0101010101010101 }
+func uniformWord(k uint64) uint64 { return (k & 0xff) * 0x0101010101010101 }
 
 // writeUntil calls fn repeatedly in the background until stop is called. It yields between calls to
 // avoid starving the provider on a machine with few cores.
@@ -41,13 +41,13 @@ func writeUntil(fn func(round uint64)) (stop func()) {
 
 // testAtomicWords reads 64-byte records over many connections during concurrent writes and checks
 // that no word is torn. Longer READs may be torn but must not overrun Dst.
-func testWordsAreWhole(t *testing.T, f Factory) {
+func testAtomicWords(t *testing.T, f Factory) {
 	conns := 50
 	if f.MaxConns > 0 {
 		conns = min(conns, f.MaxConns)
 	}
 	const records = 256
-	s := newSide(t, f)
+	s := newEnv(t, f)
 	d := s.domain("d")
 	m := s.memory(7, records*64)
 	clear(m.Bytes())
@@ -73,7 +73,7 @@ func testWordsAreWhole(t *testing.T, f Factory) {
 	}
 	stop := writeUntil(func(k uint64) {
 		for i := range uint64(records * 8) {
-			atomic.StoreUint64(wordAt(m, i*8), evenWord(k+i))
+			atomic.StoreUint64(wordAt(m, i*8), uniformWord(k+i))
 		}
 	})
 	for i, l := range links {
@@ -97,13 +97,13 @@ func readRecords(t *testing.T, l *link, seed, records int) {
 			buf[8192+j] = guard
 		}
 		l.conn.Post(b)
-		if !b.Wait(t.Context(), patience) || b.Err() != nil {
+		if !b.Wait(t.Context(), waitTimeout) || b.Err() != nil {
 			t.Errorf("READ of records: complete %v, error %v", b.Completed(), b.Err())
 			return
 		}
 		for _, r := range b.Reads[:3] {
 			for o := 0; o < len(r.Dst); o += 8 {
-				if w := binary.LittleEndian.Uint64(r.Dst[o:]); w != evenWord(w) {
+				if w := binary.LittleEndian.Uint64(r.Dst[o:]); w != uniformWord(w) {
 					t.Errorf("READ of %d bytes at %d: word %d is torn: %#x", len(r.Dst), r.Offset, o/8, w)
 					return
 				}
@@ -121,7 +121,7 @@ func readRecords(t *testing.T, l *link, seed, records int) {
 // testChainOrder checks that the READs of a batch execute in order. The writer updates first and
 // then second, so a reader that goes in the opposite order must never see the value decrease.
 func testChainOrder(t *testing.T, f Factory) {
-	s := newSide(t, f)
+	s := newEnv(t, f)
 	d := s.domain("d")
 	l := s.connect(d)
 	first, second := s.memory(1, 4096), s.memory(2, 64<<10)
@@ -164,7 +164,7 @@ func testChainOrder(t *testing.T, f Factory) {
 
 // testReadsAreFresh checks that a READ observes all stores made before it was posted.
 func testReadsAreFresh(t *testing.T, f Factory) {
-	l := newStand(t, f, 4096)
+	l := newFixture(t, f, 4096)
 	b := newBatch(rdma.Read{Region: 7, Offset: 128, Dst: make([]byte, 8)})
 	for k := range uint64(scaled(2000)) {
 		atomic.StoreUint64(wordAt(l.m, 128), k)

@@ -10,16 +10,16 @@ import (
 )
 
 // queryLink is a connection that supports queries, with the example's regions added.
-type asker struct {
+type queryLink struct {
 	*link
 	q  rdma.Querier
 	ex *QueryExample
 }
 
 // newQueryLink returns false if the provider does not support queries.
-func newAsker(t *testing.T, f Factory) (*asker, bool) {
+func newQueryLink(t *testing.T, f Factory) (*queryLink, bool) {
 	t.Helper()
-	s := newSide(t, f)
+	s := newEnv(t, f)
 	d := s.domain("d")
 	l := s.connect(d)
 	q, ok := l.conn.(rdma.Querier)
@@ -38,12 +38,12 @@ func newAsker(t *testing.T, f Factory) (*asker, bool) {
 		copy(m.Bytes(), content)
 		l.addRegion(id, m, s.register(d, id, m))
 	}
-	return &asker{link: l, q: q, ex: f.Query}, true
+	return &queryLink{link: l, q: q, ex: f.Query}, true
 }
 
 // post posts a query and then overwrites it, to check that the provider does not retain it.
-func (a *asker) post(query []byte, room int) *rdma.Batch {
-	b := newBatch(rdma.Read{Dst: bytes.Repeat([]byte{0xc5}, room)})
+func (a *queryLink) post(query []byte, size int) *rdma.Batch {
+	b := newBatch(rdma.Read{Dst: bytes.Repeat([]byte{0xc5}, size)})
 	own := bytes.Clone(query)
 	a.q.PostQuery(b, own)
 	for i := range own {
@@ -52,10 +52,10 @@ func (a *asker) post(query []byte, room int) *rdma.Batch {
 	return b
 }
 
-func (a *asker) mustAnswer() {
+func (a *queryLink) mustQuery() {
 	a.tb.Helper()
-	for _, room := range []int{len(a.ex.Want), len(a.ex.Want) + 100} {
-		b := a.post(a.ex.Query, room)
+	for _, size := range []int{len(a.ex.Want), len(a.ex.Want) + 100} {
+		b := a.post(a.ex.Query, size)
 		await(a.tb, b)
 		if b.Err() != nil {
 			a.tb.Fatalf("query: %v", b.Err())
@@ -73,34 +73,34 @@ func (a *asker) mustAnswer() {
 }
 
 func testQuery(t *testing.T, f Factory) {
-	a, ok := newAsker(t, f)
+	a, ok := newQueryLink(t, f)
 	if !ok {
 		return
 	}
-	a.mustAnswer()
+	a.mustQuery()
 	if got := a.rig.Target.Stats().Queries; got == 0 {
 		t.Fatal("Stats().Queries is 0 after queries")
 	}
 	b := a.post(a.ex.Query, len(a.ex.Want)-1)
 	await(t, b)
 	mustFail(t, "query with an oversized response", b.Err(), rdma.ErrExhausted)
-	a.mustAnswer() // the connection remains usable
+	a.mustQuery() // the connection remains usable
 	for _, bad := range a.ex.Bad {
 		await(t, a.post(bad, 64)) // any result is acceptable
 	}
 	// Malformed queries may break the connection, but not the target.
-	if again, ok := newAsker(t, f); ok {
-		again.mustAnswer()
+	if again, ok := newQueryLink(t, f); ok {
+		again.mustQuery()
 	}
 	if a.conn.Err() == nil {
-		a.mustAnswer()
+		a.mustQuery()
 	}
 }
 
 // testQueryKilled checks that in-flight queries complete exactly once when the connection is
 // revoked.
 func testQueryKilled(t *testing.T, f Factory) {
-	a, ok := newAsker(t, f)
+	a, ok := newQueryLink(t, f)
 	if !ok {
 		return
 	}
@@ -111,8 +111,8 @@ func testQueryKilled(t *testing.T, f Factory) {
 			for i := 0; ; i++ {
 				pair := []*rdma.Batch{a.post(a.ex.Query, len(a.ex.Want)), a.post(a.ex.Query, len(a.ex.Want))}
 				for _, b := range pair {
-					if !b.Wait(context.Background(), patience) {
-						t.Errorf("query not complete after %v", patience)
+					if !b.Wait(context.Background(), waitTimeout) {
+						t.Errorf("query not complete after %v", waitTimeout)
 						return
 					}
 				}
@@ -120,8 +120,8 @@ func testQueryKilled(t *testing.T, f Factory) {
 					warm <- struct{}{}
 				}
 				if err := pair[1].Err(); err != nil {
-					if !isAny(err, finished) {
-						t.Errorf("query ended with %q, want one of %v", err, finished)
+					if !isAny(err, disconnectErrors) {
+						t.Errorf("query ended with %q, want one of %v", err, disconnectErrors)
 					}
 					return
 				}
@@ -140,5 +140,5 @@ func testQueryKilled(t *testing.T, f Factory) {
 	wg.Wait()
 	b := a.post(a.ex.Query, len(a.ex.Want))
 	await(t, b)
-	mustFail(t, "query on a revoked connection", b.Err(), finished...)
+	mustFail(t, "query on a revoked connection", b.Err(), disconnectErrors...)
 }

@@ -11,7 +11,7 @@ import (
 )
 
 func testConnect(t *testing.T, f Factory) {
-	l := newStand(t, f, 4096)
+	l := newFixture(t, f, 4096)
 	if got := l.conn.Synchronous(); got != f.Synchronous {
 		t.Fatalf("Synchronous() = %v, want %v", got, f.Synchronous)
 	}
@@ -28,7 +28,7 @@ func testConnect(t *testing.T, f Factory) {
 }
 
 func testReadSizes(t *testing.T, f Factory) {
-	l := newStand(t, f, 1<<20)
+	l := newFixture(t, f, 1<<20)
 	for n := 8; n <= 1<<20; n *= 2 {
 		l.mustRead(7, 7, 0, n)
 		l.mustRead(7, 7, uint64(1<<20-n), n)
@@ -36,7 +36,7 @@ func testReadSizes(t *testing.T, f Factory) {
 }
 
 func testReadUnaligned(t *testing.T, f Factory) {
-	l := newStand(t, f, 64<<10)
+	l := newFixture(t, f, 64<<10)
 	for _, n := range []int{1, 2, 3, 5, 7, 9, 63, 64, 65, 127, 1000, 4095, 4097, 33333} {
 		for _, off := range []uint64{0, 1, 7, 63, 65, 4095, l.m.Size() - uint64(n)} {
 			l.mustRead(7, 7, off, n)
@@ -46,7 +46,7 @@ func testReadUnaligned(t *testing.T, f Factory) {
 
 // testReadRandomChains checks random batches that mix regions and READ sizes.
 func testReadRandomChains(t *testing.T, f Factory) {
-	s := newSide(t, f)
+	s := newEnv(t, f)
 	d := s.domain("d")
 	l := s.connect(d)
 	sizes := map[rdma.RegionID]int{rdma.ControlRegion: 4096, 1: 64 << 10, 9: 1 << 20, 1 << 31: 8192}
@@ -78,7 +78,7 @@ func testReadRandomChains(t *testing.T, f Factory) {
 }
 
 func testReadLongChain(t *testing.T, f Factory) {
-	l := newStand(t, f, 1<<20)
+	l := newFixture(t, f, 1<<20)
 	reads := make([]rdma.Read, 1000)
 	for i := range reads {
 		n := 64
@@ -98,7 +98,7 @@ func testReadLongChain(t *testing.T, f Factory) {
 
 // testReadCanaries checks that a READ at the end of a region writes nothing outside Dst.
 func testReadCanaries(t *testing.T, f Factory) {
-	l := newStand(t, f, 128<<10)
+	l := newFixture(t, f, 128<<10)
 	for _, n := range []int{1, 8, 13, 64, 100, 4096, 65537} {
 		for shift := range 9 {
 			buf := bytes.Repeat([]byte{0xc5}, n+64)
@@ -125,8 +125,8 @@ func testReadEmpty(t *testing.T, f Factory) {
 		"empty in chain": {{Region: 7, Dst: make([]byte, 8)}, {Region: 7, Dst: []byte{}}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			l := newStand(t, f, 4096)
-			mustFail(t, name, l.run(newBatch(reads...)), f.refused()...)
+			l := newFixture(t, f, 4096)
+			mustFail(t, name, l.run(newBatch(reads...)), f.accessErrors()...)
 		})
 	}
 }
@@ -141,14 +141,14 @@ func testReadOutOfBounds(t *testing.T, f Factory) {
 		{math.MaxUint64, 1}, {math.MaxUint64 - 7, 8}, {math.MaxUint64 - 3, 8}, {1 << 63, 64}, {math.MaxInt64, 8},
 	} {
 		t.Run(fmt.Sprintf("%d+%d", c.offset, c.n), func(t *testing.T) {
-			l := newStand(t, f, int(size))
+			l := newFixture(t, f, int(size))
 			_, err := l.read(7, c.offset, c.n)
-			mustFail(t, "READ outside of the region", err, f.refused()...)
+			mustFail(t, "READ outside of the region", err, f.accessErrors()...)
 			// One invalid READ fails the whole batch.
 			err = l.another().run(newBatch(
 				rdma.Read{Region: 7, Dst: make([]byte, 64)},
 				rdma.Read{Region: 7, Offset: c.offset, Dst: make([]byte, c.n)}))
-			mustFail(t, "chain with a READ outside of the region", err, f.refused()...)
+			mustFail(t, "chain with a READ outside of the region", err, f.accessErrors()...)
 		})
 	}
 }

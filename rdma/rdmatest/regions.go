@@ -12,13 +12,13 @@ import (
 
 func testReadUnknownRegion(t *testing.T, f Factory) {
 	t.Run("not added", func(t *testing.T) {
-		l := newStand(t, f, 4096)
+		l := newFixture(t, f, 4096)
 		l.register(l.d, 8, l.memory(8, 4096))
 		_, err := l.read(8, 0, 8)
-		mustFail(t, "READ of a region that was not added", err, f.refused()...)
+		mustFail(t, "READ of a region that was not added", err, f.accessErrors()...)
 	})
 	t.Run("not registered", func(t *testing.T) {
-		l := newStand(t, f, 4096)
+		l := newFixture(t, f, 4096)
 		err := l.conn.AddRegion(99, 4096, l.attr)
 		if err == nil {
 			_, err = l.read(99, 0, 8)
@@ -26,14 +26,14 @@ func testReadUnknownRegion(t *testing.T, f Factory) {
 		// The READ may succeed if the transport ignores the ID and uses the address and key in
 		// attr. The connection is allowed to read that memory.
 		if err != nil {
-			mustFail(t, "READ of a region that was not registered", err, f.refused()...)
+			mustFail(t, "READ of a region that was not registered", err, f.accessErrors()...)
 		}
 	})
 }
 
 // testReadForgedLength checks that the target enforces a region's real length.
-func testReadLyingLength(t *testing.T, f Factory) {
-	s := newSide(t, f)
+func testReadForgedLength(t *testing.T, f Factory) {
+	s := newEnv(t, f)
 	d := s.domain("d")
 	m := s.memory(7, 4096)
 	attr := s.register(d, 7, m)
@@ -42,11 +42,11 @@ func testReadLyingLength(t *testing.T, f Factory) {
 	if err == nil {
 		_, err = l.read(7, m.Size()-4, 8)
 	}
-	mustFail(t, "READ beyond the memory of a region added with a false length", err, f.refused()...)
+	mustFail(t, "READ beyond the memory of a region added with a false length", err, f.accessErrors()...)
 }
 
 func testReadGarbageAttr(t *testing.T, f Factory) {
-	s := newSide(t, f)
+	s := newEnv(t, f)
 	d := s.domain("d")
 	m := s.memory(7, 4096)
 	attr := s.register(d, 7, m)
@@ -74,12 +74,12 @@ func testReadGarbageAttr(t *testing.T, f Factory) {
 		if err != nil {
 			mustFail(t, fmt.Sprintf("attr %x", g), err, rdma.ErrAccess, rdma.ErrHandshake)
 		}
-		l.shut()
+		l.disconnect()
 	}
 }
 
 // disconnect closes both ends of the connection.
-func (l *link) shut() {
+func (l *link) disconnect() {
 	l.tb.Helper()
 	if err := errors.Join(l.conn.Close(), l.ep.Close()); err != nil {
 		l.tb.Fatalf("close: %v", err)
@@ -88,8 +88,8 @@ func (l *link) shut() {
 
 // testDomainIsolation checks that a connection cannot read another domain's region, even with a
 // valid attribute.
-func testDomainsAreApart(t *testing.T, f Factory) {
-	s := newSide(t, f)
+func testDomainIsolation(t *testing.T, f Factory) {
+	s := newEnv(t, f)
 	a, b := s.domain("a"), s.domain("b")
 	ma, mb, mb2 := s.memory(1, 4096), s.memory(2, 4096), s.memory(3, 4096)
 	attrA := s.register(a, 1, ma)
@@ -101,7 +101,7 @@ func testDomainsAreApart(t *testing.T, f Factory) {
 	if err == nil {
 		_, err = l.read(2, 0, 64)
 	}
-	mustFail(t, "READ of a region of another domain", err, f.refused()...)
+	mustFail(t, "READ of a region of another domain", err, f.accessErrors()...)
 
 	l = s.connect(a)
 	err = l.conn.AddRegion(1, mb.Size(), attrB)
@@ -112,7 +112,7 @@ func testDomainsAreApart(t *testing.T, f Factory) {
 		}
 	}
 	if err != nil {
-		mustFail(t, "READ with the attr of another domain", err, f.refused()...)
+		mustFail(t, "READ with the attr of another domain", err, f.accessErrors()...)
 	}
 
 	// The failed attempts do not affect legitimate connections.
@@ -130,7 +130,7 @@ func testDomainsAreApart(t *testing.T, f Factory) {
 }
 
 func testAddRegionTwice(t *testing.T, f Factory) {
-	l := newStand(t, f, 4096)
+	l := newFixture(t, f, 4096)
 	for range 3 {
 		l.addRegion(7, l.m, l.attr)
 	}
@@ -144,8 +144,8 @@ func testAddRegionTwice(t *testing.T, f Factory) {
 	l.mustRead(7, 7, 0, 4096)
 }
 
-func testRegisterRefusals(t *testing.T, f Factory) {
-	l := newStand(t, f, 4096)
+func testRegisterErrors(t *testing.T, f Factory) {
+	l := newFixture(t, f, 4096)
 	if _, err := l.d.Register(7, l.memory(8, 4096)); err == nil {
 		t.Fatal("Register of an id that is in use: succeeded, want an error")
 	}
@@ -166,7 +166,7 @@ func testRegisterRefusals(t *testing.T, f Factory) {
 
 // testRegionsGrowWhileLive adds regions to a domain whose connections are busy.
 func testRegionsGrowWhileLive(t *testing.T, f Factory) {
-	l := newStand(t, f, 64<<10)
+	l := newFixture(t, f, 64<<10)
 	stop := make(chan struct{})
 	failed := make(chan error, 1)
 	go func() {
@@ -180,7 +180,7 @@ func testRegionsGrowWhileLive(t *testing.T, f Factory) {
 			default:
 			}
 			l.conn.Post(b)
-			if !b.Wait(context.Background(), patience) || b.Err() != nil {
+			if !b.Wait(context.Background(), waitTimeout) || b.Err() != nil {
 				failed <- fmt.Errorf("complete: %v, error: %w", b.Completed(), b.Err())
 				return
 			}
@@ -203,7 +203,7 @@ func testRegionsGrowWhileLive(t *testing.T, f Factory) {
 }
 
 func testDeregister(t *testing.T, f Factory) {
-	l := newStand(t, f, 4096)
+	l := newFixture(t, f, 4096)
 	kept := l.memory(8, 4096)
 	attrKept := l.register(l.d, 8, kept)
 	l.addRegion(8, kept, attrKept)
@@ -213,23 +213,23 @@ func testDeregister(t *testing.T, f Factory) {
 	}
 	if !f.LastingMappings {
 		_, err := l.read(7, 0, 64)
-		mustFail(t, "READ of a deregistered region", err, f.refused()...)
+		mustFail(t, "READ of a deregistered region", err, f.accessErrors()...)
 	}
 	// On every transport, new connections cannot read the region.
-	late := l.side.connect(l.d)
+	late := l.env.connect(l.d)
 	err := late.conn.AddRegion(7, l.m.Size(), l.attr)
 	if err == nil {
 		_, err = late.read(7, 0, 64)
 	}
-	mustFail(t, "READ of a deregistered region by a later connection", err, f.refused()...)
+	mustFail(t, "READ of a deregistered region by a later connection", err, f.accessErrors()...)
 	// Other regions are unaffected.
-	fresh := l.side.connect(l.d)
+	fresh := l.env.connect(l.d)
 	fresh.addRegion(8, kept, attrKept)
 	fresh.mustRead(8, 8, 0, 64)
 }
 
 func testStats(t *testing.T, f Factory) {
-	l := newStand(t, f, 4096)
+	l := newFixture(t, f, 4096)
 	was := l.rig.Target.Stats()
 	if was.Connections != 1 || was.Accepted != 1 {
 		t.Fatalf("after one connection: %+v, want Connections 1 and Accepted 1", was)
@@ -251,7 +251,7 @@ func testStats(t *testing.T, f Factory) {
 	if !f.TargetServes && s().Bytes != 0 {
 		t.Fatalf("Bytes is %d where the target's CPU serves no READs, want 0", s().Bytes)
 	}
-	l.shut()
+	l.disconnect()
 	l.noConnections()
 	if got := s().Accepted; got != 1 {
 		t.Fatalf("Accepted is %d after the connection ended, want 1", got)

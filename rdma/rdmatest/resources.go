@@ -20,8 +20,8 @@ func testReconnects(t *testing.T, f Factory) {
 	if testing.Short() {
 		rounds = min(rounds, 100)
 	}
-	l := newStand(t, f, 4096)
-	l.shut()
+	l := newFixture(t, f, 4096)
+	l.disconnect()
 	cycle := func(i int) {
 		c := l.another()
 		c.mustRead(7, 7, 0, 64)
@@ -34,7 +34,7 @@ func testReconnects(t *testing.T, f Factory) {
 			awaitDone(t, "conn", c.conn.Done())
 			_ = c.conn.Close()
 		case 2:
-			c.shut()
+			c.disconnect()
 		}
 	}
 	for i := range 6 { // trigger lazy initialization before taking the baseline
@@ -67,7 +67,7 @@ func openFiles() int {
 }
 
 func testAllocations(t *testing.T, f Factory) {
-	l := newStand(t, f, 64<<10)
+	l := newFixture(t, f, 64<<10)
 	for _, n := range []int{1, 8} {
 		reads := make([]rdma.Read, n)
 		for i := range reads {
@@ -100,7 +100,7 @@ func Benchmark(b *testing.B, f Factory) {
 		chain, size int
 	}{{"64B", 1, 64}, {"1KiB", 1, 1 << 10}, {"64KiB", 1, 64 << 10}, {"8x1KiB", 8, 1 << 10}} {
 		b.Run(c.name, func(b *testing.B) {
-			l := newStand(b, f, 1<<20)
+			l := newFixture(b, f, 1<<20)
 			reads := make([]rdma.Read, c.chain)
 			for i := range reads {
 				reads[i] = rdma.Read{Region: 7, Offset: uint64(i * 64 << 10), Dst: make([]byte, c.size)}

@@ -12,26 +12,26 @@ func (l *link) mustBeRevoked() {
 	l.tb.Helper()
 	if !l.f.LastingMappings {
 		_, err := l.read(7, 0, 64)
-		mustFail(l.tb, "READ posted after the target's Close returned", err, finished...)
+		mustFail(l.tb, "READ posted after the target's Close returned", err, disconnectErrors...)
 	}
 	awaitDone(l.tb, "conn", l.conn.Done())
 	awaitDone(l.tb, "endpoint", l.ep.Done())
-	mustFail(l.tb, "Err of a revoked connection", l.conn.Err(), finished...)
+	mustFail(l.tb, "Err of a revoked connection", l.conn.Err(), disconnectErrors...)
 	for range 3 {
 		_, err := l.read(7, 0, 64)
-		mustFail(l.tb, "READ posted after Done", err, finished...)
+		mustFail(l.tb, "READ posted after Done", err, disconnectErrors...)
 	}
 	if err := l.conn.Close(); err != nil {
 		l.tb.Fatalf("Close of a revoked connection: %v", err)
 	}
-	mustFail(l.tb, "Err after closing a revoked connection", l.conn.Err(), finished...)
+	mustFail(l.tb, "Err after closing a revoked connection", l.conn.Err(), disconnectErrors...)
 	_, err := l.read(7, 0, 64)
-	mustFail(l.tb, "READ posted after Close", err, append(finished, rdma.ErrClosed)...)
+	mustFail(l.tb, "READ posted after Close", err, append(disconnectErrors, rdma.ErrClosed)...)
 	l.noConnections()
 }
 
 func testEndpointClose(t *testing.T, f Factory) {
-	l := newStand(t, f, 4096)
+	l := newFixture(t, f, 4096)
 	other := l.another()
 	l.mustRead(7, 7, 0, 64)
 	for range 2 {
@@ -49,7 +49,7 @@ func testEndpointClose(t *testing.T, f Factory) {
 }
 
 func testDomainClose(t *testing.T, f Factory) {
-	l := newStand(t, f, 4096)
+	l := newFixture(t, f, 4096)
 	if err := l.d.Close(); err != nil {
 		t.Fatalf("domain close: %v", err)
 	}
@@ -60,7 +60,7 @@ func testDomainClose(t *testing.T, f Factory) {
 }
 
 func testTargetClose(t *testing.T, f Factory) {
-	l := newStand(t, f, 4096)
+	l := newFixture(t, f, 4096)
 	if err := l.rig.Target.Close(); err != nil {
 		t.Fatalf("target close: %v", err)
 	}
@@ -74,7 +74,7 @@ func testTargetClose(t *testing.T, f Factory) {
 }
 
 func testConnClose(t *testing.T, f Factory) {
-	l := newStand(t, f, 4096)
+	l := newFixture(t, f, 4096)
 	l.mustRead(7, 7, 0, 64)
 	for range 2 {
 		if err := l.conn.Close(); err != nil {
@@ -104,7 +104,7 @@ func (l *link) mustBeClosed() {
 }
 
 func testInitiatorClose(t *testing.T, f Factory) {
-	l := newStand(t, f, 4096)
+	l := newFixture(t, f, 4096)
 	other := l.another()
 	if err := l.rig.Initiator.Close(); err != nil {
 		t.Fatalf("initiator close: %v", err)
@@ -119,9 +119,9 @@ func testInitiatorClose(t *testing.T, f Factory) {
 }
 
 // testConcurrentClose closes all objects concurrently to detect deadlocks and panics.
-func testEverythingClosedAtOnce(t *testing.T, f Factory) {
+func testConcurrentClose(t *testing.T, f Factory) {
 	for range 10 {
-		l := newStand(t, f, 4096)
+		l := newFixture(t, f, 4096)
 		links := []*link{l.link, l.another(), l.another()}
 		parts := []func() error{l.d.Close, l.rig.Target.Close, l.rig.Initiator.Close}
 		for _, k := range links {
@@ -144,6 +144,6 @@ func testEverythingClosedAtOnce(t *testing.T, f Factory) {
 			awaitDone(t, "endpoint", k.ep.Done())
 		}
 		l.noConnections()
-		l.side.close()
+		l.env.close()
 	}
 }

@@ -106,7 +106,7 @@ func BenchmarkConfirmedGet(b *testing.B) {
 	}
 }
 
-func TestReadAllocates(t *testing.T) {
+func TestReadDoesNotAllocate(t *testing.T) {
 	s := newPair(t, &Provider{})
 	c := s.connect()
 	batch := benchBatch(rdma.Read{Region: pairRegion, Dst: make([]byte, 1024)})

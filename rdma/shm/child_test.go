@@ -28,7 +28,7 @@ const (
 	argsEnv = "KVD_SHM_TEST_ARGS" // fields separated by spaces
 
 	childNode, childBoot = 11, 0xb001
-	patience             = 20 * time.Second
+	waitTimeout          = 20 * time.Second
 )
 
 func runRole(role string) {
@@ -180,7 +180,7 @@ func startChild(t testing.TB, role string, args ...string) *child {
 	return c
 }
 
-func (c *child) say(format string, args ...any) {
+func (c *child) send(format string, args ...any) {
 	c.t.Helper()
 	_, err := fmt.Fprintf(c.in, format+"\n", args...)
 	require.NoError(c.t, err)
@@ -204,22 +204,22 @@ func (c *child) expectHex(word string) []byte {
 
 func eventually(t testing.TB, what string, ok func() bool) {
 	t.Helper()
-	deadline := time.Now().Add(patience)
+	deadline := time.Now().Add(waitTimeout)
 	tick := time.NewTicker(time.Millisecond)
 	defer tick.Stop()
 	for !ok() {
 		if time.Now().After(deadline) {
-			t.Fatalf("timed out after %v waiting for: %s", patience, what)
+			t.Fatalf("timed out after %v waiting for: %s", waitTimeout, what)
 		}
 		<-tick.C
 	}
 }
 
-func ended(t testing.TB, what string, done <-chan struct{}) {
+func awaitDone(t testing.TB, what string, done <-chan struct{}) {
 	t.Helper()
 	select {
 	case <-done:
-	case <-time.After(patience):
-		t.Fatalf("timed out after %v waiting for: %s", patience, what)
+	case <-time.After(waitTimeout):
+		t.Fatalf("timed out after %v waiting for: %s", waitTimeout, what)
 	}
 }

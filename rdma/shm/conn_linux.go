@@ -28,9 +28,9 @@ type conn struct {
 	table   atomic.Pointer[table] // nil once the connection has ended
 	readers readers
 
-	regions map[rdma.RegionID][]byte // current mappings; owned by receiveLoop
-	done    chan struct{}            // closed when the connection ends
-	left    chan struct{}            // closed once receiveLoop has unmapped everything
+	regions  map[rdma.RegionID][]byte // current mappings; owned by receiveLoop
+	done     chan struct{}            // closed when the connection ends
+	unmapped chan struct{}            // closed once receiveLoop has unmapped everything
 
 	mu struct {
 		sync.Mutex
@@ -51,7 +51,7 @@ func newConn(in *initiator, sock *net.UnixConn, a answer, tid uint32, death, pag
 	c := &conn{
 		in: in, sock: sock, answer: a, timeout: in.timeout, death: death, page: page,
 		regions: make(map[rdma.RegionID][]byte),
-		done:    make(chan struct{}), left: make(chan struct{}),
+		done:    make(chan struct{}), unmapped: make(chan struct{}),
 	}
 	c.mu.waiting = make(map[rdma.RegionID]*request)
 	c.mu.changed = make(chan struct{})
@@ -76,7 +76,7 @@ func (c *conn) Err() error {
 // Close implements rdma.Conn. It waits until all memory is unmapped.
 func (c *conn) Close() error {
 	c.fail(fmt.Errorf("%w: shm: connection", rdma.ErrClosed))
-	<-c.left
+	<-c.unmapped
 	return nil
 }
 
@@ -160,7 +160,7 @@ func (c *conn) join(id rdma.RegionID, size uint64) (w *request, first bool, err 
 
 // receiveLoop handles server messages until the socket closes, then unmaps everything.
 func (c *conn) receiveLoop() {
-	defer close(c.left)
+	defer close(c.unmapped)
 	var buf [maxMessage]byte
 	for {
 		msg, fds, err := receive(c.sock, buf[:], 1)
@@ -168,7 +168,7 @@ func (c *conn) receiveLoop() {
 			err = c.handle(msg, fds)
 		}
 		if err != nil {
-			c.fail(c.explain(err))
+			c.fail(c.closeReason(err))
 			break
 		}
 	}
@@ -178,7 +178,7 @@ func (c *conn) receiveLoop() {
 }
 
 // closeReason returns the cause recorded in the status pages, falling back to the socket error.
-func (c *conn) explain(err error) error {
+func (c *conn) closeReason(err error) error {
 	if state := load64(c.page, offWord); state&stateEnded != 0 {
 		return endError(state)
 	}

@@ -18,21 +18,21 @@ import (
 )
 
 // The first READ after Endpoint.Close fails, even if the client has not yet seen the socket close.
-func TestRevokedAtOnce(t *testing.T) {
+func TestRevokeIsImmediate(t *testing.T) {
 	s := newPair(t, &Provider{})
 	for range 100 {
 		c, ep := s.connectEndpoint()
 		require.NoError(t, s.read(c, 8, 1024))
 		require.NoError(t, ep.Close())
 		require.ErrorIs(t, s.read(c, 8, 1024), rdma.ErrRevoked)
-		ended(t, "connection", c.Done())
+		awaitDone(t, "connection", c.Done())
 		require.ErrorIs(t, c.Err(), rdma.ErrRevoked)
 		require.NoError(t, c.Close())
 	}
 }
 
 // The first READ after Deregister fails, while concurrent READs of other regions succeed.
-func TestDeregisterAtOnce(t *testing.T) {
+func TestDeregisterIsImmediate(t *testing.T) {
 	s := newPair(t, &Provider{})
 	c := s.connect()
 	var stop atomic.Bool
@@ -112,7 +112,7 @@ func TestCloseUnderReaders(t *testing.T) {
 }
 
 // A mapping removed from the table stays mapped until the last active reader leaves.
-func TestMappedWhileInside(t *testing.T) {
+func TestUnmapWaitsForReaders(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		end  func(*pair, *conn)
@@ -149,10 +149,10 @@ func TestReconnects(t *testing.T) {
 		require.NoError(t, s.read(c, 0, 64))
 		if i%2 == 0 {
 			require.NoError(t, c.Close())
-			ended(t, "endpoint", ep.Done())
+			awaitDone(t, "endpoint", ep.Done())
 		} else {
 			require.NoError(t, ep.Close())
-			ended(t, "connection", c.Done())
+			awaitDone(t, "connection", c.Done())
 		}
 	}
 	cycle(0)
@@ -180,7 +180,7 @@ func openConns(in rdma.Initiator) int {
 }
 
 // READs of up to maxWordCopy bytes never return a torn word.
-func TestWordsWhole(t *testing.T) {
+func TestAtomicWords(t *testing.T) {
 	s := newPair(t, &Provider{})
 	c := s.connect()
 	const at = 4096
@@ -294,11 +294,11 @@ func TestWaitQuiet(t *testing.T) {
 	}
 	left.Store(true)
 	s.inside.Add(-1)
-	ended(t, "quiet", quiet)
+	awaitDone(t, "quiet", quiet)
 }
 
 // A second request for a region that was just mapped must not leak a mapping.
-func TestRegionAskedForTwice(t *testing.T) {
+func TestDuplicateRegionRequest(t *testing.T) {
 	s := newPair(t, &Provider{})
 	c := s.connect()
 	_, before := resources(t)
@@ -307,7 +307,7 @@ func TestRegionAskedForTwice(t *testing.T) {
 	require.True(t, first)
 	_, err = c.sock.Write(encodeGetRegion(pairRegion))
 	require.NoError(t, err)
-	ended(t, "response", w.done)
+	awaitDone(t, "response", w.done)
 	require.NoError(t, w.err)
 	require.NoError(t, s.read(c, 3, 100))
 	_, after := resources(t)

@@ -49,7 +49,7 @@ func startServer(t *testing.T) *serverChild {
 
 	a, err := decodeAnswer(s.accept(dial.Offer()))
 	require.NoError(t, err)
-	s.death, s.page, s.tid = handshakeByHand(t, a)
+	s.death, s.page, s.tid = rawHandshake(t, a)
 
 	s.lock, err = os.OpenFile(lock, os.O_RDWR, 0)
 	require.NoError(t, err)
@@ -59,7 +59,7 @@ func startServer(t *testing.T) *serverChild {
 }
 
 func (s *serverChild) accept(offer []byte) []byte {
-	s.say("offer %s", hex.EncodeToString(offer))
+	s.send("offer %s", hex.EncodeToString(offer))
 	return s.expectHex("answer")
 }
 
@@ -84,7 +84,7 @@ func (s *serverChild) tryLock() bool {
 
 func (s *serverChild) word() uint32 { return atomic.LoadUint32(deathWord(s.death)) }
 
-func handshakeByHand(t testing.TB, a answer) (death, page []byte, tid uint32) {
+func rawHandshake(t testing.TB, a answer) (death, page []byte, tid uint32) {
 	sock, err := net.DialUnix("unixpacket", nil, &net.UnixAddr{Name: a.path, Net: "unixpacket"})
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = sock.Close() })
@@ -112,8 +112,8 @@ func TestDeathWord(t *testing.T) {
 		kill func(*testing.T, *serverChild)
 	}{
 		{"SIGKILL", func(t *testing.T, s *serverChild) { require.NoError(t, s.cmd.Process.Kill()) }},
-		{"panic", func(t *testing.T, s *serverChild) { s.say("panic") }},
-		{"os.Exit", func(t *testing.T, s *serverChild) { s.say("exit") }},
+		{"panic", func(t *testing.T, s *serverChild) { s.send("panic") }},
+		{"os.Exit", func(t *testing.T, s *serverChild) { s.send("exit") }},
 		{"SIGKILL while stopped", func(t *testing.T, s *serverChild) {
 			require.NoError(t, s.cmd.Process.Signal(syscall.SIGSTOP))
 			require.NoError(t, s.cmd.Process.Kill())
@@ -124,7 +124,7 @@ func TestDeathWord(t *testing.T) {
 			t.Cleanup(func() {
 				require.Equal(t, 1, g.kills(t), "the kernel's count of OOM kills")
 			})
-			s.say("oom")
+			s.send("oom")
 		}},
 	}
 	for _, c := range cases {
@@ -133,14 +133,14 @@ func TestDeathWord(t *testing.T) {
 			require.Equal(t, s.tid, s.word())
 			c.kill(t, s)
 			// Spin so that the word is checked as soon as possible after the lock is released.
-			deadline := time.Now().Add(patience)
+			deadline := time.Now().Add(waitTimeout)
 			for !s.tryLock() {
 				require.True(t, time.Now().Before(deadline), "the child still holds its lock")
 				runtime.Gosched()
 			}
 			require.Equal(t, uint32(ownerDied), s.word(), "the lock was released before the death word was set")
 			require.ErrorIs(t, s.read(), rdma.ErrConnLost)
-			ended(t, "connection", s.conn.Done())
+			awaitDone(t, "connection", s.conn.Done())
 			require.ErrorIs(t, s.conn.Err(), rdma.ErrConnLost)
 			require.Zero(t, load64(s.page, offWord), "the connection must not have been closed gracefully")
 			_ = s.cmd.Wait()
@@ -157,7 +157,7 @@ func TestDeathWordAlone(t *testing.T) {
 	*fake.alive = fake.tid | ownerDied
 	c.table.Store(&fake)
 	require.ErrorIs(t, s.read(c, 0, 64), rdma.ErrConnLost)
-	ended(t, "connection", c.Done())
+	awaitDone(t, "connection", c.Done())
 	require.ErrorIs(t, c.Err(), errServerDied)
 }
 
@@ -178,8 +178,8 @@ func TestStopped(t *testing.T) {
 	require.NoError(t, s.cmd.Process.Signal(syscall.SIGCONT))
 	require.NoError(t, s.read())
 	// A graceful shutdown is distinguishable from a crash.
-	s.say("close")
-	ended(t, "connection", s.conn.Done())
+	s.send("close")
+	awaitDone(t, "connection", s.conn.Done())
 	require.ErrorIs(t, s.conn.Err(), rdma.ErrRevoked)
 	eventually(t, "connection page records the shutdown", func() bool { return load64(s.page, offWord) == stateEnded|endTarget })
 	_ = s.cmd.Wait()
@@ -187,7 +187,7 @@ func TestStopped(t *testing.T) {
 
 // Target.Close drops handshaking sockets without recording a reason. A socket must leave that set
 // before the welcome is sent, or the client would mistake a shutdown for a lost connection.
-func TestWelcomedIsNotShaking(t *testing.T) {
+func TestHandshakeEndsBeforeWelcome(t *testing.T) {
 	s := newPair(t, &Provider{})
 	dial, answer, e := s.accept()
 	e.mu.Lock() // block the welcome message
@@ -204,7 +204,7 @@ func TestWelcomedIsNotShaking(t *testing.T) {
 	eventually(t, "token redeemed, handshake over", func() bool {
 		s.target.mu.Lock()
 		defer s.target.mu.Unlock()
-		return s.target.mu.pending[e.token] == nil && len(s.target.mu.shaking) == 0
+		return s.target.mu.pending[e.token] == nil && len(s.target.mu.handshaking) == 0
 	})
 	welcome()
 	require.NoError(t, <-connected)

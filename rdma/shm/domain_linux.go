@@ -85,7 +85,7 @@ func (d *domain) Deregister(id rdma.RegionID) error {
 		return fmt.Errorf("%w: shm: domain %q: region %d is not registered", rdma.ErrAccess, d.name, id)
 	}
 	for _, e := range endpoints {
-		e.take(id)
+		e.revoke(id)
 	}
 	return r.file.Close()
 }

@@ -24,12 +24,12 @@ type endpoint struct {
 	// sendNow never blocks.
 	mu struct {
 		sync.Mutex
-		expiry *time.Timer
-		sock   *net.UnixConn // nil before attach
-		page   *rdma.Memory  // nil before attach and after the end
-		given  map[rdma.RegionID]struct{}
-		taken  uint64 // number of regions revoked; published in the connection page
-		ended  bool
+		expiry  *time.Timer
+		sock    *net.UnixConn // nil before attach
+		page    *rdma.Memory  // nil before attach and after the end
+		granted map[rdma.RegionID]struct{}
+		revoked uint64 // number of regions revoked; published in the connection page
+		ended   bool
 	}
 }
 
@@ -83,7 +83,7 @@ func (e *endpoint) attach(c *net.UnixConn) error {
 		e.mu.expiry.Stop()
 	}
 	e.mu.sock, e.mu.page = c, page
-	e.mu.given = make(map[rdma.RegionID]struct{})
+	e.mu.granted = make(map[rdma.RegionID]struct{})
 	return nil
 }
 
@@ -105,14 +105,14 @@ func (e *endpoint) serve() (reason uint64, err error) {
 		if err != nil {
 			return endProtocol, err
 		}
-		if err := e.give(id); err != nil {
+		if err := e.grant(id); err != nil {
 			return endStuck, err
 		}
 	}
 }
 
 // grant responds to a region request.
-func (e *endpoint) give(id rdma.RegionID) error {
+func (e *endpoint) grant(id rdma.RegionID) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if e.mu.ended {
@@ -134,24 +134,24 @@ func (e *endpoint) give(id rdma.RegionID) error {
 		return sendNow(e.mu.sock, regionReply{id: id}.encode())
 	}
 	if sendErr == nil {
-		e.mu.given[id] = struct{}{}
+		e.mu.granted[id] = struct{}{}
 	}
 	return sendErr
 }
 
 // revoke invalidates the client's table through the connection page, then sends it the ID of the
 // region to unmap.
-func (e *endpoint) take(id rdma.RegionID) {
+func (e *endpoint) revoke(id rdma.RegionID) {
 	err := func() error {
 		e.mu.Lock()
 		defer e.mu.Unlock()
-		if _, ok := e.mu.given[id]; !ok || e.mu.ended {
+		if _, ok := e.mu.granted[id]; !ok || e.mu.ended {
 			return nil
 		}
-		delete(e.mu.given, id)
-		e.mu.taken++
-		store64(e.mu.page.Bytes(), offWord, e.mu.taken)
-		return sendNow(e.mu.sock, drop{id: id, count: e.mu.taken}.encode())
+		delete(e.mu.granted, id)
+		e.mu.revoked++
+		store64(e.mu.page.Bytes(), offWord, e.mu.revoked)
+		return sendNow(e.mu.sock, drop{id: id, count: e.mu.revoked}.encode())
 	}()
 	if err != nil {
 		e.target.log.Info("shm: closing connection because the client stopped reading", "peer", e.peer.Name, "session", e.peer.Session, "err", err)

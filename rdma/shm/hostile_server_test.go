@@ -202,7 +202,7 @@ func TestHostileHandshake(t *testing.T) {
 				_ = f.sock.Close()
 				served <- err
 			}()
-			_, err := f.connect(patience)
+			_, err := f.connect(waitTimeout)
 			require.NoError(t, <-served)
 			require.ErrorIs(t, err, c.want)
 			require.ErrorContains(t, err, c.text)
@@ -218,7 +218,7 @@ func TestSilentServer(t *testing.T) {
 	start := time.Now()
 	_, err := f.connect(50 * time.Millisecond)
 	require.ErrorIs(t, err, rdma.ErrTimeout)
-	require.Less(t, time.Since(start), patience)
+	require.Less(t, time.Since(start), waitTimeout)
 }
 
 // An invalid message after the handshake ends the connection without mapping any memory.
@@ -251,7 +251,7 @@ func TestHostileMessages(t *testing.T) {
 	for _, c := range cases {
 		t.Run(c.name, func(t *testing.T) {
 			f := newFakeServer(t)
-			conn := f.welcomed(patience)
+			conn := f.welcomed(waitTimeout)
 			asked := make(chan error, 1)
 			go func() {
 				var buf [maxMessage]byte
@@ -265,7 +265,7 @@ func TestHostileMessages(t *testing.T) {
 			require.NoError(t, <-asked)
 			require.ErrorIs(t, err, rdma.ErrHandshake)
 			require.ErrorContains(t, err, c.text)
-			ended(t, "connection", conn.Done())
+			awaitDone(t, "connection", conn.Done())
 			require.ErrorIs(t, conn.Err(), rdma.ErrHandshake)
 			require.False(t, conn.HasRegion(id))
 		})
@@ -273,7 +273,7 @@ func TestHostileMessages(t *testing.T) {
 }
 
 // An AddRegion timeout does not end the connection.
-func TestSilentRegion(t *testing.T) {
+func TestAddRegionTimeout(t *testing.T) {
 	f := newFakeServer(t)
 	conn := f.welcomed(time.Second)
 	const size = 1 << 16
@@ -288,7 +288,7 @@ func TestSilentRegion(t *testing.T) {
 
 // If the connection page counts a revocation but no drop message arrives, READs fail after the
 // timeout.
-func TestUnexplainedState(t *testing.T) {
+func TestMissingDropMessage(t *testing.T) {
 	f := newFakeServer(t)
 	conn := f.welcomed(time.Second)
 	const size = 1 << 16

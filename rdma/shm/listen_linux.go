@@ -168,7 +168,7 @@ func checkVacant(path string) error {
 	if info.Mode().Type() != fs.ModeSocket {
 		return fmt.Errorf("shm: %s exists and is not a socket (mode %s); remove it or choose another path", path, info.Mode().Type())
 	}
-	if !answered(path) {
+	if !isListening(path) {
 		return nil
 	}
 	return fmt.Errorf("shm: socket %s is in use by another process; stop it or choose another path", path)
@@ -176,7 +176,7 @@ func checkVacant(path string) error {
 
 // isListening reports whether a process may be listening at path. Inconclusive errors count as
 // listening.
-func answered(path string) bool {
+func isListening(path string) bool {
 	c, err := net.DialTimeout("unixpacket", path, time.Second)
 	if err == nil {
 		_ = c.Close()
@@ -189,7 +189,7 @@ func answered(path string) bool {
 func removeStale(pattern string) {
 	paths, _ := filepath.Glob(pattern)
 	for _, path := range paths {
-		if info, err := os.Lstat(path); err == nil && info.Mode().Type() == fs.ModeSocket && !answered(path) {
+		if info, err := os.Lstat(path); err == nil && info.Mode().Type() == fs.ModeSocket && !isListening(path) {
 			_ = os.Remove(path)
 			_ = os.Remove(path + ".lock")
 		}
@@ -206,7 +206,7 @@ func lockFile(path string) (unlock func(), err error) {
 		}
 		err = unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB)
 		// The file may have been removed by its last holder between open and lock.
-		if err == nil && stillThere(f, path) {
+		if err == nil && isSameFile(f, path) {
 			return func() { _ = f.Close() }, nil
 		}
 		_ = f.Close()
@@ -220,7 +220,7 @@ func lockFile(path string) (unlock func(), err error) {
 	}
 }
 
-func stillThere(f *os.File, path string) bool {
+func isSameFile(f *os.File, path string) bool {
 	a, err := f.Stat()
 	if err != nil {
 		return false

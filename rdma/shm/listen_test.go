@@ -43,7 +43,7 @@ func TestSocketPath(t *testing.T) {
 		deadSocket(t, path)
 		tg, err := newTarget(t, &Provider{SocketPath: path})
 		require.NoError(t, err)
-		require.True(t, answered(path))
+		require.True(t, isListening(path))
 		require.NoError(t, tg.Close())
 		left, err := os.ReadDir(filepath.Dir(path))
 		require.NoError(t, err)
@@ -55,7 +55,7 @@ func TestSocketPath(t *testing.T) {
 		require.NoError(t, err)
 		_, err = newTarget(t, &Provider{SocketPath: path})
 		require.ErrorContains(t, err, "in use")
-		require.True(t, answered(path))
+		require.True(t, isListening(path))
 	})
 	t.Run("regular file is kept", func(t *testing.T) {
 		path := filepath.Join(t.TempDir(), "precious")
@@ -169,12 +169,12 @@ func TestForeignDefaultDirectory(t *testing.T) {
 	usual := filepath.Join(base, fmt.Sprintf("kvd-%d", os.Getuid()))
 	require.NoError(t, os.Symlink(t.TempDir(), usual)) // a symlink is rejected like another user's directory
 	for range 2 {
-		var said bytes.Buffer
-		tg, err := (&Provider{}).NewTarget(rdma.TargetConfig{NodeID: 1, BootID: 2, Logger: slog.New(slog.NewTextHandler(&said, nil))})
+		var output bytes.Buffer
+		tg, err := (&Provider{}).NewTarget(rdma.TargetConfig{NodeID: 1, BootID: 2, Logger: slog.New(slog.NewTextHandler(&output, nil))})
 		require.NoError(t, err)
-		require.True(t, answered(filepath.Join(usual+"-1", "1-2.sock")))
-		require.Contains(t, said.String(), "level=WARN")
-		require.Contains(t, said.String(), "--shm-dir")
+		require.True(t, isListening(filepath.Join(usual+"-1", "1-2.sock")))
+		require.Contains(t, output.String(), "level=WARN")
+		require.Contains(t, output.String(), "--shm-dir")
 		require.NoError(t, tg.Close())
 	}
 	for i := 2; i < ownDirs; i++ {
@@ -182,10 +182,10 @@ func TestForeignDefaultDirectory(t *testing.T) {
 	}
 	require.NoError(t, os.RemoveAll(usual+"-1"))
 	require.NoError(t, os.Symlink(t.TempDir(), usual+"-1"))
-	var said bytes.Buffer
-	_, err := (&Provider{}).NewTarget(rdma.TargetConfig{NodeID: 1, BootID: 2, Logger: slog.New(slog.NewTextHandler(&said, nil))})
+	var output bytes.Buffer
+	_, err := (&Provider{}).NewTarget(rdma.TargetConfig{NodeID: 1, BootID: 2, Logger: slog.New(slog.NewTextHandler(&output, nil))})
 	require.ErrorIs(t, err, rdma.ErrUnsupported, "the node must be able to start without shm")
-	require.Contains(t, said.String(), "level=WARN")
+	require.Contains(t, output.String(), "level=WARN")
 	// An explicitly configured directory has no fallback.
 	_, err = (&Provider{SocketDir: filepath.Join(usual+"-2", "x")}).NewTarget(rdma.TargetConfig{NodeID: 1, BootID: 2})
 	require.Error(t, err)

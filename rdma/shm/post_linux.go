@@ -42,7 +42,7 @@ func (c *conn) read(b *rdma.Batch) error {
 		// The comparisons avoid overflow. An unknown region has length zero.
 		if n == 0 || n > uint64(len(m)) || r.Offset > uint64(len(m))-n {
 			s.inside.Add(-1)
-			return c.outside(r, m)
+			return c.accessError(r, m)
 		}
 		copyOut(r.Dst, m[r.Offset:r.Offset+n])
 		r.N = len(r.Dst)
@@ -83,7 +83,7 @@ func (c *conn) unusable(alive bool, state uint64) error {
 }
 
 // accessError returns the error for an invalid READ. A connection error takes precedence.
-func (c *conn) outside(r *rdma.Read, m []byte) error {
+func (c *conn) accessError(r *rdma.Read, m []byte) error {
 	if err := c.Err(); err != nil {
 		return err
 	}

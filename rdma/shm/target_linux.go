@@ -42,7 +42,7 @@ func (p *Provider) NewTarget(cfg rdma.TargetConfig) (rdma.Target, error) {
 	}
 	t.mu.pending = make(map[token]*endpoint)
 	t.mu.domains = make(map[*domain]struct{})
-	t.mu.shaking = make(map[*net.UnixConn]struct{})
+	t.mu.handshaking = make(map[*net.UnixConn]struct{})
 	t.running.Go(t.acceptLoop)
 	t.log.Info("shm: listening", "socket", path, "uids", t.uids.String())
 	return t, nil
@@ -67,10 +67,10 @@ type target struct {
 	// domain.mu inside endpoint.mu.
 	mu struct {
 		sync.Mutex
-		pending map[token]*endpoint // accepted, not connected yet
-		domains map[*domain]struct{}
-		shaking map[*net.UnixConn]struct{} // sockets that have not sent a token yet
-		closed  bool
+		pending     map[token]*endpoint // accepted, not connected yet
+		domains     map[*domain]struct{}
+		handshaking map[*net.UnixConn]struct{} // sockets that have not sent a token yet
+		closed      bool
 	}
 }
 
@@ -110,7 +110,7 @@ func (t *target) Close() error {
 	t.mu.closed = true
 	domains := t.mu.domains
 	t.mu.domains = nil
-	for c := range t.mu.shaking {
+	for c := range t.mu.handshaking {
 		_ = c.Close() // unblocks the goroutine reading from c
 	}
 	t.mu.Unlock()
@@ -179,17 +179,17 @@ func (t *target) acceptLoop() {
 func (t *target) beginHandshake(c *net.UnixConn) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.mu.closed || len(t.mu.shaking) >= maxHandshakes {
+	if t.mu.closed || len(t.mu.handshaking) >= maxHandshakes {
 		return false
 	}
-	t.mu.shaking[c] = struct{}{}
+	t.mu.handshaking[c] = struct{}{}
 	return true
 }
 
 func (t *target) endHandshake(c *net.UnixConn) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	delete(t.mu.shaking, c)
+	delete(t.mu.handshaking, c)
 }
 
 // refuse sends the reason for a rejection, if that is possible without blocking.

@@ -22,7 +22,7 @@ func rawClient(t testing.TB, path string) *net.UnixConn {
 	c, err := net.DialUnix("unixpacket", nil, &net.UnixAddr{Name: path, Net: "unixpacket"})
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = c.Close() })
-	require.NoError(t, c.SetDeadline(time.Now().Add(patience)))
+	require.NoError(t, c.SetDeadline(time.Now().Add(waitTimeout)))
 	return c
 }
 
@@ -78,7 +78,7 @@ func TestHostileClients(t *testing.T) {
 		require.NoError(t, err)
 		_, err = c.Write([]byte("what"))
 		require.NoError(t, err)
-		ended(t, "endpoint", ep.Done())
+		awaitDone(t, "endpoint", ep.Done())
 	})
 	t.Run("does not read", func(t *testing.T) {
 		_, answer, ep := s.accept()
@@ -91,7 +91,7 @@ func TestHostileClients(t *testing.T) {
 			_, err = c.Write(encodeGetRegion(99))
 		}
 		require.False(t, errors.Is(err, os.ErrDeadlineExceeded), "the server waited for a client that does not read")
-		ended(t, "endpoint", ep.Done())
+		awaitDone(t, "endpoint", ep.Done())
 	})
 	require.NoError(t, s.read(good, 64, 64))
 	require.NoError(t, good.Err())
@@ -139,9 +139,9 @@ func TestOtherUser(t *testing.T) {
 		require.Equal(t, "connected", try(t, []uint32{0, 54321}))
 	})
 	t.Run("others listed", func(t *testing.T) {
-		said := try(t, []uint32{0, 54322})
-		require.Contains(t, said, rdma.ErrRevoked.Error())
-		require.Contains(t, said, "user 54321 may not connect, allowed: 0, 54322")
+		output := try(t, []uint32{0, 54322})
+		require.Contains(t, output, rdma.ErrRevoked.Error())
+		require.Contains(t, output, "user 54321 may not connect, allowed: 0, 54322")
 	})
 }
 
@@ -167,7 +167,7 @@ func TestMaxConnections(t *testing.T) {
 	require.ErrorIs(t, err, rdma.ErrExhausted)
 	require.NoError(t, expected.Close())
 	require.NoError(t, c.Close())
-	ended(t, "endpoint", ep.Done())
+	awaitDone(t, "endpoint", ep.Done())
 	s.connect()
 	s.connect()
 }
@@ -211,7 +211,7 @@ func TestRegisterNotShareable(t *testing.T) {
 }
 
 // Memory may be freed as soon as Deregister returns, even with a region request in flight.
-func TestMemoryFreedWhileGiven(t *testing.T) {
+func TestFreeDuringRegionRequest(t *testing.T) {
 	s := newPair(t, &Provider{})
 	c := s.connect()
 	for i := range 200 {

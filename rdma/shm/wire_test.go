@@ -11,9 +11,9 @@ import (
 
 // messages holds a sample of each message type and a function that decodes and re-encodes it.
 var messages = []struct {
-	name   string
-	sample []byte
-	again  func([]byte) ([]byte, error)
+	name      string
+	sample    []byte
+	roundTrip func([]byte) ([]byte, error)
 }{
 	{"offer", offer{host: "boot/mnt:[1]/pid:[2]"}.encode(), func(b []byte) ([]byte, error) {
 		m, err := decodeOffer(b)
@@ -58,14 +58,14 @@ func TestMessages(t *testing.T) {
 	for _, m := range messages {
 		t.Run(m.name, func(t *testing.T) {
 			require.LessOrEqual(t, len(m.sample), maxMessage)
-			got, err := m.again(m.sample)
+			got, err := m.roundTrip(m.sample)
 			require.NoError(t, err)
 			require.Equal(t, m.sample, got)
 			for n := range m.sample {
-				_, err := m.again(m.sample[:n])
+				_, err := m.roundTrip(m.sample[:n])
 				require.ErrorIs(t, err, rdma.ErrHandshake, "the first %d bytes", n)
 			}
-			_, err = m.again(append(bytes.Clone(m.sample), 0))
+			_, err = m.roundTrip(append(bytes.Clone(m.sample), 0))
 			require.ErrorIs(t, err, rdma.ErrHandshake, "trailing byte")
 		})
 	}
@@ -86,14 +86,14 @@ func FuzzMessages(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, which byte, b []byte) {
 		m := messages[int(which)%len(messages)]
-		again, err := m.again(b)
+		roundTrip, err := m.roundTrip(b)
 		if err != nil {
 			require.ErrorIs(t, err, rdma.ErrHandshake)
 			return
 		}
 		// A reply of status other than 1 is read as unknown, and written as 0.
 		if m.name != "region" {
-			require.Equal(t, b, again)
+			require.Equal(t, b, roundTrip)
 		}
 	})
 }

@@ -46,7 +46,7 @@ func history(t *testing.T, seed uint64) string {
 	})
 	require.NoError(t, err)
 	defer f.Close()
-	p := &player{t: t, f: f, clk: clk, rnd: rand.New(rand.NewPCG(seed, 1))}
+	p := &workload{t: t, f: f, clk: clk, rnd: rand.New(rand.NewPCG(seed, 1))}
 	p.mem, err = rdma.AllocMemory("history", 4096, rdma.MemoryOptions{})
 	require.NoError(t, err)
 	defer func() { require.NoError(t, p.mem.Free()) }()
@@ -62,7 +62,7 @@ func history(t *testing.T, seed uint64) string {
 	return p.out.String()
 }
 
-type player struct {
+type workload struct {
 	t      *testing.T
 	f      *Fabric
 	clk    *clock.Manual
@@ -77,7 +77,7 @@ type player struct {
 	out    strings.Builder
 }
 
-func (p *player) boot() {
+func (p *workload) boot() {
 	p.boots++
 	target, err := p.f.Host("s").NewTarget(rdma.TargetConfig{BootID: p.boots})
 	require.NoError(p.t, err)
@@ -87,7 +87,7 @@ func (p *player) boot() {
 	require.NoError(p.t, err)
 }
 
-func (p *player) act() {
+func (p *workload) act() {
 	switch n := p.rnd.IntN(100); {
 	case n < 50:
 		p.post(p.rnd.IntN(len(p.conns)))
@@ -109,7 +109,7 @@ func (p *player) act() {
 	}
 }
 
-func (p *player) post(i int) {
+func (p *workload) post(i int) {
 	c := p.conns[i]
 	if c == nil || c.Err() != nil {
 		dial, err := p.ini.Prepare(context.Background())
@@ -134,7 +134,7 @@ func (p *player) post(i int) {
 }
 
 // step runs the next event and logs the batches that it completed.
-func (p *player) step() bool {
+func (p *workload) step() bool {
 	at, ok := p.f.Next()
 	if !ok {
 		return false
@@ -162,7 +162,7 @@ func (p *player) step() bool {
 }
 
 // settle runs all remaining events and checks that every batch completed.
-func (p *player) settle() {
+func (p *workload) settle() {
 	for p.step() {
 	}
 	for _, n := range p.posted {
@@ -175,7 +175,7 @@ func TestTornReadsMix(t *testing.T) {
 	f, err := New(Config{Seed: 5, TearOneIn: 2, Pause: Range{Max: 50 * time.Microsecond}})
 	require.NoError(t, err)
 	defer f.Close()
-	p := &player{t: t, f: f}
+	p := &workload{t: t, f: f}
 	p.mem, err = rdma.AllocMemory("torn", 4096, rdma.MemoryOptions{})
 	require.NoError(t, err)
 	p.ini, err = f.Host("c").NewInitiator(rdma.InitiatorConfig{})
@@ -279,7 +279,7 @@ func TestConfigValidate(t *testing.T) {
 	}
 }
 
-func TestTargetsOfAHost(t *testing.T) {
+func TestOneTargetPerHost(t *testing.T) {
 	f, err := New(Config{})
 	require.NoError(t, err)
 	defer f.Close()

@@ -20,7 +20,7 @@ type conn struct {
 	done chan struct{}
 	err  error // non-nil once the connection has ended
 
-	keys     map[rdma.RegionID]known
+	keys     map[rdma.RegionID]remoteRegion
 	queue    []request
 	executed int
 	reads    int // number of READs in queue
@@ -33,7 +33,7 @@ type conn struct {
 }
 
 // remoteRegion is a region added by AddRegion.
-type known struct {
+type remoteRegion struct {
 	key    uint64
 	length uint64
 }
@@ -46,9 +46,9 @@ type request struct {
 }
 
 func newConn(i *initiator, t *target, ep *endpoint, id uint64) *conn {
-	c := &conn{f: i.f, id: id, ini: i, t: t, ep: ep, done: make(chan struct{}), keys: make(map[rdma.RegionID]known)}
+	c := &conn{f: i.f, id: id, ini: i, t: t, ep: ep, done: make(chan struct{}), keys: make(map[rdma.RegionID]remoteRegion)}
 	for _, e := range []*event{&c.execute, &c.deliver, &c.timeout, &c.ended} {
-		e.of = id
+		e.owner = id
 	}
 	c.execute.run = c.executeLocked
 	c.deliver.run = c.deliverLocked
@@ -70,7 +70,7 @@ func (c *conn) AddRegion(id rdma.RegionID, length uint64, attr []byte) error {
 	if err != nil {
 		return fmt.Errorf("region %d: %w", id, err)
 	}
-	c.keys[id] = known{key, length}
+	c.keys[id] = remoteRegion{key, length}
 	return nil
 }
 
@@ -100,7 +100,7 @@ func (c *conn) Close() error {
 func (c *conn) Post(b *rdma.Batch) {
 	c.f.mu.Lock()
 	defer c.f.mu.Unlock()
-	if err := c.refuseLocked(b); err != nil {
+	if err := c.validateLocked(b); err != nil {
 		b.Complete(err)
 		return
 	}
@@ -114,7 +114,7 @@ func (c *conn) Post(b *rdma.Batch) {
 
 // validateLocked checks a batch before it is queued. Errors detected locally do not end the
 // connection.
-func (c *conn) refuseLocked(b *rdma.Batch) error {
+func (c *conn) validateLocked(b *rdma.Batch) error {
 	if c.err != nil {
 		return c.err
 	}
@@ -139,7 +139,7 @@ func (c *conn) refuseLocked(b *rdma.Batch) error {
 
 // blockedLocked reports whether the target is unreachable.
 func (c *conn) blockedLocked() bool {
-	return c.t.dead && c.t.left == nil || c.f.mu.partitions[pair(c.ini.host, c.t.host)]
+	return c.t.dead && c.t.snapshot == nil || c.f.mu.partitions[pair(c.ini.host, c.t.host)]
 }
 
 // finishLocked ends the connection, fails outstanding batches with err and notifies the target if
@@ -149,7 +149,7 @@ func (c *conn) finishLocked(err error) {
 		return
 	}
 	c.err = err
-	c.f.mu.told++
+	c.f.mu.notified++
 	c.f.cancelLocked(&c.execute)
 	c.f.cancelLocked(&c.deliver)
 	c.f.cancelLocked(&c.timeout)
@@ -161,7 +161,7 @@ func (c *conn) finishLocked(err error) {
 	c.queue, c.executed, c.reads = nil, 0, 0
 	close(c.done)
 	if !c.ep.ended {
-		c.ep.hearLocked()
+		c.ep.notifyClosedLocked()
 	}
 }
 

@@ -14,17 +14,17 @@ type event struct {
 	at time.Time
 	// Simultaneous events are ordered by owner and then by seq. This keeps random draws independent
 	// of the order in which goroutines post to different connections.
-	of  uint64 // connection or endpoint ID
-	seq uint64 // scheduling order
-	pos int    // heap index plus one; 0 if not scheduled
-	run func() // called with Fabric.mu held
+	owner uint64 // connection or endpoint ID
+	seq   uint64 // scheduling order
+	pos   int    // heap index plus one; 0 if not scheduled
+	run   func() // called with Fabric.mu held
 }
 
 type eventQueue []*event
 
 func (q eventQueue) Len() int { return len(q) }
 func (q eventQueue) Less(i, j int) bool {
-	return cmp.Or(q[i].at.Compare(q[j].at), cmp.Compare(q[i].of, q[j].of), cmp.Compare(q[i].seq, q[j].seq)) < 0
+	return cmp.Or(q[i].at.Compare(q[j].at), cmp.Compare(q[i].owner, q[j].owner), cmp.Compare(q[i].seq, q[j].seq)) < 0
 }
 func (q eventQueue) Swap(i, j int) {
 	q[i], q[j] = q[j], q[i]
@@ -78,10 +78,10 @@ func (f *Fabric) Step() bool {
 
 // Notifications returns the number of completions and disconnects delivered to clients. A change
 // across Step means that a client goroutine may have been woken.
-func (f *Fabric) Told() uint64 {
+func (f *Fabric) Notifications() uint64 {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.mu.told
+	return f.mu.notified
 }
 
 // Next returns the time of the next event, or false if there is none.

@@ -113,7 +113,7 @@ func (c *conn) tearLocked(r *rdma.Read) {
 // moveLocked acts as the target's NIC: it checks the key and bounds and copies one piece.
 func (c *conn) moveLocked(r *rdma.Read, p piece) error {
 	key := c.keys[r.Region].key
-	mem := c.t.left[key]
+	mem := c.t.snapshot[key]
 	if reg := c.t.keys[key]; reg != nil && reg.d == c.ep.d {
 		mem = reg.mem
 	}
@@ -178,7 +178,7 @@ func (c *conn) deliverLocked() {
 // popLocked completes queue[0], which returns the batch to its caller.
 func (c *conn) popLocked(err error) {
 	b := c.queue[0].b
-	c.f.mu.told++
+	c.f.mu.notified++
 	c.reads -= len(b.Reads)
 	n := copy(c.queue, c.queue[1:])
 	c.queue[n] = request{}

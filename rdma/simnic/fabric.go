@@ -27,7 +27,7 @@ type Fabric struct {
 		events     eventQueue
 		seq        uint64
 		lastID     uint64
-		told       uint64
+		notified   uint64
 		closed     bool
 		targets    map[string]*target // current target of each host
 		conns      map[uint64]*conn   // open connections
@@ -131,7 +131,7 @@ func (f *Fabric) Kill(name string) {
 	}
 	t.dead = true // set first so that closeLocked does not notify clients
 	if f.cfg.Mapped {
-		t.leaveMemoryLocked()
+		t.snapshotMemoryLocked()
 	}
 	t.closeLocked()
 }
@@ -184,7 +184,7 @@ func (f *Fabric) reconcileLocked() {
 	}
 	for _, id := range slices.Sorted(maps.Keys(f.mu.endpoints)) {
 		if ep := f.mu.endpoints[id]; ep.overdue || ep.conn != nil && ep.conn.err != nil {
-			ep.hearLocked()
+			ep.notifyClosedLocked()
 		}
 	}
 }

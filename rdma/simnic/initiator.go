@@ -51,7 +51,7 @@ func closedError() error { return fmt.Errorf("%w: connection closed locally", rd
 type dial struct {
 	ini   *initiator
 	nonce uint64
-	over  bool // guarded by the fabric's lock
+	used  bool // guarded by the fabric's lock
 }
 
 func (d *dial) Offer() []byte { return encodeOffer(d.nonce) }
@@ -59,17 +59,17 @@ func (d *dial) Offer() []byte { return encodeOffer(d.nonce) }
 func (d *dial) Abort() {
 	d.ini.f.mu.Lock()
 	defer d.ini.f.mu.Unlock()
-	d.over = true
+	d.used = true
 }
 
 func (d *dial) Connect(ctx context.Context, msg []byte) (rdma.Conn, error) {
 	f := d.ini.f
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if d.over {
+	if d.used {
 		return nil, fmt.Errorf("%w: the dial was used or aborted", rdma.ErrClosed)
 	}
-	d.over = true
+	d.used = true
 	if err := ctx.Err(); err != nil {
 		return nil, fmt.Errorf("simnic: connect: %w", err)
 	}

@@ -12,7 +12,7 @@ import (
 )
 
 // The order of simultaneous posts on different connections must not affect the results.
-func TestPostsOfOneMomentHaveNoOrder(t *testing.T) {
+func TestSimultaneousPostsCommute(t *testing.T) {
 	differ := false
 	for seed := range uint64(20) {
 		one, other := posts(t, seed, 0, 1), posts(t, seed, 1, 0)
@@ -33,7 +33,7 @@ func posts(t *testing.T, seed uint64, order ...int) []string {
 	})
 	require.NoError(t, err)
 	defer f.Close()
-	p := &player{t: t, f: f, clk: clk}
+	p := &workload{t: t, f: f, clk: clk}
 	p.mem, err = rdma.AllocMemory("moment", 4096, rdma.MemoryOptions{})
 	require.NoError(t, err)
 	defer func() { require.NoError(t, p.mem.Free()) }()

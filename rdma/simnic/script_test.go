@@ -49,14 +49,14 @@ type script struct {
 	conns     map[string]rdma.Conn
 	endpoints map[string]rdma.Endpoint
 	batches   []*named
-	told      map[string]bool
+	notified  map[string]bool
 	out       strings.Builder
 }
 
 type named struct {
-	name string
-	b    *rdma.Batch
-	told bool
+	name     string
+	b        *rdma.Batch
+	notified bool
 }
 
 var epoch = time.Unix(0, 0)
@@ -118,7 +118,7 @@ func (s *script) do(d *datadriven.TestData) string {
 	default:
 		d.Fatalf(s.t, "unknown command %q", d.Cmd)
 	}
-	s.tell()
+	s.report()
 	if s.out.Len() == 0 {
 		return "ok\n"
 	}
@@ -127,7 +127,7 @@ func (s *script) do(d *datadriven.TestData) string {
 
 func (s *script) new(d *datadriven.TestData) {
 	s.end()
-	*s = script{t: s.t, clock: clock.NewManual(epoch), conns: map[string]rdma.Conn{}, endpoints: map[string]rdma.Endpoint{}, told: map[string]bool{}}
+	*s = script{t: s.t, clock: clock.NewManual(epoch), conns: map[string]rdma.Conn{}, endpoints: map[string]rdma.Endpoint{}, notified: map[string]bool{}}
 	cfg := Config{Clock: s.clock, Stepped: true}
 	span := func(name string, r *Range) {
 		var v string
@@ -226,20 +226,20 @@ func (s *script) run(d time.Duration) {
 			s.clock.Advance(at.Sub(now))
 		}
 		require.True(s.t, s.f.Step())
-		s.tell()
+		s.report()
 	}
 	s.clock.Advance(end.Sub(s.clock.Now()))
 	require.False(s.t, s.f.Step())
 }
 
 // report prints new completions and disconnects.
-func (s *script) tell() {
+func (s *script) report() {
 	now := s.clock.Now().Sub(epoch)
 	for _, n := range s.batches {
-		if n.told || !n.b.Completed() {
+		if n.notified || !n.b.Completed() {
 			continue
 		}
-		n.told = true
+		n.notified = true
 		fmt.Fprintf(&s.out, "%v %s: ", now, n.name)
 		if n.b.Err() != nil {
 			fmt.Fprintln(&s.out, n.b.Err())
@@ -255,12 +255,12 @@ func (s *script) tell() {
 		fmt.Fprintln(&s.out)
 	}
 	for _, name := range s.names {
-		if c := s.conns[name]; c != nil && !s.told["conn "+name] && over(c.Done()) {
-			s.told["conn "+name] = true
+		if c := s.conns[name]; c != nil && !s.notified["conn "+name] && isDone(c.Done()) {
+			s.notified["conn "+name] = true
 			fmt.Fprintf(&s.out, "%v conn %s ended: %v\n", now, name, c.Err())
 		}
-		if !s.told["ep "+name] && over(s.endpoints[name].Done()) {
-			s.told["ep "+name] = true
+		if !s.notified["ep "+name] && isDone(s.endpoints[name].Done()) {
+			s.notified["ep "+name] = true
 			fmt.Fprintf(&s.out, "%v endpoint %s ended\n", now, name)
 		}
 	}
@@ -273,7 +273,7 @@ func sep(i int) string {
 	return " "
 }
 
-func over(done <-chan struct{}) bool {
+func isDone(done <-chan struct{}) bool {
 	select {
 	case <-done:
 		return true

@@ -20,7 +20,7 @@ type target struct {
 	closed bool
 	holds  int
 
-	left map[uint64][]byte // memory at the time of Kill, by key; see Config.Mapped
+	snapshot map[uint64][]byte // memory at the time of Kill, by key; see Config.Mapped
 
 	domains map[*domain]uint64 // the value is an ID that makes iteration deterministic
 	keys    map[uint64]*region
@@ -90,11 +90,11 @@ func (t *target) closeLocked() {
 
 // snapshotMemoryLocked preserves a killed target's memory for its clients and schedules their
 // disconnect notifications.
-func (t *target) leaveMemoryLocked() {
-	t.left = map[uint64][]byte{}
+func (t *target) snapshotMemoryLocked() {
+	t.snapshot = map[uint64][]byte{}
 	for key, r := range t.keys {
-		t.left[key] = make([]byte, len(r.mem))
-		rdma.CopyExposed(t.left[key], r.mem)
+		t.snapshot[key] = make([]byte, len(r.mem))
+		rdma.CopyExposed(t.snapshot[key], r.mem)
 	}
 	for _, id := range slices.Sorted(maps.Keys(t.f.mu.conns)) {
 		if c := t.f.mu.conns[id]; c.t == t {
@@ -174,7 +174,7 @@ func (d *domain) Accept(ctx context.Context, _ rdma.Peer, offer []byte) ([]byte,
 	for d.t.pendingLocked(ep.token) != nil {
 		ep.token = f.mu.rnd.Uint64()
 	}
-	ep.expire.of, ep.expire.run = ep.id, ep.expireLocked
+	ep.expire.owner, ep.expire.run = ep.id, ep.expireLocked
 	d.pending[ep.token] = ep
 	f.mu.endpoints[ep.id] = ep
 	f.scheduleLocked(&ep.expire, f.cfg.AcceptTimeout)
@@ -266,7 +266,7 @@ func (ep *endpoint) expireLocked() {
 
 // notifyClosedLocked closes the endpoint unless the target is frozen or partitioned from the
 // client.
-func (ep *endpoint) hearLocked() {
+func (ep *endpoint) notifyClosedLocked() {
 	if ep.d.t.frozen || ep.conn != nil && ep.conn.blockedLocked() {
 		return
 	}

@@ -161,10 +161,10 @@ func BenchmarkQuery(b *testing.B) {
 			m, err := rdma.AllocMemory("kvd-tcp-bench", uint64(len(region)), rdma.MemoryOptions{})
 			require.NoError(b, err)
 			copy(m.Bytes(), region)
-			_, err = r.domain.Register(exampleChunk, m)
+			_, err = r.domain.Register(exampleRegion, m)
 			require.NoError(b, err)
 			benchCallers(b, callers, func(batch *rdma.Batch, _ int) { r.conn.PostQuery(batch, query) }, 2*len(want))
-			require.NoError(b, r.domain.Deregister(exampleChunk))
+			require.NoError(b, r.domain.Deregister(exampleRegion))
 			require.NoError(b, m.Free())
 		})
 	}

@@ -7,7 +7,7 @@ import (
 )
 
 // Plaintext is confidential only if the listener and every advertised address are loopback.
-func TestStaysHere(t *testing.T) {
+func TestLoopbackOnly(t *testing.T) {
 	for _, c := range []struct {
 		listening string
 		addrs     []string
@@ -22,7 +22,7 @@ func TestStaysHere(t *testing.T) {
 		{"127.0.0.1:7000", []string{"127.0.0.1:7000", "10.0.0.1:7000"}, false},
 		{"127.0.0.1:7000", []string{"kvd-1.example:7000"}, false},
 	} {
-		require.Equal(t, c.want, staysHere(c.listening, c.addrs), "%+v", c)
+		require.Equal(t, c.want, loopbackOnly(c.listening, c.addrs), "%+v", c)
 	}
 }
 

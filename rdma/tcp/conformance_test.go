@@ -30,12 +30,12 @@ func conformanceFactory(tb testing.TB, settings Provider) rdmatest.Factory {
 		New: func(tb testing.TB) rdmatest.Rig {
 			t, err := settings.NewTarget(rdma.TargetConfig{NodeID: 1, BootID: uint64(time.Now().UnixNano())})
 			require.NoError(tb, err)
-			in, err := settings.NewInitiator(rdma.InitiatorConfig{ConnectTimeout: patience})
+			in, err := settings.NewInitiator(rdma.InitiatorConfig{ConnectTimeout: waitTimeout})
 			require.NoError(tb, err)
 			return rdmatest.Rig{Target: t, Initiator: in, Hold: func() func() { return hold(in.(*initiator)) }}
 		},
 		Query: &rdmatest.QueryExample{
-			Regions: map[rdma.RegionID][]byte{exampleChunk: table},
+			Regions: map[rdma.RegionID][]byte{exampleRegion: table},
 			Query:   query,
 			Want:    want,
 			Bad:     badQueries(query),
@@ -86,8 +86,8 @@ func badQueries(good []byte) [][]byte {
 }
 
 const (
-	exampleChunk = 3
-	exampleSeed  = 99
+	exampleRegion = 3
+	exampleSeed   = 99
 )
 
 // queryExample returns a region that holds one bucket and one object, a query for the object's key,
@@ -95,12 +95,12 @@ const (
 func queryExample(tb testing.TB) (region, query, want []byte) {
 	region = make([]byte, 8192)
 	key, value := []byte("a key"), []byte("and its value")
-	at := layout.Place{Region: exampleChunk, Offset: 4096}
+	at := layout.Place{Region: exampleRegion, Offset: 4096}
 	size := layout.EncodeObject(region[at.Offset:], exampleSeed, at, layout.Object{Version: 5, Key: key, Value: value})
 	word := binary.LittleEndian.Uint64(region[at.Offset:])
 	binary.LittleEndian.PutUint64(region[at.Offset:], layout.WithState(word, layout.StateLive))
 
-	table := layout.Table{ID: 11, Place: layout.Place{Region: exampleChunk, Offset: 64}, Buckets: 1}
+	table := layout.Table{ID: 11, Place: layout.Place{Region: exampleRegion, Offset: 64}, Buckets: 1}
 	var slots [layout.SlotsPerBucket]layout.Slot
 	slots[2] = layout.MakeSlot(layout.HashKey(exampleSeed, key).Fingerprint(), layout.ClassFor(size), at)
 	binary.LittleEndian.PutUint64(region[64:], layout.BucketHeader(table.ID, 0, 0, 0, &slots))
@@ -108,8 +108,8 @@ func queryExample(tb testing.TB) (region, query, want []byte) {
 		binary.LittleEndian.PutUint64(region[64+8*(i+1):], uint64(s))
 	}
 	query = layout.AppendQuery(nil, table, exampleSeed, key)
-	want = layout.AnswerQuery(func(chunk uint32, offset, length uint64) []byte {
-		if chunk != exampleChunk {
+	want = layout.AnswerQuery(func(id uint32, offset, length uint64) []byte {
+		if id != exampleRegion {
 			return nil
 		}
 		return region[offset : offset+length]

@@ -146,7 +146,7 @@ func (c *conn) finish(seen error) {
 		case errors.Is(seen, rdma.ErrRevoked):
 			err = seen
 		default:
-			err = lost(c, seen)
+			err = connLost(c, seen)
 		}
 		c.end.cause = err
 	}
@@ -231,10 +231,10 @@ func (c *conn) start(b *rdma.Batch, query []byte) {
 		return
 	}
 	// The batch may complete at any time now, so b and w must not be accessed.
-	c.role.postedNow()
-	crowd := c.send.crowd()
+	c.role.onPost()
+	morePostsExpected := c.send.morePostsExpected()
 	if flusher {
-		if crowd {
+		if morePostsExpected {
 			// Other callers were woken with this one and are about to post. Yield so that one write
 			// carries all the requests.
 			runtime.Gosched()

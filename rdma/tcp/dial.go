@@ -119,11 +119,11 @@ func (d *dial) Connect(ctx context.Context, encoded []byte) (rdma.Conn, error) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, d.in.timeout)
 	defer cancel()
-	nc, addr, err := d.reach(ctx, a.addrs)
+	nc, addr, err := d.dialAny(ctx, a.addrs)
 	if err != nil {
 		return nil, err
 	}
-	c, err := d.greet(ctx, nc, addr, a)
+	c, err := d.handshake(ctx, nc, addr, a)
 	if err != nil {
 		return nil, errors.Join(err, ignoreClosed(nc.Close()))
 	}
@@ -139,7 +139,7 @@ func ignoreClosed(err error) error {
 
 // dialAny connects to the first reachable address, giving each an equal share of the remaining
 // time.
-func (d *dial) reach(ctx context.Context, addrs []string) (*net.TCPConn, string, error) {
+func (d *dial) dialAny(ctx context.Context, addrs []string) (*net.TCPConn, string, error) {
 	dialer := net.Dialer{KeepAliveConfig: d.in.p.keepAlive(), KeepAlive: keepAliveOff(d.in.p)}
 	deadline, _ := ctx.Deadline()
 	var errs []error
@@ -177,7 +177,7 @@ func connectTimeout(ctx context.Context, step string, err error) error {
 }
 
 // handshake authenticates with the target. On error, the caller must close nc.
-func (d *dial) greet(ctx context.Context, nc *net.TCPConn, addr string, a *answer) (*conn, error) {
+func (d *dial) handshake(ctx context.Context, nc *net.TCPConn, addr string, a *answer) (*conn, error) {
 	raw, err := nc.SyscallConn()
 	if err != nil {
 		return nil, fmt.Errorf("%w: tcp: %w", rdma.ErrConnLost, err)

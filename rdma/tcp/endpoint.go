@@ -52,13 +52,13 @@ func (ep *endpoint) Close() error {
 	ep.mu.Lock()
 	defer ep.mu.Unlock()
 	if ep.mu.nc != nil {
-		hurry(ep.mu.nc)
+		interrupt(ep.mu.nc)
 	}
 	return nil
 }
 
 // interrupt unblocks the goroutine that serves nc.
-func hurry(nc net.Conn) {
+func interrupt(nc net.Conn) {
 	_ = nc.SetWriteDeadline(time.Now().Add(goodbyeTimeout))
 	_ = nc.SetReadDeadline(time.Unix(1, 0))
 }
@@ -97,7 +97,7 @@ func (ep *endpoint) serve(nc net.Conn) {
 	ep.exec.Lock()
 	if ep.exec.revoked {
 		// Close ran after the token was redeemed, but before there was a socket to interrupt.
-		hurry(nc)
+		interrupt(nc)
 	}
 	ep.exec.Unlock()
 
@@ -105,10 +105,10 @@ func (ep *endpoint) serve(nc net.Conn) {
 	err := s.run()
 	switch {
 	case errors.Is(err, rdma.ErrRevoked):
-		sayGoodbye(nc, s.out, codeRevoked)
+		sendBye(nc, s.out, codeRevoked)
 	case errors.Is(err, errProtocol):
 		t.log.Warn("connection closed", "client", ep.peer.Name, "session", ep.peer.Session, "err", err)
-		sayGoodbye(nc, s.out, codeProtocol)
+		sendBye(nc, s.out, codeProtocol)
 	}
 	_ = nc.Close()
 	t.live.Add(-1)
@@ -117,7 +117,7 @@ func (ep *endpoint) serve(nc net.Conn) {
 
 // sendBye sends the pending responses and a bye frame, then waits for the client to disconnect.
 // Closing with unread data would send a reset, which could discard the frame.
-func sayGoodbye(nc net.Conn, out []byte, code uint8) {
+func sendBye(nc net.Conn, out []byte, code uint8) {
 	at := len(out)
 	out = append(out, make([]byte, responseHeaderSize)...)
 	response{kind: kindBye, code: code}.seal(out[at:], false)

@@ -151,7 +151,7 @@ const (
 
 // welcome is the target's reply to hello.
 type welcome struct {
-	verdict      uint16
+	status       uint16
 	nodeID       uint64
 	bootID       uint64
 	maxReadBytes uint64
@@ -161,7 +161,7 @@ func (w welcome) encode() []byte {
 	b := make([]byte, 0, welcomeSize)
 	b = append(b, welcomeMagic[:]...)
 	b = binary.LittleEndian.AppendUint16(b, protocolVersion)
-	b = binary.LittleEndian.AppendUint16(b, w.verdict)
+	b = binary.LittleEndian.AppendUint16(b, w.status)
 	b = binary.LittleEndian.AppendUint32(b, 0)
 	b = binary.LittleEndian.AppendUint64(b, w.nodeID)
 	b = binary.LittleEndian.AppendUint64(b, w.bootID)
@@ -173,19 +173,19 @@ func decodeWelcome(b []byte) (welcome, error) {
 		return welcome{}, fmt.Errorf("%w: tcp: peer is not a kvd node (it sent %q)", rdma.ErrHandshake, b[:min(len(b), 8)])
 	}
 	w := welcome{
-		verdict:      binary.LittleEndian.Uint16(b[10:]),
+		status:       binary.LittleEndian.Uint16(b[10:]),
 		nodeID:       binary.LittleEndian.Uint64(b[16:]),
 		bootID:       binary.LittleEndian.Uint64(b[24:]),
 		maxReadBytes: binary.LittleEndian.Uint64(b[32:]),
 	}
 	version := binary.LittleEndian.Uint16(b[8:])
 	switch {
-	case version != protocolVersion || w.verdict == welcomeVersion:
+	case version != protocolVersion || w.status == welcomeVersion:
 		return welcome{}, fmt.Errorf("%w: tcp: protocol version mismatch: server %d, client %d; upgrade the older side", rdma.ErrHandshake, version, protocolVersion)
-	case w.verdict == welcomeToken:
+	case w.status == welcomeToken:
 		return welcome{}, fmt.Errorf("%w: tcp: server rejected the token (already used, expired or issued before a restart)", rdma.ErrRevoked)
-	case w.verdict != welcomeOK:
-		return welcome{}, fmt.Errorf("%w: tcp: handshake status is %d, want %d", rdma.ErrHandshake, w.verdict, welcomeOK)
+	case w.status != welcomeOK:
+		return welcome{}, fmt.Errorf("%w: tcp: handshake status is %d, want %d", rdma.ErrHandshake, w.status, welcomeOK)
 	}
 	return w, nil
 }

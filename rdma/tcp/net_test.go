@@ -39,13 +39,13 @@ func newProxy(tb testing.TB, target string, up, down func(at int, piece []byte) 
 			client.Close()
 			return
 		}
-		pump := func(dst, src net.Conn, spoil func(int, []byte) bool) {
+		pump := func(dst, src net.Conn, corrupt func(int, []byte) bool) {
 			defer dst.Close()
 			defer src.Close()
 			buf := make([]byte, 4096)
 			for at := 0; ; {
 				n, err := src.Read(buf)
-				if n > 0 && spoil != nil && !spoil(at, buf[:n]) {
+				if n > 0 && corrupt != nil && !corrupt(at, buf[:n]) {
 					return
 				}
 				at += n
@@ -66,7 +66,7 @@ func newProxy(tb testing.TB, target string, up, down func(at int, piece []byte) 
 
 // connectVia dials through the proxy.
 func (r *rig) connectVia(addr string) (rdma.Conn, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	defer cancel()
 	d, err := r.in.Prepare(ctx)
 	require.NoError(r.tb, err)
@@ -83,10 +83,10 @@ func (r *rig) connectVia(addr string) (rdma.Conn, error) {
 }
 
 // corruptor corrupts one random byte in one direction, or closes the connection at that byte.
-func spoiler(rnd *mrand.Rand) (up, down func(from int, piece []byte) bool) {
+func corruptor(rnd *mrand.Rand) (up, down func(from int, piece []byte) bool) {
 	at, cut, upwards := rnd.IntN(20000), rnd.IntN(2) == 0, rnd.IntN(2) == 0
 	noise := byte(1 + rnd.IntN(255))
-	spoil := func(from int, piece []byte) bool {
+	corrupt := func(from int, piece []byte) bool {
 		if at < from || at >= from+len(piece) {
 			return true
 		}
@@ -94,21 +94,21 @@ func spoiler(rnd *mrand.Rand) (up, down func(from int, piece []byte) bool) {
 		return !cut
 	}
 	if upwards {
-		return spoil, nil
+		return corrupt, nil
 	}
-	return nil, spoil
+	return nil, corrupt
 }
 
 // A corrupted or truncated stream must not cause a hang, a panic or a READ of the wrong length.
 // Higher layers detect corrupted payloads.
-func TestSpoiledStream(t *testing.T) {
+func TestCorruptStream(t *testing.T) {
 	r := newUnconnected(t, Provider{HandshakeTimeout: time.Second}, 1<<20)
 	seed := uint64(time.Now().UnixNano())
 	rnd := mrand.New(mrand.NewPCG(seed, 0))
 	t.Logf("seed %d", seed)
 	failed := 0
 	for range 60 {
-		up, down := spoiler(rnd)
+		up, down := corruptor(rnd)
 		p := newProxy(t, r.target.ln.Addr().String(), up, down)
 		c, err := r.connectVia(p.ln.Addr().String())
 		if err != nil {
@@ -138,10 +138,10 @@ func TestSpoiledStream(t *testing.T) {
 }
 
 // Both sides reject an invalid handshake instead of hanging.
-func TestStrangers(t *testing.T) {
+func TestInvalidHandshake(t *testing.T) {
 	version3 := encodeHello(token{})
 	version3[8] = protocolVersion + 1
-	for name, say := range map[string][]byte{
+	for name, send := range map[string][]byte{
 		"http":            []byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n................................"),
 		"noise":           {0xff, 0xfe, 0xfd},
 		"nothing":         {},
@@ -155,9 +155,9 @@ func TestStrangers(t *testing.T) {
 			nc, err := net.Dial("tcp", r.target.ln.Addr().String())
 			require.NoError(t, err)
 			defer nc.Close()
-			_, err = nc.Write(say)
+			_, err = nc.Write(send)
 			require.NoError(t, err)
-			require.NoError(t, nc.SetDeadline(time.Now().Add(patience)))
+			require.NoError(t, nc.SetDeadline(time.Now().Add(waitTimeout)))
 			got, err := io.ReadAll(nc)
 			if err != nil { // unread data causes a reset
 				require.False(t, isTimeout(err), "the target neither answered nor hung up")
@@ -185,7 +185,7 @@ func TestStrangers(t *testing.T) {
 			var wg sync.WaitGroup
 			wg.Go(func() {
 				if nc, err := ln.Accept(); err == nil {
-					_, _ = nc.Write(say)
+					_, _ = nc.Write(send)
 					_, _ = io.Copy(io.Discard, nc)
 					nc.Close()
 				}
@@ -270,7 +270,7 @@ func testSlowClient(t *testing.T, p Provider) {
 	require.NoError(t, slowEP.Close(), "a stuck client can be revoked")
 	select {
 	case <-slowEP.Done():
-	case <-time.After(patience):
+	case <-time.After(waitTimeout):
 		t.Fatal("endpoint of a stuck client not done")
 	}
 	release()
@@ -286,7 +286,7 @@ func holdRole(c *conn) (release func()) {
 	for !c.takeIfFree() {
 		runtime.Gosched()
 	}
-	return c.passOn
+	return c.releaseRole
 }
 
 // Post never blocks on the network, and batches complete without a waiter.
@@ -335,7 +335,7 @@ func testPostToStoppedTarget(t *testing.T, p Provider) {
 	select {
 	case <-posted:
 		stuck = batches[0].Wait(context.Background(), 3*time.Millisecond)
-	case <-time.After(patience):
+	case <-time.After(waitTimeout):
 		t.Error("Post blocked on the paused target")
 	}
 	r.domain.memory.Unlock()
@@ -353,13 +353,13 @@ func TestQueryMemory(t *testing.T) {
 	size := r.memory.Size()
 	require.Len(t, s.mem(1, size-64, 64), 64)
 	for _, bad := range []struct {
-		chunk          uint32
+		id             uint32
 		offset, length uint64
 	}{
 		{1, size - 56, 64}, {1, size + 8, 0}, {1, 1<<64 - 8, 64}, {1, 8, 1<<64 - 8},
 		{1, 4, 8}, {2, 0, 8},
 	} {
-		require.Nil(t, s.mem(bad.chunk, bad.offset, bad.length), "%+v", bad)
+		require.Nil(t, s.mem(bad.id, bad.offset, bad.length), "%+v", bad)
 	}
 }
 

@@ -24,13 +24,13 @@ type receiver struct {
 	queue []entry // queue[head:] awaits responses; the sender may hold later entries
 	head  int
 
-	index int    // index of the current READ in its request frame
-	off   int    // bytes of that READ received so far
-	seg   []byte // part of Dst covered by the current response frame
-	dst   []byte // unfilled remainder of seg
-	guard bool   // whether seg must match sum
-	sum   uint32
-	final bool // the segment completes its READ
+	index       int    // index of the current READ in its request frame
+	off         int    // bytes of that READ received so far
+	seg         []byte // part of Dst covered by the current response frame
+	dst         []byte // unfilled remainder of seg
+	checksummed bool   // whether seg must match sum
+	sum         uint32
+	final       bool // the segment completes its READ
 
 	finished []*work // fully received but not yet completed
 }
@@ -97,8 +97,8 @@ func (r *receiver) advance(n int) error {
 	if len(r.dst) > 0 {
 		return nil
 	}
-	if r.guard {
-		if got := check(r.seg); got != r.sum {
+	if r.checksummed {
+		if got := checksum(r.seg); got != r.sum {
 			return fmt.Errorf("%w: checksum of %d-byte payload is %#x, want %#x", errProtocol, len(r.seg), got, r.sum)
 		}
 	}
@@ -142,13 +142,13 @@ func (r *receiver) begin(h response) error {
 	length := uint64(h.length)
 	switch {
 	case h.kind == kindError:
-		return r.refused(e, h.code)
+		return r.failFrame(e, h.code)
 	case h.kind == kindData && !e.query:
 		r.final = h.code == codeLast
 		if h.code&^codeLast != 0 || length > missing || r.final != (length == missing) || length == 0 {
 			return fmt.Errorf("%w: segment of %d bytes (flags %#x) does not match the %d bytes remaining", errProtocol, length, h.code, missing)
 		}
-	case h.kind == kindAnswer && e.query:
+	case h.kind == kindQueryResult && e.query:
 		r.final = true
 		if h.code != codeLast || length > missing {
 			return fmt.Errorf("%w: invalid query response of %d bytes (flags %#x) for a %d-byte buffer", errProtocol, length, h.code, missing)
@@ -158,8 +158,8 @@ func (r *receiver) begin(h response) error {
 	}
 	r.seg = read.Dst[r.off:][:length]
 	r.dst = r.seg
-	r.guard, r.sum = e.query || guarded(read.Region), h.sum
-	if !r.guard && h.sum != 0 {
+	r.checksummed, r.sum = e.query || needsChecksum(read.Region), h.sum
+	if !r.checksummed && h.sum != 0 {
 		return fmt.Errorf("%w: unexpected payload checksum %#x", errProtocol, h.sum)
 	}
 	if length == 0 {
@@ -180,7 +180,7 @@ func (r *receiver) readDone() {
 }
 
 // failFrame completes the current request frame with the target's error.
-func (r *receiver) refused(e *entry, code uint8) error {
+func (r *receiver) failFrame(e *entry, code uint8) error {
 	var err error
 	read := &e.w.b.Reads[e.from+r.index]
 	switch {

@@ -15,7 +15,7 @@ import (
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // waitTimeout only detects hangs.
-const patience = 30 * time.Second
+const waitTimeout = 30 * time.Second
 
 // rig is a target that exposes region 1, and a connection to it.
 type rig struct {
@@ -43,7 +43,7 @@ func newUnconnected(tb testing.TB, p Provider, size uint64) *rig {
 	t, err := p.NewTarget(rdma.TargetConfig{NodeID: 7, BootID: 0xb007})
 	require.NoError(tb, err)
 	r.target = t.(*target)
-	in, err := p.NewInitiator(rdma.InitiatorConfig{ConnectTimeout: patience})
+	in, err := p.NewInitiator(rdma.InitiatorConfig{ConnectTimeout: waitTimeout})
 	require.NoError(tb, err)
 	r.in = in.(*initiator)
 	d, err := t.NewDomain("test")
@@ -68,7 +68,7 @@ func newUnconnected(tb testing.TB, p Provider, size uint64) *rig {
 // connect opens another connection and adds region 1 to it.
 func (r *rig) connect() (*conn, rdma.Endpoint) {
 	r.tb.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	defer cancel()
 	d, err := r.in.Prepare(ctx)
 	require.NoError(r.tb, err)
@@ -89,14 +89,14 @@ func newBatch(reads ...rdma.Read) *rdma.Batch {
 // await waits for a batch that must complete.
 func await(tb testing.TB, b *rdma.Batch) error {
 	tb.Helper()
-	require.True(tb, b.Wait(context.Background(), patience), "batch not complete after %v", patience)
+	require.True(tb, b.Wait(context.Background(), waitTimeout), "batch not complete after %v", waitTimeout)
 	return b.Err()
 }
 
 func eventually(tb testing.TB, what string, cond func() bool) {
 	tb.Helper()
-	for end := time.Now().Add(patience); !cond(); {
-		require.True(tb, time.Now().Before(end), "%s: not after %v", what, patience)
+	for end := time.Now().Add(waitTimeout); !cond(); {
+		require.True(tb, time.Now().Before(end), "%s: not after %v", what, waitTimeout)
 		<-time.After(time.Millisecond)
 	}
 }

@@ -48,7 +48,7 @@ func (ro *role) init() {
 }
 
 // onPost switches the timer from idleTick to tick after a batch is queued.
-func (ro *role) postedNow() {
+func (ro *role) onPost() {
 	if ro.lazy.Load() && ro.lazy.CompareAndSwap(true, false) {
 		ro.timer.Reset(tick)
 	}
@@ -135,7 +135,7 @@ func (c *conn) readFor(w *work) bool {
 			// The background reader interrupted a long wait. Only the role holder clears the
 			// deadline.
 			_ = c.nc.SetReadDeadline(time.Time{})
-			if c.recedeTo(w) {
+			if c.yieldToBackground(w) {
 				return true
 			}
 		default:
@@ -143,13 +143,13 @@ func (c *conn) readFor(w *work) bool {
 			return false
 		}
 	}
-	c.passOn()
+	c.releaseRole()
 	return false
 }
 
 // yieldToBackground hands the role to the background reader and queues w as a waiter. It does
 // nothing and returns false if w is complete.
-func (c *conn) recedeTo(w *work) bool {
+func (c *conn) yieldToBackground(w *work) bool {
 	ro := &c.role
 	ro.mu.Lock()
 	defer ro.mu.Unlock()
@@ -163,7 +163,7 @@ func (c *conn) recedeTo(w *work) bool {
 }
 
 // releaseRole hands the role to the first waiter, or frees it if there is none.
-func (c *conn) passOn() {
+func (c *conn) releaseRole() {
 	ro := &c.role
 	ro.mu.Lock()
 	next := ro.mu.first
@@ -187,25 +187,25 @@ func (c *conn) passOn() {
 
 // sleep blocks until w completes, is granted the reader role, times out or is canceled.
 func (c *conn) sleep(ctx context.Context, w *work, deadline time.Time) (granted bool) {
-	var late <-chan time.Time
+	var timeout <-chan time.Time
 	if !deadline.IsZero() {
 		if w.timer == nil {
 			w.timer = time.NewTimer(time.Until(deadline))
 		} else {
 			w.timer.Reset(time.Until(deadline))
 		}
-		late = w.timer.C
+		timeout = w.timer.C
 		defer w.timer.Stop()
 	}
-	if stop := ctx.Done(); stop == nil && late == nil {
+	if stop := ctx.Done(); stop == nil && timeout == nil {
 		<-w.wake
 	} else {
 		select {
 		case <-w.wake:
 		case <-stop:
-			return c.giveUp(w)
-		case <-late:
-			return c.giveUp(w)
+			return c.cancelWait(w)
+		case <-timeout:
+			return c.cancelWait(w)
 		}
 	}
 	return c.takeGrant(w)
@@ -213,7 +213,7 @@ func (c *conn) sleep(ctx context.Context, w *work, deadline time.Time) (granted 
 
 // cancelWait removes w from the waiter list. If another goroutine already did, it consumes the
 // wakeup that must follow.
-func (c *conn) giveUp(w *work) bool {
+func (c *conn) cancelWait(w *work) bool {
 	ro := &c.role
 	ro.mu.Lock()
 	if w.waiting {
@@ -225,7 +225,7 @@ func (c *conn) giveUp(w *work) bool {
 	<-w.wake
 	if c.takeGrant(w) {
 		// The role was granted concurrently with the cancellation, so pass it on.
-		c.passOn()
+		c.releaseRole()
 	}
 	return false
 }
@@ -314,12 +314,12 @@ func (c *conn) readInBackground() {
 				_ = c.nc.SetReadDeadline(time.Unix(1, 0))
 			}
 			if moved || !c.takeIfFree() {
-				c.again()
+				c.rearm()
 				continue
 			}
 		}
 		c.holdInBackground()
-		c.again()
+		c.rearm()
 	}
 }
 
@@ -330,7 +330,7 @@ func (ro *role) observe() (takes uint64, held bool) {
 }
 
 // rearm resets the timer to tick if batches are in flight and to idleTick otherwise.
-func (c *conn) again() {
+func (c *conn) rearm() {
 	ro := &c.role
 	if c.outstanding.Load() > 0 {
 		ro.lazy.Store(false)
@@ -341,7 +341,7 @@ func (c *conn) again() {
 	ro.lazy.Store(true)
 	// A concurrent Post may have seen lazy unset and left the timer alone.
 	if c.outstanding.Load() > 0 {
-		ro.postedNow()
+		ro.onPost()
 	}
 }
 
@@ -393,13 +393,13 @@ func (c *conn) holdInBackground() {
 			return
 		}
 		if woken > 0 {
-			c.passOn()
+			c.releaseRole()
 			return
 		}
 	}
 }
 
 // connLost wraps a socket error in ErrConnLost.
-func lost(c *conn, err error) error {
+func connLost(c *conn, err error) error {
 	return fmt.Errorf("%w: tcp: %s: %w", rdma.ErrConnLost, c.nc.RemoteAddr(), err)
 }

@@ -31,9 +31,9 @@ func becomeFlusher(s *sender) bool {
 
 // A caller that is reading the socket honors its context and timeout, and the next reader continues
 // from the same position.
-func TestReaderGivesUp(t *testing.T) { inBothModes(t, testReaderGivesUp) }
+func TestReaderTimeout(t *testing.T) { inBothModes(t, testReaderTimeout) }
 
-func testReaderGivesUp(t *testing.T, p Provider) {
+func testReaderTimeout(t *testing.T, p Provider) {
 	for name, wait := range map[string]func(*rdma.Batch) bool{
 		"limit": func(b *rdma.Batch) bool { return b.Wait(context.Background(), 5*time.Millisecond) },
 		"deadline": func(b *rdma.Batch) bool {
@@ -56,7 +56,7 @@ func testReaderGivesUp(t *testing.T, p Provider) {
 			r.conn.Post(second)
 			start := time.Now()
 			require.False(t, wait(first))
-			require.Less(t, time.Since(start), patience/2)
+			require.Less(t, time.Since(start), waitTimeout/2)
 			require.False(t, first.Completed())
 			release()
 			require.NoError(t, await(t, second))
@@ -68,9 +68,9 @@ func testReaderGivesUp(t *testing.T, p Provider) {
 }
 
 // No data is lost if the reader times out in the middle of a response.
-func TestReaderGivesUpWithinAnAnswer(t *testing.T) { inBothModes(t, testReaderGivesUpWithinAnAnswer) }
+func TestReaderTimeoutMidResponse(t *testing.T) { inBothModes(t, testReaderTimeoutMidResponse) }
 
-func testReaderGivesUpWithinAnAnswer(t *testing.T, p Provider) {
+func testReaderTimeoutMidResponse(t *testing.T, p Provider) {
 	r := newUnconnected(t, p, 1<<20)
 	resume := make(chan struct{})
 	half := make(chan struct{}, 1)
@@ -137,12 +137,12 @@ func testRoleUnderPressure(t *testing.T, p Provider) {
 						done := make(chan struct{})
 						go func() {
 							defer close(done)
-							b.Wait(context.Background(), patience)
+							b.Wait(context.Background(), waitTimeout)
 						}()
 						b.Wait(context.Background(), time.Duration(rnd.IntN(50))*time.Microsecond)
 						<-done
 					}
-					if !b.Wait(context.Background(), patience) || b.Err() != nil {
+					if !b.Wait(context.Background(), waitTimeout) || b.Err() != nil {
 						t.Errorf("READ: complete %v, %v", b.Completed(), b.Err())
 						return
 					}
@@ -168,7 +168,7 @@ func testIdleConnectionEnds(t *testing.T, p Provider) {
 	require.NoError(t, r.ep.Close())
 	select {
 	case <-r.conn.Done():
-	case <-time.After(patience):
+	case <-time.After(waitTimeout):
 		t.Fatal("the connection did not end")
 	}
 	require.ErrorIs(t, r.conn.Err(), rdma.ErrRevoked)
@@ -183,7 +183,7 @@ func testIdleConnectionEnds(t *testing.T, p Provider) {
 	ep.mu.Unlock()
 	select {
 	case <-other.Done():
-	case <-time.After(patience):
+	case <-time.After(waitTimeout):
 		t.Fatal("the connection did not end")
 	}
 	require.ErrorIs(t, other.Err(), rdma.ErrConnLost)

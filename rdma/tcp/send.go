@@ -33,7 +33,7 @@ type entry struct {
 type sender struct {
 	c   *conn
 	raw syscall.RawConn
-	tls *secured // nil for plaintext
+	tls *tlsConn // nil for plaintext
 
 	mu struct {
 		sync.Mutex
@@ -61,7 +61,7 @@ type sender struct {
 
 func (s *sender) init(c *conn, raw syscall.RawConn) {
 	s.c, s.raw = c, raw
-	s.tls, _ = c.nc.(*secured)
+	s.tls, _ = c.nc.(*tlsConn)
 	s.kick = make(chan struct{}, 1)
 	s.tryFunc = s.tryWrite
 }
@@ -95,7 +95,7 @@ func (s *sender) queue(w *work, query []byte) (flusher bool, err error) {
 
 // morePostsExpected reports whether other recently woken callers are likely to post. This heuristic
 // only affects write coalescing.
-func (s *sender) crowd() bool {
+func (s *sender) morePostsExpected() bool {
 	return s.expected.Load() > 0 && s.expected.Add(-1) >= 0
 }
 
@@ -161,7 +161,7 @@ func (s *sender) flush() {
 			n, err = s.try(buf)
 		}
 		if err != nil {
-			s.broken(err)
+			s.writeFailed(err)
 			return
 		}
 		if n < len(buf) {
@@ -203,11 +203,11 @@ func (s *sender) tryWrite(fd uintptr) bool {
 }
 
 // writeFailed starts closing the connection, but first lets the reader drain pending responses.
-func (s *sender) broken(err error) {
+func (s *sender) writeFailed(err error) {
 	c := s.c
 	c.mustEnd.Store(true)
 	c.kick()
-	time.AfterFunc(brokenGrace, func() { c.abandon(lost(c, err)) })
+	time.AfterFunc(brokenGrace, func() { c.abandon(connLost(c, err)) })
 }
 
 // writeInBackground performs the writes that would block a caller.
@@ -231,7 +231,7 @@ func (c *conn) writeInBackground() {
 			}
 		}
 		if err != nil {
-			s.broken(err) // flushing stays set, which prevents further writes
+			s.writeFailed(err) // flushing stays set, which prevents further writes
 		}
 	}
 }

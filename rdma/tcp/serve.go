@@ -43,12 +43,12 @@ type session struct {
 
 func newSession(ep *endpoint, nc net.Conn) *session {
 	s := &session{ep: ep, nc: nc, in: make([]byte, inputSize)}
-	s.mem = func(chunk uint32, offset, length uint64) []byte {
+	s.mem = func(id uint32, offset, length uint64) []byte {
 		// Lookups load 8-byte words atomically, so reject unaligned offsets.
 		if offset%8 != 0 {
 			return nil
 		}
-		return ep.d.spanRLocked(rdma.RegionID(chunk), offset, length)
+		return ep.d.spanRLocked(rdma.RegionID(id), offset, length)
 	}
 	return s
 }
@@ -139,10 +139,10 @@ func (s *session) execute() (more bool, err error) {
 		}
 		finished := false
 		if s.req.kind == kindQuery {
-			s.answerQuery()
+			s.serveQuery()
 			finished = true
 		} else {
-			finished = s.answerReads()
+			finished = s.serveReads()
 		}
 		if !finished {
 			return true, nil
@@ -153,7 +153,7 @@ func (s *session) execute() (more bool, err error) {
 }
 
 // serveReads continues the current frame. It returns false if the output is full.
-func (s *session) answerReads() bool {
+func (s *session) serveReads() bool {
 	for s.next < s.req.count {
 		id, offset, length := s.req.readAt(s.next)
 		src := s.ep.d.spanRLocked(id, offset, length)
@@ -167,12 +167,12 @@ func (s *session) answerReads() bool {
 			return true
 		}
 		for {
-			left, room := length-s.done, uint64(max(0, outputSize-len(s.out)))
-			if left > room && room < minSegment {
+			left, space := length-s.done, uint64(max(0, outputSize-len(s.out)))
+			if left > space && space < minSegment {
 				return false
 			}
-			n := min(left, room)
-			s.segment(src[s.done:s.done+n], n == left, guarded(id))
+			n := min(left, space)
+			s.segment(src[s.done:s.done+n], n == left, needsChecksum(id))
 			if n == left {
 				break
 			}
@@ -187,7 +187,7 @@ func (s *session) answerReads() bool {
 
 // segment appends a data frame. It copies src instead of passing it to the kernel, because the
 // memory may be freed while a write is blocked and the kernel does not copy words atomically.
-func (s *session) segment(src []byte, last, guard bool) {
+func (s *session) segment(src []byte, last, checksummed bool) {
 	at := len(s.out)
 	s.out = slices.Grow(s.out, responseHeaderSize+len(src))[:at+responseHeaderSize+len(src)]
 	h := response{kind: kindData, index: uint16(s.next), seq: s.req.seq}
@@ -195,11 +195,11 @@ func (s *session) segment(src []byte, last, guard bool) {
 		h.code = codeLast
 	}
 	rdma.CopyExposed(s.out[at+responseHeaderSize:], src)
-	h.seal(s.out[at:], guard) // checksum the copy, since src may change
+	h.seal(s.out[at:], checksummed) // checksum the copy, since src may change
 }
 
 // serveQuery appends the query's response, or an error if it exceeds the client's buffer.
-func (s *session) answerQuery() {
+func (s *session) serveQuery() {
 	query, limit := s.req.query()
 	at := len(s.out)
 	s.out = append(s.out, make([]byte, responseHeaderSize)...)
@@ -211,7 +211,7 @@ func (s *session) answerQuery() {
 		s.fail(codeExhausted)
 		return
 	}
-	response{kind: kindAnswer, code: codeLast, seq: s.req.seq}.seal(s.out[at:], true)
+	response{kind: kindQueryResult, code: codeLast, seq: s.req.seq}.seal(s.out[at:], true)
 }
 
 // fail ends the request in progress with an error.

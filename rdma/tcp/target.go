@@ -15,7 +15,7 @@ import (
 )
 
 // maxHandshakes limits unauthenticated connections. Additional ones are closed immediately.
-const maxGreeting = 256
+const maxHandshakes = 256
 
 // target implements rdma.Target. All its domains share one listener.
 type target struct {
@@ -26,7 +26,7 @@ type target struct {
 	addrs []string // advertised addresses
 
 	goroutines sync.WaitGroup
-	greeting   chan struct{} // semaphore for unauthenticated connections
+	handshakes chan struct{} // semaphore for unauthenticated connections
 
 	slots    atomic.Int64 // pending and connected endpoints
 	live     atomic.Int64 // connected endpoints
@@ -64,7 +64,7 @@ func (p Provider) NewTarget(cfg rdma.TargetConfig) (rdma.Target, error) {
 	}
 	t := &target{
 		p: p, node: cfg, log: orDiscard(cfg.Logger).With("transport", "tcp"), ln: ln, addrs: addrs,
-		greeting: make(chan struct{}, maxGreeting),
+		handshakes: make(chan struct{}, maxHandshakes),
 	}
 	t.mu.waiting = make(map[token]*endpoint)
 	t.mu.domains = make(map[*domain]struct{})
@@ -138,25 +138,25 @@ func (t *target) acceptLoop() {
 			continue
 		}
 		select {
-		case t.greeting <- struct{}{}:
-			t.goroutines.Go(func() { t.greet(nc.(*net.TCPConn)) })
+		case t.handshakes <- struct{}{}:
+			t.goroutines.Go(func() { t.serveConn(nc.(*net.TCPConn)) })
 		default:
-			t.log.Warn("rejected connection: too many handshakes in progress", "peer", nc.RemoteAddr().String(), "limit", maxGreeting)
+			t.log.Warn("rejected connection: too many handshakes in progress", "peer", nc.RemoteAddr().String(), "limit", maxHandshakes)
 			_ = nc.Close()
 		}
 	}
 }
 
 // serveConn authenticates a new connection and hands it to its endpoint.
-func (t *target) greet(nc *net.TCPConn) {
+func (t *target) serveConn(nc *net.TCPConn) {
 	if !t.track(nc) {
-		<-t.greeting
+		<-t.handshakes
 		_ = nc.Close()
 		return
 	}
 	secured, ep, err := t.handshake(nc)
 	t.untrack(nc)
-	<-t.greeting
+	<-t.handshakes
 	if err != nil {
 		t.log.Warn("handshake failed", "peer", nc.RemoteAddr().String(), "err", err)
 		_ = nc.Close()
@@ -214,14 +214,14 @@ func (t *target) handshake(sock *net.TCPConn) (net.Conn, *endpoint, error) {
 	if err != nil {
 		// Reply only to kvd clients with a different protocol version.
 		if version != 0 {
-			reply.verdict = welcomeVersion
+			reply.status = welcomeVersion
 			_, _ = nc.Write(reply.encode())
 		}
 		return nil, nil, err
 	}
 	ep := t.take(tok)
 	if ep == nil {
-		reply.verdict = welcomeToken
+		reply.status = welcomeToken
 		_, _ = nc.Write(reply.encode())
 		return nil, nil, fmt.Errorf("%w: tcp: unknown token (already used, expired or issued before a restart)", rdma.ErrRevoked)
 	}
@@ -248,14 +248,14 @@ func (t *target) welcome(nc net.Conn, reply welcome) error {
 
 // Confidential implements rdma.Confidential.
 func (t *target) Confidential() bool {
-	return t.p.ServerTLS != nil || staysHere(t.ln.Addr().String(), t.addrs)
+	return t.p.ServerTLS != nil || loopbackOnly(t.ln.Addr().String(), t.addrs)
 }
 
 var _ rdma.Confidential = (*target)(nil)
 
 // loopbackOnly reports whether the listener and all advertised addresses are loopback. Advertising
 // any other address implies port forwarding.
-func staysHere(listening string, addrs []string) bool {
+func loopbackOnly(listening string, addrs []string) bool {
 	for _, addr := range append([]string{listening}, addrs...) {
 		host, _, err := net.SplitHostPort(addr)
 		if ip := net.ParseIP(host); err != nil || !ip.IsLoopback() {

@@ -102,7 +102,7 @@ func inBothModes(t *testing.T, run func(t *testing.T, p Provider)) {
 // tryConnect connects using p's client settings and closes the endpoint on failure.
 func (r *rig) tryConnect(p Provider) (rdma.Conn, error) {
 	r.tb.Helper()
-	in, err := p.NewInitiator(rdma.InitiatorConfig{ConnectTimeout: patience})
+	in, err := p.NewInitiator(rdma.InitiatorConfig{ConnectTimeout: waitTimeout})
 	require.NoError(r.tb, err)
 	r.tb.Cleanup(func() { require.NoError(r.tb, in.Close()) })
 	d, err := in.Prepare(context.Background())
@@ -127,7 +127,7 @@ func (r *rig) mustRead(c rdma.Conn) {
 	require.Equal(r.tb, r.memory.Bytes()[64:128], b.Reads[0].Dst)
 }
 
-func TestTLSWho(t *testing.T) {
+func TestTLSVerification(t *testing.T) {
 	ours, theirs := newAuthority(t), newAuthority(t)
 	mutual := func() *tls.Config {
 		cfg := serving(ours.certificate())
@@ -139,31 +139,31 @@ func TestTLSWho(t *testing.T) {
 		return cfg
 	}
 	for name, c := range map[string]struct {
-		server  *tls.Config
-		told    string // Provider.ServerName
-		client  *tls.Config
-		refusal string // expected error; empty for success
+		server     *tls.Config
+		serverName string // Provider.ServerName
+		client     *tls.Config
+		wantErr    string // expected error; empty for success
 	}{
 		"address in certificate": {server: serving(ours.certificate()), client: ours.trusting()},
-		"name in answer":         {server: serving(ours.certificate("kvd-1.test")), told: "kvd-1.test", client: ours.trusting()},
+		"name in answer":         {server: serving(ours.certificate("kvd-1.test")), serverName: "kvd-1.test", client: ours.trusting()},
 		"name from certificate":  {server: serving(ours.certificate("*.test", "kvd-1.test")), client: ours.trusting()},
-		"wildcard only":          {server: serving(ours.certificate("*.test")), client: ours.trusting(), refusal: "doesn't contain any IP SANs"},
-		"other name in answer":   {server: serving(ours.certificate("kvd-1.test")), told: "kvd-2.test", client: ours.trusting(), refusal: "kvd-1.test, not kvd-2.test"},
+		"wildcard only":          {server: serving(ours.certificate("*.test")), client: ours.trusting(), wantErr: "doesn't contain any IP SANs"},
+		"other name in answer":   {server: serving(ours.certificate("kvd-1.test")), serverName: "kvd-2.test", client: ours.trusting(), wantErr: "kvd-1.test, not kvd-2.test"},
 		"client overrides server name": {
-			server: serving(ours.certificate("kvd-1.test")), told: "kvd-1.test",
+			server: serving(ours.certificate("kvd-1.test")), serverName: "kvd-1.test",
 			client:  with(ours.trusting(), func(c *tls.Config) { c.ServerName = "kvd-9.test" }),
-			refusal: "not kvd-9.test",
+			wantErr: "not kvd-9.test",
 		},
-		"other CA": {server: serving(ours.certificate()), client: theirs.trusting(), refusal: "unknown authority"},
+		"other CA": {server: serving(ours.certificate()), client: theirs.trusting(), wantErr: "unknown authority"},
 		"expired": {
-			server: serving(ours.issue(3, time.Now().Add(-time.Minute))), client: ours.trusting(), refusal: "expired",
+			server: serving(ours.issue(3, time.Now().Add(-time.Minute))), client: ours.trusting(), wantErr: "expired",
 		},
-		"plain listener, TLS client": {client: ours.trusting(), refusal: "plaintext"},
-		"TLS listener, plain client": {server: serving(ours.certificate()), refusal: "requires TLS"},
+		"plain listener, TLS client": {client: ours.trusting(), wantErr: "plaintext"},
+		"TLS listener, plain client": {server: serving(ours.certificate()), wantErr: "requires TLS"},
 		"mutual": {
 			server: mutual(), client: with(ours.trusting(), func(c *tls.Config) { c.Certificates = []tls.Certificate{ours.certificate("a client")} }),
 		},
-		"mutual, no certificate": {server: mutual(), client: ours.trusting(), refusal: "certificate required"},
+		"mutual, no certificate": {server: mutual(), client: ours.trusting(), wantErr: "certificate required"},
 		"mutual, other CA's certificate": {
 			server: mutual(),
 			// Use the callback, because crypto/tls would not offer a certificate from an unlisted
@@ -172,9 +172,9 @@ func TestTLSWho(t *testing.T) {
 				cert := theirs.certificate("a client")
 				c.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &cert, nil }
 			}),
-			refusal: "remote error",
+			wantErr: "remote error",
 		},
-		"old TLS": {server: serving(ours.certificate()), client: with(ours.trusting(), func(c *tls.Config) { c.MaxVersion = tls.VersionTLS12 }), refusal: "no supported versions"},
+		"old TLS": {server: serving(ours.certificate()), client: with(ours.trusting(), func(c *tls.Config) { c.MaxVersion = tls.VersionTLS12 }), wantErr: "no supported versions"},
 		"GetConfigForClient": {
 			server: &tls.Config{GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) { return serving(ours.certificate("kvd-1.test")), nil }},
 			client: ours.trusting(),
@@ -190,15 +190,15 @@ func TestTLSWho(t *testing.T) {
 			server: &tls.Config{GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
 				return with(serving(ours.certificate()), func(c *tls.Config) { c.ClientAuth = tls.RequireAndVerifyClientCert }), nil
 			}},
-			client: ours.trusting(), refusal: "remote error",
+			client: ours.trusting(), wantErr: "remote error",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := newUnconnected(t, Provider{ServerTLS: c.server, ServerName: c.told}, 4096)
+			r := newUnconnected(t, Provider{ServerTLS: c.server, ServerName: c.serverName}, 4096)
 			conn, err := r.tryConnect(Provider{ClientTLS: c.client})
-			if c.refusal != "" {
+			if c.wantErr != "" {
 				require.ErrorIs(t, err, rdma.ErrHandshake)
-				require.ErrorContains(t, err, c.refusal)
+				require.ErrorContains(t, err, c.wantErr)
 				require.Zero(t, r.target.Stats().Accepted)
 				return
 			}
@@ -247,19 +247,19 @@ func TestTLSReload(t *testing.T) {
 
 // The target closes connections with an invalid TLS handshake. A valid token sent in plaintext is
 // neither accepted nor consumed.
-func TestTLSStrangers(t *testing.T) {
+func TestTLSInvalidHandshake(t *testing.T) {
 	a := newAuthority(t)
 	hello := clientHello(t, a.trusting())
-	secureThen := func(cfg *tls.Config, say []byte) func(*testing.T, net.Conn) {
+	secureThen := func(cfg *tls.Config, send []byte) func(*testing.T, net.Conn) {
 		return func(t *testing.T, nc net.Conn) {
 			tc := tls.Client(nc, cfg)
 			if err := tc.Handshake(); err == nil {
-				_, err = tc.Write(say)
+				_, err = tc.Write(send)
 				require.NoError(t, err)
 			}
 		}
 	}
-	say := func(b []byte) func(*testing.T, net.Conn) {
+	send := func(b []byte) func(*testing.T, net.Conn) {
 		return func(_ *testing.T, nc net.Conn) { _, _ = nc.Write(b) }
 	}
 	insecure := func(change func(*tls.Config)) *tls.Config {
@@ -268,12 +268,12 @@ func TestTLSStrangers(t *testing.T) {
 		return cfg
 	}
 	for name, act := range map[string]func(t *testing.T, nc net.Conn){
-		"nothing":             say(nil),
-		"http":                say([]byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n")),
-		"half a hello":        say(hello[:len(hello)/2]),
-		"hello and silence":   say(hello),
-		"hello, damaged":      say(append(bytes.Clone(hello[:40]), bytes.Repeat([]byte{0xff}, len(hello)-40)...)),
-		"a record too long":   say([]byte{0x16, 3, 1, 0xff, 0xff, 1, 2, 3}),
+		"nothing":             send(nil),
+		"http":                send([]byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n")),
+		"half a hello":        send(hello[:len(hello)/2]),
+		"hello and silence":   send(hello),
+		"hello, damaged":      send(append(bytes.Clone(hello[:40]), bytes.Repeat([]byte{0xff}, len(hello)-40)...)),
+		"a record too long":   send([]byte{0x16, 3, 1, 0xff, 0xff, 1, 2, 3}),
 		"TLS and silence":     secureThen(insecure(func(*tls.Config) {}), nil),
 		"TLS and http":        secureThen(insecure(func(*tls.Config) {}), bytes.Repeat([]byte("GET /"), 20)),
 		"TLS and no token":    secureThen(insecure(func(*tls.Config) {}), encodeHello(token{9})),
@@ -286,7 +286,7 @@ func TestTLSStrangers(t *testing.T) {
 			nc, err := net.Dial("tcp", r.target.ln.Addr().String())
 			require.NoError(t, err)
 			defer nc.Close()
-			require.NoError(t, nc.SetDeadline(time.Now().Add(patience)))
+			require.NoError(t, nc.SetDeadline(time.Now().Add(waitTimeout)))
 			act(t, nc)
 			_, err = io.Copy(io.Discard, nc)
 			require.False(t, err != nil && isTimeout(err), "the target did not hang up")
@@ -302,7 +302,7 @@ func TestTLSStrangers(t *testing.T) {
 		nc, err := net.Dial("tcp", r.target.ln.Addr().String())
 		require.NoError(t, err)
 		defer nc.Close()
-		require.NoError(t, nc.SetDeadline(time.Now().Add(patience)))
+		require.NoError(t, nc.SetDeadline(time.Now().Add(waitTimeout)))
 		_, err = nc.Write(encodeHello(good.token))
 		require.NoError(t, err)
 		_, err = io.Copy(io.Discard, nc)
@@ -352,13 +352,13 @@ func TestTLSTrickle(t *testing.T) {
 	}()
 	beat := time.NewTicker(20 * time.Millisecond)
 	defer beat.Stop()
-	late := time.After(patience)
+	timeout := time.After(waitTimeout)
 	for sent := 0; ; {
 		select {
 		case <-ended:
 			require.Less(t, sent, len(hello), "the deadline must expire before the whole hello is sent")
 			return
-		case <-late:
+		case <-timeout:
 			t.Fatal("the target did not close the connection")
 		case <-beat.C:
 			if sent < len(hello) {
@@ -412,7 +412,7 @@ func TestTLSTokenStaysHidden(t *testing.T) {
 }
 
 // With TLS, corruption never produces wrong data, even in payloads without a transport checksum.
-func TestTLSSpoiledStream(t *testing.T) {
+func TestTLSCorruptStream(t *testing.T) {
 	p := mutualTLS(t)
 	p.HandshakeTimeout = time.Second
 	r := newUnconnected(t, p, 1<<20)
@@ -421,7 +421,7 @@ func TestTLSSpoiledStream(t *testing.T) {
 	t.Logf("seed %d", seed)
 	failed := 0
 	for range 40 {
-		up, down := spoiler(rnd)
+		up, down := corruptor(rnd)
 		via := newProxy(t, r.target.ln.Addr().String(), up, down)
 		c, err := r.connectVia(via.ln.Addr().String())
 		if err != nil {
@@ -453,7 +453,7 @@ func TestTLSSpoiledStream(t *testing.T) {
 }
 
 // seal produces full-size records and includes any records that crypto/tls generated on its own.
-func TestSealedAtOnce(t *testing.T) {
+func TestTLSSeal(t *testing.T) {
 	r := newRig(t, mutualTLS(t), 4096)
 	release := stall(r.conn)
 	s := r.conn.send.tls
@@ -483,7 +483,7 @@ func TestTLSRevoked(t *testing.T) {
 				b := newBatch(rdma.Read{Region: 1, Offset: at, Dst: make([]byte, 1+i*1000)})
 				r.conn.Post(b)
 				if b.Wait(context.Background(), time.Duration(i%3)*100*time.Microsecond); !b.Completed() {
-					b.Wait(context.Background(), patience)
+					b.Wait(context.Background(), waitTimeout)
 				}
 				if !b.Completed() || b.Err() != nil {
 					t.Errorf("READ: complete %v, %v", b.Completed(), b.Err())
@@ -502,7 +502,7 @@ func TestTLSRevoked(t *testing.T) {
 }
 
 // securedPair returns both ends of a TLS connection.
-func securedPair(t *testing.T, keys io.Writer) (server, client *secured) {
+func securedPair(t *testing.T, keys io.Writer) (server, client *tlsConn) {
 	p := mutualTLS(t)
 	p.ServerTLS.KeyLogWriter = keys
 	p.ClientTLS.ServerName = "127.0.0.1"
@@ -539,7 +539,7 @@ func securedPair(t *testing.T, keys io.Writer) (server, client *secured) {
 }
 
 // arrive injects b into the read buffer as if it had arrived in one piece.
-func (s *secured) arrive(b []byte) {
+func (s *tlsConn) arrive(b []byte) {
 	s.rec.r, s.rec.w = 0, copy(s.rec.in, b)
 }
 

@@ -31,12 +31,12 @@ const (
 
 // Frame kinds. Request and response values are disjoint so that an echoed stream is rejected.
 const (
-	kindRead   = 0x01 // a chain of READs
-	kindQuery  = 0x02 // a query
-	kindData   = 0x81 // bytes of one READ
-	kindAnswer = 0x82 // the response to a query
-	kindError  = 0x83 // ends a request: the rest of it was not executed
-	kindBye    = 0x84 // the target ends the connection
+	kindRead        = 0x01 // a chain of READs
+	kindQuery       = 0x02 // a query
+	kindData        = 0x81 // bytes of one READ
+	kindQueryResult = 0x82 // the response to a query
+	kindError       = 0x83 // ends a request: the rest of it was not executed
+	kindBye         = 0x84 // the target ends the connection
 )
 
 // codeLast marks the final data frame of a READ.
@@ -54,7 +54,7 @@ const (
 var errProtocol = errors.New("tcp: protocol violation")
 
 // checksum detects accidental corruption of headers and payloads.
-func check(b []byte) uint32 { return uint32(xxh3.Hash(b)) }
+func checksum(b []byte) uint32 { return uint32(xxh3.Hash(b)) }
 
 // request is a decoded request frame. body is borrowed from the buffer it was
 // parsed in.
@@ -111,8 +111,8 @@ func sealRequest(frame []byte, kind uint8, count int, seq uint32) {
 	binary.LittleEndian.PutUint16(frame[2:], uint16(count))
 	binary.LittleEndian.PutUint32(frame[4:], uint32(len(body)))
 	binary.LittleEndian.PutUint32(frame[8:], seq)
-	binary.LittleEndian.PutUint32(frame[12:], check(body))
-	binary.LittleEndian.PutUint32(frame[16:], check(frame[:16]))
+	binary.LittleEndian.PutUint32(frame[12:], checksum(body))
+	binary.LittleEndian.PutUint32(frame[16:], checksum(frame[:16]))
 }
 
 // parseRequest decodes the frame at the start of b and returns its length, or 0 if it is
@@ -121,7 +121,7 @@ func parseRequest(b []byte) (r request, size int, err error) {
 	if len(b) < requestHeaderSize {
 		return request{}, 0, nil
 	}
-	if got, want := binary.LittleEndian.Uint32(b[16:]), check(b[:16]); got != want {
+	if got, want := binary.LittleEndian.Uint32(b[16:]), checksum(b[:16]); got != want {
 		return request{}, 0, fmt.Errorf("%w: request header checksum %#x, want %#x", errProtocol, got, want)
 	}
 	r = request{kind: b[0], count: int(binary.LittleEndian.Uint16(b[2:])), seq: binary.LittleEndian.Uint32(b[8:])}
@@ -143,7 +143,7 @@ func parseRequest(b []byte) (r request, size int, err error) {
 		return request{}, 0, nil
 	}
 	r.body = b[requestHeaderSize:][:length:length]
-	if got, want := binary.LittleEndian.Uint32(b[12:]), check(r.body); got != want {
+	if got, want := binary.LittleEndian.Uint32(b[12:]), checksum(r.body); got != want {
 		return request{}, 0, fmt.Errorf("%w: request body checksum %#x, want %#x", errProtocol, got, want)
 	}
 	return r, requestHeaderSize + int(length), nil
@@ -161,14 +161,14 @@ type response struct {
 
 // needsChecksum reports whether the transport must checksum data from region. Objects and buckets
 // have their own integrity checks, but control records do not.
-func guarded(region rdma.RegionID) bool { return region == rdma.ControlRegion }
+func needsChecksum(region rdma.RegionID) bool { return region == rdma.ControlRegion }
 
 // seal computes the length and checksum of the payload in frame and writes the header.
-func (r response) seal(frame []byte, guard bool) {
+func (r response) seal(frame []byte, checksummed bool) {
 	payload := frame[responseHeaderSize:]
 	r.length = uint32(len(payload))
-	if guard {
-		r.sum = check(payload)
+	if checksummed {
+		r.sum = checksum(payload)
 	}
 	r.put(frame)
 }
@@ -180,13 +180,13 @@ func (r response) put(b []byte) {
 	binary.LittleEndian.PutUint32(b[4:], r.length)
 	binary.LittleEndian.PutUint32(b[8:], r.seq)
 	binary.LittleEndian.PutUint32(b[12:], r.sum)
-	binary.LittleEndian.PutUint32(b[16:], check(b[:16]))
+	binary.LittleEndian.PutUint32(b[16:], checksum(b[:16]))
 }
 
 // parseResponse decodes the header in the first responseHeaderSize bytes of b.
 func parseResponse(b []byte) (response, error) {
 	b = b[:responseHeaderSize]
-	if got, want := binary.LittleEndian.Uint32(b[16:]), check(b[:16]); got != want {
+	if got, want := binary.LittleEndian.Uint32(b[16:]), checksum(b[:16]); got != want {
 		return response{}, fmt.Errorf("%w: response header checksum %#x, want %#x", errProtocol, got, want)
 	}
 	r := response{

@@ -38,7 +38,7 @@ func TestRequestRoundTrip(t *testing.T) {
 }
 
 // Every prefix of a frame is incomplete, and every flipped bit is noticed.
-func TestRequestDamage(t *testing.T) {
+func TestRequestCorruption(t *testing.T) {
 	good := appendReads(nil, 1, []rdma.Read{{Region: 1, Offset: 8, Dst: make([]byte, 64)}})
 	for n := range len(good) {
 		_, size, err := parseRequest(good[:n])
@@ -53,7 +53,7 @@ func TestRequestDamage(t *testing.T) {
 	}
 }
 
-func TestResponseDamage(t *testing.T) {
+func TestResponseCorruption(t *testing.T) {
 	good := make([]byte, responseHeaderSize)
 	want := response{kind: kindData, code: codeLast, index: 3, length: 99, seq: 1 << 31, sum: 1<<31 + 7}
 	want.put(good)
@@ -104,7 +104,7 @@ func sealed(b []byte) []byte {
 }
 
 // pendingConn returns a socketless connection with one in-flight batch per list of READ lengths.
-func asked(chains ...[]int) (*conn, []*rdma.Batch) {
+func pendingConn(chains ...[]int) (*conn, []*rdma.Batch) {
 	c := &conn{}
 	c.send.init(c, nil)
 	c.recv.init(c)
@@ -128,7 +128,7 @@ func asked(chains ...[]int) (*conn, []*rdma.Batch) {
 
 // responseStream encodes the responses to request seq in segments of at most cut bytes. READ i is
 // filled with byte(seq+i+1).
-func answered(seq uint32, lengths []int, cut int) []byte {
+func responseStream(seq uint32, lengths []int, cut int) []byte {
 	var out []byte
 	for i, n := range lengths {
 		for done := 0; done < n; {
@@ -168,10 +168,10 @@ func TestReceiverSplits(t *testing.T) {
 	for _, segment := range []int{1 << 20, 9000, 33} {
 		var stream []byte
 		for seq, lengths := range chains {
-			stream = append(stream, answered(uint32(seq), lengths, segment)...)
+			stream = append(stream, responseStream(uint32(seq), lengths, segment)...)
 		}
 		for _, piece := range []int{1, 2, 7, 15, 16, 17, 100, 8191, len(stream)} {
-			c, batches := asked(chains...)
+			c, batches := pendingConn(chains...)
 			require.NoError(t, feed(c, stream, piece))
 			for seq, b := range batches {
 				require.True(t, b.Completed(), "segment %d, piece %d, batch %d", segment, piece, seq)
@@ -186,32 +186,32 @@ func TestReceiverSplits(t *testing.T) {
 }
 
 // A bit flip in any header or checksummed payload prevents the batch from succeeding.
-func TestReceiverDamage(t *testing.T) {
+func TestReceiverCorruption(t *testing.T) {
 	lengths := []int{64, 8}
-	good := answered(0, lengths, 40)
+	good := responseStream(0, lengths, 40)
 	for bit := range len(good) * 8 {
 		stream := bytes.Clone(good)
 		stream[bit/8] ^= 1 << (bit % 8)
 		for _, piece := range []int{7, len(stream)} {
-			c, batches := asked(lengths)
+			c, batches := pendingConn(lengths)
 			require.ErrorIs(t, feed(c, stream, piece), errProtocol, "bit %d", bit)
 			require.False(t, batches[0].Completed(), "bit %d", bit)
 		}
 	}
 	// Cover the path that reads directly into Dst.
-	good = answered(0, []int{3 * directSize}, 3*directSize)
+	good = responseStream(0, []int{3 * directSize}, 3*directSize)
 	for _, at := range []int{responseHeaderSize, responseHeaderSize + 2*directSize, len(good) - 1} {
 		stream := bytes.Clone(good)
 		stream[at] ^= 1
-		c, batches := asked([]int{3 * directSize})
+		c, batches := pendingConn([]int{3 * directSize})
 		require.ErrorIs(t, feed(c, stream, directSize), errProtocol, "byte %d", at)
 		require.False(t, batches[0].Completed())
 	}
 	// Data from other regions must not carry a checksum.
-	c, batches := asked([]int{8})
+	c, batches := pendingConn([]int{8})
 	batches[0].Reads[0].Region = 1
-	require.ErrorIs(t, feed(c, answered(0, []int{8}, 8), 100), errProtocol)
-	c, batches = asked([]int{8})
+	require.ErrorIs(t, feed(c, responseStream(0, []int{8}, 8), 100), errProtocol)
+	c, batches = pendingConn([]int{8})
 	batches[0].Reads[0].Region = 1
 	frame := append(make([]byte, responseHeaderSize), "anything"...)
 	response{kind: kindData, code: codeLast}.seal(frame, false)
@@ -221,9 +221,9 @@ func TestReceiverDamage(t *testing.T) {
 
 // A truncated stream never completes a batch successfully.
 func TestReceiverTruncation(t *testing.T) {
-	stream := answered(0, []int{64, 8}, 40)
+	stream := responseStream(0, []int{64, 8}, 40)
 	for n := range len(stream) {
-		c, batches := asked([]int{64, 8})
+		c, batches := pendingConn([]int{64, 8})
 		require.NoError(t, feed(c, stream[:n], 1000))
 		require.False(t, batches[0].Completed(), "after %d of %d bytes", n, len(stream))
 		c.recv.failAll(c.send.stop(io.EOF), io.EOF)
@@ -241,21 +241,21 @@ func TestReceiverRefuses(t *testing.T) {
 		"final segment not marked last": {kind: kindData, length: 64},
 		"empty":                         {kind: kindData},
 		"unknown flag":                  {kind: kindData, code: codeLast | 2, length: 64},
-		"query response to a READ":      {kind: kindAnswer, code: codeLast, length: 64},
+		"query response to a READ":      {kind: kindQueryResult, code: codeLast, length: 64},
 		"unknown kind":                  {kind: 0x99, length: 64},
 		"a request":                     {kind: kindRead, length: 64},
 		"unknown error":                 {kind: kindError, code: 99},
 		"protocol error from the peer":  {kind: kindBye, code: codeProtocol},
 	} {
-		c, batches := asked([]int{64})
+		c, batches := pendingConn([]int{64})
 		stream := make([]byte, responseHeaderSize)
 		h.put(stream)
 		require.ErrorIs(t, feed(c, stream, len(stream)), errProtocol, name)
 		require.False(t, batches[0].Completed(), name)
 	}
-	c, _ := asked()
-	require.ErrorIs(t, feed(c, answered(0, []int{8}, 8), 1000), errProtocol, "unsolicited response")
-	c, batches := asked([]int{64})
+	c, _ := pendingConn()
+	require.ErrorIs(t, feed(c, responseStream(0, []int{8}, 8), 1000), errProtocol, "unsolicited response")
+	c, batches := pendingConn([]int{64})
 	bye := make([]byte, responseHeaderSize)
 	response{kind: kindBye, code: codeRevoked}.put(bye)
 	require.ErrorIs(t, feed(c, bye, 1000), rdma.ErrRevoked)
@@ -265,13 +265,13 @@ func TestReceiverRefuses(t *testing.T) {
 // FuzzReceiver checks that only a full response completes a batch successfully and that nothing is
 // written outside Dst.
 func FuzzReceiver(f *testing.F) {
-	f.Add(answered(0, []int{64, 8}, 40), uint16(7), false)
-	f.Add(answered(0, []int{64, 8}, 64), uint16(1), true)
+	f.Add(responseStream(0, []int{64, 8}, 40), uint16(7), false)
+	f.Add(responseStream(0, []int{64, 8}, 64), uint16(1), true)
 	f.Fuzz(func(t *testing.T, stream []byte, piece uint16, seal bool) {
 		if seal {
 			stream = sealedHeaders(stream)
 		}
-		c, batches := asked([]int{64, 8}, []int{9000})
+		c, batches := pendingConn([]int{64, 8}, []int{9000})
 		canary := make([]byte, 9016)
 		batches[1].Reads[0].Dst = canary[8:9008]
 		err := feed(c, stream, int(piece)+1)
@@ -363,11 +363,11 @@ func payloads(t *testing.T, stream []byte) (out []byte) {
 // FuzzSession checks that any input produces valid frames or a protocol error.
 func FuzzSession(f *testing.F) {
 	region, query, _ := queryExample(f)
-	f.Add(appendReads(nil, 5, []rdma.Read{{Region: exampleChunk, Offset: 64, Dst: make([]byte, 64)}}))
+	f.Add(appendReads(nil, 5, []rdma.Read{{Region: exampleRegion, Offset: 64, Dst: make([]byte, 64)}}))
 	f.Add(appendQuery(nil, 5, 100, query))
 	t := &target{p: Provider{}.withDefaults()}
 	d := &domain{t: t}
-	d.memory.regions = map[rdma.RegionID][]byte{exampleChunk: region}
+	d.memory.regions = map[rdma.RegionID][]byte{exampleRegion: region}
 	f.Fuzz(func(t *testing.T, b []byte) {
 		s := newSession(&endpoint{d: d}, nil)
 		s.w = copy(s.in, sealed(b))

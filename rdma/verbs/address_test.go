@@ -39,15 +39,15 @@ func TestGIDByAddress(t *testing.T) {
 		ports: []portView{{number: 1, attr: ibv.PortAttr{State: ibv.PortActive, LinkLayer: ibv.LinkEthernet, GIDTableLen: 5}, gids: ranked, pkeys: []uint16{0xffff}}},
 	}
 	chosen := choose(Provider{PreferAddress: addr("10.0.0.2")}, []deviceView{view}, nil)
-	require.NoError(t, chosen.refusal())
+	require.NoError(t, chosen.err())
 	require.Equal(t, 4, chosen.rails[0].gids[0].Index)
 	chosen = choose(Provider{GIDAddresses: []netip.Addr{addr("10.0.0.2"), addr("192.0.2.1")}}, []deviceView{view}, nil)
-	require.ErrorContains(t, chosen.refusal(), "no device has a GID with the address 192.0.2.1")
+	require.ErrorContains(t, chosen.err(), "no device has a GID with the address 192.0.2.1")
 	other := view
 	other.info.Name, other.ports = "rxe1", []portView{view.ports[0]}
 	other.ports[0].gids = ranked[:1]
 	chosen = choose(Provider{GIDAddresses: []netip.Addr{addr("10.0.0.2")}}, []deviceView{view, other}, nil)
-	require.NoError(t, chosen.refusal())
+	require.NoError(t, chosen.err())
 	require.Len(t, chosen.rails, 1)
 	require.Contains(t, chosen.devices[1].Ports[0].Verdict, "10.0.0.2")
 }

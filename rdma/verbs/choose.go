@@ -164,7 +164,7 @@ func choose(p Provider, views []deviceView, cmErr error) choice {
 	}
 	for _, v := range views {
 		d := describe(v)
-		c.judgeDevice(p, v, &d, best, cmErr)
+		c.selectDevice(p, v, &d, best, cmErr)
 		c.devices = append(c.devices, d)
 	}
 	for _, pattern := range p.Devices {
@@ -195,7 +195,7 @@ func deviceNames(views []deviceView) string {
 	return strings.Join(names, ", ")
 }
 
-func (c *choice) judgeDevice(p Provider, v deviceView, d *Device, best uint64, cmErr error) {
+func (c *choice) selectDevice(p Provider, v deviceView, d *Device, best uint64, cmErr error) {
 	ok, why := p.allows(v.info.Name)
 	switch {
 	case !ok:
@@ -216,7 +216,7 @@ func (c *choice) judgeDevice(p Provider, v deviceView, d *Device, best uint64, c
 			return
 		}
 		for i, port := range v.ports {
-			c.judgePort(p, v, port, &d.Ports[i], best)
+			c.selectPort(p, v, port, &d.Ports[i], best)
 			d.Used = d.Used || d.Ports[i].Used
 		}
 		d.Verdict = "no port can be used"
@@ -228,19 +228,19 @@ func (c *choice) judgeDevice(p Provider, v deviceView, d *Device, best uint64, c
 
 // problemIfNamed treats an unusable device as an error if it was configured by name.
 func (c *choice) problemIfNamed(p Provider, v deviceView, why string) {
-	if p.names(v.info.Name) {
+	if p.listsByName(v.info.Name) {
 		c.problems = append(c.problems, fmt.Sprintf("device %s: %s", v.info.Name, why))
 	}
 }
 
-func (c *choice) judgePort(p Provider, v deviceView, port portView, out *Port, best uint64) {
+func (c *choice) selectPort(p Provider, v deviceView, port portView, out *Port, best uint64) {
 	refuse := func(problem bool, format string, args ...any) {
 		out.Verdict = fmt.Sprintf(format, args...)
 		if problem {
 			c.problems = append(c.problems, fmt.Sprintf("device %s port %d: %s", v.info.Name, port.number, out.Verdict))
 		}
 	}
-	named := p.names(v.info.Name)
+	named := p.listsByName(v.info.Name)
 	rate := port.attr.BitsPerSecond
 	pkey, pkeyFound := pkeyIndex(port.pkeys, p.PKey)
 	iwarp := v.info.Transport == ibv.TransportIWARP

@@ -153,13 +153,13 @@ func TestChoose(t *testing.T) {
 				require.Empty(t, problems)
 			} else {
 				require.Contains(t, problems, c.problem)
-				require.ErrorContains(t, got.refusal(), c.problem)
+				require.ErrorContains(t, got.err(), c.problem)
 			}
 			if c.verdict != "" {
 				require.Contains(t, got.devices[0].Verdict, c.verdict)
 			}
 			if len(c.want) == 0 {
-				require.Error(t, got.refusal(), "having no usable rail must be an error")
+				require.Error(t, got.err(), "having no usable rail must be an error")
 			}
 			for _, d := range got.devices {
 				require.NotEmpty(t, d.Verdict, "every device has a verdict")

@@ -70,7 +70,7 @@ func openCM(n *nic, p Provider, log *slog.Logger) error {
 	if _, err := l.addresses(); err != nil {
 		return errors.Join(err, n.ctx.Close(), ch.Close())
 	}
-	if n.fill, err = fillRefusedKey(n.ctx); err != nil {
+	if n.padding, err = reserveInvalidOffset(n.ctx); err != nil {
 		return errors.Join(err, n.ctx.Close(), ch.Close())
 	}
 	n.events, n.link, n.release = n.ctx, l, l.close
@@ -82,7 +82,7 @@ func openCM(n *nic, p Provider, log *slog.Logger) error {
 // first fit, but the library mistakes offset 0x90000 for its error marker (SIW_INVAL_UOBJ_KEY) and
 // fails every queue that gets it. A large, unused completion queue created first covers that
 // offset.
-func fillRefusedKey(ctx *ibv.Context) (*ibv.CQ, error) {
+func reserveInvalidOffset(ctx *ibv.Context) (*ibv.CQ, error) {
 	const softIWARP, refused, entryBytes = 0x626d74, 0x90000, 32
 	attr, err := ctx.QueryDevice()
 	if err != nil || attr.VendorID != softIWARP {
@@ -118,7 +118,7 @@ func (l *cmLink) run() {
 		select {
 		case <-l.quit:
 			if err == nil && ev.Type == ibv.CMConnectRequest {
-				l.turnAway(ev.ID)
+				l.reject(ev.ID)
 			}
 			return
 		default:
@@ -155,7 +155,7 @@ func (l *cmLink) own(id *ibv.CMID, owner any) {
 }
 
 // destroyID stops dispatching events for id and closes it.
-func (l *cmLink) shut(id *ibv.CMID) {
+func (l *cmLink) destroyID(id *ibv.CMID) {
 	l.mu.Lock()
 	delete(l.mu.owners, id)
 	l.mu.Unlock()
@@ -345,4 +345,4 @@ func parseCMPrivate(b []byte) (t cmToken, err error) {
 }
 
 // cmPayload encodes a control message as a SEND payload.
-func cmWord(imm uint32) []byte { return binary.LittleEndian.AppendUint32(nil, imm) }
+func cmPayload(imm uint32) []byte { return binary.LittleEndian.AppendUint32(nil, imm) }

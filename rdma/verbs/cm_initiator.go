@@ -16,15 +16,15 @@ import (
 // cmRail is the client's iWARP state, stored in rail.extra. The peer can write to its memory, so it
 // contains only the bounce ring and the receive buffers.
 type cmRail struct {
-	pd   *ibv.PD
-	mem  *rdma.Memory
-	mr   *ibv.MR
-	room []byte // receive buffers of recvSlotSize bytes, after the ring
-	id   *ibv.CMID
+	pd      *ibv.PD
+	mem     *rdma.Memory
+	mr      *ibv.MR
+	recvBuf []byte // receive buffers of recvSlotSize bytes, after the ring
+	id      *ibv.CMID
 }
 
 // recvSlotSize gives each receive buffer its own cache line.
-const wordSize = 64
+const recvSlotSize = 64
 
 // cmDial receives the events of a connection.
 type cmDial struct {
@@ -40,7 +40,7 @@ func (l *cmLink) prepare(r *rail, own side) (side, error) {
 	}
 	c := &cmRail{}
 	r.extra = c
-	if err := l.makeEnd(r, c); err != nil {
+	if err := l.createQP(r, c); err != nil {
 		if r.qp != nil {
 			err = errors.Join(err, r.qp.Close())
 			r.qp = nil
@@ -52,20 +52,20 @@ func (l *cmLink) prepare(r *rail, own side) (side, error) {
 	return own, nil
 }
 
-func (l *cmLink) makeEnd(r *rail, c *cmRail) (err error) {
+func (l *cmLink) createQP(r *rail, c *cmRail) (err error) {
 	ring := (l.p.BounceBytes + 4095) &^ 4095
 	if c.pd, err = l.n.ctx.NewPD(); err != nil {
 		return fmt.Errorf("%w: verbs: allocate protection domain on %s (device limit %d): %w", rdma.ErrExhausted, l.n.name, l.n.attr.MaxPD, err)
 	}
-	if c.mem, err = rdma.AllocMemory("kvd-iwarp-sink", uint64(ring+recvSlots*wordSize), rdma.MemoryOptions{}); err != nil {
+	if c.mem, err = rdma.AllocMemory("kvd-iwarp-sink", uint64(ring+recvSlots*recvSlotSize), rdma.MemoryOptions{}); err != nil {
 		return fmt.Errorf("%w: verbs: %w", rdma.ErrExhausted, err)
 	}
 	b := c.mem.Bytes()
 	populate(b)
 	if c.mr, err = c.pd.RegMR(b, ibv.AccessLocalWrite|ibv.AccessRemoteWrite); err != nil {
-		return refusedRegistration(err, l.n.name, uint64(len(b)), 1, l.n.attr)
+		return registrationError(err, l.n.name, uint64(len(b)), 1, l.n.attr)
 	}
-	c.room = b[ring:]
+	c.recvBuf = b[ring:]
 	r.pd = c.pd
 	r.post.bounce = bounce{buf: b[:ring:ring], base: uint64(uintptr(unsafe.Pointer(unsafe.SliceData(b)))), lkey: c.mr.LKey()}
 	qp, err := r.newQP(c.pd.NewQP)
@@ -80,7 +80,7 @@ func (l *cmLink) makeEnd(r *rail, c *cmRail) (err error) {
 
 // maxReadLen splits short READs at page boundaries. Soft-iWARP in Linux 6.1 returns wrong data for
 // READs of up to 32 bytes that cross a page (siw_try_1seg).
-func (l *cmLink) longest(remoteAddr uint64, length int) int {
+func (l *cmLink) maxReadLen(remoteAddr uint64, length int) int {
 	const short, page = 64, 4096
 	if length > short {
 		return length
@@ -88,25 +88,25 @@ func (l *cmLink) longest(remoteAddr uint64, length int) int {
 	return min(length, int(page-remoteAddr%page))
 }
 
-func (l *cmLink) makeRoom(r *rail, slot uint64) error {
+func (l *cmLink) postRecv(r *rail, slot uint64) error {
 	c := r.extra.(*cmRail)
-	return r.qp.PostRecvInto(idRecv|slot, c.wordAddr(slot), wordSize, c.mr.LKey())
+	return r.qp.PostRecvInto(idRecv|slot, c.recvAddr(slot), recvSlotSize, c.mr.LKey())
 }
 
-func (c *cmRail) wordAddr(slot uint64) uint64 {
-	return uint64(uintptr(unsafe.Pointer(unsafe.SliceData(c.room)))) + slot*wordSize
+func (c *cmRail) recvAddr(slot uint64) uint64 {
+	return uint64(uintptr(unsafe.Pointer(unsafe.SliceData(c.recvBuf)))) + slot*recvSlotSize
 }
 
-func (l *cmLink) word(r *rail, wc *ibv.Completion) uint32 {
+func (l *cmLink) readMessage(r *rail, wc *ibv.Completion) uint32 {
 	slot := wc.ID & idNumber
 	if wc.ByteLen != 4 || slot >= recvSlots {
 		return 0
 	}
-	return binary.LittleEndian.Uint32(r.extra.(*cmRail).room[slot*wordSize:])
+	return binary.LittleEndian.Uint32(r.extra.(*cmRail).recvBuf[slot*recvSlotSize:])
 }
 
 // sendMessage sends an empty message, which the target treats as both hello and activity.
-func (l *cmLink) tell(r *rail, id uint64, _ uint32) error { return r.qp.PostWord(id, nil) }
+func (l *cmLink) sendMessage(r *rail, id uint64, _ uint32) error { return r.qp.PostInline(id, nil) }
 
 func (l *cmLink) connect(ctx context.Context, r *rail, a answerRail) error {
 	ca, err := decodeCMAnswer(a.extra)
@@ -124,14 +124,14 @@ func (l *cmLink) connect(ctx context.Context, r *rail, a answerRail) error {
 		}
 		d := &cmDial{r: r, events: make(chan ibv.CMEvent, 8)}
 		l.own(id, d)
-		asked, err := l.dial(ctx, r, d, id, at, ca.token, int(a.depth))
+		tokenSent, err := l.dial(ctx, r, d, id, at, ca.token, int(a.depth))
 		if err == nil {
 			r.extra.(*cmRail).id = id
 			return nil
 		}
-		l.shut(id)
+		l.destroyID(id)
 		errs = append(errs, fmt.Errorf("%s: %w", at, err))
-		if asked || ctx.Err() != nil || r.isDying() {
+		if tokenSent || ctx.Err() != nil || r.isDying() {
 			break // the queue pair and the token are used up
 		}
 	}
@@ -140,7 +140,7 @@ func (l *cmLink) connect(ctx context.Context, r *rail, a answerRail) error {
 
 // dial resolves the address and route and connects. tokenSent reports whether the token may have
 // been consumed.
-func (l *cmLink) dial(ctx context.Context, r *rail, d *cmDial, id *ibv.CMID, at netip.AddrPort, token cmToken, depth int) (asked bool, err error) {
+func (l *cmLink) dial(ctx context.Context, r *rail, d *cmDial, id *ibv.CMID, at netip.AddrPort, token cmToken, depth int) (tokenSent bool, err error) {
 	left := func() time.Duration {
 		if end, ok := ctx.Deadline(); ok {
 			return time.Until(end)
@@ -148,7 +148,7 @@ func (l *cmLink) dial(ctx context.Context, r *rail, d *cmDial, id *ibv.CMID, at 
 		return l.p.AcceptTimeout
 	}
 	var src netip.AddrPort
-	if p := l.p.PreferAddress.Unmap(); p.IsValid() && l.leadsHere(p) && p.Is4() == at.Addr().Is4() {
+	if p := l.p.PreferAddress.Unmap(); p.IsValid() && l.hasAddress(p) && p.Is4() == at.Addr().Is4() {
 		src = netip.AddrPortFrom(p, 0)
 	}
 	if err := id.ResolveAddr(src, at, left()); err != nil {
@@ -179,7 +179,7 @@ func (l *cmLink) dial(ctx context.Context, r *rail, d *cmDial, id *ibv.CMID, at 
 	return true, nil
 }
 
-func (l *cmLink) leadsHere(ip netip.Addr) bool {
+func (l *cmLink) hasAddress(ip netip.Addr) bool {
 	addrs, err := l.addresses()
 	if err != nil {
 		return false
@@ -230,13 +230,13 @@ func (d *cmDial) event(ev ibv.CMEvent) {
 }
 
 // clientBye sends nothing, because rdma_cm reports the disconnect to the target.
-func (l *cmLink) leave(*rail, bye) bool { return false }
+func (l *cmLink) clientBye(*rail, bye) bool { return false }
 
 // accessError also handles Soft-iWARP, which reports a rejected READ and a dead target in the same
 // way. If other rails remain, the READ is retried there. On the last rail, the error wraps both
 // ErrAccess and ErrConnLost.
-func (l *cmLink) refusal(r *rail, s ibv.WCStatus) error {
-	if err := remoteRefusal(s); err != nil {
+func (l *cmLink) accessError(r *rail, s ibv.WCStatus) error {
+	if err := remoteAccessError(s); err != nil {
 		return err
 	}
 	// Soft-iWARP reports either status, depending on a race with the disconnect.
@@ -258,7 +258,7 @@ func (l *cmLink) drop(r *rail) {
 		return
 	}
 	if c.id != nil {
-		l.shut(c.id)
+		l.destroyID(c.id)
 	}
 	var errs []error
 	if c.mr != nil {

@@ -112,7 +112,7 @@ func (l *cmLink) request(ev ibv.CMEvent) {
 	token, err := parseCMPrivate(ev.PrivateData)
 	if err != nil {
 		l.log.Warn("verbs: connect request refused", "device", l.n.name, "from", ev.ID.RemoteAddr().String(), "err", err)
-		l.turnAway(ev.ID)
+		l.reject(ev.ID)
 		return
 	}
 	l.mu.Lock()
@@ -121,7 +121,7 @@ func (l *cmLink) request(ev ibv.CMEvent) {
 	l.mu.Unlock()
 	if r == nil {
 		l.log.Info("verbs: rejected connect request: token already used, expired or revoked", "device", l.n.name, "from", ev.ID.RemoteAddr().String())
-		l.turnAway(ev.ID)
+		l.reject(ev.ID)
 		return
 	}
 	err = r.withQP(func(qp *ibv.QP) error {
@@ -132,17 +132,17 @@ func (l *cmLink) request(ev ibv.CMEvent) {
 	})
 	switch {
 	case errors.Is(err, ibv.ErrClosed): // the endpoint closed before taking ownership of the ID
-		l.turnAway(ev.ID)
+		l.reject(ev.ID)
 	case err != nil:
 		l.end(r, fmt.Errorf("%w: verbs: %s: %w", rdma.ErrConnLost, l.n.name, err))
 	}
 }
 
-func (l *cmLink) turnAway(id *ibv.CMID) {
+func (l *cmLink) reject(id *ibv.CMID) {
 	if err := id.Reject(nil); err != nil {
 		l.log.Debug("verbs: failed to reject connect request", "device", l.n.name, "err", err)
 	}
-	l.shut(id)
+	l.destroyID(id)
 }
 
 // servedEvent handles errors and disconnects. It ignores CMEstablished: the target must not send
@@ -159,12 +159,12 @@ func (l *cmLink) end(r *servedRail, why error) {
 	r.tn.t.work.Go(func() { r.ep.railEnded(r, why) })
 }
 
-func (l *cmLink) goodbye(r *servedRail, why bye) bool {
+func (l *cmLink) serverBye(r *servedRail, why bye) bool {
 	return r.withQP(func(qp *ibv.QP) error {
 		if s, ok := r.extra.(*cmServed); !ok || s.id == nil {
 			return ibv.ErrClosed
 		}
-		return qp.PostWord(idMessage|r.id, cmWord(msgBye.with(uint32(why))))
+		return qp.PostInline(idMessage|r.id, cmPayload(msgBye.with(uint32(why))))
 	}) == nil
 }
 
@@ -177,7 +177,7 @@ func (l *cmLink) release(r *servedRail) {
 	delete(l.mu.tokens, s.token)
 	l.mu.Unlock()
 	if s.id != nil {
-		l.shut(s.id)
+		l.destroyID(s.id)
 		s.id = nil
 	}
 }

@@ -81,12 +81,12 @@ func TestCMNearest(t *testing.T) {
 }
 
 // Short READs are split so that no part crosses a page boundary.
-func TestCMLongest(t *testing.T) {
+func TestCMMaxReadLen(t *testing.T) {
 	l := &cmLink{}
 	for length := 1; length <= 200; length++ {
 		for at := uint64(8192 - 210); at < 8192+10; at++ {
 			for done := 0; done < length; {
-				n := l.longest(at+uint64(done), length-done)
+				n := l.maxReadLen(at+uint64(done), length-done)
 				require.Positive(t, n)
 				if length <= 64 {
 					first, last := (at+uint64(done))/4096, (at+uint64(done+n)-1)/4096

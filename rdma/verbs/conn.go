@@ -78,17 +78,17 @@ func (c *conn) awaitRails(ctx context.Context) (working int, errs []error) {
 	var alive []*rail
 	for _, r := range c.all {
 		select {
-		case <-r.greeted:
+		case <-r.helloSent:
 			alive = append(alive, r)
 			continue
 		default:
 		}
 		select {
-		case <-r.greeted:
+		case <-r.helloSent:
 			alive = append(alive, r)
 		case <-r.dying:
 			errs = append(errs, r.reason())
-			c.in.shunned.add(r.n, r.gid)
+			c.in.failedGIDs.add(r.n, r.gid)
 		case <-ctx.Done():
 			r.fail(fmt.Errorf("%w: verbs: connect: %w", rdma.ErrTimeout, ctx.Err()))
 		}
@@ -197,7 +197,7 @@ func (c *conn) Close() error {
 	c.mu.Unlock()
 	if first {
 		for _, r := range c.all {
-			r.farewell(byeLeft)
+			r.sendBye(byeLeft)
 		}
 	}
 	for _, r := range c.all {
@@ -230,7 +230,7 @@ func (c *conn) cause() error {
 }
 
 // removeRail stops routing batches to a failed rail.
-func (c *conn) leaving(r *rail) {
+func (c *conn) removeRail(r *rail) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	old := *c.alive.Load()

@@ -17,10 +17,10 @@ type connector interface {
 
 	// accept creates the target's queue pair and returns its parameters for the client. candidates
 	// lists the GID pairs to try.
-	accept(r *servedRail, client side, ways []gidPair) (answerRail, error)
+	accept(r *servedRail, client side, candidates []gidPair) (answerRail, error)
 	// serverBye posts a bye message to the client and reports whether it succeeded.
 	// servedRail.byeDone is called on completion.
-	goodbye(r *servedRail, why bye) bool
+	serverBye(r *servedRail, why bye) bool
 	// release frees the resources created by accept. It is called once, with r.mu held, after the
 	// queue pair is closed.
 	release(r *servedRail)
@@ -31,17 +31,17 @@ type connector interface {
 	connect(ctx context.Context, r *rail, a answerRail) error
 	// clientBye posts a bye message to the target and reports whether it did. rail.messageSent is
 	// called on completion.
-	leave(r *rail, why bye) bool
+	clientBye(r *rail, why bye) bool
 	// maxReadLen returns how many bytes of a READ may be posted as one work request.
-	longest(remoteAddr uint64, length int) int
+	maxReadLen(remoteAddr uint64, length int) int
 	// postRecv posts a receive for a control message in one of recvSlots slots.
-	makeRoom(r *rail, slot uint64) error
+	postRecv(r *rail, slot uint64) error
 	// readMessage returns the control message received by wc.
-	word(r *rail, wc *ibv.Completion) uint32
+	readMessage(r *rail, wc *ibv.Completion) uint32
 	// sendMessage posts a control message to the target.
-	tell(r *rail, id uint64, imm uint32) error
+	sendMessage(r *rail, id uint64, imm uint32) error
 	// accessError returns ErrAccess if s means that the target rejected a READ, and nil otherwise.
-	refusal(r *rail, s ibv.WCStatus) error
+	accessError(r *rail, s ibv.WCStatus) error
 	// drop frees the resources created by prepare and connect, after the queue pair is closed.
 	drop(r *rail)
 }
@@ -59,7 +59,7 @@ func randomPSN() uint32 {
 	return binary.LittleEndian.Uint32(b[:]) & maxNumber24
 }
 
-func (exchange) accept(r *servedRail, client side, ways []gidPair) (answerRail, error) {
+func (exchange) accept(r *servedRail, client side, candidates []gidPair) (answerRail, error) {
 	n, p := r.tn.n, r.ep.d.t.p
 	qp, err := r.newQP(r.pd.NewQP)
 	if err != nil {
@@ -77,14 +77,14 @@ func (exchange) accept(r *servedRail, client side, ways []gidPair) (answerRail, 
 		if err := r.postRecvs(qp); err != nil {
 			return err
 		}
-		way, err := tryWays(ways, func(w gidPair) error {
+		selected, err := tryGIDPairs(candidates, func(w gidPair) error {
 			return qp.ToRTR(rtrParams(p, r.spec, n, client, client.gids[w.client], r.spec.gids[w.server], a.mtu, int(a.depth)))
 		})
 		if err != nil {
 			return err
 		}
-		r.gid = r.spec.gids[way.server]
-		a.clientGID = uint8(way.client)
+		r.gid = r.spec.gids[selected.server]
+		a.clientGID = uint8(selected.client)
 		a.gids = []wireGID{{typ: r.gid.Type, gid: r.gid.GID}}
 		return qp.ToRTS(rtsParams(p, a.psn, 1))
 	})
@@ -97,9 +97,9 @@ func (exchange) accept(r *servedRail, client side, ways []gidPair) (answerRail, 
 
 // tryGIDPairs returns the first pair for which the state transition succeeds. A failed transition
 // leaves the queue pair unchanged.
-func tryWays(ways []gidPair, move func(gidPair) error) (gidPair, error) {
+func tryGIDPairs(candidates []gidPair, move func(gidPair) error) (gidPair, error) {
 	var last error
-	for _, w := range ways {
+	for _, w := range candidates {
 		if last = move(w); last == nil {
 			return w, nil
 		}
@@ -121,7 +121,7 @@ func rtsParams(p Provider, psn uint32, depth int) ibv.RTSParams {
 	return ibv.RTSParams{PSN: psn, Timeout: p.Timeout, RetryCount: p.Retry, RNRRetry: min(p.Retry, 6), MaxRdAtomic: depth}
 }
 
-func (exchange) goodbye(r *servedRail, why bye) bool {
+func (exchange) serverBye(r *servedRail, why bye) bool {
 	return r.withQP(func(qp *ibv.QP) error { return qp.PostMessage(idMessage|r.id, msgBye.with(uint32(why))) }) == nil
 }
 
@@ -158,16 +158,16 @@ func (exchange) connect(_ context.Context, r *rail, a answerRail) error {
 	return nil
 }
 
-func (exchange) leave(r *rail, why bye) bool { return r.say(msgBye, uint32(why)) == nil }
+func (exchange) clientBye(r *rail, why bye) bool { return r.send(msgBye, uint32(why)) == nil }
 
-func (exchange) longest(_ uint64, length int) int { return length }
+func (exchange) maxReadLen(_ uint64, length int) int { return length }
 
-func (exchange) makeRoom(r *rail, slot uint64) error { return r.qp.PostRecv(idRecv | slot) }
+func (exchange) postRecv(r *rail, slot uint64) error { return r.qp.PostRecv(idRecv | slot) }
 
-func (exchange) word(_ *rail, wc *ibv.Completion) uint32 { return wc.Imm }
+func (exchange) readMessage(_ *rail, wc *ibv.Completion) uint32 { return wc.Imm }
 
-func (exchange) tell(r *rail, id uint64, imm uint32) error { return r.qp.PostMessage(id, imm) }
+func (exchange) sendMessage(r *rail, id uint64, imm uint32) error { return r.qp.PostMessage(id, imm) }
 
-func (exchange) refusal(_ *rail, s ibv.WCStatus) error { return remoteRefusal(s) }
+func (exchange) accessError(_ *rail, s ibv.WCStatus) error { return remoteAccessError(s) }
 
 func (exchange) drop(*rail) {}

@@ -116,7 +116,7 @@ func (p Provider) Discover() Report {
 		r.Verdict = "not used: " + err.Error()
 		return r
 	}
-	views, err := survey()
+	views, err := inspectDevices()
 	if err != nil {
 		r.Verdict = "not used: " + err.Error()
 		return r
@@ -126,7 +126,7 @@ func (p Provider) Discover() Report {
 	for _, s := range c.rails {
 		r.Rails = append(r.Rails, s.String())
 	}
-	if err := c.refusal(); err != nil {
+	if err := c.err(); err != nil {
 		r.Verdict = "not used: " + err.Error()
 		return r
 	}
@@ -140,7 +140,7 @@ func (s railSpec) String() string {
 }
 
 // err returns an error if a setting cannot be satisfied or no rail is usable.
-func (c choice) refusal() error {
+func (c choice) err() error {
 	switch {
 	case len(c.problems) > 0:
 		return fmt.Errorf("%s", strings.Join(c.problems, "; "))
@@ -163,26 +163,26 @@ func (c choice) refusal() error {
 }
 
 // inspectDevices queries all devices. Per-device errors are recorded in the views.
-func survey() ([]deviceView, error) {
+func inspectDevices() ([]deviceView, error) {
 	infos, err := ibv.Devices()
 	if err != nil {
 		return nil, err
 	}
 	views := make([]deviceView, len(infos))
 	for i, info := range infos {
-		views[i] = lookAt(info)
+		views[i] = inspectDevice(info)
 	}
 	return views, nil
 }
 
-func lookAt(info ibv.DeviceInfo) deviceView {
+func inspectDevice(info ibv.DeviceInfo) deviceView {
 	v := deviceView{info: info}
 	ctx, err := ibv.Open(info.Name)
 	if err != nil {
 		v.err = err
 		return v
 	}
-	v.view(ctx)
+	v.query(ctx)
 	if err := ctx.Close(); err != nil && v.err == nil {
 		v.err = err
 	}
@@ -190,17 +190,17 @@ func lookAt(info ibv.DeviceInfo) deviceView {
 }
 
 // query fills in v from an open device.
-func (v *deviceView) view(ctx *ibv.Context) {
+func (v *deviceView) query(ctx *ibv.Context) {
 	if v.attr, v.err = ctx.QueryDevice(); v.err != nil {
 		return
 	}
 	v.ports = nil
 	for n := 1; n <= v.attr.Ports; n++ {
-		v.ports = append(v.ports, viewPort(ctx, n, v.info))
+		v.ports = append(v.ports, inspectPort(ctx, n, v.info))
 	}
 }
 
-func viewPort(ctx *ibv.Context, n int, info ibv.DeviceInfo) portView {
+func inspectPort(ctx *ibv.Context, n int, info ibv.DeviceInfo) portView {
 	p := portView{number: n}
 	if p.attr, p.err = ctx.QueryPort(n); p.err != nil {
 		return p

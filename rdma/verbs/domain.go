@@ -21,7 +21,7 @@ type domain struct {
 
 	// pds is guarded by target.topo. Close modifies it while holding life instead of topo's write
 	// lock.
-	parts map[*nic]*ibv.PD
+	pds map[*nic]*ibv.PD
 
 	// life is read-locked by Register, Deregister and Accept, locked by Close.
 	life sync.RWMutex
@@ -73,11 +73,11 @@ func (d *domain) Register(id rdma.RegionID, m *rdma.Memory) ([]byte, error) {
 	d.mu.Unlock()
 
 	populate(r.bytes)
-	err := d.registerOn(r, count)
+	err := d.registerOnAll(r, count)
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	r.busy = false
-	if len(d.parts) > 0 && len(r.mrs) == 0 {
+	if len(d.pds) > 0 && len(r.mrs) == 0 {
 		delete(d.mu.regions, id)
 		return nil, err
 	}
@@ -88,21 +88,21 @@ func (d *domain) Register(id rdma.RegionID, m *rdma.Memory) ([]byte, error) {
 }
 
 // registerOnAll registers r with all devices in parallel.
-func (d *domain) registerOn(r *region, count int) error {
+func (d *domain) registerOnAll(r *region, count int) error {
 	type outcome struct {
 		n   *nic
 		mr  *ibv.MR
 		err error
 	}
-	results := make(chan outcome, len(d.parts))
-	for n, pd := range d.parts {
+	results := make(chan outcome, len(d.pds))
+	for n, pd := range d.pds {
 		go func() {
 			mr, err := d.registerAt(n, pd, r, count)
 			results <- outcome{n, mr, err}
 		}()
 	}
 	var errs []error
-	for range d.parts {
+	for range d.pds {
 		o := <-results
 		if o.err != nil {
 			errs = append(errs, o.err)
@@ -122,7 +122,7 @@ func (d *domain) registerAt(n *nic, pd *ibv.PD, r *region, count int) (*ibv.MR, 
 	// Grant read access only.
 	mr, err := pd.RegMR(r.bytes, ibv.AccessRemoteRead)
 	if err != nil {
-		return nil, refusedRegistration(err, n.name, size, count, n.attr)
+		return nil, registrationError(err, n.name, size, count, n.attr)
 	}
 	return mr, nil
 }
@@ -187,7 +187,7 @@ func (d *domain) Attr(id rdma.RegionID) ([]byte, error) {
 }
 
 // addDevice registers the domain's regions with a new device. The caller must hold target.topo.
-func (d *domain) extend(n *nic) error {
+func (d *domain) addDevice(n *nic) error {
 	d.mu.Lock()
 	if d.mu.closed {
 		d.mu.Unlock()
@@ -202,7 +202,7 @@ func (d *domain) extend(n *nic) error {
 	if err != nil {
 		return fmt.Errorf("%w: verbs: allocate protection domain on %s (device limit %d): %w", rdma.ErrExhausted, n.name, n.attr.MaxPD, err)
 	}
-	d.parts[n] = pd
+	d.pds[n] = pd
 	errs := make([]error, len(regions))
 	mrs := make([]*ibv.MR, len(regions))
 	parallel(len(regions), func(i int) { mrs[i], errs[i] = d.registerAt(n, pd, regions[i], len(regions)) })
@@ -235,7 +235,7 @@ func parallel(n int, fn func(int)) {
 
 // removeDevice releases the domain's resources on a device whose rails are closed. The caller must
 // hold target.topo.
-func (d *domain) retract(n *nic) {
+func (d *domain) removeDevice(n *nic) {
 	d.mu.Lock()
 	var errs []error
 	for _, r := range d.mu.regions {
@@ -245,9 +245,9 @@ func (d *domain) retract(n *nic) {
 		}
 	}
 	d.mu.Unlock()
-	if pd := d.parts[n]; pd != nil {
+	if pd := d.pds[n]; pd != nil {
 		errs = append(errs, pd.Close())
-		delete(d.parts, n)
+		delete(d.pds, n)
 	}
 	if err := errors.Join(errs...); err != nil {
 		d.t.log.Error("verbs: failed to release protection domain", "domain", d.name, "device", n.name, "err", err)
@@ -275,7 +275,7 @@ func (d *domain) Accept(ctx context.Context, peer rdma.Peer, b []byte) ([]byte, 
 	}
 	a := answer{nonce: o.nonce, node: d.t.cfg.NodeID, boot: d.t.cfg.BootID, expiry: uint32(d.t.p.AcceptTimeout.Milliseconds())}
 	ep := &endpoint{d: d, peer: peer, done: make(chan struct{})}
-	rails, err := d.serve(ep, o, &a)
+	rails, err := d.openRails(ep, o, &a)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -289,7 +289,7 @@ func (d *domain) Accept(ctx context.Context, peer rdma.Peer, b []byte) ([]byte, 
 }
 
 // openRails creates the endpoint's rails and adds them to the answer. It leaves none open on error.
-func (d *domain) serve(ep *endpoint, o offer, a *answer) ([]*servedRail, error) {
+func (d *domain) openRails(ep *endpoint, o offer, a *answer) ([]*servedRail, error) {
 	type place struct {
 		tn   *targetNIC
 		spec railSpec
@@ -297,7 +297,7 @@ func (d *domain) serve(ep *endpoint, o offer, a *answer) ([]*servedRail, error) 
 	var places []place
 	var own []side
 	for n, tn := range d.t.topo.nics {
-		if d.parts[n] == nil {
+		if d.pds[n] == nil {
 			continue
 		}
 		for _, spec := range n.specs() {
@@ -317,7 +317,7 @@ func (d *domain) serve(ep *endpoint, o offer, a *answer) ([]*servedRail, error) 
 	var rails []*servedRail
 	for _, p := range pairs {
 		at := places[p.server]
-		r := &servedRail{ep: ep, tn: at.tn, pd: d.parts[at.tn.n], spec: at.spec, own: own[p.server], byeSent: make(chan struct{})}
+		r := &servedRail{ep: ep, tn: at.tn, pd: d.pds[at.tn.n], spec: at.spec, own: own[p.server], byeSent: make(chan struct{})}
 		r.lastUsed.Store(nowNanos())
 		rail, err := r.open(o.rails[p.client], p.gids)
 		if err != nil {
@@ -376,9 +376,9 @@ func (d *domain) Close() error {
 		delete(d.mu.regions, id)
 	}
 	d.mu.Unlock()
-	for n, pd := range d.parts {
+	for n, pd := range d.pds {
 		errs = append(errs, pd.Close())
-		delete(d.parts, n)
+		delete(d.pds, n)
 	}
 	d.t.forget(d)
 	return errors.Join(errs...)
@@ -414,7 +414,7 @@ func (t *target) TryPin(size uint64) error {
 		for at := uint64(0); at < size; at += trialPiece {
 			mr, err := pd.RegMR(trial[at:min(at+trialPiece, size)], ibv.AccessRemoteRead)
 			if err != nil {
-				errs = append(errs, refusedRegistration(err, n.name, size, int(at/trialPiece)+1, n.attr))
+				errs = append(errs, registrationError(err, n.name, size, int(at/trialPiece)+1, n.attr))
 				break
 			}
 			undo = append(undo, mr.Close)

@@ -22,11 +22,11 @@ type endpoint struct {
 
 	mu struct {
 		sync.Mutex
-		rails   []*servedRail // immutable once started
-		started bool          // included in the statistics and eligible for eviction
-		met     bool          // the client's hello has arrived
-		ending  bool
-		expiry  *time.Timer
+		rails    []*servedRail // immutable once started
+		started  bool          // included in the statistics and eligible for eviction
+		gotHello bool          // the client's hello has arrived
+		ending   bool
+		expiry   *time.Timer
 	}
 }
 
@@ -52,7 +52,7 @@ func (ep *endpoint) start(rails []*servedRail) bool {
 	ep.d.remember(ep)
 	ep.d.t.accepted.Add(1)
 	ep.d.t.connections.Add(1)
-	if !ep.mu.met {
+	if !ep.mu.gotHello {
 		ep.mu.expiry = time.AfterFunc(ep.d.t.p.AcceptTimeout, ep.expire)
 	}
 	return true
@@ -72,9 +72,9 @@ func (ep *endpoint) rails() []*servedRail {
 
 func (ep *endpoint) expire() {
 	ep.mu.Lock()
-	met := ep.mu.met
+	gotHello := ep.mu.gotHello
 	ep.mu.Unlock()
-	if !met {
+	if !gotHello {
 		ep.d.t.log.Info("verbs: the client did not connect in time", "client", ep.peer.Name, "session", ep.peer.Session)
 		ep.end(byeRevoked, false)
 	}
@@ -84,14 +84,14 @@ func (ep *endpoint) expire() {
 func (ep *endpoint) connected() {
 	ep.mu.Lock()
 	defer ep.mu.Unlock()
-	ep.mu.met = true
+	ep.mu.gotHello = true
 	if ep.mu.expiry != nil {
 		ep.mu.expiry.Stop()
 	}
 }
 
 // handleBye closes one rail or the whole connection at the client's request.
-func (ep *endpoint) left(r *servedRail, why bye) {
+func (ep *endpoint) handleBye(r *servedRail, why bye) {
 	if why == byeRail {
 		ep.railEnded(r, fmt.Errorf("%w: verbs: client closed the queue pair", rdma.ErrConnLost))
 		return
@@ -116,7 +116,7 @@ func (ep *endpoint) railEnded(r *servedRail, why error) {
 
 // end destroys the queue pairs, first sending a bye message if notify is set. Concurrent calls wait
 // for the first to finish.
-func (ep *endpoint) end(why bye, tell bool) {
+func (ep *endpoint) end(why bye, notify bool) {
 	ep.mu.Lock()
 	if ep.mu.ending {
 		ep.mu.Unlock()
@@ -129,12 +129,12 @@ func (ep *endpoint) end(why bye, tell bool) {
 	}
 	started, rails := ep.mu.started, ep.mu.rails
 	ep.mu.Unlock()
-	if tell {
+	if notify {
 		// Send it even if no hello has been processed. The device may already have acknowledged
 		// one, in which case the client considers itself connected.
 		limit := time.NewTimer(goodbyeTimeout)
 		for _, r := range rails {
-			r.farewell(why)
+			r.sendBye(why)
 		}
 		for _, r := range rails {
 			select {
@@ -180,11 +180,11 @@ type servedRail struct {
 }
 
 // open reserves a slot under MaxQueuePairs and creates the queue pair.
-func (r *servedRail) open(client side, ways []gidPair) (answerRail, error) {
+func (r *servedRail) open(client side, candidates []gidPair) (answerRail, error) {
 	if err := r.tn.enter(r); err != nil {
 		return answerRail{}, err
 	}
-	return r.tn.n.link.accept(r, client, ways)
+	return r.tn.n.link.accept(r, client, candidates)
 }
 
 // newQP calls create with queues sized for control messages.
@@ -229,14 +229,14 @@ func (r *servedRail) repost() {
 }
 
 // sendBye posts a bye message. If the client is unreachable, byeSent may stay open.
-func (r *servedRail) farewell(why bye) {
-	if r.isClosed() || !r.tn.n.link.goodbye(r, why) {
-		r.sent()
+func (r *servedRail) sendBye(why bye) {
+	if r.isClosed() || !r.tn.n.link.serverBye(r, why) {
+		r.byeDone()
 	}
 }
 
 // byeDone ends the wait for the bye message's acknowledgment.
-func (r *servedRail) sent() { r.byeOnce.Do(func() { close(r.byeSent) }) }
+func (r *servedRail) byeDone() { r.byeOnce.Do(func() { close(r.byeSent) }) }
 
 func (r *servedRail) isClosed() bool {
 	r.mu.Lock()
@@ -253,7 +253,7 @@ func (r *servedRail) close() bool {
 		return false
 	}
 	r.mu.closed = true
-	r.sent()
+	r.byeDone()
 	if r.mu.qp != nil {
 		r.tn.t.counters.of(r.tn.n.name, r.spec.port).queuePairs.Add(-1)
 		if err := r.mu.qp.Close(); err != nil {

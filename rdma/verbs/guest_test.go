@@ -25,14 +25,14 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-const patience = 60 * time.Second
+const waitTimeout = 60 * time.Second
 
 func eventually(t *testing.T, what string, cond func() bool) {
 	t.Helper()
-	deadline, tick := time.Now().Add(patience), time.NewTicker(2*time.Millisecond)
+	deadline, tick := time.Now().Add(waitTimeout), time.NewTicker(2*time.Millisecond)
 	defer tick.Stop()
 	for !cond() {
-		require.True(t, time.Now().Before(deadline), "%s: not after %v", what, patience)
+		require.True(t, time.Now().Before(deadline), "%s: not after %v", what, waitTimeout)
 		<-tick.C
 	}
 }
@@ -70,7 +70,7 @@ func newPair(t *testing.T, server, client Provider, size uint64) *pair {
 }
 
 func (p *pair) dial() (*conn, rdma.Endpoint, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	defer cancel()
 	d, err := p.rig.Initiator.Prepare(ctx)
 	if err != nil {
@@ -99,8 +99,8 @@ func (p *pair) read(c rdma.Conn, dst []byte, offset uint64) error {
 	b := &rdma.Batch{Reads: []rdma.Read{{Region: pairRegion, Offset: offset, Dst: dst}}}
 	b.Reset()
 	c.Post(b)
-	if !b.Wait(context.Background(), patience) {
-		return fmt.Errorf("no completion within %v", patience)
+	if !b.Wait(context.Background(), waitTimeout) {
+		return fmt.Errorf("no completion within %v", waitTimeout)
 	}
 	if b.Err() == nil && !bytes.Equal(dst, p.mem.Bytes()[offset:offset+uint64(len(dst))]) {
 		return errors.New("wrong data")
@@ -154,7 +154,7 @@ func twoRails() Provider {
 
 // A connection uses both of its rails, survives the loss of one without a failed READ, and ends
 // when it loses the other.
-func TestRailsSideBySide(t *testing.T) {
+func TestRailFailover(t *testing.T) {
 	p := newPair(t, twoRails(), twoRails(), 1<<20)
 	c, ep := p.connect()
 	require.Len(t, c.all, 2)
@@ -210,12 +210,12 @@ func TestAttacksRefused(t *testing.T) {
 			if err == nil { // otherwise the local device rejected the request
 				r.setup.Lock()
 				if !r.isDying() { // teardown keeps the poll lock, so arming would block
-					r.poke()
+					r.arm()
 				}
 				r.setup.Unlock()
 				select {
 				case <-c.Done():
-				case <-time.After(patience):
+				case <-time.After(waitTimeout):
 					t.Fatal("the connection survived a forbidden request")
 				}
 				require.ErrorIs(t, c.Err(), rdma.ErrConnLost)
@@ -232,14 +232,14 @@ func TestAttacksRefused(t *testing.T) {
 type sinkAlias = sink
 
 // At MaxQueuePairs, the least recently used connection is evicted and its client gets ErrExhausted.
-func TestBudget(t *testing.T) {
+func TestQueuePairEviction(t *testing.T) {
 	server := rxe()
 	server.MaxQueuePairs = 2
 	p := newPair(t, server, rxe(), 64<<10)
 	first, _ := p.connect()
 	second, _ := p.connect()
 	// Mark first as recently used.
-	require.NoError(t, first.all[0].say(msgUsed, 0))
+	require.NoError(t, first.all[0].send(msgUsed, 0))
 	r := second.all[0]
 	tn := func() *targetNIC {
 		tt := p.rig.Target.(*target)
@@ -277,7 +277,7 @@ func TestPeerDies(t *testing.T) {
 			c, ep := p.connect()
 			require.NoError(t, p.read(c, make([]byte, 64), 0))
 			for _, r := range ep.(*endpoint).rails() {
-				r.sent() // skip the bye message
+				r.byeDone() // skip the bye message
 				require.True(t, r.close())
 			}
 			start := time.Now()
@@ -313,7 +313,7 @@ func TestSinks(t *testing.T) {
 	}}
 	b.Reset()
 	c.Post(b)
-	require.True(t, b.Wait(context.Background(), patience))
+	require.True(t, b.Wait(context.Background(), waitTimeout))
 	require.NoError(t, b.Err())
 	for _, r := range b.Reads {
 		require.True(t, bytes.Equal(r.Dst, p.mem.Bytes()[r.Offset:r.Offset+uint64(len(r.Dst))]))
@@ -346,7 +346,7 @@ func TestMemlockPreflight(t *testing.T) {
 
 // Removing a device ends its connections. When it returns, regions and sinks are registered again
 // with new keys.
-func TestDeviceGoesAndComes(t *testing.T) {
+func TestDeviceHotplug(t *testing.T) {
 	before := ibv.Live()
 	p := newPair(t, rxe(), rxe(), 1<<20)
 	sink, err := p.rig.Initiator.(rdma.Allocator).AllocSink(8192)
@@ -425,7 +425,7 @@ func run(t *testing.T, name string, args ...string) {
 }
 
 // Aborted and revoked connections must not leak verbs objects.
-func TestReconnectsLeaveNothing(t *testing.T) {
+func TestReconnectsDoNotLeak(t *testing.T) {
 	p := newPair(t, rxe(), rxe(), 64<<10)
 	c, ep := p.connect()
 	require.NoError(t, c.Close())
@@ -492,7 +492,7 @@ func TestTornReads(t *testing.T) {
 	for range 500 {
 		b.Reset()
 		c.Post(b)
-		require.True(t, b.Wait(context.Background(), patience))
+		require.True(t, b.Wait(context.Background(), waitTimeout))
 		require.NoError(t, b.Err())
 		got := b.Reads[0].Dst
 		if uint64(crc32.ChecksumIEEE(got[:size-8])) != binary.LittleEndian.Uint64(got[size-8:]) {
@@ -510,7 +510,7 @@ func TestTornReads(t *testing.T) {
 	t.Logf("of 500 READs of %d bytes %d were torn", size, torn)
 	b.Reset()
 	c.Post(b)
-	require.True(t, b.Wait(context.Background(), patience))
+	require.True(t, b.Wait(context.Background(), waitTimeout))
 	require.Equal(t, object, b.Reads[0].Dst, "a READ without concurrent writes must be intact")
 }
 
@@ -518,10 +518,10 @@ func TestTornReads(t *testing.T) {
 func TestRegisterInParallel(t *testing.T) {
 	p := newPair(t, rxe(), rxe(), 4096)
 	c, _ := p.connect()
-	const chunks, size = 8, 8 << 20
-	mems := make([]*rdma.Memory, chunks)
+	const regions, size = 8, 8 << 20
+	mems := make([]*rdma.Memory, regions)
 	var wg sync.WaitGroup
-	errs := make([]error, chunks)
+	errs := make([]error, regions)
 	start := time.Now()
 	for i := range mems {
 		wg.Go(func() {
@@ -548,7 +548,7 @@ func TestRegisterInParallel(t *testing.T) {
 		})
 	}
 	wg.Wait()
-	t.Logf("registered %d regions of %d MiB in %v", chunks, size>>20, time.Since(start))
+	t.Logf("registered %d regions of %d MiB in %v", regions, size>>20, time.Since(start))
 	for i, m := range mems {
 		require.NoError(t, errs[i])
 		require.NoError(t, p.domain.Deregister(rdma.RegionID(100+i)))

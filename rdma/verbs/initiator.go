@@ -20,7 +20,7 @@ type initiator struct {
 	p       Provider // with defaults
 	log     *slog.Logger
 	timeout time.Duration // for Connect
-	fleet   *fleet
+	devices *deviceManager
 	ids     atomic.Uint64
 	closing sync.Once
 
@@ -29,10 +29,10 @@ type initiator struct {
 		sync.RWMutex
 		nics map[*nic]*initiatorNIC
 	}
-	sinks   atomic.Pointer[[]*sink] // sorted by address; copy-on-write
-	bounces bouncePool
-	noHuge  sync.Once
-	shunned shunList
+	sinks      atomic.Pointer[[]*sink] // sorted by address; copy-on-write
+	bounces    bouncePool
+	noHuge     sync.Once
+	failedGIDs failedGIDs
 
 	mu struct {
 		sync.Mutex
@@ -65,7 +65,7 @@ func (p Provider) NewInitiator(cfg rdma.InitiatorConfig) (rdma.Initiator, error)
 	in.mu.conns = make(map[*conn]struct{})
 	in.mu.dials = make(map[*dial]struct{})
 	var err error
-	if in.fleet, err = openFleet(p, in.log, in); err != nil {
+	if in.devices, err = newDeviceManager(p, in.log, in); err != nil {
 		return nil, err
 	}
 	return in, nil
@@ -98,7 +98,7 @@ func (in *initiator) nicRemoved(n *nic, why error) {
 	in.dropRails(func(r *rail) bool { return r.n == n }, why)
 	var errs []error
 	for _, s := range in.allSinks() {
-		errs = append(errs, s.retract(n))
+		errs = append(errs, s.removeDevice(n))
 	}
 	errs = append(errs, part.pd.Close())
 	if err := errors.Join(errs...); err != nil {
@@ -159,7 +159,7 @@ func (in *initiator) close() error {
 		wg.Go(d.Abort)
 	}
 	wg.Wait()
-	in.fleet.close()
+	in.devices.close()
 	in.bounces.Lock()
 	slabs := in.bounces.slabs
 	in.bounces.slabs, in.bounces.free = nil, nil
@@ -186,7 +186,7 @@ func (in *initiator) Prepare(ctx context.Context) (rdma.Dial, error) {
 			if len(d.rails) == maxRails {
 				break
 			}
-			spec.gids = in.shunned.order(n, spec.gids)
+			spec.gids = in.failedGIDs.order(n, spec.gids)
 			r, own, err := in.newRail(n, part, spec)
 			if err != nil {
 				errs = append(errs, err)
@@ -197,7 +197,7 @@ func (in *initiator) Prepare(ctx context.Context) (rdma.Dial, error) {
 	}
 	if len(d.rails) == 0 {
 		if len(errs) == 0 {
-			in.fleet.look()
+			in.devices.requestRescan()
 			return nil, fmt.Errorf("%w: verbs: no device has an active port", rdma.ErrUnsupported)
 		}
 		return nil, errors.Join(errs...)
@@ -336,25 +336,25 @@ func connectError(ctx context.Context, errs []error) error {
 }
 
 // gidPenalty is how long a GID is tried last after a failed connection attempt.
-const shunTime = 5 * time.Minute
+const gidPenalty = 5 * time.Minute
 
 // failedGIDs records recent connection failures so that the next attempt prefers another GID.
-type shunList struct {
+type failedGIDs struct {
 	sync.Mutex
-	until map[shunKey]time.Time
+	until map[gidKey]time.Time
 }
 
-type shunKey struct {
+type gidKey struct {
 	nic   uint32
 	index int
 	gid   ibv.GID
 }
 
-func (l *shunList) add(n *nic, e ibv.GIDEntry) {
+func (l *failedGIDs) add(n *nic, e ibv.GIDEntry) {
 	l.Lock()
 	defer l.Unlock()
 	if l.until == nil {
-		l.until = map[shunKey]time.Time{}
+		l.until = map[gidKey]time.Time{}
 	}
 	now := time.Now()
 	for k, t := range l.until {
@@ -362,11 +362,11 @@ func (l *shunList) add(n *nic, e ibv.GIDEntry) {
 			delete(l.until, k)
 		}
 	}
-	l.until[shunKey{n.instance, e.Index, e.GID}] = now.Add(shunTime)
+	l.until[gidKey{n.instance, e.Index, e.GID}] = now.Add(gidPenalty)
 }
 
 // order moves recently failed GIDs to the end.
-func (l *shunList) order(n *nic, gids []ibv.GIDEntry) []ibv.GIDEntry {
+func (l *failedGIDs) order(n *nic, gids []ibv.GIDEntry) []ibv.GIDEntry {
 	l.Lock()
 	defer l.Unlock()
 	if len(l.until) == 0 {
@@ -374,7 +374,7 @@ func (l *shunList) order(n *nic, gids []ibv.GIDEntry) []ibv.GIDEntry {
 	}
 	out := slices.Clone(gids)
 	bad := func(e ibv.GIDEntry) int {
-		if t, ok := l.until[shunKey{n.instance, e.Index, e.GID}]; ok && time.Now().Before(t) {
+		if t, ok := l.until[gidKey{n.instance, e.Index, e.GID}]; ok && time.Now().Before(t) {
 			return 1
 		}
 		return 0

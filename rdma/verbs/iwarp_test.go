@@ -83,7 +83,7 @@ func TestIWARPRefusesWrites(t *testing.T) {
 	require.NoError(t, err)
 	select {
 	case <-c.Done():
-	case <-time.After(patience):
+	case <-time.After(waitTimeout):
 		t.Fatal("the connection survived a remote write")
 	}
 	require.ErrorIs(t, c.Err(), rdma.ErrConnLost)
@@ -117,7 +117,7 @@ func TestIWARPPeerDies(t *testing.T) {
 	c, ep := p.connect()
 	stop := p.load(c, 2)
 	for _, r := range ep.(*endpoint).rails() {
-		r.sent() // skip the bye message
+		r.byeDone() // skip the bye message
 		require.True(t, r.close())
 	}
 	<-c.Done()
@@ -131,7 +131,7 @@ func TestIWARPPeerDies(t *testing.T) {
 }
 
 // rawConnect sends a connect request with the given private data and returns the resulting event.
-func stranger(t *testing.T, at netip.AddrPort, private []byte) ibv.CMEvent {
+func rawConnect(t *testing.T, at netip.AddrPort, private []byte) ibv.CMEvent {
 	t.Helper()
 	var closers []func() error
 	defer func() {
@@ -159,14 +159,14 @@ func stranger(t *testing.T, at netip.AddrPort, private []byte) ibv.CMEvent {
 	require.NoError(t, err)
 	closers = append(closers, id.Close)
 	next := func() ibv.CMEvent {
-		require.NoError(t, ch.SetDeadline(time.Now().Add(patience)))
+		require.NoError(t, ch.SetDeadline(time.Now().Add(waitTimeout)))
 		ev, err := ch.Next()
 		require.NoError(t, err)
 		return ev
 	}
-	require.NoError(t, id.ResolveAddr(netip.AddrPort{}, at, patience))
+	require.NoError(t, id.ResolveAddr(netip.AddrPort{}, at, waitTimeout))
 	require.Equal(t, ibv.CMAddrResolved, next().Type)
-	require.NoError(t, id.ResolveRoute(patience))
+	require.NoError(t, id.ResolveRoute(waitTimeout))
 	require.Equal(t, ibv.CMRouteResolved, next().Type)
 	require.NoError(t, id.Connect(ibv.CMParams{QP: qp, PrivateData: private, InitiatorDepth: 1, ResponderResources: 1}))
 	return next()
@@ -175,7 +175,7 @@ func stranger(t *testing.T, at netip.AddrPort, private []byte) ibv.CMEvent {
 // Missing, reused, revoked and expired tokens are rejected without affecting existing connections.
 func TestIWARPTokens(t *testing.T) {
 	server := siw()
-	server.AcceptTimeout = patience // keep tokens valid on a slow guest
+	server.AcceptTimeout = waitTimeout // keep tokens valid on a slow guest
 	p := newPair(t, server, siw(), 64<<10)
 	c, _ := p.connect()
 	accept := func(p *pair) (cmAnswer, rdma.Endpoint) {
@@ -198,18 +198,18 @@ func TestIWARPTokens(t *testing.T) {
 		"nothing": nil, "another protocol": []byte("GET / HTTP/1.1"), "truncated": cmPrivate(good.token)[:12],
 		"unknown token": cmPrivate(cmToken{1, 2, 3}), "zeros": make([]byte, ibv.MaxCMPrivateData), "another version": wrongVersion,
 	} {
-		require.Equal(t, ibv.CMRejected, stranger(t, at, private).Type, name)
+		require.Equal(t, ibv.CMRejected, rawConnect(t, at, private).Type, name)
 	}
-	require.Equal(t, ibv.CMEstablished, stranger(t, at, cmPrivate(good.token)).Type, "valid token")
-	require.Equal(t, ibv.CMRejected, stranger(t, at, cmPrivate(good.token)).Type, "reused token")
+	require.Equal(t, ibv.CMEstablished, rawConnect(t, at, cmPrivate(good.token)).Type, "valid token")
+	require.Equal(t, ibv.CMRejected, rawConnect(t, at, cmPrivate(good.token)).Type, "reused token")
 	<-ep.Done() // rawConnect has disconnected
 	revoked, ep := accept(p)
 	require.NoError(t, ep.Close())
-	require.Equal(t, ibv.CMRejected, stranger(t, at, cmPrivate(revoked.token)).Type, "revoked")
+	require.Equal(t, ibv.CMRejected, rawConnect(t, at, cmPrivate(revoked.token)).Type, "revoked")
 	soon := newPair(t, siw(), siw(), 64<<10)
 	expired, ep := accept(soon)
 	<-ep.Done()
-	require.Equal(t, ibv.CMRejected, stranger(t, expired.at[0], cmPrivate(expired.token)).Type, "expired")
+	require.Equal(t, ibv.CMRejected, rawConnect(t, expired.at[0], cmPrivate(expired.token)).Type, "expired")
 	require.NoError(t, p.read(c, make([]byte, 64), 0))
 }
 

@@ -77,7 +77,7 @@ const memlockRemedy = "raise it with ulimit -l or systemd's LimitMEMLOCK=, or in
 
 // registrationError explains a failure to register need bytes, including the relevant limits and
 // how to raise them.
-func refusedRegistration(err error, device string, need uint64, regions int, limits ibv.DeviceAttr) error {
+func registrationError(err error, device string, need uint64, regions int, limits ibv.DeviceAttr) error {
 	if !errors.Is(err, syscall.ENOMEM) && !errors.Is(err, syscall.EAGAIN) && !errors.Is(err, syscall.EPERM) {
 		return fmt.Errorf("%w: verbs: %s: failed to register %s: %w", rdma.ErrExhausted, device, sizeText(need), err)
 	}

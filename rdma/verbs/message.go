@@ -18,7 +18,7 @@ type bye uint32
 
 const (
 	byeRevoked bye = 1 + iota // the target revoked the connection
-	byeBudget                 // the target reached MaxQueuePairs
+	byeEvicted                // the target reached MaxQueuePairs
 	byeRail                   // only this rail is closing, because its port or device is unavailable
 	byeLeft                   // the client closed
 )
@@ -27,7 +27,7 @@ func (b bye) String() string {
 	switch b {
 	case byeRevoked:
 		return "revoked"
-	case byeBudget:
+	case byeEvicted:
 		return "evicted: the limit of queue pairs was reached"
 	case byeRail:
 		return "port or device unavailable"

@@ -19,7 +19,7 @@ func gidPairs(client, server []wireGID) []gidPair {
 	var out []gidPair
 	for s := range server {
 		for c := range client {
-			if reaches(client[c], server[s]) && len(out) < maxGIDTries {
+			if compatible(client[c], server[s]) && len(out) < maxGIDTries {
 				out = append(out, gidPair{client: c, server: s})
 			}
 		}
@@ -28,7 +28,7 @@ func gidPairs(client, server []wireGID) []gidPair {
 }
 
 // compatible reports whether two GIDs have the same protocol, address family and scope.
-func reaches(a, b wireGID) bool {
+func compatible(a, b wireGID) bool {
 	return a.typ == b.typ && a.gid.Addr().Is4() == b.gid.Addr().Is4() && a.gid.LinkLocal() == b.gid.LinkLocal()
 }
 

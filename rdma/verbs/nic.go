@@ -28,7 +28,7 @@ type nic struct {
 	ctx      *ibv.Context // used to create all objects on the device
 	events   *ibv.Context // source of async events; may be nil
 	link     connector
-	fill     *ibv.CQ      // Soft-iWARP only; see reserveInvalidOffset
+	padding  *ibv.CQ      // Soft-iWARP only; see reserveInvalidOffset
 	release  func() error // closes the connector; may be nil
 	identity string       // see deviceIdentity
 
@@ -71,7 +71,7 @@ type nicOwner interface {
 }
 
 // deviceManager opens the devices of one target or initiator and handles hotplug and port changes.
-type fleet struct {
+type deviceManager struct {
 	p     Provider
 	log   *slog.Logger
 	owner nicOwner
@@ -79,41 +79,41 @@ type fleet struct {
 	kick chan struct{}
 	quit context.CancelFunc
 	// watching tracks the watch goroutine, and eventLoops the per-device event goroutines.
-	watching, following sync.WaitGroup
+	watching, eventLoops sync.WaitGroup
 
 	open atomic.Pointer[[]*nic] // copy-on-write
 
 	// The following fields are owned by the watch goroutine once it has started.
 	instances uint32
 	known     string            // device names and identities at the last full scan
-	refused   map[string]string // last logged error per device
+	lastError map[string]string // last logged error per device
 	age       int               // rescans since the last full scan
 }
 
 // fullScanEvery is the number of rescans between checks of whether an unused device has become
 // usable.
-const surveyEvery = 10
+const fullScanEvery = 10
 
 // newDeviceManager opens all usable devices. It returns ErrUnsupported if there are none.
-func openFleet(p Provider, log *slog.Logger, owner nicOwner) (*fleet, error) {
+func newDeviceManager(p Provider, log *slog.Logger, owner nicOwner) (*deviceManager, error) {
 	if err := p.Validate(); err != nil {
 		return nil, err
 	}
 	if err := ibv.Available(); err != nil {
 		return nil, unsupported(err)
 	}
-	f := &fleet{p: p.withDefaults(), log: log, owner: owner, kick: make(chan struct{}, 1), refused: map[string]string{}}
+	f := &deviceManager{p: p.withDefaults(), log: log, owner: owner, kick: make(chan struct{}, 1), lastError: map[string]string{}}
 	f.open.Store(&[]*nic{})
-	views, err := survey()
+	views, err := inspectDevices()
 	if err != nil {
 		return nil, unsupported(err)
 	}
 	c := choose(f.p, views, cmAvailable())
-	if err := c.refusal(); err != nil {
+	if err := c.err(); err != nil {
 		return nil, unsupported(err)
 	}
 	f.known = namesOf(views)
-	if err := f.adopt(c, views); len(f.nics()) == 0 {
+	if err := f.apply(c, views); len(f.nics()) == 0 {
 		f.closeAll()
 		return nil, unsupported(err)
 	}
@@ -123,23 +123,23 @@ func openFleet(p Provider, log *slog.Logger, owner nicOwner) (*fleet, error) {
 	return f, nil
 }
 
-func (f *fleet) nics() []*nic { return *f.open.Load() }
+func (f *deviceManager) nics() []*nic { return *f.open.Load() }
 
 // close stops watching and removes all devices.
-func (f *fleet) close() {
+func (f *deviceManager) close() {
 	f.quit()
 	f.watching.Wait()
 	f.closeAll()
-	f.following.Wait()
+	f.eventLoops.Wait()
 }
 
-func (f *fleet) closeAll() {
+func (f *deviceManager) closeAll() {
 	for _, n := range f.nics() {
 		f.remove(n, fmt.Errorf("%w: verbs", rdma.ErrClosed))
 	}
 }
 
-func (f *fleet) look() {
+func (f *deviceManager) requestRescan() {
 	select {
 	case f.kick <- struct{}{}:
 	default:
@@ -147,7 +147,7 @@ func (f *fleet) look() {
 }
 
 // watch rescans periodically and on request. It is the only goroutine that adds or removes devices.
-func (f *fleet) watch(ctx context.Context) {
+func (f *deviceManager) watch(ctx context.Context) {
 	tick := time.NewTicker(f.p.RescanInterval)
 	defer tick.Stop()
 	for {
@@ -161,7 +161,7 @@ func (f *fleet) watch(ctx context.Context) {
 	}
 }
 
-func (f *fleet) rescan() {
+func (f *deviceManager) rescan() {
 	for _, n := range f.nics() {
 		switch {
 		case n.fatal.Load():
@@ -172,7 +172,7 @@ func (f *fleet) rescan() {
 	}
 	infos, err := ibv.Devices()
 	if err != nil {
-		f.complain("(list of devices)", err)
+		f.warnOnce("(list of devices)", err)
 		return
 	}
 	views := make([]deviceView, len(infos))
@@ -185,7 +185,7 @@ func (f *fleet) rescan() {
 	}
 	f.age++
 	known := namesOf(views)
-	if known == f.known && !dirty && (f.age < surveyEvery || !f.leavesOut(views)) {
+	if known == f.known && !dirty && (f.age < fullScanEvery || !f.hasUnused(views)) {
 		return
 	}
 	f.known, f.age = known, 0
@@ -194,19 +194,19 @@ func (f *fleet) rescan() {
 			continue
 		}
 		if n := f.find(views[i].info.Name); n != nil {
-			views[i].view(n.ctx)
+			views[i].query(n.ctx)
 		} else {
-			views[i] = lookAt(views[i].info)
+			views[i] = inspectDevice(views[i].info)
 		}
 	}
-	if err := f.adopt(choose(f.p, views, cmAvailable()), views); err != nil {
+	if err := f.apply(choose(f.p, views, cmAvailable()), views); err != nil {
 		f.log.Debug("verbs: failed to open some devices", "err", err)
 	}
 }
 
 // hasUnused reports whether an allowed device is not open. Such devices must be polled, because
 // only open devices deliver port events.
-func (f *fleet) leavesOut(views []deviceView) bool {
+func (f *deviceManager) hasUnused(views []deviceView) bool {
 	for _, v := range views {
 		if ok, _ := f.p.allows(v.info.Name); ok && v.info.Unusable == "" && f.find(v.info.Name) == nil {
 			return true
@@ -215,7 +215,7 @@ func (f *fleet) leavesOut(views []deviceView) bool {
 	return false
 }
 
-func (f *fleet) find(name string) *nic {
+func (f *deviceManager) find(name string) *nic {
 	for _, n := range f.nics() {
 		if n.name == name {
 			return n
@@ -233,7 +233,7 @@ func namesOf(views []deviceView) string {
 }
 
 // apply opens or updates devices to match the selection and returns any errors from opening them.
-func (f *fleet) adopt(c choice, views []deviceView) error {
+func (f *deviceManager) apply(c choice, views []deviceView) error {
 	byDevice := map[string][]railSpec{}
 	for _, s := range c.rails {
 		byDevice[s.device] = append(byDevice[s.device], s)
@@ -250,7 +250,7 @@ func (f *fleet) adopt(c choice, views []deviceView) error {
 		case n == nil && len(specs) > 0:
 			if err := f.add(v, specs); err != nil {
 				errs = append(errs, err)
-				f.complain(v.info.Name, err)
+				f.warnOnce(v.info.Name, err)
 			}
 		}
 	}
@@ -258,9 +258,9 @@ func (f *fleet) adopt(c choice, views []deviceView) error {
 }
 
 // warnOnce logs why a device is unusable, unless the reason is unchanged.
-func (f *fleet) complain(device string, err error) {
-	if f.refused[device] != err.Error() {
-		f.refused[device] = err.Error()
+func (f *deviceManager) warnOnce(device string, err error) {
+	if f.lastError[device] != err.Error() {
+		f.lastError[device] = err.Error()
 		f.log.Warn("verbs: cannot use device", "device", device, "err", err)
 	}
 }
@@ -283,7 +283,7 @@ func specText(specs []railSpec) string {
 	return strings.Join(parts, "; ")
 }
 
-func (f *fleet) add(v deviceView, specs []railSpec) error {
+func (f *deviceManager) add(v deviceView, specs []railSpec) error {
 	f.instances++
 	n := &nic{name: v.info.Name, instance: f.instances, info: v.info, attr: v.attr, identity: deviceIdentity(v.info.Name)}
 	if n.identity == identityGone {
@@ -302,20 +302,20 @@ func (f *fleet) add(v deviceView, specs []railSpec) error {
 		return fmt.Errorf("verbs: open %s: %w", n.name, err)
 	}
 	if err := f.owner.nicAdded(n); err != nil {
-		return errors.Join(err, f.shut(n))
+		return errors.Join(err, f.closeDevice(n))
 	}
 	nics := append(append([]*nic(nil), f.nics()...), n)
 	f.open.Store(&nics)
-	delete(f.refused, n.name)
+	delete(f.lastError, n.name)
 	f.log.Info("verbs: opened device", "device", n.name, "driver", n.info.Driver, "numa_node", n.info.NUMANode, "rails", specText(specs))
 	if n.events != nil {
-		f.following.Go(func() { f.follow(n) })
+		f.eventLoops.Go(func() { f.handleEvents(n) })
 	}
 	f.owner.nicChanged(n)
 	return nil
 }
 
-func (f *fleet) remove(n *nic, why error) {
+func (f *deviceManager) remove(n *nic, why error) {
 	var nics []*nic
 	for _, o := range f.nics() {
 		if o != n {
@@ -328,16 +328,16 @@ func (f *fleet) remove(n *nic, why error) {
 		f.log.Warn("verbs: device removed", "device", n.name, "err", why)
 	}
 	f.owner.nicRemoved(n, why)
-	if err := f.shut(n); err != nil {
+	if err := f.closeDevice(n); err != nil {
 		f.log.Error("verbs: failed to close device", "device", n.name, "err", err)
 	}
 	f.known = "" // force a full scan, since the device may already be back
 }
 
-func (f *fleet) shut(n *nic) error {
+func (f *deviceManager) closeDevice(n *nic) error {
 	var err error
-	if n.fill != nil {
-		err = n.fill.Close()
+	if n.padding != nil {
+		err = n.padding.Close()
 	}
 	err = errors.Join(err, n.ctx.Close())
 	if n.release != nil {
@@ -347,7 +347,7 @@ func (f *fleet) shut(n *nic) error {
 }
 
 // handleEvents processes a device's async events until it is closed.
-func (f *fleet) follow(n *nic) {
+func (f *deviceManager) handleEvents(n *nic) {
 	for {
 		ev, err := n.events.NextAsyncEvent()
 		if errors.Is(err, ibv.ErrClosed) {
@@ -356,23 +356,23 @@ func (f *fleet) follow(n *nic) {
 		if err != nil {
 			f.log.Warn("verbs: failed to read device event", "device", n.name, "err", err)
 			n.fatal.Store(true)
-			f.look()
+			f.requestRescan()
 			return
 		}
 		switch ev.Type {
 		case ibv.AsyncDeviceFatal:
 			n.fatal.Store(true)
-			f.look()
+			f.requestRescan()
 		case ibv.AsyncPortActive, ibv.AsyncPortErr, ibv.AsyncLIDChange, ibv.AsyncPKeyChange, ibv.AsyncGIDChange, ibv.AsyncClientReregister, ibv.AsyncSMChange:
 			f.log.Info("verbs: device event", "device", n.name, "event", ev.Type.String(), "port", ev.Port)
 			n.dirty.Store(true)
-			f.look()
+			f.requestRescan()
 		case ibv.AsyncCQErr:
 			// Completion queues are sized so that they cannot overflow, so this is a device
 			// failure.
 			f.log.Error("verbs: completion queue failed", "device", n.name)
 			n.fatal.Store(true)
-			f.look()
+			f.requestRescan()
 		default:
 			// Queue pair errors are handled through their completions.
 			f.log.Debug("verbs: device event", "device", n.name, "event", ev.Type.String(), "qpn", ev.QPN)

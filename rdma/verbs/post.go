@@ -195,10 +195,10 @@ func (r *rail) pumpLocked() error {
 // postPieceLocked posts the next READs of w as one chain. It returns false if none fit.
 func (r *rail) postPieceLocked(w *work) (ok bool, err error) {
 	p := &r.post
-	room := min(p.depth-(p.nextID-p.doneID), uint64(cap(p.wrs)))
+	space := min(p.depth-(p.nextID-p.doneID), uint64(cap(p.wrs)))
 	quarter := uint64(len(p.bounce.buf)) / 4
 	wrs, bounced := p.wrs[:0], uint64(0)
-	for uint64(len(wrs)) < room && bounced < quarter && !w.posted() {
+	for uint64(len(wrs)) < space && bounced < quarter && !w.posted() {
 		rd, m := &w.b.Reads[w.next], w.regions[w.next]
 		dst := rd.Dst[w.offset:]
 		id := p.nextID + uint64(len(wrs))
@@ -210,7 +210,7 @@ func (r *rail) postPieceLocked(w *work) (ok bool, err error) {
 			*at = slot{}
 		} else {
 			dst = dst[:min(uint64(len(dst)), quarter, uint64(r.maxMessage))]
-			dst = dst[:min(len(dst), r.n.link.longest(wr.RemoteAddr, len(dst)))]
+			dst = dst[:min(len(dst), r.n.link.maxReadLen(wr.RemoteAddr, len(dst)))]
 			off, ok := p.bounce.take(uint64(len(dst)))
 			if !ok {
 				break
@@ -260,13 +260,13 @@ func (r *rail) handlePolled(wcs []ibv.Completion) {
 		switch {
 		case wc.ID&idRecv != 0:
 			if !failed {
-				r.hear(wc)
+				r.handleMessage(wc)
 			}
 		case wc.ID&idMessage != 0 && !failed:
-			r.said(message(wc.ID & idNumber))
+			r.messageSent(message(wc.ID & idNumber))
 		case failed:
 			r.retirePolled(done)
-			r.brokenPolled(wc)
+			r.failedPolled(wc)
 		default:
 			done = wc.ID + 1
 		}
@@ -330,7 +330,7 @@ func (r *rail) retirePolled(done uint64) {
 }
 
 // failedPolled handles a failed completion. Only the first carries the cause; the rest are flushes.
-func (r *rail) brokenPolled(wc *ibv.Completion) {
+func (r *rail) failedPolled(wc *ibv.Completion) {
 	if wc.ID&idMessage == 0 {
 		r.poll.flushed = max(r.poll.flushed, wc.ID+1)
 	}
@@ -339,11 +339,11 @@ func (r *rail) brokenPolled(wc *ibv.Completion) {
 	}
 	r.poll.broken = true
 	why := fmt.Errorf("%w: verbs: %s port %d: %s", rdma.ErrConnLost, r.n.name, r.spec.port, wc.Status)
-	refusal := r.n.link.refusal(r, wc.Status)
+	accessErr := r.n.link.accessError(r, wc.Status)
 	r.end.Lock()
 	c := r.end.c
 	r.end.Unlock()
-	if wc.ID&idMessage != 0 || refusal == nil || c == nil {
+	if wc.ID&idMessage != 0 || accessErr == nil || c == nil {
 		r.fail(why)
 		return
 	}
@@ -352,16 +352,16 @@ func (r *rail) brokenPolled(wc *ibv.Completion) {
 	for i := r.post.first; i < r.post.last; i++ {
 		at := &r.post.pieces[i%uint64(len(r.post.pieces))]
 		if at.first <= wc.ID && wc.ID <= at.last {
-			at.w.err = refusal
+			at.w.err = accessErr
 		}
 	}
 	r.post.Unlock()
-	c.finish(fmt.Errorf("%w: verbs: %s port %d: connection closed after a READ failed (%s): %v", rdma.ErrConnLost, r.n.name, r.spec.port, wc.Status, refusal))
+	c.finish(fmt.Errorf("%w: verbs: %s port %d: connection closed after a READ failed (%s): %v", rdma.ErrConnLost, r.n.name, r.spec.port, wc.Status, accessErr))
 }
 
 // remoteAccessError returns ErrAccess if s means that the target rejected a READ, and nil
 // otherwise.
-func remoteRefusal(s ibv.WCStatus) error {
+func remoteAccessError(s ibv.WCStatus) error {
 	switch s {
 	case ibv.WCRemAccessErr, ibv.WCRemInvReqErr, ibv.WCRemOpErr:
 		return fmt.Errorf("%w: verbs: READ rejected by the server's device: %s", rdma.ErrAccess, s)
@@ -370,11 +370,11 @@ func remoteRefusal(s ibv.WCStatus) error {
 }
 
 // handleMessage processes a control message from the target.
-func (r *rail) hear(wc *ibv.Completion) {
-	imm := r.n.link.word(r, wc)
+func (r *rail) handleMessage(wc *ibv.Completion) {
+	imm := r.n.link.readMessage(r, wc)
 	r.post.Lock()
 	if !r.post.closed {
-		_ = r.n.link.makeRoom(r, wc.ID&idNumber) // a failure surfaces later as a rail error
+		_ = r.n.link.postRecv(r, wc.ID&idNumber) // a failure surfaces later as a rail error
 	}
 	r.post.Unlock()
 	m, value := parseMessage(imm)
@@ -389,7 +389,7 @@ func (r *rail) hear(wc *ibv.Completion) {
 	case byeRail:
 		r.fail(fmt.Errorf("%w: verbs: server's port or device became unavailable", rdma.ErrConnLost))
 		return
-	case byeBudget:
+	case byeEvicted:
 		why = fmt.Errorf("%w: verbs: connection evicted because the server reached its queue pair limit", rdma.ErrExhausted)
 	default:
 		why = fmt.Errorf("%w: verbs: server closed the connection", rdma.ErrRevoked)

@@ -207,7 +207,7 @@ func (p Provider) allows(device string) (ok bool, why string) {
 }
 
 // listsByName reports whether Devices contains the device's exact name.
-func (p Provider) names(device string) bool {
+func (p Provider) listsByName(device string) bool {
 	for _, name := range p.Devices {
 		if name == device {
 			return true

@@ -86,7 +86,7 @@ func TestDiscoverBadSettings(t *testing.T) {
 	require.ErrorContains(t, err, "Retry is 9")
 }
 
-func TestNothingNeeded(t *testing.T) {
+func TestUnknownDevice(t *testing.T) {
 	_, err := Provider{Devices: []string{"no_such_device"}}.NewTarget(rdma.TargetConfig{})
 	require.ErrorIs(t, err, rdma.ErrUnsupported)
 	if ibv.Available() == nil {
@@ -94,7 +94,7 @@ func TestNothingNeeded(t *testing.T) {
 	}
 }
 
-func TestMemlockSentence(t *testing.T) {
+func TestMemlockParsing(t *testing.T) {
 	require.EqualValues(t, 123, statusField("Name:\tx\nVmPin:\t     123 kB\n", "VmPin", 10))
 	require.EqualValues(t, 0x4000, statusField("CapEff:\t0000000000004000\n", "CapEff", 16))
 	require.Zero(t, statusField("Name:\tx\n", "VmPin", 10))

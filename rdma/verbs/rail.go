@@ -32,14 +32,14 @@ type rail struct {
 	extra      any          // connector-specific state
 	count      *railCounters
 
-	greeted   chan struct{} // closed when msgHello is acknowledged
+	helloSent chan struct{} // closed when msgHello is acknowledged
 	byeSent   chan struct{} // closed when msgBye is acknowledged
 	dying     chan struct{} // closed when the rail has failed
 	gone      chan struct{} // closed when teardown is complete
 	failed    sync.Once
 	lost      atomic.Pointer[error] // set by hangUp
 	connected atomic.Bool
-	greetOnce sync.Once
+	helloOnce sync.Once
 	byeOnce   sync.Once
 
 	setup sync.Mutex // keeps teardown from running during connect and sendBye
@@ -118,7 +118,7 @@ func (in *initiator) newRail(n *nic, part *initiatorNIC, spec railSpec) (*rail, 
 	}
 	r := &rail{
 		in: in, n: n, spec: spec, pd: part.pd, count: in.counters.of(n.name, spec.port),
-		greeted: make(chan struct{}), byeSent: make(chan struct{}), dying: make(chan struct{}), gone: make(chan struct{}),
+		helloSent: make(chan struct{}), byeSent: make(chan struct{}), dying: make(chan struct{}), gone: make(chan struct{}),
 		role: make(chan struct{}, 1),
 	}
 	depth := in.p.QueueDepth
@@ -141,7 +141,7 @@ func (in *initiator) newRail(n *nic, part *initiatorNIC, spec railSpec) (*rail, 
 		if r.cq != nil {
 			err = errors.Join(err, r.cq.Close())
 		}
-		in.giveBounce(r.post.bounce)
+		in.releaseBounce(r.post.bounce)
 		return nil, side{}, err
 	}
 	// Size the queue for all requests, because even unsignaled ones complete after a failure.
@@ -178,7 +178,7 @@ func (r *rail) newQP(create func(ibv.QPConfig) (*ibv.QP, error)) (*ibv.QP, error
 // postRecvs posts the initial receives for control messages.
 func (r *rail) postRecvs() error {
 	for slot := range uint64(recvSlots) {
-		if err := r.n.link.makeRoom(r, slot); err != nil {
+		if err := r.n.link.postRecv(r, slot); err != nil {
 			return err
 		}
 	}
@@ -196,15 +196,15 @@ func (r *rail) connect(ctx context.Context, a answerRail) error {
 		return err
 	}
 	r.connected.Store(true)
-	if err := r.say(msgHello, 0); err != nil {
+	if err := r.send(msgHello, 0); err != nil {
 		return fmt.Errorf("%w: verbs: send hello message: %w", rdma.ErrConnLost, err)
 	}
-	r.poke()
+	r.arm()
 	return nil
 }
 
 // send posts a control message.
-func (r *rail) say(m message, value uint32) error {
+func (r *rail) send(m message, value uint32) error {
 	r.post.Lock()
 	defer r.post.Unlock()
 	if r.post.dead || r.qp == nil {
@@ -213,7 +213,7 @@ func (r *rail) say(m message, value uint32) error {
 	if r.post.messages >= messageSlots {
 		return fmt.Errorf("%w: verbs: too many control messages in flight (%d)", rdma.ErrExhausted, r.post.messages)
 	}
-	if err := r.n.link.tell(r, idMessage|uint64(m), m.with(value)); err != nil {
+	if err := r.n.link.sendMessage(r, idMessage|uint64(m), m.with(value)); err != nil {
 		return err
 	}
 	r.post.messages++
@@ -221,30 +221,30 @@ func (r *rail) say(m message, value uint32) error {
 }
 
 // messageSent handles the acknowledgment of a control message.
-func (r *rail) said(m message) {
+func (r *rail) messageSent(m message) {
 	r.post.Lock()
 	r.post.messages--
 	r.post.Unlock()
 	switch m {
 	case msgHello:
-		r.greetOnce.Do(func() { close(r.greeted) })
+		r.helloOnce.Do(func() { close(r.helloSent) })
 	case msgBye:
 		r.byeOnce.Do(func() { close(r.byeSent) })
 	}
 }
 
 // sendBye stops posting, sends msgBye and waits up to goodbyeTimeout for the acknowledgment.
-func (r *rail) farewell(why bye) {
+func (r *rail) sendBye(why bye) {
 	r.post.Lock()
 	r.post.closed = true
 	r.post.Unlock()
 	r.setup.Lock()
-	told := !r.isDying() && r.connected.Load() && r.n.link.leave(r, why)
-	if told {
-		r.poke()
+	sent := !r.isDying() && r.connected.Load() && r.n.link.clientBye(r, why)
+	if sent {
+		r.arm()
 	}
 	r.setup.Unlock()
-	if !told {
+	if !sent {
 		return
 	}
 	t := time.NewTimer(goodbyeTimeout)
@@ -257,7 +257,7 @@ func (r *rail) farewell(why bye) {
 }
 
 // arm requests an event for the next completion. The caller must hold r.setup to exclude teardown.
-func (r *rail) poke() {
+func (r *rail) arm() {
 	r.poll.Lock()
 	defer r.poll.Unlock()
 	r.armPolled(true)
@@ -279,12 +279,12 @@ func (r *rail) armPolled(full bool) {
 
 // drainPolled handles all pending completions.
 func (r *rail) drainPolled() {
-	for r.lookPolled(0) == len(r.poll.wcs) {
+	for r.processPolled(0) == len(r.poll.wcs) {
 	}
 }
 
 // processPolled polls for up to spin, handles the completions and returns their number.
-func (r *rail) lookPolled(spin time.Duration) int {
+func (r *rail) processPolled(spin time.Duration) int {
 	n, err := r.cq.Poll(r.poll.wcs, spin)
 	if err != nil {
 		r.fail(fmt.Errorf("%w: verbs: %w", rdma.ErrConnLost, err))
@@ -303,7 +303,7 @@ func (r *rail) run() {
 	r.poll.Unlock()
 	for !r.isDying() {
 		if err := r.cq.WaitEvent(); err != nil {
-			r.wokenUp(err)
+			r.waitFailed(err)
 			break
 		}
 		r.poll.Lock()
@@ -324,7 +324,7 @@ func (r *rail) hangUp(why error) {
 }
 
 // waitFailed fails the rail after WaitEvent returned err, preferring any reason given to hangUp.
-func (r *rail) wokenUp(err error) {
+func (r *rail) waitFailed(err error) {
 	if lost := r.lost.Load(); lost != nil && !r.isDying() {
 		r.poll.Lock()
 		r.drainPolled()
@@ -372,7 +372,7 @@ func (r *rail) fail(why error) {
 		r.end.Unlock()
 		close(r.dying)
 		if c != nil {
-			c.leaving(r)
+			c.removeRail(r)
 		}
 		r.post.Lock()
 		r.post.closed = true
@@ -401,7 +401,7 @@ func (r *rail) teardown() {
 	if r.qp != nil {
 		if r.connected.Load() && r.qp.ToError() == nil {
 			for deadline := time.Now().Add(drainTimeout); r.outstandingPolled(last) && time.Now().Before(deadline); {
-				if r.lookPolled(time.Millisecond) == 0 && r.n.link.kind() == kindCM {
+				if r.processPolled(time.Millisecond) == 0 && r.n.link.kind() == kindCM {
 					break // iWARP may drop requests without completions
 				}
 			}
@@ -420,7 +420,7 @@ func (r *rail) teardown() {
 	r.count.queuePairs.Add(-1)
 	r.setup.Unlock()
 	left := r.collect()
-	r.in.giveBounce(r.post.bounce)
+	r.in.releaseBounce(r.post.bounce)
 	r.end.Lock()
 	r.end.torn = true
 	c := r.end.c

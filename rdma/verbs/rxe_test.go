@@ -35,7 +35,7 @@ func newRig(tb testing.TB, server, client Provider) rdmatest.Rig {
 	tb.Helper()
 	target, err := server.NewTarget(rdma.TargetConfig{NodeID: 7, BootID: boots.Add(1), Logger: testLog(tb)})
 	require.NoError(tb, err)
-	in, err := client.NewInitiator(rdma.InitiatorConfig{Logger: testLog(tb), ConnectTimeout: patience})
+	in, err := client.NewInitiator(rdma.InitiatorConfig{Logger: testLog(tb), ConnectTimeout: waitTimeout})
 	require.NoError(tb, err)
 	return rdmatest.Rig{Target: target, Initiator: in, Hold: func() func() { return hold(in.(*initiator)) }}
 }

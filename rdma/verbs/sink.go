@@ -96,7 +96,7 @@ func (s *sink) register(n *nic, pd *ibv.PD) error {
 	// The local device writes READ responses, so no remote access is needed.
 	mr, err := pd.RegMR(s.bytes, ibv.AccessLocalWrite)
 	if err != nil {
-		return refusedRegistration(err, n.name, size, 1, n.attr)
+		return registrationError(err, n.name, size, 1, n.attr)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -115,7 +115,7 @@ func (s *sink) setKeyLocked(instance uint32, k lkey) {
 }
 
 // removeDevice deregisters the sink from n, which must have no READs in flight.
-func (s *sink) retract(n *nic) error {
+func (s *sink) removeDevice(n *nic) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	mr := s.mu.mrs[n]
@@ -282,7 +282,7 @@ func (in *initiator) takeBounce(n *nic) (bounce, error) {
 	return b, nil
 }
 
-func (in *initiator) giveBounce(b bounce) {
+func (in *initiator) releaseBounce(b bounce) {
 	if b.slab == nil {
 		return
 	}

@@ -13,10 +13,10 @@ import (
 
 // target implements rdma.Target.
 type target struct {
-	p     Provider // with defaults
-	cfg   rdma.TargetConfig
-	log   *slog.Logger
-	fleet *fleet
+	p       Provider // with defaults
+	cfg     rdma.TargetConfig
+	log     *slog.Logger
+	devices *deviceManager
 
 	connections atomic.Int64
 	accepted    atomic.Uint64
@@ -50,7 +50,7 @@ func (p Provider) NewTarget(cfg rdma.TargetConfig) (rdma.Target, error) {
 	t.topo.nics = make(map[*nic]*targetNIC)
 	t.mu.domains = make(map[*domain]struct{})
 	var err error
-	if t.fleet, err = openFleet(p, t.log, t); err != nil {
+	if t.devices, err = newDeviceManager(p, t.log, t); err != nil {
 		return nil, err
 	}
 	return t, nil
@@ -62,7 +62,7 @@ var errTargetClosed = fmt.Errorf("%w: verbs: target", rdma.ErrClosed)
 func (t *target) NewDomain(name string) (rdma.Domain, error) {
 	t.topo.RLock()
 	defer t.topo.RUnlock()
-	d := &domain{t: t, name: name, parts: make(map[*nic]*ibv.PD)}
+	d := &domain{t: t, name: name, pds: make(map[*nic]*ibv.PD)}
 	d.mu.regions = make(map[rdma.RegionID]*region)
 	d.mu.endpoints = make(map[*endpoint]struct{})
 	var errs []error
@@ -72,9 +72,9 @@ func (t *target) NewDomain(name string) (rdma.Domain, error) {
 			errs = append(errs, fmt.Errorf("%w: verbs: allocate protection domain on %s (device limit %d): %w", rdma.ErrExhausted, n.name, n.attr.MaxPD, err))
 			continue
 		}
-		d.parts[n] = pd
+		d.pds[n] = pd
 	}
-	if len(d.parts) == 0 && len(errs) > 0 {
+	if len(d.pds) == 0 && len(errs) > 0 {
 		return nil, errors.Join(errs...)
 	}
 	for _, err := range errs {
@@ -87,7 +87,7 @@ func (t *target) NewDomain(name string) (rdma.Domain, error) {
 		return d, nil
 	}
 	t.mu.Unlock()
-	for _, pd := range d.parts {
+	for _, pd := range d.pds {
 		_ = pd.Close()
 	}
 	return nil, errTargetClosed
@@ -119,7 +119,7 @@ func (t *target) close() error {
 		wg.Go(func() { errs[i] = d.Close() })
 	}
 	wg.Wait()
-	t.fleet.close()
+	t.devices.close()
 	t.work.Wait()
 	return errors.Join(errs...)
 }
@@ -149,7 +149,7 @@ func (t *target) nicAdded(n *nic) error {
 		return err
 	}
 	for _, d := range t.allDomains() {
-		if err := d.extend(n); err != nil {
+		if err := d.addDevice(n); err != nil {
 			t.log.Error("verbs: failed to register regions with new device", "domain", d.name, "device", n.name, "err", err)
 		}
 	}
@@ -168,7 +168,7 @@ func (t *target) nicRemoved(n *nic, why error) {
 	delete(t.topo.nics, n)
 	tn.dropRails(func(*servedRail) bool { return true }, why)
 	for _, d := range t.allDomains() {
-		d.retract(n)
+		d.removeDevice(n)
 	}
 	tn.close()
 }
@@ -260,7 +260,7 @@ func (tn *targetNIC) listen() {
 		for {
 			k, err := tn.cq.Poll(wcs, 0)
 			for _, wc := range wcs[:max(k, 0)] {
-				tn.hear(wc)
+				tn.handleCompletion(wc)
 			}
 			if err != nil || k == 0 {
 				break
@@ -275,7 +275,7 @@ func (tn *targetNIC) listen() {
 	}
 }
 
-func (tn *targetNIC) hear(wc ibv.Completion) {
+func (tn *targetNIC) handleCompletion(wc ibv.Completion) {
 	tn.mu.Lock()
 	r := tn.mu.rails[wc.ID&idNumber]
 	tn.mu.Unlock()
@@ -289,7 +289,7 @@ func (tn *targetNIC) hear(wc ibv.Completion) {
 			r.ep.railEnded(r, fmt.Errorf("%w: verbs: queue pair on %s failed: %s", rdma.ErrConnLost, tn.n.name, wc.Status))
 		})
 	case wc.ID&idMessage != 0:
-		r.sent()
+		r.byeDone()
 	case wc.ID&idRecv != 0:
 		r.repost()
 		r.lastUsed.Store(nowNanos())
@@ -297,7 +297,7 @@ func (tn *targetNIC) hear(wc ibv.Completion) {
 		case msgHello, 0: // iWARP messages have no immediate data
 			r.ep.connected()
 		case msgBye:
-			tn.t.work.Go(func() { r.ep.left(r, bye(value)) })
+			tn.t.work.Go(func() { r.ep.handleBye(r, bye(value)) })
 		}
 	}
 }
@@ -327,7 +327,7 @@ func (tn *targetNIC) enter(r *servedRail) error {
 		tn.t.evicted.Add(1)
 		tn.t.log.Warn("verbs: limit of queue pairs reached; evicting the least recently used connection",
 			"device", tn.n.name, "limit", tn.limit(), "evicted_client", victim.ep.peer.Name, "session", victim.ep.peer.Session, "new_client", r.ep.peer.Name)
-		victim.ep.end(byeBudget, true)
+		victim.ep.end(byeEvicted, true)
 	}
 }
 
@@ -348,7 +348,7 @@ func (tn *targetNIC) dropRails(chosen func(*servedRail) bool, why error) {
 	}
 	tn.mu.Unlock()
 	for _, r := range drop {
-		r.farewell(byeRail)
+		r.sendBye(byeRail)
 	}
 	for _, r := range drop {
 		r.ep.railEnded(r, why)

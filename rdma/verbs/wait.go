@@ -29,7 +29,7 @@ func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 	start := time.Now()
 	now := start
 	spinEnd := start.Add(c.in.p.SpinTime)
-	var late <-chan time.Time
+	var timeout <-chan time.Time
 	for !b.Completed() {
 		r := w.rail.Load()
 		left := spinEnd.Sub(now)
@@ -43,7 +43,7 @@ func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 			break
 		}
 		if left > 0 && r.poll.TryLock() {
-			found := r.lookPolled(left) > 0
+			found := r.processPolled(left) > 0
 			if b.Completed() { // fast path: avoid reading the clock
 				r.poll.Unlock()
 				break
@@ -57,8 +57,8 @@ func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 			r.poll.Unlock()
 			continue
 		}
-		if limit > 0 && late == nil {
-			late = w.alarm(limit - now.Sub(start))
+		if limit > 0 && timeout == nil {
+			timeout = w.alarm(limit - now.Sub(start))
 		}
 		r.parked.Add(1)
 		// The poller may have left before parked was incremented, without waking a successor.
@@ -72,8 +72,8 @@ func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 		case <-b.Ready():
 		case <-r.role:
 			granted = true
-		case <-late:
-			late = nil
+		case <-timeout:
+			timeout = nil
 		case <-ctx.Done():
 		}
 		r.parked.Add(-1)
@@ -81,7 +81,7 @@ func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 			spinEnd = now.Add(c.in.p.SpinTime)
 		}
 	}
-	if late != nil {
+	if timeout != nil {
 		w.timer.Stop()
 	}
 	if r := w.rail.Load(); r.batches.Load() > 0 {
@@ -109,7 +109,7 @@ func (r *rail) tick() {
 	now := time.Now()
 	if now.Sub(r.ticks.lastUsed) > usedEvery {
 		r.ticks.lastUsed = now
-		_ = r.say(msgUsed, 0) // best effort; sent again after usedEvery
+		_ = r.send(msgUsed, 0) // best effort; sent again after usedEvery
 	}
 	if r.batches.Load() == 0 {
 		r.ticks.stalled = time.Time{}

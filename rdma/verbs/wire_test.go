@@ -40,7 +40,7 @@ func TestWireRoundTrip(t *testing.T) {
 	require.Equal(t, someAttr(), r)
 }
 
-func TestWireRefusals(t *testing.T) {
+func TestWireInvalidMessages(t *testing.T) {
 	offerWith := func(change func(*side)) []byte {
 		o := someOffer()
 		change(&o.rails[0])
@@ -115,8 +115,8 @@ func FuzzWire(f *testing.F) {
 
 func TestMessages(t *testing.T) {
 	for _, m := range []message{msgHello, msgUsed, msgBye} {
-		got, value := parseMessage(m.with(uint32(byeBudget)))
+		got, value := parseMessage(m.with(uint32(byeEvicted)))
 		require.Equal(t, m, got)
-		require.Equal(t, byeBudget, bye(value))
+		require.Equal(t, byeEvicted, bye(value))
 	}
 }

@@ -42,10 +42,10 @@ type Reader struct {
 func NewReader(b []byte, what string) *Reader { return &Reader{what: what, rest: b} }
 
 // Magic consumes the expected prefix. On a mismatch, the error includes hint.
-func (r *Reader) Magic(magic, other string) {
+func (r *Reader) Magic(magic, hint string) {
 	all := len(r.rest)
 	if len(r.rest) < len(magic) || !bytes.Equal(r.Take(len(magic)), []byte(magic)) {
-		r.Fail("bad magic in %d-byte message: %s", all, other)
+		r.Fail("bad magic in %d-byte message: %s", all, hint)
 	}
 }
 
@@ -123,10 +123,10 @@ func (r *Reader) Text(limit int) string {
 }
 
 // Count reads a one-byte element count of at most limit. what names the elements in errors.
-func (r *Reader) Count(limit int, of string) int {
+func (r *Reader) Count(limit int, what string) int {
 	n := int(r.U8())
 	if n > limit {
-		r.Fail("%d %s, want at most %d", n, of, limit)
+		r.Fail("%d %s, want at most %d", n, what, limit)
 		return 0
 	}
 	return n

@@ -40,7 +40,7 @@ func TestReader(t *testing.T) {
 	require.Equal(t, 2, r.Count(2, "things"))
 	require.NoError(t, r.End())
 
-	for says, err := range map[string]error{
+	for want, err := range map[string]error{
 		"bad magic in 27-byte message: hint": read(message(), "other", 3, 9, 9),
 		"protocol version 3, want 4":         read(message(), "magic", 4, 9, 9),
 		"text of 4 bytes, want at most 3":    read(message(), "magic", 3, 3, 9),
@@ -49,7 +49,7 @@ func TestReader(t *testing.T) {
 		"bad magic in 0-byte message":        read(nil, "magic", 3, 9, 9),
 	} {
 		require.ErrorIs(t, err, rdma.ErrHandshake)
-		require.ErrorContains(t, err, "test message: "+says)
+		require.ErrorContains(t, err, "test message: "+want)
 	}
 	// Every truncation must fail without reading out of bounds.
 	for n := range len(message()) {

@@ -331,7 +331,7 @@ type nic struct {
 // answers takes in what operations have ended.
 func (s *sim) answers() {
 	for i, a := range s.clients {
-		s.told[i] = a.fabric.Told()
+		s.told[i] = a.fabric.Notifications()
 		if op := a.done.Swap(nil); op != nil {
 			s.returned(a, op)
 		}
@@ -511,7 +511,7 @@ func (s *sim) between(b *boot, inRecord bool) {
 	for range s.rnd.IntN(3) {
 		i := s.rnd.IntN(len(s.clients))
 		// A client that was told something may be at work: it is let alone until it waits.
-		if f := s.clients[i].fabric; f.Told() == s.told[i] && f.Step() {
+		if f := s.clients[i].fabric; f.Notifications() == s.told[i] && f.Step() {
 			s.note("READ of client %d between stores of node %d", s.clients[i].id, b.n.id)
 			s.count("READ between stores")
 		}

@@ -26,5 +26,5 @@ func (a Attack) String() string {
 func (q *QP) PostAttack(a Attack, wr ReadWR) error {
 	errno := C.kvd_post_attack(C.uintptr_t(q.handle()), C.int(a), C.uint64_t(wr.ID), C.uint64_t(wr.LocalAddr), C.uint32_t(wr.Length),
 		C.uint32_t(wr.LKey), C.uint64_t(wr.RemoteAddr), C.uint32_t(wr.RKey))
-	return refused(errnoT(errno), "ibv_post_send", "%s", fmt.Sprintf("%s on queue pair %d", a, q.num))
+	return callError(errnoT(errno), "ibv_post_send", "%s", fmt.Sprintf("%s on queue pair %d", a, q.num))
 }

@@ -94,7 +94,7 @@ func NewCMChannel() (*CMChannel, error) {
 	}
 	h, fd, errno := cCMCreateChannel()
 	if errno != 0 {
-		return nil, refused(errno, "rdma_create_event_channel", "this host (is the module rdma_ucm loaded?)")
+		return nil, callError(errno, "rdma_create_event_channel", "this host (is the module rdma_ucm loaded?)")
 	}
 	c := &CMChannel{}
 	var err error
@@ -159,7 +159,7 @@ func (c *CMChannel) Next() (CMEvent, error) {
 		case errno == errnoClosed:
 			return CMEvent{}, ErrClosed
 		case errno != 0:
-			return CMEvent{}, refused(errno, "rdma_get_cm_event", "")
+			return CMEvent{}, callError(errno, "rdma_get_cm_event", "")
 		case have:
 			return ev, nil
 		}
@@ -221,7 +221,7 @@ func (c *CMChannel) NewID() (*CMID, error) {
 	}
 	h, errno := cCMCreateID(c.mu.h)
 	if errno != 0 {
-		return nil, refused(errno, "rdma_create_id", "")
+		return nil, callError(errno, "rdma_create_id", "")
 	}
 	return c.adoptLocked(h), nil
 }
@@ -240,19 +240,19 @@ func (id *CMID) Close() error {
 	}
 	delete(c.mu.ids, h)
 	live.cmIDs.Add(-1)
-	return refused(cCMDestroyID(h), "rdma_destroy_id", "")
+	return callError(cCMDestroyID(h), "rdma_destroy_id", "")
 }
 
-func (id *CMID) handle() uintptr { return use(id.h.Load(), "rdma_cm id") }
+func (id *CMID) handle() uintptr { return mustBeOpen(id.h.Load(), "rdma_cm id") }
 
 // Bind binds the ID to a local address and its device. Port 0 selects a free port.
 func (id *CMID) Bind(addr netip.AddrPort) error {
-	return refused(cCMBind(id.handle(), addr), "rdma_bind_addr", "%s", addr)
+	return callError(cCMBind(id.handle(), addr), "rdma_bind_addr", "%s", addr)
 }
 
 // Listen starts listening on a bound id.
 func (id *CMID) Listen(backlog int) error {
-	return refused(cCMListen(id.handle(), backlog), "rdma_listen", "backlog %d", backlog)
+	return callError(cCMListen(id.handle(), backlog), "rdma_listen", "backlog %d", backlog)
 }
 
 // LocalAddr returns the local address of a bound or resolved ID.
@@ -275,12 +275,12 @@ func (id *CMID) Port() int {
 
 // ResolveAddr finds the device for dst and reports CMAddrResolved or CMAddrError. src may be zero.
 func (id *CMID) ResolveAddr(src, dst netip.AddrPort, timeout time.Duration) error {
-	return refused(cCMResolveAddr(id.handle(), src, dst, timeout), "rdma_resolve_addr", "%s", dst)
+	return callError(cCMResolveAddr(id.handle(), src, dst, timeout), "rdma_resolve_addr", "%s", dst)
 }
 
 // ResolveRoute finds a route to the resolved address and reports CMRouteResolved or CMRouteError.
 func (id *CMID) ResolveRoute(timeout time.Duration) error {
-	return refused(cCMResolveRoute(id.handle(), timeout), "rdma_resolve_route", "")
+	return callError(cCMResolveRoute(id.handle(), timeout), "rdma_resolve_route", "")
 }
 
 // Context returns librdmacm's context for the ID's device. All resources used with CMID.NewQP must
@@ -348,7 +348,7 @@ func (id *CMID) Connect(p CMParams) error {
 	if err != nil {
 		return err
 	}
-	return refused(cCMConnect(id.handle(), &r), "rdma_connect", "")
+	return callError(cCMConnect(id.handle(), &r), "rdma_connect", "")
 }
 
 // Accept accepts a connect request once a queue pair exists. It reports CMEstablished or an error
@@ -358,7 +358,7 @@ func (id *CMID) Accept(p CMParams) error {
 	if err != nil {
 		return err
 	}
-	return refused(cCMAccept(id.handle(), &r), "rdma_accept", "")
+	return callError(cCMAccept(id.handle(), &r), "rdma_accept", "")
 }
 
 // Reject rejects a connect request, sending reason as private data. The caller must still close the
@@ -367,10 +367,10 @@ func (id *CMID) Reject(reason []byte) error {
 	if len(reason) > MaxCMPrivateData {
 		reason = reason[:MaxCMPrivateData]
 	}
-	return refused(cCMReject(id.handle(), reason), "rdma_reject", "")
+	return callError(cCMReject(id.handle(), reason), "rdma_reject", "")
 }
 
 // Disconnect ends the connection: CMDisconnected follows on both sides.
 func (id *CMID) Disconnect() error {
-	return refused(cCMDisconnect(id.handle()), "rdma_disconnect", "")
+	return callError(cCMDisconnect(id.handle()), "rdma_disconnect", "")
 }

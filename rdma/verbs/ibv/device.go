@@ -167,13 +167,13 @@ func (c *Context) Close() error {
 	}
 	c.async.close()
 	live.contexts.Add(-1)
-	return refused(cClose(h), "ibv_close_device", "%s", c.name)
+	return callError(cClose(h), "ibv_close_device", "%s", c.name)
 }
 
-func (c *Context) handle() uintptr { return use(c.h.Load(), "device context") }
+func (c *Context) handle() uintptr { return mustBeOpen(c.h.Load(), "device context") }
 
 // mustBeOpen panics on a closed handle, which is easier to debug than a later crash in C.
-func use(h uintptr, what string) uintptr {
+func mustBeOpen(h uintptr, what string) uintptr {
 	if h == 0 {
 		panic("ibv: use of a closed " + what)
 	}
@@ -217,7 +217,7 @@ type DeviceAttr struct {
 // QueryDevice returns the device's limits.
 func (c *Context) QueryDevice() (DeviceAttr, error) {
 	a, errno := cQueryDevice(c.handle())
-	return a, refused(errno, "ibv_query_device", "%s", c.name)
+	return a, callError(errno, "ibv_query_device", "%s", c.name)
 }
 
 // AsyncEventType mirrors enum ibv_event_type.
@@ -288,7 +288,7 @@ func (c *Context) NextAsyncEvent() (AsyncEvent, error) {
 	if errno == errnoClosed {
 		return AsyncEvent{}, ErrClosed
 	}
-	return ev, refused(errno, "ibv_get_async_event", "%s", c.name)
+	return ev, callError(errno, "ibv_get_async_event", "%s", c.name)
 }
 
 // SetAsyncDeadline sets the deadline for current and future calls to NextAsyncEvent. Zero means no

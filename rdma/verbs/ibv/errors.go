@@ -36,7 +36,7 @@ func (e *Error) Error() string {
 func (e *Error) Unwrap() error { return e.Errno }
 
 // callError converts a C call's errno to an *Error, or to nil if it is zero.
-func refused(errno syscall.Errno, op, what string, args ...any) error {
+func callError(errno syscall.Errno, op, what string, args ...any) error {
 	if errno == 0 {
 		return nil
 	}

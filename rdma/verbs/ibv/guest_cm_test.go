@@ -43,7 +43,7 @@ func (s *cmSide) expect(t testing.TB, want CMEventType) CMEvent {
 
 // siwPair connects a reader and a target with rdma_cm. If cmOwnsQP is set, rdma_cm creates the
 // queue pairs.
-func siwPair(t *testing.T, idsOwn bool) (client, server *cmSide, reader, target *end, listener *CMID) {
+func siwPair(t *testing.T, cmOwnsQP bool) (client, server *cmSide, reader, target *end, listener *CMID) {
 	t.Helper()
 	addr := netip.AddrPortFrom(firstAddr(t, "KVD_GUEST_SIW_ADDRS"), 0)
 	server, client = newCMSide(t), newCMSide(t)
@@ -71,7 +71,7 @@ func siwPair(t *testing.T, idsOwn bool) (client, server *cmSide, reader, target 
 	ctx := openDevice(t, siwName(t))
 	mk := func(id *CMID, access Access) *end {
 		c := ctx
-		if idsOwn {
+		if cmOwnsQP {
 			c, err = id.Context()
 			must(t, err)
 		}
@@ -86,7 +86,7 @@ func siwPair(t *testing.T, idsOwn bool) (client, server *cmSide, reader, target 
 		must(t, err)
 		t.Cleanup(func() { must(t, e.mr.Close()) })
 		cfg := QPConfig{SendCQ: e.cq, RecvCQ: e.cq, MaxSendWR: 128}
-		if idsOwn {
+		if cmOwnsQP {
 			e.qp, err = id.NewQP(e.pd, cfg)
 		} else {
 			e.qp, err = e.pd.NewQP(cfg)
@@ -97,7 +97,7 @@ func siwPair(t *testing.T, idsOwn bool) (client, server *cmSide, reader, target 
 	}
 	params := func(e *end, private string) CMParams {
 		p := CMParams{PrivateData: []byte(private), ResponderResources: 16, InitiatorDepth: 16, RetryCount: 6, RNRRetryCount: 6}
-		if !idsOwn {
+		if !cmOwnsQP {
 			p.QP = e.qp
 			acc := AccessRemoteRead
 			must(t, e.qp.ToInit(InitParams{Port: 1, Access: acc}))
@@ -125,10 +125,10 @@ func siwPair(t *testing.T, idsOwn bool) (client, server *cmSide, reader, target 
 }
 
 func TestGuestCMRead(t *testing.T) {
-	for name, idsOwn := range map[string]bool{"external queue pair": false, "rdma_cm queue pair": true} {
+	for name, cmOwnsQP := range map[string]bool{"external queue pair": false, "rdma_cm queue pair": true} {
 		t.Run(name, func(t *testing.T) {
 			noLeaks(t)
-			client, server, r, target, _ := siwPair(t, idsOwn)
+			client, server, r, target, _ := siwPair(t, cmOwnsQP)
 			for i, n := range []int{1, 64, 4096, 65536, 1 << 20} {
 				if s := r.one(t, r.read(uint64(i), target, 0, i*13, n)); s != WCSuccess {
 					t.Fatalf("%d bytes: %s", n, s)
@@ -140,19 +140,19 @@ func TestGuestCMRead(t *testing.T) {
 			// Send messages both ways. The READs above satisfied iWARP's rule that the client sends
 			// first.
 			must(t, target.qp.PostRecv(70))
-			must(t, r.qp.PostRecvInto(71, r.mr.Addr()+8192, MaxWord, r.mr.LKey()))
-			must(t, r.qp.PostWord(72, nil))
+			must(t, r.qp.PostRecvInto(71, r.mr.Addr()+8192, MaxInline, r.mr.LKey()))
+			must(t, r.qp.PostInline(72, nil))
 			if c := target.wait(t); c.ID != 70 || c.Status != WCSuccess || c.ByteLen != 0 || c.Imm != 0 {
 				t.Errorf("receive empty message: %+v", c)
 			}
 			if c := r.wait(t); c.ID != 72 || c.Status != WCSuccess {
 				t.Errorf("send empty message: %+v", c)
 			}
-			must(t, target.qp.PostWord(73, []byte("bye!")))
+			must(t, target.qp.PostInline(73, []byte("bye!")))
 			if c := r.wait(t); c.ID != 71 || c.Status != WCSuccess || c.ByteLen != 4 || string(r.mem[8192:8196]) != "bye!" {
 				t.Errorf("receive message: %+v, %q", c, r.mem[8192:8196])
 			}
-			if err := target.qp.PostWord(74, make([]byte, MaxWord+1)); err == nil {
+			if err := target.qp.PostInline(74, make([]byte, MaxInline+1)); err == nil {
 				t.Error("an oversized message was posted")
 			}
 			a, err := r.qp.Query()

@@ -363,7 +363,7 @@ func TestGuestPostAllocatesNothing(t *testing.T) {
 
 // Invalid requests must fail. Each case needs its own connection, because an error breaks both
 // queue pairs.
-func TestGuestRefusals(t *testing.T) {
+func TestGuestInvalidRequests(t *testing.T) {
 	noLeaks(t)
 	attack := func(kind Attack) func(*testing.T, *end, *end) WCStatus {
 		return func(t *testing.T, r, target *end) WCStatus {

@@ -28,7 +28,7 @@ func TestLayouts(t *testing.T) {
 }
 
 // On any host and build, Status is consistent and unavailable functions return ErrUnavailable.
-func TestStatusAndRefusals(t *testing.T) {
+func TestStatus(t *testing.T) {
 	s := Status()
 	t.Logf("%+v", s)
 	if s.BuildNote == "" || s.Verbs.Name != libVerbs || s.RDMACM.Name != libRDMACM {
@@ -65,7 +65,7 @@ func TestStatusAndRefusals(t *testing.T) {
 	}
 }
 
-func TestUnavailableSaysWhatToDo(t *testing.T) {
+func TestMissingLibraryError(t *testing.T) {
 	l := Library{Name: libRDMACM, Err: "cannot open shared object file"}
 	err := l.available("librdmacm1")
 	if !errors.Is(err, ErrUnavailable) {
@@ -79,17 +79,17 @@ func TestUnavailableSaysWhatToDo(t *testing.T) {
 }
 
 func TestErrorText(t *testing.T) {
-	err := refused(syscall.ENOMEM, "ibv_reg_mr", "%d bytes on %s", 4096, "rxe0")
+	err := callError(syscall.ENOMEM, "ibv_reg_mr", "%d bytes on %s", 4096, "rxe0")
 	if want := "ibv: ibv_reg_mr of 4096 bytes on rxe0: cannot allocate memory (errno 12)"; err.Error() != want {
 		t.Errorf("%q, want %q", err, want)
 	}
 	if !errors.Is(err, syscall.ENOMEM) {
 		t.Error("errors.Is does not find the errno")
 	}
-	if err := refused(0, "x", "y"); err != nil {
+	if err := callError(0, "x", "y"); err != nil {
 		t.Errorf("errno 0: %v", err)
 	}
-	if err := refused(syscall.EIO, "rdma_x", ""); err.Error() != "ibv: rdma_x: input/output error (errno 5)" {
+	if err := callError(syscall.EIO, "rdma_x", ""); err.Error() != "ibv: rdma_x: input/output error (errno 5)" {
 		t.Errorf("%q", err)
 	}
 }

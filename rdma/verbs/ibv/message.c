@@ -36,9 +36,9 @@ int kvd_post_recv(uintptr_t qp, uint64_t id)
 }
 
 // Inline data is copied during the call and needs no registration.
-int kvd_post_word(uintptr_t qp, uint64_t id, const uint8_t *word, int len)
+int kvd_post_inline(uintptr_t qp, uint64_t id, const uint8_t *payload, int len)
 {
-	struct ibv_sge sge = { (uintptr_t)word, len, 0 };
+	struct ibv_sge sge = { (uintptr_t)payload, len, 0 };
 	struct ibv_send_wr wr, *bad = NULL;
 	memset(&wr, 0, sizeof wr);
 	wr.wr_id = id;
@@ -75,7 +75,7 @@ int kvd_arm_solicited(uintptr_t cq)
 
 int kvd_post_message(uintptr_t qp, uint64_t id, uint32_t imm) { return 38; }
 int kvd_post_recv(uintptr_t qp, uint64_t id) { return 38; }
-int kvd_post_word(uintptr_t qp, uint64_t id, const uint8_t *word, int len) { return 38; }
+int kvd_post_inline(uintptr_t qp, uint64_t id, const uint8_t *payload, int len) { return 38; }
 int kvd_post_recv_into(uintptr_t qp, uint64_t id, uint64_t addr, uint32_t length, uint32_t lkey) { return 38; }
 int kvd_arm_solicited(uintptr_t cq) { return 38; }
 

@@ -45,7 +45,7 @@ type PD struct {
 func (c *Context) NewPD() (*PD, error) {
 	h, errno := cAllocPD(c.handle())
 	if errno != 0 {
-		return nil, refused(errno, "ibv_alloc_pd", "%s", c.name)
+		return nil, callError(errno, "ibv_alloc_pd", "%s", c.name)
 	}
 	p := &PD{ctx: c}
 	p.h.Store(h)
@@ -68,10 +68,10 @@ func (p *PD) Close() error {
 	}
 	p.ctx.children.Add(-1)
 	live.pds.Add(-1)
-	return refused(cDeallocPD(h), "ibv_dealloc_pd", "%s", p.ctx.name)
+	return callError(cDeallocPD(h), "ibv_dealloc_pd", "%s", p.ctx.name)
 }
 
-func (p *PD) handle() uintptr { return use(p.h.Load(), "protection domain") }
+func (p *PD) handle() uintptr { return mustBeOpen(p.h.Load(), "protection domain") }
 
 // MR is a registered memory region.
 type MR struct {
@@ -92,7 +92,7 @@ func (p *PD) RegMR(b []byte, access Access) (*MR, error) {
 	addr := uintptr(unsafe.Pointer(unsafe.SliceData(b)))
 	h, lkey, rkey, errno := cRegMR(p.handle(), addr, uint64(len(b)), access)
 	if errno != 0 {
-		return nil, refused(errno, "ibv_reg_mr", "%d bytes on %s for %s", len(b), p.ctx.name, access)
+		return nil, callError(errno, "ibv_reg_mr", "%d bytes on %s for %s", len(b), p.ctx.name, access)
 	}
 	m := &MR{pd: p, addr: uint64(addr), length: uint64(len(b)), lkey: lkey, rkey: rkey}
 	m.h.Store(h)
@@ -121,7 +121,7 @@ func (m *MR) Close() error {
 	}
 	m.pd.children.Add(-1)
 	live.mrs.Add(-1)
-	return refused(cDeregMR(h), "ibv_dereg_mr", "%d bytes on %s", m.length, m.pd.ctx.name)
+	return callError(cDeregMR(h), "ibv_dereg_mr", "%d bytes on %s", m.length, m.pd.ctx.name)
 }
 
 // CQConfig configures a completion queue.
@@ -156,7 +156,7 @@ func (c *Context) NewCQ(cfg CQConfig) (*CQ, error) {
 	q := &CQ{ctx: c}
 	h, channel, fd, depth, errno := cCreateCQ(c.handle(), cfg.Depth, cfg.Channel, cfg.Vector)
 	if errno != 0 {
-		return nil, refused(errno, "ibv_create_cq", "%s with depth %d", c.name, cfg.Depth)
+		return nil, callError(errno, "ibv_create_cq", "%s with depth %d", c.name, cfg.Depth)
 	}
 	if cfg.Channel {
 		var err error
@@ -188,7 +188,7 @@ func (q *CQ) Poll(out []Completion, spin time.Duration) (int, error) {
 	}
 	n := cPoll(q.handle(), out, spin)
 	if n < 0 {
-		return 0, refused(errnoT(-n), "ibv_poll_cq", "%s", q.ctx.name)
+		return 0, callError(errnoT(-n), "ibv_poll_cq", "%s", q.ctx.name)
 	}
 	return n, nil
 }
@@ -196,7 +196,7 @@ func (q *CQ) Poll(out []Completion, spin time.Duration) (int, error) {
 // Arm requests an event for the next completion. Poll again before calling WaitEvent.
 func (q *CQ) Arm() error {
 	if errno := cArm(q.handle()); errno != 0 { // avoid allocating callError's arguments on success
-		return refused(errno, "ibv_req_notify_cq", "%s", q.ctx.name)
+		return callError(errno, "ibv_req_notify_cq", "%s", q.ctx.name)
 	}
 	return nil
 }
@@ -212,7 +212,7 @@ func (q *CQ) WaitEvent() error {
 		return err
 	}
 	if errno := q.eventErrno; errno != 0 {
-		return refused(errno, "ibv_get_cq_event", "%s", q.ctx.name)
+		return callError(errno, "ibv_get_cq_event", "%s", q.ctx.name)
 	}
 	return nil
 }
@@ -239,7 +239,7 @@ func (q *CQ) Close() error {
 	}
 	q.ctx.children.Add(-1)
 	live.cqs.Add(-1)
-	return refused(cDestroyCQ(h, q.channel), "ibv_destroy_cq", "%s", q.ctx.name)
+	return callError(cDestroyCQ(h, q.channel), "ibv_destroy_cq", "%s", q.ctx.name)
 }
 
-func (q *CQ) handle() uintptr { return use(q.h.Load(), "completion queue") }
+func (q *CQ) handle() uintptr { return mustBeOpen(q.h.Load(), "completion queue") }

@@ -105,7 +105,7 @@ type PortAttr struct {
 func (c *Context) QueryPort(port int) (PortAttr, error) {
 	raw, errno := cQueryPort(c.handle(), port)
 	if errno != 0 {
-		return PortAttr{}, refused(errno, "ibv_query_port", "%s port %d", c.name, port)
+		return PortAttr{}, callError(errno, "ibv_query_port", "%s port %d", c.name, port)
 	}
 	a := raw.attr()
 	if a.BitsPerSecond == 0 {
@@ -297,7 +297,7 @@ func (c *Context) gid(h uintptr, port, index int, link LinkLayer) (GIDEntry, boo
 		return e, false, nil
 	}
 	if errno != 0 {
-		return e, false, refused(errno, "ibv_query_gid", "%s port %d index %d", c.name, port, index)
+		return e, false, callError(errno, "ibv_query_gid", "%s port %d index %d", c.name, port, index)
 	}
 	if e.GID.IsZero() {
 		return e, false, nil
@@ -346,7 +346,7 @@ func (c *Context) PKeys(port int) ([]uint16, error) {
 	for i := range out {
 		k, errno := cQueryPKey(h, port, i)
 		if errno != 0 {
-			return nil, refused(errno, "ibv_query_pkey", "%s port %d index %d", c.name, port, i)
+			return nil, callError(errno, "ibv_query_pkey", "%s port %d index %d", c.name, port, i)
 		}
 		out[i] = k
 	}

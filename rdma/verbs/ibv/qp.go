@@ -40,7 +40,7 @@ func (p *PD) newQP(cfg QPConfig, id *CMID) (*QP, error) {
 	}
 	h, num, sendWR, errno := cCreateQP(cmHandle, p.handle(), cfg.SendCQ.handle(), cfg.RecvCQ.handle(), cfg.MaxSendWR, cfg.MaxRecvWR)
 	if errno != 0 {
-		return nil, refused(errno, op, "%s with %d send requests", p.ctx.name, cfg.MaxSendWR)
+		return nil, callError(errno, op, "%s with %d send requests", p.ctx.name, cfg.MaxSendWR)
 	}
 	q := &QP{pd: p, num: num, sendWR: sendWR, scq: cfg.SendCQ, rcq: cfg.RecvCQ, cm: id}
 	q.h.Store(h)
@@ -79,10 +79,10 @@ func (q *QP) Close() error {
 	q.scq.children.Add(-1)
 	q.rcq.children.Add(-1)
 	live.qps.Add(-1)
-	return refused(cDestroyQP(cm, h), "ibv_destroy_qp", "%s number %d", q.pd.ctx.name, q.num)
+	return callError(cDestroyQP(cm, h), "ibv_destroy_qp", "%s number %d", q.pd.ctx.name, q.num)
 }
 
-func (q *QP) handle() uintptr { return use(q.h.Load(), "queue pair") }
+func (q *QP) handle() uintptr { return mustBeOpen(q.h.Load(), "queue pair") }
 
 // InitParams configures the transition from RESET to INIT.
 type InitParams struct {
@@ -277,14 +277,14 @@ func (q *QP) modify(a *rawQPAttr, detail string) error {
 	if detail != "" {
 		what += " (" + detail + ")"
 	}
-	return refused(errno, "ibv_modify_qp", "%s", what)
+	return callError(errno, "ibv_modify_qp", "%s", what)
 }
 
 // Query returns the queue pair's current attributes.
 func (q *QP) Query() (QPAttr, error) {
 	var a rawQPAttr
 	if errno := cQueryQP(q.handle(), &a); errno != 0 {
-		return QPAttr{}, refused(errno, "ibv_query_qp", "%s number %d", q.pd.ctx.name, q.num)
+		return QPAttr{}, callError(errno, "ibv_query_qp", "%s number %d", q.pd.ctx.name, q.num)
 	}
 	return QPAttr{
 		State: QPState(a.state), PathMTU: MTU(a.pathMTU), MaxRdAtomic: int(a.maxRd), MaxDestRdAtomic: int(a.maxDestRd),
@@ -337,10 +337,10 @@ func (q *QP) Post(wrs []ReadWR) (posted int, err error) {
 func (q *QP) PostAndPoll(wrs []ReadWR, out []Completion, spin time.Duration) (posted, n int, err error) {
 	posted, n, postErrno := cPostAndPoll(q.handle(), q.scq.handle(), wrs, out, spin)
 	if postErrno != 0 {
-		return posted, 0, refused(postErrno, "ibv_post_send", "%s queue pair %d: %d READs, of which %d were posted", q.pd.ctx.name, q.num, len(wrs), posted)
+		return posted, 0, callError(postErrno, "ibv_post_send", "%s queue pair %d: %d READs, of which %d were posted", q.pd.ctx.name, q.num, len(wrs), posted)
 	}
 	if n < 0 {
-		return posted, 0, refused(errnoT(-n), "ibv_poll_cq", "%s", q.pd.ctx.name)
+		return posted, 0, callError(errnoT(-n), "ibv_poll_cq", "%s", q.pd.ctx.name)
 	}
 	return posted, n, nil
 }

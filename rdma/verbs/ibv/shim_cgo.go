@@ -45,14 +45,14 @@ func goLibrary(name string, c *C.kvd_library) Library {
 	return l
 }
 
-func no(rc C.int) errnoT { return errnoT(rc) }
+func toErrno(rc C.int) errnoT { return errnoT(rc) }
 
 func cDevices() ([]rawDevice, error) {
 	list := make([]C.kvd_device, 64)
 	for {
 		var n C.int
-		if errno := no(C.kvd_devices(&list[0], C.int(len(list)), &n)); errno != 0 {
-			return nil, refused(errno, "ibv_get_device_list", "this host")
+		if errno := toErrno(C.kvd_devices(&list[0], C.int(len(list)), &n)); errno != 0 {
+			return nil, callError(errno, "ibv_get_device_list", "this host")
 		}
 		if int(n) > len(list) {
 			list = make([]C.kvd_device, n)
@@ -72,20 +72,20 @@ func cOpen(name string) (uintptr, int, error) {
 	defer C.free(unsafe.Pointer(cname))
 	var h C.uintptr_t
 	var fd C.int
-	switch errno := no(C.kvd_open(cname, &h, &fd)); {
+	switch errno := toErrno(C.kvd_open(cname, &h, &fd)); {
 	case errno == syscall.ENODEV:
 		return 0, -1, fmt.Errorf("%w: %q", ErrNoDevice, name)
 	case errno != 0:
-		return 0, -1, refused(errno, "ibv_open_device", "%s", name)
+		return 0, -1, callError(errno, "ibv_open_device", "%s", name)
 	}
 	return uintptr(h), int(fd), nil
 }
 
-func cClose(h uintptr) errnoT { return no(C.kvd_close(C.uintptr_t(h))) }
+func cClose(h uintptr) errnoT { return toErrno(C.kvd_close(C.uintptr_t(h))) }
 
 func cQueryDevice(h uintptr) (DeviceAttr, errnoT) {
 	var a C.kvd_device_attr
-	if errno := no(C.kvd_query_device(C.uintptr_t(h), &a)); errno != 0 {
+	if errno := toErrno(C.kvd_query_device(C.uintptr_t(h), &a)); errno != 0 {
 		return DeviceAttr{}, errno
 	}
 	return DeviceAttr{
@@ -104,13 +104,13 @@ func cQueryPort(h uintptr, port int) (rawPort, errnoT) {
 	if port < 1 || port > 255 {
 		return p, syscall.EINVAL
 	}
-	errno := no(C.kvd_query_port(C.uintptr_t(h), C.int(port), (*C.kvd_port)(unsafe.Pointer(&p))))
+	errno := toErrno(C.kvd_query_port(C.uintptr_t(h), C.int(port), (*C.kvd_port)(unsafe.Pointer(&p))))
 	return p, errno
 }
 
 func cQueryGID(h uintptr, port int, e *GIDEntry) errnoT {
 	var g C.kvd_gid
-	if errno := no(C.kvd_query_gid(C.uintptr_t(h), C.int(port), C.int(e.Index), &g)); errno != 0 {
+	if errno := toErrno(C.kvd_query_gid(C.uintptr_t(h), C.int(port), C.int(e.Index), &g)); errno != 0 {
 		return errno
 	}
 	e.GID = *(*GID)(unsafe.Pointer(&g.gid))
@@ -120,13 +120,13 @@ func cQueryGID(h uintptr, port int, e *GIDEntry) errnoT {
 
 func cQueryPKey(h uintptr, port, index int) (uint16, errnoT) {
 	var k C.uint16_t
-	errno := no(C.kvd_query_pkey(C.uintptr_t(h), C.int(port), C.int(index), &k))
+	errno := toErrno(C.kvd_query_pkey(C.uintptr_t(h), C.int(port), C.int(index), &k))
 	return uint16(k), errno
 }
 
 func cGetAsyncEvent(h uintptr) (AsyncEvent, bool, errnoT) {
 	var e C.kvd_async
-	switch errno := no(C.kvd_get_async(C.uintptr_t(h), &e)); errno {
+	switch errno := toErrno(C.kvd_get_async(C.uintptr_t(h), &e)); errno {
 	case 0:
 		return AsyncEvent{Type: AsyncEventType(e._type), Port: int(e.port), QPN: uint32(e.qpn)}, true, 0
 	case syscall.EAGAIN, syscall.EINTR:
@@ -138,20 +138,20 @@ func cGetAsyncEvent(h uintptr) (AsyncEvent, bool, errnoT) {
 
 func cAllocPD(ctx uintptr) (uintptr, errnoT) {
 	var h C.uintptr_t
-	errno := no(C.kvd_alloc_pd(C.uintptr_t(ctx), &h))
+	errno := toErrno(C.kvd_alloc_pd(C.uintptr_t(ctx), &h))
 	return uintptr(h), errno
 }
 
-func cDeallocPD(h uintptr) errnoT { return no(C.kvd_dealloc_pd(C.uintptr_t(h))) }
+func cDeallocPD(h uintptr) errnoT { return toErrno(C.kvd_dealloc_pd(C.uintptr_t(h))) }
 
 func cRegMR(pd, addr uintptr, length uint64, access Access) (h uintptr, lkey, rkey uint32, errno errnoT) {
 	var ch C.uintptr_t
 	var l, r C.uint32_t
-	errno = no(C.kvd_reg_mr(C.uintptr_t(pd), C.uintptr_t(addr), C.uint64_t(length), C.uint32_t(access), &ch, &l, &r))
+	errno = toErrno(C.kvd_reg_mr(C.uintptr_t(pd), C.uintptr_t(addr), C.uint64_t(length), C.uint32_t(access), &ch, &l, &r))
 	return uintptr(ch), uint32(l), uint32(r), errno
 }
 
-func cDeregMR(h uintptr) errnoT { return no(C.kvd_dereg_mr(C.uintptr_t(h))) }
+func cDeregMR(h uintptr) errnoT { return toErrno(C.kvd_dereg_mr(C.uintptr_t(h))) }
 
 func cCreateCQ(ctx uintptr, depth int, channel bool, vector int) (h, ch uintptr, fd, got int, errno errnoT) {
 	var cq, cch C.uintptr_t
@@ -159,18 +159,18 @@ func cCreateCQ(ctx uintptr, depth int, channel bool, vector int) (h, ch uintptr,
 	if channel {
 		with = 1
 	}
-	errno = no(C.kvd_create_cq(C.uintptr_t(ctx), C.int(min(depth, 1<<30)), with, C.int(vector), &cq, &cch, &cfd, &cgot))
+	errno = toErrno(C.kvd_create_cq(C.uintptr_t(ctx), C.int(min(depth, 1<<30)), with, C.int(vector), &cq, &cch, &cfd, &cgot))
 	return uintptr(cq), uintptr(cch), int(cfd), int(cgot), errno
 }
 
 func cDestroyCQ(h, channel uintptr) errnoT {
-	return no(C.kvd_destroy_cq(C.uintptr_t(h), C.uintptr_t(channel)))
+	return toErrno(C.kvd_destroy_cq(C.uintptr_t(h), C.uintptr_t(channel)))
 }
 
-func cArm(h uintptr) errnoT { return no(C.kvd_arm(C.uintptr_t(h))) }
+func cArm(h uintptr) errnoT { return toErrno(C.kvd_arm(C.uintptr_t(h))) }
 
 func cGetCQEvent(channel uintptr) (bool, errnoT) {
-	switch errno := no(C.kvd_get_cq_event(C.uintptr_t(channel))); errno {
+	switch errno := toErrno(C.kvd_get_cq_event(C.uintptr_t(channel))); errno {
 	case 0:
 		return true, 0
 	case syscall.EAGAIN, syscall.EINTR:
@@ -194,34 +194,34 @@ func cCreateQP(cm, pd, scq, rcq uintptr, sendWR, recvWR int) (h uintptr, num uin
 	var qp C.uintptr_t
 	var n C.uint32_t
 	var g C.int
-	errno = no(C.kvd_create_qp(C.uintptr_t(cm), C.uintptr_t(pd), C.uintptr_t(scq), C.uintptr_t(rcq),
+	errno = toErrno(C.kvd_create_qp(C.uintptr_t(cm), C.uintptr_t(pd), C.uintptr_t(scq), C.uintptr_t(rcq),
 		C.int(min(sendWR, 1<<30)), C.int(min(recvWR, 1<<30)), &qp, &n, &g))
 	return uintptr(qp), uint32(n), int(g), errno
 }
 
 func cDestroyQP(cm, qp uintptr) errnoT {
-	return no(C.kvd_destroy_qp(C.uintptr_t(cm), C.uintptr_t(qp)))
+	return toErrno(C.kvd_destroy_qp(C.uintptr_t(cm), C.uintptr_t(qp)))
 }
 
 func cModifyQP(h uintptr, a *rawQPAttr) errnoT {
-	return no(C.kvd_modify_qp(C.uintptr_t(h), (*C.kvd_qp_attr)(unsafe.Pointer(a))))
+	return toErrno(C.kvd_modify_qp(C.uintptr_t(h), (*C.kvd_qp_attr)(unsafe.Pointer(a))))
 }
 
 func cQueryQP(h uintptr, a *rawQPAttr) errnoT {
-	return no(C.kvd_query_qp(C.uintptr_t(h), (*C.kvd_qp_attr)(unsafe.Pointer(a))))
+	return toErrno(C.kvd_query_qp(C.uintptr_t(h), (*C.kvd_qp_attr)(unsafe.Pointer(a))))
 }
 
 func cCMCreateChannel() (uintptr, int, errnoT) {
 	var h C.uintptr_t
 	var fd C.int
-	errno := no(C.kvd_cm_create_channel(&h, &fd))
+	errno := toErrno(C.kvd_cm_create_channel(&h, &fd))
 	return uintptr(h), int(fd), errno
 }
 
 func cCMDestroyChannel(h uintptr) { C.kvd_cm_destroy_channel(C.uintptr_t(h)) }
 
 func cCMGetEvent(h uintptr, e *rawCMEvent) (bool, errnoT) {
-	switch errno := no(C.kvd_cm_get_event(C.uintptr_t(h), (*C.kvd_cm_event)(unsafe.Pointer(e)))); errno {
+	switch errno := toErrno(C.kvd_cm_get_event(C.uintptr_t(h), (*C.kvd_cm_event)(unsafe.Pointer(e)))); errno {
 	case 0:
 		return true, 0
 	case syscall.EAGAIN, syscall.EINTR:
@@ -233,11 +233,11 @@ func cCMGetEvent(h uintptr, e *rawCMEvent) (bool, errnoT) {
 
 func cCMCreateID(channel uintptr) (uintptr, errnoT) {
 	var h C.uintptr_t
-	errno := no(C.kvd_cm_create_id(C.uintptr_t(channel), &h))
+	errno := toErrno(C.kvd_cm_create_id(C.uintptr_t(channel), &h))
 	return uintptr(h), errno
 }
 
-func cCMDestroyID(h uintptr) errnoT { return no(C.kvd_cm_destroy_id(C.uintptr_t(h))) }
+func cCMDestroyID(h uintptr) errnoT { return toErrno(C.kvd_cm_destroy_id(C.uintptr_t(h))) }
 
 func toCAddr(a netip.AddrPort) (c C.kvd_addr) {
 	ip := a.Addr().Unmap()
@@ -279,11 +279,11 @@ func fromCAddr(c *C.kvd_addr) netip.AddrPort {
 
 func cCMBind(h uintptr, addr netip.AddrPort) errnoT {
 	a := toCAddr(addr)
-	return no(C.kvd_cm_bind(C.uintptr_t(h), &a))
+	return toErrno(C.kvd_cm_bind(C.uintptr_t(h), &a))
 }
 
 func cCMListen(h uintptr, backlog int) errnoT {
-	return no(C.kvd_cm_listen(C.uintptr_t(h), C.int(min(backlog, 1<<30))))
+	return toErrno(C.kvd_cm_listen(C.uintptr_t(h), C.int(min(backlog, 1<<30))))
 }
 
 func cCMAddr(h uintptr, remote bool) netip.AddrPort {
@@ -314,26 +314,26 @@ func millis(d time.Duration) C.int {
 
 func cCMResolveAddr(h uintptr, src, dst netip.AddrPort, timeout time.Duration) errnoT {
 	s, d := toCAddr(src), toCAddr(dst)
-	return no(C.kvd_cm_resolve_addr(C.uintptr_t(h), &s, &d, millis(timeout)))
+	return toErrno(C.kvd_cm_resolve_addr(C.uintptr_t(h), &s, &d, millis(timeout)))
 }
 
 func cCMResolveRoute(h uintptr, timeout time.Duration) errnoT {
-	return no(C.kvd_cm_resolve_route(C.uintptr_t(h), millis(timeout)))
+	return toErrno(C.kvd_cm_resolve_route(C.uintptr_t(h), millis(timeout)))
 }
 
 func cCMConnect(h uintptr, p *rawCMParams) errnoT {
-	return no(C.kvd_cm_connect(C.uintptr_t(h), (*C.kvd_cm_params)(unsafe.Pointer(p))))
+	return toErrno(C.kvd_cm_connect(C.uintptr_t(h), (*C.kvd_cm_params)(unsafe.Pointer(p))))
 }
 
 func cCMAccept(h uintptr, p *rawCMParams) errnoT {
-	return no(C.kvd_cm_accept(C.uintptr_t(h), (*C.kvd_cm_params)(unsafe.Pointer(p))))
+	return toErrno(C.kvd_cm_accept(C.uintptr_t(h), (*C.kvd_cm_params)(unsafe.Pointer(p))))
 }
 
 func cCMReject(h uintptr, reason []byte) errnoT {
-	return no(C.kvd_cm_reject(C.uintptr_t(h), unsafe.Pointer(unsafe.SliceData(reason)), C.int(len(reason))))
+	return toErrno(C.kvd_cm_reject(C.uintptr_t(h), unsafe.Pointer(unsafe.SliceData(reason)), C.int(len(reason))))
 }
 
-func cCMDisconnect(h uintptr) errnoT { return no(C.kvd_cm_disconnect(C.uintptr_t(h))) }
+func cCMDisconnect(h uintptr) errnoT { return toErrno(C.kvd_cm_disconnect(C.uintptr_t(h))) }
 
 // layouts returns the Go and C layouts of the shared structs. It is defined here because tests
 // cannot use cgo.

@@ -137,14 +137,14 @@ static inline void relax(void)
 }
 
 // Requests and completions are converted in stack buffers of this many entries.
-#define CHUNK 32
+#define BATCH_SIZE 32
 
 static int poll_once(struct ibv_cq *cq, kvd_wc *out, int max)
 {
-	struct ibv_wc wc[CHUNK];
+	struct ibv_wc wc[BATCH_SIZE];
 	int total = 0;
 	while (total < max) {
-		int want = max - total < CHUNK ? max - total : CHUNK;
+		int want = max - total < BATCH_SIZE ? max - total : BATCH_SIZE;
 		int n = ibv_poll_cq(cq, want, wc);
 		if (n < 0) // return any completions already collected
 			return total ? total : -kvd_errno(n);
@@ -187,11 +187,11 @@ int kvd_poll(uintptr_t q, kvd_wc *out, int max, int64_t spin_ns)
 
 kvd_drive kvd_post_and_poll(uintptr_t qp, uintptr_t cq, const kvd_read *reads, int count, kvd_wc *out, int max, int64_t spin_ns)
 {
-	struct ibv_send_wr wr[CHUNK];
-	struct ibv_sge sge[CHUNK];
+	struct ibv_send_wr wr[BATCH_SIZE];
+	struct ibv_sge sge[BATCH_SIZE];
 	kvd_drive d = { 0, 0, 0 };
 	while (d.posted < count) {
-		int n = count - d.posted < CHUNK ? count - d.posted : CHUNK;
+		int n = count - d.posted < BATCH_SIZE ? count - d.posted : BATCH_SIZE;
 		const kvd_read *r = reads + d.posted;
 		memset(wr, 0, sizeof wr[0] * n);
 		for (int i = 0; i < n; i++) {
