@@ -27,7 +27,7 @@ import (
 //	revoke NAME, close NAME      close the server or the client end
 //	partition, heal, freeze, thaw, kill, boot, lose, hold, release, deregister
 func TestScripts(t *testing.T) {
-	datadriven.Walk(t, "testdata/stories", func(t *testing.T, path string) {
+	datadriven.Walk(t, "testdata/scripts", func(t *testing.T, path string) {
 		s := &script{t: t}
 		defer s.end()
 		datadriven.RunTest(t, path, func(t *testing.T, d *datadriven.TestData) string { return s.do(d) })
