@@ -10,9 +10,11 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-const waitTimeout = 10 * time.Second
+const waitTimeout = testutil.WaitTimeout
 
 func newBatch() *Batch {
 	b := &Batch{}
@@ -162,7 +164,11 @@ func TestBatchReuse(t *testing.T) {
 		posted <- i
 		switch i % 3 {
 		case 0:
-			for !b.Completed() { // sees the state before the token is sent
+			// Spin to observe the state before the token is sent.
+			for spins := 0; !b.Completed(); spins++ {
+				if spins > 10_000 {
+					runtime.Gosched()
+				}
 			}
 		case 1:
 			require.True(t, b.Wait(context.Background(), 0))

@@ -9,6 +9,8 @@ import (
 	"unsafe"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 func TestCopyExposed(t *testing.T) {
@@ -16,8 +18,9 @@ func TestCopyExposed(t *testing.T) {
 	require.NoError(t, err)
 	defer func() { require.NoError(t, m.Free()) }()
 	src := m.Bytes()
+	rnd := rand.New(rand.NewPCG(testutil.Seed(t), 0))
 	for i := range src {
-		src[i] = byte(rand.Uint32())
+		src[i] = byte(rnd.Uint32())
 	}
 	for name, f := range map[string]func(dst, src []byte){"CopyExposed": CopyExposed, "copyWords": copyWords} {
 		for off := range 17 {

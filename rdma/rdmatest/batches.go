@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -64,7 +65,7 @@ func testRevokeWhileOutstanding(t *testing.T, f Factory) {
 	}
 	awaitDone(t, "conn", l.conn.Done())
 	for _, b := range batches {
-		eventually(t, "batch complete", b.Completed, func() string { return "it is outstanding on a revoked connection" })
+		testutil.Eventually(t, "batch complete", b.Completed)
 		mustFail(t, "batch outstanding at the revocation", b.Err(), disconnectErrors...)
 	}
 }
@@ -72,7 +73,7 @@ func testRevokeWhileOutstanding(t *testing.T, f Factory) {
 func testCompletesWithoutWaiter(t *testing.T, f Factory) {
 	l := newFixture(t, f, 64<<10)
 	for _, b := range l.post(50) {
-		eventually(t, "batch complete", b.Completed, func() string { return "it did not complete without a waiter" })
+		testutil.Eventually(t, "batch complete", b.Completed)
 		if b.Err() != nil {
 			t.Fatalf("batch: %v", b.Err())
 		}
@@ -115,7 +116,7 @@ func testKilledWhilePosting(t *testing.T, f Factory) {
 		{"initiator", func(l *fixture) error { return l.rig.Initiator.Close() }, []error{rdma.ErrClosed}},
 	} {
 		t.Run(k.name, func(t *testing.T) {
-			for range 5 {
+			for range scaled(5) {
 				l := newFixture(t, f, 64<<10)
 				killUnderLoad(t, l, func() error { return k.kill(l) }, k.classes)
 				l.env.close()

@@ -1,7 +1,7 @@
 // Package rdmatest is the conformance suite for implementations of rdma.Provider:
 //
 //	func TestConformance(t *testing.T) {
-//		rdmatest.Run(t, rdmatest.Factory{New: newRig, AcceptTimeout: 2 * time.Second})
+//		rdmatest.Run(t, rdmatest.Factory{New: newRig})
 //	}
 //
 // The fields of [Factory] declare behavior that may differ between providers.

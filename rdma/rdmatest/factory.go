@@ -1,22 +1,19 @@
 package rdmatest
 
 import (
+	"sync"
 	"testing"
-	"time"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// Factory creates the provider under test and describes its behavior. New and AcceptTimeout are
-// required. The zero value of every other field is the strictest setting.
+// Factory creates the provider under test and describes its behavior. Only New is required. The
+// zero value of every other field is the strictest setting.
 type Factory struct {
-	// New starts a Target and an Initiator, which the suite closes in either order. It may call
-	// tb.Skip.
+	// New starts a Target and an Initiator, which the suite closes in either order. The suite waits
+	// for the accept timeout to expire, so keep it short (about 2s). New may call tb.Skip.
 	New func(tb testing.TB) Rig
-
-	// AcceptTimeout is the accept timeout that New configures. The suite waits for it to expire, so
-	// it should be short (about 2s) but still allow a Connect on a loaded machine.
-	AcceptTimeout time.Duration
 
 	// Synchronous is the expected result of Conn.Synchronous.
 	Synchronous bool
@@ -70,14 +67,10 @@ type QueryExample struct {
 	Bad [][]byte
 }
 
-// waitTimeout only detects hangs, so it is long enough for a heavily loaded machine.
-const waitTimeout = 20 * time.Second
+const waitTimeout = testutil.WaitTimeout
 
 // Run runs the whole suite, each case as a subtest.
 func Run(t *testing.T, f Factory) {
-	if f.New == nil || f.AcceptTimeout <= 0 {
-		t.Fatal("rdmatest: Factory.New and Factory.AcceptTimeout are required")
-	}
 	cases := []struct {
 		name string
 		run  func(*testing.T, Factory)
@@ -116,20 +109,27 @@ func Run(t *testing.T, f Factory) {
 		{"BadAnswers", testBadAnswers},
 		{"AnswerFromClosedTarget", testAnswerFromClosedTarget},
 		{"AnswerReplayed", testAnswerReplayed},
-		{"DialNeverCompleted", testDialNeverCompleted},
 		{"DialAborted", testDialAborted},
-		{"ConnectCanceled", testConnectCanceled},
 		{"AtomicWords", testAtomicWords},
 		{"ChainOrder", testChainOrder},
 		{"ReadsAreFresh", testReadsAreFresh},
 		{"Query", testQuery},
 		{"QueryKilled", testQueryKilled},
-		{"Allocations", testAllocations},
-		{"Reconnects", testReconnects},
 	}
+	run := func(name string, test func(*testing.T, Factory)) {
+		t.Run(name, func(t *testing.T) { test(t, f) })
+	}
+	// These two mostly wait for the accept timeout, so they overlap with the other tests.
+	var wg sync.WaitGroup
+	wg.Go(func() { run("DialNeverCompleted", testDialNeverCompleted) })
+	wg.Go(func() { run("ConnectCanceled", testConnectCanceled) })
 	for _, c := range cases {
-		t.Run(c.name, func(t *testing.T) { c.run(t, f) })
+		run(c.name, c.run)
 	}
+	wg.Wait()
+	// These two measure the whole process and must run alone.
+	run("Allocations", testAllocations)
+	run("Reconnects", testReconnects)
 }
 
 // accessErrors returns the errors allowed for a rejected READ.

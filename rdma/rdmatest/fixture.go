@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -277,30 +278,14 @@ func isDone(done <-chan struct{}) bool {
 	}
 }
 
-func eventually(tb testing.TB, what string, cond func() bool, state func() string) {
-	tb.Helper()
-	deadline := time.Now().Add(waitTimeout)
-	tick := time.NewTicker(time.Millisecond)
-	defer tick.Stop()
-	for !cond() {
-		if time.Now().After(deadline) {
-			tb.Fatalf("%s: not after %v; %s", what, waitTimeout, state())
-		}
-		<-tick.C
-	}
-}
-
 func (s *env) noConnections() {
 	s.tb.Helper()
 	stats := s.rig.Target.Stats
-	eventually(s.tb, "no connection left in Stats", func() bool { return stats().Connections == 0 },
-		func() string { return fmt.Sprintf("%+v", stats()) })
+	testutil.Eventually(s.tb, "no connection left in Stats", func() bool { return stats().Connections == 0 })
 }
 
 func seeded(tb testing.TB) *rand.Rand {
-	seed := rand.Uint64()
-	tb.Logf("seed %#x", seed)
-	return rand.New(rand.NewPCG(seed, 0))
+	return rand.New(rand.NewPCG(testutil.Seed(tb), 0))
 }
 
 // scaled reduces an iteration count under -short and -race.

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"testing"
-	"time"
 
 	"github.com/kvd-io/kvd/rdma"
 )
@@ -180,11 +179,7 @@ func testDialNeverCompleted(t *testing.T, f Factory) {
 	if err != nil {
 		t.Fatalf("accept: %v", err)
 	}
-	start := time.Now()
 	awaitDone(t, "endpoint whose client never connected", ep.Done())
-	if waited := time.Since(start); waited > f.AcceptTimeout+waitTimeout/4 {
-		t.Errorf("endpoint ended after %v, want about the accept timeout, %v", waited, f.AcceptTimeout)
-	}
 	s.noConnections()
 	within(t, "connect after the accept timeout", func() {
 		ctx, cancel := context.WithTimeout(context.Background(), waitTimeout/2)

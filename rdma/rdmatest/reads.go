@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math"
 	"os"
+	"slices"
 	"testing"
 
 	"github.com/kvd-io/kvd/rdma"
@@ -56,6 +57,7 @@ func testReadRandomChains(t *testing.T, f Factory) {
 		l.addRegion(id, m, s.register(d, id, m))
 		ids = append(ids, id)
 	}
+	slices.Sort(ids)
 	rnd := seeded(t)
 	for range 60 {
 		reads := make([]rdma.Read, 1+rnd.IntN(64))

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -245,9 +246,8 @@ func testStats(t *testing.T, f Factory) {
 	}
 	s := func() rdma.TargetStats { return l.rig.Target.Stats() }
 	// The target may update its counters after sending the response.
-	eventually(t, fmt.Sprintf("Reads +%d, Bytes +%d or more", reads, size),
-		func() bool { return s().Reads-was.Reads == reads && s().Bytes-was.Bytes >= size },
-		func() string { return fmt.Sprintf("%+v, before %+v", s(), was) })
+	testutil.Eventually(t, fmt.Sprintf("Reads +%d, Bytes +%d or more", reads, size),
+		func() bool { return s().Reads-was.Reads == reads && s().Bytes-was.Bytes >= size })
 	if !f.TargetServes && s().Bytes != 0 {
 		t.Fatalf("Bytes is %d where the target's CPU serves no READs, want 0", s().Bytes)
 	}

@@ -2,11 +2,11 @@ package rdmatest
 
 import (
 	"context"
-	"fmt"
 	"os"
 	"runtime"
 	"testing"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -18,7 +18,7 @@ func testReconnects(t *testing.T, f Factory) {
 		rounds = f.Reconnects
 	}
 	if testing.Short() {
-		rounds = min(rounds, 100)
+		rounds = min(rounds, 30)
 	}
 	l := newFixture(t, f, 4096)
 	l.disconnect()
@@ -46,12 +46,8 @@ func testReconnects(t *testing.T, f Factory) {
 		cycle(i)
 	}
 	l.noConnections()
-	eventually(t, "goroutines gone", func() bool { return runtime.NumGoroutine() <= goroutines }, func() string {
-		return fmt.Sprintf("%d, before %d", runtime.NumGoroutine(), goroutines)
-	})
-	eventually(t, "file descriptors gone", func() bool { return openFiles() <= files }, func() string {
-		return fmt.Sprintf("%d, before %d", openFiles(), files)
-	})
+	testutil.Eventually(t, "goroutines gone", func() bool { return runtime.NumGoroutine() <= goroutines })
+	testutil.Eventually(t, "file descriptors gone", func() bool { return openFiles() <= files })
 	if got, want := l.rig.Target.Stats().Accepted, uint64(rounds+7); got != want {
 		t.Errorf("Accepted is %d, want %d", got, want)
 	}

@@ -18,6 +18,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -28,7 +29,7 @@ const (
 	argsEnv = "KVD_SHM_TEST_ARGS" // fields separated by spaces
 
 	childNode, childBoot = 11, 0xb001
-	waitTimeout          = 20 * time.Second
+	waitTimeout          = testutil.WaitTimeout
 )
 
 func runRole(role string) {
@@ -200,19 +201,6 @@ func (c *child) expectHex(word string) []byte {
 	b, err := hex.DecodeString(c.expect(word))
 	require.NoError(c.t, err)
 	return b
-}
-
-func eventually(t testing.TB, what string, ok func() bool) {
-	t.Helper()
-	deadline := time.Now().Add(waitTimeout)
-	tick := time.NewTicker(time.Millisecond)
-	defer tick.Stop()
-	for !ok() {
-		if time.Now().After(deadline) {
-			t.Fatalf("timed out after %v waiting for: %s", waitTimeout, what)
-		}
-		<-tick.C
-	}
 }
 
 func awaitDone(t testing.TB, what string, done <-chan struct{}) {

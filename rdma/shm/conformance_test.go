@@ -30,8 +30,7 @@ var bootCounter atomic.Uint64
 func TestConformance(t *testing.T) {
 	const acceptTimeout = 2 * time.Second // tolerate scheduling delays
 	rdmatest.Run(t, rdmatest.Factory{
-		AcceptTimeout: acceptTimeout,
-		Synchronous:   true,
+		Synchronous: true,
 		New: func(tb testing.TB) rdmatest.Rig {
 			p := &Provider{SocketPath: filepath.Join(tb.TempDir(), "s"), AcceptTimeout: acceptTimeout}
 			target, err := p.NewTarget(rdma.TargetConfig{NodeID: 7, BootID: bootCounter.Add(1)})

@@ -9,11 +9,11 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
-	"time"
 	"unsafe"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -52,7 +52,7 @@ func TestDeregisterIsImmediate(t *testing.T) {
 		})
 	}
 	_, maps := resources(t)
-	for i := range 40 { // few iterations, because the readers starve the socket goroutines
+	for i := range scaled(40) { // few iterations, because the readers starve the socket goroutines
 		m := s.alloc(8192)
 		id := rdma.RegionID(1000 + i)
 		at, err := s.domain.Register(id, m)
@@ -72,16 +72,16 @@ func TestDeregisterIsImmediate(t *testing.T) {
 	}
 	stop.Store(true)
 	wg.Wait()
-	eventually(t, "client's mappings gone", func() bool {
+	testutil.Eventually(t, "client's mappings gone", func() bool {
 		_, now := resources(t)
-		return now <= maps+40 // the server's mappings remain
+		return now <= maps+scaled(40) // the server's mappings remain
 	})
 }
 
 // The test crashes if a connection unmaps memory while a READ is copying from it.
 func TestCloseUnderReaders(t *testing.T) {
 	s := newPair(t, &Provider{})
-	for round := range 30 {
+	for round := range scaled(30) {
 		c, ep := s.connectEndpoint()
 		var wg, started sync.WaitGroup
 		for range 4 {
@@ -128,14 +128,14 @@ func TestUnmapWaitsForReaders(t *testing.T) {
 			inside := conn.readers.enterAny()
 			m := conn.table.Load().find(pairRegion)
 			c.end(s, conn)
-			eventually(t, "region removed from the table", func() bool { return !conn.HasRegion(pairRegion) })
-			for range 300 {
+			testutil.Eventually(t, "region removed from the table", func() bool { return !conn.HasRegion(pairRegion) })
+			for range scaled(300) {
 				_, now := resources(t)
 				require.GreaterOrEqual(t, now+1, before, "unmapped while a reader was active") // the server may unmap its page
 				require.Equal(t, s.memory.Bytes()[77], m[77])
 			}
 			inside.inside.Add(-1)
-			eventually(t, "unmapped", func() bool { _, now := resources(t); return now+1 <= before })
+			testutil.Eventually(t, "unmapped", func() bool { _, now := resources(t); return now+1 <= before })
 			require.NoError(t, conn.Close())
 		})
 	}
@@ -158,18 +158,18 @@ func TestReconnects(t *testing.T) {
 	cycle(0)
 	cycle(1)
 	settled := func() bool { return s.target.Stats().Connections == 0 && s.target.endpoints.Load() == 0 }
-	eventually(t, "first connections gone", settled)
-	eventually(t, "the first goroutines gone", func() bool { return openConns(s.in) == 0 })
+	testutil.Eventually(t, "first connections gone", settled)
+	testutil.Eventually(t, "the first goroutines gone", func() bool { return openConns(s.in) == 0 })
 	fds, maps := resources(t)
 	goroutines := runtime.NumGoroutine()
-	for i := range 1000 {
+	for i := range scaled(1000) {
 		cycle(i)
 	}
-	eventually(t, "resources released", func() bool {
+	testutil.Eventually(t, "resources released", func() bool {
 		nowFDs, nowMaps := resources(t)
 		return settled() && nowFDs <= fds && nowMaps <= maps && runtime.NumGoroutine() <= goroutines
 	})
-	require.Equal(t, uint64(1002), s.target.Stats().Accepted)
+	require.Equal(t, uint64(scaled(1000)+2), s.target.Stats().Accepted)
 }
 
 func openConns(in rdma.Initiator) int {
@@ -252,8 +252,7 @@ func TestParallelAddRegion(t *testing.T) {
 
 // TestTable compares the table with a map.
 func TestTable(t *testing.T) {
-	seed := uint64(time.Now().UnixNano())
-	t.Logf("seed %d", seed)
+	seed := testutil.Seed(t)
 	rnd := rand.New(rand.NewPCG(seed, 1))
 	for range 300 {
 		want := make(map[rdma.RegionID][]byte)

@@ -21,6 +21,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -73,9 +74,7 @@ func (s *serverChild) read() error {
 	s.conn.Post(b)
 	if b.Err() == nil {
 		for _, r := range b.Reads {
-			for _, v := range r.Dst {
-				require.Equal(s.t, byte(0x5a), v)
-			}
+			require.Equal(s.t, bytes.Repeat([]byte{0x5a}, len(r.Dst)), r.Dst)
 		}
 	}
 	return b.Err()
@@ -168,7 +167,7 @@ func TestDeathWordAlone(t *testing.T) {
 func TestStopped(t *testing.T) {
 	s := startServer(t)
 	require.NoError(t, s.cmd.Process.Signal(syscall.SIGSTOP))
-	eventually(t, "child stopped", func() bool {
+	testutil.Eventually(t, "child stopped", func() bool {
 		stat, err := os.ReadFile(filepath.Join("/proc", itoa(s.cmd.Process.Pid), "stat"))
 		return err == nil && contains(stat, ") T ")
 	})
@@ -184,7 +183,7 @@ func TestStopped(t *testing.T) {
 	s.send("close")
 	awaitDone(t, "connection", s.conn.Done())
 	require.ErrorIs(t, s.conn.Err(), rdma.ErrRevoked)
-	eventually(t, "connection page records the shutdown", func() bool { return load64(s.page, offWord) == stateEnded|endTarget })
+	testutil.Eventually(t, "connection page records the shutdown", func() bool { return load64(s.page, offWord) == stateEnded|endTarget })
 	_ = s.cmd.Wait()
 }
 
@@ -204,7 +203,7 @@ func TestHandshakeEndsBeforeWelcome(t *testing.T) {
 		}
 		connected <- err
 	}()
-	eventually(t, "token redeemed, handshake over", func() bool {
+	testutil.Eventually(t, "token redeemed, handshake over", func() bool {
 		s.target.mu.Lock()
 		defer s.target.mu.Unlock()
 		return s.target.mu.pending[e.token] == nil && len(s.target.mu.handshaking) == 0

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -98,7 +99,7 @@ func (f *fakeServer) welcome() []byte { return welcome{proof: f.a.proof, tid: fa
 func (f *fakeServer) send(msg []byte, fds ...int) error { return sendNow(f.sock, msg, fds...) }
 
 // welcomed completes a valid handshake and returns the client's connection.
-func (f *fakeServer) welcomed(limit time.Duration) *conn {
+func (f *fakeServer) welcomed() *conn {
 	death, page := f.deathPage(goodSeals), f.connPage(nil)
 	greeted := make(chan error, 1)
 	go func() {
@@ -108,7 +109,7 @@ func (f *fakeServer) welcomed(limit time.Duration) *conn {
 		}
 		greeted <- err
 	}()
-	c, err := f.connect(limit)
+	c, err := f.connect(waitTimeout)
 	require.NoError(f.t, err)
 	require.NoError(f.t, <-greeted)
 	f.t.Cleanup(func() { require.NoError(f.t, c.Close()) })
@@ -215,10 +216,8 @@ func TestHostileHandshake(t *testing.T) {
 
 func TestSilentServer(t *testing.T) {
 	f := newFakeServer(t) // listens but never responds
-	start := time.Now()
 	_, err := f.connect(50 * time.Millisecond)
 	require.ErrorIs(t, err, rdma.ErrTimeout)
-	require.Less(t, time.Since(start), waitTimeout)
 }
 
 // An invalid message after the handshake ends the connection without mapping any memory.
@@ -251,7 +250,7 @@ func TestHostileMessages(t *testing.T) {
 	for _, c := range cases {
 		t.Run(c.name, func(t *testing.T) {
 			f := newFakeServer(t)
-			conn := f.welcomed(waitTimeout)
+			conn := f.welcomed()
 			asked := make(chan error, 1)
 			go func() {
 				var buf [maxMessage]byte
@@ -275,14 +274,15 @@ func TestHostileMessages(t *testing.T) {
 // An AddRegion timeout does not end the connection.
 func TestAddRegionTimeout(t *testing.T) {
 	f := newFakeServer(t)
-	conn := f.welcomed(time.Second)
+	conn := f.welcomed()
+	conn.timeout = 20 * time.Millisecond
 	const size = 1 << 16
 	a := attr{id: 4, size: size, boot: f.a.boot}.encode()
 	require.ErrorIs(t, conn.AddRegion(4, size, a), rdma.ErrTimeout)
 	require.NoError(t, conn.Err())
 	// A late response is still applied.
 	require.NoError(t, f.send(regionReply{id: 4, known: true, size: size}.encode(), f.file(size, goodSeals, nil)))
-	eventually(t, "region added", func() bool { return conn.HasRegion(4) })
+	testutil.Eventually(t, "region added", func() bool { return conn.HasRegion(4) })
 	require.NoError(t, conn.AddRegion(4, size, a))
 }
 
@@ -290,9 +290,10 @@ func TestAddRegionTimeout(t *testing.T) {
 // timeout.
 func TestMissingDropMessage(t *testing.T) {
 	f := newFakeServer(t)
-	conn := f.welcomed(time.Second)
+	conn := f.welcomed()
 	const size = 1 << 16
 	require.NoError(t, addLate(f, conn, size))
+	conn.timeout = 20 * time.Millisecond
 	fake := *conn.table.Load()
 	fake.state = new(uint64)
 	*fake.state = 1

@@ -94,3 +94,11 @@ func (s *pair) read(c rdma.Conn, offset uint64, n int) error {
 	}
 	return b.Err()
 }
+
+// scaled reduces an iteration count under -short.
+func scaled(n int) int {
+	if testing.Short() {
+		return n / 5
+	}
+	return n
+}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -39,9 +40,10 @@ func receiveRefusal(t testing.TB, c *net.UnixConn) refusal {
 
 // Misbehaving clients are disconnected without affecting other clients.
 func TestHostileClients(t *testing.T) {
-	s := newPair(t, &Provider{HandshakeTimeout: 100 * time.Millisecond})
+	s := newPair(t, &Provider{})
 	good := s.connect()
 	path := s.p.SocketPath
+	rawClient(t, path) // stays silent throughout
 
 	t.Run("noise", func(t *testing.T) {
 		for _, noise := range []string{"x", "GET / HTTP/1.0\r\n\r\n", string(hello{}.encode()[:20]), string(make([]byte, 200))} {
@@ -58,7 +60,8 @@ func TestHostileClients(t *testing.T) {
 		require.Equal(t, refuseToken, receiveRefusal(t, c).code)
 	})
 	t.Run("silence", func(t *testing.T) {
-		c := rawClient(t, path)
+		s := newPair(t, &Provider{HandshakeTimeout: 50 * time.Millisecond})
+		c := rawClient(t, s.p.SocketPath)
 		_, err := c.Read(make([]byte, 1)) // until the server's deadline
 		require.ErrorIs(t, err, io.EOF)
 	})
@@ -103,7 +106,7 @@ func TestManyHandshakes(t *testing.T) {
 	for range maxHandshakes {
 		rawClient(t, path)
 	}
-	eventually(t, "an additional connection is refused", func() bool {
+	testutil.Eventually(t, "an additional connection is refused", func() bool {
 		c := rawClient(t, path)
 		_ = c.SetReadDeadline(time.Now().Add(10 * time.Millisecond))
 		var buf [maxMessage]byte

@@ -5,19 +5,16 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/rdmatest"
 	"github.com/stretchr/testify/require"
-	"go.uber.org/goleak"
 )
-
-func verify(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // factory runs the conformance suite on a fabric with two hosts.
 func factory(cfg Config) rdmatest.Factory {
 	const acceptTimeout = 2 * time.Second // tolerate scheduling delays
 	return rdmatest.Factory{
-		AcceptTimeout: acceptTimeout,
 		New: func(tb testing.TB) rdmatest.Rig {
 			cfg := cfg
 			cfg.AcceptTimeout = acceptTimeout
@@ -43,10 +40,13 @@ func factory(cfg Config) rdmatest.Factory {
 	}
 }
 
-func TestConformance(t *testing.T) { rdmatest.Run(t, factory(Config{Seed: 1})) }
+func TestConformance(t *testing.T) {
+	testutil.Slow(t) // TestConformanceWithDelays runs the same suite
+	rdmatest.Run(t, factory(Config{Seed: 1}))
+}
 
-// TestConformanceSlow runs the suite with delays and torn READs.
-func TestConformanceSlow(t *testing.T) {
+// TestConformanceWithDelays runs the suite with delays and torn READs.
+func TestConformanceWithDelays(t *testing.T) {
 	const us = time.Microsecond
 	rdmatest.Run(t, factory(Config{
 		Seed: 2, TearOneIn: 1, Delay: Range{Max: 20 * us}, Gap: Range{Max: us}, Return: Range{Max: 20 * us}, Pause: Range{Max: us},

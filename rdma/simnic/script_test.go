@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/stretchr/testify/require"
+	"go.uber.org/goleak"
 )
 
 // TestScripts runs the scenarios in testdata on a manual clock. The commands are:
@@ -287,5 +288,5 @@ func TestMain(m *testing.M) {
 		misuse()
 		return
 	}
-	verify(m)
+	goleak.VerifyTestMain(m)
 }

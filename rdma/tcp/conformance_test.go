@@ -25,8 +25,7 @@ func conformanceFactory(tb testing.TB, settings Provider) rdmatest.Factory {
 	}
 	table, query, want := queryExample(tb)
 	return rdmatest.Factory{
-		AcceptTimeout: settings.AcceptTimeout,
-		TargetServes:  true,
+		TargetServes: true,
 		New: func(tb testing.TB) rdmatest.Rig {
 			t, err := settings.NewTarget(rdma.TargetConfig{NodeID: 1, BootID: uint64(time.Now().UnixNano())})
 			require.NoError(tb, err)

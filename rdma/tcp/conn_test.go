@@ -14,6 +14,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -103,9 +104,8 @@ func corruptor(rnd *mrand.Rand) (up, down func(from int, piece []byte) bool) {
 // Higher layers detect corrupted payloads.
 func TestCorruptStream(t *testing.T) {
 	r := newUnconnected(t, Provider{HandshakeTimeout: time.Second}, 1<<20)
-	seed := uint64(time.Now().UnixNano())
+	seed := testutil.Seed(t)
 	rnd := mrand.New(mrand.NewPCG(seed, 0))
-	t.Logf("seed %d", seed)
 	failed := 0
 	for range 60 {
 		up, down := corruptor(rnd)
@@ -151,7 +151,12 @@ func TestInvalidHandshake(t *testing.T) {
 		"welcome message": welcome{}.encode(),
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := newUnconnected(t, Provider{HandshakeTimeout: 100 * time.Millisecond}, 4096)
+			t.Parallel()
+			p := Provider{HandshakeTimeout: waitTimeout}
+			if len(send) < helloSize { // only the timeout ends an incomplete hello
+				p.HandshakeTimeout = 100 * time.Millisecond
+			}
+			r := newUnconnected(t, p, 4096)
 			nc, err := net.Dial("tcp", r.target.ln.Addr().String())
 			require.NoError(t, err)
 			defer nc.Close()
@@ -176,6 +181,7 @@ func TestInvalidHandshake(t *testing.T) {
 			require.Zero(t, r.target.Stats().Accepted)
 		})
 		t.Run("dialed "+name, func(t *testing.T) {
+			t.Parallel()
 			r := newUnconnected(t, Provider{}, 4096)
 			in, err := Provider{}.NewInitiator(rdma.InitiatorConfig{ConnectTimeout: 300 * time.Millisecond})
 			require.NoError(t, err)
@@ -205,7 +211,7 @@ func TestDeregisterThenFree(t *testing.T) { inBothModes(t, testDeregisterThenFre
 
 func testDeregisterThenFree(t *testing.T, p Provider) {
 	r := newRig(t, p, 4096)
-	for id := rdma.RegionID(2); id < 40; id++ {
+	for id := rdma.RegionID(2); int(id) < scaled(40); id++ {
 		m, err := rdma.AllocMemory("kvd-tcp-short-lived", 4<<20, rdma.MemoryOptions{})
 		require.NoError(t, err)
 		attr, err := r.domain.Register(id, m)
@@ -256,7 +262,7 @@ func testSlowClient(t *testing.T, p Provider) {
 	}
 	// Wait until the target blocks on the full socket.
 	sent := r.target.Stats().Bytes
-	eventually(t, "output stops", func() bool {
+	testutil.Eventually(t, "output stops", func() bool {
 		before := sent
 		<-time.After(20 * time.Millisecond)
 		sent = r.target.Stats().Bytes
@@ -295,7 +301,7 @@ func TestPostWithoutWait(t *testing.T) { inBothModes(t, testPostWithoutWait) }
 func testPostWithoutWait(t *testing.T, p Provider) {
 	r := newRig(t, p, 1<<20)
 	var batches []*rdma.Batch
-	for range 100 {
+	for range scaled(100) {
 		b := newBatch()
 		for i := range 2000 { // more than one frame
 			b.Reads = append(b.Reads, rdma.Read{Region: 1, Offset: uint64(i * 64), Dst: make([]byte, 512)})
@@ -304,7 +310,7 @@ func testPostWithoutWait(t *testing.T, p Provider) {
 		batches = append(batches, b)
 	}
 	for _, b := range batches {
-		eventually(t, "completion", b.Completed)
+		testutil.Eventually(t, "completion", b.Completed)
 		require.NoError(t, b.Err())
 		for i, read := range b.Reads {
 			require.Equal(t, r.memory.Bytes()[i*64:][:512], read.Dst)
@@ -315,7 +321,10 @@ func testPostWithoutWait(t *testing.T, p Provider) {
 
 // Post does not block when the target is paused and the socket is full. The batches complete once
 // the target resumes.
-func TestPostToStoppedTarget(t *testing.T) { inBothModes(t, testPostToStoppedTarget) }
+func TestPostToStoppedTarget(t *testing.T) {
+	testutil.Slow(t)
+	inBothModes(t, testPostToStoppedTarget)
+}
 
 func testPostToStoppedTarget(t *testing.T, p Provider) {
 	r := newRig(t, p, 4096)

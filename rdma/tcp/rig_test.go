@@ -4,18 +4,17 @@ import (
 	"context"
 	"math/rand/v2"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// waitTimeout only detects hangs.
-const waitTimeout = 30 * time.Second
+const waitTimeout = testutil.WaitTimeout
 
 // rig is a target that exposes region 1, and a connection to it.
 type rig struct {
@@ -93,10 +92,10 @@ func await(tb testing.TB, b *rdma.Batch) error {
 	return b.Err()
 }
 
-func eventually(tb testing.TB, what string, cond func() bool) {
-	tb.Helper()
-	for end := time.Now().Add(waitTimeout); !cond(); {
-		require.True(tb, time.Now().Before(end), "%s: not after %v", what, waitTimeout)
-		<-time.After(time.Millisecond)
+// scaled reduces an iteration count under -short.
+func scaled(n int) int {
+	if testing.Short() {
+		return n / 5
 	}
+	return n
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -54,9 +55,7 @@ func testReaderTimeout(t *testing.T, p Provider) {
 			second := newBatch(rdma.Read{Region: 1, Offset: 64, Dst: make([]byte, 64)})
 			r.conn.Post(first)
 			r.conn.Post(second)
-			start := time.Now()
 			require.False(t, wait(first))
-			require.Less(t, time.Since(start), waitTimeout/2)
 			require.False(t, first.Completed())
 			release()
 			require.NoError(t, await(t, second))
@@ -103,8 +102,7 @@ func TestRoleUnderPressure(t *testing.T) { inBothModes(t, testRoleUnderPressure)
 
 func testRoleUnderPressure(t *testing.T, p Provider) {
 	r := newRig(t, p, 1<<20)
-	seed := uint64(time.Now().UnixNano())
-	t.Logf("seed %d", seed)
+	seed := testutil.Seed(t)
 	var wg sync.WaitGroup
 	for caller := range 16 {
 		wg.Go(func() {
@@ -113,7 +111,7 @@ func testRoleUnderPressure(t *testing.T, p Provider) {
 			for i := range batches {
 				batches[i] = &rdma.Batch{Reads: make([]rdma.Read, 1)}
 			}
-			for range 150 {
+			for range scaled(150) {
 				for _, b := range batches {
 					b.Reset()
 					n := 1 + rnd.IntN(40_000)

@@ -28,6 +28,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -254,8 +255,7 @@ func TestTLSInvalidHandshake(t *testing.T) {
 		return func(t *testing.T, nc net.Conn) {
 			tc := tls.Client(nc, cfg)
 			if err := tc.Handshake(); err == nil {
-				_, err = tc.Write(send)
-				require.NoError(t, err)
+				_, _ = tc.Write(send) // the target may already have timed out
 			}
 		}
 	}
@@ -282,6 +282,7 @@ func TestTLSInvalidHandshake(t *testing.T) {
 		"no ALPN":             secureThen(insecure(func(c *tls.Config) { c.NextProtos = nil }), encodeHello(token{9})),
 	} {
 		t.Run(name, func(t *testing.T) {
+			t.Parallel()
 			r := newUnconnected(t, Provider{ServerTLS: serving(a.certificate()), HandshakeTimeout: 200 * time.Millisecond}, 4096)
 			nc, err := net.Dial("tcp", r.target.ln.Addr().String())
 			require.NoError(t, err)
@@ -416,9 +417,8 @@ func TestTLSCorruptStream(t *testing.T) {
 	p := mutualTLS(t)
 	p.HandshakeTimeout = time.Second
 	r := newUnconnected(t, p, 1<<20)
-	seed := uint64(time.Now().UnixNano())
+	seed := testutil.Seed(t)
 	rnd := mrand.New(mrand.NewPCG(seed, 0))
-	t.Logf("seed %d", seed)
 	failed := 0
 	for range 40 {
 		up, down := corruptor(rnd)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
@@ -54,8 +55,9 @@ func TestRankGIDs(t *testing.T) {
 		entry(3, ibv.GIDTypeRoCEv2, "::ffff:10.0.0.1"), entry(4, ibv.GIDTypeRoCEv2, "::"), entry(5, ibv.GIDTypeRoCEv2, "2001:db8::1"),
 	}
 	want := []int{3, 5, 1, 2, 0}
+	rnd := rand.New(rand.NewPCG(testutil.Seed(t), 0))
 	for range 20 { // the result must not depend on the input order
-		rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
+		rnd.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 		var got []int
 		for _, e := range rankGIDs(all, ibv.LinkEthernet) {
 			got = append(got, e.Index)

@@ -20,22 +20,13 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/rdmatest"
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-const waitTimeout = 60 * time.Second
-
-func eventually(t *testing.T, what string, cond func() bool) {
-	t.Helper()
-	deadline, tick := time.Now().Add(waitTimeout), time.NewTicker(2*time.Millisecond)
-	defer tick.Stop()
-	for !cond() {
-		require.True(t, time.Now().Before(deadline), "%s: not after %v", what, waitTimeout)
-		<-tick.C
-	}
-}
+const waitTimeout = testutil.WaitTimeout
 
 // pair is a target with one region, and an initiator.
 type pair struct {
@@ -159,11 +150,11 @@ func TestRailFailover(t *testing.T) {
 	c, ep := p.connect()
 	require.Len(t, c.all, 2)
 	stop := p.load(c, 8)
-	eventually(t, "both rails used", func() bool { return c.all[0].completions.Load() > 20 && c.all[1].completions.Load() > 20 })
+	testutil.Eventually(t, "both rails used", func() bool { return c.all[0].completions.Load() > 20 && c.all[1].completions.Load() > 20 })
 	c.all[0].fail(fmt.Errorf("%w: injected failure", rdma.ErrConnLost))
 	<-c.all[0].gone
 	before := c.all[1].completions.Load()
-	eventually(t, "progress on the remaining rail", func() bool { return c.all[1].completions.Load() > before+100 })
+	testutil.Eventually(t, "progress on the remaining rail", func() bool { return c.all[1].completions.Load() > before+100 })
 	ok, errs := stop()
 	require.Empty(t, errs, "READs must fail over to the remaining rail")
 	require.Greater(t, ok, 100)
@@ -250,7 +241,7 @@ func TestQueuePairEviction(t *testing.T) {
 		}
 		return nil
 	}()
-	eventually(t, "activity message received", func() bool {
+	testutil.Eventually(t, "activity message received", func() bool {
 		tn.mu.Lock()
 		defer tn.mu.Unlock()
 		return tn.mu.rails[1].lastUsed.Load() > tn.mu.rails[2].lastUsed.Load()
@@ -354,7 +345,7 @@ func TestDeviceHotplug(t *testing.T) {
 	for round := range 2 {
 		c, ep := p.connect()
 		stop := p.load(c, 4)
-		eventually(t, "load", func() bool { return c.all[0].completions.Load() > 50 })
+		testutil.Eventually(t, "load", func() bool { return c.all[0].completions.Load() > 50 })
 		run(t, "rdma", "link", "delete", "rxe0") // blocks until the device is no longer open
 		<-c.Done()
 		<-ep.Done()
@@ -365,11 +356,11 @@ func TestDeviceHotplug(t *testing.T) {
 			require.ErrorIs(t, err, rdma.ErrConnLost)
 		}
 		var err error
-		eventually(t, "target removed the device", func() bool {
+		testutil.Eventually(t, "target removed the device", func() bool {
 			_, err = p.domain.(rdma.AttrSource).Attr(pairRegion)
 			return errors.Is(err, rdma.ErrExhausted)
 		})
-		eventually(t, "initiator removed the device", func() bool {
+		testutil.Eventually(t, "initiator removed the device", func() bool {
 			dial, err := p.rig.Initiator.Prepare(context.Background())
 			if err == nil {
 				dial.Abort()
@@ -379,13 +370,13 @@ func TestDeviceHotplug(t *testing.T) {
 
 		run(t, "rdma", "link", "add", "rxe0", "type", "rxe", "netdev", "roce0")
 		old := p.attr
-		eventually(t, "the target has the device", func() bool {
+		testutil.Eventually(t, "the target has the device", func() bool {
 			p.attr, err = p.domain.(rdma.AttrSource).Attr(pairRegion)
 			return err == nil
 		})
 		require.NotEqual(t, old, p.attr)
 		var again *conn
-		eventually(t, "connected again", func() bool {
+		testutil.Eventually(t, "connected again", func() bool {
 			again, _, err = p.dial()
 			return err == nil
 		})
@@ -410,7 +401,7 @@ func TestPortGoesDown(t *testing.T) {
 	<-ep.Done()
 	require.ErrorIs(t, c.Err(), rdma.ErrConnLost)
 	run(t, "ip", "link", "set", "roce0", "up")
-	eventually(t, "connected again", func() bool {
+	testutil.Eventually(t, "connected again", func() bool {
 		var err error
 		c, _, err = p.dial()
 		return err == nil

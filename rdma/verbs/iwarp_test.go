@@ -11,6 +11,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/rdmatest"
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
@@ -230,6 +231,6 @@ func TestIWARPReconnects(t *testing.T) {
 		<-again.Done()
 		require.NoError(t, again.Close())
 	}
-	eventually(t, "everything is released", func() bool { return ibv.Live() == before })
+	testutil.Eventually(t, "everything is released", func() bool { return ibv.Live() == before })
 	require.NoError(t, p.read(c, make([]byte, 64), 0))
 }

@@ -265,7 +265,7 @@ func (f *deviceManager) warnOnce(device string, err error) {
 	}
 }
 
-// sameSpecs reports whether two lists describe the same rails.
+// sameSpecs reports whether two lists have the same ports, preferred GIDs and speeds.
 func sameSpecs(a, b []railSpec) bool { return fmt.Sprintf("%+v", a) == fmt.Sprintf("%+v", b) }
 
 func specText(specs []railSpec) string {

@@ -59,9 +59,8 @@ func hold(in *initiator) (release func()) {
 
 func factory(server, client Provider) rdmatest.Factory {
 	return rdmatest.Factory{
-		New:           func(tb testing.TB) rdmatest.Rig { return newRig(tb, server, client) },
-		AcceptTimeout: server.withDefaults().AcceptTimeout,
-		ForgeAnswers:  forgeAnswers,
+		New:          func(tb testing.TB) rdmatest.Rig { return newRig(tb, server, client) },
+		ForgeAnswers: forgeAnswers,
 	}
 }
 
