@@ -43,6 +43,7 @@ help: ## list the targets
 
 .PHONY: build
 build: ## bin/kvd and bin/kvctl
+	@GO='$(GO)' rdma/verbs/ibv/probe.sh
 	$(GO) build -trimpath -buildvcs=false -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvd ./cmd/kvctl
 
 .PHONY: demo
@@ -69,7 +70,7 @@ generate: ## regenerate the protobuf code and docs/reference
 	KVD_UPDATE_DOCS=1 $(GO) test -count=1 -run '^TestReference' ./cmd/... ./server
 
 clean: ## remove binaries and test artifacts
-	rm -rf bin artifacts
+	rm -rf bin artifacts rdma/verbs/ibv/probe.h
 
 .PHONY: test-full race race-full nocgo fuzz-smoke e2e e2e-smoke chaos replay model-check model
 test-full: ## run fast and slow tests with random seeds

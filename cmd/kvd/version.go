@@ -28,7 +28,7 @@ func verbsBuild() string {
 	s := ibv.Status()
 	switch {
 	case !s.Built:
-		return "not built in: " + s.BuildNote
+		return fmt.Sprintf("not built in: %s; rebuild on Linux with: %s", s.BuildNote, ibv.BuildCommand)
 	case !s.Verbs.Found:
 		return fmt.Sprintf("built in, but unusable on this host: %s: %s", s.Verbs.Name, s.Verbs.Err)
 	case !s.RDMACM.Found:

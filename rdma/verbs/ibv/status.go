@@ -6,6 +6,9 @@ import (
 	"strings"
 )
 
+// BuildCommand builds kvd with verbs support on Debian and Ubuntu.
+const BuildCommand = "apt-get install gcc libibverbs-dev librdmacm-dev && CGO_ENABLED=1 make build"
+
 // LibraryStatus describes the RDMA support of this binary and host.
 type LibraryStatus struct {
 	// Built reports whether verbs support was compiled in. BuildNote describes the build, for
@@ -33,7 +36,7 @@ func Status() LibraryStatus { return cStatus() }
 func Available() error {
 	s := Status()
 	if !s.Built {
-		return fmt.Errorf("%w: %s: want a build with CGO_ENABLED=1 on Linux with the headers of libibverbs and librdmacm", ErrUnavailable, s.BuildNote)
+		return fmt.Errorf("%w: %s; rebuild on Linux with: %s", ErrUnavailable, s.BuildNote, BuildCommand)
 	}
 	return s.Verbs.available("libibverbs (Debian: libibverbs1 and ibverbs-providers, Fedora: libibverbs)")
 }
