@@ -14,6 +14,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -150,13 +151,13 @@ func newSessions() *sessions {
 	return s
 }
 
-func (s *sessions) open(client string, c *caller, ns *kvdv1.NamespaceInfo) (*session, error) {
+func (s *sessions) open(client string, c auth.Principal, ns *kvdv1.NamespaceInfo) (*session, error) {
 	var id [16]byte
 	if _, err := rand.Read(id[:]); err != nil {
 		panic("server: no randomness: " + err.Error()) // bug: crypto/rand never fails on Linux
 	}
 	x := &session{
-		id: string(id[:]), client: client, owner: c.owner(), namespace: ns, reads: c.may(meta.RightRead, ns.GetName()),
+		id: string(id[:]), client: client, owner: c.ID(), namespace: ns, reads: c.Allows(meta.RightRead, ns.GetName()),
 		evicted: make(chan struct{}),
 	}
 	x.mu.endpoints = map[rdma.Endpoint]struct{}{}
@@ -167,7 +168,7 @@ func (s *sessions) open(client string, c *caller, ns *kvdv1.NamespaceInfo) (*ses
 	}
 	if x.owner != "" {
 		if s.mu.owned[x.owner] >= maxSessionsOwned {
-			return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second, "token %s has %d sessions with this node, the limit of one token: share a client in each process", c.token.Name(), maxSessionsOwned)
+			return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second, "token %s has %d sessions with this node, the limit of one token: share a client in each process", c.Token.Name(), maxSessionsOwned)
 		}
 		s.mu.owned[x.owner]++
 	}
@@ -192,14 +193,14 @@ func (s *sessions) close(x *session) {
 }
 
 // get returns a session to the caller that opened it. To others it is not there.
-func (s *sessions) get(id []byte, c *caller) (*session, error) {
+func (s *sessions) get(id []byte, c auth.Principal) (*session, error) {
 	s.mu.Lock()
 	x := s.mu.byID[string(id)]
 	s.mu.Unlock()
-	if x == nil || x.owner != c.owner() || x.isClosed() {
+	if x == nil || x.owner != c.ID() || x.isClosed() {
 		return nil, errSessionGone
 	}
-	return x, wantsSecure(c, x.namespace)
+	return x, c.CheckTLS(x.namespace)
 }
 
 // evict ends the sessions of a namespace and returns how many they are.
@@ -257,19 +258,11 @@ func (n *Node) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access_Op
 	if len(req.GetClientName()) > maxClientName {
 		return rpcerr.Invalid("a client's name of %d bytes: want at most %d", len(req.GetClientName()), maxClientName)
 	}
-	name := req.GetNamespace()
-	if name == "" {
-		name = meta.DefaultNamespace
-	}
-	ns, err := n.metaClient.NamespaceByName(stream.Context(), name)
+	ns, err := auth.FromContext(stream.Context()).AuthorizeName(stream.Context(), n.metaClient, meta.RightRead|meta.RightWrite, req.GetNamespace())
 	if err != nil {
 		return err
 	}
-	// Looked at again: it may have been unknown here before.
-	if err := wantsSecure(callerOf(stream.Context()), ns); err != nil {
-		return err
-	}
-	s, err := n.sessions.open(req.GetClientName(), callerOf(stream.Context()), ns)
+	s, err := n.sessions.open(req.GetClientName(), auth.FromContext(stream.Context()), ns)
 	if err != nil {
 		return err
 	}
@@ -345,13 +338,13 @@ func (n *Node) Connect(ctx context.Context, req *kvdv1.ConnectRequest) (*kvdv1.C
 
 // sessionDomain finds what a session may use of a transport.
 func (n *Node) sessionDomain(ctx context.Context, id []byte, transport string) (*session, *domain, error) {
-	s, err := n.sessions.get(id, callerOf(ctx))
+	s, err := n.sessions.get(id, auth.FromContext(ctx))
 	if err != nil {
 		return nil, nil, err
 	}
 	switch {
 	case !s.reads:
-		return nil, nil, failMissing(callerOf(ctx), meta.RightRead, s.namespace.GetName())
+		return nil, nil, auth.FromContext(ctx).Require(meta.RightRead, s.namespace.GetName())
 	case !s.namespace.GetOneSided():
 		return nil, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "namespace %s is kept out of one-sided reads: read it over gRPC", s.namespace.GetName())
 	}
@@ -393,7 +386,7 @@ func (n *Node) Regions(ctx context.Context, req *kvdv1.RegionsRequest) (*kvdv1.R
 
 // Routes implements kvdv1.AccessServer.
 func (n *Node) Routes(ctx context.Context, req *kvdv1.RoutesRequest) (*kvdv1.RoutesResponse, error) {
-	s, err := n.sessions.get(req.GetSessionId(), callerOf(ctx))
+	s, err := n.sessions.get(req.GetSessionId(), auth.FromContext(ctx))
 	if err != nil {
 		return nil, err
 	}

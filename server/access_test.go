@@ -21,6 +21,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/tcp"
+	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -279,7 +280,7 @@ func (e *heldEndpoint) Close() error {
 // side by side.
 func TestEndIsAwaited(t *testing.T) {
 	all := newSessions()
-	s, err := all.open("x", nil, &kvdv1.NamespaceInfo{})
+	s, err := all.open("x", auth.Principal{Unrestricted: true, Secure: true}, &kvdv1.NamespaceInfo{})
 	require.NoError(t, err)
 	var closing sync.WaitGroup
 	let := make(chan struct{})
@@ -293,7 +294,7 @@ func TestEndIsAwaited(t *testing.T) {
 	}
 	go all.close(s)
 	closing.Wait()
-	_, err = all.get([]byte(s.id), nil)
+	_, err = all.get([]byte(s.id), auth.Principal{Unrestricted: true, Secure: true})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_SESSION_CLOSED)
 	over, cancel := context.WithCancel(context.Background())
 	cancel()
@@ -312,7 +313,7 @@ func TestEndIsAwaited(t *testing.T) {
 // The limits hold whatever a client does, and what ended makes room.
 func TestAccessLimits(t *testing.T) {
 	all := newSessions()
-	s, err := all.open("x", nil, &kvdv1.NamespaceInfo{})
+	s, err := all.open("x", auth.Principal{Unrestricted: true, Secure: true}, &kvdv1.NamespaceInfo{})
 	require.NoError(t, err)
 	for range maxConnections {
 		require.NoError(t, s.reserve())
@@ -321,15 +322,15 @@ func TestAccessLimits(t *testing.T) {
 	s.giveBack()
 	require.NoError(t, s.reserve())
 	for range maxSessions - 1 {
-		_, err := all.open("x", nil, s.namespace)
+		_, err := all.open("x", auth.Principal{Unrestricted: true, Secure: true}, s.namespace)
 		require.NoError(t, err)
 	}
-	_, err = all.open("x", nil, s.namespace)
+	_, err = all.open("x", auth.Principal{Unrestricted: true, Secure: true}, s.namespace)
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_EXHAUSTED)
 	all.close(s)
 	requireReason(t, s.reserve(), kvdv1.ErrorDetail_REASON_SESSION_CLOSED)
 	require.False(t, s.add(nil))
-	_, err = all.open("x", nil, s.namespace)
+	_, err = all.open("x", auth.Principal{Unrestricted: true, Secure: true}, s.namespace)
 	require.NoError(t, err)
 }
 
@@ -422,7 +423,7 @@ func TestNamespaceMadeByNodeThatIsBehind(t *testing.T) {
 // The end is awaited to its last connection, whoever comes second.
 func TestEndOfTwoIsAwaited(t *testing.T) {
 	all := newSessions()
-	s, err := all.open("x", nil, &kvdv1.NamespaceInfo{})
+	s, err := all.open("x", auth.Principal{Unrestricted: true, Secure: true}, &kvdv1.NamespaceInfo{})
 	require.NoError(t, err)
 	var closing sync.WaitGroup
 	closing.Add(1)

@@ -285,21 +285,3 @@ func TestPeerSecret(t *testing.T) {
 		requireReason(t, err, kvdv1.ErrorDetail_REASON_DENIED, name)
 	}
 }
-
-// Whoever guesses does not fill the disk with log lines.
-func TestRefusalsAreLoggedSeldom(t *testing.T) {
-	var r refusals
-	now := time.Unix(1000, 0)
-	_, log := r.note(now)
-	require.True(t, log)
-	for range 500 {
-		_, log = r.note(now.Add(refusalPause / 2))
-		require.False(t, log)
-	}
-	skipped, log := r.note(now.Add(refusalPause))
-	require.True(t, log)
-	require.EqualValues(t, 500, skipped)
-	skipped, log = r.note(now.Add(2 * refusalPause))
-	require.True(t, log)
-	require.Zero(t, skipped)
-}

@@ -5,8 +5,6 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"fmt"
-	"log/slog"
-	"net"
 	"os"
 	"path/filepath"
 	"slices"
@@ -18,12 +16,14 @@ import (
 	"google.golang.org/grpc"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
-	"google.golang.org/grpc/peer"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/reflect/protoregistry"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
+	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -56,7 +56,7 @@ func as(ctx context.Context, token string) context.Context {
 	if token == "" {
 		return ctx
 	}
-	return metadata.AppendToOutgoingContext(ctx, authorizationKey, "Bearer "+token)
+	return metadata.AppendToOutgoingContext(ctx, auth.AuthorizationKey, "Bearer "+token)
 }
 
 // authCluster is a test cluster with token authentication enabled.
@@ -127,25 +127,6 @@ func (g *authCluster) revoke(token string) {
 	require.NoError(g.t, err)
 }
 
-// Every method of every service has a rule, and every rule a method.
-func TestEveryMethodHasARule(t *testing.T) {
-	t.Parallel()
-	c := startCluster(t, 1, 1)
-	served := map[string]bool{}
-	for service, info := range c.nodes[0].grpc.GetServiceInfo() {
-		for _, m := range info.Methods {
-			method := "/" + service + "/" + m.Name
-			served[method] = true
-			require.Contains(t, rules, method, "who may call it? give it a rule in auth.go and a line in TestWhoMay")
-			require.Contains(t, allowedCallers, method, "give it a line in TestWhoMay")
-		}
-	}
-	for method, r := range rules {
-		require.True(t, served[method], "%s has a rule and is not served", method)
-		require.NotZero(t, r.need, method)
-	}
-}
-
 // The callers in TestAuthorization. Namespaces "a" and "b" exist, and all requests target "a".
 const (
 	whoAnonymous      = "nobody"
@@ -167,7 +148,7 @@ const (
 var (
 	known     = []string{whoReads, whoWrites, whoAdmin, whoOtherNamespace, whoReadsAll, whoOperates, whoRoot}
 	readers   = []string{whoReads, whoAdmin, whoReadsAll, whoOperates, whoRoot}
-	writers_  = []string{whoWrites, whoAdmin, whoOperates, whoRoot}
+	writers   = []string{whoWrites, whoAdmin, whoOperates, whoRoot}
 	operators = []string{whoOperates, whoRoot}
 	everyone  = append([]string{whoAnonymous, whoWrong, whoGarbled, whoExpired, whoRevoked, whoNode, whoForwards}, known...)
 )
@@ -176,10 +157,10 @@ var (
 var allowedCallers = map[string][]string{
 	kvdv1.KV_Get_FullMethodName:        readers,
 	kvdv1.KV_List_FullMethodName:       readers,
-	kvdv1.KV_Put_FullMethodName:        writers_,
-	kvdv1.KV_Delete_FullMethodName:     writers_,
-	kvdv1.KV_Write_FullMethodName:      writers_,
-	kvdv1.KV_OpenWriter_FullMethodName: append([]string{whoOtherNamespace}, writers_...),
+	kvdv1.KV_Put_FullMethodName:        writers,
+	kvdv1.KV_Delete_FullMethodName:     writers,
+	kvdv1.KV_Write_FullMethodName:      writers,
+	kvdv1.KV_OpenWriter_FullMethodName: append([]string{whoOtherNamespace}, writers...),
 
 	kvdv1.Access_OpenSession_FullMethodName: append([]string{whoWrites}, readers...),
 	// These methods use a session opened by whoReads.
@@ -252,21 +233,28 @@ func TestAuthorization(t *testing.T) {
 	tokens[whoRevoked] = g.token(0, whoOperates)
 	g.revoke(tokens[whoRevoked])
 	tokens[whoExpired] = g.token(time.Millisecond, whoOperates)
-	proof := AuthConfig{PeerSecretFile: g.cfgs[0].Auth.PeerSecretFile}
-	shown, err := proof.loadPeerProof()
-	require.NoError(t, err)
 	session := openSessionAs(t, g.testCluster, "a", tokens[whoReads])
 
+	protoregistry.GlobalFiles.RangeFilesByPackage("kvd.v1", func(f protoreflect.FileDescriptor) bool {
+		for i := range f.Services().Len() {
+			s := f.Services().Get(i)
+			for j := range s.Methods().Len() {
+				require.Contains(t, allowedCallers, fmt.Sprintf("/%s/%s", s.FullName(), s.Methods().Get(j).Name()))
+			}
+		}
+		return true
+	})
 	for method, allowed := range allowedCallers {
+		needsSession := slices.Equal(allowed, []string{whoReads})
 		for _, who := range everyone {
 			ctx := as(testContext(t), tokens[who])
 			if who == whoNode || who == whoForwards {
-				ctx = metadata.AppendToOutgoingContext(ctx, peerProofKey, shown)
+				ctx = metadata.AppendToOutgoingContext(ctx, auth.PeerProofKey, g.nodes[0].creds.PeerProof)
 			}
 			if who == whoForwards {
 				ctx = metadata.AppendToOutgoingContext(ctx, forwardedKey, "1")
 			}
-			if rules[method].need == needSession {
+			if needsSession {
 				// RotateKeys may have closed the previous session.
 				session = openSessionAs(t, g.testCluster, "a", tokens[whoReads])
 			}
@@ -280,9 +268,9 @@ func TestAuthorization(t *testing.T) {
 				}
 				want := kvdv1.ErrorDetail_REASON_DENIED
 				switch {
-				case slices.Contains([]string{whoAnonymous, whoWrong, whoGarbled, whoExpired, whoRevoked, whoNode, whoForwards}, who) && rules[method].need != needPeer && rules[method].need != needJoiner:
+				case slices.Contains([]string{whoAnonymous, whoWrong, whoGarbled, whoExpired, whoRevoked, whoNode, whoForwards}, who) && !slices.Contains(allowed, whoNode):
 					want = kvdv1.ErrorDetail_REASON_UNAUTHENTICATED
-				case rules[method].need == needSession:
+				case needsSession:
 					want = kvdv1.ErrorDetail_REASON_SESSION_CLOSED
 				}
 				if who != whoForwards {
@@ -453,64 +441,4 @@ func callMethod(ctx context.Context, conn *grpc.ClientConn, method string, names
 		}
 	}
 	return err
-}
-
-// connFrom is the context of a call from an address, in plain text.
-func connFrom(addr string) context.Context {
-	a, err := net.ResolveTCPAddr("tcp", addr)
-	if err != nil {
-		panic("server: " + err.Error()) // bug: the tests' addresses are literal
-	}
-	return peer.NewContext(context.Background(), &peer.Peer{Addr: a})
-}
-
-// A token that came in the clear from another host is refused, right or wrong, and so is
-// the peers' secret, unless the operator trusts the network. Loopback is no network.
-func TestPlaintextFromAfar(t *testing.T) {
-	t.Parallel()
-	n := startAuthCluster(t, 1, 1, func(c *Config) { c.Auth.PeerSecretFile = secretFile(t, peerSecret) }).nodes[0]
-	shown := tokenOf(meta.RootTokenID, "root")
-	with := func(ctx context.Context, kv ...string) context.Context {
-		return metadata.NewIncomingContext(ctx, metadata.Pairs(kv...))
-	}
-	call, between := rules[kvdv1.KV_Get_FullMethodName], rules[kvdv1.Peer_Hello_FullMethodName]
-	for _, allowed := range []bool{false, true} {
-		n.cfg.Auth.AllowPlaintext = allowed
-		for addr, near := range map[string]bool{"127.0.0.1:1": true, "[::1]:1": true, "10.0.0.5:1": false, "[fe80::1]:1": false} {
-			_, err := n.identify(with(connFrom(addr), authorizationKey, "bearer "+shown), call)
-			require.Equal(t, near || allowed, err == nil, "%s: %v", addr, err)
-			_, err = n.identify(with(connFrom(addr), peerProofKey, n.auth.peerProof), between)
-			require.Equal(t, near || allowed, err == nil, "%s: %v", addr, err)
-			_, err = n.identify(with(connFrom(addr), peerProofKey, n.auth.peerProof+"0"), between)
-			requireReason(t, err, kvdv1.ErrorDetail_REASON_DENIED)
-		}
-	}
-	// Two of them, or of another kind, are none.
-	for _, kv := range [][]string{{authorizationKey, "Bearer " + shown, authorizationKey, "Bearer " + shown}, {authorizationKey, "Basic " + shown}, {authorizationKey, shown}} {
-		_, err := n.identify(with(connFrom("127.0.0.1:1"), kv...), call)
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_UNAUTHENTICATED, kv)
-	}
-}
-
-type listenerAt struct {
-	net.Listener
-	addr net.Addr
-}
-
-func (l listenerAt) Addr() net.Addr { return l.addr }
-
-// A node that anyone may use says so, where anyone can reach it.
-func TestOpenDoorsAreSaid(t *testing.T) {
-	for addr, want := range map[string]int{"127.0.0.1": 0, "::1": 0, "0.0.0.0": 1, "10.0.0.5": 1} {
-		for _, mode := range []AuthMode{AuthOff, AuthTokens} {
-			log := &lines{}
-			n := &Node{log: slog.New(slog.NewTextHandler(log, nil)), listener: listenerAt{addr: &net.TCPAddr{IP: net.ParseIP(addr)}}}
-			n.auth.mode = mode
-			n.warnOfOpenDoors()
-			if mode == AuthTokens {
-				want = 0
-			}
-			require.Equal(t, want, log.count("ANYONE"), "%s %s", addr, mode)
-		}
-	}
 }

@@ -15,6 +15,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/grpcapi"
+	"github.com/kvd-io/kvd/server/internal/kv"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
@@ -122,12 +124,12 @@ func TestExportsAreBounded(t *testing.T) {
 	now := clock.NewManual(time.Now())
 	c := startCluster(t, 1, 1, func(cfg *Config) { cfg.Clock = sweeping{ticking{clock.System, now}} })
 	c.leaderOf(1)
-	for range maxExports {
+	for range grpcapi.MaxExports {
 		c.export(0, 1)
 	}
 	_, err := c.backup(0).OpenExport(testContext(t), &kvdv1.OpenExportRequest{Shard: 1})
 	require.Positive(t, requireReason(t, err, kvdv1.ErrorDetail_REASON_EXHAUSTED).GetRetryAfterMs())
-	now.Advance(exportIdle + exportIdle/8)
+	now.Advance(grpcapi.ExportIdleTimeout + grpcapi.ExportIdleTimeout/8)
 	eventually(t, "the idle exports to be closed", func() bool {
 		_, err := c.backup(0).OpenExport(testContext(t), &kvdv1.OpenExportRequest{Shard: 1})
 		return err == nil
@@ -139,7 +141,7 @@ func TestExportsAreBounded(t *testing.T) {
 type sweeping struct{ ticking }
 
 func (c sweeping) NewTicker(d time.Duration) clock.Ticker {
-	if d == exportIdle/8 {
+	if d == grpcapi.ExportIdleTimeout/8 {
 		return c.now.NewTicker(d)
 	}
 	return c.ticking.NewTicker(d)
@@ -189,7 +191,7 @@ func TestImport(t *testing.T) {
 		_, err = c.backup(leader).Import(ctx, &kvdv1.ImportRequest{Items: []*kvdv1.BackupItem{{NamespaceId: 1, Key: []byte("not put")}, tc.item}})
 		requireReason(t, err, tc.why)
 	}
-	_, err = c.backup(leader).Import(ctx, &kvdv1.ImportRequest{Items: make([]*kvdv1.BackupItem, maxImportItems+1)})
+	_, err = c.backup(leader).Import(ctx, &kvdv1.ImportRequest{Items: make([]*kvdv1.BackupItem, kv.MaxImportItems+1)})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
 	g, err = c.get("not put")
 	require.NoError(t, err)

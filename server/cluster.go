@@ -10,6 +10,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
@@ -26,7 +27,7 @@ func (n *Node) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.Statu
 	if n.life.Ready() {
 		r.Members, _ = n.members()
 	}
-	if !callerOf(ctx).operator() {
+	if !auth.FromContext(ctx).IsOperator() {
 		return r, nil
 	}
 	r.BootId, r.StartedUnixMs, r.ServerCpuSeconds = n.bootID, n.started.UnixMilli(), cpuSeconds()
@@ -116,9 +117,9 @@ func (n *Node) CreateNamespace(ctx context.Context, req *kvdv1.CreateNamespaceRe
 // concerns the caller.
 func (n *Node) ListNamespaces(ctx context.Context, req *kvdv1.ListNamespacesRequest) (*kvdv1.ListNamespacesResponse, error) {
 	resp, err := n.allNamespaces(ctx, req)
-	if c := callerOf(ctx); err == nil && !c.operator() {
+	if c := auth.FromContext(ctx); err == nil && !c.IsOperator() {
 		resp.Namespaces = slices.DeleteFunc(resp.Namespaces, func(ns *kvdv1.NamespaceInfo) bool {
-			return !c.may(meta.RightRead|meta.RightWrite|meta.RightAdmin, ns.GetName())
+			return !c.Allows(meta.RightRead|meta.RightWrite|meta.RightAdmin, ns.GetName())
 		})
 	}
 	return resp, err

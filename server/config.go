@@ -264,7 +264,7 @@ func (c Config) Validate() error {
 			return bad("%s address %q: want HOST:PORT, such as 10.0.0.1:7400", a.name, a.addr)
 		}
 	}
-	if err := c.validateAuth(); err != nil {
+	if err := c.Auth.Validate(c.TLS, len(c.Peers)); err != nil {
 		return bad("%v", err)
 	}
 	if err := c.validateGossip(); err != nil {

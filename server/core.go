@@ -12,6 +12,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/proposal"
@@ -78,6 +79,7 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 			return nil, err
 		}
 	}
+	n.openServices()
 	n.life.Set(lifecycle.Serving)
 	return c, nil
 }
@@ -85,10 +87,11 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 // Register adds the services to r. Calls get to them without the interceptors that say
 // who calls, and so may do everything.
 func (c *Core) Register(r grpc.ServiceRegistrar) {
-	kvdv1.RegisterKVServer(r, c.n)
-	kvdv1.RegisterAccessServer(r, c.n)
-	kvdv1.RegisterClusterServer(r, c.n)
-	kvdv1.RegisterPeerServer(r, c.n)
+	c.n.api.RegisterAs(r, auth.Principal{Peer: true, Secure: true}, func(r grpc.ServiceRegistrar) {
+		kvdv1.RegisterAccessServer(r, c.n)
+		kvdv1.RegisterClusterServer(r, c.n)
+		kvdv1.RegisterPeerServer(r, c.n)
+	})
 }
 
 // Host has the groups: the data shards, by number, and group 0.
@@ -101,7 +104,7 @@ func (c *Core) Flush() error { return c.n.engine.Flush() }
 func (c *Core) Tick() { c.n.arena.Tick() }
 
 // Expire proposes, where this node leads, what is past its time, and waits for it.
-func (c *Core) Expire(ctx context.Context) { c.n.expireOnce(ctx) }
+func (c *Core) Expire(ctx context.Context) { c.n.kv.Expire(ctx) }
 
 // Place proposes to group 0, which this node must lead, where the replicas of shards should
 // be, or where they are.

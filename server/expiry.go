@@ -3,17 +3,10 @@ package server
 import (
 	"context"
 	"time"
-
-	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/raft"
-	"github.com/kvd-io/kvd/server/internal/proposal"
-	"github.com/kvd-io/kvd/server/internal/replica"
 )
 
 const (
 	upkeepInterval = time.Second
-	expireBatch    = 512
-	expireWait     = 2 * time.Second
 
 	flushLogBytes = 256 << 20 // bytes of log on disk
 	flushPause    = 30 * time.Second
@@ -67,14 +60,7 @@ func (n *Node) expiry(ctx context.Context) {
 			return
 		}
 		n.metaClient.ExpireTokens(ctx)
-		n.expireOnce(ctx)
-	}
-}
-
-func (n *Node) expireOnce(ctx context.Context) {
-	for _, sh := range n.localShards() {
-		for ctx.Err() == nil && sh.Raft.Status().Leading && n.expireShard(ctx, sh, sh.Raft) {
-		}
+		n.kv.Expire(ctx)
 	}
 }
 
@@ -88,27 +74,4 @@ func (n *Node) flushForTheLog() {
 	if err := n.engine.Flush(); err != nil {
 		n.log.Warn("the state could not be flushed, so the log can not be cut; it will be tried again", "err", err)
 	}
-}
-
-// expireShard proposes one entry with what is past its time; more tells that there
-// may be more. The decision is an entry
-// of the leader, so all replicas drop the same keys at the same index; a deposed
-// leader's entry never gets there.
-func (n *Node) expireShard(ctx context.Context, sh *replica.Replica, g *raft.Group) (more bool) {
-	now := n.cfg.Clock.Now().UnixMilli()
-	op, err := sh.Expired(now, now-n.cfg.WriterTTL.Milliseconds(), expireBatch)
-	if err != nil {
-		n.log.Error("expiry can not be read", "shard", sh.Number, "err", err)
-		return false
-	}
-	if len(op.Keys) == 0 && len(op.Writers) == 0 {
-		return false
-	}
-	ctx, cancel := context.WithTimeout(ctx, expireWait)
-	defer cancel()
-	if _, _, err := proposal.Submit(ctx, n.life, sh.Number, g, &kvdv1.Command{LeaderUnixMs: now, Op: &kvdv1.Command_Expire{Expire: op}}); err != nil {
-		n.log.Info("expiry was not proposed; it will be tried again", "shard", sh.Number, "err", err)
-		return false
-	}
-	return len(op.Keys) == expireBatch
 }

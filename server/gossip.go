@@ -24,6 +24,7 @@ import (
 	"github.com/kvd-io/kvd/internal/gossip"
 	"github.com/kvd-io/kvd/internal/logutil"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
@@ -85,17 +86,17 @@ type gossipJSON struct {
 func (n *Node) loadGossipKey(clusterID string) (gossip.Key, bool, error) {
 	switch c := n.cfg; {
 	case c.Gossip.KeyFile != "":
-		b, err := readSecret(c.Gossip.KeyFile)
+		b, err := auth.ReadSecret(c.Gossip.KeyFile)
 		if err != nil {
-			return gossip.Key{}, false, err
+			return gossip.Key{}, false, fmt.Errorf("%w: %w", ErrConfig, err)
 		}
 		k, err := gossip.ParseKey(b)
 		if err != nil {
 			return gossip.Key{}, false, fmt.Errorf("%w: %s: %w", ErrConfig, c.Gossip.KeyFile, err)
 		}
 		return k, true, nil
-	case n.auth.peerProof != "":
-		return gossip.DeriveKey([]byte(n.auth.peerProof), clusterID), true, nil
+	case n.creds.PeerProof != "":
+		return gossip.DeriveKey([]byte(n.creds.PeerProof), clusterID), true, nil
 	}
 	return gossip.DeriveKey([]byte("no secret"), clusterID), false, nil
 }

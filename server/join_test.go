@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/server/internal/datadir"
@@ -385,11 +386,11 @@ func TestGoneNodeIsRefused(t *testing.T) {
 // where there are tokens, by the peers' secret. Who has not that is refused.
 func TestJoinIsGuarded(t *testing.T) {
 	t.Parallel()
-	nodes, others := newAuthority(t, "nodes"), newAuthority(t, "others")
+	nodes, others := testutil.NewCA(t, "nodes"), testutil.NewCA(t, "others")
 	root := secretFile(t, tokenOf(meta.RootTokenID, "root"))
-	secure := func(ca *authority, host string) func(cfg *Config) {
+	secure := func(ca *testutil.CA, host string) func(cfg *Config) {
 		return func(cfg *Config) {
-			cfg.TLS, cfg.Auth = ca.files(t.TempDir(), host), AuthConfig{Mode: AuthTokens, RootTokenFile: root}
+			cfg.TLS, cfg.Auth = tlsFiles(t, ca, t.TempDir(), host), AuthConfig{Mode: AuthTokens, RootTokenFile: root}
 		}
 	}
 	secret := func(s string) func(cfg *Config) {

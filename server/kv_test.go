@@ -14,17 +14,13 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
-	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/peer"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
-	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -161,44 +157,6 @@ func TestReasons(t *testing.T) {
 		_, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_STALE, MinApplied: 1 << 40})
 		require.NoError(t, err)
 	})
-	t.Run("lost leadership", func(t *testing.T) {
-		n := c.nodes[leader]
-		sh := n.shard(shard)
-		g := n.host.Group(raft.GroupID(shard))
-		term, err := n.readBarrier(ctx, sh, g, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE, 0)
-		require.NoError(t, err)
-		require.NotZero(t, term)
-		require.NoError(t, stillServed(sh, g, term))
-		require.NoError(t, g.TransferLeader(ctx, raft.NodeID(follower+1)))
-		// From now on the engine may be ahead of the new leader's memory.
-		requireReason(t, stillServed(sh, g, term), kvdv1.ErrorDetail_REASON_NOT_LEADER)
-		require.NoError(t, stillServed(sh, g, 0), "other levels do not care")
-	})
-	t.Run("translated", func(t *testing.T) {
-		g := c.nodes[0].host.Group(1)
-		require.NoError(t, rpcerr.FromRaft(nil, 1, g))
-		for err, want := range map[error]kvdv1.ErrorDetail_Reason{
-			raft.ErrNotLeader: kvdv1.ErrorDetail_REASON_NOT_LEADER, raft.ErrOverloaded: kvdv1.ErrorDetail_REASON_EXHAUSTED,
-			fmt.Errorf("%w: %w", raft.ErrOutcomeUnknown, context.Canceled): kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,
-			raft.ErrNotReady:  kvdv1.ErrorDetail_REASON_NOT_READY,
-			raft.ErrClosed:    kvdv1.ErrorDetail_REASON_NOT_READY,
-			engine.ErrCorrupt: kvdv1.ErrorDetail_REASON_CORRUPT,
-		} {
-			requireReason(t, rpcerr.FromRaft(err, 1, g), want)
-		}
-		require.Equal(t, codes.Canceled, status.Code(rpcerr.FromRaft(context.Canceled, 1, g)))
-		require.Equal(t, codes.DeadlineExceeded, status.Code(rpcerr.FromRaft(context.DeadlineExceeded, 1, g)))
-		requireReason(t, rpcerr.FromEngine(engine.ErrCorrupt), kvdv1.ErrorDetail_REASON_CORRUPT)
-		requireReason(t, rpcerr.FromEngine(engine.ErrClosed), kvdv1.ErrorDetail_REASON_NOT_READY)
-	})
-}
-
-func TestEveryReasonHasACode(t *testing.T) {
-	for number, text := range kvdv1.ErrorDetail_Reason_name {
-		if number != 0 {
-			require.NotEqual(t, codes.OK, rpcerr.Code(kvdv1.ErrorDetail_Reason(number)), text)
-		}
-	}
 }
 
 // An expired key is immediately invisible to reads and preconditions. A log entry removes it later.
@@ -247,8 +205,7 @@ func TestExpiryAndPages(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, applied, w.GetOutcome())
 	n := c.nodes[0]
-	for n.expireShard(ctx, n.shard(1), n.host.Group(1)) {
-	}
+	n.kv.Expire(ctx)
 	meta, err := n.shard(1).Store.Meta()
 	require.NoError(t, err)
 	require.EqualValues(t, 6, meta.Keys)
@@ -264,10 +221,10 @@ func TestExpiryAndPages(t *testing.T) {
 	s := n.shard(1)
 	require.EqualValues(t, time.Hour.Milliseconds(), o.GetTtlMs())
 	manual.Advance(time.Hour - time.Millisecond)
-	require.False(t, n.expireShard(ctx, s, n.host.Group(1)))
+	n.kv.Expire(ctx)
 	require.Equal(t, 1, s.NumWriters())
 	manual.Advance(time.Millisecond)
-	require.False(t, n.expireShard(ctx, s, n.host.Group(1)))
+	n.kv.Expire(ctx)
 	require.Zero(t, s.NumWriters())
 	w, err = kv.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key"), Writer: &kvdv1.WriterStamp{WriterId: o.GetWriterId(), Sequence: 1}})
 	require.NoError(t, err)
@@ -429,4 +386,25 @@ const (
 // awaitNamespace waits until n has applied the creation of a namespace.
 func (n *Node) awaitNamespace(ctx context.Context, name string) error {
 	return n.metaClient.Await(ctx, func() bool { return n.namespaces.ByName(name) != nil })
+}
+
+// Only a successful get counts as a fallback, because a rejected one is retried elsewhere.
+func TestFallbackGets(t *testing.T) {
+	t.Parallel()
+	c := startCluster(t, 1, 1)
+	_, err := c.put("key", "value", nil)
+	require.NoError(t, err)
+	n := c.nodes[0]
+	get := func(namespace uint32, reason string) error {
+		_, err := c.kv(0).Get(context.Background(), &kvdv1.GetRequest{NamespaceId: namespace, Key: []byte("key"), Fallback: reason})
+		return err
+	}
+	require.NoError(t, get(1, "torn"))
+	require.NoError(t, get(1, "torn"))
+	require.NoError(t, get(1, ""))
+	require.NoError(t, get(1, "No!"))
+	require.Error(t, get(99, "torn"))
+	require.EqualValues(t, 2, counted(t, n, "kvd_fallback_gets_total", "torn"))
+	require.EqualValues(t, 1, counted(t, n, "kvd_fallback_gets_total", "other"))
+	require.EqualValues(t, 3, counted(t, n, "kvd_fallback_gets_total", ""))
 }

@@ -3,7 +3,6 @@ package server
 import (
 	"net/http"
 	"strconv"
-	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -16,36 +15,20 @@ import (
 
 // metrics of one node, in a registry of its own.
 type metrics struct {
-	registry   *prometheus.Registry
-	gets       *prometheus.CounterVec
-	fallbacks  *fallbackCounts
-	rpc        *prometheus.CounterVec
-	rpcSeconds *prometheus.HistogramVec
-	logSync    prometheus.Histogram
-	snapshots  *prometheus.CounterVec
-	elections  prometheus.Counter
+	registry  *prometheus.Registry
+	logSync   prometheus.Histogram
+	snapshots *prometheus.CounterVec
+	elections prometheus.Counter
 
 	snapshotBytesSent, snapshotBytesReceived, snapshotsResumed, snapshotThrottled prometheus.Counter
 
 	registering *prometheus.HistogramVec
 	refused     *prometheus.CounterVec
-	refusals    *prometheus.CounterVec
 }
 
 func newMetrics() *metrics {
 	m := &metrics{
 		registry: prometheus.NewRegistry(),
-		gets: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "kvd_gets_total", Help: "Gets that this node's CPU answered, by transport and level. One-sided gets do not show here: clients count them.",
-		}, []string{"transport", "level"}),
-		fallbacks: newFallbackCounts(),
-		rpc: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "kvd_rpc_total", Help: "gRPC calls by method and code.",
-		}, []string{"method", "code"}),
-		rpcSeconds: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "kvd_rpc_seconds", Help: "Duration of gRPC calls by method.",
-			Buckets: prometheus.ExponentialBuckets(50e-6, 2, 18),
-		}, []string{"method"}),
 		logSync: prometheus.NewHistogram(prometheus.HistogramOpts{
 			Name: "kvd_log_sync_seconds", Help: "Duration of one synced write of the Raft log, all ready groups together.",
 			Buckets: prometheus.ExponentialBuckets(20e-6, 2, 18),
@@ -75,72 +58,10 @@ func newMetrics() *metrics {
 		refused: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_transport_registrations_refused_total", Help: "Registrations that the device or a limit of the system refused, by transport.",
 		}, []string{"transport"}),
-		refusals: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "kvd_refused_calls_total", Help: "Calls refused for want of a valid token (unauthenticated) or of a right (denied).",
-		}, []string{"reason"}),
 	}
-	m.registry.MustRegister(m.gets, m.fallbacks.counts, m.rpc, m.rpcSeconds, m.logSync, m.snapshots, m.snapshotBytesSent, m.snapshotBytesReceived, m.snapshotsResumed, m.snapshotThrottled, m.elections, m.registering, m.refused, m.refusals,
+	m.registry.MustRegister(m.logSync, m.snapshots, m.snapshotBytesSent, m.snapshotBytesReceived, m.snapshotsResumed, m.snapshotThrottled, m.elections, m.registering, m.refused,
 		collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	return m
-}
-
-const (
-	// maxFallbackReasons bounds the series that clients can make a node keep.
-	maxFallbackReasons = 64
-	maxFallbackLength  = 32
-	otherFallback      = "other"
-)
-
-// fallbackCounts are gets answered over gRPC by the client's word for why it asked.
-type fallbackCounts struct {
-	counts *prometheus.CounterVec
-	mu     struct {
-		sync.Mutex
-		known map[string]prometheus.Counter
-	}
-}
-
-func newFallbackCounts() *fallbackCounts {
-	f := &fallbackCounts{counts: prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "kvd_fallback_gets_total", Help: "Gets answered over gRPC, by the client's reason for not reading by itself.",
-	}, []string{"reason"})}
-	f.mu.known = map[string]prometheus.Counter{otherFallback: f.counts.WithLabelValues(otherFallback)}
-	return f
-}
-
-// add counts one get. What is no reason's name, or one too many, is counted as other.
-func (f *fallbackCounts) add(reason string) {
-	if reason == "" {
-		return // the client says nothing, as older ones do
-	}
-	if !isFallback(reason) {
-		reason = otherFallback
-	}
-	f.counter(reason).Inc()
-}
-
-func (f *fallbackCounts) counter(reason string) prometheus.Counter {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	c := f.mu.known[reason]
-	if c != nil {
-		return c
-	}
-	if len(f.mu.known) >= maxFallbackReasons {
-		return f.mu.known[otherFallback]
-	}
-	c = f.counts.WithLabelValues(reason)
-	f.mu.known[reason] = c
-	return c
-}
-
-func isFallback(s string) bool {
-	for _, b := range []byte(s) {
-		if b != '_' && (b < 'a' || b > 'z') {
-			return false
-		}
-	}
-	return len(s) <= maxFallbackLength
 }
 
 func (m *metrics) onSync(took time.Duration) { m.logSync.Observe(took.Seconds()) }

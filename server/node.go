@@ -13,27 +13,25 @@ import (
 
 	"golang.org/x/sys/unix"
 	"google.golang.org/grpc"
-	healthpb "google.golang.org/grpc/health/grpc_health_v1"
-	"google.golang.org/grpc/keepalive"
-	"google.golang.org/grpc/reflection"
-	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/admission"
+	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/grpcapi"
+	"github.com/kvd-io/kvd/server/internal/kv"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/peer"
 	"github.com/kvd-io/kvd/server/internal/replica"
-	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
 // Node is one running kvd node.
 type Node struct {
-	kvdv1.UnimplementedKVServer
 	kvdv1.UnimplementedAccessServer
 	kvdv1.UnimplementedClusterServer
 	kvdv1.UnimplementedPeerServer
@@ -72,7 +70,7 @@ type Node struct {
 	replicas   replicas
 	heard      atomic.Pointer[keeper] // what keep heard, while it keeps; never changed
 	sessions   *sessions
-	auth       auth
+	creds      auth.Credentials
 	tokens     *meta.Tokens
 	disk       *datadir.DiskMonitor
 	leaders    *leaderNews
@@ -84,13 +82,11 @@ type Node struct {
 	retried    time.Time // upkeep's: when refused memory was offered again
 
 	listener net.Listener
-	grpc     *grpc.Server
+	api      *grpcapi.Server
+	kv       *kv.Service
 
-	life *lifecycle.State
-	load *load // of clients
-	// strangers is the load of those who need not say who they are: they take no room of
-	// clients.
-	strangers *load
+	life    *lifecycle.State
+	limiter *admission.Limiter
 
 	lost        lostNodes // as keep sees it
 	lastWords   lastWords
@@ -99,16 +95,6 @@ type Node struct {
 	moverWake   chan struct{} // capacity 1
 
 }
-
-const (
-	// maxStreams of one connection at a time: calls and sessions. More wait at the
-	// client.
-	maxStreams = 1 << 16
-	// streamGrace is how long Stop waits for streams after it told them to end.
-	streamGrace = 500 * time.Millisecond
-	// handshakeTimeout bounds how long a connection may take to begin.
-	handshakeTimeout = 10 * time.Second
-)
 
 // Start takes the data directory, joins (or makes) the cluster and returns once the
 // node serves. ctx bounds the start only.
@@ -127,7 +113,7 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientConnInterface, error)) *Node {
 	n := &Node{
 		cfg: cfg, log: cfg.Logger, bootID: bootID, started: cfg.Clock.Now(),
-		activated: make(chan struct{}, 1), life: lifecycle.New(cfg.Logger), metaClient: &meta.Client{}, load: newLoad(defaultLoadLimits), strangers: newLoad(strangerLimits),
+		activated: make(chan struct{}, 1), life: lifecycle.New(cfg.Logger), metaClient: &meta.Client{}, limiter: admission.NewLimiter(admission.DefaultLimits),
 		stewardWake: make(chan struct{}, 1), moving: make(chan struct{}, 1), moverWake: make(chan struct{}, 1),
 		sessions: newSessions(), metrics: newMetrics(), leaders: newLeaderNews(), topology: newTopology(),
 		disk: datadir.NewDiskMonitor(cfg.FS, cfg.DataDir, cfg.MinFreeDisk),
@@ -211,6 +197,7 @@ func (n *Node) start(ctx context.Context) (err error) {
 	if _, err := n.disk.Refresh(); err != nil {
 		return err
 	}
+	n.openServices()
 	n.life.Set(lifecycle.Hosting)
 	// From here on learn sees to it; what was known before may have come when nobody could be
 	// asked, and is no news to it any more.
@@ -291,44 +278,16 @@ func (n *Node) listen() (err error) {
 	case err != nil:
 		return fmt.Errorf("%w: listen on %s: %w", ErrConfig, n.cfg.ListenAddr, err)
 	}
-	n.listener = spareDescriptors(n.listener, n.log)
 	n.advertise = n.advertised()
 	if len(n.cfg.Peers) == 0 {
 		n.cfg.Peers = n.alone()
 	}
-	opts := []grpc.ServerOption{
-		grpc.MaxRecvMsgSize(peer.MaxMessageBytes), grpc.MaxSendMsgSize(peer.MaxMessageBytes), grpc.MaxConcurrentStreams(maxStreams),
-		// What release closes, a handler may be using: Stop returns after the last.
-		grpc.WaitForHandlers(true),
-		// An end waits for handshakes, too: who connects and says nothing must not hold it up for
-		// the two minutes that gRPC would give him.
-		grpc.ConnectionTimeout(handshakeTimeout),
-		// Fixed windows: with the default gRPC measures the bandwidth by a ping for every
-		// few messages, which costs a small put more than it gains.
-		grpc.InitialWindowSize(peer.WindowBytes), grpc.InitialConnWindowSize(peer.WindowBytes),
-		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}),
-		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
-		grpc.InTapHandle(n.admitHeaders), grpc.MaxHeaderListSize(maxHeaderBytes),
-		grpc.ChainUnaryInterceptor(n.observe, n.guardUnary), grpc.ChainStreamInterceptor(n.guardStream),
-	}
-	if n.auth.tls != nil {
-		opts = append(opts, grpc.Creds(n.auth.tls.creds()))
-	}
-	n.grpc = grpc.NewServer(opts...)
-	kvdv1.RegisterKVServer(n.grpc, n)
-	kvdv1.RegisterAccessServer(n.grpc, n)
-	kvdv1.RegisterClusterServer(n.grpc, n)
-	kvdv1.RegisterPeerServer(n.grpc, n)
-	kvdv1.RegisterGossipServer(n.grpc, gossipService{n: n})
-	kvdv1.RegisterBackupServer(n.grpc, newBackups(n))
-	kvdv1.RegisterOperatorServer(n.grpc, operatorService{n: n})
-	healthpb.RegisterHealthServer(n.grpc, n.life.Health())
-	reflection.Register(n.grpc)
-	n.warnOfOpenDoors()
-	n.life.Go(func(context.Context) {
-		if err := n.grpc.Serve(n.listener); err != nil && !errors.Is(err, grpc.ErrServerStopped) {
-			n.life.Fail(fmt.Errorf("server: gRPC on %s: %w", n.listener.Addr(), err))
-		}
+	n.api.Serve(n.listener, func(r grpc.ServiceRegistrar) {
+		kvdv1.RegisterAccessServer(r, n)
+		kvdv1.RegisterClusterServer(r, n)
+		kvdv1.RegisterPeerServer(r, n)
+		kvdv1.RegisterGossipServer(r, gossipService{n: n})
+		kvdv1.RegisterOperatorServer(r, operatorService{n: n})
 	})
 	return nil
 }
@@ -358,19 +317,6 @@ func (n *Node) advertised() string {
 		n.log.Warn("this node listens on every address, and clients on other hosts are told one that means nothing there: give --advertise or --peers", "address", bound)
 	}
 	return bound
-}
-
-// observe counts and times every unary call.
-func (n *Node) observe(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-	if !n.life.Requests.Enter() {
-		return nil, rpcerr.ErrShuttingDown
-	}
-	defer n.life.Requests.Leave()
-	began := time.Now()
-	resp, err := handler(ctx, req)
-	n.metrics.rpc.WithLabelValues(info.FullMethod, status.Code(err).String()).Inc()
-	n.metrics.rpcSeconds.WithLabelValues(info.FullMethod).Observe(time.Since(began).Seconds())
-	return resp, err
 }
 
 func (n *Node) openStorage() (err error) {
@@ -471,24 +417,9 @@ func (n *Node) stop(ctx context.Context) error {
 		n.log.Warn("calls in progress were not waited for any longer")
 	}
 	n.life.StopStreams()
-	done := make(chan struct{})
-	go func() {
-		n.grpc.GracefulStop()
-		close(done)
-	}()
-	// What is left are streams that end by themselves at once, and those that never do
-	// (a client that watches the health service).
-	grace := time.NewTimer(streamGrace)
-	defer grace.Stop()
-	select {
-	case <-done:
-	case <-grace.C:
-	case <-ctx.Done():
-	}
+	n.api.Drain(ctx)
 	<-left
-	err := n.release()
-	<-done
-	return err
+	return n.release()
 }
 
 // handOver gives each shard that this node leads to the follower that is furthest.
@@ -549,10 +480,8 @@ func (n *Node) release() error {
 	if n.host != nil {
 		errs = append(errs, n.host.Close())
 	}
-	if n.grpc != nil {
-		n.grpc.Stop()
-	} else if n.listener != nil {
-		errs = append(errs, n.listener.Close())
+	if n.api != nil {
+		n.api.Stop()
 	}
 	n.sender.close()
 	n.peers.Close()

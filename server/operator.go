@@ -8,11 +8,10 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/server/internal/meta"
-	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
-	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // operatorService implements kvdv1.OperatorServer.
@@ -118,85 +117,15 @@ func (n *Node) checkMayLead(ctx context.Context, st raft.Status, to uint64) erro
 	return nil
 }
 
-// Machine-readable reasons why a key cannot be read from memory.
-const (
-	whyAbsent        = "absent"
-	whyExpired       = "expired"
-	whyNoReplica     = "no_replica"
-	whyTooLarge      = "too_large"
-	whyMemoryFull    = "no_room"
-	whyEvicted       = "evicted"
-	whyEvictedOrFull = "evicted_or_no_room"
-	whyNotLoaded     = "not_loaded"
-	whyOutOfDate     = "out_of_date"
-	absentDetail     = "the key does not exist: it was never written, was deleted, or has expired"
-	readmitHint      = "the next get over gRPC loads it into memory if there is space"
-)
-
-// Explain reports the state of a key on this node and, if it is not in memory, why.
+// Explain implements kvdv1.OperatorServer.
 func (o operatorService) Explain(ctx context.Context, req *kvdv1.ExplainRequest) (*kvdv1.ExplainResponse, error) {
-	n := o.n
-	ns, err := n.check(ctx, req.GetNamespaceId(), req.GetKey())
+	resp, err := o.n.kv.Explain(ctx, auth.FromContext(ctx), req)
 	if err != nil {
 		return nil, err
 	}
-	r := &kvdv1.ExplainResponse{NodeId: n.id(), BootId: n.bootID}
-	sh, _, err := n.replica(req.GetKey())
-	if err != nil {
-		r.Reason, r.Detail = whyNoReplica, "this node has no replica of the key's shard"
-		return r, nil
+	resp.NodeId = o.n.id()
+	if sh := o.n.shard(o.n.kv.ShardOf(req.GetKey())); sh != nil {
+		resp.Replica = o.n.describeReplica(sh.Number, sh.StateMachine)
 	}
-	r.Replica = n.describeReplica(sh.Number, sh.StateMachine)
-	r.LayoutGen = sh.Record.Load().LayoutGen
-	v, ok, err := sh.Store.Get(ns.GetId(), req.GetKey())
-	if err != nil {
-		return nil, rpcerr.FromEngine(err)
-	}
-	if !ok {
-		r.Reason, r.Detail = whyAbsent, absentDetail
-		return r, nil
-	}
-	r.Stored, r.Version, r.ValueBytes, r.ExpiresUnixMs = true, v.Version, uint64(len(v.Data)), v.Expiry
-	size := layout.ObjectSize(len(req.GetKey()), len(v.Data))
-	r.ClassBytes = uint32(layout.ClassSize(layout.ClassFor(size)))
-	if sp := sh.Space(ns.GetId()); sp != nil {
-		if loc, resident := sp.Lookup(req.GetKey()); resident {
-			r.Location = n.location(loc)
-			if loc.Version != v.Version {
-				r.Reason, r.Detail = whyOutOfDate, fmt.Sprintf("a write is being applied; version %d is already in memory", loc.Version)
-			}
-		}
-	}
-	if r.Location == nil {
-		r.Reason, r.Detail = n.whyNotResident(sh, ns, size)
-	}
-	if v.Expiry != 0 && v.Expiry <= n.cfg.Clock.Now().UnixMilli() {
-		r.Reason, r.Detail = whyExpired, "the key has expired; reads treat it as absent, and the leader will remove it shortly"
-	}
-	return r, nil
-}
-
-// whyNotResident infers the reason from counters, because the arena keeps no record of absent keys.
-func (n *Node) whyNotResident(sh *replica.Replica, ns *kvdv1.NamespaceInfo, size int) (why, detail string) {
-	limit := n.cfg.ArenaBytes
-	if q := ns.GetQuotaBytes(); q > 0 {
-		limit = min(limit, q)
-	}
-	if layout.ClassFor(size) == 0 || uint64(size) > limit {
-		return whyTooLarge, fmt.Sprintf("the object (%d bytes) is too large to keep in memory (namespace %s is limited to %d bytes)", size, ns.GetName(), limit)
-	}
-	sp := sh.Space(ns.GetId())
-	if sp == nil {
-		return whyNotLoaded, "no key of this namespace and shard has been loaded since startup; " + readmitHint
-	}
-	st := sp.Stats()
-	switch {
-	case st.Evictions > 0 && st.NonResident == 0:
-		return whyEvicted, fmt.Sprintf("the key was evicted (%d evictions in this shard; namespace %s is limited to %d bytes); %s", st.Evictions, ns.GetName(), limit, readmitHint)
-	case st.Evictions == 0 && st.NonResident > 0:
-		return whyMemoryFull, fmt.Sprintf("memory was full (%d failed allocations in this shard; namespace %s is limited to %d bytes); %s", st.NonResident, ns.GetName(), limit, readmitHint)
-	case st.Evictions == 0:
-		return whyNotLoaded, "the key has not been loaded since startup; " + readmitHint
-	}
-	return whyEvictedOrFull, fmt.Sprintf("the key was evicted or memory was full (%d evictions and %d failed allocations in this shard; namespace %s is limited to %d bytes); %s", st.Evictions, st.NonResident, ns.GetName(), limit, readmitHint)
+	return resp, nil
 }

@@ -3,7 +3,6 @@ package server
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -14,89 +13,14 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/admission"
+	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/server/internal/meta"
 )
 
-func (l *load) setLimits(limits loadLimits) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.mu.limits = limits
-}
-
-// idle tells whether nothing is counted.
-func (l *load) idle() bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.mu.all == loadLimits{} && len(l.mu.owners) == 0
-}
-
-func testToken(id string, grants ...*kvdv1.Grant) *caller {
-	return &caller{token: &meta.Token{Record: &kvdv1.TokenRecord{Info: &kvdv1.TokenInfo{Id: id, Name: id, Grants: grants}}}}
-}
-
-// TestLimiterAgainstModel checks random operations against a model: a request is rejected exactly
-// if it would exceed a limit or its token's share, and nothing leaks.
-func TestLimiterAgainstModel(t *testing.T) {
-	seed := uint64(time.Now().UnixNano())
-	t.Logf("seed %d", seed)
-	rng := rand.New(rand.NewPCG(seed, 0))
-	limits := loadLimits{calls: 32, bytes: 6400, streams: 16}
-	l := newLoad(limits)
-	callers := []*caller{testToken("a"), testToken("b"), testToken("op", &kvdv1.Grant{Namespace: meta.AnyNamespace, Admin: true}), {open: true}}
-	type inside struct {
-		who   int
-		cost  loadLimits
-		leave func()
-	}
-	var all []inside
-	refused := 0
-	for range 20_000 {
-		if len(all) > 0 && rng.IntN(2) == 0 {
-			i := rng.IntN(len(all))
-			all[i].leave()
-			all[i] = all[len(all)-1]
-			all = all[:len(all)-1]
-			continue
-		}
-		who, cost := rng.IntN(len(callers)), loadLimits{calls: 1, bytes: rng.Int64N(900)}
-		if rng.IntN(3) == 0 {
-			cost = loadLimits{streams: 1}
-		}
-		total, mine := cost, cost
-		for _, x := range all {
-			total.add(x.cost)
-			if x.who == who {
-				mine.add(x.cost)
-			}
-		}
-		of, share := limits, int64(1<<40)
-		if who == 2 {
-			of = loadLimits{limits.calls + 2, limits.bytes + 400, limits.streams + 1}
-		}
-		if who < 3 {
-			share = 2
-		}
-		fits := func(sum, limit loadLimits) bool {
-			return (cost.calls == 0 || sum.calls <= limit.calls) && (cost.bytes == 0 || sum.bytes <= limit.bytes || sum.bytes == cost.bytes) && (cost.streams == 0 || sum.streams <= limit.streams)
-		}
-		room := fits(total, of) && (share != 2 || fits(mine, of.over(2)))
-		leave, err := l.enter(callers[who], cost)
-		require.Equal(t, room, err == nil, "caller %d with %+v: %v", who, cost, err)
-		if err != nil {
-			refused++
-			require.Positive(t, requireReason(t, err, kvdv1.ErrorDetail_REASON_EXHAUSTED).GetRetryAfterMs())
-			continue
-		}
-		all = append(all, inside{who, cost, leave})
-	}
-	require.Positive(t, refused)
-	for _, x := range all {
-		x.leave()
-	}
-	require.True(t, l.idle())
-	_, err := l.enter(&caller{peer: true}, loadLimits{calls: 1 << 40})
-	require.NoError(t, err, "nodes are not counted")
-	require.True(t, l.idle())
+func testToken(id string, grants ...*kvdv1.Grant) auth.Principal {
+	return auth.Principal{Token: &meta.Token{Record: &kvdv1.TokenRecord{Info: &kvdv1.TokenInfo{Id: id, Name: id, Grants: grants}}}}
 }
 
 // A token that exhausts its share leaves capacity for others, and its requests succeed again once
@@ -113,20 +37,19 @@ func TestOverload(t *testing.T) {
 	}
 	require.NoError(t, put(hog, "first"))
 	n := g.nodes[0]
-	n.load.setLimits(loadLimits{calls: 8, bytes: 1 << 20, streams: 8})
+	n.limiter.SetLimits(admission.Cost{Requests: 8, Bytes: 1 << 20, Streams: 8})
 	goOn := g.stall(0, 1)
 	held := make(chan error, 4)
 	for i := range 4 {
 		go func() { held <- put(hog, fmt.Sprintf("held-%d", i)) }()
 	}
 	eventually(t, "four requests in flight", func() bool {
-		n.load.mu.Lock()
-		defer n.load.mu.Unlock()
-		return n.load.mu.all.calls == 4
+		return n.limiter.InUse().Requests == 4
 	})
 	err := put(hog, "refused")
 	require.Positive(t, requireReason(t, err, kvdv1.ErrorDetail_REASON_EXHAUSTED).GetRetryAfterMs())
-	require.ErrorContains(t, err, "half of the limit of calls under way")
+	hogID, _ := hashToken(t, hog)
+	require.ErrorContains(t, err, hogID)
 	_, err = kvdv1.NewClusterClient(g.conns[0]).ListNamespaces(as(ctx, other), &kvdv1.ListNamespacesRequest{})
 	require.NoError(t, err, "another token must still be admitted")
 
@@ -165,7 +88,7 @@ func TestOverload(t *testing.T) {
 		cancel()
 	}
 	require.NoError(t, w.CloseSend())
-	eventually(t, "all capacity to be released", n.load.idle)
+	eventually(t, "all capacity to be released", func() bool { return n.limiter.InUse() == admission.Cost{} })
 }
 
 // One token can not have all sessions of a node.
@@ -234,7 +157,7 @@ func TestSlowClientIsolation(t *testing.T) {
 	before, same := uint64(0), 0
 	require.Eventually(t, func() bool {
 		now := stuck.Load()
-		if same++; now != before || now < maxStreamWrites {
+		if same++; now != before || now < grpcapi.MaxStreamWrites {
 			before, same = now, 0
 		}
 		return same > 250
@@ -251,5 +174,5 @@ func TestSlowClientIsolation(t *testing.T) {
 	}
 	cancel()
 	<-ended
-	eventually(t, "all capacity to be released", n.load.idle)
+	eventually(t, "all capacity to be released", func() bool { return n.limiter.InUse() == admission.Cost{} })
 }

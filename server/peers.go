@@ -40,19 +40,11 @@ func (n *Node) newPeers(dialNode func(raft.NodeID) (grpc.ClientConnInterface, er
 			}
 			w.twin.ended(n, to, started, err)
 		},
-		Credentials: func() (opts []grpc.DialOption) {
-			if a := &n.auth; a.tls != nil {
-				opts = append(opts, grpc.WithTransportCredentials(a.tls.creds()))
-			}
-			if n.auth.peerProof != "" {
-				opts = append(opts, grpc.WithPerRPCCredentials(proof(n.auth.peerProof)))
-			}
-			return opts
-		},
-		Dial:     n.cfg.Dial,
-		DialNode: dialNode,
-		Logger:   n.log,
-		Metrics:  n.metrics.registry,
+		Credentials: func() (opts []grpc.DialOption) { return n.creds.DialOptions() },
+		Dial:        n.cfg.Dial,
+		DialNode:    dialNode,
+		Logger:      n.log,
+		Metrics:     n.metrics.registry,
 	})
 }
 

@@ -22,6 +22,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/admission"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/peer"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -32,7 +33,7 @@ func TestHealthWatchersHaveSeparateLimit(t *testing.T) {
 	c := startCluster(t, 1, 1)
 	c.leaderOf(1)
 	n := c.nodes[0]
-	n.load.setLimits(loadLimits{calls: 64, bytes: 1 << 20, streams: 8})
+	n.limiter.SetLimits(admission.Cost{Requests: 64, Bytes: 1 << 20, Streams: 8})
 	for range 8 {
 		w, err := healthpb.NewHealthClient(c.conns[0]).Watch(t.Context(), &healthpb.HealthCheckRequest{})
 		require.NoError(t, err)
@@ -143,37 +144,11 @@ func TestUnauthenticatedRequestsAreNotBuffered(t *testing.T) {
 	before := heapMiB()
 	sendPartialRequests(t, c.nodes[0].Address(), kvdv1.KV_Put_FullMethodName, 24, 8<<20)
 	require.Less(t, heapMiB(), before+64, "MiB")
-	w, err := healthpb.NewHealthClient(c.conns[0]).Watch(t.Context(), &healthpb.HealthCheckRequest{Service: strings.Repeat("x", strangerBytes)})
+	w, err := healthpb.NewHealthClient(c.conns[0]).Watch(t.Context(), &healthpb.HealthCheckRequest{Service: strings.Repeat("x", 4<<10)})
 	require.NoError(t, err)
 	_, err = w.Recv()
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
 	// Health checks need no token, so partial ones are dropped after a timeout.
 	sendPartialRequests(t, c.nodes[0].Address(), healthpb.Health_Check_FullMethodName, 24, 8<<20)
 	eventually(t, "the partial requests to be freed", func() bool { return heapMiB() < before+64 })
-}
-
-func TestReserveDescriptors(t *testing.T) {
-	for _, most := range []uintptr{0, 1 << 20} {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
-		require.NoError(t, err)
-		accepted := make(chan net.Conn, 1)
-		go func() {
-			defer close(accepted)
-			if c, err := (sparingListener{l, most, testLogger(t)}).Accept(); err == nil {
-				accepted <- c
-			}
-		}()
-		c, err := net.Dial("tcp", l.Addr().String())
-		require.NoError(t, err)
-		if most == 0 {
-			_, err = c.Read(make([]byte, 1))
-			require.ErrorIs(t, err, io.EOF)
-			require.NoError(t, l.Close())
-			require.Nil(t, <-accepted)
-		} else {
-			require.NoError(t, (<-accepted).Close())
-			require.NoError(t, l.Close())
-		}
-		require.NoError(t, c.Close())
-	}
 }

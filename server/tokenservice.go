@@ -5,6 +5,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
@@ -52,18 +53,11 @@ func (n *Node) RotateKeys(ctx context.Context, req *kvdv1.RotateKeysRequest) (*k
 	if !n.life.Ready() {
 		return nil, rpcerr.ErrStarting
 	}
-	name := req.GetNamespace()
-	if name == "" {
-		name = meta.DefaultNamespace
-	}
-	ns, err := n.metaClient.NamespaceByName(ctx, name)
+	ns, err := auth.FromContext(ctx).AuthorizeName(ctx, n.metaClient, meta.RightAdmin, req.GetNamespace())
 	if err != nil {
 		return nil, err
 	}
-	// Looked at again: it may have been unknown here before.
-	if err := wantsSecure(callerOf(ctx), ns); err != nil {
-		return nil, err
-	}
+	name := ns.GetName()
 	began := time.Now()
 	ended := n.sessions.evict(ns.GetId(), "the keys of namespace "+name+" are rotated: open a new session")
 	if err := n.export.rotateKeys(ns.GetId()); err != nil {

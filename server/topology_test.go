@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -161,7 +162,7 @@ func TestTopologyUnread(t *testing.T) {
 			stream := &stuckStream{ctx: ctx, sending: make(chan *kvdv1.SessionEvent), release: make(chan struct{})}
 			ns, err := n.metaClient.NamespaceByName(ctx, meta.DefaultNamespace)
 			require.NoError(t, err)
-			s, err := n.sessions.open("slow", nil, ns)
+			s, err := n.sessions.open("slow", auth.Principal{Unrestricted: true, Secure: true}, ns)
 			require.NoError(t, err)
 			_, _, told, _ := n.topology.since(0)
 			why := make(chan string, 1)

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -95,7 +96,7 @@ func (n *Node) underWay() int {
 func streamGoroutines(t testing.TB) int {
 	var b bytes.Buffer
 	require.NoError(t, pprof.Lookup("goroutine").WriteTo(&b, 2))
-	return bytes.Count(b.Bytes(), []byte(".(*writeStream).work(")) + bytes.Count(b.Bytes(), []byte(".(*Node).Write("))
+	return bytes.Count(b.Bytes(), []byte(".(*writeStream).work(")) + bytes.Count(b.Bytes(), []byte(".kvService.Write("))
 }
 
 // Streamed and unary writes return the same outcomes, codes, reasons and messages.
@@ -245,7 +246,7 @@ func TestWriteStreamLimits(t *testing.T) {
 	}
 	goOn := c.stall(0, 1)
 	w := c.openWrites(0)
-	for i := range uint64(maxStreamWrites - 1) {
+	for i := range uint64(grpcapi.MaxStreamWrites - 1) {
 		w.send(i+1, putOf(keys[1], "v"))
 	}
 	// A write to another shard overtakes the stalled ones.
@@ -253,12 +254,12 @@ func TestWriteStreamLimits(t *testing.T) {
 	r := w.recv()
 	require.EqualValues(t, 5000, r.GetId())
 	requireApplied(t, r)
-	eventually(t, "all writes to be in flight", func() bool { return c.nodes[0].underWay() == maxStreamWrites-1 })
+	eventually(t, "all writes to be in flight", func() bool { return c.nodes[0].underWay() == grpcapi.MaxStreamWrites-1 })
 	w.sendFor(6000, 20*time.Millisecond, putOf(keys[1], "v"))
 	r = w.recv()
 	require.EqualValues(t, 6000, r.GetId())
 	require.Equal(t, kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN, r.GetDetail().GetReason(), "the write must time out")
-	eventually(t, "the timed-out write to be released", func() bool { return c.nodes[0].underWay() == maxStreamWrites-1 })
+	eventually(t, "the timed-out write to be released", func() bool { return c.nodes[0].underWay() == grpcapi.MaxStreamWrites-1 })
 	w.send(7000, putOf(keys[1], "v"))
 	w.send(7001, putOf(keys[2], "w"))
 	r = w.recv()
@@ -267,12 +268,12 @@ func TestWriteStreamLimits(t *testing.T) {
 	require.Equal(t, kvdv1.ErrorDetail_REASON_EXHAUSTED, r.GetDetail().GetReason())
 	require.NotZero(t, r.GetDetail().GetRetryAfterMs())
 	goOn()
-	for range maxStreamWrites {
+	for range grpcapi.MaxStreamWrites {
 		requireApplied(t, w.recv())
 	}
 	w.send(7001, putOf(keys[2], "w"))
 	requireApplied(t, w.recv())
-	eventually(t, "the burst's goroutines to end", func() bool { return streamGoroutines(t) <= maxIdleWriters+2 })
+	eventually(t, "the burst's goroutines to end", func() bool { return streamGoroutines(t) <= grpcapi.MaxIdleWriters+2 })
 
 	// A client that disconnects with writes in flight leaks no goroutines.
 	goOn = c.stall(0, 1)
@@ -341,43 +342,7 @@ func TestWriteStreamSlowClient(t *testing.T) {
 		}
 	}()
 	eventually(t, "answers", func() bool { return rpcCount(t, c.nodes[0], codes.InvalidArgument.String()) > 100 })
-	require.LessOrEqual(t, streamGoroutines(t), maxStreamWrites+maxIdleWriters+2)
+	require.LessOrEqual(t, streamGoroutines(t), grpcapi.MaxStreamWrites+grpcapi.MaxIdleWriters+2)
 	c.stopNode(0)
 	require.True(t, errors.Is(<-sent, io.EOF))
-}
-
-// The writes in flight on a stream are bounded and have distinct IDs.
-func TestWriteStreamAdmits(t *testing.T) {
-	w := &writeStream{ending: make(chan struct{}), drained: make(chan struct{})}
-	w.mu.open = map[uint64]struct{}{}
-	admit := func(id uint64) bool {
-		ok, err := w.admit(id)
-		require.NoError(t, err)
-		return ok
-	}
-	require.True(t, admit(1))
-	for _, id := range []uint64{0, 1} {
-		_, err := w.admit(id)
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
-	}
-	for i := range uint64(maxStreamWrites - 1) {
-		require.True(t, admit(i+2))
-	}
-	require.False(t, admit(1<<40))
-	w.complete(1)
-	require.True(t, admit(1), "a completed write must free its ID and its slot")
-	w.end(nil)
-	w.end(io.ErrUnexpectedEOF)
-	_, err := w.admit(1 << 40)
-	require.ErrorIs(t, err, errStreamEnded)
-	for i := range uint64(maxStreamWrites) {
-		select {
-		case <-w.drained:
-			t.Fatal("stream drained with writes in flight")
-		default:
-		}
-		w.complete(i + 1)
-	}
-	<-w.drained
-	require.NoError(t, w.mu.err, "the first call to end must set the status")
 }

@@ -51,7 +51,7 @@ func TestMetrics(t *testing.T) {
 			require.Contains(t, string(b), "\n"+series, "node %d", n.ID)
 		}
 	}
-	require.Contains(t, all, `kvd_gets_total{level="linearizable",transport="grpc"}`)
+	require.Contains(t, all, `kvd_gets_total{consistency="linearizable",transport="grpc"}`)
 	require.Contains(t, all, `kvd_shard_leader{shard="1"} 1`, "somebody leads")
 }
 

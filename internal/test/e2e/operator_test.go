@@ -248,6 +248,6 @@ func TestExplain(t *testing.T) {
 	t.Logf("%v", gone)
 	require.NotEmpty(t, gone)
 	for why := range gone {
-		require.Contains(t, []string{"evicted", "no_room", "evicted_or_no_room"}, why)
+		require.Contains(t, []string{"evicted", "memory_full", "evicted_or_memory_full"}, why)
 	}
 }

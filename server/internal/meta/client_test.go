@@ -9,7 +9,6 @@ import (
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
-// What a caller may want of a token, and what is no token.
 func TestTokenRequests(t *testing.T) {
 	good := func() *kvdv1.CreateTokenRequest {
 		return &kvdv1.CreateTokenRequest{Id: "0123456789abcdef", Name: "x", SecretSha256: make([]byte, 32), Grants: []*kvdv1.Grant{{Namespace: "a", Read: true}, {Namespace: "*", Admin: true}}}
@@ -22,14 +21,14 @@ func TestTokenRequests(t *testing.T) {
 		"no name":      func(r *kvdv1.CreateTokenRequest) { r.Name = "" },
 		"root's name":  func(r *kvdv1.CreateTokenRequest) { r.Name = RootTokenID },
 		"odd name":     func(r *kvdv1.CreateTokenRequest) { r.Name = "a\nb" },
-		"short sum":    func(r *kvdv1.CreateTokenRequest) { r.SecretSha256 = r.SecretSha256[1:] },
+		"short hash":   func(r *kvdv1.CreateTokenRequest) { r.SecretSha256 = r.SecretSha256[1:] },
 		"no grant":     func(r *kvdv1.CreateTokenRequest) { r.Grants = nil },
 		"no right":     func(r *kvdv1.CreateTokenRequest) { r.Grants[0].Read = false },
 		"no namespace": func(r *kvdv1.CreateTokenRequest) { r.Grants[0].Namespace = "" },
 		"a pattern":    func(r *kvdv1.CreateTokenRequest) { r.Grants[0].Namespace = "a*" },
 		"twice":        func(r *kvdv1.CreateTokenRequest) { r.Grants[0].Namespace = "*" },
 		"too many":     func(r *kvdv1.CreateTokenRequest) { r.Grants = make([]*kvdv1.Grant, MaxGrants+1) },
-		"for ages":     func(r *kvdv1.CreateTokenRequest) { r.TtlMs = 1 << 60 },
+		"TTL overflow": func(r *kvdv1.CreateTokenRequest) { r.TtlMs = 1 << 60 },
 	} {
 		r := good()
 		change(r)

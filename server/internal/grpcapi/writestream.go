@@ -1,4 +1,4 @@
-package server
+package grpcapi
 
 import (
 	"context"
@@ -8,28 +8,27 @@ import (
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 const (
-	// maxStreamWrites limits the writes in flight on one stream. A write is in flight until its
+	// MaxStreamWrites limits the writes in flight on one stream. A write is in flight until its
 	// result has been sent.
-	maxStreamWrites = 1024
-	// maxIdleWriters limits the goroutines of one stream that wait for the next burst of writes.
-	maxIdleWriters = 32
+	MaxStreamWrites = 1024
+	// MaxIdleWriters limits the goroutines of one stream that wait for the next burst of writes.
+	MaxIdleWriters = 32
 )
 
 // writeStream serves one client's stream of writes. Its goroutines take turns receiving: the one
 // that receives a frame passes the turn on and executes the write itself. This avoids a handoff on
 // the write's path and reuses stacks that have already grown.
 type writeStream struct {
-	n      *Node
+	srv    *Server
 	stream kvdv1.KV_WriteServer
 	turn   chan struct{} // capacity 1; holds the turn to receive while no goroutine has it
 	idle   atomic.Int32  // goroutines waiting for the turn
@@ -48,13 +47,13 @@ type writeStream struct {
 
 // Write serves a stream of writes. On shutdown the stream ends with REASON_NOT_READY after the
 // result of every executed write has been sent, so a write without a result had no effect.
-func (n *Node) Write(stream kvdv1.KV_WriteServer) error {
+func (s kvService) Write(stream kvdv1.KV_WriteServer) error {
 	// The header lets the client distinguish a stream that never started from one that broke.
 	if err := stream.SendHeader(nil); err != nil {
 		return err
 	}
 	w := &writeStream{
-		n: n, stream: stream, turn: make(chan struct{}, 1),
+		srv: s.Server, stream: stream, turn: make(chan struct{}, 1),
 		ending: make(chan struct{}), drained: make(chan struct{}),
 	}
 	w.mu.open = map[uint64]struct{}{}
@@ -63,7 +62,7 @@ func (n *Node) Write(stream kvdv1.KV_WriteServer) error {
 	case <-w.ending:
 	case <-stream.Context().Done():
 		w.end(context.Cause(stream.Context())) // the client left or its token became invalid
-	case <-n.life.Stopping(): // returning unblocks the goroutine in Recv
+	case <-s.cfg.Life.Stopping(): // returning unblocks the goroutine in Recv
 		w.end(rpcerr.ErrShuttingDown)
 	}
 	<-w.drained
@@ -95,7 +94,7 @@ func (w *writeStream) takeTurn() bool {
 	default:
 	}
 	defer w.idle.Add(-1)
-	if w.idle.Add(1) > maxIdleWriters {
+	if w.idle.Add(1) > MaxIdleWriters {
 		return false
 	}
 	select {
@@ -111,7 +110,7 @@ func (w *writeStream) passTurn() {
 	w.turn <- struct{}{}
 	// An idle goroutine is certain to take the turn, so start a new one only if there is none.
 	if w.idle.Load() == 0 {
-		w.n.life.Go(func(context.Context) { w.work() })
+		w.srv.cfg.Life.Go(func(context.Context) { w.work() })
 	}
 }
 
@@ -128,8 +127,8 @@ func (w *writeStream) receive() (*kvdv1.WriteFrame, error) {
 		}
 		// Sending the rejection from here applies backpressure to a client that reads no results.
 		err = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, 20*time.Millisecond,
-			"stream has reached its limit of %d writes in flight; wait for results", maxStreamWrites)
-		w.n.metrics.rpc.WithLabelValues(kvdv1.KV_Write_FullMethodName, codes.ResourceExhausted.String()).Inc()
+			"stream has reached its limit of %d writes in flight; wait for results", MaxStreamWrites)
+		w.srv.requests.WithLabelValues(kvdv1.KV_Write_FullMethodName, codes.ResourceExhausted.String()).Inc()
 		w.send(writeResultOf(frame.GetId(), nil, err))
 	}
 }
@@ -147,7 +146,7 @@ func (w *writeStream) admit(id uint64) (bool, error) {
 		return false, rpcerr.Invalid("write ID must not be zero")
 	case used:
 		return false, rpcerr.Invalid("write ID %d is already in flight on this stream", id)
-	case len(w.mu.open) >= maxStreamWrites:
+	case len(w.mu.open) >= MaxStreamWrites:
 		return false, nil
 	}
 	w.mu.open[id] = struct{}{}
@@ -165,43 +164,17 @@ func (w *writeStream) execute(frame *kvdv1.WriteFrame) {
 		ctx, cancel = context.WithTimeout(ctx, time.Duration(ms)*time.Millisecond)
 		defer cancel()
 	}
-	resp, err := w.n.observe(ctx, frame, writeMethod, w.n.writeFrame)
-	answer, _ := resp.(*kvdv1.WriteResponse)
-	w.send(writeResultOf(frame.GetId(), answer, err))
+	resp, err := track(ctx, w.srv, kvdv1.KV_Write_FullMethodName, func() (*kvdv1.WriteResponse, error) {
+		switch op := frame.GetOp().(type) {
+		case *kvdv1.WriteFrame_Put:
+			return w.srv.backend.KV.Put(ctx, auth.FromContext(ctx), op.Put)
+		case *kvdv1.WriteFrame_Delete:
+			return w.srv.backend.KV.Delete(ctx, auth.FromContext(ctx), op.Delete)
+		}
+		return nil, rpcerr.Invalid("write frame contains neither a put nor a delete")
+	})
+	w.send(writeResultOf(frame.GetId(), resp, err))
 	w.complete(frame.GetId())
-}
-
-var writeMethod = &grpc.UnaryServerInfo{FullMethod: kvdv1.KV_Write_FullMethodName}
-
-// writeFrame has the form of a call's handler.
-func (n *Node) writeFrame(ctx context.Context, req any) (any, error) {
-	frame := req.(*kvdv1.WriteFrame)
-	leave, err := n.load.enter(callerOf(ctx), costOf(frame))
-	if err != nil {
-		return nil, err
-	}
-	defer leave()
-	switch op := frame.GetOp().(type) {
-	case *kvdv1.WriteFrame_Put:
-		if err := n.admitFrame(ctx, op.Put.GetNamespaceId()); err != nil {
-			return nil, err
-		}
-		return n.Put(ctx, op.Put)
-	case *kvdv1.WriteFrame_Delete:
-		if err := n.admitFrame(ctx, op.Delete.GetNamespaceId()); err != nil {
-			return nil, err
-		}
-		return n.Delete(ctx, op.Delete)
-	}
-	return nil, rpcerr.Invalid("write frame contains neither a put nor a delete")
-}
-
-// admitFrame decides about a write as about the call of its kind.
-func (n *Node) admitFrame(ctx context.Context, namespace uint32) error {
-	if err := n.authorizeID(ctx, callerOf(ctx), meta.RightWrite, namespace); err != nil {
-		return n.refused(ctx, kvdv1.KV_Write_FullMethodName, err)
-	}
-	return nil
 }
 
 // writeResultOf converts the return values of a unary write to a stream result.
@@ -210,13 +183,7 @@ func writeResultOf(id uint64, resp *kvdv1.WriteResponse, err error) *kvdv1.Write
 		return &kvdv1.WriteResult{Id: id, Response: resp}
 	}
 	st := status.Convert(err)
-	r := &kvdv1.WriteResult{Id: id, Code: uint32(st.Code()), Message: st.Message()}
-	for _, d := range st.Details() {
-		if detail, ok := d.(*kvdv1.ErrorDetail); ok {
-			r.Detail = detail
-		}
-	}
-	return r
+	return &kvdv1.WriteResult{Id: id, Code: uint32(st.Code()), Message: st.Message(), Detail: rpcerr.DetailOf(err)}
 }
 
 // send ignores errors, because the receiving goroutine also detects a broken stream.

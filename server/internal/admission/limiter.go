@@ -1,0 +1,135 @@
+// Package admission bounds the resources that clients can hold on a node.
+//
+// A request that exceeds a limit is rejected with a retry hint before it has any effect. One token
+// may use at most half of each limit, and operators may exceed it slightly, so that a busy client
+// can lock out neither other clients nor an operator.
+package admission
+
+import (
+	"sync"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+)
+
+const (
+	tokenShareDivisor      = 2
+	operatorReserveDivisor = 16
+	// requestOverhead estimates the bytes that a request holds in addition to its payload.
+	requestOverhead = 1 << 10
+	retryDelay      = 50 * time.Millisecond
+)
+
+// DefaultLimits are a node's limits for all clients together.
+var DefaultLimits = Cost{Requests: 1 << 14, Bytes: 512 << 20, Streams: 1 << 15}
+
+// Cost is an amount of resources.
+type Cost struct {
+	Requests, Bytes, Streams int64
+}
+
+// Request returns the cost of one request that holds payloadBytes of keys and values.
+func Request(payloadBytes int) Cost {
+	return Cost{Requests: 1, Bytes: requestOverhead + int64(payloadBytes)}
+}
+
+func (c Cost) plus(x Cost) Cost {
+	return Cost{c.Requests + x.Requests, c.Bytes + x.Bytes, c.Streams + x.Streams}
+}
+
+func (c Cost) minus(x Cost) Cost {
+	return Cost{c.Requests - x.Requests, c.Bytes - x.Bytes, c.Streams - x.Streams}
+}
+
+func (c Cost) div(n int64) Cost { return Cost{c.Requests / n, c.Bytes / n, c.Streams / n} }
+
+// exceeded names the limit that adding cost to used would exceed, or returns "". A request larger
+// than the byte limit is admitted if it is alone, because it could never succeed otherwise.
+func exceeded(used, cost, limits Cost) string {
+	switch sum := used.plus(cost); {
+	case cost.Requests > 0 && sum.Requests > limits.Requests:
+		return "requests in flight"
+	case cost.Bytes > 0 && used.Bytes > 0 && sum.Bytes > limits.Bytes:
+		return "bytes in flight"
+	case cost.Streams > 0 && sum.Streams > limits.Streams:
+		return "open streams"
+	}
+	return ""
+}
+
+// Account identifies the caller to which a cost is charged.
+type Account struct {
+	// TokenID is empty if the caller has no token. Only the node's limits apply then.
+	TokenID string
+	// Operator grants access to the reserve above the limits.
+	Operator bool
+	// Exempt is set for peers. They bound their own traffic, which must get through under overload.
+	Exempt bool
+}
+
+// Limiter tracks the resources in use. It is safe for concurrent use.
+type Limiter struct {
+	mu      sync.Mutex
+	limits  Cost
+	used    Cost
+	byToken map[string]Cost // has no zero entries
+}
+
+// NewLimiter returns a Limiter with the given limits.
+func NewLimiter(limits Cost) *Limiter {
+	return &Limiter{limits: limits, byToken: map[string]Cost{}}
+}
+
+// Acquire charges cost to a, or fails with REASON_EXHAUSTED. It never waits. On success, the caller
+// must call release exactly once.
+func (l *Limiter) Acquire(a Account, cost Cost) (release func(), err error) {
+	if a.Exempt {
+		return func() {}, nil
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	limits := l.limits
+	if a.Operator {
+		limits = limits.plus(limits.div(operatorReserveDivisor))
+	}
+	if limit := exceeded(l.used, cost, limits); limit != "" {
+		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, retryDelay,
+			"node has reached its limit of %s; retry later", limit)
+	}
+	if a.TokenID != "" {
+		used := l.byToken[a.TokenID]
+		if limit := exceeded(used, cost, limits.div(tokenShareDivisor)); limit != "" {
+			return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, retryDelay,
+				"token %s has used its share of the node's limit of %s; retry later", a.TokenID, limit)
+		}
+		l.byToken[a.TokenID] = used.plus(cost)
+	}
+	l.used = l.used.plus(cost)
+	return func() { l.release(a.TokenID, cost) }, nil
+}
+
+func (l *Limiter) release(tokenID string, cost Cost) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.used = l.used.minus(cost)
+	if used, ok := l.byToken[tokenID]; ok && used != cost {
+		l.byToken[tokenID] = used.minus(cost)
+	} else {
+		delete(l.byToken, tokenID)
+	}
+}
+
+// SetLimits replaces the limits. Resources already acquired are unaffected.
+func (l *Limiter) SetLimits(limits Cost) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.limits = limits
+}
+
+// InUse returns the resources currently acquired.
+func (l *Limiter) InUse() Cost {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.used
+}

@@ -1,0 +1,212 @@
+package grpcapi
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"google.golang.org/grpc"
+	grpcpeer "google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/tap"
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/admission"
+	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/peer"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+)
+
+// Limits for callers that have not been authenticated.
+const (
+	// unauthenticatedTimeout is the time allowed for sending the complete request.
+	unauthenticatedTimeout = 5 * time.Second
+	// maxUnauthenticatedBytes limits the request size, because a stream retains its request.
+	maxUnauthenticatedBytes   = 4 << 10
+	maxUnauthenticatedStreams = 1 << 10
+)
+
+// authenticate identifies the caller from the connection and the headers. A joiner can be
+// authenticated only with its request, so it gets the zero Principal here.
+func (s *Server) authenticate(ctx context.Context, r rule) (auth.Principal, error) {
+	switch r.audience {
+	case anyone, joiners:
+		return auth.Principal{}, nil
+	case peers:
+		return s.cfg.Auth.Peer(ctx)
+	case clients, operators:
+		if r.forwardable {
+			return s.cfg.Auth.ClientOrForwarder(ctx)
+		}
+		return s.cfg.Auth.Client(ctx)
+	}
+	return auth.Principal{}, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "this method has no access rule")
+}
+
+type requestTimerKey struct{}
+
+// checkHeaders runs before gRPC buffers a request. It rejects invalid credentials, and limits how
+// long any other unauthenticated request may take to arrive.
+func (s *Server) checkHeaders(ctx context.Context, info *tap.Info) (context.Context, error) {
+	r, ok := rules[info.FullMethodName]
+	if !ok {
+		return ctx, nil // rejected by gRPC or by the interceptors
+	}
+	_, err := s.authenticate(ctx, r)
+	if err != nil {
+		// gRPC retains the timer of an RPC rejected here until its deadline, so leave RPCs with a
+		// distant deadline to the interceptors.
+		if deadline, ok := ctx.Deadline(); !ok || time.Until(deadline) <= unauthenticatedTimeout {
+			s.recordAuthFailure(ctx, info.FullMethodName, err)
+			return ctx, err
+		}
+	}
+	if err != nil || r.audience == anyone || r.audience == joiners {
+		ctx, cancel := context.WithCancel(ctx)
+		return context.WithValue(ctx, requestTimerKey{}, time.AfterFunc(unauthenticatedTimeout, cancel)), nil
+	}
+	return ctx, nil
+}
+
+// requestReceived stops the timer started by checkHeaders and checks the size of a public request.
+func requestReceived(ctx context.Context, r rule, req any) error {
+	if t, ok := ctx.Value(requestTimerKey{}).(*time.Timer); ok {
+		t.Stop()
+	}
+	if r.audience == anyone {
+		if size := proto.Size(req.(proto.Message)); size > maxUnauthenticatedBytes {
+			return rpcerr.Invalid("request of %d bytes exceeds the limit of %d", size, maxUnauthenticatedBytes)
+		}
+	}
+	return nil
+}
+
+// applyRule returns the caller of an RPC if it may proceed. req is nil for a stream.
+func (s *Server) applyRule(ctx context.Context, r rule, req any) (auth.Principal, error) {
+	p, err := s.authenticate(ctx, r)
+	switch {
+	case err != nil:
+	case r.audience == joiners:
+		p, err = s.cfg.Auth.Joiner(ctx, req.(*kvdv1.JoinRequest).GetNode().GetAddress())
+	case r.audience == operators:
+		err = p.RequireOperator()
+	}
+	if err != nil {
+		return p, err
+	}
+	if err := peer.CheckRecipient(ctx, s.cfg.Self()); err != nil {
+		return p, err
+	}
+	if !r.duringStartup && !s.cfg.Life.Ready() {
+		return p, rpcerr.ErrStarting
+	}
+	return p, nil
+}
+
+func (s *Server) interceptUnary(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+) (any, error) {
+	return track(ctx, s, info.FullMethod, func() (any, error) {
+		r := rules[info.FullMethod]
+		if err := requestReceived(ctx, r, req); err != nil {
+			return nil, err
+		}
+		p, err := s.applyRule(ctx, r, req)
+		if err != nil {
+			return nil, err
+		}
+		if r.audience != anyone && !r.selfAdmitting { // health checks must succeed under overload
+			release, err := s.cfg.Limiter.Acquire(p.Account(), admission.Request(0))
+			if err != nil {
+				return nil, err
+			}
+			defer release()
+		}
+		return handler(auth.NewContext(ctx, p), req)
+	})
+}
+
+// track runs one unary request or streamed write, records its metrics and makes shutdown wait for it.
+func track[Resp any](ctx context.Context, s *Server, method string, f func() (Resp, error)) (resp Resp, err error) {
+	if !s.cfg.Life.Requests.Enter() {
+		return resp, rpcerr.ErrShuttingDown
+	}
+	defer s.cfg.Life.Requests.Leave()
+	start := time.Now()
+	resp, err = f()
+	s.requests.WithLabelValues(method, status.Code(err).String()).Inc()
+	s.latency.WithLabelValues(method).Observe(time.Since(start).Seconds())
+	s.recordAuthFailure(ctx, method, err)
+	return resp, err
+}
+
+// interceptStream also ends a stream when the token that opened it is revoked or expires.
+func (s *Server) interceptStream(
+	srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
+) (err error) {
+	defer func() { s.recordAuthFailure(ss.Context(), info.FullMethod, err) }()
+	r := rules[info.FullMethod]
+	p, err := s.applyRule(ss.Context(), r, nil)
+	if err != nil {
+		return err
+	}
+	limiter := s.cfg.Limiter
+	if r.audience == anyone {
+		limiter = s.unauthenticatedLimiter
+	}
+	release, err := limiter.Acquire(p.Account(), admission.Cost{Streams: 1})
+	if err != nil {
+		return err
+	}
+	defer release()
+	ctx, stop := s.cfg.Auth.Watch(auth.NewContext(ss.Context(), p), p)
+	defer stop()
+	err = handler(srv, &serverStream{ServerStream: ss, ctx: ctx, rule: r})
+	if tokenRevoked(ctx) {
+		return meta.ErrTokenRevoked
+	}
+	return err
+}
+
+func tokenRevoked(ctx context.Context) bool {
+	return ctx.Err() != nil && errors.Is(context.Cause(ctx), meta.ErrTokenRevoked)
+}
+
+// serverStream carries the principal and delivers no message after its token became invalid.
+type serverStream struct {
+	grpc.ServerStream
+	ctx  context.Context
+	rule rule
+}
+
+func (s *serverStream) Context() context.Context { return s.ctx }
+
+func (s *serverStream) RecvMsg(m any) error {
+	if err := s.ServerStream.RecvMsg(m); err != nil {
+		return err
+	}
+	if tokenRevoked(s.ctx) {
+		return meta.ErrTokenRevoked
+	}
+	return requestReceived(s.ctx, s.rule, m)
+}
+
+// recordAuthFailure counts and logs err if it is an authentication or authorization failure.
+func (s *Server) recordAuthFailure(ctx context.Context, method string, err error) {
+	switch rpcerr.ReasonOf(err) {
+	case kvdv1.ErrorDetail_REASON_UNAUTHENTICATED:
+		s.authFailures.WithLabelValues("unauthenticated").Inc()
+	case kvdv1.ErrorDetail_REASON_DENIED:
+		s.authFailures.WithLabelValues("denied").Inc()
+	default:
+		return
+	}
+	var from string
+	if p, ok := grpcpeer.FromContext(ctx); ok {
+		from = fmt.Sprint(p.Addr)
+	}
+	s.authLog.Warn("rejected unauthorized request", "from", from, "method", method, "err", status.Convert(err).Message())
+}

@@ -1,0 +1,34 @@
+package grpcapi
+
+import (
+	"context"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/auth"
+)
+
+// kvService implements kvdv1.KVServer.
+type kvService struct {
+	kvdv1.UnimplementedKVServer
+	*Server
+}
+
+func (s kvService) Get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
+	return s.backend.KV.Get(ctx, auth.FromContext(ctx), req)
+}
+
+func (s kvService) List(ctx context.Context, req *kvdv1.ListRequest) (*kvdv1.ListResponse, error) {
+	return s.backend.KV.List(ctx, auth.FromContext(ctx), req)
+}
+
+func (s kvService) Put(ctx context.Context, req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
+	return s.backend.KV.Put(ctx, auth.FromContext(ctx), req)
+}
+
+func (s kvService) Delete(ctx context.Context, req *kvdv1.DeleteRequest) (*kvdv1.WriteResponse, error) {
+	return s.backend.KV.Delete(ctx, auth.FromContext(ctx), req)
+}
+
+func (s kvService) OpenWriter(ctx context.Context, req *kvdv1.OpenWriterRequest) (*kvdv1.OpenWriterResponse, error) {
+	return s.backend.KV.OpenWriter(ctx, auth.FromContext(ctx), req)
+}

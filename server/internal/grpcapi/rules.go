@@ -1,0 +1,87 @@
+package grpcapi
+
+import (
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
+
+// audience is the kind of caller that may call a method.
+type audience uint8
+
+const (
+	anyone    audience = iota + 1 // no credentials are needed
+	clients                       // the handler checks the client's rights
+	operators                     // clients with admin rights in all namespaces
+	peers                         // nodes of this cluster
+	joiners                       // nodes that request to join
+)
+
+// rule describes how the interceptors treat a method.
+type rule struct {
+	audience audience
+	// forwardable also accepts a peer that forwards a request it has authorized.
+	forwardable bool
+	// duringStartup serves the method before the node is ready.
+	duringStartup bool
+	// selfAdmitting means that the handler applies admission control, since it knows the cost.
+	selfAdmitting bool
+}
+
+var rules = map[string]rule{
+	kvdv1.KV_Get_FullMethodName:        {audience: clients, selfAdmitting: true},
+	kvdv1.KV_List_FullMethodName:       {audience: clients, selfAdmitting: true},
+	kvdv1.KV_Put_FullMethodName:        {audience: clients, selfAdmitting: true},
+	kvdv1.KV_Delete_FullMethodName:     {audience: clients, selfAdmitting: true},
+	kvdv1.KV_OpenWriter_FullMethodName: {audience: clients, selfAdmitting: true},
+	kvdv1.KV_Write_FullMethodName:      {audience: clients},
+
+	kvdv1.Access_OpenSession_FullMethodName: {audience: clients},
+	kvdv1.Access_Connect_FullMethodName:     {audience: clients},
+	kvdv1.Access_Regions_FullMethodName:     {audience: clients},
+	kvdv1.Access_Routes_FullMethodName:      {audience: clients},
+
+	kvdv1.Cluster_Status_FullMethodName:          {audience: clients, duringStartup: true},
+	kvdv1.Cluster_RotateKeys_FullMethodName:      {audience: clients},
+	kvdv1.Cluster_ListNamespaces_FullMethodName:  {audience: clients, forwardable: true},
+	kvdv1.Cluster_CreateNamespace_FullMethodName: {audience: operators, forwardable: true},
+	kvdv1.Cluster_TransferLeader_FullMethodName:  {audience: operators, forwardable: true},
+	kvdv1.Cluster_CreateToken_FullMethodName:     {audience: operators, forwardable: true},
+	kvdv1.Cluster_ListTokens_FullMethodName:      {audience: operators, forwardable: true},
+	kvdv1.Cluster_RevokeToken_FullMethodName:     {audience: operators, forwardable: true},
+	kvdv1.Cluster_Members_FullMethodName:         {audience: operators, forwardable: true},
+	kvdv1.Cluster_Drain_FullMethodName:           {audience: operators, forwardable: true},
+	kvdv1.Cluster_Decommission_FullMethodName:    {audience: operators, forwardable: true},
+	kvdv1.Cluster_Rebalance_FullMethodName:       {audience: operators, forwardable: true},
+
+	kvdv1.Backup_OpenExport_FullMethodName:    {audience: operators},
+	kvdv1.Backup_CloseExport_FullMethodName:   {audience: operators},
+	kvdv1.Backup_ImportCluster_FullMethodName: {audience: operators},
+	kvdv1.Backup_ReadExport_FullMethodName:    {audience: operators, selfAdmitting: true},
+	kvdv1.Backup_Import_FullMethodName:        {audience: operators, selfAdmitting: true},
+
+	kvdv1.Operator_Shards_FullMethodName:  {audience: operators},
+	kvdv1.Operator_Explain_FullMethodName: {audience: clients, selfAdmitting: true},
+
+	kvdv1.Gossip_Contact_FullMethodName:  {audience: peers, duringStartup: true},
+	kvdv1.Gossip_Liveness_FullMethodName: {audience: operators, duringStartup: true},
+
+	kvdv1.Peer_Hello_FullMethodName:            {audience: peers, duringStartup: true},
+	kvdv1.Peer_Adopt_FullMethodName:            {audience: peers, duringStartup: true},
+	kvdv1.Peer_Activate_FullMethodName:         {audience: peers, duringStartup: true},
+	kvdv1.Peer_Raft_FullMethodName:             {audience: peers, duringStartup: true},
+	kvdv1.Peer_Snapshot_FullMethodName:         {audience: peers, duringStartup: true},
+	kvdv1.Peer_SnapshotProgress_FullMethodName: {audience: peers, duringStartup: true},
+	kvdv1.Peer_Announce_FullMethodName:         {audience: peers, duringStartup: true},
+	kvdv1.Peer_Replica_FullMethodName:          {audience: peers, duringStartup: true},
+	kvdv1.Peer_GetReplicaStats_FullMethodName:  {audience: peers, duringStartup: true},
+	kvdv1.Peer_Configuration_FullMethodName:    {audience: peers, duringStartup: true},
+	kvdv1.Peer_Join_FullMethodName:             {audience: joiners},
+
+	healthpb.Health_Check_FullMethodName: {audience: anyone, duringStartup: true},
+	healthpb.Health_Watch_FullMethodName: {audience: anyone, duringStartup: true},
+	healthpb.Health_List_FullMethodName:  {audience: anyone, duringStartup: true},
+
+	"/grpc.reflection.v1.ServerReflection/ServerReflectionInfo":      {audience: clients, duringStartup: true},
+	"/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": {audience: clients, duringStartup: true},
+}

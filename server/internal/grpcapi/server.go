@@ -1,0 +1,198 @@
+// Package grpcapi exposes a node's components as gRPC services.
+//
+// Every method has a rule, and a method without one is denied. The interceptors apply the rule:
+// they authenticate the caller, check that the request is addressed to this cluster and that the
+// node is ready, and apply admission control. Rights in a namespace are checked by the component
+// that receives the caller's auth.Principal.
+//
+// gRPC buffers a request before any interceptor runs, so callers are also authenticated as soon as
+// their headers arrive. An unauthenticated caller cannot make the node hold memory for long.
+package grpcapi
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"slices"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+	"google.golang.org/grpc"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/reflection"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/logutil"
+	"github.com/kvd-io/kvd/server/internal/admission"
+	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/kv"
+	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/peer"
+)
+
+const (
+	// maxStreams limits the concurrent RPCs on one connection. Further ones wait in the client.
+	maxStreams = 1 << 16
+	// maxHeaderBytes replaces gRPC's default of 16 MiB, which every open stream could hold.
+	maxHeaderBytes = 64 << 10
+	// handshakeTimeout keeps a silent connection from delaying shutdown for gRPC's default of two
+	// minutes.
+	handshakeTimeout = 10 * time.Second
+	// streamGrace is how long Drain waits for streams to end.
+	streamGrace = 500 * time.Millisecond
+)
+
+// Config configures a Server. All fields except Metrics are required.
+type Config struct {
+	Auth    *auth.Authenticator
+	Limiter *admission.Limiter
+	// Self returns the node's identity, which is incomplete until it has joined a cluster.
+	Self func() *kvdv1.Identity
+
+	Life    *lifecycle.State
+	Clock   clock.Clock
+	Logger  *slog.Logger
+	Metrics prometheus.Registerer
+}
+
+// Backend holds the components that exist only once the node's storage is open.
+type Backend struct {
+	Manifest      *kvdv1.Manifest
+	Version       string
+	MaxValueBytes int
+
+	KV   *kv.Service
+	Meta *meta.Client
+}
+
+// Server is a node's gRPC server.
+type Server struct {
+	cfg     Config
+	backend Backend
+	grpc    *grpc.Server // nil until Serve
+
+	// unauthenticatedLimiter keeps health watchers from using up the capacity of clients.
+	unauthenticatedLimiter *admission.Limiter
+	authLog                *slog.Logger
+
+	requests     *prometheus.CounterVec
+	latency      *prometheus.HistogramVec
+	authFailures *prometheus.CounterVec
+}
+
+// New returns a Server that is not yet listening.
+func New(cfg Config) *Server {
+	metrics := promauto.With(cfg.Metrics)
+	return &Server{
+		cfg:                    cfg,
+		unauthenticatedLimiter: admission.NewLimiter(admission.Cost{Streams: maxUnauthenticatedStreams}),
+		authLog:                logutil.RateLimited(cfg.Logger),
+		requests: metrics.NewCounterVec(prometheus.CounterOpts{
+			Name: "kvd_rpc_total", Help: "Unary gRPC requests and streamed writes, by method and status code.",
+		}, []string{"method", "code"}),
+		latency: metrics.NewHistogramVec(prometheus.HistogramOpts{
+			Name: "kvd_rpc_seconds", Help: "Latency of unary gRPC requests and streamed writes, by method.",
+			Buckets: prometheus.ExponentialBuckets(50e-6, 2, 18),
+		}, []string{"method"}),
+		authFailures: metrics.NewCounterVec(prometheus.CounterOpts{
+			Name: "kvd_auth_failures_total",
+			Help: "Requests rejected for lack of a valid token (unauthenticated) or a permission (denied).",
+		}, []string{"reason"}),
+	}
+}
+
+// Attach supplies the backend. It must be called once, while the node is still in the Starting
+// phase. Handlers use the backend only after they have observed a later phase.
+func (s *Server) Attach(b Backend) { s.backend = b }
+
+// Serve accepts connections on l in the background and takes ownership of l.
+func (s *Server) Serve(l net.Listener, more func(grpc.ServiceRegistrar)) {
+	s.grpc = grpc.NewServer(
+		grpc.Creds(s.cfg.Auth.Credentials.Transport()),
+		grpc.InTapHandle(s.checkHeaders),
+		grpc.UnaryInterceptor(s.interceptUnary),
+		grpc.StreamInterceptor(s.interceptStream),
+		grpc.MaxRecvMsgSize(peer.MaxMessageBytes),
+		grpc.MaxSendMsgSize(peer.MaxMessageBytes),
+		grpc.MaxHeaderListSize(maxHeaderBytes),
+		grpc.MaxConcurrentStreams(maxStreams),
+		grpc.ConnectionTimeout(handshakeTimeout),
+		// Storage is closed after Stop returns, so no handler may outlive it.
+		grpc.WaitForHandlers(true),
+		// Fixed windows disable bandwidth estimation, whose pings slow down small puts.
+		grpc.InitialWindowSize(peer.WindowBytes),
+		grpc.InitialConnWindowSize(peer.WindowBytes),
+		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}),
+		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
+	)
+	s.register(s.grpc)
+	more(s.grpc)
+	kvdv1.RegisterBackupServer(s.grpc, newBackupService(s))
+	healthpb.RegisterHealthServer(s.grpc, s.cfg.Life.Health())
+	reflection.Register(s.grpc)
+	s.cfg.Auth.WarnIfExposed(s.cfg.Logger, l.Addr())
+	l = admission.ReserveDescriptors(l, s.cfg.Logger)
+	s.cfg.Life.Go(func(context.Context) {
+		if err := s.grpc.Serve(l); err != nil && !errors.Is(err, grpc.ErrServerStopped) {
+			s.cfg.Life.Fail(fmt.Errorf("server: serve gRPC on %s: %w", l.Addr(), err))
+		}
+	})
+}
+
+func (s *Server) register(r grpc.ServiceRegistrar) {
+	kvdv1.RegisterKVServer(r, kvService{Server: s})
+}
+
+// Drain stops accepting connections and waits briefly for open streams to end. Some, such as health
+// watches, end only with Stop, which must follow.
+func (s *Server) Drain(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, streamGrace)
+	s.cfg.Life.Go(func(context.Context) {
+		defer cancel()
+		s.grpc.GracefulStop()
+	})
+	<-ctx.Done()
+}
+
+// Stop closes all connections and waits for the handlers to return.
+func (s *Server) Stop() {
+	if s.grpc != nil {
+		s.grpc.Stop()
+	}
+}
+
+// RegisterAs registers the services with r without interceptors, so that every request runs as p.
+// The simulator uses it instead of Serve, once the node is ready.
+func (s *Server) RegisterAs(r grpc.ServiceRegistrar, p auth.Principal, more func(grpc.ServiceRegistrar)) {
+	s.register(principalRegistrar{r, p})
+	more(principalRegistrar{r, p})
+}
+
+type principalRegistrar struct {
+	next      grpc.ServiceRegistrar
+	principal auth.Principal
+}
+
+func (r principalRegistrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
+	d := *desc
+	d.Methods, d.Streams = slices.Clone(d.Methods), slices.Clone(d.Streams)
+	for i, m := range d.Methods {
+		d.Methods[i].Handler = func(
+			srv any, ctx context.Context, decode func(any) error, next grpc.UnaryServerInterceptor,
+		) (any, error) {
+			return m.Handler(srv, auth.NewContext(ctx, r.principal), decode, next)
+		}
+	}
+	for i, m := range d.Streams {
+		d.Streams[i].Handler = func(srv any, ss grpc.ServerStream) error {
+			return m.Handler(srv, &serverStream{ServerStream: ss, ctx: auth.NewContext(ss.Context(), r.principal)})
+		}
+	}
+	r.next.RegisterService(&d, impl)
+}

@@ -1,0 +1,116 @@
+package kv
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"sync/atomic"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/engine"
+)
+
+const (
+	// MaxImportItems limits the number of items in one Import request.
+	MaxImportItems    = 1 << 14
+	importConcurrency = 128
+)
+
+// Snapshot returns a linearizable snapshot of a shard to an operator. The caller must close it.
+func (s *Service) Snapshot(ctx context.Context, p auth.Principal, shard uint32) (*engine.Snapshot, error) {
+	if err := p.RequireOperator(); err != nil {
+		return nil, err
+	}
+	r, err := s.replica(shard)
+	if err != nil {
+		return nil, err
+	}
+	term, err := readBarrier(ctx, r, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE, 0)
+	if err != nil {
+		return nil, err
+	}
+	snap, err := r.Store.OpenSnapshot()
+	if err != nil {
+		return nil, rpcerr.FromEngine(err)
+	}
+	if err := validateRead(r, term); err != nil {
+		return nil, errors.Join(err, snap.Close())
+	}
+	return snap, nil
+}
+
+// Import restores keys from a backup for an operator. It validates all items first and writes only
+// absent keys, so a request that failed partway can be repeated.
+func (s *Service) Import(
+	ctx context.Context, p auth.Principal, req *kvdv1.ImportRequest,
+) (*kvdv1.ImportResponse, error) {
+	release, err := s.admit(p, proto.Size(req))
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	if err := p.RequireOperator(); err != nil {
+		return nil, err
+	}
+	if n := len(req.GetItems()); n > MaxImportItems {
+		return nil, rpcerr.Invalid("import request has %d keys; the limit is %d", n, MaxImportItems)
+	}
+	var ops []*kvdv1.PutOp
+	for _, it := range req.GetItems() {
+		ns, err := s.checkKey(ctx, p, meta.RightWrite, it)
+		if err := cmp.Or(err, s.checkValue(it.GetValue())); err != nil {
+			return nil, err
+		}
+		ops = append(ops, &kvdv1.PutOp{
+			NamespaceId: ns.GetId(), Key: it.GetKey(), Value: it.GetValue(), ExpiresUnixMs: it.GetExpiresUnixMs(),
+			Precondition: &kvdv1.Precondition{IfAbsent: true}, Immutable: ns.GetImmutable(), Owner: p.ID(),
+		})
+	}
+	resp := &kvdv1.ImportResponse{}
+	var puts errgroup.Group
+	puts.SetLimit(importConcurrency)
+	for _, op := range ops {
+		puts.Go(func() error { return s.importKey(ctx, op, resp) })
+	}
+	if err := puts.Wait(); err != nil {
+		return nil, err
+	}
+	return resp, nil
+}
+
+// importKey writes one key and atomically increments the counter for its outcome.
+func (s *Service) importKey(ctx context.Context, op *kvdv1.PutOp, counts *kvdv1.ImportResponse) error {
+	if s.expired(op.GetExpiresUnixMs()) {
+		atomic.AddUint64(&counts.Expired, 1)
+		return nil
+	}
+	w, err := s.write(ctx, op.GetKey(), &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: &kvdv1.Command_Put{Put: op}})
+	if err != nil {
+		return err
+	}
+	if w.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
+		atomic.AddUint64(&counts.Applied, 1)
+		return nil
+	}
+	r, err := s.replica(s.ShardOf(op.GetKey()))
+	if err != nil {
+		return err
+	}
+	// No barrier is needed: the engine already contains the value that the write conflicted with.
+	switch v, ok, err := r.Store.Get(op.GetNamespaceId(), op.GetKey()); {
+	case err != nil:
+		return rpcerr.FromEngine(err)
+	case ok && bytes.Equal(v.Data, op.GetValue()) && v.Expiry == op.GetExpiresUnixMs():
+		atomic.AddUint64(&counts.Identical, 1)
+	default:
+		atomic.AddUint64(&counts.Conflicting, 1)
+	}
+	return nil
+}

@@ -1,0 +1,59 @@
+package kv
+
+import (
+	"context"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/proposal"
+	"github.com/kvd-io/kvd/server/internal/replica"
+)
+
+const (
+	// ExpiryInterval is how often Expire should be called.
+	ExpiryInterval = time.Second
+
+	expireBatchSize = 512
+	expireTimeout   = 2 * time.Second
+)
+
+// Expire deletes expired keys and idle writers from the shards that this node leads.
+//
+// Shards take turns, one batch at a time. Expire starts no new round after ExpiryInterval, so that
+// a sustained backlog on one shard cannot keep the next call from checking all the others.
+func (s *Service) Expire(ctx context.Context) {
+	deadline := s.cfg.Clock.Now().Add(ExpiryInterval)
+	for pending := s.cfg.Replicas.All(); len(pending) > 0; {
+		var backlogged []*replica.Replica
+		for _, r := range pending {
+			if ctx.Err() == nil && r.Raft.Status().Leading && s.expireBatch(ctx, r) {
+				backlogged = append(backlogged, r)
+			}
+		}
+		if !s.cfg.Clock.Now().Before(deadline) {
+			return
+		}
+		pending = backlogged
+	}
+}
+
+// expireBatch proposes at most one entry and reports whether more keys may have expired.
+func (s *Service) expireBatch(ctx context.Context, r *replica.Replica) (more bool) {
+	now := s.nowMs()
+	op, err := r.Expired(now, now-s.cfg.WriterTTL.Milliseconds(), expireBatchSize)
+	if err != nil {
+		s.cfg.Logger.Error("failed to scan for expired keys", "shard", r.Number, "err", err)
+		return false
+	}
+	if len(op.Keys) == 0 && len(op.Writers) == 0 {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(ctx, expireTimeout)
+	defer cancel()
+	cmd := &kvdv1.Command{LeaderUnixMs: now, Op: &kvdv1.Command_Expire{Expire: op}}
+	if _, _, err := proposal.Submit(ctx, s.cfg.Life, r.Number, r.Raft, cmd); err != nil {
+		s.cfg.Logger.Info("failed to delete expired keys; will retry", "shard", r.Number, "err", err)
+		return false
+	}
+	return len(op.Keys) == expireBatchSize
+}

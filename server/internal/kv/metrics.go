@@ -1,0 +1,63 @@
+package kv
+
+import (
+	"strings"
+	"sync"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
+
+const (
+	// Clients choose the fallback reasons, so their number and length must be bounded.
+	maxFallbackReasons = 64
+	maxFallbackLength  = 32
+	otherFallback      = "other"
+)
+
+// fallbackCounts counts gets by the client's reason for not using a one-sided read.
+type fallbackCounts struct {
+	vec *prometheus.CounterVec
+
+	mu       sync.Mutex
+	byReason map[string]prometheus.Counter
+}
+
+func newFallbackCounts(reg prometheus.Registerer) *fallbackCounts {
+	vec := promauto.With(reg).NewCounterVec(prometheus.CounterOpts{
+		Name: "kvd_fallback_gets_total",
+		Help: "Gets served over gRPC, by the client's reason for not using a one-sided read.",
+	}, []string{"reason"})
+	other := vec.WithLabelValues(otherFallback)
+	return &fallbackCounts{vec: vec, byReason: map[string]prometheus.Counter{otherFallback: other}}
+}
+
+// add counts one get unless reason is empty. Malformed and excess reasons count as "other".
+func (f *fallbackCounts) add(reason string) {
+	if reason == "" {
+		return
+	}
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.byReason[reason] == nil {
+		valid := len(reason) <= maxFallbackLength && strings.Trim(reason, "_abcdefghijklmnopqrstuvwxyz") == ""
+		if valid && len(f.byReason) < maxFallbackReasons {
+			f.byReason[reason] = f.vec.WithLabelValues(reason)
+		} else {
+			reason = otherFallback
+		}
+	}
+	f.byReason[reason].Inc()
+}
+
+func consistencyLabel(c kvdv1.Consistency) string {
+	switch c {
+	case kvdv1.Consistency_CONSISTENCY_SESSION:
+		return "session"
+	case kvdv1.Consistency_CONSISTENCY_STALE:
+		return "stale"
+	}
+	return "linearizable"
+}

@@ -1,0 +1,176 @@
+package kv
+
+import (
+	"cmp"
+	"context"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/admission"
+	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/replica"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/engine"
+)
+
+const (
+	listDefaultLimit = 1000
+	listMaxLimit     = 10_000
+	listMaxBytes     = 4 << 20
+
+	// sessionTimeout bounds how long a session read waits for the replica to catch up. Beyond that,
+	// another replica is the better choice, and waiting would delay shutdown.
+	sessionTimeout = time.Second
+)
+
+// Get reads a key. If possible, it also loads the value into registered memory and returns its
+// location for later one-sided reads.
+func (s *Service) Get(ctx context.Context, p auth.Principal, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
+	release, err := s.admit(p, 0)
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	if _, err := s.checkKey(ctx, p, meta.RightRead, req); err != nil {
+		return nil, err
+	}
+	r, err := s.replica(s.ShardOf(req.GetKey()))
+	if err != nil {
+		return nil, err
+	}
+	s.gets.WithLabelValues("grpc", consistencyLabel(req.GetConsistency())).Inc()
+	term, err := readBarrier(ctx, r, req.GetConsistency(), req.GetMinApplied())
+	if err != nil {
+		return nil, err
+	}
+	// The value is charged only now, because a request that waits for a quorum holds none.
+	releaseValue, err := s.cfg.Limiter.Acquire(p.Account(), admission.Cost{Bytes: s.estimateSize(r, req)})
+	if err != nil {
+		return nil, err
+	}
+	defer releaseValue()
+	v, ok, err := r.Get(req.GetNamespaceId(), req.GetKey())
+	if err != nil {
+		return nil, rpcerr.FromEngine(err)
+	}
+	if err := validateRead(r, term); err != nil {
+		return nil, err
+	}
+	s.fallbacks.add(req.GetFallback())
+	resp := &kvdv1.GetResponse{Applied: r.MaxVisibleIndex()}
+	if !ok || s.expired(v.Expiry) {
+		return resp, nil
+	}
+	resp.Found, resp.Value, resp.Version, resp.ExpiresUnixMs = true, v.Data, v.Version, v.Expiry
+	if loc, ok := r.Readmit(req.GetNamespaceId(), req.GetKey(), v); ok {
+		resp.Location = s.location(loc)
+	}
+	return resp, nil
+}
+
+// estimateSize returns the bytes to reserve for reading a value. The size of a value that is not
+// resident is unknown until it has been read, so the maximum is assumed.
+func (s *Service) estimateSize(r *replica.Replica, req keyRequest) int64 {
+	if space := r.Space(req.GetNamespaceId()); space != nil {
+		if loc, ok := space.Lookup(req.GetKey()); ok {
+			return int64(loc.Length)
+		}
+	}
+	return int64(s.cfg.MaxValueBytes)
+}
+
+// List returns one page of a shard's keys. Expired keys are omitted, so a page may be empty even
+// though more follow.
+func (s *Service) List(ctx context.Context, p auth.Principal, req *kvdv1.ListRequest) (*kvdv1.ListResponse, error) {
+	release, err := s.admit(p, listMaxBytes)
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	if _, err := p.AuthorizeID(ctx, s.cfg.Namespaces, meta.RightRead, req.GetNamespaceId()); err != nil {
+		return nil, err
+	}
+	r, err := s.replica(req.GetShard())
+	if err != nil {
+		return nil, err
+	}
+	term, err := readBarrier(ctx, r, req.GetConsistency(), 0)
+	if err != nil {
+		return nil, err
+	}
+	items, more, err := r.Store.List(req.GetNamespaceId(), engine.ListOptions{
+		Prefix: req.GetPrefix(), StartAfter: req.GetStartAfter(), KeysOnly: req.GetKeysOnly(),
+		Limit: int(min(cmp.Or(req.GetLimit(), listDefaultLimit), listMaxLimit)), MaxBytes: listMaxBytes,
+	})
+	if err != nil {
+		return nil, rpcerr.FromEngine(err)
+	}
+	if err := validateRead(r, term); err != nil {
+		return nil, err
+	}
+	resp := &kvdv1.ListResponse{Applied: r.MaxVisibleIndex(), More: more}
+	for _, it := range items {
+		resp.LastKey = it.Key
+		if v := it.Value; !s.expired(v.Expiry) {
+			resp.Items = append(resp.Items, &kvdv1.ListResponse_Item{
+				Key: it.Key, Value: v.Data, Version: v.Version, Size: uint64(it.Size), ExpiresUnixMs: v.Expiry,
+			})
+		}
+	}
+	return resp, nil
+}
+
+// readBarrier waits until the engine may be read with consistency c. Unknown values of c mean
+// linearizable. It returns the term to pass to validateRead, which is 0 for weaker consistency.
+func readBarrier(ctx context.Context, r *replica.Replica, c kvdv1.Consistency, minApplied uint64) (uint64, error) {
+	switch c {
+	case kvdv1.Consistency_CONSISTENCY_STALE:
+		return 0, awaitIndex(ctx, r, 0)
+	case kvdv1.Consistency_CONSISTENCY_SESSION:
+		return 0, awaitIndex(ctx, r, minApplied)
+	}
+	term := r.ServedTerm()
+	if term == 0 {
+		if r.Raft.Status().Leading {
+			return 0, rpcerr.FromRaft(raft.ErrNotReady, r.Number, r.Raft)
+		}
+		return 0, rpcerr.NotLeader(r.Number, r.Raft)
+	}
+	index, err := r.Raft.ReadIndex(ctx)
+	if err == nil {
+		err = r.WaitApplied(ctx, index)
+	}
+	return term, rpcerr.FromRaft(err, r.Number, r.Raft)
+}
+
+func awaitIndex(ctx context.Context, r *replica.Replica, index uint64) error {
+	switch applied := r.AppliedIndex(); {
+	case applied == 0:
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
+			"shard %d: replica not initialized; retry on another node", r.Number)
+	case applied >= index:
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, sessionTimeout)
+	defer cancel()
+	if err := r.WaitApplied(ctx, index); err != nil {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
+			"shard %d: replica is at index %d but the session requires %d; retry on another node",
+			r.Number, r.AppliedIndex(), index)
+	}
+	return nil
+}
+
+// validateRead must succeed between reading the engine and returning the result. See rule 3 in the
+// package comment.
+func validateRead(r *replica.Replica, term uint64) error {
+	if r.Retired() { // the read may have seen a partially deleted replica
+		return rpcerr.NoReplica(r.Number)
+	}
+	if term != 0 && r.ServedTerm() != term {
+		return rpcerr.NotLeader(r.Number, r.Raft)
+	}
+	return nil
+}

@@ -1,0 +1,146 @@
+// Package kv implements the key-value operations on a node's replicas.
+//
+// Every operation takes an explicit auth.Principal and performs its own authorization and admission
+// control, so neither depends on how the request arrived. Errors are gRPC status errors.
+//
+// # Linearizable reads
+//
+// Clients mix reads served here with one-sided reads of the leader's memory, so a linearizable
+// response must never contain a write that is not yet published in that memory. Therefore:
+//
+//  1. Only the leader serves linearizable reads, after a ReadIndex barrier.
+//  2. A replica publishes each write in memory before it commits it to the engine.
+//  3. After reading the engine, the replica checks that it still serves the same term. A deposed
+//     leader may apply an entry before the new leader does.
+//
+// # Expiry
+//
+// Reads hide expired keys using the node's clock. Keys are deleted only by log entries that the
+// leader proposes, so all replicas delete the same keys at the same index.
+package kv
+
+import (
+	"context"
+	"log/slog"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/server/internal/admission"
+	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/replica"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/arena"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// Replicas provides access to the node's shard replicas.
+type Replicas interface {
+	// Get returns nil if the node has no replica of the shard.
+	Get(shard uint32) *replica.Replica
+	All() []*replica.Replica
+}
+
+// Disk reports whether there is enough free space for writes.
+type Disk interface {
+	// ReadOnlyReason explains why puts must be rejected. It is empty if they are allowed.
+	ReadOnlyReason() string
+	// Critical reports whether deletes must be rejected too.
+	Critical() bool
+}
+
+// Config configures a Service. All fields except Metrics are required.
+type Config struct {
+	Manifest *kvdv1.Manifest
+	// BootID identifies the process whose memory the returned locations refer to.
+	BootID        uint64
+	MaxValueBytes int
+	ArenaBytes    uint64
+	// WriterTTL is how long the deduplication state of an idle writer is kept.
+	WriterTTL time.Duration
+
+	Replicas   Replicas
+	Namespaces auth.Namespaces
+	Disk       Disk
+	Limiter    *admission.Limiter
+	Life       *lifecycle.State
+	Clock      clock.Clock
+	Logger     *slog.Logger
+	Metrics    prometheus.Registerer
+}
+
+// Service serves key-value operations. It is safe for concurrent use.
+type Service struct {
+	cfg       Config
+	gets      *prometheus.CounterVec
+	fallbacks *fallbackCounts
+}
+
+// New returns a Service.
+func New(cfg Config) *Service {
+	return &Service{
+		cfg: cfg,
+		gets: promauto.With(cfg.Metrics).NewCounterVec(prometheus.CounterOpts{
+			Name: "kvd_gets_total",
+			Help: "Gets served by this node's CPU. One-sided gets are counted only by clients.",
+		}, []string{"transport", "consistency"}),
+		fallbacks: newFallbackCounts(cfg.Metrics),
+	}
+}
+
+// ShardOf returns the shard that stores key.
+func (s *Service) ShardOf(key []byte) uint32 {
+	return layout.HashKey(s.cfg.Manifest.GetHashSeed(), key).Shard(s.cfg.Manifest.GetShards())
+}
+
+// admit starts a request that holds payloadBytes. On success, the caller must call release.
+func (s *Service) admit(p auth.Principal, payloadBytes int) (release func(), err error) {
+	if !s.cfg.Life.Ready() {
+		return nil, rpcerr.ErrStarting
+	}
+	return s.cfg.Limiter.Acquire(p.Account(), admission.Request(payloadBytes))
+}
+
+type keyRequest interface {
+	GetNamespaceId() uint32
+	GetKey() []byte
+}
+
+// checkKey authorizes access to a request's key, validates the key and returns its namespace.
+func (s *Service) checkKey(
+	ctx context.Context, p auth.Principal, want meta.Right, req keyRequest,
+) (*kvdv1.NamespaceInfo, error) {
+	ns, err := p.AuthorizeID(ctx, s.cfg.Namespaces, want, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	if n := len(req.GetKey()); n == 0 || n > layout.MaxKeySize {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
+			"key is %d bytes long; it must be 1 to %d bytes", n, layout.MaxKeySize)
+	}
+	return ns, nil
+}
+
+func (s *Service) replica(shard uint32) (*replica.Replica, error) {
+	r := s.cfg.Replicas.Get(shard)
+	if r == nil {
+		return nil, rpcerr.NoReplica(shard)
+	}
+	return r, nil
+}
+
+func (s *Service) location(l arena.Location) *kvdv1.Location {
+	return &kvdv1.Location{
+		BootId: s.cfg.BootID, LayoutGen: l.LayoutGen,
+		Region: l.Place.Region, Offset: l.Place.Offset, Length: uint32(l.Length),
+	}
+}
+
+func (s *Service) nowMs() int64 { return s.cfg.Clock.Now().UnixMilli() }
+
+func (s *Service) expired(expiryMs int64) bool { return expiryMs != 0 && expiryMs <= s.nowMs() }

@@ -1,0 +1,145 @@
+package kv
+
+import (
+	"cmp"
+	"context"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/chaos"
+	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/proposal"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+)
+
+// maxTTLMs caps a TTL so that the expiry time cannot overflow.
+const maxTTLMs = 1 << 50
+
+// Put writes a key. A failed precondition is reported as an outcome, not as an error.
+func (s *Service) Put(ctx context.Context, p auth.Principal, req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
+	release, err := s.admit(p, len(req.GetKey())+len(req.GetValue()))
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	ns, err := s.checkKey(ctx, p, meta.RightWrite, req)
+	if err != nil {
+		return nil, err
+	}
+	if pre := req.GetPrecondition(); pre.GetIfAbsent() && pre.GetIfVersion() != 0 {
+		return nil, rpcerr.Invalid("a put can be conditional on absence or on a version, but not on both")
+	}
+	if err := cmp.Or(checkWriter(req.GetWriter()), s.checkValue(req.GetValue())); err != nil {
+		return nil, err
+	}
+	now := s.nowMs()
+	op := &kvdv1.PutOp{
+		NamespaceId: ns.GetId(), Key: req.GetKey(), Value: req.GetValue(),
+		Precondition: req.GetPrecondition(), Writer: req.GetWriter(), Immutable: ns.GetImmutable(), Owner: p.ID(),
+	}
+	if ttl := cmp.Or(req.GetTtlMs(), ns.GetDefaultTtlMs()); ttl > 0 {
+		op.ExpiresUnixMs = now + int64(min(ttl, maxTTLMs))
+	}
+	return s.write(ctx, req.GetKey(), &kvdv1.Command{LeaderUnixMs: now, Op: &kvdv1.Command_Put{Put: op}})
+}
+
+// Delete removes a key. A missing key or failed precondition is reported as an outcome.
+func (s *Service) Delete(
+	ctx context.Context, p auth.Principal, req *kvdv1.DeleteRequest,
+) (*kvdv1.WriteResponse, error) {
+	release, err := s.admit(p, len(req.GetKey()))
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	ns, err := s.checkKey(ctx, p, meta.RightWrite, req)
+	if err != nil {
+		return nil, err
+	}
+	if req.GetPrecondition().GetIfAbsent() {
+		return nil, rpcerr.Invalid("a delete cannot be conditional on absence")
+	}
+	if err := checkWriter(req.GetWriter()); err != nil {
+		return nil, err
+	}
+	op := &kvdv1.DeleteOp{
+		NamespaceId: ns.GetId(), Key: req.GetKey(),
+		Precondition: req.GetPrecondition(), Writer: req.GetWriter(), Immutable: ns.GetImmutable(), Owner: p.ID(),
+	}
+	return s.write(ctx, req.GetKey(), &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: &kvdv1.Command_Delete{Delete: op}})
+}
+
+// OpenWriter allocates a writer ID, which lets a shard deduplicate p's retried writes.
+func (s *Service) OpenWriter(
+	ctx context.Context, p auth.Principal, req *kvdv1.OpenWriterRequest,
+) (*kvdv1.OpenWriterResponse, error) {
+	release, err := s.admit(p, 0)
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	if err := p.RequireAnywhere(meta.RightWrite); err != nil {
+		return nil, err
+	}
+	op := &kvdv1.Command_OpenWriter{OpenWriter: &kvdv1.OpenWriterOp{Owner: p.ID()}}
+	_, index, err := s.propose(ctx, req.GetShard(), &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: op})
+	if err != nil {
+		return nil, err
+	}
+	return &kvdv1.OpenWriterResponse{WriterId: index, TtlMs: uint64(s.cfg.WriterTTL.Milliseconds())}, nil
+}
+
+func checkWriter(w *kvdv1.WriterStamp) error {
+	if w.GetWriterId() != 0 && w.GetSequence() == 0 {
+		return rpcerr.Invalid("write from writer %d has no sequence number; numbers start at 1", w.GetWriterId())
+	}
+	return nil
+}
+
+func (s *Service) checkValue(value []byte) error {
+	if len(value) > s.cfg.MaxValueBytes {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE,
+			"value of %d bytes exceeds the limit of %d; split it or raise --max-value-bytes on every node",
+			len(value), s.cfg.MaxValueBytes)
+	}
+	return nil
+}
+
+func (s *Service) write(ctx context.Context, key []byte, cmd *kvdv1.Command) (*kvdv1.WriteResponse, error) {
+	shard := s.ShardOf(key)
+	result, index, err := s.propose(ctx, shard, cmd)
+	if err != nil {
+		return nil, err
+	}
+	w, ok := result.(fsm.WriteResult)
+	if !ok && chaos.Broken(chaos.OldTermAcknowledged) {
+		w, ok = fsm.WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: index}, true
+	}
+	if !ok {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,
+			"shard %d: the result of entry %d is unknown because it was applied from a snapshot", shard, index)
+	}
+	resp := &kvdv1.WriteResponse{Outcome: w.Outcome, Version: w.Version, Applied: index}
+	if w.Resident {
+		resp.Location = s.location(w.Location)
+	}
+	return resp, nil
+}
+
+// propose submits a client's command if there is enough disk space.
+func (s *Service) propose(ctx context.Context, shard uint32, cmd *kvdv1.Command) (result any, index uint64, err error) {
+	r, err := s.replica(shard)
+	if err != nil {
+		return nil, 0, err
+	}
+	// Deletes, and the writers they need, free space and are accepted for longer than puts.
+	if cmd.GetPut() != nil || s.cfg.Disk.Critical() {
+		// A follower redirects the client instead, because the leader may have space.
+		if reason := s.cfg.Disk.ReadOnlyReason(); reason != "" && r.Raft.Status().Leading {
+			return nil, 0, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_READ_ONLY, time.Second, "%s", reason)
+		}
+	}
+	return proposal.Submit(ctx, s.cfg.Life, shard, r.Raft, cmd)
+}
