@@ -271,7 +271,7 @@ func (n *Node) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access_Op
 		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 500*time.Millisecond, "another process speaks as node %d: one of the two is a copy, and its memory must not be read", n.id())
 	}
 	_, _, told, _ := n.topology.since(0) // what comes behind it is told on the stream
-	members, version := n.members()
+	members, version := n.memberList()
 	opened := &kvdv1.SessionOpened{
 		SessionId: []byte(s.id), ClusterId: id.Manifest.GetClusterId(), NodeId: n.id(), BootId: n.bootID,
 		NamespaceId: ns.GetId(), Immutable: ns.GetImmutable(), OneSided: ns.GetOneSided() && s.reads,
@@ -390,7 +390,7 @@ func (n *Node) Routes(ctx context.Context, req *kvdv1.RoutesRequest) (*kvdv1.Rou
 	if err != nil {
 		return nil, err
 	}
-	members, version := n.members()
+	members, version := n.memberList()
 	r := &kvdv1.RoutesResponse{Members: members, MembersVersion: version}
 	shards := req.GetShards()
 	if len(shards) > maxRoutesAsked {
@@ -438,7 +438,7 @@ func (n *Node) route(number, namespace uint32) *kvdv1.Route {
 }
 
 // members of the cluster as of an index of group 0; 0: as the manifest says.
-func (n *Node) members() (ms []*kvdv1.Member, version uint64) {
+func (n *Node) memberList() (ms []*kvdv1.Member, version uint64) {
 	known := n.directory()
 	for _, m := range known.nodes {
 		if m.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {

@@ -88,10 +88,6 @@ func TestStrangerAtMembersAddress(t *testing.T) {
 	for _, ns := range names.GetNamespaces() {
 		require.NotEqual(t, "ours", ns.GetName())
 	}
-	require.NoError(t, leader.allUnderstand(testContext(t), registryProtocol, "grow", 0), "node 3 said before what it understands")
-	leader.forgetWords()
-	require.ErrorContains(t, leader.allUnderstand(testContext(t), registryProtocol, "grow", 0), "the address of node 3")
-	require.Nil(t, leader.lastWords.get(3), "what a stranger says is not node 3's word")
 
 	// As it is asked itself, by those who say that they are others than they are.
 	to := leader.identity.Load().Incarnation()

@@ -9,6 +9,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/server/internal/kv"
+	"github.com/kvd-io/kvd/server/internal/membership"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/replica"
 )
@@ -96,7 +97,7 @@ func (n *Node) peerHosts() []string {
 		}
 	}
 	for _, j := range n.cfg.Join {
-		if host, _, err := splitJoin(j); err == nil {
+		if host, _, err := membership.SplitJoinAddress(j); err == nil {
 			hosts = append(hosts, host)
 		}
 	}

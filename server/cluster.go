@@ -20,12 +20,12 @@ import (
 // this is, and where the others are.
 func (n *Node) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.StatusResponse, error) {
 	id := n.identity.Load()
-	r := &kvdv1.StatusResponse{NodeId: n.id(), Version: n.cfg.Version, Address: n.advertise}
+	r := &kvdv1.StatusResponse{NodeId: n.id(), Version: n.cfg.Version, Address: n.members.Address()}
 	if id != nil {
 		r.ClusterId = id.Manifest.GetClusterId()
 	}
 	if n.life.Ready() {
-		r.Members, _ = n.members()
+		r.Members, _ = n.memberList()
 	}
 	if !auth.FromContext(ctx).IsOperator() {
 		return r, nil

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"net/netip"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -13,16 +14,17 @@ import (
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/membership"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // PeerConfig names one node of a static cluster.
-type PeerConfig struct {
-	NodeID  uint64
-	Address string // gRPC host:port as the other nodes and the clients reach it
-}
+type PeerConfig = membership.Peer
+
+// GossipConfig configures gossip between nodes.
+type GossipConfig = membership.GossipConfig
 
 // Config of a node. The zero value of a field means its default.
 type Config struct {
@@ -247,7 +249,7 @@ func (c Config) Validate() error {
 		return bad("tick of %v: want at least 1ms", c.TickInterval)
 	}
 	for _, j := range c.Join {
-		if _, _, err := splitJoin(j); err != nil {
+		if _, _, err := membership.SplitJoinAddress(j); err != nil {
 			return bad("%v", err)
 		}
 	}
@@ -298,8 +300,27 @@ func (c Config) Validate() error {
 const MaxValueLimit = layout.MaxObjectSize - layout.HeaderSize - layout.MaxKeySize
 
 var (
+	// ErrRefused indicates that the node must not take part in the cluster with its current data
+	// directory and configuration.
+	ErrRefused = membership.ErrRefused
 	// ErrLocked indicates that another process is using the data directory.
 	ErrLocked = datadir.ErrLocked
 	// ErrDataDir indicates that the data directory is inaccessible, corrupt or in an unknown format.
 	ErrDataDir = datadir.ErrInvalid
 )
+
+func (c Config) validateGossip() error {
+	g := c.Gossip
+	switch {
+	case g.Listen == "" && g.KeyFile != "":
+		return errors.New("--gossip-key-file requires --gossip-listen")
+	case g.Listen == "":
+		return nil
+	case g.KeyFile == "" && c.Auth.PeerSecretFile == "" && c.TLS.PeerCAFile != "":
+		return errors.New("gossip cannot use peer certificates; set the same --gossip-key-file on every node")
+	}
+	if _, err := netip.ParseAddrPort(g.Listen); err != nil {
+		return fmt.Errorf("--gossip-listen %q must be IP:PORT, such as 10.0.0.1:7402", g.Listen)
+	}
+	return nil
+}

@@ -70,8 +70,8 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 	n := newNode(cfg.Config.withDefaults(), cfg.BootID, cfg.Dial)
 	n.core = &cfg
 	n.transport = coreTransport{n.sender, &cfg}
-	n.advertise = n.cfg.ListenAddr
-	n.identity.Store(&datadir.Identity{Manifest: cfg.Manifest, NodeID: cfg.NodeID, Active: true, Opened: cfg.Reopened})
+	n.members.SetAddress(n.cfg.ListenAddr)
+	n.members.Assume(&datadir.Identity{Manifest: cfg.Manifest, NodeID: cfg.NodeID, Active: true, Opened: cfg.Reopened})
 	c := &Core{n: n}
 	for _, step := range []func() error{n.openAuth, n.export.open, n.openStorage, n.openGroups} {
 		if err := step(); err != nil {

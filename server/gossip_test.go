@@ -1,11 +1,8 @@
 package server
 
 import (
-	"bytes"
-	"context"
 	"fmt"
 	"log/slog"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -15,355 +12,169 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/gossip"
-	"github.com/kvd-io/kvd/server/internal/datadir"
-	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/server/internal/meta"
 )
 
 const (
-	isAlive = kvdv1.LivenessState_LIVENESS_STATE_ALIVE
-	isDead  = kvdv1.LivenessState_LIVENESS_STATE_DEAD
-	isLeft  = kvdv1.LivenessState_LIVENESS_STATE_LEFT
+	gossipUnknown = kvdv1.LivenessState_LIVENESS_STATE_UNSPECIFIED
+	gossipAlive   = kvdv1.LivenessState_LIVENESS_STATE_ALIVE
+	gossipDead    = kvdv1.LivenessState_LIVENESS_STATE_DEAD
+	gossipLeft    = kvdv1.LivenessState_LIVENESS_STATE_LEFT
 )
 
-func gossiping(c *Config) {
-	// Not where the ports are that other nodes of a test gave back and are about to take.
+func withGossip(c *Config) {
+	// Avoid 127.0.0.1, where a free port may belong to a node that is about to restart.
 	c.Gossip = GossipConfig{Listen: fmt.Sprintf("127.0.1.%d:0", c.NodeID), Timing: gossip.Loopback()}
 	c.Zone, c.Version = "zone", "test"
 }
 
-// liveness of a node as node i hears it.
+// liveness returns the gossip state of node id as seen from node index i.
 func (c *testCluster) liveness(i int, id uint64) *kvdv1.NodeLiveness {
-	r, err := kvdv1.NewGossipClient(c.conns[i]).Liveness(testContext(c.t), &kvdv1.LivenessRequest{})
+	resp, err := kvdv1.NewGossipClient(c.conns[i]).Liveness(testContext(c.t), &kvdv1.LivenessRequest{})
 	require.NoError(c.t, err)
-	require.True(c.t, r.GetEnabled())
-	for _, l := range r.GetNodes() {
-		if l.GetNodeId() == id {
-			return l
-		}
-	}
-	return nil
+	require.True(c.t, resp.GetEnabled())
+	return resp.GetNodes()[id-1]
 }
 
-func (c *testCluster) soundsLike(i int, id uint64, states ...kvdv1.LivenessState) {
+func (c *testCluster) awaitLiveness(i int, id uint64, states ...kvdv1.LivenessState) {
 	c.t.Helper()
-	eventually(c.t, "node "+string(rune('1'+i))+" hears of another", func() bool { return slices.Contains(states, c.liveness(i, id).GetState()) })
+	eventually(c.t, fmt.Sprintf("node %d reports node %d as one of %v", i+1, id, states), func() bool {
+		return slices.Contains(states, c.liveness(i, id).GetState())
+	})
+}
+
+func (c *testCluster) awaitAllAlive() {
+	c.t.Helper()
+	for i := range c.nodes {
+		for j := range c.nodes {
+			c.awaitLiveness(i, uint64(j+1), gossipAlive)
+		}
+	}
+}
+
+// gossipMetric returns the value of a gossip metric with one label.
+func (c *testCluster) gossipMetric(i int, name, label string) float64 {
+	families, err := c.nodes[i].metrics.registry.Gather()
+	require.NoError(c.t, err)
+	for _, f := range families {
+		for _, m := range f.GetMetric() {
+			if f.GetName() == "kvd_gossip_"+name && m.GetLabel()[0].GetValue() == label {
+				return m.GetGauge().GetValue() + m.GetCounter().GetValue()
+			}
+		}
+	}
+	c.t.Fatalf("no gossip metric %s with label %s", name, label)
+	return 0
 }
 
 func TestGossipLiveness(t *testing.T) {
 	t.Parallel()
-	c := startCluster(t, 3, 2, gossiping)
-	for i := range 3 {
-		for id := uint64(1); id <= 3; id++ {
-			c.soundsLike(i, id, isAlive)
-		}
-	}
-	l := c.liveness(0, 2)
-	require.Equal(t, c.nodes[1].Address(), l.GetAddress())
-	require.Equal(t, "zone", l.GetZone())
-	require.Equal(t, "test", l.GetVersion())
-	require.NotZero(t, l.GetSinceUnixMs())
-	families, err := c.nodes[0].metrics.registry.Gather()
-	require.NoError(t, err)
-	figures := map[string]float64{}
-	for _, f := range families {
-		for _, m := range f.GetMetric() {
-			if len(m.GetLabel()) == 1 {
-				figures[f.GetName()+" "+m.GetLabel()[0].GetValue()] = m.GetGauge().GetValue() + m.GetCounter().GetValue()
-			}
-		}
-	}
-	require.EqualValues(t, 2, figures["kvd_gossip_members alive"]+figures["kvd_gossip_members suspect"])
-	require.NotZero(t, figures["kvd_gossip_packets_total in"])
-	require.NotZero(t, figures["kvd_gossip_bytes_total out"])
-	require.Contains(t, figures, "kvd_gossip_refused_total label")
+	c := startCluster(t, 3, 2, withGossip)
+	c.awaitAllAlive()
+	eventually(t, "the metrics count members and traffic", func() bool {
+		return c.gossipMetric(0, "members", "alive") == 2 &&
+			c.gossipMetric(0, "packets_total", "in") > 0 && c.gossipMetric(0, "bytes_total", "out") > 0
+	})
 
-	before := c.nodes[0].directory()
 	c.stopNode(2)
-	c.soundsLike(0, 3, isLeft)
-	require.Equal(t, before, c.nodes[0].directory(), "gossip changes nothing that counts")
+	c.awaitLiveness(0, 3, gossipLeft)
+	require.Equal(t, meta.Active, c.nodes[0].members.Node(3).GetState())
 	require.Len(t, c.nodes[0].host.Group(0).Status().Conf.GetVoters(), 3)
-	require.NoError(t, c.start(2))
-	c.soundsLike(0, 3, isAlive)
-	c.soundsLike(2, 1, isAlive)
+	c.cfgs[2].Zone = "" // gossip falls back to the registered zone
+	c.mustStart(2)
+	c.awaitAllAlive()
+	l := c.liveness(0, 3)
+	require.Equal(t, []string{c.nodes[2].Address(), "zone", "test"}, []string{l.GetAddress(), l.GetZone(), l.GetVersion()})
+	require.NotZero(t, l.GetSinceUnixMs())
 
-	// All at once: each remembers where the others were, and all have moved.
-	for i := range 3 {
-		c.stopNode(i)
-	}
-	errs := make(chan error, 3)
-	for i := range 3 {
-		go func() { errs <- c.start(i) }()
-	}
-	for range 3 {
-		require.NoError(t, <-errs)
-	}
-	for i := range 3 {
-		for id := uint64(1); id <= 3; id++ {
-			c.soundsLike(i, id, isAlive)
-		}
-	}
+	// A full restart changes every gossip port, so all remembered addresses are stale.
+	c.stop()
+	c.mustStart(0, 1, 2)
+	c.awaitAllAlive()
 }
 
-// TestGossipOff: without an address nothing listens, and nodes say so.
-func TestGossipOff(t *testing.T) {
+// A node without gossip and the leader that admits it both warn, but only if other nodes gossip.
+func TestGossipDisabled(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
-	c := startCluster(t, 1, 1)
-	r, err := kvdv1.NewGossipClient(c.conns[0]).Liveness(testContext(t), &kvdv1.LivenessRequest{})
-	require.NoError(t, err)
-	require.False(t, r.GetEnabled())
-	require.Empty(t, r.GetNodes())
-	_, err = os.Stat(filepath.Join(c.cfgs[0].DataDir, gossipFile))
-	require.ErrorIs(t, err, os.ErrNotExist)
-}
-
-// A node that does not gossip says so where others do, and so does the leader that lets it
-// in; where nobody gossips nothing is said.
-func TestGossipMissingIsSaid(t *testing.T) {
-	t.Parallel()
-	const mine, theirs = "other nodes gossip and this one does not", "a node joins that does not gossip"
-	for _, gossips := range []bool{true, false} {
-		first, second := &syncBuffer{}, &syncBuffer{}
+	for _, seedGossips := range []bool{true, false} {
 		c := newTestCluster(t, testConfigs(t, 1, 1))
-		c.cfgs[0].NodeID, c.cfgs[0].Peers = 0, nil
-		if gossips {
-			gossiping(&c.cfgs[0])
+		if seedGossips {
+			withGossip(&c.cfgs[0])
 		}
-		c.cfgs[0].Logger = slog.New(slog.NewTextHandler(first, nil))
-		require.NoError(t, c.start(0))
-		by := c.grow(c.nodes[0].Address())
-		c.cfgs[by].Logger = slog.New(slog.NewTextHandler(second, nil))
-		require.NoError(t, c.start(by))
-		if gossips {
-			eventually(t, "it says so", func() bool { return strings.Contains(second.String(), mine) })
-			require.Contains(t, first.String(), theirs)
-			require.Contains(t, second.String(), "127.0.1.0:", "where they do")
-		} else {
-			require.Empty(t, c.nodes[by].askContacts(testContext(t)), "what it goes by")
-			require.NotContains(t, second.String(), mine)
-			require.NotContains(t, first.String(), theirs)
+		c.grow(c.cfgs[0].ListenAddr)
+		logs := []*syncBuffer{{}, {}}
+		for i, log := range logs {
+			c.cfgs[i].Logger = slog.New(slog.NewTextHandler(log, nil))
+			c.mustStart(i)
 		}
-		require.NotContains(t, first.String(), mine, "it gossips, or nobody does")
-		for i := range c.nodes {
-			c.stopNode(i)
+		for _, log := range logs {
+			eventually(t, "the warning matches the seed's configuration", func() bool {
+				return strings.Contains(log.String(), "--gossip-listen") == seedGossips
+			})
 		}
+		require.Equal(t, seedGossips, strings.Contains(logs[1].String(), "127.0.1.1:"))
+		resp, err := kvdv1.NewGossipClient(c.conns[1]).Liveness(testContext(t), &kvdv1.LivenessRequest{})
+		require.NoError(t, err)
+		require.False(t, resp.GetEnabled())
+		require.Empty(t, resp.GetNodes())
+		require.NoFileExists(t, filepath.Join(c.cfgs[1].DataDir, "gossip.json"))
 	}
 }
 
-// TestGossipFindsMovedNode: a node of a static cluster comes back at another address, of
-// which the others' configuration knows nothing.
+// Configured peer addresses override the registry, so only gossip can find a static node that moved.
 func TestGossipFindsMovedNode(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
-	c := startCluster(t, 3, 2, gossiping)
-	c.soundsLike(0, 3, isAlive)
-	c.soundsLike(1, 3, isAlive)
+	c := startCluster(t, 3, 2, withGossip)
+	c.awaitAllAlive()
 	c.stopNode(2)
-	old := c.cfgs[2].ListenAddr
-	moved := freeAddrs(t, 1)[0]
-	c.cfgs[2].ListenAddr = moved
-	c.cfgs[2].Peers = slices.Clone(c.cfgs[2].Peers)
-	c.cfgs[2].Peers[2].Address = moved
-	require.NoError(t, c.start(2))
-	require.Equal(t, old, c.cfgs[0].Peers[2].Address)
-	eventually(t, "the others know where it is", func() bool {
-		return c.liveness(0, 3).GetAddress() == moved && c.liveness(1, 3).GetAddress() == moved
+	cfg := &c.cfgs[2]
+	cfg.ListenAddr, cfg.Peers = freeAddrs(t, 1)[0], slices.Clone(cfg.Peers)
+	cfg.Peers[2].Address = cfg.ListenAddr
+	c.mustStart(2)
+	eventually(t, "gossip spreads the new address", func() bool {
+		return c.liveness(0, 3).GetAddress() == cfg.ListenAddr && c.liveness(1, 3).GetAddress() == cfg.ListenAddr
 	})
-	// The leader of group 0 has to reach it for this.
-	_, err := kvdv1.NewClusterClient(c.conns[0]).CreateNamespace(testContext(t), &kvdv1.CreateNamespaceRequest{Name: "after"})
-	require.NoError(t, err)
-	require.NoError(t, c.nodes[2].awaitNamespace(testContext(t), "after"))
+	c.replicateNamespace(0, "moved")
 }
 
-// TestGossipDecidesNothing: a node that all others call dead stays a voter, and its vote
-// counts when another one is really gone.
-func TestGossipDecidesNothing(t *testing.T) {
+// A node that gossip reports as dead keeps its vote.
+func TestGossipDoesNotAffectQuorum(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
-	c := startCluster(t, 3, 2, gossiping)
-	c.soundsLike(0, 3, isAlive)
-	c.soundsLike(1, 3, isAlive)
-	require.NoError(t, c.nodes[2].closeGossip())
-	c.soundsLike(0, 3, isDead)
-	c.soundsLike(1, 3, isDead)
+	c := startCluster(t, 3, 2, withGossip)
+	c.awaitAllAlive()
+	require.NoError(t, c.nodes[2].gossip.Close())
+	c.awaitLiveness(0, 3, gossipDead)
+	c.awaitLiveness(1, 3, gossipDead)
 	c.stopNode(1)
-	eventually(t, "the two that are left decide", func() bool {
-		_, err := kvdv1.NewClusterClient(c.conns[0]).CreateNamespace(testContext(t), &kvdv1.CreateNamespaceRequest{Name: "after"})
-		return err == nil || rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_ALREADY_EXISTS
-	})
+	c.replicateNamespace(0, "quorum")
 	require.ElementsMatch(t, []uint64{1, 2, 3}, c.nodes[0].host.Group(0).Status().Conf.GetVoters())
 }
 
-// TestGossipNotTheRecorded: who has the key and a cluster's id, but not the incarnation
-// that is recorded for the node, is nobody's node.
-func TestGossipNotTheRecorded(t *testing.T) {
+// A member that restarts with a different key, or none, still serves but is excluded from gossip.
+func TestGossipKeyMismatch(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
-	c := startCluster(t, 1, 1, gossiping)
-	n := c.nodes[0]
-	key, _, err := n.loadGossipKey(n.ClusterID())
-	require.NoError(t, err)
-	start := func(id, incarnation uint64) *gossip.Gossip {
-		g, err := gossip.Start(gossip.Config{
-			ClusterID: n.ClusterID(), NodeID: id, Incarnation: incarnation, Generation: 1, Key: key, ListenAddr: "127.0.0.1:0", Timing: gossip.Loopback(),
-			Logger: testLogger(t),
-		})
-		require.NoError(t, err)
-		t.Cleanup(func() { require.NoError(t, g.Close()) })
-		_, err = g.Join(context.Background(), n.gossip.Load().g.Addr().String())
-		require.NoError(t, err)
-		return g
+	key := secretFile(t, strings.Repeat("ab", 32))
+	c := startCluster(t, 3, 1, withGossip, func(cfg *Config) { cfg.Gossip.KeyFile = key })
+	c.awaitAllAlive()
+	rejected := func() float64 {
+		return c.gossipMetric(0, "rejected_total", "key") + c.gossipMetric(1, "rejected_total", "key")
 	}
-	start(1, n.identity.Load().Incarnation()+1)
-	eventually(t, "it is refused", func() bool { return n.gossip.Load().g.Stats().RefusedMember > 0 })
-	require.Empty(t, n.gossip.Load().g.Members())
-	start(2, 77) // a node that joins may be heard before it is recorded
-	c.soundsLike(0, 2, isAlive)
-	n.known.Store(&directory{index: 1, nodes: []*kvdv1.NodeRecord{{NodeId: 2, Incarnation: 78}}})
-	require.Equal(t, kvdv1.LivenessState_LIVENESS_STATE_UNSPECIFIED, c.liveness(0, 2).GetState(), "and is not taken for the one that then is")
-	n.known.Store(nil)
-}
-
-func TestGossipGeneration(t *testing.T) {
-	t.Parallel()
-	c := startCluster(t, 1, 1, gossiping)
-	generation := func() uint64 { return c.nodes[0].gossip.Load().load().Generation }
-	last := generation()
-	for range 2 {
-		c.stopNode(0)
-		require.NoError(t, c.start(0))
-		require.Greater(t, generation(), last)
-		last = generation()
-	}
-	// A clock that was set back.
-	c.stopNode(0)
-	require.NoError(t, os.WriteFile(filepath.Join(c.cfgs[0].DataDir, gossipFile), []byte(`{"generation": 9999999999999999}`), 0o600))
-	require.NoError(t, c.start(0))
-	require.EqualValues(t, 10000000000000000, generation())
-	// Damaged: the clock gives it, and the node says so.
-	c.stopNode(0)
-	require.NoError(t, os.WriteFile(filepath.Join(c.cfgs[0].DataDir, gossipFile), []byte(`{"gener`), 0o600))
-	var log bytes.Buffer
-	c.cfgs[0].Logger = slog.New(slog.NewTextHandler(&log, nil))
-	require.NoError(t, c.start(0))
-	require.NotZero(t, generation())
-	c.stopNode(0)
-	require.Contains(t, log.String(), "what was remembered of gossip is lost")
-}
-
-func TestGossipSettings(t *testing.T) {
-	t.Parallel()
-	dir := t.TempDir()
-	file := func(name, content string, mode os.FileMode) string {
-		path := filepath.Join(dir, name)
-		require.NoError(t, os.WriteFile(path, []byte(content), mode))
-		return path
-	}
-	key := file("key", strings.Repeat("ab", 32), 0o600)
-	for name, x := range map[string]struct {
-		change func(*Config)
-		want   string
-	}{
-		"a key for nothing": {func(c *Config) { c.Gossip = GossipConfig{KeyFile: key} }, "gossip-key-file without gossip-listen"},
-		"a name":            {func(c *Config) { c.Gossip.Listen = "localhost:1" }, "want IP:PORT"},
-		"no port":           {func(c *Config) { c.Gossip.Listen = "127.0.0.1" }, "want IP:PORT"},
-		"not a key":         {func(c *Config) { c.Gossip.KeyFile = file("short", "abcd", 0o600) }, "is not 32 bytes in base64 or hexadecimal"},
-		"for all to read":   {func(c *Config) { c.Gossip.KeyFile = file("open", strings.Repeat("ab", 32), 0o644) }, "want 0600"},
-		"no such file":      {func(c *Config) { c.Gossip.KeyFile = dir + "/none" }, "no such file"},
-		"nowhere":           {func(c *Config) { c.Gossip.Listen = "192.0.2.1:1" }, "gossip can not listen on 192.0.2.1:1"},
-		"everywhere, any":   {func(c *Config) { c.Gossip.Listen = "0.0.0.0:0" }, "it is not known how others reach it"},
-	} {
-		t.Run(name, func(t *testing.T) {
-			cfg := testConfigs(t, 1, 1)[0]
-			gossiping(&cfg)
-			x.change(&cfg)
-			n, err := Start(testContext(t), cfg)
-			require.Nil(t, n)
-			require.ErrorIs(t, err, ErrConfig)
-			require.ErrorContains(t, err, x.want)
-		})
-	}
-	// Two nodes with one key and one without.
-	c := startCluster(t, 3, 1, gossiping, func(cfg *Config) {
-		if cfg.NodeID != 3 {
-			cfg.Gossip.KeyFile = key
+	for _, otherKey := range []string{secretFile(t, strings.Repeat("cd", 32)), ""} {
+		c.stopNode(2)
+		before := rejected()
+		c.cfgs[2].Gossip.KeyFile = otherKey
+		c.mustStart(2)
+		eventually(t, "the other nodes reject the key", func() bool { return rejected() > before })
+		for i := range 2 {
+			require.Equal(t, gossipUnknown, c.liveness(2, uint64(i+1)).GetState())
+			c.awaitLiveness(i, 3, gossipUnknown, gossipLeft, gossipDead)
+			c.awaitLiveness(i, uint64(2-i), gossipAlive)
 		}
-	})
-	c.soundsLike(0, 2, isAlive)
-	eventually(t, "another key is refused", func() bool {
-		return c.nodes[0].gossip.Load().g.Stats().RefusedKey+c.nodes[1].gossip.Load().g.Stats().RefusedKey > 0
-	})
-	require.Equal(t, kvdv1.LivenessState_LIVENESS_STATE_UNSPECIFIED, c.liveness(0, 3).GetState())
-	require.Equal(t, kvdv1.LivenessState_LIVENESS_STATE_UNSPECIFIED, c.liveness(2, 1).GetState())
-}
-
-// Who joins with another key of gossip than the cluster's is refused, and nothing changes.
-func TestJoinWithAnotherGossipKey(t *testing.T) {
-	t.Parallel()
-	dir := t.TempDir()
-	file := func(digits string) string {
-		path := filepath.Join(dir, digits)
-		require.NoError(t, os.WriteFile(path, []byte(strings.Repeat(digits, 32)), 0o600))
-		return path
+		eventually(t, "the node's Raft stream connects", func() bool { return c.member(3).GetLive() })
 	}
-	for name, x := range map[string]struct{ cluster, joiner, says string }{
-		"another":        {file("ab"), file("cd"), "the gossip-key-file of the new node is not that of node 1"},
-		"none":           {file("ab"), "", "node 1 has a gossip-key-file, and the new node has none"},
-		"one too many":   {"", file("cd"), "the new node has a gossip-key-file, and node 1 has none"},
-		"the same":       {file("ab"), file("ab"), ""},
-		"none on either": {"", "", ""},
-	} {
-		t.Run(name, func(t *testing.T) {
-			c := newTestCluster(t, testConfigs(t, 1, 1))
-			c.cfgs[0].NodeID, c.cfgs[0].Peers = 0, nil
-			gossiping(&c.cfgs[0])
-			c.cfgs[0].Gossip.KeyFile = x.cluster
-			require.NoError(t, c.start(0))
-			by := c.grow(c.nodes[0].Address())
-			gossiping(&c.cfgs[by])
-			c.cfgs[by].Gossip.KeyFile = x.joiner
-			err := c.start(by)
-			if x.says == "" {
-				require.NoError(t, err)
-				c.soundsLike(0, 2, isAlive)
-				return
-			}
-			require.ErrorIs(t, err, ErrRefused)
-			require.ErrorContains(t, err, x.says)
-			require.ErrorContains(t, err, "Nothing was changed")
-			require.False(t, c.nodes[0].registry.Written())
-			_, err = os.Stat(filepath.Join(c.cfgs[by].DataDir, datadir.IdentityFile))
-			require.ErrorIs(t, err, os.ErrNotExist)
-			c.cfgs[by].Gossip = GossipConfig{}
-			require.NoError(t, c.start(by), "a node need not gossip")
-		})
-	}
-}
-
-// A node that is started with another key serves all the same, and neither hears it the
-// others nor they it: by that kvctl cluster health knows it (gossip_unheard).
-func TestGossipWithAnotherKey(t *testing.T) {
-	t.Parallel()
-	dir := t.TempDir()
-	key := func(name, digits string) string {
-		path := filepath.Join(dir, name)
-		require.NoError(t, os.WriteFile(path, []byte(strings.Repeat(digits, 32)), 0o600))
-		return path
-	}
-	ours, other := key("ours", "ab"), key("other", "cd")
-	c := startCluster(t, 3, 1, gossiping, func(cfg *Config) { cfg.Gossip.KeyFile = ours })
-	for i := range 3 {
-		for id := uint64(1); id <= 3; id++ {
-			c.soundsLike(i, id, isAlive)
-		}
-	}
-	c.stopNode(2)
-	c.cfgs[2].Gossip.KeyFile = other
-	require.NoError(t, c.start(2))
-	eventually(t, "the others refused what it sends", func() bool {
-		s := c.nodes[2].gossip.Load().g.Stats()
-		return s.RefusedKey > 0 || c.nodes[0].gossip.Load().g.Stats().RefusedKey+c.nodes[1].gossip.Load().g.Stats().RefusedKey > 0
-	})
-	for id := uint64(1); id <= 2; id++ {
-		require.Equal(t, kvdv1.LivenessState_LIVENESS_STATE_UNSPECIFIED, c.liveness(2, id).GetState(), "node 3 of node %d", id)
-		c.soundsLike(int(id-1), 3, kvdv1.LivenessState_LIVENESS_STATE_UNSPECIFIED, isLeft, isDead)
-		c.soundsLike(int(id-1), 3-id, isAlive)
-	}
-	eventually(t, "it is heard otherwise", func() bool { return c.member(3).GetLive() })
 }

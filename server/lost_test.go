@@ -61,9 +61,6 @@ func TestLostNodeThatWasNeverHeard(t *testing.T) {
 	}
 	by := c.grow(c.nodes[0].Address())
 	require.NoError(t, c.start(by))
-	for _, n := range c.nodes[:2] {
-		require.Nil(t, n.lastWords.get(3))
-	}
 	within(t, time.Minute, "it is replaced as well", func() bool {
 		return c.spread(shards, func(v []uint64) bool { return slices.Equal(v, []uint64{1, 2, 4}) })
 	})
@@ -77,9 +74,6 @@ func TestLostNodeIsDecommissioned(t *testing.T) {
 	c := startCluster(t, 4, shards)
 	c.stopNode(3)
 	c.leadMeta(0)
-	for _, n := range c.nodes[:3] {
-		n.forgetWords()
-	}
 	_, err := c.cluster(0).Drain(testContext(t), &kvdv1.DrainRequest{NodeId: 2, LeadersOnly: true})
 	require.ErrorContains(t, err, "node 4 at "+c.cfgs[3].ListenAddr+" does not answer, and whether its version can be in a cluster that grows is not known")
 	require.False(t, c.nodes[0].registry.Written())

@@ -23,6 +23,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/server/internal/kv"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/membership"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/peer"
 	"github.com/kvd-io/kvd/server/internal/replica"
@@ -36,17 +37,14 @@ type Node struct {
 	kvdv1.UnimplementedClusterServer
 	kvdv1.UnimplementedPeerServer
 
-	cfg       Config
-	log       *slog.Logger
-	bootID    uint64
-	started   time.Time
-	advertise string
+	cfg     Config
+	log     *slog.Logger
+	bootID  uint64
+	started time.Time
 
-	dir       *datadir.Dir
-	identity  atomic.Pointer[datadir.Identity]
-	adoptMu   sync.Mutex // held by who writes the identity
-	activated chan struct{}
-	stopOnce  sync.Once
+	dir      *datadir.Dir
+	identity identityShim
+	stopOnce sync.Once
 
 	engine     *engine.Engine
 	arena      *arena.Arena
@@ -55,15 +53,14 @@ type Node struct {
 	sender     *snapshotSender
 	transport  raft.Transport // peers, but in a Core
 	core       *CoreConfig    // nil: this is a whole node
-	boots      *boots
+	boots      identityShim
 	export     *exporter
 	namespaces *meta.Namespaces
 	registry   *meta.Registry
 	shardMap   *meta.ShardMap
-	gossip     atomic.Pointer[gossiper]  // nil: this node does not gossip
-	known      atomic.Pointer[directory] // nil: what the manifest says
-	kept       atomic.Pointer[domains]   // nil: what is recorded
-	moved      sync.Map                  // addresses that members gave themselves, by node id: see meet
+	members    *membership.Manager
+	registrar  *membership.Registrar
+	gossip     *membership.Gossip
 	meta       *fsm.StateMachine
 	metaClient *meta.Client                                // usable once the groups are open
 	shards     atomic.Pointer[map[uint32]*replica.Replica] // replaced, never changed
@@ -88,8 +85,7 @@ type Node struct {
 	life    *lifecycle.State
 	limiter *admission.Limiter
 
-	lost        lostNodes // as keep sees it
-	lastWords   lastWords
+	lost        lostNodes     // as keep sees it
 	stewardWake chan struct{} // capacity 1
 	moving      chan struct{} // capacity 1: a node is being drained or taken out; see moveNode
 	moverWake   chan struct{} // capacity 1
@@ -103,7 +99,7 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 		return nil, err
 	}
 	cfg = cfg.withDefaults()
-	n := newNode(cfg, randomID(), nil)
+	n := newNode(cfg, membership.RandomID(), nil)
 	if err := n.start(ctx); err != nil {
 		return nil, errors.Join(err, n.release())
 	}
@@ -113,18 +109,41 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientConnInterface, error)) *Node {
 	n := &Node{
 		cfg: cfg, log: cfg.Logger, bootID: bootID, started: cfg.Clock.Now(),
-		activated: make(chan struct{}, 1), life: lifecycle.New(cfg.Logger), metaClient: &meta.Client{}, limiter: admission.NewLimiter(admission.DefaultLimits),
+		life: lifecycle.New(cfg.Logger), metaClient: &meta.Client{}, limiter: admission.NewLimiter(admission.DefaultLimits),
 		stewardWake: make(chan struct{}, 1), moving: make(chan struct{}, 1), moverWake: make(chan struct{}, 1),
 		sessions: newSessions(), metrics: newMetrics(), leaders: newLeaderNews(), topology: newTopology(),
 		disk: datadir.NewDiskMonitor(cfg.FS, cfg.DataDir, cfg.MinFreeDisk),
 	}
 	throttled := func(d time.Duration) { n.metrics.snapshotThrottled.Add(d.Seconds()) }
 	n.pace, n.intake = newPace(cfg.SnapshotRate, throttled), newPace(cfg.SnapshotRate, throttled)
-	n.peers, n.boots, n.export = n.newPeers(dialNode), newBoots(cfg.Clock.Now), newExporter(n)
+	n.initMembership(dialNode)
+	n.export = newExporter(n)
 	n.shards.Store(&map[uint32]*replica.Replica{})
 	n.sender = newSnapshotSender(n)
 	n.transport = raftTransport{n.peers, n.sender}
 	return n
+}
+
+func (n *Node) initMembership(dialNode func(raft.NodeID) (grpc.ClientConnInterface, error)) {
+	cfg := n.cfg
+	n.members = membership.New(membership.Config{
+		NodeID: cfg.NodeID, BootID: n.bootID, Version: cfg.Version,
+		Peers: cfg.Peers, Bootstrap: cfg.Bootstrap, Join: cfg.Join, Shards: cfg.Shards, Replication: cfg.Replication,
+		Zone: cfg.Zone, Rack: cfg.Rack, Host: cfg.Host, NoZone: cfg.NoZone, NoRack: cfg.NoRack,
+		BootstrapTimeout: cfg.BootstrapTimeout, DuplicateTimeout: cfg.TwinPatience,
+		OnConflict: func() { n.sessions.evictAll("another process has this node's identity") },
+		Transport: peer.Config{
+			OnUnreachable: func(id raft.NodeID) { n.host.ReportUnreachable(id) },
+			Credentials:   func() []grpc.DialOption { return n.creds.DialOptions() },
+			Dial:          cfg.Dial, DialNode: dialNode, Logger: n.log, Metrics: n.metrics.registry,
+		},
+		Lookup: cfg.Lookup, Life: n.life, Clock: cfg.Clock, Logger: n.log,
+	})
+	n.peers = n.members.Transport()
+	n.gossip = membership.NewGossip(n.members, cfg.Gossip)
+	n.registrar = membership.NewRegistrar(n.members, n.gossip, n.metaClient)
+	n.identity, n.boots = identityShim{n.members}, identityShim{n.members}
+	n.members.Subscribe(n.topology.stir)
 }
 
 // start reads as the story of a node's start. Each step needs those before it.
@@ -139,32 +158,36 @@ func (n *Node) start(ctx context.Context) (err error) {
 	if err := n.dir.Fence(ctx, n.cfg.FenceDelay, n.log); err != nil {
 		return err
 	}
-	id, err := n.dir.LoadIdentity()
-	if err != nil {
+	if err := n.members.Load(n.dir); err != nil {
 		return err
 	}
 	if err := n.checkFormats(); err != nil {
 		return err
 	}
+	id := n.members.Identity()
 	if id != nil {
-		n.identity.Store(id)
 		// The default is nobody's wish.
 		if have := id.Manifest.GetShards(); have != n.cfg.Shards && n.cfg.Shards != defaultShards {
 			n.log.Warn("the number of shards was fixed when the cluster was made; the configured one means nothing", "shards", have, "configured", n.cfg.Shards)
 		}
 	}
-	if err := n.findOut(id); err != nil {
-		return err
-	}
 	if err := n.listen(); err != nil {
 		return err
 	}
+	if err := n.gossip.Prepare(ctx, n.creds.PeerProof); err != nil {
+		return fmt.Errorf("%w: %w", ErrConfig, err)
+	}
 	if id == nil && len(n.cfg.Join) > 0 {
 		// The transports need the node's id; what can not be is found before it has one.
-		if err := n.tryOut(ctx); err != nil {
+		err := n.export.open()
+		for _, t := range n.export.targets {
+			err = errors.Join(err, t.Close())
+		}
+		n.export.targets = nil
+		if err != nil {
 			return err
 		}
-		if err := n.join(ctx); err != nil {
+		if err := n.members.Join(ctx, n.gossip); err != nil {
 			return err
 		}
 	}
@@ -175,13 +198,10 @@ func (n *Node) start(ctx context.Context) (err error) {
 	}
 	// Peers may say hello, adopt and activate from here on; everyone else is told that
 	// the node is starting.
-	if err := n.joinCluster(ctx); err != nil {
+	if err := n.members.Establish(ctx); err != nil {
 		return err
 	}
-	if err := n.keepDomains(); err != nil {
-		return err
-	}
-	if err := n.openGossip(ctx); err != nil {
+	if err := n.gossip.Start(ctx, n.export.names(), n.metrics.registry); err != nil {
 		return err
 	}
 	if err := n.openStorage(); err != nil {
@@ -190,7 +210,7 @@ func (n *Node) start(ctx context.Context) (err error) {
 	if err := n.openGroups(); err != nil {
 		return err
 	}
-	if err := n.markOpened(); err != nil {
+	if err := n.members.MarkOpened(); err != nil {
 		return err
 	}
 	n.metrics.registry.MustRegister(newNodeCollector(n))
@@ -199,17 +219,16 @@ func (n *Node) start(ctx context.Context) (err error) {
 	}
 	n.openServices()
 	n.life.Set(lifecycle.Hosting)
-	// From here on learn sees to it; what was known before may have come when nobody could be
-	// asked, and is no news to it any more.
-	if mine := n.directory().find(n.id()); mine.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
-		return fmt.Errorf("%w: %s", ErrRefused, goneAdvice(mine))
+	if err := n.members.CheckNotRemoved(); err != nil {
+		return err
 	}
 	if n.identity.Load().Joined == 0 {
 		n.life.Set(lifecycle.Ready)
 	}
 	n.host.Start()
-	n.greet() // their answers may end it again: see beginDoubt
-	if err := n.awaitRegistry(ctx); err != nil {
+	n.members.ConnectPeers()
+	n.life.Go(n.registrar.Run)
+	if err := n.registrar.AwaitRegistered(ctx, n.registry); err != nil {
 		return err
 	}
 	n.life.Set(lifecycle.Serving)
@@ -221,11 +240,8 @@ func (n *Node) start(ctx context.Context) (err error) {
 	n.life.Go(n.steward)
 	n.life.Go(n.mover)
 	n.life.Go(n.keep)
-	if n.cfg.Gossip.Listen == "" {
-		n.life.Go(n.warnOfSilence)
-	}
 	n.log.Info("node serves", "cluster", n.identity.Load().Manifest.GetClusterId(), "node", n.id(), "boot", fmt.Sprintf("%016x", n.bootID),
-		"address", n.advertise, "transports", n.export.names(), "shards", len(n.localShards()))
+		"address", n.members.Address(), "transports", n.export.names(), "shards", len(n.localShards()))
 	return nil
 }
 
@@ -235,37 +251,7 @@ func (n *Node) checkFormats() error {
 	if _, err := n.replicaList().loadReplicas(); err != nil {
 		return err
 	}
-	kept, err := n.loadDomains()
-	if err != nil {
-		return err
-	}
-	n.kept.Store(kept)
 	return engine.CheckFormat(n.cfg.FS, n.cfg.DataDir)
-}
-
-// findOut takes what can be known of this node's id and of the others before anyone is
-// asked. id may be nil.
-func (n *Node) findOut(id *datadir.Identity) error {
-	if id == nil {
-		switch {
-		case n.cfg.NodeID == 0 && n.cfg.Bootstrap:
-			n.cfg.NodeID = 1
-		case n.cfg.NodeID == 0 && len(n.cfg.Join) == 0:
-			return fmt.Errorf("%w: %s is empty: start this node with --bootstrap to make a new cluster, or with --join to come into one", ErrRefused, n.cfg.DataDir)
-		case n.cfg.NodeID != 0 && len(n.cfg.Join) > 0:
-			return fmt.Errorf("%w: %s is empty, and a node that joins is given its id by the cluster: leave out that it is node %d. If node %d lost its directory, decommission it: a voter that forgets may vote twice", ErrRefused, n.cfg.DataDir, n.cfg.NodeID, n.cfg.NodeID)
-		}
-		return nil
-	}
-	known, err := loadDirectory(n.dir)
-	if err != nil {
-		n.log.Warn("what was known of the other nodes is lost; they are looked for at the addresses that the cluster began with, and at those to join", "err", err)
-		return nil
-	}
-	if known != nil {
-		n.known.Store(known)
-	}
-	return nil
 }
 
 func (n *Node) listen() (err error) {
@@ -278,27 +264,15 @@ func (n *Node) listen() (err error) {
 	case err != nil:
 		return fmt.Errorf("%w: listen on %s: %w", ErrConfig, n.cfg.ListenAddr, err)
 	}
-	n.advertise = n.advertised()
-	if len(n.cfg.Peers) == 0 {
-		n.cfg.Peers = n.alone()
-	}
+	n.members.SetAddress(n.advertised())
 	n.api.Serve(n.listener, func(r grpc.ServiceRegistrar) {
 		kvdv1.RegisterAccessServer(r, n)
 		kvdv1.RegisterClusterServer(r, n)
 		kvdv1.RegisterPeerServer(r, n)
-		kvdv1.RegisterGossipServer(r, gossipService{n: n})
+		kvdv1.RegisterGossipServer(r, gossipService{Gossip: n.gossip})
 		kvdv1.RegisterOperatorServer(r, operatorService{n: n})
 	})
 	return nil
-}
-
-// alone is what stands for peers where none are configured: this node, whose id is not
-// known yet where it joins.
-func (n *Node) alone() []PeerConfig {
-	if n.id() == 0 {
-		return nil
-	}
-	return []PeerConfig{{NodeID: n.id(), Address: n.advertise}}
 }
 
 // advertised is the address under which others reach this node: what the configuration
@@ -376,16 +350,8 @@ func (n *Node) groupHere(g raft.GroupID) (*raft.Group, *fsm.StateMachine) {
 // Fatal yields the error that the node can not go on with. The owner should Stop it.
 func (n *Node) Fatal() <-chan error { return n.life.Fatal() }
 
-// id is this node's; 0: it has none yet.
-func (n *Node) id() uint64 {
-	if id := n.identity.Load(); id != nil {
-		return id.NodeID
-	}
-	return n.cfg.NodeID
-}
-
 // Address is how others reach the node's gRPC.
-func (n *Node) Address() string { return n.advertise }
+func (n *Node) Address() string { return n.members.Address() }
 
 // ClusterID of the cluster that the node belongs to.
 func (n *Node) ClusterID() string { return n.identity.Load().Manifest.GetClusterId() }
@@ -400,7 +366,8 @@ func (n *Node) Stop(ctx context.Context) (err error) {
 
 func (n *Node) stop(ctx context.Context) error {
 	n.life.Drain()
-	left := n.leaveGossip(ctx)
+	var leaving sync.WaitGroup
+	leaving.Go(func() { n.gossip.Leave(ctx) })
 	// A proposal that is under way when leadership goes has an unknown outcome. So
 	// there are none: for the moment of the hand-over, new ones are told to try again.
 	drained, cancel := context.WithTimeout(ctx, time.Duration(n.cfg.ElectionTicks)*n.cfg.TickInterval)
@@ -418,7 +385,7 @@ func (n *Node) stop(ctx context.Context) error {
 	}
 	n.life.StopStreams()
 	n.api.Drain(ctx)
-	<-left
+	leaving.Wait()
 	return n.release()
 }
 
@@ -472,7 +439,7 @@ func (n *Node) release() error {
 		sh.Record.Retire()
 	}
 	n.life.Cancel()
-	errs = append(errs, n.closeGossip())
+	errs = append(errs, n.gossip.Close())
 	n.peers.StopStreams()
 	n.sender.cancel()
 	// Before the handlers are waited for: one may wait for the end of a group, which does not

@@ -55,7 +55,7 @@ func (n *Node) openGroups() (err error) {
 	if err := n.ensureInitialState(m, local); err != nil {
 		return err
 	}
-	n.namespaces, n.registry = meta.NewNamespaces(n.arena), meta.NewRegistry(m, n.learn)
+	n.namespaces, n.registry = meta.NewNamespaces(n.arena), meta.NewRegistry(m, n.members.Update)
 	n.shardMap = meta.NewShardMap(m, n.wakeMover)
 	n.meta = fsm.New(0, n.engine.Group(0), meta.State{
 		Namespaces: n.namespaces, Tokens: n.tokens, Registry: n.registry, Shards: n.shardMap, Store: n.engine.Group(0),
@@ -76,22 +76,6 @@ func (n *Node) openGroups() (err error) {
 		}
 	}
 	n.goOnReceiving()
-	return nil
-}
-
-// markOpened remembers that every group has a durable hard state.
-func (n *Node) markOpened() error {
-	n.adoptMu.Lock()
-	defer n.adoptMu.Unlock()
-	id := *n.identity.Load()
-	if id.Opened {
-		return nil
-	}
-	id.Opened = true
-	if err := n.dir.SaveIdentity(&id); err != nil {
-		return err
-	}
-	n.identity.Store(&id)
 	return nil
 }
 

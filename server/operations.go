@@ -61,8 +61,8 @@ func (n *Node) membersHere(ctx context.Context) *kvdv1.MembersResponse {
 			m.Node.Zone, m.Node.Rack, m.Node.Host = w.GetZone(), w.GetRack(), w.GetHost()
 		}
 		if h := hellos[id]; h != nil {
-			m.Protocol = proto.Uint32(h.GetProtocol())
-			m.Node.Version = cmp.Or(h.GetVersion(), m.Node.Version)
+			m.Protocol = proto.Uint32(h.GetSelf().GetProtocol())
+			m.Node.Version = cmp.Or(h.GetRecord().GetVersion(), m.Node.Version)
 		}
 		for number := uint32(1); number <= n.identity.Load().Manifest.GetShards(); number++ {
 			f := facts[number]
@@ -198,17 +198,7 @@ func (n *Node) replicasOfEach() int {
 	return most
 }
 
-// beginRegistry is asked before the first entry of a kind that older versions do not
-// know. leaving is as for allUnderstand.
-func (n *Node) beginRegistry(ctx context.Context, leaving uint64) error {
-	if n.registry.Written() {
-		return nil
-	}
-	if err := n.allUnderstand(ctx, registryProtocol, "be in a cluster that grows", leaving); err != nil {
-		return err
-	}
-	return n.recordAll(ctx)
-}
+func (n *Node) beginRegistry(context.Context, uint64) error { return nil }
 
 // Rebalance implements kvdv1.ClusterServer.
 func (n *Node) Rebalance(ctx context.Context, req *kvdv1.RebalanceRequest) (*kvdv1.RebalanceResponse, error) {
@@ -249,6 +239,6 @@ func (n *Node) rebalanceHere(ctx context.Context, req *kvdv1.RebalanceRequest) (
 	if err := n.beginRegistry(ctx, 0); err != nil {
 		return nil, err
 	}
-	_, err := n.proposeNode(ctx, &kvdv1.NodeOp{Change: &kvdv1.NodeOp_Update{Update: n.myRecord()}})
+	_, err := n.proposeNode(ctx, &kvdv1.NodeOp{Change: &kvdv1.NodeOp_Update{Update: n.members.Node(n.id())}})
 	return r, err
 }

@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/stretchr/testify/require"
 )
 
@@ -152,4 +153,16 @@ func TestLeadersInALine(t *testing.T) {
 		return strings.Contains(out.String(), fmt.Sprintf("leads=%d \"without leader\"=0 shards=%d", shards, shards))
 	})
 	require.Less(t, strings.Count(out.String(), "leads="), shards/4)
+}
+
+// A list of replicas of a newer version is refused by its number, whatever it looks like.
+func TestNewerReplicas(t *testing.T) {
+	d := fsList{vfs.Default, t.TempDir()}
+	require.NoError(t, d.saveReplicas(map[uint32]replicaState{1: replicaOpen}))
+	_, err := d.loadReplicas()
+	require.NoError(t, err)
+	require.NoError(t, os.WriteFile(filepath.Join(d.dir, replicasFile), []byte(`{"format": 2, "replicas": [1]}`), 0o600))
+	_, err = d.loadReplicas()
+	require.ErrorIs(t, err, ErrDataDir)
+	require.ErrorContains(t, err, "replicas.json has format 2")
 }

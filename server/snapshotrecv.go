@@ -17,6 +17,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/membership"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/engine"
 )
@@ -258,8 +259,8 @@ func (n *Node) Snapshot(s kvdv1.Peer_SnapshotServer) error {
 		return rpcerr.ErrStarting
 	}
 	// The state of a copy would be as old as the copy.
-	if len(n.boots.others(h.GetFrom().GetNodeId(), h.GetFrom().GetBootId())) > 0 {
-		return failTwin(h.GetFrom().GetNodeId())
+	if n.members.HasOtherBoot(h.GetFrom()) {
+		return membership.DuplicateStatus(h.GetFrom().GetNodeId())
 	}
 	refuse := func(format string, args ...any) error {
 		return s.SendAndClose(&kvdv1.SnapshotAck{RejectReason: fmt.Sprintf(format, args...)})

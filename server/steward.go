@@ -37,7 +37,6 @@ func (n *Node) steward(ctx context.Context) {
 		if !n.registry.Written() {
 			continue // the cluster is as its manifest says
 		}
-		n.announce(ctx)
 		if n.host.Group(0).Status().Leading {
 			n.tendMeta(ctx)
 			n.leaveLead(ctx)

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"golang.org/x/sync/errgroup"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/placement"
@@ -47,71 +46,6 @@ func TestFullLeaderOfMovingShard(t *testing.T) {
 	within(t, 30*time.Second, "another leads, and takes writes", func() bool {
 		_, err := c.put("key", "again", nil)
 		return err == nil
-	})
-}
-
-// Two of three nodes were on hosts that died, and are started elsewhere with --join at once. The
-// third still has their old streams open, which end by their keep-alive alone: it takes the new
-// processes for possible copies as long.
-func TestMovedWhileOldStreamsLive(t *testing.T) {
-	t.Parallel()
-	for _, stale := range []bool{false, true} {
-		t.Run(fmt.Sprint(stale), func(t *testing.T) {
-			c := startAlone(t, 1)
-			for range 2 {
-				require.NoError(t, c.start(c.grow(c.nodes[0].Address())))
-			}
-			within(t, time.Minute, "three vote", func() bool { return len(c.voters()) == 3 })
-			c.stopNode(1)
-			c.stopNode(2)
-			n := c.nodes[0]
-			eventually(t, "their streams end", func() bool { return !n.boots.hears(2) && !n.boots.hears(3) })
-			var starts errgroup.Group
-			for i := 1; i <= 2; i++ {
-				if stale {
-					in := n.boots.enter(uint64(i+1), 4711, false)
-					time.AfterFunc(2*time.Second, func() { n.boots.leave(uint64(i+1), in) })
-				}
-				c.cfgs[i].ListenAddr = freeAddrs(t, 1)[0]
-				c.cfgs[i].Join = []string{n.Address()}
-				starts.Go(func() error { return c.start(i) })
-			}
-			require.NoError(t, starts.Wait())
-			within(t, 30*time.Second, "group 0 has a leader", func() bool { return n.host.Group(0).Status().Leader != 0 })
-			within(t, 30*time.Second, "it is recorded where they are", func() bool {
-				return n.registry.Find(2).GetAddress() == c.cfgs[1].ListenAddr && n.registry.Find(3).GetAddress() == c.cfgs[2].ListenAddr
-			})
-		})
-	}
-}
-
-// A node moves, with --join, and later back to where it was before, without, as the README has
-// it: the others look for it there.
-func TestMovedThereAndBack(t *testing.T) {
-	t.Parallel()
-	c := startAlone(t, 1)
-	for range 2 {
-		require.NoError(t, c.start(c.grow(c.nodes[0].Address())))
-	}
-	within(t, time.Minute, "three vote", func() bool { return len(c.voters()) == 3 })
-	first := c.cfgs[1].ListenAddr
-	for _, at := range []struct {
-		addr string
-		join []string
-	}{{freeAddrs(t, 1)[0], []string{c.nodes[0].Address()}}, {first, nil}} {
-		c.stopNode(1)
-		c.cfgs[1].ListenAddr, c.cfgs[1].Join = at.addr, at.join
-		require.NoError(t, c.start(1))
-		eventually(t, "it is recorded where it is", func() bool {
-			return c.nodes[0].registry.Find(2).GetAddress() == at.addr && c.nodes[2].registry.Find(2).GetAddress() == at.addr
-		})
-	}
-	addr, _ := c.nodes[0].addressOf(2)
-	require.Equal(t, first, addr)
-	c.leadMeta(0)
-	eventually(t, "the leader of group 0 reaches it", func() bool {
-		n := c.nodes[0].host.Group(0).Status().Applied
-		return c.nodes[1].host.Group(0).Status().Applied >= n
 	})
 }
 

@@ -86,7 +86,7 @@ func (n *Node) watchTopology(ctx context.Context) {
 
 // lookAtTopology notes what has changed since it looked last.
 func (n *Node) lookAtTopology() (changed bool) {
-	members, version := n.members()
+	members, version := n.memberList()
 	now := map[uint32]routeMark{}
 	for _, sh := range n.localShards() {
 		st := sh.Raft.Status()
@@ -153,7 +153,7 @@ func (n *Node) topologySince(told uint64, namespace uint32) (event *kvdv1.Topolo
 	}
 	event = &kvdv1.Topology{}
 	if members {
-		event.Members, event.MembersVersion = n.members()
+		event.Members, event.MembersVersion = n.memberList()
 	}
 	for _, number := range shards {
 		if r := n.route(number, namespace); r != nil {

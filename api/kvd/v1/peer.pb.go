@@ -108,9 +108,8 @@ func (x *Identity) GetMinProtocol() uint32 {
 }
 
 type HelloRequest struct {
-	state        protoimpl.MessageState `protogen:"open.v1"`
-	From         *Identity              `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"` // cluster_id is empty if the caller has not joined a cluster.
-	ExpectNodeId uint64                 `protobuf:"varint,2,opt,name=expect_node_id,json=expectNodeId,proto3" json:"expect_node_id,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	From  *Identity              `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"` // cluster_id is empty if the caller has not joined a cluster.
 	// The caller's own description of itself, if provided.
 	Record        *NodeRecord `protobuf:"bytes,3,opt,name=record,proto3" json:"record,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -154,13 +153,6 @@ func (x *HelloRequest) GetFrom() *Identity {
 	return nil
 }
 
-func (x *HelloRequest) GetExpectNodeId() uint64 {
-	if x != nil {
-		return x.ExpectNodeId
-	}
-	return 0
-}
-
 func (x *HelloRequest) GetRecord() *NodeRecord {
 	if x != nil {
 		return x.Record
@@ -172,15 +164,11 @@ type HelloResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Self   *Identity              `protobuf:"bytes,1,opt,name=self,proto3" json:"self,omitempty"`
 	Active bool                   `protobuf:"varint,2,opt,name=active,proto3" json:"active,omitempty"`
-	// The incarnation that this node has recorded for the caller's node ID.
-	RecordedIncarnation uint64 `protobuf:"varint,3,opt,name=recorded_incarnation,json=recordedIncarnation,proto3" json:"recorded_incarnation,omitempty"`
 	// Boot IDs of other processes that are sending Raft messages under the caller's node ID.
 	OtherBoots []uint64 `protobuf:"fixed64,4,rep,packed,name=other_boots,json=otherBoots,proto3" json:"other_boots,omitempty"`
 	// This node's copy of the registry, as of the meta group's log index nodes_index.
 	Nodes      []*NodeRecord `protobuf:"bytes,5,rep,name=nodes,proto3" json:"nodes,omitempty"`
 	NodesIndex uint64        `protobuf:"varint,6,opt,name=nodes_index,json=nodesIndex,proto3" json:"nodes_index,omitempty"`
-	Protocol   uint32        `protobuf:"varint,7,opt,name=protocol,proto3" json:"protocol,omitempty"` // See Identity.protocol.
-	Version    string        `protobuf:"bytes,8,opt,name=version,proto3" json:"version,omitempty"`    // Software version, for display.
 	// The responding node's own description of itself, including its failure domains.
 	Record        *NodeRecord `protobuf:"bytes,9,opt,name=record,proto3" json:"record,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -231,13 +219,6 @@ func (x *HelloResponse) GetActive() bool {
 	return false
 }
 
-func (x *HelloResponse) GetRecordedIncarnation() uint64 {
-	if x != nil {
-		return x.RecordedIncarnation
-	}
-	return 0
-}
-
 func (x *HelloResponse) GetOtherBoots() []uint64 {
 	if x != nil {
 		return x.OtherBoots
@@ -257,20 +238,6 @@ func (x *HelloResponse) GetNodesIndex() uint64 {
 		return x.NodesIndex
 	}
 	return 0
-}
-
-func (x *HelloResponse) GetProtocol() uint32 {
-	if x != nil {
-		return x.Protocol
-	}
-	return 0
-}
-
-func (x *HelloResponse) GetVersion() string {
-	if x != nil {
-		return x.Version
-	}
-	return ""
 }
 
 func (x *HelloResponse) GetRecord() *NodeRecord {
@@ -1905,22 +1872,18 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\x12\x17\n" +
 	"\aboot_id\x18\x04 \x01(\x04R\x06bootId\x12\x1a\n" +
 	"\bprotocol\x18\x05 \x01(\rR\bprotocol\x12!\n" +
-	"\fmin_protocol\x18\x06 \x01(\rR\vminProtocol\"\x86\x01\n" +
+	"\fmin_protocol\x18\x06 \x01(\rR\vminProtocol\"`\n" +
 	"\fHelloRequest\x12$\n" +
-	"\x04from\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04from\x12$\n" +
-	"\x0eexpect_node_id\x18\x02 \x01(\x04R\fexpectNodeId\x12*\n" +
-	"\x06record\x18\x03 \x01(\v2\x12.kvd.v1.NodeRecordR\x06record\"\xce\x02\n" +
+	"\x04from\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04from\x12*\n" +
+	"\x06record\x18\x03 \x01(\v2\x12.kvd.v1.NodeRecordR\x06record\"\xe5\x01\n" +
 	"\rHelloResponse\x12$\n" +
 	"\x04self\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04self\x12\x16\n" +
-	"\x06active\x18\x02 \x01(\bR\x06active\x121\n" +
-	"\x14recorded_incarnation\x18\x03 \x01(\x04R\x13recordedIncarnation\x12\x1f\n" +
+	"\x06active\x18\x02 \x01(\bR\x06active\x12\x1f\n" +
 	"\vother_boots\x18\x04 \x03(\x06R\n" +
 	"otherBoots\x12(\n" +
 	"\x05nodes\x18\x05 \x03(\v2\x12.kvd.v1.NodeRecordR\x05nodes\x12\x1f\n" +
 	"\vnodes_index\x18\x06 \x01(\x04R\n" +
-	"nodesIndex\x12\x1a\n" +
-	"\bprotocol\x18\a \x01(\rR\bprotocol\x12\x18\n" +
-	"\aversion\x18\b \x01(\tR\aversion\x12*\n" +
+	"nodesIndex\x12*\n" +
 	"\x06record\x18\t \x01(\v2\x12.kvd.v1.NodeRecordR\x06record\"\x99\x02\n" +
 	"\bManifest\x12\x16\n" +
 	"\x06format\x18\x01 \x01(\rR\x06format\x12\x1d\n" +

@@ -1,0 +1,370 @@
+package membership
+
+import (
+	"cmp"
+	"context"
+	"crypto/hmac"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/gossip"
+	"github.com/kvd-io/kvd/internal/logutil"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+)
+
+const gossipFile = "gossip.json"
+
+// GossipConfig configures gossip between nodes.
+type GossipConfig struct {
+	// Listen is the IP:PORT for gossip over UDP and TCP. Port 0 picks a free port. If Listen is empty,
+	// gossip is disabled.
+	Listen string
+	// KeyFile holds the cluster's gossip key (see gossip.ParseKey) and must be readable only by its
+	// owner. By default the key is derived from the peer secret. Without either, the key separates
+	// clusters but provides no security.
+	KeyFile string
+	// Timing sets the probe intervals. The default is gossip.BusyLAN.
+	Timing gossip.Timing
+}
+
+// Gossip reports node liveness to operators and finds nodes whose address changed. It is only a
+// hint: no membership or placement decision depends on it, so it can be enabled node by node.
+type Gossip struct {
+	members    *Manager
+	cfg        GossipConfig
+	fileKey    *gossip.Key // nil without a key file
+	peerSecret string
+	log        *slog.Logger
+
+	self  gossip.Member                 // set before agent is published
+	agent atomic.Pointer[gossip.Gossip] // nil until Start, and if gossip is disabled
+}
+
+// gossipState is the content of gossipFile.
+type gossipState struct {
+	// Generation must grow with every start. If the file is lost, the clock provides it.
+	Generation uint64 `json:"generation"`
+	// Seen lists the last known gossip addresses of the other nodes.
+	Seen []string `json:"seen"`
+}
+
+// NewGossip returns a Gossip that must be prepared and then started.
+func NewGossip(m *Manager, cfg GossipConfig) *Gossip {
+	return &Gossip{members: m, cfg: cfg, log: logutil.RateLimited(m.log)}
+}
+
+func (g *Gossip) enabled() bool { return g.cfg.Listen != "" }
+
+func (g *Gossip) key() gossip.Key {
+	if g.fileKey != nil {
+		return *g.fileKey
+	}
+	return gossip.DeriveKey([]byte(cmp.Or(g.peerSecret, "no secret")), g.members.ClusterID())
+}
+
+// proof proves possession of the key file, if there is one. A derived key needs no proof, because a
+// joining node has already presented the peer secret.
+func (g *Gossip) proof(incarnation uint64) []byte {
+	if g.fileKey == nil {
+		return nil
+	}
+	return g.fileKey.Proof(incarnation)
+}
+
+// checkProof rejects a joining node that has a different gossip key. Restarting nodes are not
+// checked, so that the key can be rotated node by node.
+func (g *Gossip) checkProof(req *kvdv1.JoinRequest) error {
+	want, got := g.proof(req.GetNode().GetIncarnation()), req.GetGossipProof()
+	problem := "a different gossip key file than"
+	switch {
+	case !g.enabled() || !req.GetGossipEnabled() || hmac.Equal(want, got):
+		return nil
+	case len(got) == 0:
+		problem = "no gossip key file, unlike"
+	case len(want) == 0:
+		problem = "a gossip key file, unlike"
+	}
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED,
+		"the joining node has %s node %d; use the same --gossip-key-file on every node", problem, g.members.NodeID())
+}
+
+// Prepare loads the key and checks that the address is usable. Unlike Start, it needs no identity, so
+// a misconfigured node fails before it becomes a member.
+func (g *Gossip) Prepare(ctx context.Context, peerSecret string) error {
+	if !g.enabled() {
+		return nil
+	}
+	g.peerSecret = peerSecret
+	if g.cfg.KeyFile != "" {
+		b, err := auth.ReadSecret(g.cfg.KeyFile)
+		if err != nil {
+			return err
+		}
+		key, err := gossip.ParseKey(b)
+		if err != nil {
+			return fmt.Errorf("%s: %w", g.cfg.KeyFile, err)
+		}
+		g.fileKey = &key
+	}
+	if _, err := g.advertiseAddress(ctx); err != nil {
+		return err
+	}
+	tcp, err := net.Listen("tcp", g.cfg.Listen)
+	if err != nil {
+		return fmt.Errorf("--gossip-listen: %w", err)
+	}
+	defer func() { _ = tcp.Close() }()
+	udp, err := net.ListenPacket("udp", g.cfg.Listen)
+	if err != nil {
+		return fmt.Errorf("--gossip-listen: %w", err)
+	}
+	return udp.Close()
+}
+
+// advertiseAddress returns the address to advertise when gossip listens on all interfaces: the node's
+// gRPC host with the gossip port. For a specific listen address it returns "".
+func (g *Gossip) advertiseAddress(ctx context.Context) (string, error) {
+	listen, err := netip.ParseAddrPort(g.cfg.Listen)
+	if err != nil || !listen.Addr().IsUnspecified() {
+		return "", err
+	}
+	host, _, err := net.SplitHostPort(g.members.address)
+	if err != nil {
+		return "", err
+	}
+	ctx, cancel := context.WithTimeout(ctx, helloTimeout)
+	defer cancel()
+	ips, err := g.members.lookup(ctx, host)
+	if err != nil {
+		return "", fmt.Errorf("determine the gossip address: %w", err)
+	}
+	for _, ip := range ips {
+		if addr, err := netip.ParseAddr(ip); err == nil && !addr.IsUnspecified() && listen.Port() != 0 {
+			return netip.AddrPortFrom(addr, listen.Port()).String(), nil
+		}
+	}
+	return "", fmt.Errorf("cannot derive a reachable address from --gossip-listen %s; "+
+		"use a specific IP address, or a fixed port and --advertise", listen)
+}
+
+// Start starts gossiping and advertises the given transport names. The node must have an identity.
+func (g *Gossip) Start(ctx context.Context, transports []string, metrics prometheus.Registerer) error {
+	m := g.members
+	if !g.enabled() {
+		m.cfg.Life.Go(g.warnIfPeersGossip)
+		return nil
+	}
+	advertise, err := g.advertiseAddress(ctx)
+	if err != nil {
+		return err
+	}
+	state, err := g.nextGeneration()
+	if err != nil {
+		return err
+	}
+	r := m.record()
+	g.self = gossip.Member{State: gossip.Alive, Since: m.cfg.Clock.Now(), Meta: gossip.Meta{
+		NodeID: r.GetNodeId(), Address: r.GetAddress(), Version: r.GetVersion(), Transports: transports,
+		Zone: r.GetZone(), Rack: r.GetRack(), Host: r.GetHost(),
+	}}
+	seeds := func(ctx context.Context) []string { return slices.Concat(state.Seen, g.peerAddresses(ctx)) }
+	published := make(chan struct{}) // events can arrive before gossip.Start returns
+	defer close(published)
+	agent, err := gossip.Start(gossip.Config{
+		ClusterID: m.ClusterID(), NodeID: r.GetNodeId(), Incarnation: r.GetIncarnation(), Generation: state.Generation,
+		Key: g.key(), ListenAddr: g.cfg.Listen, AdvertiseAddr: advertise, Meta: g.self.Meta,
+		Seeds: seeds, Lookup: m.cfg.Lookup, Admit: g.admit, Timing: g.cfg.Timing, Logger: g.log,
+		OnEvent: func(e gossip.Event) {
+			<-published
+			g.handleEvent(e, state.Generation)
+		},
+	})
+	if err != nil {
+		return err
+	}
+	g.agent.Store(agent)
+	if g.fileKey == nil && g.peerSecret == "" && !netip.MustParseAddrPort(g.cfg.Listen).Addr().IsLoopback() {
+		m.log.Warn("gossip is unauthenticated on a non-loopback address; set --gossip-key-file on every node",
+			"listen", g.cfg.Listen)
+	}
+	metrics.MustRegister(gossipCollector{agent})
+	m.cfg.Life.Go(func(ctx context.Context) { g.joinPeers(ctx, seeds) })
+	m.log.Info("gossip started", "address", agent.Addr().String(), "generation", state.Generation)
+	return nil
+}
+
+// nextGeneration durably increases the stored generation and returns the new state.
+func (g *Gossip) nextGeneration() (state gossipState, err error) {
+	if _, err := g.members.dir.ReadJSON(gossipFile, &state); err != nil {
+		g.log.Warn("failed to load gossip state; discovering peers over gRPC", "err", err)
+		state = gossipState{}
+	}
+	state.Generation = max(state.Generation+1, uint64(max(1, g.members.cfg.Clock.Now().UnixMilli())))
+	return state, g.members.dir.WriteJSON(gossipFile, state)
+}
+
+// joinPeers retries quickly at startup, when all nodes may be starting. Afterwards the agent retries
+// on its own schedule.
+func (g *Gossip) joinPeers(ctx context.Context, seeds func(context.Context) []string) {
+	for delay := 250 * time.Millisecond; delay < 10*time.Second; delay *= 2 {
+		joined, err := g.agent.Load().Join(ctx, seeds(ctx)...)
+		if joined == 0 && errors.Is(err, gossip.ErrForeign) {
+			g.log.Warn("a peer rejected this node's gossip", "err", err)
+		}
+		if joined > 0 || errors.Is(err, gossip.ErrClosed) || !sleep(ctx, delay) {
+			return
+		}
+	}
+}
+
+// warnIfPeersGossip logs an hourly warning while other nodes gossip and this one does not, which
+// usually means a forgotten flag.
+func (g *Gossip) warnIfPeersGossip(ctx context.Context) {
+	for ctx.Err() == nil {
+		delay := time.Minute
+		if addrs := g.peerAddresses(ctx); len(addrs) > 0 {
+			g.log.Warn("gossip is enabled on other nodes but not on this one; set --gossip-listen and their gossip key",
+				"gossip_addresses", addrs)
+			delay = time.Hour
+		}
+		sleep(ctx, delay)
+	}
+}
+
+// peerAddresses fetches the gossip addresses of all peers over gRPC.
+func (g *Gossip) peerAddresses(ctx context.Context) []string {
+	ctx, cancel := context.WithTimeout(ctx, helloTimeout)
+	defer cancel()
+	peers := g.members.Peers()
+	addrs := make([]string, len(peers))
+	var wg sync.WaitGroup
+	for i, p := range peers {
+		wg.Go(func() {
+			conn, err := g.members.transport.ConnTo(raft.NodeID(p.NodeID))
+			if err != nil {
+				return
+			}
+			resp, err := kvdv1.NewGossipClient(conn).Contact(ctx, &kvdv1.ContactRequest{})
+			if err == nil && resp.GetClusterId() == g.members.ClusterID() {
+				addrs[i] = resp.GetGossipAddress()
+			}
+		})
+	}
+	wg.Wait()
+	return slices.DeleteFunc(addrs, func(addr string) bool { return addr == "" })
+}
+
+// admit rejects a gossip member that contradicts the registry.
+func (g *Gossip) admit(member gossip.Meta) error {
+	switch r := g.members.Node(member.NodeID); {
+	case r == nil: // the node may have just joined
+	case r.GetIncarnation() != member.Incarnation:
+		return fmt.Errorf("node %d has incarnation %016x, but %016x is registered",
+			member.NodeID, member.Incarnation, r.GetIncarnation())
+	case removed(r):
+		return fmt.Errorf("node %d was removed from the cluster", member.NodeID)
+	}
+	return nil
+}
+
+func (g *Gossip) handleEvent(e gossip.Event, generation uint64) {
+	g.members.gossiped.Store(e.Member.NodeID, e.Member.Address)
+	if e.Member.State == gossip.Alive && e.Before.State != gossip.Alive || e.Moved() {
+		g.members.transport.ReportUp(raft.NodeID(e.Member.NodeID))
+	}
+	if e.Before.GossipAddr == e.Member.GossipAddr {
+		return
+	}
+	state := gossipState{Generation: generation}
+	for _, member := range g.agent.Load().Members() {
+		state.Seen = append(state.Seen, member.GossipAddr.String())
+	}
+	if err := g.members.dir.WriteJSON(gossipFile, state); err != nil {
+		g.log.Warn("failed to save gossip state", "err", err)
+	}
+}
+
+// Leave announces a graceful shutdown. It blocks for at most two seconds.
+func (g *Gossip) Leave(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
+	defer cancel()
+	if agent := g.agent.Load(); agent != nil {
+		if err := agent.Leave(ctx); err != nil {
+			g.log.Info("failed to announce shutdown through gossip; peers may report this node as dead", "err", err)
+		}
+	}
+}
+
+// Close stops gossiping without notifying the other nodes.
+func (g *Gossip) Close() error {
+	if agent := g.agent.Load(); agent != nil {
+		return agent.Close()
+	}
+	return nil
+}
+
+// Contact implements kvdv1.GossipServer.
+func (g *Gossip) Contact(context.Context, *kvdv1.ContactRequest) (*kvdv1.ContactResponse, error) {
+	if agent := g.agent.Load(); agent != nil {
+		return &kvdv1.ContactResponse{ClusterId: g.members.ClusterID(), GossipAddress: agent.Addr().String()}, nil
+	}
+	return &kvdv1.ContactResponse{}, nil
+}
+
+// Liveness implements kvdv1.GossipServer.
+func (g *Gossip) Liveness(context.Context, *kvdv1.LivenessRequest) (*kvdv1.LivenessResponse, error) {
+	agent := g.agent.Load()
+	if agent == nil {
+		return &kvdv1.LivenessResponse{}, nil
+	}
+	self := g.self
+	self.GossipAddr, self.Heard = agent.Addr(), g.members.cfg.Clock.Now()
+	nodes := []*kvdv1.NodeLiveness{livenessOf(self)}
+	for _, member := range agent.Members() {
+		if g.admit(member.Meta) == nil {
+			nodes = append(nodes, livenessOf(member))
+		}
+	}
+	registered, _ := g.members.Nodes()
+	for _, r := range registered {
+		seen := slices.ContainsFunc(nodes, func(l *kvdv1.NodeLiveness) bool { return l.GetNodeId() == r.GetNodeId() })
+		if !seen && !removed(r) {
+			nodes = append(nodes, &kvdv1.NodeLiveness{
+				NodeId: r.GetNodeId(), Address: r.GetAddress(), Zone: r.GetZone(), Rack: r.GetRack(), Host: r.GetHost(),
+			})
+		}
+	}
+	slices.SortFunc(nodes, func(a, b *kvdv1.NodeLiveness) int { return cmp.Compare(a.GetNodeId(), b.GetNodeId()) })
+	return &kvdv1.LivenessResponse{Enabled: true, Nodes: nodes}, nil
+}
+
+var livenessStates = map[gossip.State]kvdv1.LivenessState{
+	gossip.Alive:   kvdv1.LivenessState_LIVENESS_STATE_ALIVE,
+	gossip.Suspect: kvdv1.LivenessState_LIVENESS_STATE_SUSPECT,
+	gossip.Dead:    kvdv1.LivenessState_LIVENESS_STATE_DEAD,
+	gossip.Left:    kvdv1.LivenessState_LIVENESS_STATE_LEFT,
+}
+
+func livenessOf(m gossip.Member) *kvdv1.NodeLiveness {
+	l := &kvdv1.NodeLiveness{
+		NodeId: m.NodeID, State: livenessStates[m.State], SinceUnixMs: m.Since.UnixMilli(),
+		Address: m.Address, GossipAddress: m.GossipAddr.String(), Version: m.Version, Transports: m.Transports,
+		Zone: m.Zone, Rack: m.Rack, Host: m.Host,
+	}
+	if !m.Heard.IsZero() {
+		l.LastSeenUnixMs = m.Heard.UnixMilli()
+	}
+	return l
+}

@@ -1,0 +1,121 @@
+package membership
+
+import (
+	"cmp"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/gossip"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+)
+
+func writeKey(t *testing.T, content string, mode os.FileMode) string {
+	path := filepath.Join(t.TempDir(), "key")
+	require.NoError(t, os.WriteFile(path, []byte(content), mode))
+	require.NoError(t, os.Chmod(path, mode))
+	return path
+}
+
+// startNode starts a single-node cluster in real time, because gossip uses sockets.
+func startNode(t *testing.T) *node {
+	n := (&env{t: t}).newCluster(1)[0]
+	require.NoError(t, n.start())
+	return n
+}
+
+func prepareGossip(t *testing.T, n *node, keyFile string) *Gossip {
+	g := NewGossip(n.Manager, GossipConfig{Listen: "127.0.0.1:0", KeyFile: keyFile, Timing: gossip.Loopback()})
+	require.NoError(t, g.Prepare(t.Context(), ""))
+	return g
+}
+
+func TestGossipPrepare(t *testing.T) {
+	n := startNode(t)
+	for name, cfg := range map[string]GossipConfig{
+		"short key":            {Listen: "127.0.0.1:0", KeyFile: writeKey(t, "abcd", 0o600)},
+		"world-readable key":   {Listen: "127.0.0.1:0", KeyFile: writeKey(t, strings.Repeat("ab", 32), 0o644)},
+		"missing key":          {Listen: "127.0.0.1:0", KeyFile: filepath.Join(n.path, "missing")},
+		"non-local address":    {Listen: "192.0.2.1:1"},
+		"wildcard with port 0": {Listen: "0.0.0.0:0"},
+	} {
+		require.ErrorContains(t, NewGossip(n.Manager, cfg).Prepare(t.Context(), ""), cmp.Or(cfg.KeyFile, cfg.Listen), name)
+	}
+}
+
+func TestJoinChecksGossipKey(t *testing.T) {
+	keys := []string{"", writeKey(t, strings.Repeat("ab", 32), 0o600), writeKey(t, strings.Repeat("cd", 32), 0o600)}
+	for _, clusterKey := range keys[:2] {
+		for _, key := range keys {
+			first := startNode(t)
+			first.registrar.gossip = prepareGossip(t, first, clusterKey)
+			n := first.env.newNode(first.addr)
+			require.NoError(t, n.listen())
+			err := n.Join(t.Context(), prepareGossip(t, n, key))
+			if key == clusterKey {
+				require.NoError(t, err)
+				continue
+			}
+			require.ErrorIs(t, err, ErrRefused)
+			require.ErrorContains(t, err, "--gossip-key-file")
+			require.Nil(t, first.Node(2))
+			require.Nil(t, n.Identity())
+			require.NoError(t, n.start(), "a node may join without gossip")
+		}
+	}
+}
+
+func TestGossipGeneration(t *testing.T) {
+	n := startNode(t)
+	next := func() uint64 {
+		state, err := n.gossip.nextGeneration()
+		require.NoError(t, err)
+		return state.Generation
+	}
+	require.Less(t, next(), next())
+	require.NoError(t, n.dir.WriteJSON(gossipFile, gossipState{Generation: 1 << 60}))
+	require.Equal(t, uint64(1<<60+1), next(), "the generation grows even if the clock went back")
+	require.NoError(t, n.dir.WriteJSON(gossipFile, "corrupt"))
+	require.NotZero(t, next())
+	require.Contains(t, n.logs.String(), gossipFile)
+}
+
+func TestGossipChecksIncarnation(t *testing.T) {
+	n := startNode(t)
+	g := prepareGossip(t, n, "")
+	require.NoError(t, g.Start(t.Context(), nil, prometheus.NewRegistry()))
+	t.Cleanup(func() { require.NoError(t, g.Close()) })
+	agent := g.agent.Load()
+	join := func(id, incarnation uint64) {
+		other, err := gossip.Start(gossip.Config{
+			ClusterID: n.ClusterID(), NodeID: id, Incarnation: incarnation, Generation: 1, Key: g.key(),
+			ListenAddr: "127.0.0.1:0", Timing: gossip.Loopback(), Logger: n.log,
+		})
+		require.NoError(t, err)
+		t.Cleanup(func() { require.NoError(t, other.Close()) })
+		testutil.Eventually(t, "the agents connect", func() bool {
+			_, err := other.Join(t.Context(), agent.Addr().String())
+			return err == nil
+		})
+	}
+	node2Is := func(state kvdv1.LivenessState) bool {
+		resp, err := g.Liveness(t.Context(), nil)
+		require.NoError(t, err)
+		return len(resp.GetNodes()) == 2 && resp.GetNodes()[1].GetState() == state
+	}
+	join(1, n.Self().GetIncarnation()+1)
+	testutil.Eventually(t, "the wrong incarnation is rejected", func() bool { return agent.Stats().RefusedMember > 0 })
+	require.Empty(t, agent.Members())
+
+	join(2, 77)
+	testutil.Eventually(t, "an unregistered node is accepted", func() bool {
+		return node2Is(kvdv1.LivenessState_LIVENESS_STATE_ALIVE)
+	})
+	n.Update(2, []*kvdv1.NodeRecord{n.Node(1), {NodeId: 2, Incarnation: 78}})
+	require.True(t, node2Is(kvdv1.LivenessState_LIVENESS_STATE_UNSPECIFIED), "the registry overrides gossip")
+}

@@ -1,0 +1,139 @@
+package membership
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+)
+
+// Two nodes are compatible if each supports the other's minimum protocol version. See
+// docs/guides/upgrades.md.
+const (
+	// Protocol is the newest version of peer messages and log entries that this build supports.
+	Protocol = 3
+	// minProtocol is the oldest version that this build accepts from a peer.
+	minProtocol = 3
+)
+
+// checkProtocol returns an error if either node is too old for the other.
+func checkProtocol(a, b *kvdv1.Identity) error {
+	for range 2 {
+		if b.GetProtocol() < a.GetMinProtocol() {
+			return rpcerr.New(kvdv1.ErrorDetail_REASON_PROTOCOL,
+				"node %d requires protocol %d, but node %d supports only %d; upgrade node %[3]d",
+				a.GetNodeId(), a.GetMinProtocol(), b.GetNodeId(), b.GetProtocol())
+		}
+		a, b = b, a
+	}
+	return nil
+}
+
+// IsMember reports whether claimed is the registered identity of node id in this cluster.
+func (m *Manager) IsMember(claimed *kvdv1.Identity, id uint64) bool {
+	r := m.Node(id)
+	return r != nil && claimed.GetClusterId() == m.ClusterID() && claimed.GetNodeId() == id &&
+		claimed.GetIncarnation() == r.GetIncarnation()
+}
+
+// CheckPeer returns a status error unless a request comes from a compatible, current member and is
+// addressed to this node's incarnation.
+func (m *Manager) CheckPeer(from *kvdv1.Identity, toIncarnation uint64) error {
+	self := m.Identity()
+	if self == nil || !self.Active {
+		return rpcerr.ErrStarting
+	}
+	id := from.GetNodeId()
+	switch r := m.Node(id); {
+	case from.GetClusterId() != m.ClusterID():
+		return wrongCluster("node %d belongs to cluster %q, not %q", id, from.GetClusterId(), m.ClusterID())
+	case r == nil:
+		return wrongCluster("node %d is not a member of cluster %s", id, m.ClusterID())
+	case from.GetIncarnation() != r.GetIncarnation():
+		return wrongCluster("node %d has incarnation %016x, but %016x is registered; its data directory was replaced",
+			id, from.GetIncarnation(), r.GetIncarnation())
+	case removed(r):
+		return wrongCluster("%s", retiredMessage(r))
+	case toIncarnation != self.Incarnation():
+		return wrongCluster("node %d addressed incarnation %016x, but this node has %016x",
+			id, toIncarnation, self.Incarnation())
+	}
+	return checkProtocol(m.Self(), from)
+}
+
+// Hello implements kvdv1.PeerServer.
+func (m *Manager) Hello(_ context.Context, req *kvdv1.HelloRequest) (*kvdv1.HelloResponse, error) {
+	// Load the identity first, so that an active response always has a cluster ID.
+	id, from := m.Identity(), req.GetFrom()
+	resp := &kvdv1.HelloResponse{Self: m.Self(), Record: m.record()}
+	if id != nil {
+		m.noteAddress(from, req.GetRecord())
+		resp.Active = id.Active
+		resp.Nodes, resp.NodesIndex = m.Nodes()
+		resp.OtherBoots = m.inbound.otherBoots(from.GetNodeId(), from.GetBootId())
+	}
+	return resp, nil
+}
+
+// call runs f against the process at addr, for at most helloTimeout.
+func (m *Manager) call(ctx context.Context, addr string, f func(context.Context, kvdv1.PeerClient) error) error {
+	ctx, cancel := context.WithTimeout(ctx, helloTimeout)
+	defer cancel()
+	conn, err := m.transport.Conn(addr)
+	if err != nil {
+		return err
+	}
+	return f(ctx, kvdv1.NewPeerClient(conn))
+}
+
+// probe sends Hello to whichever process listens at addr.
+func (m *Manager) probe(ctx context.Context, addr string) (resp *kvdv1.HelloResponse, err error) {
+	err = m.call(ctx, addr, func(ctx context.Context, c kvdv1.PeerClient) error {
+		resp, err = c.Hello(ctx, &kvdv1.HelloRequest{From: m.Self()})
+		return err
+	})
+	return resp, err
+}
+
+// hello probes a peer and installs its copy of the registry. If a different node responds, hello
+// returns both the response and an error. The error is ErrRefused unless the responder is still
+// joining and could turn out to be p.
+func (m *Manager) hello(ctx context.Context, p Peer) (*kvdv1.HelloResponse, error) {
+	resp, err := m.probe(ctx, p.Address)
+	switch got := resp.GetSelf().GetNodeId(); {
+	case err != nil:
+		return nil, err
+	case got == 0:
+		return resp, fmt.Errorf("expected node %d at %s, found a node that has no ID yet", p.NodeID, p.Address)
+	case got != p.NodeID:
+		return resp, refused("expected node %d at %s, found node %d; correct --peers", p.NodeID, p.Address, got)
+	}
+	if m.IsMember(resp.GetSelf(), p.NodeID) {
+		m.Update(resp.GetNodesIndex(), resp.GetNodes())
+	}
+	return resp, nil
+}
+
+// HelloAll returns the Hello responses of this node and of all members that respond within a second,
+// by node ID. It also installs the newest copy of the registry among them.
+func (m *Manager) HelloAll(ctx context.Context) map[uint64]*kvdv1.HelloResponse {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	responses := map[uint64]*kvdv1.HelloResponse{m.NodeID(): {Self: m.Self(), Record: m.record()}}
+	var mu sync.Mutex
+	var wg sync.WaitGroup
+	for _, p := range m.Peers() {
+		wg.Go(func() {
+			if resp, err := m.hello(ctx, p); err == nil && m.IsMember(resp.GetSelf(), p.NodeID) {
+				mu.Lock()
+				defer mu.Unlock()
+				responses[p.NodeID] = resp
+			}
+		})
+	}
+	wg.Wait()
+	return responses
+}

@@ -1,0 +1,61 @@
+package membership
+
+import (
+	"context"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
+
+// fixedHello is a peer that implements only Hello.
+type fixedHello struct {
+	kvdv1.UnimplementedPeerServer
+	resp *kvdv1.HelloResponse
+}
+
+func (f fixedHello) Hello(context.Context, *kvdv1.HelloRequest) (*kvdv1.HelloResponse, error) {
+	return f.resp, nil
+}
+
+func TestProtocolNegotiation(t *testing.T) {
+	for name, tc := range map[string]struct {
+		newest, oldest uint32
+		upgrade        string // empty if the versions are compatible
+	}{
+		"same version":     {Protocol, minProtocol, ""},
+		"compatible newer": {Protocol + 7, Protocol, ""},
+		"too new":          {Protocol + 7, Protocol + 1, "upgrade node 1"},
+		"too old":          {minProtocol - 1, 0, "upgrade node 2"},
+		"no version":       {0, 0, "upgrade node 2"},
+	} {
+		run(t, name, func(t *testing.T, e *env) {
+			nodes := e.startCluster(2)
+			n, other := nodes[0], nodes[1]
+			resp, err := other.Hello(t.Context(), &kvdv1.HelloRequest{})
+			require.NoError(t, err)
+			resp.Self.Protocol, resp.Self.MinProtocol = tc.newest, tc.oldest
+			other.stop()
+			l, err := e.net.Listen("tcp", other.addr)
+			require.NoError(t, err)
+			server := grpc.NewServer()
+			kvdv1.RegisterPeerServer(server, fixedHello{resp: resp})
+			go func() { _ = server.Serve(l) }()
+			defer server.Stop()
+
+			ended := n.openStream(resp.GetSelf())
+			err = n.CheckPeer(resp.GetSelf(), n.Self().GetIncarnation())
+			if tc.upgrade == "" {
+				require.NoError(t, err)
+				require.Empty(t, ended)
+				require.NoError(t, n.start())
+				return
+			}
+			requireReason(t, err, kvdv1.ErrorDetail_REASON_PROTOCOL)
+			requireReason(t, <-ended, kvdv1.ErrorDetail_REASON_PROTOCOL)
+			n.requireRefused(tc.upgrade)
+		})
+	}
+}

@@ -1,0 +1,89 @@
+package membership
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestJoinRejected(t *testing.T) {
+	// Each case misconfigures n and returns a string that the error must contain.
+	for name, configure := range map[string]func(*env, *node) string{
+		"no seeds":          func(_ *env, n *node) string { n.config.Join = nil; return "--join" },
+		"unresolvable seed": func(_ *env, n *node) string { n.config.Join[0] = "missing.test"; return "missing.test" },
+		"unreachable seed":  func(e *env, n *node) string { n.config.Join[0] = e.net.FreeAddr(); return n.config.Join[0] },
+		"explicit node ID":  func(_ *env, n *node) string { n.config.NodeID = 2; return "--node-id" },
+		"oversized zone":    func(_ *env, n *node) string { n.config.Zone = strings.Repeat("z", 300); return "300" },
+	} {
+		run(t, name, func(t *testing.T, e *env) {
+			first := e.startCluster(1)[0]
+			n := e.newNode(first.addr)
+			n.requireRefused(configure(e, n))
+			require.Nil(t, first.Node(2))
+		})
+	}
+	run(t, "wrong advertised address", func(t *testing.T, e *env) {
+		first, foreign := e.startCluster(1)[0], e.startCluster(1)[0]
+		for _, addr := range []string{foreign.addr, e.net.FreeAddr()} {
+			n := e.newNode(first.addr)
+			require.NoError(t, n.listen())
+			n.SetAddress(addr)
+			err := n.Join(t.Context(), n.gossip)
+			require.ErrorIs(t, err, ErrRefused)
+			require.Regexp(t, addr+".*--advertise", err)
+			require.Nil(t, first.Node(2))
+		}
+	})
+}
+
+func TestJoin(t *testing.T) {
+	run(t, "through a DNS name", func(t *testing.T, e *env) {
+		first := e.startCluster(1)[0]
+		n := e.start(e.newNode(strings.Replace(first.addr, "127.0.0.1", "seeds.test", 1)))[0]
+		require.True(t, first.IsMember(n.Self(), 2))
+		require.NoFileExists(t, filepath.Join(n.path, joinFile))
+	})
+	run(t, "resumes with the same ID", func(t *testing.T, e *env) {
+		first := e.startCluster(1)[0]
+		original := e.start(e.newNode(first.addr))[0]
+		interrupted := func() *node {
+			n, content := e.newNode(first.addr), fmt.Append(nil, original.Self().GetIncarnation())
+			require.NoError(t, os.WriteFile(filepath.Join(n.path, joinFile), content, 0o600))
+			return n
+		}
+		n := interrupted()
+		n.requireRefused("node 2", original.addr, n.addr) // a copy, while the original runs
+		original.stop()
+		n.addr = original.addr
+		e.start(n)
+		require.EqualValues(t, 2, n.NodeID())
+		n.stop()
+		first.editRecord(2, markRemoved)
+		interrupted().requireRefused("node 2", "--join")
+		require.Nil(t, first.Node(3))
+	})
+	run(t, "at the address of a lost node", func(t *testing.T, e *env) {
+		first := e.startCluster(1)[0]
+		n := e.start(e.newNode(first.addr))[0]
+		n.path = t.TempDir()
+		n.requireRefused("kvctl decommission 2")
+		require.Nil(t, first.Node(3))
+		first.editRecord(2, markRemoved)
+		e.start(n)
+		require.EqualValues(t, 3, n.NodeID())
+	})
+	run(t, "restart with seeds of another cluster", func(_ *testing.T, e *env) {
+		first, foreign := e.startCluster(1)[0], e.startCluster(1)[0]
+		n := e.start(e.newNode(first.addr))[0]
+		n.config.Join = []string{foreign.addr}
+		n.requireRefused(foreign.ClusterID(), "--join")
+		n.config.Join = []string{foreign.addr, first.addr}
+		e.start(n)
+		first.stop()
+		e.start(n) // an unreachable seed may still be a member
+	})
+}

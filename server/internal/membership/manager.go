@@ -1,0 +1,265 @@
+package membership
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/peer"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+)
+
+// ErrRefused indicates that the node must not take part in the cluster with its current data
+// directory and configuration.
+var ErrRefused = errors.New("cluster membership refused")
+
+const (
+	helloTimeout  = 2 * time.Second
+	retryInterval = 200 * time.Millisecond
+)
+
+// Peer is a node and its address.
+type Peer struct {
+	NodeID  uint64
+	Address string // gRPC host:port, reachable by other nodes and by clients
+}
+
+// Config configures a Manager. Fields without a comment are described in server.Config.
+type Config struct {
+	NodeID              uint64
+	Version             string
+	Peers               []Peer
+	Bootstrap           bool
+	Join                []string
+	Shards, Replication uint32
+	Zone, Rack, Host    string
+	NoZone, NoRack      bool
+	BootstrapTimeout    time.Duration
+	DuplicateTimeout    time.Duration
+	Lookup              func(ctx context.Context, host string) ([]string, error)
+
+	// BootID identifies this process. See RandomID.
+	BootID uint64
+	// OnConflict is called when a peer reports another process with this node's identity. It must
+	// revoke all access to the node's memory.
+	OnConflict func()
+	// Transport configures the connections to other nodes. The Manager supplies Self, Record, Resolve
+	// and OnStreamEnd.
+	Transport peer.Config
+
+	Life   *lifecycle.State
+	Clock  clock.Clock
+	Logger *slog.Logger
+}
+
+// Manager holds a node's identity and its view of the cluster. Load and SetAddress must be called
+// before the node accepts RPCs. All other methods are safe for concurrent use.
+type Manager struct {
+	cfg       Config
+	log       *slog.Logger
+	dir       *datadir.Dir // nil after Assume
+	address   string
+	transport *peer.Transport
+
+	identityMu sync.Mutex // serializes changes to identity and its file
+	identity   atomic.Pointer[datadir.Identity]
+	activated  chan struct{} // closed when a bootstrapping node becomes active
+
+	viewMu      sync.Mutex // serializes changes to view and its file, and guards subscribers
+	view        atomic.Pointer[view]
+	subscribers []func()
+
+	reported sync.Map // node ID to the address from its Hello request, until the registry changes it
+	gossiped sync.Map // node ID to the address it advertises through gossip
+	outbound sync.Map // node ID to *outboundState
+	inbound  *inboundStreams
+}
+
+// New returns a Manager without an identity.
+func New(cfg Config) *Manager {
+	m := &Manager{
+		cfg: cfg, log: cfg.Logger, activated: make(chan struct{}), inbound: newInboundStreams(cfg.Clock.Now),
+	}
+	t := cfg.Transport
+	t.Self, t.Record, t.Resolve, t.OnStreamEnd = m.Self, m.Node, m.resolve, m.streamEnded
+	m.transport = peer.New(t)
+	return m
+}
+
+// Transport returns the connections to the other members. The caller of New must close it.
+func (m *Manager) Transport() *peer.Transport { return m.transport }
+
+// Load reads the identity and the cached registry from dir and checks them against the
+// configuration. It writes nothing.
+func (m *Manager) Load(dir *datadir.Dir) error {
+	m.dir = dir
+	id, err := dir.LoadIdentity()
+	switch configured, joins := m.cfg.NodeID, len(m.cfg.Join) > 0; {
+	case err != nil:
+		return err
+	case id != nil && configured != 0 && configured != id.NodeID:
+		return refused("%s belongs to node %d of cluster %s, not to node %d; correct --node-id or --data-dir",
+			dir.Path(), id.NodeID, id.Manifest.GetClusterId(), configured)
+	case id != nil:
+		m.identity.Store(id)
+		if err := m.loadView(); err != nil {
+			m.log.Warn("failed to load the member list; using the bootstrap and --join addresses", "err", err)
+		}
+	case m.cfg.Bootstrap:
+		m.cfg.NodeID = cmp.Or(configured, 1)
+	case joins && configured != 0:
+		return refused("%s is empty and the cluster assigns IDs to joining nodes; omit --node-id. "+
+			"If node %d lost its data, decommission it: reusing its ID could make it vote twice", dir.Path(), configured)
+	case !joins && len(m.cfg.Peers) <= 1:
+		return refused("%s is empty; use --bootstrap to create a cluster or --join to join one", dir.Path())
+	}
+	return nil
+}
+
+// Assume replaces Load in simulations. It sets the identity, and the Manager persists nothing.
+func (m *Manager) Assume(id *datadir.Identity) { m.identity.Store(id) }
+
+// SetAddress sets the gRPC address that the node advertises.
+func (m *Manager) SetAddress(address string) { m.address = address }
+
+// Address returns the gRPC address that the node advertises.
+func (m *Manager) Address() string { return m.address }
+
+// Identity returns the node's identity, or nil if it has none yet. The result must not be modified.
+func (m *Manager) Identity() *datadir.Identity { return m.identity.Load() }
+
+// NodeID returns the node's ID, or zero if it has yet to join.
+func (m *Manager) NodeID() uint64 {
+	if id := m.Identity(); id != nil {
+		return id.NodeID
+	}
+	return m.cfg.NodeID
+}
+
+// Manifest returns the cluster's manifest, or nil if the node has no identity yet.
+func (m *Manager) Manifest() *kvdv1.Manifest {
+	if id := m.Identity(); id != nil {
+		return id.Manifest
+	}
+	return nil
+}
+
+// ClusterID returns the cluster's ID, or "" if the node has no identity yet.
+func (m *Manager) ClusterID() string { return m.Manifest().GetClusterId() }
+
+// Self returns the identity that the node presents in peer RPCs.
+func (m *Manager) Self() *kvdv1.Identity {
+	self := &kvdv1.Identity{NodeId: m.cfg.NodeID, BootId: m.cfg.BootID, Protocol: Protocol, MinProtocol: minProtocol}
+	if id := m.Identity(); id != nil {
+		self.ClusterId, self.NodeId, self.Incarnation = id.Manifest.GetClusterId(), id.NodeID, id.Incarnation()
+	}
+	return self
+}
+
+// record returns the registry record that the node should have. A failure domain that is not
+// configured keeps its registered value, so that a forgotten flag does not move replicas.
+func (m *Manager) record() *kvdv1.NodeRecord {
+	self := m.Self()
+	registered := m.Node(self.GetNodeId())
+	r := &kvdv1.NodeRecord{
+		NodeId: self.GetNodeId(), Incarnation: self.GetIncarnation(), Address: m.address, Version: m.cfg.Version,
+		Host: cmp.Or(m.cfg.Host, registered.GetHost()),
+	}
+	if !m.cfg.NoZone {
+		r.Zone = cmp.Or(m.cfg.Zone, registered.GetZone())
+	}
+	if !m.cfg.NoRack {
+		r.Rack = cmp.Or(m.cfg.Rack, registered.GetRack())
+	}
+	return r
+}
+
+func sameFailureDomains(a, b *kvdv1.NodeRecord) bool {
+	return a.GetZone() == b.GetZone() && a.GetRack() == b.GetRack() && a.GetHost() == b.GetHost()
+}
+
+// MarkOpened durably sets Identity.Opened.
+func (m *Manager) MarkOpened() error {
+	m.identityMu.Lock()
+	defer m.identityMu.Unlock()
+	id := *m.Identity()
+	if id.Opened {
+		return nil
+	}
+	id.Opened = true
+	return m.saveIdentityLocked(&id)
+}
+
+func (m *Manager) saveIdentity(id *datadir.Identity) error {
+	m.identityMu.Lock()
+	defer m.identityMu.Unlock()
+	return m.saveIdentityLocked(id)
+}
+
+// saveIdentityLocked makes id durable before it publishes it.
+func (m *Manager) saveIdentityLocked(id *datadir.Identity) error {
+	if err := m.dir.SaveIdentity(id); err != nil {
+		return err
+	}
+	m.identity.Store(id)
+	return nil
+}
+
+// RandomID returns a random nonzero number.
+func RandomID() uint64 {
+	var b [8]byte
+	_, _ = rand.Read(b[:]) // never fails
+	return max(binary.LittleEndian.Uint64(b[:]), 1)
+}
+
+func refused(format string, args ...any) error {
+	return fmt.Errorf("%w: %w", ErrRefused, fmt.Errorf(format, args...))
+}
+
+func wrongCluster(format string, args ...any) error {
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, format, args...)
+}
+
+// sleep waits for d and reports whether ctx is still live.
+func sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-time.After(d):
+	case <-ctx.Done():
+	}
+	return ctx.Err() == nil
+}
+
+// retry calls f until it succeeds, returns ErrRefused, or ctx ends. In the last case it returns the
+// last error that ctx did not cause. Failures are logged as msg every ten seconds, or sooner if the
+// error changes.
+func retry(ctx context.Context, log *slog.Logger, msg string, f func() error) error {
+	var last error
+	var logged string
+	var loggedAt time.Time
+	for {
+		err := f()
+		if err == nil || errors.Is(err, ErrRefused) {
+			return err
+		}
+		if deadline, ok := ctx.Deadline(); ctx.Err() != nil || ok && !time.Now().Before(deadline) {
+			return cmp.Or(last, err)
+		}
+		last = err
+		if age := time.Since(loggedAt); age > 10*time.Second || age > time.Second && err.Error() != logged {
+			log.Info(msg, "err", err)
+			logged, loggedAt = err.Error(), time.Now()
+		}
+		sleep(ctx, retryInterval)
+	}
+}

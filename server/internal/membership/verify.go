@@ -1,0 +1,182 @@
+package membership
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/meta"
+)
+
+// duplicatePollInterval is short because the streams of a killed process end within milliseconds.
+const duplicatePollInterval = 25 * time.Millisecond
+
+// verifyIdentity checks a restarting node's identity with the peers that respond. It blocks only
+// while another process with the same identity is visible, which may be a predecessor that just died.
+func (m *Manager) verifyIdentity(ctx context.Context) error {
+	m.logConfigChanges()
+	if err := m.refreshFromSeeds(ctx); err != nil {
+		return err
+	}
+	deadline := time.Now().Add(m.cfg.DuplicateTimeout)
+	if end, ok := ctx.Deadline(); ok && end.Before(deadline) {
+		deadline = end
+	}
+	var evidence string
+	var loggedAt time.Time
+	for {
+		found, conclusive, err := m.checkWithPeers(ctx)
+		// A timeout does not prove that a duplicate seen earlier is gone.
+		if found != "" || conclusive && ctx.Err() == nil {
+			evidence = found
+		}
+		switch remaining := time.Until(deadline); {
+		case err != nil || evidence == "":
+			return err
+		case ctx.Err() != nil || remaining <= 0:
+			return m.duplicateError(evidence)
+		case time.Since(loggedAt) >= min(5*time.Second, m.cfg.DuplicateTimeout/4):
+			loggedAt = time.Now()
+			m.log.Warn("waiting for another process with this node's identity to exit; this directory may be a copy",
+				"node", m.NodeID(), "directory", m.dir.Path(), "evidence", evidence,
+				"remaining", remaining.Round(time.Millisecond))
+		}
+		sleep(ctx, duplicatePollInterval)
+	}
+}
+
+// logConfigChanges logs where the configuration differs from the registry.
+func (m *Manager) logConfigChanges() {
+	for _, p := range m.cfg.Peers {
+		if r := m.Node(p.NodeID); r != nil && r.GetAddress() != p.Address {
+			m.log.Warn("configured peer address differs from the registered one",
+				"peer", p.NodeID, "configured", p.Address, "registered", r.GetAddress())
+		}
+	}
+	old, r := m.Node(m.NodeID()), m.record()
+	if r.GetZone() != m.cfg.Zone || r.GetRack() != m.cfg.Rack {
+		m.log.Info("keeping the registered zone and rack; pass an empty --zone or --rack to clear them",
+			"zone", r.GetZone(), "rack", r.GetRack())
+	}
+	if old != nil && !sameFailureDomains(old, r) {
+		m.log.Warn("failure domains changed; replicas may move",
+			"zone", r.GetZone(), "rack", r.GetRack(), "host", r.GetHost(),
+			"old_zone", old.GetZone(), "old_rack", old.GetRack(), "old_host", old.GetHost())
+	}
+}
+
+// checkWithPeers queries every peer once and returns an error if one disputes this node's identity.
+// If another process has the same identity, evidence says where it was seen. The absence of evidence
+// is conclusive only if no request timed out.
+//
+// The address of a stopped node may have been reused, so a node of another cluster is an error only
+// if its address is configured and no peer recognizes this node.
+func (m *Manager) checkWithPeers(ctx context.Context) (evidence string, conclusive bool, err error) {
+	evidence, conclusive = m.probeOwnAddress(ctx)
+	var foreign error
+	recognized := false
+	for _, p := range m.Peers() {
+		if p.Address == m.address {
+			continue // this node has taken over the address
+		}
+		resp, err := m.hello(ctx, p)
+		conclusive = conclusive && !timedOut(err)
+		cluster := resp.GetSelf().GetClusterId()
+		switch {
+		case cluster == "" && !errors.Is(err, ErrRefused):
+			continue // unreachable or still starting
+		case cluster != m.ClusterID():
+			err = cmp.Or(err, m.foreignClusterError(p.Address, cluster, "--peers"))
+			m.log.Warn("a node outside this cluster is using a peer's address", "peer", p.NodeID, "err", err)
+			if m.isConfigured(p.Address) {
+				foreign = errors.Join(foreign, err)
+			}
+			continue
+		case err != nil && m.isConfigured(p.Address) && m.hasInitialMembers(resp.GetNodes()):
+			return "", false, err // no node was replaced, so the configuration is wrong
+		case err != nil:
+			m.log.Info("another member is using a peer's address",
+				"peer", p.NodeID, "address", p.Address, "found", resp.GetSelf().GetNodeId())
+			p.NodeID = resp.GetSelf().GetNodeId()
+		}
+		known, err := m.checkRegistration(p, resp)
+		if err != nil {
+			return "", false, err
+		}
+		recognized = recognized || known
+		if len(resp.GetOtherBoots()) > 0 {
+			evidence = reportedBy(p)
+		}
+	}
+	if !recognized && foreign != nil {
+		return "", false, foreign
+	}
+	return evidence, conclusive, nil
+}
+
+// hasInitialMembers reports whether no node has joined or left since bootstrap.
+func (m *Manager) hasInitialMembers(nodes []*kvdv1.NodeRecord) bool {
+	return len(nodes) == len(m.Manifest().GetNodes()) && !slices.ContainsFunc(nodes, removed)
+}
+
+// checkRegistration checks this node against a member's copy of the registry. It returns false and no
+// error if the copy predates this node.
+func (m *Manager) checkRegistration(p Peer, resp *kvdv1.HelloResponse) (known bool, err error) {
+	self := m.Self()
+	if err := checkProtocol(self, resp.GetSelf()); err != nil {
+		return false, refused("%s", status.Convert(err).Message())
+	}
+	m.Update(resp.GetNodesIndex(), resp.GetNodes())
+	_, index := m.Nodes()
+	switch r := meta.FindNode(resp.GetNodes(), self.GetNodeId()); {
+	case removed(r):
+		return false, refused("%s", retiredMessage(r))
+	case r == nil && resp.GetNodesIndex() < index:
+		return false, nil
+	case r.GetIncarnation() != self.GetIncarnation():
+		return false, refused("node %d at %s expects incarnation %016x for node %d, but %s has %016x; "+
+			"use the node's original data directory",
+			p.NodeID, p.Address, r.GetIncarnation(), self.GetNodeId(), m.dir.Path(), self.GetIncarnation())
+	}
+	return true, nil
+}
+
+// probeOwnAddress checks this node's registered address for a duplicate. That is where a copy finds
+// the original even if no peer is reachable.
+func (m *Manager) probeOwnAddress(ctx context.Context) (evidence string, conclusive bool) {
+	addr := m.Node(m.NodeID()).GetAddress()
+	if addr == "" || m.isConfigured(addr) || len(m.cfg.Peers) == 0 && addr == m.address {
+		return "", true // the address belongs to this process or to a peer
+	}
+	defer m.transport.Forget(addr)
+	resp, err := m.hello(ctx, Peer{m.NodeID(), addr})
+	if err != nil || !m.IsMember(resp.GetSelf(), m.NodeID()) || resp.GetSelf().GetBootId() == m.cfg.BootID {
+		return "", !timedOut(err)
+	}
+	return "listening at " + addr, true
+}
+
+// timedOut distinguishes a missing response from a refused connection.
+func timedOut(err error) bool {
+	code := status.Code(err)
+	return errors.Is(err, context.DeadlineExceeded) || code == codes.DeadlineExceeded || code == codes.Canceled
+}
+
+func reportedBy(p Peer) string { return fmt.Sprintf("reported by node %d at %s", p.NodeID, p.Address) }
+
+func (m *Manager) duplicateError(evidence string) error {
+	return refused("node %d is already running (%s): %s is a copy, or the other process must be stopped first",
+		m.NodeID(), evidence, m.dir.Path())
+}
+
+func (m *Manager) foreignClusterError(addr, cluster, flag string) error {
+	return refused("%s belongs to cluster %s, but the node at %s belongs to cluster %s; correct %s or --data-dir",
+		m.dir.Path(), m.ClusterID(), addr, cluster, flag)
+}

@@ -1,0 +1,202 @@
+package membership
+
+import (
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"slices"
+
+	"google.golang.org/protobuf/encoding/protojson"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/meta"
+)
+
+const (
+	viewFile = "nodes.json"
+	// bootstrapIndex is the log index of the meta group's initial state.
+	bootstrapIndex = 1
+)
+
+// view is an immutable copy of the registry as of a log index of the meta group. It is cached on
+// disk because a node must find its peers before it can read the meta group. A stale view only
+// delays connections.
+type view struct {
+	index uint64
+	nodes []*kvdv1.NodeRecord // sorted by ID
+}
+
+// Nodes returns the newest known copy of the registry, including removed nodes, and its log index.
+// The records must not be modified.
+func (m *Manager) Nodes() (nodes []*kvdv1.NodeRecord, index uint64) {
+	if v := m.view.Load(); v != nil {
+		return v.nodes, v.index
+	}
+	return m.Manifest().GetNodes(), bootstrapIndex
+}
+
+// Node returns the record of a node, or nil if it is unknown.
+func (m *Manager) Node(id uint64) *kvdv1.NodeRecord {
+	nodes, _ := m.Nodes()
+	return meta.FindNode(nodes, id)
+}
+
+// Subscribe registers f to be called whenever the result of Nodes changes. f must not block.
+func (m *Manager) Subscribe(f func()) {
+	m.viewMu.Lock()
+	defer m.viewMu.Unlock()
+	m.subscribers = append(m.subscribers, f)
+}
+
+// Update installs a copy of the registry if it is newer than the current one. If it marks this node
+// as removed, the node fails.
+func (m *Manager) Update(index uint64, nodes []*kvdv1.NodeRecord) {
+	m.viewMu.Lock()
+	old, oldIndex := m.Nodes()
+	if index <= oldIndex || len(nodes) == 0 {
+		m.viewMu.Unlock()
+		return
+	}
+	next := &view{index, nodes}
+	m.view.Store(next)
+	for _, r := range old {
+		if meta.FindNode(nodes, r.GetNodeId()).GetAddress() != r.GetAddress() {
+			m.reported.Delete(r.GetNodeId())
+		}
+	}
+	if err := m.saveView(next); err != nil {
+		m.log.Warn("failed to save the member list", "err", err)
+	}
+	subscribers := m.subscribers
+	m.viewMu.Unlock()
+
+	for _, notify := range subscribers {
+		notify()
+	}
+	if err := m.CheckNotRemoved(); err != nil && m.cfg.Life.Hosting() {
+		m.cfg.Life.Fail(err)
+	}
+}
+
+// CheckNotRemoved returns ErrRefused if this node is known to have been removed from the cluster.
+func (m *Manager) CheckNotRemoved() error {
+	if r := m.Node(m.NodeID()); removed(r) {
+		return refused("%s", retiredMessage(r))
+	}
+	return nil
+}
+
+func removed(r *kvdv1.NodeRecord) bool { return r.GetState() == meta.Removed }
+
+func retiredMessage(r *kvdv1.NodeRecord) string {
+	return fmt.Sprintf("node %d is %s and its ID cannot be reused; start it with an empty directory and --join",
+		r.GetNodeId(), meta.StateName(r.GetState()))
+}
+
+// Peers returns all other nodes that are configured, or registered and not removed.
+func (m *Manager) Peers() []Peer {
+	peers := slices.Clone(m.cfg.Peers)
+	nodes, _ := m.Nodes()
+	for _, r := range nodes {
+		if id := r.GetNodeId(); !removed(r) && m.configuredAddress(id) == "" {
+			if addr, ok := m.AddressOf(id); ok {
+				peers = append(peers, Peer{id, addr})
+			}
+		}
+	}
+	return slices.DeleteFunc(peers, func(p Peer) bool { return p.NodeID == m.NodeID() })
+}
+
+// AddressOf returns a node's address. In order of preference, that is its configured address, the
+// address it reported directly unless that is unreachable, or its registered address.
+func (m *Manager) AddressOf(id uint64) (string, bool) {
+	if addr := m.configuredAddress(id); addr != "" {
+		return addr, true
+	}
+	if id == m.NodeID() {
+		return m.address, true
+	}
+	if addr, ok := m.reported.Load(id); ok && !m.transport.Failing(addr.(string)) {
+		return addr.(string), true
+	}
+	addr := m.Node(id).GetAddress()
+	return addr, addr != ""
+}
+
+// resolve returns the address to dial for a node. It is like AddressOf, but falls back to the address
+// from gossip while the regular one is unreachable.
+func (m *Manager) resolve(to raft.NodeID) (string, bool) {
+	id := uint64(to)
+	addr, ok := m.AddressOf(id)
+	if hint, hinted := m.gossiped.Load(id); ok && hinted && m.transport.Failing(addr) {
+		return cmp.Or(hint.(string), addr), true
+	}
+	return addr, ok
+}
+
+func (m *Manager) configuredAddress(id uint64) string {
+	for _, p := range m.cfg.Peers {
+		if p.NodeID == id {
+			return p.Address
+		}
+	}
+	return ""
+}
+
+func (m *Manager) isConfigured(address string) bool {
+	return slices.ContainsFunc(m.cfg.Peers, func(p Peer) bool { return p.Address == address })
+}
+
+// noteAddress remembers the address that a member reports for itself. This reconnects a cluster in
+// which so many addresses changed at once that the meta group has no quorum to register them. A
+// possible duplicate cannot redirect traffic away from the connected process.
+func (m *Manager) noteAddress(from *kvdv1.Identity, r *kvdv1.NodeRecord) {
+	id := from.GetNodeId()
+	if r == nil || id == m.NodeID() || !m.IsMember(from, id) || validateRecord(r) != nil || m.HasOtherBoot(from) {
+		return
+	}
+	m.reported.Store(id, r.GetAddress())
+	m.transport.ReportUp(raft.NodeID(id))
+}
+
+// viewJSON is the encoding of viewFile.
+type viewJSON struct {
+	Index uint64            `json:"index"`
+	Nodes []json.RawMessage `json:"nodes"`
+}
+
+func (m *Manager) saveView(v *view) error {
+	if m.dir == nil {
+		return nil
+	}
+	j := viewJSON{Index: v.index}
+	for _, r := range v.nodes {
+		b, err := protojson.Marshal(r)
+		if err != nil {
+			return fmt.Errorf("encode node record: %w", err)
+		}
+		j.Nodes = append(j.Nodes, b)
+	}
+	return m.dir.WriteJSON(viewFile, j)
+}
+
+func (m *Manager) loadView() error {
+	var j viewJSON
+	if found, err := m.dir.ReadJSON(viewFile, &j); err != nil || !found {
+		return err
+	}
+	if j.Index == 0 || len(j.Nodes) == 0 {
+		return fmt.Errorf("%s is corrupt: %d nodes at index %d", viewFile, len(j.Nodes), j.Index)
+	}
+	v := &view{index: j.Index}
+	for _, raw := range j.Nodes {
+		r := &kvdv1.NodeRecord{}
+		if err := (protojson.UnmarshalOptions{DiscardUnknown: true}).Unmarshal(raw, r); err != nil {
+			return fmt.Errorf("%s is corrupt: %w", viewFile, err)
+		}
+		v.nodes = append(v.nodes, r)
+	}
+	m.view.Store(v)
+	return nil
+}

@@ -1,0 +1,441 @@
+package server
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/rdma/simnic"
+	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/membership"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// addNodes joins more nodes through the first one and waits until they are active.
+func (c *testCluster) addNodes(count int) *testCluster {
+	c.t.Helper()
+	for range count {
+		i := c.grow(c.nodes[0].Address())
+		require.NoError(c.t, c.start(i))
+		eventually(c.t, "the new node is active", func() bool {
+			return c.nodes[0].members.Node(c.nodes[i].members.NodeID()).GetState() == meta.Active
+		})
+	}
+	return c
+}
+
+func (c *testCluster) awaitMetaVoters(count int) *testCluster {
+	c.t.Helper()
+	eventually(c.t, fmt.Sprintf("the meta group has %d voters", count), func() bool { return len(c.voters()) == count })
+	return c
+}
+
+func (c *testCluster) mustStart(nodes ...int) {
+	c.t.Helper()
+	for i, err := range c.startAll(nodes...) {
+		require.NoError(c.t, err, "node %d", i+1)
+	}
+}
+
+func (c *testCluster) requireWritable() {
+	c.t.Helper()
+	_, err := c.put("key", "value", nil)
+	require.NoError(c.t, err)
+}
+
+// requireReadable reads the key that requireWritable wrote.
+func (c *testCluster) requireReadable() {
+	c.t.Helper()
+	resp, err := c.get("key")
+	require.NoError(c.t, err)
+	require.Equal(c.t, "value", string(resp.GetValue()))
+}
+
+// replicateNamespace creates a namespace through node index i and waits for all running nodes to
+// apply it.
+func (c *testCluster) replicateNamespace(i int, name string) {
+	c.t.Helper()
+	eventually(c.t, "the namespace is created", func() bool {
+		_, err := c.cluster(i).CreateNamespace(testContext(c.t), &kvdv1.CreateNamespaceRequest{Name: name})
+		return err == nil || rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_ALREADY_EXISTS
+	})
+	for _, n := range c.nodes {
+		eventually(c.t, "the namespace is replicated", func() bool { return n == nil || n.namespaces.ByName(name) != nil })
+	}
+}
+
+// awaitAddresses waits until every node's registry has the current address of every node.
+func (c *testCluster) awaitAddresses() {
+	c.t.Helper()
+	for _, n := range c.nodes {
+		for _, other := range c.nodes {
+			eventually(c.t, "the address is registered", func() bool {
+				return n.registry.Find(other.members.NodeID()).GetAddress() == other.Address()
+			})
+		}
+	}
+}
+
+// openIdleStream opens a Raft stream that sends only its handshake, like a process that hangs.
+func (c *testCluster) openIdleStream(ctx context.Context, from *kvdv1.Identity, to int) {
+	m := c.nodes[to].members
+	eventually(c.t, "the old stream ends", func() bool { return !m.Connected(from.GetNodeId()) })
+	s, err := kvdv1.NewPeerClient(c.conns[to]).Raft(ctx)
+	require.NoError(c.t, err)
+	require.NoError(c.t, s.Send(&kvdv1.RaftBatch{From: from, ToIncarnation: m.Self().GetIncarnation()}))
+	eventually(c.t, "the stream is accepted", func() bool { return m.Connected(from.GetNodeId()) })
+}
+
+// blockInbound makes n reject Raft streams until its phase is set back to Serving.
+func (c *testCluster) blockInbound(n *Node) {
+	n.life.Set(lifecycle.Starting)
+	for _, other := range c.nodes {
+		other.peers.Forget(n.Address())
+		eventually(c.t, "the stream ends", func() bool { return !n.members.Connected(other.members.NodeID()) })
+	}
+}
+
+func TestJoinSingleNodeCluster(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		c := startAlone(t, 4)
+		c.requireWritable()
+		for i := range 3 {
+			c.mustStart(c.grow(c.nodes[i].Address())) // any member can be the seed
+		}
+		eventually(t, "all nodes are active", func() bool { return c.nodes[3].registry.Eligible() == 4 })
+		c.awaitMetaVoters(3)
+		require.Equal(t, "host-3", c.member(3).GetNode().GetHost())
+		c.replicateNamespace(3, "joined")
+		c.requireReadable()
+
+		// A member restarts with or without its original flags.
+		c.cfgs[0].Bootstrap, c.cfgs[2].Join = false, nil
+		for _, i := range []int{2, 3, 0} {
+			c.stopNode(i)
+			c.replicateNamespace(1, fmt.Sprint("without-", i))
+			c.mustStart(i)
+		}
+		c.replicateNamespace(0, "restarted")
+		for i := range c.nodes {
+			st, err := c.cluster(i).Status(testContext(t), &kvdv1.StatusRequest{})
+			require.NoError(t, err)
+			require.EqualValues(t, i+1, st.GetNodeId())
+			require.Equal(t, c.nodes[0].ClusterID(), st.GetClusterId())
+			require.Len(t, st.GetMembers(), 4)
+		}
+	})
+}
+
+func TestJoinStaticCluster(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		const shards = 2
+		c := startCluster(t, 2, shards)
+		eventually(t, "each shard has one replica", func() bool {
+			return c.spread(shards, func(voters []uint64) bool { return len(voters) == 1 })
+		})
+		c.addNodes(1)
+		eventually(t, "replication reaches its target", func() bool {
+			return c.spread(shards, func(voters []uint64) bool { return len(voters) == 3 })
+		})
+		c.addNodes(1).awaitMetaVoters(3).awaitAddresses()
+		c.stop()
+		c.mustStart(0)
+		require.NotNil(t, c.nodes[0].members.Node(4))
+	})
+}
+
+func TestJoinConcurrently(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		for range 3 {
+			c := startAlone(t, 1)
+			for range 4 {
+				c.grow(c.nodes[0].Address())
+			}
+			c.mustStart(1, 2, 3, 4)
+			require.Len(t, c.members(0).GetMembers(), 5)
+			c.stop()
+		}
+	})
+}
+
+// A node crashes after it was assigned an ID and restarts at another address, as a pod does.
+func TestJoinResumesAtNewAddress(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		c := startAlone(t, 1)
+		i := c.grow(c.nodes[0].Address())
+		require.NoError(t, os.WriteFile(filepath.Join(c.cfgs[i].DataDir, "joining"), []byte("77"), 0o600))
+		_, err := c.nodes[0].metaClient.ProposeNode(testContext(t), &kvdv1.NodeOp{
+			Change: &kvdv1.NodeOp_Join{Join: &kvdv1.NodeRecord{Incarnation: 77, Address: freeAddrs(t, 1)[0]}},
+		})
+		require.NoError(t, err)
+		c.mustStart(i)
+		require.EqualValues(t, 2, c.nodes[i].members.NodeID())
+	})
+}
+
+func TestJoinRequiresPeerCredentials(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		nodeCA, otherCA := testutil.NewCA(t, "nodes"), testutil.NewCA(t, "others")
+		root := secretFile(t, tokenOf(meta.RootTokenID, "root"))
+		cert := func(ca *testutil.CA, host string) Config {
+			return Config{TLS: tlsFiles(t, ca, t.TempDir(), host), Auth: AuthConfig{Mode: AuthTokens, RootTokenFile: root}}
+		}
+		secret := func(s string) Config {
+			return Config{Auth: AuthConfig{Mode: AuthTokens, RootTokenFile: root, PeerSecretFile: secretFile(t, s)}}
+		}
+		for _, tc := range []struct {
+			valid   Config
+			invalid []Config
+		}{
+			{cert(nodeCA, "127.0.0.1"), []Config{cert(otherCA, "127.0.0.1"), cert(nodeCA, "client.example"), {}}},
+			{secret(peerSecret), []Config{secret(peerSecret + "x"), {}}},
+		} {
+			c := newTestCluster(t, testConfigs(t, 1, 1))
+			start := func(i int, with Config) error {
+				c.cfgs[i].TLS, c.cfgs[i].Auth, c.cfgs[i].BootstrapTimeout = with.TLS, with.Auth, 4*time.Second
+				return c.start(i)
+			}
+			require.NoError(t, start(0, tc.valid))
+			for _, with := range tc.invalid {
+				require.ErrorIs(t, start(c.grow(c.nodes[0].Address()), with), ErrRefused)
+			}
+			require.NoError(t, start(c.grow(c.nodes[0].Address()), tc.valid))
+			require.Len(t, c.nodes[0].registry.Nodes(), 2, "rejected nodes get no ID")
+		}
+	})
+}
+
+func TestAddressChange(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		c := startAlone(t, 1).addNodes(2).awaitMetaVoters(3)
+		for i, addr := range []string{freeAddrs(t, 1)[0], c.cfgs[1].ListenAddr} {
+			c.stopNode(1)
+			c.cfgs[1].ListenAddr = addr
+			c.mustStart(1)
+			c.awaitAddresses()
+			got, _ := c.nodes[0].members.AddressOf(2)
+			require.Equal(t, addr, got)
+			c.leadMeta(0)
+			c.replicateNamespace(0, fmt.Sprint("moved-", i))
+			c.cfgs[1].Join = nil // the move back needs no seed
+		}
+	})
+}
+
+// When a majority changes addresses at once, the meta group cannot register them until the nodes have
+// found each other through their seeds.
+func TestAddressChangeWithoutQuorum(t *testing.T) {
+	for name, tc := range map[string]struct {
+		restart, move []int
+		staleStreams  bool
+	}{
+		"all move":            {[]int{0, 1, 2}, []int{0, 1, 2}, false},
+		"two move":            {[]int{0, 1, 2}, []int{1, 2}, false},
+		"seed keeps running":  {[]int{1, 2}, []int{1, 2}, false},
+		"old streams persist": {[]int{1, 2}, []int{1, 2}, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			virtual(t, func(t *testing.T) {
+				c := startAlone(t, 1).addNodes(2).awaitMetaVoters(3)
+				c.requireWritable()
+				streams, endStreams := context.WithCancel(t.Context())
+				defer endStreams()
+				for _, i := range tc.restart {
+					self := c.nodes[i].members.Self()
+					c.stopNode(i)
+					if tc.staleStreams {
+						c.openIdleStream(streams, self, 0)
+					}
+				}
+				time.AfterFunc(2*time.Second, endStreams)
+				for _, i := range tc.move {
+					c.cfgs[i].ListenAddr = freeAddrs(t, 1)[0]
+				}
+				seeds := []string{c.cfgs[0].ListenAddr}
+				if c.nodes[0] == nil {
+					seeds = append(seeds, c.cfgs[1].ListenAddr, c.cfgs[2].ListenAddr)
+				}
+				for _, i := range tc.restart {
+					c.cfgs[i].Bootstrap, c.cfgs[i].Join = false, seeds
+				}
+				c.mustStart(tc.restart...)
+				c.awaitAddresses()
+				c.requireReadable()
+			})
+		})
+	}
+}
+
+func TestFailureDomainsSurviveRestart(t *testing.T) {
+	for name, i := range map[string]int{"initial node": 0, "joined node": 1} {
+		t.Run(name, func(t *testing.T) {
+			virtual(t, func(t *testing.T) {
+				c := startAlone(t, 1).addNodes(i)
+				for _, step := range []struct {
+					flags            Config
+					want             [3]string
+					inherits, change bool
+				}{
+					{Config{Zone: "a", Rack: "r", Host: "h"}, [3]string{"a", "r", "h"}, false, true},
+					{Config{}, [3]string{"a", "r", "h"}, true, false},
+					{Config{Zone: "b", Host: "g"}, [3]string{"b", "r", "g"}, true, true},
+					{Config{NoRack: true}, [3]string{"b", "", "g"}, true, true},
+					{Config{NoZone: true}, [3]string{"", "", "g"}, false, true},
+					{Config{}, [3]string{"", "", "g"}, false, false},
+				} {
+					c.stopNode(i)
+					cfg, f, log := &c.cfgs[i], step.flags, &syncBuffer{}
+					cfg.Zone, cfg.Rack, cfg.Host, cfg.NoZone, cfg.NoRack = f.Zone, f.Rack, f.Host, f.NoZone, f.NoRack
+					cfg.Logger = slog.New(slog.NewTextHandler(log, nil))
+					c.mustStart(i)
+					time.Sleep(5 * time.Second)
+					r := c.member(uint64(i + 1)).GetNode()
+					require.Equal(t, step.want, [3]string{r.GetZone(), r.GetRack(), r.GetHost()})
+					require.Equal(t, step.inherits, strings.Contains(log.String(), "--zone"))
+					require.Equal(t, step.change, strings.Contains(log.String(), "old_zone="))
+				}
+			})
+		})
+	}
+}
+
+func TestInitialNodesSpreadAcrossZones(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		c := newTestCluster(t, testConfigs(t, 4, 1))
+		for i, zone := range []string{"a", "a", "b", "c"} {
+			c.cfgs[i].Zone = zone
+		}
+		c.mustStart(0, 1, 2, 3)
+		eventually(t, "the replicas span three zones", func() bool {
+			voters := c.replicasOf(1)
+			return len(voters) == 3 && slices.Equal(voters[1:], []uint64{3, 4})
+		})
+	})
+}
+
+// After a partition, a node must accept a meta group leader that joined in the meantime.
+func TestPartitionedNodeAcceptsNewMembers(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		c := startAlone(t, 1).addNodes(2).awaitMetaVoters(3)
+		c.leadMeta(0)
+		n := c.nodes[2]
+		c.blockInbound(n)
+		c.addNodes(2).awaitMetaVoters(5).leadMeta(3)
+		require.Nil(t, n.registry.Find(4))
+		n.life.Set(lifecycle.Serving)
+		eventually(t, "the node catches up", func() bool { return n.registry.Find(4) != nil })
+	})
+}
+
+// A removed node receives no more updates, including token revocations, so it must stop and stay down.
+func TestRemovedNodeStops(t *testing.T) {
+	for name, partitioned := range map[string]bool{"connected": false, "partitioned": true} {
+		t.Run(name, func(t *testing.T) {
+			virtual(t, func(t *testing.T) {
+				c := startAlone(t, 1).addNodes(3)
+				n := c.nodes[3]
+				if partitioned {
+					c.blockInbound(n)
+				}
+				_, err := c.cluster(0).Decommission(testContext(t), &kvdv1.DecommissionRequest{NodeId: 4})
+				require.NoError(t, err)
+				eventually(t, "the node leaves the meta group", func() bool {
+					return c.nodes[0].registry.Find(4).GetState() == meta.Removed &&
+						len(c.nodes[0].host.Group(0).Status().Conf.GetLearners()) == 0
+				})
+				if partitioned {
+					n.life.Set(lifecycle.Serving)
+					for _, other := range c.nodes {
+						n.peers.Forget(other.Address()) // a real partition also breaks the outbound streams
+					}
+				}
+				eventually(t, "the node fails", func() bool { return len(n.Fatal()) > 0 })
+				require.ErrorIs(t, <-n.Fatal(), ErrRefused)
+				c.stop()
+				require.ErrorIs(t, c.start(3), ErrRefused, "the node remembers its removal")
+			})
+		})
+	}
+}
+
+func TestMembersReportLastSeen(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		c := startCluster(t, 3, 1)
+		c.leadMeta(1)
+		time.Sleep(2 * time.Second)
+		for _, m := range c.members(1).GetMembers() {
+			require.True(t, m.GetLive())
+			require.NotNil(t, m.LastSeenAgoMs)
+			require.LessOrEqual(t, m.GetLastSeenAgoMs(), uint64(400))
+			require.EqualValues(t, membership.Protocol, m.GetProtocol())
+		}
+		self := c.nodes[0].members.Self()
+		c.stopNode(0)
+		for _, connected := range []bool{false, true} {
+			if connected {
+				c.openIdleStream(t.Context(), self, 1)
+			}
+			time.Sleep(time.Second)
+			m := c.member(1)
+			require.Equal(t, connected, m.GetLive())
+			require.GreaterOrEqual(t, m.GetLastSeenAgoMs(), uint64(1000))
+			require.Nil(t, m.Protocol)
+		}
+	})
+}
+
+// A copy of a node loses its readers as soon as a peer reports the original, and may serve again once
+// the original stops.
+func TestDuplicateNodeRevokesReads(t *testing.T) {
+	t.Parallel()
+	fabric, err := simnic.New(simnic.Config{})
+	require.NoError(t, err)
+	t.Cleanup(fabric.Close)
+	c := startCluster(t, 3, 2)
+	c.stop()
+	cfg := c.cfgs[0]
+	cfg.DataDir, cfg.ListenAddr, cfg.Peers = t.TempDir(), freeAddrs(t, 1)[0], slices.Clone(cfg.Peers)
+	cfg.Peers[0].Address, cfg.TwinPatience = cfg.ListenAddr, time.Hour
+	cfg.Providers = []rdma.Provider{fabric.Host("copy")}
+	require.NoError(t, os.CopyFS(cfg.DataDir, os.DirFS(c.cfgs[0].DataDir)))
+	duplicate := newTestCluster(t, []Config{cfg})
+	duplicate.mustStart(0)
+	conn := openSession(t, duplicate, "").connect(fabric.Host("client"))
+	readRecord := func() error {
+		_, err := read(conn, 0, 0, layout.RecordSize)
+		return err
+	}
+	open := func() error {
+		stream, err := kvdv1.NewAccessClient(duplicate.conns[0]).OpenSession(testContext(t),
+			&kvdv1.OpenSessionRequest{LayoutVersion: layout.Version})
+		require.NoError(t, err)
+		_, err = stream.Recv()
+		return err
+	}
+	require.NoError(t, readRecord(), "without peers the copy is undetectable")
+
+	c.mustStart(0)
+	c.mustStart(1, 2)
+	eventually(t, "one-sided reads fail", func() bool { return readRecord() != nil })
+	eventually(t, "sessions are rejected", func() bool {
+		return rpcerr.ReasonOf(open()) == kvdv1.ErrorDetail_REASON_NOT_READY
+	})
+	c.requireWritable()
+	require.Empty(t, c.nodes[0].Fatal())
+	c.stopNode(0)
+	eventually(t, "sessions are accepted again", func() bool { return open() == nil })
+	require.Empty(t, duplicate.nodes[0].Fatal())
+}
