@@ -13,8 +13,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// Admin does what an operator does. It needs no namespace and no session, so it
-// works while the cluster can serve nobody else.
+// Client administers one cluster. It needs no namespace or session, so it can inspect a cluster
+// that is unable to serve data. It is safe for concurrent use.
 type Admin struct {
 	cfg  Config
 	pool *pool
@@ -22,26 +22,28 @@ type Admin struct {
 	known   func() []string
 	leaders shardLeaders
 	onWait  func(Waiting) // may be nil
-	fullFor time.Duration // as the constant of that name
+	fullFor time.Duration // defaultReadOnlyTimeout, except in tests
 	mu      struct {
 		sync.Mutex
-		members map[uint64]string // addresses by node id
+		members map[uint64]string // addresses by node ID
 		cluster string            // that the endpoints agreed on; "": not asked yet
 	}
 }
 
-// NodeStatus is one node's answer, or why there is none.
+// NodeStatus holds a node's status or the error that prevented fetching it.
 type NodeStatus struct {
-	NodeID  uint64 // 0: never learnt
+	NodeID  uint64 // zero if unknown
 	Address string
-	Status  *kvdv1.StatusResponse // nil with Err
+	Status  *kvdv1.StatusResponse // nil if Err is set
 	Err     error
 }
 
-// DialAdmin opens an Admin. It makes no connection yet. Of cfg only Endpoints,
-// ClusterID, the timeouts, Token and TLS matter. With a ClusterID nothing is asked of a
-// node of another cluster, nor changed there: that is an ErrWrongCluster. Without one the
-// endpoints are asked at the first call, as by Dial, and must be of one cluster.
+// Dial returns a Client that connects on first use. Settings that concern only reads or a namespace
+// are ignored.
+//
+// The Client is bound to cfg.ClusterID or, if that is empty, to the cluster that the endpoints
+// report on the first call. A call that reaches another cluster has no effect and fails with
+// [client.ErrWrongCluster].
 func DialAdmin(cfg Config) (*Admin, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -60,7 +62,7 @@ func newAdmin(cfg Config, p *pool, known func() []string) *Admin {
 	return a
 }
 
-// Close ends its connections.
+// Close closes the Client's connections.
 func (a *Admin) Close() error {
 	a.pool.close()
 	return nil
@@ -73,7 +75,7 @@ func (a *Admin) withDeadline(ctx context.Context) (context.Context, context.Canc
 	return context.WithTimeout(ctx, a.cfg.CallTimeout)
 }
 
-// addresses lists where nodes may be: the endpoints first, as configured.
+// addresses returns the configured endpoints followed by the addresses of known members.
 func (a *Admin) addresses() []string {
 	list := slices.Clone(a.cfg.Endpoints)
 	if a.known != nil {
@@ -94,10 +96,9 @@ func (a *Admin) addresses() []string {
 	})
 }
 
-// Status asks every endpoint and every member that they name, in order of node id.
-// A node that does not answer has Err; the error is set only where none did, and where an
-// endpoint is of another cluster than Config.ClusterID or, without that, than the other
-// endpoints: that is an ErrWrongCluster.
+// Status returns the status of every endpoint and member, sorted by node ID. Unreachable nodes have
+// Err set. The call itself fails only if no node responds, or with [client.ErrWrongCluster] if an
+// endpoint belongs to another cluster.
 func (a *Admin) Status(ctx context.Context) ([]NodeStatus, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
@@ -121,8 +122,8 @@ func (a *Admin) Status(ctx context.Context) ([]NodeStatus, error) {
 		return nil, err
 	}
 	for addr, s := range byAddr {
-		// What somebody named is a mistake of theirs. Where a node of another cluster came to
-		// the address of a member, it is that member which does not answer.
+		// If another cluster has taken over a member's address, report only that member as failed.
+		// The caller's configuration is not at fault.
 		if id := s.Status.GetClusterId(); want != "" && id != "" && id != want {
 			byAddr[addr] = NodeStatus{Address: addr, Err: isOfAnother(addr, id, want)}
 		}
@@ -130,8 +131,8 @@ func (a *Admin) Status(ctx context.Context) ([]NodeStatus, error) {
 	return a.mergeStatus(byAddr)
 }
 
-// oneCluster is an ErrWrongCluster where the endpoints that answered are not all of the
-// cluster that is meant. It returns the id of that cluster; "": not known.
+// checkEndpoints verifies that all responding endpoints belong to the expected cluster. It returns
+// the cluster ID, or "" if that is still unknown.
 func (a *Admin) oneCluster(byAddr map[string]NodeStatus) (id string, err error) {
 	ids := &identities{}
 	ids.mu.of = map[string]string{}
@@ -156,7 +157,7 @@ func isOfAnother(addr, id, want string) error {
 	return &rpcError{class: ErrWrongCluster, text: fmt.Sprintf("node at %s: %v: it is of cluster %s: want %s", addr, ErrWrongCluster, id, want)}
 }
 
-// askStatus asks the nodes at once.
+// fetchStatuses fetches the status of each address concurrently.
 func (a *Admin) askStatus(ctx context.Context, addrs []string) []NodeStatus {
 	answers := make([]NodeStatus, len(addrs))
 	var wg sync.WaitGroup
@@ -199,8 +200,8 @@ func (a *Admin) statusOf(ctx context.Context, addr string) (*kvdv1.StatusRespons
 	return resp, nil
 }
 
-// mergeStatus keeps one answer for each node: it may have been asked under two
-// addresses.
+// mergeStatus returns one entry per node, since a node may be reachable at several addresses. It
+// also returns an error if no node responded.
 func (a *Admin) mergeStatus(byAddr map[string]NodeStatus) ([]NodeStatus, error) {
 	a.mu.Lock()
 	idOf := make(map[string]uint64)
@@ -236,16 +237,16 @@ func (a *Admin) mergeStatus(byAddr map[string]NodeStatus) ([]NodeStatus, error) 
 	return list, nil
 }
 
-// anywhere calls f, which is for the leader of group 0, at one node after the other until
-// one does not fail for being the wrong one or unreachable, or until ctx ends.
+// callMeta calls callAnyNode for a request served by the meta group leader.
 func (a *Admin) anywhere(ctx context.Context, op string, f func(ctx context.Context, r *remote) error) error {
 	return a.anywhereFor(ctx, op, 0, f)
 }
 
-// anywhereFor is anywhere for the leader of a shard.
+// callAnyNode tries f on each node in turn, following hints to the shard's leader, until it
+// succeeds, fails permanently or ctx is done. It does not retry an ErrOutcomeUnknown.
 func (a *Admin) anywhereFor(ctx context.Context, op string, shard uint32, f func(ctx context.Context, r *remote) error) error {
 	pause, began := a.cfg.RetryMin, time.Now()
-	last := make(map[string]error) // by address, when there was time
+	last := make(map[string]error) // by address; attempts cut short by ctx do not overwrite
 	var hinted string
 	for {
 		var failures []error
@@ -266,7 +267,6 @@ func (a *Admin) anywhereFor(ctx context.Context, op string, shard uint32, f func
 			if id := leaderHint(err); id != 0 {
 				hinted = a.addressOf(ctx, id, addr)
 			}
-			// What one endpoint is not, another may be; what a node refuses, all do.
 			if permanent(err) && !errors.Is(err, ErrIncompatible) || errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, ErrExhausted) {
 				return fmt.Errorf("%s: %w", op, err)
 			}
@@ -289,8 +289,8 @@ func (a *Admin) anywhereFor(ctx context.Context, op string, shard uint32, f func
 	}
 }
 
-// inOrder lists what went wrong, in the order of these addresses; first where a leader is
-// missing, which is what is to be mended.
+// sortFailures returns the errors in address order, except that ErrNoLeader errors come first
+// because they are the likely root cause.
 func inOrder(addrs []string, last map[string]error) []error {
 	var missing, others []error
 	for _, addr := range addrs {
@@ -321,7 +321,7 @@ func (a *Admin) at(ctx context.Context, addr string, f func(ctx context.Context,
 	return a.atFor(ctx, addr, a.cfg.ConnectTimeout, f)
 }
 
-// atFor gives the call so much time.
+// callWithTimeout makes one attempt of f at addr, first binding the Client to a cluster if needed.
 func (a *Admin) atFor(ctx context.Context, addr string, limit time.Duration, f func(ctx context.Context, r *remote) error) error {
 	r, err := a.pool.get(addr)
 	if err != nil {
@@ -329,7 +329,6 @@ func (a *Admin) atFor(ctx context.Context, addr string, limit time.Duration, f f
 	}
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
-	// What an operator asks for does not say of which cluster, so the node is asked first.
 	if err := a.adopt(ctx); err != nil {
 		return err
 	}
@@ -341,7 +340,8 @@ func (a *Admin) atFor(ctx context.Context, addr string, limit time.Duration, f f
 	return f(ctx, r)
 }
 
-// addressOf is where node id may be reached; via is asked where nobody said so yet.
+// addressOf returns the address of a node, fetching the member list from via if necessary. It
+// returns "" if the address is unknown.
 func (a *Admin) addressOf(ctx context.Context, id uint64, via string) string {
 	for range 2 {
 		a.mu.Lock()
@@ -357,11 +357,11 @@ func (a *Admin) addressOf(ctx context.Context, id uint64, via string) string {
 	return ""
 }
 
-// CreateNamespace makes a namespace. Errors: ErrAlreadyExists, ErrInvalid,
-// ErrUnavailable, ErrOutcomeUnknown.
+// CreateNamespace creates a namespace. It returns [client.ErrAlreadyExists] if the name is taken
+// and [client.ErrOutcomeUnknown] if the result could not be determined.
 func (a *Admin) CreateNamespace(ctx context.Context, spec NamespaceSpec) (Namespace, error) {
 	if spec.Name == "" || spec.DefaultTTL < 0 {
-		return Namespace{}, fmt.Errorf("create namespace: %w: want a name and a TTL of 0 or more", ErrInvalid)
+		return Namespace{}, fmt.Errorf("create namespace: %w: the name must be set and the TTL must not be negative", ErrInvalid)
 	}
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
@@ -392,8 +392,8 @@ func (a *Admin) CreateNamespace(ctx context.Context, spec NamespaceSpec) (Namesp
 	return Namespace{}, err
 }
 
-// ownNamespace is the namespace of that name if it is what an earlier try, whose
-// answer was lost, would have made.
+// matchExistingNamespace returns the existing namespace if it matches spec, on the assumption that
+// an earlier attempt created it and lost the response. Otherwise it returns exists.
 func (a *Admin) ownNamespace(ctx context.Context, spec NamespaceSpec, exists error) (Namespace, error) {
 	all, err := a.Namespaces(ctx)
 	if err != nil {
@@ -409,12 +409,12 @@ func (a *Admin) ownNamespace(ctx context.Context, spec NamespaceSpec, exists err
 	return Namespace{}, exists
 }
 
-// Namespaces lists them by name.
+// Namespaces returns all namespaces, sorted by name.
 func (a *Admin) Namespaces(ctx context.Context) ([]Namespace, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
 	var list []Namespace
-	err := a.anywhere(ctx, "list the namespaces", func(ctx context.Context, r *remote) error {
+	err := a.anywhere(ctx, "list namespaces", func(ctx context.Context, r *remote) error {
 		resp, err := r.cluster.ListNamespaces(ctx, &kvdv1.ListNamespacesRequest{})
 		if err != nil {
 			return rpcFailed(r.addr, err)
@@ -446,13 +446,13 @@ func decodeNamespace(n *kvdv1.NamespaceInfo) Namespace {
 	return ns
 }
 
-// TransferLeader moves a shard's leadership to another of its voters; shard 0 is
-// the cluster's own. It tries until ctx ends. Errors: ErrConflict (the node is none of the
-// voters), ErrUnavailable (the node can not lead now, or did not take over), ErrDenied.
+// TransferLeader transfers a shard's leadership to toNode, retrying until ctx is done. Shard 0 is
+// the meta group. It returns [client.ErrConflict] if the node is not a voter of the shard and
+// [client.ErrUnavailable] if the node did not take over in time.
 func (a *Admin) TransferLeader(ctx context.Context, shard uint32, toNode uint64) error {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
-	var said error // by the leader, why not now
+	var said error // the leader's latest reason for not transferring
 	err := a.anywhereFor(ctx, "transfer leader", shard, func(ctx context.Context, r *remote) error {
 		_, err := r.cluster.TransferLeader(ctx, &kvdv1.TransferLeaderRequest{Shard: shard, ToNode: toNode})
 		err = rpcFailed(r.addr, err)

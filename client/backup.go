@@ -12,46 +12,46 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// ErrExportGone: the node that kept an export does not any more, or is gone itself. Open
-// another one and begin at its first key. It is an ErrUnavailable too.
-var ErrExportGone = fmt.Errorf("the export is gone: %w", ErrUnavailable)
+// ErrExportLost means that the node serving an export has discarded it or is unreachable. The
+// caller must open a new export and start over. It wraps [client.ErrUnavailable].
+var ErrExportGone = fmt.Errorf("export lost: %w", ErrUnavailable)
 
 const (
-	// pageStep bounds a call that carries a page, smallStep one that carries little.
+	// pageTimeout bounds an RPC that carries a page of data, and rpcTimeout any other backup RPC.
 	pageStep  = 15 * time.Second
 	smallStep = 5 * time.Second
-	// fullFor is how long a leader may say that its disk is full: where another replica of
-	// the shard is on a node that has room, the cluster has that one lead within less.
+	// defaultReadOnlyTimeout is how long to retry a leader whose disk is full. It is enough time
+	// for the cluster to move leadership to a node with free space.
 	fullFor = 10 * time.Second
-	// lostAfter is how long a node that keeps an export may be unreachable.
+	// exportLostTimeout is how long an export's node may be unreachable before Next gives up.
 	lostAfter = 10 * time.Second
 )
 
-// BackupCluster returns what the cluster itself holds, as its leader confirms it now:
-// namespaces, and tokens with the hashes of their secrets.
+// BackupCluster returns a linearizable copy of the cluster's metadata, including its namespaces and
+// token hashes.
 func (a *Admin) BackupCluster(ctx context.Context) (*kvdv1.BackupCluster, error) {
 	var resp *kvdv1.OpenExportResponse
-	err := a.atLeader(ctx, "read the cluster", 0, smallStep, func(ctx context.Context, r *remote) (err error) {
+	err := a.atLeader(ctx, "read cluster metadata", 0, smallStep, func(ctx context.Context, r *remote) (err error) {
 		resp, err = kvdv1.NewBackupClient(r.cc).OpenExport(ctx, &kvdv1.OpenExportRequest{})
 		return rpcFailed(r.addr, err)
 	})
 	return resp.GetCluster(), err
 }
 
-// Export is a shard's content at one index, kept by one node.
+// Export iterates over a snapshot of one shard. It is not safe for concurrent use.
 type Export struct {
-	// Shard says which shard, at which index and term, and how many keys and bytes.
+	// Shard describes the snapshot's log position and size.
 	Shard *kvdv1.BackupShard
 
 	a    *Admin
 	addr string
 	id   uint64
-	ns   uint32 // the last key that was read
+	ns   uint32 // ns and key identify the last item returned
 	key  []byte
 }
 
-// OpenExport fixes a shard's content: every write that was acknowledged before the call
-// is in it. While the leader keeps too many exports it waits for one to end.
+// OpenExport opens a snapshot of a shard that includes every write acknowledged before the call. If
+// the leader has too many open exports, OpenExport waits for one to close.
 func (a *Admin) OpenExport(ctx context.Context, shard uint32) (*Export, error) {
 	e := &Export{a: a}
 	err := a.atLeader(ctx, fmt.Sprintf("export shard %d", shard), shard, smallStep, func(ctx context.Context, r *remote) error {
@@ -62,16 +62,15 @@ func (a *Admin) OpenExport(ctx context.Context, shard uint32) (*Export, error) {
 	return e, err
 }
 
-// Next returns the next page, in order of namespace and key; none, at the end. It tries
-// again where the node can not be reached for a while. Errors: ErrExportGone, those of ctx.
+// Next returns the next page, sorted by namespace and key, or an empty page at the end. It retries
+// transient failures and returns [ErrExportLost] if they persist.
 func (e *Export) Next(ctx context.Context) ([]*kvdv1.BackupItem, error) {
 	r, err := e.a.pool.get(e.addr)
 	if err != nil {
 		return nil, err
 	}
 	pauses := e.a.cfg.newPauses(e.id, e.a.cfg.RetryMin, e.a.cfg.RetryMax, 0.5)
-	// A page is a step, and one that is not had is lost within it; what may follow, another
-	// export at another node, is a step of its own.
+	// CallTimeout applies to each page rather than to the whole export.
 	step := e.a.cfg.CallTimeout
 	lost := min(lostAfter, step)
 	for began := time.Now(); ; {
@@ -98,7 +97,7 @@ func (e *Export) Next(ctx context.Context) ([]*kvdv1.BackupItem, error) {
 	}
 }
 
-// Close lets the node give it up. Without it the node does after some minutes.
+// Close releases the snapshot. The node also releases it after a few idle minutes.
 func (e *Export) Close(ctx context.Context) {
 	r, err := e.a.pool.get(e.addr)
 	if err != nil {
@@ -109,23 +108,23 @@ func (e *Export) Close(ctx context.Context) {
 	_, _ = kvdv1.NewBackupClient(r.cc).CloseExport(ctx, &kvdv1.CloseExportRequest{ExportId: e.id}) // best effort
 }
 
-// Importer puts the content of a backup into a cluster.
+// Importer restores a backup into a cluster.
 type Importer struct {
 	a       *Admin
 	cluster *kvdv1.BackupCluster
 }
 
-// NewImporter asks the cluster how it spreads keys over shards.
+// NewImporter fetches the target cluster's metadata and returns an Importer for it.
 func (a *Admin) NewImporter(ctx context.Context) (*Importer, error) {
 	c, err := a.BackupCluster(ctx)
 	return &Importer{a: a, cluster: c}, err
 }
 
-// Cluster is what the cluster held when the Importer was made.
+// Cluster returns the target cluster's metadata as of NewImporter.
 func (m *Importer) Cluster() *kvdv1.BackupCluster { return m.cluster }
 
-// Keys counts the keys that each shard holds now, by its leader's word. It stops at the
-// first shard that has any unless all are wanted.
+// Keys counts the keys in the target cluster. Unless all is set, it stops after the first non-empty
+// shard.
 func (m *Importer) Keys(ctx context.Context, all bool) (keys uint64, err error) {
 	for shard := uint32(1); shard <= m.cluster.GetShards(); shard++ {
 		e, err := m.a.OpenExport(ctx, shard)
@@ -140,11 +139,11 @@ func (m *Importer) Keys(ctx context.Context, all bool) (keys uint64, err error) 
 	return keys, nil
 }
 
-// Prepare makes namespaces and tokens, and returns the ids that the namespaces have in
-// this cluster, by name. It may be repeated.
+// Prepare creates namespaces and tokens and returns the target cluster's namespace IDs by name. It
+// is idempotent.
 func (m *Importer) Prepare(ctx context.Context, namespaces []*kvdv1.NamespaceInfo, tokens []*kvdv1.TokenRecord) (map[string]uint32, error) {
 	var resp *kvdv1.ImportClusterResponse
-	err := m.a.atLeader(ctx, "make the namespaces", 0, pageStep, func(ctx context.Context, r *remote) (err error) {
+	err := m.a.atLeader(ctx, "import namespaces and tokens", 0, pageStep, func(ctx context.Context, r *remote) (err error) {
 		resp, err = kvdv1.NewBackupClient(r.cc).ImportCluster(ctx, &kvdv1.ImportClusterRequest{Namespaces: namespaces, Tokens: tokens})
 		return rpcFailed(r.addr, err)
 	})
@@ -155,7 +154,7 @@ func (m *Importer) Prepare(ctx context.Context, namespaces []*kvdv1.NamespaceInf
 	return ids, err
 }
 
-// Split sorts items by the shards that their keys have in this cluster.
+// Split groups items by their shard in the target cluster.
 func (m *Importer) Split(items []*kvdv1.BackupItem) map[uint32][]*kvdv1.BackupItem {
 	split := map[uint32][]*kvdv1.BackupItem{}
 	for _, it := range items {
@@ -165,8 +164,8 @@ func (m *Importer) Split(items []*kvdv1.BackupItem) map[uint32][]*kvdv1.BackupIt
 	return split
 }
 
-// Import puts items of one shard, as Split returned them, where they are absent. It may
-// be repeated; what was put before counts as same then.
+// Import writes one group of items from Split without overwriting existing keys. It is safe to
+// retry; keys that were already imported are counted as identical.
 func (m *Importer) Import(ctx context.Context, shard uint32, items []*kvdv1.BackupItem) (*kvdv1.ImportResponse, error) {
 	var resp *kvdv1.ImportResponse
 	err := m.a.atLeader(ctx, fmt.Sprintf("restore into shard %d", shard), shard, pageStep, func(ctx context.Context, r *remote) (err error) {
@@ -176,7 +175,7 @@ func (m *Importer) Import(ctx context.Context, shard uint32, items []*kvdv1.Back
 	return resp, err
 }
 
-// shardLeaders remembers where the leaders were last.
+// shardLeaders caches the address of each shard's last known leader.
 type shardLeaders struct {
 	sync.Mutex
 	addr map[uint32]string
@@ -197,25 +196,23 @@ func (l *shardLeaders) set(shard uint32, addr string) {
 	l.addr[shard] = addr
 }
 
-// Waiting is what an Admin waits for: see Admin.OnWait.
+// WaitInfo describes an operation that is about to be retried. See [Client.OnWait].
 type Waiting struct {
-	Op    string        // what it is about, as errors name it
-	Shard uint32        // whose leader is wanted; 0: that of the cluster's own group
-	For   time.Duration // since it began
-	Left  time.Duration // until it gives up
-	Err   error         // why it could not be done yet
+	Op    string        // name of the operation
+	Shard uint32        // shard whose leader is needed; 0 is the meta group
+	For   time.Duration // time since the operation started
+	Left  time.Duration // time until it gives up
+	Err   error         // error from the latest attempt
 }
 
-// OnWait has f told each time that a step of a backup or a restore can not be done now, or
-// anything else for want of a leader (ErrNoLeader), and is to be tried again. That can be
-// several times a second. f must not block, and is called by those who call the Admin,
-// several at a time if they do. It is to be set before them.
+// OnWait registers f to be called before a backup or restore step is retried, and before any other
+// operation is retried for lack of a leader. It must be called before the Client is used. f may be
+// called concurrently and several times per second, and must not block.
 func (a *Admin) OnWait(f func(Waiting)) { a.onWait = f }
 
-// atLeader calls f at the node that leads the shard, again and again until it returns nil
-// or an error that waiting does not cure, or ctx ends. f must be one that may be
-// repeated although its outcome is unknown. Without a deadline in ctx Config.CallTimeout
-// bounds it, and limit each call of f.
+// callLeader retries f on the shard's leader until it succeeds, fails permanently or ctx is done.
+// Each attempt is bounded by limit. f must be idempotent because it is retried even if its outcome
+// is unknown.
 func (a *Admin) atLeader(ctx context.Context, op string, shard uint32, limit time.Duration, f func(ctx context.Context, r *remote) error) error {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
@@ -223,7 +220,7 @@ func (a *Admin) atLeader(ctx context.Context, op string, shard uint32, limit tim
 	next := a.leaders.get(shard)
 	began := time.Now()
 	var whileFull error
-	var full time.Time // since when it says nothing else than that its disk is full
+	var full time.Time // start of the current run of ErrReadOnly responses
 	var last []error
 	for tries := 0; ; tries++ {
 		addrs := a.addresses()
@@ -253,11 +250,11 @@ func (a *Admin) atLeader(ctx context.Context, op string, shard uint32, limit tim
 			}
 		}
 		if errors.Is(err, ErrExhausted) || errors.Is(err, ErrReadOnly) {
-			next = addr // it is the leader
+			next = addr // only the leader returns these errors
 		}
 		switch {
 		case ctx.Err() != nil && !full.IsZero():
-			// What the last call was cut short in says nothing: this is what is the matter.
+			// Report the full disk rather than the timeout that it caused.
 			return fmt.Errorf("%s: %w", op, whileFull)
 		case !errors.Is(err, ErrReadOnly):
 			full, whileFull = time.Time{}, nil

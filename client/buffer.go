@@ -10,24 +10,20 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Buffer is memory outside the Go heap into which the READs of one Client go, so that a
-// value needs no copy: what arrives is the object, checked where it lies, and the caller
-// gets the part of it that is the value. It has room for the object's header, the longest
-// key and the slack of the object's size class around the value, which begins at a page
-// border.
+// Buffer is off-heap memory that one-sided reads write to directly. The object is validated in
+// place, and the caller receives a page-aligned slice of the Buffer that holds the value.
 //
-// With verbs the NIC writes the value to its place. With shm the one copy is the READ
-// itself, with tcp the one from the socket, and with gRPC one is made at the end. An
-// ordinary slice given to Client.GetInto costs one copy more with shm and tcp, two with
-// verbs.
+// With the verbs transport, the NIC writes the value and the CPU never copies it. With shm, tcp and
+// gRPC it is copied once. By comparison, [Client.GetInto] adds one copy with shm and tcp and two
+// with verbs.
 //
-// A Buffer serves one get at a time; a second one is refused with ErrInvalid. It may be
-// used from several goroutines one after the other.
+// A Buffer belongs to one Client and serves one get at a time. A concurrent get fails with
+// [ErrInvalid].
 type Buffer struct {
 	c     *Client
 	mem   []byte
 	size  int
-	by    string // transport whose device it is registered with; empty: none
+	by    string // transport that the memory is registered with, if any
 	unmap func() error
 	state atomic.Uint32
 }
@@ -35,32 +31,31 @@ type Buffer struct {
 // States of a Buffer.
 const (
 	bufferIdle    uint32 = iota
-	bufferGetting        // a get uses it
-	bufferLent           // a READ that its get gave up may still arrive in it
-	bufferDropped        // lent and freed: unmapped when the READ is complete
+	bufferGetting        // in use by a get
+	bufferLent           // an abandoned READ may still write to it
+	bufferDropped        // freed while lent; unmapped when the READ completes
 	bufferFreed
 )
 
-// valueAt is where values lie in a Buffer: at a page border with room for what precedes a
-// value in an object or in the answer to a look-up.
+// valueOffset is the page-aligned offset of the value within a Buffer. It leaves space for a query
+// response header, an object header and the longest key.
 const valueAt = 8192
 
 var _ [valueAt - layout.AnswerHeaderSize - layout.HeaderSize - layout.MaxKeySize]struct{}
 
-// answerMost bounds the room for the answer to a look-up: at the pace of the slowest link
-// it arrives within an attempt.
+// maxQueryResponse limits a query response to a size that arrives within attemptTimeout even at
+// minBandwidth.
 const answerMost = 1 << 20
 
-// AllocBuffer makes a Buffer for values of up to n bytes. Where a configured transport
-// reads by a device the memory is registered with that transport's devices (the first, if
-// there are several such transports; READs by others are copied once). Free it when it is
-// not needed any more; Close does not.
+// AllocBuffer allocates a Buffer for values of up to n bytes. The memory is registered with the
+// first configured transport that uses an RDMA device, if any. The caller must call [Buffer.Free];
+// closing the Client does not free it.
 //
-// Errors: ErrInvalid (n is less than 1, or more than any value has), ErrExhausted (the
-// system or a device refuses that much memory; the text says what to set), ErrClosed.
+// It returns [ErrInvalid] if n is out of range and [ErrExhausted] if the memory cannot be allocated
+// or registered.
 func (c *Client) AllocBuffer(n int) (*Buffer, error) {
 	if limit := layout.MaxObjectSize - layout.HeaderSize - 1; n < 1 || n > limit {
-		return nil, fmt.Errorf("%w: buffer for values of %d bytes: want 1 to %d", ErrInvalid, n, limit)
+		return nil, fmt.Errorf("%w: buffer size %d must be between 1 and %d bytes", ErrInvalid, n, limit)
 	}
 	if c.life.Err() != nil {
 		return nil, ErrClosed
@@ -77,12 +72,12 @@ func (c *Client) AllocBuffer(n int) (*Buffer, error) {
 		}
 		initiator, err := t.start()
 		if err != nil {
-			continue // no READ will come by it
+			continue // the transport is unavailable
 		}
 		if a, ok := initiator.(rdma.Allocator); ok {
 			sink, err := a.AllocSink(need)
 			if err != nil {
-				return nil, fmt.Errorf("%w: buffer of %d bytes for %s: %w", ErrExhausted, need, t.name, err)
+				return nil, fmt.Errorf("%w: allocate %d-byte buffer for %s: %w", ErrExhausted, need, t.name, err)
 			}
 			b.mem, b.unmap, b.by = sink.Bytes()[:need:need], sink.Free, t.name
 			return b, nil
@@ -96,21 +91,18 @@ func (c *Client) AllocBuffer(n int) (*Buffer, error) {
 	return b, nil
 }
 
-// Cap is the size in bytes of the largest value that fits.
+// Cap returns the size in bytes of the largest value that fits.
 func (b *Buffer) Cap() int { return b.size }
 
-// Registered is the transport with whose devices the memory is registered, or "".
+// Registered returns the name of the transport that the memory is registered with, or "".
 func (b *Buffer) Registered() string { return b.by }
 
-// GetInto reads a key into the buffer, as Client.GetInto does into a slice. Value.Data is
-// the part of the buffer that holds the value, until the buffer's next get or Free; only
-// while a READ that an earlier get gave up may still arrive in the buffer is it memory of
-// its own, which costs an allocation and a copy. With a remembered location it allocates
-// nothing else.
+// GetInto reads a key into the buffer. Value.Data aliases the buffer and is valid until the next
+// get or Free. The call does not allocate if the key's location is cached. While a READ abandoned
+// by an earlier get is still in flight, the value is returned in newly allocated memory instead.
 //
-// After an error the content of the buffer is undefined: a READ may have written to it. A
-// value that does not fit is a *TooSmallError, which is an ErrTooSmall and has the size.
-// ErrInvalid: another get is using the buffer, or it was freed.
+// It returns a [*TooSmallError] if the value does not fit and [ErrInvalid] if the buffer is in use
+// or has been freed. After an error, the buffer's contents are undefined.
 func (b *Buffer) GetInto(ctx context.Context, key []byte, opts ...ReadOption) (Value, error) {
 	usable, err := b.begin()
 	if err != nil {
@@ -119,9 +111,9 @@ func (b *Buffer) GetInto(ctx context.Context, key []byte, opts ...ReadOption) (V
 	return b.c.getInto(ctx, key, nil, b, usable, opts)
 }
 
-// Free gives the memory back. No Value.Data that lies in it may be used afterwards. It is
-// refused, with ErrInvalid, while a get uses the buffer. A READ that was given up and may
-// still arrive keeps the memory until it has. Idempotent.
+// Free releases the memory and invalidates any Value.Data that aliases it. If an abandoned READ is
+// in flight, the memory is released when it completes. Free is idempotent. It returns [ErrInvalid]
+// while a get is using the buffer.
 func (b *Buffer) Free() error {
 	for {
 		switch s := b.state.Load(); s {
@@ -130,7 +122,7 @@ func (b *Buffer) Free() error {
 				return b.unmap()
 			}
 		case bufferGetting:
-			return fmt.Errorf("free buffer: %w: a get is using it", ErrInvalid)
+			return fmt.Errorf("free buffer: %w: buffer is in use by a get", ErrInvalid)
 		case bufferLent:
 			if b.state.CompareAndSwap(s, bufferDropped) {
 				return nil
@@ -142,12 +134,12 @@ func (b *Buffer) Free() error {
 }
 
 var (
-	errBufferInUse = fmt.Errorf("%w: the buffer is in use by another get: a buffer is for one get at a time", ErrInvalid)
-	errBufferFreed = fmt.Errorf("%w: the buffer was freed", ErrInvalid)
+	errBufferInUse = fmt.Errorf("%w: buffer is in use by another get", ErrInvalid)
+	errBufferFreed = fmt.Errorf("%w: buffer has been freed", ErrInvalid)
 )
 
-// begin takes the buffer for a get, which end or lend must follow. usable is false where
-// the get has to do without its memory.
+// begin reserves the buffer for a get. If usable is true, the caller must later call end or lend.
+// Otherwise the get must use other memory.
 func (b *Buffer) begin() (usable bool, err error) {
 	for {
 		switch s := b.state.Load(); s {
@@ -167,22 +159,22 @@ func (b *Buffer) begin() (usable bool, err error) {
 
 func (b *Buffer) end() { b.state.Store(bufferIdle) }
 
-// lend leaves the buffer to a READ that is still outstanding: see returned.
+// lend reserves the buffer for an abandoned READ until reclaim is called.
 func (b *Buffer) lend() { b.state.Store(bufferLent) }
 
-// returned ends the lending: the READ is complete.
+// reclaim makes a lent buffer usable again, or unmaps it if it has since been freed.
 func (b *Buffer) returned() {
 	if b.state.CompareAndSwap(bufferLent, bufferIdle) {
 		return
 	}
 	b.state.Store(bufferFreed)
 	if err := b.unmap(); err != nil {
-		b.c.cfg.Logger.Warn("a buffer could not be given back: " + err.Error())
+		b.c.cfg.Logger.Warn("failed to free buffer: " + err.Error())
 	}
 }
 
-// object is where an object of n bytes goes, so that the value lies at valueAt; nil where
-// it does not fit.
+// object returns the destination for an n-byte object that places its value at valueOffset, or nil
+// if the object does not fit.
 func (b *Buffer) object(keyLen, n int) []byte {
 	from := valueAt - layout.HeaderSize - keyLen
 	if n > len(b.mem)-from {
@@ -191,14 +183,14 @@ func (b *Buffer) object(keyLen, n int) []byte {
 	return b.mem[from:][:n:n]
 }
 
-// answer is where the answer to a look-up goes.
+// queryResponse returns the destination for a query response that places its value at valueOffset.
 func (b *Buffer) answer(keyLen int) []byte {
 	from := valueAt - layout.AnswerHeaderSize - layout.HeaderSize - keyLen
 	n := min(len(b.mem)-from, answerMost)
 	return b.mem[from:][:n:n]
 }
 
-// holds tells whether p lies in the buffer. A nil Buffer holds nothing.
+// contains reports whether p points into the buffer. b may be nil.
 func (b *Buffer) holds(p []byte) bool {
 	if b == nil || cap(p) == 0 {
 		return false
@@ -207,21 +199,21 @@ func (b *Buffer) holds(p []byte) bool {
 	return at >= first && at < first+uintptr(len(b.mem))
 }
 
-// TooSmallError is an ErrTooSmall with the size that is needed.
+// TooSmallError reports that a value does not fit in a [Buffer]. It matches [ErrTooSmall].
 type TooSmallError struct {
-	Size int // bytes of the value
-	Cap  int // of the buffer
+	Size int // size of the value in bytes
+	Cap  int // capacity of the buffer in bytes
 }
 
-// Error names both sizes.
+// Error implements the error interface.
 func (e *TooSmallError) Error() string {
-	return fmt.Sprintf("the value has %d bytes: the buffer holds %d", e.Size, e.Cap)
+	return fmt.Sprintf("value of %d bytes does not fit in a buffer of %d bytes", e.Size, e.Cap)
 }
 
-// Is makes a TooSmallError an ErrTooSmall.
+// Is reports whether target is [ErrTooSmall].
 func (e *TooSmallError) Is(target error) bool { return target == ErrTooSmall }
 
-// deliver makes data, which was judged, the caller's.
+// deliver returns validated data in memory that the caller owns, copying it if necessary.
 func (r *reading) deliver(data []byte, version uint64, expiry int64) (Value, error) {
 	if r.buf == nil {
 		return r.copyOut(data, version, expiry), nil
@@ -244,12 +236,12 @@ func (r *reading) deliver(data []byte, version uint64, expiry int64) (Value, err
 	return v, nil
 }
 
-// GetManyInto is GetMany into buffers: bufs has one for each key, or nil for a value that
-// is to be newly allocated. See Buffer.GetInto for what the values are, and the errors. A
-// buffer that stands at several places is refused at all but the first.
+// GetManyInto is like [Client.GetMany] but reads keys[i] into bufs[i], as [Buffer.GetInto] does. A
+// nil buffer causes that value to be allocated. If a buffer appears more than once, its later uses
+// fail with [ErrInvalid].
 func (c *Client) GetManyInto(ctx context.Context, keys [][]byte, bufs []*Buffer, opts ...ReadOption) []Result {
 	if len(bufs) != len(keys) {
-		err := fmt.Errorf("%w: %d buffers for %d keys: want one for each", ErrInvalid, len(bufs), len(keys))
+		err := fmt.Errorf("%w: got %d buffers for %d keys", ErrInvalid, len(bufs), len(keys))
 		results := make([]Result, len(keys))
 		for i := range results {
 			results[i].Err = err
@@ -259,7 +251,7 @@ func (c *Client) GetManyInto(ctx context.Context, keys [][]byte, bufs []*Buffer,
 	return c.getMany(ctx, keys, bufs, opts)
 }
 
-// sameBuffer finds the places whose buffer stands at an earlier place, too.
+// duplicateBuffers returns the indexes of buffers that also appear earlier in bufs.
 func sameBuffer(bufs []*Buffer) map[int]bool {
 	seen, again := make(map[*Buffer]bool, len(bufs)), map[int]bool(nil)
 	for i, b := range bufs {

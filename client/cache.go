@@ -6,14 +6,13 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// location is where an object lay in one session's node. It may be wrong at any
-// time: the object itself says whether it is still the key's value, and the layout
-// generation whether the address still means anything.
+// Location is the last known address of an object on a node. It is only a hint: the reader must
+// validate both the object and the layout generation.
 type location struct {
 	at      layout.Place
-	length  uint32 // bytes: header, key, value
+	length  uint32 // bytes of header, key and value
 	version uint64
-	gen     uint64 // layout_gen under which the address was learnt
+	gen     uint64 // layout generation in which Place is valid
 }
 
 const (
@@ -21,34 +20,34 @@ const (
 	cacheWays   = 4
 )
 
-// cacheEntry holds no pointer, so that the collector need not scan the cache. A
-// session's ordinal is never used twice: whatever was remembered of a node is
-// forgotten at once when its session ends.
+// entry contains no pointers, so the garbage collector does not scan the cache.
 type cacheEntry struct {
 	lo, hi  uint64
 	offset  uint64
 	version uint64
 	gen     uint64
-	session uint32 // ordinal; 0: empty
+	session uint32 // zero if the entry is empty
 	chunk   uint32
 	length  uint32
-	used    bool // since the hand last passed
+	used    bool // CLOCK reference bit
 }
 
-// cache remembers locations by (key's hash, session): cacheShards tables, each of
-// sets of cacheWays entries. Within a set the victim is found by CLOCK.
+// Cache is a set-associative cache with CLOCK eviction. It is safe for concurrent use.
+//
+// Entries are keyed by key hash and epoch, a nonzero number that identifies one boot of one node.
+// Epochs are never reused, so a node restart invalidates all of that node's entries at once.
 type cache struct {
-	setsPerShard uint64 // a power of two; 0: nothing is remembered
+	setsPerShard uint64 // a power of two, or zero if the cache is disabled
 	shards       [cacheShards]cacheShard
 }
 
 type cacheShard struct {
 	mu struct {
 		sync.Mutex
-		entries []cacheEntry // made at the first insertion
+		entries []cacheEntry // allocated on first insertion
 		hand    uint8
 	}
-	_ [64]byte // two shards never share a cache line
+	_ [64]byte // prevents false sharing
 }
 
 func newCache(entries int) *cache {
@@ -63,8 +62,8 @@ func newCache(entries int) *cache {
 	return c
 }
 
-// set gives the shard and the index of the first entry of the set. Another node's
-// copy of the key belongs to another set.
+// set returns the shard and starting index of a key's set. Mixing in the epoch keeps a key's
+// replicas from competing for one set.
 func (c *cache) set(h layout.KeyHash, session uint32) (*cacheShard, int) {
 	x := (h.Hi ^ uint64(session)*0x9e3779b97f4a7c15) * 0xff51afd7ed558ccd
 	x ^= x >> 32
@@ -93,8 +92,7 @@ func (c *cache) get(h layout.KeyHash, session uint32) (location, bool) {
 	return location{}, false
 }
 
-// put remembers l. An older version never replaces a newer one of the same
-// generation: answers may arrive out of order.
+// Put stores l unless a newer location is cached, which happens when responses arrive out of order.
 func (c *cache) put(h layout.KeyHash, session uint32, l location) {
 	if c.setsPerShard == 0 {
 		return
@@ -140,7 +138,7 @@ func (s *cacheShard) victimLocked(h layout.KeyHash, session uint32, first int) *
 	}
 }
 
-// drop forgets the location where it is still the given one.
+// Remove deletes the key's entry if it still has the version and generation of l.
 func (c *cache) drop(h layout.KeyHash, session uint32, l location) {
 	if c.setsPerShard == 0 {
 		return

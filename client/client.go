@@ -17,40 +17,41 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Client reads and writes one namespace. Its methods may be called from several
-// goroutines. Keys and values given to it are borrowed until the call returns.
+// Client reads and writes one namespace. It is safe for concurrent use. It does not retain keys or
+// values after a call returns.
 type Client struct {
 	cfg        Config
-	steady     clock.Steady // of cfg.Clock
+	steady     clock.Steady // monotonic view of cfg.Clock
 	pool       *pool
 	transports []*transport
-	via        []string // names of the ways of reading; [0] is gRPC
+	via        []string // "grpc", followed by the names of transports
 	cache      *cache
 	count      counters
 
-	life     context.Context // ends with Close
+	life     context.Context // canceled by Close
 	end      context.CancelFunc
-	nodes    atomic.Pointer[map[uint64]*node] // copied when changed
-	changed  broadcast                        // a session began or ended
-	ordinals atomic.Uint32                    // given out to boots
-	serials  atomic.Uint32                    // given out to sessions
+	nodes    atomic.Pointer[map[uint64]*node] // copy-on-write
+	changed  broadcast                        // notified when a session or route changes
+	ordinals atomic.Uint32                    // last nodeBoot.epoch assigned
+	serials  atomic.Uint32                    // last session.serial assigned
 	info     atomic.Pointer[cluster]          // set by the first session
 	convoy   convoy
-	asking   singleflight.Group // questions to nodes, one of a kind at a time
+	asking   singleflight.Group // deduplicates concurrent metadata requests
 	strays   sync.Map           // nodes of other clusters that were logged
 
-	membersMu sync.Mutex // held while a list of members is worked in
+	membersMu sync.Mutex // serializes membership updates
 	members   membership // guarded by membersMu
 
 	mu struct {
-		sync.Mutex // guards changes of nodes
+		sync.Mutex // also serializes updates to nodes
 		closed     bool
-		boots      map[uint64]*boot // by node: the last one seen
+		boots      map[uint64]*boot // latest boot by node ID
 	}
 	tasks tasks
 }
 
-// cluster is what all nodes must agree on. Immutable but for the shards' content.
+// cluster holds the parameters that all nodes must agree on. Only the elements of shard are
+// mutable.
 type cluster struct {
 	id        string
 	namespace uint32
@@ -60,21 +61,23 @@ type cluster struct {
 	shards    uint32
 	maxKey    int
 	maxValue  int
-	shard     []shard // by number; [0] unused
+	shard     []shard // indexed by shard ID; element 0 is unused
 }
 
-// namespaceGrace is how long Dial goes on asking for a namespace that nobody knows:
-// one that was created a moment ago may not have reached every node.
+// namespaceGrace is how long Dial retries an unknown namespace, which may have just been created.
 const namespaceGrace = 300 * time.Millisecond
 
-// Dial opens a Client. It returns when one node has accepted a session; the other
-// nodes are reached in the background. All endpoints are asked which cluster they are of,
-// unless Config.ClusterID says it: a second one is refused. An endpoint that hangs is
-// waited for 100 ms, or twice as long as the first took, and if it then turns out to be
-// of another cluster, that is logged as an error and it is not used.
-// Errors: ErrInvalid, ErrUnavailable (no endpoint answered), ErrIncompatible (not kvd),
-// ErrWrongCluster (also: the endpoints are of several), ErrUnknownNamespace, ErrDenied,
-// ErrNoRDMA (with RequireRDMA).
+// Dial returns a Client once one node has accepted a session. It connects to the other nodes in the
+// background. Slow, overloaded and starting nodes are retried with jittered backoff until ctx is
+// done or Config.DialTimeout expires. Dial fails immediately if every endpoint refuses the
+// connection or rejects the client.
+//
+// The Client is bound to Config.ClusterID or, if that is empty, to the cluster that the endpoints
+// report. Nodes of any other cluster reject its requests. Dial returns [ErrWrongCluster] if the
+// endpoints disagree; it waits only briefly for slow ones and logs a mismatch that it finds later.
+//
+// Other errors are [ErrInvalid], [ErrUnavailable], [ErrIncompatible], [ErrUnknownNamespace],
+// [ErrDenied] and [ErrNoRDMA].
 func Dial(ctx context.Context, cfg Config) (*Client, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -102,14 +105,14 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 		err = c.awaitRDMA(ctx)
 	}
 	if err != nil {
-		_ = c.Close() // nothing was opened that could fail to close
+		_ = c.Close() // the dial error is more useful
 		return nil, fmt.Errorf("dial: %w", err)
 	}
 	return c, nil
 }
 
-// dialStagger is how long an endpoint is waited for before the next one is asked too: it
-// may be of a node that is no more, where nothing answers, not even that nobody is there.
+// dialStagger is how long Dial waits for one endpoint before also trying the next, so that an
+// unresponsive host does not cost a full ConnectTimeout.
 const dialStagger = 200 * time.Millisecond
 
 // dialFirst asks the endpoints until one opens a session. It waits for nodes that are
@@ -141,9 +144,8 @@ func (c *Client) dialFirst(ctx context.Context) error {
 	}
 }
 
-// dialRound asks each endpoint once, in turn: the next when the one before failed, or did
-// not answer for a moment. It returns the first session that one opens, or, in the order of
-// the endpoints, why none did.
+// dialRound tries each endpoint once, with staggered starts. It returns the first session that
+// opens or, if none does, each endpoint's error.
 func (c *Client) dialRound(ctx context.Context) (*session, []error) {
 	type result struct {
 		i   int
@@ -155,7 +157,7 @@ func (c *Client) dialRound(ctx context.Context) (*session, []error) {
 	results := make(chan result, len(c.cfg.Endpoints))
 	failures := make([]error, len(c.cfg.Endpoints))
 	asked, open := 0, 0
-	// Whoever answers too late is not needed.
+	// Close any sessions that open after the first.
 	defer func() {
 		c.tasks.spawn(func() {
 			for ; open > 0; open-- {
@@ -249,15 +251,15 @@ func sentence(errs []error) string {
 	return strings.Join(parts, "; ")
 }
 
-// adoptCluster takes the first node's word for what the cluster is, and refuses a
-// node that says otherwise.
+// adoptCluster records the cluster parameters reported by the first session and checks that later
+// sessions report the same ones.
 func (c *Client) adoptCluster(o *kvdv1.SessionOpened) error {
 	switch {
 	case o.GetLayoutVersion() != layout.Version:
-		return fmt.Errorf("%w: memory layout %d: this client reads layout %d; use a client of the node's version",
+		return fmt.Errorf("%w: node uses memory layout %d but this client reads layout %d; use a client that matches the node's version",
 			ErrIncompatible, o.GetLayoutVersion(), layout.Version)
 	case o.GetShards() == 0 || o.GetShards() > maxShards:
-		return fmt.Errorf("%w: %d shards: want 1 to %d", ErrIncompatible, o.GetShards(), maxShards)
+		return fmt.Errorf("%w: shard count %d is not between 1 and %d", ErrIncompatible, o.GetShards(), maxShards)
 	case c.cfg.ClusterID != "" && o.GetClusterId() != c.cfg.ClusterID:
 		return fmt.Errorf("%w: the node is of cluster %s: want %s", ErrWrongCluster, o.GetClusterId(), c.cfg.ClusterID)
 	}
@@ -278,18 +280,18 @@ func (c *Client) adoptCluster(o *kvdv1.SessionOpened) error {
 		return fmt.Errorf("%w: the node is of cluster %s: the others are of %s", ErrWrongCluster, k.id, have.id)
 	}
 	if have.seed != k.seed || have.shards != k.shards || have.namespace != k.namespace || have.immutable != k.immutable {
-		return fmt.Errorf("%w: the node describes the namespace or the shards otherwise than the first node did; dial again", ErrIncompatible)
+		return fmt.Errorf("%w: namespace or shard configuration differs between nodes; reconnect", ErrIncompatible)
 	}
 	return nil
 }
 
-// maxShards is what the shard word of a route may say.
+// maxShards is the largest shard count that the client accepts from a node.
 const maxShards = 1 << 16
 
 func (c *Client) cluster() *cluster { return c.info.Load() }
 
-// Close ends all sessions and connections. Calls that are under way end with
-// ErrClosed or ErrUnavailable.
+// Close closes all sessions and connections. In-flight calls fail with [ErrClosed],
+// [ErrUnavailable] or, for writes already sent, [ErrOutcomeUnknown].
 func (c *Client) Close() error {
 	c.mu.Lock()
 	if c.mu.closed {
@@ -308,7 +310,7 @@ func (c *Client) Close() error {
 	return errors.Join(errs...)
 }
 
-// Stats counts what this Client did.
+// Stats returns a snapshot of the Client's counters.
 func (c *Client) Stats() Stats {
 	s := c.count.snapshot(c.via)
 	for _, n := range c.sortedNodes() {
@@ -317,8 +319,8 @@ func (c *Client) Stats() Stats {
 	return s
 }
 
-// Get reads a key. Errors: ErrNotFound, ErrInvalid, ErrUnavailable and the
-// context's own.
+// Get reads a key into newly allocated memory. It returns [ErrNotFound] if the key does not exist
+// and [ErrUnavailable] if the read does not complete before the deadline.
 func (c *Client) Get(ctx context.Context, key []byte, opts ...ReadOption) (Value, error) {
 	return c.GetInto(ctx, key, nil, opts...)
 }

@@ -17,23 +17,23 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// Level is the promise of a read.
+// Consistency is the guarantee that a read provides.
 type Level uint8
 
 const (
-	// LevelDefault is Config.Level.
+	// DefaultConsistency selects Config.Consistency.
 	LevelDefault Level = iota
-	// Linearizable sees every write acknowledged, and every value revealed, before
-	// the read started.
+	// Linearizable reads reflect every write that was acknowledged, or observed by another
+	// linearizable read, before the read started.
 	Linearizable
-	// Session sees this Client's own writes and never goes back behind what this
-	// Client has seen. Any replica may answer.
+	// Session reads reflect this Client's own writes and never return older state than it has
+	// already seen. Any sufficiently up-to-date replica can serve them.
 	Session
-	// Stale sees committed state, perhaps an old one. See WithMaxLag for a bound.
+	// Stale reads return committed but possibly old state. [WithMaxLag] bounds the staleness.
 	Stale
 )
 
-// String is the word used in flags, logs and metrics.
+// String returns the name used in flags, logs and metrics.
 func (l Level) String() string {
 	switch l {
 	case Linearizable:
@@ -47,7 +47,7 @@ func (l Level) String() string {
 	}
 }
 
-// ParseLevel reads what String writes; "" is LevelDefault.
+// ParseConsistency is the inverse of [Consistency.String]. It maps "" to DefaultConsistency.
 func ParseLevel(s string) (Level, error) {
 	for _, l := range []Level{Linearizable, Session, Stale} {
 		if s == l.String() {
@@ -57,97 +57,91 @@ func ParseLevel(s string) (Level, error) {
 	if s == "" || s == "default" {
 		return LevelDefault, nil
 	}
-	return LevelDefault, fmt.Errorf("%w: level %q: want linearizable, session or stale", ErrInvalid, s)
+	return LevelDefault, fmt.Errorf("%w: consistency %q must be linearizable, session or stale", ErrInvalid, s)
 }
 
-// Choices of Config.Transport beside the name of any configured provider ("shm",
-// "tcp", ...).
+// Special values for Config.Transport, which also accepts a provider name such as "shm" or "tcp".
 const (
-	// TransportAuto takes shm for nodes on the same host, verbs for others, and tcp where
-	// neither works.
+	// TransportAuto uses shm for nodes on the same host and verbs for others, falling back to tcp.
 	TransportAuto = "auto"
-	// TransportGRPC reads nothing one-sidedly.
+	// TransportGRPC disables one-sided reads.
 	TransportGRPC = "grpc"
 )
 
-// Config of a Client. Endpoints is the only field without a default.
+// Config configures a Client. Only Endpoints is required.
 type Config struct {
-	// Endpoints are gRPC addresses (host:port) of some nodes of the cluster. The
-	// others are learnt from them.
+	// Endpoints lists the gRPC addresses (host:port) of one or more nodes. The Client discovers the
+	// rest.
 	Endpoints []string
-	// Namespace; default "default".
+	// Namespace is the namespace to use. The default is "default".
 	Namespace string
-	// ClusterID, when set, must be the cluster's: a node of another one is refused
-	// with ErrWrongCluster.
+	// ClusterID is the ID of the expected cluster. By default it is learned from the endpoints.
+	// Nodes of any other cluster reject requests with ErrWrongCluster.
 	ClusterID string
-	// ClientName is shown in the nodes' logs; default program, host and pid.
+	// ClientName identifies the client in server logs. The default is program@host:pid.
 	ClientName string
 
-	// Transport for one-sided READs: TransportAuto (the default), the name of a
-	// provider, or TransportGRPC. With a provider's name nodes that do not serve it
-	// are read over gRPC, which Stats and one log line show.
+	// Transport selects how values are read: TransportAuto (the default), TransportGRPC or the name
+	// of a provider. Nodes that do not offer the named provider are read over gRPC, which is logged
+	// and counted in Stats.
 	Transport string
-	// RequireRDMA makes Dial fail, with ErrNoRDMA and the reason, unless every node that
-	// answers can be read by an RDMA device; shared memory does not count. A node whose
-	// device is lost later is read over gRPC until it is back, never over tcp.
+	// RequireRDMA makes Dial fail with ErrNoRDMA unless every reachable node can be read through an
+	// RDMA device. Shared memory does not qualify. If a device fails later, the node is read over
+	// gRPC, never tcp, until the device recovers.
 	RequireRDMA bool
-	// Providers that may be used, in order of preference; nil: all that work on this
-	// host. The initiators made from them are closed by Client.Close.
+	// Providers lists the available transports in order of preference. The default is shm, verbs
+	// and tcp. Client.Close closes the initiators created from them.
 	Providers []rdma.Provider
-	// HostID says on which kernel this process runs; shared memory is tried for
-	// nodes with the same one. Default: the shm provider's.
+	// HostID identifies this host. Shared memory is tried for nodes with the same ID. The default
+	// is shm.HostID().
 	HostID string
 
-	// Level of reads that name none; default Linearizable.
+	// Consistency applies to reads that do not specify one. The default is Linearizable.
 	Level Level
 
-	// Token authenticates the client to nodes that want one. TokenFile names a file that
-	// holds it instead; it is looked at each second and read again when it changed, and a
-	// session that is opened from then on uses the new one. Set one of the two at most.
+	// Token authenticates the client. Alternatively, TokenFile names a file that contains the
+	// token; it is checked for changes at most once per second. At most one may be set.
 	Token, TokenFile string
-	// AllowPlaintextToken lets the token be sent to other hosts without TLS, where
-	// everybody on the way can take it. Loopback needs no permission.
+	// AllowPlaintextToken permits sending the token to non-loopback addresses without TLS, which
+	// exposes it to eavesdropping.
 	AllowPlaintextToken bool
-	// TLS, when set, secures gRPC and READs over tcp. See LoadTLS.
+	// TLS, if set, secures gRPC and the tcp transport. See LoadTLS.
 	TLS *tls.Config
-	// RequireTLS refuses to work without TLS, and to READ by transports whose bytes could
-	// be read along on the network: verbs, and tcp without TLS. AllowPlaintextReads
-	// excepts the READs.
+	// RequireTLS makes TLS mandatory. Unless AllowPlaintextReads is set, it also disables
+	// transports that send values over the network unencrypted, such as verbs.
 	RequireTLS          bool
 	AllowPlaintextReads bool
 
-	// DialTimeout bounds Dial when its context has no earlier deadline, and each
-	// attempt to reach one node is bounded by ConnectTimeout. Defaults 5 s and 2 s.
+	// DialTimeout bounds Dial and defaults to 5 s. ConnectTimeout bounds the first attempt to reach
+	// a node and defaults to 2 s; retries may allow longer.
 	DialTimeout    time.Duration
 	ConnectTimeout time.Duration
-	// CallTimeout bounds a call whose context has no deadline; default 5 s.
+	// CallTimeout bounds calls whose context has no deadline. The default is 5 s.
 	CallTimeout time.Duration
-	// RetryMin and RetryMax bound the pause between attempts, which grows from one
-	// to the other with jitter; defaults 2 ms and 200 ms.
+	// RetryMin and RetryMax bound the exponential backoff between attempts. The defaults are 2 ms
+	// and 200 ms.
 	RetryMin, RetryMax time.Duration
-	// StallTimeout is how long a READ may stay unanswered before its connection is given
-	// up and made anew; default 3 s. A process that is stopped for less than that
-	// keeps its connections. Gets do not wait for it: they use other ways meanwhile.
+	// StallTimeout is how long a READ may be outstanding before its connection is replaced. Gets
+	// avoid the stalled connection in the meantime. The default is 3 s.
 	StallTimeout time.Duration
-	// HedgeMin is the shortest time after which a slow voter is given up for another;
-	// default 1 ms. Lower: more READs; higher: a longer tail when a node dies.
+	// HedgeMin is the minimum wait for a voter's confirmation before also trying another voter.
+	// Lower values reduce tail latency at the cost of more READs. The default is 1 ms.
 	HedgeMin time.Duration
 
-	// CacheEntries bounds the remembered locations, about 64 bytes each; default
-	// 1<<18. Negative: none are remembered.
+	// CacheEntries is the capacity of the location cache, at about 64 bytes per entry. The default
+	// is 1<<18, and a negative value disables the cache.
 	CacheEntries int
 
-	// Connect, when set, gives the way to the services of the node at an address in place
-	// of a connection of gRPC: for programs that run nodes in their own process. With a
-	// Closer's method Close it is closed with the Client.
+	// Connect, if set, replaces gRPC connections entirely, for programs that run nodes in-process.
+	// A returned connection that implements io.Closer is closed with the Client.
 	Connect func(addr string) (grpc.ClientConnInterface, error)
-	// Jitter spreads the pauses between attempts: numbers from 0 to below 1, even. id tells
-	// what is tried again: a shard, a node, a boot. It is called from several goroutines.
-	// Default math/rand/v2's.
+	// Jitter returns a uniform value in [0, 1) that randomizes backoff. id identifies the shard or
+	// node being retried, which lets simulations be deterministic. Jitter must be safe for
+	// concurrent use. The default uses math/rand/v2.
 	Jitter func(id uint64) float64
 
-	Logger *slog.Logger // default: discards
-	Clock  clock.Clock  // for expiry, freshness and pauses; default the host's
+	Logger *slog.Logger // nil discards logs
+	Clock  clock.Clock  // nil uses the system clock
 }
 
 func (c Config) withDefaults() Config {
@@ -193,19 +187,19 @@ func setDefault[T comparable](field *T, value T) {
 	}
 }
 
-// Validate tells what cannot work; every error is an ErrInvalid.
+// Validate checks the configuration. Any error that it returns matches [ErrInvalid].
 func (c Config) Validate() error {
 	if len(c.Endpoints) == 0 {
-		return fmt.Errorf("%w: no endpoints: want at least one host:port of a kvd node", ErrInvalid)
+		return fmt.Errorf("%w: no endpoints: specify the host:port of at least one kvd node", ErrInvalid)
 	}
 	var errs []error
 	for _, e := range c.Endpoints {
 		if _, _, err := net.SplitHostPort(e); err != nil {
-			errs = append(errs, fmt.Errorf("%w: endpoint %q: want host:port (%v)", ErrInvalid, e, err))
+			errs = append(errs, fmt.Errorf("%w: endpoint %q must be host:port (%v)", ErrInvalid, e, err))
 		}
 	}
 	if c.Level > Stale {
-		errs = append(errs, fmt.Errorf("%w: level %d: want Linearizable, Session or Stale", ErrInvalid, c.Level))
+		errs = append(errs, fmt.Errorf("%w: consistency %d must be Linearizable, Session or Stale", ErrInvalid, c.Level))
 	}
 	for _, d := range []struct {
 		name  string
@@ -216,7 +210,7 @@ func (c Config) Validate() error {
 		{"StallTimeout", c.StallTimeout},
 	} {
 		if d.value < 0 {
-			errs = append(errs, fmt.Errorf("%w: %s %v: want more than 0", ErrInvalid, d.name, d.value))
+			errs = append(errs, fmt.Errorf("%w: %s %v must not be negative", ErrInvalid, d.name, d.value))
 		}
 	}
 	for _, e := range c.Endpoints {
@@ -225,13 +219,13 @@ func (c Config) Validate() error {
 		}
 	}
 	if c.Token != "" && c.TokenFile != "" {
-		errs = append(errs, fmt.Errorf("%w: both a token and a token file (%s): want one", ErrInvalid, c.TokenFile))
+		errs = append(errs, fmt.Errorf("%w: both a token and a token file (%s) are set; use only one", ErrInvalid, c.TokenFile))
 	}
 	if c.RequireTLS && c.TLS == nil {
-		errs = append(errs, fmt.Errorf("%w: RequireTLS without TLS: want a TLS configuration", ErrInvalid))
+		errs = append(errs, fmt.Errorf("%w: RequireTLS is set but TLS is not configured", ErrInvalid))
 	}
 	if c.RetryMin > c.RetryMax && c.RetryMax > 0 {
-		errs = append(errs, fmt.Errorf("%w: RetryMin %v is above RetryMax %v", ErrInvalid, c.RetryMin, c.RetryMax))
+		errs = append(errs, fmt.Errorf("%w: RetryMin %v exceeds RetryMax %v", ErrInvalid, c.RetryMin, c.RetryMax))
 	}
 	return errors.Join(errs...)
 }

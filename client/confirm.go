@@ -7,8 +7,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// begin posts the leader's part of an attempt: the object, when dst is not empty,
-// and behind it the leader's control record.
+// begin submits the leader's request: a READ of the object, unless dst is empty, followed by a READ
+// of the leader's control record.
 func (g *get) begin(rt *route, at layout.Place, dst []byte) {
 	g.n = 1
 	a := &g.asks[0]
@@ -17,15 +17,15 @@ func (g *get) begin(rt *route, at layout.Place, dst []byte) {
 	rt.leader.submit(a)
 }
 
-// confirm waits until the leader's record and a quorum of voters bear the route out
-// (reasonNone), or one of them refutes it, or too few answer in time. gen is the
-// layout_gen that the addresses used were learnt under.
+// confirm waits until the leader and a quorum of voters confirm the route and then returns
+// reasonNone. Otherwise it returns the reason for the failure. gen is the layout generation of the
+// addresses that the attempt used.
 //
-// Everything that it looks at was posted after the get began: asks are made by the
-// get itself, and a flight takes only asks that are there when it is posted.
+// Linearizability requires every record to be read after the get began. This holds because each get
+// creates its own requests, and a request never joins a batch that is already posted.
 func (r *reading) confirm(rt *route, gen uint64) reason {
 	g := r.g
-	var gaveUpAt time.Time // zero until something was slow
+	var gaveUpAt time.Time // zero until a request is slow
 	for {
 		t := g.tally(rt, gen)
 		switch {
@@ -65,17 +65,17 @@ func (r *reading) confirm(rt *route, gen uint64) reason {
 	}
 }
 
-// count of what the asks brought so far.
+// tally summarizes the responses to an attempt's requests.
 type tally struct {
-	leader      bool   // the leader's record bears the route out
-	yes         uint8  // voters that confirm, the leader among them
-	hope        uint8  // yes, and those who may still
-	outstanding bool   // some ask is
-	refuted     reason // by the leader's record or connection
-	doubt       reason // why voters did not confirm
+	leader      bool   // the leader's record matches the route
+	yes         uint8  // bitmask of voters that confirmed, including the leader
+	hope        uint8  // confirmed voters plus pending ones that are not late
+	outstanding bool   // at least one request is in flight
+	refuted     reason // why the leader's request failed, if it did
+	doubt       reason // the reason to report if no quorum is reached
 }
 
-// tally applies the rules of acceptance to the records that are there.
+// tally checks the control records received so far.
 func (g *get) tally(rt *route, gen uint64) tally {
 	t := tally{doubt: reasonVoters}
 	for i := range g.n {
@@ -103,7 +103,7 @@ func (g *get) tally(rt *route, gen uint64) tally {
 	return t
 }
 
-// check applies the rules to one record.
+// check validates the request's control record against the route.
 func (a *ask) check(rt *route, gen uint64) reason {
 	switch {
 	case a.err != nil:
@@ -124,7 +124,7 @@ func (a *ask) check(rt *route, gen uint64) reason {
 	return reasonNone
 }
 
-// mustServe is the term that the leader's record has to show, and no record may exceed.
+// expectedTerm returns the term that the leader must be serving and that no voter may exceed.
 func (a *ask) mustServe(rt *route) uint64 {
 	if chaos.Broken(chaos.RouteWithObject) {
 		if l := &a.g.asks[0]; l.state.Load() == askDone && l.rec.ServedTerm != 0 {
@@ -134,8 +134,8 @@ func (a *ask) mustServe(rt *route) uint64 {
 	return rt.term
 }
 
-// askVoters asks as many voters as a quorum still needs beyond hope; it tells
-// whether it asked any.
+// requestVoters submits requests to enough voters, in addition to those in expected, to reach a
+// quorum. It reports whether it submitted any.
 func (g *get) askVoters(rt *route, hope uint8) (asked bool) {
 	for !rt.quorum.reached(hope) {
 		bit, s, slot := g.bestVoter(rt)
@@ -153,8 +153,8 @@ func (g *get) askVoters(rt *route, hope uint8) (asked bool) {
 	return asked
 }
 
-// confirmable tells whether a quorum of the voters can be READ, now or when their sessions
-// are open. Others have one already, for gRPC alone, and that may stay so.
+// confirmable reports whether a quorum of voters could be read one-sided. Voters without a session
+// count, since they may reconnect; voters with a gRPC-only session do not.
 func (c *Client) confirmable(rt *route) bool {
 	readable := rt.self
 	for i, id := range rt.voters {
@@ -165,7 +165,7 @@ func (c *Client) confirmable(rt *route) bool {
 	return rt.quorum.reached(readable)
 }
 
-// bestVoter is the nearest voter that was not asked yet; bit 0: none is left.
+// bestVoter returns the nearest voter that has not been tried. bit is zero if there is none.
 func (g *get) bestVoter(rt *route) (bit uint8, best *session, slot uint32) {
 	var tried uint8
 	for i := range g.n {
@@ -187,8 +187,8 @@ func (g *get) bestVoter(rt *route) (bit uint8, best *session, slot uint32) {
 	return bit, best, slot
 }
 
-// giveUpLate marks the voters that did not answer in time, so that others are asked.
-// They are avoided until they answer something.
+// markLate marks pending requests as late so that confirm tries other voters. A late voter is
+// deprioritized until it responds.
 func (g *get) giveUpLate() {
 	for i := range g.n {
 		a := &g.asks[i]
@@ -204,7 +204,7 @@ func (g *get) giveUpLate() {
 	}
 }
 
-// hedgeDelay is how long the asks that are out may take before others are asked.
+// hedgeDelay returns how long to wait for pending requests before trying other voters.
 func (r *reading) hedgeDelay(g *get) time.Duration {
 	usual := int64(0)
 	for i := range g.n {

@@ -2,34 +2,33 @@ package client
 
 import "sync/atomic"
 
-// reason says why an attempt was not good enough. Each is a word in Stats and in
-// metrics.
+// reason explains why a one-sided read attempt failed. Its name appears in Stats and metrics.
 type reason uint8
 
 const (
 	reasonNone       reason = iota
 	reasonNoRoute           // no leader is known
-	reasonTerm              // the leader no longer serves its term, or voters show a higher one
-	reasonIdentity          // a record of another shard, replica or boot
-	reasonConfig            // the configuration changed
-	reasonLayout            // remembered addresses became invalid
+	reasonTerm              // the leader stepped down or a voter has a higher term
+	reasonIdentity          // the record belongs to another shard, replica or boot
+	reasonConfig            // the Raft configuration changed
+	reasonLayout            // cached addresses were invalidated
 	reasonVoters            // too few voters could be read
 	reasonConn              // the connection was lost
-	reasonSlow              // the node did not answer in time
-	reasonTorn              // the bytes were being written, or are no object
-	reasonPending           // the object is not shown yet
-	reasonMoved             // the object is no longer the key's value
-	reasonUnsound           // a bucket was being written
-	reasonIncomplete        // the key may be in the engine only
-	reasonRegion            // the memory is not known (yet)
-	reasonNoRegion          // the node does not give the memory, which it may do later
-	reasonNoTable           // the node named no index for the shard
-	reasonBehind            // the replica has not applied enough
+	reasonSlow              // the node did not respond in time
+	reasonTorn              // the object failed validation
+	reasonPending           // the object is not published yet
+	reasonMoved             // the object is no longer the key's current value
+	reasonUnsound           // an index bucket failed validation
+	reasonIncomplete        // the key may exist only on disk
+	reasonRegion            // the memory region has not been fetched yet
+	reasonNoRegion          // the node does not currently export the region
+	reasonNoTable           // the node reported no index for the shard
+	reasonBehind            // the replica's applied index is too low
 	reasonNoTransport
-	reasonTwoSided   // the namespace is kept out of one-sided READs
+	reasonTwoSided   // the namespace disables one-sided reads
 	reasonForced     // Config.Transport is grpc
-	reasonQuorumSize // the configuration has more voters than this client counts
-	reasonTooLong    // the answer to a look-up did not fit
+	reasonQuorumSize // the configuration has more than maxVoters voters
+	reasonTooLong    // the query response did not fit in the buffer
 	reasonCount
 )
 
@@ -63,7 +62,7 @@ func (r reason) String() string { return reasonNames[r] }
 
 const (
 	levelCount = int(Stale) + 1
-	// maxVia bounds the ways of reading: gRPC and the configured providers.
+	// maxTransports limits the number of transports, including gRPC.
 	maxVia  = 8
 	viaGRPC = 0
 )
@@ -72,7 +71,7 @@ type counters struct {
 	gets      [levelCount][maxVia]atomic.Uint64
 	retries   [reasonCount]atomic.Uint64
 	fallbacks [reasonCount]atomic.Uint64
-	paths     [maxVia][pathReasonCount]atomic.Uint64 // by way of reading
+	paths     [maxVia][pathReasonCount]atomic.Uint64 // transport fallbacks
 
 	objectReads, bucketReads, recordReads, queries atomic.Uint64
 	confirmations, confirmed                       atomic.Uint64
@@ -83,7 +82,7 @@ type counters struct {
 	topologies                                     atomic.Uint64
 }
 
-// snapshot reads every counter. via names the ways of reading.
+// snapshot returns the current counter values. via maps transport indexes to names.
 func (k *counters) snapshot(via []string) Stats {
 	s := Stats{
 		ObjectReads: k.objectReads.Load(), BucketReads: k.bucketReads.Load(),

@@ -15,35 +15,33 @@ import (
 	"time"
 )
 
-// TLSFiles name what a client needs for TLS; all files are PEM.
+// TLSFiles names the PEM files for a client's TLS configuration.
 type TLSFiles struct {
-	// CA holds the certificates of those who sign the nodes'; default: the system's. It is
-	// read once: before nodes get certificates of another CA, clients that run on need a
-	// file with both.
+	// CA contains the trusted root certificates. The default is the system pool. It is read only
+	// once, so long-running clients must be given both roots before a CA rotation.
 	CA string
-	// Cert and Key are the client's own, for nodes that ask for one: both or none. They
-	// are read again when they change.
+	// Cert and Key are the client certificate for mutual TLS. Set both or neither. They are
+	// reloaded when the files change.
 	Cert, Key string
-	// ServerName is what the nodes' certificates must be for; default: the host of the
-	// address that is dialled.
+	// ServerName is the name expected in node certificates. The default is the dialed host.
 	ServerName string
 }
 
-// LoadTLS reads the files. Errors: ErrInvalid, with the file's name.
+// LoadTLS builds a TLS configuration from files. Any error that it returns matches [ErrInvalid].
 func LoadTLS(f TLSFiles) (*tls.Config, error) {
 	cfg := &tls.Config{MinVersion: tls.VersionTLS13, ServerName: f.ServerName}
 	if f.CA != "" {
 		pem, err := os.ReadFile(f.CA)
 		if err != nil {
-			return nil, fmt.Errorf("%w: CA: %w", ErrInvalid, err)
+			return nil, fmt.Errorf("%w: read CA file: %w", ErrInvalid, err)
 		}
 		cfg.RootCAs = x509.NewCertPool()
 		if !cfg.RootCAs.AppendCertsFromPEM(pem) {
-			return nil, fmt.Errorf("%w: CA file %s: no certificate in it: want PEM", ErrInvalid, f.CA)
+			return nil, fmt.Errorf("%w: CA file %s contains no PEM certificate", ErrInvalid, f.CA)
 		}
 	}
 	if (f.Cert == "") != (f.Key == "") {
-		return nil, fmt.Errorf("%w: a certificate or a key without the other: want both or none", ErrInvalid)
+		return nil, fmt.Errorf("%w: the client certificate and key must be set together", ErrInvalid)
 	}
 	if f.Cert != "" {
 		p := &keyPair{cert: f.Cert, key: f.Key}
@@ -55,7 +53,7 @@ func LoadTLS(f TLSFiles) (*tls.Config, error) {
 	return cfg, nil
 }
 
-// stamp tells whether a file has changed.
+// fileStamp is used to detect changes to a file.
 type stamp struct {
 	modified time.Time
 	size     int64
@@ -69,8 +67,8 @@ func stampOf(file string) (stamp, error) {
 	return stamp{info.ModTime(), info.Size()}, nil
 }
 
-// keyPair is a certificate that is read again when its files change. While they do not
-// fit together, as in the middle of their renewal, the last good one stays.
+// keyPair reloads a certificate when its files change. If they are invalid, as they may be during
+// renewal, it keeps the last valid certificate.
 type keyPair struct {
 	cert, key string
 	mu        struct {
@@ -97,28 +95,28 @@ func (p *keyPair) get() (*tls.Certificate, error) {
 		}
 	}
 	if p.mu.good == nil {
-		return nil, fmt.Errorf("%w: certificate %s with key %s: %w", ErrInvalid, p.cert, p.key, err)
+		return nil, fmt.Errorf("%w: load certificate %s with key %s: %w", ErrInvalid, p.cert, p.key, err)
 	}
 	return p.mu.good, nil
 }
 
-// lookEvery is how often a token's file is looked at for a change.
+// tokenCheckInterval is how often the token file is checked for changes.
 const lookEvery = time.Second
 
 // bearer sends the token with each call. It implements credentials.PerRPCCredentials.
 type bearer struct {
-	file string // empty: the token is fixed
+	file string // empty if the token is static
 	log  *slog.Logger
 	mu   struct {
 		sync.Mutex
 		token  string
 		of     stamp
 		looked time.Time
-		failed bool // to read the file again; was logged
+		failed bool // the last reload failed and was logged
 	}
 }
 
-// newBearer makes what authenticates the client; nil where nothing does.
+// newBearer returns the configured token credentials, or nil if there are none.
 func newBearer(cfg *Config) (*bearer, error) {
 	if cfg.Token == "" && cfg.TokenFile == "" {
 		return nil, nil
@@ -140,25 +138,25 @@ func newBearer(cfg *Config) (*bearer, error) {
 	return b, checkToken("Config.Token", cfg.Token)
 }
 
-// OpenSecret is a sentence about a file of a token or of a private key that others than
-// its owner can read; "" where all is well, or the file can not be looked at.
+// SecretFileWarning returns a warning if a token or private key file is accessible to other users.
+// It returns "" if the file is private or cannot be inspected.
 func OpenSecret(file string) string {
 	info, err := os.Stat(file)
 	if err != nil || !info.Mode().IsRegular() || info.Mode().Perm()&0o077 == 0 {
 		return ""
 	}
-	return fmt.Sprintf("%s has mode %04o, so others than its owner can read it: chmod 600 %s, and take what it holds for known", file, info.Mode().Perm(), file)
+	return fmt.Sprintf("%s has mode %04o and is accessible to other users; run chmod 600 %s and replace the secret", file, info.Mode().Perm(), file)
 }
 
-// checkToken keeps out what could not be sent as it is.
+// checkToken rejects tokens that are not valid in an HTTP header.
 func checkToken(from, token string) error {
 	if i := strings.IndexFunc(token, func(r rune) bool { return r <= ' ' || r > '~' }); i >= 0 {
-		return fmt.Errorf("%w: token of %s: byte %d can not be part of a token: want one line of printable ASCII without spaces", ErrInvalid, from, i)
+		return fmt.Errorf("%w: token from %s has an invalid character at byte %d; a token is printable ASCII without spaces", ErrInvalid, from, i)
 	}
 	return nil
 }
 
-// readLocked reads the file. The text of its errors never holds what is in it.
+// readLocked loads the token file. Its errors never include the file's contents.
 func (b *bearer) readLocked() error {
 	of, err := stampOf(b.file)
 	var content []byte
@@ -179,8 +177,8 @@ func (b *bearer) readLocked() error {
 	return nil
 }
 
-// current is the token as of now. A file that cannot be read, or holds no token, leaves
-// the last one in use.
+// current returns the token, reloading it if the file has changed. If reloading fails, it returns
+// the previous token.
 func (b *bearer) current() string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -191,7 +189,7 @@ func (b *bearer) current() string {
 			err = b.readLocked()
 		}
 		if err != nil && !b.mu.failed {
-			b.log.Warn("the token is not renewed, the last one stays in use", slog.Any("error", err))
+			b.log.Warn("failed to reload token file; using the previous token", slog.Any("error", err))
 		}
 		b.mu.failed = err != nil
 	}
@@ -203,18 +201,18 @@ func (b *bearer) GetRequestMetadata(context.Context, ...string) (map[string]stri
 	return map[string]string{"authorization": "Bearer " + b.current()}, nil
 }
 
-// RequireTransportSecurity is false: checkPlaintext has seen to it, address by address.
+// RequireTransportSecurity returns false because CheckPlaintext enforces this per address.
 func (b *bearer) RequireTransportSecurity() bool { return false }
 
-// checkPlaintext keeps a token from being sent to another host in the clear.
+// CheckPlaintext returns an error if connecting to addr would expose the token on the network.
 func (c *Config) checkPlaintext(addr string) error {
 	if c.Token == "" && c.TokenFile == "" || c.TLS != nil || c.AllowPlaintextToken || isLoopback(addr) {
 		return nil
 	}
-	return fmt.Errorf("%w: endpoint %s: a token is not sent to another host without TLS: configure TLS, or set AllowPlaintextToken (kvctl: --allow-plaintext-token) where the network is trusted", ErrInvalid, addr)
+	return fmt.Errorf("%w: endpoint %s: refusing to send a token without TLS; configure TLS or, on a trusted network, set AllowPlaintextToken (kvctl: --allow-plaintext-token)", ErrInvalid, addr)
 }
 
-// isLoopback tells whether the address names this host whatever the resolver says.
+// isLoopback reports whether addr is a loopback address, without consulting DNS.
 func isLoopback(addr string) bool {
 	host, _, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -227,10 +225,12 @@ func isLoopback(addr string) bool {
 	return err == nil && ip.Unmap().IsLoopback()
 }
 
-// FromEnv fills what cfg leaves open from the environment: KVD_ENDPOINTS (comma
-// separated), KVD_TOKEN or KVD_TOKEN_FILE, KVD_CA, KVD_CERT, KVD_KEY, KVD_SERVER_NAME (see
-// TLSFiles; any of them means TLS), and KVD_TLS=1 for TLS with the system's certificates.
-// Errors: ErrInvalid.
+// FromEnv fills the unset fields of cfg from environment variables:
+//
+//   - KVD_ENDPOINTS is a comma-separated list of endpoints.
+//   - KVD_TOKEN or KVD_TOKEN_FILE provides the token.
+//   - KVD_CA, KVD_CERT, KVD_KEY and KVD_SERVER_NAME enable TLS; see [TLSFiles].
+//   - KVD_TLS=1 enables TLS with the system's root certificates.
 func FromEnv(cfg Config) (Config, error) {
 	if e := os.Getenv("KVD_ENDPOINTS"); len(cfg.Endpoints) == 0 && e != "" {
 		cfg.Endpoints = strings.Split(e, ",")

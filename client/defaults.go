@@ -10,21 +10,19 @@ import (
 )
 
 const (
-	shmName = "shm" // needs both sides on one kernel
+	shmName = "shm"
 	tcpName = "tcp"
 )
 
-// defaultProviders lists what Config.Providers means when it is nil, in order of
-// preference.
+// defaultProviders returns the default for Config.Providers.
 func defaultProviders(cfg *Config) []rdma.Provider {
 	return []rdma.Provider{&shm.Provider{}, verbs.Provider{}, tcp.Provider{ClientTLS: cfg.TLS}}
 }
 
-// defaultHostID says on which kernel this process runs.
 func defaultHostID() string { return shm.HostID() }
 
-// sameHost compares two host ids. What precedes the first "/" names the kernel; the
-// rest (name spaces) may differ and a connection may still work.
+// sameHost reports whether two host IDs name the same kernel. It ignores the Linux namespaces after
+// the first "/", since shared memory can work across them.
 func sameHost(a, b string) bool {
 	a, _, _ = strings.Cut(a, "/")
 	b, _, _ = strings.Cut(b, "/")

@@ -1,33 +1,27 @@
-// Package client is the Go SDK of kvd. A Client belongs to one namespace of one
-// cluster. It reads by one-sided READs of the nodes' registered memory, which it
-// confirms against a quorum, and it speaks gRPC for everything else: writes, lists,
-// sessions, and the gets that one-sided reading could not answer.
+// Package client is the Go client for kvd's data API. For cluster administration, see
+// [github.com/kvd-io/kvd/client/admin].
 //
-//	c, err := client.Dial(ctx, client.Config{Endpoints: []string{"127.0.0.1:7070"}})
+// A [Client] accesses one namespace of one cluster. It reads values directly from server memory
+// with one-sided READs and confirms them against a Raft quorum. It uses gRPC for writes, listings
+// and reads that cannot be completed one-sided.
+//
+//	c, err := client.Dial(ctx, client.Config{Endpoints: []string{"127.0.0.1:7400"}})
 //	...
 //	defer c.Close()
 //	version, err := c.Put(ctx, []byte("greeting"), []byte("hello"))
 //	v, err := c.Get(ctx, []byte("greeting"))
 //
-// # Promises
+// # Guarantees
 //
-// A get at level Linearizable (the default) sees every write that was acknowledged,
-// and every value that was revealed to anybody, before the get started. Session
-// and Stale promise less and cost less; see Level.
+// Reads are linearizable by default. See [Consistency] for cheaper, weaker options.
 //
-// A write is applied once, also when the SDK had to send it several times. Where
-// its fate cannot be learnt in time the error is ErrOutcomeUnknown, never a guess.
+// A write is applied at most once, even if the client retries it. If its result cannot be
+// determined before the deadline, it fails with [ErrOutcomeUnknown].
 //
-// Every call ends: by the context's deadline, else by Config.CallTimeout.
+// Every call is bounded by its context's deadline or, if there is none, by Config.CallTimeout.
 //
 // # Errors
 //
-// Errors are sorted by what the caller may do; test them with errors.Is against
-// the sentinels of this package. See errors.go.
-//
-// # Where to start reading
-//
-// read.go is the get from end to end, confirm.go the quorum's part of it, route.go
-// what is known of a shard, node.go the session with one node. DESIGN.md says which
-// rule is enforced where.
+// Use [errors.Is] to compare errors with this package's Err variables, and [Retryable] to decide
+// whether to repeat a call.
 package client

@@ -5,75 +5,73 @@ import (
 	"fmt"
 )
 
-// The classes of failure. Sort by errors.Is.
+// Errors returned by this package and by package admin. Match them with [errors.Is].
 var (
-	// ErrNotFound: the key is absent. For Delete: it was absent already.
+	// ErrNotFound means that the key or token does not exist.
 	ErrNotFound = errors.New("not found")
-	// ErrConflict: a precondition failed, or the namespace is immutable and the key
-	// has other content. errors.As with *ConflictError gives the current version.
+	// ErrConflict means that a precondition failed or that an immutable key has a different value.
+	// For writes, a [*ConflictError] carries the current version.
 	ErrConflict = errors.New("conflict")
-	// ErrUnavailable: nothing was done; trying again later may work.
+	// ErrUnavailable means that the request had no effect and may succeed later.
 	ErrUnavailable = errors.New("unavailable")
-	// ErrOutcomeUnknown: the write may or may not have been applied. Read to find out.
+	// ErrOutcomeUnknown means that a write may or may not have been applied.
 	ErrOutcomeUnknown = errors.New("outcome unknown: the write may have been applied")
-	// ErrExhausted: memory, disk or a queue is full. Nothing was done; retry after a
-	// pause, or make room.
+	// ErrExhausted means that memory, disk or a queue is full. The request had no effect.
 	ErrExhausted = errors.New("exhausted")
-	// ErrDenied: the caller may not do that.
+	// ErrDenied means that authentication failed or the caller lacks permission.
 	ErrDenied = errors.New("denied")
-	// ErrInvalid: the request cannot work as it is (empty or long key, large value,
-	// contradicting options, wrong configuration).
+	// ErrInvalid means that an argument or the configuration is invalid.
 	ErrInvalid = errors.New("invalid")
-	// ErrTooSmall: the value does not fit into the Buffer. errors.As with *TooSmallError
-	// gives its size.
+	// ErrTooSmall means that the value does not fit in the Buffer. A [*TooSmallError] carries its
+	// size.
 	ErrTooSmall = errors.New("buffer too small")
-	// ErrUnknownNamespace: create it first, or correct its name.
+	// ErrUnknownNamespace means that the namespace does not exist.
 	ErrUnknownNamespace = errors.New("unknown namespace")
-	// ErrAlreadyExists: a namespace of that name exists.
+	// ErrAlreadyExists means that a namespace or token name is taken.
 	ErrAlreadyExists = errors.New("already exists")
-	// ErrWrongCluster: the node belongs to another cluster than asked for.
+	// ErrWrongCluster means that a node belongs to a different cluster than the client is bound to.
 	ErrWrongCluster = errors.New("wrong cluster")
-	// ErrIncompatible: the other side is not kvd, or a version that this client does
-	// not understand.
+	// ErrIncompatible means that the server is not kvd or runs an unsupported version.
 	ErrIncompatible = errors.New("incompatible")
-	// ErrCorrupt: a node found its data damaged.
+	// ErrCorrupt means that a node detected data corruption.
 	ErrCorrupt = errors.New("corrupt")
-	// ErrReadOnly: the shard's leader refuses writes (disk full or failing). It is
-	// an ErrUnavailable too.
+	// ErrReadOnly means that the shard's leader rejects writes because its disk is full or failing.
+	// It wraps ErrUnavailable.
 	ErrReadOnly = fmt.Errorf("read only: %w", ErrUnavailable)
-	// ErrNoLeader: nodes answer, but the leader which is to do what an Admin was asked for
-	// does not, or there is none. It is an ErrUnavailable too.
+	// ErrNoLeader means that an admin request reached a node but no leader served it. It wraps
+	// ErrUnavailable.
 	ErrNoLeader = fmt.Errorf("no leader: %w", ErrUnavailable)
-	// ErrNoRDMA: Config.RequireRDMA is set, and a node cannot be read by an RDMA device.
-	// It is an ErrUnavailable too.
+	// ErrNoRDMA means that Config.RequireRDMA is set but a node cannot be read through an RDMA
+	// device. It wraps ErrUnavailable.
 	ErrNoRDMA = fmt.Errorf("RDMA is required: %w", ErrUnavailable)
-	// ErrClosed: the Client was closed.
+	// ErrClosed means that the Client has been closed.
 	ErrClosed = errors.New("client closed")
 )
 
-// ConflictError is an ErrConflict with the version that is there.
+// ConflictError describes a write rejected because of the key's current state. It matches
+// [ErrConflict].
 type ConflictError struct {
-	Current uint64 // 0: the key is absent
-	// Immutable: nothing was asked of the key, but its namespace is immutable.
+	Current uint64 // current version, or zero if the key does not exist
+	// Immutable is set if the write was unconditional but the namespace is immutable.
 	Immutable bool
 }
 
-// Error says what is there.
+// Error implements the error interface.
 func (e *ConflictError) Error() string {
 	switch {
 	case e.Current == 0:
 		return "conflict: the key is absent"
 	case e.Immutable:
-		return fmt.Sprintf("conflict: the namespace is immutable, and the key has other content (version %d)", e.Current)
+		return fmt.Sprintf("conflict: the namespace is immutable and the key has a different value (version %d)", e.Current)
 	}
 	return fmt.Sprintf("conflict: the key has version %d", e.Current)
 }
 
-// Is makes a ConflictError an ErrConflict.
+// Is reports whether target is [ErrConflict].
 func (e *ConflictError) Is(target error) bool { return target == ErrConflict }
 
-// Retryable tells whether the same call may succeed later without any change.
-// ErrOutcomeUnknown is not: find out first.
+// Retryable reports whether a call that failed with err is safe to repeat and may succeed. It is
+// false for [ErrOutcomeUnknown], since repeating the write could apply it twice.
 func Retryable(err error) bool {
 	return errors.Is(err, ErrUnavailable) || errors.Is(err, ErrExhausted)
 }

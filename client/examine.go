@@ -10,45 +10,45 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Examination is what Examine found out about one node.
+// NodeProbe holds the results of [Client.ProbeTransports] for one node.
 type Examination struct {
 	NodeID   uint64
 	Address  string
-	SameHost bool // on the same kernel, so that shared memory may work
-	// Transport is how gets read the node now: a provider's name, or "grpc". Reason says
-	// why that one. Both are empty where Err says why there is no session.
+	SameHost bool // whether the node could be read through shared memory
+	// Transport is the transport that gets currently use, and Reason explains the choice. If there
+	// is no session with the node, both are empty and Err is set.
 	Transport string
 	Reason    string
 	Err       error
-	// Trials of each transport, in order of preference, gRPC last.
+	// Results has one entry per transport in order of preference, ending with gRPC.
 	Trials []Trial
 }
 
-// Trial is one transport to a node, tried beside what gets use.
+// ProbeResult is the result of testing one transport to one node.
 type Trial struct {
 	Transport string
-	// Usable: a connection was made and every READ of the trial was answered.
+	// Usable reports whether the connection and all test reads succeeded.
 	Usable bool
-	// Reason why not: one of the words of TransportFallback, or not_served, another_host
-	// or two_sided, which are no failures. Detail says it for people.
+	// Reason is "none" for a usable transport. Otherwise it is "another_host", "two_sided" or one
+	// of the TransportFallback reasons, and Detail is a human-readable explanation.
 	Reason string
 	Detail string
-	// Confidential: the bytes of a READ cannot be read along on a network.
+	// Confidential reports whether values are encrypted or never leave the host.
 	Confidential bool
 
-	Connect time.Duration // until the first READ could be posted
-	Reads   int           // measured; of gRPC: calls
-	Bytes   int           // of each READ
+	Connect time.Duration // time taken to connect
+	Reads   int           // number of READs or RPCs measured
+	Bytes   int           // size of each READ
 	P50     time.Duration
 	P99     time.Duration
 }
 
-// reasonTwoSidedTrial: no transport may be tried.
+// probeTwoSided is the ProbeResult.Reason for a namespace that disables one-sided reads.
 const reasonTwoSidedTrial = "two_sided"
 
-// Examine tries every transport to every node that is known and has been tried once, and
-// times that many READs of a control record by each; gRPC is timed by a tenth as many
-// calls. What RequireTLS rules out is not tried. It disturbs no get.
+// ProbeTransports tests every transport to every known node. It times the given number of control
+// record READs on each, and a tenth as many RPCs on gRPC. It opens separate one-sided connections
+// and skips transports that Config.RequireTLS excludes.
 func (c *Client) Examine(ctx context.Context, reads int) []Examination {
 	var list []Examination
 	for _, n := range c.sortedNodes() {
@@ -64,11 +64,11 @@ func (c *Client) Examine(ctx context.Context, reads int) []Examination {
 func (c *Client) examine(ctx context.Context, n *node, reads int) Examination {
 	e := Examination{NodeID: n.id, Address: n.addr()}
 	s := n.sess.Load()
-	if s == nil || s.ended.Load() { // one that has ended stays a moment
+	if s == nil || s.ended.Load() {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		if e.Err = n.mu.err; e.Err == nil {
-			e.Err = fmt.Errorf("%w: node at %s did not answer in time", ErrUnavailable, n.mu.addr)
+			e.Err = fmt.Errorf("%w: node at %s did not respond in time", ErrUnavailable, n.mu.addr)
 		}
 		return e
 	}
@@ -81,7 +81,7 @@ func (c *Client) examine(ctx context.Context, n *node, reads int) Examination {
 	return e
 }
 
-// try makes a connection of its own over the session's stream, and ends it.
+// probeTransport measures one transport on a temporary connection that shares the session's stream.
 func (c *Client) try(ctx context.Context, now *session, i int, t *transport, reads int) Trial {
 	trial := Trial{Transport: t.name, Confidential: !t.plain, Bytes: layout.RecordSize}
 	opened := now.stream.opened
@@ -91,7 +91,7 @@ func (c *Client) try(ctx context.Context, now *session, i int, t *transport, rea
 	}
 	switch {
 	case !opened.GetOneSided():
-		return refuse(reasonTwoSidedTrial, "the namespace is kept out of one-sided READs")
+		return refuse(reasonTwoSidedTrial, "the namespace disables one-sided reads")
 	case !slices.Contains(opened.GetTransports(), t.name):
 		return refuse(pathNotServed.String(), "not served by the node")
 	case t.name == shmName && c.cfg.Transport != shmName && !sameHost(c.cfg.HostID, opened.GetHostId()):
@@ -115,7 +115,7 @@ func (c *Client) try(ctx context.Context, now *session, i int, t *transport, rea
 			posted := time.Now()
 			s.conn.Post(b)
 			if !b.Wait(ctx, c.cfg.StallTimeout) {
-				return fmt.Errorf("%w: a READ was not answered", rdma.ErrTimeout)
+				return fmt.Errorf("%w: READ did not complete", rdma.ErrTimeout)
 			}
 			if err := b.Err(); err != nil {
 				return err
@@ -133,7 +133,7 @@ func (c *Client) try(ctx context.Context, now *session, i int, t *transport, rea
 	return trial
 }
 
-// tryGRPC times calls that answer little.
+// probeGRPC measures the latency of a small RPC.
 func (c *Client) tryGRPC(ctx context.Context, now *session, calls int) Trial {
 	trial := Trial{Transport: TransportGRPC, Confidential: c.cfg.TLS != nil}
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.ConnectTimeout)

@@ -9,36 +9,36 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// Explanation says where a key lies and how this Client reads it.
+// Explanation describes where a key is stored and how this Client reads it.
 type Explanation struct {
 	Namespace string
-	Key       []byte // the caller's
+	Key       []byte // aliases the argument to Explain
 	Shard     uint32
-	// Of the shard, by the word of the replica with the highest term; zero where no replica
-	// answered.
+	// The shard's Raft state according to the replica with the highest term. These fields are zero
+	// if no replica responded.
 	Leader, Term, ConfigID   uint64
 	Voters, Outgoing, Learns []uint64
-	// Replicas of the shard, and the nodes that did not answer, in order of node id.
+	// Replicas lists the shard's replicas and any unreachable nodes, sorted by node ID.
 	Replicas []ReplicaExplanation
 }
 
-// ReplicaExplanation is what one node has of the key.
+// ReplicaExplanation describes a key's state on one node.
 type ReplicaExplanation struct {
 	NodeID  uint64
 	Address string
-	// Transport by which this Client reads the node now, and Reason why that one; PassedOver
-	// are the better ones, and why they are not used.
+	// Transport is the transport used for this node, and Reason explains the choice. Skipped lists
+	// the preferred transports that are not in use, each with its reason.
 	Transport  string
 	Reason     string
 	PassedOver []string
-	// Cached: this Client remembers where the key lies on this node.
+	// Cached reports whether the key's location on this node is in the location cache.
 	Cached bool
-	Node   *kvdv1.ExplainResponse // nil with Err
+	Node   *kvdv1.ExplainResponse // nil if Err is set
 	Err    error
 }
 
-// Explain asks every node what it has of the key. It reads nothing one-sidedly and
-// changes nothing. Errors: ErrInvalid, ErrUnavailable (no node answered).
+// Explain fetches a key's state from every node over gRPC, for diagnostics. It returns
+// [ErrUnavailable] if no node responds.
 func (c *Client) Explain(ctx context.Context, key []byte) (Explanation, error) {
 	if err := c.checkKey(key); err != nil {
 		return Explanation{}, err
@@ -85,7 +85,7 @@ func (c *Client) Explain(ctx context.Context, key []byte) (Explanation, error) {
 		}
 		rep := a.Node.GetReplica()
 		if rep == nil {
-			continue // it has no replica
+			continue // the node has no replica of this shard
 		}
 		x.Replicas = append(x.Replicas, a)
 		if rep.GetTerm() > x.Term || rep.GetTerm() == x.Term && x.Leader == 0 {

@@ -11,39 +11,38 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// get is the state of one attempt to read one key: its asks, its buffers. It is
-// pooled; but whatever a flight or a posted batch still refers to keeps it out of
-// the pool, because the buffers are the provider's until completion.
+// getState holds the requests and buffers of one read attempt. It is pooled and reference-counted:
+// a posted buffer belongs to the transport until its READ completes, which may be after the call
+// has returned.
 type get struct {
 	c    *Client
 	sh   *shard
 	hash layout.KeyHash
-	key  []byte // borrowed until the call returns; no flight looks at it
+	key  []byte // the caller's memory; batches must not access it
 
-	refs  atomic.Int32 // the call's own, one for each ask submitted, one for a posted batch
+	refs  atomic.Int32 // one for the call, each submitted request and an abandoned direct batch
 	wake  chan struct{}
 	timer *time.Timer
 
 	asks [maxVoters + 1]ask
-	n    int // asks in use; asks[0] is the leader's
+	n    int // number of requests in use; the first goes to the leader
 
-	direct rdma.Batch // READs that need no record: buckets, look-ups, unconfirmed objects
+	direct rdma.Batch // for unconfirmed READs and queries, which bypass the read queue
 	reads  [1]rdma.Read
-	bytes  int  // that direct asks for
-	posted bool // direct is outstanding
-	sunk   bool // direct goes into sink
+	bytes  int  // bytes requested by direct
+	posted bool // direct was abandoned while in flight
+	sunk   bool // direct writes to sink
 	line   [layout.BucketSize]byte
 	record [layout.RecordSize]byte
 	query  []byte
-	buf    []byte // the object, where it does not go into sink
+	buf    []byte // holds the object if sink is not used
 
-	// sink, when not nil, is the caller's buffer, held by this attempt. lent is the
-	// caller's buffer that an outstanding READ of an attempt which was given up may still
-	// write to.
+	// sink is the caller's Buffer, if this attempt uses one. It moves to lent if the attempt is
+	// abandoned while a READ may still write to it.
 	sink, lent *Buffer
 }
 
-// keepBuffer bounds the buffer that a pooled get keeps.
+// maxPooledBuffer is the largest buffer that a pooled getState retains.
 const keepBuffer = 2 << 20
 
 var getPool = sync.Pool{New: func() any {
@@ -67,7 +66,7 @@ func (c *Client) acquire(key []byte) *get {
 	return g
 }
 
-// unref gives one reference back. With the last one the get is free.
+// unref drops a reference and returns g to the pool if it was the last.
 func (g *get) unref() {
 	if g.refs.Add(-1) != 0 {
 		return
@@ -94,9 +93,8 @@ func (a *ask) reset() {
 	a.state.Store(askIdle)
 }
 
-// fresh ends an attempt: asks that nobody answered yet are left to their flights.
-// It returns the get for the next attempt, which is another one where this one's
-// memory is still in use.
+// nextAttempt abandons pending requests and returns the state for the next attempt. It reuses g
+// unless READs are still in flight.
 func (g *get) fresh() *get {
 	if !g.leaveAsks() {
 		for i := range g.n {
@@ -112,8 +110,8 @@ func (g *get) fresh() *get {
 	return next
 }
 
-// leaveAsks leaves what is outstanding to itself, and with it the caller's buffer if it
-// may still be written to; true where there is something.
+// abandonRequests abandons all pending READs and reports whether there were any. If one may still
+// write to the caller's Buffer, the Buffer is marked as lent.
 func (g *get) leaveAsks() (busy bool) {
 	busy = g.posted
 	writing := g.posted && g.sunk
@@ -131,7 +129,7 @@ func (g *get) leaveAsks() (busy bool) {
 	return busy
 }
 
-// leave tells the ask that its get is gone; true when it is done anyway.
+// abandon detaches the request from its get. It returns true if the request was not pending.
 func (a *ask) leave() bool {
 	switch a.state.Swap(askLeft) {
 	case askDone, askIdle:
@@ -143,7 +141,7 @@ func (a *ask) leave() bool {
 	return false
 }
 
-// release ends the call.
+// release drops the call's reference and releases the caller's Buffer.
 func (g *get) release() {
 	g.leaveAsks()
 	if g.sink != nil {
@@ -162,9 +160,9 @@ func (g *get) signal() {
 	}
 }
 
-// await returns when something about an ask may have changed (true), or when limit
-// passed or ctx ended (false). A flight that this get watches is seen to its end
-// here; past the limit it is given to somebody else.
+// await waits for progress on any request. It returns false if limit expires or ctx is done first.
+// If this get is a batch's watcher, await finishes the batch or, on timeout, hands it to a
+// background goroutine.
 func (g *get) await(ctx context.Context, limit time.Duration) bool {
 	for i := range g.n {
 		a := &g.asks[i]
@@ -192,8 +190,7 @@ func (g *get) await(ctx context.Context, limit time.Duration) bool {
 	return false
 }
 
-// space is room for an object of n bytes that lives as long as the attempt: the caller's
-// buffer where there is one that is large enough.
+// objectBuffer returns n bytes to read an object into, preferring the caller's Buffer.
 func (g *get) space(n int) []byte {
 	if g.sink != nil {
 		if b := g.sink.object(len(g.key), n); b != nil {
@@ -203,7 +200,7 @@ func (g *get) space(n int) []byte {
 	return g.own(n)
 }
 
-// own is memory of the get itself, of n bytes.
+// scratch returns n bytes of pooled memory.
 func (g *get) own(n int) []byte {
 	if cap(g.buf) < n {
 		g.buf = make([]byte, n)
@@ -211,7 +208,7 @@ func (g *get) own(n int) []byte {
 	return g.buf[:n]
 }
 
-// readOne posts a single READ by itself and waits for it.
+// readOne posts a single unbatched READ and waits for it.
 func (g *get) readOne(ctx context.Context, s *session, at layout.Place, dst []byte, limit time.Duration) reason {
 	g.direct.Reset()
 	g.reads[0] = rdma.Read{Region: rdma.RegionID(at.Region), Offset: at.Offset, Dst: dst}
@@ -221,8 +218,8 @@ func (g *get) readOne(ctx context.Context, s *session, at layout.Place, dst []by
 	return g.awaitDirect(ctx, s, limit)
 }
 
-// awaitDirect waits for the batch that was posted by itself. When it is not
-// complete in time the get may not be used again until it is: see fresh.
+// awaitDirect waits for g.direct. After a timeout the batch still refers to g, so the caller must
+// use nextAttempt before retrying.
 func (g *get) awaitDirect(ctx context.Context, s *session, limit time.Duration) reason {
 	if !g.direct.Completed() && !g.direct.Wait(ctx, limit) {
 		g.posted = true
@@ -247,11 +244,11 @@ func (g *get) awaitDirect(ctx context.Context, s *session, limit time.Duration) 
 	return readError(err)
 }
 
-// readError sorts the failure of a batch.
+// readError maps a batch error to a reason.
 func readError(err error) reason {
 	switch {
 	case errors.Is(err, rdma.ErrAccess):
-		return reasonLayout // the region went away: what named it is out of date
+		return reasonLayout // the region was deregistered, so the address is stale
 	case errors.Is(err, rdma.ErrExhausted):
 		return reasonTooLong
 	default:

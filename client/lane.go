@@ -13,19 +13,17 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// A lane carries the READs of all gets to one node, in flights, one after the
-// other. A flight is one chain: the objects that its gets want, then the control
-// records that confirm them, each range of the table once for all. Gets that arrive
-// while a flight is out join the next one; a lone get has a flight to itself at
-// once.
+// A readQueue batches the READs of all gets to one node, with at most one batch in flight. A batch
+// reads the objects first and then the control records that confirm them, so concurrent gets share
+// record READs. A request to an idle queue is normally posted immediately.
 //
-// Two rules of the read protocol rest on this order:
-//   - a get joins only a flight that is posted after the get began, so no
-//     confirmation is reused for a later get;
-//   - a leader's record is READ behind the object that it vouches for, in the same
-//     chain, so the object was read while that leader still served its term.
+// Linearizability depends on two invariants:
+//  1. A get only joins a batch that is posted after the get began, so it never uses an earlier
+//     confirmation.
+//  2. The leader's record is read after the object in the same ordered chain, which proves that the
+//     object was read while the leader was still serving its term.
 //
-// Its fields are guarded by the convoy's lock.
+// The fields are guarded by the batchScheduler's mutex.
 type lane struct {
 	s       *session
 	waiting []*ask
@@ -33,64 +31,62 @@ type lane struct {
 	free    []*flight
 }
 
-// convoy lets the lanes of a Client start their flights together when there are
-// many gets. A get needs at least two nodes; with every lane on a beat of its own it
-// would wait for both, and the flights would be more and emptier.
+// batchScheduler starts the batches of all queues together under load. A get usually needs
+// responses from two nodes, so independent queues would make it wait longer and produce smaller
+// batches.
 type convoy struct {
 	mu struct {
 		sync.Mutex
-		flights int // out, those that are late left out
-		asks    int // waiting or out, those in late flights left out
+		flights int // in flight, excluding late batches
+		asks    int // queued or in flight, excluding those in late batches
 		lanes   []*lane
 	}
 }
 
 const (
-	// crowd is the number of asks from which on lanes start together. Up to it an idle
-	// lane starts at once.
+	// lockstepThreshold is the number of pending requests above which queues start together.
 	crowd = 8
-	// mergeGap is how many unwanted slots a READ of records spans rather than
-	// being split: 4 KiB cost less than another READ.
+	// mergeGap is the longest run of unneeded records that one READ may span. Reading 4 KiB more is
+	// cheaper than posting another READ.
 	mergeGap = 64
 )
 
-// States of an ask. Only its get's goroutine and the flight that carries it change
-// them.
+// States of a readRequest. Only the request's get and its batch change the state.
 const (
 	askIdle    uint32 = iota
-	askWaiting        // in a lane or a flight
-	askWatched        // and its get's goroutine must see the flight to its end
-	askDone           // results are there
-	askLeft           // the get does not want it any more; the flight still owns it
+	askWaiting        // queued or in flight
+	askWatched        // in flight, and its get must finish the batch
+	askDone           // rec and err are set
+	askLeft           // no longer needed, but still owned by the queue or batch
 )
 
-// ask is what one get wants of one node: perhaps an object, and a control record.
-// From submit to askDone it belongs to the session that it was submitted to.
+// A readRequest reads a control record, and optionally an object, from one node. The session owns
+// it from submit until it is done.
 type ask struct {
 	g      *get
 	s      *session
 	slot   uint32
-	voter  uint8 // bit of the voter in the route's quorum; 0: not a voter
+	voter  uint8 // the node's bit in the route's quorum, or zero if it is not a voter
 	leader bool
-	late   bool // given up for another voter
-	apart  bool // its get's goroutine waits for other gets too: it cannot watch a flight
+	late   bool // hedged to another voter
+	apart  bool // part of a GetMany, whose goroutine cannot watch a batch
 
-	// The object; no bytes: none is wanted.
+	// The object to read, if dst is not empty.
 	at  layout.Place
 	dst []byte
 
 	state  atomic.Uint32
-	flight *flight // that carries it; guarded by the convoy's lock, but its watcher may read it
+	flight *flight // guarded by the scheduler's mutex; the watcher may read it unlocked
 	rec    layout.Record
 	err    error
 
-	// For connections that need no flights.
+	// Used only by readNow.
 	batch rdma.Batch
 	reads [2]rdma.Read
 	raw   [layout.RecordSize]byte
 }
 
-// submit starts the ask.
+// submit executes the request immediately on a synchronous connection and queues it otherwise.
 func (s *session) submit(a *ask) {
 	a.s = s
 	a.g.refs.Add(1)
@@ -102,8 +98,8 @@ func (s *session) submit(a *ask) {
 	s.c.convoy.add(&s.lane, a, a)
 }
 
-// readNow serves an ask on a connection that completes in Post. There is nothing
-// to be shared: the record costs less than finding out who else wants it.
+// readNow executes a request on a synchronous connection, where reading a record costs less than
+// batching would.
 func (s *session) readNow(a *ask) {
 	b := &a.batch
 	b.Reset()
@@ -119,7 +115,7 @@ func (s *session) readNow(a *ask) {
 	}
 	s.conn.Post(b)
 	if !b.Completed() {
-		b.Wait(context.Background(), 0) // the provider's promise; not met only while it closes
+		b.Wait(context.Background(), 0) // happens only while the connection is closing
 	}
 	if a.err = b.Err(); a.err == nil {
 		a.rec, _ = layout.DecodeRecord(a.raw[:])
@@ -133,15 +129,15 @@ func (s *session) readNow(a *ask) {
 	a.g.unref()
 }
 
-// readFailed ends the session where the connection cannot be used any more.
+// readFailed ends the session if err means that its connection is unusable.
 func (s *session) readFailed(err error) {
 	if errors.Is(err, rdma.ErrConnLost) || errors.Is(err, rdma.ErrRevoked) || errors.Is(err, rdma.ErrClosed) {
 		s.fail(err)
 	}
 }
 
-// add puts asks into the lane's next flight, and starts what may start now. prefer
-// is the ask of the calling goroutine, which can watch a flight, or nil.
+// add enqueues requests and posts any batches that are ready. prefer is the calling goroutine's
+// request, if that goroutine can watch a batch.
 func (v *convoy) add(l *lane, prefer *ask, asks ...*ask) {
 	v.mu.Lock()
 	if len(l.waiting) == 0 {
@@ -163,7 +159,7 @@ func postAll(ready *flight, prefer *ask) {
 	}
 }
 
-// startLocked makes flights of the lanes that may start, chained by next.
+// startLocked builds a batch for each queue that may start and returns them as a linked list.
 func (v *convoy) startLocked() (ready *flight) {
 	together := v.mu.asks > crowd
 	if together && v.mu.flights > 0 {
@@ -184,8 +180,7 @@ func (v *convoy) startLocked() (ready *flight) {
 	return ready
 }
 
-// takeLocked turns who waits in the lane into a flight; nil: nobody wants it any
-// more.
+// takeLocked moves a queue's requests into a batch. It returns nil if all were abandoned.
 func (v *convoy) takeLocked(l *lane) *flight {
 	var f *flight
 	if n := len(l.free); n > 0 {
@@ -215,7 +210,7 @@ func (v *convoy) takeLocked(l *lane) *flight {
 	return f
 }
 
-// landed ends the flight, whose asks have been answered, and starts others.
+// batchDone recycles a finished batch and posts the batches that were waiting for it.
 func (v *convoy) landed(f *flight, asks int) {
 	l := &f.s.lane
 	v.mu.Lock()
@@ -230,7 +225,7 @@ func (v *convoy) landed(f *flight, asks int) {
 	postAll(ready, nil)
 }
 
-// late lets nobody but its own lane wait for the flight that carries the ask.
+// markLate stops other queues from waiting for the batch that contains the request.
 func (v *convoy) late(a *ask) {
 	v.mu.Lock()
 	var ready *flight
@@ -245,31 +240,31 @@ func (v *convoy) late(a *ask) {
 	postAll(ready, nil)
 }
 
-// flight is one chain under way. Exactly one goroutine sees it to its end: a get
-// that rides in it (askWatched), or one made for it (reap).
+// A readBatch is an ordered chain of READs to one node. Exactly one goroutine, its watcher, waits
+// for it and calls finish. The watcher is normally one of the batch's gets, which avoids a
+// goroutine handoff.
 type flight struct {
 	s      *session
 	batch  rdma.Batch
 	asks   []*ask
 	slots  []uint32
 	spans  []span
-	raw    []byte    // records, one span after the other
-	bytes  int       // that the chain asks for
-	posted time.Time // just before it was: what it brings was read later
+	raw    []byte    // concatenated records of all spans
+	bytes  int       // total bytes requested
+	posted time.Time // taken before posting, so all data is read after this time
 
-	// Guarded by the convoy's lock.
+	// Guarded by the scheduler's mutex.
 	late bool
-	next *flight // in a list of flights to be posted
+	next *flight // links batches that are ready to post
 }
 
-// span is a READ of consecutive slots; their records lie in raw from at on.
+// A span is one READ of consecutive control records, stored at raw[at:].
 type span struct {
 	first, count uint32
 	at           int
 }
 
-// post builds the chain and sends it. prefer, when not nil, is the ask of the
-// calling goroutine, which watches the flight if it rides in it.
+// post builds and posts the READ chain and then assigns a watcher.
 func (f *flight) post(prefer *ask) {
 	c := f.s.c
 	f.batch.Reset()
@@ -307,7 +302,7 @@ func (f *flight) post(prefer *ask) {
 	f.designate(prefer)
 }
 
-// distinct sorts the slots and counts those that differ.
+// distinct sorts slots and returns the number of distinct values.
 func distinct(slots []uint32) (n uint64) {
 	slices.Sort(slots)
 	for i, slot := range slots {
@@ -318,7 +313,7 @@ func distinct(slots []uint32) (n uint64) {
 	return n
 }
 
-// planSpans covers the wanted slots with few READs.
+// planSpans merges the requested slots into spans.
 func (f *flight) planSpans() {
 	slices.Sort(f.slots)
 	f.spans = f.spans[:0]
@@ -343,8 +338,8 @@ func (f *flight) planSpans() {
 	f.raw = f.raw[:total]
 }
 
-// designate gives the watch over the flight to prefer, else to any get that still
-// wants its answer, else to a goroutine of its own.
+// assignWatcher makes prefer's get the watcher if possible, then any other waiting get, and
+// otherwise a background goroutine.
 func (f *flight) designate(prefer *ask) {
 	if prefer != nil && prefer.s == f.s && f.entrust(prefer) {
 		return
@@ -365,21 +360,21 @@ func (f *flight) entrust(a *ask) bool {
 	return a.state.CompareAndSwap(askWaiting, askWatched)
 }
 
-// abandon gives the watch to a goroutine made for it.
+// abandon makes a background goroutine the batch's watcher.
 func (f *flight) abandon() {
 	if !f.s.c.tasks.spawn(f.reap) {
 		f.reap() // the Client is closing, which completes the batch
 	}
 }
 
-// reap sees the flight to its end without anybody's goroutine.
+// reap waits for an abandoned batch and finishes it.
 func (f *flight) reap() {
 	f.s.outlast(&f.batch, f.bytes)
 	f.finish()
 }
 
-// finish hands out what the flight brought and starts what waited for it. The batch
-// must be complete; only the watcher calls it.
+// finish delivers a completed batch's results and starts the next batches. Only the watcher may
+// call it.
 func (f *flight) finish() {
 	s, err := f.s, f.batch.Err()
 	if err == nil {
@@ -402,7 +397,7 @@ func (f *flight) finish() {
 			a.rec = f.record(a.slot)
 			f.note(a, posted)
 		}
-		// Who watches is the caller: it needs no wake-up.
+		// The watcher is the current goroutine and needs no signal.
 		if a.state.Swap(askDone) == askWaiting {
 			a.g.signal()
 		}
@@ -410,14 +405,14 @@ func (f *flight) finish() {
 	}
 	f.asks = f.asks[:0]
 	if n > 1 {
-		// Those who were just served come back with their next gets in a moment, if they
-		// are let: then one flight carries what two would.
+		// Yield so that the callers just woken can queue their next gets, which makes the next
+		// batch larger.
 		runtime.Gosched()
 	}
 	v.landed(f, n)
 }
 
-// record finds a slot's record in what was read.
+// record returns the control record that the batch read for slot.
 func (f *flight) record(slot uint32) layout.Record {
 	i, exact := slices.BinarySearchFunc(f.spans, slot, func(p span, slot uint32) int { return int(p.first) - int(slot) })
 	if !exact {
@@ -428,7 +423,7 @@ func (f *flight) record(slot uint32) layout.Record {
 	return rec
 }
 
-// note remembers what the record says, if it is the one that was asked for.
+// observe updates the replica's known state if the record has the expected identity.
 func (f *flight) note(a *ask, posted int64) {
 	if id := a.g.sh.id; f.s.identifies(&a.rec, id) {
 		f.s.replicas[id].saw(&a.rec, posted)

@@ -7,26 +7,25 @@ import (
 	"time"
 )
 
-// leaderCall calls the leader of a shard over gRPC, wherever it may be, until the
-// call succeeds, fails for good, or ctx ends. ctx must have a deadline.
+// leaderCall retries an RPC until it reaches a shard's leader.
 type leaderCall struct {
 	c  *Client
 	sh *shard
-	op string // for errors
+	op string // operation name for error messages
 
 	tries int
-	late  int // tries whose time was up
+	late  int // number of attempts that timed out
 	last  error
-	at    uint64 // node that was asked last
+	at    uint64 // ID of the node tried last
 }
 
-// run calls f until it returns nil or an error that trying elsewhere or later does
-// not cure. f gets a context for one try; its errors must come from rpcFailed.
+// run calls f until it succeeds, fails with a non-retryable error or ctx is done. ctx must have a
+// deadline, and f must classify its errors with conn.FromRPC.
 func (l *leaderCall) run(ctx context.Context, f func(ctx context.Context, n *node, r *remote) error) error {
 	pauses := l.c.newBackOff(l.sh.id)
 	hinted := 0
 	for {
-		// Before each try: what is sent with no time left may still be applied.
+		// Check before every attempt: a write sent after the deadline could still be applied.
 		if l.c.life.Err() != nil || ctx.Err() != nil {
 			return l.c.gaveUp(ctx, l.op, "shard "+fmt.Sprint(l.sh.id), l.last)
 		}
@@ -36,7 +35,7 @@ func (l *leaderCall) run(ctx context.Context, f func(ctx context.Context, n *nod
 		}
 		l.last = err
 		if ctx.Err() != nil {
-			l.sh.hint.CompareAndSwap(l.at, 0) // it did not answer in time: the next call looks anew
+			l.sh.hint.CompareAndSwap(l.at, 0) // do not send the next call to a node that timed out
 			continue
 		}
 		if permanent(err) || errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, ErrExhausted) || errors.Is(err, ErrReadOnly) {
@@ -55,11 +54,11 @@ func (l *leaderCall) run(ctx context.Context, f func(ctx context.Context, n *nod
 	}
 }
 
-// try makes one call. A node that hangs is given up in time to ask another.
+// try makes one attempt, with a timeout so that a hung node leaves time to try another.
 func (l *leaderCall) try(ctx context.Context, f func(ctx context.Context, n *node, r *remote) error) error {
 	n := l.c.leaderNode(l.sh, l.tries)
 	if n == nil {
-		return fmt.Errorf("%w: no node of the cluster can be reached", ErrUnavailable)
+		return fmt.Errorf("%w: no node is reachable", ErrUnavailable)
 	}
 	l.at = n.id
 	limit := n.timeAfter(l.late)
@@ -71,11 +70,11 @@ func (l *leaderCall) try(ctx context.Context, f func(ctx context.Context, n *nod
 	return err
 }
 
-// timeAfter is what one try gets after so many that were too short: twice as long each time. A
-// large value on a slow link would else be sent again and again, and never in time.
+// rpcTimeout doubles ConnectTimeout for each earlier timeout, so that a large value on a slow link
+// eventually gets through.
 func (n *node) timeAfter(late int) time.Duration { return n.c.cfg.ConnectTimeout << min(late, 8) }
 
-// try makes one call to the node, which gets ConnectTimeout for it.
+// try calls f once, bounded by ConnectTimeout.
 func (n *node) try(ctx context.Context, f func(ctx context.Context, n *node, r *remote) error) error {
 	return n.tryFor(ctx, n.c.cfg.ConnectTimeout, f)
 }
@@ -94,30 +93,30 @@ func (n *node) tryFor(ctx context.Context, limit time.Duration, f func(ctx conte
 	case err == nil:
 		n.answered()
 	case took >= limit*9/10:
-		// The node is told the limit and may keep it a little before our own timer.
+		// The server also enforces the timeout and may do so slightly before the client.
 		n.mute.Store(true)
 	case ranOut(ctx, took) && took >= attemptLimit:
-		// One late answer is a slow disk: only who goes on to say nothing hangs.
+		// One missed deadline may be a slow disk. Only sustained silence suggests a hung node.
 		now := n.c.steady.Nanos()
 		n.owes.CompareAndSwap(0, now-int64(took))
 		if since := n.owes.Load(); since != 0 && now-since >= int64(hangsAfter) {
 			n.mute.Store(true)
 		}
 	case ctx.Err() == nil && !ranOut(ctx, took):
-		n.answered() // else there was no time to find out
+		n.answered() // an error response also shows that the node is alive
 	}
 	return err
 }
 
-// ranOut tells that the time of a call which took so long was up, or nearly so: the node is told
-// the deadline as well, and may be the first to say that it is over.
+// deadlineReached reports whether a call ended at or just before ctx's deadline. The margin allows
+// for the server timing out first.
 func ranOut(ctx context.Context, took time.Duration) bool {
 	end, ok := ctx.Deadline()
 	return ok && time.Until(end) <= took/10 && !errors.Is(ctx.Err(), context.Canceled)
 }
 
-// hangsAfter is how long a node has to answer nothing to calls that had less time than
-// ConnectTimeout before it is taken for one that hangs.
+// unresponsiveAfter is how long calls with short deadlines must keep timing out before the node is
+// marked unresponsive.
 const hangsAfter = 3 * attemptLimit
 
 func (n *node) answered() {
@@ -125,7 +124,7 @@ func (n *node) answered() {
 	n.owes.Store(0)
 }
 
-// muteness sorts nodes that hang behind the others.
+// penalty is a sort key that places unresponsive nodes last.
 func (n *node) muteness() int {
 	if n.mute.Load() {
 		return 1
@@ -133,8 +132,8 @@ func (n *node) muteness() int {
 	return 0
 }
 
-// leaderNode is who most likely leads the shard. With more tries other nodes take
-// their turn.
+// leaderNode returns the shard's most likely leader. As tries grows, it also rotates through the
+// other nodes.
 func (c *Client) leaderNode(sh *shard, tries int) *node {
 	nodes := *c.nodes.Load()
 	if n := nodes[sh.hint.Load()]; n != nil && !n.mute.Load() {
@@ -152,14 +151,14 @@ func (c *Client) leaderNode(sh *shard, tries int) *node {
 			if info == nil || info.leader == 0 || c.sessionOf(info.leader) == nil {
 				continue
 			}
-			// It may have become known since the nodes were looked up.
+			// n is nil if the node was added after nodes was loaded.
 			if n := nodes[info.leader]; n != nil && !n.mute.Load() {
 				return n
 			}
 		}
 	}
-	// Nobody named can be asked. Nodes that did not answer are the last to be tried again:
-	// waiting for one takes longer than hearing from the others who leads now.
+	// No known leader is usable. Prefer responsive nodes, which can redirect the call sooner than
+	// an unresponsive one times out.
 	all := c.sortedNodes()
 	for i := range all {
 		if n := all[(tries+i)%len(all)]; n.live() != nil && !n.mute.Load() {

@@ -11,19 +11,16 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// A node that is asked for what only a leader does waits for that leader, and may be given up
-// meanwhile. That is not a node which does not answer, and whoever has to mend it looks
-// elsewhere.
-
-// atDecider calls f at the node at addr, for what the leader of a shard does; 0: that of the
-// cluster's own group. Where the node answers, but that leader does not, it is an ErrNoLeader.
+// callAndDiagnose calls f at addr and returns ErrNoLeader if the node is responsive but the shard's
+// leader is not. A node waiting for a leader times out just as a hung node does, so a slow call
+// triggers a status request to distinguish the two.
 func (a *Admin) atDecider(ctx context.Context, addr string, shard uint32, f func(ctx context.Context, r *remote) error) error {
-	var status *kvdv1.StatusResponse // nil: was not asked for, or not given
+	var status *kvdv1.StatusResponse // set only if the call is slow and the node responds
 	err := a.at(ctx, addr, func(ctx context.Context, r *remote) error {
 		asking, cancel := context.WithCancel(ctx)
 		var wg sync.WaitGroup
 		wg.Go(func() {
-			end, _ := ctx.Deadline() // at sets one
+			end, _ := ctx.Deadline() // always set by call
 			late := time.NewTimer(time.Until(end) / 2)
 			defer late.Stop()
 			select {
@@ -53,22 +50,22 @@ func (a *Admin) atDecider(ctx context.Context, addr string, shard uint32, f func
 	return &rpcError{class: ErrNoLeader, detail: e.detail, text: text, unsure: e.unsure}
 }
 
-// waitedInVain says what a node's call waited for, by the word of its status.
+// describeLeaderWait uses a node's status to explain why a request to the shard's leader timed out.
 func waitedInVain(status *kvdv1.StatusResponse, shard uint32) string {
 	whose := fmt.Sprintf("shard %d", shard)
 	if shard == 0 {
-		whose = "group 0 (the cluster's own)"
+		whose = "the meta group"
 	}
 	i := slices.IndexFunc(status.GetShards(), func(s *kvdv1.ShardStatus) bool { return s.GetShard() == shard })
-	if i < 0 { // it has none, or does not show it to everybody
-		return "it answers, and waited in vain for the leader of " + whose
+	if i < 0 { // no replica, or the caller may not see it
+		return "timed out waiting for the leader of " + whose
 	}
 	switch leader := status.GetShards()[i].GetLeaderNode(); leader {
 	case 0:
-		return fmt.Sprintf("it answers, and knows no leader of %s", whose)
+		return fmt.Sprintf("no known leader for %s", whose)
 	case status.GetNodeId():
-		return fmt.Sprintf("it answers, and leads %s, but has not done this in time: does it reach the other nodes?", whose)
+		return fmt.Sprintf("request timed out on the leader of %s; check that it can reach the other nodes", whose)
 	default:
-		return fmt.Sprintf("it answers, and waited in vain for node %d, which leads %s by its word", leader, whose)
+		return fmt.Sprintf("timed out waiting for node %d, the last known leader of %s", leader, whose)
 	}
 }

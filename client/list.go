@@ -14,17 +14,15 @@ import (
 
 const (
 	defaultPageSize = 256
-	// maxListCalls bounds the shards asked at once for their first pages.
+	// maxListCalls limits concurrent requests for the shards' first pages.
 	maxListCalls = 16
 )
 
-// List iterates over the keys with a prefix, in key order. Every page of a shard
-// is linearizable by itself (with ListLevel(Stale) it is only committed, and any replica
-// answers). It is not
-// a snapshot: keys that are written while the iteration runs may or may not show,
-// and shards are read at different moments. After an error the iteration ends.
+// List iterates over the keys with the given prefix in key order, stopping after the first error.
 //
-// Without a deadline in ctx each page is bounded by Config.CallTimeout.
+// The result is not a snapshot: keys written during the iteration may or may not appear. Each page
+// is linearizable on its own unless the consistency is Stale. If ctx has no deadline,
+// Config.CallTimeout applies to each page.
 func (c *Client) List(ctx context.Context, prefix []byte, opts ...ListOption) iter.Seq2[Item, error] {
 	o := mergeListOptions(opts)
 	level := kvdv1.Consistency_CONSISTENCY_LINEARIZABLE
@@ -85,7 +83,7 @@ func mergeListOptions(opts []ListOption) ListOption {
 	return o
 }
 
-// firstPages asks every shard and returns those that have something.
+// firstPages fetches the first page of every shard and returns the non-empty pagers.
 func (c *Client) firstPages(ctx context.Context, prefix []byte, o ListOption, level kvdv1.Consistency) (pageHeap, error) {
 	k := c.cluster()
 	all := make([]*pager, k.shards)
@@ -115,11 +113,11 @@ type pager struct {
 	c     *Client
 	sh    *shard
 	req   *kvdv1.ListRequest
-	items []Item // not yet handed out
+	items []Item // fetched but not yet yielded
 	more  bool
 }
 
-// fetch gets the next page, which is not empty unless the shard is at its end.
+// fetch loads the next non-empty page, if there is one.
 func (p *pager) fetch(ctx context.Context) error {
 	ctx, cancel := p.c.withDeadline(ctx)
 	defer cancel()
@@ -149,8 +147,7 @@ func (p *pager) fetch(ctx context.Context) error {
 	}
 }
 
-// askReplicas asks one replica after the other until one answers, the request turns out to
-// be wrong, or the call's time is over.
+// callReplicas tries each replica in turn until one succeeds, an error is permanent or ctx is done.
 func (p *pager) askReplicas(ctx context.Context, ask func(ctx context.Context, n *node, r *remote) error) error {
 	pauses := p.c.newBackOff(p.sh.id)
 	var last error
@@ -182,7 +179,7 @@ func (p *pager) take(resp *kvdv1.ListResponse) {
 			Size: int64(it.GetSize()), Expires: expires(it.GetExpiresUnixMs()),
 		})
 	}
-	// A page may hold nothing but expired keys: its end is named all the same.
+	// Resume from LastKey, which is set even if every key in the page had expired.
 	p.more = resp.GetMore() && len(resp.GetLastKey()) > 0
 	if p.more {
 		p.req.StartAfter = resp.GetLastKey()

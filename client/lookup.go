@@ -8,28 +8,27 @@ import (
 )
 
 const (
-	// maxCandidates of one bucket: all of its slots may have the finger print.
+	// maxCandidates allows for every slot in a bucket matching the fingerprint.
 	maxCandidates = layout.SlotsPerBucket
-	// maxWalk bounds the buckets of one chain.
+	// maxWalk limits the number of buckets followed in one chain.
 	maxWalk = 256
-	// answerGuess is the room for the answer to a look-up whose length nobody knows.
-	// A longer one is read through the buckets, which tell the length.
+	// defaultQueryResponse is the initial buffer size for a query response. Larger objects are read
+	// through the index buckets, which give their size.
 	answerGuess = 16 << 10
 )
 
-// found is what the buckets of a key's chain said so far.
+// chainWalk is the state of a walk along a key's bucket chain.
 type found struct {
-	candidates [maxCandidates]layout.Slot // of the buckets read last
+	candidates [maxCandidates]layout.Slot // matching slots in the latest bucket
 	n          int
-	next       uint32 // bucket to be read next
-	ended      bool   // there is none
+	next       uint32 // next bucket to read
+	ended      bool   // the end of the chain was reached
 	walked     int    // buckets read
-	unsound    bool   // some bucket was being written, or is no bucket
-	incomplete bool   // some bucket does not name all of its keys
+	unsound    bool   // a bucket failed validation
+	incomplete bool   // a bucket may not list all of its keys
 }
 
-// absence is reasonNone where the whole chain proves that a key which is none of
-// the candidates is absent.
+// absence returns reasonNone if the walked chain can prove that a key is absent.
 func (f *found) absence() reason {
 	switch {
 	case f.unsound:
@@ -40,8 +39,8 @@ func (f *found) absence() reason {
 	return reasonNone
 }
 
-// walk READs buckets of the key's chain until one names candidates or the chain
-// ends. Calling it again goes on from there.
+// walk reads buckets until it finds candidates or reaches the end of the chain. Calling it again
+// resumes the walk.
 func (r *reading) walk(s *session, t layout.Table, f *found) reason {
 	if f.walked == 0 {
 		f.next = r.g.hash.HomeBucket(t.Buckets)
@@ -49,7 +48,7 @@ func (r *reading) walk(s *session, t layout.Table, f *found) reason {
 	fp := r.g.hash.Fingerprint()
 	for f.n = 0; f.n == 0 && !f.ended; f.walked++ {
 		if f.walked == maxWalk {
-			return reasonUnsound // longer than any chain: not one
+			return reasonUnsound // no valid chain is this long
 		}
 		at := layout.Place{Region: t.Place.Region, Offset: t.Offset(f.next)}
 		if s.room(at.Region, at.Offset) < layout.BucketSize {
@@ -65,7 +64,7 @@ func (r *reading) walk(s *session, t layout.Table, f *found) reason {
 	return reasonNone
 }
 
-// add takes in one bucket.
+// add collects a bucket's candidates and advances the walk.
 func (f *found) add(b layout.Bucket, t layout.Table, fp uint16) {
 	f.unsound = f.unsound || !b.Valid
 	f.incomplete = f.incomplete || b.Valid && !b.Complete()
@@ -78,12 +77,12 @@ func (f *found) add(b layout.Bucket, t layout.Table, fp uint16) {
 	}
 	next, more := t.Next(b.Chain)
 	f.next, f.ended = next, !more
-	// A chain that leads out of the table is one that was being written.
+	// A link that points outside the table indicates a torn read.
 	f.unsound = f.unsound || b.Chain != 0 && !more
 }
 
-// roomFor is a buffer for the object of the slot: its class's size, or less where
-// the chunk ends before.
+// slotBuffer returns a buffer for the slot's object, sized to its size class but not beyond the end
+// of the region.
 func (r *reading) roomFor(s *session, slot layout.Slot) ([]byte, reason) {
 	at := slot.Place()
 	room := s.room(at.Region, at.Offset)
@@ -97,8 +96,8 @@ func (r *reading) roomFor(s *session, slot layout.Slot) ([]byte, reason) {
 	return r.g.space(int(n)), reasonNone
 }
 
-// missingRegion asks for a chunk that a slot or table names and that is not known
-// here: it was made since, or the name is garbage.
+// missingRegion fetches an unknown region and returns the reason for failing the attempt. The
+// region is either new or its ID came from a torn read.
 func (r *reading) missingRegion(s *session, chunk uint32) reason {
 	if !s.without(chunk) {
 		r.bound()
@@ -110,11 +109,10 @@ func (r *reading) missingRegion(s *session, chunk uint32) reason {
 	return reasonRegion
 }
 
-// attemptQuery lets the leader's node look the key up, in one round trip together
-// with the confirmation. ok is false where the buckets must be read after all.
+// attemptQuery uses a server-side lookup to find and confirm a key in one round trip. If ok is
+// false, the caller must walk the index instead.
 //
-// The connection executes what is posted in order (see rdma.Querier), so the
-// records, posted behind the query, are read after the look-up.
+// An rdma.Querier executes operations in order, so the leader's record is read after the lookup.
 func (r *reading) attemptQuery(rt *route, info *replicaInfo) (v verdict, ok bool) {
 	g, s := r.g, rt.leader
 	g.postQuery(s, info.table)
@@ -147,12 +145,12 @@ func (r *reading) attemptQuery(rt *route, info *replicaInfo) (v verdict, ok bool
 		return r.fail(reasonIncomplete), true
 	case layout.AnswerBusy:
 		return r.fail(reasonPending), true
-	default: // the node does not know the table (any more)
+	default: // the index table no longer exists
 		return r.fail(reasonLayout), true
 	}
 }
 
-// postQuery starts a look-up of the get's key.
+// postQuery starts a server-side lookup of the key.
 func (g *get) postQuery(s *session, t layout.Table) {
 	g.query = layout.AppendQuery(g.query[:0], t, g.c.cluster().seed, g.key)
 	var buf []byte
@@ -169,7 +167,7 @@ func (g *get) postQuery(s *session, t layout.Table) {
 	s.query.PostQuery(&g.direct, g.query)
 }
 
-// awaitAnswer waits for the look-up. Its object aliases the memory that postQuery chose.
+// awaitQuery waits for the lookup. The returned object aliases the buffer chosen by postQuery.
 func (g *get) awaitAnswer(ctx context.Context, s *session) (layout.Answer, reason) {
 	if why := g.awaitDirect(ctx, s, attemptLimit); why != reasonNone {
 		return layout.Answer{}, why

@@ -10,24 +10,23 @@ import (
 )
 
 const (
-	// manyKeys and manyBytes bound what one round of a GetMany has under way.
+	// maxRoundKeys and maxRoundBytes limit one round of a GetMany.
 	manyKeys  = 256
 	manyBytes = 8 << 20
-	// manySingles bounds the keys of a GetMany that are read one by one at a time.
+	// maxSingleGets limits the concurrency of GetMany's fallback to individual gets.
 	manySingles = 8
 )
 
-// GetMany reads many keys at once: the result at i belongs to keys[i]. READs to
-// one node go out as one chain, and one confirmation serves all keys of a shard.
-// It is not a snapshot: each key's answer is linearizable by itself. Since a
-// shared confirmation costs next to nothing, the weaker levels are answered from
-// confirmed chains too, where the leader has applied what they ask for, and matter
-// only for keys that need another way.
+// GetMany reads several keys and returns their results in the same order. It batches the READs to
+// each node and shares one confirmation among the keys of a shard.
+//
+// The result is not a snapshot; the consistency guarantee applies to each key separately. Shared
+// confirmations are cheap, so GetMany tries the leader first even for Session and Stale reads.
 func (c *Client) GetMany(ctx context.Context, keys [][]byte, opts ...ReadOption) []Result {
 	return c.getMany(ctx, keys, nil, opts)
 }
 
-// getMany reads into bufs, where there are any.
+// getMany implements GetMany and GetManyInto. bufs may be nil.
 func (c *Client) getMany(ctx context.Context, keys [][]byte, bufs []*Buffer, opts []ReadOption) []Result {
 	level, lag := c.readLevel(opts)
 	results := make([]Result, len(keys))
@@ -35,7 +34,7 @@ func (c *Client) getMany(ctx context.Context, keys [][]byte, bufs []*Buffer, opt
 	for i := range again {
 		results[i].Err = errBufferInUse
 	}
-	var left []int // to be read one by one
+	var left []int // indexes of keys to read individually
 	for from := 0; from < len(keys); {
 		if ctx.Err() != nil {
 			c.giveUpMany(ctx, results, left, from)
@@ -58,10 +57,9 @@ func (c *Client) getMany(ctx context.Context, keys [][]byte, bufs []*Buffer, opt
 	return results
 }
 
-// giveUpMany ends a GetMany whose context has ended: of the keys that were to be read by
-// themselves, and of those from index from on, nothing was read.
+// failRemaining sets the context's error on the results listed in left and on results[from:].
 func (c *Client) giveUpMany(ctx context.Context, results []Result, left []int, from int) {
-	err := c.gaveUp(ctx, "get", "the context had ended before", nil)
+	err := c.gaveUp(ctx, "get", "not started", nil)
 	for i := from; i < len(results); i++ {
 		left = append(left, i)
 	}
@@ -70,15 +68,15 @@ func (c *Client) giveUpMany(ctx context.Context, results []Result, left []int, f
 	}
 }
 
-// getSingly reads the keys that a chain did not answer.
+// getIndividually reads the keys that batching did not resolve.
 func (c *Client) getSingly(ctx context.Context, keys [][]byte, bufs []*Buffer, results []Result, left []int, opts []ReadOption) {
 	work := make(chan int, len(left))
 	for _, i := range left {
 		work <- i
 	}
 	close(work)
-	// down has the shards of which a key was waited for in vain, for as long as a call may
-	// take: the others of it would take as long again, one after the other.
+	// Once a get times out, fail the shard's remaining keys immediately. Otherwise each would wait
+	// for a full CallTimeout.
 	var down sync.Map
 	var wg sync.WaitGroup
 	for range min(manySingles, len(left)) {
@@ -103,35 +101,34 @@ func (c *Client) getSingly(ctx context.Context, keys [][]byte, bufs []*Buffer, r
 	wg.Wait()
 }
 
-// many is one round of a GetMany.
+// multiGet is one round of a GetMany.
 type many struct {
 	c       *Client
 	ctx     context.Context
 	level   Level
 	lag     lagBound
 	keys    [][]byte
-	bufs    []*Buffer // one for each key, or none at all
+	bufs    []*Buffer // nil, or one per key
 	results []Result
 
 	items []manyItem
-	left  []int // keys to be read one by one
+	left  []int // indexes of keys to read individually
 }
 
-// manyItem is one key under way.
+// multiGetItem is the state of one key in a round.
 type manyItem struct {
 	index int
 	r     reading
 	rt    *route
 	info  *replicaInfo
 	at    layout.Place
-	size  int // bytes to READ; 0: absent, only to be confirmed
+	size  int // bytes to read; zero if only an absence needs confirming
 	gen   uint64
-	ver   uint64 // remembered; 0: none
-	cold  bool   // the place is still to be found
+	ver   uint64 // cached version, or zero
+	cold  bool   // the location must be looked up
 }
 
-// collect takes keys from index from on into this round and returns where the next
-// begins.
+// collect fills the round from keys[from:] and returns the index at which the next round starts.
 func (m *many) collect(from int) (next int) {
 	bytes := 0
 	for i := from; i < len(m.keys); i++ {
@@ -169,7 +166,8 @@ func (m *many) collect(from int) (next int) {
 	return len(m.keys)
 }
 
-// locate finds out what is known of the key; false: it needs more than a chain.
+// locate resolves the key's route and cached location. It returns false if the key cannot be
+// batched.
 func (m *many) locate(it *manyItem) bool {
 	g := it.r.g
 	rt := g.sh.route.Load()
@@ -197,15 +195,14 @@ func (m *many) locate(it *manyItem) bool {
 	return true
 }
 
-// setAside leaves the key to be read by itself.
+// fallBack removes the key from the round so that it is read individually.
 func (m *many) setAside(it *manyItem) {
 	it.r.g.release()
 	it.r.g = nil
 	m.left = append(m.left, it.index)
 }
 
-// readBuckets READs the home buckets of the keys whose place is not known, one chain
-// a node, and takes from them where the objects lie.
+// readBuckets locates uncached keys by reading their home buckets, in one batch per node.
 func (m *many) readBuckets() {
 	bySession := make(map[*session][]*manyItem)
 	for i := range m.items {
@@ -236,8 +233,8 @@ func (m *many) readBuckets() {
 	m.keep(func(it *manyItem) bool { return !it.cold })
 }
 
-// bucketBatch is a chain of bucket READs. It is garbage collected, not pooled: one
-// that nobody waits for any more keeps its memory until it is complete.
+// bucketBatch is a batch of bucket READs. It is not pooled, so its memory stays valid if it is
+// abandoned while in flight.
 type bucketBatch struct {
 	batch rdma.Batch
 	items []*manyItem
@@ -267,8 +264,8 @@ func (m *many) postBuckets(s *session, items []*manyItem) *bucketBatch {
 	return b
 }
 
-// takeBucket finds the object's place in the home bucket; false: the chain is
-// longer, or the bucket was being written, or the finger print is not alone.
+// resolveBucket finds the key's location, or its absence, in the home bucket. It returns false if
+// that bucket alone is inconclusive.
 func (m *many) takeBucket(s *session, it *manyItem, line []byte) bool {
 	t := it.info.table
 	g := it.r.g
@@ -286,7 +283,7 @@ func (m *many) takeBucket(s *session, it *manyItem, line []byte) bool {
 	return it.size >= layout.HeaderSize
 }
 
-// keep sets the others aside.
+// keep calls fallBack for the items that do not satisfy good.
 func (m *many) keep(good func(it *manyItem) bool) {
 	kept := m.items[:0]
 	for i := range m.items {
@@ -299,8 +296,7 @@ func (m *many) keep(good func(it *manyItem) bool) {
 	m.items = kept
 }
 
-// readObjects posts the objects and the records of all keys, one chain a node, and
-// judges what comes back.
+// readObjects reads and validates all objects and control records, in one batch per node.
 func (m *many) readObjects() {
 	asks := make(map[*session][]*ask)
 	for i := range m.items {
@@ -322,7 +318,7 @@ func (m *many) readObjects() {
 	}
 }
 
-// prepare makes the key's asks, without submitting them.
+// prepare builds the key's requests without submitting them.
 func (it *manyItem) prepare() []*ask {
 	g := it.r.g
 	g.asks[0].slot, g.asks[0].voter, g.asks[0].leader = it.rt.slot, it.rt.self, true
@@ -353,7 +349,8 @@ func (it *manyItem) prepare() []*ask {
 	return list
 }
 
-// settle waits for the key's part of the chains; false: it needs another attempt.
+// complete waits for the key's requests and stores its result. It returns false if the key must be
+// retried.
 func (m *many) settle(it *manyItem) bool {
 	r, s := &it.r, it.rt.leader
 	if r.confirm(it.rt, it.gen) != reasonNone {

@@ -7,14 +7,13 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// Members lists the nodes of the cluster by id, those that have left too, by the word of
-// the leader of group 0. Later calls reach the cluster through any of them. Errors:
-// ErrUnavailable, ErrDenied.
+// Members returns all nodes, including removed ones, sorted by ID. The Client records their
+// addresses for later calls.
 func (a *Admin) Members(ctx context.Context) ([]*kvdv1.MemberStatus, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
 	var list []*kvdv1.MemberStatus
-	err := a.anywhere(ctx, "list the members", func(ctx context.Context, r *remote) error {
+	err := a.anywhere(ctx, "list members", func(ctx context.Context, r *remote) error {
 		resp, err := r.cluster.Members(ctx, &kvdv1.MembersRequest{})
 		list = resp.GetMembers()
 		return rpcFailed(r.addr, err)
@@ -32,8 +31,8 @@ func (a *Admin) Members(ctx context.Context) ([]*kvdv1.MemberStatus, error) {
 	return list, err
 }
 
-// refusedNow makes an ErrConflict of a refusal: what was asked for is sound, and the state
-// of the cluster does not allow it.
+// asConflict converts a server's invalid-argument error to ErrConflict, for well-formed requests
+// that the cluster's state does not permit.
 func refusedNow(err error) error {
 	var e *rpcError
 	if errors.As(err, &e) && e.detail.GetReason() == kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT {
@@ -42,18 +41,17 @@ func refusedNow(err error) error {
 	return err
 }
 
-// DrainOptions of Admin.Drain.
+// DrainOptions configures [Client.Drain].
 type DrainOptions struct {
-	// LeadersOnly leaves replicas where they are: for a node that is back soon.
+	// LeadersOnly moves leadership but leaves replicas in place, for a short outage.
 	LeadersOnly bool
-	// Undo makes the node an active one again.
+	// Undo returns a draining node to the active state.
 	Undo bool
 }
 
-// Drain has a node's leaders and replicas moved away. It returns when that is decided;
-// Members tells how far it is. Asking again does no harm. Errors: ErrConflict where the
-// state of the node or of the others does not allow it (those that are left could not hold
-// everything), ErrUnavailable, ErrDenied.
+// Drain starts moving leaders and replicas off a node; poll Members for progress. It is idempotent.
+// It returns [client.ErrConflict] if the node's state does not allow draining or the other nodes
+// could not hold its replicas.
 func (a *Admin) Drain(ctx context.Context, node uint64, o DrainOptions) error {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
@@ -63,8 +61,8 @@ func (a *Admin) Drain(ctx context.Context, node uint64, o DrainOptions) error {
 	}))
 }
 
-// Decommission drains a node for good. When it holds nothing any more it leaves the
-// cluster, and its id is never used again. Errors as Drain.
+// Decommission starts draining a node and removes it permanently once it is empty. It returns the
+// same errors as Drain.
 func (a *Admin) Decommission(ctx context.Context, node uint64) error {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
@@ -74,9 +72,7 @@ func (a *Admin) Decommission(ctx context.Context, node uint64) error {
 	}))
 }
 
-// Rebalance tells what would be moved next and, but for a dry run, has it moved. The
-// answer is the caller's. Errors: ErrUnavailable, ErrDenied, ErrConflict (a node's version
-// does not allow it).
+// Rebalance returns the next planned moves and, unless dryRun is set, starts them.
 func (a *Admin) Rebalance(ctx context.Context, dryRun bool) (*kvdv1.RebalanceResponse, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()

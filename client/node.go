@@ -12,36 +12,34 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// node is one member of the cluster: an address, and the session with it while
-// there is one.
+// node maintains the session with one cluster member.
 type node struct {
-	c    *Client
-	id   uint64
-	life context.Context // ends when the node has left the cluster, or with the Client
-	// leave ends it.
+	c     *Client
+	id    uint64
+	life  context.Context // canceled when the node is removed or the Client closes
 	leave context.CancelFunc
-	sess  atomic.Pointer[session] // nil: none now
-	mute  atomic.Bool             // did not answer the last call in time
-	owes  atomic.Int64            // when a call began that had little time, and got no answer; 0: it answered since
+	sess  atomic.Pointer[session] // nil while disconnected
+	mute  atomic.Bool             // recent calls timed out
+	owes  atomic.Int64            // start of the current run of timeouts, or zero
 	mu    struct {
 		sync.Mutex
-		addr   string // where it was last reached, or as its peers name it
-		opened uint64 // sessions so far
-		made   uint64 // connections so far
+		addr   string // last working or advertised address
+		opened uint64 // total sessions opened
+		made   uint64 // total one-sided connections
 		last   *session
-		err    error                // why there is none
-		said   map[string]time.Time // choices of transport, when they were logged
+		err    error                // why there is no session
+		said   map[string]time.Time // when each transport choice was last logged
 	}
-	tried chan struct{} // closed when it was first tried to open a session
+	tried chan struct{} // closed after the first attempt to open a session
 }
 
 const (
 	reopenMin = 10 * time.Millisecond
 	reopenMax = time.Second
-	// reopenDenied is the least pause after a node refused this client: its token has to
-	// be renewed first.
+	// reopenDenied is the minimum delay after an authentication failure, which persists until the
+	// token is replaced.
 	reopenDenied = 2 * time.Second
-	// sayAgain is how long the same choice of transport is not logged again.
+	// transportLogInterval rate-limits log messages about the same transport choice.
 	sayAgain = 10 * time.Minute
 )
 
@@ -51,9 +49,8 @@ func (n *node) addr() string {
 	return n.mu.addr
 }
 
-// live is the session with the node, or nil. One that has ended stays in sess until the
-// node's loop comes to it: nobody may look at that, or what a call does next would depend on
-// which of the two goroutines was first.
+// live returns the node's usable session, or nil. An ended session stays in n.sess until run
+// removes it; ignoring it here keeps routing independent of goroutine scheduling.
 func (n *node) live() *session {
 	if s := n.sess.Load(); s != nil && !s.ended.Load() {
 		return s
@@ -61,13 +58,12 @@ func (n *node) live() *session {
 	return nil
 }
 
-// remote is the node's gRPC side.
+// remote returns the node's gRPC connection.
 func (n *node) remote() (*remote, error) { return n.c.pool.get(n.addr()) }
 
-// run keeps a session open until life ends. first, when not nil, is one that is
-// open and published already.
+// run keeps a session open until life is done. first, if not nil, is an already published session.
 func (n *node) run(life context.Context, first *session) {
-	defer n.firstTried() // also where it has left before
+	defer n.firstTried() // in case the node is removed before the first attempt
 	pause := n.c.cfg.newPauses(n.id, reopenMin, reopenMax, 0.5)
 	for s := first; life.Err() == nil; s = nil {
 		var err error
@@ -103,8 +99,8 @@ func (n *node) firstTried() {
 	}
 }
 
-// publish lets reads use the session. before, when not nil, is the one to the same boot
-// whose place it takes.
+// publish makes s available to reads. before, if not nil, is the session that s replaces on the
+// same stream.
 func (n *node) publish(s, before *session) {
 	n.mu.Lock()
 	if before == nil {
@@ -132,14 +128,13 @@ func (n *node) publish(s, before *session) {
 	n.c.changed.broadcast()
 }
 
-// countPassed counts the transports that the node is not read by although it serves them,
-// where that is new.
+// countFallbacks counts the transport fallbacks of s that the previous session did not have.
 func (n *node) countPassed(s, before *session) {
 	for _, p := range s.passed {
 		known := before != nil && slices.ContainsFunc(before.passed, func(o passedOver) bool {
 			return o.transport == p.transport && o.why == p.why
 		})
-		// What was asked for by name is missed even where it was never to be had.
+		// A transport that the node does not serve counts only if it was requested explicitly.
 		missed := p.why.fallback() || p.why == pathNotServed && n.c.cfg.Transport != TransportAuto
 		if missed && !known {
 			n.c.count.paths[p.transport+1][p.why].Add(1)
@@ -147,9 +142,8 @@ func (n *node) countPassed(s, before *session) {
 	}
 }
 
-// serve keeps a published session until its stream ends. A connection that is lost is
-// replaced by one of what else there is, over the same stream; and while the node is read
-// by a lesser transport, the better ones are tried beside it from time to time.
+// serve maintains a published session until its stream ends. It replaces failed connections and
+// periodically tries to return to a preferred transport.
 func (n *node) serve(life context.Context, s *session) error {
 	st := s.stream
 	err := func() error {
@@ -172,8 +166,8 @@ func (n *node) serve(life context.Context, s *session) error {
 	return err
 }
 
-// await blocks until there is another session over the same stream to go on with, or,
-// with nil, until the stream is over, and says why.
+// await blocks until it has a replacement for s on the same stream, or returns the error that ended
+// the stream.
 func (n *node) await(life context.Context, s *session) (next *session, err error) {
 	var connDone <-chan struct{}
 	if s.conn != nil {
@@ -207,8 +201,8 @@ func (n *node) await(life context.Context, s *session) (next *session, err error
 	}
 }
 
-// replace makes a session over the same stream in place of one whose connection failed;
-// nil where the stream is of no use either.
+// replace reconnects over the same stream after a connection failure. It returns err if the stream
+// is unusable too.
 func (n *node) replace(life context.Context, s *session, err error) (*session, error) {
 	s.end()
 	if s.conn == nil || reasonOf(err) == kvdv1.ErrorDetail_REASON_SESSION_CLOSED || life.Err() != nil {
@@ -226,7 +220,7 @@ func (n *node) replace(life context.Context, s *session, err error) (*session, e
 	return next, nil
 }
 
-// improve tries the transports that are better than the session's; nil where none works.
+// upgrade returns a session on a transport preferred over the current one, or nil if none works.
 func (n *node) improve(life context.Context, s *session) *session {
 	limit := len(n.c.transports)
 	if s.conn != nil {
@@ -247,8 +241,7 @@ func (n *node) improve(life context.Context, s *session) *session {
 	return next
 }
 
-// retire closes the connection of a session that another has taken the place of. What is
-// on its way may still arrive, unless the connection was lost.
+// retire closes a replaced session after giving its in-flight READs time to complete.
 func (n *node) retire(s *session) {
 	if s.conn == nil {
 		return
@@ -269,7 +262,7 @@ func (n *node) retire(s *session) {
 	}
 }
 
-// announce logs how the node is read, once for each choice and its reasons.
+// logTransport logs the session's transport. Repeats are logged at debug level.
 func (n *node) announce(s *session) {
 	via := n.c.via[s.via]
 	said, level := via, slog.LevelInfo
@@ -296,8 +289,8 @@ func (n *node) announce(s *session) {
 		slog.Uint64("node", n.id), slog.String("address", s.remote.addr), slog.String("reason", s.note))
 }
 
-// open tries the node's address and then the configured endpoints: a node may be
-// reachable under another address than its peers use.
+// open opens a session at the node's address or, failing that, at an unused endpoint. Clients may
+// reach a node at a different address than its peers do.
 func (n *node) open(life context.Context) (*session, error) {
 	addr := n.addr()
 	s, err := n.c.openSession(life, life, addr, n.id)
@@ -321,7 +314,6 @@ func (n *node) setErr(err error) {
 	n.mu.Unlock()
 }
 
-// stats describes the node for Stats.
 func (n *node) stats() PeerStats {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -334,7 +326,7 @@ func (n *node) stats() PeerStats {
 	return p
 }
 
-// addMembers starts a node for each member that is new.
+// addMembers starts connecting to any new members.
 func (c *Client) addMembers(members []*kvdv1.Member) {
 	for _, m := range members {
 		if m.GetNodeId() != 0 && m.GetAddress() != "" {
@@ -343,8 +335,8 @@ func (c *Client) addMembers(members []*kvdv1.Member) {
 	}
 }
 
-// addNode makes the node known, with a session where one is open already: reads can
-// use that one when addNode returns.
+// addNode registers a node and starts maintaining its session. If first is not nil, reads can use
+// it as soon as addNode returns.
 func (c *Client) addNode(id uint64, addr string, first *session) {
 	n := c.newNode(id, addr)
 	if n == nil {
@@ -359,7 +351,7 @@ func (c *Client) addNode(id uint64, addr string, first *session) {
 	}
 }
 
-// newNode makes the node known; nil where it was, or the Client is closed.
+// newNode registers a node. It returns nil if the node is already known or the Client is closed.
 func (c *Client) newNode(id uint64, addr string) *node {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -383,8 +375,7 @@ func (c *Client) newNode(id uint64, addr string) *node {
 	return n
 }
 
-// movedTo takes in where its peers reach the node, if it is not reached where it was: it
-// may have another address since.
+// updateAddress adopts the node's advertised address unless the current one has a live session.
 func (n *node) movedTo(addr string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -393,7 +384,7 @@ func (n *node) movedTo(addr string) {
 	}
 }
 
-// endpointTaken tells whether a node with a session is reached under that address.
+// endpointTaken reports whether a live session uses addr.
 func (c *Client) endpointTaken(addr string) bool {
 	for _, n := range *c.nodes.Load() {
 		if s := n.live(); s != nil && s.remote.addr == addr {

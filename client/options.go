@@ -2,43 +2,40 @@ package client
 
 import "time"
 
-// Value is what a get found.
+// Value is the result of a get.
 type Value struct {
-	// Data is the caller's. For GetInto it is dst's memory where that was large
-	// enough.
+	// Data is owned by the caller. After GetInto, it aliases the destination if the value fit.
 	Data []byte
-	// Version of the write that stored it, for IfVersion. Versions of one key only
-	// rise.
+	// Version identifies the write that stored the value and increases with each write to the key.
+	// See IfVersion.
 	Version uint64
-	// Expires is the zero time for a value without an expiry.
+	// Expires is the expiry time, or zero if the value does not expire.
 	Expires time.Time
 }
 
-// Result is the answer to one key of a GetMany.
+// Result is the outcome for one key of a GetMany.
 type Result struct {
 	Value Value
 	Err   error
 }
 
-// ReadOption changes one read. It is a plain value, so passing one costs no
-// allocation.
+// ReadOption configures a read. It is a struct rather than a function to avoid allocation.
 type ReadOption struct {
 	level    Level
 	maxLag   uint64
 	limitLag bool
 }
 
-// WithLevel reads at that level instead of Config.Level.
+// WithConsistency overrides Config.Consistency for one read.
 func WithLevel(l Level) ReadOption { return ReadOption{level: l} }
 
-// WithMaxLag makes a read Stale, answered only by a replica that has been seen to
-// be at most that many log entries behind the newest index that this Client knows
-// of in the shard.
+// WithMaxLag requests a Stale read from a replica that is at most the given number of log entries
+// behind the newest index that this Client has seen for the shard.
 func WithMaxLag(entries uint64) ReadOption {
 	return ReadOption{level: Stale, maxLag: entries, limitLag: true}
 }
 
-// WriteOption changes one write.
+// WriteOption configures a write.
 type WriteOption struct {
 	ifAbsent  bool
 	ifVersion uint64
@@ -46,34 +43,33 @@ type WriteOption struct {
 	noWriter  bool
 }
 
-// IfAbsent makes a put fail with ErrConflict where the key is present.
+// IfAbsent makes a put fail with [ErrConflict] if the key exists.
 func IfAbsent() WriteOption { return WriteOption{ifAbsent: true} }
 
-// IfVersion makes a write fail with ErrConflict where the key's version is another
-// (or the key is absent: the current version is then 0). version 0 is IfAbsent.
+// IfVersion makes a write fail with [ErrConflict] unless the key has the given version.
+// IfVersion(0) is equivalent to IfAbsent.
 func IfVersion(version uint64) WriteOption {
 	return WriteOption{ifVersion: version, ifAbsent: version == 0}
 }
 
-// TTL after which the value expires, rounded up to a millisecond. Expiry is not
-// linearizable to the millisecond. 0: the namespace's default.
+// TTL sets the value's time to live, rounded up to a millisecond. Zero selects the namespace's
+// default. Expiry depends on clocks and is not linearizable.
 func TTL(d time.Duration) WriteOption { return WriteOption{ttl: d} }
 
-// NoWriter sends the write without registering a writer first: one round trip less
-// for a program that writes once. Such a write is sent only once; where the
-// answer is lost the error is ErrOutcomeUnknown.
+// NoWriter disables write deduplication, which saves a round trip in programs that write only once.
+// If the response is lost, the write is not retried and fails with [ErrOutcomeUnknown].
 func NoWriter() WriteOption { return WriteOption{noWriter: true} }
 
-// Item is one key of a List.
+// Item is an entry returned by List. The caller owns its slices.
 type Item struct {
-	Key     []byte // the caller's
-	Value   []byte // the caller's; nil with KeysOnly
+	Key     []byte
+	Value   []byte // nil with KeysOnly
 	Version uint64
-	Size    int64     // bytes of the value
-	Expires time.Time // zero: never
+	Size    int64     // size of the value in bytes
+	Expires time.Time // zero if the value does not expire
 }
 
-// ListOption changes one List.
+// ListOption configures a List call.
 type ListOption struct {
 	keysOnly   bool
 	startAfter []byte
@@ -82,45 +78,43 @@ type ListOption struct {
 	level      Level
 }
 
-// KeysOnly leaves the values out.
+// KeysOnly omits values from the results.
 func KeysOnly() ListOption { return ListOption{keysOnly: true} }
 
-// StartAfter begins behind that key. The slice is borrowed until the iteration
-// ends.
+// StartAfter lists only keys greater than key, which must not be modified during the iteration.
 func StartAfter(key []byte) ListOption { return ListOption{startAfter: key} }
 
 // Limit ends the list after n items.
 func Limit(n int) ListOption { return ListOption{limit: n} }
 
-// PageSize is how many items are asked of a shard at once; default 256.
+// PageSize sets the number of items fetched from a shard per request. The default is 256.
 func PageSize(n int) ListOption { return ListOption{pageSize: n} }
 
-// ListLevel lists at that level instead of Config.Level.
+// ListConsistency overrides Config.Consistency for one List call.
 func ListLevel(l Level) ListOption { return ListOption{level: l} }
 
 // NamespaceSpec describes a namespace to be created.
 type NamespaceSpec struct {
 	Name string
-	// Immutable: a key that is present never changes. Hits then need no confirmation.
+	// Immutable forbids overwriting keys, which lets reads of existing keys skip confirmation.
 	Immutable bool
-	// TwoSidedOnly keeps the namespace out of one-sided READs.
+	// TwoSidedOnly disables one-sided reads.
 	TwoSidedOnly bool
-	DefaultTTL   time.Duration // 0: values do not expire
-	QuotaBytes   uint64        // 0: the node's arena limit
-	// RequireTLS refuses calls without TLS, and READs by transports that can be read along
-	// on a network; PlaintextReads excepts the READs.
+	DefaultTTL   time.Duration // zero means no expiry
+	QuotaBytes   uint64        // memory limit per node; zero means the arena size
+	// RequireTLS rejects plaintext RPCs and, unless PlaintextReads is set, unencrypted one-sided
+	// reads.
 	RequireTLS, PlaintextReads bool
 }
 
-// Namespace describes one that exists.
+// Namespace describes an existing namespace. See [NamespaceSpec] for its settings.
 type Namespace struct {
-	ID           uint32
-	Name         string
-	Immutable    bool
-	OneSided     bool
-	DefaultTTL   time.Duration
-	QuotaBytes   uint64
-	DefaultLevel Level
-	// As in NamespaceSpec.
+	ID                         uint32
+	Name                       string
+	Immutable                  bool
+	OneSided                   bool
+	DefaultTTL                 time.Duration
+	QuotaBytes                 uint64
+	DefaultLevel               Level
 	RequireTLS, PlaintextReads bool
 }

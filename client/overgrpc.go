@@ -11,12 +11,12 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// overGRPC asks a node's engine: the leader's, or at the weaker levels that of any
-// replica which has applied enough. why is counted.
+// overGRPC performs the read as an RPC to the leader or, for weaker consistency, to any
+// sufficiently up-to-date replica. why is recorded as the fallback reason.
 func (r *reading) overGRPC(why reason) (Value, error) {
 	r.bound()
 	r.why = why
-	r.g = r.g.fresh() // a READ that is still out must not meet the answer in a Buffer
+	r.g = r.g.fresh() // an in-flight READ must not overwrite the response in a Buffer
 	sh := r.g.sh
 	req := &kvdv1.GetRequest{NamespaceId: r.c.cluster().namespace, Key: r.key, Fallback: why.String()}
 	var resp *kvdv1.GetResponse
@@ -64,14 +64,13 @@ func (r *reading) overGRPC(why reason) (Value, error) {
 	return v, nil
 }
 
-// reconsider learns the route again, in the background, where the answer from a node
-// shows that it is out of date, or cannot show that it is not. What is read over gRPC is
-// confirmed by no record, so nothing else would tell that another node leads by now, one
-// that can be read.
+// refreshStaleRoute refreshes the route in the background unless the response shows that it is
+// current. gRPC reads check no control records, so the client could otherwise miss a new leader
+// that supports one-sided reads.
 func (r *reading) reconsider(from *node) {
 	switch r.why {
 	case reasonForced, reasonTwoSided:
-		return // whoever leads
+		return // gRPC would be used for any leader
 	}
 	rt := r.g.sh.route.Load()
 	if rt == nil || r.level != Linearizable || r.why == reasonQuorumSize || from.id != rt.leader.nodeID {
@@ -79,14 +78,14 @@ func (r *reading) reconsider(from *node) {
 	}
 }
 
-// askReplicas asks one replica after the other until one answers, the request turns out
-// to be wrong, or the call's time is over.
+// callReplicas tries each replica in turn until one succeeds, an error is permanent or the call
+// times out.
 func (r *reading) askReplicas(req *kvdv1.GetRequest, ask func(ctx context.Context, n *node, rem *remote) error) error {
 	pauses := r.c.newBackOff(r.g.sh.id)
 	for round := 0; ; round++ {
-		// Anew in each round: the session may have gone up.
+		// Recompute the required index each round, since concurrent calls may raise it.
 		if req.Consistency = kvdv1.Consistency_CONSISTENCY_STALE; r.level == Session || r.lag.set {
-			// A bound of a stale read is an index, too.
+			// A lag bound is also expressed as a minimum applied index.
 			req.Consistency, req.MinApplied = kvdv1.Consistency_CONSISTENCY_SESSION, r.needed()
 		}
 		for _, n := range r.replicaNodes() {
@@ -108,15 +107,14 @@ func (r *reading) askReplicas(req *kvdv1.GetRequest, ask func(ctx context.Contex
 	}
 }
 
-// replicaNodes lists who has a replica of the shard, in the order in which they are
-// asked. For a session the leader comes first, which never is behind; unbounded reads
-// are spread by their keys.
+// replicaNodes returns the replicas to try, in order. Reads that need a minimum index start at the
+// leader, and others are spread by key.
 func (r *reading) replicaNodes() []*node {
 	return r.c.replicaNodes(r.g.sh, r.g.hash.Lo, r.level == Session || r.lag.set)
 }
 
-// replicaNodes lists who has a replica of the shard, the leader first or else in an order
-// that turns with spread. Nodes that hang come last.
+// replicaNodes returns the nodes that hold the shard, starting at the leader if leaderFirst is set
+// and at an offset derived from spread otherwise. Unresponsive nodes come last.
 func (c *Client) replicaNodes(sh *shard, spread uint64, leaderFirst bool) []*node {
 	var leader uint64
 	var list []*node
@@ -139,7 +137,7 @@ func (c *Client) replicaNodes(sh *shard, spread uint64, leaderFirst bool) []*nod
 		leader = rt.leader.nodeID
 	}
 	if len(list) == 0 {
-		list = nodes // nobody is known: anybody may be back
+		list = nodes // no replica is connected, so try every node
 	}
 	if len(list) == 0 {
 		return nil
@@ -153,8 +151,7 @@ func (c *Client) replicaNodes(sh *shard, spread uint64, leaderFirst bool) []*nod
 	return list
 }
 
-// learnLocation remembers where the node said that the key's object lies. Nothing
-// is believed yet: the object and the record decide at the next read.
+// cacheLocation caches a location from an RPC response. The next read validates it.
 func (c *Client) learnLocation(sh *shard, h layout.KeyHash, n *node, l *kvdv1.Location, version uint64) {
 	s := n.live()
 	if l == nil || s == nil || s.conn == nil || l.GetBootId() != s.boot {

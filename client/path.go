@@ -9,24 +9,24 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// pathReason says why a node is not read by a transport. Each is a word in Stats and in
+// pathReason explains why a transport is not used for a node. Its name appears in Stats and
 // metrics.
 type pathReason uint8
 
 const (
 	pathUsable      pathReason = iota
-	pathNotServed              // by the node. This and the next two are no failures
-	pathElsewhere              // shared memory, and the node is on another host
-	pathPlain                  // its bytes could be read along, and TLS is required
-	pathUnsupported            // this host cannot use it (any more)
-	pathDenied                 // the node refuses this client
-	pathExhausted              // a limit of the node or of a device
-	pathRevoked                // the node took the connection back
+	pathNotServed              // the node does not offer the transport
+	pathElsewhere              // shared memory cannot reach another host
+	pathPlain                  // the transport is unencrypted and TLS is required
+	pathUnsupported            // this host does not support the transport
+	pathDenied                 // the node denied access
+	pathExhausted              // a node or device limit was reached
+	pathRevoked                // the node revoked the connection
 	pathLost                   // the connection broke
-	pathStalled                // READs were not answered
-	pathHandshake              // the two sides did not understand each other
-	pathTimeout                // no answer while connecting
-	pathFailed                 // anything else
+	pathStalled                // READs did not complete
+	pathHandshake              // the handshake failed
+	pathTimeout                // connecting timed out
+	pathFailed                 // any other error
 	pathReasonCount
 )
 
@@ -38,20 +38,19 @@ var pathReasonNames = [pathReasonCount]string{
 
 func (r pathReason) String() string { return pathReasonNames[r] }
 
-// plainText is why a transport is left alone where TLS is required.
-const plainText = "its READs are plain text, and TLS is required: set AllowPlaintextReads where the network is trusted"
+const plainText = "transport sends plain text but TLS is required; set AllowPlaintextReads if the network is trusted"
 
-// fallback tells whether the node is read in a lesser way because of it.
+// fallback reports whether r counts as a transport fallback, as opposed to a transport that never
+// applied.
 func (r pathReason) fallback() bool { return r >= pathPlain }
 
-// curable tells whether trying again later may help. What a node serves, where it is,
-// and what it is allowed changes only with its boot or this client's configuration.
+// retryable reports whether the transport may work later without a restart or configuration change.
 func (r pathReason) curable() bool { return r >= pathUnsupported }
 
-// transient failures happened to a connection that had worked.
+// transient reports whether r is the failure of a previously working connection.
 func (r pathReason) transient() bool { return r == pathLost || r == pathStalled || r == pathRevoked }
 
-// classifyPath sorts why a connection could not be made, or ended.
+// classifyPath maps a connection error to a pathReason.
 func classifyPath(err error) pathReason {
 	for _, c := range [...]struct {
 		class  error
@@ -73,43 +72,39 @@ func classifyPath(err error) pathReason {
 	return pathFailed
 }
 
-// boot is what is known of one boot of a node beyond the sessions with it. Locations
-// belong to it, not to a connection: they mean the same however they are READ.
+// nodeBoot holds the state that lasts until a node restarts. Cached locations belong to the boot
+// rather than to a session because they are valid on every transport.
 type boot struct {
 	id  uint64
-	ord uint32 // unique in this Client, from 1: names the boot in the cache of locations
+	ord uint32 // identifies the boot in the location cache
 	cfg *Config
 	mu  struct {
 		sync.Mutex
-		paths []path // by transport
+		paths []path // indexed like Client.transports
 	}
 }
 
-// path is one transport to one boot of a node.
+// path tracks the health of one transport to one node.
 type path struct {
-	why   pathReason // of the last failure; pathUsable: none since it last proved steady
+	why   pathReason // latest failure, or pathUsable
 	text  string
-	again time.Time // not tried before
-	pace  *pauses   // grows from failure to failure; nil: none lately
-	since time.Time // connected since; zero: it is not
+	again time.Time // earliest time to retry
+	pace  *pauses   // nil until the first failure
+	since time.Time // zero while disconnected
 }
 
 const (
-	// retryPathMin and retryPathMax bound the pause before a transport that failed is
-	// tried again, beside whatever the node is read by meanwhile.
+	// retryPathMin and retryPathMax bound the backoff for a failed transport.
 	retryPathMin = 100 * time.Millisecond
 	retryPathMax = 30 * time.Second
-	// steadyAfter is how long a connection must hold for earlier failures to be
-	// forgotten. Sooner, a node whose limit of queue pairs is reached, say, would give
-	// one and take it back for ever.
+	// stableAfter is how long a connection must last to reset the backoff. Resetting it sooner
+	// would cause constant churn on a node that revokes connections at its queue pair limit.
 	steadyAfter = 30 * time.Second
-	// retryOnlyPath bounds the pause where the node cannot be READ at all meanwhile,
-	// though it could a moment ago.
+	// retryOnlyPath caps the backoff when a transient failure leaves only gRPC.
 	retryOnlyPath = time.Second
 )
 
-// bootOf gives what is known of a node's boot. With another boot everything about the one
-// before is forgotten.
+// bootOf returns the state for a node's boot, discarding that of any other boot.
 func (c *Client) bootOf(node, id uint64) *boot {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -122,7 +117,7 @@ func (c *Client) bootOf(node, id uint64) *boot {
 	return b
 }
 
-// blocked tells why the path is not to be tried now.
+// blocked returns the path's latest failure while it is backing off, and pathUsable otherwise.
 func (b *boot) blocked(i int, now time.Time) (pathReason, string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -133,7 +128,7 @@ func (b *boot) blocked(i int, now time.Time) (pathReason, string) {
 	return p.why, p.text
 }
 
-// failed takes in that the path did not work and gives back what was known before.
+// failed records a failure, starts the backoff and returns the path's previous state.
 func (b *boot) failed(i int, why pathReason, text string) (before path) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -148,7 +143,7 @@ func (b *boot) failed(i int, why pathReason, text string) (before path) {
 	return before
 }
 
-// forgive takes a failure back which turned out to be the node's.
+// restore undoes a call to failed when the node, not the transport, turns out to be at fault.
 func (b *boot) forgive(i int, before path) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -163,8 +158,8 @@ func (b *boot) connected(i int) {
 	b.mu.paths[i].since = time.Now()
 }
 
-// nextTry is when one of the transports that the session passed over is to be tried
-// again; ok is false where none is.
+// nextTry returns the earliest time to retry a transport that s skipped. ok is false if none is
+// retryable.
 func (b *boot) nextTry(s *session) (at time.Time, ok bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

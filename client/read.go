@@ -11,80 +11,77 @@ import (
 )
 
 const (
-	// attemptLimit bounds the wait for the READs of one attempt: past it the route is
-	// learnt again. A node that hangs must not hold a get longer than that.
+	// attemptTimeout bounds the READs of one attempt, so that a hung node delays a get only briefly
+	// before the route is refreshed.
 	attemptLimit = 250 * time.Millisecond
-	// slowestLink in bytes a second is what longer objects are waited for in addition.
+	// minBandwidth, in bytes per second, extends timeouts for large objects.
 	slowestLink = 10 << 20
-	// maxSpins bounds the attempts that met something being written, before the leader
-	// is asked over gRPC.
+	// maxSpins limits retries caused by concurrent writes before falling back to gRPC.
 	maxSpins = 24
-	// maxFruitless bounds the attempts to learn a better route, before the leader is
-	// asked over gRPC (which goes on looking for it until the deadline). While nobody
-	// leads gRPC knows no better, so an election is waited for; but not the session of a
-	// leader that others name.
+	// maxRouteRetries limits unsuccessful route refreshes before falling back to gRPC. The limit is
+	// higher during an election, when gRPC could not serve the read either.
 	maxFruitless         = 4
 	maxFruitlessElection = 40
-	// maxFruitlessWeak is the same at the weaker levels, where over gRPC any replica
-	// answers.
+	// maxRouteRetriesWeak applies to Session and Stale reads, which gRPC can serve without a
+	// leader.
 	maxFruitlessWeak = 1
 )
 
-// limitFor is attemptLimit for an attempt that READs n bytes.
+// timeoutFor returns the timeout for an attempt that reads n bytes.
 func limitFor(n int) time.Duration {
 	return attemptLimit + time.Duration(n)*time.Second/slowestLink
 }
 
-// reading is one call of Get: what outlives its attempts.
+// readCall holds the state of one Get across all of its attempts.
 type reading struct {
 	c     *Client
 	ctx   context.Context
-	stop  context.CancelFunc // not nil once ctx is ours
+	stop  context.CancelFunc // set by ensureDeadline
 	g     *get
 	key   []byte
 	dst   []byte
-	buf   *Buffer // instead of dst
+	buf   *Buffer // used instead of dst if not nil
 	level Level
 	lag   lagBound
 
-	object layout.Object // of the last judge that found a sound one
-	why    reason        // of the last attempt that failed
-	last   error         // what went wrong over gRPC, for the error's text
+	object layout.Object // the last object that passed its checksum
+	why    reason        // why the last attempt failed
+	last   error         // last gRPC error, for error messages
 
-	seen  [4]sighting // of other keys behind slots with this key's finger print
+	seen  [4]sighting // other keys found under this key's fingerprint
 	nSeen int
 
 	spins     int
 	fruitless int
-	tables    int // times the table was asked for
+	tables    int // number of index table refreshes
 	pauses    *pauses
 }
 
-// verdict on an attempt.
+// verdict is the outcome of a read attempt.
 type verdict uint8
 
 const (
-	failed verdict = iota // reading.why says why
+	failed verdict = iota // see readCall.why
 	present
 	absent
 )
 
-// GetInto reads a key into dst[:cap(dst)]: Value.Data is dst's memory where that is
-// large enough, else newly allocated. With a remembered location and a large enough
-// dst it allocates nothing. dst must not be touched by others until it returned.
+// GetInto is like [Client.Get] but stores the value in dst[:cap(dst)] if it fits, and allocates
+// otherwise. A one-sided read of a cached location into a large enough dst does not allocate. The
+// caller must not access dst during the call.
 //
-// See Buffer for how a value arrives without a copy.
+// To avoid copying the value as well, use a [Buffer].
 func (c *Client) GetInto(ctx context.Context, key, dst []byte, opts ...ReadOption) (Value, error) {
 	return c.getInto(ctx, key, dst, nil, false, opts)
 }
 
-// getInto is a get into dst or buf, which begin was called for.
+// getInto reads into dst or buf. usable is the result of buf.begin.
 func (c *Client) getInto(ctx context.Context, key, dst []byte, buf *Buffer, usable bool, opts []ReadOption) (Value, error) {
 	level, lag := c.readLevel(opts)
 	err := c.checkKey(key)
-	// READs of local memory are done before anybody looks at the context again.
+	// Check the context up front, because shared memory reads never consult it.
 	if err == nil && ctx.Err() != nil {
-		err = c.gaveUp(ctx, "get", "the context had ended before", nil)
+		err = c.gaveUp(ctx, "get", "not started", nil)
 	}
 	if err != nil {
 		if usable {
@@ -105,7 +102,7 @@ func (c *Client) getInto(ctx context.Context, key, dst []byte, buf *Buffer, usab
 	return v, err
 }
 
-// lagBound of a stale read.
+// lagBound is the limit set by WithMaxLag.
 type lagBound struct {
 	entries uint64
 	set     bool
@@ -127,9 +124,9 @@ func (c *Client) readLevel(opts []ReadOption) (Level, lagBound) {
 func (c *Client) checkKey(key []byte) error {
 	switch limit := c.cluster().maxKey; {
 	case len(key) == 0:
-		return fmt.Errorf("%w: empty key: want 1 to %d bytes", ErrInvalid, c.keyLimit())
+		return fmt.Errorf("%w: empty key: keys must be 1 to %d bytes", ErrInvalid, c.keyLimit())
 	case len(key) > layout.MaxKeySize || limit > 0 && len(key) > limit:
-		return fmt.Errorf("%w: key of %d bytes: want at most %d", ErrInvalid, len(key), c.keyLimit())
+		return fmt.Errorf("%w: key of %d bytes exceeds the limit of %d", ErrInvalid, len(key), c.keyLimit())
 	}
 	return nil
 }
@@ -155,10 +152,9 @@ func (r *reading) get() (Value, error) {
 	return r.oneSided()
 }
 
-// oneSided reads at the leader, confirmed by a quorum, again and again until it has
-// an answer, has to ask over gRPC, or runs out of time. At the weaker levels any
-// replica may answer, and they are asked first each time: one of them may be there
-// when there is no leader.
+// oneSided retries confirmed reads from the leader until one succeeds, the read falls back to gRPC
+// or the call times out. Session and Stale reads first try the replicas on each iteration, since
+// they do not need a leader.
 func (r *reading) oneSided() (Value, error) {
 	sh := r.g.sh
 	for {
@@ -196,7 +192,7 @@ func (r *reading) oneSided() (Value, error) {
 	}
 }
 
-// final reasons are not cured by reading again.
+// final reports whether retrying the one-sided read cannot help.
 func (w reason) final() bool {
 	switch w {
 	case reasonIncomplete, reasonNoRegion, reasonNoTransport, reasonTwoSided, reasonForced, reasonQuorumSize:
@@ -205,7 +201,8 @@ func (w reason) final() bool {
 	return false
 }
 
-// improve does something about why the attempt failed; false when it is no use.
+// prepareRetry refreshes metadata or waits, depending on why the last attempt failed. It returns
+// false if the read should fall back to gRPC.
 func (r *reading) improve(rt *route) bool {
 	switch r.why {
 	case reasonTorn, reasonPending, reasonMoved, reasonUnsound, reasonRegion, reasonTooLong:
@@ -216,12 +213,12 @@ func (r *reading) improve(rt *route) bool {
 	}
 	r.bound()
 	if r.why == reasonSlow && rt.leader.stalled.Load() > 0 {
-		// Another attempt would wait for nothing, unless another node leads by now.
+		// The leader's connection is stalled, so retry only if the route has changed.
 		sh := r.g.sh
 		return sh.route.Load() != rt || !r.c.askedLately(sh) && r.c.learnRoute(r.ctx, sh, rt) != nil
 	}
 	if r.why == reasonVoters && !r.c.confirmable(rt) {
-		return false // the leader's record bore the route out: another would be no better
+		return false // the route is correct, but too few voters allow one-sided reads
 	}
 	if r.c.learnRoute(r.ctx, r.g.sh, rt) != nil {
 		return true
@@ -238,13 +235,13 @@ func (r *reading) improve(rt *route) bool {
 	return r.fruitless <= limit && r.pause()
 }
 
-// improveTable asks for the index unless it is known better than what was tried.
+// retryWithTable refreshes the index table's address unless it is already current.
 func (r *reading) improveTable(rt *route) bool {
 	if r.why == reasonLayout {
 		r.spins++
 		info := rt.leader.replicas[r.g.sh.id].info.Load()
 		if a := &r.g.asks[0]; info != nil && r.g.n > 0 && a.rec.LayoutGen == info.tableGen {
-			return r.spin() // only the remembered location was too old
+			return r.spin() // only the cached location was stale
 		}
 	}
 	r.tables++
@@ -256,7 +253,8 @@ func (r *reading) improveTable(rt *route) bool {
 	return r.spin()
 }
 
-// spin waits for a writer to get on, in the scale of its few stores at first.
+// spin waits for a concurrent write to finish, first by yielding and then by sleeping. It returns
+// false after maxSpins.
 func (r *reading) spin() bool {
 	switch {
 	case r.spins > maxSpins:
@@ -270,8 +268,7 @@ func (r *reading) spin() bool {
 	}
 }
 
-// pause waits before the next attempt, with jitter, or until a session begins or
-// ends.
+// pause backs off before the next attempt. It returns early if a session or route changes.
 func (r *reading) pause() bool {
 	r.bound()
 	if r.pauses == nil {
@@ -295,15 +292,15 @@ func (c *Client) pauseFor(ctx context.Context, d time.Duration) bool {
 	return true
 }
 
-// bound gives the call a deadline if it has none. The fast path never gets here, so
-// it pays for no context of its own.
+// ensureDeadline applies CallTimeout if the call has no deadline. Only slow paths call it, so the
+// fast path allocates no context.
 func (r *reading) bound() {
 	if r.stop == nil {
 		r.ctx, r.stop = r.c.withDeadline(r.ctx)
 	}
 }
 
-// withDeadline bounds ctx by CallTimeout where it has no deadline.
+// withDeadline applies CallTimeout if ctx has no deadline.
 func (c *Client) withDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
 	if _, ok := ctx.Deadline(); ok {
 		return context.WithCancel(ctx)
@@ -311,7 +308,7 @@ func (c *Client) withDeadline(ctx context.Context) (context.Context, context.Can
 	return context.WithTimeout(ctx, c.cfg.CallTimeout)
 }
 
-// alive is nil while the call may go on.
+// checkDone returns an error if the call's context is done or the Client is closed.
 func (r *reading) alive() error {
 	if r.ctx.Err() == nil && r.c.life.Err() == nil {
 		return nil
@@ -319,7 +316,7 @@ func (r *reading) alive() error {
 	return r.c.gaveUp(r.ctx, "get", r.why.String(), r.last)
 }
 
-// gaveUp is the error of a call that ended without an answer.
+// abortError returns the error for a call ended by its context or by Close.
 func (c *Client) gaveUp(ctx context.Context, op, why string, last error) error {
 	switch err := ctx.Err(); {
 	case c.life.Err() != nil:
@@ -327,13 +324,13 @@ func (c *Client) gaveUp(ctx context.Context, op, why string, last error) error {
 	case errors.Is(err, context.Canceled):
 		return fmt.Errorf("%s: %w", op, err)
 	case last != nil:
-		return fmt.Errorf("%s: %w in time (%s): %w: %v", op, ErrUnavailable, why, context.DeadlineExceeded, last)
+		return fmt.Errorf("%s: %w (%s): %w: %v", op, ErrUnavailable, why, context.DeadlineExceeded, last)
 	default:
-		return fmt.Errorf("%s: %w in time (%s): %w", op, ErrUnavailable, why, context.DeadlineExceeded)
+		return fmt.Errorf("%s: %w (%s): %w", op, ErrUnavailable, why, context.DeadlineExceeded)
 	}
 }
 
-// attempt reads once at the route's leader and confirms.
+// attempt performs one confirmed read from the route's leader.
 func (r *reading) attempt(rt *route) verdict {
 	g, s, c := r.g, rt.leader, r.c
 	switch {
@@ -370,7 +367,7 @@ func (r *reading) attempt(rt *route) verdict {
 	return r.attemptCold(rt)
 }
 
-// attemptCold looks the key up in the leader's index, then reads and confirms.
+// attemptCold performs a confirmed read of a key whose location is not cached.
 func (r *reading) attemptCold(rt *route) verdict {
 	s := rt.leader
 	info := s.replicas[r.g.sh.id].info.Load()
@@ -386,8 +383,8 @@ func (r *reading) attemptCold(rt *route) verdict {
 	return r.attemptBuckets(rt, info)
 }
 
-// attemptBuckets reads the key's chain of buckets. A candidate is tried before the
-// rest of its chain is read: mostly it is the key.
+// attemptBuckets walks the key's bucket chain. It tries each candidate before reading further,
+// since the first usually matches.
 func (r *reading) attemptBuckets(rt *route, info *replicaInfo) verdict {
 	s := rt.leader
 	for f := (found{}); ; {
@@ -407,8 +404,8 @@ func (r *reading) attemptBuckets(rt *route, info *replicaInfo) verdict {
 		if why := f.absence(); why != reasonNone {
 			return r.fail(why)
 		}
-		// The records must be READ behind every bucket, so what confirmed a candidate
-		// that was another key does not count.
+		// To prove absence, the records must be read after the last bucket. Confirmations of
+		// earlier candidates do not count.
 		r.g.begin(rt, layout.Place{}, nil)
 		if why := r.confirm(rt, info.tableGen); why != reasonNone {
 			return r.fail(why)
@@ -417,8 +414,7 @@ func (r *reading) attemptBuckets(rt *route, info *replicaInfo) verdict {
 	}
 }
 
-// attemptSlot reads and confirms the object of one slot; ok is false where the slot
-// is another key's.
+// attemptSlot reads and confirms a slot's object. ok is false if the slot belongs to another key.
 func (r *reading) attemptSlot(rt *route, slot layout.Slot, gen uint64) (v verdict, ok bool) {
 	s, at := rt.leader, slot.Place()
 	buf, why := r.roomFor(s, slot)
@@ -445,18 +441,16 @@ func (r *reading) attemptSlot(rt *route, slot layout.Slot, gen uint64) (v verdic
 	}
 }
 
-// sighting of another key's object where a slot led to.
+// collision records a slot that pointed to another key's object.
 type sighting struct {
 	slot    layout.Slot
 	version uint64
 }
 
-// isOthers tells whether the slot, behind which another key was just found, is most
-// likely that key's own. At first sight it need not be: the slot may have been this
-// key's, whose value was replaced, and the block given to another key before it was
-// READ; then the look-up is repeated. Seen again, behind the same slot of a bucket
-// that was READ since, it is a chance match of finger prints. Even so it does not
-// help to prove an absence (see package layout).
+// isCollision reports whether a slot that led to another key is likely a fingerprint collision. The
+// first time, the block may simply have been reused between the bucket and object READs, so the
+// lookup is retried. Seeing the same slot and version again indicates a collision. Even then the
+// chain cannot prove absence; see package layout.
 func (r *reading) isOthers(slot layout.Slot) bool {
 	if layout.HashKey(r.c.cluster().seed, r.object.Key).Fingerprint() != slot.Fingerprint() {
 		return false
@@ -477,9 +471,8 @@ func (r *reading) fail(why reason) verdict {
 	return failed
 }
 
-// noValue ends a confirmed attempt that found no value. Whoever saw an absence must
-// not be shown an older presence later, so the session goes up to what the leader
-// had applied.
+// confirmedAbsent ends a confirmed attempt that found no value. It raises the session index to the
+// leader's applied index so that later Session reads cannot return a deleted value.
 func (r *reading) noValue(rt *route) verdict {
 	if a := &r.g.asks[0]; a.state.Load() == askDone && a.leader {
 		raise(&r.g.sh.index, a.rec.Applied)
@@ -487,7 +480,7 @@ func (r *reading) noValue(rt *route) verdict {
 	return absent
 }
 
-// accept hands the judged object out.
+// accept returns the validated object to the caller and raises the session index.
 func (r *reading) accept(s *session) (Value, error) {
 	r.countGet(s)
 	raise(&r.g.sh.index, r.object.Version)
@@ -507,7 +500,7 @@ func (r *reading) copyOut(data []byte, version uint64, expiry int64) Value {
 	return v
 }
 
-// expires decodes an expiry.
+// expires converts Unix milliseconds to a time, mapping zero to the zero time.
 func expires(unixMS int64) time.Time {
 	if unixMS == 0 {
 		return time.Time{}
@@ -515,9 +508,8 @@ func expires(unixMS int64) time.Time {
 	return time.UnixMilli(unixMS)
 }
 
-// remember keeps the judged object's place. Where the node's look-up named memory that
-// is not known here, because it was made since, it is asked for: a place without its
-// region is no use.
+// cacheObject caches the validated object's location. It also prefetches the region, since a
+// server-side lookup can return one that this session has not seen.
 func (r *reading) remember(s *session, at layout.Place, gen uint64) {
 	r.c.wantRegion(s, at)
 	r.c.cache.put(r.g.hash, s.ord, location{
@@ -525,7 +517,7 @@ func (r *reading) remember(s *session, at layout.Place, gen uint64) {
 	})
 }
 
-// judged is what the bytes of an object turned out to be.
+// objectStatus is the result of validating an object.
 type judged uint8
 
 const (
@@ -534,7 +526,7 @@ const (
 	otherKey
 	pending
 	torn
-	moved // it was the key's value, and is no longer; or another version lies there now
+	moved // superseded, deleted, evicted or not the expected version
 )
 
 func (j judged) reason() reason {
@@ -548,9 +540,8 @@ func (j judged) reason() reason {
 	}
 }
 
-// judge is the one place where the bytes of an object are believed or not, for
-// every way of reading. version, when not 0, is what the location was remembered
-// with.
+// validate decodes and checks an object. Every one-sided read path goes through it. If version is
+// nonzero, the object must have that version.
 func (r *reading) judge(b []byte, at layout.Place, version uint64) judged {
 	o, v := layout.DecodeObject(b, r.c.cluster().seed, at)
 	if v != layout.Valid {

@@ -7,21 +7,19 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// trustFor is how long a remembered address may be used without a control record
-// that is READ with it. It must stay well below the time for which servers keep
-// tables and slabs unchanged after they bumped layout_gen (10 s).
+// addressTTL is how long after reading a replica's layout generation its addresses may be used
+// unconfirmed. It must be well below the servers' memory reuse delay (10 s).
 const trustFor = 2 * time.Second
 
-// relaxed reads at the levels Session and Stale: any replica that is known to have
-// applied enough, the nearest first. ok is false where none could answer: the
-// confirmed read then does, if the leader has applied enough.
+// relaxed serves a Session or Stale read from the nearest sufficiently up-to-date replica. ok is
+// false if no replica could serve it.
 //
-// What the replica had applied must have been seen in an exchange that was complete
-// before the object READ is posted. Then the object is at least as new as that.
+// The replica's applied index must be observed before the object READ is posted. That guarantees
+// that the object is at least as new as the index.
 func (r *reading) relaxed() (v Value, err error, ok bool) {
 	replicas := r.c.nearest(r.g.sh, r.c.cfg.Clock.Now())
 	need := r.needed()
-	for _, slow := range [2]bool{false, true} { // who was slow only where nobody else can answer
+	for _, slow := range [2]bool{false, true} { // try slow replicas last
 		for _, s := range replicas {
 			if s.ended.Load() || s.stalled.Load() > 0 || s.slow.Load() != slow {
 				continue
@@ -44,7 +42,7 @@ func (r *reading) relaxed() (v Value, err error, ok bool) {
 	return Value{}, nil, false
 }
 
-// needed is the index that a replica must have applied.
+// minApplied returns the index that a replica must have applied to serve this read.
 func (r *reading) needed() uint64 {
 	sh := r.g.sh
 	if r.level == Session {
@@ -62,15 +60,13 @@ func (r *reading) needed() uint64 {
 	return newest - min(newest, r.lag.entries)
 }
 
-// enough tells whether the node was seen, in an exchange that is over, to have applied what
-// the level asks for. The leader has to be asked as well: a follower may show an entry before
-// it does, and a confirmation says that what the leader shows is the newest that anybody was
-// told of, not that nobody has seen more.
+// caughtUp reports whether the node is known to have applied minApplied. Even the leader needs this
+// check, because the session may have seen an entry on a follower that published it first.
 func (r *reading) enough(s *session) bool {
 	return r.level == Linearizable || s.replicas[r.g.sh.id].applied.Load() >= r.needed()
 }
 
-// attemptAt reads once at one replica, unconfirmed.
+// attemptAt performs one unconfirmed read from a replica.
 func (r *reading) attemptAt(s *session, need uint64) verdict {
 	p := &s.replicas[r.g.sh.id]
 	if p.applied.Load() < need || !r.trusted(p) {
@@ -101,8 +97,7 @@ func (r *reading) attemptAt(s *session, need uint64) verdict {
 	return r.attemptUnconfirmed(s, p, info, need)
 }
 
-// attemptRemembered reads where the object lay; ok is false where the location is
-// not known or no longer right.
+// attemptCached reads from the cached location. ok is false if it is missing or stale.
 func (r *reading) attemptRemembered(s *session, p *replica, gen uint64) (verdict, bool) {
 	g := r.g
 	loc, ok := r.c.cache.get(g.hash, s.ord)
@@ -115,13 +110,13 @@ func (r *reading) attemptRemembered(s *session, p *replica, gen uint64) (verdict
 	if why := g.readOne(r.ctx, s, loc.at, buf, limitFor(len(buf))); why != reasonNone {
 		return r.fail(why), true
 	}
-	// Asked again after the READ: the process may have been stopped in between.
+	// Check again after the READ, in case this process was paused.
 	if r.trusted(p) && p.gen.Load() == gen {
 		switch r.judge(buf, loc.at, loc.version) {
 		case live:
 			return present, true
 		case expired:
-			// Not a proof of absence for a session: the value may have been replaced.
+			// Expiry does not prove absence here, since the value may have been replaced.
 			return r.fail(reasonMoved), true
 		}
 	}
@@ -178,13 +173,12 @@ func (r *reading) attemptSlotUnconfirmed(s *session, p *replica, slot layout.Slo
 	}
 }
 
-// absentAt ends a look-up that found nothing. The session goes up to what a record
-// READ behind the buckets says: whoever saw the absence must not be shown what
-// preceded it. What was known of the replica before may have been of another one, which left
-// the node: one that was made anew has nothing.
+// absentAt validates a lookup that found nothing by reading the control record after the buckets.
+// It rechecks the applied index, because the replica may have been recreated empty, and raises the
+// session index so that later reads cannot return a deleted value.
 func (r *reading) absentAt(s *session, gen, need uint64) verdict {
 	if r.level == Linearizable {
-		return r.fail(reasonMoved) // an absence has to be confirmed
+		return r.fail(reasonMoved) // absence requires a confirmed read
 	}
 	if why := r.readRecord(s); why != reasonNone {
 		return r.fail(why)
@@ -193,20 +187,19 @@ func (r *reading) absentAt(s *session, gen, need uint64) verdict {
 	if rec.LayoutGen != gen && !chaos.Broken(chaos.LayoutGenIgnored) {
 		return r.fail(reasonLayout)
 	}
-	if rec.Applied < max(need, 1) { // at 0 the replica was just made, and knows of nothing
+	if rec.Applied < max(need, 1) { // a new, empty replica has applied index 0
 		return r.fail(reasonBehind)
 	}
 	raise(&r.g.sh.index, rec.Applied)
 	return absent
 }
 
-// trusted tells whether the layout generation known of the replica is recent enough
-// for its addresses to be used.
+// trusted reports whether the replica's layout generation was observed within addressTTL.
 func (r *reading) trusted(p *replica) bool {
 	return r.c.steady.Nanos()-p.seenAt.Load() < int64(trustFor)
 }
 
-// readRecord READs the replica's record and takes it in.
+// readRecord reads the replica's control record and updates its known state.
 func (r *reading) readRecord(s *session) reason {
 	slot, ok := s.slotOn(r.g.sh.id)
 	if !ok {
@@ -214,7 +207,7 @@ func (r *reading) readRecord(s *session) reason {
 	}
 	began := r.c.steady.Nanos()
 	r.c.count.recordReads.Add(1)
-	at := layout.Place{Offset: uint64(slot) * layout.RecordSize} // region 0: the control table
+	at := layout.Place{Offset: uint64(slot) * layout.RecordSize} // region 0 holds the control records
 	if why := r.g.readOne(r.ctx, s, at, r.g.record[:], attemptLimit); why != reasonNone {
 		return why
 	}
@@ -226,9 +219,8 @@ func (r *reading) readRecord(s *session) reason {
 	return reasonNone
 }
 
-// immutable reads a key of an immutable namespace at the nearest replica: a present
-// key never changes there, so a hit needs nobody's word. ok is false for anything
-// but a hit.
+// immutable reads a key in an immutable namespace from the nearest replica. Values there never
+// change, so a hit needs no confirmation. ok is true only for a hit.
 func (r *reading) immutable() (v Value, err error, ok bool) {
 	for _, s := range r.c.nearest(r.g.sh, r.c.cfg.Clock.Now()) {
 		if s.ended.Load() || s.slow.Load() || s.stalled.Load() > 0 {
@@ -239,7 +231,7 @@ func (r *reading) immutable() (v Value, err error, ok bool) {
 			return v, err, true
 		}
 		r.g = r.g.fresh()
-		break // the confirmed read settles it
+		break // fall back to a confirmed read
 	}
 	return Value{}, nil, false
 }

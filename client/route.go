@@ -14,41 +14,40 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// shard is what the Client knows of one shard.
+// shard holds the Client's state for one shard.
 type shard struct {
 	id    uint32
-	route atomic.Pointer[route] // the last one learnt; it may be out of date at any time
-	// index is the session's: no read at level Session goes back behind it.
+	route atomic.Pointer[route] // may be nil or stale
+	// index is the session index: the highest log index that this Client has observed. Session
+	// reads never return older state.
 	index atomic.Uint64
-	// hint is the node that was last named as leader over gRPC; 0: none.
+	// hint is the leader named by the latest NOT_LEADER response, or zero.
 	hint   atomic.Uint64
-	asked  atomic.Int64 // when all nodes were last asked for the route (Client.steady)
+	asked  atomic.Int64 // time of the last route refresh, from Client.steady
 	near   atomic.Pointer[nearList]
 	writer writer
 }
 
-// route says who leads a shard and who can confirm it. Immutable.
+// A route identifies a shard's leader and the voters that can confirm it. It is immutable.
 //
-// Invariant: the leader's record showed served_term = term in an exchange that was
-// complete before the route was made. So whatever is READ through a route is READ
-// after that, which the proof of the read protocol needs.
+// Invariant: the leader's record was observed with ServedTerm == term before the route was created.
+// The read protocol requires that observation to precede every READ that uses the route.
 type route struct {
 	leader   *session
 	slot     uint32
 	term     uint64
 	configID uint64
-	voters   []uint64 // node ids, numbered as in quorum
+	voters   []uint64 // node IDs; voters[i] is bit i in quorum
 	quorum   quorum
-	self     uint8 // the leader's bit; 0: it is no voter
+	self     uint8 // the leader's bit, or zero if it is not a voter
 }
 
-// same tells whether o would confirm and fail exactly as r does.
+// same reports whether r and o are equivalent.
 func (r *route) same(o *route) bool {
 	return o != nil && r.leader == o.leader && r.slot == o.slot && r.term == o.term && r.configID == o.configID
 }
 
-// derive makes a route from what the sessions have been told: the newest term that
-// anybody was seen to serve. nil where there is none.
+// bestRoute returns the route with the highest term known to any session, or nil.
 func (c *Client) derive(sh *shard) *route {
 	var best *route
 	for _, n := range *c.nodes.Load() {
@@ -67,7 +66,7 @@ func (c *Client) derive(sh *shard) *route {
 	return best
 }
 
-// route is what this answer makes of its own node, or nil where it does not lead.
+// route returns a route to s, or nil if its node is not serving as leader.
 func (info *replicaInfo) route(s *session) *route {
 	rec := &info.record
 	if rec.ServedTerm == 0 || rec.Term > rec.ServedTerm || rec.ConfigID != info.configID {
@@ -76,7 +75,7 @@ func (info *replicaInfo) route(s *session) *route {
 	r := &route{leader: s, slot: info.slot, term: rec.ServedTerm, configID: rec.ConfigID}
 	var ok bool
 	if r.voters, r.quorum, ok = makeQuorum(info.voters, info.outgoing); !ok {
-		// Not even one read can be confirmed. The route still tells who leads.
+		// Reads cannot be confirmed, but the route still identifies the leader for RPCs.
 		r.voters, r.quorum = nil, quorum{}
 		return r
 	}
@@ -86,8 +85,7 @@ func (info *replicaInfo) route(s *session) *route {
 	return r
 }
 
-// reroute replaces the routes that lead to a session which another one to the same boot
-// has taken the place of, so that no read has to find out.
+// reroute updates the routes that use a replaced session, sparing reads a failed attempt.
 func (c *Client) reroute(old *session) {
 	k := c.cluster()
 	for i := range k.shard {
@@ -100,8 +98,8 @@ func (c *Client) reroute(old *session) {
 	}
 }
 
-// electing tells whether a route can be expected soon: some node that is there knows of no
-// leader, or names one that there is a session with.
+// electing reports whether a route is likely to appear soon, because a connected replica either
+// knows no leader or names one that has a session.
 func (c *Client) electing(sh *shard) bool {
 	for _, s := range c.liveSessions() {
 		info := s.replicas[sh.id].info.Load()
@@ -112,12 +110,11 @@ func (c *Client) electing(sh *shard) bool {
 	return false
 }
 
-// askTimeout bounds one question about a route: a node that does not answer by then
-// is asked again with the next refresh.
+// refreshTimeout bounds one request for routes or regions.
 const askTimeout = time.Second
 
-// learnRoute returns a route other than stale, or nil when nobody names one now.
-// It asks every node at once and takes the first answer that tells something new.
+// refreshRoute returns a route that differs from stale, querying the nodes if necessary. It returns
+// nil if there is none.
 func (c *Client) learnRoute(ctx context.Context, sh *shard, stale *route) *route {
 	if r := sh.route.Load(); r != nil && r != stale && !r.leader.ended.Load() {
 		return r
@@ -140,23 +137,23 @@ func (c *Client) learnRoute(ctx context.Context, sh *shard, stale *route) *route
 	}
 }
 
-// relearnEvery bounds how often reads that fall back ask for a better route.
+// routeRefreshInterval rate-limits route refreshes triggered by gRPC fallbacks.
 const relearnEvery = 250 * time.Millisecond
 
-// askedLately tells whether asking for the route again would most likely bring nothing.
+// refreshedRecently reports whether the route was refreshed within routeRefreshInterval.
 func (c *Client) askedLately(sh *shard) bool {
 	return c.steady.Nanos()-sh.asked.Load() < int64(relearnEvery)
 }
 
-// learnRouteLater is learnRoute without waiting. It does nothing where that was done a
-// moment ago.
+// refreshRouteAsync starts a rate-limited route refresh in the background.
 func (c *Client) learnRouteLater(sh *shard, stale *route) {
 	if have, now := sh.asked.Load(), c.steady.Nanos(); now-have >= int64(relearnEvery) && sh.asked.CompareAndSwap(have, now) {
 		c.tasks.spawn(func() { c.learnRoute(c.life, sh, stale) })
 	}
 }
 
-// askRoute asks all nodes and stores the route that comes of it.
+// fetchRoute queries all nodes concurrently and stores the resulting route. It returns as soon as
+// it finds one that differs from stale.
 func (c *Client) askRoute(sh *shard, stale *route) *route {
 	sh.asked.Store(c.steady.Nanos())
 	ctx, cancel := context.WithTimeout(c.life, askTimeout)
@@ -165,14 +162,14 @@ func (c *Client) askRoute(sh *shard, stale *route) *route {
 	started := 0
 	for _, s := range sessions {
 		if c.tasks.spawn(func() {
-			// A failure shows in what derive does not find.
+			// On failure the session keeps its previous information.
 			_ = s.fetchRoutes(ctx, []uint32{sh.id})
 			answers <- struct{}{}
 		}) {
 			started++
 		}
 	}
-	// The slower answers are worked in too, but nobody waits for them.
+	// Let the remaining requests finish in the background.
 	rest := started
 	defer func() {
 		if !c.tasks.spawn(func() {
@@ -197,7 +194,7 @@ func (c *Client) askRoute(sh *shard, stale *route) *route {
 	return r
 }
 
-// learnTable asks the session's node for the shard's index again.
+// refreshTable fetches the address of the shard's index table from the session's node.
 func (c *Client) learnTable(ctx context.Context, sh *shard, s *session) {
 	select {
 	case <-ctx.Done():
@@ -205,14 +202,14 @@ func (c *Client) learnTable(ctx context.Context, sh *shard, s *session) {
 	}
 }
 
-// learnTableLater is learnTable without waiting.
+// refreshTableAsync is like refreshTable but does not wait.
 func (c *Client) learnTableLater(sh *shard, s *session) <-chan singleflight.Result {
 	return c.once(fmt.Sprintf("table %d %d", s.serial, sh.id), func(ctx context.Context) error {
 		return s.fetchRoutes(ctx, []uint32{sh.id})
 	})
 }
 
-// learnRegion makes a chunk known to the session.
+// loadRegion fetches a region's description and adds it to the session.
 func (c *Client) learnRegion(ctx context.Context, s *session, chunk uint32) {
 	select {
 	case <-ctx.Done():
@@ -220,22 +217,21 @@ func (c *Client) learnRegion(ctx context.Context, s *session, chunk uint32) {
 	}
 }
 
-// learnRegionLater is learnRegion without waiting.
+// loadRegionAsync is like loadRegion but does not wait.
 func (c *Client) learnRegionLater(s *session, chunk uint32) <-chan singleflight.Result {
 	return c.once(fmt.Sprintf("region %d %d", s.serial, chunk), func(ctx context.Context) error {
 		return s.fetchRegions(ctx, []uint32{chunk})
 	})
 }
 
-// wantRegion asks for the chunk of a place if it is not known to the session, and the node did
-// not refuse it just now.
+// prefetchRegion starts loading the region of at, unless it is known or was recently unavailable.
 func (c *Client) wantRegion(s *session, at layout.Place) {
 	if s.room(at.Region, at.Offset) == 0 && !s.without(at.Region) {
 		c.learnRegionLater(s, at.Region)
 	}
 }
 
-// once asks a question unless it is being asked already.
+// once runs f in the background unless a call with the same key is in flight.
 func (c *Client) once(key string, ask func(ctx context.Context) error) <-chan singleflight.Result {
 	return c.asking.DoChan(key, func() (any, error) {
 		answer := make(chan error, 1)
@@ -250,7 +246,7 @@ func (c *Client) once(key string, ask func(ctx context.Context) error) <-chan si
 	})
 }
 
-// liveSessions lists the sessions that there are now, in the order of their nodes.
+// liveSessions returns the usable sessions, sorted by node ID.
 func (c *Client) liveSessions() []*session {
 	var list []*session
 	for _, n := range c.sortedNodes() {
@@ -270,7 +266,7 @@ func (c *Client) sortedNodes() []*node {
 	return list
 }
 
-// sessionOf is the node's session, or nil.
+// sessionOf returns a node's usable session, or nil.
 func (c *Client) sessionOf(id uint64) *session {
 	n := (*c.nodes.Load())[id]
 	if n == nil {
@@ -279,8 +275,8 @@ func (c *Client) sessionOf(id uint64) *session {
 	return n.live()
 }
 
-// slotOn is where the session's node keeps the shard's record; ok is false where
-// it is not known or the node cannot be read one-sidedly.
+// slotOn returns the slot of the shard's control record. ok is false if the slot is unknown or the
+// node cannot be read one-sided.
 func (s *session) slotOn(shard uint32) (slot uint32, ok bool) {
 	info := s.replicas[shard].info.Load()
 	if info == nil || !info.local || s.conn == nil || s.ended.Load() {
@@ -289,18 +285,17 @@ func (s *session) slotOn(shard uint32) (slot uint32, ok bool) {
 	return info.slot, true
 }
 
-// nearList orders the replicas of a shard by how soon they answer.
+// replicaOrder caches a shard's replicas sorted by latency.
 type nearList struct {
 	made     time.Time
 	sessions []*session
 }
 
-// nearFor is how long an order is kept. Which replica is read at the weaker levels
-// is a matter of speed only.
+// replicaOrderTTL is how long a replicaOrder is reused. The order affects only performance.
 const nearFor = time.Second
 
-// nearest lists the sessions that may answer reads of the weaker levels, the nearest
-// first. The list must not be changed.
+// nearest returns the sessions that can serve unconfirmed reads of the shard, nearest first. The
+// caller must not modify the result.
 func (c *Client) nearest(sh *shard, now time.Time) []*session {
 	if l := sh.near.Load(); l != nil && now.Sub(l.made) < nearFor && l.usable() {
 		return l.sessions
@@ -316,7 +311,7 @@ func (c *Client) nearest(sh *shard, now time.Time) []*session {
 		if d := cmp.Compare(a.distance(), b.distance()); d != 0 {
 			return d
 		}
-		// The leader's locations come with its answers to writes.
+		// Prefer the leader on ties, since write responses fill the cache with its locations.
 		if leader != nil && leader.leader == a {
 			return -1
 		}
@@ -329,13 +324,12 @@ func (c *Client) nearest(sh *shard, now time.Time) []*session {
 	return l.sessions
 }
 
-// usable tells whether anybody on the list can still be asked. A list without such a
-// node is made again: a session may have begun since.
+// usable reports whether any session in the list is still open.
 func (l *nearList) usable() bool {
 	return slices.ContainsFunc(l.sessions, func(s *session) bool { return !s.ended.Load() })
 }
 
-// distance compares sessions: the same host, then by the time of a flight.
+// distance is a sort key that ranks shared memory first and other sessions by batch latency.
 func (s *session) distance() int64 {
 	if s.sync {
 		return -1
@@ -346,7 +340,7 @@ func (s *session) distance() int64 {
 	return s.latency.Load() / int64(100*time.Microsecond)
 }
 
-// hashKey hashes under the cluster's seed.
+// hashKey returns the key's hash and shard.
 func (k *cluster) hashKey(key []byte) (layout.KeyHash, *shard) {
 	h := layout.HashKey(k.seed, key)
 	return h, &k.shard[h.Shard(k.shards)]

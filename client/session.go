@@ -18,15 +18,13 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// session is one connection to one boot of one node, and everything learnt over it:
-// regions, slots, tables, and by the boot's ordinal the remembered locations. When it
-// ends all of that is dropped together, but for the locations, which are the boot's: so
-// nothing of an earlier boot can be mixed with a later one. Another connection to the
-// same boot is another session, over the same stream where that still lives.
+// A session is one connection to one boot of a node, together with the regions, slots and tables
+// discovered through it. They are discarded together, so state from different boots never mixes.
+// Reconnecting creates a new session, which reuses the gRPC stream if it is still open.
 type session struct {
 	c      *Client
 	of     *boot
-	ord    uint32 // of's
+	ord    uint32 // copy of boot.epoch
 	serial uint32 // unique in this Client
 	nodeID uint64
 	boot   uint64
@@ -34,59 +32,59 @@ type session struct {
 	remote *remote
 	stream *stream
 
-	conn  rdma.Conn    // nil: this node is not read one-sidedly; why says for what reason
-	query rdma.Querier // nil: the connection runs no look-ups
-	sync  bool         // conn.Synchronous
-	via   int          // index in Client.via
+	conn  rdma.Conn    // nil if the node is read over gRPC; see why
+	query rdma.Querier // nil if conn does not support server-side lookups
+	sync  bool         // caches conn.Synchronous()
+	via   int          // index into Client.transportNames
 	why   reason
-	note  string // for people: why this transport
-	// passed are the transports that were preferred to this one and are not used.
+	note  string // human-readable reason for the choice of transport
+	// skipped lists the preferred transports that could not be used.
 	passed []passedOver
-	marks  []mark // what connecting changed of the boot's paths
+	marks  []mark // path states to restore if the node itself is down
 
-	replicas []replica                // by shard; [0] unused
-	regions  atomic.Pointer[[]uint64] // length of each known region, by id; 0: unknown
-	regionMu sync.Mutex               // serializes changes of regions
-	ungiven  sync.Map                 // regions that were asked for and not given, and when (Client.steady)
+	replicas []replica                // indexed by shard ID; element 0 is unused
+	regions  atomic.Pointer[[]uint64] // lengths by region ID; zero if unknown
+	regionMu sync.Mutex               // serializes updates to regions
+	ungiven  sync.Map                 // region ID to the time the node last omitted it
 
 	lane    lane
-	latency atomic.Int64 // ns, moving average of flights
-	slow    atomic.Bool  // did not answer in time, and has not answered since
-	stalled atomic.Int32 // batches that are out for very long: see outlast
+	latency atomic.Int64 // moving average of batch latency, in nanoseconds
+	slow    atomic.Bool  // a READ was late and none has completed since
+	stalled atomic.Int32 // number of stalled batches; see drainAbandonedBatch
 
-	published atomic.Bool // its node is known to the Client
+	published atomic.Bool // set by node.publish
 
 	broken chan struct{} // closed by fail
 	fault  atomic.Pointer[error]
-	ended  atomic.Bool // no longer to be used for new reads
+	ended  atomic.Bool // new reads must not use the session
 }
 
-// replica is what a session knows of one shard's replica on its node.
+// replica is a session's view of one shard's replica on its node.
 type replica struct {
-	info atomic.Pointer[replicaInfo] // nil: nothing was learnt yet
+	info atomic.Pointer[replicaInfo] // nil until the node reports a route
 
-	// Seen in exchanges that are complete. applied only rises within a boot. seenAt is
-	// the time (clock.Steady) before the exchange in which gen was last seen.
+	// gen and applied are the highest layout generation and applied index observed. seenAt is the
+	// start time, from Client.steady, of the latest request that observed gen.
 	gen     atomic.Uint64
 	applied atomic.Uint64
 	seenAt  atomic.Int64
 }
 
-// replicaInfo is one node's answer about one shard. Immutable.
+// replicaInfo is a decoded Route message. It is immutable.
 type replicaInfo struct {
 	local    bool // the node has a replica
 	slot     uint32
 	record   layout.Record
-	table    layout.Table // ID 0: none is known
+	table    layout.Table // ID is zero if there is no table
 	tableGen uint64
-	leader   uint64 // node id as the node believes; 0: unknown
+	leader   uint64 // node ID, or zero if unknown
 	configID uint64
 	voters   []uint64
 	outgoing []uint64
 }
 
-// saw takes in a record of this replica from a complete exchange that began at
-// posted (clock.Steady; 0: unknown, then freshness is not renewed).
+// observe records a control record fetched by a request that started at posted. If posted is zero,
+// seenAt does not advance.
 func (p *replica) saw(rec *layout.Record, posted int64) {
 	raise(&p.gen, rec.LayoutGen)
 	raise(&p.applied, rec.Applied)
@@ -100,7 +98,7 @@ func (p *replica) saw(rec *layout.Record, posted int64) {
 	}
 }
 
-// raise stores v where it is larger.
+// storeMax atomically raises *to to at least v.
 func raise(to *atomic.Uint64, v uint64) {
 	for {
 		have := to.Load()
@@ -110,31 +108,31 @@ func raise(to *atomic.Uint64, v uint64) {
 	}
 }
 
-// stream is what keeps a node's gRPC session alive: it ends with it.
+// stream is an OpenSession stream. The server keeps the session open until the stream ends.
 type stream struct {
 	opened *kvdv1.SessionOpened
 	in     grpc.ServerStreamingClient[kvdv1.SessionEvent]
-	ended  chan error // yields why the stream ended, once it is listened to
-	// early are members that the node told before its session was published: see told.
+	ended  chan error // receives the error that ended the stream
+	// pendingMembers holds a membership update until the session is published.
 	early atomic.Pointer[kvdv1.Topology]
-	stop  func() // ends it
+	stop  func() // cancels the stream
 }
 
-// passedOver is a transport that a session does without.
+// skippedTransport records why a session does not use a transport.
 type passedOver struct {
 	transport int // index in Client.transports
 	why       pathReason
 	text      string
 }
 
-// mark is what was known of a path before connecting changed it.
+// pathUndo holds the state of a path before a failed connection attempt.
 type mark struct {
 	transport int
 	before    path
 }
 
-// openSession opens a session at addr and prepares it for reading. ctx bounds the
-// opening, life the session. want, when not 0, is the node expected there.
+// openSession opens a session at addr and prepares it for reads. ctx bounds the call, and life
+// bounds the session. If want is nonzero, the node must have that ID.
 func (c *Client) openSession(ctx, life context.Context, addr string, want uint64) (*session, error) {
 	r, err := c.pool.get(addr)
 	if err != nil {
@@ -149,9 +147,9 @@ func (c *Client) openSession(ctx, life context.Context, addr string, want uint64
 	err = c.adoptCluster(st.opened)
 	if id := st.opened.GetNodeId(); err == nil && want != 0 && id != want {
 		st.stop()
-		// Who is there now may be all that is left of who could tell of the others.
+		// Use this node's member list anyway: every previously known node may have been replaced.
 		c.takeMembers(st.opened.GetMembers(), st.opened.GetMembersVersion())
-		return nil, fmt.Errorf("%w: %s is node %d now: want node %d", ErrUnavailable, addr, id, want)
+		return nil, fmt.Errorf("%w: %s now belongs to node %d, expected node %d", ErrUnavailable, addr, id, want)
 	}
 	if err != nil {
 		st.stop()
@@ -170,7 +168,7 @@ func (c *Client) openSession(ctx, life context.Context, addr string, want uint64
 	return s, nil
 }
 
-// newSession is over the stream, and not connected yet.
+// newSession returns an unconnected session on st.
 func (c *Client) newSession(r *remote, st *stream) *session {
 	of := c.bootOf(st.opened.GetNodeId(), st.opened.GetBootId())
 	s := &session{
@@ -185,7 +183,7 @@ func (c *Client) newSession(r *remote, st *stream) *session {
 // startStream opens the session's stream and waits for its first event.
 func (c *Client) startStream(ctx, life context.Context, r *remote) (*stream, error) {
 	streamCtx, stop := context.WithCancel(life)
-	// The stream outlives ctx, but not before it was opened.
+	// ctx may cancel the stream only until the first event arrives.
 	unbind := context.AfterFunc(ctx, stop)
 	fail := func(err error) (*stream, error) {
 		unbind()
@@ -211,20 +209,20 @@ func (c *Client) startStream(ctx, life context.Context, r *remote) (*stream, err
 	if opened == nil {
 		unbind()
 		stop()
-		return nil, fmt.Errorf("%w: node at %s opened a session without saying so first", ErrIncompatible, r.addr)
+		return nil, fmt.Errorf("%w: node at %s did not start the session with a SessionOpened event", ErrIncompatible, r.addr)
 	}
-	if !unbind() { // ctx ended just now and took the stream with it
+	if !unbind() { // ctx has already canceled the stream
 		return fail(ctx.Err())
 	}
 	return &stream{opened: opened, in: in, ended: make(chan error, 1), stop: stop}, nil
 }
 
 func closes(e *kvdv1.SessionClosing) error {
-	return fmt.Errorf("%w: node closes the session: %s", ErrUnavailable, e.GetReason())
+	return fmt.Errorf("%w: node closed the session: %s", ErrUnavailable, e.GetReason())
 }
 
-// prepare connects by one of the first limit transports and fetches what reading needs.
-// Where it fails nothing is held against the transports: it was the node.
+// prepare connects using one of the first limit transports and fetches the routes. If the fetch
+// fails, the node is at fault, so any transport failures just recorded are undone.
 func (s *session) prepare(ctx context.Context, limit int) error {
 	s.connect(ctx, limit)
 	err := s.fetchRoutes(ctx, nil)
@@ -236,8 +234,7 @@ func (s *session) prepare(ctx context.Context, limit int) error {
 	return err
 }
 
-// connect chooses the transport: the first that works. That none does is not an error:
-// the node is then read over gRPC.
+// connect selects the first transport that works. If none does, the session uses gRPC.
 func (s *session) connect(ctx context.Context, limit int) {
 	cfg := &s.c.cfg
 	switch {
@@ -245,7 +242,7 @@ func (s *session) connect(ctx context.Context, limit int) {
 		s.why, s.note = reasonForced, "gRPC is configured"
 		return
 	case !s.stream.opened.GetOneSided():
-		s.why, s.note = reasonTwoSided, "the namespace is kept out of one-sided READs"
+		s.why, s.note = reasonTwoSided, "the namespace disables one-sided reads"
 		return
 	}
 	s.why = reasonNoTransport
@@ -269,7 +266,7 @@ func (s *session) connect(ctx context.Context, limit int) {
 	s.note = s.describeChoice()
 }
 
-// skip tells why a transport need not be tried.
+// skip returns the reason not to try transport i, or pathUsable.
 func (s *session) skip(i int) (pathReason, string) {
 	t, opened := s.c.transports[i], s.stream.opened
 	switch {
@@ -300,12 +297,12 @@ func (s *session) describeChoice() string {
 	case s.conn != nil:
 		return "preferred"
 	default:
-		return "no provider called " + configured
+		return "no provider named " + configured
 	}
 }
 
-// handshake makes a connection by a transport, and the node's memory known to it. It
-// takes at most half of the time that is left: the next transport needs some, too.
+// handshake connects with transport i and loads the node's regions. It uses at most half of the
+// remaining time so that the next transport can still be tried.
 func (s *session) handshake(ctx context.Context, i int) error {
 	if deadline, ok := ctx.Deadline(); ok {
 		var cancel context.CancelFunc
@@ -344,7 +341,7 @@ func (s *session) offer(ctx context.Context, t *transport) (rdma.Conn, error) {
 	return dial.Connect(ctx, resp.GetAnswer())
 }
 
-// fetchRegions makes regions known to the connection; none named means all.
+// fetchRegions adds the given regions to the connection, or all regions if ids is empty.
 func (s *session) fetchRegions(ctx context.Context, ids []uint32) error {
 	resp, err := s.remote.access.Regions(ctx, &kvdv1.RegionsRequest{
 		SessionId: s.id, Transport: s.c.via[s.via], Regions: ids,
@@ -360,7 +357,7 @@ func (s *session) fetchRegions(ctx context.Context, ids []uint32) error {
 	}
 	for _, r := range resp.GetRegions() {
 		if r.GetId() > layout.MaxRegion {
-			continue // no location can name it
+			continue // not addressable by the index
 		}
 		if err := s.conn.AddRegion(rdma.RegionID(r.GetId()), r.GetLength(), r.GetAttr()); err != nil {
 			return fmt.Errorf("node at %s: region %d: %w", s.remote.addr, r.GetId(), err)
@@ -382,18 +379,18 @@ func (s *session) fetchRegions(ctx context.Context, ids []uint32) error {
 	return nil
 }
 
-// askRegionsEvery bounds how often a region is asked for that the node does not give.
+// regionRetryInterval rate-limits requests for a region that the node did not return.
 const askRegionsEvery = 200 * time.Millisecond
 
-// without tells whether the node was asked for the region a moment ago, and did not give it:
-// it registers it just now, or a device or a limit refuses it, perhaps for good.
+// regionUnavailable reports whether the node recently failed to return the region, because its
+// registration is in progress or has failed.
 func (s *session) without(region uint32) bool {
 	at, ok := s.ungiven.Load(region)
 	return ok && s.c.steady.Nanos()-at.(int64) < int64(askRegionsEvery)
 }
 
-// room is how many bytes lie in the region from offset on; 0 where the region is not
-// known.
+// bytesAt returns the number of bytes from offset to the end of the region, or zero if the region
+// is unknown.
 func (s *session) room(region uint32, offset uint64) uint64 {
 	p := s.regions.Load()
 	if p == nil || int(region) >= len(*p) || (*p)[region] <= offset {
@@ -402,8 +399,8 @@ func (s *session) room(region uint32, offset uint64) uint64 {
 	return (*p)[region] - offset
 }
 
-// fetchRoutes asks the node about shards; none named means all. The records in the
-// answer count as seen: the exchange is complete.
+// fetchRoutes fetches and applies the routes of the given shards, or of all shards if none is
+// given.
 func (s *session) fetchRoutes(ctx context.Context, shards []uint32) error {
 	began := s.c.steady.Nanos()
 	resp, err := s.remote.access.Routes(ctx, &kvdv1.RoutesRequest{SessionId: s.id, Shards: shards})
@@ -426,8 +423,8 @@ func (s *session) fetchRoutes(ctx context.Context, shards []uint32) error {
 	return nil
 }
 
-// takeRoute takes in what the node says of a shard: in answer to a question that was asked
-// at began (Unix ns), or, with 0, by itself. false: it is of no use, or behind what is known.
+// applyRoute records a route and returns false if it is invalid or outdated. began is the request's
+// start time from Client.steady, or zero for a route pushed by the node.
 func (s *session) takeRoute(r *kvdv1.Route, began int64) bool {
 	if r.GetShard() == 0 || int(r.GetShard()) >= len(s.replicas) {
 		return false
@@ -435,9 +432,9 @@ func (s *session) takeRoute(r *kvdv1.Route, began int64) bool {
 	info := decodeRoute(r)
 	p := &s.replicas[r.GetShard()]
 	if info.local && !s.identifies(&info.record, r.GetShard()) {
-		return false // retired, or not published yet
+		return false // the record is retired or not yet initialized
 	}
-	// Answers and what is told come by different ways, and may overtake each other.
+	// A pushed update can arrive after a newer RPC response.
 	if have := p.info.Load(); began == 0 && have != nil && have.local && info.local && info.record.Applied < have.record.Applied {
 		return false
 	}
@@ -448,8 +445,7 @@ func (s *session) takeRoute(r *kvdv1.Route, began int64) bool {
 	return true
 }
 
-// identifies tells whether rec is the record of this node's replica of the shard
-// in this boot.
+// identifies reports whether rec belongs to the given shard and to this session's node and boot.
 func (s *session) identifies(rec *layout.Record, shard uint32) bool {
 	return rec.Shard == uint64(shard) && rec.Replica == s.nodeID && rec.BootID == s.boot
 }
@@ -474,7 +470,7 @@ func decodeRoute(r *kvdv1.Route) *replicaInfo {
 	return info
 }
 
-// answered takes in that a flight came back.
+// recordLatency updates the latency estimate and clears the slow flag.
 func (s *session) answered(took time.Duration) {
 	old := s.latency.Load()
 	if old == 0 {
@@ -487,16 +483,15 @@ func (s *session) answered(took time.Duration) {
 	}
 }
 
-// end has nobody use the session any more, and tells who waits for a change: at once, not
-// when the node's loop has seen it.
+// end marks the session unusable and immediately wakes calls that are backing off.
 func (s *session) end() {
 	if !s.ended.Swap(true) && s.published.Load() {
 		s.c.changed.broadcast()
 	}
 }
 
-// fail ends the session because of err: the node's loop connects anew. It may be
-// called from anywhere and does not wait.
+// fail ends the session and makes node.run reconnect. It does not block and may be called from any
+// goroutine.
 func (s *session) fail(err error) {
 	s.end()
 	if s.fault.CompareAndSwap(nil, &err) {
@@ -504,12 +499,12 @@ func (s *session) fail(err error) {
 	}
 }
 
-// close releases the connection. Reads that are outstanding complete with an error.
+// close closes the connection, which fails any in-flight READs.
 func (s *session) close() {
 	s.end()
 	if s.conn != nil {
 		if err := s.conn.Close(); err != nil && !errors.Is(err, rdma.ErrClosed) {
-			s.c.cfg.Logger.Debug("connection closed badly", slog.String("node", s.remote.addr), slog.Any("error", err))
+			s.c.cfg.Logger.Debug("failed to close connection", slog.String("node", s.remote.addr), slog.Any("error", err))
 		}
 	}
 }

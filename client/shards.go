@@ -8,23 +8,22 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// NodeShards is what one node says of its replicas, or why it says nothing.
+// NodeShards holds a node's replicas or the error that prevented fetching them.
 type NodeShards struct {
-	NodeID   uint64 // 0: never learnt
+	NodeID   uint64 // zero if unknown
 	Address  string
-	Replicas []*kvdv1.ShardReplica // in order of shards; nil with Err
+	Replicas []*kvdv1.ShardReplica // sorted by shard; nil if Err is set
 	Err      error
 }
 
-// Shards asks every node that can be found for its replicas, of some shards or, with
-// none, of all. A node that does not answer has Err; the error is set only where none did,
-// or as by Status.
+// Shards returns each node's replicas of the given shards, or of all shards if none is given. It
+// reports errors as [Client.Status] does.
 func (a *Admin) Shards(ctx context.Context, shards ...uint32) ([]NodeShards, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
 	nodes, err := a.Status(ctx)
 	if err != nil {
-		return nil, fmt.Errorf("ask for the shards: %w", err)
+		return nil, fmt.Errorf("list shards: %w", err)
 	}
 	list := make([]NodeShards, len(nodes))
 	var wg sync.WaitGroup
@@ -49,7 +48,7 @@ func (a *Admin) Shards(ctx context.Context, shards ...uint32) ([]NodeShards, err
 		}
 	}
 	if len(failed) == len(list) {
-		return list, fmt.Errorf("ask for the shards: %w", adminGaveUp(ctx, failed))
+		return list, fmt.Errorf("list shards: %w", adminGaveUp(ctx, failed))
 	}
 	return list, nil
 }

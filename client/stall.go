@@ -8,18 +8,16 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// stallAfter is how long a batch may be out before its connection counts as stalled. It
-// is below attemptLimit, so that the get which noticed finds the flag set.
+// stallAfter is how long an abandoned batch may remain in flight before its connection counts as
+// stalled. It is below attemptTimeout so that the flag is set by the time a get retries.
 const stallAfter = attemptLimit * 4 / 5
 
-var errStalled = fmt.Errorf("connection given up: %w", ErrUnavailable)
+var errStalled = fmt.Errorf("connection stalled: %w", ErrUnavailable)
 
-// outlast sees a posted batch of n bytes to its end that no get waits for any more. While
-// it is late the connection counts as stalled: gets use other ways at once. An answer that
-// does not come at all (bytes were lost, the process is stopped for long) would keep the
-// batch, and who waits behind it in its lane, for ever. So after Config.StallTimeout the
-// session is given up: closing its connection completes the batch, which is the
-// provider's until then, and the node's loop connects anew.
+// drainAbandonedBatch waits for an n-byte batch that no get is watching. While the batch is
+// overdue, the session is marked stalled so that gets avoid it. A lost response would block the
+// read queue forever, so after Config.StallTimeout the session is failed; closing its connection
+// then completes the batch.
 func (s *session) outlast(b *rdma.Batch, n int) {
 	ctx := context.Background()
 	transfer := time.Duration(n) * time.Second / slowestLink
@@ -30,12 +28,12 @@ func (s *session) outlast(b *rdma.Batch, n int) {
 	defer s.stalled.Add(-1)
 	limit := s.c.cfg.StallTimeout
 	if !b.Wait(ctx, limit+transfer) {
-		s.fail(fmt.Errorf("%w: node %d has not answered a READ for %v", errStalled, s.nodeID, limit))
+		s.fail(fmt.Errorf("%w: READ from node %d did not complete within %v", errStalled, s.nodeID, limit))
 		b.Wait(ctx, 0)
 	}
 }
 
-// readBytes is how many bytes the chain asks for. It must not be posted yet.
+// readBytes returns the total size of reads. It must be called before they are posted.
 func readBytes(reads []rdma.Read) (n int) {
 	for i := range reads {
 		n += len(reads[i].Dst)

@@ -1,70 +1,69 @@
 package client
 
-// Stats are counts since Dial. A READ is counted when it is posted; a query (a
-// look-up run by the target in one round trip, tcp only) counts apart.
+// Stats holds a Client's cumulative counters. READs are counted when they are posted. Queries, the
+// server-side lookups of the tcp transport, are counted separately.
 type Stats struct {
-	// Gets that were answered (also by ErrNotFound), by level and by what answered.
+	// Gets counts completed gets, including those that returned ErrNotFound.
 	Gets []GetCount
 
 	ObjectReads uint64 // READs of objects
 	BucketReads uint64 // READs of index buckets
-	RecordReads uint64 // READs of control records: one may cover many shards
+	RecordReads uint64 // READs of control records; one may cover many shards
 	Queries     uint64
 
-	Confirmations uint64 // proofs that a route was current; each serves one get or more
-	Confirmed     uint64 // gets and absences that relied on one
+	Confirmations uint64 // leadership confirmations; one can serve several gets
+	Confirmed     uint64 // read attempts that passed confirmation
 
-	CacheHits   uint64 // location remembered
+	CacheHits   uint64 // location cache hits
 	CacheMisses uint64
 
-	BufferDirect uint64 // values that a READ put where they were wanted, in a Buffer
-	BufferCopied uint64 // values for a Buffer that were copied there, or to memory of their own
+	BufferDirect uint64 // Buffer gets that needed no extra copy
+	BufferCopied uint64 // Buffer gets that needed an extra copy
 
-	Hedges    uint64            // voters asked because another was slow
-	Retries   map[string]uint64 // one-sided attempts that were repeated, by reason
-	Fallbacks map[string]uint64 // gets answered over gRPC, by reason
+	Hedges    uint64            // extra confirmation reads caused by a slow voter
+	Retries   map[string]uint64 // retried one-sided attempts, by reason
+	Fallbacks map[string]uint64 // gets served over gRPC, by reason
 
-	// TransportFallbacks count how often a node was to be read in a lesser way than by a
-	// transport that it serves, or that was asked for by name, by that transport and why.
+	// TransportFallbacks counts the times that a preferred transport could not be used for a node.
 	TransportFallbacks []TransportFallback
 
 	Writes          uint64 // writes acknowledged
-	WriteRetries    uint64 // writes sent again
-	UnknownOutcomes uint64 // ErrOutcomeUnknown returned
+	WriteRetries    uint64 // retried write attempts
+	UnknownOutcomes uint64 // writes that returned ErrOutcomeUnknown
 
-	Topologies uint64 // times that a node told of leaders, replicas or members that changed
+	Topologies uint64 // route and membership updates pushed by nodes
 
 	Peers []PeerStats
 }
 
-// GetCount counts gets of one level that one way of reading answered.
+// GetCount is the number of gets served with one consistency over one transport.
 type GetCount struct {
 	Level Level
-	Via   string // provider's name, or "grpc"
+	Via   string // a provider name or "grpc"
 	Count uint64
 }
 
-// TransportFallback counts the falls from one transport for one reason.
+// TransportFallback counts the fallbacks from one transport for one reason.
 type TransportFallback struct {
-	Transport string // that could not be used
+	Transport string // the transport that could not be used
 	// Reason is one of not_served, unsupported, plaintext, denied, exhausted, revoked,
 	// connection_lost, stalled, handshake, timeout, failed.
 	Reason string
 	Count  uint64
 }
 
-// PeerStats is how one node is read.
+// PeerStats describes the Client's connection to one node.
 type PeerStats struct {
 	NodeID      uint64
 	Address     string
-	Transport   string // provider's name, or "grpc"
-	Reason      string // why that one
+	Transport   string // a provider name or "grpc"
+	Reason      string // why Transport was chosen
 	Connected   bool
 	Sessions    uint64 // gRPC sessions opened so far
-	Connections uint64 // one-sided connections that were used so far
+	Connections uint64 // one-sided connections established so far
 }
 
-// TotalGets over all levels and ways.
+// TotalGets returns the total number of completed gets.
 func (s Stats) TotalGets() uint64 {
 	var n uint64
 	for _, g := range s.Gets {
@@ -73,11 +72,11 @@ func (s Stats) TotalGets() uint64 {
 	return n
 }
 
-// TotalReads is how many one-sided READs were posted.
+// TotalReads returns the total number of one-sided READs posted.
 func (s Stats) TotalReads() uint64 { return s.ObjectReads + s.BucketReads + s.RecordReads }
 
-// Sub is what was added since an earlier Stats of the same Client. Peers are those
-// of s.
+// Sub returns the difference between s and an earlier snapshot from the same Client. Peers is taken
+// from s unchanged.
 func (s Stats) Sub(earlier Stats) Stats {
 	before := make(map[GetCount]uint64, len(earlier.Gets))
 	for _, g := range earlier.Gets {

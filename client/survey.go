@@ -12,54 +12,49 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// membersWait is the least that the leader of group 0 is given to say who the members are:
-// it asks the nodes itself, and waits for one that hangs.
+// minMembersTimeout is the minimum timeout for the Members RPC, which may itself wait for a hung
+// node.
 const membersWait = 2 * time.Second
 
-// Survey is what all nodes said of the cluster at about one time. It is the caller's.
+// ClusterReport combines the state reported by all nodes at about the same time.
 type Survey struct {
-	At        time.Time // by the clock of this host, when it was complete
-	ClusterID string    // empty: no node answered
-	// Nodes are the endpoints and every node that one of them names, in order of node id;
-	// those whose id was never learnt come last.
+	At        time.Time // local time at which the report was completed
+	ClusterID string    // empty if no node responded
+	// Nodes covers all endpoints and members, sorted by node ID with unknown IDs last.
 	Nodes []NodeSurvey
-	// Members, those that have left too, by the word of the leader of group 0; nil with
-	// MembersErr.
+	// Members is the meta group leader's member list, including removed nodes. It is nil if
+	// MembersErr is set.
 	Members    []*kvdv1.MemberStatus
 	MembersErr error
-	// Placement are sentences on what can not be reached with these nodes; none where the
-	// leader of group 0 did not answer.
+	// Placement describes the placement goals that the current nodes cannot meet. It is empty if
+	// the meta group leader did not respond.
 	Placement []string
 }
 
-// NodeSurvey is what one node said. What it did not say is nil, and an error says why.
+// NodeReport is the state reported by one node.
 type NodeSurvey struct {
-	NodeID  uint64 // 0: never learnt
+	NodeID  uint64 // zero if unknown
 	Address string
 	Status  *kvdv1.StatusResponse
-	Err     error // of Status; then nothing else is set
-	// Replicas in order of shards.
+	Err     error // error fetching Status; if set, the fields below are unset
+	// Replicas is sorted by shard.
 	Replicas    []*kvdv1.ShardReplica
 	ReplicasErr error
-	// Starting: ReplicasErr is that the node does not serve yet.
+	// Starting reports whether ReplicasErr means that the node is still starting.
 	Starting bool
-	// Gossip is nil where the node does not gossip, or did not say; NoGossip tells that it
-	// said so.
+	// Gossip is nil if the request failed or gossip is disabled. NoGossip is set in the latter
+	// case.
 	Gossip   *kvdv1.LivenessResponse
 	NoGossip bool
 }
 
-// Survey asks every node that can be found what it is, what replicas it has and whom it
-// hears; and the leader of group 0 for the members. All nodes are asked at the same time,
-// and each has Config.ConnectTimeout to answer: a node that is stopped, or hangs, costs
-// that once, however many there are. The leader of group 0 has as long, and 2 s at least.
-// Where a node was silent the others are asked again for their replicas in the end, so that
-// these are not older than the silence.
+// Report collects each node's status, replicas and gossip view, along with the member list. Nodes
+// are queried concurrently, so any number of hung nodes cost one ConnectTimeout.
 //
-// A node that does not answer, and even that none does, is no error. Errors: ErrDenied
-// (the token is no operator's), ErrWrongCluster (the endpoints are of two clusters, or of
-// another one than Config.ClusterID), ErrIncompatible (nothing at the endpoints is a kvd
-// node), ErrInvalid (no node may be asked with this configuration), context.Canceled.
+// Unreachable nodes are recorded in the report and are not an error, even if no node responds.
+// Report fails if the caller is not a cluster admin ([client.ErrDenied]), the nodes belong to
+// different clusters ([client.ErrWrongCluster]), no endpoint is a kvd node
+// ([client.ErrIncompatible]) or ctx is canceled.
 func (a *Admin) Survey(ctx context.Context) (Survey, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
@@ -85,7 +80,7 @@ func (a *Admin) Survey(ctx context.Context) (Survey, error) {
 	}
 	if none != nil {
 		if err := adminGaveUp(ctx, failures); !errors.Is(err, ErrUnavailable) {
-			return Survey{}, fmt.Errorf("ask all nodes: %w", err)
+			return Survey{}, fmt.Errorf("collect cluster report: %w", err)
 		}
 	}
 	if err := s.check(); err != nil {
@@ -97,7 +92,8 @@ func (a *Admin) Survey(ctx context.Context) (Survey, error) {
 	return s, nil
 }
 
-// check that the nodes are of one cluster and answered an operator.
+// check verifies that the nodes belong to one cluster and authorized the caller. It also sets
+// ClusterID and Starting.
 func (s *Survey) check() error {
 	var denied error
 	allowed := false
@@ -110,7 +106,7 @@ func (s *Survey) check() error {
 		case id != "" && s.ClusterID == "":
 			s.ClusterID = id
 		case id != "" && id != s.ClusterID:
-			return fmt.Errorf("node at %s: %w: it is of cluster %s, and others at these endpoints are of cluster %s: give the endpoints of one cluster", n.Address, ErrWrongCluster, id, s.ClusterID)
+			return fmt.Errorf("node at %s: %w: belongs to cluster %s, but other nodes belong to cluster %s; specify endpoints of only one cluster", n.Address, ErrWrongCluster, id, s.ClusterID)
 		}
 		if errors.Is(n.ReplicasErr, ErrDenied) {
 			denied = n.ReplicasErr
@@ -120,13 +116,12 @@ func (s *Survey) check() error {
 		s.Nodes[i].Starting = reasonOf(n.ReplicasErr) == kvdv1.ErrorDetail_REASON_NOT_READY
 	}
 	if denied != nil && !allowed {
-		return fmt.Errorf("ask all nodes: %w", denied)
+		return fmt.Errorf("collect cluster report: %w", denied)
 	}
 	return nil
 }
 
-// interviewAll interviews the nodes at all addresses that are known, and at those that
-// they name, as soon as they do.
+// collectReports queries all known addresses concurrently, adding members as they are discovered.
 func (a *Admin) interviewAll(ctx context.Context) map[string]NodeSurvey {
 	type news struct {
 		n    NodeSurvey
@@ -148,7 +143,7 @@ func (a *Admin) interviewAll(ctx context.Context) map[string]NodeSurvey {
 				defer cancel()
 				if n.Status, n.Err = a.statusOf(ctx, addr); n.Err == nil {
 					n.NodeID = n.Status.GetNodeId()
-					heard <- news{n: n} // it may have named others
+					heard <- news{n: n} // start on any newly discovered members
 					a.interview(ctx, &n)
 				}
 				heard <- news{n, true}
@@ -164,7 +159,7 @@ func (a *Admin) interviewAll(ctx context.Context) map[string]NodeSurvey {
 	return byAddr
 }
 
-// interview asks a node that answers for the rest.
+// fillReport fetches a responsive node's replicas and gossip view.
 func (a *Admin) interview(ctx context.Context, n *NodeSurvey) {
 	r, err := a.pool.get(n.Address)
 	if err != nil {
@@ -188,8 +183,7 @@ func askReplicas(ctx context.Context, r *remote) ([]*kvdv1.ShardReplica, error) 
 	return resp.GetReplicas(), rpcFailed(r.addr, err)
 }
 
-// askLiveness returns nil where the node is too old to say whether it gossips, or does not
-// answer: it is a hint.
+// fetchLiveness returns a node's gossip view, or nil on error, since gossip is only advisory.
 func askLiveness(ctx context.Context, r *remote) *kvdv1.LivenessResponse {
 	resp, err := kvdv1.NewGossipClient(r.cc).Liveness(ctx, &kvdv1.LivenessRequest{})
 	if err != nil {
@@ -198,8 +192,8 @@ func askLiveness(ctx context.Context, r *remote) *kvdv1.LivenessResponse {
 	return resp
 }
 
-// askAgain asks those that answered once more for their replicas, where another was
-// silent. What a node said before stays where it says nothing now.
+// refreshReplicas refetches replica state if any node failed to respond, so that the report is not
+// outdated by the time spent waiting. It keeps the earlier state on error.
 func (a *Admin) askAgain(ctx context.Context, s *Survey) {
 	if !slices.ContainsFunc(s.Nodes, func(n NodeSurvey) bool { return n.Err != nil }) {
 		return
@@ -223,7 +217,7 @@ func (a *Admin) askAgain(ctx context.Context, s *Survey) {
 	wg.Wait()
 }
 
-// askMembers asks who the members are, and whether they can hold what they should.
+// fetchMembers adds the member list and placement problems to the report.
 func (a *Admin) askMembers(ctx context.Context, s *Survey) {
 	var answered []NodeSurvey
 	for _, n := range s.Nodes {
@@ -239,11 +233,10 @@ func (a *Admin) askMembers(ctx context.Context, s *Survey) {
 	}
 	slices.SortStableFunc(answered, func(x, y NodeSurvey) int { return cmp.Compare(leads(x), leads(y)) })
 	if len(answered) == 0 {
-		s.MembersErr = fmt.Errorf("list the members: %w: no node answers", ErrUnavailable)
+		s.MembersErr = fmt.Errorf("list members: %w: no node responded", ErrUnavailable)
 		return
 	}
-	// The leader of group 0, or whoever passes it on; one more, because it may just have
-	// lost the lead.
+	// Query the meta group leader and one more node, in case leadership has just changed.
 	answered = answered[:min(2, len(answered))]
 	ctx, cancel := context.WithTimeout(ctx, max(a.cfg.ConnectTimeout, membersWait))
 	defer cancel()
@@ -267,7 +260,7 @@ func (a *Admin) askMembers(ctx context.Context, s *Survey) {
 	}
 	wg.Go(func() {
 		if r, err := a.pool.get(answered[0].Address); err == nil {
-			// It is a hint: where it fails, the members say why.
+			// Best effort: MembersErr reports an unavailable leader.
 			answers[0].plan, _ = r.cluster.Rebalance(ctx, &kvdv1.RebalanceRequest{DryRun: true})
 		}
 	})
@@ -278,12 +271,11 @@ func (a *Admin) askMembers(ctx context.Context, s *Survey) {
 			return
 		}
 	}
-	s.MembersErr = fmt.Errorf("list the members: %w", answers[0].err)
+	s.MembersErr = fmt.Errorf("list members: %w", answers[0].err)
 }
 
-// Liveness is what nodes hear of each other by gossip, by the id of the node that says so;
-// at holds their addresses by id. Of a node that does not gossip the answer is not
-// enabled; those that do not answer are left out: gossip is a hint. All are asked at the same time, for Config.ConnectTimeout at most.
+// Liveness concurrently fetches the gossip view of each node in at, which maps node IDs to
+// addresses. Nodes that do not respond within ConnectTimeout are omitted.
 func (a *Admin) Liveness(ctx context.Context, at map[uint64]string) map[uint64]*kvdv1.LivenessResponse {
 	ctx, cancel := context.WithTimeout(ctx, a.cfg.ConnectTimeout)
 	defer cancel()

@@ -13,34 +13,34 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// Grant gives rights in one namespace, or in all ("*"). Admin includes the others; admin
-// in all namespaces is the cluster's operator.
+// Grant gives permissions in one namespace, or in all if Namespace is "*". Admin implies Read and
+// Write. Admin on all namespaces also permits cluster administration.
 type Grant struct {
 	Namespace          string
 	Read, Write, Admin bool
 }
 
-// TokenSpec describes a token to be made.
+// TokenSpec describes a token to create.
 type TokenSpec struct {
 	Name   string
 	Grants []Grant
-	TTL    time.Duration // 0: it never expires
+	TTL    time.Duration // zero means no expiry
 }
 
-// Token is everything that the cluster knows of one.
+// Token describes an existing token. It does not include the secret.
 type Token struct {
 	ID      string
 	Name    string
 	Created time.Time
-	Expires time.Time // zero: never
+	Expires time.Time // zero if the token does not expire
 	Grants  []Grant
 }
 
-// RootToken draws a token for a node's auth-root-token-file.
+// NewRootToken generates a token for a node's --auth-root-token-file.
 func RootToken() string { return tokenText("root", drawSecret()) }
 
 func drawSecret() (secret [32]byte) {
-	_, _ = rand.Read(secret[:]) // it never fails
+	_, _ = rand.Read(secret[:]) // never fails
 	return secret
 }
 
@@ -48,17 +48,16 @@ func tokenText(id string, secret [32]byte) string {
 	return "kvd_" + id + "_" + hex.EncodeToString(secret[:])
 }
 
-// CreateToken makes a token and returns its text, which nobody can show again: the
-// cluster is only told the SHA-256 of the secret. Errors: ErrAlreadyExists (the name is
-// taken), ErrInvalid, ErrDenied, ErrUnavailable, ErrOutcomeUnknown.
+// CreateToken creates a token and returns its secret text, which cannot be retrieved later because
+// the cluster stores only a hash. It returns [client.ErrAlreadyExists] if the name is taken.
 func (a *Admin) CreateToken(ctx context.Context, spec TokenSpec) (text string, made Token, err error) {
 	if spec.Name == "" || len(spec.Grants) == 0 || spec.TTL < 0 {
-		return "", Token{}, fmt.Errorf("create token: %w: want a name, a grant, and a TTL of 0 or more", ErrInvalid)
+		return "", Token{}, fmt.Errorf("create token: %w: a name and at least one grant are required, and the TTL must not be negative", ErrInvalid)
 	}
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
 	secret, id := drawSecret(), [8]byte{}
-	_, _ = rand.Read(id[:]) // it never fails
+	_, _ = rand.Read(id[:]) // never fails
 	sum := sha256.Sum256(secret[:])
 	req := &kvdv1.CreateTokenRequest{
 		Id: hex.EncodeToString(id[:]), Name: spec.Name, SecretSha256: sum[:], TtlMs: uint64(spec.TTL / time.Millisecond),
@@ -67,7 +66,7 @@ func (a *Admin) CreateToken(ctx context.Context, spec TokenSpec) (text string, m
 		req.Grants = append(req.Grants, &kvdv1.Grant{Namespace: g.Namespace, Read: g.Read, Write: g.Write, Admin: g.Admin})
 	}
 	err = a.anywhere(ctx, "create token", func(ctx context.Context, r *remote) error {
-		// The same request once more makes no second token.
+		// The request is idempotent because it carries the token ID.
 		resp, err := r.cluster.CreateToken(ctx, req)
 		if err != nil {
 			return askAgainIfUnknown(rpcFailed(r.addr, err))
@@ -92,7 +91,7 @@ func decodeToken(t *kvdv1.TokenInfo) Token {
 	return tok
 }
 
-// Tokens lists them by name. The root token is in no list.
+// Tokens returns all tokens except the root token, sorted by name.
 func (a *Admin) Tokens(ctx context.Context) ([]Token, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
@@ -111,13 +110,13 @@ func (a *Admin) Tokens(ctx context.Context) ([]Token, error) {
 	return list, err
 }
 
-// RevokeToken ends a token: every node ends what it has open as soon as it hears of it.
-// Errors: ErrNotFound, ErrDenied, ErrUnavailable.
+// RevokeToken revokes a token. Each node closes the token's sessions when it applies the
+// revocation. It returns [client.ErrNotFound] if there is no such token.
 func (a *Admin) RevokeToken(ctx context.Context, id string) error {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
-	// That there is none now says nothing of an id that was mistyped, once a try may have been
-	// carried out.
+	// Check for the token first, to distinguish an unknown ID from a retry of a revocation that
+	// succeeded.
 	known, err := a.Tokens(ctx)
 	if err != nil {
 		return fmt.Errorf("revoke token: %w", err)
@@ -129,12 +128,12 @@ func (a *Admin) RevokeToken(ctx context.Context, id string) error {
 		err = rpcFailed(r.addr, err)
 		switch {
 		case errors.Is(err, ErrNotFound):
-			if !there { // else it has gone since, mostly by an earlier try
+			if !there { // otherwise an earlier attempt probably revoked it
 				none = err
 			}
-			return nil // it is the leader's word: no other node knows better
+			return nil // the leader's response is final
 		case err != nil && mayHaveApplied(err):
-			return askAgainIfUnknown(err) // to do it twice does no harm
+			return askAgainIfUnknown(err) // revocation is idempotent
 		}
 		return err
 	})
@@ -144,17 +143,17 @@ func (a *Admin) RevokeToken(ctx context.Context, id string) error {
 	return err
 }
 
-// KeysRotated is one node's answer to RotateKeys.
+// RotateResult is the outcome of RotateKeys on one node.
 type KeysRotated struct {
 	NodeID   uint64
 	Address  string
-	Sessions int // that were ended
+	Sessions int // number of sessions closed
 	Err      error
 }
 
-// RotateKeys has every node register a namespace's memory under new keys and end its
-// sessions there. A node that did not answer has Err, and may go on with the old keys:
-// the error is then set too.
+// RotateKeys replaces a namespace's memory access keys and closes its sessions on every node. If
+// any node fails, RotateKeys returns an error along with the results; that node may still accept
+// the old keys.
 func (a *Admin) RotateKeys(ctx context.Context, namespace string) ([]KeysRotated, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
@@ -179,7 +178,7 @@ func (a *Admin) RotateKeys(ctx context.Context, namespace string) ([]KeysRotated
 		list = append(list, k)
 	}
 	if len(failed) > 0 {
-		return list, fmt.Errorf("rotate keys: not on every node: %w", adminGaveUp(ctx, failed))
+		return list, fmt.Errorf("rotate keys: failed on some nodes: %w", adminGaveUp(ctx, failed))
 	}
 	return list, nil
 }

@@ -8,12 +8,11 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// Nodes tell on the streams of their sessions who leads what, where replicas are, and who
-// the members are. What they tell is taken where it is newer than what is known, whoever
-// says it: of leaders by the term, of replicas by the configuration, of members by the
-// index of group 0. A node that is too old to tell is asked when something fails.
+// Nodes push route and membership changes on their session streams. Updates from different nodes
+// may arrive in any order, so routes are ordered by term and configuration ID, and member lists by
+// the meta group's log index.
 
-// listen takes in what comes on the stream, until it ends. s is the first session over it.
+// listen processes the stream's events in the background. s is the stream's first session.
 func (st *stream) listen(s *session) {
 	s.c.tasks.spawn(func() {
 		for {
@@ -32,8 +31,8 @@ func (st *stream) listen(s *session) {
 	})
 }
 
-// told takes in what a node tells by itself. first is the session that was made with the
-// stream; another over the same stream may have taken its place.
+// applyTopology applies a pushed update to the stream's current session, which may have replaced
+// first.
 func (c *Client) told(first *session, t *kvdv1.Topology) {
 	defer c.count.topologies.Add(1)
 	s := first
@@ -50,23 +49,22 @@ func (c *Client) told(first *session, t *kvdv1.Topology) {
 	if t.GetMembersVersion() == 0 {
 		return
 	}
-	// Not before the node is known by this session: it would be taken for one that has none,
-	// get another, and this one be nobody's.
+	// Defer the member list until the session is published. Otherwise its node would look new and
+	// get a second session, leaking this one.
 	first.stream.early.Store(t)
 	if first.published.Load() {
 		c.takeEarly(first.stream)
 	}
 }
 
-// takeEarly takes in the members that a node told last.
+// applyPendingMembers applies the stream's deferred member list, if any.
 func (c *Client) takeEarly(st *stream) {
 	if t := st.early.Swap(nil); t != nil {
 		c.takeMembers(t.GetMembers(), t.GetMembersVersion())
 	}
 }
 
-// follow takes the route that the sessions know of, where it is newer than the one in use:
-// no read or write has to fail to find out.
+// advanceRoute switches to the best known route if it is newer than the current one.
 func (c *Client) follow(sh *shard) {
 	for {
 		have, next := sh.route.Load(), c.derive(sh)
@@ -75,27 +73,27 @@ func (c *Client) follow(sh *shard) {
 		}
 		if sh.route.CompareAndSwap(have, next) {
 			sh.hint.Store(0)
-			c.changed.broadcast() // some may be waiting for a leader
+			c.changed.broadcast() // wake calls that are waiting for a leader
 			return
 		}
 	}
 }
 
-// newer tells whether r is of a later term than o, or of a later configuration.
+// newer reports whether r has a later term than o, or the same term and a later configuration.
 func (r *route) newer(o *route) bool {
 	return cmp.Or(cmp.Compare(r.term, o.term), cmp.Compare(r.configID, o.configID)) > 0
 }
 
-// membership is what is known of who the members are.
+// membership tracks the newest member list applied.
 type membership struct {
-	version uint64 // index of group 0 as of which the list was; 0: it never said
-	newest  uint64 // the largest id of a node that was known with such a list
+	version uint64 // meta group log index, or zero if unknown
+	newest  uint64 // highest node ID known at that version
 }
 
-// takeMembers takes in who the members are as of an index of group 0; 0: the node does not
-// say. Then none is forgotten, and none that has left comes back.
+// applyMembers applies a member list unless it is outdated. A list with version zero can only add
+// nodes that have not been seen before.
 func (c *Client) takeMembers(members []*kvdv1.Member, version uint64) {
-	c.membersMu.Lock() // an older list must not be worked in behind a newer one
+	c.membersMu.Lock()
 	defer c.membersMu.Unlock()
 	m := &c.members
 	switch {
@@ -111,7 +109,7 @@ func (c *Client) takeMembers(members []*kvdv1.Member, version uint64) {
 		}
 		c.forgetOthers(members)
 	case m.version != 0:
-		// Ids only rise: who has a larger one came later, the others have left.
+		// Node IDs only increase, so an unknown ID up to m.newest belongs to a removed node.
 		members = slices.DeleteFunc(slices.Clone(members), func(x *kvdv1.Member) bool {
 			return x.GetNodeId() <= m.newest && (*c.nodes.Load())[x.GetNodeId()] == nil
 		})
@@ -119,7 +117,7 @@ func (c *Client) takeMembers(members []*kvdv1.Member, version uint64) {
 	c.addMembers(members)
 }
 
-// forgetOthers ends what there is with nodes that are no members any more.
+// removeNonMembers disconnects from the nodes that are not in members.
 func (c *Client) forgetOthers(members []*kvdv1.Member) {
 	c.mu.Lock()
 	next := make(map[uint64]*node)
@@ -136,7 +134,7 @@ func (c *Client) forgetOthers(members []*kvdv1.Member) {
 	}
 	c.mu.Unlock()
 	for _, n := range gone {
-		c.cfg.Logger.Info("a node has left the cluster", slog.Uint64("node", n.id), slog.String("address", n.addr()))
+		c.cfg.Logger.Info("node removed from cluster", slog.Uint64("node", n.id), slog.String("address", n.addr()))
 		n.leave()
 	}
 }

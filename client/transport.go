@@ -12,29 +12,27 @@ import (
 	"github.com/kvd-io/kvd/rdma/tcp"
 )
 
-// transport is a provider's reading side in this Client. The initiator is made when it
-// is first wanted, and asked for again where there was no device: a host gets devices while
-// its processes run. That one goes and comes back is the initiator's own business.
+// transport wraps an rdma.Provider. It creates the initiator lazily and retries on failure, since a
+// device may appear while the process is running. The initiator itself handles later device resets.
 type transport struct {
 	name     string
 	provider rdma.Provider
 	cfg      rdma.InitiatorConfig
-	plain    bool // what it READs can be read along on a network
-	device   bool // an RDMA device does the READs
+	plain    bool // values cross the network unencrypted
+	device   bool // READs use an RDMA device
 	mu       struct {
 		sync.Mutex
 		closed    bool
-		initiator rdma.Initiator // nil: err says why
+		initiator rdma.Initiator // nil until start succeeds
 		err       error
 		tried     time.Time
 	}
 }
 
-// renewInitiator is how often a provider that did not work is asked again, however many
-// nodes want it.
+// initiatorRetryInterval rate-limits attempts to create an initiator.
 const renewInitiator = 100 * time.Millisecond
 
-// start gives the initiator, which it makes where there is none.
+// start returns the initiator, creating it if necessary.
 func (t *transport) start() (rdma.Initiator, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -54,7 +52,7 @@ func (t *transport) start() (rdma.Initiator, error) {
 	return t.mu.initiator, nil
 }
 
-// close closes the initiator, and so every connection.
+// close closes the initiator and all of its connections.
 func (t *transport) close() error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -65,8 +63,8 @@ func (t *transport) close() error {
 	return t.mu.initiator.Close()
 }
 
-// startTransports looks at the configured providers. None is started yet, but where an
-// RDMA device is required, so that its lack is told at once.
+// initTransports validates the configured providers. They start lazily, except that RequireRDMA
+// checks for a device immediately.
 func (c *Client) startTransports() error {
 	providers := c.cfg.Providers
 	if providers == nil {
@@ -74,7 +72,7 @@ func (c *Client) startTransports() error {
 	}
 	c.via = []string{TransportGRPC}
 	if len(providers) >= maxVia {
-		return fmt.Errorf("%w: %d providers: want at most %d", ErrInvalid, len(providers), maxVia-1)
+		return fmt.Errorf("%w: %d providers exceed the limit of %d", ErrInvalid, len(providers), maxVia-1)
 	}
 	known := c.cfg.Transport == TransportAuto || c.cfg.Transport == TransportGRPC
 	for _, p := range providers {
@@ -87,7 +85,7 @@ func (c *Client) startTransports() error {
 		known = known || c.cfg.Transport == t.name
 	}
 	if !known {
-		return fmt.Errorf("%w: transport %q: want auto, grpc or one of %s", ErrInvalid, c.cfg.Transport, strings.Join(c.via[1:], ", "))
+		return fmt.Errorf("%w: transport %q must be auto, grpc or one of %s", ErrInvalid, c.cfg.Transport, strings.Join(c.via[1:], ", "))
 	}
 	if c.cfg.RequireRDMA {
 		return c.checkDevices()
@@ -95,7 +93,7 @@ func (c *Client) startTransports() error {
 	return nil
 }
 
-// checkDevices fails where no configured transport with an RDMA device works here.
+// checkDevices returns an error unless an enabled transport has a working RDMA device.
 func (c *Client) checkDevices() error {
 	var reasons []string
 	for _, t := range c.transports {
@@ -113,12 +111,12 @@ func (c *Client) checkDevices() error {
 		reasons = append(reasons, t.name+": "+err.Error())
 	}
 	if len(reasons) == 0 {
-		return fmt.Errorf("%w: RDMA is required, but transport %q uses no RDMA device: want auto or verbs", ErrInvalid, c.cfg.Transport)
+		return fmt.Errorf("%w: RDMA is required, but transport %q uses no RDMA device; use auto or verbs", ErrInvalid, c.cfg.Transport)
 	}
 	return fmt.Errorf("%w: %s", ErrNoRDMA, strings.Join(reasons, "; "))
 }
 
-// wants tells whether the configuration lets the transport be used.
+// enabled reports whether the configuration allows the transport.
 func (c *Client) wants(t *transport) bool {
 	if c.cfg.RequireRDMA && !t.device {
 		return false
@@ -128,7 +126,7 @@ func (c *Client) wants(t *transport) bool {
 
 func (c *Client) mayReadPlain() bool { return !c.cfg.RequireTLS || c.cfg.AllowPlaintextReads }
 
-// confidential tells whether READs by the provider are encrypted or never leave the host.
+// confidential reports whether the provider's READs are encrypted or never leave the host.
 func confidential(p rdma.Provider) bool {
 	switch p := p.(type) {
 	case *shm.Provider:
@@ -141,19 +139,18 @@ func confidential(p rdma.Provider) bool {
 	return false
 }
 
-// usesDevice tells whether an RDMA device, or in tests what behaves like one, does the
-// provider's READs.
+// usesDevice reports whether the provider reads through a real or simulated RDMA device.
 func usesDevice(p rdma.Provider) bool { return p.Name() != shmName && p.Name() != tcpName }
 
-// awaitRDMA fails where a node cannot be read by an RDMA device. It waits for each to be
-// tried once. A node that is not there is no reason: it may come back with its device.
+// awaitRDMA waits for the first connection attempt to each node and fails if a reachable node
+// cannot be read through RDMA. Unreachable nodes are ignored.
 func (c *Client) awaitRDMA(ctx context.Context) error {
 	var errs []error
 	for _, n := range c.sortedNodes() {
 		select {
 		case <-n.tried:
 		case <-ctx.Done():
-			return fmt.Errorf("%w: node %d did not answer in time", ErrNoRDMA, n.id)
+			return fmt.Errorf("%w: node %d did not respond in time", ErrNoRDMA, n.id)
 		}
 		if s := n.sess.Load(); s != nil && s.conn == nil {
 			errs = append(errs, fmt.Errorf("node at %s: %s", s.remote.addr, s.note))

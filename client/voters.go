@@ -2,18 +2,17 @@ package client
 
 import "math/bits"
 
-// maxVoters bounds the members of a configuration that reads can be confirmed
-// with, both halves of a joint one together.
+// maxVoters is the largest configuration that supports confirmed reads, counting both halves of a
+// joint configuration.
 const maxVoters = 8
 
-// quorum is the rule of one Raft configuration over numbered voters (bit i: voter
-// i). While the configuration is joint a majority of both halves is needed.
-// Learners have no number.
+// quorum represents a Raft configuration as bitmasks of voters. A joint configuration requires a
+// majority of both halves. Learners are excluded.
 type quorum struct {
-	incoming, outgoing uint8 // outgoing 0: not joint
+	incoming, outgoing uint8 // outgoing is zero unless the configuration is joint
 }
 
-// reached tells whether the voters in set are enough.
+// reached reports whether the voters in set form a quorum.
 func (q quorum) reached(set uint8) bool {
 	return majority(set, q.incoming) && (q.outgoing == 0 || majority(set, q.outgoing))
 }
@@ -22,8 +21,7 @@ func majority(set, half uint8) bool {
 	return 2*bits.OnesCount8(set&half) > bits.OnesCount8(half)
 }
 
-// makeQuorum numbers the voters of both halves. ok is false for a configuration
-// that is empty or too large.
+// makeQuorum assigns a bit to each voter. ok is false if the configuration is empty or too large.
 func makeQuorum(incoming, outgoing []uint64) (ids []uint64, q quorum, ok bool) {
 	number := func(id uint64) int {
 		for i, have := range ids {

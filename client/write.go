@@ -10,9 +10,9 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Put stores a value and returns its version. Errors: ErrConflict (with IfAbsent,
-// IfVersion, or in an immutable namespace), ErrInvalid, ErrExhausted, ErrReadOnly,
-// ErrUnavailable (not applied), ErrOutcomeUnknown (perhaps applied).
+// Put stores a value and returns its version. It returns [ErrConflict] if a precondition fails or
+// an immutable key has a different value. After [ErrOutcomeUnknown] the write may have been
+// applied; after [ErrUnavailable], [ErrExhausted] or [ErrInvalid] it was not.
 func (c *Client) Put(ctx context.Context, key, value []byte, opts ...WriteOption) (version uint64, err error) {
 	o, err := mergeWriteOptions(opts)
 	if err == nil {
@@ -30,16 +30,16 @@ func (c *Client) Put(ctx context.Context, key, value []byte, opts ...WriteOption
 	return w.run(ctx)
 }
 
-// Delete removes a key and returns the version of the removal. Errors as for Put,
-// and ErrNotFound where the key was absent.
+// Delete removes a key and returns the version of the deletion. It returns [ErrNotFound] if the key
+// does not exist, and otherwise the same errors as [Client.Put].
 func (c *Client) Delete(ctx context.Context, key []byte, opts ...WriteOption) (version uint64, err error) {
 	o, err := mergeWriteOptions(opts)
 	switch {
 	case err != nil:
 	case o.ifAbsent:
-		err = fmt.Errorf("%w: IfAbsent makes no sense for a delete", ErrInvalid)
+		err = fmt.Errorf("%w: IfAbsent cannot be used with Delete", ErrInvalid)
 	case o.ttl != 0:
-		err = fmt.Errorf("%w: TTL makes no sense for a delete", ErrInvalid)
+		err = fmt.Errorf("%w: TTL cannot be used with Delete", ErrInvalid)
 	default:
 		err = c.checkKey(key)
 	}
@@ -64,9 +64,9 @@ func mergeWriteOptions(opts []WriteOption) (WriteOption, error) {
 	}
 	switch {
 	case o.ifAbsent && o.ifVersion != 0:
-		return o, fmt.Errorf("%w: IfAbsent and IfVersion contradict each other", ErrInvalid)
+		return o, fmt.Errorf("%w: IfAbsent and IfVersion are mutually exclusive", ErrInvalid)
 	case o.ttl < 0:
-		return o, fmt.Errorf("%w: TTL %v: want more than 0", ErrInvalid, o.ttl)
+		return o, fmt.Errorf("%w: TTL %v must not be negative", ErrInvalid, o.ttl)
 	}
 	return o, nil
 }
@@ -87,12 +87,12 @@ func (c *Client) checkWrite(key, value []byte) error {
 		limit = min(limit, k.maxValue)
 	}
 	if len(value) > limit {
-		return fmt.Errorf("%w: value of %d bytes: want at most %d", ErrInvalid, len(value), limit)
+		return fmt.Errorf("%w: value of %d bytes exceeds the limit of %d", ErrInvalid, len(value), limit)
 	}
 	return nil
 }
 
-// write is one write until its fate is known.
+// writeCall holds the state of one Put or Delete across all of its attempts.
 type write struct {
 	c      *Client
 	op     string
@@ -100,9 +100,9 @@ type write struct {
 	hash   layout.KeyHash
 	opt    WriteOption
 	frame  kvdv1.WriteFrame
-	stamp  **kvdv1.WriterStamp // within frame
+	stamp  **kvdv1.WriterStamp // points into frame
 	sent   int
-	unsure bool // some try may have been applied
+	unsure bool // an earlier attempt may have been applied
 	ticket ticket
 }
 
@@ -112,8 +112,8 @@ func (c *Client) newWrite(op string, key []byte, o WriteOption) *write {
 	return w
 }
 
-// run sends the write until its outcome is known or the deadline passes. Every try
-// carries the same stamp, so that it applies once.
+// run sends the write until its outcome is known or the deadline passes. Retries reuse the sequence
+// number, so the write is applied at most once.
 func (w *write) run(ctx context.Context) (version uint64, err error) {
 	ctx, cancel := w.c.withDeadline(ctx)
 	defer cancel()
@@ -131,9 +131,10 @@ func (w *write) run(ctx context.Context) (version uint64, err error) {
 		case resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED:
 			w.sh.writer.expire(w.ticket.writer)
 			if w.unsure || w.opt.noWriter {
-				// An earlier try may have been applied, and what would tell is forgotten.
+				// An earlier attempt may have been applied, and the shard can no longer deduplicate
+				// it.
 				w.unsure = true
-				return 0, w.fate(fmt.Errorf("%s: the shard has forgotten this writer", w.op))
+				return 0, w.fate(fmt.Errorf("%s: writer registration expired", w.op))
 			}
 			continue
 		}
@@ -141,7 +142,7 @@ func (w *write) run(ctx context.Context) (version uint64, err error) {
 	}
 }
 
-// deliver sends the write with the current ticket until somebody answers.
+// deliver sends the write with the current ticket until the leader responds.
 func (w *write) deliver(ctx context.Context) (resp *kvdv1.WriteResponse, from *node, err error) {
 	call := leaderCall{c: w.c, sh: w.sh, op: w.op}
 	err = call.run(ctx, func(ctx context.Context, n *node, r *remote) error {
@@ -163,13 +164,13 @@ func (w *write) deliver(ctx context.Context) (resp *kvdv1.WriteResponse, from *n
 		if w.opt.noWriter {
 			return fmt.Errorf("%w (%v)", ErrOutcomeUnknown, err)
 		}
-		// The stamp makes it safe to send it again.
+		// Deduplication makes a retry safe.
 		return fmt.Errorf("%w: %v", ErrUnavailable, err)
 	})
 	return resp, from, err
 }
 
-// fate is the error of a write that nobody acknowledged.
+// finalError converts err to ErrOutcomeUnknown if any attempt may have been applied.
 func (w *write) fate(err error) error {
 	if !w.unsure {
 		return err
@@ -184,7 +185,7 @@ func (w *write) fate(err error) error {
 	return fmt.Errorf("%s: %w (%v)", w.op, ErrOutcomeUnknown, err)
 }
 
-// outcome turns the answer into the caller's result and takes in what it reveals.
+// outcome converts the response to a result and updates the session index and location cache.
 func (w *write) outcome(resp *kvdv1.WriteResponse, from *node) (uint64, error) {
 	raise(&w.sh.index, max(resp.GetApplied(), resp.GetVersion()))
 	switch resp.GetOutcome() {
@@ -199,6 +200,6 @@ func (w *write) outcome(resp *kvdv1.WriteResponse, from *node) (uint64, error) {
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND:
 		return 0, fmt.Errorf("%s: %w", w.op, ErrNotFound)
 	default:
-		return 0, fmt.Errorf("%s: %w: outcome %v is not known to this client", w.op, ErrIncompatible, resp.GetOutcome())
+		return 0, fmt.Errorf("%s: %w: unrecognized write outcome %v", w.op, ErrIncompatible, resp.GetOutcome())
 	}
 }

@@ -11,26 +11,25 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// writer is this Client's registration in one shard. It makes a write that is sent
-// several times apply once: the shard remembers the results of the sequences that
-// the writer has not acknowledged.
+// Sequencer numbers a client's writes to one shard. The shard keeps the result of each write until
+// it is acknowledged, so a retry is never applied twice. The zero value is ready to use, and it is
+// safe for concurrent use.
 type writer struct {
 	mu struct {
 		sync.Mutex
-		id   uint64 // 0: none is registered
+		id   uint64 // writer ID, or zero if unregistered
 		next uint64
-		// open are the sequences whose result is still wanted, ascending.
-		// Invariant: all are below next.
+		// open holds the unreleased sequence numbers in ascending order. All are below next.
 		open []uint64
 	}
 }
 
-// ticket is the place of one write in its writer's order.
+// Ticket identifies one write across retries.
 type ticket struct {
 	writer, sequence uint64
 }
 
-// take gives a ticket; ok is false where no writer is registered.
+// Next returns a ticket for a new write. ok is false if no writer is registered.
 func (w *writer) take() (t ticket, ok bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -43,7 +42,8 @@ func (w *writer) take() (t ticket, ok bool) {
 	return t, true
 }
 
-// stamp is what the write is sent with. It acknowledges what is settled by now.
+// Stamp returns the stamp for one attempt. It acknowledges all writes before the oldest unreleased
+// ticket.
 func (w *writer) stamp(t ticket) *kvdv1.WriterStamp {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -54,7 +54,7 @@ func (w *writer) stamp(t ticket) *kvdv1.WriterStamp {
 	return s
 }
 
-// settle gives the ticket back: nobody will ask for its result any more.
+// Release records that the ticket's write will not be retried.
 func (w *writer) settle(t ticket) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -66,7 +66,7 @@ func (w *writer) settle(t ticket) {
 	}
 }
 
-// expire forgets the writer, which the shard does not know any more.
+// Expire clears the registration if it still has the given writer ID.
 func (w *writer) expire(id uint64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -75,7 +75,7 @@ func (w *writer) expire(id uint64) {
 	}
 }
 
-// register takes a new writer in, unless one was registered meanwhile.
+// Register sets the writer ID unless one is already registered.
 func (w *writer) register(id uint64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -85,7 +85,7 @@ func (w *writer) register(id uint64) {
 	}
 }
 
-// takeTicket registers a writer first where there is none.
+// nextTicket returns a ticket for a new write, first registering a writer if necessary.
 func (c *Client) takeTicket(ctx context.Context, sh *shard, op string) (ticket, error) {
 	for {
 		if t, ok := sh.writer.take(); ok {
@@ -102,7 +102,7 @@ func (c *Client) takeTicket(ctx context.Context, sh *shard, op string) (ticket, 
 		case <-ctx.Done():
 			return ticket{}, c.gaveUp(ctx, op, fmt.Sprintf("registering a writer in shard %d", sh.id), nil)
 		case r := <-answer:
-			// The time of the registration may be up while the caller has some left.
+			// If the shared registration timed out before this caller's deadline, try again.
 			end, bounded := ctx.Deadline()
 			late := errors.Is(r.Err, context.DeadlineExceeded) && (!bounded || time.Until(end) > 0)
 			if r.Err != nil && !late {
@@ -112,8 +112,8 @@ func (c *Client) takeTicket(ctx context.Context, sh *shard, op string) (ticket, 
 	}
 }
 
-// openWriter serves every write that waits for a writer, so it has a deadline of its
-// own.
+// openWriter registers a writer. All waiting writes share the call, so it has its own deadline.
+// Retrying is harmless because an unused writer expires.
 func (c *Client) openWriter(sh *shard, op string) error {
 	ctx, cancel := context.WithTimeout(c.life, c.cfg.CallTimeout)
 	defer cancel()
@@ -124,7 +124,7 @@ func (c *Client) openWriter(sh *shard, op string) error {
 			return askAgainIfUnknown(rpcFailed(r.addr, err))
 		}
 		if resp.GetWriterId() == 0 {
-			return fmt.Errorf("%w: node at %s registered a writer without an id", ErrIncompatible, r.addr)
+			return fmt.Errorf("%w: node at %s returned no writer ID", ErrIncompatible, r.addr)
 		}
 		sh.writer.register(resp.GetWriterId())
 		return nil

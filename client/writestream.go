@@ -17,14 +17,14 @@ import (
 )
 
 const (
-	// maxStreamWrites may be under way on one stream; others wait for their turn. Half
-	// of what a node takes, which counts a write a little longer than we do.
+	// maxStreamWrites limits in-flight writes per stream; the rest are queued. It is half the
+	// server's limit because the server releases a write slightly later than the client does.
 	maxStreamWrites = 512
-	// maxDirectBytes of unanswered frames are sent by their callers. gRPC takes 64 KiB
-	// of a stream before it makes a sender wait for the network, and a caller must not
-	// wait there: its context could not call it back.
+	// maxDirectBytes limits the in-flight bytes up to which callers send frames themselves. gRPC
+	// buffers 64 KiB per stream before a send blocks, and a blocked send ignores the caller's
+	// context.
 	maxDirectBytes = 60 << 10
-	// frameOverhead bounds what a frame has beside key and value.
+	// frameOverhead is an upper bound on a frame's size excluding its key and value.
 	frameOverhead = 128
 
 	writeReopenMin = 5 * time.Millisecond
@@ -119,47 +119,47 @@ func (w *writes) gone(s *writeStream, err error, useful bool) {
 	}
 }
 
-// writeStream is one stream of writes to one node.
+// stream is one KV.Write stream.
 type writeStream struct {
 	c      *Client
 	r      *remote
-	opened chan struct{}        // closed when stream is set, or the stream has ended
-	stream kvdv1.KV_WriteClient // nil: it could not be opened
+	opened chan struct{}        // closed once the attempt to open rpc has finished
+	stream kvdv1.KV_WriteClient // nil if opening failed
 	stop   context.CancelFunc
 
 	mu struct {
 		sync.Mutex
 		lastID uint64
-		// sent are the frames without an answer. Those whose caller has left stay, as
-		// they are still under way at the node.
+		// sent holds the frames awaiting a result. Abandoned frames remain because they still count
+		// against the server's limit.
 		sent  map[uint64]sentWrite
-		bytes int // of the frames in sent
-		// queue holds frames that wait to be sent, in order.
+		bytes int // total size of the frames in sent
+		// queue holds unsent frames in order.
 		queue []*streamCall
-		// sending: somebody has the right to send. Invariant: the queue is empty, or
-		// waits for room, or somebody has it.
+		// sending is set while a goroutine has the exclusive right to send. Invariant: if the queue
+		// is not empty, either sending is set or sent is full.
 		sending bool
-		useful  bool  // something was answered
-		err     error // set when the stream has ended: nothing is added any more
-		refused bool  // with err: no frame was read by the node
+		useful  bool  // at least one result was received
+		err     error // set when the stream ends
+		refused bool  // the stream ended before the server accepted it
 	}
 }
 
 type sentWrite struct {
-	call *streamCall // nil: its caller has left
+	call *streamCall // nil if the caller stopped waiting
 	size int
 }
 
-// streamCall is one caller's wait for an answer. Pooled: done is empty between uses.
+// streamCall is a write awaiting its result. It is pooled, so done must be empty between uses.
 type streamCall struct {
 	id      uint64
 	size    int
-	encoded *grpc.PreparedMsg // of a queued frame
+	encoded *grpc.PreparedMsg // set if the frame was queued
 	done    chan streamAnswer // capacity 1
 }
 
 type streamAnswer struct {
-	result *kvdv1.WriteResult // nil: err tells why
+	result *kvdv1.WriteResult // nil if err is set
 	err    error
 }
 
@@ -180,7 +180,7 @@ func (s *writeStream) run() {
 	for {
 		result, err := stream.Recv()
 		if err != nil {
-			header, _ := stream.Header() // reports no errors of its own
+			header, _ := stream.Header() // nil if the server never accepted the stream
 			s.end(err, header == nil)
 			return
 		}
@@ -188,7 +188,7 @@ func (s *writeStream) run() {
 	}
 }
 
-// do sends the frame and waits for its answer.
+// do sends the frame and waits for its result.
 func (s *writeStream) do(ctx context.Context, frame *kvdv1.WriteFrame) (*kvdv1.WriteResponse, error) {
 	select {
 	case <-s.opened:
@@ -220,8 +220,8 @@ func (s *writeStream) do(ctx context.Context, frame *kvdv1.WriteFrame) (*kvdv1.W
 	return s.response(a.result)
 }
 
-// timeoutMs is the time that is left, rounded up: the node need not be done sooner
-// than the caller asks.
+// timeoutMs returns the time until ctx's deadline, rounded up so that the server does not time out
+// first.
 func timeoutMs(ctx context.Context) uint32 {
 	deadline, ok := ctx.Deadline()
 	if !ok {
@@ -232,7 +232,7 @@ func timeoutMs(ctx context.Context) uint32 {
 	return uint32((left + time.Millisecond - 1) / time.Millisecond)
 }
 
-// response is what the single call would have returned.
+// response converts a result to a response or a classified error.
 func (s *writeStream) response(r *kvdv1.WriteResult) (*kvdv1.WriteResponse, error) {
 	if resp := r.GetResponse(); resp != nil {
 		return resp, nil
@@ -250,8 +250,8 @@ func (s *writeStream) response(r *kvdv1.WriteResult) (*kvdv1.WriteResponse, erro
 	return nil, rpcFailed(s.r.addr, st.Err())
 }
 
-// send sends the frame, or queues it where it would have to wait. It fails only
-// where the stream has ended; else the call is answered.
+// send sends the frame, or queues it if sending could block. If it returns nil, a result will be
+// delivered to call.done.
 func (s *writeStream) send(call *streamCall, frame *kvdv1.WriteFrame) error {
 	s.mu.Lock()
 	if s.mu.err != nil {
@@ -272,7 +272,7 @@ func (s *writeStream) send(call *streamCall, frame *kvdv1.WriteFrame) error {
 		return nil
 	}
 	s.mu.Unlock()
-	// Encoded here, so that whoever sends it does not touch what the caller lent.
+	// Encode now, because the caller may reuse the key and value before the frame is sent.
 	call.encoded = new(grpc.PreparedMsg)
 	if err := call.encoded.Encode(s.stream, frame); err != nil {
 		return notSent(rpcFailed(s.r.addr, err))
@@ -295,22 +295,22 @@ func (s *writeStream) sentLocked(call *streamCall) {
 	s.mu.bytes += call.size
 }
 
-// sendOne needs the right to send. Its errors are the stream's end, which run sees.
+// sendOne sends a message. The caller must have set sending. Errors end the stream and are reported
+// by run.
 func (s *writeStream) sendOne(m any) {
 	if err := s.stream.SendMsg(m); err != nil && !errors.Is(err, io.EOF) {
-		s.stop() // the fault is on this side, where run might not see it
+		s.stop() // make sure that run notices a client-side error
 	}
 }
 
-// kickLocked has the queue sent, if it can be and nobody is at it.
+// kickLocked starts draining the queue if there is capacity and no active sender.
 func (s *writeStream) kickLocked() {
 	if !s.mu.sending && len(s.mu.queue) > 0 && s.roomLocked() {
 		s.mu.sending = s.c.tasks.spawn(s.drain)
 	}
 }
 
-// drain has the right to send and sends what is queued; it may have to wait for the
-// network.
+// drain sends queued frames and then clears sending. It may block on flow control.
 func (s *writeStream) drain() {
 	for {
 		s.mu.Lock()
@@ -322,13 +322,13 @@ func (s *writeStream) drain() {
 		call := s.mu.queue[0]
 		s.mu.queue = slices.Delete(s.mu.queue, 0, 1)
 		s.sentLocked(call)
-		encoded := call.encoded // the call is its caller's again once it is answered
+		encoded := call.encoded // call may be reused once the lock is released
 		s.mu.Unlock()
 		s.sendOne(encoded)
 	}
 }
 
-// answer gives a result to its caller, who may have left.
+// deliver passes a result to its caller, if the caller is still waiting.
 func (s *writeStream) answer(r *kvdv1.WriteResult) {
 	s.mu.Lock()
 	w := s.mu.sent[r.GetId()]
@@ -342,7 +342,8 @@ func (s *writeStream) answer(r *kvdv1.WriteResult) {
 	}
 }
 
-// leave ends a caller's wait. Where the answer came just now, that counts.
+// abandon stops waiting for a call. If its result has already arrived, abandon returns that
+// instead.
 func (s *writeStream) leave(call *streamCall, cause error) streamAnswer {
 	err := rpcFailed(s.r.addr, status.FromContextError(cause).Err())
 	s.mu.Lock()
@@ -358,10 +359,10 @@ func (s *writeStream) leave(call *streamCall, cause error) streamAnswer {
 		return streamAnswer{err: notSent(err)}
 	}
 	s.mu.Unlock()
-	return <-call.done // whoever took it out of the books is about to answer
+	return <-call.done // deliver or end removed the call and is about to send its result
 }
 
-// end answers everybody who waits.
+// end fails all pending calls.
 func (s *writeStream) end(err error, refused bool) {
 	s.mu.Lock()
 	s.mu.err, s.mu.refused = err, refused
@@ -381,8 +382,8 @@ func (s *writeStream) end(err error, refused bool) {
 	}
 }
 
-// failureLocked is the fate of a write when the stream has ended: of one that was
-// sent and not answered, or of one that was not sent.
+// failureLocked returns the error for a write that was pending when the stream ended. sent
+// indicates whether its frame had been sent.
 func (s *writeStream) failureLocked(sent bool) error {
 	if s.mu.refused && status.Code(s.mu.err) == codes.Unimplemented {
 		return errNoStream
@@ -390,11 +391,11 @@ func (s *writeStream) failureLocked(sent bool) error {
 	err := rpcFailed(s.r.addr, s.mu.err)
 	switch {
 	case s.mu.refused:
-		// As of a single call: the status is about every frame.
+		// The server rejected the whole stream, so the status applies to every frame.
 	case reasonOf(err) == kvdv1.ErrorDetail_REASON_NOT_READY:
-		// The node's promise: what it did not answer it did not do.
+		// A server that shuts down gracefully first responds to every write that it has started.
 	default:
-		// The status is about some other frame, or about the connection.
+		// The status concerns the connection or another frame, so this write's outcome is unknown.
 		class := ErrUnavailable
 		if s.c.life.Err() != nil {
 			class = context.Canceled

@@ -9,25 +9,25 @@ import (
 )
 
 var (
-	gets          = desc("gets_total", "Gets that were answered, also by not found, by what answered and by level.", "transport", "level")
-	reads         = desc("reads_total", "One-sided READs posted, by what they read: object, bucket (of the index) or record (of control).", "kind")
-	queries       = desc("queries_total", "Look-ups that a node ran in one round trip (tcp only).")
-	confirmations = desc("confirmations_total", "Proofs that a shard's leader still led; each serves one get or more.")
-	confirmed     = desc("confirmed_total", "Gets and absences that relied on a confirmation.")
-	retries       = desc("retries_total", "One-sided attempts that were repeated, by reason.", "reason")
-	fallbacks     = desc("fallbacks_total", "Gets answered over gRPC, by reason.", "reason")
-	pathFallbacks = desc("transport_fallbacks_total", "Nodes that had to be read in a lesser way than by a transport that they serve, by that transport and by reason.", "transport", "reason")
-	hedges        = desc("hedges_total", "Voters asked because another was slow.")
-	cacheHits     = desc("cache_hits_total", "Gets whose key's place was remembered.")
-	cacheMisses   = desc("cache_misses_total", "Gets whose key had to be looked up.")
-	writes        = desc("writes_total", "Writes acknowledged.")
-	writeRetries  = desc("write_retries_total", "Writes sent again.")
-	unknown       = desc("unknown_outcomes_total", "Writes of which it could not be learnt whether they were applied.")
-	topologies    = desc("topologies_total", "Times that a node told of leaders, replicas or members that changed.")
-	peer          = desc("peer_transport", "How a node is read: 1 for its transport.", "node", "address", "transport")
-	connected     = desc("peer_connected", "1 while there is a session with the node.", "node")
+	gets          = desc("gets_total", "Completed gets, including those that found no key, by transport and consistency.", "transport", "level")
+	reads         = desc("reads_total", "One-sided READs posted, by target: object, index bucket or control record.", "kind")
+	queries       = desc("queries_total", "Server-side index lookups (tcp transport only).")
+	confirmations = desc("confirmations_total", "Leadership confirmations; one confirmation can serve several gets.")
+	confirmed     = desc("confirmed_total", "Read attempts that passed leadership confirmation.")
+	retries       = desc("retries_total", "Retried one-sided read attempts, by reason.", "reason")
+	fallbacks     = desc("fallbacks_total", "Gets served over gRPC instead of one-sided reads, by reason.", "reason")
+	pathFallbacks = desc("transport_fallbacks_total", "Times a preferred transport could not be used for a node, by transport and reason.", "transport", "reason")
+	hedges        = desc("hedges_total", "Hedged confirmation reads sent because a voter was slow.")
+	cacheHits     = desc("cache_hits_total", "Location cache hits.")
+	cacheMisses   = desc("cache_misses_total", "Location cache misses.")
+	writes        = desc("writes_total", "Acknowledged writes.")
+	writeRetries  = desc("write_retries_total", "Retried write attempts.")
+	unknown       = desc("unknown_outcomes_total", "Writes that failed with an unknown outcome.")
+	topologies    = desc("topologies_total", "Leader, replica and membership updates received from nodes.")
+	peer          = desc("peer_transport", "Transport used to read from each node; the value is always 1.", "node", "address", "transport")
+	connected     = desc("peer_connected", "Whether the client has an open session with the node.", "node")
 	sessions      = desc("peer_sessions_total", "Sessions opened with the node.", "node")
-	connections   = desc("peer_connections_total", "One-sided connections to the node that came into use.", "node")
+	connections   = desc("peer_connections_total", "One-sided connections established to the node.", "node")
 
 	all = []*prometheus.Desc{
 		gets, reads, queries, confirmations, confirmed, retries, fallbacks, pathFallbacks, hedges, cacheHits, cacheMisses,
@@ -39,8 +39,7 @@ func desc(name, help string, labels ...string) *prometheus.Desc {
 	return prometheus.NewDesc("kvd_client_"+name, help, labels, nil)
 }
 
-// Collector exports c's Stats, read anew at each gathering. It may be gathered from
-// several goroutines, and after c was closed: the counts stay.
+// Collector returns a Prometheus collector for c's Stats. It remains usable after c is closed.
 func Collector(c *client.Client) prometheus.Collector { return collector{c.Stats} }
 
 type collector struct {
@@ -90,7 +89,7 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 		ch <- prometheus.MustNewConstMetric(connected, prometheus.GaugeValue, is, node)
 		count(sessions, p.Sessions, node)
 		count(connections, p.Connections, node)
-		if p.Transport != "" { // else it was never reached
+		if p.Transport != "" { // empty until the first connection attempt finishes
 			ch <- prometheus.MustNewConstMetric(peer, prometheus.GaugeValue, 1, node, p.Address, p.Transport)
 		}
 	}

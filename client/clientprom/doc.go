@@ -1,11 +1,10 @@
-// Package clientprom exports what a client counts to Prometheus. One-sided gets never
-// reach a node's CPU, so the nodes' own metrics can not show them: which transport
-// answers, how often a read had to be repeated or asked for over gRPC, and why, is
-// known to clients alone.
+// Package clientprom exports a client's counters to Prometheus. One-sided reads bypass the server's
+// CPU, so only clients can report their transports, retries and fallbacks.
 //
 //	registry.MustRegister(clientprom.Collector(c))
 //
-// A program with several clients tells them apart by a label of its own:
+// To register several clients, give each a distinguishing label:
 //
-//	prometheus.WrapRegistererWith(prometheus.Labels{"namespace": "train"}, registry).MustRegister(clientprom.Collector(c))
+//	labels := prometheus.Labels{"namespace": "train"}
+//	prometheus.WrapRegistererWith(labels, registry).MustRegister(clientprom.Collector(c))
 package clientprom
