@@ -34,7 +34,7 @@ func (s *kvdSystem) name() string { return "kvd" }
 
 func (s *kvdSystem) start(ctx context.Context, dir string, w workload) (err error) {
 	s.size, s.op = w.size, w.op
-	level, err := client.ParseLevel(s.opt.level)
+	level, err := client.ParseConsistency(s.opt.level)
 	if err != nil {
 		return err
 	}
@@ -53,7 +53,7 @@ func (s *kvdSystem) start(ctx context.Context, dir string, w workload) (err erro
 	if err != nil {
 		return err
 	}
-	s.client, err = client.Dial(startCtx, client.Config{Endpoints: s.cluster.Endpoints(), Transport: s.opt.transport, Level: level})
+	s.client, err = client.Dial(startCtx, client.Config{Endpoints: s.cluster.Endpoints(), Transport: s.opt.transport, Consistency: level})
 	if err != nil {
 		return err
 	}
@@ -106,8 +106,8 @@ func (s *kvdSystem) describe() description {
 		},
 	}
 	if s.op == opGet {
-		level, _ := client.ParseLevel(s.opt.level) // parsed at start already
-		if level == client.LevelDefault {
+		level, _ := client.ParseConsistency(s.opt.level) // parsed at start already
+		if level == client.DefaultConsistency {
 			level = client.Linearizable
 		}
 		d.Settings["reads"] = level.String()
@@ -141,7 +141,7 @@ func (s *kvdSystem) notes() []string {
 		per(st.ObjectReads), per(st.BucketReads), per(st.RecordReads), per(st.Queries), per(st.Confirmations))}
 	var via []string
 	for _, g := range st.Gets {
-		via = append(via, fmt.Sprintf("%d %s over %s", g.Count, g.Level, g.Via))
+		via = append(via, fmt.Sprintf("%d %s over %s", g.Count, g.Consistency, g.Transport))
 	}
 	for reason, n := range st.Fallbacks {
 		via = append(via, fmt.Sprintf("%d fell back to gRPC: %s", n, reason))

@@ -175,7 +175,7 @@ func sdkNote(sdks []*client.Client) string {
 	again := map[string]uint64{}
 	for _, c := range sdks {
 		s := c.Stats()
-		writeRetries, told = writeRetries+s.WriteRetries, told+s.Topologies
+		writeRetries, told = writeRetries+s.WriteRetries, told+s.TopologyUpdates
 		for why, n := range s.Retries {
 			again["reads tried again, "+why] += n
 		}

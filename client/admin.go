@@ -19,11 +19,11 @@ type Admin struct {
 	cfg  Config
 	pool *pool
 	// known gives addresses beyond the endpoints; may be nil.
-	known   func() []string
-	leaders shardLeaders
-	onWait  func(Waiting) // may be nil
-	fullFor time.Duration // defaultReadOnlyTimeout, except in tests
-	mu      struct {
+	known           func() []string
+	leaders         shardLeaders
+	onWait          func(WaitInfo) // may be nil
+	readOnlyTimeout time.Duration  // defaultReadOnlyTimeout, except in tests
+	mu              struct {
 		sync.Mutex
 		members map[uint64]string // addresses by node ID
 		cluster string            // that the endpoints agreed on; "": not asked yet
@@ -57,7 +57,7 @@ func DialAdmin(cfg Config) (*Admin, error) {
 }
 
 func newAdmin(cfg Config, p *pool, known func() []string) *Admin {
-	a := &Admin{cfg: cfg, pool: p, known: known, fullFor: fullFor}
+	a := &Admin{cfg: cfg, pool: p, known: known, readOnlyTimeout: defaultReadOnlyTimeout}
 	a.mu.members = make(map[uint64]string)
 	return a
 }
@@ -104,20 +104,20 @@ func (a *Admin) Status(ctx context.Context) ([]NodeStatus, error) {
 	defer cancel()
 	byAddr := make(map[string]NodeStatus)
 	for {
-		var ask []string
+		var pending []string
 		for _, addr := range a.addresses() {
 			if _, done := byAddr[addr]; !done {
-				ask = append(ask, addr)
+				pending = append(pending, addr)
 			}
 		}
-		if len(ask) == 0 {
+		if len(pending) == 0 {
 			break
 		}
-		for _, s := range a.askStatus(ctx, ask) {
+		for _, s := range a.fetchStatuses(ctx, pending) {
 			byAddr[s.Address] = s
 		}
 	}
-	want, err := a.oneCluster(byAddr)
+	want, err := a.checkEndpoints(byAddr)
 	if err != nil {
 		return nil, err
 	}
@@ -133,7 +133,7 @@ func (a *Admin) Status(ctx context.Context) ([]NodeStatus, error) {
 
 // checkEndpoints verifies that all responding endpoints belong to the expected cluster. It returns
 // the cluster ID, or "" if that is still unknown.
-func (a *Admin) oneCluster(byAddr map[string]NodeStatus) (id string, err error) {
+func (a *Admin) checkEndpoints(byAddr map[string]NodeStatus) (id string, err error) {
 	ids := &identities{}
 	ids.mu.of = map[string]string{}
 	id = a.want()
@@ -158,21 +158,21 @@ func isOfAnother(addr, id, want string) error {
 }
 
 // fetchStatuses fetches the status of each address concurrently.
-func (a *Admin) askStatus(ctx context.Context, addrs []string) []NodeStatus {
-	answers := make([]NodeStatus, len(addrs))
+func (a *Admin) fetchStatuses(ctx context.Context, addrs []string) []NodeStatus {
+	responses := make([]NodeStatus, len(addrs))
 	var wg sync.WaitGroup
 	for i, addr := range addrs {
 		wg.Go(func() {
-			answers[i] = NodeStatus{Address: addr}
-			answers[i].Status, answers[i].Err = a.statusOf(ctx, addr)
-			answers[i].NodeID = answers[i].Status.GetNodeId()
+			responses[i] = NodeStatus{Address: addr}
+			responses[i].Status, responses[i].Err = a.fetchStatus(ctx, addr)
+			responses[i].NodeID = responses[i].Status.GetNodeId()
 		})
 	}
 	wg.Wait()
-	return answers
+	return responses
 }
 
-func (a *Admin) statusOf(ctx context.Context, addr string) (*kvdv1.StatusResponse, error) {
+func (a *Admin) fetchStatus(ctx context.Context, addr string) (*kvdv1.StatusResponse, error) {
 	r, err := a.pool.get(addr)
 	if err != nil {
 		return nil, err
@@ -209,13 +209,13 @@ func (a *Admin) mergeStatus(byAddr map[string]NodeStatus) ([]NodeStatus, error) 
 		idOf[addr] = id
 	}
 	a.mu.Unlock()
-	answered := make(map[uint64]bool)
+	responded := make(map[uint64]bool)
 	var list []NodeStatus
 	var failures []error
 	for _, addr := range a.addresses() {
 		s, ok := byAddr[addr]
-		if ok && s.Err == nil && !answered[s.NodeID] {
-			answered[s.NodeID] = true
+		if ok && s.Err == nil && !responded[s.NodeID] {
+			responded[s.NodeID] = true
 			list = append(list, s)
 		}
 	}
@@ -225,26 +225,26 @@ func (a *Admin) mergeStatus(byAddr map[string]NodeStatus) ([]NodeStatus, error) 
 			continue
 		}
 		s.NodeID = idOf[addr]
-		if s.NodeID == 0 || !answered[s.NodeID] {
+		if s.NodeID == 0 || !responded[s.NodeID] {
 			list = append(list, s)
 			failures = append(failures, s.Err)
 		}
 	}
 	slices.SortStableFunc(list, func(x, y NodeStatus) int { return cmp.Compare(x.NodeID-1, y.NodeID-1) })
-	if len(answered) == 0 {
+	if len(responded) == 0 {
 		return list, dialFailed(failures)
 	}
 	return list, nil
 }
 
 // callMeta calls callAnyNode for a request served by the meta group leader.
-func (a *Admin) anywhere(ctx context.Context, op string, f func(ctx context.Context, r *remote) error) error {
-	return a.anywhereFor(ctx, op, 0, f)
+func (a *Admin) callMeta(ctx context.Context, op string, f func(ctx context.Context, r *remote) error) error {
+	return a.callAnyNode(ctx, op, 0, f)
 }
 
 // callAnyNode tries f on each node in turn, following hints to the shard's leader, until it
 // succeeds, fails permanently or ctx is done. It does not retry an ErrOutcomeUnknown.
-func (a *Admin) anywhereFor(ctx context.Context, op string, shard uint32, f func(ctx context.Context, r *remote) error) error {
+func (a *Admin) callAnyNode(ctx context.Context, op string, shard uint32, f func(ctx context.Context, r *remote) error) error {
 	pause, began := a.cfg.RetryMin, time.Now()
 	last := make(map[string]error) // by address; attempts cut short by ctx do not overwrite
 	var hinted string
@@ -256,7 +256,7 @@ func (a *Admin) anywhereFor(ctx context.Context, op string, shard uint32, f func
 			hinted = ""
 		}
 		for _, addr := range addrs {
-			err := a.atDecider(ctx, addr, shard, f)
+			err := a.callAndDiagnose(ctx, addr, shard, f)
 			if err == nil {
 				return nil
 			}
@@ -275,15 +275,15 @@ func (a *Admin) anywhereFor(ctx context.Context, op string, shard uint32, f func
 			}
 			if a.onWait != nil && errors.Is(err, ErrNoLeader) {
 				end, _ := ctx.Deadline()
-				a.onWait(Waiting{Op: op, Shard: shard, For: time.Since(began), Left: time.Until(end), Err: err})
+				a.onWait(WaitInfo{Op: op, Shard: shard, Elapsed: time.Since(began), Remaining: time.Until(end), Err: err})
 			}
 			if hinted != "" {
 				break
 			}
 		}
-		hopeless := !slices.ContainsFunc(failures, func(err error) bool { return !errors.Is(err, ErrIncompatible) })
-		if ctx.Err() != nil || hopeless || !sleep(ctx, pause) {
-			return fmt.Errorf("%s: %w", op, adminGaveUp(ctx, inOrder(a.addresses(), last)))
+		allIncompatible := !slices.ContainsFunc(failures, func(err error) bool { return !errors.Is(err, ErrIncompatible) })
+		if ctx.Err() != nil || allIncompatible || !sleep(ctx, pause) {
+			return fmt.Errorf("%s: %w", op, retriesExhausted(ctx, sortFailures(a.addresses(), last)))
 		}
 		pause = min(2*pause, a.cfg.RetryMax)
 	}
@@ -291,7 +291,7 @@ func (a *Admin) anywhereFor(ctx context.Context, op string, shard uint32, f func
 
 // sortFailures returns the errors in address order, except that ErrNoLeader errors come first
 // because they are the likely root cause.
-func inOrder(addrs []string, last map[string]error) []error {
+func sortFailures(addrs []string, last map[string]error) []error {
 	var missing, others []error
 	for _, addr := range addrs {
 		switch err := last[addr]; {
@@ -305,7 +305,7 @@ func inOrder(addrs []string, last map[string]error) []error {
 	return slices.Concat(missing, others)
 }
 
-func adminGaveUp(ctx context.Context, failures []error) error {
+func retriesExhausted(ctx context.Context, failures []error) error {
 	if errors.Is(ctx.Err(), context.Canceled) {
 		return context.Canceled
 	}
@@ -317,12 +317,12 @@ func adminGaveUp(ctx context.Context, failures []error) error {
 	return &rpcError{class: class, text: strings.TrimPrefix(err.Error(), "no endpoint accepted a session: ")}
 }
 
-func (a *Admin) at(ctx context.Context, addr string, f func(ctx context.Context, r *remote) error) error {
-	return a.atFor(ctx, addr, a.cfg.ConnectTimeout, f)
+func (a *Admin) call(ctx context.Context, addr string, f func(ctx context.Context, r *remote) error) error {
+	return a.callWithTimeout(ctx, addr, a.cfg.ConnectTimeout, f)
 }
 
 // callWithTimeout makes one attempt of f at addr, first binding the Client to a cluster if needed.
-func (a *Admin) atFor(ctx context.Context, addr string, limit time.Duration, f func(ctx context.Context, r *remote) error) error {
+func (a *Admin) callWithTimeout(ctx context.Context, addr string, limit time.Duration, f func(ctx context.Context, r *remote) error) error {
 	r, err := a.pool.get(addr)
 	if err != nil {
 		return err
@@ -333,7 +333,7 @@ func (a *Admin) atFor(ctx context.Context, addr string, limit time.Duration, f f
 		return err
 	}
 	if a.want() != "" {
-		if _, err := a.statusOf(ctx, addr); err != nil {
+		if _, err := a.fetchStatus(ctx, addr); err != nil {
 			return err
 		}
 	}
@@ -350,7 +350,7 @@ func (a *Admin) addressOf(ctx context.Context, id uint64, via string) string {
 		if addr != "" {
 			return addr
 		}
-		if _, err := a.statusOf(ctx, via); err != nil {
+		if _, err := a.fetchStatus(ctx, via); err != nil {
 			return ""
 		}
 	}
@@ -365,9 +365,9 @@ func (a *Admin) CreateNamespace(ctx context.Context, spec NamespaceSpec) (Namesp
 	}
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
-	unsure := false
-	var made *kvdv1.NamespaceInfo
-	err := a.anywhere(ctx, "create namespace", func(ctx context.Context, r *remote) error {
+	ambiguous := false
+	var created *kvdv1.NamespaceInfo
+	err := a.callMeta(ctx, "create namespace", func(ctx context.Context, r *remote) error {
 		resp, err := r.cluster.CreateNamespace(ctx, &kvdv1.CreateNamespaceRequest{
 			Name: spec.Name, Immutable: spec.Immutable, TwoSidedOnly: spec.TwoSidedOnly,
 			DefaultTtlMs: uint64(spec.DefaultTTL / time.Millisecond), QuotaBytes: spec.QuotaBytes,
@@ -375,18 +375,18 @@ func (a *Admin) CreateNamespace(ctx context.Context, spec NamespaceSpec) (Namesp
 		})
 		if err != nil {
 			err = rpcFailed(r.addr, err)
-			unsure = unsure || mayHaveApplied(err)
+			ambiguous = ambiguous || mayHaveApplied(err)
 			return askAgainIfUnknown(err)
 		}
-		made = resp.GetNamespace()
+		created = resp.GetNamespace()
 		return nil
 	})
 	switch {
 	case err == nil:
-		return decodeNamespace(made), nil
-	case unsure && errors.Is(err, ErrAlreadyExists):
-		return a.ownNamespace(ctx, spec, err)
-	case unsure:
+		return decodeNamespace(created), nil
+	case ambiguous && errors.Is(err, ErrAlreadyExists):
+		return a.matchExistingNamespace(ctx, spec, err)
+	case ambiguous:
 		return Namespace{}, fmt.Errorf("create namespace: %w (%v)", ErrOutcomeUnknown, err)
 	}
 	return Namespace{}, err
@@ -394,7 +394,7 @@ func (a *Admin) CreateNamespace(ctx context.Context, spec NamespaceSpec) (Namesp
 
 // matchExistingNamespace returns the existing namespace if it matches spec, on the assumption that
 // an earlier attempt created it and lost the response. Otherwise it returns exists.
-func (a *Admin) ownNamespace(ctx context.Context, spec NamespaceSpec, exists error) (Namespace, error) {
+func (a *Admin) matchExistingNamespace(ctx context.Context, spec NamespaceSpec, exists error) (Namespace, error) {
 	all, err := a.Namespaces(ctx)
 	if err != nil {
 		return Namespace{}, err
@@ -414,7 +414,7 @@ func (a *Admin) Namespaces(ctx context.Context) ([]Namespace, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
 	var list []Namespace
-	err := a.anywhere(ctx, "list namespaces", func(ctx context.Context, r *remote) error {
+	err := a.callMeta(ctx, "list namespaces", func(ctx context.Context, r *remote) error {
 		resp, err := r.cluster.ListNamespaces(ctx, &kvdv1.ListNamespacesRequest{})
 		if err != nil {
 			return rpcFailed(r.addr, err)
@@ -437,11 +437,11 @@ func decodeNamespace(n *kvdv1.NamespaceInfo) Namespace {
 	}
 	switch n.GetDefaultConsistency() {
 	case kvdv1.Consistency_CONSISTENCY_SESSION:
-		ns.DefaultLevel = Session
+		ns.DefaultConsistency = Session
 	case kvdv1.Consistency_CONSISTENCY_STALE:
-		ns.DefaultLevel = Stale
+		ns.DefaultConsistency = Stale
 	default:
-		ns.DefaultLevel = Linearizable
+		ns.DefaultConsistency = Linearizable
 	}
 	return ns
 }
@@ -452,19 +452,19 @@ func decodeNamespace(n *kvdv1.NamespaceInfo) Namespace {
 func (a *Admin) TransferLeader(ctx context.Context, shard uint32, toNode uint64) error {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
-	var said error // the leader's latest reason for not transferring
-	err := a.anywhereFor(ctx, "transfer leader", shard, func(ctx context.Context, r *remote) error {
+	var notReady error // the leader's latest reason for not transferring
+	err := a.callAnyNode(ctx, "transfer leader", shard, func(ctx context.Context, r *remote) error {
 		_, err := r.cluster.TransferLeader(ctx, &kvdv1.TransferLeaderRequest{Shard: shard, ToNode: toNode})
 		err = rpcFailed(r.addr, err)
 		if reasonOf(err) == kvdv1.ErrorDetail_REASON_NOT_READY {
-			said = err
+			notReady = err
 		}
 		return err
 	})
-	if errors.Is(err, ErrUnavailable) && said != nil {
-		return fmt.Errorf("transfer leader: %w", said)
+	if errors.Is(err, ErrUnavailable) && notReady != nil {
+		return fmt.Errorf("transfer leader: %w", notReady)
 	}
-	return refusedNow(err)
+	return asConflict(err)
 }
 
 // admin uses the Client's connections.

@@ -30,6 +30,6 @@ func (p *pauses) next() time.Duration {
 // reset begins anew.
 func (p *pauses) reset() { p.grow.Reset() }
 
-func (c *Client) newBackOff(shard uint32) *pauses {
+func (c *Client) newBackoff(shard uint32) *pauses {
 	return c.cfg.newPauses(uint64(shard), c.cfg.RetryMin, c.cfg.RetryMax, 0.5)
 }

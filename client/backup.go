@@ -14,24 +14,24 @@ import (
 
 // ErrExportLost means that the node serving an export has discarded it or is unreachable. The
 // caller must open a new export and start over. It wraps [client.ErrUnavailable].
-var ErrExportGone = fmt.Errorf("export lost: %w", ErrUnavailable)
+var ErrExportLost = fmt.Errorf("export lost: %w", ErrUnavailable)
 
 const (
 	// pageTimeout bounds an RPC that carries a page of data, and rpcTimeout any other backup RPC.
-	pageStep  = 15 * time.Second
-	smallStep = 5 * time.Second
+	pageTimeout = 15 * time.Second
+	rpcTimeout  = 5 * time.Second
 	// defaultReadOnlyTimeout is how long to retry a leader whose disk is full. It is enough time
 	// for the cluster to move leadership to a node with free space.
-	fullFor = 10 * time.Second
+	defaultReadOnlyTimeout = 10 * time.Second
 	// exportLostTimeout is how long an export's node may be unreachable before Next gives up.
-	lostAfter = 10 * time.Second
+	exportLostTimeout = 10 * time.Second
 )
 
 // BackupCluster returns a linearizable copy of the cluster's metadata, including its namespaces and
 // token hashes.
 func (a *Admin) BackupCluster(ctx context.Context) (*kvdv1.BackupCluster, error) {
 	var resp *kvdv1.OpenExportResponse
-	err := a.atLeader(ctx, "read cluster metadata", 0, smallStep, func(ctx context.Context, r *remote) (err error) {
+	err := a.callLeader(ctx, "read cluster metadata", 0, rpcTimeout, func(ctx context.Context, r *remote) (err error) {
 		resp, err = kvdv1.NewBackupClient(r.cc).OpenExport(ctx, &kvdv1.OpenExportRequest{})
 		return rpcFailed(r.addr, err)
 	})
@@ -54,7 +54,7 @@ type Export struct {
 // the leader has too many open exports, OpenExport waits for one to close.
 func (a *Admin) OpenExport(ctx context.Context, shard uint32) (*Export, error) {
 	e := &Export{a: a}
-	err := a.atLeader(ctx, fmt.Sprintf("export shard %d", shard), shard, smallStep, func(ctx context.Context, r *remote) error {
+	err := a.callLeader(ctx, fmt.Sprintf("export shard %d", shard), shard, rpcTimeout, func(ctx context.Context, r *remote) error {
 		resp, err := kvdv1.NewBackupClient(r.cc).OpenExport(ctx, &kvdv1.OpenExportRequest{Shard: shard})
 		e.Shard, e.addr, e.id = resp.GetShard(), r.addr, resp.GetExportId()
 		return rpcFailed(r.addr, err)
@@ -69,12 +69,12 @@ func (e *Export) Next(ctx context.Context) ([]*kvdv1.BackupItem, error) {
 	if err != nil {
 		return nil, err
 	}
-	pauses := e.a.cfg.newPauses(e.id, e.a.cfg.RetryMin, e.a.cfg.RetryMax, 0.5)
+	backoff := e.a.cfg.newPauses(e.id, e.a.cfg.RetryMin, e.a.cfg.RetryMax, 0.5)
 	// CallTimeout applies to each page rather than to the whole export.
 	step := e.a.cfg.CallTimeout
-	lost := min(lostAfter, step)
+	lost := min(exportLostTimeout, step)
 	for began := time.Now(); ; {
-		call, cancel := context.WithTimeout(ctx, min(pageStep, step))
+		call, cancel := context.WithTimeout(ctx, min(pageTimeout, step))
 		resp, err := kvdv1.NewBackupClient(r.cc).ReadExport(call, &kvdv1.ReadExportRequest{ExportId: e.id, AfterNamespace: e.ns, AfterKey: e.key})
 		cancel()
 		if err == nil {
@@ -89,11 +89,11 @@ func (e *Export) Next(ctx context.Context) ([]*kvdv1.BackupItem, error) {
 		case ctx.Err() != nil:
 			return nil, ctx.Err()
 		case reasonOf(err) == kvdv1.ErrorDetail_REASON_SESSION_CLOSED || errors.Is(err, ErrUnavailable) && time.Since(began) > lost:
-			return nil, fmt.Errorf("shard %d: %w (%v)", e.Shard.GetShard(), ErrExportGone, err)
+			return nil, fmt.Errorf("shard %d: %w (%v)", e.Shard.GetShard(), ErrExportLost, err)
 		case !errors.Is(err, ErrUnavailable):
 			return nil, fmt.Errorf("export shard %d: %w", e.Shard.GetShard(), err)
 		}
-		sleep(ctx, max(pauses.next(), retryAfter(err)))
+		sleep(ctx, max(backoff.next(), retryAfter(err)))
 	}
 }
 
@@ -143,7 +143,7 @@ func (m *Importer) Keys(ctx context.Context, all bool) (keys uint64, err error) 
 // is idempotent.
 func (m *Importer) Prepare(ctx context.Context, namespaces []*kvdv1.NamespaceInfo, tokens []*kvdv1.TokenRecord) (map[string]uint32, error) {
 	var resp *kvdv1.ImportClusterResponse
-	err := m.a.atLeader(ctx, "import namespaces and tokens", 0, pageStep, func(ctx context.Context, r *remote) (err error) {
+	err := m.a.callLeader(ctx, "import namespaces and tokens", 0, pageTimeout, func(ctx context.Context, r *remote) (err error) {
 		resp, err = kvdv1.NewBackupClient(r.cc).ImportCluster(ctx, &kvdv1.ImportClusterRequest{Namespaces: namespaces, Tokens: tokens})
 		return rpcFailed(r.addr, err)
 	})
@@ -168,7 +168,7 @@ func (m *Importer) Split(items []*kvdv1.BackupItem) map[uint32][]*kvdv1.BackupIt
 // retry; keys that were already imported are counted as identical.
 func (m *Importer) Import(ctx context.Context, shard uint32, items []*kvdv1.BackupItem) (*kvdv1.ImportResponse, error) {
 	var resp *kvdv1.ImportResponse
-	err := m.a.atLeader(ctx, fmt.Sprintf("restore into shard %d", shard), shard, pageStep, func(ctx context.Context, r *remote) (err error) {
+	err := m.a.callLeader(ctx, fmt.Sprintf("restore into shard %d", shard), shard, pageTimeout, func(ctx context.Context, r *remote) (err error) {
 		resp, err = kvdv1.NewBackupClient(r.cc).Import(ctx, &kvdv1.ImportRequest{Items: items})
 		return rpcFailed(r.addr, err)
 	})
@@ -197,30 +197,30 @@ func (l *shardLeaders) set(shard uint32, addr string) {
 }
 
 // WaitInfo describes an operation that is about to be retried. See [Client.OnWait].
-type Waiting struct {
-	Op    string        // name of the operation
-	Shard uint32        // shard whose leader is needed; 0 is the meta group
-	For   time.Duration // time since the operation started
-	Left  time.Duration // time until it gives up
-	Err   error         // error from the latest attempt
+type WaitInfo struct {
+	Op        string        // name of the operation
+	Shard     uint32        // shard whose leader is needed; 0 is the meta group
+	Elapsed   time.Duration // time since the operation started
+	Remaining time.Duration // time until it gives up
+	Err       error         // error from the latest attempt
 }
 
 // OnWait registers f to be called before a backup or restore step is retried, and before any other
 // operation is retried for lack of a leader. It must be called before the Client is used. f may be
 // called concurrently and several times per second, and must not block.
-func (a *Admin) OnWait(f func(Waiting)) { a.onWait = f }
+func (a *Admin) OnWait(f func(WaitInfo)) { a.onWait = f }
 
 // callLeader retries f on the shard's leader until it succeeds, fails permanently or ctx is done.
 // Each attempt is bounded by limit. f must be idempotent because it is retried even if its outcome
 // is unknown.
-func (a *Admin) atLeader(ctx context.Context, op string, shard uint32, limit time.Duration, f func(ctx context.Context, r *remote) error) error {
+func (a *Admin) callLeader(ctx context.Context, op string, shard uint32, limit time.Duration, f func(ctx context.Context, r *remote) error) error {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
-	pauses := a.cfg.newPauses(uint64(shard), a.cfg.RetryMin, a.cfg.RetryMax, 0.5)
+	backoff := a.cfg.newPauses(uint64(shard), a.cfg.RetryMin, a.cfg.RetryMax, 0.5)
 	next := a.leaders.get(shard)
 	began := time.Now()
-	var whileFull error
-	var full time.Time // start of the current run of ErrReadOnly responses
+	var readOnlyErr error
+	var readOnlySince time.Time // start of the current run of ErrReadOnly responses
 	var last []error
 	for tries := 0; ; tries++ {
 		addrs := a.addresses()
@@ -228,7 +228,7 @@ func (a *Admin) atLeader(ctx context.Context, op string, shard uint32, limit tim
 		if addr == "" {
 			addr = addrs[tries%len(addrs)]
 		}
-		err := a.atFor(ctx, addr, limit, f)
+		err := a.callWithTimeout(ctx, addr, limit, f)
 		if err == nil {
 			a.leaders.set(shard, addr)
 			return nil
@@ -244,7 +244,7 @@ func (a *Admin) atLeader(ctx context.Context, op string, shard uint32, limit tim
 		if id := leaderHint(err); id != 0 && tries%3 != 2 {
 			if hinted := a.addressOf(ctx, id, addr); hinted != "" && hinted != addr {
 				next = hinted
-				if full = (time.Time{}); ctx.Err() == nil {
+				if readOnlySince = (time.Time{}); ctx.Err() == nil {
 					continue
 				}
 			}
@@ -253,26 +253,26 @@ func (a *Admin) atLeader(ctx context.Context, op string, shard uint32, limit tim
 			next = addr // only the leader returns these errors
 		}
 		switch {
-		case ctx.Err() != nil && !full.IsZero():
+		case ctx.Err() != nil && !readOnlySince.IsZero():
 			// Report the full disk rather than the timeout that it caused.
-			return fmt.Errorf("%s: %w", op, whileFull)
+			return fmt.Errorf("%s: %w", op, readOnlyErr)
 		case !errors.Is(err, ErrReadOnly):
-			full, whileFull = time.Time{}, nil
-		case full.IsZero():
-			full, whileFull = time.Now(), err
-		case time.Since(full) >= a.fullFor:
+			readOnlySince, readOnlyErr = time.Time{}, nil
+		case readOnlySince.IsZero():
+			readOnlySince, readOnlyErr = time.Now(), err
+		case time.Since(readOnlySince) >= a.readOnlyTimeout:
 			return fmt.Errorf("%s: %w", op, err)
 		}
 		if a.onWait != nil && ctx.Err() == nil {
 			end, _ := ctx.Deadline()
-			if give := full.Add(a.fullFor); !full.IsZero() && give.Before(end) {
-				end = give
+			if giveUpAt := readOnlySince.Add(a.readOnlyTimeout); !readOnlySince.IsZero() && giveUpAt.Before(end) {
+				end = giveUpAt
 			}
-			a.onWait(Waiting{Op: op, Shard: shard, For: time.Since(began), Left: time.Until(end), Err: err})
+			a.onWait(WaitInfo{Op: op, Shard: shard, Elapsed: time.Since(began), Remaining: time.Until(end), Err: err})
 		}
-		hopeless := len(last) >= len(addrs) && !slices.ContainsFunc(last, func(err error) bool { return !errors.Is(err, ErrIncompatible) })
-		if ctx.Err() != nil || hopeless || !sleep(ctx, max(pauses.next(), retryAfter(err))) {
-			return fmt.Errorf("%s: %w", op, adminGaveUp(ctx, last))
+		allIncompatible := len(last) >= len(addrs) && !slices.ContainsFunc(last, func(err error) bool { return !errors.Is(err, ErrIncompatible) })
+		if ctx.Err() != nil || allIncompatible || !sleep(ctx, max(backoff.next(), retryAfter(err))) {
+			return fmt.Errorf("%s: %w", op, retriesExhausted(ctx, last))
 		}
 	}
 }

@@ -20,18 +20,18 @@ import (
 // A Buffer belongs to one Client and serves one get at a time. A concurrent get fails with
 // [ErrInvalid].
 type Buffer struct {
-	c     *Client
-	mem   []byte
-	size  int
-	by    string // transport that the memory is registered with, if any
-	unmap func() error
-	state atomic.Uint32
+	c          *Client
+	mem        []byte
+	size       int
+	registered string // transport that the memory is registered with, if any
+	unmap      func() error
+	state      atomic.Uint32
 }
 
 // States of a Buffer.
 const (
 	bufferIdle    uint32 = iota
-	bufferGetting        // in use by a get
+	bufferBusy           // in use by a get
 	bufferLent           // an abandoned READ may still write to it
 	bufferDropped        // freed while lent; unmapped when the READ completes
 	bufferFreed
@@ -39,13 +39,13 @@ const (
 
 // valueOffset is the page-aligned offset of the value within a Buffer. It leaves space for a query
 // response header, an object header and the longest key.
-const valueAt = 8192
+const valueOffset = 8192
 
-var _ [valueAt - layout.AnswerHeaderSize - layout.HeaderSize - layout.MaxKeySize]struct{}
+var _ [valueOffset - layout.AnswerHeaderSize - layout.HeaderSize - layout.MaxKeySize]struct{}
 
 // maxQueryResponse limits a query response to a size that arrives within attemptTimeout even at
 // minBandwidth.
-const answerMost = 1 << 20
+const maxQueryResponse = 1 << 20
 
 // AllocBuffer allocates a Buffer for values of up to n bytes. The memory is registered with the
 // first configured transport that uses an RDMA device, if any. The caller must call [Buffer.Free];
@@ -57,7 +57,7 @@ func (c *Client) AllocBuffer(n int) (*Buffer, error) {
 	if limit := layout.MaxObjectSize - layout.HeaderSize - 1; n < 1 || n > limit {
 		return nil, fmt.Errorf("%w: buffer size %d must be between 1 and %d bytes", ErrInvalid, n, limit)
 	}
-	if c.life.Err() != nil {
+	if c.ctx.Err() != nil {
 		return nil, ErrClosed
 	}
 	b := &Buffer{c: c, size: n}
@@ -65,9 +65,9 @@ func (c *Client) AllocBuffer(n int) (*Buffer, error) {
 	if k := layout.ClassFor(min(layout.ObjectSize(layout.MaxKeySize, n), layout.MaxObjectSize)); k != 0 {
 		largest = layout.ClassSize(k)
 	}
-	need := valueAt + largest
+	need := valueOffset + largest
 	for _, t := range c.transports {
-		if !c.wants(t) || t.plain && !c.mayReadPlain() {
+		if !c.enabled(t) || t.plain && !c.mayReadPlain() {
 			continue
 		}
 		initiator, err := t.start()
@@ -79,7 +79,7 @@ func (c *Client) AllocBuffer(n int) (*Buffer, error) {
 			if err != nil {
 				return nil, fmt.Errorf("%w: allocate %d-byte buffer for %s: %w", ErrExhausted, need, t.name, err)
 			}
-			b.mem, b.unmap, b.by = sink.Bytes()[:need:need], sink.Free, t.name
+			b.mem, b.unmap, b.registered = sink.Bytes()[:need:need], sink.Free, t.name
 			return b, nil
 		}
 	}
@@ -95,7 +95,7 @@ func (c *Client) AllocBuffer(n int) (*Buffer, error) {
 func (b *Buffer) Cap() int { return b.size }
 
 // Registered returns the name of the transport that the memory is registered with, or "".
-func (b *Buffer) Registered() string { return b.by }
+func (b *Buffer) Registered() string { return b.registered }
 
 // GetInto reads a key into the buffer. Value.Data aliases the buffer and is valid until the next
 // get or Free. The call does not allocate if the key's location is cached. While a READ abandoned
@@ -121,7 +121,7 @@ func (b *Buffer) Free() error {
 			if b.state.CompareAndSwap(s, bufferFreed) {
 				return b.unmap()
 			}
-		case bufferGetting:
+		case bufferBusy:
 			return fmt.Errorf("free buffer: %w: buffer is in use by a get", ErrInvalid)
 		case bufferLent:
 			if b.state.CompareAndSwap(s, bufferDropped) {
@@ -144,10 +144,10 @@ func (b *Buffer) begin() (usable bool, err error) {
 	for {
 		switch s := b.state.Load(); s {
 		case bufferIdle:
-			if b.state.CompareAndSwap(s, bufferGetting) {
+			if b.state.CompareAndSwap(s, bufferBusy) {
 				return true, nil
 			}
-		case bufferGetting:
+		case bufferBusy:
 			return false, errBufferInUse
 		case bufferLent:
 			return false, nil
@@ -163,7 +163,7 @@ func (b *Buffer) end() { b.state.Store(bufferIdle) }
 func (b *Buffer) lend() { b.state.Store(bufferLent) }
 
 // reclaim makes a lent buffer usable again, or unmaps it if it has since been freed.
-func (b *Buffer) returned() {
+func (b *Buffer) reclaim() {
 	if b.state.CompareAndSwap(bufferLent, bufferIdle) {
 		return
 	}
@@ -176,7 +176,7 @@ func (b *Buffer) returned() {
 // object returns the destination for an n-byte object that places its value at valueOffset, or nil
 // if the object does not fit.
 func (b *Buffer) object(keyLen, n int) []byte {
-	from := valueAt - layout.HeaderSize - keyLen
+	from := valueOffset - layout.HeaderSize - keyLen
 	if n > len(b.mem)-from {
 		return nil
 	}
@@ -184,14 +184,14 @@ func (b *Buffer) object(keyLen, n int) []byte {
 }
 
 // queryResponse returns the destination for a query response that places its value at valueOffset.
-func (b *Buffer) answer(keyLen int) []byte {
-	from := valueAt - layout.AnswerHeaderSize - layout.HeaderSize - keyLen
-	n := min(len(b.mem)-from, answerMost)
+func (b *Buffer) queryResponse(keyLen int) []byte {
+	from := valueOffset - layout.AnswerHeaderSize - layout.HeaderSize - keyLen
+	n := min(len(b.mem)-from, maxQueryResponse)
 	return b.mem[from:][:n:n]
 }
 
 // contains reports whether p points into the buffer. b may be nil.
-func (b *Buffer) holds(p []byte) bool {
+func (b *Buffer) contains(p []byte) bool {
 	if b == nil || cap(p) == 0 {
 		return false
 	}
@@ -214,7 +214,7 @@ func (e *TooSmallError) Error() string {
 func (e *TooSmallError) Is(target error) bool { return target == ErrTooSmall }
 
 // deliver returns validated data in memory that the caller owns, copying it if necessary.
-func (r *reading) deliver(data []byte, version uint64, expiry int64) (Value, error) {
+func (r *readCall) deliver(data []byte, version uint64, expiry int64) (Value, error) {
 	if r.buf == nil {
 		return r.copyOut(data, version, expiry), nil
 	}
@@ -222,12 +222,12 @@ func (r *reading) deliver(data []byte, version uint64, expiry int64) (Value, err
 	switch {
 	case len(data) > r.buf.size:
 		return Value{}, &TooSmallError{Size: len(data), Cap: r.buf.size}
-	case r.g.sink.holds(data):
+	case r.g.sink.contains(data):
 		v.Data = data[:len(data):len(data)]
 		r.c.count.bufferDirect.Add(1)
 		return v, nil
 	case r.g.sink != nil:
-		v.Data = r.buf.mem[valueAt:][:len(data):len(data)]
+		v.Data = r.buf.mem[valueOffset:][:len(data):len(data)]
 	default:
 		v.Data = make([]byte, len(data))
 	}
@@ -252,16 +252,16 @@ func (c *Client) GetManyInto(ctx context.Context, keys [][]byte, bufs []*Buffer,
 }
 
 // duplicateBuffers returns the indexes of buffers that also appear earlier in bufs.
-func sameBuffer(bufs []*Buffer) map[int]bool {
-	seen, again := make(map[*Buffer]bool, len(bufs)), map[int]bool(nil)
+func duplicateBuffers(bufs []*Buffer) map[int]bool {
+	seen, dups := make(map[*Buffer]bool, len(bufs)), map[int]bool(nil)
 	for i, b := range bufs {
 		if b != nil && seen[b] {
-			if again == nil {
-				again = map[int]bool{}
+			if dups == nil {
+				dups = map[int]bool{}
 			}
-			again[i] = true
+			dups[i] = true
 		}
 		seen[b] = true
 	}
-	return again
+	return dups
 }

@@ -35,7 +35,7 @@ func (b *Buffer) wantIn(t testing.TB, key, value string, opts ...ReadOption) {
 	require.True(t, string(v.Data) == value, "%d bytes, want %d: %.20q, %.20q", len(v.Data), len(value), v.Data, value)
 	require.Equal(t, len(v.Data), cap(v.Data))
 	if len(value) > 0 {
-		require.Same(t, &b.mem[valueAt], &v.Data[0])
+		require.Same(t, &b.mem[valueOffset], &v.Data[0])
 	}
 }
 
@@ -50,7 +50,7 @@ func TestBufferNoCopy(t *testing.T) {
 				f := start(t, fakeOptions{immutable: immutable}, net, nil)
 				b := f.buffer(t, 1000)
 				require.Equal(t, 1000, b.Cap())
-				for i, level := range []Level{Linearizable, Session, Stale} {
+				for i, consistency := range []Consistency{Linearizable, Session, Stale} {
 					key := fmt.Sprint("a key ", i)
 					value := strings.Repeat(key, 50)
 					f.put(key, value)
@@ -58,7 +58,7 @@ func TestBufferNoCopy(t *testing.T) {
 						f.net.mu.Lock()
 						f.net.trace = nil
 						f.net.mu.Unlock()
-						s := f.during(func() { b.wantIn(t, key, value, WithLevel(level)) })
+						s := f.during(func() { b.wantIn(t, key, value, WithConsistency(consistency)) })
 						require.EqualValues(t, 1, s.BufferDirect)
 						require.Zero(t, s.BufferCopied)
 						if s.Queries > 0 {
@@ -69,7 +69,7 @@ func TestBufferNoCopy(t *testing.T) {
 						found := false
 						for _, r := range f.net.trace {
 							value := unsafe.Add(unsafe.Pointer(r.dst), layout.HeaderSize+len(key))
-							found = found || value == unsafe.Pointer(&b.mem[valueAt])
+							found = found || value == unsafe.Pointer(&b.mem[valueOffset])
 						}
 						f.net.mu.Unlock()
 						require.True(t, found, "a READ into the buffer")
@@ -96,10 +96,10 @@ func TestBufferNoAllocations(t *testing.T) {
 	defer cancel()
 	b := f.buffer(t, 64)
 	key := []byte(theKey)
-	for _, opts := range [][]ReadOption{nil, {WithLevel(Session)}, {WithLevel(Stale)}} {
+	for _, opts := range [][]ReadOption{nil, {WithConsistency(Session)}, {WithConsistency(Stale)}} {
 		n := testing.AllocsPerRun(1000, func() {
 			v, err := b.GetInto(ctx, key, opts...)
-			if err != nil || &v.Data[0] != &b.mem[valueAt] || string(v.Data) != "some value" {
+			if err != nil || &v.Data[0] != &b.mem[valueOffset] || string(v.Data) != "some value" {
 				t.Fatalf("%q %v", v.Data, err)
 			}
 		})
@@ -242,7 +242,7 @@ func TestBufferForOneGet(t *testing.T) {
 		v, err := b.GetInto(ctxFor(t, time.Minute), []byte(theKey))
 		require.NoError(t, err)
 		require.Equal(t, "old", string(v.Data))
-		require.False(t, b.holds(v.Data))
+		require.False(t, b.contains(v.Data))
 	})
 	require.EqualValues(t, 1, s.BufferCopied)
 	require.Equal(t, bufferLent, b.state.Load())
@@ -295,7 +295,7 @@ func TestGetManyInto(t *testing.T) {
 				for i := range 50 {
 					require.NoError(t, results[i].Err)
 					require.Equal(t, fmt.Sprint("value ", i), string(results[i].Value.Data))
-					require.Same(t, &bufs[i].mem[valueAt], &results[i].Value.Data[0])
+					require.Same(t, &bufs[i].mem[valueOffset], &results[i].Value.Data[0])
 				}
 				require.ErrorIs(t, results[50].Err, ErrNotFound)
 				require.Equal(t, "value 0", string(results[51].Value.Data))

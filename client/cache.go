@@ -27,7 +27,7 @@ type cacheEntry struct {
 	version uint64
 	gen     uint64
 	session uint32 // zero if the entry is empty
-	chunk   uint32
+	region  uint32
 	length  uint32
 	used    bool // CLOCK reference bit
 }
@@ -85,7 +85,7 @@ func (c *cache) get(h layout.KeyHash, session uint32) (location, bool) {
 		if e.session == session && e.hi == h.Hi && e.lo == h.Lo {
 			e.used = true
 			return location{
-				at: layout.Place{Region: e.chunk, Offset: e.offset}, length: e.length, version: e.version, gen: e.gen,
+				at: layout.Place{Region: e.region, Offset: e.offset}, length: e.length, version: e.version, gen: e.gen,
 			}, true
 		}
 	}
@@ -109,7 +109,7 @@ func (c *cache) put(h layout.KeyHash, session uint32, l location) {
 	}
 	*e = cacheEntry{
 		lo: h.Lo, hi: h.Hi, offset: l.at.Offset, version: l.version, gen: l.gen,
-		session: session, chunk: l.at.Region, length: l.length, used: true,
+		session: session, region: l.at.Region, length: l.length, used: true,
 	}
 }
 

@@ -75,11 +75,11 @@ func TestCacheAgainstMap(t *testing.T) {
 			require.Equal(t, want, got)
 		}
 	}
-	room := 0
+	available := 0
 	for _, n := range keys {
-		room += min(n, cacheWays)
+		available += min(n, cacheWays)
 	}
-	require.Equal(t, room, kept, "a set gives nothing up before it is full")
+	require.Equal(t, available, kept, "a set gives nothing up before it is full")
 	// Half full, sets of four hold 96 % if keys fall into them by chance; this many hold
 	// 90 % unless they do not.
 	require.Greater(t, kept, len(twin)*90/100)
@@ -130,7 +130,7 @@ func TestNoAllocations(t *testing.T) {
 	defer cancel()
 	dst := make([]byte, 64)
 	key := []byte(theKey)
-	for _, opts := range [][]ReadOption{nil, {WithLevel(Session)}, {WithLevel(Stale)}} {
+	for _, opts := range [][]ReadOption{nil, {WithConsistency(Session)}, {WithConsistency(Stale)}} {
 		n := testing.AllocsPerRun(1000, func() {
 			v, err := f.c.GetInto(ctx, key, dst, opts...)
 			if err != nil || &v.Data[0] != &dst[0] || string(v.Data) != "some value" {

@@ -20,24 +20,24 @@ import (
 // Client reads and writes one namespace. It is safe for concurrent use. It does not retain keys or
 // values after a call returns.
 type Client struct {
-	cfg        Config
-	steady     clock.Steady // monotonic view of cfg.Clock
-	pool       *pool
-	transports []*transport
-	via        []string // "grpc", followed by the names of transports
-	cache      *cache
-	count      counters
+	cfg            Config
+	steady         clock.Steady // monotonic view of cfg.Clock
+	pool           *pool
+	transports     []*transport
+	transportNames []string // "grpc", followed by the names of transports
+	cache          *cache
+	count          counters
 
-	life     context.Context // canceled by Close
-	end      context.CancelFunc
-	nodes    atomic.Pointer[map[uint64]*node] // copy-on-write
-	changed  broadcast                        // notified when a session or route changes
-	ordinals atomic.Uint32                    // last nodeBoot.epoch assigned
-	serials  atomic.Uint32                    // last session.serial assigned
-	info     atomic.Pointer[cluster]          // set by the first session
-	convoy   convoy
-	asking   singleflight.Group // deduplicates concurrent metadata requests
-	strays   sync.Map           // nodes of other clusters that were logged
+	ctx       context.Context // canceled by Close
+	cancel    context.CancelFunc
+	nodes     atomic.Pointer[map[uint64]*node] // copy-on-write
+	changed   broadcast                        // notified when a session or route changes
+	epochs    atomic.Uint32                    // last nodeBoot.epoch assigned
+	serials   atomic.Uint32                    // last session.serial assigned
+	info      atomic.Pointer[cluster]          // set by the first session
+	scheduler batchScheduler
+	inflight  singleflight.Group // deduplicates concurrent metadata requests
+	strays    sync.Map           // nodes of other clusters that were logged
 
 	membersMu sync.Mutex // serializes membership updates
 	members   membership // guarded by membersMu
@@ -45,7 +45,7 @@ type Client struct {
 	mu struct {
 		sync.Mutex // also serializes updates to nodes
 		closed     bool
-		boots      map[uint64]*boot // latest boot by node ID
+		boots      map[uint64]*nodeBoot // latest boot by node ID
 	}
 	tasks tasks
 }
@@ -88,10 +88,10 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 		return nil, err
 	}
 	c := &Client{cfg: cfg, steady: clock.NewSteady(cfg.Clock), pool: p, cache: newCache(cfg.CacheEntries)}
-	c.life, c.end = context.WithCancel(context.Background())
+	c.ctx, c.cancel = context.WithCancel(context.Background())
 	c.nodes.Store(&map[uint64]*node{})
-	c.mu.boots = map[uint64]*boot{}
-	if err := c.startTransports(); err != nil {
+	c.mu.boots = map[uint64]*nodeBoot{}
+	if err := c.initTransports(); err != nil {
 		return nil, errors.Join(err, c.Close())
 	}
 	ctx, cancel := context.WithTimeout(ctx, cfg.DialTimeout)
@@ -156,7 +156,7 @@ func (c *Client) dialRound(ctx context.Context) (*session, []error) {
 	defer cancel()
 	results := make(chan result, len(c.cfg.Endpoints))
 	failures := make([]error, len(c.cfg.Endpoints))
-	asked, open := 0, 0
+	started, open := 0, 0
 	// Close any sessions that open after the first.
 	defer func() {
 		c.tasks.spawn(func() {
@@ -170,10 +170,10 @@ func (c *Client) dialRound(ctx context.Context) (*session, []error) {
 	}()
 	for {
 		var next <-chan time.Time
-		if asked < len(failures) {
-			i := asked
-			if asked++; !c.tasks.spawn(func() {
-				s, err := c.openSession(ctx, c.life, c.cfg.Endpoints[i], 0)
+		if started < len(failures) {
+			i := started
+			if started++; !c.tasks.spawn(func() {
+				s, err := c.openSession(ctx, c.ctx, c.cfg.Endpoints[i], 0)
 				results <- result{i, s, err}
 			}) {
 				return nil, []error{ErrClosed}
@@ -188,7 +188,7 @@ func (c *Client) dialRound(ctx context.Context) (*session, []error) {
 				return r.s, nil
 			}
 			failures[r.i] = r.err
-			if open == 0 && asked == len(failures) {
+			if open == 0 && started == len(failures) {
 				return nil, failures
 			}
 		case <-next:
@@ -300,7 +300,7 @@ func (c *Client) Close() error {
 	}
 	c.mu.closed = true
 	c.mu.Unlock()
-	c.end()
+	c.cancel()
 	c.pool.close()
 	var errs []error
 	for _, t := range c.transports {
@@ -312,7 +312,7 @@ func (c *Client) Close() error {
 
 // Stats returns a snapshot of the Client's counters.
 func (c *Client) Stats() Stats {
-	s := c.count.snapshot(c.via)
+	s := c.count.snapshot(c.transportNames)
 	for _, n := range c.sortedNodes() {
 		s.Peers = append(s.Peers, n.stats())
 	}

@@ -18,11 +18,11 @@ import (
 )
 
 // Consistency is the guarantee that a read provides.
-type Level uint8
+type Consistency uint8
 
 const (
 	// DefaultConsistency selects Config.Consistency.
-	LevelDefault Level = iota
+	DefaultConsistency Consistency = iota
 	// Linearizable reads reflect every write that was acknowledged, or observed by another
 	// linearizable read, before the read started.
 	Linearizable
@@ -34,7 +34,7 @@ const (
 )
 
 // String returns the name used in flags, logs and metrics.
-func (l Level) String() string {
+func (l Consistency) String() string {
 	switch l {
 	case Linearizable:
 		return "linearizable"
@@ -48,16 +48,16 @@ func (l Level) String() string {
 }
 
 // ParseConsistency is the inverse of [Consistency.String]. It maps "" to DefaultConsistency.
-func ParseLevel(s string) (Level, error) {
-	for _, l := range []Level{Linearizable, Session, Stale} {
+func ParseConsistency(s string) (Consistency, error) {
+	for _, l := range []Consistency{Linearizable, Session, Stale} {
 		if s == l.String() {
 			return l, nil
 		}
 	}
 	if s == "" || s == "default" {
-		return LevelDefault, nil
+		return DefaultConsistency, nil
 	}
-	return LevelDefault, fmt.Errorf("%w: consistency %q must be linearizable, session or stale", ErrInvalid, s)
+	return DefaultConsistency, fmt.Errorf("%w: consistency %q must be linearizable, session or stale", ErrInvalid, s)
 }
 
 // Special values for Config.Transport, which also accepts a provider name such as "shm" or "tcp".
@@ -97,7 +97,7 @@ type Config struct {
 	HostID string
 
 	// Consistency applies to reads that do not specify one. The default is Linearizable.
-	Level Level
+	Consistency Consistency
 
 	// Token authenticates the client. Alternatively, TokenFile names a file that contains the
 	// token; it is checked for changes at most once per second. At most one may be set.
@@ -154,8 +154,8 @@ func (c Config) withDefaults() Config {
 	if c.Transport == "" {
 		c.Transport = TransportAuto
 	}
-	if c.Level == LevelDefault {
-		c.Level = Linearizable
+	if c.Consistency == DefaultConsistency {
+		c.Consistency = Linearizable
 	}
 	if c.HostID == "" {
 		c.HostID = defaultHostID()
@@ -198,8 +198,8 @@ func (c Config) Validate() error {
 			errs = append(errs, fmt.Errorf("%w: endpoint %q must be host:port (%v)", ErrInvalid, e, err))
 		}
 	}
-	if c.Level > Stale {
-		errs = append(errs, fmt.Errorf("%w: consistency %d must be Linearizable, Session or Stale", ErrInvalid, c.Level))
+	if c.Consistency > Stale {
+		errs = append(errs, fmt.Errorf("%w: consistency %d must be Linearizable, Session or Stale", ErrInvalid, c.Consistency))
 	}
 	for _, d := range []struct {
 		name  string

@@ -9,9 +9,9 @@ import (
 
 // begin submits the leader's request: a READ of the object, unless dst is empty, followed by a READ
 // of the leader's control record.
-func (g *get) begin(rt *route, at layout.Place, dst []byte) {
+func (g *getState) begin(rt *route, at layout.Place, dst []byte) {
 	g.n = 1
-	a := &g.asks[0]
+	a := &g.requests[0]
 	a.slot, a.voter, a.leader, a.late = rt.slot, rt.self, true, false
 	a.at, a.dst = at, dst
 	rt.leader.submit(a)
@@ -23,32 +23,32 @@ func (g *get) begin(rt *route, at layout.Place, dst []byte) {
 //
 // Linearizability requires every record to be read after the get began. This holds because each get
 // creates its own requests, and a request never joins a batch that is already posted.
-func (r *reading) confirm(rt *route, gen uint64) reason {
+func (r *readCall) confirm(rt *route, gen uint64) reason {
 	g := r.g
-	var gaveUpAt time.Time // zero until a request is slow
+	var deadline time.Time // zero until a request is slow
 	for {
 		t := g.tally(rt, gen)
 		switch {
-		case t.refuted != reasonNone:
-			return t.refuted
-		case t.leader && (rt.quorum.reached(t.yes) || chaos.Broken(chaos.NoConfirmation)):
+		case t.leaderFailure != reasonNone:
+			return t.leaderFailure
+		case t.leader && (rt.quorum.reached(t.confirmed) || chaos.Broken(chaos.NoConfirmation)):
 			r.c.count.confirmed.Add(1)
-			a := &g.asks[0]
-			a.s.replicas[g.sh.id].saw(&a.rec, 0)
+			a := &g.requests[0]
+			a.s.replicas[g.sh.id].observe(&a.rec, 0)
 			return reasonNone
 		}
-		if g.askVoters(rt, t.hope) {
-			if !gaveUpAt.IsZero() {
+		if g.requestVoters(rt, t.expected) {
+			if !deadline.IsZero() {
 				r.c.count.hedges.Add(1)
 			}
 			continue
 		}
 		if !t.outstanding {
-			return t.doubt
+			return t.voterFailure
 		}
 		limit := r.hedgeDelay(g)
-		if !gaveUpAt.IsZero() {
-			if limit = time.Until(gaveUpAt); limit <= 0 {
+		if !deadline.IsZero() {
+			if limit = time.Until(deadline); limit <= 0 {
 				return reasonSlow
 			}
 		}
@@ -58,32 +58,32 @@ func (r *reading) confirm(rt *route, gen uint64) reason {
 		if r.ctx.Err() != nil {
 			return reasonSlow
 		}
-		if gaveUpAt.IsZero() {
-			gaveUpAt = time.Now().Add(limitFor(len(g.asks[0].dst)))
+		if deadline.IsZero() {
+			deadline = time.Now().Add(timeoutFor(len(g.requests[0].dst)))
 		}
-		g.giveUpLate()
+		g.markLate()
 	}
 }
 
 // tally summarizes the responses to an attempt's requests.
 type tally struct {
-	leader      bool   // the leader's record matches the route
-	yes         uint8  // bitmask of voters that confirmed, including the leader
-	hope        uint8  // confirmed voters plus pending ones that are not late
-	outstanding bool   // at least one request is in flight
-	refuted     reason // why the leader's request failed, if it did
-	doubt       reason // the reason to report if no quorum is reached
+	leader        bool   // the leader's record matches the route
+	confirmed     uint8  // bitmask of voters that confirmed, including the leader
+	expected      uint8  // confirmed voters plus pending ones that are not late
+	outstanding   bool   // at least one request is in flight
+	leaderFailure reason // why the leader's request failed, if it did
+	voterFailure  reason // the reason to report if no quorum is reached
 }
 
 // tally checks the control records received so far.
-func (g *get) tally(rt *route, gen uint64) tally {
-	t := tally{doubt: reasonVoters}
+func (g *getState) tally(rt *route, gen uint64) tally {
+	t := tally{voterFailure: reasonVoters}
 	for i := range g.n {
-		a := &g.asks[i]
-		if a.state.Load() != askDone {
+		a := &g.requests[i]
+		if a.state.Load() != requestDone {
 			t.outstanding = true
 			if !a.late {
-				t.hope |= a.voter
+				t.expected |= a.voter
 			}
 			continue
 		}
@@ -91,30 +91,30 @@ func (g *get) tally(rt *route, gen uint64) tally {
 		switch {
 		case why == reasonNone:
 			t.leader = t.leader || a.leader
-			t.yes |= a.voter
-			t.hope |= a.voter
+			t.confirmed |= a.voter
+			t.expected |= a.voter
 		case a.leader:
-			t.refuted = why
+			t.leaderFailure = why
 			return t
 		case why == reasonTerm:
-			t.doubt = reasonTerm
+			t.voterFailure = reasonTerm
 		}
 	}
 	return t
 }
 
 // check validates the request's control record against the route.
-func (a *ask) check(rt *route, gen uint64) reason {
+func (a *readRequest) check(rt *route, gen uint64) reason {
 	switch {
 	case a.err != nil:
 		return readError(a.err)
 	case !a.s.identifies(&a.rec, a.g.sh.id):
 		return reasonIdentity
-	case a.rec.Term > a.mustServe(rt):
+	case a.rec.Term > a.expectedTerm(rt):
 		return reasonTerm
 	case !a.leader:
 		return reasonNone
-	case a.rec.ServedTerm != a.mustServe(rt):
+	case a.rec.ServedTerm != a.expectedTerm(rt):
 		return reasonTerm
 	case a.rec.ConfigID != rt.configID && !chaos.Broken(chaos.ConfigIgnored):
 		return reasonConfig
@@ -125,9 +125,9 @@ func (a *ask) check(rt *route, gen uint64) reason {
 }
 
 // expectedTerm returns the term that the leader must be serving and that no voter may exceed.
-func (a *ask) mustServe(rt *route) uint64 {
+func (a *readRequest) expectedTerm(rt *route) uint64 {
 	if chaos.Broken(chaos.RouteWithObject) {
-		if l := &a.g.asks[0]; l.state.Load() == askDone && l.rec.ServedTerm != 0 {
+		if l := &a.g.requests[0]; l.state.Load() == requestDone && l.rec.ServedTerm != 0 {
 			return l.rec.ServedTerm
 		}
 	}
@@ -136,21 +136,21 @@ func (a *ask) mustServe(rt *route) uint64 {
 
 // requestVoters submits requests to enough voters, in addition to those in expected, to reach a
 // quorum. It reports whether it submitted any.
-func (g *get) askVoters(rt *route, hope uint8) (asked bool) {
-	for !rt.quorum.reached(hope) {
+func (g *getState) requestVoters(rt *route, expected uint8) (submitted bool) {
+	for !rt.quorum.reached(expected) {
 		bit, s, slot := g.bestVoter(rt)
 		if bit == 0 {
-			return asked
+			return submitted
 		}
-		a := &g.asks[g.n]
+		a := &g.requests[g.n]
 		g.n++
 		a.slot, a.voter, a.leader, a.late = slot, bit, false, false
 		a.dst = nil
 		s.submit(a)
-		hope |= bit
-		asked = true
+		expected |= bit
+		submitted = true
 	}
-	return asked
+	return submitted
 }
 
 // confirmable reports whether a quorum of voters could be read one-sided. Voters without a session
@@ -166,10 +166,10 @@ func (c *Client) confirmable(rt *route) bool {
 }
 
 // bestVoter returns the nearest voter that has not been tried. bit is zero if there is none.
-func (g *get) bestVoter(rt *route) (bit uint8, best *session, slot uint32) {
+func (g *getState) bestVoter(rt *route) (bit uint8, best *session, slot uint32) {
 	var tried uint8
 	for i := range g.n {
-		tried |= g.asks[i].voter
+		tried |= g.requests[i].voter
 	}
 	for i, id := range rt.voters {
 		b := uint8(1) << i
@@ -189,13 +189,13 @@ func (g *get) bestVoter(rt *route) (bit uint8, best *session, slot uint32) {
 
 // markLate marks pending requests as late so that confirm tries other voters. A late voter is
 // deprioritized until it responds.
-func (g *get) giveUpLate() {
+func (g *getState) markLate() {
 	for i := range g.n {
-		a := &g.asks[i]
-		if a.late || a.state.Load() == askDone {
+		a := &g.requests[i]
+		if a.late || a.state.Load() == requestDone {
 			continue
 		}
-		g.c.convoy.late(a)
+		g.c.scheduler.markLate(a)
 		if a.leader {
 			continue
 		}
@@ -205,12 +205,12 @@ func (g *get) giveUpLate() {
 }
 
 // hedgeDelay returns how long to wait for pending requests before trying other voters.
-func (r *reading) hedgeDelay(g *get) time.Duration {
-	usual := int64(0)
+func (r *readCall) hedgeDelay(g *getState) time.Duration {
+	latency := int64(0)
 	for i := range g.n {
-		if a := &g.asks[i]; a.state.Load() != askDone {
-			usual = max(usual, a.s.latency.Load())
+		if a := &g.requests[i]; a.state.Load() != requestDone {
+			latency = max(latency, a.s.latency.Load())
 		}
 	}
-	return min(max(r.c.cfg.HedgeMin, time.Duration(3*usual)), attemptLimit)
+	return min(max(r.c.cfg.HedgeMin, time.Duration(3*latency)), attemptTimeout)
 }

@@ -18,7 +18,7 @@ const (
 	reasonTorn              // the object failed validation
 	reasonPending           // the object is not published yet
 	reasonMoved             // the object is no longer the key's current value
-	reasonUnsound           // an index bucket failed validation
+	reasonTornBucket        // an index bucket failed validation
 	reasonIncomplete        // the key may exist only on disk
 	reasonRegion            // the memory region has not been fetched yet
 	reasonNoRegion          // the node does not currently export the region
@@ -45,7 +45,7 @@ var reasonNames = [reasonCount]string{
 	reasonTorn:        "torn",
 	reasonPending:     "pending",
 	reasonMoved:       "moved",
-	reasonUnsound:     "unsound_bucket",
+	reasonTornBucket:  "torn_bucket",
 	reasonIncomplete:  "incomplete_bucket",
 	reasonRegion:      "unknown_region",
 	reasonNoRegion:    "no_region",
@@ -61,17 +61,17 @@ var reasonNames = [reasonCount]string{
 func (r reason) String() string { return reasonNames[r] }
 
 const (
-	levelCount = int(Stale) + 1
+	consistencyCount = int(Stale) + 1
 	// maxTransports limits the number of transports, including gRPC.
-	maxVia  = 8
-	viaGRPC = 0
+	maxTransports = 8
+	viaGRPC       = 0
 )
 
 type counters struct {
-	gets      [levelCount][maxVia]atomic.Uint64
+	gets      [consistencyCount][maxTransports]atomic.Uint64
 	retries   [reasonCount]atomic.Uint64
 	fallbacks [reasonCount]atomic.Uint64
-	paths     [maxVia][pathReasonCount]atomic.Uint64 // transport fallbacks
+	paths     [maxTransports][pathReasonCount]atomic.Uint64 // transport fallbacks
 
 	objectReads, bucketReads, recordReads, queries atomic.Uint64
 	confirmations, confirmed                       atomic.Uint64
@@ -79,7 +79,7 @@ type counters struct {
 	hedges                                         atomic.Uint64
 	bufferDirect, bufferCopied                     atomic.Uint64
 	writes, writeRetries, unknownOutcomes          atomic.Uint64
-	topologies                                     atomic.Uint64
+	topologyUpdates                                atomic.Uint64
 }
 
 // snapshot returns the current counter values. via maps transport indexes to names.
@@ -91,13 +91,13 @@ func (k *counters) snapshot(via []string) Stats {
 		CacheHits: k.cacheHits.Load(), CacheMisses: k.cacheMisses.Load(),
 		BufferDirect: k.bufferDirect.Load(), BufferCopied: k.bufferCopied.Load(),
 		Hedges: k.hedges.Load(), Writes: k.writes.Load(),
-		WriteRetries: k.writeRetries.Load(), UnknownOutcomes: k.unknownOutcomes.Load(), Topologies: k.topologies.Load(),
+		WriteRetries: k.writeRetries.Load(), UnknownOutcomes: k.unknownOutcomes.Load(), TopologyUpdates: k.topologyUpdates.Load(),
 		Retries: byReason(&k.retries), Fallbacks: byReason(&k.fallbacks),
 	}
 	for l := Linearizable; l <= Stale; l++ {
 		for i, name := range via {
 			if n := k.gets[l][i].Load(); n > 0 {
-				s.Gets = append(s.Gets, GetCount{Level: l, Via: name, Count: n})
+				s.Gets = append(s.Gets, GetCount{Consistency: l, Transport: name, Count: n})
 			}
 		}
 	}

@@ -54,17 +54,17 @@ func LoadTLS(f TLSFiles) (*tls.Config, error) {
 }
 
 // fileStamp is used to detect changes to a file.
-type stamp struct {
+type fileStamp struct {
 	modified time.Time
 	size     int64
 }
 
-func stampOf(file string) (stamp, error) {
+func stampOf(file string) (fileStamp, error) {
 	info, err := os.Stat(file)
 	if err != nil {
-		return stamp{}, err
+		return fileStamp{}, err
 	}
-	return stamp{info.ModTime(), info.Size()}, nil
+	return fileStamp{info.ModTime(), info.Size()}, nil
 }
 
 // keyPair reloads a certificate when its files change. If they are invalid, as they may be during
@@ -73,8 +73,8 @@ type keyPair struct {
 	cert, key string
 	mu        struct {
 		sync.Mutex
-		of   [2]stamp
-		good *tls.Certificate
+		stamps [2]fileStamp
+		good   *tls.Certificate
 	}
 }
 
@@ -83,15 +83,15 @@ func (p *keyPair) get() (*tls.Certificate, error) {
 	defer p.mu.Unlock()
 	c, cerr := stampOf(p.cert)
 	k, kerr := stampOf(p.key)
-	now := [2]stamp{c, k}
-	if p.mu.good != nil && now == p.mu.of {
+	now := [2]fileStamp{c, k}
+	if p.mu.good != nil && now == p.mu.stamps {
 		return p.mu.good, nil
 	}
 	err := errors.Join(cerr, kerr)
 	if err == nil {
 		var pair tls.Certificate
 		if pair, err = tls.LoadX509KeyPair(p.cert, p.key); err == nil {
-			p.mu.of, p.mu.good = now, &pair
+			p.mu.stamps, p.mu.good = now, &pair
 		}
 	}
 	if p.mu.good == nil {
@@ -101,7 +101,7 @@ func (p *keyPair) get() (*tls.Certificate, error) {
 }
 
 // tokenCheckInterval is how often the token file is checked for changes.
-const lookEvery = time.Second
+const tokenCheckInterval = time.Second
 
 // bearer sends the token with each call. It implements credentials.PerRPCCredentials.
 type bearer struct {
@@ -109,10 +109,10 @@ type bearer struct {
 	log  *slog.Logger
 	mu   struct {
 		sync.Mutex
-		token  string
-		of     stamp
-		looked time.Time
-		failed bool // the last reload failed and was logged
+		token     string
+		stamp     fileStamp
+		checkedAt time.Time
+		failed    bool // the last reload failed and was logged
 	}
 }
 
@@ -130,7 +130,7 @@ func newBearer(cfg *Config) (*bearer, error) {
 		if err := b.readLocked(); err != nil {
 			return nil, err
 		}
-		if why := OpenSecret(b.file); why != "" {
+		if why := SecretFileWarning(b.file); why != "" {
 			b.log.Warn(why)
 		}
 		return b, nil
@@ -140,7 +140,7 @@ func newBearer(cfg *Config) (*bearer, error) {
 
 // SecretFileWarning returns a warning if a token or private key file is accessible to other users.
 // It returns "" if the file is private or cannot be inspected.
-func OpenSecret(file string) string {
+func SecretFileWarning(file string) string {
 	info, err := os.Stat(file)
 	if err != nil || !info.Mode().IsRegular() || info.Mode().Perm()&0o077 == 0 {
 		return ""
@@ -173,7 +173,7 @@ func (b *bearer) readLocked() error {
 	if err := checkToken("file "+b.file, token); err != nil {
 		return err
 	}
-	b.mu.token, b.mu.of = token, of
+	b.mu.token, b.mu.stamp = token, of
 	return nil
 }
 
@@ -182,10 +182,10 @@ func (b *bearer) readLocked() error {
 func (b *bearer) current() string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if now := time.Now(); b.file != "" && now.Sub(b.mu.looked) >= lookEvery {
-		b.mu.looked = now
+	if now := time.Now(); b.file != "" && now.Sub(b.mu.checkedAt) >= tokenCheckInterval {
+		b.mu.checkedAt = now
 		of, err := stampOf(b.file)
-		if err == nil && of != b.mu.of {
+		if err == nil && of != b.mu.stamp {
 			err = b.readLocked()
 		}
 		if err != nil && !b.mu.failed {

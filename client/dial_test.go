@@ -112,7 +112,7 @@ func TestReopen(t *testing.T) {
 	old := f.c.sessionOf(1)
 	old.stream.stop()
 	next := reopened(old)
-	require.Equal(t, old.ord, next.ord)
+	require.Equal(t, old.epoch, next.epoch)
 	s := f.during(func() { f.want(t, theKey, "1") })
 	require.EqualValues(t, 1, s.CacheHits)
 	require.Zero(t, s.BucketReads)
@@ -125,7 +125,7 @@ func TestReopen(t *testing.T) {
 		n.writeRecord(1, rec)
 	})
 	next.stream.stop()
-	require.Greater(t, reopened(next).ord, next.ord)
+	require.Greater(t, reopened(next).epoch, next.epoch)
 	s = f.during(func() { f.want(t, theKey, "1") })
 	require.Zero(t, s.CacheHits)
 	require.Positive(t, s.BucketReads)
@@ -162,7 +162,7 @@ func TestAdmin(t *testing.T) {
 	require.Equal(t, []uint64{1, 2, 3}, answered)
 	ns, err := a.CreateNamespace(context.Background(), NamespaceSpec{Name: "train", Immutable: true})
 	require.NoError(t, err)
-	require.Equal(t, Namespace{ID: 2, Name: "train", Immutable: true, OneSided: true, DefaultLevel: Linearizable}, ns)
+	require.Equal(t, Namespace{ID: 2, Name: "train", Immutable: true, OneSided: true, DefaultConsistency: Linearizable}, ns)
 	_, err = a.CreateNamespace(context.Background(), NamespaceSpec{})
 	require.ErrorIs(t, err, ErrInvalid)
 
@@ -239,17 +239,17 @@ func TestEndedContext(t *testing.T) {
 	for ctx, wants := range map[context.Context][]error{
 		cancelled: {context.Canceled}, expired: {context.DeadlineExceeded, ErrUnavailable},
 	} {
-		for _, level := range []Level{Linearizable, Session, Stale} {
-			_, got := f.c.Get(ctx, []byte(theKey), WithLevel(level))
-			_, into := f.c.GetInto(ctx, []byte(theKey), make([]byte, 10), WithLevel(level))
+		for _, consistency := range []Consistency{Linearizable, Session, Stale} {
+			_, got := f.c.Get(ctx, []byte(theKey), WithConsistency(consistency))
+			_, into := f.c.GetInto(ctx, []byte(theKey), make([]byte, 10), WithConsistency(consistency))
 			errs := []error{got, into}
-			for _, r := range f.c.GetMany(ctx, [][]byte{[]byte(theKey), []byte(theKey)}, WithLevel(level)) {
+			for _, r := range f.c.GetMany(ctx, [][]byte{[]byte(theKey), []byte(theKey)}, WithConsistency(consistency)) {
 				require.Nil(t, r.Value.Data)
 				errs = append(errs, r.Err)
 			}
 			for _, err := range errs {
 				for _, want := range wants {
-					require.ErrorIs(t, err, want, fmt.Sprint(level))
+					require.ErrorIs(t, err, want, fmt.Sprint(consistency))
 				}
 			}
 		}

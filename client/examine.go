@@ -11,7 +11,7 @@ import (
 )
 
 // NodeProbe holds the results of [Client.ProbeTransports] for one node.
-type Examination struct {
+type NodeProbe struct {
 	NodeID   uint64
 	Address  string
 	SameHost bool // whether the node could be read through shared memory
@@ -21,11 +21,11 @@ type Examination struct {
 	Reason    string
 	Err       error
 	// Results has one entry per transport in order of preference, ending with gRPC.
-	Trials []Trial
+	Results []ProbeResult
 }
 
 // ProbeResult is the result of testing one transport to one node.
-type Trial struct {
+type ProbeResult struct {
 	Transport string
 	// Usable reports whether the connection and all test reads succeeded.
 	Usable bool
@@ -44,25 +44,25 @@ type Trial struct {
 }
 
 // probeTwoSided is the ProbeResult.Reason for a namespace that disables one-sided reads.
-const reasonTwoSidedTrial = "two_sided"
+const probeTwoSided = "two_sided"
 
 // ProbeTransports tests every transport to every known node. It times the given number of control
 // record READs on each, and a tenth as many RPCs on gRPC. It opens separate one-sided connections
 // and skips transports that Config.RequireTLS excludes.
-func (c *Client) Examine(ctx context.Context, reads int) []Examination {
-	var list []Examination
+func (c *Client) ProbeTransports(ctx context.Context, reads int) []NodeProbe {
+	var list []NodeProbe
 	for _, n := range c.sortedNodes() {
 		select {
 		case <-n.tried:
 		case <-ctx.Done():
 		}
-		list = append(list, c.examine(ctx, n, max(reads, 1)))
+		list = append(list, c.probeNode(ctx, n, max(reads, 1)))
 	}
 	return list
 }
 
-func (c *Client) examine(ctx context.Context, n *node, reads int) Examination {
-	e := Examination{NodeID: n.id, Address: n.addr()}
+func (c *Client) probeNode(ctx context.Context, n *node, reads int) NodeProbe {
+	e := NodeProbe{NodeID: n.id, Address: n.addr()}
 	s := n.sess.Load()
 	if s == nil || s.ended.Load() {
 		n.mu.Lock()
@@ -72,41 +72,41 @@ func (c *Client) examine(ctx context.Context, n *node, reads int) Examination {
 		}
 		return e
 	}
-	e.Address, e.Transport, e.Reason = s.remote.addr, c.via[s.via], s.note
+	e.Address, e.Transport, e.Reason = s.remote.addr, c.transportNames[s.via], s.note
 	e.SameHost = sameHost(c.cfg.HostID, s.stream.opened.GetHostId())
 	for i, t := range c.transports {
-		e.Trials = append(e.Trials, c.try(ctx, s, i, t, reads))
+		e.Results = append(e.Results, c.probeTransport(ctx, s, i, t, reads))
 	}
-	e.Trials = append(e.Trials, c.tryGRPC(ctx, s, max(reads/10, 1)))
+	e.Results = append(e.Results, c.probeGRPC(ctx, s, max(reads/10, 1)))
 	return e
 }
 
 // probeTransport measures one transport on a temporary connection that shares the session's stream.
-func (c *Client) try(ctx context.Context, now *session, i int, t *transport, reads int) Trial {
-	trial := Trial{Transport: t.name, Confidential: !t.plain, Bytes: layout.RecordSize}
-	opened := now.stream.opened
-	refuse := func(reason, detail string) Trial {
-		trial.Reason, trial.Detail = reason, detail
-		return trial
+func (c *Client) probeTransport(ctx context.Context, current *session, i int, t *transport, reads int) ProbeResult {
+	result := ProbeResult{Transport: t.name, Confidential: !t.plain, Bytes: layout.RecordSize}
+	opened := current.stream.opened
+	unusable := func(reason, detail string) ProbeResult {
+		result.Reason, result.Detail = reason, detail
+		return result
 	}
 	switch {
 	case !opened.GetOneSided():
-		return refuse(reasonTwoSidedTrial, "the namespace disables one-sided reads")
+		return unusable(probeTwoSided, "the namespace disables one-sided reads")
 	case !slices.Contains(opened.GetTransports(), t.name):
-		return refuse(pathNotServed.String(), "not served by the node")
+		return unusable(pathNotServed.String(), "not served by the node")
 	case t.name == shmName && c.cfg.Transport != shmName && !sameHost(c.cfg.HostID, opened.GetHostId()):
-		return refuse(pathElsewhere.String(), "another host")
+		return unusable(pathOtherHost.String(), "another host")
 	case t.plain && !c.mayReadPlain():
-		return refuse(pathPlain.String(), plainText)
+		return unusable(pathPlain.String(), plaintextReason)
 	}
 	began := time.Now()
-	s := c.newSession(now.remote, now.stream)
+	s := c.newSession(current.remote, current.stream)
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.ConnectTimeout)
 	defer cancel()
 	if err := s.handshake(ctx, i); err != nil {
-		return refuse(classifyPath(err).String(), err.Error())
+		return unusable(classifyPath(err).String(), err.Error())
 	}
-	trial.Connect = time.Since(began)
+	result.Connect = time.Since(began)
 	var times []time.Duration
 	err := func() error {
 		b := &rdma.Batch{Reads: []rdma.Read{{Region: rdma.ControlRegion, Dst: make([]byte, layout.RecordSize)}}}
@@ -126,34 +126,34 @@ func (c *Client) try(ctx context.Context, now *session, i int, t *transport, rea
 	}()
 	s.close()
 	if err != nil {
-		return refuse(classifyPath(err).String(), err.Error())
+		return unusable(classifyPath(err).String(), err.Error())
 	}
-	trial.Usable, trial.Reason = true, pathUsable.String()
-	trial.measured(times[reads/10:])
-	return trial
+	result.Usable, result.Reason = true, pathUsable.String()
+	result.setLatencies(times[reads/10:])
+	return result
 }
 
 // probeGRPC measures the latency of a small RPC.
-func (c *Client) tryGRPC(ctx context.Context, now *session, calls int) Trial {
-	trial := Trial{Transport: TransportGRPC, Confidential: c.cfg.TLS != nil}
+func (c *Client) probeGRPC(ctx context.Context, current *session, calls int) ProbeResult {
+	result := ProbeResult{Transport: TransportGRPC, Confidential: c.cfg.TLS != nil}
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.ConnectTimeout)
 	defer cancel()
-	s := c.newSession(now.remote, now.stream)
+	s := c.newSession(current.remote, current.stream)
 	var times []time.Duration
 	for range calls {
 		began := time.Now()
 		if err := s.fetchRoutes(ctx, []uint32{1}); err != nil {
-			trial.Reason, trial.Detail = classifyPath(err).String(), err.Error()
-			return trial
+			result.Reason, result.Detail = classifyPath(err).String(), err.Error()
+			return result
 		}
 		times = append(times, time.Since(began))
 	}
-	trial.Usable, trial.Reason = true, pathUsable.String()
-	trial.measured(times)
-	return trial
+	result.Usable, result.Reason = true, pathUsable.String()
+	result.setLatencies(times)
+	return result
 }
 
-func (t *Trial) measured(times []time.Duration) {
+func (t *ProbeResult) setLatencies(times []time.Duration) {
 	slices.Sort(times)
 	t.Reads = len(times)
 	t.P50, t.P99 = times[len(times)/2], times[len(times)*99/100]

@@ -42,7 +42,7 @@ func TestExamine(t *testing.T) {
 		return n
 	}
 	before := served()
-	list := f.c.Examine(ctxFor(t, time.Minute), 100)
+	list := f.c.ProbeTransports(ctxFor(t, time.Minute), 100)
 	require.Len(t, list, 3)
 	for i, e := range list {
 		require.NoError(t, e.Err)
@@ -50,20 +50,20 @@ func TestExamine(t *testing.T) {
 		require.Equal(t, f.nodes[i].addr, e.Address)
 		require.True(t, e.SameHost)
 		require.Equal(t, "shm", e.Transport)
-		require.Len(t, e.Trials, 3)
+		require.Len(t, e.Results, 3)
 		for j, want := range []struct {
 			transport    string
 			confidential bool
 			reads        int
 		}{{"shm", true, 100}, {"tcp", false, 100}, {"grpc", false, 10}} {
-			trial := e.Trials[j]
-			require.Equal(t, want.transport, trial.Transport)
-			require.True(t, trial.Usable, trial.Detail)
-			require.Equal(t, "none", trial.Reason)
-			require.Equal(t, want.confidential, trial.Confidential)
-			require.Equal(t, want.reads, trial.Reads)
-			require.Positive(t, trial.P50)
-			require.GreaterOrEqual(t, trial.P99, trial.P50)
+			result := e.Results[j]
+			require.Equal(t, want.transport, result.Transport)
+			require.True(t, result.Usable, result.Detail)
+			require.Equal(t, "none", result.Reason)
+			require.Equal(t, want.confidential, result.Confidential)
+			require.Equal(t, want.reads, result.Reads)
+			require.Positive(t, result.P50)
+			require.GreaterOrEqual(t, result.P99, result.P50)
 		}
 	}
 	require.Equal(t, uint64(3*110), served()-before, "the nodes' own count of READs over tcp")
@@ -77,22 +77,22 @@ func TestExamine(t *testing.T) {
 
 // What cannot or must not be tried says why.
 func TestExamineReasons(t *testing.T) {
-	trial := func(e Examination, transport string) Trial {
-		for _, tr := range e.Trials {
+	result := func(e NodeProbe, transport string) ProbeResult {
+		for _, tr := range e.Results {
 			if tr.Transport == transport {
 				return tr
 			}
 		}
 		t.Fatalf("no trial of %s", transport)
-		return Trial{}
+		return ProbeResult{}
 	}
 	t.Run("another host", func(t *testing.T) {
 		f := startTwoTransports(t, func(cfg *Config) { cfg.HostID = "elsewhere" })
-		e := f.c.Examine(ctxFor(t, time.Minute), 1)[0]
+		e := f.c.ProbeTransports(ctxFor(t, time.Minute), 1)[0]
 		require.False(t, e.SameHost)
 		require.Equal(t, "tcp", e.Transport)
-		require.Equal(t, "another_host", trial(e, "shm").Reason)
-		require.True(t, trial(e, "tcp").Usable)
+		require.Equal(t, "another_host", result(e, "shm").Reason)
+		require.True(t, result(e, "tcp").Usable)
 	})
 	t.Run("not served, refused, dead", func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{}, func(cfg *Config) {
@@ -101,29 +101,29 @@ func TestExamineReasons(t *testing.T) {
 		f.locked(func() { f.nodes[1].refuse = 1 << 20 })
 		f.nodes[2].kill()
 		eventually(t, "the dead node's session ends", func() bool { return len(f.c.liveSessions()) == 2 && f.c.sessionOf(3) == nil })
-		list := f.c.Examine(ctxFor(t, time.Minute), 1)
-		require.Equal(t, "not_served", trial(list[0], "tcp").Reason)
-		require.True(t, trial(list[0], "fake").Usable)
-		refused := trial(list[1], "fake")
+		list := f.c.ProbeTransports(ctxFor(t, time.Minute), 1)
+		require.Equal(t, "not_served", result(list[0], "tcp").Reason)
+		require.True(t, result(list[0], "fake").Usable)
+		refused := result(list[1], "fake")
 		require.False(t, refused.Usable)
 		require.NotEmpty(t, refused.Detail)
-		require.True(t, trial(list[1], "grpc").Usable)
+		require.True(t, result(list[1], "grpc").Usable)
 		require.Error(t, list[2].Err)
-		require.Empty(t, list[2].Trials)
+		require.Empty(t, list[2].Results)
 	})
 	t.Run("TLS required", func(t *testing.T) {
 		f := startTwoTransports(t, nil)
 		// The cluster of the tests speaks no TLS, so that is required once sessions stand.
 		c := &Client{cfg: f.c.cfg, steady: f.c.steady, transports: f.c.transports}
 		c.cfg.RequireTLS = true
-		tried := c.try(ctxFor(t, time.Minute), f.c.liveSessions()[0], 1, c.transports[1], 1)
+		tried := c.probeTransport(ctxFor(t, time.Minute), f.c.liveSessions()[0], 1, c.transports[1], 1)
 		require.Equal(t, "tcp", tried.Transport)
 		require.Equal(t, "plaintext", tried.Reason)
 	})
 	t.Run("two-sided namespace", func(t *testing.T) {
 		f := start(t, fakeOptions{twoSided: true}, netOptions{}, nil)
-		e := f.c.Examine(ctxFor(t, time.Minute), 1)[0]
-		require.Equal(t, "two_sided", trial(e, "fake").Reason)
-		require.True(t, trial(e, "grpc").Usable)
+		e := f.c.ProbeTransports(ctxFor(t, time.Minute), 1)[0]
+		require.Equal(t, "two_sided", result(e, "fake").Reason)
+		require.True(t, result(e, "grpc").Usable)
 	})
 }

@@ -16,8 +16,8 @@ type Explanation struct {
 	Shard     uint32
 	// The shard's Raft state according to the replica with the highest term. These fields are zero
 	// if no replica responded.
-	Leader, Term, ConfigID   uint64
-	Voters, Outgoing, Learns []uint64
+	Leader, Term, ConfigID     uint64
+	Voters, Outgoing, Learners []uint64
 	// Replicas lists the shard's replicas and any unreachable nodes, sorted by node ID.
 	Replicas []ReplicaExplanation
 }
@@ -28,9 +28,9 @@ type ReplicaExplanation struct {
 	Address string
 	// Transport is the transport used for this node, and Reason explains the choice. Skipped lists
 	// the preferred transports that are not in use, each with its reason.
-	Transport  string
-	Reason     string
-	PassedOver []string
+	Transport string
+	Reason    string
+	Skipped   []string
 	// Cached reports whether the key's location on this node is in the location cache.
 	Cached bool
 	Node   *kvdv1.ExplainResponse // nil if Err is set
@@ -48,7 +48,7 @@ func (c *Client) Explain(ctx context.Context, key []byte) (Explanation, error) {
 	hash, sh := c.cluster().hashKey(key)
 	x := Explanation{Namespace: c.cfg.Namespace, Key: key, Shard: sh.id}
 	nodes := c.sortedNodes()
-	answers := make([]ReplicaExplanation, len(nodes))
+	responses := make([]ReplicaExplanation, len(nodes))
 	var wg sync.WaitGroup
 	for i, n := range nodes {
 		wg.Go(func() {
@@ -59,25 +59,25 @@ func (c *Client) Explain(ctx context.Context, key []byte) (Explanation, error) {
 			st := n.stats()
 			a := ReplicaExplanation{NodeID: n.id, Address: st.Address, Transport: st.Transport, Reason: st.Reason}
 			if s := n.sess.Load(); s != nil {
-				_, a.Cached = c.cache.get(hash, s.ord)
-				for _, p := range s.passed {
+				_, a.Cached = c.cache.get(hash, s.epoch)
+				for _, p := range s.skipped {
 					why := p.why.String()
 					if p.text != "" {
 						why += " (" + p.text + ")"
 					}
-					a.PassedOver = append(a.PassedOver, c.transports[p.transport].name+": "+why)
+					a.Skipped = append(a.Skipped, c.transports[p.transport].name+": "+why)
 				}
 			}
 			a.Err = n.try(ctx, func(ctx context.Context, _ *node, r *remote) (err error) {
 				a.Node, err = kvdv1.NewOperatorClient(r.cc).Explain(ctx, &kvdv1.ExplainRequest{NamespaceId: c.cluster().namespace, Key: key})
 				return rpcFailed(r.addr, err)
 			})
-			answers[i] = a
+			responses[i] = a
 		})
 	}
 	wg.Wait()
 	var failed []error
-	for _, a := range answers {
+	for _, a := range responses {
 		if a.Err != nil {
 			failed = append(failed, a.Err)
 			x.Replicas = append(x.Replicas, a)
@@ -90,11 +90,11 @@ func (c *Client) Explain(ctx context.Context, key []byte) (Explanation, error) {
 		x.Replicas = append(x.Replicas, a)
 		if rep.GetTerm() > x.Term || rep.GetTerm() == x.Term && x.Leader == 0 {
 			x.Leader, x.Term, x.ConfigID = rep.GetLeaderNode(), rep.GetTerm(), rep.GetConfigId()
-			x.Voters, x.Outgoing, x.Learns = rep.GetVoters(), rep.GetVotersOutgoing(), rep.GetLearners()
+			x.Voters, x.Outgoing, x.Learners = rep.GetVoters(), rep.GetVotersOutgoing(), rep.GetLearners()
 		}
 	}
 	slices.SortFunc(x.Replicas, func(a, b ReplicaExplanation) int { return cmp.Compare(a.NodeID, b.NodeID) })
-	if len(failed) == len(answers) {
+	if len(failed) == len(responses) {
 		return x, dialFailed(failed)
 	}
 	return x, nil

@@ -77,7 +77,7 @@ type fakeNode struct {
 	id      uint64
 	boot    uint64
 	control []byte
-	chunk   []byte
+	region  []byte
 	next    uint64 // first free byte of chunk
 	tables  map[uint32]*fakeTable
 	cut     bool             // partitioned: writes do not reach it
@@ -139,7 +139,7 @@ func newFakeCluster(t testing.TB, o fakeOptions) *fakeCluster {
 			continue
 		}
 		n.control = words(int(c.shards+1) * layout.RecordSize)
-		n.chunk = words(fakeChunk)
+		n.region = words(fakeChunk)
 		n.next = 64
 		n.tables = map[uint32]*fakeTable{}
 	}
@@ -255,7 +255,7 @@ func (c *fakeCluster) change(id uint64, s uint32, f func(r *layout.Record)) {
 func (n *fakeNode) alloc(size int) layout.Place {
 	at := layout.Place{Region: 1, Offset: n.next}
 	n.next += uint64(size+63) / 64 * 64
-	if n.next > uint64(len(n.chunk)) {
+	if n.next > uint64(len(n.region)) {
 		panic("fake chunk is full")
 	}
 	return at
@@ -272,11 +272,11 @@ func (n *fakeNode) makeTable(s uint32) {
 }
 
 func (n *fakeNode) bucket(t layout.Table, number uint32) layout.Bucket {
-	return layout.DecodeBucket(n.chunk[t.Offset(number):], t.ID, number)
+	return layout.DecodeBucket(n.region[t.Offset(number):], t.ID, number)
 }
 
 func (n *fakeNode) writeBucket(t layout.Table, number uint32, b layout.Bucket) {
-	line := n.chunk[t.Offset(number):][:layout.BucketSize]
+	line := n.region[t.Offset(number):][:layout.BucketSize]
 	binary.LittleEndian.PutUint64(line, layout.BucketHeader(t.ID, number, b.Flags, b.Chain, &b.Slots))
 	for i, s := range b.Slots {
 		binary.LittleEndian.PutUint64(line[8+8*i:], uint64(s))
@@ -299,13 +299,13 @@ func (n *fakeNode) find(s uint32, h layout.KeyHash, key string) (number uint32, 
 }
 
 func (n *fakeNode) keyAt(at layout.Place) string {
-	b := n.chunk[at.Offset:]
+	b := n.region[at.Offset:]
 	h, _ := layout.PeekHeader(b)
 	return string(b[layout.HeaderSize:][:h.KeyLen])
 }
 
 func (n *fakeNode) setState(at layout.Place, st layout.State) {
-	b := n.chunk[at.Offset:]
+	b := n.region[at.Offset:]
 	binary.LittleEndian.PutUint64(b, layout.WithState(binary.LittleEndian.Uint64(b), st))
 }
 
@@ -321,7 +321,7 @@ func (n *fakeNode) show(s uint32, key string, v fakeValue) *kvdv1.Location {
 	if n.c.immutable {
 		flags = layout.FlagImmutable
 	}
-	layout.EncodeObject(n.chunk[at.Offset:], n.c.seed, at, layout.Object{
+	layout.EncodeObject(n.region[at.Offset:], n.c.seed, at, layout.Object{
 		Flags: flags, Version: v.version, Expiry: v.expiry, Key: []byte(key), Value: v.value,
 	})
 	entry := layout.MakeSlot(h.Fingerprint(), layout.ClassFor(size), at)
@@ -498,7 +498,7 @@ func (n *fakeNode) Regions(_ context.Context, req *kvdv1.RegionsRequest) (*kvdv1
 	n.c.mu.Lock()
 	defer n.c.mu.Unlock()
 	resp := &kvdv1.RegionsResponse{}
-	for id, m := range [][]byte{n.control, n.chunk} {
+	for id, m := range [][]byte{n.control, n.region} {
 		if len(req.GetRegions()) == 0 && (id == 0 || !n.hidden) || slices.Contains(req.GetRegions(), uint32(id)) {
 			resp.Regions = append(resp.Regions, &kvdv1.Region{Id: uint32(id), Length: uint64(len(m))})
 		}
@@ -574,7 +574,7 @@ func (n *fakeNode) getWeak(s uint32, req *kvdv1.GetRequest) (*kvdv1.GetResponse,
 		return resp, nil
 	}
 	at := n.bucket(n.tables[s].t, number).Slots[slot].Place()
-	o, v := layout.DecodeObject(n.chunk[at.Offset:], n.c.seed, at)
+	o, v := layout.DecodeObject(n.region[at.Offset:], n.c.seed, at)
 	if v != layout.Valid {
 		n.c.t.Errorf("node %d: no object of %q at %v", n.id, key, at)
 	}

@@ -214,11 +214,11 @@ func (c *fakeQuerier) PostQuery(b *rdma.Batch, query []byte) {
 		n := c.n
 		n.c.mu.Lock()
 		defer n.c.mu.Unlock()
-		answer := layout.AnswerQuery(func(chunk uint32, offset, length uint64) []byte {
-			if chunk != 1 || offset > uint64(len(n.chunk)) || length > uint64(len(n.chunk))-offset {
+		answer := layout.AnswerQuery(func(region uint32, offset, length uint64) []byte {
+			if region != 1 || offset > uint64(len(n.region)) || length > uint64(len(n.region))-offset {
 				return nil
 			}
-			return n.chunk[offset:][:length]
+			return n.region[offset:][:length]
 		}, q, nil)
 		if len(answer) > len(b.Reads[0].Dst) {
 			return rdma.ErrExhausted
@@ -247,7 +247,7 @@ func (n *fakeNode) read(f *fakeNet, b *rdma.Batch) error {
 	f.mu.Unlock()
 	for i := range b.Reads {
 		r := &b.Reads[i]
-		m := n.chunk
+		m := n.region
 		if r.Region == rdma.ControlRegion {
 			m = n.control
 		} else if r.Region != 1 {

@@ -22,18 +22,18 @@ func TestFullLeaderIsGivenUp(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 	defer cancel()
 	full := func(_ context.Context, r *remote) error { return rpcFailed(r.addr, st.Err()) }
-	a.fullFor = 50 * time.Millisecond
+	a.readOnlyTimeout = 50 * time.Millisecond
 	var left time.Duration
-	a.OnWait(func(w Waiting) { left = w.Left })
-	err = a.atLeader(ctx, "restore", 1, time.Second, full)
+	a.OnWait(func(w WaitInfo) { left = w.Remaining })
+	err = a.callLeader(ctx, "restore", 1, time.Second, full)
 	require.ErrorIs(t, err, ErrReadOnly)
 	require.ErrorContains(t, err, "no room")
 	require.NotZero(t, left)
-	require.LessOrEqual(t, left, a.fullFor)
+	require.LessOrEqual(t, left, a.readOnlyTimeout)
 
-	a.fullFor = time.Hour
+	a.readOnlyTimeout = time.Hour
 	tries := 0
-	require.NoError(t, a.atLeader(ctx, "restore", 1, time.Second, func(ctx context.Context, r *remote) error {
+	require.NoError(t, a.callLeader(ctx, "restore", 1, time.Second, func(ctx context.Context, r *remote) error {
 		if tries++; tries < 3 {
 			return full(ctx, r)
 		}

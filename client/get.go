@@ -14,7 +14,7 @@ import (
 // getState holds the requests and buffers of one read attempt. It is pooled and reference-counted:
 // a posted buffer belongs to the transport until its READ completes, which may be after the call
 // has returned.
-type get struct {
+type getState struct {
 	c    *Client
 	sh   *shard
 	hash layout.KeyHash
@@ -24,15 +24,15 @@ type get struct {
 	wake  chan struct{}
 	timer *time.Timer
 
-	asks [maxVoters + 1]ask
-	n    int // number of requests in use; the first goes to the leader
+	requests [maxVoters + 1]readRequest
+	n        int // number of requests in use; the first goes to the leader
 
 	direct rdma.Batch // for unconfirmed READs and queries, which bypass the read queue
 	reads  [1]rdma.Read
 	bytes  int  // bytes requested by direct
 	posted bool // direct was abandoned while in flight
-	sunk   bool // direct writes to sink
-	line   [layout.BucketSize]byte
+	toSink bool // direct writes to sink
+	bucket [layout.BucketSize]byte
 	record [layout.RecordSize]byte
 	query  []byte
 	buf    []byte // holds the object if sink is not used
@@ -43,19 +43,19 @@ type get struct {
 }
 
 // maxPooledBuffer is the largest buffer that a pooled getState retains.
-const keepBuffer = 2 << 20
+const maxPooledBuffer = 2 << 20
 
 var getPool = sync.Pool{New: func() any {
-	g := &get{wake: make(chan struct{}, 1), timer: time.NewTimer(time.Hour)}
+	g := &getState{wake: make(chan struct{}, 1), timer: time.NewTimer(time.Hour)}
 	g.timer.Stop()
-	for i := range g.asks {
-		g.asks[i].g = g
+	for i := range g.requests {
+		g.requests[i].g = g
 	}
 	return g
 }}
 
-func (c *Client) acquire(key []byte) *get {
-	g := getPool.Get().(*get)
+func (c *Client) acquire(key []byte) *getState {
+	g := getPool.Get().(*getState)
 	g.c, g.key = c, key
 	g.hash, g.sh = c.cluster().hashKey(key)
 	g.refs.Store(1)
@@ -67,38 +67,38 @@ func (c *Client) acquire(key []byte) *get {
 }
 
 // unref drops a reference and returns g to the pool if it was the last.
-func (g *get) unref() {
+func (g *getState) unref() {
 	if g.refs.Add(-1) != 0 {
 		return
 	}
-	if cap(g.buf) > keepBuffer {
+	if cap(g.buf) > maxPooledBuffer {
 		g.buf = nil
 	}
 	g.key, g.c, g.sh = nil, nil, nil
 	for i := range g.n {
-		g.asks[i].reset()
+		g.requests[i].reset()
 	}
 	g.n = 0
 	g.posted = false
 	if g.lent != nil {
-		g.lent.returned()
+		g.lent.reclaim()
 		g.lent = nil
 	}
 	getPool.Put(g)
 }
 
-func (a *ask) reset() {
-	a.s, a.dst, a.flight, a.err = nil, nil, nil, nil
-	a.voter, a.leader, a.late, a.apart = 0, false, false, false
-	a.state.Store(askIdle)
+func (a *readRequest) reset() {
+	a.s, a.dst, a.batch, a.err = nil, nil, nil, nil
+	a.voter, a.leader, a.late, a.noWatch = 0, false, false, false
+	a.state.Store(requestIdle)
 }
 
 // nextAttempt abandons pending requests and returns the state for the next attempt. It reuses g
 // unless READs are still in flight.
-func (g *get) fresh() *get {
-	if !g.leaveAsks() {
+func (g *getState) nextAttempt() *getState {
+	if !g.abandonRequests() {
 		for i := range g.n {
-			g.asks[i].reset()
+			g.requests[i].reset()
 		}
 		g.n = 0
 		return g
@@ -112,14 +112,14 @@ func (g *get) fresh() *get {
 
 // abandonRequests abandons all pending READs and reports whether there were any. If one may still
 // write to the caller's Buffer, the Buffer is marked as lent.
-func (g *get) leaveAsks() (busy bool) {
+func (g *getState) abandonRequests() (busy bool) {
 	busy = g.posted
-	writing := g.posted && g.sunk
+	writing := g.posted && g.toSink
 	for i := range g.n {
-		a := &g.asks[i]
-		if !a.leave() {
+		a := &g.requests[i]
+		if !a.abandon() {
 			busy = true
-			writing = writing || g.sink.holds(a.dst)
+			writing = writing || g.sink.contains(a.dst)
 		}
 	}
 	if writing && g.sink != nil {
@@ -130,20 +130,20 @@ func (g *get) leaveAsks() (busy bool) {
 }
 
 // abandon detaches the request from its get. It returns true if the request was not pending.
-func (a *ask) leave() bool {
-	switch a.state.Swap(askLeft) {
-	case askDone, askIdle:
+func (a *readRequest) abandon() bool {
+	switch a.state.Swap(requestAbandoned) {
+	case requestDone, requestIdle:
 		return true
-	case askWatched:
-		a.flight.abandon()
+	case requestWatched:
+		a.batch.abandon()
 	}
-	a.s.c.convoy.late(a)
+	a.s.c.scheduler.markLate(a)
 	return false
 }
 
 // release drops the call's reference and releases the caller's Buffer.
-func (g *get) release() {
-	g.leaveAsks()
+func (g *getState) release() {
+	g.abandonRequests()
 	if g.sink != nil {
 		g.sink.end()
 		g.sink = nil
@@ -153,7 +153,7 @@ func (g *get) release() {
 }
 
 // signal wakes the get's goroutine.
-func (g *get) signal() {
+func (g *getState) signal() {
 	select {
 	case g.wake <- struct{}{}:
 	default:
@@ -163,20 +163,20 @@ func (g *get) signal() {
 // await waits for progress on any request. It returns false if limit expires or ctx is done first.
 // If this get is a batch's watcher, await finishes the batch or, on timeout, hands it to a
 // background goroutine.
-func (g *get) await(ctx context.Context, limit time.Duration) bool {
+func (g *getState) await(ctx context.Context, limit time.Duration) bool {
 	for i := range g.n {
-		a := &g.asks[i]
-		if a.state.Load() != askWatched {
+		a := &g.requests[i]
+		if a.state.Load() != requestWatched {
 			continue
 		}
-		f := a.flight
-		if f.batch.Wait(ctx, limit) {
+		f := a.batch
+		if f.chain.Wait(ctx, limit) {
 			f.finish()
 			return true
 		}
-		a.state.Store(askWaiting)
+		a.state.Store(requestWaiting)
 		f.abandon()
-		g.c.convoy.late(a)
+		g.c.scheduler.markLate(a)
 		return false
 	}
 	g.timer.Reset(limit)
@@ -191,17 +191,17 @@ func (g *get) await(ctx context.Context, limit time.Duration) bool {
 }
 
 // objectBuffer returns n bytes to read an object into, preferring the caller's Buffer.
-func (g *get) space(n int) []byte {
+func (g *getState) objectBuffer(n int) []byte {
 	if g.sink != nil {
 		if b := g.sink.object(len(g.key), n); b != nil {
 			return b
 		}
 	}
-	return g.own(n)
+	return g.scratch(n)
 }
 
 // scratch returns n bytes of pooled memory.
-func (g *get) own(n int) []byte {
+func (g *getState) scratch(n int) []byte {
 	if cap(g.buf) < n {
 		g.buf = make([]byte, n)
 	}
@@ -209,23 +209,23 @@ func (g *get) own(n int) []byte {
 }
 
 // readOne posts a single unbatched READ and waits for it.
-func (g *get) readOne(ctx context.Context, s *session, at layout.Place, dst []byte, limit time.Duration) reason {
+func (g *getState) readOne(ctx context.Context, s *session, at layout.Place, dst []byte, limit time.Duration) reason {
 	g.direct.Reset()
 	g.reads[0] = rdma.Read{Region: rdma.RegionID(at.Region), Offset: at.Offset, Dst: dst}
 	g.direct.Reads = g.reads[:]
-	g.bytes, g.sunk = len(dst), g.sink.holds(dst)
+	g.bytes, g.toSink = len(dst), g.sink.contains(dst)
 	s.conn.Post(&g.direct)
 	return g.awaitDirect(ctx, s, limit)
 }
 
 // awaitDirect waits for g.direct. After a timeout the batch still refers to g, so the caller must
 // use nextAttempt before retrying.
-func (g *get) awaitDirect(ctx context.Context, s *session, limit time.Duration) reason {
+func (g *getState) awaitDirect(ctx context.Context, s *session, limit time.Duration) reason {
 	if !g.direct.Completed() && !g.direct.Wait(ctx, limit) {
 		g.posted = true
 		g.refs.Add(1)
 		done := func() {
-			s.outlast(&g.direct, g.bytes)
+			s.drainAbandonedBatch(&g.direct, g.bytes)
 			g.unref()
 		}
 		if !g.c.tasks.spawn(done) {

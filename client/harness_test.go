@@ -118,9 +118,9 @@ func (f *fixture) during(do func()) Stats {
 	return f.c.Stats().Sub(before)
 }
 
-func (s Stats) gets(level Level, via string) uint64 {
+func (s Stats) gets(consistency Consistency, via string) uint64 {
 	for _, g := range s.Gets {
-		if g.Level == level && g.Via == via {
+		if g.Consistency == consistency && g.Transport == via {
 			return g.Count
 		}
 	}

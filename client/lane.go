@@ -24,28 +24,28 @@ import (
 //     object was read while the leader was still serving its term.
 //
 // The fields are guarded by the batchScheduler's mutex.
-type lane struct {
-	s       *session
-	waiting []*ask
-	flying  bool
-	free    []*flight
+type readQueue struct {
+	s        *session
+	waiting  []*readRequest
+	inFlight bool
+	free     []*readBatch
 }
 
 // batchScheduler starts the batches of all queues together under load. A get usually needs
 // responses from two nodes, so independent queues would make it wait longer and produce smaller
 // batches.
-type convoy struct {
+type batchScheduler struct {
 	mu struct {
 		sync.Mutex
-		flights int // in flight, excluding late batches
-		asks    int // queued or in flight, excluding those in late batches
-		lanes   []*lane
+		batches  int // in flight, excluding late batches
+		requests int // queued or in flight, excluding those in late batches
+		queues   []*readQueue
 	}
 }
 
 const (
 	// lockstepThreshold is the number of pending requests above which queues start together.
-	crowd = 8
+	lockstepThreshold = 8
 	// mergeGap is the longest run of unneeded records that one READ may span. Reading 4 KiB more is
 	// cheaper than posting another READ.
 	mergeGap = 64
@@ -53,55 +53,55 @@ const (
 
 // States of a readRequest. Only the request's get and its batch change the state.
 const (
-	askIdle    uint32 = iota
-	askWaiting        // queued or in flight
-	askWatched        // in flight, and its get must finish the batch
-	askDone           // rec and err are set
-	askLeft           // no longer needed, but still owned by the queue or batch
+	requestIdle      uint32 = iota
+	requestWaiting          // queued or in flight
+	requestWatched          // in flight, and its get must finish the batch
+	requestDone             // rec and err are set
+	requestAbandoned        // no longer needed, but still owned by the queue or batch
 )
 
 // A readRequest reads a control record, and optionally an object, from one node. The session owns
 // it from submit until it is done.
-type ask struct {
-	g      *get
-	s      *session
-	slot   uint32
-	voter  uint8 // the node's bit in the route's quorum, or zero if it is not a voter
-	leader bool
-	late   bool // hedged to another voter
-	apart  bool // part of a GetMany, whose goroutine cannot watch a batch
+type readRequest struct {
+	g       *getState
+	s       *session
+	slot    uint32
+	voter   uint8 // the node's bit in the route's quorum, or zero if it is not a voter
+	leader  bool
+	late    bool // hedged to another voter
+	noWatch bool // part of a GetMany, whose goroutine cannot watch a batch
 
 	// The object to read, if dst is not empty.
 	at  layout.Place
 	dst []byte
 
-	state  atomic.Uint32
-	flight *flight // guarded by the scheduler's mutex; the watcher may read it unlocked
-	rec    layout.Record
-	err    error
+	state atomic.Uint32
+	batch *readBatch // guarded by the scheduler's mutex; the watcher may read it unlocked
+	rec   layout.Record
+	err   error
 
 	// Used only by readNow.
-	batch rdma.Batch
-	reads [2]rdma.Read
-	raw   [layout.RecordSize]byte
+	syncBatch rdma.Batch
+	reads     [2]rdma.Read
+	raw       [layout.RecordSize]byte
 }
 
 // submit executes the request immediately on a synchronous connection and queues it otherwise.
-func (s *session) submit(a *ask) {
+func (s *session) submit(a *readRequest) {
 	a.s = s
 	a.g.refs.Add(1)
-	a.state.Store(askWaiting)
+	a.state.Store(requestWaiting)
 	if s.sync {
 		s.readNow(a)
 		return
 	}
-	s.c.convoy.add(&s.lane, a, a)
+	s.c.scheduler.add(&s.queue, a, a)
 }
 
 // readNow executes a request on a synchronous connection, where reading a record costs less than
 // batching would.
-func (s *session) readNow(a *ask) {
-	b := &a.batch
+func (s *session) readNow(a *readRequest) {
+	b := &a.syncBatch
 	b.Reset()
 	b.Reads = a.reads[:0]
 	if len(a.dst) > 0 {
@@ -125,7 +125,7 @@ func (s *session) readNow(a *ask) {
 	} else {
 		s.readFailed(a.err)
 	}
-	a.state.Store(askDone)
+	a.state.Store(requestDone)
 	a.g.unref()
 }
 
@@ -138,19 +138,19 @@ func (s *session) readFailed(err error) {
 
 // add enqueues requests and posts any batches that are ready. prefer is the calling goroutine's
 // request, if that goroutine can watch a batch.
-func (v *convoy) add(l *lane, prefer *ask, asks ...*ask) {
+func (v *batchScheduler) add(l *readQueue, prefer *readRequest, requests ...*readRequest) {
 	v.mu.Lock()
 	if len(l.waiting) == 0 {
-		v.mu.lanes = append(v.mu.lanes, l)
+		v.mu.queues = append(v.mu.queues, l)
 	}
-	l.waiting = append(l.waiting, asks...)
-	v.mu.asks += len(asks)
+	l.waiting = append(l.waiting, requests...)
+	v.mu.requests += len(requests)
 	ready := v.startLocked()
 	v.mu.Unlock()
 	postAll(ready, prefer)
 }
 
-func postAll(ready *flight, prefer *ask) {
+func postAll(ready *readBatch, prefer *readRequest) {
 	for f := ready; f != nil; {
 		next := f.next
 		f.next = nil
@@ -160,14 +160,14 @@ func postAll(ready *flight, prefer *ask) {
 }
 
 // startLocked builds a batch for each queue that may start and returns them as a linked list.
-func (v *convoy) startLocked() (ready *flight) {
-	together := v.mu.asks > crowd
-	if together && v.mu.flights > 0 {
+func (v *batchScheduler) startLocked() (ready *readBatch) {
+	lockstep := v.mu.requests > lockstepThreshold
+	if lockstep && v.mu.batches > 0 {
 		return nil
 	}
-	kept := v.mu.lanes[:0]
-	for _, l := range v.mu.lanes {
-		if l.flying {
+	kept := v.mu.queues[:0]
+	for _, l := range v.mu.queues {
+		if l.inFlight {
 			kept = append(kept, l)
 			continue
 		}
@@ -175,49 +175,49 @@ func (v *convoy) startLocked() (ready *flight) {
 			f.next, ready = ready, f
 		}
 	}
-	clear(v.mu.lanes[len(kept):])
-	v.mu.lanes = kept
+	clear(v.mu.queues[len(kept):])
+	v.mu.queues = kept
 	return ready
 }
 
 // takeLocked moves a queue's requests into a batch. It returns nil if all were abandoned.
-func (v *convoy) takeLocked(l *lane) *flight {
-	var f *flight
+func (v *batchScheduler) takeLocked(l *readQueue) *readBatch {
+	var f *readBatch
 	if n := len(l.free); n > 0 {
 		f, l.free = l.free[n-1], l.free[:n-1]
 	} else {
-		f = &flight{s: l.s}
+		f = &readBatch{s: l.s}
 	}
 	f.late = false
 	for _, a := range l.waiting {
-		if a.state.Load() == askLeft {
-			v.mu.asks--
+		if a.state.Load() == requestAbandoned {
+			v.mu.requests--
 			a.g.unref()
 			continue
 		}
-		a.flight = f
-		f.asks = append(f.asks, a)
+		a.batch = f
+		f.requests = append(f.requests, a)
 	}
 	clear(l.waiting)
 	l.waiting = l.waiting[:0]
-	if len(f.asks) == 0 {
+	if len(f.requests) == 0 {
 		l.free = append(l.free, f)
 		return nil
 	}
 	f.posted = time.Now()
-	l.flying = true
-	v.mu.flights++
+	l.inFlight = true
+	v.mu.batches++
 	return f
 }
 
 // batchDone recycles a finished batch and posts the batches that were waiting for it.
-func (v *convoy) landed(f *flight, asks int) {
-	l := &f.s.lane
+func (v *batchScheduler) batchDone(f *readBatch, requests int) {
+	l := &f.s.queue
 	v.mu.Lock()
-	l.flying = false
+	l.inFlight = false
 	if !f.late {
-		v.mu.flights--
-		v.mu.asks -= asks
+		v.mu.batches--
+		v.mu.requests -= requests
 	}
 	l.free = append(l.free, f)
 	ready := v.startLocked()
@@ -226,14 +226,14 @@ func (v *convoy) landed(f *flight, asks int) {
 }
 
 // markLate stops other queues from waiting for the batch that contains the request.
-func (v *convoy) late(a *ask) {
+func (v *batchScheduler) markLate(a *readRequest) {
 	v.mu.Lock()
-	var ready *flight
-	f := a.flight
+	var ready *readBatch
+	f := a.batch
 	if f != nil && !f.late {
 		f.late = true
-		v.mu.flights--
-		v.mu.asks -= len(f.asks)
+		v.mu.batches--
+		v.mu.requests -= len(f.requests)
 		ready = v.startLocked()
 	}
 	v.mu.Unlock()
@@ -243,19 +243,19 @@ func (v *convoy) late(a *ask) {
 // A readBatch is an ordered chain of READs to one node. Exactly one goroutine, its watcher, waits
 // for it and calls finish. The watcher is normally one of the batch's gets, which avoids a
 // goroutine handoff.
-type flight struct {
-	s      *session
-	batch  rdma.Batch
-	asks   []*ask
-	slots  []uint32
-	spans  []span
-	raw    []byte    // concatenated records of all spans
-	bytes  int       // total bytes requested
-	posted time.Time // taken before posting, so all data is read after this time
+type readBatch struct {
+	s        *session
+	chain    rdma.Batch
+	requests []*readRequest
+	slots    []uint32
+	spans    []span
+	raw      []byte    // concatenated records of all spans
+	bytes    int       // total bytes requested
+	posted   time.Time // taken before posting, so all data is read after this time
 
 	// Guarded by the scheduler's mutex.
 	late bool
-	next *flight // links batches that are ready to post
+	next *readBatch // links batches that are ready to post
 }
 
 // A span is one READ of consecutive control records, stored at raw[at:].
@@ -265,41 +265,41 @@ type span struct {
 }
 
 // post builds and posts the READ chain and then assigns a watcher.
-func (f *flight) post(prefer *ask) {
+func (f *readBatch) post(prefer *readRequest) {
 	c := f.s.c
-	f.batch.Reset()
-	f.batch.Reads = f.batch.Reads[:0]
+	f.chain.Reset()
+	f.chain.Reads = f.chain.Reads[:0]
 	f.slots = f.slots[:0]
-	for _, a := range f.asks {
+	for _, a := range f.requests {
 		if len(a.dst) > 0 {
-			f.batch.Reads = append(f.batch.Reads, rdma.Read{Region: rdma.RegionID(a.at.Region), Offset: a.at.Offset, Dst: a.dst})
+			f.chain.Reads = append(f.chain.Reads, rdma.Read{Region: rdma.RegionID(a.at.Region), Offset: a.at.Offset, Dst: a.dst})
 		}
 		if a.leader {
 			f.slots = append(f.slots, a.slot)
 		}
 	}
-	c.count.objectReads.Add(uint64(len(f.batch.Reads)))
+	c.count.objectReads.Add(uint64(len(f.chain.Reads)))
 	c.count.confirmations.Add(distinct(f.slots))
-	for _, a := range f.asks {
+	for _, a := range f.requests {
 		if !a.leader {
 			f.slots = append(f.slots, a.slot)
 		}
 	}
 	f.planSpans()
 	for _, p := range f.spans {
-		f.batch.Reads = append(f.batch.Reads, rdma.Read{
+		f.chain.Reads = append(f.chain.Reads, rdma.Read{
 			Region: rdma.ControlRegion, Offset: uint64(p.first) * layout.RecordSize,
 			Dst: f.raw[p.at:][:p.count*layout.RecordSize],
 		})
 	}
 	c.count.recordReads.Add(uint64(len(f.spans)))
-	f.bytes = readBytes(f.batch.Reads)
-	f.s.conn.Post(&f.batch)
-	if f.s.sync && f.batch.Completed() {
+	f.bytes = readBytes(f.chain.Reads)
+	f.s.conn.Post(&f.chain)
+	if f.s.sync && f.chain.Completed() {
 		f.finish()
 		return
 	}
-	f.designate(prefer)
+	f.assignWatcher(prefer)
 }
 
 // distinct sorts slots and returns the number of distinct values.
@@ -314,7 +314,7 @@ func distinct(slots []uint32) (n uint64) {
 }
 
 // planSpans merges the requested slots into spans.
-func (f *flight) planSpans() {
+func (f *readBatch) planSpans() {
 	slices.Sort(f.slots)
 	f.spans = f.spans[:0]
 	total := 0
@@ -340,12 +340,12 @@ func (f *flight) planSpans() {
 
 // assignWatcher makes prefer's get the watcher if possible, then any other waiting get, and
 // otherwise a background goroutine.
-func (f *flight) designate(prefer *ask) {
-	if prefer != nil && prefer.s == f.s && f.entrust(prefer) {
+func (f *readBatch) assignWatcher(prefer *readRequest) {
+	if prefer != nil && prefer.s == f.s && f.tryWatcher(prefer) {
 		return
 	}
-	for _, a := range f.asks {
-		if a != prefer && f.entrust(a) {
+	for _, a := range f.requests {
+		if a != prefer && f.tryWatcher(a) {
 			a.g.signal()
 			return
 		}
@@ -353,67 +353,67 @@ func (f *flight) designate(prefer *ask) {
 	f.abandon()
 }
 
-func (f *flight) entrust(a *ask) bool {
-	if a.apart {
+func (f *readBatch) tryWatcher(a *readRequest) bool {
+	if a.noWatch {
 		return false
 	}
-	return a.state.CompareAndSwap(askWaiting, askWatched)
+	return a.state.CompareAndSwap(requestWaiting, requestWatched)
 }
 
 // abandon makes a background goroutine the batch's watcher.
-func (f *flight) abandon() {
+func (f *readBatch) abandon() {
 	if !f.s.c.tasks.spawn(f.reap) {
 		f.reap() // the Client is closing, which completes the batch
 	}
 }
 
 // reap waits for an abandoned batch and finishes it.
-func (f *flight) reap() {
-	f.s.outlast(&f.batch, f.bytes)
+func (f *readBatch) reap() {
+	f.s.drainAbandonedBatch(&f.chain, f.bytes)
 	f.finish()
 }
 
 // finish delivers a completed batch's results and starts the next batches. Only the watcher may
 // call it.
-func (f *flight) finish() {
-	s, err := f.s, f.batch.Err()
+func (f *readBatch) finish() {
+	s, err := f.s, f.chain.Err()
 	if err == nil {
-		s.answered(time.Since(f.posted))
+		s.recordLatency(time.Since(f.posted))
 	} else {
 		s.readFailed(err)
 	}
-	v := &s.c.convoy
+	v := &s.c.scheduler
 	v.mu.Lock()
-	for _, a := range f.asks {
-		a.flight = nil
+	for _, a := range f.requests {
+		a.batch = nil
 	}
 	v.mu.Unlock()
 	posted := s.c.steady.At(f.posted)
-	n := len(f.asks)
-	for i, a := range f.asks {
-		f.asks[i] = nil
+	n := len(f.requests)
+	for i, a := range f.requests {
+		f.requests[i] = nil
 		a.err = err
 		if err == nil {
 			a.rec = f.record(a.slot)
-			f.note(a, posted)
+			f.observe(a, posted)
 		}
 		// The watcher is the current goroutine and needs no signal.
-		if a.state.Swap(askDone) == askWaiting {
+		if a.state.Swap(requestDone) == requestWaiting {
 			a.g.signal()
 		}
 		a.g.unref()
 	}
-	f.asks = f.asks[:0]
+	f.requests = f.requests[:0]
 	if n > 1 {
 		// Yield so that the callers just woken can queue their next gets, which makes the next
 		// batch larger.
 		runtime.Gosched()
 	}
-	v.landed(f, n)
+	v.batchDone(f, n)
 }
 
 // record returns the control record that the batch read for slot.
-func (f *flight) record(slot uint32) layout.Record {
+func (f *readBatch) record(slot uint32) layout.Record {
 	i, exact := slices.BinarySearchFunc(f.spans, slot, func(p span, slot uint32) int { return int(p.first) - int(slot) })
 	if !exact {
 		i--
@@ -424,8 +424,8 @@ func (f *flight) record(slot uint32) layout.Record {
 }
 
 // observe updates the replica's known state if the record has the expected identity.
-func (f *flight) note(a *ask, posted int64) {
+func (f *readBatch) observe(a *readRequest, posted int64) {
 	if id := a.g.sh.id; f.s.identifies(&a.rec, id) {
-		f.s.replicas[id].saw(&a.rec, posted)
+		f.s.replicas[id].observe(&a.rec, posted)
 	}
 }

@@ -13,21 +13,21 @@ type leaderCall struct {
 	sh *shard
 	op string // operation name for error messages
 
-	tries int
-	late  int // number of attempts that timed out
-	last  error
-	at    uint64 // ID of the node tried last
+	tries    int
+	timeouts int // number of attempts that timed out
+	last     error
+	lastNode uint64 // ID of the node tried last
 }
 
 // run calls f until it succeeds, fails with a non-retryable error or ctx is done. ctx must have a
 // deadline, and f must classify its errors with conn.FromRPC.
 func (l *leaderCall) run(ctx context.Context, f func(ctx context.Context, n *node, r *remote) error) error {
-	pauses := l.c.newBackOff(l.sh.id)
+	backoff := l.c.newBackoff(l.sh.id)
 	hinted := 0
 	for {
 		// Check before every attempt: a write sent after the deadline could still be applied.
-		if l.c.life.Err() != nil || ctx.Err() != nil {
-			return l.c.gaveUp(ctx, l.op, "shard "+fmt.Sprint(l.sh.id), l.last)
+		if l.c.ctx.Err() != nil || ctx.Err() != nil {
+			return l.c.abortError(ctx, l.op, "shard "+fmt.Sprint(l.sh.id), l.last)
 		}
 		err := l.try(ctx, f)
 		if err == nil {
@@ -35,22 +35,22 @@ func (l *leaderCall) run(ctx context.Context, f func(ctx context.Context, n *nod
 		}
 		l.last = err
 		if ctx.Err() != nil {
-			l.sh.hint.CompareAndSwap(l.at, 0) // do not send the next call to a node that timed out
+			l.sh.hint.CompareAndSwap(l.lastNode, 0) // do not send the next call to a node that timed out
 			continue
 		}
 		if permanent(err) || errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, ErrExhausted) || errors.Is(err, ErrReadOnly) {
 			return fmt.Errorf("%s: %w", l.op, err)
 		}
 		l.tries++
-		if hint := leaderHint(err); hint != 0 && hint != l.at && hinted < 2 {
+		if hint := leaderHint(err); hint != 0 && hint != l.lastNode && hinted < 2 {
 			hinted++
 			l.sh.hint.Store(hint)
 			continue
 		}
 		hinted = 0
 		l.sh.hint.Store(0)
-		l.c.learnRoute(ctx, l.sh, l.sh.route.Load())
-		l.c.pauseFor(ctx, max(pauses.next(), retryAfter(err)))
+		l.c.refreshRoute(ctx, l.sh, l.sh.route.Load())
+		l.c.pauseFor(ctx, max(backoff.next(), retryAfter(err)))
 	}
 }
 
@@ -60,26 +60,28 @@ func (l *leaderCall) try(ctx context.Context, f func(ctx context.Context, n *nod
 	if n == nil {
 		return fmt.Errorf("%w: no node is reachable", ErrUnavailable)
 	}
-	l.at = n.id
-	limit := n.timeAfter(l.late)
+	l.lastNode = n.id
+	limit := n.rpcTimeout(l.timeouts)
 	began := time.Now()
-	err := n.tryFor(ctx, limit, f)
+	err := n.tryWithTimeout(ctx, limit, f)
 	if err != nil && time.Since(began) >= limit*9/10 {
-		l.late++
+		l.timeouts++
 	}
 	return err
 }
 
 // rpcTimeout doubles ConnectTimeout for each earlier timeout, so that a large value on a slow link
 // eventually gets through.
-func (n *node) timeAfter(late int) time.Duration { return n.c.cfg.ConnectTimeout << min(late, 8) }
+func (n *node) rpcTimeout(timeouts int) time.Duration {
+	return n.c.cfg.ConnectTimeout << min(timeouts, 8)
+}
 
 // try calls f once, bounded by ConnectTimeout.
 func (n *node) try(ctx context.Context, f func(ctx context.Context, n *node, r *remote) error) error {
-	return n.tryFor(ctx, n.c.cfg.ConnectTimeout, f)
+	return n.tryWithTimeout(ctx, n.c.cfg.ConnectTimeout, f)
 }
 
-func (n *node) tryFor(ctx context.Context, limit time.Duration, f func(ctx context.Context, n *node, r *remote) error) error {
+func (n *node) tryWithTimeout(ctx context.Context, limit time.Duration, f func(ctx context.Context, n *node, r *remote) error) error {
 	r, err := n.remote()
 	if err != nil {
 		return err
@@ -91,42 +93,42 @@ func (n *node) tryFor(ctx context.Context, limit time.Duration, f func(ctx conte
 	took := time.Since(began)
 	switch {
 	case err == nil:
-		n.answered()
+		n.markResponsive()
 	case took >= limit*9/10:
 		// The server also enforces the timeout and may do so slightly before the client.
-		n.mute.Store(true)
-	case ranOut(ctx, took) && took >= attemptLimit:
+		n.unresponsive.Store(true)
+	case deadlineReached(ctx, took) && took >= attemptTimeout:
 		// One missed deadline may be a slow disk. Only sustained silence suggests a hung node.
 		now := n.c.steady.Nanos()
-		n.owes.CompareAndSwap(0, now-int64(took))
-		if since := n.owes.Load(); since != 0 && now-since >= int64(hangsAfter) {
-			n.mute.Store(true)
+		n.silentSince.CompareAndSwap(0, now-int64(took))
+		if since := n.silentSince.Load(); since != 0 && now-since >= int64(unresponsiveAfter) {
+			n.unresponsive.Store(true)
 		}
-	case ctx.Err() == nil && !ranOut(ctx, took):
-		n.answered() // an error response also shows that the node is alive
+	case ctx.Err() == nil && !deadlineReached(ctx, took):
+		n.markResponsive() // an error response also shows that the node is alive
 	}
 	return err
 }
 
 // deadlineReached reports whether a call ended at or just before ctx's deadline. The margin allows
 // for the server timing out first.
-func ranOut(ctx context.Context, took time.Duration) bool {
+func deadlineReached(ctx context.Context, took time.Duration) bool {
 	end, ok := ctx.Deadline()
 	return ok && time.Until(end) <= took/10 && !errors.Is(ctx.Err(), context.Canceled)
 }
 
 // unresponsiveAfter is how long calls with short deadlines must keep timing out before the node is
 // marked unresponsive.
-const hangsAfter = 3 * attemptLimit
+const unresponsiveAfter = 3 * attemptTimeout
 
-func (n *node) answered() {
-	n.mute.Store(false)
-	n.owes.Store(0)
+func (n *node) markResponsive() {
+	n.unresponsive.Store(false)
+	n.silentSince.Store(0)
 }
 
 // penalty is a sort key that places unresponsive nodes last.
-func (n *node) muteness() int {
-	if n.mute.Load() {
+func (n *node) penalty() int {
+	if n.unresponsive.Load() {
 		return 1
 	}
 	return 0
@@ -136,11 +138,11 @@ func (n *node) muteness() int {
 // other nodes.
 func (c *Client) leaderNode(sh *shard, tries int) *node {
 	nodes := *c.nodes.Load()
-	if n := nodes[sh.hint.Load()]; n != nil && !n.mute.Load() {
+	if n := nodes[sh.hint.Load()]; n != nil && !n.unresponsive.Load() {
 		return n
 	}
 	if r := sh.route.Load(); r != nil && !r.leader.ended.Load() && tries%3 != 2 {
-		if n := nodes[r.leader.nodeID]; n != nil && !n.mute.Load() {
+		if n := nodes[r.leader.nodeID]; n != nil && !n.unresponsive.Load() {
 			return n
 		}
 	}
@@ -152,7 +154,7 @@ func (c *Client) leaderNode(sh *shard, tries int) *node {
 				continue
 			}
 			// n is nil if the node was added after nodes was loaded.
-			if n := nodes[info.leader]; n != nil && !n.mute.Load() {
+			if n := nodes[info.leader]; n != nil && !n.unresponsive.Load() {
 				return n
 			}
 		}
@@ -161,7 +163,7 @@ func (c *Client) leaderNode(sh *shard, tries int) *node {
 	// an unresponsive one times out.
 	all := c.sortedNodes()
 	for i := range all {
-		if n := all[(tries+i)%len(all)]; n.live() != nil && !n.mute.Load() {
+		if n := all[(tries+i)%len(all)]; n.live() != nil && !n.unresponsive.Load() {
 			return n
 		}
 	}

@@ -14,10 +14,10 @@ import (
 // callAndDiagnose calls f at addr and returns ErrNoLeader if the node is responsive but the shard's
 // leader is not. A node waiting for a leader times out just as a hung node does, so a slow call
 // triggers a status request to distinguish the two.
-func (a *Admin) atDecider(ctx context.Context, addr string, shard uint32, f func(ctx context.Context, r *remote) error) error {
+func (a *Admin) callAndDiagnose(ctx context.Context, addr string, shard uint32, f func(ctx context.Context, r *remote) error) error {
 	var status *kvdv1.StatusResponse // set only if the call is slow and the node responds
-	err := a.at(ctx, addr, func(ctx context.Context, r *remote) error {
-		asking, cancel := context.WithCancel(ctx)
+	err := a.call(ctx, addr, func(ctx context.Context, r *remote) error {
+		statusCtx, cancel := context.WithCancel(ctx)
 		var wg sync.WaitGroup
 		wg.Go(func() {
 			end, _ := ctx.Deadline() // always set by call
@@ -25,8 +25,8 @@ func (a *Admin) atDecider(ctx context.Context, addr string, shard uint32, f func
 			defer late.Stop()
 			select {
 			case <-late.C:
-				status, _ = a.statusOf(asking, addr)
-			case <-asking.Done():
+				status, _ = a.fetchStatus(statusCtx, addr)
+			case <-statusCtx.Done():
 			}
 		})
 		err := f(ctx, r)
@@ -43,29 +43,29 @@ func (a *Admin) atDecider(ctx context.Context, addr string, shard uint32, f func
 	case reasonOf(err) == kvdv1.ErrorDetail_REASON_NOT_LEADER && leaderHint(err) == 0:
 		text = e.text
 	case e.late && status != nil:
-		text = fmt.Sprintf("node at %s: %s", addr, waitedInVain(status, shard))
+		text = fmt.Sprintf("node at %s: %s", addr, describeLeaderWait(status, shard))
 	default:
 		return err
 	}
-	return &rpcError{class: ErrNoLeader, detail: e.detail, text: text, unsure: e.unsure}
+	return &rpcError{class: ErrNoLeader, detail: e.detail, text: text, ambiguous: e.ambiguous}
 }
 
 // describeLeaderWait uses a node's status to explain why a request to the shard's leader timed out.
-func waitedInVain(status *kvdv1.StatusResponse, shard uint32) string {
-	whose := fmt.Sprintf("shard %d", shard)
+func describeLeaderWait(status *kvdv1.StatusResponse, shard uint32) string {
+	group := fmt.Sprintf("shard %d", shard)
 	if shard == 0 {
-		whose = "the meta group"
+		group = "the meta group"
 	}
 	i := slices.IndexFunc(status.GetShards(), func(s *kvdv1.ShardStatus) bool { return s.GetShard() == shard })
 	if i < 0 { // no replica, or the caller may not see it
-		return "timed out waiting for the leader of " + whose
+		return "timed out waiting for the leader of " + group
 	}
 	switch leader := status.GetShards()[i].GetLeaderNode(); leader {
 	case 0:
-		return fmt.Sprintf("no known leader for %s", whose)
+		return fmt.Sprintf("no known leader for %s", group)
 	case status.GetNodeId():
-		return fmt.Sprintf("request timed out on the leader of %s; check that it can reach the other nodes", whose)
+		return fmt.Sprintf("request timed out on the leader of %s; check that it can reach the other nodes", group)
 	default:
-		return fmt.Sprintf("timed out waiting for node %d, the last known leader of %s", leader, whose)
+		return fmt.Sprintf("timed out waiting for node %d, the last known leader of %s", leader, group)
 	}
 }

@@ -38,13 +38,13 @@ func TestWaitedInVain(t *testing.T) {
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 			defer cancel()
-			var said Waiting
-			a.OnWait(func(w Waiting) { said = w; cancel() })
+			var said WaitInfo
+			a.OnWait(func(w WaitInfo) { said = w; cancel() })
 			_, err := a.Members(ctx)
 			require.ErrorIs(t, err, context.Canceled)
 			require.Equal(t, "list the members", said.Op)
-			require.Positive(t, said.For)
-			require.Positive(t, said.Left)
+			require.Positive(t, said.Elapsed)
+			require.Positive(t, said.Remaining)
 			require.ErrorIs(t, said.Err, ErrNoLeader)
 			require.ErrorIs(t, said.Err, ErrUnavailable)
 			require.EqualError(t, said.Err, "node at "+a.cfg.Endpoints[0]+": "+x.want)
@@ -57,13 +57,13 @@ func TestWaitedInVain(t *testing.T) {
 func TestNoLeaderGivenUp(t *testing.T) {
 	missing := &rpcError{class: ErrNoLeader, text: "node at b: it knows no leader"}
 	silent := &rpcError{class: ErrUnavailable, text: "node at a did not answer in time"}
-	err := adminGaveUp(context.Background(), inOrder([]string{"a", "b", "c"}, map[string]error{"a": silent, "b": missing}))
+	err := retriesExhausted(context.Background(), sortFailures([]string{"a", "b", "c"}, map[string]error{"a": silent, "b": missing}))
 	require.ErrorIs(t, err, ErrNoLeader)
 	require.EqualError(t, err, "node at b: it knows no leader; node at a did not answer in time")
-	err = adminGaveUp(context.Background(), inOrder([]string{"a", "b"}, map[string]error{"a": silent}))
+	err = retriesExhausted(context.Background(), sortFailures([]string{"a", "b"}, map[string]error{"a": silent}))
 	require.NotErrorIs(t, err, ErrNoLeader)
 	denied := &rpcError{class: ErrDenied, text: "node at c: denied"}
-	err = adminGaveUp(context.Background(), []error{missing, denied})
+	err = retriesExhausted(context.Background(), []error{missing, denied})
 	require.False(t, errors.Is(err, ErrNoLeader), "no leader mends that")
 	require.ErrorIs(t, err, ErrDenied)
 

@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// A call looks for the leader while that node becomes known (as addNode and forgetOthers
+// A call looks for the leader while that node becomes known (as addNode and removeNonMembers
 // replace the map of nodes).
 func TestLeaderBecomesKnown(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{}, nil)

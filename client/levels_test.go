@@ -15,10 +15,10 @@ import (
 func TestSessionReadsItsWrites(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 	f.put(theKey, "old")
-	f.want(t, theKey, "old", WithLevel(Session))
-	s := f.during(func() { f.want(t, theKey, "old", WithLevel(Session)) })
+	f.want(t, theKey, "old", WithConsistency(Session))
+	s := f.during(func() { f.want(t, theKey, "old", WithConsistency(Session)) })
 	require.EqualValues(t, 2, s.TotalReads(), "the record has to be seen before the object is read")
-	s = f.during(func() { f.want(t, theKey, "old", WithLevel(Session)) })
+	s = f.during(func() { f.want(t, theKey, "old", WithConsistency(Session)) })
 	require.EqualValues(t, 1, s.TotalReads(), "one READ")
 	require.EqualValues(t, 1, s.gets(Session, "fake"))
 
@@ -29,25 +29,25 @@ func TestSessionReadsItsWrites(t *testing.T) {
 	f.put(theKey, "new")
 	f.want(t, theKey, "new")
 	for range 3 {
-		f.want(t, theKey, "new", WithLevel(Session))
+		f.want(t, theKey, "new", WithConsistency(Session))
 	}
-	f.want(t, theKey, "old", WithLevel(Stale)) // the lagging one may be shown there
+	f.want(t, theKey, "old", WithConsistency(Stale)) // the lagging one may be shown there
 }
 
 // TestSessionAbsence: who saw that a key is gone, at whichever level, is not shown
 // it again.
 func TestSessionAbsence(t *testing.T) {
-	for _, seenAt := range []Level{Session, Linearizable} {
+	for _, seenAt := range []Consistency{Session, Linearizable} {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		f.put(theKey, "old")
-		f.want(t, theKey, "old", WithLevel(Session))
+		f.want(t, theKey, "old", WithConsistency(Session))
 		f.cutOff(3)
 		f.del(theKey)
-		f.wantAbsent(t, theKey, WithLevel(seenAt))
+		f.wantAbsent(t, theKey, WithConsistency(seenAt))
 		// Only the replica that missed the deletion is left.
-		f.c.cluster().shard[1].near.Store(&nearList{made: time.Now().Add(time.Hour), sessions: []*session{f.c.sessionOf(3)}})
-		f.wantAbsent(t, theKey, WithLevel(Session))
-		f.want(t, theKey, "old", WithLevel(Stale))
+		f.c.cluster().shard[1].near.Store(&replicaOrder{created: time.Now().Add(time.Hour), sessions: []*session{f.c.sessionOf(3)}})
+		f.wantAbsent(t, theKey, WithConsistency(Session))
+		f.want(t, theKey, "old", WithConsistency(Stale))
 	}
 }
 
@@ -55,10 +55,10 @@ func TestSessionAbsence(t *testing.T) {
 // there is not shown the leader's older state, confirmed or not.
 func TestLeaderBehindSession(t *testing.T) {
 	for name, get := range map[string]func(f *fixture) (string, error){
-		"get":     func(f *fixture) (string, error) { return f.get(t, theKey, WithLevel(Session)) },
+		"get":     func(f *fixture) (string, error) { return f.get(t, theKey, WithConsistency(Session)) },
 		"bounded": func(f *fixture) (string, error) { return f.get(t, theKey, WithMaxLag(0)) },
 		"many": func(f *fixture) (string, error) {
-			r := f.c.GetMany(t.Context(), [][]byte{[]byte(theKey)}, WithLevel(Session))[0]
+			r := f.c.GetMany(t.Context(), [][]byte{[]byte(theKey)}, WithConsistency(Session))[0]
 			return string(r.Value.Data), r.Err
 		},
 		"many, bounded": func(f *fixture) (string, error) {
@@ -69,7 +69,7 @@ func TestLeaderBehindSession(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 			only := func(nodes ...uint64) {
-				l := &nearList{made: time.Now().Add(time.Hour)}
+				l := &replicaOrder{created: time.Now().Add(time.Hour)}
 				for _, n := range nodes {
 					l.sessions = append(l.sessions, f.c.sessionOf(n))
 				}
@@ -82,7 +82,7 @@ func TestLeaderBehindSession(t *testing.T) {
 			f.put(theKey, "new")
 			f.want(t, theKey, "old") // nothing else is linearizable: nobody was told of the new one
 			only(2)
-			f.want(t, theKey, "new", WithLevel(Session))
+			f.want(t, theKey, "new", WithConsistency(Session))
 			only(1, 3)
 			got, err := get(f)
 			require.NoError(t, err)
@@ -97,8 +97,8 @@ func TestAbsentInAnEmptyReplica(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 	f.put(theKey, "value")
 	f.want(t, theKey, "value")
-	f.c.cluster().shard[1].near.Store(&nearList{made: time.Now().Add(time.Hour), sessions: []*session{f.c.sessionOf(3)}})
-	f.want(t, theKey, "value", WithLevel(Session))
+	f.c.cluster().shard[1].near.Store(&replicaOrder{created: time.Now().Add(time.Hour), sessions: []*session{f.c.sessionOf(3)}})
+	f.want(t, theKey, "value", WithConsistency(Session))
 	f.locked(func() {
 		n := f.nodes[2]
 		n.hide(1, theKey, f.index[1])
@@ -106,7 +106,7 @@ func TestAbsentInAnEmptyReplica(t *testing.T) {
 		rec.Applied = 0
 		n.writeRecord(1, rec)
 	})
-	f.want(t, theKey, "value", WithLevel(Session))
+	f.want(t, theKey, "value", WithConsistency(Session))
 	require.NotZero(t, f.c.Stats().Retries["behind"])
 }
 
@@ -117,7 +117,7 @@ func TestStaleBound(t *testing.T) {
 	f.put(theKey, "1")
 	f.put(theKey, "2")
 	f.want(t, theKey, "2")
-	f.c.cluster().shard[1].near.Store(&nearList{made: time.Now().Add(time.Hour), sessions: []*session{f.c.sessionOf(3)}})
+	f.c.cluster().shard[1].near.Store(&replicaOrder{created: time.Now().Add(time.Hour), sessions: []*session{f.c.sessionOf(3)}})
 	f.want(t, theKey, "0", WithMaxLag(2))
 	f.want(t, theKey, "2", WithMaxLag(1))
 	require.NotZero(t, f.c.Stats().Retries["behind"])
@@ -137,14 +137,14 @@ func TestImmutable(t *testing.T) {
 	require.EqualValues(t, 1, s.Confirmed)
 
 	// The address is remembered, but the layout generation was seen too long ago.
-	clk.Advance(trustFor)
+	clk.Advance(addressTTL)
 	s = f.during(func() { f.want(t, theKey, "1") })
 	require.EqualValues(t, 2, s.TotalReads(), "object and record")
 	s = f.during(func() { f.want(t, theKey, "1") })
 	require.EqualValues(t, 1, s.TotalReads())
 
 	// A leader that is stopped for long: the generation moved on behind its back.
-	clk.Advance(trustFor)
+	clk.Advance(addressTTL)
 	f.change(1, 1, func(r *layout.Record) { r.LayoutGen++ })
 	s = f.during(func() { f.want(t, theKey, "1") })
 	require.EqualValues(t, 0, s.CacheHits)
@@ -203,8 +203,8 @@ func TestReadsRightAfterDial(t *testing.T) {
 				if immutable {
 					f.want(t, theKey, "1")
 				}
-				f.want(t, theKey, "1", WithLevel(Stale))
-				f.want(t, theKey, "1", WithLevel(Session))
+				f.want(t, theKey, "1", WithConsistency(Stale))
+				f.want(t, theKey, "1", WithConsistency(Session))
 			})
 			require.Zero(t, s.Confirmations+s.Confirmed)
 			require.Empty(t, s.Fallbacks)
@@ -215,21 +215,21 @@ func TestReadsRightAfterDial(t *testing.T) {
 // TestRelaxedTriesAgain: that no replica could answer at first does not leave a read of a
 // weaker level to a leader who may not exist.
 func TestRelaxedTriesAgain(t *testing.T) {
-	for _, level := range []Level{Session, Stale} {
+	for _, consistency := range []Consistency{Session, Stale} {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		f.put(theKey, "1")
 		f.nodes[0].kill() // the leader
 		f.nodes[1].kill()
 		f.ready(t)
 		sh := &f.c.cluster().shard[1]
-		sh.near.Store(&nearList{made: time.Now().Add(time.Hour)})
-		f.want(t, theKey, "1", WithLevel(level))
+		sh.near.Store(&replicaOrder{created: time.Now().Add(time.Hour)})
+		f.want(t, theKey, "1", WithConsistency(consistency))
 		require.NotEmpty(t, sh.near.Load().sessions, "an empty list is not kept")
 
 		s := f.c.sessionOf(3)
 		s.regions.Store(&[]uint64{}) // to be asked for, which fails the first attempt
-		d := f.during(func() { f.want(t, theKey, "1", WithLevel(level)) })
-		require.EqualValues(t, 1, d.gets(level, "fake"))
+		d := f.during(func() { f.want(t, theKey, "1", WithConsistency(consistency)) })
+		require.EqualValues(t, 1, d.gets(consistency, "fake"))
 		require.EqualValues(t, 1, d.Retries["unknown_region"])
 	}
 }
@@ -247,23 +247,23 @@ func TestWeakLevelsOverGRPC(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			f := start(t, fakeOptions{twoSided: c.twoSided}, netOptions{}, c.edit)
 			f.put(theKey, "old")
-			f.want(t, theKey, "old", WithLevel(Session))
+			f.want(t, theKey, "old", WithConsistency(Session))
 			f.cutOff(3)
 			f.put(theKey, "new")
 			f.put("other", "1")
-			f.want(t, theKey, "new", WithLevel(Session)) // the leader is asked
-			f.want(t, "other", "1", WithLevel(Session))
+			f.want(t, theKey, "new", WithConsistency(Session)) // the leader is asked
+			f.want(t, "other", "1", WithConsistency(Session))
 			f.nodes[0].kill() // it led
-			f.want(t, theKey, "new", WithLevel(Session))
+			f.want(t, theKey, "new", WithConsistency(Session))
 			f.want(t, theKey, "new", WithMaxLag(1))
-			f.wantAbsent(t, "nobody", WithLevel(Session))
+			f.wantAbsent(t, "nobody", WithConsistency(Session))
 			f.nodes[1].kill()
 			f.ready(t)
 
 			// Only a replica that missed two writes is left.
-			f.want(t, theKey, "old", WithLevel(Stale))
+			f.want(t, theKey, "old", WithConsistency(Stale))
 			f.want(t, theKey, "old", WithMaxLag(2))
-			for _, opt := range []ReadOption{WithLevel(Session), WithMaxLag(1), WithLevel(Linearizable)} {
+			for _, opt := range []ReadOption{WithConsistency(Session), WithMaxLag(1), WithConsistency(Linearizable)} {
 				_, err := f.c.Get(t.Context(), []byte(theKey), opt)
 				require.True(t, isTimeout(err), "%v", err)
 			}
@@ -281,12 +281,12 @@ func TestSilentReplica(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.Transport, c.ConnectTimeout = TransportGRPC, 200*time.Millisecond })
 	f.put(theKey, "1")
 	f.locked(func() { f.nodes[0].silent = true })
-	f.want(t, theKey, "1", WithLevel(Session)) // asks the leader first
-	require.True(t, (*f.c.nodes.Load())[1].mute.Load())
+	f.want(t, theKey, "1", WithConsistency(Session)) // asks the leader first
+	require.True(t, (*f.c.nodes.Load())[1].unresponsive.Load())
 	began := time.Now()
 	for range 10 {
-		f.want(t, theKey, "1", WithLevel(Session))
-		f.want(t, theKey, "1", WithLevel(Stale))
+		f.want(t, theKey, "1", WithConsistency(Session))
+		f.want(t, theKey, "1", WithConsistency(Stale))
 	}
 	require.Less(t, time.Since(began), 10*200*time.Millisecond)
 }

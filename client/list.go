@@ -25,12 +25,12 @@ const (
 // Config.CallTimeout applies to each page.
 func (c *Client) List(ctx context.Context, prefix []byte, opts ...ListOption) iter.Seq2[Item, error] {
 	o := mergeListOptions(opts)
-	level := kvdv1.Consistency_CONSISTENCY_LINEARIZABLE
-	if o.level == Stale || o.level == LevelDefault && c.cfg.Level == Stale {
-		level = kvdv1.Consistency_CONSISTENCY_STALE
+	consistency := kvdv1.Consistency_CONSISTENCY_LINEARIZABLE
+	if o.consistency == Stale || o.consistency == DefaultConsistency && c.cfg.Consistency == Stale {
+		consistency = kvdv1.Consistency_CONSISTENCY_STALE
 	}
 	return func(yield func(Item, error) bool) {
-		pages, err := c.firstPages(ctx, prefix, o, level)
+		pages, err := c.firstPages(ctx, prefix, o, consistency)
 		if err != nil {
 			yield(Item{}, err)
 			return
@@ -70,8 +70,8 @@ func mergeListOptions(opts []ListOption) ListOption {
 		if p.pageSize > 0 {
 			o.pageSize = p.pageSize
 		}
-		if p.level != LevelDefault {
-			o.level = p.level
+		if p.consistency != DefaultConsistency {
+			o.consistency = p.consistency
 		}
 	}
 	if o.pageSize <= 0 {
@@ -84,7 +84,7 @@ func mergeListOptions(opts []ListOption) ListOption {
 }
 
 // firstPages fetches the first page of every shard and returns the non-empty pagers.
-func (c *Client) firstPages(ctx context.Context, prefix []byte, o ListOption, level kvdv1.Consistency) (pageHeap, error) {
+func (c *Client) firstPages(ctx context.Context, prefix []byte, o ListOption, consistency kvdv1.Consistency) (pageHeap, error) {
 	k := c.cluster()
 	all := make([]*pager, k.shards)
 	g, gctx := errgroup.WithContext(ctx)
@@ -92,7 +92,7 @@ func (c *Client) firstPages(ctx context.Context, prefix []byte, o ListOption, le
 	for i := range all {
 		all[i] = &pager{c: c, sh: &k.shard[i+1], req: &kvdv1.ListRequest{
 			NamespaceId: k.namespace, Shard: uint32(i + 1), Prefix: prefix, StartAfter: o.startAfter,
-			Limit: uint32(o.pageSize), Consistency: level, KeysOnly: o.keysOnly,
+			Limit: uint32(o.pageSize), Consistency: consistency, KeysOnly: o.keysOnly,
 		}}
 		g.Go(func() error { return all[i].fetch(gctx) })
 	}
@@ -123,22 +123,22 @@ func (p *pager) fetch(ctx context.Context) error {
 	defer cancel()
 	for {
 		var resp *kvdv1.ListResponse
-		ask := func(ctx context.Context, _ *node, r *remote) (err error) {
+		rpc := func(ctx context.Context, _ *node, r *remote) (err error) {
 			resp, err = r.kv.List(ctx, p.req)
 			return rpcFailed(r.addr, err)
 		}
 		var err error
 		if p.req.GetConsistency() == kvdv1.Consistency_CONSISTENCY_STALE {
-			err = p.askReplicas(ctx, ask)
+			err = p.callReplicas(ctx, rpc)
 		} else {
 			call := leaderCall{c: p.c, sh: p.sh, op: "list"}
-			err = call.run(ctx, ask)
+			err = call.run(ctx, rpc)
 		}
 		if err != nil {
 			return err
 		}
 		if p.req.GetConsistency() == kvdv1.Consistency_CONSISTENCY_LINEARIZABLE {
-			raise(&p.sh.index, resp.GetApplied())
+			storeMax(&p.sh.index, resp.GetApplied())
 		}
 		p.take(resp)
 		if len(p.items) > 0 || !p.more {
@@ -148,15 +148,15 @@ func (p *pager) fetch(ctx context.Context) error {
 }
 
 // callReplicas tries each replica in turn until one succeeds, an error is permanent or ctx is done.
-func (p *pager) askReplicas(ctx context.Context, ask func(ctx context.Context, n *node, r *remote) error) error {
-	pauses := p.c.newBackOff(p.sh.id)
+func (p *pager) callReplicas(ctx context.Context, rpc func(ctx context.Context, n *node, r *remote) error) error {
+	backoff := p.c.newBackoff(p.sh.id)
 	var last error
 	for round := 0; ; round++ {
 		for _, n := range p.c.replicaNodes(p.sh, uint64(p.sh.id), false) {
 			if ctx.Err() != nil {
 				break
 			}
-			err := n.tryFor(ctx, n.timeAfter(round), ask)
+			err := n.tryWithTimeout(ctx, n.rpcTimeout(round), rpc)
 			if err == nil {
 				return nil
 			}
@@ -164,10 +164,10 @@ func (p *pager) askReplicas(ctx context.Context, ask func(ctx context.Context, n
 				return fmt.Errorf("list: %w", err)
 			}
 		}
-		if ctx.Err() != nil || p.c.life.Err() != nil {
-			return p.c.gaveUp(ctx, "list", "shard "+fmt.Sprint(p.sh.id), last)
+		if ctx.Err() != nil || p.c.ctx.Err() != nil {
+			return p.c.abortError(ctx, "list", "shard "+fmt.Sprint(p.sh.id), last)
 		}
-		p.c.pauseFor(ctx, max(pauses.next(), retryAfter(last)))
+		p.c.pauseFor(ctx, max(backoff.next(), retryAfter(last)))
 	}
 }
 

@@ -14,25 +14,25 @@ const (
 	maxWalk = 256
 	// defaultQueryResponse is the initial buffer size for a query response. Larger objects are read
 	// through the index buckets, which give their size.
-	answerGuess = 16 << 10
+	defaultQueryResponse = 16 << 10
 )
 
 // chainWalk is the state of a walk along a key's bucket chain.
-type found struct {
+type chainWalk struct {
 	candidates [maxCandidates]layout.Slot // matching slots in the latest bucket
 	n          int
 	next       uint32 // next bucket to read
 	ended      bool   // the end of the chain was reached
 	walked     int    // buckets read
-	unsound    bool   // a bucket failed validation
+	torn       bool   // a bucket failed validation
 	incomplete bool   // a bucket may not list all of its keys
 }
 
 // absence returns reasonNone if the walked chain can prove that a key is absent.
-func (f *found) absence() reason {
+func (f *chainWalk) absence() reason {
 	switch {
-	case f.unsound:
-		return reasonUnsound
+	case f.torn:
+		return reasonTornBucket
 	case f.incomplete:
 		return reasonIncomplete
 	}
@@ -41,22 +41,22 @@ func (f *found) absence() reason {
 
 // walk reads buckets until it finds candidates or reaches the end of the chain. Calling it again
 // resumes the walk.
-func (r *reading) walk(s *session, t layout.Table, f *found) reason {
+func (r *readCall) walk(s *session, t layout.Table, f *chainWalk) reason {
 	if f.walked == 0 {
 		f.next = r.g.hash.HomeBucket(t.Buckets)
 	}
 	fp := r.g.hash.Fingerprint()
 	for f.n = 0; f.n == 0 && !f.ended; f.walked++ {
 		if f.walked == maxWalk {
-			return reasonUnsound // no valid chain is this long
+			return reasonTornBucket // no valid chain is this long
 		}
 		at := layout.Place{Region: t.Place.Region, Offset: t.Offset(f.next)}
-		if s.room(at.Region, at.Offset) < layout.BucketSize {
+		if s.bytesAt(at.Region, at.Offset) < layout.BucketSize {
 			return r.missingRegion(s, at.Region)
 		}
-		line := r.g.line[:]
+		line := r.g.bucket[:]
 		r.c.count.bucketReads.Add(1)
-		if why := r.g.readOne(r.ctx, s, at, line, attemptLimit); why != reasonNone {
+		if why := r.g.readOne(r.ctx, s, at, line, attemptTimeout); why != reasonNone {
 			return why
 		}
 		f.add(layout.DecodeBucket(line, t.ID, f.next), t, fp)
@@ -65,8 +65,8 @@ func (r *reading) walk(s *session, t layout.Table, f *found) reason {
 }
 
 // add collects a bucket's candidates and advances the walk.
-func (f *found) add(b layout.Bucket, t layout.Table, fp uint16) {
-	f.unsound = f.unsound || !b.Valid
+func (f *chainWalk) add(b layout.Bucket, t layout.Table, fp uint16) {
+	f.torn = f.torn || !b.Valid
 	f.incomplete = f.incomplete || b.Valid && !b.Complete()
 	for _, slot := range b.Slots {
 		if slot == 0 || slot.Fingerprint() != fp || layout.ClassSize(slot.Class()) == 0 || slot.Place().Region == 0 {
@@ -78,32 +78,32 @@ func (f *found) add(b layout.Bucket, t layout.Table, fp uint16) {
 	next, more := t.Next(b.Chain)
 	f.next, f.ended = next, !more
 	// A link that points outside the table indicates a torn read.
-	f.unsound = f.unsound || b.Chain != 0 && !more
+	f.torn = f.torn || b.Chain != 0 && !more
 }
 
 // slotBuffer returns a buffer for the slot's object, sized to its size class but not beyond the end
 // of the region.
-func (r *reading) roomFor(s *session, slot layout.Slot) ([]byte, reason) {
+func (r *readCall) slotBuffer(s *session, slot layout.Slot) ([]byte, reason) {
 	at := slot.Place()
-	room := s.room(at.Region, at.Offset)
-	if room == 0 {
+	available := s.bytesAt(at.Region, at.Offset)
+	if available == 0 {
 		return nil, r.missingRegion(s, at.Region)
 	}
-	n := min(uint64(layout.ClassSize(slot.Class())), room)
+	n := min(uint64(layout.ClassSize(slot.Class())), available)
 	if n < layout.HeaderSize {
 		return nil, reasonTorn
 	}
-	return r.g.space(int(n)), reasonNone
+	return r.g.objectBuffer(int(n)), reasonNone
 }
 
 // missingRegion fetches an unknown region and returns the reason for failing the attempt. The
 // region is either new or its ID came from a torn read.
-func (r *reading) missingRegion(s *session, chunk uint32) reason {
-	if !s.without(chunk) {
-		r.bound()
-		r.c.learnRegion(r.ctx, s, chunk)
+func (r *readCall) missingRegion(s *session, region uint32) reason {
+	if !s.regionUnavailable(region) {
+		r.ensureDeadline()
+		r.c.loadRegion(r.ctx, s, region)
 	}
-	if s.without(chunk) {
+	if s.regionUnavailable(region) {
 		return reasonNoRegion
 	}
 	return reasonRegion
@@ -113,12 +113,12 @@ func (r *reading) missingRegion(s *session, chunk uint32) reason {
 // false, the caller must walk the index instead.
 //
 // An rdma.Querier executes operations in order, so the leader's record is read after the lookup.
-func (r *reading) attemptQuery(rt *route, info *replicaInfo) (v verdict, ok bool) {
+func (r *readCall) attemptQuery(rt *route, info *replicaInfo) (v verdict, ok bool) {
 	g, s := r.g, rt.leader
 	g.postQuery(s, info.table)
 	g.begin(rt, layout.Place{}, nil)
-	g.askVoters(rt, rt.self)
-	a, why := g.awaitAnswer(r.ctx, s)
+	g.requestVoters(rt, rt.self)
+	a, why := g.awaitQuery(r.ctx, s)
 	switch {
 	case why == reasonTooLong:
 		return failed, false
@@ -130,17 +130,17 @@ func (r *reading) attemptQuery(rt *route, info *replicaInfo) (v verdict, ok bool
 	}
 	switch a.Kind {
 	case layout.AnswerFound:
-		switch j := r.judge(a.Object, a.Place, 0); j {
+		switch j := r.validate(a.Object, a.Place, 0); j {
 		case live:
-			r.remember(s, a.Place, info.tableGen)
+			r.cacheObject(s, a.Place, info.tableGen)
 			return present, true
 		case expired:
-			return r.noValue(rt), true
+			return r.confirmedAbsent(rt), true
 		default:
 			return r.fail(j.reason()), true
 		}
 	case layout.AnswerAbsent:
-		return r.noValue(rt), true
+		return r.confirmedAbsent(rt), true
 	case layout.AnswerIncomplete:
 		return r.fail(reasonIncomplete), true
 	case layout.AnswerBusy:
@@ -151,13 +151,13 @@ func (r *reading) attemptQuery(rt *route, info *replicaInfo) (v verdict, ok bool
 }
 
 // postQuery starts a server-side lookup of the key.
-func (g *get) postQuery(s *session, t layout.Table) {
+func (g *getState) postQuery(s *session, t layout.Table) {
 	g.query = layout.AppendQuery(g.query[:0], t, g.c.cluster().seed, g.key)
 	var buf []byte
-	if g.sunk = g.sink != nil; g.sunk {
-		buf = g.sink.answer(len(g.key))
+	if g.toSink = g.sink != nil; g.toSink {
+		buf = g.sink.queryResponse(len(g.key))
 	} else {
-		buf = g.own(max(cap(g.buf), answerGuess))
+		buf = g.scratch(max(cap(g.buf), defaultQueryResponse))
 	}
 	g.direct.Reset()
 	g.reads[0] = rdma.Read{Dst: buf}
@@ -168,8 +168,8 @@ func (g *get) postQuery(s *session, t layout.Table) {
 }
 
 // awaitQuery waits for the lookup. The returned object aliases the buffer chosen by postQuery.
-func (g *get) awaitAnswer(ctx context.Context, s *session) (layout.Answer, reason) {
-	if why := g.awaitDirect(ctx, s, attemptLimit); why != reasonNone {
+func (g *getState) awaitQuery(ctx context.Context, s *session) (layout.Answer, reason) {
+	if why := g.awaitDirect(ctx, s, attemptTimeout); why != reasonNone {
 		return layout.Answer{}, why
 	}
 	buf := g.reads[0].Dst

@@ -11,10 +11,10 @@ import (
 
 const (
 	// maxRoundKeys and maxRoundBytes limit one round of a GetMany.
-	manyKeys  = 256
-	manyBytes = 8 << 20
+	maxRoundKeys  = 256
+	maxRoundBytes = 8 << 20
 	// maxSingleGets limits the concurrency of GetMany's fallback to individual gets.
-	manySingles = 8
+	maxSingleGets = 8
 )
 
 // GetMany reads several keys and returns their results in the same order. It batches the READs to
@@ -28,19 +28,19 @@ func (c *Client) GetMany(ctx context.Context, keys [][]byte, opts ...ReadOption)
 
 // getMany implements GetMany and GetManyInto. bufs may be nil.
 func (c *Client) getMany(ctx context.Context, keys [][]byte, bufs []*Buffer, opts []ReadOption) []Result {
-	level, lag := c.readLevel(opts)
+	consistency, lag := c.readOptions(opts)
 	results := make([]Result, len(keys))
-	again := sameBuffer(bufs)
-	for i := range again {
+	dups := duplicateBuffers(bufs)
+	for i := range dups {
 		results[i].Err = errBufferInUse
 	}
 	var left []int // indexes of keys to read individually
 	for from := 0; from < len(keys); {
 		if ctx.Err() != nil {
-			c.giveUpMany(ctx, results, left, from)
+			c.failRemaining(ctx, results, left, from)
 			return results
 		}
-		m := many{c: c, ctx: ctx, level: level, lag: lag, keys: keys, bufs: bufs, results: results}
+		m := multiGet{c: c, ctx: ctx, consistency: consistency, lag: lag, keys: keys, bufs: bufs, results: results}
 		if c.cfg.Transport == TransportGRPC || !c.cluster().oneSided {
 			if results[from].Err == nil {
 				m.left = append(m.left, from)
@@ -53,13 +53,13 @@ func (c *Client) getMany(ctx context.Context, keys [][]byte, bufs []*Buffer, opt
 		}
 		left = append(left, m.left...)
 	}
-	c.getSingly(ctx, keys, bufs, results, left, opts)
+	c.getIndividually(ctx, keys, bufs, results, left, opts)
 	return results
 }
 
 // failRemaining sets the context's error on the results listed in left and on results[from:].
-func (c *Client) giveUpMany(ctx context.Context, results []Result, left []int, from int) {
-	err := c.gaveUp(ctx, "get", "not started", nil)
+func (c *Client) failRemaining(ctx context.Context, results []Result, left []int, from int) {
+	err := c.abortError(ctx, "get", "not started", nil)
 	for i := from; i < len(results); i++ {
 		left = append(left, i)
 	}
@@ -69,7 +69,7 @@ func (c *Client) giveUpMany(ctx context.Context, results []Result, left []int, f
 }
 
 // getIndividually reads the keys that batching did not resolve.
-func (c *Client) getSingly(ctx context.Context, keys [][]byte, bufs []*Buffer, results []Result, left []int, opts []ReadOption) {
+func (c *Client) getIndividually(ctx context.Context, keys [][]byte, bufs []*Buffer, results []Result, left []int, opts []ReadOption) {
 	work := make(chan int, len(left))
 	for _, i := range left {
 		work <- i
@@ -79,7 +79,7 @@ func (c *Client) getSingly(ctx context.Context, keys [][]byte, bufs []*Buffer, r
 	// for a full CallTimeout.
 	var down sync.Map
 	var wg sync.WaitGroup
-	for range min(manySingles, len(left)) {
+	for range min(maxSingleGets, len(left)) {
 		wg.Go(func() {
 			for i := range work {
 				_, sh := c.cluster().hashKey(keys[i])
@@ -102,23 +102,23 @@ func (c *Client) getSingly(ctx context.Context, keys [][]byte, bufs []*Buffer, r
 }
 
 // multiGet is one round of a GetMany.
-type many struct {
-	c       *Client
-	ctx     context.Context
-	level   Level
-	lag     lagBound
-	keys    [][]byte
-	bufs    []*Buffer // nil, or one per key
-	results []Result
+type multiGet struct {
+	c           *Client
+	ctx         context.Context
+	consistency Consistency
+	lag         lagBound
+	keys        [][]byte
+	bufs        []*Buffer // nil, or one per key
+	results     []Result
 
-	items []manyItem
+	items []multiGetItem
 	left  []int // indexes of keys to read individually
 }
 
 // multiGetItem is the state of one key in a round.
-type manyItem struct {
+type multiGetItem struct {
 	index int
-	r     reading
+	r     readCall
 	rt    *route
 	info  *replicaInfo
 	at    layout.Place
@@ -129,10 +129,10 @@ type manyItem struct {
 }
 
 // collect fills the round from keys[from:] and returns the index at which the next round starts.
-func (m *many) collect(from int) (next int) {
+func (m *multiGet) collect(from int) (next int) {
 	bytes := 0
 	for i := from; i < len(m.keys); i++ {
-		if len(m.items) == manyKeys || bytes > manyBytes {
+		if len(m.items) == maxRoundKeys || bytes > maxRoundBytes {
 			return i
 		}
 		if m.results[i].Err != nil {
@@ -142,7 +142,7 @@ func (m *many) collect(from int) (next int) {
 			m.results[i].Err = err
 			continue
 		}
-		it := manyItem{index: i, r: reading{c: m.c, ctx: m.ctx, key: m.keys[i], level: m.level, lag: m.lag}}
+		it := multiGetItem{index: i, r: readCall{c: m.c, ctx: m.ctx, key: m.keys[i], consistency: m.consistency, lag: m.lag}}
 		usable := false
 		if len(m.bufs) > 0 && m.bufs[i] != nil {
 			var err error
@@ -157,7 +157,7 @@ func (m *many) collect(from int) (next int) {
 			it.r.g.sink = it.r.buf
 		}
 		if !m.locate(&it) {
-			m.setAside(&it)
+			m.fallBack(&it)
 			continue
 		}
 		bytes += it.size
@@ -168,20 +168,20 @@ func (m *many) collect(from int) (next int) {
 
 // locate resolves the key's route and cached location. It returns false if the key cannot be
 // batched.
-func (m *many) locate(it *manyItem) bool {
+func (m *multiGet) locate(it *multiGetItem) bool {
 	g := it.r.g
 	rt := g.sh.route.Load()
 	if rt == nil || rt.leader.ended.Load() {
-		rt = m.c.learnRoute(m.ctx, g.sh, rt)
+		rt = m.c.refreshRoute(m.ctx, g.sh, rt)
 	}
 	if rt == nil || rt.leader.conn == nil || len(rt.voters) == 0 || rt.leader.stalled.Load() > 0 {
 		return false
 	}
-	if !it.r.enough(rt.leader) && (it.r.readRecord(rt.leader) != reasonNone || !it.r.enough(rt.leader)) {
+	if !it.r.caughtUp(rt.leader) && (it.r.readRecord(rt.leader) != reasonNone || !it.r.caughtUp(rt.leader)) {
 		return false
 	}
 	it.rt = rt
-	if loc, ok := m.c.cache.get(g.hash, rt.leader.ord); ok && rt.leader.room(loc.at.Region, loc.at.Offset) >= uint64(loc.length) {
+	if loc, ok := m.c.cache.get(g.hash, rt.leader.epoch); ok && rt.leader.bytesAt(loc.at.Region, loc.at.Offset) >= uint64(loc.length) {
 		m.c.count.cacheHits.Add(1)
 		it.at, it.size, it.gen, it.ver = loc.at, int(loc.length), loc.gen, loc.version
 		return true
@@ -196,15 +196,15 @@ func (m *many) locate(it *manyItem) bool {
 }
 
 // fallBack removes the key from the round so that it is read individually.
-func (m *many) setAside(it *manyItem) {
+func (m *multiGet) fallBack(it *multiGetItem) {
 	it.r.g.release()
 	it.r.g = nil
 	m.left = append(m.left, it.index)
 }
 
 // readBuckets locates uncached keys by reading their home buckets, in one batch per node.
-func (m *many) readBuckets() {
-	bySession := make(map[*session][]*manyItem)
+func (m *multiGet) readBuckets() {
+	bySession := make(map[*session][]*multiGetItem)
 	for i := range m.items {
 		if it := &m.items[i]; it.cold {
 			bySession[it.rt.leader] = append(bySession[it.rt.leader], it)
@@ -217,38 +217,38 @@ func (m *many) readBuckets() {
 		}
 	}
 	for s, b := range batches {
-		ok := b.batch.Wait(m.ctx, attemptLimit) && b.batch.Err() == nil
+		ok := b.batch.Wait(m.ctx, attemptTimeout) && b.batch.Err() == nil
 		switch {
 		case !b.batch.Completed():
-			m.c.tasks.spawn(func() { s.outlast(&b.batch, len(b.items)*layout.BucketSize) })
+			m.c.tasks.spawn(func() { s.drainAbandonedBatch(&b.batch, len(b.items)*layout.BucketSize) })
 		case b.batch.Err() != nil:
 			s.readFailed(b.batch.Err())
 		}
 		for _, it := range b.items {
-			if ok && m.takeBucket(s, it, b.lines[it]) {
+			if ok && m.resolveBucket(s, it, b.lines[it]) {
 				it.cold = false
 			}
 		}
 	}
-	m.keep(func(it *manyItem) bool { return !it.cold })
+	m.keep(func(it *multiGetItem) bool { return !it.cold })
 }
 
 // bucketBatch is a batch of bucket READs. It is not pooled, so its memory stays valid if it is
 // abandoned while in flight.
 type bucketBatch struct {
 	batch rdma.Batch
-	items []*manyItem
-	lines map[*manyItem][]byte
+	items []*multiGetItem
+	lines map[*multiGetItem][]byte
 }
 
-func (m *many) postBuckets(s *session, items []*manyItem) *bucketBatch {
-	b := &bucketBatch{lines: make(map[*manyItem][]byte, len(items))}
+func (m *multiGet) postBuckets(s *session, items []*multiGetItem) *bucketBatch {
+	b := &bucketBatch{lines: make(map[*multiGetItem][]byte, len(items))}
 	buf := make([]byte, len(items)*layout.BucketSize)
 	b.batch.Reset()
 	for _, it := range items {
 		t := it.info.table
 		at := t.Offset(it.r.g.hash.HomeBucket(t.Buckets))
-		if s.room(t.Place.Region, at) < layout.BucketSize {
+		if s.bytesAt(t.Place.Region, at) < layout.BucketSize {
 			continue
 		}
 		line := buf[len(b.items)*layout.BucketSize:][:layout.BucketSize]
@@ -266,10 +266,10 @@ func (m *many) postBuckets(s *session, items []*manyItem) *bucketBatch {
 
 // resolveBucket finds the key's location, or its absence, in the home bucket. It returns false if
 // that bucket alone is inconclusive.
-func (m *many) takeBucket(s *session, it *manyItem, line []byte) bool {
+func (m *multiGet) resolveBucket(s *session, it *multiGetItem, line []byte) bool {
 	t := it.info.table
 	g := it.r.g
-	var f found
+	var f chainWalk
 	f.add(layout.DecodeBucket(line, t.ID, g.hash.HomeBucket(t.Buckets)), t, g.hash.Fingerprint())
 	switch {
 	case f.n == 0:
@@ -279,39 +279,39 @@ func (m *many) takeBucket(s *session, it *manyItem, line []byte) bool {
 	}
 	slot := f.candidates[0]
 	it.at = slot.Place()
-	it.size = int(min(uint64(layout.ClassSize(slot.Class())), s.room(it.at.Region, it.at.Offset)))
+	it.size = int(min(uint64(layout.ClassSize(slot.Class())), s.bytesAt(it.at.Region, it.at.Offset)))
 	return it.size >= layout.HeaderSize
 }
 
 // keep calls fallBack for the items that do not satisfy good.
-func (m *many) keep(good func(it *manyItem) bool) {
+func (m *multiGet) keep(good func(it *multiGetItem) bool) {
 	kept := m.items[:0]
 	for i := range m.items {
 		if it := m.items[i]; good(&it) {
 			kept = append(kept, it)
 		} else {
-			m.setAside(&it)
+			m.fallBack(&it)
 		}
 	}
 	m.items = kept
 }
 
 // readObjects reads and validates all objects and control records, in one batch per node.
-func (m *many) readObjects() {
-	asks := make(map[*session][]*ask)
+func (m *multiGet) readObjects() {
+	requests := make(map[*session][]*readRequest)
 	for i := range m.items {
 		it := &m.items[i]
 		for _, a := range it.prepare() {
-			asks[a.s] = append(asks[a.s], a)
+			requests[a.s] = append(requests[a.s], a)
 		}
 	}
-	for s, list := range asks {
-		m.c.convoy.add(&s.lane, nil, list...)
+	for s, list := range requests {
+		m.c.scheduler.add(&s.queue, nil, list...)
 	}
 	for i := range m.items {
 		it := &m.items[i]
-		if !m.settle(it) {
-			m.setAside(it)
+		if !m.complete(it) {
+			m.fallBack(it)
 			continue
 		}
 		it.r.g.release()
@@ -319,31 +319,31 @@ func (m *many) readObjects() {
 }
 
 // prepare builds the key's requests without submitting them.
-func (it *manyItem) prepare() []*ask {
+func (it *multiGetItem) prepare() []*readRequest {
 	g := it.r.g
-	g.asks[0].slot, g.asks[0].voter, g.asks[0].leader = it.rt.slot, it.rt.self, true
-	g.asks[0].at, g.asks[0].dst = it.at, nil
+	g.requests[0].slot, g.requests[0].voter, g.requests[0].leader = it.rt.slot, it.rt.self, true
+	g.requests[0].at, g.requests[0].dst = it.at, nil
 	if it.size > 0 {
-		g.asks[0].dst = g.space(it.size)
+		g.requests[0].dst = g.objectBuffer(it.size)
 	}
-	g.asks[0].s = it.rt.leader
+	g.requests[0].s = it.rt.leader
 	g.n = 1
-	for hope := it.rt.self; !it.rt.quorum.reached(hope); {
+	for expected := it.rt.self; !it.rt.quorum.reached(expected); {
 		bit, s, slot := g.bestVoter(it.rt)
 		if bit == 0 {
 			break
 		}
-		a := &g.asks[g.n]
+		a := &g.requests[g.n]
 		g.n++
 		a.s, a.slot, a.voter, a.leader, a.dst = s, slot, bit, false, nil
-		hope |= bit
+		expected |= bit
 	}
-	list := make([]*ask, g.n)
+	list := make([]*readRequest, g.n)
 	for i := range list {
-		a := &g.asks[i]
-		a.apart, a.late = true, false
+		a := &g.requests[i]
+		a.noWatch, a.late = true, false
 		g.refs.Add(1)
-		a.state.Store(askWaiting)
+		a.state.Store(requestWaiting)
 		list[i] = a
 	}
 	return list
@@ -351,27 +351,27 @@ func (it *manyItem) prepare() []*ask {
 
 // complete waits for the key's requests and stores its result. It returns false if the key must be
 // retried.
-func (m *many) settle(it *manyItem) bool {
+func (m *multiGet) complete(it *multiGetItem) bool {
 	r, s := &it.r, it.rt.leader
 	if r.confirm(it.rt, it.gen) != reasonNone {
 		return false
 	}
 	res := &m.results[it.index]
 	if it.size == 0 {
-		r.noValue(it.rt)
+		r.confirmedAbsent(it.rt)
 		r.countGet(s)
 		res.Err = ErrNotFound
 		return true
 	}
-	switch r.judge(r.g.asks[0].dst, it.at, it.ver) {
+	switch r.validate(r.g.requests[0].dst, it.at, it.ver) {
 	case live:
 		if it.ver == 0 {
-			r.remember(s, it.at, it.gen)
+			r.cacheObject(s, it.at, it.gen)
 		}
 		res.Value, res.Err = r.accept(s)
 		return true
 	case expired:
-		r.noValue(it.rt)
+		r.confirmedAbsent(it.rt)
 		r.countGet(s)
 		res.Err = ErrNotFound
 		return true

@@ -13,7 +13,7 @@ func (a *Admin) Members(ctx context.Context) ([]*kvdv1.MemberStatus, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
 	var list []*kvdv1.MemberStatus
-	err := a.anywhere(ctx, "list members", func(ctx context.Context, r *remote) error {
+	err := a.callMeta(ctx, "list members", func(ctx context.Context, r *remote) error {
 		resp, err := r.cluster.Members(ctx, &kvdv1.MembersRequest{})
 		list = resp.GetMembers()
 		return rpcFailed(r.addr, err)
@@ -33,7 +33,7 @@ func (a *Admin) Members(ctx context.Context) ([]*kvdv1.MemberStatus, error) {
 
 // asConflict converts a server's invalid-argument error to ErrConflict, for well-formed requests
 // that the cluster's state does not permit.
-func refusedNow(err error) error {
+func asConflict(err error) error {
 	var e *rpcError
 	if errors.As(err, &e) && e.detail.GetReason() == kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT {
 		return &rpcError{class: ErrConflict, detail: e.detail, text: err.Error()}
@@ -55,7 +55,7 @@ type DrainOptions struct {
 func (a *Admin) Drain(ctx context.Context, node uint64, o DrainOptions) error {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
-	return refusedNow(a.anywhere(ctx, "drain", func(ctx context.Context, r *remote) error {
+	return asConflict(a.callMeta(ctx, "drain", func(ctx context.Context, r *remote) error {
 		_, err := r.cluster.Drain(ctx, &kvdv1.DrainRequest{NodeId: node, LeadersOnly: o.LeadersOnly, Undo: o.Undo})
 		return askAgainIfUnknown(rpcFailed(r.addr, err))
 	}))
@@ -66,7 +66,7 @@ func (a *Admin) Drain(ctx context.Context, node uint64, o DrainOptions) error {
 func (a *Admin) Decommission(ctx context.Context, node uint64) error {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
-	return refusedNow(a.anywhere(ctx, "decommission", func(ctx context.Context, r *remote) error {
+	return asConflict(a.callMeta(ctx, "decommission", func(ctx context.Context, r *remote) error {
 		_, err := r.cluster.Decommission(ctx, &kvdv1.DecommissionRequest{NodeId: node})
 		return askAgainIfUnknown(rpcFailed(r.addr, err))
 	}))
@@ -77,9 +77,9 @@ func (a *Admin) Rebalance(ctx context.Context, dryRun bool) (*kvdv1.RebalanceRes
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
 	var resp *kvdv1.RebalanceResponse
-	err := a.anywhere(ctx, "rebalance", func(ctx context.Context, r *remote) (err error) {
+	err := a.callMeta(ctx, "rebalance", func(ctx context.Context, r *remote) (err error) {
 		resp, err = r.cluster.Rebalance(ctx, &kvdv1.RebalanceRequest{DryRun: dryRun})
 		return rpcFailed(r.addr, err)
 	})
-	return resp, refusedNow(err)
+	return resp, asConflict(err)
 }

@@ -14,21 +14,21 @@ import (
 
 // node maintains the session with one cluster member.
 type node struct {
-	c     *Client
-	id    uint64
-	life  context.Context // canceled when the node is removed or the Client closes
-	leave context.CancelFunc
-	sess  atomic.Pointer[session] // nil while disconnected
-	mute  atomic.Bool             // recent calls timed out
-	owes  atomic.Int64            // start of the current run of timeouts, or zero
-	mu    struct {
+	c            *Client
+	id           uint64
+	ctx          context.Context // canceled when the node is removed or the Client closes
+	cancel       context.CancelFunc
+	sess         atomic.Pointer[session] // nil while disconnected
+	unresponsive atomic.Bool             // recent calls timed out
+	silentSince  atomic.Int64            // start of the current run of timeouts, or zero
+	mu           struct {
 		sync.Mutex
-		addr   string // last working or advertised address
-		opened uint64 // total sessions opened
-		made   uint64 // total one-sided connections
-		last   *session
-		err    error                // why there is no session
-		said   map[string]time.Time // when each transport choice was last logged
+		addr        string // last working or advertised address
+		sessions    uint64 // total sessions opened
+		connections uint64 // total one-sided connections
+		last        *session
+		err         error                // why there is no session
+		loggedAt    map[string]time.Time // when each transport choice was last logged
 	}
 	tried chan struct{} // closed after the first attempt to open a session
 }
@@ -40,7 +40,7 @@ const (
 	// token is replaced.
 	reopenDenied = 2 * time.Second
 	// transportLogInterval rate-limits log messages about the same transport choice.
-	sayAgain = 10 * time.Minute
+	transportLogInterval = 10 * time.Minute
 )
 
 func (n *node) addr() string {
@@ -63,7 +63,7 @@ func (n *node) remote() (*remote, error) { return n.c.pool.get(n.addr()) }
 
 // run keeps a session open until life is done. first, if not nil, is an already published session.
 func (n *node) run(life context.Context, first *session) {
-	defer n.firstTried() // in case the node is removed before the first attempt
+	defer n.markTried() // in case the node is removed before the first attempt
 	pause := n.c.cfg.newPauses(n.id, reopenMin, reopenMax, 0.5)
 	for s := first; life.Err() == nil; s = nil {
 		var err error
@@ -72,7 +72,7 @@ func (n *node) run(life context.Context, first *session) {
 				n.publish(s, nil)
 			}
 		}
-		n.firstTried()
+		n.markTried()
 		if err == nil {
 			began := time.Now()
 			err = n.serve(life, s)
@@ -91,7 +91,7 @@ func (n *node) run(life context.Context, first *session) {
 	}
 }
 
-func (n *node) firstTried() {
+func (n *node) markTried() {
 	select {
 	case <-n.tried:
 	default:
@@ -104,34 +104,34 @@ func (n *node) firstTried() {
 func (n *node) publish(s, before *session) {
 	n.mu.Lock()
 	if before == nil {
-		n.mu.opened++
+		n.mu.sessions++
 	}
 	if s.conn != nil {
-		n.mu.made++
+		n.mu.connections++
 	}
 	n.mu.last = s
 	n.mu.addr = s.remote.addr
 	n.mu.err = nil
 	n.mu.Unlock()
-	n.countPassed(s, before)
-	n.announce(s)
+	n.countFallbacks(s, before)
+	n.logTransport(s)
 	n.sess.Store(s)
 	s.published.Store(true)
 	if before != nil {
 		before.ended.Store(true)
 		n.c.reroute(before)
 	} else {
-		n.answered()
-		n.c.takeMembers(s.stream.opened.GetMembers(), s.stream.opened.GetMembersVersion())
-		n.c.takeEarly(s.stream)
+		n.markResponsive()
+		n.c.applyMembers(s.stream.opened.GetMembers(), s.stream.opened.GetMembersVersion())
+		n.c.applyPendingMembers(s.stream)
 	}
 	n.c.changed.broadcast()
 }
 
 // countFallbacks counts the transport fallbacks of s that the previous session did not have.
-func (n *node) countPassed(s, before *session) {
-	for _, p := range s.passed {
-		known := before != nil && slices.ContainsFunc(before.passed, func(o passedOver) bool {
+func (n *node) countFallbacks(s, before *session) {
+	for _, p := range s.skipped {
+		known := before != nil && slices.ContainsFunc(before.skipped, func(o skippedTransport) bool {
 			return o.transport == p.transport && o.why == p.why
 		})
 		// A transport that the node does not serve counts only if it was requested explicitly.
@@ -176,7 +176,7 @@ func (n *node) await(life context.Context, s *session) (next *session, err error
 	for {
 		var retry <-chan time.Time
 		var timer *time.Timer
-		if at, ok := s.of.nextTry(s); ok {
+		if at, ok := s.boot.nextTry(s); ok {
 			timer = time.NewTimer(time.Until(at))
 			retry = timer.C
 		}
@@ -188,7 +188,7 @@ func (n *node) await(life context.Context, s *session) (next *session, err error
 		case <-s.broken:
 			next, err = n.replace(life, s, *s.fault.Load())
 		case <-retry:
-			next = n.improve(life, s)
+			next = n.upgrade(life, s)
 		case <-life.Done():
 			err = ErrClosed
 		}
@@ -210,10 +210,10 @@ func (n *node) replace(life context.Context, s *session, err error) (*session, e
 	}
 	ctx, cancel := context.WithTimeout(life, n.c.cfg.ConnectTimeout)
 	defer cancel()
-	before := s.of.failed(s.via-1, classifyPath(err), err.Error())
+	before := s.boot.failed(s.via-1, classifyPath(err), err.Error())
 	next := n.c.newSession(s.remote, s.stream)
 	if next.prepare(ctx, len(n.c.transports)) != nil {
-		s.of.forgive(s.via-1, before)
+		s.boot.restore(s.via-1, before)
 		next.close()
 		return nil, err
 	}
@@ -221,7 +221,7 @@ func (n *node) replace(life context.Context, s *session, err error) (*session, e
 }
 
 // upgrade returns a session on a transport preferred over the current one, or nil if none works.
-func (n *node) improve(life context.Context, s *session) *session {
+func (n *node) upgrade(life context.Context, s *session) *session {
 	limit := len(n.c.transports)
 	if s.conn != nil {
 		limit = s.via - 1
@@ -234,7 +234,7 @@ func (n *node) improve(life context.Context, s *session) *session {
 		return nil
 	}
 	if err := next.fetchRoutes(ctx, nil); err != nil {
-		s.of.failed(next.via-1, classifyPath(err), err.Error())
+		s.boot.failed(next.via-1, classifyPath(err), err.Error())
 		next.close()
 		return nil
 	}
@@ -247,13 +247,13 @@ func (n *node) retire(s *session) {
 		return
 	}
 	linger := func() {
-		t := time.NewTimer(attemptLimit)
+		t := time.NewTimer(attemptTimeout)
 		defer t.Stop()
 		select {
 		case <-s.conn.Done():
 		case <-s.broken:
 		case <-t.C:
-		case <-n.c.life.Done():
+		case <-n.c.ctx.Done():
 		}
 		s.close()
 	}
@@ -263,23 +263,23 @@ func (n *node) retire(s *session) {
 }
 
 // logTransport logs the session's transport. Repeats are logged at debug level.
-func (n *node) announce(s *session) {
-	via := n.c.via[s.via]
-	said, level := via, slog.LevelInfo
+func (n *node) logTransport(s *session) {
+	via := n.c.transportNames[s.via]
+	choice, level := via, slog.LevelInfo
 	if s.conn == nil && s.why != reasonForced {
 		level = slog.LevelWarn
 	}
-	for _, p := range s.passed {
-		said += " " + n.c.via[p.transport+1] + ":" + p.why.String()
+	for _, p := range s.skipped {
+		choice += " " + n.c.transportNames[p.transport+1] + ":" + p.why.String()
 		if p.why.fallback() {
 			level = slog.LevelWarn
 		}
 	}
 	now := time.Now()
 	n.mu.Lock()
-	last, known := n.mu.said[said]
-	if known = known && now.Sub(last) < sayAgain; !known {
-		n.mu.said[said] = now
+	last, known := n.mu.loggedAt[choice]
+	if known = known && now.Sub(last) < transportLogInterval; !known {
+		n.mu.loggedAt[choice] = now
 	}
 	n.mu.Unlock()
 	if known {
@@ -317,11 +317,11 @@ func (n *node) setErr(err error) {
 func (n *node) stats() PeerStats {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	p := PeerStats{NodeID: n.id, Address: n.mu.addr, Sessions: n.mu.opened, Connections: n.mu.made, Connected: n.sess.Load() != nil}
+	p := PeerStats{NodeID: n.id, Address: n.mu.addr, Sessions: n.mu.sessions, Connections: n.mu.connections, Connected: n.sess.Load() != nil}
 	if s := n.mu.last; s != nil {
-		p.Transport, p.Reason = n.c.via[s.via], s.note
+		p.Transport, p.Reason = n.c.transportNames[s.via], s.note
 	} else if n.mu.err != nil {
-		p.Transport, p.Reason = n.c.via[viaGRPC], n.mu.err.Error()
+		p.Transport, p.Reason = n.c.transportNames[viaGRPC], n.mu.err.Error()
 	}
 	return p
 }
@@ -345,7 +345,7 @@ func (c *Client) addNode(id uint64, addr string, first *session) {
 	if first != nil {
 		n.publish(first, nil)
 	}
-	if !c.tasks.spawn(func() { n.run(n.life, first) }) && first != nil {
+	if !c.tasks.spawn(func() { n.run(n.ctx, first) }) && first != nil {
 		first.close() // the Client is closing
 		first.stream.stop()
 	}
@@ -357,15 +357,15 @@ func (c *Client) newNode(id uint64, addr string) *node {
 	defer c.mu.Unlock()
 	old := *c.nodes.Load()
 	if n := old[id]; n != nil {
-		n.movedTo(addr)
+		n.updateAddress(addr)
 		return nil
 	}
 	if c.mu.closed {
 		return nil
 	}
 	n := &node{c: c, id: id, tried: make(chan struct{})}
-	n.life, n.leave = context.WithCancel(c.life)
-	n.mu.addr, n.mu.said = addr, map[string]time.Time{}
+	n.ctx, n.cancel = context.WithCancel(c.ctx)
+	n.mu.addr, n.mu.loggedAt = addr, map[string]time.Time{}
 	nodes := make(map[uint64]*node, len(old)+1)
 	for k, v := range old {
 		nodes[k] = v
@@ -376,7 +376,7 @@ func (c *Client) newNode(id uint64, addr string) *node {
 }
 
 // updateAddress adopts the node's advertised address unless the current one has a live session.
-func (n *node) movedTo(addr string) {
+func (n *node) updateAddress(addr string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.live() == nil {

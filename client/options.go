@@ -21,18 +21,18 @@ type Result struct {
 
 // ReadOption configures a read. It is a struct rather than a function to avoid allocation.
 type ReadOption struct {
-	level    Level
-	maxLag   uint64
-	limitLag bool
+	consistency Consistency
+	maxLag      uint64
+	limitLag    bool
 }
 
 // WithConsistency overrides Config.Consistency for one read.
-func WithLevel(l Level) ReadOption { return ReadOption{level: l} }
+func WithConsistency(l Consistency) ReadOption { return ReadOption{consistency: l} }
 
 // WithMaxLag requests a Stale read from a replica that is at most the given number of log entries
 // behind the newest index that this Client has seen for the shard.
 func WithMaxLag(entries uint64) ReadOption {
-	return ReadOption{level: Stale, maxLag: entries, limitLag: true}
+	return ReadOption{consistency: Stale, maxLag: entries, limitLag: true}
 }
 
 // WriteOption configures a write.
@@ -71,11 +71,11 @@ type Item struct {
 
 // ListOption configures a List call.
 type ListOption struct {
-	keysOnly   bool
-	startAfter []byte
-	limit      int
-	pageSize   int
-	level      Level
+	keysOnly    bool
+	startAfter  []byte
+	limit       int
+	pageSize    int
+	consistency Consistency
 }
 
 // KeysOnly omits values from the results.
@@ -91,7 +91,7 @@ func Limit(n int) ListOption { return ListOption{limit: n} }
 func PageSize(n int) ListOption { return ListOption{pageSize: n} }
 
 // ListConsistency overrides Config.Consistency for one List call.
-func ListLevel(l Level) ListOption { return ListOption{level: l} }
+func ListConsistency(l Consistency) ListOption { return ListOption{consistency: l} }
 
 // NamespaceSpec describes a namespace to be created.
 type NamespaceSpec struct {
@@ -115,6 +115,6 @@ type Namespace struct {
 	OneSided                   bool
 	DefaultTTL                 time.Duration
 	QuotaBytes                 uint64
-	DefaultLevel               Level
+	DefaultConsistency         Consistency
 	RequireTLS, PlaintextReads bool
 }

@@ -13,39 +13,39 @@ import (
 
 // overGRPC performs the read as an RPC to the leader or, for weaker consistency, to any
 // sufficiently up-to-date replica. why is recorded as the fallback reason.
-func (r *reading) overGRPC(why reason) (Value, error) {
-	r.bound()
+func (r *readCall) overGRPC(why reason) (Value, error) {
+	r.ensureDeadline()
 	r.why = why
-	r.g = r.g.fresh() // an in-flight READ must not overwrite the response in a Buffer
+	r.g = r.g.nextAttempt() // an in-flight READ must not overwrite the response in a Buffer
 	sh := r.g.sh
 	req := &kvdv1.GetRequest{NamespaceId: r.c.cluster().namespace, Key: r.key, Fallback: why.String()}
 	var resp *kvdv1.GetResponse
 	var from *node
-	ask := func(ctx context.Context, n *node, rem *remote) (err error) {
+	rpc := func(ctx context.Context, n *node, rem *remote) (err error) {
 		resp, err = rem.kv.Get(ctx, req)
 		from = n
 		return rpcFailed(rem.addr, err)
 	}
 	var err error
-	if r.level == Linearizable {
+	if r.consistency == Linearizable {
 		req.Consistency = kvdv1.Consistency_CONSISTENCY_LINEARIZABLE
 		call := leaderCall{c: r.c, sh: sh, op: "get"}
-		err = call.run(r.ctx, ask)
+		err = call.run(r.ctx, rpc)
 	} else {
-		err = r.askReplicas(req, ask)
+		err = r.callReplicas(req, rpc)
 	}
 	if err != nil {
 		return Value{}, err
 	}
-	r.reconsider(from)
+	r.refreshStaleRoute(from)
 	r.c.count.fallbacks[why].Add(1)
-	r.c.count.gets[r.level][viaGRPC].Add(1)
+	r.c.count.gets[r.consistency][viaGRPC].Add(1)
 	if !resp.GetFound() {
-		raise(&sh.index, resp.GetApplied())
+		storeMax(&sh.index, resp.GetApplied())
 		return Value{}, ErrNotFound
 	}
-	raise(&sh.index, resp.GetVersion())
-	r.c.learnLocation(sh, r.g.hash, from, resp.GetLocation(), resp.GetVersion())
+	storeMax(&sh.index, resp.GetVersion())
+	r.c.cacheLocation(sh, r.g.hash, from, resp.GetLocation(), resp.GetVersion())
 	data := resp.GetValue()
 	v := Value{Data: data, Version: resp.GetVersion(), Expires: expires(resp.GetExpiresUnixMs())}
 	switch {
@@ -67,32 +67,32 @@ func (r *reading) overGRPC(why reason) (Value, error) {
 // refreshStaleRoute refreshes the route in the background unless the response shows that it is
 // current. gRPC reads check no control records, so the client could otherwise miss a new leader
 // that supports one-sided reads.
-func (r *reading) reconsider(from *node) {
+func (r *readCall) refreshStaleRoute(from *node) {
 	switch r.why {
 	case reasonForced, reasonTwoSided:
 		return // gRPC would be used for any leader
 	}
 	rt := r.g.sh.route.Load()
-	if rt == nil || r.level != Linearizable || r.why == reasonQuorumSize || from.id != rt.leader.nodeID {
-		r.c.learnRouteLater(r.g.sh, rt)
+	if rt == nil || r.consistency != Linearizable || r.why == reasonQuorumSize || from.id != rt.leader.nodeID {
+		r.c.refreshRouteAsync(r.g.sh, rt)
 	}
 }
 
 // callReplicas tries each replica in turn until one succeeds, an error is permanent or the call
 // times out.
-func (r *reading) askReplicas(req *kvdv1.GetRequest, ask func(ctx context.Context, n *node, rem *remote) error) error {
-	pauses := r.c.newBackOff(r.g.sh.id)
+func (r *readCall) callReplicas(req *kvdv1.GetRequest, rpc func(ctx context.Context, n *node, rem *remote) error) error {
+	backoff := r.c.newBackoff(r.g.sh.id)
 	for round := 0; ; round++ {
 		// Recompute the required index each round, since concurrent calls may raise it.
-		if req.Consistency = kvdv1.Consistency_CONSISTENCY_STALE; r.level == Session || r.lag.set {
+		if req.Consistency = kvdv1.Consistency_CONSISTENCY_STALE; r.consistency == Session || r.lag.set {
 			// A lag bound is also expressed as a minimum applied index.
-			req.Consistency, req.MinApplied = kvdv1.Consistency_CONSISTENCY_SESSION, r.needed()
+			req.Consistency, req.MinApplied = kvdv1.Consistency_CONSISTENCY_SESSION, r.minApplied()
 		}
 		for _, n := range r.replicaNodes() {
-			if err := r.alive(); err != nil {
+			if err := r.checkDone(); err != nil {
 				return err
 			}
-			err := n.tryFor(r.ctx, n.timeAfter(round), ask)
+			err := n.tryWithTimeout(r.ctx, n.rpcTimeout(round), rpc)
 			if err == nil {
 				return nil
 			}
@@ -100,17 +100,17 @@ func (r *reading) askReplicas(req *kvdv1.GetRequest, ask func(ctx context.Contex
 				return fmt.Errorf("get: %w", err)
 			}
 		}
-		if err := r.alive(); err != nil {
+		if err := r.checkDone(); err != nil {
 			return err
 		}
-		r.c.pauseFor(r.ctx, max(pauses.next(), retryAfter(r.last)))
+		r.c.pauseFor(r.ctx, max(backoff.next(), retryAfter(r.last)))
 	}
 }
 
 // replicaNodes returns the replicas to try, in order. Reads that need a minimum index start at the
 // leader, and others are spread by key.
-func (r *reading) replicaNodes() []*node {
-	return r.c.replicaNodes(r.g.sh, r.g.hash.Lo, r.level == Session || r.lag.set)
+func (r *readCall) replicaNodes() []*node {
+	return r.c.replicaNodes(r.g.sh, r.g.hash.Lo, r.consistency == Session || r.lag.set)
 }
 
 // replicaNodes returns the nodes that hold the shard, starting at the leader if leaderFirst is set
@@ -147,14 +147,14 @@ func (c *Client) replicaNodes(sh *shard, spread uint64, leaderFirst bool) []*nod
 		first = i
 	}
 	list = slices.Concat(list[first:], list[:first])
-	slices.SortStableFunc(list, func(a, b *node) int { return cmp.Compare(a.muteness(), b.muteness()) })
+	slices.SortStableFunc(list, func(a, b *node) int { return cmp.Compare(a.penalty(), b.penalty()) })
 	return list
 }
 
 // cacheLocation caches a location from an RPC response. The next read validates it.
-func (c *Client) learnLocation(sh *shard, h layout.KeyHash, n *node, l *kvdv1.Location, version uint64) {
+func (c *Client) cacheLocation(sh *shard, h layout.KeyHash, n *node, l *kvdv1.Location, version uint64) {
 	s := n.live()
-	if l == nil || s == nil || s.conn == nil || l.GetBootId() != s.boot {
+	if l == nil || s == nil || s.conn == nil || l.GetBootId() != s.bootID {
 		return
 	}
 	at := layout.Place{Region: l.GetRegion(), Offset: l.GetOffset()}
@@ -162,9 +162,9 @@ func (c *Client) learnLocation(sh *shard, h layout.KeyHash, n *node, l *kvdv1.Lo
 		l.GetLength() <= layout.HeaderSize || l.GetLength() > layout.MaxObjectSize {
 		return
 	}
-	c.cache.put(h, s.ord, location{at: at, length: l.GetLength(), version: version, gen: l.GetLayoutGen()})
-	c.wantRegion(s, at)
+	c.cache.put(h, s.epoch, location{at: at, length: l.GetLength(), version: version, gen: l.GetLayoutGen()})
+	c.prefetchRegion(s, at)
 	if info := s.replicas[sh.id].info.Load(); info == nil || info.tableGen < l.GetLayoutGen() {
-		c.learnTableLater(sh, s)
+		c.refreshTableAsync(sh, s)
 	}
 }

@@ -16,7 +16,7 @@ type pathReason uint8
 const (
 	pathUsable      pathReason = iota
 	pathNotServed              // the node does not offer the transport
-	pathElsewhere              // shared memory cannot reach another host
+	pathOtherHost              // shared memory cannot reach another host
 	pathPlain                  // the transport is unencrypted and TLS is required
 	pathUnsupported            // this host does not support the transport
 	pathDenied                 // the node denied access
@@ -31,21 +31,21 @@ const (
 )
 
 var pathReasonNames = [pathReasonCount]string{
-	pathUsable: "none", pathNotServed: "not_served", pathElsewhere: "another_host", pathPlain: "plaintext",
+	pathUsable: "none", pathNotServed: "not_served", pathOtherHost: "another_host", pathPlain: "plaintext",
 	pathUnsupported: "unsupported", pathDenied: "denied", pathExhausted: "exhausted", pathRevoked: "revoked",
 	pathLost: "connection_lost", pathStalled: "stalled", pathHandshake: "handshake", pathTimeout: "timeout", pathFailed: "failed",
 }
 
 func (r pathReason) String() string { return pathReasonNames[r] }
 
-const plainText = "transport sends plain text but TLS is required; set AllowPlaintextReads if the network is trusted"
+const plaintextReason = "transport sends plain text but TLS is required; set AllowPlaintextReads if the network is trusted"
 
 // fallback reports whether r counts as a transport fallback, as opposed to a transport that never
 // applied.
 func (r pathReason) fallback() bool { return r >= pathPlain }
 
 // retryable reports whether the transport may work later without a restart or configuration change.
-func (r pathReason) curable() bool { return r >= pathUnsupported }
+func (r pathReason) retryable() bool { return r >= pathUnsupported }
 
 // transient reports whether r is the failure of a previously working connection.
 func (r pathReason) transient() bool { return r == pathLost || r == pathStalled || r == pathRevoked }
@@ -74,11 +74,11 @@ func classifyPath(err error) pathReason {
 
 // nodeBoot holds the state that lasts until a node restarts. Cached locations belong to the boot
 // rather than to a session because they are valid on every transport.
-type boot struct {
-	id  uint64
-	ord uint32 // identifies the boot in the location cache
-	cfg *Config
-	mu  struct {
+type nodeBoot struct {
+	id    uint64
+	epoch uint32 // identifies the boot in the location cache
+	cfg   *Config
+	mu    struct {
 		sync.Mutex
 		paths []path // indexed like Client.transports
 	}
@@ -86,11 +86,11 @@ type boot struct {
 
 // path tracks the health of one transport to one node.
 type path struct {
-	why   pathReason // latest failure, or pathUsable
-	text  string
-	again time.Time // earliest time to retry
-	pace  *pauses   // nil until the first failure
-	since time.Time // zero while disconnected
+	why         pathReason // latest failure, or pathUsable
+	text        string
+	retryAt     time.Time // earliest time to retry
+	backoff     *pauses   // nil until the first failure
+	connectedAt time.Time // zero while disconnected
 }
 
 const (
@@ -99,18 +99,18 @@ const (
 	retryPathMax = 30 * time.Second
 	// stableAfter is how long a connection must last to reset the backoff. Resetting it sooner
 	// would cause constant churn on a node that revokes connections at its queue pair limit.
-	steadyAfter = 30 * time.Second
+	stableAfter = 30 * time.Second
 	// retryOnlyPath caps the backoff when a transient failure leaves only gRPC.
 	retryOnlyPath = time.Second
 )
 
 // bootOf returns the state for a node's boot, discarding that of any other boot.
-func (c *Client) bootOf(node, id uint64) *boot {
+func (c *Client) bootOf(node, id uint64) *nodeBoot {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	b := c.mu.boots[node]
 	if b == nil || b.id != id {
-		b = &boot{id: id, ord: c.ordinals.Add(1), cfg: &c.cfg}
+		b = &nodeBoot{id: id, epoch: c.epochs.Add(1), cfg: &c.cfg}
 		b.mu.paths = make([]path, len(c.transports))
 		c.mu.boots[node] = b
 	}
@@ -118,63 +118,63 @@ func (c *Client) bootOf(node, id uint64) *boot {
 }
 
 // blocked returns the path's latest failure while it is backing off, and pathUsable otherwise.
-func (b *boot) blocked(i int, now time.Time) (pathReason, string) {
+func (b *nodeBoot) blocked(i int, now time.Time) (pathReason, string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	p := &b.mu.paths[i]
-	if p.why == pathUsable || !now.Before(p.again) {
+	if p.why == pathUsable || !now.Before(p.retryAt) {
 		return pathUsable, ""
 	}
 	return p.why, p.text
 }
 
 // failed records a failure, starts the backoff and returns the path's previous state.
-func (b *boot) failed(i int, why pathReason, text string) (before path) {
+func (b *nodeBoot) failed(i int, why pathReason, text string) (before path) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	p := &b.mu.paths[i]
 	before = *p
 	now := time.Now()
-	if p.pace == nil || !p.since.IsZero() && now.Sub(p.since) >= steadyAfter {
-		p.pace = b.cfg.newPauses(b.id+uint64(i), retryPathMin, retryPathMax, 0.3)
+	if p.backoff == nil || !p.connectedAt.IsZero() && now.Sub(p.connectedAt) >= stableAfter {
+		p.backoff = b.cfg.newPauses(b.id+uint64(i), retryPathMin, retryPathMax, 0.3)
 	}
-	p.why, p.text, p.since = why, text, time.Time{}
-	p.again = now.Add(p.pace.next())
+	p.why, p.text, p.connectedAt = why, text, time.Time{}
+	p.retryAt = now.Add(p.backoff.next())
 	return before
 }
 
 // restore undoes a call to failed when the node, not the transport, turns out to be at fault.
-func (b *boot) forgive(i int, before path) {
+func (b *nodeBoot) restore(i int, before path) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	before.since = time.Time{}
+	before.connectedAt = time.Time{}
 	b.mu.paths[i] = before
 }
 
-func (b *boot) connected(i int) {
+func (b *nodeBoot) connected(i int) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.mu.paths[i].why, b.mu.paths[i].text = pathUsable, ""
-	b.mu.paths[i].since = time.Now()
+	b.mu.paths[i].connectedAt = time.Now()
 }
 
 // nextTry returns the earliest time to retry a transport that s skipped. ok is false if none is
 // retryable.
-func (b *boot) nextTry(s *session) (at time.Time, ok bool) {
+func (b *nodeBoot) nextTry(s *session) (at time.Time, ok bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	for _, o := range s.passed {
-		if !o.why.curable() {
+	for _, o := range s.skipped {
+		if !o.why.retryable() {
 			continue
 		}
 		p := &b.mu.paths[o.transport]
 		if s.conn == nil && p.why.transient() {
-			if soon := time.Now().Add(retryOnlyPath); soon.Before(p.again) {
-				p.again = soon
+			if soon := time.Now().Add(retryOnlyPath); soon.Before(p.retryAt) {
+				p.retryAt = soon
 			}
 		}
-		if !ok || p.again.Before(at) {
-			at, ok = p.again, true
+		if !ok || p.retryAt.Before(at) {
+			at, ok = p.retryAt, true
 		}
 	}
 	return at, ok

@@ -70,7 +70,7 @@ func (f *twoPaths) via(t *testing.T, transport string, nodes ...uint64) {
 	for _, id := range nodes {
 		eventually(t, fmt.Sprint("node ", id, " is read by ", transport), func() bool {
 			s := f.c.sessionOf(id)
-			return s != nil && f.c.via[s.via] == transport
+			return s != nil && f.c.transportNames[s.via] == transport
 		})
 	}
 }
@@ -176,9 +176,9 @@ func TestRevokedConnection(t *testing.T) {
 		f.want(t, theKey, "1")
 		require.EqualValues(t, i+1, f.c.Stats().fell("fake", pathRevoked))
 	}
-	b := f.c.sessionOf(1).of
+	b := f.c.sessionOf(1).boot
 	b.mu.Lock()
-	wait := b.mu.paths[0].again.Sub(lost)
+	wait := b.mu.paths[0].retryAt.Sub(lost)
 	b.mu.Unlock()
 	require.Greater(t, wait, retryPathMin, "the pause has grown")
 	require.Equal(t, 1, f.log.count("node=1 address="+f.nodes[0].addr+" reason=\"fake: "))
@@ -186,29 +186,29 @@ func TestRevokedConnection(t *testing.T) {
 
 // TestPathPace: pauses grow, are bounded, and begin anew only behind a connection that held.
 func TestPathPace(t *testing.T) {
-	b := &boot{cfg: &Config{Jitter: func(uint64) float64 { return rand.Float64() }}}
+	b := &nodeBoot{cfg: &Config{Jitter: func(uint64) float64 { return rand.Float64() }}}
 	b.mu.paths = make([]path, 1)
 	p := &b.mu.paths[0]
 	var last time.Duration
 	for range 20 {
 		b.connected(0)
 		b.failed(0, pathRevoked, "")
-		last = time.Until(p.again)
+		last = time.Until(p.retryAt)
 		require.LessOrEqual(t, last, retryPathMax*13/10)
 	}
 	require.Greater(t, last, retryPathMax/2)
 	why, _ := b.blocked(0, time.Now())
 	require.Equal(t, pathRevoked, why)
-	s := &session{of: b, passed: []passedOver{{0, pathRevoked, ""}}}
+	s := &session{boot: b, skipped: []skippedTransport{{0, pathRevoked, ""}}}
 	at, ok := b.nextTry(s)
 	require.True(t, ok)
 	require.LessOrEqual(t, time.Until(at), retryOnlyPath, "there is nothing else to read by")
 
 	b.connected(0)
-	p.since = time.Now().Add(-steadyAfter)
+	p.connectedAt = time.Now().Add(-stableAfter)
 	before := b.failed(0, pathLost, "")
-	require.Less(t, time.Until(p.again), 2*retryPathMin, "it held")
-	b.forgive(0, before)
+	require.Less(t, time.Until(p.retryAt), 2*retryPathMin, "it held")
+	b.restore(0, before)
 	why, _ = b.blocked(0, time.Now())
 	require.Equal(t, pathUsable, why)
 }
@@ -242,7 +242,7 @@ func TestNotServedIsNoFallback(t *testing.T) {
 	require.Empty(t, f.c.Stats().TransportFallbacks)
 	for id := uint64(1); id <= 3; id++ {
 		s := f.c.sessionOf(id)
-		_, again := s.of.nextTry(s)
+		_, again := s.boot.nextTry(s)
 		require.False(t, again)
 	}
 	require.Zero(t, f.fast.asked, "nobody wants a device")
@@ -269,7 +269,7 @@ func TestLeaderWithoutSession(t *testing.T) {
 	got := f.during(func() { f.want(t, key, "value") })
 	require.EqualValues(t, 1, got.gets(Linearizable, TransportGRPC))
 	require.EqualValues(t, 1, got.Fallbacks["no_route"])
-	require.LessOrEqual(t, got.Retries["no_route"], uint64(maxFruitless+1))
+	require.LessOrEqual(t, got.Retries["no_route"], uint64(maxRouteRetries+1))
 }
 
 // TestRequireRDMA: Dial fails with the reason, and in time.

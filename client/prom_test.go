@@ -27,7 +27,7 @@ func TestMetricsOfClients(t *testing.T) {
 		}
 		_, err = c.Get(ctx, []byte("absent"))
 		require.ErrorIs(t, err, client.ErrNotFound)
-		_, err = c.Get(ctx, []byte("a"), client.WithLevel(client.Stale))
+		_, err = c.Get(ctx, []byte("a"), client.WithConsistency(client.Stale))
 		require.NoError(t, err)
 	}
 	families, err := r.Gather()

@@ -13,48 +13,48 @@ import (
 const (
 	// attemptTimeout bounds the READs of one attempt, so that a hung node delays a get only briefly
 	// before the route is refreshed.
-	attemptLimit = 250 * time.Millisecond
+	attemptTimeout = 250 * time.Millisecond
 	// minBandwidth, in bytes per second, extends timeouts for large objects.
-	slowestLink = 10 << 20
+	minBandwidth = 10 << 20
 	// maxSpins limits retries caused by concurrent writes before falling back to gRPC.
 	maxSpins = 24
 	// maxRouteRetries limits unsuccessful route refreshes before falling back to gRPC. The limit is
 	// higher during an election, when gRPC could not serve the read either.
-	maxFruitless         = 4
-	maxFruitlessElection = 40
+	maxRouteRetries         = 4
+	maxRouteRetriesElection = 40
 	// maxRouteRetriesWeak applies to Session and Stale reads, which gRPC can serve without a
 	// leader.
-	maxFruitlessWeak = 1
+	maxRouteRetriesWeak = 1
 )
 
 // timeoutFor returns the timeout for an attempt that reads n bytes.
-func limitFor(n int) time.Duration {
-	return attemptLimit + time.Duration(n)*time.Second/slowestLink
+func timeoutFor(n int) time.Duration {
+	return attemptTimeout + time.Duration(n)*time.Second/minBandwidth
 }
 
 // readCall holds the state of one Get across all of its attempts.
-type reading struct {
-	c     *Client
-	ctx   context.Context
-	stop  context.CancelFunc // set by ensureDeadline
-	g     *get
-	key   []byte
-	dst   []byte
-	buf   *Buffer // used instead of dst if not nil
-	level Level
-	lag   lagBound
+type readCall struct {
+	c           *Client
+	ctx         context.Context
+	stop        context.CancelFunc // set by ensureDeadline
+	g           *getState
+	key         []byte
+	dst         []byte
+	buf         *Buffer // used instead of dst if not nil
+	consistency Consistency
+	lag         lagBound
 
 	object layout.Object // the last object that passed its checksum
 	why    reason        // why the last attempt failed
 	last   error         // last gRPC error, for error messages
 
-	seen  [4]sighting // other keys found under this key's fingerprint
+	seen  [4]collision // other keys found under this key's fingerprint
 	nSeen int
 
-	spins     int
-	fruitless int
-	tables    int // number of index table refreshes
-	pauses    *pauses
+	spins        int
+	routeRetries int
+	tables       int // number of index table refreshes
+	backoff      *pauses
 }
 
 // verdict is the outcome of a read attempt.
@@ -77,11 +77,11 @@ func (c *Client) GetInto(ctx context.Context, key, dst []byte, opts ...ReadOptio
 
 // getInto reads into dst or buf. usable is the result of buf.begin.
 func (c *Client) getInto(ctx context.Context, key, dst []byte, buf *Buffer, usable bool, opts []ReadOption) (Value, error) {
-	level, lag := c.readLevel(opts)
+	consistency, lag := c.readOptions(opts)
 	err := c.checkKey(key)
 	// Check the context up front, because shared memory reads never consult it.
 	if err == nil && ctx.Err() != nil {
-		err = c.gaveUp(ctx, "get", "not started", nil)
+		err = c.abortError(ctx, "get", "not started", nil)
 	}
 	if err != nil {
 		if usable {
@@ -89,7 +89,7 @@ func (c *Client) getInto(ctx context.Context, key, dst []byte, buf *Buffer, usab
 		}
 		return Value{}, err
 	}
-	r := reading{c: c, ctx: ctx, key: key, dst: dst, buf: buf, level: level, lag: lag}
+	r := readCall{c: c, ctx: ctx, key: key, dst: dst, buf: buf, consistency: consistency, lag: lag}
 	r.g = c.acquire(key)
 	if usable {
 		r.g.sink = buf
@@ -108,17 +108,17 @@ type lagBound struct {
 	set     bool
 }
 
-func (c *Client) readLevel(opts []ReadOption) (Level, lagBound) {
-	level, lag := c.cfg.Level, lagBound{}
+func (c *Client) readOptions(opts []ReadOption) (Consistency, lagBound) {
+	consistency, lag := c.cfg.Consistency, lagBound{}
 	for i := range opts {
-		if opts[i].level != LevelDefault {
-			level = opts[i].level
+		if opts[i].consistency != DefaultConsistency {
+			consistency = opts[i].consistency
 		}
 		if opts[i].limitLag {
 			lag = lagBound{opts[i].maxLag, true}
 		}
 	}
-	return min(level, Stale), lag
+	return min(consistency, Stale), lag
 }
 
 func (c *Client) checkKey(key []byte) error {
@@ -138,13 +138,13 @@ func (c *Client) keyLimit() int {
 	return layout.MaxKeySize
 }
 
-func (r *reading) get() (Value, error) {
+func (r *readCall) get() (Value, error) {
 	switch k := r.c.cluster(); {
 	case r.c.cfg.Transport == TransportGRPC:
 		return r.overGRPC(reasonForced)
 	case !k.oneSided:
 		return r.overGRPC(reasonTwoSided)
-	case k.immutable && r.level == Linearizable:
+	case k.immutable && r.consistency == Linearizable:
 		if v, err, ok := r.immutable(); ok {
 			return v, err
 		}
@@ -155,10 +155,10 @@ func (r *reading) get() (Value, error) {
 // oneSided retries confirmed reads from the leader until one succeeds, the read falls back to gRPC
 // or the call times out. Session and Stale reads first try the replicas on each iteration, since
 // they do not need a leader.
-func (r *reading) oneSided() (Value, error) {
+func (r *readCall) oneSided() (Value, error) {
 	sh := r.g.sh
 	for {
-		if r.level != Linearizable {
+		if r.consistency != Linearizable {
 			if v, err, ok := r.relaxed(); ok {
 				return v, err
 			}
@@ -167,7 +167,7 @@ func (r *reading) oneSided() (Value, error) {
 		switch {
 		case rt == nil || rt.leader.ended.Load():
 			r.why = reasonNoRoute
-		case !r.enough(rt.leader):
+		case !r.caughtUp(rt.leader):
 			r.why = reasonBehind
 		default:
 			switch r.attempt(rt) {
@@ -182,13 +182,13 @@ func (r *reading) oneSided() (Value, error) {
 			return r.overGRPC(r.why)
 		}
 		r.c.count.retries[r.why].Add(1)
-		if err := r.alive(); err != nil {
+		if err := r.checkDone(); err != nil {
 			return Value{}, err
 		}
-		if !r.improve(rt) {
+		if !r.prepareRetry(rt) {
 			return r.overGRPC(r.why)
 		}
-		r.g = r.g.fresh()
+		r.g = r.g.nextAttempt()
 	}
 }
 
@@ -203,44 +203,44 @@ func (w reason) final() bool {
 
 // prepareRetry refreshes metadata or waits, depending on why the last attempt failed. It returns
 // false if the read should fall back to gRPC.
-func (r *reading) improve(rt *route) bool {
+func (r *readCall) prepareRetry(rt *route) bool {
 	switch r.why {
-	case reasonTorn, reasonPending, reasonMoved, reasonUnsound, reasonRegion, reasonTooLong:
+	case reasonTorn, reasonPending, reasonMoved, reasonTornBucket, reasonRegion, reasonTooLong:
 		r.spins++
 		return r.spin()
 	case reasonLayout, reasonNoTable:
-		return r.improveTable(rt)
+		return r.retryWithTable(rt)
 	}
-	r.bound()
+	r.ensureDeadline()
 	if r.why == reasonSlow && rt.leader.stalled.Load() > 0 {
 		// The leader's connection is stalled, so retry only if the route has changed.
 		sh := r.g.sh
-		return sh.route.Load() != rt || !r.c.askedLately(sh) && r.c.learnRoute(r.ctx, sh, rt) != nil
+		return sh.route.Load() != rt || !r.c.refreshedRecently(sh) && r.c.refreshRoute(r.ctx, sh, rt) != nil
 	}
 	if r.why == reasonVoters && !r.c.confirmable(rt) {
 		return false // the route is correct, but too few voters allow one-sided reads
 	}
-	if r.c.learnRoute(r.ctx, r.g.sh, rt) != nil {
+	if r.c.refreshRoute(r.ctx, r.g.sh, rt) != nil {
 		return true
 	}
-	r.fruitless++
-	limit := maxFruitless
+	r.routeRetries++
+	limit := maxRouteRetries
 	switch {
 	case r.why != reasonNoRoute:
-	case r.level != Linearizable:
-		limit = maxFruitlessWeak
+	case r.consistency != Linearizable:
+		limit = maxRouteRetriesWeak
 	case r.c.electing(r.g.sh):
-		limit = maxFruitlessElection
+		limit = maxRouteRetriesElection
 	}
-	return r.fruitless <= limit && r.pause()
+	return r.routeRetries <= limit && r.pause()
 }
 
 // retryWithTable refreshes the index table's address unless it is already current.
-func (r *reading) improveTable(rt *route) bool {
+func (r *readCall) retryWithTable(rt *route) bool {
 	if r.why == reasonLayout {
 		r.spins++
 		info := rt.leader.replicas[r.g.sh.id].info.Load()
-		if a := &r.g.asks[0]; info != nil && r.g.n > 0 && a.rec.LayoutGen == info.tableGen {
+		if a := &r.g.requests[0]; info != nil && r.g.n > 0 && a.rec.LayoutGen == info.tableGen {
 			return r.spin() // only the cached location was stale
 		}
 	}
@@ -248,14 +248,14 @@ func (r *reading) improveTable(rt *route) bool {
 	if r.why == reasonNoTable && r.tables > 1 || r.tables > maxSpins {
 		return false
 	}
-	r.bound()
-	r.c.learnTable(r.ctx, r.g.sh, rt.leader)
+	r.ensureDeadline()
+	r.c.refreshTable(r.ctx, r.g.sh, rt.leader)
 	return r.spin()
 }
 
 // spin waits for a concurrent write to finish, first by yielding and then by sleeping. It returns
 // false after maxSpins.
-func (r *reading) spin() bool {
+func (r *readCall) spin() bool {
 	switch {
 	case r.spins > maxSpins:
 		return false
@@ -263,18 +263,18 @@ func (r *reading) spin() bool {
 		runtime.Gosched()
 		return true
 	default:
-		r.bound()
+		r.ensureDeadline()
 		return sleep(r.ctx, min(20*time.Microsecond<<(r.spins-4), 2*time.Millisecond))
 	}
 }
 
 // pause backs off before the next attempt. It returns early if a session or route changes.
-func (r *reading) pause() bool {
-	r.bound()
-	if r.pauses == nil {
-		r.pauses = r.c.newBackOff(r.g.sh.id)
+func (r *readCall) pause() bool {
+	r.ensureDeadline()
+	if r.backoff == nil {
+		r.backoff = r.c.newBackoff(r.g.sh.id)
 	}
-	return r.c.pauseFor(r.ctx, r.pauses.next())
+	return r.c.pauseFor(r.ctx, r.backoff.next())
 }
 
 func (c *Client) pauseFor(ctx context.Context, d time.Duration) bool {
@@ -284,7 +284,7 @@ func (c *Client) pauseFor(ctx context.Context, d time.Duration) bool {
 	select {
 	case <-t.C:
 	case <-changed:
-	case <-c.life.Done():
+	case <-c.ctx.Done():
 		return false
 	case <-ctx.Done():
 		return false
@@ -294,7 +294,7 @@ func (c *Client) pauseFor(ctx context.Context, d time.Duration) bool {
 
 // ensureDeadline applies CallTimeout if the call has no deadline. Only slow paths call it, so the
 // fast path allocates no context.
-func (r *reading) bound() {
+func (r *readCall) ensureDeadline() {
 	if r.stop == nil {
 		r.ctx, r.stop = r.c.withDeadline(r.ctx)
 	}
@@ -309,17 +309,17 @@ func (c *Client) withDeadline(ctx context.Context) (context.Context, context.Can
 }
 
 // checkDone returns an error if the call's context is done or the Client is closed.
-func (r *reading) alive() error {
-	if r.ctx.Err() == nil && r.c.life.Err() == nil {
+func (r *readCall) checkDone() error {
+	if r.ctx.Err() == nil && r.c.ctx.Err() == nil {
 		return nil
 	}
-	return r.c.gaveUp(r.ctx, "get", r.why.String(), r.last)
+	return r.c.abortError(r.ctx, "get", r.why.String(), r.last)
 }
 
 // abortError returns the error for a call ended by its context or by Close.
-func (c *Client) gaveUp(ctx context.Context, op, why string, last error) error {
+func (c *Client) abortError(ctx context.Context, op, why string, last error) error {
 	switch err := ctx.Err(); {
-	case c.life.Err() != nil:
+	case c.ctx.Err() != nil:
 		return fmt.Errorf("%s: %w", op, ErrClosed)
 	case errors.Is(err, context.Canceled):
 		return fmt.Errorf("%s: %w", op, err)
@@ -331,7 +331,7 @@ func (c *Client) gaveUp(ctx context.Context, op, why string, last error) error {
 }
 
 // attempt performs one confirmed read from the route's leader.
-func (r *reading) attempt(rt *route) verdict {
+func (r *readCall) attempt(rt *route) verdict {
 	g, s, c := r.g, rt.leader, r.c
 	switch {
 	case s.conn == nil:
@@ -341,34 +341,34 @@ func (r *reading) attempt(rt *route) verdict {
 	case s.stalled.Load() > 0:
 		return r.fail(reasonSlow)
 	}
-	loc, ok := c.cache.get(g.hash, s.ord)
-	if !ok || s.room(loc.at.Region, loc.at.Offset) < uint64(loc.length) {
+	loc, ok := c.cache.get(g.hash, s.epoch)
+	if !ok || s.bytesAt(loc.at.Region, loc.at.Offset) < uint64(loc.length) {
 		c.count.cacheMisses.Add(1)
 		return r.attemptCold(rt)
 	}
 	c.count.cacheHits.Add(1)
-	buf := g.space(int(loc.length))
+	buf := g.objectBuffer(int(loc.length))
 	g.begin(rt, loc.at, buf)
 	if why := r.confirm(rt, loc.gen); why != reasonNone {
 		if why == reasonLayout {
-			c.cache.drop(g.hash, s.ord, loc)
+			c.cache.drop(g.hash, s.epoch, loc)
 		}
 		return r.fail(why)
 	}
-	switch r.judge(buf, loc.at, loc.version) {
+	switch r.validate(buf, loc.at, loc.version) {
 	case live:
 		return present
 	case expired:
-		return r.noValue(rt)
+		return r.confirmedAbsent(rt)
 	}
-	c.cache.drop(g.hash, s.ord, loc)
+	c.cache.drop(g.hash, s.epoch, loc)
 	c.count.retries[reasonMoved].Add(1)
-	r.g = g.fresh()
+	r.g = g.nextAttempt()
 	return r.attemptCold(rt)
 }
 
 // attemptCold performs a confirmed read of a key whose location is not cached.
-func (r *reading) attemptCold(rt *route) verdict {
+func (r *readCall) attemptCold(rt *route) verdict {
 	s := rt.leader
 	info := s.replicas[r.g.sh.id].info.Load()
 	if info == nil || info.table.ID == 0 {
@@ -378,16 +378,16 @@ func (r *reading) attemptCold(rt *route) verdict {
 		if v, ok := r.attemptQuery(rt, info); ok {
 			return v
 		}
-		r.g = r.g.fresh()
+		r.g = r.g.nextAttempt()
 	}
 	return r.attemptBuckets(rt, info)
 }
 
 // attemptBuckets walks the key's bucket chain. It tries each candidate before reading further,
 // since the first usually matches.
-func (r *reading) attemptBuckets(rt *route, info *replicaInfo) verdict {
+func (r *readCall) attemptBuckets(rt *route, info *replicaInfo) verdict {
 	s := rt.leader
-	for f := (found{}); ; {
+	for f := (chainWalk{}); ; {
 		if why := r.walk(s, info.table, &f); why != reasonNone {
 			return r.fail(why)
 		}
@@ -396,7 +396,7 @@ func (r *reading) attemptBuckets(rt *route, info *replicaInfo) verdict {
 				return v
 			}
 			f.incomplete = true
-			r.g = r.g.fresh()
+			r.g = r.g.nextAttempt()
 		}
 		if !f.ended {
 			continue
@@ -410,14 +410,14 @@ func (r *reading) attemptBuckets(rt *route, info *replicaInfo) verdict {
 		if why := r.confirm(rt, info.tableGen); why != reasonNone {
 			return r.fail(why)
 		}
-		return r.noValue(rt)
+		return r.confirmedAbsent(rt)
 	}
 }
 
 // attemptSlot reads and confirms a slot's object. ok is false if the slot belongs to another key.
-func (r *reading) attemptSlot(rt *route, slot layout.Slot, gen uint64) (v verdict, ok bool) {
+func (r *readCall) attemptSlot(rt *route, slot layout.Slot, gen uint64) (v verdict, ok bool) {
 	s, at := rt.leader, slot.Place()
-	buf, why := r.roomFor(s, slot)
+	buf, why := r.slotBuffer(s, slot)
 	if why != reasonNone {
 		return r.fail(why), true
 	}
@@ -425,14 +425,14 @@ func (r *reading) attemptSlot(rt *route, slot layout.Slot, gen uint64) (v verdic
 	if why := r.confirm(rt, gen); why != reasonNone {
 		return r.fail(why), true
 	}
-	switch j := r.judge(buf, at, 0); j {
+	switch j := r.validate(buf, at, 0); j {
 	case live:
-		r.remember(s, at, gen)
+		r.cacheObject(s, at, gen)
 		return present, true
 	case expired:
-		return r.noValue(rt), true
+		return r.confirmedAbsent(rt), true
 	case otherKey:
-		if !r.isOthers(slot) {
+		if !r.isCollision(slot) {
 			return r.fail(reasonMoved), true
 		}
 		return failed, false
@@ -442,7 +442,7 @@ func (r *reading) attemptSlot(rt *route, slot layout.Slot, gen uint64) (v verdic
 }
 
 // collision records a slot that pointed to another key's object.
-type sighting struct {
+type collision struct {
 	slot    layout.Slot
 	version uint64
 }
@@ -451,11 +451,11 @@ type sighting struct {
 // first time, the block may simply have been reused between the bucket and object READs, so the
 // lookup is retried. Seeing the same slot and version again indicates a collision. Even then the
 // chain cannot prove absence; see package layout.
-func (r *reading) isOthers(slot layout.Slot) bool {
+func (r *readCall) isCollision(slot layout.Slot) bool {
 	if layout.HashKey(r.c.cluster().seed, r.object.Key).Fingerprint() != slot.Fingerprint() {
 		return false
 	}
-	now := sighting{slot, r.object.Version}
+	now := collision{slot, r.object.Version}
 	for _, s := range r.seen[:r.nSeen] {
 		if s == now {
 			return true
@@ -466,31 +466,31 @@ func (r *reading) isOthers(slot layout.Slot) bool {
 	return false
 }
 
-func (r *reading) fail(why reason) verdict {
+func (r *readCall) fail(why reason) verdict {
 	r.why = why
 	return failed
 }
 
 // confirmedAbsent ends a confirmed attempt that found no value. It raises the session index to the
 // leader's applied index so that later Session reads cannot return a deleted value.
-func (r *reading) noValue(rt *route) verdict {
-	if a := &r.g.asks[0]; a.state.Load() == askDone && a.leader {
-		raise(&r.g.sh.index, a.rec.Applied)
+func (r *readCall) confirmedAbsent(rt *route) verdict {
+	if a := &r.g.requests[0]; a.state.Load() == requestDone && a.leader {
+		storeMax(&r.g.sh.index, a.rec.Applied)
 	}
 	return absent
 }
 
 // accept returns the validated object to the caller and raises the session index.
-func (r *reading) accept(s *session) (Value, error) {
+func (r *readCall) accept(s *session) (Value, error) {
 	r.countGet(s)
-	raise(&r.g.sh.index, r.object.Version)
+	storeMax(&r.g.sh.index, r.object.Version)
 	return r.deliver(r.object.Value, r.object.Version, r.object.Expiry)
 }
 
-func (r *reading) countGet(s *session) { r.c.count.gets[r.level][s.via].Add(1) }
+func (r *readCall) countGet(s *session) { r.c.count.gets[r.consistency][s.via].Add(1) }
 
 // copyOut copies the value to the caller's memory.
-func (r *reading) copyOut(data []byte, version uint64, expiry int64) Value {
+func (r *readCall) copyOut(data []byte, version uint64, expiry int64) Value {
 	v := Value{Version: version, Expires: expires(expiry)}
 	if cap(r.dst) < len(data) || r.dst == nil {
 		r.dst = make([]byte, len(data))
@@ -510,18 +510,18 @@ func expires(unixMS int64) time.Time {
 
 // cacheObject caches the validated object's location. It also prefetches the region, since a
 // server-side lookup can return one that this session has not seen.
-func (r *reading) remember(s *session, at layout.Place, gen uint64) {
-	r.c.wantRegion(s, at)
-	r.c.cache.put(r.g.hash, s.ord, location{
+func (r *readCall) cacheObject(s *session, at layout.Place, gen uint64) {
+	r.c.prefetchRegion(s, at)
+	r.c.cache.put(r.g.hash, s.epoch, location{
 		at: at, length: uint32(layout.ObjectSize(len(r.object.Key), len(r.object.Value))), version: r.object.Version, gen: gen,
 	})
 }
 
 // objectStatus is the result of validating an object.
-type judged uint8
+type objectStatus uint8
 
 const (
-	live judged = iota
+	live objectStatus = iota
 	expired
 	otherKey
 	pending
@@ -529,7 +529,7 @@ const (
 	moved // superseded, deleted, evicted or not the expected version
 )
 
-func (j judged) reason() reason {
+func (j objectStatus) reason() reason {
 	switch j {
 	case pending:
 		return reasonPending
@@ -542,7 +542,7 @@ func (j judged) reason() reason {
 
 // validate decodes and checks an object. Every one-sided read path goes through it. If version is
 // nonzero, the object must have that version.
-func (r *reading) judge(b []byte, at layout.Place, version uint64) judged {
+func (r *readCall) validate(b []byte, at layout.Place, version uint64) objectStatus {
 	o, v := layout.DecodeObject(b, r.c.cluster().seed, at)
 	if v != layout.Valid {
 		return torn

@@ -238,15 +238,15 @@ func TestRealTransports(t *testing.T) {
 
 func BenchmarkGet(b *testing.B) {
 	for _, name := range []string{"shm", "tcp"} {
-		for _, level := range []Level{Linearizable, Session} {
+		for _, consistency := range []Consistency{Linearizable, Session} {
 			for _, callers := range []int{1, 16, 64} {
-				b.Run(fmt.Sprintf("%s/%v/%d", name, level, callers), func(b *testing.B) { benchmarkGet(b, name, level, callers) })
+				b.Run(fmt.Sprintf("%s/%v/%d", name, consistency, callers), func(b *testing.B) { benchmarkGet(b, name, consistency, callers) })
 			}
 		}
 	}
 }
 
-func benchmarkGet(b *testing.B, name string, level Level, callers int) {
+func benchmarkGet(b *testing.B, name string, consistency Consistency, callers int) {
 	f := startReal(b, name, 8)
 	ctx := context.Background()
 	var keys [][]byte
@@ -256,7 +256,7 @@ func benchmarkGet(b *testing.B, name string, level Level, callers int) {
 		require.NoError(b, err)
 	}
 	for _, k := range keys {
-		_, err := f.c.Get(ctx, k, WithLevel(level))
+		_, err := f.c.Get(ctx, k, WithConsistency(consistency))
 		require.NoError(b, err)
 	}
 	b.ReportAllocs()
@@ -267,7 +267,7 @@ func benchmarkGet(b *testing.B, name string, level Level, callers int) {
 		wg.Go(func() {
 			dst := make([]byte, 1024)
 			for i := range b.N / callers {
-				if _, err := f.c.GetInto(ctx, keys[(w*31+i)%len(keys)], dst, WithLevel(level)); err != nil {
+				if _, err := f.c.GetInto(ctx, keys[(w*31+i)%len(keys)], dst, WithConsistency(consistency)); err != nil {
 					b.Error(err)
 					return
 				}

@@ -9,16 +9,16 @@ import (
 
 // addressTTL is how long after reading a replica's layout generation its addresses may be used
 // unconfirmed. It must be well below the servers' memory reuse delay (10 s).
-const trustFor = 2 * time.Second
+const addressTTL = 2 * time.Second
 
 // relaxed serves a Session or Stale read from the nearest sufficiently up-to-date replica. ok is
 // false if no replica could serve it.
 //
 // The replica's applied index must be observed before the object READ is posted. That guarantees
 // that the object is at least as new as the index.
-func (r *reading) relaxed() (v Value, err error, ok bool) {
+func (r *readCall) relaxed() (v Value, err error, ok bool) {
 	replicas := r.c.nearest(r.g.sh, r.c.cfg.Clock.Now())
-	need := r.needed()
+	need := r.minApplied()
 	for _, slow := range [2]bool{false, true} { // try slow replicas last
 		for _, s := range replicas {
 			if s.ended.Load() || s.stalled.Load() > 0 || s.slow.Load() != slow {
@@ -33,8 +33,8 @@ func (r *reading) relaxed() (v Value, err error, ok bool) {
 				return Value{}, ErrNotFound, true
 			}
 			r.c.count.retries[r.why].Add(1)
-			r.g = r.g.fresh()
-			if err := r.alive(); err != nil {
+			r.g = r.g.nextAttempt()
+			if err := r.checkDone(); err != nil {
 				return Value{}, err, true
 			}
 		}
@@ -43,9 +43,9 @@ func (r *reading) relaxed() (v Value, err error, ok bool) {
 }
 
 // minApplied returns the index that a replica must have applied to serve this read.
-func (r *reading) needed() uint64 {
+func (r *readCall) minApplied() uint64 {
 	sh := r.g.sh
-	if r.level == Session {
+	if r.consistency == Session {
 		return sh.index.Load()
 	}
 	if !r.lag.set {
@@ -62,12 +62,12 @@ func (r *reading) needed() uint64 {
 
 // caughtUp reports whether the node is known to have applied minApplied. Even the leader needs this
 // check, because the session may have seen an entry on a follower that published it first.
-func (r *reading) enough(s *session) bool {
-	return r.level == Linearizable || s.replicas[r.g.sh.id].applied.Load() >= r.needed()
+func (r *readCall) caughtUp(s *session) bool {
+	return r.consistency == Linearizable || s.replicas[r.g.sh.id].applied.Load() >= r.minApplied()
 }
 
 // attemptAt performs one unconfirmed read from a replica.
-func (r *reading) attemptAt(s *session, need uint64) verdict {
+func (r *readCall) attemptAt(s *session, need uint64) verdict {
 	p := &s.replicas[r.g.sh.id]
 	if p.applied.Load() < need || !r.trusted(p) {
 		if why := r.readRecord(s); why != reasonNone {
@@ -78,17 +78,17 @@ func (r *reading) attemptAt(s *session, need uint64) verdict {
 		}
 	}
 	gen := p.gen.Load()
-	if v, ok := r.attemptRemembered(s, p, gen); ok {
+	if v, ok := r.attemptCached(s, p, gen); ok {
 		return v
 	}
 	info := p.info.Load()
 	if info == nil || info.table.ID == 0 {
-		r.c.learnTableLater(r.g.sh, s)
+		r.c.refreshTableAsync(r.g.sh, s)
 		return r.fail(reasonNoTable)
 	}
 	if info.tableGen != gen {
-		r.bound()
-		r.c.learnTable(r.ctx, r.g.sh, s)
+		r.ensureDeadline()
+		r.c.refreshTable(r.ctx, r.g.sh, s)
 		if info = p.info.Load(); info.table.ID == 0 || info.tableGen != p.gen.Load() {
 			return r.fail(reasonLayout)
 		}
@@ -98,21 +98,21 @@ func (r *reading) attemptAt(s *session, need uint64) verdict {
 }
 
 // attemptCached reads from the cached location. ok is false if it is missing or stale.
-func (r *reading) attemptRemembered(s *session, p *replica, gen uint64) (verdict, bool) {
+func (r *readCall) attemptCached(s *session, p *replica, gen uint64) (verdict, bool) {
 	g := r.g
-	loc, ok := r.c.cache.get(g.hash, s.ord)
-	if !ok || loc.gen != gen || s.room(loc.at.Region, loc.at.Offset) < uint64(loc.length) {
+	loc, ok := r.c.cache.get(g.hash, s.epoch)
+	if !ok || loc.gen != gen || s.bytesAt(loc.at.Region, loc.at.Offset) < uint64(loc.length) {
 		return failed, false
 	}
 	r.c.count.cacheHits.Add(1)
 	r.c.count.objectReads.Add(1)
-	buf := g.space(int(loc.length))
-	if why := g.readOne(r.ctx, s, loc.at, buf, limitFor(len(buf))); why != reasonNone {
+	buf := g.objectBuffer(int(loc.length))
+	if why := g.readOne(r.ctx, s, loc.at, buf, timeoutFor(len(buf))); why != reasonNone {
 		return r.fail(why), true
 	}
 	// Check again after the READ, in case this process was paused.
 	if r.trusted(p) && p.gen.Load() == gen {
-		switch r.judge(buf, loc.at, loc.version) {
+		switch r.validate(buf, loc.at, loc.version) {
 		case live:
 			return present, true
 		case expired:
@@ -120,13 +120,13 @@ func (r *reading) attemptRemembered(s *session, p *replica, gen uint64) (verdict
 			return r.fail(reasonMoved), true
 		}
 	}
-	r.c.cache.drop(g.hash, s.ord, loc)
+	r.c.cache.drop(g.hash, s.epoch, loc)
 	return failed, false
 }
 
 // attemptUnconfirmed looks the key up in the replica's index.
-func (r *reading) attemptUnconfirmed(s *session, p *replica, info *replicaInfo, need uint64) verdict {
-	for f := (found{}); ; {
+func (r *readCall) attemptUnconfirmed(s *session, p *replica, info *replicaInfo, need uint64) verdict {
+	for f := (chainWalk{}); ; {
 		if why := r.walk(s, info.table, &f); why != reasonNone {
 			return r.fail(why)
 		}
@@ -146,25 +146,25 @@ func (r *reading) attemptUnconfirmed(s *session, p *replica, info *replicaInfo, 
 	}
 }
 
-func (r *reading) attemptSlotUnconfirmed(s *session, p *replica, slot layout.Slot, gen uint64) (verdict, bool) {
-	buf, why := r.roomFor(s, slot)
+func (r *readCall) attemptSlotUnconfirmed(s *session, p *replica, slot layout.Slot, gen uint64) (verdict, bool) {
+	buf, why := r.slotBuffer(s, slot)
 	if why != reasonNone {
 		return r.fail(why), true
 	}
 	at := slot.Place()
 	r.c.count.objectReads.Add(1)
-	if why := r.g.readOne(r.ctx, s, at, buf, limitFor(len(buf))); why != reasonNone {
+	if why := r.g.readOne(r.ctx, s, at, buf, timeoutFor(len(buf))); why != reasonNone {
 		return r.fail(why), true
 	}
 	if !r.trusted(p) || p.gen.Load() != gen {
 		return r.fail(reasonLayout), true
 	}
-	switch j := r.judge(buf, at, 0); j {
+	switch j := r.validate(buf, at, 0); j {
 	case live:
-		r.remember(s, at, gen)
+		r.cacheObject(s, at, gen)
 		return present, true
 	case otherKey:
-		if !r.isOthers(slot) {
+		if !r.isCollision(slot) {
 			return r.fail(reasonMoved), true
 		}
 		return failed, false
@@ -176,8 +176,8 @@ func (r *reading) attemptSlotUnconfirmed(s *session, p *replica, slot layout.Slo
 // absentAt validates a lookup that found nothing by reading the control record after the buckets.
 // It rechecks the applied index, because the replica may have been recreated empty, and raises the
 // session index so that later reads cannot return a deleted value.
-func (r *reading) absentAt(s *session, gen, need uint64) verdict {
-	if r.level == Linearizable {
+func (r *readCall) absentAt(s *session, gen, need uint64) verdict {
+	if r.consistency == Linearizable {
 		return r.fail(reasonMoved) // absence requires a confirmed read
 	}
 	if why := r.readRecord(s); why != reasonNone {
@@ -190,17 +190,17 @@ func (r *reading) absentAt(s *session, gen, need uint64) verdict {
 	if rec.Applied < max(need, 1) { // a new, empty replica has applied index 0
 		return r.fail(reasonBehind)
 	}
-	raise(&r.g.sh.index, rec.Applied)
+	storeMax(&r.g.sh.index, rec.Applied)
 	return absent
 }
 
 // trusted reports whether the replica's layout generation was observed within addressTTL.
-func (r *reading) trusted(p *replica) bool {
-	return r.c.steady.Nanos()-p.seenAt.Load() < int64(trustFor)
+func (r *readCall) trusted(p *replica) bool {
+	return r.c.steady.Nanos()-p.seenAt.Load() < int64(addressTTL)
 }
 
 // readRecord reads the replica's control record and updates its known state.
-func (r *reading) readRecord(s *session) reason {
+func (r *readCall) readRecord(s *session) reason {
 	slot, ok := s.slotOn(r.g.sh.id)
 	if !ok {
 		return reasonNoTransport
@@ -208,20 +208,20 @@ func (r *reading) readRecord(s *session) reason {
 	began := r.c.steady.Nanos()
 	r.c.count.recordReads.Add(1)
 	at := layout.Place{Offset: uint64(slot) * layout.RecordSize} // region 0 holds the control records
-	if why := r.g.readOne(r.ctx, s, at, r.g.record[:], attemptLimit); why != reasonNone {
+	if why := r.g.readOne(r.ctx, s, at, r.g.record[:], attemptTimeout); why != reasonNone {
 		return why
 	}
 	rec, _ := layout.DecodeRecord(r.g.record[:])
 	if !s.identifies(&rec, r.g.sh.id) || rec.Term == layout.RetiredTerm {
 		return reasonIdentity
 	}
-	s.replicas[r.g.sh.id].saw(&rec, began)
+	s.replicas[r.g.sh.id].observe(&rec, began)
 	return reasonNone
 }
 
 // immutable reads a key in an immutable namespace from the nearest replica. Values there never
 // change, so a hit needs no confirmation. ok is true only for a hit.
-func (r *reading) immutable() (v Value, err error, ok bool) {
+func (r *readCall) immutable() (v Value, err error, ok bool) {
 	for _, s := range r.c.nearest(r.g.sh, r.c.cfg.Clock.Now()) {
 		if s.ended.Load() || s.slow.Load() || s.stalled.Load() > 0 {
 			continue
@@ -230,7 +230,7 @@ func (r *reading) immutable() (v Value, err error, ok bool) {
 			v, err := r.accept(s)
 			return v, err, true
 		}
-		r.g = r.g.fresh()
+		r.g = r.g.nextAttempt()
 		break // fall back to a confirmed read
 	}
 	return Value{}, nil, false

@@ -22,10 +22,10 @@ type shard struct {
 	// reads never return older state.
 	index atomic.Uint64
 	// hint is the leader named by the latest NOT_LEADER response, or zero.
-	hint   atomic.Uint64
-	asked  atomic.Int64 // time of the last route refresh, from Client.steady
-	near   atomic.Pointer[nearList]
-	writer writer
+	hint        atomic.Uint64
+	refreshedAt atomic.Int64 // time of the last route refresh, from Client.steady
+	near        atomic.Pointer[replicaOrder]
+	writer      writer
 }
 
 // A route identifies a shard's leader and the voters that can confirm it. It is immutable.
@@ -48,7 +48,7 @@ func (r *route) same(o *route) bool {
 }
 
 // bestRoute returns the route with the highest term known to any session, or nil.
-func (c *Client) derive(sh *shard) *route {
+func (c *Client) bestRoute(sh *shard) *route {
 	var best *route
 	for _, n := range *c.nodes.Load() {
 		s := n.live()
@@ -91,7 +91,7 @@ func (c *Client) reroute(old *session) {
 	for i := range k.shard {
 		sh := &k.shard[i]
 		if r := sh.route.Load(); r != nil && r.leader == old {
-			if next := c.derive(sh); next != nil && next.term >= r.term {
+			if next := c.bestRoute(sh); next != nil && next.term >= r.term {
 				sh.route.CompareAndSwap(r, next)
 			}
 		}
@@ -111,25 +111,25 @@ func (c *Client) electing(sh *shard) bool {
 }
 
 // refreshTimeout bounds one request for routes or regions.
-const askTimeout = time.Second
+const refreshTimeout = time.Second
 
 // refreshRoute returns a route that differs from stale, querying the nodes if necessary. It returns
 // nil if there is none.
-func (c *Client) learnRoute(ctx context.Context, sh *shard, stale *route) *route {
+func (c *Client) refreshRoute(ctx context.Context, sh *shard, stale *route) *route {
 	if r := sh.route.Load(); r != nil && r != stale && !r.leader.ended.Load() {
 		return r
 	}
-	if r := c.derive(sh); r != nil && !r.same(stale) {
+	if r := c.bestRoute(sh); r != nil && !r.same(stale) {
 		sh.route.Store(r)
 		return r
 	}
-	answer := c.asking.DoChan("route "+strconv.FormatUint(uint64(sh.id), 10), func() (any, error) {
-		return c.askRoute(sh, stale), nil
+	result := c.inflight.DoChan("route "+strconv.FormatUint(uint64(sh.id), 10), func() (any, error) {
+		return c.fetchRoute(sh, stale), nil
 	})
 	select {
 	case <-ctx.Done():
 		return nil
-	case r := <-answer:
+	case r := <-result:
 		if r := r.Val.(*route); r != nil && !r.same(stale) {
 			return r
 		}
@@ -138,33 +138,33 @@ func (c *Client) learnRoute(ctx context.Context, sh *shard, stale *route) *route
 }
 
 // routeRefreshInterval rate-limits route refreshes triggered by gRPC fallbacks.
-const relearnEvery = 250 * time.Millisecond
+const routeRefreshInterval = 250 * time.Millisecond
 
 // refreshedRecently reports whether the route was refreshed within routeRefreshInterval.
-func (c *Client) askedLately(sh *shard) bool {
-	return c.steady.Nanos()-sh.asked.Load() < int64(relearnEvery)
+func (c *Client) refreshedRecently(sh *shard) bool {
+	return c.steady.Nanos()-sh.refreshedAt.Load() < int64(routeRefreshInterval)
 }
 
 // refreshRouteAsync starts a rate-limited route refresh in the background.
-func (c *Client) learnRouteLater(sh *shard, stale *route) {
-	if have, now := sh.asked.Load(), c.steady.Nanos(); now-have >= int64(relearnEvery) && sh.asked.CompareAndSwap(have, now) {
-		c.tasks.spawn(func() { c.learnRoute(c.life, sh, stale) })
+func (c *Client) refreshRouteAsync(sh *shard, stale *route) {
+	if have, now := sh.refreshedAt.Load(), c.steady.Nanos(); now-have >= int64(routeRefreshInterval) && sh.refreshedAt.CompareAndSwap(have, now) {
+		c.tasks.spawn(func() { c.refreshRoute(c.ctx, sh, stale) })
 	}
 }
 
 // fetchRoute queries all nodes concurrently and stores the resulting route. It returns as soon as
 // it finds one that differs from stale.
-func (c *Client) askRoute(sh *shard, stale *route) *route {
-	sh.asked.Store(c.steady.Nanos())
-	ctx, cancel := context.WithTimeout(c.life, askTimeout)
+func (c *Client) fetchRoute(sh *shard, stale *route) *route {
+	sh.refreshedAt.Store(c.steady.Nanos())
+	ctx, cancel := context.WithTimeout(c.ctx, refreshTimeout)
 	sessions := c.liveSessions()
-	answers := make(chan struct{}, len(sessions))
+	responses := make(chan struct{}, len(sessions))
 	started := 0
 	for _, s := range sessions {
 		if c.tasks.spawn(func() {
 			// On failure the session keeps its previous information.
 			_ = s.fetchRoutes(ctx, []uint32{sh.id})
-			answers <- struct{}{}
+			responses <- struct{}{}
 		}) {
 			started++
 		}
@@ -174,7 +174,7 @@ func (c *Client) askRoute(sh *shard, stale *route) *route {
 	defer func() {
 		if !c.tasks.spawn(func() {
 			for range rest {
-				<-answers
+				<-responses
 			}
 			cancel()
 		}) {
@@ -182,67 +182,67 @@ func (c *Client) askRoute(sh *shard, stale *route) *route {
 		}
 	}()
 	for rest > 0 {
-		<-answers
+		<-responses
 		rest--
-		if r := c.derive(sh); r != nil && !r.same(stale) {
+		if r := c.bestRoute(sh); r != nil && !r.same(stale) {
 			sh.route.Store(r)
 			return r
 		}
 	}
-	r := c.derive(sh)
+	r := c.bestRoute(sh)
 	sh.route.Store(r)
 	return r
 }
 
 // refreshTable fetches the address of the shard's index table from the session's node.
-func (c *Client) learnTable(ctx context.Context, sh *shard, s *session) {
+func (c *Client) refreshTable(ctx context.Context, sh *shard, s *session) {
 	select {
 	case <-ctx.Done():
-	case <-c.learnTableLater(sh, s):
+	case <-c.refreshTableAsync(sh, s):
 	}
 }
 
 // refreshTableAsync is like refreshTable but does not wait.
-func (c *Client) learnTableLater(sh *shard, s *session) <-chan singleflight.Result {
+func (c *Client) refreshTableAsync(sh *shard, s *session) <-chan singleflight.Result {
 	return c.once(fmt.Sprintf("table %d %d", s.serial, sh.id), func(ctx context.Context) error {
 		return s.fetchRoutes(ctx, []uint32{sh.id})
 	})
 }
 
 // loadRegion fetches a region's description and adds it to the session.
-func (c *Client) learnRegion(ctx context.Context, s *session, chunk uint32) {
+func (c *Client) loadRegion(ctx context.Context, s *session, region uint32) {
 	select {
 	case <-ctx.Done():
-	case <-c.learnRegionLater(s, chunk):
+	case <-c.loadRegionAsync(s, region):
 	}
 }
 
 // loadRegionAsync is like loadRegion but does not wait.
-func (c *Client) learnRegionLater(s *session, chunk uint32) <-chan singleflight.Result {
-	return c.once(fmt.Sprintf("region %d %d", s.serial, chunk), func(ctx context.Context) error {
-		return s.fetchRegions(ctx, []uint32{chunk})
+func (c *Client) loadRegionAsync(s *session, region uint32) <-chan singleflight.Result {
+	return c.once(fmt.Sprintf("region %d %d", s.serial, region), func(ctx context.Context) error {
+		return s.fetchRegions(ctx, []uint32{region})
 	})
 }
 
 // prefetchRegion starts loading the region of at, unless it is known or was recently unavailable.
-func (c *Client) wantRegion(s *session, at layout.Place) {
-	if s.room(at.Region, at.Offset) == 0 && !s.without(at.Region) {
-		c.learnRegionLater(s, at.Region)
+func (c *Client) prefetchRegion(s *session, at layout.Place) {
+	if s.bytesAt(at.Region, at.Offset) == 0 && !s.regionUnavailable(at.Region) {
+		c.loadRegionAsync(s, at.Region)
 	}
 }
 
 // once runs f in the background unless a call with the same key is in flight.
-func (c *Client) once(key string, ask func(ctx context.Context) error) <-chan singleflight.Result {
-	return c.asking.DoChan(key, func() (any, error) {
-		answer := make(chan error, 1)
+func (c *Client) once(key string, f func(ctx context.Context) error) <-chan singleflight.Result {
+	return c.inflight.DoChan(key, func() (any, error) {
+		result := make(chan error, 1)
 		if !c.tasks.spawn(func() {
-			ctx, cancel := context.WithTimeout(c.life, askTimeout)
+			ctx, cancel := context.WithTimeout(c.ctx, refreshTimeout)
 			defer cancel()
-			answer <- ask(ctx)
+			result <- f(ctx)
 		}) {
 			return nil, ErrClosed
 		}
-		return nil, <-answer
+		return nil, <-result
 	})
 }
 
@@ -286,21 +286,21 @@ func (s *session) slotOn(shard uint32) (slot uint32, ok bool) {
 }
 
 // replicaOrder caches a shard's replicas sorted by latency.
-type nearList struct {
-	made     time.Time
+type replicaOrder struct {
+	created  time.Time
 	sessions []*session
 }
 
 // replicaOrderTTL is how long a replicaOrder is reused. The order affects only performance.
-const nearFor = time.Second
+const replicaOrderTTL = time.Second
 
 // nearest returns the sessions that can serve unconfirmed reads of the shard, nearest first. The
 // caller must not modify the result.
 func (c *Client) nearest(sh *shard, now time.Time) []*session {
-	if l := sh.near.Load(); l != nil && now.Sub(l.made) < nearFor && l.usable() {
+	if l := sh.near.Load(); l != nil && now.Sub(l.created) < replicaOrderTTL && l.usable() {
 		return l.sessions
 	}
-	l := &nearList{made: now}
+	l := &replicaOrder{created: now}
 	leader := sh.route.Load()
 	for _, s := range c.liveSessions() {
 		if _, ok := s.slotOn(sh.id); ok {
@@ -325,7 +325,7 @@ func (c *Client) nearest(sh *shard, now time.Time) []*session {
 }
 
 // usable reports whether any session in the list is still open.
-func (l *nearList) usable() bool {
+func (l *replicaOrder) usable() bool {
 	return slices.ContainsFunc(l.sessions, func(s *session) bool { return !s.ended.Load() })
 }
 

@@ -35,7 +35,7 @@ func (f *fixture) objectAt(id uint64, key string) []byte {
 	if !ok {
 		panic("no such key")
 	}
-	return n.chunk[n.bucket(n.tables[1].t, number).Slots[i].Place().Offset:]
+	return n.region[n.bucket(n.tables[1].t, number).Slots[i].Place().Offset:]
 }
 
 func (f *fixture) locked(do func()) {
@@ -185,7 +185,7 @@ func situations() []situation {
 					b := n.bucket(t, number)
 					old := b.Slots[i]
 					at := n.alloc(256)
-					copy(n.chunk[at.Offset:][:256], n.chunk[old.Place().Offset:])
+					copy(n.region[at.Offset:][:256], n.region[old.Place().Offset:])
 					n.setState(old.Place(), layout.StateMoved)
 					b.Slots[i] = layout.MakeSlot(old.Fingerprint(), old.Class(), at)
 					n.writeBucket(t, number, b)
@@ -201,7 +201,7 @@ func situations() []situation {
 					n := f.nodes[0]
 					place := n.placeOf(1, theKey)
 					v, _ := f.putLocked(theKey, []byte("new"), 0)
-					layout.EncodeObject(n.chunk[place.Offset:], f.seed, place, layout.Object{
+					layout.EncodeObject(n.region[place.Offset:], f.seed, place, layout.Object{
 						Version: v.version + 7, Key: []byte(theKey), Value: []byte("lie"),
 					})
 					n.setState(place, layout.StateLive)
@@ -234,10 +234,10 @@ func situations() []situation {
 					n := f.nodes[0]
 					t := n.tables[1].t
 					number := layout.HashKey(f.seed, []byte(theKey)).HomeBucket(t.Buckets)
-					n.chunk[t.Offset(number)] ^= 1
+					n.region[t.Offset(number)] ^= 1
 				})
 			},
-			err: ErrNotFound, retry: reasonUnsound, grpc: reasonUnsound,
+			err: ErrNotFound, retry: reasonTornBucket, grpc: reasonTornBucket,
 		},
 		{
 			name: "expired",
@@ -385,26 +385,26 @@ func TestRecordBehindObject(t *testing.T) {
 	f.wantAbsent(t, "nobody")
 	f.net.mu.Lock()
 	defer f.net.mu.Unlock()
-	var chunk []int // chunk READs at the leader not yet vouched for
+	var region []int // chunk READs at the leader not yet vouched for
 	objects := 0
 	for i, r := range f.net.trace {
 		if r.node != 1 {
 			continue
 		}
 		if r.region != rdma.ControlRegion {
-			chunk = append(chunk, i)
+			region = append(region, i)
 			continue
 		}
-		for _, j := range chunk {
+		for _, j := range region {
 			if o := f.net.trace[j]; o.length != layout.BucketSize {
 				objects++
 				require.Equal(t, r.batch, o.batch, "object and record in one chain")
 			}
 		}
-		chunk = nil
+		region = nil
 	}
 	require.Equal(t, 2, objects)
-	require.Empty(t, chunk, "READs without a record behind them")
+	require.Empty(t, region, "READs without a record behind them")
 }
 
 // TestChain: a key in an overflow bucket, and an absence that needs the whole chain.
@@ -464,7 +464,7 @@ func TestFingerprintCollision(t *testing.T) {
 // TestBlockGivenToAnotherKey: between the bucket and the object the value was
 // replaced, and its block given to another key. The key is not absent.
 func TestBlockGivenToAnotherKey(t *testing.T) {
-	for _, level := range []Level{Linearizable, Session} {
+	for _, consistency := range []Consistency{Linearizable, Session} {
 		for _, sameFingerprint := range []bool{false, true} {
 			var f *fixture
 			reused := false
@@ -489,7 +489,7 @@ func TestBlockGivenToAnotherKey(t *testing.T) {
 			g := start(t, fakeOptions{}, netOptions{run: run}, nil)
 			g.put(theKey, "1")
 			f = g
-			got, err := g.get(t, theKey, WithLevel(level))
+			got, err := g.get(t, theKey, WithConsistency(consistency))
 			require.True(t, reused)
 			require.NoError(t, err)
 			require.Equal(t, "2", got)
@@ -503,7 +503,7 @@ func TestBlockGivenToAnotherKey(t *testing.T) {
 func (n *fakeNode) chunkReuse(place layout.Place, other string) {
 	n.show(1, theKey, fakeValue{value: []byte("2"), version: 90})
 	n.c.truth[theKey] = fakeValue{value: []byte("2"), version: 90}
-	layout.EncodeObject(n.chunk[place.Offset:], n.c.seed, place, layout.Object{Version: 91, Key: []byte(other), Value: []byte("x")})
+	layout.EncodeObject(n.region[place.Offset:], n.c.seed, place, layout.Object{Version: 91, Key: []byte(other), Value: []byte("x")})
 	n.setState(place, layout.StateLive)
 }
 
@@ -524,8 +524,8 @@ func TestGarbage(t *testing.T) {
 	f.put(theKey, "1")
 	f.locked(func() {
 		n := f.nodes[0]
-		for i := 0; i+8 <= len(n.chunk); i += 8 {
-			binary.LittleEndian.PutUint64(n.chunk[i:], uint64(i)*0x9e3779b97f4a7c15)
+		for i := 0; i+8 <= len(n.region); i += 8 {
+			binary.LittleEndian.PutUint64(n.region[i:], uint64(i)*0x9e3779b97f4a7c15)
 		}
 	})
 	f.want(t, theKey, "1")

@@ -23,11 +23,11 @@ import (
 // Reconnecting creates a new session, which reuses the gRPC stream if it is still open.
 type session struct {
 	c      *Client
-	of     *boot
-	ord    uint32 // copy of boot.epoch
+	boot   *nodeBoot
+	epoch  uint32 // copy of boot.epoch
 	serial uint32 // unique in this Client
 	nodeID uint64
-	boot   uint64
+	bootID uint64
 	id     []byte
 	remote *remote
 	stream *stream
@@ -39,15 +39,15 @@ type session struct {
 	why   reason
 	note  string // human-readable reason for the choice of transport
 	// skipped lists the preferred transports that could not be used.
-	passed []passedOver
-	marks  []mark // path states to restore if the node itself is down
+	skipped []skippedTransport
+	undo    []pathUndo // path states to restore if the node itself is down
 
 	replicas []replica                // indexed by shard ID; element 0 is unused
 	regions  atomic.Pointer[[]uint64] // lengths by region ID; zero if unknown
 	regionMu sync.Mutex               // serializes updates to regions
-	ungiven  sync.Map                 // region ID to the time the node last omitted it
+	missing  sync.Map                 // region ID to the time the node last omitted it
 
-	lane    lane
+	queue   readQueue
 	latency atomic.Int64 // moving average of batch latency, in nanoseconds
 	slow    atomic.Bool  // a READ was late and none has completed since
 	stalled atomic.Int32 // number of stalled batches; see drainAbandonedBatch
@@ -85,9 +85,9 @@ type replicaInfo struct {
 
 // observe records a control record fetched by a request that started at posted. If posted is zero,
 // seenAt does not advance.
-func (p *replica) saw(rec *layout.Record, posted int64) {
-	raise(&p.gen, rec.LayoutGen)
-	raise(&p.applied, rec.Applied)
+func (p *replica) observe(rec *layout.Record, posted int64) {
+	storeMax(&p.gen, rec.LayoutGen)
+	storeMax(&p.applied, rec.Applied)
 	if posted != 0 {
 		for {
 			have := p.seenAt.Load()
@@ -99,7 +99,7 @@ func (p *replica) saw(rec *layout.Record, posted int64) {
 }
 
 // storeMax atomically raises *to to at least v.
-func raise(to *atomic.Uint64, v uint64) {
+func storeMax(to *atomic.Uint64, v uint64) {
 	for {
 		have := to.Load()
 		if have >= v || to.CompareAndSwap(have, v) {
@@ -114,19 +114,19 @@ type stream struct {
 	in     grpc.ServerStreamingClient[kvdv1.SessionEvent]
 	ended  chan error // receives the error that ended the stream
 	// pendingMembers holds a membership update until the session is published.
-	early atomic.Pointer[kvdv1.Topology]
-	stop  func() // cancels the stream
+	pendingMembers atomic.Pointer[kvdv1.Topology]
+	stop           func() // cancels the stream
 }
 
 // skippedTransport records why a session does not use a transport.
-type passedOver struct {
+type skippedTransport struct {
 	transport int // index in Client.transports
 	why       pathReason
 	text      string
 }
 
 // pathUndo holds the state of a path before a failed connection attempt.
-type mark struct {
+type pathUndo struct {
 	transport int
 	before    path
 }
@@ -148,7 +148,7 @@ func (c *Client) openSession(ctx, life context.Context, addr string, want uint64
 	if id := st.opened.GetNodeId(); err == nil && want != 0 && id != want {
 		st.stop()
 		// Use this node's member list anyway: every previously known node may have been replaced.
-		c.takeMembers(st.opened.GetMembers(), st.opened.GetMembersVersion())
+		c.applyMembers(st.opened.GetMembers(), st.opened.GetMembersVersion())
 		return nil, fmt.Errorf("%w: %s now belongs to node %d, expected node %d", ErrUnavailable, addr, id, want)
 	}
 	if err != nil {
@@ -170,12 +170,12 @@ func (c *Client) openSession(ctx, life context.Context, addr string, want uint64
 
 // newSession returns an unconnected session on st.
 func (c *Client) newSession(r *remote, st *stream) *session {
-	of := c.bootOf(st.opened.GetNodeId(), st.opened.GetBootId())
+	boot := c.bootOf(st.opened.GetNodeId(), st.opened.GetBootId())
 	s := &session{
-		c: c, of: of, ord: of.ord, serial: c.serials.Add(1), nodeID: st.opened.GetNodeId(), boot: of.id, id: st.opened.GetSessionId(),
+		c: c, boot: boot, epoch: boot.epoch, serial: c.serials.Add(1), nodeID: st.opened.GetNodeId(), bootID: boot.id, id: st.opened.GetSessionId(),
 		remote: r, stream: st, broken: make(chan struct{}),
 	}
-	s.lane.s = s
+	s.queue.s = s
 	s.replicas = make([]replica, c.cluster().shards+1)
 	return s
 }
@@ -217,7 +217,7 @@ func (c *Client) startStream(ctx, life context.Context, r *remote) (*stream, err
 	return &stream{opened: opened, in: in, ended: make(chan error, 1), stop: stop}, nil
 }
 
-func closes(e *kvdv1.SessionClosing) error {
+func closedByNode(e *kvdv1.SessionClosing) error {
 	return fmt.Errorf("%w: node closed the session: %s", ErrUnavailable, e.GetReason())
 }
 
@@ -227,8 +227,8 @@ func (s *session) prepare(ctx context.Context, limit int) error {
 	s.connect(ctx, limit)
 	err := s.fetchRoutes(ctx, nil)
 	if err != nil {
-		for _, m := range slices.Backward(s.marks) {
-			s.of.forgive(m.transport, m.before)
+		for _, m := range slices.Backward(s.undo) {
+			s.boot.restore(m.transport, m.before)
 		}
 	}
 	return err
@@ -247,7 +247,7 @@ func (s *session) connect(ctx context.Context, limit int) {
 	}
 	s.why = reasonNoTransport
 	for i, t := range s.c.transports[:limit] {
-		if !s.c.wants(t) {
+		if !s.c.enabled(t) {
 			continue
 		}
 		why, text := s.skip(i)
@@ -255,13 +255,13 @@ func (s *session) connect(ctx context.Context, limit int) {
 			err := s.handshake(ctx, i)
 			if err == nil {
 				s.why = reasonNone
-				s.of.connected(i)
+				s.boot.connected(i)
 				break
 			}
 			why, text = classifyPath(err), err.Error()
-			s.marks = append(s.marks, mark{i, s.of.failed(i, why, text)})
+			s.undo = append(s.undo, pathUndo{i, s.boot.failed(i, why, text)})
 		}
-		s.passed = append(s.passed, passedOver{i, why, text})
+		s.skipped = append(s.skipped, skippedTransport{i, why, text})
 	}
 	s.note = s.describeChoice()
 }
@@ -276,19 +276,19 @@ func (s *session) skip(i int) (pathReason, string) {
 		}
 		return pathNotServed, "not served by the node, which serves " + strings.Join(opened.GetTransports(), ", ")
 	case s.c.cfg.Transport == TransportAuto && t.name == shmName && !sameHost(s.c.cfg.HostID, opened.GetHostId()):
-		return pathElsewhere, "another host"
+		return pathOtherHost, "another host"
 	case t.plain && !s.c.mayReadPlain():
-		return pathPlain, plainText
+		return pathPlain, plaintextReason
 	}
-	return s.of.blocked(i, time.Now())
+	return s.boot.blocked(i, time.Now())
 }
 
 func (s *session) describeChoice() string {
 	configured := s.c.cfg.Transport
 	switch {
-	case len(s.passed) > 0:
+	case len(s.skipped) > 0:
 		var parts []string
-		for _, p := range s.passed {
+		for _, p := range s.skipped {
 			parts = append(parts, s.c.transports[p.transport].name+": "+p.text)
 		}
 		return strings.Join(parts, "; ")
@@ -344,7 +344,7 @@ func (s *session) offer(ctx context.Context, t *transport) (rdma.Conn, error) {
 // fetchRegions adds the given regions to the connection, or all regions if ids is empty.
 func (s *session) fetchRegions(ctx context.Context, ids []uint32) error {
 	resp, err := s.remote.access.Regions(ctx, &kvdv1.RegionsRequest{
-		SessionId: s.id, Transport: s.c.via[s.via], Regions: ids,
+		SessionId: s.id, Transport: s.c.transportNames[s.via], Regions: ids,
 	})
 	if err != nil {
 		return rpcFailed(s.remote.addr, err)
@@ -371,27 +371,27 @@ func (s *session) fetchRegions(ctx context.Context, ids []uint32) error {
 	now := s.c.steady.Nanos()
 	for _, id := range ids {
 		if int(id) >= len(lengths) || lengths[id] == 0 {
-			s.ungiven.Store(id, now)
+			s.missing.Store(id, now)
 		} else {
-			s.ungiven.Delete(id)
+			s.missing.Delete(id)
 		}
 	}
 	return nil
 }
 
 // regionRetryInterval rate-limits requests for a region that the node did not return.
-const askRegionsEvery = 200 * time.Millisecond
+const regionRetryInterval = 200 * time.Millisecond
 
 // regionUnavailable reports whether the node recently failed to return the region, because its
 // registration is in progress or has failed.
-func (s *session) without(region uint32) bool {
-	at, ok := s.ungiven.Load(region)
-	return ok && s.c.steady.Nanos()-at.(int64) < int64(askRegionsEvery)
+func (s *session) regionUnavailable(region uint32) bool {
+	at, ok := s.missing.Load(region)
+	return ok && s.c.steady.Nanos()-at.(int64) < int64(regionRetryInterval)
 }
 
 // bytesAt returns the number of bytes from offset to the end of the region, or zero if the region
 // is unknown.
-func (s *session) room(region uint32, offset uint64) uint64 {
+func (s *session) bytesAt(region uint32, offset uint64) uint64 {
 	p := s.regions.Load()
 	if p == nil || int(region) >= len(*p) || (*p)[region] <= offset {
 		return 0
@@ -412,20 +412,20 @@ func (s *session) fetchRoutes(ctx context.Context, shards []uint32) error {
 		return err
 	}
 	if n := (*s.c.nodes.Load())[s.nodeID]; n != nil {
-		n.answered()
+		n.markResponsive()
 	}
 	for _, r := range resp.GetRoutes() {
-		s.takeRoute(r, began)
+		s.applyRoute(r, began)
 	}
 	if s.published.Load() {
-		s.c.takeMembers(resp.GetMembers(), resp.GetMembersVersion())
+		s.c.applyMembers(resp.GetMembers(), resp.GetMembersVersion())
 	}
 	return nil
 }
 
 // applyRoute records a route and returns false if it is invalid or outdated. began is the request's
 // start time from Client.steady, or zero for a route pushed by the node.
-func (s *session) takeRoute(r *kvdv1.Route, began int64) bool {
+func (s *session) applyRoute(r *kvdv1.Route, began int64) bool {
 	if r.GetShard() == 0 || int(r.GetShard()) >= len(s.replicas) {
 		return false
 	}
@@ -440,14 +440,14 @@ func (s *session) takeRoute(r *kvdv1.Route, began int64) bool {
 	}
 	p.info.Store(info)
 	if info.local {
-		p.saw(&info.record, began)
+		p.observe(&info.record, began)
 	}
 	return true
 }
 
 // identifies reports whether rec belongs to the given shard and to this session's node and boot.
 func (s *session) identifies(rec *layout.Record, shard uint32) bool {
-	return rec.Shard == uint64(shard) && rec.Replica == s.nodeID && rec.BootID == s.boot
+	return rec.Shard == uint64(shard) && rec.Replica == s.nodeID && rec.BootID == s.bootID
 }
 
 func decodeRoute(r *kvdv1.Route) *replicaInfo {
@@ -471,7 +471,7 @@ func decodeRoute(r *kvdv1.Route) *replicaInfo {
 }
 
 // recordLatency updates the latency estimate and clears the slow flag.
-func (s *session) answered(took time.Duration) {
+func (s *session) recordLatency(took time.Duration) {
 	old := s.latency.Load()
 	if old == 0 {
 		s.latency.Store(int64(took))

@@ -33,7 +33,7 @@ func (a *Admin) Shards(ctx context.Context, shards ...uint32) ([]NodeShards, err
 			continue
 		}
 		wg.Go(func() {
-			list[i].Err = a.at(ctx, n.Address, func(ctx context.Context, r *remote) error {
+			list[i].Err = a.call(ctx, n.Address, func(ctx context.Context, r *remote) error {
 				resp, err := kvdv1.NewOperatorClient(r.cc).Shards(ctx, &kvdv1.ShardsRequest{Shards: shards})
 				list[i].Replicas = resp.GetReplicas()
 				return rpcFailed(r.addr, err)
@@ -48,7 +48,7 @@ func (a *Admin) Shards(ctx context.Context, shards ...uint32) ([]NodeShards, err
 		}
 	}
 	if len(failed) == len(list) {
-		return list, fmt.Errorf("list shards: %w", adminGaveUp(ctx, failed))
+		return list, fmt.Errorf("list shards: %w", retriesExhausted(ctx, failed))
 	}
 	return list, nil
 }

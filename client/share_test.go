@@ -131,11 +131,11 @@ func TestConfirmationIsNotReused(t *testing.T) {
 		v, _ := f.get(t, theKey)
 		second <- v
 	}()
-	lane := &f.c.sessionOf(1).lane
+	queue := &f.c.sessionOf(1).queue
 	eventually(t, "the second get waiting for the next flight", func() bool {
-		f.c.convoy.mu.Lock()
-		defer f.c.convoy.mu.Unlock()
-		return len(lane.waiting) == 1
+		f.c.scheduler.mu.Lock()
+		defer f.c.scheduler.mu.Unlock()
+		return len(queue.waiting) == 1
 	})
 	h.release()
 	require.Equal(t, "new", <-second)
@@ -284,7 +284,7 @@ func TestSpans(t *testing.T) {
 		{[]uint32{5}, 1}, {[]uint32{5, 5, 5}, 1}, {[]uint32{0, 1, 2, 3}, 1}, {[]uint32{9, 3, 7}, 1},
 		{[]uint32{0, mergeGap}, 1}, {[]uint32{0, mergeGap + 1}, 2}, {[]uint32{4000, 0, 2000}, 3},
 	} {
-		f := &flight{slots: append([]uint32(nil), c.slots...)}
+		f := &readBatch{slots: append([]uint32(nil), c.slots...)}
 		f.planSpans()
 		require.Len(t, f.spans, c.spans, "%v", c.slots)
 		for _, p := range f.spans {

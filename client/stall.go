@@ -10,7 +10,7 @@ import (
 
 // stallAfter is how long an abandoned batch may remain in flight before its connection counts as
 // stalled. It is below attemptTimeout so that the flag is set by the time a get retries.
-const stallAfter = attemptLimit * 4 / 5
+const stallAfter = attemptTimeout * 4 / 5
 
 var errStalled = fmt.Errorf("connection stalled: %w", ErrUnavailable)
 
@@ -18,9 +18,9 @@ var errStalled = fmt.Errorf("connection stalled: %w", ErrUnavailable)
 // overdue, the session is marked stalled so that gets avoid it. A lost response would block the
 // read queue forever, so after Config.StallTimeout the session is failed; closing its connection
 // then completes the batch.
-func (s *session) outlast(b *rdma.Batch, n int) {
+func (s *session) drainAbandonedBatch(b *rdma.Batch, n int) {
 	ctx := context.Background()
-	transfer := time.Duration(n) * time.Second / slowestLink
+	transfer := time.Duration(n) * time.Second / minBandwidth
 	if b.Wait(ctx, stallAfter+transfer) {
 		return
 	}

@@ -30,7 +30,7 @@ func TestLostAnswers(t *testing.T) {
 			return f.c.GetMany(context.Background(), [][]byte{[]byte(theKey)})[0].Err
 		}},
 		"stale": {read: func(f *fixture) error {
-			_, err := f.c.Get(context.Background(), []byte(theKey), WithLevel(Stale))
+			_, err := f.c.Get(context.Background(), []byte(theKey), WithConsistency(Stale))
 			return err
 		}},
 	} {
@@ -52,7 +52,7 @@ func TestLostAnswers(t *testing.T) {
 			for range 5 {
 				require.NoError(t, c.read(f))
 			}
-			require.Less(t, time.Since(began), 4*attemptLimit, "nobody waits for what is known to be late")
+			require.Less(t, time.Since(began), 4*attemptTimeout, "nobody waits for what is known to be late")
 			eventually(t, "another connection", func() bool { s := f.c.sessionOf(1); return s != nil && s != old })
 			drop.set()
 			eventually(t, "closing has completed what was out", func() bool { return old.stalled.Load() == 0 })
@@ -83,7 +83,7 @@ func TestStalledVoters(t *testing.T) {
 	})
 	began := time.Now()
 	f.want(t, theKey, "1")
-	require.Less(t, time.Since(began), attemptLimit)
+	require.Less(t, time.Since(began), attemptTimeout)
 	require.NotZero(t, f.c.Stats().Fallbacks["voters"])
 }
 

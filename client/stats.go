@@ -31,16 +31,16 @@ type Stats struct {
 	WriteRetries    uint64 // retried write attempts
 	UnknownOutcomes uint64 // writes that returned ErrOutcomeUnknown
 
-	Topologies uint64 // route and membership updates pushed by nodes
+	TopologyUpdates uint64 // route and membership updates pushed by nodes
 
 	Peers []PeerStats
 }
 
 // GetCount is the number of gets served with one consistency over one transport.
 type GetCount struct {
-	Level Level
-	Via   string // a provider name or "grpc"
-	Count uint64
+	Consistency Consistency
+	Transport   string // a provider name or "grpc"
+	Count       uint64
 }
 
 // TransportFallback counts the fallbacks from one transport for one reason.
@@ -80,13 +80,13 @@ func (s Stats) TotalReads() uint64 { return s.ObjectReads + s.BucketReads + s.Re
 func (s Stats) Sub(earlier Stats) Stats {
 	before := make(map[GetCount]uint64, len(earlier.Gets))
 	for _, g := range earlier.Gets {
-		before[GetCount{Level: g.Level, Via: g.Via}] = g.Count
+		before[GetCount{Consistency: g.Consistency, Transport: g.Transport}] = g.Count
 	}
 	d := s
 	d.Gets = nil
 	for _, g := range s.Gets {
-		if n := g.Count - before[GetCount{Level: g.Level, Via: g.Via}]; n > 0 {
-			d.Gets = append(d.Gets, GetCount{Level: g.Level, Via: g.Via, Count: n})
+		if n := g.Count - before[GetCount{Consistency: g.Consistency, Transport: g.Transport}]; n > 0 {
+			d.Gets = append(d.Gets, GetCount{Consistency: g.Consistency, Transport: g.Transport, Count: n})
 		}
 	}
 	d.ObjectReads -= earlier.ObjectReads
@@ -103,7 +103,7 @@ func (s Stats) Sub(earlier Stats) Stats {
 	d.Writes -= earlier.Writes
 	d.WriteRetries -= earlier.WriteRetries
 	d.UnknownOutcomes -= earlier.UnknownOutcomes
-	d.Topologies -= earlier.Topologies
+	d.TopologyUpdates -= earlier.TopologyUpdates
 	d.TransportFallbacks = nil
 	for _, f := range s.TransportFallbacks {
 		for _, o := range earlier.TransportFallbacks {

@@ -17,11 +17,11 @@ import (
 // rpcError is a failed call, sorted. It unwraps to the class and, where the
 // caller's context ended, to the context's error.
 type rpcError struct {
-	class  error
-	detail *kvdv1.ErrorDetail // nil: the node attached none
-	text   string
-	unsure bool // the call may have taken effect
-	late   bool // nothing came in time
+	class     error
+	detail    *kvdv1.ErrorDetail // nil: the node attached none
+	text      string
+	ambiguous bool // the call may have taken effect
+	late      bool // nothing came in time
 }
 
 func (e *rpcError) Error() string { return e.text }
@@ -84,7 +84,7 @@ func rpcFailed(addr string, err error) error {
 	}
 	st, ok := status.FromError(err)
 	if !ok {
-		return &rpcError{class: ErrUnavailable, text: fmt.Sprintf("node at %s: %v", addr, err), unsure: true}
+		return &rpcError{class: ErrUnavailable, text: fmt.Sprintf("node at %s: %v", addr, err), ambiguous: true}
 	}
 	for _, d := range st.Details() {
 		if detail, ok := d.(*kvdv1.ErrorDetail); ok {
@@ -94,7 +94,7 @@ func rpcFailed(addr string, err error) error {
 			}
 			return &rpcError{
 				class: class, detail: detail, text: fmt.Sprintf("node at %s: %s", addr, st.Message()),
-				unsure: errors.Is(class, ErrOutcomeUnknown),
+				ambiguous: errors.Is(class, ErrOutcomeUnknown),
 			}
 		}
 	}
@@ -103,14 +103,14 @@ func rpcFailed(addr string, err error) error {
 
 func rpcFailedByCode(addr string, st *status.Status) error {
 	fail := func(class error, format string, args ...any) error {
-		return &rpcError{class: class, text: fmt.Sprintf(format, args...), unsure: unsure(st)}
+		return &rpcError{class: class, text: fmt.Sprintf(format, args...), ambiguous: ambiguous(st)}
 	}
 	msg := st.Message()
 	switch st.Code() {
 	case codes.Canceled:
 		return fail(context.Canceled, "node at %s: cancelled", addr)
 	case codes.DeadlineExceeded:
-		return &rpcError{class: ErrUnavailable, text: fmt.Sprintf("node at %s did not answer in time", addr), unsure: unsure(st), late: true}
+		return &rpcError{class: ErrUnavailable, text: fmt.Sprintf("node at %s did not answer in time", addr), ambiguous: ambiguous(st), late: true}
 	case codes.Unavailable:
 		if _, alert, ok := strings.Cut(msg, "remote error: tls: "); ok {
 			return fail(ErrDenied, "node at %s refuses the TLS connection: %s", addr, strings.Trim(alert, `"`))
@@ -182,9 +182,9 @@ func beginningOf(msg string) beginning {
 	return beganClosed
 }
 
-// unsure tells whether a call that failed without a word from the node may have
+// ambiguous tells whether a call that failed without a word from the node may have
 // taken effect there.
-func unsure(st *status.Status) bool {
+func ambiguous(st *status.Status) bool {
 	switch st.Code() {
 	case codes.Unimplemented, codes.Unauthenticated, codes.PermissionDenied, codes.ResourceExhausted,
 		codes.InvalidArgument, codes.OutOfRange, codes.FailedPrecondition:
@@ -204,7 +204,7 @@ func unsure(st *status.Status) bool {
 // mayHaveApplied tells whether the failed call may have taken effect.
 func mayHaveApplied(err error) bool {
 	var e *rpcError
-	return errors.As(err, &e) && e.unsure
+	return errors.As(err, &e) && e.ambiguous
 }
 
 // shortDialError takes gRPC's wrapping off, which repeats the address.

@@ -46,7 +46,7 @@ func (c *Client) askIdentities() *identities {
 		wg.Add(1)
 		if !c.tasks.spawn(func() {
 			defer wg.Done()
-			resp, err := a.statusOf(c.life, addr)
+			resp, err := a.fetchStatus(c.ctx, addr)
 			if err != nil || resp.GetClusterId() == "" {
 				return // it is not there, or of none yet
 			}
@@ -126,11 +126,11 @@ func (a *Admin) adopt(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	began := time.Now()
-	answers := make(chan NodeStatus, len(a.cfg.Endpoints))
+	responses := make(chan NodeStatus, len(a.cfg.Endpoints))
 	for _, addr := range a.cfg.Endpoints {
 		go func() { // ends with ctx, at the latest
-			st, err := a.statusOf(ctx, addr)
-			answers <- NodeStatus{Address: addr, Status: st, Err: err}
+			st, err := a.fetchStatus(ctx, addr)
+			responses <- NodeStatus{Address: addr, Status: st, Err: err}
 		}()
 	}
 	ids := &identities{}
@@ -139,7 +139,7 @@ func (a *Admin) adopt(ctx context.Context) error {
 	defer enough.Stop()
 	for left := len(a.cfg.Endpoints); left > 0; left-- {
 		select {
-		case s := <-answers:
+		case s := <-responses:
 			if id := s.Status.GetClusterId(); s.Err == nil && id != "" {
 				if len(ids.mu.of) == 0 {
 					enough.Reset(min(max(strayWait, 2*time.Since(began)), a.cfg.DialTimeout/10))

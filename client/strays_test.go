@@ -148,7 +148,7 @@ func TestStatusOfTwoClusters(t *testing.T) {
 		require.NoError(t, err)
 		ctx := ctxFor(t, time.Minute)
 		nodes, err := a.Status(ctx)
-		_, surveyed := a.Survey(ctx)
+		_, surveyed := a.Report(ctx)
 		_, shards := a.Shards(ctx)
 		require.NoError(t, a.Close())
 		if x.want == "" {

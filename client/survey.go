@@ -14,14 +14,14 @@ import (
 
 // minMembersTimeout is the minimum timeout for the Members RPC, which may itself wait for a hung
 // node.
-const membersWait = 2 * time.Second
+const minMembersTimeout = 2 * time.Second
 
 // ClusterReport combines the state reported by all nodes at about the same time.
-type Survey struct {
+type ClusterReport struct {
 	At        time.Time // local time at which the report was completed
 	ClusterID string    // empty if no node responded
 	// Nodes covers all endpoints and members, sorted by node ID with unknown IDs last.
-	Nodes []NodeSurvey
+	Nodes []NodeReport
 	// Members is the meta group leader's member list, including removed nodes. It is nil if
 	// MembersErr is set.
 	Members    []*kvdv1.MemberStatus
@@ -32,7 +32,7 @@ type Survey struct {
 }
 
 // NodeReport is the state reported by one node.
-type NodeSurvey struct {
+type NodeReport struct {
 	NodeID  uint64 // zero if unknown
 	Address string
 	Status  *kvdv1.StatusResponse
@@ -55,22 +55,22 @@ type NodeSurvey struct {
 // Report fails if the caller is not a cluster admin ([client.ErrDenied]), the nodes belong to
 // different clusters ([client.ErrWrongCluster]), no endpoint is a kvd node
 // ([client.ErrIncompatible]) or ctx is canceled.
-func (a *Admin) Survey(ctx context.Context) (Survey, error) {
+func (a *Admin) Report(ctx context.Context) (ClusterReport, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
-	byAddr := a.interviewAll(ctx)
+	byAddr := a.collectReports(ctx)
 	if errors.Is(ctx.Err(), context.Canceled) {
-		return Survey{}, context.Canceled
+		return ClusterReport{}, context.Canceled
 	}
-	said := make(map[string]NodeStatus, len(byAddr))
+	statuses := make(map[string]NodeStatus, len(byAddr))
 	for addr, n := range byAddr {
-		said[addr] = NodeStatus{NodeID: n.NodeID, Address: addr, Status: n.Status, Err: n.Err}
+		statuses[addr] = NodeStatus{NodeID: n.NodeID, Address: addr, Status: n.Status, Err: n.Err}
 	}
-	if _, err := a.oneCluster(said); err != nil {
-		return Survey{}, err
+	if _, err := a.checkEndpoints(statuses); err != nil {
+		return ClusterReport{}, err
 	}
-	merged, none := a.mergeStatus(said)
-	s := Survey{}
+	merged, allFailed := a.mergeStatus(statuses)
+	s := ClusterReport{}
 	var failures []error
 	for _, m := range merged {
 		n := byAddr[m.Address]
@@ -78,23 +78,23 @@ func (a *Admin) Survey(ctx context.Context) (Survey, error) {
 		s.Nodes = append(s.Nodes, n)
 		failures = append(failures, n.Err)
 	}
-	if none != nil {
-		if err := adminGaveUp(ctx, failures); !errors.Is(err, ErrUnavailable) {
-			return Survey{}, fmt.Errorf("collect cluster report: %w", err)
+	if allFailed != nil {
+		if err := retriesExhausted(ctx, failures); !errors.Is(err, ErrUnavailable) {
+			return ClusterReport{}, fmt.Errorf("collect cluster report: %w", err)
 		}
 	}
 	if err := s.check(); err != nil {
-		return Survey{}, err
+		return ClusterReport{}, err
 	}
-	a.askMembers(ctx, &s)
-	a.askAgain(ctx, &s)
+	a.fetchMembers(ctx, &s)
+	a.refreshReplicas(ctx, &s)
 	s.At = time.Now()
 	return s, nil
 }
 
 // check verifies that the nodes belong to one cluster and authorized the caller. It also sets
 // ClusterID and Starting.
-func (s *Survey) check() error {
+func (s *ClusterReport) check() error {
 	var denied error
 	allowed := false
 	for i, n := range s.Nodes {
@@ -122,36 +122,36 @@ func (s *Survey) check() error {
 }
 
 // collectReports queries all known addresses concurrently, adding members as they are discovered.
-func (a *Admin) interviewAll(ctx context.Context) map[string]NodeSurvey {
-	type news struct {
-		n    NodeSurvey
+func (a *Admin) collectReports(ctx context.Context) map[string]NodeReport {
+	type update struct {
+		n    NodeReport
 		done bool
 	}
-	heard := make(chan news)
-	byAddr := make(map[string]NodeSurvey)
+	updates := make(chan update)
+	byAddr := make(map[string]NodeReport)
 	pending := 0
-	ask := func() {
+	queryNew := func() {
 		for _, addr := range a.addresses() {
 			if _, asked := byAddr[addr]; asked {
 				continue
 			}
-			byAddr[addr] = NodeSurvey{}
+			byAddr[addr] = NodeReport{}
 			pending++
 			go func() {
-				n := NodeSurvey{Address: addr}
+				n := NodeReport{Address: addr}
 				ctx, cancel := context.WithTimeout(ctx, a.cfg.ConnectTimeout)
 				defer cancel()
-				if n.Status, n.Err = a.statusOf(ctx, addr); n.Err == nil {
+				if n.Status, n.Err = a.fetchStatus(ctx, addr); n.Err == nil {
 					n.NodeID = n.Status.GetNodeId()
-					heard <- news{n: n} // start on any newly discovered members
-					a.interview(ctx, &n)
+					updates <- update{n: n} // start on any newly discovered members
+					a.fillReport(ctx, &n)
 				}
-				heard <- news{n, true}
+				updates <- update{n, true}
 			}()
 		}
 	}
-	for ask(); pending > 0; ask() {
-		if got := <-heard; got.done {
+	for queryNew(); pending > 0; queryNew() {
+		if got := <-updates; got.done {
 			byAddr[got.n.Address] = got.n
 			pending--
 		}
@@ -160,16 +160,16 @@ func (a *Admin) interviewAll(ctx context.Context) map[string]NodeSurvey {
 }
 
 // fillReport fetches a responsive node's replicas and gossip view.
-func (a *Admin) interview(ctx context.Context, n *NodeSurvey) {
+func (a *Admin) fillReport(ctx context.Context, n *NodeReport) {
 	r, err := a.pool.get(n.Address)
 	if err != nil {
 		n.ReplicasErr = err
 		return
 	}
 	var wg sync.WaitGroup
-	wg.Go(func() { n.Replicas, n.ReplicasErr = askReplicas(ctx, r) })
+	wg.Go(func() { n.Replicas, n.ReplicasErr = fetchReplicas(ctx, r) })
 	wg.Go(func() {
-		if l := askLiveness(ctx, r); l.GetEnabled() {
+		if l := fetchLiveness(ctx, r); l.GetEnabled() {
 			n.Gossip = l
 		} else {
 			n.NoGossip = l != nil
@@ -178,13 +178,13 @@ func (a *Admin) interview(ctx context.Context, n *NodeSurvey) {
 	wg.Wait()
 }
 
-func askReplicas(ctx context.Context, r *remote) ([]*kvdv1.ShardReplica, error) {
+func fetchReplicas(ctx context.Context, r *remote) ([]*kvdv1.ShardReplica, error) {
 	resp, err := kvdv1.NewOperatorClient(r.cc).Shards(ctx, &kvdv1.ShardsRequest{})
 	return resp.GetReplicas(), rpcFailed(r.addr, err)
 }
 
 // fetchLiveness returns a node's gossip view, or nil on error, since gossip is only advisory.
-func askLiveness(ctx context.Context, r *remote) *kvdv1.LivenessResponse {
+func fetchLiveness(ctx context.Context, r *remote) *kvdv1.LivenessResponse {
 	resp, err := kvdv1.NewGossipClient(r.cc).Liveness(ctx, &kvdv1.LivenessRequest{})
 	if err != nil {
 		return nil
@@ -194,8 +194,8 @@ func askLiveness(ctx context.Context, r *remote) *kvdv1.LivenessResponse {
 
 // refreshReplicas refetches replica state if any node failed to respond, so that the report is not
 // outdated by the time spent waiting. It keeps the earlier state on error.
-func (a *Admin) askAgain(ctx context.Context, s *Survey) {
-	if !slices.ContainsFunc(s.Nodes, func(n NodeSurvey) bool { return n.Err != nil }) {
+func (a *Admin) refreshReplicas(ctx context.Context, s *ClusterReport) {
+	if !slices.ContainsFunc(s.Nodes, func(n NodeReport) bool { return n.Err != nil }) {
 		return
 	}
 	var wg sync.WaitGroup
@@ -208,7 +208,7 @@ func (a *Admin) askAgain(ctx context.Context, s *Survey) {
 			ctx, cancel := context.WithTimeout(ctx, a.cfg.ConnectTimeout)
 			defer cancel()
 			if r, err := a.pool.get(n.Address); err == nil {
-				if again, err := askReplicas(ctx, r); err == nil {
+				if again, err := fetchReplicas(ctx, r); err == nil {
 					n.Replicas = again
 				}
 			}
@@ -218,60 +218,60 @@ func (a *Admin) askAgain(ctx context.Context, s *Survey) {
 }
 
 // fetchMembers adds the member list and placement problems to the report.
-func (a *Admin) askMembers(ctx context.Context, s *Survey) {
-	var answered []NodeSurvey
+func (a *Admin) fetchMembers(ctx context.Context, s *ClusterReport) {
+	var responded []NodeReport
 	for _, n := range s.Nodes {
 		if n.Err == nil {
-			answered = append(answered, n)
+			responded = append(responded, n)
 		}
 	}
-	leads := func(n NodeSurvey) int {
+	leads := func(n NodeReport) int {
 		if len(n.Replicas) > 0 && n.Replicas[0].GetShard() == 0 && n.Replicas[0].GetLeading() {
 			return 0
 		}
 		return 1
 	}
-	slices.SortStableFunc(answered, func(x, y NodeSurvey) int { return cmp.Compare(leads(x), leads(y)) })
-	if len(answered) == 0 {
+	slices.SortStableFunc(responded, func(x, y NodeReport) int { return cmp.Compare(leads(x), leads(y)) })
+	if len(responded) == 0 {
 		s.MembersErr = fmt.Errorf("list members: %w: no node responded", ErrUnavailable)
 		return
 	}
 	// Query the meta group leader and one more node, in case leadership has just changed.
-	answered = answered[:min(2, len(answered))]
-	ctx, cancel := context.WithTimeout(ctx, max(a.cfg.ConnectTimeout, membersWait))
+	responded = responded[:min(2, len(responded))]
+	ctx, cancel := context.WithTimeout(ctx, max(a.cfg.ConnectTimeout, minMembersTimeout))
 	defer cancel()
-	type answer struct {
+	type response struct {
 		members []*kvdv1.MemberStatus
 		plan    *kvdv1.RebalanceResponse
 		err     error
 	}
-	answers := make([]answer, len(answered))
+	responses := make([]response, len(responded))
 	var wg sync.WaitGroup
-	for i, n := range answered {
+	for i, n := range responded {
 		wg.Go(func() {
 			r, err := a.pool.get(n.Address)
 			if err != nil {
-				answers[i].err = err
+				responses[i].err = err
 				return
 			}
 			resp, err := r.cluster.Members(ctx, &kvdv1.MembersRequest{})
-			answers[i].members, answers[i].err = resp.GetMembers(), rpcFailed(r.addr, err)
+			responses[i].members, responses[i].err = resp.GetMembers(), rpcFailed(r.addr, err)
 		})
 	}
 	wg.Go(func() {
-		if r, err := a.pool.get(answered[0].Address); err == nil {
+		if r, err := a.pool.get(responded[0].Address); err == nil {
 			// Best effort: MembersErr reports an unavailable leader.
-			answers[0].plan, _ = r.cluster.Rebalance(ctx, &kvdv1.RebalanceRequest{DryRun: true})
+			responses[0].plan, _ = r.cluster.Rebalance(ctx, &kvdv1.RebalanceRequest{DryRun: true})
 		}
 	})
 	wg.Wait()
-	s.Placement = answers[0].plan.GetProblems()
-	for _, x := range answers {
+	s.Placement = responses[0].plan.GetProblems()
+	for _, x := range responses {
 		if s.Members, s.MembersErr = x.members, x.err; x.err == nil {
 			return
 		}
 	}
-	s.MembersErr = fmt.Errorf("list members: %w", answers[0].err)
+	s.MembersErr = fmt.Errorf("list members: %w", responses[0].err)
 }
 
 // Liveness concurrently fetches the gossip view of each node in at, which maps node IDs to
@@ -280,7 +280,7 @@ func (a *Admin) Liveness(ctx context.Context, at map[uint64]string) map[uint64]*
 	ctx, cancel := context.WithTimeout(ctx, a.cfg.ConnectTimeout)
 	defer cancel()
 	var mu sync.Mutex
-	said := make(map[uint64]*kvdv1.LivenessResponse)
+	views := make(map[uint64]*kvdv1.LivenessResponse)
 	var wg sync.WaitGroup
 	for id, addr := range at {
 		wg.Go(func() {
@@ -288,13 +288,13 @@ func (a *Admin) Liveness(ctx context.Context, at map[uint64]string) map[uint64]*
 			if err != nil {
 				return
 			}
-			if l := askLiveness(ctx, r); l != nil {
+			if l := fetchLiveness(ctx, r); l != nil {
 				mu.Lock()
-				said[id] = l
+				views[id] = l
 				mu.Unlock()
 			}
 		})
 	}
 	wg.Wait()
-	return said
+	return views
 }

@@ -125,7 +125,7 @@ func surveyNodes(t *testing.T, timeout time.Duration, nodes ...*surveyNode) *Adm
 func TestSurvey(t *testing.T) {
 	nodes := []*surveyNode{{}, {}, {}}
 	a := surveyNodes(t, time.Minute, nodes...)
-	s, err := a.Survey(ctxFor(t, time.Minute))
+	s, err := a.Report(ctxFor(t, time.Minute))
 	require.NoError(t, err)
 	require.Equal(t, "c", s.ClusterID)
 	require.Len(t, s.Nodes, 3)
@@ -160,7 +160,7 @@ func TestSurveyOfHangingNodes(t *testing.T) {
 	}
 	const timeout = time.Second
 	a := surveyNodes(t, timeout, nodes...)
-	s, err := a.Survey(ctxFor(t, time.Minute))
+	s, err := a.Report(ctxFor(t, time.Minute))
 	require.NoError(t, err)
 	require.Len(t, s.Nodes, 6)
 	for i, n := range s.Nodes {
@@ -184,11 +184,11 @@ func TestSurveyOfHangingNodes(t *testing.T) {
 // What makes a survey useless is an error, and not a verdict.
 func TestSurveyRefused(t *testing.T) {
 	a := surveyNodes(t, time.Minute, &surveyNode{denied: true}, &surveyNode{denied: true})
-	_, err := a.Survey(ctxFor(t, time.Minute))
+	_, err := a.Report(ctxFor(t, time.Minute))
 	require.ErrorIs(t, err, ErrDenied)
 
 	a = surveyNodes(t, time.Minute, &surveyNode{}, &surveyNode{status: &kvdv1.StatusResponse{ClusterId: "other", NodeId: 2}})
-	_, err = a.Survey(ctxFor(t, time.Minute))
+	_, err = a.Report(ctxFor(t, time.Minute))
 	require.ErrorIs(t, err, ErrWrongCluster)
 	require.ErrorContains(t, err, "cluster other")
 
@@ -198,13 +198,13 @@ func TestSurveyRefused(t *testing.T) {
 	a, err = DialAdmin(Config{Endpoints: []string{l.Addr().String()}})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, a.Close()) })
-	s, err := a.Survey(ctxFor(t, time.Minute))
+	s, err := a.Report(ctxFor(t, time.Minute))
 	require.NoError(t, err, "that nobody answers is what is to be judged")
 	require.ErrorIs(t, s.Nodes[0].Err, ErrUnavailable)
 	require.ErrorIs(t, s.MembersErr, ErrUnavailable)
 
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
-	_, err = a.Survey(ctx)
+	_, err = a.Report(ctx)
 	require.ErrorIs(t, err, context.Canceled)
 }

@@ -279,7 +279,7 @@ func TestTokenFile(t *testing.T) {
 	began := time.Now()
 	_, err = f.c.Get(ctx, []byte(theKey))
 	require.ErrorIs(t, err, ErrDenied)
-	_, err = f.c.Get(ctx, []byte(theKey), WithLevel(Stale))
+	_, err = f.c.Get(ctx, []byte(theKey), WithConsistency(Stale))
 	require.ErrorIs(t, err, ErrDenied)
 	for _, err := range f.c.List(ctx, nil) {
 		require.ErrorIs(t, err, ErrDenied)

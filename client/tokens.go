@@ -37,9 +37,9 @@ type Token struct {
 }
 
 // NewRootToken generates a token for a node's --auth-root-token-file.
-func RootToken() string { return tokenText("root", drawSecret()) }
+func NewRootToken() string { return tokenText("root", newSecret()) }
 
-func drawSecret() (secret [32]byte) {
+func newSecret() (secret [32]byte) {
 	_, _ = rand.Read(secret[:]) // never fails
 	return secret
 }
@@ -50,13 +50,13 @@ func tokenText(id string, secret [32]byte) string {
 
 // CreateToken creates a token and returns its secret text, which cannot be retrieved later because
 // the cluster stores only a hash. It returns [client.ErrAlreadyExists] if the name is taken.
-func (a *Admin) CreateToken(ctx context.Context, spec TokenSpec) (text string, made Token, err error) {
+func (a *Admin) CreateToken(ctx context.Context, spec TokenSpec) (text string, created Token, err error) {
 	if spec.Name == "" || len(spec.Grants) == 0 || spec.TTL < 0 {
 		return "", Token{}, fmt.Errorf("create token: %w: a name and at least one grant are required, and the TTL must not be negative", ErrInvalid)
 	}
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
-	secret, id := drawSecret(), [8]byte{}
+	secret, id := newSecret(), [8]byte{}
 	_, _ = rand.Read(id[:]) // never fails
 	sum := sha256.Sum256(secret[:])
 	req := &kvdv1.CreateTokenRequest{
@@ -65,19 +65,19 @@ func (a *Admin) CreateToken(ctx context.Context, spec TokenSpec) (text string, m
 	for _, g := range spec.Grants {
 		req.Grants = append(req.Grants, &kvdv1.Grant{Namespace: g.Namespace, Read: g.Read, Write: g.Write, Admin: g.Admin})
 	}
-	err = a.anywhere(ctx, "create token", func(ctx context.Context, r *remote) error {
+	err = a.callMeta(ctx, "create token", func(ctx context.Context, r *remote) error {
 		// The request is idempotent because it carries the token ID.
 		resp, err := r.cluster.CreateToken(ctx, req)
 		if err != nil {
 			return askAgainIfUnknown(rpcFailed(r.addr, err))
 		}
-		made = decodeToken(resp.GetToken())
+		created = decodeToken(resp.GetToken())
 		return nil
 	})
 	if err != nil {
 		return "", Token{}, err
 	}
-	return tokenText(req.GetId(), secret), made, nil
+	return tokenText(req.GetId(), secret), created, nil
 }
 
 func decodeToken(t *kvdv1.TokenInfo) Token {
@@ -96,7 +96,7 @@ func (a *Admin) Tokens(ctx context.Context) ([]Token, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
 	var list []Token
-	err := a.anywhere(ctx, "tokens", func(ctx context.Context, r *remote) error {
+	err := a.callMeta(ctx, "tokens", func(ctx context.Context, r *remote) error {
 		resp, err := r.cluster.ListTokens(ctx, &kvdv1.ListTokensRequest{})
 		if err != nil {
 			return rpcFailed(r.addr, err)
@@ -121,15 +121,15 @@ func (a *Admin) RevokeToken(ctx context.Context, id string) error {
 	if err != nil {
 		return fmt.Errorf("revoke token: %w", err)
 	}
-	there := slices.ContainsFunc(known, func(t Token) bool { return t.ID == id })
-	var none error
-	err = a.anywhere(ctx, "revoke token", func(ctx context.Context, r *remote) error {
+	existed := slices.ContainsFunc(known, func(t Token) bool { return t.ID == id })
+	var notFound error
+	err = a.callMeta(ctx, "revoke token", func(ctx context.Context, r *remote) error {
 		_, err := r.cluster.RevokeToken(ctx, &kvdv1.RevokeTokenRequest{Id: id})
 		err = rpcFailed(r.addr, err)
 		switch {
 		case errors.Is(err, ErrNotFound):
-			if !there { // otherwise an earlier attempt probably revoked it
-				none = err
+			if !existed { // otherwise an earlier attempt probably revoked it
+				notFound = err
 			}
 			return nil // the leader's response is final
 		case err != nil && mayHaveApplied(err):
@@ -137,14 +137,14 @@ func (a *Admin) RevokeToken(ctx context.Context, id string) error {
 		}
 		return err
 	})
-	if err == nil && none != nil {
-		return fmt.Errorf("revoke token: %w", none)
+	if err == nil && notFound != nil {
+		return fmt.Errorf("revoke token: %w", notFound)
 	}
 	return err
 }
 
 // RotateResult is the outcome of RotateKeys on one node.
-type KeysRotated struct {
+type RotateResult struct {
 	NodeID   uint64
 	Address  string
 	Sessions int // number of sessions closed
@@ -154,19 +154,19 @@ type KeysRotated struct {
 // RotateKeys replaces a namespace's memory access keys and closes its sessions on every node. If
 // any node fails, RotateKeys returns an error along with the results; that node may still accept
 // the old keys.
-func (a *Admin) RotateKeys(ctx context.Context, namespace string) ([]KeysRotated, error) {
+func (a *Admin) RotateKeys(ctx context.Context, namespace string) ([]RotateResult, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
 	nodes, err := a.Status(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("rotate keys: %w", err)
 	}
-	var list []KeysRotated
+	var list []RotateResult
 	var failed []error
 	for _, n := range nodes {
-		k := KeysRotated{NodeID: n.NodeID, Address: n.Address, Err: n.Err}
+		k := RotateResult{NodeID: n.NodeID, Address: n.Address, Err: n.Err}
 		if k.Err == nil {
-			k.Err = a.at(ctx, n.Address, func(ctx context.Context, r *remote) error {
+			k.Err = a.call(ctx, n.Address, func(ctx context.Context, r *remote) error {
 				resp, err := r.cluster.RotateKeys(ctx, &kvdv1.RotateKeysRequest{Namespace: namespace})
 				k.Sessions = int(resp.GetSessions())
 				return rpcFailed(r.addr, err)
@@ -178,7 +178,7 @@ func (a *Admin) RotateKeys(ctx context.Context, namespace string) ([]KeysRotated
 		list = append(list, k)
 	}
 	if len(failed) > 0 {
-		return list, fmt.Errorf("rotate keys: failed on some nodes: %w", adminGaveUp(ctx, failed))
+		return list, fmt.Errorf("rotate keys: failed on some nodes: %w", retriesExhausted(ctx, failed))
 	}
 	return list, nil
 }

@@ -18,14 +18,14 @@ func (st *stream) listen(s *session) {
 		for {
 			e, err := st.in.Recv()
 			if closing := e.GetClosing(); err == nil && closing != nil {
-				err = closes(closing)
+				err = closedByNode(closing)
 			}
 			if err != nil {
 				st.ended <- err
 				return
 			}
 			if t := e.GetTopology(); t != nil {
-				s.c.told(s, t)
+				s.c.applyTopology(s, t)
 			}
 		}
 	})
@@ -33,8 +33,8 @@ func (st *stream) listen(s *session) {
 
 // applyTopology applies a pushed update to the stream's current session, which may have replaced
 // first.
-func (c *Client) told(first *session, t *kvdv1.Topology) {
-	defer c.count.topologies.Add(1)
+func (c *Client) applyTopology(first *session, t *kvdv1.Topology) {
+	defer c.count.topologyUpdates.Add(1)
 	s := first
 	if n := (*c.nodes.Load())[first.nodeID]; n != nil {
 		if now := n.sess.Load(); now != nil && now.stream == first.stream {
@@ -42,8 +42,8 @@ func (c *Client) told(first *session, t *kvdv1.Topology) {
 		}
 	}
 	for _, r := range t.GetRoutes() {
-		if s.takeRoute(r, 0) {
-			c.follow(&c.cluster().shard[r.GetShard()])
+		if s.applyRoute(r, 0) {
+			c.advanceRoute(&c.cluster().shard[r.GetShard()])
 		}
 	}
 	if t.GetMembersVersion() == 0 {
@@ -51,23 +51,23 @@ func (c *Client) told(first *session, t *kvdv1.Topology) {
 	}
 	// Defer the member list until the session is published. Otherwise its node would look new and
 	// get a second session, leaking this one.
-	first.stream.early.Store(t)
+	first.stream.pendingMembers.Store(t)
 	if first.published.Load() {
-		c.takeEarly(first.stream)
+		c.applyPendingMembers(first.stream)
 	}
 }
 
 // applyPendingMembers applies the stream's deferred member list, if any.
-func (c *Client) takeEarly(st *stream) {
-	if t := st.early.Swap(nil); t != nil {
-		c.takeMembers(t.GetMembers(), t.GetMembersVersion())
+func (c *Client) applyPendingMembers(st *stream) {
+	if t := st.pendingMembers.Swap(nil); t != nil {
+		c.applyMembers(t.GetMembers(), t.GetMembersVersion())
 	}
 }
 
 // advanceRoute switches to the best known route if it is newer than the current one.
-func (c *Client) follow(sh *shard) {
+func (c *Client) advanceRoute(sh *shard) {
 	for {
-		have, next := sh.route.Load(), c.derive(sh)
+		have, next := sh.route.Load(), c.bestRoute(sh)
 		if next == nil || have != nil && !next.newer(have) {
 			return
 		}
@@ -92,7 +92,7 @@ type membership struct {
 
 // applyMembers applies a member list unless it is outdated. A list with version zero can only add
 // nodes that have not been seen before.
-func (c *Client) takeMembers(members []*kvdv1.Member, version uint64) {
+func (c *Client) applyMembers(members []*kvdv1.Member, version uint64) {
 	c.membersMu.Lock()
 	defer c.membersMu.Unlock()
 	m := &c.members
@@ -107,7 +107,7 @@ func (c *Client) takeMembers(members []*kvdv1.Member, version uint64) {
 		for id := range *c.nodes.Load() {
 			m.newest = max(m.newest, id)
 		}
-		c.forgetOthers(members)
+		c.removeNonMembers(members)
 	case m.version != 0:
 		// Node IDs only increase, so an unknown ID up to m.newest belongs to a removed node.
 		members = slices.DeleteFunc(slices.Clone(members), func(x *kvdv1.Member) bool {
@@ -118,23 +118,23 @@ func (c *Client) takeMembers(members []*kvdv1.Member, version uint64) {
 }
 
 // removeNonMembers disconnects from the nodes that are not in members.
-func (c *Client) forgetOthers(members []*kvdv1.Member) {
+func (c *Client) removeNonMembers(members []*kvdv1.Member) {
 	c.mu.Lock()
 	next := make(map[uint64]*node)
-	var gone []*node
+	var removed []*node
 	for id, n := range *c.nodes.Load() {
 		if slices.ContainsFunc(members, func(m *kvdv1.Member) bool { return m.GetNodeId() == id }) {
 			next[id] = n
 		} else {
-			gone = append(gone, n)
+			removed = append(removed, n)
 		}
 	}
-	if len(gone) > 0 {
+	if len(removed) > 0 {
 		c.nodes.Store(&next)
 	}
 	c.mu.Unlock()
-	for _, n := range gone {
+	for _, n := range removed {
 		c.cfg.Logger.Info("node removed from cluster", slog.Uint64("node", n.id), slog.String("address", n.addr()))
-		n.leave()
+		n.cancel()
 	}
 }

@@ -67,7 +67,7 @@ func (f *fixture) tellRoute(node uint64) {
 // heard waits until the client took in so many things that it was told.
 func (f *fixture) heard(t testing.TB, before Stats, times uint64) {
 	t.Helper()
-	eventually(t, "it is told", func() bool { return f.c.Stats().Sub(before).Topologies == times })
+	eventually(t, "it is told", func() bool { return f.c.Stats().Sub(before).TopologyUpdates == times })
 }
 
 func (f *fixture) leads() uint64 {
@@ -139,7 +139,7 @@ func TestNotTold(t *testing.T) {
 		f.locked(func() { f.elect(1, 2, 6) })
 		f.want(t, theKey, "1")
 	})
-	require.Zero(t, stats.Topologies)
+	require.Zero(t, stats.TopologyUpdates)
 	require.NotEmpty(t, stats.Retries)
 	require.Greater(t, f.routeCalls(), asked)
 	require.EqualValues(t, 2, f.leads())
@@ -216,9 +216,9 @@ func TestToldMembers(t *testing.T) {
 	eventually(t, "the session with who left ends", left.ended.Load)
 	say(1, 10, of(1, 2, 3, 4, 5)) // node 1 is behind
 	require.Equal(t, []uint64{1, 2, 3}, f.c.known())
-	f.c.takeMembers(of(1, 2, 3, 4, 5), 0) // and one that is too old to say of when it is
+	f.c.applyMembers(of(1, 2, 3, 4, 5), 0) // and one that is too old to say of when it is
 	require.Equal(t, []uint64{1, 2, 3}, f.c.known())
-	f.c.takeMembers([]*kvdv1.Member{member(1), {NodeId: 6, Address: "127.0.0.1:1"}}, 0)
+	f.c.applyMembers([]*kvdv1.Member{member(1), {NodeId: 6, Address: "127.0.0.1:1"}}, 0)
 	require.Equal(t, []uint64{1, 2, 3, 6}, f.c.known(), "ids only rise: it has come since")
 	say(1, 21, of(1, 2, 3))
 	require.Equal(t, []uint64{1, 2, 3}, f.c.known())
@@ -239,10 +239,10 @@ func TestOnlyEndpointLeaves(t *testing.T) {
 	f.put(theKey, "1")
 	f.want(t, theKey, "1")
 
-	step := func(from, leader, term uint64, voters []uint64, leave []uint64, come ...uint64) {
+	step := func(from, leader, term uint64, voters []uint64, abandon []uint64, come ...uint64) {
 		f.locked(func() {
 			f.version++
-			for _, id := range leave {
+			for _, id := range abandon {
 				f.left[id] = true
 			}
 			for _, id := range come {
@@ -257,7 +257,7 @@ func TestOnlyEndpointLeaves(t *testing.T) {
 			eventually(t, "a session with who came", func() bool { return f.c.sessionOf(id) != nil })
 		}
 		f.tellRoute(leader)
-		for _, id := range leave {
+		for _, id := range abandon {
 			f.nodes[id-1].kill()
 		}
 		f.want(t, theKey, "1")

@@ -30,7 +30,7 @@ type transport struct {
 }
 
 // initiatorRetryInterval rate-limits attempts to create an initiator.
-const renewInitiator = 100 * time.Millisecond
+const initiatorRetryInterval = 100 * time.Millisecond
 
 // start returns the initiator, creating it if necessary.
 func (t *transport) start() (rdma.Initiator, error) {
@@ -39,7 +39,7 @@ func (t *transport) start() (rdma.Initiator, error) {
 	if t.mu.closed {
 		return nil, ErrClosed
 	}
-	if t.mu.initiator == nil && (t.mu.tried.IsZero() || time.Since(t.mu.tried) >= renewInitiator) {
+	if t.mu.initiator == nil && (t.mu.tried.IsZero() || time.Since(t.mu.tried) >= initiatorRetryInterval) {
 		t.mu.tried = time.Now()
 		i, err := t.provider.NewInitiator(t.cfg)
 		if t.mu.err = err; err == nil {
@@ -65,14 +65,14 @@ func (t *transport) close() error {
 
 // initTransports validates the configured providers. They start lazily, except that RequireRDMA
 // checks for a device immediately.
-func (c *Client) startTransports() error {
+func (c *Client) initTransports() error {
 	providers := c.cfg.Providers
 	if providers == nil {
 		providers = defaultProviders(&c.cfg)
 	}
-	c.via = []string{TransportGRPC}
-	if len(providers) >= maxVia {
-		return fmt.Errorf("%w: %d providers exceed the limit of %d", ErrInvalid, len(providers), maxVia-1)
+	c.transportNames = []string{TransportGRPC}
+	if len(providers) >= maxTransports {
+		return fmt.Errorf("%w: %d providers exceed the limit of %d", ErrInvalid, len(providers), maxTransports-1)
 	}
 	known := c.cfg.Transport == TransportAuto || c.cfg.Transport == TransportGRPC
 	for _, p := range providers {
@@ -81,11 +81,11 @@ func (c *Client) startTransports() error {
 			plain: !confidential(p), device: usesDevice(p),
 		}
 		c.transports = append(c.transports, t)
-		c.via = append(c.via, t.name)
+		c.transportNames = append(c.transportNames, t.name)
 		known = known || c.cfg.Transport == t.name
 	}
 	if !known {
-		return fmt.Errorf("%w: transport %q must be auto, grpc or one of %s", ErrInvalid, c.cfg.Transport, strings.Join(c.via[1:], ", "))
+		return fmt.Errorf("%w: transport %q must be auto, grpc or one of %s", ErrInvalid, c.cfg.Transport, strings.Join(c.transportNames[1:], ", "))
 	}
 	if c.cfg.RequireRDMA {
 		return c.checkDevices()
@@ -97,11 +97,11 @@ func (c *Client) startTransports() error {
 func (c *Client) checkDevices() error {
 	var reasons []string
 	for _, t := range c.transports {
-		if !t.device || !c.wants(t) {
+		if !t.device || !c.enabled(t) {
 			continue
 		}
 		if t.plain && !c.mayReadPlain() {
-			reasons = append(reasons, t.name+": "+plainText)
+			reasons = append(reasons, t.name+": "+plaintextReason)
 			continue
 		}
 		_, err := t.start()
@@ -117,7 +117,7 @@ func (c *Client) checkDevices() error {
 }
 
 // enabled reports whether the configuration allows the transport.
-func (c *Client) wants(t *transport) bool {
+func (c *Client) enabled(t *transport) bool {
 	if c.cfg.RequireRDMA && !t.device {
 		return false
 	}

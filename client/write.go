@@ -93,48 +93,48 @@ func (c *Client) checkWrite(key, value []byte) error {
 }
 
 // writeCall holds the state of one Put or Delete across all of its attempts.
-type write struct {
-	c      *Client
-	op     string
-	sh     *shard
-	hash   layout.KeyHash
-	opt    WriteOption
-	frame  kvdv1.WriteFrame
-	stamp  **kvdv1.WriterStamp // points into frame
-	sent   int
-	unsure bool // an earlier attempt may have been applied
-	ticket ticket
+type writeCall struct {
+	c         *Client
+	op        string
+	sh        *shard
+	hash      layout.KeyHash
+	opt       WriteOption
+	frame     kvdv1.WriteFrame
+	stamp     **kvdv1.WriterStamp // points into frame
+	sent      int
+	ambiguous bool // an earlier attempt may have been applied
+	ticket    ticket
 }
 
-func (c *Client) newWrite(op string, key []byte, o WriteOption) *write {
-	w := &write{c: c, op: op, opt: o}
+func (c *Client) newWrite(op string, key []byte, o WriteOption) *writeCall {
+	w := &writeCall{c: c, op: op, opt: o}
 	w.hash, w.sh = c.cluster().hashKey(key)
 	return w
 }
 
 // run sends the write until its outcome is known or the deadline passes. Retries reuse the sequence
 // number, so the write is applied at most once.
-func (w *write) run(ctx context.Context) (version uint64, err error) {
+func (w *writeCall) run(ctx context.Context) (version uint64, err error) {
 	ctx, cancel := w.c.withDeadline(ctx)
 	defer cancel()
 	for {
 		if !w.opt.noWriter {
-			if w.ticket, err = w.c.takeTicket(ctx, w.sh, w.op); err != nil {
-				return 0, w.fate(err)
+			if w.ticket, err = w.c.nextTicket(ctx, w.sh, w.op); err != nil {
+				return 0, w.finalError(err)
 			}
 		}
 		resp, from, err := w.deliver(ctx)
 		w.sh.writer.settle(w.ticket)
 		switch {
 		case err != nil:
-			return 0, w.fate(err)
+			return 0, w.finalError(err)
 		case resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED:
 			w.sh.writer.expire(w.ticket.writer)
-			if w.unsure || w.opt.noWriter {
+			if w.ambiguous || w.opt.noWriter {
 				// An earlier attempt may have been applied, and the shard can no longer deduplicate
 				// it.
-				w.unsure = true
-				return 0, w.fate(fmt.Errorf("%s: writer registration expired", w.op))
+				w.ambiguous = true
+				return 0, w.finalError(fmt.Errorf("%s: writer registration expired", w.op))
 			}
 			continue
 		}
@@ -143,7 +143,7 @@ func (w *write) run(ctx context.Context) (version uint64, err error) {
 }
 
 // deliver sends the write with the current ticket until the leader responds.
-func (w *write) deliver(ctx context.Context) (resp *kvdv1.WriteResponse, from *node, err error) {
+func (w *writeCall) deliver(ctx context.Context) (resp *kvdv1.WriteResponse, from *node, err error) {
 	call := leaderCall{c: w.c, sh: w.sh, op: w.op}
 	err = call.run(ctx, func(ctx context.Context, n *node, r *remote) error {
 		if !w.opt.noWriter {
@@ -160,7 +160,7 @@ func (w *write) deliver(ctx context.Context) (resp *kvdv1.WriteResponse, from *n
 		if !mayHaveApplied(err) {
 			return err
 		}
-		w.unsure = true
+		w.ambiguous = true
 		if w.opt.noWriter {
 			return fmt.Errorf("%w (%v)", ErrOutcomeUnknown, err)
 		}
@@ -171,8 +171,8 @@ func (w *write) deliver(ctx context.Context) (resp *kvdv1.WriteResponse, from *n
 }
 
 // finalError converts err to ErrOutcomeUnknown if any attempt may have been applied.
-func (w *write) fate(err error) error {
-	if !w.unsure {
+func (w *writeCall) finalError(err error) error {
+	if !w.ambiguous {
 		return err
 	}
 	w.c.count.unknownOutcomes.Add(1)
@@ -186,12 +186,12 @@ func (w *write) fate(err error) error {
 }
 
 // outcome converts the response to a result and updates the session index and location cache.
-func (w *write) outcome(resp *kvdv1.WriteResponse, from *node) (uint64, error) {
-	raise(&w.sh.index, max(resp.GetApplied(), resp.GetVersion()))
+func (w *writeCall) outcome(resp *kvdv1.WriteResponse, from *node) (uint64, error) {
+	storeMax(&w.sh.index, max(resp.GetApplied(), resp.GetVersion()))
 	switch resp.GetOutcome() {
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED:
 		w.c.count.writes.Add(1)
-		w.c.learnLocation(w.sh, w.hash, from, resp.GetLocation(), resp.GetVersion())
+		w.c.cacheLocation(w.sh, w.hash, from, resp.GetLocation(), resp.GetVersion())
 		return resp.GetVersion(), nil
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT:
 		return 0, fmt.Errorf("%s: %w", w.op, &ConflictError{

@@ -282,8 +282,8 @@ func TestConcurrentWritersAndReaders(t *testing.T) {
 					t.Error(err)
 					return
 				}
-				for _, l := range []Level{Linearizable, Session} {
-					got, err := f.c.Get(ctx, k, WithLevel(l))
+				for _, l := range []Consistency{Linearizable, Session} {
+					got, err := f.c.Get(ctx, k, WithConsistency(l))
 					if err != nil || string(got.Data) != want || got.Version != v {
 						t.Errorf("%v get of what was just written: %q version %d, %v: want %q version %d", l, got.Data, got.Version, err, want, v)
 					}
@@ -339,9 +339,9 @@ func TestList(t *testing.T) {
 	require.True(t, isTimeout(last), "%v", last)
 
 	// Nobody leads. Any replica can answer with what it has.
-	require.Equal(t, all, list("a/", PageSize(3), ListLevel(Stale)))
+	require.Equal(t, all, list("a/", PageSize(3), ListConsistency(Stale)))
 	require.NoError(t, f.c.Close())
-	for _, err := range f.c.List(ctx, nil, ListLevel(Stale)) {
+	for _, err := range f.c.List(ctx, nil, ListConsistency(Stale)) {
 		require.ErrorIs(t, err, ErrClosed)
 	}
 }
@@ -364,10 +364,10 @@ func TestImmutableConflict(t *testing.T) {
 
 func TestRPCErrors(t *testing.T) {
 	for _, c := range []struct {
-		err    error
-		class  error
-		unsure bool
-		text   string
+		err       error
+		class     error
+		ambiguous bool
+		text      string
 	}{
 		{status.Error(codes.Unavailable, `connection error: desc = "transport: Error while dialing: dial tcp 127.0.0.1:1: connect: connection refused"`), ErrUnavailable, false, "node at X cannot be reached: dial tcp 127.0.0.1:1: connect: connection refused"},
 		{status.Error(codes.Unavailable, `connection error: desc = "error reading server preface: http2: frame too large"`), ErrIncompatible, false, "does not speak gRPC"},
@@ -395,7 +395,7 @@ func TestRPCErrors(t *testing.T) {
 	} {
 		err := rpcFailed("X", c.err)
 		require.ErrorIs(t, err, c.class)
-		require.Equal(t, c.unsure, mayHaveApplied(err), "%v", c.err)
+		require.Equal(t, c.ambiguous, mayHaveApplied(err), "%v", c.err)
 		require.Contains(t, err.Error(), c.text)
 	}
 	require.NoError(t, rpcFailed("X", nil))

@@ -86,12 +86,12 @@ func (w *writer) register(id uint64) {
 }
 
 // nextTicket returns a ticket for a new write, first registering a writer if necessary.
-func (c *Client) takeTicket(ctx context.Context, sh *shard, op string) (ticket, error) {
+func (c *Client) nextTicket(ctx context.Context, sh *shard, op string) (ticket, error) {
 	for {
 		if t, ok := sh.writer.take(); ok {
 			return t, nil
 		}
-		answer := c.asking.DoChan(fmt.Sprintf("writer %d", sh.id), func() (any, error) {
+		result := c.inflight.DoChan(fmt.Sprintf("writer %d", sh.id), func() (any, error) {
 			done := make(chan error, 1)
 			if !c.tasks.spawn(func() { done <- c.openWriter(sh, op) }) {
 				return nil, ErrClosed
@@ -100,8 +100,8 @@ func (c *Client) takeTicket(ctx context.Context, sh *shard, op string) (ticket, 
 		})
 		select {
 		case <-ctx.Done():
-			return ticket{}, c.gaveUp(ctx, op, fmt.Sprintf("registering a writer in shard %d", sh.id), nil)
-		case r := <-answer:
+			return ticket{}, c.abortError(ctx, op, fmt.Sprintf("registering a writer in shard %d", sh.id), nil)
+		case r := <-result:
 			// If the shared registration timed out before this caller's deadline, try again.
 			end, bounded := ctx.Deadline()
 			late := errors.Is(r.Err, context.DeadlineExceeded) && (!bounded || time.Until(end) > 0)
@@ -115,7 +115,7 @@ func (c *Client) takeTicket(ctx context.Context, sh *shard, op string) (ticket, 
 // openWriter registers a writer. All waiting writes share the call, so it has its own deadline.
 // Retrying is harmless because an unused writer expires.
 func (c *Client) openWriter(sh *shard, op string) error {
-	ctx, cancel := context.WithTimeout(c.life, c.cfg.CallTimeout)
+	ctx, cancel := context.WithTimeout(c.ctx, c.cfg.CallTimeout)
 	defer cancel()
 	call := leaderCall{c: c, sh: sh, op: op}
 	return call.run(ctx, func(ctx context.Context, _ *node, r *remote) error {

@@ -99,14 +99,14 @@ func (w *writes) stream(c *Client, r *remote) (*writeStream, error) {
 
 // gone takes the stream's end in. Others are opened with pauses between them unless
 // this one was of use.
-func (w *writes) gone(s *writeStream, err error, useful bool) {
+func (w *writes) gone(s *writeStream, err error, responded bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.mu.current, w.mu.err = nil, err
 	switch {
 	case errors.Is(err, errNoStream):
 		w.mu.callsTo = time.Now().Add(retryStream)
-	case useful:
+	case responded:
 		w.mu.pause = backoff.ExponentialBackOff{}
 		w.mu.retryAt = time.Time{}
 	default:
@@ -124,7 +124,7 @@ type writeStream struct {
 	c      *Client
 	r      *remote
 	opened chan struct{}        // closed once the attempt to open rpc has finished
-	stream kvdv1.KV_WriteClient // nil if opening failed
+	rpc    kvdv1.KV_WriteClient // nil if opening failed
 	stop   context.CancelFunc
 
 	mu struct {
@@ -138,10 +138,10 @@ type writeStream struct {
 		queue []*streamCall
 		// sending is set while a goroutine has the exclusive right to send. Invariant: if the queue
 		// is not empty, either sending is set or sent is full.
-		sending bool
-		useful  bool  // at least one result was received
-		err     error // set when the stream ends
-		refused bool  // the stream ended before the server accepted it
+		sending   bool
+		responded bool  // at least one result was received
+		err       error // set when the stream ends
+		rejected  bool  // the stream ended before the server accepted it
 	}
 }
 
@@ -155,19 +155,19 @@ type streamCall struct {
 	id      uint64
 	size    int
 	encoded *grpc.PreparedMsg // set if the frame was queued
-	done    chan streamAnswer // capacity 1
+	done    chan streamResult // capacity 1
 }
 
-type streamAnswer struct {
+type streamResult struct {
 	result *kvdv1.WriteResult // nil if err is set
 	err    error
 }
 
-var streamCalls = sync.Pool{New: func() any { return &streamCall{done: make(chan streamAnswer, 1)} }}
+var streamCalls = sync.Pool{New: func() any { return &streamCall{done: make(chan streamResult, 1)} }}
 
 // run opens the stream and receives until it ends.
 func (s *writeStream) run() {
-	ctx, stop := context.WithCancel(s.c.life)
+	ctx, stop := context.WithCancel(s.c.ctx)
 	defer stop()
 	stream, err := s.r.kv.Write(ctx)
 	if err != nil {
@@ -175,7 +175,7 @@ func (s *writeStream) run() {
 		close(s.opened)
 		return
 	}
-	s.stream, s.stop = stream, stop
+	s.rpc, s.stop = stream, stop
 	close(s.opened)
 	for {
 		result, err := stream.Recv()
@@ -184,7 +184,7 @@ func (s *writeStream) run() {
 			s.end(err, header == nil)
 			return
 		}
-		s.answer(result)
+		s.deliver(result)
 	}
 }
 
@@ -206,11 +206,11 @@ func (s *writeStream) do(ctx context.Context, frame *kvdv1.WriteFrame) (*kvdv1.W
 		streamCalls.Put(call)
 		return nil, err
 	}
-	var a streamAnswer
+	var a streamResult
 	select {
 	case a = <-call.done:
 	case <-ctx.Done():
-		a = s.leave(call, ctx.Err())
+		a = s.abandon(call, ctx.Err())
 	}
 	call.encoded = nil
 	streamCalls.Put(call)
@@ -227,8 +227,8 @@ func timeoutMs(ctx context.Context) uint32 {
 	if !ok {
 		return 0
 	}
-	const most = time.Hour
-	left := min(max(time.Until(deadline), time.Millisecond), most)
+	const limit = time.Hour
+	left := min(max(time.Until(deadline), time.Millisecond), limit)
 	return uint32((left + time.Millisecond - 1) / time.Millisecond)
 }
 
@@ -260,7 +260,7 @@ func (s *writeStream) send(call *streamCall, frame *kvdv1.WriteFrame) error {
 	}
 	s.mu.lastID++
 	call.id, frame.Id = s.mu.lastID, s.mu.lastID
-	if !s.mu.sending && len(s.mu.queue) == 0 && s.roomLocked() && s.mu.bytes+call.size <= maxDirectBytes {
+	if !s.mu.sending && len(s.mu.queue) == 0 && s.hasCapacityLocked() && s.mu.bytes+call.size <= maxDirectBytes {
 		s.mu.sending = true
 		s.sentLocked(call)
 		s.mu.Unlock()
@@ -274,7 +274,7 @@ func (s *writeStream) send(call *streamCall, frame *kvdv1.WriteFrame) error {
 	s.mu.Unlock()
 	// Encode now, because the caller may reuse the key and value before the frame is sent.
 	call.encoded = new(grpc.PreparedMsg)
-	if err := call.encoded.Encode(s.stream, frame); err != nil {
+	if err := call.encoded.Encode(s.rpc, frame); err != nil {
 		return notSent(rpcFailed(s.r.addr, err))
 	}
 	s.mu.Lock()
@@ -288,7 +288,7 @@ func (s *writeStream) send(call *streamCall, frame *kvdv1.WriteFrame) error {
 	return nil
 }
 
-func (s *writeStream) roomLocked() bool { return len(s.mu.sent) < maxStreamWrites }
+func (s *writeStream) hasCapacityLocked() bool { return len(s.mu.sent) < maxStreamWrites }
 
 func (s *writeStream) sentLocked(call *streamCall) {
 	s.mu.sent[call.id] = sentWrite{call, call.size}
@@ -298,14 +298,14 @@ func (s *writeStream) sentLocked(call *streamCall) {
 // sendOne sends a message. The caller must have set sending. Errors end the stream and are reported
 // by run.
 func (s *writeStream) sendOne(m any) {
-	if err := s.stream.SendMsg(m); err != nil && !errors.Is(err, io.EOF) {
+	if err := s.rpc.SendMsg(m); err != nil && !errors.Is(err, io.EOF) {
 		s.stop() // make sure that run notices a client-side error
 	}
 }
 
 // kickLocked starts draining the queue if there is capacity and no active sender.
 func (s *writeStream) kickLocked() {
-	if !s.mu.sending && len(s.mu.queue) > 0 && s.roomLocked() {
+	if !s.mu.sending && len(s.mu.queue) > 0 && s.hasCapacityLocked() {
 		s.mu.sending = s.c.tasks.spawn(s.drain)
 	}
 }
@@ -314,7 +314,7 @@ func (s *writeStream) kickLocked() {
 func (s *writeStream) drain() {
 	for {
 		s.mu.Lock()
-		if len(s.mu.queue) == 0 || !s.roomLocked() {
+		if len(s.mu.queue) == 0 || !s.hasCapacityLocked() {
 			s.mu.sending = false
 			s.mu.Unlock()
 			return
@@ -329,78 +329,78 @@ func (s *writeStream) drain() {
 }
 
 // deliver passes a result to its caller, if the caller is still waiting.
-func (s *writeStream) answer(r *kvdv1.WriteResult) {
+func (s *writeStream) deliver(r *kvdv1.WriteResult) {
 	s.mu.Lock()
 	w := s.mu.sent[r.GetId()]
 	delete(s.mu.sent, r.GetId())
 	s.mu.bytes -= w.size
-	s.mu.useful = true
+	s.mu.responded = true
 	s.kickLocked()
 	s.mu.Unlock()
 	if w.call != nil {
-		w.call.done <- streamAnswer{result: r}
+		w.call.done <- streamResult{result: r}
 	}
 }
 
 // abandon stops waiting for a call. If its result has already arrived, abandon returns that
 // instead.
-func (s *writeStream) leave(call *streamCall, cause error) streamAnswer {
+func (s *writeStream) abandon(call *streamCall, cause error) streamResult {
 	err := rpcFailed(s.r.addr, status.FromContextError(cause).Err())
 	s.mu.Lock()
 	if w, ok := s.mu.sent[call.id]; ok {
 		w.call = nil
 		s.mu.sent[call.id] = w
 		s.mu.Unlock()
-		return streamAnswer{err: err}
+		return streamResult{err: err}
 	}
 	if i := slices.Index(s.mu.queue, call); i >= 0 {
 		s.mu.queue = slices.Delete(s.mu.queue, i, i+1)
 		s.mu.Unlock()
-		return streamAnswer{err: notSent(err)}
+		return streamResult{err: notSent(err)}
 	}
 	s.mu.Unlock()
 	return <-call.done // deliver or end removed the call and is about to send its result
 }
 
 // end fails all pending calls.
-func (s *writeStream) end(err error, refused bool) {
+func (s *writeStream) end(err error, rejected bool) {
 	s.mu.Lock()
-	s.mu.err, s.mu.refused = err, refused
+	s.mu.err, s.mu.rejected = err, rejected
 	sent, queue := s.mu.sent, s.mu.queue
 	s.mu.sent, s.mu.queue, s.mu.bytes = nil, nil, 0
 	lost, unsent := s.failureLocked(true), s.failureLocked(false)
-	useful := s.mu.useful
+	responded := s.mu.responded
 	s.mu.Unlock()
-	s.r.writes.gone(s, unsent, useful)
+	s.r.writes.gone(s, unsent, responded)
 	for _, w := range sent {
 		if w.call != nil {
-			w.call.done <- streamAnswer{err: lost}
+			w.call.done <- streamResult{err: lost}
 		}
 	}
 	for _, call := range queue {
-		call.done <- streamAnswer{err: unsent}
+		call.done <- streamResult{err: unsent}
 	}
 }
 
 // failureLocked returns the error for a write that was pending when the stream ended. sent
 // indicates whether its frame had been sent.
 func (s *writeStream) failureLocked(sent bool) error {
-	if s.mu.refused && status.Code(s.mu.err) == codes.Unimplemented {
+	if s.mu.rejected && status.Code(s.mu.err) == codes.Unimplemented {
 		return errNoStream
 	}
 	err := rpcFailed(s.r.addr, s.mu.err)
 	switch {
-	case s.mu.refused:
+	case s.mu.rejected:
 		// The server rejected the whole stream, so the status applies to every frame.
 	case reasonOf(err) == kvdv1.ErrorDetail_REASON_NOT_READY:
 		// A server that shuts down gracefully first responds to every write that it has started.
 	default:
 		// The status concerns the connection or another frame, so this write's outcome is unknown.
 		class := ErrUnavailable
-		if s.c.life.Err() != nil {
+		if s.c.ctx.Err() != nil {
 			class = context.Canceled
 		}
-		err = &rpcError{class: class, text: err.Error(), unsure: true}
+		err = &rpcError{class: class, text: err.Error(), ambiguous: true}
 	}
 	if !sent {
 		return notSent(err)
@@ -411,10 +411,10 @@ func (s *writeStream) failureLocked(sent bool) error {
 // notSent makes the failure of a call that of one which the node has not seen.
 func notSent(err error) error {
 	var e *rpcError
-	if !errors.As(err, &e) || !e.unsure {
+	if !errors.As(err, &e) || !e.ambiguous {
 		return err
 	}
 	known := *e
-	known.unsure = false
+	known.ambiguous = false
 	return &known
 }

@@ -113,24 +113,24 @@ func TestAnswersInAnyOrder(t *testing.T) {
 func TestBrokenStream(t *testing.T) {
 	notReady := failWith(codes.Unavailable, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY})
 	for _, c := range []struct {
-		name   string
-		refuse bool // ends before it is accepted
-		apply  bool // the frame is applied, and not answered
-		end    error
-		unsure bool
-		class  error
+		name      string
+		refuse    bool // ends before it is accepted
+		apply     bool // the frame is applied, and not answered
+		end       error
+		ambiguous bool
+		class     error
 	}{
-		{name: "lost with the answer", apply: true, end: status.Error(codes.Unavailable, "transport is closing"), unsure: true, class: ErrUnavailable},
-		{name: "lost before", end: status.Error(codes.Unavailable, "transport is closing"), unsure: true, class: ErrUnavailable},
-		{name: "ended without a word", end: nil, unsure: true, class: ErrUnavailable},
+		{name: "lost with the answer", apply: true, end: status.Error(codes.Unavailable, "transport is closing"), ambiguous: true, class: ErrUnavailable},
+		{name: "lost before", end: status.Error(codes.Unavailable, "transport is closing"), ambiguous: true, class: ErrUnavailable},
+		{name: "ended without a word", end: nil, ambiguous: true, class: ErrUnavailable},
 		{name: "node stops", end: notReady, class: ErrUnavailable},
 		{name: "refused: denied", refuse: true, end: status.Error(codes.PermissionDenied, "no"), class: ErrDenied},
 		{name: "refused: not ready", refuse: true, end: notReady, class: ErrUnavailable},
-		{name: "refused by nobody we know", refuse: true, end: status.Error(codes.Unavailable, "proxy"), unsure: true, class: ErrUnavailable},
+		{name: "refused by nobody we know", refuse: true, end: status.Error(codes.Unavailable, "proxy"), ambiguous: true, class: ErrUnavailable},
 		// Said of some frame, or for some reason, after others were read.
-		{name: "another frame was malformed", end: status.Error(codes.InvalidArgument, "id 0"), unsure: true, class: ErrUnavailable},
-		{name: "another frame was too large", end: status.Error(codes.ResourceExhausted, "large"), unsure: true, class: ErrUnavailable},
-		{name: "unimplemented too late", apply: true, end: status.Error(codes.Unimplemented, "?"), unsure: true, class: ErrUnavailable},
+		{name: "another frame was malformed", end: status.Error(codes.InvalidArgument, "id 0"), ambiguous: true, class: ErrUnavailable},
+		{name: "another frame was too large", end: status.Error(codes.ResourceExhausted, "large"), ambiguous: true, class: ErrUnavailable},
+		{name: "unimplemented too late", apply: true, end: status.Error(codes.Unimplemented, "?"), ambiguous: true, class: ErrUnavailable},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
@@ -156,7 +156,7 @@ func TestBrokenStream(t *testing.T) {
 			r := f.leaderRemote(t)
 			_, err := f.c.write(ctxFor(t, time.Minute), r, putFrame("a", nil))
 			require.ErrorIs(t, err, c.class)
-			require.Equal(t, c.unsure, mayHaveApplied(err), "%v", err)
+			require.Equal(t, c.ambiguous, mayHaveApplied(err), "%v", err)
 			require.NotContains(t, err.Error(), "\n")
 
 			// Through the whole client: stamped, it is done once and succeeds.
@@ -180,7 +180,7 @@ func TestBrokenStream(t *testing.T) {
 			eventually(t, "the stream to end", func() bool { return openStreamOrNil(r) == nil })
 			f.first(serve)
 			_, err = f.c.Put(ctxFor(t, time.Minute), []byte("c"), []byte("1"), NoWriter())
-			if c.unsure {
+			if c.ambiguous {
 				require.ErrorIs(t, err, ErrOutcomeUnknown)
 			} else {
 				require.NoError(t, err)
@@ -290,16 +290,16 @@ func TestNodeDoesNotRead(t *testing.T) {
 	})
 	r := f.leaderRemote(t)
 	value := make([]byte, 200<<10)
-	unsure := 0
+	ambiguous := 0
 	for range 4 {
 		_, err := f.c.write(ctxFor(t, 30*time.Millisecond), r, putFrame("a", value))
 		require.ErrorIs(t, err, ErrUnavailable)
 		if mayHaveApplied(err) {
-			unsure++
+			ambiguous++
 		}
 	}
-	require.Positive(t, unsure)
-	require.Less(t, unsure, 4, "some did not get as far as gRPC")
+	require.Positive(t, ambiguous)
+	require.Less(t, ambiguous, 4, "some did not get as far as gRPC")
 	s := openStream(t, r)
 	_, queued, _ := s.books()
 	require.Zero(t, queued, "who leaves takes the frame out of the queue")

@@ -56,7 +56,7 @@ func TestSecondRestartWaitsForTheFirst(t *testing.T) {
 		return err == nil || c.nodes[second].shard(1).ServedTerm() != 0
 	})
 	leader, second = second, leader
-	s, err := admin.Survey(testContext(t))
+	s, err := admin.Report(testContext(t))
 	require.NoError(t, err)
 	_, soon := health.QuorumWithout(s, uint64(second+1))
 

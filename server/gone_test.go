@@ -132,9 +132,9 @@ func TestNodesWithTheOnlyCopiesAreNotGone(t *testing.T) {
 func TestEmptyReplicaAnswersNoReads(t *testing.T) {
 	t.Parallel()
 	c, by := leavesForAnother(t)
-	dial := func(level client.Level) *client.Client {
+	dial := func(level client.Consistency) *client.Client {
 		cl, err := client.Dial(testContext(t), client.Config{
-			Endpoints: []string{c.nodes[by].Address(), c.cfgs[0].ListenAddr}, Transport: client.TransportGRPC, Level: level, CallTimeout: 20 * time.Second,
+			Endpoints: []string{c.nodes[by].Address(), c.cfgs[0].ListenAddr}, Transport: client.TransportGRPC, Consistency: level, CallTimeout: 20 * time.Second,
 		})
 		require.NoError(t, err)
 		t.Cleanup(func() { require.NoError(t, cl.Close()) })
@@ -146,7 +146,7 @@ func TestEmptyReplicaAnswersNoReads(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, "value", string(v.Data))
 		keys := 0
-		for _, err := range stale.List(testContext(t), nil, client.ListLevel(client.Stale)) {
+		for _, err := range stale.List(testContext(t), nil, client.ListConsistency(client.Stale)) {
 			require.NoError(t, err)
 			keys++
 		}

@@ -199,7 +199,7 @@ func TestRotationUnderLoad(t *testing.T) {
 
 func oneSided(c *client.Client) (n uint64) {
 	for _, g := range c.Stats().Gets {
-		if g.Via == "simnic" {
+		if g.Transport == "simnic" {
 			n += g.Count
 		}
 	}

@@ -9,7 +9,7 @@ import (
 )
 
 var (
-	gets          = desc("gets_total", "Completed gets, including those that found no key, by transport and consistency.", "transport", "level")
+	gets          = desc("gets_total", "Completed gets, including those that found no key, by transport and consistency.", "transport", "consistency")
 	reads         = desc("reads_total", "One-sided READs posted, by target: object, index bucket or control record.", "kind")
 	queries       = desc("queries_total", "Server-side index lookups (tcp transport only).")
 	confirmations = desc("confirmations_total", "Leadership confirmations; one confirmation can serve several gets.")
@@ -23,7 +23,7 @@ var (
 	writes        = desc("writes_total", "Acknowledged writes.")
 	writeRetries  = desc("write_retries_total", "Retried write attempts.")
 	unknown       = desc("unknown_outcomes_total", "Writes that failed with an unknown outcome.")
-	topologies    = desc("topologies_total", "Leader, replica and membership updates received from nodes.")
+	topologies    = desc("topology_updates_total", "Leader, replica and membership updates received from nodes.")
 	peer          = desc("peer_transport", "Transport used to read from each node; the value is always 1.", "node", "address", "transport")
 	connected     = desc("peer_connected", "Whether the client has an open session with the node.", "node")
 	sessions      = desc("peer_sessions_total", "Sessions opened with the node.", "node")
@@ -60,7 +60,7 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.CounterValue, float64(n), labels...)
 	}
 	for _, g := range s.Gets {
-		count(gets, g.Count, g.Via, g.Level.String())
+		count(gets, g.Count, g.Transport, g.Consistency.String())
 	}
 	count(reads, s.ObjectReads, "object")
 	count(reads, s.BucketReads, "bucket")
@@ -77,7 +77,7 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 	for d, n := range map[*prometheus.Desc]uint64{
 		queries: s.Queries, confirmations: s.Confirmations, confirmed: s.Confirmed, hedges: s.Hedges,
 		cacheHits: s.CacheHits, cacheMisses: s.CacheMisses,
-		writes: s.Writes, writeRetries: s.WriteRetries, unknown: s.UnknownOutcomes, topologies: s.Topologies,
+		writes: s.Writes, writeRetries: s.WriteRetries, unknown: s.UnknownOutcomes, topologies: s.TopologyUpdates,
 	} {
 		count(d, n)
 	}

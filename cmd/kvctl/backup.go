@@ -78,7 +78,7 @@ func (s *settings) withSteps(cmd *cobra.Command, f func(ctx, first context.Conte
 		return err
 	}
 	err = f(cmd.Context(), first, a)
-	if errors.Is(err, client.ErrUnavailable) && !errors.Is(err, client.ErrReadOnly) && !errors.Is(err, client.ErrExportGone) && cmd.Context().Err() == nil {
+	if errors.Is(err, client.ErrUnavailable) && !errors.Is(err, client.ErrReadOnly) && !errors.Is(err, client.ErrExportLost) && cmd.Context().Err() == nil {
 		err = fmt.Errorf("%w; no progress for %v (--timeout); run kvctl cluster health for details", err, cfg.CallTimeout)
 	}
 	return err
@@ -92,10 +92,10 @@ type waitReporter struct {
 	lastPrint time.Time
 }
 
-func (t *waitReporter) report(w client.Waiting) {
+func (t *waitReporter) report(w client.WaitInfo) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if w.For < minReportedWait || time.Since(t.lastPrint) < progressInterval {
+	if w.Elapsed < minReportedWait || time.Since(t.lastPrint) < progressInterval {
 		return
 	}
 	t.lastPrint = time.Now()
@@ -105,10 +105,10 @@ func (t *waitReporter) report(w client.Waiting) {
 	}
 	// Progress output is written in whole lines or redrawn, so interleaving with it is harmless.
 	if errors.Is(w.Err, client.ErrReadOnly) {
-		_, _ = fmt.Fprintf(t.out, "%s: waiting for disk space on the leader of %s (%s; %v of %v elapsed): %v\n", t.command, group, w.Op, w.For.Round(time.Second), (w.For + w.Left).Round(time.Second), w.Err)
+		_, _ = fmt.Fprintf(t.out, "%s: waiting for disk space on the leader of %s (%s; %v of %v elapsed): %v\n", t.command, group, w.Op, w.Elapsed.Round(time.Second), (w.Elapsed + w.Remaining).Round(time.Second), w.Err)
 		return
 	}
-	_, _ = fmt.Fprintf(t.out, "%s: waiting for the leader of %s (%s; %v of %v elapsed): %v\n", t.command, group, w.Op, w.For.Round(time.Second), (w.For + w.Left).Round(time.Second), w.Err)
+	_, _ = fmt.Fprintf(t.out, "%s: waiting for the leader of %s (%s; %v of %v elapsed): %v\n", t.command, group, w.Op, w.Elapsed.Round(time.Second), (w.Elapsed + w.Remaining).Round(time.Second), w.Err)
 }
 
 func (s *settings) backup(cmd *cobra.Command, file string, overwrite bool) error {
@@ -309,7 +309,7 @@ func (b *backupRun) shard(ctx context.Context, shard uint32) error {
 	mark, known := b.w.Mark(), b.known // setNamespaces replaces the map, so no copy is needed
 	for try := 1; ; try++ {
 		err := b.tryShard(ctx, shard)
-		if err == nil || !errors.Is(err, client.ErrExportGone) || try == maxExportAttempts {
+		if err == nil || !errors.Is(err, client.ErrExportLost) || try == maxExportAttempts {
 			return err
 		}
 		ok, truncateErr := b.out.truncate(mark.Offset)

@@ -36,12 +36,12 @@ func TestBackupExportLost(t *testing.T) {
 	n.failExports = 1
 	_, _, err = n.run(t, nil, "backup", "-")
 	require.ErrorContains(t, err, "shard 2")
-	require.ErrorIs(t, err, client.ErrExportGone)
+	require.ErrorIs(t, err, client.ErrExportLost)
 
 	n.failExports = 100
 	file += "2"
 	_, _, err = n.run(t, nil, "backup", file)
-	require.ErrorIs(t, err, client.ErrExportGone)
+	require.ErrorIs(t, err, client.ErrExportLost)
 	left, err := filepath.Glob(file + "*")
 	require.NoError(t, err)
 	require.Empty(t, left, "a failed backup must leave no files")

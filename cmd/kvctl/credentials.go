@@ -44,7 +44,7 @@ func (c *credentials) load(warn io.Writer) error {
 		c.token = ""
 	}
 	for _, file := range []string{c.tokenFile, c.files.Key} {
-		if why := client.OpenSecret(file); file != "" && why != "" {
+		if why := client.SecretFileWarning(file); file != "" && why != "" {
 			_, _ = fmt.Fprintln(warn, "kvctl: warning:", why)
 		}
 	}

@@ -267,7 +267,7 @@ func (d *drainRun) poll(ctx context.Context, a *client.Admin) (left remaining, p
 		}
 	}
 	if left.count() == 0 && d.leadersOnly {
-		survey, err := a.Survey(call)
+		survey, err := a.Report(call)
 		if err != nil {
 			return remaining{}, "", err
 		}

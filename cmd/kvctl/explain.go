@@ -84,7 +84,7 @@ func (s *settings) explain(ctx context.Context, cmd *cobra.Command, c *client.Cl
 	}
 	j := explainJSON{
 		Namespace: x.Namespace, Key: keyJSON(string(key)), KeyBase64: keyBase64(key), Shard: x.Shard, Leader: x.Leader, Term: x.Term, ConfigID: x.ConfigID,
-		Voters: x.Voters, Learners: x.Learns, Get: describeGet(st), Replicas: []explainReplica{},
+		Voters: x.Voters, Learners: x.Learners, Get: describeGet(st), Replicas: []explainReplica{},
 	}
 	for _, r := range x.Replicas {
 		j.Replicas = append(j.Replicas, explainRow(r, x.Leader))
@@ -99,7 +99,7 @@ func (s *settings) explain(ctx context.Context, cmd *cobra.Command, c *client.Cl
 func describeGet(st client.Stats) string {
 	var parts []string
 	for _, g := range st.Gets {
-		parts = append(parts, "served via "+g.Via)
+		parts = append(parts, "served via "+g.Transport)
 	}
 	for reason := range st.Fallbacks {
 		parts = append(parts, "fell back to gRPC: "+reason)
@@ -110,7 +110,7 @@ func describeGet(st client.Stats) string {
 
 func explainRow(r client.ReplicaExplanation, leader uint64) explainReplica {
 	row := explainReplica{
-		Node: r.NodeID, Address: r.Address, Leader: r.NodeID == leader, Transport: r.Transport, TransportReason: r.Reason, Skipped: r.PassedOver, Cached: r.Cached,
+		Node: r.NodeID, Address: r.Address, Leader: r.NodeID == leader, Transport: r.Transport, TransportReason: r.Reason, Skipped: r.Skipped, Cached: r.Cached,
 	}
 	if r.Err != nil {
 		row.Error = r.Err.Error()

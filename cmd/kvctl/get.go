@@ -37,7 +37,7 @@ same process's writes, and a stale read may return any committed value.`,
 				return err
 			}
 			return s.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
-				v, err := c.Get(ctx, []byte(args[0]), client.WithLevel(l))
+				v, err := c.Get(ctx, []byte(args[0]), client.WithConsistency(l))
 				if err != nil {
 					return fmt.Errorf("get %q: %w", args[0], err)
 				}
@@ -65,8 +65,8 @@ func addConsistencyFlag(cmd *cobra.Command, consistency *string) {
 	_ = cmd.RegisterFlagCompletionFunc("consistency", cobra.FixedCompletions([]string{"linearizable", "session", "stale"}, cobra.ShellCompDirectiveNoFileComp))
 }
 
-func parseConsistency(name string) (client.Level, error) {
-	l, err := client.ParseLevel(name)
+func parseConsistency(name string) (client.Consistency, error) {
+	l, err := client.ParseConsistency(name)
 	if err != nil {
 		return 0, usageError{err}
 	}
@@ -76,7 +76,7 @@ func parseConsistency(name string) (client.Level, error) {
 func explainRead(w io.Writer, st client.Stats) {
 	for _, g := range st.Gets {
 		fmt.Fprintf(w, "served via %s (%s): %s, %s, %s, %s, %s\n",
-			g.Via, g.Level, plural(uint64(st.ObjectReads), "object READ"), plural(uint64(st.BucketReads), "bucket READ"), plural(uint64(st.RecordReads), "record READ"),
+			g.Transport, g.Consistency, plural(uint64(st.ObjectReads), "object READ"), plural(uint64(st.BucketReads), "bucket READ"), plural(uint64(st.RecordReads), "record READ"),
 			plural(uint64(st.Queries), "query"), plural(uint64(st.Confirmations), "confirmation"))
 	}
 	for reason, n := range st.Fallbacks {

@@ -57,7 +57,7 @@ See docs/reference/health.md for the reason codes.`,
 				return usagef("--move-limit %v: must be positive", limits.MoveTime)
 			}
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
-				survey, err := a.Survey(ctx)
+				survey, err := a.Report(ctx)
 				if err != nil {
 					return err
 				}

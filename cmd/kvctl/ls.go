@@ -47,7 +47,7 @@ may or may not appear.`,
 			if len(args) == 1 {
 				prefix = args[0]
 			}
-			opts := []client.ListOption{client.KeysOnly(), client.ListLevel(l)}
+			opts := []client.ListOption{client.KeysOnly(), client.ListConsistency(l)}
 			if limit > 0 {
 				opts = append(opts, client.Limit(limit))
 			}

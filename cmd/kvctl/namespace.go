@@ -80,7 +80,7 @@ fail. Requires admin permission on the namespace.`,
 	}
 }
 
-func (s *settings) printRotated(cmd *cobra.Command, nodes []client.KeysRotated) error {
+func (s *settings) printRotated(cmd *cobra.Command, nodes []client.RotateResult) error {
 	text := func(err error) string {
 		if err == nil {
 			return ""

@@ -265,7 +265,7 @@ func newTokenGenerate() *cobra.Command {
 				defer func() { err = errors.Join(err, f.Close()) }()
 				out = f
 			}
-			_, err = fmt.Fprintln(out, client.RootToken())
+			_, err = fmt.Fprintln(out, client.NewRootToken())
 			return err
 		},
 	}

@@ -287,7 +287,7 @@ func (d *demo) measureWarmGets(ctx context.Context) error {
 		return err
 	}
 	var err error
-	if d.report.session, err = w.measure(ctx, d.client, comparisonGets, client.WithLevel(client.Session)); err != nil {
+	if d.report.session, err = w.measure(ctx, d.client, comparisonGets, client.WithConsistency(client.Session)); err != nil {
 		return err
 	}
 	if _, err := d.client.CreateNamespace(ctx, client.NamespaceSpec{Name: "demo-immutable", Immutable: true}); err != nil {

@@ -56,7 +56,7 @@ func summarizeGets(s client.Stats, t *latencies, elapsed time.Duration) getStats
 	}
 	via := map[string]uint64{}
 	for _, c := range s.Gets {
-		via[c.Via] += c.Count
+		via[c.Transport] += c.Count
 	}
 	for _, n := range s.Fallbacks {
 		g.fallbacks += n

@@ -38,17 +38,17 @@ func (r *Report) AddCluster(ctx context.Context, cfg client.Config, devices verb
 		return
 	}
 	defer func() { _ = cl.Close() }()
-	for _, e := range cl.Examine(ctx, reads) {
+	for _, e := range cl.ProbeTransports(ctx, reads) {
 		c.Nodes = append(c.Nodes, nodeOf(e))
 	}
 }
 
-func nodeOf(e client.Examination) Node {
+func nodeOf(e client.NodeProbe) Node {
 	n := Node{ID: e.NodeID, Address: e.Address, SameHost: e.SameHost, Transport: e.Transport, Reason: e.Reason, Paths: []Path{}}
 	if e.Err != nil {
 		n.Error = e.Err.Error()
 	}
-	for _, t := range e.Trials {
+	for _, t := range e.Results {
 		n.Paths = append(n.Paths, Path{
 			Transport: t.Transport, Usable: t.Usable, Reason: t.Reason, Detail: t.Detail, Confidential: t.Confidential,
 			ConnectNS: t.Connect.Nanoseconds(), Reads: t.Reads, ReadBytes: t.Bytes, P50NS: t.P50.Nanoseconds(), P99NS: t.P99.Nanoseconds(),

@@ -104,7 +104,7 @@ func TestDrainBlocker(t *testing.T) {
 			s := healthyCluster()
 			s.member(3).Node.State, s.member(3).Node.SinceUnixMs = draining, now.UnixMilli()
 			c.change(s)
-			reasons := Check(s.Survey, Limits{}).Reasons
+			reasons := Check(s.ClusterReport, Limits{}).Reasons
 			i := slices.IndexFunc(reasons, func(r Reason) bool {
 				return slices.Equal(r.Nodes, []uint64{3}) && (r.Code == NodeDraining || r.Code == NodeDecommissioning)
 			})
@@ -133,10 +133,10 @@ func TestQuorumWithoutPendingSnapshot(t *testing.T) {
 	const shard = 1
 	leader := leaderOf(shard)
 	behind, stops := leader%3+1, (leader+1)%3+1
-	lost, catchingUp := QuorumWithout(s.Survey, stops)
+	lost, catchingUp := QuorumWithout(s.ClusterReport, stops)
 	require.Empty(t, slices.Concat(lost, catchingUp))
 	s.progress(shard, behind).Snapshot, s.progress(shard, behind).Match = true, 0
-	lost, catchingUp = QuorumWithout(s.Survey, stops)
+	lost, catchingUp = QuorumWithout(s.ClusterReport, stops)
 	require.Empty(t, lost)
 	require.Equal(t, []uint32{shard}, catchingUp)
 }
@@ -187,7 +187,7 @@ func TestCheckDrained(t *testing.T) {
 			m := s.member(3)
 			m.Node.State, m.Node.SinceUnixMs, m.Replicas, m.Leaders = kvdv1.NodeState_NODE_STATE_DRAINING, start, 0, 0
 			c.change(s)
-			reasons := Check(s.Survey, Limits{}).Reasons
+			reasons := Check(s.ClusterReport, Limits{}).Reasons
 			i := slices.IndexFunc(reasons, func(r Reason) bool { return r.Code == NodeDraining })
 			require.GreaterOrEqual(t, i, 0)
 			require.Equal(t, c.level, reasons[i].Level)

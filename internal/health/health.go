@@ -101,17 +101,17 @@ var DefaultLimits = Limits{LagEntries: 10_000, MoveTime: 10 * time.Minute}
 
 // checker indexes the input and accumulates the report.
 type checker struct {
-	cluster client.Survey
+	cluster client.ClusterReport
 	limits  Limits
 	members map[uint64]*kvdv1.MemberStatus
-	nodes   map[uint64]*client.NodeSurvey
+	nodes   map[uint64]*client.NodeReport
 	hints   map[uint64]Hint
 	report  Report
 	merged  map[string]int // index into report.Reasons; see addShard
 }
 
 // Check evaluates the cluster state s against the limits l.
-func Check(s client.Survey, l Limits) Report {
+func Check(s client.ClusterReport, l Limits) Report {
 	if l.LagEntries == 0 {
 		l.LagEntries = DefaultLimits.LagEntries
 	}
@@ -119,7 +119,7 @@ func Check(s client.Survey, l Limits) Report {
 		l.MoveTime = DefaultLimits.MoveTime
 	}
 	c := &checker{
-		cluster: s, limits: l, members: map[uint64]*kvdv1.MemberStatus{}, nodes: map[uint64]*client.NodeSurvey{}, merged: map[string]int{},
+		cluster: s, limits: l, members: map[uint64]*kvdv1.MemberStatus{}, nodes: map[uint64]*client.NodeReport{}, merged: map[string]int{},
 		report: Report{ClusterID: s.ClusterID, Reasons: []Reason{}},
 	}
 	views := []View{}

@@ -195,7 +195,7 @@ func (s *server) read(ctx context.Context, shards []uint32) (map[string]uint64, 
 	s.reader.GetMany(ctx, keys)
 	gets := map[string]uint64{}
 	for _, g := range s.reader.Stats().Sub(before).Gets {
-		gets[g.Via] += g.Count
+		gets[g.Transport] += g.Count
 	}
 	return gets, nil
 }
@@ -252,7 +252,7 @@ func (s *server) stats() *Stats {
 	for i, c := range s.clients {
 		one := c.Stats()
 		for _, g := range one.Gets {
-			st.Gets[g.Via] += g.Count
+			st.Gets[g.Transport] += g.Count
 		}
 		for why, n := range one.Fallbacks {
 			st.Fallbacks[why] += n
@@ -394,8 +394,8 @@ func readOption(op *history.Op) (client.ReadOption, error) {
 	if op.MaxLag != nil {
 		return client.WithMaxLag(uint64(*op.MaxLag)), nil
 	}
-	level, err := client.ParseLevel(op.Level)
-	return client.WithLevel(level), err
+	level, err := client.ParseConsistency(op.Level)
+	return client.WithConsistency(level), err
 }
 
 func get(ctx context.Context, c store, op *history.Op) error {

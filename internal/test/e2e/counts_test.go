@@ -65,10 +65,10 @@ func TestCountsOfAGet(t *testing.T) {
 		t.Run(name+" session and stale", func(t *testing.T) {
 			cl := c.dial(t, overTransport(name))
 			warmUp(t, cl, held)
-			for _, level := range []client.Level{client.Session, client.Stale} {
+			for _, level := range []client.Consistency{client.Session, client.Stale} {
 				var d client.Stats
 				await(t, "locations at the nearest are known", func() error { // which one that is may change
-					if d = calm(t, cl, func() { check(t, cl, held, client.WithLevel(level)) }); d.CacheMisses > 0 {
+					if d = calm(t, cl, func() { check(t, cl, held, client.WithConsistency(level)) }); d.CacheMisses > 0 {
 						return fmt.Errorf("%d are not", d.CacheMisses)
 					}
 					return nil

@@ -54,7 +54,7 @@ func TestLittleDisk(t *testing.T) {
 		break
 	}
 	check(t, cl, held)
-	check(t, cl, held, client.WithLevel(client.Session))
+	check(t, cl, held, client.WithConsistency(client.Session))
 	require.Zero(t, c.kvctl(t, "ls", "disk/").code)
 	require.Contains(t, c.kvctl(t, "status").stdout, "writes refused")
 	for _, d := range disks {

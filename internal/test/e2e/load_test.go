@@ -222,7 +222,7 @@ func warmUp(t testing.TB, c *client.Client, held map[string]string) {
 		check(t, c, held)
 		d := c.Stats().Sub(before)
 		for _, g := range d.Gets {
-			if g.Via == client.TransportGRPC {
+			if g.Transport == client.TransportGRPC {
 				return fmt.Errorf("%d of %d gets over gRPC: %v", g.Count, len(held), d.Fallbacks)
 			}
 		}
@@ -241,7 +241,7 @@ func warmUp(t testing.TB, c *client.Client, held map[string]string) {
 func via(s client.Stats, names ...string) (n uint64) {
 	for _, g := range s.Gets {
 		for _, name := range names {
-			if g.Via == name {
+			if g.Transport == name {
 				n += g.Count
 			}
 		}

@@ -105,7 +105,7 @@ func TestTransportAfterRestart(t *testing.T) {
 	}
 	b, err := cl.AllocBuffer(100)
 	require.NoError(t, err)
-	v, err := b.GetInto(ctx, []byte("k"), client.WithLevel(client.Linearizable))
+	v, err := b.GetInto(ctx, []byte("k"), client.WithConsistency(client.Linearizable))
 	require.NoError(t, err)
 	require.Equal(t, "v", string(v.Data))
 	require.NoError(t, b.Free())

@@ -115,8 +115,8 @@ func (w *watcher) pass(ctx context.Context, seen []uint64) error {
 		if err != nil {
 			return fmt.Errorf("linearizable get: %w", err)
 		}
-		for _, level := range []client.Level{client.Session, client.Stale} {
-			v, err := w.c.Get(ctx, []byte(key), client.WithLevel(level))
+		for _, level := range []client.Consistency{client.Session, client.Stale} {
+			v, err := w.c.Get(ctx, []byte(key), client.WithConsistency(level))
 			if err != nil {
 				return fmt.Errorf("%v get: %w", level, err)
 			}

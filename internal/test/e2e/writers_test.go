@@ -42,9 +42,9 @@ func TestExpiry(t *testing.T) {
 		}
 	}
 	for i, cl := range clients {
-		for _, level := range []client.Level{client.Linearizable, client.Session, client.Stale} {
+		for _, level := range []client.Consistency{client.Linearizable, client.Session, client.Stale} {
 			await(t, "the value is gone", func() error {
-				_, err := cl.Get(ctx, key, client.WithLevel(level))
+				_, err := cl.Get(ctx, key, client.WithConsistency(level))
 				if !errors.Is(err, client.ErrNotFound) {
 					return fmt.Errorf("client %d, %v: %v", i, level, err)
 				}

@@ -126,14 +126,14 @@ func (a *actor) do(ctx context.Context, op *history.Op) {
 	var err error
 	switch op.Kind {
 	case history.Get:
-		level := client.LevelDefault
+		level := client.DefaultConsistency
 		switch op.Level {
 		case "session":
 			level = client.Session
 		case "stale":
 			level = client.Stale
 		}
-		v, err = a.c.Get(ctx, key, client.WithLevel(level))
+		v, err = a.c.Get(ctx, key, client.WithConsistency(level))
 	case history.Put:
 		op.Version, err = a.c.Put(ctx, key, payload(op.Value, op.Size), client.TTL(a.ttl))
 	case history.Add:

@@ -709,7 +709,7 @@ func (s *sim) close() {
 		st := a.c.Stats()
 		for _, g := range st.Gets {
 			how := "got by READs"
-			if g.Via == client.TransportGRPC {
+			if g.Transport == client.TransportGRPC {
 				how = "got over gRPC"
 			}
 			s.res.Counts[how] += int(g.Count)
