@@ -20,48 +20,44 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// session is one client's access to one namespace of this node. It lives as long as
-// its stream.
+// A session grants one client access to one namespace on this node. It lasts as long as its
+// OpenSession stream.
 type session struct {
 	id        string
 	client    string
-	owner     string // id of the token that opened it; "": there are none
+	owner     string // ID of the token that opened the session; empty without authentication
 	namespace *kvdv1.NamespaceInfo
-	reads     bool // its owner may read, and so memory is given out
+	reads     bool // whether the owner has read permission and may access memory
 
-	// evicted is closed when the node ends the session; why was set before.
+	// evicted is closed when the node ends the session, after evictReason has been set.
 	evicted  chan struct{}
 	why      string
 	evicting sync.Once
-	// closing: who comes second waits until all that was given out has ended.
-	closing sync.Once
+	closing  sync.Once
 
 	mu struct {
 		sync.Mutex
 		endpoints   map[rdma.Endpoint]struct{}
-		connections int // endpoints, and those in the making
+		connections int // endpoints plus handshakes in progress
 		closed      bool
 	}
 }
 
-// short names the session in logs; it is not enough to use it.
+// logID returns a prefix of the session ID that is safe to log.
 func (s *session) short() string { return hex.EncodeToString([]byte(s.id[:4])) }
 
 const (
-	// maxSessions of a node, and maxConnections of one session: what a client can make
-	// a node hold.
-	maxSessions = 1 << 14
-	// maxSessionsOwned is what one token can take of them.
+	// These limits bound the resources that clients can hold on a node.
+	maxSessions      = 1 << 14
 	maxSessionsOwned = maxSessions / 2
 	maxConnections   = 256
-	// maxClientName is in bytes.
-	maxClientName = 256
-	// What one call costs is bounded by what it may ask for.
+	maxClientName    = 256
+	// These limits bound the cost of a single request.
 	maxRegionsAsked = 1 << 14
 	maxRoutesAsked  = 1 << 12
 )
 
-// reserve makes room for one connection, which add or giveBack must follow.
+// reserve claims a connection slot. The caller must then call add or unreserve.
 func (s *session) reserve() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -69,7 +65,7 @@ func (s *session) reserve() error {
 	case s.mu.closed:
 		return errSessionGone
 	case s.mu.connections == maxConnections:
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "this session has %d connections, the limit: close some", maxConnections)
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "session has reached its limit of %d connections", maxConnections)
 	}
 	s.mu.connections++
 	return nil
@@ -81,7 +77,7 @@ func (s *session) giveBack() {
 	s.mu.Unlock()
 }
 
-// add ties a connection to the session; false where the session has ended.
+// add attaches a connection to the session. It returns false if the session is closed.
 func (s *session) add(ep rdma.Endpoint) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -99,7 +95,7 @@ func (s *session) remove(ep rdma.Endpoint) {
 	s.mu.connections--
 }
 
-// evict tells the session's stream to end.
+// evict signals the session's stream handler to return.
 func (s *session) evict(why string) {
 	s.evicting.Do(func() {
 		s.why = why
@@ -107,8 +103,7 @@ func (s *session) evict(why string) {
 	})
 }
 
-// close revokes everything that was given out under the session, and returns when that is
-// done, whoever does it.
+// close closes the session's connections. Concurrent callers all block until that is done.
 func (s *session) close() { s.closing.Do(s.revoke) }
 
 func (s *session) revoke() {
@@ -116,8 +111,8 @@ func (s *session) revoke() {
 	eps := s.mu.endpoints
 	s.mu.endpoints, s.mu.closed = nil, true
 	s.mu.Unlock()
-	// Side by side: a device may take its time over each, and a client that has lost its
-	// rights keeps none of them for the sake of the others.
+	// A device can be slow to close a connection, so close them in parallel to revoke access
+	// promptly.
 	var closing sync.WaitGroup
 	for ep := range eps {
 		closing.Go(func() { _ = ep.Close() })
@@ -131,16 +126,16 @@ func (s *session) isClosed() bool {
 	return s.mu.closed
 }
 
-var errSessionGone = rpcerr.New(kvdv1.ErrorDetail_REASON_SESSION_CLOSED, "this session does not exist here (any more): open a new one")
+var errSessionGone = rpcerr.New(kvdv1.ErrorDetail_REASON_SESSION_CLOSED, "session is closed or unknown; open a new session")
 
-// sessions of a node.
+// sessionTable holds a node's open sessions.
 type sessions struct {
 	mu struct {
 		sync.Mutex
 		byID map[string]*session
-		// owned counts them by tokens; no entry for none.
+		// owned counts sessions by token ID. It has no zero entries.
 		owned map[string]int
-		// ended is closed and made anew when a session ends.
+		// ended is closed and replaced whenever a session ends.
 		ended chan struct{}
 	}
 }
@@ -164,11 +159,11 @@ func (s *sessions) open(client string, c auth.Principal, ns *kvdv1.NamespaceInfo
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if len(s.mu.byID) >= maxSessions {
-		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second, "this node has %d sessions, the limit: share a client in each process", maxSessions)
+		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second, "node has reached its limit of %d sessions; share one client per process", maxSessions)
 	}
 	if x.owner != "" {
 		if s.mu.owned[x.owner] >= maxSessionsOwned {
-			return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second, "token %s has %d sessions with this node, the limit of one token: share a client in each process", c.Token.Name(), maxSessionsOwned)
+			return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second, "%v has reached its limit of %d sessions on this node; share one client per process", c.Token.Name(), maxSessionsOwned)
 		}
 		s.mu.owned[x.owner]++
 	}
@@ -176,8 +171,8 @@ func (s *sessions) open(client string, c auth.Principal, ns *kvdv1.NamespaceInfo
 	return x, nil
 }
 
-// close ends a session. It is counted, and awaited by awaitOwner, until all that was given
-// out under it has ended.
+// close ends a session. The session stays in the table until its connections are closed, so that
+// awaitOwner cannot return early.
 func (s *sessions) close(x *session) {
 	x.close()
 	s.mu.Lock()
@@ -192,7 +187,7 @@ func (s *sessions) close(x *session) {
 	s.mu.Unlock()
 }
 
-// get returns a session to the caller that opened it. To others it is not there.
+// get returns an open session. It reports another principal's session as closed.
 func (s *sessions) get(id []byte, c auth.Principal) (*session, error) {
 	s.mu.Lock()
 	x := s.mu.byID[string(id)]
@@ -203,7 +198,7 @@ func (s *sessions) get(id []byte, c auth.Principal) (*session, error) {
 	return x, c.CheckTLS(x.namespace)
 }
 
-// evict ends the sessions of a namespace and returns how many they are.
+// evict signals the matching sessions to end and returns their number.
 func (s *sessions) evict(namespace uint32, why string) (n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -216,8 +211,7 @@ func (s *sessions) evict(namespace uint32, why string) (n int) {
 	return n
 }
 
-// awaitOwner returns once none of the owner's sessions is left, with nil, or ctx has ended,
-// with its error.
+// awaitOwner blocks until the owner has no sessions or ctx is done.
 func (s *sessions) awaitOwner(ctx context.Context, owner string) error {
 	for {
 		s.mu.Lock()
@@ -243,20 +237,20 @@ func (s *sessions) count() int {
 	return len(s.mu.byID)
 }
 
-// OpenSession implements kvdv1.AccessServer.
+// OpenSession opens a session and serves its event stream until the client or the node ends it.
 func (n *Node) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access_OpenSessionServer) error {
 	if !n.life.Ready() {
 		return rpcerr.ErrStarting
 	}
 	id := n.identity.Load()
 	if want, have := req.GetClusterId(), id.Manifest.GetClusterId(); want != "" && want != have {
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, "this node belongs to cluster %s, the client asked for %s: correct the endpoints", have, want)
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, "node belongs to cluster %s, but the client expects %s; check the endpoints", have, want)
 	}
 	if req.GetLayoutVersion() != layout.Version {
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_LAYOUT_VERSION, "this node lays memory out by version %d, the client reads version %d: use an SDK of the same release", layout.Version, req.GetLayoutVersion())
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_LAYOUT_VERSION, "node uses memory layout version %d, but the client uses %d; use a client from the same release", layout.Version, req.GetLayoutVersion())
 	}
 	if len(req.GetClientName()) > maxClientName {
-		return rpcerr.Invalid("a client's name of %d bytes: want at most %d", len(req.GetClientName()), maxClientName)
+		return rpcerr.Invalid("client name is %d bytes long; the limit is %d", len(req.GetClientName()), maxClientName)
 	}
 	ns, err := auth.FromContext(stream.Context()).AuthorizeName(stream.Context(), n.metaClient, meta.RightRead|meta.RightWrite, req.GetNamespace())
 	if err != nil {
@@ -267,10 +261,10 @@ func (n *Node) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access_Op
 		return err
 	}
 	defer n.sessions.close(s)
-	if n.life.Conflicted() { // looked at now that beginDoubt finds the session
-		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 500*time.Millisecond, "another process speaks as node %d: one of the two is a copy, and its memory must not be read", n.id())
+	if n.life.Conflicted() {
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 500*time.Millisecond, "another process is running as node %d; sessions are disabled until the duplicate stops", n.id())
 	}
-	_, _, told, _ := n.topology.since(0) // what comes behind it is told on the stream
+	_, _, told, _ := n.topology.since(0) // later changes are sent as events
 	members, version := n.memberList()
 	opened := &kvdv1.SessionOpened{
 		SessionId: []byte(s.id), ClusterId: id.Manifest.GetClusterId(), NodeId: n.id(), BootId: n.bootID,
@@ -286,12 +280,12 @@ func (n *Node) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access_Op
 	if why == "" {
 		return nil
 	}
-	// Best effort: the client learns it from the end of the stream as well.
+	// This is best effort, since the client also sees the stream end.
 	_ = stream.Send(&kvdv1.SessionEvent{Event: &kvdv1.SessionEvent_Closing{Closing: &kvdv1.SessionClosing{Reason: why}}})
 	return nil
 }
 
-// transportsFor lists what the session may be read by.
+// transportsFor returns the transports that the session may use.
 func (n *Node) transportsFor(s *session) []string {
 	var names []string
 	for _, t := range n.export.targets {
@@ -302,7 +296,7 @@ func (n *Node) transportsFor(s *session) []string {
 	return names
 }
 
-// mayCarry keeps what must be under TLS off transports that can be read along.
+// mayCarry reports whether the transport satisfies the namespace's encryption requirement.
 func mayCarry(t rdma.Target, ns *kvdv1.NamespaceInfo) bool {
 	if !ns.GetRequireTls() || ns.GetPlaintextReads() {
 		return true
@@ -311,7 +305,7 @@ func mayCarry(t rdma.Target, ns *kvdv1.NamespaceInfo) bool {
 	return ok && c.Confidential()
 }
 
-// Connect implements kvdv1.AccessServer.
+// Connect accepts a transport connection and ties its lifetime to the session.
 func (n *Node) Connect(ctx context.Context, req *kvdv1.ConnectRequest) (*kvdv1.ConnectResponse, error) {
 	s, d, err := n.sessionDomain(ctx, req.GetSessionId(), req.GetTransport())
 	if err != nil {
@@ -336,7 +330,7 @@ func (n *Node) Connect(ctx context.Context, req *kvdv1.ConnectRequest) (*kvdv1.C
 	return &kvdv1.ConnectResponse{Answer: answer}, nil
 }
 
-// sessionDomain finds what a session may use of a transport.
+// sessionDomain checks that a session may use a transport and returns its protection domain.
 func (n *Node) sessionDomain(ctx context.Context, id []byte, transport string) (*session, *domain, error) {
 	s, err := n.sessions.get(id, auth.FromContext(ctx))
 	if err != nil {
@@ -346,11 +340,11 @@ func (n *Node) sessionDomain(ctx context.Context, id []byte, transport string) (
 	case !s.reads:
 		return nil, nil, auth.FromContext(ctx).Require(meta.RightRead, s.namespace.GetName())
 	case !s.namespace.GetOneSided():
-		return nil, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "namespace %s is kept out of one-sided reads: read it over gRPC", s.namespace.GetName())
+		return nil, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "one-sided reads are disabled for namespace %s; use gRPC", s.namespace.GetName())
 	}
 	for _, t := range n.export.targets {
 		if t.name == transport && !mayCarry(t.Target, s.namespace) {
-			return nil, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "namespace %s requires TLS, and READs by %s are plain text here: use one of %v, or gRPC", s.namespace.GetName(), transport, n.transportsFor(s))
+			return nil, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "namespace %s requires TLS, but transport %s is not encrypted; use gRPC or one of %v", s.namespace.GetName(), transport, n.transportsFor(s))
 		}
 	}
 	d, err := n.export.domain(s.namespace.GetId(), transport)
@@ -363,28 +357,29 @@ func (n *Node) sessionDomain(ctx context.Context, id []byte, transport string) (
 func failTransport(transport string, err error) error {
 	switch {
 	case errors.Is(err, rdma.ErrUnsupported), errors.Is(err, rdma.ErrHandshake):
-		return rpcerr.Invalid("transport %s: %v", transport, err)
+		return rpcerr.Invalid("%s: %v", transport, err)
 	case errors.Is(err, rdma.ErrExhausted):
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "transport %s: %v", transport, err)
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "%s: %v", transport, err)
 	case errors.Is(err, rdma.ErrRevoked):
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "transport %s: %v", transport, err)
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "%s: %v", transport, err)
 	}
-	return status.Errorf(codes.Internal, "transport %s: %v", transport, err)
+	return status.Errorf(codes.Internal, "%s: %v", transport, err)
 }
 
-// Regions implements kvdv1.AccessServer.
+// Regions returns the lengths and access keys of the requested regions, or of all regions if the
+// request names none.
 func (n *Node) Regions(ctx context.Context, req *kvdv1.RegionsRequest) (*kvdv1.RegionsResponse, error) {
 	_, d, err := n.sessionDomain(ctx, req.GetSessionId(), req.GetTransport())
 	if err != nil {
 		return nil, err
 	}
 	if len(req.GetRegions()) > maxRegionsAsked {
-		return nil, rpcerr.Invalid("%d regions in one call: want at most %d, or none for all", len(req.GetRegions()), maxRegionsAsked)
+		return nil, rpcerr.Invalid("request names %d regions; the limit is %d", len(req.GetRegions()), maxRegionsAsked)
 	}
 	return &kvdv1.RegionsResponse{Regions: d.regions(req.GetRegions())}, nil
 }
 
-// Routes implements kvdv1.AccessServer.
+// Routes returns the routes of the requested shards, or of all shards if the request names none.
 func (n *Node) Routes(ctx context.Context, req *kvdv1.RoutesRequest) (*kvdv1.RoutesResponse, error) {
 	s, err := n.sessions.get(req.GetSessionId(), auth.FromContext(ctx))
 	if err != nil {
@@ -394,7 +389,7 @@ func (n *Node) Routes(ctx context.Context, req *kvdv1.RoutesRequest) (*kvdv1.Rou
 	r := &kvdv1.RoutesResponse{Members: members, MembersVersion: version}
 	shards := req.GetShards()
 	if len(shards) > maxRoutesAsked {
-		return nil, rpcerr.Invalid("routes of %d shards in one call: want at most %d, or none for all", len(shards), maxRoutesAsked)
+		return nil, rpcerr.Invalid("request names %d shards; the limit is %d", len(shards), maxRoutesAsked)
 	}
 	if len(shards) == 0 {
 		for i := range n.identity.Load().Manifest.GetShards() {
@@ -409,7 +404,8 @@ func (n *Node) Routes(ctx context.Context, req *kvdv1.RoutesRequest) (*kvdv1.Rou
 	return r, nil
 }
 
-// route is what this node knows of a shard; nil where there is no such shard.
+// Route returns this node's view of a shard, or nil if the shard does not exist. If the node has a
+// replica, the route includes the location of the namespace's index table.
 func (n *Node) route(number, namespace uint32) *kvdv1.Route {
 	if number == 0 || number > n.identity.Load().Manifest.GetShards() {
 		return nil
@@ -417,7 +413,7 @@ func (n *Node) route(number, namespace uint32) *kvdv1.Route {
 	r := &kvdv1.Route{Shard: number}
 	sh := n.shard(number)
 	if sh == nil {
-		// Group 0, or the manifest, tells who to ask.
+		// Without a local replica, use the configuration recorded by the meta group.
 		at := n.shardMap.Observed(number)
 		r.Voters, r.VotersOutgoing, r.Learners = at.GetVoters(), at.GetVotersOutgoing(), at.GetLearners()
 		return r
@@ -437,7 +433,8 @@ func (n *Node) route(number, namespace uint32) *kvdv1.Route {
 	return r
 }
 
-// members of the cluster as of an index of group 0; 0: as the manifest says.
+// Members returns the cluster's members and the meta group index at which the list was current. The
+// index is 0 if the list comes from the manifest.
 func (n *Node) memberList() (ms []*kvdv1.Member, version uint64) {
 	known := n.directory()
 	for _, m := range known.nodes {

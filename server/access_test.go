@@ -26,7 +26,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// served is a single node that serves its memory, with two namespaces.
+// served starts a single node with two shards and the shm and tcp transports.
 func served(t testing.TB) (*testCluster, []rdma.Provider) {
 	providers := []rdma.Provider{&shm.Provider{SocketDir: t.TempDir()}, tcp.Provider{}}
 	c := startCluster(t, 1, 2, func(cfg *Config) { cfg.Providers, cfg.HostID = providers, "here" })
@@ -35,7 +35,7 @@ func served(t testing.TB) (*testCluster, []rdma.Provider) {
 	return c, providers
 }
 
-// clientSession is a client's side of a session.
+// clientSession is the client side of a session.
 type clientSession struct {
 	t      testing.TB
 	access kvdv1.AccessClient
@@ -103,7 +103,7 @@ func read(conn rdma.Conn, region uint32, offset uint64, length int) ([]byte, err
 	b.Reads = []rdma.Read{{Region: rdma.RegionID(region), Offset: offset, Dst: dst}}
 	conn.Post(&b)
 	if !b.Wait(context.Background(), 10*time.Second) {
-		return nil, errors.New("the READ does not complete")
+		return nil, errors.New("read timed out")
 	}
 	return dst, b.Err()
 }
@@ -117,8 +117,7 @@ func readObject(t testing.TB, conn rdma.Conn, seed uint64, l *kvdv1.Location) la
 	return o
 }
 
-// A session gives what it is for: records, tables and objects of its namespace. When
-// its stream ends, reading ends too.
+// A session can read control records and objects until its stream ends.
 func TestSessionLifetime(t *testing.T) {
 	t.Parallel()
 	c, providers := served(t)
@@ -145,14 +144,14 @@ func TestSessionLifetime(t *testing.T) {
 			o := readObject(t, conn, s.opened.GetHashSeed(), w.GetLocation())
 			require.Equal(t, "key=value", string(o.Key)+"="+string(o.Value))
 			_, err = read(conn, w.GetLocation().GetRegion()+40, 0, 8)
-			require.Error(t, err, "no such region")
+			require.Error(t, err, "reading an unknown region must fail")
 
 			s.close()
-			eventually(t, "READs fail", func() bool {
+			eventually(t, "reads to fail", func() bool {
 				_, err := read(conn, 0, 0, layout.RecordSize)
 				return err != nil
 			})
-			eventually(t, "the connection has ended at the node", func() bool {
+			eventually(t, "the node to close the connection", func() bool {
 				return c.nodes[0].export.stats()[p.Name()].Connections == 0
 			})
 			_, err = s.access.Regions(testContext(t), &kvdv1.RegionsRequest{SessionId: s.opened.GetSessionId(), Transport: p.Name()})
@@ -161,8 +160,7 @@ func TestSessionLifetime(t *testing.T) {
 	}
 }
 
-// A connection of one namespace never shows the memory of another, though the numbers
-// are the same.
+// A connection cannot read another namespace's memory, even though region IDs overlap.
 func TestNamespacesAreApart(t *testing.T) {
 	t.Parallel()
 	c, providers := served(t)
@@ -177,8 +175,8 @@ func TestNamespacesAreApart(t *testing.T) {
 		require.NotNil(t, w.GetLocation())
 		return w.GetLocation()
 	}
-	atA, atB := put(1, "key", "of a"), put(b, "key", "of b")
-	require.Equal(t, atA.GetRegion(), atB.GetRegion(), "the control: the same number")
+	atA, atB := put(1, "key", "value a"), put(b, "key", "value b")
+	require.Equal(t, atA.GetRegion(), atB.GetRegion(), "the test needs overlapping region IDs")
 	far := atB
 	for i := 0; far.GetRegion() == atA.GetRegion(); i++ {
 		far = put(b, fmt.Sprint("big", i), string(make([]byte, 500_000)))
@@ -187,10 +185,10 @@ func TestNamespacesAreApart(t *testing.T) {
 		sa, sb := openSession(t, c, ""), openSession(t, c, "b")
 		ca, cb := sa.connect(p), sb.connect(p)
 		seed := sa.opened.GetHashSeed()
-		require.Equal(t, "of a", string(readObject(t, ca, seed, atA).Value))
-		require.Equal(t, "of b", string(readObject(t, cb, seed, atB).Value))
+		require.Equal(t, "value a", string(readObject(t, ca, seed, atA).Value))
+		require.Equal(t, "value b", string(readObject(t, cb, seed, atB).Value))
 		require.NotContains(t, sa.regions(p.Name()), far.GetRegion())
-		// Told of b's region by a friend, a's connection gets nothing out of it.
+		// A leaked region key is useless on another namespace's connection.
 		reg := sb.regions(p.Name())[far.GetRegion()]
 		_ = ca.AddRegion(rdma.RegionID(reg.GetId()), reg.GetLength(), reg.GetAttr())
 		_, err := read(ca, far.GetRegion(), far.GetOffset(), int(far.GetLength()))
@@ -198,7 +196,6 @@ func TestNamespacesAreApart(t *testing.T) {
 	}
 }
 
-// Who has no session gets nothing, and each refusal has its reason.
 func TestAccessIsRefused(t *testing.T) {
 	t.Parallel()
 	c, _ := served(t)
@@ -243,11 +240,11 @@ func TestAccessIsRefused(t *testing.T) {
 	routes, err := s.access.Routes(ctx, &kvdv1.RoutesRequest{SessionId: s.opened.GetSessionId(), Shards: []uint32{0, 1, 3, ^uint32(0)}})
 	require.NoError(t, err)
 	require.Len(t, routes.GetRoutes(), 1)
-	// Unknown regions are left out.
+	// Unknown regions are omitted.
 	regs, err := s.access.Regions(ctx, &kvdv1.RegionsRequest{SessionId: s.opened.GetSessionId(), Transport: "tcp", Regions: []uint32{0, 99}})
 	require.NoError(t, err)
 	require.Len(t, regs.GetRegions(), 1)
-	// What one call may ask for is bounded, and what a node keeps of it.
+	// Oversized requests are rejected.
 	_, err = s.access.Routes(ctx, &kvdv1.RoutesRequest{SessionId: s.opened.GetSessionId(), Shards: make([]uint32, maxRoutesAsked+1)})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
 	_, err = s.access.Regions(ctx, &kvdv1.RegionsRequest{SessionId: s.opened.GetSessionId(), Transport: "tcp", Regions: make([]uint32, maxRegionsAsked+1)})
@@ -260,7 +257,7 @@ func TestAccessIsRefused(t *testing.T) {
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
 }
 
-// heldEndpoint closes when it is let.
+// blockingEndpoint blocks in Close until release is closed.
 type heldEndpoint struct {
 	closing *sync.WaitGroup
 	let     chan struct{}
@@ -276,8 +273,7 @@ func (e *heldEndpoint) Close() error {
 	return nil
 }
 
-// What a revoked token had open is awaited to its last connection, and these are closed
-// side by side.
+// Connections are closed in parallel, and awaitOwner waits for all of them.
 func TestEndIsAwaited(t *testing.T) {
 	all := newSessions()
 	s, err := all.open("x", auth.Principal{Unrestricted: true, Secure: true}, &kvdv1.NamespaceInfo{})
@@ -310,7 +306,6 @@ func TestEndIsAwaited(t *testing.T) {
 	}
 }
 
-// The limits hold whatever a client does, and what ended makes room.
 func TestAccessLimits(t *testing.T) {
 	all := newSessions()
 	s, err := all.open("x", auth.Principal{Unrestricted: true, Secure: true}, &kvdv1.NamespaceInfo{})
@@ -334,7 +329,7 @@ func TestAccessLimits(t *testing.T) {
 	require.NoError(t, err)
 }
 
-// A node that stops tells its sessions, and nothing can be read from it afterwards.
+// A stopping node notifies its sessions and revokes their access.
 func TestStopEndsSessions(t *testing.T) {
 	c, providers := served(t)
 	s := openSession(t, c, "")
@@ -351,7 +346,7 @@ func TestStopEndsSessions(t *testing.T) {
 	_, err = s.stream.Recv()
 	require.ErrorIs(t, err, io.EOF)
 	for _, conn := range conns {
-		eventually(t, "READs fail", func() bool {
+		eventually(t, "reads to fail", func() bool {
 			_, err := read(conn, 0, 0, layout.RecordSize)
 			return err != nil
 		})
@@ -407,20 +402,20 @@ func openFiles(t testing.TB) int {
 	return len(all)
 }
 
-// The node that is asked for a namespace is behind with group 0: it is made all the same.
+// CreateNamespace succeeds through a node whose meta replica is lagging.
 func TestNamespaceMadeByNodeThatIsBehind(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 3, 1)
 	c.leadMeta(0)
 	behind := c.nodes[1]
-	defer behind.meta.Pause()() // as if it installed a snapshot, or its disk hung
+	defer behind.meta.Pause()() // simulates a snapshot installation or a stalled disk
 	r, err := c.cluster(1).CreateNamespace(testContext(t), &kvdv1.CreateNamespaceRequest{Name: "mine"})
 	require.NoError(t, err)
 	require.Equal(t, "mine", r.GetNamespace().GetName())
 }
 
-// Two end a session that hears of the topology: who watches over its rights, and its handler.
-// The end is awaited to its last connection, whoever comes second.
+// The stream handler and its watchdog can both close a session. The second call must not remove the
+// session while the first is still closing connections.
 func TestEndOfTwoIsAwaited(t *testing.T) {
 	all := newSessions()
 	s, err := all.open("x", auth.Principal{Unrestricted: true, Secure: true}, &kvdv1.NamespaceInfo{})

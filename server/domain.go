@@ -12,19 +12,19 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// domain is a namespace's protection domain of one transport.
+// A domain is the protection domain of one namespace on one transport.
 type domain struct {
-	rdma.Domain // nil until made, and where it failed
+	rdma.Domain // nil until open has created it
 	export      *exporter
 	key         domainKey
 	target      *target
 
-	// first is what make has to register, what is removed before its turn too: remove waits
-	// for each to be over.
+	// initial holds the registrations that open must complete. That includes regions removed in the
+	// meantime, because remove waits for their registrations.
 	first  map[rdma.RegionID]*registration
-	made   chan struct{} // closed when make is over
-	failed error         // valid once made: the domain could not be made
-	over   chan struct{} // closed when close is over
+	made   chan struct{} // closed when open returns
+	failed error         // the result of open; valid once opened is closed
+	over   chan struct{} // closed when close has finished
 	ended  sync.Once
 	endErr error
 
@@ -32,19 +32,19 @@ type domain struct {
 		sync.Mutex
 		regions map[rdma.RegionID]*registration
 		closed  bool
-		// complained tells that a refusal was said and nothing was registered since.
+		// warned suppresses further warnings until a registration succeeds.
 		complained bool
 		retrying   bool
 	}
 }
 
-// registration of one region. Its fields are guarded by the domain's lock.
+// A registration is one attempt to register a region. The domain's mutex guards its results.
 type registration struct {
 	memory *rdma.Memory
-	gone   chan struct{} // closed when the region is not wanted any more
-	done   chan struct{} // closed when the attempt is over
-	region *kvdv1.Region // nil: not registered. Its attr is as Register returned it
-	err    error         // why it was refused
+	gone   chan struct{} // closed when the region is removed
+	done   chan struct{} // closed when the attempt has finished or was abandoned
+	region *kvdv1.Region // set on success
+	err    error         // set on failure
 }
 
 func newDomain(e *exporter, key domainKey, t *target, chunks map[rdma.RegionID]*rdma.Memory) *domain {
@@ -64,8 +64,8 @@ func (d *domain) beginLocked(id rdma.RegionID, m *rdma.Memory) *registration {
 	return r
 }
 
-// make makes the transport's domain and registers what there was. After an error the
-// caller closes it.
+// open creates the transport's domain and registers the initial regions. If it fails, the caller
+// must close d.
 func (d *domain) make() error {
 	defer close(d.made)
 	began := d.first
@@ -79,7 +79,7 @@ func (d *domain) make() error {
 		return err
 	}
 	d.Domain = domain
-	// Nobody reads anything without the control table.
+	// Every read needs the control table, so register it synchronously.
 	if err := d.register(rdma.ControlRegion, began[rdma.ControlRegion]); err != nil {
 		d.failed = err
 	}
@@ -97,7 +97,7 @@ func (d *domain) make() error {
 	return d.failed
 }
 
-// add registers one more region; with a target that pins memory it only begins to.
+// add registers a region, in the background if the target pins memory.
 func (d *domain) add(id rdma.RegionID, m *rdma.Memory) error {
 	<-d.made
 	d.mu.Lock()
@@ -114,7 +114,7 @@ func (d *domain) add(id rdma.RegionID, m *rdma.Memory) error {
 	return d.register(id, r)
 }
 
-// remove ends access to a region. When it has returned the memory may go.
+// remove revokes access to a region. The memory may be freed once it returns.
 func (d *domain) remove(id rdma.RegionID) error {
 	d.mu.Lock()
 	if d.mu.closed {
@@ -140,7 +140,7 @@ func (d *domain) remove(id rdma.RegionID) error {
 	return d.Deregister(id)
 }
 
-// register carries out a registration that was begun.
+// register performs a registration created by beginLocked, unless it was canceled.
 func (d *domain) register(id rdma.RegionID, r *registration) error {
 	defer close(r.done)
 	select {
@@ -161,12 +161,12 @@ func (d *domain) register(id rdma.RegionID, r *registration) error {
 	return nil
 }
 
-// later registers beside the node's other work, when it is this region's turn.
 func (d *domain) later(id rdma.RegionID, r *registration) {
 	d.export.spawn(func() { d.inTurn(id, r) }, func() { close(r.done) })
 }
 
-// inTurn returns whether the region is registered.
+// registerThrottled waits for a free slot and then calls register. It returns false if the wait was
+// interrupted or the registration failed.
 func (d *domain) inTurn(id rdma.RegionID, r *registration) bool {
 	select {
 	case d.target.slots <- struct{}{}:
@@ -185,12 +185,12 @@ func (d *domain) inTurn(id rdma.RegionID, r *registration) bool {
 	return err == nil
 }
 
-// spawn runs f, or otherwise where the exporter is closing.
+// spawn runs f in a goroutine. If the exporter is closed, it calls ifClosed instead.
 func (e *exporter) spawn(f, otherwise func()) {
 	e.mu.Lock()
 	closed := e.mu.closed
 	if !closed {
-		e.work.Add(1) // under the lock: close waits for it afterwards
+		e.work.Add(1) // the lock orders this before the Wait in Close
 	}
 	e.mu.Unlock()
 	if closed {
@@ -203,20 +203,19 @@ func (e *exporter) spawn(f, otherwise func()) {
 	}()
 }
 
-// complain says, once until something is registered again, that clients will read the
-// chunk in another way.
+// warnOnce logs the first of a series of failed registrations.
 func (d *domain) complain(id rdma.RegionID, err error) {
 	d.mu.Lock()
 	said := d.mu.complained || d.mu.closed
 	d.mu.complained = true
 	d.mu.Unlock()
 	if !said {
-		d.export.node.log.Warn("a chunk could not be registered: it is read over other transports, and tried again",
+		d.export.node.log.Warn("failed to register region; clients will use other transports until a retry succeeds",
 			"namespace", d.key.namespace, "chunk", uint32(id), "transport", d.target.name, "reason", err)
 	}
 }
 
-// retry tries one of the regions that were refused and, if there is room now, the others.
+// retry repeats the failed registrations in the background, stopping at the first that fails again.
 func (d *domain) retry() {
 	d.mu.Lock()
 	busy := d.mu.retrying || d.mu.closed
@@ -262,8 +261,8 @@ func (d *domain) refusedLocked() []rdma.RegionID {
 	return all
 }
 
-// regions describes the domain's named regions, or all; unknown ones, and those that can
-// not be read (yet), are left out.
+// regions describes the given regions, or all regions if ids is empty. It omits those that are
+// unknown or not currently readable.
 func (d *domain) regions(ids []uint32) []*kvdv1.Region {
 	d.mu.Lock()
 	var found []*kvdv1.Region
@@ -286,7 +285,7 @@ func (d *domain) regions(ids []uint32) []*kvdv1.Region {
 	}
 	now := found[:0]
 	for _, r := range found {
-		// An error: it has gone just now, or no device is left to read it through.
+		// Attr fails if the region was just removed or no device can serve it.
 		if attr, err := source.Attr(rdma.RegionID(r.GetId())); err == nil {
 			now = append(now, &kvdv1.Region{Id: r.GetId(), Length: r.GetLength(), Attr: attr})
 		}
@@ -294,7 +293,7 @@ func (d *domain) regions(ids []uint32) []*kvdv1.Region {
 	return now
 }
 
-// regionCounts are regions by what became of them.
+// regionCounts counts regions by registration state.
 type regionCounts struct{ registered, pending, refused int }
 
 func (d *domain) count(to *regionCounts) {
@@ -318,8 +317,8 @@ func (d *domain) isClosed() bool {
 	return d.mu.closed
 }
 
-// close revokes the domain's connections and takes its regions back. Idempotent; it
-// returns when that is done, whoever does it. The exporter retired the domain before.
+// close closes the domain's connections and deregisters its regions. The domain must be retired.
+// Concurrent callers all block until it is closed.
 func (d *domain) close() error {
 	d.ended.Do(func() {
 		d.mu.Lock()

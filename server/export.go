@@ -15,22 +15,21 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// exporter exposes the arena through the transports: a protection domain for each
-// namespace and transport, with the control table as region 0 and the namespace's
-// chunks as the others.
+// Exporter exposes the arena to one-sided reads. It keeps a protection domain for each namespace
+// and transport, containing the control table as region 0 and the namespace's own regions.
 type exporter struct {
 	node    *Node
-	targets []*target    // in the order of preference; fixed once open
-	control *rdma.Memory // the arena's
+	targets []*target    // in order of preference; immutable after Open
+	control *rdma.Memory // the arena's control table
 	closing chan struct{}
-	work    sync.WaitGroup // registrations beside the node's other work
+	work    sync.WaitGroup // background registrations
 	noHuge  sync.Once
 	mu      struct {
 		sync.Mutex
 		domains map[domainKey]*domain
-		// retired are domains on their way out, which may have chunks registered still.
+		// retired holds domains that are closing and may still have memory registered.
 		retired map[*domain]struct{}
-		// chunks of all namespaces, also of those that have no domain yet.
+		// regions holds the regions of every namespace, whether or not it has a domain.
 		chunks map[uint32]map[rdma.RegionID]*rdma.Memory
 		closed bool
 	}
@@ -39,15 +38,15 @@ type exporter struct {
 type target struct {
 	name string
 	rdma.Target
-	// pins, where not nil, tells that registering takes long: it is done beside the work,
-	// a few chunks at a time, and what can not be registered goes without.
+	// pins is set if registration pins memory. Pinning is slow and can fail, so it runs in the
+	// background while clients read the region by other means.
 	pins rdma.Pinning
-	// slots bounds the registrations that run at a time.
+	// slots is a semaphore for concurrent registrations.
 	slots chan struct{}
 }
 
-// registrationsAtOnce of one target. The kernel pins pages on the caller's CPU, so more
-// than a few only take it from the others.
+// maxRegistrations limits concurrent registrations per target. Pinning pages is CPU-bound, so a
+// higher limit would only slow down the rest of the node.
 const registrationsAtOnce = 4
 
 func newTarget(name string, t rdma.Target) *target {
@@ -68,12 +67,12 @@ func newExporter(n *Node) *exporter {
 	return e
 }
 
-// open starts the targets. A provider that this host can not serve is left out, and said
-// so; nothing is exposed yet.
+// Open starts the transports without exposing any memory. It logs and skips those that the host
+// does not support. The caller must call Close even if Open fails.
 func (e *exporter) open() error {
 	cfg := &e.node.cfg
 	var without []error
-	log := logutil.RateLimited(e.node.log) // others can make a target complain
+	log := logutil.RateLimited(e.node.log) // remote peers can trigger transport log messages
 	for _, p := range cfg.Providers {
 		t, err := p.NewTarget(rdma.TargetConfig{NodeID: e.node.id(), BootID: e.node.bootID, Logger: log.With("transport", p.Name())})
 		if errors.Is(err, rdma.ErrUnsupported) {
@@ -81,20 +80,20 @@ func (e *exporter) open() error {
 			if cfg.TransportsByDefault {
 				level = slog.LevelInfo
 			}
-			e.node.log.Log(context.Background(), level, "transport is not served on this host", "transport", p.Name(), "reason", err)
+			e.node.log.Log(context.Background(), level, "transport is unavailable on this host", "transport", p.Name(), "reason", err)
 			without = append(without, fmt.Errorf("%s: %w", p.Name(), err))
 			continue
 		}
 		if err != nil {
-			return fmt.Errorf("%w: transport %s: %w", ErrConfig, p.Name(), err)
+			return fmt.Errorf("open transport %s: %w", ErrConfig, p.Name(), err)
 		}
 		e.targets = append(e.targets, newTarget(p.Name(), t))
 	}
 	return e.preflight(without)
 }
 
-// preflight finds out before anyone depends on it whether the arena can be pinned, and
-// whether READs by a NIC, where they are demanded, can be served at all.
+// checkRDMA checks that the arena can be pinned and, if RDMA is required, that an RDMA transport is
+// open. unsupported holds the errors of the skipped transports.
 func (e *exporter) preflight(without []error) error {
 	cfg, able := &e.node.cfg, false
 	for _, t := range e.targets {
@@ -106,9 +105,9 @@ func (e *exporter) preflight(without []error) error {
 		switch {
 		case err == nil:
 		case cfg.RequireRDMA:
-			return fmt.Errorf("%w: RDMA is required, and %s can not register the arena of %s: %w", ErrConfig, t.name, humanize.IBytes(cfg.ArenaBytes), err)
+			return fmt.Errorf("RDMA is required, but %s cannot register the %s arena: %w", ErrConfig, t.name, humanize.IBytes(cfg.ArenaBytes), err)
 		default:
-			e.node.log.Warn("the whole arena can not be registered: what finds no room is read over other transports",
+			e.node.log.Warn("cannot register the entire arena; unregistered regions will be read over other transports",
 				"transport", t.name, "arena", humanize.IBytes(cfg.ArenaBytes), "reason", err)
 		}
 	}
@@ -116,9 +115,9 @@ func (e *exporter) preflight(without []error) error {
 	case !cfg.RequireRDMA || able:
 		return nil
 	case len(without) == 0:
-		return fmt.Errorf("%w: RDMA is required, and no transport of the configured ones (%v) is one: add verbs", ErrConfig, e.names())
+		return fmt.Errorf("RDMA is required, but none of the transports %v uses it; add verbs to --transports", ErrConfig, e.names())
 	}
-	return fmt.Errorf("%w: RDMA is required, and this host can not serve it: %w", ErrConfig, errors.Join(without...))
+	return fmt.Errorf("RDMA is required, but is unavailable on this host: %w", ErrConfig, errors.Join(without...))
 }
 
 func (e *exporter) names() []string {
@@ -129,13 +128,12 @@ func (e *exporter) names() []string {
 	return names
 }
 
-// onChunk registers a new chunk wherever its namespace has a domain. Targets that pin
-// memory do so later: the chunk can be used as soon as the others have it. After an error
-// the arena calls onChunkGone.
+// AddRegion registers a new arena region in all domains of its namespace. It does not wait for
+// transports that pin memory. If it fails, the caller must call RemoveRegion.
 func (e *exporter) onChunk(namespace uint32, id rdma.RegionID, m *rdma.Memory) error {
 	if err := m.HugeErr(); err != nil {
 		e.noHuge.Do(func() {
-			e.node.log.Warn("no huge pages: plain ones are used, which NICs read and register more slowly; reserve some by vm.nr_hugepages", "reason", err)
+			e.node.log.Warn("huge pages are unavailable, which slows down RDMA; reserve them with vm.nr_hugepages", "reason", err)
 		})
 	}
 	e.mu.Lock()
@@ -147,7 +145,7 @@ func (e *exporter) onChunk(namespace uint32, id rdma.RegionID, m *rdma.Memory) e
 	e.mu.Unlock()
 	for _, d := range domains {
 		if err := d.add(id, m); err != nil {
-			return fmt.Errorf("server: expose chunk %d of namespace %d by %s: %w", id, namespace, d.target.name, err)
+			return fmt.Errorf("register region %d of namespace %d with %s: %w", id, namespace, d.target.name, err)
 		}
 	}
 	return nil
@@ -160,13 +158,13 @@ func (e *exporter) onChunkGone(namespace uint32, id rdma.RegionID) {
 	e.mu.Unlock()
 	for _, d := range domains {
 		if err := d.remove(id); err != nil {
-			e.node.log.Error("a chunk could not be taken back", "namespace", namespace, "chunk", id, "transport", d.target.name, "err", err)
+			e.node.log.Error("failed to deregister region", "namespace", namespace, "chunk", id, "transport", d.target.name, "err", err)
 		}
 	}
 }
 
-// domainsLocked are the namespace's domains, those on their way out too. Who is not
-// among them yet finds in exporter.mu.chunks what there is.
+// domainsLocked returns the namespace's domains, including retired ones. A domain created later
+// starts from e.mu.regions, so it misses no change.
 func (e *exporter) domainsLocked(namespace uint32) []*domain {
 	var all []*domain
 	for key, d := range e.mu.domains {
@@ -182,8 +180,8 @@ func (e *exporter) domainsLocked(namespace uint32) []*domain {
 	return all
 }
 
-// domain returns the namespace's domain of a transport; it is made when first asked
-// for. Only who needs the same one waits for it.
+// domain returns the protection domain for a namespace and transport, creating it on first use.
+// Creation blocks only callers that need the same domain.
 func (e *exporter) domain(namespace uint32, transport string) (*domain, error) {
 	key := domainKey{namespace, transport}
 	e.mu.Lock()
@@ -196,10 +194,10 @@ func (e *exporter) domain(namespace uint32, transport string) (*domain, error) {
 	switch {
 	case e.mu.closed:
 		e.mu.Unlock()
-		return nil, fmt.Errorf("%w: this node is stopping", rdma.ErrClosed)
+		return nil, fmt.Errorf("%w: node is shutting down", rdma.ErrClosed)
 	case i < 0:
 		e.mu.Unlock()
-		return nil, fmt.Errorf("%w: this node does not serve transport %q, only %v", rdma.ErrUnsupported, transport, e.names())
+		return nil, fmt.Errorf("%w: transport %q is not among this node's transports %v", rdma.ErrUnsupported, transport, e.names())
 	}
 	d := newDomain(e, key, e.targets[i], maps.Clone(e.mu.chunks[namespace]))
 	e.mu.domains[key] = d
@@ -212,7 +210,7 @@ func (e *exporter) domain(namespace uint32, transport string) (*domain, error) {
 	return d, nil
 }
 
-// retire takes the domain out of use; its owner then closes it.
+// retire stops handing out d. The caller must then close it.
 func (e *exporter) retire(d *domain) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -228,10 +226,9 @@ func (e *exporter) forget(d *domain) {
 	delete(e.mu.retired, d)
 }
 
-// rotateKeys makes everything useless that was ever given out of a namespace: its
-// connections end, and its memory is registered anew under other keys for those who
-// authorize again. After it returned no READ by an old key or connection succeeds, but
-// through a mapping of shared memory.
+// RotateKeys closes the namespace's domains and their connections. Clients that reconnect get new
+// domains with new keys. Once it returns, no read with an old key or connection succeeds, except
+// through an existing shared memory mapping.
 func (e *exporter) rotateKeys(namespace uint32) error {
 	e.mu.Lock()
 	domains := e.domainsLocked(namespace)
@@ -241,13 +238,13 @@ func (e *exporter) rotateKeys(namespace uint32) error {
 		<-d.made
 		e.retire(d)
 		if err := d.close(); err != nil {
-			errs = append(errs, fmt.Errorf("server: keys of namespace %d by %s: %w", namespace, d.target.name, err))
+			errs = append(errs, fmt.Errorf("close the %s domain of namespace %d: %w", namespace, d.target.name, err))
 		}
 	}
 	return errors.Join(errs...)
 }
 
-// retry registers again what was refused, where there may be room now.
+// retry retries failed registrations in the background.
 func (e *exporter) retry() {
 	e.mu.Lock()
 	domains := slices.Collect(maps.Values(e.mu.domains))
@@ -257,8 +254,8 @@ func (e *exporter) retry() {
 	}
 }
 
-// accept answers a session's offer. Where the keys are rotated just now it does so in
-// the domain with the new ones.
+// accept answers a connection offer. If a concurrent key rotation closed d, it uses d's
+// replacement.
 func (e *exporter) accept(ctx context.Context, d *domain, s *session, offer []byte) ([]byte, rdma.Endpoint, error) {
 	peer := rdma.Peer{Name: s.client, Session: s.short()}
 	answer, ep, err := d.Accept(ctx, peer, offer)
@@ -271,7 +268,7 @@ func (e *exporter) accept(ctx context.Context, d *domain, s *session, offer []by
 	return d.Accept(ctx, peer, offer)
 }
 
-// stats of every target, by transport.
+// Stats returns the counters of each transport by name.
 func (e *exporter) stats() map[string]rdma.TargetStats {
 	out := map[string]rdma.TargetStats{}
 	for _, t := range e.targets {
@@ -280,7 +277,7 @@ func (e *exporter) stats() map[string]rdma.TargetStats {
 	return out
 }
 
-// regionCounts of every target, by transport.
+// regionCounts returns the region counts of each transport by name.
 func (e *exporter) regionCounts() map[string]regionCounts {
 	out := map[string]regionCounts{}
 	for _, t := range e.targets {
@@ -297,7 +294,7 @@ func (e *exporter) regionCounts() map[string]regionCounts {
 	return out
 }
 
-// close ends all access to the arena's memory.
+// Close revokes all remote access to the arena. It abandons queued registrations.
 func (e *exporter) close() error {
 	e.mu.Lock()
 	if !e.mu.closed {

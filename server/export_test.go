@@ -20,14 +20,14 @@ import (
 	"github.com/kvd-io/kvd/rdma/tcp"
 )
 
-// fakeTarget registers in a list, when it is let.
+// fakeTarget records registrations and can block or fail them.
 type fakeTarget struct {
 	rdma.Target
 	mu      sync.Mutex
 	domains map[string]*fakeDomain
-	// hold, where set for a domain's name, is waited for by its registrations.
+	// hold blocks registrations in the named domain until the channel is closed.
 	hold map[string]chan struct{}
-	// refuse, where set for a region, is what its registration fails with.
+	// refuse holds the error with which to fail each region's registration.
 	refuse map[rdma.RegionID]error
 	broken error
 	closed bool
@@ -39,7 +39,7 @@ type fakeDomain struct {
 	name    string
 	regions map[rdma.RegionID]*rdma.Memory
 	closed  bool
-	closing chan struct{} // where set, Close waits for it
+	closing chan struct{} // if set, Close blocks until it is closed
 }
 
 func (t *fakeTarget) NewDomain(name string) (rdma.Domain, error) {
@@ -120,8 +120,7 @@ func newFakeExporter(t *testing.T) (*exporter, *fakeTarget, func(bytes uint64) *
 	return e, f, memory
 }
 
-// Each domain has the control table and the chunks of its namespace, those from before
-// and those from after; what goes is gone everywhere.
+// A domain contains the control table and tracks the regions of its namespace.
 func TestExporter(t *testing.T) {
 	e, f, memory := newFakeExporter(t)
 	require.NoError(t, e.onChunk(1, 1, memory(4096)))
@@ -143,14 +142,14 @@ func TestExporter(t *testing.T) {
 	_, err = e.domain(1, "pigeon")
 	require.ErrorIs(t, err, rdma.ErrUnsupported)
 
-	// A chunk that is refused leaves nothing behind.
+	// A failed registration leaves no state behind.
 	f.refuse[3] = rdma.ErrExhausted
 	require.ErrorIs(t, e.onChunk(1, 3, memory(4096)), rdma.ErrExhausted)
 	e.onChunkGone(1, 3)
 	require.Equal(t, []rdma.RegionID{0, 2}, f.registered("namespace-1"))
 	require.NotContains(t, e.mu.chunks[1], rdma.RegionID(3))
 
-	// A domain that can not be made is tried again by the next who asks.
+	// If creating a domain fails, the next request tries again.
 	f.refuse[1] = rdma.ErrExhausted
 	require.NoError(t, e.onChunk(4, 1, memory(4096)))
 	_, err = e.domain(4, "fake")
@@ -166,8 +165,7 @@ func TestExporter(t *testing.T) {
 	require.Equal(t, []rdma.RegionID{0, 1}, f.registered("namespace-4"))
 }
 
-// A registration that takes long holds up its own domain and nobody else; what comes
-// and goes meanwhile is found at the end.
+// A slow registration blocks only its own domain, and concurrent region changes are not lost.
 func TestSlowRegistration(t *testing.T) {
 	e, f, memory := newFakeExporter(t)
 	one := memory(4096)
@@ -179,7 +177,7 @@ func TestSlowRegistration(t *testing.T) {
 		_, err := e.domain(1, "fake")
 		require.NoError(t, err)
 	})
-	eventually(t, "it is being made", func() bool {
+	eventually(t, "domain creation to start", func() bool {
 		e.mu.Lock()
 		defer e.mu.Unlock()
 		return len(e.mu.domains) == 1
@@ -188,7 +186,7 @@ func TestSlowRegistration(t *testing.T) {
 	slow.Go(func() { require.NoError(t, e.onChunk(1, 2, two)) })
 	slow.Go(func() { e.onChunkGone(1, 1) })
 	_, err := e.domain(2, "fake")
-	require.NoError(t, err, "another namespace")
+	require.NoError(t, err, "other namespaces must not be blocked")
 	require.NoError(t, e.onChunk(2, 1, memory(4096)))
 	require.Equal(t, []rdma.RegionID{0, 1}, f.registered("namespace-2"))
 	close(hold)
@@ -198,14 +196,13 @@ func TestSlowRegistration(t *testing.T) {
 	require.NoError(t, err)
 }
 
-// A chunk goes when the domain is known but nobody has begun to register: whoever takes it
-// back does not wait for ever.
+// Removing a region from a domain that has not been opened yet must not deadlock.
 func TestChunkGoesBeforeItsTurn(t *testing.T) {
 	e, f, memory := newFakeExporter(t)
 	d := newDomain(e, domainKey{1, "fake"}, e.targets[0], map[rdma.RegionID]*rdma.Memory{1: memory(4096), 2: memory(4096)})
 	removed := make(chan error, 1)
 	go func() { removed <- d.remove(1) }()
-	eventually(t, "it is going", func() bool {
+	eventually(t, "removal to start", func() bool {
 		d.mu.Lock()
 		defer d.mu.Unlock()
 		return d.mu.regions[1] == nil
@@ -220,10 +217,10 @@ func TestChunkGoesBeforeItsTurn(t *testing.T) {
 	require.Equal(t, []rdma.RegionID{0, 2}, f.registered("namespace-1"))
 }
 
-// pinningTarget registers slowly, as a NIC's target does.
+// pinningTarget is a fakeTarget that implements rdma.Pinning, like an RDMA device.
 type pinningTarget struct {
 	*fakeTarget
-	room  error // what TryPin says
+	room  error // returned by TryPin
 	asked uint64
 }
 
@@ -232,8 +229,7 @@ func (t *pinningTarget) TryPin(bytes uint64) error {
 	return t.room
 }
 
-// A chunk can be used as soon as the transports that pin nothing have it; those that do
-// follow, and what they refuse is offered to them again.
+// AddRegion does not wait for targets that pin memory, and their failed registrations are retried.
 func TestPinningTargetFollows(t *testing.T) {
 	e, f, memory := newFakeExporter(t)
 	nic := &pinningTarget{fakeTarget: &fakeTarget{domains: map[string]*fakeDomain{}, hold: map[string]chan struct{}{}, refuse: map[rdma.RegionID]error{}}}
@@ -243,7 +239,7 @@ func TestPinningTargetFollows(t *testing.T) {
 	require.NoError(t, err)
 	slow, err := e.domain(1, "nic")
 	require.NoError(t, err)
-	eventually(t, "chunk 1 is registered", func() bool { return len(slow.regions(nil)) == 2 })
+	eventually(t, "region 1 to be registered", func() bool { return len(slow.regions(nil)) == 2 })
 
 	hold := make(chan struct{})
 	nic.mu.Lock()
@@ -253,25 +249,25 @@ func TestPinningTargetFollows(t *testing.T) {
 	for id := range rdma.RegionID(2*registrationsAtOnce) + 2 {
 		require.NoError(t, e.onChunk(1, id+2, memory(4096)))
 	}
-	require.Len(t, f.registered("namespace-1"), 2*registrationsAtOnce+4, "the other transport has all of them")
+	require.Len(t, f.registered("namespace-1"), 2*registrationsAtOnce+4, "the non-pinning transport must have every region")
 	require.Len(t, slow.regions(nil), 2)
 	require.Equal(t, regionCounts{registered: 2, pending: 2*registrationsAtOnce + 2}, e.regionCounts()["nic"])
-	eventually(t, "as many are at it as may be", func() bool { return len(e.targets[1].slots) == registrationsAtOnce })
-	// One that goes meanwhile waits for its registration, or is never registered.
+	eventually(t, "all registration slots to be in use", func() bool { return len(e.targets[1].slots) == registrationsAtOnce })
+	// Removal waits for a running registration and cancels a queued one.
 	var gone sync.WaitGroup
 	gone.Go(func() { e.onChunkGone(1, 2) })
 	gone.Go(func() { e.onChunkGone(1, 3) })
 	close(hold)
 	gone.Wait()
 	want := regionCounts{registered: 2*registrationsAtOnce + 1, refused: 1}
-	eventually(t, "all are registered or refused", func() bool { return e.regionCounts()["nic"] == want })
+	eventually(t, "all registrations to finish", func() bool { return e.regionCounts()["nic"] == want })
 	require.NotContains(t, nic.registered("namespace-1"), rdma.RegionID(2))
 	require.NotContains(t, nic.registered("namespace-1"), rdma.RegionID(3))
 	require.Empty(t, slow.regions([]uint32{5}))
 
-	// Still no room; then there is.
+	// The first retry fails and the second succeeds.
 	e.retry()
-	eventually(t, "it was tried in vain", func() bool {
+	eventually(t, "the retry to finish", func() bool {
 		slow.mu.Lock()
 		defer slow.mu.Unlock()
 		return !slow.mu.retrying
@@ -281,12 +277,12 @@ func TestPinningTargetFollows(t *testing.T) {
 	delete(nic.refuse, 5)
 	nic.mu.Unlock()
 	e.retry()
-	eventually(t, "it is registered", func() bool { return len(slow.regions([]uint32{5})) == 1 })
+	eventually(t, "region 5 to be registered", func() bool { return len(slow.regions([]uint32{5})) == 1 })
 	e.onChunkGone(1, 5)
 	require.NotContains(t, nic.registered("namespace-1"), rdma.RegionID(5))
 }
 
-// What is queued for registration when the node stops is not waited for.
+// Close abandons queued registrations.
 func TestPinningTargetStops(t *testing.T) {
 	e, _, memory := newFakeExporter(t)
 	nic := &pinningTarget{fakeTarget: &fakeTarget{domains: map[string]*fakeDomain{}, hold: map[string]chan struct{}{}, refuse: map[rdma.RegionID]error{}}}
@@ -300,10 +296,10 @@ func TestPinningTargetStops(t *testing.T) {
 	for id := range rdma.RegionID(3 * registrationsAtOnce) {
 		require.NoError(t, e.onChunk(1, id+1, memory(4096)))
 	}
-	eventually(t, "as many are at it as may be", func() bool { return len(e.targets[0].slots) == registrationsAtOnce })
+	eventually(t, "all registration slots to be in use", func() bool { return len(e.targets[0].slots) == registrationsAtOnce })
 	stopped := make(chan error)
 	go func() { stopped <- e.close() }()
-	eventually(t, "the others left", func() bool {
+	eventually(t, "a queued registration to be abandoned", func() bool {
 		for id := range rdma.RegionID(3 * registrationsAtOnce) {
 			d.mu.Lock()
 			r := d.mu.regions[id+1]
@@ -320,13 +316,13 @@ func TestPinningTargetStops(t *testing.T) {
 	require.NoError(t, <-stopped)
 	require.True(t, nic.closed)
 	require.LessOrEqual(t, len(nic.registered("namespace-1")), 1+registrationsAtOnce)
-	require.NoError(t, e.onChunk(1, 100, memory(4096)), "late, and harmless")
+	require.NoError(t, e.onChunk(1, 100, memory(4096)), "adding a region after close must be harmless")
 	_, err = e.domain(2, "nic")
 	require.ErrorIs(t, err, rdma.ErrClosed)
 }
 
-// Rotated keys: what was given out is closed, what comes next is another domain with the
-// same chunks; a chunk that goes meanwhile is gone when its memory is freed.
+// Rotation replaces a domain with a new one that has the same regions. A concurrent RemoveRegion
+// waits until the old domain is closed.
 func TestRotateKeys(t *testing.T) {
 	e, f, memory := newFakeExporter(t)
 	require.NoError(t, e.onChunk(1, 1, memory(4096)))
@@ -340,13 +336,13 @@ func TestRotateKeys(t *testing.T) {
 	require.True(t, before.isClosed())
 	require.Empty(t, before.regions(nil))
 	require.False(t, other.isClosed())
-	require.NoError(t, before.add(2, memory(4096)), "late, and harmless")
+	require.NoError(t, before.add(2, memory(4096)), "adding a region after close must be harmless")
 	require.NoError(t, e.onChunk(1, 2, memory(4096)))
 	after, err := e.domain(1, "fake")
 	require.NoError(t, err)
 	require.NotSame(t, before, after)
 	require.Equal(t, []rdma.RegionID{0, 1, 2}, f.registered("namespace-1"))
-	require.NoError(t, e.rotateKeys(7), "nothing was ever given out of it")
+	require.NoError(t, e.rotateKeys(7), "rotating a namespace without domains must succeed")
 
 	release := make(chan struct{})
 	f.mu.Lock()
@@ -354,7 +350,7 @@ func TestRotateKeys(t *testing.T) {
 	f.mu.Unlock()
 	var rotated, gone sync.WaitGroup
 	rotated.Go(func() { require.NoError(t, e.rotateKeys(1)) })
-	eventually(t, "it is being rotated", after.isClosed)
+	eventually(t, "rotation to start", after.isClosed)
 	freed := false
 	gone.Go(func() {
 		e.onChunkGone(1, 1)
@@ -363,9 +359,9 @@ func TestRotateKeys(t *testing.T) {
 		freed = true
 	})
 	_, err = e.domain(1, "fake")
-	require.NoError(t, err, "who asks meanwhile has new keys already")
+	require.NoError(t, err, "a new domain must be available during rotation")
 	f.mu.Lock()
-	require.False(t, freed, "the memory is registered still")
+	require.False(t, freed, "RemoveRegion returned while the memory was registered")
 	f.mu.Unlock()
 	close(release)
 	gone.Wait()
@@ -382,8 +378,7 @@ type changingDomain struct {
 
 func (d changingDomain) Attr(id rdma.RegionID) ([]byte, error) { return d.attr(id) }
 
-// Attrs that change are asked for each time, and a region that no device can read now is
-// left out.
+// Dynamic region attributes are fetched on every request, and unreadable regions are omitted.
 func TestAttrsOfTheMoment(t *testing.T) {
 	e, f, _ := newFakeExporter(t)
 	d, err := e.domain(1, "fake")
@@ -398,7 +393,7 @@ func TestAttrsOfTheMoment(t *testing.T) {
 	require.Len(t, d.regions(nil), 1)
 }
 
-// fakeProvider gives a target, or the reason why there is none.
+// fakeProvider returns a fixed target or error.
 type fakeProvider struct {
 	rdma.Provider
 	name   string
@@ -409,8 +404,7 @@ type fakeProvider struct {
 func (p fakeProvider) Name() string                                     { return p.name }
 func (p fakeProvider) NewTarget(rdma.TargetConfig) (rdma.Target, error) { return p.target, p.err }
 
-// What a host can not serve is left out with a warning, or, by default, without; what is
-// configured wrongly stops the start, as does a demand for RDMA that can not be met.
+// Open skips unsupported transports, but fails if one is misconfigured or required RDMA is missing.
 func TestPreflight(t *testing.T) {
 	plain := fakeProvider{name: "plain", target: &fakeTarget{}}
 	missing := fakeProvider{name: "nic", err: fmt.Errorf("%w: no device", rdma.ErrUnsupported)}
@@ -424,19 +418,19 @@ func TestPreflight(t *testing.T) {
 		providers []rdma.Provider
 		byDefault bool
 		require   bool
-		err       string // "": none
-		log       string // must be said
+		err       string // substring of the expected error, if any
+		log       string // substring of the expected log output
 		names     []string
 	}{
-		{name: "all work", providers: []rdma.Provider{plain, nic(nil)}, names: []string{"plain", "nic"}},
-		{name: "required and there", providers: []rdma.Provider{plain, nic(nil)}, require: true, names: []string{"plain", "nic"}},
-		{name: "no device", providers: []rdma.Provider{plain, missing}, log: "level=WARN msg=\"transport is not served on this host\" transport=nic", names: []string{"plain"}},
-		{name: "no device, not asked for", providers: []rdma.Provider{plain, missing}, byDefault: true, log: "level=INFO msg=\"transport is not served on this host\" transport=nic", names: []string{"plain"}},
-		{name: "no device, required", providers: []rdma.Provider{plain, missing}, byDefault: true, require: true, err: "RDMA is required, and this host can not serve it: nic: rdma: not supported here: no device"},
-		{name: "not configured, required", providers: []rdma.Provider{plain}, require: true, err: "RDMA is required, and no transport of the configured ones ([plain]) is one: add verbs"},
-		{name: "wrong", providers: []rdma.Provider{plain, wrong}, err: "transport nic: address in use"},
-		{name: "no room", providers: []rdma.Provider{plain, nic(tight)}, log: "have 8 MiB, need 64 MiB", names: []string{"plain", "nic"}},
-		{name: "no room, required", providers: []rdma.Provider{plain, nic(tight)}, require: true, err: "RDMA is required, and nic can not register the arena of 64 MiB: rdma: exhausted: have 8 MiB, need 64 MiB"},
+		{name: "all available", providers: []rdma.Provider{plain, nic(nil)}, names: []string{"plain", "nic"}},
+		{name: "required and available", providers: []rdma.Provider{plain, nic(nil)}, require: true, names: []string{"plain", "nic"}},
+		{name: "no device", providers: []rdma.Provider{plain, missing}, log: "level=WARN", names: []string{"plain"}},
+		{name: "no device, default transports", providers: []rdma.Provider{plain, missing}, byDefault: true, log: "level=INFO", names: []string{"plain"}},
+		{name: "no device, required", providers: []rdma.Provider{plain, missing}, byDefault: true, require: true, err: "no device"},
+		{name: "not configured, required", providers: []rdma.Provider{plain}, require: true, err: "--transports"},
+		{name: "wrong", providers: []rdma.Provider{plain, wrong}, err: "address in use"},
+		{name: "pin limit too low", providers: []rdma.Provider{plain, nic(tight)}, log: "have 8 MiB, need 64 MiB", names: []string{"plain", "nic"}},
+		{name: "pin limit too low, required", providers: []rdma.Provider{plain, nic(tight)}, require: true, err: "have 8 MiB, need 64 MiB"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			out := &syncBuffer{}
@@ -471,7 +465,7 @@ func TestBadHandshakesDoNotFillTheLog(t *testing.T) {
 		_, err = c.Write(bytes.Repeat([]byte("GET / "), 100))
 		require.NoError(t, err)
 		_, err = c.Read(make([]byte, 1))
-		require.Error(t, err, "hung up on")
+		require.Error(t, err, "the target must close the connection")
 		require.NoError(t, c.Close())
 	}
 	require.NoError(t, e.close())

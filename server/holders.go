@@ -12,21 +12,20 @@ import (
 	"github.com/kvd-io/kvd/rdma/shm"
 )
 
-// holdersInterval is how often a node looks for its own old memory.
 const holdersInterval = 30 * time.Second
 
-// memoryName prefixes the names of all memory of this node in one boot, as they show in
-// /proc/PID/maps.
+// MemoryName returns the name prefix of the memory that a node allocates during one boot, as shown
+// in /proc/PID/maps.
 func (n *Node) memoryName() string { return fmt.Sprintf("%s%016x", n.memoryPrefix(), n.bootID) }
 
-// memoryPrefix is that of all boots.
+// memoryPrefix returns the part of MemoryName that is the same for every boot.
 func (n *Node) memoryPrefix() string {
 	return fmt.Sprintf("kvd-%s-%d-", n.identity.Load().Manifest.GetClusterId()[:8], n.id())
 }
 
-// watchHolders warns while another process keeps memory of an earlier boot of this node
-// allocated: it counts against the host and not against the arena's cap. It ends once
-// nobody does, since no more of it can appear.
+// WatchStaleMappings logs warnings while other processes map memory from a previous boot of the
+// node. Such memory stays allocated but does not count toward the arena limit. No new mappings of
+// it can appear, so the function returns once there are none, or when ctx is done.
 func (n *Node) watchHolders(ctx context.Context) {
 	tick := n.cfg.Clock.NewTicker(holdersInterval)
 	defer tick.Stop()
@@ -36,10 +35,10 @@ func (n *Node) watchHolders(ctx context.Context) {
 			return
 		}
 		if err != nil {
-			n.log.Warn("it can not be seen whether clients hold memory of an earlier boot", "err", err)
+			n.log.Warn("failed to check for clients that map memory from a previous boot", "err", err)
 		}
 		for _, p := range found.Processes {
-			n.log.Warn("a client holds memory of an earlier boot of this node: restart it, or have it close its kvd client",
+			n.log.Warn("a process still maps memory from a previous boot of this node; restart it or close its kvd client",
 				"pid", p.PID, "command", p.Command, "memory", humanize.IBytes(p.Bytes))
 		}
 		if err == nil && len(found.Processes) == 0 {

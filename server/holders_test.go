@@ -18,7 +18,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// syncBuffer is a log that a test may read while it is written.
+// syncBuffer is a buffer that is safe for concurrent use.
 type syncBuffer struct {
 	mu sync.Mutex
 	b  bytes.Buffer
@@ -36,27 +36,25 @@ func (s *syncBuffer) String() string {
 	return s.b.String()
 }
 
-// holderEnv makes the test's program a client that holds memory: see TestWarnsOfOldMemory.
+// holderEnv turns the test binary into a child process that maps memory with the given name.
 const holderEnv = "KVD_TEST_HOLD_MEMORY"
 
 func init() {
 	if name := os.Getenv(holderEnv); name != "" {
 		m, err := rdma.AllocMemory(name, 1<<20, rdma.MemoryOptions{Shareable: true})
 		if err != nil {
-			panic("holder: no memory") // bug: the test's own child
+			panic("holder: failed to allocate memory") // bug: the test cannot run without it
 		}
-		// Only mappings by others count, and this process is another than the node's.
+		// Map the memory read-only, as a client does.
 		if _, err := unix.Mmap(m.FD(), 0, 1<<20, unix.PROT_READ, unix.MAP_SHARED); err != nil {
-			panic("holder: no mapping") // bug: the test's own child
+			panic("holder: failed to map memory") // bug: the test cannot run without it
 		}
 		_, _ = os.Stdout.WriteString("ready\n")
-		_, _ = os.Stdin.Read(make([]byte, 1)) // until the test closes it
+		_, _ = os.Stdin.Read(make([]byte, 1)) // blocks until the parent closes stdin
 		os.Exit(0)
 	}
 }
 
-// TestWarnsOfOldMemory: a process that has memory of an earlier boot mapped is named in
-// the log, with its pid.
 func TestWarnsOfOldMemory(t *testing.T) {
 	cfgs := testConfigs(t, 1, 1)
 	log := &syncBuffer{}

@@ -24,8 +24,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// withNIC is a single node that serves its memory by every transport that needs no
-// hardware, the simulated NIC among them: that one executes READs without the node.
+// withNIC is like served, but adds a simulated NIC, which serves reads without involving the node.
 func withNIC(t testing.TB) (*testCluster, *simnic.Fabric, []rdma.Provider) {
 	f, err := simnic.New(simnic.Config{})
 	require.NoError(t, err)
@@ -38,8 +37,8 @@ func withNIC(t testing.TB) (*testCluster, *simnic.Fabric, []rdma.Provider) {
 	return c, f, providers
 }
 
-// READs by a NIC ask nobody: they end only because the node ends the connection, with
-// the session's stream, on rotation of keys, and when the node stops.
+// A NIC checks no permissions, so the node must close the connection when the session ends, when
+// keys are rotated and when it stops.
 func TestReadsEndWithTheSession(t *testing.T) {
 	t.Parallel()
 	c, _, providers := withNIC(t)
@@ -65,18 +64,17 @@ func TestReadsEndWithTheSession(t *testing.T) {
 	s, conn := open()
 	_, other := open()
 	s.close()
-	fails(conn, "the stream ended")
+	fails(conn, "revocation after the stream ends")
 	_, err = read(other, 0, 0, layout.RecordSize)
-	require.NoError(t, err, "another session goes on")
+	require.NoError(t, err, "other sessions must be unaffected")
 
 	s, conn = open()
 	old := s.regions(nic.Name())
 	require.NoError(t, c.nodes[0].export.rotateKeys(1))
 	_, err = read(conn, 0, 0, layout.RecordSize)
-	require.ErrorIs(t, err, rdma.ErrRevoked, "at once: rotateKeys has returned")
-	fails(other, "all of the namespace's")
-	// The session itself may go on. What it was told before is worth nothing on its new
-	// connection.
+	require.ErrorIs(t, err, rdma.ErrRevoked, "access must be revoked before RotateKeys returns")
+	fails(other, "revocation of the namespace's other connections")
+	// The session can reconnect, but the old keys do not work on the new connection.
 	in, err := nic.NewInitiator(rdma.InitiatorConfig{})
 	require.NoError(t, err)
 	defer func() { require.NoError(t, in.Close()) }()
@@ -94,12 +92,10 @@ func TestReadsEndWithTheSession(t *testing.T) {
 
 	_, conn = open()
 	c.stopNode(0)
-	fails(conn, "the node stopped")
+	fails(conn, "revocation after the node stops")
 }
 
-// Under load, with the keys rotated all the time on all nodes, no read is wrong: none
-// goes behind what was acknowledged or seen before it, and clients go back to reading by
-// themselves.
+// Reads never return stale versions while all nodes rotate their keys continuously.
 func TestRotationUnderLoad(t *testing.T) {
 	t.Parallel()
 	f, err := simnic.New(simnic.Config{Delay: simnic.Range{Min: 5 * time.Microsecond, Max: 50 * time.Microsecond}})
@@ -184,9 +180,9 @@ func TestRotationUnderLoad(t *testing.T) {
 	rotations.Wait()
 	t.Logf("%d gets", gets.Load())
 	require.Greater(t, gets.Load(), uint64(writes))
-	// Without rotations they read by themselves again.
+	// Clients return to one-sided reads once the rotations stop.
 	for i, r := range readers {
-		eventually(t, fmt.Sprint("reader ", i, " is back"), func() bool {
+		eventually(t, fmt.Sprint("reader ", i, " to resume one-sided reads"), func() bool {
 			before := oneSided(r)
 			for k := range keys {
 				_, err := r.Get(testContext(t), key(k))
@@ -206,8 +202,7 @@ func oneSided(c *client.Client) (n uint64) {
 	return n
 }
 
-// A thousand sessions that come and go over every transport leave no domain, connection,
-// goroutine, descriptor, mapping or byte behind.
+// Opening and closing many sessions on every transport leaks no resources.
 func TestReconnectsLeaveNothing(t *testing.T) {
 	c, _, providers := withNIC(t)
 	_, err := c.put("key", "value", nil)
@@ -227,7 +222,7 @@ func TestReconnectsLeaveNothing(t *testing.T) {
 			ends = append(ends, done)
 		}
 		if i%3 == 0 {
-			ends = append([]func(){s.close}, ends...) // the node's end first
+			ends = append([]func(){s.close}, ends...) // close the session before its connections
 		} else {
 			ends = append(ends, s.close)
 		}
@@ -245,7 +240,7 @@ func TestReconnectsLeaveNothing(t *testing.T) {
 		return n.sessions.count() == 0
 	}
 	round := func(sessions int) footprint {
-		// A test of its own: what the test itself keeps for its end goes with it.
+		// Use a subtest so that its cleanup functions are released before the heap is measured.
 		t.Run(fmt.Sprint(sessions), func(t *testing.T) {
 			var g errgroup.Group
 			g.SetLimit(8)
@@ -253,16 +248,15 @@ func TestReconnectsLeaveNothing(t *testing.T) {
 				g.Go(func() error { return one(t, i) })
 			}
 			require.NoError(t, g.Wait())
-			eventually(t, "all have ended", quiet)
+			eventually(t, "all sessions to close", quiet)
 		})
 		return footprintOf(t, n)
 	}
 	before := round(100)
 	var after footprint
 	after = round(1000)
-	// What ends in the background may still be at it.
 	t.Cleanup(func() { t.Logf("before %+v, after %+v", before, after) })
-	eventually(t, "nothing is left", func() bool {
+	eventually(t, "resources to be released", func() bool {
 		after = footprintOf(t, n)
 		return after.within(before)
 	})
@@ -274,16 +268,16 @@ func TestReconnectsLeaveNothing(t *testing.T) {
 	require.EqualValues(t, 1100*len(providers), accepted)
 }
 
-// footprint is what this process holds.
+// footprint is the resource usage of the process.
 type footprint struct {
 	domains, goroutines, files, maps int
-	heap                             uint64 // bytes in use after a collection
+	heap                             uint64 // live bytes after garbage collection
 	registered                       regionCounts
 }
 
 func footprintOf(t testing.TB, n *Node) footprint {
 	runtime.GC()
-	runtime.GC() // the second frees what finalizers of the first let go
+	runtime.GC() // collects what the first cycle's finalizers released
 	var m runtime.MemStats
 	runtime.ReadMemStats(&m)
 	f := footprint{goroutines: runtime.NumGoroutine(), files: openFiles(t), heap: m.HeapAlloc}
@@ -301,8 +295,8 @@ func footprintOf(t testing.TB, n *Node) footprint {
 	return f
 }
 
-// within tells that nothing grew. The heap and the goroutines of gRPC breathe a little;
-// a thousand sessions that left 512 bytes each would show.
+// within reports whether usage has not grown beyond noise. It detects a leak of about 512 bytes per
+// session over 1,000 sessions.
 func (f footprint) within(before footprint) bool {
 	return f.domains == before.domains && f.registered == before.registered && f.files <= before.files+4 && f.maps <= before.maps &&
 		f.goroutines <= before.goroutines+8 && f.heap < before.heap+512<<10

@@ -11,41 +11,43 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// Clients follow leaders, replicas and members by what nodes tell them on the streams of
-// their sessions, so that a read or a write need not fail to find out.
-
-// topology is what this node last told of its replicas and of the members, with a number
-// for each change, by which a session knows what it has told already.
+// Topology tracks changes to leaders, replicas and members, so that sessions can push them to
+// clients before a request fails.
+//
+// Each change has a sequence number. A session remembers the last number it sent and then sends the
+// current state of everything that has changed since. A slow client therefore receives fewer
+// events, and the node queues nothing for it.
 type topology struct {
 	wake chan struct{} // capacity 1
 	mu   struct {
 		sync.Mutex
-		seq     uint64 // of the last change
+		seq     uint64 // sequence number of the latest change
 		changed chan struct{}
 		routes  map[uint32]routeMark
-		gone    map[uint32]uint64 // shards whose replica left, and when by number
+		gone    map[uint32]uint64 // sequence number of each local replica's removal, by shard
 		members []*kvdv1.Member
-		said    uint64 // number of the last change of members
+		said    uint64 // sequence number of the latest membership change
 	}
 }
 
-// routeMark is of a replica what is told when it changes.
+// routeState holds the properties of a replica whose changes are pushed to clients.
 type routeMark struct {
 	seq      uint64
-	leader   uint64 // the last that was known
+	leader   uint64 // last known leader
 	served   uint64
 	configID uint64
 	slot     uint32
 }
 
 const (
-	// lookAgain is how often a node looks at its replicas while they change: a hook of
-	// Raft is called a little before what it tells of can be seen. So it is also how often
-	// sessions are told something, at most.
+	// settleInterval is the polling interval after a notification. One poll is not enough, because
+	// Raft calls its hooks just before a change becomes visible. The interval also limits the rate
+	// of events.
 	lookAgain = 20 * time.Millisecond
-	// lookFor is how often it looks again after the last change.
+	// settlePolls is the number of polls after the last change.
 	lookFor = 5
-	// lookAnyway finds what nothing woke it for, such as an address heard of by gossip.
+	// idleInterval is the polling interval for changes that come without a notification, such as an
+	// address learned through gossip.
 	lookAnyway = time.Second
 )
 
@@ -55,7 +57,7 @@ func newTopology() *topology {
 	return t
 }
 
-// stir has the node look at what it tells; it does not block.
+// Notify signals that the topology may have changed. It does not block.
 func (t *topology) stir() {
 	select {
 	case t.wake <- struct{}{}:
@@ -63,7 +65,7 @@ func (t *topology) stir() {
 	}
 }
 
-// watchTopology notes changes, for the sessions, until the node stops.
+// Run detects changes until ctx is done.
 func (n *Node) watchTopology(ctx context.Context) {
 	t := n.topology
 	tick := time.NewTicker(lookAnyway)
@@ -84,7 +86,7 @@ func (n *Node) watchTopology(ctx context.Context) {
 	}
 }
 
-// lookAtTopology notes what has changed since it looked last.
+// poll records the changes since the previous poll and wakes the sessions if there are any.
 func (n *Node) lookAtTopology() (changed bool) {
 	members, version := n.memberList()
 	now := map[uint32]routeMark{}
@@ -99,7 +101,7 @@ func (n *Node) lookAtTopology() (changed bool) {
 	for number, m := range now {
 		have, known := t.mu.routes[number]
 		if m.leader == 0 {
-			m.leader = have.leader // that nobody leads is of no use to anybody
+			m.leader = have.leader // clients cannot act on the absence of a leader
 		}
 		if m.seq = have.seq; !known || m != have {
 			m.seq, changed = next, true
@@ -125,7 +127,8 @@ func (n *Node) lookAtTopology() (changed bool) {
 	return changed
 }
 
-// since lists what changed behind the change number told; more is closed by the next one.
+// since returns the changes after sequence number sent, the current sequence number, and a channel
+// that is closed on the next change.
 func (t *topology) since(told uint64) (shards []uint32, members bool, now uint64, more <-chan struct{}) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -145,7 +148,7 @@ func (t *topology) since(told uint64) (shards []uint32, members bool, now uint64
 	return shards, t.mu.said > told, t.mu.seq, t.mu.changed
 }
 
-// topologySince is what to tell a session of the namespace; nil: nothing.
+// eventSince is like since, but returns the changes as an event, or nil if there are none.
 func (n *Node) topologySince(told uint64, namespace uint32) (event *kvdv1.Topology, now uint64, more <-chan struct{}) {
 	shards, members, now, more := n.topology.since(told)
 	if len(shards) == 0 && !members {
@@ -163,12 +166,13 @@ func (n *Node) topologySince(told uint64, namespace uint32) (event *kvdv1.Topolo
 	return event, now, more
 }
 
-// serveSession tells the session of changes behind the number told, if it wants to hear of
-// them, until it is to end. It returns why the node ends it; "": the client did.
+// serve blocks until the session ends. If subscribed is set, it streams the topology changes after
+// sequence number sent. It returns the node's reason for ending the session, or "" if the stream
+// ended first.
 func (n *Node) serveSession(s *session, wanted bool, told uint64, stream kvdv1.Access_OpenSessionServer) string {
 	ended := stream.Context().Done()
 	if wanted {
-		// Who does not read its stream keeps a send waiting, but not its rights.
+		// A client that stops reading blocks Send. That must not delay revoking its access.
 		over := make(chan struct{})
 		defer close(over)
 		n.life.Go(func(context.Context) {
@@ -192,7 +196,7 @@ func (n *Node) serveSession(s *session, wanted bool, told uint64, stream kvdv1.A
 			}
 		}
 		select {
-		case <-ended: // the client's end, or that of its token
+		case <-ended: // the client left, or its token is no longer valid
 			return ""
 		case <-s.evicted:
 			return s.why

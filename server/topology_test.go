@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// openTopology opens a session with a node that is told of changes.
+// openTopology opens a session that subscribes to topology changes.
 func openTopology(t testing.TB, c *testCluster, node int) *clientSession {
 	ctx, cancel := context.WithCancel(context.Background())
 	t.Cleanup(cancel)
@@ -27,7 +27,7 @@ func openTopology(t testing.TB, c *testCluster, node int) *clientSession {
 	return s
 }
 
-// untilTold reads the session's stream until something is told that f accepts.
+// awaitTopology returns the first topology event that satisfies f.
 func (s *clientSession) untilTold(f func(*kvdv1.Topology) bool) *kvdv1.Topology {
 	for {
 		e, err := s.stream.Recv()
@@ -38,8 +38,7 @@ func (s *clientSession) untilTold(f func(*kvdv1.Topology) bool) *kvdv1.Topology 
 	}
 }
 
-// Every node tells of a new leader; the leader itself with a record that shows that it
-// serves, which is what clients may read by.
+// Every node announces a new leader, and only the leader's control record has a served term.
 func TestTopologyTellsOfLeaders(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 3, 2)
@@ -72,7 +71,7 @@ func TestTopologyTellsOfLeaders(t *testing.T) {
 	}
 }
 
-// Who joins is told of, with a version that only rises, and so are the replicas that move.
+// Sessions receive new members, with increasing versions, and the resulting replica moves.
 func TestTopologyTellsOfMembers(t *testing.T) {
 	t.Parallel()
 	c := startAlone(t, 2)
