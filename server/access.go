@@ -27,13 +27,13 @@ type session struct {
 	client    string
 	owner     string // ID of the token that opened the session; empty without authentication
 	namespace *kvdv1.NamespaceInfo
-	reads     bool // whether the owner has read permission and may access memory
+	canRead   bool // whether the owner has read permission and may access memory
 
 	// evicted is closed when the node ends the session, after evictReason has been set.
-	evicted  chan struct{}
-	why      string
-	evicting sync.Once
-	closing  sync.Once
+	evicted     chan struct{}
+	evictReason string
+	evictOnce   sync.Once
+	closeOnce   sync.Once
 
 	mu struct {
 		sync.Mutex
@@ -44,17 +44,17 @@ type session struct {
 }
 
 // logID returns a prefix of the session ID that is safe to log.
-func (s *session) short() string { return hex.EncodeToString([]byte(s.id[:4])) }
+func (s *session) logID() string { return hex.EncodeToString([]byte(s.id[:4])) }
 
 const (
 	// These limits bound the resources that clients can hold on a node.
-	maxSessions      = 1 << 14
-	maxSessionsOwned = maxSessions / 2
-	maxConnections   = 256
-	maxClientName    = 256
+	maxSessions           = 1 << 14
+	maxSessionsPerToken   = maxSessions / 2
+	maxSessionConnections = 256
+	maxClientNameBytes    = 256
 	// These limits bound the cost of a single request.
-	maxRegionsAsked = 1 << 14
-	maxRoutesAsked  = 1 << 12
+	maxRegionsPerRequest = 1 << 14
+	maxRoutesPerRequest  = 1 << 12
 )
 
 // reserve claims a connection slot. The caller must then call add or unreserve.
@@ -63,15 +63,15 @@ func (s *session) reserve() error {
 	defer s.mu.Unlock()
 	switch {
 	case s.mu.closed:
-		return errSessionGone
-	case s.mu.connections == maxConnections:
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "session has reached its limit of %d connections", maxConnections)
+		return errSessionClosed
+	case s.mu.connections == maxSessionConnections:
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "session has reached its limit of %d connections", maxSessionConnections)
 	}
 	s.mu.connections++
 	return nil
 }
 
-func (s *session) giveBack() {
+func (s *session) unreserve() {
 	s.mu.Lock()
 	s.mu.connections--
 	s.mu.Unlock()
@@ -97,14 +97,14 @@ func (s *session) remove(ep rdma.Endpoint) {
 
 // evict signals the session's stream handler to return.
 func (s *session) evict(why string) {
-	s.evicting.Do(func() {
-		s.why = why
+	s.evictOnce.Do(func() {
+		s.evictReason = why
 		close(s.evicted)
 	})
 }
 
 // close closes the session's connections. Concurrent callers all block until that is done.
-func (s *session) close() { s.closing.Do(s.revoke) }
+func (s *session) close() { s.closeOnce.Do(s.revoke) }
 
 func (s *session) revoke() {
 	s.mu.Lock()
@@ -126,7 +126,7 @@ func (s *session) isClosed() bool {
 	return s.mu.closed
 }
 
-var errSessionGone = rpcerr.New(kvdv1.ErrorDetail_REASON_SESSION_CLOSED, "session is closed or unknown; open a new session")
+var errSessionClosed = rpcerr.New(kvdv1.ErrorDetail_REASON_SESSION_CLOSED, "session is closed or unknown; open a new session")
 
 // sessionTable holds a node's open sessions.
 type sessions struct {
@@ -152,7 +152,7 @@ func (s *sessions) open(client string, c auth.Principal, ns *kvdv1.NamespaceInfo
 		panic("server: no randomness: " + err.Error()) // bug: crypto/rand never fails on Linux
 	}
 	x := &session{
-		id: string(id[:]), client: client, owner: c.ID(), namespace: ns, reads: c.Allows(meta.RightRead, ns.GetName()),
+		id: string(id[:]), client: client, owner: c.ID(), namespace: ns, canRead: c.Allows(meta.RightRead, ns.GetName()),
 		evicted: make(chan struct{}),
 	}
 	x.mu.endpoints = map[rdma.Endpoint]struct{}{}
@@ -162,8 +162,8 @@ func (s *sessions) open(client string, c auth.Principal, ns *kvdv1.NamespaceInfo
 		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second, "node has reached its limit of %d sessions; share one client per process", maxSessions)
 	}
 	if x.owner != "" {
-		if s.mu.owned[x.owner] >= maxSessionsOwned {
-			return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second, "%v has reached its limit of %d sessions on this node; share one client per process", c.Token.Name(), maxSessionsOwned)
+		if s.mu.owned[x.owner] >= maxSessionsPerToken {
+			return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second, "%v has reached its limit of %d sessions on this node; share one client per process", c.Token.Name(), maxSessionsPerToken)
 		}
 		s.mu.owned[x.owner]++
 	}
@@ -193,7 +193,7 @@ func (s *sessions) get(id []byte, c auth.Principal) (*session, error) {
 	x := s.mu.byID[string(id)]
 	s.mu.Unlock()
 	if x == nil || x.owner != c.ID() || x.isClosed() {
-		return nil, errSessionGone
+		return nil, errSessionClosed
 	}
 	return x, c.CheckTLS(x.namespace)
 }
@@ -249,8 +249,8 @@ func (n *Node) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access_Op
 	if req.GetLayoutVersion() != layout.Version {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_LAYOUT_VERSION, "node uses memory layout version %d, but the client uses %d; use a client from the same release", layout.Version, req.GetLayoutVersion())
 	}
-	if len(req.GetClientName()) > maxClientName {
-		return rpcerr.Invalid("client name is %d bytes long; the limit is %d", len(req.GetClientName()), maxClientName)
+	if len(req.GetClientName()) > maxClientNameBytes {
+		return rpcerr.Invalid("client name is %d bytes long; the limit is %d", len(req.GetClientName()), maxClientNameBytes)
 	}
 	ns, err := auth.FromContext(stream.Context()).AuthorizeName(stream.Context(), n.metaClient, meta.RightRead|meta.RightWrite, req.GetNamespace())
 	if err != nil {
@@ -268,7 +268,7 @@ func (n *Node) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access_Op
 	members, version := n.memberList()
 	opened := &kvdv1.SessionOpened{
 		SessionId: []byte(s.id), ClusterId: id.Manifest.GetClusterId(), NodeId: n.id(), BootId: n.bootID,
-		NamespaceId: ns.GetId(), Immutable: ns.GetImmutable(), OneSided: ns.GetOneSided() && s.reads,
+		NamespaceId: ns.GetId(), Immutable: ns.GetImmutable(), OneSided: ns.GetOneSided() && s.canRead,
 		Shards: id.Manifest.GetShards(), HashSeed: id.Manifest.GetHashSeed(), LayoutVersion: layout.Version,
 		MaxKeyBytes: layout.MaxKeySize, MaxValueBytes: uint32(n.cfg.MaxValueBytes),
 		HostId: n.cfg.HostID, Transports: n.transportsFor(s), Members: members, MembersVersion: version,
@@ -289,7 +289,7 @@ func (n *Node) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access_Op
 func (n *Node) transportsFor(s *session) []string {
 	var names []string
 	for _, t := range n.export.targets {
-		if s.reads && mayCarry(t.Target, s.namespace) {
+		if s.canRead && mayCarry(t.Target, s.namespace) {
 			names = append(names, t.name)
 		}
 	}
@@ -316,12 +316,12 @@ func (n *Node) Connect(ctx context.Context, req *kvdv1.ConnectRequest) (*kvdv1.C
 	}
 	answer, ep, err := n.export.accept(ctx, d, s, req.GetOffer())
 	if err != nil {
-		s.giveBack()
+		s.unreserve()
 		return nil, failTransport(req.GetTransport(), err)
 	}
 	if !s.add(ep) {
 		_ = ep.Close()
-		return nil, errSessionGone
+		return nil, errSessionClosed
 	}
 	n.life.Go(func(context.Context) {
 		<-ep.Done()
@@ -337,7 +337,7 @@ func (n *Node) sessionDomain(ctx context.Context, id []byte, transport string) (
 		return nil, nil, err
 	}
 	switch {
-	case !s.reads:
+	case !s.canRead:
 		return nil, nil, auth.FromContext(ctx).Require(meta.RightRead, s.namespace.GetName())
 	case !s.namespace.GetOneSided():
 		return nil, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "one-sided reads are disabled for namespace %s; use gRPC", s.namespace.GetName())
@@ -373,8 +373,8 @@ func (n *Node) Regions(ctx context.Context, req *kvdv1.RegionsRequest) (*kvdv1.R
 	if err != nil {
 		return nil, err
 	}
-	if len(req.GetRegions()) > maxRegionsAsked {
-		return nil, rpcerr.Invalid("request names %d regions; the limit is %d", len(req.GetRegions()), maxRegionsAsked)
+	if len(req.GetRegions()) > maxRegionsPerRequest {
+		return nil, rpcerr.Invalid("request names %d regions; the limit is %d", len(req.GetRegions()), maxRegionsPerRequest)
 	}
 	return &kvdv1.RegionsResponse{Regions: d.regions(req.GetRegions())}, nil
 }
@@ -388,8 +388,8 @@ func (n *Node) Routes(ctx context.Context, req *kvdv1.RoutesRequest) (*kvdv1.Rou
 	members, version := n.memberList()
 	r := &kvdv1.RoutesResponse{Members: members, MembersVersion: version}
 	shards := req.GetShards()
-	if len(shards) > maxRoutesAsked {
-		return nil, rpcerr.Invalid("request names %d shards; the limit is %d", len(shards), maxRoutesAsked)
+	if len(shards) > maxRoutesPerRequest {
+		return nil, rpcerr.Invalid("request names %d shards; the limit is %d", len(shards), maxRoutesPerRequest)
 	}
 	if len(shards) == 0 {
 		for i := range n.identity.Load().Manifest.GetShards() {

@@ -161,7 +161,7 @@ func TestSessionLifetime(t *testing.T) {
 }
 
 // A connection cannot read another namespace's memory, even though region IDs overlap.
-func TestNamespacesAreApart(t *testing.T) {
+func TestSessionNamespaceIsolation(t *testing.T) {
 	t.Parallel()
 	c, providers := served(t)
 	ctx := testContext(t)
@@ -196,7 +196,7 @@ func TestNamespacesAreApart(t *testing.T) {
 	}
 }
 
-func TestAccessIsRefused(t *testing.T) {
+func TestSessionRejections(t *testing.T) {
 	t.Parallel()
 	c, _ := served(t)
 	ctx := testContext(t)
@@ -245,28 +245,28 @@ func TestAccessIsRefused(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, regs.GetRegions(), 1)
 	// Oversized requests are rejected.
-	_, err = s.access.Routes(ctx, &kvdv1.RoutesRequest{SessionId: s.opened.GetSessionId(), Shards: make([]uint32, maxRoutesAsked+1)})
+	_, err = s.access.Routes(ctx, &kvdv1.RoutesRequest{SessionId: s.opened.GetSessionId(), Shards: make([]uint32, maxRoutesPerRequest+1)})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
-	_, err = s.access.Regions(ctx, &kvdv1.RegionsRequest{SessionId: s.opened.GetSessionId(), Transport: "tcp", Regions: make([]uint32, maxRegionsAsked+1)})
+	_, err = s.access.Regions(ctx, &kvdv1.RegionsRequest{SessionId: s.opened.GetSessionId(), Transport: "tcp", Regions: make([]uint32, maxRegionsPerRequest+1)})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
 	_, err = cluster.RotateKeys(ctx, &kvdv1.RotateKeysRequest{Namespace: strings.Repeat("x", meta.MaxNamespaceName+1)})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
-	stream, err := s.access.OpenSession(ctx, &kvdv1.OpenSessionRequest{LayoutVersion: layout.Version, ClientName: strings.Repeat("x", maxClientName+1)})
+	stream, err := s.access.OpenSession(ctx, &kvdv1.OpenSessionRequest{LayoutVersion: layout.Version, ClientName: strings.Repeat("x", maxClientNameBytes+1)})
 	require.NoError(t, err)
 	_, err = stream.Recv()
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
 }
 
 // blockingEndpoint blocks in Close until release is closed.
-type heldEndpoint struct {
+type blockingEndpoint struct {
 	closing *sync.WaitGroup
 	let     chan struct{}
 	done    chan struct{}
 }
 
-func (e *heldEndpoint) Done() <-chan struct{} { return e.done }
+func (e *blockingEndpoint) Done() <-chan struct{} { return e.done }
 
-func (e *heldEndpoint) Close() error {
+func (e *blockingEndpoint) Close() error {
 	e.closing.Done()
 	<-e.let
 	close(e.done)
@@ -274,16 +274,16 @@ func (e *heldEndpoint) Close() error {
 }
 
 // Connections are closed in parallel, and awaitOwner waits for all of them.
-func TestEndIsAwaited(t *testing.T) {
+func TestAwaitOwner(t *testing.T) {
 	all := newSessions()
 	s, err := all.open("x", auth.Principal{Unrestricted: true, Secure: true}, &kvdv1.NamespaceInfo{})
 	require.NoError(t, err)
 	var closing sync.WaitGroup
 	let := make(chan struct{})
-	var eps []*heldEndpoint
+	var eps []*blockingEndpoint
 	for range 3 {
 		closing.Add(1)
-		ep := &heldEndpoint{closing: &closing, let: let, done: make(chan struct{})}
+		ep := &blockingEndpoint{closing: &closing, let: let, done: make(chan struct{})}
 		require.NoError(t, s.reserve())
 		require.True(t, s.add(ep))
 		eps = append(eps, ep)
@@ -310,11 +310,11 @@ func TestAccessLimits(t *testing.T) {
 	all := newSessions()
 	s, err := all.open("x", auth.Principal{Unrestricted: true, Secure: true}, &kvdv1.NamespaceInfo{})
 	require.NoError(t, err)
-	for range maxConnections {
+	for range maxSessionConnections {
 		require.NoError(t, s.reserve())
 	}
 	requireReason(t, s.reserve(), kvdv1.ErrorDetail_REASON_EXHAUSTED)
-	s.giveBack()
+	s.unreserve()
 	require.NoError(t, s.reserve())
 	for range maxSessions - 1 {
 		_, err := all.open("x", auth.Principal{Unrestricted: true, Secure: true}, s.namespace)
@@ -330,7 +330,7 @@ func TestAccessLimits(t *testing.T) {
 }
 
 // A stopping node notifies its sessions and revokes their access.
-func TestStopEndsSessions(t *testing.T) {
+func TestSessionClosedOnStop(t *testing.T) {
 	c, providers := served(t)
 	s := openSession(t, c, "")
 	var conns []rdma.Conn
@@ -403,7 +403,7 @@ func openFiles(t testing.TB) int {
 }
 
 // CreateNamespace succeeds through a node whose meta replica is lagging.
-func TestNamespaceMadeByNodeThatIsBehind(t *testing.T) {
+func TestCreateNamespaceOnLaggingNode(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 3, 1)
 	c.leadMeta(0)
@@ -416,13 +416,13 @@ func TestNamespaceMadeByNodeThatIsBehind(t *testing.T) {
 
 // The stream handler and its watchdog can both close a session. The second call must not remove the
 // session while the first is still closing connections.
-func TestEndOfTwoIsAwaited(t *testing.T) {
+func TestConcurrentClose(t *testing.T) {
 	all := newSessions()
 	s, err := all.open("x", auth.Principal{Unrestricted: true, Secure: true}, &kvdv1.NamespaceInfo{})
 	require.NoError(t, err)
 	var closing sync.WaitGroup
 	closing.Add(1)
-	ep := &heldEndpoint{closing: &closing, let: make(chan struct{}), done: make(chan struct{})}
+	ep := &blockingEndpoint{closing: &closing, let: make(chan struct{}), done: make(chan struct{})}
 	require.NoError(t, s.reserve())
 	require.True(t, s.add(ep))
 	first, second := make(chan struct{}), make(chan struct{})

@@ -21,12 +21,12 @@ type domain struct {
 
 	// initial holds the registrations that open must complete. That includes regions removed in the
 	// meantime, because remove waits for their registrations.
-	first  map[rdma.RegionID]*registration
-	made   chan struct{} // closed when open returns
-	failed error         // the result of open; valid once opened is closed
-	over   chan struct{} // closed when close has finished
-	ended  sync.Once
-	endErr error
+	initial   map[rdma.RegionID]*registration
+	opened    chan struct{} // closed when open returns
+	openErr   error         // the result of open; valid once opened is closed
+	closeDone chan struct{} // closed when close has finished
+	closeOnce sync.Once
+	closeErr  error
 
 	mu struct {
 		sync.Mutex
@@ -40,75 +40,75 @@ type domain struct {
 
 // A registration is one attempt to register a region. The domain's mutex guards its results.
 type registration struct {
-	memory *rdma.Memory
-	gone   chan struct{} // closed when the region is removed
-	done   chan struct{} // closed when the attempt has finished or was abandoned
-	region *kvdv1.Region // set on success
-	err    error         // set on failure
+	memory   *rdma.Memory
+	canceled chan struct{} // closed when the region is removed
+	done     chan struct{} // closed when the attempt has finished or was abandoned
+	region   *kvdv1.Region // set on success
+	err      error         // set on failure
 }
 
 func newDomain(e *exporter, key domainKey, t *target, chunks map[rdma.RegionID]*rdma.Memory) *domain {
-	d := &domain{export: e, key: key, target: t, made: make(chan struct{}), over: make(chan struct{})}
+	d := &domain{export: e, key: key, target: t, opened: make(chan struct{}), closeDone: make(chan struct{})}
 	d.mu.regions = map[rdma.RegionID]*registration{}
 	d.beginLocked(rdma.ControlRegion, e.control)
 	for id, m := range chunks {
 		d.beginLocked(id, m)
 	}
-	d.first = maps.Clone(d.mu.regions)
+	d.initial = maps.Clone(d.mu.regions)
 	return d
 }
 
 func (d *domain) beginLocked(id rdma.RegionID, m *rdma.Memory) *registration {
-	r := &registration{memory: m, gone: make(chan struct{}), done: make(chan struct{})}
+	r := &registration{memory: m, canceled: make(chan struct{}), done: make(chan struct{})}
 	d.mu.regions[id] = r
 	return r
 }
 
 // open creates the transport's domain and registers the initial regions. If it fails, the caller
 // must close d.
-func (d *domain) make() error {
-	defer close(d.made)
-	began := d.first
-	d.first = nil
+func (d *domain) open() error {
+	defer close(d.opened)
+	began := d.initial
+	d.initial = nil
 	domain, err := d.target.NewDomain(fmt.Sprintf("namespace-%d", d.key.namespace))
 	if err != nil {
 		for _, r := range began {
 			close(r.done)
 		}
-		d.failed = err
+		d.openErr = err
 		return err
 	}
 	d.Domain = domain
 	// Every read needs the control table, so register it synchronously.
 	if err := d.register(rdma.ControlRegion, began[rdma.ControlRegion]); err != nil {
-		d.failed = err
+		d.openErr = err
 	}
 	delete(began, rdma.ControlRegion)
 	for id, r := range began {
 		switch {
-		case d.failed != nil:
+		case d.openErr != nil:
 			close(r.done)
 		case d.target.pins != nil:
-			d.later(id, r)
+			d.registerAsync(id, r)
 		default:
-			d.failed = d.register(id, r)
+			d.openErr = d.register(id, r)
 		}
 	}
-	return d.failed
+	return d.openErr
 }
 
 // add registers a region, in the background if the target pins memory.
 func (d *domain) add(id rdma.RegionID, m *rdma.Memory) error {
-	<-d.made
+	<-d.opened
 	d.mu.Lock()
-	if d.failed != nil || d.mu.closed || d.mu.regions[id] != nil {
+	if d.openErr != nil || d.mu.closed || d.mu.regions[id] != nil {
 		d.mu.Unlock()
 		return nil
 	}
 	r := d.beginLocked(id, m)
 	d.mu.Unlock()
 	if d.target.pins != nil {
-		d.later(id, r)
+		d.registerAsync(id, r)
 		return nil
 	}
 	return d.register(id, r)
@@ -119,7 +119,7 @@ func (d *domain) remove(id rdma.RegionID) error {
 	d.mu.Lock()
 	if d.mu.closed {
 		d.mu.Unlock()
-		<-d.over
+		<-d.closeDone
 		return nil
 	}
 	r := d.mu.regions[id]
@@ -128,7 +128,7 @@ func (d *domain) remove(id rdma.RegionID) error {
 		d.mu.Unlock()
 		return nil
 	}
-	close(r.gone)
+	close(r.canceled)
 	d.mu.Unlock()
 	<-r.done
 	d.mu.Lock()
@@ -144,7 +144,7 @@ func (d *domain) remove(id rdma.RegionID) error {
 func (d *domain) register(id rdma.RegionID, r *registration) error {
 	defer close(r.done)
 	select {
-	case <-r.gone:
+	case <-r.canceled:
 		return nil
 	default:
 	}
@@ -161,16 +161,16 @@ func (d *domain) register(id rdma.RegionID, r *registration) error {
 	return nil
 }
 
-func (d *domain) later(id rdma.RegionID, r *registration) {
-	d.export.spawn(func() { d.inTurn(id, r) }, func() { close(r.done) })
+func (d *domain) registerAsync(id rdma.RegionID, r *registration) {
+	d.export.spawn(func() { d.registerThrottled(id, r) }, func() { close(r.done) })
 }
 
 // registerThrottled waits for a free slot and then calls register. It returns false if the wait was
 // interrupted or the registration failed.
-func (d *domain) inTurn(id rdma.RegionID, r *registration) bool {
+func (d *domain) registerThrottled(id rdma.RegionID, r *registration) bool {
 	select {
 	case d.target.slots <- struct{}{}:
-	case <-r.gone:
+	case <-r.canceled:
 		close(r.done)
 		return false
 	case <-d.export.closing:
@@ -180,7 +180,7 @@ func (d *domain) inTurn(id rdma.RegionID, r *registration) bool {
 	err := d.register(id, r)
 	<-d.target.slots
 	if err != nil {
-		d.complain(id, err)
+		d.warnOnce(id, err)
 	}
 	return err == nil
 }
@@ -204,7 +204,7 @@ func (e *exporter) spawn(f, otherwise func()) {
 }
 
 // warnOnce logs the first of a series of failed registrations.
-func (d *domain) complain(id rdma.RegionID, err error) {
+func (d *domain) warnOnce(id rdma.RegionID, err error) {
 	d.mu.Lock()
 	said := d.mu.complained || d.mu.closed
 	d.mu.complained = true
@@ -220,7 +220,7 @@ func (d *domain) retry() {
 	d.mu.Lock()
 	busy := d.mu.retrying || d.mu.closed
 	if !busy {
-		d.mu.retrying = len(d.refusedLocked()) > 0
+		d.mu.retrying = len(d.failedLocked()) > 0
 		busy = !d.mu.retrying
 	}
 	d.mu.Unlock()
@@ -236,7 +236,7 @@ func (d *domain) retry() {
 		defer over()
 		for {
 			d.mu.Lock()
-			refused := d.refusedLocked()
+			refused := d.failedLocked()
 			if len(refused) == 0 || d.mu.closed {
 				d.mu.Unlock()
 				return
@@ -244,14 +244,14 @@ func (d *domain) retry() {
 			id := refused[0]
 			r := d.beginLocked(id, d.mu.regions[id].memory)
 			d.mu.Unlock()
-			if !d.inTurn(id, r) {
+			if !d.registerThrottled(id, r) {
 				return
 			}
 		}
 	}, over)
 }
 
-func (d *domain) refusedLocked() []rdma.RegionID {
+func (d *domain) failedLocked() []rdma.RegionID {
 	var all []rdma.RegionID
 	for id, r := range d.mu.regions {
 		if r.err != nil {
@@ -294,7 +294,7 @@ func (d *domain) regions(ids []uint32) []*kvdv1.Region {
 }
 
 // regionCounts counts regions by registration state.
-type regionCounts struct{ registered, pending, refused int }
+type regionCounts struct{ registered, pending, failed int }
 
 func (d *domain) count(to *regionCounts) {
 	d.mu.Lock()
@@ -304,7 +304,7 @@ func (d *domain) count(to *regionCounts) {
 		case r.region != nil:
 			to.registered++
 		case r.err != nil:
-			to.refused++
+			to.failed++
 		default:
 			to.pending++
 		}
@@ -320,27 +320,27 @@ func (d *domain) isClosed() bool {
 // close closes the domain's connections and deregisters its regions. The domain must be retired.
 // Concurrent callers all block until it is closed.
 func (d *domain) close() error {
-	d.ended.Do(func() {
+	d.closeOnce.Do(func() {
 		d.mu.Lock()
 		d.mu.closed = true
 		regions := d.mu.regions
 		d.mu.regions = nil
 		for _, r := range regions {
-			close(r.gone)
+			close(r.canceled)
 		}
 		d.mu.Unlock()
 		if d.Domain != nil {
 			for _, r := range regions {
 				<-r.done
 			}
-			d.endErr = d.Domain.Close()
+			d.closeErr = d.Domain.Close()
 		}
-		close(d.over)
+		close(d.closeDone)
 		d.export.forget(d)
 	})
-	<-d.over
-	if errors.Is(d.endErr, rdma.ErrClosed) {
+	<-d.closeDone
+	if errors.Is(d.closeErr, rdma.ErrClosed) {
 		return nil
 	}
-	return d.endErr
+	return d.closeErr
 }

@@ -18,13 +18,13 @@ import (
 // Exporter exposes the arena to one-sided reads. It keeps a protection domain for each namespace
 // and transport, containing the control table as region 0 and the namespace's own regions.
 type exporter struct {
-	node    *Node
-	targets []*target    // in order of preference; immutable after Open
-	control *rdma.Memory // the arena's control table
-	closing chan struct{}
-	work    sync.WaitGroup // background registrations
-	noHuge  sync.Once
-	mu      struct {
+	node            *Node
+	targets         []*target    // in order of preference; immutable after Open
+	control         *rdma.Memory // the arena's control table
+	closing         chan struct{}
+	work            sync.WaitGroup // background registrations
+	hugePageWarning sync.Once
+	mu              struct {
 		sync.Mutex
 		domains map[domainKey]*domain
 		// retired holds domains that are closing and may still have memory registered.
@@ -47,11 +47,11 @@ type target struct {
 
 // maxRegistrations limits concurrent registrations per target. Pinning pages is CPU-bound, so a
 // higher limit would only slow down the rest of the node.
-const registrationsAtOnce = 4
+const maxRegistrations = 4
 
 func newTarget(name string, t rdma.Target) *target {
 	pins, _ := t.(rdma.Pinning)
-	return &target{name: name, Target: t, pins: pins, slots: make(chan struct{}, registrationsAtOnce)}
+	return &target{name: name, Target: t, pins: pins, slots: make(chan struct{}, maxRegistrations)}
 }
 
 type domainKey struct {
@@ -89,12 +89,12 @@ func (e *exporter) open() error {
 		}
 		e.targets = append(e.targets, newTarget(p.Name(), t))
 	}
-	return e.preflight(without)
+	return e.checkRDMA(without)
 }
 
 // checkRDMA checks that the arena can be pinned and, if RDMA is required, that an RDMA transport is
 // open. unsupported holds the errors of the skipped transports.
-func (e *exporter) preflight(without []error) error {
+func (e *exporter) checkRDMA(without []error) error {
 	cfg, able := &e.node.cfg, false
 	for _, t := range e.targets {
 		if t.pins == nil {
@@ -132,7 +132,7 @@ func (e *exporter) names() []string {
 // transports that pin memory. If it fails, the caller must call RemoveRegion.
 func (e *exporter) onChunk(namespace uint32, id rdma.RegionID, m *rdma.Memory) error {
 	if err := m.HugeErr(); err != nil {
-		e.noHuge.Do(func() {
+		e.hugePageWarning.Do(func() {
 			e.node.log.Warn("huge pages are unavailable, which slows down RDMA; reserve them with vm.nr_hugepages", "reason", err)
 		})
 	}
@@ -187,8 +187,8 @@ func (e *exporter) domain(namespace uint32, transport string) (*domain, error) {
 	e.mu.Lock()
 	if d := e.mu.domains[key]; d != nil {
 		e.mu.Unlock()
-		<-d.made
-		return d, d.failed
+		<-d.opened
+		return d, d.openErr
 	}
 	i := slices.IndexFunc(e.targets, func(t *target) bool { return t.name == transport })
 	switch {
@@ -203,7 +203,7 @@ func (e *exporter) domain(namespace uint32, transport string) (*domain, error) {
 	e.mu.domains[key] = d
 	e.mu.Unlock()
 
-	if err := d.make(); err != nil {
+	if err := d.open(); err != nil {
 		e.retire(d)
 		return d, errors.Join(err, d.close())
 	}
@@ -235,7 +235,7 @@ func (e *exporter) rotateKeys(namespace uint32) error {
 	e.mu.Unlock()
 	var errs []error
 	for _, d := range domains {
-		<-d.made
+		<-d.opened
 		e.retire(d)
 		if err := d.close(); err != nil {
 			errs = append(errs, fmt.Errorf("close the %s domain of namespace %d: %w", namespace, d.target.name, err))
@@ -257,7 +257,7 @@ func (e *exporter) retry() {
 // accept answers a connection offer. If a concurrent key rotation closed d, it uses d's
 // replacement.
 func (e *exporter) accept(ctx context.Context, d *domain, s *session, offer []byte) ([]byte, rdma.Endpoint, error) {
-	peer := rdma.Peer{Name: s.client, Session: s.short()}
+	peer := rdma.Peer{Name: s.client, Session: s.logID()}
 	answer, ep, err := d.Accept(ctx, peer, offer)
 	if err == nil || !d.isClosed() {
 		return answer, ep, err

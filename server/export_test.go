@@ -197,7 +197,7 @@ func TestSlowRegistration(t *testing.T) {
 }
 
 // Removing a region from a domain that has not been opened yet must not deadlock.
-func TestChunkGoesBeforeItsTurn(t *testing.T) {
+func TestRemoveRegionBeforeOpen(t *testing.T) {
 	e, f, memory := newFakeExporter(t)
 	d := newDomain(e, domainKey{1, "fake"}, e.targets[0], map[rdma.RegionID]*rdma.Memory{1: memory(4096), 2: memory(4096)})
 	removed := make(chan error, 1)
@@ -207,7 +207,7 @@ func TestChunkGoesBeforeItsTurn(t *testing.T) {
 		defer d.mu.Unlock()
 		return d.mu.regions[1] == nil
 	})
-	require.NoError(t, d.make())
+	require.NoError(t, d.open())
 	select {
 	case err := <-removed:
 		require.NoError(t, err)
@@ -230,7 +230,7 @@ func (t *pinningTarget) TryPin(bytes uint64) error {
 }
 
 // AddRegion does not wait for targets that pin memory, and their failed registrations are retried.
-func TestPinningTargetFollows(t *testing.T) {
+func TestBackgroundRegistration(t *testing.T) {
 	e, f, memory := newFakeExporter(t)
 	nic := &pinningTarget{fakeTarget: &fakeTarget{domains: map[string]*fakeDomain{}, hold: map[string]chan struct{}{}, refuse: map[rdma.RegionID]error{}}}
 	e.targets = append(e.targets, newTarget("nic", nic))
@@ -246,20 +246,20 @@ func TestPinningTargetFollows(t *testing.T) {
 	nic.hold["namespace-1"] = hold
 	nic.refuse[5] = rdma.ErrExhausted
 	nic.mu.Unlock()
-	for id := range rdma.RegionID(2*registrationsAtOnce) + 2 {
+	for id := range rdma.RegionID(2*maxRegistrations) + 2 {
 		require.NoError(t, e.onChunk(1, id+2, memory(4096)))
 	}
-	require.Len(t, f.registered("namespace-1"), 2*registrationsAtOnce+4, "the non-pinning transport must have every region")
+	require.Len(t, f.registered("namespace-1"), 2*maxRegistrations+4, "the non-pinning transport must have every region")
 	require.Len(t, slow.regions(nil), 2)
-	require.Equal(t, regionCounts{registered: 2, pending: 2*registrationsAtOnce + 2}, e.regionCounts()["nic"])
-	eventually(t, "all registration slots to be in use", func() bool { return len(e.targets[1].slots) == registrationsAtOnce })
+	require.Equal(t, regionCounts{registered: 2, pending: 2*maxRegistrations + 2}, e.regionCounts()["nic"])
+	eventually(t, "all registration slots to be in use", func() bool { return len(e.targets[1].slots) == maxRegistrations })
 	// Removal waits for a running registration and cancels a queued one.
 	var gone sync.WaitGroup
 	gone.Go(func() { e.onChunkGone(1, 2) })
 	gone.Go(func() { e.onChunkGone(1, 3) })
 	close(hold)
 	gone.Wait()
-	want := regionCounts{registered: 2*registrationsAtOnce + 1, refused: 1}
+	want := regionCounts{registered: 2*maxRegistrations + 1, failed: 1}
 	eventually(t, "all registrations to finish", func() bool { return e.regionCounts()["nic"] == want })
 	require.NotContains(t, nic.registered("namespace-1"), rdma.RegionID(2))
 	require.NotContains(t, nic.registered("namespace-1"), rdma.RegionID(3))
@@ -283,7 +283,7 @@ func TestPinningTargetFollows(t *testing.T) {
 }
 
 // Close abandons queued registrations.
-func TestPinningTargetStops(t *testing.T) {
+func TestCloseWithQueuedRegistrations(t *testing.T) {
 	e, _, memory := newFakeExporter(t)
 	nic := &pinningTarget{fakeTarget: &fakeTarget{domains: map[string]*fakeDomain{}, hold: map[string]chan struct{}{}, refuse: map[rdma.RegionID]error{}}}
 	e.targets = []*target{newTarget("nic", nic)}
@@ -293,14 +293,14 @@ func TestPinningTargetStops(t *testing.T) {
 	nic.mu.Lock()
 	nic.hold["namespace-1"] = hold
 	nic.mu.Unlock()
-	for id := range rdma.RegionID(3 * registrationsAtOnce) {
+	for id := range rdma.RegionID(3 * maxRegistrations) {
 		require.NoError(t, e.onChunk(1, id+1, memory(4096)))
 	}
-	eventually(t, "all registration slots to be in use", func() bool { return len(e.targets[0].slots) == registrationsAtOnce })
+	eventually(t, "all registration slots to be in use", func() bool { return len(e.targets[0].slots) == maxRegistrations })
 	stopped := make(chan error)
 	go func() { stopped <- e.close() }()
 	eventually(t, "a queued registration to be abandoned", func() bool {
-		for id := range rdma.RegionID(3 * registrationsAtOnce) {
+		for id := range rdma.RegionID(3 * maxRegistrations) {
 			d.mu.Lock()
 			r := d.mu.regions[id+1]
 			d.mu.Unlock()
@@ -315,7 +315,7 @@ func TestPinningTargetStops(t *testing.T) {
 	close(hold)
 	require.NoError(t, <-stopped)
 	require.True(t, nic.closed)
-	require.LessOrEqual(t, len(nic.registered("namespace-1")), 1+registrationsAtOnce)
+	require.LessOrEqual(t, len(nic.registered("namespace-1")), 1+maxRegistrations)
 	require.NoError(t, e.onChunk(1, 100, memory(4096)), "adding a region after close must be harmless")
 	_, err = e.domain(2, "nic")
 	require.ErrorIs(t, err, rdma.ErrClosed)
@@ -379,7 +379,7 @@ type changingDomain struct {
 func (d changingDomain) Attr(id rdma.RegionID) ([]byte, error) { return d.attr(id) }
 
 // Dynamic region attributes are fetched on every request, and unreadable regions are omitted.
-func TestAttrsOfTheMoment(t *testing.T) {
+func TestDynamicAttrs(t *testing.T) {
 	e, f, _ := newFakeExporter(t)
 	d, err := e.domain(1, "fake")
 	require.NoError(t, err)
@@ -405,7 +405,7 @@ func (p fakeProvider) Name() string                                     { return
 func (p fakeProvider) NewTarget(rdma.TargetConfig) (rdma.Target, error) { return p.target, p.err }
 
 // Open skips unsupported transports, but fails if one is misconfigured or required RDMA is missing.
-func TestPreflight(t *testing.T) {
+func TestExporterOpen(t *testing.T) {
 	plain := fakeProvider{name: "plain", target: &fakeTarget{}}
 	missing := fakeProvider{name: "nic", err: fmt.Errorf("%w: no device", rdma.ErrUnsupported)}
 	wrong := fakeProvider{name: "nic", err: errors.New("address in use")}

@@ -200,7 +200,7 @@ func (c *nodeCollector) Collect(ch chan<- prometheus.Metric) {
 	for name, r := range n.export.regionCounts() {
 		gauge(c.regions, float64(r.registered), name, "registered")
 		gauge(c.regions, float64(r.pending), name, "pending")
-		gauge(c.regions, float64(r.refused), name, "refused")
+		gauge(c.regions, float64(r.failed), name, "refused")
 	}
 	c.collectRails(gauge, count)
 	gauge(c.readOnly, flag(n.disk.ReadOnlyReason() != ""))

@@ -96,7 +96,7 @@ func TestSessionsOfOneToken(t *testing.T) {
 	all, hog := newSessions(), testToken("hog", &kvdv1.Grant{Namespace: meta.AnyNamespace, Read: true})
 	ns := &kvdv1.NamespaceInfo{Name: "default"}
 	var some []*session
-	for range maxSessionsOwned {
+	for range maxSessionsPerToken {
 		s, err := all.open("x", hog, ns)
 		require.NoError(t, err)
 		some = append(some, s)

@@ -39,7 +39,7 @@ func withNIC(t testing.TB) (*testCluster, *simnic.Fabric, []rdma.Provider) {
 
 // A NIC checks no permissions, so the node must close the connection when the session ends, when
 // keys are rotated and when it stops.
-func TestReadsEndWithTheSession(t *testing.T) {
+func TestSessionRevokesNICReads(t *testing.T) {
 	t.Parallel()
 	c, _, providers := withNIC(t)
 	w, err := c.put("key", "value", nil)
@@ -96,7 +96,7 @@ func TestReadsEndWithTheSession(t *testing.T) {
 }
 
 // Reads never return stale versions while all nodes rotate their keys continuously.
-func TestRotationUnderLoad(t *testing.T) {
+func TestSessionKeyRotationUnderLoad(t *testing.T) {
 	t.Parallel()
 	f, err := simnic.New(simnic.Config{Delay: simnic.Range{Min: 5 * time.Microsecond, Max: 50 * time.Microsecond}})
 	require.NoError(t, err)
@@ -203,7 +203,7 @@ func oneSided(c *client.Client) (n uint64) {
 }
 
 // Opening and closing many sessions on every transport leaks no resources.
-func TestReconnectsLeaveNothing(t *testing.T) {
+func TestSessionLeaks(t *testing.T) {
 	c, _, providers := withNIC(t)
 	_, err := c.put("key", "value", nil)
 	require.NoError(t, err)
@@ -287,7 +287,7 @@ func footprintOf(t testing.TB, n *Node) footprint {
 	for _, c := range n.export.regionCounts() {
 		f.registered.registered += c.registered
 		f.registered.pending += c.pending
-		f.registered.refused += c.refused
+		f.registered.failed += c.failed
 	}
 	maps, err := os.ReadFile("/proc/self/maps")
 	require.NoError(t, err)

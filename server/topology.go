@@ -23,7 +23,7 @@ type topology struct {
 		sync.Mutex
 		seq     uint64 // sequence number of the latest change
 		changed chan struct{}
-		routes  map[uint32]routeMark
+		routes  map[uint32]routeState
 		gone    map[uint32]uint64 // sequence number of each local replica's removal, by shard
 		members []*kvdv1.Member
 		said    uint64 // sequence number of the latest membership change
@@ -31,7 +31,7 @@ type topology struct {
 }
 
 // routeState holds the properties of a replica whose changes are pushed to clients.
-type routeMark struct {
+type routeState struct {
 	seq      uint64
 	leader   uint64 // last known leader
 	served   uint64
@@ -43,17 +43,17 @@ const (
 	// settleInterval is the polling interval after a notification. One poll is not enough, because
 	// Raft calls its hooks just before a change becomes visible. The interval also limits the rate
 	// of events.
-	lookAgain = 20 * time.Millisecond
+	settleInterval = 20 * time.Millisecond
 	// settlePolls is the number of polls after the last change.
-	lookFor = 5
+	settlePolls = 5
 	// idleInterval is the polling interval for changes that come without a notification, such as an
 	// address learned through gossip.
-	lookAnyway = time.Second
+	idleInterval = time.Second
 )
 
 func newTopology() *topology {
 	t := &topology{wake: make(chan struct{}, 1)}
-	t.mu.changed, t.mu.routes, t.mu.gone = make(chan struct{}), map[uint32]routeMark{}, map[uint32]uint64{}
+	t.mu.changed, t.mu.routes, t.mu.gone = make(chan struct{}), map[uint32]routeState{}, map[uint32]uint64{}
 	return t
 }
 
@@ -68,7 +68,7 @@ func (t *topology) stir() {
 // Run detects changes until ctx is done.
 func (n *Node) watchTopology(ctx context.Context) {
 	t := n.topology
-	tick := time.NewTicker(lookAnyway)
+	tick := time.NewTicker(idleInterval)
 	defer tick.Stop()
 	for {
 		select {
@@ -77,11 +77,11 @@ func (n *Node) watchTopology(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		for quiet := 0; quiet < lookFor && ctx.Err() == nil; quiet++ {
+		for quiet := 0; quiet < settlePolls && ctx.Err() == nil; quiet++ {
 			if n.lookAtTopology() {
 				quiet = 0
 			}
-			pause(ctx, lookAgain)
+			pause(ctx, settleInterval)
 		}
 	}
 }
@@ -89,10 +89,10 @@ func (n *Node) watchTopology(ctx context.Context) {
 // poll records the changes since the previous poll and wakes the sessions if there are any.
 func (n *Node) lookAtTopology() (changed bool) {
 	members, version := n.memberList()
-	now := map[uint32]routeMark{}
+	now := map[uint32]routeState{}
 	for _, sh := range n.localShards() {
 		st := sh.Raft.Status()
-		now[sh.Number] = routeMark{leader: uint64(st.Leader), served: sh.ServedTerm(), configID: st.ConfigID, slot: sh.Record.Slot()}
+		now[sh.Number] = routeState{leader: uint64(st.Leader), served: sh.ServedTerm(), configID: st.ConfigID, slot: sh.Record.Slot()}
 	}
 	t := n.topology
 	t.mu.Lock()
@@ -199,7 +199,7 @@ func (n *Node) serveSession(s *session, wanted bool, told uint64, stream kvdv1.A
 		case <-ended: // the client left, or its token is no longer valid
 			return ""
 		case <-s.evicted:
-			return s.why
+			return s.evictReason
 		case <-n.life.Stopping():
 			return "the node is shutting down"
 		case <-more:

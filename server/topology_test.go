@@ -28,7 +28,7 @@ func openTopology(t testing.TB, c *testCluster, node int) *clientSession {
 }
 
 // awaitTopology returns the first topology event that satisfies f.
-func (s *clientSession) untilTold(f func(*kvdv1.Topology) bool) *kvdv1.Topology {
+func (s *clientSession) awaitTopology(f func(*kvdv1.Topology) bool) *kvdv1.Topology {
 	for {
 		e, err := s.stream.Recv()
 		require.NoError(s.t, err)
@@ -39,7 +39,7 @@ func (s *clientSession) untilTold(f func(*kvdv1.Topology) bool) *kvdv1.Topology 
 }
 
 // Every node announces a new leader, and only the leader's control record has a served term.
-func TestTopologyTellsOfLeaders(t *testing.T) {
+func TestSessionLeaderEvents(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 3, 2)
 	was := c.leaderOf(1)
@@ -51,7 +51,7 @@ func TestTopologyTellsOfLeaders(t *testing.T) {
 	_, err := kvdv1.NewClusterClient(c.conns[was]).TransferLeader(testContext(t), &kvdv1.TransferLeaderRequest{Shard: 1, ToNode: uint64(to + 1)})
 	require.NoError(t, err)
 	for i, s := range all {
-		s.untilTold(func(e *kvdv1.Topology) bool {
+		s.awaitTopology(func(e *kvdv1.Topology) bool {
 			for _, r := range e.GetRoutes() {
 				if r.GetShard() != 1 || r.GetLeaderNode() != uint64(to+1) {
 					continue
@@ -72,7 +72,7 @@ func TestTopologyTellsOfLeaders(t *testing.T) {
 }
 
 // Sessions receive new members, with increasing versions, and the resulting replica moves.
-func TestTopologyTellsOfMembers(t *testing.T) {
+func TestSessionMemberEvents(t *testing.T) {
 	t.Parallel()
 	c := startAlone(t, 2)
 	s := openTopology(t, c, 0)
@@ -80,7 +80,7 @@ func TestTopologyTellsOfMembers(t *testing.T) {
 	for want := 2; want <= 3; want++ {
 		by := c.grow(c.nodes[0].Address())
 		require.NoError(t, c.start(by))
-		e := s.untilTold(func(e *kvdv1.Topology) bool {
+		e := s.awaitTopology(func(e *kvdv1.Topology) bool {
 			if e.GetMembersVersion() != 0 {
 				require.Greater(t, e.GetMembersVersion(), version)
 				version = e.GetMembersVersion()
@@ -90,7 +90,7 @@ func TestTopologyTellsOfMembers(t *testing.T) {
 		require.Equal(t, c.nodes[by].Address(), e.GetMembers()[want-1].GetAddress())
 	}
 	moved := map[uint32]bool{}
-	s.untilTold(func(e *kvdv1.Topology) bool {
+	s.awaitTopology(func(e *kvdv1.Topology) bool {
 		for _, r := range e.GetRoutes() {
 			moved[r.GetShard()] = len(r.GetVoters()) == 3 && len(r.GetVotersOutgoing()) == 0
 		}
@@ -108,7 +108,7 @@ func TestTopologyUnasked(t *testing.T) {
 	c.leaderOf(1)
 	s, asked := openSession(t, c, ""), openTopology(t, c, 0)
 	c.nodes[0].topology.change(1)
-	asked.untilTold(func(e *kvdv1.Topology) bool { return e.GetRoutes()[0].GetShard() == 1 })
+	asked.awaitTopology(func(e *kvdv1.Topology) bool { return e.GetRoutes()[0].GetShard() == 1 })
 	c.stopNode(0)
 	e, err := s.stream.Recv()
 	require.NoError(t, err)
