@@ -103,15 +103,15 @@ func TestTokenInvalidation(t *testing.T) {
 			}
 			for i, n := range g.nodes {
 				eventually(t, "only the other token's connections to remain", func() bool {
-					for _, st := range n.export.stats() {
+					for _, st := range n.export.Stats() {
 						if st.Connections != 1 {
 							return false
 						}
 					}
-					return n.sessions.count() == 1
+					return n.sessions.Count() == 1
 				})
 				others[i].close()
-				eventually(t, "all sessions to close", func() bool { return n.sessions.count() == 0 })
+				eventually(t, "all sessions to close", func() bool { return n.sessions.Count() == 0 })
 			}
 			eventually(t, "the token to be removed", func() bool {
 				r, err := g.cluster(1).ListTokens(as(testContext(t), g.root), &kvdv1.ListTokensRequest{})
@@ -137,7 +137,7 @@ func TestRevokeWaits(t *testing.T) {
 		s := openSessionAs(t, g.testCluster, "", token)
 		conn := s.connect(tcp.Provider{})
 		g.revoke(token)
-		require.Zero(t, g.nodes[0].sessions.count())
+		require.Zero(t, g.nodes[0].sessions.Count())
 		_, err := read(conn, 0, 0, layout.RecordSize)
 		require.Error(t, err)
 	}

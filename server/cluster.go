@@ -25,7 +25,7 @@ func (n *Node) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.Statu
 		r.ClusterId = id.Manifest.GetClusterId()
 	}
 	if n.life.Ready() {
-		r.Members, _ = n.memberList()
+		r.Members, _ = n.topology.Members()
 	}
 	if !auth.FromContext(ctx).IsOperator() {
 		return r, nil
@@ -37,7 +37,7 @@ func (n *Node) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.Statu
 	if !n.life.Ready() {
 		return r, nil
 	}
-	r.Transports, r.ReadOnlyReason = n.export.names(), n.disk.ReadOnlyReason()
+	r.Transports, r.ReadOnlyReason = n.export.Transports(), n.disk.ReadOnlyReason()
 	r.ReadOnly = r.GetReadOnlyReason() != ""
 	r.ShardCount = id.Manifest.GetShards()
 	r.Replication = uint32(n.replication(id.Manifest, n.registry.Eligible()))

@@ -73,7 +73,7 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 	n.members.SetAddress(n.cfg.ListenAddr)
 	n.members.Assume(&datadir.Identity{Manifest: cfg.Manifest, NodeID: cfg.NodeID, Active: true, Opened: cfg.Reopened})
 	c := &Core{n: n}
-	for _, step := range []func() error{n.openAuth, n.export.open, n.openStorage, n.openGroups} {
+	for _, step := range []func() error{n.openAuth, n.openTransports, n.openStorage, n.openGroups} {
 		if err := step(); err != nil {
 			_ = n.release() // the step's error says it
 			return nil, err
@@ -88,7 +88,7 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 // who calls, and so may do everything.
 func (c *Core) Register(r grpc.ServiceRegistrar) {
 	c.n.api.RegisterAs(r, auth.Principal{Peer: true, Secure: true}, func(r grpc.ServiceRegistrar) {
-		kvdv1.RegisterAccessServer(r, c.n)
+		kvdv1.RegisterAccessServer(r, c.n.sessions)
 		kvdv1.RegisterClusterServer(r, c.n)
 		kvdv1.RegisterPeerServer(r, c.n)
 	})

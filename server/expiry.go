@@ -10,9 +10,6 @@ const (
 
 	flushLogBytes = 256 << 20 // bytes of log on disk
 	flushPause    = 30 * time.Second
-
-	// retryRefused is the pause before memory that a device refused is offered again.
-	retryRefused = 30 * time.Second
 )
 
 // upkeep is what a node does about once a second: it gives quarantined memory free and
@@ -40,10 +37,6 @@ func (n *Node) upkeep(ctx context.Context) {
 		n.sender.sweepOutgoing()
 		n.sweepStaged()
 		n.sweepIncoming()
-		if now := n.cfg.Clock.Now(); now.Sub(n.retried) >= retryRefused {
-			n.retried = now
-			n.export.retry()
-		}
 	}
 }
 

@@ -269,7 +269,7 @@ func TestReplicaLeavesAndComesBack(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, log.Truncated, log.Last)
 	require.GreaterOrEqual(t, log.Hard.GetTerm(), term, "it forgot its term")
-	route := c.nodes[by].route(1, 1)
+	route := c.nodes[by].topology.Route(1, 1)
 	require.Nil(t, route.GetLocal())
 	require.Equal(t, []uint64{1}, route.GetVoters(), "who was left knows where to ask")
 	to(2)

@@ -27,13 +27,13 @@ import (
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/peer"
 	"github.com/kvd-io/kvd/server/internal/replica"
+	"github.com/kvd-io/kvd/server/internal/session"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
 // Node is one running kvd node.
 type Node struct {
-	kvdv1.UnimplementedAccessServer
 	kvdv1.UnimplementedClusterServer
 	kvdv1.UnimplementedPeerServer
 
@@ -54,7 +54,7 @@ type Node struct {
 	transport  raft.Transport // peers, but in a Core
 	core       *CoreConfig    // nil: this is a whole node
 	boots      identityShim
-	export     *exporter
+	export     *session.Exporter
 	namespaces *meta.Namespaces
 	registry   *meta.Registry
 	shardMap   *meta.ShardMap
@@ -66,17 +66,16 @@ type Node struct {
 	shards     atomic.Pointer[map[uint32]*replica.Replica] // replaced, never changed
 	replicas   replicas
 	heard      atomic.Pointer[keeper] // what keep heard, while it keeps; never changed
-	sessions   *sessions
+	sessions   *session.Manager
 	creds      auth.Credentials
 	tokens     *meta.Tokens
 	disk       *datadir.DiskMonitor
 	leaders    *leaderNews
-	topology   *topology
+	topology   *session.Topology
 	metrics    *metrics
 	pace       *pace     // of snapshots that are sent
 	intake     *pace     // of snapshots that are received
 	flushed    time.Time // upkeep's: the last flush for the log's sake
-	retried    time.Time // upkeep's: when refused memory was offered again
 
 	listener net.Listener
 	api      *grpcapi.Server
@@ -111,13 +110,13 @@ func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientC
 		cfg: cfg, log: cfg.Logger, bootID: bootID, started: cfg.Clock.Now(),
 		life: lifecycle.New(cfg.Logger), metaClient: &meta.Client{}, limiter: admission.NewLimiter(admission.DefaultLimits),
 		stewardWake: make(chan struct{}, 1), moving: make(chan struct{}, 1), moverWake: make(chan struct{}, 1),
-		sessions: newSessions(), metrics: newMetrics(), leaders: newLeaderNews(), topology: newTopology(),
+		metrics: newMetrics(), leaders: newLeaderNews(),
 		disk: datadir.NewDiskMonitor(cfg.FS, cfg.DataDir, cfg.MinFreeDisk),
 	}
 	throttled := func(d time.Duration) { n.metrics.snapshotThrottled.Add(d.Seconds()) }
 	n.pace, n.intake = newPace(cfg.SnapshotRate, throttled), newPace(cfg.SnapshotRate, throttled)
 	n.initMembership(dialNode)
-	n.export = newExporter(n)
+	n.initSessions()
 	n.shards.Store(&map[uint32]*replica.Replica{})
 	n.sender = newSnapshotSender(n)
 	n.transport = raftTransport{n.peers, n.sender}
@@ -131,7 +130,7 @@ func (n *Node) initMembership(dialNode func(raft.NodeID) (grpc.ClientConnInterfa
 		Peers: cfg.Peers, Bootstrap: cfg.Bootstrap, Join: cfg.Join, Shards: cfg.Shards, Replication: cfg.Replication,
 		Zone: cfg.Zone, Rack: cfg.Rack, Host: cfg.Host, NoZone: cfg.NoZone, NoRack: cfg.NoRack,
 		BootstrapTimeout: cfg.BootstrapTimeout, DuplicateTimeout: cfg.TwinPatience,
-		OnConflict: func() { n.sessions.evictAll("another process has this node's identity") },
+		OnConflict: func() { n.sessions.EvictAll("another process has this node's identity") },
 		Transport: peer.Config{
 			OnUnreachable: func(id raft.NodeID) { n.host.ReportUnreachable(id) },
 			Credentials:   func() []grpc.DialOption { return n.creds.DialOptions() },
@@ -143,7 +142,6 @@ func (n *Node) initMembership(dialNode func(raft.NodeID) (grpc.ClientConnInterfa
 	n.gossip = membership.NewGossip(n.members, cfg.Gossip)
 	n.registrar = membership.NewRegistrar(n.members, n.gossip, n.metaClient)
 	n.identity, n.boots = identityShim{n.members}, identityShim{n.members}
-	n.members.Subscribe(n.topology.stir)
 }
 
 // start reads as the story of a node's start. Each step needs those before it.
@@ -179,13 +177,8 @@ func (n *Node) start(ctx context.Context) (err error) {
 	}
 	if id == nil && len(n.cfg.Join) > 0 {
 		// The transports need the node's id; what can not be is found before it has one.
-		err := n.export.open()
-		for _, t := range n.export.targets {
-			err = errors.Join(err, t.Close())
-		}
-		n.export.targets = nil
-		if err != nil {
-			return err
+		if err := n.export.Preflight(); err != nil {
+			return fmt.Errorf("%w: %w", ErrConfig, err)
 		}
 		if err := n.members.Join(ctx, n.gossip); err != nil {
 			return err
@@ -193,7 +186,7 @@ func (n *Node) start(ctx context.Context) (err error) {
 	}
 	// Before the node takes part in anything: a transport that can not be opened as it is
 	// configured is found while nothing has happened yet.
-	if err := n.export.open(); err != nil {
+	if err := n.openTransports(); err != nil {
 		return err
 	}
 	// Peers may say hello, adopt and activate from here on; everyone else is told that
@@ -201,7 +194,7 @@ func (n *Node) start(ctx context.Context) (err error) {
 	if err := n.members.Establish(ctx); err != nil {
 		return err
 	}
-	if err := n.gossip.Start(ctx, n.export.names(), n.metrics.registry); err != nil {
+	if err := n.gossip.Start(ctx, n.export.Transports(), n.metrics.registry); err != nil {
 		return err
 	}
 	if err := n.openStorage(); err != nil {
@@ -233,15 +226,16 @@ func (n *Node) start(ctx context.Context) (err error) {
 	}
 	n.life.Set(lifecycle.Serving)
 	n.life.Go(n.upkeep)
-	n.life.Go(n.watchHolders)
+	n.life.Go(func(ctx context.Context) { session.WatchStaleMappings(ctx, n.members.Self(), n.cfg.Clock, n.log) })
 	n.life.Go(n.expiry)
 	n.life.Go(n.tellLeaders)
-	n.life.Go(n.watchTopology)
+	n.life.Go(n.topology.Run)
+	n.life.Go(n.export.Run)
 	n.life.Go(n.steward)
 	n.life.Go(n.mover)
 	n.life.Go(n.keep)
 	n.log.Info("node serves", "cluster", n.identity.Load().Manifest.GetClusterId(), "node", n.id(), "boot", fmt.Sprintf("%016x", n.bootID),
-		"address", n.members.Address(), "transports", n.export.names(), "shards", len(n.localShards()))
+		"address", n.members.Address(), "transports", n.export.Transports(), "shards", len(n.localShards()))
 	return nil
 }
 
@@ -266,7 +260,7 @@ func (n *Node) listen() (err error) {
 	}
 	n.members.SetAddress(n.advertised())
 	n.api.Serve(n.listener, func(r grpc.ServiceRegistrar) {
-		kvdv1.RegisterAccessServer(r, n)
+		kvdv1.RegisterAccessServer(r, n.sessions)
 		kvdv1.RegisterClusterServer(r, n)
 		kvdv1.RegisterPeerServer(r, n)
 		kvdv1.RegisterGossipServer(r, gossipService{Gossip: n.gossip})
@@ -293,6 +287,28 @@ func (n *Node) advertised() string {
 	return bound
 }
 
+func (n *Node) initSessions() {
+	n.topology = session.NewTopology(n.members)
+	n.members.Subscribe(n.topology.Notify)
+	n.export = session.NewExporter(session.ExporterConfig{
+		Providers: n.cfg.Providers, TransportsByDefault: n.cfg.TransportsByDefault, RequireRDMA: n.cfg.RequireRDMA,
+		ArenaBytes: n.cfg.ArenaBytes, BootID: n.bootID, Clock: n.cfg.Clock, Logger: n.log,
+	})
+	n.sessions = session.NewManager(session.Config{
+		BootID: n.bootID, HostID: n.cfg.HostID, MaxValueBytes: n.cfg.MaxValueBytes,
+		Members: n.members, Namespaces: n.metaClient, Exporter: n.export, Topology: n.topology,
+		Life: n.life, Logger: n.log,
+	})
+	n.metrics.registry.MustRegister(n.sessions)
+}
+
+func (n *Node) openTransports() error {
+	if err := n.export.Open(n.members.NodeID()); err != nil {
+		return fmt.Errorf("%w: %w", ErrConfig, err)
+	}
+	return nil
+}
+
 func (n *Node) openStorage() (err error) {
 	stores := engine.Config{
 		Dir: n.cfg.DataDir, FS: n.cfg.FS, CacheBytes: n.cfg.CacheBytes, Logger: n.log, OnSync: n.metrics.onSync, KeepStagings: true,
@@ -316,14 +332,14 @@ func (n *Node) openStorage() (err error) {
 		// A slot is used once in a boot: there must be some for replicas that come back.
 		Slots:      max(4096, 4*int(m.GetShards())),
 		LimitBytes: n.cfg.ArenaBytes, MaxRegionBytes: n.cfg.MaxChunkBytes, HugePages: n.cfg.HugePages, ReuseDelay: n.cfg.Quarantine,
-		Name:          n.memoryName(),
-		OnRegionAdded: n.export.onChunk, OnRegionRemoved: n.export.onChunkGone, OnStore: onStore,
+		Name:          session.MemoryName(n.members.Self()),
+		OnRegionAdded: n.export.AddRegion, OnRegionRemoved: n.export.RemoveRegion, OnStore: onStore,
 		Clock: n.cfg.Clock, Logger: n.log,
 	})
 	if err != nil {
 		return err
 	}
-	n.export.control = n.arena.ControlMemory()
+	n.export.SetControl(n.arena.ControlMemory())
 	return nil
 }
 
@@ -452,7 +468,7 @@ func (n *Node) release() error {
 	}
 	n.sender.close()
 	n.peers.Close()
-	exposed := n.export.close()
+	exposed := n.export.Close()
 	errs = append(errs, exposed)
 	n.life.Wait()
 	if n.arena != nil {

@@ -35,7 +35,7 @@ func (n *Node) openGroups() (err error) {
 			OnLeaderChange: func(g raft.GroupID, leader raft.NodeID, term uint64) {
 				n.metrics.elections.Inc()
 				n.leaders.changed()
-				n.topology.stir()
+				n.topology.Notify()
 			},
 			OnFatal: func(g raft.GroupID, err error) { n.life.Fail(fmt.Errorf("group %d: %w", g, err)) },
 		},
@@ -57,6 +57,7 @@ func (n *Node) openGroups() (err error) {
 	}
 	n.namespaces, n.registry = meta.NewNamespaces(n.arena), meta.NewRegistry(m, n.members.Update)
 	n.shardMap = meta.NewShardMap(m, n.wakeMover)
+	n.topology.Attach(localReplicas{n}, n.shardMap)
 	n.meta = fsm.New(0, n.engine.Group(0), meta.State{
 		Namespaces: n.namespaces, Tokens: n.tokens, Registry: n.registry, Shards: n.shardMap, Store: n.engine.Group(0),
 	})
@@ -208,7 +209,7 @@ func (n *Node) openShard(number uint32) error {
 	m := n.identity.Load().Manifest
 	sh := &replica.Replica{Opened: n.cfg.Clock.Now(), Shard: fsm.NewShard(fsm.ShardConfig{
 		Number: number, HashSeed: m.GetHashSeed(), NumShards: m.GetShards(),
-		Store: n.engine.Group(uint64(number)), Arena: n.arena, Record: rec, OnChange: n.topology.stir,
+		Store: n.engine.Group(uint64(number)), Arena: n.arena, Record: rec, OnChange: n.topology.Notify,
 	})}
 	if sh.Raft, err = n.host.AddGroup(raft.GroupConfig{ID: raft.GroupID(number), StateMachine: sh.StateMachine}); err != nil {
 		rec.Retire()

@@ -91,29 +91,6 @@ func TestOverload(t *testing.T) {
 	eventually(t, "all capacity to be released", func() bool { return n.limiter.InUse() == admission.Cost{} })
 }
 
-// One token can not have all sessions of a node.
-func TestSessionsOfOneToken(t *testing.T) {
-	all, hog := newSessions(), testToken("hog", &kvdv1.Grant{Namespace: meta.AnyNamespace, Read: true})
-	ns := &kvdv1.NamespaceInfo{Name: "default"}
-	var some []*session
-	for range maxSessionsPerToken {
-		s, err := all.open("x", hog, ns)
-		require.NoError(t, err)
-		some = append(some, s)
-	}
-	_, err := all.open("x", hog, ns)
-	require.Positive(t, requireReason(t, err, kvdv1.ErrorDetail_REASON_EXHAUSTED).GetRetryAfterMs())
-	require.ErrorContains(t, err, "token hog has 8192 sessions")
-	_, err = all.open("x", testToken("other"), ns)
-	require.NoError(t, err)
-	all.close(some[0])
-	all.close(some[0]) // again counts nothing
-	_, err = all.open("x", hog, ns)
-	require.NoError(t, err)
-	_, err = all.open("x", hog, ns)
-	requireReason(t, err, kvdv1.ErrorDetail_REASON_EXHAUSTED)
-}
-
 // Clients that never read their write results or list pages do not block other clients of the
 // shard.
 func TestSlowClientIsolation(t *testing.T) {

@@ -31,7 +31,7 @@ func counted(t testing.TB, n *Node, name, label string) (sum float64) {
 		}
 		for _, m := range f.GetMetric() {
 			if l := m.GetLabel(); label == "" || len(l) > 0 && l[0].GetValue() == label {
-				sum += m.GetCounter().GetValue()
+				sum += m.GetCounter().GetValue() + m.GetGauge().GetValue()
 			}
 		}
 	}
@@ -89,7 +89,7 @@ func TestFollowerCatchesUpBySnapshot(t *testing.T) {
 		require.True(t, resident)
 		require.Equal(t, v.Version, loc.Version)
 	}
-	require.NotNil(t, n.route(1, 1).GetLocal().GetTable())
+	require.NotNil(t, n.topology.Route(1, 1).GetLocal().GetTable())
 }
 
 // fakePeer speaks to a node as if it were another node of the cluster.

@@ -174,7 +174,7 @@ func (n *Node) publishShard(number uint32, sh *replica.Replica) {
 		next[number] = sh
 	}
 	n.shards.Store(&next)
-	n.topology.stir()
+	n.topology.Notify()
 }
 
 // note writes down that a replica is in a state; "": that it is not here.

@@ -82,14 +82,6 @@ func pause(ctx context.Context, d time.Duration) {
 	}
 }
 
-func (s *sessions) evictAll(why string) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, x := range s.mu.byID {
-		x.evict(why)
-	}
-}
-
 // raftTransport combines the senders of messages and snapshots into a raft.Transport.
 type raftTransport struct {
 	*peer.Transport

@@ -5,8 +5,6 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/auth"
-	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
@@ -41,7 +39,7 @@ func (n *Node) RevokeToken(ctx context.Context, req *kvdv1.RevokeTokenRequest) (
 	if err := n.metaClient.RevokeToken(ctx, req); err != nil {
 		return nil, err
 	}
-	if err := n.sessions.awaitOwner(ctx, req.GetId()); err != nil {
+	if err := n.sessions.AwaitOwner(ctx, req.GetId()); err != nil {
 		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
 			"the token is revoked, but this node is still closing its sessions")
 	}
@@ -50,19 +48,5 @@ func (n *Node) RevokeToken(ctx context.Context, req *kvdv1.RevokeTokenRequest) (
 
 // RotateKeys implements kvdv1.ClusterServer: for the answering node.
 func (n *Node) RotateKeys(ctx context.Context, req *kvdv1.RotateKeysRequest) (*kvdv1.RotateKeysResponse, error) {
-	if !n.life.Ready() {
-		return nil, rpcerr.ErrStarting
-	}
-	ns, err := auth.FromContext(ctx).AuthorizeName(ctx, n.metaClient, meta.RightAdmin, req.GetNamespace())
-	if err != nil {
-		return nil, err
-	}
-	name := ns.GetName()
-	began := time.Now()
-	ended := n.sessions.evict(ns.GetId(), "the keys of namespace "+name+" are rotated: open a new session")
-	if err := n.export.rotateKeys(ns.GetId()); err != nil {
-		return nil, failTransport("of namespace "+name, err)
-	}
-	n.log.Info("keys rotated", "namespace", name, "sessions ended", ended, "took", time.Since(began))
-	return &kvdv1.RotateKeysResponse{Sessions: uint32(ended)}, nil
+	return n.sessions.RotateKeys(ctx, req)
 }

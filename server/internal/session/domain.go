@@ -1,4 +1,4 @@
-package server
+package session
 
 import (
 	"errors"
@@ -15,7 +15,7 @@ import (
 // A domain is the protection domain of one namespace on one transport.
 type domain struct {
 	rdma.Domain // nil until open has created it
-	export      *exporter
+	exporter    *Exporter
 	key         domainKey
 	target      *target
 
@@ -33,8 +33,8 @@ type domain struct {
 		regions map[rdma.RegionID]*registration
 		closed  bool
 		// warned suppresses further warnings until a registration succeeds.
-		complained bool
-		retrying   bool
+		warned   bool
+		retrying bool
 	}
 }
 
@@ -47,11 +47,11 @@ type registration struct {
 	err      error         // set on failure
 }
 
-func newDomain(e *exporter, key domainKey, t *target, chunks map[rdma.RegionID]*rdma.Memory) *domain {
-	d := &domain{export: e, key: key, target: t, opened: make(chan struct{}), closeDone: make(chan struct{})}
+func newDomain(e *Exporter, key domainKey, t *target, regions map[rdma.RegionID]*rdma.Memory) *domain {
+	d := &domain{exporter: e, key: key, target: t, opened: make(chan struct{}), closeDone: make(chan struct{})}
 	d.mu.regions = map[rdma.RegionID]*registration{}
 	d.beginLocked(rdma.ControlRegion, e.control)
-	for id, m := range chunks {
+	for id, m := range regions {
 		d.beginLocked(id, m)
 	}
 	d.initial = maps.Clone(d.mu.regions)
@@ -68,11 +68,11 @@ func (d *domain) beginLocked(id rdma.RegionID, m *rdma.Memory) *registration {
 // must close d.
 func (d *domain) open() error {
 	defer close(d.opened)
-	began := d.initial
+	initial := d.initial
 	d.initial = nil
 	domain, err := d.target.NewDomain(fmt.Sprintf("namespace-%d", d.key.namespace))
 	if err != nil {
-		for _, r := range began {
+		for _, r := range initial {
 			close(r.done)
 		}
 		d.openErr = err
@@ -80,11 +80,11 @@ func (d *domain) open() error {
 	}
 	d.Domain = domain
 	// Every read needs the control table, so register it synchronously.
-	if err := d.register(rdma.ControlRegion, began[rdma.ControlRegion]); err != nil {
+	if err := d.register(rdma.ControlRegion, initial[rdma.ControlRegion]); err != nil {
 		d.openErr = err
 	}
-	delete(began, rdma.ControlRegion)
-	for id, r := range began {
+	delete(initial, rdma.ControlRegion)
+	for id, r := range initial {
 		switch {
 		case d.openErr != nil:
 			close(r.done)
@@ -148,21 +148,21 @@ func (d *domain) register(id rdma.RegionID, r *registration) error {
 		return nil
 	default:
 	}
-	began := time.Now()
+	start := time.Now()
 	attr, err := d.Register(id, r.memory)
-	d.export.node.metrics.registered(d.target.name, time.Since(began), err)
+	d.exporter.metrics.observe(d.target.name, time.Since(start), err)
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if r.err = err; err != nil {
 		return err
 	}
 	r.region = &kvdv1.Region{Id: uint32(id), Length: r.memory.Size(), Attr: attr}
-	d.mu.complained = false
+	d.mu.warned = false
 	return nil
 }
 
 func (d *domain) registerAsync(id rdma.RegionID, r *registration) {
-	d.export.spawn(func() { d.registerThrottled(id, r) }, func() { close(r.done) })
+	d.exporter.spawn(func() { d.registerThrottled(id, r) }, func() { close(r.done) })
 }
 
 // registerThrottled waits for a free slot and then calls register. It returns false if the wait was
@@ -173,7 +173,7 @@ func (d *domain) registerThrottled(id rdma.RegionID, r *registration) bool {
 	case <-r.canceled:
 		close(r.done)
 		return false
-	case <-d.export.closing:
+	case <-d.exporter.closing:
 		close(r.done)
 		return false
 	}
@@ -185,33 +185,15 @@ func (d *domain) registerThrottled(id rdma.RegionID, r *registration) bool {
 	return err == nil
 }
 
-// spawn runs f in a goroutine. If the exporter is closed, it calls ifClosed instead.
-func (e *exporter) spawn(f, otherwise func()) {
-	e.mu.Lock()
-	closed := e.mu.closed
-	if !closed {
-		e.work.Add(1) // the lock orders this before the Wait in Close
-	}
-	e.mu.Unlock()
-	if closed {
-		otherwise()
-		return
-	}
-	go func() {
-		defer e.work.Done()
-		f()
-	}()
-}
-
 // warnOnce logs the first of a series of failed registrations.
 func (d *domain) warnOnce(id rdma.RegionID, err error) {
 	d.mu.Lock()
-	said := d.mu.complained || d.mu.closed
-	d.mu.complained = true
+	suppress := d.mu.warned || d.mu.closed
+	d.mu.warned = true
 	d.mu.Unlock()
-	if !said {
-		d.export.node.log.Warn("failed to register region; clients will use other transports until a retry succeeds",
-			"namespace", d.key.namespace, "chunk", uint32(id), "transport", d.target.name, "reason", err)
+	if !suppress {
+		d.exporter.cfg.Logger.Warn("failed to register region; clients will use other transports until a retry succeeds",
+			"namespace", d.key.namespace, "region", uint32(id), "transport", d.target.name, "reason", err)
 	}
 }
 
@@ -227,28 +209,28 @@ func (d *domain) retry() {
 	if busy {
 		return
 	}
-	over := func() {
+	finish := func() {
 		d.mu.Lock()
 		d.mu.retrying = false
 		d.mu.Unlock()
 	}
-	d.export.spawn(func() {
-		defer over()
+	d.exporter.spawn(func() {
+		defer finish()
 		for {
 			d.mu.Lock()
-			refused := d.failedLocked()
-			if len(refused) == 0 || d.mu.closed {
+			failed := d.failedLocked()
+			if len(failed) == 0 || d.mu.closed {
 				d.mu.Unlock()
 				return
 			}
-			id := refused[0]
+			id := failed[0]
 			r := d.beginLocked(id, d.mu.regions[id].memory)
 			d.mu.Unlock()
 			if !d.registerThrottled(id, r) {
 				return
 			}
 		}
-	}, over)
+	}, finish)
 }
 
 func (d *domain) failedLocked() []rdma.RegionID {
@@ -279,18 +261,18 @@ func (d *domain) regions(ids []uint32) []*kvdv1.Region {
 		}
 	}
 	d.mu.Unlock()
-	source, changing := d.Domain.(rdma.AttrSource)
-	if !changing {
+	source, dynamic := d.Domain.(rdma.AttrSource)
+	if !dynamic {
 		return found
 	}
-	now := found[:0]
+	current := found[:0]
 	for _, r := range found {
 		// Attr fails if the region was just removed or no device can serve it.
 		if attr, err := source.Attr(rdma.RegionID(r.GetId())); err == nil {
-			now = append(now, &kvdv1.Region{Id: r.GetId(), Length: r.GetLength(), Attr: attr})
+			current = append(current, &kvdv1.Region{Id: r.GetId(), Length: r.GetLength(), Attr: attr})
 		}
 	}
-	return now
+	return current
 }
 
 // regionCounts counts regions by registration state.
@@ -336,7 +318,7 @@ func (d *domain) close() error {
 			d.closeErr = d.Domain.Close()
 		}
 		close(d.closeDone)
-		d.export.forget(d)
+		d.exporter.forget(d)
 	})
 	<-d.closeDone
 	if errors.Is(d.closeErr, rdma.ErrClosed) {

@@ -1,40 +1,21 @@
-package server
+package session
 
 import (
 	"bytes"
+	"context"
 	"log/slog"
 	"os"
 	"os/exec"
 	"strconv"
-	"strings"
-	"sync"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
-	"google.golang.org/grpc"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/rdma"
 )
-
-// syncBuffer is a buffer that is safe for concurrent use.
-type syncBuffer struct {
-	mu sync.Mutex
-	b  bytes.Buffer
-}
-
-func (s *syncBuffer) Write(p []byte) (int, error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.b.Write(p)
-}
-
-func (s *syncBuffer) String() string {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.b.String()
-}
 
 // holderEnv turns the test binary into a child process that maps memory with the given name.
 const holderEnv = "KVD_TEST_HOLD_MEMORY"
@@ -55,19 +36,18 @@ func init() {
 	}
 }
 
-func TestWarnsOfOldMemory(t *testing.T) {
-	cfgs := testConfigs(t, 1, 1)
-	log := &syncBuffer{}
-	cfgs[0].Logger = slog.New(slog.NewTextHandler(log, nil))
-	c := &testCluster{t: t, cfgs: cfgs, nodes: make([]*Node, 1), conns: make([]*grpc.ClientConn, 1)}
-	t.Cleanup(c.stop)
-	require.NoError(t, c.start(0))
-	old := c.nodes[0].memoryName()
-	c.stopNode(0)
-	require.NotContains(t, log.String(), "earlier boot")
-
+func TestWatchStaleMappings(t *testing.T) {
+	// The PID keeps concurrent test processes from seeing each other's memory.
+	self := &kvdv1.Identity{ClusterId: "01234567", NodeId: uint64(os.Getpid()), BootId: 1}
+	scan := func() string {
+		ctx, cancel := context.WithCancel(t.Context())
+		cancel()
+		var out bytes.Buffer
+		WatchStaleMappings(ctx, self, clock.System, slog.New(slog.NewTextHandler(&out, nil)))
+		return out.String()
+	}
 	holder := exec.Command(os.Args[0])
-	holder.Env = append(os.Environ(), holderEnv+"="+old+"-chunk")
+	holder.Env = append(os.Environ(), holderEnv+"="+MemoryName(self)+"-region")
 	in, err := holder.StdinPipe()
 	require.NoError(t, err)
 	out, err := holder.StdoutPipe()
@@ -78,7 +58,7 @@ func TestWarnsOfOldMemory(t *testing.T) {
 	_, err = out.Read(line)
 	require.NoError(t, err)
 
-	require.NoError(t, c.start(0))
-	require.Eventually(t, func() bool { return strings.Contains(log.String(), "earlier boot") }, 10*time.Second, 10*time.Millisecond)
-	require.Contains(t, log.String(), "pid="+strconv.Itoa(holder.Process.Pid))
+	require.Empty(t, scan(), "memory of the current boot is not stale")
+	self.BootId++
+	require.Contains(t, scan(), "pid="+strconv.Itoa(holder.Process.Pid))
 }

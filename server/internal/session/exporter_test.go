@@ -1,4 +1,4 @@
-package server
+package session
 
 import (
 	"bytes"
@@ -11,11 +11,11 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/logutil"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
 )
@@ -31,6 +31,12 @@ type fakeTarget struct {
 	refuse map[rdma.RegionID]error
 	broken error
 	closed bool
+}
+
+func newFakeTarget() *fakeTarget {
+	return &fakeTarget{
+		domains: map[string]*fakeDomain{}, hold: map[string]chan struct{}{}, refuse: map[rdma.RegionID]error{},
+	}
 }
 
 type fakeDomain struct {
@@ -107,15 +113,15 @@ func (t *fakeTarget) registered(name string) []rdma.RegionID {
 	return slices.Sorted(maps.Keys(t.domains[name].regions))
 }
 
-func newFakeExporter(t *testing.T) (*exporter, *fakeTarget, func(bytes uint64) *rdma.Memory) {
+func newFakeExporter(t *testing.T) (*Exporter, *fakeTarget, func(bytes uint64) *rdma.Memory) {
 	memory := func(bytes uint64) *rdma.Memory {
 		m, err := rdma.AllocMemory("test", bytes, rdma.MemoryOptions{})
 		require.NoError(t, err)
 		t.Cleanup(func() { require.NoError(t, m.Free()) })
 		return m
 	}
-	f := &fakeTarget{domains: map[string]*fakeDomain{}, hold: map[string]chan struct{}{}, refuse: map[rdma.RegionID]error{}}
-	e := newExporter(&Node{log: testLogger(t), metrics: newMetrics()})
+	f := newFakeTarget()
+	e := NewExporter(ExporterConfig{Logger: slog.New(slog.DiscardHandler)})
 	e.targets, e.control = []*target{newTarget("fake", f)}, memory(4096)
 	return e, f, memory
 }
@@ -123,18 +129,18 @@ func newFakeExporter(t *testing.T) (*exporter, *fakeTarget, func(bytes uint64) *
 // A domain contains the control table and tracks the regions of its namespace.
 func TestExporter(t *testing.T) {
 	e, f, memory := newFakeExporter(t)
-	require.NoError(t, e.onChunk(1, 1, memory(4096)))
-	require.NoError(t, e.onChunk(2, 1, memory(8192)))
+	require.NoError(t, e.AddRegion(1, 1, memory(4096)))
+	require.NoError(t, e.AddRegion(2, 1, memory(8192)))
 	d, err := e.domain(1, "fake")
 	require.NoError(t, err)
 	again, err := e.domain(1, "fake")
 	require.NoError(t, err)
 	require.Same(t, d, again)
-	require.NoError(t, e.onChunk(1, 2, memory(4096)))
+	require.NoError(t, e.AddRegion(1, 2, memory(4096)))
 	require.Equal(t, []rdma.RegionID{0, 1, 2}, f.registered("namespace-1"))
 	require.Len(t, d.regions(nil), 3)
 	require.Equal(t, uint64(4096), d.regions([]uint32{1, 7})[0].GetLength())
-	e.onChunkGone(1, 1)
+	e.RemoveRegion(1, 1)
 	require.Equal(t, []rdma.RegionID{0, 2}, f.registered("namespace-1"))
 	other, err := e.domain(2, "fake")
 	require.NoError(t, err)
@@ -144,14 +150,14 @@ func TestExporter(t *testing.T) {
 
 	// A failed registration leaves no state behind.
 	f.refuse[3] = rdma.ErrExhausted
-	require.ErrorIs(t, e.onChunk(1, 3, memory(4096)), rdma.ErrExhausted)
-	e.onChunkGone(1, 3)
+	require.ErrorIs(t, e.AddRegion(1, 3, memory(4096)), rdma.ErrExhausted)
+	e.RemoveRegion(1, 3)
 	require.Equal(t, []rdma.RegionID{0, 2}, f.registered("namespace-1"))
-	require.NotContains(t, e.mu.chunks[1], rdma.RegionID(3))
+	require.NotContains(t, e.mu.regions[1], rdma.RegionID(3))
 
 	// If creating a domain fails, the next request tries again.
 	f.refuse[1] = rdma.ErrExhausted
-	require.NoError(t, e.onChunk(4, 1, memory(4096)))
+	require.NoError(t, e.AddRegion(4, 1, memory(4096)))
 	_, err = e.domain(4, "fake")
 	require.ErrorIs(t, err, rdma.ErrExhausted)
 	require.True(t, f.domains["namespace-4"].closed)
@@ -169,7 +175,7 @@ func TestExporter(t *testing.T) {
 func TestSlowRegistration(t *testing.T) {
 	e, f, memory := newFakeExporter(t)
 	one := memory(4096)
-	require.NoError(t, e.onChunk(1, 1, one))
+	require.NoError(t, e.AddRegion(1, 1, one))
 	hold := make(chan struct{})
 	f.hold["namespace-1"] = hold
 	var slow sync.WaitGroup
@@ -177,17 +183,17 @@ func TestSlowRegistration(t *testing.T) {
 		_, err := e.domain(1, "fake")
 		require.NoError(t, err)
 	})
-	eventually(t, "domain creation to start", func() bool {
+	testutil.Eventually(t, "domain creation to start", func() bool {
 		e.mu.Lock()
 		defer e.mu.Unlock()
 		return len(e.mu.domains) == 1
 	})
 	two := memory(4096)
-	slow.Go(func() { require.NoError(t, e.onChunk(1, 2, two)) })
-	slow.Go(func() { e.onChunkGone(1, 1) })
+	slow.Go(func() { require.NoError(t, e.AddRegion(1, 2, two)) })
+	slow.Go(func() { e.RemoveRegion(1, 1) })
 	_, err := e.domain(2, "fake")
 	require.NoError(t, err, "other namespaces must not be blocked")
-	require.NoError(t, e.onChunk(2, 1, memory(4096)))
+	require.NoError(t, e.AddRegion(2, 1, memory(4096)))
 	require.Equal(t, []rdma.RegionID{0, 1}, f.registered("namespace-2"))
 	close(hold)
 	slow.Wait()
@@ -199,47 +205,40 @@ func TestSlowRegistration(t *testing.T) {
 // Removing a region from a domain that has not been opened yet must not deadlock.
 func TestRemoveRegionBeforeOpen(t *testing.T) {
 	e, f, memory := newFakeExporter(t)
-	d := newDomain(e, domainKey{1, "fake"}, e.targets[0], map[rdma.RegionID]*rdma.Memory{1: memory(4096), 2: memory(4096)})
+	d := newDomain(e, domainKey{1, "fake"}, e.targets[0], map[rdma.RegionID]*rdma.Memory{
+		1: memory(4096), 2: memory(4096),
+	})
 	removed := make(chan error, 1)
 	go func() { removed <- d.remove(1) }()
-	eventually(t, "removal to start", func() bool {
+	testutil.Eventually(t, "removal to start", func() bool {
 		d.mu.Lock()
 		defer d.mu.Unlock()
 		return d.mu.regions[1] == nil
 	})
 	require.NoError(t, d.open())
-	select {
-	case err := <-removed:
-		require.NoError(t, err)
-	case <-time.After(20 * time.Second):
-		require.Fail(t, "it waits still")
-	}
+	require.NoError(t, <-removed)
 	require.Equal(t, []rdma.RegionID{0, 2}, f.registered("namespace-1"))
 }
 
 // pinningTarget is a fakeTarget that implements rdma.Pinning, like an RDMA device.
 type pinningTarget struct {
 	*fakeTarget
-	room  error // returned by TryPin
-	asked uint64
+	pinErr error // returned by TryPin
 }
 
-func (t *pinningTarget) TryPin(bytes uint64) error {
-	t.asked = bytes
-	return t.room
-}
+func (t *pinningTarget) TryPin(uint64) error { return t.pinErr }
 
 // AddRegion does not wait for targets that pin memory, and their failed registrations are retried.
 func TestBackgroundRegistration(t *testing.T) {
 	e, f, memory := newFakeExporter(t)
-	nic := &pinningTarget{fakeTarget: &fakeTarget{domains: map[string]*fakeDomain{}, hold: map[string]chan struct{}{}, refuse: map[rdma.RegionID]error{}}}
+	nic := &pinningTarget{fakeTarget: newFakeTarget()}
 	e.targets = append(e.targets, newTarget("nic", nic))
-	require.NoError(t, e.onChunk(1, 1, memory(4096)))
+	require.NoError(t, e.AddRegion(1, 1, memory(4096)))
 	_, err := e.domain(1, "fake")
 	require.NoError(t, err)
 	slow, err := e.domain(1, "nic")
 	require.NoError(t, err)
-	eventually(t, "region 1 to be registered", func() bool { return len(slow.regions(nil)) == 2 })
+	testutil.Eventually(t, "region 1 to be registered", func() bool { return len(slow.regions(nil)) == 2 })
 
 	hold := make(chan struct{})
 	nic.mu.Lock()
@@ -247,27 +246,27 @@ func TestBackgroundRegistration(t *testing.T) {
 	nic.refuse[5] = rdma.ErrExhausted
 	nic.mu.Unlock()
 	for id := range rdma.RegionID(2*maxRegistrations) + 2 {
-		require.NoError(t, e.onChunk(1, id+2, memory(4096)))
+		require.NoError(t, e.AddRegion(1, id+2, memory(4096)))
 	}
 	require.Len(t, f.registered("namespace-1"), 2*maxRegistrations+4, "the non-pinning transport must have every region")
 	require.Len(t, slow.regions(nil), 2)
 	require.Equal(t, regionCounts{registered: 2, pending: 2*maxRegistrations + 2}, e.regionCounts()["nic"])
-	eventually(t, "all registration slots to be in use", func() bool { return len(e.targets[1].slots) == maxRegistrations })
+	testutil.Eventually(t, "all registration slots to be in use", func() bool { return len(e.targets[1].slots) == maxRegistrations })
 	// Removal waits for a running registration and cancels a queued one.
 	var gone sync.WaitGroup
-	gone.Go(func() { e.onChunkGone(1, 2) })
-	gone.Go(func() { e.onChunkGone(1, 3) })
+	gone.Go(func() { e.RemoveRegion(1, 2) })
+	gone.Go(func() { e.RemoveRegion(1, 3) })
 	close(hold)
 	gone.Wait()
 	want := regionCounts{registered: 2*maxRegistrations + 1, failed: 1}
-	eventually(t, "all registrations to finish", func() bool { return e.regionCounts()["nic"] == want })
+	testutil.Eventually(t, "all registrations to finish", func() bool { return e.regionCounts()["nic"] == want })
 	require.NotContains(t, nic.registered("namespace-1"), rdma.RegionID(2))
 	require.NotContains(t, nic.registered("namespace-1"), rdma.RegionID(3))
 	require.Empty(t, slow.regions([]uint32{5}))
 
 	// The first retry fails and the second succeeds.
 	e.retry()
-	eventually(t, "the retry to finish", func() bool {
+	testutil.Eventually(t, "the retry to finish", func() bool {
 		slow.mu.Lock()
 		defer slow.mu.Unlock()
 		return !slow.mu.retrying
@@ -277,15 +276,15 @@ func TestBackgroundRegistration(t *testing.T) {
 	delete(nic.refuse, 5)
 	nic.mu.Unlock()
 	e.retry()
-	eventually(t, "region 5 to be registered", func() bool { return len(slow.regions([]uint32{5})) == 1 })
-	e.onChunkGone(1, 5)
+	testutil.Eventually(t, "region 5 to be registered", func() bool { return len(slow.regions([]uint32{5})) == 1 })
+	e.RemoveRegion(1, 5)
 	require.NotContains(t, nic.registered("namespace-1"), rdma.RegionID(5))
 }
 
 // Close abandons queued registrations.
 func TestCloseWithQueuedRegistrations(t *testing.T) {
 	e, _, memory := newFakeExporter(t)
-	nic := &pinningTarget{fakeTarget: &fakeTarget{domains: map[string]*fakeDomain{}, hold: map[string]chan struct{}{}, refuse: map[rdma.RegionID]error{}}}
+	nic := &pinningTarget{fakeTarget: newFakeTarget()}
 	e.targets = []*target{newTarget("nic", nic)}
 	d, err := e.domain(1, "nic")
 	require.NoError(t, err)
@@ -294,12 +293,12 @@ func TestCloseWithQueuedRegistrations(t *testing.T) {
 	nic.hold["namespace-1"] = hold
 	nic.mu.Unlock()
 	for id := range rdma.RegionID(3 * maxRegistrations) {
-		require.NoError(t, e.onChunk(1, id+1, memory(4096)))
+		require.NoError(t, e.AddRegion(1, id+1, memory(4096)))
 	}
-	eventually(t, "all registration slots to be in use", func() bool { return len(e.targets[0].slots) == maxRegistrations })
+	testutil.Eventually(t, "all registration slots to be in use", func() bool { return len(e.targets[0].slots) == maxRegistrations })
 	stopped := make(chan error)
-	go func() { stopped <- e.close() }()
-	eventually(t, "a queued registration to be abandoned", func() bool {
+	go func() { stopped <- e.Close() }()
+	testutil.Eventually(t, "a queued registration to be abandoned", func() bool {
 		for id := range rdma.RegionID(3 * maxRegistrations) {
 			d.mu.Lock()
 			r := d.mu.regions[id+1]
@@ -316,7 +315,7 @@ func TestCloseWithQueuedRegistrations(t *testing.T) {
 	require.NoError(t, <-stopped)
 	require.True(t, nic.closed)
 	require.LessOrEqual(t, len(nic.registered("namespace-1")), 1+maxRegistrations)
-	require.NoError(t, e.onChunk(1, 100, memory(4096)), "adding a region after close must be harmless")
+	require.NoError(t, e.AddRegion(1, 100, memory(4096)), "adding a region after close must be harmless")
 	_, err = e.domain(2, "nic")
 	require.ErrorIs(t, err, rdma.ErrClosed)
 }
@@ -325,35 +324,35 @@ func TestCloseWithQueuedRegistrations(t *testing.T) {
 // waits until the old domain is closed.
 func TestRotateKeys(t *testing.T) {
 	e, f, memory := newFakeExporter(t)
-	require.NoError(t, e.onChunk(1, 1, memory(4096)))
+	require.NoError(t, e.AddRegion(1, 1, memory(4096)))
 	before, err := e.domain(1, "fake")
 	require.NoError(t, err)
 	other, err := e.domain(2, "fake")
 	require.NoError(t, err)
 	old := f.domains["namespace-1"]
-	require.NoError(t, e.rotateKeys(1))
+	require.NoError(t, e.RotateKeys(1))
 	require.True(t, old.closed)
 	require.True(t, before.isClosed())
 	require.Empty(t, before.regions(nil))
 	require.False(t, other.isClosed())
 	require.NoError(t, before.add(2, memory(4096)), "adding a region after close must be harmless")
-	require.NoError(t, e.onChunk(1, 2, memory(4096)))
+	require.NoError(t, e.AddRegion(1, 2, memory(4096)))
 	after, err := e.domain(1, "fake")
 	require.NoError(t, err)
 	require.NotSame(t, before, after)
 	require.Equal(t, []rdma.RegionID{0, 1, 2}, f.registered("namespace-1"))
-	require.NoError(t, e.rotateKeys(7), "rotating a namespace without domains must succeed")
+	require.NoError(t, e.RotateKeys(7), "rotating a namespace without domains must succeed")
 
 	release := make(chan struct{})
 	f.mu.Lock()
 	f.domains["namespace-1"].closing = release
 	f.mu.Unlock()
 	var rotated, gone sync.WaitGroup
-	rotated.Go(func() { require.NoError(t, e.rotateKeys(1)) })
-	eventually(t, "rotation to start", after.isClosed)
+	rotated.Go(func() { require.NoError(t, e.RotateKeys(1)) })
+	testutil.Eventually(t, "rotation to start", after.isClosed)
 	freed := false
 	gone.Go(func() {
-		e.onChunkGone(1, 1)
+		e.RemoveRegion(1, 1)
 		f.mu.Lock()
 		defer f.mu.Unlock()
 		freed = true
@@ -409,8 +408,8 @@ func TestExporterOpen(t *testing.T) {
 	plain := fakeProvider{name: "plain", target: &fakeTarget{}}
 	missing := fakeProvider{name: "nic", err: fmt.Errorf("%w: no device", rdma.ErrUnsupported)}
 	wrong := fakeProvider{name: "nic", err: errors.New("address in use")}
-	nic := func(room error) fakeProvider {
-		return fakeProvider{name: "nic", target: &pinningTarget{fakeTarget: &fakeTarget{}, room: room}}
+	nic := func(pinErr error) fakeProvider {
+		return fakeProvider{name: "nic", target: &pinningTarget{fakeTarget: &fakeTarget{}, pinErr: pinErr}}
 	}
 	tight := fmt.Errorf("%w: have 8 MiB, need 64 MiB", rdma.ErrExhausted)
 	for _, tc := range []struct {
@@ -422,31 +421,55 @@ func TestExporterOpen(t *testing.T) {
 		log       string // substring of the expected log output
 		names     []string
 	}{
-		{name: "all available", providers: []rdma.Provider{plain, nic(nil)}, names: []string{"plain", "nic"}},
-		{name: "required and available", providers: []rdma.Provider{plain, nic(nil)}, require: true, names: []string{"plain", "nic"}},
-		{name: "no device", providers: []rdma.Provider{plain, missing}, log: "level=WARN", names: []string{"plain"}},
-		{name: "no device, default transports", providers: []rdma.Provider{plain, missing}, byDefault: true, log: "level=INFO", names: []string{"plain"}},
-		{name: "no device, required", providers: []rdma.Provider{plain, missing}, byDefault: true, require: true, err: "no device"},
-		{name: "not configured, required", providers: []rdma.Provider{plain}, require: true, err: "--transports"},
-		{name: "wrong", providers: []rdma.Provider{plain, wrong}, err: "address in use"},
-		{name: "pin limit too low", providers: []rdma.Provider{plain, nic(tight)}, log: "have 8 MiB, need 64 MiB", names: []string{"plain", "nic"}},
-		{name: "pin limit too low, required", providers: []rdma.Provider{plain, nic(tight)}, require: true, err: "have 8 MiB, need 64 MiB"},
+		{
+			name: "all available", providers: []rdma.Provider{plain, nic(nil)},
+			names: []string{"plain", "nic"},
+		},
+		{
+			name: "required and available", providers: []rdma.Provider{plain, nic(nil)}, require: true,
+			names: []string{"plain", "nic"},
+		},
+		{
+			name: "no device", providers: []rdma.Provider{plain, missing},
+			log: "level=WARN", names: []string{"plain"},
+		},
+		{
+			name: "no device, default transports", providers: []rdma.Provider{plain, missing}, byDefault: true,
+			log: "level=INFO", names: []string{"plain"},
+		},
+		{
+			name: "no device, required", providers: []rdma.Provider{plain, missing}, byDefault: true, require: true,
+			err: "no device",
+		},
+		{
+			name: "not configured, required", providers: []rdma.Provider{plain}, require: true,
+			err: "--transports",
+		},
+		{name: "misconfigured", providers: []rdma.Provider{plain, wrong}, err: "address in use"},
+		{
+			name: "pin limit too low", providers: []rdma.Provider{plain, nic(tight)},
+			log: "have 8 MiB, need 64 MiB", names: []string{"plain", "nic"},
+		},
+		{
+			name: "pin limit too low, required", providers: []rdma.Provider{plain, nic(tight)}, require: true,
+			err: "have 8 MiB, need 64 MiB",
+		},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			out := &syncBuffer{}
-			e := newExporter(&Node{log: slog.New(slog.NewTextHandler(out, nil)), metrics: newMetrics(), cfg: Config{
-				NodeID: 1, ArenaBytes: 64 << 20, Providers: tc.providers, TransportsByDefault: tc.byDefault, RequireRDMA: tc.require,
-			}})
-			err := e.open()
+			e := NewExporter(ExporterConfig{
+				Logger:     slog.New(slog.NewTextHandler(out, nil)),
+				ArenaBytes: 64 << 20, Providers: tc.providers, TransportsByDefault: tc.byDefault, RequireRDMA: tc.require,
+			})
+			err := e.Open(1)
 			if tc.err != "" {
-				require.ErrorIs(t, err, ErrConfig)
 				require.ErrorContains(t, err, tc.err)
 			} else {
 				require.NoError(t, err)
-				require.Equal(t, tc.names, e.names())
+				require.Equal(t, tc.names, e.Transports())
 			}
 			require.Contains(t, out.String(), tc.log)
-			require.NoError(t, e.close())
+			require.NoError(t, e.Close())
 		})
 	}
 }
@@ -454,8 +477,11 @@ func TestExporterOpen(t *testing.T) {
 // Failed handshakes on the read port cannot flood the log.
 func TestBadHandshakesDoNotFillTheLog(t *testing.T) {
 	out := &syncBuffer{}
-	e := newExporter(&Node{log: slog.New(slog.NewTextHandler(out, nil)), metrics: newMetrics(), cfg: Config{NodeID: 1, Providers: []rdma.Provider{tcp.Provider{ListenAddr: "127.0.0.1:0"}}}})
-	require.NoError(t, e.open())
+	e := NewExporter(ExporterConfig{
+		Logger:    slog.New(slog.NewTextHandler(out, nil)),
+		Providers: []rdma.Provider{tcp.Provider{ListenAddr: "127.0.0.1:0"}},
+	})
+	require.NoError(t, e.Open(1))
 	_, addr, ok := strings.Cut(out.String(), "addr=")
 	require.True(t, ok)
 	addr, _, _ = strings.Cut(addr, " ")
@@ -468,6 +494,24 @@ func TestBadHandshakesDoNotFillTheLog(t *testing.T) {
 		require.Error(t, err, "the target must close the connection")
 		require.NoError(t, c.Close())
 	}
-	require.NoError(t, e.close())
+	require.NoError(t, e.Close())
 	require.Equal(t, logutil.Burst, strings.Count(out.String(), `msg="handshake failed"`))
+}
+
+// syncBuffer is a buffer that is safe for concurrent use.
+type syncBuffer struct {
+	mu sync.Mutex
+	b  bytes.Buffer
+}
+
+func (s *syncBuffer) Write(p []byte) (int, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.b.Write(p)
+}
+
+func (s *syncBuffer) String() string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.b.String()
 }

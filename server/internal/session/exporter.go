@@ -1,4 +1,4 @@
-package server
+package session
 
 import (
 	"context"
@@ -8,17 +8,39 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/dustin/go-humanize"
 
+	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/logutil"
 	"github.com/kvd-io/kvd/rdma"
 )
 
+// retryInterval is the time between retries of failed registrations.
+const retryInterval = 30 * time.Second
+
+// ExporterConfig configures an Exporter.
+type ExporterConfig struct {
+	// Providers lists the transports in order of preference.
+	Providers []rdma.Provider
+	// TransportsByDefault means that the user did not choose Providers, so an unsupported
+	// transport does not warrant a warning.
+	TransportsByDefault bool
+	// RequireRDMA makes Open fail unless an RDMA transport can pin ArenaBytes of memory.
+	RequireRDMA bool
+	ArenaBytes  uint64
+	BootID      uint64
+
+	Clock  clock.Clock
+	Logger *slog.Logger
+}
+
 // Exporter exposes the arena to one-sided reads. It keeps a protection domain for each namespace
 // and transport, containing the control table as region 0 and the namespace's own regions.
-type exporter struct {
-	node            *Node
+type Exporter struct {
+	cfg             ExporterConfig
+	metrics         registrationMetrics
 	targets         []*target    // in order of preference; immutable after Open
 	control         *rdma.Memory // the arena's control table
 	closing         chan struct{}
@@ -30,8 +52,8 @@ type exporter struct {
 		// retired holds domains that are closing and may still have memory registered.
 		retired map[*domain]struct{}
 		// regions holds the regions of every namespace, whether or not it has a domain.
-		chunks map[uint32]map[rdma.RegionID]*rdma.Memory
-		closed bool
+		regions map[uint32]map[rdma.RegionID]*rdma.Memory
+		closed  bool
 	}
 }
 
@@ -59,68 +81,97 @@ type domainKey struct {
 	transport string
 }
 
-func newExporter(n *Node) *exporter {
-	e := &exporter{node: n, closing: make(chan struct{})}
+// NewExporter returns an Exporter whose transports are not open yet.
+func NewExporter(cfg ExporterConfig) *Exporter {
+	e := &Exporter{cfg: cfg, metrics: newRegistrationMetrics(), closing: make(chan struct{})}
 	e.mu.domains = map[domainKey]*domain{}
 	e.mu.retired = map[*domain]struct{}{}
-	e.mu.chunks = map[uint32]map[rdma.RegionID]*rdma.Memory{}
+	e.mu.regions = map[uint32]map[rdma.RegionID]*rdma.Memory{}
 	return e
 }
 
 // Open starts the transports without exposing any memory. It logs and skips those that the host
 // does not support. The caller must call Close even if Open fails.
-func (e *exporter) open() error {
-	cfg := &e.node.cfg
-	var without []error
-	log := logutil.RateLimited(e.node.log) // remote peers can trigger transport log messages
+func (e *Exporter) Open(nodeID uint64) error {
+	cfg := &e.cfg
+	var unsupported []error
+	log := logutil.RateLimited(e.cfg.Logger) // remote peers can trigger transport log messages
 	for _, p := range cfg.Providers {
-		t, err := p.NewTarget(rdma.TargetConfig{NodeID: e.node.id(), BootID: e.node.bootID, Logger: log.With("transport", p.Name())})
+		t, err := p.NewTarget(rdma.TargetConfig{NodeID: nodeID, BootID: cfg.BootID, Logger: log.With("transport",
+			p.Name())})
 		if errors.Is(err, rdma.ErrUnsupported) {
 			level := slog.LevelWarn
 			if cfg.TransportsByDefault {
 				level = slog.LevelInfo
 			}
-			e.node.log.Log(context.Background(), level, "transport is unavailable on this host", "transport", p.Name(), "reason", err)
-			without = append(without, fmt.Errorf("%s: %w", p.Name(), err))
+			e.cfg.Logger.Log(context.Background(), level, "transport is unavailable on this host",
+				"transport", p.Name(), "reason", err)
+			unsupported = append(unsupported, fmt.Errorf("%s: %w", p.Name(), err))
 			continue
 		}
 		if err != nil {
-			return fmt.Errorf("open transport %s: %w", ErrConfig, p.Name(), err)
+			return fmt.Errorf("open transport %s: %w", p.Name(), err)
 		}
 		e.targets = append(e.targets, newTarget(p.Name(), t))
 	}
-	return e.checkRDMA(without)
+	return e.checkRDMA(unsupported)
 }
 
 // checkRDMA checks that the arena can be pinned and, if RDMA is required, that an RDMA transport is
 // open. unsupported holds the errors of the skipped transports.
-func (e *exporter) checkRDMA(without []error) error {
-	cfg, able := &e.node.cfg, false
+func (e *Exporter) checkRDMA(unsupported []error) error {
+	cfg, hasRDMA := &e.cfg, false
 	for _, t := range e.targets {
 		if t.pins == nil {
 			continue
 		}
-		able = true
+		hasRDMA = true
 		err := t.pins.TryPin(cfg.ArenaBytes)
 		switch {
 		case err == nil:
 		case cfg.RequireRDMA:
-			return fmt.Errorf("RDMA is required, but %s cannot register the %s arena: %w", ErrConfig, t.name, humanize.IBytes(cfg.ArenaBytes), err)
+			return fmt.Errorf("RDMA is required, but %s cannot register the %s arena: %w",
+				t.name, humanize.IBytes(cfg.ArenaBytes), err)
 		default:
-			e.node.log.Warn("cannot register the entire arena; unregistered regions will be read over other transports",
+			e.cfg.Logger.Warn("cannot register the entire arena; unregistered regions will be read over other transports",
 				"transport", t.name, "arena", humanize.IBytes(cfg.ArenaBytes), "reason", err)
 		}
 	}
 	switch {
-	case !cfg.RequireRDMA || able:
+	case !cfg.RequireRDMA || hasRDMA:
 		return nil
-	case len(without) == 0:
-		return fmt.Errorf("RDMA is required, but none of the transports %v uses it; add verbs to --transports", ErrConfig, e.names())
+	case len(unsupported) == 0:
+		return fmt.Errorf("RDMA is required, but none of the transports %v uses it; add verbs to --transports",
+			e.Transports())
 	}
-	return fmt.Errorf("RDMA is required, but is unavailable on this host: %w", ErrConfig, errors.Join(without...))
+	return fmt.Errorf("RDMA is required, but is unavailable on this host: %w", errors.Join(unsupported...))
 }
 
-func (e *exporter) names() []string {
+// Preflight checks that Open would succeed, without leaving anything open.
+func (e *Exporter) Preflight() error {
+	trial := NewExporter(e.cfg)
+	return errors.Join(trial.Open(0), trial.Close())
+}
+
+// SetControl sets the memory of the control table. It must be called before any session connects.
+func (e *Exporter) SetControl(m *rdma.Memory) { e.control = m }
+
+// Run periodically retries failed registrations until ctx is done.
+func (e *Exporter) Run(ctx context.Context) {
+	tick := e.cfg.Clock.NewTicker(retryInterval)
+	defer tick.Stop()
+	for {
+		select {
+		case <-tick.C():
+			e.retry()
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// Transports returns the names of the open transports in order of preference.
+func (e *Exporter) Transports() []string {
 	var names []string
 	for _, t := range e.targets {
 		names = append(names, t.name)
@@ -130,17 +181,18 @@ func (e *exporter) names() []string {
 
 // AddRegion registers a new arena region in all domains of its namespace. It does not wait for
 // transports that pin memory. If it fails, the caller must call RemoveRegion.
-func (e *exporter) onChunk(namespace uint32, id rdma.RegionID, m *rdma.Memory) error {
+func (e *Exporter) AddRegion(namespace uint32, id rdma.RegionID, m *rdma.Memory) error {
 	if err := m.HugeErr(); err != nil {
 		e.hugePageWarning.Do(func() {
-			e.node.log.Warn("huge pages are unavailable, which slows down RDMA; reserve them with vm.nr_hugepages", "reason", err)
+			e.cfg.Logger.Warn("huge pages are unavailable, which slows down RDMA; reserve them with vm.nr_hugepages",
+				"reason", err)
 		})
 	}
 	e.mu.Lock()
-	if e.mu.chunks[namespace] == nil {
-		e.mu.chunks[namespace] = map[rdma.RegionID]*rdma.Memory{}
+	if e.mu.regions[namespace] == nil {
+		e.mu.regions[namespace] = map[rdma.RegionID]*rdma.Memory{}
 	}
-	e.mu.chunks[namespace][id] = m
+	e.mu.regions[namespace][id] = m
 	domains := e.domainsLocked(namespace)
 	e.mu.Unlock()
 	for _, d := range domains {
@@ -151,21 +203,23 @@ func (e *exporter) onChunk(namespace uint32, id rdma.RegionID, m *rdma.Memory) e
 	return nil
 }
 
-func (e *exporter) onChunkGone(namespace uint32, id rdma.RegionID) {
+// RemoveRegion deregisters a region from all domains. Its memory may be freed once this returns.
+func (e *Exporter) RemoveRegion(namespace uint32, id rdma.RegionID) {
 	e.mu.Lock()
-	delete(e.mu.chunks[namespace], id)
+	delete(e.mu.regions[namespace], id)
 	domains := e.domainsLocked(namespace)
 	e.mu.Unlock()
 	for _, d := range domains {
 		if err := d.remove(id); err != nil {
-			e.node.log.Error("failed to deregister region", "namespace", namespace, "chunk", id, "transport", d.target.name, "err", err)
+			e.cfg.Logger.Error("failed to deregister region",
+				"namespace", namespace, "region", id, "transport", d.target.name, "err", err)
 		}
 	}
 }
 
 // domainsLocked returns the namespace's domains, including retired ones. A domain created later
 // starts from e.mu.regions, so it misses no change.
-func (e *exporter) domainsLocked(namespace uint32) []*domain {
+func (e *Exporter) domainsLocked(namespace uint32) []*domain {
 	var all []*domain
 	for key, d := range e.mu.domains {
 		if key.namespace == namespace {
@@ -182,7 +236,7 @@ func (e *exporter) domainsLocked(namespace uint32) []*domain {
 
 // domain returns the protection domain for a namespace and transport, creating it on first use.
 // Creation blocks only callers that need the same domain.
-func (e *exporter) domain(namespace uint32, transport string) (*domain, error) {
+func (e *Exporter) domain(namespace uint32, transport string) (*domain, error) {
 	key := domainKey{namespace, transport}
 	e.mu.Lock()
 	if d := e.mu.domains[key]; d != nil {
@@ -197,9 +251,10 @@ func (e *exporter) domain(namespace uint32, transport string) (*domain, error) {
 		return nil, fmt.Errorf("%w: node is shutting down", rdma.ErrClosed)
 	case i < 0:
 		e.mu.Unlock()
-		return nil, fmt.Errorf("%w: transport %q is not among this node's transports %v", rdma.ErrUnsupported, transport, e.names())
+		return nil, fmt.Errorf("%w: transport %q is not among this node's transports %v",
+			rdma.ErrUnsupported, transport, e.Transports())
 	}
-	d := newDomain(e, key, e.targets[i], maps.Clone(e.mu.chunks[namespace]))
+	d := newDomain(e, key, e.targets[i], maps.Clone(e.mu.regions[namespace]))
 	e.mu.domains[key] = d
 	e.mu.Unlock()
 
@@ -211,7 +266,7 @@ func (e *exporter) domain(namespace uint32, transport string) (*domain, error) {
 }
 
 // retire stops handing out d. The caller must then close it.
-func (e *exporter) retire(d *domain) {
+func (e *Exporter) retire(d *domain) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if e.mu.domains[d.key] == d {
@@ -220,7 +275,7 @@ func (e *exporter) retire(d *domain) {
 	}
 }
 
-func (e *exporter) forget(d *domain) {
+func (e *Exporter) forget(d *domain) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	delete(e.mu.retired, d)
@@ -229,7 +284,7 @@ func (e *exporter) forget(d *domain) {
 // RotateKeys closes the namespace's domains and their connections. Clients that reconnect get new
 // domains with new keys. Once it returns, no read with an old key or connection succeeds, except
 // through an existing shared memory mapping.
-func (e *exporter) rotateKeys(namespace uint32) error {
+func (e *Exporter) RotateKeys(namespace uint32) error {
 	e.mu.Lock()
 	domains := e.domainsLocked(namespace)
 	e.mu.Unlock()
@@ -238,14 +293,14 @@ func (e *exporter) rotateKeys(namespace uint32) error {
 		<-d.opened
 		e.retire(d)
 		if err := d.close(); err != nil {
-			errs = append(errs, fmt.Errorf("close the %s domain of namespace %d: %w", namespace, d.target.name, err))
+			errs = append(errs, fmt.Errorf("close the %s domain of namespace %d: %w", d.target.name, namespace, err))
 		}
 	}
 	return errors.Join(errs...)
 }
 
 // retry retries failed registrations in the background.
-func (e *exporter) retry() {
+func (e *Exporter) retry() {
 	e.mu.Lock()
 	domains := slices.Collect(maps.Values(e.mu.domains))
 	e.mu.Unlock()
@@ -256,7 +311,7 @@ func (e *exporter) retry() {
 
 // accept answers a connection offer. If a concurrent key rotation closed d, it uses d's
 // replacement.
-func (e *exporter) accept(ctx context.Context, d *domain, s *session, offer []byte) ([]byte, rdma.Endpoint, error) {
+func (e *Exporter) accept(ctx context.Context, d *domain, s *session, offer []byte) ([]byte, rdma.Endpoint, error) {
 	peer := rdma.Peer{Name: s.client, Session: s.logID()}
 	answer, ep, err := d.Accept(ctx, peer, offer)
 	if err == nil || !d.isClosed() {
@@ -269,7 +324,7 @@ func (e *exporter) accept(ctx context.Context, d *domain, s *session, offer []by
 }
 
 // Stats returns the counters of each transport by name.
-func (e *exporter) stats() map[string]rdma.TargetStats {
+func (e *Exporter) Stats() map[string]rdma.TargetStats {
 	out := map[string]rdma.TargetStats{}
 	for _, t := range e.targets {
 		out[t.name] = t.Stats()
@@ -278,7 +333,7 @@ func (e *exporter) stats() map[string]rdma.TargetStats {
 }
 
 // regionCounts returns the region counts of each transport by name.
-func (e *exporter) regionCounts() map[string]regionCounts {
+func (e *Exporter) regionCounts() map[string]regionCounts {
 	out := map[string]regionCounts{}
 	for _, t := range e.targets {
 		out[t.name] = regionCounts{}
@@ -295,7 +350,7 @@ func (e *exporter) regionCounts() map[string]regionCounts {
 }
 
 // Close revokes all remote access to the arena. It abandons queued registrations.
-func (e *exporter) close() error {
+func (e *Exporter) Close() error {
 	e.mu.Lock()
 	if !e.mu.closed {
 		e.mu.closed = true
@@ -308,4 +363,22 @@ func (e *exporter) close() error {
 		err = errors.Join(err, t.Close())
 	}
 	return err
+}
+
+// spawn runs f in a goroutine. If the exporter is closed, it calls ifClosed instead.
+func (e *Exporter) spawn(f, ifClosed func()) {
+	e.mu.Lock()
+	closed := e.mu.closed
+	if !closed {
+		e.work.Add(1) // the lock orders this before the Wait in Close
+	}
+	e.mu.Unlock()
+	if closed {
+		ifClosed()
+		return
+	}
+	go func() {
+		defer e.work.Done()
+		f()
+	}()
 }
