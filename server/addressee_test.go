@@ -56,20 +56,12 @@ func TestStrangerAtMembersAddress(t *testing.T) {
 	c.stopNode(2)
 	other := strangerAt(t, addr, shards)
 
-	// As the leader of group 0 asks in its rounds.
-	var leader *Node
-	eventually(t, "group 0 is led", func() bool {
-		i := slices.IndexFunc(c.nodes[:2], func(n *Node) bool { return n.host.Group(0).Status().Leading })
-		if i >= 0 {
-			leader = c.nodes[i]
-		}
-		return i >= 0
-	})
-	k := &keeper{since: time.Now(), heard: map[uint64]time.Time{}}
-	_, err := leader.keepOnce(testContext(t), k)
-	require.NoError(t, err)
-	require.Contains(t, k.heard, uint64(1))
-	require.NotContains(t, k.heard, uint64(3), "a stranger's answer is not node 3's")
+	// The scheduler ignores the foreign node's replica reports.
+	c.rounds(2)
+	leader := c.metaLeader()
+	require.NotZero(t, c.member(1).GetBytes())
+	require.Zero(t, c.member(3).GetBytes())
+	require.Zero(t, c.member(3).GetLeaders())
 	for number := uint32(1); number <= shards; number++ {
 		require.ElementsMatch(t, []uint64{1, 2, 3}, leader.shardMap.Observed(number).GetVoters(), "shard %d", number)
 	}
@@ -92,12 +84,12 @@ func TestStrangerAtMembersAddress(t *testing.T) {
 	// As it is asked itself, by those who say that they are others than they are.
 	to := leader.identity.Load().Incarnation()
 	for _, from := range []*kvdv1.Identity{nil, other.nodes[2].self(), {ClusterId: leader.ClusterID(), NodeId: 3, Incarnation: 1}} {
-		_, err = leader.GetReplicaStats(testContext(t), &kvdv1.GetReplicaStatsRequest{From: from, ToIncarnation: to})
+		_, err = leader.controller.GetReplicaStats(testContext(t), &kvdv1.GetReplicaStatsRequest{From: from, ToIncarnation: to})
 		requireReason(t, err, kvdv1.ErrorDetail_REASON_WRONG_CLUSTER)
 		_, err = leader.Configuration(testContext(t), &kvdv1.ConfigurationRequest{From: from, ToIncarnation: to, Shard: 1})
 		requireReason(t, err, kvdv1.ErrorDetail_REASON_WRONG_CLUSTER)
 	}
-	_, err = leader.GetReplicaStats(testContext(t), &kvdv1.GetReplicaStatsRequest{From: leader.self(), ToIncarnation: to + 1})
+	_, err = leader.controller.GetReplicaStats(testContext(t), &kvdv1.GetReplicaStatsRequest{From: leader.self(), ToIncarnation: to + 1})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_WRONG_CLUSTER)
 	for _, n := range c.nodes[:2] {
 		require.Len(t, n.localShards(), shards)

@@ -40,7 +40,7 @@ func (n *Node) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.Statu
 	r.Transports, r.ReadOnlyReason = n.export.Transports(), n.disk.ReadOnlyReason()
 	r.ReadOnly = r.GetReadOnlyReason() != ""
 	r.ShardCount = id.Manifest.GetShards()
-	r.Replication = uint32(n.replication(id.Manifest, n.registry.Eligible()))
+	r.Replication = uint32(n.controller.Replication())
 	r.TargetReplication = max(id.Manifest.GetReplication(), id.Manifest.GetTargetReplication())
 	a := n.arena.Stats()
 	r.Arena = &kvdv1.ArenaStatus{
@@ -133,30 +133,53 @@ func (n *Node) allNamespaces(ctx context.Context, req *kvdv1.ListNamespacesReque
 	return &kvdv1.ListNamespacesResponse{Namespaces: all}, err
 }
 
-// TransferLeader implements kvdv1.ClusterServer.
-func (n *Node) TransferLeader(ctx context.Context, req *kvdv1.TransferLeaderRequest) (*kvdv1.TransferLeaderResponse, error) {
-	if !n.life.Ready() {
-		return nil, rpcerr.ErrStarting
-	}
-	g := n.host.Group(raft.GroupID(req.GetShard()))
-	if g == nil {
-		return nil, rpcerr.NoReplica(req.GetShard())
-	}
-	st := g.Status()
-	if err := n.checkTransfer(st, req.GetToNode()); err != nil {
-		return nil, err
-	}
-	if err := n.checkMayLead(ctx, st, req.GetToNode()); err != nil {
-		return nil, err
-	}
-	if err := g.TransferLeader(ctx, raft.NodeID(req.GetToNode())); err != nil {
-		return nil, rpcerr.FromRaft(err, req.GetShard(), g)
-	}
-	return &kvdv1.TransferLeaderResponse{}, nil
-}
-
 // decide has group 0, which this node must lead, apply a command, and returns its result.
 // The words say what may or may not have been done where that is not known here.
 func decide[R any](ctx context.Context, n *Node, cmd *kvdv1.Command, unknown string) (r R, err error) {
 	return meta.Propose[R](ctx, n.metaClient, cmd, unknown)
+}
+
+// Members implements the RPC of the same name.
+func (n *Node) Members(ctx context.Context, req *kvdv1.MembersRequest) (*kvdv1.MembersResponse, error) {
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
+	}
+	return n.controller.Members(ctx, req)
+}
+
+// Drain implements the RPC of the same name.
+func (n *Node) Drain(ctx context.Context, req *kvdv1.DrainRequest) (*kvdv1.DrainResponse, error) {
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
+	}
+	return n.controller.Drain(ctx, req)
+}
+
+// Decommission implements the RPC of the same name.
+func (n *Node) Decommission(ctx context.Context, req *kvdv1.DecommissionRequest) (*kvdv1.DecommissionResponse, error) {
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
+	}
+	return n.controller.Decommission(ctx, req)
+}
+
+// Rebalance implements the RPC of the same name.
+func (n *Node) Rebalance(ctx context.Context, req *kvdv1.RebalanceRequest) (*kvdv1.RebalanceResponse, error) {
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
+	}
+	return n.controller.Rebalance(ctx, req)
+}
+
+// TransferLeader implements the RPC of the same name.
+func (n *Node) TransferLeader(ctx context.Context, req *kvdv1.TransferLeaderRequest) (*kvdv1.TransferLeaderResponse, error) {
+	if !n.life.Ready() {
+		return nil, rpcerr.ErrStarting
+	}
+	return n.controller.TransferLeader(ctx, req)
+}
+
+// GetReplicaStats implements the RPC of the same name.
+func (n *Node) GetReplicaStats(ctx context.Context, req *kvdv1.GetReplicaStatsRequest) (*kvdv1.GetReplicaStatsResponse, error) {
+	return n.controller.GetReplicaStats(ctx, req)
 }

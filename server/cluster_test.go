@@ -98,6 +98,7 @@ func (c *testCluster) logStateIfFailed() {
 func startCluster(t testing.TB, nodes int, shards uint32, change ...func(*Config)) *testCluster {
 	c := newTestCluster(t, testConfigs(t, nodes, shards))
 	for i := range c.cfgs {
+		c.cfgs[i].DisableBalancing = true // leaders stay where the test finds or puts them
 		for _, f := range change {
 			f(&c.cfgs[i])
 		}
@@ -126,6 +127,7 @@ func startAlone(t testing.TB, shards uint32) *testCluster {
 func (c *testCluster) grow(join ...string) int {
 	i := len(c.cfgs)
 	cfg := testConfig(c.t, i, c.cfgs[0].Shards)
+	cfg.DisableBalancing, cfg.ReplaceAfter = c.cfgs[0].DisableBalancing, c.cfgs[0].ReplaceAfter
 	cfg.Join, cfg.Host, cfg.TwinPatience = join, fmt.Sprintf("host-%d", i+1), c.cfgs[0].TwinPatience
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -65,6 +65,9 @@ type Config struct {
 	// ReplaceAfter is how long a node may be silent until its replicas are made anew on
 	// others, if there are others. Default 10 min.
 	ReplaceAfter time.Duration
+	// DisableBalancing stops this node, while it leads the meta group, from moving replicas and
+	// leaders to even out load. Repairs, drains and Rebalance requests still take effect.
+	DisableBalancing bool
 
 	// Shards and Replication are read at bootstrap and fixed from then on. Shards bounds
 	// the number of nodes that can lead.

@@ -285,7 +285,7 @@ func (c *testCluster) move(id uint64, to kvdv1.NodeState) {
 		for _, n := range c.nodes {
 			if n != nil && n.host.Group(0).Status().Leading {
 				ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
-				_, err := n.proposeNode(ctx, meta.StateChange(id, to))
+				_, err := n.metaClient.ProposeNode(ctx, meta.StateChange(id, to))
 				cancel()
 				return err == nil
 			}
@@ -356,7 +356,7 @@ func TestDrainPastSilentNode(t *testing.T) {
 			}
 		}
 		for number := uint32(1); number <= 8; number++ {
-			if m := c.nodes[0].shardMap; !settled(m.Desired(number), m.Observed(number)) {
+			if m := c.nodes[0].shardMap; !meta.Settled(m.Desired(number), m.Observed(number)) {
 				return false
 			}
 		}

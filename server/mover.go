@@ -119,9 +119,6 @@ func (n *Node) mover(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		if !n.registry.Written() {
-			continue // nobody has a wish
-		}
 		for _, sh := range n.localShards() {
 			st := sh.Raft.Status()
 			if !st.Leading {
@@ -341,3 +338,13 @@ func (n *Node) wakeMover() {
 	default:
 	}
 }
+
+// reportOf a shard tells the configuration that its replica here has applied.
+func reportOf(number uint32, st raft.Status) *kvdv1.ShardReport {
+	return &kvdv1.ShardReport{
+		Shard: number, ConfigId: st.ConfigID, Voters: st.Conf.GetVoters(),
+		VotersOutgoing: st.Conf.GetVotersOutgoing(), Learners: st.Conf.GetLearners(),
+	}
+}
+
+const caughtUpEntries = 256

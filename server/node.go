@@ -18,6 +18,7 @@ import (
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/admission"
 	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/controller"
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
@@ -65,7 +66,7 @@ type Node struct {
 	metaClient *meta.Client                                // usable once the groups are open
 	shards     atomic.Pointer[map[uint32]*replica.Replica] // replaced, never changed
 	replicas   replicas
-	heard      atomic.Pointer[keeper] // what keep heard, while it keeps; never changed
+	controller *controller.Controller
 	sessions   *session.Manager
 	creds      auth.Credentials
 	tokens     *meta.Tokens
@@ -84,10 +85,7 @@ type Node struct {
 	life    *lifecycle.State
 	limiter *admission.Limiter
 
-	lost        lostNodes     // as keep sees it
-	stewardWake chan struct{} // capacity 1
-	moving      chan struct{} // capacity 1: a node is being drained or taken out; see moveNode
-	moverWake   chan struct{} // capacity 1
+	moverWake chan struct{} // capacity 1
 
 }
 
@@ -109,8 +107,8 @@ func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientC
 	n := &Node{
 		cfg: cfg, log: cfg.Logger, bootID: bootID, started: cfg.Clock.Now(),
 		life: lifecycle.New(cfg.Logger), metaClient: &meta.Client{}, limiter: admission.NewLimiter(admission.DefaultLimits),
-		stewardWake: make(chan struct{}, 1), moving: make(chan struct{}, 1), moverWake: make(chan struct{}, 1),
-		metrics: newMetrics(), leaders: newLeaderNews(),
+		moverWake: make(chan struct{}, 1),
+		metrics:   newMetrics(), leaders: newLeaderNews(),
 		disk: datadir.NewDiskMonitor(cfg.FS, cfg.DataDir, cfg.MinFreeDisk),
 	}
 	throttled := func(d time.Duration) { n.metrics.snapshotThrottled.Add(d.Seconds()) }
@@ -120,6 +118,12 @@ func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientC
 	n.shards.Store(&map[uint32]*replica.Replica{})
 	n.sender = newSnapshotSender(n)
 	n.transport = raftTransport{n.peers, n.sender}
+	n.controller = controller.New(controller.Config{
+		ReplaceAfter: cfg.ReplaceAfter, DisableBalancing: cfg.DisableBalancing,
+		Members: n.members, Meta: n.metaClient, Disk: n.disk, Replicas: n.localShards,
+		Life: n.life, Clock: cfg.Clock, Logger: n.log,
+	})
+	n.members.Subscribe(n.controller.Wake)
 	return n
 }
 
@@ -231,9 +235,8 @@ func (n *Node) start(ctx context.Context) (err error) {
 	n.life.Go(n.tellLeaders)
 	n.life.Go(n.topology.Run)
 	n.life.Go(n.export.Run)
-	n.life.Go(n.steward)
 	n.life.Go(n.mover)
-	n.life.Go(n.keep)
+	n.controller.Start()
 	n.log.Info("node serves", "cluster", n.identity.Load().Manifest.GetClusterId(), "node", n.id(), "boot", fmt.Sprintf("%016x", n.bootID),
 		"address", n.members.Address(), "transports", n.export.Transports(), "shards", len(n.localShards()))
 	return nil

@@ -55,9 +55,10 @@ func (n *Node) openGroups() (err error) {
 	if err := n.ensureInitialState(m, local); err != nil {
 		return err
 	}
-	n.namespaces, n.registry = meta.NewNamespaces(n.arena), meta.NewRegistry(m, n.members.Update)
+	n.namespaces, n.registry = meta.NewNamespaces(n.arena), meta.NewRegistry(n.members.Update)
 	n.shardMap = meta.NewShardMap(m, n.wakeMover)
 	n.topology.Attach(localReplicas{n}, n.shardMap)
+	n.controller.Open(n.host, n.registry, n.shardMap, n.arena)
 	n.meta = fsm.New(0, n.engine.Group(0), meta.State{
 		Namespaces: n.namespaces, Tokens: n.tokens, Registry: n.registry, Shards: n.shardMap, Store: n.engine.Group(0),
 	})

@@ -2,15 +2,12 @@ package server
 
 import (
 	"context"
-	"fmt"
 	"slices"
-	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/fsm"
-	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
@@ -67,54 +64,6 @@ func (n *Node) describeReplica(number uint32, m *fsm.StateMachine) *kvdv1.ShardR
 		}
 	}
 	return r
-}
-
-// checkTransfer rejects a leadership transfer that cannot succeed. Only the leader has the
-// information needed.
-func (n *Node) checkTransfer(st raft.Status, to uint64) error {
-	if !st.Leading {
-		return nil // the transfer itself reports this
-	}
-	bad := func(format string, args ...any) error {
-		return rpcerr.Invalid("shard %d: %s", st.ID, fmt.Sprintf(format, args...))
-	}
-	switch {
-	case slices.Contains(st.Conf.GetLearners(), to):
-		return bad("node %d is a learner and cannot lead; wait until it is a voter", to)
-	case !slices.Contains(st.Conf.GetVoters(), to):
-		return bad("node %d is not one of the voters %v", to, st.Conf.GetVoters())
-	}
-	for _, f := range st.Followers {
-		switch {
-		case uint64(f.Node) != to || to == n.id():
-		case !f.Active:
-			return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 200*time.Millisecond, "shard %d: node %d is not responding; check that it is running or choose another of %v", st.ID, to, st.Conf.GetVoters())
-		case f.Snapshot:
-			return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 200*time.Millisecond, "shard %d: node %d is still receiving a snapshot; wait or choose another of %v", st.ID, to, st.Conf.GetVoters())
-		}
-	}
-	return nil
-}
-
-// checkMayLead rejects a target that would immediately lose leadership again or reject writes.
-func (n *Node) checkMayLead(ctx context.Context, st raft.Status, to uint64) error {
-	if !st.Leading || to == n.id() {
-		return nil
-	}
-	if r := n.registry.Find(to); n.registry.Written() && r.GetState() != kvdv1.NodeState_NODE_STATE_ACTIVE {
-		return rpcerr.Invalid("shard %d: node %d is %s and cannot keep leadership; choose another or run kvctl drain %d --undo", st.ID, to, meta.StateName(r.GetState()), to)
-	}
-	ctx, cancel := context.WithTimeout(ctx, loadWait)
-	defer cancel()
-	conn, err := n.peers.ConnTo(raft.NodeID(to))
-	if err != nil {
-		return nil // the transfer itself fails if the target is unreachable
-	}
-	l, err := kvdv1.NewPeerClient(conn).GetReplicaStats(ctx, &kvdv1.GetReplicaStatsRequest{From: n.self(), ToIncarnation: n.recorded(to)})
-	if err == nil && l.GetReadOnly() && n.disk.ReadOnlyReason() == "" {
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "shard %d: node %d is out of disk space or shutting down; choose another", st.ID, to)
-	}
-	return nil
 }
 
 // Explain implements kvdv1.OperatorServer.

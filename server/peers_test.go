@@ -316,18 +316,6 @@ func TestRaftStreamIsRefused(t *testing.T) {
 	}
 }
 
-func TestTransferLeader(t *testing.T) {
-	t.Parallel()
-	c := startCluster(t, 3, 1)
-	from := c.leaderOf(1)
-	to := (from + 1) % 3
-	_, err := kvdv1.NewClusterClient(c.conns[from]).TransferLeader(testContext(t), &kvdv1.TransferLeaderRequest{Shard: 1, ToNode: uint64(to + 1)})
-	require.NoError(t, err)
-	require.Equal(t, to, c.leaderOf(1))
-	_, err = kvdv1.NewClusterClient(c.conns[to]).TransferLeader(testContext(t), &kvdv1.TransferLeaderRequest{Shard: 1, ToNode: 9})
-	require.Error(t, err)
-}
-
 // A node that stops hands its shards over and answers what it was asked before. No
 // put is lost, and none has an unknown outcome.
 func TestStopHandsOver(t *testing.T) {

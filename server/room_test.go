@@ -15,6 +15,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/controller"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/proposal"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
@@ -276,10 +277,8 @@ func TestNoReplicaWithoutRoom(t *testing.T) {
 	_, err = c.nodes[0].askReplica(testContext(t), c.nodes[0].shard(1), st, 2, true)
 	require.NotZero(t, requireReason(t, err, kvdv1.ErrorDetail_REASON_EXHAUSTED).GetRetryAfterMs())
 	require.ErrorContains(t, err, fmt.Sprintf("shard 1 can not be taken in by node 2: the disk of %s has 64 MiB left", c.cfgs[by].DataDir))
-	looks := func() [2]*keeper { return [2]*keeper{c.nodes[0].heard.Load(), n.heard.Load()} } // of whoever keeps
 	for range 3 {
-		seen := looks()
-		within(t, time.Minute, "the keeper looks again", func() bool { return looks() != seen })
+		c.rounds(1)
 		require.Nil(t, n.shard(1))
 		require.Equal(t, []uint64{1}, c.replicasOf(1))
 		require.NotContains(t, c.nodes[0].shardMap.Desired(1), uint64(2))
@@ -310,7 +309,7 @@ func TestFullNodeHoldsUpNobody(t *testing.T) {
 	active(full)
 	// As if it had had room a moment ago.
 	op := &kvdv1.ShardOp{}
-	for number := uint32(1); number <= maxMoves; number++ {
+	for number := uint32(1); number <= controller.MaxMoves; number++ {
 		op.Placements = append(op.Placements, &kvdv1.DesiredPlacement{Shard: number, Nodes: []uint64{2}})
 	}
 	n := c.nodes[0]

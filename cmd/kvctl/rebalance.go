@@ -16,7 +16,8 @@ func newRebalance(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "rebalance",
 		Short: "Show and start replica and leader moves",
-		Long: `Show the next replica and leader moves, with the reason for each, and start them. Requires an
+		Long: `Show the next replica and leader moves, with the reason for each. The cluster makes these moves
+automatically; if its nodes run with --no-auto-balance, this command starts them. Requires an
 operator token.`,
 		Example: `  kvctl rebalance --dry-run`,
 		Args:    exactArgs(),

@@ -97,6 +97,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 		fs.StringVar(&s.Host, "host", "", "physical host of this node (default: the hostname)")
 		fs.DurationVar(&s.ReplaceAfter, "replace-after", 10*time.Minute,
 			"how long a node may be unreachable before its replicas are rebuilt elsewhere")
+		fs.BoolVar(&s.DisableBalancing, "no-auto-balance", false,
+			"balance replicas and leaders only on kvctl rebalance; repairs and drains still run")
 	})
 	cliflags.Group(fs, "Memory", func() {
 		fs.Var(newBytes(&s.ArenaBytes, 1<<30), "arena-size", "maximum registered memory for one-sided reads")

@@ -1,10 +1,8 @@
 package meta
 
 import (
-	"cmp"
 	"encoding/binary"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -27,56 +25,41 @@ const (
 // Registry holds a record for every node that has ever been a member. Records are never deleted, so
 // node IDs are never reused.
 type Registry struct {
-	manifest *kvdv1.Manifest
 	// onChange receives all records as of a log index. It must not block.
 	onChange func(index uint64, Nodes []*kvdv1.NodeRecord)
-	known    atomic.Pointer[map[uint64]*kvdv1.NodeRecord]
+	nodes    atomic.Pointer[[]*kvdv1.NodeRecord]
 }
 
 // MaxNodeText is the maximum length of each string in a node record, in bytes.
 const MaxNodeText = 255
 
 // NewRegistry returns an empty registry that reports changes to onChange.
-func NewRegistry(m *kvdv1.Manifest, onChange func(index uint64, nodes []*kvdv1.NodeRecord)) *Registry {
-	return &Registry{manifest: m, onChange: onChange}
+func NewRegistry(onChange func(index uint64, nodes []*kvdv1.NodeRecord)) *Registry {
+	return &Registry{onChange: onChange}
 }
 
-// ManifestNodes are the nodes with which a cluster begins.
-func ManifestNodes(m *kvdv1.Manifest) []*kvdv1.NodeRecord {
-	var all []*kvdv1.NodeRecord
-	for _, n := range m.GetNodes() {
-		all = append(all, &kvdv1.NodeRecord{
-			NodeId: n.GetNodeId(), Incarnation: n.GetIncarnation(), Address: n.GetAddress(), State: Active,
-		})
-	}
-	return all
-}
-
-// Written tells whether the registry goes beyond the manifest.
-func (r *Registry) Written() bool { return r.known.Load() != nil }
-
-// Nodes returns all records, sorted by node ID. The caller must not modify them.
+// Nodes returns all records, sorted by node ID. The caller must not modify the result. It is empty
+// on a joining node until the first snapshot arrives.
 func (r *Registry) Nodes() []*kvdv1.NodeRecord {
-	known := r.known.Load()
-	if known == nil {
-		return ManifestNodes(r.manifest)
+	if nodes := r.nodes.Load(); nodes != nil {
+		return *nodes
 	}
-	return slices.SortedFunc(maps.Values(*known), func(a, b *kvdv1.NodeRecord) int { return cmp.Compare(a.GetNodeId(), b.GetNodeId()) })
+	return nil
 }
 
 // Eligible returns the number of nodes that can hold replicas.
-func (r *Registry) Eligible() (able int) {
+func (r *Registry) Eligible() (count int) {
 	for _, n := range r.Nodes() {
 		switch n.GetState() {
 		case Active:
-			able++
+			count++
 		case Draining, Decommissioning:
 			if n.GetLeadersOnly() {
-				able++
+				count++
 			}
 		}
 	}
-	return able
+	return count
 }
 
 // Find returns the record of a node, or nil.
@@ -91,17 +74,12 @@ func FindNode(nodes []*kvdv1.NodeRecord, id uint64) *kvdv1.NodeRecord {
 	return nodes[i]
 }
 
-func (r *Registry) set(index uint64, all []*kvdv1.NodeRecord) {
-	if len(all) == 0 {
-		r.known.Store(nil)
-		return
+// set replaces all records, which must be sorted by node ID.
+func (r *Registry) set(index uint64, nodes []*kvdv1.NodeRecord) {
+	r.nodes.Store(&nodes)
+	if len(nodes) > 0 {
+		r.onChange(index, nodes)
 	}
-	next := map[uint64]*kvdv1.NodeRecord{}
-	for _, n := range all {
-		next[n.GetNodeId()] = n
-	}
-	r.known.Store(&next)
-	r.onChange(index, r.Nodes())
 }
 
 func nodeKey(id uint64) []byte { return binary.BigEndian.AppendUint64(nil, id) }
@@ -128,7 +106,7 @@ type NodeResult struct {
 
 // apply is idempotent, so an operation with an unknown outcome can be retried.
 func (r *Registry) apply(b *engine.Batch, index uint64, now int64, op *kvdv1.NodeOp) (NodeResult, error) {
-	nodes := r.Nodes()
+	nodes := slices.Clone(r.Nodes())
 	var changed *kvdv1.NodeRecord
 	switch c := op.GetChange().(type) {
 	case *kvdv1.NodeOp_Join:
@@ -165,18 +143,15 @@ func (r *Registry) apply(b *engine.Batch, index uint64, now int64, op *kvdv1.Nod
 	default:
 		return NodeResult{}, errUnsupported(op)
 	}
-	if !r.Written() {
-		for _, n := range nodes {
-			if err := putNode(b, n); err != nil {
-				return NodeResult{}, err
-			}
-		}
-	}
 	if err := putNode(b, changed); err != nil {
 		return NodeResult{}, err
 	}
-	nodes = slices.DeleteFunc(nodes, func(n *kvdv1.NodeRecord) bool { return n.GetNodeId() == changed.GetNodeId() })
-	r.set(index, append(nodes, changed))
+	if i := slices.Index(nodes, FindNode(nodes, changed.GetNodeId())); i >= 0 {
+		nodes[i] = changed
+	} else {
+		nodes = append(nodes, changed)
+	}
+	r.set(index, nodes)
 	return NodeResult{Node: changed}, nil
 }
 

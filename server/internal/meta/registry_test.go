@@ -21,7 +21,6 @@ func joinOp(incarnation uint64, addr string) *kvdv1.NodeOp {
 // Node IDs are not reused after a removal or a restart.
 func TestRegistryNeverReusesIDs(t *testing.T) {
 	f := newFixture(t)
-	require.False(t, f.Registry.Written())
 	require.Len(t, f.Registry.Nodes(), 2)
 	require.Equal(t, Active, f.Registry.Find(1).GetState())
 
@@ -58,7 +57,7 @@ func TestRegistryUpdate(t *testing.T) {
 	}
 	require.NotEmpty(t, update(3, 1, "x:1").Rejected)
 	require.NotEmpty(t, update(2, 1, "x:1").Rejected, "wrong incarnation")
-	require.False(t, f.Registry.Written(), "what is refused writes nothing")
+	require.EqualValues(t, 1, f.notified, "a rejected update changes nothing")
 	r := update(2, 12, "x:1")
 	require.Empty(t, r.Rejected)
 	require.Equal(t, "x:1", f.Registry.Find(2).GetAddress())

@@ -35,6 +35,11 @@ type State struct {
 
 // Bootstrap adds the initial state of a new cluster to b.
 func Bootstrap(b *engine.Batch, m *kvdv1.Manifest) error {
+	for _, node := range m.GetNodes() {
+		if err := putNode(b, node); err != nil {
+			return err
+		}
+	}
 	ns := &kvdv1.NamespaceInfo{Id: DefaultNamespaceID, Name: DefaultNamespace, OneSided: true}
 	return putRecord(b, AuxNamespace, uint32Key(ns.GetId()), ns)
 }

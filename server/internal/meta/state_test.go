@@ -49,7 +49,7 @@ func newFixture(t *testing.T) *fixture {
 // reopen discards the caches and loads them from the store.
 func (f *fixture) reopen() {
 	f.Namespaces, f.Tokens, f.Shards = NewNamespaces(f.arena), NewTokens(nil), NewShardMap(testManifest, func() {})
-	f.Registry = NewRegistry(testManifest, func(index uint64, _ []*kvdv1.NodeRecord) { f.notified = index })
+	f.Registry = NewRegistry(func(index uint64, _ []*kvdv1.NodeRecord) { f.notified = index })
 	f.machine = fsm.New(0, f.Store, f.State)
 	_, err := f.machine.Open()
 	require.NoError(f.t, err)

@@ -1,0 +1,130 @@
+// Package controller decides where replicas and leaders belong, and implements the operator RPCs
+// that influence that. Every node runs its two loops, but they act only on the meta group's leader:
+//
+//   - The scheduler polls all nodes, records the shard configurations it observes and proposes new
+//     placements. Each shard's leader then carries out its own move (see package replica).
+//   - The reconciler keeps the meta group's voters and learners in line with the node registry.
+//
+// Both compute their next step with a pure function, view.schedule and planMeta. They act only on a
+// result computed after a read barrier, which confirms leadership and includes the decisions of
+// earlier leaders. All durable state is in the meta group; a leader change loses only the times at
+// which nodes were last seen, which delays the replacement of a dead node.
+package controller
+
+import (
+	"context"
+	"log/slog"
+	"sync/atomic"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/replica"
+	"github.com/kvd-io/kvd/storage/arena"
+)
+
+// Members provides the identity and liveness of the cluster's nodes.
+type Members interface {
+	NodeID() uint64
+	Self() *kvdv1.Identity
+	Manifest() *kvdv1.Manifest
+	IsMember(who *kvdv1.Identity, id uint64) bool
+	CheckPeer(from *kvdv1.Identity, toIncarnation uint64) error
+	AddressOf(id uint64) (string, bool)
+	Connected(id uint64) bool
+	SinceLastSeen(id uint64) (time.Duration, bool)
+	HelloAll(context.Context) map[uint64]*kvdv1.HelloResponse
+}
+
+// Config configures a Controller.
+type Config struct {
+	// ReplaceAfter is how long a node may be unreachable before its replicas and vote are replaced.
+	ReplaceAfter time.Duration
+	// DisableBalancing limits the scheduler to repairs and drains until Rebalance is called.
+	DisableBalancing bool
+
+	Members Members
+	Meta    *meta.Client
+	Disk    *datadir.DiskMonitor
+	// Replicas returns the replicas on this node.
+	Replicas func() []*replica.Replica
+
+	Life   *lifecycle.State
+	Clock  clock.Clock
+	Logger *slog.Logger
+}
+
+// Controller runs the scheduler and the reconciler. It is safe for concurrent use.
+type Controller struct {
+	cfg Config
+
+	// Set by Open.
+	host     *raft.Host
+	registry *meta.Registry
+	shardMap *meta.ShardMap
+	arena    *arena.Arena
+
+	lastPoll    atomic.Pointer[poll] // nil unless this node leads the meta group
+	rebalances  atomic.Int64         // Rebalance requests that the scheduler has not completed
+	problems    []string             // as last logged; owned by the scheduler
+	wake        chan struct{}        // wakes the reconciler
+	stateChange chan struct{}        // semaphore that serializes Drain and Decommission
+}
+
+// New returns a Controller. Only Wake and GetReplicaStats may be called before Open.
+func New(cfg Config) *Controller {
+	return &Controller{cfg: cfg, wake: make(chan struct{}, 1), stateChange: make(chan struct{}, 1)}
+}
+
+// Open supplies the dependencies that exist only once storage is open. It must be called before the
+// node becomes ready.
+func (c *Controller) Open(host *raft.Host, registry *meta.Registry, shardMap *meta.ShardMap, a *arena.Arena) {
+	c.host, c.registry, c.shardMap, c.arena = host, registry, shardMap, a
+}
+
+// Start runs the scheduler and the reconciler until the node stops.
+func (c *Controller) Start() {
+	c.cfg.Life.Go(c.runScheduler)
+	c.cfg.Life.Go(c.runReconciler)
+}
+
+// Wake notifies the reconciler that the registry has changed. It does not block.
+func (c *Controller) Wake() {
+	select {
+	case c.wake <- struct{}{}:
+	default:
+	}
+}
+
+// Replication returns the number of replicas that each shard should have. It grows toward the
+// configured target as nodes join, and does not shrink when they leave.
+func (c *Controller) Replication() int {
+	m := c.cfg.Members.Manifest()
+	possible := max(int(meta.OddAtMost(uint32(max(c.registry.Eligible(), 1)))), maxReplicas(c.shards()))
+	return max(int(m.GetReplication()), min(int(m.GetTargetReplication()), possible))
+}
+
+func (c *Controller) shards() []*shard {
+	shards := make([]*shard, c.cfg.Members.Manifest().GetShards())
+	for i := range shards {
+		number := uint32(i + 1)
+		shards[i] = &shard{number: number, desired: c.shardMap.Desired(number), recorded: c.shardMap.Observed(number)}
+	}
+	return shards
+}
+
+// view combines a poll with the current state of the meta group.
+func (c *Controller) view(p *poll) *view {
+	shards := c.shards()
+	addReports(shards, p)
+	return &view{
+		poll: p, nodes: c.registry.Nodes(), shards: shards,
+		replication: c.Replication(), replaceAfter: c.cfg.ReplaceAfter,
+	}
+}
+
+func (c *Controller) metaStatus() raft.Status { return c.cfg.Meta.Group.Status() }

@@ -1,0 +1,227 @@
+package controller
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"go.etcd.io/raft/v3/raftpb"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/replica"
+)
+
+const reconcileInterval = 500 * time.Millisecond
+
+func (c *Controller) runReconciler(ctx context.Context) {
+	ticker := c.cfg.Clock.NewTicker(reconcileInterval)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ticker.C():
+		case <-c.wake:
+		case <-ctx.Done():
+			return
+		}
+		var err error
+		for more := true; more && err == nil && c.metaStatus().Leading; {
+			more, err = c.reconcileOnce(ctx)
+		}
+		for _, err := range []error{err, c.shedMetaLeadership(ctx)} {
+			expected := errors.Is(err, raft.ErrNotLeader) || errors.Is(err, raft.ErrConfChangeRefused)
+			if err != nil && !expected && ctx.Err() == nil {
+				c.cfg.Logger.Info("failed to reconcile the meta group; will retry", "err", err)
+			}
+		}
+	}
+}
+
+// reconcileOnce takes one step and reports whether another may follow.
+func (c *Controller) reconcileOnce(ctx context.Context) (more bool, err error) {
+	if c.nextMetaChange(c.metaStatus()).none() {
+		return false, nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, meta.Timeout)
+	defer cancel()
+	if err := c.cfg.Meta.Barrier(ctx); err != nil {
+		return false, err
+	}
+	st := c.metaStatus()
+	change := c.nextMetaChange(st)
+	switch leaving := slices.Concat(change.demote, change.remove); {
+	case change.none() || !st.Leading:
+		return false, nil
+	case change.activate != 0:
+		r, err := c.cfg.Meta.ProposeNode(ctx, meta.StateChange(change.activate, meta.Active))
+		if err == nil && r.Rejected == "" {
+			c.cfg.Logger.Info("node joined", "member", change.activate, "address", r.Node.GetAddress())
+		}
+		return true, err
+	case slices.Contains(leaving, c.cfg.Members.NodeID()):
+		// The leader does not demote itself. It transfers leadership to a remaining voter, and
+		// promotes one first if there is none.
+		if to := successor(st, func(id uint64) bool { return !slices.Contains(leaving, id) }); to != 0 {
+			return false, c.host.Group(0).TransferLeader(ctx, to)
+		}
+		if change.demote, change.remove = nil, nil; change.none() {
+			return false, nil
+		}
+	}
+	if err := c.host.Group(0).ProposeConfChange(ctx, change.confChange()); err != nil {
+		return false, err
+	}
+	c.cfg.Logger.Info("changed meta group membership",
+		"added", change.addLearner, "promoted", change.promote, "demoted", change.demote, "removed", change.remove)
+	return true, nil
+}
+
+func (c *Controller) nextMetaChange(st raft.Status) metaChange {
+	p := c.lastPoll.Load()
+	return planMeta(c.registry.Nodes(), st.Conf, func(id uint64) metaMember {
+		if id == c.cfg.Members.NodeID() {
+			return metaMember{live: true, caughtUp: true}
+		}
+		live := progress(st, id).Active
+		dead := !live && p != nil && p.downFor(id) > c.cfg.ReplaceAfter
+		return metaMember{live: live, caughtUp: replica.CaughtUp(st, id), dead: dead}
+	})
+}
+
+// shedMetaLeadership transfers the meta group's leadership to an active node, if there is one, when
+// this node is being drained or decommissioned. Stopping it then causes no election.
+func (c *Controller) shedMetaLeadership(ctx context.Context) error {
+	st, state := c.metaStatus(), c.registry.Find(c.cfg.Members.NodeID()).GetState()
+	if !st.Leading || state != meta.Draining && state != meta.Decommissioning {
+		return nil
+	}
+	to := successor(st, func(id uint64) bool { return c.registry.Find(id).GetState() == meta.Active })
+	if to == 0 {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, meta.Timeout)
+	defer cancel()
+	if err := c.host.Group(0).TransferLeader(ctx, to); err != nil {
+		return fmt.Errorf("transfer leadership to node %d: %w", to, err)
+	}
+	c.cfg.Logger.Info("transferred meta group leadership because this node is draining", "to", uint64(to))
+	return nil
+}
+
+// successor returns the best eligible target for a leadership transfer, or 0.
+func successor(st raft.Status, eligible func(uint64) bool) raft.NodeID {
+	st.Followers = slices.DeleteFunc(slices.Clone(st.Followers), func(f raft.FollowerProgress) bool {
+		return !eligible(uint64(f.Node))
+	})
+	return replica.BestFollower(st)
+}
+
+// metaChange is one reconciliation step: addLearner, activate, or a combination of promote, demote
+// and remove that is applied as one joint configuration change.
+type metaChange struct {
+	addLearner              uint64
+	activate                uint64 // a joining node that has caught up
+	promote, demote, remove []uint64
+}
+
+func (c metaChange) none() bool {
+	return c.addLearner == 0 && c.activate == 0 && len(c.promote)+len(c.demote)+len(c.remove) == 0
+}
+
+func (c metaChange) confChange() *raftpb.ConfChangeV2 {
+	cc := &raftpb.ConfChangeV2{Transition: raftpb.ConfChangeTransitionAuto.Enum()}
+	add := func(kind raftpb.ConfChangeType, ids ...uint64) {
+		for _, id := range ids {
+			cc.Changes = append(cc.Changes, &raftpb.ConfChangeSingle{Type: kind.Enum(), NodeId: new(id)})
+		}
+	}
+	if c.addLearner != 0 {
+		add(raftpb.ConfChangeAddLearnerNode, c.addLearner)
+	}
+	add(raftpb.ConfChangeAddNode, c.promote...)
+	add(raftpb.ConfChangeAddLearnerNode, c.demote...)
+	add(raftpb.ConfChangeRemoveNode, c.remove...)
+	return cc
+}
+
+// metaMember is the meta leader's view of a node.
+type metaMember struct {
+	live     bool // recently active in the Raft group
+	caughtUp bool // live and close to the commit index
+	dead     bool // not live, and has missed all polls for Config.ReplaceAfter
+}
+
+// planMeta returns the next change to the meta group. Every node is a member, and:
+//
+//  1. Healthy voters keep their vote. Learners are promoted in ID order, up to meta.MaxVoters and
+//     only to an odd total, because an even total adds no fault tolerance.
+//  2. Draining and dead voters are demoted. One may stay if the total would otherwise be even: the
+//     healthy voters still form a quorum without it.
+//  3. The new voters must have a live quorum. Otherwise the group would be stuck in the joint
+//     configuration.
+func planMeta(nodes []*kvdv1.NodeRecord, conf *raftpb.ConfState, status func(uint64) metaMember) metaChange {
+	voters, learners := conf.GetVoters(), conf.GetLearners()
+	if len(conf.GetVotersOutgoing()) > 0 {
+		return metaChange{} // the previous change is still in flight
+	}
+	member := func(id uint64) bool { return slices.Contains(voters, id) || slices.Contains(learners, id) }
+	for _, r := range nodes {
+		id := r.GetNodeId()
+		switch {
+		case r.GetState() == meta.Removed:
+		case !member(id):
+			return metaChange{addLearner: id}
+		case r.GetState() == meta.Joining && status(id).caughtUp:
+			return metaChange{activate: id}
+		}
+	}
+	var keep, spare, demote, remove, candidates []uint64
+	for _, id := range voters {
+		switch r := meta.FindNode(nodes, id); {
+		case r.GetState() == meta.Removed:
+			remove = append(remove, id)
+		case r.GetState() == meta.Decommissioning:
+			demote = append(demote, id)
+		case status(id).dead, r.GetState() == meta.Draining && !r.GetLeadersOnly():
+			spare = append(spare, id)
+		default:
+			keep = append(keep, id)
+		}
+	}
+	for _, id := range learners {
+		switch r := meta.FindNode(nodes, id); {
+		case r.GetState() == meta.Removed:
+			remove = append(remove, id)
+		case r.GetState() == meta.Active && status(id).caughtUp && !status(id).dead:
+			candidates = append(candidates, id)
+		}
+	}
+	slices.Sort(candidates)
+	slices.SortStableFunc(spare, func(a, b uint64) int {
+		switch x, y := status(a).live, status(b).live; {
+		case x == y:
+			return cmp.Compare(a, b)
+		case x:
+			return -1
+		}
+		return 1
+	})
+	promote := candidates[:min(len(candidates), max(0, meta.MaxVoters-len(keep)))]
+	total := len(keep) + len(promote)
+	switch {
+	case total == 0 && len(spare) > 0:
+		keep, spare = spare, nil // no healthy node can take over
+	case total%2 == 0 && len(spare) > 0 && (len(promote) == 0 || total == 2):
+		keep, spare = append(keep, spare[0]), spare[1:]
+	case total%2 == 0 && len(promote) > 0:
+		promote = promote[:len(promote)-1]
+	}
+	if !majority(slices.Concat(keep, promote), func(id uint64) bool { return status(id).live }) {
+		return metaChange{} // this also keeps the last voter
+	}
+	return metaChange{promote: promote, demote: slices.Concat(demote, spare), remove: remove}
+}

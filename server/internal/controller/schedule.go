@@ -1,0 +1,213 @@
+package controller
+
+import (
+	"slices"
+
+	"go.etcd.io/raft/v3/raftpb"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/placement"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/replica"
+)
+
+// MaxMoves is the number of shards that may move at the same time.
+const MaxMoves = 4
+
+// limits bounds the moves and leadership transfers in flight.
+var limits = placement.Limits{Moves: MaxMoves, MovesPerNode: 3, Transfers: 4}
+
+// decision is the outcome of one scheduling round.
+type decision struct {
+	reports   []*kvdv1.ShardReport // configurations to record in the shard map
+	moves     []move
+	transfers []placement.Transfer
+	problems  []string
+}
+
+// move is a new desired placement for a shard.
+type move struct {
+	shard  uint32
+	nodes  []uint64
+	reason string
+}
+
+func (d decision) empty() bool { return len(d.reports)+len(d.moves)+len(d.transfers) == 0 }
+
+// schedule decides what to do next. If balance is false, it only repairs and drains.
+func (v *view) schedule(balance bool) decision {
+	plan := v.plan(balance)
+	d := decision{moves: v.cancelStalledMoves(), problems: plan.Problems}
+	for _, s := range v.shards {
+		if s.config() != s.recorded {
+			d.reports = append(d.reports, s.reported)
+		}
+	}
+	for _, m := range plan.Moves {
+		if slices.ContainsFunc(d.moves, func(canceled move) bool { return canceled.shard == m.Shard }) {
+			continue // planned from the placement that was just canceled
+		}
+		nodes := slices.DeleteFunc(slices.Clone(v.shards[m.Shard-1].target()), func(id uint64) bool {
+			return id == m.Remove || id == m.Add
+		})
+		if m.Add != 0 {
+			nodes = append(nodes, m.Add)
+		}
+		slices.Sort(nodes)
+		d.moves = append(d.moves, move{m.Shard, nodes, m.Reason})
+	}
+	// The leader of a moving shard transfers leadership itself when the move requires it.
+	d.transfers = slices.DeleteFunc(plan.Transfers, func(t placement.Transfer) bool {
+		return v.shards[t.Shard-1].moving()
+	})
+	d.transfers = append(d.transfers, v.urgentTransfers()...)
+	return d
+}
+
+// plan returns the steps of placement.Plan that can start now. It assigns nothing to a node that
+// missed the poll, and redirects a move in flight only to repair or drain.
+func (v *view) plan(balance bool) placement.Result {
+	budget := MaxMoves
+	for _, s := range v.movingShards() {
+		if s.leader != 0 { // a leaderless shard may never finish its move and must not block others
+			budget--
+		}
+	}
+	plan := placement.Plan(v.placementInput(), limits)
+	var moves []placement.Move
+	for _, m := range plan.Moves {
+		switch {
+		case m.Add != 0 && !v.responded(m.Add):
+		case m.Kind == placement.Drain && v.shedsLeadersOnly(m.Remove):
+		case !balance && (m.Kind == placement.Spread || m.Kind == placement.Balance):
+		case v.shards[m.Shard-1].moving():
+			if m.Kind == placement.Repair || m.Kind == placement.Drain {
+				moves = append(moves, m)
+			}
+		case budget > 0:
+			budget--
+			moves = append(moves, m)
+		}
+	}
+	plan.Moves = moves
+	plan.Transfers = slices.DeleteFunc(plan.Transfers, func(t placement.Transfer) bool {
+		return !v.responded(t.To) || !balance && v.healthy(t.From)
+	})
+	return plan
+}
+
+// placementInput describes the cluster as if all moves in flight had completed.
+func (v *view) placementInput() placement.Cluster {
+	c := placement.Cluster{Replication: v.replication}
+	alive := map[uint64]bool{}
+	for _, r := range v.nodes {
+		if r.GetState() == meta.Removed || r.GetState() == meta.Joining {
+			continue
+		}
+		n := placement.Node{ID: r.GetNodeId(), Zone: r.GetZone(), Rack: r.GetRack(), Host: r.GetHost()}
+		if !v.healthy(n.ID) {
+			n.State, n.LeadersOnly = placement.Draining, v.shedsLeadersOnly(n.ID)
+		}
+		if v.downFor(n.ID) > v.replaceAfter {
+			n.State = placement.Dead
+		}
+		if s := v.stats[n.ID]; s != nil && s.AvailableBytes != nil {
+			n.Full, n.LimitBytes = s.GetAvailableBytes() == 0, v.bytesOn(n.ID)+s.GetAvailableBytes()
+		}
+		alive[n.ID] = n.State != placement.Dead
+		c.Nodes = append(c.Nodes, n)
+	}
+	for _, s := range v.shards {
+		ps := placement.Shard{ID: s.number, Voters: s.target(), Bytes: s.bytes}
+		// A shard that has lost a quorum cannot complete its move.
+		for _, voters := range [][]uint64{s.config().GetVoters(), s.config().GetVotersOutgoing()} {
+			if s.reported != nil && len(voters) > 0 && !majority(voters, func(id uint64) bool { return alive[id] }) {
+				ps.Voters = voters
+				break
+			}
+		}
+		if slices.Contains(ps.Voters, s.leader) {
+			ps.Leader = s.leader
+		}
+		c.Shards = append(c.Shards, ps)
+	}
+	return c
+}
+
+// majority reports whether more than half of voters satisfy ok.
+func majority(voters []uint64, ok func(uint64) bool) bool {
+	n := 0
+	for _, id := range voters {
+		if ok(id) {
+			n++
+		}
+	}
+	return n > len(voters)/2
+}
+
+// cancelStalledMoves replaces move targets that are full or unreachable with current voters.
+// Otherwise such moves would use up the budget indefinitely.
+func (v *view) cancelStalledMoves() (moves []move) {
+	for _, s := range v.shards {
+		if s.reported == nil {
+			continue
+		}
+		nodes := slices.DeleteFunc(slices.Clone(s.desired), func(id uint64) bool { return v.stalled(s, id) })
+		if len(nodes) == len(s.desired) {
+			continue
+		}
+		for _, id := range s.config().GetVoters() {
+			if len(nodes) < len(s.desired) && !slices.Contains(nodes, id) {
+				nodes = append(nodes, id)
+			}
+		}
+		slices.Sort(nodes)
+		moves = append(moves, move{s.number, nodes, "previous target is full or unreachable"})
+	}
+	return moves
+}
+
+func (v *view) stalled(s *shard, target uint64) bool {
+	if slices.Contains(s.config().GetVoters(), target) {
+		return false
+	}
+	if since, full := v.fullSince[target]; full {
+		// A learner gets a grace period, because its own snapshot may be what filled the disk.
+		return !slices.Contains(s.config().GetLearners(), target) || v.at.Sub(since) > replica.LearnerTimeout
+	}
+	return v.downFor(target) > replica.LearnerTimeout
+}
+
+// urgentTransfers takes the leadership of moving shards away from nodes that should not lead. A
+// move can take hours, and a leader with a full disk would reject writes for that long.
+func (v *view) urgentTransfers() (transfers []placement.Transfer) {
+	for _, s := range v.movingShards() {
+		urgent := v.shedsLeadersOnly(s.leader) || v.shortOfSpace(s.leader)
+		if !urgent || len(s.reported.GetVotersOutgoing()) > 0 || len(transfers) == limits.Transfers {
+			continue
+		}
+		voters := s.reported.GetVoters()
+		if i := slices.IndexFunc(voters, v.healthy); i >= 0 {
+			transfers = append(transfers, placement.Transfer{Shard: s.number, From: s.leader, To: voters[i]})
+		}
+	}
+	return transfers
+}
+
+// removable returns the decommissioning nodes that hold no replica and do not vote in metaConf.
+// Removal is final, so every shard's leader must have responded: other replicas may not know that a
+// replica was moved back to the node.
+func (v *view) removable(metaConf *raftpb.ConfState) (ids []uint64) {
+	for _, r := range v.nodes {
+		id := r.GetNodeId()
+		mayHold := func(s *shard) bool { return s.leader == 0 || s.involves(id) }
+		if r.GetState() == meta.Decommissioning && !isVoter(metaConf, id) && !slices.ContainsFunc(v.shards, mayHold) {
+			ids = append(ids, id)
+		}
+	}
+	return ids
+}
+
+func isVoter(conf *raftpb.ConfState, id uint64) bool {
+	return slices.Contains(conf.GetVoters(), id) || slices.Contains(conf.GetVotersOutgoing(), id)
+}
