@@ -139,3 +139,14 @@ func NotLeader(shard uint32, g Group) error {
 func NoReplica(shard uint32) error {
 	return New(kvdv1.ErrorDetail_REASON_NO_REPLICA, "this node has no replica of shard %d", shard)
 }
+
+// Backoff sleeps for the retry delay that err suggests, if any, or until ctx is done. The delay is
+// capped at one minute so that a peer cannot block the caller indefinitely.
+func Backoff(ctx context.Context, err error) {
+	if ms := DetailOf(err).GetRetryAfterMs(); ms > 0 {
+		select {
+		case <-time.After(min(time.Duration(ms)*time.Millisecond, time.Minute)):
+		case <-ctx.Done():
+		}
+	}
+}

@@ -1,0 +1,492 @@
+package snapshot
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/engine"
+)
+
+const (
+	// checkpointBytes bounds the data that must be sent again if the receiver crashes.
+	checkpointBytes = 32 << 20
+	// incomingTTL is how long a partial snapshot is retained. It outlasts the sender's side.
+	incomingTTL = 2 * outgoingTTL
+	// retryDelay is the backoff requested from a sender when the receiver is out of capacity.
+	retryDelay = time.Second
+)
+
+// A rejection is a receiver's reason for declining a snapshot. It is sent in a SnapshotAck rather
+// than as a gRPC error.
+type rejection string
+
+func (r rejection) Error() string { return string(r) }
+
+const (
+	errFormat    rejection = "unsupported snapshot format"
+	errNoReplica rejection = "node has no replica of the group"
+	errOldTerm   rejection = "an empty replica requires a snapshot from the leader's current term"
+	errBusy      rejection = "another snapshot of the group is being received"
+	errStale     rejection = "snapshot is not newer than the replica"
+)
+
+// Receiver implements the Snapshot and SnapshotProgress RPCs. It receives one snapshot per replica
+// at a time, because each needs as much disk space as the whole group.
+//
+// Transfers belong to a state machine rather than a group ID, so that a recreated replica never
+// gets a snapshot meant for its predecessor.
+type Receiver struct {
+	cfg           Config
+	engine        *engine.Engine
+	limiter       limiter
+	receivedBytes prometheus.Counter
+
+	mu struct {
+		sync.Mutex
+		streams  map[*fsm.StateMachine]*stream
+		retained []*incoming // at most one per state machine
+		closed   bool
+	}
+}
+
+// transferID identifies a snapshot across all nodes and restarts.
+type transferID struct {
+	Node, Incarnation, Boot, Snapshot uint64
+}
+
+func newTransferID(from *kvdv1.Identity, snapshot uint64) transferID {
+	return transferID{from.GetNodeId(), from.GetIncarnation(), from.GetBootId(), snapshot}
+}
+
+// stream is a Snapshot RPC in flight.
+type stream struct {
+	id        transferID
+	preempted <-chan struct{}
+	preempt   func()
+	done      chan struct{}
+}
+
+// incoming is a partially received snapshot. It is owned by a stream or, between streams, by
+// Receiver.mu.retained. The exported fields are persisted with each checkpoint.
+type incoming struct {
+	ID    transferID
+	Index uint64
+	Pos   position
+
+	sm        *fsm.StateMachine
+	staging   *engine.Staging
+	idleSince time.Time
+}
+
+func (in *incoming) checkpoint() error {
+	note, err := json.Marshal(in)
+	if err != nil {
+		return fmt.Errorf("encode snapshot checkpoint: %w", err)
+	}
+	return in.staging.Checkpoint(note)
+}
+
+// Open sets the engine that stores snapshots and recovers the partial ones left by the previous
+// process. The local replicas must be open.
+func (r *Receiver) Open(e *engine.Engine) {
+	r.engine = e
+	for _, staging := range e.RecoveredStagings() {
+		in := &incoming{staging: staging}
+		_, in.sm = r.cfg.Lookup(raft.GroupID(staging.Group()))
+		if in.sm == nil || json.Unmarshal(staging.Note(), in) != nil {
+			r.discard(in)
+			continue
+		}
+		r.cfg.Logger.Info("recovered partial snapshot", "shard", in.sm.ID, "from", in.ID.Node, "items", in.Pos.Items)
+		r.retain(in)
+	}
+}
+
+func (r *Receiver) close() error {
+	r.mu.Lock()
+	retained := r.mu.retained
+	r.mu.retained, r.mu.closed = nil, true
+	r.mu.Unlock()
+	var err error
+	for _, in := range retained {
+		err = errors.Join(err, in.staging.Suspend())
+	}
+	return err
+}
+
+func (r *Receiver) checkPeer(from *kvdv1.Identity, toIncarnation uint64) error {
+	if err := r.cfg.Members.CheckPeer(from, toIncarnation); err != nil {
+		return err
+	}
+	if !r.cfg.Life.Hosting() {
+		return rpcerr.ErrStarting
+	}
+	return nil
+}
+
+// SnapshotProgress returns how much of an interrupted transfer the receiver has retained.
+func (r *Receiver) SnapshotProgress(
+	ctx context.Context, req *kvdv1.SnapshotProgressRequest,
+) (*kvdv1.SnapshotProgressResponse, error) {
+	if err := r.checkPeer(req.GetFrom(), req.GetToIncarnation()); err != nil {
+		return nil, err
+	}
+	_, sm := r.cfg.Lookup(raft.GroupID(req.GetGroup()))
+	pos := r.progress(ctx, sm, newTransferID(req.GetFrom(), req.GetSnapshotId()))
+	return &kvdv1.SnapshotProgressResponse{Items: pos.Items, LastKey: pos.Key, Sum: pos.Sum}, nil
+}
+
+// progress returns the retained position of a transfer and renews its TTL. It first ends the
+// transfer's previous stream, because the sender may detect a broken connection before this node.
+func (r *Receiver) progress(ctx context.Context, sm *fsm.StateMachine, id transferID) position {
+	r.mu.Lock()
+	s := r.mu.streams[sm]
+	r.mu.Unlock()
+	if s != nil && s.id == id {
+		s.preempt()
+		select {
+		case <-s.done:
+		case <-ctx.Done():
+		}
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, in := range r.mu.retained {
+		if in.sm == sm && in.ID == id {
+			in.idleSince = r.cfg.Clock.Now()
+			return in.Pos.clone()
+		}
+	}
+	return position{}
+}
+
+// Snapshot receives and stages a snapshot. Raft then decides whether to install it.
+func (r *Receiver) Snapshot(rpc kvdv1.Peer_SnapshotServer) error {
+	switch err := r.receive(rpc); {
+	case err == nil:
+		return rpc.SendAndClose(&kvdv1.SnapshotAck{Installed: true})
+	case errors.As(err, new(rejection)):
+		return rpc.SendAndClose(&kvdv1.SnapshotAck{RejectReason: err.Error()})
+	default:
+		return err
+	}
+}
+
+func (r *Receiver) receive(rpc kvdv1.Peer_SnapshotServer) error {
+	first, err := rpc.Recv()
+	if err != nil {
+		return err
+	}
+	h := first.GetHeader()
+	m, err := r.parseHeader(h)
+	if err != nil {
+		return err
+	}
+	group, sm := r.cfg.Lookup(raft.GroupID(h.GetGroup()))
+	if sm == nil {
+		return errNoReplica
+	}
+	md := m.GetSnapshot().GetMetadata()
+	if md.GetTerm() != m.GetTerm() && group.Status().LastIndex == 0 {
+		return errOldTerm // Raft would drop the snapshot after the transfer
+	}
+	s, err := r.admit(rpc.Context(), sm, newTransferID(h.GetFrom(), h.GetSnapshotId()))
+	if err != nil {
+		return err
+	}
+	defer r.endStream(sm, s)
+	in, err := r.openIncoming(sm, s.id, md.GetIndex(), h)
+	if err != nil {
+		return err
+	}
+	interrupted, err := r.receiveItems(rpc, s, in)
+	if interrupted && in.Pos.Items > 0 {
+		if cerr := in.checkpoint(); cerr != nil {
+			r.discard(in)
+			return errors.Join(err, cerr)
+		}
+		r.cfg.Logger.Info("snapshot transfer interrupted; progress saved",
+			"shard", sm.ID, "from", in.ID.Node, "items", in.Pos.Items, "err", err)
+		r.retain(in)
+		return err
+	}
+	if err == nil {
+		err = checkMetadata(md, in.staging.Meta())
+	}
+	if err != nil {
+		r.discard(in)
+		return err
+	}
+	token, ok := sm.Stage(in.staging, in.Index)
+	if !ok {
+		return errNoReplica
+	}
+	m.Snapshot.Data = token
+	group.Step(m)
+	return nil
+}
+
+// parseHeader validates the sender and returns the Raft message in h.
+func (r *Receiver) parseHeader(h *kvdv1.SnapshotHeader) (*raftpb.Message, error) {
+	if err := r.checkPeer(h.GetFrom(), h.GetToIncarnation()); err != nil {
+		return nil, err
+	}
+	from := h.GetFrom().GetNodeId()
+	// A process started from a copied data directory would send stale state.
+	if r.cfg.Members.HasOtherBoot(h.GetFrom()) {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DUPLICATE_NODE,
+			"another process is already connected as node %d", from)
+	}
+	if h.GetFormat() != streamFormat {
+		return nil, fmt.Errorf("%w %d, want %d; upgrade the receiver to the kvd version of node %d",
+			errFormat, h.GetFormat(), streamFormat, from)
+	}
+	m := &raftpb.Message{}
+	if proto.Unmarshal(h.GetMessage(), m) != nil || m.GetType() != raftpb.MessageType_MsgSnap ||
+		m.GetFrom() != from || m.GetTo() != r.cfg.Members.Self().GetNodeId() {
+		return nil, rpcerr.Invalid("snapshot header contains an invalid Raft message")
+	}
+	return m, nil
+}
+
+// admit registers a stream if there is capacity for it. The caller must call endStream.
+func (r *Receiver) admit(ctx context.Context, sm *fsm.StateMachine, id transferID) (*stream, error) {
+	if err := r.checkDisk(sm, r.progress(ctx, sm, id)); err != nil {
+		return nil, err
+	}
+	if n := sm.NumStaged(); n >= fsm.MaxStaged {
+		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, retryDelay,
+			"group %d already has %d snapshots awaiting installation", sm.ID, n)
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	switch {
+	case r.mu.closed || sm.Closed():
+		return nil, errNoReplica
+	case r.mu.streams[sm] != nil:
+		return nil, errBusy
+	}
+	preempted := make(chan struct{})
+	s := &stream{id, preempted, sync.OnceFunc(func() { close(preempted) }), make(chan struct{})}
+	r.mu.streams[sm] = s
+	return s, nil
+}
+
+func (r *Receiver) endStream(sm *fsm.StateMachine, s *stream) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	delete(r.mu.streams, sm)
+	close(s.done)
+}
+
+// checkDisk returns an error if disk space is too low to continue a transfer from pos. The error is
+// resumable only if there is progress to preserve, so that the sender does not pin its iterator
+// needlessly. The meta group is exempt: it is small and carries token revocations.
+func (r *Receiver) checkDisk(sm *fsm.StateMachine, pos position) error {
+	full := r.cfg.Disk.FullReason()
+	if full == "" || sm.ID == 0 {
+		return nil
+	}
+	reason := kvdv1.ErrorDetail_REASON_EXHAUSTED
+	if pos.Items > 0 {
+		reason = kvdv1.ErrorDetail_REASON_NOT_READY
+	}
+	return rpcerr.RetryAfter(reason, retryDelay, "cannot receive snapshot of shard %d: %s", sm.ID, full)
+}
+
+// openIncoming returns the retained snapshot that h resumes, or replaces it with an empty one.
+func (r *Receiver) openIncoming(
+	sm *fsm.StateMachine, id transferID, index uint64, h *kvdv1.SnapshotHeader,
+) (*incoming, error) {
+	r.mu.Lock()
+	retained := extract(&r.mu.retained, func(in *incoming) bool { return in.sm == sm })
+	r.mu.Unlock()
+	if applied := sm.AppliedIndex(); index <= applied {
+		r.discard(retained...)
+		return nil, fmt.Errorf("%w: snapshot index %d, applied index %d", errStale, index, applied)
+	}
+	for _, in := range retained {
+		if in.ID == id && in.Index == index && in.Pos.Items == h.GetResumeItems() && in.Pos.Sum == h.GetResumeSum() {
+			r.cfg.Logger.Info("resuming snapshot transfer", "shard", sm.ID, "from", id.Node, "items", in.Pos.Items)
+			return in, nil
+		}
+	}
+	r.discard(retained...)
+	if h.GetResumeItems() > 0 {
+		// Aborted makes the sender query the position again.
+		return nil, status.Errorf(codes.Aborted,
+			"cannot resume snapshot of group %d at item %d: no matching partial snapshot", sm.ID, h.GetResumeItems())
+	}
+	staging, err := r.engine.NewStaging(sm.ID)
+	if err != nil {
+		return nil, status.Errorf(codes.Internal, "stage snapshot of group %d: %v", sm.ID, err)
+	}
+	return &incoming{ID: id, Index: index, sm: sm, staging: staging}, nil
+}
+
+// receiveItems adds the stream's items to in, up to the trailer. If it fails with interrupted set,
+// the items received so far are valid.
+func (r *Receiver) receiveItems(rpc kvdv1.Peer_SnapshotServer, s *stream, in *incoming) (interrupted bool, err error) {
+	results := r.readChunks(rpc, s.done)
+	for {
+		var res recvResult
+		select {
+		case res = <-results:
+		case <-r.cfg.Life.Stopping():
+			return true, rpcerr.ErrShuttingDown
+		case <-s.preempted:
+			return true, status.Error(codes.Aborted, "snapshot stream was replaced by a newer one")
+		}
+		if errors.Is(res.err, io.EOF) {
+			return false, status.Errorf(codes.DataLoss, "snapshot truncated after %d items", in.Pos.Items)
+		}
+		if res.err != nil {
+			return true, res.err
+		}
+		// Accept the trailer even on a full disk: installing the snapshot may free space.
+		if len(res.chunk.GetItems()) > 0 {
+			if err := r.checkDisk(in.sm, in.Pos); err != nil {
+				return true, err
+			}
+		}
+		if err := in.add(res.chunk); err != nil {
+			code := codes.Internal
+			if errors.Is(err, engine.ErrCorrupt) {
+				code = codes.DataLoss
+			}
+			return false, status.Errorf(code, "failed to store snapshot after %d items: %v", in.Pos.Items, err)
+		}
+		r.receivedBytes.Add(float64(payloadBytes(res.chunk)))
+		if res.chunk.GetTrailer() != nil {
+			return false, nil
+		}
+	}
+}
+
+type recvResult struct {
+	chunk *kvdv1.SnapshotChunk
+	err   error
+}
+
+// readChunks reads the stream in the background, because Recv cannot be interrupted. Reads are rate
+// limited: many nodes may send to a joining node at once, and gRPC flow control then slows them.
+func (r *Receiver) readChunks(rpc kvdv1.Peer_SnapshotServer, done <-chan struct{}) <-chan recvResult {
+	results := make(chan recvResult)
+	r.cfg.Life.Go(func(context.Context) {
+		for {
+			chunk, err := rpc.Recv()
+			select {
+			case results <- recvResult{chunk, err}:
+			case <-done:
+				return
+			}
+			if err != nil {
+				return
+			}
+			_ = r.limiter.wait(rpc.Context(), payloadBytes(chunk)) // the next Recv reports cancellation
+		}
+	})
+	return results
+}
+
+// add validates and stores a chunk. A chunk with a trailer completes the snapshot.
+func (in *incoming) add(c *kvdv1.SnapshotChunk) error {
+	for _, it := range c.GetItems() {
+		if err := in.sm.ValidateItem(it.GetKey(), it.GetValue()); err != nil {
+			return err
+		}
+		if err := in.staging.Add(it.GetKey(), it.GetValue()); err != nil {
+			return err
+		}
+		in.Pos.add(it.GetKey(), it.GetValue())
+	}
+	t := c.GetTrailer()
+	if t == nil {
+		if in.staging.Unsaved() >= checkpointBytes {
+			return in.checkpoint()
+		}
+		return nil
+	}
+	if t.GetItems() != in.Pos.Items || t.GetSum() != in.Pos.Sum {
+		return fmt.Errorf("%w: got %d items with checksum %016x, want %d with %016x",
+			engine.ErrCorrupt, in.Pos.Items, in.Pos.Sum, t.GetItems(), t.GetSum())
+	}
+	// Checkpoint so that a crash before installation does not lose the transfer.
+	if err := in.checkpoint(); err != nil {
+		return err
+	}
+	return in.staging.Finish()
+}
+
+// checkMetadata verifies that the metadata that Raft will act on describes the received state.
+func checkMetadata(md *raftpb.SnapshotMetadata, got engine.Meta) error {
+	if got.Applied != md.GetIndex() || got.AppliedTerm != md.GetTerm() || !proto.Equal(got.Conf, md.GetConfState()) {
+		return rpcerr.Invalid("snapshot (index %d, term %d, configuration %v) does not match its Raft message (%v)",
+			got.Applied, got.AppliedTerm, got.Conf, md)
+	}
+	return nil
+}
+
+// retain takes ownership of a checkpointed partial snapshot until its sender resumes it.
+func (r *Receiver) retain(in *incoming) {
+	in.idleSince = r.cfg.Clock.Now()
+	r.mu.Lock()
+	ok := !r.mu.closed && !slices.ContainsFunc(r.mu.retained, func(other *incoming) bool { return other.sm == in.sm })
+	if ok {
+		r.mu.retained = append(r.mu.retained, in)
+	}
+	r.mu.Unlock()
+	if !ok {
+		r.discard(in)
+	}
+	r.sweep()
+}
+
+// sweep discards the partial snapshots that are obsolete, and the oldest beyond the limit.
+func (r *Receiver) sweep() {
+	limit, order := maxRetained, func(a, b *incoming) int { return a.idleSince.Compare(b.idleSince) }
+	switch {
+	case r.cfg.Disk.ReadOnlyReason() != "":
+		limit = 0 // client writes need the space
+	case r.cfg.Disk.FullReason() != "":
+		// Transfers that wait for each other's space would deadlock. Keep the most advanced one.
+		limit, order = 1, func(a, b *incoming) int { return cmp.Compare(a.Pos.Items, b.Pos.Items) }
+	}
+	now := r.cfg.Clock.Now()
+	r.mu.Lock()
+	drop := extract(&r.mu.retained, func(in *incoming) bool {
+		return now.Sub(in.idleSince) > incomingTTL || in.Index <= in.sm.AppliedIndex() || in.sm.Closed()
+	})
+	slices.SortStableFunc(r.mu.retained, order)
+	excess := max(len(r.mu.retained)-limit, 0)
+	drop = append(drop, r.mu.retained[:excess]...)
+	r.mu.retained = slices.Delete(r.mu.retained, 0, excess)
+	r.mu.Unlock()
+	r.discard(drop...)
+}
+
+func (r *Receiver) discard(partial ...*incoming) {
+	for _, in := range partial {
+		if err := in.staging.Abort(); err != nil {
+			r.cfg.Logger.Warn("failed to delete partial snapshot; will retry at next start",
+				"shard", in.staging.Group(), "err", err)
+		}
+	}
+}

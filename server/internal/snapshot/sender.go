@@ -1,0 +1,366 @@
+package snapshot
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/peer"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/engine"
+)
+
+const (
+	// markBytes is the distance between the positions that a sender remembers. It bounds how much
+	// must be reread to verify a receiver's position.
+	markBytes = 16 << 20
+	// outgoingTTL is how long an interrupted transfer waits for Raft to retry.
+	outgoingTTL = time.Minute
+	// maxOutgoingAge is the age beyond which an interrupted transfer is not retained, because its
+	// iterator pins engine files.
+	maxOutgoingAge = time.Hour
+	// maxSenders is the number of concurrent senders per receiver that stallTimeout allows for.
+	maxSenders = 32
+)
+
+// stallTimeout returns how long a receiver may accept no data before its stream is canceled; a
+// stalled stream blocks all other snapshots to that node. The timeout includes the time that a
+// rate-limited receiver spends on other senders.
+func stallTimeout(bytesPerSecond int64) time.Duration {
+	if bytesPerSecond <= 0 {
+		return time.Minute
+	}
+	return time.Minute + maxSenders*chunkBytes*time.Second/time.Duration(bytesPerSecond)
+}
+
+// Sender sends snapshots, one at a time to each node.
+type Sender struct {
+	cfg     Config
+	limiter limiter
+	slots   sync.Map // raft.NodeID -> chan struct{}, a semaphore of size 1
+	lastID  atomic.Uint64
+	wg      sync.WaitGroup
+
+	sent               *prometheus.CounterVec
+	sentBytes, resumed prometheus.Counter
+
+	mu struct {
+		sync.Mutex
+		retained []*outgoing // oldest first
+	}
+}
+
+// outgoing is a snapshot being sent to one node, possibly over several streams.
+type outgoing struct {
+	id          uint64
+	to          raft.NodeID
+	group       Group
+	sm          *fsm.StateMachine
+	snap        *engine.Snapshot
+	opened      time.Time
+	interrupted time.Time  // zero during the first stream
+	marks       []position // ascending, about markBytes apart
+}
+
+// SendSnapshot implements raft.Transport.
+func (s *Sender) SendSnapshot(to raft.NodeID, g raft.GroupID, m *raftpb.Message, done func(ok bool)) {
+	ctx := s.cfg.Life.Context()
+	if ctx.Err() != nil {
+		done(false)
+		return
+	}
+	v, _ := s.slots.LoadOrStore(to, make(chan struct{}, 1))
+	slot := v.(chan struct{})
+	s.wg.Go(func() {
+		select {
+		case slot <- struct{}{}:
+		case <-ctx.Done():
+			done(false)
+			return
+		}
+		err := s.send(ctx, to, g, m)
+		<-slot
+		outcome := "ok"
+		if err != nil {
+			outcome = "failed"
+		}
+		s.sent.WithLabelValues(outcome).Inc()
+		// Raft retries on the next heartbeat response, so back off before reporting the failure.
+		rpcerr.Backoff(ctx, err)
+		done(err == nil)
+	})
+}
+
+// send makes one attempt to deliver a snapshot.
+func (s *Sender) send(ctx context.Context, to raft.NodeID, g raft.GroupID, m *raftpb.Message) error {
+	log := s.cfg.Logger.With("shard", uint64(g), "to", uint64(to))
+	o, err := s.open(to, g)
+	if err != nil {
+		log.Warn("failed to open snapshot", "err", err)
+		return err
+	}
+	err = s.stream(ctx, o, m)
+	switch {
+	case err == nil:
+		log.Info("snapshot sent", "index", o.snap.Meta().Applied)
+	case resumable(err) && ctx.Err() == nil:
+		log.Warn("snapshot transfer interrupted; will resume", "err", err)
+		s.retain(o)
+		return err
+	case errors.As(err, new(rejection)):
+		log.Info("follower rejected snapshot", "err", err)
+	default:
+		log.Warn("failed to send snapshot", "err", err)
+	}
+	s.release(o, err == nil)
+	return err
+}
+
+// resumable reports whether err is a transient failure that leaves the transferred data valid.
+func resumable(err error) bool {
+	switch status.Code(err) {
+	case codes.Unavailable, codes.Canceled, codes.DeadlineExceeded, codes.Aborted:
+		return true
+	}
+	return false
+}
+
+// open returns the retained snapshot for a follower if it is still usable, or else a new one.
+func (s *Sender) open(to raft.NodeID, g raft.GroupID) (*outgoing, error) {
+	group, sm := s.cfg.Lookup(g)
+	if sm == nil {
+		return nil, errNoReplica
+	}
+	s.sweep()
+	s.mu.Lock()
+	retained := extract(&s.mu.retained, func(o *outgoing) bool { return o.to == to && o.sm == sm })
+	s.mu.Unlock()
+	for _, o := range retained { // at most one
+		// The log must continue where the snapshot ends. The snapshot must also cover everything
+		// before the current configuration: the follower may have been removed and added again, and
+		// its new replica must not lack entries that the old one acknowledged.
+		if st := group.Status(); max(st.FirstIndex, st.ConfigID) <= o.snap.Meta().Applied+1 {
+			return o, nil
+		}
+		s.release(o, false)
+	}
+	snap, err := sm.Store.OpenSnapshot()
+	if err != nil {
+		return nil, err
+	}
+	if snap.Meta().Applied == 0 {
+		return nil, errors.Join(errors.New("replica is empty"), snap.Close())
+	}
+	group.KeepLog(to, snap.Meta().Applied)
+	return &outgoing{id: s.lastID.Add(1), to: to, group: group, sm: sm, snap: snap, opened: s.cfg.Clock.Now()}, nil
+}
+
+// retain saves an interrupted transfer for Raft's next attempt.
+func (s *Sender) retain(o *outgoing) {
+	o.interrupted = s.cfg.Clock.Now()
+	s.mu.Lock()
+	s.mu.retained = append(s.mu.retained, o)
+	s.mu.Unlock()
+	s.sweep()
+}
+
+func (s *Sender) sweep() { s.trim(maxRetained) }
+
+func (s *Sender) close() {
+	s.wg.Wait()
+	s.trim(0)
+}
+
+// trim releases the retained transfers that are obsolete, and the oldest beyond limit.
+func (s *Sender) trim(limit int) {
+	now := s.cfg.Clock.Now()
+	s.mu.Lock()
+	drop := extract(&s.mu.retained, func(o *outgoing) bool {
+		return now.Sub(o.interrupted) > outgoingTTL || o.interrupted.Sub(o.opened) > maxOutgoingAge || o.sm.Closed()
+	})
+	excess := max(len(s.mu.retained)-limit, 0)
+	drop = append(drop, s.mu.retained[:excess]...)
+	s.mu.retained = slices.Delete(s.mu.retained, 0, excess)
+	s.mu.Unlock()
+	for _, o := range drop {
+		s.release(o, false)
+	}
+}
+
+func (s *Sender) release(o *outgoing, delivered bool) {
+	o.group.ReleaseLog(o.to, delivered)
+	if err := o.snap.Close(); err != nil {
+		s.cfg.Logger.Warn("failed to close snapshot", "shard", o.sm.ID, "err", err)
+	}
+}
+
+// stream sends the part of o that the receiver does not have yet.
+func (s *Sender) stream(ctx context.Context, o *outgoing, m *raftpb.Message) error {
+	conn, err := s.cfg.Conn(o.to)
+	if err != nil {
+		return err
+	}
+	client := kvdv1.NewPeerClient(conn)
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	timeout := stallTimeout(s.cfg.Rate)
+	stalled := time.AfterFunc(timeout, cancel)
+	defer stalled.Stop()
+
+	from, err := s.resumePosition(ctx, client, o)
+	if err != nil {
+		return err
+	}
+	header, err := s.header(o, m, from)
+	if err != nil {
+		return err
+	}
+	rpc, err := client.Snapshot(ctx, peer.NoRetryBuffer)
+	if err != nil {
+		return err
+	}
+	if err = rpc.Send(&kvdv1.SnapshotChunk{Header: header}); err == nil {
+		err = o.chunks(from, func(c *kvdv1.SnapshotChunk) error {
+			n := payloadBytes(c)
+			stalled.Stop() // local throttling does not count as a stall
+			if err := s.limiter.wait(ctx, n); err != nil {
+				return status.FromContextError(err).Err()
+			}
+			stalled.Reset(timeout)
+			if err := rpc.Send(c); err != nil {
+				return err
+			}
+			s.sentBytes.Add(float64(n))
+			return nil
+		})
+	}
+	// Send returns io.EOF if the receiver ended the stream. CloseAndRecv then returns the cause.
+	if err != nil && !errors.Is(err, io.EOF) {
+		return err
+	}
+	stalled.Reset(timeout)
+	ack, err := rpc.CloseAndRecv()
+	if err != nil {
+		return err
+	}
+	if !ack.GetInstalled() {
+		return rejection(ack.GetRejectReason())
+	}
+	if from.Items > 0 {
+		s.resumed.Inc()
+	}
+	return nil
+}
+
+// header replaces the snapshot metadata in m with that of o and wraps m in a stream header.
+func (s *Sender) header(o *outgoing, m *raftpb.Message, from position) (*kvdv1.SnapshotHeader, error) {
+	state := o.snap.Meta()
+	m.Snapshot = &raftpb.Snapshot{Metadata: &raftpb.SnapshotMetadata{
+		Index: new(state.Applied), Term: new(state.AppliedTerm), ConfState: state.Conf,
+	}}
+	raw, err := proto.Marshal(m)
+	if err != nil {
+		return nil, fmt.Errorf("encode snapshot message: %w", err)
+	}
+	return &kvdv1.SnapshotHeader{
+		From: s.cfg.Members.Self(), ToIncarnation: s.cfg.Members.Node(uint64(o.to)).GetIncarnation(),
+		Group: o.sm.ID, Message: raw, Format: streamFormat,
+		SnapshotId: o.id, ResumeItems: from.Items, ResumeSum: from.Sum,
+	}, nil
+}
+
+// resumePosition returns the receiver's position if it matches o, or else the start.
+func (s *Sender) resumePosition(ctx context.Context, client kvdv1.PeerClient, o *outgoing) (position, error) {
+	if o.interrupted.IsZero() {
+		return position{}, nil
+	}
+	resp, err := client.SnapshotProgress(ctx, &kvdv1.SnapshotProgressRequest{
+		From: s.cfg.Members.Self(), ToIncarnation: s.cfg.Members.Node(uint64(o.to)).GetIncarnation(),
+		Group: o.sm.ID, SnapshotId: o.id,
+	})
+	if err != nil {
+		return position{}, err
+	}
+	pos := position{resp.GetItems(), resp.GetLastKey(), resp.GetSum()}
+	if ok, err := o.hasPrefix(pos); ok || err != nil {
+		return pos, err
+	}
+	s.cfg.Logger.Warn("follower's partial snapshot does not match; restarting transfer",
+		"shard", o.sm.ID, "to", uint64(o.to), "items", pos.Items)
+	return position{}, nil
+}
+
+// chunks passes the items after from to send in chunks, followed by the trailer.
+func (o *outgoing) chunks(from position, send func(*kvdv1.SnapshotChunk) error) error {
+	pos := from.clone()
+	var items []*kvdv1.SnapshotItem
+	var buffered, unmarked int // bytes
+	flush := func() error {
+		if unmarked += buffered; unmarked >= markBytes {
+			o.mark(pos)
+			unmarked = 0
+		}
+		c := &kvdv1.SnapshotChunk{Items: items}
+		items, buffered = nil, 0
+		return send(c)
+	}
+	err := o.snap.ItemsAfter(from.Key, func(key, value []byte) error {
+		pos.add(key, value)
+		items = append(items, &kvdv1.SnapshotItem{Key: bytes.Clone(key), Value: bytes.Clone(value)})
+		if buffered += len(key) + len(value); buffered >= chunkBytes {
+			return flush()
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	if err := flush(); err != nil {
+		return err
+	}
+	return send(&kvdv1.SnapshotChunk{Trailer: &kvdv1.SnapshotTrailer{Items: pos.Items, Sum: pos.Sum}})
+}
+
+// mark remembers pos, replacing any later marks left by a previous stream.
+func (o *outgoing) mark(pos position) {
+	o.marks = slices.DeleteFunc(o.marks, func(m position) bool { return m.Items >= pos.Items })
+	o.marks = append(o.marks, pos.clone())
+}
+
+// hasPrefix reports whether want is a position in o, rereading from the nearest preceding mark.
+func (o *outgoing) hasPrefix(want position) (bool, error) {
+	var pos position
+	for _, m := range o.marks {
+		if m.Items <= want.Items {
+			pos = m.clone()
+		}
+	}
+	if pos.Items < want.Items {
+		stop := errors.New("stop iteration")
+		err := o.snap.ItemsAfter(pos.Key, func(key, value []byte) error {
+			if pos.add(key, value); pos.Items == want.Items {
+				return stop
+			}
+			return nil
+		})
+		if err != nil && !errors.Is(err, stop) {
+			return false, err
+		}
+	}
+	return pos.equal(want), nil
+}

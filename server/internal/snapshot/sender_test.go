@@ -1,0 +1,121 @@
+package snapshot
+
+import (
+	"math"
+	"net"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/raft"
+)
+
+// connect routes the snapshots of src to dst over gRPC.
+func connect(t *testing.T, src, dst *testNode) {
+	type unimplemented struct{ kvdv1.UnimplementedPeerServer }
+	srv := grpc.NewServer(grpc.WaitForHandlers(true))
+	kvdv1.RegisterPeerServer(srv, struct {
+		*Receiver
+		unimplemented
+	}{Receiver: dst.Receiver})
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	go func() { _ = srv.Serve(l) }()
+	src.conn, err = grpc.NewClient(l.Addr().String(), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	require.NoError(t, err)
+	t.Cleanup(func() {
+		require.NoError(t, src.conn.Close())
+		srv.Stop()
+	})
+}
+
+func TestSendResumes(t *testing.T) {
+	src, dst := newSource(t, 64<<10), newTestNode(t, 2)
+	connect(t, src, dst)
+	dst.capacity.Store(1) // full after the first chunk
+	requireBackoff(t, src.send(t.Context(), 2, 1, snapMessage()), true)
+	require.EqualValues(t, 1, src.logPins.Load())
+
+	dst.capacity.Store(math.MaxInt64)
+	require.NoError(t, src.send(t.Context(), 2, 1, snapMessage()))
+	dst.requireInstalls(src)
+	size := payloadBytes(&kvdv1.SnapshotChunk{Items: src.items()})
+	require.EqualValues(t, size, dst.received.n.Load(), "each item must be received exactly once")
+
+	require.ErrorAs(t, src.send(t.Context(), 2, 1, snapMessage()), new(rejection))
+	require.Empty(t, src.Sender.mu.retained)
+}
+
+func TestSenderRetention(t *testing.T) {
+	n := newTestNode(t, 1)
+	interrupt := func(g raft.GroupID) (id uint64) {
+		o, err := n.open(2, g)
+		require.NoError(t, err)
+		n.Sender.retain(o)
+		return o.id
+	}
+	for name, tc := range map[string]struct {
+		change func()
+		reused bool
+	}{
+		"unchanged":                             {func() {}, true},
+		"log and configuration follow directly": {func() { n.status = raft.Status{FirstIndex: 2, ConfigID: 2} }, true},
+		"log truncated":                         {func() { n.status.FirstIndex = 3 }, false},
+		"configuration changed":                 {func() { n.status.ConfigID = 3 }, false},
+		"idle too long":                         {func() { n.clock.Advance(outgoingTTL + 1) }, false},
+		"too old": {func() {
+			for range maxOutgoingAge/outgoingTTL + 1 {
+				n.clock.Advance(outgoingTTL)
+				interrupt(1)
+			}
+		}, false},
+	} {
+		n.status = raft.Status{}
+		first := interrupt(1)
+		tc.change()
+		require.Equal(t, tc.reused, interrupt(1) == first, name)
+	}
+
+	for g := range raft.GroupID(9) {
+		interrupt(g)
+	}
+	require.Len(t, n.Sender.mu.retained, maxRetained)
+	require.EqualValues(t, 5, n.Sender.mu.retained[0].sm.ID, "the oldest must be released first")
+	require.NoError(t, n.machines[8].Close())
+	n.Sweep()
+	require.EqualValues(t, maxRetained-1, n.logPins.Load())
+}
+
+func TestHasPrefix(t *testing.T) {
+	n := newSource(t, 100)
+	items := n.items()
+	o, err := n.open(2, 1)
+	require.NoError(t, err)
+	defer n.release(o, false)
+	for _, i := range []int{10, 26, 20} { // the last mark comes from a later stream
+		o.mark(positionAfter(items[:i]))
+	}
+	require.Len(t, o.marks, 2)
+	for i := range len(items) + 1 {
+		p := positionAfter(items[:i])
+		for j, pos := range []position{
+			p, // only this one is valid
+			{p.Items, p.Key, p.Sum + 1}, {p.Items + 1, p.Key, p.Sum},
+			{p.Items + 100, p.Key, p.Sum}, {p.Items, []byte("x"), p.Sum},
+		} {
+			ok, err := o.hasPrefix(pos)
+			require.NoError(t, err)
+			require.Equal(t, j == 0, ok, "item %d, case %d", i, j)
+		}
+	}
+}
+
+func TestStallTimeout(t *testing.T) {
+	require.Equal(t, time.Minute, stallTimeout(-1))
+	require.Equal(t, time.Minute+time.Second, stallTimeout(32<<20))
+	require.Equal(t, time.Minute+maxSenders*16*time.Second, stallTimeout(chunkBytes/16))
+}
