@@ -125,8 +125,7 @@ func TestReplicaStaysUntilItsLeaderLetsGo(t *testing.T) {
 		sh := n.shard(1)
 		require.NotNil(t, sh)
 		if st := sh.Raft.Status(); !st.Leading {
-			require.True(t, n.seemsLeft(sh, st))
-			require.False(t, n.leaveIfLeft(testContext(t), sh))
+			require.Error(t, n.reconciler.Step(testContext(t), sh))
 			require.Same(t, sh, n.shard(1))
 		}
 	}

@@ -11,7 +11,6 @@ import (
 	"github.com/kvd-io/kvd/server/internal/kv"
 	"github.com/kvd-io/kvd/server/internal/membership"
 	"github.com/kvd-io/kvd/server/internal/meta"
-	"github.com/kvd-io/kvd/server/internal/replica"
 )
 
 type (
@@ -66,7 +65,7 @@ func (n *Node) openServices() {
 	n.kv = kv.New(kv.Config{
 		Manifest: manifest, BootID: n.bootID,
 		MaxValueBytes: n.cfg.MaxValueBytes, ArenaBytes: n.cfg.ArenaBytes, WriterTTL: n.cfg.WriterTTL,
-		Replicas: localReplicas{n}, Namespaces: n.metaClient, Disk: n.disk, Limiter: n.limiter,
+		Replicas: n.replicas, Namespaces: n.metaClient, Disk: n.disk, Limiter: n.limiter,
 		Life: n.life, Clock: n.cfg.Clock, Logger: n.log, Metrics: n.metrics.registry,
 	})
 	n.api.Attach(grpcapi.Backend{
@@ -74,11 +73,6 @@ func (n *Node) openServices() {
 		KV: n.kv, Meta: n.metaClient,
 	})
 }
-
-type localReplicas struct{ n *Node }
-
-func (l localReplicas) Get(shard uint32) *replica.Replica { return l.n.shard(shard) }
-func (l localReplicas) All() []*replica.Replica           { return l.n.localShards() }
 
 // peerHosts are those of all nodes, as configured and as this node knows them.
 func (n *Node) peerHosts() []string {

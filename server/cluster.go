@@ -49,7 +49,7 @@ func (n *Node) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.Statu
 	}
 	r.Shards = append(r.Shards, n.shardStatus(0, n.meta, n.host.Group(0)))
 	for number := uint32(1); number <= id.Manifest.GetShards(); number++ {
-		if sh := n.shard(number); sh != nil {
+		if sh := n.replicas.Get(number); sh != nil {
 			st := n.shardStatus(number, sh.StateMachine, sh.Raft)
 			for _, sp := range sh.Spaces() {
 				st.ResidentKeys += sp.Stats().Objects

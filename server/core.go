@@ -2,12 +2,7 @@ package server
 
 import (
 	"context"
-	"errors"
-	"fmt"
-	"io"
-	"io/fs"
 
-	"github.com/cockroachdb/pebble/v2/vfs"
 	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -52,7 +47,6 @@ type CoreConfig struct {
 
 // coreTransport sends snapshots as every node does, and the rest by the owner's hand.
 type coreTransport struct {
-	*snapshotSender
 	cfg *CoreConfig
 }
 
@@ -68,12 +62,14 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 		return nil, err
 	}
 	n := newNode(cfg.Config.withDefaults(), cfg.BootID, cfg.Dial)
-	n.core = &cfg
-	n.transport = coreTransport{n.sender, &cfg}
 	n.members.SetAddress(n.cfg.ListenAddr)
 	n.members.Assume(&datadir.Identity{Manifest: cfg.Manifest, NodeID: cfg.NodeID, Active: true, Opened: cfg.Reopened})
 	c := &Core{n: n}
-	for _, step := range []func() error{n.openAuth, n.openTransports, n.openStorage, n.openGroups} {
+	openStorage := func() error {
+		return n.openStorage(storageOptions{disableWALPrefill: true, diskSlowAfter: -1, onStore: cfg.OnStore})
+	}
+	openGroups := func() error { return n.openGroups(coreTransport{&cfg}, cfg.Seed) }
+	for _, step := range []func() error{n.openAuth, n.openTransports, openStorage, openGroups} {
 		if err := step(); err != nil {
 			_ = n.release() // the step's error says it
 			return nil, err
@@ -116,30 +112,22 @@ func (c *Core) Place(ctx context.Context, op *kvdv1.ShardOp) error {
 
 // Configuration is what the replica here knows of its shard's; nil: there is none here.
 func (c *Core) Configuration(shard uint32) *kvdv1.ShardReport {
-	sh := c.n.shard(shard)
+	sh := c.n.replicas.Get(shard)
 	if sh == nil {
 		return nil
 	}
-	return reportOf(shard, sh.Raft.Status())
+	return sh.Report()
 }
 
 // Move takes, where this node leads the shard, the next step of a move that group 0 wishes,
 // and else lets the replica go, if the shard has left it. There must be one Move of a shard
 // at a time.
 func (c *Core) Move(ctx context.Context, shard uint32) error {
-	sh := c.n.shard(shard)
+	sh := c.n.replicas.Get(shard)
 	if sh == nil {
 		return nil
 	}
-	st := sh.Raft.Status()
-	switch {
-	case !st.Leading && c.n.seemsLeft(sh, st):
-		c.n.leaveIfLeft(ctx, sh)
-		return nil
-	case !st.Leading || c.n.planMoveOf(sh, st).none():
-		return nil
-	}
-	return c.n.takeMoveStep(ctx, sh)
+	return c.n.reconciler.Step(ctx, sh)
 }
 
 // Evictions counts the values that made room in memory for others.
@@ -153,55 +141,4 @@ func (c *Core) Fatal() <-chan error { return c.n.life.Fatal() }
 func (c *Core) Close() error {
 	c.n.life.StopStreams()
 	return c.n.release()
-}
-
-// fsList is the list of a Core's replicas, in a file beside its stores.
-type fsList struct {
-	fs  vfs.FS
-	dir string
-}
-
-func (l fsList) path() string { return l.fs.PathJoin(l.dir, replicasFile) }
-
-func (l fsList) saveReplicas(noted map[uint32]replicaState) (err error) {
-	b, err := encodeReplicas(noted)
-	if err != nil {
-		return err
-	}
-	defer func() {
-		if err != nil {
-			err = fmt.Errorf("%w %s: write %s: %w", ErrDataDir, l.dir, replicasFile, err)
-		}
-	}()
-	f, err := l.fs.Create(l.path()+".tmp", vfs.WriteCategoryUnspecified)
-	if err != nil {
-		return err
-	}
-	_, err = f.Write(b)
-	if err = errors.Join(err, f.Sync(), f.Close()); err != nil {
-		return err
-	}
-	if err := l.fs.Rename(l.path()+".tmp", l.path()); err != nil {
-		return err
-	}
-	d, err := l.fs.OpenDir(l.dir)
-	if err != nil {
-		return err
-	}
-	return errors.Join(d.Sync(), d.Close())
-}
-
-func (l fsList) loadReplicas() (map[uint32]replicaState, error) {
-	f, err := l.fs.Open(l.path())
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil, nil
-	}
-	if err != nil {
-		return nil, fmt.Errorf("%w: open %s: %w", ErrDataDir, l.path(), err)
-	}
-	b, err := io.ReadAll(f)
-	if err = errors.Join(err, f.Close()); err != nil {
-		return nil, fmt.Errorf("%w: read %s: %w", ErrDataDir, l.path(), err)
-	}
-	return decodeReplicas(l.path(), b)
 }

@@ -34,9 +34,8 @@ func (n *Node) upkeep(ctx context.Context) {
 			}
 		}
 		n.flushForTheLog()
-		n.sender.sweepOutgoing()
-		n.sweepStaged()
-		n.sweepIncoming()
+		n.replicas.SweepStaged()
+		n.snapshots.Sweep()
 	}
 }
 

@@ -16,10 +16,7 @@ import (
 type metrics struct {
 	registry  *prometheus.Registry
 	logSync   prometheus.Histogram
-	snapshots *prometheus.CounterVec
 	elections prometheus.Counter
-
-	snapshotBytesSent, snapshotBytesReceived, snapshotsResumed, snapshotThrottled prometheus.Counter
 }
 
 func newMetrics() *metrics {
@@ -29,39 +26,16 @@ func newMetrics() *metrics {
 			Name: "kvd_log_sync_seconds", Help: "Duration of one synced write of the Raft log, all ready groups together.",
 			Buckets: prometheus.ExponentialBuckets(20e-6, 2, 18),
 		}),
-		snapshots: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "kvd_snapshots_sent_total", Help: "Raft snapshots sent to followers, by outcome.",
-		}, []string{"outcome"}),
-		snapshotBytesSent: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "kvd_snapshot_sent_bytes_total", Help: "Bytes of keys and values in the Raft snapshots that this node sent.",
-		}),
-		snapshotBytesReceived: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "kvd_snapshot_received_bytes_total", Help: "Bytes of keys and values in the Raft snapshots that this node received.",
-		}),
-		snapshotsResumed: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "kvd_snapshots_resumed_total", Help: "Raft snapshots sent whose stream had broken, and which went on where the follower was.",
-		}),
-		snapshotThrottled: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "kvd_snapshot_throttled_seconds_total", Help: "Time that sending and receiving Raft snapshots waited for --snapshot-rate.",
-		}),
 		elections: prometheus.NewCounter(prometheus.CounterOpts{
 			Name: "kvd_leader_changes_total", Help: "Changes of leader that this node saw in its groups.",
 		}),
 	}
-	m.registry.MustRegister(m.logSync, m.snapshots, m.snapshotBytesSent, m.snapshotBytesReceived, m.snapshotsResumed, m.snapshotThrottled, m.elections,
+	m.registry.MustRegister(m.logSync, m.elections,
 		collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	return m
 }
 
 func (m *metrics) onSync(took time.Duration) { m.logSync.Observe(took.Seconds()) }
-
-func (m *metrics) snapshotSent(err error) {
-	outcome := "ok"
-	if err != nil {
-		outcome = "failed"
-	}
-	m.snapshots.WithLabelValues(outcome).Inc()
-}
 
 // MetricsHandler serves the node's metrics in the Prometheus text format.
 func (n *Node) MetricsHandler() http.Handler {
@@ -137,7 +111,7 @@ func (c *nodeCollector) Collect(ch chan<- prometheus.Metric) {
 		}
 		return 0
 	}
-	for _, sh := range n.localShards() {
+	for _, sh := range n.replicas.All() {
 		number := sh.Number
 		label := strconv.FormatUint(uint64(number), 10)
 		st := n.host.Group(raft.GroupID(number)).Status()

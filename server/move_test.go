@@ -4,106 +4,22 @@ import (
 	"bytes"
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/storage/layout"
 )
-
-// applyMove is what a step makes of a configuration and of who leads.
-func applyMove(conf *raftpb.ConfState, leader *uint64, s moveStep) {
-	drop := func(list []uint64, ids ...uint64) []uint64 {
-		return slices.DeleteFunc(slices.Clone(list), func(x uint64) bool { return slices.Contains(ids, x) })
-	}
-	switch {
-	case s.learn != 0:
-		conf.Learners = append(conf.Learners, s.learn)
-	case s.forget != 0:
-		conf.Learners = drop(conf.Learners, s.forget)
-	case s.handTo != 0:
-		*leader = s.handTo
-	case s.endOver:
-		conf.VotersOutgoing = nil
-	default:
-		conf.VotersOutgoing = slices.Clone(conf.Voters)
-		conf.Learners = drop(conf.Learners, s.enter...)
-		conf.Voters = append(drop(conf.Voters, s.leave...), s.enter...)
-	}
-}
-
-// From any configuration a shard gets to any wish, even when the wish changes on the way
-// and others are elected in between. At no time has it fewer voters than the smaller of
-// what it had and what it is to have, and who leads votes.
-func TestPlanMoveGetsThere(t *testing.T) {
-	for seed := range uint64(500) {
-		rnd := rand.New(rand.NewPCG(seed, 7))
-		some := func() []uint64 {
-			all := rnd.Perm(7)
-			var ids []uint64
-			for _, i := range all[:1+2*rnd.IntN(3)] {
-				ids = append(ids, uint64(i+1))
-			}
-			return ids
-		}
-		conf := &raftpb.ConfState{Voters: some()}
-		leader := conf.Voters[0]
-		for range 4 {
-			wish := some()
-			least := min(len(conf.Voters), len(wish))
-			stop := rnd.IntN(12) // the wish changes before it is reached, now and then
-			for steps := 0; ; steps++ {
-				require.Less(t, steps, 40, "seed %d: no end", seed)
-				s := planMove(leader, conf, wish, func(id uint64) bool { return id != leader })
-				if s.none() {
-					require.ElementsMatch(t, wish, conf.Voters, "seed %d", seed)
-					require.Empty(t, conf.Learners)
-					require.Contains(t, conf.Voters, leader)
-					break
-				}
-				if s.learn != 0 {
-					require.NotContains(t, append(slices.Clone(conf.Voters), conf.Learners...), s.learn)
-				}
-				applyMove(conf, &leader, s)
-				require.GreaterOrEqual(t, len(conf.Voters), min(least, len(wish)), "seed %d", seed)
-				if rnd.IntN(4) == 0 {
-					leader = conf.Voters[rnd.IntN(len(conf.Voters))]
-				}
-				if steps == stop {
-					wish = some()
-				}
-			}
-		}
-	}
-}
-
-// Nobody gets a vote, and nobody loses one, before all that are to come have caught up.
-func TestPlanMoveWaits(t *testing.T) {
-	conf := &raftpb.ConfState{Voters: []uint64{1, 2, 3}, Learners: []uint64{4, 5}}
-	behind := func(who ...uint64) func(uint64) bool {
-		return func(id uint64) bool { return !slices.Contains(who, id) }
-	}
-	require.True(t, planMove(1, conf, []uint64{1, 4, 5}, behind(5)).none())
-	s := planMove(1, conf, []uint64{1, 4, 5}, behind())
-	require.Equal(t, []uint64{4, 5}, s.enter)
-	require.Equal(t, []uint64{2, 3}, s.leave)
-	require.Equal(t, uint64(5), planMove(1, conf, []uint64{1, 2, 4}, behind()).forget)
-	require.True(t, planMove(1, conf, nil, behind()).none(), "nobody wishes anything")
-	conf = &raftpb.ConfState{Voters: []uint64{4, 5}, VotersOutgoing: []uint64{1}}
-	require.Equal(t, uint64(5), planMove(1, conf, []uint64{4, 5}, behind(4)).handTo)
-	require.True(t, planMove(1, conf, []uint64{4, 5}, behind(4, 5)).none(), "a leader does not go before there is another")
-	require.True(t, planMove(4, conf, []uint64{4, 5}, behind()).endOver)
-}
 
 // traffic writes and reads until it is told to end, and holds all against what it wrote.
 type traffic struct {
@@ -210,13 +126,7 @@ func TestGrowUnderLoad(t *testing.T) {
 		for _, n := range c.nodes {
 			sh := n.shard(number)
 			require.NoError(t, sh.WaitApplied(testContext(t), g.GetApplied()))
-			v, ok, err := sh.Store.Get(1, []byte(key))
-			require.NoError(t, err)
-			require.True(t, ok)
-			require.Equal(t, value, string(v.Data))
-			loc, resident := sh.Space(1).Lookup([]byte(key))
-			require.True(t, resident)
-			require.Equal(t, v.Version, loc.Version)
+			require.Equal(t, value, requireResident(t, sh, key))
 		}
 	}
 	// Again from their directories.
@@ -246,9 +156,10 @@ func TestReplicaLeavesAndComesBack(t *testing.T) {
 		c.move(3-node, meta.Draining)
 		eventually(t, "the shard moves", func() bool { return slices.Equal(c.replicasOf(1), []uint64{node}) })
 		eventually(t, "the other lets go", func() bool { return c.nodes[2-node].shard(1) == nil })
-		c.nodes[2-node].replicas.Lock() // until all of it is gone
-		//lint:ignore SA2001 whoever holds it is what is waited for
-		c.nodes[2-node].replicas.Unlock()
+		eventually(t, "its data is deleted", func() bool {
+			stored, err := c.nodes[2-node].engine.Group(1).Meta()
+			return err == nil && stored.Conf == nil
+		})
 		g, err := c.get("key")
 		require.NoError(t, err)
 		require.Equal(t, "value", string(g.GetValue()))
@@ -294,49 +205,6 @@ func (c *testCluster) move(id uint64, to kvdv1.NodeState) {
 	})
 }
 
-// What is done to a replica can be cut off at every step: the next start finishes it, and
-// a promise once given is kept.
-func TestReplicaStoresAfterCrash(t *testing.T) {
-	t.Parallel()
-	c := startAlone(t, 3)
-	n := c.nodes[0]
-	_, err := c.put(c.keyOf(1, 3), "kept", nil)
-	require.NoError(t, err)
-	term := n.shard(2).Raft.Status().Term
-	require.NotZero(t, term)
-	for _, at := range []replicaState{replicaLeaving, replicaMaking} {
-		c.stopNode(0)
-		require.NoError(t, n.replicaList().saveReplicas(map[uint32]replicaState{1: replicaOpen, 2: at, 3: replicaOpen}))
-		require.NoError(t, c.start(0))
-		n = c.nodes[0]
-		noted, err := n.replicaList().loadReplicas()
-		require.NoError(t, err)
-		log, err := n.engine.OpenLog(2)
-		require.NoError(t, err)
-		require.GreaterOrEqual(t, log.Hard.GetTerm(), term, "it forgot its term")
-		require.Zero(t, log.Last)
-		require.Equal(t, map[uint32]replicaState{1: replicaOpen, 3: replicaOpen}, noted)
-		require.Nil(t, n.shard(2))
-	}
-	// One that is made anew begins in the term of who has it made, but no promise is taken back.
-	for _, asked := range []uint64{term - 1, term + 7} {
-		n.replicas.Lock()
-		err := n.makeReplicaLocked(2, asked)
-		n.replicas.Unlock()
-		require.NoError(t, err)
-		require.Zero(t, n.shard(2).AppliedIndex())
-		require.Equal(t, max(term, asked), n.shard(2).Raft.Status().Term)
-		n.replicas.Lock()
-		err = n.dropReplicaLocked(n.shard(2))
-		n.replicas.Unlock()
-		require.NoError(t, err)
-	}
-	require.NotNil(t, n.shard(3))
-	g, err := c.get(c.keyOf(1, 3))
-	require.NoError(t, err)
-	require.Equal(t, "kept", string(g.GetValue()))
-}
-
 // A node is drained while another does not answer: what it has goes to those who do, though
 // the silent one is the first choice.
 func TestDrainPastSilentNode(t *testing.T) {
@@ -365,6 +233,63 @@ func TestDrainPastSilentNode(t *testing.T) {
 	c.leadMeta(0)
 	c.stopNode(4)
 	c.move(2, meta.Draining)
-	// Longer than what was just being wished there is waited for (learnerPatience).
+	// Longer than what was just being wished there is waited for (replica.LearnerTimeout).
 	within(t, 3*time.Minute, "it is empty", func() bool { return len(c.nodes[1].localShards()) == 0 })
 }
+
+// Evicted values remain readable over gRPC.
+func TestSmallMemory(t *testing.T) {
+	t.Parallel()
+	c := startCluster(t, 1, 2, func(cfg *Config) { cfg.ArenaBytes = 1 << 20 })
+	ctx := testContext(t)
+	c.leaderOf(1)
+	c.leaderOf(2)
+	kv := c.kv(0)
+	const keys = 100
+	for i := range keys {
+		_, err := kv.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: []byte(fmt.Sprint("key", i)), Value: []byte(strings.Repeat(fmt.Sprintf("%04d", i), 8000))})
+		require.NoError(t, err)
+	}
+	located := 0
+	for i := range keys {
+		g, err := kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: []byte(fmt.Sprint("key", i))})
+		require.NoError(t, err)
+		require.Equal(t, strings.Repeat(fmt.Sprintf("%04d", i), 8000), string(g.GetValue()))
+		if g.GetLocation() != nil {
+			located++
+		}
+	}
+	require.Greater(t, located, keys/2, "reads should readmit values and return their locations")
+	st, err := kvdv1.NewClusterClient(c.conns[0]).Status(ctx, &kvdv1.StatusRequest{})
+	require.NoError(t, err)
+	require.LessOrEqual(t, st.GetArena().GetRegisteredBytes(), uint64(1<<20))
+	resident, all := uint64(0), uint64(0)
+	for _, s := range st.GetShards()[1:] {
+		resident, all = resident+s.GetResidentKeys(), all+s.GetKeys()
+	}
+	require.EqualValues(t, keys, all)
+	require.Less(t, resident, all)
+}
+
+// recreateReplica sends the request by which a leader replaces a replica with an empty one.
+func recreateReplica(ctx context.Context, from, to *Node, shard uint32, term uint64) error {
+	_, err := to.replicas.Replica(ctx, &kvdv1.ReplicaRequest{
+		From: from.members.Self(), ToIncarnation: to.members.Self().GetIncarnation(),
+		Shard: shard, Term: term, ConfigId: 1, Create: true,
+	})
+	return err
+}
+
+// requireResident checks that the arena has the stored version of key, and returns its value.
+func requireResident(t *testing.T, r *replica.Replica, key string) string {
+	v, ok, err := r.Store.Get(1, []byte(key))
+	require.NoError(t, err)
+	require.True(t, ok)
+	loc, resident := r.Space(1).Lookup([]byte(key))
+	require.True(t, resident)
+	require.Equal(t, v.Version, loc.Version)
+	return string(v.Data)
+}
+
+func (n *Node) shard(number uint32) *replica.Replica { return n.replicas.Get(number) }
+func (n *Node) localShards() []*replica.Replica      { return n.replicas.All() }

@@ -5,10 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"math"
 	"net"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -29,6 +27,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/peer"
 	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/server/internal/session"
+	"github.com/kvd-io/kvd/server/internal/snapshot"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
 )
@@ -51,9 +50,7 @@ type Node struct {
 	arena      *arena.Arena
 	host       *raft.Host
 	peers      *peer.Transport
-	sender     *snapshotSender
-	transport  raft.Transport // peers, but in a Core
-	core       *CoreConfig    // nil: this is a whole node
+	snapshots  *snapshot.Manager
 	boots      identityShim
 	export     *session.Exporter
 	namespaces *meta.Namespaces
@@ -63,19 +60,16 @@ type Node struct {
 	registrar  *membership.Registrar
 	gossip     *membership.Gossip
 	meta       *fsm.StateMachine
-	metaClient *meta.Client                                // usable once the groups are open
-	shards     atomic.Pointer[map[uint32]*replica.Replica] // replaced, never changed
-	replicas   replicas
+	metaClient *meta.Client // usable once the groups are open
+	replicas   *replica.Manager
+	reconciler *replica.Reconciler
 	controller *controller.Controller
 	sessions   *session.Manager
 	creds      auth.Credentials
 	tokens     *meta.Tokens
 	disk       *datadir.DiskMonitor
-	leaders    *leaderNews
 	topology   *session.Topology
 	metrics    *metrics
-	pace       *pace     // of snapshots that are sent
-	intake     *pace     // of snapshots that are received
 	flushed    time.Time // upkeep's: the last flush for the log's sake
 
 	listener net.Listener
@@ -84,9 +78,6 @@ type Node struct {
 
 	life    *lifecycle.State
 	limiter *admission.Limiter
-
-	moverWake chan struct{} // capacity 1
-
 }
 
 // Start takes the data directory, joins (or makes) the cluster and returns once the
@@ -107,20 +98,16 @@ func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientC
 	n := &Node{
 		cfg: cfg, log: cfg.Logger, bootID: bootID, started: cfg.Clock.Now(),
 		life: lifecycle.New(cfg.Logger), metaClient: &meta.Client{}, limiter: admission.NewLimiter(admission.DefaultLimits),
-		moverWake: make(chan struct{}, 1),
-		metrics:   newMetrics(), leaders: newLeaderNews(),
-		disk: datadir.NewDiskMonitor(cfg.FS, cfg.DataDir, cfg.MinFreeDisk),
+
+		metrics: newMetrics(),
+		disk:    datadir.NewDiskMonitor(cfg.FS, cfg.DataDir, cfg.MinFreeDisk),
 	}
-	throttled := func(d time.Duration) { n.metrics.snapshotThrottled.Add(d.Seconds()) }
-	n.pace, n.intake = newPace(cfg.SnapshotRate, throttled), newPace(cfg.SnapshotRate, throttled)
 	n.initMembership(dialNode)
 	n.initSessions()
-	n.shards.Store(&map[uint32]*replica.Replica{})
-	n.sender = newSnapshotSender(n)
-	n.transport = raftTransport{n.peers, n.sender}
+	n.initReplication()
 	n.controller = controller.New(controller.Config{
 		ReplaceAfter: cfg.ReplaceAfter, DisableBalancing: cfg.DisableBalancing,
-		Members: n.members, Meta: n.metaClient, Disk: n.disk, Replicas: n.localShards,
+		Members: n.members, Meta: n.metaClient, Disk: n.disk, Replicas: n.replicas.All,
 		Life: n.life, Clock: cfg.Clock, Logger: n.log,
 	})
 	n.members.Subscribe(n.controller.Wake)
@@ -201,10 +188,10 @@ func (n *Node) start(ctx context.Context) (err error) {
 	if err := n.gossip.Start(ctx, n.export.Transports(), n.metrics.registry); err != nil {
 		return err
 	}
-	if err := n.openStorage(); err != nil {
+	if err := n.openStorage(storageOptions{}); err != nil {
 		return err
 	}
-	if err := n.openGroups(); err != nil {
+	if err := n.openGroups(n.peers, 0); err != nil {
 		return err
 	}
 	if err := n.members.MarkOpened(); err != nil {
@@ -232,20 +219,19 @@ func (n *Node) start(ctx context.Context) (err error) {
 	n.life.Go(n.upkeep)
 	n.life.Go(func(ctx context.Context) { session.WatchStaleMappings(ctx, n.members.Self(), n.cfg.Clock, n.log) })
 	n.life.Go(n.expiry)
-	n.life.Go(n.tellLeaders)
 	n.life.Go(n.topology.Run)
 	n.life.Go(n.export.Run)
-	n.life.Go(n.mover)
+	n.life.Go(n.reconciler.Run)
 	n.controller.Start()
 	n.log.Info("node serves", "cluster", n.identity.Load().Manifest.GetClusterId(), "node", n.id(), "boot", fmt.Sprintf("%016x", n.bootID),
-		"address", n.members.Address(), "transports", n.export.Transports(), "shards", len(n.localShards()))
+		"address", n.members.Address(), "transports", n.export.Transports(), "shards", len(n.replicas.All()))
 	return nil
 }
 
 // checkFormats refuses what a newer version wrote while nothing is touched yet: who opens
 // the one file would have changed others.
 func (n *Node) checkFormats() error {
-	if _, err := n.replicaList().loadReplicas(); err != nil {
+	if err := n.replicas.CheckFormat(); err != nil {
 		return err
 	}
 	return engine.CheckFormat(n.cfg.FS, n.cfg.DataDir)
@@ -312,18 +298,21 @@ func (n *Node) openTransports() error {
 	return nil
 }
 
-func (n *Node) openStorage() (err error) {
+// storageOptions are the engine and arena settings that only the simulator changes.
+type storageOptions struct {
+	disableWALPrefill bool
+	diskSlowAfter     time.Duration
+	onStore           func(inRecord bool)
+}
+
+func (n *Node) openStorage(opts storageOptions) (err error) {
 	stores := engine.Config{
 		Dir: n.cfg.DataDir, FS: n.cfg.FS, CacheBytes: n.cfg.CacheBytes, Logger: n.log, OnSync: n.metrics.onSync, KeepStagings: true,
-		OnFatal: n.life.Fail,
+		DisableWALPrefill: opts.disableWALPrefill, DiskSlowAfter: opts.diskSlowAfter, OnFatal: n.life.Fail,
 		OnDiskSlow: func(path string, took time.Duration) {
 			n.log.Warn("the disk is slow", "path", path, "since", took)
 		},
 		OnBackgroundError: func(err error) { n.log.Warn("the store could not be flushed; it will be tried again", "err", err) },
-	}
-	var onStore func(inRecord bool)
-	if n.core != nil {
-		stores.DisableWALPrefill, stores.DiskSlowAfter, onStore = true, -1, n.core.OnStore
 	}
 	n.engine, err = engine.Open(stores)
 	if err != nil {
@@ -336,7 +325,7 @@ func (n *Node) openStorage() (err error) {
 		Slots:      max(4096, 4*int(m.GetShards())),
 		LimitBytes: n.cfg.ArenaBytes, MaxRegionBytes: n.cfg.MaxChunkBytes, HugePages: n.cfg.HugePages, ReuseDelay: n.cfg.Quarantine,
 		Name:          session.MemoryName(n.members.Self()),
-		OnRegionAdded: n.export.AddRegion, OnRegionRemoved: n.export.RemoveRegion, OnStore: onStore,
+		OnRegionAdded: n.export.AddRegion, OnRegionRemoved: n.export.RemoveRegion, OnStore: opts.onStore,
 		Clock: n.cfg.Clock, Logger: n.log,
 	})
 	if err != nil {
@@ -344,26 +333,6 @@ func (n *Node) openStorage() (err error) {
 	}
 	n.export.SetControl(n.arena.ControlMemory())
 	return nil
-}
-
-// machine of a group with a replica here, or nil. The number may be a peer's.
-func (n *Node) machine(g raft.GroupID) *fsm.StateMachine {
-	_, m := n.groupHere(g)
-	return m
-}
-
-// groupHere is a replica of a group: both parts are of the same one. nil: there is none.
-func (n *Node) groupHere(g raft.GroupID) (*raft.Group, *fsm.StateMachine) {
-	switch {
-	case g == 0:
-		return n.group(0), n.meta
-	case g > math.MaxUint32:
-		return nil, nil
-	}
-	if sh := n.shard(uint32(g)); sh != nil {
-		return sh.Raft, sh.StateMachine
-	}
-	return nil, nil
 }
 
 // Fatal yields the error that the node can not go on with. The owner should Stop it.
@@ -408,45 +377,10 @@ func (n *Node) stop(ctx context.Context) error {
 	return n.release()
 }
 
-// handOver gives each shard that this node leads to the follower that is furthest.
 func (n *Node) handOver(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, time.Duration(2*n.cfg.ElectionTicks)*n.cfg.TickInterval)
 	defer cancel()
-	var wg sync.WaitGroup
-	moved, kept := atomic.Int64{}, atomic.Int64{}
-	for id := range uint64(n.identity.Load().Manifest.GetShards()) + 1 {
-		g := n.host.Group(raft.GroupID(id))
-		if g == nil || !g.Status().Leading {
-			continue
-		}
-		to := bestFollower(g.Status())
-		if to == 0 {
-			kept.Add(1)
-			continue
-		}
-		wg.Add(1)
-		go func() {
-			defer wg.Done()
-			if err := g.TransferLeader(ctx, to); err != nil {
-				kept.Add(1)
-				return
-			}
-			moved.Add(1)
-		}()
-	}
-	wg.Wait()
-	n.log.Info("leadership handed over", "shards", moved.Load(), "kept", kept.Load())
-}
-
-// bestFollower is the live voter with the longest log; 0: none.
-func bestFollower(st raft.Status) raft.NodeID {
-	var best raft.FollowerProgress
-	for _, f := range st.Followers {
-		if f.Active && !f.Learner && !f.Snapshot && (best.Node == 0 || f.Match > best.Match) {
-			best = f
-		}
-	}
-	return best.Node
+	n.replicas.TransferLeadership(ctx)
 }
 
 // release gives up everything that start took, in reverse, as far as it came.
@@ -454,13 +388,12 @@ func (n *Node) release() error {
 	var errs []error
 	n.life.Set(lifecycle.Starting)
 	// From here on no one-sided reader is confirmed by this node any more.
-	for _, sh := range n.localShards() {
+	for _, sh := range n.replicas.All() {
 		sh.Record.Retire()
 	}
 	n.life.Cancel()
 	errs = append(errs, n.gossip.Close())
 	n.peers.StopStreams()
-	n.sender.cancel()
 	// Before the handlers are waited for: one may wait for the end of a group, which does not
 	// come where the host has failed (see RemoveGroup), and others for what that one holds.
 	if n.host != nil {
@@ -469,7 +402,7 @@ func (n *Node) release() error {
 	if n.api != nil {
 		n.api.Stop()
 	}
-	n.sender.close()
+	errs = append(errs, n.snapshots.Close())
 	n.peers.Close()
 	exposed := n.export.Close()
 	errs = append(errs, exposed)
@@ -478,11 +411,8 @@ func (n *Node) release() error {
 		errs = append(errs, n.arena.Close())
 	}
 	if n.engine != nil {
-		for _, sh := range n.localShards() {
-			errs = append(errs, closeSlot(sh.StateMachine, (*engine.Staging).Suspend))
-		}
 		if n.meta != nil {
-			errs = append(errs, n.engine.Flush(), closeSlot(n.meta, (*engine.Staging).Suspend))
+			errs = append(errs, n.engine.Flush(), n.replicas.Close())
 		}
 		errs = append(errs, n.engine.Close())
 	}

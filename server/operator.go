@@ -26,7 +26,7 @@ func (o operatorService) Shards(ctx context.Context, req *kvdv1.ShardsRequest) (
 	r := &kvdv1.ShardsResponse{NodeId: n.id()}
 	want := func(number uint32) bool { return len(req.GetShards()) == 0 || slices.Contains(req.GetShards(), number) }
 	for number := range n.identity.Load().Manifest.GetShards() + 1 {
-		if m := n.machine(raft.GroupID(number)); m != nil && want(number) {
+		if _, m := n.replicas.Group(raft.GroupID(number)); m != nil && want(number) {
 			r.Replicas = append(r.Replicas, n.describeReplica(number, m))
 		}
 	}
@@ -53,7 +53,7 @@ func (n *Node) describeReplica(number uint32, m *fsm.StateMachine) *kvdv1.ShardR
 	if meta, err := m.Store.Meta(); err == nil {
 		r.Keys, r.Bytes = meta.Keys, meta.Bytes
 	}
-	if sh := n.shard(number); sh != nil {
+	if sh := n.replicas.Get(number); sh != nil {
 		for _, sp := range sh.Spaces() {
 			r.ResidentKeys += sp.Stats().Objects
 		}
@@ -73,7 +73,7 @@ func (o operatorService) Explain(ctx context.Context, req *kvdv1.ExplainRequest)
 		return nil, err
 	}
 	resp.NodeId = o.n.id()
-	if sh := o.n.shard(o.n.kv.ShardOf(req.GetKey())); sh != nil {
+	if sh := o.n.replicas.Get(o.n.kv.ShardOf(req.GetKey())); sh != nil {
 		resp.Replica = o.n.describeReplica(sh.Number, sh.StateMachine)
 	}
 	return resp, nil

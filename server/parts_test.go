@@ -8,7 +8,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/meta"
 )
@@ -63,23 +62,6 @@ func TestPlacement(t *testing.T) {
 		require.Equal(t, 1, len(voters)%2)
 		require.LessOrEqual(t, len(voters), 5)
 	}
-}
-
-// Leadership is handed to the live voter that has the longest log.
-func TestBestFollower(t *testing.T) {
-	f := func(node raft.NodeID, match uint64, change ...func(*raft.FollowerProgress)) raft.FollowerProgress {
-		p := raft.FollowerProgress{Node: node, Match: match, Active: true}
-		for _, c := range change {
-			c(&p)
-		}
-		return p
-	}
-	require.Zero(t, bestFollower(raft.Status{}))
-	require.EqualValues(t, 3, bestFollower(raft.Status{Followers: []raft.FollowerProgress{
-		f(2, 5), f(3, 7), f(4, 9, func(p *raft.FollowerProgress) { p.Active = false }),
-		f(5, 9, func(p *raft.FollowerProgress) { p.Learner = true }), f(6, 9, func(p *raft.FollowerProgress) { p.Snapshot = true }),
-	}}))
-	require.EqualValues(t, 2, bestFollower(raft.Status{Followers: []raft.FollowerProgress{f(2, 0)}}))
 }
 
 // The metrics can be asked for at any time, also of a node that has stopped.

@@ -14,11 +14,9 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/controller"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/proposal"
-	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 const testMinFree = 64 << 20
@@ -62,205 +60,6 @@ func withRoom(cfg *Config, left uint64) *roomFS {
 	return r
 }
 
-func TestRetryAfter(t *testing.T) {
-	require.Zero(t, retryAfter(nil))
-	require.Zero(t, retryAfter(errRefused))
-	require.Zero(t, retryAfter(rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "no")))
-	later := func(ms uint32) error {
-		return rpcerr.Detailed(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED, RetryAfterMs: ms}, "no")
-	}
-	require.Equal(t, 70*time.Millisecond, retryAfter(later(70)))
-	require.Equal(t, snapshotStall, retryAfter(later(1<<31)), "no peer holds up another for long")
-}
-
-// A receiver without room takes nothing of a snapshot, keeps what it has of one, and goes on
-// when there is room.
-func TestReceiverWithoutRoom(t *testing.T) {
-	t.Parallel()
-	var disks [3]*roomFS
-	c := startCluster(t, 3, 1, func(cfg *Config) { disks[cfg.NodeID-1] = withRoom(cfg, 1<<40) })
-	lead := c.leaderOf(1)
-	f := fakePeer{t: t, c: c, as: lead, to: (lead + 1) % 3}
-	n, disk := c.nodes[f.to], disks[f.to]
-	items, index := f.spare()
-	whole := positionAfter(items)
-	trailer := &kvdv1.SnapshotTrailer{Items: whole.Items, Sum: whole.Sum}
-	half := positionAfter(items[:15])
-	var none snapshotPosition
-	stagings := func() int {
-		left, err := filepath.Glob(filepath.Join(c.cfgs[f.to].DataDir, "staging", "*"))
-		require.NoError(t, err)
-		return len(left)
-	}
-	received := func() float64 { return counted(t, n, "kvd_snapshot_received_bytes_total", "") }
-	// waits wants the error to make a sender wait, and to go on only where something is kept.
-	waits := func(err error, kept bool) {
-		t.Helper()
-		want := kvdv1.ErrorDetail_REASON_EXHAUSTED
-		if kept {
-			want = kvdv1.ErrorDetail_REASON_NOT_READY
-		}
-		require.EqualValues(t, retryWithoutRoom, requireReason(t, err, want).GetRetryAfterMs())
-		require.ErrorContains(t, err, "the snapshot of group 1 finds no room: the disk of "+c.cfgs[f.to].DataDir)
-		require.Equal(t, kept, goesOn(err))
-	}
-	const low = testMinFree + testMinFree/2 // writes are taken, if they were
-
-	// It does not begin.
-	disk.left.Store(low)
-	_, err := f.end(f.begin(7, items, index, none, len(items)), trailer)
-	waits(err, false)
-	require.Zero(t, received())
-	require.Zero(t, stagings())
-
-	// It stops, and keeps what came: that of the chunk which finds no room is not taken.
-	half7 := func() {
-		disk.left.Store(1 << 40)
-		had, there := received(), stagings()
-		s := f.begin(7, items, index, none, 15)
-		eventually(t, "they came", func() bool { return received() >= had+14*1000 })
-		disk.left.Store(low)
-		_ = s.Send(&kvdv1.SnapshotChunk{Items: items[15:]})
-		_, err = f.end(s, trailer)
-		waits(err, true)
-		require.True(t, half.same(f.progress(7)))
-		require.Equal(t, there+1, stagings())
-	}
-	half7()
-
-	// It is asked again and again, by who has the rest and by others.
-	for range 3 {
-		_, err = f.end(f.begin(7, items, index, half, len(items)), trailer)
-		waits(err, true)
-		_, err = f.end(f.begin(8, items, index, none, len(items)), trailer)
-		waits(err, false)
-		n.sweepIncoming()
-		require.True(t, half.same(f.progress(7)))
-	}
-	// With room it goes on.
-	disk.left.Store(low + 1<<20)
-	had := received()
-	ack, err := f.end(f.begin(7, items, index, half, len(items)), trailer)
-	require.NoError(t, err)
-	require.True(t, ack.GetInstalled(), ack.GetRejectReason())
-	require.Less(t, received()-had, 26*1100.0, "what was there came again")
-	eventually(t, "Raft wants none of that term, and it goes", func() bool { return stagings() == 0 })
-
-	// The end needs no room: what is installed may make some.
-	disk.left.Store(1 << 40)
-	had = received()
-	s := f.begin(9, items, index, none, len(items))
-	eventually(t, "all came", func() bool { return received() >= had+39*1000 })
-	disk.left.Store(0)
-	ack, err = f.end(s, trailer)
-	require.NoError(t, err)
-	require.True(t, ack.GetInstalled(), ack.GetRejectReason())
-	disk.left.Store(1 << 40) // before anybody looks
-	eventually(t, "that goes too", func() bool { return stagings() == 0 })
-
-	// Writes come first: where they are refused nothing is kept.
-	half7()
-	disk.left.Store(testMinFree - 1)
-	eventually(t, "it is given up", func() bool { return stagings() == 0 })
-	require.NotEmpty(t, n.disk.ReadOnlyReason())
-	require.Equal(t, none, f.progress(7))
-	_, err = f.end(f.begin(7, items, index, none, len(items)), trailer)
-	waits(err, false)
-	disk.left.Store(1 << 40)
-	ack, err = f.end(f.begin(7, items, index, none, len(items)), trailer)
-	require.NoError(t, err)
-	require.True(t, ack.GetInstalled(), ack.GetRejectReason())
-}
-
-// Group 0 is taken without room: a node that does not hear of a token's end lets it in.
-func TestSnapshotOfGroupZeroNeedsNoRoom(t *testing.T) {
-	t.Parallel()
-	c := startCluster(t, 1, 1, func(cfg *Config) { withRoom(cfg, 0) })
-	n := c.nodes[0]
-	require.Empty(t, n.fullFor(n.meta))
-	require.NotEmpty(t, n.fullFor(n.shard(1).StateMachine))
-}
-
-// Several that wait for each other's room would wait for ever: the one that is furthest
-// stays.
-func TestKeptSnapshotsWithoutRoom(t *testing.T) {
-	t.Parallel()
-	var disk *roomFS
-	c := startCluster(t, 1, 4, func(cfg *Config) { disk = withRoom(cfg, 1<<40) })
-	n := c.nodes[0]
-	keep := func() {
-		for i, items := range []uint64{3, 5, 9, 7} {
-			g := raft.GroupID(i + 1)
-			n.abortIncoming(slotOf(n.machine(g)).takeIncoming(func(*incoming) bool { return true }))
-			staging, err := n.engine.NewStaging(uint64(g))
-			require.NoError(t, err)
-			// The furthest is the oldest, too.
-			since := time.Now().Add(-time.Duration(items) * time.Second)
-			require.True(t, slotOf(n.machine(g)).keepIncoming(&incoming{
-				incomingNote: incomingNote{Name: snapshotName{Number: 1}, Index: 1 << 40, At: snapshotPosition{Items: items}}, staging: staging, since: since,
-			}))
-		}
-	}
-	kept := func() (groups []uint64) {
-		n.sweepIncoming()
-		for _, m := range n.keptIncoming() {
-			groups = append(groups, m.ID)
-		}
-		return groups
-	}
-	keep()
-	require.Len(t, kept(), 4)
-	disk.left.Store(testMinFree + 1)
-	require.Equal(t, []uint64{3}, kept())
-	require.Equal(t, []uint64{3}, kept(), "the last one stays")
-	disk.left.Store(1 << 40)
-	keep()
-	require.Len(t, kept(), 4)
-	disk.left.Store(testMinFree - 1)
-	_, err := n.disk.Refresh()
-	require.NoError(t, err)
-	require.Empty(t, kept())
-}
-
-// A follower whose disk has no room while a snapshot comes gets the rest when it has room,
-// each item once, and its sender leaves it alone in between.
-func TestSnapshotWaitsForRoom(t *testing.T) {
-	disks := map[uint64]*roomFS{}
-	b := startBehind(t, 384, func(c *Config) { disks[c.NodeID] = withRoom(c, 1<<40) }) // 24 MiB
-	disk := disks[uint64(b.away+1)]
-	disk.left.Store(testMinFree + testMinFree/2 + 8<<20)
-	require.NoError(t, b.start(b.away))
-	received := func() float64 { return b.counted(b.away, "kvd_snapshot_received_bytes_total", "") }
-	failed := func() float64 { return b.counted(b.lead, "kvd_snapshots_sent_total", "failed") }
-	eventually(t, "it stops", func() bool { return len(b.nodes[b.away].keptIncoming()) == 1 })
-	came := received()
-	require.InDelta(t, 8<<20, came, 3<<20)
-	had := failed()
-	eventually(t, "the sender asks again", func() bool { return failed() >= had+2 })
-	require.Equal(t, came, received())
-	_, err := b.put("key", "value", nil)
-	require.NoError(t, err, "writes go on")
-
-	// The link is free while one waits, and Raft hears of it late.
-	lead := b.nodes[b.lead]
-	done := make(chan bool, 1)
-	m := b.fakeLeader().snapMessage(1)
-	began := time.Now()
-	lead.sender.SendSnapshot(raft.NodeID(b.away+1), 1, m, func(ok bool) { done <- ok })
-	require.False(t, <-done)
-	require.GreaterOrEqual(t, time.Since(began), time.Duration(retryWithoutRoom)*time.Millisecond)
-
-	disk.left.Store(1 << 40)
-	b.caughtUp()
-	require.Positive(t, b.counted(b.lead, "kvd_snapshots_resumed_total", ""))
-	require.InDelta(t, b.stateBytes(), received(), 8192, "something came twice, or not at all")
-	b.nothingKept()
-}
-
-func (b *behind) fakeLeader() fakePeer {
-	return fakePeer{t: b.t.(*testing.T), c: b.testCluster, as: b.lead, to: b.away}
-}
-
 // A node without room is given no replica, and gets it when it has room.
 func TestNoReplicaWithoutRoom(t *testing.T) {
 	t.Parallel()
@@ -274,9 +73,9 @@ func TestNoReplicaWithoutRoom(t *testing.T) {
 	c.move(1, meta.Draining)
 	n := c.nodes[by]
 	st := c.nodes[0].shard(1).Raft.Status()
-	_, err = c.nodes[0].askReplica(testContext(t), c.nodes[0].shard(1), st, 2, true)
+	err = recreateReplica(t.Context(), c.nodes[0], n, 1, st.Term)
 	require.NotZero(t, requireReason(t, err, kvdv1.ErrorDetail_REASON_EXHAUSTED).GetRetryAfterMs())
-	require.ErrorContains(t, err, fmt.Sprintf("shard 1 can not be taken in by node 2: the disk of %s has 64 MiB left", c.cfgs[by].DataDir))
+	require.ErrorContains(t, err, c.cfgs[by].DataDir)
 	for range 3 {
 		c.rounds(1)
 		require.Nil(t, n.shard(1))

@@ -82,10 +82,4 @@ func pause(ctx context.Context, d time.Duration) {
 	}
 }
 
-// raftTransport combines the senders of messages and snapshots into a raft.Transport.
-type raftTransport struct {
-	*peer.Transport
-	*snapshotSender
-}
-
 func (n *Node) ownWords(map[uint64]*kvdv1.HelloResponse) map[uint64]*kvdv1.NodeRecord { return nil }

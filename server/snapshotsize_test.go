@@ -240,7 +240,9 @@ func moveShard(t *testing.T, bytes int64) (sender, receiver peaks) {
 	end := watchPeaks(src)
 	began := time.Now()
 	m := &raftpb.Message{Type: raftpb.MessageType_MsgSnap.Enum(), From: proto.Uint64(1), To: proto.Uint64(2), Term: proto.Uint64(5)}
-	require.NoError(t, c.n.sender.sendSnapshot(t.Context(), 2, 1, m))
+	done := make(chan bool, 1)
+	c.n.snapshots.SendSnapshot(2, 1, m, func(ok bool) { done <- ok })
+	require.True(t, <-done)
 	sent := time.Since(began)
 	sender = end()
 	require.NoError(t, json.Unmarshal([]byte(said("peaks")), &receiver))

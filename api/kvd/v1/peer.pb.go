@@ -7,11 +7,12 @@
 package kvdv1
 
 import (
-	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
-	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
+
+	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
+	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 )
 
 const (
@@ -797,7 +798,6 @@ type SnapshotHeader struct {
 	ToIncarnation uint64                 `protobuf:"varint,2,opt,name=to_incarnation,json=toIncarnation,proto3" json:"to_incarnation,omitempty"`
 	Group         uint64                 `protobuf:"varint,3,opt,name=group,proto3" json:"group,omitempty"`
 	Message       []byte                 `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"` // An encoded MsgSnap carrying the snapshot's metadata.
-	ConfigId      uint64                 `protobuf:"varint,5,opt,name=config_id,json=configId,proto3" json:"config_id,omitempty"`
 	Format        uint32                 `protobuf:"varint,6,opt,name=format,proto3" json:"format,omitempty"`
 	// Identifies the snapshot until the sender restarts. Streams with the same ID carry the same
 	// items, which allows a transfer to resume.
@@ -865,13 +865,6 @@ func (x *SnapshotHeader) GetMessage() []byte {
 		return x.Message
 	}
 	return nil
-}
-
-func (x *SnapshotHeader) GetConfigId() uint64 {
-	if x != nil {
-		return x.ConfigId
-	}
-	return 0
 }
 
 func (x *SnapshotHeader) GetFormat() uint32 {
@@ -955,9 +948,8 @@ func (x *SnapshotItem) GetValue() []byte {
 }
 
 type SnapshotTrailer struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Items    uint64                 `protobuf:"varint,1,opt,name=items,proto3" json:"items,omitempty"`
-	Checksum uint64                 `protobuf:"fixed64,2,opt,name=checksum,proto3" json:"checksum,omitempty"` // xxh3 of all items in order; zero for a resumed stream.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Items uint64                 `protobuf:"varint,1,opt,name=items,proto3" json:"items,omitempty"`
 	// Running checksum of all items, including those sent on earlier streams.
 	Sum           uint64 `protobuf:"fixed64,3,opt,name=sum,proto3" json:"sum,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -997,13 +989,6 @@ func (*SnapshotTrailer) Descriptor() ([]byte, []int) {
 func (x *SnapshotTrailer) GetItems() uint64 {
 	if x != nil {
 		return x.Items
-	}
-	return 0
-}
-
-func (x *SnapshotTrailer) GetChecksum() uint64 {
-	if x != nil {
-		return x.Checksum
 	}
 	return 0
 }
@@ -1918,13 +1903,12 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\rSnapshotChunk\x12.\n" +
 	"\x06header\x18\x01 \x01(\v2\x16.kvd.v1.SnapshotHeaderR\x06header\x12*\n" +
 	"\x05items\x18\x02 \x03(\v2\x14.kvd.v1.SnapshotItemR\x05items\x121\n" +
-	"\atrailer\x18\x03 \x01(\v2\x17.kvd.v1.SnapshotTrailerR\atrailer\"\xa5\x02\n" +
+	"\atrailer\x18\x03 \x01(\v2\x17.kvd.v1.SnapshotTrailerR\atrailer\"\x88\x02\n" +
 	"\x0eSnapshotHeader\x12$\n" +
 	"\x04from\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04from\x12%\n" +
 	"\x0eto_incarnation\x18\x02 \x01(\x04R\rtoIncarnation\x12\x14\n" +
 	"\x05group\x18\x03 \x01(\x04R\x05group\x12\x18\n" +
-	"\amessage\x18\x04 \x01(\fR\amessage\x12\x1b\n" +
-	"\tconfig_id\x18\x05 \x01(\x04R\bconfigId\x12\x16\n" +
+	"\amessage\x18\x04 \x01(\fR\amessage\x12\x16\n" +
 	"\x06format\x18\x06 \x01(\rR\x06format\x12\x1f\n" +
 	"\vsnapshot_id\x18\a \x01(\x04R\n" +
 	"snapshotId\x12!\n" +
@@ -1933,10 +1917,9 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"resume_sum\x18\t \x01(\x06R\tresumeSum\"6\n" +
 	"\fSnapshotItem\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\fR\x05value\"U\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value\"9\n" +
 	"\x0fSnapshotTrailer\x12\x14\n" +
-	"\x05items\x18\x01 \x01(\x04R\x05items\x12\x1a\n" +
-	"\bchecksum\x18\x02 \x01(\x06R\bchecksum\x12\x10\n" +
+	"\x05items\x18\x01 \x01(\x04R\x05items\x12\x10\n" +
 	"\x03sum\x18\x03 \x01(\x06R\x03sum\"P\n" +
 	"\vSnapshotAck\x12\x1c\n" +
 	"\tinstalled\x18\x01 \x01(\bR\tinstalled\x12#\n" +

@@ -119,3 +119,28 @@ func TestStallTimeout(t *testing.T) {
 	require.Equal(t, time.Minute+time.Second, stallTimeout(32<<20))
 	require.Equal(t, time.Minute+maxSenders*16*time.Second, stallTimeout(chunkBytes/16))
 }
+
+func TestChunks(t *testing.T) {
+	const valueBytes = markBytes / 32
+	n := newSource(t, valueBytes)
+	items := n.items()
+	o, err := n.open(2, 1)
+	require.NoError(t, err)
+	defer n.release(o, false)
+	for _, skip := range []int{0, 30} {
+		pos := positionAfter(items[:skip])
+		var trailer *kvdv1.SnapshotTrailer
+		require.NoError(t, o.chunks(pos.clone(), func(c *kvdv1.SnapshotChunk) error {
+			require.Less(t, payloadBytes(c), chunkBytes+valueBytes)
+			for _, it := range c.GetItems() {
+				pos.add(it.GetKey(), it.GetValue())
+			}
+			trailer = c.GetTrailer()
+			return nil
+		}))
+		require.Equal(t, positionAfter(items), pos)
+		require.Equal(t, pos, position{trailer.GetItems(), pos.Key, trailer.GetSum()})
+		require.Len(t, o.marks, 1)
+		require.Equal(t, positionAfter(items[:o.marks[0].Items]), o.marks[0])
+	}
+}

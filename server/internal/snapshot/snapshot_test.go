@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"math"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -214,4 +215,17 @@ func TestLimiter(t *testing.T) {
 		require.ErrorIs(t, unlimited.wait(ctx, 1), context.Canceled)
 		require.Zero(t, time.Since(start))
 	})
+}
+
+// The checksum depends on item order and on the boundaries between keys and values.
+func TestPositionChecksum(t *testing.T) {
+	seen := map[uint64]bool{}
+	for _, kv := range [][]string{{}, {"ab", "c"}, {"a", "bc"}, {"abc", ""}, {"a", "b", "c", ""}, {"c", "", "a", "b"}} {
+		var pos position
+		for pair := range slices.Chunk(kv, 2) {
+			pos.add([]byte(pair[0]), []byte(pair[1]))
+		}
+		require.False(t, seen[pos.Sum], "%q", kv)
+		seen[pos.Sum] = true
+	}
 }

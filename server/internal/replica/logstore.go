@@ -1,4 +1,4 @@
-package server
+package replica
 
 import (
 	"go.etcd.io/raft/v3/raftpb"
@@ -7,11 +7,10 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// logStore lets the groups keep their logs in the engine. The two packages do not
-// know each other.
-type logStore struct{ *engine.Engine }
+// NewLogStore adapts e to raft.LogStore, so that neither package has to import the other.
+func NewLogStore(e *engine.Engine) raft.LogStore { return logStore{e} }
 
-var _ raft.LogStore = logStore{}
+type logStore struct{ *engine.Engine }
 
 func (s logStore) Open(g raft.GroupID) (raft.LogState, error) {
 	st, err := s.OpenLog(uint64(g))

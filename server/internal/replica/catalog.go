@@ -1,0 +1,174 @@
+package replica
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"slices"
+
+	"github.com/zeebo/xxh3"
+
+	"github.com/kvd-io/kvd/internal/fsutil"
+	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/meta"
+)
+
+const (
+	catalogFile   = "replicas.json"
+	catalogFormat = 1
+)
+
+// state is the state of a replica in the catalog. A replica is listed before its stores are created
+// and stays listed until they are durably deleted.
+type state string
+
+const (
+	stateAbsent   state = ""         // not listed
+	stateCreating state = "creating" // stores may be incomplete; has not participated in Raft
+	stateOpen     state = "open"     // participates in Raft
+	stateRemoving state = "removing" // stores may be incomplete; no longer participates
+)
+
+// catalog lists a node's replicas by shard. It is first written when they diverge from the
+// cluster's initial placement.
+type catalog map[uint32]state
+
+type catalogJSON struct {
+	Format   int     `json:"format"`
+	Replicas catalog `json:"replicas"`
+	Sum      string  `json:"sum"`
+}
+
+func (j catalogJSON) checksum() string {
+	j.Sum = ""
+	b, _ := json.Marshal(j) // deterministic: map keys are sorted
+	return fmt.Sprintf("%016x", xxh3.Hash(b))
+}
+
+func (c catalog) encode() []byte {
+	j := catalogJSON{Format: catalogFormat, Replicas: c}
+	j.Sum = j.checksum()
+	b, _ := json.MarshalIndent(j, "", "  ") // cannot fail for this type
+	return append(b, '\n')
+}
+
+func decodeCatalog(path string, b []byte) (catalog, error) {
+	if err := datadir.CheckFormat(path, b, catalogFormat); err != nil {
+		return nil, err
+	}
+	var j catalogJSON
+	switch err := json.Unmarshal(b, &j); {
+	case err != nil:
+		return nil, dataLoss("%s is corrupt: %v", path, err)
+	case j.Sum != j.checksum():
+		return nil, dataLoss("%s is corrupt: checksum mismatch", path)
+	case j.Format < 1 || j.Replicas == nil:
+		return nil, dataLoss("%s is corrupt: missing format or replicas", path)
+	}
+	for shard, s := range j.Replicas {
+		if shard == 0 || shard > datadir.MaxShards || s != stateCreating && s != stateOpen && s != stateRemoving {
+			return nil, dataLoss("%s is corrupt: invalid entry %q for shard %d", path, s, shard)
+		}
+	}
+	return j.Replicas, nil
+}
+
+// dataLoss returns the error for missing or corrupt replica state, including the remedy.
+func dataLoss(format string, args ...any) error {
+	return fmt.Errorf("%w: %s; restore the files exactly as they were when the node stopped (an older copy is "+
+		"unsafe), or decommission this node and join a new one", datadir.ErrInvalid, fmt.Sprintf(format, args...))
+}
+
+func (m *Manager) catalogPath() string { return m.cfg.FS.PathJoin(m.cfg.Dir, catalogFile) }
+
+// loadCatalog returns the stored catalog, or nil if none has been written.
+func (m *Manager) loadCatalog() (catalog, error) {
+	b, err := fsutil.ReadFile(m.cfg.FS, m.catalogPath())
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, nil
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%w: read %s: %w", datadir.ErrInvalid, m.catalogPath(), err)
+	}
+	return decodeCatalog(m.catalogPath(), b)
+}
+
+// CheckFormat returns datadir.ErrInvalid if the catalog is corrupt or has a newer format. It
+// modifies nothing and may be called before Open.
+func (m *Manager) CheckFormat() error {
+	_, err := m.loadCatalog()
+	return err
+}
+
+// setStateLocked durably records the state of a replica.
+func (m *Manager) setStateLocked(shard uint32, s state) error {
+	next := maps.Clone(m.mu.catalog)
+	if s == stateAbsent {
+		delete(next, shard)
+	} else {
+		next[shard] = s
+	}
+	if err := fsutil.WriteFile(m.cfg.FS, m.catalogPath(), next.encode()); err != nil {
+		return fmt.Errorf("%w: write %s: %w", datadir.ErrInvalid, m.catalogPath(), err)
+	}
+	m.mu.catalog = next
+	return nil
+}
+
+// recoverCatalogLocked loads and verifies the catalog, and deletes the replicas whose creation or
+// removal was interrupted by a crash. A leader that still needs one will request it again.
+func (m *Manager) recoverCatalogLocked() error {
+	c, err := m.loadCatalog()
+	if err != nil {
+		return err
+	}
+	if c == nil {
+		c = initialCatalog(m.env.Identity)
+	}
+	if err := m.verifyCatalog(c); err != nil {
+		return err
+	}
+	m.mu.catalog = c
+	for _, shard := range slices.Sorted(maps.Keys(c)) {
+		if c[shard] != stateOpen {
+			if err := m.destroyLocked(shard); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// initialCatalog returns the replicas assigned at bootstrap. A node that joined later has none.
+func initialCatalog(id *datadir.Identity) catalog {
+	c := catalog{}
+	for shard := uint32(1); shard <= id.Manifest.GetShards(); shard++ {
+		if voters, _ := meta.InitialPlacement(id.Manifest, uint64(shard)); slices.Contains(voters, id.NodeID) {
+			c[shard] = stateOpen
+		}
+	}
+	return c
+}
+
+// verifyCatalog checks that c lists every stored replica. A crash cannot violate this, but a lost
+// or outdated catalog can, and the shard would then silently lose a voter.
+func (m *Manager) verifyCatalog(c catalog) error {
+	shards := m.env.Identity.Manifest.GetShards()
+	for shard := range c {
+		if shard > shards {
+			return dataLoss("%s lists shard %d, but the cluster has %d shards", m.catalogPath(), shard, shards)
+		}
+	}
+	for shard := uint32(1); shard <= shards; shard++ {
+		stored, err := m.env.Engine.Group(uint64(shard)).Meta()
+		if err != nil {
+			return err
+		}
+		if stored.Conf != nil && c[shard] == stateAbsent {
+			return dataLoss("%s is missing or outdated: found an unlisted replica of shard %d", m.catalogPath(), shard)
+		}
+	}
+	return nil
+}

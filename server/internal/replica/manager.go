@@ -1,0 +1,354 @@
+package replica
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"math"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/arena"
+	"github.com/kvd-io/kvd/storage/engine"
+)
+
+// Members describes the nodes of the cluster and verifies their identity.
+type Members interface {
+	Self() *kvdv1.Identity
+	Node(id uint64) *kvdv1.NodeRecord
+	Nodes() (nodes []*kvdv1.NodeRecord, index uint64)
+	IsMember(identity *kvdv1.Identity, id uint64) bool
+	CheckPeer(from *kvdv1.Identity, toIncarnation uint64) error
+}
+
+// Disk reports why there is no space for a new replica. See datadir.DiskMonitor.
+type Disk interface {
+	FullReason() string
+}
+
+// Config configures a Manager.
+type Config struct {
+	// FS and Dir locate the catalog.
+	FS  vfs.FS
+	Dir string
+	// OnChange is called when a replica is added or removed, or when its leadership or
+	// configuration changes. It must not block.
+	OnChange func()
+	// OnRemove is called after a replica is closed and before its data is deleted.
+	OnRemove func()
+
+	Members Members
+	Disk    Disk
+	Life    *lifecycle.State
+	Clock   clock.Clock
+	Logger  *slog.Logger
+}
+
+// Env holds the dependencies that exist only once the node belongs to a cluster.
+type Env struct {
+	Identity *datadir.Identity
+	Engine   *engine.Engine
+	Arena    *arena.Arena
+	Host     *raft.Host
+	Meta     *fsm.StateMachine
+}
+
+// Manager owns the local replicas and implements the Replica and Configuration RPCs.
+type Manager struct {
+	cfg      Config
+	env      Env
+	replicas atomic.Pointer[map[uint32]*Replica] // copy-on-write, under mu
+
+	// mu is held for the whole creation or removal of a replica, including disk I/O.
+	mu struct {
+		sync.Mutex
+		catalog catalog
+	}
+}
+
+// NewManager returns an empty Manager. Open must be called before the node reaches
+// lifecycle.Hosting.
+func NewManager(cfg Config) *Manager {
+	m := &Manager{cfg: cfg}
+	m.replicas.Store(&map[uint32]*Replica{})
+	return m
+}
+
+// Open adds the meta group and all stored replicas to env.Host. It returns datadir.ErrInvalid if
+// replica state has been lost.
+func (m *Manager) Open(env Env) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.env = env
+	if err := m.recoverCatalogLocked(); err != nil {
+		return err
+	}
+	// Control records are allocated in shard order, so one RDMA read can fetch adjacent shards.
+	groups := []uint64{0}
+	for _, shard := range slices.Sorted(maps.Keys(m.mu.catalog)) {
+		groups = append(groups, uint64(shard))
+	}
+	if err := m.initStores(groups); err != nil {
+		return err
+	}
+	if _, err := env.Host.AddGroup(raft.GroupConfig{ID: 0, StateMachine: env.Meta}); err != nil {
+		return fmt.Errorf("open meta group: %w", err)
+	}
+	for _, shard := range groups[1:] {
+		if err := m.openLocked(uint32(shard), 0); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Get returns the local replica of a shard, or nil.
+func (m *Manager) Get(shard uint32) *Replica { return (*m.replicas.Load())[shard] }
+
+// All returns the local shard replicas, ordered by shard.
+func (m *Manager) All() []*Replica {
+	return slices.SortedFunc(maps.Values(*m.replicas.Load()), func(a, b *Replica) int {
+		return cmp.Compare(a.Number, b.Number)
+	})
+}
+
+// Group returns the Raft group and state machine of a shard or, for ID 0, of the meta group. Both
+// belong to the same replica, and both are nil if there is none.
+func (m *Manager) Group(id raft.GroupID) (*raft.Group, *fsm.StateMachine) {
+	if id == 0 {
+		return m.env.Host.Group(0), m.env.Meta
+	}
+	if r := m.Get(uint32(id)); r != nil && id <= math.MaxUint32 {
+		return r.Raft, r.StateMachine
+	}
+	return nil, nil
+}
+
+// groups iterates over all local groups, including the meta group.
+func (m *Manager) groups(yield func(*raft.Group, *fsm.StateMachine) bool) {
+	if m.env.Meta == nil || !yield(m.Group(0)) {
+		return
+	}
+	for _, r := range m.All() {
+		if !yield(r.Raft, r.StateMachine) {
+			return
+		}
+	}
+}
+
+// SweepStaged deletes the snapshots that Raft rejected. It must be called periodically.
+func (m *Manager) SweepStaged() {
+	for _, sm := range m.groups {
+		if err := sm.SweepStaged(); err != nil {
+			m.cfg.Logger.Warn("failed to delete rejected snapshot; will retry at next start",
+				"shard", sm.ID, "err", err)
+		}
+	}
+}
+
+// TransferLeadership transfers each group that this node leads to its best follower. It returns
+// when all transfers have finished or ctx is done.
+func (m *Manager) TransferLeadership(ctx context.Context) {
+	var wg sync.WaitGroup
+	var transferred, retained atomic.Int64
+	for g := range m.groups {
+		if st := g.Status(); st.Leading {
+			wg.Go(func() {
+				if to := BestFollower(st); to != 0 && g.TransferLeader(ctx, to) == nil {
+					transferred.Add(1)
+				} else {
+					retained.Add(1)
+				}
+			})
+		}
+	}
+	wg.Wait()
+	m.cfg.Logger.Info("leadership transfer finished", "transferred", transferred.Load(), "retained", retained.Load())
+}
+
+// Close deletes all staged snapshots. It must be called after the Raft host is closed and before
+// the engine is.
+func (m *Manager) Close() (err error) {
+	for _, sm := range m.groups {
+		err = errors.Join(err, sm.Close())
+	}
+	return err
+}
+
+func (m *Manager) openLocked(shard uint32, createdAt uint64) error {
+	env := m.env
+	log, err := env.Engine.OpenLog(uint64(shard))
+	if err != nil {
+		return err
+	}
+	record, err := env.Arena.NewRecord(uint64(shard), env.Identity.NodeID, log.Hard.GetTerm())
+	if err != nil {
+		return err
+	}
+	if env.Arena.RecordsLeft() == 0 {
+		m.cfg.Logger.Warn("control records exhausted; this node cannot accept new replicas until it is restarted")
+	}
+	r := &Replica{opened: m.cfg.Clock.Now(), createdAt: createdAt}
+	r.Shard = fsm.NewShard(fsm.ShardConfig{
+		Number: shard, HashSeed: env.Identity.Manifest.GetHashSeed(), NumShards: env.Identity.Manifest.GetShards(),
+		Store: env.Engine.Group(uint64(shard)), Arena: env.Arena, Record: record, OnChange: m.cfg.OnChange,
+	})
+	r.Raft, err = env.Host.AddGroup(raft.GroupConfig{ID: raft.GroupID(shard), StateMachine: r.StateMachine})
+	if err != nil {
+		record.Retire()
+		return fmt.Errorf("open shard %d: %w", shard, err)
+	}
+	m.publishLocked(shard, r)
+	return nil
+}
+
+// publishLocked makes Get return r, which may be nil.
+func (m *Manager) publishLocked(shard uint32, r *Replica) {
+	next := maps.Clone(*m.replicas.Load())
+	if r == nil {
+		delete(next, shard)
+	} else {
+		next[shard] = r
+	}
+	m.replicas.Store(&next)
+	m.cfg.OnChange()
+}
+
+// createLocked creates an empty replica for a leader with the given term and configuration.
+func (m *Manager) createLocked(shard uint32, term, configID uint64) error {
+	if err := m.setStateLocked(shard, stateCreating); err != nil {
+		return err
+	}
+	if err := m.createStores(shard, term); err != nil {
+		return err
+	}
+	if err := m.setStateLocked(shard, stateOpen); err != nil {
+		return err
+	}
+	if err := m.openLocked(shard, configID); err != nil {
+		return err
+	}
+	m.cfg.Logger.Info("created replica", "shard", shard)
+	return nil
+}
+
+// removeLocked closes r and deletes its data. A failure leaves r partially removed, so it stops the
+// node; the next start completes the removal.
+func (m *Manager) removeLocked(r *Replica) (err error) {
+	defer func() {
+		if err != nil && !errors.Is(err, raft.ErrClosed) {
+			m.cfg.Life.Fail(fmt.Errorf("remove replica of shard %d: %w", r.Number, err))
+		}
+	}()
+	if err := m.setStateLocked(r.Number, stateRemoving); err != nil {
+		return err
+	}
+	r.Retire()
+	m.publishLocked(r.Number, nil)
+	if err := m.env.Host.RemoveGroup(r.Raft.ID()); err != nil {
+		return err
+	}
+	r.FreeMemory()
+	if err := r.Close(); err != nil {
+		return err
+	}
+	m.cfg.OnRemove()
+	if err := m.destroyLocked(r.Number); err != nil {
+		return err
+	}
+	m.cfg.Logger.Info("removed replica", "shard", r.Number)
+	return nil
+}
+
+func (m *Manager) checkPeer(from *kvdv1.Identity, toIncarnation uint64) error {
+	if err := m.cfg.Members.CheckPeer(from, toIncarnation); err != nil {
+		return err
+	}
+	if !m.cfg.Life.Ready() {
+		return rpcerr.ErrStarting
+	}
+	return nil
+}
+
+// Replica reports the progress of a local replica, first creating an empty one if requested.
+func (m *Manager) Replica(_ context.Context, req *kvdv1.ReplicaRequest) (*kvdv1.ReplicaResponse, error) {
+	if err := m.checkPeer(req.GetFrom(), req.GetToIncarnation()); err != nil {
+		return nil, err
+	}
+	shard := req.GetShard()
+	if shard == 0 || shard > m.env.Identity.Manifest.GetShards() {
+		return nil, rpcerr.Invalid("shard %d does not exist", shard)
+	}
+	if req.GetCreate() {
+		if err := m.ensureEmpty(shard, req.GetTerm(), req.GetConfigId()); err != nil {
+			return nil, err
+		}
+	}
+	r := m.Get(shard)
+	if r == nil {
+		return &kvdv1.ReplicaResponse{}, nil
+	}
+	st := r.Raft.Status()
+	return &kvdv1.ReplicaResponse{Exists: true, Applied: st.Applied, LastIndex: st.LastIndex}, nil
+}
+
+// ensureEmpty creates an empty replica, replacing any existing one, unless the requesting leader's
+// term or configuration is stale.
+func (m *Manager) ensureEmpty(shard uint32, term, configID uint64) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if r := m.Get(shard); r != nil {
+		switch st := r.Raft.Status(); {
+		case st.Applied == 0 && st.LastIndex == 0 && r.createdAt == configID:
+			// This is a retry. An empty replica from an earlier configuration cannot be reused: the
+			// node may have been a member since then, with an outdated snapshot still in flight.
+			return nil
+		case st.Term > term || st.ConfigID > configID:
+			return rpcerr.Invalid("shard %d: stale request from term %d, configuration %d; replica is at %d, %d",
+				shard, term, configID, st.Term, st.ConfigID)
+		}
+		if err := m.removeLocked(r); err != nil {
+			return rpcerr.ErrShuttingDown
+		}
+	}
+	// Check only now, because removing the old replica frees space.
+	if full := m.cfg.Disk.FullReason(); full != "" {
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second,
+			"cannot create replica of shard %d on node %d: %s", shard, m.env.Identity.NodeID, full)
+	}
+	if err := m.createLocked(shard, term, configID); err != nil {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "failed to create replica of shard %d: %v", shard, err)
+	}
+	return nil
+}
+
+// Configuration returns a shard's current configuration. It succeeds only on the shard's leader.
+func (m *Manager) Configuration(
+	ctx context.Context, req *kvdv1.ConfigurationRequest,
+) (*kvdv1.ConfigurationResponse, error) {
+	if err := m.checkPeer(req.GetFrom(), req.GetToIncarnation()); err != nil {
+		return nil, err
+	}
+	r := m.Get(req.GetShard())
+	if r == nil {
+		return nil, rpcerr.NoReplica(req.GetShard())
+	}
+	if _, err := r.Raft.ReadIndex(ctx); err != nil {
+		return nil, rpcerr.FromRaft(err, r.Number, r.Raft)
+	}
+	return &kvdv1.ConfigurationResponse{Self: m.cfg.Members.Self(), Report: r.Report()}, nil
+}

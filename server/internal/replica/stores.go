@@ -1,0 +1,124 @@
+package replica
+
+import (
+	"go.etcd.io/raft/v3/raftpb"
+
+	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/storage/engine"
+)
+
+// initStores writes the initial state of groups that have never been opened, and checks that the
+// others have both of their stores. A replica that has lost its term or vote must not participate.
+func (m *Manager) initStores(groups []uint64) error {
+	e, id := m.env.Engine, m.env.Identity
+	var wrote bool
+	var empty []uint64
+	for _, group := range groups {
+		stored, err := e.Group(group).Meta()
+		if err != nil {
+			return err
+		}
+		log, err := e.OpenLog(group)
+		if err != nil {
+			return err
+		}
+		switch {
+		case stored.Conf == nil && (log.Hard != nil || id.Opened):
+			return dataLoss("%s has lost the state store of group %d", m.cfg.Dir, group)
+		case log.Hard == nil && (stored.Applied > 1 || stored.Applied == 1 && id.Opened):
+			return dataLoss("%s has lost the log store of group %d", m.cfg.Dir, group)
+		case stored.Conf == nil:
+			stored, wrote = initialState(id, group), true
+			if err := m.writeState(group, stored); err != nil {
+				return err
+			}
+		}
+		if stored.Applied == 0 && log.Hard == nil {
+			empty = append(empty, group)
+		}
+	}
+	if wrote {
+		if err := e.Flush(); err != nil {
+			return err
+		}
+	}
+	// Once an empty replica's state is durable, give it a hard state, so that a missing hard state
+	// always indicates a lost log.
+	for _, group := range empty {
+		if err := m.resetLog(group, 0); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// initialState returns the state that a group starts from. Bootstrap members share the same state
+// at index 1. A node that joined later starts empty and receives a snapshot.
+func initialState(id *datadir.Identity, group uint64) engine.Meta {
+	conf := &raftpb.ConfState{}
+	if id.Joined != 0 {
+		return engine.Meta{Conf: conf}
+	}
+	conf.Voters, conf.Learners = meta.InitialPlacement(id.Manifest, group)
+	return engine.Meta{Applied: 1, AppliedTerm: 1, ConfigID: 1, Conf: conf}
+}
+
+// writeState writes a group's first state. It is not durable until the engine is flushed.
+func (m *Manager) writeState(group uint64, first engine.Meta) error {
+	b := m.env.Engine.Group(group).NewBatch()
+	err := b.SetMeta(first)
+	if err == nil && group == 0 && first.Applied > 0 {
+		err = meta.Bootstrap(b, m.env.Identity.Manifest)
+	}
+	if err != nil {
+		b.Discard()
+		return err
+	}
+	return b.Commit()
+}
+
+// createStores writes the stores of an empty replica for the leader of the given term. Starting in
+// that term makes the replica reject a deposed leader, whose snapshot might lack entries that this
+// node's previous replica acknowledged.
+func (m *Manager) createStores(shard uint32, term uint64) error {
+	if err := m.writeState(uint64(shard), engine.Meta{Conf: &raftpb.ConfState{}}); err != nil {
+		return err
+	}
+	if err := m.env.Engine.Flush(); err != nil {
+		return err
+	}
+	return m.resetLog(uint64(shard), term)
+}
+
+// destroyLocked deletes a closed replica's log entries, state and catalog entry.
+func (m *Manager) destroyLocked(shard uint32) error {
+	if err := m.resetLog(uint64(shard), 0); err != nil {
+		return err
+	}
+	if err := m.env.Engine.Group(uint64(shard)).Destroy(); err != nil {
+		return err
+	}
+	return m.setStateLocked(shard, stateAbsent)
+}
+
+// resetLog durably deletes a group's entries. It keeps the term and vote unless minTerm is newer.
+func (m *Manager) resetLog(group, minTerm uint64) error {
+	log, err := m.env.Engine.OpenLog(group)
+	if err != nil {
+		return err
+	}
+	term, vote := log.Hard.GetTerm(), log.Hard.GetVote()
+	if minTerm > term {
+		term, vote = minTerm, 0
+	}
+	b := m.env.Engine.NewLogBatch()
+	if err = b.Reset(group, 0, 0); err == nil {
+		err = b.SetHardState(group, &raftpb.HardState{Term: &term, Vote: &vote, Commit: new(uint64(0))})
+	}
+	if err != nil {
+		b.Discard()
+		return err
+	}
+	return b.Commit(true)
+}
