@@ -13,39 +13,35 @@ import (
 	"github.com/kvd-io/kvd/server/internal/proposal"
 )
 
-// Core is a node without its surroundings: storage, memory, groups and services, but no
-// lock on a directory, no bootstrap, no listener, and nothing that runs by itself. Its
-// owner carries what it sends, calls what it serves, and takes the steps of its groups.
-// It is what a simulation runs.
+// Core is a node for deterministic simulation. It has storage, Raft groups and services, but no
+// directory lock, bootstrap, listener or background tasks. The caller delivers its messages,
+// invokes its services and steps its Raft groups.
 type Core struct {
 	n *Node
 }
 
-// CoreConfig is what a Core is told that a Node finds out or makes.
+// CoreConfig supplies what a Node would discover or generate at startup.
 type CoreConfig struct {
 	Config
 
-	Manifest *kvdv1.Manifest // of the cluster that the node belongs to
-	// Reopened tells that a Core was opened on this state before: stores that are empty
-	// are lost ones then.
+	Manifest *kvdv1.Manifest
+	// Reopened indicates that this state has been opened before, so empty stores mean data loss.
 	Reopened bool
 	BootID   uint64
-	// Seed of the numbers by which proposals find who waits for them. It must not be
-	// that of an earlier boot.
+	// Seed seeds proposal IDs. It must differ from that of every earlier boot.
 	Seed uint64
 
-	// Send carries Raft's messages. They are the receiver's from then on; it must not
-	// call back.
+	// Send takes ownership of outgoing Raft messages. It must not call back into the Core.
 	Send func(to raft.NodeID, msgs []raft.GroupMessage)
-	// SendHeartbeat carries the nodes' own heartbeats; it must not call back either.
+	// SendHeartbeat delivers node heartbeats. It must not call back into the Core.
 	SendHeartbeat func(to raft.NodeID, hb raft.NodeHeartbeat)
-	// Dial gives the way to the services of another node, for snapshots.
+	// Dial connects to another node's services, for snapshots and replica moves.
 	Dial func(to raft.NodeID) (grpc.ClientConnInterface, error)
-	// OnStore is arena.Config's.
+	// OnStore is passed to arena.Config.
 	OnStore func(inRecord bool)
 }
 
-// coreTransport sends snapshots as every node does, and the rest by the owner's hand.
+// coreTransport routes Raft messages through the callbacks in CoreConfig.
 type coreTransport struct {
 	cfg *CoreConfig
 }
@@ -56,7 +52,7 @@ func (t coreTransport) SendHeartbeat(to raft.NodeID, hb raft.NodeHeartbeat) {
 	t.cfg.SendHeartbeat(to, hb)
 }
 
-// OpenCore opens storage, memory and groups from what cfg.FS has.
+// OpenCore opens a Core from the state in cfg.FS.
 func OpenCore(cfg CoreConfig) (*Core, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -71,7 +67,7 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 	openGroups := func() error { return n.openGroups(coreTransport{&cfg}, cfg.Seed) }
 	for _, step := range []func() error{n.openAuth, n.openTransports, openStorage, openGroups} {
 		if err := step(); err != nil {
-			_ = n.release() // the step's error says it
+			_ = n.release() // the original error is more useful
 			return nil, err
 		}
 	}
@@ -90,27 +86,26 @@ func (c *Core) Register(r grpc.ServiceRegistrar) {
 	})
 }
 
-// Host has the groups: the data shards, by number, and group 0.
+// Host returns the Raft host.
 func (c *Core) Host() *raft.Host { return c.n.host }
 
-// Flush makes durable what is applied, without which no log is cut.
+// Flush makes the applied state durable, which allows log truncation.
 func (c *Core) Flush() error { return c.n.engine.Flush() }
 
-// Tick gives free what was in quarantine for long enough.
+// Tick frees arena memory whose reuse delay has passed.
 func (c *Core) Tick() { c.n.arena.Tick() }
 
-// Expire proposes, where this node leads, what is past its time, and waits for it.
+// Expire removes expired keys and idle writers from the shards that this node leads.
 func (c *Core) Expire(ctx context.Context) { c.n.kv.Expire(ctx) }
 
-// Place proposes to group 0, which this node must lead, where the replicas of shards should
-// be, or where they are.
+// Place proposes placement changes to the meta group, which this node must lead.
 func (c *Core) Place(ctx context.Context, op *kvdv1.ShardOp) error {
 	cmd := &kvdv1.Command{LeaderUnixMs: c.n.cfg.Clock.Now().UnixMilli(), Op: &kvdv1.Command_Shard{Shard: op}}
 	_, _, err := proposal.Submit(ctx, c.n.life, 0, c.n.host.Group(0), cmd)
 	return err
 }
 
-// Configuration is what the replica here knows of its shard's; nil: there is none here.
+// Configuration returns the local replica's view of a shard, or nil if there is no local replica.
 func (c *Core) Configuration(shard uint32) *kvdv1.ShardReport {
 	sh := c.n.replicas.Get(shard)
 	if sh == nil {
@@ -119,9 +114,8 @@ func (c *Core) Configuration(shard uint32) *kvdv1.ShardReport {
 	return sh.Report()
 }
 
-// Move takes, where this node leads the shard, the next step of a move that group 0 wishes,
-// and else lets the replica go, if the shard has left it. There must be one Move of a shard
-// at a time.
+// Move runs one reconciler step for a shard: it advances a move or removes an obsolete replica.
+// Calls for the same shard must not overlap.
 func (c *Core) Move(ctx context.Context, shard uint32) error {
 	sh := c.n.replicas.Get(shard)
 	if sh == nil {
@@ -130,14 +124,13 @@ func (c *Core) Move(ctx context.Context, shard uint32) error {
 	return c.n.reconciler.Step(ctx, sh)
 }
 
-// Evictions counts the values that made room in memory for others.
+// Evictions returns the number of values evicted from the arena.
 func (c *Core) Evictions() uint64 { return c.n.arena.Stats().Evictions }
 
-// Fatal yields the error that the node can not go on with.
+// Fatal returns a channel that delivers an unrecoverable error.
 func (c *Core) Fatal() <-chan error { return c.n.life.Fatal() }
 
-// Close gives everything up at once, as far as a process that dies would: nothing is
-// handed over. Calls that are under way are answered.
+// Close stops the Core abruptly, without transferring leadership. Requests in flight return errors.
 func (c *Core) Close() error {
 	c.n.life.StopStreams()
 	return c.n.release()

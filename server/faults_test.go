@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/faults"
 )
 
-// underOrders is a node alone whose disk and clock misbehave as told.
+// startFaulty starts one node and returns a function that injects disk and clock faults.
 func underOrders(t *testing.T) (c *testCluster, order func(faults.Order) faults.State) {
 	socket := filepath.Join(t.TempDir(), "chaos")
 	l, err := faults.Listen(socket)
@@ -35,7 +35,7 @@ func underOrders(t *testing.T) (c *testCluster, order func(faults.Order) faults.
 	}
 }
 
-// A sync that fails: what waits for it is not acknowledged, and the node stops itself.
+// A failed sync stops the node without acknowledging the write.
 func TestFailingSync(t *testing.T) {
 	t.Parallel()
 	c, order := underOrders(t)
@@ -52,7 +52,7 @@ func TestFailingSync(t *testing.T) {
 	case err = <-c.nodes[0].Fatal():
 		require.ErrorContains(t, err, "input/output error")
 	case <-ctx.Done():
-		t.Fatal("the node goes on with a log that it can not write")
+		t.Fatal("node kept running after a failed log sync")
 	}
 	require.NotZero(t, order(faults.Order{}).Failed)
 	require.ErrorContains(t, c.nodes[0].Stop(ctx), "stopped after a failed write")
@@ -66,8 +66,7 @@ func TestFailingSync(t *testing.T) {
 	}
 }
 
-// A disk that fills: writes are refused and say why, reads go on, and with room writes go
-// on by themselves.
+// A full disk rejects writes but not reads. Writes resume when space is freed.
 func TestDiskFills(t *testing.T) {
 	t.Parallel()
 	c, order := underOrders(t)
@@ -90,8 +89,7 @@ func TestDiskFills(t *testing.T) {
 	require.Eventually(t, func() bool { return put() == nil }, time.Minute, 10*time.Millisecond)
 }
 
-// The leader of three whose disk hangs for longer than an election timeout hands over:
-// writes go on at another node while the disk still hangs.
+// A leader whose disk stalls for longer than an election timeout gives up leadership.
 func TestStalledLeaderHandsOver(t *testing.T) {
 	t.Parallel()
 	var sockets []string
@@ -115,7 +113,7 @@ func TestStalledLeaderHandsOver(t *testing.T) {
 	}
 	order(faults.Order{StallSync: true})
 	defer order(faults.Order{})
-	go func() { // something to sync
+	go func() { // trigger a sync
 		_, _ = c.kv(leader).Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("stuck"), Value: []byte("x")})
 	}()
 	require.Eventually(t, func() bool {
@@ -128,12 +126,11 @@ func TestStalledLeaderHandsOver(t *testing.T) {
 			}
 		}
 		return false
-	}, time.Minute, 5*time.Millisecond, "writes do not go on")
+	}, time.Minute, 5*time.Millisecond, "no other node accepted a write")
 	require.Zero(t, c.nodes[leader].shard(1).ServedTerm())
 }
 
-// A sync that hangs acknowledges nothing until it is done; a slow disk is only slow; and
-// the clock is what it is told to be.
+// A write is not acknowledged while its sync is stalled. Slow I/O and clock jumps cause no errors.
 func TestHangingSyncAndClock(t *testing.T) {
 	t.Parallel()
 	c, order := underOrders(t)
@@ -148,7 +145,7 @@ func TestHangingSyncAndClock(t *testing.T) {
 	require.Eventually(t, func() bool { return order(faults.Order{StallSync: true}).Stalled > 0 }, time.Minute, time.Millisecond)
 	select {
 	case err := <-done:
-		t.Fatalf("answered while the sync hangs: %v", err)
+		t.Fatalf("put returned while the sync was stalled: %v", err)
 	default:
 	}
 	order(faults.Order{Slow: 5 * time.Millisecond, Shift: time.Hour})

@@ -21,7 +21,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// traffic writes and reads until it is told to end, and holds all against what it wrote.
+// traffic is a background workload that reads back everything it writes.
 type traffic struct {
 	c       *testCluster
 	mu      sync.Mutex
@@ -33,7 +33,7 @@ type traffic struct {
 	fault   atomic.Pointer[error]
 }
 
-// startLoad also takes codes with which writes may be refused.
+// startLoad starts a workload that tolerates write errors with the allowed codes.
 func (c *testCluster) startLoad(writers int, excused ...codes.Code) *traffic {
 	l := &traffic{c: c, excused: excused, wrote: map[string]string{}, stop: make(chan struct{})}
 	for w := range writers {
@@ -88,8 +88,7 @@ func (l *traffic) end() {
 	}
 }
 
-// One node grows to three under load: every shard gets its three replicas, leaders are
-// shared, and all replicas show the same, in memory too.
+// Growing from one node to three under load replicates every shard and balances the leaders.
 func TestGrowUnderLoad(t *testing.T) {
 	t.Parallel()
 	const shards = 6
@@ -99,10 +98,10 @@ func TestGrowUnderLoad(t *testing.T) {
 		by := c.grow(c.nodes[0].Address())
 		require.NoError(t, c.start(by))
 	}
-	within(t, time.Minute, "three replicas of each", func() bool {
+	within(t, time.Minute, "every shard has three replicas", func() bool {
 		return c.spread(shards, func(voters []uint64) bool { return slices.Equal(voters, []uint64{1, 2, 3}) })
 	})
-	within(t, time.Minute, "leaders are shared", func() bool {
+	within(t, time.Minute, "leaders are balanced", func() bool {
 		for _, n := range c.nodes {
 			leads := 0
 			for _, sh := range n.localShards() {
@@ -117,7 +116,7 @@ func TestGrowUnderLoad(t *testing.T) {
 		return true
 	})
 	before := l.ops.Load()
-	eventually(t, "the load goes on", func() bool { return l.ops.Load() > before+20 || l.fault.Load() != nil })
+	eventually(t, "the workload makes progress", func() bool { return l.ops.Load() > before+20 || l.fault.Load() != nil })
 	l.end()
 	for key, value := range l.wrote {
 		number := layout.HashKey(c.nodes[0].identity.Load().Manifest.GetHashSeed(), []byte(key)).Shard(shards)
@@ -129,7 +128,7 @@ func TestGrowUnderLoad(t *testing.T) {
 			require.Equal(t, value, requireResident(t, sh, key))
 		}
 	}
-	// Again from their directories.
+	// The data survives a rolling restart.
 	for i := range c.nodes {
 		c.stopNode(i)
 		require.NoError(t, c.start(i))
@@ -141,21 +140,21 @@ func TestGrowUnderLoad(t *testing.T) {
 	}
 }
 
-// A replica that leaves retires its record before its data goes, and leaves nothing; a
-// node that gets the shard again has another slot, and remembers what it promised.
+// Removing a replica retires its control record and deletes its data. A recreated replica gets a
+// new record but keeps the term.
 func TestReplicaLeavesAndComesBack(t *testing.T) {
 	t.Parallel()
 	c := startAlone(t, 1)
 	by := c.grow(c.nodes[0].Address())
 	require.NoError(t, c.start(by))
-	eventually(t, "it is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == meta.Active })
+	eventually(t, "the new node is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == meta.Active })
 	_, err := c.put("key", "value", nil)
 	require.NoError(t, err)
 	to := func(node uint64) {
 		c.move(node, meta.Active)
 		c.move(3-node, meta.Draining)
 		eventually(t, "the shard moves", func() bool { return slices.Equal(c.replicasOf(1), []uint64{node}) })
-		eventually(t, "the other lets go", func() bool { return c.nodes[2-node].shard(1) == nil })
+		eventually(t, "the old replica is removed", func() bool { return c.nodes[2-node].shard(1) == nil })
 		eventually(t, "its data is deleted", func() bool {
 			stored, err := c.nodes[2-node].engine.Group(1).Meta()
 			return err == nil && stored.Conf == nil
@@ -179,20 +178,20 @@ func TestReplicaLeavesAndComesBack(t *testing.T) {
 	log, err := c.nodes[by].engine.OpenLog(1)
 	require.NoError(t, err)
 	require.Equal(t, log.Truncated, log.Last)
-	require.GreaterOrEqual(t, log.Hard.GetTerm(), term, "it forgot its term")
+	require.GreaterOrEqual(t, log.Hard.GetTerm(), term, "removal must preserve the term")
 	route := c.nodes[by].topology.Route(1, 1)
 	require.Nil(t, route.GetLocal())
-	require.Equal(t, []uint64{1}, route.GetVoters(), "who was left knows where to ask")
+	require.Equal(t, []uint64{1}, route.GetVoters(), "the former member must route to the new one")
 	to(2)
 	again := c.nodes[by].shard(1)
 	require.Greater(t, again.Record.Slot(), old.Record.Slot())
 	require.GreaterOrEqual(t, again.Raft.Status().Term, term)
 }
 
-// move takes a node into a state.
+// setNodeState changes a node's state in the registry.
 func (c *testCluster) move(id uint64, to kvdv1.NodeState) {
 	c.t.Helper()
-	eventually(c.t, "group 0 takes it", func() bool {
+	eventually(c.t, "the meta group commits the state change", func() bool {
 		for _, n := range c.nodes {
 			if n != nil && n.host.Group(0).Status().Leading {
 				ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
@@ -205,15 +204,14 @@ func (c *testCluster) move(id uint64, to kvdv1.NodeState) {
 	})
 }
 
-// A node is drained while another does not answer: what it has goes to those who do, though
-// the silent one is the first choice.
+// Draining completes even if the preferred target node is unreachable.
 func TestDrainPastSilentNode(t *testing.T) {
 	t.Parallel()
 	c := startAlone(t, 8)
 	for range 4 {
 		require.NoError(t, c.start(c.grow(c.nodes[0].Address())))
 	}
-	within(t, time.Minute, "all is in its place", func() bool {
+	within(t, time.Minute, "placement converges", func() bool {
 		replicas := 0
 		for _, n := range c.nodes {
 			for _, sh := range n.localShards() {
@@ -234,7 +232,7 @@ func TestDrainPastSilentNode(t *testing.T) {
 	c.stopNode(4)
 	c.move(2, meta.Draining)
 	// Longer than what was just being wished there is waited for (replica.LearnerTimeout).
-	within(t, 3*time.Minute, "it is empty", func() bool { return len(c.nodes[1].localShards()) == 0 })
+	within(t, 3*time.Minute, "the drained node has no replicas", func() bool { return len(c.nodes[1].localShards()) == 0 })
 }
 
 // Evicted values remain readable over gRPC.

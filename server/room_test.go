@@ -21,7 +21,7 @@ import (
 
 const testMinFree = 64 << 20
 
-// roomFS is a disk that says it has so much left, less what snapshots that come take of it.
+// fakeDisk reports a configurable amount of free space, minus the size of staged snapshots.
 type roomFS struct {
 	vfs.FS
 	staging string
@@ -32,7 +32,7 @@ func (r *roomFS) GetDiskUsage(string) (vfs.DiskUsage, error) {
 	left := r.left.Load()
 	_ = filepath.WalkDir(r.staging, func(_ string, e fs.DirEntry, err error) error {
 		if err == nil && !e.IsDir() {
-			if info, err := e.Info(); err == nil { // it may have gone
+			if info, err := e.Info(); err == nil { // may have been deleted
 				left -= min(left, uint64(info.Size()))
 			}
 		}
@@ -52,7 +52,7 @@ func fillDisk(t *testing.T, n *Node) {
 	t.Cleanup(func() { setFree(1 << 40) })
 }
 
-// withRoom gives a node a disk of which left tells what is left.
+// withFakeDisk gives a node a disk with the given number of free bytes.
 func withRoom(cfg *Config, left uint64) *roomFS {
 	r := &roomFS{FS: vfs.Default, staging: filepath.Join(cfg.DataDir, "staging")}
 	r.left.Store(left)
@@ -60,14 +60,14 @@ func withRoom(cfg *Config, left uint64) *roomFS {
 	return r
 }
 
-// A node without room is given no replica, and gets it when it has room.
+// A node low on disk gets no replica until space is freed.
 func TestNoReplicaWithoutRoom(t *testing.T) {
 	t.Parallel()
 	c := startAlone(t, 1)
 	by := c.grow(c.nodes[0].Address())
 	disk := withRoom(&c.cfgs[by], testMinFree+1)
 	require.NoError(t, c.start(by))
-	eventually(t, "it is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == meta.Active })
+	eventually(t, "the new node is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == meta.Active })
 	_, err := c.put("key", "value", nil)
 	require.NoError(t, err)
 	c.move(1, meta.Draining)
@@ -83,14 +83,13 @@ func TestNoReplicaWithoutRoom(t *testing.T) {
 		require.NotContains(t, c.nodes[0].shardMap.Desired(1), uint64(2))
 	}
 	disk.left.Store(1 << 40)
-	within(t, time.Minute, "it moves", func() bool { return slices.Equal(c.replicasOf(1), []uint64{2}) })
+	within(t, time.Minute, "the shard moves", func() bool { return slices.Equal(c.replicasOf(1), []uint64{2}) })
 	g, err := c.get("key")
 	require.NoError(t, err)
 	require.Equal(t, "value", string(g.GetValue()))
 }
 
-// A node that takes writes, but has no room for a replica, gets none, and what was to go there
-// does not keep all else from moving: here that another is drained.
+// Pending moves to a node low on disk must not block the draining of another node.
 func TestFullNodeHoldsUpNobody(t *testing.T) {
 	t.Parallel()
 	c := startAlone(t, 8)
@@ -100,13 +99,13 @@ func TestFullNodeHoldsUpNobody(t *testing.T) {
 	disk := withRoom(&c.cfgs[full], testMinFree+1)
 	require.NoError(t, c.start(full))
 	active := func(i int) {
-		eventually(t, "it is active", func() bool {
+		eventually(t, "the new node is active", func() bool {
 			m := c.members(0).GetMembers()
 			return len(m) > i && m[i].GetNode().GetState() == meta.Active
 		})
 	}
 	active(full)
-	// As if it had had room a moment ago.
+	// Simulate moves scheduled just before the disk filled.
 	op := &kvdv1.ShardOp{}
 	for number := uint32(1); number <= controller.MaxMoves; number++ {
 		op.Placements = append(op.Placements, &kvdv1.DesiredPlacement{Shard: number, Nodes: []uint64{2}})
@@ -119,15 +118,14 @@ func TestFullNodeHoldsUpNobody(t *testing.T) {
 	require.NoError(t, c.start(other))
 	active(other)
 	c.move(1, meta.Draining)
-	within(t, time.Minute, "all is at node 3", func() bool { return len(c.nodes[other].localShards()) == 8 && len(n.localShards()) == 0 })
+	within(t, time.Minute, "all shards move to node 3", func() bool { return len(c.nodes[other].localShards()) == 8 && len(n.localShards()) == 0 })
 	require.Empty(t, c.nodes[full].localShards())
 
 	disk.left.Store(1 << 40)
-	within(t, time.Minute, "with room it gets its part", func() bool { return len(c.nodes[full].localShards()) >= 3 })
+	within(t, time.Minute, "node 2 gets its share of the shards", func() bool { return len(c.nodes[full].localShards()) >= 3 })
 }
 
-// One disk of three is full, in a cluster whose nodes were all named at its start: what its
-// node led is led by others, and written there.
+// Leadership moves away from a read-only node so that writes can continue.
 func TestFullNodeLeadsNothing(t *testing.T) {
 	t.Parallel()
 	disks := map[uint64]*roomFS{}
@@ -136,8 +134,8 @@ func TestFullNodeLeadsNothing(t *testing.T) {
 	_, err := c.put(key, "value", nil)
 	require.NoError(t, err)
 	disks[uint64(lead+1)].left.Store(1 << 20)
-	eventually(t, "it refuses writes", func() bool { return c.nodes[lead].disk.ReadOnlyReason() != "" })
-	within(t, time.Minute, "others lead", func() bool {
+	eventually(t, "the leader becomes read-only", func() bool { return c.nodes[lead].disk.ReadOnlyReason() != "" })
+	within(t, time.Minute, "a new leader accepts writes", func() bool {
 		_, err := c.put(key, "again", nil)
 		return err == nil
 	})
@@ -148,7 +146,7 @@ func TestFullNodeLeadsNothing(t *testing.T) {
 	require.ErrorContains(t, err, fmt.Sprintf("node %d takes no writes, for its disk is full", lead+1))
 }
 
-// Who has no other node deletes, and has room again: down to half of what writes want.
+// Deletes free space, so they are accepted down to half of MinFreeDisk.
 func TestDeletesOnFullDisk(t *testing.T) {
 	t.Parallel()
 	var disk *roomFS
@@ -160,7 +158,7 @@ func TestDeletesOnFullDisk(t *testing.T) {
 	defer func() { require.NoError(t, cl.Close()) }()
 	look := func(left uint64) {
 		disk.left.Store(left)
-		eventually(t, "it looked", func() bool {
+		eventually(t, "the node detects the low disk space", func() bool {
 			return c.nodes[0].disk.ReadOnlyReason() != "" && c.nodes[0].disk.Critical() == (left < testMinFree/2)
 		})
 	}

@@ -1,7 +1,7 @@
 //go:build !race
 
-// Where races are looked for, Pebble draws at each start of a process whether its cache and its
-// memtables lie in Go's heap, which is what is measured here.
+// Under the race detector, Pebble randomly places its cache and memtables on the Go heap, which
+// would distort these measurements.
 
 package server
 
@@ -40,38 +40,37 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// snapshotBytes is how large a shard TestSnapshotSize moves.
-var snapshotBytes = flag.Int64("snapshot.bytes", 96<<20, "size of the shard that is moved")
+var snapshotBytes = flag.Int64("snapshot.bytes", 96<<20, "shard size for TestSnapshotSize, in bytes")
 
-// stopTheWorld is the setting of Go's runtime by which no collection runs beside the program.
+// stopTheWorld is the GODEBUG setting that disables concurrent garbage collection.
 const stopTheWorld = "gcstoptheworld=1"
 
-// sizeOldBytes is what the receiver has of the shard before.
+// sizeOldBytes is the size of the receiver's replica before the transfer.
 const sizeOldBytes = 4 << 20
 
-// peaks of a process while a snapshot moves.
+// peaks is the peak resource usage of a process during a transfer.
 type peaks struct {
-	HeapBytes  uint64 // what the collector found in use in Go's heap
+	HeapBytes  uint64 // live Go heap
 	HeapBefore uint64
-	RSSBytes   uint64 // all of the process, the memory that clients read included
+	RSSBytes   uint64 // includes the arena
 	RSSBefore  uint64
-	DiskBytes  uint64 // below its data directory
+	DiskBytes  uint64 // size of the data directory
 }
 
-// watchPeaks samples until it is told to end.
+// watchPeaks samples resource usage until end is called.
 func watchPeaks(dir string) (end func() peaks) {
 	var p peaks
 	stop, done := make(chan struct{}), make(chan struct{})
 	runtime.GC()
-	debug.FreeOSMemory() // a second time: what has a finalizer is found once more
-	// What VmHWM remembers begins here.
+	debug.FreeOSMemory() // a second collection frees finalized objects
+	// Reset VmHWM.
 	_ = os.WriteFile("/proc/self/clear_refs", []byte("5"), 0)
 	p.RSSBefore = residentBytes("VmRSS:")
 	go func() {
 		defer close(done)
 		tick := time.NewTicker(2 * time.Millisecond)
 		defer tick.Stop()
-		sample := []runtimemetrics.Sample{{Name: "/gc/heap/live:bytes"}} // without garbage, of which a slow collector leaves more
+		sample := []runtimemetrics.Sample{{Name: "/gc/heap/live:bytes"}}
 		for n := 0; ; n++ {
 			runtimemetrics.Read(sample)
 			if n == 0 {
@@ -97,10 +96,10 @@ func watchPeaks(dir string) (end func() peaks) {
 }
 
 func diskBytes(dir string) (sum uint64) {
-	seen := map[uint64]bool{} // a table that is ingested has two names for a moment
+	seen := map[uint64]bool{} // by inode: ingested tables are briefly hard-linked
 	_ = filepath.WalkDir(dir, func(_ string, d fs.DirEntry, err error) error {
 		if err != nil || d.IsDir() {
-			return nil // files come and go
+			return nil // deleted concurrently
 		}
 		if info, err := d.Info(); err == nil {
 			st := info.Sys().(*syscall.Stat_t)
@@ -114,7 +113,7 @@ func diskBytes(dir string) (sum uint64) {
 	return sum
 }
 
-// residentBytes is 0 where the system does not tell.
+// residentBytes returns a field of /proc/self/status in bytes, or 0 if it is unavailable.
 func residentBytes(which string) uint64 {
 	b, _ := os.ReadFile("/proc/self/status")
 	for line := range strings.Lines(string(b)) {
@@ -127,11 +126,11 @@ func residentBytes(which string) uint64 {
 }
 
 const (
-	sizeIndex = 1 << 20 // of the snapshot
+	sizeIndex = 1 << 20 // Raft index of the snapshot
 	sizeRate  = 16 << 20
 )
 
-// sizeCore opens a node of three whose one shard has so many bytes, at the index.
+// sizeCore opens one of three nodes, with a single shard of the given size and applied index.
 func sizeCore(t *testing.T, id uint64, dir string, index uint64, bytes int64, change func(*CoreConfig)) *Core {
 	m := &kvdv1.Manifest{Format: 1, ClusterId: "0123456789abcdef", HashSeed: 0x5eed, Shards: 1, Replication: 3}
 	for i := range uint64(3) {
@@ -146,15 +145,14 @@ func sizeCore(t *testing.T, id uint64, dir string, index uint64, bytes int64, ch
 	for n := int64(0); n < bytes; {
 		b := g.NewBatch()
 		for range 256 {
-			_, _ = rnd.Read(value) // nothing compresses it
+			_, _ = rnd.Read(value) // incompressible
 			require.NoError(t, b.Put(1, fmt.Appendf(nil, "key-%08d", n/int64(len(value))), engine.Value{Data: value, Version: 1}))
 			n += int64(len(value))
 		}
 		require.NoError(t, b.SetMeta(engine.Meta{Applied: index, AppliedTerm: 1, ConfigID: 1, Conf: conf}))
 		require.NoError(t, b.Commit())
 	}
-	// Else the next start replays the log, and large batches of it are in the heap until they are
-	// flushed, beside what is measured.
+	// Flush so that log replay at the next start does not inflate the heap.
 	require.NoError(t, e.Flush())
 	b := e.Group(0).NewBatch()
 	require.NoError(t, b.SetMeta(engine.Meta{Applied: 1, AppliedTerm: 1, ConfigID: 1, Conf: conf}))
@@ -180,7 +178,7 @@ func sizeCore(t *testing.T, id uint64, dir string, index uint64, bytes int64, ch
 	return c
 }
 
-// TestSnapshotSizeReceiver is the other process of TestSnapshotSize.
+// TestSnapshotSizeReceiver runs as a subprocess of TestSnapshotSize.
 func TestSnapshotSizeReceiver(t *testing.T) {
 	dir := os.Getenv("KVD_SNAPSHOT_SIZE_DIR")
 	if dir == "" {
@@ -208,7 +206,7 @@ func TestSnapshotSizeReceiver(t *testing.T) {
 	require.NoError(t, c.Close())
 }
 
-// moveShard sends a shard of that size from this process to another.
+// moveShard sends a shard of the given size to a subprocess.
 func moveShard(t *testing.T, bytes int64) (sender, receiver peaks) {
 	src, dst := t.TempDir(), t.TempDir()
 	ctx, cancel := context.WithCancel(t.Context())
@@ -227,7 +225,7 @@ func moveShard(t *testing.T, bytes int64) (sender, receiver peaks) {
 			}
 			t.Logf("receiver: %s", lines.Text())
 		}
-		require.Failf(t, "the receiver ended early", "before its %q", word)
+		require.Failf(t, "receiver exited early", "expected a line starting with %q", word)
 		return ""
 	}
 	var conn atomic.Pointer[grpc.ClientConn]
@@ -256,18 +254,16 @@ func moveShard(t *testing.T, bytes int64) (sender, receiver peaks) {
 	require.NoError(t, cc.Close())
 	require.NoError(t, c.Close())
 	for who, p := range map[string]peaks{"sender": sender, "receiver": receiver} {
-		t.Logf("%d MiB: %s: peak of heap %d MiB (%d MiB before), of resident memory %d MiB (%d MiB before), of disk %d MiB", bytes>>20, who, p.HeapBytes>>20, p.HeapBefore>>20, p.RSSBytes>>20, p.RSSBefore>>20, p.DiskBytes>>20)
+		t.Logf("%d MiB: %s peak MiB: heap %d (from %d), RSS %d (from %d), disk %d", bytes>>20, who, p.HeapBytes>>20, p.HeapBefore>>20, p.RSSBytes>>20, p.RSSBefore>>20, p.DiskBytes>>20)
 	}
 	return sender, receiver
 }
 
-// Neither end's heap grows with the shard, and the receiver's disk holds the old state and
-// the new one once. `go test -run TestSnapshotSize -v ./server -snapshot.bytes 2147483648`
-// moves one of 2 GiB, in two minutes.
+// TestSnapshotSize checks that heap usage does not grow with the shard size, and that the receiver
+// stores only one copy of the snapshot. Use -snapshot.bytes to try a larger shard.
 func TestSnapshotSize(t *testing.T) {
-	// What is made while a collector works beside the program counts as found, and beside
-	// other work it takes as long as a whole transfer. So this one stops the program, which
-	// a process can choose at its start only.
+	// A concurrent collector counts everything allocated during a cycle as live. Disabling it
+	// requires a new process.
 	if !strings.Contains(os.Getenv("GODEBUG"), stopTheWorld) {
 		cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.v", "-test.run", "^TestSnapshotSize$", "-snapshot.bytes", fmt.Sprint(*snapshotBytes))
 		cmd.Env = append(os.Environ(), "GODEBUG="+stopTheWorld)
@@ -281,9 +277,9 @@ func TestSnapshotSize(t *testing.T) {
 	}
 	smallSender, smallReceiver := moveShard(t, *snapshotBytes/4)
 	sender, receiver := moveShard(t, *snapshotBytes)
-	const slack = 16 << 20 // when the collector looks is chance
+	const slack = 16 << 20 // collection timing varies
 	require.Less(t, sender.HeapBytes, smallSender.HeapBytes+slack, "the sender's heap grows with the shard")
 	require.Less(t, receiver.HeapBytes, smallReceiver.HeapBytes+slack, "the receiver's heap grows with the shard")
-	// The log's prepared segments are in there, too.
+	// The allowance includes preallocated log segments.
 	require.Less(t, receiver.DiskBytes, uint64(*snapshotBytes+*snapshotBytes/20+sizeOldBytes+96<<20))
 }
