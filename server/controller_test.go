@@ -204,15 +204,15 @@ func TestReadOnlyNodeGetsNoLeaders(t *testing.T) {
 // A leader whose disk fills up gives up leadership without waiting for a slow move to finish.
 func TestFullLeaderOfMovingShard(t *testing.T) {
 	virtual(t, func(t *testing.T) {
-		disks := map[uint64]*roomFS{}
-		c := startCluster(t, 3, 1, withSlowSnapshots, func(cfg *Config) { disks[cfg.NodeID] = withRoom(cfg, 1<<40) })
+		disks := map[uint64]*fakeDisk{}
+		c := startCluster(t, 3, 1, withSlowSnapshots, func(cfg *Config) { disks[cfg.NodeID] = withFakeDisk(cfg, 1<<40) })
 		c.putBulk(4)
 		leader := c.leaderOf(1)
 		c.addNodes(1)
 		require.NoError(t, c.drain(0, &kvdv1.DrainRequest{NodeId: uint64((leader+1)%3 + 1)}))
 		moving := func() bool { return slices.Contains(c.nodes[leader].shard(1).Raft.Status().Conf.GetLearners(), 4) }
 		eventually(t, "the move starts", moving)
-		disks[uint64(leader+1)].left.Store(1 << 20)
+		disks[uint64(leader+1)].free.Store(1 << 20)
 		eventually(t, "the leader is read-only", func() bool { return c.nodes[leader].disk.ReadOnlyReason() != "" })
 		eventually(t, "a new leader accepts writes", func() bool {
 			_, err := c.put("key", "again", nil)
@@ -411,8 +411,8 @@ func TestDeadMetaVoterIsReplaced(t *testing.T) {
 func TestDrainedNodesLoseMetaVotes(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 1)
-		c.move(2, meta.Draining)
-		c.move(3, meta.Draining)
+		c.setNodeState(2, meta.Draining)
+		c.setNodeState(3, meta.Draining)
 		c.awaitVoterIDs(1)
 		c.stopNode(1)
 		c.stopNode(2)

@@ -28,7 +28,7 @@ import (
 func TestReasons(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 3, 4, func(cfg *Config) {
-		withRoom(cfg, 1<<40)
+		withFakeDisk(cfg, 1<<40)
 		cfg.MaxValueBytes = 1000
 		cfg.Clock = ticking{clock.System, clock.NewManual(time.Now())} // disables disk checks
 	})

@@ -184,9 +184,9 @@ func TestSnapshotResumesAfterRestart(t *testing.T) {
 
 func TestSnapshotWaitsForDiskSpace(t *testing.T) {
 	virtual(t, func(t *testing.T) {
-		disks := map[int]*roomFS{}
-		c := startLagging(t, 6, func(cfg *Config) { disks[int(cfg.NodeID-1)] = withRoom(cfg, 1<<40) })
-		disks[c.follower].left.Store(testMinFree*3/2 + 2<<20)
+		disks := map[int]*fakeDisk{}
+		c := startLagging(t, 6, func(cfg *Config) { disks[int(cfg.NodeID-1)] = withFakeDisk(cfg, 1<<40) })
+		disks[c.follower].free.Store(testMinFree*3/2 + 2<<20)
 		require.NoError(t, c.start(c.follower))
 		failures := func() float64 { return c.leaderMetric("kvd_snapshots_sent_total", "failed") }
 		eventually(t, "the disk fills", func() bool { return c.nodes[c.follower].disk.FullReason() != "" })
@@ -200,7 +200,7 @@ func TestSnapshotWaitsForDiskSpace(t *testing.T) {
 		_, err := c.put("key", "value", nil)
 		require.NoError(t, err)
 
-		disks[c.follower].left.Store(1 << 40)
+		disks[c.follower].free.Store(1 << 40)
 		require.InDelta(t, c.awaitCatchUp(), c.received(), 8192, "each item must be received exactly once")
 		require.Positive(t, c.leaderMetric("kvd_snapshots_resumed_total", ""))
 	})

@@ -218,7 +218,7 @@ func moveShard(t *testing.T, bytes int64) (sender, receiver peaks) {
 	require.NoError(t, err)
 	require.NoError(t, cmd.Start())
 	lines := bufio.NewScanner(out)
-	said := func(word string) string {
+	readLine := func(word string) string {
 		for lines.Scan() {
 			if rest, ok := strings.CutPrefix(lines.Text(), word+" "); ok {
 				return rest
@@ -232,7 +232,7 @@ func moveShard(t *testing.T, bytes int64) (sender, receiver peaks) {
 	c := sizeCore(t, 1, src, sizeIndex, bytes, func(cfg *CoreConfig) {
 		cfg.Dial = func(raft.NodeID) (grpc.ClientConnInterface, error) { return conn.Load(), nil }
 	})
-	cc, err := grpc.NewClient("passthrough:///"+said("at"), peer.DialOptions()...)
+	cc, err := grpc.NewClient("passthrough:///"+readLine("at"), peer.DialOptions()...)
 	require.NoError(t, err)
 	conn.Store(cc)
 	end := watchPeaks(src)
@@ -243,18 +243,18 @@ func moveShard(t *testing.T, bytes int64) (sender, receiver peaks) {
 	require.True(t, <-done)
 	sent := time.Since(began)
 	sender = end()
-	require.NoError(t, json.Unmarshal([]byte(said("peaks")), &receiver))
+	require.NoError(t, json.Unmarshal([]byte(readLine("peaks")), &receiver))
 	t.Logf("%d MiB: sent in %v, installed after %v", bytes>>20, sent.Round(time.Millisecond), time.Since(began).Round(time.Millisecond))
 	want, err := c.n.shard(1).Store.Meta()
 	require.NoError(t, err)
-	require.Equal(t, fmt.Sprint(want.Keys), said("keys"))
+	require.Equal(t, fmt.Sprint(want.Keys), readLine("keys"))
 	for lines.Scan() {
 	}
 	require.NoError(t, cmd.Wait())
 	require.NoError(t, cc.Close())
 	require.NoError(t, c.Close())
-	for who, p := range map[string]peaks{"sender": sender, "receiver": receiver} {
-		t.Logf("%d MiB: %s peak MiB: heap %d (from %d), RSS %d (from %d), disk %d", bytes>>20, who, p.HeapBytes>>20, p.HeapBefore>>20, p.RSSBytes>>20, p.RSSBefore>>20, p.DiskBytes>>20)
+	for role, p := range map[string]peaks{"sender": sender, "receiver": receiver} {
+		t.Logf("%d MiB: %s peak MiB: heap %d (from %d), RSS %d (from %d), disk %d", bytes>>20, role, p.HeapBytes>>20, p.HeapBefore>>20, p.RSSBytes>>20, p.RSSBefore>>20, p.DiskBytes>>20)
 	}
 	return sender, receiver
 }

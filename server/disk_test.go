@@ -22,14 +22,14 @@ import (
 const testMinFree = 64 << 20
 
 // fakeDisk reports a configurable amount of free space, minus the size of staged snapshots.
-type roomFS struct {
+type fakeDisk struct {
 	vfs.FS
 	staging string
-	left    atomic.Uint64 // bytes
+	free    atomic.Uint64 // bytes
 }
 
-func (r *roomFS) GetDiskUsage(string) (vfs.DiskUsage, error) {
-	left := r.left.Load()
+func (r *fakeDisk) GetDiskUsage(string) (vfs.DiskUsage, error) {
+	left := r.free.Load()
 	_ = filepath.WalkDir(r.staging, func(_ string, e fs.DirEntry, err error) error {
 		if err == nil && !e.IsDir() {
 			if info, err := e.Info(); err == nil { // may have been deleted
@@ -44,7 +44,7 @@ func (r *roomFS) GetDiskUsage(string) (vfs.DiskUsage, error) {
 // fillDisk makes the simulated disk of n full until the test ends.
 func fillDisk(t *testing.T, n *Node) {
 	setFree := func(bytes uint64) {
-		n.cfg.FS.(*roomFS).left.Store(bytes)
+		n.cfg.FS.(*fakeDisk).free.Store(bytes)
 		_, err := n.disk.Refresh()
 		require.NoError(t, err)
 	}
@@ -53,24 +53,24 @@ func fillDisk(t *testing.T, n *Node) {
 }
 
 // withFakeDisk gives a node a disk with the given number of free bytes.
-func withRoom(cfg *Config, left uint64) *roomFS {
-	r := &roomFS{FS: vfs.Default, staging: filepath.Join(cfg.DataDir, "staging")}
-	r.left.Store(left)
+func withFakeDisk(cfg *Config, free uint64) *fakeDisk {
+	r := &fakeDisk{FS: vfs.Default, staging: filepath.Join(cfg.DataDir, "staging")}
+	r.free.Store(free)
 	cfg.FS, cfg.MinFreeDisk = r, testMinFree
 	return r
 }
 
 // A node low on disk gets no replica until space is freed.
-func TestNoReplicaWithoutRoom(t *testing.T) {
+func TestFullDiskRejectsReplica(t *testing.T) {
 	t.Parallel()
 	c := startAlone(t, 1)
 	by := c.grow(c.nodes[0].Address())
-	disk := withRoom(&c.cfgs[by], testMinFree+1)
+	disk := withFakeDisk(&c.cfgs[by], testMinFree+1)
 	require.NoError(t, c.start(by))
 	eventually(t, "the new node is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == meta.Active })
 	_, err := c.put("key", "value", nil)
 	require.NoError(t, err)
-	c.move(1, meta.Draining)
+	c.setNodeState(1, meta.Draining)
 	n := c.nodes[by]
 	st := c.nodes[0].shard(1).Raft.Status()
 	err = recreateReplica(t.Context(), c.nodes[0], n, 1, st.Term)
@@ -82,7 +82,7 @@ func TestNoReplicaWithoutRoom(t *testing.T) {
 		require.Equal(t, []uint64{1}, c.replicasOf(1))
 		require.NotContains(t, c.nodes[0].shardMap.Desired(1), uint64(2))
 	}
-	disk.left.Store(1 << 40)
+	disk.free.Store(1 << 40)
 	within(t, time.Minute, "the shard moves", func() bool { return slices.Equal(c.replicasOf(1), []uint64{2}) })
 	g, err := c.get("key")
 	require.NoError(t, err)
@@ -90,13 +90,13 @@ func TestNoReplicaWithoutRoom(t *testing.T) {
 }
 
 // Pending moves to a node low on disk must not block the draining of another node.
-func TestFullNodeHoldsUpNobody(t *testing.T) {
+func TestFullDiskDoesNotBlockDrain(t *testing.T) {
 	t.Parallel()
 	c := startAlone(t, 8)
 	_, err := c.put("key", "value", nil)
 	require.NoError(t, err)
 	full := c.grow(c.nodes[0].Address())
-	disk := withRoom(&c.cfgs[full], testMinFree+1)
+	disk := withFakeDisk(&c.cfgs[full], testMinFree+1)
 	require.NoError(t, c.start(full))
 	active := func(i int) {
 		eventually(t, "the new node is active", func() bool {
@@ -117,23 +117,23 @@ func TestFullNodeHoldsUpNobody(t *testing.T) {
 	other := c.grow(n.Address())
 	require.NoError(t, c.start(other))
 	active(other)
-	c.move(1, meta.Draining)
+	c.setNodeState(1, meta.Draining)
 	within(t, time.Minute, "all shards move to node 3", func() bool { return len(c.nodes[other].localShards()) == 8 && len(n.localShards()) == 0 })
 	require.Empty(t, c.nodes[full].localShards())
 
-	disk.left.Store(1 << 40)
+	disk.free.Store(1 << 40)
 	within(t, time.Minute, "node 2 gets its share of the shards", func() bool { return len(c.nodes[full].localShards()) >= 3 })
 }
 
 // Leadership moves away from a read-only node so that writes can continue.
-func TestFullNodeLeadsNothing(t *testing.T) {
+func TestFullDiskShedsLeadership(t *testing.T) {
 	t.Parallel()
-	disks := map[uint64]*roomFS{}
-	c := startCluster(t, 3, 3, func(cfg *Config) { disks[cfg.NodeID] = withRoom(cfg, 1<<40) })
+	disks := map[uint64]*fakeDisk{}
+	c := startCluster(t, 3, 3, func(cfg *Config) { disks[cfg.NodeID] = withFakeDisk(cfg, 1<<40) })
 	lead, key := c.leaderOf(1), c.keyOf(1, 3)
 	_, err := c.put(key, "value", nil)
 	require.NoError(t, err)
-	disks[uint64(lead+1)].left.Store(1 << 20)
+	disks[uint64(lead+1)].free.Store(1 << 20)
 	eventually(t, "the leader becomes read-only", func() bool { return c.nodes[lead].disk.ReadOnlyReason() != "" })
 	within(t, time.Minute, "a new leader accepts writes", func() bool {
 		_, err := c.put(key, "again", nil)
@@ -147,27 +147,27 @@ func TestFullNodeLeadsNothing(t *testing.T) {
 }
 
 // Deletes free space, so they are accepted down to half of MinFreeDisk.
-func TestDeletesOnFullDisk(t *testing.T) {
+func TestFullDiskAllowsDeletes(t *testing.T) {
 	t.Parallel()
-	var disk *roomFS
-	c := startCluster(t, 1, 1, func(cfg *Config) { disk = withRoom(cfg, 1<<40) })
+	var disk *fakeDisk
+	c := startCluster(t, 1, 1, func(cfg *Config) { disk = withFakeDisk(cfg, 1<<40) })
 	_, err := c.put("key", "value", nil)
 	require.NoError(t, err)
 	cl, err := client.Dial(testContext(t), client.Config{Endpoints: []string{c.nodes[0].Address()}, CallTimeout: 20 * time.Second})
 	require.NoError(t, err)
 	defer func() { require.NoError(t, cl.Close()) }()
-	look := func(left uint64) {
-		disk.left.Store(left)
+	setFree := func(left uint64) {
+		disk.free.Store(left)
 		eventually(t, "the node detects the low disk space", func() bool {
 			return c.nodes[0].disk.ReadOnlyReason() != "" && c.nodes[0].disk.Critical() == (left < testMinFree/2)
 		})
 	}
-	look(testMinFree - 1)
+	setFree(testMinFree - 1)
 	_, err = cl.Put(testContext(t), []byte("key"), []byte("other"))
 	require.ErrorIs(t, err, client.ErrReadOnly)
 	_, err = cl.Delete(testContext(t), []byte("key"))
 	require.NoError(t, err)
-	look(testMinFree/2 - 1)
+	setFree(testMinFree/2 - 1)
 	_, err = cl.Delete(testContext(t), []byte("key"))
 	require.ErrorIs(t, err, client.ErrReadOnly)
 }

@@ -18,7 +18,7 @@ import (
 )
 
 // startFaulty starts one node and returns a function that injects disk and clock faults.
-func underOrders(t *testing.T) (c *testCluster, order func(faults.Order) faults.State) {
+func startFaulty(t *testing.T) (c *testCluster, order func(faults.Order) faults.State) {
 	socket := filepath.Join(t.TempDir(), "chaos")
 	l, err := faults.Listen(socket)
 	require.NoError(t, err)
@@ -36,9 +36,9 @@ func underOrders(t *testing.T) (c *testCluster, order func(faults.Order) faults.
 }
 
 // A failed sync stops the node without acknowledging the write.
-func TestFailingSync(t *testing.T) {
+func TestDiskFaultFailedSync(t *testing.T) {
 	t.Parallel()
-	c, order := underOrders(t)
+	c, order := startFaulty(t)
 	for i := range 20 {
 		_, err := c.put(fmt.Sprint("key-", i), "before", nil)
 		require.NoError(t, err)
@@ -67,9 +67,9 @@ func TestFailingSync(t *testing.T) {
 }
 
 // A full disk rejects writes but not reads. Writes resume when space is freed.
-func TestDiskFills(t *testing.T) {
+func TestDiskFaultFull(t *testing.T) {
 	t.Parallel()
-	c, order := underOrders(t)
+	c, order := startFaulty(t)
 	_, err := c.put("key", "value", nil)
 	require.NoError(t, err)
 	order(faults.Order{Full: true, Left: 40 << 20})
@@ -90,7 +90,7 @@ func TestDiskFills(t *testing.T) {
 }
 
 // A leader whose disk stalls for longer than an election timeout gives up leadership.
-func TestStalledLeaderHandsOver(t *testing.T) {
+func TestDiskFaultStalledLeader(t *testing.T) {
 	t.Parallel()
 	var sockets []string
 	var disks []*faults.Listener
@@ -131,9 +131,9 @@ func TestStalledLeaderHandsOver(t *testing.T) {
 }
 
 // A write is not acknowledged while its sync is stalled. Slow I/O and clock jumps cause no errors.
-func TestHangingSyncAndClock(t *testing.T) {
+func TestDiskFaultStalledSync(t *testing.T) {
 	t.Parallel()
-	c, order := underOrders(t)
+	c, order := startFaulty(t)
 	_, err := c.put("key", "before", nil)
 	require.NoError(t, err)
 	order(faults.Order{StallSync: true})

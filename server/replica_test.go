@@ -27,15 +27,15 @@ type traffic struct {
 	mu      sync.Mutex
 	wrote   map[string]string
 	ops     atomic.Int64
-	excused []codes.Code
+	allowed []codes.Code
 	stop    chan struct{}
 	wg      sync.WaitGroup
 	fault   atomic.Pointer[error]
 }
 
 // startLoad starts a workload that tolerates write errors with the allowed codes.
-func (c *testCluster) startLoad(writers int, excused ...codes.Code) *traffic {
-	l := &traffic{c: c, excused: excused, wrote: map[string]string{}, stop: make(chan struct{})}
+func (c *testCluster) startLoad(writers int, allowed ...codes.Code) *traffic {
+	l := &traffic{c: c, allowed: allowed, wrote: map[string]string{}, stop: make(chan struct{})}
 	for w := range writers {
 		l.wg.Go(func() {
 			for i := 0; ; i++ {
@@ -57,7 +57,7 @@ func (c *testCluster) startLoad(writers int, excused ...codes.Code) *traffic {
 
 func (l *traffic) one(w, i int) error {
 	key, value := fmt.Sprintf("load-%d-%d", w, i%200), fmt.Sprintf("%d-%s", i, bytes.Repeat([]byte("x"), i%900))
-	if _, err := l.c.put(key, value, nil); slices.Contains(l.excused, status.Code(err)) {
+	if _, err := l.c.put(key, value, nil); slices.Contains(l.allowed, status.Code(err)) {
 		return nil
 	} else if err != nil {
 		return fmt.Errorf("put %s: %w", key, err)
@@ -142,7 +142,7 @@ func TestGrowUnderLoad(t *testing.T) {
 
 // Removing a replica retires its control record and deletes its data. A recreated replica gets a
 // new record but keeps the term.
-func TestReplicaLeavesAndComesBack(t *testing.T) {
+func TestReplicaRemovedAndRecreated(t *testing.T) {
 	t.Parallel()
 	c := startAlone(t, 1)
 	by := c.grow(c.nodes[0].Address())
@@ -151,8 +151,8 @@ func TestReplicaLeavesAndComesBack(t *testing.T) {
 	_, err := c.put("key", "value", nil)
 	require.NoError(t, err)
 	to := func(node uint64) {
-		c.move(node, meta.Active)
-		c.move(3-node, meta.Draining)
+		c.setNodeState(node, meta.Active)
+		c.setNodeState(3-node, meta.Draining)
 		eventually(t, "the shard moves", func() bool { return slices.Equal(c.replicasOf(1), []uint64{node}) })
 		eventually(t, "the old replica is removed", func() bool { return c.nodes[2-node].shard(1) == nil })
 		eventually(t, "its data is deleted", func() bool {
@@ -189,7 +189,7 @@ func TestReplicaLeavesAndComesBack(t *testing.T) {
 }
 
 // setNodeState changes a node's state in the registry.
-func (c *testCluster) move(id uint64, to kvdv1.NodeState) {
+func (c *testCluster) setNodeState(id uint64, to kvdv1.NodeState) {
 	c.t.Helper()
 	eventually(c.t, "the meta group commits the state change", func() bool {
 		for _, n := range c.nodes {
@@ -205,7 +205,7 @@ func (c *testCluster) move(id uint64, to kvdv1.NodeState) {
 }
 
 // Draining completes even if the preferred target node is unreachable.
-func TestDrainPastSilentNode(t *testing.T) {
+func TestDrainWithUnreachableNode(t *testing.T) {
 	t.Parallel()
 	c := startAlone(t, 8)
 	for range 4 {
@@ -230,13 +230,13 @@ func TestDrainPastSilentNode(t *testing.T) {
 	})
 	c.leadMeta(0)
 	c.stopNode(4)
-	c.move(2, meta.Draining)
+	c.setNodeState(2, meta.Draining)
 	// Longer than what was just being wished there is waited for (replica.LearnerTimeout).
 	within(t, 3*time.Minute, "the drained node has no replicas", func() bool { return len(c.nodes[1].localShards()) == 0 })
 }
 
 // Evicted values remain readable over gRPC.
-func TestSmallMemory(t *testing.T) {
+func TestReadEvictedValues(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 1, 2, func(cfg *Config) { cfg.ArenaBytes = 1 << 20 })
 	ctx := testContext(t)
