@@ -15,6 +15,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/test/faults"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // startFaulty starts one node and returns a function that injects disk and clock faults.
@@ -79,14 +80,14 @@ func TestDiskFaultFull(t *testing.T) {
 		_, err := c.kv(0).Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("other"), Value: []byte("value")})
 		return err
 	}
-	require.Eventually(t, func() bool { err = put(); return err != nil }, time.Minute, 10*time.Millisecond)
+	testutil.Eventually(t, "writes are rejected", func() bool { err = put(); return err != nil })
 	require.Equal(t, codes.ResourceExhausted, status.Code(err), "%v", err)
-	require.ErrorContains(t, err, "MiB left, writes need 64 MiB")
+	requireReason(t, err, kvdv1.ErrorDetail_REASON_READ_ONLY)
 	g, err := c.get("key")
 	require.NoError(t, err)
 	require.Equal(t, "value", string(g.GetValue()))
 	order(faults.Order{})
-	require.Eventually(t, func() bool { return put() == nil }, time.Minute, 10*time.Millisecond)
+	testutil.Eventually(t, "writes resume", func() bool { return put() == nil })
 }
 
 // A leader whose disk stalls for longer than an election timeout gives up leadership.

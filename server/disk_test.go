@@ -62,88 +62,91 @@ func withFakeDisk(cfg *Config, free uint64) *fakeDisk {
 
 // A node low on disk gets no replica until space is freed.
 func TestFullDiskRejectsReplica(t *testing.T) {
-	t.Parallel()
-	c := startAlone(t, 1)
-	by := c.grow(c.nodes[0].Address())
-	disk := withFakeDisk(&c.cfgs[by], testMinFree+1)
-	require.NoError(t, c.start(by))
-	eventually(t, "the new node is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == meta.Active })
-	_, err := c.put("key", "value", nil)
-	require.NoError(t, err)
-	c.setNodeState(1, meta.Draining)
-	n := c.nodes[by]
-	st := c.nodes[0].shard(1).Raft.Status()
-	err = recreateReplica(t.Context(), c.nodes[0], n, 1, st.Term)
-	require.NotZero(t, requireReason(t, err, kvdv1.ErrorDetail_REASON_EXHAUSTED).GetRetryAfterMs())
-	require.ErrorContains(t, err, c.cfgs[by].DataDir)
-	for range 3 {
-		c.rounds(1)
-		require.Nil(t, n.shard(1))
-		require.Equal(t, []uint64{1}, c.replicasOf(1))
-		require.NotContains(t, c.nodes[0].shardMap.Desired(1), uint64(2))
-	}
-	disk.free.Store(1 << 40)
-	within(t, time.Minute, "the shard moves", func() bool { return slices.Equal(c.replicasOf(1), []uint64{2}) })
-	g, err := c.get("key")
-	require.NoError(t, err)
-	require.Equal(t, "value", string(g.GetValue()))
+	virtual(t, func(t *testing.T) {
+		c := startAlone(t, 1)
+		joiner := c.grow(c.nodes[0].Address())
+		disk := withFakeDisk(&c.cfgs[joiner], testMinFree+1)
+		require.NoError(t, c.start(joiner))
+		eventually(t, "the new node is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == meta.Active })
+		_, err := c.put("key", "value", nil)
+		require.NoError(t, err)
+		c.setNodeState(1, meta.Draining)
+		n := c.nodes[joiner]
+		st := c.nodes[0].shard(1).Raft.Status()
+		err = recreateReplica(t.Context(), c.nodes[0], n, 1, st.Term)
+		require.NotZero(t, requireReason(t, err, kvdv1.ErrorDetail_REASON_EXHAUSTED).GetRetryAfterMs())
+		require.ErrorContains(t, err, c.cfgs[joiner].DataDir)
+		for range 3 {
+			c.rounds(1)
+			require.Nil(t, n.shard(1))
+			require.Equal(t, []uint64{1}, c.replicasOf(1))
+			require.NotContains(t, c.nodes[0].shardMap.Desired(1), uint64(2))
+		}
+		disk.free.Store(1 << 40)
+		within(t, time.Minute, "the shard moves", func() bool { return slices.Equal(c.replicasOf(1), []uint64{2}) })
+		g, err := c.get("key")
+		require.NoError(t, err)
+		require.Equal(t, "value", string(g.GetValue()))
+	})
 }
 
 // Pending moves to a node low on disk must not block the draining of another node.
 func TestFullDiskDoesNotBlockDrain(t *testing.T) {
-	t.Parallel()
-	c := startAlone(t, 8)
-	_, err := c.put("key", "value", nil)
-	require.NoError(t, err)
-	full := c.grow(c.nodes[0].Address())
-	disk := withFakeDisk(&c.cfgs[full], testMinFree+1)
-	require.NoError(t, c.start(full))
-	active := func(i int) {
-		eventually(t, "the new node is active", func() bool {
-			m := c.members(0).GetMembers()
-			return len(m) > i && m[i].GetNode().GetState() == meta.Active
-		})
-	}
-	active(full)
-	// Simulate moves scheduled just before the disk filled.
-	op := &kvdv1.ShardOp{}
-	for number := uint32(1); number <= controller.MaxMoves; number++ {
-		op.Placements = append(op.Placements, &kvdv1.DesiredPlacement{Shard: number, Nodes: []uint64{2}})
-	}
-	n := c.nodes[0]
-	_, _, err = proposal.Submit(testContext(t), n.life, 0, n.host.Group(0), &kvdv1.Command{LeaderUnixMs: time.Now().UnixMilli(), Op: &kvdv1.Command_Shard{Shard: op}})
-	require.NoError(t, err)
+	virtual(t, func(t *testing.T) {
+		c := startAlone(t, 8)
+		_, err := c.put("key", "value", nil)
+		require.NoError(t, err)
+		full := c.grow(c.nodes[0].Address())
+		disk := withFakeDisk(&c.cfgs[full], testMinFree+1)
+		require.NoError(t, c.start(full))
+		active := func(i int) {
+			eventually(t, "the new node is active", func() bool {
+				m := c.members(0).GetMembers()
+				return len(m) > i && m[i].GetNode().GetState() == meta.Active
+			})
+		}
+		active(full)
+		// Simulate moves scheduled just before the disk filled.
+		op := &kvdv1.ShardOp{}
+		for number := uint32(1); number <= controller.MaxMoves; number++ {
+			op.Placements = append(op.Placements, &kvdv1.DesiredPlacement{Shard: number, Nodes: []uint64{2}})
+		}
+		n := c.nodes[0]
+		_, _, err = proposal.Submit(testContext(t), n.life, 0, n.host.Group(0), &kvdv1.Command{LeaderUnixMs: time.Now().UnixMilli(), Op: &kvdv1.Command_Shard{Shard: op}})
+		require.NoError(t, err)
 
-	other := c.grow(n.Address())
-	require.NoError(t, c.start(other))
-	active(other)
-	c.setNodeState(1, meta.Draining)
-	within(t, time.Minute, "all shards move to node 3", func() bool { return len(c.nodes[other].localShards()) == 8 && len(n.localShards()) == 0 })
-	require.Empty(t, c.nodes[full].localShards())
+		other := c.grow(n.Address())
+		require.NoError(t, c.start(other))
+		active(other)
+		c.setNodeState(1, meta.Draining)
+		within(t, time.Minute, "all shards move to node 3", func() bool { return len(c.nodes[other].localShards()) == 8 && len(n.localShards()) == 0 })
+		require.Empty(t, c.nodes[full].localShards())
 
-	disk.free.Store(1 << 40)
-	within(t, time.Minute, "node 2 gets its share of the shards", func() bool { return len(c.nodes[full].localShards()) >= 3 })
+		disk.free.Store(1 << 40)
+		within(t, time.Minute, "node 2 gets its share of the shards", func() bool { return len(c.nodes[full].localShards()) >= 3 })
+	})
 }
 
 // Leadership moves away from a read-only node so that writes can continue.
 func TestFullDiskShedsLeadership(t *testing.T) {
-	t.Parallel()
-	disks := map[uint64]*fakeDisk{}
-	c := startCluster(t, 3, 3, func(cfg *Config) { disks[cfg.NodeID] = withFakeDisk(cfg, 1<<40) })
-	lead, key := c.leaderOf(1), c.keyOf(1, 3)
-	_, err := c.put(key, "value", nil)
-	require.NoError(t, err)
-	disks[uint64(lead+1)].free.Store(1 << 20)
-	eventually(t, "the leader becomes read-only", func() bool { return c.nodes[lead].disk.ReadOnlyReason() != "" })
-	within(t, time.Minute, "a new leader accepts writes", func() bool {
-		_, err := c.put(key, "again", nil)
-		return err == nil
+	virtual(t, func(t *testing.T) {
+		disks := map[uint64]*fakeDisk{}
+		c := startCluster(t, 3, 3, func(cfg *Config) { disks[cfg.NodeID] = withFakeDisk(cfg, 1<<40) })
+		lead, key := c.leaderOf(1), c.keyOf(1, 3)
+		_, err := c.put(key, "value", nil)
+		require.NoError(t, err)
+		disks[uint64(lead+1)].free.Store(1 << 20)
+		eventually(t, "the leader becomes read-only", func() bool { return c.nodes[lead].disk.ReadOnlyReason() != "" })
+		within(t, time.Minute, "a new leader accepts writes", func() bool {
+			_, err := c.put(key, "again", nil)
+			return err == nil
+		})
+		now := c.leaderOf(1)
+		require.NotEqual(t, lead, now)
+		_, err = c.cluster(now).TransferLeader(testContext(t), &kvdv1.TransferLeaderRequest{Shard: 1, ToNode: uint64(lead + 1)})
+		requireReason(t, err, kvdv1.ErrorDetail_REASON_EXHAUSTED)
+		require.ErrorContains(t, err, fmt.Sprintf("node %d takes no writes, for its disk is full", lead+1))
 	})
-	now := c.leaderOf(1)
-	require.NotEqual(t, lead, now)
-	_, err = c.cluster(now).TransferLeader(testContext(t), &kvdv1.TransferLeaderRequest{Shard: 1, ToNode: uint64(lead + 1)})
-	requireReason(t, err, kvdv1.ErrorDetail_REASON_EXHAUSTED)
-	require.ErrorContains(t, err, fmt.Sprintf("node %d takes no writes, for its disk is full", lead+1))
 }
 
 // Deletes free space, so they are accepted down to half of MinFreeDisk.

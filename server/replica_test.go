@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -90,13 +91,14 @@ func (l *traffic) end() {
 
 // Growing from one node to three under load replicates every shard and balances the leaders.
 func TestGrowUnderLoad(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	const shards = 6
 	c := startAlone(t, shards)
 	l := c.startLoad(2)
 	for range 2 {
-		by := c.grow(c.nodes[0].Address())
-		require.NoError(t, c.start(by))
+		joiner := c.grow(c.nodes[0].Address())
+		require.NoError(t, c.start(joiner))
 	}
 	within(t, time.Minute, "every shard has three replicas", func() bool {
 		return c.spread(shards, func(voters []uint64) bool { return slices.Equal(voters, []uint64{1, 2, 3}) })
@@ -143,49 +145,50 @@ func TestGrowUnderLoad(t *testing.T) {
 // Removing a replica retires its control record and deletes its data. A recreated replica gets a
 // new record but keeps the term.
 func TestReplicaRemovedAndRecreated(t *testing.T) {
-	t.Parallel()
-	c := startAlone(t, 1)
-	by := c.grow(c.nodes[0].Address())
-	require.NoError(t, c.start(by))
-	eventually(t, "the new node is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == meta.Active })
-	_, err := c.put("key", "value", nil)
-	require.NoError(t, err)
-	to := func(node uint64) {
-		c.setNodeState(node, meta.Active)
-		c.setNodeState(3-node, meta.Draining)
-		eventually(t, "the shard moves", func() bool { return slices.Equal(c.replicasOf(1), []uint64{node}) })
-		eventually(t, "the old replica is removed", func() bool { return c.nodes[2-node].shard(1) == nil })
-		eventually(t, "its data is deleted", func() bool {
-			stored, err := c.nodes[2-node].engine.Group(1).Meta()
-			return err == nil && stored.Conf == nil
-		})
-		g, err := c.get("key")
+	virtual(t, func(t *testing.T) {
+		c := startAlone(t, 1)
+		joiner := c.grow(c.nodes[0].Address())
+		require.NoError(t, c.start(joiner))
+		eventually(t, "the new node is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == meta.Active })
+		_, err := c.put("key", "value", nil)
 		require.NoError(t, err)
-		require.Equal(t, "value", string(g.GetValue()))
-	}
-	to(2)
-	old := c.nodes[by].shard(1)
-	term := old.Raft.Status().Term
-	to(1)
-	require.Equal(t, uint64(layout.RetiredTerm), old.Record.Load().Term)
-	require.Zero(t, old.Record.Load().ServedTerm)
-	require.True(t, old.Retired())
-	_, err = c.kv(by).Get(testContext(t), &kvdv1.GetRequest{NamespaceId: 1, Key: []byte("key"), Consistency: kvdv1.Consistency_CONSISTENCY_STALE})
-	requireReason(t, err, kvdv1.ErrorDetail_REASON_NO_REPLICA)
-	meta, err := c.nodes[by].engine.Group(1).Meta()
-	require.NoError(t, err)
-	require.Zero(t, meta)
-	log, err := c.nodes[by].engine.OpenLog(1)
-	require.NoError(t, err)
-	require.Equal(t, log.Truncated, log.Last)
-	require.GreaterOrEqual(t, log.Hard.GetTerm(), term, "removal must preserve the term")
-	route := c.nodes[by].topology.Route(1, 1)
-	require.Nil(t, route.GetLocal())
-	require.Equal(t, []uint64{1}, route.GetVoters(), "the former member must route to the new one")
-	to(2)
-	again := c.nodes[by].shard(1)
-	require.Greater(t, again.Record.Slot(), old.Record.Slot())
-	require.GreaterOrEqual(t, again.Raft.Status().Term, term)
+		to := func(node uint64) {
+			c.setNodeState(node, meta.Active)
+			c.setNodeState(3-node, meta.Draining)
+			eventually(t, "the shard moves", func() bool { return slices.Equal(c.replicasOf(1), []uint64{node}) })
+			eventually(t, "the old replica is removed", func() bool { return c.nodes[2-node].shard(1) == nil })
+			eventually(t, "its data is deleted", func() bool {
+				stored, err := c.nodes[2-node].engine.Group(1).Meta()
+				return err == nil && stored.Conf == nil
+			})
+			g, err := c.get("key")
+			require.NoError(t, err)
+			require.Equal(t, "value", string(g.GetValue()))
+		}
+		to(2)
+		old := c.nodes[joiner].shard(1)
+		term := old.Raft.Status().Term
+		to(1)
+		require.Equal(t, uint64(layout.RetiredTerm), old.Record.Load().Term)
+		require.Zero(t, old.Record.Load().ServedTerm)
+		require.True(t, old.Retired())
+		_, err = c.kv(joiner).Get(testContext(t), &kvdv1.GetRequest{NamespaceId: 1, Key: []byte("key"), Consistency: kvdv1.Consistency_CONSISTENCY_STALE})
+		requireReason(t, err, kvdv1.ErrorDetail_REASON_NO_REPLICA)
+		meta, err := c.nodes[joiner].engine.Group(1).Meta()
+		require.NoError(t, err)
+		require.Zero(t, meta)
+		log, err := c.nodes[joiner].engine.OpenLog(1)
+		require.NoError(t, err)
+		require.Equal(t, log.Truncated, log.Last)
+		require.GreaterOrEqual(t, log.Hard.GetTerm(), term, "removal must preserve the term")
+		route := c.nodes[joiner].topology.Route(1, 1)
+		require.Nil(t, route.GetLocal())
+		require.Equal(t, []uint64{1}, route.GetVoters(), "the former member must route to the new one")
+		to(2)
+		again := c.nodes[joiner].shard(1)
+		require.Greater(t, again.Record.Slot(), old.Record.Slot())
+		require.GreaterOrEqual(t, again.Raft.Status().Term, term)
+	})
 }
 
 // setNodeState changes a node's state in the registry.
@@ -206,33 +209,35 @@ func (c *testCluster) setNodeState(id uint64, to kvdv1.NodeState) {
 
 // Draining completes even if the preferred target node is unreachable.
 func TestDrainWithUnreachableNode(t *testing.T) {
-	t.Parallel()
-	c := startAlone(t, 8)
-	for range 4 {
-		require.NoError(t, c.start(c.grow(c.nodes[0].Address())))
-	}
-	within(t, time.Minute, "placement converges", func() bool {
-		replicas := 0
-		for _, n := range c.nodes {
-			for _, sh := range n.localShards() {
-				if st := sh.Raft.Status(); len(st.Conf.GetVoters()) != 3 || len(st.Conf.GetVotersOutgoing())+len(st.Conf.GetLearners()) > 0 {
+	testutil.Slow(t)
+	virtual(t, func(t *testing.T) {
+		c := startAlone(t, 8)
+		for range 4 {
+			require.NoError(t, c.start(c.grow(c.nodes[0].Address())))
+		}
+		within(t, time.Minute, "placement converges", func() bool {
+			replicas := 0
+			for _, n := range c.nodes {
+				for _, sh := range n.localShards() {
+					if st := sh.Raft.Status(); len(st.Conf.GetVoters()) != 3 || len(st.Conf.GetVotersOutgoing())+len(st.Conf.GetLearners()) > 0 {
+						return false
+					}
+					replicas++
+				}
+			}
+			for number := uint32(1); number <= 8; number++ {
+				if m := c.nodes[0].shardMap; !meta.Settled(m.Desired(number), m.Observed(number)) {
 					return false
 				}
-				replicas++
 			}
-		}
-		for number := uint32(1); number <= 8; number++ {
-			if m := c.nodes[0].shardMap; !meta.Settled(m.Desired(number), m.Observed(number)) {
-				return false
-			}
-		}
-		return replicas == 24 && len(c.nodes[4].localShards()) > 2 && len(c.voters()) > 2
+			return replicas == 24 && len(c.nodes[4].localShards()) > 2 && len(c.voters()) > 2
+		})
+		c.leadMeta(0)
+		c.stopNode(4)
+		c.setNodeState(2, meta.Draining)
+		// Longer than what was just being wished there is waited for (replica.LearnerTimeout).
+		within(t, 3*time.Minute, "the drained node has no replicas", func() bool { return len(c.nodes[1].localShards()) == 0 })
 	})
-	c.leadMeta(0)
-	c.stopNode(4)
-	c.setNodeState(2, meta.Draining)
-	// Longer than what was just being wished there is waited for (replica.LearnerTimeout).
-	within(t, 3*time.Minute, "the drained node has no replicas", func() bool { return len(c.nodes[1].localShards()) == 0 })
 }
 
 // Evicted values remain readable over gRPC.

@@ -35,6 +35,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/peer"
 	"github.com/kvd-io/kvd/storage/engine"
@@ -262,6 +263,7 @@ func moveShard(t *testing.T, bytes int64) (sender, receiver peaks) {
 // TestSnapshotSize checks that heap usage does not grow with the shard size, and that the receiver
 // stores only one copy of the snapshot. Use -snapshot.bytes to try a larger shard.
 func TestSnapshotSize(t *testing.T) {
+	testutil.Slow(t)
 	// A concurrent collector counts everything allocated during a cycle as live. Disabling it
 	// requires a new process.
 	if !strings.Contains(os.Getenv("GODEBUG"), stopTheWorld) {

@@ -44,7 +44,7 @@ func newFixture(t testing.TB, limits writerLimits, arenaBytes uint64) *fixture {
 
 func (r *fixture) open() {
 	var err error
-	r.eng, err = engine.Open(engine.Config{Dir: "data", FS: r.fs, CacheBytes: 1 << 20})
+	r.eng, err = engine.Open(engine.Config{Dir: "data", FS: r.fs, CacheBytes: 1 << 20, DisableWALPrefill: true})
 	require.NoError(r.t, err)
 	r.arena, err = arena.New(arena.Config{HashSeed: hashSeed, BootID: 7, Shards: r.shards, Slots: 8, LimitBytes: r.bytes, ReuseDelay: time.Nanosecond})
 	require.NoError(r.t, err)
