@@ -27,7 +27,7 @@ func (f *fixture) buffer(t testing.TB, n int) *Buffer {
 	return b
 }
 
-// wantIn reads into the buffer and wants the value at its place there.
+// wantIn reads key into the buffer and checks that the value starts at valueOffset.
 func (b *Buffer) wantIn(t testing.TB, key, value string, opts ...ReadOption) {
 	t.Helper()
 	v, err := b.GetInto(ctxFor(t, time.Minute), []byte(key), opts...)
@@ -39,11 +39,10 @@ func (b *Buffer) wantIn(t testing.TB, key, value string, opts ...ReadOption) {
 	}
 }
 
-// TestBufferNoCopy: whatever the way to the value, the READ puts it where the caller
-// finds it.
+// Every read path places the value directly in the Buffer.
 func TestBufferNoCopy(t *testing.T) {
 	for name, net := range map[string]netOptions{
-		"inline": {sync: true}, "round trips": {run: delayed(t, 10*time.Microsecond)}, "look-ups": {query: true, run: delayed(t, 10*time.Microsecond)},
+		"inline": {sync: true}, "round trips": {run: delayed(t, 10*time.Microsecond)}, "lookups": {query: true, run: delayed(t, 10*time.Microsecond)},
 	} {
 		for _, immutable := range []bool{false, true} {
 			t.Run(fmt.Sprint(name, immutable), func(t *testing.T) {
@@ -54,7 +53,7 @@ func TestBufferNoCopy(t *testing.T) {
 					key := fmt.Sprint("a key ", i)
 					value := strings.Repeat(key, 50)
 					f.put(key, value)
-					for range 3 { // the place is unknown, then known
+					for range 3 { // the first get is uncached
 						f.net.mu.Lock()
 						f.net.trace = nil
 						f.net.mu.Unlock()
@@ -72,20 +71,19 @@ func TestBufferNoCopy(t *testing.T) {
 							found = found || value == unsafe.Pointer(&b.mem[valueOffset])
 						}
 						f.net.mu.Unlock()
-						require.True(t, found, "a READ into the buffer")
+						require.True(t, found, "no READ targeted the buffer")
 					}
 				}
-				_, err := b.GetInto(context.Background(), []byte("nobody"))
+				_, err := b.GetInto(context.Background(), []byte("missing"))
 				require.ErrorIs(t, err, ErrNotFound)
 				_, err = b.GetInto(context.Background(), nil)
 				require.ErrorIs(t, err, ErrInvalid)
-				b.wantIn(t, "a key 0", strings.Repeat("a key 0", 50)) // it is free again
+				b.wantIn(t, "a key 0", strings.Repeat("a key 0", 50)) // errors release the buffer
 			})
 		}
 	}
 }
 
-// TestBufferNoAllocations: a warm get into a Buffer allocates nothing.
 func TestBufferNoAllocations(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 	f.put(theKey, "some value")
@@ -109,8 +107,7 @@ func TestBufferNoAllocations(t *testing.T) {
 	}
 }
 
-// TestBufferSizes: around the borders of size classes, with a buffer that is just large
-// enough, and one that is a byte too small.
+// Values at each size class boundary fit an exact buffer but not one that is a byte smaller.
 func TestBufferSizes(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 	last := 0
@@ -122,8 +119,8 @@ func TestBufferSizes(t *testing.T) {
 				continue
 			}
 			last = n
-			for _, node := range f.nodes { // one block serves all, each after the other is deleted
-				f.locked(func() { node.next = min(node.next, fakeChunk/2) })
+			for _, node := range f.nodes { // reuse memory, since each key is deleted before the next
+				f.locked(func() { node.next = min(node.next, fakeRegionBytes/2) })
 			}
 			value := strings.Repeat("x", n-1) + "y"
 			f.put(key, value)
@@ -171,7 +168,7 @@ func TestBufferSizes(t *testing.T) {
 	require.NotNil(t, largest.object(1, layout.MaxObjectSize))
 }
 
-// TestBufferOverGRPC: there the value is copied to its place once.
+// A gRPC read copies the value into the Buffer once.
 func TestBufferOverGRPC(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.Transport = TransportGRPC })
 	f.put(theKey, "0123456789")
@@ -183,8 +180,7 @@ func TestBufferOverGRPC(t *testing.T) {
 	require.ErrorIs(t, err, ErrTooSmall)
 }
 
-// TestBufferReal: the transports that there are.
-func TestBufferReal(t *testing.T) {
+func TestBufferRealTransports(t *testing.T) {
 	for name := range realTransports(t) {
 		t.Run(name, func(t *testing.T) {
 			f := startReal(t, name, 1)
@@ -196,11 +192,11 @@ func TestBufferReal(t *testing.T) {
 				require.NoError(t, err)
 				require.Equal(t, value, string(v.Data))
 			}
-			if name != "simnic" { // which loses connections
+			if name != "simnic" { // simnic drops connections at random
 				s := f.c.Stats()
-				require.LessOrEqual(t, s.BufferCopied, uint64(1), "no index was known at first")
+				require.LessOrEqual(t, s.BufferCopied, uint64(1), "only the get that precedes the index may copy")
 			}
-			eventually(t, "a value without a copy", func() bool {
+			eventually(t, "a zero-copy get", func() bool {
 				_, err := b.GetInto(ctxFor(t, 20*time.Second), []byte(theKey))
 				require.NoError(t, err)
 				return f.c.Stats().BufferDirect > 0
@@ -209,9 +205,8 @@ func TestBufferReal(t *testing.T) {
 	}
 }
 
-// TestBufferForOneGet: a second get is refused, and so is Free. A READ that its get gave
-// up keeps the memory for itself.
-func TestBufferForOneGet(t *testing.T) {
+// A busy Buffer rejects other gets and Free, and an abandoned READ keeps its memory alive.
+func TestBufferExclusiveUse(t *testing.T) {
 	h := &holder{}
 	f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) { c.StallTimeout = time.Hour })
 	f.put(theKey, "old")
@@ -227,7 +222,7 @@ func TestBufferForOneGet(t *testing.T) {
 		_, err := b.GetInto(ctx, []byte(theKey))
 		given <- err
 	}()
-	eventually(t, "the READ", func() bool { return h.count() == 1 })
+	eventually(t, "the READ to be posted", func() bool { return h.count() == 1 })
 	_, err = b.GetInto(context.Background(), []byte(theKey))
 	require.ErrorIs(t, err, ErrInvalid)
 	require.ErrorIs(t, b.Free(), ErrInvalid)
@@ -237,7 +232,7 @@ func TestBufferForOneGet(t *testing.T) {
 	cancel()
 	require.ErrorIs(t, <-given, context.Canceled)
 
-	// The READ is still out: the next value must be elsewhere, and stay as it is.
+	// The abandoned READ is still in flight, so the next get must use other memory.
 	s := f.during(func() {
 		v, err := b.GetInto(ctxFor(t, time.Minute), []byte(theKey))
 		require.NoError(t, err)
@@ -251,16 +246,16 @@ func TestBufferForOneGet(t *testing.T) {
 	unmap := b.unmap
 	b.unmap = func() error { freed.Store(true); return unmap() }
 	require.NoError(t, b.Free())
-	require.False(t, freed.Load(), "the READ may still arrive")
+	require.False(t, freed.Load(), "unmapped while a READ was in flight")
 	_, err = b.GetInto(context.Background(), []byte(theKey))
 	require.ErrorIs(t, err, ErrInvalid)
 	h.release()
-	eventually(t, "the end of the memory", freed.Load)
+	eventually(t, "the buffer to be unmapped", freed.Load)
 	require.NoError(t, b.Free())
 }
 
-// TestBufferComesBack: a lent buffer is used again once the READ is complete.
-func TestBufferComesBack(t *testing.T) {
+// A lent Buffer becomes usable again when the abandoned READ completes.
+func TestBufferReclaimed(t *testing.T) {
 	h := &holder{}
 	f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) { c.StallTimeout = time.Hour })
 	f.put(theKey, "value")
@@ -273,7 +268,7 @@ func TestBufferComesBack(t *testing.T) {
 		cancel()
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		h.release()
-		eventually(t, "the buffer", func() bool { return b.state.Load() == bufferIdle })
+		eventually(t, "the buffer to become idle", func() bool { return b.state.Load() == bufferIdle })
 	}
 }
 
@@ -287,9 +282,9 @@ func TestGetManyInto(t *testing.T) {
 			f.put(string(keys[i]), fmt.Sprint("value ", i))
 			bufs = append(bufs, f.buffer(t, 100))
 		}
-		keys = append(keys, []byte("nobody"), keys[0], keys[1], keys[2])
+		keys = append(keys, []byte("missing"), keys[0], keys[1], keys[2])
 		bufs = append(bufs, f.buffer(t, 1), nil, bufs[0], f.buffer(t, 3))
-		for range 2 { // the places are unknown, then known
+		for range 2 { // first uncached, then cached
 			s := f.during(func() {
 				results := f.c.GetManyInto(ctxFor(t, time.Minute), keys, bufs)
 				for i := range 50 {
@@ -312,8 +307,8 @@ func TestGetManyInto(t *testing.T) {
 	}
 }
 
-// TestBufferUnderFaults: torn READs, lost connections, gets that are given up, writers, and
-// READs that arrive late: what a get returned is whole, and stays as it was.
+// Returned values are intact and stay unchanged despite torn READs, lost connections, canceled gets
+// and concurrent writes.
 func TestBufferUnderFaults(t *testing.T) {
 	seed := rand.Uint64()
 	t.Logf("KVD_SEED=%d", seed)
@@ -351,7 +346,7 @@ func TestBufferUnderFaults(t *testing.T) {
 				if len(first) == 0 || !bytes.Equal(first, bytes.Repeat(first[:2], len(first)/2)) || first[1] != byte(k) {
 					t.Errorf("key %d: %d bytes that were never written: %.20x", k, len(first), first)
 				}
-				if rnd.IntN(8) == 0 { // a READ that is late would come now
+				if rnd.IntN(8) == 0 { // give an abandoned READ time to arrive
 					<-time.After(200 * time.Microsecond)
 				}
 				if !bytes.Equal(first, v.Data) {
@@ -378,7 +373,7 @@ func TestBufferUnderFaults(t *testing.T) {
 	require.NotZero(t, s.BufferDirect)
 }
 
-// sinkNet is a transport whose memory is to be registered.
+// sinkNet is a transport that requires registered destination memory.
 type sinkNet struct {
 	*fakeNet
 	sinks   int
@@ -401,7 +396,7 @@ func (n *sinkNet) AllocSink(size int) (rdma.Sink, error) {
 func (s *fakeSink) Bytes() []byte { return s.b }
 func (s *fakeSink) Free() error   { s.n.sinks--; return nil }
 
-// TestBufferIsRegistered: where a transport wants registered memory the buffer is that.
+// AllocBuffer obtains memory from the transport if the transport requires registration.
 func TestBufferIsRegistered(t *testing.T) {
 	f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})}
 	plain, sinks := &fakeNet{c: f.fakeCluster, name: "other"}, &sinkNet{fakeNet: &fakeNet{c: f.fakeCluster, name: "fake"}}
@@ -426,7 +421,7 @@ func TestBufferIsRegistered(t *testing.T) {
 		c.Providers, c.Transport = []rdma.Provider{plain, sinks}, "other"
 	})
 	b, err = other.AllocBuffer(100)
-	require.NoError(t, err, "the transport is not used")
+	require.NoError(t, err, "a disabled transport must not allocate")
 	require.Empty(t, b.Registered())
 	require.NoError(t, b.Free())
 	require.NoError(t, other.Close())

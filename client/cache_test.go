@@ -22,21 +22,21 @@ func TestCache(t *testing.T) {
 	got, ok := c.get(h, 1)
 	require.True(t, ok)
 	require.Equal(t, at(5, 1), got)
-	for session := uint32(2); session < 2000; session++ { // some of them fall into the same set
+	for session := uint32(2); session < 2000; session++ { // some epochs map to the same set
 		_, ok = c.get(h, session)
-		require.False(t, ok, "another session")
+		require.False(t, ok, "hit in a different epoch")
 	}
 	_, ok = c.get(layout.KeyHash{Lo: 9, Hi: 2}, 1)
-	require.False(t, ok, "another key with the same high word")
+	require.False(t, ok, "hit for a different hash with the same high word")
 	c.put(h, 1, at(4, 1))
 	got, _ = c.get(h, 1)
-	require.EqualValues(t, 5, got.version, "an older version comes too late")
+	require.EqualValues(t, 5, got.version, "an older version must not replace a newer one")
 	c.put(h, 1, at(4, 2))
 	got, _ = c.get(h, 1)
-	require.EqualValues(t, 2, got.gen, "a newer generation counts more")
+	require.EqualValues(t, 2, got.gen, "generation takes precedence over version")
 	c.drop(h, 1, at(5, 1))
 	_, ok = c.get(h, 1)
-	require.True(t, ok, "no longer the one that was found wrong")
+	require.True(t, ok, "removing an outdated location must keep the newer one")
 	c.drop(h, 1, at(4, 2))
 	_, ok = c.get(h, 1)
 	require.False(t, ok)
@@ -48,26 +48,25 @@ func TestCache(t *testing.T) {
 	require.False(t, ok)
 }
 
-// TestCacheAgainstMap: whatever the cache returns is what was put last; and it keeps
-// most of what fits.
+// The cache returns only the latest location for a key and retains most of the keys that fit.
 func TestCacheAgainstMap(t *testing.T) {
 	seed := rand.Uint64()
 	t.Log("seed", seed)
 	r := rand.New(rand.NewPCG(seed, 0))
 	c := newCache(4096)
-	twin := map[layout.KeyHash]location{}
+	model := map[layout.KeyHash]location{}
 	for i := range uint64(20000) {
 		h := layout.HashKey(seed, []byte{byte(r.IntN(8)), byte(r.IntN(256))})
 		l := location{at: layout.Place{Region: 1, Offset: i * 8}, length: 64, version: i + 1, gen: 1}
 		c.put(h, 1, l)
-		twin[h] = l
+		model[h] = l
 	}
 	type set struct {
 		shard *cacheShard
 		first int
 	}
 	kept, keys := 0, map[set]int{}
-	for h, want := range twin {
+	for h, want := range model {
 		shard, first := c.set(h, 1)
 		keys[set{shard, first}]++
 		if got, ok := c.get(h, 1); ok {
@@ -79,10 +78,9 @@ func TestCacheAgainstMap(t *testing.T) {
 	for _, n := range keys {
 		available += min(n, cacheWays)
 	}
-	require.Equal(t, available, kept, "a set gives nothing up before it is full")
-	// Half full, sets of four hold 96 % if keys fall into them by chance; this many hold
-	// 90 % unless they do not.
-	require.Greater(t, kept, len(twin)*90/100)
+	require.Equal(t, available, kept, "a set must not evict until it is full")
+	// At half capacity, four-way sets retain 96% of uniformly distributed keys.
+	require.Greater(t, kept, len(model)*90/100)
 }
 
 func TestQuorum(t *testing.T) {
@@ -119,12 +117,12 @@ func TestQuorum(t *testing.T) {
 	require.False(t, ok)
 }
 
-// TestNoAllocations: a warm get into the caller's memory allocates nothing.
-func TestNoAllocations(t *testing.T) {
+// GetInto does not allocate when the location is cached.
+func TestGetIntoNoAllocations(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 	f.put(theKey, "some value")
 	f.net.mu.Lock()
-	f.net.trace = make([]fakeRead, 4096) // full: the transport of the test must not allocate either
+	f.net.trace = make([]fakeRead, 4096) // a full trace keeps the fake transport from allocating
 	f.net.mu.Unlock()
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()

@@ -221,7 +221,7 @@ func sentence(errs []error) string {
 		words string
 		nodes []string // addresses; none: the words name no node, or do it in their own way
 	}
-	var said []saying
+	var info []saying
 	for _, err := range errs {
 		node, words := "", err.Error()
 		if rest, ok := strings.CutPrefix(words, "node at "); ok {
@@ -229,16 +229,16 @@ func sentence(errs []error) string {
 				node, words = addr, after
 			}
 		}
-		i := slices.IndexFunc(said, func(s saying) bool { return s.words == words && (node == "") == (len(s.nodes) == 0) })
+		i := slices.IndexFunc(info, func(s saying) bool { return s.words == words && (node == "") == (len(s.nodes) == 0) })
 		if i < 0 {
-			said, i = append(said, saying{words: words}), len(said)
+			info, i = append(info, saying{words: words}), len(info)
 		}
-		if node != "" && !slices.Contains(said[i].nodes, node) {
-			said[i].nodes = append(said[i].nodes, node)
+		if node != "" && !slices.Contains(info[i].nodes, node) {
+			info[i].nodes = append(info[i].nodes, node)
 		}
 	}
-	parts := make([]string, len(said))
-	for i, s := range said {
+	parts := make([]string, len(info))
+	for i, s := range info {
 		switch len(s.nodes) {
 		case 0:
 			parts[i] = s.words

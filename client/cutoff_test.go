@@ -7,11 +7,11 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestAllReplacedWhileAway: while the client reaches nobody, every node that it knows is
-// replaced. One of its endpoints is of a node that came: a new Dial would find the cluster.
-func TestAllReplacedWhileAway(t *testing.T) {
+// If every known node is replaced while the client is disconnected, it rediscovers the cluster
+// through its endpoints.
+func TestRediscoverReplacedCluster(t *testing.T) {
 	f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 5, shards: 1})}
-	f.locked(func() { f.version, f.left[4], f.left[5] = 1, true, true })
+	f.locked(func() { f.version, f.removed[4], f.removed[5] = 1, true, true })
 	f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
 	f.c = f.dial(t, f.net, func(c *Config) { c.Endpoints = []string{f.nodes[0].addr, f.nodes[3].addr} })
 	eventually(t, "sessions with three nodes", func() bool { return len(f.c.liveSessions()) == 3 })
@@ -21,10 +21,10 @@ func TestAllReplacedWhileAway(t *testing.T) {
 	f.locked(func() {
 		f.version++
 		for id := uint64(1); id <= 3; id++ {
-			f.left[id] = true
+			f.removed[id] = true
 		}
-		delete(f.left, 4)
-		delete(f.left, 5)
+		delete(f.removed, 4)
+		delete(f.removed, 5)
 		f.voters = []uint64{4, 5}
 		f.elect(1, 4, 6)
 	})
@@ -36,6 +36,6 @@ func TestAllReplacedWhileAway(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, "1", string(v.Data))
 
-	eventually(t, "a session with who came", func() bool { return f.c.sessionOf(4) != nil })
+	eventually(t, "a session with the new node", func() bool { return f.c.sessionOf(4) != nil })
 	f.want(t, theKey, "1")
 }

@@ -54,16 +54,16 @@ func TestDialFailures(t *testing.T) {
 		err  error
 		text string
 	}{
-		{"nobody listens", Config{Endpoints: []string{closed}}, ErrUnavailable, "connection refused"},
+		{"connection refused", Config{Endpoints: []string{closed}}, ErrUnavailable, "connection refused"},
 		{"not gRPC", Config{Endpoints: []string{listen(t, func(c net.Conn) { _, _ = c.Write([]byte("SSH-2.0-OpenSSH_9.9\r\n")) })}}, ErrIncompatible, "does not speak gRPC"},
-		{"silence", Config{Endpoints: []string{listen(t, func(net.Conn) {})}}, ErrUnavailable, "did not answer"},
-		{"hangs up", Config{Endpoints: []string{listen(t, func(c net.Conn) { _ = c.Close() })}}, ErrUnavailable, "closed the connection"},
+		{"no response", Config{Endpoints: []string{listen(t, func(net.Conn) {})}}, ErrUnavailable, "did not respond"},
+		{"connection closed", Config{Endpoints: []string{listen(t, func(c net.Conn) { _ = c.Close() })}}, ErrUnavailable, "closed the connection"},
 		{"plain HTTP", Config{Endpoints: []string{web.Listener.Addr().String()}}, ErrIncompatible, "does not speak gRPC"},
 		{"no endpoint", Config{}, ErrInvalid, "endpoints"},
 		{"bad endpoint", Config{Endpoints: []string{"nonsense"}}, ErrInvalid, "host:port"},
 		{"unknown namespace", Config{Endpoints: []string{cluster.nodes[0].addr}, Namespace: "nope"}, ErrUnknownNamespace, ""},
 		{"wrong cluster", Config{Endpoints: []string{cluster.nodes[0].addr}, ClusterID: "other"}, ErrWrongCluster, ""},
-		{"another layout of memory", Config{Endpoints: []string{newer.nodes[0].addr}}, ErrIncompatible, fmt.Sprintf("this client reads layout %d", layout.Version)},
+		{"unsupported memory layout", Config{Endpoints: []string{newer.nodes[0].addr}}, ErrIncompatible, fmt.Sprintf("this client reads layout %d", layout.Version)},
 		{"unknown transport", Config{Endpoints: []string{cluster.nodes[0].addr}, Transport: "pigeon"}, ErrInvalid, "pigeon"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -82,8 +82,7 @@ func TestDialFailures(t *testing.T) {
 	}
 }
 
-// TestDialTriesEndpointsInTurn: dead endpoints before a living one do not matter, and
-// one endpoint is enough to find all nodes.
+// Dial skips dead endpoints and discovers all nodes from a single live one.
 func TestDialTriesEndpointsInTurn(t *testing.T) {
 	f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 3})}
 	f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
@@ -98,15 +97,14 @@ func TestDialTriesEndpointsInTurn(t *testing.T) {
 	}
 }
 
-// TestReopen: a session that ended is opened again. What was known of the boot is kept,
-// and forgotten with the next boot.
-func TestReopen(t *testing.T) {
+// A closed session is reopened. Cached locations survive unless the node has restarted.
+func TestSessionReopened(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{}, nil)
 	f.put(theKey, "1")
 	f.want(t, theKey, "1")
 	reopened := func(old *session) *session {
 		var s *session
-		eventually(t, "another session", func() bool { s = f.c.sessionOf(1); return s != nil && s != old })
+		eventually(t, "a new session", func() bool { s = f.c.sessionOf(1); return s != nil && s != old })
 		return s
 	}
 	old := f.c.sessionOf(1)
@@ -191,7 +189,7 @@ func TestAdminOfAnotherCluster(t *testing.T) {
 		return a
 	}
 	ctx := ctxFor(t, time.Minute)
-	asked := func() int {
+	calls := func() int {
 		cluster.mu.Lock()
 		defer cluster.mu.Unlock()
 		return cluster.admin
@@ -208,7 +206,7 @@ func TestAdminOfAnotherCluster(t *testing.T) {
 	for _, n := range cluster.nodes {
 		require.Contains(t, err.Error(), n.addr)
 	}
-	require.Zero(t, asked())
+	require.Zero(t, calls())
 
 	right := admin("fake")
 	_, err = right.CreateNamespace(ctx, NamespaceSpec{Name: "train"})
@@ -216,7 +214,7 @@ func TestAdminOfAnotherCluster(t *testing.T) {
 	_, err = right.Namespaces(ctx)
 	require.NoError(t, err)
 	require.NoError(t, right.TransferLeader(ctx, 1, 2))
-	require.Positive(t, asked())
+	require.Positive(t, calls())
 }
 
 func TestSentence(t *testing.T) {
@@ -226,18 +224,17 @@ func TestSentence(t *testing.T) {
 	}))
 }
 
-// TestEndedContext: a call whose context ended before it reads nothing, however near
-// the answer is.
+// A get with a finished context fails even if it could be served from shared memory.
 func TestEndedContext(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 	f.put(theKey, "1")
-	f.want(t, theKey, "1") // its place is known now
-	cancelled, cancel := context.WithCancel(context.Background())
+	f.want(t, theKey, "1") // caches the location
+	canceled, cancel := context.WithCancel(context.Background())
 	cancel()
 	expired, cancel := context.WithDeadline(context.Background(), time.Unix(1, 0))
 	defer cancel()
 	for ctx, wants := range map[context.Context][]error{
-		cancelled: {context.Canceled}, expired: {context.DeadlineExceeded, ErrUnavailable},
+		canceled: {context.Canceled}, expired: {context.DeadlineExceeded, ErrUnavailable},
 	} {
 		for _, consistency := range []Consistency{Linearizable, Session, Stale} {
 			_, got := f.c.Get(ctx, []byte(theKey), WithConsistency(consistency))

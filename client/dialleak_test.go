@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// hookedNet calls before with the first connection that is made.
+// hookedNet calls before when the first connection is prepared.
 type hookedNet struct {
 	*fakeNet
 	once   sync.Once
@@ -28,8 +28,8 @@ func (h *hookedNet) Prepare(ctx context.Context) (rdma.Dial, error) {
 	return h.fakeNet.Prepare(ctx)
 }
 
-// The members change while Dial opens its first session: that session is not lost.
-func TestMembersToldDuringDial(t *testing.T) {
+// A membership update that arrives during Dial must not leak the first session.
+func TestMembershipUpdateDuringDial(t *testing.T) {
 	var active atomic.Int64
 	c := newFakeCluster(t, fakeOptions{nodes: 1, shards: 1, server: []grpc.ServerOption{
 		grpc.ChainStreamInterceptor(func(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, h grpc.StreamHandler) error {
@@ -46,10 +46,10 @@ func TestMembersToldDuringDial(t *testing.T) {
 		c.mu.Lock()
 		c.version = 7
 		c.mu.Unlock()
-		c.nodes[0].tell(&kvdv1.Topology{Members: c.nodes[0].members(), MembersVersion: 7})
-		require.Never(t, func() bool { return active.Load() > 1 }, 50*time.Millisecond, time.Millisecond, "it opens another session")
+		c.nodes[0].push(&kvdv1.Topology{Members: c.nodes[0].members(), MembersVersion: 7})
+		require.Never(t, func() bool { return active.Load() > 1 }, 50*time.Millisecond, time.Millisecond, "the client opened a second session")
 	}}
 	f.c = f.dial(t, hooked, nil)
 	f.ready(t)
-	require.Never(t, func() bool { return active.Load() != 1 }, 300*time.Millisecond, 10*time.Millisecond, "sessions that the node holds for this client")
+	require.Never(t, func() bool { return active.Load() != 1 }, 300*time.Millisecond, 10*time.Millisecond, "the client must hold exactly one session")
 }

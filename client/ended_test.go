@@ -6,9 +6,9 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestEndedSessionIsNone: from the moment that a session ends nobody goes by it, and who waits
-// for a change is told, once, although the node's loop has not come to it.
-func TestEndedSessionIsNone(t *testing.T) {
+// An ended session is ignored immediately, before node.run removes it, and waiters are notified
+// exactly once.
+func TestEndedSessionIgnored(t *testing.T) {
 	c := &Client{}
 	nodes := map[uint64]*node{}
 	for id := range uint64(3) {
@@ -19,7 +19,7 @@ func TestEndedSessionIsNone(t *testing.T) {
 		nodes[n.id] = n
 	}
 	c.nodes.Store(&nodes)
-	told := func(by func()) bool {
+	notifies := func(by func()) bool {
 		changed := c.changed.wait()
 		by()
 		select {
@@ -30,14 +30,14 @@ func TestEndedSessionIsNone(t *testing.T) {
 		}
 	}
 	sh := &shard{id: 1}
-	require.Same(t, nodes[1], c.leaderNode(sh, 0), "nobody says who leads: the first that is there")
+	require.Same(t, nodes[1], c.leaderNode(sh, 0), "without a known leader, the first connected node is chosen")
 	s := nodes[1].sess.Load()
-	require.True(t, told(func() { s.fail(errStalled) }))
-	require.Same(t, s, nodes[1].sess.Load(), "the loop has not come to it")
+	require.True(t, notifies(func() { s.fail(errStalled) }))
+	require.Same(t, s, nodes[1].sess.Load(), "node.run has not removed the session")
 	require.Same(t, nodes[2], c.leaderNode(sh, 0))
 	require.Nil(t, nodes[1].live())
 	require.Len(t, c.liveSessions(), 2)
-	require.False(t, told(s.close), "it had ended before")
+	require.False(t, notifies(s.close), "the session had already ended")
 	unknown := &session{c: c, broken: make(chan struct{})}
-	require.False(t, told(unknown.close), "nobody knew of it")
+	require.False(t, notifies(unknown.close), "the session was never published")
 }

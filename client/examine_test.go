@@ -28,9 +28,8 @@ func startTwoTransports(t *testing.T, edit func(*Config)) *fixture {
 	return f
 }
 
-// Every transport is timed by READs of its own, whatever gets use, and gets go on as
-// before.
-func TestExamine(t *testing.T) {
+// Probing measures every transport without affecting the connections that gets use.
+func TestProbeTransports(t *testing.T) {
 	f := startTwoTransports(t, nil)
 	f.put("key", "value")
 	served := func() (n uint64) {
@@ -66,8 +65,8 @@ func TestExamine(t *testing.T) {
 			require.GreaterOrEqual(t, result.P99, result.P50)
 		}
 	}
-	require.Equal(t, uint64(3*110), served()-before, "the nodes' own count of READs over tcp")
-	require.Zero(t, f.c.Stats().TotalReads(), "what Examine reads is no get's")
+	require.Equal(t, uint64(3*110), served()-before, "READs served over tcp")
+	require.Zero(t, f.c.Stats().TotalReads(), "probes must not be counted in Stats")
 	f.want(t, "key", "value")
 	for _, p := range f.c.Stats().Peers {
 		require.Equal(t, "shm", p.Transport)
@@ -75,15 +74,15 @@ func TestExamine(t *testing.T) {
 	}
 }
 
-// What cannot or must not be tried says why.
-func TestExamineReasons(t *testing.T) {
+// Unusable transports report a reason.
+func TestProbeTransportsUnusable(t *testing.T) {
 	result := func(e NodeProbe, transport string) ProbeResult {
 		for _, tr := range e.Results {
 			if tr.Transport == transport {
 				return tr
 			}
 		}
-		t.Fatalf("no trial of %s", transport)
+		t.Fatalf("no result for %s", transport)
 		return ProbeResult{}
 	}
 	t.Run("another host", func(t *testing.T) {
@@ -113,7 +112,7 @@ func TestExamineReasons(t *testing.T) {
 	})
 	t.Run("TLS required", func(t *testing.T) {
 		f := startTwoTransports(t, nil)
-		// The cluster of the tests speaks no TLS, so that is required once sessions stand.
+		// The fake cluster has no TLS, so set RequireTLS only after the sessions are open.
 		c := &Client{cfg: f.c.cfg, steady: f.c.steady, transports: f.c.transports}
 		c.cfg.RequireTLS = true
 		tried := c.probeTransport(ctxFor(t, time.Minute), f.c.liveSessions()[0], 1, c.transports[1], 1)

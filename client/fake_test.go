@@ -22,43 +22,42 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// fakeCluster is a cluster in the test: nodes with real bytes in their memory,
-// behind real gRPC servers, whose Raft is a script. Writes reach every node that is
-// not partitioned, at once.
+// fakeCluster simulates kvd nodes with real gRPC servers and real memory layouts. The test controls
+// leadership, and writes reach all unpartitioned nodes immediately.
 type fakeCluster struct {
 	t      testing.TB
-	layout uint32 // version
-	// id of the cluster; "": fake.
+	layout uint32 // memory layout version
+	// id is the cluster ID. The default is "fake".
 	id string
-	// held, when set, is what answers of Status wait for.
+	// held, if set, blocks Status until it is closed.
 	held   chan struct{}
 	seed   uint64
 	shards uint32
-	nodes  []*fakeNode // id is index + 1
+	nodes  []*fakeNode // nodes[i] has ID i+1
 
-	mu         sync.Mutex // guards what follows, the nodes' memory and their books
+	mu         sync.Mutex // guards the fields below and all node state
 	leader     map[uint32]uint64
 	term       map[uint32]uint64
 	index      map[uint32]uint64
-	truth      map[string]fakeValue
+	data       map[string]fakeValue
 	voters     []uint64
 	outgoing   []uint64
 	immutable  bool
 	twoSided   bool
 	transports []string
 	writers    map[uint64]map[uint64]*kvdv1.WriteResponse
-	onPut      func(n *fakeNode, req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) // nil, nil: go on
+	onPut      func(n *fakeNode, req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) // (nil, nil) continues
 	afterPut   func(n *fakeNode, req *kvdv1.PutRequest) error
-	onStream   func(n *fakeNode, stream kvdv1.KV_WriteServer) error // nil: serveWrites
-	streams    int                                                  // of writes, that were opened
+	onStream   func(n *fakeNode, stream kvdv1.KV_WriteServer) error // replaces serveWrites
+	streams    int                                                  // write streams opened
 	calls      int                                                  // writes that came as single calls
 	gets       int
-	fallback   string // the last get's reason
+	fallback   string // fallback reason of the last Get
 	admin      int    // calls that an operator makes, but for those of the status
-	routes     int    // calls of Routes
-	version    uint64 // of the list of members
-	left       map[uint64]bool
-	// listeners are the sessions, by node, that want to be told of changes.
+	routes     int    // Routes calls received
+	version    uint64 // version of the member list
+	removed    map[uint64]bool
+	// listeners holds each node's topology subscriptions.
 	listeners map[*fakeNode][]chan *kvdv1.Topology
 }
 
@@ -73,24 +72,24 @@ type fakeNode struct {
 	kvdv1.UnimplementedKVServer
 	kvdv1.UnimplementedClusterServer
 
-	c       *fakeCluster
-	id      uint64
-	boot    uint64
-	control []byte
-	region  []byte
-	next    uint64 // first free byte of chunk
-	tables  map[uint32]*fakeTable
-	cut     bool             // partitioned: writes do not reach it
-	silent  bool             // its gRPC answers nothing
-	refuse  int              // handshakes that it will refuse
-	refusal map[string]error // by transport: what handshakes get
-	plain   bool             // it serves no transport
-	hidden  bool             // its chunk is named only to who asks for it, as if it were new
-	addr    string
-	mum     bool // too old to tell of changes
-	server  *grpc.Server
-	real    *realSide // nil: plain bytes and the test's own transport
-	stop    chan struct{}
+	c           *fakeCluster
+	id          uint64
+	boot        uint64
+	control     []byte
+	region      []byte
+	next        uint64 // first free byte of region
+	tables      map[uint32]*fakeTable
+	partitioned bool             // writes and elections do not reach the node
+	hung        bool             // Get and Routes block
+	refuse      int              // number of handshakes to reject
+	refusal     map[string]error // handshake errors by transport
+	grpcOnly    bool             // serves no one-sided transport
+	hidden      bool             // lists its region only on explicit request, like a new region
+	addr        string
+	noPush      bool // sends no topology updates
+	server      *grpc.Server
+	real        *realMemory // nil if the node is read through fakeNet
+	stop        chan struct{}
 }
 
 type fakeTable struct {
@@ -99,22 +98,21 @@ type fakeTable struct {
 }
 
 const (
-	fakeBuckets  = 16
-	fakeOverflow = 16
-	fakeChunk    = 8 << 20
+	fakeBuckets     = 16
+	fakeOverflow    = 16
+	fakeRegionBytes = 8 << 20
 )
 
 type fakeOptions struct {
 	nodes, shards int
 	immutable     bool
 	twoSided      bool
-	id            string // of the cluster; "": fake
-	// layout of their memory; 0: the right one.
+	id            string // cluster ID
+	// layout overrides the memory layout version.
 	layout uint32
-	// targets serve every node's arena; none: plain bytes and the test's own
-	// transport.
+	// targets, if set, gives each node a real arena served by these providers.
 	targets func(n *fakeNode) []rdma.Provider
-	// server options, such as TLS.
+	// server holds extra gRPC options, such as TLS credentials.
 	server []grpc.ServerOption
 }
 
@@ -124,8 +122,8 @@ func newFakeCluster(t testing.TB, o fakeOptions) *fakeCluster {
 	}
 	c := &fakeCluster{
 		t: t, layout: o.layout, id: o.id, seed: 0x5eed, transports: []string{"fake", "other"}, shards: uint32(o.shards), immutable: o.immutable, twoSided: o.twoSided,
-		leader: map[uint32]uint64{}, term: map[uint32]uint64{}, index: map[uint32]uint64{}, truth: map[string]fakeValue{},
-		writers: map[uint64]map[uint64]*kvdv1.WriteResponse{}, left: map[uint64]bool{}, listeners: map[*fakeNode][]chan *kvdv1.Topology{},
+		leader: map[uint32]uint64{}, term: map[uint32]uint64{}, index: map[uint32]uint64{}, data: map[string]fakeValue{},
+		writers: map[uint64]map[uint64]*kvdv1.WriteResponse{}, removed: map[uint64]bool{}, listeners: map[*fakeNode][]chan *kvdv1.Topology{},
 	}
 	for i := range o.nodes {
 		c.nodes = append(c.nodes, &fakeNode{c: c, id: uint64(i + 1), boot: uint64(100 * (i + 1)), stop: make(chan struct{})})
@@ -135,11 +133,11 @@ func newFakeCluster(t testing.TB, o fakeOptions) *fakeCluster {
 	}
 	for _, n := range c.nodes {
 		if o.targets != nil {
-			n.real = newRealSide(t, n, o.targets(n))
+			n.real = newRealMemory(t, n, o.targets(n))
 			continue
 		}
 		n.control = words(int(c.shards+1) * layout.RecordSize)
-		n.region = words(fakeChunk)
+		n.region = words(fakeRegionBytes)
 		n.next = 64
 		n.tables = map[uint32]*fakeTable{}
 	}
@@ -172,7 +170,7 @@ func (n *fakeNode) listen(t testing.TB, opts ...grpc.ServerOption) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	n.addr = l.Addr().String()
-	// The memory that handlers look at is given back after Stop.
+	// Handlers must finish before the node's memory is freed.
 	n.server = grpc.NewServer(append(opts, grpc.WaitForHandlers(true))...)
 	kvdv1.RegisterAccessServer(n.server, n)
 	kvdv1.RegisterKVServer(n.server, n)
@@ -188,7 +186,7 @@ func (n *fakeNode) listen(t testing.TB, opts ...grpc.ServerOption) {
 	})
 }
 
-// kill ends the node's process: no gRPC, and connections are lost.
+// kill simulates a crash by stopping gRPC and breaking one-sided connections.
 func (n *fakeNode) kill() {
 	n.c.mu.Lock()
 	select {
@@ -209,12 +207,11 @@ func (n *fakeNode) dead() bool {
 	}
 }
 
-// elect makes a node the leader of a term, and tells the voters that are not cut
-// off. Others are left to believe what they did.
+// elect makes node id the leader for term. Partitioned nodes keep their old state.
 func (c *fakeCluster) elect(s uint32, id, term uint64) {
 	c.leader[s], c.term[s] = id, term
 	for _, n := range c.nodes {
-		if n.cut || n.dead() {
+		if n.partitioned || n.dead() {
 			continue
 		}
 		rec := n.readRecord(s)
@@ -256,7 +253,7 @@ func (n *fakeNode) alloc(size int) layout.Place {
 	at := layout.Place{Region: 1, Offset: n.next}
 	n.next += uint64(size+63) / 64 * 64
 	if n.next > uint64(len(n.region)) {
-		panic("fake chunk is full")
+		panic("fake region is full")
 	}
 	return at
 }
@@ -283,7 +280,7 @@ func (n *fakeNode) writeBucket(t layout.Table, number uint32, b layout.Bucket) {
 	}
 }
 
-// find gives the bucket and slot that hold key; ok is false where none does.
+// find returns the bucket and slot that hold key.
 func (n *fakeNode) find(s uint32, h layout.KeyHash, key string) (number uint32, slot int, ok bool) {
 	t := n.tables[s].t
 	for number, more := h.HomeBucket(t.Buckets), true; more; {
@@ -309,10 +306,10 @@ func (n *fakeNode) setState(at layout.Place, st layout.State) {
 	binary.LittleEndian.PutUint64(b, layout.WithState(binary.LittleEndian.Uint64(b), st))
 }
 
-// show makes the value visible in the node's memory.
-func (n *fakeNode) show(s uint32, key string, v fakeValue) *kvdv1.Location {
+// publish makes a value visible to one-sided reads.
+func (n *fakeNode) publish(s uint32, key string, v fakeValue) *kvdv1.Location {
 	if n.real != nil {
-		return n.real.show(s, key, v)
+		return n.real.publish(s, key, v)
 	}
 	h := layout.HashKey(n.c.seed, []byte(key))
 	size := layout.ObjectSize(len(key), len(v.value))
@@ -360,9 +357,9 @@ func (n *fakeNode) insert(t *fakeTable, number uint32, entry layout.Slot) {
 	}
 }
 
-func (n *fakeNode) hide(s uint32, key string, version uint64) {
+func (n *fakeNode) unpublish(s uint32, key string, version uint64) {
 	if n.real != nil {
-		n.real.hide(s, key, version)
+		n.real.unpublish(s, key, version)
 		return
 	}
 	h := layout.HashKey(n.c.seed, []byte(key))
@@ -394,13 +391,13 @@ func (c *fakeCluster) putLocked(key string, value []byte, expiry int64) (fakeVal
 	s := c.shardOf(key)
 	c.index[s]++
 	v := fakeValue{value: bytes.Clone(value), version: c.index[s], expiry: expiry}
-	c.truth[key] = v
+	c.data[key] = v
 	var at *kvdv1.Location
 	for _, n := range c.nodes {
-		if n.cut || n.dead() {
+		if n.partitioned || n.dead() {
 			continue
 		}
-		l := n.show(s, key, v)
+		l := n.publish(s, key, v)
 		if n.id == c.leader[s] {
 			at = l
 		}
@@ -417,10 +414,10 @@ func (c *fakeCluster) del(key string) {
 func (c *fakeCluster) deleteLocked(key string) uint64 {
 	s := c.shardOf(key)
 	c.index[s]++
-	delete(c.truth, key)
+	delete(c.data, key)
 	for _, n := range c.nodes {
-		if !n.cut && !n.dead() {
-			n.hide(s, key, c.index[s])
+		if !n.partitioned && !n.dead() {
+			n.unpublish(s, key, c.index[s])
 		}
 	}
 	return c.index[s]
@@ -434,8 +431,6 @@ func failWith(code codes.Code, d *kvdv1.ErrorDetail) error {
 	return st.Err()
 }
 
-// ---- gRPC: Access
-
 func (n *fakeNode) OpenSession(req *kvdv1.OpenSessionRequest, stream grpc.ServerStreamingServer[kvdv1.SessionEvent]) error {
 	if req.GetNamespace() != "default" {
 		return failWith(codes.NotFound, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE})
@@ -443,10 +438,10 @@ func (n *fakeNode) OpenSession(req *kvdv1.OpenSessionRequest, stream grpc.Server
 	if id := req.GetClusterId(); id != "" && id != n.c.name() {
 		return failWith(codes.FailedPrecondition, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_WRONG_CLUSTER})
 	}
-	told := make(chan *kvdv1.Topology, 16)
+	updates := make(chan *kvdv1.Topology, 16)
 	n.c.mu.Lock()
-	if req.GetTopology() && !n.mum {
-		n.c.listeners[n] = append(n.c.listeners[n], told)
+	if req.GetTopology() && !n.noPush {
+		n.c.listeners[n] = append(n.c.listeners[n], updates)
 	}
 	version := n.c.version
 	n.c.mu.Unlock()
@@ -455,7 +450,7 @@ func (n *fakeNode) OpenSession(req *kvdv1.OpenSessionRequest, stream grpc.Server
 		Immutable: n.c.immutable, OneSided: !n.c.twoSided, Shards: n.c.shards, HashSeed: n.c.seed, LayoutVersion: n.c.layout,
 		MaxKeyBytes: layout.MaxKeySize, MaxValueBytes: 1 << 20, HostId: "host", Transports: n.c.transports, Members: n.members(), MembersVersion: version,
 	}
-	if n.plain {
+	if n.grpcOnly {
 		o.Transports = nil
 	}
 	if err := stream.Send(&kvdv1.SessionEvent{Event: &kvdv1.SessionEvent_Opened{Opened: o}}); err != nil {
@@ -467,7 +462,7 @@ func (n *fakeNode) OpenSession(req *kvdv1.OpenSessionRequest, stream grpc.Server
 			return nil
 		case <-n.stop:
 			return nil
-		case t := <-told:
+		case t := <-updates:
 			if err := stream.Send(&kvdv1.SessionEvent{Event: &kvdv1.SessionEvent_Topology{Topology: t}}); err != nil {
 				return err
 			}
@@ -486,7 +481,7 @@ func (n *fakeNode) Connect(ctx context.Context, req *kvdv1.ConnectRequest) (*kvd
 	}
 	if n.refuse > 0 {
 		n.refuse--
-		return nil, status.Error(codes.Unavailable, "not now")
+		return nil, status.Error(codes.Unavailable, "injected handshake failure")
 	}
 	return &kvdv1.ConnectResponse{Answer: []byte{byte(n.id)}}, nil
 }
@@ -527,14 +522,12 @@ func (n *fakeNode) Routes(ctx context.Context, req *kvdv1.RoutesRequest) (*kvdv1
 func (n *fakeNode) hangs() bool {
 	n.c.mu.Lock()
 	defer n.c.mu.Unlock()
-	return n.silent
+	return n.hung
 }
 
-// ---- gRPC: KV
-
-// leads is nil where this node leads the shard.
+// leadsLocked returns a NOT_LEADER error unless this node leads the shard.
 func (n *fakeNode) leadsLocked(s uint32) error {
-	if n.c.leader[s] != n.id || n.readRecord(s).ServedTerm == 0 || n.cut {
+	if n.c.leader[s] != n.id || n.readRecord(s).ServedTerm == 0 || n.partitioned {
 		return failWith(codes.Unavailable, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_LEADER, LeaderNode: n.c.leader[s]})
 	}
 	return nil
@@ -556,11 +549,11 @@ func (n *fakeNode) Get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetRe
 		return nil, err
 	}
 	n.c.gets++
-	v, ok := n.c.truth[string(req.GetKey())]
+	v, ok := n.c.data[string(req.GetKey())]
 	return &kvdv1.GetResponse{Found: ok, Value: v.value, Version: v.version, ExpiresUnixMs: v.expiry, Applied: n.c.index[s]}, nil
 }
 
-// getWeak reads what this node has, at the levels below linearizable.
+// getWeak serves a Session or Stale read from the node's own memory.
 func (n *fakeNode) getWeak(s uint32, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
 	rec := n.readRecord(s)
 	if req.GetConsistency() == kvdv1.Consistency_CONSISTENCY_SESSION && rec.Applied < req.GetMinApplied() {
@@ -576,7 +569,7 @@ func (n *fakeNode) getWeak(s uint32, req *kvdv1.GetRequest) (*kvdv1.GetResponse,
 	at := n.bucket(n.tables[s].t, number).Slots[slot].Place()
 	o, v := layout.DecodeObject(n.region[at.Offset:], n.c.seed, at)
 	if v != layout.Valid {
-		n.c.t.Errorf("node %d: no object of %q at %v", n.id, key, at)
+		n.c.t.Errorf("node %d: invalid object for %q at %v", n.id, key, at)
 	}
 	resp.Found, resp.Value, resp.Version, resp.ExpiresUnixMs = true, bytes.Clone(o.Value), o.Version, o.Expiry
 	return resp, nil
@@ -589,7 +582,7 @@ func (n *fakeNode) Put(_ context.Context, req *kvdv1.PutRequest) (*kvdv1.WriteRe
 	return n.put(req)
 }
 
-// Write serves a stream of writes, or runs the test's own script.
+// Write runs onStream if it is set, and serveWrites otherwise.
 func (n *fakeNode) Write(stream kvdv1.KV_WriteServer) error {
 	n.c.mu.Lock()
 	n.c.streams++
@@ -601,7 +594,7 @@ func (n *fakeNode) Write(stream kvdv1.KV_WriteServer) error {
 	return n.serveWrites(stream)
 }
 
-// serveWrites answers each frame when it is done, in any order.
+// serveWrites accepts the stream and serves its frames concurrently.
 func (n *fakeNode) serveWrites(stream kvdv1.KV_WriteServer) error {
 	if err := stream.SendHeader(nil); err != nil {
 		return err
@@ -627,7 +620,7 @@ func (n *fakeNode) serveFrames(stream kvdv1.KV_WriteServer) error {
 	}
 }
 
-// frame does one write and makes its result.
+// frame applies one write and returns its result.
 func (n *fakeNode) frame(frame *kvdv1.WriteFrame) *kvdv1.WriteResult {
 	r := &kvdv1.WriteResult{Id: frame.GetId()}
 	var err error
@@ -660,7 +653,7 @@ func (n *fakeNode) put(req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
 		return nil, err
 	}
 	resp := n.c.writeOnce(req.GetWriter(), func() *kvdv1.WriteResponse {
-		have := n.c.truth[key].version
+		have := n.c.data[key].version
 		if p := req.GetPrecondition(); p.GetIfAbsent() && have != 0 || p.GetIfVersion() != 0 && p.GetIfVersion() != have {
 			return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT, Version: have, Applied: n.c.index[s]}
 		}
@@ -675,7 +668,7 @@ func (n *fakeNode) put(req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
 	return resp, nil
 }
 
-// writeOnce is the replicated state of writers.
+// writeOnce deduplicates writes as a real shard does.
 func (c *fakeCluster) writeOnce(w *kvdv1.WriterStamp, apply func() *kvdv1.WriteResponse) *kvdv1.WriteResponse {
 	if w.GetWriterId() == 0 {
 		return apply()
@@ -706,7 +699,7 @@ func (n *fakeNode) Delete(_ context.Context, req *kvdv1.DeleteRequest) (*kvdv1.W
 		return nil, err
 	}
 	return n.c.writeOnce(req.GetWriter(), func() *kvdv1.WriteResponse {
-		if _, ok := n.c.truth[key]; !ok {
+		if _, ok := n.c.data[key]; !ok {
 			return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND, Applied: n.c.index[s]}
 		}
 		v := n.c.deleteLocked(key)
@@ -732,7 +725,7 @@ func (n *fakeNode) List(_ context.Context, req *kvdv1.ListRequest) (*kvdv1.ListR
 		return nil, err
 	}
 	var keys []string
-	for key := range n.c.truth {
+	for key := range n.c.data {
 		if n.c.shardOf(key) == req.GetShard() && bytes.HasPrefix([]byte(key), req.GetPrefix()) && key > string(req.GetStartAfter()) {
 			keys = append(keys, key)
 		}
@@ -745,9 +738,9 @@ func (n *fakeNode) List(_ context.Context, req *kvdv1.ListRequest) (*kvdv1.ListR
 			break
 		}
 		resp.LastKey = []byte(key)
-		v := n.c.truth[key]
+		v := n.c.data[key]
 		if v.expiry != 0 && v.expiry <= time.Now().UnixMilli() {
-			continue // as a node does: it counts for the page and is left out
+			continue // like a real node, count expired keys toward the page limit
 		}
 		it := &kvdv1.ListResponse_Item{Key: []byte(key), Version: v.version, Size: uint64(len(v.value))}
 		if !req.GetKeysOnly() {

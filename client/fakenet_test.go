@@ -23,15 +23,15 @@ type fakeNet struct {
 	sync bool // Post completes inline
 	// query makes connections rdma.Queriers.
 	query bool
-	// run, when set, is given every batch that is not run inline: it must call exec
-	// once, and then done once, from whichever goroutine and whenever.
+	// run, if set, schedules each asynchronous batch. It may call exec and then done at any time
+	// and from any goroutine.
 	run runner
 
 	mu    sync.Mutex
 	conns []*fakeConn
 	trace []fakeRead
-	down  error // nil, or why there is no device
-	asked int   // for a device
+	down  error // if set, the device is unavailable
+	opens int   // number of times the device was opened
 }
 
 // fakeRead is one executed READ.
@@ -52,22 +52,21 @@ func (f *fakeNet) Prepare(context.Context) (rdma.Dial, error)                { r
 func (f *fakeNet) device() error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.asked++
+	f.opens++
 	return f.down
 }
 
-// unplug takes the device away: its connections are lost, and there are no others. nil
-// puts it back.
+// unplug removes the device and breaks its connections. A nil error restores the device.
 func (f *fakeNet) unplug(why error) {
 	f.mu.Lock()
 	f.down = why
 	f.mu.Unlock()
 	if why != nil {
-		f.lose(0, fmt.Errorf("%w: the device is gone", rdma.ErrConnLost))
+		f.lose(0, fmt.Errorf("%w: device removed", rdma.ErrConnLost))
 	}
 }
 
-// lose ends the connections with a node, or with all (0).
+// lose breaks the connections to a node, or to all nodes if node is zero.
 func (f *fakeNet) lose(node uint64, err error) {
 	f.mu.Lock()
 	conns := slices.Clone(f.conns)
@@ -154,7 +153,7 @@ func (c *fakeConn) Err() error {
 }
 
 func (c *fakeConn) Post(b *rdma.Batch) {
-	if c.f.sync { // without a closure: allocations are counted
+	if c.f.sync { // avoid a closure, which allocation tests would count
 		err := c.Err()
 		if err == nil {
 			err = c.n.read(c.f, b)
@@ -196,7 +195,7 @@ func (c *fakeConn) post(b *rdma.Batch, exec func() error) {
 		return
 	}
 	c.f.run(c.n, b, func() error {
-		// A batch that was completed by fail is no longer ours to touch.
+		// If fail has completed the batch, its buffers belong to the client again.
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		if !c.out[b] {
@@ -230,7 +229,7 @@ func (c *fakeQuerier) PostQuery(b *rdma.Batch, query []byte) {
 
 var errFakeBounds = errors.New("outside")
 
-// read executes a chain.
+// read executes a batch against the node's memory.
 func (n *fakeNode) read(f *fakeNet, b *rdma.Batch) error {
 	n.c.mu.Lock()
 	defer n.c.mu.Unlock()

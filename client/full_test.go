@@ -12,10 +12,9 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// A leader whose disk is full is given up long before the deadline, and with that word; one
-// that has room again meanwhile is not.
-func TestFullLeaderIsGivenUp(t *testing.T) {
-	st, err := status.New(codes.ResourceExhausted, "no room").WithDetails(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_READ_ONLY})
+// A leader with a full disk is retried for readOnlyTimeout rather than until the deadline.
+func TestCallLeaderDiskFull(t *testing.T) {
+	st, err := status.New(codes.ResourceExhausted, "disk full").WithDetails(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_READ_ONLY})
 	require.NoError(t, err)
 	n := &surveyNode{hanging: &gauge{}, status: &kvdv1.StatusResponse{ClusterId: "c", NodeId: 1}}
 	a := surveyNodes(t, time.Second, n)
@@ -27,7 +26,7 @@ func TestFullLeaderIsGivenUp(t *testing.T) {
 	a.OnWait(func(w WaitInfo) { left = w.Remaining })
 	err = a.callLeader(ctx, "restore", 1, time.Second, full)
 	require.ErrorIs(t, err, ErrReadOnly)
-	require.ErrorContains(t, err, "no room")
+	require.ErrorContains(t, err, "disk full")
 	require.NotZero(t, left)
 	require.LessOrEqual(t, left, a.readOnlyTimeout)
 

@@ -8,9 +8,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Config.CallTimeout "bounds a call whose context has no deadline". A shard has lost its
-// quorum; somebody reads 200 of its keys at once.
-func TestGetManyWithoutQuorumEnds(t *testing.T) {
+// When a shard has lost its quorum, GetMany must not wait a full CallTimeout for each key.
+func TestGetManyWithoutQuorum(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.CallTimeout = 300 * time.Millisecond })
 	keys := make([][]byte, 200)
 	for i, k := range f.keysInShard(1, len(keys)) {
@@ -26,5 +25,5 @@ func TestGetManyWithoutQuorumEnds(t *testing.T) {
 	began = time.Now()
 	results := f.c.GetMany(context.Background(), keys)
 	require.ErrorIs(t, results[0].Err, ErrUnavailable)
-	require.Less(t, time.Since(began), 10*one, "one after the other they take 25 times as long")
+	require.Less(t, time.Since(began), 10*one, "the keys timed out sequentially")
 }

@@ -18,20 +18,20 @@ func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m, goleak.IgnoreTopFunction(shm.DeathWordGoroutine))
 }
 
-// fixture is a cluster and a client of it.
+// fixture is a fake cluster with a connected client.
 type fixture struct {
 	*fakeCluster
 	net *fakeNet
 	c   *Client
 }
 
-// netOptions of the transport: see fakeNet.
+// netOptions configures a fakeNet.
 type netOptions struct {
 	sync, query bool
 	run         runner
 }
 
-// start makes a cluster with one client. edit may change the client's settings.
+// start creates a cluster and a client. edit, if not nil, adjusts the client's Config.
 func start(t testing.TB, o fakeOptions, net netOptions, edit func(*Config)) *fixture {
 	if o.nodes == 0 {
 		o.nodes = 3
@@ -63,7 +63,7 @@ func (f *fixture) dial(t testing.TB, net rdma.Provider, edit func(*Config)) *Cli
 	return c
 }
 
-// ready waits until every living node has a session.
+// ready waits until the client has a session with every running node.
 func (f *fixture) ready(t testing.TB) {
 	eventually(t, "sessions with all nodes", func() bool {
 		alive := 0
@@ -90,7 +90,7 @@ func eventually(t testing.TB, what string, ok func() bool) {
 	}
 }
 
-// get reads with a deadline of its own.
+// get reads a key with a timeout.
 func (f *fixture) get(t testing.TB, key string, opts ...ReadOption) (string, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
@@ -111,7 +111,7 @@ func (f *fixture) wantAbsent(t testing.TB, key string, opts ...ReadOption) {
 	require.ErrorIs(t, err, ErrNotFound)
 }
 
-// during counts what f added to the client's Stats.
+// during returns the change in the client's Stats while do runs.
 func (f *fixture) during(do func()) Stats {
 	before := f.c.Stats()
 	do()
@@ -127,7 +127,7 @@ func (s Stats) gets(consistency Consistency, via string) uint64 {
 	return 0
 }
 
-// keysInShard makes n keys of one shard.
+// keysInShard returns n keys that belong to shard s.
 func (c *fakeCluster) keysInShard(s uint32, n int) []string {
 	var keys []string
 	for i := 0; len(keys) < n; i++ {
@@ -138,7 +138,7 @@ func (c *fakeCluster) keysInShard(s uint32, n int) []string {
 	return keys
 }
 
-// delayed runs each batch after d, in the order of posting for each node.
+// delayed returns a runner that executes each node's batches in order after a delay of d.
 func delayed(t testing.TB, d time.Duration) runner {
 	type job struct {
 		at   time.Time

@@ -55,7 +55,7 @@ func hiccups(t *testing.T) (failed int) {
 		return err
 	}
 	require.NoError(t, put(10*time.Second))
-	f.locked(func() { f.nodes[1].silent = true })
+	f.locked(func() { f.nodes[1].hung = true })
 	for round := range 5 {
 		c := make(chan struct{})
 		held.Store(&c)

@@ -11,13 +11,13 @@ import (
 	"google.golang.org/grpc"
 )
 
-// swallowing takes frames and, while its node hangs, does nothing with them.
-type swallowing struct {
+// hangingStream blocks after receiving a frame while hangs is set.
+type hangingStream struct {
 	grpc.ServerStream
 	hangs *atomic.Bool
 }
 
-func (s swallowing) RecvMsg(m any) error {
+func (s hangingStream) RecvMsg(m any) error {
 	err := s.ServerStream.RecvMsg(m)
 	if err == nil && s.hangs.Load() {
 		<-s.Context().Done()
@@ -26,14 +26,14 @@ func (s swallowing) RecvMsg(m any) error {
 	return err
 }
 
-// TestHintOutlivesLeader: the node that was once named as leader hangs, another leads, and
-// reads have found that out. Writes with little time each have to go there too.
-func TestHintOutlivesLeader(t *testing.T) {
+// Writes with short deadlines must follow a newer route rather than a hint that names a hung former
+// leader.
+func TestStaleLeaderHint(t *testing.T) {
 	var hangs atomic.Bool
 	f := start(t, fakeOptions{server: []grpc.ServerOption{
 		grpc.ChainStreamInterceptor(func(srv any, st grpc.ServerStream, info *grpc.StreamServerInfo, h grpc.StreamHandler) error {
 			if n, ok := srv.(*fakeNode); ok && n.id == 2 && strings.HasSuffix(info.FullMethod, "/Write") {
-				st = swallowing{st, &hangs}
+				st = hangingStream{st, &hangs}
 			}
 			return h(srv, st)
 		}),
@@ -46,17 +46,17 @@ func TestHintOutlivesLeader(t *testing.T) {
 	}
 	require.NoError(t, put(10*time.Second))
 	f.locked(func() { f.elect(1, 2, 6) })
-	require.NoError(t, put(10*time.Second)) // node 1 names node 2
+	require.NoError(t, put(10*time.Second)) // node 1 redirects to node 2
 	f.want(t, theKey, "1")
 
 	hangs.Store(true)
-	f.cutOff(2)
-	f.locked(func() { f.nodes[1].silent = true; f.elect(1, 3, 7) })
+	f.partition(2)
+	f.locked(func() { f.nodes[1].hung = true; f.elect(1, 3, 7) })
 	f.want(t, theKey, "1") // finds node 3
-	require.EqualValues(t, 3, f.leads())
+	require.EqualValues(t, 3, f.routedLeader())
 	before := f.c.Stats()
-	f.tellRoute(3)
-	f.heard(t, before, 1)
+	f.pushRoute(3)
+	f.awaitUpdates(t, before, 1)
 
 	var err error
 	for range 20 {
@@ -64,5 +64,5 @@ func TestHintOutlivesLeader(t *testing.T) {
 			break
 		}
 	}
-	require.NoError(t, err, "in 20 tries, though node 3 leads and the client knows it")
+	require.NoError(t, err, "20 puts failed although the client has a route to the new leader")
 }

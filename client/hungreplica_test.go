@@ -8,12 +8,12 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestHungReplicaAndLittleTime: a replica hangs, and others can answer at this level. Gets
-// with less time than ConnectTimeout have to find them.
-func TestHungReplicaAndLittleTime(t *testing.T) {
+// Session and Stale reads avoid a hung replica even if their deadlines are shorter than
+// ConnectTimeout.
+func TestHungReplicaShortDeadline(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.Transport = TransportGRPC })
 	f.put(theKey, "1")
-	f.locked(func() { f.nodes[0].silent = true })
+	f.locked(func() { f.nodes[0].hung = true })
 	for _, consistency := range []Consistency{Session, Stale} {
 		for _, key := range f.keysInShard(1, 8) {
 			f.put(key, "1")
@@ -26,7 +26,7 @@ func TestHungReplicaAndLittleTime(t *testing.T) {
 					break
 				}
 			}
-			require.NoError(t, err, "%s at level %v, 5 tries", key, consistency)
+			require.NoError(t, err, "key %s: five %v reads failed", key, consistency)
 		}
 	}
 }

@@ -8,12 +8,12 @@ import (
 
 // A call looks for the leader while that node becomes known (as addNode and removeNonMembers
 // replace the map of nodes).
-func TestLeaderBecomesKnown(t *testing.T) {
+func TestLeaderNodeConcurrentMembership(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{}, nil)
 	sh := &f.c.cluster().shard[1]
 	with := *f.c.nodes.Load()
 	without := maps.Clone(with)
-	delete(without, 1) // which leads shard 1
+	delete(without, 1) // node 1 leads shard 1
 	stop := make(chan struct{})
 	done := make(chan struct{})
 	go func() {

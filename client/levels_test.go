@@ -10,38 +10,35 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// TestSessionReadsItsWrites: a follower that lags behind the session is not
-// believed; one that has caught up serves with a single READ.
+// Session reads skip a lagging replica and need only one READ from an up-to-date one.
 func TestSessionReadsItsWrites(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 	f.put(theKey, "old")
 	f.want(t, theKey, "old", WithConsistency(Session))
 	s := f.during(func() { f.want(t, theKey, "old", WithConsistency(Session)) })
-	require.EqualValues(t, 2, s.TotalReads(), "the record has to be seen before the object is read")
+	require.EqualValues(t, 2, s.TotalReads(), "the record must be read before the object")
 	s = f.during(func() { f.want(t, theKey, "old", WithConsistency(Session)) })
 	require.EqualValues(t, 1, s.TotalReads(), "one READ")
 	require.EqualValues(t, 1, s.gets(Session, "fake"))
 
-	// The session sees a newer state by a linearizable get; then the replica that it
-	// reads falls behind.
-	f.cutOff(1)
+	// Partition the nearest replica, then observe newer state with a linearizable get.
+	f.partition(1)
 	f.locked(func() { f.elect(1, 2, 6) })
 	f.put(theKey, "new")
 	f.want(t, theKey, "new")
 	for range 3 {
 		f.want(t, theKey, "new", WithConsistency(Session))
 	}
-	f.want(t, theKey, "old", WithConsistency(Stale)) // the lagging one may be shown there
+	f.want(t, theKey, "old", WithConsistency(Stale)) // Stale reads may use the lagging replica
 }
 
-// TestSessionAbsence: who saw that a key is gone, at whichever level, is not shown
-// it again.
+// Once any read has observed a deletion, Session reads must not return the old value.
 func TestSessionAbsence(t *testing.T) {
 	for _, seenAt := range []Consistency{Session, Linearizable} {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		f.put(theKey, "old")
 		f.want(t, theKey, "old", WithConsistency(Session))
-		f.cutOff(3)
+		f.partition(3)
 		f.del(theKey)
 		f.wantAbsent(t, theKey, WithConsistency(seenAt))
 		// Only the replica that missed the deletion is left.
@@ -51,8 +48,8 @@ func TestSessionAbsence(t *testing.T) {
 	}
 }
 
-// TestLeaderBehindSession: a follower may show an entry before the leader does. Who saw it
-// there is not shown the leader's older state, confirmed or not.
+// A follower may publish an entry before the leader does. A session that has seen it there must not
+// read older state from the leader, even with confirmation.
 func TestLeaderBehindSession(t *testing.T) {
 	for name, get := range map[string]func(f *fixture) (string, error){
 		"get":     func(f *fixture) (string, error) { return f.get(t, theKey, WithConsistency(Session)) },
@@ -77,10 +74,10 @@ func TestLeaderBehindSession(t *testing.T) {
 			}
 			f.put(theKey, "old")
 			f.want(t, theKey, "old")
-			f.cutOff(1)
-			f.cutOff(3)
+			f.partition(1)
+			f.partition(3)
 			f.put(theKey, "new")
-			f.want(t, theKey, "old") // nothing else is linearizable: nobody was told of the new one
+			f.want(t, theKey, "old") // the new value has not been acknowledged
 			only(2)
 			f.want(t, theKey, "new", WithConsistency(Session))
 			only(1, 3)
@@ -91,8 +88,8 @@ func TestLeaderBehindSession(t *testing.T) {
 	}
 }
 
-// TestAbsentInAnEmptyReplica: a replica that left and was made anew in the same boot has
-// nothing yet, whatever the one before was seen to have applied.
+// A replica that was recreated empty must not prove absence on the strength of its earlier applied
+// index.
 func TestAbsentInAnEmptyReplica(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 	f.put(theKey, "value")
@@ -101,7 +98,7 @@ func TestAbsentInAnEmptyReplica(t *testing.T) {
 	f.want(t, theKey, "value", WithConsistency(Session))
 	f.locked(func() {
 		n := f.nodes[2]
-		n.hide(1, theKey, f.index[1])
+		n.unpublish(1, theKey, f.index[1])
 		rec := n.readRecord(1)
 		rec.Applied = 0
 		n.writeRecord(1, rec)
@@ -113,7 +110,7 @@ func TestAbsentInAnEmptyReplica(t *testing.T) {
 func TestStaleBound(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 	f.put(theKey, "0")
-	f.cutOff(3)
+	f.partition(3)
 	f.put(theKey, "1")
 	f.put(theKey, "2")
 	f.want(t, theKey, "2")
@@ -123,8 +120,7 @@ func TestStaleBound(t *testing.T) {
 	require.NotZero(t, f.c.Stats().Retries["behind"])
 }
 
-// TestImmutable: a hit costs exactly one READ, a miss is confirmed, and what was not
-// written as immutable is not taken for it.
+// In an immutable namespace, a hit costs one READ and a miss is confirmed.
 func TestImmutable(t *testing.T) {
 	clk := clock.NewManual(time.Now())
 	f := start(t, fakeOptions{immutable: true}, netOptions{sync: true}, func(c *Config) { c.Clock = clk })
@@ -133,24 +129,24 @@ func TestImmutable(t *testing.T) {
 	s := f.during(func() { f.want(t, theKey, "1") })
 	require.EqualValues(t, 1, s.TotalReads())
 	require.EqualValues(t, 0, s.Confirmed)
-	s = f.during(func() { f.wantAbsent(t, "nobody") })
+	s = f.during(func() { f.wantAbsent(t, "missing") })
 	require.EqualValues(t, 1, s.Confirmed)
 
-	// The address is remembered, but the layout generation was seen too long ago.
+	// The location is cached, but the layout generation must be rechecked.
 	clk.Advance(addressTTL)
 	s = f.during(func() { f.want(t, theKey, "1") })
 	require.EqualValues(t, 2, s.TotalReads(), "object and record")
 	s = f.during(func() { f.want(t, theKey, "1") })
 	require.EqualValues(t, 1, s.TotalReads())
 
-	// A leader that is stopped for long: the generation moved on behind its back.
+	// The layout generation changes while the client is idle.
 	clk.Advance(addressTTL)
 	f.change(1, 1, func(r *layout.Record) { r.LayoutGen++ })
 	s = f.during(func() { f.want(t, theKey, "1") })
 	require.EqualValues(t, 0, s.CacheHits)
 }
 
-// TestImmutableFlag: the namespace says immutable, the object does not.
+// An object without the immutable flag is confirmed even in an immutable namespace.
 func TestImmutableFlag(t *testing.T) {
 	f := start(t, fakeOptions{immutable: true}, netOptions{sync: true}, nil)
 	f.locked(func() {
@@ -187,8 +183,7 @@ func TestNoCommonTransport(t *testing.T) {
 	require.Contains(t, f.c.Stats().Peers[0].Reason, "not served by the node")
 }
 
-// TestReadsRightAfterDial: the session that Dial opened can be used when it returns,
-// with all other nodes dead and whatever the client believed of them before.
+// The first session can serve reads as soon as Dial returns, even if all other nodes are down.
 func TestReadsRightAfterDial(t *testing.T) {
 	for _, immutable := range []bool{false, true} {
 		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1, immutable: immutable})}
@@ -212,9 +207,8 @@ func TestReadsRightAfterDial(t *testing.T) {
 	}
 }
 
-// TestRelaxedTriesAgain: that no replica could answer at first does not leave a read of a
-// weaker level to a leader who may not exist.
-func TestRelaxedTriesAgain(t *testing.T) {
+// Session and Stale reads retry the replicas rather than wait for a leader.
+func TestRelaxedRetriesReplicas(t *testing.T) {
 	for _, consistency := range []Consistency{Session, Stale} {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 		f.put(theKey, "1")
@@ -224,19 +218,18 @@ func TestRelaxedTriesAgain(t *testing.T) {
 		sh := &f.c.cluster().shard[1]
 		sh.near.Store(&replicaOrder{created: time.Now().Add(time.Hour)})
 		f.want(t, theKey, "1", WithConsistency(consistency))
-		require.NotEmpty(t, sh.near.Load().sessions, "an empty list is not kept")
+		require.NotEmpty(t, sh.near.Load().sessions, "an empty replica order must be rebuilt")
 
 		s := f.c.sessionOf(3)
-		s.regions.Store(&[]uint64{}) // to be asked for, which fails the first attempt
+		s.regions.Store(&[]uint64{}) // makes the first attempt fail
 		d := f.during(func() { f.want(t, theKey, "1", WithConsistency(consistency)) })
 		require.EqualValues(t, 1, d.gets(consistency, "fake"))
 		require.EqualValues(t, 1, d.Retries["unknown_region"])
 	}
 }
 
-// TestWeakLevelsOverGRPC: over gRPC too any replica answers reads of the weaker levels,
-// and none that is too far behind.
-func TestWeakLevelsOverGRPC(t *testing.T) {
+// Over gRPC, any sufficiently up-to-date replica serves Session and Stale reads.
+func TestWeakConsistencyOverGRPC(t *testing.T) {
 	for name, c := range map[string]struct {
 		twoSided bool
 		edit     func(*Config)
@@ -248,15 +241,15 @@ func TestWeakLevelsOverGRPC(t *testing.T) {
 			f := start(t, fakeOptions{twoSided: c.twoSided}, netOptions{}, c.edit)
 			f.put(theKey, "old")
 			f.want(t, theKey, "old", WithConsistency(Session))
-			f.cutOff(3)
+			f.partition(3)
 			f.put(theKey, "new")
 			f.put("other", "1")
-			f.want(t, theKey, "new", WithConsistency(Session)) // the leader is asked
+			f.want(t, theKey, "new", WithConsistency(Session)) // served by the leader
 			f.want(t, "other", "1", WithConsistency(Session))
-			f.nodes[0].kill() // it led
+			f.nodes[0].kill() // the leader
 			f.want(t, theKey, "new", WithConsistency(Session))
 			f.want(t, theKey, "new", WithMaxLag(1))
-			f.wantAbsent(t, "nobody", WithConsistency(Session))
+			f.wantAbsent(t, "missing", WithConsistency(Session))
 			f.nodes[1].kill()
 			f.ready(t)
 
@@ -275,13 +268,12 @@ func TestWeakLevelsOverGRPC(t *testing.T) {
 	}
 }
 
-// TestSilentReplica: over gRPC a replica that hangs costs one read its time, and not the
-// next ones.
-func TestSilentReplica(t *testing.T) {
+// Over gRPC, a hung replica delays only the first read.
+func TestHungReplicaOverGRPC(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.Transport, c.ConnectTimeout = TransportGRPC, 200*time.Millisecond })
 	f.put(theKey, "1")
-	f.locked(func() { f.nodes[0].silent = true })
-	f.want(t, theKey, "1", WithConsistency(Session)) // asks the leader first
+	f.locked(func() { f.nodes[0].hung = true })
+	f.want(t, theKey, "1", WithConsistency(Session)) // tries the leader first
 	require.True(t, (*f.c.nodes.Load())[1].unresponsive.Load())
 	began := time.Now()
 	for range 10 {

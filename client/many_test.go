@@ -37,14 +37,13 @@ func TestGetMany(t *testing.T) {
 		s := f.during(check)
 		require.EqualValues(t, 300, s.TotalGets())
 		require.Empty(t, s.Fallbacks)
-		// Two rounds (256 keys at most in each), three nodes, and whatever keys share a
-		// bucket with more than fits.
+		// The bound allows for two rounds on three nodes plus keys in overflow buckets.
 		require.Less(t, s.RecordReads, uint64(60))
 	}
 }
 
-// TestGetManyShares: one confirmation a shard.
-func TestGetManyShares(t *testing.T) {
+// GetMany needs one confirmation per shard.
+func TestGetManySharesConfirmations(t *testing.T) {
 	f := start(t, fakeOptions{shards: 8}, netOptions{sync: true}, nil)
 	var keys [][]byte
 	for i := range 100 {
@@ -63,7 +62,7 @@ func TestGetManyShares(t *testing.T) {
 	require.EqualValues(t, 100, s.ObjectReads)
 }
 
-// TestGetManyMixed: keys that a chain can not answer are answered all the same.
+// Keys that a batch cannot resolve are read individually.
 func TestGetManyMixed(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{}, nil)
 	f.put("good", "1")
@@ -74,7 +73,7 @@ func TestGetManyMixed(t *testing.T) {
 	}
 	f.locked(func() { f.objectAt(1, "torn")[layout.HeaderSize+1] ^= 1 })
 	f.put("moved", "4")
-	r := f.c.GetMany(context.Background(), [][]byte{[]byte("good"), []byte("torn"), nil, []byte("moved"), []byte("nobody")})
+	r := f.c.GetMany(context.Background(), [][]byte{[]byte("good"), []byte("torn"), nil, []byte("moved"), []byte("missing")})
 	require.Equal(t, "1", string(r[0].Value.Data))
 	require.Equal(t, "2", string(r[1].Value.Data))
 	require.ErrorIs(t, r[2].Err, ErrInvalid)

@@ -13,15 +13,14 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// A device refused to register a chunk (server/DESIGN.md, "Registration": it goes without,
-// and is offered again each 30 s). Gets of what lies there go over gRPC.
-func TestChunkThatADeviceRefused(t *testing.T) {
-	var asked atomic.Int64
+// If a node failed to register a region, gets fall back to gRPC without repeatedly requesting it.
+func TestUnregisteredRegion(t *testing.T) {
+	var calls atomic.Int64
 	c := newFakeCluster(t, fakeOptions{nodes: 3, shards: 1, server: []grpc.ServerOption{
 		grpc.ChainUnaryInterceptor(func(ctx context.Context, req any, info *grpc.UnaryServerInfo, h grpc.UnaryHandler) (any, error) {
 			resp, err := h(ctx, req)
 			if strings.HasSuffix(info.FullMethod, "/Regions") && err == nil {
-				asked.Add(1)
+				calls.Add(1)
 				r := resp.(*kvdv1.RegionsResponse)
 				r.Regions = slices.DeleteFunc(r.Regions, func(r *kvdv1.Region) bool { return r.GetId() == 1 })
 			}
@@ -34,20 +33,19 @@ func TestChunkThatADeviceRefused(t *testing.T) {
 	f.ready(t)
 	f.put("a", "1")
 	f.want(t, "a", "1")
-	asked.Store(0)
+	calls.Store(0)
 	const gets = 20
 	for range gets {
 		f.want(t, "a", "1")
 	}
-	require.LessOrEqual(t, asked.Load(), int64(2*gets))
+	require.LessOrEqual(t, calls.Load(), int64(2*gets))
 }
 
-// The leader can be READ, and the other voters only over gRPC: Transport "shm" with one node
-// on this host, a firewall that lets gRPC through, RDMA devices on some hosts. No READ can
-// confirm anything, and that stays so.
+// If only the leader allows one-sided reads, confirmation is impossible. Gets fall back to gRPC
+// without repeatedly refreshing the route.
 func TestOnlyTheLeaderCanBeRead(t *testing.T) {
 	c := newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})
-	c.nodes[1].plain, c.nodes[2].plain = true, true
+	c.nodes[1].grpcOnly, c.nodes[2].grpcOnly = true, true
 	f := &fixture{fakeCluster: c}
 	f.net = &fakeNet{c: c, name: "fake"}
 	f.c = f.dial(t, f.net, nil)
@@ -60,5 +58,5 @@ func TestOnlyTheLeaderCanBeRead(t *testing.T) {
 	for range gets {
 		f.want(t, "a", "1")
 	}
-	require.LessOrEqual(t, routes()-before, gets, "it asks again and again who leads")
+	require.LessOrEqual(t, routes()-before, gets, "too many route refreshes")
 }

@@ -7,11 +7,10 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestLeadershipComesBackToReadableNode: while the leader can only be asked over gRPC, a
-// client notices that another node took over that can be read.
-func TestLeadershipComesBackToReadableNode(t *testing.T) {
+// A client reading over gRPC notices when leadership moves to a node that allows one-sided reads.
+func TestOneSidedReadsResume(t *testing.T) {
 	f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})}
-	f.nodes[2].plain = true
+	f.nodes[2].grpcOnly = true
 	f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
 	f.c = f.dial(t, f.net, nil)
 	f.ready(t)
@@ -22,7 +21,7 @@ func TestLeadershipComesBackToReadableNode(t *testing.T) {
 		s := f.during(func() { f.want(t, theKey, "1") })
 		require.EqualValues(t, 1, s.gets(Linearizable, "grpc"))
 		f.locked(func() {
-			require.Equal(t, "no_transport", f.fallback, "the node is told why")
+			require.Equal(t, "no_transport", f.fallback, "the request must carry the fallback reason")
 			require.Contains(t, s.Fallbacks, f.fallback)
 		})
 	}
@@ -30,12 +29,11 @@ func TestLeadershipComesBackToReadableNode(t *testing.T) {
 	eventually(t, "one-sided reads from the new leader", func() bool {
 		return f.during(func() { f.want(t, theKey, "1") }).gets(Linearizable, "fake") == 1
 	})
-	require.LessOrEqual(t, f.c.Stats().Peers[2].Sessions, uint64(1), "no session was needed for that")
+	require.LessOrEqual(t, f.c.Stats().Peers[2].Sessions, uint64(1), "the session must not be reopened")
 }
 
-// TestSilentLeader: the leader of several shards hangs. Only the first call waits for it;
-// the others ask who leads instead.
-func TestSilentLeader(t *testing.T) {
+// When the leader of several shards hangs, only the first call waits for it.
+func TestHungLeaderOverGRPC(t *testing.T) {
 	const limit = time.Second
 	f := start(t, fakeOptions{shards: 8}, netOptions{}, func(c *Config) { c.Transport, c.ConnectTimeout = TransportGRPC, limit })
 	f.locked(func() {
@@ -48,9 +46,9 @@ func TestSilentLeader(t *testing.T) {
 		f.put(key(s), "1")
 		f.want(t, key(s), "1")
 	}
-	f.cutOff(1)
+	f.partition(1)
 	f.locked(func() {
-		f.nodes[0].silent = true
+		f.nodes[0].hung = true
 		for s := uint32(1); s <= f.shards; s++ {
 			f.elect(s, 2, 7)
 		}
@@ -62,9 +60,9 @@ func TestSilentLeader(t *testing.T) {
 	}
 	require.Less(t, time.Since(began), limit)
 
-	// It comes back, and leads.
+	// The node recovers and regains leadership.
 	f.locked(func() {
-		f.nodes[0].silent, f.nodes[0].cut = false, false
+		f.nodes[0].hung, f.nodes[0].partitioned = false, false
 		for s := uint32(1); s <= f.shards; s++ {
 			f.elect(s, 1, 8)
 		}

@@ -21,8 +21,7 @@ import (
 	"github.com/kvd-io/kvd/rdma/tcp"
 )
 
-// twoPaths is a cluster whose nodes can be read by "fake", which is preferred, and by
-// "other".
+// twoPaths is a fixture with two transports: "fake", which is preferred, and "other".
 type twoPaths struct {
 	*fixture
 	fast, slow *fakeNet
@@ -64,18 +63,18 @@ func startTwoPaths(t *testing.T, prepare func(*twoPaths), edit func(*Config)) *t
 	return f
 }
 
-// via waits until the nodes are read by the transport.
+// via waits until the given nodes use the transport.
 func (f *twoPaths) via(t *testing.T, transport string, nodes ...uint64) {
 	t.Helper()
 	for _, id := range nodes {
-		eventually(t, fmt.Sprint("node ", id, " is read by ", transport), func() bool {
+		eventually(t, fmt.Sprint("node ", id, " to use ", transport), func() bool {
 			s := f.c.sessionOf(id)
 			return s != nil && f.c.transportNames[s.via] == transport
 		})
 	}
 }
 
-func (s Stats) fell(transport string, why pathReason) uint64 {
+func (s Stats) fallbacks(transport string, why pathReason) uint64 {
 	for _, f := range s.TransportFallbacks {
 		if f.Transport == transport && f.Reason == why.String() {
 			return f.Count
@@ -84,9 +83,9 @@ func (s Stats) fell(transport string, why pathReason) uint64 {
 	return 0
 }
 
-// TestDeviceComesAndGoes: with the device gone the nodes are read by the next transport at
-// once, what is known of where objects lie is kept, and when it is back so are they.
-func TestDeviceComesAndGoes(t *testing.T) {
+// The client switches transports when a device disappears and switches back when it returns,
+// keeping its cached locations.
+func TestDeviceRemovedAndRestored(t *testing.T) {
 	f := startTwoPaths(t, nil, nil)
 	f.via(t, "fake", 1, 2, 3)
 	for i := range 20 {
@@ -103,13 +102,13 @@ func TestDeviceComesAndGoes(t *testing.T) {
 		}
 	})
 	require.EqualValues(t, 20, s.gets(Linearizable, "other"))
-	require.EqualValues(t, 20, s.CacheHits, "places are kept")
+	require.EqualValues(t, 20, s.CacheHits, "cached locations must survive")
 	require.Zero(t, s.Queries)
-	require.EqualValues(t, 3, f.c.Stats().fell("fake", pathLost))
+	require.EqualValues(t, 3, f.c.Stats().fallbacks("fake", pathLost))
 	for _, p := range f.c.Stats().Peers {
 		require.Equal(t, "other", p.Transport)
 		require.Contains(t, p.Reason, "fake: ")
-		require.EqualValues(t, 1, p.Sessions, "the gRPC session goes on")
+		require.EqualValues(t, 1, p.Sessions, "the gRPC session must stay open")
 		require.EqualValues(t, 2, p.Connections)
 	}
 
@@ -125,17 +124,17 @@ func TestDeviceComesAndGoes(t *testing.T) {
 	require.Equal(t, 3, f.log.count("node is read over other"), "once for each node")
 }
 
-// TestDeviceLater: a host that has no device when the client starts gets one.
-func TestDeviceLater(t *testing.T) {
+// The client starts using a device that appears after Dial.
+func TestDeviceAddedAfterDial(t *testing.T) {
 	f := startTwoPaths(t, func(f *twoPaths) { f.fast.down = fmt.Errorf("%w: no device", rdma.ErrUnsupported) }, nil)
 	f.via(t, "other", 1, 2, 3)
-	require.EqualValues(t, 3, f.c.Stats().fell("fake", pathUnsupported))
+	require.EqualValues(t, 3, f.c.Stats().fallbacks("fake", pathUnsupported))
 	f.fast.unplug(nil)
 	f.via(t, "fake", 1, 2, 3)
-	require.EqualValues(t, 3, f.c.Stats().fell("fake", pathUnsupported))
+	require.EqualValues(t, 3, f.c.Stats().fallbacks("fake", pathUnsupported))
 }
 
-// TestPathRefused: falling back is decided for each node, with its reason.
+// Transport fallback is decided and counted per node.
 func TestPathRefused(t *testing.T) {
 	full := failWith(codes.ResourceExhausted, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED})
 	denied := failWith(codes.PermissionDenied, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_DENIED})
@@ -147,9 +146,9 @@ func TestPathRefused(t *testing.T) {
 	f.via(t, TransportGRPC, 2)
 	f.via(t, "fake", 3)
 	s := f.c.Stats()
-	require.EqualValues(t, 1, s.fell("fake", pathExhausted))
-	require.EqualValues(t, 1, s.fell("fake", pathDenied))
-	require.EqualValues(t, 1, s.fell("other", pathExhausted))
+	require.EqualValues(t, 1, s.fallbacks("fake", pathExhausted))
+	require.EqualValues(t, 1, s.fallbacks("fake", pathDenied))
+	require.EqualValues(t, 1, s.fallbacks("other", pathExhausted))
 	for i := range 20 {
 		f.put(fmt.Sprint("key ", i), "1")
 		f.want(t, fmt.Sprint("key ", i), "1")
@@ -161,9 +160,7 @@ func TestPathRefused(t *testing.T) {
 	}
 }
 
-// TestRevokedConnection: a node that takes the connection back (its limit of queue pairs)
-// is read by the next transport, and is not asked for another connection at once, however
-// often it gives one.
+// A node that keeps revoking connections is retried with growing backoff.
 func TestRevokedConnection(t *testing.T) {
 	f := startTwoPaths(t, nil, nil)
 	f.put(theKey, "1")
@@ -171,21 +168,21 @@ func TestRevokedConnection(t *testing.T) {
 	for i := range 3 {
 		f.via(t, "fake", 1)
 		lost = time.Now()
-		f.fast.lose(1, fmt.Errorf("%w: too many", rdma.ErrRevoked))
+		f.fast.lose(1, fmt.Errorf("%w: queue pair limit reached", rdma.ErrRevoked))
 		f.via(t, "other", 1)
 		f.want(t, theKey, "1")
-		require.EqualValues(t, i+1, f.c.Stats().fell("fake", pathRevoked))
+		require.EqualValues(t, i+1, f.c.Stats().fallbacks("fake", pathRevoked))
 	}
 	b := f.c.sessionOf(1).boot
 	b.mu.Lock()
 	wait := b.mu.paths[0].retryAt.Sub(lost)
 	b.mu.Unlock()
-	require.Greater(t, wait, retryPathMin, "the pause has grown")
+	require.Greater(t, wait, retryPathMin, "the backoff must grow")
 	require.Equal(t, 1, f.log.count("node=1 address="+f.nodes[0].addr+" reason=\"fake: "))
 }
 
-// TestPathPace: pauses grow, are bounded, and begin anew only behind a connection that held.
-func TestPathPace(t *testing.T) {
+// Transport backoff grows up to a limit and resets only after a stable connection.
+func TestPathBackoff(t *testing.T) {
 	b := &nodeBoot{cfg: &Config{Jitter: func(uint64) float64 { return rand.Float64() }}}
 	b.mu.paths = make([]path, 1)
 	p := &b.mu.paths[0]
@@ -202,20 +199,19 @@ func TestPathPace(t *testing.T) {
 	s := &session{boot: b, skipped: []skippedTransport{{0, pathRevoked, ""}}}
 	at, ok := b.nextTry(s)
 	require.True(t, ok)
-	require.LessOrEqual(t, time.Until(at), retryOnlyPath, "there is nothing else to read by")
+	require.LessOrEqual(t, time.Until(at), retryOnlyPath, "the backoff must be capped when only gRPC remains")
 
 	b.connected(0)
 	p.connectedAt = time.Now().Add(-stableAfter)
 	before := b.failed(0, pathLost, "")
-	require.Less(t, time.Until(p.retryAt), 2*retryPathMin, "it held")
+	require.Less(t, time.Until(p.retryAt), 2*retryPathMin, "a stable connection must reset the backoff")
 	b.restore(0, before)
 	why, _ = b.blocked(0, time.Now())
 	require.Equal(t, pathUsable, why)
 }
 
-// TestOnePath: with one transport configured a node is read over gRPC while that does not
-// work, and soon by it again.
-func TestOnePath(t *testing.T) {
+// With a single configured transport, the client uses gRPC until that transport recovers.
+func TestSingleTransport(t *testing.T) {
 	f := startTwoPaths(t, nil, func(c *Config) { c.Transport = "fake" })
 	f.put(theKey, "1")
 	f.want(t, theKey, "1")
@@ -230,12 +226,11 @@ func TestOnePath(t *testing.T) {
 	require.EqualValues(t, 1, s.CacheHits)
 }
 
-// TestNotServedIsNoFallback: what a node does not serve, or what needs the same host, is
-// neither counted nor tried again.
-func TestNotServedIsNoFallback(t *testing.T) {
+// A transport that the node does not serve is neither counted as a fallback nor retried.
+func TestUnservedTransport(t *testing.T) {
 	f := startTwoPaths(t, func(f *twoPaths) {
 		f.transports = []string{"other"}
-		f.nodes[2].plain = true
+		f.nodes[2].grpcOnly = true
 	}, nil)
 	f.via(t, "other", 1, 2)
 	f.via(t, TransportGRPC, 3)
@@ -245,26 +240,25 @@ func TestNotServedIsNoFallback(t *testing.T) {
 		_, again := s.boot.nextTry(s)
 		require.False(t, again)
 	}
-	require.Zero(t, f.fast.asked, "nobody wants a device")
+	require.Zero(t, f.fast.opens, "the device must not be opened")
 }
 
-// TestNamedTransport: what was asked for by name is counted where a node does not have it.
+// An explicitly configured transport counts as a fallback if the node does not serve it.
 func TestNamedTransport(t *testing.T) {
 	f := startTwoPaths(t, func(f *twoPaths) { f.transports = []string{"other"} }, func(c *Config) { c.Transport = "fake" })
 	f.via(t, TransportGRPC, 1, 2, 3)
-	require.EqualValues(t, 3, f.c.Stats().fell("fake", pathNotServed))
+	require.EqualValues(t, 3, f.c.Stats().fallbacks("fake", pathNotServed))
 	require.Contains(t, f.c.Stats().Peers[0].Reason, "which serves other")
 }
 
-// TestLeaderWithoutSession: a leader that others name, and that there is no session with
-// for a while, is asked over gRPC soon.
+// If the known leader has no session, reads fall back to gRPC promptly.
 func TestLeaderWithoutSession(t *testing.T) {
 	f := startTwoPaths(t, nil, func(c *Config) { c.RetryMax = time.Hour })
 	key := f.keysInShard(1, 1)[0]
 	f.put(key, "value")
 	f.want(t, key, "value")
 	n := (*f.c.nodes.Load())[1]
-	s := n.sess.Swap(nil) // as between two sessions, for good
+	s := n.sess.Swap(nil) // simulate a reconnect that never finishes
 	s.ended.Store(true)
 	got := f.during(func() { f.want(t, key, "value") })
 	require.EqualValues(t, 1, got.gets(Linearizable, TransportGRPC))
@@ -272,7 +266,7 @@ func TestLeaderWithoutSession(t *testing.T) {
 	require.LessOrEqual(t, got.Retries["no_route"], uint64(maxRouteRetries+1))
 }
 
-// TestRequireRDMA: Dial fails with the reason, and in time.
+// With RequireRDMA, Dial reports why RDMA is unavailable.
 func TestRequireRDMA(t *testing.T) {
 	cluster := newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})
 	dial := func(edit func(*Config, *fakeNet)) (*Client, error) {
@@ -312,7 +306,7 @@ func TestRequireRDMA(t *testing.T) {
 	full := failWith(codes.ResourceExhausted, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED})
 	cluster.mu.Lock()
 	cluster.nodes[1].refusal = map[string]error{"fake": full}
-	cluster.nodes[2].plain = true
+	cluster.nodes[2].grpcOnly = true
 	cluster.mu.Unlock()
 	_, err = dial(func(*Config, *fakeNet) {})
 	require.ErrorIs(t, err, ErrNoRDMA)
@@ -323,9 +317,8 @@ func TestRequireRDMA(t *testing.T) {
 	require.NotContains(t, err.Error(), cluster.nodes[0].addr)
 }
 
-// TestLossUnderLoad: the fabric breaks, again and again, under readers and writers. No get
-// fails or is older than what was acknowledged before it, and each time reading goes on
-// over tcp and back.
+// While RDMA connections break under load, gets move to tcp and back without failing or returning
+// stale values.
 func TestLossUnderLoad(t *testing.T) {
 	seed := rand.Uint64()
 	t.Logf("KVD_SEED=%d", seed)
@@ -392,8 +385,8 @@ func TestLossUnderLoad(t *testing.T) {
 	close(stop)
 	all.Wait()
 	s := f.c.Stats()
-	t.Logf("gets %v, fallbacks of transports %v, of gets %v, retries %v", s.Gets, s.TransportFallbacks, s.Fallbacks, s.Retries)
-	require.GreaterOrEqual(t, s.fell("simnic", pathLost), uint64(3))
+	t.Logf("gets %v, transport fallbacks %v, gRPC fallbacks %v, retries %v", s.Gets, s.TransportFallbacks, s.Fallbacks, s.Retries)
+	require.GreaterOrEqual(t, s.fallbacks("simnic", pathLost), uint64(3))
 	require.NotZero(t, s.gets(Linearizable, "tcp"))
 	require.NotZero(t, s.gets(Linearizable, "simnic"))
 	for _, p := range s.Peers {

@@ -11,9 +11,8 @@ import (
 	"github.com/kvd-io/kvd/client/clientprom"
 )
 
-// TestMetricsOfClients: what a client did shows in the series of its collector, beside
-// those of another client.
-func TestMetricsOfClients(t *testing.T) {
+// Collectors for two clients report each client's own activity.
+func TestPrometheusMetrics(t *testing.T) {
 	r := prometheus.NewPedanticRegistry()
 	for _, transport := range []string{"fake", client.TransportGRPC} {
 		c := client.StartForTest(t, transport)

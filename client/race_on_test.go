@@ -2,4 +2,4 @@
 
 package client
 
-const raceEnabled = true // sync.Pool drops at random then
+const raceEnabled = true // the race detector makes sync.Pool drop items at random

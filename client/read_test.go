@@ -23,16 +23,16 @@ func TestWarmAndColdCounts(t *testing.T) {
 		require.EqualValues(t, 1, s.gets(Linearizable, "fake"))
 		require.Empty(t, s.Fallbacks)
 		require.Empty(t, s.Retries)
-		s = f.during(func() { f.wantAbsent(t, "nobody") })
+		s = f.during(func() { f.wantAbsent(t, "missing") })
 		require.EqualValues(t, 1, s.BucketReads)
 		require.EqualValues(t, 0, s.ObjectReads)
 		require.Empty(t, s.Fallbacks)
 	}
 }
 
-// TestNewChunkByLookUp: a look-up finds an object in memory that was registered after the
-// session was opened. The region is learnt, and the place is used from then on.
-func TestNewChunkByLookUp(t *testing.T) {
+// When a server-side lookup returns an unknown region, the client loads it and uses the cached
+// location.
+func TestQueryFindsNewRegion(t *testing.T) {
 	f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})}
 	for _, n := range f.nodes {
 		n.hidden = true
@@ -42,7 +42,7 @@ func TestNewChunkByLookUp(t *testing.T) {
 	f.ready(t)
 	f.put(theKey, "1")
 	f.want(t, theKey, "1")
-	eventually(t, "the place is used", func() bool {
+	eventually(t, "a location cache hit", func() bool {
 		return f.during(func() { f.want(t, theKey, "1") }).CacheHits == 1
 	})
 	s := f.during(func() { f.want(t, theKey, "1") })

@@ -22,8 +22,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// realSide gives a node of the tests a real arena, served by real transports.
-type realSide struct {
+// realMemory gives a fake node a real arena, served by real transports.
+type realMemory struct {
 	arena   *arena.Arena
 	records []*arena.Record
 	shards  []*arena.Shard
@@ -37,8 +37,8 @@ type realSide struct {
 	lengths map[rdma.RegionID]uint64
 }
 
-func newRealSide(t testing.TB, n *fakeNode, providers []rdma.Provider) *realSide {
-	r := &realSide{
+func newRealMemory(t testing.TB, n *fakeNode, providers []rdma.Provider) *realMemory {
+	r := &realMemory{
 		domains: map[string]rdma.Domain{}, attrs: map[rdma.RegionID]map[string][]byte{}, lengths: map[rdma.RegionID]uint64{},
 	}
 	n.c.transports = nil
@@ -78,7 +78,7 @@ func newRealSide(t testing.TB, n *fakeNode, providers []rdma.Provider) *realSide
 	return r
 }
 
-func (r *realSide) register(id rdma.RegionID, m *rdma.Memory) error {
+func (r *realMemory) register(id rdma.RegionID, m *rdma.Memory) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.attrs[id], r.lengths[id] = map[string][]byte{}, m.Size()
@@ -92,12 +92,12 @@ func (r *realSide) register(id rdma.RegionID, m *rdma.Memory) error {
 	return nil
 }
 
-func (r *realSide) connect(ctx context.Context, req *kvdv1.ConnectRequest) (*kvdv1.ConnectResponse, error) {
+func (r *realMemory) connect(ctx context.Context, req *kvdv1.ConnectRequest) (*kvdv1.ConnectResponse, error) {
 	answer, _, err := r.domains[req.GetTransport()].Accept(ctx, rdma.Peer{Name: "test"}, req.GetOffer())
 	return &kvdv1.ConnectResponse{Answer: answer}, err
 }
 
-func (r *realSide) regions(transport string) *kvdv1.RegionsResponse {
+func (r *realMemory) regions(transport string) *kvdv1.RegionsResponse {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	resp := &kvdv1.RegionsResponse{}
@@ -107,14 +107,14 @@ func (r *realSide) regions(transport string) *kvdv1.RegionsResponse {
 	return resp
 }
 
-func (r *realSide) writeRecord(s uint32, rec layout.Record) {
+func (r *realMemory) writeRecord(s uint32, rec layout.Record) {
 	r.records[s].SetTerm(rec.Term)
 	r.records[s].SetServedTerm(rec.ServedTerm)
 	r.records[s].SetConfigID(rec.ConfigID)
 	r.records[s].SetApplied(rec.Applied)
 }
 
-func (r *realSide) show(s uint32, key string, v fakeValue) *kvdv1.Location {
+func (r *realMemory) publish(s uint32, key string, v fakeValue) *kvdv1.Location {
 	l, resident := r.shards[s].Put(arena.Item{Key: []byte(key), Value: v.value, Version: v.version, Expiry: v.expiry})
 	r.records[s].SetApplied(v.version)
 	if !resident {
@@ -125,12 +125,12 @@ func (r *realSide) show(s uint32, key string, v fakeValue) *kvdv1.Location {
 	}
 }
 
-func (r *realSide) hide(s uint32, key string, version uint64) {
+func (r *realMemory) unpublish(s uint32, key string, version uint64) {
 	r.shards[s].Delete([]byte(key), layout.StateDeleted)
 	r.records[s].SetApplied(version)
 }
 
-func (r *realSide) describe(s uint32, l *kvdv1.LocalReplica) {
+func (r *realMemory) describe(s uint32, l *kvdv1.LocalReplica) {
 	l.Slot = r.records[s].Slot()
 	if t, gen, ok := r.shards[s].Table(); ok {
 		l.Table = &kvdv1.IndexTable{
@@ -139,7 +139,7 @@ func (r *realSide) describe(s uint32, l *kvdv1.LocalReplica) {
 	}
 }
 
-// realTransports are the ways to serve and to read the arenas.
+// realTransports returns constructors for each transport's server and client providers.
 func realTransports(t testing.TB) map[string]func(t testing.TB) (func(n *fakeNode) []rdma.Provider, rdma.Provider) {
 	return map[string]func(t testing.TB) (func(n *fakeNode) []rdma.Provider, rdma.Provider){
 		"shm": func(t testing.TB) (func(n *fakeNode) []rdma.Provider, rdma.Provider) {
@@ -173,8 +173,8 @@ func startReal(t testing.TB, name string, shards int) *fixture {
 	return f
 }
 
-// TestRealTransports: writers overwrite and delete, leaders change, and every get
-// is at least as new as what was acknowledged before it started.
+// Under concurrent writes and leader changes, every get reflects the writes acknowledged before it
+// started.
 func TestRealTransports(t *testing.T) {
 	for name := range realTransports(t) {
 		t.Run(name, func(t *testing.T) {
@@ -192,7 +192,7 @@ func TestRealTransports(t *testing.T) {
 							return
 						default:
 						}
-						runtime.Gosched() // shared memory never blocks: the writers would starve
+						runtime.Gosched() // shm reads never block and would starve the writers
 						k := i % keys
 						before := acked[k].Load()
 						v, err := f.c.Get(ctx, fmt.Appendf(nil, "key %d", k))

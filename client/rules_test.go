@@ -13,18 +13,18 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// situation is a state of the cluster that a reader with a warm cache meets.
-type situation struct {
+// scenario is a change to the cluster that a client with a warm cache must handle.
+type scenario struct {
 	name  string
 	nodes int
-	// prepare runs before the client learns anything.
+	// prepare runs before the first read.
 	prepare func(f *fixture)
-	// happen changes the cluster after the client has read the key once.
-	happen func(f *fixture)
-	value  string // wanted in the end; "" : none
-	err    error  // wanted instead
-	retry  reason // counted at least once; reasonNone: no retry at all
-	grpc   reason // counted as fallback; reasonNone: read one-sidedly
+	// change runs after the client has read the key once.
+	change func(f *fixture)
+	value  string // expected value
+	err    error  // expected error
+	retry  reason // expected retry reason, or reasonNone for no retries
+	grpc   reason // expected fallback reason, or reasonNone for a one-sided read
 }
 
 const theKey = "the key"
@@ -44,59 +44,59 @@ func (f *fixture) locked(do func()) {
 	do()
 }
 
-// cutOff partitions a node: it goes on being read and learns nothing more.
-func (f *fixture) cutOff(id uint64) { f.locked(func() { f.nodes[id-1].cut = true }) }
+// partition stops replication to a node. Clients can still read from it.
+func (f *fixture) partition(id uint64) { f.locked(func() { f.nodes[id-1].partitioned = true }) }
 
-func situations() []situation {
-	return []situation{
-		{name: "nothing happened", value: "old"},
+func scenarios() []scenario {
+	return []scenario{
+		{name: "no change", value: "old"},
 		{
 			name:   "overwritten",
-			happen: func(f *fixture) { f.put(theKey, "new") },
+			change: func(f *fixture) { f.put(theKey, "new") },
 			value:  "new", retry: reasonMoved,
 		},
 		{
 			name:   "deleted",
-			happen: func(f *fixture) { f.del(theKey) },
+			change: func(f *fixture) { f.del(theKey) },
 			err:    ErrNotFound, retry: reasonMoved,
 		},
 		{
-			name: "the leader stepped down and another took over",
-			happen: func(f *fixture) {
+			name: "leader changed",
+			change: func(f *fixture) {
 				f.locked(func() { f.elect(1, 2, 6) })
 				f.put(theKey, "new")
 			},
 			value: "new", retry: reasonTerm,
 		},
 		{
-			name: "deposed leader does not know it",
-			happen: func(f *fixture) {
-				f.cutOff(1)
+			name: "partitioned former leader",
+			change: func(f *fixture) {
+				f.partition(1)
 				f.locked(func() { f.elect(1, 2, 6) })
 				f.put(theKey, "new")
 			},
 			value: "new", retry: reasonTerm,
 		},
 		{
-			name: "the leader was deposed and leads again",
-			happen: func(f *fixture) {
+			name: "leader reelected in a later term",
+			change: func(f *fixture) {
 				f.locked(func() {
 					f.elect(1, 2, 6)
 					f.elect(1, 1, 7)
 				})
 			},
-			value: "old", retry: reasonTerm, // the object may have been READ before it caught up
+			value: "old", retry: reasonTerm, // the object may predate the new term
 		},
 		{
-			name: "one voter knows a higher term, the other does not",
-			happen: func(f *fixture) {
+			name: "one voter has a higher term",
+			change: func(f *fixture) {
 				f.change(2, 1, func(r *layout.Record) { r.Term = 9 })
 			},
 			value: "old",
 		},
 		{
-			name: "the leader itself knows a higher term",
-			happen: func(f *fixture) {
+			name: "leader has a higher term",
+			change: func(f *fixture) {
 				f.change(1, 1, func(r *layout.Record) { r.Term = 6 })
 				f.locked(func() { f.elect(1, 3, 7) })
 				f.put(theKey, "new")
@@ -104,18 +104,18 @@ func situations() []situation {
 			value: "new", retry: reasonTerm,
 		},
 		{
-			name: "a retired voter confirms nothing",
-			happen: func(f *fixture) {
+			name: "retired voter cannot confirm",
+			change: func(f *fixture) {
 				f.change(2, 1, func(r *layout.Record) { r.Term = layout.RetiredTerm })
-				f.cutOff(1)
+				f.partition(1)
 				f.locked(func() { f.elect(1, 3, 8) })
 				f.put(theKey, "new")
 			},
 			value: "new", retry: reasonTerm,
 		},
 		{
-			name: "another boot in the leader's record",
-			happen: func(f *fixture) {
+			name: "wrong boot ID in leader record",
+			change: func(f *fixture) {
 				f.change(1, 1, func(r *layout.Record) { r.BootID = 77 })
 				f.locked(func() { f.elect(1, 2, 6) })
 				f.put(theKey, "new")
@@ -123,23 +123,23 @@ func situations() []situation {
 			value: "new", retry: reasonIdentity,
 		},
 		{
-			name: "another replica in a voter's record",
-			happen: func(f *fixture) {
+			name: "wrong replica ID in voter record",
+			change: func(f *fixture) {
 				f.change(2, 1, func(r *layout.Record) { r.Replica = 3 })
 			},
 			value: "old", // the third voter confirms
 		},
 		{
-			name: "another shard in both voters' records",
-			happen: func(f *fixture) {
+			name: "wrong shard in both voter records",
+			change: func(f *fixture) {
 				f.change(2, 1, func(r *layout.Record) { r.Shard = 3 })
 				f.change(3, 1, func(r *layout.Record) { r.Shard = 3 })
 			},
 			value: "old", retry: reasonVoters, grpc: reasonVoters,
 		},
 		{
-			name: "layout changed and the old place still shows the old value",
-			happen: func(f *fixture) {
+			name: "layout changed with old value still in place",
+			change: func(f *fixture) {
 				f.locked(func() {
 					n := f.nodes[0]
 					rec := n.readRecord(1)
@@ -153,7 +153,7 @@ func situations() []situation {
 		},
 		{
 			name: "the configuration changed",
-			happen: func(f *fixture) {
+			change: func(f *fixture) {
 				for id := uint64(1); id <= 3; id++ {
 					f.change(id, 1, func(r *layout.Record) { r.ConfigID = 12 })
 				}
@@ -162,21 +162,21 @@ func situations() []situation {
 		},
 		{
 			name: "torn object",
-			happen: func(f *fixture) {
+			change: func(f *fixture) {
 				f.locked(func() { f.objectAt(1, theKey)[layout.HeaderSize+2] ^= 1 })
 			},
 			value: "old", retry: reasonTorn, grpc: reasonTorn,
 		},
 		{
 			name: "pending object",
-			happen: func(f *fixture) {
+			change: func(f *fixture) {
 				f.locked(func() { f.objectAt(1, theKey)[0] = byte(layout.StatePending) })
 			},
 			value: "old", retry: reasonPending, grpc: reasonPending,
 		},
 		{
-			name: "forged: a valid object's bytes at another place",
-			happen: func(f *fixture) {
+			name: "valid object copied to another address",
+			change: func(f *fixture) {
 				f.locked(func() {
 					n := f.nodes[0]
 					h := layout.HashKey(f.seed, []byte(theKey))
@@ -194,10 +194,10 @@ func situations() []situation {
 			value: "old", retry: reasonTorn, grpc: reasonTorn,
 		},
 		{
-			name: "another version at the remembered place",
-			happen: func(f *fixture) {
+			name: "different version at cached location",
+			change: func(f *fixture) {
 				f.locked(func() {
-					// What lies there is sound and live, but the index leads elsewhere.
+					// The old location holds a valid, live object that the index does not point to.
 					n := f.nodes[0]
 					place := n.placeOf(1, theKey)
 					v, _ := f.putLocked(theKey, []byte("new"), 0)
@@ -211,7 +211,7 @@ func situations() []situation {
 		},
 		{
 			name: "evicted",
-			happen: func(f *fixture) {
+			change: func(f *fixture) {
 				f.locked(func() {
 					n := f.nodes[0]
 					h := layout.HashKey(f.seed, []byte(theKey))
@@ -227,8 +227,8 @@ func situations() []situation {
 			value: "old", retry: reasonMoved, grpc: reasonIncomplete,
 		},
 		{
-			name: "absent, but the bucket is unsound",
-			happen: func(f *fixture) {
+			name: "absent key in a torn bucket",
+			change: func(f *fixture) {
 				f.del(theKey)
 				f.locked(func() {
 					n := f.nodes[0]
@@ -241,27 +241,27 @@ func situations() []situation {
 		},
 		{
 			name: "expired",
-			happen: func(f *fixture) {
+			change: func(f *fixture) {
 				f.locked(func() { f.putLocked(theKey, []byte("gone"), time.Now().Add(-time.Minute).UnixMilli()) })
 			},
 			err: ErrNotFound, retry: reasonMoved,
 		},
 		{
-			name: "the voters' connections die",
-			happen: func(f *fixture) {
+			name: "voters disconnected",
+			change: func(f *fixture) {
 				f.nodes[1].kill()
 				f.nodes[2].kill()
-				eventually(f.t, "their sessions ended", func() bool { return len(f.c.liveSessions()) == 1 })
+				eventually(f.t, "the voters' sessions to end", func() bool { return len(f.c.liveSessions()) == 1 })
 			},
 			value: "old", retry: reasonVoters, grpc: reasonVoters,
 		},
 		{
-			name:  "joint: the outgoing half knows a higher term",
+			name:  "joint: outgoing voters have a higher term",
 			nodes: 5,
 			prepare: func(f *fixture) {
 				f.locked(func() { f.outgoing = []uint64{1, 4, 5} })
 			},
-			happen: func(f *fixture) {
+			change: func(f *fixture) {
 				f.change(4, 1, func(r *layout.Record) { r.Term = 6 })
 				f.change(5, 1, func(r *layout.Record) { r.Term = 6 })
 			},
@@ -277,20 +277,20 @@ func situations() []situation {
 		},
 		{
 			name:  "a learner does not count",
-			nodes: 4, // the fourth is a learner: no voter
-			happen: func(f *fixture) {
+			nodes: 4, // node 4 is a learner
+			change: func(f *fixture) {
 				f.change(2, 1, func(r *layout.Record) { r.Term = 6 })
 				f.change(3, 1, func(r *layout.Record) { r.Term = 6 })
 			},
 			value: "old", retry: reasonTerm, grpc: reasonTerm,
 		},
 		{
-			name:  "a leader that is no voter does not count itself",
+			name:  "non-voting leader does not count itself",
 			nodes: 4,
 			prepare: func(f *fixture) {
 				f.locked(func() { f.voters = []uint64{2, 3, 4} })
 			},
-			happen: func(f *fixture) {
+			change: func(f *fixture) {
 				f.change(2, 1, func(r *layout.Record) { r.Term = 6 })
 				f.change(3, 1, func(r *layout.Record) { r.Term = 6 })
 			},
@@ -307,15 +307,13 @@ func (n *fakeNode) placeOf(s uint32, key string) layout.Place {
 	return n.bucket(n.tables[s].t, number).Slots[i].Place()
 }
 
-// TestRules puts a reader that knows everything of the state before into each
-// situation, on a connection that completes inline, on one that does not, and on
-// one that looks keys up itself.
-func TestRules(t *testing.T) {
+// Each scenario runs on synchronous, asynchronous and query-capable connections.
+func TestReadValidation(t *testing.T) {
 	for _, net := range []struct {
 		name string
 		opt  netOptions
 	}{{"sync", netOptions{sync: true}}, {"async", netOptions{}}, {"query", netOptions{query: true}}} {
-		for _, c := range situations() {
+		for _, c := range scenarios() {
 			t.Run(net.name+"/"+c.name, func(t *testing.T) {
 				f := start(t, fakeOptions{nodes: c.nodes}, net.opt, nil)
 				if c.prepare != nil {
@@ -326,8 +324,8 @@ func TestRules(t *testing.T) {
 				}
 				f.put(theKey, "old")
 				f.want(t, theKey, "old")
-				if c.happen != nil {
-					c.happen(f)
+				if c.change != nil {
+					c.change(f)
 				}
 				stats := f.during(func() {
 					got, err := f.get(t, theKey)
@@ -353,17 +351,17 @@ func TestRules(t *testing.T) {
 	}
 }
 
-// TestNoLeader: nobody leads, so nothing may be answered, not even with what lies in
-// the memory of the one who led.
+// Without a leader, linearizable reads must fail even though the former leader's memory is
+// readable.
 func TestNoLeader(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{sync: true}, func(c *Config) { c.CallTimeout = 300 * time.Millisecond })
 	f.put(theKey, "old")
 	f.want(t, theKey, "old")
-	for name, happen := range map[string]func(){
+	for name, change := range map[string]func(){
 		"stepped down within its term": func() { f.change(1, 1, func(r *layout.Record) { r.ServedTerm = 0 }) },
-		"everybody is in a later term": func() { f.locked(func() { f.elect(1, 0, 6) }) },
+		"all nodes in a later term":    func() { f.locked(func() { f.elect(1, 0, 6) }) },
 	} {
-		happen()
+		change()
 		_, err := f.c.Get(context.Background(), []byte(theKey))
 		require.True(t, isTimeout(err), "%s: %v", name, err)
 		require.True(t, isTimeout(f.c.GetMany(context.Background(), [][]byte{[]byte(theKey)})[0].Err), name)
@@ -372,9 +370,9 @@ func TestNoLeader(t *testing.T) {
 	}
 }
 
-// TestRecordBehindObject: the leader's record is READ behind the object, in the same
-// chain, and behind every bucket of an absence.
-func TestRecordBehindObject(t *testing.T) {
+// The leader's record is read after the object in the same batch, and after every bucket used to
+// prove absence.
+func TestRecordReadAfterObject(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{}, nil)
 	f.put(theKey, "1")
 	f.net.mu.Lock()
@@ -382,10 +380,10 @@ func TestRecordBehindObject(t *testing.T) {
 	f.net.mu.Unlock()
 	f.want(t, theKey, "1")
 	f.want(t, theKey, "1")
-	f.wantAbsent(t, "nobody")
+	f.wantAbsent(t, "missing")
 	f.net.mu.Lock()
 	defer f.net.mu.Unlock()
-	var region []int // chunk READs at the leader not yet vouched for
+	var region []int // data READs on the leader not yet followed by a record
 	objects := 0
 	for i, r := range f.net.trace {
 		if r.node != 1 {
@@ -398,17 +396,17 @@ func TestRecordBehindObject(t *testing.T) {
 		for _, j := range region {
 			if o := f.net.trace[j]; o.length != layout.BucketSize {
 				objects++
-				require.Equal(t, r.batch, o.batch, "object and record in one chain")
+				require.Equal(t, r.batch, o.batch, "the object and record must be in one batch")
 			}
 		}
 		region = nil
 	}
 	require.Equal(t, 2, objects)
-	require.Empty(t, region, "READs without a record behind them")
+	require.Empty(t, region, "data READs not followed by a record READ")
 }
 
-// TestChain: a key in an overflow bucket, and an absence that needs the whole chain.
-func TestChain(t *testing.T) {
+// Lookups follow overflow buckets, and proving absence requires the whole chain.
+func TestBucketChain(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 	home := func(k string) uint32 { return layout.HashKey(f.seed, []byte(k)).HomeBucket(fakeBuckets) }
 	var keys []string
@@ -434,14 +432,13 @@ func TestChain(t *testing.T) {
 		n.writeBucket(tb, tb.Buckets+1, b)
 	})
 	s = f.during(func() { f.wantAbsent(t, keys[17]) })
-	require.EqualValues(t, 1, s.Fallbacks["incomplete_bucket"], "one incomplete bucket of the chain is enough")
+	require.EqualValues(t, 1, s.Fallbacks["incomplete_bucket"], "any incomplete bucket must force a fallback")
 }
 
-// TestFingerprintCollision: another key with the same finger print does not hide
-// the key, and does not count as proof that it is absent.
+// A fingerprint collision neither hides a key nor proves it absent.
 func TestFingerprintCollision(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-	other := f.twin(theKey)
+	other := f.collidingKey(theKey)
 	f.put(other, "x")
 	f.put(theKey, "1")
 	f.locked(func() {
@@ -461,9 +458,8 @@ func TestFingerprintCollision(t *testing.T) {
 	require.EqualValues(t, 1, s.Fallbacks["incomplete_bucket"])
 }
 
-// TestBlockGivenToAnotherKey: between the bucket and the object the value was
-// replaced, and its block given to another key. The key is not absent.
-func TestBlockGivenToAnotherKey(t *testing.T) {
+// A key must not appear absent if its block is reused between the bucket READ and the object READ.
+func TestBlockReusedDuringLookup(t *testing.T) {
 	for _, consistency := range []Consistency{Linearizable, Session} {
 		for _, sameFingerprint := range []bool{false, true} {
 			var f *fixture
@@ -478,11 +474,11 @@ func TestBlockGivenToAnotherKey(t *testing.T) {
 				f.locked(func() {
 					other := "another key"
 					if sameFingerprint {
-						other = f.twin(theKey)
+						other = f.collidingKey(theKey)
 					}
 					for _, m := range f.nodes {
 						place := m.placeOf(1, theKey)
-						m.chunkReuse(place, other)
+						m.reuseBlock(place, other)
 					}
 				})
 			}
@@ -498,17 +494,16 @@ func TestBlockGivenToAnotherKey(t *testing.T) {
 	}
 }
 
-// chunkReuse replaces theKey's value by "2" and writes another key's object over the
-// old one.
-func (n *fakeNode) chunkReuse(place layout.Place, other string) {
-	n.show(1, theKey, fakeValue{value: []byte("2"), version: 90})
-	n.c.truth[theKey] = fakeValue{value: []byte("2"), version: 90}
+// reuseBlock sets theKey to "2" and overwrites its old object with another key's.
+func (n *fakeNode) reuseBlock(place layout.Place, other string) {
+	n.publish(1, theKey, fakeValue{value: []byte("2"), version: 90})
+	n.c.data[theKey] = fakeValue{value: []byte("2"), version: 90}
 	layout.EncodeObject(n.region[place.Offset:], n.c.seed, place, layout.Object{Version: 91, Key: []byte(other), Value: []byte("x")})
 	n.setState(place, layout.StateLive)
 }
 
-// twin finds another key with the same finger print.
-func (f *fixture) twin(key string) string {
+// collidingKey returns a different key with the same fingerprint.
+func (f *fixture) collidingKey(key string) string {
 	want := layout.HashKey(f.seed, []byte(key)).Fingerprint()
 	for i := 0; ; i++ {
 		if k := strconv.Itoa(i); layout.HashKey(f.seed, []byte(k)).Fingerprint() == want {
@@ -517,9 +512,8 @@ func (f *fixture) twin(key string) string {
 	}
 }
 
-// TestGarbage: whatever the memory holds, the client answers or fails, and never
-// believes it.
-func TestGarbage(t *testing.T) {
+// The client rejects arbitrary memory contents and falls back to gRPC.
+func TestCorruptMemory(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 	f.put(theKey, "1")
 	f.locked(func() {

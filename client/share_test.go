@@ -14,8 +14,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// TestSharedConfirmations: 16 callers over three leaders need at most 1.3 READs a
-// get.
+// Batching lets 16 concurrent callers average at most 1.3 READs per get.
 func TestSharedConfirmations(t *testing.T) {
 	for _, shards := range []int{1, 8, 128} {
 		t.Run(fmt.Sprint(shards, " shards"), func(t *testing.T) {
@@ -28,8 +27,6 @@ func TestSharedConfirmations(t *testing.T) {
 				keys = append(keys, []byte(k))
 			}
 			const callers, each = 16, 200
-			// How well callers meet depends on the scheduler: on a host that is busy with
-			// other things the best of a few rounds counts.
 			best := 9.0
 			for range 10 {
 				s := f.during(func() {
@@ -50,7 +47,7 @@ func TestSharedConfirmations(t *testing.T) {
 				})
 				require.EqualValues(t, callers*each, s.gets(Linearizable, "fake"))
 				perGet := float64(s.TotalReads()) / (callers * each)
-				t.Logf("%.3f READs a get, %.3f confirmations a get", perGet, float64(s.Confirmations)/(callers*each))
+				t.Logf("%.3f READs per get, %.3f confirmations per get", perGet, float64(s.Confirmations)/(callers*each))
 				require.GreaterOrEqual(t, s.ObjectReads, uint64(callers*each))
 				if best = min(best, perGet); best <= 1.3 {
 					break
@@ -64,8 +61,8 @@ func TestSharedConfirmations(t *testing.T) {
 // holder lets a test decide when batches of one node are executed and completed.
 type holder struct {
 	mu      sync.Mutex
-	hold    uint64 // node whose batches are held; 0: none
-	execute bool   // held batches are executed before they are held
+	hold    uint64 // node whose batches are held, or zero
+	execute bool   // execute batches immediately and delay only their completion
 	held    []func()
 }
 
@@ -106,9 +103,8 @@ func (h *holder) release() {
 	}
 }
 
-// TestConfirmationIsNotReused: a flight was executed, but its answer is still on its
-// way, when another node takes over and acknowledges a write. A get that starts now
-// must not be confirmed by that flight, though it would find it most convenient.
+// A batch has executed but not completed when a new leader acknowledges a write. A get that starts
+// afterward must not use that batch's confirmation.
 func TestConfirmationIsNotReused(t *testing.T) {
 	h := &holder{}
 	f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) { c.HedgeMin = 10 * time.Second })
@@ -121,8 +117,8 @@ func TestConfirmationIsNotReused(t *testing.T) {
 		v, _ := f.get(t, theKey)
 		first <- v
 	}()
-	eventually(t, "the first get's flight", func() bool { return h.count() == 1 })
-	f.cutOff(1)
+	eventually(t, "the first get's batch", func() bool { return h.count() == 1 })
+	f.partition(1)
 	f.locked(func() { f.elect(1, 2, 6) })
 	f.put(theKey, "new") // acknowledged
 
@@ -132,26 +128,24 @@ func TestConfirmationIsNotReused(t *testing.T) {
 		second <- v
 	}()
 	queue := &f.c.sessionOf(1).queue
-	eventually(t, "the second get waiting for the next flight", func() bool {
+	eventually(t, "the second get to be queued", func() bool {
 		f.c.scheduler.mu.Lock()
 		defer f.c.scheduler.mu.Unlock()
 		return len(queue.waiting) == 1
 	})
 	h.release()
 	require.Equal(t, "new", <-second)
-	require.Contains(t, []string{"old", "new"}, <-first, "concurrent with the write: either is right")
+	require.Contains(t, []string{"old", "new"}, <-first, "a get concurrent with the write may return either value")
 }
 
-// TestHedge: a voter that hangs, or dies, costs one get little and the next ones
-// nothing.
+// A hung or dead voter delays one get briefly and later gets not at all.
 func TestHedge(t *testing.T) {
 	h := &holder{}
-	// Long enough for a busy machine not to make the other voter late as well.
 	f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) { c.HedgeMin = 50 * time.Millisecond })
 	f.put(theKey, "1")
 	f.want(t, theKey, "1")
 	h.set(2, false)
-	// It is the nearest, so it is asked first.
+	// Make node 2 the nearest voter so that it is tried first.
 	f.c.sessionOf(2).slow.Store(false)
 	f.c.sessionOf(2).latency.Store(int64(100 * time.Microsecond))
 	f.c.sessionOf(3).latency.Store(int64(500 * time.Microsecond))
@@ -167,10 +161,10 @@ func TestHedge(t *testing.T) {
 			f.want(t, theKey, "1")
 		}
 	})
-	require.Less(t, s.Hedges, uint64(5), "a slow voter is avoided, and the other is seldom late")
+	require.Less(t, s.Hedges, uint64(5), "the slow voter must be avoided")
 	require.EqualValues(t, 20, s.Confirmed)
 	h.release()
-	eventually(t, "the voter counts again once it answered", func() bool { return !f.c.sessionOf(2).slow.Load() })
+	eventually(t, "the voter's slow flag to clear", func() bool { return !f.c.sessionOf(2).slow.Load() })
 	f.nodes[1].kill()
 	s = f.during(func() {
 		for range 20 {
@@ -180,15 +174,14 @@ func TestHedge(t *testing.T) {
 	require.Empty(t, s.Fallbacks)
 }
 
-// TestHangingLeader: the leader's memory answers nothing any more (its connection
-// still stands) until another leads.
+// A get whose READs to the leader hang completes once another node is elected.
 func TestHangingLeader(t *testing.T) {
 	h := &holder{}
 	f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) { c.ConnectTimeout = 300 * time.Millisecond })
 	f.put(theKey, "old")
 	f.want(t, theKey, "old")
 	h.set(1, false)
-	f.locked(func() { f.nodes[0].silent = true })
+	f.locked(func() { f.nodes[0].hung = true })
 	got := make(chan string, 1)
 	go func() {
 		v, err := f.get(t, theKey)
@@ -197,16 +190,15 @@ func TestHangingLeader(t *testing.T) {
 		}
 		got <- v
 	}()
-	eventually(t, "the get is stuck", func() bool { return h.count() > 0 })
-	f.cutOff(1)
+	eventually(t, "the get to block", func() bool { return h.count() > 0 })
+	f.partition(1)
 	f.locked(func() { f.elect(1, 3, 6) })
 	f.put(theKey, "new")
 	require.Equal(t, "new", <-got)
 	h.release()
 }
 
-// TestLeaderDies: a get that finds the leader dead goes on until there is another,
-// without showing an error.
+// A get that finds the leader dead waits for the election and succeeds.
 func TestLeaderDies(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{}, nil)
 	f.put(theKey, "old")
@@ -217,20 +209,19 @@ func TestLeaderDies(t *testing.T) {
 		_, err := f.get(t, theKey)
 		got <- err
 	}()
-	eventually(t, "the get has met the dead leader", func() bool { return len(f.c.Stats().Retries) > 0 })
+	eventually(t, "the get to retry", func() bool { return len(f.c.Stats().Retries) > 0 })
 	f.locked(func() { f.elect(1, 3, 6) })
 	require.NoError(t, <-got)
 	f.want(t, theKey, "old")
 }
 
-// TestAbandoned: a get whose context ends leaves at once, and its buffers stay the
-// provider's until completion: later gets are not disturbed by what arrives then.
-func TestAbandoned(t *testing.T) {
+// A canceled get returns immediately, and its late READs do not corrupt later gets.
+func TestCanceledGet(t *testing.T) {
 	h := &holder{}
 	f := start(t, fakeOptions{}, netOptions{run: h.run}, nil)
 	f.put(theKey, "1")
 	f.want(t, theKey, "1")
-	for _, key := range []string{theKey, "a key that must be looked up"} {
+	for _, key := range []string{theKey, "uncached key"} {
 		h.set(1, false)
 		ctx, cancel := context.WithCancel(context.Background())
 		done := make(chan error, 1)
@@ -238,7 +229,7 @@ func TestAbandoned(t *testing.T) {
 			_, err := f.c.Get(ctx, []byte(key))
 			done <- err
 		}()
-		eventually(t, "the get is under way", func() bool { return h.count() > 0 })
+		eventually(t, "the READ to be posted", func() bool { return h.count() > 0 })
 		cancel()
 		err := <-done
 		require.ErrorIs(t, err, context.Canceled)
@@ -255,8 +246,8 @@ func TestAbandoned(t *testing.T) {
 	}
 }
 
-// TestDeadlineWithoutContext: a call without a deadline ends by CallTimeout.
-func TestDeadlineWithoutContext(t *testing.T) {
+// CallTimeout bounds a call whose context has no deadline.
+func TestCallTimeout(t *testing.T) {
 	h := &holder{}
 	f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) {
 		c.CallTimeout, c.ConnectTimeout = 400*time.Millisecond, 200*time.Millisecond
@@ -264,7 +255,7 @@ func TestDeadlineWithoutContext(t *testing.T) {
 	f.put(theKey, "1")
 	f.want(t, theKey, "1")
 	for id := range f.nodes {
-		f.locked(func() { f.nodes[id].silent = true })
+		f.locked(func() { f.nodes[id].hung = true })
 	}
 	h.set(1, false)
 	began := time.Now()
@@ -274,8 +265,7 @@ func TestDeadlineWithoutContext(t *testing.T) {
 	h.release()
 }
 
-// TestSpans: slots near each other are covered by one READ, and every record is
-// found again.
+// Nearby slots are merged into one READ, and each record can be located in the result.
 func TestSpans(t *testing.T) {
 	for _, c := range []struct {
 		slots []uint32

@@ -12,17 +12,16 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// TestLostAnswers: a connection stands, and what is asked over it is not answered and never
-// will be. Gets go on by other ways, and the connection is made anew.
-func TestLostAnswers(t *testing.T) {
+// When a connection silently drops READs, gets use other paths and the connection is replaced.
+func TestStalledConnection(t *testing.T) {
 	for name, c := range map[string]struct {
 		query bool
 		cache int
 		read  func(f *fixture) error
 	}{
-		"flight":  {read: (*fixture).getTheKey},
-		"bucket":  {cache: -1, read: (*fixture).getTheKey},
-		"look-up": {query: true, cache: -1, read: (*fixture).getTheKey},
+		"batch":  {read: (*fixture).getTheKey},
+		"bucket": {cache: -1, read: (*fixture).getTheKey},
+		"lookup": {query: true, cache: -1, read: (*fixture).getTheKey},
 		"many": {read: func(f *fixture) error {
 			return f.c.GetMany(context.Background(), [][]byte{[]byte(theKey)})[0].Err
 		}},
@@ -47,15 +46,15 @@ func TestLostAnswers(t *testing.T) {
 			drop.set(1)
 			old := f.c.sessionOf(1)
 			require.NoError(t, c.read(f))
-			eventually(t, "the connection counts as stalled", func() bool { return old.stalled.Load() > 0 })
+			eventually(t, "the connection to be marked stalled", func() bool { return old.stalled.Load() > 0 })
 			began := time.Now()
 			for range 5 {
 				require.NoError(t, c.read(f))
 			}
-			require.Less(t, time.Since(began), 4*attemptTimeout, "nobody waits for what is known to be late")
-			eventually(t, "another connection", func() bool { s := f.c.sessionOf(1); return s != nil && s != old })
+			require.Less(t, time.Since(began), 4*attemptTimeout, "gets must avoid a stalled connection")
+			eventually(t, "a new connection", func() bool { s := f.c.sessionOf(1); return s != nil && s != old })
 			drop.set()
-			eventually(t, "closing has completed what was out", func() bool { return old.stalled.Load() == 0 })
+			eventually(t, "the stalled batches to complete", func() bool { return old.stalled.Load() == 0 })
 			eventually(t, "one-sided reads", func() bool {
 				s := f.during(func() { require.NoError(t, c.read(f)) })
 				return s.gets(Linearizable, "fake")+s.gets(Stale, "fake") == 1
@@ -69,8 +68,7 @@ func (f *fixture) getTheKey() error {
 	return err
 }
 
-// TestStalledVoters: while the leader can be read and no other voter can, gets do not wait
-// for one again and again.
+// If all other voters are stalled, gets fall back to gRPC without waiting for them.
 func TestStalledVoters(t *testing.T) {
 	drop := &dropper{}
 	f := start(t, fakeOptions{}, netOptions{run: drop.run}, nil)
@@ -78,7 +76,7 @@ func TestStalledVoters(t *testing.T) {
 	f.want(t, theKey, "1")
 	drop.set(2, 3)
 	f.want(t, theKey, "1")
-	eventually(t, "both count as stalled", func() bool {
+	eventually(t, "both voters to be marked stalled", func() bool {
 		return f.c.sessionOf(2).stalled.Load() > 0 && f.c.sessionOf(3).stalled.Load() > 0
 	})
 	began := time.Now()
@@ -87,7 +85,7 @@ func TestStalledVoters(t *testing.T) {
 	require.NotZero(t, f.c.Stats().Fallbacks["voters"])
 }
 
-// dropper leaves batches of some nodes unanswered.
+// dropper discards the batches sent to selected nodes.
 type dropper struct {
 	mu    sync.Mutex
 	nodes []uint64

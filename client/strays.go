@@ -23,7 +23,7 @@ const strayWait = 100 * time.Millisecond
 
 // identities are what the endpoints say that they are of.
 type identities struct {
-	asked chan struct{} // closed when all have answered, or failed
+	calls chan struct{} // closed when all have answered, or failed
 	mu    struct {
 		sync.Mutex
 		of    map[string]string // cluster ids by endpoint
@@ -37,7 +37,7 @@ func (c *Client) askIdentities() *identities {
 	if c.cfg.ClusterID != "" || len(c.cfg.Endpoints) < 2 {
 		return nil // nodes refuse who names another cluster
 	}
-	ids := &identities{asked: make(chan struct{})}
+	ids := &identities{calls: make(chan struct{})}
 	ids.mu.of = map[string]string{}
 	began := time.Now()
 	a := c.admin()
@@ -63,8 +63,8 @@ func (c *Client) askIdentities() *identities {
 			wg.Done()
 		}
 	}
-	if !c.tasks.spawn(func() { wg.Wait(); close(ids.asked) }) {
-		close(ids.asked)
+	if !c.tasks.spawn(func() { wg.Wait(); close(ids.calls) }) {
+		close(ids.calls)
 	}
 	return ids
 }
@@ -81,7 +81,7 @@ func (ids *identities) decide(ctx context.Context, cfg *Config) error {
 	t := time.NewTimer(wait)
 	defer t.Stop()
 	select {
-	case <-ids.asked:
+	case <-ids.calls:
 	case <-t.C:
 	case <-ctx.Done():
 	}

@@ -98,7 +98,7 @@ func TestDialDoesNotWaitForStrays(t *testing.T) {
 func TestAdminOfTwoClusters(t *testing.T) {
 	mine := newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})
 	stray := newFakeCluster(t, fakeOptions{nodes: 3, shards: 1, id: "stray"})
-	asked := func(c *fakeCluster) int {
+	calls := func(c *fakeCluster) int {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		return c.admin
@@ -110,7 +110,7 @@ func TestAdminOfTwoClusters(t *testing.T) {
 	_, err = both.CreateNamespace(ctx, NamespaceSpec{Name: "train"})
 	require.ErrorIs(t, err, ErrWrongCluster)
 	require.ErrorContains(t, err, "cluster fake at "+mine.nodes[0].addr+"; cluster stray at "+stray.nodes[0].addr)
-	require.Zero(t, asked(mine)+asked(stray))
+	require.Zero(t, calls(mine)+calls(stray))
 
 	// One that answers too late to be refused is asked for nothing either.
 	stray.held = make(chan struct{})
@@ -122,7 +122,7 @@ func TestAdminOfTwoClusters(t *testing.T) {
 	close(stray.held)
 	_, err = late.CreateNamespace(ctx, NamespaceSpec{Name: "again"})
 	require.ErrorIs(t, err, ErrWrongCluster)
-	require.Zero(t, asked(stray))
+	require.Zero(t, calls(stray))
 }
 
 // A status, a survey and the shards are of one cluster: with endpoints of two, or of another

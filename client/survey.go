@@ -132,7 +132,7 @@ func (a *Admin) collectReports(ctx context.Context) map[string]NodeReport {
 	pending := 0
 	queryNew := func() {
 		for _, addr := range a.addresses() {
-			if _, asked := byAddr[addr]; asked {
+			if _, calls := byAddr[addr]; calls {
 				continue
 			}
 			byAddr[addr] = NodeReport{}

@@ -16,7 +16,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// surveyNode answers what a survey asks, or hangs.
+// fakeNode serves the admin RPCs and can be configured to hang.
 type surveyNode struct {
 	kvdv1.UnimplementedClusterServer
 	kvdv1.UnimplementedOperatorServer
@@ -25,16 +25,16 @@ type surveyNode struct {
 	denied      bool
 	hangStatus  bool
 	hangShards  bool
-	membersFail bool
-	shardsAsked atomic.Int64
-	hanging     *gauge // calls that do, of all nodes
+	hangMembers bool
+	shardsCalls atomic.Int64
+	hanging     *gauge // counts hung Status calls; shared between nodes
 }
 
-// gauge remembers its highest reading.
+// gauge tracks a count and its maximum.
 type gauge struct {
 	mu struct {
 		sync.Mutex
-		now, most int
+		now, peak int
 	}
 }
 
@@ -42,7 +42,7 @@ func (g *gauge) add(n int) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.mu.now += n
-	g.mu.most = max(g.mu.most, g.mu.now)
+	g.mu.peak = max(g.mu.peak, g.mu.now)
 }
 
 func (n *surveyNode) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.StatusResponse, error) {
@@ -56,15 +56,15 @@ func (n *surveyNode) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1
 }
 
 func (n *surveyNode) Shards(ctx context.Context, _ *kvdv1.ShardsRequest) (*kvdv1.ShardsResponse, error) {
-	asked := n.shardsAsked.Add(1)
+	calls := n.shardsCalls.Add(1)
 	switch {
 	case n.hangShards:
 		<-ctx.Done()
 		return nil, ctx.Err()
 	case n.denied:
-		return nil, status.Error(codes.PermissionDenied, "no operator")
+		return nil, status.Error(codes.PermissionDenied, "admin rights required")
 	}
-	return &kvdv1.ShardsResponse{NodeId: n.status.GetNodeId(), Replicas: []*kvdv1.ShardReplica{{Shard: 0, Leading: n.status.GetNodeId() == 2, Term: uint64(asked)}}}, nil
+	return &kvdv1.ShardsResponse{NodeId: n.status.GetNodeId(), Replicas: []*kvdv1.ShardReplica{{Shard: 0, Leading: n.status.GetNodeId() == 2, Term: uint64(calls)}}}, nil
 }
 
 func (n *surveyNode) Liveness(context.Context, *kvdv1.LivenessRequest) (*kvdv1.LivenessResponse, error) {
@@ -72,7 +72,7 @@ func (n *surveyNode) Liveness(context.Context, *kvdv1.LivenessRequest) (*kvdv1.L
 }
 
 func (n *surveyNode) Members(ctx context.Context, _ *kvdv1.MembersRequest) (*kvdv1.MembersResponse, error) {
-	if n.membersFail {
+	if n.hangMembers {
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
@@ -81,7 +81,7 @@ func (n *surveyNode) Members(ctx context.Context, _ *kvdv1.MembersRequest) (*kvd
 
 func (n *surveyNode) Rebalance(_ context.Context, req *kvdv1.RebalanceRequest) (*kvdv1.RebalanceResponse, error) {
 	if !req.GetDryRun() {
-		return nil, status.Error(codes.Internal, "a survey changes nothing")
+		return nil, status.Error(codes.Internal, "expected a dry run")
 	}
 	return &kvdv1.RebalanceResponse{Problems: []string{"few zones"}}, nil
 }
@@ -120,9 +120,9 @@ func surveyNodes(t *testing.T, timeout time.Duration, nodes ...*surveyNode) *Adm
 	return a
 }
 
-// TestSurvey: one endpoint is enough, and the leader of group 0 is who is asked about the
-// members.
-func TestSurvey(t *testing.T) {
+// Report discovers all nodes from one endpoint and takes the member list from the meta group
+// leader.
+func TestReport(t *testing.T) {
 	nodes := []*surveyNode{{}, {}, {}}
 	a := surveyNodes(t, time.Minute, nodes...)
 	s, err := a.Report(ctxFor(t, time.Minute))
@@ -135,25 +135,24 @@ func TestSurvey(t *testing.T) {
 		require.Equal(t, uint64(i+1), n.NodeID)
 		require.Equal(t, uint64(i+1), n.Status.GetNodeId())
 		require.Len(t, n.Replicas, 1)
-		require.Equal(t, i == 0, n.Gossip != nil, "only the first gossips")
+		require.Equal(t, i == 0, n.Gossip != nil, "gossip is enabled only on node 1")
 		require.Equal(t, i != 0, n.NoGossip)
-		require.Equal(t, int64(1), nodes[i].shardsAsked.Load(), "nobody was silent, so nobody is asked again")
+		require.Equal(t, int64(1), nodes[i].shardsCalls.Load(), "replicas must not be refetched if all nodes respond")
 	}
 	require.NoError(t, s.MembersErr)
 	require.Equal(t, uint64(2), s.Members[0].GetNode().GetNodeId())
 	require.Equal(t, []string{"few zones"}, s.Placement)
 
-	heard := a.Liveness(ctxFor(t, time.Minute), map[uint64]string{1: s.Nodes[0].Address, 2: s.Nodes[1].Address})
-	require.Len(t, heard, 2)
-	require.True(t, heard[1].GetEnabled())
-	require.False(t, heard[2].GetEnabled())
+	views := a.Liveness(ctxFor(t, time.Minute), map[uint64]string{1: s.Nodes[0].Address, 2: s.Nodes[1].Address})
+	require.Len(t, views, 2)
+	require.True(t, views[1].GetEnabled())
+	require.False(t, views[2].GetEnabled())
 }
 
-// TestSurveyOfHangingNodes: nodes that hang are waited for once, all together, and the
-// rest is known in spite of them, as it was after they were silent.
-func TestSurveyOfHangingNodes(t *testing.T) {
+// Report waits for hung nodes concurrently and then refreshes the other nodes' state.
+func TestReportHungNodes(t *testing.T) {
 	nodes := []*surveyNode{{}, {hangStatus: true}, {hangStatus: true}, {hangStatus: true}, {hangShards: true}, {hangStatus: true}}
-	nodes[0].membersFail = true
+	nodes[0].hangMembers = true
 	hanging := &gauge{}
 	for _, n := range nodes {
 		n.hanging = hanging
@@ -164,7 +163,7 @@ func TestSurveyOfHangingNodes(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, s.Nodes, 6)
 	for i, n := range s.Nodes {
-		require.Equal(t, uint64(i+1), n.NodeID, "the others named it")
+		require.Equal(t, uint64(i+1), n.NodeID, "a hung node's ID comes from the member list")
 		if nodes[i].hangStatus {
 			require.ErrorIs(t, n.Err, ErrUnavailable)
 			require.Nil(t, n.Status)
@@ -173,16 +172,16 @@ func TestSurveyOfHangingNodes(t *testing.T) {
 		}
 	}
 	require.ErrorIs(t, s.Nodes[4].ReplicasErr, ErrUnavailable)
-	require.Equal(t, uint64(2), s.Nodes[0].Replicas[0].GetTerm(), "asked again after the silence")
-	require.NoError(t, s.MembersErr, "the second that is asked says it")
+	require.Equal(t, uint64(2), s.Nodes[0].Replicas[0].GetTerm(), "replicas must be refetched after the timeout")
+	require.NoError(t, s.MembersErr, "the second node must provide the member list")
 	require.Equal(t, uint64(5), s.Members[0].GetNode().GetNodeId())
 	hanging.mu.Lock()
 	defer hanging.mu.Unlock()
-	require.Equal(t, 4, hanging.mu.most, "all were waited for at the same time")
+	require.Equal(t, 4, hanging.mu.peak, "hung nodes must be queried concurrently")
 }
 
-// What makes a survey useless is an error, and not a verdict.
-func TestSurveyRefused(t *testing.T) {
+// Authorization and cluster mismatches fail the report, but unreachable nodes do not.
+func TestReportErrors(t *testing.T) {
 	a := surveyNodes(t, time.Minute, &surveyNode{denied: true}, &surveyNode{denied: true})
 	_, err := a.Report(ctxFor(t, time.Minute))
 	require.ErrorIs(t, err, ErrDenied)
@@ -199,7 +198,7 @@ func TestSurveyRefused(t *testing.T) {
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, a.Close()) })
 	s, err := a.Report(ctxFor(t, time.Minute))
-	require.NoError(t, err, "that nobody answers is what is to be judged")
+	require.NoError(t, err, "an unreachable cluster is a valid report")
 	require.ErrorIs(t, s.Nodes[0].Err, ErrUnavailable)
 	require.ErrorIs(t, s.MembersErr, ErrUnavailable)
 

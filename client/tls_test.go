@@ -46,7 +46,7 @@ func newAuthority(t testing.TB) *authority {
 	return a
 }
 
-// sign makes a certificate and its key, in files NAME.pem and NAME.key.
+// sign creates a certificate and key and writes them to name.pem and name.key.
 func (a *authority) sign(name string, hosts []string) (*x509.Certificate, *ecdsa.PrivateKey) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	require.NoError(a.t, err)
@@ -84,7 +84,7 @@ func (a *authority) write(name string, b []byte) {
 
 func (a *authority) path(name string) string { return filepath.Join(a.dir, name) }
 
-// server is the nodes' side, which wants certificates of clients.
+// server returns a server configuration that requires client certificates.
 func (a *authority) server() *tls.Config {
 	a.sign("node", []string{"127.0.0.1", "node.test"})
 	pair, err := tls.LoadX509KeyPair(a.path("node.pem"), a.path("node.key"))
@@ -96,8 +96,7 @@ func (a *authority) server() *tls.Config {
 	}
 }
 
-// TestTLS: with certificates on both sides everything is encrypted, READs over tcp too;
-// without the right ones the sentence says what is wrong.
+// Mutual TLS covers both gRPC and the tcp transport, and misconfigurations produce useful errors.
 func TestTLS(t *testing.T) {
 	a := newAuthority(t)
 	a.sign("client", nil)
@@ -114,7 +113,7 @@ func TestTLS(t *testing.T) {
 	})
 	f.ready(t)
 	f.put(theKey, "secret")
-	_, err = f.get(t, theKey) // learns the index
+	_, err = f.get(t, theKey) // loads the index table
 	require.NoError(t, err)
 	s := f.during(func() { f.want(t, theKey, "secret") })
 	require.EqualValues(t, 1, s.gets(Linearizable, "tcp"))
@@ -127,11 +126,11 @@ func TestTLS(t *testing.T) {
 		words string
 	}{
 		"no TLS": {func() *tls.Config { return nil }, "TLS"},
-		"another authority": {func() *tls.Config {
+		"wrong CA": {func() *tls.Config {
 			return mustTLS(t, TLSFiles{CA: other.path("ca.pem"), Cert: files.Cert, Key: files.Key})
 		}, "unknown authority"},
-		"another name":       {func() *tls.Config { f := files; f.ServerName = "wrong.test"; return mustTLS(t, f) }, "wrong.test"},
-		"no own certificate": {func() *tls.Config { return mustTLS(t, TLSFiles{CA: files.CA}) }, "TLS"}, // the alert, or, where the end of the connection overtook it, a hint
+		"wrong server name":     {func() *tls.Config { f := files; f.ServerName = "wrong.test"; return mustTLS(t, f) }, "wrong.test"},
+		"no client certificate": {func() *tls.Config { return mustTLS(t, TLSFiles{CA: files.CA}) }, "TLS"},
 	} {
 		_, err := Dial(context.Background(), Config{Endpoints: []string{f.nodes[0].addr}, TLS: c.tls(), DialTimeout: 2 * time.Second})
 		require.True(t, errors.Is(err, ErrUnavailable) || errors.Is(err, ErrDenied), "%s: %v", name, err)
@@ -150,7 +149,7 @@ func mustTLS(t testing.TB, f TLSFiles) *tls.Config {
 	return cfg
 }
 
-func TestLoadTLSMistakes(t *testing.T) {
+func TestLoadTLS(t *testing.T) {
 	a := newAuthority(t)
 	a.sign("client", nil)
 	a.write("empty", nil)
@@ -168,14 +167,14 @@ func TestLoadTLSMistakes(t *testing.T) {
 		return pair.Leaf.SerialNumber
 	}
 	first := serial()
-	a.write("client.key", []byte("half a key")) // in the middle of a renewal
+	a.write("client.key", []byte("half a key")) // simulates a partial renewal
 	require.Equal(t, first, serial())
 	a.sign("client", nil)
 	require.NoError(t, os.Chtimes(a.path("client.pem"), time.Time{}, time.Now().Add(time.Minute)))
 	require.NotEqual(t, first, serial())
 }
 
-// TestRequireTLS: nothing is read in the clear, unless the caller says so.
+// RequireTLS disables unencrypted transports unless AllowPlaintextReads is set.
 func TestRequireTLS(t *testing.T) {
 	a := newAuthority(t)
 	a.sign("client", nil)
@@ -196,41 +195,41 @@ func TestRequireTLS(t *testing.T) {
 		}
 		require.Equal(t, TransportGRPC, p.Transport)
 		require.Contains(t, p.Reason, "plain text")
-		require.EqualValues(t, 3, f.c.Stats().fell("fake", pathPlain))
+		require.EqualValues(t, 3, f.c.Stats().fallbacks("fake", pathPlain))
 		require.Empty(t, f.net.conns)
 	}
 	_, err := Dial(context.Background(), Config{Endpoints: []string{"127.0.0.1:1"}, RequireTLS: true})
 	require.ErrorIs(t, err, ErrInvalid)
 }
 
-// wantsToken is a node's rule about tokens, in the test.
-type wantsToken struct {
-	mu    sync.Mutex
-	token string
-	calls int
-	plain bool // no token came with some call
+// tokenChecker makes a fake node require a token.
+type tokenChecker struct {
+	mu      sync.Mutex
+	token   string
+	calls   int
+	missing bool // some call carried no token
 }
 
-func (w *wantsToken) check(ctx context.Context) error {
+func (w *tokenChecker) check(ctx context.Context) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.calls++
 	md, _ := metadata.FromIncomingContext(ctx)
 	got := md.Get("authorization")
-	w.plain = w.plain || len(got) == 0
+	w.missing = w.missing || len(got) == 0
 	if len(got) != 1 || got[0] != "Bearer "+w.token {
 		return failWith(codes.Unauthenticated, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_UNAUTHENTICATED})
 	}
 	return nil
 }
 
-func (w *wantsToken) set(token string) {
+func (w *tokenChecker) set(token string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.token, w.calls = token, 0
 }
 
-func (w *wantsToken) options() []grpc.ServerOption {
+func (w *tokenChecker) options() []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.UnaryInterceptor(func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, h grpc.UnaryHandler) (any, error) {
 			if err := w.check(ctx); err != nil {
@@ -247,11 +246,10 @@ func (w *wantsToken) options() []grpc.ServerOption {
 	}
 }
 
-// TestTokenFile: the token goes with each call; a renewed file is used from then on; one
-// that the nodes refuse is an ErrDenied at once, for every kind of call, and no more than
-// that.
+// Every call carries the token, a rejected token fails promptly with ErrDenied, and an updated
+// token file takes effect.
 func TestTokenFile(t *testing.T) {
-	w := &wantsToken{token: "kvd_1_a"}
+	w := &tokenChecker{token: "kvd_1_a"}
 	f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1, server: w.options()})}
 	f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
 	file := filepath.Join(t.TempDir(), "token")
@@ -266,16 +264,16 @@ func TestTokenFile(t *testing.T) {
 	_, err := f.c.Put(ctx, []byte(theKey), []byte("value"))
 	require.NoError(t, err)
 	f.want(t, theKey, "value")
-	require.False(t, w.plain)
+	require.False(t, w.missing)
 
-	w.set("kvd_2_b") // and what is open ends, as at a node that revoked the token
+	w.set("kvd_2_b") // revoke the token and close its sessions
 	end := func() {
 		for _, s := range f.c.liveSessions() {
 			s.fail(fmt.Errorf("over: %w", &rpcError{class: ErrUnavailable, detail: &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_SESSION_CLOSED}}))
 		}
 	}
 	end()
-	eventually(t, "the end of the sessions", func() bool { return len(f.c.liveSessions()) == 0 })
+	eventually(t, "the sessions to end", func() bool { return len(f.c.liveSessions()) == 0 })
 	began := time.Now()
 	_, err = f.c.Get(ctx, []byte(theKey))
 	require.ErrorIs(t, err, ErrDenied)
@@ -300,10 +298,10 @@ func TestTokenFile(t *testing.T) {
 	require.ErrorIs(t, err, ErrDenied)
 	require.NotContains(t, err.Error(), "kvd_1_a")
 	w.mu.Lock()
-	require.Less(t, w.calls, 60, "what is refused is not tried for ever")
+	require.Less(t, w.calls, 60, "denied calls must not be retried indefinitely")
 	w.mu.Unlock()
 
-	write("", 30*time.Minute) // in the middle of a renewal
+	write("", 30*time.Minute) // simulates a partial renewal
 	write("kvd_2_b", 0)
 	f.ready(t)
 	f.want(t, theKey, "value")
@@ -316,7 +314,7 @@ func (c *fakeCluster) endpoints() (list []string) {
 	return list
 }
 
-func TestCredentialMistakes(t *testing.T) {
+func TestInvalidCredentials(t *testing.T) {
 	dir := t.TempDir()
 	empty, odd := filepath.Join(dir, "empty"), filepath.Join(dir, "odd")
 	require.NoError(t, os.WriteFile(empty, []byte(" \n"), 0o600))
@@ -355,14 +353,14 @@ func TestCredentialMistakes(t *testing.T) {
 	require.NoError(t, cfg.checkPlaintext("10.0.0.1:1"))
 }
 
-// TestTokenStaysAtHome: a node on another host that others name gets no token either.
-func TestTokenStaysAtHome(t *testing.T) {
-	w := &wantsToken{token: "t"}
+// The plaintext check also applies to discovered members, not only to endpoints.
+func TestPlaintextTokenNotSentToMembers(t *testing.T) {
+	w := &tokenChecker{token: "t"}
 	f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 1, shards: 1, server: w.options()})}
 	f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
 	f.c = f.dial(t, f.net, func(c *Config) { c.Token = "t" })
 	f.c.addMembers([]*kvdv1.Member{{NodeId: 9, Address: "192.0.2.1:7400"}})
-	eventually(t, "the reason", func() bool {
+	eventually(t, "the connection attempt to fail", func() bool {
 		for _, p := range f.c.Stats().Peers {
 			if p.NodeID == 9 && p.Reason != "" {
 				require.Contains(t, p.Reason, "without TLS")

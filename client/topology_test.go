@@ -12,8 +12,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// tell has the node tell its sessions.
-func (n *fakeNode) tell(t *kvdv1.Topology) {
+// push sends a topology update to the node's sessions.
+func (n *fakeNode) push(t *kvdv1.Topology) {
 	n.c.mu.Lock()
 	defer n.c.mu.Unlock()
 	for _, l := range n.c.listeners[n] {
@@ -21,7 +21,7 @@ func (n *fakeNode) tell(t *kvdv1.Topology) {
 	}
 }
 
-// routeLocked is what the node says of a shard.
+// routeLocked returns the node's view of a shard.
 func (n *fakeNode) routeLocked(s uint32) *kvdv1.Route {
 	rec := n.readRecord(s)
 	r := &kvdv1.Route{
@@ -48,7 +48,7 @@ func (n *fakeNode) members() []*kvdv1.Member {
 
 func (n *fakeNode) membersLocked() (list []*kvdv1.Member) {
 	for _, m := range n.c.nodes {
-		if n.c.left[m.id] {
+		if n.c.removed[m.id] {
 			continue
 		}
 		list = append(list, &kvdv1.Member{NodeId: m.id, Address: m.addr})
@@ -56,21 +56,21 @@ func (n *fakeNode) membersLocked() (list []*kvdv1.Member) {
 	return list
 }
 
-// tellRoute has a node tell what it says of shard 1 now.
-func (f *fixture) tellRoute(node uint64) {
+// pushRoute makes a node push its current route for shard 1.
+func (f *fixture) pushRoute(node uint64) {
 	n := f.nodes[node-1]
 	var r *kvdv1.Route
 	f.locked(func() { r = n.routeLocked(1) })
-	n.tell(&kvdv1.Topology{Routes: []*kvdv1.Route{r}})
+	n.push(&kvdv1.Topology{Routes: []*kvdv1.Route{r}})
 }
 
-// heard waits until the client took in so many things that it was told.
-func (f *fixture) heard(t testing.TB, before Stats, times uint64) {
+// awaitUpdates waits until the client has applied the given number of updates since before.
+func (f *fixture) awaitUpdates(t testing.TB, before Stats, times uint64) {
 	t.Helper()
-	eventually(t, "it is told", func() bool { return f.c.Stats().Sub(before).TopologyUpdates == times })
+	eventually(t, "topology updates", func() bool { return f.c.Stats().Sub(before).TopologyUpdates == times })
 }
 
-func (f *fixture) leads() uint64 {
+func (f *fixture) routedLeader() uint64 {
 	if r := f.c.cluster().shard[1].route.Load(); r != nil {
 		return r.leader.nodeID
 	}
@@ -82,26 +82,25 @@ func (f *fixture) routeCalls() (n int) {
 	return n
 }
 
-// TestTold: the leader's place changes and who leads now says so. Not one read or write
-// fails to find out, and nobody is asked.
-func TestTold(t *testing.T) {
+// Pushed routes let the client follow a leader change without retries or Routes calls.
+func TestPushedRoutes(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{}, nil)
 	f.put(theKey, "1")
 	f.want(t, theKey, "1")
 	_, err := f.c.Put(ctxFor(t, time.Minute), []byte(theKey), []byte("2"))
 	require.NoError(t, err)
-	asked := f.routeCalls()
+	calls := f.routeCalls()
 	stats := f.during(func() {
 		before := f.c.Stats()
 		f.locked(func() { f.elect(1, 2, 6) })
-		f.tellRoute(1) // it leads no more, and knows who does
-		f.tellRoute(2)
-		f.heard(t, before, 2)
+		f.pushRoute(1) // the former leader
+		f.pushRoute(2)
+		f.awaitUpdates(t, before, 2)
 		f.want(t, theKey, "2")
 		_, err := f.c.Put(ctxFor(t, time.Minute), []byte(theKey), []byte("3"))
 		require.NoError(t, err)
 		f.want(t, theKey, "3")
-		// Other replicas: the configuration has a later id, and another node leads.
+		// Change the configuration within the same term.
 		before = f.c.Stats()
 		f.locked(func() {
 			f.voters = []uint64{2, 3}
@@ -111,43 +110,42 @@ func TestTold(t *testing.T) {
 				n.writeRecord(1, rec)
 			}
 		})
-		f.tellRoute(2)
-		f.heard(t, before, 1)
+		f.pushRoute(2)
+		f.awaitUpdates(t, before, 1)
 		f.want(t, theKey, "3")
 	})
-	require.EqualValues(t, 2, f.leads())
+	require.EqualValues(t, 2, f.routedLeader())
 	require.Equal(t, []uint64{2, 3}, f.c.cluster().shard[1].route.Load().voters)
 	require.Empty(t, stats.Retries)
 	require.Empty(t, stats.Fallbacks)
 	require.Zero(t, stats.WriteRetries)
-	require.Equal(t, asked, f.routeCalls(), "calls of Routes")
+	require.Equal(t, calls, f.routeCalls(), "unexpected Routes calls")
 }
 
-// TestNotTold: nodes that are too old to tell are asked when a read fails, and no call does.
-func TestNotTold(t *testing.T) {
+// If no update is pushed, a failed attempt triggers a route refresh and the get still succeeds.
+func TestRouteRefreshWithoutPush(t *testing.T) {
 	f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})}
 	for _, n := range f.nodes {
-		n.mum = true
+		n.noPush = true
 	}
 	f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
 	f.c = f.dial(t, f.net, nil)
 	f.ready(t)
 	f.put(theKey, "1")
 	f.want(t, theKey, "1")
-	asked := f.routeCalls()
+	calls := f.routeCalls()
 	stats := f.during(func() {
 		f.locked(func() { f.elect(1, 2, 6) })
 		f.want(t, theKey, "1")
 	})
 	require.Zero(t, stats.TopologyUpdates)
 	require.NotEmpty(t, stats.Retries)
-	require.Greater(t, f.routeCalls(), asked)
-	require.EqualValues(t, 2, f.leads())
+	require.Greater(t, f.routeCalls(), calls)
+	require.EqualValues(t, 2, f.routedLeader())
 }
 
-// TestToldOfThePast: of two nodes that tell of leaders the one with the later term is right,
-// whoever speaks last; and what a node said before it said something newer is past, too.
-func TestToldOfThePast(t *testing.T) {
+// Pushed routes with an older term or applied index are ignored.
+func TestOutdatedPushIgnored(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{}, nil)
 	f.put(theKey, "1")
 	f.want(t, theKey, "1")
@@ -157,24 +155,24 @@ func TestToldOfThePast(t *testing.T) {
 	f.locked(func() { f.elect(1, 2, 6) })
 	f.locked(func() { older = f.nodes[1].routeLocked(1) })
 	f.put(theKey, "2")
-	f.tellRoute(2)
-	f.heard(t, before, 1)
-	require.EqualValues(t, 2, f.leads())
+	f.pushRoute(2)
+	f.awaitUpdates(t, before, 1)
+	require.EqualValues(t, 2, f.routedLeader())
 	route := f.c.cluster().shard[1].route.Load()
-	f.nodes[0].tell(&kvdv1.Topology{Routes: []*kvdv1.Route{past}})
-	f.heard(t, before, 2)
+	f.nodes[0].push(&kvdv1.Topology{Routes: []*kvdv1.Route{past}})
+	f.awaitUpdates(t, before, 2)
 	require.Same(t, route, f.c.cluster().shard[1].route.Load())
 	applied := f.c.sessionOf(2).replicas[1].info.Load().record.Applied
 	require.Greater(t, applied, layoutApplied(t, older))
-	f.nodes[1].tell(&kvdv1.Topology{Routes: []*kvdv1.Route{older}})
-	f.heard(t, before, 3)
+	f.nodes[1].push(&kvdv1.Topology{Routes: []*kvdv1.Route{older}})
+	f.awaitUpdates(t, before, 3)
 	require.Equal(t, applied, f.c.sessionOf(2).replicas[1].info.Load().record.Applied)
-	// Of another boot, and of a shard that there is not.
+	// Routes with another node's record or an invalid shard are also ignored.
 	f.locked(func() { f.elect(1, 3, 7) })
 	var foreign *kvdv1.Route
 	f.locked(func() { foreign = f.nodes[2].routeLocked(1) })
-	f.nodes[1].tell(&kvdv1.Topology{Routes: []*kvdv1.Route{foreign, {Shard: 99}, {}}})
-	f.heard(t, before, 4)
+	f.nodes[1].push(&kvdv1.Topology{Routes: []*kvdv1.Route{foreign, {Shard: 99}, {}}})
+	f.awaitUpdates(t, before, 4)
 	require.Same(t, route, f.c.cluster().shard[1].route.Load())
 }
 
@@ -184,7 +182,7 @@ func layoutApplied(t testing.TB, r *kvdv1.Route) uint64 {
 	return rec.Applied
 }
 
-// known lists the ids of the nodes that the client knows.
+// known returns the IDs of the nodes that the client knows.
 func (c *Client) known() (ids []uint64) {
 	for _, n := range c.sortedNodes() {
 		ids = append(ids, n.id)
@@ -192,8 +190,8 @@ func (c *Client) known() (ids []uint64) {
 	return ids
 }
 
-// TestToldMembers: the newest list counts, whoever says it.
-func TestToldMembers(t *testing.T) {
+// The member list with the highest version wins, regardless of which node sent it.
+func TestPushedMembers(t *testing.T) {
 	f := start(t, fakeOptions{nodes: 5}, netOptions{}, nil)
 	member := func(id uint64) *kvdv1.Member {
 		return &kvdv1.Member{NodeId: id, Address: f.nodes[id-1].addr}
@@ -204,60 +202,59 @@ func TestToldMembers(t *testing.T) {
 		}
 		return list
 	}
-	say := func(node uint64, version uint64, list []*kvdv1.Member) {
+	push := func(node uint64, version uint64, list []*kvdv1.Member) {
 		before := f.c.Stats()
-		f.nodes[node-1].tell(&kvdv1.Topology{Members: list, MembersVersion: version})
-		f.heard(t, before, 1)
+		f.nodes[node-1].push(&kvdv1.Topology{Members: list, MembersVersion: version})
+		f.awaitUpdates(t, before, 1)
 	}
 	require.Equal(t, []uint64{1, 2, 3, 4, 5}, f.c.known())
 	left := f.c.sessionOf(4)
-	say(2, 20, of(1, 2, 3))
+	push(2, 20, of(1, 2, 3))
 	require.Equal(t, []uint64{1, 2, 3}, f.c.known())
-	eventually(t, "the session with who left ends", left.ended.Load)
-	say(1, 10, of(1, 2, 3, 4, 5)) // node 1 is behind
+	eventually(t, "the removed node's session to end", left.ended.Load)
+	push(1, 10, of(1, 2, 3, 4, 5)) // node 1 is behind
 	require.Equal(t, []uint64{1, 2, 3}, f.c.known())
-	f.c.applyMembers(of(1, 2, 3, 4, 5), 0) // and one that is too old to say of when it is
+	f.c.applyMembers(of(1, 2, 3, 4, 5), 0) // an unversioned list cannot restore removed nodes
 	require.Equal(t, []uint64{1, 2, 3}, f.c.known())
 	f.c.applyMembers([]*kvdv1.Member{member(1), {NodeId: 6, Address: "127.0.0.1:1"}}, 0)
-	require.Equal(t, []uint64{1, 2, 3, 6}, f.c.known(), "ids only rise: it has come since")
-	say(1, 21, of(1, 2, 3))
+	require.Equal(t, []uint64{1, 2, 3, 6}, f.c.known(), "an unversioned list can add a higher node ID")
+	push(1, 21, of(1, 2, 3))
 	require.Equal(t, []uint64{1, 2, 3}, f.c.known())
-	say(1, 22, nil)
-	require.Equal(t, []uint64{1, 2, 3}, f.c.known(), "nobody at all is no list")
-	say(3, 23, of(1, 2, 3, 5))
-	eventually(t, "a session with who came", func() bool { return f.c.sessionOf(5) != nil })
+	push(1, 22, nil)
+	require.Equal(t, []uint64{1, 2, 3}, f.c.known(), "an empty member list must be ignored")
+	push(3, 23, of(1, 2, 3, 5))
+	eventually(t, "a session with the new node", func() bool { return f.c.sessionOf(5) != nil })
 }
 
-// TestOnlyEndpointLeaves: the client was given one endpoint. Its node leaves the cluster, and
-// those that were there with it; the client goes on with who came after.
+// The client keeps working after its only endpoint and all other original nodes are replaced.
 func TestOnlyEndpointLeaves(t *testing.T) {
 	f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 5, shards: 1})}
-	f.locked(func() { f.version, f.left[4], f.left[5] = 1, true, true })
+	f.locked(func() { f.version, f.removed[4], f.removed[5] = 1, true, true })
 	f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
 	f.c = f.dial(t, f.net, func(c *Config) { c.Endpoints = []string{f.nodes[0].addr} })
 	eventually(t, "sessions with three nodes", func() bool { return len(f.c.liveSessions()) == 3 })
 	f.put(theKey, "1")
 	f.want(t, theKey, "1")
 
-	step := func(from, leader, term uint64, voters []uint64, abandon []uint64, come ...uint64) {
+	step := func(from, leader, term uint64, voters []uint64, leave []uint64, join ...uint64) {
 		f.locked(func() {
 			f.version++
-			for _, id := range abandon {
-				f.left[id] = true
+			for _, id := range leave {
+				f.removed[id] = true
 			}
-			for _, id := range come {
-				delete(f.left, id)
+			for _, id := range join {
+				delete(f.removed, id)
 			}
 			f.voters = voters
 			f.elect(1, leader, term)
 		})
 		n := f.nodes[from-1]
-		n.tell(&kvdv1.Topology{Members: n.members(), MembersVersion: f.version})
-		for _, id := range come {
-			eventually(t, "a session with who came", func() bool { return f.c.sessionOf(id) != nil })
+		n.push(&kvdv1.Topology{Members: n.members(), MembersVersion: f.version})
+		for _, id := range join {
+			eventually(t, "a session with the new node", func() bool { return f.c.sessionOf(id) != nil })
 		}
-		f.tellRoute(leader)
-		for _, id := range abandon {
+		f.pushRoute(leader)
+		for _, id := range leave {
 			f.nodes[id-1].kill()
 		}
 		f.want(t, theKey, "1")
@@ -270,9 +267,8 @@ func TestOnlyEndpointLeaves(t *testing.T) {
 	f.want(t, theKey, "2")
 }
 
-// TestDialBesideSilence: the first endpoint is of a machine that is gone, where nothing ever
-// answers. The second is asked meanwhile.
-func TestDialBesideSilence(t *testing.T) {
+// Dial tries the second endpoint while the first is hanging.
+func TestDialSkipsHungEndpoint(t *testing.T) {
 	cluster := newFakeCluster(t, fakeOptions{nodes: 1, shards: 1})
 	silent := listen(t, func(net.Conn) {})
 	f := &fixture{fakeCluster: cluster}

@@ -34,7 +34,7 @@ func TestPutDeleteConditions(t *testing.T) {
 	require.NoError(t, err)
 	require.NotZero(t, v1)
 
-	// The answer said where the object lies: the first get is warm.
+	// The put response includes the location, so the first get hits the cache.
 	s := f.during(func() { f.want(t, "a", "1") })
 	require.EqualValues(t, 1, s.CacheHits)
 	require.EqualValues(t, 0, s.BucketReads)
@@ -60,7 +60,7 @@ func TestPutDeleteConditions(t *testing.T) {
 	require.NoError(t, err)
 	got, err := f.c.Get(ctx, k)
 	require.NoError(t, err)
-	require.NotNil(t, got.Data, "an empty value is a value")
+	require.NotNil(t, got.Data, "an empty value must not be nil")
 	require.Empty(t, got.Data)
 }
 
@@ -83,9 +83,8 @@ func TestInvalidRequests(t *testing.T) {
 	}
 }
 
-// TestLostAnswer: the write was applied and the answer lost. It is sent again with
-// the same stamp and applies once.
-func TestLostAnswer(t *testing.T) {
+// A write whose response is lost is retried with the same stamp and applied once.
+func TestWriteResponseLost(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 	lost := 0
 	var stamps []string
@@ -99,7 +98,7 @@ func TestLostAnswer(t *testing.T) {
 		}
 	})
 	v, err := f.c.Put(ctxFor(t, time.Minute), []byte("a"), []byte("1"), IfAbsent())
-	require.NoError(t, err, "its own first try must not look like a conflict")
+	require.NoError(t, err, "the retry must not conflict with the first attempt")
 	require.Len(t, stamps, 2)
 	require.Equal(t, stamps[0], stamps[1])
 	got, err := f.c.Get(context.Background(), []byte("a"))
@@ -108,61 +107,59 @@ func TestLostAnswer(t *testing.T) {
 	require.EqualValues(t, 1, f.c.Stats().WriteRetries)
 }
 
-func TestFateOfWrites(t *testing.T) {
+func TestWriteOutcomes(t *testing.T) {
 	outcomeUnknown := failWith(codes.Unknown, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN})
 	notReady := failWith(codes.Unavailable, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY})
 	expired := &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED}
 	for _, c := range []struct {
-		name   string
-		answer func(try int) (*kvdv1.WriteResponse, error) // nil, nil: apply
-		opts   []WriteOption
-		err    error // nil: success
-		tries  int   // 0: any
-		not    error
-		// mayBeOut: the deadline may pass while the last try is under way, whose fate is
-		// unknown then, whatever its answer would have been.
+		name     string
+		respond  func(try int) (*kvdv1.WriteResponse, error) // (nil, nil) applies the write
+		opts     []WriteOption
+		err      error // expected error
+		tries    int   // expected attempts, or zero to skip the check
+		not      error
 		mayBeOut bool
 	}{
-		{name: "unknown for ever", answer: func(int) (*kvdv1.WriteResponse, error) { return nil, outcomeUnknown }, err: ErrOutcomeUnknown, not: ErrUnavailable},
-		{name: "unknown, then applied", answer: func(try int) (*kvdv1.WriteResponse, error) {
+		{name: "unknown forever", respond: func(int) (*kvdv1.WriteResponse, error) { return nil, outcomeUnknown }, err: ErrOutcomeUnknown, not: ErrUnavailable},
+		{name: "unknown, then applied", respond: func(try int) (*kvdv1.WriteResponse, error) {
 			if try == 1 {
 				return nil, outcomeUnknown
 			}
 			return nil, nil
 		}},
-		{name: "not ready for ever", answer: func(int) (*kvdv1.WriteResponse, error) { return nil, notReady }, err: ErrUnavailable, not: ErrOutcomeUnknown, mayBeOut: true},
-		{name: "lost for ever", answer: func(int) (*kvdv1.WriteResponse, error) {
+		{name: "not ready forever", respond: func(int) (*kvdv1.WriteResponse, error) { return nil, notReady }, err: ErrUnavailable, not: ErrOutcomeUnknown, mayBeOut: true},
+		{name: "lost forever", respond: func(int) (*kvdv1.WriteResponse, error) {
 			return nil, status.Error(codes.Unavailable, "transport is closing")
 		}, err: ErrOutcomeUnknown, not: ErrUnavailable},
-		{name: "lost, without a writer", answer: func(int) (*kvdv1.WriteResponse, error) {
+		{name: "lost, without a writer", respond: func(int) (*kvdv1.WriteResponse, error) {
 			return nil, status.Error(codes.Unavailable, "transport is closing")
 		}, opts: []WriteOption{NoWriter()}, err: ErrOutcomeUnknown, tries: 1},
-		{name: "without a writer", answer: func(int) (*kvdv1.WriteResponse, error) { return nil, nil }, opts: []WriteOption{NoWriter()}},
-		{name: "writer expired at first", answer: func(try int) (*kvdv1.WriteResponse, error) {
+		{name: "without a writer", respond: func(int) (*kvdv1.WriteResponse, error) { return nil, nil }, opts: []WriteOption{NoWriter()}},
+		{name: "writer expired on first attempt", respond: func(try int) (*kvdv1.WriteResponse, error) {
 			if try == 1 {
 				return expired, nil
 			}
 			return nil, nil
 		}},
-		{name: "writer expired on a retry", answer: func(try int) (*kvdv1.WriteResponse, error) {
+		{name: "writer expired on a retry", respond: func(try int) (*kvdv1.WriteResponse, error) {
 			if try == 1 {
 				return nil, outcomeUnknown
 			}
 			return expired, nil
 		}, err: ErrOutcomeUnknown, tries: 2},
-		{name: "exhausted", answer: func(int) (*kvdv1.WriteResponse, error) {
+		{name: "exhausted", respond: func(int) (*kvdv1.WriteResponse, error) {
 			return nil, failWith(codes.ResourceExhausted, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED})
 		}, err: ErrExhausted, not: ErrOutcomeUnknown},
-		{name: "exhausted after a lost try", answer: func(try int) (*kvdv1.WriteResponse, error) {
+		{name: "exhausted after an ambiguous attempt", respond: func(try int) (*kvdv1.WriteResponse, error) {
 			if try == 1 {
 				return nil, outcomeUnknown
 			}
 			return nil, failWith(codes.ResourceExhausted, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED})
 		}, err: ErrOutcomeUnknown},
-		{name: "read only", answer: func(int) (*kvdv1.WriteResponse, error) {
+		{name: "read only", respond: func(int) (*kvdv1.WriteResponse, error) {
 			return nil, failWith(codes.Unavailable, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_READ_ONLY})
 		}, err: ErrReadOnly},
-		{name: "denied", answer: func(int) (*kvdv1.WriteResponse, error) {
+		{name: "denied", respond: func(int) (*kvdv1.WriteResponse, error) {
 			return nil, failWith(codes.PermissionDenied, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_DENIED})
 		}, err: ErrDenied},
 	} {
@@ -171,7 +168,7 @@ func TestFateOfWrites(t *testing.T) {
 			try := 0
 			f.onPutDo(func(*fakeNode, *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
 				try++
-				return c.answer(try)
+				return c.respond(try)
 			})
 			put := func() error {
 				limit := time.Minute
@@ -202,8 +199,7 @@ func TestFateOfWrites(t *testing.T) {
 	}
 }
 
-// TestFollowsLeader: a write goes to whoever leads, also when the one who was asked
-// names somebody else or is dead.
+// Writes follow leader changes, whether the old leader redirects them or is dead.
 func TestFollowsLeader(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 	ctx := ctxFor(t, time.Minute)
@@ -220,8 +216,8 @@ func TestFollowsLeader(t *testing.T) {
 	f.want(t, "a", "3")
 }
 
-// TestCancelledWrite: the caller left while the write was on its way.
-func TestCancelledWrite(t *testing.T) {
+// Canceling an in-flight write makes its outcome unknown.
+func TestCanceledWrite(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 	arrived := make(chan struct{})
 	release := make(chan struct{})
@@ -246,9 +242,8 @@ func TestCancelledWrite(t *testing.T) {
 	require.ErrorIs(t, err, context.Canceled)
 }
 
-// TestAcknowledgements: what is acknowledged as settled is never ahead of a write
-// that may still be sent again.
-func TestAcknowledgements(t *testing.T) {
+// AckedBelow never passes a write that may still be retried.
+func TestSequencer(t *testing.T) {
 	var w writer
 	w.register(7)
 	a, _ := w.take()
@@ -263,7 +258,7 @@ func TestAcknowledgements(t *testing.T) {
 	_, ok := w.take()
 	require.False(t, ok)
 	w.register(8)
-	w.settle(c) // of the writer before
+	w.settle(c) // belongs to the expired writer
 	d, _ := w.take()
 	require.Equal(t, ticket{8, 1}, d)
 }
@@ -285,7 +280,7 @@ func TestConcurrentWritersAndReaders(t *testing.T) {
 				for _, l := range []Consistency{Linearizable, Session} {
 					got, err := f.c.Get(ctx, k, WithConsistency(l))
 					if err != nil || string(got.Data) != want || got.Version != v {
-						t.Errorf("%v get of what was just written: %q version %d, %v: want %q version %d", l, got.Data, got.Version, err, want, v)
+						t.Errorf("%v get after put = %q version %d, %v; want %q version %d", l, got.Data, got.Version, err, want, v)
 					}
 				}
 			}
@@ -314,10 +309,10 @@ func TestList(t *testing.T) {
 		require.Equal(t, fmt.Sprintf("a/%03d", i), k)
 	}
 	require.Len(t, list(""), 101)
-	// Pages of nothing but expired keys do not end the list.
+	// A page containing only expired keys does not end the listing.
 	f.locked(func() {
 		for i := range 20 {
-			f.truth[fmt.Sprintf("a/050-%02d", i)] = fakeValue{version: 1, expiry: 1}
+			f.data[fmt.Sprintf("a/050-%02d", i)] = fakeValue{version: 1, expiry: 1}
 		}
 	})
 	require.Equal(t, all, list("a/", PageSize(3)))
@@ -327,10 +322,10 @@ func TestList(t *testing.T) {
 		require.NoError(t, err)
 		require.Nil(t, it.Value)
 		require.NotZero(t, it.Size)
-		break // leaving early is fine
+		break // stopping early must be safe
 	}
 	for id := range f.nodes {
-		f.locked(func() { f.nodes[id].cut = true })
+		f.locked(func() { f.nodes[id].partitioned = true })
 	}
 	var last error
 	for _, err := range f.c.List(ctxFor(t, 200*time.Millisecond), []byte("a/")) {
@@ -338,7 +333,7 @@ func TestList(t *testing.T) {
 	}
 	require.True(t, isTimeout(last), "%v", last)
 
-	// Nobody leads. Any replica can answer with what it has.
+	// A Stale listing works without a leader.
 	require.Equal(t, all, list("a/", PageSize(3), ListConsistency(Stale)))
 	require.NoError(t, f.c.Close())
 	for _, err := range f.c.List(ctx, nil, ListConsistency(Stale)) {
@@ -346,7 +341,7 @@ func TestList(t *testing.T) {
 	}
 }
 
-// TestImmutableConflict: the error says that it is the namespace, not a condition.
+// A conflict mentions immutability only if the write had no precondition.
 func TestImmutableConflict(t *testing.T) {
 	f := start(t, fakeOptions{immutable: true}, netOptions{sync: true}, nil)
 	f.locked(func() {
@@ -362,7 +357,7 @@ func TestImmutableConflict(t *testing.T) {
 	require.NotContains(t, err.Error(), "immutable")
 }
 
-func TestRPCErrors(t *testing.T) {
+func TestFromRPC(t *testing.T) {
 	for _, c := range []struct {
 		err       error
 		class     error
@@ -383,12 +378,12 @@ func TestRPCErrors(t *testing.T) {
 		{status.Error(codes.Unavailable, `connection error: desc = "error reading server preface: read tcp 127.0.0.1:1->127.0.0.1:2: use of closed network connection"`), ErrUnavailable, false, "did not answer"},
 		{status.Error(codes.Unavailable, `connection error: desc = "transport: authentication handshake failed: tls: failed to verify certificate: x509: certificate signed by unknown authority"`), ErrUnavailable, false, "unknown authority"},
 		{status.Error(codes.Unavailable, `connection error: desc = "error reading server preface: remote error: tls: certificate required"`), ErrDenied, false, "refuses the TLS connection: certificate required"},
-		{status.Error(codes.Unauthenticated, "who are you"), ErrDenied, false, "who are you"},
+		{status.Error(codes.Unauthenticated, "missing token"), ErrDenied, false, "missing token"},
 		{status.Error(codes.Unimplemented, "unknown service kvd.v1.Access"), ErrIncompatible, false, "not a kvd node"},
 		{status.Error(codes.Unknown, "unexpected HTTP status code received from server: 404"), ErrIncompatible, true, "not a kvd node"},
 		{status.Error(codes.DeadlineExceeded, "x"), ErrUnavailable, true, "did not answer in time"},
 		{status.Error(codes.PermissionDenied, "no"), ErrDenied, false, "no"},
-		{status.Error(codes.DataLoss, "bad sum"), ErrCorrupt, true, "bad sum"},
+		{status.Error(codes.DataLoss, "bad checksum"), ErrCorrupt, true, "bad checksum"},
 		{failWith(codes.Internal, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_CORRUPT}), ErrCorrupt, false, ""},
 		{failWith(codes.Internal, &kvdv1.ErrorDetail{Reason: 999}), ErrUnavailable, false, ""},
 		{errors.New("plain"), ErrUnavailable, true, "plain"},
@@ -401,7 +396,7 @@ func TestRPCErrors(t *testing.T) {
 	require.NoError(t, rpcFailed("X", nil))
 	for r := range kvdv1.ErrorDetail_Reason_name {
 		if r != 0 {
-			require.Contains(t, classes, kvdv1.ErrorDetail_Reason(r), "every reason has a class")
+			require.Contains(t, classes, kvdv1.ErrorDetail_Reason(r), "every reason must map to an error class")
 		}
 	}
 	require.True(t, strings.Contains((&ConflictError{}).Error(), "absent"))

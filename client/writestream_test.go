@@ -16,12 +16,12 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// script has every stream of writes served by serve.
+// script makes serve handle every write stream.
 func (f *fixture) script(serve func(n *fakeNode, stream kvdv1.KV_WriteServer) error) {
 	f.locked(func() { f.onStream = serve })
 }
 
-// first scripts the first stream; those after it are served as usual.
+// first makes serve handle only the next write stream.
 func (f *fixture) first(serve func(n *fakeNode, stream kvdv1.KV_WriteServer) error) {
 	served := false
 	f.script(func(n *fakeNode, stream kvdv1.KV_WriteServer) error {
@@ -36,7 +36,7 @@ func (f *fixture) first(serve func(n *fakeNode, stream kvdv1.KV_WriteServer) err
 	})
 }
 
-// leaderRemote is the gRPC side of the node that leads shard 1.
+// leaderRemote returns the connection to the leader of shard 1.
 func (f *fixture) leaderRemote(t testing.TB) *remote {
 	r, err := f.c.pool.get(f.nodes[0].addr)
 	require.NoError(t, err)
@@ -62,8 +62,8 @@ func (s *writeStream) books() (sent, queued, bytes int) {
 	return len(s.mu.sent), len(s.mu.queue), s.mu.bytes
 }
 
-// Answers find their callers in whatever order they come, and all share one stream.
-func TestAnswersInAnyOrder(t *testing.T) {
+// Concurrent writes share one stream and receive their own results in any order.
+func TestWriteResultsOutOfOrder(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 	const n = 5
 	f.script(func(node *fakeNode, stream kvdv1.KV_WriteServer) error {
@@ -74,7 +74,7 @@ func TestAnswersInAnyOrder(t *testing.T) {
 				return err
 			}
 			if ms := frame.GetTimeoutMs(); ms == 0 || ms > 2000 {
-				t.Errorf("the node has %d ms: want what one try has", ms)
+				t.Errorf("frame timeout = %d ms, want at most ConnectTimeout", ms)
 			}
 			frames = append(frames, frame)
 		}
@@ -103,40 +103,39 @@ func TestAnswersInAnyOrder(t *testing.T) {
 		require.Equal(t, 1, f.streams)
 		require.Zero(t, f.calls)
 		for i, v := range versions {
-			require.Equal(t, v, f.truth[fmt.Sprint("key ", i)].version)
+			require.Equal(t, v, f.data[fmt.Sprint("key ", i)].version)
 		}
 	})
 }
 
-// TestBrokenStream: how a stream ends decides whether the writes on it may have been
-// applied.
+// The way a stream ends determines whether its pending writes may have been applied.
 func TestBrokenStream(t *testing.T) {
 	notReady := failWith(codes.Unavailable, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY})
 	for _, c := range []struct {
 		name      string
-		refuse    bool // ends before it is accepted
-		apply     bool // the frame is applied, and not answered
+		refuse    bool // end the stream before accepting it
+		apply     bool // apply the frame but send no result
 		end       error
 		ambiguous bool
 		class     error
 	}{
-		{name: "lost with the answer", apply: true, end: status.Error(codes.Unavailable, "transport is closing"), ambiguous: true, class: ErrUnavailable},
-		{name: "lost before", end: status.Error(codes.Unavailable, "transport is closing"), ambiguous: true, class: ErrUnavailable},
-		{name: "ended without a word", end: nil, ambiguous: true, class: ErrUnavailable},
-		{name: "node stops", end: notReady, class: ErrUnavailable},
+		{name: "connection lost after apply", apply: true, end: status.Error(codes.Unavailable, "transport is closing"), ambiguous: true, class: ErrUnavailable},
+		{name: "connection lost before apply", end: status.Error(codes.Unavailable, "transport is closing"), ambiguous: true, class: ErrUnavailable},
+		{name: "closed without an error", end: nil, ambiguous: true, class: ErrUnavailable},
+		{name: "graceful shutdown", end: notReady, class: ErrUnavailable},
 		{name: "refused: denied", refuse: true, end: status.Error(codes.PermissionDenied, "no"), class: ErrDenied},
 		{name: "refused: not ready", refuse: true, end: notReady, class: ErrUnavailable},
-		{name: "refused by nobody we know", refuse: true, end: status.Error(codes.Unavailable, "proxy"), ambiguous: true, class: ErrUnavailable},
-		// Said of some frame, or for some reason, after others were read.
+		{name: "refused by a proxy", refuse: true, end: status.Error(codes.Unavailable, "proxy"), ambiguous: true, class: ErrUnavailable},
+		// These errors end an accepted stream, so they may concern a different frame.
 		{name: "another frame was malformed", end: status.Error(codes.InvalidArgument, "id 0"), ambiguous: true, class: ErrUnavailable},
 		{name: "another frame was too large", end: status.Error(codes.ResourceExhausted, "large"), ambiguous: true, class: ErrUnavailable},
-		{name: "unimplemented too late", apply: true, end: status.Error(codes.Unimplemented, "?"), ambiguous: true, class: ErrUnavailable},
+		{name: "unimplemented after accepting", apply: true, end: status.Error(codes.Unimplemented, "?"), ambiguous: true, class: ErrUnavailable},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 			serve := func(n *fakeNode, stream kvdv1.KV_WriteServer) error {
 				if c.refuse {
-					// With the frame on its way: one that finds the stream ended was not sent.
+					// Wait for the frame so that the client counts it as sent.
 					_, _ = stream.Recv()
 					return c.end
 				}
@@ -159,7 +158,7 @@ func TestBrokenStream(t *testing.T) {
 			require.Equal(t, c.ambiguous, mayHaveApplied(err), "%v", err)
 			require.NotContains(t, err.Error(), "\n")
 
-			// Through the whole client: stamped, it is done once and succeeds.
+			// Put retries with deduplication, so it succeeds and is applied once.
 			if c.class == ErrDenied {
 				return
 			}
@@ -171,7 +170,7 @@ func TestBrokenStream(t *testing.T) {
 			f.locked(func() { require.Equal(t, before+1, f.index[1], "applied once") })
 			require.Equal(t, before+1, v)
 
-			// Without a stamp it is not sent again where it may have been applied.
+			// With NoWriter, an ambiguous write is not retried.
 			eventually(t, "the pause to be over", func() bool {
 				s, err := r.writes.stream(f.c, r)
 				return s != nil && err == nil
@@ -269,7 +268,7 @@ func TestNodeNeverAnswers(t *testing.T) {
 		sent, queued, bytes := s.books()
 		return sent == 0 && queued == 0 && bytes == 0
 	})
-	f.locked(func() { require.Zero(t, f.truth["late"].version) })
+	f.locked(func() { require.Zero(t, f.data["late"].version) })
 
 	// With the deadline that the caller set.
 	f.script(func(_ *fakeNode, stream kvdv1.KV_WriteServer) error {
@@ -305,13 +304,13 @@ func TestNodeDoesNotRead(t *testing.T) {
 	require.Zero(t, queued, "who leaves takes the frame out of the queue")
 }
 
-// The caller gets its key and value back when Put returns, whoever sends them.
-func TestFramesAreNotBorrowed(t *testing.T) {
+// The caller may reuse the value as soon as Put returns, even if the frame was queued.
+func TestPutDoesNotRetainValue(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 	var wg sync.WaitGroup
 	for w := range 8 {
 		wg.Go(func() {
-			value := make([]byte, 16<<10) // all together they do not go out directly
+			value := make([]byte, 16<<10) // large enough that some frames are queued
 			for i := range 20 {
 				ctx, cancel := context.WithTimeout(context.Background(), time.Duration(i%4+1)*time.Millisecond)
 				_, _ = f.c.Put(ctx, fmt.Appendf(nil, "key %d", w), value)
@@ -324,7 +323,7 @@ func TestFramesAreNotBorrowed(t *testing.T) {
 	}
 	wg.Wait()
 	f.locked(func() {
-		for key, v := range f.truth {
+		for key, v := range f.data {
 			for _, b := range v.value {
 				require.Equal(t, v.value[0], b, "%s is torn", key)
 			}
@@ -351,7 +350,7 @@ func TestCloseWhileWaiting(t *testing.T) {
 	<-read
 	require.NoError(t, f.c.Close())
 	err := <-done
-	require.ErrorIs(t, err, ErrOutcomeUnknown, "it was sent")
+	require.ErrorIs(t, err, ErrOutcomeUnknown, "the write was already sent")
 	_, err = f.c.Put(ctxFor(t, time.Second), []byte("a"), nil)
 	require.ErrorIs(t, err, ErrClosed)
 }
@@ -380,7 +379,7 @@ func TestNodeWithoutStream(t *testing.T) {
 	f.locked(func() {
 		require.Equal(t, 1, f.streams)
 		require.Equal(t, 20, f.calls)
-		require.Len(t, f.truth, 19)
+		require.Len(t, f.data, 19)
 	})
 	// Once it is of a new version.
 	f.script(nil)
@@ -420,8 +419,7 @@ func TestReopeningPauses(t *testing.T) {
 	require.NoError(t, err)
 }
 
-// TestWritersOnBreakingStreams: each write depends on the one before it, so that one
-// that was lost, or applied twice, is a conflict.
+// Each write is conditional on the previous one, so a lost or duplicated write causes a conflict.
 func TestWritersOnBreakingStreams(t *testing.T) {
 	f := start(t, fakeOptions{shards: 2}, netOptions{sync: true}, nil)
 	f.script(func(n *fakeNode, stream kvdv1.KV_WriteServer) error {
@@ -447,7 +445,7 @@ func TestWritersOnBreakingStreams(t *testing.T) {
 			})
 		}
 		sending.Lock()
-		lost = true // what is under way is applied and not answered
+		lost = true // in-flight writes are applied but get no result
 		sending.Unlock()
 		return status.Error(codes.Unavailable, "transport is closing")
 	})
@@ -472,11 +470,11 @@ func TestWritersOnBreakingStreams(t *testing.T) {
 	wg.Wait()
 	f.locked(func() {
 		require.Greater(t, f.streams, 3)
-		require.EqualValues(t, 2*10+64*21, f.index[1]+f.index[2], "each applied once")
+		require.EqualValues(t, 2*10+64*21, f.index[1]+f.index[2], "each write must be applied exactly once")
 	})
 }
 
-func TestTimeoutOfFrames(t *testing.T) {
+func TestTimeoutMs(t *testing.T) {
 	require.Zero(t, timeoutMs(context.Background()))
 	for _, c := range []struct{ left, least, most time.Duration }{
 		{-time.Second, time.Millisecond, time.Millisecond},
@@ -492,7 +490,7 @@ func TestTimeoutOfFrames(t *testing.T) {
 	}
 }
 
-// BenchmarkPut against a node that does nothing: what a write costs beside it.
+// BenchmarkPut measures client and gRPC overhead against a node that does no work.
 func BenchmarkPut(b *testing.B) {
 	for _, over := range []string{"stream", "calls"} {
 		b.Run(over, func(b *testing.B) {

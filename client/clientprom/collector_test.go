@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// TestCollector: each number of a client's Stats is in one series, under its name.
+// Every Stats counter is exported under the expected name and labels.
 func TestCollector(t *testing.T) {
 	r := prometheus.NewPedanticRegistry()
 	r.MustRegister(collector{func() client.Stats {
