@@ -50,7 +50,6 @@ type fakeCluster struct {
 	afterPut   func(n *fakeNode, req *kvdv1.PutRequest) error
 	onStream   func(n *fakeNode, stream kvdv1.KV_WriteServer) error // replaces serveWrites
 	streams    int                                                  // write streams opened
-	calls      int                                                  // writes that came as single calls
 	gets       int
 	fallback   string // fallback reason of the last Get
 	admin      int    // calls that an operator makes, but for those of the status
@@ -573,13 +572,6 @@ func (n *fakeNode) getWeak(s uint32, req *kvdv1.GetRequest) (*kvdv1.GetResponse,
 	}
 	resp.Found, resp.Value, resp.Version, resp.ExpiresUnixMs = true, bytes.Clone(o.Value), o.Version, o.Expiry
 	return resp, nil
-}
-
-func (n *fakeNode) Put(_ context.Context, req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
-	n.c.mu.Lock()
-	n.c.calls++
-	n.c.mu.Unlock()
-	return n.put(req)
 }
 
 // Write runs onStream if it is set, and serveWrites otherwise.

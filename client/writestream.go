@@ -29,8 +29,6 @@ const (
 
 	writeReopenMin = 5 * time.Millisecond
 	writeReopenMax = 200 * time.Millisecond
-	// retryStream is how long a node that knows no stream of writes gets single calls.
-	retryStream = 30 * time.Second
 )
 
 // writes carries the writes for one address: over one stream that all callers share,
@@ -43,12 +41,8 @@ type writes struct {
 		pause   backoff.ExponentialBackOff
 		retryAt time.Time // no stream is opened before
 		err     error     // why the last one ended
-		callsTo time.Time // until then writes go as single calls
 	}
 }
-
-// errNoStream: the node has no such stream, and nothing was done.
-var errNoStream = errors.New("client: the node knows no stream of writes")
 
 // write does one write at r and returns the answer or an error of rpcFailed's kind.
 // ctx must have a deadline. The frame is the caller's again when write returns.
@@ -57,20 +51,7 @@ func (c *Client) write(ctx context.Context, r *remote, frame *kvdv1.WriteFrame) 
 	if err != nil {
 		return nil, err
 	}
-	if s != nil {
-		resp, err := s.do(ctx, frame)
-		if !errors.Is(err, errNoStream) {
-			return resp, err
-		}
-	}
-	var resp *kvdv1.WriteResponse
-	switch op := frame.GetOp().(type) {
-	case *kvdv1.WriteFrame_Put:
-		resp, err = r.kv.Put(ctx, op.Put)
-	case *kvdv1.WriteFrame_Delete:
-		resp, err = r.kv.Delete(ctx, op.Delete)
-	}
-	return resp, rpcFailed(r.addr, err)
+	return s.do(ctx, frame)
 }
 
 // stream is the open stream, or a new one that is being opened; nil, nil: use single
@@ -81,11 +62,7 @@ func (w *writes) stream(c *Client, r *remote) (*writeStream, error) {
 	if s := w.mu.current; s != nil {
 		return s, nil
 	}
-	now := time.Now()
-	switch {
-	case now.Before(w.mu.callsTo):
-		return nil, nil
-	case now.Before(w.mu.retryAt):
+	if time.Now().Before(w.mu.retryAt) {
 		return nil, notSent(w.mu.err)
 	}
 	s := &writeStream{c: c, r: r, opened: make(chan struct{})}
@@ -104,8 +81,6 @@ func (w *writes) gone(s *writeStream, err error, responded bool) {
 	defer w.mu.Unlock()
 	w.mu.current, w.mu.err = nil, err
 	switch {
-	case errors.Is(err, errNoStream):
-		w.mu.callsTo = time.Now().Add(retryStream)
 	case responded:
 		w.mu.pause = backoff.ExponentialBackOff{}
 		w.mu.retryAt = time.Time{}
@@ -385,9 +360,6 @@ func (s *writeStream) end(err error, rejected bool) {
 // failureLocked returns the error for a write that was pending when the stream ended. sent
 // indicates whether its frame had been sent.
 func (s *writeStream) failureLocked(sent bool) error {
-	if s.mu.rejected && status.Code(s.mu.err) == codes.Unimplemented {
-		return errNoStream
-	}
 	err := rpcFailed(s.r.addr, s.mu.err)
 	switch {
 	case s.mu.rejected:

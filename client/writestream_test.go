@@ -101,7 +101,6 @@ func TestWriteResultsOutOfOrder(t *testing.T) {
 	wg.Wait()
 	f.locked(func() {
 		require.Equal(t, 1, f.streams)
-		require.Zero(t, f.calls)
 		for i, v := range versions {
 			require.Equal(t, v, f.data[fmt.Sprint("key ", i)].version)
 		}
@@ -355,46 +354,6 @@ func TestCloseWhileWaiting(t *testing.T) {
 	require.ErrorIs(t, err, ErrClosed)
 }
 
-// A node of a version without the stream is written to by calls, and asked for the
-// stream only now and then.
-func TestNodeWithoutStream(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-	f.script(func(*fakeNode, kvdv1.KV_WriteServer) error {
-		return status.Error(codes.Unimplemented, "method Write not implemented")
-	})
-	ctx := ctxFor(t, time.Minute)
-	var wg sync.WaitGroup
-	for w := range 4 {
-		wg.Go(func() {
-			for i := range 5 {
-				if _, err := f.c.Put(ctx, fmt.Appendf(nil, "%d/%d", w, i), []byte("v"), IfAbsent()); err != nil {
-					t.Error(err)
-				}
-			}
-		})
-	}
-	wg.Wait()
-	_, err := f.c.Delete(ctx, []byte("0/0"))
-	require.NoError(t, err)
-	f.locked(func() {
-		require.Equal(t, 1, f.streams)
-		require.Equal(t, 20, f.calls)
-		require.Len(t, f.data, 19)
-	})
-	// Once it is of a new version.
-	f.script(nil)
-	r := f.leaderRemote(t)
-	r.writes.mu.Lock()
-	r.writes.mu.callsTo = time.Now()
-	r.writes.mu.Unlock()
-	_, err = f.c.Put(ctx, []byte("a"), nil)
-	require.NoError(t, err)
-	f.locked(func() {
-		require.Equal(t, 2, f.streams)
-		require.Equal(t, 20, f.calls)
-	})
-}
-
 // Streams that end at once are opened with pauses between them, that grow.
 func TestReopeningPauses(t *testing.T) {
 	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
@@ -492,22 +451,15 @@ func TestTimeoutMs(t *testing.T) {
 
 // BenchmarkPut measures client and gRPC overhead against a node that does no work.
 func BenchmarkPut(b *testing.B) {
-	for _, over := range []string{"stream", "calls"} {
-		b.Run(over, func(b *testing.B) {
-			f := start(b, fakeOptions{}, netOptions{sync: true}, nil)
-			if over == "calls" {
-				f.script(func(*fakeNode, kvdv1.KV_WriteServer) error { return status.Error(codes.Unimplemented, "") })
-			}
-			done := &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: 1, Applied: 1}
-			f.onPutDo(func(*fakeNode, *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) { return done, nil })
-			ctx := context.Background()
-			key, value := []byte("a"), make([]byte, 1024)
-			b.ReportAllocs()
-			for b.Loop() {
-				if _, err := f.c.Put(ctx, key, value); err != nil {
-					b.Fatal(err)
-				}
-			}
-		})
+	f := start(b, fakeOptions{}, netOptions{sync: true}, nil)
+	done := &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: 1, Applied: 1}
+	f.onPutDo(func(*fakeNode, *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) { return done, nil })
+	ctx := context.Background()
+	key, value := []byte("a"), make([]byte, 1024)
+	b.ReportAllocs()
+	for b.Loop() {
+		if _, err := f.c.Put(ctx, key, value); err != nil {
+			b.Fatal(err)
+		}
 	}
 }
