@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
@@ -62,7 +63,12 @@ func (s *kvdSystem) start(ctx context.Context, dir string, w workload) (err erro
 
 // kvdReady: every node answers, and so does a write.
 func kvdReady(ctx context.Context, c *client.Client) error {
-	nodes, err := c.Status(ctx)
+	a, err := admin.Dial(client.Config{Endpoints: []string{c.Stats().Peers[0].Address}})
+	if err != nil {
+		return err
+	}
+	defer func() { _ = a.Close() }()
+	nodes, err := a.Status(ctx)
 	if err != nil {
 		return err
 	}

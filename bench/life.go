@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
@@ -82,7 +83,7 @@ type life struct {
 	*aRun
 	f       *lifeFlags
 	cluster *devcluster.Cluster
-	admin   *client.Admin
+	admin   *admin.Client
 	sdks    []*client.Client
 	load    *heldLoad
 }
@@ -119,7 +120,7 @@ func (l *life) open(ctx context.Context, nodes int, nodeArgs []string) (err erro
 	}
 	start, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
-	if l.admin, err = client.DialAdmin(client.Config{Endpoints: l.cluster.Endpoints()}); err != nil {
+	if l.admin, err = admin.Dial(client.Config{Endpoints: l.cluster.Endpoints()}); err != nil {
 		return err
 	}
 	var stores []store

@@ -9,7 +9,7 @@ import (
 	"github.com/spf13/cobra"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 )
 
 // rollingNodes: with three replicas a node can be emptied only where there is a fourth.
@@ -130,7 +130,7 @@ func (l *life) step(ctx context.Context, name string, f func(ctx context.Context
 
 // drain empties a node and makes it an active one again.
 func (l *life) drain(ctx context.Context, id uint64) error {
-	if err := l.admin.Drain(ctx, id, client.DrainOptions{}); err != nil {
+	if err := l.admin.Drain(ctx, id, admin.DrainOptions{}); err != nil {
 		return err
 	}
 	err := await(ctx, fmt.Sprintf("node %d holds nothing", id), func(ctx context.Context) error {
@@ -143,7 +143,7 @@ func (l *life) drain(ctx context.Context, id uint64) error {
 	if err != nil {
 		return err
 	}
-	if err := l.admin.Drain(ctx, id, client.DrainOptions{Undo: true}); err != nil {
+	if err := l.admin.Drain(ctx, id, admin.DrainOptions{Undo: true}); err != nil {
 		return err
 	}
 	return l.balanced(ctx)

@@ -4,8 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -13,7 +11,11 @@ import (
 	"golang.org/x/sync/singleflight"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/loccache"
+	"github.com/kvd-io/kvd/client/internal/writer"
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -22,22 +24,23 @@ import (
 type Client struct {
 	cfg            Config
 	steady         clock.Steady // monotonic view of cfg.Clock
-	pool           *pool
+	pool           *conn.Pool
 	transports     []*transport
 	transportNames []string // "grpc", followed by the names of transports
-	cache          *cache
+	cache          *loccache.Cache
 	count          counters
 
 	ctx       context.Context // canceled by Close
 	cancel    context.CancelFunc
 	nodes     atomic.Pointer[map[uint64]*node] // copy-on-write
-	changed   broadcast                        // notified when a session or route changes
+	changed   syncutil.Notifier                // notified when a session or route changes
 	epochs    atomic.Uint32                    // last nodeBoot.epoch assigned
 	serials   atomic.Uint32                    // last session.serial assigned
 	info      atomic.Pointer[cluster]          // set by the first session
 	scheduler batchScheduler
 	inflight  singleflight.Group // deduplicates concurrent metadata requests
-	strays    sync.Map           // nodes of other clusters that were logged
+	writes    *writer.Streams
+	getPool   sync.Pool // of *getState
 
 	membersMu sync.Mutex // serializes membership updates
 	members   membership // guarded by membersMu
@@ -47,13 +50,12 @@ type Client struct {
 		closed     bool
 		boots      map[uint64]*nodeBoot // latest boot by node ID
 	}
-	tasks tasks
+	tasks syncutil.Group
 }
 
 // cluster holds the parameters that all nodes must agree on. Only the elements of shard are
 // mutable.
 type cluster struct {
-	id        string
 	namespace uint32
 	immutable bool
 	oneSided  bool
@@ -82,13 +84,15 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	cfg = cfg.withDefaults()
-	p, err := newPool(cfg)
+	cfg = cfg.WithDefaults()
+	p, err := conn.NewPool(cfg.connConfig())
 	if err != nil {
 		return nil, err
 	}
-	c := &Client{cfg: cfg, steady: clock.NewSteady(cfg.Clock), pool: p, cache: newCache(cfg.CacheEntries)}
+	c := &Client{cfg: cfg, steady: clock.NewSteady(cfg.Clock), pool: p, cache: loccache.New(cfg.CacheEntries)}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
+	c.writes = writer.NewStreams(c.ctx, &c.tasks)
+	c.getPool.New = func() any { return newGetState(c) }
 	c.nodes.Store(&map[uint64]*node{})
 	c.mu.boots = map[uint64]*nodeBoot{}
 	if err := c.initTransports(); err != nil {
@@ -96,11 +100,7 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, cfg.DialTimeout)
 	defer cancel()
-	ids := c.askIdentities()
 	err = c.dialFirst(ctx)
-	if differ := ids.decide(ctx, &cfg); differ != nil {
-		err = differ
-	}
 	if err == nil && cfg.RequireRDMA {
 		err = c.awaitRDMA(ctx)
 	}
@@ -122,7 +122,7 @@ func (c *Client) dialFirst(ctx context.Context) error {
 	for {
 		s, failures := c.dialRound(ctx)
 		if s != nil {
-			c.addNode(s.nodeID, s.remote.addr, s)
+			c.addNode(s.nodeID, s.remote.Addr, s)
 			return nil
 		}
 		unknown, starting := 0, 0
@@ -130,23 +130,28 @@ func (c *Client) dialFirst(ctx context.Context) error {
 			if errors.Is(err, ErrUnknownNamespace) {
 				unknown++
 			}
-			if reasonOf(err) == kvdv1.ErrorDetail_REASON_NOT_READY {
+			if conn.ReasonOf(err) == kvdv1.ErrorDetail_REASON_NOT_READY {
 				starting++
 			}
 		}
-		if starting > 0 && sleep(ctx, namespaceGrace/10) {
+		if starting > 0 && syncutil.Sleep(ctx, namespaceGrace/10) {
 			continue
 		}
-		if unknown > 0 && time.Now().Before(graceEnds) && sleep(ctx, namespaceGrace/10) {
+		if unknown > 0 && time.Now().Before(graceEnds) && syncutil.Sleep(ctx, namespaceGrace/10) {
 			continue
 		}
-		return dialFailed(failures)
+		return conn.Join(failures)
 	}
 }
 
 // dialRound tries each endpoint once, with staggered starts. It returns the first session that
 // opens or, if none does, each endpoint's error.
 func (c *Client) dialRound(ctx context.Context) (*session, []error) {
+	if len(c.cfg.Endpoints) > 1 { // with a single endpoint, the first session binds the pool
+		if failures := c.pool.Discover(ctx); failures != nil {
+			return nil, failures
+		}
+	}
 	type result struct {
 		i   int
 		s   *session
@@ -159,7 +164,7 @@ func (c *Client) dialRound(ctx context.Context) (*session, []error) {
 	started, open := 0, 0
 	// Close any sessions that open after the first.
 	defer func() {
-		c.tasks.spawn(func() {
+		c.tasks.Go(func() {
 			for ; open > 0; open-- {
 				if r := <-results; r.s != nil {
 					r.s.close()
@@ -172,7 +177,7 @@ func (c *Client) dialRound(ctx context.Context) (*session, []error) {
 		var next <-chan time.Time
 		if started < len(failures) {
 			i := started
-			if started++; !c.tasks.spawn(func() {
+			if started++; !c.tasks.Go(func() {
 				s, err := c.openSession(ctx, c.ctx, c.cfg.Endpoints[i], 0)
 				results <- result{i, s, err}
 			}) {
@@ -196,61 +201,6 @@ func (c *Client) dialRound(ctx context.Context) (*session, []error) {
 	}
 }
 
-// dialFailed puts the failures of all endpoints into one sentence. Its class is the
-// most telling one.
-func dialFailed(failures []error) error {
-	class := ErrUnavailable
-	for _, of := range []error{ErrUnknownNamespace, ErrWrongCluster, ErrDenied, ErrInvalid, ErrIncompatible, ErrUnavailable} {
-		for _, err := range failures {
-			if errors.Is(err, of) {
-				if len(failures) == 1 {
-					return err
-				}
-				class = of
-				return &rpcError{class: class, text: "no endpoint accepted a session: " + sentence(failures)}
-			}
-		}
-	}
-	return &rpcError{class: class, text: "no endpoint accepted a session: " + sentence(failures)}
-}
-
-// sentence joins what went wrong at each node. What several of them say alike is said
-// once.
-func sentence(errs []error) string {
-	type saying struct {
-		words string
-		nodes []string // addresses; none: the words name no node, or do it in their own way
-	}
-	var info []saying
-	for _, err := range errs {
-		node, words := "", err.Error()
-		if rest, ok := strings.CutPrefix(words, "node at "); ok {
-			if addr, after, ok := strings.Cut(rest, ": "); ok && !strings.Contains(addr, " ") {
-				node, words = addr, after
-			}
-		}
-		i := slices.IndexFunc(info, func(s saying) bool { return s.words == words && (node == "") == (len(s.nodes) == 0) })
-		if i < 0 {
-			info, i = append(info, saying{words: words}), len(info)
-		}
-		if node != "" && !slices.Contains(info[i].nodes, node) {
-			info[i].nodes = append(info[i].nodes, node)
-		}
-	}
-	parts := make([]string, len(info))
-	for i, s := range info {
-		switch len(s.nodes) {
-		case 0:
-			parts[i] = s.words
-		case 1:
-			parts[i] = "node at " + s.nodes[0] + ": " + s.words
-		default:
-			parts[i] = "nodes at " + strings.Join(s.nodes, ", ") + ": " + s.words
-		}
-	}
-	return strings.Join(parts, "; ")
-}
-
 // adoptCluster records the cluster parameters reported by the first session and checks that later
 // sessions report the same ones.
 func (c *Client) adoptCluster(o *kvdv1.SessionOpened) error {
@@ -260,11 +210,12 @@ func (c *Client) adoptCluster(o *kvdv1.SessionOpened) error {
 			ErrIncompatible, o.GetLayoutVersion(), layout.Version)
 	case o.GetShards() == 0 || o.GetShards() > maxShards:
 		return fmt.Errorf("%w: shard count %d is not between 1 and %d", ErrIncompatible, o.GetShards(), maxShards)
-	case c.cfg.ClusterID != "" && o.GetClusterId() != c.cfg.ClusterID:
-		return fmt.Errorf("%w: the node is of cluster %s: want %s", ErrWrongCluster, o.GetClusterId(), c.cfg.ClusterID)
+	}
+	if err := c.pool.Bind(o.GetClusterId()); err != nil {
+		return err
 	}
 	k := &cluster{
-		id: o.GetClusterId(), namespace: o.GetNamespaceId(), immutable: o.GetImmutable(), oneSided: o.GetOneSided(),
+		namespace: o.GetNamespaceId(), immutable: o.GetImmutable(), oneSided: o.GetOneSided(),
 		seed: o.GetHashSeed(), shards: o.GetShards(),
 		maxKey: int(o.GetMaxKeyBytes()), maxValue: int(o.GetMaxValueBytes()),
 		shard: make([]shard, o.GetShards()+1),
@@ -276,9 +227,6 @@ func (c *Client) adoptCluster(o *kvdv1.SessionOpened) error {
 		return nil
 	}
 	have := c.info.Load()
-	if have.id != k.id {
-		return fmt.Errorf("%w: the node is of cluster %s: the others are of %s", ErrWrongCluster, k.id, have.id)
-	}
 	if have.seed != k.seed || have.shards != k.shards || have.namespace != k.namespace || have.immutable != k.immutable {
 		return fmt.Errorf("%w: namespace or shard configuration differs between nodes; reconnect", ErrIncompatible)
 	}
@@ -301,12 +249,12 @@ func (c *Client) Close() error {
 	c.mu.closed = true
 	c.mu.Unlock()
 	c.cancel()
-	c.pool.close()
+	c.pool.Close()
 	var errs []error
 	for _, t := range c.transports {
 		errs = append(errs, t.close())
 	}
-	c.tasks.wait()
+	c.tasks.Close()
 	return errors.Join(errs...)
 }
 

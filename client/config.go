@@ -1,6 +1,7 @@
 package client
 
 import (
+	"context"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -13,8 +14,10 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/rdma/shm"
 )
 
 // Consistency is the guarantee that a read provides.
@@ -132,6 +135,8 @@ type Config struct {
 	// is 1<<18, and a negative value disables the cache.
 	CacheEntries int
 
+	// Dialer, if set, opens the network connections for gRPC.
+	Dialer func(ctx context.Context, addr string) (net.Conn, error)
 	// Connect, if set, replaces gRPC connections entirely, for programs that run nodes in-process.
 	// A returned connection that implements io.Closer is closed with the Client.
 	Connect func(addr string) (grpc.ClientConnInterface, error)
@@ -141,10 +146,16 @@ type Config struct {
 	Jitter func(id uint64) float64
 
 	Logger *slog.Logger // nil discards logs
-	Clock  clock.Clock  // nil uses the system clock
+	Clock  Clock        // nil uses the system clock
 }
 
-func (c Config) withDefaults() Config {
+// Clock provides the time used to expire values and cached addresses.
+type Clock interface {
+	Now() time.Time
+}
+
+// WithDefaults returns a copy of c with defaults for its unset fields. Dial calls it automatically.
+func (c Config) WithDefaults() Config {
 	if c.Namespace == "" {
 		c.Namespace = "default"
 	}
@@ -158,7 +169,7 @@ func (c Config) withDefaults() Config {
 		c.Consistency = Linearizable
 	}
 	if c.HostID == "" {
-		c.HostID = defaultHostID()
+		c.HostID = shm.HostID()
 	}
 	setDefault(&c.DialTimeout, 5*time.Second)
 	setDefault(&c.ConnectTimeout, 2*time.Second)
@@ -214,7 +225,7 @@ func (c Config) Validate() error {
 		}
 	}
 	for _, e := range c.Endpoints {
-		if err := c.checkPlaintext(e); err != nil {
+		if err := c.connConfig().CheckPlaintext(e); err != nil {
 			errs = append(errs, err)
 		}
 	}
@@ -236,4 +247,16 @@ func defaultClientName() string {
 		host = "unknown"
 	}
 	return fmt.Sprintf("%s@%s:%d", filepath.Base(os.Args[0]), host, os.Getpid())
+}
+
+func (c Config) connConfig() conn.Config {
+	return conn.Config{
+		Endpoints: c.Endpoints, ClusterID: c.ClusterID, ConnectTimeout: c.ConnectTimeout,
+		Token: c.Token, TokenFile: c.TokenFile, AllowPlaintextToken: c.AllowPlaintextToken, TLS: c.TLS,
+		Dialer: c.Dialer, Connect: c.Connect, Logger: c.Logger,
+	}
+}
+
+func (c *Config) newBackoff(id uint64, first, limit time.Duration, spread float64) *conn.Backoff {
+	return &conn.Backoff{Min: first, Max: limit, Spread: spread, Jitter: c.Jitter, ID: id}
 }

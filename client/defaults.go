@@ -19,8 +19,6 @@ func defaultProviders(cfg *Config) []rdma.Provider {
 	return []rdma.Provider{&shm.Provider{}, verbs.Provider{}, tcp.Provider{ClientTLS: cfg.TLS}}
 }
 
-func defaultHostID() string { return shm.HostID() }
-
 // sameHost reports whether two host IDs name the same kernel. It ignores the Linux namespaces after
 // the first "/", since shared memory can work across them.
 func sameHost(a, b string) bool {

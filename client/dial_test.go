@@ -2,12 +2,10 @@ package client
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"net"
 	"net/http"
 	"net/http/httptest"
-	"strings"
 	"testing"
 	"time"
 
@@ -139,89 +137,6 @@ func TestClosedClient(t *testing.T) {
 	_, err = f.c.Put(context.Background(), []byte(theKey), nil)
 	require.ErrorIs(t, err, ErrClosed)
 	require.ErrorIs(t, f.c.GetMany(context.Background(), [][]byte{[]byte(theKey)})[0].Err, ErrClosed)
-}
-
-func TestAdmin(t *testing.T) {
-	cluster := newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})
-	a, err := DialAdmin(Config{Endpoints: []string{"127.0.0.1:1", cluster.nodes[0].addr}, ConnectTimeout: time.Second})
-	require.NoError(t, err)
-	defer func() { require.NoError(t, a.Close()) }()
-	list, err := a.Status(context.Background())
-	require.NoError(t, err)
-	require.Len(t, list, 4)
-	var answered []uint64
-	for _, s := range list {
-		if s.Err == nil {
-			answered = append(answered, s.NodeID)
-		} else {
-			require.ErrorIs(t, s.Err, ErrUnavailable)
-		}
-	}
-	require.Equal(t, []uint64{1, 2, 3}, answered)
-	ns, err := a.CreateNamespace(context.Background(), NamespaceSpec{Name: "train", Immutable: true})
-	require.NoError(t, err)
-	require.Equal(t, Namespace{ID: 2, Name: "train", Immutable: true, OneSided: true, DefaultConsistency: Linearizable}, ns)
-	_, err = a.CreateNamespace(context.Background(), NamespaceSpec{})
-	require.ErrorIs(t, err, ErrInvalid)
-
-	dead, err := DialAdmin(Config{Endpoints: []string{"127.0.0.1:1"}, CallTimeout: 300 * time.Millisecond})
-	require.NoError(t, err)
-	defer func() { require.NoError(t, dead.Close()) }()
-	_, err = dead.Status(context.Background())
-	require.ErrorIs(t, err, ErrUnavailable)
-	_, err = dead.Namespaces(context.Background())
-	require.ErrorIs(t, err, ErrUnavailable)
-	require.NotContains(t, err.Error(), "\n")
-}
-
-// TestAdminOfAnotherCluster: who asks for another cluster than the nodes are of is
-// refused before anything is done.
-func TestAdminOfAnotherCluster(t *testing.T) {
-	cluster := newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})
-	admin := func(id string) *Admin {
-		cfg := Config{ClusterID: id, ConnectTimeout: time.Second, CallTimeout: 3 * time.Second}
-		for _, n := range cluster.nodes {
-			cfg.Endpoints = append(cfg.Endpoints, n.addr)
-		}
-		a, err := DialAdmin(cfg)
-		require.NoError(t, err)
-		t.Cleanup(func() { require.NoError(t, a.Close()) })
-		return a
-	}
-	ctx := ctxFor(t, time.Minute)
-	calls := func() int {
-		cluster.mu.Lock()
-		defer cluster.mu.Unlock()
-		return cluster.admin
-	}
-	wrong := admin("other")
-	_, err := wrong.CreateNamespace(ctx, NamespaceSpec{Name: "train"})
-	require.ErrorIs(t, err, ErrWrongCluster)
-	_, err = wrong.Namespaces(ctx)
-	require.ErrorIs(t, err, ErrWrongCluster)
-	require.ErrorIs(t, wrong.TransferLeader(ctx, 1, 2), ErrWrongCluster)
-	_, err = wrong.Status(ctx)
-	require.ErrorIs(t, err, ErrWrongCluster)
-	require.Equal(t, 1, strings.Count(err.Error(), "it is of cluster fake: want other"), "%v", err)
-	for _, n := range cluster.nodes {
-		require.Contains(t, err.Error(), n.addr)
-	}
-	require.Zero(t, calls())
-
-	right := admin("fake")
-	_, err = right.CreateNamespace(ctx, NamespaceSpec{Name: "train"})
-	require.NoError(t, err)
-	_, err = right.Namespaces(ctx)
-	require.NoError(t, err)
-	require.NoError(t, right.TransferLeader(ctx, 1, 2))
-	require.Positive(t, calls())
-}
-
-func TestSentence(t *testing.T) {
-	require.Equal(t, "nodes at a:1, [::1]:2: no; node at c:3: yes; what listens at d:4 is odd; no", sentence([]error{
-		errors.New("node at a:1: no"), errors.New("node at c:3: yes"), errors.New("node at [::1]:2: no"), errors.New("node at a:1: no"),
-		errors.New("what listens at d:4 is odd"), errors.New("what listens at d:4 is odd"), errors.New("no"),
-	}))
 }
 
 // A get with a finished context fails even if it could be served from shared memory.

@@ -20,7 +20,7 @@ func TestEndedSessionIgnored(t *testing.T) {
 	}
 	c.nodes.Store(&nodes)
 	notifies := func(by func()) bool {
-		changed := c.changed.wait()
+		changed := c.changed.Changed()
 		by()
 		select {
 		case <-changed:

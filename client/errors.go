@@ -3,49 +3,51 @@ package client
 import (
 	"errors"
 	"fmt"
+
+	"github.com/kvd-io/kvd/client/internal/conn"
 )
 
 // Errors returned by this package and by package admin. Match them with [errors.Is].
 var (
 	// ErrNotFound means that the key or token does not exist.
-	ErrNotFound = errors.New("not found")
+	ErrNotFound = conn.ErrNotFound
 	// ErrConflict means that a precondition failed or that an immutable key has a different value.
 	// For writes, a [*ConflictError] carries the current version.
 	ErrConflict = errors.New("conflict")
 	// ErrUnavailable means that the request had no effect and may succeed later.
-	ErrUnavailable = errors.New("unavailable")
+	ErrUnavailable = conn.ErrUnavailable
 	// ErrOutcomeUnknown means that a write may or may not have been applied.
-	ErrOutcomeUnknown = errors.New("outcome unknown: the write may have been applied")
+	ErrOutcomeUnknown = conn.ErrOutcomeUnknown
 	// ErrExhausted means that memory, disk or a queue is full. The request had no effect.
-	ErrExhausted = errors.New("exhausted")
+	ErrExhausted = conn.ErrExhausted
 	// ErrDenied means that authentication failed or the caller lacks permission.
-	ErrDenied = errors.New("denied")
+	ErrDenied = conn.ErrDenied
 	// ErrInvalid means that an argument or the configuration is invalid.
-	ErrInvalid = errors.New("invalid")
+	ErrInvalid = conn.ErrInvalid
 	// ErrTooSmall means that the value does not fit in the Buffer. A [*TooSmallError] carries its
 	// size.
 	ErrTooSmall = errors.New("buffer too small")
 	// ErrUnknownNamespace means that the namespace does not exist.
-	ErrUnknownNamespace = errors.New("unknown namespace")
+	ErrUnknownNamespace = conn.ErrUnknownNamespace
 	// ErrAlreadyExists means that a namespace or token name is taken.
-	ErrAlreadyExists = errors.New("already exists")
+	ErrAlreadyExists = conn.ErrAlreadyExists
 	// ErrWrongCluster means that a node belongs to a different cluster than the client is bound to.
-	ErrWrongCluster = errors.New("wrong cluster")
+	ErrWrongCluster = conn.ErrWrongCluster
 	// ErrIncompatible means that the server is not kvd or runs an unsupported version.
-	ErrIncompatible = errors.New("incompatible")
+	ErrIncompatible = conn.ErrIncompatible
 	// ErrCorrupt means that a node detected data corruption.
-	ErrCorrupt = errors.New("corrupt")
+	ErrCorrupt = conn.ErrCorrupt
 	// ErrReadOnly means that the shard's leader rejects writes because its disk is full or failing.
 	// It wraps ErrUnavailable.
-	ErrReadOnly = fmt.Errorf("read only: %w", ErrUnavailable)
+	ErrReadOnly = conn.ErrReadOnly
 	// ErrNoLeader means that an admin request reached a node but no leader served it. It wraps
 	// ErrUnavailable.
-	ErrNoLeader = fmt.Errorf("no leader: %w", ErrUnavailable)
+	ErrNoLeader = conn.ErrNoLeader
 	// ErrNoRDMA means that Config.RequireRDMA is set but a node cannot be read through an RDMA
 	// device. It wraps ErrUnavailable.
 	ErrNoRDMA = fmt.Errorf("RDMA is required: %w", ErrUnavailable)
 	// ErrClosed means that the Client has been closed.
-	ErrClosed = errors.New("client closed")
+	ErrClosed = conn.ErrClosed
 )
 
 // ConflictError describes a write rejected because of the key's current state. It matches

@@ -72,7 +72,7 @@ func (c *Client) probeNode(ctx context.Context, n *node, reads int) NodeProbe {
 		}
 		return e
 	}
-	e.Address, e.Transport, e.Reason = s.remote.addr, c.transportNames[s.via], s.note
+	e.Address, e.Transport, e.Reason = s.remote.Addr, c.transportNames[s.via], s.note
 	e.SameHost = sameHost(c.cfg.HostID, s.stream.opened.GetHostId())
 	for i, t := range c.transports {
 		e.Results = append(e.Results, c.probeTransport(ctx, s, i, t, reads))

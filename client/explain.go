@@ -7,6 +7,7 @@ import (
 	"sync"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
 )
 
 // Explanation describes where a key is stored and how this Client reads it.
@@ -59,7 +60,7 @@ func (c *Client) Explain(ctx context.Context, key []byte) (Explanation, error) {
 			st := n.stats()
 			a := ReplicaExplanation{NodeID: n.id, Address: st.Address, Transport: st.Transport, Reason: st.Reason}
 			if s := n.sess.Load(); s != nil {
-				_, a.Cached = c.cache.get(hash, s.epoch)
+				_, a.Cached = c.cache.Get(hash, s.epoch)
 				for _, p := range s.skipped {
 					why := p.why.String()
 					if p.text != "" {
@@ -68,9 +69,9 @@ func (c *Client) Explain(ctx context.Context, key []byte) (Explanation, error) {
 					a.Skipped = append(a.Skipped, c.transports[p.transport].name+": "+why)
 				}
 			}
-			a.Err = n.try(ctx, func(ctx context.Context, _ *node, r *remote) (err error) {
-				a.Node, err = kvdv1.NewOperatorClient(r.cc).Explain(ctx, &kvdv1.ExplainRequest{NamespaceId: c.cluster().namespace, Key: key})
-				return rpcFailed(r.addr, err)
+			a.Err = n.try(ctx, func(ctx context.Context, _ *node, r *conn.Remote) (err error) {
+				a.Node, err = r.Operator.Explain(ctx, &kvdv1.ExplainRequest{NamespaceId: c.cluster().namespace, Key: key})
+				return conn.FromRPC(r.Addr, err)
 			})
 			responses[i] = a
 		})
@@ -95,7 +96,7 @@ func (c *Client) Explain(ctx context.Context, key []byte) (Explanation, error) {
 	}
 	slices.SortFunc(x.Replicas, func(a, b ReplicaExplanation) int { return cmp.Compare(a.NodeID, b.NodeID) })
 	if len(failed) == len(responses) {
-		return x, dialFailed(failed)
+		return x, conn.Join(failed)
 	}
 	return x, nil
 }

@@ -52,7 +52,6 @@ type fakeCluster struct {
 	streams    int                                                  // write streams opened
 	gets       int
 	fallback   string // fallback reason of the last Get
-	admin      int    // calls that an operator makes, but for those of the status
 	routes     int    // Routes calls received
 	version    uint64 // version of the member list
 	removed    map[uint64]bool
@@ -752,28 +751,4 @@ func (n *fakeNode) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.S
 		}
 	}
 	return &kvdv1.StatusResponse{ClusterId: n.c.name(), NodeId: n.id, BootId: n.boot, Address: n.addr, Members: n.members()}, nil
-}
-
-func (n *fakeNode) CreateNamespace(_ context.Context, req *kvdv1.CreateNamespaceRequest) (*kvdv1.CreateNamespaceResponse, error) {
-	n.countAdmin()
-	if n.id != 2 {
-		return nil, failWith(codes.Unavailable, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_LEADER, LeaderNode: 2})
-	}
-	return &kvdv1.CreateNamespaceResponse{Namespace: &kvdv1.NamespaceInfo{Id: 2, Name: req.GetName(), OneSided: !req.GetTwoSidedOnly(), Immutable: req.GetImmutable()}}, nil
-}
-
-func (n *fakeNode) ListNamespaces(context.Context, *kvdv1.ListNamespacesRequest) (*kvdv1.ListNamespacesResponse, error) {
-	n.countAdmin()
-	return &kvdv1.ListNamespacesResponse{Namespaces: []*kvdv1.NamespaceInfo{{Id: 1, Name: "default", OneSided: true}}}, nil
-}
-
-func (n *fakeNode) TransferLeader(context.Context, *kvdv1.TransferLeaderRequest) (*kvdv1.TransferLeaderResponse, error) {
-	n.countAdmin()
-	return &kvdv1.TransferLeaderResponse{}, nil
-}
-
-func (n *fakeNode) countAdmin() {
-	n.c.mu.Lock()
-	defer n.c.mu.Unlock()
-	n.c.admin++
 }

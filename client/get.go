@@ -3,7 +3,6 @@ package client
 import (
 	"context"
 	"errors"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -45,18 +44,18 @@ type getState struct {
 // maxPooledBuffer is the largest buffer that a pooled getState retains.
 const maxPooledBuffer = 2 << 20
 
-var getPool = sync.Pool{New: func() any {
-	g := &getState{wake: make(chan struct{}, 1), timer: time.NewTimer(time.Hour)}
+func newGetState(c *Client) *getState {
+	g := &getState{c: c, wake: make(chan struct{}, 1), timer: time.NewTimer(time.Hour)}
 	g.timer.Stop()
 	for i := range g.requests {
 		g.requests[i].g = g
 	}
 	return g
-}}
+}
 
 func (c *Client) acquire(key []byte) *getState {
-	g := getPool.Get().(*getState)
-	g.c, g.key = c, key
+	g := c.getPool.Get().(*getState)
+	g.key = key
 	g.hash, g.sh = c.cluster().hashKey(key)
 	g.refs.Store(1)
 	select {
@@ -74,7 +73,7 @@ func (g *getState) unref() {
 	if cap(g.buf) > maxPooledBuffer {
 		g.buf = nil
 	}
-	g.key, g.c, g.sh = nil, nil, nil
+	g.key, g.sh = nil, nil
 	for i := range g.n {
 		g.requests[i].reset()
 	}
@@ -84,7 +83,7 @@ func (g *getState) unref() {
 		g.lent.reclaim()
 		g.lent = nil
 	}
-	getPool.Put(g)
+	g.c.getPool.Put(g)
 }
 
 func (a *readRequest) reset() {
@@ -228,7 +227,7 @@ func (g *getState) awaitDirect(ctx context.Context, s *session, limit time.Durat
 			s.drainAbandonedBatch(&g.direct, g.bytes)
 			g.unref()
 		}
-		if !g.c.tasks.spawn(done) {
+		if !g.c.tasks.Go(done) {
 			done() // the Client is closing, which completes the batch
 		}
 		return reasonSlow

@@ -362,7 +362,7 @@ func (f *readBatch) tryWatcher(a *readRequest) bool {
 
 // abandon makes a background goroutine the batch's watcher.
 func (f *readBatch) abandon() {
-	if !f.s.c.tasks.spawn(f.reap) {
+	if !f.s.c.tasks.Go(f.reap) {
 		f.reap() // the Client is closing, which completes the batch
 	}
 }

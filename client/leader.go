@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"time"
+
+	"github.com/kvd-io/kvd/client/internal/conn"
 )
 
 // leaderCall retries an RPC until it reaches a shard's leader.
@@ -21,7 +23,7 @@ type leaderCall struct {
 
 // run calls f until it succeeds, fails with a non-retryable error or ctx is done. ctx must have a
 // deadline, and f must classify its errors with conn.FromRPC.
-func (l *leaderCall) run(ctx context.Context, f func(ctx context.Context, n *node, r *remote) error) error {
+func (l *leaderCall) run(ctx context.Context, f func(ctx context.Context, n *node, r *conn.Remote) error) error {
 	backoff := l.c.newBackoff(l.sh.id)
 	hinted := 0
 	for {
@@ -38,11 +40,11 @@ func (l *leaderCall) run(ctx context.Context, f func(ctx context.Context, n *nod
 			l.sh.hint.CompareAndSwap(l.lastNode, 0) // do not send the next call to a node that timed out
 			continue
 		}
-		if permanent(err) || errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, ErrExhausted) || errors.Is(err, ErrReadOnly) {
+		if conn.Permanent(err) || errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, ErrExhausted) || errors.Is(err, ErrReadOnly) {
 			return fmt.Errorf("%s: %w", l.op, err)
 		}
 		l.tries++
-		if hint := leaderHint(err); hint != 0 && hint != l.lastNode && hinted < 2 {
+		if hint := conn.LeaderHint(err); hint != 0 && hint != l.lastNode && hinted < 2 {
 			hinted++
 			l.sh.hint.Store(hint)
 			continue
@@ -50,12 +52,12 @@ func (l *leaderCall) run(ctx context.Context, f func(ctx context.Context, n *nod
 		hinted = 0
 		l.sh.hint.Store(0)
 		l.c.refreshRoute(ctx, l.sh, l.sh.route.Load())
-		l.c.pauseFor(ctx, max(backoff.next(), retryAfter(err)))
+		l.c.pauseFor(ctx, max(backoff.Next(), conn.RetryAfter(err)))
 	}
 }
 
 // try makes one attempt, with a timeout so that a hung node leaves time to try another.
-func (l *leaderCall) try(ctx context.Context, f func(ctx context.Context, n *node, r *remote) error) error {
+func (l *leaderCall) try(ctx context.Context, f func(ctx context.Context, n *node, r *conn.Remote) error) error {
 	n := l.c.leaderNode(l.sh, l.tries)
 	if n == nil {
 		return fmt.Errorf("%w: no node is reachable", ErrUnavailable)
@@ -77,11 +79,11 @@ func (n *node) rpcTimeout(timeouts int) time.Duration {
 }
 
 // try calls f once, bounded by ConnectTimeout.
-func (n *node) try(ctx context.Context, f func(ctx context.Context, n *node, r *remote) error) error {
+func (n *node) try(ctx context.Context, f func(ctx context.Context, n *node, r *conn.Remote) error) error {
 	return n.tryWithTimeout(ctx, n.c.cfg.ConnectTimeout, f)
 }
 
-func (n *node) tryWithTimeout(ctx context.Context, limit time.Duration, f func(ctx context.Context, n *node, r *remote) error) error {
+func (n *node) tryWithTimeout(ctx context.Context, limit time.Duration, f func(ctx context.Context, n *node, r *conn.Remote) error) error {
 	r, err := n.remote()
 	if err != nil {
 		return err
@@ -176,4 +178,8 @@ func (c *Client) leaderNode(sh *shard, tries int) *node {
 		return all[tries%len(all)]
 	}
 	return nil
+}
+
+func (c *Client) newBackoff(shard uint32) *conn.Backoff {
+	return c.cfg.newBackoff(uint64(shard), c.cfg.RetryMin, c.cfg.RetryMax, 0.5)
 }

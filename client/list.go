@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
 )
 
 const (
@@ -123,9 +124,9 @@ func (p *pager) fetch(ctx context.Context) error {
 	defer cancel()
 	for {
 		var resp *kvdv1.ListResponse
-		rpc := func(ctx context.Context, _ *node, r *remote) (err error) {
-			resp, err = r.kv.List(ctx, p.req)
-			return rpcFailed(r.addr, err)
+		rpc := func(ctx context.Context, _ *node, r *conn.Remote) (err error) {
+			resp, err = r.KV.List(ctx, p.req)
+			return conn.FromRPC(r.Addr, err)
 		}
 		var err error
 		if p.req.GetConsistency() == kvdv1.Consistency_CONSISTENCY_STALE {
@@ -148,7 +149,7 @@ func (p *pager) fetch(ctx context.Context) error {
 }
 
 // callReplicas tries each replica in turn until one succeeds, an error is permanent or ctx is done.
-func (p *pager) callReplicas(ctx context.Context, rpc func(ctx context.Context, n *node, r *remote) error) error {
+func (p *pager) callReplicas(ctx context.Context, rpc func(ctx context.Context, n *node, r *conn.Remote) error) error {
 	backoff := p.c.newBackoff(p.sh.id)
 	var last error
 	for round := 0; ; round++ {
@@ -160,14 +161,14 @@ func (p *pager) callReplicas(ctx context.Context, rpc func(ctx context.Context, 
 			if err == nil {
 				return nil
 			}
-			if last = err; permanent(err) {
+			if last = err; conn.Permanent(err) {
 				return fmt.Errorf("list: %w", err)
 			}
 		}
 		if ctx.Err() != nil || p.c.ctx.Err() != nil {
 			return p.c.abortError(ctx, "list", "shard "+fmt.Sprint(p.sh.id), last)
 		}
-		p.c.pauseFor(ctx, max(backoff.next(), retryAfter(last)))
+		p.c.pauseFor(ctx, max(backoff.Next(), conn.RetryAfter(last)))
 	}
 }
 

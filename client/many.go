@@ -181,9 +181,9 @@ func (m *multiGet) locate(it *multiGetItem) bool {
 		return false
 	}
 	it.rt = rt
-	if loc, ok := m.c.cache.get(g.hash, rt.leader.epoch); ok && rt.leader.bytesAt(loc.at.Region, loc.at.Offset) >= uint64(loc.length) {
+	if loc, ok := m.c.cache.Get(g.hash, rt.leader.epoch); ok && rt.leader.bytesAt(loc.Place.Region, loc.Place.Offset) >= uint64(loc.Length) {
 		m.c.count.cacheHits.Add(1)
-		it.at, it.size, it.gen, it.ver = loc.at, int(loc.length), loc.gen, loc.version
+		it.at, it.size, it.gen, it.ver = loc.Place, int(loc.Length), loc.Gen, loc.Version
 		return true
 	}
 	m.c.count.cacheMisses.Add(1)
@@ -220,7 +220,7 @@ func (m *multiGet) readBuckets() {
 		ok := b.batch.Wait(m.ctx, attemptTimeout) && b.batch.Err() == nil
 		switch {
 		case !b.batch.Completed():
-			m.c.tasks.spawn(func() { s.drainAbandonedBatch(&b.batch, len(b.items)*layout.BucketSize) })
+			m.c.tasks.Go(func() { s.drainAbandonedBatch(&b.batch, len(b.items)*layout.BucketSize) })
 		case b.batch.Err() != nil:
 			s.readFailed(b.batch.Err())
 		}

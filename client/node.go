@@ -10,6 +10,8 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
 // node maintains the session with one cluster member.
@@ -59,12 +61,12 @@ func (n *node) live() *session {
 }
 
 // remote returns the node's gRPC connection.
-func (n *node) remote() (*remote, error) { return n.c.pool.get(n.addr()) }
+func (n *node) remote() (*conn.Remote, error) { return n.c.pool.Get(n.addr()) }
 
 // run keeps a session open until life is done. first, if not nil, is an already published session.
 func (n *node) run(life context.Context, first *session) {
 	defer n.markTried() // in case the node is removed before the first attempt
-	pause := n.c.cfg.newPauses(n.id, reopenMin, reopenMax, 0.5)
+	pause := n.c.cfg.newBackoff(n.id, reopenMin, reopenMax, 0.5)
 	for s := first; life.Err() == nil; s = nil {
 		var err error
 		if s == nil {
@@ -77,15 +79,15 @@ func (n *node) run(life context.Context, first *session) {
 			began := time.Now()
 			err = n.serve(life, s)
 			if time.Since(began) > reopenMax {
-				pause.reset()
+				pause.Reset()
 			}
 		}
 		n.setErr(err)
-		d := pause.next()
+		d := pause.Next()
 		if errors.Is(err, ErrDenied) {
 			d = max(d, reopenDenied)
 		}
-		if !sleep(life, d) {
+		if !syncutil.Sleep(life, d) {
 			return
 		}
 	}
@@ -110,7 +112,7 @@ func (n *node) publish(s, before *session) {
 		n.mu.connections++
 	}
 	n.mu.last = s
-	n.mu.addr = s.remote.addr
+	n.mu.addr = s.remote.Addr
 	n.mu.err = nil
 	n.mu.Unlock()
 	n.countFallbacks(s, before)
@@ -125,7 +127,7 @@ func (n *node) publish(s, before *session) {
 		n.c.applyMembers(s.stream.opened.GetMembers(), s.stream.opened.GetMembersVersion())
 		n.c.applyPendingMembers(s.stream)
 	}
-	n.c.changed.broadcast()
+	n.c.changed.Notify()
 }
 
 // countFallbacks counts the transport fallbacks of s that the previous session did not have.
@@ -161,7 +163,7 @@ func (n *node) serve(life context.Context, s *session) error {
 	s.close()
 	st.stop()
 	if life.Err() == nil {
-		n.c.cfg.Logger.Info("session ended", slog.Uint64("node", n.id), slog.String("address", s.remote.addr), slog.Any("error", err))
+		n.c.cfg.Logger.Info("session ended", slog.Uint64("node", n.id), slog.String("address", s.remote.Addr), slog.Any("error", err))
 	}
 	return err
 }
@@ -182,7 +184,7 @@ func (n *node) await(life context.Context, s *session) (next *session, err error
 		}
 		select {
 		case err = <-s.stream.ended:
-			err = rpcFailed(s.remote.addr, err)
+			err = conn.FromRPC(s.remote.Addr, err)
 		case <-connDone:
 			next, err = n.replace(life, s, s.conn.Err())
 		case <-s.broken:
@@ -205,7 +207,7 @@ func (n *node) await(life context.Context, s *session) (next *session, err error
 // is unusable too.
 func (n *node) replace(life context.Context, s *session, err error) (*session, error) {
 	s.end()
-	if s.conn == nil || reasonOf(err) == kvdv1.ErrorDetail_REASON_SESSION_CLOSED || life.Err() != nil {
+	if s.conn == nil || conn.ReasonOf(err) == kvdv1.ErrorDetail_REASON_SESSION_CLOSED || life.Err() != nil {
 		return nil, err
 	}
 	ctx, cancel := context.WithTimeout(life, n.c.cfg.ConnectTimeout)
@@ -257,7 +259,7 @@ func (n *node) retire(s *session) {
 		}
 		s.close()
 	}
-	if !n.c.tasks.spawn(linger) {
+	if !n.c.tasks.Go(linger) {
 		s.close()
 	}
 }
@@ -286,7 +288,7 @@ func (n *node) logTransport(s *session) {
 		level = slog.LevelDebug
 	}
 	n.c.cfg.Logger.Log(context.Background(), level, "node is read over "+via,
-		slog.Uint64("node", n.id), slog.String("address", s.remote.addr), slog.String("reason", s.note))
+		slog.Uint64("node", n.id), slog.String("address", s.remote.Addr), slog.String("reason", s.note))
 }
 
 // open opens a session at the node's address or, failing that, at an unused endpoint. Clients may
@@ -297,6 +299,7 @@ func (n *node) open(life context.Context) (*session, error) {
 	if err == nil {
 		return s, nil
 	}
+	n.c.pool.LogMismatch(addr, err)
 	for _, e := range n.c.cfg.Endpoints {
 		if e == addr || n.c.endpointTaken(e) {
 			continue
@@ -345,7 +348,7 @@ func (c *Client) addNode(id uint64, addr string, first *session) {
 	if first != nil {
 		n.publish(first, nil)
 	}
-	if !c.tasks.spawn(func() { n.run(n.ctx, first) }) && first != nil {
+	if !c.tasks.Go(func() { n.run(n.ctx, first) }) && first != nil {
 		first.close() // the Client is closing
 		first.stream.stop()
 	}
@@ -387,21 +390,9 @@ func (n *node) updateAddress(addr string) {
 // endpointTaken reports whether a live session uses addr.
 func (c *Client) endpointTaken(addr string) bool {
 	for _, n := range *c.nodes.Load() {
-		if s := n.live(); s != nil && s.remote.addr == addr {
+		if s := n.live(); s != nil && s.remote.Addr == addr {
 			return true
 		}
 	}
 	return false
-}
-
-// sleep waits for d; false when ctx ended before.
-func sleep(ctx context.Context, d time.Duration) bool {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return true
-	case <-ctx.Done():
-		return false
-	}
 }

@@ -92,29 +92,3 @@ func PageSize(n int) ListOption { return ListOption{pageSize: n} }
 
 // ListConsistency overrides Config.Consistency for one List call.
 func ListConsistency(l Consistency) ListOption { return ListOption{consistency: l} }
-
-// NamespaceSpec describes a namespace to be created.
-type NamespaceSpec struct {
-	Name string
-	// Immutable forbids overwriting keys, which lets reads of existing keys skip confirmation.
-	Immutable bool
-	// TwoSidedOnly disables one-sided reads.
-	TwoSidedOnly bool
-	DefaultTTL   time.Duration // zero means no expiry
-	QuotaBytes   uint64        // memory limit per node; zero means the arena size
-	// RequireTLS rejects plaintext RPCs and, unless PlaintextReads is set, unencrypted one-sided
-	// reads.
-	RequireTLS, PlaintextReads bool
-}
-
-// Namespace describes an existing namespace. See [NamespaceSpec] for its settings.
-type Namespace struct {
-	ID                         uint32
-	Name                       string
-	Immutable                  bool
-	OneSided                   bool
-	DefaultTTL                 time.Duration
-	QuotaBytes                 uint64
-	DefaultConsistency         Consistency
-	RequireTLS, PlaintextReads bool
-}

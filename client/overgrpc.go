@@ -8,6 +8,8 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/loccache"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -21,10 +23,10 @@ func (r *readCall) overGRPC(why reason) (Value, error) {
 	req := &kvdv1.GetRequest{NamespaceId: r.c.cluster().namespace, Key: r.key, Fallback: why.String()}
 	var resp *kvdv1.GetResponse
 	var from *node
-	rpc := func(ctx context.Context, n *node, rem *remote) (err error) {
-		resp, err = rem.kv.Get(ctx, req)
+	rpc := func(ctx context.Context, n *node, rem *conn.Remote) (err error) {
+		resp, err = rem.KV.Get(ctx, req)
 		from = n
-		return rpcFailed(rem.addr, err)
+		return conn.FromRPC(rem.Addr, err)
 	}
 	var err error
 	if r.consistency == Linearizable {
@@ -80,7 +82,7 @@ func (r *readCall) refreshStaleRoute(from *node) {
 
 // callReplicas tries each replica in turn until one succeeds, an error is permanent or the call
 // times out.
-func (r *readCall) callReplicas(req *kvdv1.GetRequest, rpc func(ctx context.Context, n *node, rem *remote) error) error {
+func (r *readCall) callReplicas(req *kvdv1.GetRequest, rpc func(ctx context.Context, n *node, rem *conn.Remote) error) error {
 	backoff := r.c.newBackoff(r.g.sh.id)
 	for round := 0; ; round++ {
 		// Recompute the required index each round, since concurrent calls may raise it.
@@ -96,14 +98,14 @@ func (r *readCall) callReplicas(req *kvdv1.GetRequest, rpc func(ctx context.Cont
 			if err == nil {
 				return nil
 			}
-			if r.last = err; permanent(err) {
+			if r.last = err; conn.Permanent(err) {
 				return fmt.Errorf("get: %w", err)
 			}
 		}
 		if err := r.checkDone(); err != nil {
 			return err
 		}
-		r.c.pauseFor(r.ctx, max(backoff.next(), retryAfter(r.last)))
+		r.c.pauseFor(r.ctx, max(backoff.Next(), conn.RetryAfter(r.last)))
 	}
 }
 
@@ -162,7 +164,7 @@ func (c *Client) cacheLocation(sh *shard, h layout.KeyHash, n *node, l *kvdv1.Lo
 		l.GetLength() <= layout.HeaderSize || l.GetLength() > layout.MaxObjectSize {
 		return
 	}
-	c.cache.put(h, s.epoch, location{at: at, length: l.GetLength(), version: version, gen: l.GetLayoutGen()})
+	c.cache.Put(h, s.epoch, loccache.Location{Place: at, Length: l.GetLength(), Version: version, Gen: l.GetLayoutGen()})
 	c.prefetchRegion(s, at)
 	if info := s.replicas[sh.id].info.Load(); info == nil || info.tableGen < l.GetLayoutGen() {
 		c.refreshTableAsync(sh, s)

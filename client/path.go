@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -88,9 +89,9 @@ type nodeBoot struct {
 type path struct {
 	why         pathReason // latest failure, or pathUsable
 	text        string
-	retryAt     time.Time // earliest time to retry
-	backoff     *pauses   // nil until the first failure
-	connectedAt time.Time // zero while disconnected
+	retryAt     time.Time     // earliest time to retry
+	backoff     *conn.Backoff // nil until the first failure
+	connectedAt time.Time     // zero while disconnected
 }
 
 const (
@@ -136,10 +137,10 @@ func (b *nodeBoot) failed(i int, why pathReason, text string) (before path) {
 	before = *p
 	now := time.Now()
 	if p.backoff == nil || !p.connectedAt.IsZero() && now.Sub(p.connectedAt) >= stableAfter {
-		p.backoff = b.cfg.newPauses(b.id+uint64(i), retryPathMin, retryPathMax, 0.3)
+		p.backoff = b.cfg.newBackoff(b.id+uint64(i), retryPathMin, retryPathMax, 0.3)
 	}
 	p.why, p.text, p.connectedAt = why, text, time.Time{}
-	p.retryAt = now.Add(p.backoff.next())
+	p.retryAt = now.Add(p.backoff.Next())
 	return before
 }
 

@@ -7,6 +7,9 @@ import (
 	"runtime"
 	"time"
 
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/loccache"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -54,7 +57,7 @@ type readCall struct {
 	spins        int
 	routeRetries int
 	tables       int // number of index table refreshes
-	backoff      *pauses
+	backoff      *conn.Backoff
 }
 
 // verdict is the outcome of a read attempt.
@@ -264,7 +267,7 @@ func (r *readCall) spin() bool {
 		return true
 	default:
 		r.ensureDeadline()
-		return sleep(r.ctx, min(20*time.Microsecond<<(r.spins-4), 2*time.Millisecond))
+		return syncutil.Sleep(r.ctx, min(20*time.Microsecond<<(r.spins-4), 2*time.Millisecond))
 	}
 }
 
@@ -274,11 +277,11 @@ func (r *readCall) pause() bool {
 	if r.backoff == nil {
 		r.backoff = r.c.newBackoff(r.g.sh.id)
 	}
-	return r.c.pauseFor(r.ctx, r.backoff.next())
+	return r.c.pauseFor(r.ctx, r.backoff.Next())
 }
 
 func (c *Client) pauseFor(ctx context.Context, d time.Duration) bool {
-	changed := c.changed.wait()
+	changed := c.changed.Changed()
 	t := time.NewTimer(d)
 	defer t.Stop()
 	select {
@@ -341,27 +344,27 @@ func (r *readCall) attempt(rt *route) verdict {
 	case s.stalled.Load() > 0:
 		return r.fail(reasonSlow)
 	}
-	loc, ok := c.cache.get(g.hash, s.epoch)
-	if !ok || s.bytesAt(loc.at.Region, loc.at.Offset) < uint64(loc.length) {
+	loc, ok := c.cache.Get(g.hash, s.epoch)
+	if !ok || s.bytesAt(loc.Place.Region, loc.Place.Offset) < uint64(loc.Length) {
 		c.count.cacheMisses.Add(1)
 		return r.attemptCold(rt)
 	}
 	c.count.cacheHits.Add(1)
-	buf := g.objectBuffer(int(loc.length))
-	g.begin(rt, loc.at, buf)
-	if why := r.confirm(rt, loc.gen); why != reasonNone {
+	buf := g.objectBuffer(int(loc.Length))
+	g.begin(rt, loc.Place, buf)
+	if why := r.confirm(rt, loc.Gen); why != reasonNone {
 		if why == reasonLayout {
-			c.cache.drop(g.hash, s.epoch, loc)
+			c.cache.Remove(g.hash, s.epoch, loc)
 		}
 		return r.fail(why)
 	}
-	switch r.validate(buf, loc.at, loc.version) {
+	switch r.validate(buf, loc.Place, loc.Version) {
 	case live:
 		return present
 	case expired:
 		return r.confirmedAbsent(rt)
 	}
-	c.cache.drop(g.hash, s.epoch, loc)
+	c.cache.Remove(g.hash, s.epoch, loc)
 	c.count.retries[reasonMoved].Add(1)
 	r.g = g.nextAttempt()
 	return r.attemptCold(rt)
@@ -512,8 +515,8 @@ func expires(unixMS int64) time.Time {
 // server-side lookup can return one that this session has not seen.
 func (r *readCall) cacheObject(s *session, at layout.Place, gen uint64) {
 	r.c.prefetchRegion(s, at)
-	r.c.cache.put(r.g.hash, s.epoch, location{
-		at: at, length: uint32(layout.ObjectSize(len(r.object.Key), len(r.object.Value))), version: r.object.Version, gen: gen,
+	r.c.cache.Put(r.g.hash, s.epoch, loccache.Location{
+		Place: at, Length: uint32(layout.ObjectSize(len(r.object.Key), len(r.object.Value))), Version: r.object.Version, Gen: gen,
 	})
 }
 

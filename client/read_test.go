@@ -1,6 +1,7 @@
 package client
 
 import (
+	"context"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -48,4 +49,28 @@ func TestQueryFindsNewRegion(t *testing.T) {
 	s := f.during(func() { f.want(t, theKey, "1") })
 	require.Zero(t, s.Queries)
 	require.EqualValues(t, 1, s.ObjectReads)
+}
+
+// GetInto does not allocate when the location is cached.
+func TestGetIntoNoAllocations(t *testing.T) {
+	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+	f.put(theKey, "some value")
+	f.net.mu.Lock()
+	f.net.trace = make([]fakeRead, 4096) // a full trace keeps the fake transport from allocating
+	f.net.mu.Unlock()
+	ctx, cancel := context.WithCancel(context.Background())
+	defer cancel()
+	dst := make([]byte, 64)
+	key := []byte(theKey)
+	for _, opts := range [][]ReadOption{nil, {WithConsistency(Session)}, {WithConsistency(Stale)}} {
+		n := testing.AllocsPerRun(1000, func() {
+			v, err := f.c.GetInto(ctx, key, dst, opts...)
+			if err != nil || &v.Data[0] != &dst[0] || string(v.Data) != "some value" {
+				t.Fatalf("%q %v", v.Data, err)
+			}
+		})
+		if !raceEnabled {
+			require.Zero(t, n)
+		}
+	}
 }

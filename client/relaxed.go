@@ -100,19 +100,19 @@ func (r *readCall) attemptAt(s *session, need uint64) verdict {
 // attemptCached reads from the cached location. ok is false if it is missing or stale.
 func (r *readCall) attemptCached(s *session, p *replica, gen uint64) (verdict, bool) {
 	g := r.g
-	loc, ok := r.c.cache.get(g.hash, s.epoch)
-	if !ok || loc.gen != gen || s.bytesAt(loc.at.Region, loc.at.Offset) < uint64(loc.length) {
+	loc, ok := r.c.cache.Get(g.hash, s.epoch)
+	if !ok || loc.Gen != gen || s.bytesAt(loc.Place.Region, loc.Place.Offset) < uint64(loc.Length) {
 		return failed, false
 	}
 	r.c.count.cacheHits.Add(1)
 	r.c.count.objectReads.Add(1)
-	buf := g.objectBuffer(int(loc.length))
-	if why := g.readOne(r.ctx, s, loc.at, buf, timeoutFor(len(buf))); why != reasonNone {
+	buf := g.objectBuffer(int(loc.Length))
+	if why := g.readOne(r.ctx, s, loc.Place, buf, timeoutFor(len(buf))); why != reasonNone {
 		return r.fail(why), true
 	}
 	// Check again after the READ, in case this process was paused.
 	if r.trusted(p) && p.gen.Load() == gen {
-		switch r.validate(buf, loc.at, loc.version) {
+		switch r.validate(buf, loc.Place, loc.Version) {
 		case live:
 			return present, true
 		case expired:
@@ -120,7 +120,7 @@ func (r *readCall) attemptCached(s *session, p *replica, gen uint64) (verdict, b
 			return r.fail(reasonMoved), true
 		}
 	}
-	r.c.cache.drop(g.hash, s.epoch, loc)
+	r.c.cache.Remove(g.hash, s.epoch, loc)
 	return failed, false
 }
 

@@ -11,6 +11,7 @@ import (
 
 	"golang.org/x/sync/singleflight"
 
+	"github.com/kvd-io/kvd/client/internal/writer"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -25,7 +26,7 @@ type shard struct {
 	hint        atomic.Uint64
 	refreshedAt atomic.Int64 // time of the last route refresh, from Client.steady
 	near        atomic.Pointer[replicaOrder]
-	writer      writer
+	writer      writer.Sequencer
 }
 
 // A route identifies a shard's leader and the voters that can confirm it. It is immutable.
@@ -148,7 +149,7 @@ func (c *Client) refreshedRecently(sh *shard) bool {
 // refreshRouteAsync starts a rate-limited route refresh in the background.
 func (c *Client) refreshRouteAsync(sh *shard, stale *route) {
 	if have, now := sh.refreshedAt.Load(), c.steady.Nanos(); now-have >= int64(routeRefreshInterval) && sh.refreshedAt.CompareAndSwap(have, now) {
-		c.tasks.spawn(func() { c.refreshRoute(c.ctx, sh, stale) })
+		c.tasks.Go(func() { c.refreshRoute(c.ctx, sh, stale) })
 	}
 }
 
@@ -161,7 +162,7 @@ func (c *Client) fetchRoute(sh *shard, stale *route) *route {
 	responses := make(chan struct{}, len(sessions))
 	started := 0
 	for _, s := range sessions {
-		if c.tasks.spawn(func() {
+		if c.tasks.Go(func() {
 			// On failure the session keeps its previous information.
 			_ = s.fetchRoutes(ctx, []uint32{sh.id})
 			responses <- struct{}{}
@@ -172,7 +173,7 @@ func (c *Client) fetchRoute(sh *shard, stale *route) *route {
 	// Let the remaining requests finish in the background.
 	rest := started
 	defer func() {
-		if !c.tasks.spawn(func() {
+		if !c.tasks.Go(func() {
 			for range rest {
 				<-responses
 			}
@@ -235,7 +236,7 @@ func (c *Client) prefetchRegion(s *session, at layout.Place) {
 func (c *Client) once(key string, f func(ctx context.Context) error) <-chan singleflight.Result {
 	return c.inflight.DoChan(key, func() (any, error) {
 		result := make(chan error, 1)
-		if !c.tasks.spawn(func() {
+		if !c.tasks.Go(func() {
 			ctx, cancel := context.WithTimeout(c.ctx, refreshTimeout)
 			defer cancel()
 			result <- f(ctx)

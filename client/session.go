@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -29,7 +30,7 @@ type session struct {
 	nodeID uint64
 	bootID uint64
 	id     []byte
-	remote *remote
+	remote *conn.Remote
 	stream *stream
 
 	conn  rdma.Conn    // nil if the node is read over gRPC; see why
@@ -134,7 +135,7 @@ type pathUndo struct {
 // openSession opens a session at addr and prepares it for reads. ctx bounds the call, and life
 // bounds the session. If want is nonzero, the node must have that ID.
 func (c *Client) openSession(ctx, life context.Context, addr string, want uint64) (*session, error) {
-	r, err := c.pool.get(addr)
+	r, err := c.pool.Get(addr)
 	if err != nil {
 		return nil, err
 	}
@@ -153,9 +154,6 @@ func (c *Client) openSession(ctx, life context.Context, addr string, want uint64
 	}
 	if err != nil {
 		st.stop()
-		if k := c.cluster(); k != nil && k.id != st.opened.GetClusterId() {
-			c.stray(addr, st.opened.GetClusterId())
-		}
 		return nil, fmt.Errorf("node at %s: %w", addr, err)
 	}
 	s := c.newSession(r, st)
@@ -169,7 +167,7 @@ func (c *Client) openSession(ctx, life context.Context, addr string, want uint64
 }
 
 // newSession returns an unconnected session on st.
-func (c *Client) newSession(r *remote, st *stream) *session {
+func (c *Client) newSession(r *conn.Remote, st *stream) *session {
 	boot := c.bootOf(st.opened.GetNodeId(), st.opened.GetBootId())
 	s := &session{
 		c: c, boot: boot, epoch: boot.epoch, serial: c.serials.Add(1), nodeID: st.opened.GetNodeId(), bootID: boot.id, id: st.opened.GetSessionId(),
@@ -181,7 +179,7 @@ func (c *Client) newSession(r *remote, st *stream) *session {
 }
 
 // startStream opens the session's stream and waits for its first event.
-func (c *Client) startStream(ctx, life context.Context, r *remote) (*stream, error) {
+func (c *Client) startStream(ctx, life context.Context, r *conn.Remote) (*stream, error) {
 	streamCtx, stop := context.WithCancel(life)
 	// ctx may cancel the stream only until the first event arrives.
 	unbind := context.AfterFunc(ctx, stop)
@@ -189,12 +187,12 @@ func (c *Client) startStream(ctx, life context.Context, r *remote) (*stream, err
 		unbind()
 		stop()
 		if ctx.Err() != nil && life.Err() == nil {
-			return nil, fmt.Errorf("%w: node at %s did not answer within %v: is it the gRPC port of a kvd node?",
-				ErrUnavailable, r.addr, c.cfg.ConnectTimeout)
+			return nil, fmt.Errorf("%w: node at %s did not respond within %v; check that this is a kvd gRPC port",
+				ErrUnavailable, r.Addr, c.cfg.ConnectTimeout)
 		}
-		return nil, rpcFailed(r.addr, err)
+		return nil, conn.FromRPC(r.Addr, err)
 	}
-	in, err := r.access.OpenSession(streamCtx, &kvdv1.OpenSessionRequest{
+	in, err := r.Access.OpenSession(streamCtx, &kvdv1.OpenSessionRequest{
 		ClusterId: c.cfg.ClusterID, Namespace: c.cfg.Namespace, LayoutVersion: layout.Version, ClientName: c.cfg.ClientName,
 		Topology: true,
 	})
@@ -209,7 +207,7 @@ func (c *Client) startStream(ctx, life context.Context, r *remote) (*stream, err
 	if opened == nil {
 		unbind()
 		stop()
-		return nil, fmt.Errorf("%w: node at %s did not start the session with a SessionOpened event", ErrIncompatible, r.addr)
+		return nil, fmt.Errorf("%w: node at %s did not start the session with a SessionOpened event", ErrIncompatible, r.Addr)
 	}
 	if !unbind() { // ctx has already canceled the stream
 		return fail(ctx.Err())
@@ -309,18 +307,18 @@ func (s *session) handshake(ctx context.Context, i int) error {
 		ctx, cancel = context.WithTimeout(ctx, time.Until(deadline)/2)
 		defer cancel()
 	}
-	conn, err := s.offer(ctx, s.c.transports[i])
+	c, err := s.offer(ctx, s.c.transports[i])
 	if err != nil {
 		return err
 	}
-	s.conn, s.via = conn, i+1
+	s.conn, s.via = c, i+1
 	if err := s.fetchRegions(ctx, nil); err != nil {
 		s.conn, s.via = nil, viaGRPC
 		s.regions.Store(nil)
-		return errors.Join(err, conn.Close())
+		return errors.Join(err, c.Close())
 	}
-	s.sync = conn.Synchronous()
-	s.query, _ = conn.(rdma.Querier)
+	s.sync = c.Synchronous()
+	s.query, _ = c.(rdma.Querier)
 	return nil
 }
 
@@ -333,21 +331,21 @@ func (s *session) offer(ctx context.Context, t *transport) (rdma.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	resp, err := s.remote.access.Connect(ctx, &kvdv1.ConnectRequest{SessionId: s.id, Transport: t.name, Offer: dial.Offer()})
+	resp, err := s.remote.Access.Connect(ctx, &kvdv1.ConnectRequest{SessionId: s.id, Transport: t.name, Offer: dial.Offer()})
 	if err != nil {
 		dial.Abort()
-		return nil, rpcFailed(s.remote.addr, err)
+		return nil, conn.FromRPC(s.remote.Addr, err)
 	}
 	return dial.Connect(ctx, resp.GetAnswer())
 }
 
 // fetchRegions adds the given regions to the connection, or all regions if ids is empty.
 func (s *session) fetchRegions(ctx context.Context, ids []uint32) error {
-	resp, err := s.remote.access.Regions(ctx, &kvdv1.RegionsRequest{
+	resp, err := s.remote.Access.Regions(ctx, &kvdv1.RegionsRequest{
 		SessionId: s.id, Transport: s.c.transportNames[s.via], Regions: ids,
 	})
 	if err != nil {
-		return rpcFailed(s.remote.addr, err)
+		return conn.FromRPC(s.remote.Addr, err)
 	}
 	s.regionMu.Lock()
 	defer s.regionMu.Unlock()
@@ -360,7 +358,7 @@ func (s *session) fetchRegions(ctx context.Context, ids []uint32) error {
 			continue // not addressable by the index
 		}
 		if err := s.conn.AddRegion(rdma.RegionID(r.GetId()), r.GetLength(), r.GetAttr()); err != nil {
-			return fmt.Errorf("node at %s: region %d: %w", s.remote.addr, r.GetId(), err)
+			return fmt.Errorf("node at %s: region %d: %w", s.remote.Addr, r.GetId(), err)
 		}
 		for len(lengths) <= int(r.GetId()) {
 			lengths = append(lengths, 0)
@@ -403,10 +401,10 @@ func (s *session) bytesAt(region uint32, offset uint64) uint64 {
 // given.
 func (s *session) fetchRoutes(ctx context.Context, shards []uint32) error {
 	began := s.c.steady.Nanos()
-	resp, err := s.remote.access.Routes(ctx, &kvdv1.RoutesRequest{SessionId: s.id, Shards: shards})
+	resp, err := s.remote.Access.Routes(ctx, &kvdv1.RoutesRequest{SessionId: s.id, Shards: shards})
 	if err != nil {
-		err = rpcFailed(s.remote.addr, err)
-		if reasonOf(err) == kvdv1.ErrorDetail_REASON_SESSION_CLOSED {
+		err = conn.FromRPC(s.remote.Addr, err)
+		if conn.ReasonOf(err) == kvdv1.ErrorDetail_REASON_SESSION_CLOSED {
 			s.fail(err)
 		}
 		return err
@@ -486,7 +484,7 @@ func (s *session) recordLatency(took time.Duration) {
 // end marks the session unusable and immediately wakes calls that are backing off.
 func (s *session) end() {
 	if !s.ended.Swap(true) && s.published.Load() {
-		s.c.changed.broadcast()
+		s.c.changed.Notify()
 	}
 }
 
@@ -504,7 +502,7 @@ func (s *session) close() {
 	s.end()
 	if s.conn != nil {
 		if err := s.conn.Close(); err != nil && !errors.Is(err, rdma.ErrClosed) {
-			s.c.cfg.Logger.Debug("failed to close connection", slog.String("node", s.remote.addr), slog.Any("error", err))
+			s.c.cfg.Logger.Debug("failed to close connection", slog.String("node", s.remote.Addr), slog.Any("error", err))
 		}
 	}
 }

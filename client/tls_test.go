@@ -26,6 +26,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
 )
@@ -269,7 +270,7 @@ func TestTokenFile(t *testing.T) {
 	w.set("kvd_2_b") // revoke the token and close its sessions
 	end := func() {
 		for _, s := range f.c.liveSessions() {
-			s.fail(fmt.Errorf("over: %w", &rpcError{class: ErrUnavailable, detail: &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_SESSION_CLOSED}}))
+			s.fail(fmt.Errorf("over: %w", &conn.Error{Class: ErrUnavailable, Detail: &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_SESSION_CLOSED}}))
 		}
 	}
 	end()
@@ -282,15 +283,7 @@ func TestTokenFile(t *testing.T) {
 	for _, err := range f.c.List(ctx, nil) {
 		require.ErrorIs(t, err, ErrDenied)
 	}
-	_, err = f.c.Namespaces(ctx)
-	require.ErrorIs(t, err, ErrDenied)
-	for _, n := range f.nodes { // a write that has to open its stream anew
-		r, err := f.c.pool.get(n.addr)
-		require.NoError(t, err)
-		r.writes.mu.Lock()
-		r.writes.mu.current = nil
-		r.writes.mu.Unlock()
-	}
+	f.resetWriteStreams()
 	_, err = f.c.Put(ctx, []byte(theKey), []byte("value"))
 	require.ErrorIs(t, err, ErrDenied)
 	require.Less(t, time.Since(began), 5*time.Second)
@@ -335,22 +328,8 @@ func TestInvalidCredentials(t *testing.T) {
 		require.ErrorIs(t, err, ErrInvalid, words)
 		require.Contains(t, err.Error(), words)
 		require.NotContains(t, err.Error(), "hidden")
-		_, err = DialAdmin(cfg)
-		require.ErrorIs(t, err, ErrInvalid, words)
 	}
-	for addr, want := range map[string]bool{
-		"127.0.0.1:1": true, "127.9.9.9:1": true, "[::1]:1": true, "localhost:1": true, "[::ffff:127.0.0.1]:1": true,
-		"10.0.0.1:1": false, "localhost.evil.example:1": false, "[fe80::1%eth0]:1": false, "nonsense": false, "0.0.0.0:1": false,
-	} {
-		require.Equal(t, want, isLoopback(addr), addr)
-	}
-	cfg := Config{Token: "t"}
-	require.NoError(t, cfg.checkPlaintext("127.0.0.1:1"))
-	require.Error(t, cfg.checkPlaintext("10.0.0.1:1"))
-	cfg.AllowPlaintextToken = true
-	require.NoError(t, cfg.checkPlaintext("10.0.0.1:1"))
-	cfg = Config{Token: "t", TLS: testTLS()}
-	require.NoError(t, cfg.checkPlaintext("10.0.0.1:1"))
+
 }
 
 // The plaintext check also applies to discovered members, not only to endpoints.

@@ -14,7 +14,7 @@ import (
 
 // listen processes the stream's events in the background. s is the stream's first session.
 func (st *stream) listen(s *session) {
-	s.c.tasks.spawn(func() {
+	s.c.tasks.Go(func() {
 		for {
 			e, err := st.in.Recv()
 			if closing := e.GetClosing(); err == nil && closing != nil {
@@ -73,7 +73,7 @@ func (c *Client) advanceRoute(sh *shard) {
 		}
 		if sh.route.CompareAndSwap(have, next) {
 			sh.hint.Store(0)
-			c.changed.broadcast() // wake calls that are waiting for a leader
+			c.changed.Notify() // wake calls that are waiting for a leader
 			return
 		}
 	}

@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/tcp"
@@ -153,11 +154,11 @@ func (c *Client) awaitRDMA(ctx context.Context) error {
 			return fmt.Errorf("%w: node %d did not respond in time", ErrNoRDMA, n.id)
 		}
 		if s := n.sess.Load(); s != nil && s.conn == nil {
-			errs = append(errs, fmt.Errorf("node at %s: %s", s.remote.addr, s.note))
+			errs = append(errs, fmt.Errorf("node at %s: %s", s.remote.Addr, s.note))
 		}
 	}
 	if len(errs) > 0 {
-		return &rpcError{class: ErrNoRDMA, text: ErrNoRDMA.Error() + ": " + sentence(errs)}
+		return fmt.Errorf("%w: %w", ErrNoRDMA, conn.Join(errs))
 	}
 	return nil
 }

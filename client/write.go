@@ -7,6 +7,8 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/writer"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -103,7 +105,7 @@ type writeCall struct {
 	stamp     **kvdv1.WriterStamp // points into frame
 	sent      int
 	ambiguous bool // an earlier attempt may have been applied
-	ticket    ticket
+	ticket    writer.Ticket
 }
 
 func (c *Client) newWrite(op string, key []byte, o WriteOption) *writeCall {
@@ -124,12 +126,12 @@ func (w *writeCall) run(ctx context.Context) (version uint64, err error) {
 			}
 		}
 		resp, from, err := w.deliver(ctx)
-		w.sh.writer.settle(w.ticket)
+		w.sh.writer.Release(w.ticket)
 		switch {
 		case err != nil:
 			return 0, w.finalError(err)
 		case resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED:
-			w.sh.writer.expire(w.ticket.writer)
+			w.sh.writer.Expire(w.ticket.WriterID)
 			if w.ambiguous || w.opt.noWriter {
 				// An earlier attempt may have been applied, and the shard can no longer deduplicate
 				// it.
@@ -145,19 +147,19 @@ func (w *writeCall) run(ctx context.Context) (version uint64, err error) {
 // deliver sends the write with the current ticket until the leader responds.
 func (w *writeCall) deliver(ctx context.Context) (resp *kvdv1.WriteResponse, from *node, err error) {
 	call := leaderCall{c: w.c, sh: w.sh, op: w.op}
-	err = call.run(ctx, func(ctx context.Context, n *node, r *remote) error {
+	err = call.run(ctx, func(ctx context.Context, n *node, r *conn.Remote) error {
 		if !w.opt.noWriter {
-			*w.stamp = w.sh.writer.stamp(w.ticket)
+			*w.stamp = w.sh.writer.Stamp(w.ticket)
 		}
 		if w.sent++; w.sent > 1 {
 			w.c.count.writeRetries.Add(1)
 		}
 		var err error
-		if resp, err = w.c.write(ctx, r, &w.frame); err == nil {
+		if resp, err = w.c.writes.Write(ctx, r, &w.frame); err == nil {
 			from = n
 			return nil
 		}
-		if !mayHaveApplied(err) {
+		if !conn.MayHaveApplied(err) {
 			return err
 		}
 		w.ambiguous = true
@@ -202,4 +204,50 @@ func (w *writeCall) outcome(resp *kvdv1.WriteResponse, from *node) (uint64, erro
 	default:
 		return 0, fmt.Errorf("%s: %w: unrecognized write outcome %v", w.op, ErrIncompatible, resp.GetOutcome())
 	}
+}
+
+// nextTicket returns a ticket for a new write, first registering a writer if necessary.
+func (c *Client) nextTicket(ctx context.Context, sh *shard, op string) (writer.Ticket, error) {
+	for {
+		if t, ok := sh.writer.Next(); ok {
+			return t, nil
+		}
+		result := c.inflight.DoChan(fmt.Sprintf("writer %d", sh.id), func() (any, error) {
+			done := make(chan error, 1)
+			if !c.tasks.Go(func() { done <- c.openWriter(sh, op) }) {
+				return nil, ErrClosed
+			}
+			return nil, <-done
+		})
+		select {
+		case <-ctx.Done():
+			return writer.Ticket{}, c.abortError(ctx, op, fmt.Sprintf("registering a writer in shard %d", sh.id), nil)
+		case r := <-result:
+			// If the shared registration timed out before this caller's deadline, try again.
+			end, bounded := ctx.Deadline()
+			late := errors.Is(r.Err, context.DeadlineExceeded) && (!bounded || time.Until(end) > 0)
+			if r.Err != nil && !late {
+				return writer.Ticket{}, r.Err
+			}
+		}
+	}
+}
+
+// openWriter registers a writer. All waiting writes share the call, so it has its own deadline.
+// Retrying is harmless because an unused writer expires.
+func (c *Client) openWriter(sh *shard, op string) error {
+	ctx, cancel := context.WithTimeout(c.ctx, c.cfg.CallTimeout)
+	defer cancel()
+	call := leaderCall{c: c, sh: sh, op: op}
+	return call.run(ctx, func(ctx context.Context, _ *node, r *conn.Remote) error {
+		resp, err := r.KV.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: sh.id})
+		if err != nil {
+			return conn.Idempotent(conn.FromRPC(r.Addr, err))
+		}
+		if resp.GetWriterId() == 0 {
+			return fmt.Errorf("%w: node at %s returned no writer ID", ErrIncompatible, r.Addr)
+		}
+		sh.writer.Register(resp.GetWriterId())
+		return nil
+	})
 }

@@ -2,7 +2,6 @@ package client
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"strings"
 	"sync"
@@ -14,6 +13,8 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/writer"
 )
 
 // script makes serve handle every write stream.
@@ -37,29 +38,14 @@ func (f *fixture) first(serve func(n *fakeNode, stream kvdv1.KV_WriteServer) err
 }
 
 // leaderRemote returns the connection to the leader of shard 1.
-func (f *fixture) leaderRemote(t testing.TB) *remote {
-	r, err := f.c.pool.get(f.nodes[0].addr)
+func (f *fixture) leaderRemote(t testing.TB) *conn.Remote {
+	r, err := f.c.pool.Get(f.nodes[0].addr)
 	require.NoError(t, err)
 	return r
 }
 
 func putFrame(key string, value []byte) *kvdv1.WriteFrame {
 	return &kvdv1.WriteFrame{Op: &kvdv1.WriteFrame_Put{Put: &kvdv1.PutRequest{NamespaceId: 1, Key: []byte(key), Value: value}}}
-}
-
-// openStream is the stream of writes that is open to r.
-func openStream(t testing.TB, r *remote) *writeStream {
-	r.writes.mu.Lock()
-	defer r.writes.mu.Unlock()
-	require.NotNil(t, r.writes.mu.current)
-	return r.writes.mu.current
-}
-
-// books are the counts of a stream's frames.
-func (s *writeStream) books() (sent, queued, bytes int) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return len(s.mu.sent), len(s.mu.queue), s.mu.bytes
 }
 
 // Concurrent writes share one stream and receive their own results in any order.
@@ -152,9 +138,9 @@ func TestBrokenStream(t *testing.T) {
 			}
 			f.script(serve)
 			r := f.leaderRemote(t)
-			_, err := f.c.write(ctxFor(t, time.Minute), r, putFrame("a", nil))
+			_, err := f.c.writes.Write(ctxFor(t, time.Minute), r, putFrame("a", nil))
 			require.ErrorIs(t, err, c.class)
-			require.Equal(t, c.ambiguous, mayHaveApplied(err), "%v", err)
+			require.Equal(t, c.ambiguous, conn.MayHaveApplied(err), "%v", err)
 			require.NotContains(t, err.Error(), "\n")
 
 			// Put retries with deduplication, so it succeeds and is applied once.
@@ -170,12 +156,7 @@ func TestBrokenStream(t *testing.T) {
 			require.Equal(t, before+1, v)
 
 			// With NoWriter, an ambiguous write is not retried.
-			eventually(t, "the pause to be over", func() bool {
-				s, err := r.writes.stream(f.c, r)
-				return s != nil && err == nil
-			})
-			openStream(t, r).stop()
-			eventually(t, "the stream to end", func() bool { return openStreamOrNil(r) == nil })
+			f.resetWriteStreams()
 			f.first(serve)
 			_, err = f.c.Put(ctxFor(t, time.Minute), []byte("c"), []byte("1"), NoWriter())
 			if c.ambiguous {
@@ -185,122 +166,6 @@ func TestBrokenStream(t *testing.T) {
 			}
 		})
 	}
-}
-
-func openStreamOrNil(r *remote) *writeStream {
-	r.writes.mu.Lock()
-	defer r.writes.mu.Unlock()
-	return r.writes.mu.current
-}
-
-// A node that can not be reached was sent nothing.
-func TestNobodyListens(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-	r, err := f.c.pool.get("127.0.0.1:1")
-	require.NoError(t, err)
-	for range 3 { // the later ones within the pause
-		_, err = f.c.write(ctxFor(t, time.Minute), r, putFrame("a", nil))
-		require.ErrorIs(t, err, ErrUnavailable)
-		require.False(t, mayHaveApplied(err), "%v", err)
-	}
-	require.Nil(t, openStreamOrNil(r))
-}
-
-// A node that does not answer: deadlines hold, for what was sent and for what found
-// no room, and what was not sent was not done.
-func TestNodeNeverAnswers(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-	read := make(chan uint64, 2*maxStreamWrites)
-	release := make(chan struct{})
-	f.script(func(n *fakeNode, stream kvdv1.KV_WriteServer) error {
-		var frames []*kvdv1.WriteFrame
-		for range maxStreamWrites {
-			frame, err := stream.Recv()
-			if err != nil {
-				return err
-			}
-			frames = append(frames, frame)
-			read <- frame.GetId()
-		}
-		<-release
-		for _, frame := range frames {
-			if err := stream.Send(n.frame(frame)); err != nil {
-				return err
-			}
-		}
-		return n.serveFrames(stream)
-	})
-	r := f.leaderRemote(t)
-	short, cancel := context.WithCancelCause(context.Background())
-	var wg sync.WaitGroup
-	for range maxStreamWrites {
-		wg.Go(func() {
-			_, err := f.c.write(short, r, putFrame("a", make([]byte, 512)))
-			if !errors.Is(err, context.Canceled) || !mayHaveApplied(err) {
-				t.Errorf("a write that was sent: %v", err)
-			}
-		})
-	}
-	for range maxStreamWrites {
-		<-read
-	}
-	s := openStream(t, r)
-	// There is no room for another one: it waits, and leaves without having been sent.
-	_, err := f.c.write(ctxFor(t, 20*time.Millisecond), r, putFrame("late", nil))
-	require.ErrorIs(t, err, ErrUnavailable)
-	require.False(t, mayHaveApplied(err))
-	cancel(nil)
-	wg.Wait()
-	sent, queued, _ := s.books()
-	require.Equal(t, maxStreamWrites, sent, "they are still under way at the node")
-	require.Zero(t, queued)
-
-	// Nobody wants the late answers; they make room.
-	done := make(chan error, 1)
-	go func() {
-		_, err := f.c.write(ctxFor(t, time.Minute), r, putFrame("next", nil))
-		done <- err
-	}()
-	close(release)
-	require.NoError(t, <-done)
-	eventually(t, "all answers", func() bool {
-		sent, queued, bytes := s.books()
-		return sent == 0 && queued == 0 && bytes == 0
-	})
-	f.locked(func() { require.Zero(t, f.data["late"].version) })
-
-	// With the deadline that the caller set.
-	f.script(func(_ *fakeNode, stream kvdv1.KV_WriteServer) error {
-		<-stream.Context().Done()
-		return stream.Context().Err()
-	})
-	s.stop()
-	_, err = f.c.Put(ctxFor(t, time.Second), []byte("a"), nil)
-	require.ErrorIs(t, err, ErrOutcomeUnknown)
-}
-
-// A caller never waits for the network beyond its own deadline.
-func TestNodeDoesNotRead(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-	f.script(func(_ *fakeNode, stream kvdv1.KV_WriteServer) error {
-		<-stream.Context().Done()
-		return stream.Context().Err()
-	})
-	r := f.leaderRemote(t)
-	value := make([]byte, 200<<10)
-	ambiguous := 0
-	for range 4 {
-		_, err := f.c.write(ctxFor(t, 30*time.Millisecond), r, putFrame("a", value))
-		require.ErrorIs(t, err, ErrUnavailable)
-		if mayHaveApplied(err) {
-			ambiguous++
-		}
-	}
-	require.Positive(t, ambiguous)
-	require.Less(t, ambiguous, 4, "some did not get as far as gRPC")
-	s := openStream(t, r)
-	_, queued, _ := s.books()
-	require.Zero(t, queued, "who leaves takes the frame out of the queue")
 }
 
 // The caller may reuse the value as soon as Put returns, even if the frame was queued.
@@ -352,30 +217,6 @@ func TestCloseWhileWaiting(t *testing.T) {
 	require.ErrorIs(t, err, ErrOutcomeUnknown, "the write was already sent")
 	_, err = f.c.Put(ctxFor(t, time.Second), []byte("a"), nil)
 	require.ErrorIs(t, err, ErrClosed)
-}
-
-// Streams that end at once are opened with pauses between them, that grow.
-func TestReopeningPauses(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-	f.script(func(*fakeNode, kvdv1.KV_WriteServer) error { return status.Error(codes.Unavailable, "not today") })
-	r := f.leaderRemote(t)
-	began := time.Now()
-	for range 100 {
-		_, err := f.c.write(ctxFor(t, time.Minute), r, putFrame("a", nil))
-		require.ErrorIs(t, err, ErrUnavailable)
-	}
-	var streams int
-	f.locked(func() { streams = f.streams })
-	require.Positive(t, streams)
-	least := time.Duration(0)
-	for pause := writeReopenMin; streams > 1; streams-- {
-		least += pause / 2 // at most half of it is taken off
-		pause = min(2*pause, writeReopenMax)
-	}
-	require.GreaterOrEqual(t, time.Since(began), least)
-	f.script(nil)
-	_, err := f.c.Put(ctxFor(t, time.Minute), []byte("a"), nil)
-	require.NoError(t, err)
 }
 
 // Each write is conditional on the previous one, so a lost or duplicated write causes a conflict.
@@ -433,22 +274,6 @@ func TestWritersOnBreakingStreams(t *testing.T) {
 	})
 }
 
-func TestTimeoutMs(t *testing.T) {
-	require.Zero(t, timeoutMs(context.Background()))
-	for _, c := range []struct{ left, least, most time.Duration }{
-		{-time.Second, time.Millisecond, time.Millisecond},
-		{10 * time.Microsecond, time.Millisecond, time.Millisecond},
-		{time.Minute, time.Minute - time.Second, time.Minute},
-		{100 * time.Hour, time.Hour, time.Hour},
-	} {
-		ctx, cancel := context.WithTimeout(context.Background(), c.left)
-		got := time.Duration(timeoutMs(ctx)) * time.Millisecond
-		cancel()
-		require.GreaterOrEqual(t, got, c.least)
-		require.LessOrEqual(t, got, c.most)
-	}
-}
-
 // BenchmarkPut measures client and gRPC overhead against a node that does no work.
 func BenchmarkPut(b *testing.B) {
 	f := start(b, fakeOptions{}, netOptions{sync: true}, nil)
@@ -462,4 +287,17 @@ func BenchmarkPut(b *testing.B) {
 			b.Fatal(err)
 		}
 	}
+}
+
+// resetWriteStreams makes the next write open a new stream.
+func (f *fixture) resetWriteStreams() { f.c.writes = writer.NewStreams(f.c.ctx, &f.c.tasks) }
+
+func TestWriteTimeoutIsAmbiguous(t *testing.T) {
+	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+	f.script(func(_ *fakeNode, stream kvdv1.KV_WriteServer) error {
+		<-stream.Context().Done()
+		return stream.Context().Err()
+	})
+	_, err := f.c.Put(ctxFor(t, time.Second), []byte("a"), nil)
+	require.ErrorIs(t, err, ErrOutcomeUnknown)
 }

@@ -14,6 +14,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/health"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
@@ -497,9 +498,9 @@ func TestNodeIsUnsafeToStopDuringPeerCatchUp(t *testing.T) {
 		}
 		return false
 	})
-	admin, err := client.DialAdmin(client.Config{Endpoints: []string{c.nodes[leader].Address()}})
+	adm, err := admin.Dial(client.Config{Endpoints: []string{c.nodes[leader].Address()}})
 	require.NoError(t, err)
-	defer func() { require.NoError(t, admin.Close()) }()
+	defer func() { require.NoError(t, adm.Close()) }()
 	// Like kvctl drain, check right after the leadership transfer.
 	eventually(t, "leadership is transferred", func() bool {
 		_, err := c.nodes[leader].controller.TransferLeader(testContext(t),
@@ -507,7 +508,7 @@ func TestNodeIsUnsafeToStopDuringPeerCatchUp(t *testing.T) {
 		return err == nil || c.nodes[second].shard(1).ServedTerm() != 0
 	})
 	leader, second = second, leader
-	s, err := admin.Report(testContext(t))
+	s, err := adm.Report(testContext(t))
 	require.NoError(t, err)
 	_, soon := health.QuorumWithout(s, uint64(second+1))
 

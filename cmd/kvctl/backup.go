@@ -19,6 +19,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/backup"
 )
 
@@ -59,12 +60,12 @@ For this command, --timeout limits the time without progress and defaults to 1m.
 
 // withSteps calls f with an admin client whose timeout applies to each request rather than to the
 // whole command. f must use the context named first for its first request.
-func (s *settings) withSteps(cmd *cobra.Command, f func(ctx, first context.Context, a *client.Admin) error) error {
+func (s *settings) withSteps(cmd *cobra.Command, f func(ctx, first context.Context, a *admin.Client) error) error {
 	cfg := s.config()
 	if !cmd.Flags().Changed("timeout") {
 		cfg.CallTimeout = stepTimeout
 	}
-	a, err := client.DialAdmin(cfg)
+	a, err := admin.Dial(cfg)
 	if err != nil {
 		return err
 	}
@@ -78,7 +79,7 @@ func (s *settings) withSteps(cmd *cobra.Command, f func(ctx, first context.Conte
 		return err
 	}
 	err = f(cmd.Context(), first, a)
-	if errors.Is(err, client.ErrUnavailable) && !errors.Is(err, client.ErrReadOnly) && !errors.Is(err, client.ErrExportLost) && cmd.Context().Err() == nil {
+	if errors.Is(err, client.ErrUnavailable) && !errors.Is(err, client.ErrReadOnly) && !errors.Is(err, admin.ErrExportLost) && cmd.Context().Err() == nil {
 		err = fmt.Errorf("%w; no progress for %v (--timeout); run kvctl cluster health for details", err, cfg.CallTimeout)
 	}
 	return err
@@ -92,7 +93,7 @@ type waitReporter struct {
 	lastPrint time.Time
 }
 
-func (t *waitReporter) report(w client.WaitInfo) {
+func (t *waitReporter) report(w admin.WaitInfo) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if w.Elapsed < minReportedWait || time.Since(t.lastPrint) < progressInterval {
@@ -118,7 +119,7 @@ func (s *settings) backup(cmd *cobra.Command, file string, overwrite bool) error
 		return err
 	}
 	var b *backupRun
-	err = s.withSteps(cmd, func(ctx, first context.Context, a *client.Admin) (err error) {
+	err = s.withSteps(cmd, func(ctx, first context.Context, a *admin.Client) (err error) {
 		b = &backupRun{admin: a, out: out, progress: newProgress(cmd.ErrOrStderr(), "backup")}
 		defer b.progress.finish()
 		return b.run(ctx, first)
@@ -247,7 +248,7 @@ func (o *backupFile) finish(err error) error {
 
 // backupRun holds the state of a running backup.
 type backupRun struct {
-	admin    *client.Admin
+	admin    *admin.Client
 	out      *backupFile
 	w        *backup.Writer
 	progress *progress
@@ -309,7 +310,7 @@ func (b *backupRun) shard(ctx context.Context, shard uint32) error {
 	mark, known := b.w.Mark(), b.known // setNamespaces replaces the map, so no copy is needed
 	for try := 1; ; try++ {
 		err := b.tryShard(ctx, shard)
-		if err == nil || !errors.Is(err, client.ErrExportLost) || try == maxExportAttempts {
+		if err == nil || !errors.Is(err, admin.ErrExportLost) || try == maxExportAttempts {
 			return err
 		}
 		ok, truncateErr := b.out.truncate(mark.Offset)

@@ -14,6 +14,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/backup"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -36,12 +37,12 @@ func TestBackupExportLost(t *testing.T) {
 	n.failExports = 1
 	_, _, err = n.run(t, nil, "backup", "-")
 	require.ErrorContains(t, err, "shard 2")
-	require.ErrorIs(t, err, client.ErrExportLost)
+	require.ErrorIs(t, err, admin.ErrExportLost)
 
 	n.failExports = 100
 	file += "2"
 	_, _, err = n.run(t, nil, "backup", file)
-	require.ErrorIs(t, err, client.ErrExportLost)
+	require.ErrorIs(t, err, admin.ErrExportLost)
 	left, err := filepath.Glob(file + "*")
 	require.NoError(t, err)
 	require.Empty(t, left, "a failed backup must leave no files")

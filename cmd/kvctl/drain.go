@@ -14,6 +14,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/health"
 )
 
@@ -47,7 +48,7 @@ member but is assigned nothing until --undo. Use --leaders-only before a restart
 					return err
 				}
 			}
-			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				n, err := d.find(ctx, a)
 				if err != nil {
 					return err
@@ -55,7 +56,7 @@ member but is assigned nothing until --undo. Use --leaders-only before a restart
 				if n.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
 					return fmt.Errorf("%w: node %d has been removed; to rejoin under a new ID, start it with --join and an empty data directory", client.ErrConflict, d.node)
 				}
-				if err := a.Drain(ctx, d.node, client.DrainOptions{LeadersOnly: d.leadersOnly, Undo: undo}); err != nil {
+				if err := a.Drain(ctx, d.node, admin.DrainOptions{LeadersOnly: d.leadersOnly, Undo: undo}); err != nil {
 					return err
 				}
 				if undo || d.noWait {
@@ -94,7 +95,7 @@ under a new ID with an empty data directory.` + waitHelp,
 			if err := confirm(cmd, d.yes, fmt.Sprintf("permanently remove node %d from the cluster", d.node)); err != nil {
 				return err
 			}
-			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				n, err := d.find(ctx, a)
 				if err != nil {
 					return err
@@ -156,12 +157,12 @@ func (d *drainRun) check() error {
 
 // find returns the node's record. As a side effect, the client discovers the other members, which
 // it needs if its only endpoint is the node being removed.
-func (d *drainRun) find(ctx context.Context, a *client.Admin) (*kvdv1.NodeRecord, error) {
+func (d *drainRun) find(ctx context.Context, a *admin.Client) (*kvdv1.NodeRecord, error) {
 	return findNode(ctx, a, d.node)
 }
 
 // awaitEmpty reports progress until the node is drained or the wait expires.
-func (d *drainRun) awaitEmpty(parent context.Context, cmd *cobra.Command, a *client.Admin) error {
+func (d *drainRun) awaitEmpty(parent context.Context, cmd *cobra.Command, a *admin.Client) error {
 	ctx, cancel := context.WithTimeout(parent, d.wait)
 	defer cancel()
 	out := cmd.ErrOrStderr()
@@ -233,7 +234,7 @@ func (d *drainRun) notSafe(why string) error {
 }
 
 // poll returns what the node still holds and any known reason for the delay.
-func (d *drainRun) poll(ctx context.Context, a *client.Admin) (left remaining, problem string, err error) {
+func (d *drainRun) poll(ctx context.Context, a *admin.Client) (left remaining, problem string, err error) {
 	call, cancel := context.WithTimeout(ctx, d.s.timeout)
 	defer cancel()
 	list, err := a.Members(call)
@@ -384,7 +385,7 @@ func (r remaining) String() string {
 }
 
 // leadsMeta reports whether the node still leads the meta group.
-func (d *drainRun) leadsMeta(ctx context.Context, a *client.Admin) (bool, error) {
+func (d *drainRun) leadsMeta(ctx context.Context, a *admin.Client) (bool, error) {
 	now, err := fetchShard(ctx, a, 0)
 	if errors.Is(err, client.ErrIncompatible) {
 		return false, nil // the nodes do not implement the Shards RPC

@@ -14,6 +14,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 )
 
 // fakeMembers is a server that reports a configurable member list.
@@ -30,7 +31,7 @@ func (f *fakeMembers) Rebalance(context.Context, *kvdv1.RebalanceRequest) (*kvdv
 	return &kvdv1.RebalanceResponse{}, nil
 }
 
-func (f *fakeMembers) serve(t *testing.T) *client.Admin {
+func (f *fakeMembers) serve(t *testing.T) *admin.Client {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	s := grpc.NewServer()
@@ -41,7 +42,7 @@ func (f *fakeMembers) serve(t *testing.T) *client.Admin {
 		_ = s.Serve(l) // returns when the server is stopped
 	}()
 	t.Cleanup(func() { s.Stop(); <-done })
-	a, err := client.DialAdmin(client.Config{Endpoints: []string{l.Addr().String()}})
+	a, err := admin.Dial(client.Config{Endpoints: []string{l.Addr().String()}})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, a.Close()) })
 	return a

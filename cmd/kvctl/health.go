@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/health"
 )
 
@@ -56,7 +57,7 @@ See docs/reference/health.md for the reason codes.`,
 			if limits.MoveTime <= 0 {
 				return usagef("--move-limit %v: must be positive", limits.MoveTime)
 			}
-			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				survey, err := a.Report(ctx)
 				if err != nil {
 					return err

@@ -19,6 +19,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/cliflags"
 )
 
@@ -258,10 +259,10 @@ func (s *settings) withClient(ctx context.Context, f func(context.Context, *clie
 }
 
 // withAdmin calls f with an admin client and a context bounded by --timeout.
-func (s *settings) withAdmin(ctx context.Context, f func(context.Context, *client.Admin) error) error {
+func (s *settings) withAdmin(ctx context.Context, f func(context.Context, *admin.Client) error) error {
 	ctx, cancel := context.WithTimeout(ctx, s.timeout)
 	defer cancel()
-	a, err := client.DialAdmin(s.config())
+	a, err := admin.Dial(s.config())
 	if err != nil {
 		return err
 	}

@@ -13,6 +13,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/health"
 )
 
@@ -50,7 +51,7 @@ type gossipRow struct {
 
 // addGossip adds the gossip state reported by live nodes to rows. It reports whether any node has
 // gossip enabled.
-func addGossip(ctx context.Context, a *client.Admin, rows []memberRow) bool {
+func addGossip(ctx context.Context, a *admin.Client, rows []memberRow) bool {
 	addrs := map[uint64]string{}
 	for _, r := range rows {
 		if r.Live && r.Address != "" {
@@ -170,7 +171,7 @@ func newMembers(s *settings) *cobra.Command {
   kvctl members --all -o json`,
 		Args: exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				list, err := a.Members(ctx)
 				if err != nil {
 					return err
@@ -219,7 +220,7 @@ func parseNode(s string) (uint64, error) {
 	return node, nil
 }
 
-func findNode(ctx context.Context, a *client.Admin, node uint64) (*kvdv1.NodeRecord, error) {
+func findNode(ctx context.Context, a *admin.Client, node uint64) (*kvdv1.NodeRecord, error) {
 	list, err := a.Members(ctx)
 	if err != nil {
 		return nil, err

@@ -8,7 +8,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 )
 
 func newNamespace(s *settings) *cobra.Command {
@@ -26,7 +26,7 @@ namespace cannot be overwritten, so a get needs only one READ.`,
 }
 
 func newNamespaceCreate(s *settings) *cobra.Command {
-	var spec client.NamespaceSpec
+	var spec admin.NamespaceSpec
 	cmd := &cobra.Command{
 		Use:   "create NAME",
 		Short: "Create a namespace",
@@ -43,12 +43,12 @@ func newNamespaceCreate(s *settings) *cobra.Command {
 			if spec.PlaintextReads && !spec.RequireTLS {
 				return usagef("--plaintext-reads requires --require-tls")
 			}
-			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				ns, err := a.CreateNamespace(ctx, spec)
 				if err != nil {
 					return fmt.Errorf("create namespace %q: %w", spec.Name, err)
 				}
-				return s.printNamespaces(cmd, []client.Namespace{ns})
+				return s.printNamespaces(cmd, []admin.Namespace{ns})
 			})
 		},
 	}
@@ -69,7 +69,7 @@ Clients reconnect automatically. An unreachable node keeps its old keys and make
 fail. Requires admin permission on the namespace.`,
 		Args: exactArgs("NAME"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				nodes, err := a.RotateKeys(ctx, args[0])
 				if perr := s.printRotated(cmd, nodes); err == nil {
 					err = perr
@@ -80,7 +80,7 @@ fail. Requires admin permission on the namespace.`,
 	}
 }
 
-func (s *settings) printRotated(cmd *cobra.Command, nodes []client.RotateResult) error {
+func (s *settings) printRotated(cmd *cobra.Command, nodes []admin.RotateResult) error {
 	text := func(err error) string {
 		if err == nil {
 			return ""
@@ -116,7 +116,7 @@ func newNamespaceLs(s *settings) *cobra.Command {
 		Example: `  kvctl namespace ls -o json`,
 		Args:    exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				all, err := a.Namespaces(ctx)
 				if err != nil {
 					return err
@@ -127,7 +127,7 @@ func newNamespaceLs(s *settings) *cobra.Command {
 	}
 }
 
-func (s *settings) printNamespaces(cmd *cobra.Command, all []client.Namespace) error {
+func (s *settings) printNamespaces(cmd *cobra.Command, all []admin.Namespace) error {
 	if s.output == "json" {
 		type row struct {
 			ID         uint32 `json:"id"`
@@ -157,7 +157,7 @@ func (s *settings) printNamespaces(cmd *cobra.Command, all []client.Namespace) e
 	return nil
 }
 
-func tlsText(n client.Namespace) string {
+func tlsText(n admin.Namespace) string {
 	switch {
 	case n.RequireTLS && n.PlaintextReads:
 		return "required except for READs"

@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 )
 
 func newRebalance(s *settings) *cobra.Command {
@@ -22,7 +22,7 @@ operator token.`,
 		Example: `  kvctl rebalance --dry-run`,
 		Args:    exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				r, err := a.Rebalance(ctx, dry)
 				if err != nil {
 					return err
@@ -42,7 +42,7 @@ operator token.`,
 }
 
 // unfinishedDrains describes what each draining or decommissioning node still holds.
-func unfinishedDrains(ctx context.Context, a *client.Admin) (left []string, err error) {
+func unfinishedDrains(ctx context.Context, a *admin.Client) (left []string, err error) {
 	list, err := a.Members(ctx)
 	for _, m := range list {
 		n := m.GetNode()

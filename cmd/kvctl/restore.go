@@ -20,6 +20,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/backup"
 )
 
@@ -70,7 +71,7 @@ type restoreRun struct {
 	file     *os.File        // nil if the input is not seekable
 	summary  *backup.Summary // nil until the input is verified
 	progress *progress
-	importer *client.Importer
+	importer *admin.Importer
 
 	names  map[uint32]string // namespace names by their ID in the backup
 	tokens []*kvdv1.TokenRecord
@@ -115,7 +116,7 @@ func (s *settings) restore(cmd *cobra.Command, name string, r *restoreRun) error
 			return fmt.Errorf("restore: %s: %w; nothing was changed", name, err)
 		}
 	}
-	err := s.withSteps(cmd, func(ctx, first context.Context, a *client.Admin) error {
+	err := s.withSteps(cmd, func(ctx, first context.Context, a *admin.Client) error {
 		if err := r.prepare(ctx, first, a); err != nil {
 			return err
 		}
@@ -189,7 +190,7 @@ func (r *restoreRun) verify() (err error) {
 }
 
 // prepare checks that the cluster can accept the backup and, unless resuming, that it is empty.
-func (r *restoreRun) prepare(ctx, first context.Context, a *client.Admin) (err error) {
+func (r *restoreRun) prepare(ctx, first context.Context, a *admin.Client) (err error) {
 	if r.importer, err = a.NewImporter(first); err != nil {
 		return err
 	}

@@ -13,6 +13,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 )
 
 // shardRow describes a shard as reported by its leader or, without one, by its most up-to-date
@@ -59,7 +60,7 @@ to its leader) or unreachable (not responding to kvctl).`,
 				}
 				only = append(only, n)
 			}
-			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				nodes, err := a.Shards(ctx, only...)
 				if err != nil {
 					return err
@@ -85,7 +86,7 @@ func parseShard(s string) (uint32, error) {
 }
 
 // shardRows merges the nodes' replica reports into one row per shard.
-func shardRows(nodes []client.NodeShards) []shardRow {
+func shardRows(nodes []admin.NodeShards) []shardRow {
 	type report struct {
 		node uint64
 		*kvdv1.ShardReplica
@@ -156,7 +157,7 @@ func stateOf(r replicaRow, best *kvdv1.ShardReplica) string {
 	return r.State
 }
 
-func (s *settings) printShardRows(cmd *cobra.Command, nodes []client.NodeShards, rows []shardRow) error {
+func (s *settings) printShardRows(cmd *cobra.Command, nodes []admin.NodeShards, rows []shardRow) error {
 	if s.output == "json" {
 		return printJSON(cmd.OutOrStdout(), rows)
 	}

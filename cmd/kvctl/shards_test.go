@@ -7,7 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 )
 
 // When reports disagree, the leader with the highest term takes precedence.
@@ -17,7 +17,7 @@ func TestShardRows(t *testing.T) {
 		r.Shard, r.Voters, r.Learners = 7, voters, []uint64{4}
 		return []*kvdv1.ShardReplica{r}
 	}
-	nodes := []client.NodeShards{
+	nodes := []admin.NodeShards{
 		// Node 1 was deposed and does not know it yet.
 		{NodeID: 1, Replicas: of(&kvdv1.ShardReplica{Leading: true, LeaderNode: 1, Term: 3, Applied: 50, Keys: 5})},
 		{NodeID: 2, Replicas: of(&kvdv1.ShardReplica{Leading: true, LeaderNode: 2, Term: 4, Applied: 90, Keys: 9, Bytes: 99, ConfigId: 6, Followers: []*kvdv1.ReplicaProgress{

@@ -11,7 +11,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/encoding/protojson"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 )
 
 func newStatus(s *settings) *cobra.Command {
@@ -26,7 +26,7 @@ belong to different clusters or do not match --cluster-id.`,
   kvctl status -o json`,
 		Args: exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				nodes, err := a.Status(ctx)
 				if err != nil {
 					return err
@@ -46,7 +46,7 @@ belong to different clusters or do not match --cluster-id.`,
 	return cmd
 }
 
-func printStatusJSON(cmd *cobra.Command, nodes []client.NodeStatus) error {
+func printStatusJSON(cmd *cobra.Command, nodes []admin.NodeStatus) error {
 	type row struct {
 		NodeID  uint64          `json:"node_id"`
 		Address string          `json:"address"`
@@ -70,7 +70,7 @@ func printStatusJSON(cmd *cobra.Command, nodes []client.NodeStatus) error {
 	return printJSON(cmd.OutOrStdout(), rows)
 }
 
-func printNodes(cmd *cobra.Command, nodes []client.NodeStatus) {
+func printNodes(cmd *cobra.Command, nodes []admin.NodeStatus) {
 	t := newTable(cmd.OutOrStdout(), "node", "address", "state", "leaders", "keys in memory", "memory", "transports", "uptime", "version")
 	cluster := ""
 	for _, n := range nodes {
@@ -108,7 +108,7 @@ func printNodes(cmd *cobra.Command, nodes []client.NodeStatus) {
 	t.Render()
 }
 
-func printShards(cmd *cobra.Command, nodes []client.NodeStatus) {
+func printShards(cmd *cobra.Command, nodes []admin.NodeStatus) {
 	t := newTable(cmd.OutOrStdout(), "shard", "node", "leader", "term", "served term", "applied", "commit", "log", "keys", "in memory")
 	for _, n := range nodes {
 		for _, sh := range n.Status.GetShards() {

@@ -13,7 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 )
 
 func newToken(s *settings) *cobra.Command {
@@ -48,7 +48,7 @@ namespace * matches all namespaces. A token with *:admin is an operator token an
   kvctl token create alice --grant '*:admin'`,
 		Args: exactArgs("NAME"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			spec := client.TokenSpec{Name: args[0]}
+			spec := admin.TokenSpec{Name: args[0]}
 			for _, g := range grants {
 				grant, err := parseGrant(g)
 				if err != nil {
@@ -73,7 +73,7 @@ namespace * matches all namespaces. A token with *:admin is an operator token an
 }
 
 // createToken opens the output file first, because a token that cannot be saved is lost.
-func (s *settings) createToken(cmd *cobra.Command, spec client.TokenSpec, file string) (err error) {
+func (s *settings) createToken(cmd *cobra.Command, spec admin.TokenSpec, file string) (err error) {
 	out := cmd.OutOrStdout()
 	if file != "" {
 		f, ferr := newSecretFile(file)
@@ -87,7 +87,7 @@ func (s *settings) createToken(cmd *cobra.Command, spec client.TokenSpec, file s
 		}()
 		out = f
 	}
-	return s.withAdmin(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+	return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 		text, token, err := a.CreateToken(ctx, spec)
 		if err != nil {
 			return fmt.Errorf("create token %q: %w", spec.Name, err)
@@ -121,15 +121,15 @@ func newSecretFile(file string) (*os.File, error) {
 	return f, nil
 }
 
-func parseGrant(s string) (client.Grant, error) {
-	bad := func(why string) (client.Grant, error) {
-		return client.Grant{}, usagef("--grant %q: %s; expected NAMESPACE:PERMISSION,... with read, write or admin", s, why)
+func parseGrant(s string) (admin.Grant, error) {
+	bad := func(why string) (admin.Grant, error) {
+		return admin.Grant{}, usagef("--grant %q: %s; expected NAMESPACE:PERMISSION,... with read, write or admin", s, why)
 	}
 	namespace, rights, ok := strings.Cut(s, ":")
 	if !ok || namespace == "" {
 		return bad("missing namespace")
 	}
-	g := client.Grant{Namespace: namespace}
+	g := admin.Grant{Namespace: namespace}
 	for _, r := range strings.Split(rights, ",") {
 		switch strings.TrimSpace(r) {
 		case "read":
@@ -171,7 +171,7 @@ type tokenJSON struct {
 	Token   string   `json:"token,omitempty"`
 }
 
-func tokenRow(t client.Token) tokenJSON {
+func tokenRow(t admin.Token) tokenJSON {
 	row := tokenJSON{ID: t.ID, Name: t.Name, Created: t.Created.Format(time.RFC3339)}
 	if !t.Expires.IsZero() {
 		row.Expires = t.Expires.Format(time.RFC3339)
@@ -198,7 +198,7 @@ func newTokenLs(s *settings) *cobra.Command {
 		Example: `  kvctl token ls -o json`,
 		Args:    exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				all, err := a.Tokens(ctx)
 				if err != nil {
 					return err
@@ -209,7 +209,7 @@ func newTokenLs(s *settings) *cobra.Command {
 	}
 }
 
-func (s *settings) printTokens(out io.Writer, all []client.Token) error {
+func (s *settings) printTokens(out io.Writer, all []admin.Token) error {
 	rows := []tokenJSON{}
 	for _, t := range all {
 		rows = append(rows, tokenRow(t))
@@ -233,7 +233,7 @@ func newTokenRevoke(s *settings) *cobra.Command {
 it applies the change. A partitioned node does so after it reconnects.`,
 		Args: exactArgs("ID"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				if err := a.RevokeToken(ctx, args[0]); err != nil {
 					return err
 				}
@@ -265,7 +265,7 @@ func newTokenGenerate() *cobra.Command {
 				defer func() { err = errors.Join(err, f.Close()) }()
 				out = f
 			}
-			_, err = fmt.Fprintln(out, client.NewRootToken())
+			_, err = fmt.Fprintln(out, admin.NewRootToken())
 			return err
 		},
 	}

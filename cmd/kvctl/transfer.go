@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 )
 
 func newTransfer(s *settings) *cobra.Command {
@@ -31,14 +32,14 @@ The exit code is 3 if the shard or node does not exist, and 4 if NODE is not a v
 			if err != nil {
 				return err
 			}
-			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				return s.transfer(ctx, cmd, a, shard, node)
 			})
 		},
 	}
 }
 
-func (s *settings) transfer(ctx context.Context, cmd *cobra.Command, a *client.Admin, shard uint32, node uint64) error {
+func (s *settings) transfer(ctx context.Context, cmd *cobra.Command, a *admin.Client, shard uint32, node uint64) error {
 	start := time.Now()
 	before, err := fetchShard(ctx, a, shard)
 	if err != nil {
@@ -68,7 +69,7 @@ func (s *settings) transfer(ctx context.Context, cmd *cobra.Command, a *client.A
 }
 
 // fetchShard returns the current state of a shard.
-func fetchShard(ctx context.Context, a *client.Admin, shard uint32) (shardRow, error) {
+func fetchShard(ctx context.Context, a *admin.Client, shard uint32) (shardRow, error) {
 	nodes, err := a.Shards(ctx, shard)
 	if err != nil {
 		return shardRow{}, err

@@ -18,6 +18,7 @@ import (
 	"github.com/HdrHistogram/hdrhistogram-go"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
@@ -30,6 +31,7 @@ type demo struct {
 	errOut   io.Writer
 
 	client  *client.Client
+	admin   *admin.Client
 	files   []file
 	skipped []file // files larger than demoValueLimit
 	report  report
@@ -54,6 +56,10 @@ func (d *demo) run(ctx context.Context) error {
 	}
 	defer func() { _ = c.Close() }()
 	d.client = c
+	if d.admin, err = admin.Dial(client.Config{Endpoints: d.cluster.Endpoints()}); err != nil {
+		return err
+	}
+	defer func() { _ = d.admin.Close() }()
 	for _, step := range []func(context.Context) error{d.scan, d.load, d.readBack, d.measureWarmGets} {
 		if err := step(ctx); err != nil {
 			return err
@@ -189,22 +195,17 @@ func (d *demo) readBack(ctx context.Context) error {
 
 // makeLeaderOfHalf transfers leadership until the victim leads at least half of the shards.
 func (d *demo) makeLeaderOfHalf(ctx context.Context) (*devcluster.Node, error) {
-	admin, err := client.DialAdmin(client.Config{Endpoints: d.cluster.Endpoints()})
-	if err != nil {
-		return nil, err
-	}
-	defer func() { _ = admin.Close() }()
 	want := (d.settings.shards + 1) / 2
 	deadline := time.Now().Add(20 * time.Second)
 	for {
-		led, others, err := d.leaders(ctx, admin, victimID)
+		led, others, err := d.leaders(ctx, victimID)
 		if err == nil && len(led) >= want {
 			d.report.victimShards = led
 			return d.cluster.Node(victimID), nil
 		}
 		if err == nil {
 			for _, shard := range others[:min(len(others), want-len(led))] {
-				err = errors.Join(err, admin.TransferLeader(ctx, shard, victimID))
+				err = errors.Join(err, d.admin.TransferLeader(ctx, shard, victimID))
 			}
 		}
 		if time.Now().After(deadline) {
@@ -219,8 +220,8 @@ func (d *demo) makeLeaderOfHalf(ctx context.Context) (*devcluster.Node, error) {
 }
 
 // leaders partitions the shards by whether node leads them.
-func (d *demo) leaders(ctx context.Context, admin *client.Admin, node uint64) (led, others []uint32, err error) {
-	nodes, err := admin.Status(ctx)
+func (d *demo) leaders(ctx context.Context, node uint64) (led, others []uint32, err error) {
+	nodes, err := d.admin.Status(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -290,7 +291,7 @@ func (d *demo) measureWarmGets(ctx context.Context) error {
 	if d.report.session, err = w.measure(ctx, d.client, comparisonGets, client.WithConsistency(client.Session)); err != nil {
 		return err
 	}
-	if _, err := d.client.CreateNamespace(ctx, client.NamespaceSpec{Name: "demo-immutable", Immutable: true}); err != nil {
+	if _, err := d.admin.CreateNamespace(ctx, admin.NamespaceSpec{Name: "demo-immutable", Immutable: true}); err != nil {
 		return err
 	}
 	im, err := client.Dial(ctx, client.Config{Endpoints: d.cluster.Endpoints(), Namespace: "demo-immutable", Transport: d.settings.transport, CallTimeout: 30 * time.Second})
@@ -411,7 +412,7 @@ func (d *demo) serverCPU(ctx context.Context) (sum float64, err error) {
 }
 
 func (d *demo) serverCPUOnce(ctx context.Context) (float64, error) {
-	nodes, err := d.client.Status(ctx)
+	nodes, err := d.admin.Status(ctx)
 	if err != nil {
 		return 0, err
 	}

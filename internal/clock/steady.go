@@ -7,12 +7,12 @@ import "time"
 // not do for that: where somebody sets the host's clock back by an hour, all that was a moment
 // ago stays a moment ago for an hour.
 type Steady struct {
-	clk  Clock
+	clk  interface{ Now() time.Time }
 	from time.Time
 }
 
 // NewSteady begins at c's time.
-func NewSteady(c Clock) Steady { return Steady{c, c.Now()} }
+func NewSteady(c interface{ Now() time.Time }) Steady { return Steady{c, c.Now()} }
 
 // Nanos is never 0 in practice, which so can stand for never.
 func (s Steady) Nanos() int64 { return s.At(s.clk.Now()) }

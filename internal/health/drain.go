@@ -6,7 +6,7 @@ import (
 	"strings"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 )
 
 // drainBlocker explains why the drain of node cannot finish and how to fix that, or returns empty
@@ -121,7 +121,7 @@ func joinOr(parts []string) string {
 }
 
 // newestReplicas returns, for each group, the replica with the newest configuration.
-func newestReplicas(s client.ClusterReport) map[uint32]*kvdv1.ShardReplica {
+func newestReplicas(s admin.ClusterReport) map[uint32]*kvdv1.ShardReplica {
 	newest := map[uint32]*kvdv1.ShardReplica{}
 	for _, n := range s.Nodes {
 		for _, r := range n.Replicas {
@@ -181,7 +181,7 @@ func (c *checker) ineligible(id uint64) string {
 // allReadOnly reports whether every reachable node is low on disk space, in which case the
 // scheduler ignores disk space.
 func (c *checker) allReadOnly() bool {
-	return !slices.ContainsFunc(c.cluster.Nodes, func(n client.NodeReport) bool { return n.Err == nil && !n.Status.GetReadOnly() })
+	return !slices.ContainsFunc(c.cluster.Nodes, func(n admin.NodeReport) bool { return n.Err == nil && !n.Status.GetReadOnly() })
 }
 
 // ineligibleNodes returns why other nodes cannot take over from node, and the remedies.
@@ -229,7 +229,7 @@ func (c *checker) checkDrained(node uint64) {
 // nodes in a leaders-only drain stop too, since each may have been declared safe to stop, and that
 // unreachable nodes are down. Groups that would regain a quorum once a pending snapshot is
 // installed are returned in catchingUp instead of lost.
-func QuorumWithout(s client.ClusterReport, node uint64) (lost, catchingUp []uint32) {
+func QuorumWithout(s admin.ClusterReport, node uint64) (lost, catchingUp []uint32) {
 	stops := map[uint64]bool{node: true}
 	for _, m := range s.Members {
 		if r := m.GetNode(); r.GetState() == kvdv1.NodeState_NODE_STATE_DRAINING && r.GetLeadersOnly() {

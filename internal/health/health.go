@@ -8,7 +8,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 )
 
 // Verdict is the health of a cluster or the severity of a reason. The most severe reason determines
@@ -101,17 +101,17 @@ var DefaultLimits = Limits{LagEntries: 10_000, MoveTime: 10 * time.Minute}
 
 // checker indexes the input and accumulates the report.
 type checker struct {
-	cluster client.ClusterReport
+	cluster admin.ClusterReport
 	limits  Limits
 	members map[uint64]*kvdv1.MemberStatus
-	nodes   map[uint64]*client.NodeReport
+	nodes   map[uint64]*admin.NodeReport
 	hints   map[uint64]Hint
 	report  Report
 	merged  map[string]int // index into report.Reasons; see addShard
 }
 
 // Check evaluates the cluster state s against the limits l.
-func Check(s client.ClusterReport, l Limits) Report {
+func Check(s admin.ClusterReport, l Limits) Report {
 	if l.LagEntries == 0 {
 		l.LagEntries = DefaultLimits.LagEntries
 	}
@@ -119,7 +119,7 @@ func Check(s client.ClusterReport, l Limits) Report {
 		l.MoveTime = DefaultLimits.MoveTime
 	}
 	c := &checker{
-		cluster: s, limits: l, members: map[uint64]*kvdv1.MemberStatus{}, nodes: map[uint64]*client.NodeReport{}, merged: map[string]int{},
+		cluster: s, limits: l, members: map[uint64]*kvdv1.MemberStatus{}, nodes: map[uint64]*admin.NodeReport{}, merged: map[string]int{},
 		report: Report{ClusterID: s.ClusterID, Reasons: []Reason{}},
 	}
 	views := []View{}

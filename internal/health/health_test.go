@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 )
 
 const start = int64(1_700_000_000_000) // Unix milliseconds
@@ -21,9 +21,9 @@ var now = time.UnixMilli(start).Add(time.Hour)
 
 // fixture is a cluster state that test cases modify. Nodes 1 to 3 replicate four shards, with
 // leaders assigned by leaderOf.
-type fixture struct{ client.ClusterReport }
+type fixture struct{ admin.ClusterReport }
 
-func (s *fixture) node(id uint64) *client.NodeReport {
+func (s *fixture) node(id uint64) *admin.NodeReport {
 	for i := range s.Nodes {
 		if s.Nodes[i].NodeID == id {
 			return &s.Nodes[i]
@@ -54,7 +54,7 @@ func (s *fixture) progress(shard uint32, node uint64) *kvdv1.ReplicaProgress {
 // kill makes a node unreachable from both the observer and its peers.
 func (s *fixture) kill(id uint64) {
 	n := s.node(id)
-	*n = client.NodeReport{NodeID: id, Address: n.Address, Err: fmt.Errorf("node at %s cannot be reached: connection refused", n.Address)}
+	*n = admin.NodeReport{NodeID: id, Address: n.Address, Err: fmt.Errorf("node at %s cannot be reached: connection refused", n.Address)}
 	if id <= uint64(len(s.Members)) {
 		s.member(id).Live = false
 	}
@@ -107,10 +107,10 @@ func makeLeader(r *kvdv1.ShardReplica, node uint64, voters []uint64) {
 }
 
 func healthyCluster() *fixture {
-	s := &fixture{client.ClusterReport{At: now, ClusterID: "c"}}
+	s := &fixture{admin.ClusterReport{At: now, ClusterID: "c"}}
 	voters := []uint64{1, 2, 3}
 	for _, id := range voters {
-		n := client.NodeReport{NodeID: id, Address: fmt.Sprintf("10.0.0.%d:7400", id), Status: &kvdv1.StatusResponse{
+		n := admin.NodeReport{NodeID: id, Address: fmt.Sprintf("10.0.0.%d:7400", id), Status: &kvdv1.StatusResponse{
 			ClusterId: "c", NodeId: id, Version: "1.0", StartedUnixMs: start, Transports: []string{"shm", "tcp"},
 			ShardCount: 4, Replication: 3, TargetReplication: 3,
 		}}
@@ -133,8 +133,8 @@ func healthyCluster() *fixture {
 }
 
 // join adds an active node with no replicas.
-func (s *fixture) join(id uint64) *client.NodeReport {
-	s.Nodes = append(s.Nodes, client.NodeReport{NodeID: id, Address: fmt.Sprintf("10.0.0.%d:7400", id), Status: &kvdv1.StatusResponse{
+func (s *fixture) join(id uint64) *admin.NodeReport {
+	s.Nodes = append(s.Nodes, admin.NodeReport{NodeID: id, Address: fmt.Sprintf("10.0.0.%d:7400", id), Status: &kvdv1.StatusResponse{
 		ClusterId: "c", NodeId: id, Version: "1.0", StartedUnixMs: start, Transports: []string{"shm", "tcp"}, ShardCount: 4, Replication: 3, TargetReplication: 3,
 	}})
 	s.Members = append(s.Members, &kvdv1.MemberStatus{Node: &kvdv1.NodeRecord{NodeId: id, State: kvdv1.NodeState_NODE_STATE_ACTIVE}, Live: true})
@@ -320,11 +320,11 @@ func TestCheck(t *testing.T) {
 			s.member(3).Node.State, s.member(3).Node.SinceUnixMs = kvdv1.NodeState_NODE_STATE_JOINING, now.Add(-time.Minute).UnixMilli()
 		}, Healthy, []want{{Info, NodeJoining, []uint64{3}, nil, []string{"1m0s", "wait"}}}},
 		{"joining node does not know its ID", func(s *fixture) {
-			s.Nodes = append(s.Nodes, client.NodeReport{Address: "10.0.0.4:7400", Status: &kvdv1.StatusResponse{Version: "1.0"}, Starting: true, ReplicasErr: errors.New("starting")})
+			s.Nodes = append(s.Nodes, admin.NodeReport{Address: "10.0.0.4:7400", Status: &kvdv1.StatusResponse{Version: "1.0"}, Starting: true, ReplicasErr: errors.New("starting")})
 			s.Members = append(s.Members, &kvdv1.MemberStatus{Node: &kvdv1.NodeRecord{NodeId: 4, Address: "10.0.0.4:7400", State: kvdv1.NodeState_NODE_STATE_JOINING}})
 		}, Healthy, []want{{Info, NodeJoining, []uint64{4}, nil, []string{"node 4 at 10.0.0.4:7400"}}}},
 		{"joining node not registered yet", func(s *fixture) {
-			s.Nodes = append(s.Nodes, client.NodeReport{Address: "10.0.0.4:7400", Status: &kvdv1.StatusResponse{Version: "1.0"}, Starting: true, ReplicasErr: errors.New("starting")})
+			s.Nodes = append(s.Nodes, admin.NodeReport{Address: "10.0.0.4:7400", Status: &kvdv1.StatusResponse{Version: "1.0"}, Starting: true, ReplicasErr: errors.New("starting")})
 		}, Healthy, []want{{Info, NodeJoining, nil, nil, []string{"the node at 10.0.0.4:7400"}}}},
 		{"join past the limit", func(s *fixture) {
 			s.member(3).Node.State, s.member(3).Node.SinceUnixMs = kvdv1.NodeState_NODE_STATE_JOINING, start
@@ -355,14 +355,14 @@ func TestCheck(t *testing.T) {
 			{Degraded, NodeDraining, []uint64{3}, nil, []string{"not safe to stop"}},
 		}},
 		{"node stopped during its drain", func(s *fixture) {
-			s.Nodes = append(s.Nodes, client.NodeReport{NodeID: 4, Address: "10.0.0.4:7400", Err: errors.New("refused")})
+			s.Nodes = append(s.Nodes, admin.NodeReport{NodeID: 4, Address: "10.0.0.4:7400", Err: errors.New("refused")})
 			s.Members = append(s.Members, &kvdv1.MemberStatus{Node: &kvdv1.NodeRecord{NodeId: 4, State: kvdv1.NodeState_NODE_STATE_DRAINING}, Replicas: 1})
 		}, Degraded, []want{{Degraded, NodeUnreachable, []uint64{4}, nil, []string{"start it"}}}},
 		{"decommission blocked", func(s *fixture) {
 			s.member(3).Node.State, s.member(3).Node.SinceUnixMs = kvdv1.NodeState_NODE_STATE_DECOMMISSIONING, start
 		}, Degraded, []want{{Degraded, NodeDecommissioning, []uint64{3}, nil, nil}}},
 		{"a drained node was stopped", func(s *fixture) {
-			n := client.NodeReport{NodeID: 4, Address: "10.0.0.4:7400", Err: errors.New("refused")}
+			n := admin.NodeReport{NodeID: 4, Address: "10.0.0.4:7400", Err: errors.New("refused")}
 			s.Nodes = append(s.Nodes, n)
 			s.Members = append(s.Members, &kvdv1.MemberStatus{Node: &kvdv1.NodeRecord{NodeId: 4, State: kvdv1.NodeState_NODE_STATE_DRAINING}})
 		}, Healthy, []want{{Info, NodeUnreachable, []uint64{4}, nil, []string{"drained"}}}},
@@ -373,7 +373,7 @@ func TestCheck(t *testing.T) {
 			s.Members = append(s.Members, &kvdv1.MemberStatus{Node: &kvdv1.NodeRecord{NodeId: 4, State: kvdv1.NodeState_NODE_STATE_ACTIVE}})
 		}, Degraded, []want{{Degraded, NodeUnreachable, []uint64{4}, nil, []string{"address"}}}},
 		{"an endpoint is wrong", func(s *fixture) {
-			s.Nodes = append(s.Nodes, client.NodeReport{Address: "10.0.0.9:1", Err: errors.New("refused")})
+			s.Nodes = append(s.Nodes, admin.NodeReport{Address: "10.0.0.9:1", Err: errors.New("refused")})
 		}, Healthy, []want{{Info, EndpointUnknown, nil, nil, []string{"10.0.0.9:1 is unreachable (refused)", "--endpoints"}}}},
 		{"node disconnected from the meta group leader", func(s *fixture) { s.member(2).Live = false }, Degraded,
 			[]want{{Degraded, NodeDisconnected, []uint64{2}, nil, []string{"node 2 at 10.0.0.2:7400"}}}},

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 )
 
 // checkNodes counts the nodes and checks each one individually.
@@ -52,7 +52,7 @@ func (c *checker) checkNodes() {
 }
 
 // checkUnreachable reports a node that did not respond.
-func (c *checker) checkUnreachable(n client.NodeReport) {
+func (c *checker) checkUnreachable(n admin.NodeReport) {
 	m := c.members[n.NodeID]
 	level, remedy := Degraded, "start it or check the network"
 	// Stopping a fully drained node does not degrade the cluster.
@@ -118,13 +118,13 @@ func (c *checker) formatHint(h Hint) string {
 }
 
 // shortError returns the node's error without the address prefix, which the caller already prints.
-func shortError(n client.NodeReport) string {
+func shortError(n admin.NodeReport) string {
 	text := strings.TrimPrefix(n.Err.Error(), "node at "+n.Address)
 	return strings.TrimSpace(strings.TrimPrefix(strings.TrimSpace(text), ":"))
 }
 
 // checkReachable checks a node that responded to the status request.
-func (c *checker) checkReachable(n client.NodeReport) {
+func (c *checker) checkReachable(n admin.NodeReport) {
 	subject := fmt.Sprintf("node %d at %s", n.NodeID, n.Address)
 	id := []uint64{n.NodeID}
 	st := n.Status
@@ -170,8 +170,8 @@ const gossipGracePeriod = time.Minute
 
 // gossipIsolation describes in which direction gossip between n and its peers fails, or returns ""
 // if it works. It ignores nodes that started within the grace period.
-func (c *checker) gossipIsolation(n client.NodeReport) string {
-	settled := func(n client.NodeReport) bool {
+func (c *checker) gossipIsolation(n admin.NodeReport) string {
+	settled := func(n admin.NodeReport) bool {
 		return n.Err == nil && n.NodeID != 0 && n.Gossip != nil && c.cluster.At.Sub(time.UnixMilli(n.Status.GetStartedUnixMs())) > gossipGracePeriod
 	}
 	if !settled(n) {
@@ -197,7 +197,7 @@ func (c *checker) gossipIsolation(n client.NodeReport) string {
 }
 
 // seesByGossip reports whether the observer had gossip contact with node within the grace period.
-func (c *checker) seesByGossip(observer client.NodeReport, node uint64) bool {
+func (c *checker) seesByGossip(observer admin.NodeReport, node uint64) bool {
 	return slices.ContainsFunc(observer.Gossip.GetNodes(), func(l *kvdv1.NodeLiveness) bool {
 		switch l.GetState() {
 		case kvdv1.LivenessState_LIVENESS_STATE_UNSPECIFIED:
@@ -211,11 +211,11 @@ func (c *checker) seesByGossip(observer client.NodeReport, node uint64) bool {
 
 // anyGossip reports whether any node has gossip enabled.
 func (c *checker) anyGossip() bool {
-	return slices.ContainsFunc(c.cluster.Nodes, func(n client.NodeReport) bool { return n.Gossip != nil })
+	return slices.ContainsFunc(c.cluster.Nodes, func(n admin.NodeReport) bool { return n.Gossip != nil })
 }
 
 // checkReadOnly reports a node that rejects writes. Only the shards that it leads are unavailable.
-func (c *checker) checkReadOnly(n client.NodeReport, subject string) {
+func (c *checker) checkReadOnly(n admin.NodeReport, subject string) {
 	var leads []uint32
 	for _, r := range n.Replicas {
 		if r.GetLeading() && r.GetShard() != 0 {

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
@@ -60,7 +61,7 @@ func Serve(ctx context.Context, in io.Reader, out io.Writer, log *slog.Logger) e
 type server struct {
 	cfg     Config
 	clients []*client.Client
-	admin   *client.Admin
+	admin   *admin.Client
 	log     *slog.Logger
 
 	rmu    sync.Mutex     // guards reader
@@ -77,7 +78,7 @@ func (s *server) answer(r response) error {
 }
 
 func (s *server) dial(ctx context.Context, log *slog.Logger) (err error) {
-	if s.admin, err = client.DialAdmin(client.Config{Endpoints: s.cfg.Endpoints, CallTimeout: s.cfg.CallTimeout}); err != nil {
+	if s.admin, err = admin.Dial(client.Config{Endpoints: s.cfg.Endpoints, CallTimeout: s.cfg.CallTimeout}); err != nil {
 		return err
 	}
 	for _, c := range s.cfg.Clients {
@@ -158,7 +159,7 @@ func (s *server) handle(ctx context.Context, req *request) response {
 		if d := *req.Drain; d.ForGood {
 			err = s.admin.Decommission(ctx, d.Node)
 		} else {
-			err = s.admin.Drain(ctx, d.Node, client.DrainOptions{Undo: d.Undo})
+			err = s.admin.Drain(ctx, d.Node, admin.DrainOptions{Undo: d.Undo})
 		}
 	case req.Moving:
 		r.Count, err = s.moving(ctx)

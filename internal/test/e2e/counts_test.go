@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
@@ -137,7 +138,7 @@ func TestCountsOfImmutable(t *testing.T) {
 	c := sharedNodes(t)
 	ctx, cancel := within(patience)
 	defer cancel()
-	_, err := c.admin(t).CreateNamespace(ctx, client.NamespaceSpec{Name: "counts-immutable", Immutable: true})
+	_, err := c.admin(t).CreateNamespace(ctx, admin.NamespaceSpec{Name: "counts-immutable", Immutable: true})
 	require.NoError(t, err)
 	in := func(transport string) func(*client.Config) {
 		return func(cfg *client.Config) { cfg.Transport, cfg.Namespace = transport, "counts-immutable" }
@@ -325,7 +326,7 @@ func TestTinyArena(t *testing.T) {
 		require.ErrorIs(t, err, client.ErrNotFound)
 	}
 	check(t, cl, held)
-	nodes, err := cl.Status(context.Background())
+	nodes, err := c.admin(t).Status(context.Background())
 	require.NoError(t, err)
 	for _, n := range nodes {
 		require.NoError(t, n.Err)

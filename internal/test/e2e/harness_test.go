@@ -20,6 +20,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
@@ -203,13 +204,13 @@ func overTransport(name string) func(*client.Config) {
 	return func(c *client.Config) { c.Transport = name }
 }
 
-func (c *cluster) admin(t testing.TB) *client.Admin {
+func (c *cluster) admin(t testing.TB) *admin.Client {
 	t.Helper()
 	cfg := client.Config{Endpoints: c.Endpoints()}
 	if s := c.secured; s != nil {
 		cfg.TLS, cfg.TokenFile = s.ca.trust(), s.root
 	}
-	a, err := client.DialAdmin(cfg)
+	a, err := admin.Dial(cfg)
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = a.Close() })
 	return a
@@ -237,7 +238,7 @@ func (c *cluster) lead(t testing.TB, node uint64) {
 
 // leaders of the data shards: for each, the node that says it serves the highest term.
 // It fails where a shard has none.
-func leaders(ctx context.Context, a *client.Admin) (map[uint32]uint64, error) {
+func leaders(ctx context.Context, a *admin.Client) (map[uint32]uint64, error) {
 	nodes, err := a.Status(ctx)
 	if err != nil {
 		return nil, err

@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
@@ -227,7 +228,7 @@ func TestExplain(t *testing.T) {
 
 	// A namespace with room for a few: the first keys make room for later ones.
 	a := c.admin(t)
-	_, err := a.CreateNamespace(context.Background(), client.NamespaceSpec{Name: "explain-small", QuotaBytes: 6 << 20})
+	_, err := a.CreateNamespace(context.Background(), admin.NamespaceSpec{Name: "explain-small", QuotaBytes: 6 << 20})
 	require.NoError(t, err)
 	small := c.dial(t, func(cfg *client.Config) { cfg.Namespace = "explain-small" })
 	for i := range 200 {

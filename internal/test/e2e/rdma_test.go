@@ -27,6 +27,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/devcluster"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs"
@@ -208,7 +209,7 @@ func TestRDMACountsOfImmutable(t *testing.T) {
 	c := rdmaNodes(t)
 	ctx, cancel := within(patience)
 	defer cancel()
-	_, err := c.admin(t).CreateNamespace(ctx, client.NamespaceSpec{Name: "rdma-immutable", Immutable: true})
+	_, err := c.admin(t).CreateNamespace(ctx, admin.NamespaceSpec{Name: "rdma-immutable", Immutable: true})
 	require.NoError(t, err)
 	in := func(cfg *client.Config) { byVerbs(cfg); cfg.Namespace = "rdma-immutable" }
 	cl := c.dial(t, in)

@@ -16,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 )
 
 // truth is what readers may rely on: for each key the newest version that was
@@ -193,7 +194,7 @@ func awaitPasses(t testing.TB, watchers []*watcher) {
 }
 
 // steppedDown: the node itself says that it leads nothing.
-func steppedDown(a *client.Admin, node uint64) error {
+func steppedDown(a *admin.Client, node uint64) error {
 	ctx, cancel := within(5 * time.Second)
 	defer cancel()
 	nodes, err := a.Status(ctx)

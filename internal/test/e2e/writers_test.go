@@ -15,6 +15,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
@@ -73,7 +74,7 @@ type rawWriter struct {
 	c     *cluster
 	shard uint32
 	key   []byte
-	admin *client.Admin
+	admin *admin.Client
 }
 
 // atLeader calls f at whoever leads the shard until that is answered.

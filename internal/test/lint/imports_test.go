@@ -50,7 +50,7 @@ var allowed = map[string][]string{
 		"internal/gossip", "internal/placement",
 	},
 	"client":            {"api/...", "rdma/...", "storage/layout", "client/internal/..."},
-	"client/admin":      {"api/...", "client/..."},
+	"client/admin":      {"api/...", "client/...", "storage/layout"},
 	"client/clientprom": {"client"},
 
 	"internal/backup":     {"api/...", "storage/layout"},

@@ -1,4 +1,4 @@
-package client
+package admin
 
 import (
 	"context"
@@ -14,10 +14,11 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
 )
 
 // fakeNode serves the admin RPCs and can be configured to hang.
-type surveyNode struct {
+type fakeNode struct {
 	kvdv1.UnimplementedClusterServer
 	kvdv1.UnimplementedOperatorServer
 	kvdv1.UnimplementedGossipServer
@@ -45,7 +46,7 @@ func (g *gauge) add(n int) {
 	g.mu.peak = max(g.mu.peak, g.mu.now)
 }
 
-func (n *surveyNode) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.StatusResponse, error) {
+func (n *fakeNode) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.StatusResponse, error) {
 	if n.hangStatus {
 		n.hanging.add(1)
 		<-ctx.Done()
@@ -55,7 +56,7 @@ func (n *surveyNode) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1
 	return n.status, nil
 }
 
-func (n *surveyNode) Shards(ctx context.Context, _ *kvdv1.ShardsRequest) (*kvdv1.ShardsResponse, error) {
+func (n *fakeNode) Shards(ctx context.Context, _ *kvdv1.ShardsRequest) (*kvdv1.ShardsResponse, error) {
 	calls := n.shardsCalls.Add(1)
 	switch {
 	case n.hangShards:
@@ -67,11 +68,11 @@ func (n *surveyNode) Shards(ctx context.Context, _ *kvdv1.ShardsRequest) (*kvdv1
 	return &kvdv1.ShardsResponse{NodeId: n.status.GetNodeId(), Replicas: []*kvdv1.ShardReplica{{Shard: 0, Leading: n.status.GetNodeId() == 2, Term: uint64(calls)}}}, nil
 }
 
-func (n *surveyNode) Liveness(context.Context, *kvdv1.LivenessRequest) (*kvdv1.LivenessResponse, error) {
+func (n *fakeNode) Liveness(context.Context, *kvdv1.LivenessRequest) (*kvdv1.LivenessResponse, error) {
 	return &kvdv1.LivenessResponse{Enabled: n.status.GetNodeId() == 1}, nil
 }
 
-func (n *surveyNode) Members(ctx context.Context, _ *kvdv1.MembersRequest) (*kvdv1.MembersResponse, error) {
+func (n *fakeNode) Members(ctx context.Context, _ *kvdv1.MembersRequest) (*kvdv1.MembersResponse, error) {
 	if n.hangMembers {
 		<-ctx.Done()
 		return nil, ctx.Err()
@@ -79,16 +80,16 @@ func (n *surveyNode) Members(ctx context.Context, _ *kvdv1.MembersRequest) (*kvd
 	return &kvdv1.MembersResponse{Members: []*kvdv1.MemberStatus{{Node: &kvdv1.NodeRecord{NodeId: n.status.GetNodeId()}}}}, nil
 }
 
-func (n *surveyNode) Rebalance(_ context.Context, req *kvdv1.RebalanceRequest) (*kvdv1.RebalanceResponse, error) {
+func (n *fakeNode) Rebalance(_ context.Context, req *kvdv1.RebalanceRequest) (*kvdv1.RebalanceResponse, error) {
 	if !req.GetDryRun() {
 		return nil, status.Error(codes.Internal, "expected a dry run")
 	}
 	return &kvdv1.RebalanceResponse{Problems: []string{"few zones"}}, nil
 }
 
-// surveyNodes serves nodes that name each other, and gives an Admin that knows the first
+// startNodes serves nodes that name each other, and gives an Admin that knows the first
 // of them.
-func surveyNodes(t *testing.T, timeout time.Duration, nodes ...*surveyNode) *Admin {
+func startNodes(t *testing.T, timeout time.Duration, nodes ...*fakeNode) *Client {
 	var members []*kvdv1.Member
 	for i, n := range nodes {
 		l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -114,7 +115,7 @@ func surveyNodes(t *testing.T, timeout time.Duration, nodes ...*surveyNode) *Adm
 	for _, n := range nodes {
 		n.status.Members = members
 	}
-	a, err := DialAdmin(Config{Endpoints: []string{members[0].GetAddress()}, ConnectTimeout: timeout})
+	a, err := Dial(client.Config{Endpoints: []string{members[0].GetAddress()}, ConnectTimeout: timeout})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, a.Close()) })
 	return a
@@ -123,8 +124,8 @@ func surveyNodes(t *testing.T, timeout time.Duration, nodes ...*surveyNode) *Adm
 // Report discovers all nodes from one endpoint and takes the member list from the meta group
 // leader.
 func TestReport(t *testing.T) {
-	nodes := []*surveyNode{{}, {}, {}}
-	a := surveyNodes(t, time.Minute, nodes...)
+	nodes := []*fakeNode{{}, {}, {}}
+	a := startNodes(t, time.Minute, nodes...)
 	s, err := a.Report(ctxFor(t, time.Minute))
 	require.NoError(t, err)
 	require.Equal(t, "c", s.ClusterID)
@@ -151,27 +152,27 @@ func TestReport(t *testing.T) {
 
 // Report waits for hung nodes concurrently and then refreshes the other nodes' state.
 func TestReportHungNodes(t *testing.T) {
-	nodes := []*surveyNode{{}, {hangStatus: true}, {hangStatus: true}, {hangStatus: true}, {hangShards: true}, {hangStatus: true}}
+	nodes := []*fakeNode{{}, {hangStatus: true}, {hangStatus: true}, {hangStatus: true}, {hangShards: true}, {hangStatus: true}}
 	nodes[0].hangMembers = true
 	hanging := &gauge{}
 	for _, n := range nodes {
 		n.hanging = hanging
 	}
 	const timeout = time.Second
-	a := surveyNodes(t, timeout, nodes...)
+	a := startNodes(t, timeout, nodes...)
 	s, err := a.Report(ctxFor(t, time.Minute))
 	require.NoError(t, err)
 	require.Len(t, s.Nodes, 6)
 	for i, n := range s.Nodes {
 		require.Equal(t, uint64(i+1), n.NodeID, "a hung node's ID comes from the member list")
 		if nodes[i].hangStatus {
-			require.ErrorIs(t, n.Err, ErrUnavailable)
+			require.ErrorIs(t, n.Err, client.ErrUnavailable)
 			require.Nil(t, n.Status)
 		} else {
 			require.NoError(t, n.Err)
 		}
 	}
-	require.ErrorIs(t, s.Nodes[4].ReplicasErr, ErrUnavailable)
+	require.ErrorIs(t, s.Nodes[4].ReplicasErr, client.ErrUnavailable)
 	require.Equal(t, uint64(2), s.Nodes[0].Replicas[0].GetTerm(), "replicas must be refetched after the timeout")
 	require.NoError(t, s.MembersErr, "the second node must provide the member list")
 	require.Equal(t, uint64(5), s.Members[0].GetNode().GetNodeId())
@@ -182,28 +183,34 @@ func TestReportHungNodes(t *testing.T) {
 
 // Authorization and cluster mismatches fail the report, but unreachable nodes do not.
 func TestReportErrors(t *testing.T) {
-	a := surveyNodes(t, time.Minute, &surveyNode{denied: true}, &surveyNode{denied: true})
+	a := startNodes(t, time.Minute, &fakeNode{denied: true}, &fakeNode{denied: true})
 	_, err := a.Report(ctxFor(t, time.Minute))
-	require.ErrorIs(t, err, ErrDenied)
+	require.ErrorIs(t, err, client.ErrDenied)
 
-	a = surveyNodes(t, time.Minute, &surveyNode{}, &surveyNode{status: &kvdv1.StatusResponse{ClusterId: "other", NodeId: 2}})
+	a = startNodes(t, time.Minute, &fakeNode{}, &fakeNode{status: &kvdv1.StatusResponse{ClusterId: "other", NodeId: 2}})
 	_, err = a.Report(ctxFor(t, time.Minute))
-	require.ErrorIs(t, err, ErrWrongCluster)
+	require.ErrorIs(t, err, client.ErrWrongCluster)
 	require.ErrorContains(t, err, "cluster other")
 
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	require.NoError(t, l.Close())
-	a, err = DialAdmin(Config{Endpoints: []string{l.Addr().String()}})
+	a, err = Dial(client.Config{Endpoints: []string{l.Addr().String()}})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, a.Close()) })
 	s, err := a.Report(ctxFor(t, time.Minute))
 	require.NoError(t, err, "an unreachable cluster is a valid report")
-	require.ErrorIs(t, s.Nodes[0].Err, ErrUnavailable)
-	require.ErrorIs(t, s.MembersErr, ErrUnavailable)
+	require.ErrorIs(t, s.Nodes[0].Err, client.ErrUnavailable)
+	require.ErrorIs(t, s.MembersErr, client.ErrUnavailable)
 
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
 	_, err = a.Report(ctx)
 	require.ErrorIs(t, err, context.Canceled)
+}
+
+func ctxFor(t testing.TB, d time.Duration) context.Context {
+	ctx, cancel := context.WithTimeout(context.Background(), d)
+	t.Cleanup(cancel)
+	return ctx
 }

@@ -1,4 +1,4 @@
-package client
+package admin
 
 import (
 	"cmp"
@@ -10,6 +10,8 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/internal/conn"
 )
 
 // minMembersTimeout is the minimum timeout for the Members RPC, which may itself wait for a hung
@@ -55,7 +57,7 @@ type NodeReport struct {
 // Report fails if the caller is not a cluster admin ([client.ErrDenied]), the nodes belong to
 // different clusters ([client.ErrWrongCluster]), no endpoint is a kvd node
 // ([client.ErrIncompatible]) or ctx is canceled.
-func (a *Admin) Report(ctx context.Context) (ClusterReport, error) {
+func (a *Client) Report(ctx context.Context) (ClusterReport, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
 	byAddr := a.collectReports(ctx)
@@ -66,7 +68,7 @@ func (a *Admin) Report(ctx context.Context) (ClusterReport, error) {
 	for addr, n := range byAddr {
 		statuses[addr] = NodeStatus{NodeID: n.NodeID, Address: addr, Status: n.Status, Err: n.Err}
 	}
-	if _, err := a.checkEndpoints(statuses); err != nil {
+	if err := a.checkEndpoints(statuses); err != nil {
 		return ClusterReport{}, err
 	}
 	merged, allFailed := a.mergeStatus(statuses)
@@ -79,7 +81,7 @@ func (a *Admin) Report(ctx context.Context) (ClusterReport, error) {
 		failures = append(failures, n.Err)
 	}
 	if allFailed != nil {
-		if err := retriesExhausted(ctx, failures); !errors.Is(err, ErrUnavailable) {
+		if err := retriesExhausted(ctx, failures); !errors.Is(err, client.ErrUnavailable) {
 			return ClusterReport{}, fmt.Errorf("collect cluster report: %w", err)
 		}
 	}
@@ -106,14 +108,14 @@ func (s *ClusterReport) check() error {
 		case id != "" && s.ClusterID == "":
 			s.ClusterID = id
 		case id != "" && id != s.ClusterID:
-			return fmt.Errorf("node at %s: %w: belongs to cluster %s, but other nodes belong to cluster %s; specify endpoints of only one cluster", n.Address, ErrWrongCluster, id, s.ClusterID)
+			return fmt.Errorf("node at %s: %w: belongs to cluster %s, but other nodes belong to cluster %s; specify endpoints of only one cluster", n.Address, client.ErrWrongCluster, id, s.ClusterID)
 		}
-		if errors.Is(n.ReplicasErr, ErrDenied) {
+		if errors.Is(n.ReplicasErr, client.ErrDenied) {
 			denied = n.ReplicasErr
 		} else {
 			allowed = true
 		}
-		s.Nodes[i].Starting = reasonOf(n.ReplicasErr) == kvdv1.ErrorDetail_REASON_NOT_READY
+		s.Nodes[i].Starting = conn.ReasonOf(n.ReplicasErr) == kvdv1.ErrorDetail_REASON_NOT_READY
 	}
 	if denied != nil && !allowed {
 		return fmt.Errorf("collect cluster report: %w", denied)
@@ -122,7 +124,7 @@ func (s *ClusterReport) check() error {
 }
 
 // collectReports queries all known addresses concurrently, adding members as they are discovered.
-func (a *Admin) collectReports(ctx context.Context) map[string]NodeReport {
+func (a *Client) collectReports(ctx context.Context) map[string]NodeReport {
 	type update struct {
 		n    NodeReport
 		done bool
@@ -160,8 +162,8 @@ func (a *Admin) collectReports(ctx context.Context) map[string]NodeReport {
 }
 
 // fillReport fetches a responsive node's replicas and gossip view.
-func (a *Admin) fillReport(ctx context.Context, n *NodeReport) {
-	r, err := a.pool.get(n.Address)
+func (a *Client) fillReport(ctx context.Context, n *NodeReport) {
+	r, err := a.pool.Get(n.Address)
 	if err != nil {
 		n.ReplicasErr = err
 		return
@@ -178,14 +180,14 @@ func (a *Admin) fillReport(ctx context.Context, n *NodeReport) {
 	wg.Wait()
 }
 
-func fetchReplicas(ctx context.Context, r *remote) ([]*kvdv1.ShardReplica, error) {
-	resp, err := kvdv1.NewOperatorClient(r.cc).Shards(ctx, &kvdv1.ShardsRequest{})
-	return resp.GetReplicas(), rpcFailed(r.addr, err)
+func fetchReplicas(ctx context.Context, r *conn.Remote) ([]*kvdv1.ShardReplica, error) {
+	resp, err := r.Operator.Shards(ctx, &kvdv1.ShardsRequest{})
+	return resp.GetReplicas(), conn.FromRPC(r.Addr, err)
 }
 
 // fetchLiveness returns a node's gossip view, or nil on error, since gossip is only advisory.
-func fetchLiveness(ctx context.Context, r *remote) *kvdv1.LivenessResponse {
-	resp, err := kvdv1.NewGossipClient(r.cc).Liveness(ctx, &kvdv1.LivenessRequest{})
+func fetchLiveness(ctx context.Context, r *conn.Remote) *kvdv1.LivenessResponse {
+	resp, err := r.Gossip.Liveness(ctx, &kvdv1.LivenessRequest{})
 	if err != nil {
 		return nil
 	}
@@ -194,7 +196,7 @@ func fetchLiveness(ctx context.Context, r *remote) *kvdv1.LivenessResponse {
 
 // refreshReplicas refetches replica state if any node failed to respond, so that the report is not
 // outdated by the time spent waiting. It keeps the earlier state on error.
-func (a *Admin) refreshReplicas(ctx context.Context, s *ClusterReport) {
+func (a *Client) refreshReplicas(ctx context.Context, s *ClusterReport) {
 	if !slices.ContainsFunc(s.Nodes, func(n NodeReport) bool { return n.Err != nil }) {
 		return
 	}
@@ -207,7 +209,7 @@ func (a *Admin) refreshReplicas(ctx context.Context, s *ClusterReport) {
 		wg.Go(func() {
 			ctx, cancel := context.WithTimeout(ctx, a.cfg.ConnectTimeout)
 			defer cancel()
-			if r, err := a.pool.get(n.Address); err == nil {
+			if r, err := a.pool.Get(n.Address); err == nil {
 				if again, err := fetchReplicas(ctx, r); err == nil {
 					n.Replicas = again
 				}
@@ -218,7 +220,7 @@ func (a *Admin) refreshReplicas(ctx context.Context, s *ClusterReport) {
 }
 
 // fetchMembers adds the member list and placement problems to the report.
-func (a *Admin) fetchMembers(ctx context.Context, s *ClusterReport) {
+func (a *Client) fetchMembers(ctx context.Context, s *ClusterReport) {
 	var responded []NodeReport
 	for _, n := range s.Nodes {
 		if n.Err == nil {
@@ -233,7 +235,7 @@ func (a *Admin) fetchMembers(ctx context.Context, s *ClusterReport) {
 	}
 	slices.SortStableFunc(responded, func(x, y NodeReport) int { return cmp.Compare(leads(x), leads(y)) })
 	if len(responded) == 0 {
-		s.MembersErr = fmt.Errorf("list members: %w: no node responded", ErrUnavailable)
+		s.MembersErr = fmt.Errorf("list members: %w: no node responded", client.ErrUnavailable)
 		return
 	}
 	// Query the meta group leader and one more node, in case leadership has just changed.
@@ -249,19 +251,19 @@ func (a *Admin) fetchMembers(ctx context.Context, s *ClusterReport) {
 	var wg sync.WaitGroup
 	for i, n := range responded {
 		wg.Go(func() {
-			r, err := a.pool.get(n.Address)
+			r, err := a.pool.Get(n.Address)
 			if err != nil {
 				responses[i].err = err
 				return
 			}
-			resp, err := r.cluster.Members(ctx, &kvdv1.MembersRequest{})
-			responses[i].members, responses[i].err = resp.GetMembers(), rpcFailed(r.addr, err)
+			resp, err := r.Cluster.Members(ctx, &kvdv1.MembersRequest{})
+			responses[i].members, responses[i].err = resp.GetMembers(), conn.FromRPC(r.Addr, err)
 		})
 	}
 	wg.Go(func() {
-		if r, err := a.pool.get(responded[0].Address); err == nil {
+		if r, err := a.pool.Get(responded[0].Address); err == nil {
 			// Best effort: MembersErr reports an unavailable leader.
-			responses[0].plan, _ = r.cluster.Rebalance(ctx, &kvdv1.RebalanceRequest{DryRun: true})
+			responses[0].plan, _ = r.Cluster.Rebalance(ctx, &kvdv1.RebalanceRequest{DryRun: true})
 		}
 	})
 	wg.Wait()
@@ -276,7 +278,7 @@ func (a *Admin) fetchMembers(ctx context.Context, s *ClusterReport) {
 
 // Liveness concurrently fetches the gossip view of each node in at, which maps node IDs to
 // addresses. Nodes that do not respond within ConnectTimeout are omitted.
-func (a *Admin) Liveness(ctx context.Context, at map[uint64]string) map[uint64]*kvdv1.LivenessResponse {
+func (a *Client) Liveness(ctx context.Context, at map[uint64]string) map[uint64]*kvdv1.LivenessResponse {
 	ctx, cancel := context.WithTimeout(ctx, a.cfg.ConnectTimeout)
 	defer cancel()
 	var mu sync.Mutex
@@ -284,7 +286,7 @@ func (a *Admin) Liveness(ctx context.Context, at map[uint64]string) map[uint64]*
 	var wg sync.WaitGroup
 	for id, addr := range at {
 		wg.Go(func() {
-			r, err := a.pool.get(addr)
+			r, err := a.pool.Get(addr)
 			if err != nil {
 				return
 			}

@@ -1,4 +1,4 @@
-package client
+package admin
 
 import (
 	"context"
@@ -11,6 +11,8 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/internal/conn"
 )
 
 // Grant gives permissions in one namespace, or in all if Namespace is "*". Admin implies Read and
@@ -50,9 +52,9 @@ func tokenText(id string, secret [32]byte) string {
 
 // CreateToken creates a token and returns its secret text, which cannot be retrieved later because
 // the cluster stores only a hash. It returns [client.ErrAlreadyExists] if the name is taken.
-func (a *Admin) CreateToken(ctx context.Context, spec TokenSpec) (text string, created Token, err error) {
+func (a *Client) CreateToken(ctx context.Context, spec TokenSpec) (text string, created Token, err error) {
 	if spec.Name == "" || len(spec.Grants) == 0 || spec.TTL < 0 {
-		return "", Token{}, fmt.Errorf("create token: %w: a name and at least one grant are required, and the TTL must not be negative", ErrInvalid)
+		return "", Token{}, fmt.Errorf("create token: %w: a name and at least one grant are required, and the TTL must not be negative", client.ErrInvalid)
 	}
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
@@ -65,11 +67,11 @@ func (a *Admin) CreateToken(ctx context.Context, spec TokenSpec) (text string, c
 	for _, g := range spec.Grants {
 		req.Grants = append(req.Grants, &kvdv1.Grant{Namespace: g.Namespace, Read: g.Read, Write: g.Write, Admin: g.Admin})
 	}
-	err = a.callMeta(ctx, "create token", func(ctx context.Context, r *remote) error {
+	err = a.callMeta(ctx, "create token", func(ctx context.Context, r *conn.Remote) error {
 		// The request is idempotent because it carries the token ID.
-		resp, err := r.cluster.CreateToken(ctx, req)
+		resp, err := r.Cluster.CreateToken(ctx, req)
 		if err != nil {
-			return askAgainIfUnknown(rpcFailed(r.addr, err))
+			return conn.Idempotent(conn.FromRPC(r.Addr, err))
 		}
 		created = decodeToken(resp.GetToken())
 		return nil
@@ -92,14 +94,14 @@ func decodeToken(t *kvdv1.TokenInfo) Token {
 }
 
 // Tokens returns all tokens except the root token, sorted by name.
-func (a *Admin) Tokens(ctx context.Context) ([]Token, error) {
+func (a *Client) Tokens(ctx context.Context) ([]Token, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
 	var list []Token
-	err := a.callMeta(ctx, "tokens", func(ctx context.Context, r *remote) error {
-		resp, err := r.cluster.ListTokens(ctx, &kvdv1.ListTokensRequest{})
+	err := a.callMeta(ctx, "list tokens", func(ctx context.Context, r *conn.Remote) error {
+		resp, err := r.Cluster.ListTokens(ctx, &kvdv1.ListTokensRequest{})
 		if err != nil {
-			return rpcFailed(r.addr, err)
+			return conn.FromRPC(r.Addr, err)
 		}
 		list = list[:0]
 		for _, t := range resp.GetTokens() {
@@ -112,7 +114,7 @@ func (a *Admin) Tokens(ctx context.Context) ([]Token, error) {
 
 // RevokeToken revokes a token. Each node closes the token's sessions when it applies the
 // revocation. It returns [client.ErrNotFound] if there is no such token.
-func (a *Admin) RevokeToken(ctx context.Context, id string) error {
+func (a *Client) RevokeToken(ctx context.Context, id string) error {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
 	// Check for the token first, to distinguish an unknown ID from a retry of a revocation that
@@ -123,17 +125,17 @@ func (a *Admin) RevokeToken(ctx context.Context, id string) error {
 	}
 	existed := slices.ContainsFunc(known, func(t Token) bool { return t.ID == id })
 	var notFound error
-	err = a.callMeta(ctx, "revoke token", func(ctx context.Context, r *remote) error {
-		_, err := r.cluster.RevokeToken(ctx, &kvdv1.RevokeTokenRequest{Id: id})
-		err = rpcFailed(r.addr, err)
+	err = a.callMeta(ctx, "revoke token", func(ctx context.Context, r *conn.Remote) error {
+		_, err := r.Cluster.RevokeToken(ctx, &kvdv1.RevokeTokenRequest{Id: id})
+		err = conn.FromRPC(r.Addr, err)
 		switch {
-		case errors.Is(err, ErrNotFound):
+		case errors.Is(err, client.ErrNotFound):
 			if !existed { // otherwise an earlier attempt probably revoked it
 				notFound = err
 			}
 			return nil // the leader's response is final
-		case err != nil && mayHaveApplied(err):
-			return askAgainIfUnknown(err) // revocation is idempotent
+		case err != nil && conn.MayHaveApplied(err):
+			return conn.Idempotent(err) // revocation is idempotent
 		}
 		return err
 	})
@@ -141,44 +143,4 @@ func (a *Admin) RevokeToken(ctx context.Context, id string) error {
 		return fmt.Errorf("revoke token: %w", notFound)
 	}
 	return err
-}
-
-// RotateResult is the outcome of RotateKeys on one node.
-type RotateResult struct {
-	NodeID   uint64
-	Address  string
-	Sessions int // number of sessions closed
-	Err      error
-}
-
-// RotateKeys replaces a namespace's memory access keys and closes its sessions on every node. If
-// any node fails, RotateKeys returns an error along with the results; that node may still accept
-// the old keys.
-func (a *Admin) RotateKeys(ctx context.Context, namespace string) ([]RotateResult, error) {
-	ctx, cancel := a.withDeadline(ctx)
-	defer cancel()
-	nodes, err := a.Status(ctx)
-	if err != nil {
-		return nil, fmt.Errorf("rotate keys: %w", err)
-	}
-	var list []RotateResult
-	var failed []error
-	for _, n := range nodes {
-		k := RotateResult{NodeID: n.NodeID, Address: n.Address, Err: n.Err}
-		if k.Err == nil {
-			k.Err = a.call(ctx, n.Address, func(ctx context.Context, r *remote) error {
-				resp, err := r.cluster.RotateKeys(ctx, &kvdv1.RotateKeysRequest{Namespace: namespace})
-				k.Sessions = int(resp.GetSessions())
-				return rpcFailed(r.addr, err)
-			})
-		}
-		if k.Err != nil {
-			failed = append(failed, k.Err)
-		}
-		list = append(list, k)
-	}
-	if len(failed) > 0 {
-		return list, fmt.Errorf("rotate keys: failed on some nodes: %w", retriesExhausted(ctx, failed))
-	}
-	return list, nil
 }

@@ -1,22 +1,24 @@
-package client
+package admin
 
 import (
 	"context"
 	"errors"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/internal/conn"
 )
 
 // Members returns all nodes, including removed ones, sorted by ID. The Client records their
 // addresses for later calls.
-func (a *Admin) Members(ctx context.Context) ([]*kvdv1.MemberStatus, error) {
+func (a *Client) Members(ctx context.Context) ([]*kvdv1.MemberStatus, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
 	var list []*kvdv1.MemberStatus
-	err := a.callMeta(ctx, "list members", func(ctx context.Context, r *remote) error {
-		resp, err := r.cluster.Members(ctx, &kvdv1.MembersRequest{})
+	err := a.callMeta(ctx, "list members", func(ctx context.Context, r *conn.Remote) error {
+		resp, err := r.Cluster.Members(ctx, &kvdv1.MembersRequest{})
 		list = resp.GetMembers()
-		return rpcFailed(r.addr, err)
+		return conn.FromRPC(r.Addr, err)
 	})
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -34,9 +36,9 @@ func (a *Admin) Members(ctx context.Context) ([]*kvdv1.MemberStatus, error) {
 // asConflict converts a server's invalid-argument error to ErrConflict, for well-formed requests
 // that the cluster's state does not permit.
 func asConflict(err error) error {
-	var e *rpcError
-	if errors.As(err, &e) && e.detail.GetReason() == kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT {
-		return &rpcError{class: ErrConflict, detail: e.detail, text: err.Error()}
+	var e *conn.Error
+	if errors.As(err, &e) && e.Detail.GetReason() == kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT {
+		return &conn.Error{Class: client.ErrConflict, Detail: e.Detail, Message: err.Error()}
 	}
 	return err
 }
@@ -52,34 +54,34 @@ type DrainOptions struct {
 // Drain starts moving leaders and replicas off a node; poll Members for progress. It is idempotent.
 // It returns [client.ErrConflict] if the node's state does not allow draining or the other nodes
 // could not hold its replicas.
-func (a *Admin) Drain(ctx context.Context, node uint64, o DrainOptions) error {
+func (a *Client) Drain(ctx context.Context, node uint64, o DrainOptions) error {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
-	return asConflict(a.callMeta(ctx, "drain", func(ctx context.Context, r *remote) error {
-		_, err := r.cluster.Drain(ctx, &kvdv1.DrainRequest{NodeId: node, LeadersOnly: o.LeadersOnly, Undo: o.Undo})
-		return askAgainIfUnknown(rpcFailed(r.addr, err))
+	return asConflict(a.callMeta(ctx, "drain", func(ctx context.Context, r *conn.Remote) error {
+		_, err := r.Cluster.Drain(ctx, &kvdv1.DrainRequest{NodeId: node, LeadersOnly: o.LeadersOnly, Undo: o.Undo})
+		return conn.Idempotent(conn.FromRPC(r.Addr, err))
 	}))
 }
 
 // Decommission starts draining a node and removes it permanently once it is empty. It returns the
 // same errors as Drain.
-func (a *Admin) Decommission(ctx context.Context, node uint64) error {
+func (a *Client) Decommission(ctx context.Context, node uint64) error {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
-	return asConflict(a.callMeta(ctx, "decommission", func(ctx context.Context, r *remote) error {
-		_, err := r.cluster.Decommission(ctx, &kvdv1.DecommissionRequest{NodeId: node})
-		return askAgainIfUnknown(rpcFailed(r.addr, err))
+	return asConflict(a.callMeta(ctx, "decommission", func(ctx context.Context, r *conn.Remote) error {
+		_, err := r.Cluster.Decommission(ctx, &kvdv1.DecommissionRequest{NodeId: node})
+		return conn.Idempotent(conn.FromRPC(r.Addr, err))
 	}))
 }
 
 // Rebalance returns the next planned moves and, unless dryRun is set, starts them.
-func (a *Admin) Rebalance(ctx context.Context, dryRun bool) (*kvdv1.RebalanceResponse, error) {
+func (a *Client) Rebalance(ctx context.Context, dryRun bool) (*kvdv1.RebalanceResponse, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
 	var resp *kvdv1.RebalanceResponse
-	err := a.callMeta(ctx, "rebalance", func(ctx context.Context, r *remote) (err error) {
-		resp, err = r.cluster.Rebalance(ctx, &kvdv1.RebalanceRequest{DryRun: dryRun})
-		return rpcFailed(r.addr, err)
+	err := a.callMeta(ctx, "rebalance", func(ctx context.Context, r *conn.Remote) (err error) {
+		resp, err = r.Cluster.Rebalance(ctx, &kvdv1.RebalanceRequest{DryRun: dryRun})
+		return conn.FromRPC(r.Addr, err)
 	})
 	return resp, asConflict(err)
 }

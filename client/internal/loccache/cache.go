@@ -1,4 +1,6 @@
-package client
+// Package loccache caches the addresses of objects in server memory, which saves repeated gets an
+// index lookup.
+package loccache
 
 import (
 	"sync"
@@ -8,11 +10,11 @@ import (
 
 // Location is the last known address of an object on a node. It is only a hint: the reader must
 // validate both the object and the layout generation.
-type location struct {
-	at      layout.Place
-	length  uint32 // bytes of header, key and value
-	version uint64
-	gen     uint64 // layout generation in which Place is valid
+type Location struct {
+	Place   layout.Place
+	Length  uint32 // bytes of header, key and value
+	Version uint64
+	Gen     uint64 // layout generation in which Place is valid
 }
 
 const (
@@ -21,12 +23,12 @@ const (
 )
 
 // entry contains no pointers, so the garbage collector does not scan the cache.
-type cacheEntry struct {
+type entry struct {
 	lo, hi  uint64
 	offset  uint64
 	version uint64
 	gen     uint64
-	session uint32 // zero if the entry is empty
+	epoch   uint32 // zero if the entry is empty
 	region  uint32
 	length  uint32
 	used    bool // CLOCK reference bit
@@ -36,7 +38,7 @@ type cacheEntry struct {
 //
 // Entries are keyed by key hash and epoch, a nonzero number that identifies one boot of one node.
 // Epochs are never reused, so a node restart invalidates all of that node's entries at once.
-type cache struct {
+type Cache struct {
 	setsPerShard uint64 // a power of two, or zero if the cache is disabled
 	shards       [cacheShards]cacheShard
 }
@@ -44,14 +46,16 @@ type cache struct {
 type cacheShard struct {
 	mu struct {
 		sync.Mutex
-		entries []cacheEntry // allocated on first insertion
+		entries []entry // allocated on first insertion
 		hand    uint8
 	}
 	_ [64]byte // prevents false sharing
 }
 
-func newCache(entries int) *cache {
-	c := &cache{}
+// New returns a Cache with at least the given capacity. If entries is not positive, the Cache
+// stores nothing.
+func New(entries int) *Cache {
+	c := &Cache{}
 	if entries <= 0 {
 		return c
 	}
@@ -64,64 +68,65 @@ func newCache(entries int) *cache {
 
 // set returns the shard and starting index of a key's set. Mixing in the epoch keeps a key's
 // replicas from competing for one set.
-func (c *cache) set(h layout.KeyHash, session uint32) (*cacheShard, int) {
-	x := (h.Hi ^ uint64(session)*0x9e3779b97f4a7c15) * 0xff51afd7ed558ccd
+func (c *Cache) set(h layout.KeyHash, epoch uint32) (*cacheShard, int) {
+	x := (h.Hi ^ uint64(epoch)*0x9e3779b97f4a7c15) * 0xff51afd7ed558ccd
 	x ^= x >> 32
 	return &c.shards[x%cacheShards], int(x/cacheShards&(c.setsPerShard-1)) * cacheWays
 }
 
-func (c *cache) get(h layout.KeyHash, session uint32) (location, bool) {
+// Get returns the key's cached location.
+func (c *Cache) Get(h layout.KeyHash, epoch uint32) (Location, bool) {
 	if c.setsPerShard == 0 {
-		return location{}, false
+		return Location{}, false
 	}
-	s, first := c.set(h, session)
+	s, first := c.set(h, epoch)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.mu.entries == nil {
-		return location{}, false
+		return Location{}, false
 	}
 	for i := range cacheWays {
 		e := &s.mu.entries[first+i]
-		if e.session == session && e.hi == h.Hi && e.lo == h.Lo {
+		if e.epoch == epoch && e.hi == h.Hi && e.lo == h.Lo {
 			e.used = true
-			return location{
-				at: layout.Place{Region: e.region, Offset: e.offset}, length: e.length, version: e.version, gen: e.gen,
+			return Location{
+				Place: layout.Place{Region: e.region, Offset: e.offset}, Length: e.length, Version: e.version, Gen: e.gen,
 			}, true
 		}
 	}
-	return location{}, false
+	return Location{}, false
 }
 
 // Put stores l unless a newer location is cached, which happens when responses arrive out of order.
-func (c *cache) put(h layout.KeyHash, session uint32, l location) {
+func (c *Cache) Put(h layout.KeyHash, epoch uint32, l Location) {
 	if c.setsPerShard == 0 {
 		return
 	}
-	s, first := c.set(h, session)
+	s, first := c.set(h, epoch)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.mu.entries == nil {
-		s.mu.entries = make([]cacheEntry, c.setsPerShard*cacheWays)
+		s.mu.entries = make([]entry, c.setsPerShard*cacheWays)
 	}
-	e := s.victimLocked(h, session, first)
-	if e.session == session && e.hi == h.Hi && e.lo == h.Lo && (e.gen > l.gen || e.gen == l.gen && e.version > l.version) {
+	e := s.victimLocked(h, epoch, first)
+	if e.epoch == epoch && e.hi == h.Hi && e.lo == h.Lo && (e.gen > l.Gen || e.gen == l.Gen && e.version > l.Version) {
 		return
 	}
-	*e = cacheEntry{
-		lo: h.Lo, hi: h.Hi, offset: l.at.Offset, version: l.version, gen: l.gen,
-		session: session, region: l.at.Region, length: l.length, used: true,
+	*e = entry{
+		lo: h.Lo, hi: h.Hi, offset: l.Place.Offset, version: l.Version, gen: l.Gen,
+		epoch: epoch, region: l.Place.Region, length: l.Length, used: true,
 	}
 }
 
-func (s *cacheShard) victimLocked(h layout.KeyHash, session uint32, first int) *cacheEntry {
+func (s *cacheShard) victimLocked(h layout.KeyHash, epoch uint32, first int) *entry {
 	set := s.mu.entries[first : first+cacheWays]
-	var empty *cacheEntry
+	var empty *entry
 	for i := range set {
 		e := &set[i]
-		if e.session == session && e.hi == h.Hi && e.lo == h.Lo {
+		if e.epoch == epoch && e.hi == h.Hi && e.lo == h.Lo {
 			return e
 		}
-		if e.session == 0 && empty == nil {
+		if e.epoch == 0 && empty == nil {
 			empty = e
 		}
 	}
@@ -139,11 +144,11 @@ func (s *cacheShard) victimLocked(h layout.KeyHash, session uint32, first int) *
 }
 
 // Remove deletes the key's entry if it still has the version and generation of l.
-func (c *cache) drop(h layout.KeyHash, session uint32, l location) {
+func (c *Cache) Remove(h layout.KeyHash, epoch uint32, l Location) {
 	if c.setsPerShard == 0 {
 		return
 	}
-	s, first := c.set(h, session)
+	s, first := c.set(h, epoch)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.mu.entries == nil {
@@ -151,8 +156,8 @@ func (c *cache) drop(h layout.KeyHash, session uint32, l location) {
 	}
 	for i := range cacheWays {
 		e := &s.mu.entries[first+i]
-		if e.session == session && e.hi == h.Hi && e.lo == h.Lo && e.version == l.version && e.gen == l.gen {
-			*e = cacheEntry{}
+		if e.epoch == epoch && e.hi == h.Hi && e.lo == h.Lo && e.version == l.Version && e.gen == l.Gen {
+			*e = entry{}
 			return
 		}
 	}

@@ -1,19 +1,21 @@
-package client
+package writer
 
 import (
 	"context"
 	"errors"
 	"io"
+	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
 
-	"github.com/cenkalti/backoff/v5"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
 const (
@@ -31,73 +33,83 @@ const (
 	writeReopenMax = 200 * time.Millisecond
 )
 
-// writes carries the writes for one address: over one stream that all callers share,
-// opened when it is needed, or as single calls to a node that knows no such stream.
-// The zero value is ready.
-type writes struct {
-	mu struct {
-		sync.Mutex
-		current *writeStream // nil: none is open
-		pause   backoff.ExponentialBackOff
-		retryAt time.Time // no stream is opened before
-		err     error     // why the last one ended
-	}
+// Streams holds one lazily opened write stream per node. It is safe for concurrent use.
+type Streams struct {
+	ctx   context.Context
+	tasks *syncutil.Group
+	calls sync.Pool // of *streamCall
+
+	mu      sync.Mutex
+	targets map[*conn.Remote]*target
 }
 
-// write does one write at r and returns the answer or an error of rpcFailed's kind.
-// ctx must have a deadline. The frame is the caller's again when write returns.
-func (c *Client) write(ctx context.Context, r *remote, frame *kvdv1.WriteFrame) (*kvdv1.WriteResponse, error) {
-	s, err := r.writes.stream(c, r)
+// target is the state of the stream to one node.
+type target struct {
+	current *stream // nil if no stream is open
+	backoff conn.Backoff
+	retryAt time.Time // earliest time to reopen the stream
+	err     error     // why the last stream ended
+}
+
+// NewStreams returns a Streams whose goroutines run in tasks until ctx is done.
+func NewStreams(ctx context.Context, tasks *syncutil.Group) *Streams {
+	w := &Streams{ctx: ctx, tasks: tasks, targets: map[*conn.Remote]*target{}}
+	w.calls.New = func() any { return &streamCall{done: make(chan streamResult, 1)} }
+	return w
+}
+
+// Write sends one write to r and waits for its result. It does not retry and does not retain frame.
+// After an error, conn.MayHaveApplied reports whether the write may have taken effect.
+func (w *Streams) Write(ctx context.Context, r *conn.Remote, frame *kvdv1.WriteFrame) (*kvdv1.WriteResponse, error) {
+	s, err := w.open(r)
 	if err != nil {
 		return nil, err
 	}
 	return s.do(ctx, frame)
 }
 
-// stream is the open stream, or a new one that is being opened; nil, nil: use single
-// calls.
-func (w *writes) stream(c *Client, r *remote) (*writeStream, error) {
+// open returns the stream to r, starting one if necessary. During backoff it returns the error that
+// ended the previous stream.
+func (w *Streams) open(r *conn.Remote) (*stream, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if s := w.mu.current; s != nil {
-		return s, nil
+	t := w.targets[r]
+	switch {
+	case t == nil:
+		jitter := func(uint64) float64 { return rand.Float64() }
+		t = &target{backoff: conn.Backoff{Min: writeReopenMin, Max: writeReopenMax, Spread: 0.5, Jitter: jitter}}
+		w.targets[r] = t
+	case t.current != nil:
+		return t.current, nil
+	case time.Now().Before(t.retryAt):
+		return nil, t.err
 	}
-	if time.Now().Before(w.mu.retryAt) {
-		return nil, notSent(w.mu.err)
-	}
-	s := &writeStream{c: c, r: r, opened: make(chan struct{})}
+	s := &stream{owner: w, r: r, opened: make(chan struct{})}
 	s.mu.sent = map[uint64]sentWrite{}
-	if !c.tasks.spawn(s.run) {
-		return nil, ErrClosed
+	if !w.tasks.Go(s.run) {
+		return nil, conn.ErrClosed
 	}
-	w.mu.current = s
+	t.current = s
 	return s, nil
 }
 
-// gone takes the stream's end in. Others are opened with pauses between them unless
-// this one was of use.
-func (w *writes) gone(s *writeStream, err error, responded bool) {
+// ended records that the stream to r has ended. If it never delivered a result, reopening backs off.
+func (w *Streams) ended(r *conn.Remote, err error, responded bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.mu.current, w.mu.err = nil, err
-	switch {
-	case responded:
-		w.mu.pause = backoff.ExponentialBackOff{}
-		w.mu.retryAt = time.Time{}
-	default:
-		if w.mu.pause.InitialInterval == 0 {
-			w.mu.pause = backoff.ExponentialBackOff{
-				InitialInterval: writeReopenMin, MaxInterval: writeReopenMax, Multiplier: 2, RandomizationFactor: 0.5,
-			}
-		}
-		w.mu.retryAt = time.Now().Add(w.mu.pause.NextBackOff())
+	t := w.targets[r]
+	t.current, t.err = nil, err
+	if responded {
+		t.backoff.Reset()
+	} else {
+		t.retryAt = time.Now().Add(t.backoff.Next())
 	}
 }
 
 // stream is one KV.Write stream.
-type writeStream struct {
-	c      *Client
-	r      *remote
+type stream struct {
+	owner  *Streams
+	r      *conn.Remote
 	opened chan struct{}        // closed once the attempt to open rpc has finished
 	rpc    kvdv1.KV_WriteClient // nil if opening failed
 	stop   context.CancelFunc
@@ -138,24 +150,22 @@ type streamResult struct {
 	err    error
 }
 
-var streamCalls = sync.Pool{New: func() any { return &streamCall{done: make(chan streamResult, 1)} }}
-
 // run opens the stream and receives until it ends.
-func (s *writeStream) run() {
-	ctx, stop := context.WithCancel(s.c.ctx)
+func (s *stream) run() {
+	ctx, stop := context.WithCancel(s.owner.ctx)
 	defer stop()
-	stream, err := s.r.kv.Write(ctx)
+	rpc, err := s.r.KV.Write(ctx)
 	if err != nil {
 		s.end(err, true)
 		close(s.opened)
 		return
 	}
-	s.rpc, s.stop = stream, stop
+	s.rpc, s.stop = rpc, stop
 	close(s.opened)
 	for {
-		result, err := stream.Recv()
+		result, err := rpc.Recv()
 		if err != nil {
-			header, _ := stream.Header() // nil if the server never accepted the stream
+			header, _ := rpc.Header() // nil if the server never accepted the stream
 			s.end(err, header == nil)
 			return
 		}
@@ -164,21 +174,21 @@ func (s *writeStream) run() {
 }
 
 // do sends the frame and waits for its result.
-func (s *writeStream) do(ctx context.Context, frame *kvdv1.WriteFrame) (*kvdv1.WriteResponse, error) {
+func (s *stream) do(ctx context.Context, frame *kvdv1.WriteFrame) (*kvdv1.WriteResponse, error) {
 	select {
 	case <-s.opened:
 	default:
 		select {
 		case <-s.opened:
 		case <-ctx.Done():
-			return nil, notSent(rpcFailed(s.r.addr, status.FromContextError(ctx.Err()).Err()))
+			return nil, conn.NotSent(conn.FromRPC(s.r.Addr, status.FromContextError(ctx.Err()).Err()))
 		}
 	}
-	call := streamCalls.Get().(*streamCall)
+	call := s.owner.calls.Get().(*streamCall)
 	call.size = len(frame.GetPut().GetKey()) + len(frame.GetPut().GetValue()) + len(frame.GetDelete().GetKey()) + frameOverhead
 	frame.TimeoutMs = timeoutMs(ctx)
 	if err := s.send(call, frame); err != nil {
-		streamCalls.Put(call)
+		s.owner.calls.Put(call)
 		return nil, err
 	}
 	var a streamResult
@@ -188,7 +198,7 @@ func (s *writeStream) do(ctx context.Context, frame *kvdv1.WriteFrame) (*kvdv1.W
 		a = s.abandon(call, ctx.Err())
 	}
 	call.encoded = nil
-	streamCalls.Put(call)
+	s.owner.calls.Put(call)
 	if a.err != nil {
 		return nil, a.err
 	}
@@ -208,7 +218,7 @@ func timeoutMs(ctx context.Context) uint32 {
 }
 
 // response converts a result to a response or a classified error.
-func (s *writeStream) response(r *kvdv1.WriteResult) (*kvdv1.WriteResponse, error) {
+func (s *stream) response(r *kvdv1.WriteResult) (*kvdv1.WriteResponse, error) {
 	if resp := r.GetResponse(); resp != nil {
 		return resp, nil
 	}
@@ -222,12 +232,12 @@ func (s *writeStream) response(r *kvdv1.WriteResult) (*kvdv1.WriteResponse, erro
 			st = with
 		}
 	}
-	return nil, rpcFailed(s.r.addr, st.Err())
+	return nil, conn.FromRPC(s.r.Addr, st.Err())
 }
 
 // send sends the frame, or queues it if sending could block. If it returns nil, a result will be
 // delivered to call.done.
-func (s *writeStream) send(call *streamCall, frame *kvdv1.WriteFrame) error {
+func (s *stream) send(call *streamCall, frame *kvdv1.WriteFrame) error {
 	s.mu.Lock()
 	if s.mu.err != nil {
 		defer s.mu.Unlock()
@@ -250,7 +260,7 @@ func (s *writeStream) send(call *streamCall, frame *kvdv1.WriteFrame) error {
 	// Encode now, because the caller may reuse the key and value before the frame is sent.
 	call.encoded = new(grpc.PreparedMsg)
 	if err := call.encoded.Encode(s.rpc, frame); err != nil {
-		return notSent(rpcFailed(s.r.addr, err))
+		return conn.NotSent(conn.FromRPC(s.r.Addr, err))
 	}
 	s.mu.Lock()
 	if s.mu.err != nil {
@@ -263,30 +273,30 @@ func (s *writeStream) send(call *streamCall, frame *kvdv1.WriteFrame) error {
 	return nil
 }
 
-func (s *writeStream) hasCapacityLocked() bool { return len(s.mu.sent) < maxStreamWrites }
+func (s *stream) hasCapacityLocked() bool { return len(s.mu.sent) < maxStreamWrites }
 
-func (s *writeStream) sentLocked(call *streamCall) {
+func (s *stream) sentLocked(call *streamCall) {
 	s.mu.sent[call.id] = sentWrite{call, call.size}
 	s.mu.bytes += call.size
 }
 
 // sendOne sends a message. The caller must have set sending. Errors end the stream and are reported
 // by run.
-func (s *writeStream) sendOne(m any) {
+func (s *stream) sendOne(m any) {
 	if err := s.rpc.SendMsg(m); err != nil && !errors.Is(err, io.EOF) {
 		s.stop() // make sure that run notices a client-side error
 	}
 }
 
 // kickLocked starts draining the queue if there is capacity and no active sender.
-func (s *writeStream) kickLocked() {
+func (s *stream) kickLocked() {
 	if !s.mu.sending && len(s.mu.queue) > 0 && s.hasCapacityLocked() {
-		s.mu.sending = s.c.tasks.spawn(s.drain)
+		s.mu.sending = s.owner.tasks.Go(s.drain)
 	}
 }
 
 // drain sends queued frames and then clears sending. It may block on flow control.
-func (s *writeStream) drain() {
+func (s *stream) drain() {
 	for {
 		s.mu.Lock()
 		if len(s.mu.queue) == 0 || !s.hasCapacityLocked() {
@@ -304,7 +314,7 @@ func (s *writeStream) drain() {
 }
 
 // deliver passes a result to its caller, if the caller is still waiting.
-func (s *writeStream) deliver(r *kvdv1.WriteResult) {
+func (s *stream) deliver(r *kvdv1.WriteResult) {
 	s.mu.Lock()
 	w := s.mu.sent[r.GetId()]
 	delete(s.mu.sent, r.GetId())
@@ -319,8 +329,8 @@ func (s *writeStream) deliver(r *kvdv1.WriteResult) {
 
 // abandon stops waiting for a call. If its result has already arrived, abandon returns that
 // instead.
-func (s *writeStream) abandon(call *streamCall, cause error) streamResult {
-	err := rpcFailed(s.r.addr, status.FromContextError(cause).Err())
+func (s *stream) abandon(call *streamCall, cause error) streamResult {
+	err := conn.FromRPC(s.r.Addr, status.FromContextError(cause).Err())
 	s.mu.Lock()
 	if w, ok := s.mu.sent[call.id]; ok {
 		w.call = nil
@@ -331,14 +341,14 @@ func (s *writeStream) abandon(call *streamCall, cause error) streamResult {
 	if i := slices.Index(s.mu.queue, call); i >= 0 {
 		s.mu.queue = slices.Delete(s.mu.queue, i, i+1)
 		s.mu.Unlock()
-		return streamResult{err: notSent(err)}
+		return streamResult{err: conn.NotSent(err)}
 	}
 	s.mu.Unlock()
 	return <-call.done // deliver or end removed the call and is about to send its result
 }
 
 // end fails all pending calls.
-func (s *writeStream) end(err error, rejected bool) {
+func (s *stream) end(err error, rejected bool) {
 	s.mu.Lock()
 	s.mu.err, s.mu.rejected = err, rejected
 	sent, queue := s.mu.sent, s.mu.queue
@@ -346,7 +356,7 @@ func (s *writeStream) end(err error, rejected bool) {
 	lost, unsent := s.failureLocked(true), s.failureLocked(false)
 	responded := s.mu.responded
 	s.mu.Unlock()
-	s.r.writes.gone(s, unsent, responded)
+	s.owner.ended(s.r, unsent, responded)
 	for _, w := range sent {
 		if w.call != nil {
 			w.call.done <- streamResult{err: lost}
@@ -359,34 +369,23 @@ func (s *writeStream) end(err error, rejected bool) {
 
 // failureLocked returns the error for a write that was pending when the stream ended. sent
 // indicates whether its frame had been sent.
-func (s *writeStream) failureLocked(sent bool) error {
-	err := rpcFailed(s.r.addr, s.mu.err)
+func (s *stream) failureLocked(sent bool) error {
+	err := conn.FromRPC(s.r.Addr, s.mu.err)
 	switch {
 	case s.mu.rejected:
 		// The server rejected the whole stream, so the status applies to every frame.
-	case reasonOf(err) == kvdv1.ErrorDetail_REASON_NOT_READY:
+	case conn.ReasonOf(err) == kvdv1.ErrorDetail_REASON_NOT_READY:
 		// A server that shuts down gracefully first responds to every write that it has started.
 	default:
 		// The status concerns the connection or another frame, so this write's outcome is unknown.
-		class := ErrUnavailable
-		if s.c.ctx.Err() != nil {
+		class := conn.ErrUnavailable
+		if s.owner.ctx.Err() != nil {
 			class = context.Canceled
 		}
-		err = &rpcError{class: class, text: err.Error(), ambiguous: true}
+		err = &conn.Error{Class: class, Message: err.Error(), Ambiguous: true}
 	}
 	if !sent {
-		return notSent(err)
+		return conn.NotSent(err)
 	}
 	return err
-}
-
-// notSent makes the failure of a call that of one which the node has not seen.
-func notSent(err error) error {
-	var e *rpcError
-	if !errors.As(err, &e) || !e.ambiguous {
-		return err
-	}
-	known := *e
-	known.ambiguous = false
-	return &known
 }

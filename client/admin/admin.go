@@ -1,0 +1,82 @@
+// Package admin is the Go client for administering a kvd cluster: status, namespaces, tokens,
+// membership, and backup and restore. It shares its configuration and errors with package client.
+package admin
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/internal/conn"
+)
+
+// Client administers one cluster. It needs no namespace or session, so it can inspect a cluster
+// that is unable to serve data. It is safe for concurrent use.
+type Client struct {
+	cfg             client.Config
+	pool            *conn.Pool
+	leaders         shardLeaders
+	onWait          func(WaitInfo) // may be nil
+	readOnlyTimeout time.Duration  // defaultReadOnlyTimeout, except in tests
+	mu              struct {
+		sync.Mutex
+		members map[uint64]string // addresses by node ID
+	}
+}
+
+// Dial returns a Client that connects on first use. Settings that concern only reads or a namespace
+// are ignored.
+//
+// The Client is bound to cfg.ClusterID or, if that is empty, to the cluster that the endpoints
+// report on the first call. A call that reaches another cluster has no effect and fails with
+// [client.ErrWrongCluster].
+func Dial(cfg client.Config) (*Client, error) {
+	if err := cfg.Validate(); err != nil {
+		return nil, err
+	}
+	cfg = cfg.WithDefaults()
+	p, err := conn.NewPool(conn.Config{
+		Endpoints: cfg.Endpoints, ClusterID: cfg.ClusterID, ConnectTimeout: cfg.ConnectTimeout,
+		Token: cfg.Token, TokenFile: cfg.TokenFile, AllowPlaintextToken: cfg.AllowPlaintextToken, TLS: cfg.TLS,
+		Dialer: cfg.Dialer, Connect: cfg.Connect, Logger: cfg.Logger,
+	})
+	if err != nil {
+		return nil, err
+	}
+	a := &Client{cfg: cfg, pool: p, readOnlyTimeout: defaultReadOnlyTimeout}
+	a.mu.members = make(map[uint64]string)
+	return a, nil
+}
+
+// Close closes the Client's connections.
+func (a *Client) Close() error {
+	a.pool.Close()
+	return nil
+}
+
+func (a *Client) withDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
+	if _, ok := ctx.Deadline(); ok {
+		return context.WithCancel(ctx)
+	}
+	return context.WithTimeout(ctx, a.cfg.CallTimeout)
+}
+
+// addresses returns the configured endpoints followed by the addresses of known members.
+func (a *Client) addresses() []string {
+	list := slices.Clone(a.cfg.Endpoints)
+	a.mu.Lock()
+	for _, addr := range a.mu.members {
+		list = append(list, addr)
+	}
+	a.mu.Unlock()
+	seen := make(map[string]bool)
+	return slices.DeleteFunc(list, func(addr string) bool {
+		if seen[addr] {
+			return true
+		}
+		seen[addr] = true
+		return false
+	})
+}

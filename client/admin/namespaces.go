@@ -1,0 +1,169 @@
+package admin
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/internal/conn"
+)
+
+// NamespaceSpec describes a namespace to be created.
+type NamespaceSpec struct {
+	Name string
+	// Immutable forbids overwriting keys, which lets reads of existing keys skip confirmation.
+	Immutable bool
+	// TwoSidedOnly disables one-sided reads.
+	TwoSidedOnly bool
+	DefaultTTL   time.Duration // zero means no expiry
+	QuotaBytes   uint64        // memory limit per node; zero means the arena size
+	// RequireTLS rejects plaintext RPCs and, unless PlaintextReads is set, unencrypted one-sided
+	// reads.
+	RequireTLS, PlaintextReads bool
+}
+
+// Namespace describes an existing namespace. See [NamespaceSpec] for its settings.
+type Namespace struct {
+	ID                         uint32
+	Name                       string
+	Immutable                  bool
+	OneSided                   bool
+	DefaultTTL                 time.Duration
+	QuotaBytes                 uint64
+	DefaultConsistency         client.Consistency
+	RequireTLS, PlaintextReads bool
+}
+
+// CreateNamespace creates a namespace. It returns [client.ErrAlreadyExists] if the name is taken
+// and [client.ErrOutcomeUnknown] if the result could not be determined.
+func (a *Client) CreateNamespace(ctx context.Context, spec NamespaceSpec) (Namespace, error) {
+	if spec.Name == "" || spec.DefaultTTL < 0 {
+		return Namespace{}, fmt.Errorf("create namespace: %w: the name must be set and the TTL must not be negative", client.ErrInvalid)
+	}
+	ctx, cancel := a.withDeadline(ctx)
+	defer cancel()
+	ambiguous := false
+	var created *kvdv1.NamespaceInfo
+	err := a.callMeta(ctx, "create namespace", func(ctx context.Context, r *conn.Remote) error {
+		resp, err := r.Cluster.CreateNamespace(ctx, &kvdv1.CreateNamespaceRequest{
+			Name: spec.Name, Immutable: spec.Immutable, TwoSidedOnly: spec.TwoSidedOnly,
+			DefaultTtlMs: uint64(spec.DefaultTTL / time.Millisecond), QuotaBytes: spec.QuotaBytes,
+			RequireTls: spec.RequireTLS, PlaintextReads: spec.PlaintextReads,
+		})
+		if err != nil {
+			err = conn.FromRPC(r.Addr, err)
+			ambiguous = ambiguous || conn.MayHaveApplied(err)
+			return conn.Idempotent(err)
+		}
+		created = resp.GetNamespace()
+		return nil
+	})
+	switch {
+	case err == nil:
+		return decodeNamespace(created), nil
+	case ambiguous && errors.Is(err, client.ErrAlreadyExists):
+		return a.matchExistingNamespace(ctx, spec, err)
+	case ambiguous:
+		return Namespace{}, fmt.Errorf("create namespace: %w (%v)", client.ErrOutcomeUnknown, err)
+	}
+	return Namespace{}, err
+}
+
+// matchExistingNamespace returns the existing namespace if it matches spec, on the assumption that
+// an earlier attempt created it and lost the response. Otherwise it returns exists.
+func (a *Client) matchExistingNamespace(ctx context.Context, spec NamespaceSpec, exists error) (Namespace, error) {
+	all, err := a.Namespaces(ctx)
+	if err != nil {
+		return Namespace{}, err
+	}
+	for _, n := range all {
+		if n.Name == spec.Name && n.Immutable == spec.Immutable && n.OneSided == !spec.TwoSidedOnly &&
+			n.DefaultTTL == spec.DefaultTTL.Truncate(time.Millisecond) && n.QuotaBytes == spec.QuotaBytes &&
+			n.RequireTLS == spec.RequireTLS && n.PlaintextReads == spec.PlaintextReads {
+			return n, nil
+		}
+	}
+	return Namespace{}, exists
+}
+
+// Namespaces returns all namespaces, sorted by name.
+func (a *Client) Namespaces(ctx context.Context) ([]Namespace, error) {
+	ctx, cancel := a.withDeadline(ctx)
+	defer cancel()
+	var list []Namespace
+	err := a.callMeta(ctx, "list namespaces", func(ctx context.Context, r *conn.Remote) error {
+		resp, err := r.Cluster.ListNamespaces(ctx, &kvdv1.ListNamespacesRequest{})
+		if err != nil {
+			return conn.FromRPC(r.Addr, err)
+		}
+		list = list[:0]
+		for _, n := range resp.GetNamespaces() {
+			list = append(list, decodeNamespace(n))
+		}
+		return nil
+	})
+	slices.SortFunc(list, func(x, y Namespace) int { return strings.Compare(x.Name, y.Name) })
+	return list, err
+}
+
+func decodeNamespace(n *kvdv1.NamespaceInfo) Namespace {
+	ns := Namespace{
+		ID: n.GetId(), Name: n.GetName(), Immutable: n.GetImmutable(), OneSided: n.GetOneSided(),
+		DefaultTTL: time.Duration(n.GetDefaultTtlMs()) * time.Millisecond, QuotaBytes: n.GetQuotaBytes(),
+		RequireTLS: n.GetRequireTls(), PlaintextReads: n.GetPlaintextReads(),
+	}
+	switch n.GetDefaultConsistency() {
+	case kvdv1.Consistency_CONSISTENCY_SESSION:
+		ns.DefaultConsistency = client.Session
+	case kvdv1.Consistency_CONSISTENCY_STALE:
+		ns.DefaultConsistency = client.Stale
+	default:
+		ns.DefaultConsistency = client.Linearizable
+	}
+	return ns
+}
+
+// RotateResult is the outcome of RotateKeys on one node.
+type RotateResult struct {
+	NodeID   uint64
+	Address  string
+	Sessions int // number of sessions closed
+	Err      error
+}
+
+// RotateKeys replaces a namespace's memory access keys and closes its sessions on every node. If
+// any node fails, RotateKeys returns an error along with the results; that node may still accept
+// the old keys.
+func (a *Client) RotateKeys(ctx context.Context, namespace string) ([]RotateResult, error) {
+	ctx, cancel := a.withDeadline(ctx)
+	defer cancel()
+	nodes, err := a.Status(ctx)
+	if err != nil {
+		return nil, fmt.Errorf("rotate keys: %w", err)
+	}
+	var list []RotateResult
+	var failed []error
+	for _, n := range nodes {
+		k := RotateResult{NodeID: n.NodeID, Address: n.Address, Err: n.Err}
+		if k.Err == nil {
+			k.Err = a.call(ctx, n.Address, func(ctx context.Context, r *conn.Remote) error {
+				resp, err := r.Cluster.RotateKeys(ctx, &kvdv1.RotateKeysRequest{Namespace: namespace})
+				k.Sessions = int(resp.GetSessions())
+				return conn.FromRPC(r.Addr, err)
+			})
+		}
+		if k.Err != nil {
+			failed = append(failed, k.Err)
+		}
+		list = append(list, k)
+	}
+	if len(failed) > 0 {
+		return list, fmt.Errorf("rotate keys: failed on some nodes: %w", retriesExhausted(ctx, failed))
+	}
+	return list, nil
+}

@@ -1,0 +1,144 @@
+package admin
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/internal/conn"
+)
+
+// NodeStatus holds a node's status or the error that prevented fetching it.
+type NodeStatus struct {
+	NodeID  uint64 // zero if unknown
+	Address string
+	Status  *kvdv1.StatusResponse // nil if Err is set
+	Err     error
+}
+
+// Status returns the status of every endpoint and member, sorted by node ID. Unreachable nodes have
+// Err set. The call itself fails only if no node responds, or with [client.ErrWrongCluster] if an
+// endpoint belongs to another cluster.
+func (a *Client) Status(ctx context.Context) ([]NodeStatus, error) {
+	ctx, cancel := a.withDeadline(ctx)
+	defer cancel()
+	byAddr := make(map[string]NodeStatus)
+	for {
+		var pending []string
+		for _, addr := range a.addresses() {
+			if _, done := byAddr[addr]; !done {
+				pending = append(pending, addr)
+			}
+		}
+		if len(pending) == 0 {
+			break
+		}
+		for _, s := range a.fetchStatuses(ctx, pending) {
+			byAddr[s.Address] = s
+		}
+	}
+	if err := a.checkEndpoints(byAddr); err != nil {
+		return nil, err
+	}
+	for addr, s := range byAddr {
+		// If another cluster has taken over a member's address, report only that member as failed.
+		// The caller's configuration is not at fault.
+		if err := a.pool.Bind(s.Status.GetClusterId()); err != nil {
+			byAddr[addr] = NodeStatus{Address: addr, Err: fmt.Errorf("node at %s: %w", addr, err)}
+		}
+	}
+	return a.mergeStatus(byAddr)
+}
+
+// checkEndpoints verifies that all responding endpoints belong to one cluster and binds the Client
+// to it.
+func (a *Client) checkEndpoints(byAddr map[string]NodeStatus) error {
+	clusters := map[string][]string{}
+	var wrong []error
+	for _, addr := range a.cfg.Endpoints {
+		s := byAddr[addr]
+		if errors.Is(s.Err, client.ErrWrongCluster) {
+			wrong = append(wrong, s.Err)
+		}
+		if id := s.Status.GetClusterId(); id != "" {
+			clusters[id] = append(clusters[id], addr)
+		}
+	}
+	if len(wrong) > 0 {
+		return conn.Join(wrong)
+	}
+	return a.pool.BindUnanimous(clusters)
+}
+
+// fetchStatuses fetches the status of each address concurrently.
+func (a *Client) fetchStatuses(ctx context.Context, addrs []string) []NodeStatus {
+	responses := make([]NodeStatus, len(addrs))
+	var wg sync.WaitGroup
+	for i, addr := range addrs {
+		wg.Go(func() {
+			responses[i] = NodeStatus{Address: addr}
+			responses[i].Status, responses[i].Err = a.fetchStatus(ctx, addr)
+			responses[i].NodeID = responses[i].Status.GetNodeId()
+		})
+	}
+	wg.Wait()
+	return responses
+}
+
+// fetchStatus fetches a node's status and records the member addresses in it.
+func (a *Client) fetchStatus(ctx context.Context, addr string) (*kvdv1.StatusResponse, error) {
+	resp, err := a.pool.Status(ctx, addr)
+	if err != nil {
+		return nil, err
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	for _, m := range resp.GetMembers() {
+		if m.GetAddress() != "" {
+			a.mu.members[m.GetNodeId()] = m.GetAddress()
+		}
+	}
+	return resp, nil
+}
+
+// mergeStatus returns one entry per node, since a node may be reachable at several addresses. It
+// also returns an error if no node responded.
+func (a *Client) mergeStatus(byAddr map[string]NodeStatus) ([]NodeStatus, error) {
+	a.mu.Lock()
+	idOf := make(map[string]uint64)
+	for id, addr := range a.mu.members {
+		idOf[addr] = id
+	}
+	a.mu.Unlock()
+	responded := make(map[uint64]bool)
+	var list []NodeStatus
+	var failures []error
+	for _, addr := range a.addresses() {
+		s, ok := byAddr[addr]
+		if ok && s.Err == nil && !responded[s.NodeID] {
+			responded[s.NodeID] = true
+			list = append(list, s)
+		}
+	}
+	for _, addr := range a.addresses() {
+		s, ok := byAddr[addr]
+		if !ok || s.Err == nil {
+			continue
+		}
+		s.NodeID = idOf[addr]
+		if s.NodeID == 0 || !responded[s.NodeID] {
+			list = append(list, s)
+			failures = append(failures, s.Err)
+		}
+	}
+	slices.SortStableFunc(list, func(x, y NodeStatus) int { return cmp.Compare(x.NodeID-1, y.NodeID-1) })
+	if len(responded) == 0 {
+		return list, conn.Join(failures)
+	}
+	return list, nil
+}

@@ -1,0 +1,151 @@
+package conn
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
+
+// After the first endpoint reports its cluster ID, Discover waits twice as long again for the
+// others, within these bounds.
+const (
+	minDiscoverWait = 100 * time.Millisecond
+	maxDiscoverWait = 500 * time.Millisecond
+)
+
+// ClusterID returns the ID of the cluster that the Pool is bound to, or "" if it is unbound.
+func (p *Pool) ClusterID() string {
+	if id := p.clusterID.Load(); id != nil {
+		return *id
+	}
+	return ""
+}
+
+// Bind permanently restricts the Pool to one cluster. It returns ErrWrongCluster if the Pool is
+// already bound to another. An empty id is ignored.
+func (p *Pool) Bind(id string) error {
+	if id == "" || p.clusterID.CompareAndSwap(nil, &id) || id == p.ClusterID() {
+		return nil
+	}
+	return fmt.Errorf("%w: node belongs to cluster %s, expected %s", ErrWrongCluster, id, p.ClusterID())
+}
+
+// Status fetches a node's status. If the Pool is bound by the time the response arrives, the node
+// must belong to that cluster.
+func (p *Pool) Status(ctx context.Context, addr string) (*kvdv1.StatusResponse, error) {
+	r, err := p.Get(addr)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, p.cfg.ConnectTimeout)
+	defer cancel()
+	resp, err := r.Cluster.Status(ctx, &kvdv1.StatusRequest{})
+	if err != nil || p.ClusterID() == "" {
+		return resp, FromRPC(addr, err)
+	}
+	if resp.GetClusterId() == "" {
+		return nil, noCluster(addr)
+	}
+	if err := p.Bind(resp.GetClusterId()); err != nil {
+		return nil, fmt.Errorf("node at %s: %w", addr, err)
+	}
+	return resp, nil
+}
+
+func noCluster(addr string) error {
+	return &Error{Class: ErrUnavailable, Message: fmt.Sprintf("node at %s has not joined a cluster yet", addr)}
+}
+
+// Discover binds an unbound Pool to the cluster that its endpoints report. It returns nil on
+// success, a single ErrWrongCluster if the endpoints disagree, and otherwise each endpoint's error.
+// A mismatch from an endpoint that responds after Discover has returned is only logged.
+func (p *Pool) Discover(ctx context.Context) []error {
+	if p.ClusterID() != "" {
+		return nil
+	}
+	type result struct {
+		index int
+		id    string
+		err   error
+	}
+	start := time.Now()
+	results := make(chan result, len(p.cfg.Endpoints))
+	failures := make([]error, len(p.cfg.Endpoints))
+	for i, addr := range p.cfg.Endpoints {
+		failures[i] = timedOut(addr) // until it responds
+		if !p.probes.Go(func() {
+			resp, err := p.Status(context.WithoutCancel(ctx), addr)
+			if err == nil && resp.GetClusterId() == "" {
+				err = noCluster(addr)
+			}
+			p.LogMismatch(addr, err)
+			results <- result{i, resp.GetClusterId(), err}
+		}) {
+			return []error{ErrClosed}
+		}
+	}
+	clusters := map[string][]string{}
+	var cutoff <-chan time.Time
+collect:
+	for range p.cfg.Endpoints {
+		select {
+		case r := <-results:
+			if r.err != nil {
+				failures[r.index] = r.err
+				continue
+			}
+			clusters[r.id] = append(clusters[r.id], p.cfg.Endpoints[r.index])
+			if cutoff == nil {
+				cutoff = time.After(min(max(minDiscoverWait, 2*time.Since(start)), maxDiscoverWait))
+			}
+		case <-cutoff:
+			break collect
+		case <-ctx.Done():
+			break collect
+		}
+	}
+	if len(clusters) == 0 {
+		return failures
+	}
+	if err := p.BindUnanimous(clusters); err != nil {
+		return []error{err}
+	}
+	return nil
+}
+
+// BindUnanimous binds the Pool to the only cluster in clusters, which maps cluster IDs to the
+// endpoints that reported them. It returns ErrWrongCluster if there are several.
+func (p *Pool) BindUnanimous(clusters map[string][]string) error {
+	ids := slices.Sorted(maps.Keys(clusters))
+	switch len(ids) {
+	case 0:
+		return nil
+	case 1:
+		return p.Bind(ids[0])
+	}
+	var parts []string
+	for _, id := range ids {
+		addrs := slices.Sorted(slices.Values(clusters[id]))
+		parts = append(parts, fmt.Sprintf("cluster %s at %s", id, strings.Join(addrs, ", ")))
+	}
+	return fmt.Errorf("%w: the endpoints belong to %d clusters (%s); correct them or specify a cluster ID",
+		ErrWrongCluster, len(ids), strings.Join(parts, "; "))
+}
+
+// LogMismatch logs err if it is an ErrWrongCluster, at most once per address.
+func (p *Pool) LogMismatch(addr string, err error) {
+	if !errors.Is(err, ErrWrongCluster) {
+		return
+	}
+	if _, logged := p.mismatches.LoadOrStore(addr, true); !logged {
+		p.cfg.Logger.Error("ignoring a node that belongs to another cluster; check the endpoints",
+			slog.String("address", addr), slog.Any("error", err))
+	}
+}

@@ -1,0 +1,127 @@
+package conn
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
+
+// Error classes. Package client re-exports and documents them.
+var (
+	ErrNotFound         = errors.New("not found")
+	ErrUnavailable      = errors.New("unavailable")
+	ErrOutcomeUnknown   = errors.New("outcome unknown: the write may have been applied")
+	ErrExhausted        = errors.New("exhausted")
+	ErrDenied           = errors.New("denied")
+	ErrInvalid          = errors.New("invalid")
+	ErrUnknownNamespace = errors.New("unknown namespace")
+	ErrAlreadyExists    = errors.New("already exists")
+	ErrWrongCluster     = errors.New("wrong cluster")
+	ErrIncompatible     = errors.New("incompatible")
+	ErrCorrupt          = errors.New("corrupt")
+	ErrReadOnly         = fmt.Errorf("read only: %w", ErrUnavailable)
+	ErrNoLeader         = fmt.Errorf("no leader: %w", ErrUnavailable)
+	ErrClosed           = errors.New("client closed")
+)
+
+// Error is a classified RPC failure. It unwraps to Class.
+type Error struct {
+	Class     error
+	Detail    *kvdv1.ErrorDetail // nil if the node sent none
+	Message   string
+	Ambiguous bool // the request may have taken effect
+	TimedOut  bool // no response arrived before the deadline
+}
+
+func (e *Error) Error() string { return e.Message }
+func (e *Error) Unwrap() error { return e.Class }
+
+// ReasonOf returns the reason that the node attached to err, if any.
+func ReasonOf(err error) kvdv1.ErrorDetail_Reason {
+	var e *Error
+	if errors.As(err, &e) {
+		return e.Detail.GetReason()
+	}
+	return kvdv1.ErrorDetail_REASON_UNSPECIFIED
+}
+
+// LeaderHint returns the node ID named by a NOT_LEADER error, or zero.
+func LeaderHint(err error) uint64 {
+	var e *Error
+	if errors.As(err, &e) && e.Detail.GetReason() == kvdv1.ErrorDetail_REASON_NOT_LEADER {
+		return e.Detail.GetLeaderNode()
+	}
+	return 0
+}
+
+// RetryAfter returns the backoff that the node requested, or zero.
+func RetryAfter(err error) time.Duration {
+	var e *Error
+	if errors.As(err, &e) {
+		return time.Duration(e.Detail.GetRetryAfterMs()) * time.Millisecond
+	}
+	return 0
+}
+
+// MayHaveApplied reports whether the failed request may have taken effect.
+func MayHaveApplied(err error) bool {
+	var e *Error
+	return errors.As(err, &e) && e.Ambiguous
+}
+
+// Permanent reports whether retrying err, on any node, is pointless.
+func Permanent(err error) bool {
+	for _, class := range []error{
+		ErrInvalid, ErrDenied, ErrUnknownNamespace, ErrWrongCluster, ErrIncompatible, ErrCorrupt, ErrAlreadyExists,
+	} {
+		if errors.Is(err, class) {
+			return true
+		}
+	}
+	return false
+}
+
+// Idempotent makes an unknown outcome retryable, for requests that are safe to repeat.
+func Idempotent(err error) error {
+	if ReasonOf(err) == kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN {
+		return fmt.Errorf("%w: %v", ErrUnavailable, err)
+	}
+	return err
+}
+
+// NotSent returns err marked as unambiguous, for a request that never left the client.
+func NotSent(err error) error {
+	var e *Error
+	if !errors.As(err, &e) || !e.Ambiguous {
+		return err
+	}
+	known := *e
+	known.Ambiguous = false
+	return &known
+}
+
+// Join combines the errors from several nodes. Unlike errors.Join, the result has a single-line
+// message and matches only the most informative class.
+func Join(errs []error) *Error {
+	joined := &Error{Class: ErrUnavailable}
+	for _, class := range []error{
+		ErrUnknownNamespace, ErrWrongCluster, ErrDenied, ErrInvalid, ErrIncompatible, ErrNoLeader,
+	} {
+		if errors.Is(errors.Join(errs...), class) {
+			joined.Class = class
+			break
+		}
+	}
+	var messages []string
+	for _, err := range errs {
+		if !slices.Contains(messages, err.Error()) {
+			messages = append(messages, err.Error())
+		}
+	}
+	joined.Message = strings.Join(messages, "; ")
+	return joined
+}

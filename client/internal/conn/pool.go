@@ -1,0 +1,162 @@
+// Package conn manages a client's gRPC connections. It attaches credentials, binds requests to one
+// cluster and classifies errors.
+package conn
+
+import (
+	"context"
+	"crypto/tls"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/keepalive"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
+)
+
+// maxMessageBytes limits the size of a gRPC message.
+const maxMessageBytes = 64 << 20
+
+// flowWindow is the flow control window for streams and connections. Fixing it at gRPC's maximum
+// disables bandwidth estimation, whose frequent pings each cost the server as much as a small
+// write.
+const flowWindow = 16 << 20
+
+// Config is the subset of client.Config that a Pool needs, with defaults already applied.
+type Config struct {
+	Endpoints           []string
+	ClusterID           string
+	Token, TokenFile    string
+	AllowPlaintextToken bool
+	TLS                 *tls.Config
+	ConnectTimeout      time.Duration
+	Dialer              func(ctx context.Context, addr string) (net.Conn, error)
+	Connect             func(addr string) (grpc.ClientConnInterface, error)
+	Logger              *slog.Logger
+}
+
+// Remote holds the gRPC clients for one address.
+type Remote struct {
+	Addr     string
+	KV       kvdv1.KVClient
+	Access   kvdv1.AccessClient
+	Cluster  kvdv1.ClusterClient
+	Operator kvdv1.OperatorClient
+	Backup   kvdv1.BackupClient
+	Gossip   kvdv1.GossipClient
+
+	cc grpc.ClientConnInterface
+}
+
+// Pool holds one lazily opened connection per address. It is safe for concurrent use.
+type Pool struct {
+	cfg        Config
+	bearer     *bearer                // nil if no token is configured
+	clusterID  atomic.Pointer[string] // nil until Bind
+	mismatches sync.Map               // addresses already logged by LogMismatch
+	probes     syncutil.Group
+
+	mu struct {
+		sync.Mutex
+		remotes map[string]*Remote
+		closed  bool
+	}
+}
+
+// NewPool returns an empty Pool. It fails if the token is invalid or cannot be read.
+func NewPool(cfg Config) (*Pool, error) {
+	b, err := newBearer(&cfg)
+	if err != nil {
+		return nil, err
+	}
+	p := &Pool{cfg: cfg, bearer: b}
+	p.mu.remotes = make(map[string]*Remote)
+	return p, p.Bind(cfg.ClusterID)
+}
+
+// Get returns the connection to addr without waiting for it to be established.
+func (p *Pool) Get(addr string) (*Remote, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.mu.closed {
+		return nil, ErrClosed
+	}
+	if r := p.mu.remotes[addr]; r != nil {
+		return r, nil
+	}
+	if err := p.cfg.CheckPlaintext(addr); err != nil {
+		return nil, err
+	}
+	cc, err := p.connect(addr)
+	if err != nil {
+		return nil, fmt.Errorf("%w: endpoint %q: %v", ErrInvalid, addr, err)
+	}
+	r := &Remote{
+		Addr: addr, cc: cc,
+		KV: kvdv1.NewKVClient(cc), Access: kvdv1.NewAccessClient(cc), Cluster: kvdv1.NewClusterClient(cc),
+		Operator: kvdv1.NewOperatorClient(cc), Backup: kvdv1.NewBackupClient(cc), Gossip: kvdv1.NewGossipClient(cc),
+	}
+	p.mu.remotes[addr] = r
+	return r, nil
+}
+
+func (p *Pool) connect(addr string) (grpc.ClientConnInterface, error) {
+	if p.cfg.Connect != nil {
+		return p.cfg.Connect(addr)
+	}
+	return grpc.NewClient("passthrough:///"+addr, p.options()...)
+}
+
+func (p *Pool) options() []grpc.DialOption {
+	creds := insecure.NewCredentials()
+	if p.cfg.TLS != nil {
+		creds = credentials.NewTLS(p.cfg.TLS)
+	}
+	opts := []grpc.DialOption{
+		grpc.WithTransportCredentials(creds),
+		grpc.WithUserAgent("kvd-go"),
+		// Only the caller knows which requests are safe to retry.
+		grpc.WithDisableRetry(),
+		grpc.WithDisableServiceConfig(),
+		// Without keepalives, a connection to a host that lost power looks healthy for up to 15
+		// minutes. Servers allow one ping every 5 s.
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second, PermitWithoutStream: true}),
+		grpc.WithInitialWindowSize(flowWindow), grpc.WithInitialConnWindowSize(flowWindow),
+		grpc.WithConnectParams(grpc.ConnectParams{
+			Backoff:           backoff.Config{BaseDelay: 20 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: time.Second},
+			MinConnectTimeout: p.cfg.ConnectTimeout,
+		}),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxMessageBytes), grpc.MaxCallSendMsgSize(maxMessageBytes)),
+	}
+	if p.cfg.Dialer != nil {
+		opts = append(opts, grpc.WithContextDialer(p.cfg.Dialer))
+	}
+	if p.bearer != nil {
+		opts = append(opts, grpc.WithPerRPCCredentials(p.bearer))
+	}
+	return opts
+}
+
+// Close closes all connections, which cancels their RPCs.
+func (p *Pool) Close() {
+	p.mu.Lock()
+	remotes := p.mu.remotes
+	p.mu.remotes = nil
+	p.mu.closed = true
+	p.mu.Unlock()
+	for _, r := range remotes {
+		if c, ok := r.cc.(io.Closer); ok {
+			_ = c.Close() // fails only if already closed
+		}
+	}
+	p.probes.Close()
+}

@@ -1,0 +1,174 @@
+package conn
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
+
+// classes maps server reasons to error classes.
+var classes = map[kvdv1.ErrorDetail_Reason]error{
+	kvdv1.ErrorDetail_REASON_NOT_LEADER:        ErrUnavailable,
+	kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE: ErrUnknownNamespace,
+	kvdv1.ErrorDetail_REASON_WRONG_CLUSTER:     ErrWrongCluster,
+	kvdv1.ErrorDetail_REASON_INVALID_KEY:       ErrInvalid,
+	kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE:   ErrInvalid,
+	kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN:   ErrOutcomeUnknown,
+	kvdv1.ErrorDetail_REASON_EXHAUSTED:         ErrExhausted,
+	kvdv1.ErrorDetail_REASON_DENIED:            ErrDenied,
+	kvdv1.ErrorDetail_REASON_SESSION_CLOSED:    ErrUnavailable,
+	kvdv1.ErrorDetail_REASON_LAYOUT_VERSION:    ErrIncompatible,
+	kvdv1.ErrorDetail_REASON_NO_REPLICA:        ErrUnavailable,
+	kvdv1.ErrorDetail_REASON_NOT_READY:         ErrUnavailable,
+	kvdv1.ErrorDetail_REASON_CORRUPT:           ErrCorrupt,
+	kvdv1.ErrorDetail_REASON_READ_ONLY:         ErrReadOnly,
+	kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT:  ErrInvalid,
+	kvdv1.ErrorDetail_REASON_ALREADY_EXISTS:    ErrAlreadyExists,
+	kvdv1.ErrorDetail_REASON_DUPLICATE_NODE:    ErrUnavailable,
+	kvdv1.ErrorDetail_REASON_UNAUTHENTICATED:   ErrDenied,
+	kvdv1.ErrorDetail_REASON_UNKNOWN_TOKEN:     ErrNotFound,
+	kvdv1.ErrorDetail_REASON_PROTOCOL:          ErrIncompatible,
+}
+
+// FromRPC classifies the error from an RPC to addr. It returns nil if err is nil.
+func FromRPC(addr string, err error) error {
+	if err == nil {
+		return nil
+	}
+	st, ok := status.FromError(err)
+	if !ok {
+		return &Error{Class: ErrUnavailable, Message: fmt.Sprintf("node at %s: %v", addr, err), Ambiguous: true}
+	}
+	for _, d := range st.Details() {
+		if detail, ok := d.(*kvdv1.ErrorDetail); ok {
+			class := classes[detail.GetReason()]
+			if class == nil {
+				class = ErrUnavailable
+			}
+			return &Error{
+				Class: class, Detail: detail, Message: fmt.Sprintf("node at %s: %s", addr, st.Message()),
+				Ambiguous: errors.Is(class, ErrOutcomeUnknown),
+			}
+		}
+	}
+	return fromCode(addr, st)
+}
+
+func fromCode(addr string, st *status.Status) error {
+	fail := func(class error, format string, args ...any) error {
+		return &Error{Class: class, Message: fmt.Sprintf(format, args...), Ambiguous: ambiguous(st)}
+	}
+	msg := st.Message()
+	switch st.Code() {
+	case codes.Canceled:
+		return fail(context.Canceled, "node at %s: canceled", addr)
+	case codes.DeadlineExceeded:
+		err := timedOut(addr)
+		err.Ambiguous = true
+		return err
+	case codes.Unavailable:
+		if _, alert, ok := strings.Cut(msg, "remote error: tls: "); ok {
+			return fail(ErrDenied, "node at %s rejected the TLS connection: %s", addr, strings.Trim(alert, `"`))
+		}
+		switch classifyConnFailure(msg) {
+		case prefaceTimeout:
+			return fail(ErrUnavailable, "node at %s did not respond in time; check that this is a kvd gRPC port", addr)
+		case prefaceInvalid:
+			return fail(ErrIncompatible, "server at %s does not speak gRPC; check the port", addr)
+		case prefaceClosed, connReset:
+			return fail(ErrUnavailable, "node at %s closed the connection; if it is not restarting or overloaded, check the port and TLS settings", addr)
+		}
+		return fail(ErrUnavailable, "node at %s cannot be reached: %s", addr, shortDialError(msg))
+	case codes.Unimplemented:
+		return fail(ErrIncompatible, "server at %s is not a kvd node or does not support this RPC (%s)", addr, msg)
+	case codes.Unauthenticated, codes.PermissionDenied:
+		return fail(ErrDenied, "node at %s: %s", addr, msg)
+	case codes.ResourceExhausted:
+		return fail(ErrExhausted, "node at %s: %s", addr, msg)
+	case codes.InvalidArgument, codes.OutOfRange:
+		return fail(ErrInvalid, "node at %s: %s", addr, msg)
+	case codes.DataLoss:
+		return fail(ErrCorrupt, "node at %s: %s", addr, msg)
+	case codes.Internal, codes.Unknown:
+		if strings.Contains(msg, "HTTP status code") || strings.Contains(msg, "content-type") {
+			return fail(ErrIncompatible, "server at %s is not a kvd node (%s)", addr, msg)
+		}
+		return fail(ErrUnavailable, "node at %s: %s", addr, msg)
+	default:
+		return fail(ErrUnavailable, "node at %s: %s: %s", addr, st.Code(), msg)
+	}
+}
+
+// connFailure describes how a connection failed. No request is sent until the HTTP/2 prefaces have
+// been exchanged.
+type connFailure uint8
+
+const (
+	otherFailure   connFailure = iota // includes dial errors
+	prefaceTimeout                    // the server sent nothing
+	prefaceClosed                     // the server closed the connection during setup
+	prefaceInvalid                    // the server does not speak HTTP/2
+	connReset                         // the connection broke, possibly after a request was sent
+)
+
+// invalidPrefaceMessages are the errors that gRPC reports for a server that does not speak HTTP/2.
+var invalidPrefaceMessages = []string{
+	"frame too large", "looked like an HTTP/1.1 header", "PROTOCOL_ERROR", "FRAME_SIZE_ERROR", "not a settings frame",
+}
+
+// classifyConnFailure parses a gRPC error message, since gRPC has no structured form of this
+// information. Unrecognized preface errors are treated as retryable.
+func classifyConnFailure(msg string) connFailure {
+	contains := func(words string) bool { return strings.Contains(msg, words) }
+	switch {
+	case contains("Error while dialing"):
+		return otherFailure
+	case !contains("server preface") && !contains("client preface") && !contains("not a settings frame"):
+		if contains("write: broken pipe") || contains("connection reset by peer") {
+			return connReset
+		}
+		return otherFailure
+	case slices.ContainsFunc(invalidPrefaceMessages, contains):
+		return prefaceInvalid
+	case contains("deadline exceeded") || contains("timeout") || contains("use of closed network connection"):
+		return prefaceTimeout // gRPC closes the connection itself on timeout
+	}
+	return prefaceClosed
+}
+
+// ambiguous reports whether an RPC that failed without an ErrorDetail may have taken effect.
+func ambiguous(st *status.Status) bool {
+	switch st.Code() {
+	case codes.Unimplemented, codes.Unauthenticated, codes.PermissionDenied, codes.ResourceExhausted,
+		codes.InvalidArgument, codes.OutOfRange, codes.FailedPrecondition:
+		return false
+	case codes.Unavailable:
+		// Only the message shows that nothing was sent. If gRPC changes its wording, the failure is
+		// treated as ambiguous, which is safe.
+		b := classifyConnFailure(st.Message())
+		if strings.Contains(st.Message(), "authentication handshake failed") || strings.Contains(st.Message(), "remote error: tls: ") {
+			return false
+		}
+		return !strings.Contains(st.Message(), "Error while dialing") && (b == otherFailure || b == connReset)
+	}
+	return true
+}
+
+// shortDialError strips gRPC's prefixes from a connection error.
+func shortDialError(msg string) string {
+	msg = strings.TrimPrefix(msg, "connection error: desc = ")
+	msg = strings.Trim(msg, `"`)
+	msg = strings.TrimPrefix(msg, "transport: ")
+	return strings.TrimPrefix(msg, "Error while dialing: ")
+}
+
+func timedOut(addr string) *Error {
+	return &Error{Class: ErrUnavailable, Message: fmt.Sprintf("node at %s did not respond in time", addr), TimedOut: true}
+}

@@ -1,0 +1,83 @@
+package loccache
+
+import (
+	"math/rand/v2"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+func TestCache(t *testing.T) {
+	c := New(1024)
+	h := layout.KeyHash{Lo: 1, Hi: 2}
+	at := func(version, gen uint64) Location {
+		return Location{Place: layout.Place{Region: 3, Offset: 64}, Length: 100, Version: version, Gen: gen}
+	}
+	_, ok := c.Get(h, 1)
+	require.False(t, ok)
+	c.Put(h, 1, at(5, 1))
+	got, ok := c.Get(h, 1)
+	require.True(t, ok)
+	require.Equal(t, at(5, 1), got)
+	for epoch := uint32(2); epoch < 2000; epoch++ { // some epochs map to the same set
+		_, ok = c.Get(h, epoch)
+		require.False(t, ok, "hit in a different epoch")
+	}
+	_, ok = c.Get(layout.KeyHash{Lo: 9, Hi: 2}, 1)
+	require.False(t, ok, "hit for a different hash with the same high word")
+	c.Put(h, 1, at(4, 1))
+	got, _ = c.Get(h, 1)
+	require.EqualValues(t, 5, got.Version, "an older version must not replace a newer one")
+	c.Put(h, 1, at(4, 2))
+	got, _ = c.Get(h, 1)
+	require.EqualValues(t, 2, got.Gen, "generation takes precedence over version")
+	c.Remove(h, 1, at(5, 1))
+	_, ok = c.Get(h, 1)
+	require.True(t, ok, "removing an outdated location must keep the newer one")
+	c.Remove(h, 1, at(4, 2))
+	_, ok = c.Get(h, 1)
+	require.False(t, ok)
+
+	none := New(-1)
+	none.Put(h, 1, at(5, 1))
+	none.Remove(h, 1, at(5, 1))
+	_, ok = none.Get(h, 1)
+	require.False(t, ok)
+}
+
+// The cache returns only the latest location for a key and retains most of the keys that fit.
+func TestCacheAgainstMap(t *testing.T) {
+	seed := rand.Uint64()
+	t.Log("seed", seed)
+	r := rand.New(rand.NewPCG(seed, 0))
+	c := New(4096)
+	model := map[layout.KeyHash]Location{}
+	for i := range uint64(20000) {
+		h := layout.HashKey(seed, []byte{byte(r.IntN(8)), byte(r.IntN(256))})
+		l := Location{Place: layout.Place{Region: 1, Offset: i * 8}, Length: 64, Version: i + 1, Gen: 1}
+		c.Put(h, 1, l)
+		model[h] = l
+	}
+	type set struct {
+		shard *cacheShard
+		first int
+	}
+	kept, keys := 0, map[set]int{}
+	for h, want := range model {
+		shard, first := c.set(h, 1)
+		keys[set{shard, first}]++
+		if got, ok := c.Get(h, 1); ok {
+			kept++
+			require.Equal(t, want, got)
+		}
+	}
+	available := 0
+	for _, n := range keys {
+		available += min(n, cacheWays)
+	}
+	require.Equal(t, available, kept, "a set must not evict until it is full")
+	// At half capacity, four-way sets retain 96% of uniformly distributed keys.
+	require.Greater(t, kept, len(model)*90/100)
+}

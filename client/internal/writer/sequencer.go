@@ -1,0 +1,84 @@
+// Package writer sends puts and deletes. A Sequencer makes retries safe, and Streams multiplexes
+// writes over one gRPC stream per node.
+package writer
+
+import (
+	"slices"
+	"sync"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
+
+// Sequencer numbers a client's writes to one shard. The shard keeps the result of each write until
+// it is acknowledged, so a retry is never applied twice. The zero value is ready to use, and it is
+// safe for concurrent use.
+type Sequencer struct {
+	mu struct {
+		sync.Mutex
+		id   uint64 // writer ID, or zero if unregistered
+		next uint64
+		// open holds the unreleased sequence numbers in ascending order. All are below next.
+		open []uint64
+	}
+}
+
+// Ticket identifies one write across retries.
+type Ticket struct {
+	WriterID, Sequence uint64
+}
+
+// Next returns a ticket for a new write. ok is false if no writer is registered.
+func (w *Sequencer) Next() (t Ticket, ok bool) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.mu.id == 0 {
+		return Ticket{}, false
+	}
+	t = Ticket{w.mu.id, w.mu.next}
+	w.mu.next++
+	w.mu.open = append(w.mu.open, t.Sequence)
+	return t, true
+}
+
+// Stamp returns the stamp for one attempt. It acknowledges all writes before the oldest unreleased
+// ticket.
+func (w *Sequencer) Stamp(t Ticket) *kvdv1.WriterStamp {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	s := &kvdv1.WriterStamp{WriterId: t.WriterID, Sequence: t.Sequence, AckedBelow: t.Sequence}
+	if t.WriterID == w.mu.id && len(w.mu.open) > 0 {
+		s.AckedBelow = w.mu.open[0]
+	}
+	return s
+}
+
+// Release records that the ticket's write will not be retried.
+func (w *Sequencer) Release(t Ticket) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if t.WriterID != w.mu.id {
+		return
+	}
+	if i, ok := slices.BinarySearch(w.mu.open, t.Sequence); ok {
+		w.mu.open = slices.Delete(w.mu.open, i, i+1)
+	}
+}
+
+// Expire clears the registration if it still has the given writer ID.
+func (w *Sequencer) Expire(id uint64) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.mu.id == id {
+		w.mu.id = 0
+	}
+}
+
+// Register sets the writer ID unless one is already registered.
+func (w *Sequencer) Register(id uint64) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.mu.id == 0 {
+		w.mu.id, w.mu.next = id, 1
+		w.mu.open = w.mu.open[:0]
+	}
+}

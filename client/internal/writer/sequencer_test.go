@@ -1,0 +1,28 @@
+package writer
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+// AckedBelow never passes a write that may still be retried.
+func TestSequencer(t *testing.T) {
+	var w Sequencer
+	w.Register(7)
+	a, _ := w.Next()
+	b, _ := w.Next()
+	c, _ := w.Next()
+	require.EqualValues(t, 1, w.Stamp(c).GetAckedBelow())
+	w.Release(b)
+	require.EqualValues(t, 1, w.Stamp(c).GetAckedBelow())
+	w.Release(a)
+	require.EqualValues(t, 3, w.Stamp(c).GetAckedBelow())
+	w.Expire(7)
+	_, ok := w.Next()
+	require.False(t, ok)
+	w.Register(8)
+	w.Release(c) // belongs to the expired writer
+	d, _ := w.Next()
+	require.Equal(t, Ticket{8, 1}, d)
+}

@@ -1,0 +1,41 @@
+package client
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestQuorum(t *testing.T) {
+	for _, c := range []struct {
+		in, out, have []uint64
+		want          bool
+	}{
+		{[]uint64{1}, nil, []uint64{1}, true},
+		{[]uint64{1, 2, 3}, nil, []uint64{1}, false},
+		{[]uint64{1, 2, 3}, nil, []uint64{1, 3}, true},
+		{[]uint64{1, 2, 3, 4}, nil, []uint64{1, 3}, false},
+		{[]uint64{1, 2, 3, 4}, nil, []uint64{1, 3, 4}, true},
+		{[]uint64{1, 2, 3, 4, 5}, nil, []uint64{1, 5, 4}, true},
+		{[]uint64{1, 2, 3}, []uint64{3, 4, 5}, []uint64{1, 2}, false},
+		{[]uint64{1, 2, 3}, []uint64{3, 4, 5}, []uint64{4, 5}, false},
+		{[]uint64{1, 2, 3}, []uint64{3, 4, 5}, []uint64{1, 3, 4}, true},
+		{[]uint64{1, 2, 3}, nil, []uint64{8, 9}, false},
+	} {
+		ids, q, ok := makeQuorum(c.in, c.out)
+		require.True(t, ok)
+		var set uint8
+		for i, id := range ids {
+			for _, h := range c.have {
+				if h == id {
+					set |= 1 << i
+				}
+			}
+		}
+		require.Equal(t, c.want, q.reached(set), "%v %v %v", c.in, c.out, c.have)
+	}
+	_, _, ok := makeQuorum(nil, nil)
+	require.False(t, ok)
+	_, _, ok = makeQuorum([]uint64{1, 2, 3, 4, 5, 6, 7, 8, 9}, nil)
+	require.False(t, ok)
+}
