@@ -10,9 +10,15 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/replica"
+	"github.com/kvd-io/kvd/storage/arena"
+	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// metrics of one node, in a registry of its own.
+// metrics holds a node's registry and the metrics that engine and Raft callbacks update. Each node
+// has its own registry so that several can run in one process.
 type metrics struct {
 	registry  *prometheus.Registry
 	logSync   prometheus.Histogram
@@ -23,11 +29,12 @@ func newMetrics() *metrics {
 	m := &metrics{
 		registry: prometheus.NewRegistry(),
 		logSync: prometheus.NewHistogram(prometheus.HistogramOpts{
-			Name: "kvd_log_sync_seconds", Help: "Duration of one synced write of the Raft log, all ready groups together.",
+			Name:    "kvd_log_sync_seconds",
+			Help:    "Latency of syncing one batch of Raft log writes, which can span several groups.",
 			Buckets: prometheus.ExponentialBuckets(20e-6, 2, 18),
 		}),
 		elections: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "kvd_leader_changes_total", Help: "Changes of leader that this node saw in its groups.",
+			Name: "kvd_leader_changes_total", Help: "Leader changes observed by this node's replicas.",
 		}),
 	}
 	m.registry.MustRegister(m.logSync, m.elections,
@@ -42,101 +49,118 @@ func (n *Node) MetricsHandler() http.Handler {
 	return promhttp.HandlerFor(n.metrics.registry, promhttp.HandlerOpts{})
 }
 
-// nodeCollector reads what the node's parts count themselves, when asked.
-type nodeCollector struct {
-	node *Node
+var (
+	shardTermDesc     = statsDesc("kvd_shard_term", "Raft term of the local replica.", "shard")
+	shardIsLeaderDesc = statsDesc("kvd_shard_is_leader",
+		"1 if this node is the shard's leader, otherwise 0.", "shard")
+	shardAppliedDesc = statsDesc("kvd_shard_applied_index",
+		"Last Raft index applied by the local replica.", "shard")
+	shardCommitDesc = statsDesc("kvd_shard_commit_index", "Raft commit index of the local replica.", "shard")
+	shardKeysDesc   = statsDesc("kvd_shard_keys",
+		"Keys in the local replica, whether in memory or only on disk.", "shard")
 
-	term, leader, applied, commit, keys       *prometheus.Desc
-	arenaLimit, arenaRegistered, arenaUsed    *prometheus.Desc
-	arenaObjects, arenaEvictions, arenaNoRoom *prometheus.Desc
-	readOnly                                  *prometheus.Desc
-	logBytes, stateBytes                      *prometheus.Desc
-	groups, messages, heartbeats              *prometheus.Desc
+	raftGroupsDesc = statsDesc("kvd_raft_groups",
+		"Local Raft groups by state: active, or quiesced (idle, without per-group heartbeats).", "state")
+	raftMessagesDesc = statsDesc("kvd_raft_messages_total", "Raft messages sent to other nodes.")
+	heartbeatsDesc   = statsDesc("kvd_node_heartbeats_total",
+		"Heartbeats sent to other nodes. Each covers all Raft groups.")
+
+	arenaLimitDesc = statsDesc("kvd_arena_limit_bytes",
+		"Size limit of the arena, the memory that clients read directly.")
+	arenaRegisteredDesc = statsDesc("kvd_arena_registered_bytes", "Total size of the arena's memory regions.")
+	arenaUsedDesc       = statsDesc("kvd_arena_used_bytes",
+		"Size of the arena pages in use for objects and index tables.")
+	arenaObjectsDesc   = statsDesc("kvd_arena_objects", "Objects in the arena.")
+	arenaEvictionsDesc = statsDesc("kvd_arena_evictions_total", "Objects evicted from the arena to free memory.")
+	arenaFailuresDesc  = statsDesc("kvd_arena_allocation_failures_total",
+		"Values stored only on disk because they did not fit in the arena.")
+
+	readOnlyDesc = statsDesc("kvd_read_only",
+		"1 if the node rejects writes because disk space is low, otherwise 0.")
+	logBytesDesc   = statsDesc("kvd_log_bytes", "Size of the Raft log on disk.")
+	stateBytesDesc = statsDesc("kvd_state_bytes", "Size of the applied state on disk.")
+)
+
+// statsDescs lists the metrics of statsCollector.
+var statsDescs []*prometheus.Desc
+
+func statsDesc(name, help string, labels ...string) *prometheus.Desc {
+	d := prometheus.NewDesc(name, help, labels, nil)
+	statsDescs = append(statsDescs, d)
+	return d
 }
 
-func newNodeCollector(n *Node) *nodeCollector {
-	d := func(name, help string, labels ...string) *prometheus.Desc {
-		return prometheus.NewDesc(name, help, labels, nil)
-	}
-	return &nodeCollector{
-		node:    n,
-		term:    d("kvd_shard_term", "Raft term of the shard's replica here.", "shard"),
-		leader:  d("kvd_shard_leader", "1 where this node leads the shard.", "shard"),
-		applied: d("kvd_shard_applied_index", "Raft index applied here.", "shard"),
-		commit:  d("kvd_shard_commit_index", "Raft index known to be committed here.", "shard"),
-		keys:    d("kvd_shard_keys", "Keys of the shard, resident or not.", "shard"),
+// statsCollector exports the statistics of Raft and storage, which do not depend on Prometheus.
+type statsCollector struct {
+	life       *lifecycle.State
+	replicas   func() []*replica.Replica
+	host       *raft.Host
+	arena      *arena.Arena
+	arenaLimit uint64
+	engine     *engine.Engine
+	disk       *datadir.DiskMonitor
+}
 
-		arenaLimit:      d("kvd_arena_limit_bytes", "Cap of registered memory."),
-		arenaRegistered: d("kvd_arena_registered_bytes", "Bytes of all chunks."),
-		arenaUsed:       d("kvd_arena_used_bytes", "Bytes of slabs and tables that hold something."),
-		arenaObjects:    d("kvd_arena_objects", "Objects in memory."),
-		arenaEvictions:  d("kvd_arena_evictions_total", "Objects evicted for others."),
-		arenaNoRoom:     d("kvd_arena_no_room_total", "Values that found no room in memory."),
-
-		readOnly:   d("kvd_read_only", "1 while writes are refused for lack of disk."),
-		logBytes:   d("kvd_log_bytes", "Bytes of the Raft log on disk."),
-		stateBytes: d("kvd_state_bytes", "Bytes of the applied state on disk."),
-		groups:     d("kvd_raft_groups", "Raft groups with a replica on this node, by state: active, or quiesced, which have nothing to do and no heartbeats of their own.", "state"),
-		messages:   d("kvd_raft_messages_total", "Raft messages sent to other nodes."),
-		heartbeats: d("kvd_node_heartbeats_total", "Heartbeats sent to other nodes, each for all groups."),
-	}
+// registerStats registers a statsCollector. Storage and the Raft host must be open.
+func (n *Node) registerStats() {
+	n.metrics.registry.MustRegister(&statsCollector{
+		life: n.life, replicas: n.replicas.All, host: n.host,
+		arena: n.arena, arenaLimit: n.cfg.ArenaBytes, engine: n.engine, disk: n.disk,
+	})
 }
 
 // Describe implements prometheus.Collector.
-func (c *nodeCollector) Describe(ch chan<- *prometheus.Desc) {
-	for _, d := range []*prometheus.Desc{
-		c.term, c.leader, c.applied, c.commit, c.keys, c.arenaLimit, c.arenaRegistered, c.arenaUsed, c.arenaObjects,
-		c.arenaEvictions, c.arenaNoRoom, c.readOnly, c.logBytes, c.stateBytes,
-		c.groups, c.messages, c.heartbeats,
-	} {
+func (c *statsCollector) Describe(ch chan<- *prometheus.Desc) {
+	for _, d := range statsDescs {
 		ch <- d
 	}
 }
 
-// Collect implements prometheus.Collector.
-func (c *nodeCollector) Collect(ch chan<- prometheus.Metric) {
-	n := c.node
-	if !n.life.Ready() {
+// Collect implements prometheus.Collector. It reports nothing once the node has stopped.
+func (c *statsCollector) Collect(ch chan<- prometheus.Metric) {
+	if !c.life.Ready() {
 		return
 	}
 	gauge := func(d *prometheus.Desc, v float64, labels ...string) {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, v, labels...)
 	}
-	count := func(d *prometheus.Desc, v float64, labels ...string) {
-		ch <- prometheus.MustNewConstMetric(d, prometheus.CounterValue, v, labels...)
+	counter := func(d *prometheus.Desc, v uint64) {
+		ch <- prometheus.MustNewConstMetric(d, prometheus.CounterValue, float64(v))
 	}
-	flag := func(b bool) float64 {
-		if b {
-			return 1
-		}
-		return 0
-	}
-	for _, sh := range n.replicas.All() {
-		number := sh.Number
-		label := strconv.FormatUint(uint64(number), 10)
-		st := n.host.Group(raft.GroupID(number)).Status()
-		gauge(c.term, float64(st.Term), label)
-		gauge(c.leader, flag(st.Leading), label)
-		gauge(c.applied, float64(st.Applied), label)
-		gauge(c.commit, float64(st.Commit), label)
-		if meta, err := sh.Store.Meta(); err == nil {
-			gauge(c.keys, float64(meta.Keys), label)
+	for _, r := range c.replicas() {
+		shard, st := strconv.FormatUint(uint64(r.Number), 10), r.Raft.Status()
+		gauge(shardTermDesc, float64(st.Term), shard)
+		gauge(shardIsLeaderDesc, boolToFloat(st.Leading), shard)
+		gauge(shardAppliedDesc, float64(st.Applied), shard)
+		gauge(shardCommitDesc, float64(st.Commit), shard)
+		if m, err := r.Store.Meta(); err == nil {
+			gauge(shardKeysDesc, float64(m.Keys), shard)
 		}
 	}
-	r := n.host.Stats()
-	gauge(c.groups, float64(r.Groups-r.Quiesced), "active")
-	gauge(c.groups, float64(r.Quiesced), "quiesced")
-	count(c.messages, float64(r.MessagesOut))
-	count(c.heartbeats, float64(r.NodeHeartbeatsOut))
-	a := n.arena.Stats()
-	gauge(c.arenaLimit, float64(n.cfg.ArenaBytes))
-	gauge(c.arenaRegistered, float64(a.RegisteredBytes))
-	gauge(c.arenaUsed, float64(a.UsedBytes))
-	gauge(c.arenaObjects, float64(a.Objects))
-	count(c.arenaEvictions, float64(a.Evictions))
-	count(c.arenaNoRoom, float64(a.NonResident))
-	gauge(c.readOnly, flag(n.disk.ReadOnlyReason() != ""))
-	em := n.engine.Metrics()
-	gauge(c.logBytes, float64(em.LogBytes))
-	gauge(c.stateBytes, float64(em.StateBytes))
+
+	h := c.host.Stats()
+	gauge(raftGroupsDesc, float64(h.Groups-h.Quiesced), "active")
+	gauge(raftGroupsDesc, float64(h.Quiesced), "quiesced")
+	counter(raftMessagesDesc, h.MessagesOut)
+	counter(heartbeatsDesc, h.NodeHeartbeatsOut)
+
+	a := c.arena.Stats()
+	gauge(arenaLimitDesc, float64(c.arenaLimit))
+	gauge(arenaRegisteredDesc, float64(a.RegisteredBytes))
+	gauge(arenaUsedDesc, float64(a.UsedBytes))
+	gauge(arenaObjectsDesc, float64(a.Objects))
+	counter(arenaEvictionsDesc, a.Evictions)
+	counter(arenaFailuresDesc, a.NonResident)
+
+	e := c.engine.Metrics()
+	gauge(readOnlyDesc, boolToFloat(c.disk.ReadOnlyReason() != ""))
+	gauge(logBytesDesc, float64(e.LogBytes))
+	gauge(stateBytesDesc, float64(e.StateBytes))
+}
+
+func boolToFloat(b bool) float64 {
+	if b {
+		return 1
+	}
+	return 0
 }

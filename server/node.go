@@ -197,7 +197,7 @@ func (n *Node) start(ctx context.Context) (err error) {
 	if err := n.members.MarkOpened(); err != nil {
 		return err
 	}
-	n.metrics.registry.MustRegister(newNodeCollector(n))
+	n.registerStats()
 	if _, err := n.disk.Refresh(); err != nil {
 		return err
 	}

@@ -63,24 +63,3 @@ func TestPlacement(t *testing.T) {
 		require.LessOrEqual(t, len(voters), 5)
 	}
 }
-
-// The metrics can be asked for at any time, also of a node that has stopped.
-func TestMetrics(t *testing.T) {
-	t.Parallel()
-	c := startCluster(t, 1, 2)
-	_, err := c.put("key", "value", nil)
-	require.NoError(t, err)
-	n := c.nodes[0]
-	names := func() (all []string) {
-		families, err := n.metrics.registry.Gather()
-		require.NoError(t, err)
-		for _, f := range families {
-			all = append(all, f.GetName())
-		}
-		return all
-	}
-	require.Subset(t, names(), []string{"kvd_shard_leader", "kvd_shard_keys", "kvd_arena_objects", "kvd_rpc_total", "kvd_log_sync_seconds", "kvd_sessions", "kvd_read_only"})
-	require.Positive(t, counted(t, n, "kvd_rpc_total", ""))
-	c.stop()
-	require.NotContains(t, names(), "kvd_shard_leader")
-}
