@@ -9,6 +9,7 @@ import (
 	"io"
 	"os"
 	"runtime"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -21,6 +22,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/simnic"
@@ -216,7 +218,8 @@ func TestSessionRejections(t *testing.T) {
 	s := openSession(t, c, "")
 	guess := make([]byte, 16)
 	_, _ = rand.Read(guess)
-	for _, id := range [][]byte{nil, guess, s.opened.GetSessionId()[:15], append([]byte{}, append(s.opened.GetSessionId(), 0)...)} {
+	valid := s.opened.GetSessionId()
+	for _, id := range [][]byte{nil, guess, valid[:15], append(slices.Clone(valid), 0)} {
 		_, err = s.access.Connect(ctx, &kvdv1.ConnectRequest{SessionId: id, Transport: "tcp"})
 		requireReason(t, err, kvdv1.ErrorDetail_REASON_SESSION_CLOSED)
 		_, err = s.access.Regions(ctx, &kvdv1.RegionsRequest{SessionId: id, Transport: "tcp"})
@@ -296,6 +299,7 @@ func openFiles(t testing.TB) int {
 
 // CreateNamespace succeeds through a node whose meta replica is lagging.
 func TestCreateNamespaceOnLaggingNode(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	c := startCluster(t, 3, 1)
 	c.leadMeta(0)
@@ -475,6 +479,7 @@ func TestSessionRevokesNICReads(t *testing.T) {
 
 // Reads never return stale versions while all nodes rotate their keys continuously.
 func TestSessionKeyRotationUnderLoad(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	f, err := simnic.New(simnic.Config{Delay: simnic.Range{Min: 5 * time.Microsecond, Max: 50 * time.Microsecond}})
 	require.NoError(t, err)
@@ -490,7 +495,8 @@ func TestSessionKeyRotationUnderLoad(t *testing.T) {
 	}
 	dial := func(name string) *client.Client {
 		cl, err := client.Dial(testContext(t), client.Config{
-			Endpoints: endpoints, Providers: []rdma.Provider{f.Host(name)}, Logger: testLogger(t), CallTimeout: 20 * time.Second,
+			Endpoints: endpoints, Providers: []rdma.Provider{f.Host(name)},
+			Logger: testLogger(t), CallTimeout: 20 * time.Second,
 		})
 		require.NoError(t, err)
 		t.Cleanup(func() { require.NoError(t, cl.Close()) })

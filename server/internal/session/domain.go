@@ -192,7 +192,7 @@ func (d *domain) warnOnce(id rdma.RegionID, err error) {
 	d.mu.warned = true
 	d.mu.Unlock()
 	if !suppress {
-		d.exporter.cfg.Logger.Warn("failed to register region; clients will use other transports until a retry succeeds",
+		d.exporter.cfg.Logger.Warn("failed to register region; reads use other transports until a retry succeeds",
 			"namespace", d.key.namespace, "region", uint32(id), "transport", d.target.name, "reason", err)
 	}
 }

@@ -133,7 +133,7 @@ func (e *Exporter) checkRDMA(unsupported []error) error {
 			return fmt.Errorf("RDMA is required, but %s cannot register the %s arena: %w",
 				t.name, humanize.IBytes(cfg.ArenaBytes), err)
 		default:
-			e.cfg.Logger.Warn("cannot register the entire arena; unregistered regions will be read over other transports",
+			e.cfg.Logger.Warn("cannot register the entire arena; the rest will be read over other transports",
 				"transport", t.name, "arena", humanize.IBytes(cfg.ArenaBytes), "reason", err)
 		}
 	}

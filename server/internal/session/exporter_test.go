@@ -11,6 +11,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 
 	"github.com/stretchr/testify/require"
 
@@ -230,94 +231,88 @@ func (t *pinningTarget) TryPin(uint64) error { return t.pinErr }
 
 // AddRegion does not wait for targets that pin memory, and their failed registrations are retried.
 func TestBackgroundRegistration(t *testing.T) {
-	e, f, memory := newFakeExporter(t)
-	nic := &pinningTarget{fakeTarget: newFakeTarget()}
-	e.targets = append(e.targets, newTarget("nic", nic))
-	require.NoError(t, e.AddRegion(1, 1, memory(4096)))
-	_, err := e.domain(1, "fake")
-	require.NoError(t, err)
-	slow, err := e.domain(1, "nic")
-	require.NoError(t, err)
-	testutil.Eventually(t, "region 1 to be registered", func() bool { return len(slow.regions(nil)) == 2 })
+	synctest.Test(t, func(t *testing.T) {
+		e, f, memory := newFakeExporter(t)
+		nic := &pinningTarget{fakeTarget: newFakeTarget()}
+		e.targets = append(e.targets, newTarget("nic", nic))
+		require.NoError(t, e.AddRegion(1, 1, memory(4096)))
+		_, err := e.domain(1, "fake")
+		require.NoError(t, err)
+		slow, err := e.domain(1, "nic")
+		require.NoError(t, err)
+		testutil.Eventually(t, "region 1 to be registered", func() bool { return len(slow.regions(nil)) == 2 })
 
-	hold := make(chan struct{})
-	nic.mu.Lock()
-	nic.hold["namespace-1"] = hold
-	nic.refuse[5] = rdma.ErrExhausted
-	nic.mu.Unlock()
-	for id := range rdma.RegionID(2*maxRegistrations) + 2 {
-		require.NoError(t, e.AddRegion(1, id+2, memory(4096)))
-	}
-	require.Len(t, f.registered("namespace-1"), 2*maxRegistrations+4, "the non-pinning transport must have every region")
-	require.Len(t, slow.regions(nil), 2)
-	require.Equal(t, regionCounts{registered: 2, pending: 2*maxRegistrations + 2}, e.regionCounts()["nic"])
-	testutil.Eventually(t, "all registration slots to be in use", func() bool { return len(e.targets[1].slots) == maxRegistrations })
-	// Removal waits for a running registration and cancels a queued one.
-	var gone sync.WaitGroup
-	gone.Go(func() { e.RemoveRegion(1, 2) })
-	gone.Go(func() { e.RemoveRegion(1, 3) })
-	close(hold)
-	gone.Wait()
-	want := regionCounts{registered: 2*maxRegistrations + 1, failed: 1}
-	testutil.Eventually(t, "all registrations to finish", func() bool { return e.regionCounts()["nic"] == want })
-	require.NotContains(t, nic.registered("namespace-1"), rdma.RegionID(2))
-	require.NotContains(t, nic.registered("namespace-1"), rdma.RegionID(3))
-	require.Empty(t, slow.regions([]uint32{5}))
+		hold := make(chan struct{})
+		nic.mu.Lock()
+		nic.hold["namespace-1"] = hold
+		nic.refuse[5] = rdma.ErrExhausted
+		nic.mu.Unlock()
+		for id := range rdma.RegionID(2*maxRegistrations) + 2 {
+			require.NoError(t, e.AddRegion(1, id+2, memory(4096)))
+		}
+		require.Len(t, f.registered("namespace-1"), 2*maxRegistrations+4, "non-pinning transport")
+		require.Len(t, slow.regions(nil), 2)
+		require.Equal(t, regionCounts{registered: 2, pending: 2*maxRegistrations + 2}, e.regionCounts()["nic"])
+		synctest.Wait()
+		require.Len(t, e.targets[1].slots, maxRegistrations)
+		// Removal waits for a running registration and cancels a queued one.
+		var gone sync.WaitGroup
+		gone.Go(func() { e.RemoveRegion(1, 2) })
+		gone.Go(func() { e.RemoveRegion(1, 3) })
+		close(hold)
+		gone.Wait()
+		want := regionCounts{registered: 2*maxRegistrations + 1, failed: 1}
+		testutil.Eventually(t, "all registrations to finish", func() bool { return e.regionCounts()["nic"] == want })
+		require.NotContains(t, nic.registered("namespace-1"), rdma.RegionID(2))
+		require.NotContains(t, nic.registered("namespace-1"), rdma.RegionID(3))
+		require.Empty(t, slow.regions([]uint32{5}))
 
-	// The first retry fails and the second succeeds.
-	e.retry()
-	testutil.Eventually(t, "the retry to finish", func() bool {
-		slow.mu.Lock()
-		defer slow.mu.Unlock()
-		return !slow.mu.retrying
+		// The first retry fails and the second succeeds.
+		e.retry()
+		testutil.Eventually(t, "the retry to finish", func() bool {
+			slow.mu.Lock()
+			defer slow.mu.Unlock()
+			return !slow.mu.retrying
+		})
+		require.Equal(t, want, e.regionCounts()["nic"])
+		nic.mu.Lock()
+		delete(nic.refuse, 5)
+		nic.mu.Unlock()
+		e.retry()
+		testutil.Eventually(t, "region 5 to be registered", func() bool { return len(slow.regions([]uint32{5})) == 1 })
+		e.RemoveRegion(1, 5)
+		require.NotContains(t, nic.registered("namespace-1"), rdma.RegionID(5))
 	})
-	require.Equal(t, want, e.regionCounts()["nic"])
-	nic.mu.Lock()
-	delete(nic.refuse, 5)
-	nic.mu.Unlock()
-	e.retry()
-	testutil.Eventually(t, "region 5 to be registered", func() bool { return len(slow.regions([]uint32{5})) == 1 })
-	e.RemoveRegion(1, 5)
-	require.NotContains(t, nic.registered("namespace-1"), rdma.RegionID(5))
 }
 
 // Close abandons queued registrations.
 func TestCloseWithQueuedRegistrations(t *testing.T) {
-	e, _, memory := newFakeExporter(t)
-	nic := &pinningTarget{fakeTarget: newFakeTarget()}
-	e.targets = []*target{newTarget("nic", nic)}
-	d, err := e.domain(1, "nic")
-	require.NoError(t, err)
-	hold := make(chan struct{})
-	nic.mu.Lock()
-	nic.hold["namespace-1"] = hold
-	nic.mu.Unlock()
-	for id := range rdma.RegionID(3 * maxRegistrations) {
-		require.NoError(t, e.AddRegion(1, id+1, memory(4096)))
-	}
-	testutil.Eventually(t, "all registration slots to be in use", func() bool { return len(e.targets[0].slots) == maxRegistrations })
-	stopped := make(chan error)
-	go func() { stopped <- e.Close() }()
-	testutil.Eventually(t, "a queued registration to be abandoned", func() bool {
+	synctest.Test(t, func(t *testing.T) {
+		e, _, memory := newFakeExporter(t)
+		nic := &pinningTarget{fakeTarget: newFakeTarget()}
+		e.targets = []*target{newTarget("nic", nic)}
+		_, err := e.domain(1, "nic")
+		require.NoError(t, err)
+		hold := make(chan struct{})
+		nic.mu.Lock()
+		nic.hold["namespace-1"] = hold
+		nic.mu.Unlock()
 		for id := range rdma.RegionID(3 * maxRegistrations) {
-			d.mu.Lock()
-			r := d.mu.regions[id+1]
-			d.mu.Unlock()
-			select {
-			case <-r.done:
-				return true
-			default:
-			}
+			require.NoError(t, e.AddRegion(1, id+1, memory(4096)))
 		}
-		return false
+		synctest.Wait()
+		require.Len(t, e.targets[0].slots, maxRegistrations)
+		stopped := make(chan error)
+		go func() { stopped <- e.Close() }()
+		synctest.Wait()
+		close(hold)
+		require.NoError(t, <-stopped)
+		require.True(t, nic.closed)
+		require.Len(t, nic.registered("namespace-1"), 1+maxRegistrations)
+		require.NoError(t, e.AddRegion(1, 100, memory(4096)), "adding a region after close must be harmless")
+		_, err = e.domain(2, "nic")
+		require.ErrorIs(t, err, rdma.ErrClosed)
 	})
-	close(hold)
-	require.NoError(t, <-stopped)
-	require.True(t, nic.closed)
-	require.LessOrEqual(t, len(nic.registered("namespace-1")), 1+maxRegistrations)
-	require.NoError(t, e.AddRegion(1, 100, memory(4096)), "adding a region after close must be harmless")
-	_, err = e.domain(2, "nic")
-	require.ErrorIs(t, err, rdma.ErrClosed)
 }
 
 // Rotation replaces a domain with a new one that has the same regions. A concurrent RemoveRegion
@@ -459,7 +454,8 @@ func TestExporterOpen(t *testing.T) {
 			out := &syncBuffer{}
 			e := NewExporter(ExporterConfig{
 				Logger:     slog.New(slog.NewTextHandler(out, nil)),
-				ArenaBytes: 64 << 20, Providers: tc.providers, TransportsByDefault: tc.byDefault, RequireRDMA: tc.require,
+				ArenaBytes: 64 << 20, Providers: tc.providers,
+				TransportsByDefault: tc.byDefault, RequireRDMA: tc.require,
 			})
 			err := e.Open(1)
 			if tc.err != "" {

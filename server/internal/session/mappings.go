@@ -43,7 +43,7 @@ func WatchStaleMappings(ctx context.Context, self *kvdv1.Identity, clk clock.Clo
 			log.Warn("failed to check for clients that map memory from a previous boot", "err", err)
 		}
 		for _, p := range found.Processes {
-			log.Warn("a process still maps memory from a previous boot of this node; restart it or close its kvd client",
+			log.Warn("a process still maps memory from this node's previous boot; restart it or close its kvd client",
 				"pid", p.PID, "command", p.Command, "memory", humanize.IBytes(p.Bytes))
 		}
 		if err == nil && len(found.Processes) == 0 {

@@ -59,7 +59,8 @@ func (m *Manager) Describe(ch chan<- *prometheus.Desc) {
 	m.cfg.Exporter.metrics.latency.Describe(ch)
 	m.cfg.Exporter.metrics.failures.Describe(ch)
 	for _, d := range []*prometheus.Desc{
-		sessionsDesc, connectionsDesc, readsDesc, queriesDesc, sentBytesDesc, regionsDesc, evictionsDesc, queuePairsDesc,
+		sessionsDesc, connectionsDesc, readsDesc, queriesDesc, sentBytesDesc,
+		regionsDesc, evictionsDesc, queuePairsDesc,
 	} {
 		ch <- d
 	}
