@@ -128,7 +128,7 @@ func (c *testCluster) grow(join ...string) int {
 	i := len(c.cfgs)
 	cfg := testConfig(c.t, i, c.cfgs[0].Shards)
 	cfg.DisableBalancing, cfg.ReplaceAfter = c.cfgs[0].DisableBalancing, c.cfgs[0].ReplaceAfter
-	cfg.Join, cfg.Host, cfg.TwinPatience = join, fmt.Sprintf("host-%d", i+1), c.cfgs[0].TwinPatience
+	cfg.Join, cfg.Host, cfg.DuplicateTimeout = join, fmt.Sprintf("host-%d", i+1), c.cfgs[0].DuplicateTimeout
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.cfgs, c.nodes, c.conns = append(c.cfgs, cfg), append(c.nodes, nil), append(c.conns, nil)

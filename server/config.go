@@ -57,10 +57,10 @@ type Config struct {
 	Lookup func(ctx context.Context, host string) ([]string, error)
 	// BootstrapTimeout bounds the wait for all peers, for being adopted, and for being let in.
 	BootstrapTimeout time.Duration
-	// TwinPatience is how long a node suffers that its peers hear another process speak
+	// DuplicateTimeout is how long a node suffers that its peers hear another process speak
 	// in its name, at its start and later. It has to outlast the keep-alive with which
 	// they notice that a host is gone. Default 20 s.
-	TwinPatience time.Duration
+	DuplicateTimeout time.Duration
 
 	// ReplaceAfter is how long a node may be silent until its replicas are made anew on
 	// others, if there are others. Default 10 min.
@@ -76,10 +76,10 @@ type Config struct {
 
 	// ArenaBytes caps all registered memory of the node.
 	ArenaBytes uint64
-	// MaxChunkBytes bounds a chunk; a device may ask for less.
-	MaxChunkBytes uint64
-	HugePages     bool
-	Quarantine    time.Duration
+	// MaxRegionBytes bounds a chunk; a device may ask for less.
+	MaxRegionBytes   uint64
+	HugePages        bool
+	MemoryReuseDelay time.Duration
 	// CacheBytes of the engine's block cache.
 	CacheBytes int64
 	// MaxValueBytes of one value; larger ones are refused.
@@ -164,8 +164,8 @@ func (c Config) withDefaults() Config {
 	if c.ArenaBytes == 0 {
 		c.ArenaBytes = 1 << 30
 	}
-	if c.MaxChunkBytes == 0 {
-		c.MaxChunkBytes = 64 << 20
+	if c.MaxRegionBytes == 0 {
+		c.MaxRegionBytes = 64 << 20
 	}
 	if c.CacheBytes == 0 {
 		c.CacheBytes = 64 << 20
@@ -188,11 +188,11 @@ func (c Config) withDefaults() Config {
 	if c.MinFreeDisk == 0 {
 		c.MinFreeDisk = 256 << 20
 	}
-	def(&c.Quarantine, 10*time.Second)
+	def(&c.MemoryReuseDelay, 10*time.Second)
 	def(&c.TickInterval, 100*time.Millisecond)
 	def(&c.WriterTTL, time.Hour)
 	def(&c.BootstrapTimeout, 2*time.Minute)
-	def(&c.TwinPatience, 20*time.Second)
+	def(&c.DuplicateTimeout, 20*time.Second)
 	def(&c.ReplaceAfter, 10*time.Minute)
 	def(&c.FenceDelay, 250*time.Millisecond)
 	if c.Clock == nil {
@@ -275,7 +275,7 @@ func (c Config) Validate() error {
 	if err := c.validateGossip(); err != nil {
 		return bad("%v", err)
 	}
-	memory := arena.Config{Shards: c.Shards, LimitBytes: c.ArenaBytes, MaxRegionBytes: c.MaxChunkBytes, ReuseDelay: c.Quarantine}
+	memory := arena.Config{Shards: c.Shards, LimitBytes: c.ArenaBytes, MaxRegionBytes: c.MaxRegionBytes, ReuseDelay: c.MemoryReuseDelay}
 	if err := memory.Validate(); err != nil {
 		return bad("%v", err)
 	}

@@ -408,7 +408,7 @@ func TestDuplicateNodeRevokesReads(t *testing.T) {
 	c.stop()
 	cfg := c.cfgs[0]
 	cfg.DataDir, cfg.ListenAddr, cfg.Peers = t.TempDir(), freeAddrs(t, 1)[0], slices.Clone(cfg.Peers)
-	cfg.Peers[0].Address, cfg.TwinPatience = cfg.ListenAddr, time.Hour
+	cfg.Peers[0].Address, cfg.DuplicateTimeout = cfg.ListenAddr, time.Hour
 	cfg.Providers = []rdma.Provider{fabric.Host("copy")}
 	require.NoError(t, os.CopyFS(cfg.DataDir, os.DirFS(c.cfgs[0].DataDir)))
 	duplicate := newTestCluster(t, []Config{cfg})

@@ -120,7 +120,7 @@ func (n *Node) initMembership(dialNode func(raft.NodeID) (grpc.ClientConnInterfa
 		NodeID: cfg.NodeID, BootID: n.bootID, Version: cfg.Version,
 		Peers: cfg.Peers, Bootstrap: cfg.Bootstrap, Join: cfg.Join, Shards: cfg.Shards, Replication: cfg.Replication,
 		Zone: cfg.Zone, Rack: cfg.Rack, Host: cfg.Host, NoZone: cfg.NoZone, NoRack: cfg.NoRack,
-		BootstrapTimeout: cfg.BootstrapTimeout, DuplicateTimeout: cfg.TwinPatience,
+		BootstrapTimeout: cfg.BootstrapTimeout, DuplicateTimeout: cfg.DuplicateTimeout,
 		OnConflict: func() { n.sessions.EvictAll("another process has this node's identity") },
 		Transport: peer.Config{
 			OnUnreachable: func(id raft.NodeID) { n.host.ReportUnreachable(id) },
@@ -323,7 +323,7 @@ func (n *Node) openStorage(opts storageOptions) (err error) {
 		HashSeed: m.GetHashSeed(), BootID: n.bootID, Shards: m.GetShards(),
 		// A slot is used once in a boot: there must be some for replicas that come back.
 		Slots:      max(4096, 4*int(m.GetShards())),
-		LimitBytes: n.cfg.ArenaBytes, MaxRegionBytes: n.cfg.MaxChunkBytes, HugePages: n.cfg.HugePages, ReuseDelay: n.cfg.Quarantine,
+		LimitBytes: n.cfg.ArenaBytes, MaxRegionBytes: n.cfg.MaxRegionBytes, HugePages: n.cfg.HugePages, ReuseDelay: n.cfg.MemoryReuseDelay,
 		Name:          session.MemoryName(n.members.Self()),
 		OnRegionAdded: n.export.AddRegion, OnRegionRemoved: n.export.RemoveRegion, OnStore: opts.onStore,
 		Clock: n.cfg.Clock, Logger: n.log,

@@ -20,7 +20,7 @@ func TestConfigIsChecked(t *testing.T) {
 		"no id": func(c *Config) { c.NodeID = 0 }, "no directory": func(c *Config) { c.DataDir = "" },
 		"shards": func(c *Config) { c.Shards = datadir.MaxShards + 1 }, "even": func(c *Config) { c.Replication = 2 },
 		"too many": func(c *Config) { c.Replication = 9 }, "value": func(c *Config) { c.MaxValueBytes = MaxValueLimit + 1 },
-		"negative value": func(c *Config) { c.MaxValueBytes = -1 }, "chunk": func(c *Config) { c.MaxChunkBytes = 1 << 40 },
+		"negative value": func(c *Config) { c.MaxValueBytes = -1 }, "chunk": func(c *Config) { c.MaxRegionBytes = 1 << 40 },
 		"election": func(c *Config) { c.ElectionTicks = 2 }, "tick": func(c *Config) { c.TickInterval = time.Microsecond },
 		"peer 0":     func(c *Config) { c.Peers[1].NodeID = 0 },
 		"no address": func(c *Config) { c.Peers[1].Address = "" },

@@ -102,9 +102,9 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 	})
 	cliflags.Group(fs, "Memory", func() {
 		fs.Var(newBytes(&s.ArenaBytes, 1<<30), "arena-size", "maximum registered memory for one-sided reads")
-		fs.Var(newBytes(&s.MaxChunkBytes, 64<<20), "max-region-size", "maximum size of one registered memory region")
+		fs.Var(newBytes(&s.MaxRegionBytes, 64<<20), "max-region-size", "maximum size of one registered memory region")
 		fs.BoolVar(&s.HugePages, "huge-pages", false, "use huge pages if available")
-		fs.DurationVar(&s.Quarantine, "memory-reuse-delay", 10*time.Second,
+		fs.DurationVar(&s.MemoryReuseDelay, "memory-reuse-delay", 10*time.Second,
 			"delay before freed memory is repurposed; must exceed the longest client READ")
 		fs.DurationVar(&s.FenceDelay, "fence-delay", 250*time.Millisecond,
 			"startup delay after a crash, while the old process's memory may still answer READs")

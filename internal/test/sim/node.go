@@ -86,7 +86,7 @@ func (n *node) start() {
 	cfg := server.CoreConfig{
 		Config: server.Config{
 			NodeID: uint64(n.id), DataDir: "data", ListenAddr: address(n.id), FS: b.disk, Clock: n.clock, Logger: slog.New(slog.DiscardHandler),
-			ArenaBytes: s.opt.arenaBytes, MaxChunkBytes: 4 << 20, CacheBytes: 1 << 20, MinFreeDisk: 1, Quarantine: quarantine,
+			ArenaBytes: s.opt.arenaBytes, MaxRegionBytes: 4 << 20, CacheBytes: 1 << 20, MinFreeDisk: 1, MemoryReuseDelay: quarantine,
 			TickInterval: tickInterval, ElectionTicks: electionTicks, QuiesceTicks: s.opt.quiesce,
 			LogRetainEntries: s.opt.logEntries, LogRetainBytes: 1 << 20,
 			HostID: n.host(),
