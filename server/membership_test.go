@@ -194,7 +194,9 @@ func TestJoinRequiresPeerCredentials(t *testing.T) {
 			return Config{TLS: tlsFiles(t, ca, t.TempDir(), host), Auth: AuthConfig{Mode: AuthTokens, RootTokenFile: root}}
 		}
 		secret := func(s string) Config {
-			return Config{Auth: AuthConfig{Mode: AuthTokens, RootTokenFile: root, PeerSecretFile: secretFile(t, s)}}
+			return Config{Auth: AuthConfig{
+				Mode: AuthTokens, RootTokenFile: root, PeerSecretFile: secretFile(t, s), AllowPlaintext: true,
+			}}
 		}
 		for _, tc := range []struct {
 			valid   Config
@@ -400,6 +402,7 @@ func TestMembersReportLastSeen(t *testing.T) {
 // A copy of a node loses its readers as soon as a peer reports the original, and may serve again once
 // the original stops.
 func TestDuplicateNodeRevokesReads(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	fabric, err := simnic.New(simnic.Config{})
 	require.NoError(t, err)

@@ -17,6 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/keepalive"
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -116,7 +117,8 @@ func (n *node) listen() error {
 	n.SetAddress(n.addr)
 	n.gossip = NewGossip(n.Manager, GossipConfig{})
 	n.registrar = NewRegistrar(n.Manager, n.gossip, fakeMeta{n.Manager})
-	server := grpc.NewServer(grpc.WaitForHandlers(true))
+	server := grpc.NewServer(grpc.WaitForHandlers(true),
+		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: time.Second, PermitWithoutStream: true}))
 	kvdv1.RegisterPeerServer(server, service{Manager: n.Manager, registrar: n.registrar})
 	n.stop = sync.OnceFunc(func() {
 		cfg.Life.Cancel()

@@ -44,6 +44,8 @@ func TestView(t *testing.T) {
 			require.True(t, n.Connected(1))
 			n.config.Join = nil // the return is not reported
 		}
+		n.transport.Forget(first.addr) // the next stream is verified at the registered address
+		time.Sleep(time.Second)
 		_, ok := first.reported.Load(uint64(2))
 		require.False(t, ok)
 	})
