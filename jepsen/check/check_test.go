@@ -16,14 +16,14 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// script builds histories by hand.
+// script builds a history by hand.
 type script struct{ h history.History }
 
 func newScript() *script {
 	return &script{history.History{Header: history.Header{Workload: "hand"}, End: &history.End{}}}
 }
 
-// op adds an operation of a process, which is its own client, on key k of shard 1.
+// op appends an operation. Each process is its own client; the default key is "k" in shard 1.
 func (s *script) op(process int, call, ret int64, op history.Op) *history.Op {
 	op.ID = uint64(len(s.h.Ops) + 1)
 	op.Process, op.Client, op.Call, op.Return = process, fmt.Sprintf("c%d", process), call, ret
@@ -80,15 +80,14 @@ func item(key string, got, version uint64) history.Item {
 	return history.Item{Key: key, Got: got, Version: version, Shard: 1}
 }
 
-// Each case is a history and the kinds of what must be found in it; none: it must pass.
+// TestVerdicts checks the findings for hand-written histories. A case with none must pass.
 func TestVerdicts(t *testing.T) {
 	for _, c := range []struct {
 		name  string
 		build func(s *script)
 		want  []string
 	}{
-		// register
-		{"register: what was written is read", func(s *script) {
+		{"register: reads follow writes", func(s *script) {
 			s.op(1, 1, 2, none())
 			s.op(1, 3, 4, put(1, 10))
 			s.op(2, 5, 6, got(1, 10))
@@ -101,7 +100,7 @@ func TestVerdicts(t *testing.T) {
 			s.op(1, 3, 4, put(2, 11))
 			s.op(2, 5, 6, got(1, 10))
 		}, []string{KindLinearizable}},
-		{"register: reads at the same time may differ", func(s *script) {
+		{"register: concurrent reads may differ", func(s *script) {
 			s.op(1, 1, 2, put(1, 10))
 			s.op(1, 3, 9, put(2, 11))
 			s.op(2, 4, 8, got(1, 10))
@@ -117,31 +116,31 @@ func TestVerdicts(t *testing.T) {
 			s.op(1, 1, 2, put(1, 10))
 			s.op(2, 3, 4, none())
 		}, []string{KindLinearizable}},
-		{"register: a write of unknown fate may be lost", func(s *script) {
+		{"register: indeterminate write may be lost", func(s *script) {
 			s.op(1, 1, 2, unknown(put(1, 0)))
 			s.op(2, 3, 4, none())
 		}, nil},
-		{"register: or come late", func(s *script) {
+		{"register: indeterminate write may apply late", func(s *script) {
 			s.op(1, 1, 2, unknown(put(1, 0)))
 			s.op(2, 3, 4, none())
 			s.op(2, 5, 6, got(1, 10))
 		}, nil},
-		{"register: but not go again", func(s *script) {
+		{"register: observed indeterminate write cannot vanish", func(s *script) {
 			s.op(1, 1, 2, unknown(put(1, 0)))
 			s.op(2, 3, 4, got(1, 10))
 			s.op(2, 5, 6, none())
 		}, []string{KindLinearizable}},
-		{"register: a delete of unknown fate may come late", func(s *script) {
+		{"register: indeterminate delete may apply late", func(s *script) {
 			s.op(1, 1, 2, put(1, 10))
 			s.op(1, 3, 4, unknown(del(0)))
 			s.op(2, 5, 6, got(1, 10))
 			s.op(2, 7, 8, none())
 		}, nil},
-		{"register: a failed read says nothing", func(s *script) {
+		{"register: failed read is ignored", func(s *script) {
 			s.op(1, 1, 2, put(1, 10))
 			s.op(2, 3, 4, history.Op{Kind: history.Get, Outcome: history.Fail})
 		}, nil},
-		{"register: a write that was refused shows", func(s *script) {
+		{"register: rejected write is visible", func(s *script) {
 			s.op(1, 1, 2, history.Op{Kind: history.Put, Value: 1, Outcome: history.Fail})
 			s.op(2, 3, 4, got(1, 10))
 		}, []string{KindGhost, KindLinearizable}},
@@ -159,39 +158,39 @@ func TestVerdicts(t *testing.T) {
 			s.op(1, 3, 4, history.Op{Kind: history.Swap, Value: 2, Expect: 10, Version: 12})
 			s.op(2, 3, 4, history.Op{Kind: history.Swap, Value: 3, Expect: 10, Version: 13})
 		}, []string{KindLinearizable}},
-		{"register: a conflict names what had been replaced", func(s *script) {
+		{"register: conflict reports an overwritten version", func(s *script) {
 			s.op(1, 1, 2, put(1, 10))
 			s.op(1, 3, 4, put(2, 11))
 			s.op(2, 5, 6, history.Op{Kind: history.Swap, Value: 3, Expect: 9, Outcome: history.Conflict, Version: 10})
 		}, []string{KindLinearizable}},
-		{"register: a conflict that was none", func(s *script) {
+		{"register: spurious conflict", func(s *script) {
 			s.op(1, 1, 2, put(1, 10))
 			s.op(1, 3, 4, history.Op{Kind: history.Swap, Value: 2, Expect: 10, Version: 10, Outcome: history.Conflict})
 		}, []string{KindLinearizable}},
-		{"register: a swap of unknown fate shows", func(s *script) {
+		{"register: indeterminate swap is visible", func(s *script) {
 			s.op(1, 1, 2, put(1, 10))
 			s.op(1, 3, 4, unknown(history.Op{Kind: history.Swap, Value: 2, Expect: 10}))
 			s.op(2, 5, 6, got(2, 12))
 		}, nil},
-		{"register: a swap of unknown fate on what was gone", func(s *script) {
+		{"register: indeterminate swap on an overwritten version", func(s *script) {
 			s.op(1, 1, 2, put(1, 10))
 			s.op(1, 3, 4, put(2, 11))
 			s.op(1, 5, 6, unknown(history.Op{Kind: history.Swap, Value: 3, Expect: 10}))
 			s.op(2, 7, 8, got(3, 12))
 		}, []string{KindLinearizable}},
-		{"register: a put of unknown fate between two versions", func(s *script) {
+		{"register: indeterminate put between two versions", func(s *script) {
 			s.op(1, 1, 2, put(1, 4))
 			s.op(1, 3, 4, del(5))
 			s.op(1, 5, 6, unknown(put(2, 0)))
 			s.op(2, 7, 8, del(7))
 		}, nil},
-		{"register: no index is free for it", func(s *script) {
+		{"register: no free index for an indeterminate put", func(s *script) {
 			s.op(1, 1, 2, put(1, 4))
 			s.op(1, 3, 4, del(5))
 			s.op(1, 5, 6, unknown(put(2, 0)))
 			s.op(2, 7, 8, del(6))
 		}, []string{KindLinearizable}},
-		{"register: versions fall", func(s *script) {
+		{"register: versions decrease", func(s *script) {
 			s.op(1, 1, 2, put(1, 10))
 			s.op(1, 3, 4, put(2, 9))
 		}, []string{KindLinearizable}},
@@ -201,7 +200,7 @@ func TestVerdicts(t *testing.T) {
 			op.Bad = "value 1 of 64 bytes differs at byte 40"
 			s.op(2, 3, 4, op)
 		}, []string{KindTorn}},
-		{"register: a value from nowhere", func(s *script) {
+		{"register: value never written", func(s *script) {
 			s.op(2, 3, 4, got(7, 10))
 		}, []string{KindPhantom, KindLinearizable}},
 		{"register: another key's value", func(s *script) {
@@ -212,19 +211,18 @@ func TestVerdicts(t *testing.T) {
 			s.op(2, 1, 2, got(1, 10))
 			s.op(1, 3, 4, put(1, 10))
 		}, []string{KindFuture, KindLinearizable}},
-		{"register: GetMany is a get of each", func(s *script) {
+		{"register: stale read in GetMany", func(s *script) {
 			s.op(1, 1, 2, put(1, 10))
 			s.op(1, 3, 4, put(2, 11))
 			s.op(2, 5, 6, history.Op{Kind: history.Many, Keys: []string{"k", "l"}, Items: []history.Item{item("k", 1, 10), item("l", 0, 0)}})
 		}, []string{KindLinearizable}},
 
-		// once
 		{"once: applied twice, under two versions", func(s *script) {
 			s.op(1, 1, 2, put(1, 10))
 			s.op(2, 3, 4, put(2, 11))
 			s.op(2, 5, 6, at("stale", got(1, 12)))
 		}, []string{KindTwice}},
-		{"once: the second time overwrites a later write", func(s *script) {
+		{"once: duplicate overwrites a later write", func(s *script) {
 			s.op(1, 1, 2, put(1, 10))
 			s.op(2, 3, 4, put(2, 11))
 			s.op(2, 5, 6, got(1, 12))
@@ -234,17 +232,16 @@ func TestVerdicts(t *testing.T) {
 			s.op(1, 3, 4, history.Op{Kind: history.Swap, Value: 2, Expect: 10, Version: 11, Outcome: history.Conflict})
 			s.op(2, 5, 6, got(2, 11))
 		}, []string{KindGhost, KindLinearizable}},
-		{"once: two values of one version", func(s *script) {
+		{"once: two values share a version", func(s *script) {
 			s.op(1, 1, 2, put(1, 10))
 			s.op(2, 3, 4, put(2, 10))
 		}, []string{KindSanity, KindLinearizable}},
 
-		// session
-		{"session: own writes, never back", func(s *script) {
+		{"session: monotonic reads of own writes", func(s *script) {
 			s.op(1, 1, 2, put(1, 10))
 			s.op(1, 3, 4, at("session", got(1, 10)))
 			s.op(2, 5, 6, put(2, 11))
-			s.op(1, 7, 8, at("session", got(1, 10))) // not seen yet: allowed
+			s.op(1, 7, 8, at("session", got(1, 10))) // allowed: the client has not seen version 11
 			s.op(1, 9, 10, at("session", got(2, 11)))
 		}, nil},
 		{"session: own write not seen", func(s *script) {
@@ -258,14 +255,14 @@ func TestVerdicts(t *testing.T) {
 			s.op(1, 5, 6, at("session", got(2, 11)))
 			s.op(1, 7, 8, at("session", got(1, 10)))
 		}, []string{KindSession}},
-		{"session: back behind what another key of the shard showed", func(s *script) {
+		{"session: older than a read of another key in the shard", func(s *script) {
 			s.op(2, 1, 2, put(1, 10))
 			s.op(2, 3, 4, put(2, 11))
 			s.op(2, 5, 6, on("l", put(3, 12)))
 			s.op(1, 7, 8, on("l", at("session", got(3, 12))))
 			s.op(1, 9, 10, at("session", got(1, 10)))
 		}, []string{KindSession}},
-		{"session: another shard says nothing", func(s *script) {
+		{"session: shards are independent", func(s *script) {
 			s.op(2, 1, 2, put(1, 10))
 			s.op(2, 3, 4, put(2, 11))
 			other := on("l", put(3, 12))
@@ -284,7 +281,7 @@ func TestVerdicts(t *testing.T) {
 			s.op(1, 9, 10, at("session", none()))
 			s.op(1, 11, 12, at("session", got(2, 12)))
 		}, nil},
-		{"session: back behind an absence", func(s *script) {
+		{"session: value reappears after a delete", func(s *script) {
 			s.op(2, 1, 2, put(1, 10))
 			s.op(2, 3, 4, del(11))
 			s.op(1, 5, 6, at("session", got(1, 10)))
@@ -296,7 +293,6 @@ func TestVerdicts(t *testing.T) {
 			s.op(1, 3, 4, at("session", none()))
 		}, []string{KindSession}},
 
-		// stale
 		{"stale: an old value", func(s *script) {
 			s.op(2, 1, 2, put(1, 10))
 			s.op(2, 3, 4, put(2, 11))
@@ -324,18 +320,18 @@ func TestVerdicts(t *testing.T) {
 			other.Shard = 2
 			s.op(2, 1, 2, other)
 		}, nil},
-		{"stale: not committed, and the log went on without it", func(s *script) {
+		{"stale: uncommitted value skipped by the log", func(s *script) {
 			s.op(2, 1, 2, put(1, 5))
 			s.op(2, 3, 4, unknown(put(2, 0)))
 			s.op(1, 3, 4, at("stale", got(2, 10)))
 			s.op(2, 5, 6, on("l", put(3, 11)))
 			s.op(2, 7, 8, got(1, 5))
 		}, []string{KindLinearizable}},
-		{"stale: committed, and not shown by the leader yet", func(s *script) {
+		{"stale: committed but not yet published by the leader", func(s *script) {
 			s.op(2, 1, 2, put(1, 5))
 			s.op(2, 3, 4, unknown(put(2, 0)))
 			s.op(1, 3, 4, at("stale", got(2, 10)))
-			s.op(1, 5, 6, on("l", at("stale", got(3, 11)))) // by a follower, too
+			s.op(1, 5, 6, on("l", at("stale", got(3, 11)))) // also served by a follower
 			s.op(3, 5, 10, on("l", put(3, 11)))
 			s.op(2, 7, 8, got(1, 5))
 			s.op(2, 11, 12, got(2, 10))
@@ -345,7 +341,7 @@ func TestVerdicts(t *testing.T) {
 			s.op(1, 3, 4, put(2, 15))
 			s.op(1, 5, 6, lag(5, got(1, 10)))
 			s.op(1, 7, 8, lag(0, got(2, 15)))
-			s.op(2, 9, 10, lag(0, got(1, 10))) // this client knows of nothing newer
+			s.op(2, 9, 10, lag(0, got(1, 10))) // this client has seen no newer version
 		}, nil},
 		{"stale: beyond the bound", func(s *script) {
 			s.op(1, 1, 2, put(1, 10))
@@ -359,19 +355,18 @@ func TestVerdicts(t *testing.T) {
 			s.op(1, 7, 8, lag(10, none()))
 		}, []string{KindStale}},
 
-		// lock
-		{"lock: one after the other", func(s *script) {
+		{"lock: sequential holders", func(s *script) {
 			s.op(1, 1, 2, on("lock/a", history.Op{Kind: history.Add, Value: 1, Version: 10}))
 			s.op(2, 2, 3, on("lock/a", history.Op{Kind: history.Add, Value: 2, Version: 10, Outcome: history.Conflict}))
 			s.op(1, 5, 7, on("lock/a", history.Op{Kind: history.Drop, Expect: 10, Version: 11}))
 			s.op(2, 6, 8, on("lock/a", history.Op{Kind: history.Add, Value: 3, Version: 12}))
 		}, nil},
-		{"lock: lost to another", func(s *script) {
+		{"lock: two holders", func(s *script) {
 			s.op(1, 1, 2, on("lock/a", history.Op{Kind: history.Add, Value: 1, Version: 10}))
 			s.op(2, 3, 4, on("lock/a", history.Op{Kind: history.Add, Value: 2, Version: 11}))
 			s.op(1, 5, 6, on("lock/a", history.Op{Kind: history.Drop, Expect: 10, Version: 11, Outcome: history.Conflict}))
 		}, []string{KindLock, KindLinearizable}},
-		{"lock: taken by a write of unknown fate", func(s *script) {
+		{"lock: acquired by an indeterminate write", func(s *script) {
 			s.op(1, 1, 2, on("lock/a", unknown(history.Op{Kind: history.Add, Value: 1})))
 			s.op(2, 3, 4, on("lock/a", history.Op{Kind: history.Add, Value: 2, Version: 10, Outcome: history.Conflict}))
 			s.op(1, 5, 6, on("lock/a", got(1, 10)))
@@ -379,8 +374,7 @@ func TestVerdicts(t *testing.T) {
 			s.op(2, 9, 10, on("lock/a", history.Op{Kind: history.Add, Value: 3, Version: 12}))
 		}, nil},
 
-		// set
-		{"set: all there", func(s *script) {
+		{"set: complete", func(s *script) {
 			s.op(1, 1, 2, on("d/a", history.Op{Kind: history.Add, Value: 1, Version: 10}))
 			s.op(1, 1, 2, on("d/b", history.Op{Kind: history.Add, Value: 2, Version: 11}))
 			s.op(2, 3, 4, list(item("d/a", 1, 10), item("d/b", 2, 11)))
@@ -391,24 +385,23 @@ func TestVerdicts(t *testing.T) {
 			s.op(2, 3, 4, list(item("d/b", 2, 11)))
 		}, []string{KindLinearizable}},
 
-		// list
 		{"list: phantom", func(s *script) {
 			s.op(1, 1, 2, on("d/a", put(1, 10)))
 			s.op(1, 3, 4, on("d/a", del(11)))
 			s.op(2, 5, 6, list(item("d/a", 1, 10)))
 		}, []string{KindLinearizable}},
-		{"list: a key that nobody wrote", func(s *script) {
+		{"list: key never written", func(s *script) {
 			s.op(2, 5, 6, list(item("d/x", 9, 10)))
 		}, []string{KindPhantom, KindLinearizable}},
-		{"list: twice", func(s *script) {
+		{"list: duplicate key", func(s *script) {
 			s.op(1, 1, 2, on("d/a", put(1, 10)))
 			s.op(2, 5, 6, list(item("d/a", 1, 10), item("d/a", 1, 10)))
 		}, []string{KindList}},
-		{"list: a foreign key", func(s *script) {
+		{"list: key outside the prefix", func(s *script) {
 			s.op(1, 1, 2, on("e/a", put(1, 10)))
 			s.op(2, 5, 6, list(item("e/a", 1, 10)))
 		}, []string{KindList}},
-		{"list: a part", func(s *script) {
+		{"list: subrange", func(s *script) {
 			for i, name := range []string{"d/a", "d/b", "d/c", "d/d"} {
 				s.op(1, 1, 2, on(name, put(uint64(i+1), uint64(i+10))))
 			}
@@ -416,7 +409,7 @@ func TestVerdicts(t *testing.T) {
 			op.After, op.Limit = "d/a", 2
 			s.op(2, 3, 4, op)
 		}, nil},
-		{"list: a gap in a part", func(s *script) {
+		{"list: gap in a subrange", func(s *script) {
 			for i, name := range []string{"d/a", "d/b", "d/c", "d/d"} {
 				s.op(1, 1, 2, on(name, put(uint64(i+1), uint64(i+10))))
 			}
@@ -447,16 +440,15 @@ func TestVerdicts(t *testing.T) {
 			require.Contains(t, r.Line(&s.h), string(want))
 			var page bytes.Buffer
 			require.NoError(t, r.Picture(&page))
-			require.True(t, strings.Contains(page.String(), "</html>"), "no page: %d bytes", page.Len())
+			require.True(t, strings.Contains(page.String(), "</html>"), "incomplete HTML page of %d bytes", page.Len())
 		})
 	}
 }
 
-// A checker that ran out of time has not passed anything.
 func TestUndecidedIsNoPass(t *testing.T) {
 	s := newScript()
-	// Many writes at once, of which nobody knows anything, and a last one that can not be:
-	// the checker has to try every order.
+	// Many concurrent indeterminate writes followed by an impossible one force the checker to try
+	// every order.
 	for i := range 40 {
 		s.op(i, 1, 100, unknown(put(uint64(i+1), 0)))
 		s.op(100+i, 2, 100, history.Op{Kind: history.Swap, Value: uint64(100 + i), Expect: uint64(1000 + i), Outcome: history.Unknown})
@@ -468,7 +460,7 @@ func TestUndecidedIsNoPass(t *testing.T) {
 	require.Contains(t, r.Line(&s.h), "not decided")
 }
 
-// A run that did not come to its end, made no progress or lost a node does not count.
+// TestBroken checks that a run is invalid if it was truncated, made no progress or had a crash.
 func TestBroken(t *testing.T) {
 	good := func() *script {
 		s := newScript()
@@ -477,9 +469,9 @@ func TestBroken(t *testing.T) {
 		return s
 	}
 	for name, spoil := range map[string]func(h *history.History){
-		"cut off":     func(h *history.History) { h.End = nil },
+		"truncated":   func(h *history.History) { h.End = nil },
 		"no progress": func(h *history.History) { h.End.Progress = "client c1 worked on 3 of 4 shards" },
-		"crash":       func(h *history.History) { h.End.Crashes = []string{"node 1 ended by itself"} },
+		"crash":       func(h *history.History) { h.End.Crashes = []string{"node 1 exited unexpectedly"} },
 		"interrupted": func(h *history.History) { h.End.Stopped = true },
 	} {
 		s := good()
@@ -491,13 +483,12 @@ func TestBroken(t *testing.T) {
 	s := good()
 	require.Equal(t, Pass, Judge(&s.h, Options{}).Verdict)
 	require.Equal(t, Broken, Judge(&s.h, Options{Need: func(*Report) []string { return []string{"nothing was tested"} }}).Verdict)
-	// A violation stays one, whatever else is wrong with the run.
+	// A violation takes precedence over an invalid run.
 	s.op(2, 5, 6, none())
 	s.h.End = nil
 	require.Equal(t, Violation, Judge(&s.h, Options{}).Verdict)
 }
 
-// What is judged stays as it was recorded, so that it can be judged again.
 func TestJudgeChangesNothing(t *testing.T) {
 	s := newScript()
 	s.op(1, 1, 2, unknown(put(1, 0)))
@@ -509,7 +500,6 @@ func TestJudgeChangesNothing(t *testing.T) {
 	require.Equal(t, int64(math.MaxInt64), operations([]*history.Op{s.h.Ops[0]}, nil)[0].Return)
 }
 
-// A bug of ours that shows on a goroutine of the judge shows where it was called.
 func TestPanicsReachTheCaller(t *testing.T) {
 	x := &index{keys: map[string]*key{}, names: []string{"a", "b", "c", "d", "e", "f", "g"}}
 	require.Panics(t, func() { x.linearizable(time.Second) })

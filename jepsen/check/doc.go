@@ -1,10 +1,10 @@
-// Package check judges a history. All judges run on every history, whatever the workload was:
+// Package check verifies a history against kvd's consistency guarantees. Analyze runs every
+// checker, regardless of the workload:
 //
-//   - sanity.go: what no store may ever show (torn bytes, values that nobody wrote, a write that
-//     was said to have failed, one write under two versions, a list out of order);
-//   - model.go: linearizability of each key, by porcupine, with versions;
-//   - levels.go: what the levels session and stale promise;
-//   - lock.go: a lock made of conditional writes is held by one at a time.
+//   - sanity.go finds torn values, phantom values, and rejected or duplicated writes.
+//   - model.go checks the linearizability of each key with Porcupine.
+//   - consistency.go checks session and stale reads.
+//   - lock.go checks mutual exclusion of locks built from conditional writes.
 //
-// judge.go puts them together. Nothing that was not decided counts as a pass.
+// A check that times out is never reported as a pass.
 package check

@@ -10,8 +10,7 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-// FuzzJudge: whatever can be read as a history can be judged, and no more than one verdict
-// comes of it.
+// FuzzAnalyze checks that every parsable history gets a verdict consistent with its findings.
 func FuzzJudge(f *testing.F) {
 	const run = `{"run":{"workload":"register","nemesis":"none"}}` + "\n"
 	const end = `{"end":{"call":9,"gets":{}}}`
@@ -25,13 +24,13 @@ func FuzzJudge(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		h, err := history.Read(bytes.NewReader(b))
 		if err != nil || len(h.Ops) > 12 {
-			return // many operations at once only take time
+			return // long histories only slow down the fuzzer
 		}
 		r := Judge(h, Options{Timeout: 20 * time.Millisecond})
 		require.Contains(t, []Verdict{Pass, Violation, Undecided, Broken}, r.Verdict)
 		require.Equal(t, len(r.Findings) > 0, r.Verdict == Violation)
 		if h.End == nil {
-			require.NotEqual(t, Pass, r.Verdict, "a run that did not end is no pass")
+			require.NotEqual(t, Pass, r.Verdict, "a truncated run must not pass")
 		}
 		require.NoError(t, r.Picture(&bytes.Buffer{}))
 	})

@@ -9,38 +9,38 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-// write is what is known of one write.
+// write is a write operation and the version it created.
 type write struct {
 	op      *history.Op
-	version uint64 // 0: not known
+	version uint64 // 0 if unknown
 }
 
-// key is all that was done to one key.
+// key holds all operations on one key.
 type key struct {
 	name  string
 	shard uint32
-	first int64 // when the first write was called; 0: none
-	// strong are the linearizable operations, lists and manys taken apart; weak are
-	// reads of other levels.
+	first int64 // call time of the first write, or 0
+	// strong holds the linearizable operations, with List and GetMany split into single gets. weak
+	// holds session and stale reads.
 	strong, weak []*history.Op
-	// writes that have a known version, in the order of their versions.
+	// versions holds the writes with a known version, sorted by version.
 	versions []write
-	// openDels are deletes of unknown fate: their versions cannot be known.
+	// openDels holds the indeterminate deletes, whose versions cannot be observed.
 	openDels []*history.Op
 	valueOf  map[uint64]uint64 // value by version
 }
 
-// index is a history by keys, with what the reads tell about the writes.
+// index groups a history by key and infers the outcome of writes from reads.
 type index struct {
 	keys    map[string]*key
 	names   []string               // sorted
 	written map[uint64]*history.Op // by value
-	reached map[uint32][]reach     // by shard, in the order of indexes
+	reached map[uint32][]reach     // by shard, sorted by log index
 	bad     []Finding
 }
 
-// reach is when a shard's log had certainly come to an index: a linearizable operation that
-// returned then had shown it, or a later one.
+// watermark records a time by which a shard's log had reached an index, as proven by a linearizable
+// operation that returned that index or a later one.
 type reach struct {
 	index uint64
 	at    int64
@@ -90,7 +90,7 @@ func (x *index) add(op *history.Op) {
 		x.addList(op)
 	case history.Many:
 		if op.Outcome == history.OK && len(op.Items) < len(op.Keys) {
-			x.report(KindSanity, op, op.Keys[len(op.Items)], "a GetMany of %d keys has %d answers: want one for each key, in their order", len(op.Keys), len(op.Items))
+			x.report(KindSanity, op, op.Keys[len(op.Items)], "GetMany of %d keys returned %d results", len(op.Keys), len(op.Items))
 		}
 		for i, it := range op.Items {
 			if op.Outcome != history.OK || it.Failed {
@@ -103,7 +103,7 @@ func (x *index) add(op *history.Op) {
 				one.Outcome = history.Absent
 			}
 			if i >= len(op.Keys) || op.Keys[i] != it.Key {
-				x.report(KindSanity, op, it.Key, "the answer at %d of a GetMany belongs to another key", i)
+				x.report(KindSanity, op, it.Key, "GetMany result %d is for the wrong key", i)
 			}
 			x.place(&one)
 		}
@@ -121,21 +121,20 @@ func (x *index) place(op *history.Op) {
 	}
 }
 
-// addList takes a list apart: each page is linearizable, so for every key in the range
-// that the list covers it is a get that ran as long as the list. A key that was not in
-// the list was absent at one moment.
+// addList splits a list into one get per key in its range, each spanning the whole call. This is
+// valid because each page is linearizable. An omitted key counts as a read of an absent key.
 func (x *index) addList(op *history.Op) {
 	if op.Outcome != history.OK {
-		return // what an unfinished list showed is dropped, like a failed read
+		return // a partial list is ignored, like a failed read
 	}
 	last := op.After
 	seen := map[string]bool{}
 	for _, it := range op.Items {
 		if !strings.HasPrefix(it.Key, op.Key) || (op.After != "" && it.Key <= op.After) {
-			x.report(KindList, op, it.Key, "list of %q behind %q shows %q, which is not in that range", op.Key, op.After, it.Key)
+			x.report(KindList, op, it.Key, "list of %q after %q returned out-of-range key %q", op.Key, op.After, it.Key)
 		}
 		if it.Key <= last {
-			x.report(KindList, op, it.Key, "list of %q shows %q behind %q: not in order, or twice", op.Key, it.Key, last)
+			x.report(KindList, op, it.Key, "list of %q returned %q after %q: out of order or duplicated", op.Key, it.Key, last)
 		}
 		last = it.Key
 		seen[it.Key] = true
@@ -145,7 +144,7 @@ func (x *index) addList(op *history.Op) {
 		x.place(&one)
 	}
 	if op.Limit > 0 && len(op.Items) > op.Limit {
-		x.report(KindList, op, op.Key, "list of %q shows %d keys: want at most %d", op.Key, len(op.Items), op.Limit)
+		x.report(KindList, op, op.Key, "list of %q returned %d keys, exceeding the limit of %d", op.Key, len(op.Items), op.Limit)
 	}
 	whole := op.Limit == 0 || len(op.Items) < op.Limit
 	for name, k := range x.keys {
@@ -159,8 +158,8 @@ func (x *index) addList(op *history.Op) {
 	}
 }
 
-// logs finds out when each shard's log had come how far. Reads of other levels do not tell:
-// a follower may show an entry before its leader does.
+// buildWatermarks records when each shard's log reached each index. It ignores session and stale
+// reads because a follower may publish an entry before its leader does.
 func (x *index) logs() {
 	x.reached = map[uint32][]reach{}
 	for _, k := range x.keys {
@@ -178,7 +177,7 @@ func (x *index) logs() {
 	}
 }
 
-// reachedBy is when the shard's log had certainly come to the index; MaxInt64: nobody knows.
+// reachedBy returns a time by which the shard's log had reached index, or MaxInt64 if unknown.
 func (x *index) reachedBy(shard uint32, index uint64) int64 {
 	list := x.reached[shard]
 	i, _ := slices.BinarySearchFunc(list, index, func(r reach, v uint64) int { return cmp.Compare(r.index, v) })
@@ -188,8 +187,8 @@ func (x *index) reachedBy(shard uint32, index uint64) int64 {
 	return list[i].at
 }
 
-// resolve learns the versions of writes of unknown fate from those who saw their
-// values, and sorts what is known by version.
+// resolve infers the versions of indeterminate writes from the reads that observed them, and sorts
+// the writes by version.
 func (x *index) resolve() {
 	for _, name := range x.names {
 		k := x.keys[name]
@@ -215,8 +214,9 @@ func (x *index) resolve() {
 					k.openDels = append(k.openDels, op)
 				}
 				if v != 0 {
-					known := *op // the history itself stays as it was recorded
-					// What the log holds before an index that was shown has had its moment.
+					known := *op // copy, to leave the history unmodified
+					// The write took effect no later than the first observation of a log index at
+					// or after it.
 					known.Version, known.Return = v, x.reachedBy(k.shard, v)
 					k.strong[i] = &known
 				}
@@ -232,7 +232,7 @@ func (x *index) resolve() {
 	}
 }
 
-// at is the newest known write whose version is at most idx; nil: none.
+// at returns the newest known write with a version of at most idx, or nil.
 func (k *key) at(idx uint64) *write {
 	i, found := slices.BinarySearchFunc(k.versions, idx, func(w write, v uint64) int { return cmp.Compare(w.version, v) })
 	if !found {

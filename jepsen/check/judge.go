@@ -17,28 +17,28 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-// Verdict in one word.
+// Verdict is the overall result of checking a history.
 type Verdict string
 
-// The verdicts. Only Pass is a pass.
+// Every verdict other than Pass is a failure.
 const (
 	Pass      Verdict = "PASS"
 	Violation Verdict = "VIOLATION"
-	Undecided Verdict = "UNKNOWN" // the checker ran out of time for some key
-	Broken    Verdict = "BROKEN"  // the run itself does not count: no progress, a crash, or too little to judge
+	Undecided Verdict = "UNKNOWN" // the checker timed out on a key
+	Broken    Verdict = "BROKEN"  // invalid run: no progress, a crash or insufficient coverage
 )
 
-// Report of a judgement.
+// Report is the result of Analyze.
 type Report struct {
 	Verdict    Verdict        `json:"verdict"`
 	Findings   []Finding      `json:"findings,omitempty"`
 	Undecided  []string       `json:"undecided,omitempty"` // keys
-	Problems   []string       `json:"problems,omitempty"`  // why the run does not count
-	Operations int            `json:"operations"`          // that took part in the judgement
-	ByOutcome  map[string]int `json:"byOutcome"`           // "get ok" and so on
-	ByLevel    map[string]int `json:"byLevel"`             // answered reads
+	Problems   []string       `json:"problems,omitempty"`  // reasons why the run is invalid
+	Operations int            `json:"operations"`          // number of operations checked
+	ByOutcome  map[string]int `json:"byOutcome"`           // keyed by kind and outcome, e.g. "get ok"
+	ByLevel    map[string]int `json:"byLevel"`             // completed reads
 	Keys       int            `json:"keys"`
-	Slowest    time.Duration  `json:"slowestKey"` // to check
+	Slowest    time.Duration  `json:"slowestKey"` // longest time spent checking one key
 	picture    []porcupine.Operation
 	info       porcupine.LinearizationInfo
 	model      porcupine.Model
@@ -46,15 +46,15 @@ type Report struct {
 	started    int64
 }
 
-// Options of a judgement.
+// Options configures Analyze.
 type Options struct {
-	// Timeout of porcupine for one key; default 30 s.
+	// Timeout limits the linearizability check of each key. The default is 30 seconds.
 	Timeout time.Duration
-	// Need says what a run has to contain to count; nil: anything.
+	// Coverage, if set, lists what the run failed to exercise. Any entry makes the run invalid.
 	Need func(*Report) []string
 }
 
-// result of one key.
+// result is the outcome of the linearizability check of one key.
 type result struct {
 	k     *key
 	ops   []porcupine.Operation
@@ -62,7 +62,7 @@ type result struct {
 	spent time.Duration
 }
 
-// Judge judges a history.
+// Analyze runs all checkers on h. It does not modify h.
 func Judge(h *history.History, opt Options) *Report {
 	if opt.Timeout <= 0 {
 		opt.Timeout = 30 * time.Second
@@ -90,14 +90,14 @@ func Judge(h *history.History, opt Options) *Report {
 		switch res.res {
 		case porcupine.Illegal:
 			x.bad = append(x.bad, Finding{Kind: KindLinearizable, Key: res.k.name,
-				Text: fmt.Sprintf("the %d operations of this key have no order that explains them", len(res.ops))})
+				Text: fmt.Sprintf("the %d operations on this key are not linearizable", len(res.ops))})
 		case porcupine.Unknown:
 			r.Undecided = append(r.Undecided, res.k.name)
 		}
 	}
 	r.Findings = x.bad
 	if h.End == nil {
-		r.Problems = append(r.Problems, "the history has no end: the run was cut off")
+		r.Problems = append(r.Problems, "the history has no end record: the run was aborted")
 	} else {
 		r.Problems = append(r.Problems, h.End.Crashes...)
 		if h.End.Progress != "" {
@@ -124,7 +124,7 @@ func Judge(h *history.History, opt Options) *Report {
 	return r
 }
 
-// linearizable checks every key, several at a time.
+// linearizable checks all keys in parallel.
 func (x *index) linearizable(timeout time.Duration) []result {
 	results := make([]result, len(x.names))
 	next := make(chan int)
@@ -137,7 +137,7 @@ func (x *index) linearizable(timeout time.Duration) []result {
 					text := fmt.Sprintf("%v\n%s", r, debug.Stack())
 					panicked.Store(&text)
 					for range next {
-						continue // whoever gives out keys must come to their end
+						continue // drain, so that the sender does not block
 					}
 				}
 			}()
@@ -157,14 +157,14 @@ func (x *index) linearizable(timeout time.Duration) []result {
 	close(next)
 	wg.Wait()
 	if text := panicked.Load(); text != nil {
-		panic("check: " + *text) // bug: where whoever called can see it
+		panic("check: " + *text) // bug: propagate the panic to the caller
 	}
 	return results
 }
 
-// choosePicture takes the first key with a finding; else one that was not decided; else the
-// one with most operations. Keys whose finding porcupine did not make are drawn with
-// every operation, under a model that allows anything.
+// chooseKey selects the key to visualize: one with a finding, else an undecided one, else the
+// busiest. If the finding did not come from Porcupine, all operations are drawn under a model that
+// accepts any order.
 func (r *Report) choosePicture(x *index, results []result, timeout time.Duration) {
 	if len(results) == 0 {
 		return
@@ -195,7 +195,7 @@ func (r *Report) choosePicture(x *index, results []result, timeout time.Duration
 	_, r.info = porcupine.CheckOperationsVerbose(r.model, r.picture, timeout)
 }
 
-// Picture writes an HTML page of the key that tells most, with the faults beside it.
+// Visualize writes an HTML timeline of the most relevant key, annotated with the faults.
 func (r *Report) Picture(w io.Writer) error {
 	if len(r.picture) == 0 {
 		_, err := io.WriteString(w, "<p>The history has no operations.</p>\n")
@@ -212,7 +212,7 @@ func (r *Report) Picture(w io.Writer) error {
 	return porcupine.Visualize(r.model, r.info, w)
 }
 
-// Line is the verdict as one line.
+// Line returns a one-line summary of the report.
 func (r *Report) Line(h *history.History) string {
 	seen := 0
 	kinds := map[string]bool{}
@@ -227,7 +227,7 @@ func (r *Report) Line(h *history.History) string {
 	}
 	nemesis := h.Header.Nemesis
 	if len(h.Header.LeftOut) > 0 {
-		nemesis += " (without " + strings.Join(h.Header.LeftOut, ", ") + ": left out here)"
+		nemesis += " (without " + strings.Join(h.Header.LeftOut, ", ") + ": unsupported here)"
 	}
 	line := fmt.Sprintf("%s workload %s, nemesis %s, seed %d: %d operations on %d keys, %d faults of %d kinds",
 		r.Verdict, h.Header.Workload, nemesis, h.Header.Seed, r.Operations, r.Keys, seen, len(kinds))
@@ -239,7 +239,7 @@ func (r *Report) Line(h *history.History) string {
 	}
 	if len(never) > 0 {
 		slices.Sort(never)
-		line += " (ordered but not seen: " + strings.Join(never, ", ") + ")"
+		line += " (injected but not observed: " + strings.Join(never, ", ") + ")"
 	}
 	var why []string
 	switch r.Verdict {

@@ -9,19 +9,17 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-// The levels session and stale are judged by versions, which are indexes of the shard's
-// log. A client that was shown version v knows that its shard has come to index v. A
-// session read must show a state at least as new as all that the client knew when the
-// read began, in any key of the shard; a read with a bound of n entries, a state at most n
-// entries behind that.
+// Session and stale reads are checked by version, which is an index in the shard's log. A session
+// read must reflect the highest index that its client had observed on any key of the shard when the
+// read began. A stale read with a maximum lag of n may be up to n entries behind that index.
 
-// scope is what one client knows of one shard.
+// scope identifies one client's session on one shard.
 type scope struct {
 	client string
 	shard  uint32
 }
 
-// levels judges all reads of the weaker levels.
+// checkWeakReads checks all session and stale reads.
 func (x *index) levels() {
 	ops := map[scope][]*history.Op{}
 	for _, name := range x.names {
@@ -40,9 +38,8 @@ func (x *index) levels() {
 	}
 }
 
-// levelsOf judges one client's operations on one shard. What a read must show is
-// what was known when it began, so the ends of operations are taken in before the
-// beginnings that follow them.
+// checkSession checks one client's operations on one shard. A read is constrained only by
+// operations that returned before it was called.
 func (x *index) levelsOf(ops []*history.Op) {
 	slices.SortStableFunc(ops, func(a, b *history.Op) int { return cmp.Compare(a.Call, b.Call) })
 	var known uint64
@@ -61,8 +58,8 @@ func (x *index) levelsOf(ops []*history.Op) {
 	}
 }
 
-// judgeLevel judges a read whose client knew of that index, and returns the index that
-// the read's answer proves.
+// checkRead checks a read by a client that had observed index known. It returns the index that the
+// result proves the log has reached.
 func (x *index) judgeLevel(op *history.Op, known uint64) uint64 {
 	k := x.keys[op.Key]
 	kind, need := KindSession, known
@@ -76,7 +73,7 @@ func (x *index) judgeLevel(op *history.Op, known uint64) uint64 {
 	if op.Outcome == history.OK {
 		if must != nil && op.Version < must.version {
 			x.bad = append(x.bad, Finding{kind, op.Key, fmt.Sprintf(
-				"operation %d of client %s shows version %d, but had to show version %d or newer (the client knew of index %d)",
+				"operation %d of client %s returned version %d, want version %d or newer (the client had observed index %d)",
 				op.ID, op.Client, op.Version, must.version, known), []*history.Op{must.op, op}})
 		}
 		return op.Version
@@ -87,17 +84,17 @@ func (x *index) judgeLevel(op *history.Op, known uint64) uint64 {
 	since, ok := k.absentSince(need, op.Return)
 	if !ok {
 		x.bad = append(x.bad, Finding{kind, op.Key, fmt.Sprintf(
-			"operation %d of client %s found nothing, but version %d was there at index %d and nobody has removed it since",
+			"operation %d of client %s found no value, but version %d existed at index %d and was not deleted",
 			op.ID, op.Client, must.version, need), []*history.Op{must.op, op}})
 	}
 	if kind == KindStale {
-		return 0 // an absence at this level proves nothing about an index
+		return 0 // a stale miss does not advance the session
 	}
 	return since
 }
 
-// absentSince finds the earliest index, need or later, at which the key was absent, as far
-// as was called before the time given.
+// absentSince returns the earliest index at or after need at which the key may have been absent,
+// considering only deletes called by the given time.
 func (k *key) absentSince(need uint64, before int64) (uint64, bool) {
 	w := k.at(need)
 	if w == nil || !w.op.Kind.Stores() {
@@ -116,10 +113,10 @@ func (k *key) absentSince(need uint64, before int64) (uint64, bool) {
 	return 0, false
 }
 
-// ending of an operation.
+// completion records when an operation returned.
 type ending struct {
 	at    int64
-	shows uint64 // the index that its answer proves
+	shows uint64 // log index that the result proves
 }
 
 type endings []ending

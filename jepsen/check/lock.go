@@ -10,25 +10,25 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-// LockPrefix of keys that are used as locks: taken by Add, given back by Drop of the
-// version that Add made.
+// LockPrefix marks keys used as locks. Add acquires a lock, and a Drop of the resulting version
+// releases it.
 const LockPrefix = "lock/"
 
-// holding is the time for which a process certainly held a lock.
+// holding is an interval during which a process definitely held a lock.
 type holding struct {
 	from, to int64
 	op       *history.Op
 }
 
-// locks looks for two certain holdings that overlap. Linearizability of the key implies
-// it; this says it in the words of who uses a lock.
+// locks reports overlapping lock holders. The linearizability check also finds these, but with a
+// less specific message.
 func (x *index) locks() {
 	for _, name := range x.names {
 		if !strings.HasPrefix(name, LockPrefix) {
 			continue
 		}
 		k := x.keys[name]
-		ends := map[uint64]int64{} // by version: the earliest attempt to give it back
+		ends := map[uint64]int64{} // earliest release attempt, by version
 		for _, op := range k.strong {
 			if op.Kind == history.Drop {
 				if end, ok := ends[op.Expect]; !ok || op.Call < end {
@@ -51,7 +51,7 @@ func (x *index) locks() {
 		for i := 1; i < len(held); i++ {
 			if a, b := held[i-1], held[i]; b.from < a.to {
 				x.bad = append(x.bad, Finding{KindLock, name, fmt.Sprintf(
-					"process %d was given the lock (version %d) while process %d held it (version %d)",
+					"process %d acquired the lock (version %d) while process %d held it (version %d)",
 					b.op.Process, b.op.Version, a.op.Process, a.op.Version), []*history.Op{a.op, b.op}})
 			}
 		}

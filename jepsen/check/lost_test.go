@@ -11,7 +11,6 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-// The order of lost writes changes no verdict, right or wrong.
 func TestTurnsChangeNoVerdict(t *testing.T) {
 	rnd := rand.New(rand.NewPCG(20261301, 1))
 	verdicts := map[bool]int{}
@@ -65,7 +64,8 @@ func TestTurnsChangeNoVerdict(t *testing.T) {
 	require.Greater(t, lost, 4000)
 }
 
-// A key that all clients tried to lock while its shard had no leader is decided.
+// TestManyLostWritesAreDecided checks that the search stays tractable when many clients time out on
+// the same lock.
 func TestManyLostWritesAreDecided(t *testing.T) {
 	const lost = 40
 	var ops []*history.Op
@@ -89,7 +89,7 @@ func TestManyLostWritesAreDecided(t *testing.T) {
 		add(&history.Op{Kind: history.Drop, Expect: 10 * (i + 1), Version: 10*(i+1) + 1, Outcome: history.OK}, 0)
 	}
 	require.Equal(t, porcupine.Ok, porcupine.CheckOperationsTimeout(model, operations(ops, valueOf), time.Minute))
-	// Who shows a version that was taken back before is found out as soon.
+	// A read of a deleted version must also be detected before the timeout.
 	add(&history.Op{Kind: history.Get, Got: 3, Version: 30, Outcome: history.OK}, 0)
 	require.Equal(t, porcupine.Illegal, porcupine.CheckOperationsTimeout(model, operations(ops, valueOf), time.Minute))
 }

@@ -9,8 +9,8 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-// The answers of a GetMany belong to its keys, in their order. Each answer here is right
-// for the key that it names, so nothing else finds it.
+// TestGetManyResultOrder uses results that are each valid for their own key, so only the check of
+// positions can reject them.
 func TestManyAnswersOtherKeys(t *testing.T) {
 	k, l := history.Item{Key: "k", Got: 1, Version: 10, Shard: 1}, history.Item{Key: "l", Shard: 1}
 	for name, c := range map[string]struct {
@@ -18,13 +18,13 @@ func TestManyAnswersOtherKeys(t *testing.T) {
 		items []history.Item
 		want  bool
 	}{
-		"as asked":          {[]string{"k", "l"}, []history.Item{k, l}, false},
-		"swapped":           {[]string{"k", "l"}, []history.Item{l, k}, true},
-		"twice the same":    {[]string{"k", "l"}, []history.Item{k, k}, true},
-		"one too many":      {[]string{"k"}, []history.Item{k, l}, true},
-		"one too few":       {[]string{"k", "l"}, []history.Item{k}, true},
-		"none at all":       {[]string{"k", "l"}, nil, true},
-		"nobody asked this": {[]string{"m"}, []history.Item{k}, true},
+		"in order":        {[]string{"k", "l"}, []history.Item{k, l}, false},
+		"swapped":         {[]string{"k", "l"}, []history.Item{l, k}, true},
+		"duplicate":       {[]string{"k", "l"}, []history.Item{k, k}, true},
+		"one too many":    {[]string{"k"}, []history.Item{k, l}, true},
+		"one too few":     {[]string{"k", "l"}, []history.Item{k}, true},
+		"empty":           {[]string{"k", "l"}, nil, true},
+		"unrequested key": {[]string{"m"}, []history.Item{k}, true},
 	} {
 		s := newScript()
 		s.op(1, 1, 2, put(1, 10))

@@ -11,17 +11,16 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-// state of one key. A write of unknown fate leaves a version that is not known until
-// somebody sees it, but is above the one before, and below the one after.
+// state is the model state of one key. After an indeterminate write the version is unknown until it
+// is observed, but it is between the previous and the next version.
 type state struct {
-	value   uint64            // 0: absent
-	version uint64            // 0: not known (or never written)
-	floor   uint64            // Invariant: the version, known or not, is above or equal to floor
-	lost    [lostKinds]uint16 // how many of the lost writes of a kind have been: see input.turn
+	value   uint64            // 0 if absent
+	version uint64            // 0 if unknown or never written
+	floor   uint64            // lower bound on the version
+	lost    [lostKinds]uint16 // lost writes linearized so far, by kind; see input.turn
 }
 
-// is tells whether the present value may have version v, and returns the state in which
-// that is known.
+// is reports whether the current value may have version v, and returns the state with that version.
 func (s state) is(v uint64) (state, bool) {
 	if s.value == 0 || v == 0 {
 		return s, false
@@ -37,15 +36,14 @@ func (s state) with(value, version, floor uint64) state {
 	return s
 }
 
-// input of porcupine: an operation on one key, and which versions have a known value.
+// input is an operation on one key, as passed to Porcupine.
 type input struct {
 	*history.Op
-	valueOf map[uint64]uint64 // value by version, of this key
-	// turn is 0, or numbers a lost write: one of unknown fate that nobody saw and that asks
-	// for no version. Those of a kind do the same, and none has an end, so where one takes
-	// effect the one that was called first may as well, and the other come last, when
-	// nobody looks. Without this order a partition's two dozen such writes of one key are so
-	// many subsets to be tried.
+	valueOf map[uint64]uint64 // value by version
+	// turn is the position, from 1, of a lost write among those of its kind, and 0 for other
+	// operations. A lost write is indeterminate, never observed and not conditional on a version.
+	// Lost writes of one kind are interchangeable and never return, so they can be linearized in
+	// call order without loss of generality. This avoids searching all their subsets.
 	turn uint16
 }
 
@@ -57,7 +55,7 @@ const (
 	lostKinds
 )
 
-// lostKind of a write of unknown fate; false: it asks for a version, or was seen.
+// lostKind returns the kind of a lost write, or false if op is not one.
 func lostKind(op *history.Op) (int, bool) {
 	if op.Outcome != history.Unknown || op.Version != 0 {
 		return 0, false
@@ -73,7 +71,7 @@ func lostKind(op *history.Op) (int, bool) {
 	return 0, false
 }
 
-// after is the state in which the write has been applied with version v; 0: not known.
+// after returns the state after applying the write with version v, which is 0 if unknown.
 func (in input) after(s state, v uint64) (state, bool) {
 	value := uint64(0)
 	if in.Kind.Stores() {
@@ -83,13 +81,13 @@ func (in input) after(s state, v uint64) (state, bool) {
 	case v != 0:
 		return s.with(value, v, v), v > s.floor
 	case in.Kind.Stores():
-		return s.with(value, 0, s.floor+1), true // it has an index of its own
+		return s.with(value, 0, s.floor+1), true // the write uses a log index
 	}
-	return s.with(value, 0, s.floor), true // what is gone by its expiry has none
+	return s.with(value, 0, s.floor), true // an expiry does not use a log index
 }
 
-// shows is state.is, but for a version that is known to belong to another value: without
-// that a write of unknown fate could pass for each of the others, and the search would try.
+// observe is like state.is but rejects a version known to belong to another value. This prunes
+// orders in which an indeterminate write stands in for another write.
 func (in input) shows(s state, v uint64) (state, bool) {
 	if known, ok := in.valueOf[v]; ok && known != s.value {
 		return s, false
@@ -97,8 +95,7 @@ func (in input) shows(s state, v uint64) (state, bool) {
 	return s.is(v)
 }
 
-// mayMatch tells whether a precondition on version e may hold, where the write's own
-// outcome does not say so. A version that is known to belong to another value does not.
+// mayMatch reports whether an indeterminate write's precondition on version e may hold.
 func (in input) mayMatch(s state, e uint64) bool {
 	if known, ok := in.valueOf[e]; ok {
 		return known == s.value && s.value != 0
@@ -121,7 +118,7 @@ func step(st, inp, _ any) (bool, any) {
 
 func apply(s state, in input) (state, bool) {
 	switch in.Outcome {
-	case history.Absent: // of a get, or of a delete that found nothing
+	case history.Absent: // a get or delete that found no key
 		return s, s.value == 0
 	case history.Conflict:
 		if in.Version == 0 {
@@ -152,8 +149,8 @@ func apply(s state, in input) (state, bool) {
 		}
 		return in.after(s, in.Version)
 	case history.Unknown:
-		// Applied with a known version: somebody saw the value. Else it may have had
-		// no effect, which for a plain put is the same as being applied at the very end.
+		// A known version means that the value was observed, so the write was applied. Otherwise it
+		// may have had no effect, which for a plain put equals being linearized last.
 		applies := true
 		switch in.Kind {
 		case history.Add:
@@ -187,7 +184,7 @@ var model = porcupine.Model{
 	},
 }
 
-// describe is an operation as people read it.
+// describe formats an operation for display.
 func describe(op *history.Op) string {
 	call := string(op.Kind)
 	if op.Level != "" {
@@ -206,7 +203,7 @@ func describe(op *history.Op) string {
 	call += ")"
 	switch {
 	case op.Bad != "":
-		return call + " -> BAD: " + op.Bad
+		return call + " -> CORRUPT: " + op.Bad
 	case op.Outcome == history.OK && op.Kind == history.Get:
 		return fmt.Sprintf("%s -> value %d, version %d", call, op.Got, op.Version)
 	case op.Outcome == history.OK && op.Kind.Writes():
@@ -217,8 +214,8 @@ func describe(op *history.Op) string {
 	return call + " -> " + string(op.Outcome)
 }
 
-// operations of one key as porcupine takes them. What certainly had no effect and what
-// answered nothing is left out; what is of unknown fate never returns.
+// operations converts one key's operations to Porcupine's format. Failed operations are omitted,
+// and unobserved indeterminate writes never return.
 func operations(ops []*history.Op, valueOf map[uint64]uint64) []porcupine.Operation {
 	turns := turnsOf(ops)
 	var out []porcupine.Operation
@@ -247,16 +244,15 @@ func turnsOf(ops []*history.Op) map[*history.Op]uint16 {
 	for _, ops := range lost {
 		slices.SortStableFunc(ops, func(a, b *history.Op) int { return cmp.Compare(a.Call, b.Call) })
 		for i, op := range ops {
-			turns[op] = uint16(i + 1) // a key is retired after a few hundred operations
+			turns[op] = uint16(i + 1) // cannot overflow: keys are retired after a few hundred operations
 		}
 	}
 	return turns
 }
 
-// reduce leaves out what follows from the rest. A version is there for one span of time, so
-// of all operations that change nothing and saw it, the one that returned first and the one
-// that was called last say all that the others do. Else conflicts at the same time, of
-// which any may come first, make the search long.
+// reduce removes redundant operations to shorten the search. A version is current for one
+// contiguous interval, so among the read-only operations that observed it, only the first to return
+// and the last to be called constrain the order.
 func reduce(ops []porcupine.Operation) []porcupine.Operation {
 	type sight struct{ version, value uint64 }
 	what := func(op porcupine.Operation) (sight, bool) {

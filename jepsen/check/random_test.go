@@ -12,7 +12,6 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-// seedOf is KVD_SEED or a random one; a failing test prints it.
 func seedOf(t *testing.T) uint64 {
 	seed := rand.Uint64()
 	if s := os.Getenv("KVD_SEED"); s != "" {
@@ -28,9 +27,8 @@ func seedOf(t *testing.T) uint64 {
 	return seed
 }
 
-// random makes a history that is right by construction: every operation takes effect at
-// one moment of its time, in order, on a store in memory. Some answers are lost, and some
-// writes without an answer take effect much later or never.
+// random generates a history that is linearizable by construction. Some responses are lost, and
+// those writes may take effect immediately, later or never.
 func random(rng *rand.Rand, n int) *script {
 	s := newScript()
 	type cell struct{ value, version uint64 }
@@ -107,7 +105,7 @@ func random(rng *rand.Rand, n int) *script {
 			op.Outcome = history.Unknown
 		}
 		if len(late) > 0 && rng.IntN(6) == 0 {
-			now += 60 // a moment of its own, after everything so far has returned
+			now += 60 // after all earlier operations have returned
 			late[0]()
 			late = late[1:]
 		}
@@ -116,14 +114,13 @@ func random(rng *rand.Rand, n int) *script {
 	return s
 }
 
-// spoilers each make a right history wrong in one place, or say that it has no such place; with
-// the kind of finding that must be made of it.
+// mutations each introduce one violation into a valid history, or return false if not applicable.
 var spoilers = []struct {
 	name  string
 	kind  string
 	spoil func(rng *rand.Rand, s *script) bool
 }{
-	{"what had been replaced", KindLinearizable, func(rng *rand.Rand, s *script) bool {
+	{"overwritten value", KindLinearizable, func(rng *rand.Rand, s *script) bool {
 		return eachGet(rng, s, func(get *history.Op) bool {
 			old, _ := replaced(s, get)
 			if old != nil {
@@ -143,7 +140,7 @@ var spoilers = []struct {
 			return false
 		})
 	}},
-	{"nobody's value", KindPhantom, func(rng *rand.Rand, s *script) bool {
+	{"value never written", KindPhantom, func(rng *rand.Rand, s *script) bool {
 		return eachGet(rng, s, func(get *history.Op) bool {
 			get.Got = 1 << 40
 			return true
@@ -177,7 +174,7 @@ var spoilers = []struct {
 			return true
 		})
 	}},
-	{"a refused write", KindGhost, func(rng *rand.Rand, s *script) bool {
+	{"rejected write", KindGhost, func(rng *rand.Rand, s *script) bool {
 		return eachGet(rng, s, func(get *history.Op) bool {
 			for _, store := range s.h.Ops {
 				if store.Kind.Stores() && store.Value == get.Got {
@@ -199,7 +196,7 @@ var spoilers = []struct {
 			return false
 		})
 	}},
-	{"back behind what the client had seen", KindSession, func(rng *rand.Rand, s *script) bool {
+	{"non-monotonic session read", KindSession, func(rng *rand.Rand, s *script) bool {
 		return eachGet(rng, s, func(get *history.Op) bool {
 			old, newer := replaced(s, get)
 			if old != nil {
@@ -208,7 +205,7 @@ var spoilers = []struct {
 			return old != nil
 		})
 	}},
-	{"further behind than was asked for", KindStale, func(rng *rand.Rand, s *script) bool {
+	{"maximum lag exceeded", KindStale, func(rng *rand.Rand, s *script) bool {
 		return eachGet(rng, s, func(get *history.Op) bool {
 			old, newer := replaced(s, get)
 			if old != nil {
@@ -219,8 +216,8 @@ var spoilers = []struct {
 	}},
 }
 
-// Random histories that are right pass, and each that was spoilt in one place is found out,
-// by the judge whose business that is.
+// TestRandomHistories checks that valid histories pass and that each mutation produces the expected
+// kind of finding.
 func TestRandomHistories(t *testing.T) {
 	rng := rand.New(rand.NewPCG(seedOf(t), 1))
 	for _, c := range spoilers {
@@ -247,8 +244,8 @@ func TestRandomHistories(t *testing.T) {
 	}
 }
 
-// A right history stays right when less is known: operations took longer, reads are missing,
-// an acknowledgement of a put that nobody relies on was lost.
+// TestRelaxedHistoriesPass checks that a valid history stays valid when intervals are widened and
+// responses are lost.
 func TestLessIsKnown(t *testing.T) {
 	rng := rand.New(rand.NewPCG(seedOf(t), 2))
 	for range 100 {
@@ -271,7 +268,7 @@ func TestLessIsKnown(t *testing.T) {
 	}
 }
 
-// eachGet tries f on the gets that showed a value, in random order, until it did its work.
+// eachGet calls f on the successful gets in random order until f returns true.
 func eachGet(rng *rand.Rand, s *script, f func(get *history.Op) bool) bool {
 	for _, i := range rng.Perm(len(s.h.Ops)) {
 		if get := s.h.Ops[i]; get.Kind == history.Get && get.Outcome == history.OK && f(get) {
@@ -281,8 +278,8 @@ func eachGet(rng *rand.Rand, s *script, f func(get *history.Op) bool) bool {
 	return false
 }
 
-// replaced is an acknowledged write of the get's key, and one that had replaced it before the get
-// began; nil: there is none.
+// replaced returns an acknowledged write to get's key and a write that superseded it before get
+// began. Both are nil if there is no such pair.
 func replaced(s *script, get *history.Op) (old, newer *history.Op) {
 	for _, old := range s.h.Ops {
 		if !old.Kind.Stores() || old.Outcome != history.OK || old.Key != get.Key {
@@ -297,7 +294,7 @@ func replaced(s *script, get *history.Op) (old, newer *history.Op) {
 	return nil, nil
 }
 
-// removed tells whether anything may have removed the key between store and get.
+// removed reports whether the key may have been deleted between store and get.
 func removed(s *script, store, get *history.Op) bool {
 	for _, op := range s.h.Ops {
 		if (op.Kind == history.Del || op.Kind == history.Drop) && op.Key == get.Key && op.Call <= get.Return && (op.Outcome == history.Unknown || op.Return >= store.Call) {

@@ -10,7 +10,6 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-// What reduce leaves out changes no verdict, right or wrong.
 func TestReduceChangesNoVerdict(t *testing.T) {
 	seed := uint64(20261201)
 	rnd := rand.New(rand.NewPCG(seed, 1))

@@ -9,13 +9,13 @@ import (
 
 // The kinds of findings.
 const (
-	KindSanity       = "impossible"      // what no store may show
-	KindTorn         = "torn"            // bytes that nobody wrote
-	KindTwice        = "applied twice"   // one write under two versions
-	KindGhost        = "not applied"     // a write that was said to have failed was seen
-	KindPhantom      = "phantom"         // a value that nobody wrote there
-	KindFuture       = "future"          // read before it was written
-	KindLinearizable = "linearizability" // porcupine found no order
+	KindSanity       = "impossible"      // results contradict each other
+	KindTorn         = "torn"            // corrupted value
+	KindTwice        = "applied twice"   // one write has two versions
+	KindGhost        = "not applied"     // a rejected write was observed
+	KindPhantom      = "phantom"         // value never written to the key
+	KindFuture       = "future"          // value read before it was written
+	KindLinearizable = "linearizability" // Porcupine found no valid order
 	KindSession      = "session"
 	KindStale        = "stale"
 	KindLock         = "lock"
@@ -36,9 +36,9 @@ func (x *index) report(kind string, op *history.Op, key, format string, args ...
 	x.bad = append(x.bad, Finding{Kind: kind, Key: key, Text: fmt.Sprintf(format, args...), Ops: []*history.Op{op}})
 }
 
-// sanity looks at what reads show, at any level, against what was written.
+// sanity checks reads of every consistency level against the writes.
 func (x *index) sanity() {
-	// A version is an index of the shard's log, which holds one write.
+	// A version is a log index, so it identifies one write within a shard.
 	type place struct {
 		shard   uint32
 		version uint64
@@ -50,7 +50,7 @@ func (x *index) sanity() {
 		own := func(op *history.Op, version uint64) {
 			at := place{k.shard, version}
 			if other, ok := owner[at]; ok && other != name {
-				x.report(KindSanity, op, name, "version %d of shard %d is that of a write to %s, too", version, k.shard, other)
+				x.report(KindSanity, op, name, "version %d of shard %d also belongs to a write to %s", version, k.shard, other)
 			}
 			owner[at] = name
 		}
@@ -60,14 +60,14 @@ func (x *index) sanity() {
 				x.report(KindTwice, op, name, "value %d has version %d and version %d: one write was applied twice", value, v, version)
 			}
 			if w, ok := valueOf[version]; ok && w != value {
-				x.report(KindSanity, op, name, "version %d is that of value %d and of value %d", version, w, value)
+				x.report(KindSanity, op, name, "version %d belongs to both value %d and value %d", version, w, value)
 			}
 			versionOf[value], valueOf[version] = version, value
 		}
 		for _, op := range k.strong {
 			if op.Kind.Stores() && op.Outcome == history.OK {
 				bind(op, op.Value, op.Version)
-			} else if op.Kind.Writes() && op.Version != 0 { // of a delete, or in the way
+			} else if op.Kind.Writes() && op.Version != 0 { // a delete or a conflict
 				own(op, op.Version)
 			}
 		}
@@ -81,19 +81,19 @@ func (x *index) sanity() {
 
 func (x *index) sane(k *key, op *history.Op, bind func(*history.Op, uint64, uint64)) {
 	if op.Bad != "" {
-		x.report(KindTorn, op, k.name, "operation %d found bytes that nobody wrote: %s", op.ID, op.Bad)
+		x.report(KindTorn, op, k.name, "operation %d read a corrupted value: %s", op.ID, op.Bad)
 		return
 	}
 	w := x.written[op.Got]
 	switch {
 	case w == nil:
-		x.report(KindPhantom, op, k.name, "operation %d found value %d, which nobody wrote", op.ID, op.Got)
+		x.report(KindPhantom, op, k.name, "operation %d found value %d, which was never written", op.ID, op.Got)
 		return
 	case w.Key != k.name:
 		x.report(KindPhantom, op, k.name, "operation %d found value %d, which was written to %s", op.ID, op.Got, w.Key)
 		return
 	case w.Outcome != history.OK && w.Outcome != history.Unknown:
-		x.report(KindGhost, op, k.name, "operation %d found value %d, but that write (operation %d) was answered %q: not applied", op.ID, op.Got, w.ID, w.Outcome)
+		x.report(KindGhost, op, k.name, "operation %d found value %d, but its write (operation %d) was rejected with outcome %q", op.ID, op.Got, w.ID, w.Outcome)
 	case w.Call > op.Return:
 		x.report(KindFuture, op, k.name, "operation %d found value %d before it was written", op.ID, op.Got)
 	}

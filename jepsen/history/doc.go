@@ -1,4 +1,3 @@
-// Package history is what a run of jepsen leaves behind to be judged: a header, one line
-// for each operation, and one for each fault. It is JSON lines, so that it can be read by
-// eye, cut down by hand and judged again.
+// Package history records the operations and faults of a test run. The file format is JSON Lines,
+// so a history can be inspected, trimmed by hand and checked again.
 package history

@@ -9,8 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// FuzzRead: whatever can be read is valid, and is read again as it was when it is written
-// again.
+// FuzzRead checks that every accepted history is valid and survives a round trip.
 func FuzzRead(f *testing.F) {
 	const run = `{"run":{"workload":"a","nemesis":"kill","schedule":[{"kind":"kill"}]}}` + "\n"
 	const op = `{"op":{"id":1,"kind":"put","key":"k","shard":1,"call":1,"return":2,"outcome":"unknown"}}` + "\n"

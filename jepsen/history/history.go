@@ -11,46 +11,46 @@ import (
 	"sync"
 )
 
-// Kind of an operation.
+// Kind is the type of an operation.
 type Kind string
 
 // The kinds of operations.
 const (
 	Get  Kind = "get"
 	Put  Kind = "put"
-	Add  Kind = "add"  // put where the key is absent
-	Swap Kind = "swap" // put where the key has the version Expect
+	Add  Kind = "add"  // put if the key is absent
+	Swap Kind = "swap" // put if the key has version Expect
 	Del  Kind = "del"
-	Drop Kind = "drop" // delete where the key has the version Expect
-	Many Kind = "many" // gets of several keys by one call
+	Drop Kind = "drop" // delete if the key has version Expect
+	Many Kind = "many" // GetMany
 	List Kind = "list"
 )
 
-// Writes tells whether the operation can change something.
+// Writes reports whether the operation can modify a key.
 func (k Kind) Writes() bool { return k == Put || k == Add || k == Swap || k == Del || k == Drop }
 
-// Stores tells whether the operation, when applied, leaves a value.
+// Stores reports whether the operation stores a value when applied.
 func (k Kind) Stores() bool { return k == Put || k == Add || k == Swap }
 
-// Outcome of an operation.
+// Outcome is the result of an operation.
 type Outcome string
 
-// The outcomes. Whatever the client did not promise to be a definite answer is Unknown.
+// A write is Unknown (indeterminate) unless the client guarantees another outcome.
 const (
 	OK       Outcome = "ok"
-	Absent   Outcome = "absent"   // the key was not there
-	Conflict Outcome = "conflict" // the precondition did not hold; Version is what was there, 0: nothing
-	Fail     Outcome = "fail"     // a write that was certainly not applied, or a read without an answer
-	Unknown  Outcome = "unknown"  // a write that may have been applied, at any later time
+	Absent   Outcome = "absent"   // the key did not exist
+	Conflict Outcome = "conflict" // precondition failed; Version is the current one, or 0
+	Fail     Outcome = "fail"     // a failed read, or a write that was definitely not applied
+	Unknown  Outcome = "unknown"  // a write that may be applied at any time after its call
 )
 
-// Item is one key's answer within a List or a Many.
+// Item is the result for one key of a List or Many.
 type Item struct {
 	Key     string `json:"key"`
-	Got     uint64 `json:"got,omitempty"` // 0: absent (Many only)
+	Got     uint64 `json:"got,omitempty"` // value ID; 0 if absent (Many only)
 	Version uint64 `json:"version,omitempty"`
 	Shard   uint32 `json:"shard,omitempty"`
-	Failed  bool   `json:"failed,omitempty"` // Many: no answer for this key
+	Failed  bool   `json:"failed,omitempty"` // reading this key failed (Many only)
 	Bad     string `json:"bad,omitempty"`
 }
 
@@ -59,71 +59,72 @@ type Item struct {
 type Op struct {
 	ID      uint64 `json:"id"`
 	Process int    `json:"process"`
-	Client  string `json:"client"` // which SDK client, the scope of a session
-	Via     string `json:"via"`    // the transport that this client was told to use
+	Client  string `json:"client"` // SDK client, which defines the session
+	Via     string `json:"via"`    // the client's configured transport
 	Kind    Kind   `json:"kind"`
-	Level   string `json:"level,omitempty"` // of a read; empty: linearizable
+	Level   string `json:"level,omitempty"` // empty means linearizable
 	MaxLag  *int64 `json:"maxLag,omitempty"`
-	Key     string `json:"key,omitempty"` // List: the prefix
+	Key     string `json:"key,omitempty"` // the prefix, for List
 	Value   uint64 `json:"value,omitempty"`
 	Size    int    `json:"size,omitempty"`
 	Expect  uint64 `json:"expect,omitempty"`
 
-	Keys  []string `json:"keys,omitempty"`  // Many
-	After string   `json:"after,omitempty"` // List: start behind this key
-	Limit int      `json:"limit,omitempty"` // List: at most so many; 0: all
-	Page  int      `json:"page,omitempty"`  // List: keys a page
+	Keys  []string `json:"keys,omitempty"`  // Many: keys to read
+	After string   `json:"after,omitempty"` // List: start after this key
+	Limit int      `json:"limit,omitempty"` // List: maximum number of keys, or 0 for all
+	Page  int      `json:"page,omitempty"`  // List: keys per page
 
 	Call    int64   `json:"call"`
 	Return  int64   `json:"return"`
 	Outcome Outcome `json:"outcome"`
-	Version uint64  `json:"version,omitempty"` // made, found, or in the way
-	Got     uint64  `json:"got,omitempty"`     // value found
+	Version uint64  `json:"version,omitempty"` // version written, read or conflicted with
+	Got     uint64  `json:"got,omitempty"`     // ID of the value read
 	Shard   uint32  `json:"shard,omitempty"`
 	Items   []Item  `json:"items,omitempty"`
-	Bad     string  `json:"bad,omitempty"` // what is wrong with the bytes that were found
+	Bad     string  `json:"bad,omitempty"` // describes a corrupted value
 	Err     string  `json:"err,omitempty"`
 }
 
-// Header says which run this is.
+// Header describes the configuration of a run.
 type Header struct {
 	Workload string            `json:"workload"`
 	Nemesis  string            `json:"nemesis"`
-	LeftOut  []string          `json:"leftOut,omitempty"` // kinds of faults that Nemesis names and the place of the run can not have
+	LeftOut  []string          `json:"leftOut,omitempty"` // requested faults that the environment does not support
 	Seed     uint64            `json:"seed"`
 	Settings map[string]string `json:"settings"`
-	Schedule []json.RawMessage `json:"schedule,omitempty"` // the faults that were planned
+	Schedule []json.RawMessage `json:"schedule,omitempty"` // planned faults
 }
 
-// Fault is one fault as it happened.
+// Fault records an injected fault.
 type Fault struct {
 	Kind   string   `json:"kind"`
 	Nodes  []uint64 `json:"nodes,omitempty"`
 	Start  int64    `json:"start"`
 	End    int64    `json:"end"`
-	Seen   bool     `json:"seen"`            // it was observed to have happened
-	Short  bool     `json:"short,omitempty"` // the run's end came before it could be seen
+	Seen   bool     `json:"seen"`            // the fault's effect was observed
+	Short  bool     `json:"short,omitempty"` // the run ended before the effect was observed
 	Detail string   `json:"detail,omitempty"`
-	// Gets of what a stopped process led, before another could lead it, by what answered them.
+	// Gets counts, by transport, the gets served for a stopped leader's shards before a new leader
+	// could be elected.
 	Gets map[string]uint64 `json:"gets,omitempty"`
 }
 
-// End closes a run: what the judge cannot see in the operations.
+// End is the final record of a run. It holds results that cannot be derived from the operations.
 type End struct {
 	Call     int64             `json:"call"`
-	Progress string            `json:"progress"`          // empty: the healed cluster made progress
-	Crashes  []string          `json:"crashes,omitempty"` // processes that ended by themselves
-	Gets     map[string]uint64 `json:"gets"`              // of the load that were answered, by what answered
+	Progress string            `json:"progress"`          // why the healed cluster made no progress, if so
+	Crashes  []string          `json:"crashes,omitempty"` // unexpected process exits
+	Gets     map[string]uint64 `json:"gets"`              // completed workload gets, by transport
 	Counts   map[string]uint64 `json:"counts,omitempty"`
-	Stopped  bool              `json:"stopped,omitempty"` // by the user, early
+	Stopped  bool              `json:"stopped,omitempty"` // interrupted by the user
 }
 
-// History of a run.
+// History is the complete record of a run.
 type History struct {
 	Header Header
 	Ops    []*Op
 	Faults []Fault
-	End    *End // nil: the run did not come to its end
+	End    *End // nil if the run was aborted
 }
 
 // line is one line of the file: exactly one field is set.
@@ -134,8 +135,7 @@ type line struct {
 	End   *End    `json:"end,omitempty"`
 }
 
-// Recorder writes a history while the run goes on. Its methods may be called from
-// several goroutines. It keeps everything in memory too.
+// Recorder writes a history to a file and keeps a copy in memory. It is safe for concurrent use.
 type Recorder struct {
 	mu struct {
 		sync.Mutex
@@ -146,7 +146,7 @@ type Recorder struct {
 	}
 }
 
-// Create makes the file and writes the header.
+// Create creates the history file and writes the header.
 func Create(path string, header Header) (*Recorder, error) {
 	f, err := os.Create(path)
 	if err != nil {
@@ -171,7 +171,7 @@ func (r *Recorder) writeLocked(l line) {
 	}
 }
 
-// Op adds an operation that has ended. The Op is the history's from now on.
+// Op records a completed operation and takes ownership of op.
 func (r *Recorder) Op(op *Op) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -179,7 +179,7 @@ func (r *Recorder) Op(op *Op) {
 	r.writeLocked(line{Op: op})
 }
 
-// Fault adds a fault that has ended.
+// Fault records a completed fault.
 func (r *Recorder) Fault(f Fault) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -199,9 +199,8 @@ func (r *Recorder) Close(end *End) (*History, error) {
 	return &r.mu.h, err
 }
 
-// Read reads what a Recorder wrote. Anything else is an error, so that what is judged was
-// recorded and is whole. Only the last line may be torn, as a run that was killed leaves
-// it: that line is dropped, and the history has no End.
+// Read parses and validates a history written by a Recorder. A killed run may leave a truncated
+// last line; Read drops it and returns a history with no End. Any other damage is an error.
 func Read(from io.Reader) (*History, error) {
 	h := &History{}
 	dec := json.NewDecoder(from)
@@ -223,7 +222,7 @@ func Read(from io.Reader) (*History, error) {
 	}
 }
 
-// take adds one line.
+// add validates a line and appends it to h.
 func (h *History) take(l line, first bool, ids map[uint64]bool) error {
 	fields := 0
 	for _, set := range []bool{l.Run != nil, l.Op != nil, l.Fault != nil, l.End != nil} {
@@ -233,16 +232,16 @@ func (h *History) take(l line, first bool, ids map[uint64]bool) error {
 	}
 	switch {
 	case fields != 1:
-		return fmt.Errorf("holds %d of run, op, fault and end: want exactly one", fields)
+		return fmt.Errorf("has %d of the fields run, op, fault and end, want exactly one", fields)
 	case (l.Run != nil) != first:
-		return errors.New("want the run's header first, once")
+		return errors.New("the header must appear exactly once, as the first entry")
 	case h.End != nil:
-		return errors.New("stands behind the end: want nothing there")
+		return errors.New("unexpected entry after the end record")
 	case l.Run != nil:
 		h.Header = *l.Run
 	case l.Op != nil:
 		if ids[l.Op.ID] {
-			return fmt.Errorf("there is an operation %d already", l.Op.ID)
+			return fmt.Errorf("duplicate operation %d", l.Op.ID)
 		}
 		if err := l.Op.valid(); err != nil {
 			return fmt.Errorf("operation %d: %w", l.Op.ID, err)
@@ -263,11 +262,10 @@ func (h *History) take(l line, first bool, ids map[uint64]bool) error {
 var (
 	kinds    = []Kind{Get, Put, Add, Swap, Del, Drop, Many, List}
 	outcomes = []Outcome{OK, Absent, Conflict, Fail, Unknown}
-	levels   = []string{"", "session", "stale"} // beside linearizable, which is the empty one
+	levels   = []string{"", "session", "stale"} // empty means linearizable
 )
 
-// valid tells why no run records such an operation. What a wrong client or a wrong node
-// could show is the judge's matter.
+// validate checks that op is well formed. Whether its result is correct is left to package check.
 func (op *Op) valid() error {
 	answered := op.Outcome == OK || op.Outcome == Absent || op.Outcome == Conflict
 	switch {
@@ -276,23 +274,23 @@ func (op *Op) valid() error {
 	case !slices.Contains(outcomes, op.Outcome):
 		return fmt.Errorf("outcome %q: want one of %q", op.Outcome, outcomes)
 	case !slices.Contains(levels, op.Level):
-		return fmt.Errorf("level %q: want one of %q", op.Level, levels)
+		return fmt.Errorf("consistency %q: want one of %q", op.Level, levels)
 	case !op.Kind.Writes() && (op.Outcome == Conflict || op.Outcome == Unknown):
-		return fmt.Errorf("%s of outcome %q: want that of writes only", op.Kind, op.Outcome)
+		return fmt.Errorf("%s with outcome %q: only valid for writes", op.Kind, op.Outcome)
 	case op.Level != "" && op.Kind != Get:
-		return fmt.Errorf("%s of level %q: want levels of gets only", op.Kind, op.Level)
+		return fmt.Errorf("%s with consistency %q: only valid for gets", op.Kind, op.Level)
 	case op.MaxLag != nil && (op.Level != "stale" || *op.MaxLag < 0):
-		return fmt.Errorf("maxLag %d at level %q: want at least 0, and the level stale", *op.MaxLag, op.Level)
+		return fmt.Errorf("maxLag %d with consistency %q: must be non-negative and requires a stale read", *op.MaxLag, op.Level)
 	case op.Return < op.Call:
 		return fmt.Errorf("returns at %d, before it is called at %d", op.Return, op.Call)
 	case answered && op.Kind != Many && op.Kind != List && (op.Key == "" || op.Shard == 0):
-		return fmt.Errorf("answered %q for key %q of shard %d: want both", op.Outcome, op.Key, op.Shard)
+		return fmt.Errorf("outcome %q for key %q of shard %d: key and shard are required", op.Outcome, op.Key, op.Shard)
 	case len(op.Items) > 0 && op.Kind != Many && op.Kind != List:
-		return fmt.Errorf("%s of %d items: want those of many and list only", op.Kind, len(op.Items))
+		return fmt.Errorf("%s with %d items: only valid for many and list", op.Kind, len(op.Items))
 	}
 	for i, it := range op.Items {
 		if it.Key == "" || it.Shard == 0 {
-			return fmt.Errorf("item %d has key %q of shard %d: want both", i, it.Key, it.Shard)
+			return fmt.Errorf("item %d has key %q of shard %d: key and shard are required", i, it.Key, it.Shard)
 		}
 	}
 	return nil
