@@ -98,8 +98,8 @@ func TestVerdictsAndExitCodes(t *testing.T) {
 		}, check.Broken, exitBroken, "no fault happened"},
 		"no fault, nor planned": {func(h *history.Header, _ []*history.Op, _ *history.End) { h.Nemesis = "all" }, check.Broken, exitBroken, "no fault happened"},
 		"left out is told": {func(h *history.Header, _ []*history.Op, _ *history.End) {
-			h.Nemesis, h.LeftOut = "kill,halves", []string{"halves"}
-		}, check.Broken, exitBroken, "nemesis kill,halves (without halves: left out here)"},
+			h.Nemesis, h.Skipped = "kill,halves", []string{"halves"}
+		}, check.Broken, exitBroken, "nemesis kill,halves (without halves: unsupported here)"},
 	} {
 		line, err := judge(t, saved(t, c.change))
 		var v verdictError
@@ -165,13 +165,15 @@ func TestJudgeDamagedHistories(t *testing.T) {
 		`fault "rain"`:        func(h *history.Header, _ []*history.Op, _ *history.End) { h.Nemesis = "rain" },
 		"before it is called": func(_ *history.Header, ops []*history.Op, _ *history.End) { ops[0].Call = 9 },
 		`outcome "okay"`: func(_ *history.Header, ops []*history.Op, _ *history.End) {
-			ops[1].Level, ops[1].Outcome = "stale", "okay"
+			ops[1].Consistency, ops[1].Outcome = "stale", "okay"
 		},
-		`key "k" of shard 0`: func(_ *history.Header, ops []*history.Op, _ *history.End) { ops[1].Level, ops[1].Shard = "session", 0 },
+		`key "k" of shard 0`: func(_ *history.Header, ops []*history.Op, _ *history.End) {
+			ops[1].Consistency, ops[1].Shard = "session", 0
+		},
 		`item 0 has key ""`: func(_ *history.Header, ops []*history.Op, _ *history.End) {
 			ops[1].Kind, ops[1].Items = history.List, []history.Item{{}}
 		},
-		"operation 1 already": func(_ *history.Header, ops []*history.Op, _ *history.End) { ops[1].ID = 1 },
+		"duplicate operation 1": func(_ *history.Header, ops []*history.Op, _ *history.End) { ops[1].ID = 1 },
 	} {
 		line, err := judge(t, saved(t, change))
 		require.ErrorContains(t, err, name)
@@ -223,9 +225,9 @@ func TestFaultsThatWereNotSeen(t *testing.T) {
 	h := &history.History{Header: history.Header{Schedule: []json.RawMessage{[]byte(`{"kind":"kill"}`), []byte(`{"kind":"stop"}`), []byte(`{"kind":"oom"}`)}}}
 	h.Faults = []history.Fault{{Kind: "kill", Seen: true}, {Kind: "kill"}, {Kind: "stop"}, {Kind: "stop"}, {Kind: "oom"}}
 	require.Equal(t, []string{"fault stop was ordered 2 times and never seen to happen"}, neverSeen(h))
-	h.Faults[2].Short = true
+	h.Faults[2].Interrupted = true
 	require.Empty(t, neverSeen(h), "the run ended before it could be seen")
-	h.Faults = []history.Fault{{Kind: "stop", Short: true}}
+	h.Faults = []history.Fault{{Kind: "stop", Interrupted: true}}
 	require.Equal(t, []string{"no fault happened at all"}, neverSeen(h))
 }
 
@@ -256,7 +258,7 @@ func TestRunsWithoutFaults(t *testing.T) {
 				require.ErrorContains(t, err, c.says)
 			}
 			require.Equal(t, c.leftOut, r.leftOut)
-			require.Equal(t, c.leftOut, r.header(false).LeftOut)
+			require.Equal(t, c.leftOut, r.header(false).Skipped)
 		}
 	}
 }
@@ -327,7 +329,7 @@ func TestGetsDuringStops(t *testing.T) {
 		{Kind: "stop", Gets: map[string]uint64{"shm": 1000}},
 		{Kind: "kill", Seen: true, Gets: map[string]uint64{"shm": 1000}},
 	}}
-	h.Ops = append(h.Ops, &history.Op{Kind: history.Get, Via: "shm", Outcome: history.OK, Call: 1, Return: 2})
+	h.Ops = append(h.Ops, &history.Op{Kind: history.Get, Transport: "shm", Outcome: history.OK, Call: 1, Return: 2})
 	require.EqualValues(t, 11, duringStops(h))
 }
 
@@ -390,7 +392,7 @@ func TestWorstVerdict(t *testing.T) {
 	require.Equal(t, verdictError{check.Undecided}, worst(rows(check.Undecided, check.Broken)))
 	require.Equal(t, verdictError{check.Violation}, worst(rows(check.Undecided, check.Violation, check.Pass)))
 	require.Equal(t, []string{"oom", "stop"}, unseen([]*outcome{
-		{h: &history.History{Faults: []history.Fault{{Kind: "kill", Seen: true}, {Kind: "stop"}, {Kind: "oom", Short: true}}}},
+		{h: &history.History{Faults: []history.Fault{{Kind: "kill", Seen: true}, {Kind: "stop"}, {Kind: "oom", Interrupted: true}}}},
 		{h: &history.History{Faults: []history.Fault{{Kind: "kill"}}}},
 	}))
 	text := sumUp(rows(check.Pass, check.Undecided))

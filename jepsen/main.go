@@ -284,7 +284,7 @@ func (f *flags) once(cmd *cobra.Command) (*outcome, error) {
 // also where that can not be written.
 func (f *flags) conclude(cmd *cobra.Command, h *history.History, dir, prefix string) (*outcome, error) {
 	began := time.Now()
-	report := check.Judge(h, check.Options{Timeout: f.checkTimeout, Need: needs(h)})
+	report := check.Analyze(h, check.Options{Timeout: f.checkTimeout, Coverage: needs(h)})
 	line := report.Line(h) + "; " + dir
 	summarize(cmd.ErrOrStderr(), h, report, time.Since(began))
 	fmt.Fprintln(cmd.OutOrStdout(), line)

@@ -207,7 +207,7 @@ func TestRunEndsWithFinalReads(t *testing.T) {
 	require.NotEmpty(t, want)
 	require.ElementsMatch(t, want, last)
 	require.Greater(t, len(p.h.Ops), len(last), "and nothing but them would be no run")
-	require.Equal(t, check.Pass, check.Judge(p.h, check.Options{Need: needs(p.h)}).Verdict)
+	require.Equal(t, check.Pass, check.Analyze(p.h, check.Options{Coverage: needs(p.h)}).Verdict)
 
 	answered := uint64(0)
 	for _, op := range p.h.Ops {
@@ -235,7 +235,7 @@ func TestFinalReadsThatFail(t *testing.T) {
 		for key, ok := range answered {
 			require.Equal(t, want == check.Pass, ok, "%s: %s", how, key)
 		}
-		r := check.Judge(p.h, check.Options{Need: needs(p.h)})
+		r := check.Analyze(p.h, check.Options{Coverage: needs(p.h)})
 		require.Equal(t, want, r.Verdict, "%s: %v", how, r.Problems)
 		if want == check.Pass {
 			continue
@@ -255,7 +255,7 @@ func TestRunWithoutProgress(t *testing.T) {
 	} {
 		p := play(t, how)
 		require.Contains(t, p.end.Progress, says, how)
-		r := check.Judge(p.h, check.Options{Need: needs(p.h)})
+		r := check.Analyze(p.h, check.Options{Coverage: needs(p.h)})
 		require.Equal(t, check.Broken, r.Verdict, how)
 		require.Contains(t, strings.Join(r.Problems, "\n"), says, how)
 	}
@@ -276,5 +276,5 @@ func TestWorkerThatIsGone(t *testing.T) {
 	}
 	require.NotEmpty(t, p.end.Progress)
 	require.NotEmpty(t, p.end.Crashes, "it did not answer when asked what it had counted")
-	require.Equal(t, check.Broken, check.Judge(p.h, check.Options{}).Verdict)
+	require.Equal(t, check.Broken, check.Analyze(p.h, check.Options{}).Verdict)
 }

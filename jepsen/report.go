@@ -72,10 +72,10 @@ func needs(h *history.History) func(*check.Report) []string {
 func succeeded(h *history.History) (done map[string]int, answered int) {
 	done = map[string]int{}
 	for _, op := range h.Ops {
-		shown := func(it history.Item) bool { return it.Got != 0 || it.Bad != "" }
+		shown := func(it history.Item) bool { return it.Got != 0 || it.Corruption != "" }
 		empty := (op.Kind == history.Many || op.Kind == history.List) && !slices.ContainsFunc(op.Items, shown)
 		if op.Outcome == history.OK && !empty {
-			done[strings.TrimSpace(op.Level+" "+string(op.Kind))]++
+			done[strings.TrimSpace(op.Consistency+" "+string(op.Kind))]++
 		}
 		if op.Outcome != history.Fail && op.Outcome != history.Unknown {
 			answered++
@@ -122,7 +122,7 @@ func neverSeen(h *history.History) []string {
 	}
 	tried := map[string]int{}
 	for _, f := range h.Faults {
-		if f.Short {
+		if f.Interrupted {
 			continue
 		}
 		tried[f.Kind]++
@@ -164,7 +164,7 @@ func writeReport(dir, prefix string, r *check.Report, line string) error {
 		enc := json.NewEncoder(w)
 		enc.SetIndent("", "  ")
 		return enc.Encode(r)
-	}), writeFile(filepath.Join(dir, prefix+"picture.html"), r.Picture))
+	}), writeFile(filepath.Join(dir, prefix+"picture.html"), r.Visualize))
 	if err != nil {
 		line += "; not all could be written: " + strings.ReplaceAll(err.Error(), "\n", "; ")
 	}
@@ -197,7 +197,7 @@ func summarize(w io.Writer, h *history.History, r *check.Report, took time.Durat
 		fmt.Fprintln(w)
 	}
 	counts("operations", r.ByOutcome)
-	counts("reads by level", r.ByLevel)
+	counts("reads by level", r.ByConsistency)
 	if h.End != nil {
 		gets := map[string]int{}
 		for via, n := range h.End.Gets {

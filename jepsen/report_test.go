@@ -12,7 +12,7 @@ import (
 // A run counts only if what its workload is for succeeded, whatever else did.
 func TestWhatWorkloadsNeed(t *testing.T) {
 	ok := func(kind history.Kind, level string) *history.Op {
-		op := &history.Op{Kind: kind, Level: level, Key: "k/a", Call: 1, Return: 2, Outcome: history.OK}
+		op := &history.Op{Kind: kind, Consistency: level, Key: "k/a", Call: 1, Return: 2, Outcome: history.OK}
 		if kind == history.List || kind == history.Many {
 			op.Key, op.Items = "k/", []history.Item{{Key: "k/a", Got: 1}}
 			op.Call, op.Return = 3, 4

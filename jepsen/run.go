@@ -298,7 +298,7 @@ func (f *flags) planned(kinds []string) (nemesis.Lanes, error) {
 
 func (r *run) header(namespaces bool) history.Header {
 	f := r.f
-	h := history.Header{Workload: f.workload, Nemesis: f.nemesis, LeftOut: r.leftOut, Seed: f.seed, Settings: map[string]string{
+	h := history.Header{Workload: f.workload, Nemesis: f.nemesis, Skipped: r.leftOut, Seed: f.seed, Settings: map[string]string{
 		"transport": f.transport, "time": f.length.String(), "until-seen": f.untilSeen.String(), "tempo": strconv.FormatFloat(f.tempo, 'g', -1, 64), "nodes": strconv.Itoa(f.nodes), "replication": strconv.Itoa(f.replicas()), "shards": strconv.Itoa(f.shards),
 		"concurrency": strconv.Itoa(f.concurrency), "rate": strconv.FormatFloat(f.rate, 'g', -1, 64), "keys": strconv.Itoa(f.keys),
 		"min-size": strconv.Itoa(f.minSize), "max-size": strconv.Itoa(f.maxSize), "op-timeout": f.opTimeout.String(), "arena": f.arena,
@@ -684,7 +684,7 @@ func (p *process) loop(ctx context.Context) {
 
 // do runs one operation, records it, and returns what was recorded.
 func (p *process) do(op *history.Op, learn bool) *history.Op {
-	op.ID, op.Process, op.Client, op.Via = p.r.ids.next(), p.state.ID, p.client.name, p.client.via
+	op.ID, op.Process, op.Client, op.Transport = p.r.ids.next(), p.state.ID, p.client.name, p.client.via
 	called := worker.Now()
 	done, err := p.client.w.Run(p.client.index, op)
 	if err != nil { // the worker is gone: nobody knows

@@ -58,12 +58,12 @@ func unknown(op history.Op) history.Op {
 }
 
 func at(level string, op history.Op) history.Op {
-	op.Level = level
+	op.Consistency = level
 	return op
 }
 
 func lag(n int64, op history.Op) history.Op {
-	op.Level, op.MaxLag = "stale", &n
+	op.Consistency, op.MaxLag = "stale", &n
 	return op
 }
 
@@ -143,7 +143,7 @@ func TestVerdicts(t *testing.T) {
 		{"register: rejected write is visible", func(s *script) {
 			s.op(1, 1, 2, history.Op{Kind: history.Put, Value: 1, Outcome: history.Fail})
 			s.op(2, 3, 4, got(1, 10))
-		}, []string{KindGhost, KindLinearizable}},
+		}, []string{KindAborted, KindLinearizable}},
 		{"register: swap", func(s *script) {
 			s.op(1, 1, 2, put(1, 10))
 			s.op(1, 3, 4, history.Op{Kind: history.Swap, Value: 2, Expect: 10, Version: 12})
@@ -197,7 +197,7 @@ func TestVerdicts(t *testing.T) {
 		{"register: torn", func(s *script) {
 			s.op(1, 1, 2, put(1, 10))
 			op := got(1, 10)
-			op.Bad = "value 1 of 64 bytes differs at byte 40"
+			op.Corruption = "value 1 of 64 bytes differs at byte 40"
 			s.op(2, 3, 4, op)
 		}, []string{KindTorn}},
 		{"register: value never written", func(s *script) {
@@ -221,17 +221,17 @@ func TestVerdicts(t *testing.T) {
 			s.op(1, 1, 2, put(1, 10))
 			s.op(2, 3, 4, put(2, 11))
 			s.op(2, 5, 6, at("stale", got(1, 12)))
-		}, []string{KindTwice}},
+		}, []string{KindDuplicate}},
 		{"once: duplicate overwrites a later write", func(s *script) {
 			s.op(1, 1, 2, put(1, 10))
 			s.op(2, 3, 4, put(2, 11))
 			s.op(2, 5, 6, got(1, 12))
-		}, []string{KindTwice, KindLinearizable}},
+		}, []string{KindDuplicate, KindLinearizable}},
 		{"once: a retried swap conflicts with itself", func(s *script) {
 			s.op(1, 1, 2, put(1, 10))
 			s.op(1, 3, 4, history.Op{Kind: history.Swap, Value: 2, Expect: 10, Version: 11, Outcome: history.Conflict})
 			s.op(2, 5, 6, got(2, 11))
-		}, []string{KindGhost, KindLinearizable}},
+		}, []string{KindAborted, KindLinearizable}},
 		{"once: two values share a version", func(s *script) {
 			s.op(1, 1, 2, put(1, 10))
 			s.op(2, 3, 4, put(2, 10))
@@ -302,7 +302,7 @@ func TestVerdicts(t *testing.T) {
 		{"stale: not committed", func(s *script) {
 			s.op(2, 1, 2, history.Op{Kind: history.Put, Value: 1, Outcome: history.Fail})
 			s.op(1, 3, 4, at("stale", got(1, 10)))
-		}, []string{KindGhost}},
+		}, []string{KindAborted}},
 		{"stale: not committed, and another key has its index", func(s *script) {
 			s.op(2, 1, 2, unknown(put(1, 0)))
 			s.op(1, 3, 4, at("stale", got(1, 10)))
@@ -426,7 +426,7 @@ func TestVerdicts(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			s := newScript()
 			c.build(s)
-			r := Judge(&s.h, Options{})
+			r := Analyze(&s.h, Options{})
 			var kinds []string
 			for _, f := range r.Findings {
 				kinds = append(kinds, f.Kind)
@@ -439,13 +439,13 @@ func TestVerdicts(t *testing.T) {
 			require.Equal(t, want, r.Verdict)
 			require.Contains(t, r.Line(&s.h), string(want))
 			var page bytes.Buffer
-			require.NoError(t, r.Picture(&page))
+			require.NoError(t, r.Visualize(&page))
 			require.True(t, strings.Contains(page.String(), "</html>"), "incomplete HTML page of %d bytes", page.Len())
 		})
 	}
 }
 
-func TestUndecidedIsNoPass(t *testing.T) {
+func TestTimeoutIsUndecided(t *testing.T) {
 	s := newScript()
 	// Many concurrent indeterminate writes followed by an impossible one force the checker to try
 	// every order.
@@ -454,7 +454,7 @@ func TestUndecidedIsNoPass(t *testing.T) {
 		s.op(100+i, 2, 100, history.Op{Kind: history.Swap, Value: uint64(100 + i), Expect: uint64(1000 + i), Outcome: history.Unknown})
 	}
 	s.op(200, 101, 102, history.Op{Kind: history.Swap, Value: 900, Expect: 5, Version: 4, Outcome: history.OK})
-	r := Judge(&s.h, Options{Timeout: 20 * time.Millisecond})
+	r := Analyze(&s.h, Options{Timeout: 20 * time.Millisecond})
 	require.Equal(t, Undecided, r.Verdict)
 	require.Equal(t, []string{"k"}, r.Undecided)
 	require.Contains(t, r.Line(&s.h), "not decided")
@@ -468,35 +468,35 @@ func TestBroken(t *testing.T) {
 		s.op(2, 3, 4, got(1, 10))
 		return s
 	}
-	for name, spoil := range map[string]func(h *history.History){
+	for name, mutate := range map[string]func(h *history.History){
 		"truncated":   func(h *history.History) { h.End = nil },
 		"no progress": func(h *history.History) { h.End.Progress = "client c1 worked on 3 of 4 shards" },
 		"crash":       func(h *history.History) { h.End.Crashes = []string{"node 1 exited unexpectedly"} },
 		"interrupted": func(h *history.History) { h.End.Stopped = true },
 	} {
 		s := good()
-		spoil(&s.h)
-		r := Judge(&s.h, Options{})
+		mutate(&s.h)
+		r := Analyze(&s.h, Options{})
 		require.Equal(t, Broken, r.Verdict, name)
 		require.Len(t, r.Problems, 1, name)
 	}
 	s := good()
-	require.Equal(t, Pass, Judge(&s.h, Options{}).Verdict)
-	require.Equal(t, Broken, Judge(&s.h, Options{Need: func(*Report) []string { return []string{"nothing was tested"} }}).Verdict)
+	require.Equal(t, Pass, Analyze(&s.h, Options{}).Verdict)
+	require.Equal(t, Broken, Analyze(&s.h, Options{Coverage: func(*Report) []string { return []string{"nothing was tested"} }}).Verdict)
 	// A violation takes precedence over an invalid run.
 	s.op(2, 5, 6, none())
 	s.h.End = nil
-	require.Equal(t, Violation, Judge(&s.h, Options{}).Verdict)
+	require.Equal(t, Violation, Analyze(&s.h, Options{}).Verdict)
 }
 
-func TestJudgeChangesNothing(t *testing.T) {
+func TestAnalyzeDoesNotModifyHistory(t *testing.T) {
 	s := newScript()
 	s.op(1, 1, 2, unknown(put(1, 0)))
 	s.op(2, 3, 4, got(1, 10))
 	before := *s.h.Ops[0]
-	first := Judge(&s.h, Options{})
+	first := Analyze(&s.h, Options{})
 	require.Equal(t, before, *s.h.Ops[0])
-	require.Equal(t, first.Verdict, Judge(&s.h, Options{}).Verdict)
+	require.Equal(t, first.Verdict, Analyze(&s.h, Options{}).Verdict)
 	require.Equal(t, int64(math.MaxInt64), operations([]*history.Op{s.h.Ops[0]}, nil)[0].Return)
 }
 

@@ -32,16 +32,16 @@ type key struct {
 
 // index groups a history by key and infers the outcome of writes from reads.
 type index struct {
-	keys    map[string]*key
-	names   []string               // sorted
-	written map[uint64]*history.Op // by value
-	reached map[uint32][]reach     // by shard, sorted by log index
-	bad     []Finding
+	keys     map[string]*key
+	names    []string               // sorted
+	written  map[uint64]*history.Op // by value
+	reached  map[uint32][]watermark // by shard, sorted by log index
+	findings []Finding
 }
 
 // watermark records a time by which a shard's log had reached an index, as proven by a linearizable
 // operation that returned that index or a later one.
-type reach struct {
+type watermark struct {
 	index uint64
 	at    int64
 }
@@ -67,7 +67,7 @@ func newIndex(h *history.History) *index {
 	}
 	slices.Sort(x.names)
 	x.sanity()
-	x.logs()
+	x.buildWatermarks()
 	x.resolve()
 	return x
 }
@@ -98,8 +98,8 @@ func (x *index) add(op *history.Op) {
 			}
 			one := *op
 			one.Kind, one.Key, one.Keys, one.Items = history.Get, it.Key, nil, nil
-			one.Got, one.Version, one.Bad, one.Shard = it.Got, it.Version, it.Bad, it.Shard
-			if it.Got == 0 && it.Bad == "" {
+			one.Got, one.Version, one.Corruption, one.Shard = it.Got, it.Version, it.Corruption, it.Shard
+			if it.Got == 0 && it.Corruption == "" {
 				one.Outcome = history.Absent
 			}
 			if i >= len(op.Keys) || op.Keys[i] != it.Key {
@@ -114,7 +114,7 @@ func (x *index) add(op *history.Op) {
 
 func (x *index) place(op *history.Op) {
 	k := x.key(op.Key, op.Shard)
-	if op.Level == "" {
+	if op.Consistency == "" {
 		k.strong = append(k.strong, op)
 	} else {
 		k.weak = append(k.weak, op)
@@ -140,7 +140,7 @@ func (x *index) addList(op *history.Op) {
 		seen[it.Key] = true
 		one := *op
 		one.Kind, one.Key, one.Items, one.After = history.Get, it.Key, nil, ""
-		one.Got, one.Version, one.Bad, one.Shard = it.Got, it.Version, it.Bad, it.Shard
+		one.Got, one.Version, one.Corruption, one.Shard = it.Got, it.Version, it.Corruption, it.Shard
 		x.place(&one)
 	}
 	if op.Limit > 0 && len(op.Items) > op.Limit {
@@ -160,17 +160,17 @@ func (x *index) addList(op *history.Op) {
 
 // buildWatermarks records when each shard's log reached each index. It ignores session and stale
 // reads because a follower may publish an entry before its leader does.
-func (x *index) logs() {
-	x.reached = map[uint32][]reach{}
+func (x *index) buildWatermarks() {
+	x.reached = map[uint32][]watermark{}
 	for _, k := range x.keys {
 		for _, op := range k.strong {
-			if op.Version != 0 && op.Bad == "" && (op.Outcome == history.OK || op.Outcome == history.Conflict) {
-				x.reached[k.shard] = append(x.reached[k.shard], reach{op.Version, op.Return})
+			if op.Version != 0 && op.Corruption == "" && (op.Outcome == history.OK || op.Outcome == history.Conflict) {
+				x.reached[k.shard] = append(x.reached[k.shard], watermark{op.Version, op.Return})
 			}
 		}
 	}
 	for _, list := range x.reached {
-		slices.SortFunc(list, func(a, b reach) int { return cmp.Compare(a.index, b.index) })
+		slices.SortFunc(list, func(a, b watermark) int { return cmp.Compare(a.index, b.index) })
 		for i := len(list) - 2; i >= 0; i-- {
 			list[i].at = min(list[i].at, list[i+1].at)
 		}
@@ -180,7 +180,7 @@ func (x *index) logs() {
 // reachedBy returns a time by which the shard's log had reached index, or MaxInt64 if unknown.
 func (x *index) reachedBy(shard uint32, index uint64) int64 {
 	list := x.reached[shard]
-	i, _ := slices.BinarySearchFunc(list, index, func(r reach, v uint64) int { return cmp.Compare(r.index, v) })
+	i, _ := slices.BinarySearchFunc(list, index, func(r watermark, v uint64) int { return cmp.Compare(r.index, v) })
 	if i == len(list) {
 		return math.MaxInt64
 	}
@@ -194,7 +194,7 @@ func (x *index) resolve() {
 		k := x.keys[name]
 		seenAt := map[uint64]uint64{} // version by value
 		for _, op := range slices.Concat(k.strong, k.weak) {
-			if op.Kind == history.Get && op.Outcome == history.OK && op.Bad == "" {
+			if op.Kind == history.Get && op.Outcome == history.OK && op.Corruption == "" {
 				seenAt[op.Got] = op.Version
 				k.valueOf[op.Version] = op.Got
 			}

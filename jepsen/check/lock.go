@@ -50,7 +50,7 @@ func (x *index) locks() {
 		slices.SortFunc(held, func(a, b holding) int { return cmp.Compare(a.from, b.from) })
 		for i := 1; i < len(held); i++ {
 			if a, b := held[i-1], held[i]; b.from < a.to {
-				x.bad = append(x.bad, Finding{KindLock, name, fmt.Sprintf(
+				x.findings = append(x.findings, Finding{KindLock, name, fmt.Sprintf(
 					"process %d acquired the lock (version %d) while process %d held it (version %d)",
 					b.op.Process, b.op.Version, a.op.Process, a.op.Version), []*history.Op{a.op, b.op}})
 			}

@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-func TestTurnsChangeNoVerdict(t *testing.T) {
+func TestLostWriteOrderPreservesVerdict(t *testing.T) {
 	rnd := rand.New(rand.NewPCG(20261301, 1))
 	verdicts := map[bool]int{}
 	lost := 0

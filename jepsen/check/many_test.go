@@ -11,7 +11,7 @@ import (
 
 // TestGetManyResultOrder uses results that are each valid for their own key, so only the check of
 // positions can reject them.
-func TestManyAnswersOtherKeys(t *testing.T) {
+func TestGetManyResultOrder(t *testing.T) {
 	k, l := history.Item{Key: "k", Got: 1, Version: 10, Shard: 1}, history.Item{Key: "l", Shard: 1}
 	for name, c := range map[string]struct {
 		keys  []string
@@ -29,7 +29,7 @@ func TestManyAnswersOtherKeys(t *testing.T) {
 		s := newScript()
 		s.op(1, 1, 2, put(1, 10))
 		s.op(2, 3, 4, history.Op{Kind: history.Many, Keys: c.keys, Items: c.items})
-		r := Judge(&s.h, Options{})
+		r := Analyze(&s.h, Options{})
 		found := slices.ContainsFunc(r.Findings, func(f Finding) bool { return f.Kind == KindSanity })
 		require.Equal(t, c.want, found, "%s: %v", name, r.Findings)
 		if !c.want {

@@ -88,7 +88,7 @@ func (in input) after(s state, v uint64) (state, bool) {
 
 // observe is like state.is but rejects a version known to belong to another value. This prunes
 // orders in which an indeterminate write stands in for another write.
-func (in input) shows(s state, v uint64) (state, bool) {
+func (in input) observe(s state, v uint64) (state, bool) {
 	if known, ok := in.valueOf[v]; ok && known != s.value {
 		return s, false
 	}
@@ -127,7 +127,7 @@ func apply(s state, in input) (state, bool) {
 		if in.Kind != history.Add && in.Version == in.Expect {
 			return s, false
 		}
-		return in.shows(s, in.Version)
+		return in.observe(s, in.Version)
 	case history.OK:
 		switch in.Kind {
 		case history.Get:
@@ -138,7 +138,7 @@ func apply(s state, in input) (state, bool) {
 				return s, false
 			}
 		case history.Swap, history.Drop:
-			if _, ok := in.shows(s, in.Expect); !ok {
+			if _, ok := in.observe(s, in.Expect); !ok {
 				return s, false
 			}
 			s.floor = max(s.floor, in.Expect)
@@ -187,8 +187,8 @@ var model = porcupine.Model{
 // describe formats an operation for display.
 func describe(op *history.Op) string {
 	call := string(op.Kind)
-	if op.Level != "" {
-		call = op.Level + " " + call
+	if op.Consistency != "" {
+		call = op.Consistency + " " + call
 		if op.MaxLag != nil {
 			call += fmt.Sprintf(" (lag %d)", *op.MaxLag)
 		}
@@ -202,8 +202,8 @@ func describe(op *history.Op) string {
 	}
 	call += ")"
 	switch {
-	case op.Bad != "":
-		return call + " -> CORRUPT: " + op.Bad
+	case op.Corruption != "":
+		return call + " -> CORRUPT: " + op.Corruption
 	case op.Outcome == history.OK && op.Kind == history.Get:
 		return fmt.Sprintf("%s -> value %d, version %d", call, op.Got, op.Version)
 	case op.Outcome == history.OK && op.Kind.Writes():
@@ -254,18 +254,18 @@ func turnsOf(ops []*history.Op) map[*history.Op]uint16 {
 // contiguous interval, so among the read-only operations that observed it, only the first to return
 // and the last to be called constrain the order.
 func reduce(ops []porcupine.Operation) []porcupine.Operation {
-	type sight struct{ version, value uint64 }
-	what := func(op porcupine.Operation) (sight, bool) {
+	type observation struct{ version, value uint64 }
+	what := func(op porcupine.Operation) (observation, bool) {
 		in := op.Input.(input)
 		switch {
 		case in.Outcome == history.OK && in.Kind == history.Get:
-			return sight{in.Version, in.Got}, true
+			return observation{in.Version, in.Got}, true
 		case in.Outcome == history.Conflict && in.Version != 0 && (in.Kind == history.Add || in.Version != in.Expect):
-			return sight{in.Version, 0}, true
+			return observation{in.Version, 0}, true
 		}
-		return sight{}, false
+		return observation{}, false
 	}
-	first, last := map[sight]int{}, map[sight]int{}
+	first, last := map[observation]int{}, map[observation]int{}
 	for i, op := range ops {
 		s, ok := what(op)
 		if !ok {

@@ -115,10 +115,10 @@ func random(rng *rand.Rand, n int) *script {
 }
 
 // mutations each introduce one violation into a valid history, or return false if not applicable.
-var spoilers = []struct {
-	name  string
-	kind  string
-	spoil func(rng *rand.Rand, s *script) bool
+var mutations = []struct {
+	name   string
+	kind   string
+	mutate func(rng *rand.Rand, s *script) bool
 }{
 	{"overwritten value", KindLinearizable, func(rng *rand.Rand, s *script) bool {
 		return eachGet(rng, s, func(get *history.Op) bool {
@@ -170,11 +170,11 @@ var spoilers = []struct {
 	}},
 	{"a torn value", KindTorn, func(rng *rand.Rand, s *script) bool {
 		return eachGet(rng, s, func(get *history.Op) bool {
-			get.Bad = "word 3 is another value's"
+			get.Corruption = "word 3 is another value's"
 			return true
 		})
 	}},
-	{"rejected write", KindGhost, func(rng *rand.Rand, s *script) bool {
+	{"rejected write", KindAborted, func(rng *rand.Rand, s *script) bool {
 		return eachGet(rng, s, func(get *history.Op) bool {
 			for _, store := range s.h.Ops {
 				if store.Kind.Stores() && store.Value == get.Got {
@@ -185,7 +185,7 @@ var spoilers = []struct {
 			return false
 		})
 	}},
-	{"one write, two versions", KindTwice, func(rng *rand.Rand, s *script) bool {
+	{"one write, two versions", KindDuplicate, func(rng *rand.Rand, s *script) bool {
 		return eachGet(rng, s, func(get *history.Op) bool {
 			for _, store := range s.h.Ops {
 				if store.Outcome == history.OK && store.Kind.Stores() && store.Value == get.Got {
@@ -200,7 +200,7 @@ var spoilers = []struct {
 		return eachGet(rng, s, func(get *history.Op) bool {
 			old, newer := replaced(s, get)
 			if old != nil {
-				get.Got, get.Version, get.Level, get.Client = old.Value, old.Version, "session", newer.Client
+				get.Got, get.Version, get.Consistency, get.Client = old.Value, old.Version, "session", newer.Client
 			}
 			return old != nil
 		})
@@ -209,7 +209,7 @@ var spoilers = []struct {
 		return eachGet(rng, s, func(get *history.Op) bool {
 			old, newer := replaced(s, get)
 			if old != nil {
-				get.Got, get.Version, get.Level, get.MaxLag, get.Client = old.Value, old.Version, "stale", new(int64), newer.Client
+				get.Got, get.Version, get.Consistency, get.MaxLag, get.Client = old.Value, old.Version, "stale", new(int64), newer.Client
 			}
 			return old != nil
 		})
@@ -220,18 +220,18 @@ var spoilers = []struct {
 // kind of finding.
 func TestRandomHistories(t *testing.T) {
 	rng := rand.New(rand.NewPCG(seedOf(t), 1))
-	for _, c := range spoilers {
+	for _, c := range mutations {
 		t.Run(c.name, func(t *testing.T) {
-			spoilt := 0
+			mutated := 0
 			for range 40 {
 				s := random(rng, 60)
-				r := Judge(&s.h, Options{})
+				r := Analyze(&s.h, Options{})
 				require.Equal(t, Pass, r.Verdict, "%v", r.Findings)
-				if !c.spoil(rng, s) {
+				if !c.mutate(rng, s) {
 					continue
 				}
-				spoilt++
-				r = Judge(&s.h, Options{})
+				mutated++
+				r = Analyze(&s.h, Options{})
 				require.Equal(t, Violation, r.Verdict)
 				var kinds []string
 				for _, f := range r.Findings {
@@ -239,14 +239,14 @@ func TestRandomHistories(t *testing.T) {
 				}
 				require.Contains(t, kinds, c.kind)
 			}
-			require.Greater(t, spoilt, 20)
+			require.Greater(t, mutated, 20)
 		})
 	}
 }
 
 // TestRelaxedHistoriesPass checks that a valid history stays valid when intervals are widened and
 // responses are lost.
-func TestLessIsKnown(t *testing.T) {
+func TestRelaxedHistoriesPass(t *testing.T) {
 	rng := rand.New(rand.NewPCG(seedOf(t), 2))
 	for range 100 {
 		s := random(rng, 60)
@@ -263,7 +263,7 @@ func TestLessIsKnown(t *testing.T) {
 				op.Outcome, op.Version = history.Unknown, 0
 			}
 		}
-		r := Judge(&s.h, Options{})
+		r := Analyze(&s.h, Options{})
 		require.Equal(t, Pass, r.Verdict, "%v", r.Findings)
 	}
 }

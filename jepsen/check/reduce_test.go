@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-func TestReduceChangesNoVerdict(t *testing.T) {
+func TestReducePreservesVerdict(t *testing.T) {
 	seed := uint64(20261201)
 	rnd := rand.New(rand.NewPCG(seed, 1))
 	verdicts := map[bool]int{}

@@ -11,8 +11,8 @@ import (
 const (
 	KindSanity       = "impossible"      // results contradict each other
 	KindTorn         = "torn"            // corrupted value
-	KindTwice        = "applied twice"   // one write has two versions
-	KindGhost        = "not applied"     // a rejected write was observed
+	KindDuplicate    = "applied twice"   // one write has two versions
+	KindAborted      = "not applied"     // a rejected write was observed
 	KindPhantom      = "phantom"         // value never written to the key
 	KindFuture       = "future"          // value read before it was written
 	KindLinearizable = "linearizability" // Porcupine found no valid order
@@ -33,7 +33,7 @@ type Finding struct {
 func (f Finding) String() string { return fmt.Sprintf("%s: %s: %s", f.Kind, f.Key, f.Text) }
 
 func (x *index) report(kind string, op *history.Op, key, format string, args ...any) {
-	x.bad = append(x.bad, Finding{Kind: kind, Key: key, Text: fmt.Sprintf(format, args...), Ops: []*history.Op{op}})
+	x.findings = append(x.findings, Finding{Kind: kind, Key: key, Text: fmt.Sprintf(format, args...), Ops: []*history.Op{op}})
 }
 
 // sanity checks reads of every consistency level against the writes.
@@ -57,7 +57,7 @@ func (x *index) sanity() {
 		bind := func(op *history.Op, value, version uint64) {
 			own(op, version)
 			if v, ok := versionOf[value]; ok && v != version {
-				x.report(KindTwice, op, name, "value %d has version %d and version %d: one write was applied twice", value, v, version)
+				x.report(KindDuplicate, op, name, "value %d has version %d and version %d: one write was applied twice", value, v, version)
 			}
 			if w, ok := valueOf[version]; ok && w != value {
 				x.report(KindSanity, op, name, "version %d belongs to both value %d and value %d", version, w, value)
@@ -73,15 +73,15 @@ func (x *index) sanity() {
 		}
 		for _, op := range slices.Concat(k.strong, k.weak) {
 			if op.Kind == history.Get && op.Outcome == history.OK {
-				x.sane(k, op, bind)
+				x.checkValue(k, op, bind)
 			}
 		}
 	}
 }
 
-func (x *index) sane(k *key, op *history.Op, bind func(*history.Op, uint64, uint64)) {
-	if op.Bad != "" {
-		x.report(KindTorn, op, k.name, "operation %d read a corrupted value: %s", op.ID, op.Bad)
+func (x *index) checkValue(k *key, op *history.Op, bind func(*history.Op, uint64, uint64)) {
+	if op.Corruption != "" {
+		x.report(KindTorn, op, k.name, "operation %d read a corrupted value: %s", op.ID, op.Corruption)
 		return
 	}
 	w := x.written[op.Got]
@@ -93,7 +93,7 @@ func (x *index) sane(k *key, op *history.Op, bind func(*history.Op, uint64, uint
 		x.report(KindPhantom, op, k.name, "operation %d found value %d, which was written to %s", op.ID, op.Got, w.Key)
 		return
 	case w.Outcome != history.OK && w.Outcome != history.Unknown:
-		x.report(KindGhost, op, k.name, "operation %d found value %d, but its write (operation %d) was rejected with outcome %q", op.ID, op.Got, w.ID, w.Outcome)
+		x.report(KindAborted, op, k.name, "operation %d found value %d, but its write (operation %d) was rejected with outcome %q", op.ID, op.Got, w.ID, w.Outcome)
 	case w.Call > op.Return:
 		x.report(KindFuture, op, k.name, "operation %d found value %d before it was written", op.ID, op.Got)
 	}

@@ -26,7 +26,7 @@ func FuzzRead(f *testing.F) {
 			require.False(t, ids[op.ID])
 			ids[op.ID] = true
 			require.LessOrEqual(t, op.Call, op.Return)
-			require.NoError(t, op.valid())
+			require.NoError(t, op.validate())
 		}
 		path := filepath.Join(t.TempDir(), "history.jsonl")
 		rec, err := Create(path, h.Header)

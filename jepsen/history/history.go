@@ -46,50 +46,50 @@ const (
 
 // Item is the result for one key of a List or Many.
 type Item struct {
-	Key     string `json:"key"`
-	Got     uint64 `json:"got,omitempty"` // value ID; 0 if absent (Many only)
-	Version uint64 `json:"version,omitempty"`
-	Shard   uint32 `json:"shard,omitempty"`
-	Failed  bool   `json:"failed,omitempty"` // reading this key failed (Many only)
-	Bad     string `json:"bad,omitempty"`
+	Key        string `json:"key"`
+	Got        uint64 `json:"got,omitempty"` // value ID; 0 if absent (Many only)
+	Version    uint64 `json:"version,omitempty"`
+	Shard      uint32 `json:"shard,omitempty"`
+	Failed     bool   `json:"failed,omitempty"` // reading this key failed (Many only)
+	Corruption string `json:"corruption,omitempty"`
 }
 
 // Op is one operation. Times are nanoseconds of the host's monotonic clock, which all
 // processes of a run share.
 type Op struct {
-	ID      uint64 `json:"id"`
-	Process int    `json:"process"`
-	Client  string `json:"client"` // SDK client, which defines the session
-	Via     string `json:"via"`    // the client's configured transport
-	Kind    Kind   `json:"kind"`
-	Level   string `json:"level,omitempty"` // empty means linearizable
-	MaxLag  *int64 `json:"maxLag,omitempty"`
-	Key     string `json:"key,omitempty"` // the prefix, for List
-	Value   uint64 `json:"value,omitempty"`
-	Size    int    `json:"size,omitempty"`
-	Expect  uint64 `json:"expect,omitempty"`
+	ID          uint64 `json:"id"`
+	Process     int    `json:"process"`
+	Client      string `json:"client"`    // SDK client, which defines the session
+	Transport   string `json:"transport"` // the client's configured transport
+	Kind        Kind   `json:"kind"`
+	Consistency string `json:"consistency,omitempty"` // empty means linearizable
+	MaxLag      *int64 `json:"maxLag,omitempty"`
+	Key         string `json:"key,omitempty"` // the prefix, for List
+	Value       uint64 `json:"value,omitempty"`
+	Size        int    `json:"size,omitempty"`
+	Expect      uint64 `json:"expect,omitempty"`
 
 	Keys  []string `json:"keys,omitempty"`  // Many: keys to read
 	After string   `json:"after,omitempty"` // List: start after this key
 	Limit int      `json:"limit,omitempty"` // List: maximum number of keys, or 0 for all
 	Page  int      `json:"page,omitempty"`  // List: keys per page
 
-	Call    int64   `json:"call"`
-	Return  int64   `json:"return"`
-	Outcome Outcome `json:"outcome"`
-	Version uint64  `json:"version,omitempty"` // version written, read or conflicted with
-	Got     uint64  `json:"got,omitempty"`     // ID of the value read
-	Shard   uint32  `json:"shard,omitempty"`
-	Items   []Item  `json:"items,omitempty"`
-	Bad     string  `json:"bad,omitempty"` // describes a corrupted value
-	Err     string  `json:"err,omitempty"`
+	Call       int64   `json:"call"`
+	Return     int64   `json:"return"`
+	Outcome    Outcome `json:"outcome"`
+	Version    uint64  `json:"version,omitempty"` // version written, read or conflicted with
+	Got        uint64  `json:"got,omitempty"`     // ID of the value read
+	Shard      uint32  `json:"shard,omitempty"`
+	Items      []Item  `json:"items,omitempty"`
+	Corruption string  `json:"corruption,omitempty"` // describes a corrupted value
+	Err        string  `json:"err,omitempty"`
 }
 
 // Header describes the configuration of a run.
 type Header struct {
 	Workload string            `json:"workload"`
 	Nemesis  string            `json:"nemesis"`
-	LeftOut  []string          `json:"leftOut,omitempty"` // requested faults that the environment does not support
+	Skipped  []string          `json:"skipped,omitempty"` // requested faults that the environment does not support
 	Seed     uint64            `json:"seed"`
 	Settings map[string]string `json:"settings"`
 	Schedule []json.RawMessage `json:"schedule,omitempty"` // planned faults
@@ -97,13 +97,13 @@ type Header struct {
 
 // Fault records an injected fault.
 type Fault struct {
-	Kind   string   `json:"kind"`
-	Nodes  []uint64 `json:"nodes,omitempty"`
-	Start  int64    `json:"start"`
-	End    int64    `json:"end"`
-	Seen   bool     `json:"seen"`            // the fault's effect was observed
-	Short  bool     `json:"short,omitempty"` // the run ended before the effect was observed
-	Detail string   `json:"detail,omitempty"`
+	Kind        string   `json:"kind"`
+	Nodes       []uint64 `json:"nodes,omitempty"`
+	Start       int64    `json:"start"`
+	End         int64    `json:"end"`
+	Seen        bool     `json:"seen"`                  // the fault's effect was observed
+	Interrupted bool     `json:"interrupted,omitempty"` // the run ended before the effect was observed
+	Detail      string   `json:"detail,omitempty"`
 	// Gets counts, by transport, the gets served for a stopped leader's shards before a new leader
 	// could be elected.
 	Gets map[string]uint64 `json:"gets,omitempty"`
@@ -214,7 +214,7 @@ func Read(from io.Reader) (*History, error) {
 			return h, nil
 		}
 		if err == nil {
-			err = h.take(l, n == 1, ids)
+			err = h.add(l, n == 1, ids)
 		}
 		if err != nil {
 			return nil, fmt.Errorf("history: entry %d: %w", n, err)
@@ -223,7 +223,7 @@ func Read(from io.Reader) (*History, error) {
 }
 
 // add validates a line and appends it to h.
-func (h *History) take(l line, first bool, ids map[uint64]bool) error {
+func (h *History) add(l line, first bool, ids map[uint64]bool) error {
 	fields := 0
 	for _, set := range []bool{l.Run != nil, l.Op != nil, l.Fault != nil, l.End != nil} {
 		if set {
@@ -243,7 +243,7 @@ func (h *History) take(l line, first bool, ids map[uint64]bool) error {
 		if ids[l.Op.ID] {
 			return fmt.Errorf("duplicate operation %d", l.Op.ID)
 		}
-		if err := l.Op.valid(); err != nil {
+		if err := l.Op.validate(); err != nil {
 			return fmt.Errorf("operation %d: %w", l.Op.ID, err)
 		}
 		ids[l.Op.ID] = true
@@ -266,21 +266,21 @@ var (
 )
 
 // validate checks that op is well formed. Whether its result is correct is left to package check.
-func (op *Op) valid() error {
+func (op *Op) validate() error {
 	answered := op.Outcome == OK || op.Outcome == Absent || op.Outcome == Conflict
 	switch {
 	case !slices.Contains(kinds, op.Kind):
 		return fmt.Errorf("kind %q: want one of %q", op.Kind, kinds)
 	case !slices.Contains(outcomes, op.Outcome):
 		return fmt.Errorf("outcome %q: want one of %q", op.Outcome, outcomes)
-	case !slices.Contains(levels, op.Level):
-		return fmt.Errorf("consistency %q: want one of %q", op.Level, levels)
+	case !slices.Contains(levels, op.Consistency):
+		return fmt.Errorf("consistency %q: want one of %q", op.Consistency, levels)
 	case !op.Kind.Writes() && (op.Outcome == Conflict || op.Outcome == Unknown):
 		return fmt.Errorf("%s with outcome %q: only valid for writes", op.Kind, op.Outcome)
-	case op.Level != "" && op.Kind != Get:
-		return fmt.Errorf("%s with consistency %q: only valid for gets", op.Kind, op.Level)
-	case op.MaxLag != nil && (op.Level != "stale" || *op.MaxLag < 0):
-		return fmt.Errorf("maxLag %d with consistency %q: must be non-negative and requires a stale read", *op.MaxLag, op.Level)
+	case op.Consistency != "" && op.Kind != Get:
+		return fmt.Errorf("%s with consistency %q: only valid for gets", op.Kind, op.Consistency)
+	case op.MaxLag != nil && (op.Consistency != "stale" || *op.MaxLag < 0):
+		return fmt.Errorf("maxLag %d with consistency %q: must be non-negative and requires a stale read", *op.MaxLag, op.Consistency)
 	case op.Return < op.Call:
 		return fmt.Errorf("returns at %d, before it is called at %d", op.Return, op.Call)
 	case answered && op.Kind != Many && op.Kind != List && (op.Key == "" || op.Shard == 0):

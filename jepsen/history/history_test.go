@@ -9,13 +9,13 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestWhatIsWrittenIsRead(t *testing.T) {
+func TestRoundTrip(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "history.jsonl")
 	header := Header{Workload: "register", Nemesis: "all", Seed: 1 << 63, Settings: map[string]string{"time": "1s"}}
 	rec, err := Create(path, header)
 	require.NoError(t, err)
 	lag := int64(0)
-	op := &Op{ID: 1, Process: 2, Client: "c", Via: "shm", Kind: Get, Level: "stale", MaxLag: &lag, Key: "k", Call: 5, Return: 6, Outcome: OK, Got: 3, Version: 4, Shard: 1}
+	op := &Op{ID: 1, Process: 2, Client: "c", Transport: "shm", Kind: Get, Consistency: "stale", MaxLag: &lag, Key: "k", Call: 5, Return: 6, Outcome: OK, Got: 3, Version: 4, Shard: 1}
 	list := &Op{ID: 2, Kind: List, Key: "d/", Call: 7, Return: 9, Outcome: OK, Items: []Item{{Key: "d/a", Got: 5, Version: 6, Shard: 2}}}
 	rec.Op(op)
 	rec.Fault(Fault{Kind: "kill", Nodes: []uint64{2}, Start: 1, End: 2, Seen: true, Detail: "leader"})
@@ -31,7 +31,7 @@ func TestWhatIsWrittenIsRead(t *testing.T) {
 func TestDamagedFiles(t *testing.T) {
 	const (
 		run = `{"run":{"workload":"a"}}` + "\n"
-		op  = `{"op":{"id":1,"process":0,"client":"c","via":"","kind":"get","key":"k","shard":1,"call":1,"return":2,"outcome":"ok"}}` + "\n"
+		op  = `{"op":{"id":1,"process":0,"client":"c","transport":"","kind":"get","key":"k","shard":1,"call":1,"return":2,"outcome":"ok"}}` + "\n"
 		end = `{"end":{"call":1,"progress":"","gets":{}}}` + "\n"
 	)
 	_, err := Read(strings.NewReader(run + op + end))
@@ -49,14 +49,14 @@ func TestDamagedFiles(t *testing.T) {
 		"header":                              op,
 		`kind "grab"`:                         with(`"get"`, `"grab"`),
 		`outcome "okay"`:                      with(`"ok"`, `"okay"`),
-		`consistency "Session"`:               with(`"kind"`, `"level":"Session","kind"`),
+		`consistency "Session"`:               with(`"kind"`, `"consistency":"Session","kind"`),
 		`get with outcome "unknown"`:          with(`"ok"`, `"unknown"`),
 		`get with outcome "conflict"`:         with(`"ok"`, `"conflict"`),
-		`put with consistency "stale"`:        with(`"kind":"get"`, `"level":"stale","kind":"put"`),
-		"maxLag -1":                           with(`"kind"`, `"level":"stale","maxLag":-1,"kind"`),
-		`maxLag 1 with consistency "session"`: with(`"kind"`, `"level":"session","maxLag":1,"kind"`),
+		`put with consistency "stale"`:        with(`"kind":"get"`, `"consistency":"stale","kind":"put"`),
+		"maxLag -1":                           with(`"kind"`, `"consistency":"stale","maxLag":-1,"kind"`),
+		`maxLag 1 with consistency "session"`: with(`"kind"`, `"consistency":"session","maxLag":1,"kind"`),
 		"returns at 2, before":                with(`"call":1`, `"call":3`),
-		`key "k" of shard 0`:                  with(`"shard":1,`, `"level":"session",`),
+		`key "k" of shard 0`:                  with(`"shard":1,`, `"consistency":"session",`),
 		`key "" of shard 1`:                   with(`"key":"k",`, ``),
 		"get with 1 items":                    with(`"kind"`, `"items":[{"key":"k","shard":1}],"kind"`),
 		`item 1 has key "" of shard 0`:        with(`"kind":"get"`, `"items":[{"key":"k","shard":1},null],"kind":"list"`),
@@ -67,7 +67,7 @@ func TestDamagedFiles(t *testing.T) {
 	}
 	for name, text := range map[string]string{
 		"empty":            "",
-		"no header":        `{"op":{"id":1,"process":0,"client":"c","via":"","kind":"get","call":1,"return":2,"outcome":"ok"}}`,
+		"no header":        `{"op":{"id":1,"process":0,"client":"c","transport":"","kind":"get","call":1,"return":2,"outcome":"ok"}}`,
 		"two headers":      `{"run":{"workload":"a"}}` + "\n" + `{"run":{"workload":"a"}}`,
 		"truncated header": `{"run":{"workload":"a"`,
 		"truncated entry":  `{"run":{"workload":"a"}}` + "\n" + `{"op":{"id":1,` + "\n" + op,

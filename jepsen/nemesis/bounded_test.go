@@ -62,7 +62,7 @@ func TestSnapshotGivesNodeBack(t *testing.T) {
 			c := &shards{acked: acked, first: 1}
 			f := one(t.Context(), t, &Runner{Env: e, Ctl: c}, Event{Kind: Snapshot, Seed: 1})
 			require.False(t, f.Seen)
-			require.False(t, f.Short)
+			require.False(t, f.Interrupted)
 			require.Equal(t, []uint64{2}, f.Nodes)
 			require.Contains(t, f.Detail, "nemesis: no quorum")
 			after := pids(e)

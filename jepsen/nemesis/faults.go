@@ -106,10 +106,10 @@ func (r *Runner) insist(ctx context.Context, e Event) history.Fault {
 			f.Seen = false
 			f.Detail += " failed: " + err.Error()
 		}
-		f.Short = !f.Seen && ctx.Err() != nil
+		f.Interrupted = !f.Seen && ctx.Err() != nil
 		f.Detail = before + f.Detail
 		// Faults of membership have patience of their own, and go on where they were.
-		if f.Seen || f.Short || try == attempts || NeedsSpare(e.Kind) || errors.Is(err, errNoQuorum) {
+		if f.Seen || f.Interrupted || try == attempts || NeedsSpare(e.Kind) || errors.Is(err, errNoQuorum) {
 			return f
 		}
 		before = fmt.Sprintf("%s; nodes %v, not seen, tried again: ", f.Detail, f.Nodes)
@@ -143,7 +143,7 @@ func describe(f history.Fault) string {
 	if !f.Seen {
 		seen = "NOT SEEN"
 	}
-	if f.Short {
+	if f.Interrupted {
 		seen = "cut short by the run's end"
 	}
 	return fmt.Sprintf("%-14s nodes %v, %.1f s, %s: %s", f.Kind, f.Nodes, float64(f.End-f.Start)/1e9, seen, f.Detail)

@@ -198,7 +198,7 @@ func TestReplaceWithoutEffect(t *testing.T) {
 	c := newCouncil(e)
 	f := one(c.endAfter(t, 5), t, &Runner{Env: e, Ctl: deafCouncil{c}}, Event{Kind: Replace})
 	require.False(t, f.Seen)
-	require.True(t, f.Short)
+	require.True(t, f.Interrupted)
 	require.True(t, e.Node(2).Leaving(), "the run's end goes on with it")
 	require.Equal(t, uint64(2), e.Node(2).Member())
 }

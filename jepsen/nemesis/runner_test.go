@@ -101,7 +101,7 @@ func TestKillIsSeen(t *testing.T) {
 	f := one(t.Context(), t, &Runner{Env: e}, Event{Kind: Kill})
 	after := pids(e)
 	require.True(t, f.Seen)
-	require.False(t, f.Short)
+	require.False(t, f.Interrupted)
 	require.Equal(t, []uint64{2}, f.Nodes)
 	require.NotZero(t, after[1])
 	require.NotEqual(t, before[1], after[1])
@@ -242,7 +242,7 @@ func state(t *testing.T, pid int) string {
 func TestStopWithoutEffect(t *testing.T) {
 	f := one(t.Context(), t, &Runner{Env: processes(t), Ctl: &control{leader: 2, reads: []map[string]uint64{{"shm": 1}}}}, Event{Kind: Stop})
 	require.False(t, f.Seen)
-	require.False(t, f.Short)
+	require.False(t, f.Interrupted)
 }
 
 // senate is a cluster that may be asked to change its leaders.

@@ -395,7 +395,7 @@ func readOption(op *history.Op) (client.ReadOption, error) {
 	if op.MaxLag != nil {
 		return client.WithMaxLag(uint64(*op.MaxLag)), nil
 	}
-	level, err := client.ParseConsistency(op.Level)
+	level, err := client.ParseConsistency(op.Consistency)
 	return client.WithConsistency(level), err
 }
 
@@ -409,7 +409,7 @@ func get(ctx context.Context, c store, op *history.Op) error {
 		return err
 	}
 	op.Version = v.Version
-	op.Got, op.Bad = Identify(v.Data)
+	op.Got, op.Corruption = Identify(v.Data)
 	return nil
 }
 
@@ -423,7 +423,7 @@ func many(ctx context.Context, c store, op *history.Op) {
 		switch Classify(history.Get, r.Err) {
 		case history.OK:
 			it.Version = r.Value.Version
-			it.Got, it.Bad = Identify(r.Value.Data)
+			it.Got, it.Corruption = Identify(r.Value.Data)
 		case history.Absent:
 		default:
 			it.Failed = true
@@ -450,7 +450,7 @@ func list(ctx context.Context, c store, op *history.Op) error {
 			return err
 		}
 		it := history.Item{Key: string(item.Key), Version: item.Version, Shard: c.ShardOf(item.Key)}
-		it.Got, it.Bad = Identify(item.Value)
+		it.Got, it.Corruption = Identify(item.Value)
 		op.Items = append(op.Items, it)
 	}
 	return nil

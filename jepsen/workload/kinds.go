@@ -210,7 +210,7 @@ func (w *Workload) session(p *Process) *history.Op { return w.atSession(p, choos
 func (w *Workload) atSession(p *Process, kind history.Kind) *history.Op {
 	op := w.on(p, kind)
 	if op.Kind == history.Get && p.Rng.IntN(8) > 0 {
-		op.Level = "session"
+		op.Consistency = "session"
 	}
 	return op
 }
@@ -222,7 +222,7 @@ func (w *Workload) stale(p *Process) *history.Op { return w.atStale(p, choose(p.
 func (w *Workload) atStale(p *Process, kind history.Kind) *history.Op {
 	op := w.on(p, kind)
 	if op.Kind == history.Get && p.Rng.IntN(8) > 0 {
-		op.Level = "stale"
+		op.Consistency = "stale"
 		if p.Rng.IntN(3) > 0 {
 			lag := lags[p.Rng.IntN(len(lags))]
 			op.MaxLag = &lag

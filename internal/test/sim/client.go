@@ -127,7 +127,7 @@ func (a *actor) do(ctx context.Context, op *history.Op) {
 	switch op.Kind {
 	case history.Get:
 		level := client.DefaultConsistency
-		switch op.Level {
+		switch op.Consistency {
 		case "session":
 			level = client.Session
 		case "stale":
@@ -150,7 +150,7 @@ func (a *actor) do(ctx context.Context, op *history.Op) {
 	switch {
 	case err == nil && op.Kind == history.Get:
 		op.Outcome, op.Version = history.OK, v.Version
-		op.Got, op.Bad = decode(v.Data)
+		op.Got, op.Corruption = decode(v.Data)
 	case err == nil:
 		op.Outcome = history.OK
 	case errors.Is(err, client.ErrNotFound):

@@ -78,7 +78,7 @@ func violation(t *testing.T, seed uint64) string {
 		return strings.Join(r.Breach, "; ")
 	}
 	// What is not decided is not caught.
-	if report := check.Judge(r.History, check.Options{Timeout: decideWithin}); report.Verdict == check.Violation {
+	if report := check.Analyze(r.History, check.Options{Timeout: decideWithin}); report.Verdict == check.Violation {
 		return fmt.Sprintf("%s %v %v", report.Verdict, report.Findings, report.Problems)
 	}
 	return ""

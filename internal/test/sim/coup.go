@@ -62,7 +62,7 @@ func (s *sim) onlyAt(n *node, key string) {
 				a.fabric.Partition(a.host(), o.host())
 			}
 		}
-		s.call(a, &history.Op{Kind: history.Get, Key: key, Level: "session"})
+		s.call(a, &history.Op{Kind: history.Get, Key: key, Consistency: "session"})
 		s.settle()
 		for tries := 0; a.busy != nil && tries < 40; tries++ {
 			s.finish(a)
@@ -494,7 +494,7 @@ func (s *sim) write(n *node, key string, size int) bool {
 	s.moment++
 	s.values++
 	op := &history.Op{
-		ID: uint64(len(s.ops) + 1), Process: directWriter, Client: "direct", Via: "grpc", Kind: history.Put, Key: key, Shard: s.shardOf(key),
+		ID: uint64(len(s.ops) + 1), Process: directWriter, Client: "direct", Transport: "grpc", Kind: history.Put, Key: key, Shard: s.shardOf(key),
 		Value: s.values, Size: size, Call: s.moment, Outcome: history.Unknown,
 	}
 	s.note("put(%s) value %d at node %d", key, op.Value, n.id)

@@ -98,9 +98,9 @@ func (s *sim) operation() *history.Op {
 	case r < 38:
 		op.Kind = history.Get
 	case r < 51:
-		op.Kind, op.Level = history.Get, "session"
+		op.Kind, op.Consistency = history.Get, "session"
 	case r < 55:
-		op.Kind, op.Level = history.Get, "stale"
+		op.Kind, op.Consistency = history.Get, "stale"
 	case r < 78:
 		op.Kind = history.Put
 	case r < 84:

@@ -375,7 +375,7 @@ func (s *sim) returned(a *actor, op *history.Op) {
 	if op.Outcome == history.OK {
 		a.versions[op.Key] = op.Version
 	}
-	s.note("client %d: %s(%s) level %q value %d -> %s value %d version %d %s", a.id, op.Kind, op.Key, op.Level, op.Value, op.Outcome, op.Got, op.Version, op.Bad)
+	s.note("client %d: %s(%s) level %q value %d -> %s value %d version %d %s", a.id, op.Kind, op.Key, op.Consistency, op.Value, op.Outcome, op.Got, op.Version, op.Corruption)
 }
 
 // expiry is the end of a value's time to live.
@@ -401,7 +401,7 @@ func (s *sim) mayExpire(a *actor, op *history.Op) {
 	default:
 		return
 	}
-	e.gone.Process, e.gone.Client, e.gone.Via, e.gone.Outcome = expirer, "expiry", "simnic", history.Unknown
+	e.gone.Process, e.gone.Client, e.gone.Transport, e.gone.Outcome = expirer, "expiry", "simnic", history.Unknown
 	e.gone.Key, e.gone.Shard = op.Key, op.Shard
 }
 
@@ -442,7 +442,7 @@ func (s *sim) call(a *actor, op *history.Op) {
 		panic(fmt.Sprintf("sim: client %d is given %s(%s) while it does %s(%s)", a.id, op.Kind, op.Key, a.busy.Kind, a.busy.Key)) // bug: of the caller
 	}
 	s.moment++
-	op.ID, op.Process, op.Client, op.Via, op.Call = uint64(len(s.ops)+1), a.id, a.host(), "simnic", s.moment
+	op.ID, op.Process, op.Client, op.Transport, op.Call = uint64(len(s.ops)+1), a.id, a.host(), "simnic", s.moment
 	if s.mortal(op.Key) && op.Kind != history.Get && op.Kind != history.List {
 		op.Kind = history.Put
 	}
@@ -463,7 +463,7 @@ func (s *sim) call(a *actor, op *history.Op) {
 		a.expiry = &expiry{at: time.Now().Add(a.ttl - callTimeout).Truncate(time.Millisecond)}
 		s.expiries = append(s.expiries, a.expiry)
 	}
-	s.note("client %d: calls %s(%s) level %q value %d expect %d ttl %v", a.id, op.Kind, op.Key, op.Level, op.Value, op.Expect, a.ttl)
+	s.note("client %d: calls %s(%s) level %q value %d expect %d ttl %v", a.id, op.Kind, op.Key, op.Consistency, op.Value, op.Expect, a.ttl)
 	a.busy = op
 	a.work <- op
 }

@@ -80,7 +80,7 @@ func runSeed(t *testing.T, seed uint64) *Result {
 	began := time.Now()
 	r := Run(t, seed, opt)
 	ran := time.Since(began)
-	report := check.Judge(r.History, check.Options{})
+	report := check.Analyze(r.History, check.Options{})
 	t.Logf("seed %d hash %016x: %s, %d operations, healed in %d ticks, ran %v, judged %v: %v", seed, r.Hash, report.Verdict, len(r.History.Ops), r.Healed,
 		ran.Round(time.Millisecond), (time.Since(began) - ran).Round(time.Millisecond), r.Counts)
 	if len(r.Breach) > 0 || report.Verdict != check.Pass {

@@ -30,20 +30,20 @@ const (
 
 // Report is the result of Analyze.
 type Report struct {
-	Verdict    Verdict        `json:"verdict"`
-	Findings   []Finding      `json:"findings,omitempty"`
-	Undecided  []string       `json:"undecided,omitempty"` // keys
-	Problems   []string       `json:"problems,omitempty"`  // reasons why the run is invalid
-	Operations int            `json:"operations"`          // number of operations checked
-	ByOutcome  map[string]int `json:"byOutcome"`           // keyed by kind and outcome, e.g. "get ok"
-	ByLevel    map[string]int `json:"byLevel"`             // completed reads
-	Keys       int            `json:"keys"`
-	Slowest    time.Duration  `json:"slowestKey"` // longest time spent checking one key
-	picture    []porcupine.Operation
-	info       porcupine.LinearizationInfo
-	model      porcupine.Model
-	faults     []history.Fault
-	started    int64
+	Verdict       Verdict        `json:"verdict"`
+	Findings      []Finding      `json:"findings,omitempty"`
+	Undecided     []string       `json:"undecided,omitempty"` // keys
+	Problems      []string       `json:"problems,omitempty"`  // reasons why the run is invalid
+	Operations    int            `json:"operations"`          // number of operations checked
+	ByOutcome     map[string]int `json:"byOutcome"`           // keyed by kind and outcome, e.g. "get ok"
+	ByConsistency map[string]int `json:"byConsistency"`       // completed reads
+	Keys          int            `json:"keys"`
+	Slowest       time.Duration  `json:"slowestKey"` // longest time spent checking one key
+	timeline      []porcupine.Operation
+	info          porcupine.LinearizationInfo
+	model         porcupine.Model
+	faults        []history.Fault
+	started       int64
 }
 
 // Options configures Analyze.
@@ -51,7 +51,7 @@ type Options struct {
 	// Timeout limits the linearizability check of each key. The default is 30 seconds.
 	Timeout time.Duration
 	// Coverage, if set, lists what the run failed to exercise. Any entry makes the run invalid.
-	Need func(*Report) []string
+	Coverage func(*Report) []string
 }
 
 // result is the outcome of the linearizability check of one key.
@@ -63,14 +63,14 @@ type result struct {
 }
 
 // Analyze runs all checkers on h. It does not modify h.
-func Judge(h *history.History, opt Options) *Report {
+func Analyze(h *history.History, opt Options) *Report {
 	if opt.Timeout <= 0 {
 		opt.Timeout = 30 * time.Second
 	}
 	x := newIndex(h)
-	x.levels()
+	x.checkWeakReads()
 	x.locks()
-	r := &Report{ByOutcome: map[string]int{}, ByLevel: map[string]int{}, Keys: len(x.names), faults: h.Faults}
+	r := &Report{ByOutcome: map[string]int{}, ByConsistency: map[string]int{}, Keys: len(x.names), faults: h.Faults}
 	for i, op := range h.Ops {
 		if i == 0 || op.Call < r.started {
 			r.started = op.Call
@@ -81,7 +81,7 @@ func Judge(h *history.History, opt Options) *Report {
 		}
 		r.Operations++
 		if !op.Kind.Writes() {
-			r.ByLevel[cmp.Or(op.Level, "linearizable")]++
+			r.ByConsistency[cmp.Or(op.Consistency, "linearizable")]++
 		}
 	}
 	results := x.linearizable(opt.Timeout)
@@ -89,13 +89,13 @@ func Judge(h *history.History, opt Options) *Report {
 		r.Slowest = max(r.Slowest, res.spent)
 		switch res.res {
 		case porcupine.Illegal:
-			x.bad = append(x.bad, Finding{Kind: KindLinearizable, Key: res.k.name,
+			x.findings = append(x.findings, Finding{Kind: KindLinearizable, Key: res.k.name,
 				Text: fmt.Sprintf("the %d operations on this key are not linearizable", len(res.ops))})
 		case porcupine.Unknown:
 			r.Undecided = append(r.Undecided, res.k.name)
 		}
 	}
-	r.Findings = x.bad
+	r.Findings = x.findings
 	if h.End == nil {
 		r.Problems = append(r.Problems, "the history has no end record: the run was aborted")
 	} else {
@@ -107,8 +107,8 @@ func Judge(h *history.History, opt Options) *Report {
 			r.Problems = append(r.Problems, "stopped by the user")
 		}
 	}
-	if opt.Need != nil {
-		r.Problems = append(r.Problems, opt.Need(r)...)
+	if opt.Coverage != nil {
+		r.Problems = append(r.Problems, opt.Coverage(r)...)
 	}
 	switch {
 	case len(r.Findings) > 0:
@@ -120,7 +120,7 @@ func Judge(h *history.History, opt Options) *Report {
 	default:
 		r.Verdict = Pass
 	}
-	r.choosePicture(x, results, min(opt.Timeout, 5*time.Second))
+	r.chooseKey(x, results, min(opt.Timeout, 5*time.Second))
 	return r
 }
 
@@ -165,7 +165,7 @@ func (x *index) linearizable(timeout time.Duration) []result {
 // chooseKey selects the key to visualize: one with a finding, else an undecided one, else the
 // busiest. If the finding did not come from Porcupine, all operations are drawn under a model that
 // accepts any order.
-func (r *Report) choosePicture(x *index, results []result, timeout time.Duration) {
+func (r *Report) chooseKey(x *index, results []result, timeout time.Duration) {
 	if len(results) == 0 {
 		return
 	}
@@ -187,17 +187,17 @@ func (r *Report) choosePicture(x *index, results []result, timeout time.Duration
 			best = res
 		}
 	}
-	r.model, r.picture = model, best.ops
+	r.model, r.timeline = model, best.ops
 	if want != "" && best.res == porcupine.Ok {
 		r.model.Step = func(st, _, _ any) (bool, any) { return true, st }
-		r.picture = operations(slices.Concat(best.k.strong, best.k.weak), best.k.valueOf)
+		r.timeline = operations(slices.Concat(best.k.strong, best.k.weak), best.k.valueOf)
 	}
-	_, r.info = porcupine.CheckOperationsVerbose(r.model, r.picture, timeout)
+	_, r.info = porcupine.CheckOperationsVerbose(r.model, r.timeline, timeout)
 }
 
 // Visualize writes an HTML timeline of the most relevant key, annotated with the faults.
-func (r *Report) Picture(w io.Writer) error {
-	if len(r.picture) == 0 {
+func (r *Report) Visualize(w io.Writer) error {
+	if len(r.timeline) == 0 {
 		_, err := io.WriteString(w, "<p>The history has no operations.</p>\n")
 		return err
 	}
@@ -226,8 +226,8 @@ func (r *Report) Line(h *history.History) string {
 		}
 	}
 	nemesis := h.Header.Nemesis
-	if len(h.Header.LeftOut) > 0 {
-		nemesis += " (without " + strings.Join(h.Header.LeftOut, ", ") + ": unsupported here)"
+	if len(h.Header.Skipped) > 0 {
+		nemesis += " (without " + strings.Join(h.Header.Skipped, ", ") + ": unsupported here)"
 	}
 	line := fmt.Sprintf("%s workload %s, nemesis %s, seed %d: %d operations on %d keys, %d faults of %d kinds",
 		r.Verdict, h.Header.Workload, nemesis, h.Header.Seed, r.Operations, r.Keys, seen, len(kinds))

@@ -20,7 +20,7 @@ type scope struct {
 }
 
 // checkWeakReads checks all session and stale reads.
-func (x *index) levels() {
+func (x *index) checkWeakReads() {
 	ops := map[scope][]*history.Op{}
 	for _, name := range x.names {
 		k := x.keys[name]
@@ -28,42 +28,42 @@ func (x *index) levels() {
 			continue
 		}
 		for _, op := range slices.Concat(k.strong, k.weak) {
-			if op.Bad == "" && op.Outcome != history.Fail {
+			if op.Corruption == "" && op.Outcome != history.Fail {
 				ops[scope{op.Client, k.shard}] = append(ops[scope{op.Client, k.shard}], op)
 			}
 		}
 	}
 	for _, list := range ops {
-		x.levelsOf(list)
+		x.checkSession(list)
 	}
 }
 
 // checkSession checks one client's operations on one shard. A read is constrained only by
 // operations that returned before it was called.
-func (x *index) levelsOf(ops []*history.Op) {
+func (x *index) checkSession(ops []*history.Op) {
 	slices.SortStableFunc(ops, func(a, b *history.Op) int { return cmp.Compare(a.Call, b.Call) })
 	var known uint64
-	var ends endings
+	var ends completionHeap
 	for _, op := range ops {
 		for len(ends) > 0 && ends[0].at < op.Call {
-			known = max(known, heap.Pop(&ends).(ending).shows)
+			known = max(known, heap.Pop(&ends).(completion).index)
 		}
 		shows := op.Version
-		if op.Kind == history.Get && op.Level != "" {
-			shows = x.judgeLevel(op, known)
+		if op.Kind == history.Get && op.Consistency != "" {
+			shows = x.checkRead(op, known)
 		}
 		if op.Outcome != history.Unknown {
-			heap.Push(&ends, ending{op.Return, shows})
+			heap.Push(&ends, completion{op.Return, shows})
 		}
 	}
 }
 
 // checkRead checks a read by a client that had observed index known. It returns the index that the
 // result proves the log has reached.
-func (x *index) judgeLevel(op *history.Op, known uint64) uint64 {
+func (x *index) checkRead(op *history.Op, known uint64) uint64 {
 	k := x.keys[op.Key]
 	kind, need := KindSession, known
-	if op.Level == "stale" {
+	if op.Consistency == "stale" {
 		kind, need = KindStale, 0
 		if op.MaxLag != nil {
 			need = known - min(known, uint64(*op.MaxLag))
@@ -72,7 +72,7 @@ func (x *index) judgeLevel(op *history.Op, known uint64) uint64 {
 	must := k.at(need)
 	if op.Outcome == history.OK {
 		if must != nil && op.Version < must.version {
-			x.bad = append(x.bad, Finding{kind, op.Key, fmt.Sprintf(
+			x.findings = append(x.findings, Finding{kind, op.Key, fmt.Sprintf(
 				"operation %d of client %s returned version %d, want version %d or newer (the client had observed index %d)",
 				op.ID, op.Client, op.Version, must.version, known), []*history.Op{must.op, op}})
 		}
@@ -83,7 +83,7 @@ func (x *index) judgeLevel(op *history.Op, known uint64) uint64 {
 	}
 	since, ok := k.absentSince(need, op.Return)
 	if !ok {
-		x.bad = append(x.bad, Finding{kind, op.Key, fmt.Sprintf(
+		x.findings = append(x.findings, Finding{kind, op.Key, fmt.Sprintf(
 			"operation %d of client %s found no value, but version %d existed at index %d and was not deleted",
 			op.ID, op.Client, must.version, need), []*history.Op{must.op, op}})
 	}
@@ -114,18 +114,18 @@ func (k *key) absentSince(need uint64, before int64) (uint64, bool) {
 }
 
 // completion records when an operation returned.
-type ending struct {
+type completion struct {
 	at    int64
-	shows uint64 // log index that the result proves
+	index uint64 // log index that the result proves
 }
 
-type endings []ending
+type completionHeap []completion
 
-func (e endings) Len() int           { return len(e) }
-func (e endings) Less(i, j int) bool { return e[i].at < e[j].at }
-func (e endings) Swap(i, j int)      { e[i], e[j] = e[j], e[i] }
-func (e *endings) Push(v any)        { *e = append(*e, v.(ending)) }
-func (e *endings) Pop() any {
+func (e completionHeap) Len() int           { return len(e) }
+func (e completionHeap) Less(i, j int) bool { return e[i].at < e[j].at }
+func (e completionHeap) Swap(i, j int)      { e[i], e[j] = e[j], e[i] }
+func (e *completionHeap) Push(v any)        { *e = append(*e, v.(completion)) }
+func (e *completionHeap) Pop() any {
 	old := *e
 	v := old[len(old)-1]
 	*e = old[:len(old)-1]
