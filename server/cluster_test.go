@@ -13,6 +13,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
@@ -25,7 +26,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// testCluster runs several nodes in this process. Nodes are addressed by index, normally ID minus 1.
+// testCluster runs several nodes in this process. Nodes are addressed by index, normally ID minus
+// 1.
 type testCluster struct {
 	t    testing.TB
 	cfgs []Config
@@ -103,13 +105,11 @@ func startCluster(t testing.TB, nodes int, shards uint32, change ...func(*Config
 			f(&c.cfgs[i])
 		}
 	}
-	errs := make(chan error, nodes)
+	var starts errgroup.Group
 	for i := range nodes {
-		go func() { errs <- c.start(i) }()
+		starts.Go(func() error { return c.start(i) })
 	}
-	for range nodes {
-		require.NoError(t, <-errs)
-	}
+	require.NoError(t, starts.Wait())
 	c.metaLeader()
 	return c
 }
@@ -258,15 +258,9 @@ func (c *testCluster) get(key string) (*kvdv1.GetResponse, error) {
 func requireReason(t testing.TB, err error, want kvdv1.ErrorDetail_Reason, what ...any) *kvdv1.ErrorDetail {
 	t.Helper()
 	require.Error(t, err, what...)
-	for _, d := range status.Convert(err).Details() {
-		if d, ok := d.(*kvdv1.ErrorDetail); ok {
-			require.Equal(t, want, d.GetReason(), "%v: %v", what, err)
-			require.Equal(t, rpcerr.Code(want), status.Code(err), "%v: %v", what, err)
-			return d
-		}
-	}
-	require.Failf(t, "error has no ErrorDetail", "%v: %v", what, err)
-	return nil
+	require.Equal(t, want, rpcerr.ReasonOf(err), "%v: %v", what, err)
+	require.Equal(t, rpcerr.Code(want), status.Code(err), "%v: %v", what, err)
+	return rpcerr.DetailOf(err)
 }
 
 func (c *testCluster) shardOf(key []byte) uint32 {
@@ -459,4 +453,21 @@ func TestThreeNodes(t *testing.T) {
 
 func joinOp(incarnation uint64, addr string) *kvdv1.NodeOp {
 	return &kvdv1.NodeOp{Change: &kvdv1.NodeOp_Join{Join: &kvdv1.NodeRecord{Incarnation: incarnation, Address: addr}}}
+}
+
+// counted sums a counter or gauge. A non-empty label selects series by their first label value.
+func counted(t testing.TB, n *Node, name, label string) (sum float64) {
+	families, err := n.metrics.registry.Gather()
+	require.NoError(t, err)
+	for _, f := range families {
+		if f.GetName() != name {
+			continue
+		}
+		for _, m := range f.GetMetric() {
+			if l := m.GetLabel(); label == "" || len(l) > 0 && l[0].GetValue() == label {
+				sum += m.GetCounter().GetValue() + m.GetGauge().GetValue()
+			}
+		}
+	}
+	return sum
 }

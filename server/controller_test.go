@@ -19,6 +19,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/proposal"
 )
 
 func withBalancing(cfg *Config)     { cfg.DisableBalancing = false }
@@ -149,7 +150,9 @@ func TestInvalidStateChanges(t *testing.T) {
 		c := startAlone(t, 1)
 		_, err := c.nodes[0].metaClient.ProposeNode(testContext(t), joinOp(5, freeAddrs(t, 1)[0]))
 		require.NoError(t, err)
-		for _, req := range []*kvdv1.DrainRequest{{NodeId: 1}, {NodeId: 1, LeadersOnly: true}, {NodeId: 2, Undo: true}} {
+		for _, req := range []*kvdv1.DrainRequest{
+			{NodeId: 1}, {NodeId: 1, LeadersOnly: true}, {NodeId: 2, Undo: true},
+		} {
 			requireInvalidArgument(t, c.drain(0, req))
 		}
 		requireInvalidArgument(t, c.decommission(0, 1))
@@ -206,7 +209,8 @@ func TestReadOnlyNodeGetsNoLeaders(t *testing.T) {
 func TestFullLeaderOfMovingShard(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		disks := map[uint64]*fakeDisk{}
-		c := startCluster(t, 3, 1, withSlowSnapshots, func(cfg *Config) { disks[cfg.NodeID] = withFakeDisk(cfg, 1<<40) })
+		c := startCluster(t, 3, 1, withSlowSnapshots,
+			func(cfg *Config) { disks[cfg.NodeID] = withFakeDisk(cfg, 1<<40) })
 		c.putBulk(4)
 		leader := c.leaderOf(1)
 		c.addNodes(1)
@@ -286,8 +290,8 @@ func TestDecommissionDeadNode(t *testing.T) {
 	})
 }
 
-// startMovingOnlyReplica returns a cluster whose only replica is slowly moving from node 1, which is
-// being decommissioned, to node 2, which is already the only meta voter.
+// startMovingOnlyReplica returns a cluster whose only replica is slowly moving from node 1, which
+// is being decommissioned, to node 2, which is already the only meta voter.
 func startMovingOnlyReplica(t *testing.T) *testCluster {
 	c := startCluster(t, 1, 1, withSlowSnapshots)
 	c.putBulk(4)
@@ -437,85 +441,109 @@ func TestDrainOnlyMetaVoter(t *testing.T) {
 
 // An empty replica must not serve stale or session reads: it would report existing keys as missing.
 func TestEmptyReplicaServesNoReads(t *testing.T) {
-	testutil.Slow(t)
-	t.Parallel()
-	c, by := startMovingOnlyReplica(t), 1
-	dial := func(level client.Consistency) *client.Client {
-		cl, err := client.Dial(testContext(t), client.Config{
-			Endpoints: []string{c.nodes[by].Address(), c.cfgs[0].ListenAddr}, Transport: client.TransportGRPC, Consistency: level, CallTimeout: 20 * time.Second,
-		})
-		require.NoError(t, err)
-		t.Cleanup(func() { require.NoError(t, cl.Close()) })
-		return cl
-	}
-	stale := dial(client.Stale)
-	for range 50 {
-		v, err := stale.Get(testContext(t), []byte("key"))
-		require.NoError(t, err)
-		require.Equal(t, "value", string(v.Data))
-		keys := 0
-		for _, err := range stale.List(testContext(t), nil, client.ListConsistency(client.Stale)) {
+	virtual(t, func(t *testing.T) {
+		c := startMovingOnlyReplica(t)
+		dial := func(consistency client.Consistency) *client.Client {
+			cl, err := client.Dial(testContext(t), client.Config{
+				Endpoints: []string{c.nodes[1].Address(), c.cfgs[0].ListenAddr}, Dialer: testDial,
+				Transport: client.TransportGRPC, Consistency: consistency, CallTimeout: 20 * time.Second,
+			})
 			require.NoError(t, err)
-			keys++
+			t.Cleanup(func() { require.NoError(t, cl.Close()) })
+			return cl
 		}
-		require.Equal(t, 9, keys)
-	}
-	// With the only complete replica down, a new client gets an error instead of "not found".
-	c.stopNode(0)
-	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
-	defer cancel()
-	_, err := dial(client.Session).Get(ctx, []byte("key"))
-	require.Error(t, err)
-	require.False(t, errors.Is(err, client.ErrNotFound), "%v", err)
-	require.Zero(t, c.nodes[by].shard(1).AppliedIndex())
+		stale := dial(client.Stale)
+		for range 50 {
+			v, err := stale.Get(testContext(t), []byte("key"))
+			require.NoError(t, err)
+			require.Equal(t, "value", string(v.Data))
+			keys := 0
+			for _, err := range stale.List(testContext(t), nil, client.ListConsistency(client.Stale)) {
+				require.NoError(t, err)
+				keys++
+			}
+			require.Equal(t, 9, keys)
+		}
+		// With the only complete replica down, a new client gets an error instead of "not found".
+		c.stopNode(0)
+		ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
+		defer cancel()
+		_, err := dial(client.Session).Get(ctx, []byte("key"))
+		require.Error(t, err)
+		require.False(t, errors.Is(err, client.ErrNotFound), "%v", err)
+		require.Zero(t, c.nodes[1].shard(1).AppliedIndex())
+	})
 }
 
-// During a rolling restart, the second node is not safe to stop while the first receives a snapshot.
+// During a rolling restart, the second node is not safe to stop while the first receives a
+// snapshot.
 func TestNodeIsUnsafeToStopDuringPeerCatchUp(t *testing.T) {
-	testutil.Slow(t)
-	t.Parallel()
-	c := startCluster(t, 3, 1, func(cfg *Config) {
-		cfg.SnapshotRate, cfg.LogRetainEntries, cfg.LogRetainBytes = 64<<10, 4, 4<<10
-	})
-	leader := c.leaderOf(1)
-	first, second := (leader+1)%3, (leader+2)%3
-	c.stopNode(first)
-	c.putBulk(4)
-	g := c.nodes[leader].shard(1).Raft
-	eventually(t, "the log is truncated", func() bool {
-		require.NoError(t, errors.Join(c.nodes[leader].engine.Flush(), c.nodes[second].engine.Flush()))
-		_, err := c.put("small", "x", nil)
+	virtual(t, func(t *testing.T) {
+		c := startCluster(t, 3, 1, func(cfg *Config) {
+			cfg.SnapshotRate, cfg.LogRetainEntries, cfg.LogRetainBytes = 64<<10, 4, 4<<10
+		})
+		leader := c.leaderOf(1)
+		first, second := (leader+1)%3, (leader+2)%3
+		c.stopNode(first)
+		c.putBulk(4)
+		g := c.nodes[leader].shard(1).Raft
+		eventually(t, "the log is truncated", func() bool {
+			require.NoError(t, errors.Join(c.nodes[leader].engine.Flush(), c.nodes[second].engine.Flush()))
+			_, err := c.put("small", "x", nil)
+			require.NoError(t, err)
+			return g.Status().FirstIndex > 9 && c.nodes[second].shard(1).Raft.Status().FirstIndex > 9
+		})
+		c.cfgs[first].Bootstrap = false
+		require.NoError(t, c.start(first))
+		eventually(t, "the restarted node is receiving a snapshot", func() bool {
+			for _, f := range slices.Concat(g.Status().Followers, c.nodes[second].shard(1).Raft.Status().Followers) {
+				if uint64(f.Node) == uint64(first+1) && f.Snapshot {
+					return true
+				}
+			}
+			return false
+		})
+		adm, err := admin.Dial(client.Config{Endpoints: []string{c.nodes[leader].Address()}, Dialer: testDial})
 		require.NoError(t, err)
-		return g.Status().FirstIndex > 9 && c.nodes[second].shard(1).Raft.Status().FirstIndex > 9
+		defer func() { require.NoError(t, adm.Close()) }()
+		// Like kvctl drain, check right after the leadership transfer.
+		eventually(t, "leadership is transferred", func() bool {
+			_, err := c.nodes[leader].controller.TransferLeader(testContext(t),
+				&kvdv1.TransferLeaderRequest{Shard: 1, ToNode: uint64(second + 1)})
+			return err == nil || c.nodes[second].shard(1).ServedTerm() != 0
+		})
+		leader, second = second, leader
+		s, err := adm.Report(testContext(t))
+		require.NoError(t, err)
+		_, soon := health.QuorumWithout(s, uint64(second+1))
+
+		c.stopNode(second)
+		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
+		defer cancel()
+		_, err = c.kv(leader).Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("after"), Value: []byte("x")})
+		require.Error(t, err, "the shard has no quorum for writes")
+		require.Contains(t, soon, uint32(1), "the health check did not predict the outage")
 	})
-	c.cfgs[first].Bootstrap = false
-	require.NoError(t, c.start(first))
-	eventually(t, "the restarted node is receiving a snapshot", func() bool {
-		for _, f := range slices.Concat(g.Status().Followers, c.nodes[second].shard(1).Raft.Status().Followers) {
-			if uint64(f.Node) == uint64(first+1) && f.Snapshot {
-				return true
+}
+
+// A wrong shard map cannot cause data loss: only the shard's leader can confirm a replica's
+// removal.
+func TestWrongShardMapDeletesNoReplica(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		c := startCluster(t, 3, 2)
+		op := &kvdv1.ShardOp{Reports: []*kvdv1.ShardReport{{Shard: 1, ConfigId: 1 << 40, Voters: []uint64{7}}}}
+		leader, cmd := c.metaLeader(), &kvdv1.Command{Op: &kvdv1.Command_Shard{Shard: op}}
+		_, _, err := proposal.Submit(testContext(t), leader.life, 0, leader.host.Group(0), cmd)
+		require.NoError(t, err)
+		for _, n := range c.nodes {
+			eventually(t, "the report is applied", func() bool { return n.shardMap.Observed(1).GetConfigId() == 1<<40 })
+			r := n.shard(1)
+			require.NotNil(t, r)
+			if !r.Raft.Status().Leading {
+				require.Error(t, n.reconciler.Step(testContext(t), r))
+				require.Same(t, r, n.shard(1))
 			}
 		}
-		return false
+		c.awaitPlacement(1, 2, 3)
 	})
-	adm, err := admin.Dial(client.Config{Endpoints: []string{c.nodes[leader].Address()}})
-	require.NoError(t, err)
-	defer func() { require.NoError(t, adm.Close()) }()
-	// Like kvctl drain, check right after the leadership transfer.
-	eventually(t, "leadership is transferred", func() bool {
-		_, err := c.nodes[leader].controller.TransferLeader(testContext(t),
-			&kvdv1.TransferLeaderRequest{Shard: 1, ToNode: uint64(second + 1)})
-		return err == nil || c.nodes[second].shard(1).ServedTerm() != 0
-	})
-	leader, second = second, leader
-	s, err := adm.Report(testContext(t))
-	require.NoError(t, err)
-	_, soon := health.QuorumWithout(s, uint64(second+1))
-
-	c.stopNode(second)
-	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
-	defer cancel()
-	_, err = c.kv(leader).Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("after"), Value: []byte("x")})
-	require.Error(t, err, "the shard has no quorum for writes")
-	require.Contains(t, soon, uint32(1), "the health check did not predict the outage")
 }

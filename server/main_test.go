@@ -36,12 +36,13 @@ var virtualNet *memnet.Network
 // advances only when all goroutines are idle, so timeouts cost no real time and a busy machine
 // cannot trigger an election.
 //
-// The test must not be parallel, and f must not call t.Run or open sockets (gossip, RDMA providers,
-// client.Dial). A goroutine that waits for a mutex is not idle and stops the clock.
+// The test must not be parallel, and f must not call t.Run or open sockets (gossip, RDMA
+// providers). Clients need testDial as their dialer. A goroutine that waits for a mutex stops the
+// clock.
 func virtual(t *testing.T, f func(t *testing.T)) {
 	t.Helper()
-	// Pebble keeps channels in sync.Pools, and a channel must not cross a bubble's boundary. Virtual
-	// tests therefore run alone, and the pools are emptied before and after.
+	// Pebble keeps channels in sync.Pools, and a channel must not cross a bubble's boundary.
+	// Virtual tests therefore run alone, and the pools are emptied before and after.
 	t.Setenv("KVD_TEST_VIRTUAL", "1") // panics in a parallel test
 	switchTo := func(n *memnet.Network) {
 		virtualNet = n

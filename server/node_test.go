@@ -1,15 +1,23 @@
 package server
 
 import (
+	"context"
+	"fmt"
 	"os"
 	"path/filepath"
 	"strconv"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc/codes"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/status"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/simnic"
 	"github.com/kvd-io/kvd/rdma/tcp"
@@ -110,5 +118,57 @@ func TestStopWithStalledHandshake(t *testing.T) {
 		start := time.Now()
 		c.stop()
 		require.Less(t, time.Since(start), 30*time.Second)
+	})
+}
+
+// Stop finishes writes in flight before it transfers leadership: none is lost or left ambiguous.
+func TestStopDuringWrites(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		c := startCluster(t, 3, 4)
+		key := []byte("key")
+		_, err := c.put("key", "", nil)
+		require.NoError(t, err)
+		leader := c.leaderOf(c.shardOf(key))
+		n := c.nodes[leader]
+		// An open health watch must not block Stop.
+		watch, err := healthpb.NewHealthClient(c.conns[leader]).Watch(testContext(t), &healthpb.HealthCheckRequest{})
+		require.NoError(t, err)
+		_, err = watch.Recv()
+		require.NoError(t, err)
+		var stopping atomic.Bool
+		var written atomic.Int64
+		var writers errgroup.Group
+		warmedUp := make(chan struct{})
+		kv := c.kv(leader)
+		for w := range 4 {
+			writers.Go(func() error {
+				for i := 0; ; i++ {
+					early := !stopping.Load()
+					_, err := kv.Put(context.Background(),
+						&kvdv1.PutRequest{NamespaceId: 1, Key: key, Value: fmt.Appendf(nil, "%d/%d", w, i)})
+					if err == nil {
+						if written.Add(1) == 50 {
+							close(warmedUp)
+						}
+						continue
+					}
+					if status.Code(err) != codes.Unavailable || early && len(status.Convert(err).Details()) == 0 {
+						return fmt.Errorf("put %d: %w", i, err)
+					}
+					return nil
+				}
+			})
+		}
+		<-warmedUp
+		stopping.Store(true)
+		began := time.Now()
+		c.stopNode(leader)
+		require.Less(t, time.Since(began), 2*time.Second)
+		require.NoError(t, writers.Wait())
+		require.NoError(t, n.Stop(context.Background()), "Stop is idempotent")
+		g, err := c.get("key")
+		require.NoError(t, err)
+
+		require.GreaterOrEqual(t, g.GetVersion(), uint64(written.Load()))
 	})
 }

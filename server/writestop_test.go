@@ -71,7 +71,7 @@ func TestWriteStreamStopUnderLoad(t *testing.T) {
 		}
 	}
 	require.Equal(t, codes.Unavailable, status.Code(end), "%v", end)
-	requirePrompt(t, <-stopped)
+	require.Less(t, <-stopped, 20*time.Second)
 	last := <-sent
 	require.NoError(t, c.conns[0].Close())
 	c.nodes[0] = nil

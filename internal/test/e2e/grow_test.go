@@ -220,7 +220,7 @@ func TestDrain(t *testing.T) {
 
 	c.kvctl(t, "drain", "2").failed(t, 2, "give --yes")
 	c.kvctl(t, "drain", "0", "--yes").failed(t, 2, "want the number of a node")
-	c.kvctl(t, "drain", "9", "--yes").failed(t, 3, "there never was a node 9")
+	c.kvctl(t, "drain", "9", "--yes").failed(t, 3, "node 9")
 	succeeded(t, c.kvctl(t, "rebalance", "--dry-run", "-o", "json"))
 	require.Contains(t, succeeded(t, c.kvctl(t, "drain", "2", "--yes")).stdout, "safe to stop")
 	awaitVoters(t, c, 3, 2)

@@ -101,7 +101,9 @@ func TestPlanMetaReplacesVoters(t *testing.T) {
 
 // A learner is neither activated nor promoted before it has caught up.
 func TestPlanMetaWaitsForLearners(t *testing.T) {
-	nodes := []*kvdv1.NodeRecord{{NodeId: 1, State: meta.Active}, {NodeId: 2, State: meta.Joining}, {NodeId: 3, State: meta.Active}}
+	nodes := []*kvdv1.NodeRecord{
+		{NodeId: 1, State: meta.Active}, {NodeId: 2, State: meta.Joining}, {NodeId: 3, State: meta.Active},
+	}
 	conf := &raftpb.ConfState{Voters: []uint64{1}, Learners: []uint64{2, 3}}
 	require.True(t, planMeta(nodes, conf, onlyCaughtUp()).none())
 	require.Equal(t, uint64(2), planMeta(nodes, conf, onlyCaughtUp(2)).activate)
@@ -173,7 +175,8 @@ func TestPlanMetaKeepsQuorum(t *testing.T) {
 	}
 }
 
-// After any sequence of state changes, every remaining node is a member and only eligible ones vote.
+// After any sequence of state changes, every remaining node is a member and only eligible ones
+// vote.
 func TestPlanMetaConverges(t *testing.T) {
 	for seed := range uint64(300) {
 		rnd := rand.New(rand.NewPCG(seed, 1))
@@ -183,11 +186,12 @@ func TestPlanMetaConverges(t *testing.T) {
 			switch n := nodes[rnd.IntN(len(nodes))]; rnd.IntN(3) {
 			case 0:
 				if len(nodes) < 12 {
-					nodes = append(nodes, &kvdv1.NodeRecord{NodeId: uint64(len(nodes) + 1), Incarnation: 1, State: meta.Joining})
+					nodes = append(nodes, &kvdv1.NodeRecord{NodeId: uint64(len(nodes) + 1), State: meta.Joining})
 				}
 			case 1:
 				to := meta.Transitions[n.GetState()]
-				live := slices.DeleteFunc(slices.Clone(nodes), func(x *kvdv1.NodeRecord) bool { return x.GetState() != meta.Active })
+				live := slices.DeleteFunc(slices.Clone(nodes),
+					func(x *kvdv1.NodeRecord) bool { return x.GetState() != meta.Active })
 				if len(to) > 0 && n.GetState() != meta.Joining && (len(live) > 1 || n.GetState() != meta.Active) {
 					n.State = to[rnd.IntN(len(to))]
 				}
@@ -217,7 +221,8 @@ func TestPlanMetaConverges(t *testing.T) {
 				}
 				switch n.GetState() {
 				case meta.Removed:
-					require.False(t, votes && len(conf.GetVoters()) > 1 || learns, "seed %d: node %d is removed", seed, id)
+					require.False(t, votes && len(conf.GetVoters()) > 1 || learns,
+						"seed %d: node %d is removed", seed, id)
 				case meta.Decommissioning:
 					require.True(t, learns || votes && len(conf.GetVoters()) == 1, "seed %d: node %d", seed, id)
 				default:

@@ -48,7 +48,8 @@ func (c *Controller) runScheduler(ctx context.Context) {
 	}
 }
 
-// LastRound returns the time of the latest scheduling round, or zero if this node is not the leader.
+// LastRound returns the time of the latest scheduling round, or zero if this node is not the
+// leader.
 func (c *Controller) LastRound() time.Time {
 	if p := c.lastPoll.Load(); p != nil {
 		return p.at

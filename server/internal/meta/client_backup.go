@@ -24,14 +24,14 @@ func (c *Client) Export(ctx context.Context) (_ *kvdv1.BackupCluster, err error)
 	out := &kvdv1.BackupCluster{
 		Index: snap.Meta().Applied, Term: snap.Meta().AppliedTerm, TakenUnixMs: c.Clock.Now().UnixMilli(),
 	}
-	err = snap.Aux(AuxNamespace, func(_, value []byte) (bool, error) {
+	err = snap.Aux(auxNamespace, func(_, value []byte) (bool, error) {
 		ns := &kvdv1.NamespaceInfo{}
 		out.Namespaces = append(out.Namespaces, ns)
 		return true, proto.Unmarshal(value, ns)
 	})
 	if err == nil {
-		err = snap.Aux(AuxToken, func(key, value []byte) (bool, error) {
-			rec, err := DecodeToken(key, value)
+		err = snap.Aux(auxToken, func(key, value []byte) (bool, error) {
+			rec, err := decodeToken(key, value)
 			out.Tokens = append(out.Tokens, rec)
 			return true, err
 		})
@@ -61,8 +61,8 @@ func (c *Client) Import(ctx context.Context, req *kvdv1.ImportClusterRequest) (*
 		}
 		namespaces = append(namespaces, ns)
 	}
-	if have := c.Namespaces.Count(); have+len(namespaces) > MaxNamespaces {
-		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "cluster has %d namespaces and importing %d more would exceed the limit of %d", have, len(namespaces), MaxNamespaces)
+	if have := c.Namespaces.Count(); have+len(namespaces) > maxNamespaces {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "cluster has %d namespaces and importing %d more would exceed the limit of %d", have, len(namespaces), maxNamespaces)
 	}
 	tokens, err := c.tokensToImport(req.GetTokens())
 	if err != nil {
@@ -99,7 +99,7 @@ func (c *Client) tokensToImport(recs []*kvdv1.TokenRecord) (out []*kvdv1.TokenRe
 	for _, rec := range recs {
 		raw, err := proto.Marshal(rec)
 		if err == nil {
-			_, err = DecodeToken([]byte(rec.GetInfo().GetId()), raw)
+			_, err = decodeToken([]byte(rec.GetInfo().GetId()), raw)
 		}
 		if err != nil || rec.GetInfo().GetName() == "" {
 			return nil, rpcerr.Invalid("backup contains an invalid token (ID %q, name %q)", rec.GetInfo().GetId(), rec.GetInfo().GetName())
@@ -120,8 +120,8 @@ func (c *Client) tokensToImport(recs []*kvdv1.TokenRecord) (out []*kvdv1.TokenRe
 			out = append(out, rec)
 		}
 	}
-	if have := len(c.Tokens.Records()); have+len(out) > MaxTokens {
-		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "cluster has %d tokens and importing %d more would exceed the limit of %d", have, len(out), MaxTokens)
+	if have := len(c.Tokens.Records()); have+len(out) > maxTokens {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "cluster has %d tokens and importing %d more would exceed the limit of %d", have, len(out), maxTokens)
 	}
 	return out, nil
 }

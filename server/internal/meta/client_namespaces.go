@@ -46,7 +46,7 @@ func (c *Client) CreateNamespace(
 
 func (c *Client) validateNamespace(ns *kvdv1.NamespaceInfo) error {
 	switch name := ns.GetName(); {
-	case !NamespaceName.MatchString(name):
+	case !namespaceName.MatchString(name):
 		return rpcerr.Invalid("invalid namespace name %q: use 1 to 63 lowercase letters, digits and .-_, "+
 			"starting and ending with a letter or digit", name)
 	case ns.GetPlaintextReads() && !ns.GetRequireTls():
@@ -58,9 +58,9 @@ func (c *Client) validateNamespace(ns *kvdv1.NamespaceInfo) error {
 }
 
 func (c *Client) createNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) (*kvdv1.CreateNamespaceResponse, error) {
-	if c.Namespaces.ByName(ns.GetName()) == nil && c.Namespaces.Count() >= MaxNamespaces {
+	if c.Namespaces.ByName(ns.GetName()) == nil && c.Namespaces.Count() >= maxNamespaces {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED,
-			"cluster has reached its limit of %d namespaces", MaxNamespaces)
+			"cluster has reached its limit of %d namespaces", maxNamespaces)
 	}
 	r, err := c.proposeNamespace(ctx, ns)
 	if err != nil {

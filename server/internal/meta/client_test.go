@@ -27,7 +27,7 @@ func TestTokenRequests(t *testing.T) {
 		"no namespace": func(r *kvdv1.CreateTokenRequest) { r.Grants[0].Namespace = "" },
 		"a pattern":    func(r *kvdv1.CreateTokenRequest) { r.Grants[0].Namespace = "a*" },
 		"twice":        func(r *kvdv1.CreateTokenRequest) { r.Grants[0].Namespace = "*" },
-		"too many":     func(r *kvdv1.CreateTokenRequest) { r.Grants = make([]*kvdv1.Grant, MaxGrants+1) },
+		"too many":     func(r *kvdv1.CreateTokenRequest) { r.Grants = make([]*kvdv1.Grant, maxGrants+1) },
 		"TTL overflow": func(r *kvdv1.CreateTokenRequest) { r.TtlMs = 1 << 60 },
 	} {
 		r := good()

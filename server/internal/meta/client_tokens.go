@@ -30,25 +30,25 @@ func (c *Client) CreateToken(ctx context.Context, req *kvdv1.CreateTokenRequest)
 
 func checkTokenRequest(req *kvdv1.CreateTokenRequest) error {
 	switch {
-	case !TokenID.MatchString(req.GetId()):
+	case !tokenID.MatchString(req.GetId()):
 		return rpcerr.Invalid("token ID must be 16 random hexadecimal digits")
-	case !TokenName.MatchString(req.GetName()) || req.GetName() == RootTokenID:
+	case !tokenName.MatchString(req.GetName()) || req.GetName() == RootTokenID:
 		return rpcerr.Invalid("invalid token name %q: use 1 to 63 letters, digits and .-_@, starting and ending with a letter or digit (%s is reserved)", req.GetName(), RootTokenID)
 	case len(req.GetSecretSha256()) != sha256.Size:
 		return rpcerr.Invalid("token secret hash is %d bytes long; a SHA-256 hash has %d", len(req.GetSecretSha256()), sha256.Size)
-	case len(req.GetGrants()) == 0 || len(req.GetGrants()) > MaxGrants:
-		return rpcerr.Invalid("token has %d grants; it must have 1 to %d", len(req.GetGrants()), MaxGrants)
+	case len(req.GetGrants()) == 0 || len(req.GetGrants()) > maxGrants:
+		return rpcerr.Invalid("token has %d grants; it must have 1 to %d", len(req.GetGrants()), maxGrants)
 	case req.GetTtlMs() > uint64(1)<<50:
 		return rpcerr.Invalid("token TTL of %d ms is too long; omit it for a token that never expires", req.GetTtlMs())
 	}
 	seen := map[string]bool{}
 	for _, g := range req.GetGrants() {
 		switch {
-		case g.GetNamespace() != AnyNamespace && !NamespaceName.MatchString(g.GetNamespace()):
+		case g.GetNamespace() != AnyNamespace && !namespaceName.MatchString(g.GetNamespace()):
 			return rpcerr.Invalid("invalid namespace %q in grant: use a namespace name, or * for all", g.GetNamespace())
 		case seen[g.GetNamespace()]:
 			return rpcerr.Invalid("duplicate grant for namespace %s; combine the rights in one grant", g.GetNamespace())
-		case RightsOf(g) == 0:
+		case rightsOf(g) == 0:
 			return rpcerr.Invalid("grant for namespace %s has no rights; specify read, write or admin", g.GetNamespace())
 		}
 		seen[g.GetNamespace()] = true
@@ -62,9 +62,9 @@ func (c *Client) createToken(ctx context.Context, req *kvdv1.CreateTokenRequest)
 	if have != nil && have.Name() == req.GetName() && bytes.Equal(have.Record.GetSecretSha256(), req.GetSecretSha256()) {
 		return &kvdv1.CreateTokenResponse{Token: have.Record.GetInfo()}, nil
 	}
-	if len(c.Tokens.Records()) >= MaxTokens {
+	if len(c.Tokens.Records()) >= maxTokens {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED,
-			"cluster has reached its limit of %d tokens; revoke unused ones", MaxTokens)
+			"cluster has reached its limit of %d tokens; revoke unused ones", maxTokens)
 	}
 	now := c.Clock.Now().UnixMilli()
 	info := &kvdv1.TokenInfo{Id: req.GetId(), Name: req.GetName(), CreatedUnixMs: now, Grants: req.GetGrants()}

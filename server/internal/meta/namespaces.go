@@ -18,17 +18,17 @@ import (
 const DefaultNamespace = "default"
 
 const (
-	DefaultNamespaceID = 1
-	// MaxNamespaces is a soft limit. It is checked before proposing, so concurrent requests may
+	defaultNamespaceID = 1
+	// maxNamespaces is a soft limit. It is checked before proposing, so concurrent requests may
 	// exceed it.
-	MaxNamespaces = 1024
+	maxNamespaces = 1024
 )
 
 // MaxNamespaceName is the maximum length of a namespace name, in bytes.
 const MaxNamespaceName = 63
 
-// NamespaceName matches valid namespace names.
-var NamespaceName = regexp.MustCompile(`^[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?$`)
+// namespaceName matches valid namespace names.
+var namespaceName = regexp.MustCompile(`^[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?$`)
 
 // Namespaces is the set of namespaces. It opens each one in the local arena.
 type Namespaces struct {
@@ -94,11 +94,11 @@ func (n *Namespaces) apply(b *engine.Batch, op *kvdv1.NamespaceOp) (any, error) 
 	}
 	all := n.List()
 	info := proto.Clone(want).(*kvdv1.NamespaceInfo)
-	info.Id = DefaultNamespaceID
+	info.Id = defaultNamespaceID
 	if len(all) > 0 {
 		info.Id = all[len(all)-1].GetId() + 1
 	}
-	if err := putRecord(b, AuxNamespace, uint32Key(info.GetId()), info); err != nil {
+	if err := putRecord(b, auxNamespace, uint32Key(info.GetId()), info); err != nil {
 		return nil, err
 	}
 	n.set(append(all, info))

@@ -131,7 +131,8 @@ func (r *Registry) apply(b *engine.Batch, index uint64, now int64, op *kvdv1.Nod
 		changed.Zone, changed.Rack, changed.Host = c.Update.GetZone(), c.Update.GetRack(), c.Update.GetHost()
 	case *kvdv1.NodeOp_StateChange:
 		have := FindNode(nodes, c.StateChange.GetNodeId())
-		if have != nil && have.GetState() == c.StateChange.GetTo() && have.GetLeadersOnly() == c.StateChange.GetLeadersOnly() {
+		if have != nil && have.GetState() == c.StateChange.GetTo() &&
+			have.GetLeadersOnly() == c.StateChange.GetLeadersOnly() {
 			return NodeResult{Node: have}, nil
 		}
 		if why := CheckTransition(have, c.StateChange); why != "" {

@@ -53,7 +53,9 @@ func TestRegistryNeverReusesIDs(t *testing.T) {
 func TestRegistryUpdate(t *testing.T) {
 	f := newFixture(t)
 	update := func(id, inc uint64, addr string) NodeResult {
-		return f.applyNode(&kvdv1.NodeOp{Change: &kvdv1.NodeOp_Update{Update: &kvdv1.NodeRecord{NodeId: id, Incarnation: inc, Address: addr, Zone: "z", State: Removed}}})
+		return f.applyNode(&kvdv1.NodeOp{Change: &kvdv1.NodeOp_Update{Update: &kvdv1.NodeRecord{
+			NodeId: id, Incarnation: inc, Address: addr, Zone: "z", State: Removed,
+		}}})
 	}
 	require.NotEmpty(t, update(3, 1, "x:1").Rejected)
 	require.NotEmpty(t, update(2, 1, "x:1").Rejected, "wrong incarnation")
@@ -71,8 +73,10 @@ func TestRegistryUpdate(t *testing.T) {
 func TestValidateNodeRecord(t *testing.T) {
 	good := &kvdv1.NodeRecord{NodeId: 3, Incarnation: 7, State: Active}
 	for what, corrupt := range map[string]func(n *kvdv1.NodeRecord){
-		"good": nil, "wrong ID": func(n *kvdv1.NodeRecord) { n.NodeId = 4 },
-		"no incarnation": func(n *kvdv1.NodeRecord) { n.Incarnation = 0 }, "no state": func(n *kvdv1.NodeRecord) { n.State = 0 },
+		"good":           nil,
+		"wrong ID":       func(n *kvdv1.NodeRecord) { n.NodeId = 4 },
+		"no incarnation": func(n *kvdv1.NodeRecord) { n.Incarnation = 0 },
+		"no state":       func(n *kvdv1.NodeRecord) { n.State = 0 },
 	} {
 		n := proto.Clone(good).(*kvdv1.NodeRecord)
 		if corrupt != nil {

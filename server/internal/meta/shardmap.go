@@ -151,8 +151,8 @@ func OddAtMost(n uint32) uint32 {
 	return n
 }
 
-// Settled reports whether a configuration has no change in flight and matches the desired placement,
-// if there is one.
+// Settled reports whether a configuration has no change in flight and matches the desired
+// placement, if there is one.
 func Settled(desired []uint64, at *kvdv1.ShardReport) bool {
 	if len(at.GetVotersOutgoing()) > 0 || len(at.GetLearners()) > 0 {
 		return false

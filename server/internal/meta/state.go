@@ -18,8 +18,8 @@ import (
 
 // Kinds of records in the store.
 const (
-	AuxNamespace = 'n' // namespace ID -> NamespaceInfo
-	AuxToken     = 't' // token ID -> TokenRecord
+	auxNamespace = 'n' // namespace ID -> NamespaceInfo
+	auxToken     = 't' // token ID -> TokenRecord
 	auxNode      = 'm' // node ID -> NodeRecord
 	auxShard     = 's' // shard number -> ShardRecord
 )
@@ -40,17 +40,17 @@ func Bootstrap(b *engine.Batch, m *kvdv1.Manifest) error {
 			return err
 		}
 	}
-	ns := &kvdv1.NamespaceInfo{Id: DefaultNamespaceID, Name: DefaultNamespace, OneSided: true}
-	return putRecord(b, AuxNamespace, uint32Key(ns.GetId()), ns)
+	ns := &kvdv1.NamespaceInfo{Id: defaultNamespaceID, Name: DefaultNamespace, OneSided: true}
+	return putRecord(b, auxNamespace, uint32Key(ns.GetId()), ns)
 }
 
 // Load rebuilds the caches from the store, at startup and after a snapshot is installed.
 func (s State) Load(m engine.Meta) error {
-	namespaces, err := loadRecords(s.Store, AuxNamespace, decodeNamespace)
+	namespaces, err := loadRecords(s.Store, auxNamespace, decodeNamespace)
 	if err != nil {
 		return err
 	}
-	tokens, err := loadRecords(s.Store, AuxToken, DecodeToken)
+	tokens, err := loadRecords(s.Store, auxToken, decodeToken)
 	if err != nil {
 		return err
 	}
@@ -67,10 +67,10 @@ func (s State) Load(m engine.Meta) error {
 // Validate returns engine.ErrCorrupt for a snapshot item that Load would reject.
 func (State) Validate(it engine.Item) (err error) {
 	switch it.Aux {
-	case AuxNamespace:
+	case auxNamespace:
 		_, err = decodeNamespace(it.Key, it.Value)
-	case AuxToken:
-		_, err = DecodeToken(it.Key, it.Value)
+	case auxToken:
+		_, err = decodeToken(it.Key, it.Value)
 	case auxNode:
 		_, err = decodeNode(it.Key, it.Value)
 	case auxShard:

@@ -85,7 +85,7 @@ func TestUnsupportedCommand(t *testing.T) {
 }
 
 func TestValidateRejectsGarbage(t *testing.T) {
-	for _, kind := range []byte{AuxNamespace, AuxToken, auxNode, auxShard} {
+	for _, kind := range []byte{auxNamespace, auxToken, auxNode, auxShard} {
 		require.ErrorIs(t, State{}.Validate(engine.Item{Aux: kind, Value: []byte{0xff}}), engine.ErrCorrupt)
 	}
 }

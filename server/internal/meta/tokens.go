@@ -25,28 +25,28 @@ const (
 	tokenPrefix = "kvd"
 	// RootTokenID is the reserved ID of the root token, which each node reads from a file.
 	RootTokenID = "root"
-	SecretBytes = 32
-	// MaxTokens is a soft limit, like MaxNamespaces.
-	MaxTokens = 4096
-	// MaxGrants is the maximum number of grants per token.
-	MaxGrants = 256
+	secretBytes = 32
+	// maxTokens is a soft limit, like maxNamespaces.
+	maxTokens = 4096
+	// maxGrants is the maximum number of grants per token.
+	maxGrants = 256
 	// AnyNamespace is the wildcard that makes a grant apply to all namespaces.
 	AnyNamespace = "*"
 )
 
 var (
-	TokenID   = regexp.MustCompile(`^[0-9a-f]{16}$`)
-	TokenName = regexp.MustCompile(`^[A-Za-z0-9]([A-Za-z0-9._@-]{0,61}[A-Za-z0-9])?$`)
+	tokenID   = regexp.MustCompile(`^[0-9a-f]{16}$`)
+	tokenName = regexp.MustCompile(`^[A-Za-z0-9]([A-Za-z0-9._@-]{0,61}[A-Za-z0-9])?$`)
 )
 
 var errTokenFormat = errors.New("expected kvd_ID_SECRET, as printed by kvctl token create")
 
 // ParseToken splits a token into its ID and secret. The error never contains any of the input.
-func ParseToken(s string) (id string, secret [SecretBytes]byte, err error) {
+func ParseToken(s string) (id string, secret [secretBytes]byte, err error) {
 	prefix, rest, _ := strings.Cut(s, "_")
 	id, digits, ok := strings.Cut(rest, "_")
-	if !ok || prefix != tokenPrefix || id != RootTokenID && !TokenID.MatchString(id) ||
-		len(digits) != 2*SecretBytes || digits != strings.ToLower(digits) {
+	if !ok || prefix != tokenPrefix || id != RootTokenID && !tokenID.MatchString(id) ||
+		len(digits) != 2*secretBytes || digits != strings.ToLower(digits) {
 		return "", secret, errTokenFormat
 	}
 	if _, err := hex.Decode(secret[:], []byte(digits)); err != nil {
@@ -73,7 +73,7 @@ func (t *Token) Expired(nowUnixMs int64) bool {
 }
 
 // HasSecret reports, in constant time, whether secret is the token's secret.
-func (t *Token) HasSecret(secret [SecretBytes]byte) bool {
+func (t *Token) HasSecret(secret [secretBytes]byte) bool {
 	sum := sha256.Sum256(secret[:])
 	return subtle.ConstantTimeCompare(sum[:], t.Record.GetSecretSha256()) == 1
 }
@@ -99,8 +99,8 @@ func (r Right) String() string {
 	return "read or write"
 }
 
-// RightsOf returns the rights of a grant. Admin implies read and write.
-func RightsOf(g *kvdv1.Grant) Right {
+// rightsOf returns the rights of a grant. Admin implies read and write.
+func rightsOf(g *kvdv1.Grant) Right {
 	var r Right
 	switch {
 	case g.GetAdmin():
@@ -118,7 +118,7 @@ func RightsOf(g *kvdv1.Grant) Right {
 // Allows reports whether the token grants any of the given rights in the namespace.
 func (t *Token) Allows(want Right, namespace string) bool {
 	for _, g := range t.Record.GetInfo().GetGrants() {
-		if (g.GetNamespace() == AnyNamespace || g.GetNamespace() == namespace) && RightsOf(g)&want != 0 {
+		if (g.GetNamespace() == AnyNamespace || g.GetNamespace() == namespace) && rightsOf(g)&want != 0 {
 			return true
 		}
 	}
@@ -127,7 +127,8 @@ func (t *Token) Allows(want Right, namespace string) bool {
 
 // AllowsAnywhere reports whether the token grants any of the given rights in some namespace.
 func (t *Token) AllowsAnywhere(want Right) bool {
-	return slices.ContainsFunc(t.Record.GetInfo().GetGrants(), func(g *kvdv1.Grant) bool { return RightsOf(g)&want != 0 })
+	return slices.ContainsFunc(t.Record.GetInfo().GetGrants(),
+		func(g *kvdv1.Grant) bool { return rightsOf(g)&want != 0 })
 }
 
 // Tokens holds the replicated tokens and the node's root token.
@@ -253,13 +254,13 @@ func (t *Tokens) Expired(now time.Time) []string {
 	return ids
 }
 
-// DecodeToken decodes and validates a stored record. Errors wrap engine.ErrCorrupt.
-func DecodeToken(key, value []byte) (*kvdv1.TokenRecord, error) {
+// decodeToken decodes and validates a stored record. Errors wrap engine.ErrCorrupt.
+func decodeToken(key, value []byte) (*kvdv1.TokenRecord, error) {
 	rec := &kvdv1.TokenRecord{}
 	if err := proto.Unmarshal(value, rec); err != nil {
 		return nil, fmt.Errorf("%w: token record: %w", engine.ErrCorrupt, err)
 	}
-	if rec.GetInfo().GetId() != string(key) || !TokenID.Match(key) || len(rec.GetSecretSha256()) != sha256.Size {
+	if rec.GetInfo().GetId() != string(key) || !tokenID.Match(key) || len(rec.GetSecretSha256()) != sha256.Size {
 		return nil, fmt.Errorf("%w: invalid token record at key %q: ID %q, %d-byte hash",
 			engine.ErrCorrupt, key, rec.GetInfo().GetId(), len(rec.GetSecretSha256()))
 	}
@@ -278,7 +279,7 @@ func (t *Tokens) apply(b *engine.Batch, now int64, op *kvdv1.TokenOp) (r TokenRe
 	recs := t.Records()
 	drop := func(id string) error {
 		recs = slices.DeleteFunc(recs, func(x *kvdv1.TokenRecord) bool { return x.GetInfo().GetId() == id })
-		return b.DeleteAux(AuxToken, []byte(id))
+		return b.DeleteAux(auxToken, []byte(id))
 	}
 	switch {
 	case op.GetCreate() != nil:
@@ -296,12 +297,12 @@ func (t *Tokens) apply(b *engine.Batch, now int64, op *kvdv1.TokenOp) (r TokenRe
 		if err != nil {
 			return r, fmt.Errorf("encode token: %w", err)
 		}
-		if _, err := DecodeToken([]byte(info.GetId()), v); err != nil {
+		if _, err := decodeToken([]byte(info.GetId()), v); err != nil {
 			return r, err
 		}
 		r.Info = info
 		recs = append(recs, rec)
-		err = b.PutAux(AuxToken, []byte(info.GetId()), v)
+		err = b.PutAux(auxToken, []byte(info.GetId()), v)
 		if err != nil {
 			return r, err
 		}

@@ -23,9 +23,12 @@ func TestParseToken(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, RootTokenID, id)
 	for _, bad := range []string{
-		"", "kvd", "kvd_", "kvd__", "kvd_root_", "kvd_root", "root_" + digits, "KVD_root_" + digits, " kvd_root_" + digits, "kvd_root_" + digits + "\n",
-		"kvd_Root_" + digits, "kvd_0123456789abcde_" + digits, "kvd_0123456789abcdef0_" + digits, "kvd_0123456789ABCDEF_" + digits,
-		"kvd_root_" + digits[1:], "kvd_root_" + digits + "0", "kvd_root_" + strings.ToUpper(digits), "kvd_root_" + digits[:63] + "g", "kvd_root_" + digits + "_x",
+		"", "kvd", "kvd_", "kvd__", "kvd_root_", "kvd_root", "root_" + digits,
+		"KVD_root_" + digits, " kvd_root_" + digits, "kvd_root_" + digits + "\n",
+		"kvd_Root_" + digits, "kvd_0123456789abcde_" + digits, "kvd_0123456789abcdef0_" + digits,
+		"kvd_0123456789ABCDEF_" + digits,
+		"kvd_root_" + digits[1:], "kvd_root_" + digits + "0", "kvd_root_" + strings.ToUpper(digits),
+		"kvd_root_" + digits[:63] + "g", "kvd_root_" + digits + "_x",
 	} {
 		_, _, err := ParseToken(bad)
 		require.ErrorIs(t, err, errTokenFormat, "%q", bad)
@@ -45,7 +48,7 @@ func FuzzParseToken(f *testing.F) {
 		if err != nil {
 			return
 		}
-		if id != RootTokenID && !TokenID.MatchString(id) {
+		if id != RootTokenID && !tokenID.MatchString(id) {
 			t.Fatalf("id %q", id)
 		}
 		const hexDigits = "0123456789abcdef"
@@ -63,7 +66,10 @@ func TestTokens(t *testing.T) {
 	f := newFixture(t)
 	rec := func(id, name string, expires int64) *kvdv1.TokenRecord {
 		return &kvdv1.TokenRecord{
-			Info:         &kvdv1.TokenInfo{Id: strings.Repeat(id, 16), Name: name, ExpiresUnixMs: expires, Grants: []*kvdv1.Grant{{Namespace: "*", Read: true}}},
+			Info: &kvdv1.TokenInfo{
+				Id: strings.Repeat(id, 16), Name: name, ExpiresUnixMs: expires,
+				Grants: []*kvdv1.Grant{{Namespace: "*", Read: true}},
+			},
 			SecretSha256: bytes.Repeat([]byte{7}, 32),
 		}
 	}
@@ -103,11 +109,11 @@ func TestTokens(t *testing.T) {
 	good, err := proto.Marshal(a)
 	require.NoError(t, err)
 	check := State{}.Validate
-	require.NoError(t, check(engine.Item{Aux: AuxToken, Key: []byte(a.GetInfo().GetId()), Value: good}))
+	require.NoError(t, check(engine.Item{Aux: auxToken, Key: []byte(a.GetInfo().GetId()), Value: good}))
 	for _, it := range []engine.Item{
-		{Aux: AuxToken, Key: []byte("bbbbbbbbbbbbbbbb"), Value: good},
-		{Aux: AuxToken, Key: []byte(a.GetInfo().GetId()), Value: []byte{0xff}},
-		{Aux: AuxToken, Key: []byte(a.GetInfo().GetId())},
+		{Aux: auxToken, Key: []byte("bbbbbbbbbbbbbbbb"), Value: good},
+		{Aux: auxToken, Key: []byte(a.GetInfo().GetId()), Value: []byte{0xff}},
+		{Aux: auxToken, Key: []byte(a.GetInfo().GetId())},
 	} {
 		require.ErrorIs(t, check(it), engine.ErrCorrupt)
 	}

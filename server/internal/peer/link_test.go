@@ -15,7 +15,8 @@ func TestLinkQueue(t *testing.T) {
 	message := func(group uint64, size int) raft.GroupMessage {
 		return raft.GroupMessage{Group: raft.GroupID(group), Message: &raftpb.Message{Context: make([]byte, size)}}
 	}
-	require.True(t, l.enqueue([]raft.GroupMessage{message(1, maxQueueBytes+1)}), "an empty queue accepts an oversized message")
+	require.True(t, l.enqueue([]raft.GroupMessage{message(1, maxQueueBytes+1)}),
+		"an empty queue accepts an oversized message")
 	require.False(t, l.enqueue([]raft.GroupMessage{message(2, 1)}))
 	require.Len(t, l.take().GetMessages(), 1)
 	require.Nil(t, l.take())
@@ -44,7 +45,9 @@ func TestLinkHeartbeat(t *testing.T) {
 	l := newLink(2)
 	p.mu.links = map[raft.NodeID]*link{2: l}
 	for i := range 3 {
-		require.True(t, l.enqueue([]raft.GroupMessage{{Group: 1, Message: &raftpb.Message{Context: make([]byte, maxBatchBytes)}, Quiesce: uint64(i)}}))
+		require.True(t, l.enqueue([]raft.GroupMessage{{
+			Group: 1, Message: &raftpb.Message{Context: make([]byte, maxBatchBytes)}, Quiesce: uint64(i),
+		}}))
 	}
 	p.SendHeartbeat(2, raft.NodeHeartbeat{Boot: 6})
 	p.SendHeartbeat(2, raft.NodeHeartbeat{Boot: 7})

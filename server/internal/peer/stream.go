@@ -121,7 +121,8 @@ func Receive(s kvdv1.Peer_RaftServer, from, to uint64, h Handler, onBatch func()
 			if m.GetType() == raftpb.MessageType_MsgSnap {
 				return status.Errorf(codes.InvalidArgument, "node %d sent a snapshot in the message stream", from)
 			}
-			msgs = append(msgs, raft.GroupMessage{Group: raft.GroupID(gm.GetGroup()), Message: m, Quiesce: gm.GetQuiesce()})
+			msgs = append(msgs,
+				raft.GroupMessage{Group: raft.GroupID(gm.GetGroup()), Message: m, Quiesce: gm.GetQuiesce()})
 		}
 		if len(msgs) > 0 {
 			h.Step(msgs)

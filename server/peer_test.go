@@ -1,0 +1,172 @@
+package server
+
+import (
+	"context"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/meta"
+)
+
+// A Raft stream with a wrong identity or an invalid message fails without harming the node.
+func TestInvalidRaftStream(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		c := startCluster(t, 3, 1)
+		sender, incarnation := c.nodes[0].members.Self, c.nodes[1].members.Self().GetIncarnation()
+		open := func(from *kvdv1.Identity, incarnation uint64, messages ...*kvdv1.GroupMessage) error {
+			ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+			defer cancel()
+			s, err := kvdv1.NewPeerClient(c.conns[1]).Raft(ctx)
+			require.NoError(t, err)
+			_ = s.Send(&kvdv1.RaftBatch{From: from, ToIncarnation: incarnation})
+			if len(messages) > 0 {
+				_ = s.Send(&kvdv1.RaftBatch{Messages: messages})
+			}
+			_, err = s.CloseAndRecv()
+			return err
+		}
+		require.NoError(t, open(sender(), incarnation), "a valid peer is accepted")
+		wrong := func(change func(*kvdv1.Identity)) *kvdv1.Identity {
+			id := sender()
+			change(id)
+			return id
+		}
+		for name, id := range map[string]*kvdv1.Identity{
+			"missing":     nil,
+			"cluster":     wrong(func(id *kvdv1.Identity) { id.ClusterId = "other" }),
+			"incarnation": wrong(func(id *kvdv1.Identity) { id.Incarnation++ }),
+			"node":        wrong(func(id *kvdv1.Identity) { id.NodeId = 9 }),
+		} {
+			requireReason(t, open(id, incarnation), kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, name)
+		}
+		requireReason(t, open(sender(), incarnation+1), kvdv1.ErrorDetail_REASON_WRONG_CLUSTER)
+
+		message := func(group uint64, m *raftpb.Message) *kvdv1.GroupMessage {
+			b, err := proto.Marshal(m)
+			require.NoError(t, err)
+			return &kvdv1.GroupMessage{Group: group, Message: b}
+		}
+		raftMsg := func(kind raftpb.MessageType, from, to uint64) *raftpb.Message {
+			return &raftpb.Message{Type: kind.Enum(), From: &from, To: &to, Term: proto.Uint64(1)}
+		}
+		for name, m := range map[string]*kvdv1.GroupMessage{
+			"garbage":         {Group: 1, Message: []byte{0xff}},
+			"empty":           nil,
+			"snapshot":        message(1, raftMsg(raftpb.MessageType_MsgSnap, 1, 2)),
+			"wrong sender":    message(1, raftMsg(raftpb.MessageType_MsgHeartbeat, 3, 2)),
+			"wrong recipient": message(1, raftMsg(raftpb.MessageType_MsgHeartbeat, 1, 3)),
+		} {
+			require.Equal(t, codes.InvalidArgument, status.Code(open(sender(), incarnation, m)), name)
+		}
+		// Message types that are local to a node, and unknown groups, are ignored.
+		for _, kind := range []raftpb.MessageType{
+			raftpb.MessageType_MsgHup, raftpb.MessageType_MsgBeat, raftpb.MessageType_MsgProp,
+			raftpb.MessageType_MsgStorageApply, raftpb.MessageType_MsgUnreachable, 99,
+		} {
+			require.NoError(t, open(sender(), incarnation,
+				message(1, raftMsg(kind, 1, 2)), message(1<<40, raftMsg(kind, 1, 2)), message(0, raftMsg(kind, 1, 2))))
+		}
+		_, err := c.put("key", "value", nil)
+		require.NoError(t, err)
+		for _, n := range c.nodes {
+			require.Empty(t, n.life.Fatal())
+		}
+	})
+}
+
+// startForeignCluster starts a cluster whose node 3 listens at addr. Its shards have moved, so
+// their configuration IDs are higher than those of a new cluster.
+func startForeignCluster(t *testing.T, addr string, shards uint32) *testCluster {
+	c := newTestCluster(t, testConfigs(t, 1, shards))
+	c.cfgs[0].NodeID, c.cfgs[0].Peers, c.cfgs[0].Replication = 0, nil, 1
+	require.NoError(t, c.start(0))
+	for range 2 {
+		i := c.grow(c.nodes[0].Address())
+		if i == 2 {
+			c.cfgs[i].ListenAddr = addr
+		}
+		require.NoError(t, c.start(i))
+	}
+	require.Equal(t, uint64(3), c.nodes[2].members.NodeID())
+	eventually(t, "replicas are balanced", func() bool {
+		for _, n := range c.nodes {
+			if len(n.localShards()) != int(shards)/3 {
+				return false
+			}
+		}
+		return c.spread(shards, func(v []uint64) bool { return len(v) == 1 })
+	})
+	return c
+}
+
+// A node of another cluster takes over the address of a stopped member and has the same node ID.
+func TestForeignNodeAtMemberAddress(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		const shards = 6
+		c := startCluster(t, 3, shards)
+		for number := uint32(1); number <= shards; number++ {
+			_, err := c.put(c.keyOf(number, shards), "kept", nil)
+			require.NoError(t, err)
+		}
+		addr := c.nodes[2].Address()
+		c.stopNode(2)
+		other := startForeignCluster(t, addr, shards)
+
+		// The scheduler ignores the foreign node's replica reports.
+		c.rounds(2)
+		leader := c.metaLeader()
+		require.NotZero(t, c.member(1).GetBytes())
+		require.Zero(t, c.member(3).GetBytes())
+		require.Zero(t, c.member(3).GetLeaders())
+		for number := uint32(1); number <= shards; number++ {
+			require.ElementsMatch(t, []uint64{1, 2, 3}, leader.shardMap.Observed(number).GetVoters(), "shard %d", number)
+		}
+
+		// The foreign node rejects requests that are forwarded to node 3.
+		conn, err := leader.peers.MemberConn(3)
+		require.NoError(t, err)
+		_, err = kvdv1.NewClusterClient(conn).CreateNamespace(testContext(t),
+			&kvdv1.CreateNamespaceRequest{Name: "ours"})
+		requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
+		require.ErrorContains(t, err, other.nodes[2].ClusterID())
+		_, err = kvdv1.NewClusterClient(conn).Drain(testContext(t), &kvdv1.DrainRequest{NodeId: 3, LeadersOnly: true})
+		requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
+		require.Equal(t, meta.Active, other.member(3).GetNode().GetState())
+		names, err := other.cluster(2).ListNamespaces(testContext(t), &kvdv1.ListNamespacesRequest{})
+		require.NoError(t, err)
+		for _, ns := range names.GetNamespaces() {
+			require.NotEqual(t, "ours", ns.GetName())
+		}
+
+		// Members reject peer RPCs with a wrong sender or recipient.
+		rpc := kvdv1.NewPeerClient(c.conns[slices.Index(c.nodes, leader)])
+		to := leader.members.Identity().Incarnation()
+		for _, from := range []*kvdv1.Identity{
+			nil, other.nodes[2].members.Self(), {ClusterId: leader.ClusterID(), NodeId: 3, Incarnation: 1},
+		} {
+			_, err = rpc.GetReplicaStats(testContext(t),
+				&kvdv1.GetReplicaStatsRequest{From: from, ToIncarnation: to})
+			requireReason(t, err, kvdv1.ErrorDetail_REASON_WRONG_CLUSTER)
+			_, err = rpc.Configuration(testContext(t),
+				&kvdv1.ConfigurationRequest{From: from, ToIncarnation: to, Shard: 1})
+			requireReason(t, err, kvdv1.ErrorDetail_REASON_WRONG_CLUSTER)
+		}
+		_, err = rpc.GetReplicaStats(testContext(t),
+			&kvdv1.GetReplicaStatsRequest{From: leader.members.Self(), ToIncarnation: to + 1})
+		requireReason(t, err, kvdv1.ErrorDetail_REASON_WRONG_CLUSTER)
+		for _, n := range c.nodes[:2] {
+			require.Len(t, n.localShards(), shards)
+		}
+		for number := uint32(1); number <= shards; number++ {
+			c.requireGet(c.keyOf(number, shards), "kept")
+		}
+	})
+}
