@@ -6,11 +6,17 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"strings"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -95,75 +101,55 @@ func TestDialTriesEndpointsInTurn(t *testing.T) {
 	}
 }
 
-// A closed session is reopened. Cached locations survive unless the node has restarted.
-func TestSessionReopened(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{}, nil)
-	f.put(theKey, "1")
-	f.want(t, theKey, "1")
-	reopened := func(old *session) *session {
-		var s *session
-		eventually(t, "a new session", func() bool { s = f.c.sessionOf(1); return s != nil && s != old })
-		return s
-	}
-	old := f.c.sessionOf(1)
-	old.stream.stop()
-	next := reopened(old)
-	require.Equal(t, old.epoch, next.epoch)
-	s := f.during(func() { f.want(t, theKey, "1") })
-	require.EqualValues(t, 1, s.CacheHits)
-	require.Zero(t, s.BucketReads)
+// hookedNet calls before when the first connection is prepared.
+type hookedNet struct {
+	*fakeNet
+	once   sync.Once
+	before func()
+}
 
-	f.locked(func() {
-		n := f.nodes[0]
-		n.boot++
-		rec := n.readRecord(1)
-		rec.BootID = n.boot
-		n.writeRecord(1, rec)
+func (h *hookedNet) NewInitiator(rdma.InitiatorConfig) (rdma.Initiator, error) { return h, nil }
+func (h *hookedNet) Prepare(ctx context.Context) (rdma.Dial, error) {
+	h.once.Do(h.before)
+	return h.fakeNet.Prepare(ctx)
+}
+
+// A membership update that arrives during Dial must not leak the first session.
+func TestMembershipUpdateDuringDial(t *testing.T) {
+	var active atomic.Int64
+	c := newFakeCluster(t, fakeOptions{nodes: 1, shards: 1, server: []grpc.ServerOption{
+		grpc.ChainStreamInterceptor(func(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, h grpc.StreamHandler) error {
+			if strings.HasSuffix(info.FullMethod, "OpenSession") {
+				active.Add(1)
+				defer active.Add(-1)
+			}
+			return h(srv, ss)
+		}),
+	}})
+	f := &fixture{fakeCluster: c}
+	f.net = &fakeNet{c: c, name: "fake"}
+	hooked := &hookedNet{fakeNet: f.net, before: func() {
+		c.mu.Lock()
+		c.version = 7
+		c.mu.Unlock()
+		c.nodes[0].push(&kvdv1.Topology{Members: c.nodes[0].members(), MembersVersion: 7})
+		require.Never(t, func() bool { return active.Load() > 1 }, 50*time.Millisecond, time.Millisecond, "the client opened a second session")
+	}}
+	f.c = f.dial(t, hooked, nil)
+	f.ready(t)
+	require.Never(t, func() bool { return active.Load() != 1 }, 300*time.Millisecond, 10*time.Millisecond, "the client must hold exactly one session")
+}
+
+// Dial tries the second endpoint while the first is hanging.
+func TestDialSkipsHungEndpoint(t *testing.T) {
+	cluster := newFakeCluster(t, fakeOptions{nodes: 1, shards: 1})
+	silent := listen(t, func(net.Conn) {})
+	f := &fixture{fakeCluster: cluster}
+	c, err := Dial(context.Background(), Config{
+		Endpoints: []string{silent, cluster.nodes[0].addr}, ConnectTimeout: time.Hour, DialTimeout: time.Hour, ClusterID: cluster.name(),
 	})
-	next.stream.stop()
-	require.Greater(t, reopened(next).epoch, next.epoch)
-	s = f.during(func() { f.want(t, theKey, "1") })
-	require.Zero(t, s.CacheHits)
-	require.Positive(t, s.BucketReads)
-}
-
-func TestClosedClient(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{}, nil)
-	f.put(theKey, "1")
-	require.NoError(t, f.c.Close())
-	require.NoError(t, f.c.Close())
-	_, err := f.c.Get(context.Background(), []byte(theKey))
-	require.ErrorIs(t, err, ErrClosed)
-	_, err = f.c.Put(context.Background(), []byte(theKey), nil)
-	require.ErrorIs(t, err, ErrClosed)
-	require.ErrorIs(t, f.c.GetMany(context.Background(), [][]byte{[]byte(theKey)})[0].Err, ErrClosed)
-}
-
-// A get with a finished context fails even if it could be served from shared memory.
-func TestEndedContext(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-	f.put(theKey, "1")
-	f.want(t, theKey, "1") // caches the location
-	canceled, cancel := context.WithCancel(context.Background())
-	cancel()
-	expired, cancel := context.WithDeadline(context.Background(), time.Unix(1, 0))
-	defer cancel()
-	for ctx, wants := range map[context.Context][]error{
-		canceled: {context.Canceled}, expired: {context.DeadlineExceeded, ErrUnavailable},
-	} {
-		for _, consistency := range []Consistency{Linearizable, Session, Stale} {
-			_, got := f.c.Get(ctx, []byte(theKey), WithConsistency(consistency))
-			_, into := f.c.GetInto(ctx, []byte(theKey), make([]byte, 10), WithConsistency(consistency))
-			errs := []error{got, into}
-			for _, r := range f.c.GetMany(ctx, [][]byte{[]byte(theKey), []byte(theKey)}, WithConsistency(consistency)) {
-				require.Nil(t, r.Value.Data)
-				errs = append(errs, r.Err)
-			}
-			for _, err := range errs {
-				for _, want := range wants {
-					require.ErrorIs(t, err, want, fmt.Sprint(consistency))
-				}
-			}
-		}
-	}
+	require.NoError(t, err)
+	f.c = c
+	require.Equal(t, []uint64{1}, c.known())
+	require.NoError(t, c.Close())
 }

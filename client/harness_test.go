@@ -177,3 +177,20 @@ func delayed(t testing.TB, d time.Duration) runner {
 func isTimeout(err error) bool {
 	return errors.Is(err, ErrUnavailable) && errors.Is(err, context.DeadlineExceeded)
 }
+
+func ctxFor(t testing.TB, d time.Duration) context.Context {
+	ctx, cancel := context.WithTimeout(context.Background(), d)
+	t.Cleanup(cancel)
+	return ctx
+}
+
+const theKey = "the key"
+
+func (f *fixture) locked(do func()) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	do()
+}
+
+// partition stops replication to a node. Clients can still read from it.
+func (f *fixture) partition(id uint64) { f.locked(func() { f.nodes[id-1].partitioned = true }) }

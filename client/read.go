@@ -69,6 +69,12 @@ const (
 	absent
 )
 
+// Get reads a key into newly allocated memory. It returns [ErrNotFound] if the key does not exist
+// and [ErrUnavailable] if the read does not complete before the deadline.
+func (c *Client) Get(ctx context.Context, key []byte, opts ...ReadOption) (Value, error) {
+	return c.GetInto(ctx, key, nil, opts...)
+}
+
 // GetInto is like [Client.Get] but stores the value in dst[:cap(dst)] if it fits, and allocates
 // otherwise. A one-sided read of a cached location into a large enough dst does not allocate. The
 // caller must not access dst during the call.

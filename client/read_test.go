@@ -2,9 +2,15 @@ package client
 
 import (
 	"context"
+	"encoding/binary"
+	"strconv"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 func TestWarmAndColdCounts(t *testing.T) {
@@ -73,4 +79,506 @@ func TestGetIntoNoAllocations(t *testing.T) {
 			require.Zero(t, n)
 		}
 	}
+}
+
+// scenario is a change to the cluster that a client with a warm cache must handle.
+type scenario struct {
+	name  string
+	nodes int
+	// prepare runs before the first read.
+	prepare func(f *fixture)
+	// change runs after the client has read the key once.
+	change func(f *fixture)
+	value  string // expected value
+	err    error  // expected error
+	retry  reason // expected retry reason, or reasonNone for no retries
+	grpc   reason // expected fallback reason, or reasonNone for a one-sided read
+}
+
+func (f *fixture) objectAt(id uint64, key string) []byte {
+	n := f.nodes[id-1]
+	number, i, ok := n.find(1, layout.HashKey(f.seed, []byte(key)), key)
+	if !ok {
+		panic("no such key")
+	}
+	return n.region[n.bucket(n.tables[1].t, number).Slots[i].Place().Offset:]
+}
+
+func scenarios() []scenario {
+	return []scenario{
+		{name: "no change", value: "old"},
+		{
+			name:   "overwritten",
+			change: func(f *fixture) { f.put(theKey, "new") },
+			value:  "new", retry: reasonMoved,
+		},
+		{
+			name:   "deleted",
+			change: func(f *fixture) { f.del(theKey) },
+			err:    ErrNotFound, retry: reasonMoved,
+		},
+		{
+			name: "leader changed",
+			change: func(f *fixture) {
+				f.locked(func() { f.elect(1, 2, 6) })
+				f.put(theKey, "new")
+			},
+			value: "new", retry: reasonTerm,
+		},
+		{
+			name: "partitioned former leader",
+			change: func(f *fixture) {
+				f.partition(1)
+				f.locked(func() { f.elect(1, 2, 6) })
+				f.put(theKey, "new")
+			},
+			value: "new", retry: reasonTerm,
+		},
+		{
+			name: "leader reelected in a later term",
+			change: func(f *fixture) {
+				f.locked(func() {
+					f.elect(1, 2, 6)
+					f.elect(1, 1, 7)
+				})
+			},
+			value: "old", retry: reasonTerm, // the object may predate the new term
+		},
+		{
+			name: "one voter has a higher term",
+			change: func(f *fixture) {
+				f.change(2, 1, func(r *layout.Record) { r.Term = 9 })
+			},
+			value: "old",
+		},
+		{
+			name: "leader has a higher term",
+			change: func(f *fixture) {
+				f.change(1, 1, func(r *layout.Record) { r.Term = 6 })
+				f.locked(func() { f.elect(1, 3, 7) })
+				f.put(theKey, "new")
+			},
+			value: "new", retry: reasonTerm,
+		},
+		{
+			name: "retired voter cannot confirm",
+			change: func(f *fixture) {
+				f.change(2, 1, func(r *layout.Record) { r.Term = layout.RetiredTerm })
+				f.partition(1)
+				f.locked(func() { f.elect(1, 3, 8) })
+				f.put(theKey, "new")
+			},
+			value: "new", retry: reasonTerm,
+		},
+		{
+			name: "wrong boot ID in leader record",
+			change: func(f *fixture) {
+				f.change(1, 1, func(r *layout.Record) { r.BootID = 77 })
+				f.locked(func() { f.elect(1, 2, 6) })
+				f.put(theKey, "new")
+			},
+			value: "new", retry: reasonIdentity,
+		},
+		{
+			name: "wrong replica ID in voter record",
+			change: func(f *fixture) {
+				f.change(2, 1, func(r *layout.Record) { r.Replica = 3 })
+			},
+			value: "old", // the third voter confirms
+		},
+		{
+			name: "wrong shard in both voter records",
+			change: func(f *fixture) {
+				f.change(2, 1, func(r *layout.Record) { r.Shard = 3 })
+				f.change(3, 1, func(r *layout.Record) { r.Shard = 3 })
+			},
+			value: "old", retry: reasonVoters, grpc: reasonVoters,
+		},
+		{
+			name: "layout changed with old value still in place",
+			change: func(f *fixture) {
+				f.locked(func() {
+					n := f.nodes[0]
+					rec := n.readRecord(1)
+					rec.LayoutGen++
+					n.writeRecord(1, rec)
+					n.makeTable(1)
+				})
+				f.put(theKey, "new")
+			},
+			value: "new", retry: reasonLayout,
+		},
+		{
+			name: "the configuration changed",
+			change: func(f *fixture) {
+				for id := uint64(1); id <= 3; id++ {
+					f.change(id, 1, func(r *layout.Record) { r.ConfigID = 12 })
+				}
+			},
+			value: "old", retry: reasonConfig,
+		},
+		{
+			name: "torn object",
+			change: func(f *fixture) {
+				f.locked(func() { f.objectAt(1, theKey)[layout.HeaderSize+2] ^= 1 })
+			},
+			value: "old", retry: reasonTorn, grpc: reasonTorn,
+		},
+		{
+			name: "pending object",
+			change: func(f *fixture) {
+				f.locked(func() { f.objectAt(1, theKey)[0] = byte(layout.StatePending) })
+			},
+			value: "old", retry: reasonPending, grpc: reasonPending,
+		},
+		{
+			name: "valid object copied to another address",
+			change: func(f *fixture) {
+				f.locked(func() {
+					n := f.nodes[0]
+					h := layout.HashKey(f.seed, []byte(theKey))
+					number, i, _ := n.find(1, h, theKey)
+					t := n.tables[1].t
+					b := n.bucket(t, number)
+					old := b.Slots[i]
+					at := n.alloc(256)
+					copy(n.region[at.Offset:][:256], n.region[old.Place().Offset:])
+					n.setState(old.Place(), layout.StateMoved)
+					b.Slots[i] = layout.MakeSlot(old.Fingerprint(), old.Class(), at)
+					n.writeBucket(t, number, b)
+				})
+			},
+			value: "old", retry: reasonTorn, grpc: reasonTorn,
+		},
+		{
+			name: "different version at cached location",
+			change: func(f *fixture) {
+				f.locked(func() {
+					// The old location holds a valid, live object that the index does not point to.
+					n := f.nodes[0]
+					place := n.placeOf(1, theKey)
+					v, _ := f.putLocked(theKey, []byte("new"), 0)
+					layout.EncodeObject(n.region[place.Offset:], f.seed, place, layout.Object{
+						Version: v.version + 7, Key: []byte(theKey), Value: []byte("lie"),
+					})
+					n.setState(place, layout.StateLive)
+				})
+			},
+			value: "new", retry: reasonMoved,
+		},
+		{
+			name: "evicted",
+			change: func(f *fixture) {
+				f.locked(func() {
+					n := f.nodes[0]
+					h := layout.HashKey(f.seed, []byte(theKey))
+					number, i, _ := n.find(1, h, theKey)
+					t := n.tables[1].t
+					b := n.bucket(t, number)
+					n.setState(b.Slots[i].Place(), layout.StateEvicted)
+					b.Slots[i] = 0
+					b.Flags |= layout.BucketIncomplete
+					n.writeBucket(t, number, b)
+				})
+			},
+			value: "old", retry: reasonMoved, grpc: reasonIncomplete,
+		},
+		{
+			name: "absent key in a torn bucket",
+			change: func(f *fixture) {
+				f.del(theKey)
+				f.locked(func() {
+					n := f.nodes[0]
+					t := n.tables[1].t
+					number := layout.HashKey(f.seed, []byte(theKey)).HomeBucket(t.Buckets)
+					n.region[t.Offset(number)] ^= 1
+				})
+			},
+			err: ErrNotFound, retry: reasonTornBucket, grpc: reasonTornBucket,
+		},
+		{
+			name: "expired",
+			change: func(f *fixture) {
+				f.locked(func() { f.putLocked(theKey, []byte("gone"), time.Now().Add(-time.Minute).UnixMilli()) })
+			},
+			err: ErrNotFound, retry: reasonMoved,
+		},
+		{
+			name: "voters disconnected",
+			change: func(f *fixture) {
+				f.nodes[1].kill()
+				f.nodes[2].kill()
+				eventually(f.t, "the voters' sessions to end", func() bool { return len(f.c.liveSessions()) == 1 })
+			},
+			value: "old", retry: reasonVoters, grpc: reasonVoters,
+		},
+		{
+			name:  "joint: outgoing voters have a higher term",
+			nodes: 5,
+			prepare: func(f *fixture) {
+				f.locked(func() { f.outgoing = []uint64{1, 4, 5} })
+			},
+			change: func(f *fixture) {
+				f.change(4, 1, func(r *layout.Record) { r.Term = 6 })
+				f.change(5, 1, func(r *layout.Record) { r.Term = 6 })
+			},
+			value: "old", retry: reasonTerm, grpc: reasonTerm,
+		},
+		{
+			name:  "joint: both halves confirm",
+			nodes: 5,
+			prepare: func(f *fixture) {
+				f.locked(func() { f.outgoing = []uint64{1, 4, 5} })
+			},
+			value: "old",
+		},
+		{
+			name:  "a learner does not count",
+			nodes: 4, // node 4 is a learner
+			change: func(f *fixture) {
+				f.change(2, 1, func(r *layout.Record) { r.Term = 6 })
+				f.change(3, 1, func(r *layout.Record) { r.Term = 6 })
+			},
+			value: "old", retry: reasonTerm, grpc: reasonTerm,
+		},
+		{
+			name:  "non-voting leader does not count itself",
+			nodes: 4,
+			prepare: func(f *fixture) {
+				f.locked(func() { f.voters = []uint64{2, 3, 4} })
+			},
+			change: func(f *fixture) {
+				f.change(2, 1, func(r *layout.Record) { r.Term = 6 })
+				f.change(3, 1, func(r *layout.Record) { r.Term = 6 })
+			},
+			value: "old", retry: reasonTerm, grpc: reasonTerm,
+		},
+	}
+}
+
+func (n *fakeNode) placeOf(s uint32, key string) layout.Place {
+	number, i, ok := n.find(s, layout.HashKey(n.c.seed, []byte(key)), key)
+	if !ok {
+		panic("no such key")
+	}
+	return n.bucket(n.tables[s].t, number).Slots[i].Place()
+}
+
+// Each scenario runs on synchronous, asynchronous and query-capable connections.
+func TestReadValidation(t *testing.T) {
+	for _, net := range []struct {
+		name string
+		opt  netOptions
+	}{{"sync", netOptions{sync: true}}, {"async", netOptions{}}, {"query", netOptions{query: true}}} {
+		for _, c := range scenarios() {
+			t.Run(net.name+"/"+c.name, func(t *testing.T) {
+				f := start(t, fakeOptions{nodes: c.nodes}, net.opt, nil)
+				if c.prepare != nil {
+					c.prepare(f)
+					for _, s := range f.c.liveSessions() {
+						require.NoError(t, s.fetchRoutes(context.Background(), nil))
+					}
+				}
+				f.put(theKey, "old")
+				f.want(t, theKey, "old")
+				if c.change != nil {
+					c.change(f)
+				}
+				stats := f.during(func() {
+					got, err := f.get(t, theKey)
+					if c.err != nil {
+						require.ErrorIs(t, err, c.err)
+						return
+					}
+					require.NoError(t, err)
+					require.Equal(t, c.value, got)
+				})
+				if c.retry == reasonNone {
+					require.Empty(t, stats.Retries)
+				} else if net.name != "query" || c.grpc == reasonNone {
+					require.NotZero(t, stats.Retries[c.retry.String()], "%v", stats.Retries)
+				}
+				if c.grpc == reasonNone {
+					require.Empty(t, stats.Fallbacks)
+				} else {
+					require.EqualValues(t, 1, stats.gets(Linearizable, "grpc"), "%v", stats.Fallbacks)
+				}
+			})
+		}
+	}
+}
+
+// Without a leader, linearizable reads must fail even though the former leader's memory is
+// readable.
+func TestNoLeader(t *testing.T) {
+	f := start(t, fakeOptions{}, netOptions{sync: true}, func(c *Config) { c.CallTimeout = 300 * time.Millisecond })
+	f.put(theKey, "old")
+	f.want(t, theKey, "old")
+	for name, change := range map[string]func(){
+		"stepped down within its term": func() { f.change(1, 1, func(r *layout.Record) { r.ServedTerm = 0 }) },
+		"all nodes in a later term":    func() { f.locked(func() { f.elect(1, 0, 6) }) },
+	} {
+		change()
+		_, err := f.c.Get(context.Background(), []byte(theKey))
+		require.True(t, isTimeout(err), "%s: %v", name, err)
+		require.True(t, isTimeout(f.c.GetMany(context.Background(), [][]byte{[]byte(theKey)})[0].Err), name)
+		f.locked(func() { f.elect(1, 1, f.term[1]+1) })
+		f.want(t, theKey, "old")
+	}
+}
+
+// The leader's record is read after the object in the same batch, and after every bucket used to
+// prove absence.
+func TestRecordReadAfterObject(t *testing.T) {
+	f := start(t, fakeOptions{}, netOptions{}, nil)
+	f.put(theKey, "1")
+	f.net.mu.Lock()
+	f.net.trace = nil
+	f.net.mu.Unlock()
+	f.want(t, theKey, "1")
+	f.want(t, theKey, "1")
+	f.wantAbsent(t, "missing")
+	f.net.mu.Lock()
+	defer f.net.mu.Unlock()
+	var region []int // data READs on the leader not yet followed by a record
+	objects := 0
+	for i, r := range f.net.trace {
+		if r.node != 1 {
+			continue
+		}
+		if r.region != rdma.ControlRegion {
+			region = append(region, i)
+			continue
+		}
+		for _, j := range region {
+			if o := f.net.trace[j]; o.length != layout.BucketSize {
+				objects++
+				require.Equal(t, r.batch, o.batch, "the object and record must be in one batch")
+			}
+		}
+		region = nil
+	}
+	require.Equal(t, 2, objects)
+	require.Empty(t, region, "data READs not followed by a record READ")
+}
+
+// Lookups follow overflow buckets, and proving absence requires the whole chain.
+func TestBucketChain(t *testing.T) {
+	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+	home := func(k string) uint32 { return layout.HashKey(f.seed, []byte(k)).HomeBucket(fakeBuckets) }
+	var keys []string
+	for _, k := range f.keysInShard(1, 1000) {
+		if home(k) == home("key-0") && len(keys) < 18 {
+			keys = append(keys, k)
+			f.put(k, k)
+		}
+	}
+	require.Len(t, keys, 18)
+	for _, k := range keys {
+		f.want(t, k, k)
+	}
+	f.del(keys[17])
+	s := f.during(func() { f.wantAbsent(t, keys[17]) })
+	require.EqualValues(t, 3, s.BucketReads, "the whole chain")
+	require.Empty(t, s.Fallbacks)
+	f.locked(func() {
+		n := f.nodes[0]
+		tb := n.tables[1].t
+		b := n.bucket(tb, tb.Buckets+1)
+		b.Flags |= layout.BucketIncomplete
+		n.writeBucket(tb, tb.Buckets+1, b)
+	})
+	s = f.during(func() { f.wantAbsent(t, keys[17]) })
+	require.EqualValues(t, 1, s.Fallbacks["incomplete_bucket"], "any incomplete bucket must force a fallback")
+}
+
+// A fingerprint collision neither hides a key nor proves it absent.
+func TestFingerprintCollision(t *testing.T) {
+	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+	other := f.collidingKey(theKey)
+	f.put(other, "x")
+	f.put(theKey, "1")
+	f.locked(func() {
+		n := f.nodes[0]
+		tb := n.tables[1].t
+		h := layout.HashKey(f.seed, []byte(theKey))
+		number := h.HomeBucket(tb.Buckets)
+		b := n.bucket(tb, number)
+		at := n.placeOf(1, other)
+		b.Slots[6] = b.Slots[0]
+		b.Slots[0] = layout.MakeSlot(h.Fingerprint(), layout.ClassFor(64), at)
+		n.writeBucket(tb, number, b)
+	})
+	f.want(t, theKey, "1")
+	f.del(theKey)
+	s := f.during(func() { f.wantAbsent(t, theKey) })
+	require.EqualValues(t, 1, s.Fallbacks["incomplete_bucket"])
+}
+
+// A key must not appear absent if its block is reused between the bucket READ and the object READ.
+func TestBlockReusedDuringLookup(t *testing.T) {
+	for _, consistency := range []Consistency{Linearizable, Session} {
+		for _, sameFingerprint := range []bool{false, true} {
+			var f *fixture
+			reused := false
+			run := func(n *fakeNode, b *rdma.Batch, exec func() error, done func(error)) {
+				bucket := b.Reads[0].Region != rdma.ControlRegion && len(b.Reads[0].Dst) == layout.BucketSize && len(b.Reads) == 1
+				done(exec())
+				if !bucket || reused || f == nil {
+					return
+				}
+				reused = true
+				f.locked(func() {
+					other := "another key"
+					if sameFingerprint {
+						other = f.collidingKey(theKey)
+					}
+					for _, m := range f.nodes {
+						place := m.placeOf(1, theKey)
+						m.reuseBlock(place, other)
+					}
+				})
+			}
+			g := start(t, fakeOptions{}, netOptions{run: run}, nil)
+			g.put(theKey, "1")
+			f = g
+			got, err := g.get(t, theKey, WithConsistency(consistency))
+			require.True(t, reused)
+			require.NoError(t, err)
+			require.Equal(t, "2", got)
+			require.Empty(t, f.c.Stats().Fallbacks)
+		}
+	}
+}
+
+// reuseBlock sets theKey to "2" and overwrites its old object with another key's.
+func (n *fakeNode) reuseBlock(place layout.Place, other string) {
+	n.publish(1, theKey, fakeValue{value: []byte("2"), version: 90})
+	n.c.data[theKey] = fakeValue{value: []byte("2"), version: 90}
+	layout.EncodeObject(n.region[place.Offset:], n.c.seed, place, layout.Object{Version: 91, Key: []byte(other), Value: []byte("x")})
+	n.setState(place, layout.StateLive)
+}
+
+// collidingKey returns a different key with the same fingerprint.
+func (f *fixture) collidingKey(key string) string {
+	want := layout.HashKey(f.seed, []byte(key)).Fingerprint()
+	for i := 0; ; i++ {
+		if k := strconv.Itoa(i); layout.HashKey(f.seed, []byte(k)).Fingerprint() == want {
+			return k
+		}
+	}
+}
+
+// The client rejects arbitrary memory contents and falls back to gRPC.
+func TestCorruptMemory(t *testing.T) {
+	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+	f.put(theKey, "1")
+	f.locked(func() {
+		n := f.nodes[0]
+		for i := 0; i+8 <= len(n.region); i += 8 {
+			binary.LittleEndian.PutUint64(n.region[i:], uint64(i)*0x9e3779b97f4a7c15)
+		}
+	})
+	f.want(t, theKey, "1")
+	require.NotZero(t, f.c.Stats().gets(Linearizable, "grpc"))
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/tcp"
+	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
 // transport wraps an rdma.Provider. It creates the initiator lazily and retries on failure, since a
@@ -161,4 +162,22 @@ func (c *Client) awaitRDMA(ctx context.Context) error {
 		return fmt.Errorf("%w: %w", ErrNoRDMA, conn.Join(errs))
 	}
 	return nil
+}
+
+const (
+	shmName = "shm"
+	tcpName = "tcp"
+)
+
+// defaultProviders returns the default for Config.Providers.
+func defaultProviders(cfg *Config) []rdma.Provider {
+	return []rdma.Provider{&shm.Provider{}, verbs.Provider{}, tcp.Provider{ClientTLS: cfg.TLS}}
+}
+
+// sameHost reports whether two host IDs name the same kernel. It ignores the Linux namespaces after
+// the first "/", since shared memory can work across them.
+func sameHost(a, b string) bool {
+	a, _, _ = strings.Cut(a, "/")
+	b, _, _ = strings.Cut(b, "/")
+	return a != "" && a == b
 }

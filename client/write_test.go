@@ -14,13 +14,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/writer"
 )
-
-func ctxFor(t testing.TB, d time.Duration) context.Context {
-	ctx, cancel := context.WithTimeout(context.Background(), d)
-	t.Cleanup(cancel)
-	return ctx
-}
 
 func (f *fixture) onPutDo(do func(n *fakeNode, req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error)) {
 	f.locked(func() { f.onPut = do })
@@ -62,25 +58,6 @@ func TestPutDeleteConditions(t *testing.T) {
 	require.NoError(t, err)
 	require.NotNil(t, got.Data, "an empty value must not be nil")
 	require.Empty(t, got.Data)
-}
-
-func TestInvalidRequests(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-	ctx := ctxFor(t, time.Minute)
-	for name, call := range map[string]func() error{
-		"empty key":      func() error { _, err := f.c.Get(ctx, nil); return err },
-		"long key":       func() error { _, err := f.c.Get(ctx, make([]byte, 4097)); return err },
-		"put empty key":  func() error { _, err := f.c.Put(ctx, nil, nil); return err },
-		"large value":    func() error { _, err := f.c.Put(ctx, []byte("k"), make([]byte, 1<<20+1)); return err },
-		"negative TTL":   func() error { _, err := f.c.Put(ctx, []byte("k"), nil, TTL(-1)); return err },
-		"contradiction":  func() error { _, err := f.c.Put(ctx, []byte("k"), nil, IfAbsent(), IfVersion(3)); return err },
-		"delete absent":  func() error { _, err := f.c.Delete(ctx, []byte("k"), IfAbsent()); return err },
-		"many empty key": func() error { return f.c.GetMany(ctx, [][]byte{nil})[0].Err },
-	} {
-		err := call()
-		require.ErrorIs(t, err, ErrInvalid, name)
-		require.NotContains(t, err.Error(), "\n")
-	}
 }
 
 // A write whose response is lost is retried with the same stamp and applied once.
@@ -268,58 +245,6 @@ func TestConcurrentWritersAndReaders(t *testing.T) {
 	wg.Wait()
 }
 
-func TestList(t *testing.T) {
-	f := start(t, fakeOptions{shards: 8}, netOptions{sync: true}, nil)
-	ctx := ctxFor(t, time.Minute)
-	for i := range 100 {
-		f.put(fmt.Sprintf("a/%03d", i), fmt.Sprint(i))
-	}
-	f.put("b", "x")
-	list := func(prefix string, opts ...ListOption) (keys []string) {
-		for it, err := range f.c.List(ctx, []byte(prefix), opts...) {
-			require.NoError(t, err)
-			keys = append(keys, string(it.Key))
-		}
-		return keys
-	}
-	all := list("a/", PageSize(3))
-	require.Len(t, all, 100)
-	for i, k := range all {
-		require.Equal(t, fmt.Sprintf("a/%03d", i), k)
-	}
-	require.Len(t, list(""), 101)
-	// A page containing only expired keys does not end the listing.
-	f.locked(func() {
-		for i := range 20 {
-			f.data[fmt.Sprintf("a/050-%02d", i)] = fakeValue{version: 1, expiry: 1}
-		}
-	})
-	require.Equal(t, all, list("a/", PageSize(3)))
-	require.Equal(t, all[41:46], list("a/", StartAfter([]byte("a/040")), Limit(5)))
-	require.Empty(t, list("zzz"))
-	for it, err := range f.c.List(ctx, []byte("a/"), KeysOnly()) {
-		require.NoError(t, err)
-		require.Nil(t, it.Value)
-		require.NotZero(t, it.Size)
-		break // stopping early must be safe
-	}
-	for id := range f.nodes {
-		f.locked(func() { f.nodes[id].partitioned = true })
-	}
-	var last error
-	for _, err := range f.c.List(ctxFor(t, 200*time.Millisecond), []byte("a/")) {
-		last = err
-	}
-	require.True(t, isTimeout(last), "%v", last)
-
-	// A Stale listing works without a leader.
-	require.Equal(t, all, list("a/", PageSize(3), ListConsistency(Stale)))
-	require.NoError(t, f.c.Close())
-	for _, err := range f.c.List(ctx, nil, ListConsistency(Stale)) {
-		require.ErrorIs(t, err, ErrClosed)
-	}
-}
-
 // A conflict mentions immutability only if the write had no precondition.
 func TestImmutableConflict(t *testing.T) {
 	f := start(t, fakeOptions{immutable: true}, netOptions{sync: true}, nil)
@@ -336,8 +261,297 @@ func TestImmutableConflict(t *testing.T) {
 	require.NotContains(t, err.Error(), "immutable")
 }
 
-func TestErrors(t *testing.T) {
-	require.True(t, strings.Contains((&ConflictError{}).Error(), "absent"))
-	require.True(t, Retryable(fmt.Errorf("x: %w", ErrReadOnly)))
-	require.False(t, Retryable(ErrOutcomeUnknown))
+// Writer registration honors a caller's deadline that is longer than CallTimeout.
+func TestWriterRegistrationDeadline(t *testing.T) {
+	f := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.CallTimeout = 200 * time.Millisecond })
+	f.locked(func() { f.elect(1, 99, 6) }) // node 99 does not exist, so there is no leader
+	elected := time.AfterFunc(time.Second, func() { f.locked(func() { f.elect(1, 2, 7) }) })
+	defer elected.Stop()
+	_, err := f.c.Put(ctxFor(t, 20*time.Second), []byte(theKey), []byte("1"))
+	require.NoError(t, err)
+}
+
+// script makes serve handle every write stream.
+func (f *fixture) script(serve func(n *fakeNode, stream kvdv1.KV_WriteServer) error) {
+	f.locked(func() { f.onStream = serve })
+}
+
+// first makes serve handle only the next write stream.
+func (f *fixture) first(serve func(n *fakeNode, stream kvdv1.KV_WriteServer) error) {
+	served := false
+	f.script(func(n *fakeNode, stream kvdv1.KV_WriteServer) error {
+		n.c.mu.Lock()
+		again := served
+		served = true
+		n.c.mu.Unlock()
+		if again {
+			return n.serveWrites(stream)
+		}
+		return serve(n, stream)
+	})
+}
+
+// leaderRemote returns the connection to the leader of shard 1.
+func (f *fixture) leaderRemote(t testing.TB) *conn.Remote {
+	r, err := f.c.pool.Get(f.nodes[0].addr)
+	require.NoError(t, err)
+	return r
+}
+
+func putFrame(key string, value []byte) *kvdv1.WriteFrame {
+	return &kvdv1.WriteFrame{Op: &kvdv1.WriteFrame_Put{Put: &kvdv1.PutRequest{NamespaceId: 1, Key: []byte(key), Value: value}}}
+}
+
+// Concurrent writes share one stream and receive their own results in any order.
+func TestWriteResultsOutOfOrder(t *testing.T) {
+	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+	const n = 5
+	f.script(func(node *fakeNode, stream kvdv1.KV_WriteServer) error {
+		var frames []*kvdv1.WriteFrame
+		for range n {
+			frame, err := stream.Recv()
+			if err != nil {
+				return err
+			}
+			if ms := frame.GetTimeoutMs(); ms == 0 || ms > 2000 {
+				t.Errorf("frame timeout = %d ms, want at most ConnectTimeout", ms)
+			}
+			frames = append(frames, frame)
+		}
+		for i := range frames {
+			if err := stream.Send(node.frame(frames[n-1-i])); err != nil {
+				return err
+			}
+		}
+		_, err := stream.Recv()
+		return err
+	})
+	ctx := ctxFor(t, time.Minute)
+	var wg sync.WaitGroup
+	versions := make([]uint64, n)
+	for i := range n {
+		wg.Go(func() {
+			v, err := f.c.Put(ctx, fmt.Appendf(nil, "key %d", i), fmt.Appendf(nil, "value %d", i))
+			if err != nil {
+				t.Error(err)
+			}
+			versions[i] = v
+		})
+	}
+	wg.Wait()
+	f.locked(func() {
+		require.Equal(t, 1, f.streams)
+		for i, v := range versions {
+			require.Equal(t, v, f.data[fmt.Sprint("key ", i)].version)
+		}
+	})
+}
+
+// The way a stream ends determines whether its pending writes may have been applied.
+func TestBrokenStream(t *testing.T) {
+	notReady := failWith(codes.Unavailable, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY})
+	for _, c := range []struct {
+		name      string
+		refuse    bool // end the stream before accepting it
+		apply     bool // apply the frame but send no result
+		end       error
+		ambiguous bool
+		class     error
+	}{
+		{name: "connection lost after apply", apply: true, end: status.Error(codes.Unavailable, "transport is closing"), ambiguous: true, class: ErrUnavailable},
+		{name: "connection lost before apply", end: status.Error(codes.Unavailable, "transport is closing"), ambiguous: true, class: ErrUnavailable},
+		{name: "closed without an error", end: nil, ambiguous: true, class: ErrUnavailable},
+		{name: "graceful shutdown", end: notReady, class: ErrUnavailable},
+		{name: "refused: denied", refuse: true, end: status.Error(codes.PermissionDenied, "no"), class: ErrDenied},
+		{name: "refused: not ready", refuse: true, end: notReady, class: ErrUnavailable},
+		{name: "refused by a proxy", refuse: true, end: status.Error(codes.Unavailable, "proxy"), ambiguous: true, class: ErrUnavailable},
+		// These errors end an accepted stream, so they may concern a different frame.
+		{name: "another frame was malformed", end: status.Error(codes.InvalidArgument, "id 0"), ambiguous: true, class: ErrUnavailable},
+		{name: "another frame was too large", end: status.Error(codes.ResourceExhausted, "large"), ambiguous: true, class: ErrUnavailable},
+		{name: "unimplemented after accepting", apply: true, end: status.Error(codes.Unimplemented, "?"), ambiguous: true, class: ErrUnavailable},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+			serve := func(n *fakeNode, stream kvdv1.KV_WriteServer) error {
+				if c.refuse {
+					// Wait for the frame so that the client counts it as sent.
+					_, _ = stream.Recv()
+					return c.end
+				}
+				if err := stream.SendHeader(nil); err != nil {
+					return err
+				}
+				frame, err := stream.Recv()
+				if err != nil {
+					return err
+				}
+				if c.apply {
+					n.frame(frame)
+				}
+				return c.end
+			}
+			f.script(serve)
+			r := f.leaderRemote(t)
+			_, err := f.c.writes.Write(ctxFor(t, time.Minute), r, putFrame("a", nil))
+			require.ErrorIs(t, err, c.class)
+			require.Equal(t, c.ambiguous, conn.MayHaveApplied(err), "%v", err)
+			require.NotContains(t, err.Error(), "\n")
+
+			// Put retries with deduplication, so it succeeds and is applied once.
+			if c.class == ErrDenied {
+				return
+			}
+			f.first(serve)
+			before := uint64(0)
+			f.locked(func() { before = f.index[1] })
+			v, err := f.c.Put(ctxFor(t, time.Minute), []byte("b"), []byte("1"), IfAbsent())
+			require.NoError(t, err)
+			f.locked(func() { require.Equal(t, before+1, f.index[1], "applied once") })
+			require.Equal(t, before+1, v)
+
+			// With NoWriter, an ambiguous write is not retried.
+			f.resetWriteStreams()
+			f.first(serve)
+			_, err = f.c.Put(ctxFor(t, time.Minute), []byte("c"), []byte("1"), NoWriter())
+			if c.ambiguous {
+				require.ErrorIs(t, err, ErrOutcomeUnknown)
+			} else {
+				require.NoError(t, err)
+			}
+		})
+	}
+}
+
+// The caller may reuse the value as soon as Put returns, even if the frame was queued.
+func TestPutDoesNotRetainValue(t *testing.T) {
+	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+	var wg sync.WaitGroup
+	for w := range 8 {
+		wg.Go(func() {
+			value := make([]byte, 16<<10) // large enough that some frames are queued
+			for i := range 20 {
+				ctx, cancel := context.WithTimeout(context.Background(), time.Duration(i%4+1)*time.Millisecond)
+				_, _ = f.c.Put(ctx, fmt.Appendf(nil, "key %d", w), value)
+				cancel()
+				for j := range value {
+					value[j]++
+				}
+			}
+		})
+	}
+	wg.Wait()
+	f.locked(func() {
+		for key, v := range f.data {
+			for _, b := range v.value {
+				require.Equal(t, v.value[0], b, "%s is torn", key)
+			}
+		}
+	})
+}
+
+func TestCloseWhileWaiting(t *testing.T) {
+	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+	read := make(chan struct{})
+	f.script(func(_ *fakeNode, stream kvdv1.KV_WriteServer) error {
+		if _, err := stream.Recv(); err != nil {
+			return err
+		}
+		close(read)
+		<-stream.Context().Done()
+		return stream.Context().Err()
+	})
+	done := make(chan error, 1)
+	go func() {
+		_, err := f.c.Put(ctxFor(t, time.Minute), []byte("a"), nil)
+		done <- err
+	}()
+	<-read
+	require.NoError(t, f.c.Close())
+	err := <-done
+	require.ErrorIs(t, err, ErrOutcomeUnknown, "the write was already sent")
+	_, err = f.c.Put(ctxFor(t, time.Second), []byte("a"), nil)
+	require.ErrorIs(t, err, ErrClosed)
+}
+
+// Each write is conditional on the previous one, so a lost or duplicated write causes a conflict.
+func TestWritersOnBreakingStreams(t *testing.T) {
+	f := start(t, fakeOptions{shards: 2}, netOptions{sync: true}, nil)
+	f.script(func(n *fakeNode, stream kvdv1.KV_WriteServer) error {
+		if err := stream.SendHeader(nil); err != nil {
+			return err
+		}
+		var writes sync.WaitGroup
+		defer writes.Wait()
+		var sending sync.Mutex
+		lost := false
+		for range 100 {
+			frame, err := stream.Recv()
+			if err != nil {
+				return err
+			}
+			writes.Go(func() {
+				r := n.frame(frame)
+				sending.Lock()
+				defer sending.Unlock()
+				if !lost {
+					_ = stream.Send(r) // the client may be gone
+				}
+			})
+		}
+		sending.Lock()
+		lost = true // in-flight writes are applied but get no result
+		sending.Unlock()
+		return status.Error(codes.Unavailable, "transport is closing")
+	})
+	ctx := ctxFor(t, 60*time.Second)
+	var wg sync.WaitGroup
+	for w := range 64 {
+		wg.Go(func() {
+			key := fmt.Appendf(nil, "key %d", w)
+			value := []byte(strings.Repeat("v", 1+w*8))
+			if w == 0 {
+				value = make([]byte, 100<<10)
+			}
+			v, err := f.c.Put(ctx, key, value, IfAbsent())
+			for i := 0; i < 20 && err == nil; i++ {
+				v, err = f.c.Put(ctx, key, value, IfVersion(v))
+			}
+			if err != nil {
+				t.Error(err)
+			}
+		})
+	}
+	wg.Wait()
+	f.locked(func() {
+		require.Greater(t, f.streams, 3)
+		require.EqualValues(t, 2*10+64*21, f.index[1]+f.index[2], "each write must be applied exactly once")
+	})
+}
+
+// BenchmarkPut measures client and gRPC overhead against a node that does no work.
+func BenchmarkPut(b *testing.B) {
+	f := start(b, fakeOptions{}, netOptions{sync: true}, nil)
+	done := &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: 1, Applied: 1}
+	f.onPutDo(func(*fakeNode, *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) { return done, nil })
+	ctx := context.Background()
+	key, value := []byte("a"), make([]byte, 1024)
+	b.ReportAllocs()
+	for b.Loop() {
+		if _, err := f.c.Put(ctx, key, value); err != nil {
+			b.Fatal(err)
+		}
+	}
+}
+
+// resetWriteStreams makes the next write open a new stream.
+func (f *fixture) resetWriteStreams() { f.c.writes = writer.NewStreams(f.c.ctx, &f.c.tasks) }
+
+func TestWriteTimeoutIsAmbiguous(t *testing.T) {
+	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+	f.script(func(_ *fakeNode, stream kvdv1.KV_WriteServer) error {
+		<-stream.Context().Done()
+		return stream.Context().Err()
+	})
+	_, err := f.c.Put(ctxFor(t, time.Second), []byte("a"), nil)
+	require.ErrorIs(t, err, ErrOutcomeUnknown)
 }

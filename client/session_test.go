@@ -41,3 +41,35 @@ func TestEndedSessionIgnored(t *testing.T) {
 	unknown := &session{c: c, broken: make(chan struct{})}
 	require.False(t, notifies(unknown.close), "the session was never published")
 }
+
+// A closed session is reopened. Cached locations survive unless the node has restarted.
+func TestSessionReopened(t *testing.T) {
+	f := start(t, fakeOptions{}, netOptions{}, nil)
+	f.put(theKey, "1")
+	f.want(t, theKey, "1")
+	reopened := func(old *session) *session {
+		var s *session
+		eventually(t, "a new session", func() bool { s = f.c.sessionOf(1); return s != nil && s != old })
+		return s
+	}
+	old := f.c.sessionOf(1)
+	old.stream.stop()
+	next := reopened(old)
+	require.Equal(t, old.epoch, next.epoch)
+	s := f.during(func() { f.want(t, theKey, "1") })
+	require.EqualValues(t, 1, s.CacheHits)
+	require.Zero(t, s.BucketReads)
+
+	f.locked(func() {
+		n := f.nodes[0]
+		n.boot++
+		rec := n.readRecord(1)
+		rec.BootID = n.boot
+		n.writeRecord(1, rec)
+	})
+	next.stream.stop()
+	require.Greater(t, reopened(next).epoch, next.epoch)
+	s = f.during(func() { f.want(t, theKey, "1") })
+	require.Zero(t, s.CacheHits)
+	require.Positive(t, s.BucketReads)
+}
