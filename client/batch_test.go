@@ -7,10 +7,12 @@ import (
 	"slices"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -18,7 +20,7 @@ import (
 // Batching lets 16 concurrent callers average at most 1.3 READs per get.
 func TestSharedConfirmations(t *testing.T) {
 	for _, shards := range []int{1, 8, 128} {
-		t.Run(fmt.Sprint(shards, " shards"), func(t *testing.T) {
+		runVirtual(t, fmt.Sprint(shards, " shards"), func(t *testing.T) {
 			f := start(t, fakeOptions{shards: shards}, netOptions{run: delayed(t, 300*time.Microsecond)}, nil)
 			var keys [][]byte
 			for i := range 64 {
@@ -28,33 +30,27 @@ func TestSharedConfirmations(t *testing.T) {
 				keys = append(keys, []byte(k))
 			}
 			const callers, each = 16, 200
-			best := 9.0
-			for range 10 {
-				s := f.during(func() {
-					var wg sync.WaitGroup
-					for w := range callers {
-						wg.Go(func() {
-							for i := range each {
-								k := keys[(w*7+i)%len(keys)]
-								v, err := f.c.Get(context.Background(), k)
-								if err != nil || string(v.Data) != string(k) {
-									t.Errorf("get %q: %q, %v", k, v.Data, err)
-									return
-								}
+			s := f.during(func() {
+				var wg sync.WaitGroup
+				for w := range callers {
+					wg.Go(func() {
+						for i := range each {
+							k := keys[(w*7+i)%len(keys)]
+							v, err := f.c.Get(context.Background(), k)
+							if err != nil || string(v.Data) != string(k) {
+								t.Errorf("get %q: %q, %v", k, v.Data, err)
+								return
 							}
-						})
-					}
-					wg.Wait()
-				})
-				require.EqualValues(t, callers*each, s.gets(Linearizable, "fake"))
-				perGet := float64(s.TotalReads()) / (callers * each)
-				t.Logf("%.3f READs per get, %.3f confirmations per get", perGet, float64(s.Confirmations)/(callers*each))
-				require.GreaterOrEqual(t, s.ObjectReads, uint64(callers*each))
-				if best = min(best, perGet); best <= 1.3 {
-					break
+						}
+					})
 				}
-			}
-			require.LessOrEqual(t, best, 1.3)
+				wg.Wait()
+			})
+			require.EqualValues(t, callers*each, s.gets(Linearizable, "fake"))
+			perGet := float64(s.TotalReads()) / (callers * each)
+			t.Logf("%.3f READs per get, %.3f confirmations per get", perGet, float64(s.Confirmations)/(callers*each))
+			require.GreaterOrEqual(t, s.ObjectReads, uint64(callers*each))
+			require.LessOrEqual(t, perGet, 1.3)
 		})
 	}
 }
@@ -107,144 +103,154 @@ func (h *holder) release() {
 // A batch has executed but not completed when a new leader acknowledges a write. A get that starts
 // afterward must not use that batch's confirmation.
 func TestConfirmationIsNotReused(t *testing.T) {
-	h := &holder{}
-	f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) { c.HedgeMin = 10 * time.Second })
-	f.put(theKey, "old")
-	f.want(t, theKey, "old")
+	synctest.Test(t, func(t *testing.T) {
+		h := &holder{}
+		f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) { c.HedgeMin = 10 * time.Second })
+		f.put(theKey, "old")
+		f.want(t, theKey, "old")
 
-	h.set(1, true)
-	first := make(chan string, 1)
-	go func() {
-		v, _ := f.get(t, theKey)
-		first <- v
-	}()
-	eventually(t, "the first get's batch", func() bool { return h.count() == 1 })
-	f.partition(1)
-	f.locked(func() { f.elect(1, 2, 6) })
-	f.put(theKey, "new") // acknowledged
+		h.set(1, true)
+		first := make(chan string, 1)
+		go func() {
+			v, _ := f.get(t, theKey)
+			first <- v
+		}()
+		testutil.Eventually(t, "the first get's batch", func() bool { return h.count() == 1 })
+		f.partition(1)
+		f.locked(func() { f.elect(1, 2, 6) })
+		f.put(theKey, "new") // acknowledged
 
-	second := make(chan string, 1)
-	go func() {
-		v, _ := f.get(t, theKey)
-		second <- v
-	}()
-	queue := &f.c.sessionOf(1).queue
-	eventually(t, "the second get to be queued", func() bool {
-		f.c.scheduler.mu.Lock()
-		defer f.c.scheduler.mu.Unlock()
-		return len(queue.waiting) == 1
+		second := make(chan string, 1)
+		go func() {
+			v, _ := f.get(t, theKey)
+			second <- v
+		}()
+		queue := &f.c.sessionOf(1).queue
+		testutil.Eventually(t, "the second get to be queued", func() bool {
+			f.c.scheduler.mu.Lock()
+			defer f.c.scheduler.mu.Unlock()
+			return len(queue.waiting) == 1
+		})
+		h.release()
+		require.Equal(t, "new", <-second)
+		require.Contains(t, []string{"old", "new"}, <-first, "a get concurrent with the write may return either value")
 	})
-	h.release()
-	require.Equal(t, "new", <-second)
-	require.Contains(t, []string{"old", "new"}, <-first, "a get concurrent with the write may return either value")
 }
 
 // A hung or dead voter delays one get briefly and later gets not at all.
 func TestHedge(t *testing.T) {
-	h := &holder{}
-	f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) { c.HedgeMin = 50 * time.Millisecond })
-	f.put(theKey, "1")
-	f.want(t, theKey, "1")
-	h.set(2, false)
-	// Make node 2 the nearest voter so that it is tried first.
-	f.c.sessionOf(2).slow.Store(false)
-	f.c.sessionOf(2).latency.Store(int64(100 * time.Microsecond))
-	f.c.sessionOf(3).latency.Store(int64(500 * time.Microsecond))
-	s := f.during(func() {
-		began := time.Now()
+	synctest.Test(t, func(t *testing.T) {
+		h := &holder{}
+		f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) { c.HedgeMin = 50 * time.Millisecond })
+		f.put(theKey, "1")
 		f.want(t, theKey, "1")
-		require.Less(t, time.Since(began), time.Second)
-	})
-	require.EqualValues(t, 1, s.Hedges)
-	require.Empty(t, s.Fallbacks)
-	s = f.during(func() {
-		for range 20 {
+		h.set(2, false)
+		// Make node 2 the nearest voter so that it is tried first.
+		f.c.sessionOf(2).slow.Store(false)
+		f.c.sessionOf(2).latency.Store(int64(100 * time.Microsecond))
+		f.c.sessionOf(3).latency.Store(int64(500 * time.Microsecond))
+		s := f.during(func() {
+			began := time.Now()
 			f.want(t, theKey, "1")
-		}
+			require.Less(t, time.Since(began), time.Second)
+		})
+		require.EqualValues(t, 1, s.Hedges)
+		require.Empty(t, s.Fallbacks)
+		s = f.during(func() {
+			for range 20 {
+				f.want(t, theKey, "1")
+			}
+		})
+		require.Less(t, s.Hedges, uint64(5), "the slow voter must be avoided")
+		require.EqualValues(t, 20, s.Confirmed)
+		h.release()
+		testutil.Eventually(t, "the voter's slow flag to clear", func() bool { return !f.c.sessionOf(2).slow.Load() })
+		f.nodes[1].kill()
+		s = f.during(func() {
+			for range 20 {
+				f.want(t, theKey, "1")
+			}
+		})
+		require.Empty(t, s.Fallbacks)
 	})
-	require.Less(t, s.Hedges, uint64(5), "the slow voter must be avoided")
-	require.EqualValues(t, 20, s.Confirmed)
-	h.release()
-	eventually(t, "the voter's slow flag to clear", func() bool { return !f.c.sessionOf(2).slow.Load() })
-	f.nodes[1].kill()
-	s = f.during(func() {
-		for range 20 {
-			f.want(t, theKey, "1")
-		}
-	})
-	require.Empty(t, s.Fallbacks)
 }
 
 // A get whose READs to the leader hang completes once another node is elected.
 func TestHangingLeader(t *testing.T) {
-	h := &holder{}
-	f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) { c.ConnectTimeout = 300 * time.Millisecond })
-	f.put(theKey, "old")
-	f.want(t, theKey, "old")
-	h.set(1, false)
-	f.locked(func() { f.nodes[0].hung = true })
-	got := make(chan string, 1)
-	go func() {
-		v, err := f.get(t, theKey)
-		if err != nil {
-			v = err.Error()
-		}
-		got <- v
-	}()
-	eventually(t, "the get to block", func() bool { return h.count() > 0 })
-	f.partition(1)
-	f.locked(func() { f.elect(1, 3, 6) })
-	f.put(theKey, "new")
-	require.Equal(t, "new", <-got)
-	h.release()
+	synctest.Test(t, func(t *testing.T) {
+		h := &holder{}
+		f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) { c.ConnectTimeout = 300 * time.Millisecond })
+		f.put(theKey, "old")
+		f.want(t, theKey, "old")
+		h.set(1, false)
+		f.locked(func() { f.nodes[0].hung = true })
+		got := make(chan string, 1)
+		go func() {
+			v, err := f.get(t, theKey)
+			if err != nil {
+				v = err.Error()
+			}
+			got <- v
+		}()
+		testutil.Eventually(t, "the get to block", func() bool { return h.count() > 0 })
+		f.partition(1)
+		f.locked(func() { f.elect(1, 3, 6) })
+		f.put(theKey, "new")
+		require.Equal(t, "new", <-got)
+		h.release()
+	})
 }
 
 // A get that finds the leader dead waits for the election and succeeds.
 func TestLeaderDies(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{}, nil)
-	f.put(theKey, "old")
-	f.want(t, theKey, "old")
-	f.nodes[0].kill()
-	got := make(chan error, 1)
-	go func() {
-		_, err := f.get(t, theKey)
-		got <- err
-	}()
-	eventually(t, "the get to retry", func() bool { return len(f.c.Stats().Retries) > 0 })
-	f.locked(func() { f.elect(1, 3, 6) })
-	require.NoError(t, <-got)
-	f.want(t, theKey, "old")
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{}, nil)
+		f.put(theKey, "old")
+		f.want(t, theKey, "old")
+		f.nodes[0].kill()
+		got := make(chan error, 1)
+		go func() {
+			_, err := f.get(t, theKey)
+			got <- err
+		}()
+		testutil.Eventually(t, "the get to retry", func() bool { return len(f.c.Stats().Retries) > 0 })
+		f.locked(func() { f.elect(1, 3, 6) })
+		require.NoError(t, <-got)
+		f.want(t, theKey, "old")
+	})
 }
 
 // A canceled get returns immediately, and its late READs do not corrupt later gets.
 func TestCanceledGet(t *testing.T) {
-	h := &holder{}
-	f := start(t, fakeOptions{}, netOptions{run: h.run}, nil)
-	f.put(theKey, "1")
-	f.want(t, theKey, "1")
-	for _, key := range []string{theKey, "uncached key"} {
-		h.set(1, false)
-		ctx, cancel := context.WithCancel(context.Background())
-		done := make(chan error, 1)
-		go func() {
-			_, err := f.c.Get(ctx, []byte(key))
-			done <- err
-		}()
-		eventually(t, "the READ to be posted", func() bool { return h.count() > 0 })
-		cancel()
-		err := <-done
-		require.ErrorIs(t, err, context.Canceled)
-		require.False(t, errors.Is(err, ErrUnavailable))
-		for i := range 50 {
-			k := fmt.Sprint("filler ", i)
-			f.put(k, k)
+	synctest.Test(t, func(t *testing.T) {
+		h := &holder{}
+		f := start(t, fakeOptions{}, netOptions{run: h.run}, nil)
+		f.put(theKey, "1")
+		f.want(t, theKey, "1")
+		for _, key := range []string{theKey, "uncached key"} {
+			h.set(1, false)
+			ctx, cancel := context.WithCancel(context.Background())
+			done := make(chan error, 1)
+			go func() {
+				_, err := f.c.Get(ctx, []byte(key))
+				done <- err
+			}()
+			testutil.Eventually(t, "the READ to be posted", func() bool { return h.count() > 0 })
+			cancel()
+			err := <-done
+			require.ErrorIs(t, err, context.Canceled)
+			require.False(t, errors.Is(err, ErrUnavailable))
+			for i := range 50 {
+				k := fmt.Sprint("filler ", i)
+				f.put(k, k)
+			}
+			h.release()
+			for i := range 50 {
+				k := fmt.Sprint("filler ", i)
+				f.want(t, k, k)
+			}
 		}
-		h.release()
-		for i := range 50 {
-			k := fmt.Sprint("filler ", i)
-			f.want(t, k, k)
-		}
-	}
+	})
 }
 
 // Nearby slots are merged into one READ, and each record can be located in the result.
@@ -291,7 +297,7 @@ func TestStalledConnection(t *testing.T) {
 			return err
 		}},
 	} {
-		t.Run(name, func(t *testing.T) {
+		runVirtual(t, name, func(t *testing.T) {
 			drop := &dropper{}
 			f := start(t, fakeOptions{}, netOptions{run: drop.run, query: c.query}, func(cfg *Config) {
 				cfg.StallTimeout = 500 * time.Millisecond
@@ -304,16 +310,16 @@ func TestStalledConnection(t *testing.T) {
 			drop.set(1)
 			old := f.c.sessionOf(1)
 			require.NoError(t, c.read(f))
-			eventually(t, "the connection to be marked stalled", func() bool { return old.stalled.Load() > 0 })
+			testutil.Eventually(t, "the connection to be marked stalled", func() bool { return old.stalled.Load() > 0 })
 			began := time.Now()
 			for range 5 {
 				require.NoError(t, c.read(f))
 			}
 			require.Less(t, time.Since(began), 4*attemptTimeout, "gets must avoid a stalled connection")
-			eventually(t, "a new connection", func() bool { s := f.c.sessionOf(1); return s != nil && s != old })
+			testutil.Eventually(t, "a new connection", func() bool { s := f.c.sessionOf(1); return s != nil && s != old })
 			drop.set()
-			eventually(t, "the stalled batches to complete", func() bool { return old.stalled.Load() == 0 })
-			eventually(t, "one-sided reads", func() bool {
+			testutil.Eventually(t, "the stalled batches to complete", func() bool { return old.stalled.Load() == 0 })
+			testutil.Eventually(t, "one-sided reads", func() bool {
 				s := f.during(func() { require.NoError(t, c.read(f)) })
 				return s.gets(Linearizable, "fake")+s.gets(Stale, "fake") == 1
 			})
@@ -328,19 +334,21 @@ func (f *fixture) getTheKey() error {
 
 // If all other voters are stalled, gets fall back to gRPC without waiting for them.
 func TestStalledVoters(t *testing.T) {
-	drop := &dropper{}
-	f := start(t, fakeOptions{}, netOptions{run: drop.run}, nil)
-	f.put(theKey, "1")
-	f.want(t, theKey, "1")
-	drop.set(2, 3)
-	f.want(t, theKey, "1")
-	eventually(t, "both voters to be marked stalled", func() bool {
-		return f.c.sessionOf(2).stalled.Load() > 0 && f.c.sessionOf(3).stalled.Load() > 0
+	synctest.Test(t, func(t *testing.T) {
+		drop := &dropper{}
+		f := start(t, fakeOptions{}, netOptions{run: drop.run}, nil)
+		f.put(theKey, "1")
+		f.want(t, theKey, "1")
+		drop.set(2, 3)
+		f.want(t, theKey, "1")
+		testutil.Eventually(t, "both voters to be marked stalled", func() bool {
+			return f.c.sessionOf(2).stalled.Load() > 0 && f.c.sessionOf(3).stalled.Load() > 0
+		})
+		began := time.Now()
+		f.want(t, theKey, "1")
+		require.Less(t, time.Since(began), attemptTimeout)
+		require.NotZero(t, f.c.Stats().Fallbacks["voters"])
 	})
-	began := time.Now()
-	f.want(t, theKey, "1")
-	require.Less(t, time.Since(began), attemptTimeout)
-	require.NotZero(t, f.c.Stats().Fallbacks["voters"])
 }
 
 // dropper discards the batches sent to selected nodes.

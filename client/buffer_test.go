@@ -11,11 +11,13 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 	"unsafe"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -42,10 +44,13 @@ func (b *Buffer) wantIn(t testing.TB, key, value string, opts ...ReadOption) {
 // Every read path places the value directly in the Buffer.
 func TestBufferNoCopy(t *testing.T) {
 	for name, net := range map[string]netOptions{
-		"inline": {sync: true}, "round trips": {run: delayed(t, 10*time.Microsecond)}, "lookups": {query: true, run: delayed(t, 10*time.Microsecond)},
+		"inline": {sync: true}, "async": {}, "query": {query: true},
 	} {
 		for _, immutable := range []bool{false, true} {
-			t.Run(fmt.Sprint(name, immutable), func(t *testing.T) {
+			runVirtual(t, fmt.Sprint(name, immutable), func(t *testing.T) {
+				if !net.sync {
+					net.run = delayed(t, 10*time.Microsecond)
+				}
 				f := start(t, fakeOptions{immutable: immutable}, net, nil)
 				b := f.buffer(t, 1000)
 				require.Equal(t, 1000, b.Cap())
@@ -85,99 +90,105 @@ func TestBufferNoCopy(t *testing.T) {
 }
 
 func TestBufferNoAllocations(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-	f.put(theKey, "some value")
-	f.net.mu.Lock()
-	f.net.trace = make([]fakeRead, 4096)
-	f.net.mu.Unlock()
-	ctx, cancel := context.WithCancel(context.Background())
-	defer cancel()
-	b := f.buffer(t, 64)
-	key := []byte(theKey)
-	for _, opts := range [][]ReadOption{nil, {WithConsistency(Session)}, {WithConsistency(Stale)}} {
-		n := testing.AllocsPerRun(1000, func() {
-			v, err := b.GetInto(ctx, key, opts...)
-			if err != nil || &v.Data[0] != &b.mem[valueOffset] || string(v.Data) != "some value" {
-				t.Fatalf("%q %v", v.Data, err)
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		f.put(theKey, "some value")
+		f.net.mu.Lock()
+		f.net.trace = make([]fakeRead, 4096)
+		f.net.mu.Unlock()
+		ctx, cancel := context.WithCancel(context.Background())
+		defer cancel()
+		b := f.buffer(t, 64)
+		key := []byte(theKey)
+		for _, opts := range [][]ReadOption{nil, {WithConsistency(Session)}, {WithConsistency(Stale)}} {
+			n := testing.AllocsPerRun(1000, func() {
+				v, err := b.GetInto(ctx, key, opts...)
+				if err != nil || &v.Data[0] != &b.mem[valueOffset] || string(v.Data) != "some value" {
+					t.Fatalf("%q %v", v.Data, err)
+				}
+			})
+			if !raceEnabled {
+				require.Zero(t, n)
 			}
-		})
-		if !raceEnabled {
-			require.Zero(t, n)
 		}
-	}
+	})
 }
 
 // Values at each size class boundary fit an exact buffer but not one that is a byte smaller.
 func TestBufferSizes(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-	last := 0
-	for c := layout.Class(1); layout.ClassSize(c) <= 128<<10; c++ {
-		for _, size := range []int{layout.ClassSize(c) - 1, layout.ClassSize(c), layout.ClassSize(c) + 1} {
-			key := fmt.Sprint("k", size)
-			n := size - layout.HeaderSize - len(key)
-			if n < 1 || n == last {
-				continue
-			}
-			last = n
-			for _, node := range f.nodes { // reuse memory, since each key is deleted before the next
-				f.locked(func() { node.next = min(node.next, fakeRegionBytes/2) })
-			}
-			value := strings.Repeat("x", n-1) + "y"
-			f.put(key, value)
-			b, err := f.c.AllocBuffer(n)
-			require.NoError(t, err)
-			s := f.during(func() {
-				b.wantIn(t, key, value)
-				b.wantIn(t, key, value)
-			})
-			require.EqualValues(t, 2, s.BufferDirect, "%d bytes: %+v", size, s)
-			require.NoError(t, b.Free())
-			if n > 1 {
-				b, err = f.c.AllocBuffer(n - 1)
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		last := 0
+		for c := layout.Class(1); layout.ClassSize(c) <= 128<<10; c++ {
+			for _, size := range []int{layout.ClassSize(c) - 1, layout.ClassSize(c), layout.ClassSize(c) + 1} {
+				key := fmt.Sprint("k", size)
+				n := size - layout.HeaderSize - len(key)
+				if n < 1 || n == last {
+					continue
+				}
+				last = n
+				for _, node := range f.nodes { // reuse memory, since each key is deleted before the next
+					f.locked(func() { node.next = min(node.next, fakeRegionBytes/2) })
+				}
+				value := strings.Repeat("x", n-1) + "y"
+				f.put(key, value)
+				b, err := f.c.AllocBuffer(n)
 				require.NoError(t, err)
-				_, err = b.GetInto(context.Background(), []byte(key))
-				var small *TooSmallError
-				require.ErrorAs(t, err, &small)
-				require.ErrorIs(t, err, ErrTooSmall)
-				require.Equal(t, TooSmallError{Size: n, Cap: n - 1}, *small)
+				s := f.during(func() {
+					b.wantIn(t, key, value)
+					b.wantIn(t, key, value)
+				})
+				require.EqualValues(t, 2, s.BufferDirect, "%d bytes: %+v", size, s)
 				require.NoError(t, b.Free())
+				if n > 1 {
+					b, err = f.c.AllocBuffer(n - 1)
+					require.NoError(t, err)
+					_, err = b.GetInto(context.Background(), []byte(key))
+					var small *TooSmallError
+					require.ErrorAs(t, err, &small)
+					require.ErrorIs(t, err, ErrTooSmall)
+					require.Equal(t, TooSmallError{Size: n, Cap: n - 1}, *small)
+					require.NoError(t, b.Free())
+				}
+				f.del(key)
 			}
-			f.del(key)
 		}
-	}
-	b := f.buffer(t, 10)
-	f.put("long", strings.Repeat("x", 100_000))
-	_, err := b.GetInto(context.Background(), []byte("long"))
-	require.ErrorIs(t, err, ErrTooSmall)
-	f.put("empty", "")
-	v, err := b.GetInto(context.Background(), []byte("empty"))
-	require.NoError(t, err)
-	require.Empty(t, v.Data)
-	require.NotNil(t, v.Data)
+		b := f.buffer(t, 10)
+		f.put("long", strings.Repeat("x", 100_000))
+		_, err := b.GetInto(context.Background(), []byte("long"))
+		require.ErrorIs(t, err, ErrTooSmall)
+		f.put("empty", "")
+		v, err := b.GetInto(context.Background(), []byte("empty"))
+		require.NoError(t, err)
+		require.Empty(t, v.Data)
+		require.NotNil(t, v.Data)
 
-	key := strings.Repeat("k", layout.MaxKeySize)
-	f.put(key, "0123456789")
-	b.wantIn(t, key, "0123456789")
+		key := strings.Repeat("k", layout.MaxKeySize)
+		f.put(key, "0123456789")
+		b.wantIn(t, key, "0123456789")
 
-	for _, n := range []int{-1, 0, layout.MaxObjectSize, layout.MaxObjectSize - layout.HeaderSize} {
-		_, err := f.c.AllocBuffer(n)
-		require.ErrorIs(t, err, ErrInvalid)
-	}
-	largest := f.buffer(t, layout.MaxObjectSize-layout.HeaderSize-1)
-	largest.wantIn(t, key, "0123456789")
-	require.NotNil(t, largest.object(1, layout.MaxObjectSize))
+		for _, n := range []int{-1, 0, layout.MaxObjectSize, layout.MaxObjectSize - layout.HeaderSize} {
+			_, err := f.c.AllocBuffer(n)
+			require.ErrorIs(t, err, ErrInvalid)
+		}
+		largest := f.buffer(t, layout.MaxObjectSize-layout.HeaderSize-1)
+		largest.wantIn(t, key, "0123456789")
+		require.NotNil(t, largest.object(1, layout.MaxObjectSize))
+	})
 }
 
 // A gRPC read copies the value into the Buffer once.
 func TestBufferOverGRPC(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.Transport = TransportGRPC })
-	f.put(theKey, "0123456789")
-	b := f.buffer(t, 10)
-	s := f.during(func() { b.wantIn(t, theKey, "0123456789") })
-	require.EqualValues(t, 1, s.BufferCopied)
-	small := f.buffer(t, 9)
-	_, err := small.GetInto(context.Background(), []byte(theKey))
-	require.ErrorIs(t, err, ErrTooSmall)
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.Transport = TransportGRPC })
+		f.put(theKey, "0123456789")
+		b := f.buffer(t, 10)
+		s := f.during(func() { b.wantIn(t, theKey, "0123456789") })
+		require.EqualValues(t, 1, s.BufferCopied)
+		small := f.buffer(t, 9)
+		_, err := small.GetInto(context.Background(), []byte(theKey))
+		require.ErrorIs(t, err, ErrTooSmall)
+	})
 }
 
 func TestBufferRealTransports(t *testing.T) {
@@ -196,7 +207,7 @@ func TestBufferRealTransports(t *testing.T) {
 				s := f.c.Stats()
 				require.LessOrEqual(t, s.BufferCopied, uint64(1), "only the get that precedes the index may copy")
 			}
-			eventually(t, "a zero-copy get", func() bool {
+			testutil.Eventually(t, "a zero-copy get", func() bool {
 				_, err := b.GetInto(ctxFor(t, 20*time.Second), []byte(theKey))
 				require.NoError(t, err)
 				return f.c.Stats().BufferDirect > 0
@@ -207,111 +218,116 @@ func TestBufferRealTransports(t *testing.T) {
 
 // A busy Buffer rejects other gets and Free, and an abandoned READ keeps its memory alive.
 func TestBufferExclusiveUse(t *testing.T) {
-	h := &holder{}
-	f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) { c.StallTimeout = time.Hour })
-	f.put(theKey, "old")
-	b, err := f.c.AllocBuffer(100)
-	require.NoError(t, err)
-	b.wantIn(t, theKey, "old")
-
-	h.set(1, false)
-	ctx, cancel := context.WithCancel(context.Background())
-	defer cancel()
-	given := make(chan error, 1)
-	go func() {
-		_, err := b.GetInto(ctx, []byte(theKey))
-		given <- err
-	}()
-	eventually(t, "the READ to be posted", func() bool { return h.count() == 1 })
-	_, err = b.GetInto(context.Background(), []byte(theKey))
-	require.ErrorIs(t, err, ErrInvalid)
-	require.ErrorIs(t, b.Free(), ErrInvalid)
-	for _, r := range f.c.GetManyInto(context.Background(), [][]byte{[]byte(theKey)}, []*Buffer{b}) {
-		require.ErrorIs(t, r.Err, ErrInvalid)
-	}
-	cancel()
-	require.ErrorIs(t, <-given, context.Canceled)
-
-	// The abandoned READ is still in flight, so the next get must use other memory.
-	s := f.during(func() {
-		v, err := b.GetInto(ctxFor(t, time.Minute), []byte(theKey))
+	synctest.Test(t, func(t *testing.T) {
+		h := &holder{}
+		f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) { c.StallTimeout = time.Hour })
+		f.put(theKey, "old")
+		b, err := f.c.AllocBuffer(100)
 		require.NoError(t, err)
-		require.Equal(t, "old", string(v.Data))
-		require.False(t, b.contains(v.Data))
-	})
-	require.EqualValues(t, 1, s.BufferCopied)
-	require.Equal(t, bufferLent, b.state.Load())
+		b.wantIn(t, theKey, "old")
 
-	var freed atomic.Bool
-	unmap := b.unmap
-	b.unmap = func() error { freed.Store(true); return unmap() }
-	require.NoError(t, b.Free())
-	require.False(t, freed.Load(), "unmapped while a READ was in flight")
-	_, err = b.GetInto(context.Background(), []byte(theKey))
-	require.ErrorIs(t, err, ErrInvalid)
-	h.release()
-	eventually(t, "the buffer to be unmapped", freed.Load)
-	require.NoError(t, b.Free())
+		h.set(1, false)
+		ctx, cancel := context.WithCancel(context.Background())
+		defer cancel()
+		given := make(chan error, 1)
+		go func() {
+			_, err := b.GetInto(ctx, []byte(theKey))
+			given <- err
+		}()
+		testutil.Eventually(t, "the READ to be posted", func() bool { return h.count() == 1 })
+		_, err = b.GetInto(context.Background(), []byte(theKey))
+		require.ErrorIs(t, err, ErrInvalid)
+		require.ErrorIs(t, b.Free(), ErrInvalid)
+		for _, r := range f.c.GetManyInto(context.Background(), [][]byte{[]byte(theKey)}, []*Buffer{b}) {
+			require.ErrorIs(t, r.Err, ErrInvalid)
+		}
+		cancel()
+		require.ErrorIs(t, <-given, context.Canceled)
+
+		// The abandoned READ is still in flight, so the next get must use other memory.
+		s := f.during(func() {
+			v, err := b.GetInto(ctxFor(t, time.Minute), []byte(theKey))
+			require.NoError(t, err)
+			require.Equal(t, "old", string(v.Data))
+			require.False(t, b.contains(v.Data))
+		})
+		require.EqualValues(t, 1, s.BufferCopied)
+		require.Equal(t, bufferLent, b.state.Load())
+
+		var freed atomic.Bool
+		unmap := b.unmap
+		b.unmap = func() error { freed.Store(true); return unmap() }
+		require.NoError(t, b.Free())
+		require.False(t, freed.Load(), "unmapped while a READ was in flight")
+		_, err = b.GetInto(context.Background(), []byte(theKey))
+		require.ErrorIs(t, err, ErrInvalid)
+		h.release()
+		testutil.Eventually(t, "the buffer to be unmapped", freed.Load)
+		require.NoError(t, b.Free())
+	})
 }
 
 // A lent Buffer becomes usable again when the abandoned READ completes.
 func TestBufferReclaimed(t *testing.T) {
-	h := &holder{}
-	f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) { c.StallTimeout = time.Hour })
-	f.put(theKey, "value")
-	b := f.buffer(t, 100)
-	for range 3 {
-		b.wantIn(t, theKey, "value")
-		h.set(1, false)
-		ctx, cancel := context.WithTimeout(context.Background(), 30*time.Millisecond)
-		_, err := b.GetInto(ctx, []byte(theKey))
-		cancel()
-		require.ErrorIs(t, err, context.DeadlineExceeded)
-		h.release()
-		eventually(t, "the buffer to become idle", func() bool { return b.state.Load() == bufferIdle })
-	}
+	synctest.Test(t, func(t *testing.T) {
+		h := &holder{}
+		f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) { c.StallTimeout = time.Hour })
+		f.put(theKey, "value")
+		b := f.buffer(t, 100)
+		for range 3 {
+			b.wantIn(t, theKey, "value")
+			h.set(1, false)
+			ctx, cancel := context.WithTimeout(context.Background(), 30*time.Millisecond)
+			_, err := b.GetInto(ctx, []byte(theKey))
+			cancel()
+			require.ErrorIs(t, err, context.DeadlineExceeded)
+			h.release()
+			testutil.Eventually(t, "the buffer to become idle", func() bool { return b.state.Load() == bufferIdle })
+		}
+	})
 }
 
 func TestGetManyInto(t *testing.T) {
-	for _, net := range []netOptions{{sync: true}, {run: delayed(t, 10*time.Microsecond)}} {
-		f := start(t, fakeOptions{shards: 4}, net, nil)
-		var keys [][]byte
-		var bufs []*Buffer
-		for i := range 50 {
-			keys = append(keys, fmt.Appendf(nil, "key %d", i))
-			f.put(string(keys[i]), fmt.Sprint("value ", i))
-			bufs = append(bufs, f.buffer(t, 100))
+	synctest.Test(t, func(t *testing.T) {
+		for _, net := range []netOptions{{sync: true}, {run: delayed(t, 10*time.Microsecond)}} {
+			f := start(t, fakeOptions{shards: 4}, net, nil)
+			var keys [][]byte
+			var bufs []*Buffer
+			for i := range 50 {
+				keys = append(keys, fmt.Appendf(nil, "key %d", i))
+				f.put(string(keys[i]), fmt.Sprint("value ", i))
+				bufs = append(bufs, f.buffer(t, 100))
+			}
+			keys = append(keys, []byte("missing"), keys[0], keys[1], keys[2])
+			bufs = append(bufs, f.buffer(t, 1), nil, bufs[0], f.buffer(t, 3))
+			for range 2 { // first uncached, then cached
+				s := f.during(func() {
+					results := f.c.GetManyInto(ctxFor(t, time.Minute), keys, bufs)
+					for i := range 50 {
+						require.NoError(t, results[i].Err)
+						require.Equal(t, fmt.Sprint("value ", i), string(results[i].Value.Data))
+						require.Same(t, &bufs[i].mem[valueOffset], &results[i].Value.Data[0])
+					}
+					require.ErrorIs(t, results[50].Err, ErrNotFound)
+					require.Equal(t, "value 0", string(results[51].Value.Data))
+					require.ErrorIs(t, results[52].Err, ErrInvalid)
+					require.ErrorIs(t, results[53].Err, ErrTooSmall)
+				})
+				require.EqualValues(t, 50, s.BufferDirect)
+				require.Zero(t, s.BufferCopied)
+			}
+			for _, r := range f.c.GetManyInto(context.Background(), keys, bufs[:1]) {
+				require.ErrorIs(t, r.Err, ErrInvalid)
+			}
+			require.Empty(t, f.c.GetManyInto(context.Background(), nil, nil))
 		}
-		keys = append(keys, []byte("missing"), keys[0], keys[1], keys[2])
-		bufs = append(bufs, f.buffer(t, 1), nil, bufs[0], f.buffer(t, 3))
-		for range 2 { // first uncached, then cached
-			s := f.during(func() {
-				results := f.c.GetManyInto(ctxFor(t, time.Minute), keys, bufs)
-				for i := range 50 {
-					require.NoError(t, results[i].Err)
-					require.Equal(t, fmt.Sprint("value ", i), string(results[i].Value.Data))
-					require.Same(t, &bufs[i].mem[valueOffset], &results[i].Value.Data[0])
-				}
-				require.ErrorIs(t, results[50].Err, ErrNotFound)
-				require.Equal(t, "value 0", string(results[51].Value.Data))
-				require.ErrorIs(t, results[52].Err, ErrInvalid)
-				require.ErrorIs(t, results[53].Err, ErrTooSmall)
-			})
-			require.EqualValues(t, 50, s.BufferDirect)
-			require.Zero(t, s.BufferCopied)
-		}
-		for _, r := range f.c.GetManyInto(context.Background(), keys, bufs[:1]) {
-			require.ErrorIs(t, r.Err, ErrInvalid)
-		}
-		require.Empty(t, f.c.GetManyInto(context.Background(), nil, nil))
-	}
+	})
 }
 
 // Returned values are intact and stay unchanged despite torn READs, lost connections, canceled gets
 // and concurrent writes.
 func TestBufferUnderFaults(t *testing.T) {
-	seed := rand.Uint64()
-	t.Logf("KVD_SEED=%d", seed)
+	seed := testutil.Seed(t)
 	f := startReal(t, "simnic", 2)
 	ctx := ctxFor(t, 60*time.Second)
 	const keys = 4
@@ -398,33 +414,35 @@ func (s *fakeSink) Free() error   { s.n.sinks--; return nil }
 
 // AllocBuffer obtains memory from the transport if the transport requires registration.
 func TestBufferIsRegistered(t *testing.T) {
-	f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})}
-	plain, sinks := &fakeNet{c: f.fakeCluster, name: "other"}, &sinkNet{fakeNet: &fakeNet{c: f.fakeCluster, name: "fake"}}
-	f.c = f.dial(t, plain, func(c *Config) { c.Providers = []rdma.Provider{plain, sinks} })
-	f.ready(t)
-	f.put(theKey, "value")
-	b, err := f.c.AllocBuffer(100)
-	require.NoError(t, err)
-	require.Equal(t, "fake", b.Registered())
-	require.Equal(t, 1, sinks.sinks)
-	b.wantIn(t, theKey, "value")
-	require.NoError(t, b.Free())
-	require.NoError(t, b.Free())
-	require.Zero(t, sinks.sinks)
+	synctest.Test(t, func(t *testing.T) {
+		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})}
+		plain, sinks := &fakeNet{c: f.fakeCluster, name: "other"}, &sinkNet{fakeNet: &fakeNet{c: f.fakeCluster, name: "fake"}}
+		f.c = f.dial(t, plain, func(c *Config) { c.Providers = []rdma.Provider{plain, sinks} })
+		f.ready(t)
+		f.put(theKey, "value")
+		b, err := f.c.AllocBuffer(100)
+		require.NoError(t, err)
+		require.Equal(t, "fake", b.Registered())
+		require.Equal(t, 1, sinks.sinks)
+		b.wantIn(t, theKey, "value")
+		require.NoError(t, b.Free())
+		require.NoError(t, b.Free())
+		require.Zero(t, sinks.sinks)
 
-	sinks.refusal = fmt.Errorf("%w: have 64 KiB, need 16 MiB: raise LimitMEMLOCK", rdma.ErrExhausted)
-	_, err = f.c.AllocBuffer(100)
-	require.ErrorIs(t, err, ErrExhausted)
-	require.Contains(t, err.Error(), "LimitMEMLOCK")
+		sinks.refusal = fmt.Errorf("%w: have 64 KiB, need 16 MiB: raise LimitMEMLOCK", rdma.ErrExhausted)
+		_, err = f.c.AllocBuffer(100)
+		require.ErrorIs(t, err, ErrExhausted)
+		require.Contains(t, err.Error(), "LimitMEMLOCK")
 
-	other := f.dial(t, plain, func(c *Config) {
-		c.Providers, c.Transport = []rdma.Provider{plain, sinks}, "other"
+		other := f.dial(t, plain, func(c *Config) {
+			c.Providers, c.Transport = []rdma.Provider{plain, sinks}, "other"
+		})
+		b, err = other.AllocBuffer(100)
+		require.NoError(t, err, "a disabled transport must not allocate")
+		require.Empty(t, b.Registered())
+		require.NoError(t, b.Free())
+		require.NoError(t, other.Close())
+		_, err = other.AllocBuffer(100)
+		require.ErrorIs(t, err, ErrClosed)
 	})
-	b, err = other.AllocBuffer(100)
-	require.NoError(t, err, "a disabled transport must not allocate")
-	require.Empty(t, b.Registered())
-	require.NoError(t, b.Free())
-	require.NoError(t, other.Close())
-	_, err = other.AllocBuffer(100)
-	require.ErrorIs(t, err, ErrClosed)
 }

@@ -5,69 +5,76 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 )
 
 func TestClosedClient(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{}, nil)
-	f.put(theKey, "1")
-	require.NoError(t, f.c.Close())
-	require.NoError(t, f.c.Close())
-	_, err := f.c.Get(context.Background(), []byte(theKey))
-	require.ErrorIs(t, err, ErrClosed)
-	_, err = f.c.Put(context.Background(), []byte(theKey), nil)
-	require.ErrorIs(t, err, ErrClosed)
-	require.ErrorIs(t, f.c.GetMany(context.Background(), [][]byte{[]byte(theKey)})[0].Err, ErrClosed)
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{}, nil)
+		f.put(theKey, "1")
+		require.NoError(t, f.c.Close())
+		require.NoError(t, f.c.Close())
+		_, err := f.c.Get(context.Background(), []byte(theKey))
+		require.ErrorIs(t, err, ErrClosed)
+		_, err = f.c.Put(context.Background(), []byte(theKey), nil)
+		require.ErrorIs(t, err, ErrClosed)
+		require.ErrorIs(t, f.c.GetMany(context.Background(), [][]byte{[]byte(theKey)})[0].Err, ErrClosed)
+	})
 }
 
 // A get with a finished context fails even if it could be served from shared memory.
 func TestEndedContext(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-	f.put(theKey, "1")
-	f.want(t, theKey, "1") // caches the location
-	canceled, cancel := context.WithCancel(context.Background())
-	cancel()
-	expired, cancel := context.WithDeadline(context.Background(), time.Unix(1, 0))
-	defer cancel()
-	for ctx, wants := range map[context.Context][]error{
-		canceled: {context.Canceled}, expired: {context.DeadlineExceeded, ErrUnavailable},
-	} {
-		for _, consistency := range []Consistency{Linearizable, Session, Stale} {
-			_, got := f.c.Get(ctx, []byte(theKey), WithConsistency(consistency))
-			_, into := f.c.GetInto(ctx, []byte(theKey), make([]byte, 10), WithConsistency(consistency))
-			errs := []error{got, into}
-			for _, r := range f.c.GetMany(ctx, [][]byte{[]byte(theKey), []byte(theKey)}, WithConsistency(consistency)) {
-				require.Nil(t, r.Value.Data)
-				errs = append(errs, r.Err)
-			}
-			for _, err := range errs {
-				for _, want := range wants {
-					require.ErrorIs(t, err, want, fmt.Sprint(consistency))
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		f.put(theKey, "1")
+		f.want(t, theKey, "1") // caches the location
+		canceled, cancel := context.WithCancel(context.Background())
+		cancel()
+		expired, cancel := context.WithDeadline(context.Background(), time.Unix(1, 0))
+		defer cancel()
+		for ctx, wants := range map[context.Context][]error{
+			canceled: {context.Canceled}, expired: {context.DeadlineExceeded, ErrUnavailable},
+		} {
+			for _, consistency := range []Consistency{Linearizable, Session, Stale} {
+				_, got := f.c.Get(ctx, []byte(theKey), WithConsistency(consistency))
+				_, into := f.c.GetInto(ctx, []byte(theKey), make([]byte, 10), WithConsistency(consistency))
+				errs := []error{got, into}
+				for _, r := range f.c.GetMany(ctx, [][]byte{[]byte(theKey), []byte(theKey)}, WithConsistency(consistency)) {
+					require.Nil(t, r.Value.Data)
+					errs = append(errs, r.Err)
+				}
+				for _, err := range errs {
+					for _, want := range wants {
+						require.ErrorIs(t, err, want, fmt.Sprint(consistency))
+					}
 				}
 			}
 		}
-	}
+	})
 }
 
 func TestInvalidRequests(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-	ctx := ctxFor(t, time.Minute)
-	for name, call := range map[string]func() error{
-		"empty key":      func() error { _, err := f.c.Get(ctx, nil); return err },
-		"long key":       func() error { _, err := f.c.Get(ctx, make([]byte, 4097)); return err },
-		"put empty key":  func() error { _, err := f.c.Put(ctx, nil, nil); return err },
-		"large value":    func() error { _, err := f.c.Put(ctx, []byte("k"), make([]byte, 1<<20+1)); return err },
-		"negative TTL":   func() error { _, err := f.c.Put(ctx, []byte("k"), nil, TTL(-1)); return err },
-		"contradiction":  func() error { _, err := f.c.Put(ctx, []byte("k"), nil, IfAbsent(), IfVersion(3)); return err },
-		"delete absent":  func() error { _, err := f.c.Delete(ctx, []byte("k"), IfAbsent()); return err },
-		"many empty key": func() error { return f.c.GetMany(ctx, [][]byte{nil})[0].Err },
-	} {
-		err := call()
-		require.ErrorIs(t, err, ErrInvalid, name)
-		require.NotContains(t, err.Error(), "\n")
-	}
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		ctx := ctxFor(t, time.Minute)
+		for name, call := range map[string]func() error{
+			"empty key":      func() error { _, err := f.c.Get(ctx, nil); return err },
+			"long key":       func() error { _, err := f.c.Get(ctx, make([]byte, 4097)); return err },
+			"put empty key":  func() error { _, err := f.c.Put(ctx, nil, nil); return err },
+			"large value":    func() error { _, err := f.c.Put(ctx, []byte("k"), make([]byte, 1<<20+1)); return err },
+			"negative TTL":   func() error { _, err := f.c.Put(ctx, []byte("k"), nil, TTL(-1)); return err },
+			"contradiction":  func() error { _, err := f.c.Put(ctx, []byte("k"), nil, IfAbsent(), IfVersion(3)); return err },
+			"delete absent":  func() error { _, err := f.c.Delete(ctx, []byte("k"), IfAbsent()); return err },
+			"many empty key": func() error { return f.c.GetMany(ctx, [][]byte{nil})[0].Err },
+		} {
+			err := call()
+			require.ErrorIs(t, err, ErrInvalid, name)
+			require.NotContains(t, err.Error(), "\n")
+		}
+	})
 }
 
 func TestErrors(t *testing.T) {
@@ -78,19 +85,21 @@ func TestErrors(t *testing.T) {
 
 // CallTimeout bounds a call whose context has no deadline.
 func TestCallTimeout(t *testing.T) {
-	h := &holder{}
-	f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) {
-		c.CallTimeout, c.ConnectTimeout = 400*time.Millisecond, 200*time.Millisecond
+	synctest.Test(t, func(t *testing.T) {
+		h := &holder{}
+		f := start(t, fakeOptions{}, netOptions{run: h.run}, func(c *Config) {
+			c.CallTimeout, c.ConnectTimeout = 400*time.Millisecond, 200*time.Millisecond
+		})
+		f.put(theKey, "1")
+		f.want(t, theKey, "1")
+		for id := range f.nodes {
+			f.locked(func() { f.nodes[id].hung = true })
+		}
+		h.set(1, false)
+		began := time.Now()
+		_, err := f.c.Get(context.Background(), []byte(theKey))
+		require.True(t, isTimeout(err), "%v", err)
+		require.Less(t, time.Since(began), 3*time.Second)
+		h.release()
 	})
-	f.put(theKey, "1")
-	f.want(t, theKey, "1")
-	for id := range f.nodes {
-		f.locked(func() { f.nodes[id].hung = true })
-	}
-	h.set(1, false)
-	began := time.Now()
-	_, err := f.c.Get(context.Background(), []byte(theKey))
-	require.True(t, isTimeout(err), "%v", err)
-	require.Less(t, time.Since(began), 3*time.Second)
-	h.release()
 }

@@ -17,6 +17,7 @@ import (
 	"path/filepath"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -27,6 +28,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
 )
@@ -97,7 +99,7 @@ func (a *authority) server() *tls.Config {
 	}
 }
 
-// Mutual TLS covers both gRPC and the tcp transport, and misconfigurations produce useful errors.
+// Mutual TLS covers both gRPC and the tcp transport.
 func TestTLS(t *testing.T) {
 	a := newAuthority(t)
 	a.sign("client", nil)
@@ -121,27 +123,36 @@ func TestTLS(t *testing.T) {
 	_, err = f.c.Put(ctxFor(t, time.Minute), []byte("k"), []byte("v"))
 	require.NoError(t, err)
 
-	other := newAuthority(t)
-	for name, c := range map[string]struct {
-		tls   func() *tls.Config
-		words string
-	}{
-		"no TLS": {func() *tls.Config { return nil }, "TLS"},
-		"wrong CA": {func() *tls.Config {
-			return mustTLS(t, TLSFiles{CA: other.path("ca.pem"), Cert: files.Cert, Key: files.Key})
-		}, "unknown authority"},
-		"wrong server name":     {func() *tls.Config { f := files; f.ServerName = "wrong.test"; return mustTLS(t, f) }, "wrong.test"},
-		"no client certificate": {func() *tls.Config { return mustTLS(t, TLSFiles{CA: files.CA}) }, "TLS"},
-	} {
-		_, err := Dial(context.Background(), Config{Endpoints: []string{f.nodes[0].addr}, TLS: c.tls(), DialTimeout: 2 * time.Second})
-		require.True(t, errors.Is(err, ErrUnavailable) || errors.Is(err, ErrDenied), "%s: %v", name, err)
-		require.Contains(t, err.Error(), c.words, name)
-		require.NotContains(t, err.Error(), "\n", name)
-	}
 	named := files
 	named.ServerName = "node.test"
 	c := f.dial(t, nil, func(c *Config) { c.Providers, c.TLS, c.HostID = nil, mustTLS(t, named), "elsewhere" })
 	require.Equal(t, "tcp", c.Stats().Peers[0].Transport)
+}
+
+func TestTLSMisconfigured(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := newAuthority(t)
+		a.sign("client", nil)
+		files := TLSFiles{CA: a.path("ca.pem"), Cert: a.path("client.pem"), Key: a.path("client.key")}
+		f := newFakeCluster(t, fakeOptions{nodes: 1, shards: 1, server: []grpc.ServerOption{grpc.Creds(credentials.NewTLS(a.server()))}})
+		other := newAuthority(t)
+		for name, c := range map[string]struct {
+			tls   func() *tls.Config
+			words string
+		}{
+			"no TLS": {func() *tls.Config { return nil }, "TLS"},
+			"wrong CA": {func() *tls.Config {
+				return mustTLS(t, TLSFiles{CA: other.path("ca.pem"), Cert: files.Cert, Key: files.Key})
+			}, "unknown authority"},
+			"wrong server name":     {func() *tls.Config { f := files; f.ServerName = "wrong.test"; return mustTLS(t, f) }, "wrong.test"},
+			"no client certificate": {func() *tls.Config { return mustTLS(t, TLSFiles{CA: files.CA}) }, "TLS"},
+		} {
+			_, err := Dial(context.Background(), Config{Endpoints: []string{f.nodes[0].addr}, TLS: c.tls(), Dialer: network.Dial})
+			require.True(t, errors.Is(err, ErrUnavailable) || errors.Is(err, ErrDenied), "%s: %v", name, err)
+			require.Contains(t, err.Error(), c.words, name)
+			require.NotContains(t, err.Error(), "\n", name)
+		}
+	})
 }
 
 func mustTLS(t testing.TB, f TLSFiles) *tls.Config {
@@ -177,30 +188,32 @@ func TestLoadTLS(t *testing.T) {
 
 // RequireTLS disables unencrypted transports unless AllowPlaintextReads is set.
 func TestRequireTLS(t *testing.T) {
-	a := newAuthority(t)
-	a.sign("client", nil)
-	for _, allow := range []bool{false, true} {
-		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1, server: []grpc.ServerOption{grpc.Creds(credentials.NewTLS(a.server()))}})}
-		f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
-		f.c = f.dial(t, f.net, func(c *Config) {
-			c.TLS = mustTLS(t, TLSFiles{CA: a.path("ca.pem"), Cert: a.path("client.pem"), Key: a.path("client.key")})
-			c.RequireTLS, c.AllowPlaintextReads = true, allow
-		})
-		f.ready(t)
-		f.put(theKey, "value")
-		f.want(t, theKey, "value")
-		p := f.c.Stats().Peers[0]
-		if allow {
-			require.Equal(t, "fake", p.Transport)
-			continue
+	synctest.Test(t, func(t *testing.T) {
+		a := newAuthority(t)
+		a.sign("client", nil)
+		for _, allow := range []bool{false, true} {
+			f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1, server: []grpc.ServerOption{grpc.Creds(credentials.NewTLS(a.server()))}})}
+			f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
+			f.c = f.dial(t, f.net, func(c *Config) {
+				c.TLS = mustTLS(t, TLSFiles{CA: a.path("ca.pem"), Cert: a.path("client.pem"), Key: a.path("client.key")})
+				c.RequireTLS, c.AllowPlaintextReads = true, allow
+			})
+			f.ready(t)
+			f.put(theKey, "value")
+			f.want(t, theKey, "value")
+			p := f.c.Stats().Peers[0]
+			if allow {
+				require.Equal(t, "fake", p.Transport)
+				continue
+			}
+			require.Equal(t, TransportGRPC, p.Transport)
+			require.Contains(t, p.Reason, "plain text")
+			require.EqualValues(t, 3, f.c.Stats().fallbacks("fake", pathPlain))
+			require.Empty(t, f.net.conns)
 		}
-		require.Equal(t, TransportGRPC, p.Transport)
-		require.Contains(t, p.Reason, "plain text")
-		require.EqualValues(t, 3, f.c.Stats().fallbacks("fake", pathPlain))
-		require.Empty(t, f.net.conns)
-	}
-	_, err := Dial(context.Background(), Config{Endpoints: []string{"127.0.0.1:1"}, RequireTLS: true})
-	require.ErrorIs(t, err, ErrInvalid)
+		_, err := Dial(context.Background(), Config{Endpoints: []string{"127.0.0.1:1"}, RequireTLS: true})
+		require.ErrorIs(t, err, ErrInvalid)
+	})
 }
 
 // tokenChecker makes a fake node require a token.
@@ -250,54 +263,56 @@ func (w *tokenChecker) options() []grpc.ServerOption {
 // Every call carries the token, a rejected token fails promptly with ErrDenied, and an updated
 // token file takes effect.
 func TestTokenFile(t *testing.T) {
-	w := &tokenChecker{token: "kvd_1_a"}
-	f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1, server: w.options()})}
-	f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
-	file := filepath.Join(t.TempDir(), "token")
-	write := func(text string, age time.Duration) {
-		require.NoError(t, os.WriteFile(file, []byte(text), 0o600))
-		require.NoError(t, os.Chtimes(file, time.Time{}, time.Now().Add(-age)))
-	}
-	write("kvd_1_a\n", time.Hour)
-	f.c = f.dial(t, f.net, func(c *Config) { c.TokenFile = file })
-	f.ready(t)
-	ctx := ctxFor(t, 20*time.Second)
-	_, err := f.c.Put(ctx, []byte(theKey), []byte("value"))
-	require.NoError(t, err)
-	f.want(t, theKey, "value")
-	require.False(t, w.missing)
-
-	w.set("kvd_2_b") // revoke the token and close its sessions
-	end := func() {
-		for _, s := range f.c.liveSessions() {
-			s.fail(fmt.Errorf("over: %w", &conn.Error{Class: ErrUnavailable, Detail: &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_SESSION_CLOSED}}))
+	synctest.Test(t, func(t *testing.T) {
+		w := &tokenChecker{token: "kvd_1_a"}
+		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1, server: w.options()})}
+		f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
+		file := filepath.Join(t.TempDir(), "token")
+		write := func(text string, age time.Duration) {
+			require.NoError(t, os.WriteFile(file, []byte(text), 0o600))
+			require.NoError(t, os.Chtimes(file, time.Time{}, time.Now().Add(-age)))
 		}
-	}
-	end()
-	eventually(t, "the sessions to end", func() bool { return len(f.c.liveSessions()) == 0 })
-	began := time.Now()
-	_, err = f.c.Get(ctx, []byte(theKey))
-	require.ErrorIs(t, err, ErrDenied)
-	_, err = f.c.Get(ctx, []byte(theKey), WithConsistency(Stale))
-	require.ErrorIs(t, err, ErrDenied)
-	for _, err := range f.c.List(ctx, nil) {
-		require.ErrorIs(t, err, ErrDenied)
-	}
-	f.resetWriteStreams()
-	_, err = f.c.Put(ctx, []byte(theKey), []byte("value"))
-	require.ErrorIs(t, err, ErrDenied)
-	require.Less(t, time.Since(began), 5*time.Second)
-	_, err = Dial(ctx, Config{Endpoints: f.endpoints(), Token: "kvd_1_a"})
-	require.ErrorIs(t, err, ErrDenied)
-	require.NotContains(t, err.Error(), "kvd_1_a")
-	w.mu.Lock()
-	require.Less(t, w.calls, 60, "denied calls must not be retried indefinitely")
-	w.mu.Unlock()
+		write("kvd_1_a\n", time.Hour)
+		f.c = f.dial(t, f.net, func(c *Config) { c.TokenFile = file })
+		f.ready(t)
+		ctx := ctxFor(t, 20*time.Second)
+		_, err := f.c.Put(ctx, []byte(theKey), []byte("value"))
+		require.NoError(t, err)
+		f.want(t, theKey, "value")
+		require.False(t, w.missing)
 
-	write("", 30*time.Minute) // simulates a partial renewal
-	write("kvd_2_b", 0)
-	f.ready(t)
-	f.want(t, theKey, "value")
+		w.set("kvd_2_b") // revoke the token and close its sessions
+		end := func() {
+			for _, s := range f.c.liveSessions() {
+				s.fail(fmt.Errorf("over: %w", &conn.Error{Class: ErrUnavailable, Detail: &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_SESSION_CLOSED}}))
+			}
+		}
+		end()
+		testutil.Eventually(t, "the sessions to end", func() bool { return len(f.c.liveSessions()) == 0 })
+		began := time.Now()
+		_, err = f.c.Get(ctx, []byte(theKey))
+		require.ErrorIs(t, err, ErrDenied)
+		_, err = f.c.Get(ctx, []byte(theKey), WithConsistency(Stale))
+		require.ErrorIs(t, err, ErrDenied)
+		for _, err := range f.c.List(ctx, nil) {
+			require.ErrorIs(t, err, ErrDenied)
+		}
+		f.resetWriteStreams()
+		_, err = f.c.Put(ctx, []byte(theKey), []byte("value"))
+		require.ErrorIs(t, err, ErrDenied)
+		require.Less(t, time.Since(began), 5*time.Second)
+		_, err = Dial(ctx, Config{Endpoints: f.endpoints(), Token: "kvd_1_a", Dialer: network.Dial})
+		require.ErrorIs(t, err, ErrDenied)
+		require.NotContains(t, err.Error(), "kvd_1_a")
+		w.mu.Lock()
+		require.Less(t, w.calls, 60, "denied calls must not be retried indefinitely")
+		w.mu.Unlock()
+
+		write("", 30*time.Minute) // simulates a partial renewal
+		write("kvd_2_b", 0)
+		f.ready(t)
+		f.want(t, theKey, "value")
+	})
 }
 
 func (c *fakeCluster) endpoints() (list []string) {
@@ -334,19 +349,21 @@ func TestInvalidCredentials(t *testing.T) {
 
 // The plaintext check also applies to discovered members, not only to endpoints.
 func TestPlaintextTokenNotSentToMembers(t *testing.T) {
-	w := &tokenChecker{token: "t"}
-	f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 1, shards: 1, server: w.options()})}
-	f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
-	f.c = f.dial(t, f.net, func(c *Config) { c.Token = "t" })
-	f.c.addMembers([]*kvdv1.Member{{NodeId: 9, Address: "192.0.2.1:7400"}})
-	eventually(t, "the connection attempt to fail", func() bool {
-		for _, p := range f.c.Stats().Peers {
-			if p.NodeID == 9 && p.Reason != "" {
-				require.Contains(t, p.Reason, "without TLS")
-				return true
+	synctest.Test(t, func(t *testing.T) {
+		w := &tokenChecker{token: "t"}
+		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 1, shards: 1, server: w.options()})}
+		f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
+		f.c = f.dial(t, f.net, func(c *Config) { c.Token = "t" })
+		f.c.addMembers([]*kvdv1.Member{{NodeId: 9, Address: "192.0.2.1:7400"}})
+		testutil.Eventually(t, "the connection attempt to fail", func() bool {
+			for _, p := range f.c.Stats().Peers {
+				if p.NodeID == 9 && p.Reason != "" {
+					require.Contains(t, p.Reason, "without TLS")
+					return true
+				}
 			}
-		}
-		return false
+			return false
+		})
 	})
 }
 

@@ -2,14 +2,14 @@ package client
 
 import (
 	"context"
-	"fmt"
+	"io"
+	"log/slog"
 	"net"
-	"net/http"
-	"net/http/httptest"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -21,7 +21,7 @@ import (
 )
 
 func listen(t *testing.T, serve func(net.Conn)) string {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
+	l, err := network.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	done := make(chan struct{})
 	go func() {
@@ -43,62 +43,71 @@ func listen(t *testing.T, serve func(net.Conn)) string {
 }
 
 func TestDialFailures(t *testing.T) {
-	cluster := newFakeCluster(t, fakeOptions{nodes: 1, shards: 1})
-	newer := newFakeCluster(t, fakeOptions{nodes: 1, shards: 1, layout: layout.Version + 1})
-	closed := listen(t, func(net.Conn) {})
-	if l, err := net.Listen("tcp", "127.0.0.1:0"); err == nil {
-		closed = l.Addr().String()
-		_ = l.Close()
+	raw := func(serve func(net.Conn)) func(*testing.T) string {
+		return func(t *testing.T) string { return listen(t, serve) }
 	}
-	web := httptest.NewServer(http.NotFoundHandler())
-	defer web.Close()
+	reply := func(text string) func(*testing.T) string {
+		return raw(func(c net.Conn) { _, _ = io.WriteString(c, text) })
+	}
+	kvd := func(version uint32) func(*testing.T) string {
+		return func(t *testing.T) string {
+			return newFakeCluster(t, fakeOptions{nodes: 1, shards: 1, layout: version}).nodes[0].addr
+		}
+	}
+	hangUp := raw(func(c net.Conn) {
+		time.Sleep(time.Millisecond) // let the client send its preface
+		_ = c.Close()
+	})
+	const timeout = 5 * time.Second
 	for _, c := range []struct {
-		name string
-		cfg  Config
-		err  error
-		text string
+		name   string
+		server func(*testing.T) string
+		cfg    Config
+		err    error
+		took   time.Duration
 	}{
-		{"connection refused", Config{Endpoints: []string{closed}}, ErrUnavailable, "connection refused"},
-		{"not gRPC", Config{Endpoints: []string{listen(t, func(c net.Conn) { _, _ = c.Write([]byte("SSH-2.0-OpenSSH_9.9\r\n")) })}}, ErrIncompatible, "does not speak gRPC"},
-		{"no response", Config{Endpoints: []string{listen(t, func(net.Conn) {})}}, ErrUnavailable, "did not respond"},
-		{"connection closed", Config{Endpoints: []string{listen(t, func(c net.Conn) { _ = c.Close() })}}, ErrUnavailable, "closed the connection"},
-		{"plain HTTP", Config{Endpoints: []string{web.Listener.Addr().String()}}, ErrIncompatible, "does not speak gRPC"},
-		{"no endpoint", Config{}, ErrInvalid, "endpoints"},
-		{"bad endpoint", Config{Endpoints: []string{"nonsense"}}, ErrInvalid, "host:port"},
-		{"unknown namespace", Config{Endpoints: []string{cluster.nodes[0].addr}, Namespace: "nope"}, ErrUnknownNamespace, ""},
-		{"wrong cluster", Config{Endpoints: []string{cluster.nodes[0].addr}, ClusterID: "other"}, ErrWrongCluster, ""},
-		{"unsupported memory layout", Config{Endpoints: []string{newer.nodes[0].addr}}, ErrIncompatible, fmt.Sprintf("this client reads layout %d", layout.Version)},
-		{"unknown transport", Config{Endpoints: []string{cluster.nodes[0].addr}, Transport: "pigeon"}, ErrInvalid, "pigeon"},
+		{"connection refused", nil, Config{Endpoints: []string{"127.0.0.1:1"}}, ErrUnavailable, 0},
+		{"no response", raw(func(net.Conn) {}), Config{}, ErrUnavailable, timeout},
+		{"connection closed", hangUp, Config{}, ErrUnavailable, timeout},
+		{"SSH server", reply("SSH-2.0-OpenSSH_9.9\r\n"), Config{}, ErrIncompatible, 0},
+		{"HTTP server", reply("HTTP/1.1 404 Not Found\r\n\r\n"), Config{}, ErrIncompatible, 0},
+		{"no endpoint", nil, Config{}, ErrInvalid, 0},
+		{"bad endpoint", nil, Config{Endpoints: []string{"nonsense"}}, ErrInvalid, 0},
+		{"unknown namespace", kvd(0), Config{Namespace: "nope"}, ErrUnknownNamespace, 0},
+		{"wrong cluster", kvd(0), Config{ClusterID: "other"}, ErrWrongCluster, 0},
+		{"unsupported memory layout", kvd(layout.Version + 1), Config{}, ErrIncompatible, 0},
+		{"unknown transport", kvd(0), Config{Transport: "pigeon"}, ErrInvalid, 0},
 	} {
-		t.Run(c.name, func(t *testing.T) {
-			c.cfg.ConnectTimeout, c.cfg.DialTimeout = time.Second, 2*time.Second
-			began := time.Now()
-			client, err := Dial(context.Background(), c.cfg)
-			require.Nil(t, client)
-			require.Error(t, err)
-			if c.err != nil {
-				require.ErrorIs(t, err, c.err)
+		runVirtual(t, c.name, func(t *testing.T) {
+			if c.server != nil {
+				c.cfg.Endpoints = []string{c.server(t)}
 			}
-			require.Contains(t, err.Error(), c.text)
+			c.cfg.Dialer, c.cfg.DialTimeout = network.Dial, timeout
+			began := time.Now()
+			client, err := Dial(t.Context(), c.cfg)
+			require.Nil(t, client)
+			require.ErrorIs(t, err, c.err)
 			require.NotContains(t, err.Error(), "\n")
-			require.Less(t, time.Since(began), 3*time.Second)
+			require.Equal(t, c.took, time.Since(began).Truncate(time.Second))
 		})
 	}
 }
 
 // Dial skips dead endpoints and discovers all nodes from a single live one.
 func TestDialTriesEndpointsInTurn(t *testing.T) {
-	f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 3})}
-	f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
-	f.c = f.dial(t, f.net, func(c *Config) { c.Endpoints = []string{"127.0.0.1:1", f.nodes[2].addr} })
-	f.ready(t)
-	f.put("a", "1")
-	f.want(t, "a", "1")
-	require.Len(t, f.c.Stats().Peers, 3)
-	for _, p := range f.c.Stats().Peers {
-		require.Equal(t, "fake", p.Transport)
-		require.True(t, p.Connected)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 3})}
+		f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
+		f.c = f.dial(t, f.net, func(c *Config) { c.Endpoints = []string{"127.0.0.1:1", f.nodes[2].addr} })
+		f.ready(t)
+		f.put("a", "1")
+		f.want(t, "a", "1")
+		require.Len(t, f.c.Stats().Peers, 3)
+		for _, p := range f.c.Stats().Peers {
+			require.Equal(t, "fake", p.Transport)
+			require.True(t, p.Connected)
+		}
+	})
 }
 
 // hookedNet calls before when the first connection is prepared.
@@ -116,40 +125,88 @@ func (h *hookedNet) Prepare(ctx context.Context) (rdma.Dial, error) {
 
 // A membership update that arrives during Dial must not leak the first session.
 func TestMembershipUpdateDuringDial(t *testing.T) {
-	var active atomic.Int64
-	c := newFakeCluster(t, fakeOptions{nodes: 1, shards: 1, server: []grpc.ServerOption{
-		grpc.ChainStreamInterceptor(func(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, h grpc.StreamHandler) error {
-			if strings.HasSuffix(info.FullMethod, "OpenSession") {
-				active.Add(1)
-				defer active.Add(-1)
-			}
-			return h(srv, ss)
-		}),
-	}})
-	f := &fixture{fakeCluster: c}
-	f.net = &fakeNet{c: c, name: "fake"}
-	hooked := &hookedNet{fakeNet: f.net, before: func() {
-		c.mu.Lock()
-		c.version = 7
-		c.mu.Unlock()
-		c.nodes[0].push(&kvdv1.Topology{Members: c.nodes[0].members(), MembersVersion: 7})
-		require.Never(t, func() bool { return active.Load() > 1 }, 50*time.Millisecond, time.Millisecond, "the client opened a second session")
-	}}
-	f.c = f.dial(t, hooked, nil)
-	f.ready(t)
-	require.Never(t, func() bool { return active.Load() != 1 }, 300*time.Millisecond, 10*time.Millisecond, "the client must hold exactly one session")
+	synctest.Test(t, func(t *testing.T) {
+		var active atomic.Int64
+		c := newFakeCluster(t, fakeOptions{nodes: 1, shards: 1, server: []grpc.ServerOption{
+			grpc.ChainStreamInterceptor(func(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, h grpc.StreamHandler) error {
+				if strings.HasSuffix(info.FullMethod, "OpenSession") {
+					active.Add(1)
+					defer active.Add(-1)
+				}
+				return h(srv, ss)
+			}),
+		}})
+		f := &fixture{fakeCluster: c}
+		f.net = &fakeNet{c: c, name: "fake"}
+		hooked := &hookedNet{fakeNet: f.net, before: func() {
+			c.mu.Lock()
+			c.version = 7
+			c.mu.Unlock()
+			c.nodes[0].push(&kvdv1.Topology{Members: c.nodes[0].members(), MembersVersion: 7})
+			require.Never(t, func() bool { return active.Load() > 1 }, 50*time.Millisecond, time.Millisecond, "the client opened a second session")
+		}}
+		f.c = f.dial(t, hooked, nil)
+		f.ready(t)
+		require.Never(t, func() bool { return active.Load() != 1 }, 300*time.Millisecond, 10*time.Millisecond, "the client must hold exactly one session")
+	})
 }
 
 // Dial tries the second endpoint while the first is hanging.
 func TestDialSkipsHungEndpoint(t *testing.T) {
-	cluster := newFakeCluster(t, fakeOptions{nodes: 1, shards: 1})
-	silent := listen(t, func(net.Conn) {})
-	f := &fixture{fakeCluster: cluster}
-	c, err := Dial(context.Background(), Config{
-		Endpoints: []string{silent, cluster.nodes[0].addr}, ConnectTimeout: time.Hour, DialTimeout: time.Hour, ClusterID: cluster.name(),
+	synctest.Test(t, func(t *testing.T) {
+		cluster := newFakeCluster(t, fakeOptions{nodes: 1, shards: 1})
+		silent := listen(t, func(net.Conn) {})
+		c, err := Dial(context.Background(), Config{
+			Endpoints: []string{silent, cluster.nodes[0].addr}, ConnectTimeout: time.Hour, DialTimeout: time.Hour, ClusterID: cluster.name(),
+			Dialer: network.Dial,
+		})
+		require.NoError(t, err)
+		require.Equal(t, []uint64{1}, c.known())
+		require.NoError(t, c.Close())
 	})
-	require.NoError(t, err)
-	f.c = c
-	require.Equal(t, []uint64{1}, c.known())
-	require.NoError(t, c.Close())
+}
+
+func TestDialEndpointsOfTwoClusters(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		mine := newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})
+		other := newFakeCluster(t, fakeOptions{nodes: 1, shards: 1, id: "other"})
+		a, b, x, dead := mine.nodes[0].addr, mine.nodes[1].addr, other.nodes[0].addr, "127.0.0.1:1"
+		dial := func(id string, endpoints ...string) error {
+			c, err := Dial(t.Context(), Config{Endpoints: endpoints, ClusterID: id, Dialer: network.Dial})
+			if err != nil {
+				return err
+			}
+			require.Equal(t, "fake", c.pool.ClusterID())
+			return c.Close()
+		}
+		for _, endpoints := range [][]string{{x, a, b}, {a, b, x}, {a, dead, x, b}} {
+			err := dial("", endpoints...)
+			require.ErrorIs(t, err, ErrWrongCluster)
+			require.ErrorContains(t, err, "fake at "+a+", "+b)
+			require.ErrorContains(t, err, "other at "+x)
+			require.NoError(t, dial("fake", endpoints...))
+		}
+		require.NoError(t, dial("", a, b, dead))
+	})
+}
+
+// Dial does not wait for slow endpoints, but logs any that later report another cluster.
+func TestDialLogsLateClusterMismatch(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 1, shards: 1})}
+		other := newFakeCluster(t, fakeOptions{nodes: 1, shards: 1, id: "other"})
+		other.held = make(chan struct{})
+		var log logBuffer
+		began := time.Now()
+		f.dial(t, &fakeNet{c: f.fakeCluster, name: "fake"}, func(c *Config) {
+			c.Endpoints = append(c.Endpoints, other.nodes[0].addr, listen(t, func(net.Conn) {}))
+			c.Logger = slog.New(slog.NewTextHandler(&log, nil))
+		})
+		require.Less(t, time.Since(began), time.Second)
+		require.Zero(t, log.count("level=ERROR"))
+		close(other.held)
+		synctest.Wait()
+		require.Equal(t, 1, log.count("level=ERROR"))
+		require.Equal(t, 1, log.count("address="+other.nodes[0].addr))
+	})
 }

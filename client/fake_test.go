@@ -27,6 +27,8 @@ import (
 type fakeCluster struct {
 	t      testing.TB
 	layout uint32 // memory layout version
+	// sockets selects real TCP instead of the in-memory network.
+	sockets bool
 	// id is the cluster ID. The default is "fake".
 	id string
 	// held, if set, blocks Status until it is closed.
@@ -123,6 +125,8 @@ func newFakeCluster(t testing.TB, o fakeOptions) *fakeCluster {
 		leader: map[uint32]uint64{}, term: map[uint32]uint64{}, index: map[uint32]uint64{}, data: map[string]fakeValue{},
 		writers: map[uint64]map[uint64]*kvdv1.WriteResponse{}, removed: map[uint64]bool{}, listeners: map[*fakeNode][]chan *kvdv1.Topology{},
 	}
+	_, benchmark := t.(*testing.B)
+	c.sockets = benchmark || o.targets != nil
 	for i := range o.nodes {
 		c.nodes = append(c.nodes, &fakeNode{c: c, id: uint64(i + 1), boot: uint64(100 * (i + 1)), stop: make(chan struct{})})
 		if i < 3 {
@@ -165,7 +169,11 @@ func words(n int) []byte {
 }
 
 func (n *fakeNode) listen(t testing.TB, opts ...grpc.ServerOption) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
+	listen := network.Listen
+	if n.c.sockets {
+		listen = net.Listen
+	}
+	l, err := listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	n.addr = l.Addr().String()
 	// Handlers must finish before the node's memory is freed.

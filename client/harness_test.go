@@ -5,17 +5,29 @@ import (
 	"errors"
 	"fmt"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
+	"github.com/kvd-io/kvd/internal/test/memnet"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 )
 
 func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m, goleak.IgnoreTopFunction(shm.DeathWordGoroutine))
+}
+
+// network carries gRPC for all tests that do not use real transports, so that they can run in
+// virtual time.
+var network memnet.Network
+
+// runVirtual runs f as a subtest in its own synctest bubble.
+func runVirtual(t *testing.T, name string, f func(t *testing.T)) {
+	t.Run(name, func(t *testing.T) { synctest.Test(t, f) })
 }
 
 // fixture is a fake cluster with a connected client.
@@ -49,15 +61,15 @@ func start(t testing.TB, o fakeOptions, net netOptions, edit func(*Config)) *fix
 func (f *fixture) dial(t testing.TB, net rdma.Provider, edit func(*Config)) *Client {
 	cfg := Config{
 		Endpoints: []string{f.nodes[0].addr}, Providers: []rdma.Provider{net}, HostID: "host",
-		DialTimeout: 10 * time.Second, CallTimeout: 5 * time.Second,
+		DialTimeout: 10 * time.Second, CallTimeout: 5 * time.Second, Dialer: network.Dial,
+	}
+	if f.sockets {
+		cfg.Dialer, cfg.DialTimeout, cfg.ConnectTimeout = nil, testutil.WaitTimeout, testutil.WaitTimeout
 	}
 	if edit != nil {
 		edit(&cfg)
 	}
 	c, err := Dial(context.Background(), cfg)
-	for again := 0; errors.Is(err, ErrUnavailable) && again < 3; again++ { // the machine stood still for ConnectTimeout
-		c, err = Dial(context.Background(), cfg)
-	}
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, c.Close()) })
 	return c
@@ -65,7 +77,7 @@ func (f *fixture) dial(t testing.TB, net rdma.Provider, edit func(*Config)) *Cli
 
 // ready waits until the client has a session with every running node.
 func (f *fixture) ready(t testing.TB) {
-	eventually(t, "sessions with all nodes", func() bool {
+	testutil.Eventually(t, "sessions with all nodes", func() bool {
 		alive := 0
 		for _, n := range f.nodes {
 			if !n.dead() {
@@ -76,23 +88,9 @@ func (f *fixture) ready(t testing.TB) {
 	})
 }
 
-func eventually(t testing.TB, what string, ok func() bool) {
-	t.Helper()
-	deadline := time.After(10 * time.Second)
-	tick := time.NewTicker(time.Millisecond)
-	defer tick.Stop()
-	for !ok() {
-		select {
-		case <-tick.C:
-		case <-deadline:
-			t.Fatalf("%s: did not happen in 10 s", what)
-		}
-	}
-}
-
 // get reads a key with a timeout.
 func (f *fixture) get(t testing.TB, key string, opts ...ReadOption) (string, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), testutil.WaitTimeout)
 	defer cancel()
 	v, err := f.c.Get(ctx, []byte(key), opts...)
 	return string(v.Data), err

@@ -3,59 +3,62 @@ package client
 import (
 	"fmt"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 )
 
 func TestList(t *testing.T) {
-	f := start(t, fakeOptions{shards: 8}, netOptions{sync: true}, nil)
-	ctx := ctxFor(t, time.Minute)
-	for i := range 100 {
-		f.put(fmt.Sprintf("a/%03d", i), fmt.Sprint(i))
-	}
-	f.put("b", "x")
-	list := func(prefix string, opts ...ListOption) (keys []string) {
-		for it, err := range f.c.List(ctx, []byte(prefix), opts...) {
-			require.NoError(t, err)
-			keys = append(keys, string(it.Key))
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{shards: 8}, netOptions{sync: true}, nil)
+		ctx := ctxFor(t, time.Minute)
+		for i := range 100 {
+			f.put(fmt.Sprintf("a/%03d", i), fmt.Sprint(i))
 		}
-		return keys
-	}
-	all := list("a/", PageSize(3))
-	require.Len(t, all, 100)
-	for i, k := range all {
-		require.Equal(t, fmt.Sprintf("a/%03d", i), k)
-	}
-	require.Len(t, list(""), 101)
-	// A page containing only expired keys does not end the listing.
-	f.locked(func() {
-		for i := range 20 {
-			f.data[fmt.Sprintf("a/050-%02d", i)] = fakeValue{version: 1, expiry: 1}
+		f.put("b", "x")
+		list := func(prefix string, opts ...ListOption) (keys []string) {
+			for it, err := range f.c.List(ctx, []byte(prefix), opts...) {
+				require.NoError(t, err)
+				keys = append(keys, string(it.Key))
+			}
+			return keys
+		}
+		all := list("a/", PageSize(3))
+		require.Len(t, all, 100)
+		for i, k := range all {
+			require.Equal(t, fmt.Sprintf("a/%03d", i), k)
+		}
+		require.Len(t, list(""), 101)
+		// A page containing only expired keys does not end the listing.
+		f.locked(func() {
+			for i := range 20 {
+				f.data[fmt.Sprintf("a/050-%02d", i)] = fakeValue{version: 1, expiry: 1}
+			}
+		})
+		require.Equal(t, all, list("a/", PageSize(3)))
+		require.Equal(t, all[41:46], list("a/", StartAfter([]byte("a/040")), Limit(5)))
+		require.Empty(t, list("zzz"))
+		for it, err := range f.c.List(ctx, []byte("a/"), KeysOnly()) {
+			require.NoError(t, err)
+			require.Nil(t, it.Value)
+			require.NotZero(t, it.Size)
+			break // stopping early must be safe
+		}
+		for id := range f.nodes {
+			f.locked(func() { f.nodes[id].partitioned = true })
+		}
+		var last error
+		for _, err := range f.c.List(ctxFor(t, 200*time.Millisecond), []byte("a/")) {
+			last = err
+		}
+		require.True(t, isTimeout(last), "%v", last)
+
+		// A Stale listing works without a leader.
+		require.Equal(t, all, list("a/", PageSize(3), ListConsistency(Stale)))
+		require.NoError(t, f.c.Close())
+		for _, err := range f.c.List(ctx, nil, ListConsistency(Stale)) {
+			require.ErrorIs(t, err, ErrClosed)
 		}
 	})
-	require.Equal(t, all, list("a/", PageSize(3)))
-	require.Equal(t, all[41:46], list("a/", StartAfter([]byte("a/040")), Limit(5)))
-	require.Empty(t, list("zzz"))
-	for it, err := range f.c.List(ctx, []byte("a/"), KeysOnly()) {
-		require.NoError(t, err)
-		require.Nil(t, it.Value)
-		require.NotZero(t, it.Size)
-		break // stopping early must be safe
-	}
-	for id := range f.nodes {
-		f.locked(func() { f.nodes[id].partitioned = true })
-	}
-	var last error
-	for _, err := range f.c.List(ctxFor(t, 200*time.Millisecond), []byte("a/")) {
-		last = err
-	}
-	require.True(t, isTimeout(last), "%v", last)
-
-	// A Stale listing works without a leader.
-	require.Equal(t, all, list("a/", PageSize(3), ListConsistency(Stale)))
-	require.NoError(t, f.c.Close())
-	for _, err := range f.c.List(ctx, nil, ListConsistency(Stale)) {
-		require.ErrorIs(t, err, ErrClosed)
-	}
 }

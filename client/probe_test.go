@@ -8,6 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/tcp"
@@ -93,13 +94,13 @@ func TestProbeTransportsUnusable(t *testing.T) {
 		require.Equal(t, "another_host", result(e, "shm").Reason)
 		require.True(t, result(e, "tcp").Usable)
 	})
-	t.Run("not served, refused, dead", func(t *testing.T) {
+	runVirtual(t, "not served, refused, dead", func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{}, func(cfg *Config) {
 			cfg.Providers = append(cfg.Providers, tcp.Provider{})
 		})
 		f.locked(func() { f.nodes[1].refuse = 1 << 20 })
 		f.nodes[2].kill()
-		eventually(t, "the dead node's session ends", func() bool { return len(f.c.liveSessions()) == 2 && f.c.sessionOf(3) == nil })
+		testutil.Eventually(t, "the dead node's session ends", func() bool { return len(f.c.liveSessions()) == 2 && f.c.sessionOf(3) == nil })
 		list := f.c.ProbeTransports(ctxFor(t, time.Minute), 1)
 		require.Equal(t, "not_served", result(list[0], "tcp").Reason)
 		require.True(t, result(list[0], "fake").Usable)
@@ -119,7 +120,7 @@ func TestProbeTransportsUnusable(t *testing.T) {
 		require.Equal(t, "tcp", tried.Transport)
 		require.Equal(t, "plaintext", tried.Reason)
 	})
-	t.Run("two-sided namespace", func(t *testing.T) {
+	runVirtual(t, "two-sided namespace", func(t *testing.T) {
 		f := start(t, fakeOptions{twoSided: true}, netOptions{}, nil)
 		e := f.c.ProbeTransports(ctxFor(t, time.Minute), 1)[0]
 		require.Equal(t, "two_sided", result(e, "fake").Reason)

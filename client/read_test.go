@@ -5,80 +5,88 @@ import (
 	"encoding/binary"
 	"strconv"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
 func TestWarmAndColdCounts(t *testing.T) {
-	for _, sync := range []bool{true, false} {
-		f := start(t, fakeOptions{}, netOptions{sync: sync}, nil)
-		f.put("a", "1")
-		s := f.during(func() { f.want(t, "a", "1") })
-		require.EqualValues(t, 1, s.BucketReads)
-		require.EqualValues(t, 1, s.ObjectReads)
-		require.EqualValues(t, 2, s.RecordReads, "leader and one more voter")
-		s = f.during(func() { f.want(t, "a", "1") })
-		require.EqualValues(t, 0, s.BucketReads)
-		require.EqualValues(t, 1, s.ObjectReads)
-		require.EqualValues(t, 2, s.RecordReads)
-		require.EqualValues(t, 1, s.Confirmations)
-		require.EqualValues(t, 1, s.CacheHits)
-		require.EqualValues(t, 1, s.gets(Linearizable, "fake"))
-		require.Empty(t, s.Fallbacks)
-		require.Empty(t, s.Retries)
-		s = f.during(func() { f.wantAbsent(t, "missing") })
-		require.EqualValues(t, 1, s.BucketReads)
-		require.EqualValues(t, 0, s.ObjectReads)
-		require.Empty(t, s.Fallbacks)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		for _, sync := range []bool{true, false} {
+			f := start(t, fakeOptions{}, netOptions{sync: sync}, nil)
+			f.put("a", "1")
+			s := f.during(func() { f.want(t, "a", "1") })
+			require.EqualValues(t, 1, s.BucketReads)
+			require.EqualValues(t, 1, s.ObjectReads)
+			require.EqualValues(t, 2, s.RecordReads, "leader and one more voter")
+			s = f.during(func() { f.want(t, "a", "1") })
+			require.EqualValues(t, 0, s.BucketReads)
+			require.EqualValues(t, 1, s.ObjectReads)
+			require.EqualValues(t, 2, s.RecordReads)
+			require.EqualValues(t, 1, s.Confirmations)
+			require.EqualValues(t, 1, s.CacheHits)
+			require.EqualValues(t, 1, s.gets(Linearizable, "fake"))
+			require.Empty(t, s.Fallbacks)
+			require.Empty(t, s.Retries)
+			s = f.during(func() { f.wantAbsent(t, "missing") })
+			require.EqualValues(t, 1, s.BucketReads)
+			require.EqualValues(t, 0, s.ObjectReads)
+			require.Empty(t, s.Fallbacks)
+		}
+	})
 }
 
 // When a server-side lookup returns an unknown region, the client loads it and uses the cached
 // location.
 func TestQueryFindsNewRegion(t *testing.T) {
-	f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})}
-	for _, n := range f.nodes {
-		n.hidden = true
-	}
-	f.net = &fakeNet{c: f.fakeCluster, name: "fake", query: true}
-	f.c = f.dial(t, f.net, nil)
-	f.ready(t)
-	f.put(theKey, "1")
-	f.want(t, theKey, "1")
-	eventually(t, "a location cache hit", func() bool {
-		return f.during(func() { f.want(t, theKey, "1") }).CacheHits == 1
+	synctest.Test(t, func(t *testing.T) {
+		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})}
+		for _, n := range f.nodes {
+			n.hidden = true
+		}
+		f.net = &fakeNet{c: f.fakeCluster, name: "fake", query: true}
+		f.c = f.dial(t, f.net, nil)
+		f.ready(t)
+		f.put(theKey, "1")
+		f.want(t, theKey, "1")
+		testutil.Eventually(t, "a location cache hit", func() bool {
+			return f.during(func() { f.want(t, theKey, "1") }).CacheHits == 1
+		})
+		s := f.during(func() { f.want(t, theKey, "1") })
+		require.Zero(t, s.Queries)
+		require.EqualValues(t, 1, s.ObjectReads)
 	})
-	s := f.during(func() { f.want(t, theKey, "1") })
-	require.Zero(t, s.Queries)
-	require.EqualValues(t, 1, s.ObjectReads)
 }
 
 // GetInto does not allocate when the location is cached.
 func TestGetIntoNoAllocations(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-	f.put(theKey, "some value")
-	f.net.mu.Lock()
-	f.net.trace = make([]fakeRead, 4096) // a full trace keeps the fake transport from allocating
-	f.net.mu.Unlock()
-	ctx, cancel := context.WithCancel(context.Background())
-	defer cancel()
-	dst := make([]byte, 64)
-	key := []byte(theKey)
-	for _, opts := range [][]ReadOption{nil, {WithConsistency(Session)}, {WithConsistency(Stale)}} {
-		n := testing.AllocsPerRun(1000, func() {
-			v, err := f.c.GetInto(ctx, key, dst, opts...)
-			if err != nil || &v.Data[0] != &dst[0] || string(v.Data) != "some value" {
-				t.Fatalf("%q %v", v.Data, err)
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		f.put(theKey, "some value")
+		f.net.mu.Lock()
+		f.net.trace = make([]fakeRead, 4096) // a full trace keeps the fake transport from allocating
+		f.net.mu.Unlock()
+		ctx, cancel := context.WithCancel(context.Background())
+		defer cancel()
+		dst := make([]byte, 64)
+		key := []byte(theKey)
+		for _, opts := range [][]ReadOption{nil, {WithConsistency(Session)}, {WithConsistency(Stale)}} {
+			n := testing.AllocsPerRun(1000, func() {
+				v, err := f.c.GetInto(ctx, key, dst, opts...)
+				if err != nil || &v.Data[0] != &dst[0] || string(v.Data) != "some value" {
+					t.Fatalf("%q %v", v.Data, err)
+				}
+			})
+			if !raceEnabled {
+				require.Zero(t, n)
 			}
-		})
-		if !raceEnabled {
-			require.Zero(t, n)
 		}
-	}
+	})
 }
 
 // scenario is a change to the cluster that a client with a warm cache must handle.
@@ -308,7 +316,7 @@ func scenarios() []scenario {
 			change: func(f *fixture) {
 				f.nodes[1].kill()
 				f.nodes[2].kill()
-				eventually(f.t, "the voters' sessions to end", func() bool { return len(f.c.liveSessions()) == 1 })
+				testutil.Eventually(f.t, "the voters' sessions to end", func() bool { return len(f.c.liveSessions()) == 1 })
 			},
 			value: "old", retry: reasonVoters, grpc: reasonVoters,
 		},
@@ -371,7 +379,7 @@ func TestReadValidation(t *testing.T) {
 		opt  netOptions
 	}{{"sync", netOptions{sync: true}}, {"async", netOptions{}}, {"query", netOptions{query: true}}} {
 		for _, c := range scenarios() {
-			t.Run(net.name+"/"+c.name, func(t *testing.T) {
+			runVirtual(t, net.name+"/"+c.name, func(t *testing.T) {
 				f := start(t, fakeOptions{nodes: c.nodes}, net.opt, nil)
 				if c.prepare != nil {
 					c.prepare(f)
@@ -411,144 +419,154 @@ func TestReadValidation(t *testing.T) {
 // Without a leader, linearizable reads must fail even though the former leader's memory is
 // readable.
 func TestNoLeader(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, func(c *Config) { c.CallTimeout = 300 * time.Millisecond })
-	f.put(theKey, "old")
-	f.want(t, theKey, "old")
-	for name, change := range map[string]func(){
-		"stepped down within its term": func() { f.change(1, 1, func(r *layout.Record) { r.ServedTerm = 0 }) },
-		"all nodes in a later term":    func() { f.locked(func() { f.elect(1, 0, 6) }) },
-	} {
-		change()
-		_, err := f.c.Get(context.Background(), []byte(theKey))
-		require.True(t, isTimeout(err), "%s: %v", name, err)
-		require.True(t, isTimeout(f.c.GetMany(context.Background(), [][]byte{[]byte(theKey)})[0].Err), name)
-		f.locked(func() { f.elect(1, 1, f.term[1]+1) })
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{sync: true}, func(c *Config) { c.CallTimeout = 300 * time.Millisecond })
+		f.put(theKey, "old")
 		f.want(t, theKey, "old")
-	}
+		for name, change := range map[string]func(){
+			"stepped down within its term": func() { f.change(1, 1, func(r *layout.Record) { r.ServedTerm = 0 }) },
+			"all nodes in a later term":    func() { f.locked(func() { f.elect(1, 0, 6) }) },
+		} {
+			change()
+			_, err := f.c.Get(context.Background(), []byte(theKey))
+			require.True(t, isTimeout(err), "%s: %v", name, err)
+			require.True(t, isTimeout(f.c.GetMany(context.Background(), [][]byte{[]byte(theKey)})[0].Err), name)
+			f.locked(func() { f.elect(1, 1, f.term[1]+1) })
+			f.want(t, theKey, "old")
+		}
+	})
 }
 
 // The leader's record is read after the object in the same batch, and after every bucket used to
 // prove absence.
 func TestRecordReadAfterObject(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{}, nil)
-	f.put(theKey, "1")
-	f.net.mu.Lock()
-	f.net.trace = nil
-	f.net.mu.Unlock()
-	f.want(t, theKey, "1")
-	f.want(t, theKey, "1")
-	f.wantAbsent(t, "missing")
-	f.net.mu.Lock()
-	defer f.net.mu.Unlock()
-	var region []int // data READs on the leader not yet followed by a record
-	objects := 0
-	for i, r := range f.net.trace {
-		if r.node != 1 {
-			continue
-		}
-		if r.region != rdma.ControlRegion {
-			region = append(region, i)
-			continue
-		}
-		for _, j := range region {
-			if o := f.net.trace[j]; o.length != layout.BucketSize {
-				objects++
-				require.Equal(t, r.batch, o.batch, "the object and record must be in one batch")
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{}, nil)
+		f.put(theKey, "1")
+		f.net.mu.Lock()
+		f.net.trace = nil
+		f.net.mu.Unlock()
+		f.want(t, theKey, "1")
+		f.want(t, theKey, "1")
+		f.wantAbsent(t, "missing")
+		f.net.mu.Lock()
+		defer f.net.mu.Unlock()
+		var region []int // data READs on the leader not yet followed by a record
+		objects := 0
+		for i, r := range f.net.trace {
+			if r.node != 1 {
+				continue
 			}
+			if r.region != rdma.ControlRegion {
+				region = append(region, i)
+				continue
+			}
+			for _, j := range region {
+				if o := f.net.trace[j]; o.length != layout.BucketSize {
+					objects++
+					require.Equal(t, r.batch, o.batch, "the object and record must be in one batch")
+				}
+			}
+			region = nil
 		}
-		region = nil
-	}
-	require.Equal(t, 2, objects)
-	require.Empty(t, region, "data READs not followed by a record READ")
+		require.Equal(t, 2, objects)
+		require.Empty(t, region, "data READs not followed by a record READ")
+	})
 }
 
 // Lookups follow overflow buckets, and proving absence requires the whole chain.
 func TestBucketChain(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-	home := func(k string) uint32 { return layout.HashKey(f.seed, []byte(k)).HomeBucket(fakeBuckets) }
-	var keys []string
-	for _, k := range f.keysInShard(1, 1000) {
-		if home(k) == home("key-0") && len(keys) < 18 {
-			keys = append(keys, k)
-			f.put(k, k)
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		home := func(k string) uint32 { return layout.HashKey(f.seed, []byte(k)).HomeBucket(fakeBuckets) }
+		var keys []string
+		for _, k := range f.keysInShard(1, 1000) {
+			if home(k) == home("key-0") && len(keys) < 18 {
+				keys = append(keys, k)
+				f.put(k, k)
+			}
 		}
-	}
-	require.Len(t, keys, 18)
-	for _, k := range keys {
-		f.want(t, k, k)
-	}
-	f.del(keys[17])
-	s := f.during(func() { f.wantAbsent(t, keys[17]) })
-	require.EqualValues(t, 3, s.BucketReads, "the whole chain")
-	require.Empty(t, s.Fallbacks)
-	f.locked(func() {
-		n := f.nodes[0]
-		tb := n.tables[1].t
-		b := n.bucket(tb, tb.Buckets+1)
-		b.Flags |= layout.BucketIncomplete
-		n.writeBucket(tb, tb.Buckets+1, b)
+		require.Len(t, keys, 18)
+		for _, k := range keys {
+			f.want(t, k, k)
+		}
+		f.del(keys[17])
+		s := f.during(func() { f.wantAbsent(t, keys[17]) })
+		require.EqualValues(t, 3, s.BucketReads, "the whole chain")
+		require.Empty(t, s.Fallbacks)
+		f.locked(func() {
+			n := f.nodes[0]
+			tb := n.tables[1].t
+			b := n.bucket(tb, tb.Buckets+1)
+			b.Flags |= layout.BucketIncomplete
+			n.writeBucket(tb, tb.Buckets+1, b)
+		})
+		s = f.during(func() { f.wantAbsent(t, keys[17]) })
+		require.EqualValues(t, 1, s.Fallbacks["incomplete_bucket"], "any incomplete bucket must force a fallback")
 	})
-	s = f.during(func() { f.wantAbsent(t, keys[17]) })
-	require.EqualValues(t, 1, s.Fallbacks["incomplete_bucket"], "any incomplete bucket must force a fallback")
 }
 
 // A fingerprint collision neither hides a key nor proves it absent.
 func TestFingerprintCollision(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-	other := f.collidingKey(theKey)
-	f.put(other, "x")
-	f.put(theKey, "1")
-	f.locked(func() {
-		n := f.nodes[0]
-		tb := n.tables[1].t
-		h := layout.HashKey(f.seed, []byte(theKey))
-		number := h.HomeBucket(tb.Buckets)
-		b := n.bucket(tb, number)
-		at := n.placeOf(1, other)
-		b.Slots[6] = b.Slots[0]
-		b.Slots[0] = layout.MakeSlot(h.Fingerprint(), layout.ClassFor(64), at)
-		n.writeBucket(tb, number, b)
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		other := f.collidingKey(theKey)
+		f.put(other, "x")
+		f.put(theKey, "1")
+		f.locked(func() {
+			n := f.nodes[0]
+			tb := n.tables[1].t
+			h := layout.HashKey(f.seed, []byte(theKey))
+			number := h.HomeBucket(tb.Buckets)
+			b := n.bucket(tb, number)
+			at := n.placeOf(1, other)
+			b.Slots[6] = b.Slots[0]
+			b.Slots[0] = layout.MakeSlot(h.Fingerprint(), layout.ClassFor(64), at)
+			n.writeBucket(tb, number, b)
+		})
+		f.want(t, theKey, "1")
+		f.del(theKey)
+		s := f.during(func() { f.wantAbsent(t, theKey) })
+		require.EqualValues(t, 1, s.Fallbacks["incomplete_bucket"])
 	})
-	f.want(t, theKey, "1")
-	f.del(theKey)
-	s := f.during(func() { f.wantAbsent(t, theKey) })
-	require.EqualValues(t, 1, s.Fallbacks["incomplete_bucket"])
 }
 
 // A key must not appear absent if its block is reused between the bucket READ and the object READ.
 func TestBlockReusedDuringLookup(t *testing.T) {
-	for _, consistency := range []Consistency{Linearizable, Session} {
-		for _, sameFingerprint := range []bool{false, true} {
-			var f *fixture
-			reused := false
-			run := func(n *fakeNode, b *rdma.Batch, exec func() error, done func(error)) {
-				bucket := b.Reads[0].Region != rdma.ControlRegion && len(b.Reads[0].Dst) == layout.BucketSize && len(b.Reads) == 1
-				done(exec())
-				if !bucket || reused || f == nil {
-					return
+	synctest.Test(t, func(t *testing.T) {
+		for _, consistency := range []Consistency{Linearizable, Session} {
+			for _, sameFingerprint := range []bool{false, true} {
+				var f *fixture
+				reused := false
+				run := func(n *fakeNode, b *rdma.Batch, exec func() error, done func(error)) {
+					bucket := b.Reads[0].Region != rdma.ControlRegion && len(b.Reads[0].Dst) == layout.BucketSize && len(b.Reads) == 1
+					done(exec())
+					if !bucket || reused || f == nil {
+						return
+					}
+					reused = true
+					f.locked(func() {
+						other := "another key"
+						if sameFingerprint {
+							other = f.collidingKey(theKey)
+						}
+						for _, m := range f.nodes {
+							place := m.placeOf(1, theKey)
+							m.reuseBlock(place, other)
+						}
+					})
 				}
-				reused = true
-				f.locked(func() {
-					other := "another key"
-					if sameFingerprint {
-						other = f.collidingKey(theKey)
-					}
-					for _, m := range f.nodes {
-						place := m.placeOf(1, theKey)
-						m.reuseBlock(place, other)
-					}
-				})
+				g := start(t, fakeOptions{}, netOptions{run: run}, nil)
+				g.put(theKey, "1")
+				f = g
+				got, err := g.get(t, theKey, WithConsistency(consistency))
+				require.True(t, reused)
+				require.NoError(t, err)
+				require.Equal(t, "2", got)
+				require.Empty(t, f.c.Stats().Fallbacks)
 			}
-			g := start(t, fakeOptions{}, netOptions{run: run}, nil)
-			g.put(theKey, "1")
-			f = g
-			got, err := g.get(t, theKey, WithConsistency(consistency))
-			require.True(t, reused)
-			require.NoError(t, err)
-			require.Equal(t, "2", got)
-			require.Empty(t, f.c.Stats().Fallbacks)
 		}
-	}
+	})
 }
 
 // reuseBlock sets theKey to "2" and overwrites its old object with another key's.
@@ -571,14 +589,16 @@ func (f *fixture) collidingKey(key string) string {
 
 // The client rejects arbitrary memory contents and falls back to gRPC.
 func TestCorruptMemory(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-	f.put(theKey, "1")
-	f.locked(func() {
-		n := f.nodes[0]
-		for i := 0; i+8 <= len(n.region); i += 8 {
-			binary.LittleEndian.PutUint64(n.region[i:], uint64(i)*0x9e3779b97f4a7c15)
-		}
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		f.put(theKey, "1")
+		f.locked(func() {
+			n := f.nodes[0]
+			for i := 0; i+8 <= len(n.region); i += 8 {
+				binary.LittleEndian.PutUint64(n.region[i:], uint64(i)*0x9e3779b97f4a7c15)
+			}
+		})
+		f.want(t, theKey, "1")
+		require.NotZero(t, f.c.Stats().gets(Linearizable, "grpc"))
 	})
-	f.want(t, theKey, "1")
-	require.NotZero(t, f.c.Stats().gets(Linearizable, "grpc"))
 }

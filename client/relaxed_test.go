@@ -2,6 +2,7 @@ package client
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -12,40 +13,44 @@ import (
 
 // Session reads skip a lagging replica and need only one READ from an up-to-date one.
 func TestSessionReadsItsWrites(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-	f.put(theKey, "old")
-	f.want(t, theKey, "old", WithConsistency(Session))
-	s := f.during(func() { f.want(t, theKey, "old", WithConsistency(Session)) })
-	require.EqualValues(t, 2, s.TotalReads(), "the record must be read before the object")
-	s = f.during(func() { f.want(t, theKey, "old", WithConsistency(Session)) })
-	require.EqualValues(t, 1, s.TotalReads(), "one READ")
-	require.EqualValues(t, 1, s.gets(Session, "fake"))
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		f.put(theKey, "old")
+		f.want(t, theKey, "old", WithConsistency(Session))
+		s := f.during(func() { f.want(t, theKey, "old", WithConsistency(Session)) })
+		require.EqualValues(t, 2, s.TotalReads(), "the record must be read before the object")
+		s = f.during(func() { f.want(t, theKey, "old", WithConsistency(Session)) })
+		require.EqualValues(t, 1, s.TotalReads(), "one READ")
+		require.EqualValues(t, 1, s.gets(Session, "fake"))
 
-	// Partition the nearest replica, then observe newer state with a linearizable get.
-	f.partition(1)
-	f.locked(func() { f.elect(1, 2, 6) })
-	f.put(theKey, "new")
-	f.want(t, theKey, "new")
-	for range 3 {
-		f.want(t, theKey, "new", WithConsistency(Session))
-	}
-	f.want(t, theKey, "old", WithConsistency(Stale)) // Stale reads may use the lagging replica
+		// Partition the nearest replica, then observe newer state with a linearizable get.
+		f.partition(1)
+		f.locked(func() { f.elect(1, 2, 6) })
+		f.put(theKey, "new")
+		f.want(t, theKey, "new")
+		for range 3 {
+			f.want(t, theKey, "new", WithConsistency(Session))
+		}
+		f.want(t, theKey, "old", WithConsistency(Stale)) // Stale reads may use the lagging replica
+	})
 }
 
 // Once any read has observed a deletion, Session reads must not return the old value.
 func TestSessionAbsence(t *testing.T) {
-	for _, seenAt := range []Consistency{Session, Linearizable} {
-		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-		f.put(theKey, "old")
-		f.want(t, theKey, "old", WithConsistency(Session))
-		f.partition(3)
-		f.del(theKey)
-		f.wantAbsent(t, theKey, WithConsistency(seenAt))
-		// Only the replica that missed the deletion is left.
-		f.c.cluster().shard[1].near.Store(&replicaOrder{created: time.Now().Add(time.Hour), sessions: []*session{f.c.sessionOf(3)}})
-		f.wantAbsent(t, theKey, WithConsistency(Session))
-		f.want(t, theKey, "old", WithConsistency(Stale))
-	}
+	synctest.Test(t, func(t *testing.T) {
+		for _, seenAt := range []Consistency{Session, Linearizable} {
+			f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+			f.put(theKey, "old")
+			f.want(t, theKey, "old", WithConsistency(Session))
+			f.partition(3)
+			f.del(theKey)
+			f.wantAbsent(t, theKey, WithConsistency(seenAt))
+			// Only the replica that missed the deletion is left.
+			f.c.cluster().shard[1].near.Store(&replicaOrder{created: time.Now().Add(time.Hour), sessions: []*session{f.c.sessionOf(3)}})
+			f.wantAbsent(t, theKey, WithConsistency(Session))
+			f.want(t, theKey, "old", WithConsistency(Stale))
+		}
+	})
 }
 
 // A follower may publish an entry before the leader does. A session that has seen it there must not
@@ -63,7 +68,7 @@ func TestLeaderBehindSession(t *testing.T) {
 			return string(r.Value.Data), r.Err
 		},
 	} {
-		t.Run(name, func(t *testing.T) {
+		runVirtual(t, name, func(t *testing.T) {
 			f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 			only := func(nodes ...uint64) {
 				l := &replicaOrder{created: time.Now().Add(time.Hour)}
@@ -91,141 +96,157 @@ func TestLeaderBehindSession(t *testing.T) {
 // A replica that was recreated empty must not prove absence on the strength of its earlier applied
 // index.
 func TestAbsentInAnEmptyReplica(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-	f.put(theKey, "value")
-	f.want(t, theKey, "value")
-	f.c.cluster().shard[1].near.Store(&replicaOrder{created: time.Now().Add(time.Hour), sessions: []*session{f.c.sessionOf(3)}})
-	f.want(t, theKey, "value", WithConsistency(Session))
-	f.locked(func() {
-		n := f.nodes[2]
-		n.unpublish(1, theKey, f.index[1])
-		rec := n.readRecord(1)
-		rec.Applied = 0
-		n.writeRecord(1, rec)
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		f.put(theKey, "value")
+		f.want(t, theKey, "value")
+		f.c.cluster().shard[1].near.Store(&replicaOrder{created: time.Now().Add(time.Hour), sessions: []*session{f.c.sessionOf(3)}})
+		f.want(t, theKey, "value", WithConsistency(Session))
+		f.locked(func() {
+			n := f.nodes[2]
+			n.unpublish(1, theKey, f.index[1])
+			rec := n.readRecord(1)
+			rec.Applied = 0
+			n.writeRecord(1, rec)
+		})
+		f.want(t, theKey, "value", WithConsistency(Session))
+		require.NotZero(t, f.c.Stats().Retries["behind"])
 	})
-	f.want(t, theKey, "value", WithConsistency(Session))
-	require.NotZero(t, f.c.Stats().Retries["behind"])
 }
 
 func TestStaleBound(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-	f.put(theKey, "0")
-	f.partition(3)
-	f.put(theKey, "1")
-	f.put(theKey, "2")
-	f.want(t, theKey, "2")
-	f.c.cluster().shard[1].near.Store(&replicaOrder{created: time.Now().Add(time.Hour), sessions: []*session{f.c.sessionOf(3)}})
-	f.want(t, theKey, "0", WithMaxLag(2))
-	f.want(t, theKey, "2", WithMaxLag(1))
-	require.NotZero(t, f.c.Stats().Retries["behind"])
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		f.put(theKey, "0")
+		f.partition(3)
+		f.put(theKey, "1")
+		f.put(theKey, "2")
+		f.want(t, theKey, "2")
+		f.c.cluster().shard[1].near.Store(&replicaOrder{created: time.Now().Add(time.Hour), sessions: []*session{f.c.sessionOf(3)}})
+		f.want(t, theKey, "0", WithMaxLag(2))
+		f.want(t, theKey, "2", WithMaxLag(1))
+		require.NotZero(t, f.c.Stats().Retries["behind"])
+	})
 }
 
 // In an immutable namespace, a hit costs one READ and a miss is confirmed.
 func TestImmutable(t *testing.T) {
-	clk := clock.NewManual(time.Now())
-	f := start(t, fakeOptions{immutable: true}, netOptions{sync: true}, func(c *Config) { c.Clock = clk })
-	f.put(theKey, "1")
-	f.want(t, theKey, "1")
-	s := f.during(func() { f.want(t, theKey, "1") })
-	require.EqualValues(t, 1, s.TotalReads())
-	require.EqualValues(t, 0, s.Confirmed)
-	s = f.during(func() { f.wantAbsent(t, "missing") })
-	require.EqualValues(t, 1, s.Confirmed)
+	synctest.Test(t, func(t *testing.T) {
+		clk := clock.NewManual(time.Now())
+		f := start(t, fakeOptions{immutable: true}, netOptions{sync: true}, func(c *Config) { c.Clock = clk })
+		f.put(theKey, "1")
+		f.want(t, theKey, "1")
+		s := f.during(func() { f.want(t, theKey, "1") })
+		require.EqualValues(t, 1, s.TotalReads())
+		require.EqualValues(t, 0, s.Confirmed)
+		s = f.during(func() { f.wantAbsent(t, "missing") })
+		require.EqualValues(t, 1, s.Confirmed)
 
-	// The location is cached, but the layout generation must be rechecked.
-	clk.Advance(addressTTL)
-	s = f.during(func() { f.want(t, theKey, "1") })
-	require.EqualValues(t, 2, s.TotalReads(), "object and record")
-	s = f.during(func() { f.want(t, theKey, "1") })
-	require.EqualValues(t, 1, s.TotalReads())
+		// The location is cached, but the layout generation must be rechecked.
+		clk.Advance(addressTTL)
+		s = f.during(func() { f.want(t, theKey, "1") })
+		require.EqualValues(t, 2, s.TotalReads(), "object and record")
+		s = f.during(func() { f.want(t, theKey, "1") })
+		require.EqualValues(t, 1, s.TotalReads())
 
-	// The layout generation changes while the client is idle.
-	clk.Advance(addressTTL)
-	f.change(1, 1, func(r *layout.Record) { r.LayoutGen++ })
-	s = f.during(func() { f.want(t, theKey, "1") })
-	require.EqualValues(t, 0, s.CacheHits)
+		// The layout generation changes while the client is idle.
+		clk.Advance(addressTTL)
+		f.change(1, 1, func(r *layout.Record) { r.LayoutGen++ })
+		s = f.during(func() { f.want(t, theKey, "1") })
+		require.EqualValues(t, 0, s.CacheHits)
+	})
 }
 
 // An object without the immutable flag is confirmed even in an immutable namespace.
 func TestImmutableFlag(t *testing.T) {
-	f := start(t, fakeOptions{immutable: true}, netOptions{sync: true}, nil)
-	f.locked(func() {
-		f.immutable = false
-		f.putLocked(theKey, []byte("1"), 0)
-		f.immutable = true
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{immutable: true}, netOptions{sync: true}, nil)
+		f.locked(func() {
+			f.immutable = false
+			f.putLocked(theKey, []byte("1"), 0)
+			f.immutable = true
+		})
+		s := f.during(func() { f.want(t, theKey, "1") })
+		require.EqualValues(t, 1, s.Confirmed)
 	})
-	s := f.during(func() { f.want(t, theKey, "1") })
-	require.EqualValues(t, 1, s.Confirmed)
 }
 
 func TestTwoSidedNamespaceAndConfiguredGRPC(t *testing.T) {
-	f := start(t, fakeOptions{twoSided: true}, netOptions{}, nil)
-	f.put(theKey, "1")
-	s := f.during(func() { f.want(t, theKey, "1") })
-	require.EqualValues(t, 1, s.Fallbacks["two_sided_namespace"])
-	require.Zero(t, s.TotalReads())
-	require.Equal(t, "grpc", f.c.Stats().Peers[0].Transport)
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{twoSided: true}, netOptions{}, nil)
+		f.put(theKey, "1")
+		s := f.during(func() { f.want(t, theKey, "1") })
+		require.EqualValues(t, 1, s.Fallbacks["two_sided_namespace"])
+		require.Zero(t, s.TotalReads())
+		require.Equal(t, "grpc", f.c.Stats().Peers[0].Transport)
 
-	g := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.Transport = TransportGRPC })
-	g.put(theKey, "1")
-	s = g.during(func() { g.want(t, theKey, "1") })
-	require.EqualValues(t, 1, s.Fallbacks["configured"])
+		g := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.Transport = TransportGRPC })
+		g.put(theKey, "1")
+		s = g.during(func() { g.want(t, theKey, "1") })
+		require.EqualValues(t, 1, s.Fallbacks["configured"])
+	})
 }
 
 func TestNoCommonTransport(t *testing.T) {
-	f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})}
-	f.net = &fakeNet{c: f.fakeCluster, name: "strange"}
-	f.c = f.dial(t, f.net, nil)
-	f.ready(t)
-	f.put(theKey, "1")
-	s := f.during(func() { f.want(t, theKey, "1") })
-	require.EqualValues(t, 1, s.Fallbacks["no_transport"])
-	require.Contains(t, f.c.Stats().Peers[0].Reason, "not served by the node")
+	synctest.Test(t, func(t *testing.T) {
+		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1})}
+		f.net = &fakeNet{c: f.fakeCluster, name: "strange"}
+		f.c = f.dial(t, f.net, nil)
+		f.ready(t)
+		f.put(theKey, "1")
+		s := f.during(func() { f.want(t, theKey, "1") })
+		require.EqualValues(t, 1, s.Fallbacks["no_transport"])
+		require.Contains(t, f.c.Stats().Peers[0].Reason, "not served by the node")
+	})
 }
 
 // The first session can serve reads as soon as Dial returns, even if all other nodes are down.
 func TestReadsRightAfterDial(t *testing.T) {
-	for _, immutable := range []bool{false, true} {
-		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1, immutable: immutable})}
-		f.net = &fakeNet{c: f.fakeCluster, name: "fake", sync: true}
-		f.put(theKey, "1")
-		f.nodes[0].kill()
-		f.nodes[1].kill()
-		for range 10 {
-			f.c = f.dial(t, f.net, func(c *Config) { c.Endpoints = []string{f.nodes[2].addr} })
-			require.NotNil(t, f.c.sessionOf(3))
-			s := f.during(func() {
-				if immutable {
-					f.want(t, theKey, "1")
-				}
-				f.want(t, theKey, "1", WithConsistency(Stale))
-				f.want(t, theKey, "1", WithConsistency(Session))
-			})
-			require.Zero(t, s.Confirmations+s.Confirmed)
-			require.Empty(t, s.Fallbacks)
+	synctest.Test(t, func(t *testing.T) {
+		for _, immutable := range []bool{false, true} {
+			f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1, immutable: immutable})}
+			f.net = &fakeNet{c: f.fakeCluster, name: "fake", sync: true}
+			f.put(theKey, "1")
+			f.nodes[0].kill()
+			f.nodes[1].kill()
+			for range 10 {
+				f.c = f.dial(t, f.net, func(c *Config) { c.Endpoints = []string{f.nodes[2].addr} })
+				require.NotNil(t, f.c.sessionOf(3))
+				s := f.during(func() {
+					if immutable {
+						f.want(t, theKey, "1")
+					}
+					f.want(t, theKey, "1", WithConsistency(Stale))
+					f.want(t, theKey, "1", WithConsistency(Session))
+				})
+				require.Zero(t, s.Confirmations+s.Confirmed)
+				require.Empty(t, s.Fallbacks)
+			}
 		}
-	}
+	})
 }
 
 // Session and Stale reads retry the replicas rather than wait for a leader.
 func TestRelaxedRetriesReplicas(t *testing.T) {
-	for _, consistency := range []Consistency{Session, Stale} {
-		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-		f.put(theKey, "1")
-		f.nodes[0].kill() // the leader
-		f.nodes[1].kill()
-		f.ready(t)
-		sh := &f.c.cluster().shard[1]
-		sh.near.Store(&replicaOrder{created: time.Now().Add(time.Hour)})
-		f.want(t, theKey, "1", WithConsistency(consistency))
-		require.NotEmpty(t, sh.near.Load().sessions, "an empty replica order must be rebuilt")
+	synctest.Test(t, func(t *testing.T) {
+		for _, consistency := range []Consistency{Session, Stale} {
+			f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+			f.put(theKey, "1")
+			f.nodes[0].kill() // the leader
+			f.nodes[1].kill()
+			f.ready(t)
+			sh := &f.c.cluster().shard[1]
+			sh.near.Store(&replicaOrder{created: time.Now().Add(time.Hour)})
+			f.want(t, theKey, "1", WithConsistency(consistency))
+			require.NotEmpty(t, sh.near.Load().sessions, "an empty replica order must be rebuilt")
 
-		s := f.c.sessionOf(3)
-		s.regions.Store(&[]uint64{}) // makes the first attempt fail
-		d := f.during(func() { f.want(t, theKey, "1", WithConsistency(consistency)) })
-		require.EqualValues(t, 1, d.gets(consistency, "fake"))
-		require.EqualValues(t, 1, d.Retries["unknown_region"])
-	}
+			s := f.c.sessionOf(3)
+			s.regions.Store(&[]uint64{}) // makes the first attempt fail
+			d := f.during(func() { f.want(t, theKey, "1", WithConsistency(consistency)) })
+			require.EqualValues(t, 1, d.gets(consistency, "fake"))
+			require.EqualValues(t, 1, d.Retries["unknown_region"])
+		}
+	})
 }
 
 // Over gRPC, any sufficiently up-to-date replica serves Session and Stale reads.
@@ -237,7 +258,7 @@ func TestWeakConsistencyOverGRPC(t *testing.T) {
 		"configured": {false, func(c *Config) { c.Transport, c.CallTimeout = TransportGRPC, 300*time.Millisecond }},
 		"two-sided":  {true, func(c *Config) { c.CallTimeout = 300 * time.Millisecond }},
 	} {
-		t.Run(name, func(t *testing.T) {
+		runVirtual(t, name, func(t *testing.T) {
 			f := start(t, fakeOptions{twoSided: c.twoSided}, netOptions{}, c.edit)
 			f.put(theKey, "old")
 			f.want(t, theKey, "old", WithConsistency(Session))
@@ -270,15 +291,17 @@ func TestWeakConsistencyOverGRPC(t *testing.T) {
 
 // Over gRPC, a hung replica delays only the first read.
 func TestHungReplicaOverGRPC(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.Transport, c.ConnectTimeout = TransportGRPC, 200*time.Millisecond })
-	f.put(theKey, "1")
-	f.locked(func() { f.nodes[0].hung = true })
-	f.want(t, theKey, "1", WithConsistency(Session)) // tries the leader first
-	require.True(t, (*f.c.nodes.Load())[1].unresponsive.Load())
-	began := time.Now()
-	for range 10 {
-		f.want(t, theKey, "1", WithConsistency(Session))
-		f.want(t, theKey, "1", WithConsistency(Stale))
-	}
-	require.Less(t, time.Since(began), 10*200*time.Millisecond)
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.Transport, c.ConnectTimeout = TransportGRPC, 200*time.Millisecond })
+		f.put(theKey, "1")
+		f.locked(func() { f.nodes[0].hung = true })
+		f.want(t, theKey, "1", WithConsistency(Session)) // tries the leader first
+		require.True(t, (*f.c.nodes.Load())[1].unresponsive.Load())
+		began := time.Now()
+		for range 10 {
+			f.want(t, theKey, "1", WithConsistency(Session))
+			f.want(t, theKey, "1", WithConsistency(Stale))
+		}
+		require.Less(t, time.Since(began), 10*200*time.Millisecond)
+	})
 }

@@ -2,8 +2,11 @@ package client
 
 import (
 	"testing"
+	"testing/synctest"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // An ended session is ignored immediately, before node.run removes it, and waiters are notified
@@ -44,32 +47,34 @@ func TestEndedSessionIgnored(t *testing.T) {
 
 // A closed session is reopened. Cached locations survive unless the node has restarted.
 func TestSessionReopened(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{}, nil)
-	f.put(theKey, "1")
-	f.want(t, theKey, "1")
-	reopened := func(old *session) *session {
-		var s *session
-		eventually(t, "a new session", func() bool { s = f.c.sessionOf(1); return s != nil && s != old })
-		return s
-	}
-	old := f.c.sessionOf(1)
-	old.stream.stop()
-	next := reopened(old)
-	require.Equal(t, old.epoch, next.epoch)
-	s := f.during(func() { f.want(t, theKey, "1") })
-	require.EqualValues(t, 1, s.CacheHits)
-	require.Zero(t, s.BucketReads)
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{}, nil)
+		f.put(theKey, "1")
+		f.want(t, theKey, "1")
+		reopened := func(old *session) *session {
+			var s *session
+			testutil.Eventually(t, "a new session", func() bool { s = f.c.sessionOf(1); return s != nil && s != old })
+			return s
+		}
+		old := f.c.sessionOf(1)
+		old.stream.stop()
+		next := reopened(old)
+		require.Equal(t, old.epoch, next.epoch)
+		s := f.during(func() { f.want(t, theKey, "1") })
+		require.EqualValues(t, 1, s.CacheHits)
+		require.Zero(t, s.BucketReads)
 
-	f.locked(func() {
-		n := f.nodes[0]
-		n.boot++
-		rec := n.readRecord(1)
-		rec.BootID = n.boot
-		n.writeRecord(1, rec)
+		f.locked(func() {
+			n := f.nodes[0]
+			n.boot++
+			rec := n.readRecord(1)
+			rec.BootID = n.boot
+			n.writeRecord(1, rec)
+		})
+		next.stream.stop()
+		require.Greater(t, reopened(next).epoch, next.epoch)
+		s = f.during(func() { f.want(t, theKey, "1") })
+		require.Zero(t, s.CacheHits)
+		require.Positive(t, s.BucketReads)
 	})
-	next.stream.stop()
-	require.Greater(t, reopened(next).epoch, next.epoch)
-	s = f.during(func() { f.want(t, theKey, "1") })
-	require.Zero(t, s.CacheHits)
-	require.Positive(t, s.BucketReads)
 }

@@ -3,7 +3,6 @@ package client
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"path/filepath"
 	"runtime"
 	"sync"
@@ -14,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/simnic"
@@ -153,7 +153,7 @@ func realTransports(t testing.TB) map[string]func(t testing.TB) (func(n *fakeNod
 		},
 		"simnic": func(t testing.TB) (func(n *fakeNode) []rdma.Provider, rdma.Provider) {
 			fabric, err := simnic.New(simnic.Config{
-				Seed: rand.Uint64(), Delay: simnic.Range{Max: 20 * time.Microsecond}, Return: simnic.Range{Max: 20 * time.Microsecond},
+				Seed: testutil.Seed(t), Delay: simnic.Range{Max: 20 * time.Microsecond}, Return: simnic.Range{Max: 20 * time.Microsecond},
 				TearOneIn: 2, Pause: simnic.Range{Max: 20 * time.Microsecond}, LoseOneIn: 2000,
 			})
 			require.NoError(t, err)

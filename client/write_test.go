@@ -2,11 +2,11 @@ package client
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -23,65 +23,69 @@ func (f *fixture) onPutDo(do func(n *fakeNode, req *kvdv1.PutRequest) (*kvdv1.Wr
 }
 
 func TestPutDeleteConditions(t *testing.T) {
-	f := start(t, fakeOptions{shards: 4}, netOptions{sync: true}, nil)
-	ctx := ctxFor(t, time.Minute)
-	k := []byte("a")
-	v1, err := f.c.Put(ctx, k, []byte("1"))
-	require.NoError(t, err)
-	require.NotZero(t, v1)
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{shards: 4}, netOptions{sync: true}, nil)
+		ctx := ctxFor(t, time.Minute)
+		k := []byte("a")
+		v1, err := f.c.Put(ctx, k, []byte("1"))
+		require.NoError(t, err)
+		require.NotZero(t, v1)
 
-	// The put response includes the location, so the first get hits the cache.
-	s := f.during(func() { f.want(t, "a", "1") })
-	require.EqualValues(t, 1, s.CacheHits)
-	require.EqualValues(t, 0, s.BucketReads)
+		// The put response includes the location, so the first get hits the cache.
+		s := f.during(func() { f.want(t, "a", "1") })
+		require.EqualValues(t, 1, s.CacheHits)
+		require.EqualValues(t, 0, s.BucketReads)
 
-	_, err = f.c.Put(ctx, k, []byte("x"), IfAbsent())
-	var conflict *ConflictError
-	require.ErrorAs(t, err, &conflict)
-	require.ErrorIs(t, err, ErrConflict)
-	require.Equal(t, v1, conflict.Current)
-	_, err = f.c.Put(ctx, k, []byte("x"), IfVersion(v1+100))
-	require.ErrorIs(t, err, ErrConflict)
-	v2, err := f.c.Put(ctx, k, []byte("2"), IfVersion(v1))
-	require.NoError(t, err)
-	require.Greater(t, v2, v1)
-	f.want(t, "a", "2")
+		_, err = f.c.Put(ctx, k, []byte("x"), IfAbsent())
+		var conflict *ConflictError
+		require.ErrorAs(t, err, &conflict)
+		require.ErrorIs(t, err, ErrConflict)
+		require.Equal(t, v1, conflict.Current)
+		_, err = f.c.Put(ctx, k, []byte("x"), IfVersion(v1+100))
+		require.ErrorIs(t, err, ErrConflict)
+		v2, err := f.c.Put(ctx, k, []byte("2"), IfVersion(v1))
+		require.NoError(t, err)
+		require.Greater(t, v2, v1)
+		f.want(t, "a", "2")
 
-	_, err = f.c.Delete(ctx, k)
-	require.NoError(t, err)
-	f.wantAbsent(t, "a")
-	_, err = f.c.Delete(ctx, k)
-	require.ErrorIs(t, err, ErrNotFound)
-	_, err = f.c.Put(ctx, k, nil)
-	require.NoError(t, err)
-	got, err := f.c.Get(ctx, k)
-	require.NoError(t, err)
-	require.NotNil(t, got.Data, "an empty value must not be nil")
-	require.Empty(t, got.Data)
+		_, err = f.c.Delete(ctx, k)
+		require.NoError(t, err)
+		f.wantAbsent(t, "a")
+		_, err = f.c.Delete(ctx, k)
+		require.ErrorIs(t, err, ErrNotFound)
+		_, err = f.c.Put(ctx, k, nil)
+		require.NoError(t, err)
+		got, err := f.c.Get(ctx, k)
+		require.NoError(t, err)
+		require.NotNil(t, got.Data, "an empty value must not be nil")
+		require.Empty(t, got.Data)
+	})
 }
 
 // A write whose response is lost is retried with the same stamp and applied once.
 func TestWriteResponseLost(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-	lost := 0
-	var stamps []string
-	f.locked(func() {
-		f.afterPut = func(_ *fakeNode, req *kvdv1.PutRequest) error {
-			stamps = append(stamps, req.GetWriter().String())
-			if lost++; lost == 1 {
-				return status.Error(codes.Unavailable, "transport is closing")
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		lost := 0
+		var stamps []string
+		f.locked(func() {
+			f.afterPut = func(_ *fakeNode, req *kvdv1.PutRequest) error {
+				stamps = append(stamps, req.GetWriter().String())
+				if lost++; lost == 1 {
+					return status.Error(codes.Unavailable, "transport is closing")
+				}
+				return nil
 			}
-			return nil
-		}
+		})
+		v, err := f.c.Put(ctxFor(t, time.Minute), []byte("a"), []byte("1"), IfAbsent())
+		require.NoError(t, err, "the retry must not conflict with the first attempt")
+		require.Len(t, stamps, 2)
+		require.Equal(t, stamps[0], stamps[1])
+		got, err := f.c.Get(context.Background(), []byte("a"))
+		require.NoError(t, err)
+		require.Equal(t, v, got.Version, "applied once")
+		require.EqualValues(t, 1, f.c.Stats().WriteRetries)
 	})
-	v, err := f.c.Put(ctxFor(t, time.Minute), []byte("a"), []byte("1"), IfAbsent())
-	require.NoError(t, err, "the retry must not conflict with the first attempt")
-	require.Len(t, stamps, 2)
-	require.Equal(t, stamps[0], stamps[1])
-	got, err := f.c.Get(context.Background(), []byte("a"))
-	require.NoError(t, err)
-	require.Equal(t, v, got.Version, "applied once")
-	require.EqualValues(t, 1, f.c.Stats().WriteRetries)
 }
 
 func TestWriteOutcomes(t *testing.T) {
@@ -89,13 +93,12 @@ func TestWriteOutcomes(t *testing.T) {
 	notReady := failWith(codes.Unavailable, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY})
 	expired := &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED}
 	for _, c := range []struct {
-		name     string
-		respond  func(try int) (*kvdv1.WriteResponse, error) // (nil, nil) applies the write
-		opts     []WriteOption
-		err      error // expected error
-		tries    int   // expected attempts, or zero to skip the check
-		not      error
-		mayBeOut bool
+		name    string
+		respond func(try int) (*kvdv1.WriteResponse, error) // (nil, nil) applies the write
+		opts    []WriteOption
+		err     error // expected error
+		tries   int   // expected attempts, or zero to skip the check
+		not     error
 	}{
 		{name: "unknown forever", respond: func(int) (*kvdv1.WriteResponse, error) { return nil, outcomeUnknown }, err: ErrOutcomeUnknown, not: ErrUnavailable},
 		{name: "unknown, then applied", respond: func(try int) (*kvdv1.WriteResponse, error) {
@@ -104,7 +107,7 @@ func TestWriteOutcomes(t *testing.T) {
 			}
 			return nil, nil
 		}},
-		{name: "not ready forever", respond: func(int) (*kvdv1.WriteResponse, error) { return nil, notReady }, err: ErrUnavailable, not: ErrOutcomeUnknown, mayBeOut: true},
+		{name: "not ready forever", respond: func(int) (*kvdv1.WriteResponse, error) { return nil, notReady }, err: ErrUnavailable, not: ErrOutcomeUnknown},
 		{name: "lost forever", respond: func(int) (*kvdv1.WriteResponse, error) {
 			return nil, status.Error(codes.Unavailable, "transport is closing")
 		}, err: ErrOutcomeUnknown, not: ErrUnavailable},
@@ -140,25 +143,14 @@ func TestWriteOutcomes(t *testing.T) {
 			return nil, failWith(codes.PermissionDenied, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_DENIED})
 		}, err: ErrDenied},
 	} {
-		t.Run(c.name, func(t *testing.T) {
+		runVirtual(t, c.name, func(t *testing.T) {
 			f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 			try := 0
 			f.onPutDo(func(*fakeNode, *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
 				try++
 				return c.respond(try)
 			})
-			put := func() error {
-				limit := time.Minute
-				if strings.HasSuffix(c.name, "for ever") {
-					limit = time.Second // it is tried until then
-				}
-				_, err := f.c.Put(ctxFor(t, limit), []byte("a"), []byte("1"), c.opts...)
-				return err
-			}
-			err := put()
-			for again := 0; c.mayBeOut && errors.Is(err, ErrOutcomeUnknown) && again < 10; again++ {
-				err = put() // on a busy machine a try may be cut off, but not each time
-			}
+			_, err := f.c.Put(ctxFor(t, time.Second), []byte("a"), []byte("1"), c.opts...)
 			if c.tries > 0 {
 				f.locked(func() { require.Equal(t, c.tries, try) })
 			}
@@ -178,97 +170,107 @@ func TestWriteOutcomes(t *testing.T) {
 
 // Writes follow leader changes, whether the old leader redirects them or is dead.
 func TestFollowsLeader(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-	ctx := ctxFor(t, time.Minute)
-	_, err := f.c.Put(ctx, []byte("a"), []byte("1"))
-	require.NoError(t, err)
-	f.locked(func() { f.elect(1, 2, 6) })
-	_, err = f.c.Put(ctx, []byte("a"), []byte("2"))
-	require.NoError(t, err)
-	f.want(t, "a", "2")
-	f.nodes[1].kill()
-	f.locked(func() { f.elect(1, 3, 7) })
-	_, err = f.c.Put(ctx, []byte("a"), []byte("3"))
-	require.NoError(t, err)
-	f.want(t, "a", "3")
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		ctx := ctxFor(t, time.Minute)
+		_, err := f.c.Put(ctx, []byte("a"), []byte("1"))
+		require.NoError(t, err)
+		f.locked(func() { f.elect(1, 2, 6) })
+		_, err = f.c.Put(ctx, []byte("a"), []byte("2"))
+		require.NoError(t, err)
+		f.want(t, "a", "2")
+		f.nodes[1].kill()
+		f.locked(func() { f.elect(1, 3, 7) })
+		_, err = f.c.Put(ctx, []byte("a"), []byte("3"))
+		require.NoError(t, err)
+		f.want(t, "a", "3")
+	})
 }
 
 // Canceling an in-flight write makes its outcome unknown.
 func TestCanceledWrite(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-	arrived := make(chan struct{})
-	release := make(chan struct{})
-	f.onPutDo(func(n *fakeNode, _ *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
-		n.c.mu.Unlock()
-		close(arrived)
-		<-release
-		n.c.mu.Lock()
-		return nil, nil
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		arrived := make(chan struct{})
+		release := make(chan struct{})
+		f.onPutDo(func(n *fakeNode, _ *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
+			n.c.mu.Unlock()
+			close(arrived)
+			<-release
+			n.c.mu.Lock()
+			return nil, nil
+		})
+		ctx, cancel := context.WithCancel(context.Background())
+		done := make(chan error, 1)
+		go func() {
+			_, err := f.c.Put(ctx, []byte("a"), []byte("1"))
+			done <- err
+		}()
+		<-arrived
+		cancel()
+		err := <-done
+		close(release)
+		require.ErrorIs(t, err, ErrOutcomeUnknown)
+		require.ErrorIs(t, err, context.Canceled)
 	})
-	ctx, cancel := context.WithCancel(context.Background())
-	done := make(chan error, 1)
-	go func() {
-		_, err := f.c.Put(ctx, []byte("a"), []byte("1"))
-		done <- err
-	}()
-	<-arrived
-	cancel()
-	err := <-done
-	close(release)
-	require.ErrorIs(t, err, ErrOutcomeUnknown)
-	require.ErrorIs(t, err, context.Canceled)
 }
 
 func TestConcurrentWritersAndReaders(t *testing.T) {
-	f := start(t, fakeOptions{shards: 4}, netOptions{}, nil)
-	ctx := ctxFor(t, time.Minute)
-	var wg sync.WaitGroup
-	for w := range 8 {
-		wg.Go(func() {
-			k := []byte(fmt.Sprint("key ", w))
-			for i := range 50 {
-				want := fmt.Sprint(i)
-				v, err := f.c.Put(ctx, k, []byte(want))
-				if err != nil {
-					t.Error(err)
-					return
-				}
-				for _, l := range []Consistency{Linearizable, Session} {
-					got, err := f.c.Get(ctx, k, WithConsistency(l))
-					if err != nil || string(got.Data) != want || got.Version != v {
-						t.Errorf("%v get after put = %q version %d, %v; want %q version %d", l, got.Data, got.Version, err, want, v)
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{shards: 4}, netOptions{}, nil)
+		ctx := ctxFor(t, time.Minute)
+		var wg sync.WaitGroup
+		for w := range 8 {
+			wg.Go(func() {
+				k := []byte(fmt.Sprint("key ", w))
+				for i := range 50 {
+					want := fmt.Sprint(i)
+					v, err := f.c.Put(ctx, k, []byte(want))
+					if err != nil {
+						t.Error(err)
+						return
+					}
+					for _, l := range []Consistency{Linearizable, Session} {
+						got, err := f.c.Get(ctx, k, WithConsistency(l))
+						if err != nil || string(got.Data) != want || got.Version != v {
+							t.Errorf("%v get after put = %q version %d, %v; want %q version %d", l, got.Data, got.Version, err, want, v)
+						}
 					}
 				}
-			}
-		})
-	}
-	wg.Wait()
+			})
+		}
+		wg.Wait()
+	})
 }
 
 // A conflict mentions immutability only if the write had no precondition.
 func TestImmutableConflict(t *testing.T) {
-	f := start(t, fakeOptions{immutable: true}, netOptions{sync: true}, nil)
-	f.locked(func() {
-		f.onPut = func(*fakeNode, *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
-			return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT, Version: 7}, nil
-		}
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{immutable: true}, netOptions{sync: true}, nil)
+		f.locked(func() {
+			f.onPut = func(*fakeNode, *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
+				return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT, Version: 7}, nil
+			}
+		})
+		_, err := f.c.Put(ctxFor(t, time.Minute), []byte("k"), []byte("v"))
+		require.ErrorIs(t, err, ErrConflict)
+		require.Contains(t, err.Error(), "immutable")
+		_, err = f.c.Put(ctxFor(t, time.Minute), []byte("k"), []byte("v"), IfAbsent())
+		require.ErrorIs(t, err, ErrConflict)
+		require.NotContains(t, err.Error(), "immutable")
 	})
-	_, err := f.c.Put(ctxFor(t, time.Minute), []byte("k"), []byte("v"))
-	require.ErrorIs(t, err, ErrConflict)
-	require.Contains(t, err.Error(), "immutable")
-	_, err = f.c.Put(ctxFor(t, time.Minute), []byte("k"), []byte("v"), IfAbsent())
-	require.ErrorIs(t, err, ErrConflict)
-	require.NotContains(t, err.Error(), "immutable")
 }
 
 // Writer registration honors a caller's deadline that is longer than CallTimeout.
 func TestWriterRegistrationDeadline(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.CallTimeout = 200 * time.Millisecond })
-	f.locked(func() { f.elect(1, 99, 6) }) // node 99 does not exist, so there is no leader
-	elected := time.AfterFunc(time.Second, func() { f.locked(func() { f.elect(1, 2, 7) }) })
-	defer elected.Stop()
-	_, err := f.c.Put(ctxFor(t, 20*time.Second), []byte(theKey), []byte("1"))
-	require.NoError(t, err)
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{}, func(c *Config) { c.CallTimeout = 200 * time.Millisecond })
+		f.locked(func() { f.elect(1, 99, 6) }) // node 99 does not exist, so there is no leader
+		elected := time.AfterFunc(time.Second, func() { f.locked(func() { f.elect(1, 2, 7) }) })
+		defer elected.Stop()
+		_, err := f.c.Put(ctxFor(t, 20*time.Second), []byte(theKey), []byte("1"))
+		require.NoError(t, err)
+	})
 }
 
 // script makes serve handle every write stream.
@@ -304,46 +306,48 @@ func putFrame(key string, value []byte) *kvdv1.WriteFrame {
 
 // Concurrent writes share one stream and receive their own results in any order.
 func TestWriteResultsOutOfOrder(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-	const n = 5
-	f.script(func(node *fakeNode, stream kvdv1.KV_WriteServer) error {
-		var frames []*kvdv1.WriteFrame
-		for range n {
-			frame, err := stream.Recv()
-			if err != nil {
-				return err
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		const n = 5
+		f.script(func(node *fakeNode, stream kvdv1.KV_WriteServer) error {
+			var frames []*kvdv1.WriteFrame
+			for range n {
+				frame, err := stream.Recv()
+				if err != nil {
+					return err
+				}
+				if ms := frame.GetTimeoutMs(); ms == 0 || ms > 2000 {
+					t.Errorf("frame timeout = %d ms, want at most ConnectTimeout", ms)
+				}
+				frames = append(frames, frame)
 			}
-			if ms := frame.GetTimeoutMs(); ms == 0 || ms > 2000 {
-				t.Errorf("frame timeout = %d ms, want at most ConnectTimeout", ms)
+			for i := range frames {
+				if err := stream.Send(node.frame(frames[n-1-i])); err != nil {
+					return err
+				}
 			}
-			frames = append(frames, frame)
-		}
-		for i := range frames {
-			if err := stream.Send(node.frame(frames[n-1-i])); err != nil {
-				return err
-			}
-		}
-		_, err := stream.Recv()
-		return err
-	})
-	ctx := ctxFor(t, time.Minute)
-	var wg sync.WaitGroup
-	versions := make([]uint64, n)
-	for i := range n {
-		wg.Go(func() {
-			v, err := f.c.Put(ctx, fmt.Appendf(nil, "key %d", i), fmt.Appendf(nil, "value %d", i))
-			if err != nil {
-				t.Error(err)
-			}
-			versions[i] = v
+			_, err := stream.Recv()
+			return err
 		})
-	}
-	wg.Wait()
-	f.locked(func() {
-		require.Equal(t, 1, f.streams)
-		for i, v := range versions {
-			require.Equal(t, v, f.data[fmt.Sprint("key ", i)].version)
+		ctx := ctxFor(t, time.Minute)
+		var wg sync.WaitGroup
+		versions := make([]uint64, n)
+		for i := range n {
+			wg.Go(func() {
+				v, err := f.c.Put(ctx, fmt.Appendf(nil, "key %d", i), fmt.Appendf(nil, "value %d", i))
+				if err != nil {
+					t.Error(err)
+				}
+				versions[i] = v
+			})
 		}
+		wg.Wait()
+		f.locked(func() {
+			require.Equal(t, 1, f.streams)
+			for i, v := range versions {
+				require.Equal(t, v, f.data[fmt.Sprint("key ", i)].version)
+			}
+		})
 	})
 }
 
@@ -370,7 +374,7 @@ func TestBrokenStream(t *testing.T) {
 		{name: "another frame was too large", end: status.Error(codes.ResourceExhausted, "large"), ambiguous: true, class: ErrUnavailable},
 		{name: "unimplemented after accepting", apply: true, end: status.Error(codes.Unimplemented, "?"), ambiguous: true, class: ErrUnavailable},
 	} {
-		t.Run(c.name, func(t *testing.T) {
+		runVirtual(t, c.name, func(t *testing.T) {
 			f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
 			serve := func(n *fakeNode, stream kvdv1.KV_WriteServer) error {
 				if c.refuse {
@@ -450,81 +454,85 @@ func TestPutDoesNotRetainValue(t *testing.T) {
 }
 
 func TestCloseWhileWaiting(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-	read := make(chan struct{})
-	f.script(func(_ *fakeNode, stream kvdv1.KV_WriteServer) error {
-		if _, err := stream.Recv(); err != nil {
-			return err
-		}
-		close(read)
-		<-stream.Context().Done()
-		return stream.Context().Err()
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		read := make(chan struct{})
+		f.script(func(_ *fakeNode, stream kvdv1.KV_WriteServer) error {
+			if _, err := stream.Recv(); err != nil {
+				return err
+			}
+			close(read)
+			<-stream.Context().Done()
+			return stream.Context().Err()
+		})
+		done := make(chan error, 1)
+		go func() {
+			_, err := f.c.Put(ctxFor(t, time.Minute), []byte("a"), nil)
+			done <- err
+		}()
+		<-read
+		require.NoError(t, f.c.Close())
+		err := <-done
+		require.ErrorIs(t, err, ErrOutcomeUnknown, "the write was already sent")
+		_, err = f.c.Put(ctxFor(t, time.Second), []byte("a"), nil)
+		require.ErrorIs(t, err, ErrClosed)
 	})
-	done := make(chan error, 1)
-	go func() {
-		_, err := f.c.Put(ctxFor(t, time.Minute), []byte("a"), nil)
-		done <- err
-	}()
-	<-read
-	require.NoError(t, f.c.Close())
-	err := <-done
-	require.ErrorIs(t, err, ErrOutcomeUnknown, "the write was already sent")
-	_, err = f.c.Put(ctxFor(t, time.Second), []byte("a"), nil)
-	require.ErrorIs(t, err, ErrClosed)
 }
 
 // Each write is conditional on the previous one, so a lost or duplicated write causes a conflict.
 func TestWritersOnBreakingStreams(t *testing.T) {
-	f := start(t, fakeOptions{shards: 2}, netOptions{sync: true}, nil)
-	f.script(func(n *fakeNode, stream kvdv1.KV_WriteServer) error {
-		if err := stream.SendHeader(nil); err != nil {
-			return err
-		}
-		var writes sync.WaitGroup
-		defer writes.Wait()
-		var sending sync.Mutex
-		lost := false
-		for range 100 {
-			frame, err := stream.Recv()
-			if err != nil {
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{shards: 2}, netOptions{sync: true}, nil)
+		f.script(func(n *fakeNode, stream kvdv1.KV_WriteServer) error {
+			if err := stream.SendHeader(nil); err != nil {
 				return err
 			}
-			writes.Go(func() {
-				r := n.frame(frame)
-				sending.Lock()
-				defer sending.Unlock()
-				if !lost {
-					_ = stream.Send(r) // the client may be gone
+			var writes sync.WaitGroup
+			defer writes.Wait()
+			var sending sync.Mutex
+			lost := false
+			for range 100 {
+				frame, err := stream.Recv()
+				if err != nil {
+					return err
+				}
+				writes.Go(func() {
+					r := n.frame(frame)
+					sending.Lock()
+					defer sending.Unlock()
+					if !lost {
+						_ = stream.Send(r) // the client may be gone
+					}
+				})
+			}
+			sending.Lock()
+			lost = true // in-flight writes are applied but get no result
+			sending.Unlock()
+			return status.Error(codes.Unavailable, "transport is closing")
+		})
+		ctx := ctxFor(t, 60*time.Second)
+		var wg sync.WaitGroup
+		for w := range 64 {
+			wg.Go(func() {
+				key := fmt.Appendf(nil, "key %d", w)
+				value := []byte(strings.Repeat("v", 1+w*8))
+				if w == 0 {
+					value = make([]byte, 100<<10)
+				}
+				v, err := f.c.Put(ctx, key, value, IfAbsent())
+				for i := 0; i < 20 && err == nil; i++ {
+					v, err = f.c.Put(ctx, key, value, IfVersion(v))
+				}
+				if err != nil {
+					t.Error(err)
 				}
 			})
 		}
-		sending.Lock()
-		lost = true // in-flight writes are applied but get no result
-		sending.Unlock()
-		return status.Error(codes.Unavailable, "transport is closing")
-	})
-	ctx := ctxFor(t, 60*time.Second)
-	var wg sync.WaitGroup
-	for w := range 64 {
-		wg.Go(func() {
-			key := fmt.Appendf(nil, "key %d", w)
-			value := []byte(strings.Repeat("v", 1+w*8))
-			if w == 0 {
-				value = make([]byte, 100<<10)
-			}
-			v, err := f.c.Put(ctx, key, value, IfAbsent())
-			for i := 0; i < 20 && err == nil; i++ {
-				v, err = f.c.Put(ctx, key, value, IfVersion(v))
-			}
-			if err != nil {
-				t.Error(err)
-			}
+		wg.Wait()
+		f.locked(func() {
+			require.Greater(t, f.streams, 3)
+			require.EqualValues(t, 2*10+64*21, f.index[1]+f.index[2], "each write must be applied exactly once")
 		})
-	}
-	wg.Wait()
-	f.locked(func() {
-		require.Greater(t, f.streams, 3)
-		require.EqualValues(t, 2*10+64*21, f.index[1]+f.index[2], "each write must be applied exactly once")
 	})
 }
 
@@ -547,11 +555,13 @@ func BenchmarkPut(b *testing.B) {
 func (f *fixture) resetWriteStreams() { f.c.writes = writer.NewStreams(f.c.ctx, &f.c.tasks) }
 
 func TestWriteTimeoutIsAmbiguous(t *testing.T) {
-	f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
-	f.script(func(_ *fakeNode, stream kvdv1.KV_WriteServer) error {
-		<-stream.Context().Done()
-		return stream.Context().Err()
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)
+		f.script(func(_ *fakeNode, stream kvdv1.KV_WriteServer) error {
+			<-stream.Context().Done()
+			return stream.Context().Err()
+		})
+		_, err := f.c.Put(ctxFor(t, time.Second), []byte("a"), nil)
+		require.ErrorIs(t, err, ErrOutcomeUnknown)
 	})
-	_, err := f.c.Put(ctxFor(t, time.Second), []byte("a"), nil)
-	require.ErrorIs(t, err, ErrOutcomeUnknown)
 }

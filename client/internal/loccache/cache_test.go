@@ -6,6 +6,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -49,8 +50,7 @@ func TestCache(t *testing.T) {
 
 // The cache returns only the latest location for a key and retains most of the keys that fit.
 func TestCacheAgainstMap(t *testing.T) {
-	seed := rand.Uint64()
-	t.Log("seed", seed)
+	seed := testutil.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 0))
 	c := New(4096)
 	model := map[layout.KeyHash]Location{}
