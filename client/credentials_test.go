@@ -243,29 +243,12 @@ func (w *tokenChecker) set(token string) {
 	w.token, w.calls = token, 0
 }
 
-func (w *tokenChecker) options() []grpc.ServerOption {
-	return []grpc.ServerOption{
-		grpc.UnaryInterceptor(func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, h grpc.UnaryHandler) (any, error) {
-			if err := w.check(ctx); err != nil {
-				return nil, err
-			}
-			return h(ctx, req)
-		}),
-		grpc.StreamInterceptor(func(srv any, s grpc.ServerStream, _ *grpc.StreamServerInfo, h grpc.StreamHandler) error {
-			if err := w.check(s.Context()); err != nil {
-				return err
-			}
-			return h(srv, s)
-		}),
-	}
-}
-
 // Every call carries the token, a rejected token fails promptly with ErrDenied, and an updated
 // token file takes effect.
 func TestTokenFile(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := &tokenChecker{token: "kvd_1_a"}
-		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1, server: w.options()})}
+		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 3, shards: 1, server: intercept(w.check)})}
 		f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
 		file := filepath.Join(t.TempDir(), "token")
 		write := func(text string, age time.Duration) {
@@ -351,7 +334,7 @@ func TestInvalidCredentials(t *testing.T) {
 func TestPlaintextTokenNotSentToMembers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := &tokenChecker{token: "t"}
-		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 1, shards: 1, server: w.options()})}
+		f := &fixture{fakeCluster: newFakeCluster(t, fakeOptions{nodes: 1, shards: 1, server: intercept(w.check)})}
 		f.net = &fakeNet{c: f.fakeCluster, name: "fake"}
 		f.c = f.dial(t, f.net, func(c *Config) { c.Token = "t" })
 		f.c.addMembers([]*kvdv1.Member{{NodeId: 9, Address: "192.0.2.1:7400"}})

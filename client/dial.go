@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -64,38 +65,36 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 // unresponsive host does not cost a full ConnectTimeout.
 const dialStagger = 200 * time.Millisecond
 
-// dialFirst asks the endpoints until one opens a session. It waits for nodes that are
-// starting.
+// dialFirst opens the first session. It retries until ctx is done as long as any endpoint's failure
+// may be temporary.
 func (c *Client) dialFirst(ctx context.Context) error {
 	graceEnds := time.Now().Add(namespaceGrace)
-	for {
-		s, failures := c.dialRound(ctx)
+	temporary := func(err error) bool {
+		if e, ok := errors.AsType[*conn.Error](err); ok && e.Misconfigured {
+			return false
+		}
+		return Retryable(err) || errors.Is(err, ErrUnknownNamespace) && time.Now().Before(graceEnds)
+	}
+	backoff := c.cfg.newBackoff(0, reopenMin, c.cfg.RetryMax, 0.5)
+	var last error
+	for round := 0; ; round++ {
+		s, failures := c.dialRound(ctx, c.rpcTimeout(round))
 		if s != nil {
 			c.addNode(s.nodeID, s.remote.Addr, s)
 			return nil
 		}
-		unknown, starting := 0, 0
-		for _, err := range failures {
-			if errors.Is(err, ErrUnknownNamespace) {
-				unknown++
-			}
-			if conn.ReasonOf(err) == kvdv1.ErrorDetail_REASON_NOT_READY {
-				starting++
-			}
+		if last == nil || ctx.Err() == nil { // a round cut short by ctx would hide the real cause
+			last = conn.Join(failures)
 		}
-		if starting > 0 && syncutil.Sleep(ctx, namespaceGrace/10) {
-			continue
+		if !slices.ContainsFunc(failures, temporary) || !syncutil.Sleep(ctx, backoff.Next()) {
+			return last
 		}
-		if unknown > 0 && time.Now().Before(graceEnds) && syncutil.Sleep(ctx, namespaceGrace/10) {
-			continue
-		}
-		return conn.Join(failures)
 	}
 }
 
 // dialRound tries each endpoint once, with staggered starts. It returns the first session that
 // opens or, if none does, each endpoint's error.
-func (c *Client) dialRound(ctx context.Context) (*session, []error) {
+func (c *Client) dialRound(ctx context.Context, timeout time.Duration) (*session, []error) {
 	if len(c.cfg.Endpoints) > 1 { // with a single endpoint, the first session binds the pool
 		if failures := c.pool.Discover(ctx); failures != nil {
 			return nil, failures
@@ -127,7 +126,7 @@ func (c *Client) dialRound(ctx context.Context) (*session, []error) {
 		if started < len(failures) {
 			i := started
 			if started++; !c.tasks.Go(func() {
-				s, err := c.openSession(ctx, c.ctx, c.cfg.Endpoints[i], 0)
+				s, err := c.openSession(ctx, c.ctx, c.cfg.Endpoints[i], 0, timeout)
 				results <- result{i, s, err}
 			}) {
 				return nil, []error{ErrClosed}

@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"errors"
 	"io"
 	"log/slog"
 	"net"
@@ -14,6 +15,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/rdma"
@@ -209,4 +212,34 @@ func TestDialLogsLateClusterMismatch(t *testing.T) {
 		require.Equal(t, 1, log.count("level=ERROR"))
 		require.Equal(t, 1, log.count("address="+other.nodes[0].addr))
 	})
+}
+
+// Dial keeps trying until DialTimeout while the nodes are paused or shedding load.
+func TestDialRetries(t *testing.T) {
+	for name, fault := range map[string]func(resume time.Time) error{
+		"paused":     func(resume time.Time) error { time.Sleep(time.Until(resume)); return nil },
+		"overloaded": func(time.Time) error { return status.Error(codes.ResourceExhausted, "overloaded") },
+	} {
+		runVirtual(t, name, func(t *testing.T) {
+			resume := time.Now().Add(3 * time.Second)
+			cluster := newFakeCluster(t, fakeOptions{nodes: 3, shards: 1, server: intercept(func(context.Context) error {
+				if time.Now().Before(resume) {
+					return fault(resume)
+				}
+				return nil
+			})})
+			errs := make([]error, 30)
+			var wg sync.WaitGroup
+			for i := range errs {
+				wg.Go(func() {
+					c, err := Dial(t.Context(), Config{Endpoints: cluster.endpoints()[:1+i%3], Dialer: network.Dial})
+					if errs[i] = err; err == nil {
+						errs[i] = c.Close()
+					}
+				})
+			}
+			wg.Wait()
+			require.NoError(t, errors.Join(errs...))
+		})
+	}
 }

@@ -94,7 +94,7 @@ func (r *readCall) callReplicas(req *kvdv1.GetRequest, rpc func(ctx context.Cont
 			if err := r.checkDone(); err != nil {
 				return err
 			}
-			err := n.tryWithTimeout(r.ctx, n.rpcTimeout(round), rpc)
+			err := n.tryWithTimeout(r.ctx, n.c.rpcTimeout(round), rpc)
 			if err == nil {
 				return nil
 			}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
+	"google.golang.org/grpc"
 
 	"github.com/kvd-io/kvd/internal/test/memnet"
 	"github.com/kvd-io/kvd/internal/test/testutil"
@@ -192,3 +193,21 @@ func (f *fixture) locked(do func()) {
 
 // partition stops replication to a node. Clients can still read from it.
 func (f *fixture) partition(id uint64) { f.locked(func() { f.nodes[id-1].partitioned = true }) }
+
+// intercept returns server options that run check before every RPC and stream.
+func intercept(check func(context.Context) error) []grpc.ServerOption {
+	return []grpc.ServerOption{
+		grpc.UnaryInterceptor(func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, h grpc.UnaryHandler) (any, error) {
+			if err := check(ctx); err != nil {
+				return nil, err
+			}
+			return h(ctx, req)
+		}),
+		grpc.StreamInterceptor(func(srv any, s grpc.ServerStream, _ *grpc.StreamServerInfo, h grpc.StreamHandler) error {
+			if err := check(s.Context()); err != nil {
+				return err
+			}
+			return h(srv, s)
+		}),
+	}
+}

@@ -63,7 +63,7 @@ func (l *leaderCall) try(ctx context.Context, f func(ctx context.Context, n *nod
 		return fmt.Errorf("%w: no node is reachable", ErrUnavailable)
 	}
 	l.lastNode = n.id
-	limit := n.rpcTimeout(l.timeouts)
+	limit := n.c.rpcTimeout(l.timeouts)
 	began := time.Now()
 	err := n.tryWithTimeout(ctx, limit, f)
 	if err != nil && time.Since(began) >= limit*9/10 {
@@ -74,8 +74,8 @@ func (l *leaderCall) try(ctx context.Context, f func(ctx context.Context, n *nod
 
 // rpcTimeout doubles ConnectTimeout for each earlier timeout, so that a large value on a slow link
 // eventually gets through.
-func (n *node) rpcTimeout(timeouts int) time.Duration {
-	return n.c.cfg.ConnectTimeout << min(timeouts, 8)
+func (c *Client) rpcTimeout(timeouts int) time.Duration {
+	return c.cfg.ConnectTimeout << min(timeouts, 8)
 }
 
 // try calls f once, bounded by ConnectTimeout.

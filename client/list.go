@@ -157,7 +157,7 @@ func (p *pager) callReplicas(ctx context.Context, rpc func(ctx context.Context, 
 			if ctx.Err() != nil {
 				break
 			}
-			err := n.tryWithTimeout(ctx, n.rpcTimeout(round), rpc)
+			err := n.tryWithTimeout(ctx, n.c.rpcTimeout(round), rpc)
 			if err == nil {
 				return nil
 			}

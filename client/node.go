@@ -295,7 +295,7 @@ func (n *node) logTransport(s *session) {
 // reach a node at a different address than its peers do.
 func (n *node) open(life context.Context) (*session, error) {
 	addr := n.addr()
-	s, err := n.c.openSession(life, life, addr, n.id)
+	s, err := n.c.openSession(life, life, addr, n.id, n.c.cfg.ConnectTimeout)
 	if err == nil {
 		return s, nil
 	}
@@ -304,7 +304,7 @@ func (n *node) open(life context.Context) (*session, error) {
 		if e == addr || n.c.endpointTaken(e) {
 			continue
 		}
-		if s, err2 := n.c.openSession(life, life, e, n.id); err2 == nil {
+		if s, err2 := n.c.openSession(life, life, e, n.id, n.c.cfg.ConnectTimeout); err2 == nil {
 			return s, nil
 		}
 	}

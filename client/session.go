@@ -132,14 +132,14 @@ type pathUndo struct {
 	before    path
 }
 
-// openSession opens a session at addr and prepares it for reads. ctx bounds the call, and life
+// openSession opens a session at addr and prepares it for reads. ctx and timeout bound the call, and life
 // bounds the session. If want is nonzero, the node must have that ID.
-func (c *Client) openSession(ctx, life context.Context, addr string, want uint64) (*session, error) {
+func (c *Client) openSession(ctx, life context.Context, addr string, want uint64, timeout time.Duration) (*session, error) {
 	r, err := c.pool.Get(addr)
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, c.cfg.ConnectTimeout)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	st, err := c.startStream(ctx, life, r)
 	if err != nil {
@@ -187,8 +187,8 @@ func (c *Client) startStream(ctx, life context.Context, r *conn.Remote) (*stream
 		unbind()
 		stop()
 		if ctx.Err() != nil && life.Err() == nil {
-			return nil, fmt.Errorf("%w: node at %s did not respond within %v; check that this is a kvd gRPC port",
-				ErrUnavailable, r.Addr, c.cfg.ConnectTimeout)
+			return nil, fmt.Errorf("%w: node at %s did not respond in time; check that this is a kvd gRPC port",
+				ErrUnavailable, r.Addr)
 		}
 		return nil, conn.FromRPC(r.Addr, err)
 	}

@@ -35,6 +35,9 @@ type Error struct {
 	Message   string
 	Ambiguous bool // the request may have taken effect
 	TimedOut  bool // no response arrived before the deadline
+	// Misconfigured is set if the connection failed in a way that load cannot explain: it was
+	// refused, the host name does not exist or TLS negotiation failed.
+	Misconfigured bool
 }
 
 func (e *Error) Error() string { return e.Message }

@@ -62,7 +62,7 @@ func FromRPC(addr string, err error) error {
 }
 
 func fromCode(addr string, st *status.Status) error {
-	fail := func(class error, format string, args ...any) error {
+	fail := func(class error, format string, args ...any) *Error {
 		return &Error{Class: class, Message: fmt.Sprintf(format, args...), Ambiguous: ambiguous(st)}
 	}
 	msg := st.Message()
@@ -85,7 +85,9 @@ func fromCode(addr string, st *status.Status) error {
 		case prefaceClosed, connReset:
 			return fail(ErrUnavailable, "node at %s closed the connection; if it is not restarting or overloaded, check the port and TLS settings", addr)
 		}
-		return fail(ErrUnavailable, "node at %s cannot be reached: %s", addr, shortDialError(msg))
+		err := fail(ErrUnavailable, "node at %s cannot be reached: %s", addr, shortDialError(msg))
+		err.Misconfigured = containsAny(msg, "connection refused", "no such host", "handshake failed: tls:")
+		return err
 	case codes.Unimplemented:
 		return fail(ErrIncompatible, "server at %s is not a kvd node or does not support this RPC (%s)", addr, msg)
 	case codes.Unauthenticated, codes.PermissionDenied:
@@ -171,4 +173,8 @@ func shortDialError(msg string) string {
 
 func timedOut(addr string) *Error {
 	return &Error{Class: ErrUnavailable, Message: fmt.Sprintf("node at %s did not respond in time", addr), TimedOut: true}
+}
+
+func containsAny(s string, substrings ...string) bool {
+	return slices.ContainsFunc(substrings, func(sub string) bool { return strings.Contains(s, sub) })
 }
