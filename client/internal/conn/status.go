@@ -74,7 +74,7 @@ func fromCode(addr string, st *status.Status) error {
 		err.Ambiguous = true
 		return err
 	case codes.Unavailable:
-		if _, alert, ok := strings.Cut(msg, "remote error: tls: "); ok {
+		if _, alert, ok := strings.Cut(msg, "remote error: tls: "); ok && failedDuringSetup(msg) {
 			return fail(ErrDenied, "node at %s rejected the TLS connection: %s", addr, strings.Trim(alert, `"`))
 		}
 		switch classifyConnFailure(msg) {
@@ -120,6 +120,14 @@ const (
 	connReset                         // the connection broke, possibly after a request was sent
 )
 
+// prefaceMessages identify the errors that gRPC reports while exchanging prefaces.
+var prefaceMessages = []string{"server preface", "client preface", "not a settings frame"}
+
+// failedDuringSetup reports whether the connection failed before it could carry a request.
+func failedDuringSetup(msg string) bool {
+	return containsAny(msg, "Error while dialing", "authentication handshake failed") || containsAny(msg, prefaceMessages...)
+}
+
 // invalidPrefaceMessages are the errors that gRPC reports for a server that does not speak HTTP/2.
 var invalidPrefaceMessages = []string{
 	"frame too large", "looked like an HTTP/1.1 header", "PROTOCOL_ERROR", "FRAME_SIZE_ERROR", "not a settings frame",
@@ -128,18 +136,17 @@ var invalidPrefaceMessages = []string{
 // classifyConnFailure parses a gRPC error message, since gRPC has no structured form of this
 // information. Unrecognized preface errors are treated as retryable.
 func classifyConnFailure(msg string) connFailure {
-	contains := func(words string) bool { return strings.Contains(msg, words) }
 	switch {
-	case contains("Error while dialing"):
+	case containsAny(msg, "Error while dialing"):
 		return otherFailure
-	case !contains("server preface") && !contains("client preface") && !contains("not a settings frame"):
-		if contains("write: broken pipe") || contains("connection reset by peer") {
+	case !containsAny(msg, prefaceMessages...):
+		if containsAny(msg, "broken pipe", "closed pipe", "connection reset by peer") {
 			return connReset
 		}
 		return otherFailure
-	case slices.ContainsFunc(invalidPrefaceMessages, contains):
+	case containsAny(msg, invalidPrefaceMessages...):
 		return prefaceInvalid
-	case contains("deadline exceeded") || contains("timeout") || contains("use of closed network connection"):
+	case containsAny(msg, "deadline exceeded", "timeout", "use of closed network connection"):
 		return prefaceTimeout // gRPC closes the connection itself on timeout
 	}
 	return prefaceClosed
@@ -154,11 +161,7 @@ func ambiguous(st *status.Status) bool {
 	case codes.Unavailable:
 		// Only the message shows that nothing was sent. If gRPC changes its wording, the failure is
 		// treated as ambiguous, which is safe.
-		b := classifyConnFailure(st.Message())
-		if strings.Contains(st.Message(), "authentication handshake failed") || strings.Contains(st.Message(), "remote error: tls: ") {
-			return false
-		}
-		return !strings.Contains(st.Message(), "Error while dialing") && (b == otherFailure || b == connReset)
+		return !failedDuringSetup(st.Message())
 	}
 	return true
 }
