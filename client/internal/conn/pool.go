@@ -127,6 +127,8 @@ func (p *Pool) options() []grpc.DialOption {
 		// Only the caller knows which requests are safe to retry.
 		grpc.WithDisableRetry(),
 		grpc.WithDisableServiceConfig(),
+		// Hosts often set https_proxy for internet access. It must not capture cluster traffic.
+		grpc.WithNoProxy(),
 		// Without keepalives, a connection to a host that lost power looks healthy for up to 15
 		// minutes. Servers allow one ping every 5 s.
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second, PermitWithoutStream: true}),

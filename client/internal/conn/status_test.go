@@ -64,3 +64,11 @@ func failWith(code codes.Code, d *kvdv1.ErrorDetail) error {
 	}
 	return st.Err()
 }
+
+func TestJoin(t *testing.T) {
+	denied := &Error{Class: ErrDenied, Message: "b"}
+	err := Join([]error{&Error{Class: ErrUnavailable, Message: "a"}, denied, denied})
+	require.ErrorIs(t, err, ErrDenied)
+	require.NotErrorIs(t, err, ErrUnavailable)
+	require.EqualError(t, err, "a; b")
+}
