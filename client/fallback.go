@@ -98,7 +98,7 @@ func (r *readCall) callReplicas(req *kvdv1.GetRequest, rpc func(ctx context.Cont
 			if err == nil {
 				return nil
 			}
-			if r.last = err; conn.Permanent(err) {
+			if r.last = err; r.c.permanent(err) {
 				return fmt.Errorf("get: %w", err)
 			}
 		}

@@ -40,7 +40,7 @@ func (l *leaderCall) run(ctx context.Context, f func(ctx context.Context, n *nod
 			l.sh.hint.CompareAndSwap(l.lastNode, 0) // do not send the next call to a node that timed out
 			continue
 		}
-		if conn.Permanent(err) || errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, ErrExhausted) || errors.Is(err, ErrReadOnly) {
+		if l.c.permanent(err) || errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, ErrExhausted) || errors.Is(err, ErrReadOnly) {
 			return fmt.Errorf("%s: %w", l.op, err)
 		}
 		l.tries++
@@ -54,6 +54,15 @@ func (l *leaderCall) run(ctx context.Context, f func(ctx context.Context, n *nod
 		l.c.refreshRoute(ctx, l.sh, l.sh.route.Load())
 		l.c.pauseFor(ctx, max(backoff.Next(), conn.RetryAfter(err)))
 	}
+}
+
+// permanent reports whether a call should stop retrying. A foreign node at one member's address is
+// not fatal while other members are connected.
+func (c *Client) permanent(err error) bool {
+	if errors.Is(err, ErrWrongCluster) {
+		return len(c.liveSessions()) == 0
+	}
+	return conn.Permanent(err)
 }
 
 // try makes one attempt, with a timeout so that a hung node leaves time to try another.

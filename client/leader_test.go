@@ -12,6 +12,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/keepalive"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -185,6 +186,24 @@ func TestBlackholedConnection(t *testing.T) {
 		require.NoError(t, err)
 		reboots.Add(1)
 		_, err = f.c.Put(ctxFor(t, 30*time.Second), []byte(theKey), []byte("after"))
+		require.NoError(t, err)
+	})
+}
+
+// If another cluster takes over the leader's address, calls continue with the next leader.
+func TestLeaderAddressReused(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{}, netOptions{}, nil)
+		f.nodes[0].kill()
+		l, err := network.Listen("tcp", f.nodes[0].addr)
+		require.NoError(t, err)
+		foreign := grpc.NewServer(grpc.UnknownServiceHandler(func(any, grpc.ServerStream) error {
+			return failWith(codes.FailedPrecondition, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_WRONG_CLUSTER})
+		}))
+		go func() { _ = foreign.Serve(l) }()
+		defer foreign.Stop()
+		time.AfterFunc(time.Second, func() { f.locked(func() { f.elect(1, 2, 6) }) })
+		_, err = f.c.Put(t.Context(), []byte(theKey), []byte("1"))
 		require.NoError(t, err)
 	})
 }

@@ -161,7 +161,7 @@ func (p *pager) callReplicas(ctx context.Context, rpc func(ctx context.Context, 
 			if err == nil {
 				return nil
 			}
-			if last = err; conn.Permanent(err) {
+			if last = err; p.c.permanent(err) {
 				return fmt.Errorf("list: %w", err)
 			}
 		}

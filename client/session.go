@@ -193,7 +193,7 @@ func (c *Client) startStream(ctx, life context.Context, r *conn.Remote) (*stream
 		return nil, conn.FromRPC(r.Addr, err)
 	}
 	in, err := r.Access.OpenSession(streamCtx, &kvdv1.OpenSessionRequest{
-		ClusterId: c.cfg.ClusterID, Namespace: c.cfg.Namespace, LayoutVersion: layout.Version, ClientName: c.cfg.ClientName,
+		ClusterId: c.pool.ClusterID(), Namespace: c.cfg.Namespace, LayoutVersion: layout.Version, ClientName: c.cfg.ClientName,
 		Topology: true,
 	})
 	if err != nil {

@@ -61,7 +61,7 @@ func (a *Client) callAnyNode(ctx context.Context, op string, shard uint32, f rpc
 			if id := conn.LeaderHint(err); id != 0 {
 				hinted = a.addressOf(ctx, id, addr)
 			}
-			if conn.Permanent(err) && !errors.Is(err, client.ErrIncompatible) || errors.Is(err, client.ErrOutcomeUnknown) || errors.Is(err, client.ErrExhausted) {
+			if a.permanent(addr, err) || errors.Is(err, client.ErrOutcomeUnknown) || errors.Is(err, client.ErrExhausted) {
 				return fmt.Errorf("%s: %w", op, err)
 			}
 			if ctx.Err() != nil {
@@ -81,6 +81,15 @@ func (a *Client) callAnyNode(ctx context.Context, op string, shard uint32, f rpc
 		}
 		pause = min(2*pause, a.cfg.RetryMax)
 	}
+}
+
+// permanent reports whether an error from addr makes trying other nodes pointless. Reaching another
+// cluster is a configuration error at an endpoint, but only an outage at a member's old address.
+func (a *Client) permanent(addr string, err error) bool {
+	if errors.Is(err, client.ErrWrongCluster) {
+		return slices.Contains(a.cfg.Endpoints, addr)
+	}
+	return conn.Permanent(err) && !errors.Is(err, client.ErrIncompatible)
 }
 
 // sortFailures returns the errors in address order, except that ErrNoLeader errors come first
@@ -121,9 +130,6 @@ func (a *Client) callWithTimeout(ctx context.Context, addr string, limit time.Du
 	}
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
-	if _, err := a.fetchStatus(ctx, addr); err != nil {
-		return err
-	}
 	return f(ctx, r)
 }
 
@@ -171,7 +177,7 @@ func (a *Client) callLeader(ctx context.Context, op string, shard uint32, limit 
 			last = append(last, err)
 			last = last[max(0, len(last)-len(addrs)):]
 		}
-		if conn.Permanent(err) && !errors.Is(err, client.ErrIncompatible) {
+		if a.permanent(addr, err) {
 			return fmt.Errorf("%s: %w", op, err)
 		}
 		next = ""

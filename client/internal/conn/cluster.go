@@ -10,6 +10,9 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
@@ -35,6 +38,30 @@ func (p *Pool) Bind(id string) error {
 		return nil
 	}
 	return fmt.Errorf("%w: node belongs to cluster %s, expected %s", ErrWrongCluster, id, p.ClusterID())
+}
+
+// boundConn adds the Pool's cluster ID to every RPC and stream. Checking once per address would not
+// be enough, because gRPC reconnects transparently and another cluster may have taken the address.
+type boundConn struct {
+	cc   grpc.ClientConnInterface
+	pool *Pool
+}
+
+func (c boundConn) withClusterID(ctx context.Context) context.Context {
+	if id := c.pool.ClusterID(); id != "" {
+		return metadata.AppendToOutgoingContext(ctx, kvdv1.ClusterIDHeader, id)
+	}
+	return ctx
+}
+
+func (c boundConn) Invoke(ctx context.Context, method string, req, resp any, opts ...grpc.CallOption) error {
+	return c.cc.Invoke(c.withClusterID(ctx), method, req, resp, opts...)
+}
+
+func (c boundConn) NewStream(
+	ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption,
+) (grpc.ClientStream, error) {
+	return c.cc.NewStream(c.withClusterID(ctx), desc, method, opts...)
 }
 
 // Status fetches a node's status. If the Pool is bound by the time the response arrives, the node

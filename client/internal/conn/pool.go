@@ -100,10 +100,11 @@ func (p *Pool) Get(addr string) (*Remote, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: endpoint %q: %v", ErrInvalid, addr, err)
 	}
+	bound := boundConn{cc, p}
 	r := &Remote{
 		Addr: addr, cc: cc,
-		KV: kvdv1.NewKVClient(cc), Access: kvdv1.NewAccessClient(cc), Cluster: kvdv1.NewClusterClient(cc),
-		Operator: kvdv1.NewOperatorClient(cc), Backup: kvdv1.NewBackupClient(cc), Gossip: kvdv1.NewGossipClient(cc),
+		KV: kvdv1.NewKVClient(bound), Access: kvdv1.NewAccessClient(bound), Cluster: kvdv1.NewClusterClient(bound),
+		Operator: kvdv1.NewOperatorClient(bound), Backup: kvdv1.NewBackupClient(bound), Gossip: kvdv1.NewGossipClient(bound),
 	}
 	p.mu.remotes[addr] = r
 	return r, nil

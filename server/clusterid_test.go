@@ -1,0 +1,64 @@
+package server
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+)
+
+// Clients must not read from or write to a new cluster that reuses their cluster's address.
+func TestClusterIDBinding(t *testing.T) {
+	for _, source := range []string{"configured", "learned"} {
+		t.Run(source, func(t *testing.T) {
+			virtual(t, func(t *testing.T) {
+				c := startAlone(t, 1)
+				ctx, key := t.Context(), []byte("key")
+				cfg := client.Config{Endpoints: []string{c.nodes[0].Address()}, Dialer: testDial}
+				if source == "configured" {
+					cfg.ClusterID = c.nodes[0].ClusterID()
+				}
+				data, err := client.Dial(ctx, cfg)
+				require.NoError(t, err)
+				defer func() { _ = data.Close() }()
+				operator, err := admin.Dial(cfg)
+				require.NoError(t, err)
+				defer func() { _ = operator.Close() }()
+				_, err = data.Put(ctx, key, []byte("old cluster"))
+				require.NoError(t, err)
+				_, err = operator.Namespaces(ctx)
+				require.NoError(t, err)
+
+				c.stopNode(0)
+				c.cfgs[0].DataDir = t.TempDir()
+				require.NoError(t, c.start(0))
+				_, err = c.put("key", "new cluster", nil)
+				require.NoError(t, err)
+
+				rejected := func(_ any, err error) {
+					t.Helper()
+					require.ErrorIs(t, err, client.ErrWrongCluster)
+				}
+				rejected(data.Get(ctx, key))
+				rejected(data.Get(ctx, key, client.WithConsistency(client.Stale)))
+				rejected(nil, data.GetMany(ctx, [][]byte{key})[0].Err)
+				rejected(data.Put(ctx, key, nil))
+				rejected(data.Put(ctx, key, nil, client.NoWriter()))
+				rejected(data.Delete(ctx, key))
+				rejected(data.Explain(ctx, key))
+				for item, err := range data.List(ctx, nil) {
+					rejected(item, err)
+				}
+				rejected(operator.CreateNamespace(ctx, admin.NamespaceSpec{Name: "train"}))
+				rejected(operator.OpenExport(ctx, 1))
+				rejected(operator.Status(ctx))
+
+				got, err := c.get("key")
+				require.NoError(t, err)
+				require.Equal(t, "new cluster", string(got.GetValue()))
+			})
+		})
+	}
+}
