@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"runtime"
 	"slices"
 	"sync"
 	"testing"
@@ -19,6 +20,8 @@ import (
 
 // Batching lets 16 concurrent callers average at most 1.3 READs per get.
 func TestSharedConfirmations(t *testing.T) {
+	// With one thread, batch sizes do not depend on the OS scheduler.
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	for _, shards := range []int{1, 8, 128} {
 		runVirtual(t, fmt.Sprint(shards, " shards"), func(t *testing.T) {
 			f := start(t, fakeOptions{shards: shards}, netOptions{run: delayed(t, 300*time.Microsecond)}, nil)

@@ -60,11 +60,11 @@ func TestLeaderBehindSession(t *testing.T) {
 		"get":     func(f *fixture) (string, error) { return f.get(t, theKey, WithConsistency(Session)) },
 		"bounded": func(f *fixture) (string, error) { return f.get(t, theKey, WithMaxLag(0)) },
 		"many": func(f *fixture) (string, error) {
-			r := f.c.GetMany(t.Context(), [][]byte{[]byte(theKey)}, WithConsistency(Session))[0]
+			r := f.c.GetMany(f.t.Context(), [][]byte{[]byte(theKey)}, WithConsistency(Session))[0]
 			return string(r.Value.Data), r.Err
 		},
 		"many, bounded": func(f *fixture) (string, error) {
-			r := f.c.GetMany(t.Context(), [][]byte{[]byte(theKey)}, WithMaxLag(0))[0]
+			r := f.c.GetMany(f.t.Context(), [][]byte{[]byte(theKey)}, WithMaxLag(0))[0]
 			return string(r.Value.Data), r.Err
 		},
 	} {
