@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 	grpcpeer "google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/tap"
@@ -29,9 +30,30 @@ const (
 	maxUnauthenticatedStreams = 1 << 10
 )
 
-// authenticate identifies the caller from the connection and the headers. A joiner can be
-// authenticated only with its request, so it gets the zero Principal here.
+// authenticate identifies the caller and rejects requests that are bound to another cluster. The
+// mismatch takes precedence, since the other cluster's credentials would not be valid here either.
 func (s *Server) authenticate(ctx context.Context, r rule) (auth.Principal, error) {
+	p, err := s.identify(ctx, r)
+	for _, want := range metadata.ValueFromIncomingContext(ctx, kvdv1.ClusterIDHeader) {
+		switch id := s.cfg.Self().GetClusterId(); {
+		case id == want:
+		case id == "":
+			return p, rpcerr.ErrStarting
+		case err != nil || r.audience == anyone || r.audience == joiners:
+			// Reveal this cluster's ID only to authenticated callers.
+			return p, rpcerr.New(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER,
+				"wrong cluster: node does not belong to cluster %.64s", want)
+		default:
+			return p, rpcerr.New(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER,
+				"wrong cluster: node belongs to cluster %s, expected %.64s", id, want)
+		}
+	}
+	return p, err
+}
+
+// identify determines the caller from the connection and the headers. A joiner can be
+// authenticated only with its request, so it gets the zero Principal here.
+func (s *Server) identify(ctx context.Context, r rule) (auth.Principal, error) {
 	switch r.audience {
 	case anyone, joiners:
 		return auth.Principal{}, nil
