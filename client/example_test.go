@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log"
+	"log/slog"
 	"os"
 	"time"
 
@@ -17,7 +18,7 @@ func Example() {
 	defer stop()
 
 	ctx := context.Background()
-	c, err := client.Dial(ctx, client.Config{Endpoints: []string{endpoint}})
+	c, err := client.Dial(ctx, client.Config{Endpoints: []string{endpoint}, CallTimeout: time.Minute})
 	check(err)
 	defer c.Close()
 
@@ -100,7 +101,7 @@ func startNode() (endpoint string, stop func()) {
 	check(err)
 	node, err := server.Start(context.Background(), server.Config{
 		DataDir: dir, ListenAddr: "127.0.0.1:0", Bootstrap: true, Shards: 1,
-		ArenaBytes: 64 << 20, MinFreeDisk: 1,
+		ArenaBytes: 64 << 20, MinFreeDisk: 1, Logger: slog.New(slog.DiscardHandler),
 	})
 	check(err)
 	return node.Address(), func() {
