@@ -88,46 +88,48 @@ type readRequest struct {
 }
 
 // submit executes the request immediately on a synchronous connection and queues it otherwise.
-func (s *session) submit(a *readRequest) {
-	a.s = s
-	a.g.refs.Add(1)
-	a.state.Store(requestWaiting)
+func (s *session) submit(req *readRequest) {
+	req.s = s
+	req.g.refs.Add(1)
+	req.state.Store(requestWaiting)
 	if s.sync {
-		s.readNow(a)
+		s.readNow(req)
 		return
 	}
-	s.c.scheduler.add(&s.queue, a, a)
+	s.c.scheduler.add(&s.queue, req, req)
 }
 
 // readNow executes a request on a synchronous connection, where reading a record costs less than
 // batching would.
-func (s *session) readNow(a *readRequest) {
-	b := &a.syncBatch
+func (s *session) readNow(req *readRequest) {
+	b := &req.syncBatch
 	b.Reset()
-	b.Reads = a.reads[:0]
-	if len(a.dst) > 0 {
-		b.Reads = append(b.Reads, rdma.Read{Region: rdma.RegionID(a.at.Region), Offset: a.at.Offset, Dst: a.dst})
+	b.Reads = req.reads[:0]
+	if len(req.dst) > 0 {
+		b.Reads = append(b.Reads, rdma.Read{Region: rdma.RegionID(req.at.Region), Offset: req.at.Offset, Dst: req.dst})
 		s.c.count.objectReads.Add(1)
 	}
-	b.Reads = append(b.Reads, rdma.Read{Region: rdma.ControlRegion, Offset: uint64(a.slot) * layout.RecordSize, Dst: a.raw[:]})
+	b.Reads = append(b.Reads, rdma.Read{
+		Region: rdma.ControlRegion, Offset: uint64(req.slot) * layout.RecordSize, Dst: req.raw[:],
+	})
 	s.c.count.recordReads.Add(1)
-	if a.leader {
+	if req.leader {
 		s.c.count.confirmations.Add(1)
 	}
 	s.conn.Post(b)
 	if !b.Completed() {
 		b.Wait(context.Background(), 0) // happens only while the connection is closing
 	}
-	if a.err = b.Err(); a.err == nil {
-		a.rec, _ = layout.DecodeRecord(a.raw[:])
+	if req.err = b.Err(); req.err == nil {
+		req.rec, _ = layout.DecodeRecord(req.raw[:])
 		if s.slow.Load() {
 			s.slow.Store(false)
 		}
 	} else {
-		s.readFailed(a.err)
+		s.readFailed(req.err)
 	}
-	a.state.Store(requestDone)
-	a.g.unref()
+	req.state.Store(requestDone)
+	req.g.unref()
 }
 
 // readFailed ends the session if err means that its connection is unusable.
@@ -139,105 +141,105 @@ func (s *session) readFailed(err error) {
 
 // add enqueues requests and posts any batches that are ready. prefer is the calling goroutine's
 // request, if that goroutine can watch a batch.
-func (v *batchScheduler) add(l *readQueue, prefer *readRequest, requests ...*readRequest) {
-	v.mu.Lock()
-	if len(l.waiting) == 0 {
-		v.mu.queues = append(v.mu.queues, l)
+func (bs *batchScheduler) add(q *readQueue, prefer *readRequest, requests ...*readRequest) {
+	bs.mu.Lock()
+	if len(q.waiting) == 0 {
+		bs.mu.queues = append(bs.mu.queues, q)
 	}
-	l.waiting = append(l.waiting, requests...)
-	v.mu.requests += len(requests)
-	ready := v.startLocked()
-	v.mu.Unlock()
+	q.waiting = append(q.waiting, requests...)
+	bs.mu.requests += len(requests)
+	ready := bs.startLocked()
+	bs.mu.Unlock()
 	postAll(ready, prefer)
 }
 
 func postAll(ready *readBatch, prefer *readRequest) {
-	for f := ready; f != nil; {
-		next := f.next
-		f.next = nil
-		f.post(prefer)
-		f = next
+	for b := ready; b != nil; {
+		next := b.next
+		b.next = nil
+		b.post(prefer)
+		b = next
 	}
 }
 
 // startLocked builds a batch for each queue that may start and returns them as a linked list.
-func (v *batchScheduler) startLocked() (ready *readBatch) {
-	lockstep := v.mu.requests > lockstepThreshold
-	if lockstep && v.mu.batches > 0 {
+func (bs *batchScheduler) startLocked() (ready *readBatch) {
+	lockstep := bs.mu.requests > lockstepThreshold
+	if lockstep && bs.mu.batches > 0 {
 		return nil
 	}
-	kept := v.mu.queues[:0]
-	for _, l := range v.mu.queues {
-		if l.inFlight {
-			kept = append(kept, l)
+	kept := bs.mu.queues[:0]
+	for _, q := range bs.mu.queues {
+		if q.inFlight {
+			kept = append(kept, q)
 			continue
 		}
-		if f := v.takeLocked(l); f != nil {
-			f.next, ready = ready, f
+		if b := bs.takeLocked(q); b != nil {
+			b.next, ready = ready, b
 		}
 	}
-	clear(v.mu.queues[len(kept):])
-	v.mu.queues = kept
+	clear(bs.mu.queues[len(kept):])
+	bs.mu.queues = kept
 	return ready
 }
 
 // takeLocked moves a queue's requests into a batch. It returns nil if all were abandoned.
-func (v *batchScheduler) takeLocked(l *readQueue) *readBatch {
-	var f *readBatch
-	if n := len(l.free); n > 0 {
-		f, l.free = l.free[n-1], l.free[:n-1]
+func (bs *batchScheduler) takeLocked(q *readQueue) *readBatch {
+	var b *readBatch
+	if n := len(q.free); n > 0 {
+		b, q.free = q.free[n-1], q.free[:n-1]
 	} else {
-		f = &readBatch{s: l.s}
+		b = &readBatch{s: q.s}
 	}
-	f.late = false
-	for _, a := range l.waiting {
-		if a.state.Load() == requestAbandoned {
-			v.mu.requests--
-			a.g.unref()
+	b.late = false
+	for _, req := range q.waiting {
+		if req.state.Load() == requestAbandoned {
+			bs.mu.requests--
+			req.g.unref()
 			continue
 		}
-		a.batch = f
-		f.requests = append(f.requests, a)
+		req.batch = b
+		b.requests = append(b.requests, req)
 	}
-	clear(l.waiting)
-	l.waiting = l.waiting[:0]
-	if len(f.requests) == 0 {
-		l.free = append(l.free, f)
+	clear(q.waiting)
+	q.waiting = q.waiting[:0]
+	if len(b.requests) == 0 {
+		q.free = append(q.free, b)
 		return nil
 	}
-	f.posted = time.Now()
-	l.inFlight = true
-	v.mu.batches++
-	return f
+	b.posted = time.Now()
+	q.inFlight = true
+	bs.mu.batches++
+	return b
 }
 
 // batchDone recycles a finished batch and posts the batches that were waiting for it.
-func (v *batchScheduler) batchDone(f *readBatch, requests int) {
-	l := &f.s.queue
-	v.mu.Lock()
-	l.inFlight = false
-	if !f.late {
-		v.mu.batches--
-		v.mu.requests -= requests
+func (bs *batchScheduler) batchDone(b *readBatch, requests int) {
+	q := &b.s.queue
+	bs.mu.Lock()
+	q.inFlight = false
+	if !b.late {
+		bs.mu.batches--
+		bs.mu.requests -= requests
 	}
-	l.free = append(l.free, f)
-	ready := v.startLocked()
-	v.mu.Unlock()
+	q.free = append(q.free, b)
+	ready := bs.startLocked()
+	bs.mu.Unlock()
 	postAll(ready, nil)
 }
 
 // markLate stops other queues from waiting for the batch that contains the request.
-func (v *batchScheduler) markLate(a *readRequest) {
-	v.mu.Lock()
+func (bs *batchScheduler) markLate(req *readRequest) {
+	bs.mu.Lock()
 	var ready *readBatch
-	f := a.batch
-	if f != nil && !f.late {
-		f.late = true
-		v.mu.batches--
-		v.mu.requests -= len(f.requests)
-		ready = v.startLocked()
+	b := req.batch
+	if b != nil && !b.late {
+		b.late = true
+		bs.mu.batches--
+		bs.mu.requests -= len(b.requests)
+		ready = bs.startLocked()
 	}
-	v.mu.Unlock()
+	bs.mu.Unlock()
 	postAll(ready, nil)
 }
 
@@ -266,41 +268,43 @@ type span struct {
 }
 
 // post builds and posts the READ chain and then assigns a watcher.
-func (f *readBatch) post(prefer *readRequest) {
-	c := f.s.c
-	f.chain.Reset()
-	f.chain.Reads = f.chain.Reads[:0]
-	f.slots = f.slots[:0]
-	for _, a := range f.requests {
-		if len(a.dst) > 0 {
-			f.chain.Reads = append(f.chain.Reads, rdma.Read{Region: rdma.RegionID(a.at.Region), Offset: a.at.Offset, Dst: a.dst})
+func (b *readBatch) post(prefer *readRequest) {
+	c := b.s.c
+	b.chain.Reset()
+	b.chain.Reads = b.chain.Reads[:0]
+	b.slots = b.slots[:0]
+	for _, req := range b.requests {
+		if len(req.dst) > 0 {
+			b.chain.Reads = append(b.chain.Reads, rdma.Read{
+				Region: rdma.RegionID(req.at.Region), Offset: req.at.Offset, Dst: req.dst,
+			})
 		}
-		if a.leader {
-			f.slots = append(f.slots, a.slot)
-		}
-	}
-	c.count.objectReads.Add(uint64(len(f.chain.Reads)))
-	c.count.confirmations.Add(distinct(f.slots))
-	for _, a := range f.requests {
-		if !a.leader {
-			f.slots = append(f.slots, a.slot)
+		if req.leader {
+			b.slots = append(b.slots, req.slot)
 		}
 	}
-	f.planSpans()
-	for _, p := range f.spans {
-		f.chain.Reads = append(f.chain.Reads, rdma.Read{
+	c.count.objectReads.Add(uint64(len(b.chain.Reads)))
+	c.count.confirmations.Add(distinct(b.slots))
+	for _, req := range b.requests {
+		if !req.leader {
+			b.slots = append(b.slots, req.slot)
+		}
+	}
+	b.planSpans()
+	for _, p := range b.spans {
+		b.chain.Reads = append(b.chain.Reads, rdma.Read{
 			Region: rdma.ControlRegion, Offset: uint64(p.first) * layout.RecordSize,
-			Dst: f.raw[p.at:][:p.count*layout.RecordSize],
+			Dst: b.raw[p.at:][:p.count*layout.RecordSize],
 		})
 	}
-	c.count.recordReads.Add(uint64(len(f.spans)))
-	f.bytes = readBytes(f.chain.Reads)
-	f.s.conn.Post(&f.chain)
-	if f.s.sync && f.chain.Completed() {
-		f.finish()
+	c.count.recordReads.Add(uint64(len(b.spans)))
+	b.bytes = readBytes(b.chain.Reads)
+	b.s.conn.Post(&b.chain)
+	if b.s.sync && b.chain.Completed() {
+		b.finish()
 		return
 	}
-	f.assignWatcher(prefer)
+	b.assignWatcher(prefer)
 }
 
 // distinct sorts slots and returns the number of distinct values.
@@ -315,13 +319,13 @@ func distinct(slots []uint32) (n uint64) {
 }
 
 // planSpans merges the requested slots into spans.
-func (f *readBatch) planSpans() {
-	slices.Sort(f.slots)
-	f.spans = f.spans[:0]
+func (b *readBatch) planSpans() {
+	slices.Sort(b.slots)
+	b.spans = b.spans[:0]
 	total := 0
-	for _, slot := range f.slots {
-		if n := len(f.spans); n > 0 {
-			last := &f.spans[n-1]
+	for _, slot := range b.slots {
+		if n := len(b.spans); n > 0 {
+			last := &b.spans[n-1]
 			if end := last.first + last.count; slot < end+mergeGap {
 				if slot >= end {
 					total += int(slot-end+1) * layout.RecordSize
@@ -330,104 +334,104 @@ func (f *readBatch) planSpans() {
 				continue
 			}
 		}
-		f.spans = append(f.spans, span{first: slot, count: 1, at: total})
+		b.spans = append(b.spans, span{first: slot, count: 1, at: total})
 		total += layout.RecordSize
 	}
-	if cap(f.raw) < total {
-		f.raw = make([]byte, total)
+	if cap(b.raw) < total {
+		b.raw = make([]byte, total)
 	}
-	f.raw = f.raw[:total]
+	b.raw = b.raw[:total]
 }
 
 // assignWatcher makes prefer's get the watcher if possible, then any other waiting get, and
 // otherwise a background goroutine.
-func (f *readBatch) assignWatcher(prefer *readRequest) {
-	if prefer != nil && prefer.s == f.s && f.tryWatcher(prefer) {
+func (b *readBatch) assignWatcher(prefer *readRequest) {
+	if prefer != nil && prefer.s == b.s && b.tryWatcher(prefer) {
 		return
 	}
-	for _, a := range f.requests {
-		if a != prefer && f.tryWatcher(a) {
-			a.g.signal()
+	for _, req := range b.requests {
+		if req != prefer && b.tryWatcher(req) {
+			req.g.signal()
 			return
 		}
 	}
-	f.abandon()
+	b.abandon()
 }
 
-func (f *readBatch) tryWatcher(a *readRequest) bool {
-	if a.noWatch {
+func (b *readBatch) tryWatcher(req *readRequest) bool {
+	if req.noWatch {
 		return false
 	}
-	return a.state.CompareAndSwap(requestWaiting, requestWatched)
+	return req.state.CompareAndSwap(requestWaiting, requestWatched)
 }
 
 // abandon makes a background goroutine the batch's watcher.
-func (f *readBatch) abandon() {
-	if !f.s.c.tasks.Go(f.reap) {
-		f.reap() // the Client is closing, which completes the batch
+func (b *readBatch) abandon() {
+	if !b.s.c.tasks.Go(b.reap) {
+		b.reap() // the Client is closing, which completes the batch
 	}
 }
 
 // reap waits for an abandoned batch and finishes it.
-func (f *readBatch) reap() {
-	f.s.drainAbandonedBatch(&f.chain, f.bytes)
-	f.finish()
+func (b *readBatch) reap() {
+	b.s.drainAbandonedBatch(&b.chain, b.bytes)
+	b.finish()
 }
 
 // finish delivers a completed batch's results and starts the next batches. Only the watcher may
 // call it.
-func (f *readBatch) finish() {
-	s, err := f.s, f.chain.Err()
+func (b *readBatch) finish() {
+	s, err := b.s, b.chain.Err()
 	if err == nil {
-		s.recordLatency(time.Since(f.posted))
+		s.recordLatency(time.Since(b.posted))
 	} else {
 		s.readFailed(err)
 	}
-	v := &s.c.scheduler
-	v.mu.Lock()
-	for _, a := range f.requests {
-		a.batch = nil
+	bs := &s.c.scheduler
+	bs.mu.Lock()
+	for _, req := range b.requests {
+		req.batch = nil
 	}
-	v.mu.Unlock()
-	posted := s.c.steady.At(f.posted)
-	n := len(f.requests)
-	for i, a := range f.requests {
-		f.requests[i] = nil
-		a.err = err
+	bs.mu.Unlock()
+	posted := s.c.steady.At(b.posted)
+	n := len(b.requests)
+	for i, req := range b.requests {
+		b.requests[i] = nil
+		req.err = err
 		if err == nil {
-			a.rec = f.record(a.slot)
-			f.observe(a, posted)
+			req.rec = b.record(req.slot)
+			b.observe(req, posted)
 		}
 		// The watcher is the current goroutine and needs no signal.
-		if a.state.Swap(requestDone) == requestWaiting {
-			a.g.signal()
+		if req.state.Swap(requestDone) == requestWaiting {
+			req.g.signal()
 		}
-		a.g.unref()
+		req.g.unref()
 	}
-	f.requests = f.requests[:0]
+	b.requests = b.requests[:0]
 	if n > 1 {
 		// Yield so that the callers just woken can queue their next gets, which makes the next
 		// batch larger.
 		runtime.Gosched()
 	}
-	v.batchDone(f, n)
+	bs.batchDone(b, n)
 }
 
 // record returns the control record that the batch read for slot.
-func (f *readBatch) record(slot uint32) layout.Record {
-	i, exact := slices.BinarySearchFunc(f.spans, slot, func(p span, slot uint32) int { return int(p.first) - int(slot) })
+func (b *readBatch) record(slot uint32) layout.Record {
+	i, exact := slices.BinarySearchFunc(b.spans, slot, func(p span, slot uint32) int { return int(p.first) - int(slot) })
 	if !exact {
 		i--
 	}
-	p := f.spans[i]
-	rec, _ := layout.DecodeRecord(f.raw[p.at+int(slot-p.first)*layout.RecordSize:])
+	p := b.spans[i]
+	rec, _ := layout.DecodeRecord(b.raw[p.at+int(slot-p.first)*layout.RecordSize:])
 	return rec
 }
 
 // observe updates the replica's known state if the record has the expected identity.
-func (f *readBatch) observe(a *readRequest, posted int64) {
-	if id := a.g.sh.id; f.s.identifies(&a.rec, id) {
-		f.s.replicas[id].observe(&a.rec, posted)
+func (b *readBatch) observe(req *readRequest, posted int64) {
+	if id := req.g.sh.id; b.s.identifies(&req.rec, id) {
+		b.s.replicas[id].observe(&req.rec, posted)
 	}
 }
 

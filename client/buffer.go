@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"sync/atomic"
 	"unsafe"
 
@@ -169,7 +170,7 @@ func (b *Buffer) reclaim() {
 	}
 	b.state.Store(bufferFreed)
 	if err := b.unmap(); err != nil {
-		b.c.cfg.Logger.Warn("failed to free buffer: " + err.Error())
+		b.c.cfg.Logger.Warn("failed to free buffer", slog.Any("error", err))
 	}
 }
 

@@ -210,7 +210,8 @@ func (c Config) Validate() error {
 		}
 	}
 	if c.Consistency > Stale {
-		errs = append(errs, fmt.Errorf("%w: consistency %d must be Linearizable, Session or Stale", ErrInvalid, c.Consistency))
+		errs = append(errs, fmt.Errorf("%w: consistency %d must be Linearizable, Session or Stale",
+			ErrInvalid, c.Consistency))
 	}
 	for _, d := range []struct {
 		name  string
@@ -230,7 +231,8 @@ func (c Config) Validate() error {
 		}
 	}
 	if c.Token != "" && c.TokenFile != "" {
-		errs = append(errs, fmt.Errorf("%w: both a token and a token file (%s) are set; use only one", ErrInvalid, c.TokenFile))
+		errs = append(errs, fmt.Errorf("%w: both a token and a token file (%s) are set; use only one",
+			ErrInvalid, c.TokenFile))
 	}
 	if c.RequireTLS && c.TLS == nil {
 		errs = append(errs, fmt.Errorf("%w: RequireTLS is set but TLS is not configured", ErrInvalid))

@@ -11,10 +11,10 @@ import (
 // of the leader's control record.
 func (g *getState) begin(rt *route, at layout.Place, dst []byte) {
 	g.n = 1
-	a := &g.requests[0]
-	a.slot, a.voter, a.leader, a.late = rt.slot, rt.self, true, false
-	a.at, a.dst = at, dst
-	rt.leader.submit(a)
+	req := &g.requests[0]
+	req.slot, req.voter, req.leader, req.late = rt.slot, rt.self, true, false
+	req.at, req.dst = at, dst
+	rt.leader.submit(req)
 }
 
 // confirm waits until the leader and a quorum of voters confirm the route and then returns
@@ -33,8 +33,8 @@ func (r *readCall) confirm(rt *route, gen uint64) reason {
 			return t.leaderFailure
 		case t.leader && (rt.quorum.reached(t.confirmed) || chaos.Broken(chaos.NoConfirmation)):
 			r.c.count.confirmed.Add(1)
-			a := &g.requests[0]
-			a.s.replicas[g.sh.id].observe(&a.rec, 0)
+			req := &g.requests[0]
+			req.s.replicas[g.sh.id].observe(&req.rec, 0)
 			return reasonNone
 		}
 		if g.requestVoters(rt, t.expected) {
@@ -79,21 +79,21 @@ type tally struct {
 func (g *getState) tally(rt *route, gen uint64) tally {
 	t := tally{voterFailure: reasonVoters}
 	for i := range g.n {
-		a := &g.requests[i]
-		if a.state.Load() != requestDone {
+		req := &g.requests[i]
+		if req.state.Load() != requestDone {
 			t.outstanding = true
-			if !a.late {
-				t.expected |= a.voter
+			if !req.late {
+				t.expected |= req.voter
 			}
 			continue
 		}
-		why := a.check(rt, gen)
+		why := req.check(rt, gen)
 		switch {
 		case why == reasonNone:
-			t.leader = t.leader || a.leader
-			t.confirmed |= a.voter
-			t.expected |= a.voter
-		case a.leader:
+			t.leader = t.leader || req.leader
+			t.confirmed |= req.voter
+			t.expected |= req.voter
+		case req.leader:
 			t.leaderFailure = why
 			return t
 		case why == reasonTerm:
@@ -104,30 +104,30 @@ func (g *getState) tally(rt *route, gen uint64) tally {
 }
 
 // check validates the request's control record against the route.
-func (a *readRequest) check(rt *route, gen uint64) reason {
+func (req *readRequest) check(rt *route, gen uint64) reason {
 	switch {
-	case a.err != nil:
-		return readError(a.err)
-	case !a.s.identifies(&a.rec, a.g.sh.id):
+	case req.err != nil:
+		return readError(req.err)
+	case !req.s.identifies(&req.rec, req.g.sh.id):
 		return reasonIdentity
-	case a.rec.Term > a.expectedTerm(rt):
+	case req.rec.Term > req.expectedTerm(rt):
 		return reasonTerm
-	case !a.leader:
+	case !req.leader:
 		return reasonNone
-	case a.rec.ServedTerm != a.expectedTerm(rt):
+	case req.rec.ServedTerm != req.expectedTerm(rt):
 		return reasonTerm
-	case a.rec.ConfigID != rt.configID && !chaos.Broken(chaos.ConfigIgnored):
+	case req.rec.ConfigID != rt.configID && !chaos.Broken(chaos.ConfigIgnored):
 		return reasonConfig
-	case a.rec.LayoutGen != gen && !chaos.Broken(chaos.LayoutGenIgnored):
+	case req.rec.LayoutGen != gen && !chaos.Broken(chaos.LayoutGenIgnored):
 		return reasonLayout
 	}
 	return reasonNone
 }
 
 // expectedTerm returns the term that the leader must be serving and that no voter may exceed.
-func (a *readRequest) expectedTerm(rt *route) uint64 {
+func (req *readRequest) expectedTerm(rt *route) uint64 {
 	if chaos.Broken(chaos.RouteWithObject) {
-		if l := &a.g.requests[0]; l.state.Load() == requestDone && l.rec.ServedTerm != 0 {
+		if l := &req.g.requests[0]; l.state.Load() == requestDone && l.rec.ServedTerm != 0 {
 			return l.rec.ServedTerm
 		}
 	}
@@ -142,11 +142,11 @@ func (g *getState) requestVoters(rt *route, expected uint8) (submitted bool) {
 		if bit == 0 {
 			return submitted
 		}
-		a := &g.requests[g.n]
+		req := &g.requests[g.n]
 		g.n++
-		a.slot, a.voter, a.leader, a.late = slot, bit, false, false
-		a.dst = nil
-		s.submit(a)
+		req.slot, req.voter, req.leader, req.late = slot, bit, false, false
+		req.dst = nil
+		s.submit(req)
 		expected |= bit
 		submitted = true
 	}
@@ -191,16 +191,16 @@ func (g *getState) bestVoter(rt *route) (bit uint8, best *session, slot uint32) 
 // deprioritized until it responds.
 func (g *getState) markLate() {
 	for i := range g.n {
-		a := &g.requests[i]
-		if a.late || a.state.Load() == requestDone {
+		req := &g.requests[i]
+		if req.late || req.state.Load() == requestDone {
 			continue
 		}
-		g.c.scheduler.markLate(a)
-		if a.leader {
+		g.c.scheduler.markLate(req)
+		if req.leader {
 			continue
 		}
-		a.late = true
-		a.s.slow.Store(true)
+		req.late = true
+		req.s.slow.Store(true)
 	}
 }
 
@@ -208,8 +208,8 @@ func (g *getState) markLate() {
 func (r *readCall) hedgeDelay(g *getState) time.Duration {
 	latency := int64(0)
 	for i := range g.n {
-		if a := &g.requests[i]; a.state.Load() != requestDone {
-			latency = max(latency, a.s.latency.Load())
+		if req := &g.requests[i]; req.state.Load() != requestDone {
+			latency = max(latency, req.s.latency.Load())
 		}
 	}
 	return min(max(r.c.cfg.HedgeMin, time.Duration(3*latency)), attemptTimeout)

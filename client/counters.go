@@ -91,8 +91,9 @@ func (k *counters) snapshot(via []string) Stats {
 		CacheHits: k.cacheHits.Load(), CacheMisses: k.cacheMisses.Load(),
 		BufferDirect: k.bufferDirect.Load(), BufferCopied: k.bufferCopied.Load(),
 		Hedges: k.hedges.Load(), Writes: k.writes.Load(),
-		WriteRetries: k.writeRetries.Load(), UnknownOutcomes: k.unknownOutcomes.Load(), TopologyUpdates: k.topologyUpdates.Load(),
-		Retries: byReason(&k.retries), Fallbacks: byReason(&k.fallbacks),
+		WriteRetries: k.writeRetries.Load(), UnknownOutcomes: k.unknownOutcomes.Load(),
+		TopologyUpdates: k.topologyUpdates.Load(),
+		Retries:         byReason(&k.retries), Fallbacks: byReason(&k.fallbacks),
 	}
 	for l := Linearizable; l <= Stale; l++ {
 		for i, name := range via {
@@ -104,7 +105,9 @@ func (k *counters) snapshot(via []string) Stats {
 	for i, name := range via {
 		for r := range pathReasonCount {
 			if n := k.paths[i][r].Load(); n > 0 {
-				s.TransportFallbacks = append(s.TransportFallbacks, TransportFallback{Transport: name, Reason: r.String(), Count: n})
+				s.TransportFallbacks = append(s.TransportFallbacks, TransportFallback{
+					Transport: name, Reason: r.String(), Count: n,
+				})
 			}
 		}
 	}

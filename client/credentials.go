@@ -68,7 +68,10 @@ func FromEnv(cfg Config) (Config, error) {
 	if cfg.TLS != nil {
 		return cfg, nil
 	}
-	f := TLSFiles{CA: os.Getenv("KVD_CA"), Cert: os.Getenv("KVD_CERT"), Key: os.Getenv("KVD_KEY"), ServerName: os.Getenv("KVD_SERVER_NAME")}
+	f := TLSFiles{
+		CA: os.Getenv("KVD_CA"), Cert: os.Getenv("KVD_CERT"),
+		Key: os.Getenv("KVD_KEY"), ServerName: os.Getenv("KVD_SERVER_NAME"),
+	}
 	if f == (TLSFiles{}) && os.Getenv("KVD_TLS") != "1" {
 		return cfg, nil
 	}

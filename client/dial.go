@@ -175,7 +175,8 @@ func (c *Client) adoptCluster(o *kvdv1.SessionOpened) error {
 		return nil
 	}
 	have := c.info.Load()
-	if have.seed != k.seed || have.shards != k.shards || have.namespace != k.namespace || have.immutable != k.immutable {
+	if have.seed != k.seed || have.shards != k.shards || have.namespace != k.namespace ||
+		have.immutable != k.immutable {
 		return fmt.Errorf("%w: namespace or shard configuration differs between nodes; reconnect", ErrIncompatible)
 	}
 	return nil

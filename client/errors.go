@@ -64,7 +64,8 @@ func (e *ConflictError) Error() string {
 	case e.Current == 0:
 		return "conflict: the key is absent"
 	case e.Immutable:
-		return fmt.Sprintf("conflict: the namespace is immutable and the key has a different value (version %d)", e.Current)
+		return fmt.Sprintf("conflict: the namespace is immutable and the key has a different value (version %d)",
+			e.Current)
 	}
 	return fmt.Sprintf("conflict: the key has version %d", e.Current)
 }

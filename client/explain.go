@@ -70,7 +70,9 @@ func (c *Client) Explain(ctx context.Context, key []byte) (Explanation, error) {
 				}
 			}
 			a.Err = n.try(ctx, func(ctx context.Context, _ *node, r *conn.Remote) (err error) {
-				a.Node, err = r.Operator.Explain(ctx, &kvdv1.ExplainRequest{NamespaceId: c.cluster().namespace, Key: key})
+				a.Node, err = r.Operator.Explain(ctx, &kvdv1.ExplainRequest{
+					NamespaceId: c.cluster().namespace, Key: key,
+				})
 				return conn.FromRPC(r.Addr, err)
 			})
 			responses[i] = a

@@ -82,7 +82,7 @@ func (r *readCall) refreshStaleRoute(from *node) {
 
 // callReplicas tries each replica in turn until one succeeds, an error is permanent or the call
 // times out.
-func (r *readCall) callReplicas(req *kvdv1.GetRequest, rpc func(ctx context.Context, n *node, rem *conn.Remote) error) error {
+func (r *readCall) callReplicas(req *kvdv1.GetRequest, rpc rpcFunc) error {
 	backoff := r.c.newBackoff(r.g.sh.id)
 	for round := 0; ; round++ {
 		// Recompute the required index each round, since concurrent calls may raise it.
@@ -164,7 +164,9 @@ func (c *Client) cacheLocation(sh *shard, h layout.KeyHash, n *node, l *kvdv1.Lo
 		l.GetLength() <= layout.HeaderSize || l.GetLength() > layout.MaxObjectSize {
 		return
 	}
-	c.cache.Put(h, s.epoch, loccache.Location{Place: at, Length: l.GetLength(), Version: version, Gen: l.GetLayoutGen()})
+	c.cache.Put(h, s.epoch, loccache.Location{
+		Place: at, Length: l.GetLength(), Version: version, Gen: l.GetLayoutGen(),
+	})
 	c.prefetchRegion(s, at)
 	if info := s.replicas[sh.id].info.Load(); info == nil || info.tableGen < l.GetLayoutGen() {
 		c.refreshTableAsync(sh, s)

@@ -69,7 +69,9 @@ func (c *Client) failRemaining(ctx context.Context, results []Result, left []int
 }
 
 // getIndividually reads the keys that batching did not resolve.
-func (c *Client) getIndividually(ctx context.Context, keys [][]byte, bufs []*Buffer, results []Result, left []int, opts []ReadOption) {
+func (c *Client) getIndividually(
+	ctx context.Context, keys [][]byte, bufs []*Buffer, results []Result, left []int, opts []ReadOption,
+) {
 	work := make(chan int, len(left))
 	for _, i := range left {
 		work <- i
@@ -181,7 +183,8 @@ func (m *multiGet) locate(it *multiGetItem) bool {
 		return false
 	}
 	it.rt = rt
-	if loc, ok := m.c.cache.Get(g.hash, rt.leader.epoch); ok && rt.leader.bytesAt(loc.Place.Region, loc.Place.Offset) >= uint64(loc.Length) {
+	loc, ok := m.c.cache.Get(g.hash, rt.leader.epoch)
+	if ok && rt.leader.bytesAt(loc.Place.Region, loc.Place.Offset) >= uint64(loc.Length) {
 		m.c.count.cacheHits.Add(1)
 		it.at, it.size, it.gen, it.ver = loc.Place, int(loc.Length), loc.Gen, loc.Version
 		return true
@@ -301,8 +304,8 @@ func (m *multiGet) readObjects() {
 	requests := make(map[*session][]*readRequest)
 	for i := range m.items {
 		it := &m.items[i]
-		for _, a := range it.prepare() {
-			requests[a.s] = append(requests[a.s], a)
+		for _, req := range it.prepare() {
+			requests[req.s] = append(requests[req.s], req)
 		}
 	}
 	for s, list := range requests {
@@ -333,18 +336,18 @@ func (it *multiGetItem) prepare() []*readRequest {
 		if bit == 0 {
 			break
 		}
-		a := &g.requests[g.n]
+		req := &g.requests[g.n]
 		g.n++
-		a.s, a.slot, a.voter, a.leader, a.dst = s, slot, bit, false, nil
+		req.s, req.slot, req.voter, req.leader, req.dst = s, slot, bit, false, nil
 		expected |= bit
 	}
 	list := make([]*readRequest, g.n)
 	for i := range list {
-		a := &g.requests[i]
-		a.noWatch, a.late = true, false
+		req := &g.requests[i]
+		req.noWatch, req.late = true, false
 		g.refs.Add(1)
-		a.state.Store(requestWaiting)
-		list[i] = a
+		req.state.Store(requestWaiting)
+		list[i] = req
 	}
 	return list
 }

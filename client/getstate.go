@@ -86,10 +86,10 @@ func (g *getState) unref() {
 	g.c.getPool.Put(g)
 }
 
-func (a *readRequest) reset() {
-	a.s, a.dst, a.batch, a.err = nil, nil, nil, nil
-	a.voter, a.leader, a.late, a.noWatch = 0, false, false, false
-	a.state.Store(requestIdle)
+func (req *readRequest) reset() {
+	req.s, req.dst, req.batch, req.err = nil, nil, nil, nil
+	req.voter, req.leader, req.late, req.noWatch = 0, false, false, false
+	req.state.Store(requestIdle)
 }
 
 // nextAttempt abandons pending requests and returns the state for the next attempt. It reuses g
@@ -115,10 +115,10 @@ func (g *getState) abandonRequests() (busy bool) {
 	busy = g.posted
 	writing := g.posted && g.toSink
 	for i := range g.n {
-		a := &g.requests[i]
-		if !a.abandon() {
+		req := &g.requests[i]
+		if !req.abandon() {
 			busy = true
-			writing = writing || g.sink.contains(a.dst)
+			writing = writing || g.sink.contains(req.dst)
 		}
 	}
 	if writing && g.sink != nil {
@@ -129,14 +129,14 @@ func (g *getState) abandonRequests() (busy bool) {
 }
 
 // abandon detaches the request from its get. It returns true if the request was not pending.
-func (a *readRequest) abandon() bool {
-	switch a.state.Swap(requestAbandoned) {
+func (req *readRequest) abandon() bool {
+	switch req.state.Swap(requestAbandoned) {
 	case requestDone, requestIdle:
 		return true
 	case requestWatched:
-		a.batch.abandon()
+		req.batch.abandon()
 	}
-	a.s.c.scheduler.markLate(a)
+	req.s.c.scheduler.markLate(req)
 	return false
 }
 
@@ -164,18 +164,18 @@ func (g *getState) signal() {
 // background goroutine.
 func (g *getState) await(ctx context.Context, limit time.Duration) bool {
 	for i := range g.n {
-		a := &g.requests[i]
-		if a.state.Load() != requestWatched {
+		req := &g.requests[i]
+		if req.state.Load() != requestWatched {
 			continue
 		}
-		f := a.batch
-		if f.chain.Wait(ctx, limit) {
-			f.finish()
+		b := req.batch
+		if b.chain.Wait(ctx, limit) {
+			b.finish()
 			return true
 		}
-		a.state.Store(requestWaiting)
-		f.abandon()
-		g.c.scheduler.markLate(a)
+		req.state.Store(requestWaiting)
+		b.abandon()
+		g.c.scheduler.markLate(req)
 		return false
 	}
 	g.timer.Reset(limit)

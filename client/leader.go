@@ -9,6 +9,9 @@ import (
 	"github.com/kvd-io/kvd/client/internal/conn"
 )
 
+// rpcFunc makes one attempt at an RPC to n.
+type rpcFunc func(ctx context.Context, n *node, r *conn.Remote) error
+
 // leaderCall retries an RPC until it reaches a shard's leader.
 type leaderCall struct {
 	c  *Client
@@ -23,7 +26,7 @@ type leaderCall struct {
 
 // run calls f until it succeeds, fails with a non-retryable error or ctx is done. ctx must have a
 // deadline, and f must classify its errors with conn.FromRPC.
-func (l *leaderCall) run(ctx context.Context, f func(ctx context.Context, n *node, r *conn.Remote) error) error {
+func (l *leaderCall) run(ctx context.Context, f rpcFunc) error {
 	backoff := l.c.newBackoff(l.sh.id)
 	hinted := 0
 	for {
@@ -37,10 +40,11 @@ func (l *leaderCall) run(ctx context.Context, f func(ctx context.Context, n *nod
 		}
 		l.last = err
 		if ctx.Err() != nil {
-			l.sh.hint.CompareAndSwap(l.lastNode, 0) // do not send the next call to a node that timed out
+			l.sh.hint.CompareAndSwap(l.lastNode, 0) // the next call should try another node
 			continue
 		}
-		if l.c.permanent(err) || errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, ErrExhausted) || errors.Is(err, ErrReadOnly) {
+		if l.c.permanent(err) || errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, ErrExhausted) ||
+			errors.Is(err, ErrReadOnly) {
 			return fmt.Errorf("%s: %w", l.op, err)
 		}
 		l.tries++
@@ -66,7 +70,7 @@ func (c *Client) permanent(err error) bool {
 }
 
 // try makes one attempt, with a timeout so that a hung node leaves time to try another.
-func (l *leaderCall) try(ctx context.Context, f func(ctx context.Context, n *node, r *conn.Remote) error) error {
+func (l *leaderCall) try(ctx context.Context, f rpcFunc) error {
 	n := l.c.leaderNode(l.sh, l.tries)
 	if n == nil {
 		return fmt.Errorf("%w: no node is reachable", ErrUnavailable)
@@ -88,11 +92,11 @@ func (c *Client) rpcTimeout(timeouts int) time.Duration {
 }
 
 // try calls f once, bounded by ConnectTimeout.
-func (n *node) try(ctx context.Context, f func(ctx context.Context, n *node, r *conn.Remote) error) error {
+func (n *node) try(ctx context.Context, f rpcFunc) error {
 	return n.tryWithTimeout(ctx, n.c.cfg.ConnectTimeout, f)
 }
 
-func (n *node) tryWithTimeout(ctx context.Context, limit time.Duration, f func(ctx context.Context, n *node, r *conn.Remote) error) error {
+func (n *node) tryWithTimeout(ctx context.Context, limit time.Duration, f rpcFunc) error {
 	r, err := n.remote()
 	if err != nil {
 		return err

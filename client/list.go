@@ -85,7 +85,9 @@ func mergeListOptions(opts []ListOption) ListOption {
 }
 
 // firstPages fetches the first page of every shard and returns the non-empty pagers.
-func (c *Client) firstPages(ctx context.Context, prefix []byte, o ListOption, consistency kvdv1.Consistency) (pageHeap, error) {
+func (c *Client) firstPages(
+	ctx context.Context, prefix []byte, o ListOption, consistency kvdv1.Consistency,
+) (pageHeap, error) {
 	k := c.cluster()
 	all := make([]*pager, k.shards)
 	g, gctx := errgroup.WithContext(ctx)
@@ -149,7 +151,7 @@ func (p *pager) fetch(ctx context.Context) error {
 }
 
 // callReplicas tries each replica in turn until one succeeds, an error is permanent or ctx is done.
-func (p *pager) callReplicas(ctx context.Context, rpc func(ctx context.Context, n *node, r *conn.Remote) error) error {
+func (p *pager) callReplicas(ctx context.Context, rpc rpcFunc) error {
 	backoff := p.c.newBackoff(p.sh.id)
 	var last error
 	for round := 0; ; round++ {

@@ -63,21 +63,22 @@ func (n *node) live() *session {
 // remote returns the node's gRPC connection.
 func (n *node) remote() (*conn.Remote, error) { return n.c.pool.Get(n.addr()) }
 
-// run keeps a session open until life is done. first, if not nil, is an already published session.
-func (n *node) run(life context.Context, first *session) {
+// run keeps a session open until lifetime is done. first, if not nil, is an already published
+// session.
+func (n *node) run(lifetime context.Context, first *session) {
 	defer n.markTried() // in case the node is removed before the first attempt
 	pause := n.c.cfg.newBackoff(n.id, reopenMin, reopenMax, 0.5)
-	for s := first; life.Err() == nil; s = nil {
+	for s := first; lifetime.Err() == nil; s = nil {
 		var err error
 		if s == nil {
-			if s, err = n.open(life); err == nil {
+			if s, err = n.open(lifetime); err == nil {
 				n.publish(s, nil)
 			}
 		}
 		n.markTried()
 		if err == nil {
 			began := time.Now()
-			err = n.serve(life, s)
+			err = n.serve(lifetime, s)
 			if time.Since(began) > reopenMax {
 				pause.Reset()
 			}
@@ -87,7 +88,7 @@ func (n *node) run(life context.Context, first *session) {
 		if errors.Is(err, ErrDenied) {
 			d = max(d, reopenDenied)
 		}
-		if !syncutil.Sleep(life, d) {
+		if !syncutil.Sleep(lifetime, d) {
 			return
 		}
 	}
@@ -146,11 +147,11 @@ func (n *node) countFallbacks(s, before *session) {
 
 // serve maintains a published session until its stream ends. It replaces failed connections and
 // periodically tries to return to a preferred transport.
-func (n *node) serve(life context.Context, s *session) error {
+func (n *node) serve(lifetime context.Context, s *session) error {
 	st := s.stream
 	err := func() error {
 		for {
-			next, err := n.await(life, s)
+			next, err := n.await(lifetime, s)
 			if next == nil {
 				return err
 			}
@@ -162,15 +163,16 @@ func (n *node) serve(life context.Context, s *session) error {
 	n.sess.CompareAndSwap(s, nil)
 	s.close()
 	st.stop()
-	if life.Err() == nil {
-		n.c.cfg.Logger.Info("session ended", slog.Uint64("node", n.id), slog.String("address", s.remote.Addr), slog.Any("error", err))
+	if lifetime.Err() == nil {
+		n.c.cfg.Logger.Info("session ended",
+			slog.Uint64("node", n.id), slog.String("address", s.remote.Addr), slog.Any("error", err))
 	}
 	return err
 }
 
 // await blocks until it has a replacement for s on the same stream, or returns the error that ended
 // the stream.
-func (n *node) await(life context.Context, s *session) (next *session, err error) {
+func (n *node) await(lifetime context.Context, s *session) (next *session, err error) {
 	var connDone <-chan struct{}
 	if s.conn != nil {
 		connDone = s.conn.Done()
@@ -186,12 +188,12 @@ func (n *node) await(life context.Context, s *session) (next *session, err error
 		case err = <-s.stream.ended:
 			err = conn.FromRPC(s.remote.Addr, err)
 		case <-connDone:
-			next, err = n.replace(life, s, s.conn.Err())
+			next, err = n.replace(lifetime, s, s.conn.Err())
 		case <-s.broken:
-			next, err = n.replace(life, s, *s.fault.Load())
+			next, err = n.replace(lifetime, s, *s.fault.Load())
 		case <-retry:
-			next = n.upgrade(life, s)
-		case <-life.Done():
+			next = n.upgrade(lifetime, s)
+		case <-lifetime.Done():
 			err = ErrClosed
 		}
 		if timer != nil {
@@ -205,12 +207,12 @@ func (n *node) await(life context.Context, s *session) (next *session, err error
 
 // replace reconnects over the same stream after a connection failure. It returns err if the stream
 // is unusable too.
-func (n *node) replace(life context.Context, s *session, err error) (*session, error) {
+func (n *node) replace(lifetime context.Context, s *session, err error) (*session, error) {
 	s.end()
-	if s.conn == nil || conn.ReasonOf(err) == kvdv1.ErrorDetail_REASON_SESSION_CLOSED || life.Err() != nil {
+	if s.conn == nil || conn.ReasonOf(err) == kvdv1.ErrorDetail_REASON_SESSION_CLOSED || lifetime.Err() != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(life, n.c.cfg.ConnectTimeout)
+	ctx, cancel := context.WithTimeout(lifetime, n.c.cfg.ConnectTimeout)
 	defer cancel()
 	before := s.boot.failed(s.via-1, classifyPath(err), err.Error())
 	next := n.c.newSession(s.remote, s.stream)
@@ -223,12 +225,12 @@ func (n *node) replace(life context.Context, s *session, err error) (*session, e
 }
 
 // upgrade returns a session on a transport preferred over the current one, or nil if none works.
-func (n *node) upgrade(life context.Context, s *session) *session {
+func (n *node) upgrade(lifetime context.Context, s *session) *session {
 	limit := len(n.c.transports)
 	if s.conn != nil {
 		limit = s.via - 1
 	}
-	ctx, cancel := context.WithTimeout(life, n.c.cfg.ConnectTimeout)
+	ctx, cancel := context.WithTimeout(lifetime, n.c.cfg.ConnectTimeout)
 	defer cancel()
 	next := n.c.newSession(s.remote, s.stream)
 	next.connect(ctx, limit)
@@ -293,9 +295,9 @@ func (n *node) logTransport(s *session) {
 
 // open opens a session at the node's address or, failing that, at an unused endpoint. Clients may
 // reach a node at a different address than its peers do.
-func (n *node) open(life context.Context) (*session, error) {
+func (n *node) open(lifetime context.Context) (*session, error) {
 	addr := n.addr()
-	s, err := n.c.openSession(life, life, addr, n.id, n.c.cfg.ConnectTimeout)
+	s, err := n.c.openSession(lifetime, lifetime, addr, n.id, n.c.cfg.ConnectTimeout)
 	if err == nil {
 		return s, nil
 	}
@@ -304,7 +306,7 @@ func (n *node) open(life context.Context) (*session, error) {
 		if e == addr || n.c.endpointTaken(e) {
 			continue
 		}
-		if s, err2 := n.c.openSession(life, life, e, n.id, n.c.cfg.ConnectTimeout); err2 == nil {
+		if s, err2 := n.c.openSession(lifetime, lifetime, e, n.id, n.c.cfg.ConnectTimeout); err2 == nil {
 			return s, nil
 		}
 	}
@@ -320,7 +322,10 @@ func (n *node) setErr(err error) {
 func (n *node) stats() PeerStats {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	p := PeerStats{NodeID: n.id, Address: n.mu.addr, Sessions: n.mu.sessions, Connections: n.mu.connections, Connected: n.sess.Load() != nil}
+	p := PeerStats{
+		NodeID: n.id, Address: n.mu.addr,
+		Sessions: n.mu.sessions, Connections: n.mu.connections, Connected: n.sess.Load() != nil,
+	}
 	if s := n.mu.last; s != nil {
 		p.Transport, p.Reason = n.c.transportNames[s.via], s.note
 	} else if n.mu.err != nil {

@@ -34,7 +34,8 @@ const (
 var pathReasonNames = [pathReasonCount]string{
 	pathUsable: "none", pathNotServed: "not_served", pathOtherHost: "another_host", pathPlain: "plaintext",
 	pathUnsupported: "unsupported", pathDenied: "denied", pathExhausted: "exhausted", pathRevoked: "revoked",
-	pathLost: "connection_lost", pathStalled: "stalled", pathHandshake: "handshake", pathTimeout: "timeout", pathFailed: "failed",
+	pathLost: "connection_lost", pathStalled: "stalled", pathHandshake: "handshake",
+	pathTimeout: "timeout", pathFailed: "failed",
 }
 
 func (r pathReason) String() string { return pathReasonNames[r] }

@@ -85,7 +85,9 @@ func (c *Client) GetInto(ctx context.Context, key, dst []byte, opts ...ReadOptio
 }
 
 // getInto reads into dst or buf. usable is the result of buf.begin.
-func (c *Client) getInto(ctx context.Context, key, dst []byte, buf *Buffer, usable bool, opts []ReadOption) (Value, error) {
+func (c *Client) getInto(
+	ctx context.Context, key, dst []byte, buf *Buffer, usable bool, opts []ReadOption,
+) (Value, error) {
 	consistency, lag := c.readOptions(opts)
 	err := c.checkKey(key)
 	// Check the context up front, because shared memory reads never consult it.
@@ -522,7 +524,8 @@ func expires(unixMS int64) time.Time {
 func (r *readCall) cacheObject(s *session, at layout.Place, gen uint64) {
 	r.c.prefetchRegion(s, at)
 	r.c.cache.Put(r.g.hash, s.epoch, loccache.Location{
-		Place: at, Length: uint32(layout.ObjectSize(len(r.object.Key), len(r.object.Value))), Version: r.object.Version, Gen: gen,
+		Place: at, Length: uint32(layout.ObjectSize(len(r.object.Key), len(r.object.Value))),
+		Version: r.object.Version, Gen: gen,
 	})
 }
 

@@ -207,7 +207,7 @@ func (r *readCall) readRecord(s *session) reason {
 	}
 	began := r.c.steady.Nanos()
 	r.c.count.recordReads.Add(1)
-	at := layout.Place{Offset: uint64(slot) * layout.RecordSize} // region 0 holds the control records
+	at := layout.Place{Offset: uint64(slot) * layout.RecordSize} // in the control region
 	if why := r.g.readOne(r.ctx, s, at, r.g.record[:], attemptTimeout); why != reasonNone {
 		return why
 	}

@@ -148,7 +148,8 @@ func (c *Client) refreshedRecently(sh *shard) bool {
 
 // refreshRouteAsync starts a rate-limited route refresh in the background.
 func (c *Client) refreshRouteAsync(sh *shard, stale *route) {
-	if have, now := sh.refreshedAt.Load(), c.steady.Nanos(); now-have >= int64(routeRefreshInterval) && sh.refreshedAt.CompareAndSwap(have, now) {
+	have, now := sh.refreshedAt.Load(), c.steady.Nanos()
+	if now-have >= int64(routeRefreshInterval) && sh.refreshedAt.CompareAndSwap(have, now) {
 		c.tasks.Go(func() { c.refreshRoute(c.ctx, sh, stale) })
 	}
 }

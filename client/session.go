@@ -132,16 +132,18 @@ type pathUndo struct {
 	before    path
 }
 
-// openSession opens a session at addr and prepares it for reads. ctx and timeout bound the call, and life
-// bounds the session. If want is nonzero, the node must have that ID.
-func (c *Client) openSession(ctx, life context.Context, addr string, want uint64, timeout time.Duration) (*session, error) {
+// openSession opens a session at addr and prepares it for reads. ctx and timeout bound the call,
+// and lifetime bounds the session. If want is nonzero, the node must have that ID.
+func (c *Client) openSession(
+	ctx, lifetime context.Context, addr string, want uint64, timeout time.Duration,
+) (*session, error) {
 	r, err := c.pool.Get(addr)
 	if err != nil {
 		return nil, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	st, err := c.startStream(ctx, life, r)
+	st, err := c.startStream(ctx, lifetime, r)
 	if err != nil {
 		return nil, err
 	}
@@ -170,7 +172,8 @@ func (c *Client) openSession(ctx, life context.Context, addr string, want uint64
 func (c *Client) newSession(r *conn.Remote, st *stream) *session {
 	boot := c.bootOf(st.opened.GetNodeId(), st.opened.GetBootId())
 	s := &session{
-		c: c, boot: boot, epoch: boot.epoch, serial: c.serials.Add(1), nodeID: st.opened.GetNodeId(), bootID: boot.id, id: st.opened.GetSessionId(),
+		c: c, boot: boot, epoch: boot.epoch, serial: c.serials.Add(1),
+		nodeID: st.opened.GetNodeId(), bootID: boot.id, id: st.opened.GetSessionId(),
 		remote: r, stream: st, broken: make(chan struct{}),
 	}
 	s.queue.s = s
@@ -179,21 +182,22 @@ func (c *Client) newSession(r *conn.Remote, st *stream) *session {
 }
 
 // startStream opens the session's stream and waits for its first event.
-func (c *Client) startStream(ctx, life context.Context, r *conn.Remote) (*stream, error) {
-	streamCtx, stop := context.WithCancel(life)
+func (c *Client) startStream(ctx, lifetime context.Context, r *conn.Remote) (*stream, error) {
+	streamCtx, stop := context.WithCancel(lifetime)
 	// ctx may cancel the stream only until the first event arrives.
 	unbind := context.AfterFunc(ctx, stop)
 	fail := func(err error) (*stream, error) {
 		unbind()
 		stop()
-		if ctx.Err() != nil && life.Err() == nil {
+		if ctx.Err() != nil && lifetime.Err() == nil {
 			return nil, fmt.Errorf("%w: node at %s did not respond in time; check that this is a kvd gRPC port",
 				ErrUnavailable, r.Addr)
 		}
 		return nil, conn.FromRPC(r.Addr, err)
 	}
 	in, err := r.Access.OpenSession(streamCtx, &kvdv1.OpenSessionRequest{
-		ClusterId: c.pool.ClusterID(), Namespace: c.cfg.Namespace, LayoutVersion: layout.Version, ClientName: c.cfg.ClientName,
+		ClusterId: c.pool.ClusterID(), Namespace: c.cfg.Namespace,
+		LayoutVersion: layout.Version, ClientName: c.cfg.ClientName,
 		Topology: true,
 	})
 	if err != nil {
@@ -207,7 +211,8 @@ func (c *Client) startStream(ctx, life context.Context, r *conn.Remote) (*stream
 	if opened == nil {
 		unbind()
 		stop()
-		return nil, fmt.Errorf("%w: node at %s did not start the session with a SessionOpened event", ErrIncompatible, r.Addr)
+		return nil, fmt.Errorf("%w: node at %s did not start the session with a SessionOpened event",
+			ErrIncompatible, r.Addr)
 	}
 	if !unbind() { // ctx has already canceled the stream
 		return fail(ctx.Err())
@@ -331,7 +336,9 @@ func (s *session) offer(ctx context.Context, t *transport) (rdma.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	resp, err := s.remote.Access.Connect(ctx, &kvdv1.ConnectRequest{SessionId: s.id, Transport: t.name, Offer: dial.Offer()})
+	resp, err := s.remote.Access.Connect(ctx, &kvdv1.ConnectRequest{
+		SessionId: s.id, Transport: t.name, Offer: dial.Offer(),
+	})
 	if err != nil {
 		dial.Abort()
 		return nil, conn.FromRPC(s.remote.Addr, err)
@@ -433,7 +440,8 @@ func (s *session) applyRoute(r *kvdv1.Route, began int64) bool {
 		return false // the record is retired or not yet initialized
 	}
 	// A pushed update can arrive after a newer RPC response.
-	if have := p.info.Load(); began == 0 && have != nil && have.local && info.local && info.record.Applied < have.record.Applied {
+	have := p.info.Load()
+	if began == 0 && have != nil && have.local && info.local && info.record.Applied < have.record.Applied {
 		return false
 	}
 	p.info.Store(info)
@@ -502,7 +510,8 @@ func (s *session) close() {
 	s.end()
 	if s.conn != nil {
 		if err := s.conn.Close(); err != nil && !errors.Is(err, rdma.ErrClosed) {
-			s.c.cfg.Logger.Debug("failed to close connection", slog.String("node", s.remote.Addr), slog.Any("error", err))
+			s.c.cfg.Logger.Debug("failed to close connection",
+				slog.String("address", s.remote.Addr), slog.Any("error", err))
 		}
 	}
 }

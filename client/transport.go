@@ -79,7 +79,9 @@ func (c *Client) initTransports() error {
 	known := c.cfg.Transport == TransportAuto || c.cfg.Transport == TransportGRPC
 	for _, p := range providers {
 		t := &transport{
-			name: p.Name(), provider: p, cfg: rdma.InitiatorConfig{Logger: c.cfg.Logger, ConnectTimeout: c.cfg.ConnectTimeout},
+			name: p.Name(), provider: p, cfg: rdma.InitiatorConfig{
+				Logger: c.cfg.Logger, ConnectTimeout: c.cfg.ConnectTimeout,
+			},
 			plain: !confidential(p), device: usesDevice(p),
 		}
 		c.transports = append(c.transports, t)
@@ -87,7 +89,8 @@ func (c *Client) initTransports() error {
 		known = known || c.cfg.Transport == t.name
 	}
 	if !known {
-		return fmt.Errorf("%w: transport %q must be auto, grpc or one of %s", ErrInvalid, c.cfg.Transport, strings.Join(c.transportNames[1:], ", "))
+		return fmt.Errorf("%w: transport %q must be auto, grpc or one of %s",
+			ErrInvalid, c.cfg.Transport, strings.Join(c.transportNames[1:], ", "))
 	}
 	if c.cfg.RequireRDMA {
 		return c.checkDevices()
@@ -113,7 +116,8 @@ func (c *Client) checkDevices() error {
 		reasons = append(reasons, t.name+": "+err.Error())
 	}
 	if len(reasons) == 0 {
-		return fmt.Errorf("%w: RDMA is required, but transport %q uses no RDMA device; use auto or verbs", ErrInvalid, c.cfg.Transport)
+		return fmt.Errorf("%w: RDMA is required, but transport %q uses no RDMA device; use auto or verbs",
+			ErrInvalid, c.cfg.Transport)
 	}
 	return fmt.Errorf("%w: %s", ErrNoRDMA, strings.Join(reasons, "; "))
 }

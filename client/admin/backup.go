@@ -55,7 +55,8 @@ type Export struct {
 // the leader has too many open exports, OpenExport waits for one to close.
 func (a *Client) OpenExport(ctx context.Context, shard uint32) (*Export, error) {
 	e := &Export{a: a}
-	err := a.callLeader(ctx, fmt.Sprintf("export shard %d", shard), shard, rpcTimeout, func(ctx context.Context, r *conn.Remote) error {
+	op := fmt.Sprintf("export shard %d", shard)
+	err := a.callLeader(ctx, op, shard, rpcTimeout, func(ctx context.Context, r *conn.Remote) error {
 		resp, err := r.Backup.OpenExport(ctx, &kvdv1.OpenExportRequest{Shard: shard})
 		e.Shard, e.addr, e.id = resp.GetShard(), r.Addr, resp.GetExportId()
 		return conn.FromRPC(r.Addr, err)
@@ -76,7 +77,9 @@ func (e *Export) Next(ctx context.Context) ([]*kvdv1.BackupItem, error) {
 	lost := min(exportLostTimeout, step)
 	for began := time.Now(); ; {
 		call, cancel := context.WithTimeout(ctx, min(pageTimeout, step))
-		resp, err := r.Backup.ReadExport(call, &kvdv1.ReadExportRequest{ExportId: e.id, AfterNamespace: e.ns, AfterKey: e.key})
+		resp, err := r.Backup.ReadExport(call, &kvdv1.ReadExportRequest{
+			ExportId: e.id, AfterNamespace: e.ns, AfterKey: e.key,
+		})
 		cancel()
 		if err == nil {
 			items := resp.GetItems()
@@ -89,7 +92,8 @@ func (e *Export) Next(ctx context.Context) ([]*kvdv1.BackupItem, error) {
 		switch {
 		case ctx.Err() != nil:
 			return nil, ctx.Err()
-		case conn.ReasonOf(err) == kvdv1.ErrorDetail_REASON_SESSION_CLOSED || errors.Is(err, client.ErrUnavailable) && time.Since(began) > lost:
+		case conn.ReasonOf(err) == kvdv1.ErrorDetail_REASON_SESSION_CLOSED ||
+			errors.Is(err, client.ErrUnavailable) && time.Since(began) > lost:
 			return nil, fmt.Errorf("shard %d: %w (%v)", e.Shard.GetShard(), ErrExportLost, err)
 		case !errors.Is(err, client.ErrUnavailable):
 			return nil, fmt.Errorf("export shard %d: %w", e.Shard.GetShard(), err)
@@ -142,7 +146,9 @@ func (m *Importer) Keys(ctx context.Context, all bool) (keys uint64, err error) 
 
 // Prepare creates namespaces and tokens and returns the target cluster's namespace IDs by name. It
 // is idempotent.
-func (m *Importer) Prepare(ctx context.Context, namespaces []*kvdv1.NamespaceInfo, tokens []*kvdv1.TokenRecord) (map[string]uint32, error) {
+func (m *Importer) Prepare(
+	ctx context.Context, namespaces []*kvdv1.NamespaceInfo, tokens []*kvdv1.TokenRecord,
+) (map[string]uint32, error) {
 	var resp *kvdv1.ImportClusterResponse
 	err := m.a.callLeader(ctx, "import namespaces and tokens", 0, pageTimeout, func(ctx context.Context, r *conn.Remote) (err error) {
 		resp, err = r.Backup.ImportCluster(ctx, &kvdv1.ImportClusterRequest{Namespaces: namespaces, Tokens: tokens})
@@ -169,7 +175,8 @@ func (m *Importer) Split(items []*kvdv1.BackupItem) map[uint32][]*kvdv1.BackupIt
 // retry; keys that were already imported are counted as identical.
 func (m *Importer) Import(ctx context.Context, shard uint32, items []*kvdv1.BackupItem) (*kvdv1.ImportResponse, error) {
 	var resp *kvdv1.ImportResponse
-	err := m.a.callLeader(ctx, fmt.Sprintf("restore into shard %d", shard), shard, pageTimeout, func(ctx context.Context, r *conn.Remote) (err error) {
+	op := fmt.Sprintf("restore into shard %d", shard)
+	err := m.a.callLeader(ctx, op, shard, pageTimeout, func(ctx context.Context, r *conn.Remote) (err error) {
 		resp, err = r.Backup.Import(ctx, &kvdv1.ImportRequest{Items: items})
 		return conn.FromRPC(r.Addr, err)
 	})

@@ -43,7 +43,8 @@ type Namespace struct {
 // and [client.ErrOutcomeUnknown] if the result could not be determined.
 func (a *Client) CreateNamespace(ctx context.Context, spec NamespaceSpec) (Namespace, error) {
 	if spec.Name == "" || spec.DefaultTTL < 0 {
-		return Namespace{}, fmt.Errorf("create namespace: %w: the name must be set and the TTL must not be negative", client.ErrInvalid)
+		return Namespace{}, fmt.Errorf("create namespace: %w: the name must be set and the TTL must not be negative",
+			client.ErrInvalid)
 	}
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()

@@ -61,7 +61,8 @@ func (a *Client) callAnyNode(ctx context.Context, op string, shard uint32, f rpc
 			if id := conn.LeaderHint(err); id != 0 {
 				hinted = a.addressOf(ctx, id, addr)
 			}
-			if a.permanent(addr, err) || errors.Is(err, client.ErrOutcomeUnknown) || errors.Is(err, client.ErrExhausted) {
+			if a.permanent(addr, err) || errors.Is(err, client.ErrOutcomeUnknown) ||
+				errors.Is(err, client.ErrExhausted) {
 				return fmt.Errorf("%s: %w", op, err)
 			}
 			if ctx.Err() != nil {
@@ -69,14 +70,15 @@ func (a *Client) callAnyNode(ctx context.Context, op string, shard uint32, f rpc
 			}
 			if a.onWait != nil && errors.Is(err, client.ErrNoLeader) {
 				end, _ := ctx.Deadline()
-				a.onWait(WaitInfo{Op: op, Shard: shard, Elapsed: time.Since(began), Remaining: time.Until(end), Err: err})
+				a.onWait(WaitInfo{
+					Op: op, Shard: shard, Elapsed: time.Since(began), Remaining: time.Until(end), Err: err,
+				})
 			}
 			if hinted != "" {
 				break
 			}
 		}
-		allIncompatible := !slices.ContainsFunc(failures, func(err error) bool { return !errors.Is(err, client.ErrIncompatible) })
-		if ctx.Err() != nil || allIncompatible || !syncutil.Sleep(ctx, pause) {
+		if ctx.Err() != nil || allIncompatible(failures) || !syncutil.Sleep(ctx, pause) {
 			return fmt.Errorf("%s: %w", op, retriesExhausted(ctx, sortFailures(a.addresses(), last)))
 		}
 		pause = min(2*pause, a.cfg.RetryMax)
@@ -90,6 +92,10 @@ func (a *Client) permanent(addr string, err error) bool {
 		return slices.Contains(a.cfg.Endpoints, addr)
 	}
 	return conn.Permanent(err) && !errors.Is(err, client.ErrIncompatible)
+}
+
+func allIncompatible(errs []error) bool {
+	return !slices.ContainsFunc(errs, func(err error) bool { return !errors.Is(err, client.ErrIncompatible) })
 }
 
 // sortFailures returns the errors in address order, except that ErrNoLeader errors come first
@@ -210,8 +216,8 @@ func (a *Client) callLeader(ctx context.Context, op string, shard uint32, limit 
 			}
 			a.onWait(WaitInfo{Op: op, Shard: shard, Elapsed: time.Since(began), Remaining: time.Until(end), Err: err})
 		}
-		allIncompatible := len(last) >= len(addrs) && !slices.ContainsFunc(last, func(err error) bool { return !errors.Is(err, client.ErrIncompatible) })
-		if ctx.Err() != nil || allIncompatible || !syncutil.Sleep(ctx, max(backoff.Next(), conn.RetryAfter(err))) {
+		noKVD := len(last) >= len(addrs) && allIncompatible(last)
+		if ctx.Err() != nil || noKVD || !syncutil.Sleep(ctx, max(backoff.Next(), conn.RetryAfter(err))) {
 			return fmt.Errorf("%s: %w", op, retriesExhausted(ctx, last))
 		}
 	}

@@ -9,25 +9,29 @@ import (
 )
 
 var (
-	gets          = desc("gets_total", "Completed gets, including those that found no key, by transport and consistency.", "transport", "consistency")
-	reads         = desc("reads_total", "One-sided READs posted, by target: object, index bucket or control record.", "kind")
+	gets = desc("gets_total",
+		"Completed gets, including those that found no key, by transport and consistency.", "transport", "consistency")
+	reads = desc("reads_total",
+		"One-sided READs posted, by target: object, index bucket or control record.", "kind")
 	queries       = desc("queries_total", "Server-side index lookups (tcp transport only).")
 	confirmations = desc("confirmations_total", "Leadership confirmations; one confirmation can serve several gets.")
 	confirmed     = desc("confirmed_total", "Read attempts that passed leadership confirmation.")
 	retries       = desc("retries_total", "Retried one-sided read attempts, by reason.", "reason")
 	fallbacks     = desc("fallbacks_total", "Gets served over gRPC instead of one-sided reads, by reason.", "reason")
-	pathFallbacks = desc("transport_fallbacks_total", "Times a preferred transport could not be used for a node, by transport and reason.", "transport", "reason")
-	hedges        = desc("hedges_total", "Hedged confirmation reads sent because a voter was slow.")
-	cacheHits     = desc("cache_hits_total", "Location cache hits.")
-	cacheMisses   = desc("cache_misses_total", "Location cache misses.")
-	writes        = desc("writes_total", "Acknowledged writes.")
-	writeRetries  = desc("write_retries_total", "Retried write attempts.")
-	unknown       = desc("unknown_outcomes_total", "Writes that failed with an unknown outcome.")
-	topologies    = desc("topology_updates_total", "Leader, replica and membership updates received from nodes.")
-	peer          = desc("peer_transport", "Transport used to read from each node; the value is always 1.", "node", "address", "transport")
-	connected     = desc("peer_connected", "Whether the client has an open session with the node.", "node")
-	sessions      = desc("peer_sessions_total", "Sessions opened with the node.", "node")
-	connections   = desc("peer_connections_total", "One-sided connections established to the node.", "node")
+	pathFallbacks = desc("transport_fallbacks_total",
+		"Times a preferred transport could not be used for a node, by transport and reason.", "transport", "reason")
+	hedges       = desc("hedges_total", "Hedged confirmation reads sent because a voter was slow.")
+	cacheHits    = desc("cache_hits_total", "Location cache hits.")
+	cacheMisses  = desc("cache_misses_total", "Location cache misses.")
+	writes       = desc("writes_total", "Acknowledged writes.")
+	writeRetries = desc("write_retries_total", "Retried write attempts.")
+	unknown      = desc("unknown_outcomes_total", "Writes that failed with an unknown outcome.")
+	topologies   = desc("topology_updates_total", "Leader, replica and membership updates received from nodes.")
+	peer         = desc("peer_transport",
+		"Transport used to read from each node; the value is always 1.", "node", "address", "transport")
+	connected   = desc("peer_connected", "Whether the client has an open session with the node.", "node")
+	sessions    = desc("peer_sessions_total", "Sessions opened with the node.", "node")
+	connections = desc("peer_connections_total", "One-sided connections established to the node.", "node")
 
 	all = []*prometheus.Desc{
 		gets, reads, queries, confirmations, confirmed, retries, fallbacks, pathFallbacks, hedges, cacheHits, cacheMisses,

@@ -105,13 +105,15 @@ func SecretFileWarning(file string) string {
 	if err != nil || !info.Mode().IsRegular() || info.Mode().Perm()&0o077 == 0 {
 		return ""
 	}
-	return fmt.Sprintf("%s has mode %04o and is accessible to other users; run chmod 600 %s and replace the secret", file, info.Mode().Perm(), file)
+	return fmt.Sprintf("%s has mode %04o and is accessible to other users; run chmod 600 %s and replace the secret",
+		file, info.Mode().Perm(), file)
 }
 
 // checkToken rejects tokens that are not valid in an HTTP header.
 func checkToken(from, token string) error {
 	if i := strings.IndexFunc(token, func(r rune) bool { return r <= ' ' || r > '~' }); i >= 0 {
-		return fmt.Errorf("%w: token from %s has an invalid character at byte %d; a token is printable ASCII without spaces", ErrInvalid, from, i)
+		return fmt.Errorf("%w: token from %s has an invalid character at byte %d; a token is printable ASCII without spaces",
+			ErrInvalid, from, i)
 	}
 	return nil
 }
@@ -169,7 +171,8 @@ func (c Config) CheckPlaintext(addr string) error {
 	if c.Token == "" && c.TokenFile == "" || c.TLS != nil || c.AllowPlaintextToken || isLoopback(addr) {
 		return nil
 	}
-	return fmt.Errorf("%w: endpoint %s: refusing to send a token without TLS; configure TLS or, on a trusted network, set AllowPlaintextToken (kvctl: --allow-plaintext-token)", ErrInvalid, addr)
+	return fmt.Errorf("%w: endpoint %s: refusing to send a token without TLS; configure TLS or, on a trusted network, set AllowPlaintextToken (kvctl: --allow-plaintext-token)",
+		ErrInvalid, addr)
 }
 
 // isLoopback reports whether addr is a loopback address, without consulting DNS.

@@ -104,7 +104,8 @@ func (p *Pool) Get(addr string) (*Remote, error) {
 	r := &Remote{
 		Addr: addr, cc: cc,
 		KV: kvdv1.NewKVClient(bound), Access: kvdv1.NewAccessClient(bound), Cluster: kvdv1.NewClusterClient(bound),
-		Operator: kvdv1.NewOperatorClient(bound), Backup: kvdv1.NewBackupClient(bound), Gossip: kvdv1.NewGossipClient(bound),
+		Operator: kvdv1.NewOperatorClient(bound), Backup: kvdv1.NewBackupClient(bound),
+		Gossip: kvdv1.NewGossipClient(bound),
 	}
 	p.mu.remotes[addr] = r
 	return r, nil
@@ -132,10 +133,14 @@ func (p *Pool) options() []grpc.DialOption {
 		grpc.WithNoProxy(),
 		// Without keepalives, a connection to a host that lost power looks healthy for up to 15
 		// minutes. Servers allow one ping every 5 s.
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second, PermitWithoutStream: true}),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{
+			Time: 10 * time.Second, Timeout: 5 * time.Second, PermitWithoutStream: true,
+		}),
 		grpc.WithInitialWindowSize(flowWindow), grpc.WithInitialConnWindowSize(flowWindow),
 		grpc.WithConnectParams(grpc.ConnectParams{
-			Backoff:           backoff.Config{BaseDelay: 20 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: time.Second},
+			Backoff: backoff.Config{
+				BaseDelay: 20 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: time.Second,
+			},
 			MinConnectTimeout: p.cfg.ConnectTimeout,
 		}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxMessageBytes), grpc.MaxCallSendMsgSize(maxMessageBytes)),

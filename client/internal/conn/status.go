@@ -83,7 +83,8 @@ func fromCode(addr string, st *status.Status) error {
 		case prefaceInvalid:
 			return fail(ErrIncompatible, "server at %s does not speak gRPC; check the port", addr)
 		case prefaceClosed, connReset:
-			return fail(ErrUnavailable, "node at %s closed the connection; if it is not restarting or overloaded, check the port and TLS settings", addr)
+			return fail(ErrUnavailable, "node at %s closed the connection; if it is not restarting or overloaded, check the port and TLS settings",
+				addr)
 		}
 		err := fail(ErrUnavailable, "node at %s cannot be reached: %s", addr, shortDialError(msg))
 		err.Misconfigured = containsAny(msg, "connection refused", "no such host", "handshake failed: tls:")
@@ -175,7 +176,8 @@ func shortDialError(msg string) string {
 }
 
 func timedOut(addr string) *Error {
-	return &Error{Class: ErrUnavailable, Message: fmt.Sprintf("node at %s did not respond in time", addr), TimedOut: true}
+	return &Error{Class: ErrUnavailable, Message: fmt.Sprintf("node at %s did not respond in time",
+		addr), TimedOut: true}
 }
 
 func containsAny(s string, substrings ...string) bool {

@@ -90,7 +90,8 @@ func (c *Cache) Get(h layout.KeyHash, epoch uint32) (Location, bool) {
 		if e.epoch == epoch && e.hi == h.Hi && e.lo == h.Lo {
 			e.used = true
 			return Location{
-				Place: layout.Place{Region: e.region, Offset: e.offset}, Length: e.length, Version: e.version, Gen: e.gen,
+				Place: layout.Place{Region: e.region, Offset: e.offset}, Length: e.length,
+				Version: e.version, Gen: e.gen,
 			}, true
 		}
 	}

@@ -93,7 +93,8 @@ func (w *Streams) open(r *conn.Remote) (*stream, error) {
 	return s, nil
 }
 
-// ended records that the stream to r has ended. If it never delivered a result, reopening backs off.
+// ended records that the stream to r has ended. If it never delivered a result, reopening backs
+// off.
 func (w *Streams) ended(r *conn.Remote, err error, responded bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
