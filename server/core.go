@@ -76,8 +76,7 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 	return c, nil
 }
 
-// Register adds the services to r. Calls get to them without the interceptors that say
-// who calls, and so may do everything.
+// Register adds the node's services to r, without authentication or admission control.
 func (c *Core) Register(r grpc.ServiceRegistrar) {
 	c.n.api.RegisterAs(r, auth.Principal{Peer: true, Secure: true}, func(r grpc.ServiceRegistrar) {
 		kvdv1.RegisterAccessServer(r, c.n.sessions)

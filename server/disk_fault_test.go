@@ -6,6 +6,7 @@ import (
 	"context"
 	"fmt"
 	"path/filepath"
+	"syscall"
 	"testing"
 	"time"
 
@@ -16,6 +17,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/test/faults"
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/storage/engine"
 )
 
 // startFaulty starts one node and returns a function that injects disk and clock faults.
@@ -51,12 +53,12 @@ func TestDiskFaultFailedSync(t *testing.T) {
 	require.Error(t, err, "acknowledged without a sync")
 	select {
 	case err = <-c.nodes[0].Fatal():
-		require.ErrorContains(t, err, "input/output error")
+		require.ErrorContains(t, err, syscall.EIO.Error())
 	case <-ctx.Done():
 		t.Fatal("node kept running after a failed log sync")
 	}
 	require.NotZero(t, order(faults.Order{}).Failed)
-	require.ErrorContains(t, c.nodes[0].Stop(ctx), "stopped after a failed write")
+	require.ErrorIs(t, c.nodes[0].Stop(ctx), engine.ErrFailed)
 	require.NoError(t, c.conns[0].Close())
 	c.nodes[0] = nil
 	require.NoError(t, c.start(0))
@@ -122,7 +124,8 @@ func TestDiskFaultStalledLeader(t *testing.T) {
 			if i == leader {
 				continue
 			}
-			if _, err := c.kv(i).Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key"), Value: []byte("after")}); err == nil {
+			if _, err := c.kv(i).Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key"),
+				Value: []byte("after")}); err == nil {
 				return true
 			}
 		}
@@ -143,7 +146,7 @@ func TestDiskFaultStalledSync(t *testing.T) {
 		_, err := c.put("key", "after", nil)
 		done <- err
 	}()
-	require.Eventually(t, func() bool { return order(faults.Order{StallSync: true}).Stalled > 0 }, time.Minute, time.Millisecond)
+	testutil.Eventually(t, "a sync stalls", func() bool { return order(faults.Order{StallSync: true}).Stalled > 0 })
 	select {
 	case err := <-done:
 		t.Fatalf("put returned while the sync was stalled: %v", err)

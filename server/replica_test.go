@@ -118,7 +118,9 @@ func TestGrowUnderLoad(t *testing.T) {
 		return true
 	})
 	before := l.ops.Load()
-	eventually(t, "the workload makes progress", func() bool { return l.ops.Load() > before+20 || l.fault.Load() != nil })
+	eventually(t, "the workload makes progress", func() bool {
+		return l.ops.Load() > before+20 || l.fault.Load() != nil
+	})
 	l.end()
 	for key, value := range l.wrote {
 		number := layout.HashKey(c.nodes[0].identity.Load().Manifest.GetHashSeed(), []byte(key)).Shard(shards)
@@ -149,7 +151,9 @@ func TestReplicaRemovedAndRecreated(t *testing.T) {
 		c := startAlone(t, 1)
 		joiner := c.grow(c.nodes[0].Address())
 		require.NoError(t, c.start(joiner))
-		eventually(t, "the new node is active", func() bool { return c.members(0).GetMembers()[1].GetNode().GetState() == meta.Active })
+		eventually(t, "the new node is active", func() bool {
+			return c.members(0).GetMembers()[1].GetNode().GetState() == meta.Active
+		})
 		_, err := c.put("key", "value", nil)
 		require.NoError(t, err)
 		to := func(node uint64) {
@@ -172,7 +176,9 @@ func TestReplicaRemovedAndRecreated(t *testing.T) {
 		require.Equal(t, uint64(layout.RetiredTerm), old.Record.Load().Term)
 		require.Zero(t, old.Record.Load().ServedTerm)
 		require.True(t, old.Retired())
-		_, err = c.kv(joiner).Get(testContext(t), &kvdv1.GetRequest{NamespaceId: 1, Key: []byte("key"), Consistency: kvdv1.Consistency_CONSISTENCY_STALE})
+		_, err = c.kv(joiner).Get(testContext(t), &kvdv1.GetRequest{
+			NamespaceId: 1, Key: []byte("key"), Consistency: kvdv1.Consistency_CONSISTENCY_STALE,
+		})
 		requireReason(t, err, kvdv1.ErrorDetail_REASON_NO_REPLICA)
 		meta, err := c.nodes[joiner].engine.Group(1).Meta()
 		require.NoError(t, err)
@@ -235,8 +241,10 @@ func TestDrainWithUnreachableNode(t *testing.T) {
 		c.leadMeta(0)
 		c.stopNode(4)
 		c.setNodeState(2, meta.Draining)
-		// Longer than what was just being wished there is waited for (replica.LearnerTimeout).
-		within(t, 3*time.Minute, "the drained node has no replicas", func() bool { return len(c.nodes[1].localShards()) == 0 })
+		// A move to the stopped node may have to wait for replica.LearnerTimeout.
+		within(t, 3*time.Minute, "the drained node has no replicas", func() bool {
+			return len(c.nodes[1].localShards()) == 0
+		})
 	})
 }
 
@@ -250,7 +258,9 @@ func TestReadEvictedValues(t *testing.T) {
 	kv := c.kv(0)
 	const keys = 100
 	for i := range keys {
-		_, err := kv.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: []byte(fmt.Sprint("key", i)), Value: []byte(strings.Repeat(fmt.Sprintf("%04d", i), 8000))})
+		_, err := kv.Put(ctx, &kvdv1.PutRequest{
+			NamespaceId: 1, Key: []byte(fmt.Sprint("key", i)), Value: []byte(strings.Repeat(fmt.Sprintf("%04d", i), 8000)),
+		})
 		require.NoError(t, err)
 	}
 	located := 0

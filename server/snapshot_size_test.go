@@ -135,7 +135,9 @@ const (
 func sizeCore(t *testing.T, id uint64, dir string, index uint64, bytes int64, change func(*CoreConfig)) *Core {
 	m := &kvdv1.Manifest{Format: 1, ClusterId: "0123456789abcdef", HashSeed: 0x5eed, Shards: 1, Replication: 3}
 	for i := range uint64(3) {
-		m.Nodes = append(m.Nodes, &kvdv1.NodeRecord{NodeId: i + 1, Incarnation: 100 + i, Address: fmt.Sprint("node-", i+1, ":1")})
+		m.Nodes = append(m.Nodes, &kvdv1.NodeRecord{
+			NodeId: i + 1, Incarnation: 100 + i, Address: fmt.Sprint("node-", i+1, ":1"),
+		})
 	}
 	e, err := engine.Open(engine.Config{Dir: dir})
 	require.NoError(t, err)
@@ -147,7 +149,9 @@ func sizeCore(t *testing.T, id uint64, dir string, index uint64, bytes int64, ch
 		b := g.NewBatch()
 		for range 256 {
 			_, _ = rnd.Read(value) // incompressible
-			require.NoError(t, b.Put(1, fmt.Appendf(nil, "key-%08d", n/int64(len(value))), engine.Value{Data: value, Version: 1}))
+			require.NoError(t, b.Put(1, fmt.Appendf(nil, "key-%08d", n/int64(len(value))), engine.Value{
+				Data: value, Version: 1,
+			}))
 			n += int64(len(value))
 		}
 		require.NoError(t, b.SetMeta(engine.Meta{Applied: index, AppliedTerm: 1, ConfigID: 1, Conf: conf}))
@@ -160,14 +164,17 @@ func sizeCore(t *testing.T, id uint64, dir string, index uint64, bytes int64, ch
 	require.NoError(t, b.Commit())
 	lb := e.NewLogBatch()
 	for group, at := range map[uint64]uint64{0: 1, 1: index} {
-		require.NoError(t, lb.SetHardState(group, &raftpb.HardState{Term: proto.Uint64(1), Vote: proto.Uint64(0), Commit: &at}))
+		require.NoError(t, lb.SetHardState(group, &raftpb.HardState{
+			Term: proto.Uint64(1), Vote: proto.Uint64(0), Commit: &at,
+		}))
 		require.NoError(t, lb.Reset(group, at, 1))
 	}
 	require.NoError(t, lb.Commit(true))
 	require.NoError(t, e.Close())
 	cfg := CoreConfig{
 		Config: Config{
-			NodeID: id, DataDir: dir, FS: vfs.Default, ListenAddr: "127.0.0.1:1", ArenaBytes: 32 << 20, MaxRegionBytes: 4 << 20, CacheBytes: 8 << 20, MinFreeDisk: 1,
+			NodeID: id, DataDir: dir, FS: vfs.Default, ListenAddr: "127.0.0.1:1",
+			ArenaBytes: 32 << 20, MaxRegionBytes: 4 << 20, CacheBytes: 8 << 20, MinFreeDisk: 1,
 			SnapshotRate: sizeRate, Logger: slog.New(slog.DiscardHandler),
 		},
 		Manifest: m, Reopened: true, BootID: id + 1, Seed: id + 1,
@@ -186,7 +193,8 @@ func TestSnapshotSizeReceiver(t *testing.T) {
 		return
 	}
 	c := sizeCore(t, 2, dir, 2, sizeOldBytes, func(*CoreConfig) {})
-	srv := grpc.NewServer(grpc.MaxRecvMsgSize(peer.MaxMessageBytes), grpc.InitialWindowSize(peer.WindowBytes), grpc.InitialConnWindowSize(peer.WindowBytes))
+	srv := grpc.NewServer(grpc.MaxRecvMsgSize(peer.MaxMessageBytes),
+		grpc.InitialWindowSize(peer.WindowBytes), grpc.InitialConnWindowSize(peer.WindowBytes))
 	c.Register(srv)
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
@@ -238,14 +246,17 @@ func moveShard(t *testing.T, bytes int64) (sender, receiver peaks) {
 	conn.Store(cc)
 	end := watchPeaks(src)
 	began := time.Now()
-	m := &raftpb.Message{Type: raftpb.MessageType_MsgSnap.Enum(), From: proto.Uint64(1), To: proto.Uint64(2), Term: proto.Uint64(5)}
+	m := &raftpb.Message{
+		Type: raftpb.MessageType_MsgSnap.Enum(), From: proto.Uint64(1), To: proto.Uint64(2), Term: proto.Uint64(5),
+	}
 	done := make(chan bool, 1)
 	c.n.snapshots.SendSnapshot(2, 1, m, func(ok bool) { done <- ok })
 	require.True(t, <-done)
 	sent := time.Since(began)
 	sender = end()
 	require.NoError(t, json.Unmarshal([]byte(readLine("peaks")), &receiver))
-	t.Logf("%d MiB: sent in %v, installed after %v", bytes>>20, sent.Round(time.Millisecond), time.Since(began).Round(time.Millisecond))
+	t.Logf("%d MiB: sent in %v, installed after %v",
+		bytes>>20, sent.Round(time.Millisecond), time.Since(began).Round(time.Millisecond))
 	want, err := c.n.shard(1).Store.Meta()
 	require.NoError(t, err)
 	require.Equal(t, fmt.Sprint(want.Keys), readLine("keys"))
@@ -255,7 +266,8 @@ func moveShard(t *testing.T, bytes int64) (sender, receiver peaks) {
 	require.NoError(t, cc.Close())
 	require.NoError(t, c.Close())
 	for role, p := range map[string]peaks{"sender": sender, "receiver": receiver} {
-		t.Logf("%d MiB: %s peak MiB: heap %d (from %d), RSS %d (from %d), disk %d", bytes>>20, role, p.HeapBytes>>20, p.HeapBefore>>20, p.RSSBytes>>20, p.RSSBefore>>20, p.DiskBytes>>20)
+		t.Logf("%d MiB: %s peak MiB: heap %d (from %d), RSS %d (from %d), disk %d",
+			bytes>>20, role, p.HeapBytes>>20, p.HeapBefore>>20, p.RSSBytes>>20, p.RSSBefore>>20, p.DiskBytes>>20)
 	}
 	return sender, receiver
 }
@@ -267,7 +279,8 @@ func TestSnapshotSize(t *testing.T) {
 	// A concurrent collector counts everything allocated during a cycle as live. Disabling it
 	// requires a new process.
 	if !strings.Contains(os.Getenv("GODEBUG"), stopTheWorld) {
-		cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.v", "-test.run", "^TestSnapshotSize$", "-snapshot.bytes", fmt.Sprint(*snapshotBytes))
+		cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.v", "-test.run",
+			"^TestSnapshotSize$", "-snapshot.bytes", fmt.Sprint(*snapshotBytes))
 		cmd.Env = append(os.Environ(), "GODEBUG="+stopTheWorld)
 		out, err := cmd.CombinedOutput()
 		for line := range strings.Lines(string(out)) {

@@ -46,7 +46,9 @@ func (r *fixture) open() {
 	var err error
 	r.eng, err = engine.Open(engine.Config{Dir: "data", FS: r.fs, CacheBytes: 1 << 20, DisableWALPrefill: true})
 	require.NoError(r.t, err)
-	r.arena, err = arena.New(arena.Config{HashSeed: hashSeed, BootID: 7, Shards: r.shards, Slots: 8, LimitBytes: r.bytes, ReuseDelay: time.Nanosecond})
+	r.arena, err = arena.New(arena.Config{
+		HashSeed: hashSeed, BootID: 7, Shards: r.shards, Slots: 8, LimitBytes: r.bytes, ReuseDelay: time.Nanosecond,
+	})
 	require.NoError(r.t, err)
 	r.record, err = r.arena.NewRecord(1, 1, 1)
 	require.NoError(r.t, err)
@@ -55,7 +57,9 @@ func (r *fixture) open() {
 	require.NoError(r.t, err)
 	if meta.Conf == nil {
 		b := g.NewBatch()
-		require.NoError(r.t, b.SetMeta(engine.Meta{Applied: 1, AppliedTerm: 1, ConfigID: 1, Conf: &raftpb.ConfState{Voters: []uint64{1}}}))
+		require.NoError(r.t, b.SetMeta(engine.Meta{
+			Applied: 1, AppliedTerm: 1, ConfigID: 1, Conf: &raftpb.ConfState{Voters: []uint64{1}},
+		}))
 		require.NoError(r.t, b.Commit())
 		require.NoError(r.t, r.eng.Flush())
 	}
@@ -125,7 +129,8 @@ func (r *fixture) lookup(namespace uint32, key []byte) (layout.Object, layout.An
 	if !ok {
 		return layout.Object{}, layout.AnswerAbsent
 	}
-	answer := layout.DecodeAnswer(layout.AnswerQuery(r.memory(namespace), layout.AppendQuery(nil, table, hashSeed, key), nil))
+	answer := layout.DecodeAnswer(layout.AnswerQuery(r.memory(namespace),
+		layout.AppendQuery(nil, table, hashSeed, key), nil))
 	if answer.Kind != layout.AnswerFound {
 		return layout.Object{}, answer.Kind
 	}

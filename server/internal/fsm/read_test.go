@@ -83,11 +83,15 @@ func TestRemoveNonResidentKeys(t *testing.T) {
 	r := overfilled(t, keys, 50)
 	op := &kvdv1.ExpireOp{}
 	for i := range keys / 2 {
-		op.Keys = append(op.Keys, &kvdv1.ExpireOp_Key{NamespaceId: 1, Key: []byte(fmt.Sprint("key", i)), Version: uint64(i + 2)})
+		op.Keys = append(op.Keys, &kvdv1.ExpireOp_Key{
+			NamespaceId: 1, Key: []byte(fmt.Sprint("key", i)), Version: uint64(i + 2),
+		})
 	}
 	r.applyOne(expireCommand(100, op))
 	for i := keys / 2; i < keys; i++ {
-		res := r.applyOne(deleteCommand(1, &kvdv1.DeleteOp{NamespaceId: 1, Key: []byte(fmt.Sprint("key", i))})).(WriteResult)
+		res := r.applyOne(deleteCommand(1, &kvdv1.DeleteOp{
+			NamespaceId: 1, Key: []byte(fmt.Sprint("key", i)),
+		})).(WriteResult)
 		require.Equal(t, applied, res.Outcome)
 	}
 	for i := range keys {

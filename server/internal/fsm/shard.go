@@ -163,7 +163,8 @@ func (s *Shard) Validate(it engine.Item) error {
 // checkKey returns engine.ErrCorrupt if key has an invalid length or belongs to another shard.
 func (s *Shard) checkKey(key []byte) error {
 	if len(key) == 0 || len(key) > layout.MaxKeySize {
-		return fmt.Errorf("%w: shard %d has a key of %d bytes, want 1 to %d", engine.ErrCorrupt, s.Number, len(key), layout.MaxKeySize)
+		return fmt.Errorf("%w: shard %d has a key of %d bytes, want 1 to %d",
+			engine.ErrCorrupt, s.Number, len(key), layout.MaxKeySize)
 	}
 	if of := layout.HashKey(s.cfg.HashSeed, key).Shard(s.cfg.NumShards); of != s.Number {
 		return fmt.Errorf("%w: shard %d has key %q, which belongs to shard %d", engine.ErrCorrupt, s.Number, key, of)
@@ -218,7 +219,9 @@ func (s *Shard) once(b *engine.Batch, now int64, op stamped, write func() (Write
 
 // currentValue reads key. A stored value is live unless it has expired at now. Because now comes
 // from the log entry, all replicas agree even before the value is removed.
-func currentValue(b *engine.Batch, namespace uint32, key []byte, now int64) (old engine.Value, stored, live bool, err error) {
+func currentValue(
+	b *engine.Batch, namespace uint32, key []byte, now int64,
+) (old engine.Value, stored, live bool, err error) {
 	old, stored, err = b.Get(namespace, key)
 	return old, stored, stored && (old.Expiry == 0 || old.Expiry > now), err
 }
@@ -272,7 +275,8 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 		r.Location, r.Resident = sp.Put(it)
 	}
 	if v.Expiry != 0 {
-		if err := b.PutAux(auxExpiry, expiryKey(v.Expiry, op.GetNamespaceId(), op.GetKey()), binary.BigEndian.AppendUint64(nil, index)); err != nil {
+		if err := b.PutAux(auxExpiry, expiryKey(v.Expiry, op.GetNamespaceId(), op.GetKey()),
+			binary.BigEndian.AppendUint64(nil, index)); err != nil {
 			return WriteResult{}, err
 		}
 	}
@@ -301,7 +305,9 @@ func (s *Shard) delete(b *engine.Batch, index uint64, now int64, op *kvdv1.Delet
 	return r, s.remove(b, index, op.GetNamespaceId(), op.GetKey(), old.Expiry, layout.StateDeleted)
 }
 
-func (s *Shard) remove(b *engine.Batch, index uint64, namespace uint32, key []byte, expiry int64, state layout.State) error {
+func (s *Shard) remove(
+	b *engine.Batch, index uint64, namespace uint32, key []byte, expiry int64, state layout.State,
+) error {
 	s.lastWrite[s.stripe(key)] = index
 	if sp := s.openSpace(namespace); chaos.Enabled && chaos.Broken(chaos.EngineAhead) {
 		chaos.Later(s.StateMachine, func() { sp.Delete(key, state) })

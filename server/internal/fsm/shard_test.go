@@ -277,7 +277,9 @@ func (s *generator) command() *kvdv1.Command {
 	op := &kvdv1.ExpireOp{WritersIdleSinceUnixMs: s.now - 300}
 	for range s.IntN(6) {
 		namespace, key := s.pickKey()
-		op.Keys = append(op.Keys, &kvdv1.ExpireOp_Key{NamespaceId: namespace, Key: key, Version: s.version(namespace, key)})
+		op.Keys = append(op.Keys, &kvdv1.ExpireOp_Key{
+			NamespaceId: namespace, Key: key, Version: s.version(namespace, key),
+		})
 	}
 	for _, id := range s.writers {
 		if s.IntN(6) == 0 {
@@ -314,7 +316,9 @@ func (r *fixture) requireModel(s *generator) {
 			}
 			require.Equal(r.t, engine.Value{Data: v.Data, Version: want.version, Expiry: want.expiry, Flags: flags}, v)
 			require.Equal(r.t, want.data, string(v.Data))
-			require.Equal(r.t, layout.Object{State: layout.StateLive, Flags: flags, Version: want.version, Expiry: want.expiry, Key: o.Key, Value: o.Value}, o)
+			require.Equal(r.t, layout.Object{
+				State: layout.StateLive, Flags: flags, Version: want.version, Expiry: want.expiry, Key: o.Key, Value: o.Value,
+			}, o)
 			require.Equal(r.t, want.data, string(o.Value))
 		}
 	}
@@ -476,7 +480,9 @@ func TestInvalidEntriesAndItems(t *testing.T) {
 	_, err := r.shard.Apply([]raft.Entry{{Index: 3, Term: 1, Data: []byte{0xff}}}, 3, 1)
 	require.ErrorIs(t, err, engine.ErrCorrupt)
 	// Expiring a key that belongs to another shard is a no-op.
-	require.Nil(t, r.applyOne(expireCommand(1, &kvdv1.ExpireOp{Keys: []*kvdv1.ExpireOp_Key{{NamespaceId: 1, Key: foreign, Version: 1}, {}}})))
+	require.Nil(t, r.applyOne(expireCommand(1, &kvdv1.ExpireOp{
+		Keys: []*kvdv1.ExpireOp_Key{{NamespaceId: 1, Key: foreign, Version: 1}, {}},
+	})))
 	require.Equal(t, before[1:], r.items()[1:])
 
 	for what, it := range map[string]engine.Item{

@@ -153,7 +153,8 @@ func (m *StateMachine) InstallSnapshot(meta *raftpb.SnapshotMetadata, data []byt
 	chaos.RunLater(m)
 	s := m.takeStaged(data)
 	if s == nil {
-		return raft.AppliedState{}, fmt.Errorf("install snapshot of group %d at index %d: %w", m.ID, meta.GetIndex(), errNotStaged)
+		return raft.AppliedState{}, fmt.Errorf("install snapshot of group %d at index %d: %w",
+			m.ID, meta.GetIndex(), errNotStaged)
 	}
 	m.maxVisible.Store(max(m.maxVisible.Load(), meta.GetIndex()))
 	got, err := s.Install()
@@ -161,7 +162,8 @@ func (m *StateMachine) InstallSnapshot(meta *raftpb.SnapshotMetadata, data []byt
 		return raft.AppliedState{}, errors.Join(fmt.Errorf("install snapshot of group %d: %w", m.ID, err), s.Abort())
 	}
 	if got.Applied != meta.GetIndex() || got.AppliedTerm != meta.GetTerm() {
-		return raft.AppliedState{}, fmt.Errorf("%w: snapshot of group %d has index %d and term %d, want %d and %d", engine.ErrCorrupt, m.ID, got.Applied, got.AppliedTerm, meta.GetIndex(), meta.GetTerm())
+		return raft.AppliedState{}, fmt.Errorf("%w: snapshot of group %d has index %d and term %d, want %d and %d",
+			engine.ErrCorrupt, m.ID, got.Applied, got.AppliedTerm, meta.GetIndex(), meta.GetTerm())
 	}
 	return m.reloadLocked()
 }

@@ -88,7 +88,8 @@ func (m *StateMachine) reloadLocked() (raft.AppliedState, error) {
 		return raft.AppliedState{}, fmt.Errorf("read metadata of group %d: %w", m.ID, err)
 	}
 	if meta.Conf == nil {
-		return raft.AppliedState{}, fmt.Errorf("%w: group %d has no Raft configuration; its state store is empty", engine.ErrCorrupt, m.ID)
+		return raft.AppliedState{}, fmt.Errorf("%w: group %d has no Raft configuration; its state store is empty",
+			engine.ErrCorrupt, m.ID)
 	}
 	if err := m.applier.Load(meta); err != nil {
 		return raft.AppliedState{}, fmt.Errorf("load group %d: %w", m.ID, err)
@@ -166,7 +167,8 @@ func (m *StateMachine) Apply(entries []raft.Entry, through, throughTerm uint64) 
 		}
 		if f := cmd.GetFormat(); f > entryFormat {
 			b.Discard()
-			return nil, fmt.Errorf("%w: entry %d of group %d has format %d, newest supported is %d; upgrade kvd", engine.ErrFormat, e.Index, m.ID, f, entryFormat)
+			return nil, fmt.Errorf("%w: entry %d of group %d has format %d, newest supported is %d; upgrade kvd",
+				engine.ErrFormat, e.Index, m.ID, f, entryFormat)
 		}
 		r, err := m.applier.ApplyCommand(b, e.Index, cmd)
 		if err != nil {

@@ -53,7 +53,8 @@ func TestApplyOrder(t *testing.T) {
 		var entries []raft.Entry
 		from := r.shard.AppliedIndex()
 		for i := range uint64(10) {
-			entries = append(entries, command(t, from+1+i, putCommand(1, put(1, fmt.Sprint("key", i%4), fmt.Sprint(i)))))
+			entries = append(entries, command(t, from+1+i, putCommand(1, put(1,
+				fmt.Sprint("key", i%4), fmt.Sprint(i)))))
 		}
 		for i, res := range r.apply(entries...) {
 			require.Equal(t, modelResult{applied, from + 1 + uint64(i)}, replicatedPart(res))
@@ -191,7 +192,9 @@ func TestStageMultipleSnapshots(t *testing.T) {
 func TestApplyRejectsNewerFormat(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 1<<20)
 	put := func(key string) *kvdv1.Command {
-		return &kvdv1.Command{Op: &kvdv1.Command_Put{Put: &kvdv1.PutOp{NamespaceId: 1, Key: []byte(key), Value: []byte("v")}}}
+		return &kvdv1.Command{
+			Op: &kvdv1.Command_Put{Put: &kvdv1.PutOp{NamespaceId: 1, Key: []byte(key), Value: []byte("v")}},
+		}
 	}
 	r.applyOne(put("a"))
 	at := r.shard.AppliedIndex()

@@ -98,7 +98,8 @@ func checkWriterRecord(it engine.Item) error {
 		key, value, more = 16, 12, 0
 	}
 	if len(it.Key) != key || len(it.Value) < value || len(it.Value) > value+more {
-		return fmt.Errorf("%w: writer record %q has key size %d and value size %d, want %d and %d to %d", engine.ErrCorrupt, it.Aux, len(it.Key), len(it.Value), key, value, value+more)
+		return fmt.Errorf("%w: writer record %q has key size %d and value size %d, want %d and %d to %d",
+			engine.ErrCorrupt, it.Aux, len(it.Key), len(it.Value), key, value, value+more)
 	}
 	return nil
 }
@@ -155,7 +156,8 @@ func (w *writers) record(b *engine.Batch, s *kvdv1.WriterStamp, now int64, r Wri
 	r.Resident = false // the location may be stale by the time of a retry
 	wr.results[s.GetSequence()] = r
 	v := binary.BigEndian.AppendUint32(nil, uint32(r.Outcome))
-	if err := b.PutAux(auxResult, resultKey(id, s.GetSequence()), binary.BigEndian.AppendUint64(v, r.Version)); err != nil {
+	if err := b.PutAux(auxResult, resultKey(id, s.GetSequence()),
+		binary.BigEndian.AppendUint64(v, r.Version)); err != nil {
 		return err
 	}
 	below := max(wr.ackedBelow, min(s.GetAckedBelow(), s.GetSequence()))

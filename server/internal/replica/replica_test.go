@@ -20,7 +20,8 @@ func TestBestFollower(t *testing.T) {
 	require.Zero(t, BestFollower(raft.Status{}))
 	require.EqualValues(t, 3, BestFollower(raft.Status{Followers: []raft.FollowerProgress{
 		f(2, 5), f(3, 7), f(4, 9, func(p *raft.FollowerProgress) { p.Active = false }),
-		f(5, 9, func(p *raft.FollowerProgress) { p.Learner = true }), f(6, 9, func(p *raft.FollowerProgress) { p.Snapshot = true }),
+		f(5, 9, func(p *raft.FollowerProgress) { p.Learner = true }), f(6, 9,
+			func(p *raft.FollowerProgress) { p.Snapshot = true }),
 	}}))
 	require.EqualValues(t, 2, BestFollower(raft.Status{Followers: []raft.FollowerProgress{f(2, 0)}}))
 }

@@ -298,7 +298,8 @@ func TestReceiverSweep(t *testing.T) {
 				staging, err := dst.engine.NewStaging(uint64(i + 1))
 				require.NoError(t, err)
 				dst.Receiver.retain(&incoming{
-					Index: 100, Pos: positionAfter(src.items()[:items]), sm: dst.machines[raft.GroupID(i+1)], staging: staging,
+					Index: 100, Pos: positionAfter(src.items()[:items]),
+					sm: dst.machines[raft.GroupID(i+1)], staging: staging,
 				})
 			}
 			tc.change(dst)

@@ -1,6 +1,7 @@
 package snapshot
 
 import (
+	"io"
 	"math"
 	"net"
 	"testing"
@@ -143,4 +144,5 @@ func TestChunks(t *testing.T) {
 		require.Len(t, o.marks, 1)
 		require.Equal(t, positionAfter(items[:o.marks[0].Items]), o.marks[0])
 	}
+	require.ErrorIs(t, o.chunks(position{}, func(*kvdv1.SnapshotChunk) error { return io.EOF }), io.EOF)
 }

@@ -220,7 +220,10 @@ func TestLimiter(t *testing.T) {
 // The checksum depends on item order and on the boundaries between keys and values.
 func TestPositionChecksum(t *testing.T) {
 	seen := map[uint64]bool{}
-	for _, kv := range [][]string{{}, {"ab", "c"}, {"a", "bc"}, {"abc", ""}, {"a", "b", "c", ""}, {"c", "", "a", "b"}} {
+	for _, kv := range [][]string{
+		{}, {"", ""}, {"ab", "c"}, {"a", "bc"}, {"abc", ""}, {"", "abc"},
+		{"a", "b", "c", ""}, {"a", "", "b", "c"}, {"c", "", "a", "b"},
+	} {
 		var pos position
 		for pair := range slices.Chunk(kv, 2) {
 			pos.add([]byte(pair[0]), []byte(pair[1]))
