@@ -63,7 +63,9 @@ func (f *fixture) restart() error {
 	require.NoError(f.t, err)
 	a, err := arena.New(arena.Config{HashSeed: 1, BootID: 1, Shards: testShards, Slots: 64, LimitBytes: 16 << 20})
 	require.NoError(f.t, err)
-	host, err := raft.NewHost(raft.Config{NodeID: 1, Log: NewLogStore(e), Transport: f, Logger: log})
+	host, err := raft.NewHost(raft.Config{
+		NodeID: 1, Log: NewLogStore(e), Transport: f, Logger: log, TickInterval: 20 * time.Millisecond,
+	})
 	require.NoError(f.t, err)
 	life := lifecycle.New(log)
 	life.Set(lifecycle.Ready)
@@ -77,7 +79,9 @@ func (f *fixture) restart() error {
 }
 
 func (f *fixture) create(shard uint32, term, configID uint64) error {
-	_, err := f.Replica(f.t.Context(), &kvdv1.ReplicaRequest{Shard: shard, Term: term, ConfigId: configID, Create: true})
+	_, err := f.Replica(f.t.Context(), &kvdv1.ReplicaRequest{
+		Shard: shard, Term: term, ConfigId: configID, Create: true,
+	})
 	return err
 }
 

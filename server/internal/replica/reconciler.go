@@ -104,6 +104,7 @@ func (c *Reconciler) pending(r *Replica) bool {
 	if st.Leading {
 		return !c.plan(r, st).none()
 	}
+	r.inactiveSince.Clear() // restart the timeouts if this node leads again
 	return c.seemsObsolete(r, st)
 }
 
@@ -135,12 +136,11 @@ func (c *Reconciler) plan(r *Replica, st raft.Status) moveStep {
 // timedOutLearner returns a learner that has been inactive for longer than LearnerTimeout, or 0.
 func (r *Replica) timedOutLearner(st raft.Status, now time.Time) uint64 {
 	for _, f := range st.Followers {
-		if !f.Learner || f.Active || f.Snapshot {
+		if f.Active || f.Snapshot || !slices.Contains(st.Conf.GetLearners(), uint64(f.Node)) {
 			r.inactiveSince.Delete(f.Node)
 			continue
 		}
 		if since, _ := r.inactiveSince.LoadOrStore(f.Node, now); now.Sub(since.(time.Time)) > LearnerTimeout {
-			r.inactiveSince.Delete(f.Node)
 			return uint64(f.Node)
 		}
 	}
@@ -170,6 +170,7 @@ func (c *Reconciler) move(ctx context.Context, r *Replica) error {
 		if _, err := c.callReplica(ctx, r, st, step.addLearner, true); err != nil {
 			return err
 		}
+		r.inactiveSince.Delete(raft.NodeID(step.addLearner))
 		add(raftpb.ConfChangeAddLearnerNode, step.addLearner)
 	case step.removeLearner != 0:
 		add(raftpb.ConfChangeRemoveNode, step.removeLearner)

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/raft"
 )
 
@@ -70,4 +71,26 @@ func TestRemovalRequiresLeaderConfirmation(t *testing.T) {
 	cluster.response = response(2, conf(2, 2))
 	require.NoError(t, c.Step(t.Context(), r))
 	require.Nil(t, f.Get(2))
+}
+
+func TestUnresponsiveLearnerIsReplaced(t *testing.T) {
+	f := newFixture(t)
+	r := f.Get(1)
+	testutil.Eventually(t, "the replica leads", func() bool { return r.ServedTerm() != 0 })
+	cluster := &fakeCluster{desired: []uint64{2}, response: &kvdv1.ReplicaResponse{}}
+	c := NewReconciler(f.Manager, cluster, cluster)
+	step := func() (learners []uint64) {
+		require.NoError(t, c.Step(t.Context(), r))
+		return r.Report().GetLearners()
+	}
+	for range 2 {
+		require.Equal(t, []uint64{2}, step())
+		testutil.Eventually(t, "the learner is inactive", func() bool {
+			followers := r.Raft.Status().Followers
+			return len(followers) == 1 && !followers[0].Active
+		})
+		require.Equal(t, []uint64{2}, step(), "the timeout has not passed")
+		f.clock.Advance(LearnerTimeout + 1)
+		require.Empty(t, step())
+	}
 }
