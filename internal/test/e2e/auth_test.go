@@ -28,12 +28,12 @@ func TestTokensAndTLS(t *testing.T) {
 	dir := s.dir
 
 	s.kvctl(t, "--ca", s.ca.file, "get", "k").failed(t, 6, "token")
-	s.kvctl(t, "get", "k").failed(t, 6, "this port wants TLS: give the client the CA of the nodes")
+	s.kvctl(t, "get", "k").failed(t, 6, "requires TLS")
 	other := newAuthority(t, dir, "others")
 	s.kvctl(t, "--ca", other.file, "--token-file", s.root, "get", "k").failed(t, 5, "unknown authority")
 	forged := filepath.Join(dir, "forged.token")
 	require.Zero(t, kvctl(t, nil, "token", "generate", "--file", forged).code)
-	s.as(t, forged, "get", "k").failed(t, 6, "not valid")
+	s.as(t, forged, "get", "k").failed(t, 6, "invalid")
 
 	require.Zero(t, s.as(t, s.root, "namespace", "create", "secrets", "--require-tls").code)
 	ls := s.as(t, s.root, "namespace", "ls")
@@ -41,7 +41,7 @@ func TestTokensAndTLS(t *testing.T) {
 	reads, id := s.token(t, "reads", "secrets:read")
 	writes, _ := s.token(t, "writes", "secrets:write", "default:read,write")
 	require.Zero(t, s.as(t, writes, "-n", "secrets", "put", "k", "value").code)
-	s.as(t, reads, "-n", "secrets", "put", "k", "other").failed(t, 6, "right to write")
+	s.as(t, reads, "-n", "secrets", "put", "k", "other").failed(t, 6, "write permission")
 	s.as(t, reads, "get", "k").failed(t, 6, "default")
 	s.as(t, reads, "token", "ls").failed(t, 6, "all namespaces")
 	got := s.as(t, reads, "-n", "secrets", "get", "k", "--transport", "tcp")
@@ -49,9 +49,9 @@ func TestTokensAndTLS(t *testing.T) {
 	all := s.as(t, s.root, "token", "ls")
 	require.Contains(t, all.stdout, id)
 	require.NotContains(t, all.stdout, readFile(t, reads))
-	s.as(t, s.root, "token", "revoke", "0123456789abcdef").failed(t, 3, "no token")
+	s.as(t, s.root, "token", "revoke", "0123456789abcdef").failed(t, 3, "0123456789abcdef")
 	s.as(t, s.root, "token", "create", "reads", "--grant", "a:read").failed(t, 4, "already")
-	s.as(t, s.root, "token", "create", "x", "--grant", "a:eat").failed(t, 2, "no right")
+	s.as(t, s.root, "token", "create", "x", "--grant", "a:eat").failed(t, 2, "eat")
 
 	// Nothing of it is lost with all processes.
 	require.NoError(t, s.Kill())
@@ -108,7 +108,7 @@ func TestTokensAndTLS(t *testing.T) {
 		return nil
 	})
 	s.caughtUp(t) // a node that is behind lets it in
-	s.as(t, reads, "-n", "secrets", "get", "k").failed(t, 6, "not valid")
+	s.as(t, reads, "-n", "secrets", "get", "k").failed(t, 6, "invalid")
 
 	// Renewed while the nodes run.
 	s.ca.issue(s.certFile, s.keyFile)
@@ -173,13 +173,13 @@ func TestAuthMistakes(t *testing.T) {
 	open := filepath.Join(dir, "open.token")
 	require.Zero(t, kvctl(t, nil, "token", "generate", "--file", open).code)
 	require.NoError(t, os.Chmod(open, 0o644))
-	kvctl(t, nil, "token", "generate", "--file", open).failed(t, 2, "exists already")
+	kvctl(t, nil, "token", "generate", "--file", open).failed(t, 2, "already exists")
 	start := func(args ...string) result {
 		return command{bin: kvdBin, args: append([]string{"start", "--node-id", "1", "--data-dir", filepath.Join(dir, "data"), "--listen", freeAddr(t)}, args...)}.run(t)
 	}
-	start("--auth", "tokens", "--auth-root-token-file", open).refused(t, 2, "0644", "want 0600")
-	start("--auth", "on").refused(t, 2, "want off or tokens")
+	start("--auth", "tokens", "--auth-root-token-file", open).refused(t, 2, "0644", "chmod 600")
+	start("--auth", "on").refused(t, 2, "off or tokens")
 	start("--tls-cert", filepath.Join(dir, "none.pem"), "--tls-key", filepath.Join(dir, "none.pem")).refused(t, 2, "no such file")
 	start("--tls-key", open).refused(t, 2, "tls-cert")
-	start("--auth-allow-plaintext").refused(t, 2, "mean nothing")
+	start("--auth-allow-plaintext").refused(t, 2, "--auth=tokens")
 }

@@ -124,7 +124,7 @@ func TestBackupRestore(t *testing.T) {
 		require.Positive(t, s.Index)
 		require.Positive(t, s.Keys)
 	}
-	a.kvctl(t, "backup", file).failed(t, 2, "exists already")
+	a.kvctl(t, "backup", file).failed(t, 2, "--overwrite")
 	require.Zero(t, a.kvctl(t, "backup", "--overwrite", filepath.Join(tempDir(t), "other")).code)
 
 	names := []string{"default", "fixed", "short", "two-sided"}
@@ -204,11 +204,11 @@ func cutPipe(t *testing.T, file string, names []string, want contents) {
 	flipped := bytes.Clone(whole)
 	flipped[len(flipped)-100] ^= 4 // in the last shard
 	c := newCluster(t, devcluster.Config{Nodes: 1, Shards: 2})
-	c.kvctlIn(t, flipped, "restore", "-").failed(t, 1, "damaged", "left with a part", "--continue")
+	c.kvctlIn(t, flipped, "restore", "-").failed(t, 1, "damaged", "partially restored", "--continue")
 	c.kvctlIn(t, whole, "restore", "-").failed(t, 4, "not empty")
 	r := c.kvctlIn(t, whole, "restore", "--continue", "-")
 	require.Zero(t, r.code, r.stderr)
-	require.Contains(t, r.stdout, "were there already")
+	require.Contains(t, r.stdout, "already present")
 	require.Equal(t, want, c.contents(t, names...))
 }
 

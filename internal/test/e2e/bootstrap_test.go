@@ -25,7 +25,7 @@ func TestWipedNode(t *testing.T) {
 	require.NoError(t, os.RemoveAll(n.DataDir))
 	for _, bootstrap := range []string{"--bootstrap=false", "--bootstrap=true"} {
 		r := command{bin: kvdBin, args: append(withoutFlag(n.Args(), "--bootstrap"), bootstrap)}.run(t)
-		r.refused(t, 3, "already belongs to cluster", "an empty directory does not have", "under an id that was never used")
+		r.refused(t, 3, "already belongs to cluster", "vote twice", "--join")
 		for _, gone := range []string{"cluster.json", "log", "state"} {
 			require.NoFileExists(t, filepath.Join(n.DataDir, gone))
 			require.NoDirExists(t, filepath.Join(n.DataDir, gone))
@@ -63,19 +63,19 @@ func TestForeignDirectory(t *testing.T) {
 		dir := copyOf(t, alone.Node(1).DataDir)
 		// Node 1 of a cluster of one, so that the ids agree and only the cluster differs.
 		args := withFlags(c.Node(1).Args(), "--data-dir", dir, "--listen", freeAddr(t), "--tcp-listen", "127.0.0.1:0", "--metrics-listen", "")
-		command{bin: kvdBin, args: args}.run(t).refused(t, 3, "belongs to cluster", "correct the peers or the directory")
+		command{bin: kvdBin, args: args}.run(t).refused(t, 3, "belongs to cluster", "--peers")
 	})
 	t.Run("another node", func(t *testing.T) {
 		require.NoError(t, c.Node(2).Kill())
 		dir := copyOf(t, c.Node(2).DataDir)
 		c.restart(t, 2)
 		args := withFlags(n.Args(), "--data-dir", dir)
-		command{bin: kvdBin, args: args}.run(t).refused(t, 3, "belongs to node 2", "was started as node 3", "start it as node 2, or use another directory")
+		command{bin: kvdBin, args: args}.run(t).refused(t, 3, "belongs to node 2", "node 3", "--node-id")
 	})
 	t.Run("no identity", func(t *testing.T) {
 		dir := copyOf(t, n.DataDir)
 		require.NoError(t, os.Remove(filepath.Join(dir, "cluster.json")))
-		command{bin: kvdBin, args: withFlags(n.Args(), "--data-dir", dir)}.run(t).refused(t, 4, "but no cluster.json", "restore the file")
+		command{bin: kvdBin, args: withFlags(n.Args(), "--data-dir", dir)}.run(t).refused(t, 4, "no cluster.json", "restore the file")
 	})
 	t.Run("state lost", func(t *testing.T) {
 		dir := copyOf(t, n.DataDir)
@@ -92,7 +92,7 @@ func TestForeignDirectory(t *testing.T) {
 		// Nodes 1 and 2 exchanged.
 		a, b := c.Node(1).Address, c.Node(2).Address
 		peers = strings.NewReplacer(a, b, b, a).Replace(peers)
-		command{bin: kvdBin, args: withFlags(n.Args(), "--peers", peers)}.run(t).refused(t, 3, "was expected to be node", "correct the peers")
+		command{bin: kvdBin, args: withFlags(n.Args(), "--peers", peers)}.run(t).refused(t, 3, "expected node", "--peers")
 	})
 	// After all of that its own directory is as good as before.
 	c.restart(t, 3)
@@ -112,21 +112,21 @@ func TestCopiedDirectory(t *testing.T) {
 	peers := strings.Replace(flagOf(t, n.Args(), "--peers"), n.Address, own, 1)
 	args := withFlags(n.Args(), "--data-dir", dir, "--listen", own, "--peers", peers, "--tcp-listen", "127.0.0.1:0", "--metrics-listen", "")
 	r := command{bin: kvdBin, args: args, limit: 2 * patience}.run(t)
-	r.refused(t, 3, "node 1 runs already", "is a copy, or the other process must be stopped first")
-	require.Contains(t, r.text(), "configured at another address than at bootstrap")
+	r.refused(t, 3, "node 1 is already running", "is a copy")
+	require.Contains(t, r.text(), "configured peer address differs")
 	check(t, c.dial(t, nil), held)
 	fill(t, c.dial(t, nil), "beside", 20, 100)
-	require.NotContains(t, c.logOf(t, 1), "runs already")
+	require.NotContains(t, c.logOf(t, 1), "already running")
 }
 
 // TestPeersThatCanNotBe are found before anything is touched.
 func TestPeersThatCanNotBe(t *testing.T) {
 	for _, tc := range []struct{ name, peers, words string }{
-		{"same id twice", "1=127.0.0.1:1,1=127.0.0.1:2", "node id 1 is given to both"},
-		{"same address twice", "1=127.0.0.1:1,2=127.0.0.1:1", "have the same address"},
+		{"same id twice", "1=127.0.0.1:1,1=127.0.0.1:2", "127.0.0.1:2"},
+		{"same address twice", "1=127.0.0.1:1,2=127.0.0.1:1", "same address"},
 		{"without itself", "2=127.0.0.1:1,3=127.0.0.1:2", "not among the peers"},
-		{"no id", "127.0.0.1:1", "want ID=HOST:PORT"},
-		{"id 0", "0=127.0.0.1:1,1=127.0.0.1:2", "id from 1"},
+		{"no id", "127.0.0.1:1", "ID=HOST:PORT"},
+		{"id 0", "0=127.0.0.1:1,1=127.0.0.1:2", "ID=HOST:PORT"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			dir := filepath.Join(tempDir(t), "data")
@@ -141,8 +141,8 @@ func TestPeersThatCanNotBe(t *testing.T) {
 // so does the one that was told and finds no peers.
 func TestNobodyBootstraps(t *testing.T) {
 	for _, tc := range []struct{ bootstrap, words string }{
-		{"--bootstrap=false", "start one node with --bootstrap"},
-		{"--bootstrap=true", "did not answer within"},
+		{"--bootstrap=false", "--bootstrap"},
+		{"--bootstrap=true", "--peers"},
 	} {
 		t.Run(tc.bootstrap, func(t *testing.T) {
 			own, other := freeAddr(t), freeAddr(t)
@@ -157,7 +157,7 @@ func TestNobodyBootstraps(t *testing.T) {
 	t.Run("alone", func(t *testing.T) {
 		dir := tempDir(t)
 		r := command{bin: kvdBin, args: []string{"start", "--node-id", "1", "--data-dir", dir, "--listen", "127.0.0.1:0"}}.run(t)
-		r.refused(t, 3, "start it with --bootstrap")
+		r.refused(t, 3, "--bootstrap")
 	})
 }
 

@@ -18,7 +18,7 @@ func TestCannotBeBroken(t *testing.T) {
 	for _, bin := range []string{kvdBin, kvctlBin} {
 		b, err := os.ReadFile(bin)
 		require.NoError(t, err)
-		require.True(t, bytes.Contains(b, []byte("kvd/server.(*Node).Put")) || bin == kvctlBin, "names of functions are not to be found in %s at all", bin)
+		require.True(t, bytes.Contains(b, []byte("kvd/server.(*Node).Stop")) || bin == kvctlBin, "names of functions are not to be found in %s at all", bin)
 		for _, trace := range []string{"kvd/internal/chaos", "kvd/internal/test/faults", "KVD_CHAOS", "chaos-socket", "no-confirmation"} {
 			require.False(t, bytes.Contains(b, []byte(trace)), "%s holds %q", bin, trace)
 		}
@@ -28,7 +28,7 @@ func TestCannotBeBroken(t *testing.T) {
 		require.NoError(t, err)
 		require.NoError(t, f.Close())
 		for _, s := range symbols {
-			require.NotContains(t, s.Name, "acknowledgeLocked", "what only a broken variant calls is linked")
+			require.NotContains(t, s.Name, "ackUncommittedLocked", "what only a broken variant calls is linked")
 		}
 	}
 	// An address of documentation: the start goes no further than that.
@@ -37,6 +37,6 @@ func TestCannotBeBroken(t *testing.T) {
 	r := command{bin: kvdBin, args: args, env: []string{"KVD_CHAOS_BREAK=no-confirmation", "KVD_CHAOS_SOCKET=x"}}.run(t)
 	require.NotZero(t, r.code)
 	for _, name := range []string{"KVD_CHAOS_BREAK", "KVD_CHAOS_SOCKET"} {
-		require.Contains(t, r.text(), `"environment variable means nothing here" name=`+name)
+		require.Contains(t, r.text(), `"ignoring unknown environment variable" name=`+name)
 	}
 }

@@ -60,7 +60,7 @@ func TestDamagedFiles(t *testing.T) {
 		edited := bytes.Replace(b, []byte(`"node_id": 2`), []byte(`"node_id": 1`), 1)
 		require.NotEqual(t, b, edited)
 		require.NoError(t, os.WriteFile(file, edited, 0o600))
-		command{bin: kvdBin, args: withFlags(n.Args(), "--data-dir", dir)}.run(t).refused(t, 4, "cluster.json is damaged", "check sum")
+		command{bin: kvdBin, args: withFlags(n.Args(), "--data-dir", dir)}.run(t).refused(t, 4, "cluster.json is corrupt", "checksum")
 	})
 	t.Run("old entry of the log", func(t *testing.T) {
 		// All of it was applied, so nobody needs it: the node goes on with its state. A byte
@@ -140,12 +140,12 @@ func TestReadOnlyDirectory(t *testing.T) {
 		}))
 		t.Cleanup(func() { _ = os.Chmod(dir, 0o755) })
 		r := command{bin: kvdBin, user: nobody(), args: withFlags(one.Node(1).Args(), "--data-dir", dir)}.run(t)
-		r.refused(t, 4, dir, "is it writable for this user?")
+		r.refused(t, 4, dir, "permission denied")
 	}
-	t.Run("can not be made", func(t *testing.T) {
+	t.Run("permission denied", func(t *testing.T) {
 		dir := filepath.Join(fresh, "below")
 		r := command{bin: kvdBin, user: nobody(), args: withFlags(one.Node(1).Args(), "--data-dir", dir)}.run(t)
-		r.refused(t, 4, dir, "can not be made")
+		r.refused(t, 4, dir, "permission denied")
 	})
 	t.Run("is a file", func(t *testing.T) {
 		file := filepath.Join(tempDir(t), "file")

@@ -50,13 +50,13 @@ func TestLittleDisk(t *testing.T) {
 	every("writes are refused") // each looks by itself
 	for k := range held {       // whichever node leads the key's shard
 		r := c.kvctl(t, "put", k, "other")
-		r.failed(t, 8, "make room, or delete keys; reads go on")
+		r.failed(t, 8, "free disk space")
 		break
 	}
 	check(t, cl, held)
 	check(t, cl, held, client.WithConsistency(client.Session))
 	require.Zero(t, c.kvctl(t, "ls", "disk/").code)
-	require.Contains(t, c.kvctl(t, "status").stdout, "writes refused")
+	require.Contains(t, c.kvctl(t, "status").stdout, "read-only")
 	for _, d := range disks {
 		resizeTmpfs(t, d, "600m")
 	}

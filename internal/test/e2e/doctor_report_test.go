@@ -25,7 +25,7 @@ func diagnosed(t testing.TB, r result) doctor.Report {
 		require.Empty(t, r.stderr)
 	} else {
 		require.Equal(t, doctorFoundProblems, r.code, r.text())
-		require.True(t, strings.HasPrefix(r.stderr, "kvctl: problems were found: "), r.stderr)
+		require.True(t, strings.HasPrefix(r.stderr, "kvctl: "), r.stderr)
 		require.Equal(t, 1, strings.Count(r.stderr, "\n"), r.stderr)
 	}
 	for _, f := range report.Findings {

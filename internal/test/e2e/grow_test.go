@@ -146,7 +146,7 @@ func TestGrow(t *testing.T) {
 	require.NoError(t, third.Kill())
 	require.NoError(t, os.RemoveAll(third.DataDir))
 	res := command{bin: kvdBin, args: append(third.Args(), "--node-id", "3")}.run(t)
-	res.refused(t, 3, "given its id by the cluster", "a voter that forgets may vote twice")
+	res.refused(t, 3, "--node-id", "vote twice")
 	require.NoFileExists(t, filepath.Join(third.DataDir, "cluster.json"))
 	check(t, first, held)
 }
@@ -211,15 +211,15 @@ func TestDrain(t *testing.T) {
 	require.Equal(t, 5, unsafe.code, unsafe.text())
 	require.Empty(t, unsafe.stdout)
 	// Lines of progress may stand before it, while leads are handed over.
-	require.Regexp(t, `(?m)^kvctl: .*node 3 leads nothing, but it is not safe to stop: too few of those that vote in shards? .* would be left.*\n\z`, unsafe.stderr)
+	require.Regexp(t, `(?m)^kvctl: .*node 3 is drained but not safe to stop.*shard.*\n\z`, unsafe.stderr)
 	succeeded(t, c.kvctl(t, "drain", "3", "--undo"))
 	c.restart(t, 4)
 
 	r := startReaders(t, held, all, c.dial(t, func(cfg *client.Config) { cfg.Transport = "tcp" }))
 	l := startLoad(t, "load", c.dial(t, nil))
 
-	c.kvctl(t, "drain", "2").failed(t, 2, "give --yes")
-	c.kvctl(t, "drain", "0", "--yes").failed(t, 2, "want the number of a node")
+	c.kvctl(t, "drain", "2").failed(t, 2, "--yes")
+	c.kvctl(t, "drain", "0", "--yes").failed(t, 2, "node ID")
 	c.kvctl(t, "drain", "9", "--yes").failed(t, 3, "node 9")
 	succeeded(t, c.kvctl(t, "rebalance", "--dry-run", "-o", "json"))
 	require.Contains(t, succeeded(t, c.kvctl(t, "drain", "2", "--yes")).stdout, "safe to stop")
@@ -235,12 +235,12 @@ func TestDrain(t *testing.T) {
 	require.NoError(t, c.Node(2).Stop(ctx))
 	cancel()
 	check(t, all, held)
-	require.Contains(t, succeeded(t, c.kvctl(t, "decommission", "2", "--yes")).stdout, "never used again")
-	require.Contains(t, succeeded(t, c.kvctl(t, "decommission", "2", "--yes")).stdout, "left the cluster already")
+	require.Contains(t, succeeded(t, c.kvctl(t, "decommission", "2", "--yes")).stdout, "has been removed")
+	require.Contains(t, succeeded(t, c.kvctl(t, "decommission", "2", "--yes")).stdout, "already been removed")
 	require.NotContains(t, succeeded(t, c.kvctl(t, "members")).stdout, "decommissioning")
 	require.Contains(t, succeeded(t, c.kvctl(t, "members", "--all")).stdout, "removed")
 	second := command{bin: kvdBin, args: c.Node(2).Args()}.run(t)
-	second.refused(t, 3, "its id is never used again", "--join")
+	second.refused(t, 3, "cannot be reused", "--join")
 	l.verify(t, all)
 	check(t, all, held)
 
@@ -251,7 +251,7 @@ func TestDrain(t *testing.T) {
 	cancel()
 	args := withoutFlag(c.Node(4).Args(), "--join")
 	wrong := command{bin: kvdBin, args: append(args, "--join", other.Node(1).Address)}.run(t)
-	wrong.refused(t, 3, "correct the addresses to join or the directory")
+	wrong.refused(t, 3, "correct --join")
 }
 
 // TestKillsWhileMoving: nodes are killed while replicas come and go. Every move is

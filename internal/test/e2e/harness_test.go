@@ -17,6 +17,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client"
@@ -104,6 +105,10 @@ func startCluster(dir string, cfg devcluster.Config) (*cluster, error) {
 		cfg.Shards = 4
 	}
 	common := []string{"--tick", tick, "--arena-size", "64MiB", "--max-region-size", "4MiB", "--min-free-disk", "16MiB", "--shm-dir", filepath.Join(dir, "shm")}
+	if cfg.Nodes != 1 {
+		// Tests choose the leaders of a fixed cluster. Clusters that grow from one node rebalance.
+		common = append(common, "--no-auto-balance")
+	}
 	cfg.Args = append(common, cfg.Args...)
 	ctx, cancel := within(startTimeout)
 	defer cancel()
@@ -379,7 +384,7 @@ func (r result) refused(t testing.TB, code int, words ...string) {
 	require.Len(t, own, 1, "want one sentence; output:\n%s", r.text())
 	require.True(t, strings.HasSuffix(r.stderr, own[0]), "the sentence must come last:\n%s", r.text())
 	for _, w := range words {
-		require.Contains(t, own[0], w)
+		assert.Contains(t, own[0], w)
 	}
 }
 
@@ -410,6 +415,6 @@ func (r result) failed(t testing.TB, code int, words ...string) {
 	require.True(t, strings.HasPrefix(r.stderr, "kvctl: "), r.stderr)
 	require.Equal(t, 1, strings.Count(r.stderr, "\n"), "want one line:\n%s", r.stderr)
 	for _, w := range words {
-		require.Contains(t, r.stderr, w)
+		assert.Contains(t, r.stderr, w)
 	}
 }

@@ -87,7 +87,7 @@ func TestClusterHealth(t *testing.T) {
 		})
 		return r
 	}
-	require.Contains(t, table(0).stdout, fmt.Sprintf("healthy: 3 of 3 nodes answer, %d of %d shards serve\n", shards, shards))
+	require.Contains(t, table(0).stdout, fmt.Sprintf("healthy: 3 of 3 nodes reachable, %d of %d shards serving\n", shards, shards))
 
 	// Gossip is a column where nodes gossip.
 	await(t, "gossip hears all", func() error {
@@ -104,14 +104,14 @@ func TestClusterHealth(t *testing.T) {
 	r := c.awaitHealth(t, health.Degraded, shards, health.NodeUnreachable, health.QuorumAtRisk)
 	silent := reasonOf(t, r, health.NodeUnreachable)
 	require.Equal(t, []uint64{3}, silent.Nodes)
-	require.Contains(t, silent.Text, fmt.Sprintf("node 3 at %s does not answer", c.Node(3).Address))
-	require.Contains(t, silent.Text, "gossip at node ")
+	require.Contains(t, silent.Text, fmt.Sprintf("node 3 at %s", c.Node(3).Address))
+	require.Contains(t, silent.Text, "gossip on node ")
 	spare := reasonOf(t, r, health.QuorumAtRisk)
 	require.Equal(t, []uint64{3}, spare.Nodes)
 	require.Equal(t, []int{3, 2, shards}, []int{r.Nodes, r.Reachable, r.Shards})
 	degraded := table(10).stdout
-	require.Contains(t, degraded, "degraded: 2 of 3 nodes answer")
-	require.Contains(t, degraded, "node_silent")
+	require.Contains(t, degraded, "degraded: 2 of 3 nodes reachable")
+	require.Contains(t, degraded, string(health.NodeUnreachable))
 
 	require.NoError(t, c.Node(2).Kill())
 	r = c.awaitHealth(t, health.Unavailable, 0, health.NoQuorum)
@@ -136,21 +136,21 @@ func TestClusterHealth(t *testing.T) {
 	require.NoError(t, c.Node(2).Signal(syscall.SIGSTOP))
 	r = c.awaitHealth(t, health.Degraded, shards, health.NodeUnreachable)
 	require.Equal(t, []uint64{2}, reasonOf(t, r, health.NodeUnreachable).Nodes)
-	require.Contains(t, reasonOf(t, r, health.NodeUnreachable).Text, "did not answer in time")
+	require.Contains(t, reasonOf(t, r, health.NodeUnreachable).Text, "did not respond in time")
 	_, hung := c.health(t, "--connect-timeout", "1s")
 	t.Logf("with a node that hangs, and a connect timeout of 1 s: %v", hung.took)
 	// Its connections are there for a while yet, and are no sign of life.
 	await(t, "members tells its silence", func() error {
 		members := c.kvctl(t, "-o", "json", "members")
 		var rows []struct {
-			Node     uint64
-			Live     bool
-			SilentMs *uint64 `json:"silent_ms"`
+			Node       uint64
+			Live       bool
+			LastSeenMs *uint64 `json:"last_seen_ms"`
 		}
-		if err := json.Unmarshal([]byte(members.stdout), &rows); err != nil || len(rows) != 3 || rows[1].SilentMs == nil || *rows[1].SilentMs < 3000 {
+		if err := json.Unmarshal([]byte(members.stdout), &rows); err != nil || len(rows) != 3 || rows[1].LastSeenMs == nil || *rows[1].LastSeenMs < 3000 {
 			return fmt.Errorf("it is not told (%v): %s", err, members.text())
 		}
-		t.Logf("node 2 hangs: live %t, silent for %d ms; node 3: silent for %d ms", rows[1].Live, *rows[1].SilentMs, *rows[2].SilentMs)
+		t.Logf("node 2 hangs: live %t, silent for %d ms; node 3: silent for %d ms", rows[1].Live, *rows[1].LastSeenMs, *rows[2].LastSeenMs)
 		return nil
 	})
 	require.NoError(t, c.Node(2).Signal(syscall.SIGCONT))

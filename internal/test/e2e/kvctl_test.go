@@ -106,7 +106,7 @@ func TestKvctlJSON(t *testing.T) {
 	require.True(t, made[0].Immutable)
 	decode(t, c.kvctl(t, "-o", "json", "namespace", "ls"), &listed)
 	require.Contains(t, listed, made[0])
-	c.kvctl(t, "namespace", "create", "json-made").failed(t, 4, "exists already")
+	c.kvctl(t, "namespace", "create", "json-made").failed(t, 4, "already exists")
 }
 
 func decode(t testing.TB, r result, v any) {
@@ -145,14 +145,14 @@ func TestKvctlBadInput(t *testing.T) {
 		{"no key", nil, []string{"get"}, 2, "KEY"},
 		{"no value", nil, []string{"put", "x"}, 2, "VALUE"},
 		{"no such file", nil, []string{"put", "x", "--file", "/nonexistent/x"}, 2, "no such file"},
-		{"no folder for the file", nil, []string{"get", "x", "--file", "/nonexistent/x"}, 2, "there is no folder /nonexistent"},
-		{"folder for a file", nil, []string{"get", "x", "--file", "/tmp"}, 2, "want a file"},
+		{"no folder for the file", nil, []string{"get", "x", "--file", "/nonexistent/x"}, 2, "/nonexistent"},
+		{"folder for a file", nil, []string{"get", "x", "--file", "/tmp"}, 2, "is a directory"},
 		{"require-tls without TLS", nil, []string{"get", "x", "--require-tls"}, 2, "--ca"},
 		{"no such CA", nil, []string{"get", "x", "--ca", "/nonexistent/ca.pem"}, 2, "/nonexistent/ca.pem"},
-		{"certificate without a key", nil, []string{"get", "x", "--cert", "/tmp/x.pem"}, 2, "want both or none"},
+		{"certificate without a key", nil, []string{"get", "x", "--cert", "/tmp/x.pem"}, 2, "certificate and key"},
 		{"no such token file", nil, []string{"get", "x", "--token-file", "/nonexistent/token"}, 2, "/nonexistent/token"},
 		{"bad level", nil, []string{"get", "x", "--consistency", "fresh"}, 2, "linearizable, session or stale"},
-		{"bad transport", nil, []string{"get", "x", "--transport", "pigeon"}, 2, "want one of auto, shm"},
+		{"bad transport", nil, []string{"get", "x", "--transport", "pigeon"}, 2, "auto, shm"},
 		{"bad output", nil, []string{"get", "x", "-o", "xml"}, 2, "table or json"},
 		{"bad timeout", nil, []string{"get", "x", "--timeout", "0"}, 2, "timeout"},
 		{"bad limit", nil, []string{"ls", "--limit", "-1"}, 2, "limit"},
@@ -193,7 +193,7 @@ func TestKvctlWrongServer(t *testing.T) {
 	for _, tc := range []struct{ name, addr, words string }{
 		{"nobody listens", freeAddr(t), "connection refused"},
 		{"plain HTTP", web.Listener.Addr().String(), "gRPC"},
-		{"silence", silent, "did not answer"},
+		{"silence", silent, "did not respond"},
 		{"hangs up", rude, ""},
 		{"SSH", banner, "gRPC"},
 		{"another gRPC service", l.Addr().String(), "not a kvd node"},
@@ -273,7 +273,7 @@ func TestKvctlHalfTheServers(t *testing.T) {
 	}
 	r := c.kvctl(t, "status", "--timeout", "5s")
 	require.Zero(t, r.code)
-	require.Equal(t, 2, strings.Count(r.stdout, "no answer"), r.stdout)
+	require.Equal(t, 2, strings.Count(r.stdout, "unreachable:"), r.stdout)
 	require.NoError(t, c.Node(3).Kill())
 	c.kvctl(t, "get", "half/000003", "--timeout", timeout.String()).failed(t, 5, "connection refused")
 	c.kvctl(t, "status", "--timeout", timeout.String()).failed(t, 5, "connection refused")

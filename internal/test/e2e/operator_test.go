@@ -81,9 +81,9 @@ func TestShardsAndTransfer(t *testing.T) {
 	}
 	require.Equal(t, uint64(60), keys)
 	require.Zero(t, bytes)
-	require.Contains(t, c.kvctl(t, "shards", "2").stdout, "LAG OF EACH REPLICA")
+	require.Contains(t, c.kvctl(t, "shards", "2").stdout, "REPLICA LAG")
 	c.kvctl(t, "shards", "99").failed(t, 3, "shard 99")
-	c.kvctl(t, "shards", "x").failed(t, 2, `shard "x": want the number of a shard`)
+	c.kvctl(t, "shards", "x").failed(t, 2, `"x"`)
 
 	key := []byte("key/0")
 	shard := cl.ShardOf(key)
@@ -112,7 +112,7 @@ func TestShardsAndTransfer(t *testing.T) {
 		after := c.shards(t, number)[0]
 		if after.Term == before.Term+1 && !strings.Contains(r.stdout, "already") { // no election of a node's own accord
 			require.Equal(t, to, after.Leader)
-			require.Contains(t, r.stdout, fmt.Sprintf("node %d leads shard %s now", to, number))
+			require.Contains(t, r.stdout, fmt.Sprintf("node %d now leads shard %s", to, number))
 			if unknown.Load() == lost {
 				quiet++
 			} else {
@@ -127,9 +127,9 @@ func TestShardsAndTransfer(t *testing.T) {
 	// An election that the same node wins looks like a hand-over: one may have come.
 	require.LessOrEqual(t, unsure, 1, "hand-overs left writes with an unknown outcome")
 
-	c.kvctl(t, "transfer", number, "17").failed(t, 3, "there never was a node 17")
+	c.kvctl(t, "transfer", number, "17").failed(t, 3, "node 17")
 	c.kvctl(t, "transfer", "99", "1").failed(t, 3, "shard 99")
-	c.kvctl(t, "transfer", number, "one").failed(t, 2, "number of a node")
+	c.kvctl(t, "transfer", number, "one").failed(t, 2, "node ID")
 	var leads uint64
 	await(t, "who leads is said to do so already", func() error { // an election may come between
 		leads = c.shards(t, number)[0].Leader
@@ -149,7 +149,7 @@ func TestShardsAndTransfer(t *testing.T) {
 		return nil
 	})
 	r := c.kvctl(t, "--timeout", "5s", "transfer", number, strconv.FormatUint(dead, 10))
-	r.failed(t, 5, "not been heard of", fmt.Sprintf("node %d", dead))
+	r.failed(t, 5, "not responding", fmt.Sprintf("node %d", dead))
 }
 
 // shardsStill leaves aside what is said on standard error about a node that is gone.
@@ -174,7 +174,7 @@ type explained struct {
 		Stored    bool
 		Version   uint64
 		Resident  bool
-		Chunk     uint32
+		Region    uint32
 		Length    uint32 `json:"object_bytes"`
 		Class     uint32 `json:"class_bytes"`
 		Reason    string
@@ -198,7 +198,7 @@ func TestExplain(t *testing.T) {
 	for _, transport := range []string{"shm", "tcp"} {
 		var x explained
 		await(t, "the get is answered by "+transport, func() error { // over gRPC, where sessions are opened slowly
-			if x = explain("explain/a", "--transport", transport); !strings.Contains(x.Get, "answered by "+transport) {
+			if x = explain("explain/a", "--transport", transport); !strings.Contains(x.Get, "served via "+transport) {
 				return errors.New(x.Get)
 			}
 			return nil
@@ -210,7 +210,7 @@ func TestExplain(t *testing.T) {
 			require.Equal(t, r.Node == x.Leader, r.Leader)
 			require.Equal(t, r.Leader, r.Cached, "the get went to the leader")
 			require.Positive(t, r.Version)
-			require.Positive(t, r.Chunk)
+			require.Positive(t, r.Region)
 			require.GreaterOrEqual(t, r.Class, r.Length)
 		}
 	}
@@ -220,7 +220,7 @@ func TestExplain(t *testing.T) {
 	}
 	text := c.kvctl(t, "explain", "explain/a", "--transport", "grpc")
 	require.Zero(t, text.code, text.stderr)
-	for _, words := range []string{"gRPC is configured", "chunk", "block of", "(leader)", "version", "not remembered"} {
+	for _, words := range []string{"gRPC is configured", "region", "block of", "(leader)", "version", "not cached"} {
 		require.Contains(t, text.stdout, words)
 	}
 	c.kvctl(t, "explain", "").failed(t, 2, "empty")

@@ -45,10 +45,10 @@ func TestTransportIsSaid(t *testing.T) {
 	c := sharedNodes(t)
 	require.Zero(t, c.kvctl(t, "put", "transport/x", "y").code)
 	for transport, words := range map[string][]string{
-		"auto": {"node is read over shm", "reason=preferred", "answered by shm"},
-		"shm":  {"node is read over shm", "reason=configured", "answered by shm"},
-		"tcp":  {"node is read over tcp", "reason=configured", "answered by tcp"},
-		"grpc": {"node is read over grpc", "answered by grpc", "configured"},
+		"auto": {"node is read over shm", "reason=preferred", "served via shm"},
+		"shm":  {"node is read over shm", "reason=configured", "served via shm"},
+		"tcp":  {"node is read over tcp", "reason=configured", "served via tcp"},
+		"grpc": {"node is read over grpc", "served via grpc", "configured"},
 	} {
 		r := c.getSays(t, transport, words...)
 		for _, n := range c.Nodes() {
@@ -58,7 +58,7 @@ func TestTransportIsSaid(t *testing.T) {
 	if hasDevice() {
 		return
 	}
-	c.getSays(t, "verbs", "node is read over grpc", "verbs: not served by the node", "answered by grpc", "fell back to gRPC 1 time: no_transport")
+	c.getSays(t, "verbs", "node is read over grpc", "verbs: not served by the node", "served via grpc", "fell back to gRPC 1 time: no_transport")
 }
 
 // getSays waits for a get that says all the words: on a busy machine the sessions of a client

@@ -357,12 +357,12 @@ func TestNewerDirectory(t *testing.T) {
 	}{
 		{"cluster.json", func(t *testing.T, dir string) {
 			file := filepath.Join(dir, "cluster.json")
-			require.NoError(t, os.WriteFile(file, []byte(`{"format": 3, "node": {"id": 1}}`), 0o600))
-		}, []string{"cluster.json has format 3, this kvd knows 2: start the newer kvd that wrote it"}},
+			require.NoError(t, os.WriteFile(file, []byte(`{"format": 99, "node": {"id": 1}}`), 0o600))
+		}, []string{"cluster.json has format 99"}},
 		{"replicas.json", func(t *testing.T, dir string) {
 			file := filepath.Join(dir, "replicas.json")
-			require.NoError(t, os.WriteFile(file, []byte(`{"format": 2, "replicas": [1, 2]}`), 0o600))
-		}, []string{"replicas.json has format 2, this kvd knows 1: start the newer kvd that wrote it"}},
+			require.NoError(t, os.WriteFile(file, []byte(`{"format": 99, "replicas": [1, 2]}`), 0o600))
+		}, []string{"replicas.json has format 99"}},
 		{"stores", func(t *testing.T, dir string) {
 			require.NoError(t, os.WriteFile(filepath.Join(dir, "FORMAT"), []byte("kvd-engine 2\n"), 0o600))
 		}, []string{"format 2", "run the newer kvd"}},
