@@ -17,6 +17,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // TestTokensAndTLS: real processes with TLS and tokens. Who lacks one of them, or a
@@ -24,6 +25,8 @@ import (
 // client that reads; tokens survive the loss of every process; and a renewed certificate
 // is used by nodes that run.
 func TestTokensAndTLS(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
 	s := startSecured(t, devcluster.Config{})
 	dir := s.dir
 
@@ -55,12 +58,7 @@ func TestTokensAndTLS(t *testing.T) {
 
 	// Nothing of it is lost with all processes.
 	require.NoError(t, s.Kill())
-	for _, n := range s.Nodes() {
-		require.NoError(t, n.Start())
-	}
-	for _, n := range s.Nodes() {
-		s.awaitServing(t, n.ID)
-	}
+	s.restartAll(t)
 	await(t, "the token counts after the restart", func() error {
 		if r := s.as(t, reads, "-n", "secrets", "get", "k", "--transport", "tcp"); r.stdout != "value" {
 			return errors.New(r.text())
@@ -133,6 +131,8 @@ func TestTokensAndTLS(t *testing.T) {
 // TestTokensWithoutTLS: on loopback tokens work without TLS; nodes know each other by the
 // secret, and one with another secret has no part until it has the right one.
 func TestTokensWithoutTLS(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
 	dir := tempDir(t)
 	root, secret, wrong := filepath.Join(dir, "root.token"), filepath.Join(dir, "peers"), filepath.Join(dir, "wrong")
 	require.Zero(t, kvctl(t, nil, "token", "generate", "--file", root).code)
@@ -169,6 +169,7 @@ func TestTokensWithoutTLS(t *testing.T) {
 
 // TestAuthMistakes: what would leave a door open is refused at the start.
 func TestAuthMistakes(t *testing.T) {
+	testutil.Slow(t)
 	dir := tempDir(t)
 	open := filepath.Join(dir, "open.token")
 	require.Zero(t, kvctl(t, nil, "token", "generate", "--file", open).code)

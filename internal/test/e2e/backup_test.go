@@ -19,6 +19,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // contents of a cluster: values and expiries by namespace and key.
@@ -60,6 +61,7 @@ type restoreSaid struct {
 // of other shapes; each shard as it was at one index; nothing into one that is not empty,
 // and nothing of a file that is not whole.
 func TestBackupRestore(t *testing.T) {
+	testutil.Slow(t)
 	a := newCluster(t, devcluster.Config{})
 	for _, args := range [][]string{
 		{"namespace", "create", "fixed", "--immutable"}, {"namespace", "create", "short", "--default-ttl", "1h"}, {"namespace", "create", "two-sided", "--two-sided-only"},

@@ -12,11 +12,14 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // TestWipedNode: a node whose directory was lost would have forgotten its votes. It is
 // refused, with and without --bootstrap, and leaves nothing behind that could vote.
 func TestWipedNode(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
 	c := newCluster(t, devcluster.Config{})
 	cl := c.dial(t, nil)
 	held := fill(t, cl, "wiped", 50, 300)
@@ -53,6 +56,8 @@ func TestWipedNode(t *testing.T) {
 // TestForeignDirectory: directories of another cluster, of another node, and stores whose
 // identity was lost.
 func TestForeignDirectory(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
 	c := newCluster(t, devcluster.Config{})
 	n := c.Node(3)
 	alone := newCluster(t, devcluster.Config{Nodes: 1})
@@ -102,6 +107,8 @@ func TestForeignDirectory(t *testing.T) {
 // TestCopiedDirectory: a copy of a node's directory, started beside the node at an address
 // of its own, is refused, and the cluster does not notice.
 func TestCopiedDirectory(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
 	c := newCluster(t, devcluster.Config{})
 	held := fill(t, c.dial(t, nil), "copied", 20, 100)
 	n := c.Node(1)
@@ -121,6 +128,7 @@ func TestCopiedDirectory(t *testing.T) {
 
 // TestPeersThatCanNotBe are found before anything is touched.
 func TestPeersThatCanNotBe(t *testing.T) {
+	testutil.Slow(t)
 	for _, tc := range []struct{ name, peers, words string }{
 		{"same id twice", "1=127.0.0.1:1,1=127.0.0.1:2", "127.0.0.1:2"},
 		{"same address twice", "1=127.0.0.1:1,2=127.0.0.1:1", "same address"},
@@ -140,6 +148,8 @@ func TestPeersThatCanNotBe(t *testing.T) {
 // TestNobodyBootstraps: nodes that nobody told to make a cluster give up with advice, and
 // so does the one that was told and finds no peers.
 func TestNobodyBootstraps(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
 	for _, tc := range []struct{ bootstrap, words string }{
 		{"--bootstrap=false", "--bootstrap"},
 		{"--bootstrap=true", "--peers"},

@@ -13,10 +13,12 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // TestConfigFileMistakes are named by file and line.
 func TestConfigFileMistakes(t *testing.T) {
+	testutil.Slow(t)
 	for _, tc := range []struct {
 		name, yaml string
 		line       int
@@ -54,6 +56,7 @@ func TestConfigFileMistakes(t *testing.T) {
 
 // TestStartMistakes: the command line.
 func TestStartMistakes(t *testing.T) {
+	testutil.Slow(t)
 	dir := filepath.Join(tempDir(t), "data")
 	for _, tc := range []struct {
 		args  []string
@@ -127,6 +130,7 @@ func TestStartMistakes(t *testing.T) {
 // TestPrecedence: a flag wins over the environment, that over the file, the file over the
 // default, as the effective configuration says that is logged once.
 func TestPrecedence(t *testing.T) {
+	testutil.Slow(t)
 	dir := tempDir(t)
 	file := filepath.Join(dir, "kvd.yaml")
 	require.NoError(t, os.WriteFile(file, []byte("# all four\nmemory-reuse-delay: 11s\nwriter-ttl: 11m\nblock-cache-size: 11MiB\nshm-uids: [11, 12]\n"), 0o600))
@@ -164,6 +168,7 @@ func TestVersion(t *testing.T) {
 // TestStopWhileStarting: SIGTERM in any phase ends a node soon; also one that waits for
 // its peers.
 func TestStopWhileStarting(t *testing.T) {
+	testutil.Slow(t)
 	dir := tempDir(t)
 	own := freeAddr(t)
 	start := make(chan result, 1)

@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // TestDamagedFiles: each kind of file of the two stores and the identity, cut short,
@@ -22,6 +23,7 @@ import (
 // with less than it had nor shows a stack trace. Damage at the end of the log's WAL looks
 // like the end itself: there it is the leader who knows what this node acknowledged.
 func TestDamagedFiles(t *testing.T) {
+	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{})
 	held := fill(t, c.dial(t, nil), "damage", 300, 3000)
 	c.caughtUp(t)
@@ -126,6 +128,7 @@ func nobody() *syscall.Credential {
 
 // TestReadOnlyDirectory: a directory that can not be written, new or used.
 func TestReadOnlyDirectory(t *testing.T) {
+	testutil.Slow(t)
 	one := newCluster(t, devcluster.Config{Nodes: 1})
 	require.NoError(t, one.Kill())
 	used := copyOf(t, one.Node(1).DataDir)

@@ -14,11 +14,14 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // TestLittleDisk: below min-free-disk (here its default) writes are refused early, in
 // time for reads to go on; with room again writes are taken by themselves.
 func TestLittleDisk(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
 	needRoot(t)
 	dir := tempDir(t)
 	disks := mountDisks(t, dir, "600m", 1, 2, 3)
@@ -76,6 +79,7 @@ func TestLittleDisk(t *testing.T) {
 // TestFullDisk: a disk that is full to the last byte, because min-free-disk was set too
 // low. The node stops with a sentence; the others go on; nothing acknowledged is lost.
 func TestFullDisk(t *testing.T) {
+	testutil.Slow(t)
 	needRoot(t)
 	dir := tempDir(t)
 	disk := mountDisks(t, dir, "96m", 2)[0]
@@ -115,6 +119,8 @@ func TestFullDisk(t *testing.T) {
 // TestAllDisksFull: with every node's disk full no write can be acknowledged; each says
 // so in bounded time, and all that was acknowledged before is there after making room.
 func TestAllDisksFull(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
 	needRoot(t)
 	dir := tempDir(t)
 	disks := mountDisks(t, dir, "96m", 1, 2, 3)
@@ -143,12 +149,7 @@ func TestAllDisksFull(t *testing.T) {
 		require.NoError(t, os.Remove(filepath.Join(d, "ballast")))
 		resizeTmpfs(t, d, "600m")
 	}
-	for _, n := range c.Nodes() {
-		require.NoError(t, n.Start())
-	}
-	for _, n := range c.Nodes() {
-		c.awaitServing(t, n.ID)
-	}
+	c.restartAll(t)
 	check(t, c.dial(t, nil), held)
 	fill(t, c.dial(t, nil), "after", 20, 1000)
 }

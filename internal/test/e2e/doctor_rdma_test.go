@@ -10,10 +10,12 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/doctor"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // TestRDMADoctor: the device, its addresses and the READs by it are on the page.
 func TestRDMADoctor(t *testing.T) {
+	testutil.Slow(t)
 	c := rdmaNodes(t)
 	args := []string{"--endpoints", strings.Join(c.Endpoints(), ","), "--timeout", "100s", "--connect-timeout", "30s", "-o", "json", "doctor", "--reads", "100", "--rdma-devices", "rxe*"}
 	r := diagnosed(t, command{bin: kvctlBin, args: args, limit: 2 * time.Minute}.run(t))

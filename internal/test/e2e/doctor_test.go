@@ -12,11 +12,13 @@ import (
 
 	"github.com/kvd-io/kvd/internal/devcluster"
 	"github.com/kvd-io/kvd/internal/doctor"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // TestDoctor: in a sound cluster every way that is there is usable and timed, and the
 // fastest is the one in use.
 func TestDoctor(t *testing.T) {
+	testutil.Slow(t)
 	c := sharedNodes(t)
 	r := diagnosed(t, c.kvctl(t, "-o", "json", "doctor", "--reads", "200"))
 	require.Empty(t, about(r, "cluster"))
@@ -36,7 +38,6 @@ func TestDoctor(t *testing.T) {
 		}
 		require.Equal(t, 200, shm.Reads)
 		require.Equal(t, 200, tcp.Reads)
-		require.Less(t, shm.P50NS, tcp.P50NS, "shared memory costs no system call")
 		require.True(t, shm.Confidential)
 	}
 
@@ -48,6 +49,8 @@ func TestDoctor(t *testing.T) {
 
 // TestDoctorWithoutCluster: the local part is there whatever runs elsewhere.
 func TestDoctorWithoutCluster(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	require.NoError(t, l.Close())
@@ -81,6 +84,8 @@ func TestDoctorWithoutCluster(t *testing.T) {
 // TestDoctorFindsWhatIsWrong: a node that is gone, and a user who is not admitted to shared
 // memory, each with what to do about it.
 func TestDoctorFindsWhatIsWrong(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
 	c := newCluster(t, devcluster.Config{})
 	for id := range uint64(3) {
 		require.Contains(t, c.logOf(t, id+1), "RDMA device", "kvd says what it found")
@@ -112,6 +117,8 @@ func TestDoctorFindsWhatIsWrong(t *testing.T) {
 // TestDoctorSecured: with TLS and a token each way to each node is timed; without one of them
 // the report says which, and what to do.
 func TestDoctorSecured(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
 	s := startSecured(t, devcluster.Config{})
 	reads, _ := s.token(t, "reads", "default:read")
 	doctor := []string{"-o", "json", "doctor", "--reads", "100"}

@@ -19,6 +19,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // shards that newCluster gives a cluster.
@@ -115,6 +116,7 @@ func awaitVoters(t testing.TB, c *cluster, voters int, without ...uint64) {
 // TestGrow: a node alone becomes three while it is written and read. Not one get fails,
 // no acknowledged put is lost, and in the end it survives its first node.
 func TestGrow(t *testing.T) {
+	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{Nodes: 1})
 	held := fill(t, c.dial(t, nil), "held", 300, 2000)
 	first := c.dial(t, nil)
@@ -184,6 +186,7 @@ func succeeded(t testing.TB, r result) result {
 // TestDrain: of four nodes one is drained, stopped and taken out for good, by kvctl and
 // under load. Not one get fails, and puts only wait.
 func TestDrain(t *testing.T) {
+	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{Nodes: 1})
 	for range 3 {
 		ctx, cancel := within(patience)
@@ -257,6 +260,7 @@ func TestDrain(t *testing.T) {
 // TestKillsWhileMoving: nodes are killed while replicas come and go. Every move is
 // carried on by whoever leads next, and no acknowledged put is lost.
 func TestKillsWhileMoving(t *testing.T) {
+	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{Nodes: 1})
 	for range 3 {
 		ctx, cancel := within(patience)
@@ -298,12 +302,7 @@ func TestKillsWhileMoving(t *testing.T) {
 	for _, n := range c.Nodes() { // and from their directories alone
 		require.NoError(t, n.Kill())
 	}
-	for _, n := range c.Nodes() {
-		require.NoError(t, n.Start())
-	}
-	for _, n := range c.Nodes() {
-		c.awaitServing(t, n.ID)
-	}
+	c.restartAll(t)
 	awaitVoters(t, c, 3)
 	l.verify(t, cl)
 	check(t, cl, held)

@@ -123,9 +123,14 @@ func startCluster(dir string, cfg devcluster.Config) (*cluster, error) {
 // a prefix of its own.
 func sharedNodes(t testing.TB) *cluster {
 	t.Helper()
+	return startShared(t, devcluster.Config{})
+}
+
+func startShared(t testing.TB, cfg devcluster.Config) *cluster {
+	t.Helper()
 	shared.once.Do(func() {
 		if shared.dir, shared.err = os.MkdirTemp("", "kvd-e2e-"); shared.err == nil {
-			shared.c, shared.err = startCluster(shared.dir, devcluster.Config{})
+			shared.c, shared.err = startCluster(shared.dir, cfg)
 		}
 	})
 	require.NoError(t, shared.err)
@@ -183,6 +188,16 @@ func (c *cluster) restart(t testing.TB, id uint64, extra ...string) {
 	t.Helper()
 	require.NoError(t, c.Node(id).Start(extra...))
 	c.awaitServing(t, id)
+}
+
+func (c *cluster) restartAll(t testing.TB) {
+	t.Helper()
+	for _, n := range c.Nodes() {
+		require.NoError(t, n.Start())
+	}
+	for _, n := range c.Nodes() {
+		c.awaitServing(t, n.ID)
+	}
 }
 
 func (c *cluster) awaitServing(t testing.TB, id uint64) {

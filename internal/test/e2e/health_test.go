@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/devcluster"
 	"github.com/kvd-io/kvd/internal/health"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // health asks kvctl, whose exit code, report and standard error have to say the same.
@@ -63,6 +64,8 @@ func reasonOf(t testing.TB, r health.Report, code health.Code) health.Reason {
 // TestClusterHealth: three nodes, one killed, two killed, one stopped in its tracks, all
 // back again.
 func TestClusterHealth(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
 	nodeArgs := map[uint64][]string{}
 	for id := range uint64(3) {
 		nodeArgs[id+1] = []string{"--gossip-listen", "127.0.0.1:0"}
@@ -124,12 +127,7 @@ func TestClusterHealth(t *testing.T) {
 	r = c.awaitHealth(t, health.Unavailable, 0, health.ClusterUnreachable)
 	require.Equal(t, []int{3, 0}, []int{r.Nodes, r.Reachable})
 
-	for id := range uint64(3) {
-		require.NoError(t, c.Node(id+1).Start())
-	}
-	for id := range uint64(3) {
-		c.awaitServing(t, id+1)
-	}
+	c.restartAll(t)
 	well()
 
 	// A node that hangs takes connections and answers nothing: it costs one wait.

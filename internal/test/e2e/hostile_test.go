@@ -20,6 +20,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // http2Preface begins every gRPC connection.
@@ -52,6 +53,7 @@ func hostileBytes(rng *rand.Rand) []byte {
 // TestHostileBytes: torn, short and random bytes on every socket of every node. The nodes
 // live, say little, and serve the others as before.
 func TestHostileBytes(t *testing.T) {
+	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{})
 	held := fill(t, c.dial(t, nil), "hostile", 40, 1500)
 	clients := []*client.Client{c.dial(t, overTransport("shm")), c.dial(t, overTransport("tcp")), c.dial(t, overTransport(client.TransportGRPC))}
@@ -63,16 +65,13 @@ func TestHostileBytes(t *testing.T) {
 	for _, n := range c.Nodes() {
 		logged = append(logged, len(c.logOf(t, n.ID)))
 	}
-	seed := uint64(time.Now().UnixNano())
-	t.Logf("seed %d", seed)
+	seed := testutil.Seed(t)
 	const rounds = 40
 	var wg sync.WaitGroup
 	for i, n := range c.Nodes() {
 		for j, target := range c.sockets(t, n) {
 			rng := rand.New(rand.NewPCG(seed, uint64(i*10+j)))
-			wg.Add(1)
-			go func() {
-				defer wg.Done()
+			wg.Go(func() {
 				var open []net.Conn
 				for range rounds {
 					conn, err := net.DialTimeout(target.network, target.addr, 5*time.Second)
@@ -97,7 +96,7 @@ func TestHostileBytes(t *testing.T) {
 				for _, conn := range open {
 					_ = conn.Close()
 				}
-			}()
+			})
 		}
 	}
 	wg.Wait()
@@ -129,11 +128,19 @@ func (c *cluster) sockets(t testing.TB, n *devcluster.Node) []socket {
 // TestSpoiledStream: between a client and the nodes' READ ports lies a network that flips
 // bits, cuts and stalls. The client returns right values or errors, and reads one-sidedly
 // again when the network is good.
-func TestSpoiledStream(t *testing.T) { spoiledStream(t, flipBits, cutShort, stall) }
+func TestSpoiledStream(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
+	spoiledStream(t, flipBits, cutShort, stall)
+}
 
 // TestLostBytes: the network leaves bytes out and goes on, so that an answer is never
 // complete.
-func TestLostBytes(t *testing.T) { spoiledStream(t, lose) }
+func TestLostBytes(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
+	spoiledStream(t, lose)
+}
 
 func spoiledStream(t *testing.T, kinds ...spoiling) {
 	var proxies []*proxy
@@ -194,6 +201,7 @@ func getUnderFire(t testing.TB, cl *client.Client, held map[string]string) (righ
 
 // TestMetricsPort answers only what it should.
 func TestMetricsPort(t *testing.T) {
+	testutil.Slow(t)
 	c := sharedNodes(t)
 	resp, err := http.Get(strings.TrimSuffix(c.Node(1).Metrics, "metrics") + "nonsense")
 	require.NoError(t, err)

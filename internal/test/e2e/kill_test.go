@@ -29,12 +29,7 @@ func TestKill(t *testing.T) {
 	}
 	require.NoError(t, c.Kill())
 	l.pause()
-	for _, n := range c.Nodes() {
-		require.NoError(t, n.Start())
-	}
-	for _, n := range c.Nodes() {
-		c.awaitServing(t, n.ID)
-	}
+	c.restartAll(t)
 	l.verify(t, reader)
 	// A client that knows nothing of before sees the same, also from the engine.
 	l.verify(t, c.dial(t, overTransport(client.TransportGRPC)))

@@ -166,9 +166,7 @@ func fill(t testing.TB, c *client.Client, prefix string, n, size int) map[string
 	var wg sync.WaitGroup
 	errs := make([]error, 16)
 	for w := range errs {
-		wg.Add(1)
-		go func() {
-			defer wg.Done()
+		wg.Go(func() {
 			for {
 				i := int(next.Add(1)) - 1
 				if i >= n || errs[w] != nil {
@@ -178,7 +176,7 @@ func fill(t testing.TB, c *client.Client, prefix string, n, size int) map[string
 				_, errs[w] = c.Put(ctx, []byte(keys[i]), []byte(held[keys[i]]))
 				cancel()
 			}
-		}()
+		})
 	}
 	wg.Wait()
 	require.NoError(t, errors.Join(errs...))

@@ -14,6 +14,7 @@ import (
 	reflectpb "google.golang.org/grpc/reflection/grpc_reflection_v1"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // connect opens a plain gRPC connection to one node.
@@ -27,6 +28,7 @@ func connect(t testing.TB, addr string) *grpc.ClientConn {
 
 // TestMetrics: the named series are there, with values that can be.
 func TestMetrics(t *testing.T) {
+	testutil.Slow(t)
 	c := sharedNodes(t)
 	held := fill(t, c.dial(t, nil), "metrics", 10, 100)
 	check(t, c.dial(t, overTransport(client.TransportGRPC)), held)

@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 type shardSaid struct {
@@ -44,6 +45,7 @@ func (c *cluster) shards(t testing.TB, args ...string) (rows []shardSaid) {
 // TestShardsAndTransfer: every shard is shown as it is; leadership goes where it is sent
 // and no write is left with an unknown outcome; what can not be is refused with a sentence.
 func TestShardsAndTransfer(t *testing.T) {
+	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{})
 	ctx := context.Background()
 	cl := c.dial(t, nil)
@@ -185,6 +187,7 @@ type explained struct {
 // TestExplain: where a key lies on each replica, by what it is read, and if it is in no
 // memory, why.
 func TestExplain(t *testing.T) {
+	testutil.Slow(t)
 	c := sharedNodes(t)
 	require.Zero(t, c.kvctl(t, "put", "explain/a", "value").code)
 	c.caughtUp(t)

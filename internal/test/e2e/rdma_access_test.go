@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -23,6 +24,7 @@ import (
 // the keys and with the token, by the kernel's word; and beyond the budget clients go on
 // by other ways.
 func TestRDMAAccess(t *testing.T) {
+	testutil.Slow(t)
 	const budget = 4
 	cfg := rdmaConfig(t)
 	cfg.Args = append(cfg.Args, "--rdma-max-queue-pairs", strconv.Itoa(budget))

@@ -15,6 +15,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -22,6 +23,7 @@ import (
 
 // TestRDMABadInput: a node that cannot serve RDMA, and must, says why in one sentence.
 func TestRDMABadInput(t *testing.T) {
+	testutil.Slow(t)
 	host := rxeAddrs(t)[4]
 	start := func(args ...string) result {
 		dir := tempDir(t)
@@ -82,6 +84,7 @@ func limitMemlock(t *testing.T, bytes uint64) {
 // tcp; a client with lesser settings is served with those, and one of another release is
 // told so.
 func TestRDMAFallsBack(t *testing.T) {
+	testutil.Slow(t)
 	addrs := rxeAddrs(t)
 	t.Run("refused registrations and no such GID", func(t *testing.T) {
 		limitMemlock(t, 64<<10)

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // TestRDMAJepsen: readers by verbs and by tcp beside each other, writers, and a cluster
@@ -15,6 +17,7 @@ import (
 // judged. The run itself sees to it that gets were answered by verbs and that faults
 // happened, or its verdict is not PASS.
 func TestRDMAJepsen(t *testing.T) {
+	testutil.Slow(t)
 	dir := tempDir(t)
 	r := command{bin: "/usr/bin/jepsen", limit: 3 * time.Minute, args: []string{
 		"--workload", "register", "--transport", "verbs", "--addresses", strings.Join(rxeAddrs(t)[:3], ","),

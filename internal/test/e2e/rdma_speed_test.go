@@ -32,24 +32,12 @@ func allowedMiss() float64 {
 	return 4
 }
 
-type figure testutil.Figure
-
-func figureOf(what string, value float64, unit string) figure {
-	return figure{What: what, Value: value, Unit: unit}
-}
-
-func (f figure) than(what string, base float64) figure { f.Than, f.Base = what, base; return f }
-func (f figure) atMost(bound float64) figure           { f.AtMost = bound; return f }
-func (f figure) atLeast(bound float64) figure          { f.AtLeast = bound; return f }
-func (f figure) Record(t testing.TB)                   { t.Helper(); testutil.Figure(f).Record(t) }
-
-// record notes the figure, and fails the test where it misses its bound.
-func (f figure) record(t testing.TB) {
+// ratio logs a measurement next to its baseline and returns value/base. On emulated devices, only
+// ratios measured within one boot are meaningful.
+func ratio(t testing.TB, name string, value float64, baseline string, base float64) float64 {
 	t.Helper()
-	f.Record(t)
-	r := testutil.Figure(f).Ratio()
-	require.False(t, f.AtMost > 0 && r > allowedMiss()*f.AtMost, "%v: wanted at most %v", testutil.Figure(f), f.AtMost)
-	require.False(t, f.AtLeast > 0 && r < f.AtLeast/allowedMiss(), "%v: wanted at least %v", testutil.Figure(f), f.AtLeast)
+	t.Logf("%s: %.4g, %s: %.4g, ratio %.2f", name, value, baseline, base, value/base)
+	return value / base
 }
 
 // rxeGID is the GID index of one of the guest's addresses.
@@ -120,6 +108,7 @@ func median(times []time.Duration) float64 {
 // TestRDMASpeedOfOneRead: one READ through the provider beside ib_read_lat. They take
 // turns, so that a disturbance hits both.
 func TestRDMASpeedOfOneRead(t *testing.T) {
+	testutil.Slow(t)
 	p := verbs.Provider{Devices: []string{"rxe0"}, GIDIndexes: []int{mustInt(t, rxeGID(t, "10.77.0.1"))}}
 	target, err := p.NewTarget(rdma.TargetConfig{NodeID: 1, BootID: 1})
 	require.NoError(t, err)
@@ -173,8 +162,8 @@ func TestRDMASpeedOfOneRead(t *testing.T) {
 			copied = lesser(copied, read(size.reads, make([]byte, size.n)))
 			base = lesser(base, number(t, perftest(t, "ib_read_lat", size.n, size.reads), 4))
 		}
-		figureOf("READ of "+size.name+" into a registered buffer, p50", direct, "us").than("ib_read_lat", base).atMost(1.5).record(t)
-		figureOf("READ of "+size.name+" into ordinary memory, p50", copied, "us").than("ib_read_lat", base).atMost(1.5).record(t)
+		require.LessOrEqual(t, ratio(t, "READ of "+size.name+" into a registered buffer, p50 (us)", direct, "ib_read_lat", base), 1.5*allowedMiss())
+		require.LessOrEqual(t, ratio(t, "READ of "+size.name+" into ordinary memory, p50 (us)", copied, "ib_read_lat", base), 1.5*allowedMiss())
 	}
 }
 
@@ -195,6 +184,7 @@ func mustInt(t testing.TB, s string) int {
 // TestRDMASpeedOfGets: confirmed gets beside the same three READs posted by a C program,
 // and many large values beside ib_read_bw; and what both cost the nodes' processors.
 func TestRDMASpeedOfGets(t *testing.T) {
+	testutil.Slow(t)
 	c := rdmaNodes(t)
 	c.lead(t, 1)
 	cl := c.dial(t, byVerbs)
@@ -234,8 +224,8 @@ func TestRDMASpeedOfGets(t *testing.T) {
 		require.NoError(t, json.Unmarshal([]byte(out), &r), out)
 		three = lesser(three, r.Three)
 	}
-	figureOf("confirmed get of 1 KiB, p50", ours, "us").than("three READs in C", three).atMost(atMost).record(t)
-	figureOf("processor time of all nodes a get", float64(cpu.Microseconds())/float64(done), "us").Record(t)
+	require.LessOrEqual(t, ratio(t, "confirmed get of 1 KiB, p50 (us)", ours, "three READs in C", three), atMost*allowedMiss())
+	t.Logf("CPU time of all nodes per get: %v", cpu/time.Duration(done))
 
 	const large, size, rounds = 48, 64 << 10, 6
 	big := fill(t, c.dial(t, byAny), "large", large, size)
@@ -260,7 +250,7 @@ func TestRDMASpeedOfGets(t *testing.T) {
 		// Its MB are 2^20 bytes.
 		bandwidth = max(bandwidth, number(t, perftest(t, "ib_read_bw", size, rounds*large), 3)*1.048576)
 	}
-	figureOf("GetMany of 64 KiB values", rate, "MB/s").than("ib_read_bw", bandwidth).atLeast(0.7).record(t)
+	require.GreaterOrEqual(t, ratio(t, "GetMany of 64 KiB values (MB/s)", rate, "ib_read_bw", bandwidth), 0.7/allowedMiss())
 }
 
 // processorTime that the nodes have used since they started.

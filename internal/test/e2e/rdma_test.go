@@ -29,6 +29,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
@@ -69,18 +70,7 @@ func byAny(cfg *client.Config) {
 // prefix of its own.
 func rdmaNodes(t testing.TB) *cluster {
 	t.Helper()
-	shared.once.Do(func() {
-		if shared.dir, shared.err = os.MkdirTemp("", "kvd-e2e-"); shared.err == nil {
-			shared.c, shared.err = startCluster(shared.dir, rdmaConfig(t))
-		}
-	})
-	require.NoError(t, shared.err)
-	t.Cleanup(func() {
-		if t.Failed() {
-			shared.c.printLogs(t)
-		}
-	})
-	return shared.c
+	return startShared(t, rdmaConfig(t))
 }
 
 func runTool(t testing.TB, name string, args ...string) string {
@@ -111,16 +101,14 @@ func TestRDMATree(t *testing.T) {
 	each := func(f func(file string) error) {
 		var wg sync.WaitGroup
 		for w := range 4 {
-			wg.Add(1)
-			go func() {
-				defer wg.Done()
+			wg.Go(func() {
 				for i := w; i < len(files); i += 4 {
 					if err := f(files[i]); err != nil {
 						t.Errorf("%s: %v", files[i], err)
 						return
 					}
 				}
-			}()
+			})
 		}
 		wg.Wait()
 	}
@@ -168,6 +156,7 @@ func TestRDMATree(t *testing.T) {
 
 // TestRDMACounts: how many READs a get costs, and that no node's processor answers them.
 func TestRDMACounts(t *testing.T) {
+	testutil.Slow(t)
 	c := rdmaNodes(t)
 	held := fill(t, c.dial(t, byAny), "counts", 48, 1024)
 	n := uint64(len(held))
@@ -189,7 +178,7 @@ func TestRDMACounts(t *testing.T) {
 			best = min(best, float64(d.TotalReads())/float64(d.TotalGets()))
 		}
 	}
-	figureOf("READs a get, 16 callers", best, "").atMost(1.3).Record(t)
+	t.Logf("%.3f READs per get with 16 callers", best)
 	require.LessOrEqual(t, best, 1.3)
 
 	// Absent keys and cold ones, too.
@@ -206,6 +195,7 @@ func TestRDMACounts(t *testing.T) {
 
 // TestRDMACountsOfImmutable: a hit in an immutable namespace is one READ and no more.
 func TestRDMACountsOfImmutable(t *testing.T) {
+	testutil.Slow(t)
 	c := rdmaNodes(t)
 	ctx, cancel := within(patience)
 	defer cancel()
@@ -227,6 +217,7 @@ func TestRDMACountsOfImmutable(t *testing.T) {
 
 // TestRDMABuffer: the device puts values into the caller's registered memory.
 func TestRDMABuffer(t *testing.T) {
+	testutil.Slow(t)
 	c := rdmaNodes(t)
 	const size = 20_000
 	held := fill(t, c.dial(t, byAny), "buffer", 12, size)
@@ -264,9 +255,7 @@ func (c *cluster) getConcurrently(t testing.TB, cl *client.Client, held map[stri
 	}
 	var wg sync.WaitGroup
 	for w := range callers {
-		wg.Add(1)
-		go func() {
-			defer wg.Done()
+		wg.Go(func() {
 			for i := range each {
 				k := keys[(w*37+i)%len(keys)]
 				v, err := cl.Get(context.Background(), k)
@@ -275,7 +264,7 @@ func (c *cluster) getConcurrently(t testing.TB, cl *client.Client, held map[stri
 					return
 				}
 			}
-		}()
+		})
 	}
 	wg.Wait()
 }
@@ -317,6 +306,7 @@ func metrics(t testing.TB, url string, which *regexp.Regexp) map[string]float64 
 // TestRDMAStoppedLeader: a leader is stopped by SIGSTOP. The device answers READs of its
 // memory for it; once a newer write was acknowledged nobody reads an older value.
 func TestRDMAStoppedLeader(t *testing.T) {
+	testutil.Slow(t)
 	cfg := rdmaConfig(t)
 	cfg.Args = append(cfg.Args, "--tick", "400ms") // time for reads before an election
 	c := newCluster(t, cfg)
@@ -335,11 +325,9 @@ func TestRDMAStoppedLeader(t *testing.T) {
 	require.NoError(t, c.Node(stopped).Signal(syscall.SIGSTOP))
 	defer func() { _ = c.Node(stopped).Signal(syscall.SIGCONT) }()
 	w.readsStoppedMemory(t)
-	wg.Add(1)
-	go func() {
-		defer wg.Done()
+	wg.Go(func() {
 		w.run(ctx)
-	}()
+	})
 	tr.putAll(t, writer, 2) // acknowledged by a new leader
 	for i := range tr.keys {
 		round, violation, err := tr.get(context.Background(), w.c, i)
@@ -360,6 +348,7 @@ func TestRDMAStoppedLeader(t *testing.T) {
 
 // TestRDMAFaults: nodes are killed, and the device goes, in one cluster.
 func TestRDMAFaults(t *testing.T) {
+	testutil.Slow(t)
 	c := newCluster(t, rdmaConfig(t))
 	t.Run("kill", func(t *testing.T) { rdmaKill(t, c) })
 	t.Run("device lost", func(t *testing.T) { rdmaDeviceLost(t, c) })
@@ -515,6 +504,7 @@ func deviceObjects(t testing.TB) map[string]int {
 // an emulated processor, so they are few; the tests of the provider and of the server have a
 // thousand, and look at memory, too.
 func TestRDMAReconnects(t *testing.T) {
+	testutil.Slow(t)
 	c := rdmaNodes(t)
 	held := fill(t, c.dial(t, byAny), "again", 3, 500)
 	device := guestEnv(t, "KVD_GUEST_RXE")

@@ -13,11 +13,13 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/devcluster"
 	"github.com/kvd-io/kvd/internal/ports"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // TestRollingRestart: each node leaves by SIGTERM with status 0 and hands its shards
 // over: no read fails, no write does.
 func TestRollingRestart(t *testing.T) {
+	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{})
 	l := startLoad(t, "roll", c.dial(t, nil), c.dial(t, overTransport("tcp")))
 	held := fill(t, c.dial(t, nil), "still", 60, 700)
@@ -50,12 +52,7 @@ func TestFullRestart(t *testing.T) {
 	ctx, cancel := within(stopTimeout)
 	defer cancel()
 	require.NoError(t, c.Stop(ctx))
-	for _, n := range c.Nodes() {
-		require.NoError(t, n.Start())
-	}
-	for _, n := range c.Nodes() {
-		c.awaitServing(t, n.ID)
-	}
+	c.restartAll(t)
 	check(t, c.dial(t, nil), held)
 	check(t, old, held) // it finds the new boots by itself
 	warmUp(t, old, held)

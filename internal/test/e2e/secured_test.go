@@ -3,16 +3,8 @@
 package e2e
 
 import (
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
 	"crypto/tls"
-	"crypto/x509"
-	"crypto/x509/pkix"
 	"encoding/json"
-	"encoding/pem"
-	"math/big"
-	"net"
 	"os"
 	"path/filepath"
 	"strings"
@@ -22,65 +14,30 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// authority is a CA in files.
+// authority is a test CA whose certificate is stored in file.
 type authority struct {
+	*testutil.CA
 	t    testing.TB
-	file string // its certificate
-	cert *x509.Certificate
-	key  *ecdsa.PrivateKey
-}
-
-func pemFile(t testing.TB, file, kind string, der []byte) {
-	// By renaming, as whoever renews certificates does.
-	require.NoError(t, os.WriteFile(file+".new", pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}), 0o600))
-	require.NoError(t, os.Rename(file+".new", file))
+	file string
 }
 
 func newAuthority(t testing.TB, dir, name string) *authority {
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	require.NoError(t, err)
-	tmpl := &x509.Certificate{
-		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: name}, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(24 * time.Hour),
-		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
-	}
-	der, err := x509.CreateCertificate(rand.Reader, tmpl, tmpl, &key.PublicKey, key)
-	require.NoError(t, err)
-	cert, err := x509.ParseCertificate(der)
-	require.NoError(t, err)
-	a := &authority{t, filepath.Join(dir, name+"-ca.pem"), cert, key}
-	pemFile(t, a.file, "CERTIFICATE", der)
+	a := &authority{testutil.NewCA(t, name), t, filepath.Join(dir, name+"-ca.pem")}
+	testutil.ReplaceFile(t, a.file, a.PEM)
 	return a
 }
 
-// issue writes a certificate for loopback and the hosts, which are IP addresses, and its key.
+// issue writes a key and a certificate that is valid for loopback and hosts.
 func (a *authority) issue(certFile, keyFile string, hosts ...string) {
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	require.NoError(a.t, err)
-	serial, err := rand.Int(rand.Reader, big.NewInt(1<<60))
-	require.NoError(a.t, err)
-	tmpl := &x509.Certificate{
-		SerialNumber: serial, Subject: pkix.Name{CommonName: "node"}, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(12 * time.Hour),
-		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
-		IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
-	}
-	for _, h := range hosts {
-		tmpl.IPAddresses = append(tmpl.IPAddresses, net.ParseIP(h))
-	}
-	der, err := x509.CreateCertificate(rand.Reader, tmpl, a.cert, &key.PublicKey, a.key)
-	require.NoError(a.t, err)
-	k, err := x509.MarshalPKCS8PrivateKey(key)
-	require.NoError(a.t, err)
-	pemFile(a.t, keyFile, "PRIVATE KEY", k)
-	pemFile(a.t, certFile, "CERTIFICATE", der)
+	cert, key := a.Issue("node", time.Now().Add(12*time.Hour), append([]string{"127.0.0.1"}, hosts...)...)
+	testutil.ReplaceFile(a.t, keyFile, key)
+	testutil.ReplaceFile(a.t, certFile, cert)
 }
 
-func (a *authority) trust() *tls.Config {
-	pool := x509.NewCertPool()
-	pool.AddCert(a.cert)
-	return &tls.Config{RootCAs: pool}
-}
+func (a *authority) trust() *tls.Config { return a.Client(nil, time.Time{}) }
 
 // secured is a cluster with TLS and tokens, and what its operator has.
 type secured struct {

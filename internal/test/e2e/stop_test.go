@@ -13,12 +13,14 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // TestStoppedLeader: a leader is stopped by SIGSTOP, so its memory can still be read, by
 // clients that had mapped it before. Once a newer write was acknowledged nobody reads an
 // older value.
 func TestStoppedLeader(t *testing.T) {
+	testutil.Slow(t)
 	// Elections take one to two seconds: time for reads before one. Node 3 serves no
 	// shared memory, so that a client with mixed transports is among the readers.
 	c := newCluster(t, devcluster.Config{
@@ -47,11 +49,9 @@ func TestStoppedLeader(t *testing.T) {
 	defer func() { _ = c.Node(stopped).Signal(syscall.SIGCONT) }()
 	shm.readsStoppedMemory(t)
 	for _, w := range watchers {
-		wg.Add(1)
-		go func() {
-			defer wg.Done()
+		wg.Go(func() {
 			w.run(ctx)
-		}()
+		})
 	}
 	tr.putAll(t, writer, 2) // acknowledged by a new leader
 	for i := range tr.keys {

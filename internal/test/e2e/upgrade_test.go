@@ -21,6 +21,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // upgradeFrom names the commit from which TestUpgrade upgrades.
@@ -170,6 +171,7 @@ func (c *cluster) leadMeta(t testing.TB, id uint64) {
 // and kvctl of both versions works with nodes of both. Then back: nodes of the earlier version run on the directories of this one
 // until a node joins, and are refused from then on.
 func TestUpgrade(t *testing.T) {
+	testutil.Slow(t)
 	old := earlier(t)
 	c := newCluster(t, devcluster.Config{Binary: old.kvd})
 	endpoints := strings.Join(c.Endpoints(), ",")
@@ -279,6 +281,7 @@ func TestUpgrade(t *testing.T) {
 // tokens. A token that the earlier version made goes on to work at each step, with kvctl of
 // both; one can be made and revoked while both versions are there, whichever leads group 0.
 func TestUpgradeSecured(t *testing.T) {
+	testutil.Slow(t)
 	old := earlier(t)
 	s := startSecured(t, devcluster.Config{Binary: old.kvd})
 	endpoints := strings.Join(s.Endpoints(), ",")
@@ -344,6 +347,7 @@ func read(t testing.TB, file string) string {
 // TestNewerDirectory: a directory that a newer kvd wrote is refused by one sentence that
 // names both formats, and is as it was.
 func TestNewerDirectory(t *testing.T) {
+	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{Nodes: 1})
 	held := fill(t, c.dial(t, nil), "held", 20, 500)
 	n := c.Node(1)

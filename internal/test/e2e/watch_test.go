@@ -226,9 +226,7 @@ func readOn(t testing.TB, held map[string]string, clients ...*client.Client) (st
 	var gets atomic.Int64
 	faults := make([]error, len(clients))
 	for i, c := range clients {
-		wg.Add(1)
-		go func() {
-			defer wg.Done()
+		wg.Go(func() {
 			pace := time.NewTicker(2 * time.Millisecond)
 			defer pace.Stop()
 			for ctx.Err() == nil && faults[i] == nil {
@@ -247,7 +245,7 @@ func readOn(t testing.TB, held map[string]string, clients ...*client.Client) (st
 					gets.Add(1)
 				}
 			}
-		}()
+		})
 	}
 	t.Cleanup(func() { cancel(); wg.Wait() })
 	return func() int64 {

@@ -17,11 +17,14 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // TestExpiry: a value with a time to live is gone after it, for every way of reading, and
 // a put then finds the key absent.
 func TestExpiry(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
 	c := sharedNodes(t)
 	clients := []*client.Client{c.dial(t, overTransport("shm")), c.dial(t, overTransport("tcp")), c.dial(t, overTransport(client.TransportGRPC))}
 	ctx, cancel := within(patience)
@@ -104,6 +107,8 @@ func (w *rawWriter) put(t testing.TB, value string, stamp *kvdv1.WriterStamp, p 
 // TestRetriedWriteAppliesOnce: the same stamp twice is one write, also at another leader
 // and after a restart of all; an older write does not come back over a newer one.
 func TestRetriedWriteAppliesOnce(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
 	c := newCluster(t, devcluster.Config{})
 	cl := c.dial(t, nil)
 	w := &rawWriter{c: c, key: []byte("once"), shard: cl.ShardOf([]byte("once")), admin: c.admin(t)}
@@ -146,12 +151,7 @@ func TestRetriedWriteAppliesOnce(t *testing.T) {
 		holds(fmt.Sprintf("at leader %d", id))
 	}
 	require.NoError(t, c.Kill())
-	for _, n := range c.Nodes() {
-		require.NoError(t, n.Start())
-	}
-	for _, n := range c.Nodes() {
-		c.awaitServing(t, n.ID)
-	}
+	c.restartAll(t)
 	same("after all were killed")
 	holds("after all were killed")
 	// Once acknowledged the result may be forgotten, and then that is what is said.
@@ -164,6 +164,7 @@ func TestRetriedWriteAppliesOnce(t *testing.T) {
 
 // TestBadRequests: what our SDK never sends, sent raw.
 func TestBadRequests(t *testing.T) {
+	testutil.Slow(t)
 	c := sharedNodes(t)
 	ctx, cancel := within(patience)
 	defer cancel()
