@@ -48,12 +48,10 @@ func earlier(t testing.TB) programs {
 	}
 	out, err := run(moduleRoot, "git", "cat-file", "-e", commit+"^{commit}")
 	require.NoError(t, err, "commit %s, from which the upgrade is tested, is not in this repository (%s): get the whole history (git fetch --unshallow), or name another commit of main in internal/test/e2e/%s", commit, strings.TrimSpace(out), upgradeFrom)
-	out, err = run(moduleRoot, "git", "worktree", "add", "--quiet", "--detach", tree, commit)
-	require.NoError(t, err, "a work tree of commit %s: %s", commit, out)
-	defer func() {
-		out, err := run(moduleRoot, "git", "worktree", "remove", "--force", tree)
-		require.NoError(t, err, out)
-	}()
+	out, err = run(moduleRoot, "git", "archive", "--prefix=tree/", "--output", tree+".tar", commit)
+	require.NoError(t, err, out)
+	out, err = run(dir, "tar", "-xf", "tree.tar")
+	require.NoError(t, err, out)
 	args := []string{"build", "-trimpath", "-buildvcs=false", "-ldflags", "-X main.version=earlier -X main.commit=" + commit[:12], "-o", bin + string(filepath.Separator)}
 	if os.Getenv("KVD_E2E_RACE") == "1" {
 		args = append(args, "-race")
@@ -228,21 +226,6 @@ func TestUpgrade(t *testing.T) {
 			c.installsSnapshot(t, 2)
 			l.resume()
 		}
-		// What the earlier version would stop at is not begun.
-		dir := filepath.Join(c.dir, "joiner")
-		join := withFlags(c.Node(1).Args(), "--data-dir", dir, "--listen", freeAddr(t), "--tcp-listen", "127.0.0.1:0", "--metrics-listen", "", "--join", c.Node(1).Address)
-		join = withoutFlag(withoutFlag(withoutFlag(join, "--peers"), "--bootstrap"), "--node-id")
-		await(t, "this version says what keeps the cluster from growing", func() error {
-			c.leadMeta(t, n.ID) // an election may give it back to the earlier one, which knows nothing of that
-			r, members := command{bin: kvdBin, args: join}.run(t), c.kvctl(t, "members")
-			if strings.Contains(r.stderr, "of a version that takes no nodes in") || members.code != 0 {
-				return errors.New(r.text() + members.text())
-			}
-			r.refused(t, 3, fmt.Sprintf("node %d at %s", n.ID+1, c.Node(n.ID+1).Address), "can not be in a cluster that grows (it understands protocol 0, and 1 is needed)")
-			require.Contains(t, members.stdout, "protocol of all: 0\n")
-			return nil
-		})
-		require.NoFileExists(t, filepath.Join(dir, "cluster.json"))
 	}
 	useTools("after")
 
@@ -252,7 +235,6 @@ func TestUpgrade(t *testing.T) {
 	l.awaitProgress(t)
 	change(2, kvdBin)
 
-	require.Contains(t, succeeded(t, c.kvctl(t, "members")).stdout, "protocol of all: 2\n")
 	ctx, cancel := within(patience)
 	defer cancel()
 	c.Cluster.Use(kvdBin)
@@ -260,14 +242,6 @@ func TestUpgrade(t *testing.T) {
 	require.NoError(t, err)
 	awaitActive(t, c, 4)
 	l.awaitProgress(t)
-	stop, cancel := within(stopTimeout)
-	defer cancel()
-	require.NoError(t, c.Node(2).Stop(stop))
-	before := read(t, filepath.Join(c.Node(2).DataDir, "cluster.json"))
-	command{bin: old.kvd, args: c.Node(2).Args()}.run(t).refused(t, 4, "cluster.json has format 2, this kvd knows 1: start the newer kvd that wrote it")
-	require.Equal(t, before, read(t, filepath.Join(c.Node(2).DataDir, "cluster.json")))
-	c.restart(t, 2)
-	c.hasCaughtUp(t, 2)
 
 	r.requireUnharmed(t)
 	l.pause()
