@@ -185,7 +185,7 @@ func damaged(t *testing.T, c *cluster, file string) {
 		name, words string
 		content     []byte
 	}{
-		{"flipped", "damaged", flipped}, {"cut", "cut short", whole[:len(whole)-1]}, {"newer", "newer", newer}, {"other", "not a backup", []byte("hello")}, {"nothing", "not a backup", nil},
+		{"flipped", "damaged", flipped}, {"cut", "truncated", whole[:len(whole)-1]}, {"newer", "newer", newer}, {"other", "not a kvd backup", []byte("hello")}, {"nothing", "not a kvd backup", nil},
 	} {
 		bad := filepath.Join(tempDir(t), tc.name)
 		require.NoError(t, os.WriteFile(bad, tc.content, 0o600))

@@ -79,7 +79,7 @@ func TestStartMistakes(t *testing.T) {
 		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--rdma-timeout", "0"}, "rdma-timeout"},
 		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--rdma-max-mtu", "1500"}, "--rdma-max-mtu"},
 		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--rdma-gid-address", "host"}, "--rdma-gid-address"},
-		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--bootstrap", "--require-rdma", "--transports", "shm,tcp"}, "RDMA is required"},
+		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--bootstrap", "--require-rdma", "--transports", "shm,tcp"}, "--require-rdma"},
 		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--log-level", "loud"}, "debug, info, warn or error"},
 		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--log-format", "xml"}, "text or json"},
 		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--shm-uids", "root"}, "shm-uids"},

@@ -223,7 +223,7 @@ func TestExplain(t *testing.T) {
 	}
 	text := c.kvctl(t, "explain", "explain/a", "--transport", "grpc")
 	require.Zero(t, text.code, text.stderr)
-	for _, words := range []string{"gRPC is configured", "region", "block of", "(leader)", "version", "not cached"} {
+	for _, words := range []string{"gRPC is configured", "region", "block size", "(leader)", "version", "not cached"} {
 		require.Contains(t, text.stdout, words)
 	}
 	c.kvctl(t, "explain", "").failed(t, 2, "empty")
