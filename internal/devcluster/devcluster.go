@@ -1,6 +1,4 @@
-// Package devcluster runs a cluster of real kvd processes on loopback, for `kvd dev`,
-// for benchmarks and for tests with faults. It starts, kills, stops and restarts the
-// processes that it started, and no others.
+// Package devcluster runs a local cluster of kvd processes for kvd dev, benchmarks and tests.
 package devcluster
 
 import (
@@ -27,37 +25,36 @@ import (
 	"github.com/kvd-io/kvd/internal/ports"
 )
 
-// Config of a cluster.
+// Config describes a local cluster.
 type Config struct {
-	Binary string // path of kvd
-	Dir    string // everything lies below it; it is not removed
+	Binary string // path of the kvd executable
+	Dir    string // parent of the data directories and logs; the caller removes it
 	Nodes  int    // default 3
 	Shards int    // default 8
-	// Hosts are the IP addresses of the nodes, in the order of their ids: all of this
-	// machine. Default: loopback for all. With several a node has its own GID on an RDMA
-	// device that carries them.
+	// Hosts lists one local IP address per node, in ID order. The default is loopback. Distinct
+	// addresses on an RDMA device give each node its own GID.
 	Hosts []string
 	// Args are added to every node's command line.
 	Args []string
-	// NodeArgs are added after Args to one node's command line, by node id.
+	// NodeArgs maps a node ID to extra arguments, which follow Args.
 	NodeArgs map[uint64][]string
 	// Env is added to every node's environment.
 	Env []string
-	// TLS is used to ask the nodes whether they serve; nil: they speak plain text.
+	// TLS configures the health check connections. If nil, they use plaintext.
 	TLS *tls.Config
 }
 
-// Cluster of processes. Node numbers count from 1.
+// Cluster is a set of local nodes whose IDs start at 1.
 type Cluster struct {
 	cfg   Config
 	nodes []*Node
 }
 
-// Node is one process of the cluster, or the place of one that was stopped.
+// Node controls one kvd process. It keeps its addresses and data directory across restarts.
 type Node struct {
 	ID      uint64
-	Address string // gRPC
-	TCP     string // host:port of READs over TCP
+	Address string // host:port of the gRPC server
+	TCP     string // host:port of the TCP read transport
 	Metrics string // http://HOST:PORT/metrics
 	DataDir string
 	LogFile string
@@ -67,14 +64,14 @@ type Node struct {
 
 	mu struct {
 		sync.Mutex
-		bin  string // in place of cfg.Binary, where not empty
+		bin  string // overrides cfg.Binary if set
 		cmd  *exec.Cmd
 		done chan struct{}
-		err  error // of Wait
+		err  error // result of cmd.Wait
 	}
 }
 
-// Start starts the processes and returns when every node serves.
+// Start starts a cluster and waits until every node is serving.
 func Start(ctx context.Context, cfg Config) (*Cluster, error) {
 	if cfg.Nodes == 0 {
 		cfg.Nodes = 3
@@ -83,7 +80,7 @@ func Start(ctx context.Context, cfg Config) (*Cluster, error) {
 		cfg.Shards = 8
 	}
 	if len(cfg.Hosts) > 0 && len(cfg.Hosts) != cfg.Nodes {
-		return nil, fmt.Errorf("devcluster: %d hosts for %d nodes: want one each, or none", len(cfg.Hosts), cfg.Nodes)
+		return nil, fmt.Errorf("devcluster: got %d hosts for %d nodes; set one per node or none", len(cfg.Hosts), cfg.Nodes)
 	}
 	c := &Cluster{cfg: cfg}
 	addrs, err := freeAddrs(cfg)
@@ -124,8 +121,8 @@ func Start(ctx context.Context, cfg Config) (*Cluster, error) {
 	return c, nil
 }
 
-// Join starts one more node, which joins by way of the first, and returns when it serves.
-// Its id is the next where every node of the cluster was started by this package.
+// Join adds a node through node 1 and waits until it is serving. The returned ID is correct only if
+// all other nodes were started by c.
 func (c *Cluster) Join(ctx context.Context, extra ...string) (*Node, error) {
 	one := c.cfg
 	one.Nodes, one.Hosts = 1, nil
@@ -150,7 +147,7 @@ func (c *Cluster) Join(ctx context.Context, extra ...string) (*Node, error) {
 	return n, n.AwaitServing(ctx)
 }
 
-// nodeAddrs are the listening addresses of one node, the same at each of its starts.
+// nodeAddrs holds the listen addresses of one node.
 type nodeAddrs struct{ grpc, metrics, tcp string }
 
 func freeAddrs(cfg Config) ([]nodeAddrs, error) {
@@ -169,7 +166,7 @@ func freeAddrs(cfg Config) ([]nodeAddrs, error) {
 	return out, nil
 }
 
-// Endpoints of all nodes, running or not.
+// Endpoints returns the gRPC addresses of all nodes, including stopped ones.
 func (c *Cluster) Endpoints() []string {
 	var e []string
 	for _, n := range c.nodes {
@@ -178,13 +175,13 @@ func (c *Cluster) Endpoints() []string {
 	return e
 }
 
-// Nodes in the order of their ids.
+// Nodes returns all nodes in ID order.
 func (c *Cluster) Nodes() []*Node { return c.nodes }
 
-// Node by id, from 1.
+// Node returns the node with the given ID.
 func (c *Cluster) Node(id uint64) *Node { return c.nodes[id-1] }
 
-// Stop ends every process by SIGTERM, all at once, and waits for them.
+// Stop sends SIGTERM to all nodes concurrently and waits for them to exit.
 func (c *Cluster) Stop(ctx context.Context) error {
 	errs := make([]error, len(c.nodes))
 	var wg sync.WaitGroup
@@ -199,7 +196,7 @@ func (c *Cluster) Stop(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// Kill ends every process by SIGKILL, as close together as it can, and waits for them.
+// Kill sends SIGKILL to all nodes and then waits for them to exit.
 func (c *Cluster) Kill() error {
 	var errs []error
 	for _, n := range c.nodes {
@@ -211,22 +208,22 @@ func (c *Cluster) Kill() error {
 	return errors.Join(errs...)
 }
 
-// Start starts the process; it must not be running.
+// Start starts the process with any extra arguments. It fails if the node is already running.
 func (n *Node) Start(extra ...string) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.mu.cmd != nil {
-		return fmt.Errorf("devcluster: node %d runs already", n.ID)
+		return fmt.Errorf("devcluster: node %d is already running", n.ID)
 	}
 	out, err := os.OpenFile(n.LogFile, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
 	if err != nil {
 		return err
 	}
-	defer func() { _ = out.Close() }() // the child has its own
+	defer func() { _ = out.Close() }() // The child has its own descriptor.
 	cmd := exec.Command(cmp.Or(n.mu.bin, n.cfg.Binary), append(append([]string{}, n.args...), extra...)...)
 	cmd.Env = append(foreignEnv(), n.cfg.Env...)
 	cmd.Stdout, cmd.Stderr = out, out
-	// An interrupt at the terminal is for the parent, which stops its nodes in order.
+	// Use a separate process group so that Ctrl-C reaches only the parent, which stops the nodes.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	if err := cmd.Start(); err != nil {
 		return fmt.Errorf("devcluster: start node %d: %w", n.ID, err)
@@ -243,22 +240,20 @@ func (n *Node) Start(extra ...string) error {
 	return nil
 }
 
-// Use has the next start of the node run another kvd.
+// SetBinary sets the kvd executable for future starts of this node.
 func (n *Node) Use(binary string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.mu.bin = binary
 }
 
-// Use has nodes that are made from now on run another kvd, and those that were made go on
-// with it at their next start.
+// SetBinary replaces Config.Binary for future starts and joins.
 func (c *Cluster) Use(binary string) { c.cfg.Binary = binary }
 
-// Args of the node's command line, to run it by hand. The caller owns the slice.
+// Args returns a copy of the node's command-line arguments.
 func (n *Node) Args() []string { return append([]string{}, n.args...) }
 
-// Wait returns when the process has ended, or ctx. The error says how it ended, where
-// it was not with status 0.
+// Wait waits until the process exits or ctx is done. A nonzero exit status is an error.
 func (n *Node) Wait(ctx context.Context) error {
 	n.mu.Lock()
 	done := n.mu.done
@@ -270,24 +265,23 @@ func (n *Node) Wait(ctx context.Context) error {
 	case <-done:
 		return n.wait()
 	case <-ctx.Done():
-		return fmt.Errorf("devcluster: node %d still runs: %w", n.ID, ctx.Err())
+		return fmt.Errorf("devcluster: node %d is still running: %w", n.ID, ctx.Err())
 	}
 }
 
-// foreignEnv is this process's environment without kvd's own settings, which are meant
-// for a node started by hand.
+// inheritedEnv returns the environment without KVD_* variables, which would reconfigure the nodes.
 func foreignEnv() []string {
 	return slices.DeleteFunc(os.Environ(), func(kv string) bool { return strings.HasPrefix(kv, "KVD_") })
 }
 
-// Running tells whether the process lives (it may be stopped by a signal).
+// Running reports whether the process exists, even if it is paused.
 func (n *Node) Running() bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.mu.cmd != nil
 }
 
-// PID of the running process, or 0.
+// PID returns the process ID, or 0 if the node is not running.
 func (n *Node) PID() int {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -297,7 +291,7 @@ func (n *Node) PID() int {
 	return n.mu.cmd.Process.Pid
 }
 
-// Signal sends a signal; a process that is gone is no error.
+// Signal sends s to the process. It does nothing if the process has exited.
 func (n *Node) Signal(s syscall.Signal) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -323,15 +317,15 @@ func (n *Node) wait() error {
 	return n.mu.err
 }
 
-// Kill ends the process by SIGKILL and waits for it.
+// Kill sends SIGKILL and waits for the process to exit.
 func (n *Node) Kill() error {
 	err := n.Signal(syscall.SIGKILL)
-	_ = n.wait() // it says "killed"
+	_ = n.wait() // The "killed" error is expected.
 	return err
 }
 
-// Stop ends the process by SIGTERM and waits; after ctx it is killed. The error says
-// how the process ended, where it was not with status 0.
+// Stop sends SIGTERM and waits for the process to exit, killing it if ctx is done first. A nonzero
+// exit status is an error.
 func (n *Node) Stop(ctx context.Context) error {
 	if !n.Running() {
 		return nil
@@ -353,7 +347,8 @@ func (n *Node) Stop(ctx context.Context) error {
 	return nil
 }
 
-// AwaitServing returns when the node says that it serves, or is gone.
+// AwaitServing waits until the node passes its health check. It fails if the process exits or ctx
+// is done.
 func (n *Node) AwaitServing(ctx context.Context) error {
 	creds := insecure.NewCredentials()
 	if n.cfg.TLS != nil {
@@ -374,18 +369,18 @@ func (n *Node) AwaitServing(ctx context.Context) error {
 			return nil
 		}
 		if !n.Running() {
-			return fmt.Errorf("devcluster: node %d ended: %w\n%s", n.ID, n.wait(), n.LogTail(10))
+			return fmt.Errorf("devcluster: node %d exited: %w\n%s", n.ID, n.wait(), n.LogTail(10))
 		}
 		conn.ResetConnectBackoff()
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
-			return fmt.Errorf("devcluster: node %d does not serve (%v): %w\n%s", n.ID, err, ctx.Err(), n.LogTail(10))
+			return fmt.Errorf("devcluster: node %d is not serving (%v): %w\n%s", n.ID, err, ctx.Err(), n.LogTail(10))
 		}
 	}
 }
 
-// LogTail is the end of the node's log.
+// LogTail returns the last lines of the node's log.
 func (n *Node) LogTail(lines int) string {
 	b, err := os.ReadFile(n.LogFile)
 	if err != nil {

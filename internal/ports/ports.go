@@ -1,12 +1,9 @@
-// Package ports draws TCP ports for processes that listen on a fixed port, stop, and come
-// back to it.
+// Package ports allocates TCP ports for processes that must restart on the same address.
 //
-// A port that the kernel chose (":0") is one of those that it gives to outgoing
-// connections, too: while its owner is down for a moment, any connection of any process
-// may get it, and the owner can not come back. So ports come from outside that range.
-// Two processes that draw at once do not meet there either: each draws from blocks that it
-// holds by listening on their first port, an idea of Consul's package freeport. A listener
-// ends with its process and counts in its own network namespace, as the ports do.
+// Listening on ":0" yields an ephemeral port, which any outgoing connection can take while the
+// process is down. This package therefore allocates outside the ephemeral range. Like Consul's
+// freeport, it reserves blocks of ports by listening on the first port of each. Concurrent
+// processes never share a block, and reservations end when the process exits.
 package ports
 
 import (
@@ -22,33 +19,33 @@ import (
 
 const (
 	lowest, highest = 10000, 65535
-	// ephemeralFrom is where the ports of outgoing connections begin where the system does
-	// not tell: Linux' default, below all others.
+	// This ephemeral range is assumed if the system's is unknown. It covers the Linux and IANA
+	// defaults.
 	ephemeralFrom, ephemeralTo = 32768, 65535
 
 	blockSize = 50
-	// maxBlocks bounds what one process holds; then its oldest ports come again.
+	// maxBlocks limits the blocks reserved by one process. Beyond it, the oldest ports are reused.
 	maxBlocks = 64
 )
 
-// drawer of ports. The zero value is ready.
+// allocator hands out ports from reserved blocks. The zero value is ready to use.
 type drawer struct {
 	mu     sync.Mutex
-	locks  []net.Listener // one for each block
-	blocks []int          // first port of each; the port itself is the lock
-	next   int            // counts all ports of all blocks
-	// outside is the range to draw from; nil: what the kernel leaves.
+	locks  []net.Listener // one listener per reserved block
+	blocks []int          // first port of each block, which serves as its lock
+	next   int            // index of the next port across all blocks
+	// portRange overrides defaultRange in tests.
 	outside func() (from, to int)
 }
 
 var process drawer
 
-// Take draws n different ports that nobody listens on at the host, an IP address of this
-// machine, and that neither this process draws again soon nor any other that uses this
-// package.
+// Take returns n distinct free ports on host, which must be a local IP address. Other processes
+// that use this package will not receive them, and this process reuses them only after cycling
+// through all its blocks.
 func Take(host string, n int) ([]int, error) { return process.take(host, n) }
 
-// TakeAddrs is Take as host:port.
+// TakeAddrs is like Take but returns host:port addresses.
 func TakeAddrs(host string, n int) ([]string, error) {
 	drawn, err := Take(host, n)
 	addrs := make([]string, 0, n)
@@ -60,13 +57,13 @@ func TakeAddrs(host string, n int) ([]string, error) {
 
 func (d *drawer) take(host string, n int) ([]int, error) {
 	if ip := net.ParseIP(host); ip == nil {
-		return nil, fmt.Errorf("ports: %q is no IP address", host)
+		return nil, fmt.Errorf("ports: invalid IP address %q", host)
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	out := make([]int, 0, n)
 	var last error
-	// Twice around is enough to have tried every port once.
+	// Two full cycles try every port at least once.
 	for range 2*maxBlocks*blockSize + n {
 		if len(out) == n {
 			return out, nil
@@ -76,22 +73,22 @@ func (d *drawer) take(host string, n int) ([]int, error) {
 			last = err
 			continue
 		}
-		// Open until all are drawn, else the kernel could choose one twice.
+		// Keep listening until all ports are chosen, so that none is chosen twice.
 		defer func() { _ = l.Close() }()
 		out = append(out, l.Addr().(*net.TCPAddr).Port)
 	}
-	return nil, fmt.Errorf("ports: %d of %d free ports found on %s: %w", len(out), n, host, last)
+	return nil, fmt.Errorf("ports: found only %d of %d free ports on %s: %w", len(out), n, host, last)
 }
 
-// candidate is the next port of a block of ours. It is 0 where there is no block to be had:
-// where a system gives nearly all ports to outgoing connections, or all are held.
+// candidate returns the next port to try. If no block can be reserved, it returns 0, which lets the
+// kernel choose.
 func (d *drawer) candidate() int {
 	const usable = blockSize - 1
 	if d.next == len(d.blocks)*usable && len(d.blocks) < maxBlocks {
 		d.hold()
 	}
 	if len(d.blocks) == 0 {
-		return 0 // as the kernel likes
+		return 0
 	}
 	d.next %= len(d.blocks) * usable
 	p := d.blocks[d.next/usable] + 1 + d.next%usable
@@ -99,7 +96,7 @@ func (d *drawer) candidate() int {
 	return p
 }
 
-// hold takes one more block, if there is one.
+// reserveBlock reserves another block if one is available.
 func (d *drawer) hold() {
 	outside := d.outside
 	if outside == nil {
@@ -121,7 +118,7 @@ func (d *drawer) hold() {
 
 func usual() (from, to int) { return outside(ephemeral()) }
 
-// close gives the blocks back.
+// close releases all blocks.
 func (d *drawer) close() error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -133,7 +130,7 @@ func (d *drawer) close() error {
 	return errors.Join(errs...)
 }
 
-// outside is the larger of the two ranges that the ephemeral one leaves.
+// outside returns the larger of the port ranges below low and above high.
 func outside(low, high int) (from, to int) {
 	if low-lowest >= highest-high {
 		return lowest, low - 1
@@ -141,7 +138,7 @@ func outside(low, high int) (from, to int) {
 	return high + 1, highest
 }
 
-// ephemeral is the range that the kernel gives to outgoing connections.
+// ephemeral returns the port range that the kernel uses for outgoing connections.
 func ephemeral() (low, high int) {
 	b, err := os.ReadFile("/proc/sys/net/ipv4/ip_local_port_range")
 	if err != nil {

@@ -21,8 +21,8 @@ func TestTake(t *testing.T) {
 		require.NoError(t, err)
 		require.Len(t, drawn, blockSize)
 		for _, p := range drawn {
-			require.False(t, seen[p], "%d was drawn twice", p)
-			require.False(t, p >= low && p <= high, "%d may go to an outgoing connection", p)
+			require.False(t, seen[p], "port %d was allocated twice", p)
+			require.False(t, p >= low && p <= high, "port %d is in the ephemeral range", p)
 			seen[p] = true
 			l, err := net.Listen("tcp", net.JoinHostPort("127.0.0.1", strconv.Itoa(p)))
 			require.NoError(t, err)
@@ -30,13 +30,13 @@ func TestTake(t *testing.T) {
 		}
 	}
 	for _, first := range d.blocks {
-		require.False(t, seen[first], "a block's first port is its lock")
+		require.False(t, seen[first], "a block's lock port was allocated")
 	}
 	_, err := d.take("localhost", 1)
-	require.ErrorContains(t, err, `"localhost" is no IP address`)
+	require.ErrorContains(t, err, `"localhost"`)
 }
 
-// Ports come again when all were drawn, but not one that is in use.
+// After cycling through all blocks, the allocator reuses ports but skips those in use.
 func TestTakeComesAround(t *testing.T) {
 	var d drawer
 	defer func() { require.NoError(t, d.close()) }()
@@ -44,7 +44,7 @@ func TestTakeComesAround(t *testing.T) {
 	require.NoError(t, err)
 	busy, err := net.Listen("tcp", net.JoinHostPort("127.0.0.1", strconv.Itoa(first[0])))
 	require.NoError(t, err)
-	// Others on this machine may listen on some, so how many there are is not known.
+	// Other processes may use some ports, so the cycle length is unknown.
 	drawn := map[int]bool{first[0]: true, first[1]: true}
 	again := 0
 	for len(drawn) <= maxBlocks*(blockSize-1) {
@@ -57,12 +57,12 @@ func TestTakeComesAround(t *testing.T) {
 		drawn[p[0]] = true
 	}
 	require.NoError(t, busy.Close())
-	require.Equal(t, first[1], again, "the oldest that is free comes first")
+	require.Equal(t, first[1], again, "the oldest free port must be reused first")
 	require.Len(t, d.blocks, maxBlocks)
 	require.Greater(t, len(drawn), maxBlocks*blockSize/2)
 }
 
-// Where the system leaves no range, ports are what they are elsewhere: the kernel's choice.
+// If the range is too small for a block, the kernel chooses the ports.
 func TestTakeWithoutRange(t *testing.T) {
 	for _, nothing := range [][2]int{{10000, 1023}, {10000, 9999}, {65000, 65040}} {
 		d := drawer{outside: func() (from, to int) { return nothing[0], nothing[1] }}
@@ -79,7 +79,7 @@ func TestTakeWithoutRange(t *testing.T) {
 	}
 }
 
-// Two processes that draw at once never draw the same port.
+// Concurrent processes never receive the same port.
 func TestTakeOfTwoProcesses(t *testing.T) {
 	const n = 3 * blockSize
 	if os.Getenv("KVD_PORTS_CHILD") != "" {
@@ -89,7 +89,7 @@ func TestTakeOfTwoProcesses(t *testing.T) {
 			_, _ = os.Stdout.WriteString("port " + strconv.Itoa(p) + "\n")
 		}
 		_, _ = os.Stdout.WriteString("drawn\n")
-		_, _ = os.Stdin.Read(make([]byte, 1)) // holds them until its parent ends
+		_, _ = os.Stdin.Read(make([]byte, 1)) // Keep the blocks until the parent closes stdin.
 		return
 	}
 	seen := map[string]bool{}
@@ -121,7 +121,7 @@ func TestTakeOfTwoProcesses(t *testing.T) {
 		}
 		for line := range strings.Lines(text.String()) {
 			if port, ok := strings.CutPrefix(line, "port "); ok {
-				require.False(t, seen[port], "%s was drawn twice", port)
+				require.False(t, seen[port], "port %s was allocated twice", port)
 				seen[port] = true
 			}
 		}
@@ -140,12 +140,12 @@ func TestRanges(t *testing.T) {
 		from, to int
 		what     string
 	}{
-		{"32768\t60999\n", 10000, 32767, "Linux' default"},
+		{"32768\t60999\n", 10000, 32767, "Linux default"},
 		{"49152 65535", 10000, 49151, "IANA's"},
-		{"1024 40000", 40001, 65535, "from below"},
-		{"", 10000, 32767, "not told"},
-		{"a b", 10000, 32767, "no numbers"},
-		{"5 4", 10000, 32767, "the wrong way round"},
+		{"1024 40000", 40001, 65535, "low ephemeral range"},
+		{"", 10000, 32767, "empty"},
+		{"a b", 10000, 32767, "not numeric"},
+		{"5 4", 10000, 32767, "reversed bounds"},
 	} {
 		from, to := outside(parseRange([]byte(tc.text)))
 		require.Equal(t, tc.from, from, tc.what)

@@ -20,10 +20,8 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// TestTokensAndTLS: real processes with TLS and tokens. Who lacks one of them, or a
-// right, is denied with a sentence; READs go by TCP under TLS; a revoked token ends a
-// client that reads; tokens survive the loss of every process; and a renewed certificate
-// is used by nodes that run.
+// TestTokensAndTLS covers access denial, key rotation, token revocation and certificate renewal in
+// a cluster that uses both TLS and tokens.
 func TestTokensAndTLS(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
@@ -56,17 +54,17 @@ func TestTokensAndTLS(t *testing.T) {
 	s.as(t, s.root, "token", "create", "reads", "--grant", "a:read").failed(t, 4, "already")
 	s.as(t, s.root, "token", "create", "x", "--grant", "a:eat").failed(t, 2, "eat")
 
-	// Nothing of it is lost with all processes.
+	// Tokens survive a crash of all nodes.
 	require.NoError(t, s.Kill())
 	s.restartAll(t)
-	await(t, "the token counts after the restart", func() error {
+	await(t, "the token works after the restart", func() error {
 		if r := s.as(t, reads, "-n", "secrets", "get", "k", "--transport", "tcp"); r.stdout != "value" {
 			return errors.New(r.text())
 		}
 		return nil
 	})
 
-	// A client that reads: what it has ends with its token, on every node.
+	// Rotate keys and revoke the token while a client is using one-sided reads.
 	c := s.dial(t, func(cfg *client.Config) {
 		cfg.TLS, cfg.Token, cfg.Namespace, cfg.Transport = s.ca.trust(), readFile(t, reads), "secrets", "tcp"
 	})
@@ -76,7 +74,7 @@ func TestTokensAndTLS(t *testing.T) {
 		_, err := c.Get(ctx, []byte("k"))
 		return err
 	}
-	await(t, "READs by TCP", func() error {
+	await(t, "READs over TCP", func() error {
 		if err := get(); err != nil {
 			return err
 		}
@@ -94,25 +92,25 @@ func TestTokensAndTLS(t *testing.T) {
 			return err
 		}
 		if c.Stats().TotalReads() == before {
-			return errors.New("it was read over gRPC")
+			return errors.New("the get fell back to gRPC")
 		}
 		return nil
 	})
 	require.Zero(t, s.as(t, s.root, "token", "revoke", id).code)
 	await(t, "the revoked client is denied", func() error {
 		if err := get(); !errors.Is(err, client.ErrDenied) {
-			return fmt.Errorf("seen %v", err)
+			return fmt.Errorf("got %v", err)
 		}
 		return nil
 	})
-	s.caughtUp(t) // a node that is behind lets it in
+	s.caughtUp(t) // A lagging node would still accept the token.
 	s.as(t, reads, "-n", "secrets", "get", "k").failed(t, 6, "invalid")
 
-	// Renewed while the nodes run.
+	// Running nodes pick up a renewed certificate.
 	s.ca.issue(s.certFile, s.keyFile)
 	require.Equal(t, "value", s.as(t, s.root, "-n", "secrets", "get", "k").stdout)
 	for _, n := range s.Nodes() {
-		await(t, "the certificate is read again", func() error {
+		await(t, "the certificate is reloaded", func() error {
 			conn, err := (&tls.Dialer{Config: &tls.Config{RootCAs: s.ca.trust().RootCAs, NextProtos: []string{"h2"}}}).DialContext(context.Background(), "tcp", n.Address)
 			if err != nil {
 				return err
@@ -121,15 +119,15 @@ func TestTokensAndTLS(t *testing.T) {
 			cert, err := tls.LoadX509KeyPair(s.certFile, s.keyFile)
 			require.NoError(t, err)
 			if seen := conn.(*tls.Conn).ConnectionState().PeerCertificates[0]; !seen.Equal(cert.Leaf) {
-				return errors.New("the old certificate")
+				return errors.New("the node still presents the old certificate")
 			}
 			return nil
 		})
 	}
 }
 
-// TestTokensWithoutTLS: on loopback tokens work without TLS; nodes know each other by the
-// secret, and one with another secret has no part until it has the right one.
+// TestTokensWithoutTLS checks that tokens work in plaintext on loopback and that a node with the
+// wrong peer secret is excluded from the cluster.
 func TestTokensWithoutTLS(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
@@ -141,7 +139,7 @@ func TestTokensWithoutTLS(t *testing.T) {
 	c := newClusterIn(t, dir, devcluster.Config{Args: []string{"--auth", "tokens", "--auth-root-token-file", root, "--auth-peer-secret-file", secret}})
 	c.kvctl(t, "put", "k", "v").failed(t, 6, "token")
 	put := func(value string) {
-		await(t, "a put", func() error {
+		await(t, "a put succeeds", func() error {
 			if r := c.kvctl(t, "--token-file", root, "put", "k", value); r.code != 0 {
 				return errors.New(r.text())
 			}
@@ -151,10 +149,10 @@ func TestTokensWithoutTLS(t *testing.T) {
 	put("one")
 	require.NoError(t, c.Node(3).Kill())
 	require.NoError(t, c.Node(3).Start("--auth-peer-secret-file", wrong))
-	await(t, "both sides say why", func() error {
+	await(t, "both nodes log the secret mismatch", func() error {
 		for _, id := range []uint64{1, 3} {
 			if !strings.Contains(c.logOf(t, id), "auth-peer-secret-file") {
-				return fmt.Errorf("node %d says nothing", id)
+				return fmt.Errorf("node %d has not logged the mismatch", id)
 			}
 		}
 		return nil
@@ -167,7 +165,6 @@ func TestTokensWithoutTLS(t *testing.T) {
 	require.Equal(t, "three", c.kvctl(t, "--token-file", root, "get", "k").stdout)
 }
 
-// TestAuthMistakes: what would leave a door open is refused at the start.
 func TestAuthMistakes(t *testing.T) {
 	testutil.Slow(t)
 	dir := tempDir(t)

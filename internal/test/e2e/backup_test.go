@@ -22,7 +22,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// contents of a cluster: values and expiries by namespace and key.
+// contents maps "namespace/key" to the key's value and expiry time.
 type contents map[string]string
 
 func (c *cluster) contents(t testing.TB, namespaces ...string) contents {
@@ -57,9 +57,8 @@ type restoreSaid struct {
 	Expired   uint64
 }
 
-// TestBackupRestore: what a backup of a cluster under writes holds comes back in clusters
-// of other shapes; each shard as it was at one index; nothing into one that is not empty,
-// and nothing of a file that is not whole.
+// TestBackupRestore backs up a cluster under load and restores it into clusters with different node
+// and shard counts. Restore must reject a corrupt file and a non-empty cluster.
 func TestBackupRestore(t *testing.T) {
 	testutil.Slow(t)
 	a := newCluster(t, devcluster.Config{})
@@ -83,7 +82,7 @@ func TestBackupRestore(t *testing.T) {
 	}
 	_, err := load.Put(ctx, []byte("large"), large)
 	require.NoError(t, err)
-	// One key after the other in one shard: a backup has all up to some one, and none behind.
+	// Write keys to one shard in sequence. A consistent backup contains a prefix of the sequence.
 	shard := load.ShardOf([]byte("chain/0"))
 	var written, stop atomic.Int64
 	chain := make(chan error, 1)
@@ -101,9 +100,9 @@ func TestBackupRestore(t *testing.T) {
 		}
 		chain <- nil
 	}()
-	await(t, "writes are under way", func() error {
+	await(t, "the writer makes progress", func() error {
 		if written.Load() < 20 {
-			return errors.New("too few")
+			return errors.New("too few writes")
 		}
 		return nil
 	})
@@ -148,7 +147,7 @@ func TestBackupRestore(t *testing.T) {
 		}
 		value, there := got["default/"+key]
 		if there {
-			require.True(t, last, "%s is there, and the one before it is not", key)
+			require.True(t, last, "%s is present but its predecessor is missing", key)
 			require.Equal(t, had["default/"+key], value)
 		} else {
 			require.GreaterOrEqual(t, i, before, "%s was acknowledged before the backup, and is missing", key)
@@ -161,7 +160,7 @@ func TestBackupRestore(t *testing.T) {
 	require.Zero(t, b.kvctl(t, "-n", "fixed", "put", "image", "pixels").code)
 	b.kvctl(t, "-n", "fixed", "put", "image", "others").failed(t, 4, "immutable")
 
-	// Again: refused, and with --continue nothing changes.
+	// A second restore requires --continue, and then writes only the missing keys.
 	b.kvctl(t, "restore", file).failed(t, 4, "not empty", "3 namespaces", "--continue")
 	require.Zero(t, b.kvctl(t, "put", "lives", "longer").code)
 	require.Zero(t, b.kvctl(t, "del", "large").code)
@@ -172,7 +171,7 @@ func TestBackupRestore(t *testing.T) {
 	streamed(t, b, names)
 }
 
-// damaged asserts that nothing of a file that is not whole gets into an empty cluster.
+// checkCorruptRestore checks that restoring a corrupt file leaves the cluster empty.
 func damaged(t *testing.T, c *cluster, file string) {
 	t.Helper()
 	whole, err := os.ReadFile(file)
@@ -197,8 +196,8 @@ func damaged(t *testing.T, c *cluster, file string) {
 	require.Equal(t, 1, strings.Count(c.kvctl(t, "-o", "json", "namespace", "ls").stdout, `"name"`))
 }
 
-// cutPipe asserts that what comes from a pipe is restored up to where it is damaged, that
-// the error says so, and that the rest can be brought up later.
+// checkPartialRestore checks that a restore from a corrupt pipe reports partial progress and can be
+// completed with --continue.
 func cutPipe(t *testing.T, file string, names []string, want contents) {
 	t.Helper()
 	whole, err := os.ReadFile(file)
@@ -214,7 +213,7 @@ func cutPipe(t *testing.T, file string, names []string, want contents) {
 	require.Equal(t, want, c.contents(t, names...))
 }
 
-// streamed sends a backup from one cluster to another without a file between them.
+// checkStreamedRestore copies a cluster through stdout and stdin.
 func streamed(t *testing.T, from *cluster, names []string) {
 	t.Helper()
 	began := time.Now()

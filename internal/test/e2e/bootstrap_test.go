@@ -15,8 +15,8 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// TestWipedNode: a node whose directory was lost would have forgotten its votes. It is
-// refused, with and without --bootstrap, and leaves nothing behind that could vote.
+// TestWipedNode checks that a node that lost its data directory cannot rejoin under its old ID,
+// even with --bootstrap. It has forgotten its votes and could vote twice.
 func TestWipedNode(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
@@ -34,8 +34,7 @@ func TestWipedNode(t *testing.T) {
 			require.NoDirExists(t, filepath.Join(n.DataDir, gone))
 		}
 	}
-	// The other two go on, and with one of them stopped nobody makes a quorum with the
-	// wiped one.
+	// The other two nodes keep serving, but neither can form a quorum with the wiped node.
 	check(t, cl, held)
 	fill(t, cl, "after", 20, 300)
 	require.NoError(t, c.Node(2).Kill())
@@ -47,14 +46,14 @@ func TestWipedNode(t *testing.T) {
 	short, cancel := within(pollEvery * 100)
 	defer cancel()
 	_, err := cl.Put(short, []byte("wiped/none"), []byte("x"))
-	require.Error(t, err, "one of three nodes acknowledged a write")
-	// It comes back under its own history.
+	require.Error(t, err, "a write was acknowledged without a quorum")
+	// Node 2 still has its data, so restarting it restores the quorum.
 	c.restart(t, 2)
 	check(t, cl, held)
 }
 
-// TestForeignDirectory: directories of another cluster, of another node, and stores whose
-// identity was lost.
+// TestForeignDirectory checks that a node rejects a data directory that is incomplete or belongs to
+// another node or cluster.
 func TestForeignDirectory(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
@@ -66,7 +65,7 @@ func TestForeignDirectory(t *testing.T) {
 
 	t.Run("another cluster", func(t *testing.T) {
 		dir := copyOf(t, alone.Node(1).DataDir)
-		// Node 1 of a cluster of one, so that the ids agree and only the cluster differs.
+		// Both directories belong to a node 1, so only the cluster ID differs.
 		args := withFlags(c.Node(1).Args(), "--data-dir", dir, "--listen", freeAddr(t), "--tcp-listen", "127.0.0.1:0", "--metrics-listen", "")
 		command{bin: kvdBin, args: args}.run(t).refused(t, 3, "belongs to cluster", "--peers")
 	})
@@ -94,18 +93,18 @@ func TestForeignDirectory(t *testing.T) {
 	})
 	t.Run("address of another node", func(t *testing.T) {
 		peers := flagOf(t, n.Args(), "--peers")
-		// Nodes 1 and 2 exchanged.
+		// Swap the addresses of nodes 1 and 2.
 		a, b := c.Node(1).Address, c.Node(2).Address
 		peers = strings.NewReplacer(a, b, b, a).Replace(peers)
 		command{bin: kvdBin, args: withFlags(n.Args(), "--peers", peers)}.run(t).refused(t, 3, "expected node", "--peers")
 	})
-	// After all of that its own directory is as good as before.
+	// The failed starts must not have damaged the original directory.
 	c.restart(t, 3)
 	fill(t, c.dial(t, nil), "foreign", 20, 100)
 }
 
-// TestCopiedDirectory: a copy of a node's directory, started beside the node at an address
-// of its own, is refused, and the cluster does not notice.
+// TestCopiedDirectory checks that a process started from a copy of a running node's directory is
+// rejected without disturbing the cluster.
 func TestCopiedDirectory(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
@@ -114,7 +113,7 @@ func TestCopiedDirectory(t *testing.T) {
 	n := c.Node(1)
 	require.NoError(t, n.Kill())
 	dir := copyOf(t, n.DataDir)
-	c.restart(t, 1) // at once, where its peers may still hear the process that was killed
+	c.restart(t, 1) // Peers may not have noticed the kill yet.
 	own := freeAddr(t)
 	peers := strings.Replace(flagOf(t, n.Args(), "--peers"), n.Address, own, 1)
 	args := withFlags(n.Args(), "--data-dir", dir, "--listen", own, "--peers", peers, "--tcp-listen", "127.0.0.1:0", "--metrics-listen", "")
@@ -126,13 +125,13 @@ func TestCopiedDirectory(t *testing.T) {
 	require.NotContains(t, c.logOf(t, 1), "already running")
 }
 
-// TestPeersThatCanNotBe are found before anything is touched.
+// TestInvalidPeers checks that --peers is validated before the data directory is created.
 func TestPeersThatCanNotBe(t *testing.T) {
 	testutil.Slow(t)
 	for _, tc := range []struct{ name, peers, words string }{
-		{"same id twice", "1=127.0.0.1:1,1=127.0.0.1:2", "127.0.0.1:2"},
-		{"same address twice", "1=127.0.0.1:1,2=127.0.0.1:1", "same address"},
-		{"without itself", "2=127.0.0.1:1,3=127.0.0.1:2", "not among the peers"},
+		{"duplicate ID", "1=127.0.0.1:1,1=127.0.0.1:2", "127.0.0.1:2"},
+		{"duplicate address", "1=127.0.0.1:1,2=127.0.0.1:1", "same address"},
+		{"local node missing", "2=127.0.0.1:1,3=127.0.0.1:2", "not among the peers"},
 		{"no id", "127.0.0.1:1", "ID=HOST:PORT"},
 		{"id 0", "0=127.0.0.1:1,1=127.0.0.1:2", "ID=HOST:PORT"},
 	} {
@@ -145,8 +144,7 @@ func TestPeersThatCanNotBe(t *testing.T) {
 	}
 }
 
-// TestNobodyBootstraps: nodes that nobody told to make a cluster give up with advice, and
-// so does the one that was told and finds no peers.
+// TestBootstrapTimeout checks that a node that cannot form a cluster exits and suggests a remedy.
 func TestNobodyBootstraps(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
@@ -171,7 +169,6 @@ func TestNobodyBootstraps(t *testing.T) {
 	})
 }
 
-// TestClusterIDOfClient: a client that names a cluster reads no other.
 func TestClusterIDOfClient(t *testing.T) {
 	c := sharedNodes(t)
 	ctx, cancel := within(patience)

@@ -12,15 +12,15 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestCannotBeBroken: without the build tag chaos nothing is left of the broken variants
-// and the orders for disk and clock, and what selects them means nothing.
+// TestProductionBuildHasNoChaos checks that a build without the chaos tag contains no fault
+// injection code and does not act on its flags or environment variables.
 func TestCannotBeBroken(t *testing.T) {
 	for _, bin := range []string{kvdBin, kvctlBin} {
 		b, err := os.ReadFile(bin)
 		require.NoError(t, err)
-		require.True(t, bytes.Contains(b, []byte("kvd/server.(*Node).Stop")) || bin == kvctlBin, "names of functions are not to be found in %s at all", bin)
+		require.True(t, bytes.Contains(b, []byte("kvd/server.(*Node).Stop")) || bin == kvctlBin, "%s contains no function names, so this test cannot inspect it", bin)
 		for _, trace := range []string{"kvd/internal/chaos", "kvd/internal/test/faults", "KVD_CHAOS", "chaos-socket", "no-confirmation"} {
-			require.False(t, bytes.Contains(b, []byte(trace)), "%s holds %q", bin, trace)
+			require.False(t, bytes.Contains(b, []byte(trace)), "%s contains %q", bin, trace)
 		}
 		f, err := elf.Open(bin)
 		require.NoError(t, err)
@@ -28,10 +28,10 @@ func TestCannotBeBroken(t *testing.T) {
 		require.NoError(t, err)
 		require.NoError(t, f.Close())
 		for _, s := range symbols {
-			require.NotContains(t, s.Name, "ackUncommittedLocked", "what only a broken variant calls is linked")
+			require.NotContains(t, s.Name, "ackUncommittedLocked", "chaos-only code is linked")
 		}
 	}
-	// An address of documentation: the start goes no further than that.
+	// The node cannot listen on this reserved address, so it exits after parsing its settings.
 	args := []string{"start", "--node-id", "1", "--data-dir", filepath.Join(tempDir(t), "data"), "--listen", "192.0.2.1:7400"}
 	command{bin: kvdBin, args: append(args, "--chaos-socket", "x")}.run(t).refused(t, 2, "unknown flag: --chaos-socket")
 	r := command{bin: kvdBin, args: args, env: []string{"KVD_CHAOS_BREAK=no-confirmation", "KVD_CHAOS_SOCKET=x"}}.run(t)

@@ -16,7 +16,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// TestConfigFileMistakes are named by file and line.
+// TestInvalidConfigFile checks that configuration errors name the file and line.
 func TestConfigFileMistakes(t *testing.T) {
 	testutil.Slow(t)
 	for _, tc := range []struct {
@@ -25,18 +25,18 @@ func TestConfigFileMistakes(t *testing.T) {
 		words      string
 	}{
 		{"unknown key", "node-id: 1\nlissen: 127.0.0.1:1\n", 2, `unknown setting "lissen"`},
-		{"almost right", "node_id: 1\n", 1, `did you mean "node-id"?`},
+		{"misspelled key", "node_id: 1\n", 1, `did you mean "node-id"?`},
 		{"duplicate", "node-id: 1\n\nshards: 2\nnode-id: 2\n", 4, "line 1"},
 		{"wrong type", "node-id: one\n", 1, "node-id"},
 		{"wrong size", "# sizes\narena-size: huge\n", 2, "arena-size"},
 		{"wrong duration", "tick: 5\n", 1, "tick"},
 		{"wrong bool", "bootstrap: perhaps\n", 1, "bootstrap"},
 		{"nested", "net:\n  cert: x\n", 1, "net"},
-		{"in the section of RDMA", "node-id: 1\nrdma:\n  devices: [rxe0]\n  retry: often\n", 4, `rdma-retry: "often"`},
-		{"in a section", "node-id: 1\ntcp:\n  lissen: x\n", 3, `unknown setting "tcp-lissen"`},
+		{"invalid value in a section", "node-id: 1\nrdma:\n  devices: [rxe0]\n  retry: often\n", 4, `rdma-retry: "often"`},
+		{"unknown key in a section", "node-id: 1\ntcp:\n  lissen: x\n", 3, `unknown setting "tcp-lissen"`},
 		{"nested value", "node-id: 1\nlisten:\n  host: x\n", 3, "scalar"},
 		{"a list", "- node-id: 1\n", 1, "mapping"},
-		{"no YAML", "node-id: [1\n", 0, ""},
+		{"invalid YAML", "node-id: [1\n", 0, ""},
 		{"two documents", "node-id: 1\n---\nnode-id: 2\n", 0, "more than one document"},
 		{"config in config", "config: other.yaml\n", 1, "unknown setting"},
 	} {
@@ -54,7 +54,6 @@ func TestConfigFileMistakes(t *testing.T) {
 	command{bin: kvdBin, args: []string{"start"}, env: []string{"KVD_TICK=often"}}.run(t).refused(t, 2, "KVD_TICK")
 }
 
-// TestStartMistakes: the command line.
 func TestStartMistakes(t *testing.T) {
 	testutil.Slow(t)
 	dir := filepath.Join(tempDir(t), "data")
@@ -99,21 +98,21 @@ func TestStartMistakes(t *testing.T) {
 		r := command{bin: kvdBin, args: []string{"start", "--node-id", "1", "--data-dir", dir, "--listen", c.Node(1).Address, "--bootstrap"}}.run(t)
 		r.refused(t, 2, "address already in use", "another node")
 	})
-	t.Run("no address", func(t *testing.T) {
+	t.Run("malformed address", func(t *testing.T) {
 		r := command{bin: kvdBin, args: []string{"start", "--node-id", "1", "--data-dir", dir, "--listen", "foo", "--bootstrap"}}.run(t)
 		r.refused(t, 2, "HOST:PORT")
 		require.NotContains(t, r.text(), "another node")
 	})
-	// Whatever can not be listened on is found before the node is part of anything.
+	// Listener errors must be detected before the node creates a cluster.
 	for _, tc := range []struct {
 		name, flag string
 		value      func(c *cluster) string
 	}{
 		{"READs over TCP", "--tcp-listen", func(c *cluster) string { return c.Node(1).TCP }},
 		{"metrics", "--metrics-listen", func(c *cluster) string { return c.Node(1).Address }},
-		{"metrics at no address", "--metrics-listen", func(*cluster) string { return "foo" }},
+		{"malformed metrics address", "--metrics-listen", func(*cluster) string { return "foo" }},
 		{"shared memory", "--shm-dir", func(c *cluster) string { return filepath.Join(c.Node(1).LogFile, "shm") }},
-		{"shared memory, too long", "--shm-dir", func(*cluster) string { return "/" + strings.Repeat("x", 120) }},
+		{"shared memory path too long", "--shm-dir", func(*cluster) string { return "/" + strings.Repeat("x", 120) }},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			data := filepath.Join(tempDir(t), "data")
@@ -127,8 +126,7 @@ func TestStartMistakes(t *testing.T) {
 	}
 }
 
-// TestPrecedence: a flag wins over the environment, that over the file, the file over the
-// default, as the effective configuration says that is logged once.
+// TestConfigPrecedence checks that flags override the environment, which overrides the file.
 func TestPrecedence(t *testing.T) {
 	testutil.Slow(t)
 	dir := tempDir(t)
@@ -142,21 +140,20 @@ func TestPrecedence(t *testing.T) {
 	log := c.logOf(t, 1)
 	require.Equal(t, 1, strings.Count(log, "effective configuration"))
 	for _, want := range []string{
-		"memory-reuse-delay=13s", // flag
-		"writer-ttl=12m0s",       // environment over file
-		"stop-timeout=12s",       // environment over default
-		"block-cache-size=11MiB", // file
-		"shm-uids=[11,12]",       // a list
-		"election-ticks=10",      // default
+		"memory-reuse-delay=13s", // flag overrides environment and file
+		"writer-ttl=12m0s",       // environment overrides file
+		"stop-timeout=12s",       // environment overrides default
+		"block-cache-size=11MiB", // set only in the file
+		"shm-uids=[11,12]",
+		"election-ticks=10",
 		"config=" + file,
 	} {
 		require.Contains(t, log, want)
 	}
-	require.Contains(t, log, "KVD_SERVICE_PORT", "what means nothing is named")
+	require.Contains(t, log, "KVD_SERVICE_PORT", "the unknown variable must be logged")
 	require.Contains(t, log, "ignoring unknown environment variable")
 }
 
-// TestVersion needs nothing.
 func TestVersion(t *testing.T) {
 	r := command{bin: kvdBin, args: []string{"version"}}.run(t)
 	require.Zero(t, r.code)
@@ -165,8 +162,7 @@ func TestVersion(t *testing.T) {
 	}
 }
 
-// TestStopWhileStarting: SIGTERM in any phase ends a node soon; also one that waits for
-// its peers.
+// TestStopWhileStarting checks that SIGTERM cleanly stops a node that is waiting for its peers.
 func TestStopWhileStarting(t *testing.T) {
 	testutil.Slow(t)
 	dir := tempDir(t)
@@ -174,7 +170,7 @@ func TestStopWhileStarting(t *testing.T) {
 	start := make(chan result, 1)
 	log := filepath.Join(dir, "waiting.log")
 	go func() {
-		// exec, so that the signal reaches kvd itself.
+		// Use exec so that the recorded PID is that of kvd.
 		start <- command{bin: "/bin/sh", args: []string{"-c", `echo $$ > "$0.pid"; exec "$@" 2> "$0"`, log, kvdBin, "start", "--node-id", "1", "--data-dir", filepath.Join(dir, "data"), "--listen", own,
 			"--peers", "1=" + own + ",2=" + freeAddr(t), "--shm-dir", filepath.Join(dir, "shm"), "--bootstrap"}}.run(t)
 	}()
@@ -192,7 +188,7 @@ func TestStopWhileStarting(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, syscall.Kill(pid, syscall.SIGTERM))
 	r := <-start
-	require.Zero(t, r.code, "to be told to stop is no failure")
+	require.Zero(t, r.code, "SIGTERM must cause a clean exit")
 	b, err = os.ReadFile(log)
 	require.NoError(t, err)
 	require.Empty(t, findTrace(string(b)))

@@ -19,7 +19,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// TestCountsOfAGet: how many READs a get costs, by what the client knows.
+// TestReadCounts checks how many READs each kind of get costs.
 func TestCountsOfAGet(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
@@ -33,23 +33,23 @@ func TestCountsOfAGet(t *testing.T) {
 			d := calm(t, cl, func() { check(t, cl, held) })
 			require.Equal(t, n, via(d, name))
 			require.Equal(t, n, d.ObjectReads, "one READ of the object")
-			require.Equal(t, 2*n, d.RecordReads, "the leader's record and one more voter's")
+			require.Equal(t, 2*n, d.RecordReads, "each get reads the control records of the leader and one follower")
 			require.Equal(t, n, d.Confirmations)
 			require.Zero(t, d.BucketReads+d.Queries)
 			require.Equal(t, n, d.CacheHits)
 		})
 		t.Run(name+" cold", func(t *testing.T) {
-			// Nothing is remembered, so each get is a cold one.
+			// Disable the location cache so that every get is cold.
 			cl := c.dial(t, func(cfg *client.Config) { cfg.Transport, cfg.CacheEntries = name, -1 })
-			check(t, cl, held) // routes
+			check(t, cl, held) // Load the routes.
 			d := calm(t, cl, func() { check(t, cl, held) })
 			require.Equal(t, n, via(d, name))
 			if name == "tcp" {
-				require.Equal(t, n, d.Queries, "one look-up by the node, in the same round trip")
+				require.Equal(t, n, d.Queries, "each get needs one server-side lookup")
 				require.Zero(t, d.BucketReads+d.ObjectReads)
 			} else {
-				require.InDelta(t, float64(n), float64(d.BucketReads), float64(n)/8, "one bucket more, few chains")
-				require.InDelta(t, float64(n), float64(d.ObjectReads), float64(n)/8, "few finger prints collide")
+				require.InDelta(t, float64(n), float64(d.BucketReads), float64(n)/8, "each get reads about one bucket")
+				require.InDelta(t, float64(n), float64(d.ObjectReads), float64(n)/8, "fingerprint collisions must be rare")
 			}
 			require.Equal(t, n, d.Confirmations)
 		})
@@ -62,7 +62,7 @@ func TestCountsOfAGet(t *testing.T) {
 					require.ErrorIs(t, err, client.ErrNotFound)
 				}
 			})
-			require.Equal(t, uint64(32), via(d, name), "absence is proven one-sidedly")
+			require.Equal(t, uint64(32), via(d, name), "gets of missing keys must be one-sided")
 			require.Zero(t, sum(d.Fallbacks))
 		})
 		t.Run(name+" session and stale", func(t *testing.T) {
@@ -70,23 +70,23 @@ func TestCountsOfAGet(t *testing.T) {
 			warmUp(t, cl, held)
 			for _, level := range []client.Consistency{client.Session, client.Stale} {
 				var d client.Stats
-				await(t, "locations at the nearest are known", func() error { // which one that is may change
+				await(t, "locations on the nearest replica are cached", func() error { // The nearest replica can change.
 					if d = calm(t, cl, func() { check(t, cl, held, client.WithConsistency(level)) }); d.CacheMisses > 0 {
-						return fmt.Errorf("%d are not", d.CacheMisses)
+						return fmt.Errorf("%d cache misses", d.CacheMisses)
 					}
 					return nil
 				})
 				require.Equal(t, n, via(d, name))
 				require.Equal(t, n, d.ObjectReads)
-				require.Zero(t, d.Confirmations, "nobody is asked")
-				require.LessOrEqual(t, d.RecordReads, n, "at most its own record")
+				require.Zero(t, d.Confirmations, "session and stale gets need no confirmation")
+				require.LessOrEqual(t, d.RecordReads, n, "each get reads at most one control record")
 				require.Zero(t, d.BucketReads+d.Queries)
 			}
 		})
 	}
 }
 
-// TestCountsShared: concurrent gets share what confirms them.
+// TestSharedConfirmations checks that concurrent gets share leadership confirmations.
 func TestCountsShared(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
@@ -97,9 +97,8 @@ func TestCountsShared(t *testing.T) {
 	for k := range held {
 		keys = append(keys, []byte(k))
 	}
-	// How well callers meet depends on the scheduler, and an election may come: the best of
-	// some rounds counts.
-	await(t, "16 callers share what confirms them", func() error {
+	// Sharing depends on goroutine scheduling and elections, so one good round is enough.
+	await(t, "16 callers share confirmations", func() error {
 		d := counted(cl, func() {
 			var wg sync.WaitGroup
 			for w := range 16 {
@@ -117,9 +116,9 @@ func TestCountsShared(t *testing.T) {
 			wg.Wait()
 		})
 		perGet := float64(d.TotalReads()+d.Queries) / float64(d.TotalGets())
-		t.Logf("%.3f READs a get with 16 callers", perGet)
+		t.Logf("%.3f READs per get with 16 callers", perGet)
 		if perGet > 1.3 || via(d, "tcp") != d.TotalGets() {
-			return fmt.Errorf("%.3f READs a get, fallbacks %v", perGet, d.Fallbacks)
+			return fmt.Errorf("%.3f READs per get, fallbacks %v", perGet, d.Fallbacks)
 		}
 		return nil
 	})
@@ -131,10 +130,10 @@ func TestCountsShared(t *testing.T) {
 		}
 	})
 	require.Equal(t, uint64(len(keys)), d.ObjectReads)
-	require.LessOrEqual(t, d.Confirmations, uint64(4), "one a shard")
+	require.LessOrEqual(t, d.Confirmations, uint64(4), "GetMany needs at most one confirmation per shard")
 }
 
-// TestCountsOfImmutable: a hit in an immutable namespace is one READ and no more.
+// TestImmutableReadCounts checks that a cache hit in an immutable namespace costs exactly one READ.
 func TestCountsOfImmutable(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
@@ -155,7 +154,7 @@ func TestCountsOfImmutable(t *testing.T) {
 			d := calm(t, cl, func() { check(t, cl, held) })
 			require.Equal(t, uint64(len(held)), via(d, name))
 			if d.TotalReads() != uint64(len(held)) || d.Confirmations+d.Queries > 0 {
-				return fmt.Errorf("%s: %d hits cost %d READs, %d confirmations, %d look-ups", name, len(held), d.TotalReads(), d.Confirmations, d.Queries)
+				return fmt.Errorf("%s: %d hits cost %d READs, %d confirmations, %d lookups", name, len(held), d.TotalReads(), d.Confirmations, d.Queries)
 			}
 			return nil
 		})
@@ -164,19 +163,19 @@ func TestCountsOfImmutable(t *testing.T) {
 	require.ErrorIs(t, err, client.ErrConflict)
 }
 
-// TestCountsOfNewMemory: memory that a node registered after the client came is read
-// one-sidedly, and what was found there is remembered, by each transport.
+// TestReadNewRegions checks that one-sided reads reach regions registered after the client
+// connected.
 func TestCountsOfNewMemory(t *testing.T) {
 	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{})
 	clients := map[string]*client.Client{"shm": c.dial(t, overTransport("shm")), "tcp": c.dial(t, overTransport("tcp"))}
-	held := fill(t, c.dial(t, nil), "new", 40, 1500) // the first: before it there was no chunk
+	held := fill(t, c.dial(t, nil), "new", 40, 1500) // This allocates the first data region.
 	for name, cl := range clients {
 		t.Run(name, func(t *testing.T) { warmUp(t, cl, held) })
 	}
 }
 
-// TestMixedTransports: each node serves others; one client reads them all.
+// TestMixedTransports checks that a client selects a transport for each node separately.
 func TestMixedTransports(t *testing.T) {
 	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{NodeArgs: map[uint64][]string{
@@ -204,8 +203,8 @@ func TestMixedTransports(t *testing.T) {
 	require.Contains(t, peers[2].Reason, "shm: not served by the node")
 
 	tcp := c.dial(t, overTransport("tcp"))
-	await(t, "a get that is not one-sided is counted as such", func() error {
-		c.lead(t, 3) // which serves no tcp; an election may take the lead away again
+	await(t, "fallbacks to gRPC are counted", func() error {
+		c.lead(t, 3) // Node 3 has no TCP transport. Repeat the transfer in case of an election.
 		check(t, tcp, held)
 		d := counted(tcp, func() { check(t, tcp, held) })
 		if n := uint64(len(held)); via(d, client.TransportGRPC) != n || d.Fallbacks["no_transport"] != n {
@@ -214,7 +213,7 @@ func TestMixedTransports(t *testing.T) {
 		r := c.kvctl(t, "-v", "get", "mixed/000001", "--transport", "tcp")
 		require.Zero(t, r.code)
 		if !strings.Contains(r.stderr, "fell back to gRPC") || !strings.Contains(r.stderr, "no_transport") {
-			return fmt.Errorf("kvctl says %s", r.stderr)
+			return fmt.Errorf("unexpected kvctl output: %s", r.stderr)
 		}
 		return nil
 	})
@@ -229,14 +228,14 @@ func TestMixedTransports(t *testing.T) {
 	}
 }
 
-// TestFollowerKill: a dead follower is hedged by the other voter. No get waits for it
-// long; by how much p99 moves is in the log (and in BenchmarkFollowerKill).
+// TestFollowerKill checks that gets stay one-sided when a follower dies, because the client
+// confirms with the other follower. BenchmarkFollowerKill measures the latency.
 func TestFollowerKill(t *testing.T) {
 	testutil.Slow(t)
 	for _, name := range []string{"shm", "tcp"} {
 		t.Run(name, func(t *testing.T) {
-			// An election, or a pause of the machine, holds gets up as well: a round without counts.
-			await(t, "no get waits long, and all are one-sided", func() error {
+			// An unrelated election also causes fallbacks, so one clean round is enough.
+			await(t, "all gets are one-sided", func() error {
 				before, after, worst, twoSided := followerKill(t, name, 400*time.Millisecond)
 				t.Logf("p99 %v before, %v after; slowest %v", before, after, worst)
 				if twoSided > 0 {
@@ -248,13 +247,13 @@ func TestFollowerKill(t *testing.T) {
 	}
 }
 
-// BenchmarkFollowerKill reports by how much killing a follower moves p99.
+// BenchmarkFollowerKill reports p99 get latency before and after a follower is killed.
 func BenchmarkFollowerKill(b *testing.B) {
 	for _, name := range []string{"shm", "tcp"} {
 		b.Run(name, func(b *testing.B) {
 			for range b.N {
 				before, after, worst, twoSided := followerKill(b, name, 3*time.Second)
-				require.Zero(b, twoSided, "one-sided all the time")
+				require.Zero(b, twoSided, "gets fell back to gRPC")
 				b.ReportMetric(float64(before.Microseconds()), "p99-before-us")
 				b.ReportMetric(float64(after.Microseconds()), "p99-after-us")
 				b.ReportMetric(float64(worst.Microseconds()), "max-us")
@@ -263,8 +262,8 @@ func BenchmarkFollowerKill(b *testing.B) {
 	}
 }
 
-// followerKill measures gets of one caller for a time before and from the moment at
-// which a follower is killed, and counts those that were not one-sided.
+// followerKill runs gets for d before and after killing a follower. It returns both p99 latencies,
+// the worst latency after the kill and the number of gets served over gRPC.
 func followerKill(t testing.TB, transport string, d time.Duration) (before, after, worst time.Duration, twoSided uint64) {
 	c := newCluster(t, devcluster.Config{})
 	held := fill(t, c.dial(t, nil), "follower", 64, 1024)
@@ -294,18 +293,18 @@ func followerKill(t testing.TB, transport string, d time.Duration) (before, afte
 	return before, after, worst, via(cl.Stats().Sub(warm), client.TransportGRPC)
 }
 
-// TestTinyArena: more data than memory. Each key is readable with its bytes, an absent
-// one is not mistaken for one that was evicted.
+// TestTinyArena stores more data than fits in memory and checks that clients distinguish evicted
+// keys from missing keys.
 func TestTinyArena(t *testing.T) {
 	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{Args: []string{"--arena-size", "8MiB", "--max-region-size", "2MiB", "--memory-reuse-delay", "500ms"}})
 	cl := c.dial(t, nil)
-	held := fill(t, cl, "tiny", 4000, 5000) // 20 MB
+	held := fill(t, cl, "tiny", 4000, 5000) // 20 MB in total
 	for _, transport := range []string{"shm", "tcp"} {
 		reader := c.dial(t, overTransport(transport))
 		check(t, reader, held)
 		s := reader.Stats()
-		require.Positive(t, via(s, client.TransportGRPC), "what is not in memory comes from the engine")
+		require.Positive(t, via(s, client.TransportGRPC), "evicted values must be read over gRPC")
 		require.Positive(t, s.Fallbacks["incomplete_bucket"], "%v", s.Fallbacks)
 		for i := range 200 {
 			_, err := reader.Get(context.Background(), fmt.Appendf(nil, "tiny/none/%d", i))
@@ -313,7 +312,7 @@ func TestTinyArena(t *testing.T) {
 		}
 		t.Logf("%s: %d of %d gets one-sided, fallbacks %v", transport, via(s, transport), s.TotalGets(), s.Fallbacks)
 	}
-	// Overwrites and deletes of what is and what is not resident.
+	// Overwrite and delete both resident and evicted keys.
 	i := 0
 	for k := range held {
 		if i++; i > 300 {
@@ -336,6 +335,6 @@ func TestTinyArena(t *testing.T) {
 	require.NoError(t, err)
 	for _, n := range nodes {
 		require.NoError(t, n.Err)
-		require.LessOrEqual(t, n.Status.GetArena().GetRegisteredBytes(), uint64(8<<20), "node %d: the cap is hard", n.NodeID)
+		require.LessOrEqual(t, n.Status.GetArena().GetRegisteredBytes(), uint64(8<<20), "node %d exceeded its arena size", n.NodeID)
 	}
 }

@@ -18,16 +18,15 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// TestDamagedFiles: each kind of file of the two stores and the identity, cut short,
-// emptied and with a flipped bit. The node refuses with a sentence; it neither goes on
-// with less than it had nor shows a stack trace. Damage at the end of the log's WAL looks
-// like the end itself: there it is the leader who knows what this node acknowledged.
+// TestDamagedFiles checks that a node exits with a clear error if one of its files is truncated,
+// empty or has a flipped bit. Damage at the end of the WAL looks like an interrupted write, so it
+// is detected through the leader, which knows what the node acknowledged.
 func TestDamagedFiles(t *testing.T) {
 	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{})
 	held := fill(t, c.dial(t, nil), "damage", 300, 3000)
 	c.caughtUp(t)
-	// When the log is opened again, what was in its WAL becomes a table.
+	// Reopening the log flushes its WAL to an SSTable.
 	ctx, cancel := within(stopTimeout)
 	defer cancel()
 	require.NoError(t, c.Node(2).Stop(ctx))
@@ -37,14 +36,15 @@ func TestDamagedFiles(t *testing.T) {
 	c.caughtUp(t)
 	n := c.Node(2)
 	require.NoError(t, n.Kill())
-	// The WAL first: a leader that is elected meanwhile does not know what this node had.
+	// Test the WAL first, because a newly elected leader would not know what this node
+	// acknowledged.
 	for _, kind := range []string{"log/wal/*.log", "log/*.sst", "log/MANIFEST-*", "state/*.sst", "state/MANIFEST-*", "cluster.json"} {
 		for _, damage := range []struct {
 			name string
 			do   func([]byte) []byte
 		}{{"cut", cut}, {"flip", flip}, {"empty", func([]byte) []byte { return nil }}} {
 			if kind == "log/*.sst" && damage.name == "flip" {
-				continue // met only when the entries are read: below
+				continue // Only reading the entries detects this. The last subtest covers it.
 			}
 			t.Run(strings.NewReplacer("/*", "", "*", "").Replace(kind)+" "+damage.name, func(t *testing.T) {
 				dir := copyOf(t, n.DataDir)
@@ -64,10 +64,9 @@ func TestDamagedFiles(t *testing.T) {
 		require.NoError(t, os.WriteFile(file, edited, 0o600))
 		command{bin: kvdBin, args: withFlags(n.Args(), "--data-dir", dir)}.run(t).refused(t, 4, "cluster.json is corrupt", "checksum")
 	})
-	t.Run("old entry of the log", func(t *testing.T) {
-		// All of it was applied, so nobody needs it: the node goes on with its state. A byte
-		// in the middle of the first of four shards: the middle of the file is where one shard's
-		// entries end and the next one's hard state lies, which is needed.
+	t.Run("applied log entry", func(t *testing.T) {
+		// Applied entries are not read again, so the node still starts. Corrupt the middle of the
+		// first of four shards. The middle of the file holds a hard state, which startup does read.
 		spoil(t, largest(t, filepath.Join(n.DataDir, "log", "*.sst")), func(b []byte) []byte {
 			b[written(b)/8] ^= 1
 			return b
@@ -86,7 +85,7 @@ func spoil(t testing.TB, file string, do func([]byte) []byte) {
 	require.NoError(t, os.WriteFile(file, do(b), 0o600))
 }
 
-// written is the part of a file before the zeros of a preallocated end.
+// usedLen returns the length of b without its preallocated trailing zeros.
 func written(b []byte) int { return len(bytes.TrimRight(b, "\x00")) }
 
 func cut(b []byte) []byte { return b[:written(b)/2] }
@@ -102,7 +101,7 @@ func largest(t testing.TB, pattern string) string {
 	require.NoError(t, err)
 	require.NotEmpty(t, files, "no file matches %s", pattern)
 	if marker, err := filepath.Glob(filepath.Join(filepath.Dir(pattern), "marker.manifest.*")); err == nil && strings.Contains(pattern, "MANIFEST") {
-		// An older one may still lie there.
+		// Obsolete manifests may remain. The marker file names the current one.
 		require.Len(t, marker, 1)
 		_, name, _ := strings.Cut(filepath.Base(marker[0]), ".MANIFEST-")
 		return filepath.Join(filepath.Dir(pattern), "MANIFEST-"+name)
@@ -117,8 +116,7 @@ func largest(t testing.TB, pattern string) string {
 	return files[0]
 }
 
-// nobody is a user that may write nothing of ours; nil where we are no superuser, and
-// file modes bind us.
+// unprivilegedUser returns non-root credentials, or nil if the test is not running as root.
 func nobody() *syscall.Credential {
 	if os.Geteuid() != 0 {
 		return nil
@@ -126,7 +124,6 @@ func nobody() *syscall.Credential {
 	return &syscall.Credential{Uid: 65534, Gid: 65534}
 }
 
-// TestReadOnlyDirectory: a directory that can not be written, new or used.
 func TestReadOnlyDirectory(t *testing.T) {
 	testutil.Slow(t)
 	one := newCluster(t, devcluster.Config{Nodes: 1})
@@ -173,10 +170,10 @@ func dirBit(info os.FileInfo) os.FileMode {
 	return 0
 }
 
-// needRoot: only a superuser can mount the small file systems that play a full disk.
+// needRoot skips the test unless it runs as root, which mounting a file system requires.
 func needRoot(t testing.TB) {
 	if os.Geteuid() != 0 {
-		t.Skip("needs root, to mount a small file system")
+		t.Skip("mounting a file system requires root")
 	}
 }
 

@@ -17,8 +17,8 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// TestLittleDisk: below min-free-disk (here its default) writes are refused early, in
-// time for reads to go on; with room again writes are taken by themselves.
+// TestLowDisk checks that nodes become read-only below --min-free-disk and accept writes again once
+// space is freed.
 func TestLittleDisk(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
@@ -41,17 +41,17 @@ func TestLittleDisk(t *testing.T) {
 		return nil
 	})
 	every := func(what string) {
-		await(t, "every node says that "+what, func() error {
+		await(t, "every node logs: "+what, func() error {
 			for id := range uint64(3) {
 				if !strings.Contains(c.logOf(t, id+1), what) {
-					return fmt.Errorf("node %d does not yet", id+1)
+					return fmt.Errorf("node %d has not logged the message", id+1)
 				}
 			}
 			return nil
 		})
 	}
-	every("writes are refused") // each looks by itself
-	for k := range held {       // whichever node leads the key's shard
+	every("writes are refused") // Each node checks its own disk.
+	for k := range held {       // Any key will do, since all nodes are read-only.
 		r := c.kvctl(t, "put", k, "other")
 		r.failed(t, 8, "free disk space")
 		break
@@ -76,8 +76,8 @@ func TestLittleDisk(t *testing.T) {
 	every("writes are taken again")
 }
 
-// TestFullDisk: a disk that is full to the last byte, because min-free-disk was set too
-// low. The node stops with a sentence; the others go on; nothing acknowledged is lost.
+// TestFullDisk fills one node's disk completely. That node must exit with a clear error while the
+// others keep serving, and no acknowledged write may be lost.
 func TestFullDisk(t *testing.T) {
 	testutil.Slow(t)
 	needRoot(t)
@@ -90,7 +90,7 @@ func TestFullDisk(t *testing.T) {
 	full := c.Node(2)
 	ctx, cancel := within(patience)
 	defer cancel()
-	// Large values make it quick.
+	// Large values use up the remaining space quickly.
 	big := c.dial(t, nil)
 	held := map[string]string{}
 	for i := 0; full.Running() && ctx.Err() == nil; i++ {
@@ -100,10 +100,10 @@ func TestFullDisk(t *testing.T) {
 		}
 	}
 	err := full.Wait(ctx)
-	require.Error(t, err, "a node whose log can not be written must not take part")
+	require.Error(t, err, "a node that cannot write its log must exit")
 	require.Contains(t, err.Error(), "exit status")
 	require.Contains(t, full.LogTail(1), "no space left on device")
-	l.awaitProgress(t) // two of three
+	l.awaitProgress(t) // The other two nodes form a quorum.
 	require.NoError(t, os.Remove(filepath.Join(disk, "ballast")))
 	resizeTmpfs(t, disk, "600m")
 	c.restart(t, 2)
@@ -111,13 +111,13 @@ func TestFullDisk(t *testing.T) {
 	l.awaitProgress(t)
 	l.pause()
 	c.caughtUp(t)
-	c.lead(t, 2) // it has everything
+	c.lead(t, 2) // Verify the data on the recovered node.
 	l.verify(t, c.dial(t, nil))
 	check(t, c.dial(t, nil), held)
 }
 
-// TestAllDisksFull: with every node's disk full no write can be acknowledged; each says
-// so in bounded time, and all that was acknowledged before is there after making room.
+// TestAllDisksFull checks that writes fail instead of hanging when every disk is full, and that
+// acknowledged writes survive.
 func TestAllDisksFull(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
@@ -132,7 +132,7 @@ func TestAllDisksFull(t *testing.T) {
 	}
 	failed := 0
 	for i := 0; failed < 3; i++ {
-		require.Less(t, i, 5000, "puts go on on full disks")
+		require.Less(t, i, 5000, "puts keep succeeding although the disks are full")
 		k := fmt.Sprintf("all/big/%d", i)
 		v := valueOf(k, 200_000)
 		r := c.kvctlIn(t, []byte(v), "put", "--timeout", "3s", k, "-")
@@ -154,7 +154,7 @@ func TestAllDisksFull(t *testing.T) {
 	fill(t, c.dial(t, nil), "after", 20, 1000)
 }
 
-// mountDisks gives nodes of a cluster in dir small disks of their own.
+// mountDisks mounts a tmpfs of the given size at the data directory of each node.
 func mountDisks(t testing.TB, dir, size string, nodes ...int) []string {
 	t.Helper()
 	var disks []string
@@ -166,7 +166,7 @@ func mountDisks(t testing.TB, dir, size string, nodes ...int) []string {
 	return disks
 }
 
-// ballast takes what is free on a disk, but for a little.
+// fillDisk creates a file that leaves only 2 MiB of its file system free.
 func ballast(t testing.TB, file string) {
 	t.Helper()
 	f, err := os.Create(file)
@@ -175,7 +175,7 @@ func ballast(t testing.TB, file string) {
 	block := make([]byte, 256<<10)
 	for {
 		if _, err := f.Write(block); err != nil {
-			break // full
+			break // The disk is full.
 		}
 	}
 	info, err := f.Stat()

@@ -1,12 +1,12 @@
 //go:build e2e
 
-// Package e2e tests kvd as its users and its operators meet it: real kvd processes on
-// loopback, the SDK, kvctl, signals, damaged files and hostile bytes. It has tests only,
-// under the build tag e2e:
+// Package e2e tests real kvd processes through the SDK and kvctl, including crashes, upgrades,
+// corrupt files and malformed input.
 //
-//	go test -tags e2e ./internal/test/e2e/
+//	make e2e-smoke  # the tests that run under -short
+//	make e2e        # all tests that need no RDMA device
+//	make test-rdma  # the rdmaguest-tagged tests, in QEMU
 //
-// Every test waits for conditions, never for time; it prints the ends of the nodes' logs
-// when it fails, and looks for stack traces in all of them when it ends. With
-// KVD_E2E_RACE=1 the programs are built with the race detector.
+// Node logs are checked for stack traces and printed when a test fails. Set KVD_E2E_RACE=1 to build
+// the binaries with the race detector, or KVD_E2E_TIMEOUT_SCALE=N to multiply timeouts by N.
 package e2e

@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// TestRDMADoctor: the device, its addresses and the READs by it are on the page.
+// TestRDMADoctor checks that the doctor report includes the device, its GIDs and verbs READs.
 func TestRDMADoctor(t *testing.T) {
 	testutil.Slow(t)
 	c := rdmaNodes(t)
@@ -45,14 +45,14 @@ func TestRDMADoctor(t *testing.T) {
 		require.True(t, verbs.Usable, verbs.Detail)
 		require.Equal(t, 100, verbs.Reads)
 		require.False(t, verbs.Confidential)
-		t.Logf("node %d: a READ of %d bytes p50 %v by verbs, %v by tcp", n.ID, verbs.ReadBytes,
+		t.Logf("node %d: p50 of a %d-byte READ is %v over verbs, %v over tcp", n.ID, verbs.ReadBytes,
 			time.Duration(verbs.P50NS), time.Duration(pathBy(t, n, "tcp").P50NS))
 	}
 	for _, f := range about(r, "node") {
 		require.Equal(t, doctor.Notice, f.Level, "%+v", f)
 	}
 	for _, id := range []uint64{1, 2, 3} {
-		require.Contains(t, c.logOf(t, id), `msg="RDMA devices"`, "kvd says what it uses")
+		require.Contains(t, c.logOf(t, id), `msg="RDMA devices"`, "kvd must log its RDMA devices")
 	}
 }
 

@@ -15,7 +15,8 @@ import (
 
 const doctorFoundProblems = 9
 
-// diagnosed is a report of kvctl doctor, whose exit code and standard error say the same.
+// doctorReport decodes the output of kvctl doctor and checks that the exit code and stderr agree
+// with it.
 func diagnosed(t testing.TB, r result) doctor.Report {
 	t.Helper()
 	var report doctor.Report
@@ -34,8 +35,8 @@ func diagnosed(t testing.TB, r result) doctor.Report {
 	return report
 }
 
-// about are the findings on the cluster, or on one area of it: what the test's host has in
-// it is not the test's.
+// findingsIn returns the findings whose area has the given prefix. Tests use it to ignore findings
+// that depend on the host.
 func about(r doctor.Report, area string) (list []doctor.Finding) {
 	for _, f := range r.Findings {
 		if strings.HasPrefix(f.Area, area) {

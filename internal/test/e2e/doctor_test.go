@@ -15,8 +15,8 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// TestDoctor: in a sound cluster every way that is there is usable and timed, and the
-// fastest is the one in use.
+// TestDoctor checks that every transport of a healthy cluster is probed and shared memory is
+// chosen.
 func TestDoctor(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
@@ -47,7 +47,7 @@ func TestDoctor(t *testing.T) {
 	}
 }
 
-// TestDoctorWithoutCluster: the local part is there whatever runs elsewhere.
+// TestDoctorWithoutCluster checks that doctor reports on the host even if no cluster is reachable.
 func TestDoctorWithoutCluster(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
@@ -81,14 +81,14 @@ func TestDoctorWithoutCluster(t *testing.T) {
 	kvctl(t, nil, "doctor", "--local", "--rdma-max-mtu", "9000").failed(t, 2, "--rdma-max-mtu")
 }
 
-// TestDoctorFindsWhatIsWrong: a node that is gone, and a user who is not admitted to shared
-// memory, each with what to do about it.
+// TestDoctorFindings checks that doctor reports a dead node and a user without shared memory
+// access.
 func TestDoctorFindsWhatIsWrong(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
 	c := newCluster(t, devcluster.Config{})
 	for id := range uint64(3) {
-		require.Contains(t, c.logOf(t, id+1), "RDMA device", "kvd says what it found")
+		require.Contains(t, c.logOf(t, id+1), "RDMA device", "kvd must log the result of device discovery")
 	}
 	if user := nobody(); user != nil {
 		args := []string{"--endpoints", strings.Join(c.Endpoints(), ","), "-o", "json", "doctor"}
@@ -114,8 +114,7 @@ func TestDoctorFindsWhatIsWrong(t *testing.T) {
 	require.True(t, pathBy(t, r.Cluster.Nodes[0], "shm").Usable)
 }
 
-// TestDoctorSecured: with TLS and a token each way to each node is timed; without one of them
-// the report says which, and what to do.
+// TestDoctorSecured checks that doctor probes a secured cluster and diagnoses missing credentials.
 func TestDoctorSecured(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
@@ -143,15 +142,15 @@ func TestDoctorSecured(t *testing.T) {
 		what string
 		do   string
 	}{
-		"no token":        {[]string{"--ca", s.ca.file}, "token", "--token-file"},
-		"not its right":   {[]string{"--ca", s.ca.file, "--token-file", reads, "-n", "elsewhere"}, "elsewhere", "--token-file"},
-		"no TLS":          {nil, "TLS", "--ca"},
-		"other authority": {[]string{"--ca", newAuthority(t, s.dir, "others").file, "--token-file", reads}, "unknown authority", "--ca"},
+		"no token":      {[]string{"--ca", s.ca.file}, "token", "--token-file"},
+		"no permission": {[]string{"--ca", s.ca.file, "--token-file", reads, "-n", "elsewhere"}, "elsewhere", "--token-file"},
+		"no TLS":        {nil, "TLS", "--ca"},
+		"wrong CA":      {[]string{"--ca", newAuthority(t, s.dir, "others").file, "--token-file", reads}, "unknown authority", "--ca"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := diagnosed(t, s.kvctl(t, append(tc.args, doctor...)...))
 			require.False(t, r.Healthy)
-			require.NotEmpty(t, r.Host.Kernel, "the local part is there")
+			require.NotEmpty(t, r.Host.Kernel, "the host section is missing")
 			found := about(r, "cluster")
 			require.Len(t, found, 1)
 			require.Contains(t, found[0].Message, tc.what)

@@ -22,11 +22,10 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// shards that newCluster gives a cluster.
+// shards is the default shard count of newCluster.
 const shards = 4
 
-// readers get keys without end, by one client each, and hold every answer against what
-// was put. Not one may fail.
+// readers runs gets in a loop on several clients and records the first error or wrong value.
 type readers struct {
 	stop  context.CancelFunc
 	wg    sync.WaitGroup
@@ -48,7 +47,7 @@ func startReaders(t testing.TB, held map[string]string, clients ...*client.Clien
 				k := keys[n%len(keys)]
 				v, err := c.Get(ctx, []byte(k))
 				if err == nil && string(v.Data) != held[k] {
-					err = errors.New("other bytes")
+					err = errors.New("value mismatch")
 				}
 				if err != nil && ctx.Err() == nil {
 					err = fmt.Errorf("get %s: %w", k, err)
@@ -77,12 +76,11 @@ func (r *readers) requireUnharmed(t testing.TB) {
 	require.NotZero(t, r.gets.Load())
 }
 
-// awaitVoters returns when every shard has as many voters, and none of the nodes in
-// without.
+// awaitVoters waits until every shard has the given number of voters, none of them in without.
 func awaitVoters(t testing.TB, c *cluster, voters int, without ...uint64) {
 	t.Helper()
 	a := c.admin(t)
-	await(t, fmt.Sprintf("%d voters of every shard", voters), func() error {
+	await(t, fmt.Sprintf("every shard has %d voters", voters), func() error {
 		ctx, cancel := within(patience)
 		defer cancel()
 		nodes, err := a.Status(ctx)
@@ -107,14 +105,14 @@ func awaitVoters(t testing.TB, c *cluster, voters int, without ...uint64) {
 			}
 		}
 		if len(seen) != shards {
-			return fmt.Errorf("%d of %d shards have a leader that says so", len(seen), shards)
+			return fmt.Errorf("%d of %d shards have a leader", len(seen), shards)
 		}
 		return nil
 	})
 }
 
-// TestGrow: a node alone becomes three while it is written and read. Not one get fails,
-// no acknowledged put is lost, and in the end it survives its first node.
+// TestGrow grows a cluster from one node to three under load. No request may fail, and the data
+// must survive the loss of the first node.
 func TestGrow(t *testing.T) {
 	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{Nodes: 1})
@@ -133,7 +131,7 @@ func TestGrow(t *testing.T) {
 	l.awaitProgress(t)
 	r.requireUnharmed(t)
 	l.pause()
-	require.Empty(t, l.errors(), "puts failed, or their outcome is unknown")
+	require.Empty(t, l.errors(), "puts failed or had an unknown outcome")
 	l.verify(t, first)
 
 	require.NoError(t, c.Node(1).Kill())
@@ -143,7 +141,7 @@ func TestGrow(t *testing.T) {
 	fresh := c.dial(t, func(cfg *client.Config) { cfg.Endpoints = []string{c.Node(3).Address} })
 	check(t, fresh, held)
 
-	// The third is wiped: under its id it never comes back, with nothing said it is another.
+	// A joined node that loses its data cannot reclaim its ID.
 	third := c.Node(3)
 	require.NoError(t, third.Kill())
 	require.NoError(t, os.RemoveAll(third.DataDir))
@@ -153,7 +151,7 @@ func TestGrow(t *testing.T) {
 	check(t, first, held)
 }
 
-// awaitActive waits until so many nodes may have replicas.
+// awaitActive waits until the given number of nodes are active.
 func awaitActive(t testing.TB, c *cluster, nodes int) {
 	t.Helper()
 	a := c.admin(t)
@@ -171,7 +169,7 @@ func awaitActive(t testing.TB, c *cluster, nodes int) {
 			}
 		}
 		if active != nodes {
-			return fmt.Errorf("%d of them: %v", active, members)
+			return fmt.Errorf("%d nodes are active: %v", active, members)
 		}
 		return nil
 	})
@@ -183,8 +181,7 @@ func succeeded(t testing.TB, r result) result {
 	return r
 }
 
-// TestDrain: of four nodes one is drained, stopped and taken out for good, by kvctl and
-// under load. Not one get fails, and puts only wait.
+// TestDrain drains one of four nodes under load and then decommissions it. No request may fail.
 func TestDrain(t *testing.T) {
 	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{Nodes: 1})
@@ -194,26 +191,26 @@ func TestDrain(t *testing.T) {
 		cancel()
 		require.NoError(t, err)
 	}
-	awaitActive(t, c, 4) // the last may be no place for a replica yet
+	awaitActive(t, c, 4) // The last node may still be joining.
 	awaitVoters(t, c, 3)
 	all := c.dial(t, nil)
 	held := fill(t, all, "held", 200, 1500)
 	warmUp(t, all, held)
 
-	// A node that leads nothing is not safe to stop where another that votes beside it is down.
+	// A drained node is not safe to stop while another voter of one of its shards is down.
 	await(t, "nodes 3 and 4 vote in one shard", func() error {
 		for _, r := range c.shards(t) {
 			if r.Shard > 0 && slices.Contains(r.Voters, 3) && slices.Contains(r.Voters, 4) {
 				return nil
 			}
 		}
-		return errors.New("in none yet")
+		return errors.New("no shard has both voters")
 	})
 	require.NoError(t, c.Node(4).Kill())
 	unsafe := c.kvctl(t, "drain", "3", "--leaders-only", "--yes")
 	require.Equal(t, 5, unsafe.code, unsafe.text())
 	require.Empty(t, unsafe.stdout)
-	// Lines of progress may stand before it, while leads are handed over.
+	// Progress lines may precede the error.
 	require.Regexp(t, `(?m)^kvctl: .*node 3 is drained but not safe to stop.*shard.*\n\z`, unsafe.stderr)
 	succeeded(t, c.kvctl(t, "drain", "3", "--undo"))
 	c.restart(t, 4)
@@ -247,7 +244,7 @@ func TestDrain(t *testing.T) {
 	l.verify(t, all)
 	check(t, all, held)
 
-	// A directory of this cluster does not get into another.
+	// A node cannot join another cluster with its existing data directory.
 	other := newCluster(t, devcluster.Config{Nodes: 1})
 	ctx, cancel = within(patience)
 	require.NoError(t, c.Node(4).Stop(ctx))
@@ -257,8 +254,8 @@ func TestDrain(t *testing.T) {
 	wrong.refused(t, 3, "correct --join")
 }
 
-// TestKillsWhileMoving: nodes are killed while replicas come and go. Every move is
-// carried on by whoever leads next, and no acknowledged put is lost.
+// TestKillsWhileMoving kills nodes during replica moves. The moves must complete, and no
+// acknowledged write may be lost.
 func TestKillsWhileMoving(t *testing.T) {
 	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{Nodes: 1})
@@ -283,7 +280,7 @@ func TestKillsWhileMoving(t *testing.T) {
 					return nil
 				}
 			}
-			return errors.New("nothing moves")
+			return errors.New("no replica move was logged")
 		})
 		require.NoError(t, c.Node(killed).Kill())
 		c.restart(t, killed)
@@ -299,7 +296,7 @@ func TestKillsWhileMoving(t *testing.T) {
 	l.pause()
 	l.verify(t, cl)
 	check(t, cl, held)
-	for _, n := range c.Nodes() { // and from their directories alone
+	for _, n := range c.Nodes() { // The result must also survive a crash of all nodes.
 		require.NoError(t, n.Kill())
 	}
 	c.restartAll(t)

@@ -25,49 +25,48 @@ import (
 	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
-// Bounds for a loaded machine; what is measured has bounds of its own.
+// These timeouts only detect hangs, so they allow for a heavily loaded machine.
 var (
 	startTimeout = patient(60 * time.Second)
 	stopTimeout  = patient(40 * time.Second)
-	patience     = patient(30 * time.Second) // for a condition
+	patience     = patient(30 * time.Second)
 )
 
 const (
 	pollEvery = 10 * time.Millisecond
 
-	tick = "50ms" // elections take half a second to one second
+	tick = "50ms" // The election timeout is 0.5 to 1 s.
 )
 
-// inGuest tells that these tests run in a guest of rdmaguest.
+// inGuest reports whether the tests are running in the rdmaguest VM.
 func inGuest() bool { return os.Getenv("KVD_GUEST") != "" }
 
-// patient is longer where the processors are emulated, and by KVD_E2E_PATIENCE, a factor
-// for hosts that have much else to do.
+// scaleTimeout extends d under emulation and multiplies it by $KVD_E2E_TIMEOUT_SCALE, if set.
 func patient(d time.Duration) time.Duration {
 	if inGuest() {
 		d *= 4
 	}
-	if factor, err := strconv.Atoi(os.Getenv("KVD_E2E_PATIENCE")); err == nil && factor > 0 {
+	if factor, err := strconv.Atoi(os.Getenv("KVD_E2E_TIMEOUT_SCALE")); err == nil && factor > 0 {
 		d *= time.Duration(factor)
 	}
 	return d
 }
 
-// logLimit bounds what one node may log in one test.
+// logLimit is the maximum number of bytes that a node may log in one test.
 const logLimit = 4 << 20
 
-// cluster of real processes, inspected at the end of its test.
+// cluster is a set of kvd processes whose logs are checked when the test ends.
 type cluster struct {
 	*devcluster.Cluster
 	dir     string
-	secured *secured // nil: nodes ask nobody who he is
+	secured *secured // nil without TLS and tokens
 }
 
 func within(d time.Duration) (context.Context, context.CancelFunc) {
 	return context.WithTimeout(context.Background(), d)
 }
 
-// tempDir has a short path: unix sockets lie below it.
+// tempDir is like t.TempDir, but its path is short enough for Unix sockets.
 func tempDir(t testing.TB) string {
 	dir, err := os.MkdirTemp("", "kvd-e2e-")
 	require.NoError(t, err)
@@ -119,8 +118,8 @@ func startCluster(dir string, cfg devcluster.Config) (*cluster, error) {
 	return &cluster{Cluster: c, dir: dir}, nil
 }
 
-// sharedNodes is a cluster that the caller must leave as it is: it may add keys below
-// a prefix of its own.
+// sharedNodes returns the cluster that tests share. Callers may add keys under their own prefix but
+// must not otherwise disturb it.
 func sharedNodes(t testing.TB) *cluster {
 	t.Helper()
 	return startShared(t, devcluster.Config{})
@@ -142,7 +141,7 @@ func startShared(t testing.TB, cfg devcluster.Config) *cluster {
 	return shared.c
 }
 
-// traces are what no log and no output may ever hold.
+// traces lists the markers of a crash or data race in a program's output.
 var traces = []string{"panic:", "goroutine ", "fatal error:", "DATA RACE"}
 
 func findTrace(text string) string {
@@ -207,7 +206,8 @@ func (c *cluster) awaitServing(t testing.TB, id uint64) {
 	require.NoError(t, c.Node(id).AwaitServing(ctx))
 }
 
-// dial opens a client that lives as long as the test. change may be nil.
+// dial returns a client that is closed when the test ends. If not nil, change edits its
+// configuration.
 func (c *cluster) dial(t testing.TB, change func(*client.Config)) *client.Client {
 	t.Helper()
 	cfg := client.Config{Endpoints: c.Endpoints(), CallTimeout: 20 * time.Second, DialTimeout: patience}
@@ -236,7 +236,7 @@ func (c *cluster) admin(t testing.TB) *admin.Client {
 	return a
 }
 
-// lead makes a node the leader of every data shard.
+// setLeader transfers leadership of every data shard to node.
 func (c *cluster) lead(t testing.TB, node uint64) {
 	t.Helper()
 	a := c.admin(t)
@@ -256,8 +256,8 @@ func (c *cluster) lead(t testing.TB, node uint64) {
 	})
 }
 
-// leaders of the data shards: for each, the node that says it serves the highest term.
-// It fails where a shard has none.
+// leaders returns, for each data shard, the node that serves the highest term. It fails if a shard
+// has no leader.
 func leaders(ctx context.Context, a *admin.Client) (map[uint32]uint64, error) {
 	nodes, err := a.Status(ctx)
 	if err != nil {
@@ -283,16 +283,16 @@ func leaders(ctx context.Context, a *admin.Client) (map[uint32]uint64, error) {
 		}
 	}
 	if len(leader) == 0 {
-		return nil, errors.New("no node named a shard")
+		return nil, errors.New("no node reported any shards")
 	}
 	return leader, nil
 }
 
-// caughtUp waits until every node has applied what every other has.
+// awaitConverged waits until all replicas of each shard have the same applied index.
 func (c *cluster) caughtUp(t testing.TB) {
 	t.Helper()
 	a := c.admin(t)
-	await(t, "all nodes have applied the same", func() error {
+	await(t, "all replicas have the same applied index", func() error {
 		ctx, cancel := within(10 * time.Second)
 		defer cancel()
 		nodes, err := a.Status(ctx)
@@ -315,7 +315,7 @@ func (c *cluster) caughtUp(t testing.TB) {
 	})
 }
 
-// await repeats f until it returns nil.
+// await polls f until it returns nil. On timeout, it fails the test with f's last error.
 func await(t testing.TB, what string, f func() error) {
 	t.Helper()
 	deadline := time.Now().Add(patience)
@@ -327,33 +327,33 @@ func await(t testing.TB, what string, f func() error) {
 			return
 		}
 		if time.Now().After(deadline) {
-			t.Fatalf("not within %v: %s: %v", patience, what, err)
+			t.Fatalf("timed out after %v waiting for %q: %v", patience, what, err)
 		}
 		<-tick.C
 	}
 }
 
-// result of a program that ran to its end.
+// result is the outcome of a command.
 type result struct {
 	code           int
 	stdout, stderr string
 	took           time.Duration
 }
 
-// text is all that the program wrote.
+// text returns stdout followed by stderr.
 func (r result) text() string { return r.stdout + r.stderr }
 
-// command to run to its end. The zero value of a field means nothing special.
+// command describes a program to run. Only bin is required.
 type command struct {
 	bin   string
 	args  []string
 	stdin []byte
 	env   []string
 	user  *syscall.Credential
-	limit time.Duration // default patience
+	limit time.Duration // defaults to waitTimeout
 }
 
-// run fails the test where the program does not end in time, or shows a stack trace.
+// run runs the command and fails the test if it times out or prints a stack trace.
 func (c command) run(t testing.TB) result {
 	t.Helper()
 	if c.limit == 0 {
@@ -373,20 +373,20 @@ func (c command) run(t testing.TB) result {
 	var exit *exec.ExitError
 	switch {
 	case ctx.Err() != nil:
-		t.Fatalf("%s %q did not end within %v:\n%s", filepath.Base(c.bin), c.args, c.limit, r.text())
+		t.Fatalf("%s %q timed out after %v:\n%s", filepath.Base(c.bin), c.args, c.limit, r.text())
 	case errors.As(err, &exit):
 		r.code = exit.ExitCode()
 	case err != nil:
 		t.Fatalf("%s %q: %v", c.bin, c.args, err)
 	}
 	if trace := findTrace(r.stderr); trace != "" {
-		t.Errorf("%s %q showed a stack trace: %s", filepath.Base(c.bin), c.args, trace)
+		t.Errorf("%s %q printed a stack trace: %s", filepath.Base(c.bin), c.args, trace)
 	}
 	return r
 }
 
-// refused asserts that a node did not start: the exit code, and one line of kvd's own
-// that holds the words.
+// startFailed asserts that kvd exited with code and that its stderr ends with a single error line
+// that contains all of words.
 func (r result) refused(t testing.TB, code int, words ...string) {
 	t.Helper()
 	require.Equal(t, code, r.code, "exit code; output:\n%s", r.text())
@@ -396,8 +396,8 @@ func (r result) refused(t testing.TB, code int, words ...string) {
 			own = append(own, line)
 		}
 	}
-	require.Len(t, own, 1, "want one sentence; output:\n%s", r.text())
-	require.True(t, strings.HasSuffix(r.stderr, own[0]), "the sentence must come last:\n%s", r.text())
+	require.Len(t, own, 1, "want one error line; output:\n%s", r.text())
+	require.True(t, strings.HasSuffix(r.stderr, own[0]), "the error must be the last line:\n%s", r.text())
 	for _, w := range words {
 		assert.Contains(t, own[0], w)
 	}
@@ -421,8 +421,8 @@ func kvctl(t testing.TB, stdin []byte, args ...string) result {
 	return command{bin: kvctlBin, args: args, stdin: stdin}.run(t)
 }
 
-// failed asserts that kvctl failed as its users may rely on: the exit code, nothing on
-// standard output, exactly one line on standard error.
+// failed asserts that kvctl exited with code, wrote nothing to stdout, and wrote a single line to
+// stderr that contains all of words.
 func (r result) failed(t testing.TB, code int, words ...string) {
 	t.Helper()
 	require.Equal(t, code, r.code, "exit code; output:\n%s", r.text())

@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// health asks kvctl, whose exit code, report and standard error have to say the same.
+// health runs kvctl cluster health and checks that its exit code, report and stderr agree.
 func (c *cluster) health(t testing.TB, args ...string) (health.Report, result) {
 	t.Helper()
 	r := c.kvctl(t, append([]string{"-o", "json", "cluster", "health"}, args...)...)
@@ -34,12 +34,10 @@ func (c *cluster) health(t testing.TB, args ...string) (health.Report, result) {
 	return report, r
 }
 
-// awaitHealth returns the first report with the verdict and so many shards that serve, that
-// has a reason of each code. What a leader hears of others, it knows within an election
-// timeout.
+// awaitHealth waits for a report with the given verdict, number of serving shards and reason codes.
 func (c *cluster) awaitHealth(t testing.TB, verdict health.Verdict, serving int, codes ...health.Code) (report health.Report) {
 	t.Helper()
-	await(t, fmt.Sprintf("verdict %s, for %v", verdict, codes), func() error {
+	await(t, fmt.Sprintf("verdict %s with reasons %v", verdict, codes), func() error {
 		var r result
 		if report, r = c.health(t); report.Verdict != verdict || report.Serving != serving {
 			return fmt.Errorf("%s", r.text())
@@ -61,8 +59,7 @@ func reasonOf(t testing.TB, r health.Report, code health.Code) health.Reason {
 	return r.Reasons[i]
 }
 
-// TestClusterHealth: three nodes, one killed, two killed, one stopped in its tracks, all
-// back again.
+// TestClusterHealth checks the health report as nodes are killed, restarted and paused.
 func TestClusterHealth(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
@@ -82,7 +79,7 @@ func TestClusterHealth(t *testing.T) {
 	well()
 	table := func(code int) (r result) {
 		t.Helper()
-		await(t, fmt.Sprintf("a table, and exit code %d", code), func() error { // an election may come at any time
+		await(t, fmt.Sprintf("table output with exit code %d", code), func() error { // An election can briefly change the verdict.
 			if r = c.kvctl(t, "cluster", "health"); r.code != code {
 				return fmt.Errorf("exit code %d: %s", r.code, r.text())
 			}
@@ -92,13 +89,13 @@ func TestClusterHealth(t *testing.T) {
 	}
 	require.Contains(t, table(0).stdout, fmt.Sprintf("healthy: 3 of 3 nodes reachable, %d of %d shards serving\n", shards, shards))
 
-	// Gossip is a column where nodes gossip.
-	await(t, "gossip hears all", func() error {
+	// With gossip enabled, the member table has a GOSSIP column.
+	await(t, "gossip reports all nodes alive", func() error {
 		members := c.kvctl(t, "members")
 		require.Zero(t, members.code, members.text())
 		require.Contains(t, members.stdout, "GOSSIP")
 		if n := strings.Count(members.stdout, "alive since "); n != 3 {
-			return fmt.Errorf("%d are alive:\n%s", n, members.stdout)
+			return fmt.Errorf("%d nodes are alive:\n%s", n, members.stdout)
 		}
 		return nil
 	})
@@ -130,15 +127,15 @@ func TestClusterHealth(t *testing.T) {
 	c.restartAll(t)
 	well()
 
-	// A node that hangs takes connections and answers nothing: it costs one wait.
+	// A paused node accepts connections but never responds.
 	require.NoError(t, c.Node(2).Signal(syscall.SIGSTOP))
 	r = c.awaitHealth(t, health.Degraded, shards, health.NodeUnreachable)
 	require.Equal(t, []uint64{2}, reasonOf(t, r, health.NodeUnreachable).Nodes)
 	require.Contains(t, reasonOf(t, r, health.NodeUnreachable).Text, "did not respond in time")
 	_, hung := c.health(t, "--connect-timeout", "1s")
-	t.Logf("with a node that hangs, and a connect timeout of 1 s: %v", hung.took)
-	// Its connections are there for a while yet, and are no sign of life.
-	await(t, "members tells its silence", func() error {
+	t.Logf("health check with a paused node and a 1s connect timeout took %v", hung.took)
+	// Open connections to the paused node must not refresh its last-seen time.
+	await(t, "node 2 was last seen at least 3s ago", func() error {
 		members := c.kvctl(t, "-o", "json", "members")
 		var rows []struct {
 			Node       uint64
@@ -146,9 +143,9 @@ func TestClusterHealth(t *testing.T) {
 			LastSeenMs *uint64 `json:"last_seen_ms"`
 		}
 		if err := json.Unmarshal([]byte(members.stdout), &rows); err != nil || len(rows) != 3 || rows[1].LastSeenMs == nil || *rows[1].LastSeenMs < 3000 {
-			return fmt.Errorf("it is not told (%v): %s", err, members.text())
+			return fmt.Errorf("unexpected member list (%v): %s", err, members.text())
 		}
-		t.Logf("node 2 hangs: live %t, silent for %d ms; node 3: silent for %d ms", rows[1].Live, *rows[1].LastSeenMs, *rows[2].LastSeenMs)
+		t.Logf("paused node 2: live %t, last seen %d ms ago; node 3: last seen %d ms ago", rows[1].Live, *rows[1].LastSeenMs, *rows[2].LastSeenMs)
 		return nil
 	})
 	require.NoError(t, c.Node(2).Signal(syscall.SIGCONT))

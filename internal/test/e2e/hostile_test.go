@@ -26,7 +26,7 @@ import (
 // http2Preface begins every gRPC connection.
 const http2Preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
-// hostileBytes are things that no client of ours would send.
+// hostileBytes returns a random malformed request.
 func hostileBytes(rng *rand.Rand) []byte {
 	noise := make([]byte, 1+rng.IntN(8<<10))
 	for i := range noise {
@@ -34,12 +34,12 @@ func hostileBytes(rng *rand.Rand) []byte {
 	}
 	switch rng.IntN(7) {
 	case 0:
-		return nil // connects and leaves
+		return nil // Connect without sending anything.
 	case 1:
 		return noise[:1+rng.IntN(min(16, len(noise)))]
 	case 2:
 		return append([]byte(http2Preface), noise...)
-	case 3: // a length that promises much
+	case 3: // huge length prefix
 		return append(binary.LittleEndian.AppendUint32(nil, 0xffffffff), noise...)
 	case 4:
 		return append([]byte("GET /metrics HTTP/1.1\r\nHost: x\r\nContent-Length: 99999999\r\n\r\n"), noise...)
@@ -50,8 +50,8 @@ func hostileBytes(rng *rand.Rand) []byte {
 	}
 }
 
-// TestHostileBytes: torn, short and random bytes on every socket of every node. The nodes
-// live, say little, and serve the others as before.
+// TestHostileBytes sends garbage to every socket of every node. The nodes must keep serving other
+// clients without flooding their logs.
 func TestHostileBytes(t *testing.T) {
 	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{})
@@ -80,16 +80,16 @@ func TestHostileBytes(t *testing.T) {
 						return
 					}
 					_ = conn.SetDeadline(time.Now().Add(500 * time.Millisecond))
-					_, _ = conn.Write(hostileBytes(rng)) // it may be hung up on
+					_, _ = conn.Write(hostileBytes(rng)) // The node may close the connection.
 					if rng.IntN(3) == 0 {
 						_, _ = io.CopyN(io.Discard, conn, 64)
 					}
 					if rng.IntN(2) == 0 {
-						open = append(open, conn) // idle for the rest of the test
+						open = append(open, conn) // Leave the connection idle.
 						continue
 					}
 					if tc, ok := conn.(*net.TCPConn); ok && rng.IntN(2) == 0 {
-						_ = tc.SetLinger(0) // reset instead of an orderly end
+						_ = tc.SetLinger(0) // Close with a TCP reset.
 					}
 					_ = conn.Close()
 				}
@@ -110,12 +110,12 @@ func TestHostileBytes(t *testing.T) {
 		check(t, cl, held)
 	}
 	require.Zero(t, c.kvctl(t, "put", "hostile/after", "x").code)
-	t.Logf("%d gets meanwhile, none failed", gets)
+	t.Logf("%d concurrent gets succeeded", gets)
 }
 
 type socket struct{ network, addr string }
 
-// sockets are all places where a node listens.
+// sockets returns every address that n listens on.
 func (c *cluster) sockets(t testing.TB, n *devcluster.Node) []socket {
 	t.Helper()
 	unix, err := filepath.Glob(filepath.Join(c.dir, "shm", fmt.Sprintf("%x-*.sock", n.ID)))
@@ -125,17 +125,15 @@ func (c *cluster) sockets(t testing.TB, n *devcluster.Node) []socket {
 	return []socket{{"tcp", n.Address}, {"tcp", n.TCP}, {"tcp", metrics}, {"unixpacket", unix[0]}}
 }
 
-// TestSpoiledStream: between a client and the nodes' READ ports lies a network that flips
-// bits, cuts and stalls. The client returns right values or errors, and reads one-sidedly
-// again when the network is good.
+// TestCorruptStream corrupts, closes and stalls TCP transport connections. The client must never
+// return a wrong value, and must resume one-sided reads when the faults stop.
 func TestSpoiledStream(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
 	spoiledStream(t, flipBits, cutShort, stall)
 }
 
-// TestLostBytes: the network leaves bytes out and goes on, so that an answer is never
-// complete.
+// TestLostBytes drops bytes from responses while keeping the connection open.
 func TestLostBytes(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
@@ -157,7 +155,7 @@ func spoiledStream(t *testing.T, kinds ...spoiling) {
 	cl := c.dial(t, func(cfg *client.Config) { cfg.Transport, cfg.CallTimeout = "tcp", 5*time.Second })
 	held := fill(t, cl, "spoiled", 40, 1200)
 	warmUp(t, cl, held)
-	require.Positive(t, proxies[0].bytes(), "the client reads through the proxies")
+	require.Positive(t, proxies[0].bytes(), "the client must read through the proxies")
 	for _, how := range kinds {
 		spoiled := 0
 		for _, p := range proxies {
@@ -171,12 +169,12 @@ func spoiledStream(t *testing.T, kinds ...spoiling) {
 		}
 		require.Positive(t, spoiled)
 		require.Positive(t, right)
-		warmUp(t, cl, held) // as good as before
-		t.Logf("%s: %d gets right, %d failed, %d answers spoiled; retries %v, fallbacks %v", how, right, failed, spoiled, cl.Stats().Retries, cl.Stats().Fallbacks)
+		warmUp(t, cl, held) // One-sided reads must resume.
+		t.Logf("%s: %d gets succeeded, %d failed, %d faults injected; retries %v, fallbacks %v", how, right, failed, spoiled, cl.Stats().Retries, cl.Stats().Fallbacks)
 	}
 }
 
-// getUnderFire gets for a while: what it gets must be right.
+// getDuringFaults runs gets for two seconds. They may fail but must not return a wrong result.
 func getUnderFire(t testing.TB, cl *client.Client, held map[string]string) (right, failed int) {
 	t.Helper()
 	end := time.Now().Add(2 * time.Second)
@@ -189,17 +187,16 @@ func getUnderFire(t testing.TB, cl *client.Client, held map[string]string) (righ
 			v, err := cl.Get(ctx, []byte(k))
 			cancel()
 			if err != nil {
-				require.NotErrorIs(t, err, client.ErrNotFound, "%s is there", k)
+				require.NotErrorIs(t, err, client.ErrNotFound, "existing key %s was not found", k)
 				failed++
 				continue
 			}
-			require.True(t, want == string(v.Data), "%s came back with other bytes", k)
+			require.True(t, want == string(v.Data), "wrong value for %s", k)
 			right++
 		}
 	}
 }
 
-// TestMetricsPort answers only what it should.
 func TestMetricsPort(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)

@@ -11,8 +11,8 @@ import (
 	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
-// TestKill: SIGKILL of each node in turn, and of all at once, while writers write. What
-// was acknowledged is there afterwards; what was said to have failed is not.
+// TestKill kills each node in turn, and then all at once, under write load. Acknowledged writes
+// must survive, and rejected writes must not appear.
 func TestKill(t *testing.T) {
 	c := newCluster(t, devcluster.Config{})
 	reader := c.dial(t, nil)
@@ -20,7 +20,7 @@ func TestKill(t *testing.T) {
 	l.awaitProgress(t)
 	for _, n := range c.Nodes() {
 		require.NoError(t, n.Kill())
-		l.awaitProgress(t) // two of three go on, every shard
+		l.awaitProgress(t) // The other two nodes keep serving every shard.
 		l.pause()
 		l.verify(t, reader)
 		l.resume()
@@ -31,7 +31,7 @@ func TestKill(t *testing.T) {
 	l.pause()
 	c.restartAll(t)
 	l.verify(t, reader)
-	// A client that knows nothing of before sees the same, also from the engine.
+	// A new client reads the same values over gRPC.
 	l.verify(t, c.dial(t, overTransport(client.TransportGRPC)))
 	l.resume()
 	l.awaitProgress(t)

@@ -28,8 +28,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// TestKvctlBinary: values of any size and content go through standard input and output,
-// and through files, unchanged.
+// TestKvctlBinary checks that binary values round-trip through stdin, stdout and files.
 func TestKvctlBinary(t *testing.T) {
 	c := sharedNodes(t)
 	seed := testutil.Seed(t)
@@ -49,7 +48,7 @@ func TestKvctlBinary(t *testing.T) {
 		transport := []string{"auto", "shm", "tcp", "grpc"}[i%4]
 		got := c.kvctl(t, "get", key, "--transport", transport)
 		require.Zero(t, got.code, got.stderr)
-		require.True(t, string(value) == got.stdout, "%d bytes came back as %d others by %s", size, len(got.stdout), transport)
+		require.True(t, string(value) == got.stdout, "value mismatch: wrote %d bytes, read %d over %s", size, len(got.stdout), transport)
 		require.Empty(t, got.stderr)
 
 		require.NoError(t, os.WriteFile(file, value, 0o600))
@@ -61,7 +60,6 @@ func TestKvctlBinary(t *testing.T) {
 	}
 }
 
-// TestKvctlJSON: what -o json prints is JSON with what it should hold.
 func TestKvctlJSON(t *testing.T) {
 	c := sharedNodes(t)
 	var put struct {
@@ -116,8 +114,7 @@ func decode(t testing.TB, r result, v any) {
 	require.NoError(t, json.Unmarshal([]byte(r.stdout), v), r.stdout)
 }
 
-// TestKvctlBadInput: each mistake gives its exit code and one sentence, from every
-// server, at once.
+// TestKvctlBadInput checks the exit code and error line for each kind of invalid input.
 func TestKvctlBadInput(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
@@ -146,13 +143,13 @@ func TestKvctlBadInput(t *testing.T) {
 		{"no key", nil, []string{"get"}, 2, "KEY"},
 		{"no value", nil, []string{"put", "x"}, 2, "VALUE"},
 		{"no such file", nil, []string{"put", "x", "--file", "/nonexistent/x"}, 2, "no such file"},
-		{"no folder for the file", nil, []string{"get", "x", "--file", "/nonexistent/x"}, 2, "/nonexistent"},
-		{"folder for a file", nil, []string{"get", "x", "--file", "/tmp"}, 2, "is a directory"},
+		{"output directory missing", nil, []string{"get", "x", "--file", "/nonexistent/x"}, 2, "/nonexistent"},
+		{"output file is a directory", nil, []string{"get", "x", "--file", "/tmp"}, 2, "is a directory"},
 		{"require-tls without TLS", nil, []string{"get", "x", "--require-tls"}, 2, "--ca"},
 		{"no such CA", nil, []string{"get", "x", "--ca", "/nonexistent/ca.pem"}, 2, "/nonexistent/ca.pem"},
 		{"certificate without a key", nil, []string{"get", "x", "--cert", "/tmp/x.pem"}, 2, "certificate and key"},
 		{"no such token file", nil, []string{"get", "x", "--token-file", "/nonexistent/token"}, 2, "/nonexistent/token"},
-		{"bad level", nil, []string{"get", "x", "--consistency", "fresh"}, 2, "linearizable, session or stale"},
+		{"bad consistency", nil, []string{"get", "x", "--consistency", "fresh"}, 2, "linearizable, session or stale"},
 		{"bad transport", nil, []string{"get", "x", "--transport", "pigeon"}, 2, "auto, shm"},
 		{"bad output", nil, []string{"get", "x", "-o", "xml"}, 2, "table or json"},
 		{"bad timeout", nil, []string{"get", "x", "--timeout", "0"}, 2, "timeout"},
@@ -172,8 +169,7 @@ func TestKvctlBadInput(t *testing.T) {
 	c.kvctl(t, "put", "once", "x", "--if-absent").failed(t, 4, "conflict")
 }
 
-// TestKvctlWrongServer: what is no kvd node, or none at all, is told apart where that is
-// possible, and never waited for beyond the time-out.
+// TestKvctlWrongServer checks the errors for endpoints that are unreachable or are not kvd nodes.
 func TestKvctlWrongServer(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
@@ -193,14 +189,14 @@ func TestKvctlWrongServer(t *testing.T) {
 
 	const timeout = time.Second
 	for _, tc := range []struct{ name, addr, words string }{
-		{"nobody listens", freeAddr(t), "connection refused"},
+		{"no listener", freeAddr(t), "connection refused"},
 		{"plain HTTP", web.Listener.Addr().String(), "gRPC"},
 		{"silence", silent, "did not respond"},
-		{"hangs up", rude, ""},
+		{"connection closed", rude, ""},
 		{"SSH", banner, "gRPC"},
 		{"another gRPC service", l.Addr().String(), "not a kvd node"},
-		{"the port of READs", c.Node(1).TCP, ""},
-		{"the port of metrics", strings.TrimSuffix(strings.TrimPrefix(c.Node(1).Metrics, "http://"), "/metrics"), "gRPC"},
+		{"TCP transport port", c.Node(1).TCP, ""},
+		{"metrics port", strings.TrimSuffix(strings.TrimPrefix(c.Node(1).Metrics, "http://"), "/metrics"), "gRPC"},
 		{"no such host", "kvd.invalid:7400", "kvd.invalid"},
 	} {
 		for _, args := range [][]string{{"get", "x"}, {"put", "x", "y"}, {"ls"}, {"namespace", "ls"}, {"status"}} {
@@ -211,7 +207,7 @@ func TestKvctlWrongServer(t *testing.T) {
 			})
 		}
 	}
-	t.Run("one of several is right", func(t *testing.T) {
+	t.Run("one valid endpoint among several", func(t *testing.T) {
 		r := kvctl(t, nil, "--endpoints", freeAddr(t)+","+silent+","+c.Node(2).Address, "put", "several", "x")
 		require.Zero(t, r.code, r.text())
 	})
@@ -244,8 +240,8 @@ func listen(t testing.TB, serve func(net.Conn)) string {
 	return l.Addr().String()
 }
 
-// TestKvctlHalfTheServers: with one of three nodes a linearizable read is refused in
-// time, and a stale one answered.
+// TestKvctlWithoutQuorum checks that stale reads succeed without a quorum, while linearizable reads
+// and writes fail.
 func TestKvctlHalfTheServers(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
@@ -268,7 +264,7 @@ func TestKvctlHalfTheServers(t *testing.T) {
 			}
 			r.failed(t, r.code)
 		}
-		t.Run("stale by "+transport, func(t *testing.T) {
+		t.Run("stale over "+transport, func(t *testing.T) {
 			r := c.kvctl(t, "get", "half/000003", "--consistency", "stale", "--timeout", "5s", "--transport", transport)
 			require.Zero(t, r.code, r.text())
 			require.Equal(t, valueOf("half/000003", 100), r.stdout)
@@ -282,7 +278,7 @@ func TestKvctlHalfTheServers(t *testing.T) {
 	c.kvctl(t, "status", "--timeout", timeout.String()).failed(t, 5, "connection refused")
 }
 
-// TestKvctlList: pages, prefixes, limits and starts, with keys of any bytes.
+// TestKvctlList covers pagination, prefixes, limits, start keys and binary keys.
 func TestKvctlList(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
@@ -299,7 +295,7 @@ func TestKvctlList(t *testing.T) {
 	require.Equal(t, want, listJSON(t, c, "list/bin/"))
 	table := c.kvctl(t, "ls", "list/bin/")
 	require.Zero(t, table.code)
-	require.Equal(t, 1+len(want), strings.Count(table.stdout, "\n"), "one line a key:\n%q", table.stdout)
+	require.Equal(t, 1+len(want), strings.Count(table.stdout, "\n"), "want one line per key:\n%q", table.stdout)
 	require.NotContains(t, table.stdout, "\x1b")
 
 	var keys []string
@@ -337,7 +333,7 @@ func listJSON(t testing.TB, c *cluster, args ...string) []string {
 	return keys
 }
 
-// TestKvctlHelp: completion, help and version need no server.
+// TestKvctlHelp checks that completion, help and version work without a server.
 func TestKvctlHelp(t *testing.T) {
 	testutil.Slow(t)
 	for _, shell := range []string{"bash", "zsh", "fish"} {
@@ -356,13 +352,13 @@ func TestKvctlHelp(t *testing.T) {
 	require.Contains(t, kvctl(t, nil, "--version").stdout, "e2e")
 }
 
-// TestKvctlNamespaces keep their keys apart, and an immutable one keeps its values.
+// TestKvctlNamespaces checks that namespaces are isolated and that immutable values cannot change.
 func TestKvctlNamespaces(t *testing.T) {
 	c := sharedNodes(t)
 	require.Zero(t, c.kvctl(t, "namespace", "create", "apart", "--immutable").code)
 	put := func(args ...string) result { return c.kvctl(t, append([]string{"-n", "apart"}, args...)...) }
 	require.Zero(t, put("put", "k", "one").code)
-	require.Zero(t, put("put", "k", "one").code, "the same content again is no conflict")
+	require.Zero(t, put("put", "k", "one").code, "rewriting the same value must succeed")
 	put("put", "k", "two").failed(t, 4, "conflict")
 	require.Equal(t, "one", put("get", "k").stdout)
 	c.kvctl(t, "get", "k").failed(t, 3, client.ErrNotFound.Error())

@@ -18,13 +18,13 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// load is a set of concurrent writers, each with keys of its own, that remembers what
-// each key may hold. A value says which put wrote it.
+// load runs concurrent writers on disjoint keys and tracks which values each key may hold. Each
+// value contains the sequence number of its put.
 type load struct {
-	clients []*client.Client // writers take turns over them
+	clients []*client.Client // assigned to writers round-robin
 	prefix  string
 	writers int
-	keys    int // of each writer
+	keys    int // keys per writer
 
 	history []*keyHistory
 	acked   atomic.Int64
@@ -35,14 +35,14 @@ type load struct {
 	wg   sync.WaitGroup
 }
 
-// keyHistory is written by the one writer of the key.
+// keyHistory records the puts to one key. Only that key's writer modifies it.
 type keyHistory struct {
 	key     string
 	next    int
-	acked   int    // the last put that was acknowledged; 0: none
-	version uint64 // of that put
+	acked   int    // sequence number of the last acknowledged put, or 0
+	version uint64 // version of the last acknowledged put
 	unsure  map[int]bool
-	errs    []error // what puts failed with
+	errs    []error // errors from failed puts
 	acks    atomic.Int64
 }
 
@@ -72,7 +72,7 @@ func (l *load) resume() {
 	}
 }
 
-// pause returns when no put is under way.
+// pause stops the writers and waits for puts in flight.
 func (l *load) pause() {
 	l.stop()
 	l.wg.Wait()
@@ -80,7 +80,7 @@ func (l *load) pause() {
 
 func (l *load) put(c *client.Client, h *keyHistory) {
 	h.next++
-	// Values of 10 bytes to some kilobytes, so that all kinds of blocks are used.
+	// Vary the value size to exercise many allocator size classes.
 	value := fmt.Sprintf("%s#%d#%s", h.key, h.next, strings.Repeat("x", h.next*37%3000))
 	version, err := c.Put(context.Background(), []byte(h.key), []byte(value))
 	switch {
@@ -98,7 +98,7 @@ func (l *load) put(c *client.Client, h *keyHistory) {
 	}
 }
 
-// awaitProgress returns when each key has been written again since now.
+// awaitProgress waits until another put has been acknowledged for every key.
 func (l *load) awaitProgress(t testing.TB) {
 	t.Helper()
 	before := make([]int64, len(l.history))
@@ -115,8 +115,8 @@ func (l *load) awaitProgress(t testing.TB) {
 	})
 }
 
-// verify reads every key while the load is paused: it holds the last acknowledged put,
-// or one whose outcome is unknown; never one older, nor one that was said to have failed.
+// verify checks that every key holds either its last acknowledged put or a put with an unknown
+// outcome. The load must be paused.
 func (l *load) verify(t testing.TB, c *client.Client) {
 	t.Helper()
 	for _, h := range l.history {
@@ -133,9 +133,9 @@ func (l *load) verify(t testing.TB, c *client.Client) {
 		require.NoError(t, err)
 		require.Equal(t, h.key, parts[0])
 		require.Equal(t, strings.Repeat("x", seq*37%3000), parts[2])
-		require.GreaterOrEqual(t, v.Version, h.version, "%s went back behind an acknowledged version", h.key)
+		require.GreaterOrEqual(t, v.Version, h.version, "%s is older than its acknowledged version", h.key)
 		if v.Version == h.version {
-			require.Equal(t, h.acked, seq, "%s: another value under the acknowledged version", h.key)
+			require.Equal(t, h.acked, seq, "%s has the acknowledged version but a different value", h.key)
 		} else {
 			require.True(t, h.unsure[seq], "%s holds put %d (version %d); the last acknowledged is %d (version %d), and %d is not of unknown outcome",
 				h.key, seq, v.Version, h.acked, h.version, seq)
@@ -143,7 +143,7 @@ func (l *load) verify(t testing.TB, c *client.Client) {
 	}
 }
 
-// errors are all that puts failed with.
+// errors returns the errors of all failed puts.
 func (l *load) errors() []error {
 	var errs []error
 	for _, h := range l.history {
@@ -152,7 +152,7 @@ func (l *load) errors() []error {
 	return errs
 }
 
-// fill puts n values of size bytes and returns what each key holds.
+// fill writes n values of size bytes under prefix and returns them by key.
 func fill(t testing.TB, c *client.Client, prefix string, n, size int) map[string]string {
 	t.Helper()
 	held := make(map[string]string, n)
@@ -183,7 +183,7 @@ func fill(t testing.TB, c *client.Client, prefix string, n, size int) map[string
 	return held
 }
 
-// valueOf is size bytes that differ from key to key and do not compress.
+// valueOf returns size incompressible bytes derived from key.
 func valueOf(key string, size int) string {
 	b := make([]byte, size)
 	x := uint64(len(key)) + 0x9e3779b97f4a7c15
@@ -199,7 +199,7 @@ func valueOf(key string, size int) string {
 	return string(b)
 }
 
-// check reads everything back.
+// checkValues reads every key in values and compares the result.
 func check(t testing.TB, c *client.Client, held map[string]string, opts ...client.ReadOption) {
 	t.Helper()
 	for k, want := range held {
@@ -207,12 +207,12 @@ func check(t testing.TB, c *client.Client, held map[string]string, opts ...clien
 		v, err := c.Get(ctx, []byte(k), opts...)
 		cancel()
 		require.NoError(t, err, k)
-		require.True(t, want == string(v.Data), "%s came back with other bytes", k)
+		require.True(t, want == string(v.Data), "wrong value for %s", k)
 	}
 }
 
-// warmUp gets every key until the client reads all one-sidedly: sessions to all nodes
-// are open then, routes and locations known.
+// warmUp reads values until the client is connected to every node, has cached every location and
+// uses only one-sided reads.
 func warmUp(t testing.TB, c *client.Client, held map[string]string) {
 	t.Helper()
 	await(t, "every get is one-sided", func() error {
@@ -225,7 +225,7 @@ func warmUp(t testing.TB, c *client.Client, held map[string]string) {
 			}
 		}
 		if d.CacheMisses > 0 {
-			return fmt.Errorf("%d locations were not known", d.CacheMisses)
+			return fmt.Errorf("%d location cache misses", d.CacheMisses)
 		}
 		for _, p := range c.Stats().Peers {
 			if !p.Connected {
@@ -254,7 +254,7 @@ func sum(counts map[string]uint64) (n uint64) {
 	return n
 }
 
-// since measures without a name for the start.
+// timed returns how long f takes.
 func since(f func()) time.Duration {
 	began := time.Now()
 	f()

@@ -18,7 +18,7 @@ const (
 	moduleRoot = "../../.."
 )
 
-// The programs under test, built once by TestMain.
+// kvdBin and kvctlBin are the paths of the binaries that TestMain builds.
 var kvdBin, kvctlBin string
 
 func TestMain(m *testing.M) { os.Exit(run(m)) }
@@ -35,7 +35,7 @@ func run(m *testing.M) int {
 	}
 	code := m.Run()
 	if err := shared.stop(); err != nil {
-		fmt.Fprintln(os.Stderr, "e2e: the shared cluster:", err)
+		fmt.Fprintln(os.Stderr, "e2e: stop the shared cluster:", err)
 		code = 1
 	}
 	if err := goleak.Find(); err != nil && code == 0 {
@@ -46,11 +46,11 @@ func run(m *testing.M) int {
 }
 
 func build(dir string) error {
-	if inGuest() { // which has no Go: make test-rdma built them
+	if inGuest() { // The guest has no Go toolchain, so the Makefile copies the binaries in.
 		kvdBin, kvctlBin = "/usr/bin/kvd", "/usr/bin/kvctl"
 		return nil
 	}
-	// Another user (nobody) runs the program in the test of the read-only directory.
+	// Some tests run the binaries as an unprivileged user.
 	if err := os.Chmod(dir, 0o755); err != nil {
 		return err
 	}
@@ -67,8 +67,7 @@ func build(dir string) error {
 	return nil
 }
 
-// shared is the cluster of the tests that harm nothing. It is started by the first of
-// them.
+// shared is the cluster for non-destructive tests. It starts on first use.
 var shared sharedCluster
 
 type sharedCluster struct {

@@ -26,7 +26,6 @@ func connect(t testing.TB, addr string) *grpc.ClientConn {
 	return conn
 }
 
-// TestMetrics: the named series are there, with values that can be.
 func TestMetrics(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
@@ -54,10 +53,10 @@ func TestMetrics(t *testing.T) {
 		}
 	}
 	require.Contains(t, all, `kvd_gets_total{consistency="linearizable",transport="grpc"}`)
-	require.Contains(t, all, `kvd_shard_is_leader{shard="1"} 1`, "somebody leads")
+	require.Contains(t, all, `kvd_shard_is_leader{shard="1"} 1`, "shard 1 has no leader")
 }
 
-// TestHealthAndReflection: what generic gRPC tools need.
+// TestHealthAndReflection checks the standard services that generic gRPC tools rely on.
 func TestHealthAndReflection(t *testing.T) {
 	c := sharedNodes(t)
 	ctx, cancel := within(patience)

@@ -42,8 +42,8 @@ func (c *cluster) shards(t testing.TB, args ...string) (rows []shardSaid) {
 	return rows
 }
 
-// TestShardsAndTransfer: every shard is shown as it is; leadership goes where it is sent
-// and no write is left with an unknown outcome; what can not be is refused with a sentence.
+// TestShardsAndTransfer checks the output of kvctl shards, and that kvctl transfer moves leadership
+// without leaving writes with an unknown outcome.
 func TestShardsAndTransfer(t *testing.T) {
 	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{})
@@ -58,7 +58,7 @@ func TestShardsAndTransfer(t *testing.T) {
 	}
 	c.caughtUp(t)
 	var rows []shardSaid
-	await(t, "every shard is said to have a leader and two that follow", func() error {
+	await(t, "every shard has a leader and two caught-up followers", func() error {
 		rows = c.shards(t)
 		for _, r := range rows {
 			for _, rep := range r.Replicas {
@@ -112,7 +112,7 @@ func TestShardsAndTransfer(t *testing.T) {
 		r := c.kvctl(t, "transfer", number, strconv.FormatUint(to, 10))
 		require.Zero(t, r.code, r.stderr)
 		after := c.shards(t, number)[0]
-		if after.Term == before.Term+1 && !strings.Contains(r.stdout, "already") { // no election of a node's own accord
+		if after.Term == before.Term+1 && !strings.Contains(r.stdout, "already") { // No unrelated election interfered.
 			require.Equal(t, to, after.Leader)
 			require.Contains(t, r.stdout, fmt.Sprintf("node %d now leads shard %s", to, number))
 			if unknown.Load() == lost {
@@ -124,16 +124,16 @@ func TestShardsAndTransfer(t *testing.T) {
 	}
 	stop.Store(true)
 	writers.Wait()
-	t.Logf("%d quiet hand-overs under %d writes", quiet, done.Load())
+	t.Logf("%d clean transfers during %d writes", quiet, done.Load())
 	require.Positive(t, quiet)
-	// An election that the same node wins looks like a hand-over: one may have come.
-	require.LessOrEqual(t, unsure, 1, "hand-overs left writes with an unknown outcome")
+	// Allow for one unrelated election, which looks like a transfer if the target wins it.
+	require.LessOrEqual(t, unsure, 1, "leadership transfers left writes with an unknown outcome")
 
 	c.kvctl(t, "transfer", number, "17").failed(t, 3, "node 17")
 	c.kvctl(t, "transfer", "99", "1").failed(t, 3, "shard 99")
 	c.kvctl(t, "transfer", number, "one").failed(t, 2, "node ID")
 	var leads uint64
-	await(t, "who leads is said to do so already", func() error { // an election may come between
+	await(t, "a transfer to the current leader is a no-op", func() error { // An election can intervene.
 		leads = c.shards(t, number)[0].Leader
 		if r := c.kvctl(t, "transfer", number, strconv.FormatUint(leads, 10)); !strings.Contains(r.stdout, "already") {
 			return errors.New(r.text())
@@ -142,10 +142,10 @@ func TestShardsAndTransfer(t *testing.T) {
 	})
 	dead := leads%3 + 1
 	require.NoError(t, c.Node(dead).Kill())
-	await(t, "the leader misses the dead node", func() error {
+	await(t, "the dead node is reported as unreachable", func() error {
 		for _, rep := range c.shardsStill(t, number)[0].Replicas {
 			if rep.Node == dead && rep.State != "unreachable" {
-				return fmt.Errorf("it is %s", rep.State)
+				return fmt.Errorf("replica state is %s", rep.State)
 			}
 		}
 		return nil
@@ -154,7 +154,7 @@ func TestShardsAndTransfer(t *testing.T) {
 	r.failed(t, 5, "not responding", fmt.Sprintf("node %d", dead))
 }
 
-// shardsStill leaves aside what is said on standard error about a node that is gone.
+// shardsIgnoringStderr is like shards but tolerates warnings about unreachable nodes.
 func (c *cluster) shardsStill(t testing.TB, args ...string) (rows []shardSaid) {
 	t.Helper()
 	r := c.kvctl(t, append([]string{"-o", "json", "shards"}, args...)...)
@@ -184,8 +184,8 @@ type explained struct {
 	}
 }
 
-// TestExplain: where a key lies on each replica, by what it is read, and if it is in no
-// memory, why.
+// TestExplain checks that kvctl explain reports each replica's transport, and either the key's
+// location or the reason that it is not in memory.
 func TestExplain(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
@@ -200,7 +200,7 @@ func TestExplain(t *testing.T) {
 	}
 	for _, transport := range []string{"shm", "tcp"} {
 		var x explained
-		await(t, "the get is answered by "+transport, func() error { // over gRPC, where sessions are opened slowly
+		await(t, "the get is served via "+transport, func() error { // A slow session setup causes a gRPC fallback.
 			if x = explain("explain/a", "--transport", transport); !strings.Contains(x.Get, "served via "+transport) {
 				return errors.New(x.Get)
 			}
@@ -211,7 +211,7 @@ func TestExplain(t *testing.T) {
 			require.Empty(t, r.Reason)
 			require.Equal(t, transport, r.Transport)
 			require.Equal(t, r.Node == x.Leader, r.Leader)
-			require.Equal(t, r.Leader, r.Cached, "the get went to the leader")
+			require.Equal(t, r.Leader, r.Cached, "only the location on the leader should be cached")
 			require.Positive(t, r.Version)
 			require.Positive(t, r.Region)
 			require.GreaterOrEqual(t, r.Class, r.Length)
@@ -229,7 +229,7 @@ func TestExplain(t *testing.T) {
 	c.kvctl(t, "explain", "").failed(t, 2, "empty")
 	c.kvctl(t, "-n", "nowhere", "explain", "x").failed(t, 3, "nowhere")
 
-	// A namespace with room for a few: the first keys make room for later ones.
+	// Exceed the namespace's memory quota so that the first keys are evicted.
 	a := c.admin(t)
 	_, err := a.CreateNamespace(context.Background(), admin.NamespaceSpec{Name: "explain-small", QuotaBytes: 6 << 20})
 	require.NoError(t, err)
@@ -243,7 +243,7 @@ func TestExplain(t *testing.T) {
 	for i := range 5 {
 		for _, r := range explain("-n", "explain-small", "--transport", "grpc", fmt.Sprintf("k%03d", i)).Replicas {
 			require.True(t, r.Stored)
-			if !r.Leader && !r.Resident { // the get put it back at the leader
+			if !r.Leader && !r.Resident { // The get reloaded the key into the leader's memory.
 				gone[r.Reason]++
 				require.Contains(t, r.Detail, "bytes")
 			}

@@ -14,22 +14,22 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// spoiling is what a proxy does to what a node answers.
+// fault is a way in which the proxy disturbs responses.
 type spoiling int
 
 const (
 	pass     spoiling = iota
-	flipBits          // one bit of some reads
-	cutShort          // ends the connection in the middle of an answer
-	stall             // delivers nothing for the time being
-	lose              // leaves bytes out and goes on
+	flipBits          // flip a bit in some responses
+	cutShort          // close the connection mid-response
+	stall             // hold responses until the fault changes
+	lose              // drop bytes but keep the connection open
 )
 
 func (s spoiling) String() string {
 	return [...]string{"pass", "flip", "cut", "stall", "lose"}[s]
 }
 
-// proxy lies between a client and one node's READ port.
+// proxy injects faults between a client and a node's TCP transport port.
 type proxy struct {
 	l  net.Listener
 	wg sync.WaitGroup
@@ -37,7 +37,7 @@ type proxy struct {
 		sync.Mutex
 		target string
 		how    spoiling
-		better chan struct{} // closed when how is set
+		better chan struct{} // closed when the fault changes
 		conns  map[net.Conn]bool
 		closed bool
 		bytes  int
@@ -105,7 +105,7 @@ func (p *proxy) close() {
 	p.wg.Wait()
 }
 
-// hold keeps a connection until release; false where the proxy is closed.
+// track registers c for cleanup. If the proxy is closed, it closes c and returns false.
 func (p *proxy) hold(c net.Conn) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -159,12 +159,11 @@ func (p *proxy) accept() {
 
 var errCut = errors.New("cut")
 
-// spared is the beginning of each connection, in bytes, that is not spoiled: after a
-// handshake that failed a client reads the node otherwise for half a minute, which
-// would be all that is tested.
+// handshakeBytes is how much of each connection is exempt from faults. After a failed handshake the
+// client avoids the transport for 30 seconds, which would leave the reads untested.
 const spared = 512
 
-// answers carries what the node sends, and spoils it.
+// forwardResponses copies from the node to the client and injects the current fault.
 func (p *proxy) answers(down, up net.Conn) error {
 	buf := make([]byte, 64<<10)
 	for sent := 0; ; {
@@ -189,7 +188,7 @@ func (p *proxy) answers(down, up net.Conn) error {
 	}
 }
 
-// spoil returns what to send instead of b, and whether to end the connection then.
+// inject returns the bytes to send in place of b and whether to close the connection afterward.
 func (p *proxy) spoil(b []byte) (out []byte, cut bool) {
 	p.mu.Lock()
 	how, better := p.mu.how, p.mu.better

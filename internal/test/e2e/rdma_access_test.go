@@ -19,10 +19,9 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// TestRDMAAccess: nodes with TLS, tokens and a small budget of queue pairs. Whose namespace
-// demands TLS is not read by verbs unless its owner says so; what was given out ends with
-// the keys and with the token, by the kernel's word; and beyond the budget clients go on
-// by other ways.
+// TestRDMAAccess checks access control over verbs. Namespaces that require TLS are not exposed by
+// default, key rotation and token revocation destroy queue pairs, and clients beyond the queue pair
+// limit fall back to TCP.
 func TestRDMAAccess(t *testing.T) {
 	testutil.Slow(t)
 	const budget = 4
@@ -52,14 +51,14 @@ func TestRDMAAccess(t *testing.T) {
 	}
 	awaitQueuePairs(t, s.cluster, 0)
 
-	t.Run("plain text is not for secrets", func(t *testing.T) {
+	t.Run("namespace requires TLS", func(t *testing.T) {
 		for _, transport := range []string{client.TransportAuto, "verbs"} {
 			c := s.dial(t, func(cfg *client.Config) { in("secrets", reads)(cfg); cfg.Transport = transport })
 			check(t, c, held["secrets"])
 			require.Zero(t, via(c.Stats(), "verbs"))
 			if transport == client.TransportAuto {
 				warmUp(t, c, held["secrets"])
-				require.NotZero(t, via(c.Stats(), "tcp"), "under TLS")
+				require.NotZero(t, via(c.Stats(), "tcp"), "the client must fall back to TCP with TLS")
 			}
 			require.NoError(t, c.Close())
 		}
@@ -80,7 +79,7 @@ func TestRDMAAccess(t *testing.T) {
 	warmUp(t, trusted, held["trusted"])
 	byVerbsAgain := func(t *testing.T) {
 		t.Helper()
-		await(t, "every get by verbs", func() error {
+		await(t, "every get uses verbs", func() error {
 			d := counted(trusted, func() { check(t, trusted, held["trusted"]) })
 			if n := via(d, "verbs"); n != uint64(len(held["trusted"])) {
 				return fmt.Errorf("%d of %d: retries %v, fallbacks %v", n, len(held["trusted"]), d.Retries, d.Fallbacks)
@@ -90,8 +89,8 @@ func TestRDMAAccess(t *testing.T) {
 	}
 	byVerbsAgain(t)
 	session := rawSession{namespace: "trusted", token: readFile(t, reads), tls: s.ca.trust()}
-	var conns []rdma.Conn // one with each node
-	var keys []byte       // of the first node
+	var conns []rdma.Conn // one connection per node
+	var keys []byte       // remote keys of node 1's control region
 	connect := func(t *testing.T) {
 		t.Helper()
 		conns = nil
@@ -102,12 +101,12 @@ func TestRDMAAccess(t *testing.T) {
 				keys = c.control().GetAttr()
 			}
 		}
-		awaitQueuePairs(t, s.cluster, 2) // with trusted's
+		awaitQueuePairs(t, s.cluster, 2) // One is the SDK client's.
 	}
 	ended := func(t *testing.T) {
 		t.Helper()
 		for i, conn := range conns {
-			await(t, fmt.Sprintf("node %d has ended the connection", i+1), func() error {
+			await(t, fmt.Sprintf("node %d has closed the connection", i+1), func() error {
 				if readRecord(conn) == nil {
 					return errors.New("a READ succeeded")
 				}
@@ -121,11 +120,11 @@ func TestRDMAAccess(t *testing.T) {
 		rotated := must(t, "namespace", "rotate-keys", "trusted", "-o", "json")
 		require.Equal(t, 3, strings.Count(rotated.stdout, `"rotated": true`), rotated.stdout)
 		for i, conn := range conns {
-			require.Error(t, readRecord(conn), "node %d: the command has returned", i+1)
+			require.Error(t, readRecord(conn), "node %d is still readable after key rotation", i+1)
 		}
 		byVerbsAgain(t)
 		awaitQueuePairs(t, s.cluster, 1)
-		// Keys that were given out before are worth nothing on a new queue pair.
+		// Old keys must not work on a new queue pair.
 		c := session.mustOpen(t, s.Node(1).Address)
 		fresh := c.control()
 		require.NotEqual(t, keys, fresh.GetAttr())
@@ -147,7 +146,7 @@ func TestRDMAAccess(t *testing.T) {
 			ctx, cancel := within(patience)
 			defer cancel()
 			if _, err := trusted.Get(ctx, []byte("trusted/000001")); !errors.Is(err, client.ErrDenied) {
-				return fmt.Errorf("seen %v", err)
+				return fmt.Errorf("got %v", err)
 			}
 			return nil
 		})
@@ -161,8 +160,8 @@ func TestRDMAAccess(t *testing.T) {
 			clients[i] = s.dial(t, in("trusted", s.root))
 			check(t, clients[i], held["trusted"])
 		}
-		// Who lost a queue pair hears of it a moment later.
-		await(t, "some read by verbs, some by tcp", func() error {
+		// Clients notice an evicted queue pair asynchronously.
+		await(t, "some clients use verbs and others tcp", func() error {
 			ways := map[string]int{}
 			for _, c := range clients {
 				check(t, c, held["trusted"])

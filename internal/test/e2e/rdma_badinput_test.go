@@ -21,7 +21,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// TestRDMABadInput: a node that cannot serve RDMA, and must, says why in one sentence.
+// TestRDMABadInput checks that a node with --require-rdma explains why it cannot use RDMA.
 func TestRDMABadInput(t *testing.T) {
 	testutil.Slow(t)
 	host := rxeAddrs(t)[4]
@@ -39,9 +39,9 @@ func TestRDMABadInput(t *testing.T) {
 	}{
 		"no such device":         {[]string{"--rdma-devices", "mlx5_7"}, []string{"mlx5_7", "rxe0"}},
 		"GID index out of range": {[]string{"--rdma-devices", "rxe0", "--rdma-gid-index", "4095"}, []string{"4095", "1024"}},
-		"GID index of nothing":   {[]string{"--rdma-devices", "rxe0", "--rdma-gid-index", "900"}, []string{"900"}},
+		"unused GID index":       {[]string{"--rdma-devices", "rxe0", "--rdma-gid-index", "900"}, []string{"900"}},
 		"no such port":           {[]string{"--rdma-devices", "rxe0", "--rdma-port", "7"}, []string{"7"}},
-		"no address":             {[]string{"--rdma-gid-address", "192.0.2.1"}, []string{"192.0.2.1"}},
+		"unknown GID address":    {[]string{"--rdma-gid-address", "192.0.2.1"}, []string{"192.0.2.1"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := start(tc.args...)
@@ -50,7 +50,7 @@ func TestRDMABadInput(t *testing.T) {
 			for _, w := range tc.words {
 				require.Contains(t, last, w)
 			}
-			require.Less(t, len(last), 700, "one sentence")
+			require.Less(t, len(last), 700, "the error is too long")
 		})
 	}
 	t.Run("port down", func(t *testing.T) {
@@ -61,8 +61,8 @@ func TestRDMABadInput(t *testing.T) {
 		require.NotZero(t, r.code, r.text())
 		require.Contains(t, lastLine(r.stderr), guestEnv(t, "KVD_GUEST_SIW"))
 	})
-	t.Run("memory that may not be pinned", func(t *testing.T) {
-		limitMemlock(t, 8<<20) // iWARP's driver counts it for root, too
+	t.Run("memlock limit too low", func(t *testing.T) {
+		limitMemlock(t, 8<<20) // The iWARP driver enforces the limit even for root.
 		r := start("--rdma-devices", guestEnv(t, "KVD_GUEST_SIW"))
 		require.NotZero(t, r.code, r.text())
 		for _, words := range []string{"64 MiB arena", "RLIMIT_MEMLOCK is 8 MiB", "LimitMEMLOCK="} {
@@ -71,7 +71,7 @@ func TestRDMABadInput(t *testing.T) {
 	})
 }
 
-// limitMemlock is for the processes that the test starts.
+// limitMemlock lowers RLIMIT_MEMLOCK for the test and its child processes.
 func limitMemlock(t *testing.T, bytes uint64) {
 	t.Helper()
 	var old unix.Rlimit
@@ -80,13 +80,12 @@ func limitMemlock(t *testing.T, bytes uint64) {
 	t.Cleanup(func() { require.NoError(t, unix.Setrlimit(unix.RLIMIT_MEMLOCK, &old)) })
 }
 
-// TestRDMAFallsBack: a node that need not serve RDMA, and cannot, says why and is read over
-// tcp; a client with lesser settings is served with those, and one of another release is
-// told so.
+// TestRDMAFallsBack checks the fallback to TCP when a node cannot use RDMA, the negotiation of
+// lower client limits, and the rejection of another memory layout version.
 func TestRDMAFallsBack(t *testing.T) {
 	testutil.Slow(t)
 	addrs := rxeAddrs(t)
-	t.Run("refused registrations and no such GID", func(t *testing.T) {
+	t.Run("failed registration and missing GID", func(t *testing.T) {
 		limitMemlock(t, 64<<10)
 		c := newCluster(t, devcluster.Config{Nodes: 2, Hosts: addrs[4:6],
 			Args: []string{"--transports", "verbs,tcp", "--tick", "200ms", "--replication", "1"},
@@ -102,7 +101,7 @@ func TestRDMAFallsBack(t *testing.T) {
 		require.Contains(t, c.logOf(t, 2), "GID index 900")
 	})
 	c := rdmaNodes(t)
-	t.Run("lesser READ depth and MTU", func(t *testing.T) {
+	t.Run("lower READ depth and MTU", func(t *testing.T) {
 		held := fill(t, c.dial(t, byAny), "lesser", 4, 3000)
 		cl := c.dial(t, func(cfg *client.Config) {
 			byVerbs(cfg)
@@ -111,7 +110,7 @@ func TestRDMAFallsBack(t *testing.T) {
 		warmUp(t, cl, held)
 		require.NotZero(t, via(cl.Stats(), "verbs"))
 	})
-	t.Run("another layout", func(t *testing.T) {
+	t.Run("layout version mismatch", func(t *testing.T) {
 		_, err := rawSession{layout: layout.Version + 1}.open(t, c.Node(1).Address)
 		require.Equal(t, codes.FailedPrecondition, status.Code(err), "%v", err)
 		for _, version := range []uint32{layout.Version, layout.Version + 1} {

@@ -12,10 +12,8 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// TestRDMAJepsen: readers by verbs and by tcp beside each other, writers, and a cluster
-// whose nodes are killed and stopped and hand their shards over; what the clients saw is
-// judged. The run itself sees to it that gets were answered by verbs and that faults
-// happened, or its verdict is not PASS.
+// TestRDMAJepsen checks linearizability over verbs and TCP during kills, pauses and leadership
+// transfers. The run passes only if it injected faults and served gets over verbs.
 func TestRDMAJepsen(t *testing.T) {
 	testutil.Slow(t)
 	dir := tempDir(t)
@@ -29,8 +27,8 @@ func TestRDMAJepsen(t *testing.T) {
 	t.Logf("%s%s", r.stdout, r.stderr)
 	require.Zero(t, r.code)
 	require.True(t, strings.HasPrefix(r.stdout, "PASS"), r.stdout)
-	// Whether a transfer succeeds within seconds is up to the processors. One that does not takes
-	// the rest of the run, so the seed is one that has it last.
+	// A transfer can stall for the rest of the run under emulation, so the seed schedules it last
+	// and the test does not require it.
 	require.Regexp(t, `faults seen: kill \d+, stop \d+`, r.stderr)
 	require.Regexp(t, `gets answered over: .*verbs \d+`, r.stderr)
 }

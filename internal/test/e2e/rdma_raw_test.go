@@ -28,8 +28,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// rawClient speaks to one node by the protocol alone: it keeps what it was given, whatever
-// the SDK would do with it.
+// rawClient uses the access protocol without the SDK, so it can keep using revoked keys and
+// connections.
 type rawClient struct {
 	t      testing.TB
 	ctx    context.Context
@@ -38,12 +38,12 @@ type rawClient struct {
 	in     rdma.Initiator
 }
 
-// rawSession says how a rawClient comes; the zero value is a client in the default
-// namespace, without TLS and token.
+// rawSession configures a rawClient. The zero value uses the default namespace without TLS or a
+// token.
 type rawSession struct {
 	namespace, token string
 	tls              *tls.Config
-	layout           uint32 // 0: the right one
+	layout           uint32 // defaults to layout.Version
 }
 
 func (s rawSession) open(t testing.TB, addr string) (*rawClient, error) {
@@ -90,7 +90,7 @@ func (c *rawClient) within() (context.Context, context.CancelFunc) {
 	return context.WithTimeout(c.ctx, patience)
 }
 
-// connect makes a queue pair with the node. It knows no regions.
+// connect creates a queue pair to the node without adding any regions.
 func (c *rawClient) connect() (rdma.Conn, error) {
 	ctx, cancel := c.within()
 	defer cancel()
@@ -104,7 +104,7 @@ func (c *rawClient) connect() (rdma.Conn, error) {
 	return d.Connect(ctx, r.GetAnswer())
 }
 
-// control is the region of the control records, as the node describes it now.
+// control fetches the current descriptor of the node's control region.
 func (c *rawClient) control() *kvdv1.Region {
 	c.t.Helper()
 	ctx, cancel := c.within()
@@ -115,7 +115,7 @@ func (c *rawClient) control() *kvdv1.Region {
 	return r.GetRegions()[0]
 }
 
-// reading is a queue pair that has read the node's control record.
+// verifiedConn returns a new connection that has successfully read a control record.
 func (c *rawClient) reading() rdma.Conn {
 	c.t.Helper()
 	conn, err := c.connect()
@@ -126,7 +126,7 @@ func (c *rawClient) reading() rdma.Conn {
 	return conn
 }
 
-// readRecord is one READ.
+// readRecord reads the first control record with a single READ.
 func readRecord(conn rdma.Conn) error {
 	b := &rdma.Batch{Reads: []rdma.Read{{Region: rdma.ControlRegion, Dst: make([]byte, layout.RecordSize)}}}
 	b.Reset()
@@ -137,16 +137,16 @@ func readRecord(conn rdma.Conn) error {
 	return b.Err()
 }
 
-// doomed are queue pairs with a process that is going to be killed. On some READs go on
-// until they fail; the others are idle, so their client knows nothing of the end.
+// fenceProbe holds queue pairs to a process that is about to be killed. Some read until they fail.
+// The others stay idle, so they do not notice the kill.
 type doomed struct {
 	idle []rdma.Conn
-	over chan struct{} // closed when the next process serves
+	over chan struct{} // closed when the restarted node is serving
 	wg   sync.WaitGroup
 	mu   struct {
 		sync.Mutex
 		reads int
-		last  time.Time // when the last READ was posted that succeeded
+		last  time.Time // when the last successful READ was posted
 		errs  []error
 	}
 }
@@ -162,7 +162,7 @@ func doom(t testing.TB, n *devcluster.Node) *doomed {
 		conn := c.reading()
 		d.wg.Go(func() { d.read(conn) })
 	}
-	await(t, "READs go on", func() error {
+	await(t, "READs are succeeding", func() error {
 		d.mu.Lock()
 		defer d.mu.Unlock()
 		if d.mu.reads < 20*busy {
@@ -192,23 +192,22 @@ func (d *doomed) read(conn rdma.Conn) {
 		case <-pace.C:
 		case <-d.over:
 			d.mu.Lock()
-			d.mu.errs = append(d.mu.errs, errors.New("its READs still succeed"))
+			d.mu.errs = append(d.mu.errs, errors.New("READs from the killed process still succeed"))
 			d.mu.Unlock()
 			return
 		}
 	}
 }
 
-// fenced asserts, when the next process serves, that no READ on a queue pair of the dead one
-// succeeds since the next noted itself as the directory's owner, which is before it opens a
-// device.
+// requireFenced asserts that no READ from the killed process succeeded after the new process took
+// over the data directory. Call it once the new process is serving.
 func (d *doomed) fenced(t testing.TB, n *devcluster.Node) {
 	t.Helper()
 	info, err := os.Stat(filepath.Join(n.DataDir, "RUNNING"))
 	require.NoError(t, err)
 	errs := make([]error, len(d.idle))
 	for i, conn := range d.idle {
-		require.NoError(t, conn.Err(), "an idle connection has heard nothing of the end")
+		require.NoError(t, conn.Err(), "an idle connection should not have noticed the kill")
 		d.wg.Go(func() { errs[i] = readRecord(conn) })
 	}
 	close(d.over)
@@ -216,16 +215,16 @@ func (d *doomed) fenced(t testing.TB, n *devcluster.Node) {
 	for _, err := range append(errs, d.mu.errs...) {
 		require.ErrorIs(t, err, rdma.ErrConnLost)
 	}
-	require.True(t, d.mu.last.Before(info.ModTime()), "a READ posted at %v succeeded; the next process had the directory at %v", d.mu.last, info.ModTime())
-	t.Logf("%d READs, the last one %v before the next process had the directory", d.mu.reads, info.ModTime().Sub(d.mu.last).Round(time.Millisecond))
+	require.True(t, d.mu.last.Before(info.ModTime()), "a READ posted at %v succeeded after the new process took over at %v", d.mu.last, info.ModTime())
+	t.Logf("%d READs, the last one %v before the new process took over", d.mu.reads, info.ModTime().Sub(d.mu.last).Round(time.Millisecond))
 }
 
-// queuePairs counts those that each node's process holds, by the kernel's word.
+// queuePairs returns the kernel's count of queue pairs for each node.
 func queuePairs(t testing.TB, c *cluster) map[uint64]int {
 	t.Helper()
 	out := runTool(t, "/usr/sbin/rdma", "-j", "resource", "show", "qp")
 	var all []struct {
-		Thread int `json:"pid"` // which made it
+		Thread int `json:"pid"` // the thread that created the queue pair
 	}
 	require.NoError(t, json.Unmarshal([]byte(out), &all), out)
 	counts := map[uint64]int{}
@@ -240,32 +239,32 @@ func queuePairs(t testing.TB, c *cluster) map[uint64]int {
 	return counts
 }
 
-// awaitQueuePairs waits until the nodes hold so many each.
+// awaitQueuePairs waits until every node has want queue pairs.
 func awaitQueuePairs(t testing.TB, c *cluster, want int) {
 	t.Helper()
 	await(t, fmt.Sprintf("each node holds %d queue pairs", want), func() error {
 		counts := queuePairs(t, c)
 		for _, have := range counts {
 			if have != want {
-				return fmt.Errorf("they hold %v", counts)
+				return fmt.Errorf("queue pairs by node: %v", counts)
 			}
 		}
 		return nil
 	})
 }
 
-// readdress takes an address from the device's network interface and gives it back: its
-// GID goes, and comes with another index.
+// readdress removes addr from the device's network interface and adds it back, which recreates its
+// GID.
 func readdress(t testing.TB, addr string) {
 	t.Helper()
 	netdev := guestEnv(t, "KVD_GUEST_RXE_NETDEV")
-	// Else the addresses of the same net would go with the first.
+	// Without this, removing the primary address removes every address in its subnet.
 	require.NoError(t, os.WriteFile("/proc/sys/net/ipv4/conf/"+netdev+"/promote_secondaries", []byte("1"), 0o644))
 	runTool(t, "/usr/sbin/ip", "addr", "del", addr+"/24", "dev", netdev)
 	runTool(t, "/usr/sbin/ip", "addr", "add", addr+"/24", "dev", netdev)
 }
 
-// rxeAddrs are the addresses of the RoCE device: nodes 1 to 3 have the first.
+// rxeAddrs returns the addresses of the RoCE device. Nodes 1 to 3 use the first three.
 func rxeAddrs(t testing.TB) []string {
 	return strings.Split(guestEnv(t, "KVD_GUEST_RXE_ADDRS"), ",")
 }

@@ -21,10 +21,8 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
-// allowedMiss is the factor by which a figure may miss its bound before the test fails; the
-// table shows every miss. Where the guest's clock counts instructions only the versions of
-// kernel, libraries and compilers make a difference; elsewhere a figure that is far off says
-// that something is broken, and no load of the machine explains it.
+// tolerance returns the factor by which a measurement may miss its target. It is tight when the
+// guest's clock counts instructions, because host load then has no effect.
 func allowedMiss() float64 {
 	if os.Getenv("KVD_GUEST_COUNTED") != "" {
 		return 1.05
@@ -40,7 +38,7 @@ func ratio(t testing.TB, name string, value float64, baseline string, base float
 	return value / base
 }
 
-// rxeGID is the GID index of one of the guest's addresses.
+// rxeGID returns the GID index of one of the guest's addresses.
 func rxeGID(t testing.TB, addr string) string {
 	t.Helper()
 	var b [4]byte
@@ -54,12 +52,11 @@ func rxeGID(t testing.TB, addr string) string {
 			return strconv.Itoa(i)
 		}
 	}
-	t.Fatalf("no GID of rxe0 is %s", want)
+	t.Fatalf("rxe0 has no GID %s", want)
 	return ""
 }
 
-// perftest runs a server and a client of one of perftest's programs, and returns the
-// columns of the line of figures.
+// perftest runs a perftest program as server and client and returns the columns of its result line.
 func perftest(t testing.TB, program string, size, count int) []string {
 	t.Helper()
 	args := []string{"-d", "rxe0", "-x", rxeGID(t, "10.77.0.1"), "-s", strconv.Itoa(size), "-n", strconv.Itoa(count), "-F"}
@@ -73,7 +70,7 @@ func perftest(t testing.TB, program string, size, count int) []string {
 	}()
 	var columns []string
 	await(t, program+" measures", func() error {
-		// Until the server listens the client is refused.
+		// The client fails until the server is listening.
 		out, err := exec.CommandContext(ctx, program, append(args, "10.77.0.1")...).CombinedOutput()
 		if err != nil {
 			return fmt.Errorf("%w: %s", err, out)
@@ -85,12 +82,12 @@ func perftest(t testing.TB, program string, size, count int) []string {
 				return nil
 			}
 		}
-		return fmt.Errorf("no line of figures in: %s", out)
+		return fmt.Errorf("no result line in: %s", out)
 	})
 	return columns
 }
 
-// number of a column; perftest prints "inf" at times.
+// parseColumn parses column i as a positive, finite number. perftest sometimes prints "inf".
 func number(t testing.TB, columns []string, i int) float64 {
 	t.Helper()
 	v, err := strconv.ParseFloat(columns[i], 64)
@@ -105,8 +102,8 @@ func median(times []time.Duration) float64 {
 	return float64(times[len(times)/2].Nanoseconds()) / 1e3
 }
 
-// TestRDMASpeedOfOneRead: one READ through the provider beside ib_read_lat. They take
-// turns, so that a disturbance hits both.
+// TestRDMASpeedRead compares the provider's READ latency with ib_read_lat. The measurements
+// alternate so that noise affects both.
 func TestRDMASpeedOfOneRead(t *testing.T) {
 	testutil.Slow(t)
 	p := verbs.Provider{Devices: []string{"rxe0"}, GIDIndexes: []int{mustInt(t, rxeGID(t, "10.77.0.1"))}}
@@ -181,8 +178,8 @@ func mustInt(t testing.TB, s string) int {
 	return n
 }
 
-// TestRDMASpeedOfGets: confirmed gets beside the same three READs posted by a C program,
-// and many large values beside ib_read_bw; and what both cost the nodes' processors.
+// TestRDMASpeedGet compares linearizable gets with a C program that posts the same three READs, and
+// GetMany throughput with ib_read_bw.
 func TestRDMASpeedOfGets(t *testing.T) {
 	testutil.Slow(t)
 	c := rdmaNodes(t)
@@ -198,8 +195,7 @@ func TestRDMASpeedOfGets(t *testing.T) {
 	var cpu time.Duration
 	done := 0
 	const atMost = 1.25
-	// The best of some rounds: in some, whatever the reason, every get takes 6 or 12 us more, and
-	// so it may be in several in a row.
+	// Take the best round. For an unknown reason, every get takes 6 or 12 us longer in some rounds.
 	for round := 0; round < 5 || round < 20 && ours > atMost*three; round++ {
 		var times []time.Duration
 		before := c.processorTime(t)
@@ -247,21 +243,22 @@ func TestRDMASpeedOfGets(t *testing.T) {
 		})
 		rate = max(rate, float64(rounds*large*size)/time.Since(began).Seconds()/1e6)
 		require.Equal(t, d.TotalGets(), via(d, "verbs"))
-		// Its MB are 2^20 bytes.
+		// perftest reports MiB/s.
 		bandwidth = max(bandwidth, number(t, perftest(t, "ib_read_bw", size, rounds*large), 3)*1.048576)
 	}
 	require.GreaterOrEqual(t, ratio(t, "GetMany of 64 KiB values (MB/s)", rate, "ib_read_bw", bandwidth), 0.7/allowedMiss())
 }
 
-// processorTime that the nodes have used since they started.
+// cpuTime returns the total CPU time that the nodes have used.
 func (c *cluster) processorTime(t testing.TB) time.Duration {
 	t.Helper()
-	const perTick = 10 * time.Millisecond // USER_HZ is 100 on every Linux
+	const perTick = 10 * time.Millisecond // USER_HZ is 100 on Linux.
 	var sum time.Duration
 	for _, n := range c.Nodes() {
 		stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", n.PID()))
 		require.NoError(t, err)
-		// Behind the name, which is in parentheses: user and system time are fields 14 and 15.
+		// User and system time are fields 14 and 15. Skip the command name, which can contain
+		// spaces.
 		fields := strings.Fields(string(stat[strings.LastIndexByte(string(stat), ')')+1:]))
 		for _, f := range fields[11:13] {
 			ticks, err := strconv.ParseInt(f, 10, 64)

@@ -34,29 +34,29 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
-// These tests run in a guest of internal/tools/rdmaguest: nodes with addresses, and so
-// GIDs, of their own on one Soft-RoCE device.
+// These tests run in the rdmaguest VM. The nodes share one Soft-RoCE device, and each has its own
+// address and GID.
 
 func guestEnv(t testing.TB, name string) string {
 	t.Helper()
 	v := os.Getenv(name)
-	require.NotEmpty(t, v, "%s is not set: this test runs in a guest, by make test-rdma", name)
+	require.NotEmpty(t, v, "%s is not set; run this test with make test-rdma", name)
 	return v
 }
 
-// rdmaConfig of a cluster that clients of this host read by verbs, or by tcp.
+// rdmaConfig returns the configuration of a cluster that serves reads over verbs and TCP.
 func rdmaConfig(t testing.TB) devcluster.Config {
 	t.Helper()
 	return devcluster.Config{
 		Hosts: rxeAddrs(t)[:3],
-		// Emulated processors are slow, and an election for that reason is not what is tested.
+		// A long tick avoids spurious elections on emulated CPUs.
 		Args: []string{"--transports", "verbs,tcp", "--tick", "200ms", "--require-rdma",
-			// The guest has an iWARP device too, which would take over from this one.
+			// Exclude the guest's iWARP device so that nodes cannot fail over to it.
 			"--rdma-devices", guestEnv(t, "KVD_GUEST_RXE")},
 	}
 }
 
-// byVerbs dials with bounds for emulated processors.
+// overVerbs selects the verbs transport, with timeouts suitable for emulated CPUs.
 func byVerbs(cfg *client.Config) {
 	cfg.Transport, cfg.ConnectTimeout, cfg.HedgeMin = "verbs", 20*time.Second, 200*time.Millisecond
 }
@@ -66,8 +66,7 @@ func byAny(cfg *client.Config) {
 	cfg.Transport = client.TransportAuto
 }
 
-// rdmaNodes is a cluster that the caller must leave as it is: it may add keys below a
-// prefix of its own.
+// rdmaNodes is like sharedNodes, but the cluster uses rdmaConfig.
 func rdmaNodes(t testing.TB) *cluster {
 	t.Helper()
 	return startShared(t, rdmaConfig(t))
@@ -82,7 +81,7 @@ func runTool(t testing.TB, name string, args ...string) string {
 	return string(out)
 }
 
-// TestRDMATree: a real directory is loaded, got by verbs and compared.
+// TestRDMATree loads a directory tree and verifies every file over verbs.
 func TestRDMATree(t *testing.T) {
 	c := rdmaNodes(t)
 	want := map[string][sha256.Size]byte{}
@@ -128,24 +127,24 @@ func TestRDMATree(t *testing.T) {
 			defer cancel()
 			v, err := reader.Get(ctx, []byte(file))
 			if err == nil && sha256.Sum256(v.Data) != want[file] {
-				err = fmt.Errorf("%d bytes with another SHA-256", len(v.Data))
+				err = fmt.Errorf("SHA-256 mismatch in %d-byte value", len(v.Data))
 			}
 			return err
 		})
 	}
-	verify() // learns where things are
+	verify() // Fill the location cache.
 	require.False(t, t.Failed())
-	await(t, "the whole tree is read by verbs", func() error {
+	await(t, "the whole tree is read over verbs", func() error {
 		d := counted(reader, verify)
 		require.False(t, t.Failed())
 		if n := via(d, "verbs"); n != uint64(len(files)) {
-			return fmt.Errorf("%d of %d gets by verbs: fallbacks %v, retries %v", n, len(files), d.Fallbacks, d.Retries)
+			return fmt.Errorf("%d of %d gets used verbs: fallbacks %v, retries %v", n, len(files), d.Fallbacks, d.Retries)
 		}
 		return nil
 	})
 	t.Logf("%d files", len(files))
 
-	// The same by a program: kvctl.
+	// kvctl can also read over verbs.
 	r := command{bin: kvctlBin, limit: patience, args: []string{
 		"--endpoints", strings.Join(c.Endpoints(), ","), "--transport", "verbs", "--require-rdma", "--timeout", "60s", "-v", "get", files[0],
 	}}.run(t)
@@ -154,7 +153,7 @@ func TestRDMATree(t *testing.T) {
 	require.Contains(t, r.stderr, "verbs")
 }
 
-// TestRDMACounts: how many READs a get costs, and that no node's processor answers them.
+// TestRDMAReadCounts checks how many READs a get costs and that none involves a node's CPU.
 func TestRDMACounts(t *testing.T) {
 	testutil.Slow(t)
 	c := rdmaNodes(t)
@@ -166,11 +165,11 @@ func TestRDMACounts(t *testing.T) {
 	d := calm(t, cl, func() { check(t, cl, held) })
 	require.Equal(t, n, via(d, "verbs"))
 	require.Equal(t, n, d.ObjectReads, "one READ of the object")
-	require.Equal(t, 2*n, d.RecordReads, "the leader's record and one more voter's")
+	require.Equal(t, 2*n, d.RecordReads, "each get reads the control records of the leader and one follower")
 	require.Zero(t, d.BucketReads+d.Queries)
 
-	// How well callers meet depends on the scheduler, and an election may have gets go another
-	// way: the best of some rounds counts.
+	// Sharing of confirmations depends on goroutine scheduling and elections, so take the best
+	// round.
 	best := 9.0
 	for round := 0; round < 12 && best > 1.3; round++ {
 		d := counted(cl, func() { c.getConcurrently(t, cl, held, 16, 50) })
@@ -181,7 +180,7 @@ func TestRDMACounts(t *testing.T) {
 	t.Logf("%.3f READs per get with 16 callers", best)
 	require.LessOrEqual(t, best, 1.3)
 
-	// Absent keys and cold ones, too.
+	// Uncached and missing keys must also bypass the nodes' CPUs.
 	cold := c.dial(t, func(cfg *client.Config) { byVerbs(cfg); cfg.CacheEntries = -1 })
 	check(t, cold, held)
 	d = calm(t, cold, func() { check(t, cold, held) })
@@ -190,10 +189,10 @@ func TestRDMACounts(t *testing.T) {
 		_, err := cl.Get(context.Background(), fmt.Appendf(nil, "counts/none/%d", i))
 		require.ErrorIs(t, err, client.ErrNotFound)
 	}
-	require.Equal(t, served, c.readsServed(t), "READs and look-ups that the nodes' processors answered")
+	require.Equal(t, served, c.readsServed(t), "nodes served READs or lookups in software")
 }
 
-// TestRDMACountsOfImmutable: a hit in an immutable namespace is one READ and no more.
+// TestRDMAImmutableReadCounts checks that a cache hit in an immutable namespace costs one READ.
 func TestRDMACountsOfImmutable(t *testing.T) {
 	testutil.Slow(t)
 	c := rdmaNodes(t)
@@ -209,13 +208,13 @@ func TestRDMACountsOfImmutable(t *testing.T) {
 	await(t, "each hit is exactly one READ", func() error {
 		d := calm(t, cl, func() { check(t, cl, held) })
 		if n := uint64(len(held)); via(d, "verbs") != n || d.TotalReads() != n || d.Confirmations+d.Queries > 0 {
-			return fmt.Errorf("%d hits: %d by verbs, %d READs, %d confirmations, %d look-ups", n, via(d, "verbs"), d.TotalReads(), d.Confirmations, d.Queries)
+			return fmt.Errorf("%d hits: %d over verbs, %d READs, %d confirmations, %d lookups", n, via(d, "verbs"), d.TotalReads(), d.Confirmations, d.Queries)
 		}
 		return nil
 	})
 }
 
-// TestRDMABuffer: the device puts values into the caller's registered memory.
+// TestRDMABuffer checks that the device writes values directly into a registered buffer.
 func TestRDMABuffer(t *testing.T) {
 	testutil.Slow(t)
 	c := rdmaNodes(t)
@@ -236,7 +235,7 @@ func TestRDMABuffer(t *testing.T) {
 			if at == nil {
 				at = &v.Data[0]
 			}
-			require.Same(t, at, &v.Data[0], "each value lies at the same place of the buffer")
+			require.Same(t, at, &v.Data[0], "every value must start at the same buffer offset")
 		}
 	})
 	n := uint64(len(held))
@@ -246,7 +245,7 @@ func TestRDMABuffer(t *testing.T) {
 	require.Equal(t, n, d.ObjectReads)
 }
 
-// getConcurrently gets from several callers at once; every value must be right.
+// getConcurrently runs gets from several goroutines and checks every value.
 func (c *cluster) getConcurrently(t testing.TB, cl *client.Client, held map[string]string, callers, each int) {
 	t.Helper()
 	var keys [][]byte
@@ -271,7 +270,7 @@ func (c *cluster) getConcurrently(t testing.TB, cl *client.Client, held map[stri
 
 var servedMetric = regexp.MustCompile(`^(kvd_transport_(?:reads|queries)_total\{transport="(?:verbs|tcp)"\}) (\S+)`)
 
-// readsServed is what the nodes' processors answered, by node and transport.
+// readsServed returns the number of READs and lookups served in software, by node and transport.
 func (c *cluster) readsServed(t testing.TB) map[string]float64 {
 	t.Helper()
 	counts := map[string]float64{}
@@ -303,12 +302,12 @@ func metrics(t testing.TB, url string, which *regexp.Regexp) map[string]float64 
 	return got
 }
 
-// TestRDMAStoppedLeader: a leader is stopped by SIGSTOP. The device answers READs of its
-// memory for it; once a newer write was acknowledged nobody reads an older value.
+// TestRDMAStoppedLeader pauses a leader with SIGSTOP, which leaves its memory readable through the
+// device. Once a new leader acknowledges a write, no linearizable get may return the old value.
 func TestRDMAStoppedLeader(t *testing.T) {
 	testutil.Slow(t)
 	cfg := rdmaConfig(t)
-	cfg.Args = append(cfg.Args, "--tick", "400ms") // time for reads before an election
+	cfg.Args = append(cfg.Args, "--tick", "400ms") // Leave time to read before the election.
 	c := newCluster(t, cfg)
 	const stopped = 1
 	tr := newTruth(20)
@@ -342,11 +341,10 @@ func TestRDMAStoppedLeader(t *testing.T) {
 	stop()
 	require.NoError(t, w.violation)
 	require.Empty(t, w.failures)
-	w.warm(t) // by verbs again, all of it
+	w.warm(t) // All gets return to verbs.
 	t.Logf("%d passes, retries %v, fallbacks %v", w.rounds.Load(), w.c.Stats().Retries, w.c.Stats().Fallbacks)
 }
 
-// TestRDMAFaults: nodes are killed, and the device goes, in one cluster.
 func TestRDMAFaults(t *testing.T) {
 	testutil.Slow(t)
 	c := newCluster(t, rdmaConfig(t))
@@ -354,9 +352,8 @@ func TestRDMAFaults(t *testing.T) {
 	t.Run("device lost", func(t *testing.T) { rdmaDeviceLost(t, c) })
 }
 
-// rdmaKill: SIGKILL of a node, and of the next one, while writers write and a reader reads
-// by verbs. What was acknowledged is there, what comes back is served by verbs, and nothing
-// of the dead process is read when the next one serves.
+// rdmaKill kills and restarts two nodes in turn under load. Acknowledged writes must survive, and
+// the old process's memory must be unreadable before the new process serves.
 func rdmaKill(t *testing.T, c *cluster) {
 	reader := c.dial(t, byVerbs)
 	held := fill(t, c.dial(t, byAny), "still", 20, 700)
@@ -368,9 +365,9 @@ func rdmaKill(t *testing.T, c *cluster) {
 		dead := doom(t, n)
 		require.NoError(t, n.Signal(syscall.SIGKILL))
 		if id == 1 {
-			l.awaitProgress(t) // two of three go on, every shard
+			l.awaitProgress(t) // The other two nodes keep serving every shard.
 		}
-		await(t, "the next process starts as soon as it can", func() error { return n.Start() })
+		await(t, "the node restarts", func() error { return n.Start() })
 		c.awaitServing(t, id)
 		dead.fenced(t, n)
 		l.awaitProgress(t)
@@ -379,20 +376,19 @@ func rdmaKill(t *testing.T, c *cluster) {
 	l.pause()
 	l.verify(t, reader)
 	l.verify(t, c.dial(t, byAny))
-	warmUp(t, reader, held) // by verbs, every node
+	warmUp(t, reader, held)
 	for _, p := range reader.Stats().Peers {
 		require.Equal(t, "verbs", p.Transport, "%+v", p)
 	}
 	t.Logf("%d gets; %d puts acknowledged, %d of unknown outcome, %d refused", gets, l.acked.Load(), l.unsure.Load(), l.refused.Load())
 }
 
-// rdmaDeviceLost: the device is removed under load, which takes it from all nodes and the
-// client at once. Gets go on another way, with right answers, and come back to verbs when
-// the device does, with its addresses in another order. The fall is counted with its
-// reason. Then a GID of a node goes and comes, and the port.
+// rdmaDeviceLost removes the RDMA device under load. Gets must fall back to TCP and return to verbs
+// when the device reappears with different GID indexes. The test then removes one GID, and finally
+// takes the port down.
 func rdmaDeviceLost(t *testing.T, c *cluster) {
 	held := fill(t, c.dial(t, byAny), "device", 30, 900)
-	// Shared memory is not served here, so automatic means verbs, then tcp.
+	// These nodes do not serve shared memory, so the client prefers verbs, then TCP.
 	cl := c.dial(t, byAny)
 	l := startLoad(t, "device-load", c.dial(t, byAny))
 	warmUp(t, cl, held)
@@ -403,7 +399,7 @@ func rdmaDeviceLost(t *testing.T, c *cluster) {
 	device := guestEnv(t, "KVD_GUEST_RXE")
 	addrs := rxeAddrs(t)
 	index := rxeGID(t, addrs[0])
-	took := since(func() { runTool(t, "/usr/sbin/rdma", "link", "delete", device) }) // waits until nobody has it open
+	took := since(func() { runTool(t, "/usr/sbin/rdma", "link", "delete", device) }) // This blocks until all users close the device.
 	t.Logf("device removed in %v", took.Round(time.Millisecond))
 	added := false
 	add := func() {
@@ -416,7 +412,7 @@ func rdmaDeviceLost(t *testing.T, c *cluster) {
 		}
 	}()
 	before := cl.Stats()
-	await(t, "gets go on without the device", func() error {
+	await(t, "gets continue without the device", func() error {
 		if n := via(cl.Stats().Sub(before), "tcp"); n < 50 {
 			return fmt.Errorf("%d gets over tcp: peers %+v", n, cl.Stats().Peers)
 		}
@@ -429,16 +425,16 @@ func rdmaDeviceLost(t *testing.T, c *cluster) {
 			reasons = append(reasons, f.Reason)
 		}
 	}
-	require.NotEmpty(t, reasons, "the fall from verbs is counted")
+	require.NotEmpty(t, reasons, "the fallback from verbs must be counted")
 
 	readdress(t, addrs[0])
 	add()
 	require.NotEqual(t, index, rxeGID(t, addrs[0]))
 	byVerbsAgain := func() {
-		await(t, "gets go by verbs again, to every node", func() error {
+		await(t, "all nodes are read over verbs again", func() error {
 			for _, p := range cl.Stats().Peers {
 				if p.Transport != "verbs" || !p.Connected {
-					return fmt.Errorf("node %d by %s: %s", p.NodeID, p.Transport, p.Reason)
+					return fmt.Errorf("node %d uses %s: %s", p.NodeID, p.Transport, p.Reason)
 				}
 			}
 			return nil
@@ -449,7 +445,7 @@ func rdmaDeviceLost(t *testing.T, c *cluster) {
 	readdress(t, addrs[1])
 	await(t, "node 2 is connected by its new GID", func() error {
 		if cl.Stats().Peers[1].Connections == connections {
-			return errors.New("the connection by a GID that is gone stands")
+			return errors.New("the connection still uses the removed GID")
 		}
 		return nil
 	})
@@ -460,10 +456,10 @@ func rdmaDeviceLost(t *testing.T, c *cluster) {
 	warmUp(t, cl, held)
 	d := calm(t, cl, func() { check(t, cl, held) })
 	require.Equal(t, uint64(len(held)), via(d, "verbs"))
-	t.Logf("%d gets, none wrong or failed; %d puts; falls from verbs: %v", gets, l.acked.Load(), reasons)
+	t.Logf("%d gets and %d puts succeeded; fallbacks from verbs: %v", gets, l.acked.Load(), reasons)
 
-	// With the port all ways go, for the addresses of the nodes are on its interface. No
-	// get hangs, and afterwards everything is as before.
+	// Taking the port down breaks every transport, because the nodes' addresses are on its
+	// interface. Gets must not hang, and must recover afterward.
 	runTool(t, "/usr/sbin/ip", "link", "set", netdev, "down")
 	up := func() { runTool(t, "/usr/sbin/ip", "link", "set", netdev, "up") }
 	defer up()
@@ -486,7 +482,7 @@ func rdmaDeviceLost(t *testing.T, c *cluster) {
 
 var liveObjects = regexp.MustCompile(`\b(pd|cq|qp|mr|cm_id|ctx|srq) (\d+)`)
 
-// deviceObjects is what the kernel holds of the device, for all processes.
+// deviceObjects counts the kernel's RDMA objects by kind, across all processes.
 func deviceObjects(t testing.TB) map[string]int {
 	t.Helper()
 	counts := map[string]int{}
@@ -499,10 +495,9 @@ func deviceObjects(t testing.TB) map[string]int {
 	return counts
 }
 
-// TestRDMAReconnects: clients that come and go leave nothing in the kernel and no goroutine
-// in the nodes. Each opens a session and a queue pair with every node, and costs a second of
-// an emulated processor, so they are few; the tests of the provider and of the server have a
-// thousand, and look at memory, too.
+// TestRDMAReconnects checks that short-lived clients leak no kernel objects, goroutines, file
+// descriptors or memory. Each client costs a second under emulation, so the provider and server
+// tests cover larger numbers.
 func TestRDMAReconnects(t *testing.T) {
 	testutil.Slow(t)
 	c := rdmaNodes(t)
@@ -521,7 +516,7 @@ func TestRDMAReconnects(t *testing.T) {
 		for k, want := range held {
 			v, err := cl.Get(ctx, []byte(k))
 			if err == nil && string(v.Data) != want {
-				err = errors.New("other bytes")
+				err = errors.New("value mismatch")
 			}
 			if err != nil {
 				return errors.Join(fmt.Errorf("%s: %w", k, err), cl.Close())
@@ -538,7 +533,7 @@ func TestRDMAReconnects(t *testing.T) {
 		require.NoError(t, visits.Wait())
 	}
 	of := regexp.MustCompile(`^(go_goroutines|go_memstats_alloc_bytes|process_open_fds) (\S+)`)
-	// After a collection the heap is what is in use.
+	// Force a garbage collection so that the heap metric counts only live memory.
 	left := func() (now []map[string]float64) {
 		for _, n := range c.Nodes() {
 			metrics(t, strings.TrimSuffix(n.Metrics, "/metrics")+"/debug/pprof/heap?gc=1", of)
@@ -546,22 +541,22 @@ func TestRDMAReconnects(t *testing.T) {
 		}
 		return now
 	}
-	come(4) // pools and caches have their size then
+	come(4) // Warm up pools and caches.
 	objects, before := deviceObjects(t), left()
 	const (
 		clients = 50
-		heap    = 2 << 20 // bytes that pools may have grown: no client leaves 40 KiB
+		heap    = 2 << 20 // allowed heap growth, about 40 KiB per client
 	)
 	took := since(func() { come(clients) })
-	await(t, "everything of the clients is gone", func() error {
-		// Not equal: what was counted before may have had one that was just going.
+	await(t, "all client resources are released", func() error {
+		// The count can drop, since the baseline may include objects that were being destroyed.
 		for kind, now := range deviceObjects(t) {
 			if now > objects[kind] {
 				return fmt.Errorf("the device has %d %s, before %v", now, kind, objects)
 			}
 		}
 		for i, now := range left() {
-			// A few come and go with Raft's own streams.
+			// Allow some variation for Raft streams.
 			was := before[i]
 			if now["go_goroutines"] > was["go_goroutines"]+clients/2 || now["process_open_fds"] > was["process_open_fds"]+clients/10 ||
 				now["go_memstats_alloc_bytes"] > was["go_memstats_alloc_bytes"]+heap {
@@ -570,5 +565,5 @@ func TestRDMAReconnects(t *testing.T) {
 		}
 		return nil
 	})
-	t.Logf("%d clients in %v; the nodes' before %v, after %v", clients, took.Round(time.Millisecond), before, left())
+	t.Logf("%d clients in %v; node resources before %v, after %v", clients, took.Round(time.Millisecond), before, left())
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// readmeBlock is the code block of the README behind the mark `<!-- test: NAME -->`.
+// readmeBlock returns the README code block that follows the marker <!-- test: NAME -->.
 func readmeBlock(t testing.TB, name string) string {
 	t.Helper()
 	b, err := os.ReadFile(filepath.Join(moduleRoot, "README.md"))
@@ -23,7 +23,7 @@ func readmeBlock(t testing.TB, name string) string {
 	return string(m[1])
 }
 
-// runReadme runs a program in an environment as the README asks for.
+// runReadme runs a program with the PATH and KVD_ENDPOINTS that the README assumes.
 func (c *cluster) runReadme(t testing.TB, dir, name string, args ...string) result {
 	t.Helper()
 	path, err := exec.LookPath(name)
@@ -35,13 +35,13 @@ func (c *cluster) runReadme(t testing.TB, dir, name string, args ...string) resu
 	return r
 }
 
-// TestReadmeKvctl runs the README's kvctl lines one by one in one shell and compares what
-// their comments claim.
+// TestReadmeKvctl runs the README's kvctl example and checks each line's output against its
+// comment.
 func TestReadmeKvctl(t *testing.T) {
 	c := sharedNodes(t)
 	block := readmeBlock(t, "kvctl")
 	dir := tempDir(t)
-	// A mark behind each line tells which output belongs to it.
+	// Print a marker after each command to separate the outputs.
 	const mark = "=== line done"
 	var script strings.Builder
 	script.WriteString("set -e -o pipefail\n")
@@ -67,7 +67,7 @@ func TestReadmeKvctl(t *testing.T) {
 			what := strings.Fields(comment[2:])[0]
 			require.Contains(t, r.stderr, what, line)
 		default:
-			require.Empty(t, comment, "no test knows what this comment claims: %s", line)
+			require.Empty(t, comment, "cannot verify this README comment: %s", line)
 			if strings.HasPrefix(command, "kvctl put") {
 				require.Regexp(t, `^\d+$|^exit code`, out, line)
 			}
@@ -75,7 +75,7 @@ func TestReadmeKvctl(t *testing.T) {
 		}
 		claims++
 	}
-	require.GreaterOrEqual(t, claims, 4, "the README's comments claim something")
+	require.GreaterOrEqual(t, claims, 4, "too few README lines state their expected output")
 	require.Contains(t, outputs[indexOf(t, lines, "kvctl ls blobs/")], "blobs/random")
 	require.Contains(t, outputs[indexOf(t, lines, "kvctl status")], "serving")
 }

@@ -16,8 +16,8 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// TestRollingRestart: each node leaves by SIGTERM with status 0 and hands its shards
-// over: no read fails, no write does.
+// TestRollingRestart checks that no request fails while nodes are gracefully restarted one at a
+// time.
 func TestRollingRestart(t *testing.T) {
 	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{})
@@ -28,14 +28,14 @@ func TestRollingRestart(t *testing.T) {
 	l.awaitProgress(t)
 	for _, n := range c.Nodes() {
 		ctx, cancel := within(stopTimeout)
-		took := since(func() { require.NoError(t, n.Stop(ctx)) }) // the error is there for any status but 0
+		took := since(func() { require.NoError(t, n.Stop(ctx)) }) // Stop fails on a nonzero exit status.
 		cancel()
 		require.Contains(t, n.LogTail(10), "leadership handed over")
 		require.Contains(t, n.LogTail(10), "stopped")
 		l.awaitProgress(t)
 		c.restart(t, n.ID)
 		l.awaitProgress(t)
-		t.Logf("node %d left in %v", n.ID, took.Round(time.Millisecond))
+		t.Logf("node %d stopped in %v", n.ID, took.Round(time.Millisecond))
 	}
 	gets := stop()
 	l.pause()
@@ -44,7 +44,7 @@ func TestRollingRestart(t *testing.T) {
 	t.Logf("%d gets and %d puts, none failed", gets, l.acked.Load())
 }
 
-// TestFullRestart: all nodes leave at once, and come back with everything.
+// TestFullRestart checks that data survives a graceful restart of the whole cluster.
 func TestFullRestart(t *testing.T) {
 	c := newCluster(t, devcluster.Config{})
 	old := c.dial(t, nil)
@@ -54,12 +54,11 @@ func TestFullRestart(t *testing.T) {
 	require.NoError(t, c.Stop(ctx))
 	c.restartAll(t)
 	check(t, c.dial(t, nil), held)
-	check(t, old, held) // it finds the new boots by itself
+	check(t, old, held) // The existing client reconnects automatically.
 	warmUp(t, old, held)
 }
 
-// TestLockedDirectory: a second process on a data directory in use is refused, and does
-// no harm.
+// TestLockedDirectory checks that a second process cannot open a data directory that is in use.
 func TestLockedDirectory(t *testing.T) {
 	c := sharedNodes(t)
 	n := c.Node(2)
@@ -68,8 +67,7 @@ func TestLockedDirectory(t *testing.T) {
 	check(t, c.dial(t, nil), fill(t, c.dial(t, nil), "locked", 4, 100))
 }
 
-// withFlags replaces flags of a node's command line, which has each as two arguments or
-// as --name=value.
+// withFlags returns a copy of args with the given name and value pairs replacing existing flags.
 func withFlags(args []string, pairs ...string) []string {
 	out := slices.Clone(args)
 	for i := 0; i < len(pairs); i += 2 {

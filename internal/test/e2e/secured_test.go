@@ -39,16 +39,16 @@ func (a *authority) issue(certFile, keyFile string, hosts ...string) {
 
 func (a *authority) trust() *tls.Config { return a.Client(nil, time.Time{}) }
 
-// secured is a cluster with TLS and tokens, and what its operator has.
+// secured is a cluster with TLS and token authentication, along with its credentials.
 type secured struct {
 	*cluster
 	ca       *authority
-	root     string // file
+	root     string // path of the root token file
 	certFile string
 	keyFile  string
 }
 
-// startSecured starts nodes of cfg, with what they need for TLS and tokens.
+// startSecured starts a cluster from cfg with TLS and token authentication enabled.
 func startSecured(t testing.TB, cfg devcluster.Config) *secured {
 	dir := tempDir(t)
 	s := &secured{ca: newAuthority(t, dir, "nodes"), root: filepath.Join(dir, "root.token"), certFile: filepath.Join(dir, "cert.pem"), keyFile: filepath.Join(dir, "key.pem")}
@@ -61,13 +61,13 @@ func startSecured(t testing.TB, cfg devcluster.Config) *secured {
 	return s
 }
 
-// as runs kvctl with TLS and the token in a file.
+// as runs kvctl over TLS with the token in tokenFile.
 func (s *secured) as(t testing.TB, tokenFile string, args ...string) result {
 	t.Helper()
 	return s.kvctl(t, append([]string{"--ca", s.ca.file, "--token-file", tokenFile}, args...)...)
 }
 
-// token makes one in a new file, and returns that and its id.
+// token creates a token and returns its file and ID.
 func (s *secured) token(t testing.TB, name string, grants ...string) (file, id string) {
 	t.Helper()
 	file = filepath.Join(s.dir, name+".token")
@@ -83,7 +83,7 @@ func (s *secured) token(t testing.TB, name string, grants ...string) (file, id s
 	info, err := os.Stat(file)
 	require.NoError(t, err)
 	require.Equal(t, os.FileMode(0o600), info.Mode().Perm())
-	s.caughtUp(t) // a node that is behind does not know it yet
+	s.caughtUp(t) // A lagging node would reject the token.
 	return file, made.ID
 }
 

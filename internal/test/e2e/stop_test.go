@@ -16,13 +16,12 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// TestStoppedLeader: a leader is stopped by SIGSTOP, so its memory can still be read, by
-// clients that had mapped it before. Once a newer write was acknowledged nobody reads an
-// older value.
+// TestStoppedLeader pauses a leader with SIGSTOP, which leaves its shared memory readable. Once a
+// new leader acknowledges a write, no linearizable get may return the old value.
 func TestStoppedLeader(t *testing.T) {
 	testutil.Slow(t)
-	// Elections take one to two seconds: time for reads before one. Node 3 serves no
-	// shared memory, so that a client with mixed transports is among the readers.
+	// The longer tick leaves one to two seconds to read before the election. Node 3 serves only TCP
+	// so that one client mixes transports.
 	c := newCluster(t, devcluster.Config{
 		Args:     []string{"--tick", "100ms"},
 		NodeArgs: map[uint64][]string{3: {"--transports", "tcp"}},
@@ -59,7 +58,7 @@ func TestStoppedLeader(t *testing.T) {
 			round, violation, err := tr.get(context.Background(), w.c, i)
 			require.NoError(t, violation, w.name)
 			if w == tcp && err != nil {
-				require.ErrorIs(t, err, client.ErrUnavailable) // its time for one call is short
+				require.ErrorIs(t, err, client.ErrUnavailable) // This client has a short call timeout.
 				continue
 			}
 			require.NoError(t, err, w.name)
@@ -74,14 +73,14 @@ func TestStoppedLeader(t *testing.T) {
 	tr.putAll(t, writer, 3)
 	awaitPasses(t, watchers)
 	stop()
-	c.lead(t, 2) // which all watchers can read one-sidedly
+	c.lead(t, 2) // Node 2 serves the transports of all watchers.
 	for _, w := range watchers {
 		require.NoError(t, w.violation, w.name)
 		for _, err := range w.failures {
 			require.Same(t, tcp, w, "a get failed: %v", err)
 			require.ErrorIs(t, err, client.ErrUnavailable)
 		}
-		w.warm(t) // one-sided again, from the new leader
-		t.Logf("%s: %d passes, %d gets unanswered, retries %v, fallbacks %v", w.name, w.rounds.Load(), len(w.failures), w.c.Stats().Retries, w.c.Stats().Fallbacks)
+		w.warm(t) // One-sided reads resume on the new leader.
+		t.Logf("%s: %d passes, %d failed gets, retries %v, fallbacks %v", w.name, w.rounds.Load(), len(w.failures), w.c.Stats().Retries, w.c.Stats().Fallbacks)
 	}
 }

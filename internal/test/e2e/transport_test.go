@@ -15,15 +15,13 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// hasDevice tells whether the kernel knows an RDMA device. Tests of what happens without
-// one want less where there is one.
+// hasDevice reports whether the host has an RDMA device.
 func hasDevice() bool {
 	list, _ := os.ReadDir("/sys/class/infiniband")
 	return len(list) > 0
 }
 
-// TestRequireRDMA: without a device the command fails at once, with the reason and with
-// "unavailable" as its exit code.
+// TestRequireRDMA checks that --require-rdma fails with a reason on a host without a device.
 func TestRequireRDMA(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
@@ -33,14 +31,14 @@ func TestRequireRDMA(t *testing.T) {
 		r.failed(t, 5, "RDMA is required")
 		require.Contains(t, r.stderr, "verbs: ")
 	}
-	// The nodes are not even asked.
+	// The check does not need a reachable node.
 	kvctl(t, nil, "--endpoints", "127.0.0.1:1", "get", "x", "--require-rdma").failed(t, 5, "")
 	c.kvctl(t, "get", "transport/x", "--require-rdma", "--transport", "tcp").failed(t, 2, `transport "tcp"`)
 	c.kvctl(t, "get", "transport/x", "--require-rdma", "--transport", "shm").failed(t, 2, `transport "shm"`)
 }
 
-// TestTransportIsSaid: one line for each node says how it is read and why, and the answer
-// says by what it came.
+// TestVerboseTransport checks that kvctl -v reports the transport chosen for each node and the
+// transport that served the get.
 func TestTransportIsSaid(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
@@ -62,11 +60,11 @@ func TestTransportIsSaid(t *testing.T) {
 	c.getSays(t, "verbs", "node is read over grpc", "verbs: not served by the node", "served via grpc", "fell back to gRPC 1 time: no_transport")
 }
 
-// getSays waits for a get that says all the words: on a busy machine the sessions of a client
-// that has just begun may be open too late for it, and it goes another way.
+// awaitVerboseGet repeats kvctl -v get until stderr contains all of words. On a busy machine, a new
+// client can fall back to gRPC before its sessions are open.
 func (c *cluster) getSays(t testing.TB, transport string, words ...string) (r result) {
 	t.Helper()
-	await(t, "a get by "+transport+" says how it was answered", func() error {
+	await(t, "a get over "+transport+" reports its transport", func() error {
 		r = c.kvctl(t, "-v", "get", "transport/x", "--transport", transport)
 		require.Zero(t, r.code, r.text())
 		require.Equal(t, "y", r.stdout)
@@ -80,8 +78,8 @@ func (c *cluster) getSays(t testing.TB, transport string, words ...string) (r re
 	return r
 }
 
-// TestTransportAfterRestart: a node that is killed takes its connections with it, and is
-// read by shared memory again when it is back: none of it is held against the transport.
+// TestTransportAfterRestart checks that a client returns to shared memory after a node restarts,
+// instead of treating the crash as a transport failure.
 func TestTransportAfterRestart(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
@@ -97,10 +95,10 @@ func TestTransportAfterRestart(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, "v", string(v.Data))
 		c.restart(t, id)
-		await(t, "the node is read by shm", func() error {
+		await(t, "the node is read over shm", func() error {
 			for _, p := range cl.Stats().Peers {
 				if p.NodeID == id && (!p.Connected || p.Transport != "shm") {
-					return fmt.Errorf("it is read by %s: %s", p.Transport, p.Reason)
+					return fmt.Errorf("transport is %s: %s", p.Transport, p.Reason)
 				}
 			}
 			return nil

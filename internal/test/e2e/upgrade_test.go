@@ -24,20 +24,20 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// upgradeFrom names the commit from which TestUpgrade upgrades.
+// upgradeFrom is the file that names the baseline commit of the upgrade tests.
 const upgradeFrom = "testdata/upgrade-from"
 
-// programs of one version.
+// binaries holds the executable paths of one version.
 type programs struct{ kvd, kvctl string }
 
-// earlier builds the programs of the commit that upgradeFrom names, out of a work tree of
-// its own. -trimpath makes the build cache serve the next run, whose folder is another.
+// buildBaseline builds the commit named in upgradeFrom. With -trimpath, runs in different temporary
+// directories share the build cache.
 func earlier(t testing.TB) programs {
 	t.Helper()
 	b, err := os.ReadFile(upgradeFrom)
 	require.NoError(t, err)
 	commit := strings.TrimSpace(regexp.MustCompile(`(?m)^#.*$`).ReplaceAllString(string(b), ""))
-	require.Regexp(t, `^[0-9a-f]{40}$`, commit, "%s: want one line with the 40 digits of a commit beside the comments", upgradeFrom)
+	require.Regexp(t, `^[0-9a-f]{40}$`, commit, "%s must contain one full commit hash", upgradeFrom)
 	dir := tempDir(t)
 	tree, bin := filepath.Join(dir, "tree"), filepath.Join(dir, "bin")
 	run := func(in, name string, args ...string) (string, error) {
@@ -47,7 +47,7 @@ func earlier(t testing.TB) programs {
 		return string(out), err
 	}
 	out, err := run(moduleRoot, "git", "cat-file", "-e", commit+"^{commit}")
-	require.NoError(t, err, "commit %s, from which the upgrade is tested, is not in this repository (%s): get the whole history (git fetch --unshallow), or name another commit of main in internal/test/e2e/%s", commit, strings.TrimSpace(out), upgradeFrom)
+	require.NoError(t, err, "baseline commit %s not found (%s); run git fetch --unshallow or update internal/test/e2e/%s", commit, strings.TrimSpace(out), upgradeFrom)
 	out, err = run(moduleRoot, "git", "archive", "--prefix=tree/", "--output", tree+".tar", commit)
 	require.NoError(t, err, out)
 	out, err = run(dir, "tar", "-xf", "tree.tar")
@@ -57,11 +57,11 @@ func earlier(t testing.TB) programs {
 		args = append(args, "-race")
 	}
 	out, err = run(tree, "go", append(args, "./cmd/kvd", "./cmd/kvctl")...)
-	require.NoError(t, err, "build commit %s, which internal/test/e2e/%s names: %s", commit, upgradeFrom, out)
+	require.NoError(t, err, "build commit %s from internal/test/e2e/%s: %s", commit, upgradeFrom, out)
 	return programs{filepath.Join(bin, "kvd"), filepath.Join(bin, "kvctl")}
 }
 
-// hasCaughtUp waits until a node has applied what any had committed when this was called.
+// awaitCaughtUp waits until a node has applied everything that was committed before the call.
 func (c *cluster) hasCaughtUp(t testing.TB, id uint64) {
 	t.Helper()
 	a := c.admin(t)
@@ -78,7 +78,7 @@ func (c *cluster) hasCaughtUp(t testing.TB, id uint64) {
 		return err
 	}
 	var want map[uint32]uint64
-	await(t, "all nodes tell what is committed", func() error {
+	await(t, "all nodes report their commit indexes", func() error {
 		want = map[uint32]uint64{}
 		return ask(func(_ uint64, s *kvdv1.ShardStatus) { want[s.GetShard()] = max(want[s.GetShard()], s.GetCommit()) })
 	})
@@ -92,8 +92,8 @@ func (c *cluster) hasCaughtUp(t testing.TB, id uint64) {
 	})
 }
 
-// installsSnapshot stops a node until the others have cut off the log that it needs, and
-// waits until it is back.
+// forceSnapshot stops a node until the others have compacted log entries that it needs, then
+// restarts it and checks that it installs a snapshot.
 func (c *cluster) installsSnapshot(t testing.TB, id uint64) {
 	t.Helper()
 	cl, a := c.dial(t, nil), c.admin(t)
@@ -101,7 +101,7 @@ func (c *cluster) installsSnapshot(t testing.TB, id uint64) {
 		applied, first = map[uint32]uint64{}, map[uint32]uint64{}
 		ctx, cancel := within(10 * time.Second)
 		defer cancel()
-		nodes, _ := a.Status(ctx) // who is away is no error here
+		nodes, _ := a.Status(ctx) // The stopped node is expected to be unreachable.
 		for _, n := range nodes {
 			for _, s := range n.Status.GetShards() {
 				applied[s.GetShard()] = max(applied[s.GetShard()], s.GetApplied())
@@ -116,9 +116,9 @@ func (c *cluster) installsSnapshot(t testing.TB, id uint64) {
 	defer cancel()
 	require.NoError(t, c.Node(id).Stop(ctx))
 	at, _ := held()
-	// The same key all the time: a long log of a small state.
+	// Overwrite one key to grow the log while keeping the snapshot small.
 	value := []byte(valueOf("bulk", 512<<10))
-	await(t, "the others have cut off a log", func() error {
+	await(t, "the running nodes compact a log", func() error {
 		var wg sync.WaitGroup
 		errs := make([]error, 4)
 		for w := range errs {
@@ -136,7 +136,7 @@ func (c *cluster) installsSnapshot(t testing.TB, id uint64) {
 				return errors.Join(errs...)
 			}
 		}
-		return errors.Join(append(errs, fmt.Errorf("their logs begin at %v, the node needs them from %v", first, at))...)
+		return errors.Join(append(errs, fmt.Errorf("logs start at %v, and the stopped node is at %v", first, at))...)
 	})
 	before := len(c.logOf(t, id))
 	c.restart(t, id)
@@ -144,11 +144,11 @@ func (c *cluster) installsSnapshot(t testing.TB, id uint64) {
 	require.Contains(t, c.logOf(t, id)[before:], "installing snapshot")
 }
 
-// leadMeta makes a node the leader of group 0.
+// setMetaLeader transfers leadership of the meta group to a node.
 func (c *cluster) leadMeta(t testing.TB, id uint64) {
 	t.Helper()
 	a := c.admin(t)
-	await(t, fmt.Sprintf("node %d leads group 0", id), func() error {
+	await(t, fmt.Sprintf("node %d leads the meta group", id), func() error {
 		ctx, cancel := within(10 * time.Second)
 		defer cancel()
 		nodes, err := a.Status(ctx)
@@ -159,22 +159,20 @@ func (c *cluster) leadMeta(t testing.TB, id uint64) {
 				}
 			}
 		}
-		return errors.Join(errors.New("another node leads it"), err, a.TransferLeader(ctx, 0, id))
+		return errors.Join(errors.New("another node is the leader"), err, a.TransferLeader(ctx, 0, id))
 	})
 }
 
-// TestUpgrade: three nodes of an earlier commit become nodes of this one, one after the
-// other and under load; while both are there, each leads the other. Not one get fails, no
-// put is lost or takes longer than its five seconds, each takes a snapshot of the other,
-// and kvctl of both versions works with nodes of both. Then back: nodes of the earlier version run on the directories of this one
-// until a node joins, and are refused from then on.
+// TestUpgrade performs a rolling upgrade from the baseline commit under load. No request may fail.
+// While versions are mixed, each must be able to lead the other, install its snapshots and serve
+// its kvctl.
 func TestUpgrade(t *testing.T) {
 	testutil.Slow(t)
 	old := earlier(t)
 	c := newCluster(t, devcluster.Config{Binary: old.kvd})
 	endpoints := strings.Join(c.Endpoints(), ",")
 	tools := map[string]string{"earlier": old.kvctl, "this": kvctlBin}
-	// Each version's kvctl reads what both wrote before, and writes.
+	// Each version of kvctl reads all earlier writes and adds one.
 	written := map[string]string{}
 	useTools := func(step string) {
 		t.Helper()
@@ -213,12 +211,12 @@ func TestUpgrade(t *testing.T) {
 		if n.ID == 3 {
 			break
 		}
-		c.lead(t, n.ID) // this version leads the earlier one
+		c.lead(t, n.ID) // The new version leads.
 		l.awaitProgress(t)
-		c.lead(t, 3) // and the earlier one this
+		c.lead(t, 3) // The old version leads.
 		l.awaitProgress(t)
 		useTools(fmt.Sprintf("with %d of 3", n.ID))
-		if n.ID == 2 { // each takes a snapshot of the other
+		if n.ID == 2 { // Send a snapshot in each direction.
 			l.pause()
 			c.lead(t, 1)
 			c.installsSnapshot(t, 3)
@@ -229,7 +227,7 @@ func TestUpgrade(t *testing.T) {
 	}
 	useTools("after")
 
-	// Nothing is there yet that the earlier version does not know.
+	// A node can be rolled back and upgraded again.
 	change(2, old.kvd)
 	c.lead(t, 2)
 	l.awaitProgress(t)
@@ -245,15 +243,14 @@ func TestUpgrade(t *testing.T) {
 
 	r.requireUnharmed(t)
 	l.pause()
-	require.Empty(t, l.errors(), "puts failed, or their outcome is unknown")
+	require.Empty(t, l.errors(), "puts failed or had an unknown outcome")
 	l.verify(t, c.dial(t, nil))
 	check(t, c.dial(t, nil), held)
 	t.Logf("%d gets and %d puts, none failed", r.gets.Load(), l.acked.Load())
 }
 
-// TestUpgradeSecured: the same where nodes speak TLS with each other and clients have
-// tokens. A token that the earlier version made goes on to work at each step, with kvctl of
-// both; one can be made and revoked while both versions are there, whichever leads group 0.
+// TestUpgradeSecured performs a rolling upgrade with TLS and tokens. Existing tokens must keep
+// working, and either version must be able to create and revoke tokens as the meta group leader.
 func TestUpgradeSecured(t *testing.T) {
 	testutil.Slow(t)
 	old := earlier(t)
@@ -281,7 +278,7 @@ func TestUpgradeSecured(t *testing.T) {
 		made++
 		name := fmt.Sprintf("made-%d", made)
 		file, id := s.token(t, name, "default:read")
-		await(t, "the new token reads", func() error {
+		await(t, "the new token is accepted", func() error {
 			if r := as(kvctlBin, file, "get", "key/this/before"); r.code != 0 {
 				return errors.New(r.text())
 			}
@@ -304,9 +301,9 @@ func TestUpgradeSecured(t *testing.T) {
 		s.restart(t, n.ID)
 		s.hasCaughtUp(t, n.ID)
 		works(fmt.Sprintf("with %d of 3", n.ID))
-		tokens(n.ID) // this version leads
+		tokens(n.ID) // The new version leads.
 		if n.ID < 3 {
-			tokens(3) // the earlier one does
+			tokens(3) // The old version leads.
 		}
 	}
 }
@@ -318,8 +315,7 @@ func read(t testing.TB, file string) string {
 	return string(b)
 }
 
-// TestNewerDirectory: a directory that a newer kvd wrote is refused by one sentence that
-// names both formats, and is as it was.
+// TestNewerDirectory checks that a data directory in a newer format is rejected and left unchanged.
 func TestNewerDirectory(t *testing.T) {
 	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{Nodes: 1})
@@ -344,8 +340,8 @@ func TestNewerDirectory(t *testing.T) {
 		{"stores", func(t *testing.T, dir string) {
 			require.NoError(t, os.WriteFile(filepath.Join(dir, "FORMAT"), []byte("kvd-engine 2\n"), 0o600))
 		}, []string{"format 2", "run the newer kvd"}},
-		{"log of Pebble", newerPebble("log"), []string{"was written with Pebble's format", "run the newer kvd"}},
-		{"state of Pebble", newerPebble("state"), []string{"was written with Pebble's format", "run the newer kvd"}},
+		{"Pebble log store", newerPebble("log"), []string{"was written with Pebble's format", "run the newer kvd"}},
+		{"Pebble state store", newerPebble("state"), []string{"was written with Pebble's format", "run the newer kvd"}},
 	} {
 		t.Run(x.name, func(t *testing.T) {
 			dir := copyOf(t, n.DataDir)
@@ -363,7 +359,7 @@ func TestNewerDirectory(t *testing.T) {
 	check(t, c.dial(t, nil), held)
 }
 
-// newerPebble marks a store as one that a later Pebble wrote.
+// newerPebble returns a function that marks a store as written by a future version of Pebble.
 func newerPebble(store string) func(*testing.T, string) {
 	return func(t *testing.T, dir string) {
 		files, err := filepath.Glob(filepath.Join(dir, store, "marker.format-version.*"))
@@ -374,7 +370,8 @@ func newerPebble(store string) func(*testing.T, string) {
 	}
 }
 
-// filesIn a data directory, by name; what each start writes is left out.
+// filesIn returns the file contents of a data directory by path, except for the files that every
+// start rewrites.
 func filesIn(t *testing.T, dir string) map[string]string {
 	t.Helper()
 	all := map[string]string{}

@@ -19,8 +19,8 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 )
 
-// truth is what readers may rely on: for each key the newest version that was
-// acknowledged, or revealed by a linearizable get, before a read begins.
+// oracle tracks the newest version of each key that was acknowledged or returned by a linearizable
+// get. Later linearizable gets must not return an older version.
 type truth struct {
 	keys   []string
 	floors []atomic.Uint64
@@ -39,7 +39,7 @@ func raise(a *atomic.Uint64, v uint64) {
 	}
 }
 
-// put writes a value which tells its round.
+// put writes a value that contains round to key i.
 func (tr *truth) put(ctx context.Context, c *client.Client, i, round int) error {
 	v, err := c.Put(ctx, []byte(tr.keys[i]), fmt.Appendf(nil, "%s#%d", tr.keys[i], round))
 	if err == nil {
@@ -57,7 +57,7 @@ func (tr *truth) putAll(t testing.TB, c *client.Client, round int) {
 	}
 }
 
-// roundOf is the round that a value tells.
+// roundOf extracts the round number from a value of key i.
 func (tr *truth) roundOf(i int, v client.Value) (int, error) {
 	text, ok := strings.CutPrefix(string(v.Data), tr.keys[i]+"#")
 	if !ok {
@@ -66,7 +66,7 @@ func (tr *truth) roundOf(i int, v client.Value) (int, error) {
 	return strconv.Atoi(text)
 }
 
-// get reads at the linearizable level; a version behind the floor is a violation.
+// get performs a linearizable get of key i and reports a stale or malformed value as a violation.
 func (tr *truth) get(ctx context.Context, c *client.Client, i int) (round int, violation, err error) {
 	floor := tr.floors[i].Load()
 	v, err := c.Get(ctx, []byte(tr.keys[i]))
@@ -74,30 +74,30 @@ func (tr *truth) get(ctx context.Context, c *client.Client, i int) (round int, v
 		return 0, nil, err
 	}
 	if v.Version < floor {
-		return 0, fmt.Errorf("stale: %s came back with version %d after version %d was acknowledged or revealed", tr.keys[i], v.Version, floor), nil
+		return 0, fmt.Errorf("stale read: %s has version %d after version %d was observed", tr.keys[i], v.Version, floor), nil
 	}
 	raise(&tr.floors[i], v.Version)
 	round, violation = tr.roundOf(i, v)
 	return round, violation, nil
 }
 
-// watcher reads all keys again and again, at all levels, through one client.
+// watcher repeatedly reads all keys through one client at every consistency level.
 type watcher struct {
 	name string
 	c    *client.Client
 	tr   *truth
 
-	rounds    atomic.Int64 // passes that succeeded
-	failures  []error      // gets without an answer
+	rounds    atomic.Int64 // successful passes over all keys
+	failures  []error      // errors from failed gets
 	violation error
 }
 
 func (w *watcher) run(ctx context.Context) {
-	seen := make([]uint64, len(w.tr.keys)) // what a session promises not to go back behind
+	seen := make([]uint64, len(w.tr.keys)) // Session reads must not go below these versions.
 	pace := time.NewTicker(2 * time.Millisecond)
 	defer pace.Stop()
 	for ctx.Err() == nil && w.violation == nil {
-		<-pace.C // the nodes need the processors, too
+		<-pace.C // Leave CPU time for the nodes.
 		if err := w.pass(ctx, seen); err != nil && ctx.Err() == nil {
 			w.failures = append(w.failures, err)
 		} else {
@@ -126,7 +126,7 @@ func (w *watcher) pass(ctx context.Context, seen []uint64) error {
 			}
 			if level == client.Session {
 				if v.Version < seen[i] {
-					w.violation = fmt.Errorf("session went back: %s has version %d after %d", key, v.Version, seen[i])
+					w.violation = fmt.Errorf("session read went backward: %s has version %d after %d", key, v.Version, seen[i])
 				}
 				seen[i] = max(seen[i], v.Version)
 			}
@@ -135,10 +135,10 @@ func (w *watcher) pass(ctx context.Context, seen []uint64) error {
 	return nil
 }
 
-// warm reads until each get is one-sided with known locations.
+// warm reads until every get is one-sided and hits the location cache.
 func (w *watcher) warm(t testing.TB) {
 	t.Helper()
-	await(t, w.name+" reads one-sidedly", func() error {
+	await(t, w.name+" uses one-sided reads", func() error {
 		before := w.c.Stats()
 		for i := range w.tr.keys {
 			_, violation, err := w.tr.get(context.Background(), w.c, i)
@@ -152,7 +152,7 @@ func (w *watcher) warm(t testing.TB) {
 			return fmt.Errorf("%d gets over gRPC (%v), %d misses", n, d.Fallbacks, d.CacheMisses)
 		}
 		for _, p := range w.c.Stats().Peers {
-			// Over shm alone node 3 is read over gRPC.
+			// Node 3 serves only TCP, so the shm client never connects to it.
 			if !p.Connected && (w.name != "shm" || p.NodeID != 3) {
 				return fmt.Errorf("node %d is not connected: %s", p.NodeID, p.Reason)
 			}
@@ -161,8 +161,8 @@ func (w *watcher) warm(t testing.TB) {
 	})
 }
 
-// readsStoppedMemory: the leader is stopped and nobody else was elected yet, so gets are
-// still proven by its record and one other's.
+// readsStoppedMemory checks that one-sided gets from a paused leader succeed before the next
+// election.
 func (w *watcher) readsStoppedMemory(t testing.TB) {
 	t.Helper()
 	before := w.c.Stats()
@@ -184,7 +184,7 @@ func awaitPasses(t testing.TB, watchers []*watcher) {
 	t.Helper()
 	for _, w := range watchers {
 		from := w.rounds.Load()
-		await(t, w.name+" reads on", func() error {
+		await(t, w.name+" keeps reading", func() error {
 			if w.rounds.Load() < from+2 {
 				return errors.New("no pass over the keys succeeded")
 			}
@@ -193,7 +193,7 @@ func awaitPasses(t testing.TB, watchers []*watcher) {
 	}
 }
 
-// steppedDown: the node itself says that it leads nothing.
+// steppedDown returns nil if the node reports that it leads no data shard.
 func steppedDown(a *admin.Client, node uint64) error {
 	ctx, cancel := within(5 * time.Second)
 	defer cancel()
@@ -215,11 +215,11 @@ func steppedDown(a *admin.Client, node uint64) error {
 		}
 		return nil
 	}
-	return fmt.Errorf("node %d does not answer", node)
+	return fmt.Errorf("node %d is missing from the status report", node)
 }
 
-// readOn gets everything again and again until the returned function is called, which
-// tells how many gets there were, and fails the test where one failed or was wrong.
+// keepReading reads values in a loop on each client. The stop function returns the number of gets
+// and fails the test if any of them failed or returned a wrong value.
 func readOn(t testing.TB, held map[string]string, clients ...*client.Client) (stop func() int64) {
 	ctx, cancel := context.WithCancel(context.Background())
 	var wg sync.WaitGroup
@@ -230,13 +230,13 @@ func readOn(t testing.TB, held map[string]string, clients ...*client.Client) (st
 			pace := time.NewTicker(2 * time.Millisecond)
 			defer pace.Stop()
 			for ctx.Err() == nil && faults[i] == nil {
-				if inGuest() { // whose nodes need the processors, too
+				if inGuest() { // Leave CPU time for the nodes.
 					<-pace.C
 				}
 				for k, want := range held {
 					v, err := c.Get(context.Background(), []byte(k))
 					if err == nil && string(v.Data) != want {
-						err = fmt.Errorf("other bytes")
+						err = fmt.Errorf("value mismatch")
 					}
 					if err != nil {
 						faults[i] = fmt.Errorf("%s: %w", k, err)
@@ -259,16 +259,15 @@ func readOn(t testing.TB, held map[string]string, clients ...*client.Client) (st
 	}
 }
 
-// counted runs f and returns what it cost.
+// statsDuring runs f and returns the change in the client's statistics.
 func counted(c *client.Client, f func()) client.Stats {
 	before := c.Stats()
 	f()
 	return c.Stats().Sub(before)
 }
 
-// calm repeats a measurement until no retry disturbed it: an election or a pause of the
-// machine may cost READs, and is not what is measured. Nor is the one after retries, which
-// learns where things are at another leader.
+// steadyStats is like statsDuring but repeats f until a run has no retries or hedges, which add
+// READs. It also discards the run after a retry, which may refill the cache for a new leader.
 func calm(t testing.TB, c *client.Client, f func()) client.Stats {
 	t.Helper()
 	var d client.Stats

@@ -20,8 +20,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// TestExpiry: a value with a time to live is gone after it, for every way of reading, and
-// a put then finds the key absent.
+// TestExpiry checks that an expired key is absent for gets, lists and conditional puts.
 func TestExpiry(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
@@ -47,7 +46,7 @@ func TestExpiry(t *testing.T) {
 	}
 	for i, cl := range clients {
 		for _, level := range []client.Consistency{client.Linearizable, client.Session, client.Stale} {
-			await(t, "the value is gone", func() error {
+			await(t, "the key expires", func() error {
 				_, err := cl.Get(ctx, key, client.WithConsistency(level))
 				if !errors.Is(err, client.ErrNotFound) {
 					return fmt.Errorf("client %d, %v: %v", i, level, err)
@@ -56,7 +55,7 @@ func TestExpiry(t *testing.T) {
 			})
 		}
 	}
-	require.GreaterOrEqual(t, time.Since(before), ttl, "it was gone before its time")
+	require.GreaterOrEqual(t, time.Since(before), ttl, "the key expired early")
 	var listed []string
 	for item, err := range clients[0].List(ctx, []byte("expiry/")) {
 		require.NoError(t, err)
@@ -66,13 +65,13 @@ func TestExpiry(t *testing.T) {
 	again, err := clients[1].Put(ctx, key, []byte("again"), client.IfAbsent())
 	require.NoError(t, err)
 	require.Greater(t, again, version)
-	// It leaves the store as well, not only the sight of readers.
+	// Expired keys are also omitted from kvctl ls.
 	_, err = clients[1].Put(ctx, []byte("expiry/c"), []byte("x"), client.TTL(time.Millisecond))
 	require.NoError(t, err)
 	require.Equal(t, 2, len(listJSON(t, c, "expiry/")))
 }
 
-// rawWriter talks to the leader of one key's shard as a client that repeats itself does.
+// rawWriter writes to one key without the SDK, so that a test can replay requests.
 type rawWriter struct {
 	c     *cluster
 	shard uint32
@@ -80,10 +79,10 @@ type rawWriter struct {
 	admin *admin.Client
 }
 
-// atLeader calls f at whoever leads the shard until that is answered.
+// atLeader calls f on the shard's current leader until it succeeds.
 func (w *rawWriter) atLeader(t testing.TB, f func(ctx context.Context, kv kvdv1.KVClient) error) {
 	t.Helper()
-	await(t, "the leader answers", func() error {
+	await(t, "the leader responds", func() error {
 		ctx, cancel := within(5 * time.Second)
 		defer cancel()
 		l, err := leaders(ctx, w.admin)
@@ -104,8 +103,8 @@ func (w *rawWriter) put(t testing.TB, value string, stamp *kvdv1.WriterStamp, p 
 	return r
 }
 
-// TestRetriedWriteAppliesOnce: the same stamp twice is one write, also at another leader
-// and after a restart of all; an older write does not come back over a newer one.
+// TestRetriedWriteAppliesOnce checks that a replayed write returns its original result and does not
+// overwrite a newer value, even after leader changes and a crash of all nodes.
 func TestRetriedWriteAppliesOnce(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
@@ -131,7 +130,7 @@ func TestRetriedWriteAppliesOnce(t *testing.T) {
 		require.Equal(t, first.GetOutcome(), r.GetOutcome(), when)
 		require.Equal(t, first.GetVersion(), r.GetVersion(), when)
 	}
-	same("at once")
+	same("immediate retry")
 	second := w.put(t, "two", stamp(2, 1), nil)
 	require.Greater(t, second.GetVersion(), first.GetVersion())
 	holds := func(when string) {
@@ -154,15 +153,15 @@ func TestRetriedWriteAppliesOnce(t *testing.T) {
 	c.restartAll(t)
 	same("after all were killed")
 	holds("after all were killed")
-	// Once acknowledged the result may be forgotten, and then that is what is said.
+	// Once the client acknowledges a result, the shard discards it and reports replays as expired.
 	third := w.put(t, "two", stamp(3, 3), &kvdv1.Precondition{IfVersion: second.GetVersion()})
 	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, third.GetOutcome())
 	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED, w.put(t, "one", stamp(1, 1), absent).GetOutcome())
 	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED,
-		w.put(t, "one", &kvdv1.WriterStamp{WriterId: writer + 1<<40, Sequence: 1, AckedBelow: 1}, nil).GetOutcome(), "a writer that nobody knows")
+		w.put(t, "one", &kvdv1.WriterStamp{WriterId: writer + 1<<40, Sequence: 1, AckedBelow: 1}, nil).GetOutcome(), "unknown writer ID")
 }
 
-// TestBadRequests: what our SDK never sends, sent raw.
+// TestBadRequests checks that the server rejects invalid requests that the SDK would never send.
 func TestBadRequests(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)

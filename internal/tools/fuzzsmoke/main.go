@@ -1,6 +1,5 @@
-// Command fuzzsmoke runs every fuzz function of the module for a short time each
-// (go test -fuzz takes one function at a time, so somebody has to list them). It
-// finds them by reading the test files; none has to be registered.
+// Command fuzzsmoke finds every fuzz test in the module and runs each for a short time. It exists
+// because go test -fuzz accepts only one test.
 //
 //	go run ./internal/tools/fuzzsmoke -time 5s
 package main
@@ -25,11 +24,11 @@ import (
 
 func main() {
 	each := flag.Duration("time", 5*time.Second, "how long each fuzz function runs")
-	unguided := flag.String("unguided", "", "packages (./dir,...) to fuzz without guidance by coverage: their dependencies take minutes to instrument")
+	unguided := flag.String("unguided", "", "comma-separated packages (./dir) to fuzz without coverage instrumentation, which is slow to build")
 	flag.Parse()
 	targets, err := find(".")
 	if err == nil && len(targets) == 0 {
-		err = errors.New("no fuzz function found: run it from the module's root")
+		err = errors.New("no fuzz tests found; run from the module root")
 	}
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "fuzzsmoke:", err)
@@ -49,8 +48,7 @@ func main() {
 	}
 }
 
-// runAll builds each package once, into the folder bin, and runs its functions one
-// after the other.
+// runAll builds each package once in the directory bin and runs its fuzz tests in sequence.
 func runAll(targets []target, bin string, each time.Duration, unguided []string) (passed, failed int) {
 	var b binary
 	for _, t := range targets {
@@ -75,31 +73,29 @@ func runAll(targets []target, bin string, each time.Duration, unguided []string)
 	return passed, failed
 }
 
-// target is one fuzz function. dir is relative to the module's root and starts
-// with "./", as the go command wants it.
+// target identifies a fuzz test. dir is relative to the module root and starts with "./".
 type target struct{ dir, fn string }
 
 func (t target) String() string { return t.dir + " " + t.fn }
 
-// attempts for a function whose run ended by the race described at raceAtTheEnd.
+// attempts limits the runs of a fuzz test that hits the Go bug described at spuriousDeadline.
 const attempts = 3
 
-// binary is the test binary of one package, built to be fuzzed: with one
-// "go test -fuzz" for each function the linker would take most of the time.
+// binary is a package's test binary. Its fuzz tests share it to avoid relinking.
 type binary struct{ dir, path, cache string }
 
-// build compiles the tests of the package in dir into the file path, with or without
-// what guides the fuzzer by coverage. What the go command printed comes with the error.
+// build compiles the tests in dir to path, with coverage instrumentation if guided is set. If
+// compilation fails, it also returns the compiler output.
 func build(dir, path string, guided bool) (binary, []byte, error) {
 	out, err := exec.Command("go", "list", "-f", "{{.ImportPath}}", dir).Output()
 	if err != nil {
-		return binary{}, nil, fmt.Errorf("name of the package in %s: %w", dir, err)
+		return binary{}, nil, fmt.Errorf("resolve the import path of %s: %w", dir, err)
 	}
 	cache, err := exec.Command("go", "env", "GOCACHE").Output()
 	if err != nil {
-		return binary{}, nil, fmt.Errorf("place of Go's cache: %w", err)
+		return binary{}, nil, fmt.Errorf("locate the Go build cache: %w", err)
 	}
-	// Where "go test -fuzz" keeps what it found interesting, so both share it.
+	// Share the generated corpus with go test -fuzz.
 	corpus := filepath.Join(strings.TrimSpace(string(cache)), "fuzz", strings.TrimSpace(string(out)))
 	args := []string{"test", "-c", "-vet=off", "-o", path}
 	if guided {
@@ -107,7 +103,7 @@ func build(dir, path string, guided bool) (binary, []byte, error) {
 	}
 	out, err = exec.Command("go", append(args, dir)...).CombinedOutput()
 	if err != nil {
-		return binary{}, out, fmt.Errorf("build of %s: %w", dir, err)
+		return binary{}, out, fmt.Errorf("build %s: %w", dir, err)
 	}
 	return binary{dir: dir, path: path, cache: corpus}, nil, nil
 }
@@ -124,14 +120,13 @@ func (b binary) run(fn string, d time.Duration) (out []byte, err error) {
 	return out, err
 }
 
-// raceAtTheEnd recognizes a run that failed because its time was up: before Go 1.27
-// the fuzzing engine sometimes takes its own deadline for a failure
-// (go.dev/issue/75804). A real failure leaves an input behind.
+// spuriousDeadline reports whether the fuzzer mistook its own time limit for a failure, which can
+// happen before Go 1.27 (go.dev/issue/75804). A real failure saves its input.
 func raceAtTheEnd(out []byte) bool {
 	return bytes.Contains(out, []byte("context deadline exceeded")) && !bytes.Contains(out, []byte("Failing input written"))
 }
 
-// find lists the fuzz functions below root, sorted.
+// find returns the fuzz tests under root in sorted order.
 func find(root string) ([]target, error) {
 	var targets []target
 	err := filepath.WalkDir(root, func(path string, d fs.DirEntry, err error) error {
@@ -167,7 +162,7 @@ func find(root string) ([]target, error) {
 	return targets, err
 }
 
-// isFuzz: func FuzzXxx(f *testing.F).
+// isFuzz reports whether fn has the form func FuzzXxx(*testing.F).
 func isFuzz(fn *ast.FuncDecl) bool {
 	if fn.Recv != nil || !strings.HasPrefix(fn.Name.Name, "Fuzz") || len(fn.Type.Params.List) != 1 {
 		return false
@@ -180,7 +175,7 @@ func isFuzz(fn *ast.FuncDecl) bool {
 	return ok && sel.Sel.Name == "F"
 }
 
-// lastProgress is the last "execs: N (M/sec)" of the fuzzer's output.
+// lastProgress returns the last "execs: N (M/sec)" in the fuzzer's output.
 func lastProgress(out []byte) string {
 	var last string
 	for _, line := range bytes.Split(out, []byte("\n")) {

@@ -55,7 +55,7 @@ func TestFindsAndRuns(t *testing.T) {
 
 	write("sub/c_test.go", "package m\n\nvar x int = \"\"\n")
 	_, out, err = build("./sub", filepath.Join(dir, "x.test"), true)
-	require.ErrorContains(t, err, "build of ./sub")
+	require.ErrorContains(t, err, "./sub")
 	require.Contains(t, string(out), "c_test.go:3")
 }
 

@@ -1,7 +1,6 @@
-// Command genproto generates the Go code of api/ from its .proto files, with
-// nothing but Go modules: the files are compiled in this process and the two
-// protoc plugins are run as the module's own tools. It writes below the folder
-// given as its argument (default: the module's root).
+// Command genproto generates Go code from the .proto files in api/ without needing protoc. It
+// compiles them in process and runs the plugins with go tool. The optional argument is the output
+// directory, which defaults to the module root.
 //
 //	go run ./internal/tools/genproto
 package main
@@ -38,7 +37,7 @@ func run(ctx context.Context, out string) error {
 	const root = "api"
 	paths, err := filepath.Glob(filepath.Join(root, "kvd/v1/*.proto"))
 	if err != nil || len(paths) == 0 {
-		return fmt.Errorf("no .proto files below %s: run it from the module's root (%v)", root, err)
+		return fmt.Errorf("no .proto files in %s; run from the module root (%v)", root, err)
 	}
 	sort.Strings(paths)
 	var names []string

@@ -9,8 +9,6 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// The generated code that is checked in is what today's .proto files and plugins
-// give: no file differs, none is missing, none is left over.
 func TestGeneratedCodeIsCurrent(t *testing.T) {
 	t.Chdir("../../..")
 	fresh := t.TempDir()
@@ -22,16 +20,15 @@ func TestGeneratedCodeIsCurrent(t *testing.T) {
 	for name, text := range want {
 		require.Contains(t, got, name, "api/%s is missing: run `go run ./internal/tools/genproto`", name)
 		if got[name] != text {
-			t.Errorf("api/%s is not what its .proto file gives: run `go run ./internal/tools/genproto` and commit the result", name)
+			t.Errorf("api/%s is out of date: run `go run ./internal/tools/genproto`", name)
 		}
 	}
 	for name := range got {
-		require.Contains(t, want, name, "api/%s comes from no .proto file: remove it", name)
+		require.Contains(t, want, name, "api/%s has no .proto source: remove it", name)
 	}
 }
 
-// generated maps the names of the *.pb.go files below root, relative to it, to
-// their text.
+// generated returns the contents of the *.pb.go files under root, keyed by relative path.
 func generated(t *testing.T, root string) map[string]string {
 	t.Helper()
 	files := map[string]string{}

@@ -9,8 +9,8 @@ import (
 	"strings"
 )
 
-// archive writes the "newc" form of cpio, which the kernel unpacks as its first root
-// file system. Parents are added as they are needed, and each name once.
+// archive writes an initramfs in cpio "newc" format. It adds missing parent directories and ignores
+// duplicate names.
 type archive struct {
 	w     io.Writer
 	names map[string]bool
@@ -27,7 +27,7 @@ const (
 
 func newArchive(w io.Writer) *archive { return &archive{w: w, names: map[string]bool{}} }
 
-// has tells whether the name, an absolute path in the guest, is in the archive.
+// has reports whether the archive contains the guest path name.
 func (a *archive) has(name string) bool { return a.names[strings.Trim(path.Clean(name), "/")] }
 
 func (a *archive) dir(name string) { a.entry(name, modeDir|0o755, 0, nil, 0, 0) }
@@ -36,7 +36,7 @@ func (a *archive) symlink(name, target string) {
 	a.entry(name, modeSymlink|0o777, int64(len(target)), strings.NewReader(target), 0, 0)
 }
 
-// file takes size bytes from r.
+// file adds a regular file with size bytes from r.
 func (a *archive) file(name string, perm uint32, size int64, r io.Reader) {
 	a.entry(name, modeFile|perm&0o777, size, r, 0, 0)
 }
@@ -62,14 +62,14 @@ func (a *archive) entry(name string, mode uint32, size int64, r io.Reader, major
 	a.write(name, a.ino, mode, size, r, major, minor)
 }
 
-// write is one entry: a header of hexadecimal numbers, the name and the content, both
-// padded to four bytes.
+// write encodes one entry: a hexadecimal header, the name and the content. The name and content are
+// padded to four-byte boundaries.
 func (a *archive) write(name string, ino int, mode uint32, size int64, r io.Reader, major, minor uint32) {
 	if a.err != nil {
 		return
 	}
 	if size < 0 || size > 0xffffffff {
-		a.err = fmt.Errorf("%s: %d bytes: a cpio archive holds files below 4 GiB", name, size)
+		a.err = fmt.Errorf("%s has %d bytes, but cpio files must be below 4 GiB", name, size)
 		return
 	}
 	header := fmt.Sprintf("070701%08x%08x%08x%08x%08x%08x%08x%08x%08x%08x%08x%08x%08x",
@@ -78,7 +78,7 @@ func (a *archive) write(name string, ino int, mode uint32, size int64, r io.Read
 	if size > 0 && a.err == nil {
 		n, err := io.CopyN(a.w, r, size)
 		if err != nil {
-			a.err = fmt.Errorf("%s: %d of %d bytes: %w", name, n, size, err)
+			a.err = fmt.Errorf("%s: copied %d of %d bytes: %w", name, n, size, err)
 			return
 		}
 	}
@@ -93,7 +93,7 @@ func (a *archive) put(parts ...string) {
 	}
 }
 
-// close ends the archive; it does not close the writer.
+// close writes the trailer. It does not close the underlying writer.
 func (a *archive) close() error {
 	a.write("TRAILER!!!", 0, 0, 0, nil, 0, 0)
 	return a.err

@@ -18,7 +18,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// inGuest tells whether this process is the first one of a guest, or its child.
+// inGuest reports whether this process is the guest's init or the runner that init starts.
 func inGuest() bool {
 	_, err := os.Stat(jobFile)
 	return err == nil && (os.Getpid() == 1 || os.Getenv(runnerEnv) != "")
@@ -26,8 +26,8 @@ func inGuest() bool {
 
 const runnerEnv = "RDMAGUEST_RUNNER"
 
-// guestMain is the guest's init: the first process adopts orphans and ends the guest
-// with the second, which does the work.
+// guestMain is the guest's init. It starts the runner, reaps orphans and shuts down the guest when
+// the runner exits.
 func guestMain() {
 	if os.Getenv(runnerEnv) != "" {
 		os.Exit(runnerMain())
@@ -50,12 +50,13 @@ func guestMain() {
 		}
 	}
 	unix.Sync()
-	// QEMU runs with -no-reboot: a restart ends it.
+	// QEMU runs with -no-reboot, so a reboot makes it exit.
 	_ = unix.Reboot(unix.LINUX_REBOOT_CMD_RESTART)
 	select {}
 }
 
-// runnerMain returns only where it cannot talk to the host.
+// runnerMain runs the job and reports the result to the host. It returns nonzero only if it cannot
+// reach the host.
 func runnerMain() int {
 	b, err := os.ReadFile(jobFile)
 	if err != nil {
@@ -88,8 +89,8 @@ func runnerMain() int {
 	return 0
 }
 
-// setUp makes a system of the bare kernel. Where the port to the host is there, it is
-// returned together with an error that came later.
+// setUp mounts file systems, loads modules and configures the network. Once the virtio port is
+// open, it is returned even on failure so that the caller can report the error to the host.
 func (j *job) setUp() (*os.File, error) {
 	for _, m := range []struct {
 		fstype, dir, data string
@@ -144,7 +145,7 @@ func loadModule(file string) error {
 	return nil
 }
 
-// openPort waits a moment for the port: the host adds it while the guest looks.
+// openPort opens the named virtio port, waiting up to five seconds for it to appear.
 func openPort(name string) (*os.File, error) {
 	var seen []string
 	for range 500 {
@@ -166,11 +167,11 @@ func openPort(name string) (*os.File, error) {
 		}
 		time.Sleep(10 * time.Millisecond)
 	}
-	return nil, fmt.Errorf("no virtio port is named %s; there are %q", name, seen)
+	return nil, fmt.Errorf("virtio port %s not found among %q", name, seen)
 }
 
-// network makes the devices: rxe0 on one end of a veth pair and siw0 on a dummy, each
-// with several addresses, so that several servers each have an address and a GID.
+// network creates rxe0 on a veth pair and siw0 on a dummy interface. Each gets several addresses so
+// that every node can have its own address and GID.
 func (j *job) network() error {
 	cmds := [][]string{
 		{"ip", "link", "set", "lo", "up"},
@@ -214,7 +215,7 @@ func addresses(net string) []string {
 	return a
 }
 
-// guestEnv tells programs in the guest what is there.
+// guestEnv returns the program's environment, which describes the guest's devices.
 func (j *job) guestEnv() []string {
 	env := []string{
 		"PATH=" + guestPath, "HOME=/tmp", "TMPDIR=/tmp", "USER=root", "LANG=C", "TERM=dumb",
@@ -229,8 +230,8 @@ func (j *job) guestEnv() []string {
 	return append(env, j.Env...)
 }
 
-// run runs the program in a group of its own, which is killed at the end: what it left
-// behind must not hold its output open.
+// run runs the program in its own process group. It kills the group afterward so that leftover
+// children cannot keep the output pipes open.
 func (j *job) run(out *frames) (int, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), j.Timeout)
 	defer cancel()
@@ -251,12 +252,12 @@ func (j *job) run(out *frames) (int, error) {
 	var exit *exec.ExitError
 	switch {
 	case ctx.Err() != nil:
-		return 0, fmt.Errorf("%s did not end within %v and was killed", j.Argv[0], j.Timeout)
+		return 0, fmt.Errorf("%s timed out after %v and was killed", j.Argv[0], j.Timeout)
 	case errors.Is(err, exec.ErrWaitDelay):
 		return cmd.ProcessState.ExitCode(), nil
 	case errors.As(err, &exit):
 		if s, ok := exit.Sys().(syscall.WaitStatus); ok && s.Signaled() {
-			_ = out.send(frame{Kind: kindStderr, Data: fmt.Appendf(nil, "%s was ended by signal %v\n", j.Argv[0], s.Signal())})
+			_ = out.send(frame{Kind: kindStderr, Data: fmt.Appendf(nil, "%s was terminated by signal %v\n", j.Argv[0], s.Signal())})
 			return 128 + int(s.Signal()), nil
 		}
 		return exit.ExitCode(), nil

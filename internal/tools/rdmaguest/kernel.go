@@ -17,17 +17,17 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// recipe is part of the cache's key: a change of what is kept there needs a new number.
+// cacheVersion is part of the kernel cache key. Increment it when the cached files change.
 const recipe = "3"
 
-// kernel is a guest's kernel in the cache.
+// kernel describes a cached guest kernel.
 type kernel struct {
 	Release string
-	Image   string   // path of vmlinux, or of vmlinuz
-	Modules []string // paths, in the order in which they are to be loaded
+	Image   string   // path of vmlinux or vmlinuz
+	Modules []string // module paths in load order
 }
 
-// cacheDir is where kernels are kept between runs.
+// cacheDir returns the kernel cache directory.
 func cacheDir() (string, error) {
 	if dir := os.Getenv("KVD_RDMAGUEST_CACHE"); dir != "" {
 		return filepath.Abs(dir)
@@ -36,9 +36,8 @@ func cacheDir() (string, error) {
 	return filepath.Join(dir, "kvd-rdmaguest"), err
 }
 
-// ensureKernel returns the kernel from the cache, or makes it: packages are downloaded
-// and unpacked, never installed, and siw is compiled. Processes that want the same one
-// at the same time wait for the first.
+// ensureKernel returns the cached kernel, building it from Debian packages if necessary. A file
+// lock serializes concurrent builds.
 func ensureKernel(ctx context.Context, say func(format string, args ...any)) (*kernel, error) {
 	base, err := cacheDir()
 	if err != nil {
@@ -51,13 +50,13 @@ func ensureKernel(ctx context.Context, say func(format string, args ...any)) (*k
 	if err != nil {
 		return nil, err
 	}
-	defer func() { _ = lock.Close() }() // which unlocks
+	defer func() { _ = lock.Close() }() // Closing the file releases the lock.
 	if err := unix.Flock(int(lock.Fd()), unix.LOCK_EX); err != nil {
 		return nil, fmt.Errorf("%s: %w", lock.Name(), err)
 	}
 	packages, err := resolveKernel(aptShow(ctx))
 	if err != nil {
-		// The package lists are gone; an older kernel does as well.
+		// Without apt package lists, fall back to any cached kernel.
 		if k := anyKernel(base); k != nil {
 			return k, nil
 		}
@@ -69,7 +68,7 @@ func ensureKernel(ctx context.Context, say func(format string, args ...any)) (*k
 	} else if !errors.Is(err, os.ErrNotExist) {
 		return nil, err
 	}
-	say("building the guest's kernel modules from Debian's %s (%s): once, about a minute", packages.release, packages.deps["linux-image-"+packages.release])
+	say("building guest modules for Debian kernel %s (%s); this takes about a minute and is cached", packages.release, packages.deps["linux-image-"+packages.release])
 	work, err := os.MkdirTemp(base, "building-")
 	if err != nil {
 		return nil, err
@@ -82,7 +81,7 @@ func ensureKernel(ctx context.Context, say func(format string, args ...any)) (*k
 	if err := buildKernel(ctx, packages, work, out); err != nil {
 		return nil, err
 	}
-	// What an older kernel left is of no more use.
+	// Remove older kernels from the cache.
 	old, err := filepath.Glob(filepath.Join(base, "kernel-*"))
 	if err != nil {
 		return nil, err
@@ -98,7 +97,7 @@ func ensureKernel(ctx context.Context, say func(format string, args ...any)) (*k
 	return loadKernel(dir)
 }
 
-// anyKernel is one of the cache that is whole, or nil.
+// anyKernel returns a complete kernel from the cache, or nil if there is none.
 func anyKernel(base string) *kernel {
 	dirs, err := filepath.Glob(filepath.Join(base, "kernel-"+recipe+"-*"))
 	if err != nil {
@@ -116,7 +115,7 @@ func (k kernelPackages) key() string {
 	return "kernel-" + recipe + "-" + k.release + "-" + strings.ReplaceAll(k.deps["linux-image-"+k.release], "/", "_")
 }
 
-// loadKernel reads what buildKernel left. Its files have names relative to dir.
+// loadKernel reads the output of buildKernel and resolves its paths against dir.
 func loadKernel(dir string) (*kernel, error) {
 	b, err := os.ReadFile(filepath.Join(dir, "kernel.json"))
 	if err != nil {
@@ -124,19 +123,19 @@ func loadKernel(dir string) (*kernel, error) {
 	}
 	var k kernel
 	if err := json.Unmarshal(b, &k); err != nil {
-		return nil, fmt.Errorf("%s: %w: remove the folder", filepath.Join(dir, "kernel.json"), err)
+		return nil, fmt.Errorf("%s: %w; remove the directory", filepath.Join(dir, "kernel.json"), err)
 	}
 	k.Image = filepath.Join(dir, k.Image)
 	for i, m := range k.Modules {
 		k.Modules[i] = filepath.Join(dir, m)
 		if _, err := os.Stat(k.Modules[i]); err != nil {
-			return nil, fmt.Errorf("the cache is damaged: %w: remove %s", os.ErrInvalid, dir)
+			return nil, fmt.Errorf("kernel cache is damaged: %w; remove %s", os.ErrInvalid, dir)
 		}
 	}
 	return &k, nil
 }
 
-// buildKernel takes from the unpacked packages what a guest needs.
+// buildKernel collects the kernel image and required modules from the unpacked packages into out.
 func buildKernel(ctx context.Context, p kernelPackages, work, out string) error {
 	root := filepath.Join(work, "root")
 	siw, err := buildSIW(ctx, p, work)
@@ -175,8 +174,8 @@ func buildKernel(ctx context.Context, p kernelPackages, work, out string) error 
 	}
 	for _, file := range order {
 		name := filepath.Base(file)
-		// Without debug information, and without the signature: the guest would check it,
-		// which takes the emulated processor a quarter of a second for each.
+		// Stripping also removes the module signature, which takes 250 ms to verify under
+		// emulation.
 		if err := runIn(ctx, work, nil, "strip", "--strip-debug", "-o", filepath.Join(out, name), file); err != nil {
 			return err
 		}
@@ -189,8 +188,7 @@ func buildKernel(ctx context.Context, p kernelPackages, work, out string) error 
 	return os.WriteFile(filepath.Join(out, "kernel.json"), b, 0o644)
 }
 
-// buildSIW compiles soft-iWARP, which Debian's kernel leaves out, against the headers of
-// the same kernel.
+// buildSIW compiles the soft-iWARP module, which Debian does not ship, and returns its path.
 func buildSIW(ctx context.Context, p kernelPackages, work string) (string, error) {
 	const siwDir = "drivers/infiniband/sw/siw"
 	tree := "linux-source-" + p.series
@@ -198,8 +196,8 @@ func buildSIW(ctx context.Context, p kernelPackages, work string) (string, error
 	if err := runIn(ctx, work, nil, "tar", "-xJf", tarball, tree+"/"+siwDir); err != nil {
 		return "", err
 	}
-	// The headers' Makefile includes another by its path on a host where they are
-	// installed.
+	// The headers' Makefile assumes that they are installed in /usr/src. Point it at the unpacked
+	// copy.
 	headers := filepath.Join(work, "root/usr/src/linux-headers-"+p.release)
 	makefile := filepath.Join(headers, "Makefile")
 	text, err := os.ReadFile(makefile)

@@ -12,13 +12,13 @@ import (
 	"strings"
 )
 
-// libDirs are where this host's loader looks by itself.
+// libDirs lists the host's default shared library directories.
 var libDirs = []string{"/usr/lib/x86_64-linux-gnu", "/lib/x86_64-linux-gnu", "/usr/lib64", "/lib64", "/usr/lib", "/lib", "/usr/local/lib"}
 
-// guestLibDir is where the guest's loader looks, without a cache.
+// guestLibDir is a directory that the guest's dynamic loader searches without ld.so.cache.
 const guestLibDir = "/usr/lib/x86_64-linux-gnu"
 
-// isELF tells by the first bytes.
+// isELF reports whether file starts with the ELF magic number.
 func isELF(file string) (bool, error) {
 	f, err := os.Open(file)
 	if err != nil {
@@ -33,7 +33,7 @@ func isELF(file string) (bool, error) {
 	return err == nil && string(magic[:]) == elf.ELFMAG, err
 }
 
-// needs lists the shared libraries that the file names, and its loader ("" for none).
+// elfDeps returns the shared libraries and the dynamic loader, if any, that file requires.
 func needs(file string) (libs []string, loader string, err error) {
 	f, err := elf.Open(file)
 	if err != nil {
@@ -59,8 +59,7 @@ func needs(file string) (libs []string, loader string, err error) {
 	return libs, loader, nil
 }
 
-// addWithLibs puts an ELF file into the archive under the guest's name, and every
-// library that it needs.
+// addWithLibs adds file to the archive as name, along with any shared libraries it requires.
 func addWithLibs(a *archive, file, name string) error {
 	if err := addFile(a, file, name); err != nil {
 		return err
@@ -97,10 +96,10 @@ func addLib(a *archive, lib string) error {
 			return addWithLibs(a, file, name)
 		}
 	}
-	return fmt.Errorf("library %s is in none of %s", lib, strings.Join(libDirs, ", "))
+	return fmt.Errorf("library %s not found in %s", lib, strings.Join(libDirs, ", "))
 }
 
-// addFile follows symbolic links on the host: the guest gets the content.
+// addFile adds the contents of file as name, following symbolic links.
 func addFile(a *archive, file, name string) error {
 	f, err := os.Open(file)
 	if err != nil {
@@ -115,7 +114,7 @@ func addFile(a *archive, file, name string) error {
 	return a.err
 }
 
-// addTree copies a folder, or a file. Programs in it get their libraries.
+// addTree adds a file or directory tree, along with the shared libraries of its executables.
 func addTree(a *archive, from, to string) error {
 	st, err := os.Stat(from)
 	if err != nil {
@@ -147,6 +146,6 @@ func addTree(a *archive, from, to string) error {
 		case d.Type().IsRegular():
 			return addWithLibs(a, p, name)
 		}
-		return nil // a socket or a pipe means nothing in the guest
+		return nil // Skip sockets, pipes and devices.
 	})
 }

@@ -24,14 +24,14 @@ func main() {
 	code := 0
 	root := &cobra.Command{
 		Use:           "rdmaguest",
-		Short:         "Run programs in a guest that has RDMA devices in software",
+		Short:         "Run programs in a VM with software RDMA devices",
 		SilenceUsage:  true,
 		SilenceErrors: true,
 	}
 	root.AddCommand(runCommand(&code), buildCommand(), checkCommand())
 	if err := root.ExecuteContext(ctx); err != nil {
 		fmt.Fprintln(os.Stderr, "rdmaguest:", strings.TrimPrefix(err.Error(), "rdmaguest: "))
-		os.Exit(125) // as env and timeout say that they could not run the program
+		os.Exit(125) // env(1) and timeout(1) also use 125 for their own failures.
 	}
 	os.Exit(code)
 }
@@ -49,27 +49,25 @@ func runCommand(code *int) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "run [flags] PROGRAM [ARGS...]",
 		Short: "Boot a guest, run a program in it and exit with its exit code",
-		Long: `Boot a guest, run a program in it and exit with its exit code (128 and the signal's
-number where a signal ended it; 125 where the guest itself failed).
+		Long: `Boot a guest, run a program in it and exit with its exit code. The code is 128+N
+if signal N terminated the program, or 125 if the guest itself failed.
 
-PROGRAM is a file of this host, which is copied with its shared libraries, or the name of
-a program that the guest has: ip, rdma, ib_read_lat, ib_read_bw, ibv_devinfo, rping, sh
-and busybox's others. Several commands in one boot: run sh -c '...', where ip is busybox's
-own: say /usr/sbin/ip. The folder testdata
-of the present folder is copied as well. So this works:
+PROGRAM is either a host file, which is copied with its shared libraries, or a guest
+program: ip, rdma, ib_read_lat, ib_read_bw, ibv_devinfo, rping or a busybox applet.
+./testdata is also copied. To run several commands, use sh -c and spell out /usr/sbin/ip,
+since the shell prefers busybox's ip. To run Go tests:
 
   go build -o bin/ ./internal/tools/rdmaguest
   go test -tags rdmaguest -exec "$PWD/bin/rdmaguest run" ./rdma/verbs/...
 
-The guest has
-  rxe0  Soft-RoCE on roce0 (veth), 10.77.0.1 to 10.77.0.8: a GID for each
+The program runs as root with unlimited locked memory and these devices:
+
+  rxe0  Soft-RoCE on roce0 (veth), 10.77.0.1 to 10.77.0.8, one GID per address
   siw0  soft-iWARP on iwarp0 (dummy), 10.78.0.1 to 10.78.0.8
-and everything runs as root, with memlock unlimited. The environment says which is there:
-KVD_GUEST=1, KVD_GUEST_RXE=rxe0, KVD_GUEST_RXE_NETDEV, KVD_GUEST_RXE_ADDRS (with commas),
-and the same with SIW. Variables of this process named KVD_... are passed on, except
-KVD_RDMAGUEST_...; KVD_RDMAGUEST_FLAGS holds more flags, separated by spaces.
-What the program leaves in the folder $KVD_GUEST_OUT is appended to the files of the same
-names in the folder given with --out.`,
+
+Its environment contains KVD_GUEST=1, KVD_GUEST_RXE, KVD_GUEST_RXE_NETDEV,
+KVD_GUEST_RXE_ADDRS (comma-separated), their SIW equivalents, and the host's KVD_*
+variables except KVD_RDMAGUEST_*. Set KVD_RDMAGUEST_FLAGS to pass extra flags to rdmaguest.`,
 		Args: cobra.MinimumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if more := os.Getenv("KVD_RDMAGUEST_FLAGS"); more != "" {
@@ -92,7 +90,7 @@ names in the folder given with --out.`,
 				c.SIW = true
 			case "none":
 			default:
-				return fmt.Errorf("--device %s: want rxe, siw, both or none", device)
+				return fmt.Errorf("invalid --device %q: must be rxe, siw, both or none", device)
 			}
 			for _, s := range copies {
 				from, to, ok := strings.Cut(s, ":")
@@ -114,16 +112,16 @@ names in the folder given with --out.`,
 		},
 	}
 	f := cmd.Flags()
-	f.SetInterspersed(false) // flags after PROGRAM are the program's
-	f.StringVar(&device, "device", "both", "devices of the guest: rxe, siw, both or none")
+	f.SetInterspersed(false) // Flags after PROGRAM are passed to the program.
+	f.StringVar(&device, "device", "both", "RDMA devices to create: rxe, siw, both or none")
 	f.IntVar(&mem, "mem", 2048, "memory in MiB")
-	f.IntVar(&cpus, "cpus", 2, "processors")
-	f.BoolVar(&counted, "counted", false, "let the guest's clock count instructions (2 ns each), on one emulated processor: its times do not depend on the host")
-	f.IntVar(&mtu, "mtu", 1500, "MTU of the netdevs in bytes; 1500 gives a path MTU of 1024, 4200 one of 4096")
+	f.IntVar(&cpus, "cpus", 2, "number of CPUs")
+	f.BoolVar(&counted, "counted", false, "use one emulated CPU whose clock advances 2 ns per instruction, so timings are independent of host load")
+	f.IntVar(&mtu, "mtu", 1500, "network MTU in bytes (1500 gives an RDMA path MTU of 1024, 4200 gives 4096)")
 	f.DurationVar(&timeout, "timeout", 5*time.Minute, "kill the program after this time")
-	f.StringVar(&kernelArgs, "append", "", "more of the guest's kernel command line")
-	f.StringArrayVar(&copies, "copy", nil, "SRC[:DST]: copy a file or a folder of this host into the guest (default DST "+jobDir+"/NAME), libraries of programs too")
-	f.StringArrayVar(&env, "env", nil, "NAME=VALUE for the program")
+	f.StringVar(&kernelArgs, "append", "", "extra kernel command-line arguments")
+	f.StringArrayVar(&copies, "copy", nil, "copy a host file or directory into the guest, as SRC[:DST] (default DST "+jobDir+"/NAME)")
+	f.StringArrayVar(&env, "env", nil, "set an environment variable, as NAME=VALUE")
 	f.StringVar(&out, "out", "", "folder for what the program leaves in $KVD_GUEST_OUT")
 	return cmd
 }
@@ -131,7 +129,7 @@ names in the folder given with --out.`,
 func buildCommand() *cobra.Command {
 	return &cobra.Command{
 		Use:   "build",
-		Short: "Download and build what the guest is made of, where it is not in the cache",
+		Short: "Download and build the guest kernel unless it is cached",
 		Args:  cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			k, err := hostReady(cmd.Context())
@@ -146,7 +144,7 @@ func buildCommand() *cobra.Command {
 func checkCommand() *cobra.Command {
 	return &cobra.Command{
 		Use:   "check",
-		Short: "Say what must be installed on this host",
+		Short: "Check that the required host packages are installed",
 		Args:  cobra.NoArgs,
 		RunE:  func(*cobra.Command, []string) error { return checkPackages() },
 	}
@@ -155,7 +153,7 @@ func checkCommand() *cobra.Command {
 func checkPackages() error {
 	if missing := missingPackages(); len(missing) > 0 {
 		list := strings.Join(missing, " ")
-		return fmt.Errorf("this host lacks %s: apt-get install --no-install-recommends %s", strings.Join(missing, ", "), list)
+		return fmt.Errorf("missing packages %s; run apt-get install --no-install-recommends %s", strings.Join(missing, ", "), list)
 	}
 	return nil
 }
@@ -169,7 +167,8 @@ func hostReady(ctx context.Context) (*kernel, error) {
 	})
 }
 
-// program sets what is run: a file of this host goes with it, and testdata beside it.
+// setProgram sets the command to run. It arranges to copy the executable and ./testdata into the
+// guest if they exist on the host.
 func (c *guestConfig) program(args []string) error {
 	c.Dir = jobDir
 	c.Argv = append([]string{}, args...)
@@ -187,7 +186,7 @@ func (c *guestConfig) program(args []string) error {
 	return nil
 }
 
-// passedOn are the variables of the host's environment that the guest gets.
+// forwardedEnv returns the variables in env that are passed to the guest.
 func passedOn(env []string) []string {
 	var pass []string
 	for _, kv := range env {

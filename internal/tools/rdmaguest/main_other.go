@@ -8,6 +8,6 @@ import (
 )
 
 func main() {
-	fmt.Fprintln(os.Stderr, "rdmaguest: this program makes its guest of Debian's packages: run it on Debian")
+	fmt.Fprintln(os.Stderr, "rdmaguest: a Debian Linux host is required")
 	os.Exit(125)
 }

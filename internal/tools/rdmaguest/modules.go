@@ -11,14 +11,14 @@ import (
 	"strings"
 )
 
-// wantModules is what the guest loads, in this order; what they depend on comes before.
-// The two checksums are asked for by name at run time, so no dependency names them.
+// wantModules lists the modules that the guest loads. The CRC modules are requested at run time, so
+// dependency resolution would miss them.
 var wantModules = []string{
 	"virtio_pci", "virtio_console", "crc32_generic", "crc32c_generic", "veth", "dummy",
 	"ib_uverbs", "rdma_ucm", "rdma_rxe", "siw",
 }
 
-// moduleIndex maps the name of each module below the folders to its file.
+// moduleIndex maps the name of each module under dirs to its path.
 func moduleIndex(dirs ...string) (map[string]string, error) {
 	index := map[string]string{}
 	for _, dir := range dirs {
@@ -35,12 +35,11 @@ func moduleIndex(dirs ...string) (map[string]string, error) {
 	return index, nil
 }
 
-// moduleName: a file's name may have dashes where the module has underscores.
+// moduleName converts a file's base name to a module name, which uses underscores for dashes.
 func moduleName(s string) string { return strings.ReplaceAll(s, "-", "_") }
 
-// loadOrder lists the wanted modules and all that they need, each after what it needs.
-// A dependency that is in the index neither by name nor as a file is built into the
-// kernel; a wanted module must be there unless builtin says so.
+// loadOrder returns the paths of the wanted modules and their dependencies, dependencies first.
+// Every module must be in either index or builtin.
 func loadOrder(want []string, index map[string]string, builtin map[string]bool, depends func(file string) ([]string, error)) ([]string, error) {
 	var order []string
 	state := map[string]int{} // 1: being visited, 2: done
@@ -51,7 +50,7 @@ func loadOrder(want []string, index map[string]string, builtin map[string]bool, 
 			return nil
 		}
 		if state[name] == 1 {
-			return fmt.Errorf("modules depend on each other in a circle: %s and %s", name, by)
+			return fmt.Errorf("dependency cycle between modules %s and %s", name, by)
 		}
 		file, ok := index[name]
 		if !ok {
@@ -88,7 +87,7 @@ func moduleDepends(file string) ([]string, error) {
 	defer func() { _ = f.Close() }()
 	section := f.Section(".modinfo")
 	if section == nil {
-		return nil, fmt.Errorf("%s has no .modinfo section: it is no kernel module", file)
+		return nil, fmt.Errorf("%s is not a kernel module: no .modinfo section", file)
 	}
 	info, err := section.Data()
 	if err != nil {

@@ -13,7 +13,7 @@ import (
 	"strings"
 )
 
-// hostPackages are what must be installed: the program looked for, and its package.
+// hostPackages lists the required host files and the Debian packages that provide them.
 var hostPackages = []struct{ file, pkg string }{
 	{"qemu-system-x86_64", "qemu-system-x86"},
 	{"busybox", "busybox-static"},
@@ -35,7 +35,7 @@ var hostPackages = []struct{ file, pkg string }{
 	{"/usr/include/stdlib.h", "libc6-dev"},
 }
 
-// missingPackages names the packages whose files are not on this host, each once.
+// missingPackages returns the required packages that are not installed.
 func missingPackages() []string {
 	var missing []string
 	seen := map[string]bool{}
@@ -48,8 +48,7 @@ func missingPackages() []string {
 	return missing
 }
 
-// find looks for a program in PATH and in the folders of programs for root, and takes
-// an absolute path as it is.
+// find locates a program in PATH or the system directories. An absolute path only has to exist.
 func find(file string) (string, error) {
 	if filepath.IsAbs(file) {
 		_, err := os.Stat(file)
@@ -71,10 +70,10 @@ func executable(p string) bool {
 	return err == nil && st.Mode().IsRegular() && st.Mode().Perm()&0o111 != 0
 }
 
-// control is what apt-cache says of a package.
+// control is a Debian package's metadata, as printed by apt-cache.
 type control struct {
 	name, version string
-	depends       []string // names only
+	depends       []string // package names without version constraints
 }
 
 // parseControl reads the first stanza of `apt-cache show`.
@@ -96,7 +95,7 @@ func parseControl(text string) (control, error) {
 			c.version = value
 		case "Depends":
 			for _, d := range strings.Split(value, ",") {
-				// Of alternatives the first is what apt would take.
+				// Like apt, choose the first alternative.
 				d, _, _ = strings.Cut(d, "|")
 				d, _, _ = strings.Cut(strings.TrimSpace(d), " ")
 				d, _, _ = strings.Cut(d, ":")
@@ -105,22 +104,21 @@ func parseControl(text string) (control, error) {
 		}
 	}
 	if c.name == "" || c.version == "" {
-		return c, errors.New("apt-cache shows no package with a version")
+		return c, errors.New("output has no package name or version")
 	}
 	return c, nil
 }
 
-// kernelPackages are what the guest's kernel and its modules are made of.
+// kernelPackages identifies the Debian packages needed to build the guest kernel.
 type kernelPackages struct {
-	release string            // as uname -r says
-	series  string            // "6.1"
+	release string            // as printed by uname -r
+	series  string            // major and minor version, such as "6.1"
 	deps    map[string]string // package -> version
 }
 
 var kernelName = regexp.MustCompile(`^linux-image-((\d+\.\d+)\S*-amd64)$`)
 
-// resolveKernel asks show, which is apt-cache show, for Debian's present kernel, the
-// headers that belong to it and its sources.
+// resolveKernel finds Debian's current kernel and its headers and sources. show looks up a package.
 func resolveKernel(show func(pkg string) (control, error)) (kernelPackages, error) {
 	k := kernelPackages{deps: map[string]string{}}
 	meta, err := show("linux-image-amd64")
@@ -133,7 +131,7 @@ func resolveKernel(show func(pkg string) (control, error)) (kernelPackages, erro
 		}
 	}
 	if k.release == "" {
-		return k, fmt.Errorf("linux-image-amd64 %s depends on %s: none looks like linux-image-VERSION-amd64", meta.version, strings.Join(meta.depends, ", "))
+		return k, fmt.Errorf("linux-image-amd64 %s has no linux-image-VERSION-amd64 among its dependencies: %s", meta.version, strings.Join(meta.depends, ", "))
 	}
 	image, err := show("linux-image-" + k.release)
 	if err != nil {
@@ -144,7 +142,7 @@ func resolveKernel(show func(pkg string) (control, error)) (kernelPackages, erro
 	if err != nil {
 		return k, err
 	}
-	// The sources, the headers and the kernel must be of one build: modules compare.
+	// The sources must match the kernel's version, or the module will not load.
 	k.deps[source.name] = image.version
 	todo := []string{"linux-headers-" + k.release}
 	for len(todo) > 0 {
@@ -171,7 +169,7 @@ func aptShow(ctx context.Context) func(string) (control, error) {
 	return func(pkg string) (control, error) {
 		out, err := exec.CommandContext(ctx, "apt-cache", "show", "--no-all-versions", pkg).Output()
 		if err != nil {
-			return control{}, fmt.Errorf("apt-cache show %s: %w: is it Debian, and are its package lists there (apt-get update)?", pkg, err)
+			return control{}, fmt.Errorf("apt-cache show %s: %w; check that this host runs Debian and run apt-get update", pkg, err)
 		}
 		c, err := parseControl(string(out))
 		if err != nil {
@@ -181,14 +179,14 @@ func aptShow(ctx context.Context) func(string) (control, error) {
 	}
 }
 
-// download fetches the packages into dir and unpacks each into a folder of its name.
+// download fetches the packages and unpacks the sources into dir/source and the rest into dir/root.
 func (k kernelPackages) download(ctx context.Context, dir string) error {
 	args := []string{"-o", "Acquire::Retries=3", "-q", "download"}
 	for pkg, version := range k.deps {
 		args = append(args, pkg+"="+version)
 	}
 	if err := runIn(ctx, dir, nil, "apt-get", args...); err != nil {
-		return fmt.Errorf("%w\nwhere a file was not found, the package lists are old: apt-get update", err)
+		return fmt.Errorf("%w\nif a file was not found, run apt-get update", err)
 	}
 	debs, err := filepath.Glob(filepath.Join(dir, "*.deb"))
 	if err != nil {
@@ -210,7 +208,7 @@ func (k kernelPackages) download(ctx context.Context, dir string) error {
 	return nil
 }
 
-// runIn runs a program to its end; the error holds what it wrote.
+// runIn runs a program in dir. On failure, the error includes the end of its output.
 func runIn(ctx context.Context, dir string, env []string, name string, args ...string) error {
 	cmd := exec.CommandContext(ctx, name, args...)
 	cmd.Dir = dir

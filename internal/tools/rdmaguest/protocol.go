@@ -10,12 +10,12 @@ import (
 	"time"
 )
 
-// job is what the host wants of a guest: a file in its root file system.
+// job describes what the guest runs. The host writes it to jobFile in the initramfs.
 type job struct {
 	Argv    []string
 	Env     []string
 	Dir     string
-	Modules []string // in the order of loading
+	Modules []string // module paths in load order
 	RXE     bool
 	SIW     bool
 	MTU     int
@@ -31,24 +31,23 @@ const (
 	guestPath = "/usr/sbin:/usr/bin:/busybox"
 )
 
-// frame is one message of the guest, a line of JSON on the virtio port. Kind says which
-// of the other fields mean something.
+// frame is a message from the guest to the host, sent as a line of JSON on the virtio port.
 type frame struct {
-	Kind string // one of the kinds
+	Kind string
 	Name string `json:",omitempty"` // of a file, below outDir
 	Data []byte `json:",omitempty"`
 	Code int    `json:",omitempty"`
 }
 
 const (
-	kindStdout = "stdout" // Data
-	kindStderr = "stderr" // Data
+	kindStdout = "stdout" // Data is program output.
+	kindStderr = "stderr" // Data is program error output.
 	kindFile   = "file"   // Name and Data: a piece to append
-	kindError  = "error"  // Data: the guest could not do its work
-	kindExit   = "exit"   // Code; the last one
+	kindError  = "error"  // Data describes a failure of the guest itself.
+	kindExit   = "exit"   // Code is the exit code. This is the last frame.
 )
 
-// frames sends from several goroutines.
+// frameWriter encodes frames. It is safe for concurrent use.
 type frames struct {
 	mu sync.Mutex
 	w  io.Writer
@@ -78,24 +77,24 @@ func (s stream) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// receiver handles what a guest sends.
+// receiver forwards the guest's output to the host's writers.
 type receiver struct {
 	stdout, stderr io.Writer
 	file           func(name string, piece []byte) error
 }
 
-// errGuest is what the guest itself reports: not the program in it.
+// guestError is a failure reported by the guest's runner rather than by the program.
 type errGuest struct{ text string }
 
-func (e errGuest) Error() string { return "the guest: " + e.text }
+func (e errGuest) Error() string { return "guest: " + e.text }
 
-// receive handles frames until the exit code. The error says that there was none.
+// receive processes frames until it receives the program's exit code.
 func (r receiver) receive(from io.Reader) (code int, err error) {
 	dec := json.NewDecoder(from)
 	for {
 		var f frame
 		if err := dec.Decode(&f); err != nil {
-			return 0, fmt.Errorf("the guest ended without an exit code: %w", err)
+			return 0, fmt.Errorf("guest disconnected without an exit code: %w", err)
 		}
 		switch f.Kind {
 		case kindStdout:
@@ -109,7 +108,7 @@ func (r receiver) receive(from io.Reader) (code int, err error) {
 		case kindExit:
 			return f.Code, nil
 		default:
-			err = fmt.Errorf("the guest sent a frame of the unknown kind %q", f.Kind)
+			err = fmt.Errorf("guest sent a frame of unknown kind %q", f.Kind)
 		}
 		if err != nil {
 			return 0, err

@@ -20,7 +20,7 @@ import (
 	"time"
 )
 
-// guestConfig is one boot.
+// guestConfig configures one boot of the guest.
 type guestConfig struct {
 	job
 	MemoryMiB int
@@ -28,21 +28,21 @@ type guestConfig struct {
 	Copies    []copySpec
 	Out       string // host folder that gets what is in the guest's outDir; "" for none
 	Kernel    *kernel
-	Append    string // to the kernel's command line
+	Append    string // extra kernel command-line arguments
 	// Counted makes the guest's clock count instructions, on one emulated processor.
 	Counted bool
 }
 
 type copySpec struct{ From, To string }
 
-// tools of the host that every guest has, where they are installed; the first ones must be.
+// These host programs and libraries are copied into every guest.
 var (
 	mustTools = []string{"ip", "rdma"}
 	mayTools  = []string{
 		"ib_read_lat", "ib_read_bw", "ib_write_lat", "ib_write_bw", "ib_atomic_lat",
 		"ibv_devinfo", "ibv_devices", "ibv_rc_pingpong", "rping",
 	}
-	// Opened by name at run time, so no program names them.
+	// These libraries are loaded with dlopen, so ELF dependencies do not list them.
 	openedLibs = []string{"libibverbs.so.1", "librdmacm.so.1", "libgcc_s.so.1"}
 )
 
@@ -115,14 +115,14 @@ func (c *guestConfig) addTools(a *archive) error {
 			return err
 		}
 	}
-	// The drivers of libibverbs: their names, and the libraries behind them.
+	// Add the libibverbs provider configuration and libraries.
 	for _, pattern := range []string{"/etc/libibverbs.d/rxe.driver", "/etc/libibverbs.d/siw.driver", guestLibDir + "/libibverbs/librxe-rdmav*.so", guestLibDir + "/libibverbs/libsiw-rdmav*.so"} {
 		files, err := filepath.Glob(pattern)
 		if err != nil {
 			return err
 		}
 		if len(files) == 0 {
-			return fmt.Errorf("no file is named %s: install ibverbs-providers", pattern)
+			return fmt.Errorf("no file matches %s; install ibverbs-providers", pattern)
 		}
 		for _, f := range files {
 			if err := addWithLibs(a, f, f); err != nil {
@@ -142,18 +142,17 @@ func (c *guestConfig) addTools(a *archive) error {
 		return fmt.Errorf("busybox --list: %w", err)
 	}
 	for applet := range strings.Lines(string(list)) {
-		// In a folder of their own, last in PATH: busybox's ip hides the real one.
+		// /busybox comes last in PATH so that its ip does not shadow the one from iproute2.
 		a.symlink("/busybox/"+strings.TrimSpace(applet), "busybox")
 	}
 	a.symlink("/usr/bin/sh", "/busybox/busybox")
 	return a.err
 }
 
-// errNoExit says that the guest, not the program in it, failed.
-var errNoExit = errors.New("rdmaguest: the guest gave no exit code")
+// errNoExit indicates that the guest crashed or hung.
+var errNoExit = errors.New("rdmaguest: the guest crashed or hung")
 
-// boot runs the job in a guest and returns the program's exit code. All that lies on the
-// host meanwhile is in one temporary folder.
+// boot runs the job in a new guest and returns the program's exit code.
 func (c *guestConfig) boot(ctx context.Context, stdout, stderr io.Writer) (int, error) {
 	dir, err := os.MkdirTemp("", "rdmaguest-")
 	if err != nil {
@@ -168,9 +167,9 @@ func (c *guestConfig) boot(ctx context.Context, stdout, stderr io.Writer) (int, 
 	if err != nil {
 		return 0, err
 	}
-	// The root file system takes its size twice while the kernel unpacks it.
+	// Unpacking the initramfs temporarily needs twice its size in memory.
 	if need := int(2*st.Size()>>20) + 256; need > c.MemoryMiB {
-		return 0, fmt.Errorf("a guest of %d MiB is too small for the %d MiB that are copied into it: want --mem %d or more", c.MemoryMiB, st.Size()>>20, need)
+		return 0, fmt.Errorf("%d MiB of guest memory is too little for a %d MiB initramfs; set --mem to at least %d", c.MemoryMiB, st.Size()>>20, need)
 	}
 	socket := filepath.Join(dir, "port")
 	l, err := net.Listen("unix", socket)
@@ -179,8 +178,7 @@ func (c *guestConfig) boot(ctx context.Context, stdout, stderr io.Writer) (int, 
 	}
 	defer func() { _ = l.Close() }()
 
-	// The guest ends its program itself after Timeout, and says so; this bound is for a
-	// guest that does not answer.
+	// The guest enforces Timeout itself. This deadline catches a hung guest.
 	ctx, cancel := context.WithTimeout(ctx, c.Timeout+time.Minute)
 	defer cancel()
 	console := filepath.Join(dir, "console")
@@ -194,7 +192,7 @@ func (c *guestConfig) boot(ctx context.Context, stdout, stderr io.Writer) (int, 
 	ended := make(chan error, 1)
 	go func() {
 		ended <- qemu.Wait()
-		_ = l.Close() // wakes Accept where QEMU never connected
+		_ = l.Close() // Unblock Accept if QEMU never connected.
 	}()
 	code, err := c.talk(l, stdout, stderr)
 	if err != nil {
@@ -224,12 +222,11 @@ func (c *guestConfig) writeRootFile(name string) error {
 func (c *guestConfig) qemuArgs(initrd, socket, console string) []string {
 	accel, cpu, counted := accel(), "max", []string(nil)
 	if c.Counted {
-		// sleep=off: with nothing to run the clock jumps to the next timer.
+		// With sleep=off, an idle guest's clock jumps to the next timer.
 		accel, counted = "tcg,thread=single", []string{"-icount", "shift=1,sleep=off,align=off"}
 	}
 	if accel != "kvm" {
-		// These make kernel and libraries copy and clear memory by one instruction for all
-		// bytes, which the emulator runs byte by byte.
+		// These CPU features make memcpy use REP MOVSB, which QEMU emulates one byte at a time.
 		cpu += ",-erms,-fsrm"
 	}
 	return append([]string{
@@ -245,7 +242,7 @@ func (c *guestConfig) qemuArgs(initrd, socket, console string) []string {
 	}, counted...)
 }
 
-// accel is the host's virtualisation where it may be used, else software emulation.
+// accel returns the QEMU accelerator: KVM if it is usable, otherwise software emulation.
 func accel() string {
 	cpuinfo, err := os.ReadFile("/proc/cpuinfo")
 	if err != nil || !virtualizes(cpuinfo) {
@@ -259,8 +256,8 @@ func accel() string {
 	return "kvm"
 }
 
-// virtualizes says whether the processor has what KVM needs. A small virtual machine may
-// have /dev/kvm without it: a guest started there dies or never gets to its first line.
+// supportsKVM reports whether the CPU has virtualization extensions. Some VMs expose /dev/kvm
+// without them, and guests then fail to boot.
 func virtualizes(cpuinfo []byte) bool {
 	for line := range bytes.Lines(cpuinfo) {
 		if name, flags, ok := bytes.Cut(line, []byte(":")); ok && string(bytes.TrimSpace(name)) == "flags" {
@@ -275,9 +272,8 @@ func virtualizes(cpuinfo []byte) bool {
 	return false
 }
 
-// clock makes the guest read the time from the processor where the host's own counter is
-// steady: the emulated one is the host's. The guest would else find it unreliable under
-// emulation, and ask an emulated device, which costs microseconds a time.
+// clockArgs returns kernel arguments that select the TSC clock source if the host's TSC is stable.
+// Otherwise the guest uses an emulated timer, which takes microseconds to read.
 func clock() string {
 	b, err := os.ReadFile("/proc/cpuinfo")
 	if err != nil || !bytes.Contains(b, []byte(" constant_tsc")) || !bytes.Contains(b, []byte(" nonstop_tsc")) {
@@ -289,7 +285,7 @@ func clock() string {
 func (c *guestConfig) talk(l net.Listener, stdout, stderr io.Writer) (int, error) {
 	conn, err := l.Accept()
 	if err != nil {
-		return 0, errors.New("QEMU ended before it started the guest")
+		return 0, errors.New("QEMU exited before starting the guest")
 	}
 	defer func() { _ = conn.Close() }()
 	r := receiver{stdout: stdout, stderr: stderr, file: c.saveFile}

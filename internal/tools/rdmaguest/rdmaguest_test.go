@@ -17,7 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// parseArchive is a reader of the format of its own, by its description.
+// parseArchive is an independent cpio decoder. It returns each entry's mode and content by name.
 func parseArchive(t *testing.T, b []byte) map[string]string {
 	t.Helper()
 	got := map[string]string{}
@@ -36,9 +36,9 @@ func parseArchive(t *testing.T, b []byte) map[string]string {
 		if name == "TRAILER!!!" {
 			return got
 		}
-		require.NotContains(t, got, name, "each name once")
+		require.NotContains(t, got, name, "duplicate entry")
 		if parent := filepath.Dir(name); parent != "." {
-			require.Contains(t, got, parent, "%s before its parent", name)
+			require.Contains(t, got, parent, "%s precedes its parent directory", name)
 		}
 		got[name] = fmt.Sprintf("%o %s", mode, b[at:at+size])
 		at = (at + size + 3) &^ 3
@@ -49,10 +49,10 @@ func TestArchive(t *testing.T) {
 	var b bytes.Buffer
 	a := newArchive(&b)
 	a.text("/usr/bin/prog", 0o755, "code")
-	a.text("usr/bin/prog", 0o755, "not again")
+	a.text("usr/bin/prog", 0o755, "duplicate")
 	a.symlink("bin", "usr/bin")
 	a.char("dev/null", 0o666, 1, 3)
-	for n := range 9 { // all paddings of names and contents
+	for n := range 9 { // Cover every padding length for names and contents.
 		a.text("pad/"+strings.Repeat("n", n+1), 0o644, strings.Repeat("c", n))
 	}
 	require.NoError(t, a.close())
@@ -123,7 +123,7 @@ func TestResolveKernel(t *testing.T) {
 	add("linux-image-6.1.0-57-amd64", "6.1.193-1")
 	k, err = resolveKernel(show)
 	require.NoError(t, err)
-	require.NotEqual(t, before, k.key(), "another version is another kernel")
+	require.NotEqual(t, before, k.key(), "the cache key must depend on the package version")
 
 	delete(known, "linux-headers-6.1.0-57-common")
 	_, err = resolveKernel(show)
@@ -148,7 +148,7 @@ func TestLoadOrder(t *testing.T) {
 	require.ErrorContains(t, err, "module crc, needed by siw_x")
 	deps["core.ko"] = []string{"rxe"}
 	_, err = loadOrder([]string{"rxe"}, index, builtin, read)
-	require.ErrorContains(t, err, "circle")
+	require.ErrorContains(t, err, "cycle")
 }
 
 func TestParseDepends(t *testing.T) {
@@ -176,11 +176,11 @@ func TestKernelPayload(t *testing.T) {
 	require.Len(t, got, 100)
 	require.True(t, bytes.HasPrefix(got, []byte("\xfd7zXZ\x00rest")))
 	for want, change := range map[string]func([]byte){
-		"HdrS":            func(b []byte) { b[bootMagic] = 0 },
-		"0x207":           func(b []byte) { b[bootProtocol] = 7; b[bootProtocol+1] = 2 },
-		"of an image":     func(b []byte) { binary.LittleEndian.PutUint32(b[payloadLength:], 1<<31) },
-		errNotXZ.Error():  func(b []byte) { b[1024+0x10] = 'x' },
-		"not packed by x": func(b []byte) { binary.LittleEndian.PutUint32(b[payloadLength:], 2) },
+		"HdrS":           func(b []byte) { b[bootMagic] = 0 },
+		"0x207":          func(b []byte) { b[bootProtocol] = 7; b[bootProtocol+1] = 2 },
+		"image size":     func(b []byte) { binary.LittleEndian.PutUint32(b[payloadLength:], 1<<31) },
+		errNotXZ.Error(): func(b []byte) { b[1024+0x10] = 'x' },
+		"xz":             func(b []byte) { binary.LittleEndian.PutUint32(b[payloadLength:], 2) },
 	} {
 		_, err := kernelPayload(image(change))
 		require.ErrorContains(t, err, want)
@@ -189,7 +189,6 @@ func TestKernelPayload(t *testing.T) {
 	require.Error(t, err)
 }
 
-// What the guest's half sends is what the host's half hands on.
 func TestFrames(t *testing.T) {
 	var wire, stdout, stderr bytes.Buffer
 	f := &frames{w: &wire}
@@ -235,14 +234,13 @@ func TestPassedOn(t *testing.T) {
 	require.Equal(t, []string{"KVD_SEED=7"}, got)
 }
 
-// A program and its libraries, as this host's own tools name them.
 func TestProgramsGetTheirLibraries(t *testing.T) {
 	sh, err := exec.LookPath("sh")
 	require.NoError(t, err)
 	elf, err := isELF(sh)
 	require.NoError(t, err)
 	if !elf {
-		require.Fail(t, "sh is no ELF file on this host")
+		require.Fail(t, "sh is not an ELF file on this host")
 	}
 	libs, loader, err := needs(sh)
 	require.NoError(t, err)
@@ -274,19 +272,19 @@ func TestFindNamesWhatIsMissing(t *testing.T) {
 	require.Error(t, err)
 }
 
-// A kernel of the cache is used as it lies there; one that is not whole never is.
+// A cached kernel is used only if it is complete.
 func TestCachedKernel(t *testing.T) {
 	base := t.TempDir()
 	require.Nil(t, anyKernel(base))
 	dir := filepath.Join(base, "kernel-"+recipe+"-6.1-x")
 	require.NoError(t, os.Mkdir(dir, 0o755))
-	require.Nil(t, anyKernel(base), "still being made")
+	require.Nil(t, anyKernel(base), "an empty directory is not a kernel")
 	for name, text := range map[string]string{"kernel.json": `{"Release":"6.1-x","Image":"vmlinux","Modules":["a.ko","b.ko"]}`, "vmlinux": "k", "a.ko": "a"} {
 		require.NoError(t, os.WriteFile(filepath.Join(dir, name), []byte(text), 0o644))
 	}
 	_, err := loadKernel(dir)
 	require.ErrorContains(t, err, "damaged")
-	require.NotErrorIs(t, err, os.ErrNotExist, "a damaged cache is no empty one")
+	require.NotErrorIs(t, err, os.ErrNotExist, "a damaged cache must not be reported as missing")
 	require.Nil(t, anyKernel(base))
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "b.ko"), []byte("b"), 0o644))
 	require.Equal(t, &kernel{Release: "6.1-x", Image: filepath.Join(dir, "vmlinux"), Modules: []string{filepath.Join(dir, "a.ko"), filepath.Join(dir, "b.ko")}}, anyKernel(base))
@@ -303,7 +301,7 @@ func TestProgram(t *testing.T) {
 	require.NoError(t, os.Mkdir("testdata", 0o755))
 	c = guestConfig{}
 	require.NoError(t, c.program([]string{"sh", "-c", "true"}))
-	require.Equal(t, []string{"sh", "-c", "true"}, c.Argv, "the guest's own")
+	require.Equal(t, []string{"sh", "-c", "true"}, c.Argv, "guest programs must keep their names")
 	require.Equal(t, []copySpec{{"testdata", "/job/testdata"}}, c.Copies)
 	require.ErrorIs(t, c.program([]string{"./none"}), os.ErrNotExist)
 }

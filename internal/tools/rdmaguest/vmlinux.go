@@ -11,8 +11,8 @@ import (
 	"os/exec"
 )
 
-// unpackKernel takes the kernel itself out of a bzImage that is packed by xz. QEMU boots
-// it as it is, and the emulated processor need not unpack it: seconds of each boot.
+// unpackKernel extracts vmlinux from an xz-compressed bzImage. Decompressing on the host saves
+// several seconds per boot.
 func unpackKernel(ctx context.Context, image, to string) error {
 	b, err := os.ReadFile(image)
 	if err != nil {
@@ -30,7 +30,7 @@ func unpackKernel(ctx context.Context, image, to string) error {
 	if err != nil {
 		return err
 	}
-	// What follows the stream is the kernel's size, for the unpacker in the image.
+	// --single-stream ignores the size field that follows the compressed data.
 	cmd := exec.CommandContext(ctx, "xz", "--decompress", "--stdout", "--single-stream", packed)
 	cmd.Stdout, cmd.Stderr = out, os.Stderr
 	if err := errors.Join(cmd.Run(), out.Close()); err != nil {
@@ -39,7 +39,7 @@ func unpackKernel(ctx context.Context, image, to string) error {
 	return os.Remove(packed)
 }
 
-// Offsets in the header of a bzImage: Documentation/x86/boot.rst of the kernel.
+// These are offsets in the bzImage header. See the kernel's Documentation/x86/boot.rst.
 const (
 	setupSectors  = 0x1f1
 	bootMagic     = 0x202
@@ -49,15 +49,15 @@ const (
 	headerEnd     = 0x250
 )
 
-var errNotXZ = errors.New("not packed by xz")
+var errNotXZ = errors.New("kernel is not xz-compressed")
 
-// kernelPayload is a part of image, and starts with an xz stream.
+// kernelPayload returns the xz-compressed kernel within image.
 func kernelPayload(image []byte) ([]byte, error) {
 	if len(image) < headerEnd || string(image[bootMagic:bootMagic+4]) != "HdrS" {
-		return nil, errors.New("no Linux boot image: its header has no magic HdrS")
+		return nil, errors.New("not a Linux boot image: missing HdrS magic")
 	}
 	if v := binary.LittleEndian.Uint16(image[bootProtocol:]); v < 0x208 {
-		return nil, fmt.Errorf("boot protocol %#x: want at least 0x208, which says where the kernel lies", v)
+		return nil, fmt.Errorf("boot protocol %#x is too old; 0x208 or later is required", v)
 	}
 	sectors := uint64(image[setupSectors])
 	if sectors == 0 {
@@ -66,7 +66,7 @@ func kernelPayload(image []byte) ([]byte, error) {
 	start := (sectors+1)*512 + uint64(binary.LittleEndian.Uint32(image[payloadOffset:]))
 	end := start + uint64(binary.LittleEndian.Uint32(image[payloadLength:]))
 	if end > uint64(len(image)) {
-		return nil, fmt.Errorf("the kernel lies at bytes %d to %d of an image of %d", start, end, len(image))
+		return nil, fmt.Errorf("kernel payload at bytes %d to %d exceeds the image size %d", start, end, len(image))
 	}
 	payload := image[start:end]
 	if len(payload) < 6 || string(payload[:6]) != "\xfd7zXZ\x00" {

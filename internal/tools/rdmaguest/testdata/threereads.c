@@ -1,12 +1,10 @@
 /*
- * threereads DEVICE GID-A GID-B BYTES COUNT: the READs of a confirmed get, posted by a
- * program that does nothing else. Node A (the leader) is read by one queue pair: the
- * object and a control record of 64 bytes, chained in one post. Node B (another voter) by
- * a second one: its record. Both posts go out together, and the get ends when both are
- * complete. Prints one line of JSON with times in microseconds; "single" is one READ of
- * the object.
+ * Usage: threereads DEVICE GID-A GID-B BYTES COUNT
  *
- * Both ends of each queue pair are in this process: READs are answered by the device.
+ * threereads measures the minimum cost of a linearizable get. It posts chained READs of an
+ * object and a control record to node A (the leader) and a READ of a control record to node B
+ * (a follower), then waits for both nodes. It prints latencies in microseconds as JSON;
+ * "single" is a READ of the object alone. Both ends of each queue pair are in this process.
  */
 #include <errno.h>
 #include <infiniband/verbs.h>
@@ -40,7 +38,7 @@ static int by_value(const void *a, const void *b)
 
 struct node {
 	struct ibv_qp *client, *server;
-	struct ibv_cq *cq; /* of the client */
+	struct ibv_cq *cq; /* the client's completion queue */
 	struct ibv_mr *memory, *sink;
 };
 
@@ -153,7 +151,7 @@ int main(int argc, char **argv)
 	int n_devices, gid_a = atoi(argv[2]), gid_b = atoi(argv[3]), count = atoi(argv[5]);
 	size_t bytes = strtoul(argv[4], NULL, 10);
 	if (bytes < 1 || bytes > 64 << 20 || count < 1) {
-		fprintf(stderr, "threereads: want BYTES of 1 to 64 MiB and COUNT of at least 1\n");
+		fprintf(stderr, "threereads: BYTES must be between 1 byte and 64 MiB, and COUNT must be positive\n");
 		return 2;
 	}
 	struct ibv_device **list = ibv_get_device_list(&n_devices);
@@ -161,7 +159,7 @@ int main(int argc, char **argv)
 		if (!strcmp(ibv_get_device_name(list[i]), argv[1]))
 			ctx = ibv_open_device(list[i]);
 	if (!ctx) {
-		fprintf(stderr, "threereads: no device %s among %d\n", argv[1], n_devices);
+		fprintf(stderr, "threereads: device %s not found among %d devices\n", argv[1], n_devices);
 		return 1;
 	}
 	if ((errno = ibv_query_port(ctx, 1, &port)))
@@ -187,7 +185,7 @@ int main(int argc, char **argv)
 		}
 	}
 	if (memcmp(a.sink->addr, a.memory->addr, bytes + RECORD) || memcmp(b.sink->addr, b.memory->addr, RECORD)) {
-		fprintf(stderr, "threereads: what was read differs from what is there\n");
+		fprintf(stderr, "threereads: READ returned wrong data\n");
 		return 1;
 	}
 	qsort(single, count, sizeof *single, by_value);
