@@ -7,7 +7,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -77,9 +76,6 @@ func runnerMain() int {
 	code := 0
 	if err == nil {
 		code, err = j.run(out)
-	}
-	if err == nil {
-		err = sendFiles(out, outDir)
 	}
 	if err != nil {
 		_ = out.send(frame{Kind: kindError, Data: []byte(err.Error())})
@@ -219,7 +215,7 @@ func addresses(net string) []string {
 func (j *job) guestEnv() []string {
 	env := []string{
 		"PATH=" + guestPath, "HOME=/tmp", "TMPDIR=/tmp", "USER=root", "LANG=C", "TERM=dumb",
-		"KVD_GUEST=1", "KVD_GUEST_OUT=" + outDir,
+		"KVD_GUEST=1",
 	}
 	if j.RXE {
 		env = append(env, "KVD_GUEST_RXE=rxe0", "KVD_GUEST_RXE_NETDEV=roce0", "KVD_GUEST_RXE_ADDRS="+strings.Join(addresses(rxeNet), ","))
@@ -235,9 +231,6 @@ func (j *job) guestEnv() []string {
 func (j *job) run(out *frames) (int, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), j.Timeout)
 	defer cancel()
-	if err := os.MkdirAll(outDir, 0o755); err != nil {
-		return 0, err
-	}
 	cmd := exec.CommandContext(ctx, j.Argv[0], j.Argv[1:]...)
 	cmd.Dir = j.Dir
 	cmd.Env = j.guestEnv()
@@ -263,37 +256,4 @@ func (j *job) run(out *frames) (int, error) {
 		return exit.ExitCode(), nil
 	}
 	return 0, err
-}
-
-// sendFiles sends what the program left in dir.
-func sendFiles(out *frames, dir string) error {
-	return filepath.WalkDir(dir, func(p string, d os.DirEntry, err error) error {
-		if err != nil || !d.Type().IsRegular() {
-			return err
-		}
-		name, err := filepath.Rel(dir, p)
-		if err != nil {
-			return err
-		}
-		f, err := os.Open(p)
-		if err != nil {
-			return err
-		}
-		defer func() { _ = f.Close() }()
-		piece := make([]byte, 256<<10)
-		for {
-			n, err := f.Read(piece)
-			if n > 0 {
-				if err := out.send(frame{Kind: kindFile, Name: name, Data: piece[:n]}); err != nil {
-					return err
-				}
-			}
-			if errors.Is(err, io.EOF) {
-				return nil
-			}
-			if err != nil {
-				return err
-			}
-		}
-	})
 }

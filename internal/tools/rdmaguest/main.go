@@ -38,7 +38,7 @@ func main() {
 
 func runCommand(code *int) *cobra.Command {
 	var (
-		device, out string
+		device      string
 		kernelArgs  string
 		mem, cpus   int
 		mtu         int
@@ -75,7 +75,7 @@ variables except KVD_RDMAGUEST_*. Set KVD_RDMAGUEST_FLAGS to pass extra flags to
 					return fmt.Errorf("KVD_RDMAGUEST_FLAGS=%q: %w", more, err)
 				}
 			}
-			c := guestConfig{MemoryMiB: mem, CPUs: cpus, Out: out, Append: kernelArgs, Counted: counted}
+			c := guestConfig{MemoryMiB: mem, CPUs: cpus, Append: kernelArgs, Counted: counted}
 			if counted {
 				c.CPUs = 1
 				env = append(env, "KVD_GUEST_COUNTED=1")
@@ -122,7 +122,6 @@ variables except KVD_RDMAGUEST_*. Set KVD_RDMAGUEST_FLAGS to pass extra flags to
 	f.StringVar(&kernelArgs, "append", "", "extra kernel command-line arguments")
 	f.StringArrayVar(&copies, "copy", nil, "copy a host file or directory into the guest, as SRC[:DST] (default DST "+jobDir+"/NAME)")
 	f.StringArrayVar(&env, "env", nil, "set an environment variable, as NAME=VALUE")
-	f.StringVar(&out, "out", "", "folder for what the program leaves in $KVD_GUEST_OUT")
 	return cmd
 }
 

@@ -26,7 +26,6 @@ const (
 	jobFile   = "/rdmaguest.json"
 	selfFile  = "/rdmaguest"
 	portName  = "org.kvd.rdmaguest"
-	outDir    = "/out"
 	jobDir    = "/job"
 	guestPath = "/usr/sbin:/usr/bin:/busybox"
 )
@@ -34,7 +33,6 @@ const (
 // frame is a message from the guest to the host, sent as a line of JSON on the virtio port.
 type frame struct {
 	Kind string
-	Name string `json:",omitempty"` // of a file, below outDir
 	Data []byte `json:",omitempty"`
 	Code int    `json:",omitempty"`
 }
@@ -42,7 +40,6 @@ type frame struct {
 const (
 	kindStdout = "stdout" // Data is program output.
 	kindStderr = "stderr" // Data is program error output.
-	kindFile   = "file"   // Name and Data: a piece to append
 	kindError  = "error"  // Data describes a failure of the guest itself.
 	kindExit   = "exit"   // Code is the exit code. This is the last frame.
 )
@@ -80,7 +77,6 @@ func (s stream) Write(p []byte) (int, error) {
 // receiver forwards the guest's output to the host's writers.
 type receiver struct {
 	stdout, stderr io.Writer
-	file           func(name string, piece []byte) error
 }
 
 // guestError is a failure reported by the guest's runner rather than by the program.
@@ -101,8 +97,6 @@ func (r receiver) receive(from io.Reader) (code int, err error) {
 			_, err = r.stdout.Write(f.Data)
 		case kindStderr:
 			_, err = r.stderr.Write(f.Data)
-		case kindFile:
-			err = r.file(f.Name, f.Data)
 		case kindError:
 			err = errGuest{string(f.Data)}
 		case kindExit:

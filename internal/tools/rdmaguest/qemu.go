@@ -26,7 +26,6 @@ type guestConfig struct {
 	MemoryMiB int
 	CPUs      int
 	Copies    []copySpec
-	Out       string // host folder that gets what is in the guest's outDir; "" for none
 	Kernel    *kernel
 	Append    string // extra kernel command-line arguments
 	// Counted makes the guest's clock count instructions, on one emulated processor.
@@ -49,7 +48,7 @@ var (
 // writeRoot writes the guest's root file system.
 func (c *guestConfig) writeRoot(w io.Writer) error {
 	a := newArchive(w)
-	for _, d := range []string{"usr/bin", "usr/sbin", "usr/lib", "usr/lib64", "etc", "proc", "sys", "dev", "tmp", "run", "root", outDir, jobDir, "busybox"} {
+	for _, d := range []string{"usr/bin", "usr/sbin", "usr/lib", "usr/lib64", "etc", "proc", "sys", "dev", "tmp", "run", "root", jobDir, "busybox"} {
 		a.dir(d)
 	}
 	for _, d := range []string{"bin", "sbin", "lib", "lib64"} {
@@ -288,26 +287,6 @@ func (c *guestConfig) talk(l net.Listener, stdout, stderr io.Writer) (int, error
 		return 0, errors.New("QEMU exited before starting the guest")
 	}
 	defer func() { _ = conn.Close() }()
-	r := receiver{stdout: stdout, stderr: stderr, file: c.saveFile}
+	r := receiver{stdout: stdout, stderr: stderr}
 	return r.receive(conn)
-}
-
-// saveFile appends to a file below Out. The guest's names stay below it.
-func (c *guestConfig) saveFile(name string, piece []byte) error {
-	if c.Out == "" {
-		return nil
-	}
-	if !filepath.IsLocal(name) {
-		return fmt.Errorf("the guest sent a file named %q", name)
-	}
-	to := filepath.Join(c.Out, name)
-	if err := os.MkdirAll(filepath.Dir(to), 0o755); err != nil {
-		return err
-	}
-	f, err := os.OpenFile(to, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
-	if err != nil {
-		return err
-	}
-	_, err = f.Write(piece)
-	return errors.Join(err, f.Close())
 }

@@ -192,26 +192,17 @@ func TestKernelPayload(t *testing.T) {
 func TestFrames(t *testing.T) {
 	var wire, stdout, stderr bytes.Buffer
 	f := &frames{w: &wire}
-	dir := t.TempDir()
-	big := bytes.Repeat([]byte("0123456789"), 100_000)
-	require.NoError(t, os.MkdirAll(filepath.Join(dir, "sub"), 0o755))
-	require.NoError(t, os.WriteFile(filepath.Join(dir, "sub", "big"), big, 0o644))
 	_, err := io.WriteString(stream{f, kindStdout}, "out\n\x00\xff")
 	require.NoError(t, err)
 	_, err = io.WriteString(stream{f, kindStderr}, "err")
 	require.NoError(t, err)
-	require.NoError(t, sendFiles(f, dir))
 	require.NoError(t, f.send(frame{Kind: kindExit, Code: 3}))
 
-	c := guestConfig{Out: t.TempDir()}
-	code, err := receiver{&stdout, &stderr, c.saveFile}.receive(&wire)
+	code, err := receiver{&stdout, &stderr}.receive(&wire)
 	require.NoError(t, err)
 	require.Equal(t, 3, code)
 	require.Equal(t, "out\n\x00\xff", stdout.String())
 	require.Equal(t, "err", stderr.String())
-	got, err := os.ReadFile(filepath.Join(c.Out, "sub", "big"))
-	require.NoError(t, err)
-	require.Equal(t, big, got)
 }
 
 func TestReceiveTellsWhatIsWrong(t *testing.T) {
@@ -221,10 +212,8 @@ func TestReceiveTellsWhatIsWrong(t *testing.T) {
 		{`{"Kind":"error","Data":"bm8gZGV2aWNl"}`, "no device"},
 		{`{"Kind":"news"}`, "unknown kind"},
 		{"\x00\x00", "without an exit code"},
-		{`{"Kind":"file","Name":"../up","Data":"eA=="}`, "../up"},
 	} {
-		c := guestConfig{Out: t.TempDir()}
-		_, err := receiver{io.Discard, io.Discard, c.saveFile}.receive(strings.NewReader(tc.wire))
+		_, err := receiver{io.Discard, io.Discard}.receive(strings.NewReader(tc.wire))
 		require.ErrorContains(t, err, tc.want, tc.wire)
 	}
 }
