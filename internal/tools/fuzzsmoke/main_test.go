@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 const fuzzFile = `package m
@@ -23,6 +25,7 @@ func TestFuzzNot(t *testing.T) {}
 `
 
 func TestFindsAndRuns(t *testing.T) {
+	testutil.Slow(t)
 	dir := t.TempDir()
 	require.NoError(t, os.MkdirAll(filepath.Join(dir, "sub", "testdata"), 0o755))
 	write := func(name, text string) {
@@ -36,25 +39,25 @@ func TestFindsAndRuns(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, []target{{"./sub", "FuzzBad"}, {"./sub", "FuzzGood"}}, targets)
 
+	// Build without coverage guidance, which would recompile the standard library. make fuzz-smoke
+	// exercises guided builds.
 	t.Chdir(dir)
-	b, out, err := build("./sub", filepath.Join(dir, "x.test"), true)
+	b, out, err := build("./sub", filepath.Join(dir, "x.test"), false)
 	require.NoError(t, err, string(out))
-	out, err = b.run("FuzzBad", time.Second)
+	out, err = b.run("FuzzBad", 200*time.Millisecond)
 	require.Error(t, err)
 	require.Contains(t, string(out), "found")
 	require.False(t, raceAtTheEnd(out))
-	out, err = b.run("FuzzGood", time.Second)
+	out, err = b.run("FuzzGood", 200*time.Millisecond)
 	require.NoError(t, err, string(out))
 	require.Contains(t, lastProgress(out), "execs: ")
 	require.NotEqual(t, "0 (0/sec)", lastProgress(out))
 
-	for _, unguided := range [][]string{nil, {"./sub"}} {
-		passed, failed := runAll(targets, t.TempDir(), time.Second, unguided)
-		require.Equal(t, []int{1, 1}, []int{passed, failed})
-	}
+	passed, failed := runAll(targets, t.TempDir(), 200*time.Millisecond, []string{"./sub"})
+	require.Equal(t, []int{1, 1}, []int{passed, failed})
 
 	write("sub/c_test.go", "package m\n\nvar x int = \"\"\n")
-	_, out, err = build("./sub", filepath.Join(dir, "x.test"), true)
+	_, out, err = build("./sub", filepath.Join(dir, "x.test"), false)
 	require.ErrorContains(t, err, "./sub")
 	require.Contains(t, string(out), "c_test.go:3")
 }
