@@ -221,7 +221,7 @@ func (n *Node) Start(extra ...string) error {
 	}
 	defer func() { _ = out.Close() }() // The child has its own descriptor.
 	cmd := exec.Command(cmp.Or(n.mu.bin, n.cfg.Binary), append(append([]string{}, n.args...), extra...)...)
-	cmd.Env = append(foreignEnv(), n.cfg.Env...)
+	cmd.Env = append(inheritedEnv(), n.cfg.Env...)
 	cmd.Stdout, cmd.Stderr = out, out
 	// Use a separate process group so that Ctrl-C reaches only the parent, which stops the nodes.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
@@ -241,14 +241,14 @@ func (n *Node) Start(extra ...string) error {
 }
 
 // SetBinary sets the kvd executable for future starts of this node.
-func (n *Node) Use(binary string) {
+func (n *Node) SetBinary(binary string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.mu.bin = binary
 }
 
 // SetBinary replaces Config.Binary for future starts and joins.
-func (c *Cluster) Use(binary string) { c.cfg.Binary = binary }
+func (c *Cluster) SetBinary(binary string) { c.cfg.Binary = binary }
 
 // Args returns a copy of the node's command-line arguments.
 func (n *Node) Args() []string { return append([]string{}, n.args...) }
@@ -270,7 +270,7 @@ func (n *Node) Wait(ctx context.Context) error {
 }
 
 // inheritedEnv returns the environment without KVD_* variables, which would reconfigure the nodes.
-func foreignEnv() []string {
+func inheritedEnv() []string {
 	return slices.DeleteFunc(os.Environ(), func(kv string) bool { return strings.HasPrefix(kv, "KVD_") })
 }
 

@@ -29,16 +29,16 @@ const (
 )
 
 // allocator hands out ports from reserved blocks. The zero value is ready to use.
-type drawer struct {
+type allocator struct {
 	mu     sync.Mutex
 	locks  []net.Listener // one listener per reserved block
 	blocks []int          // first port of each block, which serves as its lock
 	next   int            // index of the next port across all blocks
 	// portRange overrides defaultRange in tests.
-	outside func() (from, to int)
+	portRange func() (from, to int)
 }
 
-var process drawer
+var process allocator
 
 // Take returns n distinct free ports on host, which must be a local IP address. Other processes
 // that use this package will not receive them, and this process reuses them only after cycling
@@ -47,20 +47,20 @@ func Take(host string, n int) ([]int, error) { return process.take(host, n) }
 
 // TakeAddrs is like Take but returns host:port addresses.
 func TakeAddrs(host string, n int) ([]string, error) {
-	drawn, err := Take(host, n)
+	taken, err := Take(host, n)
 	addrs := make([]string, 0, n)
-	for _, p := range drawn {
+	for _, p := range taken {
 		addrs = append(addrs, net.JoinHostPort(host, strconv.Itoa(p)))
 	}
 	return addrs, err
 }
 
-func (d *drawer) take(host string, n int) ([]int, error) {
+func (a *allocator) take(host string, n int) ([]int, error) {
 	if ip := net.ParseIP(host); ip == nil {
 		return nil, fmt.Errorf("ports: invalid IP address %q", host)
 	}
-	d.mu.Lock()
-	defer d.mu.Unlock()
+	a.mu.Lock()
+	defer a.mu.Unlock()
 	out := make([]int, 0, n)
 	var last error
 	// Two full cycles try every port at least once.
@@ -68,7 +68,7 @@ func (d *drawer) take(host string, n int) ([]int, error) {
 		if len(out) == n {
 			return out, nil
 		}
-		l, err := net.Listen("tcp", net.JoinHostPort(host, strconv.Itoa(d.candidate())))
+		l, err := net.Listen("tcp", net.JoinHostPort(host, strconv.Itoa(a.candidate())))
 		if err != nil {
 			last = err
 			continue
@@ -82,25 +82,25 @@ func (d *drawer) take(host string, n int) ([]int, error) {
 
 // candidate returns the next port to try. If no block can be reserved, it returns 0, which lets the
 // kernel choose.
-func (d *drawer) candidate() int {
+func (a *allocator) candidate() int {
 	const usable = blockSize - 1
-	if d.next == len(d.blocks)*usable && len(d.blocks) < maxBlocks {
-		d.hold()
+	if a.next == len(a.blocks)*usable && len(a.blocks) < maxBlocks {
+		a.reserveBlock()
 	}
-	if len(d.blocks) == 0 {
+	if len(a.blocks) == 0 {
 		return 0
 	}
-	d.next %= len(d.blocks) * usable
-	p := d.blocks[d.next/usable] + 1 + d.next%usable
-	d.next++
+	a.next %= len(a.blocks) * usable
+	p := a.blocks[a.next/usable] + 1 + a.next%usable
+	a.next++
 	return p
 }
 
 // reserveBlock reserves another block if one is available.
-func (d *drawer) hold() {
-	outside := d.outside
+func (a *allocator) reserveBlock() {
+	outside := a.portRange
 	if outside == nil {
-		outside = usual
+		outside = defaultRange
 	}
 	from, to := outside()
 	count := (to - from + 1) / blockSize
@@ -111,22 +111,22 @@ func (d *drawer) hold() {
 		if err != nil {
 			continue
 		}
-		d.locks, d.blocks = append(d.locks, l), append(d.blocks, first)
+		a.locks, a.blocks = append(a.locks, l), append(a.blocks, first)
 		return
 	}
 }
 
-func usual() (from, to int) { return outside(ephemeral()) }
+func defaultRange() (from, to int) { return outside(ephemeral()) }
 
 // close releases all blocks.
-func (d *drawer) close() error {
-	d.mu.Lock()
-	defer d.mu.Unlock()
+func (a *allocator) close() error {
+	a.mu.Lock()
+	defer a.mu.Unlock()
 	var errs []error
-	for _, l := range d.locks {
+	for _, l := range a.locks {
 		errs = append(errs, l.Close())
 	}
-	d.locks, d.blocks, d.next = nil, nil, 0
+	a.locks, a.blocks, a.next = nil, nil, 0
 	return errors.Join(errs...)
 }
 

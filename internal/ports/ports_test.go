@@ -13,14 +13,14 @@ import (
 
 func TestTake(t *testing.T) {
 	low, high := ephemeral()
-	var d drawer
-	defer func() { require.NoError(t, d.close()) }()
+	var a allocator
+	defer func() { require.NoError(t, a.close()) }()
 	seen := map[int]bool{}
 	for range 4 {
-		drawn, err := d.take("127.0.0.1", blockSize)
+		taken, err := a.take("127.0.0.1", blockSize)
 		require.NoError(t, err)
-		require.Len(t, drawn, blockSize)
-		for _, p := range drawn {
+		require.Len(t, taken, blockSize)
+		for _, p := range taken {
 			require.False(t, seen[p], "port %d was allocated twice", p)
 			require.False(t, p >= low && p <= high, "port %d is in the ephemeral range", p)
 			seen[p] = true
@@ -29,63 +29,63 @@ func TestTake(t *testing.T) {
 			require.NoError(t, l.Close())
 		}
 	}
-	for _, first := range d.blocks {
+	for _, first := range a.blocks {
 		require.False(t, seen[first], "a block's lock port was allocated")
 	}
-	_, err := d.take("localhost", 1)
+	_, err := a.take("localhost", 1)
 	require.ErrorContains(t, err, `"localhost"`)
 }
 
 // After cycling through all blocks, the allocator reuses ports but skips those in use.
-func TestTakeComesAround(t *testing.T) {
-	var d drawer
-	defer func() { require.NoError(t, d.close()) }()
-	first, err := d.take("127.0.0.1", 2)
+func TestTakeWrapsAround(t *testing.T) {
+	var a allocator
+	defer func() { require.NoError(t, a.close()) }()
+	first, err := a.take("127.0.0.1", 2)
 	require.NoError(t, err)
 	busy, err := net.Listen("tcp", net.JoinHostPort("127.0.0.1", strconv.Itoa(first[0])))
 	require.NoError(t, err)
 	// Other processes may use some ports, so the cycle length is unknown.
-	drawn := map[int]bool{first[0]: true, first[1]: true}
+	taken := map[int]bool{first[0]: true, first[1]: true}
 	again := 0
-	for len(drawn) <= maxBlocks*(blockSize-1) {
-		p, err := d.take("127.0.0.1", 1)
+	for len(taken) <= maxBlocks*(blockSize-1) {
+		p, err := a.take("127.0.0.1", 1)
 		require.NoError(t, err)
-		if drawn[p[0]] {
+		if taken[p[0]] {
 			again = p[0]
 			break
 		}
-		drawn[p[0]] = true
+		taken[p[0]] = true
 	}
 	require.NoError(t, busy.Close())
 	require.Equal(t, first[1], again, "the oldest free port must be reused first")
-	require.Len(t, d.blocks, maxBlocks)
-	require.Greater(t, len(drawn), maxBlocks*blockSize/2)
+	require.Len(t, a.blocks, maxBlocks)
+	require.Greater(t, len(taken), maxBlocks*blockSize/2)
 }
 
 // If the range is too small for a block, the kernel chooses the ports.
 func TestTakeWithoutRange(t *testing.T) {
 	for _, nothing := range [][2]int{{10000, 1023}, {10000, 9999}, {65000, 65040}} {
-		d := drawer{outside: func() (from, to int) { return nothing[0], nothing[1] }}
-		drawn, err := d.take("127.0.0.1", 60)
+		a := allocator{portRange: func() (from, to int) { return nothing[0], nothing[1] }}
+		taken, err := a.take("127.0.0.1", 60)
 		require.NoError(t, err)
 		seen := map[int]bool{}
-		for _, p := range drawn {
+		for _, p := range taken {
 			require.Positive(t, p)
 			require.False(t, seen[p])
 			seen[p] = true
 		}
-		require.Empty(t, d.blocks)
-		require.NoError(t, d.close())
+		require.Empty(t, a.blocks)
+		require.NoError(t, a.close())
 	}
 }
 
 // Concurrent processes never receive the same port.
-func TestTakeOfTwoProcesses(t *testing.T) {
+func TestTakeAcrossProcesses(t *testing.T) {
 	const n = 3 * blockSize
 	if os.Getenv("KVD_PORTS_CHILD") != "" {
-		drawn, err := Take("127.0.0.1", n)
+		taken, err := Take("127.0.0.1", n)
 		require.NoError(t, err)
-		for _, p := range drawn {
+		for _, p := range taken {
 			_, _ = os.Stdout.WriteString("port " + strconv.Itoa(p) + "\n")
 		}
 		_, _ = os.Stdout.WriteString("drawn\n")
@@ -102,7 +102,7 @@ func TestTakeOfTwoProcesses(t *testing.T) {
 	for range 3 {
 		r, w, err := os.Pipe()
 		require.NoError(t, err)
-		cmd := exec.Command(os.Args[0], "-test.run", "^TestTakeOfTwoProcesses$")
+		cmd := exec.Command(os.Args[0], "-test.run", "^TestTakeAcrossProcesses$")
 		cmd.Env = append(os.Environ(), "KVD_PORTS_CHILD=1")
 		in, err := cmd.StdinPipe()
 		require.NoError(t, err)

@@ -69,7 +69,7 @@ func TestTokensAndTLS(t *testing.T) {
 		cfg.TLS, cfg.Token, cfg.Namespace, cfg.Transport = s.ca.trust(), readFile(t, reads), "secrets", "tcp"
 	})
 	get := func() error {
-		ctx, cancel := within(5 * time.Second)
+		ctx, cancel := withTimeout(5 * time.Second)
 		defer cancel()
 		_, err := c.Get(ctx, []byte("k"))
 		return err
@@ -103,7 +103,7 @@ func TestTokensAndTLS(t *testing.T) {
 		}
 		return nil
 	})
-	s.caughtUp(t) // A lagging node would still accept the token.
+	s.awaitConverged(t) // A lagging node would still accept the token.
 	s.as(t, reads, "-n", "secrets", "get", "k").failed(t, 6, "invalid")
 
 	// Running nodes pick up a renewed certificate.
@@ -165,7 +165,7 @@ func TestTokensWithoutTLS(t *testing.T) {
 	require.Equal(t, "three", c.kvctl(t, "--token-file", root, "get", "k").stdout)
 }
 
-func TestAuthMistakes(t *testing.T) {
+func TestInvalidAuthFlags(t *testing.T) {
 	testutil.Slow(t)
 	dir := tempDir(t)
 	open := filepath.Join(dir, "open.token")
@@ -175,9 +175,9 @@ func TestAuthMistakes(t *testing.T) {
 	start := func(args ...string) result {
 		return command{bin: kvdBin, args: append([]string{"start", "--node-id", "1", "--data-dir", filepath.Join(dir, "data"), "--listen", freeAddr(t)}, args...)}.run(t)
 	}
-	start("--auth", "tokens", "--auth-root-token-file", open).refused(t, 2, "0644", "chmod 600")
-	start("--auth", "on").refused(t, 2, "off or tokens")
-	start("--tls-cert", filepath.Join(dir, "none.pem"), "--tls-key", filepath.Join(dir, "none.pem")).refused(t, 2, "no such file")
-	start("--tls-key", open).refused(t, 2, "tls-cert")
-	start("--auth-allow-plaintext").refused(t, 2, "--auth=tokens")
+	start("--auth", "tokens", "--auth-root-token-file", open).startFailed(t, 2, "0644", "chmod 600")
+	start("--auth", "on").startFailed(t, 2, "off or tokens")
+	start("--tls-cert", filepath.Join(dir, "none.pem"), "--tls-key", filepath.Join(dir, "none.pem")).startFailed(t, 2, "no such file")
+	start("--tls-key", open).startFailed(t, 2, "tls-cert")
+	start("--auth-allow-plaintext").startFailed(t, 2, "--auth=tokens")
 }

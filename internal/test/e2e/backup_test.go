@@ -39,7 +39,7 @@ func (c *cluster) contents(t testing.TB, namespaces ...string) contents {
 	return all
 }
 
-type backupSaid struct {
+type backupJSON struct {
 	ClusterID  string `json:"cluster_id"`
 	Keys       uint64
 	Checksum   string
@@ -49,7 +49,7 @@ type backupSaid struct {
 	}
 }
 
-type restoreSaid struct {
+type restoreJSON struct {
 	ClusterID string `json:"cluster_id"`
 	Restored  uint64
 	Same      uint64 `json:"present_same"`
@@ -108,20 +108,20 @@ func TestBackupRestore(t *testing.T) {
 	})
 	before := written.Load()
 	file := filepath.Join(tempDir(t), "kvd.kvdbak")
-	var said, shown backupSaid
-	made := a.kvctl(t, "-o", "json", "backup", file)
+	var summary, dryRun backupJSON
+	backup := a.kvctl(t, "-o", "json", "backup", file)
 	stop.Store(1)
 	require.NoError(t, <-chain)
-	decode(t, made, &said)
+	decode(t, backup, &summary)
 	info, err := os.Stat(file)
 	require.NoError(t, err)
 	require.Equal(t, os.FileMode(0o600), info.Mode())
 	require.NoFileExists(t, file+".partial")
-	decode(t, kvctl(t, nil, "-o", "json", "restore", "--dry-run", file), &shown)
-	require.Equal(t, said, shown)
-	require.Len(t, said.Shards, 4)
-	require.Equal(t, []string{"default", "fixed", "short", "two-sided"}, said.Namespaces)
-	for _, s := range said.Shards {
+	decode(t, kvctl(t, nil, "-o", "json", "restore", "--dry-run", file), &dryRun)
+	require.Equal(t, summary, dryRun)
+	require.Len(t, summary.Shards, 4)
+	require.Equal(t, []string{"default", "fixed", "short", "two-sided"}, summary.Namespaces)
+	for _, s := range summary.Shards {
 		require.Positive(t, s.Index)
 		require.Positive(t, s.Keys)
 	}
@@ -129,34 +129,34 @@ func TestBackupRestore(t *testing.T) {
 	require.Zero(t, a.kvctl(t, "backup", "--overwrite", filepath.Join(tempDir(t), "other")).code)
 
 	names := []string{"default", "fixed", "short", "two-sided"}
-	had := a.contents(t, names...)
+	want := a.contents(t, names...)
 	b := newCluster(t, devcluster.Config{Nodes: 1, Shards: 7})
-	damaged(t, b, file)
+	checkCorruptRestore(t, b, file)
 
-	var put restoreSaid
+	var put restoreJSON
 	decode(t, b.kvctl(t, "-o", "json", "restore", file), &put)
-	require.Equal(t, restoreSaid{ClusterID: put.ClusterID, Restored: said.Keys}, put)
-	require.NotEqual(t, said.ClusterID, put.ClusterID)
+	require.Equal(t, restoreJSON{ClusterID: put.ClusterID, Restored: summary.Keys}, put)
+	require.NotEqual(t, summary.ClusterID, put.ClusterID)
 	got := b.contents(t, names...)
-	require.Len(t, got, int(said.Keys))
+	require.Len(t, got, int(summary.Keys))
 	last := true
 	for i := range written.Load() {
 		key := fmt.Sprintf("chain/%d", i)
 		if load.ShardOf([]byte(key)) != shard {
 			continue
 		}
-		value, there := got["default/"+key]
-		if there {
+		value, present := got["default/"+key]
+		if present {
 			require.True(t, last, "%s is present but its predecessor is missing", key)
-			require.Equal(t, had["default/"+key], value)
+			require.Equal(t, want["default/"+key], value)
 		} else {
 			require.GreaterOrEqual(t, i, before, "%s was acknowledged before the backup, and is missing", key)
-			delete(had, "default/"+key)
+			delete(want, "default/"+key)
 		}
-		last = there
+		last = present
 	}
-	require.Equal(t, had, got)
-	cutPipe(t, file, names, got)
+	require.Equal(t, want, got)
+	checkPartialRestore(t, file, names, got)
 	require.Zero(t, b.kvctl(t, "-n", "fixed", "put", "image", "pixels").code)
 	b.kvctl(t, "-n", "fixed", "put", "image", "others").failed(t, 4, "immutable")
 
@@ -165,14 +165,14 @@ func TestBackupRestore(t *testing.T) {
 	require.Zero(t, b.kvctl(t, "put", "lives", "longer").code)
 	require.Zero(t, b.kvctl(t, "del", "large").code)
 	decode(t, b.kvctl(t, "-o", "json", "restore", "--continue", file), &put)
-	require.Equal(t, restoreSaid{ClusterID: put.ClusterID, Restored: 1, Same: said.Keys - 2, Other: 1}, put)
+	require.Equal(t, restoreJSON{ClusterID: put.ClusterID, Restored: 1, Same: summary.Keys - 2, Other: 1}, put)
 	require.Equal(t, "longer", b.kvctl(t, "get", "lives").stdout)
 	require.Equal(t, string(large), b.kvctl(t, "get", "large").stdout)
-	streamed(t, b, names)
+	checkStreamedRestore(t, b, names)
 }
 
 // checkCorruptRestore checks that restoring a corrupt file leaves the cluster empty.
-func damaged(t *testing.T, c *cluster, file string) {
+func checkCorruptRestore(t *testing.T, c *cluster, file string) {
 	t.Helper()
 	whole, err := os.ReadFile(file)
 	require.NoError(t, err)
@@ -198,7 +198,7 @@ func damaged(t *testing.T, c *cluster, file string) {
 
 // checkPartialRestore checks that a restore from a corrupt pipe reports partial progress and can be
 // completed with --continue.
-func cutPipe(t *testing.T, file string, names []string, want contents) {
+func checkPartialRestore(t *testing.T, file string, names []string, want contents) {
 	t.Helper()
 	whole, err := os.ReadFile(file)
 	require.NoError(t, err)
@@ -214,9 +214,9 @@ func cutPipe(t *testing.T, file string, names []string, want contents) {
 }
 
 // checkStreamedRestore copies a cluster through stdout and stdin.
-func streamed(t *testing.T, from *cluster, names []string) {
+func checkStreamedRestore(t *testing.T, from *cluster, names []string) {
 	t.Helper()
-	began := time.Now()
+	start := time.Now()
 	out := from.kvctl(t, "backup", "-")
 	require.Zero(t, out.code, out.stderr)
 	to := newCluster(t, devcluster.Config{Shards: 1})
@@ -224,5 +224,5 @@ func streamed(t *testing.T, from *cluster, names []string) {
 	require.Zero(t, in.code, in.stderr)
 	require.Contains(t, in.stdout, "restored ")
 	require.Equal(t, from.contents(t, names...), to.contents(t, names...))
-	t.Logf("streamed %d bytes within %v", len(out.stdout), time.Since(began))
+	t.Logf("streamed %d bytes within %v", len(out.stdout), time.Since(start))
 }

@@ -14,7 +14,7 @@ import (
 
 // TestProductionBuildHasNoChaos checks that a build without the chaos tag contains no fault
 // injection code and does not act on its flags or environment variables.
-func TestCannotBeBroken(t *testing.T) {
+func TestProductionBuildHasNoChaos(t *testing.T) {
 	for _, bin := range []string{kvdBin, kvctlBin} {
 		b, err := os.ReadFile(bin)
 		require.NoError(t, err)
@@ -33,7 +33,7 @@ func TestCannotBeBroken(t *testing.T) {
 	}
 	// The node cannot listen on this reserved address, so it exits after parsing its settings.
 	args := []string{"start", "--node-id", "1", "--data-dir", filepath.Join(tempDir(t), "data"), "--listen", "192.0.2.1:7400"}
-	command{bin: kvdBin, args: append(args, "--chaos-socket", "x")}.run(t).refused(t, 2, "unknown flag: --chaos-socket")
+	command{bin: kvdBin, args: append(args, "--chaos-socket", "x")}.run(t).startFailed(t, 2, "unknown flag: --chaos-socket")
 	r := command{bin: kvdBin, args: args, env: []string{"KVD_CHAOS_BREAK=no-confirmation", "KVD_CHAOS_SOCKET=x"}}.run(t)
 	require.NotZero(t, r.code)
 	for _, name := range []string{"KVD_CHAOS_BREAK", "KVD_CHAOS_SOCKET"} {

@@ -17,7 +17,7 @@ import (
 )
 
 // TestInvalidConfigFile checks that configuration errors name the file and line.
-func TestConfigFileMistakes(t *testing.T) {
+func TestInvalidConfigFile(t *testing.T) {
 	testutil.Slow(t)
 	for _, tc := range []struct {
 		name, yaml string
@@ -47,14 +47,14 @@ func TestConfigFileMistakes(t *testing.T) {
 			if tc.line > 0 {
 				words = append(words, fmt.Sprintf("%s:%d:", file, tc.line))
 			}
-			command{bin: kvdBin, args: []string{"start", "--config", file}}.run(t).refused(t, 2, words...)
+			command{bin: kvdBin, args: []string{"start", "--config", file}}.run(t).startFailed(t, 2, words...)
 		})
 	}
-	command{bin: kvdBin, args: []string{"start", "--config", "/nonexistent/kvd.yaml"}}.run(t).refused(t, 2, "no such file")
-	command{bin: kvdBin, args: []string{"start"}, env: []string{"KVD_TICK=often"}}.run(t).refused(t, 2, "KVD_TICK")
+	command{bin: kvdBin, args: []string{"start", "--config", "/nonexistent/kvd.yaml"}}.run(t).startFailed(t, 2, "no such file")
+	command{bin: kvdBin, args: []string{"start"}, env: []string{"KVD_TICK=often"}}.run(t).startFailed(t, 2, "KVD_TICK")
 }
 
-func TestStartMistakes(t *testing.T) {
+func TestInvalidStartFlags(t *testing.T) {
 	testutil.Slow(t)
 	dir := filepath.Join(tempDir(t), "data")
 	for _, tc := range []struct {
@@ -89,18 +89,18 @@ func TestStartMistakes(t *testing.T) {
 		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--tick", "1us"}, "tick"},
 	} {
 		t.Run(strings.Join(tc.args, " "), func(t *testing.T) {
-			command{bin: kvdBin, args: tc.args}.run(t).refused(t, 2, tc.words)
+			command{bin: kvdBin, args: tc.args}.run(t).startFailed(t, 2, tc.words)
 			require.NoDirExists(t, dir)
 		})
 	}
 	t.Run("address in use", func(t *testing.T) {
 		c := sharedNodes(t)
 		r := command{bin: kvdBin, args: []string{"start", "--node-id", "1", "--data-dir", dir, "--listen", c.Node(1).Address, "--bootstrap"}}.run(t)
-		r.refused(t, 2, "address already in use", "another node")
+		r.startFailed(t, 2, "address already in use", "another node")
 	})
 	t.Run("malformed address", func(t *testing.T) {
 		r := command{bin: kvdBin, args: []string{"start", "--node-id", "1", "--data-dir", dir, "--listen", "foo", "--bootstrap"}}.run(t)
-		r.refused(t, 2, "HOST:PORT")
+		r.startFailed(t, 2, "HOST:PORT")
 		require.NotContains(t, r.text(), "another node")
 	})
 	// Listener errors must be detected before the node creates a cluster.
@@ -120,14 +120,14 @@ func TestStartMistakes(t *testing.T) {
 				"start", "--node-id", "1", "--data-dir", data, "--listen", "127.0.0.1:0", "--bootstrap", "--shm-dir", filepath.Join(data, "shm"),
 				tc.flag, tc.value(sharedNodes(t)),
 			}}.run(t)
-			r.refused(t, 2)
+			r.startFailed(t, 2)
 			require.NoFileExists(t, filepath.Join(data, "cluster.json"))
 		})
 	}
 }
 
 // TestConfigPrecedence checks that flags override the environment, which overrides the file.
-func TestPrecedence(t *testing.T) {
+func TestConfigPrecedence(t *testing.T) {
 	testutil.Slow(t)
 	dir := tempDir(t)
 	file := filepath.Join(dir, "kvd.yaml")

@@ -24,16 +24,16 @@ import (
 func TestDamagedFiles(t *testing.T) {
 	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{})
-	held := fill(t, c.dial(t, nil), "damage", 300, 3000)
-	c.caughtUp(t)
+	values := fill(t, c.dial(t, nil), "damage", 300, 3000)
+	c.awaitConverged(t)
 	// Reopening the log flushes its WAL to an SSTable.
-	ctx, cancel := within(stopTimeout)
+	ctx, cancel := withTimeout(stopTimeout)
 	defer cancel()
 	require.NoError(t, c.Node(2).Stop(ctx))
 	c.restart(t, 2)
-	c.lead(t, 1)
+	c.setLeader(t, 1)
 	fill(t, c.dial(t, nil), "more", 50, 3000)
-	c.caughtUp(t)
+	c.awaitConverged(t)
 	n := c.Node(2)
 	require.NoError(t, n.Kill())
 	// Test the WAL first, because a newly elected leader would not know what this node
@@ -42,15 +42,15 @@ func TestDamagedFiles(t *testing.T) {
 		for _, damage := range []struct {
 			name string
 			do   func([]byte) []byte
-		}{{"cut", cut}, {"flip", flip}, {"empty", func([]byte) []byte { return nil }}} {
+		}{{"cut", truncateHalf}, {"flip", flip}, {"empty", func([]byte) []byte { return nil }}} {
 			if kind == "log/*.sst" && damage.name == "flip" {
 				continue // Only reading the entries detects this. The last subtest covers it.
 			}
 			t.Run(strings.NewReplacer("/*", "", "*", "").Replace(kind)+" "+damage.name, func(t *testing.T) {
 				dir := copyOf(t, n.DataDir)
-				spoil(t, largest(t, filepath.Join(dir, kind)), damage.do)
+				corruptFile(t, largest(t, filepath.Join(dir, kind)), damage.do)
 				r := command{bin: kvdBin, args: withFlags(n.Args(), "--data-dir", dir)}.run(t)
-				r.refused(t, 4)
+				r.startFailed(t, 4)
 			})
 		}
 	}
@@ -62,23 +62,23 @@ func TestDamagedFiles(t *testing.T) {
 		edited := bytes.Replace(b, []byte(`"node_id": 2`), []byte(`"node_id": 1`), 1)
 		require.NotEqual(t, b, edited)
 		require.NoError(t, os.WriteFile(file, edited, 0o600))
-		command{bin: kvdBin, args: withFlags(n.Args(), "--data-dir", dir)}.run(t).refused(t, 4, "cluster.json is corrupt", "checksum")
+		command{bin: kvdBin, args: withFlags(n.Args(), "--data-dir", dir)}.run(t).startFailed(t, 4, "cluster.json is corrupt", "checksum")
 	})
 	t.Run("applied log entry", func(t *testing.T) {
 		// Applied entries are not read again, so the node still starts. Corrupt the middle of the
 		// first of four shards. The middle of the file holds a hard state, which startup does read.
-		spoil(t, largest(t, filepath.Join(n.DataDir, "log", "*.sst")), func(b []byte) []byte {
-			b[written(b)/8] ^= 1
+		corruptFile(t, largest(t, filepath.Join(n.DataDir, "log", "*.sst")), func(b []byte) []byte {
+			b[usedLen(b)/8] ^= 1
 			return b
 		})
 		c.restart(t, 2)
-		c.caughtUp(t)
-		c.lead(t, 2)
-		check(t, c.dial(t, nil), held)
+		c.awaitConverged(t)
+		c.setLeader(t, 2)
+		checkValues(t, c.dial(t, nil), values)
 	})
 }
 
-func spoil(t testing.TB, file string, do func([]byte) []byte) {
+func corruptFile(t testing.TB, file string, do func([]byte) []byte) {
 	t.Helper()
 	b, err := os.ReadFile(file)
 	require.NoError(t, err)
@@ -86,12 +86,12 @@ func spoil(t testing.TB, file string, do func([]byte) []byte) {
 }
 
 // usedLen returns the length of b without its preallocated trailing zeros.
-func written(b []byte) int { return len(bytes.TrimRight(b, "\x00")) }
+func usedLen(b []byte) int { return len(bytes.TrimRight(b, "\x00")) }
 
-func cut(b []byte) []byte { return b[:written(b)/2] }
+func truncateHalf(b []byte) []byte { return b[:usedLen(b)/2] }
 
 func flip(b []byte) []byte {
-	b[written(b)/2] ^= 1
+	b[usedLen(b)/2] ^= 1
 	return b
 }
 
@@ -109,7 +109,7 @@ func largest(t testing.TB, pattern string) string {
 	size := func(f string) int {
 		b, err := os.ReadFile(f)
 		require.NoError(t, err)
-		return written(b)
+		return usedLen(b)
 	}
 	sort.Slice(files, func(i, j int) bool { return size(files[i]) > size(files[j]) })
 	require.Positive(t, size(files[0]), pattern)
@@ -117,7 +117,7 @@ func largest(t testing.TB, pattern string) string {
 }
 
 // unprivilegedUser returns non-root credentials, or nil if the test is not running as root.
-func nobody() *syscall.Credential {
+func unprivilegedUser() *syscall.Credential {
 	if os.Geteuid() != 0 {
 		return nil
 	}
@@ -139,19 +139,19 @@ func TestReadOnlyDirectory(t *testing.T) {
 			return os.Chmod(path, 0o444|0o111*dirBit(info))
 		}))
 		t.Cleanup(func() { _ = os.Chmod(dir, 0o755) })
-		r := command{bin: kvdBin, user: nobody(), args: withFlags(one.Node(1).Args(), "--data-dir", dir)}.run(t)
-		r.refused(t, 4, dir, "permission denied")
+		r := command{bin: kvdBin, user: unprivilegedUser(), args: withFlags(one.Node(1).Args(), "--data-dir", dir)}.run(t)
+		r.startFailed(t, 4, dir, "permission denied")
 	}
 	t.Run("permission denied", func(t *testing.T) {
 		dir := filepath.Join(fresh, "below")
-		r := command{bin: kvdBin, user: nobody(), args: withFlags(one.Node(1).Args(), "--data-dir", dir)}.run(t)
-		r.refused(t, 4, dir, "permission denied")
+		r := command{bin: kvdBin, user: unprivilegedUser(), args: withFlags(one.Node(1).Args(), "--data-dir", dir)}.run(t)
+		r.startFailed(t, 4, dir, "permission denied")
 	})
 	t.Run("is a file", func(t *testing.T) {
 		file := filepath.Join(tempDir(t), "file")
 		require.NoError(t, os.WriteFile(file, []byte("x"), 0o600))
 		r := command{bin: kvdBin, args: withFlags(one.Node(1).Args(), "--data-dir", file)}.run(t)
-		r.refused(t, 4, file)
+		r.startFailed(t, 4, file)
 	})
 	t.Run("read-only file system", func(t *testing.T) {
 		needRoot(t)
@@ -159,7 +159,7 @@ func TestReadOnlyDirectory(t *testing.T) {
 		mountTmpfs(t, dir, "8m")
 		require.NoError(t, syscall.Mount("", dir, "", syscall.MS_REMOUNT|syscall.MS_RDONLY, ""))
 		r := command{bin: kvdBin, args: withFlags(one.Node(1).Args(), "--data-dir", filepath.Join(dir, "data"))}.run(t)
-		r.refused(t, 4, dir, "read-only file system")
+		r.startFailed(t, 4, dir, "read-only file system")
 	})
 }
 

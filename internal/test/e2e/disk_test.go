@@ -19,7 +19,7 @@ import (
 
 // TestLowDisk checks that nodes become read-only below --min-free-disk and accept writes again once
 // space is freed.
-func TestLittleDisk(t *testing.T) {
+func TestLowDisk(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
 	needRoot(t)
@@ -27,12 +27,12 @@ func TestLittleDisk(t *testing.T) {
 	disks := mountDisks(t, dir, "600m", 1, 2, 3)
 	c := newClusterIn(t, dir, devcluster.Config{Args: []string{"--min-free-disk", "256MiB"}})
 	cl := c.dial(t, nil)
-	held := fill(t, cl, "disk", 50, 1000)
+	values := fill(t, cl, "disk", 50, 1000)
 	for _, d := range disks {
 		resizeTmpfs(t, d, "120m")
 	}
 	await(t, "writes are refused", func() error {
-		ctx, cancel := within(patience)
+		ctx, cancel := withTimeout(waitTimeout)
 		defer cancel()
 		_, err := cl.Put(ctx, []byte("disk/more"), []byte("x"))
 		if !errors.Is(err, client.ErrReadOnly) {
@@ -51,23 +51,23 @@ func TestLittleDisk(t *testing.T) {
 		})
 	}
 	every("writes are refused") // Each node checks its own disk.
-	for k := range held {       // Any key will do, since all nodes are read-only.
+	for k := range values {     // Any key will do, since all nodes are read-only.
 		r := c.kvctl(t, "put", k, "other")
 		r.failed(t, 8, "free disk space")
 		break
 	}
-	check(t, cl, held)
-	check(t, cl, held, client.WithConsistency(client.Session))
+	checkValues(t, cl, values)
+	checkValues(t, cl, values, client.WithConsistency(client.Session))
 	require.Zero(t, c.kvctl(t, "ls", "disk/").code)
 	require.Contains(t, c.kvctl(t, "status").stdout, "read-only")
 	for _, d := range disks {
 		resizeTmpfs(t, d, "600m")
 	}
 	await(t, "writes are taken again", func() error {
-		ctx, cancel := within(patience)
+		ctx, cancel := withTimeout(waitTimeout)
 		defer cancel()
-		for k := range held {
-			if _, err := cl.Put(ctx, []byte(k), []byte(held[k])); err != nil {
+		for k := range values {
+			if _, err := cl.Put(ctx, []byte(k), []byte(values[k])); err != nil {
 				return err
 			}
 		}
@@ -86,17 +86,17 @@ func TestFullDisk(t *testing.T) {
 	c := newClusterIn(t, dir, devcluster.Config{Args: []string{"--min-free-disk", "1"}})
 	l := startLoad(t, "full", c.dial(t, nil))
 	l.awaitProgress(t)
-	ballast(t, filepath.Join(disk, "ballast"))
+	fillDisk(t, filepath.Join(disk, "ballast"))
 	full := c.Node(2)
-	ctx, cancel := within(patience)
+	ctx, cancel := withTimeout(waitTimeout)
 	defer cancel()
 	// Large values use up the remaining space quickly.
 	big := c.dial(t, nil)
-	held := map[string]string{}
+	values := map[string]string{}
 	for i := 0; full.Running() && ctx.Err() == nil; i++ {
 		k := fmt.Sprintf("big/%d", i%64)
 		if _, err := big.Put(ctx, []byte(k), []byte(valueOf(k, 200_000))); err == nil {
-			held[k] = valueOf(k, 200_000)
+			values[k] = valueOf(k, 200_000)
 		}
 	}
 	err := full.Wait(ctx)
@@ -110,10 +110,10 @@ func TestFullDisk(t *testing.T) {
 	c.awaitServing(t, 2)
 	l.awaitProgress(t)
 	l.pause()
-	c.caughtUp(t)
-	c.lead(t, 2) // Verify the data on the recovered node.
+	c.awaitConverged(t)
+	c.setLeader(t, 2) // Verify the data on the recovered node.
 	l.verify(t, c.dial(t, nil))
-	check(t, c.dial(t, nil), held)
+	checkValues(t, c.dial(t, nil), values)
 }
 
 // TestAllDisksFull checks that writes fail instead of hanging when every disk is full, and that
@@ -126,9 +126,9 @@ func TestAllDisksFull(t *testing.T) {
 	disks := mountDisks(t, dir, "96m", 1, 2, 3)
 	c := newClusterIn(t, dir, devcluster.Config{Args: []string{"--min-free-disk", "1"}})
 	cl := c.dial(t, nil)
-	held := fill(t, cl, "all", 50, 1000)
+	values := fill(t, cl, "all", 50, 1000)
 	for _, d := range disks {
-		ballast(t, filepath.Join(d, "ballast"))
+		fillDisk(t, filepath.Join(d, "ballast"))
 	}
 	failed := 0
 	for i := 0; failed < 3; i++ {
@@ -137,7 +137,7 @@ func TestAllDisksFull(t *testing.T) {
 		v := valueOf(k, 200_000)
 		r := c.kvctlIn(t, []byte(v), "put", "--timeout", "3s", k, "-")
 		if r.code == 0 {
-			held[k] = v
+			values[k] = v
 			continue
 		}
 		require.Contains(t, []int{5, 7, 8}, r.code, r.text())
@@ -150,7 +150,7 @@ func TestAllDisksFull(t *testing.T) {
 		resizeTmpfs(t, d, "600m")
 	}
 	c.restartAll(t)
-	check(t, c.dial(t, nil), held)
+	checkValues(t, c.dial(t, nil), values)
 	fill(t, c.dial(t, nil), "after", 20, 1000)
 }
 
@@ -167,7 +167,7 @@ func mountDisks(t testing.TB, dir, size string, nodes ...int) []string {
 }
 
 // fillDisk creates a file that leaves only 2 MiB of its file system free.
-func ballast(t testing.TB, file string) {
+func fillDisk(t testing.TB, file string) {
 	t.Helper()
 	f, err := os.Create(file)
 	require.NoError(t, err)

@@ -18,7 +18,7 @@ func TestRDMADoctor(t *testing.T) {
 	testutil.Slow(t)
 	c := rdmaNodes(t)
 	args := []string{"--endpoints", strings.Join(c.Endpoints(), ","), "--timeout", "100s", "--connect-timeout", "30s", "-o", "json", "doctor", "--reads", "100", "--rdma-devices", "rxe*"}
-	r := diagnosed(t, command{bin: kvctlBin, args: args, limit: 2 * time.Minute}.run(t))
+	r := doctorReport(t, command{bin: kvctlBin, args: args, limit: 2 * time.Minute}.run(t))
 	require.True(t, r.RDMA.Usable, r.RDMA.Verdict)
 	require.Contains(t, r.Host.Devices, "rxe0")
 	require.NotEmpty(t, r.Host.DeviceFiles)
@@ -48,7 +48,7 @@ func TestRDMADoctor(t *testing.T) {
 		t.Logf("node %d: p50 of a %d-byte READ is %v over verbs, %v over tcp", n.ID, verbs.ReadBytes,
 			time.Duration(verbs.P50NS), time.Duration(pathBy(t, n, "tcp").P50NS))
 	}
-	for _, f := range about(r, "node") {
+	for _, f := range findingsIn(r, "node") {
 		require.Equal(t, doctor.Notice, f.Level, "%+v", f)
 	}
 	for _, id := range []uint64{1, 2, 3} {

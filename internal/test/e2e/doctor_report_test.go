@@ -17,7 +17,7 @@ const doctorFoundProblems = 9
 
 // doctorReport decodes the output of kvctl doctor and checks that the exit code and stderr agree
 // with it.
-func diagnosed(t testing.TB, r result) doctor.Report {
+func doctorReport(t testing.TB, r result) doctor.Report {
 	t.Helper()
 	var report doctor.Report
 	require.NoError(t, json.Unmarshal([]byte(r.stdout), &report), r.text())
@@ -37,7 +37,7 @@ func diagnosed(t testing.TB, r result) doctor.Report {
 
 // findingsIn returns the findings whose area has the given prefix. Tests use it to ignore findings
 // that depend on the host.
-func about(r doctor.Report, area string) (list []doctor.Finding) {
+func findingsIn(r doctor.Report, area string) (list []doctor.Finding) {
 	for _, f := range r.Findings {
 		if strings.HasPrefix(f.Area, area) {
 			list = append(list, f)

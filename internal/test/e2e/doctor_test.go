@@ -20,9 +20,9 @@ import (
 func TestDoctor(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
-	r := diagnosed(t, c.kvctl(t, "-o", "json", "doctor", "--reads", "200"))
-	require.Empty(t, about(r, "cluster"))
-	require.Empty(t, about(r, "node"))
+	r := doctorReport(t, c.kvctl(t, "-o", "json", "doctor", "--reads", "200"))
+	require.Empty(t, findingsIn(r, "cluster"))
+	require.Empty(t, findingsIn(r, "node"))
 	require.NotEmpty(t, r.Host.Kernel)
 	require.NotEmpty(t, r.RDMA.Verdict)
 	require.Len(t, r.Cluster.Nodes, 3)
@@ -56,10 +56,10 @@ func TestDoctorWithoutCluster(t *testing.T) {
 	require.NoError(t, l.Close())
 	nowhere := l.Addr().String()
 
-	r := diagnosed(t, kvctl(t, nil, "--endpoints", nowhere, "--timeout", "2s", "-o", "json", "doctor"))
+	r := doctorReport(t, kvctl(t, nil, "--endpoints", nowhere, "--timeout", "2s", "-o", "json", "doctor"))
 	require.False(t, r.Healthy)
-	require.Len(t, about(r, "cluster"), 1)
-	require.Contains(t, about(r, "cluster")[0].Message, nowhere)
+	require.Len(t, findingsIn(r, "cluster"), 1)
+	require.Contains(t, findingsIn(r, "cluster")[0].Message, nowhere)
 	require.NotEmpty(t, r.Host.Kernel)
 	require.NotEmpty(t, r.RDMA.Verdict)
 
@@ -68,13 +68,13 @@ func TestDoctorWithoutCluster(t *testing.T) {
 	require.Contains(t, text.stdout, "THIS HOST")
 	require.Contains(t, text.stdout, "--endpoints")
 
-	local := diagnosed(t, kvctl(t, nil, "--endpoints", nowhere, "-o", "json", "doctor", "--local"))
+	local := doctorReport(t, kvctl(t, nil, "--endpoints", nowhere, "-o", "json", "doctor", "--local"))
 	require.Nil(t, local.Cluster)
-	require.Empty(t, about(local, "cluster"))
+	require.Empty(t, findingsIn(local, "cluster"))
 
-	required := diagnosed(t, kvctl(t, nil, "-o", "json", "doctor", "--local", "--require-rdma", "--rdma-devices", "no_such_device"))
+	required := doctorReport(t, kvctl(t, nil, "-o", "json", "doctor", "--local", "--require-rdma", "--rdma-devices", "no_such_device"))
 	require.False(t, required.Healthy)
-	require.NotEmpty(t, about(required, "devices"))
+	require.NotEmpty(t, findingsIn(required, "devices"))
 
 	kvctl(t, nil, "doctor", "--local", "--reads", "0").failed(t, 2, "--reads")
 	kvctl(t, nil, "doctor", "--local", "--arena-size", "much").failed(t, 2, "--arena-size")
@@ -83,20 +83,20 @@ func TestDoctorWithoutCluster(t *testing.T) {
 
 // TestDoctorFindings checks that doctor reports a dead node and a user without shared memory
 // access.
-func TestDoctorFindsWhatIsWrong(t *testing.T) {
+func TestDoctorFindings(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
 	c := newCluster(t, devcluster.Config{})
 	for id := range uint64(3) {
 		require.Contains(t, c.logOf(t, id+1), "RDMA device", "kvd must log the result of device discovery")
 	}
-	if user := nobody(); user != nil {
+	if user := unprivilegedUser(); user != nil {
 		args := []string{"--endpoints", strings.Join(c.Endpoints(), ","), "-o", "json", "doctor"}
-		r := diagnosed(t, command{bin: kvctlBin, user: user, args: args}.run(t))
+		r := doctorReport(t, command{bin: kvctlBin, user: user, args: args}.run(t))
 		for _, n := range r.Cluster.Nodes {
 			require.Equal(t, "tcp", n.Transport)
 			require.False(t, pathBy(t, n, "shm").Usable)
-			found := about(r, fmt.Sprintf("node %d", n.ID))
+			found := findingsIn(r, fmt.Sprintf("node %d", n.ID))
 			require.Len(t, found, 1)
 			require.Equal(t, doctor.Problem, found[0].Level)
 			require.Contains(t, found[0].Remedy, "--shm-uids")
@@ -104,10 +104,10 @@ func TestDoctorFindsWhatIsWrong(t *testing.T) {
 		}
 	}
 	require.NoError(t, c.Node(3).Kill())
-	r := diagnosed(t, c.kvctl(t, "-o", "json", "doctor"))
+	r := doctorReport(t, c.kvctl(t, "-o", "json", "doctor"))
 	require.False(t, r.Healthy)
-	require.Len(t, about(r, "node"), 1, "%+v", r.Findings)
-	gone := about(r, "node 3")
+	require.Len(t, findingsIn(r, "node"), 1, "%+v", r.Findings)
+	gone := findingsIn(r, "node 3")
 	require.Len(t, gone, 1)
 	require.Equal(t, doctor.Problem, gone[0].Level)
 	require.Contains(t, gone[0].Message, "cannot be reached")
@@ -121,9 +121,9 @@ func TestDoctorSecured(t *testing.T) {
 	s := startSecured(t, devcluster.Config{})
 	reads, _ := s.token(t, "reads", "default:read")
 	doctor := []string{"-o", "json", "doctor", "--reads", "100"}
-	r := diagnosed(t, s.as(t, reads, doctor...))
-	require.Empty(t, about(r, "cluster"))
-	require.Empty(t, about(r, "node"))
+	r := doctorReport(t, s.as(t, reads, doctor...))
+	require.Empty(t, findingsIn(r, "cluster"))
+	require.Empty(t, findingsIn(r, "node"))
 	require.True(t, r.Cluster.TLS)
 	require.True(t, r.Cluster.Token)
 	require.Len(t, r.Cluster.Nodes, 3)
@@ -148,10 +148,10 @@ func TestDoctorSecured(t *testing.T) {
 		"wrong CA":      {[]string{"--ca", newAuthority(t, s.dir, "others").file, "--token-file", reads}, "unknown authority", "--ca"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := diagnosed(t, s.kvctl(t, append(tc.args, doctor...)...))
+			r := doctorReport(t, s.kvctl(t, append(tc.args, doctor...)...))
 			require.False(t, r.Healthy)
 			require.NotEmpty(t, r.Host.Kernel, "the host section is missing")
-			found := about(r, "cluster")
+			found := findingsIn(r, "cluster")
 			require.Len(t, found, 1)
 			require.Contains(t, found[0].Message, tc.what)
 			require.Contains(t, found[0].Remedy, tc.do)

@@ -27,13 +27,13 @@ import (
 
 // These timeouts only detect hangs, so they allow for a heavily loaded machine.
 var (
-	startTimeout = patient(60 * time.Second)
-	stopTimeout  = patient(40 * time.Second)
-	patience     = patient(30 * time.Second)
+	startTimeout = scaleTimeout(60 * time.Second)
+	stopTimeout  = scaleTimeout(40 * time.Second)
+	waitTimeout  = scaleTimeout(30 * time.Second)
 )
 
 const (
-	pollEvery = 10 * time.Millisecond
+	pollInterval = 10 * time.Millisecond
 
 	tick = "50ms" // The election timeout is 0.5 to 1 s.
 )
@@ -42,7 +42,7 @@ const (
 func inGuest() bool { return os.Getenv("KVD_GUEST") != "" }
 
 // scaleTimeout extends d under emulation and multiplies it by $KVD_E2E_TIMEOUT_SCALE, if set.
-func patient(d time.Duration) time.Duration {
+func scaleTimeout(d time.Duration) time.Duration {
 	if inGuest() {
 		d *= 4
 	}
@@ -62,7 +62,7 @@ type cluster struct {
 	secured *secured // nil without TLS and tokens
 }
 
-func within(d time.Duration) (context.Context, context.CancelFunc) {
+func withTimeout(d time.Duration) (context.Context, context.CancelFunc) {
 	return context.WithTimeout(context.Background(), d)
 }
 
@@ -109,7 +109,7 @@ func startCluster(dir string, cfg devcluster.Config) (*cluster, error) {
 		common = append(common, "--no-auto-balance")
 	}
 	cfg.Args = append(common, cfg.Args...)
-	ctx, cancel := within(startTimeout)
+	ctx, cancel := withTimeout(startTimeout)
 	defer cancel()
 	c, err := devcluster.Start(ctx, cfg)
 	if err != nil {
@@ -201,7 +201,7 @@ func (c *cluster) restartAll(t testing.TB) {
 
 func (c *cluster) awaitServing(t testing.TB, id uint64) {
 	t.Helper()
-	ctx, cancel := within(startTimeout)
+	ctx, cancel := withTimeout(startTimeout)
 	defer cancel()
 	require.NoError(t, c.Node(id).AwaitServing(ctx))
 }
@@ -210,7 +210,7 @@ func (c *cluster) awaitServing(t testing.TB, id uint64) {
 // configuration.
 func (c *cluster) dial(t testing.TB, change func(*client.Config)) *client.Client {
 	t.Helper()
-	cfg := client.Config{Endpoints: c.Endpoints(), CallTimeout: 20 * time.Second, DialTimeout: patience}
+	cfg := client.Config{Endpoints: c.Endpoints(), CallTimeout: 20 * time.Second, DialTimeout: waitTimeout}
 	if change != nil {
 		change(&cfg)
 	}
@@ -237,11 +237,11 @@ func (c *cluster) admin(t testing.TB) *admin.Client {
 }
 
 // setLeader transfers leadership of every data shard to node.
-func (c *cluster) lead(t testing.TB, node uint64) {
+func (c *cluster) setLeader(t testing.TB, node uint64) {
 	t.Helper()
 	a := c.admin(t)
 	await(t, "one node leads every shard", func() error {
-		ctx, cancel := within(10 * time.Second)
+		ctx, cancel := withTimeout(10 * time.Second)
 		defer cancel()
 		leaders, err := leaders(ctx, a)
 		if err != nil {
@@ -289,11 +289,11 @@ func leaders(ctx context.Context, a *admin.Client) (map[uint32]uint64, error) {
 }
 
 // awaitConverged waits until all replicas of each shard have the same applied index.
-func (c *cluster) caughtUp(t testing.TB) {
+func (c *cluster) awaitConverged(t testing.TB) {
 	t.Helper()
 	a := c.admin(t)
 	await(t, "all replicas have the same applied index", func() error {
-		ctx, cancel := within(10 * time.Second)
+		ctx, cancel := withTimeout(10 * time.Second)
 		defer cancel()
 		nodes, err := a.Status(ctx)
 		if err != nil {
@@ -318,8 +318,8 @@ func (c *cluster) caughtUp(t testing.TB) {
 // await polls f until it returns nil. On timeout, it fails the test with f's last error.
 func await(t testing.TB, what string, f func() error) {
 	t.Helper()
-	deadline := time.Now().Add(patience)
-	tick := time.NewTicker(pollEvery)
+	deadline := time.Now().Add(waitTimeout)
+	tick := time.NewTicker(pollInterval)
 	defer tick.Stop()
 	for {
 		err := f()
@@ -327,7 +327,7 @@ func await(t testing.TB, what string, f func() error) {
 			return
 		}
 		if time.Now().After(deadline) {
-			t.Fatalf("timed out after %v waiting for %q: %v", patience, what, err)
+			t.Fatalf("timed out after %v waiting for %q: %v", waitTimeout, what, err)
 		}
 		<-tick.C
 	}
@@ -357,9 +357,9 @@ type command struct {
 func (c command) run(t testing.TB) result {
 	t.Helper()
 	if c.limit == 0 {
-		c.limit = patience
+		c.limit = waitTimeout
 	}
-	ctx, cancel := within(c.limit)
+	ctx, cancel := withTimeout(c.limit)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, c.bin, c.args...)
 	cmd.Env = append(os.Environ(), c.env...)
@@ -367,9 +367,9 @@ func (c command) run(t testing.TB) result {
 	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: c.user}
 	var out, errOut bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &out, &errOut
-	began := time.Now()
+	start := time.Now()
 	err := cmd.Run()
-	r := result{stdout: out.String(), stderr: errOut.String(), took: time.Since(began)}
+	r := result{stdout: out.String(), stderr: errOut.String(), took: time.Since(start)}
 	var exit *exec.ExitError
 	switch {
 	case ctx.Err() != nil:
@@ -387,7 +387,7 @@ func (c command) run(t testing.TB) result {
 
 // startFailed asserts that kvd exited with code and that its stderr ends with a single error line
 // that contains all of words.
-func (r result) refused(t testing.TB, code int, words ...string) {
+func (r result) startFailed(t testing.TB, code int, words ...string) {
 	t.Helper()
 	require.Equal(t, code, r.code, "exit code; output:\n%s", r.text())
 	var own []string

@@ -68,7 +68,7 @@ func TestClusterHealth(t *testing.T) {
 		nodeArgs[id+1] = []string{"--gossip-listen", "127.0.0.1:0"}
 	}
 	c := newCluster(t, devcluster.Config{NodeArgs: nodeArgs})
-	well := func() {
+	awaitHealthy := func() {
 		t.Helper()
 		r := c.awaitHealth(t, health.Healthy, shards)
 		require.Equal(t, []int{3, 3, 3, shards}, []int{r.Nodes, r.Reachable, r.Gossiping, r.Shards})
@@ -76,7 +76,7 @@ func TestClusterHealth(t *testing.T) {
 			require.Equal(t, health.Info, x.Level)
 		}
 	}
-	well()
+	awaitHealthy()
 	table := func(code int) (r result) {
 		t.Helper()
 		await(t, fmt.Sprintf("table output with exit code %d", code), func() error { // An election can briefly change the verdict.
@@ -102,12 +102,12 @@ func TestClusterHealth(t *testing.T) {
 
 	require.NoError(t, c.Node(3).Kill())
 	r := c.awaitHealth(t, health.Degraded, shards, health.NodeUnreachable, health.QuorumAtRisk)
-	silent := reasonOf(t, r, health.NodeUnreachable)
-	require.Equal(t, []uint64{3}, silent.Nodes)
-	require.Contains(t, silent.Text, fmt.Sprintf("node 3 at %s", c.Node(3).Address))
-	require.Contains(t, silent.Text, "gossip on node ")
-	spare := reasonOf(t, r, health.QuorumAtRisk)
-	require.Equal(t, []uint64{3}, spare.Nodes)
+	unreachable := reasonOf(t, r, health.NodeUnreachable)
+	require.Equal(t, []uint64{3}, unreachable.Nodes)
+	require.Contains(t, unreachable.Text, fmt.Sprintf("node 3 at %s", c.Node(3).Address))
+	require.Contains(t, unreachable.Text, "gossip on node ")
+	atRisk := reasonOf(t, r, health.QuorumAtRisk)
+	require.Equal(t, []uint64{3}, atRisk.Nodes)
 	require.Equal(t, []int{3, 2, shards}, []int{r.Nodes, r.Reachable, r.Shards})
 	degraded := table(10).stdout
 	require.Contains(t, degraded, "degraded: 2 of 3 nodes reachable")
@@ -125,7 +125,7 @@ func TestClusterHealth(t *testing.T) {
 	require.Equal(t, []int{3, 0}, []int{r.Nodes, r.Reachable})
 
 	c.restartAll(t)
-	well()
+	awaitHealthy()
 
 	// A paused node accepts connections but never responds.
 	require.NoError(t, c.Node(2).Signal(syscall.SIGSTOP))
@@ -149,5 +149,5 @@ func TestClusterHealth(t *testing.T) {
 		return nil
 	})
 	require.NoError(t, c.Node(2).Signal(syscall.SIGCONT))
-	well()
+	awaitHealthy()
 }

@@ -55,12 +55,12 @@ func hostileBytes(rng *rand.Rand) []byte {
 func TestHostileBytes(t *testing.T) {
 	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{})
-	held := fill(t, c.dial(t, nil), "hostile", 40, 1500)
+	values := fill(t, c.dial(t, nil), "hostile", 40, 1500)
 	clients := []*client.Client{c.dial(t, overTransport("shm")), c.dial(t, overTransport("tcp")), c.dial(t, overTransport(client.TransportGRPC))}
 	for _, cl := range clients[:2] {
-		warmUp(t, cl, held)
+		warmUp(t, cl, values)
 	}
-	stop := readOn(t, held, clients...)
+	stop := keepReading(t, values, clients...)
 	var logged []int
 	for _, n := range c.Nodes() {
 		logged = append(logged, len(c.logOf(t, n.ID)))
@@ -107,7 +107,7 @@ func TestHostileBytes(t *testing.T) {
 		require.Less(t, grown, 256<<10, "node %d logged %d bytes about %d connections", n.ID, grown, 4*rounds)
 	}
 	for _, cl := range clients {
-		check(t, cl, held)
+		checkValues(t, cl, values)
 	}
 	require.Zero(t, c.kvctl(t, "put", "hostile/after", "x").code)
 	t.Logf("%d concurrent gets succeeded", gets)
@@ -127,20 +127,20 @@ func (c *cluster) sockets(t testing.TB, n *devcluster.Node) []socket {
 
 // TestCorruptStream corrupts, closes and stalls TCP transport connections. The client must never
 // return a wrong value, and must resume one-sided reads when the faults stop.
-func TestSpoiledStream(t *testing.T) {
+func TestCorruptStream(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
-	spoiledStream(t, flipBits, cutShort, stall)
+	testStreamFaults(t, flipBits, disconnect, stall)
 }
 
 // TestLostBytes drops bytes from responses while keeping the connection open.
 func TestLostBytes(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
-	spoiledStream(t, lose)
+	testStreamFaults(t, dropBytes)
 }
 
-func spoiledStream(t *testing.T, kinds ...spoiling) {
+func testStreamFaults(t *testing.T, kinds ...fault) {
 	var proxies []*proxy
 	args := map[uint64][]string{}
 	for id := uint64(1); id <= 3; id++ {
@@ -153,37 +153,37 @@ func spoiledStream(t *testing.T, kinds ...spoiling) {
 		p.setTarget(c.Node(uint64(i + 1)).TCP)
 	}
 	cl := c.dial(t, func(cfg *client.Config) { cfg.Transport, cfg.CallTimeout = "tcp", 5*time.Second })
-	held := fill(t, cl, "spoiled", 40, 1200)
-	warmUp(t, cl, held)
+	values := fill(t, cl, "spoiled", 40, 1200)
+	warmUp(t, cl, values)
 	require.Positive(t, proxies[0].bytes(), "the client must read through the proxies")
-	for _, how := range kinds {
-		spoiled := 0
+	for _, mode := range kinds {
+		injected := 0
 		for _, p := range proxies {
-			spoiled -= p.spoiled()
-			p.set(how)
+			injected -= p.injected()
+			p.set(mode)
 		}
-		right, failed := getUnderFire(t, cl, held)
+		right, failed := getDuringFaults(t, cl, values)
 		for _, p := range proxies {
-			spoiled += p.spoiled()
-			p.set(pass)
+			injected += p.injected()
+			p.set(noFault)
 		}
-		require.Positive(t, spoiled)
+		require.Positive(t, injected)
 		require.Positive(t, right)
-		warmUp(t, cl, held) // One-sided reads must resume.
-		t.Logf("%s: %d gets succeeded, %d failed, %d faults injected; retries %v, fallbacks %v", how, right, failed, spoiled, cl.Stats().Retries, cl.Stats().Fallbacks)
+		warmUp(t, cl, values) // One-sided reads must resume.
+		t.Logf("%s: %d gets succeeded, %d failed, %d faults injected; retries %v, fallbacks %v", mode, right, failed, injected, cl.Stats().Retries, cl.Stats().Fallbacks)
 	}
 }
 
 // getDuringFaults runs gets for two seconds. They may fail but must not return a wrong result.
-func getUnderFire(t testing.TB, cl *client.Client, held map[string]string) (right, failed int) {
+func getDuringFaults(t testing.TB, cl *client.Client, values map[string]string) (right, failed int) {
 	t.Helper()
 	end := time.Now().Add(2 * time.Second)
 	for {
-		for k, want := range held {
+		for k, want := range values {
 			if time.Now().After(end) {
 				return right, failed
 			}
-			ctx, cancel := within(4 * time.Second)
+			ctx, cancel := withTimeout(4 * time.Second)
 			v, err := cl.Get(ctx, []byte(k))
 			cancel()
 			if err != nil {
@@ -197,7 +197,7 @@ func getUnderFire(t testing.TB, cl *client.Client, held map[string]string) (righ
 	}
 }
 
-func TestMetricsPort(t *testing.T) {
+func TestMetricsUnknownPath(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
 	resp, err := http.Get(strings.TrimSuffix(c.Node(1).Metrics, "metrics") + "nonsense")

@@ -37,5 +37,5 @@ func TestKill(t *testing.T) {
 	l.awaitProgress(t)
 	l.pause()
 	l.verify(t, reader)
-	t.Logf("%d puts acknowledged, %d of unknown outcome, %d refused", l.acked.Load(), l.unsure.Load(), l.refused.Load())
+	t.Logf("%d puts acknowledged, %d of unknown outcome, %d refused", l.acked.Load(), l.unknown.Load(), l.refused.Load())
 }

@@ -96,14 +96,14 @@ func TestKvctlJSON(t *testing.T) {
 		require.Len(t, n.Status.ClusterID, 32)
 		require.Len(t, n.Status.Shards, 5)
 	}
-	var made, listed []struct {
+	var created, listed []struct {
 		Name      string
 		Immutable bool
 	}
-	decode(t, c.kvctl(t, "-o", "json", "namespace", "create", "json-made", "--immutable"), &made)
-	require.True(t, made[0].Immutable)
+	decode(t, c.kvctl(t, "-o", "json", "namespace", "create", "json-made", "--immutable"), &created)
+	require.True(t, created[0].Immutable)
 	decode(t, c.kvctl(t, "-o", "json", "namespace", "ls"), &listed)
-	require.Contains(t, listed, made[0])
+	require.Contains(t, listed, created[0])
 	c.kvctl(t, "namespace", "create", "json-made").failed(t, 4, "already exists")
 }
 
@@ -242,12 +242,12 @@ func listen(t testing.TB, serve func(net.Conn)) string {
 
 // TestKvctlWithoutQuorum checks that stale reads succeed without a quorum, while linearizable reads
 // and writes fail.
-func TestKvctlHalfTheServers(t *testing.T) {
+func TestKvctlWithoutQuorum(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
 	c := newCluster(t, devcluster.Config{})
 	fill(t, c.dial(t, nil), "half", 8, 100)
-	c.caughtUp(t)
+	c.awaitConverged(t)
 	for _, id := range []uint64{1, 2} {
 		require.NoError(t, c.Node(id).Kill())
 	}
@@ -283,10 +283,10 @@ func TestKvctlList(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
 	cl := c.dial(t, nil)
-	held := fill(t, cl, "list/many", 3000, 10)
+	values := fill(t, cl, "list/many", 3000, 10)
 	want := []string{"list/bin/\x00\xff", "list/bin/a\nb", "list/bin/\x1b[31m", "list/bin/ä"}
 	for _, k := range want {
-		ctx, cancel := within(patience)
+		ctx, cancel := withTimeout(waitTimeout)
 		_, err := cl.Put(ctx, []byte(k), []byte("x"))
 		cancel()
 		require.NoError(t, err)
@@ -299,7 +299,7 @@ func TestKvctlList(t *testing.T) {
 	require.NotContains(t, table.stdout, "\x1b")
 
 	var keys []string
-	for k := range held {
+	for k := range values {
 		keys = append(keys, k)
 	}
 	slices.Sort(keys)

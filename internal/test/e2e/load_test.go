@@ -28,7 +28,7 @@ type load struct {
 
 	history []*keyHistory
 	acked   atomic.Int64
-	unsure  atomic.Int64
+	unknown atomic.Int64
 	refused atomic.Int64
 
 	stop context.CancelFunc
@@ -41,7 +41,7 @@ type keyHistory struct {
 	next    int
 	acked   int    // sequence number of the last acknowledged put, or 0
 	version uint64 // version of the last acknowledged put
-	unsure  map[int]bool
+	unknown map[int]bool
 	errs    []error // errors from failed puts
 	acks    atomic.Int64
 }
@@ -50,7 +50,7 @@ func startLoad(t testing.TB, prefix string, clients ...*client.Client) *load {
 	l := &load{clients: clients, prefix: prefix, writers: 6, keys: 8}
 	for w := range l.writers {
 		for k := range l.keys {
-			l.history = append(l.history, &keyHistory{key: fmt.Sprintf("%s/%d/%d", prefix, w, k), unsure: map[int]bool{}})
+			l.history = append(l.history, &keyHistory{key: fmt.Sprintf("%s/%d/%d", prefix, w, k), unknown: map[int]bool{}})
 		}
 	}
 	l.resume()
@@ -89,9 +89,9 @@ func (l *load) put(c *client.Client, h *keyHistory) {
 		h.acks.Add(1)
 		l.acked.Add(1)
 	case errors.Is(err, client.ErrOutcomeUnknown):
-		h.unsure[h.next] = true
+		h.unknown[h.next] = true
 		h.errs = append(h.errs, err)
-		l.unsure.Add(1)
+		l.unknown.Add(1)
 	default:
 		h.errs = append(h.errs, err)
 		l.refused.Add(1)
@@ -120,7 +120,7 @@ func (l *load) awaitProgress(t testing.TB) {
 func (l *load) verify(t testing.TB, c *client.Client) {
 	t.Helper()
 	for _, h := range l.history {
-		ctx, cancel := within(patience)
+		ctx, cancel := withTimeout(waitTimeout)
 		v, err := c.Get(ctx, []byte(h.key))
 		cancel()
 		if errors.Is(err, client.ErrNotFound) && h.acked == 0 {
@@ -137,7 +137,7 @@ func (l *load) verify(t testing.TB, c *client.Client) {
 		if v.Version == h.version {
 			require.Equal(t, h.acked, seq, "%s has the acknowledged version but a different value", h.key)
 		} else {
-			require.True(t, h.unsure[seq], "%s holds put %d (version %d); the last acknowledged is %d (version %d), and %d is not of unknown outcome",
+			require.True(t, h.unknown[seq], "%s holds put %d (version %d); the last acknowledged is %d (version %d), and %d is not of unknown outcome",
 				h.key, seq, v.Version, h.acked, h.version, seq)
 		}
 	}
@@ -155,11 +155,11 @@ func (l *load) errors() []error {
 // fill writes n values of size bytes under prefix and returns them by key.
 func fill(t testing.TB, c *client.Client, prefix string, n, size int) map[string]string {
 	t.Helper()
-	held := make(map[string]string, n)
+	values := make(map[string]string, n)
 	var keys []string
 	for i := range n {
 		k := fmt.Sprintf("%s/%06d", prefix, i)
-		held[k] = valueOf(k, size)
+		values[k] = valueOf(k, size)
 		keys = append(keys, k)
 	}
 	var next atomic.Int64
@@ -172,15 +172,15 @@ func fill(t testing.TB, c *client.Client, prefix string, n, size int) map[string
 				if i >= n || errs[w] != nil {
 					return
 				}
-				ctx, cancel := within(patience)
-				_, errs[w] = c.Put(ctx, []byte(keys[i]), []byte(held[keys[i]]))
+				ctx, cancel := withTimeout(waitTimeout)
+				_, errs[w] = c.Put(ctx, []byte(keys[i]), []byte(values[keys[i]]))
 				cancel()
 			}
 		})
 	}
 	wg.Wait()
 	require.NoError(t, errors.Join(errs...))
-	return held
+	return values
 }
 
 // valueOf returns size incompressible bytes derived from key.
@@ -200,10 +200,10 @@ func valueOf(key string, size int) string {
 }
 
 // checkValues reads every key in values and compares the result.
-func check(t testing.TB, c *client.Client, held map[string]string, opts ...client.ReadOption) {
+func checkValues(t testing.TB, c *client.Client, values map[string]string, opts ...client.ReadOption) {
 	t.Helper()
-	for k, want := range held {
-		ctx, cancel := within(patience)
+	for k, want := range values {
+		ctx, cancel := withTimeout(waitTimeout)
 		v, err := c.Get(ctx, []byte(k), opts...)
 		cancel()
 		require.NoError(t, err, k)
@@ -213,15 +213,15 @@ func check(t testing.TB, c *client.Client, held map[string]string, opts ...clien
 
 // warmUp reads values until the client is connected to every node, has cached every location and
 // uses only one-sided reads.
-func warmUp(t testing.TB, c *client.Client, held map[string]string) {
+func warmUp(t testing.TB, c *client.Client, values map[string]string) {
 	t.Helper()
 	await(t, "every get is one-sided", func() error {
 		before := c.Stats()
-		check(t, c, held)
+		checkValues(t, c, values)
 		d := c.Stats().Sub(before)
 		for _, g := range d.Gets {
 			if g.Transport == client.TransportGRPC {
-				return fmt.Errorf("%d of %d gets over gRPC: %v", g.Count, len(held), d.Fallbacks)
+				return fmt.Errorf("%d of %d gets over gRPC: %v", g.Count, len(values), d.Fallbacks)
 			}
 		}
 		if d.CacheMisses > 0 {
@@ -236,7 +236,7 @@ func warmUp(t testing.TB, c *client.Client, held map[string]string) {
 	})
 }
 
-func via(s client.Stats, names ...string) (n uint64) {
+func getsVia(s client.Stats, names ...string) (n uint64) {
 	for _, g := range s.Gets {
 		for _, name := range names {
 			if g.Transport == name {
@@ -255,8 +255,8 @@ func sum(counts map[string]uint64) (n uint64) {
 }
 
 // timed returns how long f takes.
-func since(f func()) time.Duration {
-	began := time.Now()
+func timed(f func()) time.Duration {
+	start := time.Now()
 	f()
-	return time.Since(began)
+	return time.Since(start)
 }

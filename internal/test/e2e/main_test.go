@@ -82,7 +82,7 @@ func (s *sharedCluster) stop() error {
 		return nil
 	}
 	defer func() { _ = os.RemoveAll(s.dir) }()
-	ctx, cancel := within(stopTimeout)
+	ctx, cancel := withTimeout(stopTimeout)
 	defer cancel()
 	if err := s.c.Stop(ctx); err != nil {
 		return err

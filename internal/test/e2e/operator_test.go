@@ -20,7 +20,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-type shardSaid struct {
+type shardJSON struct {
 	Shard    uint32
 	Leader   uint64
 	Term     uint64
@@ -36,7 +36,7 @@ type shardSaid struct {
 	}
 }
 
-func (c *cluster) shards(t testing.TB, args ...string) (rows []shardSaid) {
+func (c *cluster) shards(t testing.TB, args ...string) (rows []shardJSON) {
 	t.Helper()
 	decode(t, c.kvctl(t, append([]string{"-o", "json", "shards"}, args...)...), &rows)
 	return rows
@@ -56,8 +56,8 @@ func TestShardsAndTransfer(t *testing.T) {
 		require.NoError(t, err)
 		bytes += uint64(len(key)) + 100
 	}
-	c.caughtUp(t)
-	var rows []shardSaid
+	c.awaitConverged(t)
+	var rows []shardJSON
 	await(t, "every shard has a leader and two caught-up followers", func() error {
 		rows = c.shards(t)
 		for _, r := range rows {
@@ -143,7 +143,7 @@ func TestShardsAndTransfer(t *testing.T) {
 	dead := leads%3 + 1
 	require.NoError(t, c.Node(dead).Kill())
 	await(t, "the dead node is reported as unreachable", func() error {
-		for _, rep := range c.shardsStill(t, number)[0].Replicas {
+		for _, rep := range c.shardsIgnoringStderr(t, number)[0].Replicas {
 			if rep.Node == dead && rep.State != "unreachable" {
 				return fmt.Errorf("replica state is %s", rep.State)
 			}
@@ -155,7 +155,7 @@ func TestShardsAndTransfer(t *testing.T) {
 }
 
 // shardsIgnoringStderr is like shards but tolerates warnings about unreachable nodes.
-func (c *cluster) shardsStill(t testing.TB, args ...string) (rows []shardSaid) {
+func (c *cluster) shardsIgnoringStderr(t testing.TB, args ...string) (rows []shardJSON) {
 	t.Helper()
 	r := c.kvctl(t, append([]string{"-o", "json", "shards"}, args...)...)
 	r.stderr = ""
@@ -163,7 +163,7 @@ func (c *cluster) shardsStill(t testing.TB, args ...string) (rows []shardSaid) {
 	return rows
 }
 
-type explained struct {
+type explainJSON struct {
 	Shard    uint32
 	Leader   uint64
 	Voters   []uint64
@@ -190,8 +190,8 @@ func TestExplain(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
 	require.Zero(t, c.kvctl(t, "put", "explain/a", "value").code)
-	c.caughtUp(t)
-	explain := func(args ...string) (x explained) {
+	c.awaitConverged(t)
+	explain := func(args ...string) (x explainJSON) {
 		t.Helper()
 		decode(t, c.kvctl(t, append([]string{"-o", "json", "explain"}, args...)...), &x)
 		require.Len(t, x.Replicas, 3)
@@ -199,7 +199,7 @@ func TestExplain(t *testing.T) {
 		return x
 	}
 	for _, transport := range []string{"shm", "tcp"} {
-		var x explained
+		var x explainJSON
 		await(t, "the get is served via "+transport, func() error { // A slow session setup causes a gRPC fallback.
 			if x = explain("explain/a", "--transport", transport); !strings.Contains(x.Get, "served via "+transport) {
 				return errors.New(x.Get)
@@ -238,7 +238,7 @@ func TestExplain(t *testing.T) {
 		_, err := small.Put(context.Background(), fmt.Appendf(nil, "k%03d", i), make([]byte, 100_000))
 		require.NoError(t, err)
 	}
-	c.caughtUp(t)
+	c.awaitConverged(t)
 	gone := map[string]int{}
 	for i := range 5 {
 		for _, r := range explain("-n", "explain-small", "--transport", "grpc", fmt.Sprintf("k%03d", i)).Replicas {

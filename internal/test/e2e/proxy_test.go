@@ -15,17 +15,17 @@ import (
 )
 
 // fault is a way in which the proxy disturbs responses.
-type spoiling int
+type fault int
 
 const (
-	pass     spoiling = iota
-	flipBits          // flip a bit in some responses
-	cutShort          // close the connection mid-response
-	stall             // hold responses until the fault changes
-	lose              // drop bytes but keep the connection open
+	noFault    fault = iota
+	flipBits         // flip a bit in some responses
+	disconnect       // close the connection mid-response
+	stall            // hold responses until the fault changes
+	dropBytes        // drop bytes but keep the connection open
 )
 
-func (s spoiling) String() string {
+func (s fault) String() string {
 	return [...]string{"pass", "flip", "cut", "stall", "lose"}[s]
 }
 
@@ -35,13 +35,13 @@ type proxy struct {
 	wg sync.WaitGroup
 	mu struct {
 		sync.Mutex
-		target string
-		how    spoiling
-		better chan struct{} // closed when the fault changes
-		conns  map[net.Conn]bool
-		closed bool
-		bytes  int
-		hurt   int
+		target  string
+		mode    fault
+		changed chan struct{} // closed when the fault changes
+		conns   map[net.Conn]bool
+		closed  bool
+		bytes   int
+		faults  int
 	}
 }
 
@@ -51,7 +51,7 @@ func newProxy(t testing.TB) *proxy {
 	require.NoError(t, err)
 	p := &proxy{l: l}
 	p.mu.conns = map[net.Conn]bool{}
-	p.mu.better = make(chan struct{})
+	p.mu.changed = make(chan struct{})
 	p.wg.Add(1)
 	go p.accept()
 	t.Cleanup(p.close)
@@ -66,12 +66,12 @@ func (p *proxy) setTarget(addr string) {
 	p.mu.target = addr
 }
 
-func (p *proxy) set(how spoiling) {
+func (p *proxy) set(mode fault) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.mu.how = how
-	close(p.mu.better)
-	p.mu.better = make(chan struct{})
+	p.mu.mode = mode
+	close(p.mu.changed)
+	p.mu.changed = make(chan struct{})
 }
 
 func (p *proxy) bytes() int {
@@ -86,10 +86,10 @@ func (p *proxy) count(n int) {
 	p.mu.bytes += n
 }
 
-func (p *proxy) spoiled() int {
+func (p *proxy) injected() int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.mu.hurt
+	return p.mu.faults
 }
 
 func (p *proxy) close() {
@@ -99,14 +99,14 @@ func (p *proxy) close() {
 	for c := range p.mu.conns {
 		_ = c.Close()
 	}
-	close(p.mu.better)
-	p.mu.better = nil
+	close(p.mu.changed)
+	p.mu.changed = nil
 	p.mu.Unlock()
 	p.wg.Wait()
 }
 
 // track registers c for cleanup. If the proxy is closed, it closes c and returns false.
-func (p *proxy) hold(c net.Conn) bool {
+func (p *proxy) track(c net.Conn) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.mu.closed {
@@ -139,7 +139,7 @@ func (p *proxy) accept() {
 			_ = down.Close()
 			continue
 		}
-		if !p.hold(down) || !p.hold(up) {
+		if !p.track(down) || !p.track(up) {
 			_ = up.Close()
 			return
 		}
@@ -151,7 +151,7 @@ func (p *proxy) accept() {
 		}()
 		go func() {
 			defer p.wg.Done()
-			_ = p.answers(down, up)
+			_ = p.forwardResponses(down, up)
 			p.release(down)
 		}()
 	}
@@ -161,17 +161,17 @@ var errCut = errors.New("cut")
 
 // handshakeBytes is how much of each connection is exempt from faults. After a failed handshake the
 // client avoids the transport for 30 seconds, which would leave the reads untested.
-const spared = 512
+const handshakeBytes = 512
 
 // forwardResponses copies from the node to the client and injects the current fault.
-func (p *proxy) answers(down, up net.Conn) error {
+func (p *proxy) forwardResponses(down, up net.Conn) error {
 	buf := make([]byte, 64<<10)
 	for sent := 0; ; {
 		n, err := up.Read(buf)
 		if n > 0 {
 			b, cut := buf[:n], false
-			if sent >= spared {
-				b, cut = p.spoil(b)
+			if sent >= handshakeBytes {
+				b, cut = p.inject(b)
 			}
 			sent += n
 			p.count(n)
@@ -189,27 +189,27 @@ func (p *proxy) answers(down, up net.Conn) error {
 }
 
 // inject returns the bytes to send in place of b and whether to close the connection afterward.
-func (p *proxy) spoil(b []byte) (out []byte, cut bool) {
+func (p *proxy) inject(b []byte) (out []byte, cut bool) {
 	p.mu.Lock()
-	how, better := p.mu.how, p.mu.better
-	hurt := true
+	mode, changed := p.mu.mode, p.mu.changed
+	faults := true
 	switch {
-	case how == flipBits && rand.IntN(3) == 0:
+	case mode == flipBits && rand.IntN(3) == 0:
 		b[rand.IntN(len(b))] ^= 1 << rand.IntN(8)
-	case how == cutShort && rand.IntN(10) == 0:
+	case mode == disconnect && rand.IntN(10) == 0:
 		b, cut = b[:rand.IntN(len(b))], true
-	case how == lose && rand.IntN(10) == 0:
+	case mode == dropBytes && rand.IntN(10) == 0:
 		b = b[:rand.IntN(len(b))]
-	case how == stall && better != nil:
+	case mode == stall && changed != nil:
 	default:
-		hurt = false
+		faults = false
 	}
-	if hurt {
-		p.mu.hurt++
+	if faults {
+		p.mu.faults++
 	}
 	p.mu.Unlock()
-	if how == stall && better != nil {
-		<-better
+	if mode == stall && changed != nil {
+		<-changed
 	}
 	return b, cut
 }

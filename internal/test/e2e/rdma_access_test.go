@@ -39,14 +39,14 @@ func TestRDMAAccess(t *testing.T) {
 	reads, id := s.token(t, "reads", "secrets:read", "trusted:read")
 	in := func(namespace, token string) func(*client.Config) {
 		return func(cfg *client.Config) {
-			byAny(cfg)
+			overAuto(cfg)
 			cfg.TLS, cfg.Token, cfg.Namespace = s.ca.trust(), readFile(t, token), namespace
 		}
 	}
-	held := map[string]map[string]string{}
+	values := map[string]map[string]string{}
 	for _, ns := range []string{"secrets", "trusted"} {
 		writer := s.dial(t, func(cfg *client.Config) { in(ns, s.root)(cfg); cfg.Transport = "tcp" })
-		held[ns] = fill(t, writer, ns, 6, 700)
+		values[ns] = fill(t, writer, ns, 6, 700)
 		require.NoError(t, writer.Close())
 	}
 	awaitQueuePairs(t, s.cluster, 0)
@@ -54,15 +54,15 @@ func TestRDMAAccess(t *testing.T) {
 	t.Run("namespace requires TLS", func(t *testing.T) {
 		for _, transport := range []string{client.TransportAuto, "verbs"} {
 			c := s.dial(t, func(cfg *client.Config) { in("secrets", reads)(cfg); cfg.Transport = transport })
-			check(t, c, held["secrets"])
-			require.Zero(t, via(c.Stats(), "verbs"))
+			checkValues(t, c, values["secrets"])
+			require.Zero(t, getsVia(c.Stats(), "verbs"))
 			if transport == client.TransportAuto {
-				warmUp(t, c, held["secrets"])
-				require.NotZero(t, via(c.Stats(), "tcp"), "the client must fall back to TCP with TLS")
+				warmUp(t, c, values["secrets"])
+				require.NotZero(t, getsVia(c.Stats(), "tcp"), "the client must fall back to TCP with TLS")
 			}
 			require.NoError(t, c.Close())
 		}
-		cfg := client.Config{Endpoints: s.Endpoints(), DialTimeout: patience, RequireRDMA: true}
+		cfg := client.Config{Endpoints: s.Endpoints(), DialTimeout: waitTimeout, RequireRDMA: true}
 		in("secrets", reads)(&cfg)
 		_, err := client.Dial(context.Background(), cfg)
 		require.ErrorIs(t, err, client.ErrNoRDMA)
@@ -76,18 +76,18 @@ func TestRDMAAccess(t *testing.T) {
 	})
 
 	trusted := s.dial(t, in("trusted", reads))
-	warmUp(t, trusted, held["trusted"])
-	byVerbsAgain := func(t *testing.T) {
+	warmUp(t, trusted, values["trusted"])
+	awaitVerbs := func(t *testing.T) {
 		t.Helper()
 		await(t, "every get uses verbs", func() error {
-			d := counted(trusted, func() { check(t, trusted, held["trusted"]) })
-			if n := via(d, "verbs"); n != uint64(len(held["trusted"])) {
-				return fmt.Errorf("%d of %d: retries %v, fallbacks %v", n, len(held["trusted"]), d.Retries, d.Fallbacks)
+			d := statsDuring(trusted, func() { checkValues(t, trusted, values["trusted"]) })
+			if n := getsVia(d, "verbs"); n != uint64(len(values["trusted"])) {
+				return fmt.Errorf("%d of %d: retries %v, fallbacks %v", n, len(values["trusted"]), d.Retries, d.Fallbacks)
 			}
 			return nil
 		})
 	}
-	byVerbsAgain(t)
+	awaitVerbs(t)
 	session := rawSession{namespace: "trusted", token: readFile(t, reads), tls: s.ca.trust()}
 	var conns []rdma.Conn // one connection per node
 	var keys []byte       // remote keys of node 1's control region
@@ -96,7 +96,7 @@ func TestRDMAAccess(t *testing.T) {
 		conns = nil
 		for _, n := range s.Nodes() {
 			c := session.mustOpen(t, n.Address)
-			conns = append(conns, c.reading())
+			conns = append(conns, c.verifiedConn())
 			if n.ID == 1 {
 				keys = c.control().GetAttr()
 			}
@@ -122,7 +122,7 @@ func TestRDMAAccess(t *testing.T) {
 		for i, conn := range conns {
 			require.Error(t, readRecord(conn), "node %d is still readable after key rotation", i+1)
 		}
-		byVerbsAgain(t)
+		awaitVerbs(t)
 		awaitQueuePairs(t, s.cluster, 1)
 		// Old keys must not work on a new queue pair.
 		c := session.mustOpen(t, s.Node(1).Address)
@@ -132,7 +132,7 @@ func TestRDMAAccess(t *testing.T) {
 		require.NoError(t, err)
 		require.NoError(t, conn.AddRegion(rdma.ControlRegion, fresh.GetLength(), keys))
 		require.ErrorIs(t, readRecord(conn), rdma.ErrAccess)
-		require.NoError(t, readRecord(c.reading()))
+		require.NoError(t, readRecord(c.verifiedConn()))
 		require.NoError(t, c.in.Close())
 		awaitQueuePairs(t, s.cluster, 1)
 	})
@@ -143,7 +143,7 @@ func TestRDMAAccess(t *testing.T) {
 		ended(t)
 		awaitQueuePairs(t, s.cluster, 0)
 		await(t, "the client is denied", func() error {
-			ctx, cancel := within(patience)
+			ctx, cancel := withTimeout(waitTimeout)
 			defer cancel()
 			if _, err := trusted.Get(ctx, []byte("trusted/000001")); !errors.Is(err, client.ErrDenied) {
 				return fmt.Errorf("got %v", err)
@@ -158,19 +158,19 @@ func TestRDMAAccess(t *testing.T) {
 		clients := make([]*client.Client, budget+1)
 		for i := range clients {
 			clients[i] = s.dial(t, in("trusted", s.root))
-			check(t, clients[i], held["trusted"])
+			checkValues(t, clients[i], values["trusted"])
 		}
 		// Clients notice an evicted queue pair asynchronously.
 		await(t, "some clients use verbs and others tcp", func() error {
-			ways := map[string]int{}
+			transports := map[string]int{}
 			for _, c := range clients {
-				check(t, c, held["trusted"])
+				checkValues(t, c, values["trusted"])
 				for _, p := range c.Stats().Peers {
-					ways[p.Transport]++
+					transports[p.Transport]++
 				}
 			}
-			if ways["verbs"] == 0 || ways["tcp"] == 0 {
-				return fmt.Errorf("%v", ways)
+			if transports["verbs"] == 0 || transports["tcp"] == 0 {
+				return fmt.Errorf("%v", transports)
 			}
 			return nil
 		})

@@ -27,7 +27,7 @@ func TestRDMABadInput(t *testing.T) {
 	host := rxeAddrs(t)[4]
 	start := func(args ...string) result {
 		dir := tempDir(t)
-		return command{bin: kvdBin, limit: patience, args: append([]string{
+		return command{bin: kvdBin, limit: waitTimeout, args: append([]string{
 			"start", "--node-id", "1", "--data-dir", filepath.Join(dir, "data"), "--listen", host + ":0",
 			"--bootstrap", "--shards", "1", "--replication", "1", "--arena-size", "64MiB", "--max-region-size", "4MiB", "--min-free-disk", "16MiB",
 			"--transports", "verbs,tcp", "--require-rdma",
@@ -93,22 +93,22 @@ func TestRDMAFallsBack(t *testing.T) {
 				1: {"--rdma-devices", guestEnv(t, "KVD_GUEST_SIW")},
 				2: {"--rdma-devices", guestEnv(t, "KVD_GUEST_RXE"), "--rdma-gid-index", "900"},
 			}})
-		cl := c.dial(t, byAny)
+		cl := c.dial(t, overAuto)
 		warmUp(t, cl, fill(t, cl, "other-ways", 16, 900))
-		require.Zero(t, via(cl.Stats(), "verbs"))
-		require.NotZero(t, via(cl.Stats(), "tcp"))
+		require.Zero(t, getsVia(cl.Stats(), "verbs"))
+		require.NotZero(t, getsVia(cl.Stats(), "tcp"))
 		require.Contains(t, c.logOf(t, 1), "RLIMIT_MEMLOCK is 64 KiB")
 		require.Contains(t, c.logOf(t, 2), "GID index 900")
 	})
 	c := rdmaNodes(t)
 	t.Run("lower READ depth and MTU", func(t *testing.T) {
-		held := fill(t, c.dial(t, byAny), "lesser", 4, 3000)
+		values := fill(t, c.dial(t, overAuto), "lesser", 4, 3000)
 		cl := c.dial(t, func(cfg *client.Config) {
-			byVerbs(cfg)
+			overVerbs(cfg)
 			cfg.Providers = []rdma.Provider{verbs.Provider{Devices: []string{guestEnv(t, "KVD_GUEST_RXE")}, MaxReadDepth: 1, MaxMTU: 256}}
 		})
-		warmUp(t, cl, held)
-		require.NotZero(t, via(cl.Stats(), "verbs"))
+		warmUp(t, cl, values)
+		require.NotZero(t, getsVia(cl.Stats(), "verbs"))
 	})
 	t.Run("layout version mismatch", func(t *testing.T) {
 		_, err := rawSession{layout: layout.Version + 1}.open(t, c.Node(1).Address)

@@ -73,7 +73,7 @@ func (s rawSession) open(t testing.TB, addr string) (*rawClient, error) {
 		return nil, err
 	}
 	c.opened = first.GetOpened()
-	c.in, err = verbs.Provider{Devices: []string{guestEnv(t, "KVD_GUEST_RXE")}}.NewInitiator(rdma.InitiatorConfig{ConnectTimeout: patience})
+	c.in, err = verbs.Provider{Devices: []string{guestEnv(t, "KVD_GUEST_RXE")}}.NewInitiator(rdma.InitiatorConfig{ConnectTimeout: waitTimeout})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, c.in.Close()) })
 	return c, nil
@@ -86,13 +86,13 @@ func (s rawSession) mustOpen(t testing.TB, addr string) *rawClient {
 	return c
 }
 
-func (c *rawClient) within() (context.Context, context.CancelFunc) {
-	return context.WithTimeout(c.ctx, patience)
+func (c *rawClient) withTimeout() (context.Context, context.CancelFunc) {
+	return context.WithTimeout(c.ctx, waitTimeout)
 }
 
 // connect creates a queue pair to the node without adding any regions.
 func (c *rawClient) connect() (rdma.Conn, error) {
-	ctx, cancel := c.within()
+	ctx, cancel := c.withTimeout()
 	defer cancel()
 	d, err := c.in.Prepare(ctx)
 	require.NoError(c.t, err)
@@ -107,7 +107,7 @@ func (c *rawClient) connect() (rdma.Conn, error) {
 // control fetches the current descriptor of the node's control region.
 func (c *rawClient) control() *kvdv1.Region {
 	c.t.Helper()
-	ctx, cancel := c.within()
+	ctx, cancel := c.withTimeout()
 	defer cancel()
 	r, err := c.access.Regions(ctx, &kvdv1.RegionsRequest{SessionId: c.opened.GetSessionId(), Transport: "verbs", Regions: []uint32{uint32(rdma.ControlRegion)}})
 	require.NoError(c.t, err)
@@ -116,7 +116,7 @@ func (c *rawClient) control() *kvdv1.Region {
 }
 
 // verifiedConn returns a new connection that has successfully read a control record.
-func (c *rawClient) reading() rdma.Conn {
+func (c *rawClient) verifiedConn() rdma.Conn {
 	c.t.Helper()
 	conn, err := c.connect()
 	require.NoError(c.t, err)
@@ -131,15 +131,15 @@ func readRecord(conn rdma.Conn) error {
 	b := &rdma.Batch{Reads: []rdma.Read{{Region: rdma.ControlRegion, Dst: make([]byte, layout.RecordSize)}}}
 	b.Reset()
 	conn.Post(b)
-	if !b.Wait(context.Background(), patience) {
-		return fmt.Errorf("no completion within %v", patience)
+	if !b.Wait(context.Background(), waitTimeout) {
+		return fmt.Errorf("no completion within %v", waitTimeout)
 	}
 	return b.Err()
 }
 
 // fenceProbe holds queue pairs to a process that is about to be killed. Some read until they fail.
 // The others stay idle, so they do not notice the kill.
-type doomed struct {
+type fenceProbe struct {
 	idle []rdma.Conn
 	over chan struct{} // closed when the restarted node is serving
 	wg   sync.WaitGroup
@@ -151,15 +151,15 @@ type doomed struct {
 	}
 }
 
-func doom(t testing.TB, n *devcluster.Node) *doomed {
+func startFenceProbe(t testing.TB, n *devcluster.Node) *fenceProbe {
 	t.Helper()
 	const busy, idle = 2, 3
-	d, c := &doomed{over: make(chan struct{})}, rawSession{}.mustOpen(t, n.Address)
+	d, c := &fenceProbe{over: make(chan struct{})}, rawSession{}.mustOpen(t, n.Address)
 	for range idle {
-		d.idle = append(d.idle, c.reading())
+		d.idle = append(d.idle, c.verifiedConn())
 	}
 	for range busy {
-		conn := c.reading()
+		conn := c.verifiedConn()
 		d.wg.Go(func() { d.read(conn) })
 	}
 	await(t, "READs are succeeding", func() error {
@@ -173,7 +173,7 @@ func doom(t testing.TB, n *devcluster.Node) *doomed {
 	return d
 }
 
-func (d *doomed) read(conn rdma.Conn) {
+func (d *fenceProbe) read(conn rdma.Conn) {
 	pace := time.NewTicker(time.Millisecond)
 	defer pace.Stop()
 	for {
@@ -201,7 +201,7 @@ func (d *doomed) read(conn rdma.Conn) {
 
 // requireFenced asserts that no READ from the killed process succeeded after the new process took
 // over the data directory. Call it once the new process is serving.
-func (d *doomed) fenced(t testing.TB, n *devcluster.Node) {
+func (d *fenceProbe) requireFenced(t testing.TB, n *devcluster.Node) {
 	t.Helper()
 	info, err := os.Stat(filepath.Join(n.DataDir, "RUNNING"))
 	require.NoError(t, err)

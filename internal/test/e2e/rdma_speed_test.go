@@ -23,7 +23,7 @@ import (
 
 // tolerance returns the factor by which a measurement may miss its target. It is tight when the
 // guest's clock counts instructions, because host load then has no effect.
-func allowedMiss() float64 {
+func tolerance() float64 {
 	if os.Getenv("KVD_GUEST_COUNTED") != "" {
 		return 1.05
 	}
@@ -60,7 +60,7 @@ func rxeGID(t testing.TB, addr string) string {
 func perftest(t testing.TB, program string, size, count int) []string {
 	t.Helper()
 	args := []string{"-d", "rxe0", "-x", rxeGID(t, "10.77.0.1"), "-s", strconv.Itoa(size), "-n", strconv.Itoa(count), "-F"}
-	ctx, cancel := within(patience)
+	ctx, cancel := withTimeout(waitTimeout)
 	defer cancel()
 	server := exec.CommandContext(ctx, program, args...)
 	require.NoError(t, server.Start())
@@ -88,7 +88,7 @@ func perftest(t testing.TB, program string, size, count int) []string {
 }
 
 // parseColumn parses column i as a positive, finite number. perftest sometimes prints "inf".
-func number(t testing.TB, columns []string, i int) float64 {
+func parseColumn(t testing.TB, columns []string, i int) float64 {
 	t.Helper()
 	v, err := strconv.ParseFloat(columns[i], 64)
 	require.NoError(t, err, "%q", columns)
@@ -104,7 +104,7 @@ func median(times []time.Duration) float64 {
 
 // TestRDMASpeedRead compares the provider's READ latency with ib_read_lat. The measurements
 // alternate so that noise affects both.
-func TestRDMASpeedOfOneRead(t *testing.T) {
+func TestRDMASpeedRead(t *testing.T) {
 	testutil.Slow(t)
 	p := verbs.Provider{Devices: []string{"rxe0"}, GIDIndexes: []int{mustInt(t, rxeGID(t, "10.77.0.1"))}}
 	target, err := p.NewTarget(rdma.TargetConfig{NodeID: 1, BootID: 1})
@@ -119,7 +119,7 @@ func TestRDMASpeedOfOneRead(t *testing.T) {
 	require.NoError(t, err)
 	attr, err := domain.Register(1, mem)
 	require.NoError(t, err)
-	ctx, cancel := within(patience)
+	ctx, cancel := withTimeout(waitTimeout)
 	defer cancel()
 	dial, err := initiator.Prepare(ctx)
 	require.NoError(t, err)
@@ -137,10 +137,10 @@ func TestRDMASpeedOfOneRead(t *testing.T) {
 		var times []time.Duration
 		for i := range reads + reads/10 {
 			b.Reset()
-			began := time.Now()
+			start := time.Now()
 			conn.Post(b)
 			done := b.Wait(ctx, 0)
-			took := time.Since(began)
+			took := time.Since(start)
 			require.True(t, done)
 			require.NoError(t, b.Err())
 			if i >= reads/10 {
@@ -155,16 +155,16 @@ func TestRDMASpeedOfOneRead(t *testing.T) {
 	}{{64, 1000, "64 B"}, {1 << 10, 1000, "1 KiB"}, {16 << 10, 300, "16 KiB"}, {1 << 20, 20, "1 MiB"}} {
 		var direct, copied, base float64
 		for range 2 {
-			direct = lesser(direct, read(size.reads, sink.Bytes()[:size.n]))
-			copied = lesser(copied, read(size.reads, make([]byte, size.n)))
-			base = lesser(base, number(t, perftest(t, "ib_read_lat", size.n, size.reads), 4))
+			direct = minNonzero(direct, read(size.reads, sink.Bytes()[:size.n]))
+			copied = minNonzero(copied, read(size.reads, make([]byte, size.n)))
+			base = minNonzero(base, parseColumn(t, perftest(t, "ib_read_lat", size.n, size.reads), 4))
 		}
-		require.LessOrEqual(t, ratio(t, "READ of "+size.name+" into a registered buffer, p50 (us)", direct, "ib_read_lat", base), 1.5*allowedMiss())
-		require.LessOrEqual(t, ratio(t, "READ of "+size.name+" into ordinary memory, p50 (us)", copied, "ib_read_lat", base), 1.5*allowedMiss())
+		require.LessOrEqual(t, ratio(t, "READ of "+size.name+" into a registered buffer, p50 (us)", direct, "ib_read_lat", base), 1.5*tolerance())
+		require.LessOrEqual(t, ratio(t, "READ of "+size.name+" into ordinary memory, p50 (us)", copied, "ib_read_lat", base), 1.5*tolerance())
 	}
 }
 
-func lesser(a, b float64) float64 {
+func minNonzero(a, b float64) float64 {
 	if a == 0 {
 		return b
 	}
@@ -180,13 +180,13 @@ func mustInt(t testing.TB, s string) int {
 
 // TestRDMASpeedGet compares linearizable gets with a C program that posts the same three READs, and
 // GetMany throughput with ib_read_bw.
-func TestRDMASpeedOfGets(t *testing.T) {
+func TestRDMASpeedGet(t *testing.T) {
 	testutil.Slow(t)
 	c := rdmaNodes(t)
-	c.lead(t, 1)
-	cl := c.dial(t, byVerbs)
-	held := fill(t, c.dial(t, byAny), "speed", 16, 1024)
-	warmUp(t, cl, held)
+	c.setLeader(t, 1)
+	cl := c.dial(t, overVerbs)
+	values := fill(t, c.dial(t, overAuto), "speed", 16, 1024)
+	warmUp(t, cl, values)
 	key := []byte("speed/000000")
 	gids := []string{rxeGID(t, "10.77.0.1"), rxeGID(t, "10.77.0.2")}
 	const gets = 1000
@@ -198,33 +198,33 @@ func TestRDMASpeedOfGets(t *testing.T) {
 	// Take the best round. For an unknown reason, every get takes 6 or 12 us longer in some rounds.
 	for round := 0; round < 5 || round < 20 && ours > atMost*three; round++ {
 		var times []time.Duration
-		before := c.processorTime(t)
+		before := c.cpuTime(t)
 		for i := range gets + 100 {
-			began := time.Now()
+			start := time.Now()
 			v, err := cl.GetInto(context.Background(), key, dst)
-			took := time.Since(began)
+			took := time.Since(start)
 			require.NoError(t, err)
 			require.Len(t, v.Data, 1024)
 			if i >= 100 {
 				times = append(times, took)
 			}
 		}
-		cpu += c.processorTime(t) - before
+		cpu += c.cpuTime(t) - before
 		done += gets + 100
-		ours = lesser(ours, median(times))
+		ours = minNonzero(ours, median(times))
 		t.Logf("round %d: %.1f us", round, median(times))
 		out := runTool(t, "threereads", "rxe0", gids[0], gids[1], "1088", strconv.Itoa(gets))
 		var r struct {
 			Three float64 `json:"three_p50"`
 		}
 		require.NoError(t, json.Unmarshal([]byte(out), &r), out)
-		three = lesser(three, r.Three)
+		three = minNonzero(three, r.Three)
 	}
-	require.LessOrEqual(t, ratio(t, "confirmed get of 1 KiB, p50 (us)", ours, "three READs in C", three), atMost*allowedMiss())
+	require.LessOrEqual(t, ratio(t, "confirmed get of 1 KiB, p50 (us)", ours, "three READs in C", three), atMost*tolerance())
 	t.Logf("CPU time of all nodes per get: %v", cpu/time.Duration(done))
 
 	const large, size, rounds = 48, 64 << 10, 6
-	big := fill(t, c.dial(t, byAny), "large", large, size)
+	big := fill(t, c.dial(t, overAuto), "large", large, size)
 	warmUp(t, cl, big)
 	var keys [][]byte
 	for k := range big {
@@ -232,8 +232,8 @@ func TestRDMASpeedOfGets(t *testing.T) {
 	}
 	rate, bandwidth := 0.0, 0.0
 	for range 2 {
-		began := time.Now()
-		d := counted(cl, func() {
+		start := time.Now()
+		d := statsDuring(cl, func() {
 			for range rounds {
 				for i, r := range cl.GetMany(context.Background(), keys) {
 					require.NoError(t, r.Err)
@@ -241,16 +241,16 @@ func TestRDMASpeedOfGets(t *testing.T) {
 				}
 			}
 		})
-		rate = max(rate, float64(rounds*large*size)/time.Since(began).Seconds()/1e6)
-		require.Equal(t, d.TotalGets(), via(d, "verbs"))
+		rate = max(rate, float64(rounds*large*size)/time.Since(start).Seconds()/1e6)
+		require.Equal(t, d.TotalGets(), getsVia(d, "verbs"))
 		// perftest reports MiB/s.
-		bandwidth = max(bandwidth, number(t, perftest(t, "ib_read_bw", size, rounds*large), 3)*1.048576)
+		bandwidth = max(bandwidth, parseColumn(t, perftest(t, "ib_read_bw", size, rounds*large), 3)*1.048576)
 	}
-	require.GreaterOrEqual(t, ratio(t, "GetMany of 64 KiB values (MB/s)", rate, "ib_read_bw", bandwidth), 0.7/allowedMiss())
+	require.GreaterOrEqual(t, ratio(t, "GetMany of 64 KiB values (MB/s)", rate, "ib_read_bw", bandwidth), 0.7/tolerance())
 }
 
 // cpuTime returns the total CPU time that the nodes have used.
-func (c *cluster) processorTime(t testing.TB) time.Duration {
+func (c *cluster) cpuTime(t testing.TB) time.Duration {
 	t.Helper()
 	const perTick = 10 * time.Millisecond // USER_HZ is 100 on Linux.
 	var sum time.Duration

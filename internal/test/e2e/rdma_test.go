@@ -57,12 +57,12 @@ func rdmaConfig(t testing.TB) devcluster.Config {
 }
 
 // overVerbs selects the verbs transport, with timeouts suitable for emulated CPUs.
-func byVerbs(cfg *client.Config) {
+func overVerbs(cfg *client.Config) {
 	cfg.Transport, cfg.ConnectTimeout, cfg.HedgeMin = "verbs", 20*time.Second, 200*time.Millisecond
 }
 
-func byAny(cfg *client.Config) {
-	byVerbs(cfg)
+func overAuto(cfg *client.Config) {
+	overVerbs(cfg)
 	cfg.Transport = client.TransportAuto
 }
 
@@ -74,7 +74,7 @@ func rdmaNodes(t testing.TB) *cluster {
 
 func runTool(t testing.TB, name string, args ...string) string {
 	t.Helper()
-	ctx, cancel := within(patience)
+	ctx, cancel := withTimeout(waitTimeout)
 	defer cancel()
 	out, err := exec.CommandContext(ctx, name, args...).CombinedOutput()
 	require.NoError(t, err, "%s %v: %s (%v)", name, args, out, ctx.Err())
@@ -96,7 +96,7 @@ func TestRDMATree(t *testing.T) {
 		return err
 	}))
 	require.Greater(t, len(files), 100, "make test-rdma copies a directory to /tree")
-	writer, reader := c.dial(t, byAny), c.dial(t, byVerbs)
+	writer, reader := c.dial(t, overAuto), c.dial(t, overVerbs)
 	each := func(f func(file string) error) {
 		var wg sync.WaitGroup
 		for w := range 4 {
@@ -116,14 +116,14 @@ func TestRDMATree(t *testing.T) {
 		if err != nil {
 			return err
 		}
-		ctx, cancel := within(patience)
+		ctx, cancel := withTimeout(waitTimeout)
 		defer cancel()
 		_, err = writer.Put(ctx, []byte(file), b)
 		return err
 	})
 	verify := func() {
 		each(func(file string) error {
-			ctx, cancel := within(patience)
+			ctx, cancel := withTimeout(waitTimeout)
 			defer cancel()
 			v, err := reader.Get(ctx, []byte(file))
 			if err == nil && sha256.Sum256(v.Data) != want[file] {
@@ -135,9 +135,9 @@ func TestRDMATree(t *testing.T) {
 	verify() // Fill the location cache.
 	require.False(t, t.Failed())
 	await(t, "the whole tree is read over verbs", func() error {
-		d := counted(reader, verify)
+		d := statsDuring(reader, verify)
 		require.False(t, t.Failed())
-		if n := via(d, "verbs"); n != uint64(len(files)) {
+		if n := getsVia(d, "verbs"); n != uint64(len(files)) {
 			return fmt.Errorf("%d of %d gets used verbs: fallbacks %v, retries %v", n, len(files), d.Fallbacks, d.Retries)
 		}
 		return nil
@@ -145,7 +145,7 @@ func TestRDMATree(t *testing.T) {
 	t.Logf("%d files", len(files))
 
 	// kvctl can also read over verbs.
-	r := command{bin: kvctlBin, limit: patience, args: []string{
+	r := command{bin: kvctlBin, limit: waitTimeout, args: []string{
 		"--endpoints", strings.Join(c.Endpoints(), ","), "--transport", "verbs", "--require-rdma", "--timeout", "60s", "-v", "get", files[0],
 	}}.run(t)
 	require.Zero(t, r.code, r.stderr)
@@ -154,16 +154,16 @@ func TestRDMATree(t *testing.T) {
 }
 
 // TestRDMAReadCounts checks how many READs a get costs and that none involves a node's CPU.
-func TestRDMACounts(t *testing.T) {
+func TestRDMAReadCounts(t *testing.T) {
 	testutil.Slow(t)
 	c := rdmaNodes(t)
-	held := fill(t, c.dial(t, byAny), "counts", 48, 1024)
-	n := uint64(len(held))
-	cl := c.dial(t, byVerbs)
-	warmUp(t, cl, held)
+	values := fill(t, c.dial(t, overAuto), "counts", 48, 1024)
+	n := uint64(len(values))
+	cl := c.dial(t, overVerbs)
+	warmUp(t, cl, values)
 	served := c.readsServed(t)
-	d := calm(t, cl, func() { check(t, cl, held) })
-	require.Equal(t, n, via(d, "verbs"))
+	d := steadyStats(t, cl, func() { checkValues(t, cl, values) })
+	require.Equal(t, n, getsVia(d, "verbs"))
 	require.Equal(t, n, d.ObjectReads, "one READ of the object")
 	require.Equal(t, 2*n, d.RecordReads, "each get reads the control records of the leader and one follower")
 	require.Zero(t, d.BucketReads+d.Queries)
@@ -172,8 +172,8 @@ func TestRDMACounts(t *testing.T) {
 	// round.
 	best := 9.0
 	for round := 0; round < 12 && best > 1.3; round++ {
-		d := counted(cl, func() { c.getConcurrently(t, cl, held, 16, 50) })
-		if via(d, "verbs") == d.TotalGets() {
+		d := statsDuring(cl, func() { c.getConcurrently(t, cl, values, 16, 50) })
+		if getsVia(d, "verbs") == d.TotalGets() {
 			best = min(best, float64(d.TotalReads())/float64(d.TotalGets()))
 		}
 	}
@@ -181,10 +181,10 @@ func TestRDMACounts(t *testing.T) {
 	require.LessOrEqual(t, best, 1.3)
 
 	// Uncached and missing keys must also bypass the nodes' CPUs.
-	cold := c.dial(t, func(cfg *client.Config) { byVerbs(cfg); cfg.CacheEntries = -1 })
-	check(t, cold, held)
-	d = calm(t, cold, func() { check(t, cold, held) })
-	require.Equal(t, n, via(d, "verbs"))
+	cold := c.dial(t, func(cfg *client.Config) { overVerbs(cfg); cfg.CacheEntries = -1 })
+	checkValues(t, cold, values)
+	d = steadyStats(t, cold, func() { checkValues(t, cold, values) })
+	require.Equal(t, n, getsVia(d, "verbs"))
 	for i := range 8 {
 		_, err := cl.Get(context.Background(), fmt.Appendf(nil, "counts/none/%d", i))
 		require.ErrorIs(t, err, client.ErrNotFound)
@@ -193,22 +193,22 @@ func TestRDMACounts(t *testing.T) {
 }
 
 // TestRDMAImmutableReadCounts checks that a cache hit in an immutable namespace costs one READ.
-func TestRDMACountsOfImmutable(t *testing.T) {
+func TestRDMAImmutableReadCounts(t *testing.T) {
 	testutil.Slow(t)
 	c := rdmaNodes(t)
-	ctx, cancel := within(patience)
+	ctx, cancel := withTimeout(waitTimeout)
 	defer cancel()
 	_, err := c.admin(t).CreateNamespace(ctx, admin.NamespaceSpec{Name: "rdma-immutable", Immutable: true})
 	require.NoError(t, err)
-	in := func(cfg *client.Config) { byVerbs(cfg); cfg.Namespace = "rdma-immutable" }
+	in := func(cfg *client.Config) { overVerbs(cfg); cfg.Namespace = "rdma-immutable" }
 	cl := c.dial(t, in)
-	held := fill(t, cl, "imm", 24, 1024)
-	c.caughtUp(t)
-	check(t, cl, held)
+	values := fill(t, cl, "imm", 24, 1024)
+	c.awaitConverged(t)
+	checkValues(t, cl, values)
 	await(t, "each hit is exactly one READ", func() error {
-		d := calm(t, cl, func() { check(t, cl, held) })
-		if n := uint64(len(held)); via(d, "verbs") != n || d.TotalReads() != n || d.Confirmations+d.Queries > 0 {
-			return fmt.Errorf("%d hits: %d over verbs, %d READs, %d confirmations, %d lookups", n, via(d, "verbs"), d.TotalReads(), d.Confirmations, d.Queries)
+		d := steadyStats(t, cl, func() { checkValues(t, cl, values) })
+		if n := uint64(len(values)); getsVia(d, "verbs") != n || d.TotalReads() != n || d.Confirmations+d.Queries > 0 {
+			return fmt.Errorf("%d hits: %d over verbs, %d READs, %d confirmations, %d lookups", n, getsVia(d, "verbs"), d.TotalReads(), d.Confirmations, d.Queries)
 		}
 		return nil
 	})
@@ -219,16 +219,16 @@ func TestRDMABuffer(t *testing.T) {
 	testutil.Slow(t)
 	c := rdmaNodes(t)
 	const size = 20_000
-	held := fill(t, c.dial(t, byAny), "buffer", 12, size)
-	cl := c.dial(t, byVerbs)
-	warmUp(t, cl, held)
+	values := fill(t, c.dial(t, overAuto), "buffer", 12, size)
+	cl := c.dial(t, overVerbs)
+	warmUp(t, cl, values)
 	b, err := cl.AllocBuffer(size)
 	require.NoError(t, err)
 	defer func() { require.NoError(t, b.Free()) }()
 	require.Equal(t, "verbs", b.Registered())
 	var at *byte
-	d := calm(t, cl, func() {
-		for k, want := range held {
+	d := steadyStats(t, cl, func() {
+		for k, want := range values {
 			v, err := b.GetInto(context.Background(), []byte(k))
 			require.NoError(t, err)
 			require.True(t, want == string(v.Data))
@@ -238,18 +238,18 @@ func TestRDMABuffer(t *testing.T) {
 			require.Same(t, at, &v.Data[0], "every value must start at the same buffer offset")
 		}
 	})
-	n := uint64(len(held))
+	n := uint64(len(values))
 	require.Equal(t, n, d.BufferDirect)
 	require.Zero(t, d.BufferCopied)
-	require.Equal(t, n, via(d, "verbs"))
+	require.Equal(t, n, getsVia(d, "verbs"))
 	require.Equal(t, n, d.ObjectReads)
 }
 
 // getConcurrently runs gets from several goroutines and checks every value.
-func (c *cluster) getConcurrently(t testing.TB, cl *client.Client, held map[string]string, callers, each int) {
+func (c *cluster) getConcurrently(t testing.TB, cl *client.Client, values map[string]string, callers, each int) {
 	t.Helper()
 	var keys [][]byte
-	for k := range held {
+	for k := range values {
 		keys = append(keys, []byte(k))
 	}
 	var wg sync.WaitGroup
@@ -258,7 +258,7 @@ func (c *cluster) getConcurrently(t testing.TB, cl *client.Client, held map[stri
 			for i := range each {
 				k := keys[(w*37+i)%len(keys)]
 				v, err := cl.Get(context.Background(), k)
-				if err != nil || string(v.Data) != held[string(k)] {
+				if err != nil || string(v.Data) != values[string(k)] {
 					t.Errorf("%s: %v", k, err)
 					return
 				}
@@ -310,11 +310,11 @@ func TestRDMAStoppedLeader(t *testing.T) {
 	cfg.Args = append(cfg.Args, "--tick", "400ms") // Leave time to read before the election.
 	c := newCluster(t, cfg)
 	const stopped = 1
-	tr := newTruth(20)
-	writer := c.dial(t, func(cfg *client.Config) { byAny(cfg); cfg.Endpoints = c.Endpoints()[1:] })
-	tr.putAll(t, writer, 1)
-	c.lead(t, stopped)
-	w := &watcher{name: "verbs", tr: tr, c: c.dial(t, func(cfg *client.Config) { byVerbs(cfg); cfg.CallTimeout = patience })}
+	model := newOracle(20)
+	writer := c.dial(t, func(cfg *client.Config) { overAuto(cfg); cfg.Endpoints = c.Endpoints()[1:] })
+	model.putAll(t, writer, 1)
+	c.setLeader(t, stopped)
+	w := &watcher{name: "verbs", model: model, c: c.dial(t, func(cfg *client.Config) { overVerbs(cfg); cfg.CallTimeout = waitTimeout })}
 	w.warm(t)
 	ctx, cancel := context.WithCancel(context.Background())
 	var wg sync.WaitGroup
@@ -327,16 +327,16 @@ func TestRDMAStoppedLeader(t *testing.T) {
 	wg.Go(func() {
 		w.run(ctx)
 	})
-	tr.putAll(t, writer, 2) // acknowledged by a new leader
-	for i := range tr.keys {
-		round, violation, err := tr.get(context.Background(), w.c, i)
+	model.putAll(t, writer, 2) // acknowledged by a new leader
+	for i := range model.keys {
+		round, violation, err := model.get(context.Background(), w.c, i)
 		require.NoError(t, violation)
 		require.NoError(t, err)
-		require.GreaterOrEqual(t, round, 2, tr.keys[i])
+		require.GreaterOrEqual(t, round, 2, model.keys[i])
 	}
 	awaitPasses(t, []*watcher{w})
 	require.NoError(t, c.Node(stopped).Signal(syscall.SIGCONT))
-	tr.putAll(t, writer, 3)
+	model.putAll(t, writer, 3)
 	awaitPasses(t, []*watcher{w})
 	stop()
 	require.NoError(t, w.violation)
@@ -355,51 +355,51 @@ func TestRDMAFaults(t *testing.T) {
 // rdmaKill kills and restarts two nodes in turn under load. Acknowledged writes must survive, and
 // the old process's memory must be unreadable before the new process serves.
 func rdmaKill(t *testing.T, c *cluster) {
-	reader := c.dial(t, byVerbs)
-	held := fill(t, c.dial(t, byAny), "still", 20, 700)
-	l := startLoad(t, "kill", c.dial(t, byVerbs))
-	stop := readOn(t, held, reader)
+	reader := c.dial(t, overVerbs)
+	values := fill(t, c.dial(t, overAuto), "still", 20, 700)
+	l := startLoad(t, "kill", c.dial(t, overVerbs))
+	stop := keepReading(t, values, reader)
 	l.awaitProgress(t)
 	for _, id := range []uint64{1, 2} {
 		n := c.Node(id)
-		dead := doom(t, n)
+		dead := startFenceProbe(t, n)
 		require.NoError(t, n.Signal(syscall.SIGKILL))
 		if id == 1 {
 			l.awaitProgress(t) // The other two nodes keep serving every shard.
 		}
 		await(t, "the node restarts", func() error { return n.Start() })
 		c.awaitServing(t, id)
-		dead.fenced(t, n)
+		dead.requireFenced(t, n)
 		l.awaitProgress(t)
 	}
 	gets := stop()
 	l.pause()
 	l.verify(t, reader)
-	l.verify(t, c.dial(t, byAny))
-	warmUp(t, reader, held)
+	l.verify(t, c.dial(t, overAuto))
+	warmUp(t, reader, values)
 	for _, p := range reader.Stats().Peers {
 		require.Equal(t, "verbs", p.Transport, "%+v", p)
 	}
-	t.Logf("%d gets; %d puts acknowledged, %d of unknown outcome, %d refused", gets, l.acked.Load(), l.unsure.Load(), l.refused.Load())
+	t.Logf("%d gets; %d puts acknowledged, %d of unknown outcome, %d refused", gets, l.acked.Load(), l.unknown.Load(), l.refused.Load())
 }
 
 // rdmaDeviceLost removes the RDMA device under load. Gets must fall back to TCP and return to verbs
 // when the device reappears with different GID indexes. The test then removes one GID, and finally
 // takes the port down.
 func rdmaDeviceLost(t *testing.T, c *cluster) {
-	held := fill(t, c.dial(t, byAny), "device", 30, 900)
+	values := fill(t, c.dial(t, overAuto), "device", 30, 900)
 	// These nodes do not serve shared memory, so the client prefers verbs, then TCP.
-	cl := c.dial(t, byAny)
-	l := startLoad(t, "device-load", c.dial(t, byAny))
-	warmUp(t, cl, held)
-	require.Equal(t, via(cl.Stats(), "verbs"), cl.Stats().TotalGets()-via(cl.Stats(), "tcp", client.TransportGRPC))
-	stop := readOn(t, held, cl)
+	cl := c.dial(t, overAuto)
+	l := startLoad(t, "device-load", c.dial(t, overAuto))
+	warmUp(t, cl, values)
+	require.Equal(t, getsVia(cl.Stats(), "verbs"), cl.Stats().TotalGets()-getsVia(cl.Stats(), "tcp", client.TransportGRPC))
+	stop := keepReading(t, values, cl)
 
 	netdev := guestEnv(t, "KVD_GUEST_RXE_NETDEV")
 	device := guestEnv(t, "KVD_GUEST_RXE")
 	addrs := rxeAddrs(t)
 	index := rxeGID(t, addrs[0])
-	took := since(func() { runTool(t, "/usr/sbin/rdma", "link", "delete", device) }) // This blocks until all users close the device.
+	took := timed(func() { runTool(t, "/usr/sbin/rdma", "link", "delete", device) }) // This blocks until all users close the device.
 	t.Logf("device removed in %v", took.Round(time.Millisecond))
 	added := false
 	add := func() {
@@ -413,7 +413,7 @@ func rdmaDeviceLost(t *testing.T, c *cluster) {
 	}()
 	before := cl.Stats()
 	await(t, "gets continue without the device", func() error {
-		if n := via(cl.Stats().Sub(before), "tcp"); n < 50 {
+		if n := getsVia(cl.Stats().Sub(before), "tcp"); n < 50 {
 			return fmt.Errorf("%d gets over tcp: peers %+v", n, cl.Stats().Peers)
 		}
 		return nil
@@ -430,7 +430,7 @@ func rdmaDeviceLost(t *testing.T, c *cluster) {
 	readdress(t, addrs[0])
 	add()
 	require.NotEqual(t, index, rxeGID(t, addrs[0]))
-	byVerbsAgain := func() {
+	awaitVerbs := func() {
 		await(t, "all nodes are read over verbs again", func() error {
 			for _, p := range cl.Stats().Peers {
 				if p.Transport != "verbs" || !p.Connected {
@@ -440,7 +440,7 @@ func rdmaDeviceLost(t *testing.T, c *cluster) {
 			return nil
 		})
 	}
-	byVerbsAgain()
+	awaitVerbs()
 	connections := cl.Stats().Peers[1].Connections
 	readdress(t, addrs[1])
 	await(t, "node 2 is connected by its new GID", func() error {
@@ -449,13 +449,13 @@ func rdmaDeviceLost(t *testing.T, c *cluster) {
 		}
 		return nil
 	})
-	byVerbsAgain()
+	awaitVerbs()
 	gets := stop()
 	l.pause()
 	l.verify(t, cl)
-	warmUp(t, cl, held)
-	d := calm(t, cl, func() { check(t, cl, held) })
-	require.Equal(t, uint64(len(held)), via(d, "verbs"))
+	warmUp(t, cl, values)
+	d := steadyStats(t, cl, func() { checkValues(t, cl, values) })
+	require.Equal(t, uint64(len(values)), getsVia(d, "verbs"))
 	t.Logf("%d gets and %d puts succeeded; fallbacks from verbs: %v", gets, l.acked.Load(), reasons)
 
 	// Taking the port down breaks every transport, because the nodes' addresses are on its
@@ -463,8 +463,8 @@ func rdmaDeviceLost(t *testing.T, c *cluster) {
 	runTool(t, "/usr/sbin/ip", "link", "set", netdev, "down")
 	up := func() { runTool(t, "/usr/sbin/ip", "link", "set", netdev, "up") }
 	defer up()
-	for k, want := range held {
-		ctx, cancel := within(time.Second)
+	for k, want := range values {
+		ctx, cancel := withTimeout(time.Second)
 		v, err := cl.Get(ctx, []byte(k))
 		cancel()
 		if err == nil {
@@ -475,9 +475,9 @@ func rdmaDeviceLost(t *testing.T, c *cluster) {
 		break
 	}
 	up()
-	warmUp(t, cl, held)
-	byVerbsAgain()
-	check(t, cl, held)
+	warmUp(t, cl, values)
+	awaitVerbs()
+	checkValues(t, cl, values)
 }
 
 var liveObjects = regexp.MustCompile(`\b(pd|cq|qp|mr|cm_id|ctx|srq) (\d+)`)
@@ -501,19 +501,19 @@ func deviceObjects(t testing.TB) map[string]int {
 func TestRDMAReconnects(t *testing.T) {
 	testutil.Slow(t)
 	c := rdmaNodes(t)
-	held := fill(t, c.dial(t, byAny), "again", 3, 500)
+	values := fill(t, c.dial(t, overAuto), "again", 3, 500)
 	device := guestEnv(t, "KVD_GUEST_RXE")
 	visit := func() error {
-		ctx, cancel := within(patience)
+		ctx, cancel := withTimeout(waitTimeout)
 		defer cancel()
-		cfg := client.Config{Endpoints: c.Endpoints(), CallTimeout: patience, DialTimeout: patience}
-		byVerbs(&cfg)
+		cfg := client.Config{Endpoints: c.Endpoints(), CallTimeout: waitTimeout, DialTimeout: waitTimeout}
+		overVerbs(&cfg)
 		cfg.Providers = []rdma.Provider{verbs.Provider{Devices: []string{device}}}
 		cl, err := client.Dial(ctx, cfg)
 		if err != nil {
 			return err
 		}
-		for k, want := range held {
+		for k, want := range values {
 			v, err := cl.Get(ctx, []byte(k))
 			if err == nil && string(v.Data) != want {
 				err = errors.New("value mismatch")
@@ -524,7 +524,7 @@ func TestRDMAReconnects(t *testing.T) {
 		}
 		return cl.Close()
 	}
-	come := func(clients int) {
+	runClients := func(clients int) {
 		var visits errgroup.Group
 		visits.SetLimit(4)
 		for range clients {
@@ -534,20 +534,20 @@ func TestRDMAReconnects(t *testing.T) {
 	}
 	of := regexp.MustCompile(`^(go_goroutines|go_memstats_alloc_bytes|process_open_fds) (\S+)`)
 	// Force a garbage collection so that the heap metric counts only live memory.
-	left := func() (now []map[string]float64) {
+	usage := func() (now []map[string]float64) {
 		for _, n := range c.Nodes() {
 			metrics(t, strings.TrimSuffix(n.Metrics, "/metrics")+"/debug/pprof/heap?gc=1", of)
 			now = append(now, metrics(t, n.Metrics, of))
 		}
 		return now
 	}
-	come(4) // Warm up pools and caches.
-	objects, before := deviceObjects(t), left()
+	runClients(4) // Warm up pools and caches.
+	objects, before := deviceObjects(t), usage()
 	const (
 		clients = 50
 		heap    = 2 << 20 // allowed heap growth, about 40 KiB per client
 	)
-	took := since(func() { come(clients) })
+	took := timed(func() { runClients(clients) })
 	await(t, "all client resources are released", func() error {
 		// The count can drop, since the baseline may include objects that were being destroyed.
 		for kind, now := range deviceObjects(t) {
@@ -555,7 +555,7 @@ func TestRDMAReconnects(t *testing.T) {
 				return fmt.Errorf("the device has %d %s, before %v", now, kind, objects)
 			}
 		}
-		for i, now := range left() {
+		for i, now := range usage() {
 			// Allow some variation for Raft streams.
 			was := before[i]
 			if now["go_goroutines"] > was["go_goroutines"]+clients/2 || now["process_open_fds"] > was["process_open_fds"]+clients/10 ||
@@ -565,5 +565,5 @@ func TestRDMAReconnects(t *testing.T) {
 		}
 		return nil
 	})
-	t.Logf("%d clients in %v; node resources before %v, after %v", clients, took.Round(time.Millisecond), before, left())
+	t.Logf("%d clients in %v; node resources before %v, after %v", clients, took.Round(time.Millisecond), before, usage())
 }

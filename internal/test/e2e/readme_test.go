@@ -28,7 +28,7 @@ func (c *cluster) runReadme(t testing.TB, dir, name string, args ...string) resu
 	t.Helper()
 	path, err := exec.LookPath(name)
 	require.NoError(t, err)
-	r := command{bin: "/usr/bin/env", args: append([]string{"-C", dir, path}, args...), limit: 2 * patience, env: []string{
+	r := command{bin: "/usr/bin/env", args: append([]string{"-C", dir, path}, args...), limit: 2 * waitTimeout, env: []string{
 		"PATH=" + filepath.Dir(kvctlBin) + string(os.PathListSeparator) + os.Getenv("PATH"),
 		"KVD_ENDPOINTS=" + strings.Join(c.Endpoints(), ","),
 	}}.run(t)

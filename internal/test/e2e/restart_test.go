@@ -22,13 +22,13 @@ func TestRollingRestart(t *testing.T) {
 	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{})
 	l := startLoad(t, "roll", c.dial(t, nil), c.dial(t, overTransport("tcp")))
-	held := fill(t, c.dial(t, nil), "still", 60, 700)
+	values := fill(t, c.dial(t, nil), "still", 60, 700)
 	readers := []*client.Client{c.dial(t, overTransport("shm")), c.dial(t, overTransport("tcp"))}
-	stop := readOn(t, held, readers...)
+	stop := keepReading(t, values, readers...)
 	l.awaitProgress(t)
 	for _, n := range c.Nodes() {
-		ctx, cancel := within(stopTimeout)
-		took := since(func() { require.NoError(t, n.Stop(ctx)) }) // Stop fails on a nonzero exit status.
+		ctx, cancel := withTimeout(stopTimeout)
+		took := timed(func() { require.NoError(t, n.Stop(ctx)) }) // Stop fails on a nonzero exit status.
 		cancel()
 		require.Contains(t, n.LogTail(10), "leadership handed over")
 		require.Contains(t, n.LogTail(10), "stopped")
@@ -48,14 +48,14 @@ func TestRollingRestart(t *testing.T) {
 func TestFullRestart(t *testing.T) {
 	c := newCluster(t, devcluster.Config{})
 	old := c.dial(t, nil)
-	held := fill(t, old, "full", 200, 2000)
-	ctx, cancel := within(stopTimeout)
+	values := fill(t, old, "full", 200, 2000)
+	ctx, cancel := withTimeout(stopTimeout)
 	defer cancel()
 	require.NoError(t, c.Stop(ctx))
 	c.restartAll(t)
-	check(t, c.dial(t, nil), held)
-	check(t, old, held) // The existing client reconnects automatically.
-	warmUp(t, old, held)
+	checkValues(t, c.dial(t, nil), values)
+	checkValues(t, old, values) // The existing client reconnects automatically.
+	warmUp(t, old, values)
 }
 
 // TestLockedDirectory checks that a second process cannot open a data directory that is in use.
@@ -63,8 +63,8 @@ func TestLockedDirectory(t *testing.T) {
 	c := sharedNodes(t)
 	n := c.Node(2)
 	r := command{bin: kvdBin, args: withFlags(n.Args(), "--listen", freeAddr(t), "--tcp-listen", "127.0.0.1:0", "--metrics-listen", "")}.run(t)
-	r.refused(t, 4, n.DataDir, "is locked by process", fmt.Sprint(n.PID()))
-	check(t, c.dial(t, nil), fill(t, c.dial(t, nil), "locked", 4, 100))
+	r.startFailed(t, 4, n.DataDir, "is locked by process", fmt.Sprint(n.PID()))
+	checkValues(t, c.dial(t, nil), fill(t, c.dial(t, nil), "locked", 4, 100))
 }
 
 // withFlags returns a copy of args with the given name and value pairs replacing existing flags.

@@ -83,7 +83,7 @@ func (s *secured) token(t testing.TB, name string, grants ...string) (file, id s
 	info, err := os.Stat(file)
 	require.NoError(t, err)
 	require.Equal(t, os.FileMode(0o600), info.Mode().Perm())
-	s.caughtUp(t) // A lagging node would reject the token.
+	s.awaitConverged(t) // A lagging node would reject the token.
 	return file, made.ID
 }
 

@@ -27,14 +27,14 @@ func TestStoppedLeader(t *testing.T) {
 		NodeArgs: map[uint64][]string{3: {"--transports", "tcp"}},
 	})
 	const stopped = 1
-	tr := newTruth(40)
+	model := newOracle(40)
 	writer := c.dial(t, func(cfg *client.Config) { cfg.Endpoints = c.Endpoints()[1:] })
-	tr.putAll(t, writer, 1)
-	c.lead(t, stopped)
+	model.putAll(t, writer, 1)
+	c.setLeader(t, stopped)
 
-	shm := &watcher{name: "shm", tr: tr, c: c.dial(t, overTransport("shm"))}
-	tcp := &watcher{name: "tcp", tr: tr, c: c.dial(t, func(cfg *client.Config) { cfg.Transport, cfg.CallTimeout = "tcp", time.Second })}
-	mixed := &watcher{name: "auto", tr: tr, c: c.dial(t, nil)}
+	shm := &watcher{name: "shm", model: model, c: c.dial(t, overTransport("shm"))}
+	tcp := &watcher{name: "tcp", model: model, c: c.dial(t, func(cfg *client.Config) { cfg.Transport, cfg.CallTimeout = "tcp", time.Second })}
+	mixed := &watcher{name: "auto", model: model, c: c.dial(t, nil)}
 	watchers := []*watcher{shm, tcp, mixed}
 	for _, w := range watchers {
 		w.warm(t)
@@ -52,17 +52,17 @@ func TestStoppedLeader(t *testing.T) {
 			w.run(ctx)
 		})
 	}
-	tr.putAll(t, writer, 2) // acknowledged by a new leader
-	for i := range tr.keys {
+	model.putAll(t, writer, 2) // acknowledged by a new leader
+	for i := range model.keys {
 		for _, w := range watchers {
-			round, violation, err := tr.get(context.Background(), w.c, i)
+			round, violation, err := model.get(context.Background(), w.c, i)
 			require.NoError(t, violation, w.name)
 			if w == tcp && err != nil {
 				require.ErrorIs(t, err, client.ErrUnavailable) // This client has a short call timeout.
 				continue
 			}
 			require.NoError(t, err, w.name)
-			require.GreaterOrEqual(t, round, 2, "%s: %s", w.name, tr.keys[i])
+			require.GreaterOrEqual(t, round, 2, "%s: %s", w.name, model.keys[i])
 		}
 	}
 	awaitPasses(t, watchers)
@@ -70,10 +70,10 @@ func TestStoppedLeader(t *testing.T) {
 	require.NoError(t, c.Node(stopped).Signal(syscall.SIGCONT))
 	admin := c.admin(t)
 	await(t, "the old leader steps down", func() error { return steppedDown(admin, stopped) })
-	tr.putAll(t, writer, 3)
+	model.putAll(t, writer, 3)
 	awaitPasses(t, watchers)
 	stop()
-	c.lead(t, 2) // Node 2 serves the transports of all watchers.
+	c.setLeader(t, 2) // Node 2 serves the transports of all watchers.
 	for _, w := range watchers {
 		require.NoError(t, w.violation, w.name)
 		for _, err := range w.failures {

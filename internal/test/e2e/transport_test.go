@@ -39,7 +39,7 @@ func TestRequireRDMA(t *testing.T) {
 
 // TestVerboseTransport checks that kvctl -v reports the transport chosen for each node and the
 // transport that served the get.
-func TestTransportIsSaid(t *testing.T) {
+func TestVerboseTransport(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
 	require.Zero(t, c.kvctl(t, "put", "transport/x", "y").code)
@@ -49,7 +49,7 @@ func TestTransportIsSaid(t *testing.T) {
 		"tcp":  {"node is read over tcp", "reason=configured", "served via tcp"},
 		"grpc": {"node is read over grpc", "served via grpc", "configured"},
 	} {
-		r := c.getSays(t, transport, words...)
+		r := c.awaitVerboseGet(t, transport, words...)
 		for _, n := range c.Nodes() {
 			require.LessOrEqual(t, strings.Count(r.stderr, "address="+n.Address), 1, r.stderr)
 		}
@@ -57,12 +57,12 @@ func TestTransportIsSaid(t *testing.T) {
 	if hasDevice() {
 		return
 	}
-	c.getSays(t, "verbs", "node is read over grpc", "verbs: not served by the node", "served via grpc", "fell back to gRPC 1 time: no_transport")
+	c.awaitVerboseGet(t, "verbs", "node is read over grpc", "verbs: not served by the node", "served via grpc", "fell back to gRPC 1 time: no_transport")
 }
 
 // awaitVerboseGet repeats kvctl -v get until stderr contains all of words. On a busy machine, a new
 // client can fall back to gRPC before its sessions are open.
-func (c *cluster) getSays(t testing.TB, transport string, words ...string) (r result) {
+func (c *cluster) awaitVerboseGet(t testing.TB, transport string, words ...string) (r result) {
 	t.Helper()
 	await(t, "a get over "+transport+" reports its transport", func() error {
 		r = c.kvctl(t, "-v", "get", "transport/x", "--transport", transport)
@@ -85,7 +85,7 @@ func TestTransportAfterRestart(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, devcluster.Config{})
 	cl := c.dial(t, nil)
-	ctx, cancel := within(2 * patience)
+	ctx, cancel := withTimeout(2 * waitTimeout)
 	defer cancel()
 	_, err := cl.Put(ctx, []byte("k"), []byte("v"))
 	require.NoError(t, err)

@@ -28,11 +28,11 @@ import (
 const upgradeFrom = "testdata/upgrade-from"
 
 // binaries holds the executable paths of one version.
-type programs struct{ kvd, kvctl string }
+type binaries struct{ kvd, kvctl string }
 
 // buildBaseline builds the commit named in upgradeFrom. With -trimpath, runs in different temporary
 // directories share the build cache.
-func earlier(t testing.TB) programs {
+func buildBaseline(t testing.TB) binaries {
 	t.Helper()
 	b, err := os.ReadFile(upgradeFrom)
 	require.NoError(t, err)
@@ -58,15 +58,15 @@ func earlier(t testing.TB) programs {
 	}
 	out, err = run(tree, "go", append(args, "./cmd/kvd", "./cmd/kvctl")...)
 	require.NoError(t, err, "build commit %s from internal/test/e2e/%s: %s", commit, upgradeFrom, out)
-	return programs{filepath.Join(bin, "kvd"), filepath.Join(bin, "kvctl")}
+	return binaries{filepath.Join(bin, "kvd"), filepath.Join(bin, "kvctl")}
 }
 
 // awaitCaughtUp waits until a node has applied everything that was committed before the call.
-func (c *cluster) hasCaughtUp(t testing.TB, id uint64) {
+func (c *cluster) awaitCaughtUp(t testing.TB, id uint64) {
 	t.Helper()
 	a := c.admin(t)
-	ask := func(f func(node uint64, s *kvdv1.ShardStatus)) error {
-		ctx, cancel := within(10 * time.Second)
+	forEachShard := func(f func(node uint64, s *kvdv1.ShardStatus)) error {
+		ctx, cancel := withTimeout(10 * time.Second)
 		defer cancel()
 		nodes, err := a.Status(ctx)
 		for _, n := range nodes {
@@ -80,10 +80,10 @@ func (c *cluster) hasCaughtUp(t testing.TB, id uint64) {
 	var want map[uint32]uint64
 	await(t, "all nodes report their commit indexes", func() error {
 		want = map[uint32]uint64{}
-		return ask(func(_ uint64, s *kvdv1.ShardStatus) { want[s.GetShard()] = max(want[s.GetShard()], s.GetCommit()) })
+		return forEachShard(func(_ uint64, s *kvdv1.ShardStatus) { want[s.GetShard()] = max(want[s.GetShard()], s.GetCommit()) })
 	})
 	await(t, fmt.Sprintf("node %d has caught up", id), func() (behind error) {
-		err := ask(func(node uint64, s *kvdv1.ShardStatus) {
+		err := forEachShard(func(node uint64, s *kvdv1.ShardStatus) {
 			if node == id && s.GetApplied() < want[s.GetShard()] {
 				behind = fmt.Errorf("shard %d is at %d of %d", s.GetShard(), s.GetApplied(), want[s.GetShard()])
 			}
@@ -94,12 +94,12 @@ func (c *cluster) hasCaughtUp(t testing.TB, id uint64) {
 
 // forceSnapshot stops a node until the others have compacted log entries that it needs, then
 // restarts it and checks that it installs a snapshot.
-func (c *cluster) installsSnapshot(t testing.TB, id uint64) {
+func (c *cluster) forceSnapshot(t testing.TB, id uint64) {
 	t.Helper()
 	cl, a := c.dial(t, nil), c.admin(t)
-	held := func() (applied, first map[uint32]uint64) {
+	indexes := func() (applied, first map[uint32]uint64) {
 		applied, first = map[uint32]uint64{}, map[uint32]uint64{}
-		ctx, cancel := within(10 * time.Second)
+		ctx, cancel := withTimeout(10 * time.Second)
 		defer cancel()
 		nodes, _ := a.Status(ctx) // The stopped node is expected to be unreachable.
 		for _, n := range nodes {
@@ -112,10 +112,10 @@ func (c *cluster) installsSnapshot(t testing.TB, id uint64) {
 		}
 		return applied, first
 	}
-	ctx, cancel := within(stopTimeout)
+	ctx, cancel := withTimeout(stopTimeout)
 	defer cancel()
 	require.NoError(t, c.Node(id).Stop(ctx))
-	at, _ := held()
+	at, _ := indexes()
 	// Overwrite one key to grow the log while keeping the snapshot small.
 	value := []byte(valueOf("bulk", 512<<10))
 	await(t, "the running nodes compact a log", func() error {
@@ -130,7 +130,7 @@ func (c *cluster) installsSnapshot(t testing.TB, id uint64) {
 			})
 		}
 		wg.Wait()
-		_, first := held()
+		_, first := indexes()
 		for shard, index := range first {
 			if index > at[shard]+1 {
 				return errors.Join(errs...)
@@ -140,16 +140,16 @@ func (c *cluster) installsSnapshot(t testing.TB, id uint64) {
 	})
 	before := len(c.logOf(t, id))
 	c.restart(t, id)
-	c.hasCaughtUp(t, id)
+	c.awaitCaughtUp(t, id)
 	require.Contains(t, c.logOf(t, id)[before:], "installing snapshot")
 }
 
 // setMetaLeader transfers leadership of the meta group to a node.
-func (c *cluster) leadMeta(t testing.TB, id uint64) {
+func (c *cluster) setMetaLeader(t testing.TB, id uint64) {
 	t.Helper()
 	a := c.admin(t)
 	await(t, fmt.Sprintf("node %d leads the meta group", id), func() error {
-		ctx, cancel := within(10 * time.Second)
+		ctx, cancel := withTimeout(10 * time.Second)
 		defer cancel()
 		nodes, err := a.Status(ctx)
 		for _, n := range nodes {
@@ -168,7 +168,7 @@ func (c *cluster) leadMeta(t testing.TB, id uint64) {
 // its kvctl.
 func TestUpgrade(t *testing.T) {
 	testutil.Slow(t)
-	old := earlier(t)
+	old := buildBaseline(t)
 	c := newCluster(t, devcluster.Config{Binary: old.kvd})
 	endpoints := strings.Join(c.Endpoints(), ",")
 	tools := map[string]string{"earlier": old.kvctl, "this": kvctlBin}
@@ -189,21 +189,21 @@ func TestUpgrade(t *testing.T) {
 		}
 	}
 	inTime := func(cfg *client.Config) { cfg.CallTimeout = 5 * time.Second }
-	held := fill(t, c.dial(t, nil), "held", 200, 1500)
-	r := startReaders(t, held, c.dial(t, overTransport("shm")), c.dial(t, overTransport("tcp")), c.dial(t, overTransport("grpc")))
+	values := fill(t, c.dial(t, nil), "held", 200, 1500)
+	r := startReaders(t, values, c.dial(t, overTransport("shm")), c.dial(t, overTransport("tcp")), c.dial(t, overTransport("grpc")))
 	l := startLoad(t, "load", c.dial(t, inTime), c.dial(t, func(cfg *client.Config) { cfg.Transport = "tcp"; inTime(cfg) }))
 	l.awaitProgress(t)
 	useTools("before")
 
 	change := func(id uint64, to string) {
 		t.Helper()
-		ctx, cancel := within(stopTimeout)
+		ctx, cancel := withTimeout(stopTimeout)
 		defer cancel()
 		require.NoError(t, c.Node(id).Stop(ctx))
 		l.awaitProgress(t)
-		c.Node(id).Use(to)
+		c.Node(id).SetBinary(to)
 		c.restart(t, id)
-		c.hasCaughtUp(t, id)
+		c.awaitCaughtUp(t, id)
 		l.awaitProgress(t)
 	}
 	for _, n := range c.Nodes() {
@@ -211,17 +211,17 @@ func TestUpgrade(t *testing.T) {
 		if n.ID == 3 {
 			break
 		}
-		c.lead(t, n.ID) // The new version leads.
+		c.setLeader(t, n.ID) // The new version leads.
 		l.awaitProgress(t)
-		c.lead(t, 3) // The old version leads.
+		c.setLeader(t, 3) // The old version leads.
 		l.awaitProgress(t)
 		useTools(fmt.Sprintf("with %d of 3", n.ID))
 		if n.ID == 2 { // Send a snapshot in each direction.
 			l.pause()
-			c.lead(t, 1)
-			c.installsSnapshot(t, 3)
-			c.lead(t, 3)
-			c.installsSnapshot(t, 2)
+			c.setLeader(t, 1)
+			c.forceSnapshot(t, 3)
+			c.setLeader(t, 3)
+			c.forceSnapshot(t, 2)
 			l.resume()
 		}
 	}
@@ -229,23 +229,23 @@ func TestUpgrade(t *testing.T) {
 
 	// A node can be rolled back and upgraded again.
 	change(2, old.kvd)
-	c.lead(t, 2)
+	c.setLeader(t, 2)
 	l.awaitProgress(t)
 	change(2, kvdBin)
 
-	ctx, cancel := within(patience)
+	ctx, cancel := withTimeout(waitTimeout)
 	defer cancel()
-	c.Cluster.Use(kvdBin)
+	c.Cluster.SetBinary(kvdBin)
 	_, err := c.Join(ctx)
 	require.NoError(t, err)
 	awaitActive(t, c, 4)
 	l.awaitProgress(t)
 
-	r.requireUnharmed(t)
+	r.requireNoErrors(t)
 	l.pause()
 	require.Empty(t, l.errors(), "puts failed or had an unknown outcome")
 	l.verify(t, c.dial(t, nil))
-	check(t, c.dial(t, nil), held)
+	checkValues(t, c.dial(t, nil), values)
 	t.Logf("%d gets and %d puts, none failed", r.gets.Load(), l.acked.Load())
 }
 
@@ -253,7 +253,7 @@ func TestUpgrade(t *testing.T) {
 // working, and either version must be able to create and revoke tokens as the meta group leader.
 func TestUpgradeSecured(t *testing.T) {
 	testutil.Slow(t)
-	old := earlier(t)
+	old := buildBaseline(t)
 	s := startSecured(t, devcluster.Config{Binary: old.kvd})
 	endpoints := strings.Join(s.Endpoints(), ",")
 	as := func(tool, token string, args ...string) result {
@@ -274,7 +274,7 @@ func TestUpgradeSecured(t *testing.T) {
 	made := 0
 	tokens := func(leads uint64) {
 		t.Helper()
-		s.leadMeta(t, leads)
+		s.setMetaLeader(t, leads)
 		made++
 		name := fmt.Sprintf("made-%d", made)
 		file, id := s.token(t, name, "default:read")
@@ -294,12 +294,12 @@ func TestUpgradeSecured(t *testing.T) {
 	}
 	works("before")
 	for _, n := range s.Nodes() {
-		ctx, cancel := within(stopTimeout)
+		ctx, cancel := withTimeout(stopTimeout)
 		defer cancel()
 		require.NoError(t, s.Node(n.ID).Stop(ctx))
-		s.Node(n.ID).Use(kvdBin)
+		s.Node(n.ID).SetBinary(kvdBin)
 		s.restart(t, n.ID)
-		s.hasCaughtUp(t, n.ID)
+		s.awaitCaughtUp(t, n.ID)
 		works(fmt.Sprintf("with %d of 3", n.ID))
 		tokens(n.ID) // The new version leads.
 		if n.ID < 3 {
@@ -319,15 +319,15 @@ func read(t testing.TB, file string) string {
 func TestNewerDirectory(t *testing.T) {
 	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{Nodes: 1})
-	held := fill(t, c.dial(t, nil), "held", 20, 500)
+	values := fill(t, c.dial(t, nil), "held", 20, 500)
 	n := c.Node(1)
-	ctx, cancel := within(stopTimeout)
+	ctx, cancel := withTimeout(stopTimeout)
 	defer cancel()
 	require.NoError(t, n.Stop(ctx))
 	for _, x := range []struct {
 		name  string
 		newer func(t *testing.T, dir string)
-		says  []string
+		words []string
 	}{
 		{"cluster.json", func(t *testing.T, dir string) {
 			file := filepath.Join(dir, "cluster.json")
@@ -347,7 +347,7 @@ func TestNewerDirectory(t *testing.T) {
 			dir := copyOf(t, n.DataDir)
 			x.newer(t, dir)
 			before := filesIn(t, dir)
-			command{bin: kvdBin, args: withFlags(n.Args(), "--data-dir", dir)}.run(t).refused(t, 4, append(x.says, dir)...)
+			command{bin: kvdBin, args: withFlags(n.Args(), "--data-dir", dir)}.run(t).startFailed(t, 4, append(x.words, dir)...)
 			after := filesIn(t, dir)
 			for name := range before {
 				require.True(t, before[name] == after[name], "%s was changed", name)
@@ -356,7 +356,7 @@ func TestNewerDirectory(t *testing.T) {
 		})
 	}
 	c.restart(t, 1)
-	check(t, c.dial(t, nil), held)
+	checkValues(t, c.dial(t, nil), values)
 }
 
 // newerPebble returns a function that marks a store as written by a future version of Pebble.

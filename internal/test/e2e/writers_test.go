@@ -26,7 +26,7 @@ func TestExpiry(t *testing.T) {
 	t.Parallel()
 	c := sharedNodes(t)
 	clients := []*client.Client{c.dial(t, overTransport("shm")), c.dial(t, overTransport("tcp")), c.dial(t, overTransport(client.TransportGRPC))}
-	ctx, cancel := within(patience)
+	ctx, cancel := withTimeout(waitTimeout)
 	defer cancel()
 	key := []byte("expiry/a")
 	const ttl = 1500 * time.Millisecond
@@ -83,7 +83,7 @@ type rawWriter struct {
 func (w *rawWriter) atLeader(t testing.TB, f func(ctx context.Context, kv kvdv1.KVClient) error) {
 	t.Helper()
 	await(t, "the leader responds", func() error {
-		ctx, cancel := within(5 * time.Second)
+		ctx, cancel := withTimeout(5 * time.Second)
 		defer cancel()
 		l, err := leaders(ctx, w.admin)
 		if err != nil {
@@ -135,7 +135,7 @@ func TestRetriedWriteAppliesOnce(t *testing.T) {
 	require.Greater(t, second.GetVersion(), first.GetVersion())
 	holds := func(when string) {
 		t.Helper()
-		ctx, cancel := within(patience)
+		ctx, cancel := withTimeout(waitTimeout)
 		defer cancel()
 		v, err := cl.Get(ctx, w.key)
 		require.NoError(t, err, when)
@@ -145,7 +145,7 @@ func TestRetriedWriteAppliesOnce(t *testing.T) {
 	same("after a newer write")
 	holds("after a retry of an older write")
 	for _, id := range []uint64{2, 3} {
-		c.lead(t, id)
+		c.setLeader(t, id)
 		same(fmt.Sprintf("at leader %d", id))
 		holds(fmt.Sprintf("at leader %d", id))
 	}
@@ -165,7 +165,7 @@ func TestRetriedWriteAppliesOnce(t *testing.T) {
 func TestBadRequests(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
-	ctx, cancel := within(patience)
+	ctx, cancel := withTimeout(waitTimeout)
 	defer cancel()
 	conn := connect(t, c.Node(1).Address)
 	kv, access, admin := kvdv1.NewKVClient(conn), kvdv1.NewAccessClient(conn), kvdv1.NewClusterClient(conn)

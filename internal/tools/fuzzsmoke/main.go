@@ -113,7 +113,7 @@ func (b binary) run(fn string, d time.Duration) (out []byte, err error) {
 		cmd := exec.Command(b.path, "-test.paniconexit0", "-test.run=^$", "-test.fuzz=^"+fn+"$", "-test.fuzztime="+d.String(), "-test.fuzzcachedir="+b.cache)
 		cmd.Dir = b.dir
 		out, err = cmd.CombinedOutput()
-		if err == nil || !raceAtTheEnd(out) {
+		if err == nil || !spuriousDeadline(out) {
 			break
 		}
 	}
@@ -122,7 +122,7 @@ func (b binary) run(fn string, d time.Duration) (out []byte, err error) {
 
 // spuriousDeadline reports whether the fuzzer mistook its own time limit for a failure, which can
 // happen before Go 1.27 (go.dev/issue/75804). A real failure saves its input.
-func raceAtTheEnd(out []byte) bool {
+func spuriousDeadline(out []byte) bool {
 	return bytes.Contains(out, []byte("context deadline exceeded")) && !bytes.Contains(out, []byte("Failing input written"))
 }
 

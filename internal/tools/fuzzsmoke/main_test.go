@@ -47,7 +47,7 @@ func TestFindsAndRuns(t *testing.T) {
 	out, err = b.run("FuzzBad", 200*time.Millisecond)
 	require.Error(t, err)
 	require.Contains(t, string(out), "found")
-	require.False(t, raceAtTheEnd(out))
+	require.False(t, spuriousDeadline(out))
 	out, err = b.run("FuzzGood", 200*time.Millisecond)
 	require.NoError(t, err, string(out))
 	require.Contains(t, lastProgress(out), "execs: ")
@@ -62,9 +62,9 @@ func TestFindsAndRuns(t *testing.T) {
 	require.Contains(t, string(out), "c_test.go:3")
 }
 
-func TestDeadlineOfTheEngineIsNoFinding(t *testing.T) {
+func TestSpuriousDeadline(t *testing.T) {
 	ended := "fuzz: elapsed: 5s, execs: 10 (0/sec)\n--- FAIL: FuzzX (5.01s)\n    context deadline exceeded\nFAIL\n"
-	require.True(t, raceAtTheEnd([]byte(ended)))
-	require.False(t, raceAtTheEnd([]byte(ended+"    Failing input written to testdata/fuzz/FuzzX/1\n")))
-	require.False(t, raceAtTheEnd([]byte("--- FAIL: FuzzX (0.01s)\n    panic: index out of range\n")))
+	require.True(t, spuriousDeadline([]byte(ended)))
+	require.False(t, spuriousDeadline([]byte(ended+"    Failing input written to testdata/fuzz/FuzzX/1\n")))
+	require.False(t, spuriousDeadline([]byte("--- FAIL: FuzzX (0.01s)\n    panic: index out of range\n")))
 }

@@ -72,7 +72,7 @@ func runnerMain() int {
 		fmt.Println("rdmaguest:", err)
 		return 1
 	}
-	out := &frames{w: port}
+	out := &frameWriter{w: port}
 	code := 0
 	if err == nil {
 		code, err = j.run(out)
@@ -228,7 +228,7 @@ func (j *job) guestEnv() []string {
 
 // run runs the program in its own process group. It kills the group afterward so that leftover
 // children cannot keep the output pipes open.
-func (j *job) run(out *frames) (int, error) {
+func (j *job) run(out *frameWriter) (int, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), j.Timeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, j.Argv[0], j.Argv[1:]...)

@@ -18,7 +18,7 @@ import (
 )
 
 // cacheVersion is part of the kernel cache key. Increment it when the cached files change.
-const recipe = "3"
+const cacheVersion = "3"
 
 // kernel describes a cached guest kernel.
 type kernel struct {
@@ -38,7 +38,7 @@ func cacheDir() (string, error) {
 
 // ensureKernel returns the cached kernel, building it from Debian packages if necessary. A file
 // lock serializes concurrent builds.
-func ensureKernel(ctx context.Context, say func(format string, args ...any)) (*kernel, error) {
+func ensureKernel(ctx context.Context, logf func(format string, args ...any)) (*kernel, error) {
 	base, err := cacheDir()
 	if err != nil {
 		return nil, err
@@ -68,7 +68,7 @@ func ensureKernel(ctx context.Context, say func(format string, args ...any)) (*k
 	} else if !errors.Is(err, os.ErrNotExist) {
 		return nil, err
 	}
-	say("building guest modules for Debian kernel %s (%s); this takes about a minute and is cached", packages.release, packages.deps["linux-image-"+packages.release])
+	logf("building guest modules for Debian kernel %s (%s); this takes about a minute and is cached", packages.release, packages.deps["linux-image-"+packages.release])
 	work, err := os.MkdirTemp(base, "building-")
 	if err != nil {
 		return nil, err
@@ -99,7 +99,7 @@ func ensureKernel(ctx context.Context, say func(format string, args ...any)) (*k
 
 // anyKernel returns a complete kernel from the cache, or nil if there is none.
 func anyKernel(base string) *kernel {
-	dirs, err := filepath.Glob(filepath.Join(base, "kernel-"+recipe+"-*"))
+	dirs, err := filepath.Glob(filepath.Join(base, "kernel-"+cacheVersion+"-*"))
 	if err != nil {
 		return nil
 	}
@@ -112,7 +112,7 @@ func anyKernel(base string) *kernel {
 }
 
 func (k kernelPackages) key() string {
-	return "kernel-" + recipe + "-" + k.release + "-" + strings.ReplaceAll(k.deps["linux-image-"+k.release], "/", "_")
+	return "kernel-" + cacheVersion + "-" + k.release + "-" + strings.ReplaceAll(k.deps["linux-image-"+k.release], "/", "_")
 }
 
 // loadKernel reads the output of buildKernel and resolves its paths against dir.

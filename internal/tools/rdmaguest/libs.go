@@ -34,7 +34,7 @@ func isELF(file string) (bool, error) {
 }
 
 // elfDeps returns the shared libraries and the dynamic loader, if any, that file requires.
-func needs(file string) (libs []string, loader string, err error) {
+func elfDeps(file string) (libs []string, loader string, err error) {
 	f, err := elf.Open(file)
 	if err != nil {
 		return nil, "", fmt.Errorf("%s: %w", file, err)
@@ -68,7 +68,7 @@ func addWithLibs(a *archive, file, name string) error {
 	if err != nil || !ok {
 		return err
 	}
-	libs, loader, err := needs(file)
+	libs, loader, err := elfDeps(file)
 	if err != nil {
 		return err
 	}

@@ -99,10 +99,10 @@ variables except KVD_RDMAGUEST_*. Set KVD_RDMAGUEST_FLAGS to pass extra flags to
 				}
 				c.Copies = append(c.Copies, copySpec{from, to})
 			}
-			if err := c.program(args); err != nil {
+			if err := c.setProgram(args); err != nil {
 				return err
 			}
-			c.Env = append(passedOn(os.Environ()), env...)
+			c.Env = append(forwardedEnv(os.Environ()), env...)
 			var err error
 			if c.Kernel, err = hostReady(cmd.Context()); err != nil {
 				return err
@@ -168,7 +168,7 @@ func hostReady(ctx context.Context) (*kernel, error) {
 
 // setProgram sets the command to run. It arranges to copy the executable and ./testdata into the
 // guest if they exist on the host.
-func (c *guestConfig) program(args []string) error {
+func (c *guestConfig) setProgram(args []string) error {
 	c.Dir = jobDir
 	c.Argv = append([]string{}, args...)
 	st, err := os.Stat(args[0])
@@ -186,7 +186,7 @@ func (c *guestConfig) program(args []string) error {
 }
 
 // forwardedEnv returns the variables in env that are passed to the guest.
-func passedOn(env []string) []string {
+func forwardedEnv(env []string) []string {
 	var pass []string
 	for _, kv := range env {
 		name, _, _ := strings.Cut(kv, "=")

@@ -45,12 +45,12 @@ const (
 )
 
 // frameWriter encodes frames. It is safe for concurrent use.
-type frames struct {
+type frameWriter struct {
 	mu sync.Mutex
 	w  io.Writer
 }
 
-func (f *frames) send(fr frame) error {
+func (f *frameWriter) send(fr frame) error {
 	b, err := json.Marshal(fr)
 	if err != nil {
 		return err
@@ -63,7 +63,7 @@ func (f *frames) send(fr frame) error {
 
 // stream is a writer whose bytes become frames of one kind.
 type stream struct {
-	f    *frames
+	f    *frameWriter
 	kind string
 }
 
@@ -80,9 +80,9 @@ type receiver struct {
 }
 
 // guestError is a failure reported by the guest's runner rather than by the program.
-type errGuest struct{ text string }
+type guestError struct{ text string }
 
-func (e errGuest) Error() string { return "guest: " + e.text }
+func (e guestError) Error() string { return "guest: " + e.text }
 
 // receive processes frames until it receives the program's exit code.
 func (r receiver) receive(from io.Reader) (code int, err error) {
@@ -98,7 +98,7 @@ func (r receiver) receive(from io.Reader) (code int, err error) {
 		case kindStderr:
 			_, err = r.stderr.Write(f.Data)
 		case kindError:
-			err = errGuest{string(f.Data)}
+			err = guestError{string(f.Data)}
 		case kindExit:
 			return f.Code, nil
 		default:

@@ -36,8 +36,8 @@ type copySpec struct{ From, To string }
 
 // These host programs and libraries are copied into every guest.
 var (
-	mustTools = []string{"ip", "rdma"}
-	mayTools  = []string{
+	requiredTools = []string{"ip", "rdma"}
+	optionalTools = []string{
 		"ib_read_lat", "ib_read_bw", "ib_write_lat", "ib_write_bw", "ib_atomic_lat",
 		"ibv_devinfo", "ibv_devices", "ibv_rc_pingpong", "rping",
 	}
@@ -93,7 +93,7 @@ func (c *guestConfig) writeRoot(w io.Writer) error {
 }
 
 func (c *guestConfig) addTools(a *archive) error {
-	for _, tool := range mustTools {
+	for _, tool := range requiredTools {
 		file, err := find(tool)
 		if err != nil {
 			return err
@@ -102,7 +102,7 @@ func (c *guestConfig) addTools(a *archive) error {
 			return err
 		}
 	}
-	for _, tool := range mayTools {
+	for _, tool := range optionalTools {
 		if file, err := find(tool); err == nil {
 			if err := addWithLibs(a, file, "/usr/bin/"+tool); err != nil {
 				return err
@@ -193,12 +193,12 @@ func (c *guestConfig) boot(ctx context.Context, stdout, stderr io.Writer) (int, 
 		ended <- qemu.Wait()
 		_ = l.Close() // Unblock Accept if QEMU never connected.
 	}()
-	code, err := c.talk(l, stdout, stderr)
+	code, err := c.relayOutput(l, stdout, stderr)
 	if err != nil {
 		_ = qemu.Process.Kill()
 	}
 	<-ended
-	var fromGuest errGuest
+	var fromGuest guestError
 	if err != nil && !errors.As(err, &fromGuest) {
 		text, _ := os.ReadFile(console)
 		err = fmt.Errorf("%w: %w (%v)\n--- QEMU:\n%s--- end of the guest's console:\n%s", errNoExit, err, ctx.Err(), qemuOut.String(), tail(string(text), 40))
@@ -233,7 +233,7 @@ func (c *guestConfig) qemuArgs(initrd, socket, console string) []string {
 		"-smp", strconv.Itoa(c.CPUs), "-m", strconv.Itoa(c.MemoryMiB),
 		"-nodefaults", "-display", "none", "-no-reboot",
 		"-kernel", c.Kernel.Image, "-initrd", initrd,
-		"-append", "console=ttyS0 quiet panic=-1 mitigations=off " + clock() + c.Append,
+		"-append", "console=ttyS0 quiet panic=-1 mitigations=off " + clockArgs() + c.Append,
 		"-serial", "file:" + console,
 		"-device", "virtio-serial-pci",
 		"-chardev", "socket,id=port,path=" + socket,
@@ -244,7 +244,7 @@ func (c *guestConfig) qemuArgs(initrd, socket, console string) []string {
 // accel returns the QEMU accelerator: KVM if it is usable, otherwise software emulation.
 func accel() string {
 	cpuinfo, err := os.ReadFile("/proc/cpuinfo")
-	if err != nil || !virtualizes(cpuinfo) {
+	if err != nil || !supportsKVM(cpuinfo) {
 		return "tcg,thread=multi"
 	}
 	f, err := os.OpenFile("/dev/kvm", os.O_RDWR, 0)
@@ -257,7 +257,7 @@ func accel() string {
 
 // supportsKVM reports whether the CPU has virtualization extensions. Some VMs expose /dev/kvm
 // without them, and guests then fail to boot.
-func virtualizes(cpuinfo []byte) bool {
+func supportsKVM(cpuinfo []byte) bool {
 	for line := range bytes.Lines(cpuinfo) {
 		if name, flags, ok := bytes.Cut(line, []byte(":")); ok && string(bytes.TrimSpace(name)) == "flags" {
 			for f := range bytes.FieldsSeq(flags) {
@@ -273,7 +273,7 @@ func virtualizes(cpuinfo []byte) bool {
 
 // clockArgs returns kernel arguments that select the TSC clock source if the host's TSC is stable.
 // Otherwise the guest uses an emulated timer, which takes microseconds to read.
-func clock() string {
+func clockArgs() string {
 	b, err := os.ReadFile("/proc/cpuinfo")
 	if err != nil || !bytes.Contains(b, []byte(" constant_tsc")) || !bytes.Contains(b, []byte(" nonstop_tsc")) {
 		return ""
@@ -281,7 +281,7 @@ func clock() string {
 	return "tsc=reliable clocksource=tsc "
 }
 
-func (c *guestConfig) talk(l net.Listener, stdout, stderr io.Writer) (int, error) {
+func (c *guestConfig) relayOutput(l net.Listener, stdout, stderr io.Writer) (int, error) {
 	conn, err := l.Accept()
 	if err != nil {
 		return 0, errors.New("QEMU exited before starting the guest")

@@ -8,7 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestVirtualizes(t *testing.T) {
+func TestSupportsKVM(t *testing.T) {
 	for cpuinfo, want := range map[string]bool{
 		"processor\t: 0\nflags\t\t: fpu vmx sse\nbugs\t: spectre_v1\n": true,
 		"processor\t: 0\nflags\t\t: fpu svm\n":                         true,
@@ -16,6 +16,6 @@ func TestVirtualizes(t *testing.T) {
 		"processor\t: 0\nFeatures\t: fp asimd\n":                       false,
 		"":                                                             false,
 	} {
-		require.Equal(t, want, virtualizes([]byte(cpuinfo)), cpuinfo)
+		require.Equal(t, want, supportsKVM([]byte(cpuinfo)), cpuinfo)
 	}
 }

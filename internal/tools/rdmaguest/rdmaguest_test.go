@@ -68,7 +68,7 @@ func TestArchive(t *testing.T) {
 	}
 }
 
-func TestArchiveTellsOfAShortFile(t *testing.T) {
+func TestArchiveInvalidSize(t *testing.T) {
 	a := newArchive(io.Discard)
 	a.file("f", 0o644, 10, strings.NewReader("short"))
 	require.ErrorContains(t, a.close(), "5 of 10 bytes")
@@ -191,7 +191,7 @@ func TestKernelPayload(t *testing.T) {
 
 func TestFrames(t *testing.T) {
 	var wire, stdout, stderr bytes.Buffer
-	f := &frames{w: &wire}
+	f := &frameWriter{w: &wire}
 	_, err := io.WriteString(stream{f, kindStdout}, "out\n\x00\xff")
 	require.NoError(t, err)
 	_, err = io.WriteString(stream{f, kindStderr}, "err")
@@ -205,7 +205,7 @@ func TestFrames(t *testing.T) {
 	require.Equal(t, "err", stderr.String())
 }
 
-func TestReceiveTellsWhatIsWrong(t *testing.T) {
+func TestReceiveErrors(t *testing.T) {
 	for _, tc := range []struct{ wire, want string }{
 		{"", "without an exit code"},
 		{`{"Kind":"stdout","Data":"b3V0"}`, "without an exit code"},
@@ -218,12 +218,12 @@ func TestReceiveTellsWhatIsWrong(t *testing.T) {
 	}
 }
 
-func TestPassedOn(t *testing.T) {
-	got := passedOn([]string{"KVD_SEED=7", "HOME=/x", "KVD_RDMAGUEST_FLAGS=--mem 1", "KVD_GUEST=1", "AKVD_X=1"})
+func TestForwardedEnv(t *testing.T) {
+	got := forwardedEnv([]string{"KVD_SEED=7", "HOME=/x", "KVD_RDMAGUEST_FLAGS=--mem 1", "KVD_GUEST=1", "AKVD_X=1"})
 	require.Equal(t, []string{"KVD_SEED=7"}, got)
 }
 
-func TestProgramsGetTheirLibraries(t *testing.T) {
+func TestAddWithLibs(t *testing.T) {
 	sh, err := exec.LookPath("sh")
 	require.NoError(t, err)
 	elf, err := isELF(sh)
@@ -231,7 +231,7 @@ func TestProgramsGetTheirLibraries(t *testing.T) {
 	if !elf {
 		require.Fail(t, "sh is not an ELF file on this host")
 	}
-	libs, loader, err := needs(sh)
+	libs, loader, err := elfDeps(sh)
 	require.NoError(t, err)
 	var b bytes.Buffer
 	a := newArchive(&b)
@@ -251,7 +251,7 @@ func TestProgramsGetTheirLibraries(t *testing.T) {
 	require.False(t, elf)
 }
 
-func TestFindNamesWhatIsMissing(t *testing.T) {
+func TestFind(t *testing.T) {
 	_, err := find("no-such-program-here")
 	require.ErrorContains(t, err, "no-such-program-here")
 	p, err := find("sh")
@@ -265,7 +265,7 @@ func TestFindNamesWhatIsMissing(t *testing.T) {
 func TestCachedKernel(t *testing.T) {
 	base := t.TempDir()
 	require.Nil(t, anyKernel(base))
-	dir := filepath.Join(base, "kernel-"+recipe+"-6.1-x")
+	dir := filepath.Join(base, "kernel-"+cacheVersion+"-6.1-x")
 	require.NoError(t, os.Mkdir(dir, 0o755))
 	require.Nil(t, anyKernel(base), "an empty directory is not a kernel")
 	for name, text := range map[string]string{"kernel.json": `{"Release":"6.1-x","Image":"vmlinux","Modules":["a.ko","b.ko"]}`, "vmlinux": "k", "a.ko": "a"} {
@@ -283,14 +283,14 @@ func TestProgram(t *testing.T) {
 	t.Chdir(t.TempDir())
 	require.NoError(t, os.WriteFile("prog", []byte("x"), 0o755))
 	var c guestConfig
-	require.NoError(t, c.program([]string{"./prog", "-v"}))
+	require.NoError(t, c.setProgram([]string{"./prog", "-v"}))
 	require.Equal(t, []string{"/job/prog", "-v"}, c.Argv)
 	require.Equal(t, []copySpec{{"./prog", "/job/prog"}}, c.Copies)
 
 	require.NoError(t, os.Mkdir("testdata", 0o755))
 	c = guestConfig{}
-	require.NoError(t, c.program([]string{"sh", "-c", "true"}))
+	require.NoError(t, c.setProgram([]string{"sh", "-c", "true"}))
 	require.Equal(t, []string{"sh", "-c", "true"}, c.Argv, "guest programs must keep their names")
 	require.Equal(t, []copySpec{{"testdata", "/job/testdata"}}, c.Copies)
-	require.ErrorIs(t, c.program([]string{"./none"}), os.ErrNotExist)
+	require.ErrorIs(t, c.setProgram([]string{"./none"}), os.ErrNotExist)
 }

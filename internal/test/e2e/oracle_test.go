@@ -21,17 +21,17 @@ import (
 
 // oracle tracks the newest version of each key that was acknowledged or returned by a linearizable
 // get. Later linearizable gets must not return an older version.
-type truth struct {
+type oracle struct {
 	keys   []string
 	floors []atomic.Uint64
 }
 
-func newTruth(n int) *truth {
-	tr := &truth{floors: make([]atomic.Uint64, n)}
+func newOracle(n int) *oracle {
+	model := &oracle{floors: make([]atomic.Uint64, n)}
 	for i := range n {
-		tr.keys = append(tr.keys, fmt.Sprintf("stop/%03d", i))
+		model.keys = append(model.keys, fmt.Sprintf("stop/%03d", i))
 	}
-	return tr
+	return model
 }
 
 func raise(a *atomic.Uint64, v uint64) {
@@ -40,52 +40,52 @@ func raise(a *atomic.Uint64, v uint64) {
 }
 
 // put writes a value that contains round to key i.
-func (tr *truth) put(ctx context.Context, c *client.Client, i, round int) error {
-	v, err := c.Put(ctx, []byte(tr.keys[i]), fmt.Appendf(nil, "%s#%d", tr.keys[i], round))
+func (model *oracle) put(ctx context.Context, c *client.Client, i, round int) error {
+	v, err := c.Put(ctx, []byte(model.keys[i]), fmt.Appendf(nil, "%s#%d", model.keys[i], round))
 	if err == nil {
-		raise(&tr.floors[i], v)
+		raise(&model.floors[i], v)
 	}
 	return err
 }
 
-func (tr *truth) putAll(t testing.TB, c *client.Client, round int) {
+func (model *oracle) putAll(t testing.TB, c *client.Client, round int) {
 	t.Helper()
-	for i := range tr.keys {
-		ctx, cancel := within(patience)
-		require.NoError(t, tr.put(ctx, c, i, round))
+	for i := range model.keys {
+		ctx, cancel := withTimeout(waitTimeout)
+		require.NoError(t, model.put(ctx, c, i, round))
 		cancel()
 	}
 }
 
 // roundOf extracts the round number from a value of key i.
-func (tr *truth) roundOf(i int, v client.Value) (int, error) {
-	text, ok := strings.CutPrefix(string(v.Data), tr.keys[i]+"#")
+func (model *oracle) roundOf(i int, v client.Value) (int, error) {
+	text, ok := strings.CutPrefix(string(v.Data), model.keys[i]+"#")
 	if !ok {
-		return 0, fmt.Errorf("%s holds %q", tr.keys[i], v.Data)
+		return 0, fmt.Errorf("%s holds %q", model.keys[i], v.Data)
 	}
 	return strconv.Atoi(text)
 }
 
 // get performs a linearizable get of key i and reports a stale or malformed value as a violation.
-func (tr *truth) get(ctx context.Context, c *client.Client, i int) (round int, violation, err error) {
-	floor := tr.floors[i].Load()
-	v, err := c.Get(ctx, []byte(tr.keys[i]))
+func (model *oracle) get(ctx context.Context, c *client.Client, i int) (round int, violation, err error) {
+	floor := model.floors[i].Load()
+	v, err := c.Get(ctx, []byte(model.keys[i]))
 	if err != nil {
 		return 0, nil, err
 	}
 	if v.Version < floor {
-		return 0, fmt.Errorf("stale read: %s has version %d after version %d was observed", tr.keys[i], v.Version, floor), nil
+		return 0, fmt.Errorf("stale read: %s has version %d after version %d was observed", model.keys[i], v.Version, floor), nil
 	}
-	raise(&tr.floors[i], v.Version)
-	round, violation = tr.roundOf(i, v)
+	raise(&model.floors[i], v.Version)
+	round, violation = model.roundOf(i, v)
 	return round, violation, nil
 }
 
 // watcher repeatedly reads all keys through one client at every consistency level.
 type watcher struct {
-	name string
-	c    *client.Client
-	tr   *truth
+	name  string
+	c     *client.Client
+	model *oracle
 
 	rounds    atomic.Int64 // successful passes over all keys
 	failures  []error      // errors from failed gets
@@ -93,7 +93,7 @@ type watcher struct {
 }
 
 func (w *watcher) run(ctx context.Context) {
-	seen := make([]uint64, len(w.tr.keys)) // Session reads must not go below these versions.
+	seen := make([]uint64, len(w.model.keys)) // Session reads must not go below these versions.
 	pace := time.NewTicker(2 * time.Millisecond)
 	defer pace.Stop()
 	for ctx.Err() == nil && w.violation == nil {
@@ -107,8 +107,8 @@ func (w *watcher) run(ctx context.Context) {
 }
 
 func (w *watcher) pass(ctx context.Context, seen []uint64) error {
-	for i, key := range w.tr.keys {
-		_, violation, err := w.tr.get(ctx, w.c, i)
+	for i, key := range w.model.keys {
+		_, violation, err := w.model.get(ctx, w.c, i)
 		if violation != nil {
 			w.violation = violation
 			return nil
@@ -121,7 +121,7 @@ func (w *watcher) pass(ctx context.Context, seen []uint64) error {
 			if err != nil {
 				return fmt.Errorf("%v get: %w", level, err)
 			}
-			if _, err := w.tr.roundOf(i, v); err != nil {
+			if _, err := w.model.roundOf(i, v); err != nil {
 				w.violation = err
 			}
 			if level == client.Session {
@@ -140,15 +140,15 @@ func (w *watcher) warm(t testing.TB) {
 	t.Helper()
 	await(t, w.name+" uses one-sided reads", func() error {
 		before := w.c.Stats()
-		for i := range w.tr.keys {
-			_, violation, err := w.tr.get(context.Background(), w.c, i)
+		for i := range w.model.keys {
+			_, violation, err := w.model.get(context.Background(), w.c, i)
 			require.NoError(t, violation, w.name)
 			if err != nil {
 				return err
 			}
 		}
 		d := w.c.Stats().Sub(before)
-		if n := via(d, client.TransportGRPC); n > 0 || d.CacheMisses > 0 {
+		if n := getsVia(d, client.TransportGRPC); n > 0 || d.CacheMisses > 0 {
 			return fmt.Errorf("%d gets over gRPC (%v), %d misses", n, d.Fallbacks, d.CacheMisses)
 		}
 		for _, p := range w.c.Stats().Peers {
@@ -166,18 +166,18 @@ func (w *watcher) warm(t testing.TB) {
 func (w *watcher) readsStoppedMemory(t testing.TB) {
 	t.Helper()
 	before := w.c.Stats()
-	took := since(func() {
-		for i := range w.tr.keys {
-			round, violation, err := w.tr.get(context.Background(), w.c, i)
+	took := timed(func() {
+		for i := range w.model.keys {
+			round, violation, err := w.model.get(context.Background(), w.c, i)
 			require.NoError(t, violation)
 			require.NoError(t, err)
 			require.Equal(t, 1, round)
 		}
 	})
 	d := w.c.Stats().Sub(before)
-	require.Equal(t, uint64(len(w.tr.keys)), via(d, w.name), "one-sided gets from the stopped leader: %+v", d)
+	require.Equal(t, uint64(len(w.model.keys)), getsVia(d, w.name), "one-sided gets from the stopped leader: %+v", d)
 	require.Zero(t, sum(d.Fallbacks))
-	t.Logf("%d gets from the stopped leader's memory in %v", len(w.tr.keys), took)
+	t.Logf("%d gets from the stopped leader's memory in %v", len(w.model.keys), took)
 }
 
 func awaitPasses(t testing.TB, watchers []*watcher) {
@@ -195,7 +195,7 @@ func awaitPasses(t testing.TB, watchers []*watcher) {
 
 // steppedDown returns nil if the node reports that it leads no data shard.
 func steppedDown(a *admin.Client, node uint64) error {
-	ctx, cancel := within(5 * time.Second)
+	ctx, cancel := withTimeout(5 * time.Second)
 	defer cancel()
 	nodes, err := a.Status(ctx)
 	if err != nil {
@@ -220,7 +220,7 @@ func steppedDown(a *admin.Client, node uint64) error {
 
 // keepReading reads values in a loop on each client. The stop function returns the number of gets
 // and fails the test if any of them failed or returned a wrong value.
-func readOn(t testing.TB, held map[string]string, clients ...*client.Client) (stop func() int64) {
+func keepReading(t testing.TB, values map[string]string, clients ...*client.Client) (stop func() int64) {
 	ctx, cancel := context.WithCancel(context.Background())
 	var wg sync.WaitGroup
 	var gets atomic.Int64
@@ -233,7 +233,7 @@ func readOn(t testing.TB, held map[string]string, clients ...*client.Client) (st
 				if inGuest() { // Leave CPU time for the nodes.
 					<-pace.C
 				}
-				for k, want := range held {
+				for k, want := range values {
 					v, err := c.Get(context.Background(), []byte(k))
 					if err == nil && string(v.Data) != want {
 						err = fmt.Errorf("value mismatch")
@@ -260,7 +260,7 @@ func readOn(t testing.TB, held map[string]string, clients ...*client.Client) (st
 }
 
 // statsDuring runs f and returns the change in the client's statistics.
-func counted(c *client.Client, f func()) client.Stats {
+func statsDuring(c *client.Client, f func()) client.Stats {
 	before := c.Stats()
 	f()
 	return c.Stats().Sub(before)
@@ -268,15 +268,15 @@ func counted(c *client.Client, f func()) client.Stats {
 
 // steadyStats is like statsDuring but repeats f until a run has no retries or hedges, which add
 // READs. It also discards the run after a retry, which may refill the cache for a new leader.
-func calm(t testing.TB, c *client.Client, f func()) client.Stats {
+func steadyStats(t testing.TB, c *client.Client, f func()) client.Stats {
 	t.Helper()
 	var d client.Stats
-	learns := false
+	retried := false
 	await(t, "a measurement without retries", func() error {
-		d = counted(c, f)
-		after := learns
-		learns = sum(d.Retries) > 0
-		if learns || after || d.Hedges > 0 {
+		d = statsDuring(c, f)
+		after := retried
+		retried = sum(d.Retries) > 0
+		if retried || after || d.Hedges > 0 {
 			return fmt.Errorf("%d hedges, retries %v", d.Hedges, d.Retries)
 		}
 		return nil

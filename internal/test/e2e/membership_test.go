@@ -33,11 +33,11 @@ type readers struct {
 	fault atomic.Pointer[error]
 }
 
-func startReaders(t testing.TB, held map[string]string, clients ...*client.Client) *readers {
+func startReaders(t testing.TB, values map[string]string, clients ...*client.Client) *readers {
 	ctx, stop := context.WithCancel(context.Background())
 	r := &readers{stop: stop}
 	var keys []string
-	for k := range held {
+	for k := range values {
 		keys = append(keys, k)
 	}
 	slices.Sort(keys)
@@ -46,7 +46,7 @@ func startReaders(t testing.TB, held map[string]string, clients ...*client.Clien
 			for n := i * 7; ctx.Err() == nil; n++ {
 				k := keys[n%len(keys)]
 				v, err := c.Get(ctx, []byte(k))
-				if err == nil && string(v.Data) != held[k] {
+				if err == nil && string(v.Data) != values[k] {
 					err = errors.New("value mismatch")
 				}
 				if err != nil && ctx.Err() == nil {
@@ -67,7 +67,7 @@ func (r *readers) end() {
 	r.wg.Wait()
 }
 
-func (r *readers) requireUnharmed(t testing.TB) {
+func (r *readers) requireNoErrors(t testing.TB) {
 	t.Helper()
 	r.end()
 	if err := r.fault.Load(); err != nil {
@@ -81,7 +81,7 @@ func awaitVoters(t testing.TB, c *cluster, voters int, without ...uint64) {
 	t.Helper()
 	a := c.admin(t)
 	await(t, fmt.Sprintf("every shard has %d voters", voters), func() error {
-		ctx, cancel := within(patience)
+		ctx, cancel := withTimeout(waitTimeout)
 		defer cancel()
 		nodes, err := a.Status(ctx)
 		if err != nil {
@@ -116,39 +116,39 @@ func awaitVoters(t testing.TB, c *cluster, voters int, without ...uint64) {
 func TestGrow(t *testing.T) {
 	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{Nodes: 1})
-	held := fill(t, c.dial(t, nil), "held", 300, 2000)
+	values := fill(t, c.dial(t, nil), "held", 300, 2000)
 	first := c.dial(t, nil)
-	warmUp(t, first, held)
-	r := startReaders(t, held, first, c.dial(t, nil), c.dial(t, func(cfg *client.Config) { cfg.Transport = "tcp" }))
+	warmUp(t, first, values)
+	r := startReaders(t, values, first, c.dial(t, nil), c.dial(t, func(cfg *client.Config) { cfg.Transport = "tcp" }))
 	l := startLoad(t, "load", c.dial(t, nil))
 	for range 2 {
-		ctx, cancel := within(patience)
+		ctx, cancel := withTimeout(waitTimeout)
 		_, err := c.Join(ctx)
 		cancel()
 		require.NoError(t, err)
 	}
 	awaitVoters(t, c, 3)
 	l.awaitProgress(t)
-	r.requireUnharmed(t)
+	r.requireNoErrors(t)
 	l.pause()
 	require.Empty(t, l.errors(), "puts failed or had an unknown outcome")
 	l.verify(t, first)
 
 	require.NoError(t, c.Node(1).Kill())
-	check(t, first, held)
+	checkValues(t, first, values)
 	l.verify(t, first)
 	c.restart(t, 1)
 	fresh := c.dial(t, func(cfg *client.Config) { cfg.Endpoints = []string{c.Node(3).Address} })
-	check(t, fresh, held)
+	checkValues(t, fresh, values)
 
 	// A joined node that loses its data cannot reclaim its ID.
 	third := c.Node(3)
 	require.NoError(t, third.Kill())
 	require.NoError(t, os.RemoveAll(third.DataDir))
 	res := command{bin: kvdBin, args: append(third.Args(), "--node-id", "3")}.run(t)
-	res.refused(t, 3, "--node-id", "vote twice")
+	res.startFailed(t, 3, "--node-id", "vote twice")
 	require.NoFileExists(t, filepath.Join(third.DataDir, "cluster.json"))
-	check(t, first, held)
+	checkValues(t, first, values)
 }
 
 // awaitActive waits until the given number of nodes are active.
@@ -156,7 +156,7 @@ func awaitActive(t testing.TB, c *cluster, nodes int) {
 	t.Helper()
 	a := c.admin(t)
 	await(t, fmt.Sprintf("%d active nodes", nodes), func() error {
-		ctx, cancel := within(patience)
+		ctx, cancel := withTimeout(waitTimeout)
 		defer cancel()
 		members, err := a.Members(ctx)
 		if err != nil {
@@ -186,7 +186,7 @@ func TestDrain(t *testing.T) {
 	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{Nodes: 1})
 	for range 3 {
-		ctx, cancel := within(patience)
+		ctx, cancel := withTimeout(waitTimeout)
 		_, err := c.Join(ctx)
 		cancel()
 		require.NoError(t, err)
@@ -194,8 +194,8 @@ func TestDrain(t *testing.T) {
 	awaitActive(t, c, 4) // The last node may still be joining.
 	awaitVoters(t, c, 3)
 	all := c.dial(t, nil)
-	held := fill(t, all, "held", 200, 1500)
-	warmUp(t, all, held)
+	values := fill(t, all, "held", 200, 1500)
+	warmUp(t, all, values)
 
 	// A drained node is not safe to stop while another voter of one of its shards is down.
 	await(t, "nodes 3 and 4 vote in one shard", func() error {
@@ -215,7 +215,7 @@ func TestDrain(t *testing.T) {
 	succeeded(t, c.kvctl(t, "drain", "3", "--undo"))
 	c.restart(t, 4)
 
-	r := startReaders(t, held, all, c.dial(t, func(cfg *client.Config) { cfg.Transport = "tcp" }))
+	r := startReaders(t, values, all, c.dial(t, func(cfg *client.Config) { cfg.Transport = "tcp" }))
 	l := startLoad(t, "load", c.dial(t, nil))
 
 	c.kvctl(t, "drain", "2").failed(t, 2, "--yes")
@@ -227,31 +227,31 @@ func TestDrain(t *testing.T) {
 	require.Contains(t, succeeded(t, c.kvctl(t, "members")).stdout, "draining")
 	c.kvctl(t, "drain", "3", "--yes").failed(t, 4, "would leave 2 nodes for the 3 replicas")
 	l.awaitProgress(t)
-	r.requireUnharmed(t)
+	r.requireNoErrors(t)
 	l.pause()
 	require.Empty(t, l.errors())
 
-	ctx, cancel := within(patience)
+	ctx, cancel := withTimeout(waitTimeout)
 	require.NoError(t, c.Node(2).Stop(ctx))
 	cancel()
-	check(t, all, held)
+	checkValues(t, all, values)
 	require.Contains(t, succeeded(t, c.kvctl(t, "decommission", "2", "--yes")).stdout, "has been removed")
 	require.Contains(t, succeeded(t, c.kvctl(t, "decommission", "2", "--yes")).stdout, "already been removed")
 	require.NotContains(t, succeeded(t, c.kvctl(t, "members")).stdout, "decommissioning")
 	require.Contains(t, succeeded(t, c.kvctl(t, "members", "--all")).stdout, "removed")
 	second := command{bin: kvdBin, args: c.Node(2).Args()}.run(t)
-	second.refused(t, 3, "cannot be reused", "--join")
+	second.startFailed(t, 3, "cannot be reused", "--join")
 	l.verify(t, all)
-	check(t, all, held)
+	checkValues(t, all, values)
 
 	// A node cannot join another cluster with its existing data directory.
 	other := newCluster(t, devcluster.Config{Nodes: 1})
-	ctx, cancel = within(patience)
+	ctx, cancel = withTimeout(waitTimeout)
 	require.NoError(t, c.Node(4).Stop(ctx))
 	cancel()
 	args := withoutFlag(c.Node(4).Args(), "--join")
 	wrong := command{bin: kvdBin, args: append(args, "--join", other.Node(1).Address)}.run(t)
-	wrong.refused(t, 3, "correct --join")
+	wrong.startFailed(t, 3, "correct --join")
 }
 
 // TestKillsWhileMoving kills nodes during replica moves. The moves must complete, and no
@@ -260,7 +260,7 @@ func TestKillsWhileMoving(t *testing.T) {
 	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{Nodes: 1})
 	for range 3 {
-		ctx, cancel := within(patience)
+		ctx, cancel := withTimeout(waitTimeout)
 		_, err := c.Join(ctx)
 		cancel()
 		require.NoError(t, err)
@@ -268,7 +268,7 @@ func TestKillsWhileMoving(t *testing.T) {
 	awaitActive(t, c, 4)
 	awaitVoters(t, c, 3)
 	cl := c.dial(t, nil)
-	held := fill(t, cl, "held", 200, 1500)
+	values := fill(t, cl, "held", 200, 1500)
 	l := startLoad(t, "load", cl)
 	for round := range 6 {
 		drained, killed := uint64(1+round%4), uint64(1+(round*3+1)%4)
@@ -295,12 +295,12 @@ func TestKillsWhileMoving(t *testing.T) {
 	l.awaitProgress(t)
 	l.pause()
 	l.verify(t, cl)
-	check(t, cl, held)
+	checkValues(t, cl, values)
 	for _, n := range c.Nodes() { // The result must also survive a crash of all nodes.
 		require.NoError(t, n.Kill())
 	}
 	c.restartAll(t)
 	awaitVoters(t, c, 3)
 	l.verify(t, cl)
-	check(t, cl, held)
+	checkValues(t, cl, values)
 }

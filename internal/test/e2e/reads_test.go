@@ -20,18 +20,18 @@ import (
 )
 
 // TestReadCounts checks how many READs each kind of get costs.
-func TestCountsOfAGet(t *testing.T) {
+func TestReadCounts(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
 	writer := c.dial(t, nil)
-	held := fill(t, writer, "counts", 64, 1024)
-	n := uint64(len(held))
+	values := fill(t, writer, "counts", 64, 1024)
+	n := uint64(len(values))
 	for _, name := range []string{"shm", "tcp"} {
 		t.Run(name+" warm", func(t *testing.T) {
 			cl := c.dial(t, overTransport(name))
-			warmUp(t, cl, held)
-			d := calm(t, cl, func() { check(t, cl, held) })
-			require.Equal(t, n, via(d, name))
+			warmUp(t, cl, values)
+			d := steadyStats(t, cl, func() { checkValues(t, cl, values) })
+			require.Equal(t, n, getsVia(d, name))
 			require.Equal(t, n, d.ObjectReads, "one READ of the object")
 			require.Equal(t, 2*n, d.RecordReads, "each get reads the control records of the leader and one follower")
 			require.Equal(t, n, d.Confirmations)
@@ -41,9 +41,9 @@ func TestCountsOfAGet(t *testing.T) {
 		t.Run(name+" cold", func(t *testing.T) {
 			// Disable the location cache so that every get is cold.
 			cl := c.dial(t, func(cfg *client.Config) { cfg.Transport, cfg.CacheEntries = name, -1 })
-			check(t, cl, held) // Load the routes.
-			d := calm(t, cl, func() { check(t, cl, held) })
-			require.Equal(t, n, via(d, name))
+			checkValues(t, cl, values) // Load the routes.
+			d := steadyStats(t, cl, func() { checkValues(t, cl, values) })
+			require.Equal(t, n, getsVia(d, name))
 			if name == "tcp" {
 				require.Equal(t, n, d.Queries, "each get needs one server-side lookup")
 				require.Zero(t, d.BucketReads+d.ObjectReads)
@@ -55,28 +55,28 @@ func TestCountsOfAGet(t *testing.T) {
 		})
 		t.Run(name+" absent", func(t *testing.T) {
 			cl := c.dial(t, overTransport(name))
-			warmUp(t, cl, held)
-			d := calm(t, cl, func() {
+			warmUp(t, cl, values)
+			d := steadyStats(t, cl, func() {
 				for i := range 32 {
 					_, err := cl.Get(context.Background(), fmt.Appendf(nil, "counts/none/%d", i))
 					require.ErrorIs(t, err, client.ErrNotFound)
 				}
 			})
-			require.Equal(t, uint64(32), via(d, name), "gets of missing keys must be one-sided")
+			require.Equal(t, uint64(32), getsVia(d, name), "gets of missing keys must be one-sided")
 			require.Zero(t, sum(d.Fallbacks))
 		})
 		t.Run(name+" session and stale", func(t *testing.T) {
 			cl := c.dial(t, overTransport(name))
-			warmUp(t, cl, held)
+			warmUp(t, cl, values)
 			for _, level := range []client.Consistency{client.Session, client.Stale} {
 				var d client.Stats
 				await(t, "locations on the nearest replica are cached", func() error { // The nearest replica can change.
-					if d = calm(t, cl, func() { check(t, cl, held, client.WithConsistency(level)) }); d.CacheMisses > 0 {
+					if d = steadyStats(t, cl, func() { checkValues(t, cl, values, client.WithConsistency(level)) }); d.CacheMisses > 0 {
 						return fmt.Errorf("%d cache misses", d.CacheMisses)
 					}
 					return nil
 				})
-				require.Equal(t, n, via(d, name))
+				require.Equal(t, n, getsVia(d, name))
 				require.Equal(t, n, d.ObjectReads)
 				require.Zero(t, d.Confirmations, "session and stale gets need no confirmation")
 				require.LessOrEqual(t, d.RecordReads, n, "each get reads at most one control record")
@@ -87,26 +87,26 @@ func TestCountsOfAGet(t *testing.T) {
 }
 
 // TestSharedConfirmations checks that concurrent gets share leadership confirmations.
-func TestCountsShared(t *testing.T) {
+func TestSharedConfirmations(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
-	held := fill(t, c.dial(t, nil), "sharing", 200, 1024)
+	values := fill(t, c.dial(t, nil), "sharing", 200, 1024)
 	cl := c.dial(t, overTransport("tcp"))
-	warmUp(t, cl, held)
+	warmUp(t, cl, values)
 	var keys [][]byte
-	for k := range held {
+	for k := range values {
 		keys = append(keys, []byte(k))
 	}
 	// Sharing depends on goroutine scheduling and elections, so one good round is enough.
 	await(t, "16 callers share confirmations", func() error {
-		d := counted(cl, func() {
+		d := statsDuring(cl, func() {
 			var wg sync.WaitGroup
 			for w := range 16 {
 				wg.Go(func() {
 					for i := range 600 {
 						k := keys[(w*37+i)%len(keys)]
 						v, err := cl.Get(context.Background(), k)
-						if err != nil || string(v.Data) != held[string(k)] {
+						if err != nil || string(v.Data) != values[string(k)] {
 							t.Errorf("%s: %v", k, err)
 							return
 						}
@@ -117,16 +117,16 @@ func TestCountsShared(t *testing.T) {
 		})
 		perGet := float64(d.TotalReads()+d.Queries) / float64(d.TotalGets())
 		t.Logf("%.3f READs per get with 16 callers", perGet)
-		if perGet > 1.3 || via(d, "tcp") != d.TotalGets() {
+		if perGet > 1.3 || getsVia(d, "tcp") != d.TotalGets() {
 			return fmt.Errorf("%.3f READs per get, fallbacks %v", perGet, d.Fallbacks)
 		}
 		return nil
 	})
 
-	d := calm(t, cl, func() {
+	d := steadyStats(t, cl, func() {
 		for i, r := range cl.GetMany(context.Background(), keys) {
 			require.NoError(t, r.Err)
-			require.True(t, held[string(keys[i])] == string(r.Value.Data))
+			require.True(t, values[string(keys[i])] == string(r.Value.Data))
 		}
 	})
 	require.Equal(t, uint64(len(keys)), d.ObjectReads)
@@ -134,27 +134,27 @@ func TestCountsShared(t *testing.T) {
 }
 
 // TestImmutableReadCounts checks that a cache hit in an immutable namespace costs exactly one READ.
-func TestCountsOfImmutable(t *testing.T) {
+func TestImmutableReadCounts(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
-	ctx, cancel := within(patience)
+	ctx, cancel := withTimeout(waitTimeout)
 	defer cancel()
 	_, err := c.admin(t).CreateNamespace(ctx, admin.NamespaceSpec{Name: "counts-immutable", Immutable: true})
 	require.NoError(t, err)
 	in := func(transport string) func(*client.Config) {
 		return func(cfg *client.Config) { cfg.Transport, cfg.Namespace = transport, "counts-immutable" }
 	}
-	held := fill(t, c.dial(t, in("auto")), "imm", 40, 1024)
-	c.caughtUp(t)
+	values := fill(t, c.dial(t, in("auto")), "imm", 40, 1024)
+	c.awaitConverged(t)
 	for _, name := range []string{"shm", "tcp"} {
 		cl := c.dial(t, in(name))
-		check(t, cl, held)
-		check(t, cl, held)
+		checkValues(t, cl, values)
+		checkValues(t, cl, values)
 		await(t, "each hit is exactly one READ", func() error {
-			d := calm(t, cl, func() { check(t, cl, held) })
-			require.Equal(t, uint64(len(held)), via(d, name))
-			if d.TotalReads() != uint64(len(held)) || d.Confirmations+d.Queries > 0 {
-				return fmt.Errorf("%s: %d hits cost %d READs, %d confirmations, %d lookups", name, len(held), d.TotalReads(), d.Confirmations, d.Queries)
+			d := steadyStats(t, cl, func() { checkValues(t, cl, values) })
+			require.Equal(t, uint64(len(values)), getsVia(d, name))
+			if d.TotalReads() != uint64(len(values)) || d.Confirmations+d.Queries > 0 {
+				return fmt.Errorf("%s: %d hits cost %d READs, %d confirmations, %d lookups", name, len(values), d.TotalReads(), d.Confirmations, d.Queries)
 			}
 			return nil
 		})
@@ -165,13 +165,13 @@ func TestCountsOfImmutable(t *testing.T) {
 
 // TestReadNewRegions checks that one-sided reads reach regions registered after the client
 // connected.
-func TestCountsOfNewMemory(t *testing.T) {
+func TestReadNewRegions(t *testing.T) {
 	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{})
 	clients := map[string]*client.Client{"shm": c.dial(t, overTransport("shm")), "tcp": c.dial(t, overTransport("tcp"))}
-	held := fill(t, c.dial(t, nil), "new", 40, 1500) // This allocates the first data region.
+	values := fill(t, c.dial(t, nil), "new", 40, 1500) // This allocates the first data region.
 	for name, cl := range clients {
-		t.Run(name, func(t *testing.T) { warmUp(t, cl, held) })
+		t.Run(name, func(t *testing.T) { warmUp(t, cl, values) })
 	}
 }
 
@@ -181,7 +181,7 @@ func TestMixedTransports(t *testing.T) {
 	c := newCluster(t, devcluster.Config{NodeArgs: map[uint64][]string{
 		2: {"--transports", "tcp"}, 3: {"--transports", "shm"},
 	}})
-	held := fill(t, c.dial(t, nil), "mixed", 60, 900)
+	values := fill(t, c.dial(t, nil), "mixed", 60, 900)
 	byNode := func(cl *client.Client) map[uint64]client.PeerStats {
 		m := map[uint64]client.PeerStats{}
 		await(t, "all nodes are connected", func() error {
@@ -196,7 +196,7 @@ func TestMixedTransports(t *testing.T) {
 		return m
 	}
 	auto := c.dial(t, nil)
-	warmUp(t, auto, held)
+	warmUp(t, auto, values)
 	peers := byNode(auto)
 	require.Equal(t, []string{"shm", "tcp", "shm"}, []string{peers[1].Transport, peers[2].Transport, peers[3].Transport})
 	require.Equal(t, "preferred", peers[1].Reason)
@@ -204,11 +204,11 @@ func TestMixedTransports(t *testing.T) {
 
 	tcp := c.dial(t, overTransport("tcp"))
 	await(t, "fallbacks to gRPC are counted", func() error {
-		c.lead(t, 3) // Node 3 has no TCP transport. Repeat the transfer in case of an election.
-		check(t, tcp, held)
-		d := counted(tcp, func() { check(t, tcp, held) })
-		if n := uint64(len(held)); via(d, client.TransportGRPC) != n || d.Fallbacks["no_transport"] != n {
-			return fmt.Errorf("%d of %d gets over gRPC: %v", via(d, client.TransportGRPC), n, d.Fallbacks)
+		c.setLeader(t, 3) // Node 3 has no TCP transport. Repeat the transfer in case of an election.
+		checkValues(t, tcp, values)
+		d := statsDuring(tcp, func() { checkValues(t, tcp, values) })
+		if n := uint64(len(values)); getsVia(d, client.TransportGRPC) != n || d.Fallbacks["no_transport"] != n {
+			return fmt.Errorf("%d of %d gets over gRPC: %v", getsVia(d, client.TransportGRPC), n, d.Fallbacks)
 		}
 		r := c.kvctl(t, "-v", "get", "mixed/000001", "--transport", "tcp")
 		require.Zero(t, r.code)
@@ -221,10 +221,10 @@ func TestMixedTransports(t *testing.T) {
 	require.Equal(t, client.TransportGRPC, peers[3].Transport)
 	require.Contains(t, peers[3].Reason, "tcp: not served by the node")
 
-	warmUp(t, auto, held)
+	warmUp(t, auto, values)
 	for _, leader := range []uint64{1, 2} {
-		c.lead(t, leader)
-		warmUp(t, auto, held)
+		c.setLeader(t, leader)
+		warmUp(t, auto, values)
 	}
 }
 
@@ -266,17 +266,17 @@ func BenchmarkFollowerKill(b *testing.B) {
 // the worst latency after the kill and the number of gets served over gRPC.
 func followerKill(t testing.TB, transport string, d time.Duration) (before, after, worst time.Duration, twoSided uint64) {
 	c := newCluster(t, devcluster.Config{})
-	held := fill(t, c.dial(t, nil), "follower", 64, 1024)
-	c.lead(t, 1)
+	values := fill(t, c.dial(t, nil), "follower", 64, 1024)
+	c.setLeader(t, 1)
 	cl := c.dial(t, overTransport(transport))
-	warmUp(t, cl, held)
+	warmUp(t, cl, values)
 	measure := func() (p99, worst time.Duration) {
 		var times []time.Duration
 		for end := time.Now().Add(d); time.Now().Before(end); {
-			for k, want := range held {
-				began := time.Now()
+			for k, want := range values {
+				start := time.Now()
 				v, err := cl.Get(context.Background(), []byte(k))
-				times = append(times, time.Since(began))
+				times = append(times, time.Since(start))
 				require.NoError(t, err)
 				require.True(t, want == string(v.Data))
 			}
@@ -290,7 +290,7 @@ func followerKill(t testing.TB, transport string, d time.Duration) (before, afte
 	go func() { killed <- c.Node(2).Kill() }()
 	after, worst = measure()
 	require.NoError(t, <-killed)
-	return before, after, worst, via(cl.Stats().Sub(warm), client.TransportGRPC)
+	return before, after, worst, getsVia(cl.Stats().Sub(warm), client.TransportGRPC)
 }
 
 // TestTinyArena stores more data than fits in memory and checks that clients distinguish evicted
@@ -299,38 +299,38 @@ func TestTinyArena(t *testing.T) {
 	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{Args: []string{"--arena-size", "8MiB", "--max-region-size", "2MiB", "--memory-reuse-delay", "500ms"}})
 	cl := c.dial(t, nil)
-	held := fill(t, cl, "tiny", 4000, 5000) // 20 MB in total
+	values := fill(t, cl, "tiny", 4000, 5000) // 20 MB in total
 	for _, transport := range []string{"shm", "tcp"} {
 		reader := c.dial(t, overTransport(transport))
-		check(t, reader, held)
+		checkValues(t, reader, values)
 		s := reader.Stats()
-		require.Positive(t, via(s, client.TransportGRPC), "evicted values must be read over gRPC")
+		require.Positive(t, getsVia(s, client.TransportGRPC), "evicted values must be read over gRPC")
 		require.Positive(t, s.Fallbacks["incomplete_bucket"], "%v", s.Fallbacks)
 		for i := range 200 {
 			_, err := reader.Get(context.Background(), fmt.Appendf(nil, "tiny/none/%d", i))
 			require.ErrorIs(t, err, client.ErrNotFound)
 		}
-		t.Logf("%s: %d of %d gets one-sided, fallbacks %v", transport, via(s, transport), s.TotalGets(), s.Fallbacks)
+		t.Logf("%s: %d of %d gets one-sided, fallbacks %v", transport, getsVia(s, transport), s.TotalGets(), s.Fallbacks)
 	}
 	// Overwrite and delete both resident and evicted keys.
 	i := 0
-	for k := range held {
+	for k := range values {
 		if i++; i > 300 {
 			break
 		}
 		if i%2 == 0 {
-			held[k] = valueOf(k+"again", 3000)
-			_, err := cl.Put(context.Background(), []byte(k), []byte(held[k]))
+			values[k] = valueOf(k+"again", 3000)
+			_, err := cl.Put(context.Background(), []byte(k), []byte(values[k]))
 			require.NoError(t, err)
 			continue
 		}
 		_, err := cl.Delete(context.Background(), []byte(k))
 		require.NoError(t, err)
-		delete(held, k)
+		delete(values, k)
 		_, err = cl.Get(context.Background(), []byte(k))
 		require.ErrorIs(t, err, client.ErrNotFound)
 	}
-	check(t, cl, held)
+	checkValues(t, cl, values)
 	nodes, err := c.admin(t).Status(context.Background())
 	require.NoError(t, err)
 	for _, n := range nodes {

@@ -29,9 +29,9 @@ func connect(t testing.TB, addr string) *grpc.ClientConn {
 func TestMetrics(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
-	held := fill(t, c.dial(t, nil), "metrics", 10, 100)
-	check(t, c.dial(t, overTransport(client.TransportGRPC)), held)
-	check(t, c.dial(t, overTransport("tcp")), held)
+	values := fill(t, c.dial(t, nil), "metrics", 10, 100)
+	checkValues(t, c.dial(t, overTransport(client.TransportGRPC)), values)
+	checkValues(t, c.dial(t, overTransport("tcp")), values)
 	all := ""
 	for _, n := range c.Nodes() {
 		resp, err := http.Get(n.Metrics)
@@ -59,7 +59,7 @@ func TestMetrics(t *testing.T) {
 // TestHealthAndReflection checks the standard services that generic gRPC tools rely on.
 func TestHealthAndReflection(t *testing.T) {
 	c := sharedNodes(t)
-	ctx, cancel := within(patience)
+	ctx, cancel := withTimeout(waitTimeout)
 	defer cancel()
 	for _, n := range c.Nodes() {
 		conn := connect(t, n.Address)
