@@ -184,7 +184,7 @@ func checkCorruptRestore(t *testing.T, c *cluster, file string) {
 		name, words string
 		content     []byte
 	}{
-		{"flipped", "damaged", flipped}, {"cut", "truncated", whole[:len(whole)-1]}, {"newer", "newer", newer}, {"other", "not a kvd backup", []byte("hello")}, {"nothing", "not a kvd backup", nil},
+		{"flipped", "corrupt", flipped}, {"cut", "truncated", whole[:len(whole)-1]}, {"newer", "newer", newer}, {"other", "not a kvd backup", []byte("hello")}, {"nothing", "not a kvd backup", nil},
 	} {
 		bad := filepath.Join(tempDir(t), tc.name)
 		require.NoError(t, os.WriteFile(bad, tc.content, 0o600))
@@ -205,7 +205,7 @@ func checkPartialRestore(t *testing.T, file string, names []string, want content
 	flipped := bytes.Clone(whole)
 	flipped[len(flipped)-100] ^= 4 // in the last shard
 	c := newCluster(t, devcluster.Config{Nodes: 1, Shards: 2})
-	c.kvctlIn(t, flipped, "restore", "-").failed(t, 1, "damaged", "partially restored", "--continue")
+	c.kvctlIn(t, flipped, "restore", "-").failed(t, 1, "corrupt", "partially restored", "--continue")
 	c.kvctlIn(t, whole, "restore", "-").failed(t, 4, "not empty")
 	r := c.kvctlIn(t, whole, "restore", "--continue", "-")
 	require.Zero(t, r.code, r.stderr)

@@ -131,7 +131,7 @@ func TestInvalidPeers(t *testing.T) {
 	for _, tc := range []struct{ name, peers, words string }{
 		{"duplicate ID", "1=127.0.0.1:1,1=127.0.0.1:2", "127.0.0.1:2"},
 		{"duplicate address", "1=127.0.0.1:1,2=127.0.0.1:1", "same address"},
-		{"local node missing", "2=127.0.0.1:1,3=127.0.0.1:2", "not among the peers"},
+		{"local node missing", "2=127.0.0.1:1,3=127.0.0.1:2", "must include this node"},
 		{"no id", "127.0.0.1:1", "ID=HOST:PORT"},
 		{"id 0", "0=127.0.0.1:1,1=127.0.0.1:2", "ID=HOST:PORT"},
 	} {

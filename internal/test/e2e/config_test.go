@@ -61,12 +61,12 @@ func TestInvalidStartFlags(t *testing.T) {
 		args  []string
 		words string
 	}{
-		{[]string{"start"}, "no data directory"},
-		{[]string{"start", "--data-dir", dir, "--peers", "1=127.0.0.1:1"}, "node id 0"},
+		{[]string{"start"}, "--data-dir"},
+		{[]string{"start", "--data-dir", dir, "--peers", "1=127.0.0.1:1"}, "--node-id"},
 		{[]string{"start", "--data-dir", dir, "--join", "127.0.0.1:x"}, "HOST:PORT"},
-		{[]string{"start", "--data-dir", dir, "--join", "127.0.0.1", "--bootstrap"}, "not both"},
+		{[]string{"start", "--data-dir", dir, "--join", "127.0.0.1", "--bootstrap"}, "--bootstrap and --join"},
 		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--peers", "1=127.0.0.1:1", "--replication", "3"}, "replication 3"},
-		{[]string{"start", "--node-id", "1"}, "no data directory"},
+		{[]string{"start", "--node-id", "1"}, "--data-dir"},
 		{[]string{"start", "extra"}, "extra"},
 		{[]string{"start", "--nonsense"}, "nonsense"},
 		{[]string{"nonsense"}, "nonsense"},
@@ -82,7 +82,7 @@ func TestInvalidStartFlags(t *testing.T) {
 		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--log-level", "loud"}, "debug, info, warn or error"},
 		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--log-format", "xml"}, "text or json"},
 		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--shm-uids", "root"}, "shm-uids"},
-		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--max-value-bytes", "1TiB"}, "value limit"},
+		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--max-value-bytes", "1TiB"}, "value size limit"},
 		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--max-region-size", "1MiB"}, "MaxRegionBytes"},
 		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--max-region-size", "1GiB"}, "MaxRegionBytes"},
 		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--arena-size", "1"}, "LimitBytes"},

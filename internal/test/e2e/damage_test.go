@@ -142,7 +142,7 @@ func TestReadOnlyDirectory(t *testing.T) {
 		r := command{bin: kvdBin, user: unprivilegedUser(), args: withFlags(one.Node(1).Args(), "--data-dir", dir)}.run(t)
 		r.startFailed(t, 4, dir, "permission denied")
 	}
-	t.Run("permission denied", func(t *testing.T) {
+	t.Run("cannot be created", func(t *testing.T) {
 		dir := filepath.Join(fresh, "below")
 		r := command{bin: kvdBin, user: unprivilegedUser(), args: withFlags(one.Node(1).Args(), "--data-dir", dir)}.run(t)
 		r.startFailed(t, 4, dir, "permission denied")

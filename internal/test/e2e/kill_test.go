@@ -4,6 +4,7 @@ package e2e
 
 import (
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -16,7 +17,11 @@ import (
 func TestKill(t *testing.T) {
 	c := newCluster(t, devcluster.Config{})
 	reader := c.dial(t, nil)
-	l := startLoad(t, "kill", c.dial(t, overTransport("shm")), c.dial(t, overTransport("tcp")))
+	writer := func(transport string) *client.Client {
+		// Puts in flight when all nodes die block until this timeout.
+		return c.dial(t, func(cfg *client.Config) { cfg.Transport, cfg.CallTimeout = transport, 3*time.Second })
+	}
+	l := startLoad(t, "kill", writer("shm"), writer("tcp"))
 	l.awaitProgress(t)
 	for _, n := range c.Nodes() {
 		require.NoError(t, n.Kill())

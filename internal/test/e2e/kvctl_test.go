@@ -155,7 +155,7 @@ func TestKvctlBadInput(t *testing.T) {
 		{"bad timeout", nil, []string{"get", "x", "--timeout", "0"}, 2, "timeout"},
 		{"bad limit", nil, []string{"ls", "--limit", "-1"}, 2, "limit"},
 		{"bad version", nil, []string{"put", "x", "y", "--if-version", "z"}, 2, "if-version"},
-		{"both conditions", nil, []string{"put", "x", "y", "--if-version", "1", "--if-absent"}, 2, "exclude"},
+		{"both conditions", nil, []string{"put", "x", "y", "--if-version", "1", "--if-absent"}, 2, "--if-absent and --if-version"},
 		{"bad endpoint", nil, []string{"--endpoints", "nonsense", "get", "x"}, 2, "host:port"},
 		{"namespace without a command", nil, []string{"namespace"}, 2, "create, ls or rotate-keys"},
 		{"conflict by version", nil, []string{"put", "absent", "y", "--if-version", "7"}, 4, "conflict"},

@@ -211,7 +211,7 @@ func TestDrain(t *testing.T) {
 	require.Equal(t, 5, unsafe.code, unsafe.text())
 	require.Empty(t, unsafe.stdout)
 	// Progress lines may precede the error.
-	require.Regexp(t, `(?m)^kvctl: .*node 3 is drained but not safe to stop.*shard.*\n\z`, unsafe.stderr)
+	require.Regexp(t, `(?m)^kvctl: .*node 3 .*not safe to stop.*shard.*\n\z`, unsafe.stderr)
 	succeeded(t, c.kvctl(t, "drain", "3", "--undo"))
 	c.restart(t, 4)
 

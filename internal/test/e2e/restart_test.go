@@ -30,7 +30,7 @@ func TestRollingRestart(t *testing.T) {
 		ctx, cancel := withTimeout(stopTimeout)
 		took := timed(func() { require.NoError(t, n.Stop(ctx)) }) // Stop fails on a nonzero exit status.
 		cancel()
-		require.Contains(t, n.LogTail(10), "leadership handed over")
+		require.Contains(t, n.LogTail(10), "leadership transfer finished")
 		require.Contains(t, n.LogTail(10), "stopped")
 		l.awaitProgress(t)
 		c.restart(t, n.ID)
