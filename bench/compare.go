@@ -10,18 +10,16 @@ import (
 	"github.com/HdrHistogram/hdrhistogram-go"
 )
 
-// subject is a system with its workers' connections and what was measured so far.
+// subject is a system under test, with its connections and measurements.
 type subject struct {
 	system
 	conns   []conn
 	samples []sample
-	cpu     []time.Duration // of its processes, for each sample; nil where unknown
+	cpu     []time.Duration // server CPU time per sample; nil if unavailable
 }
 
-// compare starts all systems, loads them, and measures them by turns: one round
-// measures each system once, and every other round goes backwards, so that a
-// machine that slows down or warms up meets all of them alike. Whatever was
-// started is stopped before compare returns.
+// compare starts and preloads all systems, measures each once per round, and stops them. The order
+// alternates between rounds so that drift in machine speed affects all systems equally.
 func compare(ctx context.Context, systems []system, w workload, rounds int, dir string, say func(string)) (out []*subject, err error) {
 	defer func() {
 		for _, s := range out {
@@ -54,7 +52,7 @@ func compare(ctx context.Context, systems []system, w workload, rounds int, dir 
 	return out, nil
 }
 
-// order of round r: forward, backward, forward, ...
+// order returns the measurement order for round r, reversed in odd rounds.
 func order(all []*subject, r int) []*subject {
 	if r%2 == 0 {
 		return all
@@ -95,7 +93,7 @@ func (s *subject) measureOnce(ctx context.Context, w workload) error {
 	return nil
 }
 
-// latency over all rounds.
+// latency returns the merged histogram of all rounds.
 func (s *subject) latency() *hdrhistogram.Histogram {
 	h := newHistogram()
 	for _, smp := range s.samples {
@@ -104,16 +102,15 @@ func (s *subject) latency() *hdrhistogram.Histogram {
 	return h
 }
 
-// ratio of one system to the baseline, taken round by round: the two samples of a
-// round lie close together in time, so what disturbs the machine for longer
-// disturbs both.
+// ratio summarizes the per-round ratios of a system to the baseline. Samples of one round are close
+// in time, so slowly varying noise cancels out.
 type ratio struct {
 	Median float64 `json:"median"`
 	Min    float64 `json:"min"`
 	Max    float64 `json:"max"`
 }
 
-// pairedRatio of f(a)/f(b) over the rounds that both have.
+// pairedRatio summarizes f(a[i])/f(b[i]) over the rounds. It returns nil if there are none.
 func pairedRatio(a, b []sample, f func(sample) float64) *ratio {
 	var rs []float64
 	for i := range min(len(a), len(b)) {
@@ -127,7 +124,7 @@ func pairedRatio(a, b []sample, f func(sample) float64) *ratio {
 	return &ratio{Median: median(rs), Min: slices.Min(rs), Max: slices.Max(rs)}
 }
 
-// median of xs, which it leaves as they are; 0 for none.
+// median returns the median of xs, or 0 if xs is empty. It does not modify xs.
 func median(xs []float64) float64 {
 	if len(xs) == 0 {
 		return 0
@@ -141,7 +138,6 @@ func median(xs []float64) float64 {
 	return (s[mid-1] + s[mid]) / 2
 }
 
-// percentileMicros of one sample.
 func percentileMicros(h *hdrhistogram.Histogram, p float64) float64 {
 	return float64(h.ValueAtPercentile(p)) / 1e3
 }

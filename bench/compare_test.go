@@ -15,7 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// fakeSystem is a fakeStore as a system that leaves a trace of what happened to it.
+// fakeSystem wraps a fakeStore and records calls to start and stop.
 type fakeSystem struct {
 	*fakeStore
 	title    string
@@ -66,9 +66,9 @@ func TestCompareMeasuresByTurnsAndStopsAll(t *testing.T) {
 	r := makeReport(subjects, w, 3)
 	require.Equal(t, "kvd", r.Baseline)
 	require.Nil(t, r.Systems[0].OpsRatio)
-	require.Less(t, r.Systems[1].OpsRatio.Median, 0.6, "twenty times as slow, but for what the machine adds to both")
+	require.Less(t, r.Systems[1].OpsRatio.Median, 0.6, "the slow system must have lower throughput")
 	require.Greater(t, r.Systems[1].P50Ratio.Median, 1.5)
-	require.Nil(t, r.Systems[0].ServerCPUMicros, "no process, no CPU time")
+	require.Nil(t, r.Systems[0].ServerCPUMicros, "CPU time requires a server process")
 	require.Empty(t, r.failedSystems())
 	require.Equal(t, []string{"kvd has a note", "tortoise has a note"}, r.Notes)
 }
@@ -85,15 +85,15 @@ func TestCompareStopsWhatItStartedWhenOneFails(t *testing.T) {
 	flaky := &fakeSystem{fakeStore: newFakeStore(), title: "flaky", trace: &trace}
 	w := smallLoad(opGet)
 	w.keys = makeKeys(3, 1)
-	flaky.failEvery, flaky.delay = 4, time.Millisecond // the preload passes, then every fourth fails
+	flaky.failEvery, flaky.delay = 4, time.Millisecond // the preload succeeds, then every fourth call fails
 	subjects, err := compare(t.Context(), []system{flaky}, w, 1, t.TempDir(), func(string) {})
 	require.NoError(t, err)
-	require.Len(t, makeReport(subjects, w, 1).failedSystems(), 1, "figures with errors are called so")
+	require.Len(t, makeReport(subjects, w, 1).failedSystems(), 1, "a system with errors must be reported")
 }
 
 func TestPairedRatio(t *testing.T) {
 	perSecond := func(n uint64) sample { return sample{ops: n, elapsed: time.Second} }
-	// The machine slows down threefold from round to round; the ratio stays.
+	// The machine slows down threefold each round, which must not affect the ratio.
 	a := []sample{perSecond(900), perSecond(300), perSecond(100)}
 	b := []sample{perSecond(450), perSecond(150), perSecond(50)}
 	got := pairedRatio(a, b, sample.perSecond)
@@ -114,7 +114,7 @@ func TestPairedRatio(t *testing.T) {
 	require.Equal(t, 2.5, median([]float64{4, 1, 3, 2}))
 }
 
-// The JSON is kept by people: a field that changes its name breaks them.
+// TestReportJSON pins the field names, because users compare saved reports.
 func TestReportJSON(t *testing.T) {
 	var trace []string
 	sys := &fakeSystem{fakeStore: newFakeStore(), title: "kvd", trace: &trace}
@@ -142,7 +142,7 @@ func TestReportJSON(t *testing.T) {
 
 	out.Reset()
 	require.NoError(t, r.writeTable(&out))
-	for _, want := range []string{"put, 4 clients", "ops/s to kvd", "other 1.0; durable: no", "machine: ", "commit: "} {
+	for _, want := range []string{"put, 4 clients", "ops/s vs kvd", "other 1.0; durable: no", "machine: ", "commit: "} {
 		require.Contains(t, out.String(), want)
 	}
 }
@@ -160,13 +160,13 @@ func TestFlagsAreChecked(t *testing.T) {
 		args []string
 		want string
 	}{
-		{[]string{"--op", "scan"}, "want get or put"},
+		{[]string{"--op", "scan"}, "--op"},
 		{[]string{"--clients", "0"}, "--clients 0"},
 		{[]string{"--size", "4"}, "--size 4"},
 		{[]string{"--seconds", "0"}, "--seconds 0"},
-		{[]string{"-o", "xml"}, "want table or json"},
-		{[]string{"--systems", "kvd,sqlite"}, `"sqlite" is not known: want some of etcd, floor, kvd, memcached, redis`},
-		{[]string{"--systems", "etcd,etcd"}, "named twice"},
+		{[]string{"-o", "xml"}, "--output"},
+		{[]string{"--systems", "kvd,sqlite"}, `"sqlite"`},
+		{[]string{"--systems", "etcd,etcd"}, `"etcd"`},
 	} {
 		cmd := newCommand()
 		cmd.SetArgs(c.args)
@@ -179,8 +179,6 @@ func TestMissingBinaryNamesItsPackage(t *testing.T) {
 	require.ErrorContains(t, err, "apt-get install no-such-package")
 }
 
-// A real process: its CPU time is seen, its death is told with its log, and stop
-// ends it.
 func TestProcess(t *testing.T) {
 	sh, err := exec.LookPath("sh")
 	require.NoError(t, err)
@@ -197,9 +195,9 @@ func TestProcess(t *testing.T) {
 	p, err = startProcess(dir, "dying", sh, "-c", "echo the port is taken; exit 3")
 	require.NoError(t, err)
 	err = waitReady(t.Context(), "dying", []*process{p}, func(context.Context) error { return errors.New("refused") })
-	require.ErrorContains(t, err, "dying ended (exit status 3)")
+	require.ErrorContains(t, err, "exit status 3")
 	require.ErrorContains(t, err, "the port is taken")
-	require.NoError(t, p.stop(), "a process that is gone can be stopped")
+	require.NoError(t, p.stop(), "stopping an exited process must succeed")
 }
 
 func TestParseProcFiles(t *testing.T) {
@@ -221,15 +219,15 @@ func TestParseProcFiles(t *testing.T) {
 	require.Equal(t, "unknown", cpuModel(nil))
 }
 
-// The drivers against the real servers: what is put is what is got, and nothing is
-// left running. (kvd's driver is run by make bench-smoke: it needs a built kvd.)
+// TestRealSystems runs the drivers against real servers. The kvd driver needs a built binary and is
+// covered by make bench-smoke.
 func TestRealSystems(t *testing.T) {
 	for _, c := range []struct{ system, binary, debian string }{
 		{"memcached", "memcached", "memcached"}, {"redis", "redis-server", "redis-server"}, {"etcd", "etcd", "etcd-server"},
 	} {
 		t.Run(c.system, func(t *testing.T) {
 			if _, err := findBinary(c.binary, c.debian); err != nil {
-				t.Skip(err) // CI, where a skip is a failure, installs them
+				t.Skip(err) // CI installs the servers
 			}
 			w := smallLoad(opGet)
 			sys := makers[c.system](options{})
@@ -241,7 +239,7 @@ func TestRealSystems(t *testing.T) {
 			for _, pid := range sys.pids() {
 				p, err := os.FindProcess(pid)
 				require.NoError(t, err)
-				require.Error(t, p.Signal(syscall.Signal(0)), "process %d still runs", pid)
+				require.Error(t, p.Signal(syscall.Signal(0)), "process %d is still running", pid)
 			}
 		})
 	}

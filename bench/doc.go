@@ -1,9 +1,6 @@
-// Command bench loads kvd and the systems that people compare it with by one loop,
-// on one machine, in one run, and prints both sides. README.md says what is fair
-// about each comparison and what is not.
+// Command bench runs the same workload against kvd and other stores on one machine and compares the
+// results. Subcommands measure failover, rolling restarts, scale-out, idle cost and startup time.
+// See README.md for the method and its limits.
 //
 //	go run ./bench --systems kvd,memcached --op get --clients 64 --size 1024
-//
-// Start reading at compare.go (the order of a run) and loop.go (how one measurement
-// is taken); each system has a file.
 package main

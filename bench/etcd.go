@@ -15,9 +15,8 @@ import (
 	"github.com/kvd-io/kvd/internal/ports"
 )
 
-// etcdSystem is a cluster of three etcd members, the yardstick for replicated and
-// durable puts. The client talks to the leader alone: another member would add a
-// hop to every put.
+// etcdSystem is a three-member etcd cluster, the baseline for durable, replicated puts. The client
+// connects only to the leader to avoid a forwarding hop.
 type etcdSystem struct {
 	binary string
 	procs  []*process
@@ -41,7 +40,7 @@ func (s *etcdSystem) start(ctx context.Context, dir string, _ workload) (err err
 	for i, p := range peerPorts {
 		members = append(members, fmt.Sprintf("m%d=http://%s", i+1, loopback(p)))
 	}
-	if runtime.GOARCH != "amd64" { // Debian's etcd refuses others without it
+	if runtime.GOARCH != "amd64" { // Debian's etcd requires an opt-in on other architectures
 		if err := os.Setenv("ETCD_UNSUPPORTED_ARCH", runtime.GOARCH); err != nil {
 			return err
 		}
@@ -73,8 +72,8 @@ func (s *etcdSystem) start(ctx context.Context, dir string, _ workload) (err err
 	return err
 }
 
-// etcdLeader asks each member whether it leads, once all of them listen: the client
-// logs every vain attempt.
+// etcdLeader returns the leader's endpoint. It first checks that all members are listening, because
+// the etcd client logs every failed attempt.
 func etcdLeader(ctx context.Context, endpoints []string) (string, error) {
 	var d net.Dialer
 	for _, e := range endpoints {
@@ -90,7 +89,7 @@ func etcdLeader(ctx context.Context, endpoints []string) (string, error) {
 	}
 	defer c.Close()
 	for _, e := range endpoints {
-		// A member answers once there is a leader.
+		// Status blocks until there is a leader.
 		ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 		st, err := c.Status(ctx, e)
 		cancel()
@@ -101,7 +100,7 @@ func etcdLeader(ctx context.Context, endpoints []string) (string, error) {
 			return e, nil
 		}
 	}
-	return "", fmt.Errorf("none of %s leads", strings.Join(endpoints, ", "))
+	return "", fmt.Errorf("no leader among %s", strings.Join(endpoints, ", "))
 }
 
 func (s *etcdSystem) conn() (conn, error) { return etcdConn{s.client}, nil }
@@ -141,7 +140,6 @@ func (c etcdConn) get(ctx context.Context, k key) ([]byte, error) {
 }
 
 func (c etcdConn) put(ctx context.Context, k key, value []byte) error {
-	// The protobuf message wants a string; it is copied once, by the client.
 	_, err := c.client.Put(ctx, k.text, string(value))
 	return err
 }

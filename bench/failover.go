@@ -9,23 +9,19 @@ import (
 	"github.com/spf13/cobra"
 )
 
-// Bounds on a leader that is killed.
+// Failover targets.
 const (
 	resumeP50    = 2.0 // election timeouts
 	resumeP99    = 3.0
-	othersSlowed = 0.9 // of the throughput before
+	othersSlowed = 0.9 // minimum fraction of baseline throughput
 )
 
 func newFailover() *cobra.Command {
 	f, kills := &lifeFlags{}, 0
 	cmd := &cobra.Command{
-		Use:   "failover",
-		Short: "SIGKILL nodes that lead shards, and time until the shards answer again",
-		Long: `Kills a node that leads shards, again and again, under load. For each of its shards it takes
-the time from the signal until the first read and the first write that began after the process was
-gone has succeeded, in election timeouts; for the shards that others lead, their throughput from the
-signal until the last shard answers again, beside that in as long a time before. The node is started
-again and caught up, and leaders are spread, before the next is killed.`,
+		Use:           "failover",
+		Short:         "Measure recovery time after leaders are killed",
+		Long:          "Repeatedly sends SIGKILL to a node under load. For each shard it led, measures the time until\na new read and a new write succeed, in election timeouts. Also measures the throughput of the\nother shards during the outage. The node is restarted and leaders are rebalanced between kills.",
 		Example:       "  go run ./bench failover --kills 50 --clients 64",
 		Args:          cobra.NoArgs,
 		SilenceUsage:  true,
@@ -37,27 +33,27 @@ again and caught up, and leaders are spread, before the next is killed.`,
 			return f.run(cmd, kvdNodes, map[string]string{"kills": fmt.Sprint(kills)}, nil, func(ctx context.Context, l *life) error { return l.failover(ctx, kills) })
 		},
 	}
-	cmd.Flags().IntVar(&kills, "kills", 50, "how many times a node is killed")
+	cmd.Flags().IntVar(&kills, "kills", 50, "number of times to kill a node")
 	f.define(cmd)
 	return cmd
 }
 
-// fall is what one kill did.
+// outage holds the measurements for one kill.
 type fall struct {
 	node    uint64
-	shards  []uint32            // that it led
-	resumed [accesses][]float64 // election timeouts until each answered again
-	window  time.Duration       // until all did
-	before  [accesses]tally     // of the other shards in as long a time
+	shards  []uint32            // shards that the node led
+	resumed [accesses][]float64 // recovery time per shard, in election timeouts
+	window  time.Duration       // time until all shards recovered
+	before  [accesses]tally     // other shards, in an equal window before the kill
 	during  [accesses]tally
 }
 
-// ratio of the other shards' throughput to that before.
+// ratio returns the other shards' throughput relative to the baseline.
 func (f fall) ratio(kind access) float64 {
 	return float64(f.during[kind].ops) / float64(max(f.before[kind].ops, 1))
 }
 
-// slowness is how much longer their operations took than before.
+// latencyRatio returns the other shards' mean latency relative to the baseline.
 func (f fall) slowness(kind access) float64 {
 	return f.during[kind].mean().Seconds() / max(f.before[kind].mean(), 1).Seconds()
 }
@@ -72,7 +68,7 @@ func (l *life) failover(ctx context.Context, kills int) error {
 		if err != nil {
 			return err
 		}
-		// What is compared with must be free of the restart before.
+		// Keep the previous restart out of the baseline window.
 		if err := sleepFor(ctx, 2*l.f.electionTimeout()+time.Second); err != nil {
 			return err
 		}
@@ -81,7 +77,7 @@ func (l *life) failover(ctx context.Context, kills int) error {
 			return err
 		}
 		falls = append(falls, one)
-		l.say("kill %d of %d: node %d, %d shards: reads again after %s, writes after %s election timeouts; others at %.2f and %.2f of their throughput",
+		l.say("kill %d of %d: node %d, %d shards: reads resumed after %s and writes after %s election timeouts; relative throughput of other shards: reads %.2f, writes %.2f",
 			n+1, kills, one.node, len(one.shards), spanOf(one.resumed[read]), spanOf(one.resumed[written]), one.ratio(read), one.ratio(written))
 	}
 	l.reportFalls(falls)
@@ -90,7 +86,7 @@ func (l *life) failover(ctx context.Context, kills int) error {
 
 func spanOf(xs []float64) string { return fmt.Sprintf("%.2f to %.2f", slices.Min(xs), slices.Max(xs)) }
 
-// kill ends a node by SIGKILL, waits until its shards answer, and starts it again.
+// kill sends SIGKILL to a node, waits for its shards to recover, and restarts it.
 func (l *life) kill(ctx context.Context, id uint64, by map[uint32]uint64) (fall, error) {
 	out := fall{node: id}
 	for s, leader := range by {
@@ -114,7 +110,7 @@ func (l *life) kill(ctx context.Context, id uint64, by map[uint32]uint64) (fall,
 	select {
 	case <-w.done:
 	case <-stuck.C:
-		return out, fmt.Errorf("node %d was killed and not all of shards %v answer again after %v", id, out.shards, patience)
+		return out, fmt.Errorf("after killing node %d, some of shards %v did not recover within %v", id, out.shards, patience)
 	case <-ctx.Done():
 		return out, ctx.Err()
 	}
@@ -139,8 +135,8 @@ func (l *life) kill(ctx context.Context, id uint64, by map[uint32]uint64) (fall,
 
 func (l *life) reportFalls(falls []fall) {
 	r := l.report
-	r.Columns = []string{"kill", "node", "shards", "reads again, first", "last", "writes again, first", "last ",
-		"others' reads before", "during", "their time to before", "others' writes before", "during ", "their time to before "}
+	r.Columns = []string{"kill", "node", "shards", "read recovery: first", "last", "write recovery: first", "last ",
+		"other reads: before", "during", "read latency ratio", "other writes: before", "during ", "write latency ratio"}
 	for n, f := range falls {
 		row := []any{n + 1, f.node, len(f.shards)}
 		for kind := range accesses {
@@ -157,10 +153,10 @@ func (l *life) reportFalls(falls []fall) {
 			resumed, ratios, slowness = append(resumed, f.resumed[kind]...), append(ratios, f.ratio(kind)), append(slowness, f.slowness(kind))
 		}
 		r.Bounds = append(r.Bounds,
-			atMost(kind.String()+"s resume, p50", percentile(resumed, 50), resumeP50, "election timeouts"),
-			atMost(kind.String()+"s resume, p99", percentile(resumed, 99), resumeP99, "election timeouts"),
-			atLeast("throughput of other shards' "+kind.String()+"s to before, median", median(ratios), othersSlowed, "ratio"))
-		r.Notes = append(r.Notes, fmt.Sprintf("%ss resume: p50 %.3f, p90 %.3f, p99 %.3f, most %.3f election timeouts, over %d shards; of other shards: throughput to before %s, time of one to before %s", kind,
+			atMost(kind.String()+" recovery, p50", percentile(resumed, 50), resumeP50, "election timeouts"),
+			atMost(kind.String()+" recovery, p99", percentile(resumed, 99), resumeP99, "election timeouts"),
+			atLeast("median relative "+kind.String()+" throughput of other shards", median(ratios), othersSlowed, "ratio"))
+		r.Notes = append(r.Notes, fmt.Sprintf("%s recovery: p50 %.3f, p90 %.3f, p99 %.3f, max %.3f election timeouts over %d shards; other shards: relative throughput %s, relative latency %s", kind,
 			percentile(resumed, 50), percentile(resumed, 90), percentile(resumed, 99), slices.Max(resumed), len(resumed), ratioOf(ratios), ratioOf(slowness)))
 	}
 }

@@ -18,18 +18,17 @@ import (
 	"github.com/kvd-io/kvd/internal/ports"
 )
 
-// floorSystem is no store: it is what is left of a put over gRPC, on a quorum of two and
-// two logs of this disk, if nobody does any work. Nothing that promises the same with the
-// same means can be faster here, so it tells what can be asked of a put on this machine.
+// floorSystem measures the lower bound on put latency on this machine. It does only the unavoidable
+// work: two gRPC hops and a log sync in each of two processes.
 type floorSystem struct {
 	procs []*process
 	conns []*grpc.ClientConn
 }
 
 const (
-	floorNodes     = 2 // of three, those that a put needs
+	floorNodes     = 2 // a quorum of three replicas
 	floorLogBytes  = 64 << 20
-	floorHeader    = 64 // bytes before a value, about what kvd's log has
+	floorHeader    = 64 // approximates kvd's per-entry log overhead
 	floorWindow    = 4 << 20
 	floorMethod    = "/kvd.bench.Floor/Put"
 	floorNodeEntry = "floor-node" // hidden subcommand
@@ -41,7 +40,7 @@ func (s *floorSystem) name() string { return "floor" }
 
 func (s *floorSystem) start(ctx context.Context, dir string, w workload) error {
 	if w.op != opPut || w.clients != 1 {
-		return errors.New("floor: it is no store: ask for --op put --clients 1")
+		return errors.New("floor requires --op put --clients 1")
 	}
 	self, err := os.Executable()
 	if err != nil {
@@ -53,7 +52,7 @@ func (s *floorSystem) start(ctx context.Context, dir string, w workload) error {
 	}
 	dir = filepath.Join(dir, "floor")
 	follower := ""
-	for i, port := range drawn { // the last one leads
+	for i, port := range drawn { // the last process is the leader
 		name := fmt.Sprintf("floor-%d", i)
 		p, err := startProcess(dir, name, self, floorNodeEntry, "--listen", loopback(port), "--log", filepath.Join(dir, name+".data"), "--follower", follower)
 		if err != nil {
@@ -84,9 +83,9 @@ func (s *floorSystem) conn() (conn, error) {
 }
 
 func (s *floorSystem) describe() description {
-	return description{Version: "no store", Settings: map[string]string{
-		"processes": fmt.Sprintf("%d, those that a put needs", floorNodes),
-		"durable":   "fdatasync of both logs, filled with zeros in advance, side by side",
+	return description{Version: "lower bound", Settings: map[string]string{
+		"processes": fmt.Sprintf("%d (a quorum)", floorNodes),
+		"durable":   "parallel fdatasync of two preallocated logs",
 		"client":    "one gRPC stream",
 	}}
 }
@@ -119,7 +118,7 @@ func openFloor(ctx context.Context, cc *grpc.ClientConn) (*floorConn, error) {
 }
 
 func (c *floorConn) get(context.Context, key) ([]byte, error) {
-	return nil, errors.New("floor keeps nothing")
+	return nil, errors.New("floor does not support gets")
 }
 
 func (c *floorConn) put(_ context.Context, _ key, value []byte) error {
@@ -130,9 +129,9 @@ func (c *floorConn) put(_ context.Context, _ key, value []byte) error {
 	return c.s.RecvMsg(&c.ack)
 }
 
-// floorNode writes what comes, has its follower write it, and answers.
+// floorNode logs each value and replicates it to its follower before responding.
 type floorNode struct {
-	follower *grpc.ClientConn // nil: none
+	follower *grpc.ClientConn // nil on the follower
 
 	mu  sync.Mutex
 	log *os.File
@@ -147,7 +146,7 @@ func newFloorNode() *cobra.Command {
 	}
 	cmd.Flags().StringVar(&listen, "listen", "", "address")
 	cmd.Flags().StringVar(&log, "log", "", "file")
-	cmd.Flags().StringVar(&follower, "follower", "", "address; empty: none")
+	cmd.Flags().StringVar(&follower, "follower", "", "address of the follower, if any")
 	return cmd
 }
 
@@ -157,7 +156,7 @@ func runFloorNode(ctx context.Context, listen, path, follower string) (err error
 		return err
 	}
 	defer n.log.Close()
-	// A sync must not have to change the file's size.
+	// Preallocate so that syncs do not have to update the file size.
 	if _, err := n.log.WriteAt(make([]byte, floorLogBytes), 0); err != nil {
 		return err
 	}
@@ -183,7 +182,7 @@ func runFloorNode(ctx context.Context, listen, path, follower string) (err error
 	return srv.Serve(l)
 }
 
-// serve sends on first, as a leader does: the follower's sync and the own one overlap.
+// serve forwards each value before writing it, as a Raft leader does, so that the syncs overlap.
 func (n *floorNode) serve(_ any, s grpc.ServerStream) error {
 	var next *floorConn
 	if n.follower != nil {

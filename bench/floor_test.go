@@ -12,7 +12,6 @@ import (
 	"github.com/kvd-io/kvd/internal/ports"
 )
 
-// What is compared with stores has to be on both logs when it is answered.
 func TestFloorWritesBothLogs(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	drawn, err := ports.Take("127.0.0.1", floorNodes)
@@ -51,5 +50,5 @@ func TestFloorWritesBothLogs(t *testing.T) {
 	}
 	require.NoError(t, conn.Close())
 
-	require.ErrorContains(t, (&floorSystem{}).start(t.Context(), dir, workload{op: opGet, clients: 1}), "no store")
+	require.ErrorContains(t, (&floorSystem{}).start(t.Context(), dir, workload{op: opGet, clients: 1}), "--op put")
 }

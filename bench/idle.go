@@ -17,10 +17,10 @@ import (
 	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
-// idleCPU is what an idle node may use, in percent of one core.
+// idleCPU is the CPU budget of an idle node, in percent of one core.
 const idleCPU = 5.0
 
-// idle measures what kvd costs while nobody asks it anything.
+// idle measures the cost of a cluster with no load.
 type idle struct {
 	nodeFlags
 	nodes, shards int
@@ -32,8 +32,7 @@ func newIdle() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "idle",
 		Short: "Measure the CPU that an idle cluster uses",
-		Long: `Starts kvd processes on loopback, puts one value into each shard, waits for --rest seconds, and
-then measures for --seconds what CPU time each process uses, from /proc, and what Raft sends.`,
+		Long:  "Starts a local cluster, writes to its shards and waits for --rest seconds. Then measures each\nnode's CPU usage and Raft message rate for --seconds.",
 		Example: `  go run ./bench idle --shards 256
 
   # the same without quiescence
@@ -47,14 +46,14 @@ then measures for --seconds what CPU time each process uses, from /proc, and wha
 	fs.IntVar(&o.nodes, "nodes", 3, "number of nodes")
 	fs.IntVar(&o.shards, "shards", 256, "number of shards")
 	fs.Float64Var(&o.rest, "rest", 10, "seconds without load before the measurement")
-	fs.Float64Var(&o.seconds, "seconds", 20, "seconds of the measurement")
+	fs.Float64Var(&o.seconds, "seconds", 20, "measurement duration in seconds")
 	o.define(cmd)
 	return cmd
 }
 
 func (o *idle) run(cmd *cobra.Command) error {
 	if o.nodes < 1 || o.shards < 1 || o.rest < 0 || o.seconds <= 0 {
-		return fmt.Errorf("--nodes %d, --shards %d, --rest %g, --seconds %g: want at least 1 of the first two, and time", o.nodes, o.shards, o.rest, o.seconds)
+		return fmt.Errorf("--nodes %d, --shards %d, --rest %g, --seconds %g: want positive values (--rest may be 0)", o.nodes, o.shards, o.rest, o.seconds)
 	}
 	if err := o.check(); err != nil {
 		return err
@@ -69,7 +68,7 @@ func (o *idle) run(cmd *cobra.Command) error {
 		if err := touchShards(ctx, c, o.shards); err != nil {
 			return err
 		}
-		r.say("%d nodes with %d shards: nothing is asked of them for %g s", o.nodes, o.shards, o.rest+o.seconds)
+		r.say("leaving %d nodes with %d shards idle for %g s", o.nodes, o.shards, o.rest+o.seconds)
 		if err := sleepFor(ctx, seconds(o.rest)); err != nil {
 			return err
 		}
@@ -91,17 +90,17 @@ func (o *idle) run(cmd *cobra.Command) error {
 	})
 }
 
-// idle adds what a node did between two readings.
+// idle adds a row for a node's activity between two readings.
 func (r *runReport) idle(node uint64, a, b reading) {
 	seconds := b.at.Sub(a.at).Seconds()
 	each := func(series string) float64 { return (b.metrics[series] - a.metrics[series]) / seconds }
 	cpu := 100 * (b.cpu - a.cpu).Seconds() / seconds
-	r.Columns = []string{"node", "CPU % of a core", "groups", "quiesced", "messages of Raft/s", "heartbeats of the node/s"}
+	r.Columns = []string{"node", "CPU % of a core", "groups", "quiesced", "Raft messages/s", "node heartbeats/s"}
 	r.row(node, cpu, b.metrics[quiescedSeries]+b.metrics[activeSeries], b.metrics[quiescedSeries], each(messagesSeries), each(heartbeatsSeries))
 	r.Bounds = append(r.Bounds, atMost(fmt.Sprintf("CPU of node %d", node), cpu, idleCPU, "% of a core"))
 }
 
-// touchShards puts so many values that hardly a shard has none.
+// touchShards writes enough keys to reach nearly every shard.
 func touchShards(ctx context.Context, c *devcluster.Cluster, shards int) error {
 	cl, err := client.Dial(ctx, client.Config{Endpoints: c.Endpoints()})
 	if err != nil {
@@ -126,7 +125,7 @@ const (
 	heartbeatsSeries = "kvd_node_heartbeats_total"
 )
 
-// reading of one node in one moment.
+// reading is a snapshot of one node's counters.
 type reading struct {
 	at      time.Time
 	cpu     time.Duration
@@ -142,18 +141,18 @@ func readNodes(ctx context.Context, c *devcluster.Cluster) ([]reading, error) {
 		}
 		out = append(out, reading{metrics: m})
 	}
-	// Together, and so that what the above costs lies before the first and before the last.
+	// Read the CPU times in a separate pass so that scraping does not skew them between nodes.
 	for i, n := range c.Nodes() {
 		cpu, ok := cpuTime([]int{n.PID()})
 		if !ok {
-			return nil, fmt.Errorf("node %d: /proc does not tell the CPU time of process %d", n.ID, n.PID())
+			return nil, fmt.Errorf("node %d: failed to read the CPU time of process %d from /proc", n.ID, n.PID())
 		}
 		out[i].cpu, out[i].at = cpu, time.Now()
 	}
 	return out, nil
 }
 
-// readMetrics of a node, by series.
+// readMetrics scrapes url and returns the values by series.
 func readMetrics(ctx context.Context, url string) (map[string]float64, error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {
@@ -167,7 +166,7 @@ func readMetrics(ctx context.Context, url string) (map[string]float64, error) {
 	return parseMetrics(resp.Body)
 }
 
-// parseMetrics in Prometheus' text format, as far as nodes write it.
+// parseMetrics parses the subset of the Prometheus text format that kvd emits.
 func parseMetrics(r io.Reader) (map[string]float64, error) {
 	out := map[string]float64{}
 	for sc := bufio.NewScanner(r); ; {

@@ -31,7 +31,6 @@ func TestParseWritten(t *testing.T) {
 	require.Error(t, err)
 }
 
-// What a node used beyond what an idle one may is a bound that is missed.
 func TestIdleBound(t *testing.T) {
 	at := time.Unix(1000, 0)
 	read := func(after, cpu time.Duration, messages float64) reading {
@@ -45,7 +44,6 @@ func TestIdleBound(t *testing.T) {
 	require.Equal(t, []string{"CPU of node 2 is 6 % of a core, want <= 5"}, r.missed())
 }
 
-// What would measure nothing is refused before anything is started.
 func TestIdleAndRestartFlags(t *testing.T) {
 	for _, args := range [][]string{
 		{"idle", "--nodes=0"}, {"idle", "--shards=0"}, {"idle", "--seconds=0"}, {"idle", "--rest=-1"}, {"idle", "--output=xml"},

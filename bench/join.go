@@ -18,46 +18,44 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// Bounds on a node that joins.
+// Scale-out targets.
 const (
-	unbalanced   = 0.1 // of the mean, replicas and bytes
-	p99Disturbed = 2.0 // of that before
+	unbalanced   = 0.1 // relative deviation from the mean, for replicas and bytes
+	p99Disturbed = 2.0 // relative to the baseline
 )
 
-const fillers = 16 // goroutines that put what there is to move
+const fillers = 16 // concurrent writers during the preload
 
 func newJoin() *cobra.Command {
 	f := &lifeFlags{}
 	amount, piece := byteSize(2<<30), byteSize(64<<10)
 	var calm time.Duration
 	cmd := &cobra.Command{
-		Use:   "join",
-		Short: "Have a fourth node join three that hold data, and time how the load fares",
-		Long: `Fills three nodes with values, measures a load of small ones, has a fourth node join, and waits until
-replicas and bytes are spread evenly. The latencies of the load from the start of the fourth node
-until then stand beside those before.`,
+		Use:           "join",
+		Short:         "Measure the latency impact of adding a node",
+		Long:          "Fills a three-node cluster, then adds a fourth node under load. Compares latency before the\njoin with latency while replicas are rebalanced.",
 		Example:       "  go run ./bench join --bytes 2GiB --clients 64",
 		Args:          cobra.NoArgs,
 		SilenceUsage:  true,
 		SilenceErrors: true,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if piece < minHeldBytes || piece > 1<<20 || amount < piece {
-				return fmt.Errorf("--bytes %d in values of --fill-size %d: want values of %d bytes to 1 MiB, and one at least", amount, piece, minHeldBytes)
+				return fmt.Errorf("--bytes %d, --fill-size %d: --fill-size must be between %d bytes and 1 MiB, and at most --bytes", amount, piece, minHeldBytes)
 			}
 			if !cmd.Flags().Changed("shards") {
 				f.shards = 32
 			}
-			settings := map[string]string{"bytes": amount.String(), "in values of": piece.String()}
-			// All values stay in memory: eviction is not what is measured.
+			settings := map[string]string{"bytes": amount.String(), "fill size": piece.String()}
+			// Size the arena to avoid evictions.
 			arena := fmt.Sprintf("--arena-size=%d", max(1<<30, uint64(amount)*3/2))
 			return f.run(cmd, kvdNodes, settings, []string{arena}, func(ctx context.Context, l *life) error {
 				return l.join(ctx, uint64(amount), int(piece), calm)
 			})
 		},
 	}
-	cmd.Flags().Var(&amount, "bytes", "of values that the three nodes hold, each of them all")
-	cmd.Flags().Var(&piece, "fill-size", "bytes of each of these values")
-	cmd.Flags().DurationVar(&calm, "calm", 20*time.Second, "how long the load is measured before")
+	cmd.Flags().Var(&amount, "bytes", "total size of the preloaded values")
+	cmd.Flags().Var(&piece, "fill-size", "size of each preloaded value")
+	cmd.Flags().DurationVar(&calm, "calm", 20*time.Second, "duration of the baseline measurement before the join")
 	f.define(cmd)
 	return cmd
 }
@@ -71,8 +69,7 @@ func (l *life) join(ctx context.Context, amount uint64, piece int, calm time.Dur
 	if _, err := l.spread(ctx, kvdNodes); err != nil {
 		return err
 	}
-	// What the nodes and the kernel have still to write of all that would slow down what is to
-	// stand for calm.
+	// Background writes left over from the preload would distort the baseline.
 	if err := l.settle(ctx); err != nil {
 		return err
 	}
@@ -98,7 +95,7 @@ func (l *life) join(ctx context.Context, amount uint64, piece int, calm time.Dur
 		}
 		return await(ctx, "replicas and bytes are spread evenly", func(ctx context.Context) (err error) {
 			if spreadBy, err = l.evenness(ctx); err == nil && (spreadBy[0] > unbalanced || spreadBy[1] > unbalanced) {
-				err = fmt.Errorf("a node is off the mean by %.3f of its replicas, one by %.3f of its bytes", spreadBy[0], spreadBy[1])
+				err = fmt.Errorf("maximum deviation from the mean is %.3f for replicas and %.3f for bytes", spreadBy[0], spreadBy[1])
 			}
 			if err != nil {
 				return err
@@ -114,20 +111,20 @@ func (l *life) join(ctx context.Context, amount uint64, piece int, calm time.Dur
 		return err
 	}
 	l.report.Bounds = append(l.report.Bounds,
-		atMost("replicas off the mean, at most", spreadBy[0], unbalanced, "of it"),
-		atMost("bytes off the mean, at most", spreadBy[1], unbalanced, "of it"))
+		atMost("replica imbalance", spreadBy[0], unbalanced, "of the mean"),
+		atMost("byte imbalance", spreadBy[1], unbalanced, "of the mean"))
 	for kind := range accesses {
-		l.report.Bounds = append(l.report.Bounds, atMost(kind.String()+"s' p99 to before", during[kind]/before[kind], p99Disturbed, "ratio"))
+		l.report.Bounds = append(l.report.Bounds, atMost(kind.String()+" p99 vs baseline", during[kind]/before[kind], p99Disturbed, "ratio"))
 	}
 	return nil
 }
 
 const (
-	settledBytes = 1 << 20 // that all nodes write in a second at most, for
-	settledFor   = 5       // seconds
+	settledBytes = 1 << 20 // bytes per second below which the cluster counts as idle
+	settledFor   = 5       // consecutive idle seconds required
 )
 
-// settle waits until the nodes write nothing any more, and that is on the disk.
+// settle waits for the nodes to stop writing, then syncs the file system.
 func (l *life) settle(ctx context.Context) error {
 	began, pids := time.Now(), clusterPIDs(l.cluster)
 	had, err := bytesWritten(pids)
@@ -146,11 +143,11 @@ func (l *life) settle(ctx context.Context) error {
 	if err == nil {
 		err = syncDisk(l.dir)
 	}
-	l.say("the disk was settled after %.0f s", time.Since(began).Seconds())
+	l.say("disk writes settled after %.0f s", time.Since(began).Seconds())
 	return err
 }
 
-// bytesWritten by processes to disks so far, see proc(5).
+// bytesWritten returns the total bytes that the processes have written to storage. See proc(5).
 func bytesWritten(pids []int) (all uint64, err error) {
 	for _, pid := range pids {
 		text, err := os.ReadFile(fmt.Sprintf("/proc/%d/io", pid))
@@ -175,7 +172,7 @@ func parseWritten(text string) (uint64, error) {
 	return 0, errors.New("no write_bytes")
 }
 
-// syncDisk has the file system of dir written to its disk.
+// syncDisk syncs the file system that contains dir.
 func syncDisk(dir string) error {
 	d, err := os.Open(dir)
 	if err != nil {
@@ -188,7 +185,7 @@ func syncDisk(dir string) error {
 	return nil
 }
 
-// fill puts values until there are so many bytes.
+// fill writes amount bytes in values of the given size.
 func (l *life) fill(ctx context.Context, amount uint64, piece int) error {
 	values := amount / uint64(piece)
 	errs := make([]error, fillers)
@@ -208,7 +205,8 @@ func (l *life) fill(ctx context.Context, amount uint64, piece int) error {
 	return errors.Join(errs...)
 }
 
-// evenness is how far a node is off the mean, at most, of replicas and of bytes.
+// imbalance returns the largest relative deviation of any node from the mean replica count and from
+// the mean byte count.
 func (l *life) evenness(ctx context.Context) (off [2]float64, err error) {
 	members, err := l.admin.Members(ctx)
 	if err != nil {
@@ -222,12 +220,12 @@ func (l *life) evenness(ctx context.Context) (off [2]float64, err error) {
 		all[0], all[1] = append(all[0], float64(m.GetReplicas())), append(all[1], float64(m.GetBytes()))
 	}
 	if len(members) != len(l.cluster.Nodes()) {
-		return off, fmt.Errorf("%d members of %d nodes", len(members), len(l.cluster.Nodes()))
+		return off, fmt.Errorf("cluster has %d members, want %d", len(members), len(l.cluster.Nodes()))
 	}
 	return [2]float64{offMean(all[0]), offMean(all[1])}, nil
 }
 
-// offMean is the largest distance from the mean, as a part of it.
+// maxDeviation returns the largest deviation from the mean, as a fraction of the mean.
 func offMean(xs []float64) (most float64) {
 	sum := 0.0
 	for _, x := range xs {

@@ -21,7 +21,7 @@ type kvdSystem struct {
 	binary  string
 	cluster *devcluster.Cluster
 	client  *client.Client
-	before  client.Stats // when the measurements began
+	before  client.Stats // counters at the start of the measurements
 	size    int
 	op      operation
 }
@@ -61,7 +61,7 @@ func (s *kvdSystem) start(ctx context.Context, dir string, w workload) (err erro
 	return waitReady(ctx, s.name(), nil, func(ctx context.Context) error { return kvdReady(ctx, s.client) })
 }
 
-// kvdReady: every node answers, and so does a write.
+// kvdReady checks that every node responds and that a write succeeds.
 func kvdReady(ctx context.Context, c *client.Client) error {
 	a, err := admin.Dial(client.Config{Endpoints: []string{c.Stats().Peers[0].Address}})
 	if err != nil {
@@ -81,8 +81,8 @@ func kvdReady(ctx context.Context, c *client.Client) error {
 	return err
 }
 
-// kvdBinary is the given one, or one built now, so that the figures belong to the
-// commit that the report names.
+// kvdBinary returns the given binary. By default it builds one, so that the results match the
+// commit in the report.
 func kvdBinary(ctx context.Context, given, dir string) (string, error) {
 	if given != "" {
 		return filepath.Abs(given)
@@ -91,7 +91,7 @@ func kvdBinary(ctx context.Context, given, dir string) (string, error) {
 	cmd := exec.CommandContext(ctx, "go", "build", "-buildvcs=false", "-ldflags=-X main.version="+sourceCommit(),
 		"-o", out, "github.com/kvd-io/kvd/cmd/kvd")
 	if text, err := cmd.CombinedOutput(); err != nil {
-		return "", fmt.Errorf("building kvd: %w\n%s(give a finished one with --kvd-bin)", err, text)
+		return "", fmt.Errorf("building kvd: %w\n%s(use --kvd-bin to supply a prebuilt binary)", err, text)
 	}
 	return out, nil
 }
@@ -112,7 +112,7 @@ func (s *kvdSystem) describe() description {
 		},
 	}
 	if s.op == opGet {
-		level, _ := client.ParseConsistency(s.opt.level) // parsed at start already
+		level, _ := client.ParseConsistency(s.opt.level) // validated in start
 		if level == client.DefaultConsistency {
 			level = client.Linearizable
 		}
@@ -131,8 +131,7 @@ func clusterPIDs(c *devcluster.Cluster) (out []int) {
 	return out
 }
 
-// notes say how the gets were answered: a figure that came over gRPC in truth
-// would be a lie.
+// notes reports which transports served the gets, to expose any fallback to gRPC.
 func (s *kvdSystem) notes() []string {
 	if s.client == nil || s.op != opGet {
 		return nil
@@ -153,7 +152,7 @@ func (s *kvdSystem) notes() []string {
 		via = append(via, fmt.Sprintf("%d fell back to gRPC: %s", n, reason))
 	}
 	sort.Strings(via)
-	return append(lines, "kvd: gets answered: "+strings.Join(via, ", "))
+	return append(lines, "kvd: gets served: "+strings.Join(via, ", "))
 }
 
 func (s *kvdSystem) stop() error {

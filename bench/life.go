@@ -17,11 +17,10 @@ import (
 	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
-// What a cluster does to its users while nodes die, restart, leave and join: real
-// processes, a load that holds every answer against what was written, and bounds. A run
-// that misses one ends with status 1.
+// Scenarios measure what clients experience while nodes fail, restart, leave and join. They verify
+// every response and exit with status 1 if a target is missed.
 
-// lifeFlags are common to these runs.
+// scenarioFlags holds the flags shared by all scenarios.
 type lifeFlags struct {
 	nodeFlags
 	clients   int
@@ -38,15 +37,15 @@ type lifeFlags struct {
 func (f *lifeFlags) define(cmd *cobra.Command) {
 	fs := cmd.Flags()
 	fs.SortFlags = false
-	fs.IntVar(&f.clients, "clients", 64, "goroutines, each with one operation under way; every other one writes")
-	fs.IntVar(&f.sdks, "sdks", 4, "Clients of the SDK that they share")
-	fs.Float64Var(&f.rate, "rate", 4000, "operations a second of all clients together, at most; 0: each begins when the one before is answered, so that they use up the machine")
-	fs.IntVar(&f.shards, "shards", 8, "shards of the cluster; each needs two clients at least")
-	fs.IntVar(&f.size, "size", 1024, "bytes of a value")
-	fs.StringVar(&f.transport, "transport", "auto", "how gets read: auto, shm, tcp or grpc")
-	fs.DurationVar(&f.tick, "tick", 100*time.Millisecond, "Raft's unit of time")
-	fs.IntVar(&f.ticks, "election-ticks", 10, "ticks of an election timeout")
-	fs.DurationVar(&f.deadline, "deadline", 5*time.Second, "of each operation; one without an answer by then has failed")
+	fs.IntVar(&f.clients, "clients", 64, "number of concurrent workers; half of them write")
+	fs.IntVar(&f.sdks, "sdks", 4, "number of SDK clients shared by the workers")
+	fs.Float64Var(&f.rate, "rate", 4000, "maximum total operations per second (0 for no limit)")
+	fs.IntVar(&f.shards, "shards", 8, "number of shards; each needs at least two workers")
+	fs.IntVar(&f.size, "size", 1024, "value size in bytes")
+	fs.StringVar(&f.transport, "transport", "auto", "read transport: auto, shm, tcp or grpc")
+	fs.DurationVar(&f.tick, "tick", 100*time.Millisecond, "Raft tick interval")
+	fs.IntVar(&f.ticks, "election-ticks", 10, "election timeout in ticks")
+	fs.DurationVar(&f.deadline, "deadline", 5*time.Second, "timeout for each operation")
 	f.nodeFlags.define(cmd)
 }
 
@@ -57,28 +56,27 @@ func (f *lifeFlags) check() error {
 		bad("--sdks %d: want at least 1", f.sdks)
 	}
 	if f.shards < 1 || f.clients < 2*f.shards {
-		bad("--clients %d for --shards %d: want two clients at least for each shard, one that reads and one that writes", f.clients, f.shards)
+		bad("--clients %d, --shards %d: want at least two clients per shard, a reader and a writer", f.clients, f.shards)
 	}
 	if f.rate < 0 {
-		bad("--rate %g: want operations a second, or 0 for no limit", f.rate)
+		bad("--rate %g: must not be negative", f.rate)
 	}
 	if f.size < minHeldBytes {
-		bad("--size %d: want at least %d, by which an answer is checked", f.size, minHeldBytes)
+		bad("--size %d: must be at least %d bytes so that responses can be verified", f.size, minHeldBytes)
 	}
 	return errors.Join(append(errs, f.nodeFlags.check())...)
 }
 
 func (f *lifeFlags) rateText() string {
 	if f.rate == 0 {
-		return "as fast as answered"
+		return "unlimited"
 	}
 	return fmt.Sprintf("%g operations/s", f.rate)
 }
 
-// electionTimeout is the unit of the bounds on failover.
 func (f *lifeFlags) electionTimeout() time.Duration { return time.Duration(f.ticks) * f.tick }
 
-// life is one run: the cluster, who asks it, and the load.
+// scenario holds the cluster, clients and load of one run.
 type life struct {
 	*aRun
 	f       *lifeFlags
@@ -88,13 +86,13 @@ type life struct {
 	load    *heldLoad
 }
 
-// run starts nodes, has body do its work under load, judges, and stops what it started.
+// run starts a cluster, calls body, verifies the data and stops the cluster.
 func (f *lifeFlags) run(cmd *cobra.Command, nodes int, settings map[string]string, nodeArgs []string, body func(ctx context.Context, l *life) error) error {
 	if err := f.check(); err != nil {
 		return err
 	}
 	all := map[string]string{
-		"nodes": fmt.Sprint(nodes), "shards": fmt.Sprint(f.shards), "clients": fmt.Sprintf("%d over %d Clients of the SDK, half of them write", f.clients, f.sdks),
+		"nodes": fmt.Sprint(nodes), "shards": fmt.Sprint(f.shards), "clients": fmt.Sprintf("%d sharing %d SDK clients, half of them writers", f.clients, f.sdks),
 		"value bytes": fmt.Sprint(f.size), "transport": f.transport, "rate": f.rateText(), "election timeout": f.electionTimeout().String(), "deadline": f.deadline.String(),
 	}
 	maps.Copy(all, settings)
@@ -106,7 +104,7 @@ func (f *lifeFlags) run(cmd *cobra.Command, nodes int, settings map[string]strin
 		}
 		if err := body(ctx, l); err != nil {
 			counts, wrong, first := l.load.failures()
-			return fmt.Errorf("%w (so far %d reads and %d writes failed, %d answers were wrong: %q)", err, counts[read], counts[written], wrong, first)
+			return fmt.Errorf("%w (so far: %d failed reads, %d failed writes, %d incorrect responses: %q)", err, counts[read], counts[written], wrong, first)
 		}
 		return l.judge(ctx)
 	})
@@ -144,8 +142,8 @@ func (l *life) dial(ctx context.Context) (*client.Client, error) {
 	return client.Dial(ctx, client.Config{Endpoints: l.cluster.Endpoints(), Transport: l.f.transport})
 }
 
-// judge ends the load, reads back what was written by a Client that remembers nothing,
-// and adds the bounds that every run has.
+// verify stops the load, reads back every key with a new client, and adds the targets common to all
+// scenarios.
 func (l *life) judge(ctx context.Context) error {
 	l.load.end()
 	fresh, err := l.dial(ctx)
@@ -163,14 +161,14 @@ func (l *life) judge(ctx context.Context) error {
 	l.report.Failures = append(l.report.Failures, append(first, lost...)...)
 	l.report.Bounds = append(l.report.Bounds,
 		atMost("failed reads", float64(counts[read]), 0, "reads"),
-		atMost("writes failed within their deadline", float64(counts[written]), 0, "writes"),
-		atMost("answers that can not be", float64(wrong), 0, "reads"),
+		atMost("failed writes", float64(counts[written]), 0, "writes"),
+		atMost("incorrect responses", float64(wrong), 0, "reads"),
 		atMost("acknowledged writes lost", float64(len(lost)), 0, "keys"),
 	)
 	return nil
 }
 
-// sdkNote says what the Clients had to do again, so that who waited can be told why.
+// sdkNote summarizes client retries and fallbacks, which help to explain tail latency.
 func sdkNote(sdks []*client.Client) string {
 	var writeRetries, told uint64
 	again := map[string]uint64{}
@@ -178,13 +176,13 @@ func sdkNote(sdks []*client.Client) string {
 		s := c.Stats()
 		writeRetries, told = writeRetries+s.WriteRetries, told+s.TopologyUpdates
 		for why, n := range s.Retries {
-			again["reads tried again, "+why] += n
+			again["read retries, "+why] += n
 		}
 		for why, n := range s.Fallbacks {
-			again["reads over gRPC, "+why] += n
+			again["gRPC fallbacks, "+why] += n
 		}
 	}
-	words := []string{fmt.Sprintf("the Clients: %d times told of changes, %d writes sent again", told, writeRetries)}
+	words := []string{fmt.Sprintf("clients: %d topology updates, %d write retries", told, writeRetries)}
 	for _, what := range slices.Sorted(maps.Keys(again)) {
 		if again[what] > 0 {
 			words = append(words, fmt.Sprintf("%s: %d", what, again[what]))
@@ -212,14 +210,14 @@ func (l *life) close() error {
 	return errors.Join(errs...)
 }
 
-// percentile of what need not be sorted; 0 for nothing.
+// percentile returns the pth percentile of xs, which need not be sorted, or 0 if xs is empty.
 func percentile(xs []float64, p float64) float64 {
 	if len(xs) == 0 {
 		return 0
 	}
 	s := slices.Clone(xs)
 	slices.Sort(s)
-	// The smallest value that so many of a hundred do not exceed.
+	// Use the nearest-rank method.
 	i := int(float64(len(s))*p/100+0.999999) - 1
 	return s[min(max(i, 0), len(s)-1)]
 }

@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// store is what a load drives: *client.Client.
+// store is the subset of *client.Client that the load uses.
 type store interface {
 	GetInto(ctx context.Context, key, dst []byte, opts ...client.ReadOption) (client.Value, error)
 	Put(ctx context.Context, key, value []byte, opts ...client.WriteOption) (uint64, error)
@@ -30,14 +30,13 @@ type access int
 const (
 	read access = iota
 	written
-	accesses // how many there are
+	accesses // number of access kinds
 )
 
 func (a access) String() string { return [accesses]string{"read", "write"}[a] }
 
-// heldKey has one writer, which gives it values with rising numbers. tried and acked
-// bound what any reader may see: no less than what was acknowledged before its get
-// began, no more than what was sent before it ended.
+// trackedKey is a key whose single writer stores increasing sequence numbers. A get must return a
+// number between acked at its start and tried at its end.
 type heldKey struct {
 	index uint64
 	name  []byte
@@ -47,24 +46,22 @@ type heldKey struct {
 }
 
 const (
-	// keysOfWriter is how many keys each writer writes by turns.
 	keysOfWriter = 16
-	// minHeldBytes of a value: the key's index and the value's number.
+	// minTrackedBytes is the space needed for the key index and the sequence number.
 	minHeldBytes = 16
-	// bucketSpan is how finely completions are counted over time.
+	// bucketSpan is the time resolution of throughput counts.
 	bucketSpan = 10 * time.Millisecond
-	// keptFailures is how many failed operations are told one by one.
+	// keptFailures limits how many failures are reported individually.
 	keptFailures = 20
 )
 
-// heldLoad is a closed loop of workers. Each works on one shard only: an operation on a
-// shard that has no leader waits, and would keep its worker from the others, so that they
-// would seem slow when nobody asks them.
+// verifiedLoad is a closed-loop workload that checks every response. Each worker uses one shard, so
+// that an unavailable shard does not reduce the load on the others.
 type heldLoad struct {
-	stores   []store // workers take turns over them
+	stores   []store // assigned to workers round-robin
 	size     int
-	deadline time.Duration // of each operation
-	period   time.Duration // between the beginnings of a worker's operations, at least
+	deadline time.Duration // per operation
+	period   time.Duration // minimum interval between a worker's operations
 	began    time.Time
 	keys     []*heldKey
 	workers  []*heldWorker
@@ -73,7 +70,7 @@ type heldLoad struct {
 	fails struct {
 		sync.Mutex
 		count [accesses]uint64
-		wrong uint64 // answers that can not be
+		wrong uint64 // incorrect responses
 		first []string
 	}
 	stop context.CancelFunc
@@ -85,33 +82,31 @@ type heldWorker struct {
 	store store
 	shard uint32
 	kind  access
-	keys  []*heldKey // read from, or written to
+	keys  []*heldKey
 	rng   *rand.Rand
 	buf   []byte
 
 	mu struct {
 		sync.Mutex
 		hist *hdrhistogram.Histogram
-		done []tally // by bucket of time
+		done []tally // indexed by time bucket
 	}
 }
 
-// tally of operations that succeeded.
+// tally counts successful operations.
 type tally struct {
 	ops  uint64
-	took time.Duration // all together
+	took time.Duration // total latency
 }
 
-// mean is how long one took.
 func (t tally) mean() time.Duration { return t.took / time.Duration(max(t.ops, 1)) }
 
-// watch waits for the first answers of shards after an event: of operations that began
-// behind it.
+// watch records each shard's first successful read and write after an event.
 type watch struct {
-	from  time.Time // what began before does not count
+	from  time.Time // operations that began earlier are ignored
 	first map[uint32]*[accesses]atomic.Int64
 	left  atomic.Int32
-	done  chan struct{} // closed when all have answered
+	done  chan struct{} // closed when all shards have responded
 }
 
 func newWatch(from time.Time, shards []uint32) *watch {
@@ -125,25 +120,24 @@ func newWatch(from time.Time, shards []uint32) *watch {
 	return w
 }
 
-// answered takes in an operation that succeeded.
+// observe records a successful operation.
 func (w *watch) answered(shard uint32, kind access, start, end time.Time) {
 	if f := w.first[shard]; f != nil && !start.Before(w.from) && f[kind].CompareAndSwap(0, end.UnixNano()) && w.left.Add(-1) == 0 {
 		close(w.done)
 	}
 }
 
-// since is how long after t the shard first answered; false: it has not yet.
+// since returns the time from t to the shard's first response, or false if there is none yet.
 func (w *watch) since(t time.Time, shard uint32, kind access) (time.Duration, bool) {
 	at := w.first[shard][kind].Load()
 	return time.Unix(0, at).Sub(t), at != 0
 }
 
-// newHeldLoad makes workers, of which every other one writes, and gives the shards to
-// them by turns. Nothing is done yet.
+// newVerifiedLoad creates readers and writers in equal numbers and spreads them over the shards.
 func newHeldLoad(stores []store, shards, workers, size int, deadline time.Duration, seed uint64) (*heldLoad, error) {
 	l := &heldLoad{stores: stores, size: size, deadline: deadline}
 	if workers < 2*shards {
-		return nil, fmt.Errorf("%d clients for %d shards: want two at least for each, one that reads and one that writes", workers, shards)
+		return nil, fmt.Errorf("%d clients for %d shards: want at least one reader and one writer per shard", workers, shards)
 	}
 	byShard := map[uint32][]*heldKey{}
 	writers := map[uint32]int{}
@@ -176,7 +170,7 @@ func newHeldLoad(stores []store, shards, workers, size int, deadline time.Durati
 	return l, nil
 }
 
-// start writes every key once and lets the workers go.
+// start writes every key once and starts the workers.
 func (l *heldLoad) start(ctx context.Context) error {
 	errs := make([]error, len(l.workers))
 	var wg sync.WaitGroup
@@ -197,7 +191,7 @@ func (l *heldLoad) start(ctx context.Context) error {
 		return fmt.Errorf("writing each key once: %w", err)
 	}
 	ctx, l.stop = context.WithCancel(ctx)
-	l.latencies() // those of the first writes are not the load's
+	l.latencies() // discard the latencies of the initial writes
 	l.began = time.Now()
 	for _, w := range l.workers {
 		l.wg.Go(func() { w.run(ctx) })
@@ -205,7 +199,7 @@ func (l *heldLoad) start(ctx context.Context) error {
 	return nil
 }
 
-// end returns when no operation is under way.
+// end stops the workers and waits for operations in flight.
 func (l *heldLoad) end() {
 	if l.stop != nil {
 		l.stop()
@@ -221,7 +215,7 @@ func (w *heldWorker) run(ctx context.Context) {
 		}
 		k := w.keys[n%len(w.keys)]
 		start := time.Now()
-		// Who is late does not catch up: what was not asked shows as lost throughput.
+		// A late worker does not catch up, so stalls appear as lost throughput.
 		if due = due.Add(w.load.period); due.Before(start) {
 			due = start
 		}
@@ -236,7 +230,7 @@ func (w *heldWorker) run(ctx context.Context) {
 		case err == nil:
 			w.record(start, end)
 		case ctx.Err() != nil:
-			return // the load ends
+			return
 		default:
 			w.load.failed(w, start, end, err)
 		}
@@ -258,8 +252,8 @@ func (w *heldWorker) record(start, end time.Time) {
 	}
 }
 
-// errWrong is an answer that can not be.
-var errWrong = errors.New("wrong answer")
+// errIncorrect marks a response that violates linearizability.
+var errWrong = errors.New("incorrect response")
 
 func (l *heldLoad) failed(w *heldWorker, start, end time.Time, err error) {
 	l.fails.Lock()
@@ -282,7 +276,7 @@ func (w *heldWorker) put(ctx context.Context, k *heldKey) error {
 	binary.LittleEndian.PutUint64(w.buf, k.index)
 	binary.LittleEndian.PutUint64(w.buf[8:], n)
 	if _, err := w.store.Put(ctx, k.name, w.buf); err != nil {
-		return err // perhaps applied: tried says so
+		return err // the write may have been applied; k.tried allows for that
 	}
 	k.acked.Store(n)
 	return nil
@@ -294,7 +288,7 @@ func (w *heldWorker) get(ctx context.Context, k *heldKey) error {
 	return readHeld(ctx, w.store, k, w.buf)
 }
 
-// readHeld gets a key and holds the answer against what was written.
+// readAndVerify gets k and checks the result against the writes to it.
 func readHeld(ctx context.Context, s store, k *heldKey, buf []byte) error {
 	least := k.acked.Load()
 	v, err := s.GetInto(ctx, k.name, buf)
@@ -306,16 +300,15 @@ func readHeld(ctx context.Context, s store, k *heldKey, buf []byte) error {
 	}
 	most := k.tried.Load()
 	if len(v.Data) != len(buf) || binary.LittleEndian.Uint64(v.Data) != k.index {
-		return fmt.Errorf("%w: key %s holds %d bytes that are not its own", errWrong, k.name, len(v.Data))
+		return fmt.Errorf("%w: key %s returned an unrelated value of %d bytes", errWrong, k.name, len(v.Data))
 	}
 	if n := binary.LittleEndian.Uint64(v.Data[8:]); n < least || n > most {
-		return fmt.Errorf("%w: key %s holds value %d: want %d, which was acknowledged, to %d, which was sent", errWrong, k.name, n, least, most)
+		return fmt.Errorf("%w: key %s has value %d, want between %d (last acknowledged) and %d (last sent)", errWrong, k.name, n, least, most)
 	}
 	return nil
 }
 
-// verify reads every key after the load: lost are those whose acknowledged value, or a
-// later one, is not there.
+// verify reads every key and describes those that lost an acknowledged write.
 func (l *heldLoad) verify(ctx context.Context, s store) (lost []string, err error) {
 	buf := bytes.Clone(l.workers[0].buf)
 	for _, k := range l.keys {
@@ -326,14 +319,13 @@ func (l *heldLoad) verify(ctx context.Context, s store) (lost []string, err erro
 		case errors.Is(err, errWrong):
 			lost = append(lost, err.Error())
 		case err != nil:
-			return lost, fmt.Errorf("reading what was written: %w", err)
+			return lost, fmt.Errorf("reading back keys: %w", err)
 		}
 	}
 	return lost, nil
 }
 
-// completed sums up what was completed from one time to another, by workers of the shards
-// that are wanted.
+// completed sums the operations on the wanted shards that completed between from and to.
 func (l *heldLoad) completed(from, to time.Time, wanted func(shard uint32) bool) (sum [accesses]tally) {
 	a, b := int(from.Sub(l.began)/bucketSpan), int(to.Sub(l.began)/bucketSpan)
 	for _, w := range l.workers {
@@ -350,7 +342,7 @@ func (l *heldLoad) completed(from, to time.Time, wanted func(shard uint32) bool)
 	return sum
 }
 
-// latencies since they were taken last, by kind of access.
+// latencies returns and resets the read and write histograms.
 func (l *heldLoad) latencies() (out [accesses]*hdrhistogram.Histogram) {
 	for i := range out {
 		out[i] = newHistogram()
@@ -364,7 +356,7 @@ func (l *heldLoad) latencies() (out [accesses]*hdrhistogram.Histogram) {
 	return out
 }
 
-// failures so far: operations without an answer, and answers that can not be.
+// failures returns the counts of failed operations and incorrect responses, and the first errors.
 func (l *heldLoad) failures() (count [accesses]uint64, wrong uint64, first []string) {
 	l.fails.Lock()
 	defer l.fails.Unlock()

@@ -11,15 +11,14 @@ import (
 )
 
 const (
-	// patience is how long a cluster may take to come to rest: much longer than it ever
-	// should, so that a run which hangs ends.
+	// settleTimeout is deliberately generous: it only serves to end a run that hangs.
 	patience  = 5 * time.Minute
 	lookPause = 50 * time.Millisecond
-	// lagAllowed in entries: under load a follower is always a little behind.
+	// lagAllowed is the follower lag, in entries, that still counts as caught up under load.
 	lagAllowed = 1000
 )
 
-// await looks until f is nil.
+// await polls f until it returns nil.
 func await(ctx context.Context, what string, f func(ctx context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
@@ -36,14 +35,14 @@ func await(ctx context.Context, what string, f func(ctx context.Context) error) 
 		}
 		select {
 		case <-ctx.Done():
-			return fmt.Errorf("%s: not within %v: %w", what, patience, last)
+			return fmt.Errorf("waiting until %s: timed out after %v: %w", what, patience, last)
 		case <-time.After(lookPause):
 		}
 	}
 }
 
-// leaders of all shards as they see them, once every shard has one that serves, as many
-// voters as wanted, and nobody far behind.
+// leaders returns each shard's leader. It fails unless every shard has a serving leader, the given
+// number of voters and no lagging follower.
 func (l *life) leaders(ctx context.Context, voters int) (map[uint32]*kvdv1.ShardReplica, error) {
 	nodes, err := l.admin.Shards(ctx)
 	if err != nil {
@@ -55,23 +54,23 @@ func (l *life) leaders(ctx context.Context, voters int) (map[uint32]*kvdv1.Shard
 			return nil, n.Err
 		}
 		for _, r := range n.Replicas {
-			serves := r.GetServedTerm() == r.GetTerm() || r.GetShard() == 0 // which has no control record
+			serves := r.GetServedTerm() == r.GetTerm() || r.GetShard() == 0 // the meta group has no served term
 			if r.GetLeading() && serves && (leads[r.GetShard()] == nil || leads[r.GetShard()].GetTerm() < r.GetTerm()) {
 				leads[r.GetShard()] = r
 			}
 		}
 	}
-	for s := range uint32(l.f.shards) + 1 { // group 0 too
+	for s := range uint32(l.f.shards) + 1 { // includes the meta group
 		r := leads[s]
 		switch {
 		case r == nil:
-			return nil, fmt.Errorf("shard %d has no leader that serves", s)
+			return nil, fmt.Errorf("shard %d has no serving leader", s)
 		case s != 0 && (len(r.GetVoters()) != voters || len(r.GetVotersOutgoing())+len(r.GetLearners()) > 0):
 			return nil, fmt.Errorf("shard %d has voters %v, outgoing %v and learners %v: want %d voters", s, r.GetVoters(), r.GetVotersOutgoing(), r.GetLearners(), voters)
 		}
 		for _, o := range r.GetFollowers() {
 			if !o.GetActive() || o.GetSnapshot() || o.GetMatch()+lagAllowed < r.GetLastIndex() {
-				return nil, fmt.Errorf("shard %d: node %d has the log up to %d of %d, active %v, waiting for a snapshot %v", s, o.GetNodeId(), o.GetMatch(), r.GetLastIndex(), o.GetActive(), o.GetSnapshot())
+				return nil, fmt.Errorf("shard %d: node %d is at log index %d of %d (active: %v, awaiting snapshot: %v)", s, o.GetNodeId(), o.GetMatch(), r.GetLastIndex(), o.GetActive(), o.GetSnapshot())
 			}
 		}
 	}
@@ -79,10 +78,10 @@ func (l *life) leaders(ctx context.Context, voters int) (map[uint32]*kvdv1.Shard
 	return leads, nil
 }
 
-// spread waits until every replica is caught up and has the nodes lead about as many shards
-// each. It returns the leader of each shard.
+// balanceLeaders waits for all replicas to catch up and spreads leadership evenly over the nodes.
+// It returns the leader of each shard.
 func (l *life) spread(ctx context.Context, voters int) (by map[uint32]uint64, err error) {
-	err = await(ctx, "replicas are caught up and leaders spread over the nodes", func(ctx context.Context) error {
+	err = await(ctx, "replicas are caught up and leaders are balanced", func(ctx context.Context) error {
 		leads, err := l.leaders(ctx, voters)
 		if err != nil {
 			return err
@@ -101,7 +100,7 @@ func (l *life) spread(ctx context.Context, voters int) (by map[uint32]uint64, er
 				if err := l.admin.TransferLeader(ctx, s, to); err != nil {
 					return err
 				}
-				return fmt.Errorf("node %d leads %d shards, node %d %d", by[s], led[by[s]], to, led[to])
+				return fmt.Errorf("node %d leads %d shards but node %d leads %d", by[s], led[by[s]], to, led[to])
 			}
 		}
 		return nil

@@ -16,11 +16,11 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// mapStore is a store in memory, of which answers can be changed.
+// mapStore is an in-memory store with hooks for injecting faults.
 type mapStore struct {
 	mu     sync.Mutex
 	values map[string][]byte
-	put    func(key string, value []byte) ([]byte, error) // what is kept; nil: the value
+	put    func(key string, value []byte) ([]byte, error) // if set, returns the value to store
 	get    func(key string, value []byte) ([]byte, error)
 	shards uint32
 }
@@ -78,7 +78,6 @@ func (l *heldLoad) ops(kind access) uint64 {
 	return l.completed(l.began, time.Now().Add(time.Second), func(uint32) bool { return true })[kind].ops
 }
 
-// untilTrue looks until ok, or the test is given up.
 func untilTrue(t *testing.T, ok func() bool) {
 	t.Helper()
 	for !ok() {
@@ -90,8 +89,7 @@ func untilTrue(t *testing.T, ok func() bool) {
 	}
 }
 
-// TestHeldLoad: every shard has workers that read and workers that write, each on keys of
-// that shard, no key has two writers, and a store that does what it says is found to.
+// TestVerifiedLoad checks the assignment of workers and keys, and that a correct store passes.
 func TestHeldLoad(t *testing.T) {
 	s := newMapStore(4)
 	l := startHeld(t, s, 16)
@@ -124,10 +122,9 @@ func TestHeldLoad(t *testing.T) {
 	h := l.latencies()
 	require.EqualValues(t, l.ops(read), h[read].TotalCount())
 	require.EqualValues(t, l.ops(written), h[written].TotalCount())
-	require.Zero(t, l.latencies()[read].TotalCount(), "they were taken")
+	require.Zero(t, l.latencies()[read].TotalCount(), "latencies must reset the histograms")
 }
 
-// TestHeldLoadFindsLoss: an acknowledged put that was not kept, and one that was undone.
 func TestHeldLoadFindsLoss(t *testing.T) {
 	s := newMapStore(1)
 	l := startHeld(t, s, 2)
@@ -144,7 +141,6 @@ func TestHeldLoadFindsLoss(t *testing.T) {
 	require.Contains(t, lost[1], "is absent")
 }
 
-// TestHeldLoadFindsWrongAnswers: an old value, one that nobody sent, and another key's.
 func TestHeldLoadFindsWrongAnswers(t *testing.T) {
 	for name, change := range map[string]func(v []byte){
 		"old":         func(v []byte) { binary.LittleEndian.PutUint64(v[8:], 0) },
@@ -158,13 +154,12 @@ func TestHeldLoadFindsWrongAnswers(t *testing.T) {
 			untilTrue(t, func() bool { _, wrong, _ := l.failures(); return wrong > 0 })
 			l.end()
 			count, _, first := l.failures()
-			require.Zero(t, count, "they are answers")
+			require.Zero(t, count, "incorrect responses are counted separately from failures")
 			require.Contains(t, first[0], errWrong.Error())
 		})
 	}
 }
 
-// TestHeldLoadCountsFailures: of reads and writes apart. What failed may have been applied.
 func TestHeldLoadCountsFailures(t *testing.T) {
 	s := newMapStore(1)
 	l := startHeld(t, s, 2)
@@ -174,8 +169,8 @@ func TestHeldLoadCountsFailures(t *testing.T) {
 		if n++; n%2 == 0 {
 			return v, nil
 		}
-		s.values["applied all the same"] = v
-		return nil, errors.New("no answer")
+		s.values["applied anyway"] = v
+		return nil, errors.New("timeout")
 	}
 	s.get = func(_ string, v []byte) ([]byte, error) { return nil, errors.New("gone") }
 	s.mu.Unlock()
@@ -190,7 +185,6 @@ func TestHeldLoadCountsFailures(t *testing.T) {
 	require.Empty(t, lost)
 }
 
-// TestHeldLoadPace: no worker begins more often than it may.
 func TestHeldLoadPace(t *testing.T) {
 	s := newMapStore(1)
 	l, err := newHeldLoad([]store{s}, 1, 2, 64, time.Minute, 1)
@@ -204,25 +198,24 @@ func TestHeldLoadPace(t *testing.T) {
 	require.LessOrEqual(t, l.ops(written), most)
 }
 
-// TestWatch: only what began behind the event counts, each shard and kind once.
 func TestWatch(t *testing.T) {
 	from := time.Now()
 	w := newWatch(from, []uint32{2, 5})
 	at := func(ms int) time.Time { return from.Add(time.Duration(ms) * time.Millisecond) }
 	w.answered(2, read, at(-1), at(10))
 	_, ok := w.since(from, 2, read)
-	require.False(t, ok, "it began before")
-	w.answered(7, read, at(1), at(2)) // nobody asked
+	require.False(t, ok, "the operation began before the event")
+	w.answered(7, read, at(1), at(2)) // unwatched shard
 	w.answered(2, read, at(1), at(20))
 	w.answered(2, read, at(1), at(30))
 	took, ok := w.since(at(-5), 2, read)
 	require.True(t, ok)
-	require.Equal(t, 25*time.Millisecond, took, "since the signal, and the first of them")
+	require.Equal(t, 25*time.Millisecond, took, "only the first response counts")
 	w.answered(2, written, at(1), at(40))
 	w.answered(5, read, at(1), at(50))
 	select {
 	case <-w.done:
-		t.Fatal("shard 5 has answered no write")
+		t.Fatal("done before shard 5 completed a write")
 	default:
 	}
 	w.answered(5, written, at(1), at(60))
@@ -230,7 +223,6 @@ func TestWatch(t *testing.T) {
 	<-newWatch(from, nil).done
 }
 
-// TestCompleted sums up what lies within a time, of the shards that are wanted.
 func TestCompleted(t *testing.T) {
 	s := newMapStore(2)
 	l, err := newHeldLoad([]store{s}, 2, 4, 64, time.Minute, 1)
@@ -255,7 +247,7 @@ func TestCompleted(t *testing.T) {
 func TestCoresUsed(t *testing.T) {
 	s := time.Second
 	nodes, clients := coresUsed(map[int]time.Duration{1: 2 * s, 2: 3 * s, 9: s}, map[int]time.Duration{1: 4 * s, 3: s, 9: 2 * s}, 9, 2)
-	require.Equal(t, 1.5, nodes, "node 2 has ended, node 3 came")
+	require.Equal(t, 1.5, nodes, "process 2 exited and process 3 started")
 	require.Equal(t, 0.5, clients)
 }
 
@@ -273,10 +265,9 @@ func TestOffMean(t *testing.T) {
 	require.Zero(t, offMean([]float64{3, 3, 3}))
 	require.Equal(t, 0.75, offMean([]float64{2, 2, 2, 0.5, 3.5}))
 	require.Equal(t, 0.5, offMean([]float64{1, 2, 3}))
-	require.True(t, math.IsInf(offMean([]float64{0, 0}), 1), "nothing is nowhere")
+	require.True(t, math.IsInf(offMean([]float64{0, 0}), 1), "a mean of zero must not count as balanced")
 }
 
-// TestLifeReport: both forms say the same, and a bound that was missed is named.
 func TestLifeReport(t *testing.T) {
 	r := &runReport{Run: "failover", Columns: []string{"kill", "ratio"}, Bounds: []bound{
 		atMost("failed reads", 0, 0, "reads"), atMost("p99", 3.01, 3, "election timeouts"), atLeast("ratio", 0.9, 0.9, "ratio"),
@@ -294,20 +285,19 @@ func TestLifeReport(t *testing.T) {
 	require.Equal(t, r.Bounds, back.Bounds)
 }
 
-// TestLifeBadInput: each is refused before anything is started.
 func TestLifeBadInput(t *testing.T) {
 	for _, c := range []struct {
 		args []string
 		text string
 	}{
 		{[]string{"failover", "--kills", "0"}, "--kills 0"},
-		{[]string{"failover", "--clients", "8", "--shards", "8"}, "two clients at least"},
+		{[]string{"failover", "--clients", "8", "--shards", "8"}, "--clients 8"},
 		{[]string{"rolling", "--rounds", "0"}, "--rounds 0"},
 		{[]string{"rolling", "--size", "8"}, "--size 8"},
 		{[]string{"rolling", "--rate", "-1"}, "--rate -1"},
 		{[]string{"rolling", "--output", "xml"}, `--output "xml"`},
-		{[]string{"join", "--bytes", "many"}, "want a size such as"},
-		{[]string{"join", "--bytes", "1KiB"}, "one at least"},
+		{[]string{"join", "--bytes", "many"}, "--bytes"},
+		{[]string{"join", "--bytes", "1KiB"}, "--fill-size"},
 	} {
 		cmd := newCommand()
 		cmd.SetArgs(c.args)

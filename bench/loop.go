@@ -13,7 +13,6 @@ import (
 	"github.com/HdrHistogram/hdrhistogram-go"
 )
 
-// operation that the load consists of.
 type operation string
 
 const (
@@ -21,31 +20,31 @@ const (
 	opPut operation = "put"
 )
 
-// Latencies are recorded in nanoseconds with three digits, up to a minute.
+// Latencies are recorded in nanoseconds with three significant digits, up to one minute.
 const (
 	maxLatency = time.Minute
 	digits     = 3
 )
 
-// maxErrors of one worker before it gives up: a dead server answers errors faster
-// than a living one answers gets.
+// maxErrors is the number of errors after which a worker stops, so that it does not spin on a dead
+// server.
 const maxErrors = 100
 
-// minValueBytes leaves room for the key's index, by which an answer is checked.
+// minValueBytes is the space needed for the key index, which is used to verify responses.
 const minValueBytes = 8
 
-// workload is what every system is asked to do, the same for all.
+// workload describes the load applied to every system.
 type workload struct {
 	op      operation
-	clients int // workers, each with one operation under way
-	size    int // bytes of a value
+	clients int // workers, each with one operation in flight
+	size    int // value size in bytes
 	keys    []key
 	seed    uint64
-	warmup  time.Duration // before each measurement, not recorded
+	warmup  time.Duration // unrecorded load before each measurement
 	measure time.Duration
 }
 
-// makeKeys draws n distinct keys of 20 bytes. The same seed gives the same keys.
+// makeKeys deterministically generates n distinct 20-byte keys.
 func makeKeys(n int, seed uint64) []key {
 	rng := rand.New(rand.NewPCG(seed, 0x6b6579))
 	keys := make([]key, n)
@@ -57,7 +56,7 @@ func makeKeys(n int, seed uint64) []key {
 	return keys
 }
 
-// makeValue is size bytes that do not compress. stamp makes it a key's.
+// makeValue returns size bytes of incompressible data.
 func makeValue(size int, seed uint64) []byte {
 	var s [32]byte
 	binary.LittleEndian.PutUint64(s[:], seed)
@@ -68,8 +67,8 @@ func makeValue(size int, seed uint64) []byte {
 
 func stamp(value []byte, k key) { binary.LittleEndian.PutUint64(value, k.index) }
 
-// checkValue tells whether got can be k's value. The stamp and the ends are looked
-// at, not every byte: the loop measures the system, not bytes.Equal.
+// checkValue verifies that got is k's value. To keep overhead low, it compares only the length, the
+// key index and the last bytes.
 func checkValue(got, want []byte, k key) error {
 	switch {
 	case len(got) != len(want):
@@ -84,14 +83,13 @@ func checkValue(got, want []byte, k key) error {
 
 // sample is one measurement of one system.
 type sample struct {
-	ops      uint64        // that succeeded
-	errors   uint64        // while measuring or warming up
-	firstErr error         // one of them
-	elapsed  time.Duration // from the end of the warm-up to the last answer
+	ops      uint64 // successful operations
+	errors   uint64 // includes the warm-up
+	firstErr error
+	elapsed  time.Duration // from the end of the warm-up to the last response
 	latency  *hdrhistogram.Histogram
 }
 
-// perSecond is the throughput.
 func (s sample) perSecond() float64 {
 	if s.elapsed <= 0 {
 		return 0
@@ -123,12 +121,9 @@ func preload(ctx context.Context, w workload, conns []conn) error {
 	return errors.Join(errs...)
 }
 
-// measure runs the closed loop: each worker sends its next operation when the last
-// one is answered. So a system that stalls is also asked less meanwhile, and its
-// tail looks better than under arrivals that do not wait; all systems alike.
-//
-// The error says that the measurement is worthless; single failed operations are
-// in the sample.
+// measure runs a closed loop: each worker sends a request as soon as its previous one completes.
+// Tail latencies are therefore subject to coordinated omission. Failed operations are counted in
+// the sample; an error means that ctx ended.
 func measure(ctx context.Context, w workload, conns []conn) (sample, error) {
 	workers := make([]worker, len(conns))
 	begin := time.Now()
@@ -151,22 +146,19 @@ type worker struct {
 	w     workload
 	conn  conn
 	rng   *rand.Rand
-	value []byte // what is put, and what an answer is compared with
+	value []byte // value to write, or expected value
 	hist  *hdrhistogram.Histogram
 
 	ops, errs uint64
 	firstErr  error
-	last      time.Duration // when the last recorded operation was answered, since begin
+	last      time.Duration // completion of the last recorded operation, relative to begin
 }
 
-// run takes one time stamp for each operation: the end of one is the start of the
-// next. What the loop itself does (draw a key, check the answer) is some 20 ns of
-// each latency.
+// run takes one timestamp per operation, so each latency includes about 20 ns of loop overhead.
 func (wk *worker) run(ctx context.Context, begin time.Time) {
 	from, to := wk.w.warmup, wk.w.warmup+wk.w.measure
 	start := time.Since(begin)
-	// One at least is measured, however late: on a machine with other work a worker can
-	// miss the whole time.
+	// Record at least one operation: on a busy machine a worker can miss the whole window.
 	for start < to || wk.ops+wk.errs == 0 {
 		err := wk.one(ctx)
 		end := time.Since(begin)
@@ -180,8 +172,7 @@ func (wk *worker) run(ctx context.Context, begin time.Time) {
 				return
 			}
 		case start >= from:
-			// An operation begun in time counts however long it took: leaving out the
-			// last ones would leave out the slow ones.
+			// Count operations that finish after the window, or the slowest ones would be dropped.
 			wk.ops++
 			wk.last = end
 			_ = wk.hist.RecordValue(min(int64(end-start), maxLatency.Nanoseconds()))
@@ -203,7 +194,7 @@ func (wk *worker) one(ctx context.Context) error {
 	return checkValue(got, wk.value, k)
 }
 
-// merge adds up what the workers saw.
+// merge combines the workers' results.
 func merge(workers []worker, warmup time.Duration) sample {
 	s := sample{latency: newHistogram()}
 	for _, wk := range workers {

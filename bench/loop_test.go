@@ -15,13 +15,13 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// fakeStore is a system in memory. It can be made slow, wrong or broken.
+// fakeStore is an in-memory store that can inject delays, errors and corruption.
 type fakeStore struct {
 	mu struct {
 		sync.Mutex
 		values map[string][]byte
 	}
-	under, most atomic.Int64 // operations under way, and the most there were
+	under, most atomic.Int64 // current and peak concurrency
 	delay       time.Duration
 	failEvery   int64
 	calls       atomic.Int64
@@ -46,7 +46,7 @@ func (f *fakeStore) enter() (leave func(), err error) {
 		<-time.After(f.delay)
 	}
 	if c := f.calls.Add(1); f.failEvery > 0 && c%f.failEvery == 0 {
-		err = errors.New("made to fail")
+		err = errors.New("injected failure")
 	}
 	return func() { f.under.Add(-1) }, err
 }
@@ -104,13 +104,11 @@ func TestPreloadPutsEveryKeyWithItsOwnValue(t *testing.T) {
 	}
 }
 
-// What is recorded is what was done: as many latencies as operations, each as long
-// as the store took, never more under way than there are workers.
 func TestMeasureRecordsEachOperationOnce(t *testing.T) {
 	for _, op := range []operation{opGet, opPut} {
 		t.Run(string(op), func(t *testing.T) {
 			f, w := newFakeStore(), smallLoad(op)
-			w.warmup = 200 * time.Millisecond // on a busy machine, too, something is done in it
+			w.warmup = 200 * time.Millisecond
 			require.NoError(t, preload(t.Context(), w, conns(f, w.clients)))
 			f.delay = 2 * time.Millisecond
 			f.calls.Store(0)
@@ -119,17 +117,16 @@ func TestMeasureRecordsEachOperationOnce(t *testing.T) {
 			require.Zero(t, s.errors)
 			require.NotZero(t, s.ops)
 			require.EqualValues(t, s.ops, s.latency.TotalCount())
-			require.Less(t, s.ops, uint64(f.calls.Load()), "what the warm-up did is not counted")
+			require.Less(t, s.ops, uint64(f.calls.Load()), "warm-up operations must not be counted")
 			require.LessOrEqual(t, f.most.Load(), int64(w.clients))
 			require.GreaterOrEqual(t, s.latency.Min(), (f.delay - f.delay/100).Nanoseconds())
 			require.GreaterOrEqual(t, s.elapsed, w.measure-f.delay)
-			// Four workers at 2 ms cannot exceed 2,000 a second.
+			// Four workers at 2 ms cannot exceed 2,000 operations per second.
 			require.LessOrEqual(t, s.perSecond(), float64(w.clients)/f.delay.Seconds()*1.01)
 		})
 	}
 }
 
-// An operation that hangs until long after the end is the tail: it must show.
 func TestMeasureKeepsTheLastSlowOperation(t *testing.T) {
 	f, w := newFakeStore(), smallLoad(opPut)
 	w.clients, w.warmup, w.measure = 1, 0, 10*time.Millisecond
@@ -138,7 +135,7 @@ func TestMeasureKeepsTheLastSlowOperation(t *testing.T) {
 	require.NoError(t, err)
 	require.EqualValues(t, 1, s.ops)
 	require.GreaterOrEqual(t, s.latency.Max(), (f.delay - time.Millisecond).Nanoseconds())
-	require.GreaterOrEqual(t, s.elapsed, f.delay-time.Millisecond, "throughput must not profit from it")
+	require.GreaterOrEqual(t, s.elapsed, f.delay-time.Millisecond, "the elapsed time must include the slow operation")
 }
 
 func TestMeasureCountsErrorsAndGivesUp(t *testing.T) {
@@ -149,7 +146,7 @@ func TestMeasureCountsErrorsAndGivesUp(t *testing.T) {
 	require.NoError(t, err)
 	require.NotZero(t, s.ops)
 	require.NotZero(t, s.errors)
-	require.ErrorContains(t, s.firstErr, "made to fail")
+	require.ErrorContains(t, s.firstErr, "injected failure")
 
 	f.delay, f.failEvery = 0, 1
 	w.measure = time.Minute
@@ -158,13 +155,13 @@ func TestMeasureCountsErrorsAndGivesUp(t *testing.T) {
 	require.NoError(t, err)
 	require.Zero(t, s.ops)
 	require.EqualValues(t, maxErrors*w.clients, s.errors)
-	require.Less(t, time.Since(begin), w.measure/2, "a dead system is given up")
+	require.Less(t, time.Since(begin), w.measure/2, "workers must stop early on a dead system")
 }
 
 func TestMeasureSeesWrongAnswers(t *testing.T) {
 	for name, corrupt := range map[string]func([]byte) []byte{
 		"short":           func(v []byte) []byte { return v[:len(v)-1] },
-		"another key's":   func(v []byte) []byte { v[0] ^= 1; return v },
+		"wrong key":       func(v []byte) []byte { v[0] ^= 1; return v },
 		"end overwritten": func(v []byte) []byte { v[len(v)-1] ^= 1; return v },
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -190,7 +187,7 @@ func TestMeasureEndsWithItsContext(t *testing.T) {
 	require.ErrorIs(t, err, context.Canceled)
 }
 
-// cancelled answers with its context's error, as real clients do.
+// canceledStore returns its context's error, as real clients do.
 type cancelled struct {
 	*fakeStore
 	ctx context.Context
@@ -226,7 +223,7 @@ func TestMergeAddsUpWorkers(t *testing.T) {
 	require.EqualValues(t, 200, s.ops)
 	require.EqualValues(t, 2, s.errors)
 	require.ErrorContains(t, s.firstErr, "lost")
-	require.Equal(t, 4*time.Second, s.elapsed, "from the end of the warm-up to the last answer")
+	require.Equal(t, 4*time.Second, s.elapsed, "from the end of the warm-up to the last response")
 	require.InDelta(t, 50, s.perSecond(), 0.001)
 	require.EqualValues(t, 200, s.latency.TotalCount())
 	require.InEpsilon(t, 100.0, percentileMicros(s.latency, 50), 0.01)

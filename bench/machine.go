@@ -12,13 +12,13 @@ import (
 	"sync"
 )
 
-// machine on which a run was made. What it does not tell is "unknown".
+// machine describes the benchmark host. Unavailable fields are "unknown".
 type machine struct {
 	CPU        string `json:"cpu"`
-	Cores      int    `json:"cores"` // that Go may use
+	Cores      int    `json:"cores"` // GOMAXPROCS
 	Kernel     string `json:"kernel"`
 	OS         string `json:"os"`
-	Filesystem string `json:"filesystem"` // of the data folders
+	Filesystem string `json:"filesystem"` // file system of the data directory
 	Go         string `json:"go"`
 }
 
@@ -48,7 +48,7 @@ func describeMachine(dataDir string) machine {
 	return m
 }
 
-// cpuModel from /proc/cpuinfo.
+// cpuModel extracts the model name from /proc/cpuinfo.
 func cpuModel(text []byte) string {
 	for line := range strings.Lines(string(text)) {
 		name, value, ok := strings.Cut(line, ":")
@@ -68,8 +68,8 @@ func osName(text []byte) string {
 	return runtime.GOOS
 }
 
-// filesystemOf finds the mount that holds path (absolute, without symbolic links)
-// in /proc/self/mountinfo: the longest mount point above it, the last of equals.
+// filesystemOf returns the file system type of path, which must be absolute and free of symbolic
+// links. The longest matching mount point wins, and later mounts hide earlier ones.
 func filesystemOf(mountinfo []byte, path string) string {
 	best, found := "", "unknown"
 	sc := bufio.NewScanner(bytes.NewReader(mountinfo))
@@ -89,8 +89,8 @@ func filesystemOf(mountinfo []byte, path string) string {
 	return found
 }
 
-// sourceCommit of the tree in which bench is run. It is asked once, at the start: the
-// tree may go on while the run does.
+// sourceCommit returns the commit of the working tree. It is cached because the tree may change
+// during a run.
 var sourceCommit = sync.OnceValue(func() string {
 	out, err := exec.Command("git", "rev-parse", "--short=12", "HEAD").Output()
 	if err != nil {

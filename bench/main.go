@@ -22,7 +22,6 @@ func main() {
 	}
 }
 
-// flags of the command line.
 type flags struct {
 	systems string
 	op      string
@@ -42,14 +41,14 @@ func newCommand() *cobra.Command {
 	var f flags
 	cmd := &cobra.Command{
 		Use:   "bench",
-		Short: "Load kvd and its peers by one loop and compare them; or kvd alone while its nodes come and go",
-		Example: `  # throughput of gets over TCP, as many at once as memcached gets
+		Short: "Benchmark kvd against other stores, or during failures and membership changes",
+		Example: `  # get throughput over TCP, compared with memcached
   go run ./bench --systems kvd,memcached --op get --clients 64 --transport tcp
 
   # latency of one durable, replicated put
   go run ./bench --systems kvd,etcd --op put --clients 1 --size 1024
 
-  # what users notice when nodes die, restart, leave or join
+  # client impact when nodes fail, restart, leave or join
   go run ./bench failover --kills 50 --clients 64
   go run ./bench rolling
   go run ./bench join --bytes 2GiB`,
@@ -60,25 +59,25 @@ func newCommand() *cobra.Command {
 	}
 	fs := cmd.Flags()
 	fs.SortFlags = false
-	fs.StringVar(&f.systems, "systems", "kvd,memcached,etcd,redis", "what to measure, in this order: kvd, memcached, etcd, redis; or floor, what a put costs if nobody does any work")
+	fs.StringVar(&f.systems, "systems", "kvd,memcached,etcd,redis", "systems to measure, in order: kvd, memcached, etcd, redis, floor (lower bound on put latency)")
 	fs.StringVar(&f.op, "op", "get", "operation: get or put")
-	fs.IntVar(&f.clients, "clients", 16, "workers, each with one operation under way")
-	fs.IntVar(&f.size, "size", 1024, "bytes of a value")
+	fs.IntVar(&f.clients, "clients", 16, "number of concurrent workers")
+	fs.IntVar(&f.size, "size", 1024, "value size in bytes")
 	fs.IntVar(&f.keys, "keys", 10000, "number of keys, drawn uniformly")
-	fs.Float64Var(&f.seconds, "seconds", 5, "seconds of each measurement")
+	fs.Float64Var(&f.seconds, "seconds", 5, "duration of each measurement in seconds")
 	fs.Float64Var(&f.warmup, "warmup", 1, "seconds of load before each measurement")
-	fs.IntVar(&f.rounds, "rounds", 3, "measurements of each system, taken by turns")
-	fs.Uint64Var(&f.seed, "seed", 1, "of keys, values and the order of operations")
-	fs.StringVarP(&f.output, "output", "o", "table", "table or json")
-	fs.StringVar(&f.dir, "dir", "/var/tmp", "where the data of all systems is kept during the run; not on a tmpfs, which makes syncing free")
-	fs.StringVar(&f.opt.transport, "transport", "auto", "kvd: how gets read: auto, shm, tcp or grpc")
-	fs.StringVar(&f.opt.level, "level", "linearizable", "kvd: promise of gets: linearizable, session or stale")
-	fs.StringVar(&f.opt.kvdBinary, "kvd-bin", "", "kvd: program to run (default: built from this source tree)")
+	fs.IntVar(&f.rounds, "rounds", 3, "number of measurements per system")
+	fs.Uint64Var(&f.seed, "seed", 1, "random seed for keys, values and operation order")
+	fs.StringVarP(&f.output, "output", "o", "table", "output format: table or json")
+	fs.StringVar(&f.dir, "dir", "/var/tmp", "parent directory for temporary data; must not be on tmpfs for puts")
+	fs.StringVar(&f.opt.transport, "transport", "auto", "kvd read transport: auto, shm, tcp or grpc")
+	fs.StringVar(&f.opt.level, "level", "linearizable", "kvd read consistency: linearizable, session or stale")
+	fs.StringVar(&f.opt.kvdBinary, "kvd-bin", "", "path to the kvd binary (default: build from source)")
 	cmd.AddCommand(newFailover(), newRolling(), newJoin(), newIdle(), newRestart(), newFloorNode())
 	return cmd
 }
 
-// workload that the flags describe.
+// workload validates the flags and returns the workload they describe.
 func (f flags) workload() (workload, error) {
 	w := workload{
 		op: operation(f.op), clients: f.clients, size: f.size, seed: f.seed,
@@ -94,13 +93,13 @@ func (f flags) workload() (workload, error) {
 		bad("--clients %d: want at least 1", f.clients)
 	}
 	if f.size < minValueBytes {
-		bad("--size %d: want at least %d, by which an answer is checked", f.size, minValueBytes)
+		bad("--size %d: must be at least %d bytes so that responses can be verified", f.size, minValueBytes)
 	}
 	if f.keys < 1 {
 		bad("--keys %d: want at least 1", f.keys)
 	}
 	if w.measure <= 0 || w.warmup < 0 {
-		bad("--seconds %g, --warmup %g: want more than 0, and at least 0", f.seconds, f.warmup)
+		bad("--seconds %g must be positive and --warmup %g must not be negative", f.seconds, f.warmup)
 	}
 	if f.rounds < 1 {
 		bad("--rounds %d: want at least 1", f.rounds)
@@ -132,7 +131,7 @@ func (f flags) run(cmd *cobra.Command) error {
 	m := describeMachine(dir)
 	_ = sourceCommit()
 	if m.Filesystem == "tmpfs" && w.op == opPut {
-		return fmt.Errorf("--dir %s is on a tmpfs: syncing costs nothing there, so durable puts would look free; choose a folder on a disk", f.dir)
+		return fmt.Errorf("--dir %s is on tmpfs, where syncs do nothing; use a directory on a disk to measure puts", f.dir)
 	}
 	say := func(line string) { fmt.Fprintln(cmd.ErrOrStderr(), line) }
 	subjects, err := compare(cmd.Context(), systems, w, f.rounds, dir, say)
@@ -149,7 +148,7 @@ func (f flags) run(cmd *cobra.Command) error {
 		return err
 	}
 	if failed := r.failedSystems(); len(failed) > 0 {
-		return fmt.Errorf("figures with errors are worth nothing: %s", strings.Join(failed, "; "))
+		return fmt.Errorf("results are invalid because operations failed: %s", strings.Join(failed, "; "))
 	}
 	return nil
 }

@@ -14,8 +14,8 @@ import (
 	"github.com/kvd-io/kvd/internal/ports"
 )
 
-// memcachedSystem is one memcached: the yardstick for gets over TCP. It keeps
-// nothing over a restart, so its puts are compared with nobody's.
+// memcachedSystem is a single memcached process, the baseline for gets over TCP. Its puts are not
+// durable and so are not comparable.
 type memcachedSystem struct {
 	binary string
 	procs  []*process
@@ -31,7 +31,7 @@ func (s *memcachedSystem) start(ctx context.Context, dir string, w workload) (er
 		return err
 	}
 	if need := len(w.keys) * (w.size + 128) >> 20; need > memcachedMiB/2 {
-		return fmt.Errorf("memcached: %d keys of %d bytes need about %d MiB, and it gets %d: choose fewer keys", len(w.keys), w.size, need, memcachedMiB)
+		return fmt.Errorf("memcached: %d keys of %d bytes need about %d MiB, over half of its %d MiB; reduce --keys", len(w.keys), w.size, need, memcachedMiB)
 	}
 	drawn, err := ports.Take("127.0.0.1", 1)
 	if err != nil {
@@ -39,7 +39,7 @@ func (s *memcachedSystem) start(ctx context.Context, dir string, w workload) (er
 	}
 	args := []string{"-l", "127.0.0.1", "-p", strconv.Itoa(drawn[0]), "-U", "0",
 		"-m", strconv.Itoa(memcachedMiB), "-t", strconv.Itoa(s.threads()), "-c", "4096"}
-	// As root it insists on being told whom to become.
+	// memcached requires -u when run as root.
 	if u, err := user.Current(); err == nil && u.Uid == "0" {
 		args = append(args, "-u", u.Username)
 	}
@@ -54,7 +54,7 @@ func (s *memcachedSystem) start(ctx context.Context, dir string, w workload) (er
 	return waitReady(ctx, s.name(), s.procs, func(context.Context) error { return s.client.Ping() })
 }
 
-// threads: its default of four, or one a core where there are more.
+// threads returns one thread per core, but at least memcached's default of four.
 func (s *memcachedSystem) threads() int { return max(4, runtime.NumCPU()) }
 
 func (s *memcachedSystem) conn() (conn, error) { return memcachedConn{s.client}, nil }
@@ -67,7 +67,7 @@ func (s *memcachedSystem) describe() description {
 			"durable":   "no",
 			"memory":    fmt.Sprintf("%d MiB", memcachedMiB),
 			"threads":   strconv.Itoa(s.threads()),
-			"client":    "gomemcache, a connection a worker",
+			"client":    "gomemcache, one connection per worker",
 		},
 	}
 }

@@ -23,12 +23,12 @@ const (
 type process struct {
 	name string
 	cmd  *exec.Cmd
-	log  string // its output
+	log  string // path of the log file
 	done chan struct{}
-	err  error // of Wait; read it after done
+	err  error // result of Wait; valid once done is closed
 }
 
-// findBinary looks on PATH and where Debian puts servers.
+// findBinary searches PATH and the standard system directories.
 func findBinary(name, debianPackage string) (string, error) {
 	if p, err := exec.LookPath(name); err == nil {
 		return p, nil
@@ -38,7 +38,7 @@ func findBinary(name, debianPackage string) (string, error) {
 			return p, nil
 		}
 	}
-	return "", fmt.Errorf("%s is not on this machine: install it (Debian: apt-get install %s) or leave it out of --systems", name, debianPackage)
+	return "", fmt.Errorf("%s not found: install it (Debian: apt-get install %s) or remove it from --systems", name, debianPackage)
 }
 
 // startProcess starts a server whose output goes to a file in dir.
@@ -51,7 +51,7 @@ func startProcess(dir, name, path string, args ...string) (*process, error) {
 	if err != nil {
 		return nil, err
 	}
-	defer out.Close() // the child has its own
+	defer out.Close() // the child has its own descriptor
 	p.cmd.Dir = dir
 	p.cmd.Stdout, p.cmd.Stderr = out, out
 	if err := p.cmd.Start(); err != nil {
@@ -74,24 +74,24 @@ func pidsOf(ps []*process) []int {
 	return out
 }
 
-// died describes why the process is gone, with the end of its log.
+// exitError returns an error with the process's exit status and last log lines.
 func (p *process) died() error {
 	text, err := os.ReadFile(p.log)
 	if err != nil {
-		return fmt.Errorf("%s ended (%v), and its log cannot be read: %w", p.name, p.err, err)
+		return fmt.Errorf("%s exited (%v); failed to read its log: %w", p.name, p.err, err)
 	}
-	return fmt.Errorf("%s ended (%v); the end of its log:\n%s", p.name, p.err, tail(string(text), 5))
+	return fmt.Errorf("%s exited (%v); last log lines:\n%s", p.name, p.err, tail(string(text), 5))
 }
 
-// tail is the last n lines of a text.
+// tail returns the last n lines of text.
 func tail(text string, n int) string {
 	all := strings.Split(strings.TrimRight(text, "\n"), "\n")
 	return strings.Join(all[max(0, len(all)-n):], "\n")
 }
 
-// stop asks, waits, and then kills.
+// stop sends SIGTERM, then SIGKILL after stopTimeout.
 func (p *process) stop() error {
-	_ = p.cmd.Process.Signal(syscall.SIGTERM) // an error means that it is gone
+	_ = p.cmd.Process.Signal(syscall.SIGTERM) // fails only if the process has exited
 	select {
 	case <-p.done:
 		return nil
@@ -110,7 +110,7 @@ func stopAll(ps []*process) error {
 	return errors.Join(errs...)
 }
 
-// waitReady probes until it succeeds, a process is gone, or the time is up.
+// waitReady polls until probe succeeds, a process exits or readyTimeout elapses.
 func waitReady(ctx context.Context, name string, ps []*process, probe func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
@@ -136,7 +136,7 @@ func waitReady(ctx context.Context, name string, ps []*process, probe func(conte
 
 func loopback(port int) string { return "127.0.0.1:" + strconv.Itoa(port) }
 
-// versionOf runs a program for the first line that it prints.
+// versionOf runs a program and returns its first line of output.
 func versionOf(path string, args ...string) string {
 	out, err := exec.Command(path, args...).Output()
 	if err != nil {
@@ -149,8 +149,7 @@ func versionOf(path string, args ...string) string {
 // userHZ is the unit of CPU times in /proc, the same on all Linux systems.
 const userHZ = 100
 
-// cpuTime that the processes have used so far; ok is false where /proc does not
-// tell.
+// cpuTime returns the total CPU time of the processes, or false if it is unavailable.
 func cpuTime(pids []int) (total time.Duration, ok bool) {
 	for _, pid := range pids {
 		text, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))

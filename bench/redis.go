@@ -10,8 +10,7 @@ import (
 	"github.com/kvd-io/kvd/internal/ports"
 )
 
-// redisSystem is one Redis server. With its log synced for each write it keeps what
-// it acknowledged, like the others; it replicates nothing.
+// redisSystem is a single, unreplicated Redis server that syncs its log on every write.
 type redisSystem struct {
 	binary string
 	procs  []*process
@@ -42,7 +41,7 @@ func (s *redisSystem) start(ctx context.Context, dir string, w workload) (err er
 }
 
 func (s *redisSystem) conn() (conn, error) {
-	// Two spare bytes let the client read a value and its line end at once.
+	// Two extra bytes let the client read the value and its trailing CRLF in one call.
 	return redisConn{s.client, make([]byte, s.size+2)}, nil
 }
 
@@ -52,7 +51,7 @@ func (s *redisSystem) describe() description {
 		Settings: map[string]string{
 			"processes": "1, not replicated",
 			"durable":   "appendonly yes, appendfsync always",
-			"client":    "go-redis v9, a connection a worker",
+			"client":    "go-redis v9, one connection per worker",
 		},
 	}
 }

@@ -12,14 +12,14 @@ import (
 	"github.com/jedib0t/go-pretty/v6/text"
 )
 
-// report is the result of one run. Its JSON is meant to be kept and compared:
-// fields are added, never given another meaning.
+// report is the result of a comparison. Saved reports are compared over time, so JSON fields may be
+// added but must keep their meaning.
 type report struct {
 	Time     time.Time      `json:"time"`
-	Commit   string         `json:"commit"` // of the source tree; "+dirty" with changes
+	Commit   string         `json:"commit"` // ends in "+dirty" if the tree was modified
 	Machine  machine        `json:"machine"`
 	Workload workloadReport `json:"workload"`
-	Baseline string         `json:"baseline"` // what the ratios are to
+	Baseline string         `json:"baseline"` // system that the ratios are relative to
 	Systems  []systemReport `json:"systems"`
 	Notes    []string       `json:"notes"`
 }
@@ -38,8 +38,8 @@ type workloadReport struct {
 	KeyDistribution string    `json:"key_distribution"`
 }
 
-// systemReport: throughput is the median of the rounds, latencies are over all
-// rounds, in microseconds.
+// systemReport holds one system's results. Throughput is the median of the rounds, and latencies
+// cover all rounds.
 type systemReport struct {
 	Name string `json:"name"`
 	description
@@ -50,10 +50,9 @@ type systemReport struct {
 	MaxMicros    float64 `json:"max_us"`
 	Errors       uint64  `json:"errors"`
 	FirstError   string  `json:"first_error,omitempty"`
-	// ServerCPUMicros that all its processes used for one operation, warm-up counted
-	// on both sides; nil where the system does not tell.
+	// ServerCPUMicros is the server CPU time per operation, or nil if unavailable.
 	ServerCPUMicros *float64 `json:"server_cpu_us_per_op"`
-	// Ratios to the baseline, round by round; nil for want of a baseline.
+	// OpsRatio and P50Ratio are relative to the baseline, or nil if there is none.
 	OpsRatio *ratio        `json:"ops_ratio"`
 	P50Ratio *ratio        `json:"p50_ratio"`
 	Rounds   []roundReport `json:"rounds"`
@@ -66,7 +65,7 @@ type roundReport struct {
 	P999Micros   float64 `json:"p999_us"`
 }
 
-// makeReport of what compare measured. The baseline is kvd, or without it nothing.
+// makeReport summarizes the measurements. The baseline is kvd, if it was measured.
 func makeReport(subjects []*subject, w workload, rounds int) report {
 	r := report{
 		Time:   time.Now().UTC().Truncate(time.Second),
@@ -133,8 +132,8 @@ func (s *subject) report(base *subject, w workload) systemReport {
 	return out
 }
 
-// cpuMicros spreads the CPU time of warm-up and measurement over the operations of
-// both, supposing that the warm-up went at the same pace.
+// cpuMicros returns the server CPU time per operation. The CPU samples include the warm-up, which
+// is assumed to run at the measured throughput.
 func (s *subject) cpuMicros(w workload, measuredOps uint64) *float64 {
 	var cpu time.Duration
 	for _, c := range s.cpu {
@@ -145,7 +144,7 @@ func (s *subject) cpuMicros(w workload, measuredOps uint64) *float64 {
 	return &us
 }
 
-// failedSystems had errors: their figures must not be used.
+// failedSystems describes the systems whose results are invalid because of errors.
 func (r report) failedSystems() []string {
 	var out []string
 	for _, s := range r.Systems {
@@ -172,7 +171,7 @@ func (r report) writeTable(w io.Writer) error {
 	t.Style().Format.Header = text.FormatDefault
 	header := table.Row{"system", "ops/s", "p50 us", "p99 us", "p99.9 us", "server CPU us/op", "errors"}
 	if r.Baseline != "" {
-		header = append(header, "ops/s to "+r.Baseline, "p50 to "+r.Baseline)
+		header = append(header, "ops/s vs "+r.Baseline, "p50 vs "+r.Baseline)
 	}
 	t.AppendHeader(header)
 	for _, s := range r.Systems {
@@ -193,7 +192,7 @@ func (r report) writeTable(w io.Writer) error {
 	b.WriteString(t.Render())
 	b.WriteString("\n")
 	if r.Baseline != "" {
-		fmt.Fprintf(&b, "ratios: %s = 1; median of the rounds (least to most)\n", r.Baseline)
+		fmt.Fprintf(&b, "ratios: %s = 1; median of the rounds (min to max)\n", r.Baseline)
 	}
 	for _, s := range r.Systems {
 		fmt.Fprintf(&b, "%s: %s; %s\n", s.Name, s.Version, joinSettings(s.Settings))
@@ -206,7 +205,7 @@ func (r report) writeTable(w io.Writer) error {
 	return err
 }
 
-// String is "1.23 (1.20 to 1.31)", or "1" for the baseline itself.
+// String formats r as "1.23 (1.20 to 1.31)", or "1" for the baseline.
 func (r *ratio) String() string {
 	if r == nil {
 		return "1"
@@ -221,7 +220,7 @@ func (r *ratio) String() string {
 	return fmt.Sprintf("%.*f (%.*f to %.*f)", decimals, r.Median, decimals, r.Min, decimals, r.Max)
 }
 
-// micros with as many digits as a person can use.
+// micros formats a latency with about three significant digits.
 func micros(us float64) string {
 	switch {
 	case us < 10:

@@ -15,11 +15,10 @@ import (
 	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
-// startWithin is how long a full node may take from its start until it serves.
+// startWithin is the target startup time of a full node.
 const startWithin = 30 * time.Second
 
-// restart measures how long nodes that hold many values take from the start of the process
-// until they serve.
+// restart measures the startup time of nodes that hold many values.
 type restart struct {
 	nodeFlags
 	nodes, shards, keys, size, clients, rounds int
@@ -29,11 +28,9 @@ func newRestart() *cobra.Command {
 	var o restart
 	arena := byteSize(2 << 30)
 	cmd := &cobra.Command{
-		Use:   "restart",
-		Short: "Measure how long full nodes take to start",
-		Long: `Starts kvd processes on loopback, fills them, and then, round by round, ends them all, once by
-SIGTERM and once by SIGKILL, starts them again, and tells when all serve and when a value was got
-and another one put.`,
+		Use:           "restart",
+		Short:         "Measure how long full nodes take to start",
+		Long:          "Starts and fills a local cluster. Each round restarts all nodes, once after SIGTERM and once\nafter SIGKILL, and reports the time until they are serving and until a get and a put succeed.",
 		Example:       `  go run ./bench restart --keys 5000000 --size 100 --nodes 1`,
 		Args:          cobra.NoArgs,
 		SilenceUsage:  true,
@@ -44,27 +41,27 @@ and another one put.`,
 	fs.IntVar(&o.nodes, "nodes", 1, "number of nodes")
 	fs.IntVar(&o.shards, "shards", 128, "number of shards")
 	fs.IntVar(&o.keys, "keys", 5_000_000, "number of keys")
-	fs.IntVar(&o.size, "size", 100, "bytes of a value")
-	fs.IntVar(&o.clients, "clients", 512, "puts under way while filling")
-	fs.IntVar(&o.rounds, "rounds", 2, "restarts of each kind")
-	fs.Var(&arena, "arena", "memory for values of each node; all of them should fit")
+	fs.IntVar(&o.size, "size", 100, "value size in bytes")
+	fs.IntVar(&o.clients, "clients", 512, "concurrent puts during the preload")
+	fs.IntVar(&o.rounds, "rounds", 2, "number of restarts per signal")
+	fs.Var(&arena, "arena", "arena size per node; should fit all values")
 	o.define(cmd)
 	return cmd
 }
 
-// restarted is one restart of all nodes: times since the processes were begun.
+// restartTimes holds the timings of one cluster restart.
 type restarted struct {
 	how     string
-	ended   time.Duration // how long ending took
-	serving time.Duration // all nodes say that they serve
-	got     time.Duration // a value was got
-	put     time.Duration // and one put
-	cpu     time.Duration // that all nodes used until then
+	ended   time.Duration // shutdown duration
+	serving time.Duration // from start until all nodes are serving
+	got     time.Duration // from start until the first successful get
+	put     time.Duration // from start until the first successful put
+	cpu     time.Duration // total CPU time up to that put
 }
 
 func (o *restart) run(cmd *cobra.Command, arena byteSize) error {
 	if o.nodes < 1 || o.shards < 1 || o.keys < 1 || o.clients < 1 || o.rounds < 1 || o.size < minValueBytes {
-		return fmt.Errorf("--nodes %d, --shards %d, --keys %d, --clients %d, --rounds %d, --size %d: want at least 1 each, and %d of the last",
+		return fmt.Errorf("--nodes %d, --shards %d, --keys %d, --clients %d, --rounds %d, --size %d: want positive values and a --size of at least %d",
 			o.nodes, o.shards, o.keys, o.clients, o.rounds, o.size, minValueBytes)
 	}
 	if err := o.check(); err != nil {
@@ -85,7 +82,7 @@ func (o *restart) run(cmd *cobra.Command, arena byteSize) error {
 			return err
 		}
 		r.say("filled in %.1f s", time.Since(began).Seconds())
-		r.report.Columns = []string{"after", "it took s", "serving after s", "a get after s", "a put after s", "CPU s"}
+		r.report.Columns = []string{"after", "shutdown (s)", "serving (s)", "first get (s)", "first put (s)", "CPU (s)"}
 		slowest := time.Duration(0)
 		for range o.rounds {
 			for _, how := range []syscall.Signal{syscall.SIGTERM, syscall.SIGKILL} {
@@ -94,11 +91,11 @@ func (o *restart) run(cmd *cobra.Command, arena byteSize) error {
 					return err
 				}
 				r.report.row(x.how, x.ended.Seconds(), x.serving.Seconds(), x.got.Seconds(), x.put.Seconds(), x.cpu.Seconds())
-				r.say("after %s all serve in %.2f s", x.how, x.serving.Seconds())
+				r.say("restart after %s: all nodes serving in %.2f s", x.how, x.serving.Seconds())
 				slowest = max(slowest, x.serving, x.got)
 			}
 		}
-		r.report.Bounds = append(r.report.Bounds, atMost("from the start until it serves and a value was got", slowest.Seconds(), startWithin.Seconds(), "s"))
+		r.report.Bounds = append(r.report.Bounds, atMost("time to first get", slowest.Seconds(), startWithin.Seconds(), "s"))
 		return nil
 	})
 }
@@ -140,8 +137,7 @@ func (o *restart) fill(ctx context.Context, c *devcluster.Cluster, keys []key, s
 	return errors.Join(errs...)
 }
 
-// putPatiently puts again what had no answer in time: a machine with other work may stop
-// for longer than a put may take, and to put the same again changes nothing.
+// putWithRetry retries an idempotent put, which can time out on a busy machine.
 func putPatiently(ctx context.Context, cl *client.Client, key, value []byte) error {
 	const tries = 20
 	for n := 1; ; n++ {

@@ -12,17 +12,15 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 )
 
-// rollingNodes: with three replicas a node can be emptied only where there is a fourth.
+// rollingNodes is the smallest cluster in which a node can be drained with three replicas.
 const rollingNodes = 4
 
 func newRolling() *cobra.Command {
 	f, rounds := &lifeFlags{}, 0
 	cmd := &cobra.Command{
-		Use:   "rolling",
-		Short: "Restart and drain all nodes, one after another, and count what failed",
-		Long: `Under load it ends each of four nodes by SIGTERM and starts it again, one after another, each when
-the one before is caught up; then it drains each, waits until it holds and leads nothing, and makes it
-an active node again. Not one read may fail, nor a write within its deadline.`,
+		Use:           "rolling",
+		Short:         "Measure the impact of rolling restarts and drains",
+		Long:          "Restarts each of four nodes in turn under load, waiting for it to catch up. Then drains and\nreactivates each node in turn. The run fails if any read or write fails.",
 		Example:       "  go run ./bench rolling --clients 64",
 		Args:          cobra.NoArgs,
 		SilenceUsage:  true,
@@ -34,7 +32,7 @@ an active node again. Not one read may fail, nor a write within its deadline.`,
 			return f.run(cmd, rollingNodes, map[string]string{"rounds": fmt.Sprint(rounds)}, nil, func(ctx context.Context, l *life) error { return l.rolling(ctx, rounds) })
 		},
 	}
-	cmd.Flags().IntVar(&rounds, "rounds", 1, "times that all nodes are restarted, and drained")
+	cmd.Flags().IntVar(&rounds, "rounds", 1, "number of times to restart and drain every node")
 	f.define(cmd)
 	return cmd
 }
@@ -78,9 +76,9 @@ func (l *life) rolling(ctx context.Context, rounds int) error {
 	return nil
 }
 
-var stepColumns = []string{"step", "seconds", "reads", "p50 ms", "p99 ms", "most ms", "writes", "p50 ms ", "p99 ms ", "most ms ", "cores of nodes", "of clients"}
+var stepColumns = []string{"step", "seconds", "reads", "p50 ms", "p99 ms", "max ms", "writes", "p50 ms ", "p99 ms ", "max ms ", "node cores", "client cores"}
 
-// cpuOf is the CPU time that each of the nodes' processes, and this one, has used.
+// cpuTimes returns the CPU time of each node and of this process, by PID.
 func (l *life) cpuOf() map[int]time.Duration {
 	used := map[int]time.Duration{}
 	for _, n := range l.cluster.Nodes() {
@@ -94,7 +92,8 @@ func (l *life) cpuOf() map[int]time.Duration {
 	return used
 }
 
-// coresUsed between two such times. What a process used that has ended since is not known.
+// coresUsed returns the average cores used between two cpuTimes samples. Processes that exited in
+// between are not counted.
 func coresUsed(before, after map[int]time.Duration, self int, seconds float64) (nodes, clients float64) {
 	for pid, t := range after {
 		if used := (t - before[pid]).Seconds() / seconds; pid == self {
@@ -106,7 +105,7 @@ func coresUsed(before, after map[int]time.Duration, self int, seconds float64) (
 	return nodes, clients
 }
 
-// step does something under load and notes how long operations took meanwhile.
+// step runs f and adds a report row with the load's latencies during that time.
 func (l *life) step(ctx context.Context, name string, f func(ctx context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
@@ -123,20 +122,20 @@ func (l *life) step(ctx context.Context, name string, f func(ctx context.Context
 	nodes, clients := coresUsed(cpu, l.cpuOf(), os.Getpid(), time.Since(began).Seconds())
 	l.report.row(append(row, nodes, clients)...)
 	counts, wrong, _ := l.load.failures()
-	l.say("%s: %.1f s, %d reads (most %.0f ms), %d writes (most %.0f ms); failed so far: %d reads, %d writes, %d wrong", name, time.Since(began).Seconds(),
+	l.say("%s: %.1f s, %d reads (max %.0f ms), %d writes (max %.0f ms); so far %d failed reads, %d failed writes, %d incorrect responses", name, time.Since(began).Seconds(),
 		h[read].TotalCount(), millis(h[read], 100), h[written].TotalCount(), millis(h[written], 100), counts[read], counts[written], wrong)
 	return nil
 }
 
-// drain empties a node and makes it an active one again.
+// drain drains a node and then reactivates it.
 func (l *life) drain(ctx context.Context, id uint64) error {
 	if err := l.admin.Drain(ctx, id, admin.DrainOptions{}); err != nil {
 		return err
 	}
-	err := await(ctx, fmt.Sprintf("node %d holds nothing", id), func(ctx context.Context) error {
+	err := await(ctx, fmt.Sprintf("node %d is drained", id), func(ctx context.Context) error {
 		m, err := l.member(ctx, id)
 		if err == nil && (m.GetReplicas() > 0 || m.GetLeaders() > 0) {
-			err = fmt.Errorf("it has %d replicas and leads %d shards", m.GetReplicas(), m.GetLeaders())
+			err = fmt.Errorf("node has %d replicas and leads %d shards", m.GetReplicas(), m.GetLeaders())
 		}
 		return err
 	})
@@ -159,18 +158,18 @@ func (l *life) member(ctx context.Context, id uint64) (*kvdv1.MemberStatus, erro
 			return m, nil
 		}
 	}
-	return nil, fmt.Errorf("node %d is no member", id)
+	return nil, fmt.Errorf("node %d is not a member", id)
 }
 
-// balanced waits until no move is under way nor wanted.
+// balanced waits until no move is planned or in flight.
 func (l *life) balanced(ctx context.Context) error {
-	return await(ctx, "replicas are where they belong", func(ctx context.Context) error {
+	return await(ctx, "replicas are balanced", func(ctx context.Context) error {
 		plan, err := l.admin.Rebalance(ctx, true)
 		if err != nil {
 			return err
 		}
 		if len(plan.GetMoves()) > 0 || plan.GetMoving() > 0 || len(plan.GetProblems()) > 0 {
-			return fmt.Errorf("moves wanted: %v; under way: %d; problems: %v", plan.GetMoves(), plan.GetMoving(), plan.GetProblems())
+			return fmt.Errorf("planned moves: %v; in flight: %d; problems: %v", plan.GetMoves(), plan.GetMoving(), plan.GetProblems())
 		}
 		_, err = l.leaders(ctx, kvdNodes)
 		return err

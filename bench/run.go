@@ -20,7 +20,7 @@ import (
 	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
-// nodeFlags are common to all runs that have kvd alone.
+// nodeFlags holds the flags shared by the subcommands that run only kvd.
 type nodeFlags struct {
 	args     []string
 	logLevel string
@@ -34,13 +34,13 @@ type nodeFlags struct {
 func (f *nodeFlags) define(cmd *cobra.Command) {
 	fs := cmd.Flags()
 	fs.SortFlags = false
-	fs.Uint64Var(&f.seed, "seed", 1, "of keys, values and the order of operations")
-	fs.StringArrayVar(&f.args, "node-arg", nil, "argument for every node's kvd start, as --name=value; may be repeated")
-	fs.StringVar(&f.logLevel, "log-level", "warn", "of the nodes")
-	fs.StringVar(&f.binary, "kvd-bin", "", "program to run (default: built from this source tree)")
-	fs.StringVar(&f.dir, "dir", "/var/tmp", "where the data of the nodes is kept during the run")
-	fs.BoolVar(&f.keep, "keep", false, "leave the nodes' directories and logs where they are")
-	fs.StringVarP(&f.output, "output", "o", "table", "table or json")
+	fs.Uint64Var(&f.seed, "seed", 1, "random seed for keys, values and operation order")
+	fs.StringArrayVar(&f.args, "node-arg", nil, "extra argument for kvd start, as --name=value (repeatable)")
+	fs.StringVar(&f.logLevel, "log-level", "warn", "log level of the nodes")
+	fs.StringVar(&f.binary, "kvd-bin", "", "path to the kvd binary (default: build from source)")
+	fs.StringVar(&f.dir, "dir", "/var/tmp", "parent directory for temporary node data")
+	fs.BoolVar(&f.keep, "keep", false, "keep the nodes' data and logs after the run")
+	fs.StringVarP(&f.output, "output", "o", "table", "output format: table or json")
 }
 
 func (f *nodeFlags) check() error {
@@ -50,7 +50,7 @@ func (f *nodeFlags) check() error {
 	return nil
 }
 
-// start starts nodes below dir; own arguments come before those that were asked for.
+// start starts a cluster under dir. Arguments from --node-arg override those in own.
 func (f *nodeFlags) start(ctx context.Context, dir string, nodes, shards int, own ...string) (*devcluster.Cluster, error) {
 	dir = filepath.Join(dir, "kvd")
 	if err := os.MkdirAll(dir, 0o700); err != nil {
@@ -66,15 +66,15 @@ func (f *nodeFlags) start(ctx context.Context, dir string, nodes, shards int, ow
 	return devcluster.Start(ctx, devcluster.Config{Binary: binary, Dir: dir, Nodes: nodes, Shards: shards, Args: append(args, f.args...)})
 }
 
-// aRun is what is being made.
+// benchRun is the state of a running subcommand.
 type aRun struct {
 	dir    string
 	say    func(format string, args ...any)
 	report *runReport
 }
 
-// run has body do its work in a new folder and fill the report, and prints that. It is an
-// error if a bound was missed.
+// run calls body with a temporary directory and prints the report. It returns an error if a target
+// was missed.
 func (f *nodeFlags) run(cmd *cobra.Command, settings map[string]string, body func(ctx context.Context, r *aRun) error) (err error) {
 	dir, err := os.MkdirTemp(f.dir, "kvd-bench-")
 	if err != nil {
@@ -93,7 +93,7 @@ func (f *nodeFlags) run(cmd *cobra.Command, settings map[string]string, body fun
 	}
 	defer func() {
 		if f.keep {
-			r.say("kept: %s", dir)
+			r.say("data and logs kept in %s", dir)
 		} else {
 			err = errors.Join(err, os.RemoveAll(dir))
 		}
@@ -106,12 +106,12 @@ func (f *nodeFlags) run(cmd *cobra.Command, settings map[string]string, body fun
 		return err
 	}
 	if missed := r.report.missed(); len(missed) > 0 {
-		return fmt.Errorf("%s: missed: %s", cmd.Name(), strings.Join(missed, "; "))
+		return fmt.Errorf("%s: missed targets: %s", cmd.Name(), strings.Join(missed, "; "))
 	}
 	return nil
 }
 
-// bound that a run must keep.
+// bound is a performance target and its measured value.
 type bound struct {
 	Name string  `json:"name"`
 	Want string  `json:"want"`
@@ -128,21 +128,20 @@ func atLeast(name string, seen, limit float64, unit string) bound {
 	return bound{name, fmt.Sprintf(">= %g", limit), seen, unit, seen >= limit}
 }
 
-// runReport is the result of a run. Its JSON is meant to be kept: fields are added,
-// never given another meaning.
+// runReport is the result of a subcommand. JSON fields may be added but must keep their meaning.
 type runReport struct {
 	Time       time.Time         `json:"time"`
 	Run        string            `json:"run"`
 	Commit     string            `json:"commit"`
 	Machine    machine           `json:"machine"`
-	LoadBefore string            `json:"load_average_before"` // of the machine, over 1, 5 and 15 minutes
+	LoadBefore string            `json:"load_average_before"` // over 1, 5 and 15 minutes
 	LoadAfter  string            `json:"load_average_after"`
 	Seconds    float64           `json:"seconds"`
 	Settings   map[string]string `json:"settings"`
 	Bounds     []bound           `json:"bounds"`
-	Columns    []string          `json:"columns"` // of Rows
+	Columns    []string          `json:"columns"` // headings for Rows
 	Rows       [][]any           `json:"rows"`
-	Failures   []string          `json:"failures"` // the first of them
+	Failures   []string          `json:"failures"` // the first few failures
 	Notes      []string          `json:"notes"`
 }
 
@@ -207,7 +206,7 @@ func newRunTable(header table.Row) table.Writer {
 	return t
 }
 
-// loadAverage of the machine: figures mean little beside other work.
+// loadAverage returns the system load average, which reveals interference from other processes.
 func loadAverage() string {
 	text, err := os.ReadFile("/proc/loadavg")
 	fields := strings.Fields(string(text))
@@ -217,7 +216,7 @@ func loadAverage() string {
 	return strings.Join(fields[:3], " ")
 }
 
-// byteSize is a flag's value such as 64MiB.
+// byteSize is a flag value such as 64MiB.
 type byteSize uint64
 
 func (b *byteSize) String() string { return strings.ReplaceAll(humanize.IBytes(uint64(*b)), " ", "") }

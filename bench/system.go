@@ -7,54 +7,53 @@ import (
 	"strings"
 )
 
-// key in the two forms that clients want, so that no loop converts.
+// key holds a key as both string and bytes, to avoid conversions in the measured loop.
 type key struct {
 	index uint64
 	text  string
 	bytes []byte
 }
 
-// conn is what one worker drives; it is used by that worker alone. Whether workers
-// share a connection below it is each client's usual way.
+// conn is one worker's handle on a system. Handles may share a network connection, depending on the
+// client library.
 type conn interface {
-	// get returns the value, which is borrowed until the next call.
+	// get returns a value that is valid until the next call.
 	get(ctx context.Context, k key) ([]byte, error)
-	// put stores the value, which is borrowed until put returns.
+	// put stores value and does not retain it.
 	put(ctx context.Context, k key, value []byte) error
 }
 
-// system is one thing to measure. start runs its processes on loopback with data
-// below dir and returns when it answers; stop ends what start began, and may be
-// called after a failed start.
+// system is a store under test. start launches it on loopback with data under dir and waits until
+// it is ready. stop may be called after a failed start.
 type system interface {
 	name() string
 	start(ctx context.Context, dir string, w workload) error
 	conn() (conn, error)
-	// describe is asked after start.
+	// describe must be called after start.
 	describe() description
-	// pids of the processes that serve the load.
+	// pids returns the server process IDs.
 	pids() []int
 	stop() error
 }
 
-// description of a system under test, for the report.
+// description identifies a system in the report.
 type description struct {
 	Version string `json:"version"`
-	// Settings that matter to the figures.
+	// Settings lists the configuration that affects the results.
 	Settings map[string]string `json:"settings"`
 }
 
-// noter is a system that has more to say after its measurements.
+// noter is implemented by systems that add notes to the report.
 type noter interface{ notes() []string }
 
-// options of systems that have some.
+// options holds the kvd-specific settings.
 type options struct {
-	transport string // of kvd's gets: auto, shm, tcp
-	level     string // of kvd's gets
-	kvdBinary string // "": built from this source tree
+	transport string
+	level     string
+	kvdBinary string // empty to build from source
 }
 
-// makers of all systems, by name. The first of the run's systems is measured first.
+// factories maps system names to constructors.
 var makers = map[string]func(options) system{
 	"kvd":       func(o options) system { return &kvdSystem{opt: o} },
 	"memcached": func(options) system { return &memcachedSystem{} },
@@ -63,7 +62,7 @@ var makers = map[string]func(options) system{
 	"floor":     func(options) system { return &floorSystem{} },
 }
 
-// makeSystems from a list such as "kvd,memcached".
+// makeSystems parses a list such as "kvd,memcached".
 func makeSystems(list string, o options) ([]system, error) {
 	var out []system
 	seen := map[string]bool{}
@@ -76,10 +75,10 @@ func makeSystems(list string, o options) ([]system, error) {
 				known = append(known, n)
 			}
 			sort.Strings(known)
-			return nil, fmt.Errorf("system %q is not known: want some of %s", name, strings.Join(known, ", "))
+			return nil, fmt.Errorf("unknown system %q: must be one of %s", name, strings.Join(known, ", "))
 		}
 		if seen[name] {
-			return nil, fmt.Errorf("system %q is named twice", name)
+			return nil, fmt.Errorf("system %q is listed twice", name)
 		}
 		seen[name] = true
 		out = append(out, mk(o))

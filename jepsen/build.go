@@ -11,17 +11,17 @@ import (
 	"github.com/kvd-io/kvd/internal/chaos"
 )
 
-// binaries of a run.
+// binaries holds the paths of the programs that a run uses.
 type binaries struct {
 	kvd    string
 	worker string // this program
-	chaos  bool   // kvd takes orders for its disk and clock, and can be broken
+	chaos  bool   // kvd was built with the chaos tag
 }
 
 const module = "github.com/kvd-io/kvd/"
 
-// build finds or makes what a run needs, in dir. What is built here has the tag chaos;
-// broken variants need it in the workers too, as some rules are the client's.
+// build locates the binaries, or builds them in dir with the chaos tag. A broken variant also needs
+// that tag in the worker, because some variants modify the client.
 func (f *flags) build(ctx context.Context, dir string, broken bool) (p binaries, err error) {
 	if p.worker, err = os.Executable(); err != nil {
 		return p, err
@@ -40,7 +40,7 @@ func (f *flags) build(ctx context.Context, dir string, broken bool) (p binaries,
 		}
 	}
 	if broken && !p.chaos {
-		return p, fmt.Errorf("%s was not built with the tag chaos: it can not be broken", p.kvd)
+		return p, fmt.Errorf("%s was built without the chaos tag, which broken variants require", p.kvd)
 	}
 	if broken && !chaos.Enabled {
 		p.worker = filepath.Join(dir, "jepsen")
@@ -51,13 +51,13 @@ func (f *flags) build(ctx context.Context, dir string, broken bool) (p binaries,
 	}
 	args := append([]string{"build", "-buildvcs=false", "-tags", "chaos", "-o", dir + string(filepath.Separator)}, want...)
 	if text, err := exec.CommandContext(ctx, "go", args...).CombinedOutput(); err != nil {
-		return p, fmt.Errorf("building %v: %w\n%s(give a finished kvd with --kvd-bin)", want, err, text)
+		return p, fmt.Errorf("building %v: %w\n%s(use --kvd-bin to supply a prebuilt binary)", want, err, text)
 	}
 	return p, nil
 }
 
-// checkEarlier makes the path of the earlier kvd one that the kernel knows too. It gets the
-// command line that kvd gets.
+// checkUpgradeFrom resolves --upgrade-from to the path that /proc will report. Both binaries get
+// the same flags, so they must agree on the chaos tag.
 func (f *flags) checkEarlier(ctx context.Context, p binaries) (err error) {
 	if f.earlier == "" {
 		return nil
@@ -70,12 +70,12 @@ func (f *flags) checkEarlier(ctx context.Context, p binaries) (err error) {
 	}
 	orders, err := takesOrders(ctx, f.earlier)
 	if err == nil && orders != p.chaos {
-		err = fmt.Errorf("--upgrade-from %s: built with the tag chaos %v, %s: %v: want both or neither", f.earlier, orders, p.kvd, p.chaos)
+		err = fmt.Errorf("both binaries or neither must have the chaos tag: --upgrade-from %s: %v, %s: %v", f.earlier, orders, p.kvd, p.chaos)
 	}
 	return err
 }
 
-// takesOrders tells whether a kvd was built with the tag chaos.
+// hasChaosTag reports whether a kvd binary was built with the chaos tag.
 func takesOrders(ctx context.Context, kvd string) (bool, error) {
 	help, err := exec.CommandContext(ctx, kvd, "start", "--help").CombinedOutput()
 	if err != nil {

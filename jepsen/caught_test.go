@@ -11,16 +11,14 @@ import (
 	"github.com/kvd-io/kvd/jepsen/check"
 )
 
-// Only a violation catches a variant: a run that does not count, or that is not decided,
-// has shown nothing of it, and one that passes still less.
 func TestOnlyAViolationCatches(t *testing.T) {
 	c := control{variant: "no-confirmation", workload: "register", nemesis: "stop", transport: "shm"}
 	for _, x := range []struct {
 		name     string
-		verdicts []check.Verdict // of one run after the other; the last again and again
+		verdicts []check.Verdict // one per run; the last one repeats
 		by       string
 		err      string
-		runs     int // 0: until time is up
+		runs     int // 0 means until the time limit
 	}{
 		{"violation", []check.Verdict{check.Violation}, "register, stop over shm: lost", "", 1},
 		{"later", []check.Verdict{check.Broken, check.Undecided, check.Pass, check.Violation}, "register, stop over shm: lost", "", 4},
@@ -32,7 +30,7 @@ func TestOnlyAViolationCatches(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f, runs, began := &flags{seed: 5}, 0, time.Now()
 				got := c.byRun(f, func() (*outcome, error) {
-					require.Equal(t, uint64(5+runs), f.seed, "a seed of its own for each run")
+					require.Equal(t, uint64(5+runs), f.seed, "each run must use a new seed")
 					<-time.After(f.length)
 					v := x.verdicts[min(runs, len(x.verdicts)-1)]
 					runs++
@@ -60,15 +58,13 @@ func TestOnlyAViolationCatches(t *testing.T) {
 	require.Empty(t, got.by)
 }
 
-// A violation catches also where not all that belongs to it could be written.
 func TestAViolationThatCannotBeKeptCatches(t *testing.T) {
 	r := &check.Report{Verdict: check.Violation, Findings: []check.Finding{{Kind: "lost"}}}
-	got := (control{workload: "once"}).byRun(&flags{}, func() (*outcome, error) { return &outcome{r: r}, errors.New("no room") })
+	got := (control{workload: "once"}).byRun(&flags{}, func() (*outcome, error) { return &outcome{r: r}, errors.New("disk full") })
 	require.NoError(t, got.err)
 	require.Contains(t, got.by, "lost")
 }
 
-// The simulator catches a variant by a seed that it names, and by nothing else.
 func TestSeedIn(t *testing.T) {
 	c := control{variant: "config-ignored"}
 	got := c.seedIn(caught{}, "=== RUN\nconfig-ignored: caught by seed 36, the 36. seed, after 5.9s: VIOLATION [linearizability: key-17: no order] []\nPASS\n", nil)

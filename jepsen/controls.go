@@ -17,25 +17,24 @@ import (
 	"github.com/kvd-io/kvd/jepsen/check"
 )
 
-// control is a broken variant (see internal/chaos) and what has to catch it: a run; or, where
-// what goes wrong is too short or too rare for one, the simulator.
+// control is a negative control: a deliberately broken variant of kvd (see internal/chaos) and the
+// test that must catch it. Bugs too brief or rare for a real cluster use the simulator.
 type control struct {
-	variant string
-	// Of a run:
+	variant                      string
 	workload, nemesis, transport string
-	set                          func(f *flags) // beside these
-	sim                          bool           // not a run: a seed of the simulator shows it
+	set                          func(f *flags) // overrides other flags
+	sim                          bool           // use the simulator instead of a real cluster
 }
 
-// controlLimit is how long a variant may take to be caught, all runs together.
+// controlLimit is the total time allowed for catching one variant.
 const controlLimit = 2 * time.Minute
 
 const (
-	controlTime = 20 * time.Second // of one run
-	controlHeal = 10 * time.Second // a broken cluster need not make progress
+	controlTime = 20 * time.Second // duration of one run
+	controlHeal = 10 * time.Second // short, because a broken cluster may never recover
 )
 
-// huge values, of which each soon lies where another did, as fast as it goes.
+// hugeValues overwrites large values at full speed so that their memory is reused quickly.
 func huge(f *flags) { f.shards, f.keys, f.rate, f.minSize, f.maxSize = 1, 2, 0, 1<<20, 1<<20 }
 
 var controls = []control{
@@ -61,15 +60,15 @@ var controls = []control{
 	{variant: "checksum-ignored", workload: "register", nemesis: "none", transport: "tcp", set: huge},
 }
 
-// caught is how a control ended.
+// controlResult is the outcome of one control.
 type caught struct {
 	by     string
 	took   time.Duration
 	repeat string
-	err    error // it was not caught, or that could not be found out
+	err    error // set if the variant was not caught
 }
 
-// runControls shows of each variant named that something catches it.
+// runControls checks that each selected variant is caught.
 func (f *flags) runControls(cmd *cobra.Command) error {
 	chosen, err := chosenControls(f.control)
 	if err != nil {
@@ -86,7 +85,7 @@ func (f *flags) runControls(cmd *cobra.Command) error {
 	}
 	t := table.NewWriter()
 	t.SetStyle(table.StyleLight)
-	t.AppendHeader(table.Row{"variant", "caught by", "after", "to repeat"})
+	t.AppendHeader(table.Row{"variant", "caught by", "after", "to reproduce"})
 	var errs []error
 	for _, c := range chosen {
 		one := *f
@@ -113,7 +112,7 @@ func (f *flags) runControls(cmd *cobra.Command) error {
 	return errors.Join(errs...)
 }
 
-// within is how a control ended that took so long: what is caught too late is not caught.
+// within records the elapsed time and fails the result if it exceeds controlLimit.
 func (c caught) within(took time.Duration) caught {
 	c.took = took
 	if c.err == nil && took > controlLimit {
@@ -122,8 +121,7 @@ func (c caught) within(took time.Duration) caught {
 	return c
 }
 
-// another tells whether a run that takes as long as the one before it can still catch the
-// variant in time.
+// timeForAnotherRun reports whether a run as long as the last would end within controlLimit.
 func another(spent, last time.Duration) bool { return spent+last <= controlLimit }
 
 func chosenControls(names string) ([]control, error) {
@@ -139,7 +137,7 @@ next:
 				continue next
 			}
 		}
-		return nil, fmt.Errorf("control %q is not known: want all, or some of %s", name, strings.Join(controlNames(), ","))
+		return nil, fmt.Errorf("unknown control %q: want all or a subset of %s", name, strings.Join(controlNames(), ","))
 	}
 	return out, nil
 }
@@ -152,8 +150,7 @@ func controlNames() []string {
 	return names
 }
 
-// byRun runs seed after seed until the judge finds a violation or time is up. once makes
-// a run of f.
+// byRun calls once with successive seeds until it finds a violation or runs out of time.
 func (c control) byRun(f *flags, once func() (*outcome, error)) caught {
 	f.workload, f.nemesis, f.transport, f.length, f.shards = c.workload, c.nemesis, c.transport, controlTime, defaultShards(c.workload, nil)
 	if c.set != nil {
@@ -164,7 +161,7 @@ func (c control) byRun(f *flags, once func() (*outcome, error)) caught {
 		last := time.Now()
 		o, err := once()
 		switch {
-		case o != nil && o.r.Verdict == check.Violation: // whether or not all of it could be kept
+		case o != nil && o.r.Verdict == check.Violation: // even if writing the artifacts failed
 			got.by = fmt.Sprintf("%s, %s over %s: %s", c.workload, c.nemesis, c.transport, o.r.Findings[0].Kind)
 		case err != nil:
 			got.err = err
@@ -179,7 +176,7 @@ func (c control) byRun(f *flags, once func() (*outcome, error)) caught {
 
 var foundSeed = regexp.MustCompile(`(?m)^(\S+): caught by seed (\d+), .*?: (.*)$`)
 
-// bySim has the simulator run seeds until one shows the variant.
+// bySim runs the simulator until a seed exposes the variant.
 func (c control) bySim(ctx context.Context) caught {
 	args := []string{"test", "-tags", "chaos", "-count=1", module + "internal/test/sim", "-run", "^TestControl$", "-v", "-variant", c.variant}
 	got := caught{repeat: "go test -tags chaos ./internal/test/sim -run TestControl -v -variant " + c.variant}
@@ -189,11 +186,11 @@ func (c control) bySim(ctx context.Context) caught {
 	return c.seedIn(got, string(out), err)
 }
 
-// seedIn reads what the simulator said.
+// parseSimOutput extracts the failing seed and the kind of finding from the simulator's output.
 func (c control) seedIn(got caught, out string, err error) caught {
 	m := foundSeed.FindStringSubmatch(out)
 	if err != nil || m == nil || m[1] != c.variant {
-		got.err = fmt.Errorf("no seed of the simulator shows it: %w\n%s", cmp.Or(err, errNoSeed), out)
+		got.err = fmt.Errorf("the simulator did not catch the variant: %w\n%s", cmp.Or(err, errNoSeed), out)
 		return got
 	}
 	what := strings.TrimPrefix(m[3], "VIOLATION [")
@@ -202,4 +199,4 @@ func (c control) seedIn(got caught, out string, err error) caught {
 	return got
 }
 
-var errNoSeed = errors.New("it named none")
+var errNoSeed = errors.New("no failing seed reported")

@@ -1,9 +1,9 @@
-// Command jepsen runs real kvd processes under faults, records what clients saw, and judges it.
-// README.md says how to run it and how to read a verdict.
+// Command jepsen runs a real kvd cluster under injected faults, records every client operation and
+// checks the history. See README.md for usage.
 //
 //	go run ./jepsen --workload register --nemesis all --time 60s --transport mixed --seed 7
 //
-// Start reading at run.go (the order of a run); history is what a run leaves behind, check the
-// judge, nemesis the faults, workload the operations, env the hosts and processes, worker the
-// clients.
+// run.go drives a run. Package env manages hosts and processes, workload generates operations,
+// worker executes them, nemesis injects faults, history records both, and check verifies the
+// result.
 package main

@@ -21,7 +21,7 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-// programs builds the program and kvd, once.
+// programs builds jepsen and kvd once for all tests.
 var programs = sync.OnceValues(func() (dir string, err error) {
 	if dir, err = os.MkdirTemp("", "kvdj-bin-"); err != nil {
 		return "", err
@@ -41,11 +41,11 @@ func build(t *testing.T) (jepsen, kvd string) {
 	return filepath.Join(dir, "jepsen"), filepath.Join(dir, "kvd")
 }
 
-// wholeRun makes a whole run on loopback and returns what it printed, and its history.
+// runOnLoopback runs jepsen and returns its output and history.
 func wholeRun(t *testing.T, bin, kvd string, args ...string) (out, errOut, file string, h *history.History) {
 	t.Helper()
 	dir := t.TempDir()
-	ctx, cancel := context.WithTimeout(context.Background(), 12*time.Minute) // a run that hangs
+	ctx, cancel := context.WithTimeout(context.Background(), 12*time.Minute) // guards against a hang
 	defer cancel()
 	cmd := exec.CommandContext(ctx, bin, append([]string{"--net", "loopback", "--workload", "register", "--shards", "4", "--rate", "200",
 		"--kvd-bin", kvd, "--artifacts", dir}, args...)...)
@@ -60,8 +60,7 @@ func wholeRun(t *testing.T, bin, kvd string, args ...string) (out, errOut, file 
 	return stdout.String(), stderr.String(), found[0], h
 }
 
-// A whole run on loopback: three processes, faults of processes, a verdict; and the same
-// history judged again.
+// TestLoopbackRun runs with process faults and then rechecks the saved history.
 func TestLoopbackRun(t *testing.T) {
 	bin, kvd := build(t)
 	out, _, file, h := wholeRun(t, bin, kvd, "--nemesis", "kill,stop,transfer", "--time", "8s", "--seed", "11")
@@ -73,7 +72,7 @@ func TestLoopbackRun(t *testing.T) {
 	require.True(t, strings.HasPrefix(string(again), "PASS"), "%s", again)
 }
 
-// Disks and clocks fail on order and are seen to; what a node does about it is no crash.
+// TestDiskFaultsAreSeen also checks that an exit caused by a disk fault does not count as a crash.
 func TestDiskFaultsAreSeen(t *testing.T) {
 	bin, kvd := build(t)
 	_, errOut, _, h := wholeRun(t, bin, kvd, "--nemesis", "disk", "--time", "30s", "--seed", "2", "--until-seen", "2m")
@@ -87,7 +86,6 @@ func TestDiskFaultsAreSeen(t *testing.T) {
 	}
 }
 
-// A node joins, and another is emptied and leaves or comes back, while a third is killed.
 func TestMembershipFaultsAreSeen(t *testing.T) {
 	bin, kvd := build(t)
 	out, errOut, _, h := wholeRun(t, bin, kvd, "--nemesis", "churn,moves,kill", "--time", "50s", "--seed", "1",
@@ -100,12 +98,10 @@ func TestMembershipFaultsAreSeen(t *testing.T) {
 	for _, kind := range []string{"churn", "moves", "kill"} {
 		require.True(t, seen[kind], "%s: %s", kind, errOut)
 	}
-	require.Contains(t, errOut, "no replica moves", "the run waited for what was on its way")
+	require.Contains(t, errOut, "no replica is moving", "the run must wait for replica moves")
 }
 
-// All nodes are restarted in turn, and drained in turn, and one that is lost is replaced.
-// Draining and replacing come one after the other and wait for replicas to move, which a
-// host with other work does slowly: the run goes on until it has seen each.
+// TestMaintenanceFaultsAreSeen uses --until-seen because replica moves are slow on a busy host.
 func TestPlannedWorkIsSeen(t *testing.T) {
 	bin, kvd := build(t)
 	out, errOut, _, h := wholeRun(t, bin, kvd, "--nemesis", "rolling-restart,drain,replace", "--time", "45s", "--seed", "2",
@@ -120,7 +116,6 @@ func TestPlannedWorkIsSeen(t *testing.T) {
 	}
 }
 
-// A kvd as it is shipped has no orders for its disk; what needs them is left out.
 func TestOrdinaryKvd(t *testing.T) {
 	kvd := filepath.Join(t.TempDir(), "kvd")
 	out, err := exec.Command("go", "build", "-buildvcs=false", "-o", kvd, "github.com/kvd-io/kvd/cmd/kvd").CombinedOutput()
@@ -130,15 +125,14 @@ func TestOrdinaryKvd(t *testing.T) {
 	require.NoError(t, err)
 	require.False(t, p.chaos)
 	_, err = f.build(context.Background(), t.TempDir(), true)
-	require.ErrorContains(t, err, "not built with the tag chaos")
+	require.ErrorContains(t, err, "chaos tag")
 	_, f.kvdBin = build(t)
 	p, err = f.build(context.Background(), t.TempDir(), false)
 	require.NoError(t, err)
 	require.True(t, p.chaos)
 }
 
-// An interrupt ends a run early: everything is cleaned up, the history is kept, and it is
-// no pass.
+// TestInterrupt checks that an interrupted run cleans up, keeps its history and does not pass.
 func TestInterrupt(t *testing.T) {
 	bin, kvd := build(t)
 	dir := t.TempDir()
@@ -168,8 +162,7 @@ func TestInterrupt(t *testing.T) {
 	require.Empty(t, left)
 }
 
-// What is cut is closed in that direction and no other; what is healed is open. Needs
-// root; without, there is nothing to cut and nothing to test.
+// TestCutsAreDirectional requires root.
 func TestCutsReallyCut(t *testing.T) {
 	if err := env.CanNamespaces(); err != nil {
 		t.Skipf("no network namespaces: %v", err)
@@ -180,8 +173,8 @@ func TestCutsReallyCut(t *testing.T) {
 	defer func() { require.NoError(t, e.Close()) }()
 	require.NoError(t, e.VerifyCuts())
 	require.NoError(t, e.Cut("a", []env.Cut{{From: "n1", To: "n2"}}))
-	require.NoError(t, e.VerifyCuts(), "one way closed, all else open")
-	// A busy host may read too late what arrives.
+	require.NoError(t, e.VerifyCuts(), "only n1->n2 must be blocked")
+	// Poll, because a busy host can miss a probe.
 	reachable := func(from, to string) {
 		t.Helper()
 		require.Eventually(t, func() bool { return e.Reachable(from, to) }, 10*time.Second, time.Millisecond)
@@ -192,7 +185,7 @@ func TestCutsReallyCut(t *testing.T) {
 	require.NoError(t, e.VerifyCuts())
 	require.False(t, e.Reachable("n2", "n1"))
 	require.NoError(t, e.Cut("a", nil))
-	reachable("n1", "n2") // b's cuts stay, a's are gone
+	reachable("n1", "n2") // only the cuts of "b" remain
 	require.False(t, e.Reachable("n2", "n1"))
 	dropped, err := e.Dropped()
 	require.NoError(t, err)

@@ -24,7 +24,7 @@ import (
 	"github.com/kvd-io/kvd/jepsen/nemesis"
 )
 
-// cleanup removes what tests share.
+// cleanup removes shared test fixtures.
 var cleanup = func() {}
 
 func TestMain(m *testing.M) {
@@ -34,7 +34,7 @@ func TestMain(m *testing.M) {
 	}))
 }
 
-// judge runs the command on a saved history.
+// analyze runs the command on a saved history.
 func judge(t *testing.T, path string) (line string, err error) {
 	t.Helper()
 	cmd := newCommand()
@@ -78,7 +78,6 @@ func TestJudgeASavedHistory(t *testing.T) {
 	}
 }
 
-// Each verdict has an exit code of its own, and a run that tested nothing is no pass.
 func TestVerdictsAndExitCodes(t *testing.T) {
 	for name, c := range map[string]struct {
 		change func(h *history.Header, ops []*history.Op, end *history.End)
@@ -95,9 +94,9 @@ func TestVerdictsAndExitCodes(t *testing.T) {
 		"no progress": {func(_ *history.Header, _ []*history.Op, end *history.End) { end.Progress = "stuck" }, check.Broken, exitBroken, "no progress"},
 		"no fault": {func(h *history.Header, _ []*history.Op, _ *history.End) {
 			h.Schedule = []json.RawMessage{[]byte(`{"kind":"kill"}`)}
-		}, check.Broken, exitBroken, "no fault happened"},
-		"no fault, nor planned": {func(h *history.Header, _ []*history.Op, _ *history.End) { h.Nemesis = "all" }, check.Broken, exitBroken, "no fault happened"},
-		"left out is told": {func(h *history.Header, _ []*history.Op, _ *history.End) {
+		}, check.Broken, exitBroken, "no fault was observed"},
+		"no fault planned": {func(h *history.Header, _ []*history.Op, _ *history.End) { h.Nemesis = "all" }, check.Broken, exitBroken, "no fault was observed"},
+		"skipped fault": {func(h *history.Header, _ []*history.Op, _ *history.End) {
 			h.Nemesis, h.Skipped = "kill,halves", []string{"halves"}
 		}, check.Broken, exitBroken, "nemesis kill,halves (without halves: unsupported here)"},
 	} {
@@ -111,8 +110,8 @@ func TestVerdictsAndExitCodes(t *testing.T) {
 	require.Equal(t, exitUnknown, verdictError{check.Undecided}.code())
 }
 
-// Where not everything can be written the verdict is printed all the same, and its exit code
-// stays; a pass of which something is missing is an error.
+// TestArtifactWriteFailure checks that the verdict is still printed and keeps its exit code, except
+// that a pass becomes an error.
 func TestVerdictThatCannotBeKept(t *testing.T) {
 	for _, missing := range []string{"again-verdict.txt", "again-report.json", "again-picture.html"} {
 		for want, change := range map[check.Verdict]func(*history.Header, []*history.Op, *history.End){
@@ -121,7 +120,7 @@ func TestVerdictThatCannotBeKept(t *testing.T) {
 		} {
 			path := saved(t, change)
 			dir := filepath.Dir(path)
-			require.NoError(t, os.Mkdir(filepath.Join(dir, missing), 0o700)) // in the way, for root too
+			require.NoError(t, os.Mkdir(filepath.Join(dir, missing), 0o700)) // fails the write even for root
 			line, err := judge(t, path)
 			require.Contains(t, line, string(want))
 			require.ErrorContains(t, err, missing)
@@ -135,13 +134,12 @@ func TestVerdictThatCannotBeKept(t *testing.T) {
 			}
 			text, err := os.ReadFile(filepath.Join(dir, "again-verdict.txt"))
 			require.NoError(t, err)
-			require.Contains(t, string(text), "not all could be written")
+			require.Contains(t, string(text), "failed to write")
 			require.Contains(t, string(text), string(want))
 		}
 	}
 }
 
-// Nor does a suite lose the verdict of a run of which not everything could be kept.
 func TestSuiteThatCannotBeKept(t *testing.T) {
 	for verdict, isVerdict := range map[check.Verdict]bool{check.Pass: false, check.Broken: true, check.Violation: true} {
 		f := &flags{workload: "register,once", nemesis: "none", transport: "shm"}
@@ -156,7 +154,8 @@ func TestSuiteThatCannotBeKept(t *testing.T) {
 	}
 }
 
-// What no run records is refused, and is no verdict; a run that was killed is BROKEN.
+// TestAnalyzeDamagedHistories checks that a malformed history is an error rather than a verdict,
+// and that a truncated one is BROKEN.
 func TestJudgeDamagedHistories(t *testing.T) {
 	for name, change := range map[string]func(h *history.Header, ops []*history.Op, end *history.End){
 		`workload "bank"`:     func(h *history.Header, _ []*history.Op, _ *history.End) { h.Workload = "bank" },
@@ -190,12 +189,12 @@ func TestJudgeDamagedHistories(t *testing.T) {
 	require.Contains(t, line, "the history has no end")
 }
 
-// brokenPipe is a bug of ours, somewhere below the command.
+// panicWriter simulates a bug in the harness.
 type brokenPipe struct{}
 
 func (brokenPipe) Write([]byte) (int, error) { panic("boom") }
 
-// A panic is no verdict: Go's exit code for it is that of UNKNOWN.
+// TestPanic checks that a panic becomes an error: Go's exit code 2 would mean UNKNOWN.
 func TestPanic(t *testing.T) {
 	for _, args := range [][]string{{"--judge", saved(t, func(*history.Header, []*history.Op, *history.End) {})}, {"--plan"}} {
 		cmd := newCommand()
@@ -209,10 +208,11 @@ func TestPanic(t *testing.T) {
 	}
 }
 
-// Nor is one that nobody can catch: it ends the program by a signal, which is no exit code.
+// TestGoroutinePanic checks that an unrecovered panic ends the process with a signal, which cannot
+// be mistaken for a verdict.
 func TestPanicOfAGoroutine(t *testing.T) {
 	cmd := exec.Command(os.Args[0])
-	cmd.Dir = t.TempDir() // for a core, where the system keeps them
+	cmd.Dir = t.TempDir() // for a possible core dump
 	cmd.Env = append(os.Environ(), standInVar+"=panics")
 	out, err := cmd.CombinedOutput()
 	var exit *exec.ExitError
@@ -224,19 +224,19 @@ func TestPanicOfAGoroutine(t *testing.T) {
 func TestFaultsThatWereNotSeen(t *testing.T) {
 	h := &history.History{Header: history.Header{Schedule: []json.RawMessage{[]byte(`{"kind":"kill"}`), []byte(`{"kind":"stop"}`), []byte(`{"kind":"oom"}`)}}}
 	h.Faults = []history.Fault{{Kind: "kill", Seen: true}, {Kind: "kill"}, {Kind: "stop"}, {Kind: "stop"}, {Kind: "oom"}}
-	require.Equal(t, []string{"fault stop was ordered 2 times and never seen to happen"}, neverSeen(h))
+	require.Equal(t, []string{"fault stop was injected 2 times but never observed"}, neverSeen(h))
 	h.Faults[2].Interrupted = true
-	require.Empty(t, neverSeen(h), "the run ended before it could be seen")
+	require.Empty(t, neverSeen(h), "interrupted faults must not count")
 	h.Faults = []history.Fault{{Kind: "stop", Interrupted: true}}
 	require.Equal(t, []string{"no fault happened at all"}, neverSeen(h))
 }
 
-// A run that can have no fault of those asked for is not made; one that asks for none is.
+// TestRunsWithoutFaults checks that a run is rejected if none of the requested faults can occur.
 func TestRunsWithoutFaults(t *testing.T) {
 	for _, c := range []struct {
 		nemesis string
 		length  time.Duration
-		says    string // empty: no error
+		says    string // expected error, if any
 		leftOut []string
 	}{
 		{"none", time.Second, "", nil},
@@ -244,7 +244,7 @@ func TestRunsWithoutFaults(t *testing.T) {
 		{"kill,halves,fail-sync", time.Minute, "", []string{"fail-sync", "halves"}},
 		{"kill", 2 * time.Second, "--time 2s: too short", nil},
 		{"halves,kill", 2 * time.Second, "too short", []string{"halves"}},
-		{"network", time.Minute, "--nemesis network: this place can have none", []string{"bridge", "client-leader", "flap", "halves", "isolate-leader", "one-way", "ring"}},
+		{"network", time.Minute, "--nemesis network", []string{"bridge", "client-leader", "flap", "halves", "isolate-leader", "one-way", "ring"}},
 	} {
 		for seed := range uint64(50) {
 			f := &flags{workload: "register", nemesis: c.nemesis, length: c.length, tempo: 1, nodes: 3, seed: seed, programs: &binaries{}}
@@ -263,8 +263,8 @@ func TestRunsWithoutFaults(t *testing.T) {
 	}
 }
 
-// A seed means the same faults in every place, but for those that a place can not have; and
-// --plan shows them.
+// TestPlanIsPortable checks that every environment runs the schedule printed by --plan, minus the
+// faults it does not support.
 func TestPlacesShareThePlan(t *testing.T) {
 	for seed := range uint64(20) {
 		args := []string{"--nemesis", "all", "--time", "40s", "--seed", strconv.FormatUint(seed, 10)}
@@ -301,8 +301,7 @@ func TestPlacesShareThePlan(t *testing.T) {
 	}
 }
 
-// With one node there is nothing between nodes, and with one replica nothing between
-// replicas, to have faults.
+// TestFaultsBySize checks which faults are skipped with a single node or replica.
 func TestFaultsBySize(t *testing.T) {
 	for _, c := range []struct {
 		nodes, replication int
@@ -320,7 +319,7 @@ func TestFaultsBySize(t *testing.T) {
 	require.Equal(t, 1, (&flags{nodes: 7, replication: 1}).replicas())
 }
 
-// What counts is what answered: not what a client was told to use, nor what other faults met.
+// TestGetsDuringStops checks that only one-sided gets during observed stop faults are counted.
 func TestGetsDuringStops(t *testing.T) {
 	h := &history.History{Faults: []history.Fault{
 		{Kind: "stop", Seen: true, Gets: map[string]uint64{"shm": 5, "grpc": 100}},
@@ -333,7 +332,6 @@ func TestGetsDuringStops(t *testing.T) {
 	require.EqualValues(t, 11, duringStops(h))
 }
 
-// A variant that is caught too late is not caught, and no run begins that would be too late.
 func TestControlsInTime(t *testing.T) {
 	in := caught{by: "a test"}.within(controlLimit)
 	require.NoError(t, in.err)
@@ -341,7 +339,7 @@ func TestControlsInTime(t *testing.T) {
 	late := caught{by: "a test"}.within(controlLimit + time.Second)
 	require.ErrorContains(t, late.err, "caught by a test, but only after 121 s: want at most 120 s")
 	missed := caught{err: os.ErrNotExist}.within(2 * controlLimit)
-	require.ErrorIs(t, missed.err, os.ErrNotExist, "it was not caught at all")
+	require.ErrorIs(t, missed.err, os.ErrNotExist, "the original error must be kept")
 	require.True(t, another(controlLimit-controlTime, controlTime))
 	require.False(t, another(controlLimit-controlTime, controlTime+1))
 }
@@ -378,7 +376,6 @@ func TestPlanIsPrinted(t *testing.T) {
 	require.Contains(t, print("4"), "network")
 }
 
-// The worst verdict of several runs is that of all.
 func TestWorstVerdict(t *testing.T) {
 	rows := func(vs ...check.Verdict) []*outcome {
 		var out []*outcome
@@ -401,19 +398,19 @@ func TestWorstVerdict(t *testing.T) {
 	require.Contains(t, text, "kill 2")
 }
 
-// An interrupt leaves the runs out that were still to come, and those are not passed.
+// TestInterruptedSuite checks that a suite with unfinished runs does not pass.
 func TestInterruptedSuite(t *testing.T) {
 	passed := &outcome{&history.History{}, &check.Report{Verdict: check.Pass}}
 	violation := &outcome{&history.History{}, &check.Report{Verdict: check.Violation}}
 	for name, c := range map[string]struct {
-		runs []*outcome // nil: it could not be made, as it was interrupted
-		code int        // 0: a pass
+		runs []*outcome // nil for a run interrupted during startup
+		code int        // exit code
 		says string
 	}{
-		"while the first ends":  {[]*outcome{passed}, exitBroken, "interrupted when 1 of 3 runs had been made"},
-		"while the last starts": {[]*outcome{passed, passed, nil}, exitBroken, "interrupted when 2 of 3 runs had been made"},
-		"while the last ends":   {[]*outcome{passed, passed, passed}, 0, ""},
-		"after a violation":     {[]*outcome{passed, violation}, exitViolation, "interrupted when 2 of 3 runs had been made"},
+		"after the first run": {[]*outcome{passed}, exitBroken, "1 of 3 runs"},
+		"before the last run": {[]*outcome{passed, passed, nil}, exitBroken, "2 of 3 runs"},
+		"after the last run":  {[]*outcome{passed, passed, passed}, 0, ""},
+		"after a violation":   {[]*outcome{passed, violation}, exitViolation, "2 of 3 runs"},
 	} {
 		ctx, interrupt := context.WithCancel(t.Context())
 		f := &flags{workload: "register", nemesis: "none", transport: "all", seed: 7}
@@ -434,7 +431,7 @@ func TestInterruptedSuite(t *testing.T) {
 			require.Equal(t, allTransports[i], one.transport, name)
 			require.EqualValues(t, 7+i, one.seed, name)
 		}
-		require.Equal(t, len(c.runs) > 1, strings.Contains(out.String(), "VERDICT"), "%s: the table of what was made: %s", name, &out)
+		require.Equal(t, len(c.runs) > 1, strings.Contains(out.String(), "VERDICT"), "%s: summary table: %s", name, &out)
 		if c.code == 0 {
 			require.NoError(t, err, name)
 			continue

@@ -26,7 +26,7 @@ import (
 	"github.com/kvd-io/kvd/jepsen/workload"
 )
 
-// The exit codes: 0 is a pass and nothing else is.
+// Exit codes. Only a pass exits with 0.
 const (
 	exitViolation = 1
 	exitUnknown   = 2
@@ -57,7 +57,7 @@ func main() {
 	var v verdictError
 	switch {
 	case errors.As(err, &v):
-		if err.Error() != v.Error() { // the verdict itself was printed
+		if err.Error() != v.Error() { // the verdict has already been printed
 			fmt.Fprintln(os.Stderr, "jepsen:", err)
 		}
 		os.Exit(v.code())
@@ -67,19 +67,17 @@ func main() {
 	}
 }
 
-// panicIsError makes an error of a panic: a program that panics ends with 2, which is the code
-// of a verdict.
+// recoverAsError converts a panic to an error, because Go's exit code for a panic is the same as
+// exitUnknown.
 func panicIsError(err *error) {
 	if r := recover(); r != nil {
-		*err = fmt.Errorf("a bug of jepsen, and no verdict: panic: %v\n%s", r, debug.Stack())
+		*err = fmt.Errorf("internal error: panic: %v\n%s", r, debug.Stack())
 	}
 }
 
-// crashOnPanic has a panic of another goroutine, which can not be caught, end the program by a
-// signal.
+// crashOnPanic makes an unrecovered panic end the process with a signal instead of exit code 2.
 func crashOnPanic() { debug.SetTraceback("crash") }
 
-// flags of the command line.
 type flags struct {
 	workload  string
 	nemesis   string
@@ -104,7 +102,7 @@ type flags struct {
 	addresses []string
 	nodeFlags []string
 	kvdBin    string
-	earlier   string // kvd with which the nodes begin
+	earlier   string
 	artifacts string
 	dataDir   string
 	keepData  bool
@@ -114,19 +112,19 @@ type flags struct {
 	plan         bool
 	control      string
 
-	broken   string    // a variant that nodes and clients run with
-	programs *binaries // made already
+	broken   string    // broken variant to enable in nodes and clients
+	programs *binaries // nil until built
 }
 
 func newCommand() *cobra.Command {
 	var f flags
 	cmd := &cobra.Command{
 		Use:   "jepsen",
-		Short: "Run kvd under faults and judge what clients saw",
-		Example: `  # everything that can go wrong, on readers over shared memory, TCP and gRPC
+		Short: "Run kvd under injected faults and check the client history",
+		Example: `  # inject all faults, reading over shared memory, TCP and gRPC
   go run ./jepsen --workload register --nemesis all --time 60s --transport mixed --seed 7
 
-  # judge a saved history again
+  # check a saved history
   go run ./jepsen --judge artifacts/jepsen/register-7/history.jsonl`,
 		Args:          cobra.NoArgs,
 		SilenceUsage:  true,
@@ -138,35 +136,35 @@ func newCommand() *cobra.Command {
 	}
 	fs := cmd.Flags()
 	fs.SortFlags = false
-	fs.StringVar(&f.workload, "workload", "register", "what clients do: some of "+strings.Join(workload.Names(), ",")+", or all, one after the other")
-	fs.StringVar(&f.nemesis, "nemesis", "all", "faults: all, none, process, disk, network, membership, or some of "+strings.Join(nemesis.Kinds(), ","))
-	fs.DurationVar(&f.length, "time", 60*time.Second, "how long clients and faults run, for each workload and transport")
-	fs.DurationVar(&f.untilSeen, "until-seen", 0, "go on after --time until each kind of fault was seen to happen, but not longer than this in all; 0: end after --time")
-	fs.Float64Var(&f.tempo, "tempo", 1, "faults, and the pauses between them, are so many times as short as usual")
-	fs.StringVar(&f.transport, "transport", "mixed", "how clients read: shm, tcp, mixed (shm, tcp, auto and grpc beside each other; one node without shm), or all of these in turn; verbs (and tcp beside it), for hosts that have an RDMA device")
-	fs.Uint64Var(&f.seed, "seed", 1, "of faults and operations")
+	fs.StringVar(&f.workload, "workload", "register", "workloads to run in sequence: a subset of "+strings.Join(workload.Names(), ",")+", or all")
+	fs.StringVar(&f.nemesis, "nemesis", "all", "faults to inject: all, none, process, disk, network, membership, or a subset of "+strings.Join(nemesis.Kinds(), ","))
+	fs.DurationVar(&f.length, "time", 60*time.Second, "duration of the run for each workload and transport")
+	fs.DurationVar(&f.untilSeen, "until-seen", 0, "extend the run up to this total duration until every kind of fault has been observed")
+	fs.Float64Var(&f.tempo, "tempo", 1, "speed-up factor for fault durations and the pauses between faults")
+	fs.StringVar(&f.transport, "transport", "mixed", "read transport: shm, tcp, mixed (shm, tcp and grpc together), all (those three in sequence), or verbs (requires an RDMA device)")
+	fs.Uint64Var(&f.seed, "seed", 1, "random seed for faults and operations")
 	fs.IntVar(&f.nodes, "nodes", 3, "number of nodes: 1, 3, 5 or 7")
-	fs.IntVar(&f.replication, "replication", 0, "replicas of each shard: 1, 3 or 5 (default: as many as there are nodes, 5 at most)")
-	fs.IntVar(&f.shards, "shards", 0, "number of shards (default: 32, with faults of membership 8; for list and set 4, as a list needs every shard)")
-	fs.IntVar(&f.concurrency, "concurrency", 12, "processes, each with one operation under way")
-	fs.Float64Var(&f.rate, "rate", 400, "operations a second, all processes together; 0: as fast as they go")
-	fs.IntVar(&f.keys, "keys", 16, "keys in use at a time (sets, locks and prefixes: a quarter; locks at least one for three processes)")
-	fs.IntVar(&f.minSize, "min-size", 16, "smallest value, in bytes")
-	fs.IntVar(&f.maxSize, "max-size", 65536, "largest value, in bytes: large ones can tear")
-	fs.DurationVar(&f.opTimeout, "op-timeout", 3*time.Second, "how long a client tries one operation")
-	fs.StringVar(&f.arena, "arena", "64MiB", "memory that each node shows to clients; less than all values together: evictions all the time")
-	fs.StringVar(&f.network, "net", "auto", "auto, namespaces (needs root, ip and nft) or loopback (faults of processes only)")
-	fs.StringSliceVar(&f.addresses, "addresses", nil, "addresses of this host, one for each node, instead of loopback: for verbs, those of the RDMA device")
-	fs.StringSliceVar(&f.nodeFlags, "node-flags", nil, "more flags of every node, such as --tick=200ms; they win over those of the run")
-	fs.StringVar(&f.kvdBin, "kvd-bin", "", "kvd: program to run (default: built from this source tree with the tag chaos, so that disks and clocks can fail)")
-	fs.StringVar(&f.earlier, "upgrade-from", "", "kvd with which the nodes begin, for the fault upgrade: built as --kvd-bin is, with the tag chaos or without")
-	fs.StringVar(&f.artifacts, "artifacts", filepath.Join("artifacts", "jepsen"), "where history, logs, picture and verdict are kept, in a folder for each run")
-	fs.StringVar(&f.dataDir, "data-dir", "", "where the nodes' data is kept during the run (default: the temporary directory)")
+	fs.IntVar(&f.replication, "replication", 0, "replicas per shard: 1, 3 or 5 (default: the number of nodes, at most 5)")
+	fs.IntVar(&f.shards, "shards", 0, "number of shards (default: 32; 8 with membership faults; 4 for the list and set workloads)")
+	fs.IntVar(&f.concurrency, "concurrency", 12, "number of logical client processes, each with one operation in flight")
+	fs.Float64Var(&f.rate, "rate", 400, "total operations per second (0 for no limit)")
+	fs.IntVar(&f.keys, "keys", 16, "number of active keys (the set, list and lock workloads use about a quarter as many)")
+	fs.IntVar(&f.minSize, "min-size", 16, "minimum value size in bytes")
+	fs.IntVar(&f.maxSize, "max-size", 65536, "maximum value size in bytes; large values make torn reads more likely")
+	fs.DurationVar(&f.opTimeout, "op-timeout", 3*time.Second, "timeout for each operation")
+	fs.StringVar(&f.arena, "arena", "64MiB", "arena size per node; a small arena causes constant eviction")
+	fs.StringVar(&f.network, "net", "auto", "network mode: auto, namespaces (requires root, ip and nft) or loopback (no network faults)")
+	fs.StringSliceVar(&f.addresses, "addresses", nil, "local addresses to use instead of loopback, one per node; for verbs, those of the RDMA device")
+	fs.StringSliceVar(&f.nodeFlags, "node-flags", nil, "extra flags for every node, such as --tick=200ms; these override the harness's flags")
+	fs.StringVar(&f.kvdBin, "kvd-bin", "", "path to the kvd binary (default: build from source with the chaos tag, for disk and clock faults)")
+	fs.StringVar(&f.earlier, "upgrade-from", "", "older kvd binary for the upgrade fault; must have the chaos tag if and only if --kvd-bin does")
+	fs.StringVar(&f.artifacts, "artifacts", filepath.Join("artifacts", "jepsen"), "parent directory for each run's history, logs and reports")
+	fs.StringVar(&f.dataDir, "data-dir", "", "parent directory for node data (default: the temporary directory)")
 	fs.BoolVar(&f.keepData, "keep-data", false, "do not remove the nodes' data")
-	fs.StringVar(&f.judge, "judge", "", "judge this history instead of running anything")
-	fs.DurationVar(&f.checkTimeout, "check-timeout", 60*time.Second, "how long the checker may think about one key; longer is a verdict UNKNOWN")
-	fs.StringVar(&f.control, "control", "", "show that broken variants of kvd are caught: all, or some of "+strings.Join(controlNames(), ","))
-	fs.BoolVar(&f.plan, "plan", false, "print the faults that the seed means, and do nothing")
+	fs.StringVar(&f.judge, "judge", "", "check a saved history file instead of running a cluster")
+	fs.DurationVar(&f.checkTimeout, "check-timeout", 60*time.Second, "time limit for checking one key; exceeding it gives the verdict UNKNOWN")
+	fs.StringVar(&f.control, "control", "", "verify that deliberately broken variants of kvd are caught: all, or a subset of "+strings.Join(controlNames(), ","))
+	fs.BoolVar(&f.plan, "plan", false, "print the fault schedule for the seed and exit")
 	cmd.MarkFlagsMutuallyExclusive("judge", "control", "plan")
 	cmd.AddCommand(newWorker(), newBallast())
 	return cmd
@@ -195,10 +193,10 @@ func (f *flags) validate() error {
 		bad("--nodes %d: want 1, 3, 5 or 7", f.nodes)
 	}
 	if n := f.replicas(); !slices.Contains([]int{1, 3, 5}, n) || n > f.nodes {
-		bad("--replication %d of %d nodes: want 1, 3 or 5, and at most as many as there are nodes", n, f.nodes)
+		bad("--replication %d: must be 1, 3 or 5 and at most --nodes (%d)", n, f.nodes)
 	}
 	if f.shards < 0 || f.concurrency < 1 || f.keys < 1 || !(f.rate >= 0) || math.IsInf(f.rate, 0) || f.length <= 0 || f.opTimeout <= 0 || f.untilSeen < 0 {
-		bad("--until-seen: want at least 0; --concurrency, --keys, --time and --op-timeout: want more than 0; --shards and --rate: at least 0, and a number")
+		bad("--concurrency, --keys, --time and --op-timeout must be positive; --shards, --rate and --until-seen must be finite and not negative")
 	}
 	if f.minSize < worker.MinSize || f.maxSize < f.minSize || f.maxSize > 1<<20 {
 		bad("--min-size %d, --max-size %d: want %d <= min <= max <= 1 MiB", f.minSize, f.maxSize, worker.MinSize)
@@ -207,7 +205,7 @@ func (f *flags) validate() error {
 	case len(f.addresses) > 0 && len(f.addresses) != f.nodes:
 		bad("--addresses %v: want one for each of %d nodes", f.addresses, f.nodes)
 	case len(f.addresses) > 0 && f.network == "namespaces":
-		bad("--addresses are this host's: want no --net namespaces with them")
+		bad("--addresses cannot be combined with --net namespaces")
 	}
 	if f.network != "auto" && f.network != "namespaces" && f.network != "loopback" {
 		bad("--net %q: want auto, namespaces or loopback", f.network)
@@ -215,7 +213,7 @@ func (f *flags) validate() error {
 	return errors.Join(errs...)
 }
 
-// replicas of each shard.
+// replicas returns the effective replication factor.
 func (f *flags) replicas() int { return cmp.Or(f.replication, min(f.nodes, 5)) }
 
 func (f *flags) settings() workload.Settings {
@@ -238,21 +236,21 @@ func (f *flags) run(cmd *cobra.Command) error {
 	return f.suite(cmd)
 }
 
-// judgeAgain judges a saved history. What no run records is refused, as a judge that does not
-// know what it judges may find nothing for that reason alone.
+// analyzeFile checks a saved history. It rejects malformed input, which could otherwise pass only
+// because the checkers ignore it.
 func (f *flags) judgeAgain(cmd *cobra.Command) error {
 	h, err := history.ReadFile(f.judge)
 	if err != nil {
 		return fmt.Errorf("%s: %w", f.judge, err)
 	}
 	if err := known(h.Header); err != nil {
-		return fmt.Errorf("%s: history: the header: %w", f.judge, err)
+		return fmt.Errorf("%s: invalid history header: %w", f.judge, err)
 	}
 	o, err := f.conclude(cmd, h, filepath.Dir(f.judge), "again-")
-	return errors.Join(o.err(), err) // the verdict first: its exit code wins
+	return errors.Join(o.err(), err) // the verdict determines the exit code
 }
 
-// known tells whether there is such a run: what it has to show depends on that.
+// validateHeader checks the fields on which the coverage requirements depend.
 func known(h history.Header) error {
 	if !slices.Contains(workload.Names(), h.Workload) {
 		return fmt.Errorf("workload %q: want one of %s", h.Workload, strings.Join(workload.Names(), ", "))
@@ -264,8 +262,8 @@ func known(h history.Header) error {
 	return err
 }
 
-// once runs and judges one workload over one transport. An outcome beside an error is that of
-// a run of which not everything could be kept.
+// once runs and checks one workload over one transport. It returns both an outcome and an error if
+// the artifacts could not be written.
 func (f *flags) once(cmd *cobra.Command) (*outcome, error) {
 	say := func(format string, args ...any) { fmt.Fprintf(cmd.ErrOrStderr(), format+"\n", args...) }
 	r, err := f.newRun(say)
@@ -280,8 +278,7 @@ func (f *flags) once(cmd *cobra.Command) (*outcome, error) {
 	return o, errors.Join(err, kerr)
 }
 
-// conclude judges, prints the one line, and writes what is to be kept. There is an outcome
-// also where that can not be written.
+// conclude checks h, prints the verdict and writes the artifacts. The outcome is never nil.
 func (f *flags) conclude(cmd *cobra.Command, h *history.History, dir, prefix string) (*outcome, error) {
 	began := time.Now()
 	report := check.Analyze(h, check.Options{Timeout: f.checkTimeout, Coverage: needs(h)})
@@ -290,12 +287,12 @@ func (f *flags) conclude(cmd *cobra.Command, h *history.History, dir, prefix str
 	fmt.Fprintln(cmd.OutOrStdout(), line)
 	err := writeReport(dir, prefix, report, line)
 	if err != nil {
-		err = fmt.Errorf("the verdict was printed, and not all that belongs to it could be written: %w", err)
+		err = fmt.Errorf("failed to write artifacts: %w", err)
 	}
 	return &outcome{h, report}, err
 }
 
-// printPlan prints the faults that a run of these flags has where the place can have them all.
+// printPlan prints the fault schedule, assuming that the environment supports every fault.
 func (f *flags) printPlan(cmd *cobra.Command) error {
 	kinds, err := nemesis.ParseKinds(f.nemesis)
 	if err != nil {
@@ -327,7 +324,7 @@ func planText(lanes nemesis.Lanes) string {
 
 func newWorker() *cobra.Command {
 	return &cobra.Command{
-		Use: "worker", Short: "What a run starts to use kvd's client; not for people", Hidden: true, Args: cobra.NoArgs,
+		Use: "worker", Short: "Run a client worker (internal)", Hidden: true, Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return worker.Serve(cmd.Context(), os.Stdin, os.Stdout, newLogger(os.Stderr))
 		},
@@ -336,7 +333,7 @@ func newWorker() *cobra.Command {
 
 func newBallast() *cobra.Command {
 	return &cobra.Command{
-		Use: "ballast PROCS BYTES", Short: "What a run starts to use up a cgroup's memory; not for people", Hidden: true, Args: cobra.ExactArgs(2),
+		Use: "ballast PROCS BYTES", Short: "Exhaust a cgroup's memory (internal)", Hidden: true, Args: cobra.ExactArgs(2),
 		RunE: func(_ *cobra.Command, args []string) error {
 			n, err := strconv.ParseInt(args[1], 10, 64)
 			if err != nil {

@@ -22,10 +22,9 @@ import (
 	"github.com/kvd-io/kvd/jepsen/worker"
 )
 
-const standInVar = "JEPSEN_STAND_IN"
+const standInVar = "JEPSEN_FAKE_WORKER"
 
-// The program of the tests is also what stands in for a worker: it speaks as one does, of
-// a cluster that is a map.
+// The test binary doubles as a fake worker backed by an in-memory map.
 func init() {
 	if how := os.Getenv(standInVar); how != "" {
 		standIn(how)
@@ -33,8 +32,7 @@ func init() {
 	}
 }
 
-// ask and answer have the fields of a worker's requests and responses that are needed
-// here: gob goes by their names.
+// fakeRequest and fakeResponse mirror the worker protocol. gob matches fields by name.
 type ask struct {
 	ID     uint64
 	Op     *history.Op
@@ -63,7 +61,7 @@ func standIn(how string) {
 	}
 	type stored struct{ value, version uint64 }
 	has, version, gets := map[string]stored{}, uint64(0), uint64(0)
-	healed, refused := false, map[string]int{} // final reads, by key
+	healed, refused := false, map[string]int{} // failed final reads, by key
 	for {
 		var q ask
 		if dec.Decode(&q) != nil {
@@ -77,7 +75,7 @@ func standIn(how string) {
 				a.Status.Replicas = append(a.Status.Replicas, worker.Replica{Node: n + 1, Shard: 1, Applied: 9})
 			}
 			switch how {
-			case "silent":
+			case "unreachable":
 				a.Status.Answered = a.Status.Answered[:2]
 			case "behind":
 				a.Status.Replicas[2].Applied = 8
@@ -89,13 +87,13 @@ func standIn(how string) {
 		default:
 			op.Call, op.Shard, op.Outcome = worker.Now(), 1, history.OK
 			v, there := has[op.Key]
-			healed = healed || strings.HasPrefix(op.Key, "probe/") // without "works" there is none before
+			healed = healed || strings.HasPrefix(op.Key, "probe/") // except in mode "works", probes follow healing
 			switch {
 			case how == "stuck" && strings.HasPrefix(op.Key, "probe/"):
-				op.Outcome, op.Err = history.Fail, "nobody leads"
-			case healed && !strings.HasPrefix(op.Key, "probe/") && (how == "mute" || how == "hesitates" && refused[op.Key] < finalTries-1):
+				op.Outcome, op.Err = history.Fail, "no leader"
+			case healed && !strings.HasPrefix(op.Key, "probe/") && (how == "unreadable" || how == "flaky" && refused[op.Key] < finalTries-1):
 				refused[op.Key]++
-				op.Outcome, op.Err = history.Fail, "no answer"
+				op.Outcome, op.Err = history.Fail, "timeout"
 			case op.Kind == history.Put:
 				version++
 				op.Version = version
@@ -116,13 +114,13 @@ func standIn(how string) {
 	}
 }
 
-// played is a run without kvd: the nodes are processes that wait to be killed.
+// fakeRun is the result of a run with fake nodes and workers.
 type played struct {
 	h            *history.History
 	end          *history.End
 	began, ended int64
-	healed       int64         // when progress was waited for
-	final        []*history.Op // that were to come then
+	healed       int64         // time of healing
+	final        []*history.Op // expected final reads
 }
 
 func play(t *testing.T, how string) played {
@@ -139,8 +137,8 @@ func play(t *testing.T, how string) played {
 			return
 		}
 		p.healed = worker.Now()
-		if how == "stuck" || how == "silent" || how == "behind" || how == "dies" {
-			cancel() // there will be no progress
+		if how == "stuck" || how == "unreachable" || how == "behind" || how == "dies" {
+			cancel() // do not wait for progress that cannot happen
 		}
 	}
 	f := &flags{workload: "register", nemesis: "none", transport: "shm", length: time.Second, seed: 3, nodes: 3, shards: 1,
@@ -167,7 +165,7 @@ func play(t *testing.T, how string) played {
 	r.rec, err = history.Create(filepath.Join(dir, "history.jsonl"), r.header(false))
 	require.NoError(t, err)
 	if how == "works" {
-		require.NoError(t, r.awaitProgress(ctx)) // as each run begins
+		require.NoError(t, r.awaitProgress(ctx)) // as a real run does at startup
 	}
 	p.began = worker.Now()
 	p.end = r.play(ctx)
@@ -182,14 +180,12 @@ func play(t *testing.T, how string) played {
 		require.LessOrEqual(t, p.began, op.Call)
 		require.LessOrEqual(t, op.Call, op.Return)
 		require.LessOrEqual(t, op.Return, p.ended)
-		require.False(t, ids[op.ID], "operation %d twice", op.ID)
+		require.False(t, ids[op.ID], "duplicate operation %d", op.ID)
 		ids[op.ID] = true
 	}
 	return p
 }
 
-// A run that works ends with a read of every key by every reader, after it was healed: they
-// decide what was lost.
 func TestRunEndsWithFinalReads(t *testing.T) {
 	p := play(t, "works")
 	require.Empty(t, p.end.Progress)
@@ -206,7 +202,7 @@ func TestRunEndsWithFinalReads(t *testing.T) {
 	}
 	require.NotEmpty(t, want)
 	require.ElementsMatch(t, want, last)
-	require.Greater(t, len(p.h.Ops), len(last), "and nothing but them would be no run")
+	require.Greater(t, len(p.h.Ops), len(last), "the history must contain more than the final reads")
 	require.Equal(t, check.Pass, check.Analyze(p.h, check.Options{Coverage: needs(p.h)}).Verdict)
 
 	answered := uint64(0)
@@ -216,13 +212,13 @@ func TestRunEndsWithFinalReads(t *testing.T) {
 		}
 	}
 	require.NotZero(t, answered)
-	require.Equal(t, map[string]uint64{"shm": answered}, p.end.Gets, "what answered the load's gets, not those of probes or of the end")
+	require.Equal(t, map[string]uint64{"shm": answered}, p.end.Gets, "probes and final reads must not be counted")
 }
 
-// A final read that fails is tried again. One that is never answered leaves open what was lost,
-// and the run does not count.
+// TestFinalReadsThatFail checks that final reads are retried and that a persistent failure
+// invalidates the run.
 func TestFinalReadsThatFail(t *testing.T) {
-	for how, want := range map[string]check.Verdict{"hesitates": check.Pass, "mute": check.Broken} {
+	for how, want := range map[string]check.Verdict{"flaky": check.Pass, "unreadable": check.Broken} {
 		p := play(t, how)
 		tries, answered := map[string]int{}, map[string]bool{}
 		for _, op := range p.h.Ops {
@@ -241,17 +237,17 @@ func TestFinalReadsThatFail(t *testing.T) {
 			continue
 		}
 		require.Equal(t, finalTries, slices.Max(slices.Collect(maps.Values(tries))), how)
-		require.Contains(t, strings.Join(r.Problems, "\n"), "got no answer in 5 tries", how)
+		require.Contains(t, strings.Join(r.Problems, "\n"), "5 attempts", how)
 	}
 }
 
-// A healed cluster that does not work, or of which a node stays away or behind, makes no
-// progress, and the run does not count.
+// TestRunWithoutProgress checks that a run is invalid if, after healing, writes fail or a node is
+// unreachable or lagging.
 func TestRunWithoutProgress(t *testing.T) {
 	for how, says := range map[string]string{
-		"stuck":  "worked on 0 of 1 shards",
-		"silent": "only nodes [1 2] answer",
-		"behind": "node 3 has applied shard 1 up to 8: want 9",
+		"stuck":       "0 of 1 shards",
+		"unreachable": "only nodes [1 2]",
+		"behind":      "node 3 has applied shard 1 up to 8: want 9",
 	} {
 		p := play(t, how)
 		require.Contains(t, p.end.Progress, says, how)
@@ -261,8 +257,7 @@ func TestRunWithoutProgress(t *testing.T) {
 	}
 }
 
-// What a worker that is gone was doing has times that enclose it, and is of unknown fate
-// where it writes.
+// TestWorkerCrash checks that a dead worker's writes are recorded as indeterminate.
 func TestWorkerThatIsGone(t *testing.T) {
 	p := play(t, "dies")
 	require.NotEmpty(t, p.h.Ops)
@@ -275,6 +270,6 @@ func TestWorkerThatIsGone(t *testing.T) {
 		require.NotEmpty(t, op.Err)
 	}
 	require.NotEmpty(t, p.end.Progress)
-	require.NotEmpty(t, p.end.Crashes, "it did not answer when asked what it had counted")
+	require.NotEmpty(t, p.end.Crashes, "the dead worker must be reported")
 	require.Equal(t, check.Broken, check.Analyze(p.h, check.Options{}).Verdict)
 }

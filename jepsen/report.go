@@ -17,17 +17,16 @@ import (
 	"github.com/kvd-io/kvd/jepsen/nemesis"
 )
 
-// essential are the operations that a workload is for, beside writes and reads of any kind.
+// essential lists the operations that must succeed at least once in each workload.
 var essential = map[string][]string{
 	"set": {"add", "list"}, "session": {"session get"}, "stale": {"stale get"}, "lock": {"add", "drop"}, "once": {"swap"}, "list": {"list"},
 }
 
-// answeredLeast is how many of a hundred operations have to be answered.
+// minCompletedPercent is the share of operations that must get a definite result.
 const answeredLeast = 5
 
-// needs says what a run has to contain to count, from its header: a run in which no write
-// succeeded, nor what its workload is for, no get was one-sided or a planned kind of fault
-// never happened proves nothing about them.
+// coverage returns the check that keeps a run from passing vacuously. The run must have exercised
+// its workload's operations, its transports and its planned faults.
 func needs(h *history.History) func(*check.Report) []string {
 	return func(*check.Report) []string {
 		var out []string
@@ -45,21 +44,21 @@ func needs(h *history.History) func(*check.Report) []string {
 		if stored == 0 || read == 0 {
 			out = append(out, fmt.Sprintf("%d writes and %d reads succeeded: nothing was tested", stored, read))
 		} else if answered*100 < len(h.Ops)*answeredLeast {
-			out = append(out, fmt.Sprintf("%d of %d operations were answered: want at least %d%%", answered, len(h.Ops), answeredLeast))
+			out = append(out, fmt.Sprintf("only %d of %d operations completed, want at least %d%%", answered, len(h.Ops), answeredLeast))
 		}
 		for _, what := range essential[h.Header.Workload] {
 			if done[what] == 0 {
-				out = append(out, fmt.Sprintf("no %s succeeded, which the workload %s is for", what, h.Header.Workload))
+				out = append(out, fmt.Sprintf("no %s succeeded, but the %s workload requires one", what, h.Header.Workload))
 			}
 		}
 		out = append(out, neverSeen(h)...)
 		if h.End != nil && h.End.Progress == "" && !h.End.Stopped {
 			if n := neverListed(h); h.Header.Workload == "set" && n > 0 {
-				out = append(out, fmt.Sprintf("whether %d acknowledged elements are still there was not seen: no list after them succeeded", n))
+				out = append(out, fmt.Sprintf("%d acknowledged elements were not verified by a later list", n))
 			}
 			for _, via := range wantVias(h.Header) {
 				if h.End.Gets[via] == 0 {
-					out = append(out, fmt.Sprintf("no get was answered over %s", via))
+					out = append(out, fmt.Sprintf("no get was served over %s", via))
 				}
 			}
 		}
@@ -67,8 +66,8 @@ func needs(h *history.History) func(*check.Report) []string {
 	}
 }
 
-// succeeded counts the operations that changed or showed something, by kind, with the level
-// of reads that have one; and all that were answered.
+// succeeded counts the operations that wrote or returned data, by consistency and kind, and the
+// total with a definite result.
 func succeeded(h *history.History) (done map[string]int, answered int) {
 	done = map[string]int{}
 	for _, op := range h.Ops {
@@ -84,9 +83,9 @@ func succeeded(h *history.History) (done map[string]int, answered int) {
 	return done, answered
 }
 
-// neverListed counts the acknowledged elements of sets that were not listed since.
+// neverListed counts the acknowledged set elements with no later successful list.
 func neverListed(h *history.History) int {
-	last := map[string]int64{} // by set: when it was listed
+	last := map[string]int64{} // call time of each set's latest list
 	for _, op := range h.Ops {
 		if op.Kind == history.List && op.Outcome == history.OK {
 			last[op.Key] = max(last[op.Key], op.Call)
@@ -102,13 +101,13 @@ func neverListed(h *history.History) int {
 	return n
 }
 
-// neverSeen are the planned kinds of faults that were tried more than once and of which
-// none was seen to happen. One that failed once may have met a fault of the other lane.
-// Where faults were asked for, some fault has to have been seen, planned or not.
+// neverSeen describes the fault kinds that were tried repeatedly but never observed. A single miss
+// is tolerated because lanes can interfere. If faults were requested, at least one must be
+// observed.
 func neverSeen(h *history.History) []string {
 	asked, err := nemesis.ParseKinds(h.Header.Nemesis)
 	if err != nil {
-		return []string{"the faults in the header are not known: " + err.Error()}
+		return []string{"invalid faults in the header: " + err.Error()}
 	}
 	planned, seen := map[string]bool{}, map[string]bool{}
 	for _, raw := range h.Header.Schedule {
@@ -116,7 +115,7 @@ func neverSeen(h *history.History) []string {
 			Kind string `json:"kind"`
 		}
 		if err := json.Unmarshal(raw, &e); err != nil {
-			return []string{"the schedule in the header can not be read: " + err.Error()}
+			return []string{"invalid schedule in the header: " + err.Error()}
 		}
 		planned[e.Kind] = true
 	}
@@ -130,13 +129,13 @@ func neverSeen(h *history.History) []string {
 	}
 	var out []string
 	for kind := range planned {
-		// A lane that ran late may not have come to its last events.
+		// A delayed lane may not have reached its last events.
 		if tried[kind] > 1 && !seen[kind] {
-			out = append(out, fmt.Sprintf("fault %s was ordered %d times and never seen to happen", kind, tried[kind]))
+			out = append(out, fmt.Sprintf("fault %s was injected %d times but never observed", kind, tried[kind]))
 		}
 	}
 	if len(asked)+len(planned) > 0 && !slices.ContainsFunc(h.Faults, func(f history.Fault) bool { return f.Seen }) {
-		out = append(out, "no fault happened at all")
+		out = append(out, "no fault was observed")
 	}
 	sort.Strings(out)
 	return out
@@ -157,8 +156,8 @@ func wantVias(h history.Header) []string {
 	return nil
 }
 
-// writeReport writes what is to be kept beside the history: as much as can be, and the verdict
-// last, which tells if something else is missing.
+// writeReport writes the artifacts, continuing after errors. The verdict file comes last so that it
+// can mention them.
 func writeReport(dir, prefix string, r *check.Report, line string) error {
 	err := errors.Join(writeFile(filepath.Join(dir, prefix+"report.json"), func(w io.Writer) error {
 		enc := json.NewEncoder(w)
@@ -166,7 +165,7 @@ func writeReport(dir, prefix string, r *check.Report, line string) error {
 		return enc.Encode(r)
 	}), writeFile(filepath.Join(dir, prefix+"picture.html"), r.Visualize))
 	if err != nil {
-		line += "; not all could be written: " + strings.ReplaceAll(err.Error(), "\n", "; ")
+		line += "; failed to write some artifacts: " + strings.ReplaceAll(err.Error(), "\n", "; ")
 	}
 	return errors.Join(err, os.WriteFile(filepath.Join(dir, prefix+"verdict.txt"), []byte(line+"\n"), 0o644))
 }
@@ -179,7 +178,7 @@ func writeFile(path string, write func(io.Writer) error) error {
 	return errors.Join(write(f), f.Close())
 }
 
-// summarize prints what there is to know beside the verdict.
+// summarize prints the run's statistics and first findings.
 func summarize(w io.Writer, h *history.History, r *check.Report, took time.Duration) {
 	counts := func(title string, m map[string]int) {
 		var names []string
@@ -197,13 +196,13 @@ func summarize(w io.Writer, h *history.History, r *check.Report, took time.Durat
 		fmt.Fprintln(w)
 	}
 	counts("operations", r.ByOutcome)
-	counts("reads by level", r.ByConsistency)
+	counts("reads by consistency", r.ByConsistency)
 	if h.End != nil {
 		gets := map[string]int{}
 		for via, n := range h.End.Gets {
 			gets[via] = int(n)
 		}
-		counts("gets answered over", gets)
+		counts("gets by transport", gets)
 		other := map[string]int{}
 		for what, n := range h.End.Counts {
 			if n > 0 {
@@ -222,21 +221,21 @@ func summarize(w io.Writer, h *history.History, r *check.Report, took time.Durat
 	counts("faults seen", seen)
 	for kind, n := range ordered {
 		if seen[kind] < n {
-			fmt.Fprintf(w, "fault %s: %d of %d were not seen to happen\n", kind, n-seen[kind], n)
+			fmt.Fprintf(w, "fault %s: %d of %d had no observed effect\n", kind, n-seen[kind], n)
 		}
 	}
-	fmt.Fprintf(w, "while nodes were stopped, their memory answered %d gets where they led\n", duringStops(h))
-	fmt.Fprintf(w, "judged in %.1f s, the slowest key in %.3f s\n", took.Seconds(), r.Slowest.Seconds())
+	fmt.Fprintf(w, "gets served from the memory of stopped leaders: %d\n", duringStops(h))
+	fmt.Fprintf(w, "checked in %.1f s (slowest key: %.3f s)\n", took.Seconds(), r.Slowest.Seconds())
 	for i, f := range r.Findings {
 		if i == 10 {
-			fmt.Fprintf(w, "... and %d findings more, in report.json\n", len(r.Findings)-i)
+			fmt.Fprintf(w, "... and %d more findings in report.json\n", len(r.Findings)-i)
 			break
 		}
 		fmt.Fprintln(w, f)
 	}
 }
 
-// duringStops counts the gets that the memory of stopped processes answered.
+// duringStops counts the gets served from the memory of stopped processes.
 func duringStops(h *history.History) uint64 {
 	n := uint64(0)
 	for _, f := range h.Faults {

@@ -9,7 +9,6 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-// A run counts only if what its workload is for succeeded, whatever else did.
 func TestWhatWorkloadsNeed(t *testing.T) {
 	ok := func(kind history.Kind, level string) *history.Op {
 		op := &history.Op{Kind: kind, Consistency: level, Key: "k/a", Call: 1, Return: 2, Outcome: history.OK}
@@ -36,16 +35,16 @@ func TestWhatWorkloadsNeed(t *testing.T) {
 	for _, c := range []struct {
 		workload string
 		ops      []*history.Op
-		says     string // empty: it counts
+		says     string // expected problem, if any
 	}{
 		{"register", []*history.Op{put, get}, ""},
 		{"register", []*history.Op{put, ok(history.Many, "")}, ""},
 		{"register", []*history.Op{put, empty}, "1 writes and 0 reads succeeded"},
 		{"register", []*history.Op{get, ok(history.Del, "")}, "0 writes and 1 reads succeeded"},
-		{"register", append(most, put, get), "2 of 102 operations were answered"},
+		{"register", append(most, put, get), "2 of 102 operations"},
 		{"set", []*history.Op{ok(history.Add, ""), ok(history.List, "")}, ""},
 		{"set", []*history.Op{ok(history.Add, ""), get, failed(ok(history.List, ""))}, "no list succeeded"},
-		{"set", []*history.Op{ok(history.Add, ""), early, failed(ok(history.List, ""))}, "whether 1 acknowledged elements are still there"},
+		{"set", []*history.Op{ok(history.Add, ""), early, failed(ok(history.List, ""))}, "1 acknowledged elements"},
 		{"session", []*history.Op{put, ok(history.Get, "session")}, ""},
 		{"session", []*history.Op{put, get, failed(ok(history.Get, "session"))}, "no session get succeeded"},
 		{"stale", []*history.Op{put, ok(history.Get, "stale")}, ""},

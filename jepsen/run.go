@@ -37,13 +37,13 @@ const (
 
 func newLogger(w io.Writer) *slog.Logger { return slog.New(slog.NewTextHandler(w, nil)) }
 
-// run is one run, from the first namespace to the last process that is gone.
+// run holds the state of one test run.
 type run struct {
 	f     *flags
 	say   func(format string, args ...any)
 	dir   string // artifacts
 	data  string
-	kinds []string // of faults; those that this place can not have are in leftOut
+	kinds []string // enabled fault kinds; unsupported ones move to skipped
 	lanes nemesis.Lanes
 
 	leftOut []string
@@ -51,14 +51,14 @@ type run struct {
 	load *workload.Workload
 
 	env     *env.Env
-	workers []*worker.Worker // of clients
+	workers []*worker.Worker // one per client host
 	ctl     *worker.Worker
 	clients []clientAt
 	rec     *history.Recorder
 	ids     counter
 }
 
-// clientAt is one SDK client.
+// clientRef identifies an SDK client within a worker.
 type clientAt struct {
 	w         *worker.Worker
 	index     int
@@ -89,14 +89,14 @@ func (f *flags) newRun(say func(string, ...any)) (*run, error) {
 	return r, nil
 }
 
-// run runs everything and returns the history. What was made is gone when it returns.
+// run executes the test, cleans up and returns the history.
 func (r *run) run(ctx context.Context) (*history.History, error) {
 	if err := r.prepare(ctx); err != nil {
 		return nil, errors.Join(err, r.close())
 	}
 	end := r.play(ctx)
-	// Cleaned up before the history is closed: what a node logs while it dies counts. What
-	// goes wrong from here on spoils the run, but not what was recorded.
+	// Collect crashes and cleanup errors before closing the history. They invalidate the run, but
+	// the operations can still be checked.
 	for _, n := range r.env.Nodes {
 		end.Crashes = append(end.Crashes, n.Crashes()...)
 	}
@@ -106,7 +106,7 @@ func (r *run) run(ctx context.Context) (*history.History, error) {
 	return r.rec.Close(end)
 }
 
-// prepare makes the artifacts folder, the place, the cluster and the clients.
+// prepare creates the directories and the environment, and starts the cluster and clients.
 func (r *run) prepare(ctx context.Context) error {
 	f := r.f
 	if err := r.makeDirs(); err != nil {
@@ -114,14 +114,14 @@ func (r *run) prepare(ctx context.Context) error {
 	}
 	namespaces := f.network == "namespaces"
 	if len(f.addresses) > 0 {
-		r.say("nodes on %v of this host: faults of processes only", f.addresses)
+		r.say("using local addresses %v; network faults are disabled", f.addresses)
 	} else if f.network == "loopback" {
-		r.say("all on loopback, as ordered: faults of processes only")
+		r.say("using loopback; network faults are disabled")
 	} else if cannot := env.CanNamespaces(); cannot != nil {
 		if namespaces {
 			return fmt.Errorf("--net namespaces: %w", cannot)
 		}
-		r.say("no network namespaces (%v): all on loopback, faults of processes only", cannot)
+		r.say("network namespaces are unavailable (%v); using loopback without network faults", cannot)
 	} else {
 		namespaces = true
 	}
@@ -150,7 +150,7 @@ func (r *run) prepare(ctx context.Context) error {
 	}
 	cfg.Args = append(cfg.Args, f.nodeFlags...)
 	if f.transport == "mixed" && f.nodes > 1 {
-		// One read may then take its object from one transport and its quorum from another.
+		// This lets a get read its object over one transport and confirm it over another.
 		cfg.NodeArgs = map[uint64][]string{uint64(f.nodes): {"--transports", "tcp"}}
 	}
 	var err error
@@ -166,7 +166,8 @@ func (r *run) prepare(ctx context.Context) error {
 	return r.startCluster(ctx)
 }
 
-// makeDirs: the data's path is short, as unix sockets lie below it.
+// makeDirs creates the artifact and data directories. The data path must be short enough for Unix
+// sockets.
 func (r *run) makeDirs() error {
 	if err := os.MkdirAll(r.f.artifacts, 0o755); err != nil {
 		return err
@@ -180,14 +181,13 @@ func (r *run) makeDirs() error {
 	env.RemoveLeftovers(parent)
 	name := fmt.Sprintf("kvdj%d-", os.Getpid())
 	if r.f.keepData {
-		name = "kvdj-kept-" // which no later run takes for a left-over
+		name = "kvdj-kept-" // RemoveLeftovers ignores this prefix
 	}
 	r.data, err = os.MkdirTemp(parent, name)
 	return err
 }
 
-// newDir makes a folder of this name, with a number behind it if there is one already: another
-// run of the same seed may have begun in the same second.
+// newDir creates a directory, adding a numeric suffix if a concurrent run has taken the name.
 func newDir(name string) (string, error) {
 	dir := name
 	for n := 2; ; n++ {
@@ -199,7 +199,7 @@ func newDir(name string) (string, error) {
 	}
 }
 
-// leaveOut takes kinds of faults out of the run, which the header and the verdict tell.
+// skip disables the matching fault kinds and records them for the header and the verdict.
 func (r *run) leaveOut(which func(kind string) bool) {
 	r.kinds = slices.DeleteFunc(r.kinds, func(k string) bool {
 		if which(k) {
@@ -210,48 +210,47 @@ func (r *run) leaveOut(which func(kind string) bool) {
 	})
 }
 
-// leaveOutByFlags leaves out what no run of these flags can have, wherever it is made.
+// skipByFlags disables the faults that the flags rule out in any environment.
 func (r *run) leaveOutByFlags() {
 	r.leaveOut(func(k string) bool {
 		why := r.f.cannot(k)
 		if why != "" {
-			r.say("fault %s left out: %s", k, why)
+			r.say("skipping fault %s: %s", k, why)
 		}
 		return why != ""
 	})
 }
 
-// cannot tells why no run of these flags has faults of a kind; empty: it may have.
+// skipReason returns why the flags rule out a fault kind, or "" if they allow it.
 func (f *flags) cannot(kind string) string {
 	switch {
 	case nemesis.NeedsNetwork(kind) && (f.network == "loopback" || len(f.addresses) > 0):
-		return "no network of our own"
+		return "requires network namespaces"
 	case nemesis.NeedsOthers(kind) && f.nodes == 1:
-		return "there is one node"
+		return "requires more than one node"
 	case nemesis.NeedsReplicas(kind) && f.replicas() == 1:
-		return "each shard has one replica"
+		return "requires more than one replica"
 	case nemesis.NeedsSpare(kind) && len(f.addresses) > 0:
-		return "no address for a node that joins"
+		return "--addresses has no address for a spare node"
 	case kind == nemesis.Upgrade && f.earlier == "":
-		return "no --upgrade-from"
+		return "requires --upgrade-from"
 	}
 	return ""
 }
 
-// dropImpossible plans the faults, drops those that this place can not have, and says so. They
-// are dealt all the same: so a seed means the same faults in every place, as --plan shows them,
-// but for those. That none is left, or none has room in the run, is an error: such a run would
-// show nothing of what was asked for.
+// planFaults builds the schedule and then removes the faults that the environment does not support,
+// so that a seed yields the same remaining faults everywhere. It fails if faults were requested and
+// none remain.
 func (r *run) dropImpossible() error {
 	dealt := slices.Clone(r.kinds)
 	r.leaveOut(func(k string) bool {
 		switch {
 		case nemesis.NeedsNetwork(k) && !r.env.CanCut():
-			r.say("fault %s left out: no network of our own", k)
+			r.say("skipping fault %s: requires network namespaces", k)
 		case nemesis.NeedsChaos(k) && !r.f.programs.chaos:
-			r.say("fault %s left out: kvd was not built with the tag chaos", k)
+			r.say("skipping fault %s: kvd was built without the chaos tag", k)
 		case k == nemesis.OOM && r.env.NoCgroups != nil:
-			r.say("fault %s left out: %v", k, r.env.NoCgroups)
+			r.say("skipping fault %s: %v", k, r.env.NoCgroups)
 		default:
 			return false
 		}
@@ -270,24 +269,23 @@ func (r *run) dropImpossible() error {
 		left += len(r.lanes[i])
 	}
 	if len(r.kinds) > 0 && left == 0 {
-		return fmt.Errorf("--seed %d, --time %v: this place can have none of the few faults that this means (see above, and --plan): want a longer time, another seed, or --nemesis without those", r.f.seed, r.f.length)
+		return fmt.Errorf("--seed %d, --time %v: this environment supports none of the scheduled faults (see --plan); increase --time or change --seed or --nemesis", r.f.seed, r.f.length)
 	}
 	return nil
 }
 
-// anyLeft is an error where faults were asked for and all kinds of them were left out.
+// checkFaultsRemain returns an error if every requested fault kind was skipped.
 func (r *run) anyLeft() error {
 	if len(r.kinds) == 0 && len(r.leftOut) > 0 {
-		return fmt.Errorf("--nemesis %s: this place can have none of these faults (see above): want others, or none", r.f.nemesis)
+		return fmt.Errorf("--nemesis %s: this environment supports none of these faults; choose others or use --nemesis none", r.f.nemesis)
 	}
 	return nil
 }
 
-// longest is how long clients and faults run at most.
+// longest returns the maximum duration of the workload phase.
 func (f *flags) longest() time.Duration { return max(f.length, f.untilSeen) }
 
-// planned are the faults that the seed means. That there are none, though kinds of them were
-// chosen, is an error.
+// planned returns the fault schedule, or an error if the run is too short for any fault.
 func (f *flags) planned(kinds []string) (nemesis.Lanes, error) {
 	lanes := nemesis.Plan(f.seed, kinds, f.longest(), f.nodes, f.tempo)
 	if len(kinds) > 0 && len(slices.Concat(lanes[:]...)) == 0 {
@@ -311,7 +309,7 @@ func (r *run) header(namespaces bool) history.Header {
 		for _, e := range lane {
 			b, err := json.Marshal(e)
 			if err != nil {
-				panic("main: an event can not be written down") // bug: it is plain data
+				panic("jepsen: failed to marshal a fault event") // bug: events are plain data
 			}
 			h.Schedule = append(h.Schedule, b)
 		}
@@ -319,7 +317,7 @@ func (r *run) header(namespaces bool) history.Header {
 	return h
 }
 
-// readers are the transports of clients, by host: shared memory only beside the nodes.
+// readers returns the client transports by host. Only the local host uses shared memory.
 func (r *run) readers() map[string][]string {
 	switch r.f.transport {
 	case "shm":
@@ -332,8 +330,7 @@ func (r *run) readers() map[string][]string {
 	return map[string][]string{"beside": {"shm", "auto"}, "apart": {"tcp", "grpc", "tcp"}}
 }
 
-// clientSpecs of a host. Several processes share a client, but where the workload wants
-// one for each.
+// clientSpecs returns a host's clients. Processes share them unless the workload is Private.
 func (r *run) clientSpecs(host string, vias []string, hosts int) []worker.ClientConfig {
 	const perClient = 3
 	n := (r.f.concurrency + hosts - 1) / hosts
@@ -348,8 +345,8 @@ func (r *run) clientSpecs(host string, vias []string, hosts int) []worker.Client
 	return out
 }
 
-// startCluster starts nodes and clients, and waits until they work. A node that ends
-// meanwhile is told of at once, with its last words: nothing would come of waiting.
+// startCluster starts the nodes and clients and waits until they make progress. It fails
+// immediately if a node exits.
 func (r *run) startCluster(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
@@ -371,7 +368,7 @@ func (r *run) startCluster(ctx context.Context) error {
 	}
 	err := r.startClients(ctx)
 	if cause := context.Cause(ctx); err != nil && cause != nil && !errors.Is(cause, context.DeadlineExceeded) && !errors.Is(cause, context.Canceled) {
-		return fmt.Errorf("the cluster does not begin to work: %w", cause) // of which the error is but a sequel
+		return fmt.Errorf("failed to start the cluster: %w", cause) // err is only a consequence
 	}
 	return err
 }
@@ -397,7 +394,7 @@ func (r *run) startClients(ctx context.Context) error {
 		}
 	}
 	if err := r.awaitProgress(ctx); err != nil {
-		return fmt.Errorf("the cluster does not begin to work: %w", err)
+		return fmt.Errorf("failed to start the cluster: %w", err)
 	}
 	return r.env.VerifyCuts()
 }
@@ -407,7 +404,7 @@ func (r *run) startWorker(ctx context.Context, host string, clients []worker.Cli
 	if err != nil {
 		return nil, err
 	}
-	defer func() { _ = logFile.Close() }() // the child has its own
+	defer func() { _ = logFile.Close() }() // the child has its own descriptor
 	cmd := exec.Command(r.f.programs.worker, "worker")
 	if r.f.broken != "" {
 		cmd.Env = append(os.Environ(), "KVD_CHAOS_BREAK="+r.f.broken)
@@ -415,7 +412,7 @@ func (r *run) startWorker(ctx context.Context, host string, clients []worker.Cli
 	cmd.Stderr = logFile
 	cfg := worker.Config{Name: host, Endpoints: r.env.Endpoints(), Clients: clients, CallTimeout: r.f.opTimeout, DialTimeout: startTimeout}
 	if r.f.transport == verbs {
-		// A device in software, on emulated processors, is slow at both.
+		// Software RDMA on an emulated CPU is slow to connect and to read.
 		cfg.ConnectTimeout, cfg.HedgeMin = verbsConnectTimeout, verbsHedgeMin
 	}
 	return worker.Start(ctx, cfg, cmd, r.env.Starter(host))
@@ -432,7 +429,8 @@ func (r *run) awaitProgress(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// awaitNodes waits until every node answers and has applied what any had applied at first.
+// awaitNodes waits until every node is reachable and has caught up to the highest indexes applied
+// at the time of the call.
 func (r *run) awaitNodes(ctx context.Context) error {
 	goal := map[uint32]uint64{}
 	for first := true; ; first = false {
@@ -458,7 +456,7 @@ func (r *run) awaitNodes(ctx context.Context) error {
 
 func behind(st *worker.Status, goal map[uint32]uint64, nodes int) error {
 	if len(st.Answered) < nodes {
-		return fmt.Errorf("only nodes %v answer", st.Answered)
+		return fmt.Errorf("only nodes %v are reachable", st.Answered)
 	}
 	for _, rep := range st.Replicas {
 		if rep.Applied < goal[rep.Shard] {
@@ -491,14 +489,14 @@ func (r *run) clientProgress(ctx context.Context, c clientAt) error {
 			last = fmt.Sprintf("put of %s: %s %s", key, put.Outcome, put.Err)
 		}
 		if ctx.Err() != nil {
-			return fmt.Errorf("client %s worked on %d of %d shards (%s)", c.name, len(done), r.f.shards, last)
+			return fmt.Errorf("client %s made progress on only %d of %d shards (%s)", c.name, len(done), r.f.shards, last)
 		}
 	}
 	return nil
 }
 
-// play runs clients and faults, heals, waits for progress, and reads everything once
-// more.
+// execute runs the workload and faults, heals the cluster, waits for progress and performs the
+// final reads.
 func (r *run) play(ctx context.Context) *history.End {
 	end := &history.End{Call: worker.Now(), Counts: map[string]uint64{}}
 	load, stop := context.WithTimeout(ctx, r.f.longest())
@@ -515,7 +513,7 @@ func (r *run) play(ctx context.Context) *history.End {
 	n := &nemesis.Runner{
 		Env: r.env, Ctl: r.ctl, Record: record, Say: r.say, Shards: r.f.shards, Gets: r.gets,
 	}
-	before := r.gets() // by probes
+	before := r.gets() // exclude the startup probes
 	var wg sync.WaitGroup
 	wg.Go(func() { n.Run(load, r.lanes) })
 	procs := r.processes()
@@ -541,7 +539,7 @@ func (r *run) play(ctx context.Context) *history.End {
 		end.Progress = err.Error()
 	} else {
 		took := time.Since(began)
-		r.say("every client worked on every shard, and every node had caught up, %.1f s after healing", took.Seconds())
+		r.say("all clients and nodes recovered %.1f s after healing", took.Seconds())
 		end.Counts["milliseconds from healing to progress"] = uint64(took.Milliseconds())
 		if err := r.finalReads(procs); err != nil {
 			end.Progress = err.Error()
@@ -551,12 +549,11 @@ func (r *run) play(ctx context.Context) *history.End {
 	return end
 }
 
-// goal ends a run of clients and faults that has been long enough once each kind of fault
-// was seen.
+// goal stops a run once its minimum duration has elapsed and every fault kind has been seen.
 type goal struct {
 	mu     sync.Mutex
 	unseen map[string]bool
-	enough bool // the run has been as long as it has to be
+	enough bool // the minimum duration has elapsed
 	stop   func()
 }
 
@@ -590,13 +587,13 @@ func (g *goal) endIfReached() {
 	}
 }
 
-// gets is how many gets were answered so far, by what answered them.
+// gets returns the number of completed gets by transport.
 func (r *run) gets() map[string]uint64 {
 	sum := map[string]uint64{}
 	for _, w := range r.workers {
 		st, err := w.Stats()
 		if err != nil {
-			continue // it has crashed, which takeStats will tell
+			continue // collectStats reports the crashed worker
 		}
 		for via, n := range st.Gets {
 			sum[via] += n
@@ -605,8 +602,7 @@ func (r *run) gets() map[string]uint64 {
 	return sum
 }
 
-// since is what was counted after before was. A worker that crashed meanwhile has taken its
-// counts along.
+// since returns the increase of each counter. It omits counters that a worker crash decreased.
 func since(before, now map[string]uint64) map[string]uint64 {
 	out := map[string]uint64{}
 	for via, n := range now {
@@ -617,8 +613,8 @@ func since(before, now map[string]uint64) map[string]uint64 {
 	return out
 }
 
-// takeStats adds up what the clients counted, but for gets: those of probes do not show that the
-// load had any. A worker that does not answer has crashed.
+// collectStats sums the client counters and reports unresponsive workers as crashed. Gets are
+// counted separately to exclude probes.
 func (r *run) takeStats(end *history.End) {
 	for _, w := range append([]*worker.Worker{r.ctl}, r.workers...) {
 		st, serr := w.Stats()
@@ -666,7 +662,7 @@ func (p *process) loop(ctx context.Context) {
 	next := time.Now()
 	for ctx.Err() == nil {
 		p.do(p.r.load.Next(&p.state), true)
-		// A late process does not make up for what it missed: that would be a burst.
+		// A late process does not catch up, to avoid bursts.
 		next = next.Add(time.Duration((0.5 + p.state.Rng.Float64()) * float64(p.pace)))
 		wait := time.Until(next)
 		if wait <= 0 {
@@ -687,7 +683,7 @@ func (p *process) do(op *history.Op, learn bool) *history.Op {
 	op.ID, op.Process, op.Client, op.Transport = p.r.ids.next(), p.state.ID, p.client.name, p.client.via
 	called := worker.Now()
 	done, err := p.client.w.Run(p.client.index, op)
-	if err != nil { // the worker is gone: nobody knows
+	if err != nil { // the worker died, so the outcome is unknown
 		op.Call, op.Return, op.Outcome, op.Err = called, worker.Now(), history.Fail, err.Error()
 		if op.Kind.Writes() {
 			op.Outcome = history.Unknown
@@ -699,16 +695,16 @@ func (p *process) do(op *history.Op, learn bool) *history.Op {
 		p.r.load.Done(&p.state, done)
 	}
 	if done.Outcome == history.Unknown {
-		p.state.ID += p.r.f.concurrency // the operation is still under way: somebody else goes on
+		p.state.ID += p.r.f.concurrency // the write stays in flight, so continue as a new process
 	}
 	return done
 }
 
-// finalTries are how often one of the final reads is tried until it is answered.
+// finalTries is the number of attempts for each final read.
 const finalTries = 5
 
-// finalReads reads every key on the healed cluster, with each kind of reader. These reads decide
-// what was lost: one that is never answered leaves that open, which is an error.
+// finalReads reads every key from the healed cluster to detect lost writes. A read that never
+// succeeds is an error, because it could hide a loss.
 func (r *run) finalReads(procs []*process) error {
 	var wg sync.WaitGroup
 	var failed atomic.Pointer[history.Op]
@@ -716,12 +712,12 @@ func (r *run) finalReads(procs []*process) error {
 		wg.Go(func() {
 			for _, op := range ops {
 				for try := 1; ; try++ {
-					again := *op // the history keeps the other
+					again := *op // the history takes ownership of op
 					done := procs[i].do(op, false)
 					if done.Outcome != history.Fail {
 						break
 					}
-					// One without an answer is enough for the verdict: the others need no patience.
+					// One persistent failure decides the verdict, so stop retrying the others.
 					if try == finalTries || failed.Load() != nil {
 						failed.CompareAndSwap(nil, done)
 						break
@@ -733,12 +729,12 @@ func (r *run) finalReads(procs []*process) error {
 	}
 	wg.Wait()
 	if op := failed.Load(); op != nil {
-		return fmt.Errorf("the final %s of %s by %s got no answer in %d tries, so nobody knows what was lost: %s", op.Kind, op.Key, op.Client, finalTries, op.Err)
+		return fmt.Errorf("cannot rule out data loss: final %s of %s by %s failed after %d attempts: %s", op.Kind, op.Key, op.Client, finalTries, op.Err)
 	}
 	return nil
 }
 
-// close ends workers and nodes and removes what was made.
+// close stops the workers and nodes and removes their data.
 func (r *run) close() error {
 	var errs []error
 	for _, w := range append(r.workers, r.ctl) {

@@ -14,8 +14,7 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-// A node that does not begin to run is told of at once, with what it said last, and not
-// only when time to start is up.
+// TestNodeThatDiesAtStart checks that the error includes the node's log and is not a timeout.
 func TestNodeThatDiesAtStart(t *testing.T) {
 	dir := t.TempDir()
 	script := func(name, text string) string {
@@ -23,7 +22,7 @@ func TestNodeThatDiesAtStart(t *testing.T) {
 		require.NoError(t, os.WriteFile(path, []byte("#!/bin/sh\n"+text+"\n"), 0o700))
 		return path
 	}
-	// The node ends once the client waits; and a client that is never ready.
+	// The node exits immediately and the worker never becomes ready.
 	dies := script("kvd", "echo bad flag --bogus; exit 4")
 	waits := script("worker", "exec cat 3>&1 >&2")
 	f := &flags{workload: "register", nemesis: "none", transport: "mixed", length: time.Second, nodes: 3, shards: 1, concurrency: 1, keys: 1, minSize: 16, maxSize: 16,
@@ -32,13 +31,13 @@ func TestNodeThatDiesAtStart(t *testing.T) {
 	require.NoError(t, err)
 	began := time.Now()
 	_, err = r.run(context.Background())
-	require.ErrorContains(t, err, "ended by itself (exit status 4): bad flag --bogus")
+	require.ErrorContains(t, err, "(exit status 4): bad flag --bogus")
 	require.NotErrorIs(t, err, context.DeadlineExceeded)
 	require.Less(t, time.Since(began), startTimeout)
 }
 
-// A run goes on until it has been long enough and each kind of fault was seen, whatever
-// comes first; a fault that was not seen does not end it.
+// TestUntilSeen checks that a run ends only after both its minimum duration and the observation of
+// every fault kind, in either order.
 func TestGoesOnUntilSeen(t *testing.T) {
 	seen := func(kind string) func(*goal) {
 		return func(g *goal) { g.record(history.Fault{Kind: kind, Seen: true}) }
@@ -61,7 +60,6 @@ func TestGoesOnUntilSeen(t *testing.T) {
 	require.Equal(t, time.Minute, f.longest())
 }
 
-// Runs that begin at once have a folder each.
 func TestFoldersAreNotShared(t *testing.T) {
 	name := filepath.Join(t.TempDir(), "register-shm-1-0102-030405")
 	var wg sync.WaitGroup

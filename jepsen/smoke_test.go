@@ -13,8 +13,8 @@ import (
 	"github.com/kvd-io/kvd/jepsen/workload"
 )
 
-// TestSmokeHasEveryFault: the runs of `make jepsen-smoke` are short; together they have to
-// plan every fault that is named there.
+// TestSmokeHasEveryFault checks that the short runs of `make jepsen-smoke` together schedule every
+// fault that the Makefile lists.
 func TestSmokeHasEveryFault(t *testing.T) {
 	makefile, err := os.ReadFile("../Makefile")
 	require.NoError(t, err)
@@ -40,7 +40,7 @@ func TestSmokeHasEveryFault(t *testing.T) {
 				planned[f.Kind] = true
 			}
 		}
-		require.GreaterOrEqual(t, faults, 4, "of each run")
+		require.GreaterOrEqual(t, faults, 4, "too few faults in a run")
 	}
 	for _, k := range kinds {
 		require.True(t, planned[k], "%s is never planned", k)

@@ -18,18 +18,18 @@ import (
 	"github.com/kvd-io/kvd/jepsen/workload"
 )
 
-// allTransports are those that every Linux host has.
+// allTransports lists the transport modes available on every Linux host.
 var allTransports = []string{"shm", "tcp", "mixed"}
 
 const verbs = "verbs"
 
-// outcome of one run.
+// outcome is the history and report of one run.
 type outcome struct {
 	h *history.History
 	r *check.Report
 }
 
-// err is what the exit code is made of; nil only for a pass.
+// err returns nil for a pass and a verdictError otherwise.
 func (o *outcome) err() error {
 	if o.r.Verdict == check.Pass {
 		return nil
@@ -37,7 +37,7 @@ func (o *outcome) err() error {
 	return verdictError{o.r.Verdict}
 }
 
-// named turns "all" and lists into names.
+// expandList expands "all" or splits a comma-separated list.
 func named(s string, all []string) []string {
 	if s == "all" {
 		return all
@@ -48,8 +48,8 @@ func named(s string, all []string) []string {
 func (f *flags) workloads() []string  { return named(f.workload, workload.Names()) }
 func (f *flags) transports() []string { return named(f.transport, allTransports) }
 
-// defaultShards: a list needs every shard, and a node that is drained has to get rid of a
-// replica of most of them, between faults of other kinds.
+// defaultShards uses fewer shards for lists, which need every shard to be available, and for
+// drains, which must finish between other faults.
 func defaultShards(workload string, kinds []string) int {
 	switch {
 	case workload == "list" || workload == "set":
@@ -60,14 +60,13 @@ func defaultShards(workload string, kinds []string) int {
 	return 32
 }
 
-// suite runs every workload over every transport that was asked for.
+// suite runs each selected workload over each selected transport.
 func (f *flags) suite(cmd *cobra.Command) error {
 	return f.runAll(cmd.Context(), cmd.OutOrStdout(), func(one *flags) (*outcome, error) { return one.once(cmd) })
 }
 
-// runAll makes one run after the other, each with a seed of its own. A run that can not even
-// start does not keep the others from running. The worst verdict is the suite's; one that was
-// interrupted before its last run had ended is BROKEN, whatever the others showed.
+// runAll executes the runs in sequence with consecutive seeds, continuing after failures, and
+// returns the worst verdict. An interrupted suite is BROKEN at best.
 func (f *flags) runAll(ctx context.Context, out io.Writer, once func(one *flags) (*outcome, error)) error {
 	kinds, err := nemesis.ParseKinds(f.nemesis)
 	if err != nil {
@@ -95,9 +94,9 @@ func (f *flags) runAll(ctx context.Context, out io.Writer, once func(one *flags)
 		fmt.Fprintln(out, sumUp(rows))
 	}
 	if ctx.Err() != nil && len(rows) < all {
-		errs = append(errs, fmt.Errorf("%w: interrupted when %d of %d runs had been made", verdictError{check.Broken}, len(rows), all))
+		errs = append(errs, fmt.Errorf("%w: interrupted after %d of %d runs", verdictError{check.Broken}, len(rows), all))
 	} else if kinds := unseen(rows); len(rows) > 1 && len(kinds) > 0 {
-		errs = append(errs, fmt.Errorf("%w: faults that were ordered and in no run seen to happen: %s", verdictError{check.Broken}, strings.Join(kinds, ", ")))
+		errs = append(errs, fmt.Errorf("%w: faults injected but not observed in any run: %s", verdictError{check.Broken}, strings.Join(kinds, ", ")))
 	}
 	if err := worst(rows); err != nil {
 		errs = append([]error{err}, errs...)
@@ -105,7 +104,7 @@ func (f *flags) runAll(ctx context.Context, out io.Writer, once func(one *flags)
 	return errors.Join(errs...)
 }
 
-// worst verdict: a violation before what could not be decided before what does not count.
+// worst returns the most severe verdict: VIOLATION, then UNKNOWN, then BROKEN.
 func worst(rows []*outcome) error {
 	var err error
 	rank := []check.Verdict{check.Pass, check.Broken, check.Undecided, check.Violation}
@@ -118,7 +117,7 @@ func worst(rows []*outcome) error {
 	return err
 }
 
-// unseen are the kinds of faults that were ordered and in no run seen.
+// unseen returns the fault kinds that were injected but not observed in any run.
 func unseen(rows []*outcome) []string {
 	seen := map[string]bool{}
 	for _, o := range rows {
@@ -136,7 +135,7 @@ func unseen(rows []*outcome) []string {
 	return out
 }
 
-// sumUp is the table of a suite.
+// summaryTable formats the results of a suite.
 func sumUp(rows []*outcome) string {
 	t := table.NewWriter()
 	t.SetStyle(table.StyleLight)

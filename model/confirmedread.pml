@@ -1,13 +1,10 @@
 /*
- * The confirmed read: one-sided gets of one key from a Raft group, while leaders are
- * elected, deposed and stopped, replicas crash and come back, and messages are late.
- * model/README.md says what stands for what, and why one reader is enough.
+ * The confirmed read protocol: gets of one key from a Raft group under elections, pauses,
+ * crashes and delayed messages. README.md maps the model to the implementation.
  *
- * Bounds, set with -D:  N voters, TERMS the highest term, WRITES writes of the key,
- * CRASHES crashes (each with a restart). RECONFIG: four replicas, and one change of the
- * voters from {0,1,2} over both sets at once (joint consensus) to {0,2,3}.
- *
- * Broken variants, one at a time: see the words that follow #ifdef and #ifndef below.
+ * Bounds are set with -D: N (voters), TERMS, WRITES and CRASHES. RECONFIG adds a fourth
+ * replica and changes the voters from {0,1,2} to {0,2,3} by joint consensus.
+ * checks.go lists the definitions that select deliberately broken variants.
  */
 
 #ifdef RECONFIG
@@ -26,8 +23,8 @@
 #define CRASHES 1
 #endif
 
-/* The log: the entry that all begin with, one entry of each later leader, the writes, and what the
- * broken variants need more, in which a term can be led twice. */
+/* Log capacity: the initial entry, one per later leader, the writes, and one more for
+ * variants in which a term can have two leaders. */
 #ifdef RECONFIG
 #define LEN (TERMS + WRITES + 2)
 #elif defined(TERM_FORGOTTEN) || defined(REQUEST_BEFORE_SYNC)
@@ -36,17 +33,17 @@
 #define LEN (TERMS + WRITES)
 #endif
 
-/* An entry: its term, and which one of that term: empty, a write, or a change. */
+/* An entry encodes its term and its kind: empty, a write or a configuration change. */
 #define ENTRY(term, kind) ((term) * 8 + (kind))
 #define TERM(e) ((e) / 8)
 #define KIND(e) ((e) % 8)
 #define EMPTY 0
-#define BOTH 6		/* the configuration becomes both sets of voters at once */
-#define NEXT 7		/* the configuration becomes the new set alone */
+#define JOINT 6		/* enter the joint configuration */
+#define NEXT 7		/* leave the joint configuration */
 #define IS_WRITE(e) (KIND(e) >= 1 && KIND(e) <= 5)
-#define IS_CHANGE(e) (KIND(e) >= BOTH)
+#define IS_CHANGE(e) (KIND(e) >= JOINT)
 
-/* Sets of replicas are bits. */
+/* Sets of replicas are bit masks. */
 #define BIT(i) (1 << (i))
 #define SIZE(s) (((s) & 1) + (((s) >> 1) & 1) + (((s) >> 2) & 1) + (((s) >> 3) & 1) + (((s) >> 4) & 1))
 #ifdef RECONFIG
@@ -60,7 +57,7 @@
 #define VOTES(i, config) true
 #endif
 
-/* A search for a counterexample that is known may leave out what it does not need. */
+/* GUIDE prunes the search toward a known counterexample. */
 #ifdef CONFIG_NOT_CHECKED
 #define GUIDE(condition) (condition)
 #else
@@ -81,12 +78,12 @@ byte last[N] = 1;		/* entries in log */
 byte commit[N] = 1;
 
 /* In memory. */
-byte term[N] = 1;		/* what Raft acts on */
+byte term[N] = 1;		/* Raft's current term */
 byte role[N];
-byte applied[N] = 1;		/* up to here the arena shows the log; it is what is READ */
+byte applied[N] = 1;		/* last index published in the arena */
 
 /* The control record. */
-byte shownTerm[N] = 1;
+byte publishedTerm[N] = 1;
 byte served[N];
 #ifdef RECONFIG
 byte config[N];			/* 0: old voters, 1: both, 2: new */
@@ -95,26 +92,26 @@ byte config[N];			/* 0: old voters, 1: both, 2: new */
 #define CONFIG(i) 0
 #endif
 
-/* ---- messages: whatever was sent can arrive at any later time, again, or never ---- */
+/* ---- messages: may be delayed, reordered, duplicated or lost ---- */
 
-byte votes[(TERMS + 1) * N];	/* who granted its vote, by term and candidate */
+byte votes[(TERMS + 1) * N];	/* granted votes, by term and candidate */
 byte sent[(TERMS + 1) * LEN];	/* the log that the leader of a term sends */
 byte sentLast[TERMS + 1];
 byte sentCommit[TERMS + 1];
 byte leaderOf[TERMS + 1];	/* replica + 1 while it leads the term */
-byte acked[(TERMS + 1) * N];	/* up to where a replica has told its leader that its disk has the log */
+byte acked[(TERMS + 1) * N];	/* last durable index acknowledged to the leader */
 #define VOTESFOR(t, i) votes[(t) * N + (i)]
 #define SENT(t, k) sent[(t) * LEN + (k)]
 #define ACKED(t, i) acked[(t) * N + (i)]
 #define LOG(i, k) log[(i) * LEN + (k)]
 
-/* ---- writers: one write at a time at its leader, answered by it ---- */
+/* ---- writers ---- */
 
 byte writes;			/* proposed so far */
-byte proposer[WRITES + 1];	/* replica + 1 while somebody waits there for the answer */
+byte proposer[WRITES + 1];	/* replica + 1 while the write awaits its response */
 byte proposedAt[WRITES + 1];
 
-/* ---- what is known of terms that were served: routes ---- */
+/* ---- routes cached by clients ---- */
 
 byte route[TERMS + 1];		/* replica + 1 that was seen serving the term, and has not crashed since */
 #ifdef CONFIG_NOT_CHECKED
@@ -123,32 +120,32 @@ byte routeConfig[TERMS + 1];
 
 byte crashes;
 
-/* ---- the truth, which nobody sees ---- */
+/* ---- ghost state, used only by assertions ---- */
 
 byte chosen[LEN];		/* committed entries */
 byte chosenLast = 1;
-byte floor = 1;			/* newest write that was acknowledged, or shown to anybody */
+byte floor = 1;			/* newest write acknowledged or returned by a get */
 
 /* ---- the reader ---- */
 
 #define IDLE 0
-#define STARTED 1		/* a one-sided get: at first another voter was asked; */
-#define HAVE_FIRST 2		/* the leader's object was READ, */
-#define HAVE_BOTH 3		/* and behind it the leader's record */
-#define ASKED 4			/* a get over gRPC: the leader was asked, */
-#define QUORUM_HEARD 5		/* which heard from a quorum, */
-#define ENGINE_READ 6		/* and read its engine */
+#define STARTED 1		/* one-sided: started, leader not read yet */
+#define HAVE_FIRST 2		/* one-sided: read the leader's object */
+#define HAVE_BOTH 3		/* one-sided: then read the leader's record */
+#define ASKED 4			/* gRPC: the leader received the request */
+#define QUORUM_CONFIRMED 5		/* gRPC: a quorum confirmed the leader */
+#define ENGINE_READ 6		/* gRPC: the leader read its engine */
 byte get;
-byte getTerm;			/* the route: the term, thereby its leader; and the configuration */
+byte getTerm;			/* term of the route, which identifies the leader */
 byte getConfig;
 byte getFloor;			/* floor when the get began */
-byte getIndex;			/* what was read: index of the write */
-byte getKind;			/* and which write it was */
-byte getSeen;			/* other voters whose record was good */
+byte getIndex;			/* log index of the value read */
+byte getKind;			/* identity of the write that was read */
+byte getSeen;			/* voters that confirmed the term */
 #define L (route[getTerm] - 1)
 
 #ifdef FROZEN
-/* The record of a process that died, which a mapping still shows. */
+/* The record of a dead process, still readable through a stale mapping. */
 byte frozen;			/* replica + 1 */
 byte frozenTerm;
 #endif
@@ -159,10 +156,10 @@ inline endGet() {
 	get = IDLE; getTerm = 0; getConfig = 0; getFloor = 0; getIndex = 0; getKind = 0; getSeen = 0
 }
 
-/* What is shown to anybody must be committed, must be the write it is taken for, and must be
- * no older than what was acknowledged, or shown, before the get began. */
-inline reveal() {
-	printf("get: answers index %d\n", getIndex);
+/* A returned value must be the committed write at its index, and no older than any write
+ * acknowledged or returned before the get began. */
+inline returnValue() {
+	printf("get: returns index %d\n", getIndex);
 	assert(getIndex <= chosenLast);
 	assert(getIndex == 1 || KIND(chosen[getIndex - 1]) == getKind);
 	assert(getIndex >= getFloor);
@@ -197,11 +194,11 @@ inline raiseTerm(i) {
 	term[i] = term[i] + 1;
 	printf("replica %d: raises its term to %d\n", i, term[i]);
 #ifndef TERM_AFTER_MESSAGE
-	shownTerm[i] = term[i];
+	publishedTerm[i] = term[i];
 #endif
 #ifndef REQUEST_BEFORE_SYNC
 	if
-	:: crashes == CRASHES -> persistTerm(i)	/* when does not matter any more */
+	:: crashes == CRASHES -> persistTerm(i)	/* no crash remains, so the timing is irrelevant */
 	:: else
 	fi
 #endif
@@ -210,7 +207,7 @@ inline raiseTerm(i) {
 #define LAST_TERM(i) TERM(LOG(i, last[i] - 1))
 #define UP_TO_DATE(j, i) (LAST_TERM(j) > LAST_TERM(i) || (LAST_TERM(j) == LAST_TERM(i) && last[j] >= last[i]))
 
-/* A vote leaves when it is durable, and so does the request for votes. */
+/* Votes and vote requests are sent only after they are durable. */
 #define MAY_VOTE(i, j) (role[j] == CANDIDATE && term[j] == term[i] && !(VOTESFOR(term[i], j) & BIT(i)) && \
 	(diskTerm[i] < term[i] || diskVote[i] == 0 || diskVote[i] == j + 1) && \
 	(i == j || (role[i] == FOLLOWER && UP_TO_DATE(j, i))))
@@ -244,11 +241,11 @@ inline lead(i) {
 	served[i] = term[i];
 #endif
 #if defined(SERVED_EARLY) || defined(SERVED_NOT_CHECKED) || defined(POSTED_TOGETHER)
-	route[term[i]] = i + 1	/* somebody knows that it leads, not what it shows */
+	route[term[i]] = i + 1	/* the route exists before the term is served */
 #endif
 }
 
-/* Sets k to how far the log agrees with what the leader of this term sends. Raft compares terms only. */
+/* Sets k to the length of the log prefix that matches the leader's, comparing terms only. */
 inline match(i) {
 	k = 0;
 	do
@@ -257,14 +254,14 @@ inline match(i) {
 	od
 }
 
-/* Sets n to the commit index that came with the entries of the log at the least, and is on the disk
- * with them: a second change of the voters is sent when the first is committed. */
-inline carry(i) {
+/* Sets n to the lowest commit index that can be on disk with this log. The entry that leaves
+ * the joint configuration is sent only after the one that enters it commits. */
+inline minCommit(i) {
 	n = 1;
 #ifdef RECONFIG
 	e = 0;
 	do
-	:: e < last[i] && KIND(LOG(i, e)) != BOTH -> e++
+	:: e < last[i] && KIND(LOG(i, e)) != JOINT -> e++
 	:: else -> break
 	od;
 	n = e + 1;
@@ -276,8 +273,8 @@ inline carry(i) {
 #endif
 }
 
-/* The leader's entries up to the first that is new are on this disk, the leader's own, too; and its
- * leader, as long as there is one, hears of it. */
+/* Persists the next entry from the leader and acknowledges it. The leader also takes this
+ * step. */
 inline store(i) {
 	match(i);
 	persistTerm(i);
@@ -288,7 +285,7 @@ inline store(i) {
 		k++;
 		last[i] = k;
 		printf("replica %d: has entry %d (term %d, kind %d) on disk\n", i, k, TERM(LOG(i, k - 1)), KIND(LOG(i, k - 1)));
-		carry(i);
+		minCommit(i);
 		if :: n > commit[i] -> commit[i] = n :: else fi;
 		n = k;
 		do
@@ -335,7 +332,7 @@ inline choose(i) {
 	do
 	:: k < n ->
 		if
-		:: k < chosenLast -> assert(chosen[k] == SENT(term[i], k))	/* Raft's own promise */
+		:: k < chosenLast -> assert(chosen[k] == SENT(term[i], k))	/* Raft's state machine safety */
 		:: else -> chosen[k] = SENT(term[i], k)
 		fi;
 		k++
@@ -353,11 +350,11 @@ inline choose(i) {
 inline apply(i) {
 	e = LOG(i, applied[i]);
 	applied[i] = applied[i] + 1;
-	printf("replica %d: applies and shows entry %d (term %d, kind %d)\n", i, applied[i], TERM(e), KIND(e));
+	printf("replica %d: applies and publishes entry %d (term %d, kind %d)\n", i, applied[i], TERM(e), KIND(e));
 #ifdef RECONFIG
 	if
 	:: IS_CHANGE(e) ->
-		config[i] = KIND(e) - BOTH + 1;
+		config[i] = KIND(e) - JOINT + 1;
 		if :: !VOTES(i, config[i]) && role[i] == LEADER -> follow(i) :: else fi
 	:: else
 	fi;
@@ -373,15 +370,15 @@ inline apply(i) {
 	fi
 }
 
-/* Process and memory are gone; the disk stays. The restart is part of the step: a dead replica
- * can do nothing but stay away, which a slow one can, too. */
+/* Loses all state but the disk. The restart is part of the same step, because a dead replica
+ * is indistinguishable from a slow one. */
 inline crash(i) {
-	printf("replica %d: crashes and comes back\n", i);
+	printf("replica %d: crashes and restarts\n", i);
 	crashes++;
 	follow(i);
 #ifdef FROZEN
 	frozen = i + 1;
-	frozenTerm = shownTerm[i];
+	frozenTerm = publishedTerm[i];
 #endif
 	if :: get != IDLE && L == i -> endGet() :: else fi;
 	k = 1;
@@ -394,7 +391,7 @@ inline crash(i) {
 	diskVote[i] = 0;
 #endif
 	term[i] = diskTerm[i];
-	shownTerm[i] = term[i];
+	publishedTerm[i] = term[i];
 	applied[i] = 1;
 #ifdef RECONFIG
 	config[i] = 0;
@@ -407,16 +404,16 @@ inline crash(i) {
 	k = 0
 }
 
-/* A replica that has not voted in its term asks for votes. Raft refuses that while changes of the
- * voters are committed and not applied. */
+/* A replica may campaign if it has not voted in its term and has applied all committed
+ * configuration changes. */
 #ifdef REQUEST_BEFORE_SYNC
 #define NOT_VOTED(i) (diskTerm[i] < term[i])
 #else
 #define NOT_VOTED(i) (diskTerm[i] < term[i] || diskVote[i] == 0)
 #endif
-#define MAY_STAND(i) (role[i] == FOLLOWER && term[i] > 1 && VOTES(i, CONFIG(i)) && NOT_VOTED(i))
+#define MAY_CAMPAIGN(i) (role[i] == FOLLOWER && term[i] > 1 && VOTES(i, CONFIG(i)) && NOT_VOTED(i))
 
-inline stand(i) {
+inline campaign(i) {
 	n = 0;
 #ifdef RECONFIG
 	k = applied[i];
@@ -428,7 +425,7 @@ inline stand(i) {
 	if
 	:: n == 0 ->
 		role[i] = CANDIDATE;
-		printf("replica %d: asks for votes in term %d\n", i, term[i]);
+		printf("replica %d: requests votes in term %d\n", i, term[i]);
 #ifndef REQUEST_BEFORE_SYNC
 		vote(i, i)
 #endif
@@ -438,12 +435,12 @@ inline stand(i) {
 
 proctype Replica(byte i) {
 end:	do
-	/* Elections. A term is raised to stand in it, or because it was heard of: who stands and is not
-	 * heard has only raised it. */
+	/* Elections. A replica may raise its term at any time, which covers both timeouts and
+	 * messages from a higher term. */
 	:: d_step { term[i] < TERMS && GUIDE(config[i] == 2 && i >= 2) -> raiseTerm(i) }
-	:: d_step { MAY_STAND(i) -> stand(i) }
+	:: d_step { MAY_CAMPAIGN(i) -> campaign(i) }
 #ifdef TERM_AFTER_MESSAGE
-	:: d_step { shownTerm[i] < term[i] -> shownTerm[i] = term[i]; printf("replica %d: shows term %d\n", i, term[i]) }
+	:: d_step { publishedTerm[i] < term[i] -> publishedTerm[i] = term[i]; printf("replica %d: publishes term %d\n", i, term[i]) }
 #endif
 	:: d_step { MAY_VOTE(i, 0) -> vote(i, 0) }
 	:: d_step { MAY_VOTE(i, 1) -> vote(i, 1) }
@@ -470,7 +467,7 @@ end:	do
 	:: d_step { role[i] == FOLLOWER && sentCommit[term[i]] > commit[i] -> learnCommit(i) }
 	:: d_step { MAY_APPLY(i) -> apply(i) }
 #ifdef RECONFIG
-	/* The leader begins the change, and ends it when the beginning is applied. */
+	/* The leader enters the joint configuration, and leaves it once that is applied. */
 	:: d_step { role[i] == LEADER && served[i] != 0 && config[i] < 2 && sentLast[term[i]] < LEN ->
 		n = 0;
 		k = applied[i];
@@ -478,22 +475,22 @@ end:	do
 		:: k < sentLast[term[i]] -> n = n + IS_CHANGE(SENT(term[i], k)); k++
 		:: else -> break
 		od;
-		if :: n == 0 -> append(i, BOTH + config[i]); printf("replica %d: proposes configuration %d\n", i, config[i] + 1) :: else fi }
+		if :: n == 0 -> append(i, JOINT + config[i]); printf("replica %d: proposes configuration %d\n", i, config[i] + 1) :: else fi }
 #endif
-	/* The disk has the commit index that came with its entries, or a later one. */
+	/* A crash may or may not roll back the commit index. */
 	:: d_step { crashes < CRASHES -> crash(i) }
-	:: d_step { crashes < CRASHES -> crash(i); carry(i); commit[i] = n }
+	:: d_step { crashes < CRASHES -> crash(i); minCommit(i); commit[i] = n }
 	od
 }
 
-/* A writer is answered when its entry is applied; of another entry in its place it learns nothing. */
+/* A write is acknowledged when its entry is applied, but not if the entry was replaced. */
 #ifdef ACKNOWLEDGED_EARLY
-#define MAY_ANSWER(i, at) (commit[i] >= at && last[i] >= at)
+#define MAY_ACKNOWLEDGE(i, at) (commit[i] >= at && last[i] >= at)
 #else
-#define MAY_ANSWER(i, at) (applied[i] >= at)
+#define MAY_ACKNOWLEDGE(i, at) (applied[i] >= at)
 #endif
 
-inline answer(w) {
+inline acknowledge(w) {
 	e = LOG(proposer[w] - 1, proposedAt[w] - 1);
 #ifdef OLD_TERM_ACKNOWLEDGED
 	e = w;
@@ -511,12 +508,12 @@ inline answer(w) {
 
 proctype Writers() {
 end:	do
-	:: d_step { proposer[1] != 0 && MAY_ANSWER(proposer[1] - 1, proposedAt[1]) -> answer(1) }
+	:: d_step { proposer[1] != 0 && MAY_ACKNOWLEDGE(proposer[1] - 1, proposedAt[1]) -> acknowledge(1) }
 #if WRITES > 1
-	:: d_step { proposer[2] != 0 && MAY_ANSWER(proposer[2] - 1, proposedAt[2]) -> answer(2) }
+	:: d_step { proposer[2] != 0 && MAY_ACKNOWLEDGE(proposer[2] - 1, proposedAt[2]) -> acknowledge(2) }
 #endif
 #if WRITES > 2
-	:: d_step { proposer[3] != 0 && MAY_ANSWER(proposer[3] - 1, proposedAt[3]) -> answer(3) }
+	:: d_step { proposer[3] != 0 && MAY_ACKNOWLEDGE(proposer[3] - 1, proposedAt[3]) -> acknowledge(3) }
 #endif
 	od
 }
@@ -528,11 +525,11 @@ inline read(upTo) {
 	:: else -> break
 	od;
 	getIndex = k;
-	printf("get: reads replica %d, which shows index %d\n", L, k);
+	printf("get: reads replica %d, at index %d\n", L, k);
 	getKind = (k > 1 -> KIND(LOG(L, k - 1)) : 0)
 }
 
-/* What shows what everybody may see, and nothing newer, can neither break nor change anything. */
+/* Prunes a get whose result can neither violate an assertion nor raise floor. */
 inline drop() {
 	if
 	:: getIndex >= getFloor && getIndex <= floor && (getIndex == 1 || KIND(chosen[getIndex - 1]) == getKind) -> endGet()
@@ -543,14 +540,14 @@ inline drop() {
 inline start(t) {
 	getTerm = t;
 	getFloor = floor;
-	printf("get: begins by the route to %d, term %d; everybody may know index %d\n", L, t, floor);
+	printf("get: begins at leader %d, term %d; minimum index %d\n", L, t, floor);
 #ifdef CONFIRMATION_REUSED
 	getSeen = BIT(N) - 1;
 #endif
 #ifdef CONFIG_NOT_CHECKED
 	getConfig = routeConfig[t];
 #elif defined(RECONFIG)
-	getConfig = config[L];	/* a get with an older one is refused */
+	getConfig = config[L];	/* a get with an older configuration is rejected */
 #endif
 }
 
@@ -570,19 +567,19 @@ inline start(t) {
 #ifdef NOT_CONFIRMED
 #define GOOD_RECORD(i) true
 #elif defined(SERVED_NOT_CHECKED)
-#define GOOD_RECORD(i) (shownTerm[i] <= getTerm)
+#define GOOD_RECORD(i) (publishedTerm[i] <= getTerm)
 #else
-#define GOOD_RECORD(i) (shownTerm[i] <= getTerm && served[i] == getTerm && SAME_CONFIG(i))
+#define GOOD_RECORD(i) (publishedTerm[i] <= getTerm && served[i] == getTerm && SAME_CONFIG(i))
 #endif
 
-/* Who shows a term that is not above t. */
+/* Whether voter v publishes a term of at most t. */
 #ifdef FROZEN
-#define SHOWS(v, t) (shownTerm[v] <= t || (frozen == v + 1 && frozenTerm <= t))
+#define CONFIRMS(v, t) (publishedTerm[v] <= t || (frozen == v + 1 && frozenTerm <= t))
 #else
-#define SHOWS(v, t) (shownTerm[v] <= t)
+#define CONFIRMS(v, t) (publishedTerm[v] <= t)
 #endif
 #define ONE_SIDED (get <= HAVE_BOTH)
-#define MAY_ASK(v) (v != L && !(getSeen & BIT(v)) && (ONE_SIDED && SHOWS(v, getTerm) || get == ASKED && term[v] == getTerm))
+#define MAY_ASK(v) (v != L && !(getSeen & BIT(v)) && (ONE_SIDED && CONFIRMS(v, getTerm) || get == ASKED && term[v] == getTerm))
 
 #ifdef NOT_CONFIRMED
 #define CONFIRMED true
@@ -594,18 +591,18 @@ inline start(t) {
 
 inline accept() {
 	if
-	:: get == HAVE_BOTH && CONFIRMED -> reveal()
+	:: get == HAVE_BOTH && CONFIRMED -> returnValue()
 	:: else
 	fi
 }
 
 inline ask(v) {
-	printf("get: replica %d shows term %d\n", v, shownTerm[v]);
+	printf("get: replica %d publishes term %d\n", v, publishedTerm[v]);
 	getSeen = getSeen | BIT(v);
 	if
-	:: get == ASKED && QUORUM(getSeen | BIT(L), CONFIG(L)) && leaderOf[getTerm] != 0 -> get = QUORUM_HEARD; getSeen = 0
+	:: get == ASKED && QUORUM(getSeen | BIT(L), CONFIG(L)) && leaderOf[getTerm] != 0 -> get = QUORUM_CONFIRMED; getSeen = 0
 	:: get == ASKED && leaderOf[getTerm] == 0 -> endGet()
-	:: ONE_SIDED && CONFIRMED -> getSeen = BIT(N) - 1	/* who it was no longer matters */
+	:: ONE_SIDED && CONFIRMED -> getSeen = BIT(N) - 1	/* merge states that differ only in the quorum */
 	:: else
 	fi;
 	accept()
@@ -622,14 +619,14 @@ inline ask(v) {
 #define STILL_SERVED (served[L] == getTerm)
 #endif
 
-/* A get begins with the first of its READs: one that begins earlier has less to fulfil. Its route was
- * complete before: somebody had seen the term served. */
+/* A get begins at its first READ, since an earlier start only weakens its obligations. It
+ * requires a route, that is, an earlier observation that the term is served. */
 #define OBJECT read(applied[L]); get = OBJECT_TURN + 1; drop()
 #define BEGIN(t) \
 	:: d_step { get == IDLE && GUIDE(floor > 1) && route[t] != 0 -> start(t); get = STARTED; if :: OBJECT_TURN == STARTED -> OBJECT :: else fi } \
 	:: d_step { get == IDLE && GUIDE(floor > 1) && route[t] != 0 && served[route[t] - 1] == t -> start(t); getIndex = commit[L]; get = ASKED }
 #define BEGIN_ASKING(t, v) \
-	:: d_step { get == IDLE && GUIDE(floor > 1) && route[t] != 0 && route[t] != v + 1 && SHOWS(v, t) -> start(t); get = STARTED; ask(v) }
+	:: d_step { get == IDLE && GUIDE(floor > 1) && route[t] != 0 && route[t] != v + 1 && CONFIRMS(v, t) -> start(t); get = STARTED; ask(v) }
 #define ASK(v) :: d_step { get != IDLE && MAY_ASK(v) -> ask(v) }
 #if TERMS > 2
 #define BEGIN_ALL(v) BEGIN_ASKING(1, v) BEGIN_ASKING(2, v) BEGIN_ASKING(3, v)
@@ -655,11 +652,11 @@ end:	do
 #endif
 	/* One-sided. */
 	:: d_step { get == OBJECT_TURN -> OBJECT; accept() }
-	:: d_step { get == RECORD_TURN && GOOD_RECORD(L) -> printf("get: the record of %d is good\n", L); get = RECORD_TURN + 1; accept() }
-	/* Over gRPC: what is read in the engine is answered if the term is served still. */
-	:: d_step { get == QUORUM_HEARD && applied[L] >= getIndex -> read(ENGINE(L)); get = ENGINE_READ; drop() }
-	:: d_step { get == ENGINE_READ && STILL_SERVED -> reveal() }
-	:: d_step { get != IDLE -> endGet() }	/* refused, or given up */
+	:: d_step { get == RECORD_TURN && GOOD_RECORD(L) -> printf("get: the record of %d is valid\n", L); get = RECORD_TURN + 1; accept() }
+	/* Over gRPC: the value is returned only if the leader still serves the term. */
+	:: d_step { get == QUORUM_CONFIRMED && applied[L] >= getIndex -> read(ENGINE(L)); get = ENGINE_READ; drop() }
+	:: d_step { get == ENGINE_READ && STILL_SERVED -> returnValue() }
+	:: d_step { get != IDLE -> endGet() }	/* rejected or abandoned */
 	od
 }
 

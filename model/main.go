@@ -12,10 +12,10 @@ import (
 )
 
 func main() {
-	full := flag.Bool("full", false, "larger bounds as well, minutes each")
-	only := flag.String("only", "", "run the check of this name alone")
+	full := flag.Bool("full", false, "also run searches with larger bounds (minutes each)")
+	only := flag.String("only", "", "run only the named check")
 	story := flag.Bool("story", false, "print counterexamples step by step")
-	parallel := flag.Int("parallel", runtime.NumCPU(), "searches at a time; each may take gigabytes")
+	parallel := flag.Int("parallel", runtime.NumCPU(), "number of concurrent searches; each may use gigabytes of memory")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
 	defer stop()
@@ -26,7 +26,7 @@ func main() {
 		}
 	}
 	if len(chosen) == 0 {
-		fmt.Fprintf(os.Stderr, "model: no check is called %q: see model/checks.go\n", *only)
+		fmt.Fprintf(os.Stderr, "model: unknown check %q; see model/checks.go\n", *only)
 		os.Exit(2)
 	}
 	err := tools()
@@ -44,8 +44,8 @@ func main() {
 	}
 }
 
-// runAll runs the checks, parallel at a time, tells of each outcome as it comes, one at a
-// time, and returns the first error or bad outcome.
+// runAll runs the checks concurrently and returns the first error or unexpected result. Calls to
+// report are serialized.
 func runAll(ctx context.Context, parallel int, chosen []check, tell func(check, result)) error {
 	var first error
 	var mu sync.Mutex
@@ -74,8 +74,7 @@ func runAll(ctx context.Context, parallel int, chosen []check, tell func(check, 
 	return first
 }
 
-// sourceDir is this folder: it is the working directory of its tests, and below that of
-// go run ./model.
+// sourceDir locates the model from either the package directory or the module root.
 func sourceDir() string {
 	if _, err := os.Stat(modelFile); err == nil {
 		return "."

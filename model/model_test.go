@@ -8,7 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Every search of CI: the protocol as it is has no counterexample, each broken variant has one.
+// TestModel runs all searches with small bounds.
 func TestModel(t *testing.T) {
 	require.NoError(t, tools())
 	for _, c := range checks {
@@ -22,7 +22,7 @@ func TestModel(t *testing.T) {
 			t.Log(r.line(c))
 			require.NoError(t, r.judge(c))
 			if c.broken {
-				require.Contains(t, r.story, "replica", "a counterexample can be told")
+				require.Contains(t, r.story, "replica", "the counterexample must have a trace")
 			}
 		})
 	}

@@ -15,58 +15,58 @@ import (
 
 const modelFile = "confirmedread.pml"
 
-// sampleMinutes is how long a search goes on that can not be complete.
+// sampleMinutes limits the duration of a non-exhaustive search.
 const sampleMinutes = 5
 
-// result is what one search came to.
+// result is the outcome of one search.
 type result struct {
-	violation string // the assertion, empty if none failed
+	violation string // the failed assertion, if any
 	complete  bool   // every state was visited (up to hash collisions of sampled searches)
 	states    float64
 	depth     int
 	memoryMB  float64
-	took      time.Duration // of the search alone
+	took      time.Duration // excludes compilation
 	story     string        // the counterexample, step by step
 }
 
-// line is one row of the table.
+// line formats r as a table row.
 func (r result) line(c check) string {
-	outcome := "nothing found"
+	outcome := "no violation"
 	switch {
 	case r.violation != "":
 		outcome = "counterexample"
 	case c.sample:
-		outcome = "nothing found (sampled)"
+		outcome = "no violation (sampled)"
 	}
 	return fmt.Sprintf("%-24s %-24s %11.0f states  depth %3d  %6.0f MB  %6.1f s   %s",
 		c.name, outcome, r.states, r.depth, r.memoryMB, r.took.Seconds(), c.what)
 }
 
-// judge returns an error if the search did not come out as it must.
+// verify returns an error if r is not the expected result for c.
 func (r result) judge(c check) error {
 	switch {
 	case c.broken && r.violation == "":
-		return fmt.Errorf("%s: no counterexample among %.0f states: the model can not see what it breaks (%s)", c.name, r.states, c.what)
+		return fmt.Errorf("%s: no counterexample in %.0f states: the model does not detect this bug (%s)", c.name, r.states, c.what)
 	case !c.broken && r.violation != "":
-		return fmt.Errorf("%s: violated: %s; go run ./model -only %s -story shows how", c.name, r.violation, c.name)
+		return fmt.Errorf("%s: %s; for the counterexample, run: go run ./model -only %s -trace", c.name, r.violation, c.name)
 	case !c.broken && !c.sample && !r.complete:
-		return fmt.Errorf("%s: the search was not completed after %.0f states, so it proves nothing", c.name, r.states)
+		return fmt.Errorf("%s: inconclusive: the search stopped after %.0f states", c.name, r.states)
 	}
 	return nil
 }
 
-// tools says in a sentence what is missing on this machine.
+// checkTools returns an error if Spin or the C compiler is missing.
 func tools() error {
 	for _, tool := range []string{"spin", "cc"} {
 		if _, err := exec.LookPath(tool); err != nil {
-			return fmt.Errorf("model: no %s on PATH: install Debian's packages spin and gcc", tool)
+			return fmt.Errorf("model: %s not found in PATH (Debian: apt-get install spin gcc)", tool)
 		}
 	}
 	return nil
 }
 
-// run makes, compiles and runs the verifier of c in a folder of its own below dir. It
-// returns an error if there is no outcome, not if the outcome is bad.
+// run generates, compiles and runs the verifier for c in a temporary directory under dir. A
+// violation is a result, not an error.
 func run(ctx context.Context, dir string, c check) (result, error) {
 	work, err := os.MkdirTemp(dir, "kvd-model-")
 	if err != nil {
@@ -75,7 +75,7 @@ func run(ctx context.Context, dir string, c check) (result, error) {
 	defer os.RemoveAll(work)
 	text, err := os.ReadFile(filepath.Join(sourceDir(), modelFile))
 	if err != nil {
-		return result{}, fmt.Errorf("model: %w (run it in the module's root)", err)
+		return result{}, fmt.Errorf("model: %w (run from the module root)", err)
 	}
 	if err := os.WriteFile(filepath.Join(work, modelFile), text, 0o644); err != nil {
 		return result{}, err
@@ -87,8 +87,8 @@ func run(ctx context.Context, dir string, c check) (result, error) {
 	if _, err := command(ctx, work, "spin", append(defs, "-a", modelFile)...); err != nil {
 		return result{}, err
 	}
-	// Deadlocks and cycles mean nothing here: replicas may always do nothing. There is nothing
-	// to reduce either, because all processes share all variables.
+	// Check safety only, since replicas may always stall. Partial order reduction does not help
+	// because all variables are shared.
 	cc := []string{"-O1", "-w", "-DSAFETY", "-DNOREDUCE", "-DVECTORSZ=2048", "-DMEMLIM=8000", "-o", "pan", "pan.c"}
 	pan := []string{"-m1000000", "-n"}
 	if c.sample {
@@ -104,10 +104,10 @@ func run(ctx context.Context, dir string, c check) (result, error) {
 	}
 	r, err := parse(out)
 	if err != nil {
-		return result{}, fmt.Errorf("model: %s: %w; pan said:\n%s", c.name, err, out)
+		return result{}, fmt.Errorf("model: %s: %w; verifier output:\n%s", c.name, err, out)
 	}
 	if r.violation != "" {
-		// It ends with the failed assertion, and with another exit code for that.
+		// The replay ends in the failed assertion, so a nonzero exit status is expected.
 		r.story, _ = command(ctx, work, "spin", append(defs, "-t", "-T", "-B", "-k", modelFile+".trail", modelFile)...)
 	}
 	return r, nil
@@ -132,14 +132,14 @@ var (
 	reTook      = regexp.MustCompile(`elapsed time ([0-9.e+-]+) seconds`)
 )
 
-// parse reads what pan printed.
+// parse parses the output of pan, the verifier generated by Spin.
 func parse(out string) (result, error) {
 	var r result
 	var err error
 	number := func(re *regexp.Regexp, group int) float64 {
 		m := re.FindStringSubmatch(out)
 		if m == nil {
-			err = fmt.Errorf("no %q in what pan printed", re)
+			err = fmt.Errorf("verifier output does not match %q", re)
 			return 0
 		}
 		f, perr := strconv.ParseFloat(m[group], 64)
@@ -160,11 +160,11 @@ func parse(out string) (result, error) {
 		r.violation = m[1]
 	}
 	if (errors > 0) != (r.violation != "") {
-		return result{}, fmt.Errorf("%v errors, and the violation is %q", errors, r.violation)
+		return result{}, fmt.Errorf("inconsistent verifier output: %v errors, violation %q", errors, r.violation)
 	}
-	// Anything but a failed assertion is a fault of the model: an index out of its bounds, for one.
+	// Any failure other than an assertion, such as an index out of range, is a bug in the model.
 	if r.violation != "" && (!strings.HasPrefix(r.violation, "assertion violated (") && !strings.HasPrefix(r.violation, "assertion violated !")) {
-		return result{}, fmt.Errorf("the model itself is wrong: %s", r.violation)
+		return result{}, fmt.Errorf("bug in the model: %s", r.violation)
 	}
 	r.complete = !strings.Contains(out, "Search not completed") && !strings.Contains(out, "max search depth too small")
 	return r, nil

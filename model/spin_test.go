@@ -39,18 +39,17 @@ func TestParse(t *testing.T) {
 	require.False(t, r.complete)
 
 	for name, text := range map[string]string{
-		"nothing":          "",
-		"errors, no words": regexp.MustCompile("(?m)^pan:1.*$").ReplaceAllString(bad, ""),
-		"out of bounds":    regexp.MustCompile(`violated \(.*\) \(`).ReplaceAllString(bad, "violated - invalid array index ("),
-		"deadlock":         regexp.MustCompile(`assertion .*\) \(`).ReplaceAllString(bad, "invalid end state ("),
-		"no count":         regexp.MustCompile("(?m)^.*stored$").ReplaceAllString(good, ""),
+		"nothing":               "",
+		"error without message": regexp.MustCompile("(?m)^pan:1.*$").ReplaceAllString(bad, ""),
+		"out of bounds":         regexp.MustCompile(`violated \(.*\) \(`).ReplaceAllString(bad, "violated - invalid array index ("),
+		"deadlock":              regexp.MustCompile(`assertion .*\) \(`).ReplaceAllString(bad, "invalid end state ("),
+		"no count":              regexp.MustCompile("(?m)^.*stored$").ReplaceAllString(good, ""),
 	} {
 		_, err := parse(text)
 		require.Error(t, err, name)
 	}
 }
 
-// What must come out and what must not.
 func TestJudge(t *testing.T) {
 	asIs, broken, sampled := check{name: "x"}, check{name: "x", broken: true}, check{name: "x", sample: true}
 	clean, cut, found := result{complete: true}, result{}, result{violation: "assertion violated (a)"}
@@ -63,8 +62,8 @@ func TestJudge(t *testing.T) {
 	require.Error(t, found.judge(sampled))
 }
 
-// Every variant that the model knows is checked, and what is checked is in the model: a
-// misspelt one would be the protocol as it is.
+// TestVariants checks that the model and the checks name the same variants. A misspelled name would
+// silently select the correct protocol.
 func TestVariants(t *testing.T) {
 	text, err := os.ReadFile(modelFile)
 	require.NoError(t, err)
@@ -83,14 +82,13 @@ func TestVariants(t *testing.T) {
 		}
 	}
 	for word := range inModel {
-		require.True(t, checked[word], "%s of %s is checked by nothing", word, modelFile)
+		require.True(t, checked[word], "no check covers %s in %s", word, modelFile)
 	}
 }
 
-// With no search at a time nothing would ever run.
 func TestParallelSearches(t *testing.T) {
 	for _, n := range []int{0, -1} {
-		err := runAll(context.Background(), n, checks[:1], func(check, result) { t.Error("nothing can have run") })
-		require.ErrorContains(t, err, "want at least 1")
+		err := runAll(context.Background(), n, checks[:1], func(check, result) { t.Error("no check should run") })
+		require.ErrorContains(t, err, "-parallel")
 	}
 }

@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// cgroup is a memory cgroup of either version.
+// cgroup is a v1 or v2 memory cgroup.
 type cgroup struct {
 	dir string
 	v2  bool
@@ -18,7 +18,7 @@ type cgroup struct {
 
 const cgroupRoot = "/sys/fs/cgroup"
 
-// memoryRoot is where memory cgroups can be made.
+// memoryRoot returns the directory in which to create memory cgroups.
 func memoryRoot() (dir string, v2 bool, err error) {
 	v1 := filepath.Join(cgroupRoot, "memory")
 	if _, err := os.Stat(filepath.Join(v1, "cgroup.procs")); err == nil {
@@ -26,7 +26,7 @@ func memoryRoot() (dir string, v2 bool, err error) {
 	}
 	b, err := os.ReadFile(filepath.Join(cgroupRoot, "cgroup.subtree_control"))
 	if err != nil || !strings.Contains(string(b), "memory") {
-		return "", false, errors.New("no memory cgroup controller that this process may use")
+		return "", false, errors.New("the memory cgroup controller is not available")
 	}
 	return cgroupRoot, true, nil
 }
@@ -62,7 +62,7 @@ func (c *cgroup) usage() (int64, error) {
 	return strconv.ParseInt(strings.TrimSpace(string(b)), 10, 64)
 }
 
-// limit in bytes; 0: none.
+// limit sets the memory limit in bytes, or removes it if n is 0.
 func (c *cgroup) limit(n int64) error {
 	text := strconv.FormatInt(n, 10)
 	if n == 0 {
@@ -74,7 +74,7 @@ func (c *cgroup) limit(n int64) error {
 	return os.WriteFile(c.file("memory.limit_in_bytes", "memory.max"), []byte(text), 0)
 }
 
-// kills is how many processes the kernel has killed in here for lack of memory.
+// kills returns the number of OOM kills in the cgroup.
 func (c *cgroup) kills() (int, error) {
 	b, err := os.ReadFile(c.file("memory.oom_control", "memory.events"))
 	if err != nil {
@@ -85,10 +85,10 @@ func (c *cgroup) kills() (int, error) {
 			return strconv.Atoi(strings.TrimSpace(rest))
 		}
 	}
-	return 0, fmt.Errorf("env: %s does not count kills", c.dir)
+	return 0, fmt.Errorf("env: cgroup %s has no oom_kill counter", c.dir)
 }
 
-// remove waits for the last process in here to be gone.
+// remove deletes the cgroup, retrying while its processes exit.
 func (c *cgroup) remove() error {
 	var err error
 	for range 100 {

@@ -15,7 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// place is three nodes and a client in namespaces of their own; no kvd runs.
+// newTestEnv creates namespaces for three nodes and a client without starting kvd.
 func place(t *testing.T) *Env {
 	if err := CanNamespaces(); err != nil {
 		t.Skipf("no network namespaces: %v", err)
@@ -27,7 +27,6 @@ func place(t *testing.T) *Env {
 	return e
 }
 
-// What was made of a network before something failed is taken down.
 func TestHalfANetworkIsRemoved(t *testing.T) {
 	if err := CanNamespaces(); err != nil {
 		t.Skipf("no network namespaces: %v", err)
@@ -43,9 +42,8 @@ func TestHalfANetworkIsRemoved(t *testing.T) {
 	require.Empty(t, left)
 }
 
-// ways says which directions between two hosts carry a stream's bytes: by sockets of the
-// test's own, not by the probes that Env itself believes. The connection is as old as the
-// returned function, so it is there before what is cut afterwards.
+// connect opens a TCP connection between two hosts and returns a function that reports which
+// directions deliver data. It is independent of Env's own probes.
 func ways(t *testing.T, e *Env, from, to string) func() (there, back bool) {
 	var l net.Listener
 	require.NoError(t, e.hosts[to].thread.do(func() (err error) {
@@ -66,7 +64,7 @@ func ways(t *testing.T, e *Env, from, to string) func() (there, back bool) {
 		n++
 		msg := fmt.Sprintf("message %06d\n", n)
 		_, err := w.Write([]byte(msg))
-		require.NoError(t, err) // into the socket's own buffer
+		require.NoError(t, err) // the write only fills the socket buffer
 		require.NoError(t, r.SetReadDeadline(time.Now().Add(wait)))
 		var got strings.Builder
 		buf := make([]byte, 256)
@@ -80,16 +78,16 @@ func ways(t *testing.T, e *Env, from, to string) func() (there, back bool) {
 		return true
 	}
 	return func() (bool, bool) {
-		// A closed way shows by waiting; what is said the other way needs no answer to arrive.
+		// A blocked direction times out. The other delivers data even if its ACKs are dropped.
 		return carries(a, b, time.Second), carries(b, a, time.Second)
 	}
 }
 
-// A cut closes its direction to connections that are there already, and no other.
+// TestCutCloses checks that a cut blocks exactly one direction of an established connection.
 func TestCutCloses(t *testing.T) {
 	e := place(t)
 	between, beside := ways(t, e, "n1", "n2"), ways(t, e, "n1", "n3")
-	reachable := func(from, to string) { // a busy host may read too late what arrives
+	reachable := func(from, to string) { // a busy host can miss a probe
 		t.Helper()
 		require.Eventually(t, func() bool { return e.Reachable(from, to) }, 10*time.Second, time.Millisecond)
 	}
@@ -99,7 +97,7 @@ func TestCutCloses(t *testing.T) {
 	}
 	require.Equal(t, [2]bool{true, true}, both(between))
 
-	// n1 is not heard by n2. What n2 says arrives, but for its acknowledgement: TCP needs both.
+	// Block n1->n2. Data from n2 still arrives, although it is never acknowledged.
 	require.NoError(t, e.Cut("a", []Cut{{"n1", "n2"}}))
 	require.NoError(t, e.VerifyCuts())
 	require.Equal(t, [2]bool{false, true}, both(between))
@@ -110,7 +108,7 @@ func TestCutCloses(t *testing.T) {
 	require.NoError(t, err)
 	require.Positive(t, dropped)
 
-	// The other direction by another cause; ending the first leaves the second.
+	// Cuts with different causes are independent.
 	require.NoError(t, e.Cut("b", []Cut{{"n2", "n1"}}))
 	require.NoError(t, e.VerifyCuts())
 	require.False(t, e.Reachable("n1", "n2"))
@@ -121,14 +119,13 @@ func TestCutCloses(t *testing.T) {
 	require.False(t, e.Reachable("n2", "n1"))
 	after, err := e.Dropped()
 	require.NoError(t, err)
-	require.GreaterOrEqual(t, after, dropped, "drops of ended cuts are still counted")
+	require.GreaterOrEqual(t, after, dropped, "drops by removed cuts must still be counted")
 
 	require.NoError(t, e.Cut("b", nil))
 	require.NoError(t, e.VerifyCuts())
 	reachable("c1", "n1")
 }
 
-// What was ordered and did not happen is seen, and so is what happened and was not ordered.
 func TestVerifyCutsSees(t *testing.T) {
 	e := place(t)
 	nft := func(host, rules string) {
@@ -143,7 +140,7 @@ func TestVerifyCutsSees(t *testing.T) {
 
 	nft("n3", fmt.Sprintf("add rule inet %s in ip saddr %s drop\n", tableName, e.hosts["c1"].Addr))
 	var err error
-	require.Eventually(t, func() bool { // a busy host may read too late what arrives
+	require.Eventually(t, func() bool { // a busy host can miss a probe
 		err = e.VerifyCuts()
 		return err == nil || !strings.Contains(err.Error(), "n3->c1")
 	}, time.Minute, time.Millisecond)

@@ -20,90 +20,90 @@ import (
 	"github.com/kvd-io/kvd/internal/ports"
 )
 
-// Config of a place.
+// Config configures an Env.
 type Config struct {
-	Binary     string // kvd
-	Earlier    string // an earlier kvd, with which nodes begin until they Switch; empty: none
-	Self       string // this program, for its helpers
-	DataDir    string // short: unix sockets lie below it
+	Binary     string // path of kvd
+	Earlier    string // optional older kvd that nodes run until Switch
+	Self       string // path of this program, for helper processes
+	DataDir    string // must be short: it holds Unix sockets
 	LogDir     string
 	Nodes      int
-	Spare      bool // one node more, which joins when it is told to: the last of Env.Nodes
+	Spare      bool // add a node that joins later, last in Env.Nodes
 	Shards     int
-	Clients    []string // names of the hosts of clients
-	Namespaces bool     // network namespaces; needs root
-	Addrs      []string // of this host, one for each node; empty: loopback. Not with Namespaces
-	// Chaos tells that Binary was built with the tag chaos, so that nodes take orders over
-	// Node.Socket. Broken names variants, with commas between, that they run with.
+	Clients    []string // client host names
+	Namespaces bool     // use network namespaces; requires root
+	Addrs      []string // one local address per node, instead of loopback or Namespaces
+	// Chaos indicates that Binary has the chaos tag and accepts commands on Node.Socket. Broken is
+	// a comma-separated list of variants to enable.
 	Chaos  bool
 	Broken string
-	// Args of every node, and of one.
+	// Args applies to every node and NodeArgs to individual nodes.
 	Args     []string
 	NodeArgs map[uint64][]string
 }
 
-// Host is a network namespace, or a name for loopback.
+// Host is a network namespace or an alias for loopback.
 type Host struct {
 	Name string
 	Addr string
 
-	port      string // its cable's end at the bridge
+	port      string // bridge end of the host's veth pair
 	thread    *thread
 	probe     *net.UDPConn
 	probeDone chan struct{}
 	arrived   arrivals
 }
 
-// Env is the place of one run.
+// Env is the environment of one run.
 type Env struct {
 	cfg     Config
 	Nodes   []*Node
 	hosts   map[string]*Host
-	net     *network // nil: loopback
-	shared  *thread  // loopback: what starts processes
+	net     *network // nil on loopback
+	shared  *thread  // starts all processes on loopback
 	cgroups []*cgroup
-	// NoCgroups says why there are no memory cgroups; nil: there are.
+	// NoCgroups is the reason why memory cgroups are unavailable, or nil.
 	NoCgroups error
 
-	cuts map[string]map[Cut]bool // by who made them
+	cuts map[string]map[Cut]bool // by cause
 }
 
-// Control is the host of the worker that asks for status; it is never cut off.
+// Control is the host of the administrative worker. It is never partitioned.
 const Control = "ctl"
 
-// CanNamespaces tells why this process can not make a network of its own; nil: it can.
+// CheckNamespaces returns an error if this process cannot create network namespaces.
 func CanNamespaces() error {
 	if os.Geteuid() != 0 {
-		return errors.New("not root")
+		return errors.New("not running as root")
 	}
 	for name, pkg := range map[string]string{"ip": "iproute2", "nft": "nftables"} {
 		if _, err := exec.LookPath(name); err != nil {
-			return fmt.Errorf("%s is not on this machine (Debian: apt-get install %s)", name, pkg)
+			return fmt.Errorf("%s not found (Debian: apt-get install %s)", name, pkg)
 		}
 	}
 	return tryNetwork()
 }
 
-// tryNetwork makes a network of one host and takes it down again: root in a container may lack
-// the right to, which nothing else tells for sure.
+// tryNetwork creates and removes a one-host network. This is the only reliable test, because root
+// in a container may lack the required capabilities.
 func tryNetwork() error {
 	n, err := newNetwork(fmt.Sprintf("kvdj%d-try", os.Getpid()), []*Host{{Name: "n1", Addr: "10.77.0.1"}})
 	if err != nil {
-		return fmt.Errorf("making one was tried: %w", err)
+		return fmt.Errorf("failed to create a test network: %w", err)
 	}
 	return n.remove()
 }
 
-// New makes the hosts. No node runs yet.
+// New creates the hosts. It does not start the nodes.
 func New(cfg Config) (e *Env, err error) {
 	e = &Env{cfg: cfg, hosts: map[string]*Host{}, cuts: map[string]map[Cut]bool{}}
-	defer func(made *Env) { // a return with an error has set e to nil, or is to
+	defer func(made *Env) { // capture e, which error returns set to nil
 		if err != nil {
 			e, err = nil, errors.Join(err, made.Close())
 		}
 	}(e)
 	if cfg.Spare && len(cfg.Addrs) > 0 {
-		return nil, errors.New("env: no spare node where the addresses of nodes are given")
+		return nil, errors.New("env: a spare node cannot be combined with explicit addresses")
 	}
 	prefix := fmt.Sprintf("kvdj%d", os.Getpid())
 	var hosts []*Host
@@ -130,7 +130,7 @@ func New(cfg Config) (e *Env, err error) {
 		}
 		for i, h := range hosts {
 			h.Addr, h.thread = "127.0.0.1", e.shared
-			if i < len(cfg.Addrs) { // the first hosts are those of the nodes
+			if i < len(cfg.Addrs) { // node hosts come first
 				h.Addr = cfg.Addrs[i]
 			}
 		}
@@ -138,7 +138,7 @@ func New(cfg Config) (e *Env, err error) {
 	return e, e.makeNodes(prefix)
 }
 
-// places for nodes, those that begin the cluster first.
+// slots returns the number of nodes, including the spare.
 func (c *Config) places() int {
 	if c.Spare {
 		return c.Nodes + 1
@@ -196,22 +196,22 @@ func (e *Env) makeNodes(prefix string) error {
 				e.cgroups = append(e.cgroups, n.cg)
 			}
 		} else if e.NoCgroups == nil {
-			e.NoCgroups = errors.New("not root")
+			e.NoCgroups = errors.New("not running as root")
 		}
 		e.Nodes = append(e.Nodes, n)
 	}
 	return nil
 }
 
-// Node by id, from 1.
+// Node returns the node in slot id, counting from 1.
 func (e *Env) Node(id uint64) *Node { return e.Nodes[id-1] }
 
-// InUse are the nodes of the cluster, those that join included: not a spare one that waits.
+// InUse returns the nodes that are members of the cluster or are joining it.
 func (e *Env) InUse() []*Node {
 	return slices.DeleteFunc(slices.Clone(e.Nodes), func(n *Node) bool { return !n.InUse() })
 }
 
-// ByMember is the node that the cluster knows under an id; nil: none that was told so.
+// ByMember returns the node with the given cluster node ID, or nil.
 func (e *Env) ByMember(member uint64) *Node {
 	i := slices.IndexFunc(e.Nodes, func(n *Node) bool { return member != 0 && n.Member() == member })
 	if i < 0 {
@@ -220,10 +220,10 @@ func (e *Env) ByMember(member uint64) *Node {
 	return e.Nodes[i]
 }
 
-// Founders are the places of the nodes with which the cluster begins.
+// InitialNodes returns all nodes except the spare.
 func (e *Env) Founders() []*Node { return e.Nodes[:e.cfg.Nodes] }
 
-// Endpoints of the nodes with which the cluster begins.
+// Endpoints returns the gRPC addresses of the initial nodes.
 func (e *Env) Endpoints() []string {
 	var out []string
 	for _, n := range e.Founders() {
@@ -232,20 +232,19 @@ func (e *Env) Endpoints() []string {
 	return out
 }
 
-// ClientHosts are the names of the hosts of clients.
+// ClientHosts returns the names of the client hosts.
 func (e *Env) ClientHosts() []string { return e.cfg.Clients }
 
-// CanCut tells whether there is a network that can be cut.
+// CanCut reports whether network faults are available.
 func (e *Env) CanCut() bool { return e.net != nil }
 
-// Starter starts a process on a host.
+// Starter returns a function that starts a process on host.
 func (e *Env) Starter(host string) func(*exec.Cmd) error { return e.hosts[host].thread.start }
 
-// Cut makes the cuts of one cause, beside those of others, and looks whether exactly the
-// ways that shall be closed are closed. An empty list ends that cause's cuts.
+// Cut replaces the cuts registered under cause, leaving those of other causes in place.
 func (e *Env) Cut(cause string, cuts []Cut) error {
 	if e.net == nil {
-		return errors.New("env: loopback can not be cut")
+		return errors.New("env: cannot partition loopback")
 	}
 	e.cuts[cause] = map[Cut]bool{}
 	for _, c := range cuts {
@@ -260,11 +259,11 @@ func (e *Env) Cut(cause string, cuts []Cut) error {
 	return e.net.set(want)
 }
 
-// verifyTimeout: a host that was alone asks for its neighbours again once a second.
+// verifyTimeout allows for ARP, which a reconnected host retries once per second.
 const verifyTimeout = 5 * time.Second
 
-// VerifyCuts probes every direction: what is cut must be closed, and all else open, but for
-// the hosts whose link is being played with.
+// VerifyCuts probes every pair of hosts not listed in except and checks that exactly the cut
+// directions are blocked.
 func (e *Env) VerifyCuts(except ...string) error {
 	if e.net == nil {
 		return nil
@@ -296,12 +295,12 @@ func (e *Env) VerifyCuts(except ...string) error {
 		}
 		if time.Now().After(end) {
 			sort.Strings(wrong)
-			return fmt.Errorf("env: the network is not as ordered: %s", strings.Join(wrong, ", "))
+			return fmt.Errorf("env: unexpected network state: %s", strings.Join(wrong, ", "))
 		}
 	}
 }
 
-// Dropped is how many packets the cuts have dropped so far.
+// Dropped returns the total number of packets dropped by cuts.
 func (e *Env) Dropped() (uint64, error) {
 	if e.net == nil {
 		return 0, nil
@@ -309,29 +308,29 @@ func (e *Env) Dropped() (uint64, error) {
 	return e.net.totalDropped()
 }
 
-// Link takes a host's cable out, or plugs it in.
+// Link sets a host's network link up or down.
 func (e *Env) Link(host string, up bool) error {
 	if e.net == nil {
-		return errors.New("env: loopback has no cable")
+		return errors.New("env: cannot change the link state on loopback")
 	}
 	return e.net.link(e.hosts[host], up)
 }
 
-// Reachable tells whether a datagram gets from one host to the other.
+// Reachable reports whether a datagram from one host reaches the other.
 func (e *Env) Reachable(from, to string) bool {
 	return e.net != nil && e.net.reach(60 * time.Millisecond)[Cut{from, to}]
 }
 
-// OOM makes the kernel kill a node for lack of memory: its cgroup gets a limit little above
-// what it uses, a helper in there takes the rest, and the kernel is told whom to prefer. It
-// tells how many kills the kernel counted.
+// OOM makes the kernel's OOM killer kill a node and returns the number of kills counted. It limits
+// the node's cgroup to just above its usage, makes the node the preferred victim, and runs a helper
+// that allocates the rest.
 func (e *Env) OOM(ctx context.Context, n *Node) (int, error) {
 	if n.cg == nil {
 		return 0, fmt.Errorf("env: node %d has no memory cgroup: %w", n.ID, e.NoCgroups)
 	}
 	done := n.Doom()
 	if done == nil {
-		return 0, fmt.Errorf("env: node %d does not run", n.ID)
+		return 0, fmt.Errorf("env: node %d is not running", n.ID)
 	}
 	before, err := n.cg.kills()
 	if err != nil {
@@ -372,12 +371,11 @@ func (e *Env) OOM(ctx context.Context, n *Node) (int, error) {
 	return after - before, errors.Join(err, kerr)
 }
 
-// ballastBytes is how much the helper takes at most: all of it must be less than what would
-// hurt the machine.
+// ballastBytes caps the helper's allocation, to protect the machine if the limit has no effect.
 func ballastBytes(used, room int64) int { return int(used + 4*room) }
 
-// Ballast is the helper of OOM: it joins the cgroup and takes memory until it is killed or
-// has so many bytes.
+// Ballast is the helper process of OOM. It joins the cgroup, allocates the given number of bytes
+// and blocks.
 func Ballast(procs string, bytes int64) error {
 	if err := os.WriteFile(procs, []byte(strconv.Itoa(os.Getpid())), 0); err != nil {
 		return err
@@ -392,10 +390,10 @@ func Ballast(procs string, bytes int64) error {
 			b[i] = 1
 		}
 	}
-	select {} // until the parent ends it
+	select {} // until the parent kills it
 }
 
-// Heal undoes everything: cuts, cables, stopped processes. Dead nodes are started again.
+// Heal removes all cuts and memory limits, restores links, and resumes or restarts nodes.
 func (e *Env) Heal() error {
 	var errs []error
 	if e.net != nil {
@@ -417,7 +415,7 @@ func (e *Env) Heal() error {
 	return errors.Join(errs...)
 }
 
-// Close kills what still runs and removes what was made, but for files.
+// Close kills the nodes and removes the network and cgroups. It does not delete files.
 func (e *Env) Close() error {
 	var errs []error
 	for _, n := range e.Nodes {
@@ -439,8 +437,8 @@ func (e *Env) Close() error {
 
 var ours = regexp.MustCompile(`^kvdj(\d+)-[\w-]+$`)
 
-// RemoveLeftovers takes down what runs that were killed have left: namespaces, cgroups, and
-// data below the folder given. A run that lives is let alone: the name holds its process id.
+// RemoveLeftovers removes the namespaces, cgroups and data directories of killed runs. Their names
+// contain the owner's PID, so live runs are not affected.
 func RemoveLeftovers(dataDir string) {
 	dead := func(name string) bool {
 		m := ours.FindStringSubmatch(name)

@@ -13,10 +13,10 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// What a dead run left is removed; what a living one has, and what is not ours, stays.
+// TestLeftovers checks that only the directories of dead runs are removed.
 func TestLeftovers(t *testing.T) {
 	gone := exec.Command("true")
-	require.NoError(t, gone.Run()) // and reaped, so that its id is nobody's
+	require.NoError(t, gone.Run()) // reaped, so its PID is unused
 	dir := t.TempDir()
 	dead := fmt.Sprintf("kvdj%d-1234", gone.Process.Pid)
 	tried := fmt.Sprintf("kvdj%d-try-sw", gone.Process.Pid)
@@ -32,7 +32,7 @@ func TestLeftovers(t *testing.T) {
 	}
 }
 
-// fakeTools puts programs in the place of ip and nft, and leaves no others.
+// fakeTools replaces PATH with a directory that holds the given ip and nft scripts.
 func fakeTools(t *testing.T, ip, nft string) {
 	dir := t.TempDir()
 	for name, text := range map[string]string{"ip": ip, "nft": nft} {
@@ -41,8 +41,7 @@ func fakeTools(t *testing.T, ip, nft string) {
 	t.Setenv("PATH", dir)
 }
 
-// A place that can not be made is an error that says why, and no panic: so it is for root in
-// a container.
+// TestNewWithoutCapabilities simulates root in an unprivileged container.
 func TestPlaceThatCannotBeMade(t *testing.T) {
 	fakeTools(t, "echo Operation not permitted >&2; exit 1", "exit 0")
 	cfg := Config{Binary: "/bin/false", Self: "/bin/false", DataDir: t.TempDir(), LogDir: t.TempDir(), Nodes: 3, Shards: 1, Namespaces: true}
@@ -51,15 +50,15 @@ func TestPlaceThatCannotBeMade(t *testing.T) {
 	require.Nil(t, e)
 	require.ErrorContains(t, tryNetwork(), "Operation not permitted")
 	if os.Geteuid() == 0 {
-		require.ErrorContains(t, CanNamespaces(), "Operation not permitted", "the tools are there, and do not work")
+		require.ErrorContains(t, CanNamespaces(), "Operation not permitted", "the tools exist but fail")
 	}
 	cfg.Namespaces, cfg.Spare, cfg.Addrs = false, true, []string{"127.0.0.1"}
 	e, err = New(cfg)
-	require.ErrorContains(t, err, "no spare node")
+	require.ErrorContains(t, err, "spare node")
 	require.Nil(t, e)
 }
 
-// A node that ends although nobody ordered it is a crash; one that was doomed is not.
+// TestCrashes checks that unexpected exits and logged panics are reported.
 func TestCrashes(t *testing.T) {
 	e, err := New(Config{Binary: "/bin/false", Self: "/bin/false", DataDir: t.TempDir(), LogDir: t.TempDir(), Nodes: 1, Shards: 1})
 	require.NoError(t, err)
@@ -71,7 +70,7 @@ func TestCrashes(t *testing.T) {
 	require.NoError(t, n.Start())
 	<-n.Ended()
 	require.Len(t, n.Crashes(), 1)
-	require.Contains(t, n.Crashes()[0], "ended by itself")
+	require.Contains(t, n.Crashes()[0], "exited unexpectedly")
 	require.Zero(t, n.PID())
 	require.NoError(t, os.WriteFile(n.LogFile, []byte("x\npanic: boom\n"), 0o600))
 	require.Len(t, n.Crashes(), 2)

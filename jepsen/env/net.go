@@ -14,20 +14,19 @@ import (
 	"time"
 )
 
-// Cut drops what one host sends to another. One direction only: packets from From are
-// dropped where they arrive, at To.
+// Cut blocks one direction between two hosts: To drops the packets it receives from From.
 type Cut struct{ From, To string }
 
-// network is the bridge, the hosts on it, and what is cut.
+// network is a bridge with its hosts and active cuts.
 type network struct {
 	name  string // prefix of the namespaces
 	sw    *thread
 	hosts []*Host
 	nonce uint64
 
-	mu    sync.Mutex // one change at a time
+	mu    sync.Mutex // serializes changes
 	cuts  map[Cut]bool
-	drops uint64 // packets dropped by rules that are gone
+	drops uint64 // packets dropped by rules since removed
 }
 
 const (
@@ -37,7 +36,7 @@ const (
 
 func (n *network) namespace(host string) string { return n.name + "-" + host }
 
-// tool runs ip or nft, on a host's thread if there is one.
+// tool runs ip or nft, in t's namespace if t is not nil.
 func tool(t *thread, stdin string, name string, args ...string) (string, error) {
 	cmd := exec.Command(name, args...)
 	cmd.Stdin = strings.NewReader(stdin)
@@ -56,10 +55,10 @@ func tool(t *thread, stdin string, name string, args ...string) (string, error) 
 	return out.String(), nil
 }
 
-// newNetwork makes the namespaces, the bridge and the veth pairs.
+// newNetwork creates the namespaces, the bridge and the veth pairs.
 func newNetwork(name string, hosts []*Host) (n *network, err error) {
 	n = &network{name: name, hosts: hosts, cuts: map[Cut]bool{}}
-	defer func(made *network) { // a return with an error has set n to nil
+	defer func(made *network) { // capture n, which error returns set to nil
 		if err != nil {
 			_ = made.remove()
 		}
@@ -113,7 +112,7 @@ func newNetwork(name string, hosts []*Host) (n *network, err error) {
 	return n, nil
 }
 
-// remove takes everything down; what is gone already is no error.
+// remove tears down the network, which may be only partially built.
 func (n *network) remove() error {
 	var first error
 	for _, h := range n.hosts {
@@ -152,7 +151,7 @@ func hostNames(hosts []*Host) []string {
 
 var counted = regexp.MustCompile(`counter packets (\d+)`)
 
-// set makes exactly these cuts.
+// set replaces the active cuts.
 func (n *network) set(cuts map[Cut]bool) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -192,14 +191,14 @@ func (n *network) set(cuts map[Cut]bool) error {
 	return nil
 }
 
-// dropped is how many packets the present rules of a host have dropped.
+// dropped returns the number of packets dropped by h's current rules.
 func (n *network) dropped(h *Host) (uint64, error) {
 	cut := false
 	for c := range n.cuts {
 		cut = cut || c.To == h.Name
 	}
 	if !cut {
-		return 0, nil // it has no rules
+		return 0, nil
 	}
 	text, err := tool(h.thread, "", "nft", "list", "chain", "inet", tableName, "in")
 	if err != nil {
@@ -216,7 +215,7 @@ func (n *network) dropped(h *Host) (uint64, error) {
 	return sum, nil
 }
 
-// totalDropped is how many packets all rules have dropped so far.
+// totalDropped returns the number of packets dropped by current and past rules.
 func (n *network) totalDropped() (uint64, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -231,7 +230,7 @@ func (n *network) totalDropped() (uint64, error) {
 	return sum, nil
 }
 
-// link takes a host's cable out of the bridge, or plugs it in.
+// link sets h's bridge port up or down.
 func (n *network) link(h *Host, up bool) error {
 	state := "down"
 	if up {
@@ -241,7 +240,7 @@ func (n *network) link(h *Host, up bool) error {
 	return err
 }
 
-// arrivals of one probe.
+// arrivals records the datagrams received for the current probe.
 type arrivals struct {
 	sync.Mutex
 	nonce uint64
@@ -279,8 +278,8 @@ func (h *Host) listen() error {
 	return nil
 }
 
-// reach probes every direction between two hosts and tells which ones a datagram got
-// through, of several sent. It waits for settle after the last.
+// reach sends datagrams between all pairs of hosts over the settle period and returns the
+// directions in which at least one arrived.
 func (n *network) reach(settle time.Duration) map[Cut]bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -290,13 +289,13 @@ func (n *network) reach(settle time.Duration) map[Cut]bool {
 		h.arrived.nonce, h.arrived.seen = n.nonce, map[Cut]bool{}
 		h.arrived.Unlock()
 	}
-	const rounds = 4 // one can be lost while a neighbour is looked up
+	const rounds = 4 // the first may be lost during ARP resolution
 	for range rounds {
 		for _, from := range n.hosts {
 			msg := append(binary.LittleEndian.AppendUint64(nil, n.nonce), from.Name...)
 			for _, to := range n.hosts {
 				if from != to {
-					// An error is a way that is not there.
+					// A send error counts as unreachable.
 					_, _ = from.probe.WriteToUDP(msg, &net.UDPAddr{IP: net.ParseIP(to.Addr), Port: probePort})
 				}
 			}

@@ -14,21 +14,21 @@ import (
 	"syscall"
 )
 
-// Node is one kvd process, or the place of one that is dead or has yet to come.
+// Node is a slot for one kvd process. It persists across restarts and replacements.
 type Node struct {
-	ID      uint64 // of the place, from 1; the cluster's for it is Member
+	ID      uint64 // slot number, from 1; see Member for the cluster's node ID
 	Host    *Host
 	Address string // gRPC
 	LogFile string
-	Socket  string // for package faults; empty: the program was not built for that
+	Socket  string // fault injection socket; empty without the chaos tag
 
 	bin     string // guarded by mu
-	other   string // likewise; see Switch
+	other   string // guarded by mu; see Switch
 	args    []string
-	join    []string // what a node of an empty directory is told beside args
+	join    []string // flags for joining with an empty data directory
 	dataDir string
-	environ []string // beside ours
-	cg      *cgroup  // nil: none
+	environ []string // extra environment variables
+	cg      *cgroup  // nil if unavailable
 
 	claim sync.Mutex // see Claim
 
@@ -36,30 +36,30 @@ type Node struct {
 		sync.Mutex
 		cmd     *exec.Cmd
 		done    chan struct{}
-		doomed  bool     // whoever kills it says so before
-		comes   []string // what it is told beside args: how it came to the cluster
-		member  uint64   // the cluster's id for it; 0: not known
-		inUse   bool     // false: a spare one, which does not run yet
-		leaving bool     // it leaves the cluster, and ends when it has
-		crashes []string // ends that nobody had ordered
+		doomed  bool     // see ExpectExit
+		comes   []string // bootstrap or join flags
+		member  uint64   // cluster node ID, or 0 if unknown
+		inUse   bool     // false until the spare is started
+		leaving bool     // decommissioning; exits once removed
+		crashes []string // unexpected exits
 		starts  int
 	}
 }
 
-// Start starts the process; it must not be running. extra flags win over the node's own.
+// Start starts the process, which must not be running. Flags in extra take precedence.
 func (n *Node) Start(extra ...string) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.mu.cmd != nil {
-		return fmt.Errorf("env: node %d runs already", n.ID)
+		return fmt.Errorf("env: node %d is already running", n.ID)
 	}
 	out, err := os.OpenFile(n.LogFile, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
 	if err != nil {
 		return err
 	}
-	defer func() { _ = out.Close() }() // the child has its own
+	defer func() { _ = out.Close() }() // the child has its own descriptor
 	cmd := exec.Command(n.bin, slices.Concat([]string{"start"}, n.mu.comes, n.args, extra)...)
-	// kvd's own settings in our environment are meant for a node started by hand.
+	// Keep the user's KVD_ variables from configuring test nodes.
 	cmd.Env = slices.DeleteFunc(os.Environ(), func(kv string) bool { return strings.HasPrefix(kv, "KVD_") })
 	cmd.Env = append(cmd.Env, n.environ...)
 	cmd.Stdout, cmd.Stderr = out, out
@@ -80,7 +80,7 @@ func (n *Node) Start(extra ...string) error {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		if !n.mu.doomed && !n.mu.leaving {
-			n.mu.crashes = append(n.mu.crashes, fmt.Sprintf("node %d ended by itself (%v): %s", n.ID, err, n.lastWords()))
+			n.mu.crashes = append(n.mu.crashes, fmt.Sprintf("node %d exited unexpectedly (%v): %s", n.ID, err, n.lastWords()))
 		}
 		n.mu.cmd = nil
 		close(done)
@@ -88,7 +88,7 @@ func (n *Node) Start(extra ...string) error {
 	return nil
 }
 
-// Switch has the next start run the other kvd: the one before the present, or the one after.
+// Switch toggles between the old and new binaries and returns the one that the next Start runs.
 func (n *Node) Switch() (program string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -96,59 +96,58 @@ func (n *Node) Switch() (program string) {
 	return n.bin
 }
 
-// Claim keeps others who end and start the process from doing so until release is
-// called. Whoever claims several does so in the order of their ids.
+// Claim acquires the exclusive right to stop and start the process. To avoid deadlock, claim
+// multiple nodes in ID order.
 func (n *Node) Claim() (release func()) {
 	n.claim.Lock()
 	return n.claim.Unlock
 }
 
-// Ended is closed when the process that was started last has ended; nil: none ever was. If
-// nobody had ordered that, Crashes tells of it by then.
+// Exited returns a channel that is closed when the latest process exits, or nil if none was
+// started. Crashes is updated before the channel is closed.
 func (n *Node) Ended() <-chan struct{} {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.mu.done
 }
 
-// InUse tells whether the node is part of the cluster, or on its way there.
+// InUse reports whether the node is a member of the cluster or is joining it.
 func (n *Node) InUse() bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.mu.inUse
 }
 
-// Member is the cluster's id for the node, or 0 where that is not known.
+// Member returns the node's ID in the cluster, or 0 if unknown.
 func (n *Node) Member() uint64 {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.mu.member
 }
 
-// Joined notes the id that the cluster gave to the node.
+// Joined records the ID that the cluster assigned to the node.
 func (n *Node) Joined(member uint64) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.mu.member = member
 }
 
-// Leave says that the node is to leave the cluster for good: then it ends, and refuses to
-// start, which is no crash.
+// Leave marks the node as decommissioning, so that its exits do not count as crashes.
 func (n *Node) Leave(leaving bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.mu.leaving = leaving
 }
 
-// Leaving tells whether the node is to leave, or has left.
+// Leaving reports whether the node is decommissioning or removed.
 func (n *Node) Leaving() bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.mu.leaving
 }
 
-// StartAnew has an empty node come to the cluster by joining it: a spare one, or another
-// in the place of one that has left. Whoever calls it has claimed the node.
+// StartEmpty wipes the node's data and joins it to the cluster as a new member. The caller must
+// have claimed the node.
 func (n *Node) StartAnew() error {
 	if _, err := n.Kill(); err != nil {
 		return err
@@ -162,7 +161,7 @@ func (n *Node) StartAnew() error {
 	return n.Start()
 }
 
-// lastWords is the end of the node's log.
+// logTail returns the last lines of the node's log.
 func (n *Node) lastWords() string {
 	b, err := os.ReadFile(n.LogFile)
 	if err != nil {
@@ -172,7 +171,7 @@ func (n *Node) lastWords() string {
 	return strings.Join(lines[max(0, len(lines)-3):], " | ")
 }
 
-// PID of the running process, or 0.
+// PID returns the ID of the running process, or 0.
 func (n *Node) PID() int {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -182,8 +181,8 @@ func (n *Node) PID() int {
 	return n.mu.cmd.Process.Pid
 }
 
-// Doom says that the process is about to be killed, so that its end is no crash. It
-// returns what is closed when the process has ended, or nil if none runs.
+// ExpectExit keeps the process's exit from counting as a crash. It returns a channel that is closed
+// on exit, or nil if the process is not running.
 func (n *Node) Doom() <-chan struct{} {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -194,14 +193,14 @@ func (n *Node) Doom() <-chan struct{} {
 	return n.mu.done
 }
 
-// Spare takes a Doom back.
+// CancelExpectedExit undoes ExpectExit.
 func (n *Node) Spare() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.mu.doomed = false
 }
 
-// Signal sends a signal; a process that is gone is no error.
+// Signal sends s to the process, if it is running.
 func (n *Node) Signal(s syscall.Signal) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -214,7 +213,7 @@ func (n *Node) Signal(s syscall.Signal) error {
 	return nil
 }
 
-// Kill ends the process by SIGKILL and waits for it. It tells whether one ran.
+// Kill sends SIGKILL and waits for the exit. It reports whether the process was running.
 func (n *Node) Kill() (bool, error) {
 	done := n.Doom()
 	if done == nil {
@@ -225,7 +224,7 @@ func (n *Node) Kill() (bool, error) {
 	return true, err
 }
 
-// Term ends the process by SIGTERM and waits for it, but not longer than ctx.
+// Term sends SIGTERM and waits for the exit. It kills the process if ctx ends first.
 func (n *Node) Term(ctx context.Context) error {
 	done := n.Doom()
 	if done == nil {
@@ -239,11 +238,11 @@ func (n *Node) Term(ctx context.Context) error {
 		return nil
 	case <-ctx.Done():
 		_, err := n.Kill()
-		return errors.Join(fmt.Errorf("env: node %d did not end by itself: %w", n.ID, ctx.Err()), err)
+		return errors.Join(fmt.Errorf("env: node %d did not exit after SIGTERM: %w", n.ID, ctx.Err()), err)
 	}
 }
 
-// Stopped tells whether the kernel says that the process is stopped.
+// Stopped reports whether the process is suspended by a signal.
 func (n *Node) Stopped() bool {
 	pid := n.PID()
 	if pid == 0 {
@@ -257,7 +256,7 @@ func (n *Node) Stopped() bool {
 	return ok && len(rest) > 0 && rest[0] == 'T'
 }
 
-// Crashes are the ends that nobody had ordered, and the traces of panics in the log.
+// Crashes returns the unexpected exits and any panics or data races in the log.
 func (n *Node) Crashes() []string {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -275,7 +274,7 @@ func (n *Node) Crashes() []string {
 	return out
 }
 
-// LogSize is how much the node has logged so far, in bytes.
+// LogSize returns the size of the node's log in bytes.
 func (n *Node) LogSize() int64 {
 	st, err := os.Stat(n.LogFile)
 	if err != nil {
@@ -284,7 +283,7 @@ func (n *Node) LogSize() int64 {
 	return st.Size()
 }
 
-// Logged tells whether the log holds the text behind an offset.
+// Logged reports whether the log contains text after the given offset.
 func (n *Node) Logged(text string, from int64) bool {
 	b, err := os.ReadFile(n.LogFile)
 	return err == nil && int64(len(b)) > from && bytes.Contains(b[from:], []byte(text))

@@ -9,15 +9,14 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// thread is one OS thread, perhaps in a network namespace of its own. What is started or
-// opened on it belongs to that namespace. It lives until close: PDEATHSIG is sent when the
-// thread that started a process ends, not when its process does.
+// thread is a dedicated OS thread. Processes and sockets created on it inherit its network
+// namespace. It must outlive its children, because PDEATHSIG fires when the parent thread exits.
 type thread struct {
 	jobs chan func()
 	done chan struct{}
 }
 
-// newThread makes a thread in the namespace whose file is given; "": in the present one.
+// newThread starts a thread in the namespace at path netns, or in the current one if empty.
 func newThread(netns string) (*thread, error) {
 	t := &thread{jobs: make(chan func()), done: make(chan struct{})}
 	ready := make(chan error, 1)
@@ -66,7 +65,7 @@ func (t *thread) start(cmd *exec.Cmd) error {
 	if cmd.SysProcAttr == nil {
 		cmd.SysProcAttr = &syscall.SysProcAttr{}
 	}
-	// An interrupt at the terminal is for us: we end our processes in order.
+	// Use a separate process group so that Ctrl-C reaches only the harness, which then cleans up.
 	cmd.SysProcAttr.Setpgid = true
 	cmd.SysProcAttr.Pdeathsig = syscall.SIGKILL
 	return t.do(cmd.Start)

@@ -11,15 +11,14 @@ import (
 	"github.com/kvd-io/kvd/jepsen/worker"
 )
 
-// shards is a cluster of which each node has a replica of each of four shards. The log of
-// all but node 2 begins at first.
+// fakeShards simulates four shards on three nodes whose logs begin at index first.
 type shards struct {
 	Control
 	mu    sync.Mutex
 	fills []worker.Fill
-	acked func(fill int) int // values that a fill gets acknowledged, of all it wants
+	acked func(fill int) int // number of writes acknowledged in the given fill
 	first uint64
-	cut   bool // each acknowledged fill moves first on
+	cut   bool // each acknowledged fill truncates the log
 }
 
 func (s *shards) Status() (*worker.Status, error) {
@@ -49,8 +48,7 @@ func (s *shards) Fill(f worker.Fill) (int, error) {
 	return n, nil
 }
 
-// A shard that lost its quorum to other faults while a node is kept down gets the node
-// back, and no second node is taken from it at once.
+// TestSnapshotWithoutQuorum checks that the fault restarts its node and does not try another.
 func TestSnapshotGivesNodeBack(t *testing.T) {
 	for name, acked := range map[string]func(int) int{
 		"from the beginning": func(int) int { return 0 },
@@ -66,26 +64,23 @@ func TestSnapshotGivesNodeBack(t *testing.T) {
 			require.Equal(t, []uint64{2}, f.Nodes)
 			require.Contains(t, f.Detail, "nemesis: no quorum")
 			after := pids(e)
-			require.NotZero(t, after[1], "node 2 is given back")
+			require.NotZero(t, after[1], "node 2 must be restarted")
 			require.NotEqual(t, before[1], after[1])
-			require.Equal(t, []int{before[0], before[2]}, []int{after[0], after[2]}, "no other node was taken")
-			require.Equal(t, time.Millisecond, c.fills[0].Patience, "the worker gives up as soon")
+			require.Equal(t, []int{before[0], before[2]}, []int{after[0], after[2]}, "other nodes must not be killed")
+			require.Equal(t, time.Millisecond, c.fills[0].Patience, "the worker must use the same timeout")
 		})
 	}
 }
 
-// A quorum that comes back in time is waited for, and each write that is acknowledged
-// counts.
 func TestShortLossOfQuorumIsWaitedFor(t *testing.T) {
 	c := &shards{acked: func(fill int) int { return map[bool]int{true: 1000}[fill > 3] }, first: 1, cut: true}
 	r := &Runner{Ctl: c, patient: time.Hour}
 	wrote, err := r.outrun(t.Context(), 1, 7, 2)
 	require.NoError(t, err)
-	require.Len(t, c.fills, 5, "two pieces move the log past the node")
+	require.Len(t, c.fills, 5, "want three failed fills and two successful ones")
 	require.EqualValues(t, 2*bulkPiece, wrote)
 }
 
-// A dead node that the cluster does not let go is alive again, and still to leave.
 func TestReplaceGivesNodeBack(t *testing.T) {
 	e := orderly(t)
 	c := newCouncil(e)
@@ -95,12 +90,11 @@ func TestReplaceGivesNodeBack(t *testing.T) {
 	require.True(t, e.Node(2).Leaving())
 }
 
-// blind can cut, and not tell what it dropped.
+// uncountedNetwork applies cuts but fails to count dropped packets.
 type blind struct{ *wires }
 
 func (blind) Dropped() (uint64, error) { return 0, errors.New("nft") }
 
-// A cut that nobody can see the effect of does not stay.
 func TestUncountedCutIsTakenBack(t *testing.T) {
 	w := &wires{}
 	f := one(t.Context(), t, &Runner{Env: processes(t), net: blind{w}}, Event{Kind: Halves})

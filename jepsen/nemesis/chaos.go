@@ -13,13 +13,13 @@ import (
 	"github.com/kvd-io/kvd/jepsen/worker"
 )
 
-// orderTimeout is how long a node may take to obey once; it may have been killed.
+// commandTimeout limits one attempt to send a fault command to a node.
 const orderTimeout = 5 * time.Second
 
-// order is given again and again until the node obeys: the fault before may have started
-// it a moment ago, and then it does not listen yet. A node that does not run obeys nobody.
+// sendCommand sends a fault command to a node. It retries while the process is running, because a
+// node that has just restarted may not be listening yet.
 func order(ctx context.Context, n *env.Node, o faults.Order) (faults.State, error) {
-	// What was ordered has to be taken back also when the run ends.
+	// Faults must be cleared even after the run has ended.
 	ctx = context.WithoutCancel(ctx)
 	for end := time.Now().Add(patience); ; {
 		once, cancel := context.WithTimeout(ctx, orderTimeout)
@@ -32,16 +32,16 @@ func order(ctx context.Context, n *env.Node, o faults.Order) (faults.State, erro
 	}
 }
 
-// under lets a node suffer an order for a while, and until it was met with; met tells from
-// the counts before and after whether it was.
+// withFault applies o for the planned duration and until it has had an effect. The function met
+// derives the number of affected operations, and a label, from the node's counters.
 func (r *Runner) under(ctx context.Context, e Event, n *env.Node, f *history.Fault, o faults.Order, met func(before, after faults.State) (uint64, string)) error {
 	before, err := order(ctx, n, o)
 	if err != nil {
-		_, rerr := relieve(ctx, n) // it may have obeyed, and the answer been lost
+		_, rerr := relieve(ctx, n) // the command may have taken effect
 		return errors.Join(err, rerr)
 	}
 	pause(ctx, e.For)
-	// The same order again changes nothing, and tells how far it is.
+	// The command is idempotent and returns the current counters.
 	r.until(ctx, func() bool {
 		now, err := order(ctx, n, o)
 		count, _ := met(before, now)
@@ -57,8 +57,8 @@ func (r *Runner) under(ctx context.Context, e Event, n *env.Node, f *history.Fau
 	return nil
 }
 
-// relieve takes back what a node was ordered, or may have been where no answer came. One
-// that runs and does not obey is killed and started again: an order ends with its process.
+// clearFaults clears a node's injected faults. If the node does not respond, it is restarted, which
+// has the same effect.
 func relieve(ctx context.Context, n *env.Node) (faults.State, error) {
 	st, err := order(ctx, n, faults.Order{})
 	if err == nil || n.PID() == 0 {
@@ -68,8 +68,8 @@ func relieve(ctx context.Context, n *env.Node) (faults.State, error) {
 	return st, errors.Join(err, kerr, n.Start())
 }
 
-// spare ends an order by which the node was to stop itself, and of which nobody knows whether
-// it was heard. The node runs afterwards; done is what its Doom gave.
+// abortFatalFault clears a fault that may already have made the node exit, and leaves the node
+// running. done is the channel returned by ExpectExit.
 func spare(ctx context.Context, n *env.Node, done <-chan struct{}) error {
 	_, err := relieve(ctx, n)
 	n.Spare()
@@ -83,14 +83,14 @@ func spare(ctx context.Context, n *env.Node, done <-chan struct{}) error {
 	return err
 }
 
-// more is what a count grew by; a process that was started anew counts anew.
+// increase returns the growth of a counter, or 0 if a restart made it smaller.
 func more(before, after uint64) uint64 { return after - min(after, before) }
 
 func (r *Runner) slowDisk(ctx context.Context, e Event, n *env.Node, f *history.Fault) error {
 	slow := time.Duration(2+rand.New(rand.NewPCG(e.Seed, 0)).IntN(60)) * time.Millisecond
 	f.Detail += fmt.Sprintf("%v each, ", slow)
 	return r.under(ctx, e, n, f, faults.Order{Slow: slow}, func(before, after faults.State) (uint64, string) {
-		return more(before.Slowed, after.Slowed), "operations took longer"
+		return more(before.Slowed, after.Slowed), "operations delayed"
 	})
 }
 
@@ -100,8 +100,8 @@ func (r *Runner) stallSync(ctx context.Context, e Event, n *env.Node, f *history
 	})
 }
 
-// jumps of the clock: around what is measured in it, the quarantine of memory (10 s) and
-// what a writer is remembered for (an hour).
+// jumps are clock offsets chosen around kvd's time constants: the memory reuse delay (10 s) and the
+// retention of write deduplication state (1 h).
 var jumps = []time.Duration{
 	-26 * time.Hour, -time.Hour, -15 * time.Second, -time.Second,
 	time.Second, 15 * time.Second, time.Hour, 26 * time.Hour,
@@ -111,17 +111,17 @@ func (r *Runner) clockJump(ctx context.Context, e Event, n *env.Node, f *history
 	jump := jumps[rand.New(rand.NewPCG(e.Seed, 0)).IntN(len(jumps))]
 	f.Detail += fmt.Sprintf("by %v, ", jump)
 	return r.under(ctx, e, n, f, faults.Order{Shift: jump}, func(before, after faults.State) (uint64, string) {
-		return more(before.Shifted, after.Shifted), "times told"
+		return more(before.Shifted, after.Shifted), "clock readings shifted"
 	})
 }
 
 const syncFailed = "faults: sync: input/output error"
 
-// failSync: the node must stop itself, whatever it was about to acknowledge.
+// failSync makes syncs fail and expects the node to exit.
 func (r *Runner) failSync(ctx context.Context, e Event, n *env.Node, f *history.Fault) error {
 	done := n.Doom()
 	if done == nil {
-		return fmt.Errorf("nemesis: node %d does not run", n.ID)
+		return fmt.Errorf("nemesis: node %d is not running", n.ID)
 	}
 	from := n.LogSize()
 	if _, err := order(ctx, n, faults.Order{FailSync: true}); err != nil {
@@ -131,34 +131,33 @@ func (r *Runner) failSync(ctx context.Context, e Event, n *env.Node, f *history.
 	select {
 	case <-done:
 		f.Seen = n.Logged(syncFailed, from)
-		f.Detail += "the node stopped itself"
-	case <-time.After(patience): // also at the run's end: what stops now was not asked to
+		f.Detail += "the node exited"
+	case <-time.After(patience): // ignore ctx, or a late exit would be missed by Heal
 		_, kerr := n.Kill()
-		err = errors.Join(fmt.Errorf("nemesis: node %d goes on for %v with a disk whose syncs fail", n.ID, patience), kerr)
+		err = errors.Join(fmt.Errorf("nemesis: node %d is still running %v after its syncs began to fail", n.ID, patience), kerr)
 	}
 	pause(ctx, e.For)
 	return errors.Join(err, n.Start())
 }
 
 const (
-	diskLeft    = 40 << 20 // less than a node wants, see MinFreeDisk
+	diskLeft    = 40 << 20 // below MinFreeDisk
 	diskRefuses = "writes are refused"
 	diskFull    = "no space left on device"
 )
 
-// MinFreeDisk is what nodes are told to keep free, so that a full disk is noticed before
-// the last byte is written, as it should be.
+// MinFreeDisk is the nodes' --min-free-disk setting, which lets them detect a full disk early.
 const MinFreeDisk = "48MiB"
 
-// stopsWithin is how long a node takes at most to end because of a write that failed.
+// stopsWithin is the time allowed for a node to exit after a failed write.
 const stopsWithin = 3 * time.Second
 
-// diskFull: the node must refuse writes while it has the room to say so, and stop itself
-// if what others replicate to it takes the last of it.
+// diskFull limits a node's free space. The node must reject writes, and must exit if replication
+// uses up the remaining space.
 func (r *Runner) diskFull(ctx context.Context, e Event, n *env.Node, f *history.Fault) error {
 	done := n.Doom()
 	if done == nil {
-		return fmt.Errorf("nemesis: node %d does not run", n.ID)
+		return fmt.Errorf("nemesis: node %d is not running", n.ID)
 	}
 	from := n.LogSize()
 	before, err := order(ctx, n, faults.Order{Full: true, Left: diskLeft})
@@ -167,7 +166,7 @@ func (r *Runner) diskFull(ctx context.Context, e Event, n *env.Node, f *history.
 	}
 	rng := rand.New(rand.NewPCG(e.Seed, 0))
 	for began := time.Now(); ctx.Err() == nil && r.lasts(began, e.For, time.Since(began) > e.For && n.Logged(diskRefuses, from)); {
-		_, _ = r.bulk(uint32(1+rng.IntN(r.Shards)), 1<<20, 128<<10) // refused where this node leads
+		_, _ = r.bulk(uint32(1+rng.IntN(r.Shards)), 1<<20, 128<<10) // rejected if this node leads the shard
 		pause(ctx, 50*time.Millisecond)
 		if n.PID() == 0 {
 			break
@@ -177,21 +176,21 @@ func (r *Runner) diskFull(ctx context.Context, e Event, n *env.Node, f *history.
 	select {
 	case <-done:
 		f.Seen = f.Seen || n.Logged(diskFull, from)
-		f.Detail += "the node stopped itself"
+		f.Detail += "the node exited"
 		return n.Start()
 	default:
 	}
 	after, err := order(ctx, n, faults.Order{})
 	if err != nil && n.PID() == 0 {
 		<-done
-		f.Detail += "the node stopped itself"
+		f.Detail += "the node exited"
 		return n.Start()
 	}
 	if err == nil {
-		// A node that met the end of its disk may be on its way out, and still answer.
+		// A node that ran out of space may still respond while it shuts down.
 		select {
 		case <-done:
-			f.Detail += "the node stopped itself"
+			f.Detail += "the node exited"
 			f.Seen = f.Seen || after.Refused > before.Refused
 			return n.Start()
 		case <-time.After(stopsWithin):
@@ -202,15 +201,15 @@ func (r *Runner) diskFull(ctx context.Context, e Event, n *env.Node, f *history.
 	}
 	n.Spare()
 	f.Seen = f.Seen || after.Refused > before.Refused
-	f.Detail += fmt.Sprintf("writes refused: %v, %d operations without room", n.Logged(diskRefuses, from), after.Refused-before.Refused)
+	f.Detail += fmt.Sprintf("read-only: %v, %d operations failed with ENOSPC", n.Logged(diskRefuses, from), after.Refused-before.Refused)
 	return nil
 }
 
-// growPiece is how many keys are put before the indexes are looked at again: about what
-// the smallest holds.
+// growBatch is the number of keys written between index size checks. It is about the capacity of
+// the smallest index.
 const growPiece = 400
 
-// grow puts so many small keys into one shard that its index is replaced again and again.
+// grow writes many small keys to one shard to force repeated index resizes.
 func (r *Runner) grow(ctx context.Context, e Event, f *history.Fault) error {
 	shard := uint32(1 + rand.New(rand.NewPCG(e.Seed, 0)).IntN(r.Shards))
 	f.Nodes = nil
@@ -234,7 +233,7 @@ func (r *Runner) grow(ctx context.Context, e Event, f *history.Fault) error {
 		}
 	}
 	f.Seen = grown > 0
-	f.Detail += fmt.Sprintf("shard %d, %d keys, %d times an index seen larger", shard, keys, grown)
+	f.Detail += fmt.Sprintf("shard %d, %d keys, %d index resizes observed", shard, keys, grown)
 	if last != nil && !f.Seen {
 		f.Detail += fmt.Sprintf(" (%v)", last)
 	}

@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/faults"
 )
 
-// obedient answers orders as a node does, until the test ends.
+// fakeFaultServer records fault commands and responds as a node would.
 type obedient struct {
 	mu     sync.Mutex
 	orders []faults.Order
@@ -59,8 +59,8 @@ func (o *obedient) listen(t *testing.T, socket string) {
 	})
 }
 
-// A node that was started a moment ago does not listen yet: the order is repeated. Nor is
-// a disk met with at once: it stays bad until it was, and is well afterwards.
+// TestStallIsSeen checks that the command is retried until the node listens, stays in force until a
+// sync stalls, and is then cleared.
 func TestStallIsMade(t *testing.T) {
 	e := started(t)
 	e.Node(2).Socket = filepath.Join(t.TempDir(), "s")
@@ -80,7 +80,7 @@ func TestStallIsMade(t *testing.T) {
 	}()
 	select {
 	case <-done:
-		t.Error("nobody listens")
+		t.Error("the fault ended before the node was listening")
 	case <-time.After(3 * look):
 	}
 	o.listen(t, e.Node(2).Socket)
@@ -88,7 +88,7 @@ func TestStallIsMade(t *testing.T) {
 	require.Equal(t, []faults.Order{{StallSync: true}, {StallSync: true}, {StallSync: true}, {StallSync: true}, {}}, o.given())
 }
 
-// A disk that never meets anything is not seen, and is well afterwards, too.
+// TestStallIsNotSeen checks that a stall with no effect is reported as such and cleared.
 func TestStallIsNotSeen(t *testing.T) {
 	e := started(t)
 	o := &obedient{state: func([]faults.Order) faults.State { return faults.State{Stalled: 7} }}
@@ -103,7 +103,6 @@ func TestStallIsNotSeen(t *testing.T) {
 	require.Equal(t, faults.Order{}, given[len(given)-1])
 }
 
-// Counts of a process that was started meanwhile prove nothing by being smaller.
 func TestMore(t *testing.T) {
 	require.EqualValues(t, 2, more(3, 5))
 	require.Zero(t, more(5, 3))

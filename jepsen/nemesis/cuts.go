@@ -6,10 +6,9 @@ import (
 	"github.com/kvd-io/kvd/jepsen/env"
 )
 
-// hostOf is the name of a node's host.
 func hostOf(node uint64) string { return fmt.Sprintf("n%d", node) }
 
-// apart cuts two groups from each other, both ways.
+// partition cuts both directions between two groups of nodes.
 func apart(a, b []uint64) []env.Cut {
 	var cuts []env.Cut
 	for _, x := range a {
@@ -20,20 +19,20 @@ func apart(a, b []uint64) []env.Cut {
 	return cuts
 }
 
-// halves: the smaller part first.
+// halves splits the nodes in two, with the smaller half first.
 func halves(order []uint64) []env.Cut {
 	k := len(order) / 2
 	return apart(order[:k], order[k:])
 }
 
-// bridge: the last node of the order sees both parts.
+// bridge splits the nodes in two, except that the last node reaches both sides.
 func bridge(order []uint64) []env.Cut {
 	last := len(order) - 1
 	k := last / 2
 	return apart(order[:k], order[k:last])
 }
 
-// ring: each node hears itself and those that follow it in the order, up to a majority.
+// ring lets each node receive from a different majority: itself and its successors in order.
 func ring(order []uint64) []env.Cut {
 	n := len(order)
 	var cuts []env.Cut
@@ -45,7 +44,7 @@ func ring(order []uint64) []env.Cut {
 	return cuts
 }
 
-// oneWay: the node is mute, or deaf (mode 1).
+// oneWay drops a node's incoming packets in mode 1, and its outgoing packets otherwise.
 func oneWay(node uint64, order []uint64, mode int) []env.Cut {
 	var cuts []env.Cut
 	for _, other := range order {
@@ -61,7 +60,7 @@ func oneWay(node uint64, order []uint64, mode int) []env.Cut {
 	return cuts
 }
 
-// others of a node.
+// others returns order without node.
 func others(node uint64, order []uint64) []uint64 {
 	var out []uint64
 	for _, o := range order {
@@ -72,8 +71,8 @@ func others(node uint64, order []uint64) []uint64 {
 	return out
 }
 
-// fromClients cuts clients from a node: both ways, requests only (1), answers only (2).
-// What is cut is the half of the clients that the seed says, or all.
+// fromClients cuts clients off from a node in both directions (mode 0), for requests (1) or for
+// responses (2). The seed selects the first client host or all of them.
 func fromClients(node uint64, clients []string, mode int, seed uint64) []env.Cut {
 	if seed%2 == 0 && len(clients) > 1 {
 		clients = clients[:1]

@@ -1,5 +1,4 @@
-// Package nemesis plans faults from a seed and makes them happen. plan.go is a pure function:
-// the same seed gives the same plan. What a plan leaves open, such as who leads just now, is
-// found out at run time and recorded. faults.go says for each fault how it is known to have
-// happened: a fault that was ordered but not seen does not count.
+// Package nemesis schedules and injects faults. Plan derives a schedule deterministically from a
+// seed. Runner executes it, resolves targets such as "the leader" at run time, and verifies that
+// each fault had an observable effect. A fault that was not observed does not count as tested.
 package nemesis

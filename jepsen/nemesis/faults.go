@@ -17,26 +17,26 @@ import (
 	"github.com/kvd-io/kvd/jepsen/worker"
 )
 
-// Runner makes planned faults happen.
+// Runner injects the faults of a plan.
 type Runner struct {
 	Env *env.Env
 	Ctl Control
-	// Record takes each fault when it has ended.
+	// Record is called after each fault ends.
 	Record func(history.Fault)
 	Say    func(format string, args ...any)
 	Shards int
-	// Gets tells how many gets were answered so far, by what answered them; nil: not counted.
+	// Gets, if set, returns the number of completed gets by transport.
 	Gets func() map[string]uint64
 
-	fills uint64 // names the keys of bulk; the process lane alone uses it
-	// quiet keeps other lanes than that of membership from beginning a fault: see await.
+	fills uint64 // makes filler keys unique; used only by the process lane
+	// quiet keeps the process and network lanes from starting new faults. See await.
 	quiet atomic.Bool
-	net   network // nil: that of Env
-	// patient is how long a fault waits for its proof; 0: patience.
+	net   network // overrides Env's network in tests
+	// timeout, if nonzero, overrides effectTimeout and noQuorum in tests.
 	patient time.Duration
 }
 
-// Control asks and orders the cluster: a worker that is never cut off.
+// Control queries and administers the cluster from a host that is never partitioned.
 type Control interface {
 	Status() (*worker.Status, error)
 	Transfer(worker.Transfer) error
@@ -47,7 +47,7 @@ type Control interface {
 	Read(shards []uint32) (map[string]uint64, error)
 }
 
-// network is what can be cut, and tells whether it is.
+// network is the part of env.Env that network faults use.
 type network interface {
 	Cut(cause string, cuts []env.Cut) error
 	VerifyCuts(except ...string) error
@@ -63,11 +63,11 @@ func (r *Runner) network() network {
 	return r.Env
 }
 
-// installs is what a node logs when it begins to install a snapshot.
+// snapshotInstallLog is the message that a node logs before it installs a snapshot.
 const installs = "installing snapshot"
 
-// Run makes the faults happen until the plan or ctx ends. Faults under way when ctx ends
-// are cut short; Env.Heal undoes what is left.
+// Run injects faults until the plan or ctx ends. Call Env.Heal afterward to undo interrupted
+// faults.
 func (r *Runner) Run(ctx context.Context, lanes Lanes) {
 	began := time.Now()
 	var wg sync.WaitGroup
@@ -90,12 +90,11 @@ func (r *Runner) Run(ctx context.Context, lanes Lanes) {
 	wg.Wait()
 }
 
-// attempts are how often a fault is tried until it is seen to happen: at each node of the
-// smallest cluster.
+// attempts allows a fault to be tried on every node of a three-node cluster.
 const attempts = 3
 
-// insist makes a fault happen: where it was not seen to it is tried again at another node,
-// as this one may be empty, leave the cluster just now, or be cut off by another fault.
+// injectWithRetry injects a fault, moving to another node if it has no effect. The first target may
+// be empty, leaving, or isolated by another fault.
 func (r *Runner) insist(ctx context.Context, e Event) history.Fault {
 	before := ""
 	for try := 1; ; try++ {
@@ -108,7 +107,7 @@ func (r *Runner) insist(ctx context.Context, e Event) history.Fault {
 		}
 		f.Interrupted = !f.Seen && ctx.Err() != nil
 		f.Detail = before + f.Detail
-		// Faults of membership have patience of their own, and go on where they were.
+		// Membership faults retry internally.
 		if f.Seen || f.Interrupted || try == attempts || NeedsSpare(e.Kind) || errors.Is(err, errNoQuorum) {
 			return f
 		}
@@ -117,20 +116,20 @@ func (r *Runner) insist(ctx context.Context, e Event) history.Fault {
 	}
 }
 
-// until waits for the proof of a fault, which other faults may keep from showing.
+// until waits for a fault's effect, which concurrent faults may delay.
 func (r *Runner) until(ctx context.Context, seen func() bool) {
 	for began := time.Now(); !seen() && r.lasts(began, 0, false) && pause(ctx, look); {
 	}
 }
 
-// lasts tells whether a fault that is made of many steps goes on: as long as it is to, and
-// then until it was seen, within patience.
+// shouldContinue reports whether a fault should go on. It lasts for its minimum duration and then
+// until it is seen or times out.
 func (r *Runner) lasts(began time.Time, least time.Duration, seen bool) bool {
 	took := time.Since(began)
 	return took < least || !seen && took < least+cmp.Or(r.patient, patience)
 }
 
-// holdBack waits while a fault of membership has asked for quiet, and tells for how long.
+// holdBack blocks while r.quiet is set and returns the time it waited.
 func (r *Runner) holdBack(ctx context.Context) time.Duration {
 	began := time.Now()
 	for r.quiet.Load() && pause(ctx, look) {
@@ -144,12 +143,12 @@ func describe(f history.Fault) string {
 		seen = "NOT SEEN"
 	}
 	if f.Interrupted {
-		seen = "cut short by the run's end"
+		seen = "interrupted by the end of the run"
 	}
 	return fmt.Sprintf("%-14s nodes %v, %.1f s, %s: %s", f.Kind, f.Nodes, float64(f.End-f.Start)/1e9, seen, f.Detail)
 }
 
-// pause tells whether ctx still lives after d.
+// pause sleeps for d and returns false if ctx ends first.
 func pause(ctx context.Context, d time.Duration) bool {
 	if d <= 0 {
 		return ctx.Err() == nil
@@ -166,7 +165,7 @@ func pause(ctx context.Context, d time.Duration) bool {
 
 func (r *Runner) one(ctx context.Context, e Event, f *history.Fault) error {
 	id := e.Node
-	if !r.Env.Node(id).InUse() { // a spare node that waits suffers nothing
+	if !r.Env.Node(id).InUse() { // the spare has not joined yet
 		id = e.Order[1]
 	}
 	if e.Leader || e.Kind == IsolateLeader || e.Kind == ClientLeader || e.Kind == Stop && !r.leads(r.Env.Node(id).Member()) {
@@ -220,12 +219,12 @@ func (r *Runner) one(ctx context.Context, e Event, f *history.Fault) error {
 		f.Nodes = e.Order
 		return r.cut(ctx, e, f, ring(e.Order))
 	case OneWay:
-		f.Detail += map[bool]string{true: "deaf; ", false: "mute; "}[e.Mode == 1]
+		f.Detail += map[bool]string{true: "incoming; ", false: "outgoing; "}[e.Mode == 1]
 		return r.cut(ctx, e, f, oneWay(id, e.Order, e.Mode))
 	case IsolateLeader:
 		return r.cut(ctx, e, f, apart([]uint64{id}, others(id, e.Order)))
 	case ClientLeader:
-		f.Detail += [3]string{"both ways; ", "requests only; ", "answers only; "}[e.Mode]
+		f.Detail += [3]string{"both ways; ", "requests only; ", "responses only; "}[e.Mode]
 		return r.cut(ctx, e, f, fromClients(id, r.Env.ClientHosts(), e.Mode, e.Seed))
 	case Flap:
 		return r.flap(ctx, e, id, f)
@@ -242,15 +241,13 @@ func (r *Runner) one(ctx context.Context, e Event, f *history.Fault) error {
 	case Moves:
 		return r.moves(ctx, e, f)
 	}
-	return fmt.Errorf("nemesis: fault %q is not known", e.Kind)
+	return fmt.Errorf("nemesis: unknown fault %q", e.Kind)
 }
 
-// patience is how long a fault waits for the cluster to work: a fault of the other lane
-// may be in the way.
+// effectTimeout limits the wait for a fault's effect, allowing for delays from other lanes.
 const patience = 15 * time.Second
 
-// leaderPatience is how long a fault waits for somebody to lead: the one before may have
-// left nobody.
+// leaderTimeout limits the wait for an election after the previous fault.
 const leaderPatience = 5 * time.Second
 
 func (r *Runner) awaitLeader(ctx context.Context) (uint64, error) {
@@ -262,8 +259,8 @@ func (r *Runner) awaitLeader(ctx context.Context) (uint64, error) {
 	}
 }
 
-// leaders are the replicas that serve now, by shard. Who was deposed and does not know it yet
-// says so of an older term.
+// leaders returns each shard's leader. It picks the highest served term, because a deposed leader
+// may still report an older one.
 func leaders(st *worker.Status) map[uint32]worker.Replica {
 	lead := map[uint32]worker.Replica{}
 	for _, rep := range st.Replicas {
@@ -274,7 +271,7 @@ func leaders(st *worker.Status) map[uint32]worker.Replica {
 	return lead
 }
 
-// leader is the node that serves most shards now.
+// leader returns the node that leads the most shards.
 func (r *Runner) leader() (uint64, error) {
 	st, err := r.Ctl.Status()
 	if err != nil {
@@ -285,7 +282,7 @@ func (r *Runner) leader() (uint64, error) {
 	for _, rep := range leaders(st) {
 		n := r.Env.ByMember(rep.Node)
 		if n == nil {
-			continue // it has joined a moment ago
+			continue // newly joined; its ID is not recorded yet
 		}
 		count[n.ID]++
 		if best == 0 || count[n.ID] > count[best] || (count[n.ID] == count[best] && n.ID < best) {
@@ -329,7 +326,7 @@ func (r *Runner) killAll(ctx context.Context, e Event, f *history.Fault) error {
 		<-done
 	}
 	f.Seen = len(dying) == len(all)
-	f.Detail = fmt.Sprintf("%d of %d ran", len(dying), len(all))
+	f.Detail = fmt.Sprintf("%d of %d were running", len(dying), len(all))
 	pause(ctx, e.For)
 	for _, n := range all {
 		errs = append(errs, n.Start())
@@ -337,18 +334,18 @@ func (r *Runner) killAll(ctx context.Context, e Event, f *history.Fault) error {
 	return errors.Join(errs...)
 }
 
-// uncontested is how long after its leader stopped a shard has no other yet: less than the
-// shortest election timeout, of ten ticks.
+// uncontested is a period after a leader stops in which no successor can be elected. It is below
+// the minimum election timeout of ten ticks.
 const uncontested = 350 * time.Millisecond
 
-// stop counts as seen if gets went on where the stopped node led: answered by its memory, if that
-// can be read without its help.
+// stop suspends a node and reads from the shards it leads. If the node supports one-sided reads,
+// the fault counts as seen only when its memory serves a get.
 func (r *Runner) stop(ctx context.Context, e Event, n *env.Node, f *history.Fault) error {
 	led, readable := r.ledBy(ctx, n.Member())
 	if err := n.Signal(syscall.SIGSTOP); err != nil {
 		return err
 	}
-	// The signal takes a moment to reach every thread: a long one, where processors are scarce.
+	// On a busy host the signal can take a while to stop every thread.
 	stopped := false
 	for end := time.Now().Add(patience); !stopped && n.PID() != 0 && time.Now().Before(end) && pause(ctx, 2*time.Millisecond); {
 		stopped = n.Stopped()
@@ -360,7 +357,7 @@ func (r *Runner) stop(ctx context.Context, e Event, n *env.Node, f *history.Faul
 		for len(led) > 0 {
 			asked += len(led)
 			got, err := r.Ctl.Read(led)
-			if err == nil && time.Since(began) < uncontested { // else another may have answered
+			if err == nil && time.Since(began) < uncontested { // later reads may be served by a new leader
 				for via, count := range got {
 					f.Gets[via] += count
 				}
@@ -375,12 +372,12 @@ func (r *Runner) stop(ctx context.Context, e Event, n *env.Node, f *history.Faul
 			clients[via] = more(before[via], count)
 		}
 		f.Seen = asked > 0 && (!readable || byMemory(f.Gets) > 0)
-		f.Detail += fmt.Sprintf("it led %d shards, of which its memory answered %d gets; clients got answers meanwhile: %v", len(led), byMemory(f.Gets), clients)
+		f.Detail += fmt.Sprintf("the node led %d shards and its memory served %d gets; client gets during the stop: %v", len(led), byMemory(f.Gets), clients)
 	}
 	return n.Signal(syscall.SIGCONT)
 }
 
-// leads tells whether a node does, by the word of all.
+// leads reports whether member leads any shard.
 func (r *Runner) leads(member uint64) bool {
 	st, err := r.Ctl.Status()
 	if err != nil {
@@ -394,8 +391,8 @@ func (r *Runner) leads(member uint64) bool {
 	return false
 }
 
-// ledBy are the shards that a node leads, and whether its memory can be read without its help.
-// Whoever reads there afterwards knows the way.
+// ledBy returns the shards that member leads and whether it serves one-sided reads. It also warms
+// the control client's routes to those shards.
 func (r *Runner) ledBy(ctx context.Context, member uint64) (led []uint32, readable bool) {
 	st, err := r.Ctl.Status()
 	if err != nil {
@@ -416,7 +413,7 @@ func (r *Runner) ledBy(ctx context.Context, member uint64) (led []uint32, readab
 	return led, readable
 }
 
-// byMemory are the gets that were answered without the help of the process that was read.
+// oneSided returns the number of gets served without the target process's involvement.
 func byMemory(gets map[string]uint64) uint64 { return gets["shm"] + gets["verbs"] }
 
 func (r *Runner) gets() map[string]uint64 {
@@ -426,14 +423,14 @@ func (r *Runner) gets() map[string]uint64 {
 	return r.Gets()
 }
 
-// transfersAtOnce are under way together: one that a partition is in the way of takes its time.
+// concurrentTransfers keeps one transfer blocked by a partition from stalling the fault.
 const transfersAtOnce = 3
 
 func (r *Runner) transfer(ctx context.Context, e Event, f *history.Fault) error {
 	rng := rand.New(rand.NewPCG(e.Seed, 0))
 	f.Nodes = nil
 	done, asked := 0, 0
-	agreed := map[uint32]uint64{} // who is to lead a shard, until he is seen to
+	agreed := map[uint32]uint64{} // targets of accepted transfers not yet observed
 	counted := func() map[uint32]worker.Replica {
 		st, err := r.Ctl.Status()
 		if err != nil {
@@ -453,7 +450,7 @@ func (r *Runner) transfer(ctx context.Context, e Event, f *history.Fault) error 
 		var orders []worker.Transfer
 		for _, i := range rng.Perm(r.Shards)[:min(r.Shards, transfersAtOnce)] {
 			shard := uint32(1 + i)
-			// An order to who leads already succeeds, and changes nothing.
+			// Skip the current leader, for which a transfer is a no-op.
 			if to := others(lead[shard].Node, lead[shard].Voters); len(to) > 0 {
 				orders = append(orders, worker.Transfer{Shard: shard, To: to[rng.IntN(len(to))]})
 			}
@@ -474,31 +471,30 @@ func (r *Runner) transfer(ctx context.Context, e Event, f *history.Fault) error 
 	}
 	counted()
 	f.Seen = done > 0
-	f.Detail = fmt.Sprintf("%d leaders changed, %d transfers asked for", done, asked)
+	f.Detail = fmt.Sprintf("%d leaders changed, %d transfers requested", done, asked)
 	return nil
 }
 
-// bulk writes into a shard, until noQuorum passes without a write that is acknowledged. It
-// returns how many bytes were.
+// bulk writes filler data to a shard and returns the bytes acknowledged. It gives up after
+// quorumTimeout without progress.
 func (r *Runner) bulk(shard uint32, bytes int64, size int) (int64, error) {
 	r.fills++
 	n, err := r.Ctl.Fill(worker.Fill{Shard: shard, Bytes: bytes, Size: size, Prefix: fmt.Sprintf("bulk/%d/", r.fills), Patience: r.barren()})
 	return int64(n) * int64(size), err
 }
 
-// noQuorum is how long a shard may acknowledge nothing before a fault that holds a node
-// down, and waits for writes, gives up: longer than a planned cut and the election after it.
+// noQuorum is how long a shard may acknowledge no writes before a fault gives up. It exceeds the
+// longest planned partition plus an election.
 const noQuorum = 10 * time.Second
 
-// barren is noQuorum, but where a test is less patient.
 func (r *Runner) barren() time.Duration { return cmp.Or(r.patient, noQuorum) }
 
-// errNoQuorum ends a fault whose own node may be the one that the quorum lacks. It is not
-// tried again at once: that would take another node away from the same shard.
+// errNoQuorum aborts a fault whose target may be needed for a quorum. The fault is not retried,
+// since that would take another node from the same shard.
 var errNoQuorum = errors.New("nemesis: no quorum")
 
-// snapshot brings a node so far behind that it is sent a snapshot, and kills it while it
-// installs that.
+// snapshot makes a node fall far enough behind to need a snapshot, then kills it during the
+// installation.
 func (r *Runner) snapshot(ctx context.Context, e Event, n *env.Node, f *history.Fault) error {
 	rng := rand.New(rand.NewPCG(e.Seed, 0))
 	shard := uint32(1 + rng.IntN(r.Shards))
@@ -506,13 +502,13 @@ func (r *Runner) snapshot(ctx context.Context, e Event, n *env.Node, f *history.
 	if err != nil {
 		return err
 	}
-	held := map[uint32]uint64{} // what it has applied, by shard
+	held := map[uint32]uint64{} // applied index by shard
 	for _, rep := range st.Replicas {
 		if rep.Node == n.Member() && rep.Shard != 0 {
 			held[rep.Shard] = rep.Applied
 		}
 	}
-	for range r.Shards { // not each node has a replica of each shard where more nodes joined
+	for range r.Shards { // find a shard with a replica on this node
 		if _, has := held[shard]; has {
 			break
 		}
@@ -530,7 +526,7 @@ func (r *Runner) snapshot(ctx context.Context, e Event, n *env.Node, f *history.
 	}
 	for end := time.Now().Add(20 * time.Second); !n.Logged(installs, from); {
 		if time.Now().After(end) || !pause(ctx, 2*time.Millisecond) {
-			f.Detail += "no snapshot came"
+			f.Detail += "no snapshot was received"
 			return nil
 		}
 	}
@@ -538,7 +534,7 @@ func (r *Runner) snapshot(ctx context.Context, e Event, n *env.Node, f *history.
 	pause(ctx, delay)
 	ran, err := n.Kill()
 	f.Seen = ran
-	f.Detail += fmt.Sprintf("killed %v after it began to install", delay)
+	f.Detail += fmt.Sprintf("killed %v into the installation", delay)
 	return errors.Join(err, n.Start())
 }
 
@@ -546,12 +542,11 @@ const (
 	bulkPiece = 8 << 20
 	bulkMost  = 160 << 20
 
-	// outrunMost is how long a node is kept down for a log that is not cut past it, though
-	// writes go on.
+	// truncateTimeout limits how long a node is kept down while waiting for log truncation.
 	outrunMost = time.Minute
 )
 
-// awaitStatus asks until somebody answers: another fault may be in the way.
+// awaitStatus retries Status, which concurrent faults can make fail.
 func (r *Runner) awaitStatus(ctx context.Context) (*worker.Status, error) {
 	for end := time.Now().Add(patience); ; {
 		st, err := r.Ctl.Status()
@@ -561,10 +556,9 @@ func (r *Runner) awaitStatus(ctx context.Context) (*worker.Status, error) {
 	}
 }
 
-// outrun writes until no live replica of the shard has the entry that follows index. How
-// much that takes depends on what a log keeps, and on when the state was flushed last. It
-// gives up with errNoQuorum where no write is acknowledged any more: the node that is away
-// may be the one that other faults have left the shard to depend on.
+// writeUntilTruncated writes until every live replica has truncated the entry after index. It
+// returns errNoQuorum if writes stop succeeding, since the shard may now depend on the node that is
+// down.
 func (r *Runner) outrun(ctx context.Context, shard uint32, index, away uint64) (wrote int64, err error) {
 	began := time.Now()
 	last := began
@@ -575,10 +569,10 @@ func (r *Runner) outrun(ctx context.Context, shard uint32, index, away uint64) (
 		}
 		if err != nil {
 			if idle := time.Since(last); idle > r.barren() {
-				return wrote, fmt.Errorf("%w: shard %d acknowledged no write for %.0f s with the node of id %d down, want one within %v; the node is given back: %w", errNoQuorum, shard, idle.Seconds(), away, r.barren(), err)
+				return wrote, fmt.Errorf("%w: shard %d acknowledged no write for %.0f s with node ID %d down (limit %v); restarting the node: %w", errNoQuorum, shard, idle.Seconds(), away, r.barren(), err)
 			}
 			pause(ctx, look)
-			continue // a partition may be in the way, and will be healed
+			continue // possibly a temporary partition
 		}
 		st, err := r.awaitStatus(ctx)
 		if err != nil {
@@ -595,7 +589,7 @@ func (r *Runner) outrun(ctx context.Context, shard uint32, index, away uint64) (
 	return wrote, nil
 }
 
-// tinyArena is less than what the workloads keep under way.
+// tinyArena is smaller than the workloads' working set.
 var tinyArena = []string{"--arena-size", "4MiB", "--max-region-size", "2MiB"}
 
 func (r *Runner) tiny(ctx context.Context, e Event, n *env.Node, f *history.Fault) error {
@@ -609,7 +603,7 @@ func (r *Runner) tiny(ctx context.Context, e Event, n *env.Node, f *history.Faul
 	var evicted, away uint64
 	var last error
 	for began := time.Now(); r.lasts(began, e.For, evicted+away > 0) && ctx.Err() == nil; {
-		// Bulk drives the rest out; it fails where another fault is in its way.
+		// Filler data evicts the workload's keys. Concurrent faults may fail the write.
 		_, last = r.bulk(uint32(1+rng.IntN(r.Shards)), 1<<20, 32<<10)
 		if st, err := r.Ctl.Status(); err == nil {
 			evicted = max(evicted, st.Evictions[n.Member()])
@@ -637,7 +631,7 @@ func (r *Runner) tiny(ctx context.Context, e Event, n *env.Node, f *history.Faul
 func (r *Runner) oom(ctx context.Context, e Event, n *env.Node, f *history.Fault) error {
 	kills, err := r.Env.OOM(ctx, n)
 	f.Seen = kills > 0
-	f.Detail += fmt.Sprintf("%d kills by the kernel", kills)
+	f.Detail += fmt.Sprintf("%d OOM kills", kills)
 	pause(ctx, e.For)
 	if n.PID() == 0 {
 		err = errors.Join(err, n.Start())
@@ -652,9 +646,9 @@ func (r *Runner) cut(ctx context.Context, e Event, f *history.Fault, cuts []env.
 		return err
 	}
 	verr := r.network().VerifyCuts()
-	before, err := r.network().Dropped() // the probes' own packets are behind us
+	before, err := r.network().Dropped() // exclude the probe packets
 	if err != nil {
-		return errors.Join(err, r.network().Cut(laneCause, nil)) // a cut that nobody can see must not stay
+		return errors.Join(err, r.network().Cut(laneCause, nil)) // do not leave the cut in place
 	}
 	after, derr := before, error(nil)
 	pause(ctx, e.For)
@@ -663,7 +657,7 @@ func (r *Runner) cut(ctx context.Context, e Event, f *history.Fault, cuts []env.
 		return verr != nil || derr != nil || after > before
 	})
 	f.Seen = verr == nil && derr == nil && after > before
-	f.Detail += fmt.Sprintf("%d ways cut, each probed; %d packets dropped", len(cuts), after-before)
+	f.Detail += fmt.Sprintf("%d directions cut and probed; %d packets dropped", len(cuts), after-before)
 	return errors.Join(verr, derr, r.network().Cut(laneCause, nil), r.network().VerifyCuts())
 }
 
@@ -685,6 +679,6 @@ func (r *Runner) flap(ctx context.Context, e Event, id uint64, f *history.Fault)
 		pause(ctx, time.Duration(100+rng.IntN(500))*time.Millisecond)
 	}
 	f.Seen = seen > 0
-	f.Detail += fmt.Sprintf("down %d times, seen %d times", downs, seen)
+	f.Detail += fmt.Sprintf("link set down %d times, confirmed %d times", downs, seen)
 	return r.network().VerifyCuts()
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/jepsen/worker"
 )
 
-// The states of a node, as the cluster names them.
+// Node states as reported in worker.Member.
 const (
 	active         = "active"
 	draining       = "draining"
@@ -21,17 +21,14 @@ const (
 	gone           = "removed"
 )
 
-// movePatience is how long replicas may take to move: faults of the other lanes may be in
-// the way, a decision of group 0 waits for its leader, and a node keeps an empty replica
-// that nobody wants any more for a minute.
+// moveTimeout limits the wait for replica moves. It allows for concurrent faults, meta group
+// elections, and the minute for which a node keeps an unused empty replica.
 const movePatience = 90 * time.Second
 
-// look is how often the cluster is asked how far it is.
 const look = 100 * time.Millisecond
 
-// For so long other faults may come in between while replicas move; then, as nothing is
-// learnt from replicas that never get where they are wished to go, no new one begins for a
-// while.
+// Other faults may disrupt a replica move for disruptPeriod. New faults are then held back for
+// quietPeriod so that the move can complete.
 const (
 	noise = 8 * time.Second
 	calm  = 12 * time.Second
@@ -39,7 +36,7 @@ const (
 
 func quietAfter(took time.Duration) bool { return noise < took && took < noise+calm }
 
-// await asks until done, or until patience or ctx ends. It tells how long that took.
+// await polls done until it returns nil or times out, and returns the elapsed time.
 func (r *Runner) await(ctx context.Context, patience time.Duration, what string, done func() error) (time.Duration, error) {
 	defer r.quiet.Store(false)
 	for began := time.Now(); ; {
@@ -50,12 +47,12 @@ func (r *Runner) await(ctx context.Context, patience time.Duration, what string,
 			return took, nil
 		}
 		if took > patience || !pause(ctx, look) {
-			return took, fmt.Errorf("nemesis: %s: not within %.0f s: %w", what, took.Seconds(), err)
+			return took, fmt.Errorf("nemesis: waiting until %s: gave up after %.0f s: %w", what, took.Seconds(), err)
 		}
 	}
 }
 
-// member is what the cluster says of a node.
+// member returns the cluster's record of n.
 func (r *Runner) member(n *env.Node) (worker.Member, error) {
 	all, err := r.Ctl.Members()
 	if err != nil {
@@ -64,8 +61,8 @@ func (r *Runner) member(n *env.Node) (worker.Member, error) {
 	return findMember(all, n)
 }
 
-// findMember goes by the id, or, where that is not known yet, by the address: of those who
-// had it before, all are gone.
+// findMember looks n up by ID, or by address if its ID is unknown. Earlier members at the same
+// address have all been removed.
 func findMember(all []worker.Member, n *env.Node) (worker.Member, error) {
 	for _, m := range all {
 		if id := n.Member(); id != 0 && m.Node == id || id == 0 && m.Address == n.Address && m.State != gone {
@@ -75,15 +72,14 @@ func findMember(all []worker.Member, n *env.Node) (worker.Member, error) {
 	return worker.Member{}, fmt.Errorf("the cluster does not list node %d", n.ID)
 }
 
-// replicas of a node, by its own word: shards whose state it has, those that count it as a
-// voter, and empty ones, which were made and never used.
+// replicas returns how many initialized, voting and empty replicas a node reports.
 func (r *Runner) replicas(member uint64) (has, votes, unused int, err error) {
 	st, err := r.Ctl.Status()
 	if err != nil {
 		return 0, 0, 0, err
 	}
 	if !slices.Contains(st.Answered, member) {
-		return 0, 0, 0, fmt.Errorf("the node of id %d does not answer", member)
+		return 0, 0, 0, fmt.Errorf("node ID %d is unreachable", member)
 	}
 	for _, rep := range st.Replicas {
 		switch {
@@ -100,8 +96,7 @@ func (r *Runner) replicas(member uint64) (has, votes, unused int, err error) {
 	return has, votes, unused, nil
 }
 
-// joins waits until a node that was started anew is a member that votes for a quarter of
-// the shards: about a third of what it will hold.
+// awaitJoin waits until a new node is active and is a voter in a quarter of the shards.
 func (r *Runner) joins(ctx context.Context, n *env.Node, f *history.Fault) error {
 	votes := 0
 	took, err := r.await(ctx, movePatience, fmt.Sprintf("node %d joins and gets replicas", n.ID), func() error {
@@ -110,28 +105,28 @@ func (r *Runner) joins(ctx context.Context, n *env.Node, f *history.Fault) error
 			return err
 		}
 		if m.State != active {
-			return fmt.Errorf("it is %s under id %d", m.State, m.Node)
+			return fmt.Errorf("node is %s with ID %d", m.State, m.Node)
 		}
 		n.Joined(m.Node)
 		if _, votes, _, err = r.replicas(m.Node); err == nil && votes < max(1, r.Shards/4) {
-			err = fmt.Errorf("under id %d it votes for %d shards of %d", m.Node, votes, r.Shards)
+			err = fmt.Errorf("node ID %d is a voter in %d of %d shards", m.Node, votes, r.Shards)
 		}
 		return err
 	})
 	if err == nil {
-		f.Detail += fmt.Sprintf("node %d joined as id %d and votes for %d shards after %.1f s; ", n.ID, n.Member(), votes, took.Seconds())
+		f.Detail += fmt.Sprintf("node %d joined with ID %d and was a voter in %d shards after %.1f s; ", n.ID, n.Member(), votes, took.Seconds())
 	}
 	return err
 }
 
-// startAnew waits for a fault that has to do with the node's process.
+// startEmpty waits for any process fault on n to end, then starts n as a new member.
 func startAnew(n *env.Node) error {
 	defer n.Claim()()
 	return n.StartAnew()
 }
 
-// ready brings what a fault before left unfinished to its end, and lets the spare node in
-// if it has not come yet. Then all nodes are active members.
+// activateAll completes unfinished membership changes and joins the spare, so that every node is an
+// active member.
 func (r *Runner) ready(ctx context.Context, f *history.Fault) error {
 	for _, n := range r.Env.Nodes {
 		if n.InUse() {
@@ -142,7 +137,7 @@ func (r *Runner) ready(ctx context.Context, f *history.Fault) error {
 		}
 	}
 	var all []worker.Member
-	if _, err := r.await(ctx, patience, "members are told", func() (err error) {
+	if _, err := r.await(ctx, patience, "the member list is available", func() (err error) {
 		all, err = r.Ctl.Members()
 		return err
 	}); err != nil {
@@ -168,7 +163,7 @@ func (r *Runner) ready(ctx context.Context, f *history.Fault) error {
 	return nil
 }
 
-// replace has a node leave for good, waits until it has, and puts another in its place.
+// replace decommissions n and joins a new node in its slot.
 func (r *Runner) replace(ctx context.Context, n *env.Node, f *history.Fault) error {
 	n.Leave(true)
 	if err := r.leaves(ctx, n, f); err != nil {
@@ -180,10 +175,10 @@ func (r *Runner) replace(ctx context.Context, n *env.Node, f *history.Fault) err
 	return r.joins(ctx, n, f)
 }
 
-// leaves decommissions a node and waits until it is gone.
+// decommission decommissions n and waits for its removal.
 func (r *Runner) leaves(ctx context.Context, n *env.Node, f *history.Fault) error {
 	was := n.Member()
-	took, err := r.await(ctx, movePatience, fmt.Sprintf("node %d (id %d) leaves", n.ID, was), func() error {
+	took, err := r.await(ctx, movePatience, fmt.Sprintf("node %d (ID %d) is removed", n.ID, was), func() error {
 		m, err := r.member(n)
 		switch {
 		case err != nil || m.State == gone:
@@ -191,10 +186,10 @@ func (r *Runner) leaves(ctx context.Context, n *env.Node, f *history.Fault) erro
 		case m.State != decommissioned:
 			err = r.Ctl.Drain(worker.Drain{Node: was, ForGood: true})
 		}
-		return fmt.Errorf("it is %s, with %d replicas%s", m.State, m.Replicas, because(err))
+		return fmt.Errorf("node is %s with %d replicas%s", m.State, m.Replicas, because(err))
 	})
 	if err == nil {
-		f.Detail += fmt.Sprintf("id %d was gone after %.1f s; ", was, took.Seconds())
+		f.Detail += fmt.Sprintf("ID %d was removed after %.1f s; ", was, took.Seconds())
 	}
 	return err
 }
@@ -206,8 +201,8 @@ func because(err error) string {
 	return " (" + err.Error() + ")"
 }
 
-// decide asks for a change until the cluster shows it: whether an order that failed was
-// carried out is not known.
+// setState repeats a request until the node reaches state, because a failed request may or may not
+// have been applied.
 func (r *Runner) decide(ctx context.Context, n *env.Node, d worker.Drain, state string) error {
 	d.Node = n.Member()
 	var asked error
@@ -216,20 +211,19 @@ func (r *Runner) decide(ctx context.Context, n *env.Node, d worker.Drain, state 
 		if err != nil || m.State == state {
 			return err
 		}
-		err = fmt.Errorf("it is %s%s", m.State, because(asked))
+		err = fmt.Errorf("node is %s%s", m.State, because(asked))
 		asked = r.Ctl.Drain(d)
 		return err
 	})
 	return err
 }
 
-// undo also at the run's end.
+// undo reactivates a draining node, even after ctx has ended.
 func (r *Runner) undo(ctx context.Context, n *env.Node) error {
 	return r.decide(context.WithoutCancel(ctx), n, worker.Drain{Undo: true}, active)
 }
 
-// chosen is the node that a fault of membership drains: whoever leads most shards, or the
-// first of the order; not the one that joined for this fault.
+// pickTarget selects the node to drain, avoiding the one that has just joined.
 func (r *Runner) chosen(ctx context.Context, e Event, came uint64) *env.Node {
 	if e.Leader {
 		if id, err := r.awaitLeader(ctx); err == nil && id != came {
@@ -242,8 +236,7 @@ func (r *Runner) chosen(ctx context.Context, e Event, came uint64) *env.Node {
 	return r.Env.Node(e.Node)
 }
 
-// churn has the spare node join, if it has not, and then another leave: for a while, or
-// for good, and then it comes back empty under a new id.
+// churn joins the spare if needed and drains another node, which it then reactivates or replaces.
 func (r *Runner) churn(ctx context.Context, e Event, f *history.Fault) error {
 	f.Nodes, f.Detail = nil, ""
 	var came uint64
@@ -266,18 +259,17 @@ func (r *Runner) churn(ctx context.Context, e Event, f *history.Fault) error {
 	f.Seen = true
 	pause(ctx, e.For)
 	if e.Mode == 0 || ctx.Err() != nil {
-		f.Detail += "set active again"
+		f.Detail += "reactivated"
 		return r.undo(ctx, n)
 	}
 	if err = r.replace(ctx, n, f); err != nil && ctx.Err() != nil {
-		f.Detail += "the run's end came before another was in its place"
-		return nil // Settle goes on
+		f.Detail += "the run ended before the node was replaced"
+		return nil // Settle completes the replacement
 	}
 	return err
 }
 
-// empty drains a node and waits until it has no replica, by its own word and by that of
-// all others.
+// drain drains n and waits until both n and the meta group report no initialized replica on it.
 func (r *Runner) empty(ctx context.Context, n *env.Node) (time.Duration, error) {
 	if err := r.decide(ctx, n, worker.Drain{}, draining); err != nil {
 		return 0, err
@@ -289,14 +281,13 @@ func (r *Runner) empty(ctx context.Context, n *env.Node) (time.Duration, error) 
 		}
 		has, _, unused, err := r.replicas(m.Node)
 		if err == nil && (has > 0 || m.Replicas > unused) {
-			err = fmt.Errorf("%d replicas are or may be there; it has %d, and %d empty ones", m.Replicas, has, unused)
+			err = fmt.Errorf("the cluster lists %d replicas; the node reports %d initialized and %d empty", m.Replicas, has, unused)
 		}
 		return err
 	})
 }
 
-// moves drains one node after the other and sets it active again before long, so that
-// replicas go to and fro.
+// moves repeatedly starts and cancels drains so that replicas move back and forth.
 func (r *Runner) moves(ctx context.Context, e Event, f *history.Fault) error {
 	f.Nodes, f.Detail = nil, ""
 	if err := r.ready(ctx, f); err != nil {
@@ -307,7 +298,7 @@ func (r *Runner) moves(ctx context.Context, e Event, f *history.Fault) error {
 	r.arrivals(voters)
 	var errs []error
 	moved, drained := 0, 0
-	// Other faults can keep anything from moving for a while.
+	// Concurrent faults can delay the first move.
 	for began := time.Now(); ctx.Err() == nil && (time.Since(began) < e.For || moved == 0 && time.Since(began) < e.For+patience); {
 		n := r.Env.Node(e.Order[rng.IntN(len(e.Order))])
 		hold := time.Duration(300+rng.IntN(1700)) * time.Millisecond
@@ -319,12 +310,11 @@ func (r *Runner) moves(ctx context.Context, e Event, f *history.Fault) error {
 		moved += r.arrivals(voters)
 	}
 	f.Seen = moved > 0
-	f.Detail += fmt.Sprintf("%d times a node was drained and set active again, %d replicas seen to come", drained, moved)
+	f.Detail += fmt.Sprintf("%d drains started and canceled, %d replica moves observed", drained, moved)
 	return errors.Join(errs...)
 }
 
-// arrivals counts, by the leaders' word, the voters that a shard had not when it was last
-// asked, and remembers those that it has.
+// countNewVoters updates voters from the leaders' reports and returns the number of additions.
 func (r *Runner) arrivals(voters map[uint32][]uint64) (n int) {
 	st, err := r.Ctl.Status()
 	if err != nil {
@@ -346,25 +336,24 @@ func (r *Runner) arrivals(voters map[uint32][]uint64) (n int) {
 	return n
 }
 
-// Settle ends what faults of membership have begun: no node is drained, joins or leaves,
-// and no replica is on its way.
+// Settle completes pending membership changes and waits for all replica moves to finish.
 func (r *Runner) Settle(ctx context.Context) error {
 	if len(r.Env.InUse()) == len(r.Env.Founders()) {
-		return nil // nobody came, so nothing moved
+		return nil // no membership fault has run
 	}
 	f := &history.Fault{}
 	if err := r.ready(ctx, f); err != nil {
 		return err
 	}
-	took, err := r.await(ctx, movePatience, "replicas are at rest", func() error {
+	took, err := r.await(ctx, movePatience, "replica moves finish", func() error {
 		n, err := r.Ctl.Moving()
 		if err == nil && n > 0 {
-			err = fmt.Errorf("%d are moving or about to", n)
+			err = fmt.Errorf("%d moves are planned or in flight", n)
 		}
 		return err
 	})
 	if err == nil {
-		r.Say("all nodes are active and no replica moves, %.1f s later; %s", took.Seconds(), f.Detail)
+		r.Say("all nodes are active and no replica is moving after %.1f s; %s", took.Seconds(), f.Detail)
 	}
 	return err
 }

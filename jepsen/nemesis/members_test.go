@@ -12,8 +12,6 @@ import (
 	"github.com/kvd-io/kvd/jepsen/worker"
 )
 
-// A node is found by the id that it got, and before that by its address, where others may
-// have been that are gone.
 func TestFindMember(t *testing.T) {
 	all := []worker.Member{
 		{Node: 1, Address: "a:1", State: gone}, {Node: 2, Address: "b:1", State: active}, {Node: 5, Address: "a:1", State: "joining"},
@@ -25,7 +23,7 @@ func TestFindMember(t *testing.T) {
 	n.Joined(1)
 	m, err = findMember(all, n)
 	require.NoError(t, err)
-	require.Equal(t, gone, m.State, "of the id that it has, whatever took its address since")
+	require.Equal(t, gone, m.State, "a known ID takes precedence over the address")
 	n.Joined(3)
 	_, err = findMember(all, n)
 	require.Error(t, err)
@@ -33,8 +31,7 @@ func TestFindMember(t *testing.T) {
 	require.ErrorContains(t, err, "does not list node 9")
 }
 
-// While replicas do not get where they are to be, faults of other lanes go on at first,
-// then wait, and do not wait for ever.
+// TestQuiet checks that a slow replica move holds back other faults for a bounded time.
 func TestQuiet(t *testing.T) {
 	for _, c := range []struct {
 		took time.Duration
@@ -43,15 +40,15 @@ func TestQuiet(t *testing.T) {
 		require.Equal(t, c.want, quietAfter(c.took), "%v", c.took)
 	}
 	r := &Runner{}
-	r.holdBack(t.Context()) // nobody asked for quiet: it comes back
+	r.holdBack(t.Context()) // returns immediately
 	r.quiet.Store(true)
 	ctx, cancel := context.WithCancel(t.Context())
 	time.AfterFunc(2*look, cancel)
 	r.holdBack(ctx)
-	require.Error(t, ctx.Err(), "it came back before anybody took it back")
+	require.Error(t, ctx.Err(), "holdBack returned while quiet was set")
 	_, err := r.await(t.Context(), 0, "nothing", func() error { return errors.New("not yet") })
-	require.ErrorContains(t, err, "nothing: not within 0 s: not yet")
-	require.False(t, r.quiet.Load(), "who waits no longer leaves no quiet behind")
+	require.ErrorContains(t, err, "not yet")
+	require.False(t, r.quiet.Load(), "await must clear quiet")
 	asked := 0
 	_, err = r.await(t.Context(), movePatience, "something", func() error {
 		if asked++; asked < 3 {

@@ -8,39 +8,39 @@ import (
 	"time"
 )
 
-// The faults.
+// Fault kinds.
 const (
-	Kill          = "kill"           // SIGKILL of one node, restarted after a while
-	KillAll       = "kill-all"       // SIGKILL of all nodes at once
-	Stop          = "stop"           // SIGSTOP, later SIGCONT: its memory stays readable meanwhile
-	Transfer      = "transfer"       // leaders moved to and fro
-	Snapshot      = "snapshot"       // SIGKILL while a node installing snapshot
-	Tiny          = "tiny"           // a node restarted with hardly any memory to show: it evicts all the time
-	OOM           = "oom"            // the kernel kills a node for lack of memory
-	Grow          = "grow"           // so many keys that an index is replaced all the time
-	SlowDisk      = "slow-disk"      // every write, sync and read of a node takes longer
-	StallSync     = "stall-sync"     // its syncs hang
-	FailSync      = "fail-sync"      // its syncs fail: it has to stop itself
-	DiskFull      = "disk-full"      // it has less room than it wants: it has to refuse writes
-	ClockJump     = "clock-jump"     // its wall clock is another one for a while
-	Halves        = "halves"         // two parts, cut from each other
-	Ring          = "ring"           // each node hears a majority, no two the same
-	Bridge        = "bridge"         // two parts that one node still joins
-	OneWay        = "one-way"        // a node hears the others, they do not hear it; or the reverse
-	IsolateLeader = "isolate-leader" // cut from the other nodes, not from the clients
-	ClientLeader  = "client-leader"  // clients cut from the leader: both ways, requests only, or answers only
-	Flap          = "flap"           // a node's cable goes out and in
-	Churn         = "churn"          // a node joins; another is drained, and leaves for good or comes back
-	Moves         = "moves"          // replicas moved to and fro
+	Kill          = "kill"           // SIGKILL one node and restart it later
+	KillAll       = "kill-all"       // SIGKILL all nodes at once
+	Stop          = "stop"           // SIGSTOP a node; its memory stays readable
+	Transfer      = "transfer"       // transfer leadership repeatedly
+	Snapshot      = "snapshot"       // SIGKILL a node while it installs a snapshot
+	Tiny          = "tiny"           // restart a node with a tiny arena to force evictions
+	OOM           = "oom"            // trigger the kernel's OOM killer
+	Grow          = "grow"           // force repeated index resizes
+	SlowDisk      = "slow-disk"      // delay all disk I/O
+	StallSync     = "stall-sync"     // block disk syncs
+	FailSync      = "fail-sync"      // fail disk syncs; the node must exit
+	DiskFull      = "disk-full"      // limit free space; the node must reject writes
+	ClockJump     = "clock-jump"     // shift the wall clock
+	Halves        = "halves"         // partition the nodes into two groups
+	Ring          = "ring"           // give each node a different majority
+	Bridge        = "bridge"         // partition into two groups that share one node
+	OneWay        = "one-way"        // drop a node's incoming or outgoing packets
+	IsolateLeader = "isolate-leader" // partition the leader from its peers only
+	ClientLeader  = "client-leader"  // partition the leader from clients
+	Flap          = "flap"           // toggle a node's network link
+	Churn         = "churn"          // add one node and drain or replace another
+	Moves         = "moves"          // move replicas back and forth
 
-	RollingRestart = "rolling-restart" // all nodes, one after the other, by SIGTERM
-	Upgrade        = "upgrade"         // the same, each with another kvd; the next time back
-	Drain          = "drain"           // all nodes, one after the other, drained and restarted
-	Replace        = "replace"         // a node is lost for good, and another takes its place
+	RollingRestart = "rolling-restart" // restart each node in turn with SIGTERM
+	Upgrade        = "upgrade"         // rolling restart onto the other kvd binary
+	Drain          = "drain"           // drain and restart each node in turn
+	Replace        = "replace"         // kill a node permanently and replace it
 )
 
-// processKinds need no network of their own, networkKinds do; chaosKinds need a kvd that
-// was built with the tag chaos; memberKinds need a spare node.
+// Fault kinds by requirement: chaosKinds need the chaos build tag, networkKinds need network
+// namespaces, and memberKinds need a spare node.
 var (
 	processKinds = []string{Kill, KillAll, Stop, Transfer, Snapshot, Tiny, OOM, Grow, RollingRestart, Upgrade}
 	chaosKinds   = []string{SlowDisk, StallSync, FailSync, DiskFull, ClockJump}
@@ -48,30 +48,30 @@ var (
 	memberKinds  = []string{Churn, Moves, Drain, Replace}
 )
 
-// Kinds of all faults.
+// Kinds returns all fault kinds.
 func Kinds() []string { return slices.Concat(processKinds, chaosKinds, networkKinds, memberKinds) }
 
-// NeedsChaos tells whether a fault needs a kvd that was built with the tag chaos.
+// NeedsChaos reports whether a fault needs a kvd built with the chaos tag.
 func NeedsChaos(kind string) bool { return slices.Contains(chaosKinds, kind) }
 
-// NeedsSpare tells whether a fault needs a node that can join.
+// NeedsSpare reports whether a fault needs a spare node.
 func NeedsSpare(kind string) bool { return slices.Contains(memberKinds, kind) }
 
-// NeedsNetwork tells whether a fault needs a network that can be cut.
+// NeedsNetwork reports whether a fault needs network namespaces.
 func NeedsNetwork(kind string) bool { return slices.Contains(networkKinds, kind) }
 
-// NeedsOthers tells whether a fault is of something between nodes: with one there is none.
+// NeedsPeers reports whether a fault needs more than one node.
 func NeedsOthers(kind string) bool {
 	return slices.Contains([]string{Halves, Ring, Bridge, OneWay, IsolateLeader}, kind)
 }
 
-// NeedsReplicas tells whether a fault is of something between the replicas of a shard, or
-// takes one away for good.
+// NeedsReplicas reports whether a fault needs more than one replica per shard.
 func NeedsReplicas(kind string) bool {
 	return slices.Contains([]string{Transfer, Snapshot, Replace}, kind)
 }
 
-// ParseKinds reads all, none, process, disk (and clock), network, membership, or names with commas between.
+// ParseKinds parses a comma-separated list of fault kinds and groups. The groups are all, none,
+// process, disk (which includes clock faults), network and membership.
 func ParseKinds(s string) ([]string, error) {
 	var out []string
 	for _, name := range strings.Split(s, ",") {
@@ -90,7 +90,7 @@ func ParseKinds(s string) ([]string, error) {
 		case slices.Contains(Kinds(), name):
 			out = append(out, name)
 		default:
-			return nil, fmt.Errorf("fault %q is not known: want all, none, process, disk, network, membership or some of %s", name, strings.Join(Kinds(), ","))
+			return nil, fmt.Errorf("unknown fault %q: want all, none, process, disk, network, membership or a subset of %s", name, strings.Join(Kinds(), ","))
 		}
 	}
 	slices.Sort(out)
@@ -100,23 +100,23 @@ func ParseKinds(s string) ([]string, error) {
 // Event is one planned fault.
 type Event struct {
 	Kind   string        `json:"kind"`
-	At     time.Duration `json:"at"`  // since the run's begin, at the earliest
-	For    time.Duration `json:"for"` // how long it lasts
+	At     time.Duration `json:"at"`  // earliest start, relative to the run
+	For    time.Duration `json:"for"` // minimum duration
 	Node   uint64        `json:"node"`
-	Leader bool          `json:"leader"` // whoever leads most shards then, instead of Node
-	Order  []uint64      `json:"order"`  // all nodes, a spare one included, shuffled
-	Mode   int           `json:"mode"`   // which variant, 0 to 2
-	Seed   uint64        `json:"seed"`   // of what is drawn while it lasts
+	Leader bool          `json:"leader"` // target the node leading the most shards, not Node
+	Order  []uint64      `json:"order"`  // permutation of all nodes, including the spare
+	Mode   int           `json:"mode"`   // variant of the fault, 0 to 2
+	Seed   uint64        `json:"seed"`   // for random choices during the fault
 }
 
-// elsewhere is the same fault at the next node of the order, whether it leads or not.
+// nextTarget returns the same fault aimed at the next node in Order.
 func (e Event) elsewhere() Event {
 	e.Order = append(slices.Clone(e.Order[1:]), e.Order[0])
 	e.Node, e.Leader = e.Order[0], false
 	return e
 }
 
-// span of each kind: the shortest and the longest time that it lasts.
+// span holds the minimum and maximum duration of each fault kind.
 var span = map[string][2]time.Duration{
 	Kill: {200 * time.Millisecond, 3 * time.Second}, KillAll: {100 * time.Millisecond, time.Second},
 	Stop: {time.Second, 6 * time.Second}, Transfer: {2 * time.Second, 4 * time.Second},
@@ -128,37 +128,37 @@ var span = map[string][2]time.Duration{
 	OneWay: {2 * time.Second, 6 * time.Second}, IsolateLeader: {2 * time.Second, 6 * time.Second},
 	ClientLeader: {2 * time.Second, 5 * time.Second}, Flap: {2 * time.Second, 5 * time.Second},
 	Churn: {time.Second, 4 * time.Second}, Moves: {4 * time.Second, 8 * time.Second},
-	// As long as each node is away.
+	// These durations are the downtime per node.
 	RollingRestart: {100 * time.Millisecond, 1500 * time.Millisecond}, Upgrade: {100 * time.Millisecond, 1500 * time.Millisecond}, Drain: {100 * time.Millisecond, 500 * time.Millisecond},
 	Replace: {100 * time.Millisecond, 200 * time.Millisecond},
 }
 
 const (
-	firstFault = 1500 * time.Millisecond // a moment of peace, for clients to learn where things are
+	firstFault = 1500 * time.Millisecond // lets clients discover the topology
 	gapMin     = 500 * time.Millisecond
 	gapMax     = 3 * time.Second
-	lastFault  = time.Second // before the end
+	lastFault  = time.Second // no fault starts this close to the end
 )
 
-// RoomForOne is how long a run has to be for at least one fault, whatever its seed.
+// MinDuration returns the run length that guarantees at least one fault for any seed.
 func RoomForOne(tempo float64) time.Duration {
 	return faster(firstFault, tempo) + faster(gapMax, tempo)/2 + faster(lastFault, tempo) + time.Millisecond
 }
 
 func faster(d time.Duration, tempo float64) time.Duration { return time.Duration(float64(d) / tempo) }
 
-// Lanes are of processes (and their disks and clocks), of the network, and of membership.
+// Lanes holds three concurrent schedules: process (including disk and clock), network and
+// membership faults.
 type Lanes [3][]Event
 
-// LaneNames, in the order of Lanes.
+// LaneNames holds the name of each lane.
 var LaneNames = [3]string{"process", "network", "members"}
 
 var laneKinds = [3][]string{slices.Concat(processKinds, chaosKinds), networkKinds, memberKinds}
 
-// Plan draws the faults of a run, in lanes, so that faults of different classes overlap and
-// those of one class do not. Each lane deals its kinds like cards, so that all come before
-// one comes again. Every random choice follows from the seed. nodes do not include the
-// spare one. Faults, and the pauses between them, are tempo times as short as usual.
+// Plan returns the fault schedule for a seed. Faults overlap across lanes but not within one, and a
+// lane uses each of its kinds before repeating any. nodes excludes the spare. All durations are
+// divided by tempo.
 func Plan(seed uint64, kinds []string, length time.Duration, nodes int, tempo float64) Lanes {
 	var lanes Lanes
 	if slices.ContainsFunc(kinds, NeedsSpare) {

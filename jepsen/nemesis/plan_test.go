@@ -17,7 +17,7 @@ func TestSeedsGiveTheSamePlan(t *testing.T) {
 		a := Plan(seed, Kinds(), 2*time.Minute, 3, 1)
 		require.Equal(t, a, Plan(seed, Kinds(), 2*time.Minute, 3, 1))
 		require.NotEqual(t, a, Plan(seed+1, Kinds(), 2*time.Minute, 3, 1))
-		// A longer run begins like a shorter one, so a finding near its begin comes again.
+		// A shorter plan is a prefix of a longer one, so early failures reproduce in short runs.
 		longer := Plan(seed, Kinds(), 3*time.Minute, 3, 1)
 		for i, lane := range a {
 			require.Equal(t, lane, longer[i][:len(lane)])
@@ -39,17 +39,17 @@ func TestPlanDealsEveryKind(t *testing.T) {
 			require.Less(t, e.At, 6*time.Minute)
 			require.GreaterOrEqual(t, e.For, span[e.Kind][0])
 			require.LessOrEqual(t, e.For, span[e.Kind][1])
-			require.ElementsMatch(t, []uint64{1, 2, 3, 4, 5, 6}, e.Order, "with the spare one")
+			require.ElementsMatch(t, []uint64{1, 2, 3, 4, 5, 6}, e.Order, "the order must include the spare")
 			require.Equal(t, e.Order[0], e.Node)
 			end = e.At + e.For
 			seen[e.Kind]++
 		}
-		require.Len(t, seen, len(class), "each kind comes before one comes a third time")
+		require.Len(t, seen, len(class), "every kind must be scheduled")
 	}
 	require.Empty(t, Plan(7, nil, time.Minute, 3, 1)[0])
 	require.Empty(t, Plan(7, []string{Kill}, time.Minute, 3, 1)[1])
 	for _, e := range Plan(7, []string{Kill}, time.Minute, 3, 1)[0] {
-		require.ElementsMatch(t, []uint64{1, 2, 3}, e.Order, "without faults of membership there is no spare one")
+		require.ElementsMatch(t, []uint64{1, 2, 3}, e.Order, "only membership faults add a spare")
 	}
 }
 
@@ -86,7 +86,7 @@ func TestParseKinds(t *testing.T) {
 	require.ErrorContains(t, err, "earthquake")
 }
 
-// hears tells who still hears whom, over the given nodes.
+// senders returns, for each node, the nodes from which it can receive.
 func hears(cuts []env.Cut, nodes []uint64) map[uint64][]uint64 {
 	gone := map[env.Cut]bool{}
 	for _, c := range cuts {
@@ -111,8 +111,8 @@ func TestCuts(t *testing.T) {
 	require.Equal(t, map[uint64][]uint64{1: {1, 2, 5}, 2: {1, 2, 5}, 3: {3, 4, 5}, 4: {3, 4, 5}, 5: {1, 2, 3, 4, 5}}, hears(bridge(five), five))
 	require.Equal(t, map[uint64][]uint64{1: {1, 2}, 2: {2, 3}, 3: {1, 3}}, hears(ring(three), three))
 	require.Equal(t, map[uint64][]uint64{1: {1, 2, 3}, 2: {2, 3, 4}, 3: {3, 4, 5}, 4: {1, 4, 5}, 5: {1, 2, 5}}, hears(ring(five), five))
-	require.Equal(t, map[uint64][]uint64{1: {1, 3}, 2: {1, 2, 3}, 3: {1, 3}}, hears(oneWay(2, three, 0), three), "mute")
-	require.Equal(t, map[uint64][]uint64{1: {1, 2, 3}, 2: {2}, 3: {1, 2, 3}}, hears(oneWay(2, three, 1), three), "deaf")
+	require.Equal(t, map[uint64][]uint64{1: {1, 3}, 2: {1, 2, 3}, 3: {1, 3}}, hears(oneWay(2, three, 0), three), "outgoing")
+	require.Equal(t, map[uint64][]uint64{1: {1, 2, 3}, 2: {2}, 3: {1, 2, 3}}, hears(oneWay(2, three, 1), three), "incoming")
 	require.Equal(t, map[uint64][]uint64{1: {1, 3}, 2: {2}, 3: {1, 3}}, hears(apart([]uint64{2}, others(2, three)), three))
 
 	clients := []string{"beside", "apart"}
@@ -122,7 +122,6 @@ func TestCuts(t *testing.T) {
 	require.ElementsMatch(t, []env.Cut{{From: "n2", To: "beside"}, {From: "n2", To: "apart"}}, fromClients(2, clients, 2, 3))
 }
 
-// A faster run has more faults, each of which fits.
 func TestTempo(t *testing.T) {
 	count := func(tempo float64) (n int) {
 		for _, lane := range Plan(3, []string{Kill, Stop, Halves}, 10*time.Second, 3, tempo) {

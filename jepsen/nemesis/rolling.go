@@ -12,17 +12,13 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-// What an operator does to nodes that are well: restart one after the other, drain one
-// after the other; and what is done about one that is lost.
-
-// stopPatience is how long a node may take to stop when it is told to: it waits for
-// followers and for streams, which faults of the other lanes may hold up.
+// stopTimeout limits a graceful shutdown, which concurrent faults can delay.
 const stopPatience = 40 * time.Second
 
-// stoppedWell are the last words of a node that stopped in order.
+// cleanShutdownLogs are the messages that mark a graceful shutdown.
 var stoppedWell = []string{"msg=stopped", `msg="stopped while starting"`}
 
-// restart ends a node by SIGTERM and starts it again after a while.
+// restart stops a node with SIGTERM and starts it again after the given downtime.
 func restart(ctx context.Context, n *env.Node, away time.Duration) error {
 	defer n.Claim()()
 	from := n.LogSize()
@@ -30,20 +26,18 @@ func restart(ctx context.Context, n *env.Node, away time.Duration) error {
 	err := n.Term(stop)
 	cancel()
 	if err == nil && !slices.ContainsFunc(stoppedWell, func(word string) bool { return n.Logged(word, from) }) {
-		err = fmt.Errorf("nemesis: node %d did not stop in order", n.ID)
+		err = fmt.Errorf("nemesis: node %d did not shut down cleanly", n.ID)
 	}
 	pause(ctx, away)
 	return errors.Join(err, n.Start())
 }
 
-// rollingRestart restarts all nodes, one after the other.
 func (r *Runner) rollingRestart(ctx context.Context, e Event, f *history.Fault) error {
 	return r.inTurn(ctx, e, f, func(n *env.Node) error { return restart(ctx, n, e.For) }, func(*env.Node) error { return nil })
 }
 
-// upgrade restarts all nodes as a rolling restart does, each with the other kvd: a later
-// one, and the next time the earlier one again. It was seen when the kernel says that each
-// runs it.
+// upgrade performs a rolling restart onto the other binary and verifies the switch in /proc.
+// Successive calls alternate between upgrade and downgrade.
 func (r *Runner) upgrade(ctx context.Context, e Event, f *history.Fault) error {
 	program := ""
 	err := r.inTurn(ctx, e, f, func(n *env.Node) error {
@@ -57,13 +51,12 @@ func (r *Runner) upgrade(ctx context.Context, e Event, f *history.Fault) error {
 		return nil
 	})
 	if err == nil {
-		f.Detail += "all run the other kvd"
+		f.Detail += "all nodes switched binaries"
 	}
 	return err
 }
 
-// inTurn restarts all nodes that are in use: the next one when the one before serves, has
-// what was committed when it came back, and is as check wants it.
+// restartEach restarts the nodes in turn. Each must catch up and pass check before the next.
 func (r *Runner) inTurn(ctx context.Context, e Event, f *history.Fault, again, check func(*env.Node) error) error {
 	f.Nodes, f.Detail = nil, ""
 	for _, id := range e.Order {
@@ -88,8 +81,8 @@ func (r *Runner) inTurn(ctx context.Context, e Event, f *history.Fault, again, c
 	return nil
 }
 
-// catchesUp waits until a node has applied what others had when this was called, of the
-// shards that it has. One that is to leave meanwhile, or left, is not waited for.
+// awaitCatchUp waits until n's replicas reach the highest indexes applied at the time of the call.
+// It returns early if n leaves the cluster.
 func (r *Runner) catchesUp(ctx context.Context, n *env.Node) (time.Duration, error) {
 	began, member := time.Now(), n.Member()
 	goal := map[uint32]uint64{}
@@ -108,13 +101,13 @@ func (r *Runner) catchesUp(ctx context.Context, n *env.Node) (time.Duration, err
 				switch {
 				case rep.Node != member:
 				case rep.Applied < goal[rep.Shard]:
-					err = fmt.Errorf("shard %d is at %d of %d", rep.Shard, rep.Applied, goal[rep.Shard])
+					err = fmt.Errorf("shard %d is at index %d of %d", rep.Shard, rep.Applied, goal[rep.Shard])
 				default:
 					has++
 				}
 			}
 			if err == nil && has == 0 {
-				err = errors.New("it does not answer")
+				err = errors.New("node is unreachable")
 			}
 		}
 		took := time.Since(began)
@@ -122,13 +115,12 @@ func (r *Runner) catchesUp(ctx context.Context, n *env.Node) (time.Duration, err
 			return took, nil
 		}
 		if took > movePatience || !pause(ctx, look) {
-			return took, fmt.Errorf("nemesis: node %d was not back after %.0f s: %w", n.ID, took.Seconds(), err)
+			return took, fmt.Errorf("nemesis: node %d did not catch up within %.0f s: %w", n.ID, took.Seconds(), err)
 		}
 	}
 }
 
-// drains empties all nodes, one after the other. Each is restarted while it has nothing,
-// and set active again.
+// rollingDrain drains, restarts and reactivates each node in turn.
 func (r *Runner) drains(ctx context.Context, e Event, f *history.Fault) error {
 	f.Nodes, f.Detail = nil, ""
 	if err := r.ready(ctx, f); err != nil {
@@ -150,8 +142,7 @@ func (r *Runner) drains(ctx context.Context, e Event, f *history.Fault) error {
 	return nil
 }
 
-// lost has a node die for good: it is decommissioned while it is dead, and another, which
-// is empty, takes its place under a new id.
+// replaceDead kills a node, decommissions it while it is down, and joins a new node in its slot.
 func (r *Runner) lost(ctx context.Context, e Event, f *history.Fault) error {
 	f.Nodes, f.Detail = nil, ""
 	if err := r.ready(ctx, f); err != nil {
@@ -161,8 +152,8 @@ func (r *Runner) lost(ctx context.Context, e Event, f *history.Fault) error {
 	f.Nodes = []uint64{n.ID}
 	if err := r.bury(ctx, n, f); err != nil {
 		if ctx.Err() != nil {
-			f.Detail += "the run's end came before another was in its place"
-			return nil // Settle goes on
+			f.Detail += "the run ended before the node was replaced"
+			return nil // Settle completes the replacement
 		}
 		return err
 	}
@@ -170,7 +161,7 @@ func (r *Runner) lost(ctx context.Context, e Event, f *history.Fault) error {
 	return r.joins(ctx, n, f)
 }
 
-// bury ends with an empty node in the place of the dead one, which nobody starts meanwhile.
+// killAndReplace holds n's claim throughout so that no other fault restarts the dead node.
 func (r *Runner) bury(ctx context.Context, n *env.Node, f *history.Fault) error {
 	defer n.Claim()()
 	n.Leave(true)
@@ -178,7 +169,7 @@ func (r *Runner) bury(ctx context.Context, n *env.Node, f *history.Fault) error 
 		return err
 	}
 	if err := r.leaves(ctx, n, f); err != nil {
-		// It may be the one that a quorum lacks. It goes on leaving, alive: see ready.
+		// A quorum may depend on this node, so restart it. activateAll completes the removal.
 		return errors.Join(err, n.Start())
 	}
 	return n.StartAnew()

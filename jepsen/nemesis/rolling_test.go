@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/jepsen/worker"
 )
 
-// orderly are three processes that say so when they stop because they are told to.
+// startGracefulNodes starts three fake nodes that log a clean shutdown on SIGTERM.
 func orderly(t *testing.T) *env.Env {
 	t.Helper()
 	bin := filepath.Join(t.TempDir(), "node")
@@ -28,7 +28,7 @@ func orderly(t *testing.T) *env.Env {
 	return e
 }
 
-// council is a cluster as its members tell of it.
+// fakeMembership simulates the cluster's membership API.
 type council struct {
 	Control
 	env  *env.Env
@@ -38,12 +38,12 @@ type council struct {
 	states map[uint64]string // by member
 	late   uint64            // a member that does not catch up
 	orders []worker.Drain
-	ran    []bool // whether the node ran, at each order
-	end    func() // ends the run, when it was asked as often as that
+	ran    []bool // whether the node was running at each request
+	end    func() // cancels the run; see endAfter
 	asked  int
 }
 
-// endAfter gives a run's context, which ends when the council was asked so often.
+// endAfter returns a context that is canceled after the given number of Members calls.
 func (c *council) endAfter(t *testing.T, asked int) context.Context {
 	ctx, cancel := context.WithCancel(t.Context())
 	t.Cleanup(cancel)
@@ -63,7 +63,7 @@ func (c *council) Members() (all []worker.Member, err error) {
 	}
 	for _, n := range c.env.Nodes {
 		id := n.Member()
-		if id == 0 { // started anew: it has joined by now
+		if id == 0 { // a new node joins immediately
 			id = n.ID + 10
 			c.states[id] = active
 		}
@@ -111,8 +111,6 @@ func (c *council) Status() (*worker.Status, error) {
 	return st, err
 }
 
-// A rolling restart was seen when all nodes stopped in order, one after the other, and are
-// back.
 func TestRollingRestartIsSeen(t *testing.T) {
 	e := orderly(t)
 	before := pids(e)
@@ -126,7 +124,7 @@ func TestRollingRestartIsSeen(t *testing.T) {
 	}
 }
 
-// The next node is not touched before the one before has caught up.
+// TestRollingRestartWaits checks that a lagging node blocks the next restart.
 func TestRollingRestartWaits(t *testing.T) {
 	e := orderly(t)
 	before := pids(e)
@@ -135,22 +133,20 @@ func TestRollingRestartWaits(t *testing.T) {
 	f := one(c.endAfter(t, 5), t, &Runner{Env: e, Ctl: c}, Event{Kind: RollingRestart})
 	require.False(t, f.Seen)
 	require.Equal(t, []uint64{2}, f.Nodes)
-	require.Contains(t, f.Detail, "node 2 was not back")
-	require.Contains(t, f.Detail, "shard 1 is at 6 of 7")
+	require.Contains(t, f.Detail, "node 2 did not catch up")
+	require.Contains(t, f.Detail, "6 of 7")
 	after := pids(e)
 	require.Equal(t, []int{before[0], before[2]}, []int{after[0], after[2]})
 }
 
-// A node that is told to stop and just ends did not stop in order. It is started again.
 func TestRollingRestartOfWhoJustEnds(t *testing.T) {
 	e := started(t)
 	f := one(t.Context(), t, &Runner{Env: e, Ctl: newCouncil(e)}, Event{Kind: RollingRestart})
 	require.False(t, f.Seen)
-	require.Contains(t, f.Detail, "node 2 did not stop in order")
+	require.Contains(t, f.Detail, "node 2 did not shut down cleanly")
 	require.NotZero(t, e.Node(2).PID())
 }
 
-// All nodes are drained, restarted while they have nothing, and active again.
 func TestDrainIsSeen(t *testing.T) {
 	e := orderly(t)
 	before := pids(e)
@@ -164,7 +160,7 @@ func TestDrainIsSeen(t *testing.T) {
 	require.Equal(t, map[uint64]string{1: active, 2: active, 3: active}, c.states)
 }
 
-// Who keeps a replica was not drained: it is not restarted, and is active again.
+// TestDrainWithoutEffect checks that a node that keeps a replica is reactivated without a restart.
 func TestDrainWithoutEffect(t *testing.T) {
 	e := orderly(t)
 	before := pids(e)
@@ -176,8 +172,6 @@ func TestDrainWithoutEffect(t *testing.T) {
 	require.Equal(t, active, c.states[2])
 }
 
-// A lost node is dead when it is decommissioned, and what comes in its place has another id
-// and nothing of what the one before had.
 func TestReplaceIsSeen(t *testing.T) {
 	e := orderly(t)
 	c := newCouncil(e)
@@ -185,21 +179,20 @@ func TestReplaceIsSeen(t *testing.T) {
 	require.True(t, f.Seen, f.Detail)
 	require.Equal(t, []uint64{2}, f.Nodes)
 	require.Equal(t, []worker.Drain{{Node: 2, ForGood: true}}, c.orders)
-	require.Equal(t, []bool{false}, c.ran, "it was alive when it was given up")
+	require.Equal(t, []bool{false}, c.ran, "the node must be down when it is decommissioned")
 	require.Equal(t, gone, c.states[2])
 	require.Equal(t, uint64(12), e.Node(2).Member())
 	require.NotZero(t, e.Node(2).PID())
 	require.False(t, e.Node(2).Leaving())
 }
 
-// One that the cluster does not let go was not replaced, and nothing is in its place.
 func TestReplaceWithoutEffect(t *testing.T) {
 	e := orderly(t)
 	c := newCouncil(e)
 	f := one(c.endAfter(t, 5), t, &Runner{Env: e, Ctl: deafCouncil{c}}, Event{Kind: Replace})
 	require.False(t, f.Seen)
 	require.True(t, f.Interrupted)
-	require.True(t, e.Node(2).Leaving(), "the run's end goes on with it")
+	require.True(t, e.Node(2).Leaving(), "the removal must stay pending for Settle")
 	require.Equal(t, uint64(2), e.Node(2).Member())
 }
 

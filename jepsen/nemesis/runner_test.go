@@ -19,7 +19,7 @@ import (
 	"github.com/kvd-io/kvd/jepsen/worker"
 )
 
-// processes are three nodes that are real processes, but not kvd: they wait to be killed.
+// newFakeNodes returns an environment whose three nodes only sleep once started.
 func processes(t *testing.T) *env.Env {
 	t.Helper()
 	return processesOf(t, filepath.Join(t.TempDir(), "node"))
@@ -43,12 +43,11 @@ func started(t *testing.T) *env.Env {
 	return e
 }
 
-// control answers as a worker does. What has no answer is not asked for by these faults.
+// fakeControl implements the Control methods that process and network faults use.
 type control struct {
 	Control
 	leader uint64
-	// reads answer a client that READs, the first before a node is stopped; the last again
-	// and again.
+	// reads holds the successive results of Read. The last one repeats.
 	reads []map[string]uint64
 }
 
@@ -62,12 +61,12 @@ func (c *control) Read(shards []uint32) (map[string]uint64, error) {
 
 func (c *control) Status() (*worker.Status, error) {
 	if c.leader == 0 {
-		return nil, errors.New("nobody answers")
+		return nil, errors.New("cluster unreachable")
 	}
 	return &worker.Status{Replicas: []worker.Replica{{Node: c.leader, Shard: 1, ServedTerm: 1}}}, nil
 }
 
-// one runs one fault and gives its record.
+// runFault runs one fault and returns its record.
 func one(ctx context.Context, t *testing.T, r *Runner, e Event) history.Fault {
 	t.Helper()
 	var got []history.Fault
@@ -94,7 +93,6 @@ func pids(e *env.Env) []int {
 	return out
 }
 
-// A kill was seen when the process is another one afterwards.
 func TestKillIsSeen(t *testing.T) {
 	e := started(t)
 	before := pids(e)
@@ -105,11 +103,10 @@ func TestKillIsSeen(t *testing.T) {
 	require.Equal(t, []uint64{2}, f.Nodes)
 	require.NotZero(t, after[1])
 	require.NotEqual(t, before[1], after[1])
-	require.Equal(t, []int{before[0], before[2]}, []int{after[0], after[2]}, "the others go on")
-	require.Empty(t, e.Node(2).Crashes(), "an ordered end is no crash")
+	require.Equal(t, []int{before[0], before[2]}, []int{after[0], after[2]}, "other nodes must keep running")
+	require.Empty(t, e.Node(2).Crashes(), "an injected kill is not a crash")
 }
 
-// The node stays dead while the fault lasts.
 func TestKilledNodeStaysDead(t *testing.T) {
 	e := started(t)
 	ctx, cancel := context.WithCancel(t.Context())
@@ -119,24 +116,23 @@ func TestKilledNodeStaysDead(t *testing.T) {
 	cancel()
 	f := <-done
 	require.True(t, f.Seen)
-	require.NotZero(t, e.Node(2).PID(), "and is started also at the run's end")
+	require.NotZero(t, e.Node(2).PID(), "the node must be restarted when the run ends")
 }
 
-// A kill that finds no process is not seen, nor one after which the node does not start.
+// TestKillWithoutEffect checks that a kill does not count if the node was down or cannot restart.
 func TestKillWithoutEffect(t *testing.T) {
 	bin := filepath.Join(t.TempDir(), "node")
 	e := processesOf(t, bin)
 	f := one(t.Context(), t, &Runner{Env: e}, Event{Kind: Kill})
 	require.False(t, f.Seen)
-	require.NotZero(t, e.Node(2).PID(), "started it is")
+	require.NotZero(t, e.Node(2).PID(), "the node must be started anyway")
 	require.NoError(t, os.Remove(bin))
 	f = one(t.Context(), t, &Runner{Env: e}, Event{Kind: Kill})
-	require.False(t, f.Seen, "it does not come back")
+	require.False(t, f.Seen, "a failed restart must invalidate the fault")
 	require.Contains(t, f.Detail, "failed: env: start node 2")
 	require.Zero(t, e.Node(2).PID())
 }
 
-// All are killed, or it does not count as seen.
 func TestKillAllIsSeen(t *testing.T) {
 	e := started(t)
 	before := pids(e)
@@ -151,13 +147,11 @@ func TestKillAllIsSeen(t *testing.T) {
 	require.NoError(t, err)
 	f = history.Fault{}
 	require.NoError(t, (&Runner{Env: e}).one(t.Context(), Event{Kind: KillAll, Node: 2, Order: []uint64{2, 3, 1}}, &f))
-	require.False(t, f.Seen, "one did not run")
-	require.Contains(t, f.Detail, "2 of 3 ran")
+	require.False(t, f.Seen, "one node was already down")
+	require.Contains(t, f.Detail, "2 of 3")
 	require.NotZero(t, e.Node(3).PID())
 }
 
-// What was not seen is tried again, at other nodes, and the record is of the try that was
-// seen.
 func TestTriedUntilSeen(t *testing.T) {
 	e := started(t)
 	_, err := e.Node(2).Kill()
@@ -165,7 +159,7 @@ func TestTriedUntilSeen(t *testing.T) {
 	third := e.Node(3).PID()
 	f := one(t.Context(), t, &Runner{Env: e}, Event{Kind: Kill})
 	require.True(t, f.Seen)
-	require.Equal(t, []uint64{3}, f.Nodes, "node 2 did not run")
+	require.Equal(t, []uint64{3}, f.Nodes, "node 2 was already down")
 	require.Contains(t, f.Detail, "nodes [2], not seen, tried again")
 	require.NotEqual(t, third, e.Node(3).PID())
 	for _, pid := range pids(e) {
@@ -173,7 +167,6 @@ func TestTriedUntilSeen(t *testing.T) {
 	}
 }
 
-// A fault whose proof is late is waited for: nobody sends anything in the beginning.
 func TestProofIsWaitedFor(t *testing.T) {
 	w := &wires{quiet: true}
 	r := &Runner{Env: processes(t), net: w, Ctl: &control{leader: 3}, patient: time.Hour}
@@ -184,10 +177,9 @@ func TestProofIsWaitedFor(t *testing.T) {
 	w.spoken.Store(true)
 	require.NoError(t, <-done)
 	require.True(t, f.Seen, f.Detail)
-	require.Empty(t, w.cuts, "taken back")
+	require.Empty(t, w.cuts, "the cut must be removed")
 }
 
-// A stop was seen when the kernel says that the process is stopped, and ends with it.
 func TestStopIsSeen(t *testing.T) {
 	e := started(t)
 	before := pids(e)
@@ -198,15 +190,13 @@ func TestStopIsSeen(t *testing.T) {
 	}()
 	require.Eventually(t, func() bool { return state(t, before[1]) == "T" }, 10*time.Second, time.Millisecond)
 	require.NotEqual(t, "T", state(t, before[0]))
-	// The fault needs a moment to see it, too; then it ends with the run.
 	require.Eventually(t, e.Node(2).Stopped, 10*time.Second, time.Millisecond)
 	cancel()
 	<-done
-	require.Equal(t, before, pids(e), "it lives")
+	require.Equal(t, before, pids(e), "the process must survive")
 	require.Eventually(t, func() bool { return state(t, before[1]) != "T" }, 10*time.Second, time.Millisecond)
 }
 
-// A stop counts only if gets went on where the node led, from its memory if that can be READ.
 func TestStopIsReadAgainst(t *testing.T) {
 	e := started(t)
 	shm, tcp, none := map[string]uint64{"shm": 2}, map[string]uint64{"tcp": 2}, map[string]uint64{}
@@ -215,10 +205,10 @@ func TestStopIsReadAgainst(t *testing.T) {
 		reads  []map[string]uint64
 		seen   bool
 	}{
-		"its memory answers":   {2, []map[string]uint64{shm}, true},
-		"its memory is silent": {2, []map[string]uint64{shm, none}, false},
-		"it can not be READ":   {2, []map[string]uint64{tcp, none}, true},
-		"another leads":        {3, []map[string]uint64{shm}, true},
+		"one-sided reads succeed": {2, []map[string]uint64{shm}, true},
+		"one-sided reads fail":    {2, []map[string]uint64{shm, none}, false},
+		"tcp only":                {2, []map[string]uint64{tcp, none}, true},
+		"another node leads":      {3, []map[string]uint64{shm}, true},
 	} {
 		r := &Runner{Env: e, Ctl: &control{leader: c.leader, reads: c.reads}}
 		f := history.Fault{}
@@ -231,28 +221,27 @@ func TestStopIsReadAgainst(t *testing.T) {
 	}
 }
 
-// state of a process by the kernel's word: S, R, T, ...
+// state returns the process state from /proc, such as S, R or T.
 func state(t *testing.T, pid int) string {
 	b, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 	require.NoError(t, err)
 	return strings.Fields(string(b[strings.LastIndexByte(string(b), ')')+1:]))[0]
 }
 
-// Nothing stops where nothing runs.
 func TestStopWithoutEffect(t *testing.T) {
 	f := one(t.Context(), t, &Runner{Env: processes(t), Ctl: &control{leader: 2, reads: []map[string]uint64{{"shm": 1}}}}, Event{Kind: Stop})
 	require.False(t, f.Seen)
 	require.False(t, f.Interrupted)
 }
 
-// senate is a cluster that may be asked to change its leaders.
+// fakeLeadership simulates leadership transfers.
 type senate struct {
 	Control
 	mu      sync.Mutex
 	refuse  error
-	idle    bool // it agrees, and changes nothing
+	idle    bool // accept transfers but ignore them
 	leaders [5]uint64
-	vain    int // orders to who leads already
+	vain    int // transfers to the current leader
 	asked   int
 }
 
@@ -283,7 +272,7 @@ func (s *senate) Status() (*worker.Status, error) {
 	return st, nil
 }
 
-// Transfers were seen when a leader changed: that the cluster agreed is not enough.
+// TestTransferIsSeen checks that a transfer counts only if the leader actually changes.
 func TestTransferIsSeen(t *testing.T) {
 	e := processes(t)
 	for name, c := range map[string]struct {
@@ -296,21 +285,21 @@ func TestTransferIsSeen(t *testing.T) {
 		f := one(t.Context(), t, &Runner{Env: e, Ctl: c.s}, Event{Kind: Transfer, For: 100 * time.Millisecond})
 		require.Equal(t, c.seen, f.Seen, "%s: %s", name, f.Detail)
 		require.NotZero(t, c.s.asked, name)
-		require.Zero(t, c.s.vain, "%s: whoever leads is not asked to", name)
+		require.Zero(t, c.s.vain, "%s: transfer to the current leader", name)
 	}
 }
 
-// wires is a network that does what it is told, or only says so.
+// fakeNetwork simulates cuts and link changes.
 type wires struct {
-	deaf    bool // nothing that is ordered happens, and probes tell
-	quiet   bool // nobody sends anything, so that cuts drop nothing
+	deaf    bool // changes have no effect, which probes detect
+	quiet   bool // no traffic, so cuts drop nothing
 	cuts    map[env.Cut]bool
 	most    int
 	down    map[string]bool
 	dropped uint64
-	fail    error // of Cut
+	fail    error // returned by Cut
 	asked   atomic.Int64
-	spoken  atomic.Bool // somebody sends after all
+	spoken  atomic.Bool // overrides quiet
 }
 
 func (w *wires) Cut(_ string, cuts []env.Cut) error {
@@ -327,7 +316,7 @@ func (w *wires) Cut(_ string, cuts []env.Cut) error {
 
 func (w *wires) VerifyCuts(...string) error {
 	if w.deaf && len(w.cuts) > 0 {
-		return errors.New("the network is not as ordered")
+		return errors.New("unexpected network state")
 	}
 	return nil
 }
@@ -352,8 +341,8 @@ func (w *wires) Reachable(_, to string) bool { return w.deaf || !w.down[to] }
 
 var cutKinds = []string{Halves, Bridge, Ring, OneWay, IsolateLeader, ClientLeader}
 
-// A cut was seen when the probes agree and packets were dropped; whatever comes of it, it
-// is taken back.
+// TestCutIsSeen checks that a cut counts only if probes confirm it and it drops packets, and that
+// it is always removed.
 func TestCutIsSeen(t *testing.T) {
 	e := processes(t)
 	for _, kind := range cutKinds {
@@ -361,12 +350,12 @@ func TestCutIsSeen(t *testing.T) {
 			net  *wires
 			seen bool
 		}{
-			"works": {&wires{}, true}, "deaf": {&wires{deaf: true}, false}, "quiet": {&wires{quiet: true}, false}, "fails": {&wires{fail: errors.New("nft")}, false},
+			"works": {&wires{}, true}, "ineffective": {&wires{deaf: true}, false}, "quiet": {&wires{quiet: true}, false}, "fails": {&wires{fail: errors.New("nft")}, false},
 		} {
 			w := c.net
 			f := one(t.Context(), t, &Runner{Env: e, net: w, Ctl: &control{leader: 3}}, Event{Kind: kind})
 			require.Equal(t, c.seen, f.Seen, "%s, %s: %s", kind, name, f.Detail)
-			require.Empty(t, w.cuts, "%s, %s: taken back", kind, name)
+			require.Empty(t, w.cuts, "%s, %s: the cut must be removed", kind, name)
 			if c.seen {
 				require.NotZero(t, w.most, kind)
 			}
@@ -374,7 +363,6 @@ func TestCutIsSeen(t *testing.T) {
 	}
 }
 
-// Who is to be cut off because it leads must be known.
 func TestNoLeaderNoCut(t *testing.T) {
 	e := processes(t)
 	ctx, cancel := context.WithCancel(t.Context())
@@ -383,13 +371,12 @@ func TestNoLeaderNoCut(t *testing.T) {
 		w := &wires{}
 		f := history.Fault{Kind: kind}
 		err := (&Runner{Env: e, net: w, Ctl: &control{}}).one(ctx, Event{Kind: kind, Node: 1, Order: []uint64{1, 2, 3}}, &f)
-		require.ErrorContains(t, err, "nobody answers")
+		require.ErrorContains(t, err, "cluster unreachable")
 		require.False(t, f.Seen)
 		require.Zero(t, w.most)
 	}
 }
 
-// A cable out was seen when the host could not be reached.
 func TestFlapIsSeen(t *testing.T) {
 	e := processes(t)
 	for _, deaf := range []bool{false, true} {
@@ -398,7 +385,7 @@ func TestFlapIsSeen(t *testing.T) {
 		require.Equal(t, !deaf, f.Seen, f.Detail)
 		require.Contains(t, w.down, "n2")
 		for host, down := range w.down {
-			require.False(t, down, "%s is plugged in again", host)
+			require.False(t, down, "the link of %s must be restored", host)
 		}
 	}
 }

@@ -1,5 +1,4 @@
-// Package worker is the part of jepsen that uses kvd's client. A worker is a process of
-// its own, so that it can live in a network namespace; it is told by its parent, over a
-// pipe, which operations to run, and answers with what came out and when. Start is the
-// parent's side, Serve the worker's.
+// Package worker runs kvd clients in a child process, so that they can have their own network
+// namespace. The parent sends operations over a pipe and receives their results and timestamps.
+// Start is the parent's entry point and Serve is the child's.
 package worker

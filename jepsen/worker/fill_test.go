@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// mute acknowledges some writes and then none: they wait for their context.
+// stallingStore acknowledges a fixed number of writes and then blocks.
 type mute struct {
 	store
 	left atomic.Int64
@@ -27,19 +27,16 @@ func (m *mute) Put(ctx context.Context, _, _ []byte, _ ...client.WriteOption) (u
 	return 0, ctx.Err()
 }
 
-// A fill ends when nothing was acknowledged for as long as its patience, and tells what
-// was; its writes alone would wait much longer.
 func TestFillGivesUp(t *testing.T) {
 	for _, acknowledged := range []int64{0, 5} {
 		m := &mute{}
 		m.left.Store(acknowledged)
 		n, err := fillShard(t.Context(), m, Fill{Shard: 1, Bytes: 1 << 20, Size: 1 << 10, Patience: 20 * time.Millisecond})
-		require.ErrorIs(t, err, context.Canceled, "a write's own timeout came first")
+		require.ErrorIs(t, err, context.Canceled, "the idle timeout must fire before the write timeout")
 		require.EqualValues(t, acknowledged, n)
 	}
 }
 
-// Patience does not shorten a fill that goes on.
 func TestFillGoesOn(t *testing.T) {
 	m := &mute{}
 	m.left.Store(1 << 20)

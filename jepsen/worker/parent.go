@@ -14,10 +14,10 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-// ErrGone: the worker's process is no more. What it was doing is of unknown fate.
-var ErrGone = errors.New("worker: the process is gone")
+// ErrExited means that the worker process has exited. Operations in flight have an unknown outcome.
+var ErrGone = errors.New("worker: process exited")
 
-// Worker is the parent's side. Its methods may be called from several goroutines.
+// Worker is the parent's handle on a worker process. It is safe for concurrent use.
 type Worker struct {
 	Name string
 	cmd  *exec.Cmd
@@ -26,7 +26,7 @@ type Worker struct {
 	enc *gob.Encoder
 	in  io.WriteCloser
 
-	done chan struct{} // closed when nothing more will be answered
+	done chan struct{} // closed after the last response
 	mu   struct {
 		sync.Mutex
 		next    uint64
@@ -35,9 +35,8 @@ type Worker struct {
 	}
 }
 
-// Start starts a worker. cmd must not have been started; its stdin and stdout are the
-// worker's. start is how it is started, as the caller may want that done on a thread of
-// his. It returns when all clients are connected.
+// Start launches cmd by calling start, which lets the caller choose the network namespace. It takes
+// over cmd's stdin and stdout and returns once all clients are connected.
 func Start(ctx context.Context, cfg Config, cmd *exec.Cmd, start func(*exec.Cmd) error) (*Worker, error) {
 	in, err := cmd.StdinPipe()
 	if err != nil {
@@ -66,7 +65,7 @@ func Start(ctx context.Context, cfg Config, cmd *exec.Cmd, start func(*exec.Cmd)
 		err = errors.New(r.Err)
 	case <-ctx.Done():
 		err = ctx.Err()
-		_ = cmd.Process.Kill() // it has nothing to end in order, and would dial on
+		_ = cmd.Process.Kill() // it would otherwise keep dialing
 	}
 	return nil, errors.Join(fmt.Errorf("worker %s is not ready: %w", cfg.Name, err), w.Close())
 }
@@ -96,8 +95,8 @@ func (w *Worker) read(dec *gob.Decoder) {
 	close(w.done)
 }
 
-// ask sends a request and waits for the answer, however long that takes: the worker bounds
-// each operation, and a worker that is gone answers by its end.
+// call sends a request and waits for the response. It needs no timeout: the worker limits each
+// operation, and its exit fails all pending calls.
 func (w *Worker) ask(req request) (response, error) {
 	c := make(chan response, 1)
 	w.mu.Lock()
@@ -122,20 +121,19 @@ func (w *Worker) ask(req request) (response, error) {
 	return r, nil
 }
 
-// Run runs an operation by one of the worker's clients. With an error the operation's fate
-// is unknown and the Op has no times.
+// Run executes op on the given client. On error, the operation's outcome is unknown.
 func (w *Worker) Run(client int, op *history.Op) (*history.Op, error) {
 	r, err := w.ask(request{Op: op, Client: client})
 	return r.Op, err
 }
 
-// Status of the cluster as the worker sees it.
+// Status returns the status of the nodes that the worker can reach.
 func (w *Worker) Status() (*Status, error) {
 	r, err := w.ask(request{Status: true})
 	return r.Status, err
 }
 
-// Stats of the worker's clients.
+// Stats returns the combined counters of the worker's clients.
 func (w *Worker) Stats() (*Stats, error) {
 	r, err := w.ask(request{Stats: true})
 	return r.Stats, err
@@ -147,33 +145,32 @@ func (w *Worker) Transfer(t Transfer) error {
 	return err
 }
 
-// Fill writes bulk; it returns how many values were acknowledged.
+// Fill writes filler data and returns the number of acknowledged values.
 func (w *Worker) Fill(f Fill) (int, error) {
 	r, err := w.ask(request{Fill: &f})
 	return r.Count, err
 }
 
-// Members of the cluster, those that have left too.
+// Members returns the cluster's members, including removed ones.
 func (w *Worker) Members() ([]Member, error) {
 	r, err := w.ask(request{Members: true})
 	return r.Members, err
 }
 
-// Drain has a node drained, decommissioned, or set active again; it returns when that is
-// decided.
+// Drain drains, decommissions or reactivates a node. It does not wait for replicas to move.
 func (w *Worker) Drain(d Drain) error {
 	_, err := w.ask(request{Drain: &d})
 	return err
 }
 
-// Moving is how many shards have replicas that are on their way, or are to be.
+// Moving returns the number of replica moves that are planned or in flight.
 func (w *Worker) Moving() (int, error) {
 	r, err := w.ask(request{Moving: true})
 	return r.Count, err
 }
 
-// Read gets a key of each of the shards as a client of its own does that READs what it can. It
-// returns how many gets were answered within a moment, by what answered. Nobody judges them.
+// Read gets one key from each shard with a dedicated client and a short timeout. It returns the
+// number of completed gets by transport. They are not recorded in the history.
 func (w *Worker) Read(shards []uint32) (map[string]uint64, error) {
 	r, err := w.ask(request{Read: shards})
 	return r.Gets, err
@@ -182,8 +179,7 @@ func (w *Worker) Read(shards []uint32) (map[string]uint64, error) {
 // closeTimeout is how long a worker may take to close its clients.
 const closeTimeout = 10 * time.Second
 
-// Close ends the worker's process, by closing its pipe and else by SIGKILL, and waits for
-// it.
+// Close closes the worker's pipe and waits for it to exit, killing it after closeTimeout.
 func (w *Worker) Close() error {
 	_ = w.in.Close()
 	timer := time.AfterFunc(closeTimeout, func() { _ = w.cmd.Process.Kill() })

@@ -8,24 +8,24 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-// Config of a worker, the first thing that its parent sends.
+// Config configures a worker. It is the first message that the parent sends.
 type Config struct {
 	Name        string
 	Endpoints   []string
 	Clients     []ClientConfig
 	CallTimeout time.Duration
 	DialTimeout time.Duration // for the first connection of each client
-	// As client.Config has them; 0: its defaults.
+	// ConnectTimeout and HedgeMin are passed to client.Config.
 	ConnectTimeout, HedgeMin time.Duration
 }
 
-// ClientConfig of one SDK client.
+// ClientConfig configures one SDK client.
 type ClientConfig struct {
 	Name      string
 	Transport string
 }
 
-// request to a worker: exactly one of the pointers is set.
+// request is a message to a worker. It selects exactly one action.
 type request struct {
 	ID       uint64
 	Op       *history.Op
@@ -40,20 +40,20 @@ type request struct {
 	Read     []uint32
 }
 
-// Member is a node as the leader of group 0 knows it.
+// Member describes a node as reported by the meta group leader.
 type Member struct {
 	Node     uint64
 	Address  string
-	State    string // as kvctl names it: joining, active, draining, decommissioned, gone
+	State    string // joining, active, draining, decommissioning or removed
 	Live     bool
-	Replicas int // on their way there or away included
+	Replicas int // includes replicas being added or removed
 }
 
-// Drain has a node's replicas moved away.
+// Drain is a request to move all replicas off a node.
 type Drain struct {
 	Node    uint64
-	Undo    bool // it is to be an active one again
-	ForGood bool // it is to leave the cluster
+	Undo    bool // reactivate the node instead
+	ForGood bool // also remove the node from the cluster
 }
 
 // Transfer moves a shard's leadership.
@@ -62,42 +62,40 @@ type Transfer struct {
 	To    uint64
 }
 
-// Fill writes keys that nobody checks into one shard, to make its log or its memory
-// grow.
+// Fill is a request to write unchecked keys to one shard, to grow its log or memory use.
 type Fill struct {
 	Shard  uint32
 	Bytes  int64
 	Prefix string
-	Size   int // of a value
-	AtOnce int // writes under way; 0: 4
-	// Patience is how long no write may be acknowledged before it is given up; 0: as long as
-	// a few writes take to fail.
+	Size   int // value size in bytes
+	AtOnce int // default 4
+	// IdleTimeout, if nonzero, aborts the fill when no write is acknowledged for this long.
 	Patience time.Duration
 }
 
-// Replica is what a node says of its replica of a shard.
+// Replica is a node's view of its replica of a shard.
 type Replica struct {
 	Node       uint64
 	Shard      uint32
-	Leader     uint64   // as this node sees it
-	Voters     []uint64 // likewise
+	Leader     uint64
+	Voters     []uint64
 	ServedTerm uint64
 	Applied    uint64
 	First      uint64 // index of the log's first entry
-	Away       uint64 // keys that are not in the memory that clients read
+	Away       uint64 // keys not resident in the arena
 }
 
-// Status of the cluster, as far as it answered.
+// Status combines the status of all reachable nodes.
 type Status struct {
 	Replicas   []Replica
-	Answered   []uint64          // nodes
+	Answered   []uint64          // node IDs
 	Evictions  map[uint64]uint64 // by node
-	IndexBytes map[uint64]uint64 // of the tables in use, by node
+	IndexBytes map[uint64]uint64 // by node
 }
 
-// Stats of all clients of a worker.
+// Stats holds the combined counters of a worker's clients.
 type Stats struct {
-	Gets       map[string]uint64 // answered, by what answered
+	Gets       map[string]uint64 // completed gets by transport
 	Fallbacks  map[string]uint64
 	Retries    map[string]uint64
 	Counts     map[string]uint64
@@ -105,10 +103,10 @@ type Stats struct {
 	ClientVias map[string]string
 }
 
-// response of a worker.
+// response is a message from a worker.
 type response struct {
 	ID      uint64
-	Ready   bool // the first one
+	Ready   bool // set in the first response
 	Op      *history.Op
 	Status  *Status
 	Stats   *Stats
@@ -118,11 +116,11 @@ type response struct {
 	Err     string
 }
 
-// Now is the host's monotonic clock in nanoseconds, the same in all processes.
+// Now returns the host's monotonic clock in nanoseconds. It is comparable across processes.
 func Now() int64 {
 	var ts unix.Timespec
 	if err := unix.ClockGettime(unix.CLOCK_MONOTONIC, &ts); err != nil {
-		panic("worker: this kernel has no monotonic clock") // bug: every Linux has one
+		panic("worker: failed to read CLOCK_MONOTONIC") // bug: Linux always provides it
 	}
 	return ts.Nano()
 }

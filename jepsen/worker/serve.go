@@ -25,7 +25,7 @@ func Serve(ctx context.Context, in io.Reader, out io.Writer, log *slog.Logger) e
 	dec := gob.NewDecoder(bufio.NewReader(in))
 	var cfg Config
 	if err := dec.Decode(&cfg); err != nil {
-		return fmt.Errorf("worker: no configuration: %w", err)
+		return fmt.Errorf("worker: failed to read the configuration: %w", err)
 	}
 	s := &server{cfg: cfg, enc: gob.NewEncoder(out), log: log}
 	defer s.close()
@@ -52,7 +52,7 @@ func Serve(ctx context.Context, in io.Reader, out io.Writer, log *slog.Logger) e
 			resp := s.handle(ctx, &req)
 			resp.ID = req.ID
 			if err := s.answer(resp); err != nil {
-				log.Error("the parent does not listen", "err", err)
+				log.Error("failed to send a response to the parent", "err", err)
 			}
 		})
 	}
@@ -65,7 +65,7 @@ type server struct {
 	log     *slog.Logger
 
 	rmu    sync.Mutex     // guards reader
-	reader *client.Client // of Read; nil: nobody has asked for it
+	reader *client.Client // created on first use by read
 
 	mu  sync.Mutex // guards enc
 	enc *gob.Encoder
@@ -91,7 +91,7 @@ func (s *server) dial(ctx context.Context, log *slog.Logger) (err error) {
 	return nil
 }
 
-// dialOne tries again for a while: the nodes may not listen yet, which Dial says at once.
+// dialOne retries until DialTimeout, because Dial fails fast if no node is listening yet.
 func (s *server) dialOne(ctx context.Context, c ClientConfig, log *slog.Logger) (*client.Client, error) {
 	ctx, cancel := context.WithTimeout(ctx, s.cfg.DialTimeout)
 	defer cancel()
@@ -147,7 +147,7 @@ func (s *server) handle(ctx context.Context, req *request) response {
 	case req.Stats:
 		r.Stats = s.stats()
 	case req.Transfer != nil:
-		// A node that is cut off must not hold up a storm of transfers.
+		// A partitioned node must not delay other transfers.
 		short, cancel := context.WithTimeout(ctx, transferTimeout)
 		err = s.admin.TransferLeader(short, req.Transfer.Shard, req.Transfer.To)
 		cancel()
@@ -172,8 +172,8 @@ func (s *server) handle(ctx context.Context, req *request) response {
 	return r
 }
 
-// read: see Worker.Read. What nobody has written will do, as an absence is READ and confirmed
-// like a value.
+// read implements Worker.Read. It uses unwritten keys, since a miss is read and confirmed like a
+// hit.
 func (s *server) read(ctx context.Context, shards []uint32) (map[string]uint64, error) {
 	s.rmu.Lock()
 	defer s.rmu.Unlock()
@@ -234,8 +234,7 @@ func (s *server) members(ctx context.Context) ([]Member, error) {
 	return out, err
 }
 
-// moving counts what is under way, and what would be next; leaders that change places are
-// no matter.
+// moving counts the replica moves that are planned or in flight, ignoring leadership transfers.
 func (s *server) moving(ctx context.Context) (int, error) {
 	r, err := s.admin.Rebalance(ctx, true)
 	n := int(r.GetMoving())
@@ -274,12 +273,12 @@ func (s *server) stats() *Stats {
 }
 
 const (
-	fillers     = 4                // writes of a Fill that are under way at once, usually
-	fillTimeout = 10 * time.Second // of one of them: they are large
+	fillers     = 4                // default Fill.Concurrency
+	fillTimeout = 10 * time.Second // per write; generous because values are large
 )
 
-// fillShard writes until enough bytes were acknowledged; after a few failures, or when none was
-// for as long as the order's patience, it gives up.
+// fillShard writes until f.Bytes are acknowledged. It gives up after repeated failures or after
+// f.IdleTimeout without progress.
 func fillShard(ctx context.Context, c store, f Fill) (int, error) {
 	atOnce := uint64(cmp.Or(f.AtOnce, fillers))
 	ctx, giveUp := context.WithCancel(ctx)
@@ -320,7 +319,7 @@ func fillShard(ctx context.Context, c store, f Fill) (int, error) {
 	return int(done.Load()), nil
 }
 
-// store is what operations use of a client.
+// store is the subset of *client.Client that operations use.
 type store interface {
 	Get(ctx context.Context, key []byte, opts ...client.ReadOption) (client.Value, error)
 	GetMany(ctx context.Context, keys [][]byte, opts ...client.ReadOption) []client.Result
@@ -330,7 +329,7 @@ type store interface {
 	ShardOf(key []byte) uint32
 }
 
-// run runs one operation and writes into it what came out, and when.
+// run executes op and fills in its result and timestamps.
 func run(ctx context.Context, c store, op *history.Op) {
 	op.Call = Now()
 	if op.Key != "" && op.Kind != history.List {
@@ -355,7 +354,7 @@ func run(ctx context.Context, c store, op *history.Op) {
 	case history.Drop:
 		op.Version, err = c.Delete(ctx, []byte(op.Key), client.IfVersion(op.Expect))
 	default:
-		err = fmt.Errorf("%w: worker: operation %q is not known", client.ErrInvalid, op.Kind)
+		err = fmt.Errorf("%w: worker: unknown operation %q", client.ErrInvalid, op.Kind)
 	}
 	op.Return = Now()
 	op.Outcome = Classify(op.Kind, err)
@@ -371,8 +370,8 @@ func run(ctx context.Context, c store, op *history.Op) {
 	}
 }
 
-// Classify sorts an error by what it promises. What promises nothing leaves a write
-// open.
+// Classify maps an error to an outcome. A failed write is Unknown unless the error guarantees that
+// it was not applied.
 func Classify(kind history.Kind, err error) history.Outcome {
 	switch {
 	case err == nil:

@@ -14,8 +14,7 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-// slowStore is a client each call of which takes until the test lets it go, and notes
-// when it began and ended.
+// slowStore blocks a call until released and records its start and end times.
 type slowStore struct {
 	err         error
 	entered     chan struct{}
@@ -65,9 +64,8 @@ func (s *slowStore) Delete(context.Context, []byte, ...client.WriteOption) (uint
 
 func (s *slowStore) ShardOf([]byte) uint32 { return 1 }
 
-// Call and Return enclose the call, and nothing more than what run itself does: earlier or
-// later times would allow orders that did not happen, and hide violations; narrower ones
-// would show violations that there are not.
+// TestTimesEncloseTheCall checks the recorded interval. One that is too wide hides violations, and
+// one that is too narrow reports false ones.
 func TestTimesEncloseTheCall(t *testing.T) {
 	kinds := []history.Kind{history.Get, history.Many, history.List, history.Put, history.Add, history.Swap, history.Del, history.Drop}
 	for _, kind := range kinds {
@@ -82,14 +80,14 @@ func TestTimesEncloseTheCall(t *testing.T) {
 					run(t.Context(), s, op)
 				}()
 				<-s.entered
-				<-time.After(5 * time.Millisecond) // so that times taken on the wrong side differ
+				<-time.After(5 * time.Millisecond) // separate the start and end times
 				close(s.release)
 				<-done
 				after := Now()
-				require.GreaterOrEqual(t, op.Call, before, "called before anybody asked for it")
-				require.LessOrEqual(t, op.Call, s.began, "called after the client began")
-				require.GreaterOrEqual(t, op.Return, s.over, "returned before the client had ended")
-				require.LessOrEqual(t, op.Return, after, "returned after run had")
+				require.GreaterOrEqual(t, op.Call, before, "Call is too early")
+				require.LessOrEqual(t, op.Call, s.began, "Call is too late")
+				require.GreaterOrEqual(t, op.Return, s.over, "Return is too early")
+				require.LessOrEqual(t, op.Return, after, "Return is too late")
 			})
 		}
 	}

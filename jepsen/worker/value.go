@@ -5,11 +5,11 @@ import (
 	"fmt"
 )
 
-// MinSize of a value, in bytes.
+// MinSize is the minimum value size in bytes.
 const MinSize = 16
 
-// Value makes the bytes of value id: each word follows from the id and its place, so that
-// a value made of parts of others is seen, whatever its parts.
+// Value returns the contents of value id. Every word depends on the ID and its offset, so any mix
+// of two values is detectable.
 func Value(id uint64, size int) []byte {
 	b := make([]byte, max(size, MinSize))
 	binary.LittleEndian.PutUint64(b, id)
@@ -30,7 +30,7 @@ func fill(b []byte, id uint64) {
 	}
 }
 
-// Identify finds out which value the bytes are; bad says what is wrong with them.
+// Identify returns the ID of the value in b and, if it is corrupt, a description of the damage.
 func Identify(b []byte) (id uint64, bad string) {
 	if len(b) < MinSize {
 		return 0, fmt.Sprintf("%d bytes: want at least %d", len(b), MinSize)

@@ -25,13 +25,12 @@ func TestValues(t *testing.T) {
 	require.NotEmpty(t, bad)
 }
 
-// A value made of parts of two is seen wherever the seam is.
 func TestTornValues(t *testing.T) {
 	a, b := Value(7, 512), Value(8, 512)
 	for cut := 1; cut < len(a); cut++ {
 		torn := append(bytes.Clone(a[:cut]), b[cut:]...)
 		if bytes.Equal(torn, a) || bytes.Equal(torn, b) {
-			continue // the first bytes of both are the same
+			continue // indistinguishable from an intact value
 		}
 		_, bad := Identify(torn)
 		require.NotEmpty(t, bad, "cut at %d", cut)
@@ -40,7 +39,6 @@ func TestTornValues(t *testing.T) {
 	require.Contains(t, bad, "want 512")
 }
 
-// What promises nothing leaves a write open and drops a read.
 func TestClassify(t *testing.T) {
 	for _, c := range []struct {
 		err         error

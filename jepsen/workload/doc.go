@@ -1,4 +1,3 @@
-// Package workload decides what the processes of a run do. A process does one operation at a
-// time; what it does next follows from its own random source and from what it was answered.
-// pool.go says how keys come and go, kinds.go what each workload does.
+// Package workload generates the operations of a Jepsen run. Each logical process performs one
+// operation at a time, chosen from its own random source and from earlier results.
 package workload

@@ -10,23 +10,23 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-// Process does one operation at a time. It is used by one goroutine.
+// Process is the state of one sequential client. It is not safe for concurrent use.
 type Process struct {
 	ID  int
 	Rng *rand.Rand
 
-	key *Key // of the operation under way; nil: several or none
-	// Of the workload lock:
+	key *Key // key of the operation in flight, if it has exactly one
+	// State of the lock workload.
 	lock    *Key
-	token   uint64 // the value that means: mine
-	version uint64 // held with this version; 0: not held, or not known
-	look    bool   // find out who holds it
+	token   uint64 // value that identifies this process as the holder
+	version uint64 // version of the held lock, or 0
+	look    bool   // read the lock next to find its holder
 }
 
-// Workload decides what processes do.
+// Workload generates operations for a set of processes.
 type Workload struct {
 	Name string
-	// Private clients: one for each process, as sessions are judged client by client.
+	// Private gives each process its own client, since session guarantees are per client.
 	Private   bool
 	pool      *Pool
 	next      func(w *Workload, p *Process) *history.Op
@@ -35,22 +35,22 @@ type Workload struct {
 	processes int
 }
 
-// A few processes only read, so that reads go on while all others wait for a write to a node
-// that is stopped or gone: one of so many.
+// One in readerEvery processes only reads, so that reads continue while the others are blocked
+// writing to an unavailable node.
 const readerOf = 5
 
-// onlyReads tells whether a process does. Its ID goes on from the one that it had before an
-// operation of unknown fate by the number of processes.
+// onlyReads reports whether p is read-only. The role survives indeterminate writes, which advance
+// p.ID by the number of processes.
 func (w *Workload) onlyReads(p *Process) bool {
 	return w.processes > readerOf && p.ID%w.processes%readerOf == 1
 }
 
-// Names of the workloads.
+// Names returns the names of all workloads.
 func Names() []string {
 	return []string{"register", "set", "session", "stale", "lock", "once", "list"}
 }
 
-// New makes a workload.
+// New returns the named workload.
 func New(name string, set Settings) (*Workload, error) {
 	w := &Workload{Name: name, done: (*Workload).learn, processes: set.Processes}
 	prefix := name + "/"
@@ -66,8 +66,8 @@ func New(name string, set Settings) (*Workload, error) {
 		w.next = (*Workload).stale
 	case "lock":
 		w.next, w.done, prefix = (*Workload).locks, (*Workload).learnLock, check.LockPrefix
-		// When the cluster is gone for a moment, every process leaves an operation of
-		// unknown fate on its lock: more than a few on one, and no checker decides it.
+		// An outage leaves one indeterminate write per process. Use enough locks to keep the number
+		// per key small, or the checker times out.
 		set.Keys = max(1, set.Keys/4, set.Processes/3)
 	case "once":
 		w.next = (*Workload).once
@@ -75,13 +75,13 @@ func New(name string, set Settings) (*Workload, error) {
 		w.next, w.dirs = (*Workload).list, true
 		set.Keys = max(1, set.Keys/4)
 	default:
-		return nil, fmt.Errorf("workload %q is not known: want one of %s", name, strings.Join(Names(), ", "))
+		return nil, fmt.Errorf("unknown workload %q: want one of %s", name, strings.Join(Names(), ", "))
 	}
 	w.pool = newPool(prefix, set)
 	return w, nil
 }
 
-// Next is the process's next operation.
+// Next returns p's next operation.
 func (w *Workload) Next(p *Process) *history.Op {
 	p.key = nil
 	if w.onlyReads(p) {
@@ -90,7 +90,7 @@ func (w *Workload) Next(p *Process) *history.Op {
 	return w.next(w, p)
 }
 
-// Done takes in how it ended.
+// Done records the result of p's operation.
 func (w *Workload) Done(p *Process, op *history.Op) {
 	if w.onlyReads(p) {
 		w.learn(p, op)
@@ -99,7 +99,7 @@ func (w *Workload) Done(p *Process, op *history.Op) {
 	w.done(w, p, op)
 }
 
-// read makes a get as the workload has them.
+// read returns a get that suits the workload.
 func (w *Workload) read(p *Process) *history.Op {
 	switch w.Name {
 	case "session":
@@ -117,7 +117,7 @@ func (w *Workload) read(p *Process) *history.Op {
 	return op
 }
 
-// element of a set, and entry of a list.
+// element and entry return the keys used by the set and list workloads.
 func element(set string, n int) string { return fmt.Sprintf("%s/e%03d", set, n) }
 func entry(dir string, n int) string   { return fmt.Sprintf("%s/f%02d", dir, n) }
 
@@ -127,8 +127,8 @@ func (w *Workload) learn(p *Process, op *history.Op) {
 	}
 }
 
-// Final are the reads of a healed cluster that decide what was lost: every key once, and
-// those in use once by each reader.
+// Final returns each reader's final reads, which detect lost writes. Retired keys are read once and
+// active keys once per reader.
 func (w *Workload) Final(readers int) [][]*history.Op {
 	ops := make([][]*history.Op, readers)
 	all, active := w.pool.Names()
@@ -149,7 +149,7 @@ func (w *Workload) Final(readers int) [][]*history.Op {
 	return ops
 }
 
-// choice is one of several, by weight.
+// choice is a weighted operation kind.
 type choice struct {
 	weight int
 	kind   history.Kind
@@ -169,13 +169,12 @@ func choose(rng *rand.Rand, choices []choice) history.Kind {
 	panic("workload: the weights do not add up")
 }
 
-// on makes an operation of a kind on a key in use. Conditions name the newest version
-// that anybody saw, sometimes an older one.
+// on returns an operation on an active key. Conditional writes expect the newest observed version.
 func (w *Workload) on(p *Process, kind history.Kind) *history.Op {
 	k, version := w.pool.take(p.Rng)
 	p.key = k
 	if version == 0 && (kind == history.Swap || kind == history.Drop) {
-		kind = history.Add // nothing to name yet
+		kind = history.Add // no version is known yet
 	}
 	op := &history.Op{Kind: kind, Key: k.Name}
 	if kind.Stores() {
@@ -199,8 +198,8 @@ func (w *Workload) register(p *Process) *history.Op {
 
 var onceMix = []choice{{25, history.Get}, {15, history.Put}, {40, history.Swap}, {8, history.Add}, {5, history.Del}, {7, history.Drop}}
 
-// once writes much and conditionally, so that a write that is applied a second time is
-// seen: under two versions, or as a conflict with itself.
+// once issues mostly conditional writes. A duplicated write then appears with two versions or
+// conflicts with itself.
 func (w *Workload) once(p *Process) *history.Op { return w.on(p, choose(p.Rng, onceMix)) }
 
 var weakMix = []choice{{68, history.Get}, {18, history.Put}, {5, history.Swap}, {3, history.Add}, {6, history.Del}}
@@ -231,7 +230,7 @@ func (w *Workload) atStale(p *Process, kind history.Kind) *history.Op {
 	return op
 }
 
-// setSize is how many elements a set gets: every list of it is a read of each.
+// setSize limits the elements per set, since each list counts as a read of all of them.
 const setSize = 50
 
 func (w *Workload) set(p *Process) *history.Op {
@@ -248,7 +247,7 @@ func (w *Workload) set(p *Process) *history.Op {
 	}
 }
 
-// dirSize is how many keys a prefix has.
+// dirSize is the number of keys per prefix in the list workload.
 const dirSize = 12
 
 var elementMix = []choice{{12, history.Get}, {35, history.Put}, {15, history.Add}, {25, history.Del}}
@@ -274,8 +273,8 @@ func (w *Workload) list(p *Process) *history.Op {
 	return op
 }
 
-// locks takes a lock, holds it for an operation or two, and gives it back. Where an
-// answer was lost, and sometimes where another has it, it looks who holds it.
+// locks acquires a lock, holds it briefly and releases it. It reads the lock after an indeterminate
+// write and sometimes after a conflict.
 func (w *Workload) locks(p *Process) *history.Op {
 	switch {
 	case p.look, p.version != 0 && p.Rng.IntN(3) == 0:
@@ -295,11 +294,11 @@ func (w *Workload) learnLock(p *Process, op *history.Op) {
 	case op.Kind == history.Add && op.Outcome == history.OK:
 		p.version = op.Version
 	case op.Kind == history.Add && op.Outcome == history.Conflict:
-		p.version, p.look = 0, p.Rng.IntN(2) == 0 // who holds it: few hold one, so few would read
+		p.version, p.look = 0, p.Rng.IntN(2) == 0 // reads would otherwise be rare
 	case op.Kind == history.Get && op.Outcome == history.OK && op.Got == p.token:
 		p.version, p.look = op.Version, false
 	case op.Kind == history.Get && op.Outcome == history.Fail:
-		// Looks again, or goes on holding.
+		// Keep the current state.
 	case op.Outcome == history.Unknown:
 		p.version, p.look = 0, true
 	case op.Kind == history.Drop && op.Outcome == history.Fail:

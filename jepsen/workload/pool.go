@@ -9,27 +9,27 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-// Settings of a workload.
+// Settings configures a workload.
 type Settings struct {
-	Keys             int // in use at a time
-	Processes        int // that work on them
-	MinSize, MaxSize int // of a value, in bytes
-	// A key is retired after so many operations, or so many of unknown fate: what
-	// checking costs grows steeply with both.
+	Keys             int // number of active keys
+	Processes        int // number of processes
+	MinSize, MaxSize int // value size in bytes
+	// A key is retired after this many total or indeterminate operations, because the cost of
+	// checking grows steeply with both.
 	OpsPerKey, UnknownsPerKey int
 }
 
-// Key that processes work on. For lists and sets it is a prefix.
+// Key is a key under test, or a prefix in the list and set workloads.
 type Key struct {
 	Name    string
 	ops     int
 	unknown int
-	made    int // elements, of a set
-	// version and value that somebody saw last.
+	made    int // set elements created
+	// version is the newest version observed.
 	version uint64
 }
 
-// Pool of keys in use. Its methods may be called from several goroutines.
+// Pool holds the active keys. It is safe for concurrent use.
 type Pool struct {
 	set    Settings
 	prefix string
@@ -56,7 +56,7 @@ func (p *Pool) freshLocked() *Key {
 	return k
 }
 
-// take chooses a key in use and counts an operation on it.
+// take picks an active key, counts an operation on it and returns its newest observed version.
 func (p *Pool) take(rng *rand.Rand) (*Key, uint64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -85,7 +85,7 @@ func (p *Pool) takeSome(rng *rand.Rand, n int) []string {
 	return names
 }
 
-// element is the next new element of a set; a full set is replaced.
+// element allocates the next element of a random set, replacing the set if it is full.
 func (p *Pool) element(rng *rand.Rand, most int) (prefix string, n int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -98,8 +98,8 @@ func (p *Pool) element(rng *rand.Rand, most int) (prefix string, n int) {
 	return k.Name, k.made
 }
 
-// saw takes in what an operation on a key told. Versions in conflicts are left out: the
-// judge must know the value of each version that a condition names.
+// observe records an operation's result. It ignores versions from conflicts, because the checker
+// must know the value of every version used in a precondition.
 func (p *Pool) saw(k *Key, op *history.Op) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -111,7 +111,7 @@ func (p *Pool) saw(k *Key, op *history.Op) {
 	}
 }
 
-// Names of all keys that there have been, and of those in use.
+// Names returns all keys ever used and the active ones.
 func (p *Pool) Names() (all, active []string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -124,13 +124,12 @@ func (p *Pool) Names() (all, active []string) {
 	return all, active
 }
 
-// store makes an operation that stores a new value.
+// store returns an operation that writes a unique value.
 func (p *Pool) store(rng *rand.Rand, kind history.Kind, key string) *history.Op {
 	return &history.Op{Kind: kind, Key: key, Value: p.values.Add(1), Size: p.size(rng)}
 }
 
-// size is drawn so that each power of two is as likely: most values are small, and some
-// take several pages.
+// size returns a random value size, skewed toward small values.
 func (p *Pool) size(rng *rand.Rand) int {
 	low, high := p.set.MinSize, p.set.MaxSize
 	for low < high && rng.IntN(3) > 0 {

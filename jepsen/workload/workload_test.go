@@ -63,7 +63,7 @@ func TestKeysAreRetiredAfterUnknowns(t *testing.T) {
 				unknown[op.Key]++
 			}
 			w.Done(p, op)
-			if p.look { // or the workload lock would look for ever
+			if p.look { // the lock workload would otherwise retry its read forever
 				p.look = false
 			}
 		}
@@ -98,7 +98,6 @@ func TestSetsAreReplacedWhenFull(t *testing.T) {
 	require.Greater(t, len(elements), 10)
 }
 
-// The same seed and the same answers give the same operations.
 func TestSeedsGiveTheSameOperations(t *testing.T) {
 	for _, name := range Names() {
 		play := func(seed uint64) []history.Op {
@@ -119,7 +118,8 @@ func TestSeedsGiveTheSameOperations(t *testing.T) {
 	}
 }
 
-// Values are never used twice, sizes stay within bounds, and conditions name versions.
+// TestOperationsAreSound checks that values are unique, sizes are in range and preconditions have a
+// version.
 func TestOperationsAreSound(t *testing.T) {
 	for _, name := range Names() {
 		w, err := New(name, settings)
@@ -149,7 +149,6 @@ func TestOperationsAreSound(t *testing.T) {
 	require.ErrorContains(t, err, "bank")
 }
 
-// Of many processes a few only read, whatever befell others; of a few, none.
 func TestSomeOnlyRead(t *testing.T) {
 	for _, name := range Names() {
 		for processes, want := range map[int]int{1: 0, 3: 0, 12: 3, 24: 5} {
@@ -175,8 +174,8 @@ func TestSomeOnlyRead(t *testing.T) {
 	}
 }
 
-// Who holds a lock gives back the version by which it was taken; after a lost answer it
-// looks first.
+// TestLockHolder checks that a process resolves an indeterminate acquisition by reading the lock,
+// then releases the version it read.
 func TestLockHolder(t *testing.T) {
 	w, err := New("lock", settings)
 	require.NoError(t, err)
@@ -191,7 +190,7 @@ func TestLockHolder(t *testing.T) {
 	get.Outcome = history.Fail
 	w.Done(p, get)
 	get = w.Next(p)
-	require.Equal(t, history.Get, get.Kind, "it looks again")
+	require.Equal(t, history.Get, get.Kind, "a failed read must be retried")
 	get.Outcome, get.Got, get.Version = history.OK, add.Value, 42
 	w.Done(p, get)
 	for {
@@ -210,7 +209,8 @@ func TestLockHolder(t *testing.T) {
 	require.Equal(t, history.Add, w.Next(p).Kind)
 }
 
-// Who never gets a lock reads all the same: else a short run has hardly a get by each transport.
+// TestLockContenderReads checks that a process reads even if it never gets a lock. Short runs rely
+// on this to cover every transport.
 func TestLockedOutLooks(t *testing.T) {
 	w, err := New("lock", settings)
 	require.NoError(t, err)
@@ -220,7 +220,7 @@ func TestLockedOutLooks(t *testing.T) {
 		op.Outcome, op.Version = history.Conflict, 7
 		if op.Kind == history.Get {
 			gets++
-			op.Outcome, op.Got = history.OK, 1<<40 // another's
+			op.Outcome, op.Got = history.OK, 1<<40 // held by another process
 		}
 		w.Done(p, op)
 	}
@@ -228,7 +228,6 @@ func TestLockedOutLooks(t *testing.T) {
 	require.Less(t, gets, 150)
 }
 
-// More processes have more locks, so that few of them wait for one.
 func TestLocksForManyProcesses(t *testing.T) {
 	many := settings
 	many.Keys, many.Processes = 8, 24
