@@ -20,7 +20,7 @@ type subject struct {
 
 // compare starts and preloads all systems, measures each once per round, and stops them. The order
 // alternates between rounds so that drift in machine speed affects all systems equally.
-func compare(ctx context.Context, systems []system, w workload, rounds int, dir string, say func(string)) (out []*subject, err error) {
+func compare(ctx context.Context, systems []system, w workload, rounds int, dir string, logf func(string)) (out []*subject, err error) {
 	defer func() {
 		for _, s := range out {
 			err = errors.Join(err, s.stop())
@@ -29,13 +29,13 @@ func compare(ctx context.Context, systems []system, w workload, rounds int, dir 
 	for _, sys := range systems {
 		s := &subject{system: sys}
 		out = append(out, s)
-		say("starting " + sys.name())
+		logf("starting " + sys.name())
 		if err := s.open(ctx, w, dir); err != nil {
 			return out, fmt.Errorf("%s: %w", sys.name(), err)
 		}
 	}
 	for _, s := range out {
-		say(fmt.Sprintf("%s: putting %d keys", s.name(), len(w.keys)))
+		logf(fmt.Sprintf("%s: putting %d keys", s.name(), len(w.keys)))
 		if err := preload(ctx, w, s.conns); err != nil {
 			return out, fmt.Errorf("%s: %w", s.name(), err)
 		}
@@ -46,7 +46,7 @@ func compare(ctx context.Context, systems []system, w workload, rounds int, dir 
 				return out, fmt.Errorf("%s: %w", s.name(), err)
 			}
 			last := s.samples[len(s.samples)-1]
-			say(fmt.Sprintf("round %d of %d: %-9s %8.0f ops/s", r+1, rounds, s.name(), last.perSecond()))
+			logf(fmt.Sprintf("round %d of %d: %-9s %8.0f ops/s", r+1, rounds, s.name(), last.perSecond()))
 		}
 	}
 	return out, nil

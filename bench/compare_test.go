@@ -44,19 +44,19 @@ func (s *fakeSystem) stop() error {
 	return nil
 }
 
-func TestCompareMeasuresByTurnsAndStopsAll(t *testing.T) {
-	var trace, said []string
+func TestCompareAlternatesOrder(t *testing.T) {
+	var trace, logged []string
 	fast := &fakeSystem{fakeStore: newFakeStore(), title: "kvd", trace: &trace}
 	slow := &fakeSystem{fakeStore: newFakeStore(), title: "tortoise", trace: &trace}
 	fast.delay, slow.delay = time.Millisecond, 20*time.Millisecond
 	w := smallLoad(opGet)
 	w.keys = makeKeys(8, 1)
-	subjects, err := compare(t.Context(), []system{fast, slow}, w, 3, t.TempDir(), func(s string) { said = append(said, s) })
+	subjects, err := compare(t.Context(), []system{fast, slow}, w, 3, t.TempDir(), func(s string) { logged = append(logged, s) })
 	require.NoError(t, err)
 	require.Equal(t, []string{"start kvd", "start tortoise", "stop kvd", "stop tortoise"}, trace)
 
 	var rounds []string
-	for _, line := range said {
+	for _, line := range logged {
 		if strings.HasPrefix(line, "round") {
 			rounds = append(rounds, strings.Fields(line)[4])
 		}
@@ -73,7 +73,7 @@ func TestCompareMeasuresByTurnsAndStopsAll(t *testing.T) {
 	require.Equal(t, []string{"kvd has a note", "tortoise has a note"}, r.Notes)
 }
 
-func TestCompareStopsWhatItStartedWhenOneFails(t *testing.T) {
+func TestCompareFailures(t *testing.T) {
 	var trace []string
 	good := &fakeSystem{fakeStore: newFakeStore(), title: "good", trace: &trace}
 	bad := &fakeSystem{fakeStore: newFakeStore(), title: "bad", trace: &trace, startErr: errors.New("no such binary")}
@@ -132,7 +132,7 @@ func TestReportJSON(t *testing.T) {
 	require.ElementsMatch(t, []string{"time", "commit", "machine", "workload", "baseline", "systems", "notes"}, names(got))
 	require.ElementsMatch(t, []string{"cpu", "cores", "kernel", "os", "filesystem", "go"}, names(got["machine"]))
 	require.ElementsMatch(t, []string{"op", "clients", "value_bytes", "key_bytes", "keys", "seed", "rounds",
-		"seconds_a_round", "warmup_seconds", "loop", "key_distribution"}, names(got["workload"]))
+		"seconds_per_round", "warmup_seconds", "loop", "key_distribution"}, names(got["workload"]))
 	systems := got["systems"].([]any)
 	require.Len(t, systems, 2)
 	require.ElementsMatch(t, []string{"name", "version", "settings", "ops_per_second", "p50_us", "p99_us", "p999_us", "max_us",
@@ -230,7 +230,7 @@ func TestRealSystems(t *testing.T) {
 				t.Skip(err) // CI installs the servers
 			}
 			w := smallLoad(opGet)
-			sys := makers[c.system](options{})
+			sys := factories[c.system](options{})
 			subjects, err := compare(t.Context(), []system{sys}, w, 1, t.TempDir(), func(string) {})
 			require.NoError(t, err)
 			require.Zero(t, subjects[0].samples[0].errors)

@@ -31,11 +31,11 @@ func (s *etcdSystem) start(ctx context.Context, dir string, _ workload) (err err
 	if s.binary, err = findBinary("etcd", "etcd-server"); err != nil {
 		return err
 	}
-	drawn, err := ports.Take("127.0.0.1", 2*etcdMembers)
+	freePorts, err := ports.Take("127.0.0.1", 2*etcdMembers)
 	if err != nil {
 		return err
 	}
-	clientPorts, peerPorts := drawn[:etcdMembers], drawn[etcdMembers:]
+	clientPorts, peerPorts := freePorts[:etcdMembers], freePorts[etcdMembers:]
 	var members []string
 	for i, p := range peerPorts {
 		members = append(members, fmt.Sprintf("m%d=http://%s", i+1, loopback(p)))

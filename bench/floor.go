@@ -46,13 +46,13 @@ func (s *floorSystem) start(ctx context.Context, dir string, w workload) error {
 	if err != nil {
 		return err
 	}
-	drawn, err := ports.Take("127.0.0.1", floorNodes)
+	freePorts, err := ports.Take("127.0.0.1", floorNodes)
 	if err != nil {
 		return err
 	}
 	dir = filepath.Join(dir, "floor")
 	follower := ""
-	for i, port := range drawn { // the last process is the leader
+	for i, port := range freePorts { // the last process is the leader
 		name := fmt.Sprintf("floor-%d", i)
 		p, err := startProcess(dir, name, self, floorNodeEntry, "--listen", loopback(port), "--log", filepath.Join(dir, name+".data"), "--follower", follower)
 		if err != nil {

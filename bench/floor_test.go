@@ -14,13 +14,13 @@ import (
 
 func TestFloorWritesBothLogs(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
-	drawn, err := ports.Take("127.0.0.1", floorNodes)
+	freePorts, err := ports.Take("127.0.0.1", floorNodes)
 	require.NoError(t, err)
 	dir := t.TempDir()
 	logs := []string{filepath.Join(dir, "follower"), filepath.Join(dir, "leader")}
 	ended := make(chan error, floorNodes)
 	follower := ""
-	for i, port := range drawn {
+	for i, port := range freePorts {
 		addr, behind := loopback(port), follower
 		go func() { ended <- runFloorNode(ctx, addr, logs[i], behind) }()
 		follower = addr

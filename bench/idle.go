@@ -59,7 +59,7 @@ func (o *idle) run(cmd *cobra.Command) error {
 		return err
 	}
 	settings := map[string]string{"nodes": fmt.Sprint(o.nodes), "shards": fmt.Sprint(o.shards), "measured for": fmt.Sprintf("%g s", o.seconds)}
-	return o.nodeFlags.run(cmd, settings, func(ctx context.Context, r *aRun) (err error) {
+	return o.nodeFlags.run(cmd, settings, func(ctx context.Context, r *benchRun) (err error) {
 		c, err := o.start(ctx, r.dir, o.nodes, o.shards)
 		if err != nil {
 			return err
@@ -68,7 +68,7 @@ func (o *idle) run(cmd *cobra.Command) error {
 		if err := touchShards(ctx, c, o.shards); err != nil {
 			return err
 		}
-		r.say("leaving %d nodes with %d shards idle for %g s", o.nodes, o.shards, o.rest+o.seconds)
+		r.logf("leaving %d nodes with %d shards idle for %g s", o.nodes, o.shards, o.rest+o.seconds)
 		if err := sleepFor(ctx, seconds(o.rest)); err != nil {
 			return err
 		}

@@ -20,16 +20,16 @@ import (
 
 // Scale-out targets.
 const (
-	unbalanced   = 0.1 // relative deviation from the mean, for replicas and bytes
-	p99Disturbed = 2.0 // relative to the baseline
+	maxImbalance = 0.1 // relative deviation from the mean, for replicas and bytes
+	maxP99Ratio  = 2.0 // relative to the baseline
 )
 
 const fillers = 16 // concurrent writers during the preload
 
 func newJoin() *cobra.Command {
-	f := &lifeFlags{}
-	amount, piece := byteSize(2<<30), byteSize(64<<10)
-	var calm time.Duration
+	f := &scenarioFlags{}
+	amount, valueSize := byteSize(2<<30), byteSize(64<<10)
+	var baseline time.Duration
 	cmd := &cobra.Command{
 		Use:           "join",
 		Short:         "Measure the latency impact of adding a node",
@@ -39,34 +39,34 @@ func newJoin() *cobra.Command {
 		SilenceUsage:  true,
 		SilenceErrors: true,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if piece < minHeldBytes || piece > 1<<20 || amount < piece {
-				return fmt.Errorf("--bytes %d, --fill-size %d: --fill-size must be between %d bytes and 1 MiB, and at most --bytes", amount, piece, minHeldBytes)
+			if valueSize < minTrackedBytes || valueSize > 1<<20 || amount < valueSize {
+				return fmt.Errorf("--bytes %d, --fill-size %d: --fill-size must be between %d bytes and 1 MiB, and at most --bytes", amount, valueSize, minTrackedBytes)
 			}
 			if !cmd.Flags().Changed("shards") {
 				f.shards = 32
 			}
-			settings := map[string]string{"bytes": amount.String(), "fill size": piece.String()}
+			settings := map[string]string{"bytes": amount.String(), "fill size": valueSize.String()}
 			// Size the arena to avoid evictions.
 			arena := fmt.Sprintf("--arena-size=%d", max(1<<30, uint64(amount)*3/2))
-			return f.run(cmd, kvdNodes, settings, []string{arena}, func(ctx context.Context, l *life) error {
-				return l.join(ctx, uint64(amount), int(piece), calm)
+			return f.run(cmd, kvdNodes, settings, []string{arena}, func(ctx context.Context, l *scenario) error {
+				return l.join(ctx, uint64(amount), int(valueSize), baseline)
 			})
 		},
 	}
 	cmd.Flags().Var(&amount, "bytes", "total size of the preloaded values")
-	cmd.Flags().Var(&piece, "fill-size", "size of each preloaded value")
-	cmd.Flags().DurationVar(&calm, "calm", 20*time.Second, "duration of the baseline measurement before the join")
+	cmd.Flags().Var(&valueSize, "fill-size", "size of each preloaded value")
+	cmd.Flags().DurationVar(&baseline, "baseline", 20*time.Second, "duration of the baseline measurement before the join")
 	f.define(cmd)
 	return cmd
 }
 
-func (l *life) join(ctx context.Context, amount uint64, piece int, calm time.Duration) error {
+func (l *scenario) join(ctx context.Context, amount uint64, valueSize int, baseline time.Duration) error {
 	l.report.Columns = stepColumns
-	l.say("putting %d bytes", amount)
-	if err := l.fill(ctx, amount, piece); err != nil {
+	l.logf("putting %d bytes", amount)
+	if err := l.fill(ctx, amount, valueSize); err != nil {
 		return err
 	}
-	if _, err := l.spread(ctx, kvdNodes); err != nil {
+	if _, err := l.balanceLeaders(ctx, kvdNodes); err != nil {
 		return err
 	}
 	// Background writes left over from the preload would distort the baseline.
@@ -76,7 +76,7 @@ func (l *life) join(ctx context.Context, amount uint64, piece int, calm time.Dur
 	if err := l.load.start(ctx); err != nil {
 		return err
 	}
-	if err := l.step(ctx, "warm-up", func(ctx context.Context) error { return sleepFor(ctx, calm/4) }); err != nil {
+	if err := l.step(ctx, "warm-up", func(ctx context.Context) error { return sleepFor(ctx, baseline/4) }); err != nil {
 		return err
 	}
 	var before, during [accesses]float64
@@ -84,7 +84,7 @@ func (l *life) join(ctx context.Context, amount uint64, piece int, calm time.Dur
 		row := l.report.Rows[len(l.report.Rows)-1]
 		into[read], into[written] = row[4].(float64), row[8].(float64)
 	}
-	if err := l.step(ctx, "before", func(ctx context.Context) error { return sleepFor(ctx, calm) }); err != nil {
+	if err := l.step(ctx, "before", func(ctx context.Context) error { return sleepFor(ctx, baseline) }); err != nil {
 		return err
 	}
 	p99s(&before)
@@ -94,7 +94,7 @@ func (l *life) join(ctx context.Context, amount uint64, piece int, calm time.Dur
 			return err
 		}
 		return await(ctx, "replicas and bytes are spread evenly", func(ctx context.Context) (err error) {
-			if spreadBy, err = l.evenness(ctx); err == nil && (spreadBy[0] > unbalanced || spreadBy[1] > unbalanced) {
+			if spreadBy, err = l.imbalance(ctx); err == nil && (spreadBy[0] > maxImbalance || spreadBy[1] > maxImbalance) {
 				err = fmt.Errorf("maximum deviation from the mean is %.3f for replicas and %.3f for bytes", spreadBy[0], spreadBy[1])
 			}
 			if err != nil {
@@ -107,14 +107,14 @@ func (l *life) join(ctx context.Context, amount uint64, piece int, calm time.Dur
 		return err
 	}
 	p99s(&during)
-	if err := l.step(ctx, "after", func(ctx context.Context) error { return sleepFor(ctx, calm/2) }); err != nil {
+	if err := l.step(ctx, "after", func(ctx context.Context) error { return sleepFor(ctx, baseline/2) }); err != nil {
 		return err
 	}
 	l.report.Bounds = append(l.report.Bounds,
-		atMost("replica imbalance", spreadBy[0], unbalanced, "of the mean"),
-		atMost("byte imbalance", spreadBy[1], unbalanced, "of the mean"))
+		atMost("replica imbalance", spreadBy[0], maxImbalance, "of the mean"),
+		atMost("byte imbalance", spreadBy[1], maxImbalance, "of the mean"))
 	for kind := range accesses {
-		l.report.Bounds = append(l.report.Bounds, atMost(kind.String()+" p99 vs baseline", during[kind]/before[kind], p99Disturbed, "ratio"))
+		l.report.Bounds = append(l.report.Bounds, atMost(kind.String()+" p99 vs baseline", during[kind]/before[kind], maxP99Ratio, "ratio"))
 	}
 	return nil
 }
@@ -125,25 +125,25 @@ const (
 )
 
 // settle waits for the nodes to stop writing, then syncs the file system.
-func (l *life) settle(ctx context.Context) error {
+func (l *scenario) settle(ctx context.Context) error {
 	began, pids := time.Now(), clusterPIDs(l.cluster)
 	had, err := bytesWritten(pids)
-	for calm := 0; err == nil && calm < settledFor; {
+	for idleSeconds := 0; err == nil && idleSeconds < settledFor; {
 		if err = sleepFor(ctx, time.Second); err != nil {
 			break
 		}
 		var have uint64
 		if have, err = bytesWritten(pids); have-had > settledBytes {
-			calm = 0
+			idleSeconds = 0
 		} else {
-			calm++
+			idleSeconds++
 		}
 		had = have
 	}
 	if err == nil {
 		err = syncDisk(l.dir)
 	}
-	l.say("disk writes settled after %.0f s", time.Since(began).Seconds())
+	l.logf("disk writes settled after %.0f s", time.Since(began).Seconds())
 	return err
 }
 
@@ -186,13 +186,13 @@ func syncDisk(dir string) error {
 }
 
 // fill writes amount bytes in values of the given size.
-func (l *life) fill(ctx context.Context, amount uint64, piece int) error {
-	values := amount / uint64(piece)
+func (l *scenario) fill(ctx context.Context, amount uint64, valueSize int) error {
+	values := amount / uint64(valueSize)
 	errs := make([]error, fillers)
 	var wg sync.WaitGroup
 	for i := range uint64(fillers) {
 		wg.Go(func() {
-			value := makeValue(piece, l.f.seed+i)
+			value := makeValue(valueSize, l.f.seed+i)
 			for n := i; n < values && errs[i] == nil; n += fillers {
 				binary.LittleEndian.PutUint64(value, n)
 				one, cancel := context.WithTimeout(ctx, readyTimeout)
@@ -207,7 +207,7 @@ func (l *life) fill(ctx context.Context, amount uint64, piece int) error {
 
 // imbalance returns the largest relative deviation of any node from the mean replica count and from
 // the mean byte count.
-func (l *life) evenness(ctx context.Context) (off [2]float64, err error) {
+func (l *scenario) imbalance(ctx context.Context) (off [2]float64, err error) {
 	members, err := l.admin.Members(ctx)
 	if err != nil {
 		return off, err
@@ -222,11 +222,11 @@ func (l *life) evenness(ctx context.Context) (off [2]float64, err error) {
 	if len(members) != len(l.cluster.Nodes()) {
 		return off, fmt.Errorf("cluster has %d members, want %d", len(members), len(l.cluster.Nodes()))
 	}
-	return [2]float64{offMean(all[0]), offMean(all[1])}, nil
+	return [2]float64{maxDeviation(all[0]), maxDeviation(all[1])}, nil
 }
 
 // maxDeviation returns the largest deviation from the mean, as a fraction of the mean.
-func offMean(xs []float64) (most float64) {
+func maxDeviation(xs []float64) (most float64) {
 	sum := 0.0
 	for _, x := range xs {
 		sum += x

@@ -35,7 +35,7 @@ func (s *kvdSystem) name() string { return "kvd" }
 
 func (s *kvdSystem) start(ctx context.Context, dir string, w workload) (err error) {
 	s.size, s.op = w.size, w.op
-	level, err := client.ParseConsistency(s.opt.level)
+	consistency, err := client.ParseConsistency(s.opt.consistency)
 	if err != nil {
 		return err
 	}
@@ -54,7 +54,7 @@ func (s *kvdSystem) start(ctx context.Context, dir string, w workload) (err erro
 	if err != nil {
 		return err
 	}
-	s.client, err = client.Dial(startCtx, client.Config{Endpoints: s.cluster.Endpoints(), Transport: s.opt.transport, Consistency: level})
+	s.client, err = client.Dial(startCtx, client.Config{Endpoints: s.cluster.Endpoints(), Transport: s.opt.transport, Consistency: consistency})
 	if err != nil {
 		return err
 	}
@@ -112,11 +112,11 @@ func (s *kvdSystem) describe() description {
 		},
 	}
 	if s.op == opGet {
-		level, _ := client.ParseConsistency(s.opt.level) // validated in start
-		if level == client.DefaultConsistency {
-			level = client.Linearizable
+		consistency, _ := client.ParseConsistency(s.opt.consistency) // validated in start
+		if consistency == client.DefaultConsistency {
+			consistency = client.Linearizable
 		}
-		d.Settings["reads"] = level.String()
+		d.Settings["reads"] = consistency.String()
 		d.Settings["transport"] = s.opt.transport
 	}
 	return d

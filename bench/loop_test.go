@@ -21,11 +21,11 @@ type fakeStore struct {
 		sync.Mutex
 		values map[string][]byte
 	}
-	under, most atomic.Int64 // current and peak concurrency
-	delay       time.Duration
-	failEvery   int64
-	calls       atomic.Int64
-	corrupt     func([]byte) []byte
+	inFlight, peak atomic.Int64 // current and peak concurrency
+	delay          time.Duration
+	failEvery      int64
+	calls          atomic.Int64
+	corrupt        func([]byte) []byte
 }
 
 func newFakeStore() *fakeStore {
@@ -35,10 +35,10 @@ func newFakeStore() *fakeStore {
 }
 
 func (f *fakeStore) enter() (leave func(), err error) {
-	n := f.under.Add(1)
+	n := f.inFlight.Add(1)
 	for {
-		most := f.most.Load()
-		if n <= most || f.most.CompareAndSwap(most, n) {
+		most := f.peak.Load()
+		if n <= most || f.peak.CompareAndSwap(most, n) {
 			break
 		}
 	}
@@ -48,7 +48,7 @@ func (f *fakeStore) enter() (leave func(), err error) {
 	if c := f.calls.Add(1); f.failEvery > 0 && c%f.failEvery == 0 {
 		err = errors.New("injected failure")
 	}
-	return func() { f.under.Add(-1) }, err
+	return func() { f.inFlight.Add(-1) }, err
 }
 
 func (f *fakeStore) get(_ context.Context, k key) ([]byte, error) {
@@ -118,7 +118,7 @@ func TestMeasureRecordsEachOperationOnce(t *testing.T) {
 			require.NotZero(t, s.ops)
 			require.EqualValues(t, s.ops, s.latency.TotalCount())
 			require.Less(t, s.ops, uint64(f.calls.Load()), "warm-up operations must not be counted")
-			require.LessOrEqual(t, f.most.Load(), int64(w.clients))
+			require.LessOrEqual(t, f.peak.Load(), int64(w.clients))
 			require.GreaterOrEqual(t, s.latency.Min(), (f.delay - f.delay/100).Nanoseconds())
 			require.GreaterOrEqual(t, s.elapsed, w.measure-f.delay)
 			// Four workers at 2 ms cannot exceed 2,000 operations per second.
@@ -158,7 +158,7 @@ func TestMeasureCountsErrorsAndGivesUp(t *testing.T) {
 	require.Less(t, time.Since(begin), w.measure/2, "workers must stop early on a dead system")
 }
 
-func TestMeasureSeesWrongAnswers(t *testing.T) {
+func TestMeasureDetectsCorruption(t *testing.T) {
 	for name, corrupt := range map[string]func([]byte) []byte{
 		"short":           func(v []byte) []byte { return v[:len(v)-1] },
 		"wrong key":       func(v []byte) []byte { v[0] ^= 1; return v },
@@ -181,19 +181,19 @@ func TestMeasureEndsWithItsContext(t *testing.T) {
 	f, w := newFakeStore(), smallLoad(opPut)
 	w.measure = time.Minute
 	ctx, cancel := context.WithCancel(t.Context())
-	stopping := &cancelled{fakeStore: f, ctx: ctx}
+	stopping := &canceledStore{fakeStore: f, ctx: ctx}
 	cancel()
 	_, err := measure(ctx, w, []conn{stopping})
 	require.ErrorIs(t, err, context.Canceled)
 }
 
 // canceledStore returns its context's error, as real clients do.
-type cancelled struct {
+type canceledStore struct {
 	*fakeStore
 	ctx context.Context
 }
 
-func (c *cancelled) put(context.Context, key, []byte) error { return c.ctx.Err() }
+func (c *canceledStore) put(context.Context, key, []byte) error { return c.ctx.Err() }
 
 func TestKeysAndValuesComeFromTheSeed(t *testing.T) {
 	a, b, other := makeKeys(1000, 7), makeKeys(1000, 7), makeKeys(1000, 8)

@@ -71,7 +71,7 @@ func newCommand() *cobra.Command {
 	fs.StringVarP(&f.output, "output", "o", "table", "output format: table or json")
 	fs.StringVar(&f.dir, "dir", "/var/tmp", "parent directory for temporary data; must not be on tmpfs for puts")
 	fs.StringVar(&f.opt.transport, "transport", "auto", "kvd read transport: auto, shm, tcp or grpc")
-	fs.StringVar(&f.opt.level, "level", "linearizable", "kvd read consistency: linearizable, session or stale")
+	fs.StringVar(&f.opt.consistency, "consistency", "linearizable", "kvd read consistency: linearizable, session or stale")
 	fs.StringVar(&f.opt.kvdBinary, "kvd-bin", "", "path to the kvd binary (default: build from source)")
 	cmd.AddCommand(newFailover(), newRolling(), newJoin(), newIdle(), newRestart(), newFloorNode())
 	return cmd
@@ -133,8 +133,8 @@ func (f flags) run(cmd *cobra.Command) error {
 	if m.Filesystem == "tmpfs" && w.op == opPut {
 		return fmt.Errorf("--dir %s is on tmpfs, where syncs do nothing; use a directory on a disk to measure puts", f.dir)
 	}
-	say := func(line string) { fmt.Fprintln(cmd.ErrOrStderr(), line) }
-	subjects, err := compare(cmd.Context(), systems, w, f.rounds, dir, say)
+	logf := func(line string) { fmt.Fprintln(cmd.ErrOrStderr(), line) }
+	subjects, err := compare(cmd.Context(), systems, w, f.rounds, dir, logf)
 	if err != nil {
 		return err
 	}

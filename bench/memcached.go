@@ -33,11 +33,11 @@ func (s *memcachedSystem) start(ctx context.Context, dir string, w workload) (er
 	if need := len(w.keys) * (w.size + 128) >> 20; need > memcachedMiB/2 {
 		return fmt.Errorf("memcached: %d keys of %d bytes need about %d MiB, over half of its %d MiB; reduce --keys", len(w.keys), w.size, need, memcachedMiB)
 	}
-	drawn, err := ports.Take("127.0.0.1", 1)
+	freePorts, err := ports.Take("127.0.0.1", 1)
 	if err != nil {
 		return err
 	}
-	args := []string{"-l", "127.0.0.1", "-p", strconv.Itoa(drawn[0]), "-U", "0",
+	args := []string{"-l", "127.0.0.1", "-p", strconv.Itoa(freePorts[0]), "-U", "0",
 		"-m", strconv.Itoa(memcachedMiB), "-t", strconv.Itoa(s.threads()), "-c", "4096"}
 	// memcached requires -u when run as root.
 	if u, err := user.Current(); err == nil && u.Uid == "0" {
@@ -48,7 +48,7 @@ func (s *memcachedSystem) start(ctx context.Context, dir string, w workload) (er
 		return err
 	}
 	s.procs = []*process{p}
-	s.client = memcache.New(loopback(drawn[0]))
+	s.client = memcache.New(loopback(freePorts[0]))
 	s.client.MaxIdleConns = w.clients
 	s.client.Timeout = 5 * time.Second
 	return waitReady(ctx, s.name(), s.procs, func(context.Context) error { return s.client.Ping() })

@@ -14,9 +14,9 @@ import (
 )
 
 const (
-	readyTimeout = 30 * time.Second
-	stopTimeout  = 10 * time.Second
-	probePause   = 20 * time.Millisecond
+	readyTimeout  = 30 * time.Second
+	stopTimeout   = 10 * time.Second
+	probeInterval = 20 * time.Millisecond
 )
 
 // process is a server that this run started.
@@ -75,7 +75,7 @@ func pidsOf(ps []*process) []int {
 }
 
 // exitError returns an error with the process's exit status and last log lines.
-func (p *process) died() error {
+func (p *process) exitError() error {
 	text, err := os.ReadFile(p.log)
 	if err != nil {
 		return fmt.Errorf("%s exited (%v); failed to read its log: %w", p.name, p.err, err)
@@ -122,14 +122,14 @@ func waitReady(ctx context.Context, name string, ps []*process, probe func(conte
 		for _, p := range ps {
 			select {
 			case <-p.done:
-				return p.died()
+				return p.exitError()
 			default:
 			}
 		}
 		select {
 		case <-ctx.Done():
 			return fmt.Errorf("%s is not ready after %v: %w", name, readyTimeout, err)
-		case <-time.After(probePause):
+		case <-time.After(probeInterval):
 		}
 	}
 }

@@ -24,19 +24,19 @@ func (s *redisSystem) start(ctx context.Context, dir string, w workload) (err er
 	if s.binary, err = findBinary("redis-server", "redis-server"); err != nil {
 		return err
 	}
-	drawn, err := ports.Take("127.0.0.1", 1)
+	freePorts, err := ports.Take("127.0.0.1", 1)
 	if err != nil {
 		return err
 	}
 	dir = filepath.Join(dir, "redis")
 	p, err := startProcess(dir, "redis-server", s.binary,
-		"--bind", "127.0.0.1", "--port", strconv.Itoa(drawn[0]), "--dir", dir,
+		"--bind", "127.0.0.1", "--port", strconv.Itoa(freePorts[0]), "--dir", dir,
 		"--appendonly", "yes", "--appendfsync", "always", "--save", "", "--daemonize", "no")
 	if err != nil {
 		return err
 	}
 	s.procs, s.size = []*process{p}, w.size
-	s.client = redis.NewClient(&redis.Options{Addr: loopback(drawn[0]), PoolSize: w.clients, MinIdleConns: w.clients, MaxRetries: -1})
+	s.client = redis.NewClient(&redis.Options{Addr: loopback(freePorts[0]), PoolSize: w.clients, MinIdleConns: w.clients, MaxRetries: -1})
 	return waitReady(ctx, s.name(), s.procs, func(ctx context.Context) error { return s.client.Ping(ctx).Err() })
 }
 

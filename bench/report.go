@@ -32,7 +32,7 @@ type workloadReport struct {
 	Keys            int       `json:"keys"`
 	Seed            uint64    `json:"seed"`
 	Rounds          int       `json:"rounds"`
-	SecondsARound   float64   `json:"seconds_a_round"`
+	SecondsPerRound float64   `json:"seconds_per_round"`
 	WarmupSeconds   float64   `json:"warmup_seconds"`
 	Loop            string    `json:"loop"`
 	KeyDistribution string    `json:"key_distribution"`
@@ -73,7 +73,7 @@ func makeReport(subjects []*subject, w workload, rounds int) report {
 		Commit: sourceCommit(),
 		Workload: workloadReport{
 			Op: w.op, Clients: w.clients, ValueBytes: w.size, Keys: len(w.keys), Seed: w.seed, Rounds: rounds,
-			SecondsARound: w.measure.Seconds(), WarmupSeconds: w.warmup.Seconds(),
+			SecondsPerRound: w.measure.Seconds(), WarmupSeconds: w.warmup.Seconds(),
 			Loop: "closed", KeyDistribution: "uniform",
 		},
 	}
@@ -165,7 +165,7 @@ func (r report) writeTable(w io.Writer) error {
 	var b strings.Builder
 	wl := r.Workload
 	fmt.Fprintf(&b, "%s, %d clients, values of %d bytes, %d keys of %d bytes, %d rounds of %g s after %g s of warm-up, seed %d\n",
-		wl.Op, wl.Clients, wl.ValueBytes, wl.Keys, wl.KeyBytes, wl.Rounds, wl.SecondsARound, wl.WarmupSeconds, wl.Seed)
+		wl.Op, wl.Clients, wl.ValueBytes, wl.Keys, wl.KeyBytes, wl.Rounds, wl.SecondsPerRound, wl.WarmupSeconds, wl.Seed)
 	t := table.NewWriter()
 	t.SetStyle(table.StyleLight)
 	t.Style().Format.Header = text.FormatDefault

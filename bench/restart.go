@@ -44,13 +44,13 @@ func newRestart() *cobra.Command {
 	fs.IntVar(&o.size, "size", 100, "value size in bytes")
 	fs.IntVar(&o.clients, "clients", 512, "concurrent puts during the preload")
 	fs.IntVar(&o.rounds, "rounds", 2, "number of restarts per signal")
-	fs.Var(&arena, "arena", "arena size per node; should fit all values")
+	fs.Var(&arena, "arena-size", "arena size per node; should fit all values")
 	o.define(cmd)
 	return cmd
 }
 
 // restartTimes holds the timings of one cluster restart.
-type restarted struct {
+type restartTimes struct {
 	how     string
 	ended   time.Duration // shutdown duration
 	serving time.Duration // from start until all nodes are serving
@@ -68,9 +68,9 @@ func (o *restart) run(cmd *cobra.Command, arena byteSize) error {
 		return err
 	}
 	settings := map[string]string{
-		"nodes": fmt.Sprint(o.nodes), "shards": fmt.Sprint(o.shards), "keys": fmt.Sprint(o.keys), "value bytes": fmt.Sprint(o.size), "arena": arena.String(),
+		"nodes": fmt.Sprint(o.nodes), "shards": fmt.Sprint(o.shards), "keys": fmt.Sprint(o.keys), "value bytes": fmt.Sprint(o.size), "arena-size": arena.String(),
 	}
-	return o.nodeFlags.run(cmd, settings, func(ctx context.Context, r *aRun) (err error) {
+	return o.nodeFlags.run(cmd, settings, func(ctx context.Context, r *benchRun) (err error) {
 		c, err := o.start(ctx, r.dir, o.nodes, o.shards, fmt.Sprintf("--arena-size=%d", uint64(arena)))
 		if err != nil {
 			return err
@@ -78,10 +78,10 @@ func (o *restart) run(cmd *cobra.Command, arena byteSize) error {
 		defer func() { err = errors.Join(err, c.Kill()) }()
 		keys := makeKeys(o.keys, o.seed)
 		began := time.Now()
-		if err := o.fill(ctx, c, keys, r.say); err != nil {
+		if err := o.fill(ctx, c, keys, r.logf); err != nil {
 			return err
 		}
-		r.say("filled in %.1f s", time.Since(began).Seconds())
+		r.logf("filled in %.1f s", time.Since(began).Seconds())
 		r.report.Columns = []string{"after", "shutdown (s)", "serving (s)", "first get (s)", "first put (s)", "CPU (s)"}
 		slowest := time.Duration(0)
 		for range o.rounds {
@@ -91,7 +91,7 @@ func (o *restart) run(cmd *cobra.Command, arena byteSize) error {
 					return err
 				}
 				r.report.row(x.how, x.ended.Seconds(), x.serving.Seconds(), x.got.Seconds(), x.put.Seconds(), x.cpu.Seconds())
-				r.say("restart after %s: all nodes serving in %.2f s", x.how, x.serving.Seconds())
+				r.logf("restart after %s: all nodes serving in %.2f s", x.how, x.serving.Seconds())
 				slowest = max(slowest, x.serving, x.got)
 			}
 		}
@@ -100,7 +100,7 @@ func (o *restart) run(cmd *cobra.Command, arena byteSize) error {
 	})
 }
 
-func (o *restart) fill(ctx context.Context, c *devcluster.Cluster, keys []key, say func(format string, args ...any)) error {
+func (o *restart) fill(ctx context.Context, c *devcluster.Cluster, keys []key, logf func(format string, args ...any)) error {
 	cl, err := client.Dial(ctx, client.Config{Endpoints: c.Endpoints()})
 	if err != nil {
 		return err
@@ -123,10 +123,10 @@ func (o *restart) fill(ctx context.Context, c *devcluster.Cluster, keys []key, s
 					return
 				}
 				if n > 0 && n%1_000_000 == 0 {
-					say("put %d of %d values", n, len(keys))
+					logf("put %d of %d values", n, len(keys))
 				}
 				stamp(value, keys[n])
-				err := putPatiently(ctx, cl, keys[n].bytes, value)
+				err := putWithRetry(ctx, cl, keys[n].bytes, value)
 				if err != nil {
 					errs[i] = fmt.Errorf("putting key %s: %w", keys[n].text, err)
 				}
@@ -138,7 +138,7 @@ func (o *restart) fill(ctx context.Context, c *devcluster.Cluster, keys []key, s
 }
 
 // putWithRetry retries an idempotent put, which can time out on a busy machine.
-func putPatiently(ctx context.Context, cl *client.Client, key, value []byte) error {
+func putWithRetry(ctx context.Context, cl *client.Client, key, value []byte) error {
 	const tries = 20
 	for n := 1; ; n++ {
 		_, err := cl.Put(ctx, key, value)
@@ -148,8 +148,8 @@ func putPatiently(ctx context.Context, cl *client.Client, key, value []byte) err
 	}
 }
 
-func (o *restart) restart(ctx context.Context, c *devcluster.Cluster, how syscall.Signal, keys []key) (restarted, error) {
-	r := restarted{how: map[syscall.Signal]string{syscall.SIGTERM: "SIGTERM", syscall.SIGKILL: "SIGKILL"}[how]}
+func (o *restart) restart(ctx context.Context, c *devcluster.Cluster, how syscall.Signal, keys []key) (restartTimes, error) {
+	r := restartTimes{how: map[syscall.Signal]string{syscall.SIGTERM: "SIGTERM", syscall.SIGKILL: "SIGKILL"}[how]}
 	began := time.Now()
 	var err error
 	if how == syscall.SIGKILL {

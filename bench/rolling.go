@@ -16,7 +16,7 @@ import (
 const rollingNodes = 4
 
 func newRolling() *cobra.Command {
-	f, rounds := &lifeFlags{}, 0
+	f, rounds := &scenarioFlags{}, 0
 	cmd := &cobra.Command{
 		Use:           "rolling",
 		Short:         "Measure the impact of rolling restarts and drains",
@@ -29,7 +29,7 @@ func newRolling() *cobra.Command {
 			if rounds < 1 {
 				return fmt.Errorf("--rounds %d: want at least 1", rounds)
 			}
-			return f.run(cmd, rollingNodes, map[string]string{"rounds": fmt.Sprint(rounds)}, nil, func(ctx context.Context, l *life) error { return l.rolling(ctx, rounds) })
+			return f.run(cmd, rollingNodes, map[string]string{"rounds": fmt.Sprint(rounds)}, nil, func(ctx context.Context, l *scenario) error { return l.rolling(ctx, rounds) })
 		},
 	}
 	cmd.Flags().IntVar(&rounds, "rounds", 1, "number of times to restart and drain every node")
@@ -37,9 +37,9 @@ func newRolling() *cobra.Command {
 	return cmd
 }
 
-func (l *life) rolling(ctx context.Context, rounds int) error {
+func (l *scenario) rolling(ctx context.Context, rounds int) error {
 	l.report.Columns = stepColumns
-	if _, err := l.spread(ctx, kvdNodes); err != nil {
+	if _, err := l.balanceLeaders(ctx, kvdNodes); err != nil {
 		return err
 	}
 	if err := l.load.start(ctx); err != nil {
@@ -60,7 +60,7 @@ func (l *life) rolling(ctx context.Context, rounds int) error {
 				if err := n.AwaitServing(ctx); err != nil {
 					return err
 				}
-				_, err := l.spread(ctx, kvdNodes)
+				_, err := l.balanceLeaders(ctx, kvdNodes)
 				return err
 			})
 			if err != nil {
@@ -79,7 +79,7 @@ func (l *life) rolling(ctx context.Context, rounds int) error {
 var stepColumns = []string{"step", "seconds", "reads", "p50 ms", "p99 ms", "max ms", "writes", "p50 ms ", "p99 ms ", "max ms ", "node cores", "client cores"}
 
 // cpuTimes returns the CPU time of each node and of this process, by PID.
-func (l *life) cpuOf() map[int]time.Duration {
+func (l *scenario) cpuTimes() map[int]time.Duration {
 	used := map[int]time.Duration{}
 	for _, n := range l.cluster.Nodes() {
 		if t, ok := cpuTime([]int{n.PID()}); ok {
@@ -106,11 +106,11 @@ func coresUsed(before, after map[int]time.Duration, self int, seconds float64) (
 }
 
 // step runs f and adds a report row with the load's latencies during that time.
-func (l *life) step(ctx context.Context, name string, f func(ctx context.Context) error) error {
-	ctx, cancel := context.WithTimeout(ctx, patience)
+func (l *scenario) step(ctx context.Context, name string, f func(ctx context.Context) error) error {
+	ctx, cancel := context.WithTimeout(ctx, settleTimeout)
 	defer cancel()
 	l.load.latencies()
-	began, cpu := time.Now(), l.cpuOf()
+	began, cpu := time.Now(), l.cpuTimes()
 	if err := f(ctx); err != nil {
 		return fmt.Errorf("%s: %w", name, err)
 	}
@@ -119,16 +119,16 @@ func (l *life) step(ctx context.Context, name string, f func(ctx context.Context
 	for kind := range accesses {
 		row = append(row, h[kind].TotalCount(), millis(h[kind], 50), millis(h[kind], 99), millis(h[kind], 100))
 	}
-	nodes, clients := coresUsed(cpu, l.cpuOf(), os.Getpid(), time.Since(began).Seconds())
+	nodes, clients := coresUsed(cpu, l.cpuTimes(), os.Getpid(), time.Since(began).Seconds())
 	l.report.row(append(row, nodes, clients)...)
 	counts, wrong, _ := l.load.failures()
-	l.say("%s: %.1f s, %d reads (max %.0f ms), %d writes (max %.0f ms); so far %d failed reads, %d failed writes, %d incorrect responses", name, time.Since(began).Seconds(),
+	l.logf("%s: %.1f s, %d reads (max %.0f ms), %d writes (max %.0f ms); so far %d failed reads, %d failed writes, %d incorrect responses", name, time.Since(began).Seconds(),
 		h[read].TotalCount(), millis(h[read], 100), h[written].TotalCount(), millis(h[written], 100), counts[read], counts[written], wrong)
 	return nil
 }
 
 // drain drains a node and then reactivates it.
-func (l *life) drain(ctx context.Context, id uint64) error {
+func (l *scenario) drain(ctx context.Context, id uint64) error {
 	if err := l.admin.Drain(ctx, id, admin.DrainOptions{}); err != nil {
 		return err
 	}
@@ -148,7 +148,7 @@ func (l *life) drain(ctx context.Context, id uint64) error {
 	return l.balanced(ctx)
 }
 
-func (l *life) member(ctx context.Context, id uint64) (*kvdv1.MemberStatus, error) {
+func (l *scenario) member(ctx context.Context, id uint64) (*kvdv1.MemberStatus, error) {
 	members, err := l.admin.Members(ctx)
 	if err != nil {
 		return nil, err
@@ -162,7 +162,7 @@ func (l *life) member(ctx context.Context, id uint64) (*kvdv1.MemberStatus, erro
 }
 
 // balanced waits until no move is planned or in flight.
-func (l *life) balanced(ctx context.Context) error {
+func (l *scenario) balanced(ctx context.Context) error {
 	return await(ctx, "replicas are balanced", func(ctx context.Context) error {
 		plan, err := l.admin.Rebalance(ctx, true)
 		if err != nil {

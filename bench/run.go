@@ -67,33 +67,33 @@ func (f *nodeFlags) start(ctx context.Context, dir string, nodes, shards int, ow
 }
 
 // benchRun is the state of a running subcommand.
-type aRun struct {
+type benchRun struct {
 	dir    string
-	say    func(format string, args ...any)
+	logf   func(format string, args ...any)
 	report *runReport
 }
 
 // run calls body with a temporary directory and prints the report. It returns an error if a target
 // was missed.
-func (f *nodeFlags) run(cmd *cobra.Command, settings map[string]string, body func(ctx context.Context, r *aRun) error) (err error) {
+func (f *nodeFlags) run(cmd *cobra.Command, settings map[string]string, body func(ctx context.Context, r *benchRun) error) (err error) {
 	dir, err := os.MkdirTemp(f.dir, "kvd-bench-")
 	if err != nil {
 		return err
 	}
 	began := time.Now()
-	r := &aRun{dir: dir, report: &runReport{
+	r := &benchRun{dir: dir, report: &runReport{
 		Time: began.UTC().Truncate(time.Second), Run: cmd.Name(), Commit: sourceCommit(), Machine: describeMachine(dir), LoadBefore: loadAverage(),
 		Settings: settings, Rows: [][]any{}, Failures: []string{}, Notes: []string{},
 	}}
 	if len(f.args) > 0 {
 		settings["arguments"] = strings.Join(f.args, " ")
 	}
-	r.say = func(format string, args ...any) {
+	r.logf = func(format string, args ...any) {
 		fmt.Fprintf(cmd.ErrOrStderr(), "%7.1f s  %s\n", time.Since(began).Seconds(), fmt.Sprintf(format, args...))
 	}
 	defer func() {
 		if f.keep {
-			r.say("data and logs kept in %s", dir)
+			r.logf("data and logs kept in %s", dir)
 		} else {
 			err = errors.Join(err, os.RemoveAll(dir))
 		}
@@ -180,7 +180,7 @@ func (r *runReport) write(w io.Writer, output string) error {
 		t.AppendRow(cells)
 	}
 	b.WriteString(t.Render() + "\n")
-	t = newRunTable(table.Row{"bound", "seen", "unit", "want", "met"})
+	t = newRunTable(table.Row{"target", "measured", "unit", "want", "met"})
 	for _, x := range r.Bounds {
 		t.AppendRow(table.Row{x.Name, fmt.Sprintf("%.4g", x.Seen), x.Unit, x.Want, map[bool]string{true: "yes", false: "NO"}[x.Met]})
 	}

@@ -48,13 +48,13 @@ type noter interface{ notes() []string }
 
 // options holds the kvd-specific settings.
 type options struct {
-	transport string
-	level     string
-	kvdBinary string // empty to build from source
+	transport   string
+	consistency string
+	kvdBinary   string // empty to build from source
 }
 
 // factories maps system names to constructors.
-var makers = map[string]func(options) system{
+var factories = map[string]func(options) system{
 	"kvd":       func(o options) system { return &kvdSystem{opt: o} },
 	"memcached": func(options) system { return &memcachedSystem{} },
 	"redis":     func(options) system { return &redisSystem{} },
@@ -68,10 +68,10 @@ func makeSystems(list string, o options) ([]system, error) {
 	seen := map[string]bool{}
 	for _, name := range strings.Split(list, ",") {
 		name = strings.TrimSpace(name)
-		mk, ok := makers[name]
+		mk, ok := factories[name]
 		if !ok {
 			var known []string
-			for n := range makers {
+			for n := range factories {
 				known = append(known, n)
 			}
 			sort.Strings(known)

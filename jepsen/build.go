@@ -35,7 +35,7 @@ func (f *flags) build(ctx context.Context, dir string, broken bool) (p binaries,
 		if p.kvd, err = filepath.Abs(f.kvdBin); err != nil {
 			return p, err
 		}
-		if p.chaos, err = takesOrders(ctx, p.kvd); err != nil {
+		if p.chaos, err = hasChaosTag(ctx, p.kvd); err != nil {
 			return p, err
 		}
 	}
@@ -58,25 +58,25 @@ func (f *flags) build(ctx context.Context, dir string, broken bool) (p binaries,
 
 // checkUpgradeFrom resolves --upgrade-from to the path that /proc will report. Both binaries get
 // the same flags, so they must agree on the chaos tag.
-func (f *flags) checkEarlier(ctx context.Context, p binaries) (err error) {
-	if f.earlier == "" {
+func (f *flags) checkUpgradeFrom(ctx context.Context, p binaries) (err error) {
+	if f.upgradeFrom == "" {
 		return nil
 	}
-	if f.earlier, err = filepath.EvalSymlinks(f.earlier); err == nil {
-		f.earlier, err = filepath.Abs(f.earlier)
+	if f.upgradeFrom, err = filepath.EvalSymlinks(f.upgradeFrom); err == nil {
+		f.upgradeFrom, err = filepath.Abs(f.upgradeFrom)
 	}
 	if err != nil {
 		return fmt.Errorf("--upgrade-from: %w", err)
 	}
-	orders, err := takesOrders(ctx, f.earlier)
+	orders, err := hasChaosTag(ctx, f.upgradeFrom)
 	if err == nil && orders != p.chaos {
-		err = fmt.Errorf("both binaries or neither must have the chaos tag: --upgrade-from %s: %v, %s: %v", f.earlier, orders, p.kvd, p.chaos)
+		err = fmt.Errorf("both binaries or neither must have the chaos tag: --upgrade-from %s: %v, %s: %v", f.upgradeFrom, orders, p.kvd, p.chaos)
 	}
 	return err
 }
 
 // hasChaosTag reports whether a kvd binary was built with the chaos tag.
-func takesOrders(ctx context.Context, kvd string) (bool, error) {
+func hasChaosTag(ctx context.Context, kvd string) (bool, error) {
 	help, err := exec.CommandContext(ctx, kvd, "start", "--help").CombinedOutput()
 	if err != nil {
 		return false, fmt.Errorf("%s start --help: %w\n%s", kvd, err, help)

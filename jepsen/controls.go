@@ -35,7 +35,7 @@ const (
 )
 
 // hugeValues overwrites large values at full speed so that their memory is reused quickly.
-func huge(f *flags) { f.shards, f.keys, f.rate, f.minSize, f.maxSize = 1, 2, 0, 1<<20, 1<<20 }
+func hugeValues(f *flags) { f.shards, f.keys, f.rate, f.minSize, f.maxSize = 1, 2, 0, 1<<20, 1<<20 }
 
 var controls = []control{
 	{variant: "no-confirmation", sim: true},
@@ -57,11 +57,11 @@ var controls = []control{
 		set: func(f *flags) { f.arena, f.keys, f.rate = "4MiB", 400, 0 }},
 	{variant: "layout-gen-ignored", workload: "register", nemesis: "grow", transport: "shm", set: func(f *flags) { f.shards, f.rate, f.maxSize = 1, 0, 256 }},
 	{variant: "bucket-sum-ignored", sim: true},
-	{variant: "checksum-ignored", workload: "register", nemesis: "none", transport: "tcp", set: huge},
+	{variant: "checksum-ignored", workload: "register", nemesis: "none", transport: "tcp", set: hugeValues},
 }
 
 // controlResult is the outcome of one control.
-type caught struct {
+type controlResult struct {
 	by     string
 	took   time.Duration
 	repeat string
@@ -91,7 +91,7 @@ func (f *flags) runControls(cmd *cobra.Command) error {
 		one := *f
 		one.programs, one.broken = &p, c.variant
 		began := time.Now()
-		var got caught
+		var got controlResult
 		if c.sim {
 			got = c.bySim(cmd.Context())
 		} else {
@@ -113,7 +113,7 @@ func (f *flags) runControls(cmd *cobra.Command) error {
 }
 
 // within records the elapsed time and fails the result if it exceeds controlLimit.
-func (c caught) within(took time.Duration) caught {
+func (c controlResult) within(took time.Duration) controlResult {
 	c.took = took
 	if c.err == nil && took > controlLimit {
 		c.err = fmt.Errorf("caught by %s, but only after %.0f s: want at most %.0f s", c.by, took.Seconds(), controlLimit.Seconds())
@@ -122,7 +122,7 @@ func (c caught) within(took time.Duration) caught {
 }
 
 // timeForAnotherRun reports whether a run as long as the last would end within controlLimit.
-func another(spent, last time.Duration) bool { return spent+last <= controlLimit }
+func timeForAnotherRun(spent, last time.Duration) bool { return spent+last <= controlLimit }
 
 func chosenControls(names string) ([]control, error) {
 	if names == "all" {
@@ -151,13 +151,13 @@ func controlNames() []string {
 }
 
 // byRun calls once with successive seeds until it finds a violation or runs out of time.
-func (c control) byRun(f *flags, once func() (*outcome, error)) caught {
+func (c control) byRun(f *flags, once func() (*outcome, error)) controlResult {
 	f.workload, f.nemesis, f.transport, f.length, f.shards = c.workload, c.nemesis, c.transport, controlTime, defaultShards(c.workload, nil)
 	if c.set != nil {
 		c.set(f)
 	}
 	for began := time.Now(); ; f.seed++ {
-		got := caught{repeat: fmt.Sprintf("go run ./jepsen --control %s --seed %d", c.variant, f.seed)}
+		got := controlResult{repeat: fmt.Sprintf("go run ./jepsen --control %s --seed %d", c.variant, f.seed)}
 		last := time.Now()
 		o, err := once()
 		switch {
@@ -165,7 +165,7 @@ func (c control) byRun(f *flags, once func() (*outcome, error)) caught {
 			got.by = fmt.Sprintf("%s, %s over %s: %s", c.workload, c.nemesis, c.transport, o.r.Findings[0].Kind)
 		case err != nil:
 			got.err = err
-		case !another(time.Since(began), time.Since(last)):
+		case !timeForAnotherRun(time.Since(began), time.Since(last)):
 			got.err = fmt.Errorf("no violation was found in %.0f s, the last verdict was %s", time.Since(began).Seconds(), o.r.Verdict)
 		default:
 			continue
@@ -177,17 +177,17 @@ func (c control) byRun(f *flags, once func() (*outcome, error)) caught {
 var foundSeed = regexp.MustCompile(`(?m)^(\S+): caught by seed (\d+), .*?: (.*)$`)
 
 // bySim runs the simulator until a seed exposes the variant.
-func (c control) bySim(ctx context.Context) caught {
+func (c control) bySim(ctx context.Context) controlResult {
 	args := []string{"test", "-tags", "chaos", "-count=1", module + "internal/test/sim", "-run", "^TestControl$", "-v", "-variant", c.variant}
-	got := caught{repeat: "go test -tags chaos ./internal/test/sim -run TestControl -v -variant " + c.variant}
+	got := controlResult{repeat: "go test -tags chaos ./internal/test/sim -run TestControl -v -variant " + c.variant}
 	ctx, cancel := context.WithTimeout(ctx, 2*controlLimit)
 	defer cancel()
 	out, err := exec.CommandContext(ctx, "go", args...).CombinedOutput()
-	return c.seedIn(got, string(out), err)
+	return c.parseSimOutput(got, string(out), err)
 }
 
 // parseSimOutput extracts the failing seed and the kind of finding from the simulator's output.
-func (c control) seedIn(got caught, out string, err error) caught {
+func (c control) parseSimOutput(got controlResult, out string, err error) controlResult {
 	m := foundSeed.FindStringSubmatch(out)
 	if err != nil || m == nil || m[1] != c.variant {
 		got.err = fmt.Errorf("the simulator did not catch the variant: %w\n%s", cmp.Or(err, errNoSeed), out)

@@ -1,37 +1,82 @@
-//go:build chaos
-
 package main
 
 import (
-	"slices"
+	"errors"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/chaos"
-	"github.com/kvd-io/kvd/jepsen/nemesis"
-	"github.com/kvd-io/kvd/jepsen/workload"
+	"github.com/kvd-io/kvd/jepsen/check"
 )
 
-func TestEveryVariantHasAControl(t *testing.T) {
-	var variants []string
-	for _, v := range chaos.All() {
-		variants = append(variants, v.String())
+func TestControlRequiresViolation(t *testing.T) {
+	c := control{variant: "no-confirmation", workload: "register", nemesis: "stop", transport: "shm"}
+	for _, x := range []struct {
+		name     string
+		verdicts []check.Verdict // one per run; the last one repeats
+		by       string
+		err      string
+		runs     int // 0 means until the time limit
+	}{
+		{"violation", []check.Verdict{check.Violation}, "register, stop over shm: lost", "", 1},
+		{"later", []check.Verdict{check.Broken, check.Undecided, check.Pass, check.Violation}, "register, stop over shm: lost", "", 4},
+		{"pass", []check.Verdict{check.Pass}, "", "the last verdict was PASS", 0},
+		{"broken", []check.Verdict{check.Broken}, "", "the last verdict was BROKEN", 0},
+		{"unknown", []check.Verdict{check.Undecided}, "", "the last verdict was UNKNOWN", 0},
+	} {
+		t.Run(x.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				f, runs, began := &flags{seed: 5}, 0, time.Now()
+				got := c.byRun(f, func() (*outcome, error) {
+					require.Equal(t, uint64(5+runs), f.seed, "each run must use a new seed")
+					<-time.After(f.length)
+					v := x.verdicts[min(runs, len(x.verdicts)-1)]
+					runs++
+					r := &check.Report{Verdict: v}
+					if v == check.Violation {
+						r.Findings = []check.Finding{{Kind: "lost"}}
+					}
+					return &outcome{r: r}, nil
+				})
+				require.Equal(t, x.by, got.by)
+				if x.err != "" {
+					require.ErrorContains(t, got.err, x.err)
+					require.Greater(t, runs, 1)
+					require.LessOrEqual(t, time.Since(began), controlLimit+controlTime)
+					return
+				}
+				require.NoError(t, got.err)
+				require.Equal(t, x.runs, runs)
+				require.Contains(t, got.repeat, "--control no-confirmation")
+			})
+		})
 	}
-	names := controlNames()
-	slices.Sort(variants)
-	slices.Sort(names)
-	require.Equal(t, variants, names)
-	for _, c := range controls {
-		require.NotEqual(t, c.workload != "", c.sim, "%s must use either a workload or the simulator", c.variant)
-		if c.sim {
-			continue
-		}
-		require.Contains(t, workload.Names(), c.workload, c.variant)
-		require.Contains(t, allTransports, c.transport, c.variant)
-		_, err := nemesis.ParseKinds(c.nemesis)
-		require.NoError(t, err, c.variant)
+	got := c.byRun(&flags{}, func() (*outcome, error) { return nil, errors.New("no port") })
+	require.ErrorContains(t, got.err, "no port")
+	require.Empty(t, got.by)
+}
+
+func TestControlIgnoresArtifactErrors(t *testing.T) {
+	r := &check.Report{Verdict: check.Violation, Findings: []check.Finding{{Kind: "lost"}}}
+	got := (control{workload: "once"}).byRun(&flags{}, func() (*outcome, error) { return &outcome{r: r}, errors.New("disk full") })
+	require.NoError(t, got.err)
+	require.Contains(t, got.by, "lost")
+}
+
+func TestParseSimOutput(t *testing.T) {
+	c := control{variant: "config-ignored"}
+	got := c.parseSimOutput(controlResult{}, "=== RUN\nconfig-ignored: caught by seed 36, the 36. seed, after 5.9s: VIOLATION [linearizability: key-17: no order] []\nPASS\n", nil)
+	require.NoError(t, got.err)
+	require.Equal(t, "internal/test/sim seed 36: linearizability", got.by)
+	for out, err := range map[string]error{
+		"PASS\n": nil,
+		"retry-twice: caught by seed 1, the 1. seed, after 1s: VIOLATION [once: k] []\n":               nil,
+		"config-ignored: caught by seed 36, the 36. seed, after 5.9s: VIOLATION [session: k] []\nFAIL": errors.New("exit 1"),
+	} {
+		got := c.parseSimOutput(controlResult{}, out, err)
+		require.Error(t, got.err, out)
+		require.Empty(t, got.by)
 	}
-	_, err := chosenControls("no-confirmation,nonsense")
-	require.ErrorContains(t, err, `"nonsense"`)
 }

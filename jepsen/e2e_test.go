@@ -42,7 +42,7 @@ func build(t *testing.T) (jepsen, kvd string) {
 }
 
 // runOnLoopback runs jepsen and returns its output and history.
-func wholeRun(t *testing.T, bin, kvd string, args ...string) (out, errOut, file string, h *history.History) {
+func runOnLoopback(t *testing.T, bin, kvd string, args ...string) (out, errOut, file string, h *history.History) {
 	t.Helper()
 	dir := t.TempDir()
 	ctx, cancel := context.WithTimeout(context.Background(), 12*time.Minute) // guards against a hang
@@ -63,11 +63,11 @@ func wholeRun(t *testing.T, bin, kvd string, args ...string) (out, errOut, file 
 // TestLoopbackRun runs with process faults and then rechecks the saved history.
 func TestLoopbackRun(t *testing.T) {
 	bin, kvd := build(t)
-	out, _, file, h := wholeRun(t, bin, kvd, "--nemesis", "kill,stop,transfer", "--time", "8s", "--seed", "11")
+	out, _, file, h := runOnLoopback(t, bin, kvd, "--nemesis", "kill,stop,transfer", "--time", "8s", "--seed", "11")
 	require.True(t, strings.HasPrefix(out, "PASS"), out)
 	require.NotEmpty(t, h.Faults)
 	require.NotNil(t, h.End)
-	again, err := exec.Command(bin, "--judge", file).Output()
+	again, err := exec.Command(bin, "--analyze", file).Output()
 	require.NoError(t, err)
 	require.True(t, strings.HasPrefix(string(again), "PASS"), "%s", again)
 }
@@ -75,7 +75,7 @@ func TestLoopbackRun(t *testing.T) {
 // TestDiskFaultsAreSeen also checks that an exit caused by a disk fault does not count as a crash.
 func TestDiskFaultsAreSeen(t *testing.T) {
 	bin, kvd := build(t)
-	_, errOut, _, h := wholeRun(t, bin, kvd, "--nemesis", "disk", "--time", "30s", "--seed", "2", "--until-seen", "2m")
+	_, errOut, _, h := runOnLoopback(t, bin, kvd, "--nemesis", "disk", "--time", "30s", "--seed", "2", "--until-seen", "2m")
 	seen := map[string]bool{}
 	for _, f := range h.Faults {
 		seen[f.Kind] = seen[f.Kind] || f.Seen
@@ -88,7 +88,7 @@ func TestDiskFaultsAreSeen(t *testing.T) {
 
 func TestMembershipFaultsAreSeen(t *testing.T) {
 	bin, kvd := build(t)
-	out, errOut, _, h := wholeRun(t, bin, kvd, "--nemesis", "churn,moves,kill", "--time", "50s", "--seed", "1",
+	out, errOut, _, h := runOnLoopback(t, bin, kvd, "--nemesis", "churn,moves,kill", "--time", "50s", "--seed", "1",
 		"--until-seen", "4m", "--check-timeout", "2m")
 	require.True(t, strings.HasPrefix(out, "PASS"), "%s%s", out, errOut)
 	seen := map[string]bool{}
@@ -102,9 +102,9 @@ func TestMembershipFaultsAreSeen(t *testing.T) {
 }
 
 // TestMaintenanceFaultsAreSeen uses --until-seen because replica moves are slow on a busy host.
-func TestPlannedWorkIsSeen(t *testing.T) {
+func TestMaintenanceFaultsAreSeen(t *testing.T) {
 	bin, kvd := build(t)
-	out, errOut, _, h := wholeRun(t, bin, kvd, "--nemesis", "rolling-restart,drain,replace", "--time", "45s", "--seed", "2",
+	out, errOut, _, h := runOnLoopback(t, bin, kvd, "--nemesis", "rolling-restart,drain,replace", "--time", "45s", "--seed", "2",
 		"--until-seen", "4m", "--check-timeout", "2m")
 	require.True(t, strings.HasPrefix(out, "PASS"), "%s%s", out, errOut)
 	seen := map[string]bool{}
@@ -116,7 +116,7 @@ func TestPlannedWorkIsSeen(t *testing.T) {
 	}
 }
 
-func TestOrdinaryKvd(t *testing.T) {
+func TestChaosTagDetection(t *testing.T) {
 	kvd := filepath.Join(t.TempDir(), "kvd")
 	out, err := exec.Command("go", "build", "-buildvcs=false", "-o", kvd, "github.com/kvd-io/kvd/cmd/kvd").CombinedOutput()
 	require.NoError(t, err, "%s", out)
@@ -163,8 +163,8 @@ func TestInterrupt(t *testing.T) {
 }
 
 // TestCutsAreDirectional requires root.
-func TestCutsReallyCut(t *testing.T) {
-	if err := env.CanNamespaces(); err != nil {
+func TestCutsAreDirectional(t *testing.T) {
+	if err := env.CheckNamespaces(); err != nil {
 		t.Skipf("no network namespaces: %v", err)
 	}
 	e, err := env.New(env.Config{Binary: "/bin/false", Self: "/bin/false", DataDir: t.TempDir(), LogDir: t.TempDir(), Nodes: 3, Shards: 1,

@@ -69,7 +69,7 @@ func main() {
 
 // recoverAsError converts a panic to an error, because Go's exit code for a panic is the same as
 // exitUnknown.
-func panicIsError(err *error) {
+func recoverAsError(err *error) {
 	if r := recover(); r != nil {
 		*err = fmt.Errorf("internal error: panic: %v\n%s", r, debug.Stack())
 	}
@@ -98,16 +98,16 @@ type flags struct {
 	opTimeout   time.Duration
 	arena       string
 
-	network   string
-	addresses []string
-	nodeFlags []string
-	kvdBin    string
-	earlier   string
-	artifacts string
-	dataDir   string
-	keepData  bool
+	network     string
+	addresses   []string
+	nodeFlags   []string
+	kvdBin      string
+	upgradeFrom string
+	artifacts   string
+	dataDir     string
+	keepData    bool
 
-	judge        string
+	analyze      string
 	checkTimeout time.Duration
 	plan         bool
 	control      string
@@ -125,12 +125,12 @@ func newCommand() *cobra.Command {
   go run ./jepsen --workload register --nemesis all --time 60s --transport mixed --seed 7
 
   # check a saved history
-  go run ./jepsen --judge artifacts/jepsen/register-7/history.jsonl`,
+  go run ./jepsen --analyze artifacts/jepsen/register-7/history.jsonl`,
 		Args:          cobra.NoArgs,
 		SilenceUsage:  true,
 		SilenceErrors: true,
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {
-			defer panicIsError(&err)
+			defer recoverAsError(&err)
 			return f.run(cmd)
 		},
 	}
@@ -152,20 +152,20 @@ func newCommand() *cobra.Command {
 	fs.IntVar(&f.minSize, "min-size", 16, "minimum value size in bytes")
 	fs.IntVar(&f.maxSize, "max-size", 65536, "maximum value size in bytes; large values make torn reads more likely")
 	fs.DurationVar(&f.opTimeout, "op-timeout", 3*time.Second, "timeout for each operation")
-	fs.StringVar(&f.arena, "arena", "64MiB", "arena size per node; a small arena causes constant eviction")
+	fs.StringVar(&f.arena, "arena-size", "64MiB", "arena size per node; a small arena causes constant eviction")
 	fs.StringVar(&f.network, "net", "auto", "network mode: auto, namespaces (requires root, ip and nft) or loopback (no network faults)")
 	fs.StringSliceVar(&f.addresses, "addresses", nil, "local addresses to use instead of loopback, one per node; for verbs, those of the RDMA device")
 	fs.StringSliceVar(&f.nodeFlags, "node-flags", nil, "extra flags for every node, such as --tick=200ms; these override the harness's flags")
 	fs.StringVar(&f.kvdBin, "kvd-bin", "", "path to the kvd binary (default: build from source with the chaos tag, for disk and clock faults)")
-	fs.StringVar(&f.earlier, "upgrade-from", "", "older kvd binary for the upgrade fault; must have the chaos tag if and only if --kvd-bin does")
+	fs.StringVar(&f.upgradeFrom, "upgrade-from", "", "older kvd binary for the upgrade fault; must have the chaos tag if and only if --kvd-bin does")
 	fs.StringVar(&f.artifacts, "artifacts", filepath.Join("artifacts", "jepsen"), "parent directory for each run's history, logs and reports")
 	fs.StringVar(&f.dataDir, "data-dir", "", "parent directory for node data (default: the temporary directory)")
 	fs.BoolVar(&f.keepData, "keep-data", false, "do not remove the nodes' data")
-	fs.StringVar(&f.judge, "judge", "", "check a saved history file instead of running a cluster")
+	fs.StringVar(&f.analyze, "analyze", "", "check a saved history file instead of running a cluster")
 	fs.DurationVar(&f.checkTimeout, "check-timeout", 60*time.Second, "time limit for checking one key; exceeding it gives the verdict UNKNOWN")
 	fs.StringVar(&f.control, "control", "", "verify that deliberately broken variants of kvd are caught: all, or a subset of "+strings.Join(controlNames(), ","))
 	fs.BoolVar(&f.plan, "plan", false, "print the fault schedule for the seed and exit")
-	cmd.MarkFlagsMutuallyExclusive("judge", "control", "plan")
+	cmd.MarkFlagsMutuallyExclusive("analyze", "control", "plan")
 	cmd.AddCommand(newWorker(), newBallast())
 	return cmd
 }
@@ -221,8 +221,8 @@ func (f *flags) settings() workload.Settings {
 }
 
 func (f *flags) run(cmd *cobra.Command) error {
-	if f.judge != "" {
-		return f.judgeAgain(cmd)
+	if f.analyze != "" {
+		return f.analyzeFile(cmd)
 	}
 	if err := f.validate(); err != nil {
 		return err
@@ -238,20 +238,20 @@ func (f *flags) run(cmd *cobra.Command) error {
 
 // analyzeFile checks a saved history. It rejects malformed input, which could otherwise pass only
 // because the checkers ignore it.
-func (f *flags) judgeAgain(cmd *cobra.Command) error {
-	h, err := history.ReadFile(f.judge)
+func (f *flags) analyzeFile(cmd *cobra.Command) error {
+	h, err := history.ReadFile(f.analyze)
 	if err != nil {
-		return fmt.Errorf("%s: %w", f.judge, err)
+		return fmt.Errorf("%s: %w", f.analyze, err)
 	}
-	if err := known(h.Header); err != nil {
-		return fmt.Errorf("%s: invalid history header: %w", f.judge, err)
+	if err := validateHeader(h.Header); err != nil {
+		return fmt.Errorf("%s: invalid history header: %w", f.analyze, err)
 	}
-	o, err := f.conclude(cmd, h, filepath.Dir(f.judge), "again-")
+	o, err := f.conclude(cmd, h, filepath.Dir(f.analyze), "recheck-")
 	return errors.Join(o.err(), err) // the verdict determines the exit code
 }
 
 // validateHeader checks the fields on which the coverage requirements depend.
-func known(h history.Header) error {
+func validateHeader(h history.Header) error {
 	if !slices.Contains(workload.Names(), h.Workload) {
 		return fmt.Errorf("workload %q: want one of %s", h.Workload, strings.Join(workload.Names(), ", "))
 	}
@@ -265,8 +265,8 @@ func known(h history.Header) error {
 // once runs and checks one workload over one transport. It returns both an outcome and an error if
 // the artifacts could not be written.
 func (f *flags) once(cmd *cobra.Command) (*outcome, error) {
-	say := func(format string, args ...any) { fmt.Fprintf(cmd.ErrOrStderr(), format+"\n", args...) }
-	r, err := f.newRun(say)
+	logf := func(format string, args ...any) { fmt.Fprintf(cmd.ErrOrStderr(), format+"\n", args...) }
+	r, err := f.newRun(logf)
 	if err != nil {
 		return nil, err
 	}
@@ -281,7 +281,7 @@ func (f *flags) once(cmd *cobra.Command) (*outcome, error) {
 // conclude checks h, prints the verdict and writes the artifacts. The outcome is never nil.
 func (f *flags) conclude(cmd *cobra.Command, h *history.History, dir, prefix string) (*outcome, error) {
 	began := time.Now()
-	report := check.Analyze(h, check.Options{Timeout: f.checkTimeout, Coverage: needs(h)})
+	report := check.Analyze(h, check.Options{Timeout: f.checkTimeout, Coverage: coverage(h)})
 	line := report.Line(h) + "; " + dir
 	summarize(cmd.ErrOrStderr(), h, report, time.Since(began))
 	fmt.Fprintln(cmd.OutOrStdout(), line)
@@ -298,9 +298,9 @@ func (f *flags) printPlan(cmd *cobra.Command) error {
 	if err != nil {
 		return err
 	}
-	r := &run{f: f, kinds: kinds, say: func(format string, args ...any) { fmt.Fprintf(cmd.ErrOrStderr(), format+"\n", args...) }}
-	r.leaveOutByFlags()
-	if err := r.anyLeft(); err != nil {
+	r := &run{f: f, kinds: kinds, logf: func(format string, args ...any) { fmt.Fprintf(cmd.ErrOrStderr(), format+"\n", args...) }}
+	r.skipByFlags()
+	if err := r.checkFaultsRemain(); err != nil {
 		return err
 	}
 	lanes, err := f.planned(r.kinds)

@@ -23,14 +23,14 @@ var essential = map[string][]string{
 }
 
 // minCompletedPercent is the share of operations that must get a definite result.
-const answeredLeast = 5
+const minCompletedPercent = 5
 
 // coverage returns the check that keeps a run from passing vacuously. The run must have exercised
 // its workload's operations, its transports and its planned faults.
-func needs(h *history.History) func(*check.Report) []string {
+func coverage(h *history.History) func(*check.Report) []string {
 	return func(*check.Report) []string {
 		var out []string
-		done, answered := succeeded(h)
+		done, completed := succeeded(h)
 		stored, read := 0, 0
 		for what, n := range done {
 			switch what {
@@ -43,8 +43,8 @@ func needs(h *history.History) func(*check.Report) []string {
 		}
 		if stored == 0 || read == 0 {
 			out = append(out, fmt.Sprintf("%d writes and %d reads succeeded: nothing was tested", stored, read))
-		} else if answered*100 < len(h.Ops)*answeredLeast {
-			out = append(out, fmt.Sprintf("only %d of %d operations completed, want at least %d%%", answered, len(h.Ops), answeredLeast))
+		} else if completed*100 < len(h.Ops)*minCompletedPercent {
+			out = append(out, fmt.Sprintf("only %d of %d operations completed, want at least %d%%", completed, len(h.Ops), minCompletedPercent))
 		}
 		for _, what := range essential[h.Header.Workload] {
 			if done[what] == 0 {
@@ -56,9 +56,9 @@ func needs(h *history.History) func(*check.Report) []string {
 			if n := neverListed(h); h.Header.Workload == "set" && n > 0 {
 				out = append(out, fmt.Sprintf("%d acknowledged elements were not verified by a later list", n))
 			}
-			for _, via := range wantVias(h.Header) {
-				if h.End.Gets[via] == 0 {
-					out = append(out, fmt.Sprintf("no get was served over %s", via))
+			for _, transport := range requiredTransports(h.Header) {
+				if h.End.Gets[transport] == 0 {
+					out = append(out, fmt.Sprintf("no get was served over %s", transport))
 				}
 			}
 		}
@@ -68,7 +68,7 @@ func needs(h *history.History) func(*check.Report) []string {
 
 // succeeded counts the operations that wrote or returned data, by consistency and kind, and the
 // total with a definite result.
-func succeeded(h *history.History) (done map[string]int, answered int) {
+func succeeded(h *history.History) (done map[string]int, completed int) {
 	done = map[string]int{}
 	for _, op := range h.Ops {
 		shown := func(it history.Item) bool { return it.Got != 0 || it.Corruption != "" }
@@ -77,10 +77,10 @@ func succeeded(h *history.History) (done map[string]int, answered int) {
 			done[strings.TrimSpace(op.Consistency+" "+string(op.Kind))]++
 		}
 		if op.Outcome != history.Fail && op.Outcome != history.Unknown {
-			answered++
+			completed++
 		}
 	}
-	return done, answered
+	return done, completed
 }
 
 // neverListed counts the acknowledged set elements with no later successful list.
@@ -141,7 +141,7 @@ func neverSeen(h *history.History) []string {
 	return out
 }
 
-func wantVias(h history.Header) []string {
+func requiredTransports(h history.Header) []string {
 	if h.Workload == "list" || h.Workload == "set" {
 		return nil // mostly lists, which go over gRPC
 	}
@@ -163,7 +163,7 @@ func writeReport(dir, prefix string, r *check.Report, line string) error {
 		enc := json.NewEncoder(w)
 		enc.SetIndent("", "  ")
 		return enc.Encode(r)
-	}), writeFile(filepath.Join(dir, prefix+"picture.html"), r.Visualize))
+	}), writeFile(filepath.Join(dir, prefix+"timeline.html"), r.Visualize))
 	if err != nil {
 		line += "; failed to write some artifacts: " + strings.ReplaceAll(err.Error(), "\n", "; ")
 	}
@@ -199,8 +199,8 @@ func summarize(w io.Writer, h *history.History, r *check.Report, took time.Durat
 	counts("reads by consistency", r.ByConsistency)
 	if h.End != nil {
 		gets := map[string]int{}
-		for via, n := range h.End.Gets {
-			gets[via] = int(n)
+		for transport, n := range h.End.Gets {
+			gets[transport] = int(n)
 		}
 		counts("gets by transport", gets)
 		other := map[string]int{}

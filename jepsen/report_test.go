@@ -9,7 +9,7 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-func TestWhatWorkloadsNeed(t *testing.T) {
+func TestCoverage(t *testing.T) {
 	ok := func(kind history.Kind, level string) *history.Op {
 		op := &history.Op{Kind: kind, Consistency: level, Key: "k/a", Call: 1, Return: 2, Outcome: history.OK}
 		if kind == history.List || kind == history.Many {
@@ -35,7 +35,7 @@ func TestWhatWorkloadsNeed(t *testing.T) {
 	for _, c := range []struct {
 		workload string
 		ops      []*history.Op
-		says     string // expected problem, if any
+		message  string // expected problem, if any
 	}{
 		{"register", []*history.Op{put, get}, ""},
 		{"register", []*history.Op{put, ok(history.Many, "")}, ""},
@@ -57,11 +57,11 @@ func TestWhatWorkloadsNeed(t *testing.T) {
 		{"list", []*history.Op{put, get}, "no list succeeded"},
 	} {
 		h := &history.History{Header: history.Header{Workload: c.workload, Nemesis: "none"}, Ops: c.ops, End: &history.End{}}
-		got := strings.Join(needs(h)(nil), "\n")
-		if c.says == "" {
+		got := strings.Join(coverage(h)(nil), "\n")
+		if c.message == "" {
 			require.Empty(t, got, c.workload)
 			continue
 		}
-		require.Contains(t, got, c.says, c.workload)
+		require.Contains(t, got, c.message, c.workload)
 	}
 }

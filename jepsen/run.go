@@ -40,29 +40,29 @@ func newLogger(w io.Writer) *slog.Logger { return slog.New(slog.NewTextHandler(w
 // run holds the state of one test run.
 type run struct {
 	f     *flags
-	say   func(format string, args ...any)
+	logf  func(format string, args ...any)
 	dir   string // artifacts
 	data  string
 	kinds []string // enabled fault kinds; unsupported ones move to skipped
 	lanes nemesis.Lanes
 
-	leftOut []string
+	skipped []string
 
 	load *workload.Workload
 
 	env     *env.Env
 	workers []*worker.Worker // one per client host
 	ctl     *worker.Worker
-	clients []clientAt
+	clients []clientRef
 	rec     *history.Recorder
 	ids     counter
 }
 
 // clientRef identifies an SDK client within a worker.
-type clientAt struct {
-	w         *worker.Worker
-	index     int
-	name, via string
+type clientRef struct {
+	w               *worker.Worker
+	index           int
+	name, transport string
 }
 
 type counter struct {
@@ -77,8 +77,8 @@ func (c *counter) next() uint64 {
 	return c.n
 }
 
-func (f *flags) newRun(say func(string, ...any)) (*run, error) {
-	r := &run{f: f, say: say}
+func (f *flags) newRun(logf func(string, ...any)) (*run, error) {
+	r := &run{f: f, logf: logf}
 	var err error
 	if r.kinds, err = nemesis.ParseKinds(f.nemesis); err != nil {
 		return nil, err
@@ -94,7 +94,7 @@ func (r *run) run(ctx context.Context) (*history.History, error) {
 	if err := r.prepare(ctx); err != nil {
 		return nil, errors.Join(err, r.close())
 	}
-	end := r.play(ctx)
+	end := r.execute(ctx)
 	// Collect crashes and cleanup errors before closing the history. They invalidate the run, but
 	// the operations can still be checked.
 	for _, n := range r.env.Nodes {
@@ -114,14 +114,14 @@ func (r *run) prepare(ctx context.Context) error {
 	}
 	namespaces := f.network == "namespaces"
 	if len(f.addresses) > 0 {
-		r.say("using local addresses %v; network faults are disabled", f.addresses)
+		r.logf("using local addresses %v; network faults are disabled", f.addresses)
 	} else if f.network == "loopback" {
-		r.say("using loopback; network faults are disabled")
-	} else if cannot := env.CanNamespaces(); cannot != nil {
+		r.logf("using loopback; network faults are disabled")
+	} else if cannot := env.CheckNamespaces(); cannot != nil {
 		if namespaces {
 			return fmt.Errorf("--net namespaces: %w", cannot)
 		}
-		r.say("network namespaces are unavailable (%v); using loopback without network faults", cannot)
+		r.logf("network namespaces are unavailable (%v); using loopback without network faults", cannot)
 	} else {
 		namespaces = true
 	}
@@ -132,14 +132,14 @@ func (r *run) prepare(ctx context.Context) error {
 		}
 		f.programs = &p
 	}
-	if err := f.checkEarlier(ctx, *f.programs); err != nil {
+	if err := f.checkUpgradeFrom(ctx, *f.programs); err != nil {
 		return err
 	}
-	r.leaveOutByFlags()
+	r.skipByFlags()
 	cfg := env.Config{
-		Spare:   slices.ContainsFunc(r.kinds, nemesis.NeedsSpare),
-		Earlier: f.earlier, Binary: f.programs.kvd, Self: f.programs.worker, Chaos: f.programs.chaos, Broken: f.broken, DataDir: r.data, LogDir: r.dir, Nodes: f.nodes, Shards: f.shards,
-		Namespaces: namespaces, Addrs: f.addresses, Clients: []string{"beside", "apart"},
+		Spare:     slices.ContainsFunc(r.kinds, nemesis.NeedsSpare),
+		OldBinary: f.upgradeFrom, Binary: f.programs.kvd, Self: f.programs.worker, Chaos: f.programs.chaos, Broken: f.broken, DataDir: r.data, LogDir: r.dir, Nodes: f.nodes, Shards: f.shards,
+		Namespaces: namespaces, Addrs: f.addresses, Clients: []string{"local", "remote"},
 		Args: []string{
 			"--tick", "50ms", "--arena-size", f.arena, "--max-region-size", "2MiB", "--block-cache-size", "16MiB", "--min-free-disk", nemesis.MinFreeDisk,
 			"--replication", strconv.Itoa(f.replicas()),
@@ -157,7 +157,7 @@ func (r *run) prepare(ctx context.Context) error {
 	if r.env, err = env.New(cfg); err != nil {
 		return err
 	}
-	if err := r.dropImpossible(); err != nil {
+	if err := r.planFaults(); err != nil {
 		return err
 	}
 	if r.rec, err = history.Create(filepath.Join(r.dir, "history.jsonl"), r.header(namespaces)); err != nil {
@@ -200,10 +200,10 @@ func newDir(name string) (string, error) {
 }
 
 // skip disables the matching fault kinds and records them for the header and the verdict.
-func (r *run) leaveOut(which func(kind string) bool) {
+func (r *run) skip(which func(kind string) bool) {
 	r.kinds = slices.DeleteFunc(r.kinds, func(k string) bool {
 		if which(k) {
-			r.leftOut = append(r.leftOut, k)
+			r.skipped = append(r.skipped, k)
 			return true
 		}
 		return false
@@ -211,28 +211,28 @@ func (r *run) leaveOut(which func(kind string) bool) {
 }
 
 // skipByFlags disables the faults that the flags rule out in any environment.
-func (r *run) leaveOutByFlags() {
-	r.leaveOut(func(k string) bool {
-		why := r.f.cannot(k)
+func (r *run) skipByFlags() {
+	r.skip(func(k string) bool {
+		why := r.f.skipReason(k)
 		if why != "" {
-			r.say("skipping fault %s: %s", k, why)
+			r.logf("skipping fault %s: %s", k, why)
 		}
 		return why != ""
 	})
 }
 
 // skipReason returns why the flags rule out a fault kind, or "" if they allow it.
-func (f *flags) cannot(kind string) string {
+func (f *flags) skipReason(kind string) string {
 	switch {
 	case nemesis.NeedsNetwork(kind) && (f.network == "loopback" || len(f.addresses) > 0):
 		return "requires network namespaces"
-	case nemesis.NeedsOthers(kind) && f.nodes == 1:
+	case nemesis.NeedsPeers(kind) && f.nodes == 1:
 		return "requires more than one node"
 	case nemesis.NeedsReplicas(kind) && f.replicas() == 1:
 		return "requires more than one replica"
 	case nemesis.NeedsSpare(kind) && len(f.addresses) > 0:
 		return "--addresses has no address for a spare node"
-	case kind == nemesis.Upgrade && f.earlier == "":
+	case kind == nemesis.Upgrade && f.upgradeFrom == "":
 		return "requires --upgrade-from"
 	}
 	return ""
@@ -241,26 +241,26 @@ func (f *flags) cannot(kind string) string {
 // planFaults builds the schedule and then removes the faults that the environment does not support,
 // so that a seed yields the same remaining faults everywhere. It fails if faults were requested and
 // none remain.
-func (r *run) dropImpossible() error {
-	dealt := slices.Clone(r.kinds)
-	r.leaveOut(func(k string) bool {
+func (r *run) planFaults() error {
+	requested := slices.Clone(r.kinds)
+	r.skip(func(k string) bool {
 		switch {
 		case nemesis.NeedsNetwork(k) && !r.env.CanCut():
-			r.say("skipping fault %s: requires network namespaces", k)
+			r.logf("skipping fault %s: requires network namespaces", k)
 		case nemesis.NeedsChaos(k) && !r.f.programs.chaos:
-			r.say("skipping fault %s: kvd was built without the chaos tag", k)
+			r.logf("skipping fault %s: kvd was built without the chaos tag", k)
 		case k == nemesis.OOM && r.env.NoCgroups != nil:
-			r.say("skipping fault %s: %v", k, r.env.NoCgroups)
+			r.logf("skipping fault %s: %v", k, r.env.NoCgroups)
 		default:
 			return false
 		}
 		return true
 	})
-	if err := r.anyLeft(); err != nil {
+	if err := r.checkFaultsRemain(); err != nil {
 		return err
 	}
 	var err error
-	if r.lanes, err = r.f.planned(dealt); err != nil {
+	if r.lanes, err = r.f.planned(requested); err != nil {
 		return err
 	}
 	left := 0
@@ -275,8 +275,8 @@ func (r *run) dropImpossible() error {
 }
 
 // checkFaultsRemain returns an error if every requested fault kind was skipped.
-func (r *run) anyLeft() error {
-	if len(r.kinds) == 0 && len(r.leftOut) > 0 {
+func (r *run) checkFaultsRemain() error {
+	if len(r.kinds) == 0 && len(r.skipped) > 0 {
 		return fmt.Errorf("--nemesis %s: this environment supports none of these faults; choose others or use --nemesis none", r.f.nemesis)
 	}
 	return nil
@@ -289,17 +289,17 @@ func (f *flags) longest() time.Duration { return max(f.length, f.untilSeen) }
 func (f *flags) planned(kinds []string) (nemesis.Lanes, error) {
 	lanes := nemesis.Plan(f.seed, kinds, f.longest(), f.nodes, f.tempo)
 	if len(kinds) > 0 && len(slices.Concat(lanes[:]...)) == 0 {
-		return lanes, fmt.Errorf("--time %v: too short for any fault of --nemesis %s: want at least %v, or --nemesis none", f.length, f.nemesis, nemesis.RoomForOne(f.tempo))
+		return lanes, fmt.Errorf("--time %v: too short for any fault of --nemesis %s: want at least %v, or --nemesis none", f.length, f.nemesis, nemesis.MinDuration(f.tempo))
 	}
 	return lanes, nil
 }
 
 func (r *run) header(namespaces bool) history.Header {
 	f := r.f
-	h := history.Header{Workload: f.workload, Nemesis: f.nemesis, Skipped: r.leftOut, Seed: f.seed, Settings: map[string]string{
+	h := history.Header{Workload: f.workload, Nemesis: f.nemesis, Skipped: r.skipped, Seed: f.seed, Settings: map[string]string{
 		"transport": f.transport, "time": f.length.String(), "until-seen": f.untilSeen.String(), "tempo": strconv.FormatFloat(f.tempo, 'g', -1, 64), "nodes": strconv.Itoa(f.nodes), "replication": strconv.Itoa(f.replicas()), "shards": strconv.Itoa(f.shards),
 		"concurrency": strconv.Itoa(f.concurrency), "rate": strconv.FormatFloat(f.rate, 'g', -1, 64), "keys": strconv.Itoa(f.keys),
-		"min-size": strconv.Itoa(f.minSize), "max-size": strconv.Itoa(f.maxSize), "op-timeout": f.opTimeout.String(), "arena": f.arena,
+		"min-size": strconv.Itoa(f.minSize), "max-size": strconv.Itoa(f.maxSize), "op-timeout": f.opTimeout.String(), "arena-size": f.arena,
 		"namespaces": strconv.FormatBool(namespaces), "addresses": strings.Join(f.addresses, ","), "node-flags": strings.Join(f.nodeFlags, ","),
 	}}
 	if f.broken != "" {
@@ -321,26 +321,26 @@ func (r *run) header(namespaces bool) history.Header {
 func (r *run) readers() map[string][]string {
 	switch r.f.transport {
 	case "shm":
-		return map[string][]string{"beside": {"shm"}}
+		return map[string][]string{"local": {"shm"}}
 	case "tcp":
-		return map[string][]string{"beside": {"tcp"}, "apart": {"tcp"}}
+		return map[string][]string{"local": {"tcp"}, "remote": {"tcp"}}
 	case verbs:
-		return map[string][]string{"beside": {"verbs", "tcp"}}
+		return map[string][]string{"local": {"verbs", "tcp"}}
 	}
-	return map[string][]string{"beside": {"shm", "auto"}, "apart": {"tcp", "grpc", "tcp"}}
+	return map[string][]string{"local": {"shm", "auto"}, "remote": {"tcp", "grpc", "tcp"}}
 }
 
 // clientSpecs returns a host's clients. Processes share them unless the workload is Private.
-func (r *run) clientSpecs(host string, vias []string, hosts int) []worker.ClientConfig {
+func (r *run) clientSpecs(host string, transports []string, hosts int) []worker.ClientConfig {
 	const perClient = 3
 	n := (r.f.concurrency + hosts - 1) / hosts
 	if !r.load.Private {
-		n = max(len(vias), (n+perClient-1)/perClient)
+		n = max(len(transports), (n+perClient-1)/perClient)
 	}
 	var out []worker.ClientConfig
 	for i := range n {
-		via := vias[i%len(vias)]
-		out = append(out, worker.ClientConfig{Name: fmt.Sprintf("%s%d-%s", host, i+1, via), Transport: via})
+		transport := transports[i%len(transports)]
+		out = append(out, worker.ClientConfig{Name: fmt.Sprintf("%s%d-%s", host, i+1, transport), Transport: transport})
 	}
 	return out
 }
@@ -360,7 +360,7 @@ func (r *run) startCluster(ctx context.Context) error {
 		}
 		watchers.Go(func() {
 			select {
-			case <-n.Ended():
+			case <-n.Exited():
 				ended(errors.New(strings.Join(n.Crashes(), "; ")))
 			case <-ctx.Done():
 			}
@@ -374,23 +374,23 @@ func (r *run) startCluster(ctx context.Context) error {
 }
 
 func (r *run) startClients(ctx context.Context) error {
-	vias := r.readers()
+	transports := r.readers()
 	var err error
 	if r.ctl, err = r.startWorker(ctx, env.Control, []worker.ClientConfig{{Name: "ctl", Transport: "grpc"}}); err != nil {
 		return err
 	}
 	for _, host := range r.env.ClientHosts() {
-		if len(vias[host]) == 0 {
+		if len(transports[host]) == 0 {
 			continue
 		}
-		specs := r.clientSpecs(host, vias[host], len(vias))
+		specs := r.clientSpecs(host, transports[host], len(transports))
 		w, err := r.startWorker(ctx, host, specs)
 		if err != nil {
 			return err
 		}
 		r.workers = append(r.workers, w)
 		for i, s := range specs {
-			r.clients = append(r.clients, clientAt{w, i, s.Name, s.Transport})
+			r.clients = append(r.clients, clientRef{w, i, s.Name, s.Transport})
 		}
 	}
 	if err := r.awaitProgress(ctx); err != nil {
@@ -441,7 +441,7 @@ func (r *run) awaitNodes(ctx context.Context) error {
 			}
 		}
 		if err == nil {
-			err = behind(st, goal, len(r.env.InUse()))
+			err = checkCaughtUp(st, goal, len(r.env.InUse()))
 		}
 		if err == nil {
 			return nil
@@ -454,9 +454,9 @@ func (r *run) awaitNodes(ctx context.Context) error {
 	}
 }
 
-func behind(st *worker.Status, goal map[uint32]uint64, nodes int) error {
-	if len(st.Answered) < nodes {
-		return fmt.Errorf("only nodes %v are reachable", st.Answered)
+func checkCaughtUp(st *worker.Status, goal map[uint32]uint64, nodes int) error {
+	if len(st.Reachable) < nodes {
+		return fmt.Errorf("only nodes %v are reachable", st.Reachable)
 	}
 	for _, rep := range st.Replicas {
 		if rep.Applied < goal[rep.Shard] {
@@ -466,7 +466,7 @@ func behind(st *worker.Status, goal map[uint32]uint64, nodes int) error {
 	return nil
 }
 
-func (r *run) clientProgress(ctx context.Context, c clientAt) error {
+func (r *run) clientProgress(ctx context.Context, c clientRef) error {
 	done := map[uint32]bool{}
 	var last string
 	for n := uint64(0); len(done) < r.f.shards; n++ {
@@ -497,7 +497,7 @@ func (r *run) clientProgress(ctx context.Context, c clientAt) error {
 
 // execute runs the workload and faults, heals the cluster, waits for progress and performs the
 // final reads.
-func (r *run) play(ctx context.Context) *history.End {
+func (r *run) execute(ctx context.Context) *history.End {
 	end := &history.End{Call: worker.Now(), Counts: map[string]uint64{}}
 	load, stop := context.WithTimeout(ctx, r.f.longest())
 	defer stop()
@@ -511,7 +511,7 @@ func (r *run) play(ctx context.Context) *history.End {
 		goal.record(f)
 	}
 	n := &nemesis.Runner{
-		Env: r.env, Ctl: r.ctl, Record: record, Say: r.say, Shards: r.f.shards, Gets: r.gets,
+		Env: r.env, Ctl: r.ctl, Record: record, Logf: r.logf, Shards: r.f.shards, Gets: r.gets,
 	}
 	before := r.gets() // exclude the startup probes
 	var wg sync.WaitGroup
@@ -528,7 +528,7 @@ func (r *run) play(ctx context.Context) *history.End {
 		end.Stopped = true
 		return end
 	}
-	r.say("healed; waiting for progress")
+	r.logf("healed; waiting for progress")
 	limit := healTimeout
 	if r.f.broken != "" {
 		limit = controlHeal
@@ -539,13 +539,13 @@ func (r *run) play(ctx context.Context) *history.End {
 		end.Progress = err.Error()
 	} else {
 		took := time.Since(began)
-		r.say("all clients and nodes recovered %.1f s after healing", took.Seconds())
+		r.logf("all clients and nodes recovered %.1f s after healing", took.Seconds())
 		end.Counts["milliseconds from healing to progress"] = uint64(took.Milliseconds())
 		if err := r.finalReads(procs); err != nil {
 			end.Progress = err.Error()
 		}
 	}
-	r.takeStats(end)
+	r.collectStats(end)
 	return end
 }
 
@@ -595,8 +595,8 @@ func (r *run) gets() map[string]uint64 {
 		if err != nil {
 			continue // collectStats reports the crashed worker
 		}
-		for via, n := range st.Gets {
-			sum[via] += n
+		for transport, n := range st.Gets {
+			sum[transport] += n
 		}
 	}
 	return sum
@@ -605,9 +605,9 @@ func (r *run) gets() map[string]uint64 {
 // since returns the increase of each counter. It omits counters that a worker crash decreased.
 func since(before, now map[string]uint64) map[string]uint64 {
 	out := map[string]uint64{}
-	for via, n := range now {
-		if n > before[via] {
-			out[via] = n - before[via]
+	for transport, n := range now {
+		if n > before[transport] {
+			out[transport] = n - before[transport]
 		}
 	}
 	return out
@@ -615,7 +615,7 @@ func since(before, now map[string]uint64) map[string]uint64 {
 
 // collectStats sums the client counters and reports unresponsive workers as crashed. Gets are
 // counted separately to exclude probes.
-func (r *run) takeStats(end *history.End) {
+func (r *run) collectStats(end *history.End) {
 	for _, w := range append([]*worker.Worker{r.ctl}, r.workers...) {
 		st, serr := w.Stats()
 		if serr != nil {
@@ -640,7 +640,7 @@ func (r *run) takeStats(end *history.End) {
 // process is one sequential user of a client.
 type process struct {
 	r      *run
-	client clientAt
+	client clientRef
 	state  workload.Process
 	pace   time.Duration
 }
@@ -680,7 +680,7 @@ func (p *process) loop(ctx context.Context) {
 
 // do runs one operation, records it, and returns what was recorded.
 func (p *process) do(op *history.Op, learn bool) *history.Op {
-	op.ID, op.Process, op.Client, op.Transport = p.r.ids.next(), p.state.ID, p.client.name, p.client.via
+	op.ID, op.Process, op.Client, op.Transport = p.r.ids.next(), p.state.ID, p.client.name, p.client.transport
 	called := worker.Now()
 	done, err := p.client.w.Run(p.client.index, op)
 	if err != nil { // the worker died, so the outcome is unknown

@@ -1,17 +1,26 @@
 package main
 
 import (
+	"bufio"
 	"context"
+	"encoding/gob"
 	"fmt"
+	"maps"
 	"os"
+	"os/exec"
 	"path/filepath"
+	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/jepsen/check"
+	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
+	"github.com/kvd-io/kvd/jepsen/worker"
 )
 
 // TestNodeThatDiesAtStart checks that the error includes the node's log and is not a timeout.
@@ -38,7 +47,7 @@ func TestNodeThatDiesAtStart(t *testing.T) {
 
 // TestUntilSeen checks that a run ends only after both its minimum duration and the observation of
 // every fault kind, in either order.
-func TestGoesOnUntilSeen(t *testing.T) {
+func TestUntilSeen(t *testing.T) {
 	seen := func(kind string) func(*goal) {
 		return func(g *goal) { g.record(history.Fault{Kind: kind, Seen: true}) }
 	}
@@ -60,7 +69,7 @@ func TestGoesOnUntilSeen(t *testing.T) {
 	require.Equal(t, time.Minute, f.longest())
 }
 
-func TestFoldersAreNotShared(t *testing.T) {
+func TestArtifactDirsAreUnique(t *testing.T) {
 	name := filepath.Join(t.TempDir(), "register-shm-1-0102-030405")
 	var wg sync.WaitGroup
 	made := make([]string, 10)
@@ -88,4 +97,256 @@ func TestFoldersAreNotShared(t *testing.T) {
 		require.False(t, seen[r.dir], r.dir)
 		seen[r.dir] = true
 	}
+}
+
+const fakeWorkerVar = "JEPSEN_FAKE_WORKER"
+
+// The test binary doubles as a fake worker backed by an in-memory map.
+func init() {
+	if mode := os.Getenv(fakeWorkerVar); mode != "" {
+		fakeWorker(mode)
+		os.Exit(0)
+	}
+}
+
+// fakeRequest and fakeResponse mirror the worker protocol. gob matches fields by name.
+type fakeRequest struct {
+	ID     uint64
+	Op     *history.Op
+	Status bool
+	Stats  bool
+}
+
+type fakeResponse struct {
+	ID     uint64
+	Ready  bool
+	Op     *history.Op
+	Status *worker.Status
+	Stats  *worker.Stats
+}
+
+func fakeWorker(mode string) {
+	if mode == "panics" {
+		crashOnPanic()
+		go func() { panic("boom") }()
+		select {}
+	}
+	dec, enc := gob.NewDecoder(bufio.NewReader(os.Stdin)), gob.NewEncoder(os.Stdout)
+	var cfg worker.Config
+	if dec.Decode(&cfg) != nil || enc.Encode(fakeResponse{Ready: true}) != nil {
+		return
+	}
+	type stored struct{ value, version uint64 }
+	has, version, gets := map[string]stored{}, uint64(0), uint64(0)
+	healed, refused := false, map[string]int{} // failed final reads, by key
+	for {
+		var q fakeRequest
+		if dec.Decode(&q) != nil {
+			return
+		}
+		a := fakeResponse{ID: q.ID, Op: q.Op}
+		switch op := q.Op; {
+		case q.Status:
+			a.Status = &worker.Status{Reachable: []uint64{1, 2, 3}}
+			for n := range uint64(3) {
+				a.Status.Replicas = append(a.Status.Replicas, worker.Replica{Node: n + 1, Shard: 1, Applied: 9})
+			}
+			switch mode {
+			case "unreachable":
+				a.Status.Reachable = a.Status.Reachable[:2]
+			case "behind":
+				a.Status.Replicas[2].Applied = 8
+			}
+		case q.Stats:
+			a.Stats = &worker.Stats{Gets: map[string]uint64{"shm": gets}}
+		case mode == "dies":
+			return
+		default:
+			op.Call, op.Shard, op.Outcome = worker.Now(), 1, history.OK
+			v, there := has[op.Key]
+			healed = healed || strings.HasPrefix(op.Key, "probe/") // except in mode "works", probes follow healing
+			switch {
+			case mode == "stuck" && strings.HasPrefix(op.Key, "probe/"):
+				op.Outcome, op.Err = history.Fail, "no leader"
+			case healed && !strings.HasPrefix(op.Key, "probe/") && (mode == "unreadable" || mode == "flaky" && refused[op.Key] < finalTries-1):
+				refused[op.Key]++
+				op.Outcome, op.Err = history.Fail, "timeout"
+			case op.Kind == history.Put:
+				version++
+				op.Version = version
+				has[op.Key] = stored{op.Value, version}
+			case op.Kind == history.Get && there:
+				gets++
+				op.Got, op.Version = v.value, v.version
+			case op.Kind == history.Get:
+				op.Outcome = history.Absent
+			default:
+				op.Outcome = history.Fail
+			}
+			op.Return = worker.Now()
+		}
+		if enc.Encode(a) != nil {
+			return
+		}
+	}
+}
+
+// fakeRun is the result of a run with fake nodes and workers.
+type fakeRun struct {
+	h            *history.History
+	end          *history.End
+	began, ended int64
+	healed       int64         // time of healing
+	final        []*history.Op // expected final reads
+}
+
+func runFake(t *testing.T, mode string) fakeRun {
+	t.Helper()
+	dir := t.TempDir()
+	bin := filepath.Join(dir, "node")
+	require.NoError(t, os.WriteFile(bin, []byte("#!/bin/sh\nexec sleep 1000\n"), 0o700))
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	var p fakeRun
+	logf := func(format string, args ...any) {
+		t.Logf(format, args...)
+		if !strings.HasPrefix(format, "healed") {
+			return
+		}
+		p.healed = worker.Now()
+		if mode == "stuck" || mode == "unreachable" || mode == "behind" || mode == "dies" {
+			cancel() // do not wait for progress that cannot happen
+		}
+	}
+	f := &flags{workload: "register", nemesis: "none", transport: "shm", length: time.Second, seed: 3, nodes: 3, shards: 1,
+		concurrency: 3, rate: 300, keys: 4, minSize: 16, maxSize: 64}
+	r, err := f.newRun(logf)
+	require.NoError(t, err)
+	r.env, err = env.New(env.Config{Binary: bin, Self: bin, DataDir: dir, LogDir: dir, Nodes: 3, Shards: 1, Clients: []string{"local"}})
+	require.NoError(t, err)
+	defer func() { require.NoError(t, r.close()) }()
+	for _, n := range r.env.Nodes {
+		require.NoError(t, n.Start())
+	}
+	start := func(host string) *worker.Worker {
+		cmd := exec.Command(os.Args[0])
+		cmd.Env = append(os.Environ(), fakeWorkerVar+"="+mode)
+		w, err := worker.Start(ctx, worker.Config{Name: host}, cmd, r.env.Starter(host))
+		require.NoError(t, err)
+		return w
+	}
+	r.ctl = start(env.Control)
+	w := start("local")
+	r.workers = append(r.workers, w)
+	r.clients = append(r.clients, clientRef{w, 0, "one", "shm"}, clientRef{w, 1, "two", "shm"})
+	r.rec, err = history.Create(filepath.Join(dir, "history.jsonl"), r.header(false))
+	require.NoError(t, err)
+	if mode == "works" {
+		require.NoError(t, r.awaitProgress(ctx)) // as a real run does at startup
+	}
+	p.began = worker.Now()
+	p.end = r.execute(ctx)
+	p.ended = worker.Now()
+	p.h, err = r.rec.Close(p.end)
+	require.NoError(t, err)
+	for _, ops := range r.load.Final(f.concurrency) {
+		p.final = append(p.final, ops...)
+	}
+	ids := map[uint64]bool{}
+	for _, op := range p.h.Ops {
+		require.LessOrEqual(t, p.began, op.Call)
+		require.LessOrEqual(t, op.Call, op.Return)
+		require.LessOrEqual(t, op.Return, p.ended)
+		require.False(t, ids[op.ID], "duplicate operation %d", op.ID)
+		ids[op.ID] = true
+	}
+	return p
+}
+
+func TestRunEndsWithFinalReads(t *testing.T) {
+	p := runFake(t, "works")
+	require.Empty(t, p.end.Progress)
+	require.False(t, p.end.Stopped)
+	require.Contains(t, p.end.Counts, "milliseconds from healing to progress")
+	var last, want []string
+	for _, op := range p.h.Ops {
+		if op.Call > p.healed {
+			last = append(last, fmt.Sprintf("%s %s", op.Kind, op.Key))
+		}
+	}
+	for _, op := range p.final {
+		want = append(want, fmt.Sprintf("%s %s", op.Kind, op.Key))
+	}
+	require.NotEmpty(t, want)
+	require.ElementsMatch(t, want, last)
+	require.Greater(t, len(p.h.Ops), len(last), "the history must contain more than the final reads")
+	require.Equal(t, check.Pass, check.Analyze(p.h, check.Options{Coverage: coverage(p.h)}).Verdict)
+
+	completed := uint64(0)
+	for _, op := range p.h.Ops {
+		if op.Kind == history.Get && op.Outcome == history.OK && op.Call < p.healed {
+			completed++
+		}
+	}
+	require.NotZero(t, completed)
+	require.Equal(t, map[string]uint64{"shm": completed}, p.end.Gets, "probes and final reads must not be counted")
+}
+
+// TestFinalReadsThatFail checks that final reads are retried and that a persistent failure
+// invalidates the run.
+func TestFinalReadsThatFail(t *testing.T) {
+	for mode, want := range map[string]check.Verdict{"flaky": check.Pass, "unreadable": check.Broken} {
+		p := runFake(t, mode)
+		tries, completed := map[string]int{}, map[string]bool{}
+		for _, op := range p.h.Ops {
+			if op.Call > p.healed {
+				tries[fmt.Sprintf("%d %s", op.Process, op.Key)]++
+				completed[op.Key] = completed[op.Key] || op.Outcome != history.Fail
+			}
+		}
+		require.NotEmpty(t, completed, mode)
+		for key, ok := range completed {
+			require.Equal(t, want == check.Pass, ok, "%s: %s", mode, key)
+		}
+		r := check.Analyze(p.h, check.Options{Coverage: coverage(p.h)})
+		require.Equal(t, want, r.Verdict, "%s: %v", mode, r.Problems)
+		if want == check.Pass {
+			continue
+		}
+		require.Equal(t, finalTries, slices.Max(slices.Collect(maps.Values(tries))), mode)
+		require.Contains(t, strings.Join(r.Problems, "\n"), "5 attempts", mode)
+	}
+}
+
+// TestRunWithoutProgress checks that a run is invalid if, after healing, writes fail or a node is
+// unreachable or lagging.
+func TestRunWithoutProgress(t *testing.T) {
+	for mode, message := range map[string]string{
+		"stuck":       "0 of 1 shards",
+		"unreachable": "only nodes [1 2]",
+		"behind":      "node 3 has applied shard 1 up to 8: want 9",
+	} {
+		p := runFake(t, mode)
+		require.Contains(t, p.end.Progress, message, mode)
+		r := check.Analyze(p.h, check.Options{Coverage: coverage(p.h)})
+		require.Equal(t, check.Broken, r.Verdict, mode)
+		require.Contains(t, strings.Join(r.Problems, "\n"), message, mode)
+	}
+}
+
+// TestWorkerCrash checks that a dead worker's writes are recorded as indeterminate.
+func TestWorkerCrash(t *testing.T) {
+	p := runFake(t, "dies")
+	require.NotEmpty(t, p.h.Ops)
+	for _, op := range p.h.Ops {
+		want := history.Fail
+		if op.Kind.Writes() {
+			want = history.Unknown
+		}
+		require.Equal(t, want, op.Outcome, "%s", op.Kind)
+		require.NotEmpty(t, op.Err)
+	}
+	require.NotEmpty(t, p.end.Progress)
+	require.NotEmpty(t, p.end.Crashes, "the dead worker must be reported")
+	require.Equal(t, check.Broken, check.Analyze(p.h, check.Options{}).Verdict)
 }

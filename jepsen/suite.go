@@ -38,15 +38,15 @@ func (o *outcome) err() error {
 }
 
 // expandList expands "all" or splits a comma-separated list.
-func named(s string, all []string) []string {
+func expandList(s string, all []string) []string {
 	if s == "all" {
 		return all
 	}
 	return strings.Split(s, ",")
 }
 
-func (f *flags) workloads() []string  { return named(f.workload, workload.Names()) }
-func (f *flags) transports() []string { return named(f.transport, allTransports) }
+func (f *flags) workloads() []string  { return expandList(f.workload, workload.Names()) }
+func (f *flags) transports() []string { return expandList(f.transport, allTransports) }
 
 // defaultShards uses fewer shards for lists, which need every shard to be available, and for
 // drains, which must finish between other faults.
@@ -91,7 +91,7 @@ func (f *flags) runAll(ctx context.Context, out io.Writer, once func(one *flags)
 		}
 	}
 	if len(rows) > 1 {
-		fmt.Fprintln(out, sumUp(rows))
+		fmt.Fprintln(out, summaryTable(rows))
 	}
 	if ctx.Err() != nil && len(rows) < all {
 		errs = append(errs, fmt.Errorf("%w: interrupted after %d of %d runs", verdictError{check.Broken}, len(rows), all))
@@ -136,7 +136,7 @@ func unseen(rows []*outcome) []string {
 }
 
 // summaryTable formats the results of a suite.
-func sumUp(rows []*outcome) string {
+func summaryTable(rows []*outcome) string {
 	t := table.NewWriter()
 	t.SetStyle(table.StyleLight)
 	t.AppendHeader(table.Row{"workload", "transport", "seed", "operations", "unknown", "keys", "faults seen", "verdict"})

@@ -6,7 +6,7 @@ import "strings"
 type check struct {
 	name string
 	// description summarizes the bounds or the injected bug.
-	what string
+	description string
 	// defs holds the preprocessor definitions that select the bounds and the variant.
 	defs []string
 	// broken is true if the search must find a counterexample.
@@ -21,13 +21,13 @@ type check struct {
 func bounds(s string) []string { return strings.Fields(s) }
 
 // variant returns a check of a deliberately broken protocol, with optional extra definitions.
-func variant(name, what string, more ...string) check {
-	return check{name: name, what: what, defs: append([]string{name}, more...), broken: true}
+func variant(name, description string, more ...string) check {
+	return check{name: name, description: description, defs: append([]string{name}, more...), broken: true}
 }
 
 var checks = []check{
-	{name: "as-is", what: "2 terms, 1 write, 1 crash", defs: bounds("TERMS=2 WRITES=1 CRASHES=1")},
-	{name: "requests-early", what: "same bounds; vote requests are sent before the term is durable", defs: bounds("TERMS=2 WRITES=1 CRASHES=1 REQUEST_BEFORE_SYNC")},
+	{name: "as-is", description: "2 terms, 1 write, 1 crash", defs: bounds("TERMS=2 WRITES=1 CRASHES=1")},
+	{name: "requests-early", description: "same bounds; vote requests are sent before the term is durable", defs: bounds("TERMS=2 WRITES=1 CRASHES=1 REQUEST_BEFORE_SYNC")},
 
 	variant("NOT_CONFIRMED", "an object is accepted without confirmation"),
 	variant("ONE_SHORT", "confirmation uses one voter fewer than a quorum"),
@@ -46,9 +46,9 @@ var checks = []check{
 	variant("SHOWN_UNCOMMITTED", "an entry is published before it is committed"),
 	variant("CONFIG_NOT_CHECKED", "config_id is not rechecked while a voter is replaced", "RECONFIG", "CRASHES=0"),
 
-	{name: "two-writes", what: "2 terms, 2 writes, no crash", defs: bounds("TERMS=2 WRITES=2 CRASHES=0"), full: true},
-	{name: "two-crashes", what: "2 terms, 1 write, 2 crashes", defs: bounds("TERMS=2 WRITES=1 CRASHES=2"), full: true},
-	{name: "three-terms", what: "3 terms, 2 writes, 1 crash", defs: bounds("TERMS=3 WRITES=2 CRASHES=1"), sample: true, full: true},
-	{name: "five-voters", what: "5 voters, 2 terms, 2 writes, 1 crash", defs: bounds("N=5 TERMS=2 WRITES=2 CRASHES=1"), sample: true, full: true},
-	{name: "reconfiguration", what: "a voter replaced by joint consensus, 2 terms, 1 write, 1 crash", defs: bounds("RECONFIG TERMS=2 WRITES=1 CRASHES=1"), sample: true, full: true},
+	{name: "two-writes", description: "2 terms, 2 writes, no crash", defs: bounds("TERMS=2 WRITES=2 CRASHES=0"), full: true},
+	{name: "two-crashes", description: "2 terms, 1 write, 2 crashes", defs: bounds("TERMS=2 WRITES=1 CRASHES=2"), full: true},
+	{name: "three-terms", description: "3 terms, 2 writes, 1 crash", defs: bounds("TERMS=3 WRITES=2 CRASHES=1"), sample: true, full: true},
+	{name: "five-voters", description: "5 voters, 2 terms, 2 writes, 1 crash", defs: bounds("N=5 TERMS=2 WRITES=2 CRASHES=1"), sample: true, full: true},
+	{name: "reconfiguration", description: "a voter replaced by joint consensus, 2 terms, 1 write, 1 crash", defs: bounds("RECONFIG TERMS=2 WRITES=1 CRASHES=1"), sample: true, full: true},
 }

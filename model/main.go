@@ -14,7 +14,7 @@ import (
 func main() {
 	full := flag.Bool("full", false, "also run searches with larger bounds (minutes each)")
 	only := flag.String("only", "", "run only the named check")
-	story := flag.Bool("story", false, "print counterexamples step by step")
+	trace := flag.Bool("trace", false, "print counterexamples step by step")
 	parallel := flag.Int("parallel", runtime.NumCPU(), "number of concurrent searches; each may use gigabytes of memory")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
@@ -29,12 +29,12 @@ func main() {
 		fmt.Fprintf(os.Stderr, "model: unknown check %q; see model/checks.go\n", *only)
 		os.Exit(2)
 	}
-	err := tools()
+	err := checkTools()
 	if err == nil {
 		err = runAll(ctx, *parallel, chosen, func(c check, r result) {
 			fmt.Println(r.line(c))
-			if *story && r.story != "" {
-				fmt.Println(r.story)
+			if *trace && r.trace != "" {
+				fmt.Println(r.trace)
 			}
 		})
 	}
@@ -46,7 +46,7 @@ func main() {
 
 // runAll runs the checks concurrently and returns the first error or unexpected result. Calls to
 // report are serialized.
-func runAll(ctx context.Context, parallel int, chosen []check, tell func(check, result)) error {
+func runAll(ctx context.Context, parallel int, chosen []check, report func(check, result)) error {
 	var first error
 	var mu sync.Mutex
 	var wg sync.WaitGroup
@@ -62,8 +62,8 @@ func runAll(ctx context.Context, parallel int, chosen []check, tell func(check, 
 			mu.Lock()
 			defer mu.Unlock()
 			if err == nil {
-				tell(c, r)
-				err = r.judge(c)
+				report(c, r)
+				err = r.verify(c)
 			}
 			if err != nil && first == nil {
 				first = err

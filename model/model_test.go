@@ -10,7 +10,7 @@ import (
 
 // TestModel runs all searches with small bounds.
 func TestModel(t *testing.T) {
-	require.NoError(t, tools())
+	require.NoError(t, checkTools())
 	for _, c := range checks {
 		if c.full {
 			continue
@@ -20,9 +20,9 @@ func TestModel(t *testing.T) {
 			r, err := run(t.Context(), t.TempDir(), c)
 			require.NoError(t, err)
 			t.Log(r.line(c))
-			require.NoError(t, r.judge(c))
+			require.NoError(t, r.verify(c))
 			if c.broken {
-				require.Contains(t, r.story, "replica", "the counterexample must have a trace")
+				require.Contains(t, r.trace, "replica", "the counterexample must have a trace")
 			}
 		})
 	}

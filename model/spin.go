@@ -26,7 +26,7 @@ type result struct {
 	depth     int
 	memoryMB  float64
 	took      time.Duration // excludes compilation
-	story     string        // the counterexample, step by step
+	trace     string        // the counterexample, step by step
 }
 
 // line formats r as a table row.
@@ -39,14 +39,14 @@ func (r result) line(c check) string {
 		outcome = "no violation (sampled)"
 	}
 	return fmt.Sprintf("%-24s %-24s %11.0f states  depth %3d  %6.0f MB  %6.1f s   %s",
-		c.name, outcome, r.states, r.depth, r.memoryMB, r.took.Seconds(), c.what)
+		c.name, outcome, r.states, r.depth, r.memoryMB, r.took.Seconds(), c.description)
 }
 
 // verify returns an error if r is not the expected result for c.
-func (r result) judge(c check) error {
+func (r result) verify(c check) error {
 	switch {
 	case c.broken && r.violation == "":
-		return fmt.Errorf("%s: no counterexample in %.0f states: the model does not detect this bug (%s)", c.name, r.states, c.what)
+		return fmt.Errorf("%s: no counterexample in %.0f states: the model does not detect this bug (%s)", c.name, r.states, c.description)
 	case !c.broken && r.violation != "":
 		return fmt.Errorf("%s: %s; for the counterexample, run: go run ./model -only %s -trace", c.name, r.violation, c.name)
 	case !c.broken && !c.sample && !r.complete:
@@ -56,7 +56,7 @@ func (r result) judge(c check) error {
 }
 
 // checkTools returns an error if Spin or the C compiler is missing.
-func tools() error {
+func checkTools() error {
 	for _, tool := range []string{"spin", "cc"} {
 		if _, err := exec.LookPath(tool); err != nil {
 			return fmt.Errorf("model: %s not found in PATH (Debian: apt-get install spin gcc)", tool)
@@ -108,7 +108,7 @@ func run(ctx context.Context, dir string, c check) (result, error) {
 	}
 	if r.violation != "" {
 		// The replay ends in the failed assertion, so a nonzero exit status is expected.
-		r.story, _ = command(ctx, work, "spin", append(defs, "-t", "-T", "-B", "-k", modelFile+".trail", modelFile)...)
+		r.trace, _ = command(ctx, work, "spin", append(defs, "-t", "-T", "-B", "-k", modelFile+".trail", modelFile)...)
 	}
 	return r, nil
 }

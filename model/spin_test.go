@@ -50,16 +50,16 @@ func TestParse(t *testing.T) {
 	}
 }
 
-func TestJudge(t *testing.T) {
+func TestVerify(t *testing.T) {
 	asIs, broken, sampled := check{name: "x"}, check{name: "x", broken: true}, check{name: "x", sample: true}
 	clean, cut, found := result{complete: true}, result{}, result{violation: "assertion violated (a)"}
-	require.NoError(t, clean.judge(asIs))
-	require.Error(t, cut.judge(asIs))
-	require.Error(t, found.judge(asIs))
-	require.Error(t, clean.judge(broken))
-	require.NoError(t, found.judge(broken))
-	require.NoError(t, cut.judge(sampled))
-	require.Error(t, found.judge(sampled))
+	require.NoError(t, clean.verify(asIs))
+	require.Error(t, cut.verify(asIs))
+	require.Error(t, found.verify(asIs))
+	require.Error(t, clean.verify(broken))
+	require.NoError(t, found.verify(broken))
+	require.NoError(t, cut.verify(sampled))
+	require.Error(t, found.verify(sampled))
 }
 
 // TestVariants checks that the model and the checks name the same variants. A misspelled name would

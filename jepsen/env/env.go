@@ -23,7 +23,7 @@ import (
 // Config configures an Env.
 type Config struct {
 	Binary     string // path of kvd
-	Earlier    string // optional older kvd that nodes run until Switch
+	OldBinary  string // optional older kvd that nodes run until Switch
 	Self       string // path of this program, for helper processes
 	DataDir    string // must be short: it holds Unix sockets
 	LogDir     string
@@ -72,7 +72,7 @@ type Env struct {
 const Control = "ctl"
 
 // CheckNamespaces returns an error if this process cannot create network namespaces.
-func CanNamespaces() error {
+func CheckNamespaces() error {
 	if os.Geteuid() != 0 {
 		return errors.New("not running as root")
 	}
@@ -113,7 +113,7 @@ func New(cfg Config) (e *Env, err error) {
 		e.hosts[name] = h
 		return h
 	}
-	for i := range cfg.places() {
+	for i := range cfg.slots() {
 		add(fmt.Sprintf("n%d", i+1), i+1)
 	}
 	for i, name := range cfg.Clients {
@@ -139,7 +139,7 @@ func New(cfg Config) (e *Env, err error) {
 }
 
 // slots returns the number of nodes, including the spare.
-func (c *Config) places() int {
+func (c *Config) slots() int {
 	if c.Spare {
 		return c.Nodes + 1
 	}
@@ -147,28 +147,28 @@ func (c *Config) places() int {
 }
 
 func (e *Env) makeNodes(prefix string) error {
-	drawn := make([]int, 3*e.cfg.places())
-	for i := range drawn {
-		drawn[i] = 7400 + i%3
+	nodePorts := make([]int, 3*e.cfg.slots())
+	for i := range nodePorts {
+		nodePorts[i] = 7400 + i%3
 	}
 	if e.net == nil {
 		var err error
-		if drawn, err = ports.Take("127.0.0.1", len(drawn)); err != nil {
+		if nodePorts, err = ports.Take("127.0.0.1", len(nodePorts)); err != nil {
 			return err
 		}
 	}
 	var peers, addrs []string
-	for i := range e.cfg.places() {
-		addrs = append(addrs, fmt.Sprintf("%s:%d", e.hosts[fmt.Sprintf("n%d", i+1)].Addr, drawn[3*i]))
+	for i := range e.cfg.slots() {
+		addrs = append(addrs, fmt.Sprintf("%s:%d", e.hosts[fmt.Sprintf("n%d", i+1)].Addr, nodePorts[3*i]))
 		if i < e.cfg.Nodes {
 			peers = append(peers, fmt.Sprintf("%d=%s", i+1, addrs[i]))
 		}
 	}
-	for i := range e.cfg.places() {
+	for i := range e.cfg.slots() {
 		id := uint64(i + 1)
 		h := e.hosts[fmt.Sprintf("n%d", id)]
-		at := func(k int) string { return net.JoinHostPort(h.Addr, strconv.Itoa(drawn[3*i+k])) }
-		n := &Node{ID: id, Host: h, Address: at(0), bin: cmp.Or(e.cfg.Earlier, e.cfg.Binary), other: e.cfg.Binary, LogFile: filepath.Join(e.cfg.LogDir, fmt.Sprintf("node%d.log", id))}
+		at := func(k int) string { return net.JoinHostPort(h.Addr, strconv.Itoa(nodePorts[3*i+k])) }
+		n := &Node{ID: id, Host: h, Address: at(0), bin: cmp.Or(e.cfg.OldBinary, e.cfg.Binary), other: e.cfg.Binary, LogFile: filepath.Join(e.cfg.LogDir, fmt.Sprintf("node%d.log", id))}
 		n.dataDir = filepath.Join(e.cfg.DataDir, h.Name)
 		n.args = append([]string{
 			"--data-dir", n.dataDir, "--listen", at(0), "--metrics-listen", at(1), "--tcp-listen", at(2),
@@ -177,9 +177,9 @@ func (e *Env) makeNodes(prefix string) error {
 		n.args = append(n.args, e.cfg.NodeArgs[id]...)
 		others := slices.Delete(slices.Clone(addrs), i, i+1)
 		n.join = []string{"--join", strings.Join(others, ",")}
-		n.mu.comes = n.join
+		n.mu.clusterArgs = n.join
 		if i < e.cfg.Nodes {
-			n.mu.comes = []string{
+			n.mu.clusterArgs = []string{
 				"--node-id", strconv.FormatUint(id, 10), "--peers", strings.Join(peers, ","), "--shards", strconv.Itoa(e.cfg.Shards),
 				"--bootstrap=" + strconv.FormatBool(id == 1),
 			}
@@ -221,12 +221,12 @@ func (e *Env) ByMember(member uint64) *Node {
 }
 
 // InitialNodes returns all nodes except the spare.
-func (e *Env) Founders() []*Node { return e.Nodes[:e.cfg.Nodes] }
+func (e *Env) InitialNodes() []*Node { return e.Nodes[:e.cfg.Nodes] }
 
 // Endpoints returns the gRPC addresses of the initial nodes.
 func (e *Env) Endpoints() []string {
 	var out []string
-	for _, n := range e.Founders() {
+	for _, n := range e.InitialNodes() {
 		out = append(out, n.Address)
 	}
 	return out
@@ -328,7 +328,7 @@ func (e *Env) OOM(ctx context.Context, n *Node) (int, error) {
 	if n.cg == nil {
 		return 0, fmt.Errorf("env: node %d has no memory cgroup: %w", n.ID, e.NoCgroups)
 	}
-	done := n.Doom()
+	done := n.ExpectExit()
 	if done == nil {
 		return 0, fmt.Errorf("env: node %d is not running", n.ID)
 	}
@@ -340,15 +340,15 @@ func (e *Env) OOM(ctx context.Context, n *Node) (int, error) {
 	if err != nil {
 		return 0, err
 	}
-	const room = 16 << 20
-	if err := n.cg.limit(used + room); err != nil {
+	const headroom = 16 << 20
+	if err := n.cg.limit(used + headroom); err != nil {
 		return 0, err
 	}
 	defer func() { _ = n.cg.limit(0) }()
 	if err := os.WriteFile(fmt.Sprintf("/proc/%d/oom_score_adj", n.PID()), []byte("1000"), 0); err != nil {
 		return 0, err
 	}
-	cmd := exec.Command(e.cfg.Self, "ballast", filepath.Join(n.cg.dir, "cgroup.procs"), strconv.Itoa(ballastBytes(used, room)))
+	cmd := exec.Command(e.cfg.Self, "ballast", filepath.Join(n.cg.dir, "cgroup.procs"), strconv.Itoa(ballastBytes(used, headroom)))
 	if err := n.Host.thread.start(cmd); err != nil {
 		return 0, err
 	}
@@ -362,7 +362,7 @@ func (e *Env) OOM(ctx context.Context, n *Node) (int, error) {
 	select {
 	case <-done:
 	case <-ctx.Done():
-		n.Spare()
+		n.CancelExpectedExit()
 		err = fmt.Errorf("env: the kernel did not kill node %d: %w", n.ID, ctx.Err())
 	}
 	_ = cmd.Process.Kill()
@@ -372,7 +372,7 @@ func (e *Env) OOM(ctx context.Context, n *Node) (int, error) {
 }
 
 // ballastBytes caps the helper's allocation, to protect the machine if the limit has no effect.
-func ballastBytes(used, room int64) int { return int(used + 4*room) }
+func ballastBytes(used, headroom int64) int { return int(used + 4*headroom) }
 
 // Ballast is the helper process of OOM. It joins the cgroup, allocates the given number of bytes
 // and blocks.
@@ -435,13 +435,13 @@ func (e *Env) Close() error {
 	return errors.Join(errs...)
 }
 
-var ours = regexp.MustCompile(`^kvdj(\d+)-[\w-]+$`)
+var resourceName = regexp.MustCompile(`^kvdj(\d+)-[\w-]+$`)
 
 // RemoveLeftovers removes the namespaces, cgroups and data directories of killed runs. Their names
 // contain the owner's PID, so live runs are not affected.
 func RemoveLeftovers(dataDir string) {
 	dead := func(name string) bool {
-		m := ours.FindStringSubmatch(name)
+		m := resourceName.FindStringSubmatch(name)
 		if m == nil {
 			return false
 		}

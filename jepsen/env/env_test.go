@@ -42,7 +42,7 @@ func fakeTools(t *testing.T, ip, nft string) {
 }
 
 // TestNewWithoutCapabilities simulates root in an unprivileged container.
-func TestPlaceThatCannotBeMade(t *testing.T) {
+func TestNewWithoutCapabilities(t *testing.T) {
 	fakeTools(t, "echo Operation not permitted >&2; exit 1", "exit 0")
 	cfg := Config{Binary: "/bin/false", Self: "/bin/false", DataDir: t.TempDir(), LogDir: t.TempDir(), Nodes: 3, Shards: 1, Namespaces: true}
 	e, err := New(cfg)
@@ -50,7 +50,7 @@ func TestPlaceThatCannotBeMade(t *testing.T) {
 	require.Nil(t, e)
 	require.ErrorContains(t, tryNetwork(), "Operation not permitted")
 	if os.Geteuid() == 0 {
-		require.ErrorContains(t, CanNamespaces(), "Operation not permitted", "the tools exist but fail")
+		require.ErrorContains(t, CheckNamespaces(), "Operation not permitted", "the tools exist but fail")
 	}
 	cfg.Namespaces, cfg.Spare, cfg.Addrs = false, true, []string{"127.0.0.1"}
 	e, err = New(cfg)
@@ -66,9 +66,9 @@ func TestCrashes(t *testing.T) {
 	require.False(t, e.CanCut())
 	require.Error(t, e.Cut("a", []Cut{{"n1", Control}}))
 	n := e.Node(1)
-	require.Nil(t, n.Ended())
+	require.Nil(t, n.Exited())
 	require.NoError(t, n.Start())
-	<-n.Ended()
+	<-n.Exited()
 	require.Len(t, n.Crashes(), 1)
 	require.Contains(t, n.Crashes()[0], "exited unexpectedly")
 	require.Zero(t, n.PID())

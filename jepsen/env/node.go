@@ -34,15 +34,15 @@ type Node struct {
 
 	mu struct {
 		sync.Mutex
-		cmd     *exec.Cmd
-		done    chan struct{}
-		doomed  bool     // see ExpectExit
-		comes   []string // bootstrap or join flags
-		member  uint64   // cluster node ID, or 0 if unknown
-		inUse   bool     // false until the spare is started
-		leaving bool     // decommissioning; exits once removed
-		crashes []string // unexpected exits
-		starts  int
+		cmd          *exec.Cmd
+		done         chan struct{}
+		exitExpected bool     // see ExpectExit
+		clusterArgs  []string // bootstrap or join flags
+		member       uint64   // cluster node ID, or 0 if unknown
+		inUse        bool     // false until the spare is started
+		leaving      bool     // decommissioning; exits once removed
+		crashes      []string // unexpected exits
+		starts       int
 	}
 }
 
@@ -58,7 +58,7 @@ func (n *Node) Start(extra ...string) error {
 		return err
 	}
 	defer func() { _ = out.Close() }() // the child has its own descriptor
-	cmd := exec.Command(n.bin, slices.Concat([]string{"start"}, n.mu.comes, n.args, extra)...)
+	cmd := exec.Command(n.bin, slices.Concat([]string{"start"}, n.mu.clusterArgs, n.args, extra)...)
 	// Keep the user's KVD_ variables from configuring test nodes.
 	cmd.Env = slices.DeleteFunc(os.Environ(), func(kv string) bool { return strings.HasPrefix(kv, "KVD_") })
 	cmd.Env = append(cmd.Env, n.environ...)
@@ -73,14 +73,14 @@ func (n *Node) Start(extra ...string) error {
 		}
 	}
 	done := make(chan struct{})
-	n.mu.cmd, n.mu.done, n.mu.doomed = cmd, done, false
+	n.mu.cmd, n.mu.done, n.mu.exitExpected = cmd, done, false
 	n.mu.starts++
 	go func() {
 		err := cmd.Wait()
 		n.mu.Lock()
 		defer n.mu.Unlock()
-		if !n.mu.doomed && !n.mu.leaving {
-			n.mu.crashes = append(n.mu.crashes, fmt.Sprintf("node %d exited unexpectedly (%v): %s", n.ID, err, n.lastWords()))
+		if !n.mu.exitExpected && !n.mu.leaving {
+			n.mu.crashes = append(n.mu.crashes, fmt.Sprintf("node %d exited unexpectedly (%v): %s", n.ID, err, n.logTail()))
 		}
 		n.mu.cmd = nil
 		close(done)
@@ -105,7 +105,7 @@ func (n *Node) Claim() (release func()) {
 
 // Exited returns a channel that is closed when the latest process exits, or nil if none was
 // started. Crashes is updated before the channel is closed.
-func (n *Node) Ended() <-chan struct{} {
+func (n *Node) Exited() <-chan struct{} {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.mu.done
@@ -148,7 +148,7 @@ func (n *Node) Leaving() bool {
 
 // StartEmpty wipes the node's data and joins it to the cluster as a new member. The caller must
 // have claimed the node.
-func (n *Node) StartAnew() error {
+func (n *Node) StartEmpty() error {
 	if _, err := n.Kill(); err != nil {
 		return err
 	}
@@ -156,13 +156,13 @@ func (n *Node) StartAnew() error {
 		return fmt.Errorf("env: wipe node %d: %w", n.ID, err)
 	}
 	n.mu.Lock()
-	n.mu.comes, n.mu.member, n.mu.inUse, n.mu.leaving = n.join, 0, true, false
+	n.mu.clusterArgs, n.mu.member, n.mu.inUse, n.mu.leaving = n.join, 0, true, false
 	n.mu.Unlock()
 	return n.Start()
 }
 
 // logTail returns the last lines of the node's log.
-func (n *Node) lastWords() string {
+func (n *Node) logTail() string {
 	b, err := os.ReadFile(n.LogFile)
 	if err != nil {
 		return err.Error()
@@ -183,21 +183,21 @@ func (n *Node) PID() int {
 
 // ExpectExit keeps the process's exit from counting as a crash. It returns a channel that is closed
 // on exit, or nil if the process is not running.
-func (n *Node) Doom() <-chan struct{} {
+func (n *Node) ExpectExit() <-chan struct{} {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.mu.cmd == nil {
 		return nil
 	}
-	n.mu.doomed = true
+	n.mu.exitExpected = true
 	return n.mu.done
 }
 
 // CancelExpectedExit undoes ExpectExit.
-func (n *Node) Spare() {
+func (n *Node) CancelExpectedExit() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.mu.doomed = false
+	n.mu.exitExpected = false
 }
 
 // Signal sends s to the process, if it is running.
@@ -215,7 +215,7 @@ func (n *Node) Signal(s syscall.Signal) error {
 
 // Kill sends SIGKILL and waits for the exit. It reports whether the process was running.
 func (n *Node) Kill() (bool, error) {
-	done := n.Doom()
+	done := n.ExpectExit()
 	if done == nil {
 		return false, nil
 	}
@@ -226,7 +226,7 @@ func (n *Node) Kill() (bool, error) {
 
 // Term sends SIGTERM and waits for the exit. It kills the process if ctx ends first.
 func (n *Node) Term(ctx context.Context) error {
-	done := n.Doom()
+	done := n.ExpectExit()
 	if done == nil {
 		return nil
 	}

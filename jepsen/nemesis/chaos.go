@@ -14,40 +14,40 @@ import (
 )
 
 // commandTimeout limits one attempt to send a fault command to a node.
-const orderTimeout = 5 * time.Second
+const commandTimeout = 5 * time.Second
 
 // sendCommand sends a fault command to a node. It retries while the process is running, because a
 // node that has just restarted may not be listening yet.
-func order(ctx context.Context, n *env.Node, o faults.Order) (faults.State, error) {
+func sendCommand(ctx context.Context, n *env.Node, o faults.Order) (faults.State, error) {
 	// Faults must be cleared even after the run has ended.
 	ctx = context.WithoutCancel(ctx)
-	for end := time.Now().Add(patience); ; {
-		once, cancel := context.WithTimeout(ctx, orderTimeout)
+	for end := time.Now().Add(effectTimeout); ; {
+		once, cancel := context.WithTimeout(ctx, commandTimeout)
 		st, err := faults.Send(once, n.Socket, o)
 		cancel()
 		if err == nil || n.PID() == 0 || time.Now().After(end) {
 			return st, err
 		}
-		pause(ctx, look)
+		pause(ctx, pollInterval)
 	}
 }
 
 // withFault applies o for the planned duration and until it has had an effect. The function met
 // derives the number of affected operations, and a label, from the node's counters.
-func (r *Runner) under(ctx context.Context, e Event, n *env.Node, f *history.Fault, o faults.Order, met func(before, after faults.State) (uint64, string)) error {
-	before, err := order(ctx, n, o)
+func (r *Runner) withFault(ctx context.Context, e Event, n *env.Node, f *history.Fault, o faults.Order, met func(before, after faults.State) (uint64, string)) error {
+	before, err := sendCommand(ctx, n, o)
 	if err != nil {
-		_, rerr := relieve(ctx, n) // the command may have taken effect
+		_, rerr := clearFaults(ctx, n) // the command may have taken effect
 		return errors.Join(err, rerr)
 	}
 	pause(ctx, e.For)
 	// The command is idempotent and returns the current counters.
 	r.until(ctx, func() bool {
-		now, err := order(ctx, n, o)
+		now, err := sendCommand(ctx, n, o)
 		count, _ := met(before, now)
 		return err != nil || count > 0
 	})
-	after, err := relieve(ctx, n)
+	after, err := clearFaults(ctx, n)
 	if err != nil {
 		return err
 	}
@@ -59,8 +59,8 @@ func (r *Runner) under(ctx context.Context, e Event, n *env.Node, f *history.Fau
 
 // clearFaults clears a node's injected faults. If the node does not respond, it is restarted, which
 // has the same effect.
-func relieve(ctx context.Context, n *env.Node) (faults.State, error) {
-	st, err := order(ctx, n, faults.Order{})
+func clearFaults(ctx context.Context, n *env.Node) (faults.State, error) {
+	st, err := sendCommand(ctx, n, faults.Order{})
 	if err == nil || n.PID() == 0 {
 		return st, err
 	}
@@ -70,9 +70,9 @@ func relieve(ctx context.Context, n *env.Node) (faults.State, error) {
 
 // abortFatalFault clears a fault that may already have made the node exit, and leaves the node
 // running. done is the channel returned by ExpectExit.
-func spare(ctx context.Context, n *env.Node, done <-chan struct{}) error {
-	_, err := relieve(ctx, n)
-	n.Spare()
+func abortFatalFault(ctx context.Context, n *env.Node, done <-chan struct{}) error {
+	_, err := clearFaults(ctx, n)
+	n.CancelExpectedExit()
 	select {
 	case <-done:
 		if n.PID() == 0 {
@@ -84,19 +84,19 @@ func spare(ctx context.Context, n *env.Node, done <-chan struct{}) error {
 }
 
 // increase returns the growth of a counter, or 0 if a restart made it smaller.
-func more(before, after uint64) uint64 { return after - min(after, before) }
+func increase(before, after uint64) uint64 { return after - min(after, before) }
 
 func (r *Runner) slowDisk(ctx context.Context, e Event, n *env.Node, f *history.Fault) error {
 	slow := time.Duration(2+rand.New(rand.NewPCG(e.Seed, 0)).IntN(60)) * time.Millisecond
 	f.Detail += fmt.Sprintf("%v each, ", slow)
-	return r.under(ctx, e, n, f, faults.Order{Slow: slow}, func(before, after faults.State) (uint64, string) {
-		return more(before.Slowed, after.Slowed), "operations delayed"
+	return r.withFault(ctx, e, n, f, faults.Order{Slow: slow}, func(before, after faults.State) (uint64, string) {
+		return increase(before.Slowed, after.Slowed), "operations delayed"
 	})
 }
 
 func (r *Runner) stallSync(ctx context.Context, e Event, n *env.Node, f *history.Fault) error {
-	return r.under(ctx, e, n, f, faults.Order{StallSync: true}, func(before, after faults.State) (uint64, string) {
-		return more(before.Stalled, after.Stalled), "syncs hung"
+	return r.withFault(ctx, e, n, f, faults.Order{StallSync: true}, func(before, after faults.State) (uint64, string) {
+		return increase(before.Stalled, after.Stalled), "syncs hung"
 	})
 }
 
@@ -110,8 +110,8 @@ var jumps = []time.Duration{
 func (r *Runner) clockJump(ctx context.Context, e Event, n *env.Node, f *history.Fault) error {
 	jump := jumps[rand.New(rand.NewPCG(e.Seed, 0)).IntN(len(jumps))]
 	f.Detail += fmt.Sprintf("by %v, ", jump)
-	return r.under(ctx, e, n, f, faults.Order{Shift: jump}, func(before, after faults.State) (uint64, string) {
-		return more(before.Shifted, after.Shifted), "clock readings shifted"
+	return r.withFault(ctx, e, n, f, faults.Order{Shift: jump}, func(before, after faults.State) (uint64, string) {
+		return increase(before.Shifted, after.Shifted), "clock readings shifted"
 	})
 }
 
@@ -119,22 +119,22 @@ const syncFailed = "faults: sync: input/output error"
 
 // failSync makes syncs fail and expects the node to exit.
 func (r *Runner) failSync(ctx context.Context, e Event, n *env.Node, f *history.Fault) error {
-	done := n.Doom()
+	done := n.ExpectExit()
 	if done == nil {
 		return fmt.Errorf("nemesis: node %d is not running", n.ID)
 	}
 	from := n.LogSize()
-	if _, err := order(ctx, n, faults.Order{FailSync: true}); err != nil {
-		return errors.Join(err, spare(ctx, n, done))
+	if _, err := sendCommand(ctx, n, faults.Order{FailSync: true}); err != nil {
+		return errors.Join(err, abortFatalFault(ctx, n, done))
 	}
 	var err error
 	select {
 	case <-done:
 		f.Seen = n.Logged(syncFailed, from)
 		f.Detail += "the node exited"
-	case <-time.After(patience): // ignore ctx, or a late exit would be missed by Heal
+	case <-time.After(effectTimeout): // ignore ctx, or a late exit would be missed by Heal
 		_, kerr := n.Kill()
-		err = errors.Join(fmt.Errorf("nemesis: node %d is still running %v after its syncs began to fail", n.ID, patience), kerr)
+		err = errors.Join(fmt.Errorf("nemesis: node %d is still running %v after its syncs began to fail", n.ID, effectTimeout), kerr)
 	}
 	pause(ctx, e.For)
 	return errors.Join(err, n.Start())
@@ -142,7 +142,7 @@ func (r *Runner) failSync(ctx context.Context, e Event, n *env.Node, f *history.
 
 const (
 	diskLeft    = 40 << 20 // below MinFreeDisk
-	diskRefuses = "writes are refused"
+	readOnlyLog = "writes are refused"
 	diskFull    = "no space left on device"
 )
 
@@ -155,24 +155,24 @@ const stopsWithin = 3 * time.Second
 // diskFull limits a node's free space. The node must reject writes, and must exit if replication
 // uses up the remaining space.
 func (r *Runner) diskFull(ctx context.Context, e Event, n *env.Node, f *history.Fault) error {
-	done := n.Doom()
+	done := n.ExpectExit()
 	if done == nil {
 		return fmt.Errorf("nemesis: node %d is not running", n.ID)
 	}
 	from := n.LogSize()
-	before, err := order(ctx, n, faults.Order{Full: true, Left: diskLeft})
+	before, err := sendCommand(ctx, n, faults.Order{Full: true, Left: diskLeft})
 	if err != nil {
-		return errors.Join(err, spare(ctx, n, done))
+		return errors.Join(err, abortFatalFault(ctx, n, done))
 	}
 	rng := rand.New(rand.NewPCG(e.Seed, 0))
-	for began := time.Now(); ctx.Err() == nil && r.lasts(began, e.For, time.Since(began) > e.For && n.Logged(diskRefuses, from)); {
+	for began := time.Now(); ctx.Err() == nil && r.shouldContinue(began, e.For, time.Since(began) > e.For && n.Logged(readOnlyLog, from)); {
 		_, _ = r.bulk(uint32(1+rng.IntN(r.Shards)), 1<<20, 128<<10) // rejected if this node leads the shard
 		pause(ctx, 50*time.Millisecond)
 		if n.PID() == 0 {
 			break
 		}
 	}
-	f.Seen = n.Logged(diskRefuses, from)
+	f.Seen = n.Logged(readOnlyLog, from)
 	select {
 	case <-done:
 		f.Seen = f.Seen || n.Logged(diskFull, from)
@@ -180,7 +180,7 @@ func (r *Runner) diskFull(ctx context.Context, e Event, n *env.Node, f *history.
 		return n.Start()
 	default:
 	}
-	after, err := order(ctx, n, faults.Order{})
+	after, err := sendCommand(ctx, n, faults.Order{})
 	if err != nil && n.PID() == 0 {
 		<-done
 		f.Detail += "the node exited"
@@ -197,17 +197,17 @@ func (r *Runner) diskFull(ctx context.Context, e Event, n *env.Node, f *history.
 		}
 	}
 	if err != nil {
-		return errors.Join(err, spare(ctx, n, done))
+		return errors.Join(err, abortFatalFault(ctx, n, done))
 	}
-	n.Spare()
+	n.CancelExpectedExit()
 	f.Seen = f.Seen || after.Refused > before.Refused
-	f.Detail += fmt.Sprintf("read-only: %v, %d operations failed with ENOSPC", n.Logged(diskRefuses, from), after.Refused-before.Refused)
+	f.Detail += fmt.Sprintf("read-only: %v, %d operations failed with ENOSPC", n.Logged(readOnlyLog, from), after.Refused-before.Refused)
 	return nil
 }
 
 // growBatch is the number of keys written between index size checks. It is about the capacity of
 // the smallest index.
-const growPiece = 400
+const growBatch = 400
 
 // grow writes many small keys to one shard to force repeated index resizes.
 func (r *Runner) grow(ctx context.Context, e Event, f *history.Fault) error {
@@ -216,9 +216,9 @@ func (r *Runner) grow(ctx context.Context, e Event, f *history.Fault) error {
 	size := map[uint64]uint64{}
 	grown, keys := 0, 0
 	var last error
-	for began := time.Now(); r.lasts(began, e.For, grown > 0) && ctx.Err() == nil; {
+	for began := time.Now(); r.shouldContinue(began, e.For, grown > 0) && ctx.Err() == nil; {
 		r.fills++
-		n, err := r.Ctl.Fill(worker.Fill{Shard: shard, Bytes: growPiece * worker.MinSize, Size: worker.MinSize, AtOnce: 64, Prefix: fmt.Sprintf("grow/%d/", r.fills), Patience: r.barren()})
+		n, err := r.Ctl.Fill(worker.Fill{Shard: shard, Bytes: growBatch * worker.MinSize, Size: worker.MinSize, Concurrency: 64, Prefix: fmt.Sprintf("grow/%d/", r.fills), IdleTimeout: r.quorumTimeout()})
 		keys += n
 		last = err
 		st, err := r.Ctl.Status()

@@ -16,19 +16,19 @@ import (
 )
 
 // fakeFaultServer records fault commands and responds as a node would.
-type obedient struct {
-	mu     sync.Mutex
-	orders []faults.Order
-	state  func(orders []faults.Order) faults.State
+type fakeFaultServer struct {
+	mu       sync.Mutex
+	requests []faults.Order
+	state    func(requests []faults.Order) faults.State
 }
 
-func (o *obedient) given() []faults.Order {
+func (o *fakeFaultServer) given() []faults.Order {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	return slices.Clone(o.orders)
+	return slices.Clone(o.requests)
 }
 
-func (o *obedient) listen(t *testing.T, socket string) {
+func (o *fakeFaultServer) listen(t *testing.T, socket string) {
 	t.Helper()
 	l, err := net.Listen("unix", socket)
 	require.NoError(t, err)
@@ -46,8 +46,8 @@ func (o *obedient) listen(t *testing.T, socket string) {
 					return
 				}
 				o.mu.Lock()
-				o.orders = append(o.orders, order)
-				st := o.state(o.orders)
+				o.requests = append(o.requests, order)
+				st := o.state(o.requests)
 				o.mu.Unlock()
 				_ = json.NewEncoder(conn).Encode(st)
 			})
@@ -61,27 +61,27 @@ func (o *obedient) listen(t *testing.T, socket string) {
 
 // TestStallIsSeen checks that the command is retried until the node listens, stays in force until a
 // sync stalls, and is then cleared.
-func TestStallIsMade(t *testing.T) {
-	e := started(t)
+func TestStallIsSeen(t *testing.T) {
+	e := startFakeNodes(t)
 	e.Node(2).Socket = filepath.Join(t.TempDir(), "s")
-	o := &obedient{state: func(orders []faults.Order) (st faults.State) {
-		if len(orders) > 3 {
+	o := &fakeFaultServer{state: func(requests []faults.Order) (st faults.State) {
+		if len(requests) > 3 {
 			st.Stalled = 2
 		}
 		return st
 	}}
 	r := &Runner{Env: e}
-	r.Say, r.patient = t.Logf, time.Hour
+	r.Logf, r.timeout = t.Logf, time.Hour
 	done := make(chan bool)
 	go func() {
-		f := r.insist(t.Context(), Event{Kind: StallSync, Node: 2, Order: []uint64{2, 3, 1}})
+		f := r.injectWithRetry(t.Context(), Event{Kind: StallSync, Node: 2, Order: []uint64{2, 3, 1}})
 		t.Log(f.Detail)
 		done <- f.Seen
 	}()
 	select {
 	case <-done:
 		t.Error("the fault ended before the node was listening")
-	case <-time.After(3 * look):
+	case <-time.After(3 * pollInterval):
 	}
 	o.listen(t, e.Node(2).Socket)
 	require.True(t, <-done)
@@ -90,20 +90,20 @@ func TestStallIsMade(t *testing.T) {
 
 // TestStallIsNotSeen checks that a stall with no effect is reported as such and cleared.
 func TestStallIsNotSeen(t *testing.T) {
-	e := started(t)
-	o := &obedient{state: func([]faults.Order) faults.State { return faults.State{Stalled: 7} }}
+	e := startFakeNodes(t)
+	o := &fakeFaultServer{state: func([]faults.Order) faults.State { return faults.State{Stalled: 7} }}
 	for _, n := range e.Nodes {
 		n.Socket = filepath.Join(t.TempDir(), "s")
 		o.listen(t, n.Socket)
 	}
-	f := one(t.Context(), t, &Runner{Env: e}, Event{Kind: StallSync})
+	f := runFault(t.Context(), t, &Runner{Env: e}, Event{Kind: StallSync})
 	require.False(t, f.Seen)
 	require.Contains(t, f.Detail, "0 syncs hung")
 	given := o.given()
 	require.Equal(t, faults.Order{}, given[len(given)-1])
 }
 
-func TestMore(t *testing.T) {
-	require.EqualValues(t, 2, more(3, 5))
-	require.Zero(t, more(5, 3))
+func TestIncrease(t *testing.T) {
+	require.EqualValues(t, 2, increase(3, 5))
+	require.Zero(t, increase(5, 3))
 }

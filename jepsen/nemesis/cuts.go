@@ -9,7 +9,7 @@ import (
 func hostOf(node uint64) string { return fmt.Sprintf("n%d", node) }
 
 // partition cuts both directions between two groups of nodes.
-func apart(a, b []uint64) []env.Cut {
+func partition(a, b []uint64) []env.Cut {
 	var cuts []env.Cut
 	for _, x := range a {
 		for _, y := range b {
@@ -22,14 +22,14 @@ func apart(a, b []uint64) []env.Cut {
 // halves splits the nodes in two, with the smaller half first.
 func halves(order []uint64) []env.Cut {
 	k := len(order) / 2
-	return apart(order[:k], order[k:])
+	return partition(order[:k], order[k:])
 }
 
 // bridge splits the nodes in two, except that the last node reaches both sides.
 func bridge(order []uint64) []env.Cut {
 	last := len(order) - 1
 	k := last / 2
-	return apart(order[:k], order[k:last])
+	return partition(order[:k], order[k:last])
 }
 
 // ring lets each node receive from a different majority: itself and its successors in order.

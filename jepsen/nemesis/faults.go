@@ -23,7 +23,7 @@ type Runner struct {
 	Ctl Control
 	// Record is called after each fault ends.
 	Record func(history.Fault)
-	Say    func(format string, args ...any)
+	Logf   func(format string, args ...any)
 	Shards int
 	// Gets, if set, returns the number of completed gets by transport.
 	Gets func() map[string]uint64
@@ -33,7 +33,7 @@ type Runner struct {
 	quiet atomic.Bool
 	net   network // overrides Env's network in tests
 	// timeout, if nonzero, overrides effectTimeout and noQuorum in tests.
-	patient time.Duration
+	timeout time.Duration
 }
 
 // Control queries and administers the cluster from a host that is never partitioned.
@@ -64,7 +64,7 @@ func (r *Runner) network() network {
 }
 
 // snapshotInstallLog is the message that a node logs before it installs a snapshot.
-const installs = "installing snapshot"
+const snapshotInstallLog = "installing snapshot"
 
 // Run injects faults until the plan or ctx ends. Call Env.Heal afterward to undo interrupted
 // faults.
@@ -81,9 +81,9 @@ func (r *Runner) Run(ctx context.Context, lanes Lanes) {
 				if !NeedsSpare(e.Kind) {
 					held += r.holdBack(ctx)
 				}
-				f := r.insist(ctx, e)
+				f := r.injectWithRetry(ctx, e)
 				r.Record(f)
-				r.Say("%5.1f s  %s", time.Since(began).Seconds(), describe(f))
+				r.Logf("%5.1f s  %s", time.Since(began).Seconds(), describe(f))
 			}
 		})
 	}
@@ -95,11 +95,11 @@ const attempts = 3
 
 // injectWithRetry injects a fault, moving to another node if it has no effect. The first target may
 // be empty, leaving, or isolated by another fault.
-func (r *Runner) insist(ctx context.Context, e Event) history.Fault {
+func (r *Runner) injectWithRetry(ctx context.Context, e Event) history.Fault {
 	before := ""
 	for try := 1; ; try++ {
 		f := history.Fault{Kind: e.Kind, Start: worker.Now()}
-		err := r.one(ctx, e, &f)
+		err := r.inject(ctx, e, &f)
 		f.End = worker.Now()
 		if err != nil {
 			f.Seen = false
@@ -112,27 +112,27 @@ func (r *Runner) insist(ctx context.Context, e Event) history.Fault {
 			return f
 		}
 		before = fmt.Sprintf("%s; nodes %v, not seen, tried again: ", f.Detail, f.Nodes)
-		e = e.elsewhere()
+		e = e.nextTarget()
 	}
 }
 
 // until waits for a fault's effect, which concurrent faults may delay.
 func (r *Runner) until(ctx context.Context, seen func() bool) {
-	for began := time.Now(); !seen() && r.lasts(began, 0, false) && pause(ctx, look); {
+	for began := time.Now(); !seen() && r.shouldContinue(began, 0, false) && pause(ctx, pollInterval); {
 	}
 }
 
 // shouldContinue reports whether a fault should go on. It lasts for its minimum duration and then
 // until it is seen or times out.
-func (r *Runner) lasts(began time.Time, least time.Duration, seen bool) bool {
+func (r *Runner) shouldContinue(began time.Time, least time.Duration, seen bool) bool {
 	took := time.Since(began)
-	return took < least || !seen && took < least+cmp.Or(r.patient, patience)
+	return took < least || !seen && took < least+cmp.Or(r.timeout, effectTimeout)
 }
 
 // holdBack blocks while r.quiet is set and returns the time it waited.
 func (r *Runner) holdBack(ctx context.Context) time.Duration {
 	began := time.Now()
-	for r.quiet.Load() && pause(ctx, look) {
+	for r.quiet.Load() && pause(ctx, pollInterval) {
 	}
 	return time.Since(began)
 }
@@ -163,7 +163,7 @@ func pause(ctx context.Context, d time.Duration) bool {
 	}
 }
 
-func (r *Runner) one(ctx context.Context, e Event, f *history.Fault) error {
+func (r *Runner) inject(ctx context.Context, e Event, f *history.Fault) error {
 	id := e.Node
 	if !r.Env.Node(id).InUse() { // the spare has not joined yet
 		id = e.Order[1]
@@ -222,7 +222,7 @@ func (r *Runner) one(ctx context.Context, e Event, f *history.Fault) error {
 		f.Detail += map[bool]string{true: "incoming; ", false: "outgoing; "}[e.Mode == 1]
 		return r.cut(ctx, e, f, oneWay(id, e.Order, e.Mode))
 	case IsolateLeader:
-		return r.cut(ctx, e, f, apart([]uint64{id}, others(id, e.Order)))
+		return r.cut(ctx, e, f, partition([]uint64{id}, others(id, e.Order)))
 	case ClientLeader:
 		f.Detail += [3]string{"both ways; ", "requests only; ", "responses only; "}[e.Mode]
 		return r.cut(ctx, e, f, fromClients(id, r.Env.ClientHosts(), e.Mode, e.Seed))
@@ -233,9 +233,9 @@ func (r *Runner) one(ctx context.Context, e Event, f *history.Fault) error {
 	case Upgrade:
 		return r.upgrade(ctx, e, f)
 	case Drain:
-		return r.drains(ctx, e, f)
+		return r.rollingDrain(ctx, e, f)
 	case Replace:
-		return r.lost(ctx, e, f)
+		return r.replaceDead(ctx, e, f)
 	case Churn:
 		return r.churn(ctx, e, f)
 	case Moves:
@@ -245,13 +245,13 @@ func (r *Runner) one(ctx context.Context, e Event, f *history.Fault) error {
 }
 
 // effectTimeout limits the wait for a fault's effect, allowing for delays from other lanes.
-const patience = 15 * time.Second
+const effectTimeout = 15 * time.Second
 
 // leaderTimeout limits the wait for an election after the previous fault.
-const leaderPatience = 5 * time.Second
+const leaderTimeout = 5 * time.Second
 
 func (r *Runner) awaitLeader(ctx context.Context) (uint64, error) {
-	for end := time.Now().Add(leaderPatience); ; {
+	for end := time.Now().Add(leaderTimeout); ; {
 		id, err := r.leader()
 		if err == nil || time.Now().After(end) || !pause(ctx, 50*time.Millisecond) {
 			return id, err
@@ -313,7 +313,7 @@ func (r *Runner) killAll(ctx context.Context, e Event, f *history.Fault) error {
 		}
 	}
 	for _, n := range all {
-		if done := n.Doom(); done != nil {
+		if done := n.ExpectExit(); done != nil {
 			dying = append(dying, done)
 			f.Nodes = append(f.Nodes, n.ID)
 		}
@@ -347,15 +347,15 @@ func (r *Runner) stop(ctx context.Context, e Event, n *env.Node, f *history.Faul
 	}
 	// On a busy host the signal can take a while to stop every thread.
 	stopped := false
-	for end := time.Now().Add(patience); !stopped && n.PID() != 0 && time.Now().Before(end) && pause(ctx, 2*time.Millisecond); {
+	for end := time.Now().Add(effectTimeout); !stopped && n.PID() != 0 && time.Now().Before(end) && pause(ctx, 2*time.Millisecond); {
 		stopped = n.Stopped()
 	}
 	if stopped {
 		before := r.gets()
-		began, asked := time.Now(), 0
+		began, calls := time.Now(), 0
 		f.Gets = map[string]uint64{}
 		for len(led) > 0 {
-			asked += len(led)
+			calls += len(led)
 			got, err := r.Ctl.Read(led)
 			if err == nil && time.Since(began) < uncontested { // later reads may be served by a new leader
 				for via, count := range got {
@@ -369,10 +369,10 @@ func (r *Runner) stop(ctx context.Context, e Event, n *env.Node, f *history.Faul
 		pause(ctx, e.For-time.Since(began))
 		clients := map[string]uint64{}
 		for via, count := range r.gets() {
-			clients[via] = more(before[via], count)
+			clients[via] = increase(before[via], count)
 		}
-		f.Seen = asked > 0 && (!readable || byMemory(f.Gets) > 0)
-		f.Detail += fmt.Sprintf("the node led %d shards and its memory served %d gets; client gets during the stop: %v", len(led), byMemory(f.Gets), clients)
+		f.Seen = calls > 0 && (!readable || oneSided(f.Gets) > 0)
+		f.Detail += fmt.Sprintf("the node led %d shards and its memory served %d gets; client gets during the stop: %v", len(led), oneSided(f.Gets), clients)
 	}
 	return n.Signal(syscall.SIGCONT)
 }
@@ -406,7 +406,7 @@ func (r *Runner) ledBy(ctx context.Context, member uint64) (led []uint32, readab
 	slices.Sort(led)
 	for end := time.Now().Add(time.Second); len(led) > 0 && time.Now().Before(end) && pause(ctx, 10*time.Millisecond); {
 		got, err := r.Ctl.Read(led)
-		if readable = byMemory(got) > 0; readable || err == nil && got["tcp"] > 0 {
+		if readable = oneSided(got) > 0; readable || err == nil && got["tcp"] > 0 {
 			break
 		}
 	}
@@ -414,7 +414,7 @@ func (r *Runner) ledBy(ctx context.Context, member uint64) (led []uint32, readab
 }
 
 // oneSided returns the number of gets served without the target process's involvement.
-func byMemory(gets map[string]uint64) uint64 { return gets["shm"] + gets["verbs"] }
+func oneSided(gets map[string]uint64) uint64 { return gets["shm"] + gets["verbs"] }
 
 func (r *Runner) gets() map[string]uint64 {
 	if r.Gets == nil {
@@ -424,12 +424,12 @@ func (r *Runner) gets() map[string]uint64 {
 }
 
 // concurrentTransfers keeps one transfer blocked by a partition from stalling the fault.
-const transfersAtOnce = 3
+const concurrentTransfers = 3
 
 func (r *Runner) transfer(ctx context.Context, e Event, f *history.Fault) error {
 	rng := rand.New(rand.NewPCG(e.Seed, 0))
 	f.Nodes = nil
-	done, asked := 0, 0
+	done, calls := 0, 0
 	agreed := map[uint32]uint64{} // targets of accepted transfers not yet observed
 	counted := func() map[uint32]worker.Replica {
 		st, err := r.Ctl.Status()
@@ -445,33 +445,33 @@ func (r *Runner) transfer(ctx context.Context, e Event, f *history.Fault) error 
 		}
 		return lead
 	}
-	for began := time.Now(); r.lasts(began, e.For, done > 0) && ctx.Err() == nil; {
+	for began := time.Now(); r.shouldContinue(began, e.For, done > 0) && ctx.Err() == nil; {
 		lead := counted()
-		var orders []worker.Transfer
-		for _, i := range rng.Perm(r.Shards)[:min(r.Shards, transfersAtOnce)] {
+		var requests []worker.Transfer
+		for _, i := range rng.Perm(r.Shards)[:min(r.Shards, concurrentTransfers)] {
 			shard := uint32(1 + i)
 			// Skip the current leader, for which a transfer is a no-op.
 			if to := others(lead[shard].Node, lead[shard].Voters); len(to) > 0 {
-				orders = append(orders, worker.Transfer{Shard: shard, To: to[rng.IntN(len(to))]})
+				requests = append(requests, worker.Transfer{Shard: shard, To: to[rng.IntN(len(to))]})
 			}
 		}
-		errs := make([]error, len(orders))
+		errs := make([]error, len(requests))
 		var wg sync.WaitGroup
-		for i, t := range orders {
+		for i, t := range requests {
 			wg.Go(func() { errs[i] = r.Ctl.Transfer(t) })
 		}
 		wg.Wait()
-		for i, t := range orders {
+		for i, t := range requests {
 			if errs[i] == nil {
 				agreed[t.Shard] = t.To
 			}
 		}
-		asked += len(orders)
-		pause(ctx, time.Duration(rng.IntN(60*transfersAtOnce))*time.Millisecond)
+		calls += len(requests)
+		pause(ctx, time.Duration(rng.IntN(60*concurrentTransfers))*time.Millisecond)
 	}
 	counted()
 	f.Seen = done > 0
-	f.Detail = fmt.Sprintf("%d leaders changed, %d transfers requested", done, asked)
+	f.Detail = fmt.Sprintf("%d leaders changed, %d transfers requested", done, calls)
 	return nil
 }
 
@@ -479,7 +479,7 @@ func (r *Runner) transfer(ctx context.Context, e Event, f *history.Fault) error 
 // quorumTimeout without progress.
 func (r *Runner) bulk(shard uint32, bytes int64, size int) (int64, error) {
 	r.fills++
-	n, err := r.Ctl.Fill(worker.Fill{Shard: shard, Bytes: bytes, Size: size, Prefix: fmt.Sprintf("bulk/%d/", r.fills), Patience: r.barren()})
+	n, err := r.Ctl.Fill(worker.Fill{Shard: shard, Bytes: bytes, Size: size, Prefix: fmt.Sprintf("bulk/%d/", r.fills), IdleTimeout: r.quorumTimeout()})
 	return int64(n) * int64(size), err
 }
 
@@ -487,7 +487,7 @@ func (r *Runner) bulk(shard uint32, bytes int64, size int) (int64, error) {
 // longest planned partition plus an election.
 const noQuorum = 10 * time.Second
 
-func (r *Runner) barren() time.Duration { return cmp.Or(r.patient, noQuorum) }
+func (r *Runner) quorumTimeout() time.Duration { return cmp.Or(r.timeout, noQuorum) }
 
 // errNoQuorum aborts a fault whose target may be needed for a quorum. The fault is not retried,
 // since that would take another node from the same shard.
@@ -518,13 +518,13 @@ func (r *Runner) snapshot(ctx context.Context, e Event, n *env.Node, f *history.
 	if _, err := n.Kill(); err != nil {
 		return err
 	}
-	wrote, err := r.outrun(ctx, shard, had, n.Member())
+	wrote, err := r.writeUntilTruncated(ctx, shard, had, n.Member())
 	f.Detail += fmt.Sprintf("shard %d, %d MiB written, ", shard, wrote>>20)
 	from := n.LogSize()
 	if err = errors.Join(err, n.Start()); err != nil {
 		return err
 	}
-	for end := time.Now().Add(20 * time.Second); !n.Logged(installs, from); {
+	for end := time.Now().Add(20 * time.Second); !n.Logged(snapshotInstallLog, from); {
 		if time.Now().After(end) || !pause(ctx, 2*time.Millisecond) {
 			f.Detail += "no snapshot was received"
 			return nil
@@ -539,16 +539,16 @@ func (r *Runner) snapshot(ctx context.Context, e Event, n *env.Node, f *history.
 }
 
 const (
-	bulkPiece = 8 << 20
-	bulkMost  = 160 << 20
+	bulkBatch    = 8 << 20
+	maxBulkBytes = 160 << 20
 
 	// truncateTimeout limits how long a node is kept down while waiting for log truncation.
-	outrunMost = time.Minute
+	truncateTimeout = time.Minute
 )
 
 // awaitStatus retries Status, which concurrent faults can make fail.
 func (r *Runner) awaitStatus(ctx context.Context) (*worker.Status, error) {
-	for end := time.Now().Add(patience); ; {
+	for end := time.Now().Add(effectTimeout); ; {
 		st, err := r.Ctl.Status()
 		if err == nil || time.Now().After(end) || !pause(ctx, 50*time.Millisecond) {
 			return st, err
@@ -559,19 +559,19 @@ func (r *Runner) awaitStatus(ctx context.Context) (*worker.Status, error) {
 // writeUntilTruncated writes until every live replica has truncated the entry after index. It
 // returns errNoQuorum if writes stop succeeding, since the shard may now depend on the node that is
 // down.
-func (r *Runner) outrun(ctx context.Context, shard uint32, index, away uint64) (wrote int64, err error) {
+func (r *Runner) writeUntilTruncated(ctx context.Context, shard uint32, index, away uint64) (wrote int64, err error) {
 	began := time.Now()
 	last := began
-	for wrote < bulkMost && time.Since(began) < outrunMost && ctx.Err() == nil {
-		n, err := r.bulk(shard, bulkPiece, 256<<10)
+	for wrote < maxBulkBytes && time.Since(began) < truncateTimeout && ctx.Err() == nil {
+		n, err := r.bulk(shard, bulkBatch, 256<<10)
 		if wrote += n; n > 0 {
 			last = time.Now()
 		}
 		if err != nil {
-			if idle := time.Since(last); idle > r.barren() {
-				return wrote, fmt.Errorf("%w: shard %d acknowledged no write for %.0f s with node ID %d down (limit %v); restarting the node: %w", errNoQuorum, shard, idle.Seconds(), away, r.barren(), err)
+			if idle := time.Since(last); idle > r.quorumTimeout() {
+				return wrote, fmt.Errorf("%w: shard %d acknowledged no write for %.0f s with node ID %d down (limit %v); restarting the node: %w", errNoQuorum, shard, idle.Seconds(), away, r.quorumTimeout(), err)
 			}
-			pause(ctx, look)
+			pause(ctx, pollInterval)
 			continue // possibly a temporary partition
 		}
 		st, err := r.awaitStatus(ctx)
@@ -602,7 +602,7 @@ func (r *Runner) tiny(ctx context.Context, e Event, n *env.Node, f *history.Faul
 	}
 	var evicted, away uint64
 	var last error
-	for began := time.Now(); r.lasts(began, e.For, evicted+away > 0) && ctx.Err() == nil; {
+	for began := time.Now(); r.shouldContinue(began, e.For, evicted+away > 0) && ctx.Err() == nil; {
 		// Filler data evicts the workload's keys. Concurrent faults may fail the write.
 		_, last = r.bulk(uint32(1+rng.IntN(r.Shards)), 1<<20, 32<<10)
 		if st, err := r.Ctl.Status(); err == nil {
@@ -610,7 +610,7 @@ func (r *Runner) tiny(ctx context.Context, e Event, n *env.Node, f *history.Faul
 			now := uint64(0)
 			for _, rep := range st.Replicas {
 				if rep.Node == n.Member() {
-					now += rep.Away
+					now += rep.NonResident
 				}
 			}
 			away = max(away, now)
@@ -665,7 +665,7 @@ func (r *Runner) flap(ctx context.Context, e Event, id uint64, f *history.Fault)
 	rng := rand.New(rand.NewPCG(e.Seed, 0))
 	host := hostOf(id)
 	downs, seen := 0, 0
-	for began := time.Now(); r.lasts(began, e.For, seen > 0) && ctx.Err() == nil; downs++ {
+	for began := time.Now(); r.shouldContinue(began, e.For, seen > 0) && ctx.Err() == nil; downs++ {
 		if err := r.network().Link(host, false); err != nil {
 			return err
 		}

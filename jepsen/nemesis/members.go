@@ -15,29 +15,31 @@ import (
 
 // Node states as reported in worker.Member.
 const (
-	active         = "active"
-	draining       = "draining"
-	decommissioned = "decommissioning"
-	gone           = "removed"
+	active          = "active"
+	draining        = "draining"
+	decommissioning = "decommissioning"
+	removed         = "removed"
 )
 
 // moveTimeout limits the wait for replica moves. It allows for concurrent faults, meta group
 // elections, and the minute for which a node keeps an unused empty replica.
-const movePatience = 90 * time.Second
+const moveTimeout = 90 * time.Second
 
-const look = 100 * time.Millisecond
+const pollInterval = 100 * time.Millisecond
 
 // Other faults may disrupt a replica move for disruptPeriod. New faults are then held back for
 // quietPeriod so that the move can complete.
 const (
-	noise = 8 * time.Second
-	calm  = 12 * time.Second
+	disruptPeriod = 8 * time.Second
+	quietPeriod   = 12 * time.Second
 )
 
-func quietAfter(took time.Duration) bool { return noise < took && took < noise+calm }
+func quietAfter(took time.Duration) bool {
+	return disruptPeriod < took && took < disruptPeriod+quietPeriod
+}
 
 // await polls done until it returns nil or times out, and returns the elapsed time.
-func (r *Runner) await(ctx context.Context, patience time.Duration, what string, done func() error) (time.Duration, error) {
+func (r *Runner) await(ctx context.Context, timeout time.Duration, what string, done func() error) (time.Duration, error) {
 	defer r.quiet.Store(false)
 	for began := time.Now(); ; {
 		err := done()
@@ -46,7 +48,7 @@ func (r *Runner) await(ctx context.Context, patience time.Duration, what string,
 		if err == nil {
 			return took, nil
 		}
-		if took > patience || !pause(ctx, look) {
+		if took > timeout || !pause(ctx, pollInterval) {
 			return took, fmt.Errorf("nemesis: waiting until %s: gave up after %.0f s: %w", what, took.Seconds(), err)
 		}
 	}
@@ -65,7 +67,7 @@ func (r *Runner) member(n *env.Node) (worker.Member, error) {
 // address have all been removed.
 func findMember(all []worker.Member, n *env.Node) (worker.Member, error) {
 	for _, m := range all {
-		if id := n.Member(); id != 0 && m.Node == id || id == 0 && m.Address == n.Address && m.State != gone {
+		if id := n.Member(); id != 0 && m.Node == id || id == 0 && m.Address == n.Address && m.State != removed {
 			return m, nil
 		}
 	}
@@ -78,7 +80,7 @@ func (r *Runner) replicas(member uint64) (has, votes, unused int, err error) {
 	if err != nil {
 		return 0, 0, 0, err
 	}
-	if !slices.Contains(st.Answered, member) {
+	if !slices.Contains(st.Reachable, member) {
 		return 0, 0, 0, fmt.Errorf("node ID %d is unreachable", member)
 	}
 	for _, rep := range st.Replicas {
@@ -97,9 +99,9 @@ func (r *Runner) replicas(member uint64) (has, votes, unused int, err error) {
 }
 
 // awaitJoin waits until a new node is active and is a voter in a quarter of the shards.
-func (r *Runner) joins(ctx context.Context, n *env.Node, f *history.Fault) error {
+func (r *Runner) awaitJoin(ctx context.Context, n *env.Node, f *history.Fault) error {
 	votes := 0
-	took, err := r.await(ctx, movePatience, fmt.Sprintf("node %d joins and gets replicas", n.ID), func() error {
+	took, err := r.await(ctx, moveTimeout, fmt.Sprintf("node %d joins and gets replicas", n.ID), func() error {
 		m, err := r.member(n)
 		if err != nil {
 			return err
@@ -120,24 +122,24 @@ func (r *Runner) joins(ctx context.Context, n *env.Node, f *history.Fault) error
 }
 
 // startEmpty waits for any process fault on n to end, then starts n as a new member.
-func startAnew(n *env.Node) error {
+func startEmpty(n *env.Node) error {
 	defer n.Claim()()
-	return n.StartAnew()
+	return n.StartEmpty()
 }
 
 // activateAll completes unfinished membership changes and joins the spare, so that every node is an
 // active member.
-func (r *Runner) ready(ctx context.Context, f *history.Fault) error {
+func (r *Runner) activateAll(ctx context.Context, f *history.Fault) error {
 	for _, n := range r.Env.Nodes {
 		if n.InUse() {
 			continue
 		}
-		if err := startAnew(n); err != nil {
+		if err := startEmpty(n); err != nil {
 			return err
 		}
 	}
 	var all []worker.Member
-	if _, err := r.await(ctx, patience, "the member list is available", func() (err error) {
+	if _, err := r.await(ctx, effectTimeout, "the member list is available", func() (err error) {
 		all, err = r.Ctl.Members()
 		return err
 	}); err != nil {
@@ -150,12 +152,12 @@ func (r *Runner) ready(ctx context.Context, f *history.Fault) error {
 			}
 		}
 		if n.Member() == 0 {
-			if err := r.joins(ctx, n, f); err != nil {
+			if err := r.awaitJoin(ctx, n, f); err != nil {
 				return err
 			}
 		}
 		if m, err := findMember(all, n); err == nil && m.State == draining {
-			if err := r.decide(ctx, n, worker.Drain{Undo: true}, active); err != nil {
+			if err := r.setState(ctx, n, worker.Drain{Undo: true}, active); err != nil {
 				return err
 			}
 		}
@@ -166,25 +168,25 @@ func (r *Runner) ready(ctx context.Context, f *history.Fault) error {
 // replace decommissions n and joins a new node in its slot.
 func (r *Runner) replace(ctx context.Context, n *env.Node, f *history.Fault) error {
 	n.Leave(true)
-	if err := r.leaves(ctx, n, f); err != nil {
+	if err := r.decommission(ctx, n, f); err != nil {
 		return err
 	}
-	if err := startAnew(n); err != nil {
+	if err := startEmpty(n); err != nil {
 		return err
 	}
-	return r.joins(ctx, n, f)
+	return r.awaitJoin(ctx, n, f)
 }
 
 // decommission decommissions n and waits for its removal.
-func (r *Runner) leaves(ctx context.Context, n *env.Node, f *history.Fault) error {
+func (r *Runner) decommission(ctx context.Context, n *env.Node, f *history.Fault) error {
 	was := n.Member()
-	took, err := r.await(ctx, movePatience, fmt.Sprintf("node %d (ID %d) is removed", n.ID, was), func() error {
+	took, err := r.await(ctx, moveTimeout, fmt.Sprintf("node %d (ID %d) is removed", n.ID, was), func() error {
 		m, err := r.member(n)
 		switch {
-		case err != nil || m.State == gone:
+		case err != nil || m.State == removed:
 			return err
-		case m.State != decommissioned:
-			err = r.Ctl.Drain(worker.Drain{Node: was, ForGood: true})
+		case m.State != decommissioning:
+			err = r.Ctl.Drain(worker.Drain{Node: was, Decommission: true})
 		}
 		return fmt.Errorf("node is %s with %d replicas%s", m.State, m.Replicas, because(err))
 	})
@@ -203,16 +205,16 @@ func because(err error) string {
 
 // setState repeats a request until the node reaches state, because a failed request may or may not
 // have been applied.
-func (r *Runner) decide(ctx context.Context, n *env.Node, d worker.Drain, state string) error {
+func (r *Runner) setState(ctx context.Context, n *env.Node, d worker.Drain, state string) error {
 	d.Node = n.Member()
-	var asked error
-	_, err := r.await(ctx, patience, fmt.Sprintf("node %d (id %d) becomes %s", n.ID, d.Node, state), func() error {
+	var calls error
+	_, err := r.await(ctx, effectTimeout, fmt.Sprintf("node %d (ID %d) becomes %s", n.ID, d.Node, state), func() error {
 		m, err := r.member(n)
 		if err != nil || m.State == state {
 			return err
 		}
-		err = fmt.Errorf("node is %s%s", m.State, because(asked))
-		asked = r.Ctl.Drain(d)
+		err = fmt.Errorf("node is %s%s", m.State, because(calls))
+		calls = r.Ctl.Drain(d)
 		return err
 	})
 	return err
@@ -220,17 +222,17 @@ func (r *Runner) decide(ctx context.Context, n *env.Node, d worker.Drain, state 
 
 // undo reactivates a draining node, even after ctx has ended.
 func (r *Runner) undo(ctx context.Context, n *env.Node) error {
-	return r.decide(context.WithoutCancel(ctx), n, worker.Drain{Undo: true}, active)
+	return r.setState(context.WithoutCancel(ctx), n, worker.Drain{Undo: true}, active)
 }
 
 // pickTarget selects the node to drain, avoiding the one that has just joined.
-func (r *Runner) chosen(ctx context.Context, e Event, came uint64) *env.Node {
+func (r *Runner) pickTarget(ctx context.Context, e Event, joined uint64) *env.Node {
 	if e.Leader {
-		if id, err := r.awaitLeader(ctx); err == nil && id != came {
+		if id, err := r.awaitLeader(ctx); err == nil && id != joined {
 			return r.Env.Node(id)
 		}
 	}
-	if e.Node == came {
+	if e.Node == joined {
 		return r.Env.Node(e.Order[1])
 	}
 	return r.Env.Node(e.Node)
@@ -239,23 +241,23 @@ func (r *Runner) chosen(ctx context.Context, e Event, came uint64) *env.Node {
 // churn joins the spare if needed and drains another node, which it then reactivates or replaces.
 func (r *Runner) churn(ctx context.Context, e Event, f *history.Fault) error {
 	f.Nodes, f.Detail = nil, ""
-	var came uint64
+	var joined uint64
 	for _, n := range r.Env.Nodes {
 		if !n.InUse() {
-			came = n.ID
-			f.Nodes = append(f.Nodes, came)
+			joined = n.ID
+			f.Nodes = append(f.Nodes, joined)
 		}
 	}
-	if err := r.ready(ctx, f); err != nil {
+	if err := r.activateAll(ctx, f); err != nil {
 		return err
 	}
-	n := r.chosen(ctx, e, came)
+	n := r.pickTarget(ctx, e, joined)
 	f.Nodes = append(f.Nodes, n.ID)
-	took, err := r.empty(ctx, n)
+	took, err := r.drain(ctx, n)
 	if err != nil {
 		return errors.Join(err, r.undo(ctx, n))
 	}
-	f.Detail += fmt.Sprintf("node %d (id %d) was drained in %.1f s; ", n.ID, n.Member(), took.Seconds())
+	f.Detail += fmt.Sprintf("node %d (ID %d) was drained in %.1f s; ", n.ID, n.Member(), took.Seconds())
 	f.Seen = true
 	pause(ctx, e.For)
 	if e.Mode == 0 || ctx.Err() != nil {
@@ -270,11 +272,11 @@ func (r *Runner) churn(ctx context.Context, e Event, f *history.Fault) error {
 }
 
 // drain drains n and waits until both n and the meta group report no initialized replica on it.
-func (r *Runner) empty(ctx context.Context, n *env.Node) (time.Duration, error) {
-	if err := r.decide(ctx, n, worker.Drain{}, draining); err != nil {
+func (r *Runner) drain(ctx context.Context, n *env.Node) (time.Duration, error) {
+	if err := r.setState(ctx, n, worker.Drain{}, draining); err != nil {
 		return 0, err
 	}
-	return r.await(ctx, movePatience, fmt.Sprintf("node %d (id %d) is drained", n.ID, n.Member()), func() error {
+	return r.await(ctx, moveTimeout, fmt.Sprintf("node %d (ID %d) is drained", n.ID, n.Member()), func() error {
 		m, err := r.member(n)
 		if err != nil {
 			return err
@@ -290,24 +292,24 @@ func (r *Runner) empty(ctx context.Context, n *env.Node) (time.Duration, error) 
 // moves repeatedly starts and cancels drains so that replicas move back and forth.
 func (r *Runner) moves(ctx context.Context, e Event, f *history.Fault) error {
 	f.Nodes, f.Detail = nil, ""
-	if err := r.ready(ctx, f); err != nil {
+	if err := r.activateAll(ctx, f); err != nil {
 		return err
 	}
 	rng := rand.New(rand.NewPCG(e.Seed, 0))
 	voters := map[uint32][]uint64{}
-	r.arrivals(voters)
+	r.countNewVoters(voters)
 	var errs []error
 	moved, drained := 0, 0
 	// Concurrent faults can delay the first move.
-	for began := time.Now(); ctx.Err() == nil && (time.Since(began) < e.For || moved == 0 && time.Since(began) < e.For+patience); {
+	for began := time.Now(); ctx.Err() == nil && (time.Since(began) < e.For || moved == 0 && time.Since(began) < e.For+effectTimeout); {
 		n := r.Env.Node(e.Order[rng.IntN(len(e.Order))])
 		hold := time.Duration(300+rng.IntN(1700)) * time.Millisecond
-		if r.decide(ctx, n, worker.Drain{}, draining) == nil {
+		if r.setState(ctx, n, worker.Drain{}, draining) == nil {
 			drained++
 		}
 		pause(ctx, hold)
 		errs = append(errs, r.undo(ctx, n))
-		moved += r.arrivals(voters)
+		moved += r.countNewVoters(voters)
 	}
 	f.Seen = moved > 0
 	f.Detail += fmt.Sprintf("%d drains started and canceled, %d replica moves observed", drained, moved)
@@ -315,7 +317,7 @@ func (r *Runner) moves(ctx context.Context, e Event, f *history.Fault) error {
 }
 
 // countNewVoters updates voters from the leaders' reports and returns the number of additions.
-func (r *Runner) arrivals(voters map[uint32][]uint64) (n int) {
+func (r *Runner) countNewVoters(voters map[uint32][]uint64) (n int) {
 	st, err := r.Ctl.Status()
 	if err != nil {
 		return 0
@@ -338,14 +340,14 @@ func (r *Runner) arrivals(voters map[uint32][]uint64) (n int) {
 
 // Settle completes pending membership changes and waits for all replica moves to finish.
 func (r *Runner) Settle(ctx context.Context) error {
-	if len(r.Env.InUse()) == len(r.Env.Founders()) {
+	if len(r.Env.InUse()) == len(r.Env.InitialNodes()) {
 		return nil // no membership fault has run
 	}
 	f := &history.Fault{}
-	if err := r.ready(ctx, f); err != nil {
+	if err := r.activateAll(ctx, f); err != nil {
 		return err
 	}
-	took, err := r.await(ctx, movePatience, "replica moves finish", func() error {
+	took, err := r.await(ctx, moveTimeout, "replica moves finish", func() error {
 		n, err := r.Ctl.Moving()
 		if err == nil && n > 0 {
 			err = fmt.Errorf("%d moves are planned or in flight", n)
@@ -353,7 +355,7 @@ func (r *Runner) Settle(ctx context.Context) error {
 		return err
 	})
 	if err == nil {
-		r.Say("all nodes are active and no replica is moving after %.1f s; %s", took.Seconds(), f.Detail)
+		r.Logf("all nodes are active and no replica is moving after %.1f s; %s", took.Seconds(), f.Detail)
 	}
 	return err
 }

@@ -14,7 +14,7 @@ import (
 
 func TestFindMember(t *testing.T) {
 	all := []worker.Member{
-		{Node: 1, Address: "a:1", State: gone}, {Node: 2, Address: "b:1", State: active}, {Node: 5, Address: "a:1", State: "joining"},
+		{Node: 1, Address: "a:1", State: removed}, {Node: 2, Address: "b:1", State: active}, {Node: 5, Address: "a:1", State: "joining"},
 	}
 	n := &env.Node{ID: 1, Address: "a:1"}
 	m, err := findMember(all, n)
@@ -23,7 +23,7 @@ func TestFindMember(t *testing.T) {
 	n.Joined(1)
 	m, err = findMember(all, n)
 	require.NoError(t, err)
-	require.Equal(t, gone, m.State, "a known ID takes precedence over the address")
+	require.Equal(t, removed, m.State, "a known ID takes precedence over the address")
 	n.Joined(3)
 	_, err = findMember(all, n)
 	require.Error(t, err)
@@ -36,26 +36,26 @@ func TestQuiet(t *testing.T) {
 	for _, c := range []struct {
 		took time.Duration
 		want bool
-	}{{0, false}, {noise - 1, false}, {noise + 1, true}, {noise + calm - 1, true}, {noise + calm, false}, {movePatience, false}} {
+	}{{0, false}, {disruptPeriod - 1, false}, {disruptPeriod + 1, true}, {disruptPeriod + quietPeriod - 1, true}, {disruptPeriod + quietPeriod, false}, {moveTimeout, false}} {
 		require.Equal(t, c.want, quietAfter(c.took), "%v", c.took)
 	}
 	r := &Runner{}
 	r.holdBack(t.Context()) // returns immediately
 	r.quiet.Store(true)
 	ctx, cancel := context.WithCancel(t.Context())
-	time.AfterFunc(2*look, cancel)
+	time.AfterFunc(2*pollInterval, cancel)
 	r.holdBack(ctx)
 	require.Error(t, ctx.Err(), "holdBack returned while quiet was set")
 	_, err := r.await(t.Context(), 0, "nothing", func() error { return errors.New("not yet") })
 	require.ErrorContains(t, err, "not yet")
 	require.False(t, r.quiet.Load(), "await must clear quiet")
-	asked := 0
-	_, err = r.await(t.Context(), movePatience, "something", func() error {
-		if asked++; asked < 3 {
+	calls := 0
+	_, err = r.await(t.Context(), moveTimeout, "something", func() error {
+		if calls++; calls < 3 {
 			return errors.New("not yet")
 		}
 		return nil
 	})
 	require.NoError(t, err)
-	require.Equal(t, 3, asked)
+	require.Equal(t, 3, calls)
 }

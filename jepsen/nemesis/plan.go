@@ -61,7 +61,7 @@ func NeedsSpare(kind string) bool { return slices.Contains(memberKinds, kind) }
 func NeedsNetwork(kind string) bool { return slices.Contains(networkKinds, kind) }
 
 // NeedsPeers reports whether a fault needs more than one node.
-func NeedsOthers(kind string) bool {
+func NeedsPeers(kind string) bool {
 	return slices.Contains([]string{Halves, Ring, Bridge, OneWay, IsolateLeader}, kind)
 }
 
@@ -110,7 +110,7 @@ type Event struct {
 }
 
 // nextTarget returns the same fault aimed at the next node in Order.
-func (e Event) elsewhere() Event {
+func (e Event) nextTarget() Event {
 	e.Order = append(slices.Clone(e.Order[1:]), e.Order[0])
 	e.Node, e.Leader = e.Order[0], false
 	return e
@@ -141,7 +141,7 @@ const (
 )
 
 // MinDuration returns the run length that guarantees at least one fault for any seed.
-func RoomForOne(tempo float64) time.Duration {
+func MinDuration(tempo float64) time.Duration {
 	return faster(firstFault, tempo) + faster(gapMax, tempo)/2 + faster(lastFault, tempo) + time.Millisecond
 }
 

@@ -25,7 +25,7 @@ func TestSeedsGiveTheSamePlan(t *testing.T) {
 	}
 }
 
-func TestPlanDealsEveryKind(t *testing.T) {
+func TestPlanCoversEveryKind(t *testing.T) {
 	lanes := Plan(7, Kinds(), 6*time.Minute, 5, 1)
 	require.NotEmpty(t, lanes[0])
 	require.NotEmpty(t, lanes[1])
@@ -87,7 +87,7 @@ func TestParseKinds(t *testing.T) {
 }
 
 // senders returns, for each node, the nodes from which it can receive.
-func hears(cuts []env.Cut, nodes []uint64) map[uint64][]uint64 {
+func senders(cuts []env.Cut, nodes []uint64) map[uint64][]uint64 {
 	gone := map[env.Cut]bool{}
 	for _, c := range cuts {
 		gone[c] = true
@@ -105,21 +105,21 @@ func hears(cuts []env.Cut, nodes []uint64) map[uint64][]uint64 {
 
 func TestCuts(t *testing.T) {
 	three, five := []uint64{1, 2, 3}, []uint64{1, 2, 3, 4, 5}
-	require.Equal(t, map[uint64][]uint64{1: {1}, 2: {2, 3}, 3: {2, 3}}, hears(halves(three), three))
-	require.Equal(t, map[uint64][]uint64{1: {1, 2}, 2: {1, 2}, 3: {3, 4, 5}, 4: {3, 4, 5}, 5: {3, 4, 5}}, hears(halves(five), five))
-	require.Equal(t, map[uint64][]uint64{1: {1, 3}, 2: {2, 3}, 3: {1, 2, 3}}, hears(bridge(three), three))
-	require.Equal(t, map[uint64][]uint64{1: {1, 2, 5}, 2: {1, 2, 5}, 3: {3, 4, 5}, 4: {3, 4, 5}, 5: {1, 2, 3, 4, 5}}, hears(bridge(five), five))
-	require.Equal(t, map[uint64][]uint64{1: {1, 2}, 2: {2, 3}, 3: {1, 3}}, hears(ring(three), three))
-	require.Equal(t, map[uint64][]uint64{1: {1, 2, 3}, 2: {2, 3, 4}, 3: {3, 4, 5}, 4: {1, 4, 5}, 5: {1, 2, 5}}, hears(ring(five), five))
-	require.Equal(t, map[uint64][]uint64{1: {1, 3}, 2: {1, 2, 3}, 3: {1, 3}}, hears(oneWay(2, three, 0), three), "outgoing")
-	require.Equal(t, map[uint64][]uint64{1: {1, 2, 3}, 2: {2}, 3: {1, 2, 3}}, hears(oneWay(2, three, 1), three), "incoming")
-	require.Equal(t, map[uint64][]uint64{1: {1, 3}, 2: {2}, 3: {1, 3}}, hears(apart([]uint64{2}, others(2, three)), three))
+	require.Equal(t, map[uint64][]uint64{1: {1}, 2: {2, 3}, 3: {2, 3}}, senders(halves(three), three))
+	require.Equal(t, map[uint64][]uint64{1: {1, 2}, 2: {1, 2}, 3: {3, 4, 5}, 4: {3, 4, 5}, 5: {3, 4, 5}}, senders(halves(five), five))
+	require.Equal(t, map[uint64][]uint64{1: {1, 3}, 2: {2, 3}, 3: {1, 2, 3}}, senders(bridge(three), three))
+	require.Equal(t, map[uint64][]uint64{1: {1, 2, 5}, 2: {1, 2, 5}, 3: {3, 4, 5}, 4: {3, 4, 5}, 5: {1, 2, 3, 4, 5}}, senders(bridge(five), five))
+	require.Equal(t, map[uint64][]uint64{1: {1, 2}, 2: {2, 3}, 3: {1, 3}}, senders(ring(three), three))
+	require.Equal(t, map[uint64][]uint64{1: {1, 2, 3}, 2: {2, 3, 4}, 3: {3, 4, 5}, 4: {1, 4, 5}, 5: {1, 2, 5}}, senders(ring(five), five))
+	require.Equal(t, map[uint64][]uint64{1: {1, 3}, 2: {1, 2, 3}, 3: {1, 3}}, senders(oneWay(2, three, 0), three), "outgoing")
+	require.Equal(t, map[uint64][]uint64{1: {1, 2, 3}, 2: {2}, 3: {1, 2, 3}}, senders(oneWay(2, three, 1), three), "incoming")
+	require.Equal(t, map[uint64][]uint64{1: {1, 3}, 2: {2}, 3: {1, 3}}, senders(partition([]uint64{2}, others(2, three)), three))
 
-	clients := []string{"beside", "apart"}
-	require.ElementsMatch(t, []env.Cut{{From: "beside", To: "n2"}, {From: "n2", To: "beside"}, {From: "apart", To: "n2"}, {From: "n2", To: "apart"}},
+	clients := []string{"local", "remote"}
+	require.ElementsMatch(t, []env.Cut{{From: "local", To: "n2"}, {From: "n2", To: "local"}, {From: "remote", To: "n2"}, {From: "n2", To: "remote"}},
 		fromClients(2, clients, 0, 1))
-	require.ElementsMatch(t, []env.Cut{{From: "beside", To: "n2"}}, fromClients(2, clients, 1, 2))
-	require.ElementsMatch(t, []env.Cut{{From: "n2", To: "beside"}, {From: "n2", To: "apart"}}, fromClients(2, clients, 2, 3))
+	require.ElementsMatch(t, []env.Cut{{From: "local", To: "n2"}}, fromClients(2, clients, 1, 2))
+	require.ElementsMatch(t, []env.Cut{{From: "n2", To: "local"}, {From: "n2", To: "remote"}}, fromClients(2, clients, 2, 3))
 }
 
 func TestTempo(t *testing.T) {
@@ -139,7 +139,7 @@ func TestTempo(t *testing.T) {
 	require.Greater(t, count(4), 2*count(1))
 	for seed := range uint64(50) {
 		for _, tempo := range []float64{0.5, 1, 4} {
-			require.NotEmpty(t, Plan(seed, []string{Kill}, RoomForOne(tempo), 3, tempo)[0])
+			require.NotEmpty(t, Plan(seed, []string{Kill}, MinDuration(tempo), 3, tempo)[0])
 		}
 	}
 }

@@ -13,19 +13,19 @@ import (
 )
 
 // stopTimeout limits a graceful shutdown, which concurrent faults can delay.
-const stopPatience = 40 * time.Second
+const stopTimeout = 40 * time.Second
 
 // cleanShutdownLogs are the messages that mark a graceful shutdown.
-var stoppedWell = []string{"msg=stopped", `msg="stopped while starting"`}
+var cleanShutdownLogs = []string{"msg=stopped", `msg="stopped while starting"`}
 
 // restart stops a node with SIGTERM and starts it again after the given downtime.
 func restart(ctx context.Context, n *env.Node, away time.Duration) error {
 	defer n.Claim()()
 	from := n.LogSize()
-	stop, cancel := context.WithTimeout(context.WithoutCancel(ctx), stopPatience)
+	stop, cancel := context.WithTimeout(context.WithoutCancel(ctx), stopTimeout)
 	err := n.Term(stop)
 	cancel()
-	if err == nil && !slices.ContainsFunc(stoppedWell, func(word string) bool { return n.Logged(word, from) }) {
+	if err == nil && !slices.ContainsFunc(cleanShutdownLogs, func(word string) bool { return n.Logged(word, from) }) {
 		err = fmt.Errorf("nemesis: node %d did not shut down cleanly", n.ID)
 	}
 	pause(ctx, away)
@@ -33,14 +33,14 @@ func restart(ctx context.Context, n *env.Node, away time.Duration) error {
 }
 
 func (r *Runner) rollingRestart(ctx context.Context, e Event, f *history.Fault) error {
-	return r.inTurn(ctx, e, f, func(n *env.Node) error { return restart(ctx, n, e.For) }, func(*env.Node) error { return nil })
+	return r.restartEach(ctx, e, f, func(n *env.Node) error { return restart(ctx, n, e.For) }, func(*env.Node) error { return nil })
 }
 
 // upgrade performs a rolling restart onto the other binary and verifies the switch in /proc.
 // Successive calls alternate between upgrade and downgrade.
 func (r *Runner) upgrade(ctx context.Context, e Event, f *history.Fault) error {
 	program := ""
-	err := r.inTurn(ctx, e, f, func(n *env.Node) error {
+	err := r.restartEach(ctx, e, f, func(n *env.Node) error {
 		program = n.Switch()
 		return restart(ctx, n, e.For)
 	}, func(n *env.Node) error {
@@ -57,7 +57,7 @@ func (r *Runner) upgrade(ctx context.Context, e Event, f *history.Fault) error {
 }
 
 // restartEach restarts the nodes in turn. Each must catch up and pass check before the next.
-func (r *Runner) inTurn(ctx context.Context, e Event, f *history.Fault, again, check func(*env.Node) error) error {
+func (r *Runner) restartEach(ctx context.Context, e Event, f *history.Fault, again, check func(*env.Node) error) error {
 	f.Nodes, f.Detail = nil, ""
 	for _, id := range e.Order {
 		n := r.Env.Node(id)
@@ -68,7 +68,7 @@ func (r *Runner) inTurn(ctx context.Context, e Event, f *history.Fault, again, c
 		if err := again(n); err != nil {
 			return err
 		}
-		took, err := r.catchesUp(ctx, n)
+		took, err := r.awaitCatchUp(ctx, n)
 		if err != nil {
 			return err
 		}
@@ -83,7 +83,7 @@ func (r *Runner) inTurn(ctx context.Context, e Event, f *history.Fault, again, c
 
 // awaitCatchUp waits until n's replicas reach the highest indexes applied at the time of the call.
 // It returns early if n leaves the cluster.
-func (r *Runner) catchesUp(ctx context.Context, n *env.Node) (time.Duration, error) {
+func (r *Runner) awaitCatchUp(ctx context.Context, n *env.Node) (time.Duration, error) {
 	began, member := time.Now(), n.Member()
 	goal := map[uint32]uint64{}
 	st, err := r.awaitStatus(ctx)
@@ -114,24 +114,24 @@ func (r *Runner) catchesUp(ctx context.Context, n *env.Node) (time.Duration, err
 		if err == nil || n.Leaving() || n.Member() != member {
 			return took, nil
 		}
-		if took > movePatience || !pause(ctx, look) {
+		if took > moveTimeout || !pause(ctx, pollInterval) {
 			return took, fmt.Errorf("nemesis: node %d did not catch up within %.0f s: %w", n.ID, took.Seconds(), err)
 		}
 	}
 }
 
 // rollingDrain drains, restarts and reactivates each node in turn.
-func (r *Runner) drains(ctx context.Context, e Event, f *history.Fault) error {
+func (r *Runner) rollingDrain(ctx context.Context, e Event, f *history.Fault) error {
 	f.Nodes, f.Detail = nil, ""
-	if err := r.ready(ctx, f); err != nil {
+	if err := r.activateAll(ctx, f); err != nil {
 		return err
 	}
 	for _, id := range e.Order {
 		n := r.Env.Node(id)
 		f.Nodes = append(f.Nodes, id)
-		took, err := r.empty(ctx, n)
+		took, err := r.drain(ctx, n)
 		if err == nil {
-			f.Detail += fmt.Sprintf("node %d (id %d) was drained in %.1f s; ", n.ID, n.Member(), took.Seconds())
+			f.Detail += fmt.Sprintf("node %d (ID %d) was drained in %.1f s; ", n.ID, n.Member(), took.Seconds())
 			err = restart(ctx, n, e.For)
 		}
 		if err = errors.Join(err, r.undo(ctx, n)); err != nil {
@@ -143,14 +143,14 @@ func (r *Runner) drains(ctx context.Context, e Event, f *history.Fault) error {
 }
 
 // replaceDead kills a node, decommissions it while it is down, and joins a new node in its slot.
-func (r *Runner) lost(ctx context.Context, e Event, f *history.Fault) error {
+func (r *Runner) replaceDead(ctx context.Context, e Event, f *history.Fault) error {
 	f.Nodes, f.Detail = nil, ""
-	if err := r.ready(ctx, f); err != nil {
+	if err := r.activateAll(ctx, f); err != nil {
 		return err
 	}
-	n := r.chosen(ctx, e, 0)
+	n := r.pickTarget(ctx, e, 0)
 	f.Nodes = []uint64{n.ID}
-	if err := r.bury(ctx, n, f); err != nil {
+	if err := r.killAndReplace(ctx, n, f); err != nil {
 		if ctx.Err() != nil {
 			f.Detail += "the run ended before the node was replaced"
 			return nil // Settle completes the replacement
@@ -158,19 +158,19 @@ func (r *Runner) lost(ctx context.Context, e Event, f *history.Fault) error {
 		return err
 	}
 	f.Seen = true
-	return r.joins(ctx, n, f)
+	return r.awaitJoin(ctx, n, f)
 }
 
 // killAndReplace holds n's claim throughout so that no other fault restarts the dead node.
-func (r *Runner) bury(ctx context.Context, n *env.Node, f *history.Fault) error {
+func (r *Runner) killAndReplace(ctx context.Context, n *env.Node, f *history.Fault) error {
 	defer n.Claim()()
 	n.Leave(true)
 	if _, err := n.Kill(); err != nil {
 		return err
 	}
-	if err := r.leaves(ctx, n, f); err != nil {
+	if err := r.decommission(ctx, n, f); err != nil {
 		// A quorum may depend on this node, so restart it. activateAll completes the removal.
 		return errors.Join(err, n.Start())
 	}
-	return n.StartAnew()
+	return n.StartEmpty()
 }

@@ -16,10 +16,10 @@ import (
 )
 
 // startGracefulNodes starts three fake nodes that log a clean shutdown on SIGTERM.
-func orderly(t *testing.T) *env.Env {
+func startGracefulNodes(t *testing.T) *env.Env {
 	t.Helper()
 	bin := filepath.Join(t.TempDir(), "node")
-	e := processesOf(t, bin)
+	e := newFakeNodesAt(t, bin)
 	require.NoError(t, os.WriteFile(bin, []byte("#!/bin/sh\ntrap 'echo level=INFO msg=stopped; exit 0' TERM\necho up\nwhile :; do sleep 0.05; done\n"), 0o700))
 	for _, n := range e.Nodes {
 		require.NoError(t, n.Start())
@@ -29,36 +29,36 @@ func orderly(t *testing.T) *env.Env {
 }
 
 // fakeMembership simulates the cluster's membership API.
-type council struct {
+type fakeMembership struct {
 	Control
 	env  *env.Env
 	keep bool // a drained node keeps its replica
 
-	mu     sync.Mutex
-	states map[uint64]string // by member
-	late   uint64            // a member that does not catch up
-	orders []worker.Drain
-	ran    []bool // whether the node was running at each request
-	end    func() // cancels the run; see endAfter
-	asked  int
+	mu       sync.Mutex
+	states   map[uint64]string // by member
+	late     uint64            // a member that does not catch up
+	requests []worker.Drain
+	ran      []bool // whether the node was running at each request
+	end      func() // cancels the run; see endAfter
+	calls    int
 }
 
 // endAfter returns a context that is canceled after the given number of Members calls.
-func (c *council) endAfter(t *testing.T, asked int) context.Context {
+func (c *fakeMembership) endAfter(t *testing.T, calls int) context.Context {
 	ctx, cancel := context.WithCancel(t.Context())
 	t.Cleanup(cancel)
-	c.end, c.asked = cancel, asked
+	c.end, c.calls = cancel, calls
 	return ctx
 }
 
-func newCouncil(e *env.Env) *council {
-	return &council{env: e, states: map[uint64]string{1: active, 2: active, 3: active}}
+func newFakeMembership(e *env.Env) *fakeMembership {
+	return &fakeMembership{env: e, states: map[uint64]string{1: active, 2: active, 3: active}}
 }
 
-func (c *council) Members() (all []worker.Member, err error) {
+func (c *fakeMembership) Members() (all []worker.Member, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.asked--; c.asked == 0 {
+	if c.calls--; c.calls == 0 {
 		c.end()
 	}
 	for _, n := range c.env.Nodes {
@@ -76,29 +76,29 @@ func (c *council) Members() (all []worker.Member, err error) {
 	return all, nil
 }
 
-func (c *council) Drain(d worker.Drain) error {
+func (c *fakeMembership) Drain(d worker.Drain) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.orders = append(c.orders, d)
+	c.requests = append(c.requests, d)
 	c.ran = append(c.ran, c.env.ByMember(d.Node).PID() != 0)
 	switch {
 	case d.Undo:
 		c.states[d.Node] = active
-	case d.ForGood:
-		c.states[d.Node] = gone
+	case d.Decommission:
+		c.states[d.Node] = removed
 	default:
 		c.states[d.Node] = draining
 	}
 	return nil
 }
 
-func (c *council) Status() (*worker.Status, error) {
+func (c *fakeMembership) Status() (*worker.Status, error) {
 	all, err := c.Members()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	st := &worker.Status{}
 	for _, m := range all {
-		st.Answered = append(st.Answered, m.Node)
+		st.Reachable = append(st.Reachable, m.Node)
 		if m.Replicas == 0 {
 			continue
 		}
@@ -112,9 +112,9 @@ func (c *council) Status() (*worker.Status, error) {
 }
 
 func TestRollingRestartIsSeen(t *testing.T) {
-	e := orderly(t)
+	e := startGracefulNodes(t)
 	before := pids(e)
-	f := one(t.Context(), t, &Runner{Env: e, Ctl: newCouncil(e)}, Event{Kind: RollingRestart})
+	f := runFault(t.Context(), t, &Runner{Env: e, Ctl: newFakeMembership(e)}, Event{Kind: RollingRestart})
 	require.True(t, f.Seen, f.Detail)
 	require.Equal(t, []uint64{2, 3, 1}, f.Nodes)
 	for i, pid := range pids(e) {
@@ -126,11 +126,11 @@ func TestRollingRestartIsSeen(t *testing.T) {
 
 // TestRollingRestartWaits checks that a lagging node blocks the next restart.
 func TestRollingRestartWaits(t *testing.T) {
-	e := orderly(t)
+	e := startGracefulNodes(t)
 	before := pids(e)
-	c := newCouncil(e)
+	c := newFakeMembership(e)
 	c.late = 2
-	f := one(c.endAfter(t, 5), t, &Runner{Env: e, Ctl: c}, Event{Kind: RollingRestart})
+	f := runFault(c.endAfter(t, 5), t, &Runner{Env: e, Ctl: c}, Event{Kind: RollingRestart})
 	require.False(t, f.Seen)
 	require.Equal(t, []uint64{2}, f.Nodes)
 	require.Contains(t, f.Detail, "node 2 did not catch up")
@@ -139,21 +139,21 @@ func TestRollingRestartWaits(t *testing.T) {
 	require.Equal(t, []int{before[0], before[2]}, []int{after[0], after[2]})
 }
 
-func TestRollingRestartOfWhoJustEnds(t *testing.T) {
-	e := started(t)
-	f := one(t.Context(), t, &Runner{Env: e, Ctl: newCouncil(e)}, Event{Kind: RollingRestart})
+func TestRollingRestartUncleanShutdown(t *testing.T) {
+	e := startFakeNodes(t)
+	f := runFault(t.Context(), t, &Runner{Env: e, Ctl: newFakeMembership(e)}, Event{Kind: RollingRestart})
 	require.False(t, f.Seen)
 	require.Contains(t, f.Detail, "node 2 did not shut down cleanly")
 	require.NotZero(t, e.Node(2).PID())
 }
 
 func TestDrainIsSeen(t *testing.T) {
-	e := orderly(t)
+	e := startGracefulNodes(t)
 	before := pids(e)
-	c := newCouncil(e)
-	f := one(t.Context(), t, &Runner{Env: e, Ctl: c}, Event{Kind: Drain})
+	c := newFakeMembership(e)
+	f := runFault(t.Context(), t, &Runner{Env: e, Ctl: c}, Event{Kind: Drain})
 	require.True(t, f.Seen, f.Detail)
-	require.Equal(t, []worker.Drain{{Node: 2}, {Node: 2, Undo: true}, {Node: 3}, {Node: 3, Undo: true}, {Node: 1}, {Node: 1, Undo: true}}, c.orders)
+	require.Equal(t, []worker.Drain{{Node: 2}, {Node: 2, Undo: true}, {Node: 3}, {Node: 3, Undo: true}, {Node: 1}, {Node: 1, Undo: true}}, c.requests)
 	for i, pid := range pids(e) {
 		require.NotEqual(t, before[i], pid)
 	}
@@ -162,40 +162,40 @@ func TestDrainIsSeen(t *testing.T) {
 
 // TestDrainWithoutEffect checks that a node that keeps a replica is reactivated without a restart.
 func TestDrainWithoutEffect(t *testing.T) {
-	e := orderly(t)
+	e := startGracefulNodes(t)
 	before := pids(e)
-	c := newCouncil(e)
+	c := newFakeMembership(e)
 	c.keep = true
-	f := one(c.endAfter(t, 9), t, &Runner{Env: e, Ctl: c}, Event{Kind: Drain})
+	f := runFault(c.endAfter(t, 9), t, &Runner{Env: e, Ctl: c}, Event{Kind: Drain})
 	require.False(t, f.Seen)
 	require.Equal(t, before, pids(e))
 	require.Equal(t, active, c.states[2])
 }
 
 func TestReplaceIsSeen(t *testing.T) {
-	e := orderly(t)
-	c := newCouncil(e)
-	f := one(t.Context(), t, &Runner{Env: e, Ctl: c}, Event{Kind: Replace})
+	e := startGracefulNodes(t)
+	c := newFakeMembership(e)
+	f := runFault(t.Context(), t, &Runner{Env: e, Ctl: c}, Event{Kind: Replace})
 	require.True(t, f.Seen, f.Detail)
 	require.Equal(t, []uint64{2}, f.Nodes)
-	require.Equal(t, []worker.Drain{{Node: 2, ForGood: true}}, c.orders)
+	require.Equal(t, []worker.Drain{{Node: 2, Decommission: true}}, c.requests)
 	require.Equal(t, []bool{false}, c.ran, "the node must be down when it is decommissioned")
-	require.Equal(t, gone, c.states[2])
+	require.Equal(t, removed, c.states[2])
 	require.Equal(t, uint64(12), e.Node(2).Member())
 	require.NotZero(t, e.Node(2).PID())
 	require.False(t, e.Node(2).Leaving())
 }
 
 func TestReplaceWithoutEffect(t *testing.T) {
-	e := orderly(t)
-	c := newCouncil(e)
-	f := one(c.endAfter(t, 5), t, &Runner{Env: e, Ctl: deafCouncil{c}}, Event{Kind: Replace})
+	e := startGracefulNodes(t)
+	c := newFakeMembership(e)
+	f := runFault(c.endAfter(t, 5), t, &Runner{Env: e, Ctl: leaderlessMembership{c}}, Event{Kind: Replace})
 	require.False(t, f.Seen)
 	require.True(t, f.Interrupted)
 	require.True(t, e.Node(2).Leaving(), "the removal must stay pending for Settle")
 	require.Equal(t, uint64(2), e.Node(2).Member())
 }
 
-type deafCouncil struct{ *council }
+type leaderlessMembership struct{ *fakeMembership }
 
-func (deafCouncil) Drain(worker.Drain) error { return errors.New("no leader") }
+func (leaderlessMembership) Drain(worker.Drain) error { return errors.New("no leader") }

@@ -15,7 +15,7 @@ import (
 )
 
 // ErrExited means that the worker process has exited. Operations in flight have an unknown outcome.
-var ErrGone = errors.New("worker: process exited")
+var ErrExited = errors.New("worker: process exited")
 
 // Worker is the parent's handle on a worker process. It is safe for concurrent use.
 type Worker struct {
@@ -86,7 +86,7 @@ func (w *Worker) read(dec *gob.Decoder) {
 		}
 	}
 	w.mu.Lock()
-	w.mu.err = fmt.Errorf("%w: %s: %v", ErrGone, w.Name, err)
+	w.mu.err = fmt.Errorf("%w: %s: %v", ErrExited, w.Name, err)
 	for id, c := range w.mu.waiting {
 		c <- response{ID: id, Err: w.mu.err.Error()}
 	}
@@ -97,7 +97,7 @@ func (w *Worker) read(dec *gob.Decoder) {
 
 // call sends a request and waits for the response. It needs no timeout: the worker limits each
 // operation, and its exit fails all pending calls.
-func (w *Worker) ask(req request) (response, error) {
+func (w *Worker) call(req request) (response, error) {
 	c := make(chan response, 1)
 	w.mu.Lock()
 	if w.mu.err != nil {
@@ -112,7 +112,7 @@ func (w *Worker) ask(req request) (response, error) {
 	err := w.enc.Encode(req)
 	w.wmu.Unlock()
 	if err != nil {
-		return response{}, fmt.Errorf("%w: %s: %v", ErrGone, w.Name, err)
+		return response{}, fmt.Errorf("%w: %s: %v", ErrExited, w.Name, err)
 	}
 	r := <-c
 	if r.Err != "" {
@@ -123,56 +123,56 @@ func (w *Worker) ask(req request) (response, error) {
 
 // Run executes op on the given client. On error, the operation's outcome is unknown.
 func (w *Worker) Run(client int, op *history.Op) (*history.Op, error) {
-	r, err := w.ask(request{Op: op, Client: client})
+	r, err := w.call(request{Op: op, Client: client})
 	return r.Op, err
 }
 
 // Status returns the status of the nodes that the worker can reach.
 func (w *Worker) Status() (*Status, error) {
-	r, err := w.ask(request{Status: true})
+	r, err := w.call(request{Status: true})
 	return r.Status, err
 }
 
 // Stats returns the combined counters of the worker's clients.
 func (w *Worker) Stats() (*Stats, error) {
-	r, err := w.ask(request{Stats: true})
+	r, err := w.call(request{Stats: true})
 	return r.Stats, err
 }
 
 // Transfer moves a shard's leadership.
 func (w *Worker) Transfer(t Transfer) error {
-	_, err := w.ask(request{Transfer: &t})
+	_, err := w.call(request{Transfer: &t})
 	return err
 }
 
 // Fill writes filler data and returns the number of acknowledged values.
 func (w *Worker) Fill(f Fill) (int, error) {
-	r, err := w.ask(request{Fill: &f})
+	r, err := w.call(request{Fill: &f})
 	return r.Count, err
 }
 
 // Members returns the cluster's members, including removed ones.
 func (w *Worker) Members() ([]Member, error) {
-	r, err := w.ask(request{Members: true})
+	r, err := w.call(request{Members: true})
 	return r.Members, err
 }
 
 // Drain drains, decommissions or reactivates a node. It does not wait for replicas to move.
 func (w *Worker) Drain(d Drain) error {
-	_, err := w.ask(request{Drain: &d})
+	_, err := w.call(request{Drain: &d})
 	return err
 }
 
 // Moving returns the number of replica moves that are planned or in flight.
 func (w *Worker) Moving() (int, error) {
-	r, err := w.ask(request{Moving: true})
+	r, err := w.call(request{Moving: true})
 	return r.Count, err
 }
 
 // Read gets one key from each shard with a dedicated client and a short timeout. It returns the
 // number of completed gets by transport. They are not recorded in the history.
 func (w *Worker) Read(shards []uint32) (map[string]uint64, error) {
-	r, err := w.ask(request{Read: shards})
+	r, err := w.call(request{Read: shards})
 	return r.Gets, err
 }
 

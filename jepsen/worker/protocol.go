@@ -51,9 +51,9 @@ type Member struct {
 
 // Drain is a request to move all replicas off a node.
 type Drain struct {
-	Node    uint64
-	Undo    bool // reactivate the node instead
-	ForGood bool // also remove the node from the cluster
+	Node         uint64
+	Undo         bool // reactivate the node instead
+	Decommission bool // also remove the node from the cluster
 }
 
 // Transfer moves a shard's leadership.
@@ -64,31 +64,31 @@ type Transfer struct {
 
 // Fill is a request to write unchecked keys to one shard, to grow its log or memory use.
 type Fill struct {
-	Shard  uint32
-	Bytes  int64
-	Prefix string
-	Size   int // value size in bytes
-	AtOnce int // default 4
+	Shard       uint32
+	Bytes       int64
+	Prefix      string
+	Size        int // value size in bytes
+	Concurrency int // default 4
 	// IdleTimeout, if nonzero, aborts the fill when no write is acknowledged for this long.
-	Patience time.Duration
+	IdleTimeout time.Duration
 }
 
 // Replica is a node's view of its replica of a shard.
 type Replica struct {
-	Node       uint64
-	Shard      uint32
-	Leader     uint64
-	Voters     []uint64
-	ServedTerm uint64
-	Applied    uint64
-	First      uint64 // index of the log's first entry
-	Away       uint64 // keys not resident in the arena
+	Node        uint64
+	Shard       uint32
+	Leader      uint64
+	Voters      []uint64
+	ServedTerm  uint64
+	Applied     uint64
+	First       uint64 // index of the log's first entry
+	NonResident uint64 // keys not resident in the arena
 }
 
 // Status combines the status of all reachable nodes.
 type Status struct {
 	Replicas   []Replica
-	Answered   []uint64          // node IDs
+	Reachable  []uint64          // node IDs
 	Evictions  map[uint64]uint64 // by node
 	IndexBytes map[uint64]uint64 // by node
 }
@@ -100,7 +100,7 @@ type Stats struct {
 	Retries    map[string]uint64
 	Counts     map[string]uint64
 	Clients    int
-	ClientVias map[string]string
+	Transports map[string]string
 }
 
 // response is a message from a worker.

@@ -30,9 +30,9 @@ func Serve(ctx context.Context, in io.Reader, out io.Writer, log *slog.Logger) e
 	s := &server{cfg: cfg, enc: gob.NewEncoder(out), log: log}
 	defer s.close()
 	if err := s.dial(ctx, log); err != nil {
-		return errors.Join(err, s.answer(response{Err: err.Error()}))
+		return errors.Join(err, s.respond(response{Err: err.Error()}))
 	}
-	if err := s.answer(response{Ready: true}); err != nil {
+	if err := s.respond(response{Ready: true}); err != nil {
 		return err
 	}
 	var wg sync.WaitGroup
@@ -51,7 +51,7 @@ func Serve(ctx context.Context, in io.Reader, out io.Writer, log *slog.Logger) e
 		wg.Go(func() {
 			resp := s.handle(ctx, &req)
 			resp.ID = req.ID
-			if err := s.answer(resp); err != nil {
+			if err := s.respond(resp); err != nil {
 				log.Error("failed to send a response to the parent", "err", err)
 			}
 		})
@@ -71,7 +71,7 @@ type server struct {
 	enc *gob.Encoder
 }
 
-func (s *server) answer(r response) error {
+func (s *server) respond(r response) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.enc.Encode(r)
@@ -156,7 +156,7 @@ func (s *server) handle(ctx context.Context, req *request) response {
 	case req.Members:
 		r.Members, err = s.members(ctx)
 	case req.Drain != nil:
-		if d := *req.Drain; d.ForGood {
+		if d := *req.Drain; d.Decommission {
 			err = s.admin.Decommission(ctx, d.Node)
 		} else {
 			err = s.admin.Drain(ctx, d.Node, admin.DrainOptions{Undo: d.Undo})
@@ -211,13 +211,13 @@ func (s *server) status(ctx context.Context) (*Status, error) {
 		if n.Err != nil {
 			continue
 		}
-		st.Answered = append(st.Answered, n.NodeID)
+		st.Reachable = append(st.Reachable, n.NodeID)
 		st.Evictions[n.NodeID] = n.Status.GetArena().GetEvictions()
 		st.IndexBytes[n.NodeID] = n.Status.GetArena().GetIndexBytes()
 		for _, sh := range n.Status.GetShards() {
 			st.Replicas = append(st.Replicas, Replica{
 				Node: n.NodeID, Shard: sh.GetShard(), Leader: sh.GetLeaderNode(), Voters: sh.GetVoters(),
-				ServedTerm: sh.GetServedTerm(), Applied: sh.GetApplied(), First: sh.GetFirstIndex(), Away: sh.GetKeys() - min(sh.GetKeys(), sh.GetResidentKeys()),
+				ServedTerm: sh.GetServedTerm(), Applied: sh.GetApplied(), First: sh.GetFirstIndex(), NonResident: sh.GetKeys() - min(sh.GetKeys(), sh.GetResidentKeys()),
 			})
 		}
 	}
@@ -248,7 +248,7 @@ func (s *server) moving(ctx context.Context) (int, error) {
 
 func (s *server) stats() *Stats {
 	st := &Stats{Gets: map[string]uint64{}, Fallbacks: map[string]uint64{}, Retries: map[string]uint64{},
-		Counts: map[string]uint64{}, ClientVias: map[string]string{}, Clients: len(s.clients)}
+		Counts: map[string]uint64{}, Transports: map[string]string{}, Clients: len(s.clients)}
 	for i, c := range s.clients {
 		one := c.Stats()
 		for _, g := range one.Gets {
@@ -267,7 +267,7 @@ func (s *server) stats() *Stats {
 		st.Counts["confirmations"] += one.Confirmations
 		st.Counts["write retries"] += one.WriteRetries
 		st.Counts["unknown outcomes"] += one.UnknownOutcomes
-		st.ClientVias[s.cfg.Clients[i].Name] = s.cfg.Clients[i].Transport
+		st.Transports[s.cfg.Clients[i].Name] = s.cfg.Clients[i].Transport
 	}
 	return st
 }
@@ -280,21 +280,21 @@ const (
 // fillShard writes until f.Bytes are acknowledged. It gives up after repeated failures or after
 // f.IdleTimeout without progress.
 func fillShard(ctx context.Context, c store, f Fill) (int, error) {
-	atOnce := uint64(cmp.Or(f.AtOnce, fillers))
+	concurrency := uint64(cmp.Or(f.Concurrency, fillers))
 	ctx, giveUp := context.WithCancel(ctx)
 	defer giveUp()
 	acknowledged := func() {}
-	if f.Patience > 0 {
-		idle := time.AfterFunc(f.Patience, giveUp)
+	if f.IdleTimeout > 0 {
+		idle := time.AfterFunc(f.IdleTimeout, giveUp)
 		defer idle.Stop()
-		acknowledged = func() { idle.Reset(f.Patience) }
+		acknowledged = func() { idle.Reset(f.IdleTimeout) }
 	}
 	var done, failed atomic.Int64
 	var first atomic.Pointer[error]
 	var wg sync.WaitGroup
-	for i := range atOnce {
+	for i := range concurrency {
 		wg.Go(func() {
-			for n := i; done.Load()*int64(f.Size) < f.Bytes && failed.Load() < 3*int64(atOnce); n += atOnce {
+			for n := i; done.Load()*int64(f.Size) < f.Bytes && failed.Load() < 3*int64(concurrency); n += concurrency {
 				key := fmt.Appendf(nil, "%s%d", f.Prefix, n)
 				if c.ShardOf(key) != f.Shard {
 					continue

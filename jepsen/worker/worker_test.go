@@ -62,7 +62,7 @@ func TestClassify(t *testing.T) {
 	}
 }
 
-func TestNowRises(t *testing.T) {
+func TestNowIsMonotonic(t *testing.T) {
 	before := Now()
 	require.GreaterOrEqual(t, Now(), before)
 }

@@ -17,10 +17,10 @@ type Process struct {
 
 	key *Key // key of the operation in flight, if it has exactly one
 	// State of the lock workload.
-	lock    *Key
-	token   uint64 // value that identifies this process as the holder
-	version uint64 // version of the held lock, or 0
-	look    bool   // read the lock next to find its holder
+	lock        *Key
+	token       uint64 // value that identifies this process as the holder
+	version     uint64 // version of the held lock, or 0
+	checkHolder bool   // read the lock next to find its holder
 }
 
 // Workload generates operations for a set of processes.
@@ -37,12 +37,12 @@ type Workload struct {
 
 // One in readerEvery processes only reads, so that reads continue while the others are blocked
 // writing to an unavailable node.
-const readerOf = 5
+const readerEvery = 5
 
 // onlyReads reports whether p is read-only. The role survives indeterminate writes, which advance
 // p.ID by the number of processes.
 func (w *Workload) onlyReads(p *Process) bool {
-	return w.processes > readerOf && p.ID%w.processes%readerOf == 1
+	return w.processes > readerEvery && p.ID%w.processes%readerEvery == 1
 }
 
 // Names returns the names of all workloads.
@@ -52,7 +52,7 @@ func Names() []string {
 
 // New returns the named workload.
 func New(name string, set Settings) (*Workload, error) {
-	w := &Workload{Name: name, done: (*Workload).learn, processes: set.Processes}
+	w := &Workload{Name: name, done: (*Workload).observe, processes: set.Processes}
 	prefix := name + "/"
 	switch name {
 	case "register":
@@ -65,7 +65,7 @@ func New(name string, set Settings) (*Workload, error) {
 	case "stale":
 		w.next = (*Workload).stale
 	case "lock":
-		w.next, w.done, prefix = (*Workload).locks, (*Workload).learnLock, check.LockPrefix
+		w.next, w.done, prefix = (*Workload).locks, (*Workload).observeLock, check.LockPrefix
 		// An outage leaves one indeterminate write per process. Use enough locks to keep the number
 		// per key small, or the checker times out.
 		set.Keys = max(1, set.Keys/4, set.Processes/3)
@@ -93,7 +93,7 @@ func (w *Workload) Next(p *Process) *history.Op {
 // Done records the result of p's operation.
 func (w *Workload) Done(p *Process, op *history.Op) {
 	if w.onlyReads(p) {
-		w.learn(p, op)
+		w.observe(p, op)
 		return
 	}
 	w.done(w, p, op)
@@ -121,9 +121,9 @@ func (w *Workload) read(p *Process) *history.Op {
 func element(set string, n int) string { return fmt.Sprintf("%s/e%03d", set, n) }
 func entry(dir string, n int) string   { return fmt.Sprintf("%s/f%02d", dir, n) }
 
-func (w *Workload) learn(p *Process, op *history.Op) {
+func (w *Workload) observe(p *Process, op *history.Op) {
 	if p.key != nil {
-		w.pool.saw(p.key, op)
+		w.pool.observe(p.key, op)
 	}
 }
 
@@ -277,7 +277,7 @@ func (w *Workload) list(p *Process) *history.Op {
 // write and sometimes after a conflict.
 func (w *Workload) locks(p *Process) *history.Op {
 	switch {
-	case p.look, p.version != 0 && p.Rng.IntN(3) == 0:
+	case p.checkHolder, p.version != 0 && p.Rng.IntN(3) == 0:
 		return &history.Op{Kind: history.Get, Key: p.lock.Name}
 	case p.version != 0:
 		return &history.Op{Kind: history.Drop, Key: p.lock.Name, Expect: p.version}
@@ -288,22 +288,22 @@ func (w *Workload) locks(p *Process) *history.Op {
 	return op
 }
 
-func (w *Workload) learnLock(p *Process, op *history.Op) {
-	w.pool.saw(p.lock, op)
+func (w *Workload) observeLock(p *Process, op *history.Op) {
+	w.pool.observe(p.lock, op)
 	switch {
 	case op.Kind == history.Add && op.Outcome == history.OK:
 		p.version = op.Version
 	case op.Kind == history.Add && op.Outcome == history.Conflict:
-		p.version, p.look = 0, p.Rng.IntN(2) == 0 // reads would otherwise be rare
+		p.version, p.checkHolder = 0, p.Rng.IntN(2) == 0 // reads would otherwise be rare
 	case op.Kind == history.Get && op.Outcome == history.OK && op.Got == p.token:
-		p.version, p.look = op.Version, false
+		p.version, p.checkHolder = op.Version, false
 	case op.Kind == history.Get && op.Outcome == history.Fail:
 		// Keep the current state.
 	case op.Outcome == history.Unknown:
-		p.version, p.look = 0, true
+		p.version, p.checkHolder = 0, true
 	case op.Kind == history.Drop && op.Outcome == history.Fail:
 		// Not applied: still held.
 	default:
-		p.version, p.look = 0, false
+		p.version, p.checkHolder = 0, false
 	}
 }

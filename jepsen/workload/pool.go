@@ -100,7 +100,7 @@ func (p *Pool) element(rng *rand.Rand, most int) (prefix string, n int) {
 
 // observe records an operation's result. It ignores versions from conflicts, because the checker
 // must know the value of every version used in a precondition.
-func (p *Pool) saw(k *Key, op *history.Op) {
+func (p *Pool) observe(k *Key, op *history.Op) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	switch {

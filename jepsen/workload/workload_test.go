@@ -63,8 +63,8 @@ func TestKeysAreRetiredAfterUnknowns(t *testing.T) {
 				unknown[op.Key]++
 			}
 			w.Done(p, op)
-			if p.look { // the lock workload would otherwise retry its read forever
-				p.look = false
+			if p.checkHolder { // the lock workload would otherwise retry its read forever
+				p.checkHolder = false
 			}
 		}
 		for key, n := range unknown {
@@ -149,7 +149,7 @@ func TestOperationsAreSound(t *testing.T) {
 	require.ErrorContains(t, err, "bank")
 }
 
-func TestSomeOnlyRead(t *testing.T) {
+func TestReadOnlyProcesses(t *testing.T) {
 	for _, name := range Names() {
 		for processes, want := range map[int]int{1: 0, 3: 0, 12: 3, 24: 5} {
 			many := settings
@@ -211,7 +211,7 @@ func TestLockHolder(t *testing.T) {
 
 // TestLockContenderReads checks that a process reads even if it never gets a lock. Short runs rely
 // on this to cover every transport.
-func TestLockedOutLooks(t *testing.T) {
+func TestLockContenderReads(t *testing.T) {
 	w, err := New("lock", settings)
 	require.NoError(t, err)
 	p, gets := process(1, 1), 0

@@ -30,5 +30,5 @@ func TestRDMAJepsen(t *testing.T) {
 	// A transfer can stall for the rest of the run under emulation, so the seed schedules it last
 	// and the test does not require it.
 	require.Regexp(t, `faults seen: kill \d+, stop \d+`, r.stderr)
-	require.Regexp(t, `gets answered over: .*verbs \d+`, r.stderr)
+	require.Regexp(t, `gets by transport: .*verbs \d+`, r.stderr)
 }

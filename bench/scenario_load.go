@@ -37,7 +37,7 @@ func (a access) String() string { return [accesses]string{"read", "write"}[a] }
 
 // trackedKey is a key whose single writer stores increasing sequence numbers. A get must return a
 // number between acked at its start and tried at its end.
-type heldKey struct {
+type trackedKey struct {
 	index uint64
 	name  []byte
 	shard uint32
@@ -46,9 +46,9 @@ type heldKey struct {
 }
 
 const (
-	keysOfWriter = 16
+	keysPerWriter = 16
 	// minTrackedBytes is the space needed for the key index and the sequence number.
-	minHeldBytes = 16
+	minTrackedBytes = 16
 	// bucketSpan is the time resolution of throughput counts.
 	bucketSpan = 10 * time.Millisecond
 	// keptFailures limits how many failures are reported individually.
@@ -57,14 +57,14 @@ const (
 
 // verifiedLoad is a closed-loop workload that checks every response. Each worker uses one shard, so
 // that an unavailable shard does not reduce the load on the others.
-type heldLoad struct {
+type verifiedLoad struct {
 	stores   []store // assigned to workers round-robin
 	size     int
 	deadline time.Duration // per operation
 	period   time.Duration // minimum interval between a worker's operations
 	began    time.Time
-	keys     []*heldKey
-	workers  []*heldWorker
+	keys     []*trackedKey
+	workers  []*loadWorker
 
 	watch atomic.Pointer[watch]
 	fails struct {
@@ -77,12 +77,12 @@ type heldLoad struct {
 	wg   sync.WaitGroup
 }
 
-type heldWorker struct {
-	load  *heldLoad
+type loadWorker struct {
+	load  *verifiedLoad
 	store store
 	shard uint32
 	kind  access
-	keys  []*heldKey
+	keys  []*trackedKey
 	rng   *rand.Rand
 	buf   []byte
 
@@ -121,7 +121,7 @@ func newWatch(from time.Time, shards []uint32) *watch {
 }
 
 // observe records a successful operation.
-func (w *watch) answered(shard uint32, kind access, start, end time.Time) {
+func (w *watch) observe(shard uint32, kind access, start, end time.Time) {
 	if f := w.first[shard]; f != nil && !start.Before(w.from) && f[kind].CompareAndSwap(0, end.UnixNano()) && w.left.Add(-1) == 0 {
 		close(w.done)
 	}
@@ -134,20 +134,20 @@ func (w *watch) since(t time.Time, shard uint32, kind access) (time.Duration, bo
 }
 
 // newVerifiedLoad creates readers and writers in equal numbers and spreads them over the shards.
-func newHeldLoad(stores []store, shards, workers, size int, deadline time.Duration, seed uint64) (*heldLoad, error) {
-	l := &heldLoad{stores: stores, size: size, deadline: deadline}
+func newVerifiedLoad(stores []store, shards, workers, size int, deadline time.Duration, seed uint64) (*verifiedLoad, error) {
+	l := &verifiedLoad{stores: stores, size: size, deadline: deadline}
 	if workers < 2*shards {
 		return nil, fmt.Errorf("%d clients for %d shards: want at least one reader and one writer per shard", workers, shards)
 	}
-	byShard := map[uint32][]*heldKey{}
+	byShard := map[uint32][]*trackedKey{}
 	writers := map[uint32]int{}
 	for i := range workers / 2 {
 		writers[uint32(i%shards)+1]++
 	}
-	for n, missing := uint64(0), workers/2*keysOfWriter; missing > 0; n++ {
-		k := &heldKey{index: n, name: fmt.Appendf(nil, "held/%d/%d", seed, n)}
+	for n, missing := uint64(0), workers/2*keysPerWriter; missing > 0; n++ {
+		k := &trackedKey{index: n, name: fmt.Appendf(nil, "tracked/%d/%d", seed, n)}
 		k.shard = stores[0].ShardOf(k.name)
-		if len(byShard[k.shard]) < writers[k.shard]*keysOfWriter {
+		if len(byShard[k.shard]) < writers[k.shard]*keysPerWriter {
 			byShard[k.shard] = append(byShard[k.shard], k)
 			l.keys = append(l.keys, k)
 			missing--
@@ -155,14 +155,14 @@ func newHeldLoad(stores []store, shards, workers, size int, deadline time.Durati
 	}
 	given := map[uint32]int{}
 	for i := range workers {
-		w := &heldWorker{
+		w := &loadWorker{
 			load: l, store: stores[i%len(stores)], shard: uint32(i/2%shards) + 1, kind: access(i % 2),
 			rng: rand.New(rand.NewPCG(seed, uint64(i))), buf: makeValue(size, seed+uint64(i)),
 		}
 		w.keys = byShard[w.shard]
 		if w.kind == written {
-			w.keys = w.keys[given[w.shard]:][:keysOfWriter]
-			given[w.shard] += keysOfWriter
+			w.keys = w.keys[given[w.shard]:][:keysPerWriter]
+			given[w.shard] += keysPerWriter
 		}
 		w.mu.hist = newHistogram()
 		l.workers = append(l.workers, w)
@@ -171,7 +171,7 @@ func newHeldLoad(stores []store, shards, workers, size int, deadline time.Durati
 }
 
 // start writes every key once and starts the workers.
-func (l *heldLoad) start(ctx context.Context) error {
+func (l *verifiedLoad) start(ctx context.Context) error {
 	errs := make([]error, len(l.workers))
 	var wg sync.WaitGroup
 	for i, w := range l.workers {
@@ -200,14 +200,14 @@ func (l *heldLoad) start(ctx context.Context) error {
 }
 
 // end stops the workers and waits for operations in flight.
-func (l *heldLoad) end() {
+func (l *verifiedLoad) end() {
 	if l.stop != nil {
 		l.stop()
 	}
 	l.wg.Wait()
 }
 
-func (w *heldWorker) run(ctx context.Context) {
+func (w *loadWorker) run(ctx context.Context) {
 	due := time.Now().Add(time.Duration(w.rng.Float64() * float64(w.load.period)))
 	for n := 0; ctx.Err() == nil; n++ {
 		if wait := time.Until(due); wait > 0 && sleepFor(ctx, wait) != nil {
@@ -237,7 +237,7 @@ func (w *heldWorker) run(ctx context.Context) {
 	}
 }
 
-func (w *heldWorker) record(start, end time.Time) {
+func (w *loadWorker) record(start, end time.Time) {
 	bucket := int(end.Sub(w.load.began) / bucketSpan)
 	w.mu.Lock()
 	for len(w.mu.done) <= bucket {
@@ -248,17 +248,17 @@ func (w *heldWorker) record(start, end time.Time) {
 	_ = w.mu.hist.RecordValue(min(int64(end.Sub(start)), maxLatency.Nanoseconds()))
 	w.mu.Unlock()
 	if watch := w.load.watch.Load(); watch != nil {
-		watch.answered(w.shard, w.kind, start, end)
+		watch.observe(w.shard, w.kind, start, end)
 	}
 }
 
 // errIncorrect marks a response that violates linearizability.
-var errWrong = errors.New("incorrect response")
+var errIncorrect = errors.New("incorrect response")
 
-func (l *heldLoad) failed(w *heldWorker, start, end time.Time, err error) {
+func (l *verifiedLoad) failed(w *loadWorker, start, end time.Time, err error) {
 	l.fails.Lock()
 	defer l.fails.Unlock()
-	if errors.Is(err, errWrong) {
+	if errors.Is(err, errIncorrect) {
 		l.fails.wrong++
 	} else {
 		l.fails.count[w.kind]++
@@ -269,7 +269,7 @@ func (l *heldLoad) failed(w *heldWorker, start, end time.Time, err error) {
 	}
 }
 
-func (w *heldWorker) put(ctx context.Context, k *heldKey) error {
+func (w *loadWorker) put(ctx context.Context, k *trackedKey) error {
 	ctx, cancel := context.WithTimeout(ctx, w.load.deadline)
 	defer cancel()
 	n := k.tried.Add(1)
@@ -282,41 +282,41 @@ func (w *heldWorker) put(ctx context.Context, k *heldKey) error {
 	return nil
 }
 
-func (w *heldWorker) get(ctx context.Context, k *heldKey) error {
+func (w *loadWorker) get(ctx context.Context, k *trackedKey) error {
 	ctx, cancel := context.WithTimeout(ctx, w.load.deadline)
 	defer cancel()
-	return readHeld(ctx, w.store, k, w.buf)
+	return readAndVerify(ctx, w.store, k, w.buf)
 }
 
 // readAndVerify gets k and checks the result against the writes to it.
-func readHeld(ctx context.Context, s store, k *heldKey, buf []byte) error {
+func readAndVerify(ctx context.Context, s store, k *trackedKey, buf []byte) error {
 	least := k.acked.Load()
 	v, err := s.GetInto(ctx, k.name, buf)
 	if errors.Is(err, client.ErrNotFound) {
-		return fmt.Errorf("%w: key %s is absent: want value %d, which was acknowledged, or a later one", errWrong, k.name, least)
+		return fmt.Errorf("%w: key %s is absent: want value %d, which was acknowledged, or a later one", errIncorrect, k.name, least)
 	}
 	if err != nil {
 		return err
 	}
 	most := k.tried.Load()
 	if len(v.Data) != len(buf) || binary.LittleEndian.Uint64(v.Data) != k.index {
-		return fmt.Errorf("%w: key %s returned an unrelated value of %d bytes", errWrong, k.name, len(v.Data))
+		return fmt.Errorf("%w: key %s returned an unrelated value of %d bytes", errIncorrect, k.name, len(v.Data))
 	}
 	if n := binary.LittleEndian.Uint64(v.Data[8:]); n < least || n > most {
-		return fmt.Errorf("%w: key %s has value %d, want between %d (last acknowledged) and %d (last sent)", errWrong, k.name, n, least, most)
+		return fmt.Errorf("%w: key %s has value %d, want between %d (last acknowledged) and %d (last sent)", errIncorrect, k.name, n, least, most)
 	}
 	return nil
 }
 
 // verify reads every key and describes those that lost an acknowledged write.
-func (l *heldLoad) verify(ctx context.Context, s store) (lost []string, err error) {
+func (l *verifiedLoad) verify(ctx context.Context, s store) (lost []string, err error) {
 	buf := bytes.Clone(l.workers[0].buf)
 	for _, k := range l.keys {
 		one, cancel := context.WithTimeout(ctx, readyTimeout)
-		err := readHeld(one, s, k, buf)
+		err := readAndVerify(one, s, k, buf)
 		cancel()
 		switch {
-		case errors.Is(err, errWrong):
+		case errors.Is(err, errIncorrect):
 			lost = append(lost, err.Error())
 		case err != nil:
 			return lost, fmt.Errorf("reading back keys: %w", err)
@@ -326,7 +326,7 @@ func (l *heldLoad) verify(ctx context.Context, s store) (lost []string, err erro
 }
 
 // completed sums the operations on the wanted shards that completed between from and to.
-func (l *heldLoad) completed(from, to time.Time, wanted func(shard uint32) bool) (sum [accesses]tally) {
+func (l *verifiedLoad) completed(from, to time.Time, wanted func(shard uint32) bool) (sum [accesses]tally) {
 	a, b := int(from.Sub(l.began)/bucketSpan), int(to.Sub(l.began)/bucketSpan)
 	for _, w := range l.workers {
 		if !wanted(w.shard) {
@@ -343,7 +343,7 @@ func (l *heldLoad) completed(from, to time.Time, wanted func(shard uint32) bool)
 }
 
 // latencies returns and resets the read and write histograms.
-func (l *heldLoad) latencies() (out [accesses]*hdrhistogram.Histogram) {
+func (l *verifiedLoad) latencies() (out [accesses]*hdrhistogram.Histogram) {
 	for i := range out {
 		out[i] = newHistogram()
 	}
@@ -357,7 +357,7 @@ func (l *heldLoad) latencies() (out [accesses]*hdrhistogram.Histogram) {
 }
 
 // failures returns the counts of failed operations and incorrect responses, and the first errors.
-func (l *heldLoad) failures() (count [accesses]uint64, wrong uint64, first []string) {
+func (l *verifiedLoad) failures() (count [accesses]uint64, wrong uint64, first []string) {
 	l.fails.Lock()
 	defer l.fails.Unlock()
 	return l.fails.count, l.fails.wrong, slices.Clone(l.fails.first)

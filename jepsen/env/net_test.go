@@ -16,8 +16,8 @@ import (
 )
 
 // newTestEnv creates namespaces for three nodes and a client without starting kvd.
-func place(t *testing.T) *Env {
-	if err := CanNamespaces(); err != nil {
+func newTestEnv(t *testing.T) *Env {
+	if err := CheckNamespaces(); err != nil {
 		t.Skipf("no network namespaces: %v", err)
 	}
 	e, err := New(Config{Binary: "/bin/false", Self: "/bin/false", DataDir: t.TempDir(), LogDir: t.TempDir(), Nodes: 3, Shards: 1, Clients: []string{"c1"}, Namespaces: true})
@@ -27,8 +27,8 @@ func place(t *testing.T) *Env {
 	return e
 }
 
-func TestHalfANetworkIsRemoved(t *testing.T) {
-	if err := CanNamespaces(); err != nil {
+func TestPartialNetworkIsRemoved(t *testing.T) {
+	if err := CheckNamespaces(); err != nil {
 		t.Skipf("no network namespaces: %v", err)
 	}
 	ip, err := exec.LookPath("ip")
@@ -36,7 +36,7 @@ func TestHalfANetworkIsRemoved(t *testing.T) {
 	fakeTools(t, "exec "+ip+` "$@"`, "echo no rules here >&2; exit 1")
 	_, err = New(Config{Binary: "/bin/false", Self: "/bin/false", DataDir: t.TempDir(), LogDir: t.TempDir(), Nodes: 3, Shards: 1, Namespaces: true})
 	require.ErrorContains(t, err, "no rules here")
-	require.ErrorContains(t, CanNamespaces(), "no rules here")
+	require.ErrorContains(t, CheckNamespaces(), "no rules here")
 	left, err := filepath.Glob(fmt.Sprintf("/run/netns/kvdj%d-*", os.Getpid()))
 	require.NoError(t, err)
 	require.Empty(t, left)
@@ -44,7 +44,7 @@ func TestHalfANetworkIsRemoved(t *testing.T) {
 
 // connect opens a TCP connection between two hosts and returns a function that reports which
 // directions deliver data. It is independent of Env's own probes.
-func ways(t *testing.T, e *Env, from, to string) func() (there, back bool) {
+func connect(t *testing.T, e *Env, from, to string) func() (there, back bool) {
 	var l net.Listener
 	require.NoError(t, e.hosts[to].thread.do(func() (err error) {
 		l, err = net.Listen("tcp4", e.hosts[to].Addr+":0")
@@ -85,8 +85,8 @@ func ways(t *testing.T, e *Env, from, to string) func() (there, back bool) {
 
 // TestCutCloses checks that a cut blocks exactly one direction of an established connection.
 func TestCutCloses(t *testing.T) {
-	e := place(t)
-	between, beside := ways(t, e, "n1", "n2"), ways(t, e, "n1", "n3")
+	e := newTestEnv(t)
+	between, beside := connect(t, e, "n1", "n2"), connect(t, e, "n1", "n3")
 	reachable := func(from, to string) { // a busy host can miss a probe
 		t.Helper()
 		require.Eventually(t, func() bool { return e.Reachable(from, to) }, 10*time.Second, time.Millisecond)
@@ -126,8 +126,8 @@ func TestCutCloses(t *testing.T) {
 	reachable("c1", "n1")
 }
 
-func TestVerifyCutsSees(t *testing.T) {
-	e := place(t)
+func TestVerifyCutsDetectsMismatch(t *testing.T) {
+	e := newTestEnv(t)
 	nft := func(host, rules string) {
 		_, err := tool(e.hosts[host].thread, rules, "nft", "-f", "-")
 		require.NoError(t, err)

@@ -66,15 +66,15 @@ func (s *mapStore) GetInto(ctx context.Context, key, _ []byte, _ ...client.ReadO
 	return client.Value{Data: bytes.Clone(value)}, nil
 }
 
-func startHeld(t *testing.T, s *mapStore, workers int) *heldLoad {
-	l, err := newHeldLoad([]store{s}, int(s.shards), workers, 64, time.Minute, 1)
+func startLoad(t *testing.T, s *mapStore, workers int) *verifiedLoad {
+	l, err := newVerifiedLoad([]store{s}, int(s.shards), workers, 64, time.Minute, 1)
 	require.NoError(t, err)
 	t.Cleanup(l.end)
 	require.NoError(t, l.start(context.Background()))
 	return l
 }
 
-func (l *heldLoad) ops(kind access) uint64 {
+func (l *verifiedLoad) ops(kind access) uint64 {
 	return l.completed(l.began, time.Now().Add(time.Second), func(uint32) bool { return true })[kind].ops
 }
 
@@ -90,9 +90,9 @@ func untilTrue(t *testing.T, ok func() bool) {
 }
 
 // TestVerifiedLoad checks the assignment of workers and keys, and that a correct store passes.
-func TestHeldLoad(t *testing.T) {
+func TestVerifiedLoad(t *testing.T) {
 	s := newMapStore(4)
-	l := startHeld(t, s, 16)
+	l := startLoad(t, s, 16)
 	untilTrue(t, func() bool { return l.ops(read) > 1000 && l.ops(written) > 1000 })
 	l.end()
 	kinds := map[uint32][accesses]int{}
@@ -109,7 +109,7 @@ func TestHeldLoad(t *testing.T) {
 		}
 	}
 	require.Equal(t, map[uint32][accesses]int{1: {2, 2}, 2: {2, 2}, 3: {2, 2}, 4: {2, 2}}, kinds)
-	require.Len(t, writers, 8*keysOfWriter)
+	require.Len(t, writers, 8*keysPerWriter)
 	for k, n := range writers {
 		require.Equal(t, 1, n, k)
 	}
@@ -125,9 +125,9 @@ func TestHeldLoad(t *testing.T) {
 	require.Zero(t, l.latencies()[read].TotalCount(), "latencies must reset the histograms")
 }
 
-func TestHeldLoadFindsLoss(t *testing.T) {
+func TestLoadDetectsLostWrites(t *testing.T) {
 	s := newMapStore(1)
-	l := startHeld(t, s, 2)
+	l := startLoad(t, s, 2)
 	untilTrue(t, func() bool { return l.ops(written) > 100 })
 	l.end()
 	victim := l.keys[3]
@@ -141,7 +141,7 @@ func TestHeldLoadFindsLoss(t *testing.T) {
 	require.Contains(t, lost[1], "is absent")
 }
 
-func TestHeldLoadFindsWrongAnswers(t *testing.T) {
+func TestLoadDetectsIncorrectResponses(t *testing.T) {
 	for name, change := range map[string]func(v []byte){
 		"old":         func(v []byte) { binary.LittleEndian.PutUint64(v[8:], 0) },
 		"never sent":  func(v []byte) { binary.LittleEndian.PutUint64(v[8:], math.MaxUint64) },
@@ -150,19 +150,19 @@ func TestHeldLoadFindsWrongAnswers(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			s := newMapStore(1)
 			s.get = func(_ string, v []byte) ([]byte, error) { change(v); return v, nil }
-			l := startHeld(t, s, 2)
+			l := startLoad(t, s, 2)
 			untilTrue(t, func() bool { _, wrong, _ := l.failures(); return wrong > 0 })
 			l.end()
 			count, _, first := l.failures()
 			require.Zero(t, count, "incorrect responses are counted separately from failures")
-			require.Contains(t, first[0], errWrong.Error())
+			require.Contains(t, first[0], errIncorrect.Error())
 		})
 	}
 }
 
-func TestHeldLoadCountsFailures(t *testing.T) {
+func TestLoadCountsFailures(t *testing.T) {
 	s := newMapStore(1)
-	l := startHeld(t, s, 2)
+	l := startLoad(t, s, 2)
 	s.mu.Lock()
 	n := 0
 	s.put = func(_ string, v []byte) ([]byte, error) {
@@ -185,9 +185,9 @@ func TestHeldLoadCountsFailures(t *testing.T) {
 	require.Empty(t, lost)
 }
 
-func TestHeldLoadPace(t *testing.T) {
+func TestLoadRateLimit(t *testing.T) {
 	s := newMapStore(1)
-	l, err := newHeldLoad([]store{s}, 1, 2, 64, time.Minute, 1)
+	l, err := newVerifiedLoad([]store{s}, 1, 2, 64, time.Minute, 1)
 	require.NoError(t, err)
 	l.period = 10 * time.Millisecond
 	require.NoError(t, l.start(context.Background()))
@@ -202,30 +202,30 @@ func TestWatch(t *testing.T) {
 	from := time.Now()
 	w := newWatch(from, []uint32{2, 5})
 	at := func(ms int) time.Time { return from.Add(time.Duration(ms) * time.Millisecond) }
-	w.answered(2, read, at(-1), at(10))
+	w.observe(2, read, at(-1), at(10))
 	_, ok := w.since(from, 2, read)
 	require.False(t, ok, "the operation began before the event")
-	w.answered(7, read, at(1), at(2)) // unwatched shard
-	w.answered(2, read, at(1), at(20))
-	w.answered(2, read, at(1), at(30))
+	w.observe(7, read, at(1), at(2)) // unwatched shard
+	w.observe(2, read, at(1), at(20))
+	w.observe(2, read, at(1), at(30))
 	took, ok := w.since(at(-5), 2, read)
 	require.True(t, ok)
 	require.Equal(t, 25*time.Millisecond, took, "only the first response counts")
-	w.answered(2, written, at(1), at(40))
-	w.answered(5, read, at(1), at(50))
+	w.observe(2, written, at(1), at(40))
+	w.observe(5, read, at(1), at(50))
 	select {
 	case <-w.done:
 		t.Fatal("done before shard 5 completed a write")
 	default:
 	}
-	w.answered(5, written, at(1), at(60))
+	w.observe(5, written, at(1), at(60))
 	<-w.done
 	<-newWatch(from, nil).done
 }
 
 func TestCompleted(t *testing.T) {
 	s := newMapStore(2)
-	l, err := newHeldLoad([]store{s}, 2, 4, 64, time.Minute, 1)
+	l, err := newVerifiedLoad([]store{s}, 2, 4, 64, time.Minute, 1)
 	require.NoError(t, err)
 	l.began = time.Now()
 	at := func(ms int) time.Time { return l.began.Add(time.Duration(ms) * time.Millisecond) }
@@ -239,9 +239,9 @@ func TestCompleted(t *testing.T) {
 	require.Equal(t, [accesses]tally{{2, 180 * time.Millisecond}, {2, 180 * time.Millisecond}}, sum)
 	require.Equal(t, 90*time.Millisecond, sum[read].mean())
 	require.Zero(t, tally{}.mean())
-	f := fall{before: l.completed(at(0), at(100), func(uint32) bool { return true }), during: sum}
+	f := outage{before: l.completed(at(0), at(100), func(uint32) bool { return true }), during: sum}
 	require.Equal(t, 1.0, f.ratio(read))
-	require.Equal(t, 6.0, f.slowness(read))
+	require.Equal(t, 6.0, f.latencyRatio(read))
 }
 
 func TestCoresUsed(t *testing.T) {
@@ -261,14 +261,14 @@ func TestPercentile(t *testing.T) {
 	require.Equal(t, []float64{5, 1, 4, 2, 3}, xs)
 }
 
-func TestOffMean(t *testing.T) {
-	require.Zero(t, offMean([]float64{3, 3, 3}))
-	require.Equal(t, 0.75, offMean([]float64{2, 2, 2, 0.5, 3.5}))
-	require.Equal(t, 0.5, offMean([]float64{1, 2, 3}))
-	require.True(t, math.IsInf(offMean([]float64{0, 0}), 1), "a mean of zero must not count as balanced")
+func TestMaxDeviation(t *testing.T) {
+	require.Zero(t, maxDeviation([]float64{3, 3, 3}))
+	require.Equal(t, 0.75, maxDeviation([]float64{2, 2, 2, 0.5, 3.5}))
+	require.Equal(t, 0.5, maxDeviation([]float64{1, 2, 3}))
+	require.True(t, math.IsInf(maxDeviation([]float64{0, 0}), 1), "a mean of zero must not count as balanced")
 }
 
-func TestLifeReport(t *testing.T) {
+func TestRunReport(t *testing.T) {
 	r := &runReport{Run: "failover", Columns: []string{"kill", "ratio"}, Bounds: []bound{
 		atMost("failed reads", 0, 0, "reads"), atMost("p99", 3.01, 3, "election timeouts"), atLeast("ratio", 0.9, 0.9, "ratio"),
 	}, Notes: []string{"a note"}, Failures: []string{"a failure"}, LoadBefore: "0.10 0.20 0.30", Commit: "abc"}
@@ -285,7 +285,7 @@ func TestLifeReport(t *testing.T) {
 	require.Equal(t, r.Bounds, back.Bounds)
 }
 
-func TestLifeBadInput(t *testing.T) {
+func TestScenarioFlags(t *testing.T) {
 	for _, c := range []struct {
 		args []string
 		text string

@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -22,6 +23,7 @@ import (
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/jepsen/nemesis"
+	"github.com/kvd-io/kvd/jepsen/workload"
 )
 
 // cleanup removes shared test fixtures.
@@ -35,13 +37,13 @@ func TestMain(m *testing.M) {
 }
 
 // analyze runs the command on a saved history.
-func judge(t *testing.T, path string) (line string, err error) {
+func analyze(t *testing.T, path string) (line string, err error) {
 	t.Helper()
 	cmd := newCommand()
 	var out bytes.Buffer
 	cmd.SetOut(&out)
 	cmd.SetErr(&bytes.Buffer{})
-	cmd.SetArgs([]string{"--judge", path})
+	cmd.SetArgs([]string{"--analyze", path})
 	err = cmd.ExecuteContext(context.Background())
 	return out.String(), err
 }
@@ -66,12 +68,12 @@ func saved(t *testing.T, change func(h *history.Header, ops []*history.Op, end *
 	return path
 }
 
-func TestJudgeASavedHistory(t *testing.T) {
+func TestAnalyzeSavedHistory(t *testing.T) {
 	path := saved(t, func(*history.Header, []*history.Op, *history.End) {})
-	line, err := judge(t, path)
+	line, err := analyze(t, path)
 	require.NoError(t, err, line)
 	require.Contains(t, line, "PASS")
-	for _, name := range []string{"again-verdict.txt", "again-report.json", "again-picture.html"} {
+	for _, name := range []string{"recheck-verdict.txt", "recheck-report.json", "recheck-timeline.html"} {
 		st, err := os.Stat(filepath.Join(filepath.Dir(path), name))
 		require.NoError(t, err)
 		require.NotZero(t, st.Size(), name)
@@ -80,10 +82,10 @@ func TestJudgeASavedHistory(t *testing.T) {
 
 func TestVerdictsAndExitCodes(t *testing.T) {
 	for name, c := range map[string]struct {
-		change func(h *history.Header, ops []*history.Op, end *history.End)
-		want   check.Verdict
-		code   int
-		says   string
+		change  func(h *history.Header, ops []*history.Op, end *history.End)
+		want    check.Verdict
+		code    int
+		message string
 	}{
 		"violation": {func(_ *history.Header, ops []*history.Op, _ *history.End) { ops[1].Outcome = history.Absent }, check.Violation, exitViolation, "linearizability"},
 		"nothing":   {func(_ *history.Header, ops []*history.Op, _ *history.End) { ops[1].Outcome = history.Fail }, check.Broken, exitBroken, "nothing was tested"},
@@ -100,20 +102,20 @@ func TestVerdictsAndExitCodes(t *testing.T) {
 			h.Nemesis, h.Skipped = "kill,halves", []string{"halves"}
 		}, check.Broken, exitBroken, "nemesis kill,halves (without halves: unsupported here)"},
 	} {
-		line, err := judge(t, saved(t, c.change))
+		line, err := analyze(t, saved(t, c.change))
 		var v verdictError
 		require.ErrorAs(t, err, &v, name)
 		require.Equal(t, c.want, v.verdict, name)
 		require.Equal(t, c.code, v.code(), name)
-		require.Contains(t, line, c.says, name)
+		require.Contains(t, line, c.message, name)
 	}
 	require.Equal(t, exitUnknown, verdictError{check.Undecided}.code())
 }
 
 // TestArtifactWriteFailure checks that the verdict is still printed and keeps its exit code, except
 // that a pass becomes an error.
-func TestVerdictThatCannotBeKept(t *testing.T) {
-	for _, missing := range []string{"again-verdict.txt", "again-report.json", "again-picture.html"} {
+func TestArtifactWriteFailure(t *testing.T) {
+	for _, missing := range []string{"recheck-verdict.txt", "recheck-report.json", "recheck-timeline.html"} {
 		for want, change := range map[check.Verdict]func(*history.Header, []*history.Op, *history.End){
 			check.Pass:      func(*history.Header, []*history.Op, *history.End) {},
 			check.Violation: func(_ *history.Header, ops []*history.Op, _ *history.End) { ops[1].Outcome = history.Absent },
@@ -121,7 +123,7 @@ func TestVerdictThatCannotBeKept(t *testing.T) {
 			path := saved(t, change)
 			dir := filepath.Dir(path)
 			require.NoError(t, os.Mkdir(filepath.Join(dir, missing), 0o700)) // fails the write even for root
-			line, err := judge(t, path)
+			line, err := analyze(t, path)
 			require.Contains(t, line, string(want))
 			require.ErrorContains(t, err, missing)
 			var v verdictError
@@ -129,10 +131,10 @@ func TestVerdictThatCannotBeKept(t *testing.T) {
 			if want != check.Pass {
 				require.Equal(t, exitViolation, v.code())
 			}
-			if missing == "again-verdict.txt" {
+			if missing == "recheck-verdict.txt" {
 				continue
 			}
-			text, err := os.ReadFile(filepath.Join(dir, "again-verdict.txt"))
+			text, err := os.ReadFile(filepath.Join(dir, "recheck-verdict.txt"))
 			require.NoError(t, err)
 			require.Contains(t, string(text), "failed to write")
 			require.Contains(t, string(text), string(want))
@@ -140,7 +142,7 @@ func TestVerdictThatCannotBeKept(t *testing.T) {
 	}
 }
 
-func TestSuiteThatCannotBeKept(t *testing.T) {
+func TestSuiteArtifactWriteFailure(t *testing.T) {
 	for verdict, isVerdict := range map[check.Verdict]bool{check.Pass: false, check.Broken: true, check.Violation: true} {
 		f := &flags{workload: "register,once", nemesis: "none", transport: "shm"}
 		var out bytes.Buffer
@@ -156,7 +158,7 @@ func TestSuiteThatCannotBeKept(t *testing.T) {
 
 // TestAnalyzeDamagedHistories checks that a malformed history is an error rather than a verdict,
 // and that a truncated one is BROKEN.
-func TestJudgeDamagedHistories(t *testing.T) {
+func TestAnalyzeDamagedHistories(t *testing.T) {
 	for name, change := range map[string]func(h *history.Header, ops []*history.Op, end *history.End){
 		`workload "bank"`:     func(h *history.Header, _ []*history.Op, _ *history.End) { h.Workload = "bank" },
 		`transport "pigeon"`:  func(h *history.Header, _ []*history.Op, _ *history.End) { h.Settings["transport"] = "pigeon" },
@@ -174,7 +176,7 @@ func TestJudgeDamagedHistories(t *testing.T) {
 		},
 		"duplicate operation 1": func(_ *history.Header, ops []*history.Op, _ *history.End) { ops[1].ID = 1 },
 	} {
-		line, err := judge(t, saved(t, change))
+		line, err := analyze(t, saved(t, change))
 		require.ErrorContains(t, err, name)
 		var v verdictError
 		require.NotErrorAs(t, err, &v, "%s: %s", name, line)
@@ -184,22 +186,22 @@ func TestJudgeDamagedHistories(t *testing.T) {
 	b, err := os.ReadFile(path)
 	require.NoError(t, err)
 	require.NoError(t, os.WriteFile(path, b[:len(b)-9], 0o600))
-	line, err := judge(t, path)
+	line, err := analyze(t, path)
 	require.ErrorIs(t, err, verdictError{check.Broken})
 	require.Contains(t, line, "the history has no end")
 }
 
 // panicWriter simulates a bug in the harness.
-type brokenPipe struct{}
+type panicWriter struct{}
 
-func (brokenPipe) Write([]byte) (int, error) { panic("boom") }
+func (panicWriter) Write([]byte) (int, error) { panic("boom") }
 
 // TestPanic checks that a panic becomes an error: Go's exit code 2 would mean UNKNOWN.
 func TestPanic(t *testing.T) {
-	for _, args := range [][]string{{"--judge", saved(t, func(*history.Header, []*history.Op, *history.End) {})}, {"--plan"}} {
+	for _, args := range [][]string{{"--analyze", saved(t, func(*history.Header, []*history.Op, *history.End) {})}, {"--plan"}} {
 		cmd := newCommand()
-		cmd.SetOut(brokenPipe{})
-		cmd.SetErr(brokenPipe{})
+		cmd.SetOut(panicWriter{})
+		cmd.SetErr(panicWriter{})
 		cmd.SetArgs(args)
 		err := cmd.ExecuteContext(context.Background())
 		require.ErrorContains(t, err, "panic: boom")
@@ -210,10 +212,10 @@ func TestPanic(t *testing.T) {
 
 // TestGoroutinePanic checks that an unrecovered panic ends the process with a signal, which cannot
 // be mistaken for a verdict.
-func TestPanicOfAGoroutine(t *testing.T) {
+func TestGoroutinePanic(t *testing.T) {
 	cmd := exec.Command(os.Args[0])
 	cmd.Dir = t.TempDir() // for a possible core dump
-	cmd.Env = append(os.Environ(), standInVar+"=panics")
+	cmd.Env = append(os.Environ(), fakeWorkerVar+"=panics")
 	out, err := cmd.CombinedOutput()
 	var exit *exec.ExitError
 	require.ErrorAs(t, err, &exit)
@@ -236,11 +238,11 @@ func TestRunsWithoutFaults(t *testing.T) {
 	for _, c := range []struct {
 		nemesis string
 		length  time.Duration
-		says    string // expected error, if any
-		leftOut []string
+		message string // expected error, if any
+		skipped []string
 	}{
 		{"none", time.Second, "", nil},
-		{"kill", nemesis.RoomForOne(1), "", nil},
+		{"kill", nemesis.MinDuration(1), "", nil},
 		{"kill,halves,fail-sync", time.Minute, "", []string{"fail-sync", "halves"}},
 		{"kill", 2 * time.Second, "--time 2s: too short", nil},
 		{"halves,kill", 2 * time.Second, "too short", []string{"halves"}},
@@ -251,21 +253,21 @@ func TestRunsWithoutFaults(t *testing.T) {
 			r, err := f.newRun(func(string, ...any) {})
 			require.NoError(t, err)
 			r.env = &env.Env{}
-			err = r.dropImpossible()
-			if c.says == "" {
+			err = r.planFaults()
+			if c.message == "" {
 				require.NoError(t, err, c.nemesis)
 			} else {
-				require.ErrorContains(t, err, c.says)
+				require.ErrorContains(t, err, c.message)
 			}
-			require.Equal(t, c.leftOut, r.leftOut)
-			require.Equal(t, c.leftOut, r.header(false).Skipped)
+			require.Equal(t, c.skipped, r.skipped)
+			require.Equal(t, c.skipped, r.header(false).Skipped)
 		}
 	}
 }
 
 // TestPlanIsPortable checks that every environment runs the schedule printed by --plan, minus the
 // faults it does not support.
-func TestPlacesShareThePlan(t *testing.T) {
+func TestPlanIsPortable(t *testing.T) {
 	for seed := range uint64(20) {
 		args := []string{"--nemesis", "all", "--time", "40s", "--seed", strconv.FormatUint(seed, 10)}
 		cmd := newCommand()
@@ -286,8 +288,8 @@ func TestPlacesShareThePlan(t *testing.T) {
 			r, err := f.newRun(func(string, ...any) {})
 			require.NoError(t, err)
 			r.env = place.env
-			r.leaveOutByFlags()
-			require.NoError(t, r.dropImpossible())
+			r.skipByFlags()
+			require.NoError(t, r.planFaults())
 			not, err := nemesis.ParseKinds(strings.Join(place.not, ","))
 			require.NoError(t, err)
 			var want []string
@@ -305,15 +307,15 @@ func TestPlacesShareThePlan(t *testing.T) {
 func TestFaultsBySize(t *testing.T) {
 	for _, c := range []struct {
 		nodes, replication int
-		leftOut            []string
+		skipped            []string
 	}{
 		{1, 0, []string{"isolate-leader", "replace", "transfer"}}, {3, 1, []string{"replace", "transfer"}}, {3, 3, nil}, {7, 0, nil},
 	} {
 		f := &flags{workload: "register", nemesis: "kill,replace,transfer,isolate-leader", length: time.Minute, nodes: c.nodes, replication: c.replication, programs: &binaries{}}
 		r, err := f.newRun(func(string, ...any) {})
 		require.NoError(t, err)
-		r.leaveOutByFlags()
-		require.Equal(t, c.leftOut, r.leftOut)
+		r.skipByFlags()
+		require.Equal(t, c.skipped, r.skipped)
 	}
 	require.Equal(t, []int{1, 3, 5, 5}, []int{(&flags{nodes: 1}).replicas(), (&flags{nodes: 3}).replicas(), (&flags{nodes: 5}).replicas(), (&flags{nodes: 7}).replicas()})
 	require.Equal(t, 1, (&flags{nodes: 7, replication: 1}).replicas())
@@ -332,24 +334,24 @@ func TestGetsDuringStops(t *testing.T) {
 	require.EqualValues(t, 11, duringStops(h))
 }
 
-func TestControlsInTime(t *testing.T) {
-	in := caught{by: "a test"}.within(controlLimit)
+func TestControlTimeLimit(t *testing.T) {
+	in := controlResult{by: "a test"}.within(controlLimit)
 	require.NoError(t, in.err)
 	require.Equal(t, controlLimit, in.took)
-	late := caught{by: "a test"}.within(controlLimit + time.Second)
+	late := controlResult{by: "a test"}.within(controlLimit + time.Second)
 	require.ErrorContains(t, late.err, "caught by a test, but only after 121 s: want at most 120 s")
-	missed := caught{err: os.ErrNotExist}.within(2 * controlLimit)
+	missed := controlResult{err: os.ErrNotExist}.within(2 * controlLimit)
 	require.ErrorIs(t, missed.err, os.ErrNotExist, "the original error must be kept")
-	require.True(t, another(controlLimit-controlTime, controlTime))
-	require.False(t, another(controlLimit-controlTime, controlTime+1))
+	require.True(t, timeForAnotherRun(controlLimit-controlTime, controlTime))
+	require.False(t, timeForAnotherRun(controlLimit-controlTime, controlTime+1))
 }
 
 func TestBadFlags(t *testing.T) {
 	good := saved(t, func(*history.Header, []*history.Op, *history.End) {})
 	for _, args := range [][]string{
 		{"--workload", "bank"}, {"--nemesis", "rain"}, {"--transport", "pigeon"}, {"--nodes", "4"}, {"--nodes", "3", "--replication", "5"}, {"--replication", "2"}, {"--keys", "0"},
-		{"--time", "0s"}, {"--min-size", "1"}, {"--net", "moon"}, {"--rate", "-1"}, {"--rate", "NaN"}, {"--rate", "Inf"}, {"--judge", "/does/not/exist"},
-		{"--plan", "--time", "2s"}, {"--plan", "--nemesis", "upgrade"}, {"--judge", good, "--control", "all"}, {"--judge", good, "--plan"}, {"--control", "all", "--plan"},
+		{"--time", "0s"}, {"--min-size", "1"}, {"--net", "moon"}, {"--rate", "-1"}, {"--rate", "NaN"}, {"--rate", "Inf"}, {"--analyze", "/does/not/exist"},
+		{"--plan", "--time", "2s"}, {"--plan", "--nemesis", "upgrade"}, {"--analyze", good, "--control", "all"}, {"--analyze", good, "--plan"}, {"--control", "all", "--plan"},
 		{"--addresses", "10.0.0.1,10.0.0.2"}, {"--addresses", "10.0.0.1,10.0.0.2,10.0.0.3", "--net", "namespaces"},
 	} {
 		cmd := newCommand()
@@ -392,7 +394,7 @@ func TestWorstVerdict(t *testing.T) {
 		{h: &history.History{Faults: []history.Fault{{Kind: "kill", Seen: true}, {Kind: "stop"}, {Kind: "oom", Interrupted: true}}}},
 		{h: &history.History{Faults: []history.Fault{{Kind: "kill"}}}},
 	}))
-	text := sumUp(rows(check.Pass, check.Undecided))
+	text := summaryTable(rows(check.Pass, check.Undecided))
 	require.Contains(t, text, "UNKNOWN")
 	require.Contains(t, text, "10")
 	require.Contains(t, text, "kill 2")
@@ -403,9 +405,9 @@ func TestInterruptedSuite(t *testing.T) {
 	passed := &outcome{&history.History{}, &check.Report{Verdict: check.Pass}}
 	violation := &outcome{&history.History{}, &check.Report{Verdict: check.Violation}}
 	for name, c := range map[string]struct {
-		runs []*outcome // nil for a run interrupted during startup
-		code int        // exit code
-		says string
+		runs    []*outcome // nil for a run interrupted during startup
+		code    int        // exit code
+		message string
 	}{
 		"after the first run": {[]*outcome{passed}, exitBroken, "1 of 3 runs"},
 		"before the last run": {[]*outcome{passed, passed, nil}, exitBroken, "2 of 3 runs"},
@@ -439,6 +441,40 @@ func TestInterruptedSuite(t *testing.T) {
 		var v verdictError
 		require.ErrorAs(t, err, &v, name)
 		require.Equal(t, c.code, v.code(), name)
-		require.ErrorContains(t, err, c.says, name)
+		require.ErrorContains(t, err, c.message, name)
+	}
+}
+
+// TestSmokeHasEveryFault checks that the short runs of `make jepsen-smoke` together schedule every
+// fault that the Makefile lists.
+func TestSmokeHasEveryFault(t *testing.T) {
+	makefile, err := os.ReadFile("../Makefile")
+	require.NoError(t, err)
+	setting := func(pattern string) string {
+		m := regexp.MustCompile(pattern).FindSubmatch(makefile)
+		require.NotNil(t, m, pattern)
+		return string(m[1])
+	}
+	kinds, err := nemesis.ParseKinds(setting(`(?m)^SMOKE_FAULTS \?= (\S+)$`))
+	require.NoError(t, err)
+	first, err := strconv.ParseUint(setting(`(?m)^SMOKE_SEED \?= (\d+)$`), 10, 64)
+	require.NoError(t, err)
+	length, err := time.ParseDuration(setting(`--seed \$\(SMOKE_SEED\) --time (\S+)`))
+	require.NoError(t, err)
+	tempo, err := strconv.ParseFloat(setting(`--seed \$\(SMOKE_SEED\) .*--tempo (\S+)`), 64)
+	require.NoError(t, err)
+	planned := map[string]bool{}
+	for i := range workload.Names() {
+		faults := 0
+		for _, lane := range nemesis.Plan(first+uint64(i), kinds, length, 3, tempo) {
+			faults += len(lane)
+			for _, f := range lane {
+				planned[f.Kind] = true
+			}
+		}
+		require.GreaterOrEqual(t, faults, 4, "too few faults in a run")
+	}
+	for _, k := range kinds {
+		require.True(t, planned[k], "%s is never planned", k)
 	}
 }

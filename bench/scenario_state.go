@@ -12,15 +12,15 @@ import (
 
 const (
 	// settleTimeout is deliberately generous: it only serves to end a run that hangs.
-	patience  = 5 * time.Minute
-	lookPause = 50 * time.Millisecond
+	settleTimeout = 5 * time.Minute
+	pollInterval  = 50 * time.Millisecond
 	// lagAllowed is the follower lag, in entries, that still counts as caught up under load.
 	lagAllowed = 1000
 )
 
 // await polls f until it returns nil.
 func await(ctx context.Context, what string, f func(ctx context.Context) error) error {
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	ctx, cancel := context.WithTimeout(ctx, settleTimeout)
 	defer cancel()
 	var last error
 	for {
@@ -35,15 +35,15 @@ func await(ctx context.Context, what string, f func(ctx context.Context) error) 
 		}
 		select {
 		case <-ctx.Done():
-			return fmt.Errorf("waiting until %s: timed out after %v: %w", what, patience, last)
-		case <-time.After(lookPause):
+			return fmt.Errorf("waiting until %s: timed out after %v: %w", what, settleTimeout, last)
+		case <-time.After(pollInterval):
 		}
 	}
 }
 
 // leaders returns each shard's leader. It fails unless every shard has a serving leader, the given
 // number of voters and no lagging follower.
-func (l *life) leaders(ctx context.Context, voters int) (map[uint32]*kvdv1.ShardReplica, error) {
+func (l *scenario) leaders(ctx context.Context, voters int) (map[uint32]*kvdv1.ShardReplica, error) {
 	nodes, err := l.admin.Shards(ctx)
 	if err != nil {
 		return nil, err
@@ -80,7 +80,7 @@ func (l *life) leaders(ctx context.Context, voters int) (map[uint32]*kvdv1.Shard
 
 // balanceLeaders waits for all replicas to catch up and spreads leadership evenly over the nodes.
 // It returns the leader of each shard.
-func (l *life) spread(ctx context.Context, voters int) (by map[uint32]uint64, err error) {
+func (l *scenario) balanceLeaders(ctx context.Context, voters int) (by map[uint32]uint64, err error) {
 	err = await(ctx, "replicas are caught up and leaders are balanced", func(ctx context.Context) error {
 		leads, err := l.leaders(ctx, voters)
 		if err != nil {

@@ -21,7 +21,7 @@ import (
 // every response and exit with status 1 if a target is missed.
 
 // scenarioFlags holds the flags shared by all scenarios.
-type lifeFlags struct {
+type scenarioFlags struct {
 	nodeFlags
 	clients   int
 	sdks      int
@@ -34,7 +34,7 @@ type lifeFlags struct {
 	deadline  time.Duration
 }
 
-func (f *lifeFlags) define(cmd *cobra.Command) {
+func (f *scenarioFlags) define(cmd *cobra.Command) {
 	fs := cmd.Flags()
 	fs.SortFlags = false
 	fs.IntVar(&f.clients, "clients", 64, "number of concurrent workers; half of them write")
@@ -49,7 +49,7 @@ func (f *lifeFlags) define(cmd *cobra.Command) {
 	f.nodeFlags.define(cmd)
 }
 
-func (f *lifeFlags) check() error {
+func (f *scenarioFlags) check() error {
 	var errs []error
 	bad := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
 	if f.sdks < 1 {
@@ -61,33 +61,33 @@ func (f *lifeFlags) check() error {
 	if f.rate < 0 {
 		bad("--rate %g: must not be negative", f.rate)
 	}
-	if f.size < minHeldBytes {
-		bad("--size %d: must be at least %d bytes so that responses can be verified", f.size, minHeldBytes)
+	if f.size < minTrackedBytes {
+		bad("--size %d: must be at least %d bytes so that responses can be verified", f.size, minTrackedBytes)
 	}
 	return errors.Join(append(errs, f.nodeFlags.check())...)
 }
 
-func (f *lifeFlags) rateText() string {
+func (f *scenarioFlags) rateText() string {
 	if f.rate == 0 {
 		return "unlimited"
 	}
 	return fmt.Sprintf("%g operations/s", f.rate)
 }
 
-func (f *lifeFlags) electionTimeout() time.Duration { return time.Duration(f.ticks) * f.tick }
+func (f *scenarioFlags) electionTimeout() time.Duration { return time.Duration(f.ticks) * f.tick }
 
 // scenario holds the cluster, clients and load of one run.
-type life struct {
-	*aRun
-	f       *lifeFlags
+type scenario struct {
+	*benchRun
+	f       *scenarioFlags
 	cluster *devcluster.Cluster
 	admin   *admin.Client
 	sdks    []*client.Client
-	load    *heldLoad
+	load    *verifiedLoad
 }
 
 // run starts a cluster, calls body, verifies the data and stops the cluster.
-func (f *lifeFlags) run(cmd *cobra.Command, nodes int, settings map[string]string, nodeArgs []string, body func(ctx context.Context, l *life) error) error {
+func (f *scenarioFlags) run(cmd *cobra.Command, nodes int, settings map[string]string, nodeArgs []string, body func(ctx context.Context, l *scenario) error) error {
 	if err := f.check(); err != nil {
 		return err
 	}
@@ -96,8 +96,8 @@ func (f *lifeFlags) run(cmd *cobra.Command, nodes int, settings map[string]strin
 		"value bytes": fmt.Sprint(f.size), "transport": f.transport, "rate": f.rateText(), "election timeout": f.electionTimeout().String(), "deadline": f.deadline.String(),
 	}
 	maps.Copy(all, settings)
-	return f.nodeFlags.run(cmd, all, func(ctx context.Context, r *aRun) (err error) {
-		l := &life{aRun: r, f: f}
+	return f.nodeFlags.run(cmd, all, func(ctx context.Context, r *benchRun) (err error) {
+		l := &scenario{benchRun: r, f: f}
 		defer func() { err = errors.Join(err, l.close()) }()
 		if err := l.open(ctx, nodes, nodeArgs); err != nil {
 			return err
@@ -106,12 +106,12 @@ func (f *lifeFlags) run(cmd *cobra.Command, nodes int, settings map[string]strin
 			counts, wrong, first := l.load.failures()
 			return fmt.Errorf("%w (so far: %d failed reads, %d failed writes, %d incorrect responses: %q)", err, counts[read], counts[written], wrong, first)
 		}
-		return l.judge(ctx)
+		return l.verify(ctx)
 	})
 }
 
-func (l *life) open(ctx context.Context, nodes int, nodeArgs []string) (err error) {
-	l.say("starting %d nodes", nodes)
+func (l *scenario) open(ctx context.Context, nodes int, nodeArgs []string) (err error) {
+	l.logf("starting %d nodes", nodes)
 	args := append([]string{"--tick", l.f.tick.String(), "--election-ticks", fmt.Sprint(l.f.ticks)}, nodeArgs...)
 	if l.cluster, err = l.f.start(ctx, l.dir, nodes, l.f.shards, args...); err != nil {
 		return err
@@ -132,26 +132,26 @@ func (l *life) open(ctx context.Context, nodes int, nodeArgs []string) (err erro
 	if err := waitReady(ctx, "the cluster", nil, func(ctx context.Context) error { return kvdReady(ctx, l.sdks[0]) }); err != nil {
 		return err
 	}
-	if l.load, err = newHeldLoad(stores, l.f.shards, l.f.clients, l.f.size, l.f.deadline, l.f.seed); err == nil && l.f.rate > 0 {
+	if l.load, err = newVerifiedLoad(stores, l.f.shards, l.f.clients, l.f.size, l.f.deadline, l.f.seed); err == nil && l.f.rate > 0 {
 		l.load.period = time.Duration(float64(time.Second) * float64(l.f.clients) / l.f.rate)
 	}
 	return err
 }
 
-func (l *life) dial(ctx context.Context) (*client.Client, error) {
+func (l *scenario) dial(ctx context.Context) (*client.Client, error) {
 	return client.Dial(ctx, client.Config{Endpoints: l.cluster.Endpoints(), Transport: l.f.transport})
 }
 
 // verify stops the load, reads back every key with a new client, and adds the targets common to all
 // scenarios.
-func (l *life) judge(ctx context.Context) error {
+func (l *scenario) verify(ctx context.Context) error {
 	l.load.end()
 	fresh, err := l.dial(ctx)
 	if err != nil {
 		return err
 	}
 	defer fresh.Close()
-	l.say("reading back %d keys", len(l.load.keys))
+	l.logf("reading back %d keys", len(l.load.keys))
 	lost, err := l.load.verify(ctx, fresh)
 	if err != nil {
 		return err
@@ -170,11 +170,11 @@ func (l *life) judge(ctx context.Context) error {
 
 // sdkNote summarizes client retries and fallbacks, which help to explain tail latency.
 func sdkNote(sdks []*client.Client) string {
-	var writeRetries, told uint64
+	var writeRetries, updates uint64
 	again := map[string]uint64{}
 	for _, c := range sdks {
 		s := c.Stats()
-		writeRetries, told = writeRetries+s.WriteRetries, told+s.TopologyUpdates
+		writeRetries, updates = writeRetries+s.WriteRetries, updates+s.TopologyUpdates
 		for why, n := range s.Retries {
 			again["read retries, "+why] += n
 		}
@@ -182,7 +182,7 @@ func sdkNote(sdks []*client.Client) string {
 			again["gRPC fallbacks, "+why] += n
 		}
 	}
-	words := []string{fmt.Sprintf("clients: %d topology updates, %d write retries", told, writeRetries)}
+	words := []string{fmt.Sprintf("clients: %d topology updates, %d write retries", updates, writeRetries)}
 	for _, what := range slices.Sorted(maps.Keys(again)) {
 		if again[what] > 0 {
 			words = append(words, fmt.Sprintf("%s: %d", what, again[what]))
@@ -191,7 +191,7 @@ func sdkNote(sdks []*client.Client) string {
 	return strings.Join(words, "; ")
 }
 
-func (l *life) close() error {
+func (l *scenario) close() error {
 	if l.load != nil {
 		l.load.end()
 	}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"iter"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -91,4 +92,38 @@ func TestTimesEncloseTheCall(t *testing.T) {
 			})
 		}
 	}
+}
+
+// stallingStore acknowledges a fixed number of writes and then blocks.
+type stallingStore struct {
+	store
+	left atomic.Int64
+}
+
+func (*stallingStore) ShardOf([]byte) uint32 { return 1 }
+
+func (m *stallingStore) Put(ctx context.Context, _, _ []byte, _ ...client.WriteOption) (uint64, error) {
+	if m.left.Add(-1) >= 0 {
+		return 1, nil
+	}
+	<-ctx.Done()
+	return 0, ctx.Err()
+}
+
+func TestFillIdleTimeout(t *testing.T) {
+	for _, acknowledged := range []int64{0, 5} {
+		m := &stallingStore{}
+		m.left.Store(acknowledged)
+		n, err := fillShard(t.Context(), m, Fill{Shard: 1, Bytes: 1 << 20, Size: 1 << 10, IdleTimeout: 20 * time.Millisecond})
+		require.ErrorIs(t, err, context.Canceled, "the idle timeout must fire before the write timeout")
+		require.EqualValues(t, acknowledged, n)
+	}
+}
+
+func TestFillCompletes(t *testing.T) {
+	m := &stallingStore{}
+	m.left.Store(1 << 20)
+	n, err := fillShard(t.Context(), m, Fill{Shard: 1, Bytes: 1 << 20, Size: 1 << 10, IdleTimeout: time.Hour})
+	require.NoError(t, err)
+	require.GreaterOrEqual(t, n, 1<<10)
 }
