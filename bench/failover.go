@@ -30,7 +30,9 @@ func newFailover() *cobra.Command {
 			if kills < 1 {
 				return fmt.Errorf("--kills %d: want at least 1", kills)
 			}
-			return f.run(cmd, kvdNodes, map[string]string{"kills": fmt.Sprint(kills)}, nil, func(ctx context.Context, l *scenario) error { return l.failover(ctx, kills) })
+			// The scheduler must not move leaders between balanceLeaders and the kill.
+			args := []string{"--no-auto-balance"}
+			return f.run(cmd, kvdNodes, map[string]string{"kills": fmt.Sprint(kills)}, args, func(ctx context.Context, l *scenario) error { return l.failover(ctx, kills) })
 		},
 	}
 	cmd.Flags().IntVar(&kills, "kills", 50, "number of times to kill a node")
