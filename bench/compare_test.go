@@ -10,9 +10,12 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // fakeSystem wraps a fakeStore and records calls to start and stop.
@@ -45,50 +48,54 @@ func (s *fakeSystem) stop() error {
 }
 
 func TestCompareAlternatesOrder(t *testing.T) {
-	var trace, logged []string
-	fast := &fakeSystem{fakeStore: newFakeStore(), title: "kvd", trace: &trace}
-	slow := &fakeSystem{fakeStore: newFakeStore(), title: "tortoise", trace: &trace}
-	fast.delay, slow.delay = time.Millisecond, 20*time.Millisecond
-	w := smallLoad(opGet)
-	w.keys = makeKeys(8, 1)
-	subjects, err := compare(t.Context(), []system{fast, slow}, w, 3, t.TempDir(), func(s string) { logged = append(logged, s) })
-	require.NoError(t, err)
-	require.Equal(t, []string{"start kvd", "start tortoise", "stop kvd", "stop tortoise"}, trace)
+	synctest.Test(t, func(t *testing.T) {
+		var trace, logged []string
+		fast := &fakeSystem{fakeStore: newFakeStore(), title: "kvd", trace: &trace}
+		slow := &fakeSystem{fakeStore: newFakeStore(), title: "tortoise", trace: &trace}
+		fast.delay, slow.delay = time.Millisecond, 20*time.Millisecond
+		w := smallLoad(opGet)
+		w.keys = makeKeys(8, 1)
+		subjects, err := compare(t.Context(), []system{fast, slow}, w, 3, t.TempDir(), func(s string) { logged = append(logged, s) })
+		require.NoError(t, err)
+		require.Equal(t, []string{"start kvd", "start tortoise", "stop kvd", "stop tortoise"}, trace)
 
-	var rounds []string
-	for _, line := range logged {
-		if strings.HasPrefix(line, "round") {
-			rounds = append(rounds, strings.Fields(line)[4])
+		var rounds []string
+		for _, line := range logged {
+			if strings.HasPrefix(line, "round") {
+				rounds = append(rounds, strings.Fields(line)[4])
+			}
 		}
-	}
-	require.Equal(t, []string{"kvd", "tortoise", "tortoise", "kvd", "kvd", "tortoise"}, rounds)
+		require.Equal(t, []string{"kvd", "tortoise", "tortoise", "kvd", "kvd", "tortoise"}, rounds)
 
-	r := makeReport(subjects, w, 3)
-	require.Equal(t, "kvd", r.Baseline)
-	require.Nil(t, r.Systems[0].OpsRatio)
-	require.Less(t, r.Systems[1].OpsRatio.Median, 0.6, "the slow system must have lower throughput")
-	require.Greater(t, r.Systems[1].P50Ratio.Median, 1.5)
-	require.Nil(t, r.Systems[0].ServerCPUMicros, "CPU time requires a server process")
-	require.Empty(t, r.failedSystems())
-	require.Equal(t, []string{"kvd has a note", "tortoise has a note"}, r.Notes)
+		r := makeReport(subjects, w, 3)
+		require.Equal(t, "kvd", r.Baseline)
+		require.Nil(t, r.Systems[0].OpsRatio)
+		require.Less(t, r.Systems[1].OpsRatio.Median, 0.6, "the slow system must have lower throughput")
+		require.Greater(t, r.Systems[1].P50Ratio.Median, 1.5)
+		require.Nil(t, r.Systems[0].ServerCPUMicros, "CPU time requires a server process")
+		require.Empty(t, r.failedSystems())
+		require.Equal(t, []string{"kvd has a note", "tortoise has a note"}, r.Notes)
+	})
 }
 
 func TestCompareFailures(t *testing.T) {
-	var trace []string
-	good := &fakeSystem{fakeStore: newFakeStore(), title: "good", trace: &trace}
-	bad := &fakeSystem{fakeStore: newFakeStore(), title: "bad", trace: &trace, startErr: errors.New("no such binary")}
-	_, err := compare(t.Context(), []system{good, bad}, smallLoad(opGet), 1, t.TempDir(), func(string) {})
-	require.ErrorContains(t, err, "bad: no such binary")
-	require.Equal(t, []string{"start good", "start bad", "stop good", "stop bad"}, trace)
+	synctest.Test(t, func(t *testing.T) {
+		var trace []string
+		good := &fakeSystem{fakeStore: newFakeStore(), title: "good", trace: &trace}
+		bad := &fakeSystem{fakeStore: newFakeStore(), title: "bad", trace: &trace, startErr: errors.New("no such binary")}
+		_, err := compare(t.Context(), []system{good, bad}, smallLoad(opGet), 1, t.TempDir(), func(string) {})
+		require.ErrorContains(t, err, "bad: no such binary")
+		require.Equal(t, []string{"start good", "start bad", "stop good", "stop bad"}, trace)
 
-	trace = nil
-	flaky := &fakeSystem{fakeStore: newFakeStore(), title: "flaky", trace: &trace}
-	w := smallLoad(opGet)
-	w.keys = makeKeys(3, 1)
-	flaky.failEvery, flaky.delay = 4, time.Millisecond // the preload succeeds, then every fourth call fails
-	subjects, err := compare(t.Context(), []system{flaky}, w, 1, t.TempDir(), func(string) {})
-	require.NoError(t, err)
-	require.Len(t, makeReport(subjects, w, 1).failedSystems(), 1, "a system with errors must be reported")
+		trace = nil
+		flaky := &fakeSystem{fakeStore: newFakeStore(), title: "flaky", trace: &trace}
+		w := smallLoad(opGet)
+		w.keys = makeKeys(3, 1)
+		flaky.failEvery, flaky.delay = 4, time.Millisecond // the preload succeeds, then every fourth call fails
+		subjects, err := compare(t.Context(), []system{flaky}, w, 1, t.TempDir(), func(string) {})
+		require.NoError(t, err)
+		require.Len(t, makeReport(subjects, w, 1).failedSystems(), 1, "a system with errors must be reported")
+	})
 }
 
 func TestPairedRatio(t *testing.T) {
@@ -222,6 +229,7 @@ func TestParseProcFiles(t *testing.T) {
 // TestRealSystems runs the drivers against real servers. The kvd driver needs a built binary and is
 // covered by make bench-smoke.
 func TestRealSystems(t *testing.T) {
+	testutil.Slow(t)
 	for _, c := range []struct{ system, binary, debian string }{
 		{"memcached", "memcached", "memcached"}, {"redis", "redis-server", "redis-server"}, {"etcd", "etcd", "etcd-server"},
 	} {

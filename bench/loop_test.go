@@ -7,6 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -106,7 +107,7 @@ func TestPreloadPutsEveryKeyWithItsOwnValue(t *testing.T) {
 
 func TestMeasureRecordsEachOperationOnce(t *testing.T) {
 	for _, op := range []operation{opGet, opPut} {
-		t.Run(string(op), func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
 			f, w := newFakeStore(), smallLoad(op)
 			w.warmup = 200 * time.Millisecond
 			require.NoError(t, preload(t.Context(), w, conns(f, w.clients)))
@@ -128,34 +129,38 @@ func TestMeasureRecordsEachOperationOnce(t *testing.T) {
 }
 
 func TestMeasureKeepsTheLastSlowOperation(t *testing.T) {
-	f, w := newFakeStore(), smallLoad(opPut)
-	w.clients, w.warmup, w.measure = 1, 0, 10*time.Millisecond
-	f.delay = 60 * time.Millisecond
-	s, err := measure(t.Context(), w, conns(f, 1))
-	require.NoError(t, err)
-	require.EqualValues(t, 1, s.ops)
-	require.GreaterOrEqual(t, s.latency.Max(), (f.delay - time.Millisecond).Nanoseconds())
-	require.GreaterOrEqual(t, s.elapsed, f.delay-time.Millisecond, "the elapsed time must include the slow operation")
+	synctest.Test(t, func(t *testing.T) {
+		f, w := newFakeStore(), smallLoad(opPut)
+		w.clients, w.warmup, w.measure = 1, 0, 10*time.Millisecond
+		f.delay = 60 * time.Millisecond
+		s, err := measure(t.Context(), w, conns(f, 1))
+		require.NoError(t, err)
+		require.EqualValues(t, 1, s.ops)
+		require.GreaterOrEqual(t, s.latency.Max(), (f.delay - time.Millisecond).Nanoseconds())
+		require.GreaterOrEqual(t, s.elapsed, f.delay-time.Millisecond, "the elapsed time must include the slow operation")
+	})
 }
 
 func TestMeasureCountsErrorsAndGivesUp(t *testing.T) {
-	f, w := newFakeStore(), smallLoad(opGet)
-	require.NoError(t, preload(t.Context(), w, conns(f, w.clients)))
-	f.delay, f.failEvery = time.Millisecond, 10
-	s, err := measure(t.Context(), w, conns(f, w.clients))
-	require.NoError(t, err)
-	require.NotZero(t, s.ops)
-	require.NotZero(t, s.errors)
-	require.ErrorContains(t, s.firstErr, "injected failure")
+	synctest.Test(t, func(t *testing.T) {
+		f, w := newFakeStore(), smallLoad(opGet)
+		require.NoError(t, preload(t.Context(), w, conns(f, w.clients)))
+		f.delay, f.failEvery = time.Millisecond, 10
+		s, err := measure(t.Context(), w, conns(f, w.clients))
+		require.NoError(t, err)
+		require.NotZero(t, s.ops)
+		require.NotZero(t, s.errors)
+		require.ErrorContains(t, s.firstErr, "injected failure")
 
-	f.delay, f.failEvery = 0, 1
-	w.measure = time.Minute
-	begin := time.Now()
-	s, err = measure(t.Context(), w, conns(f, w.clients))
-	require.NoError(t, err)
-	require.Zero(t, s.ops)
-	require.EqualValues(t, maxErrors*w.clients, s.errors)
-	require.Less(t, time.Since(begin), w.measure/2, "workers must stop early on a dead system")
+		f.delay, f.failEvery = 0, 1
+		w.measure = time.Minute
+		begin := time.Now()
+		s, err = measure(t.Context(), w, conns(f, w.clients))
+		require.NoError(t, err)
+		require.Zero(t, s.ops)
+		require.EqualValues(t, maxErrors*w.clients, s.errors)
+		require.Less(t, time.Since(begin), w.measure/2, "workers must stop early on a dead system")
+	})
 }
 
 func TestMeasureDetectsCorruption(t *testing.T) {

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // mapStore is an in-memory store with hooks for injecting faults.
@@ -78,22 +79,11 @@ func (l *verifiedLoad) ops(kind access) uint64 {
 	return l.completed(l.began, time.Now().Add(time.Second), func(uint32) bool { return true })[kind].ops
 }
 
-func untilTrue(t *testing.T, ok func() bool) {
-	t.Helper()
-	for !ok() {
-		select {
-		case <-time.After(time.Millisecond):
-		case <-t.Context().Done():
-			t.Fatal("given up")
-		}
-	}
-}
-
 // TestVerifiedLoad checks the assignment of workers and keys, and that a correct store passes.
 func TestVerifiedLoad(t *testing.T) {
 	s := newMapStore(4)
 	l := startLoad(t, s, 16)
-	untilTrue(t, func() bool { return l.ops(read) > 1000 && l.ops(written) > 1000 })
+	testutil.Eventually(t, "enough operations finish", func() bool { return l.ops(read) > 1000 && l.ops(written) > 1000 })
 	l.end()
 	kinds := map[uint32][accesses]int{}
 	writers := map[string]int{}
@@ -128,7 +118,7 @@ func TestVerifiedLoad(t *testing.T) {
 func TestLoadDetectsLostWrites(t *testing.T) {
 	s := newMapStore(1)
 	l := startLoad(t, s, 2)
-	untilTrue(t, func() bool { return l.ops(written) > 100 })
+	testutil.Eventually(t, "enough operations finish", func() bool { return l.ops(written) > 100 })
 	l.end()
 	victim := l.keys[3]
 	s.values[string(victim.name)] = binary.LittleEndian.AppendUint64(binary.LittleEndian.AppendUint64(nil, victim.index), victim.acked.Load()-1)
@@ -151,7 +141,7 @@ func TestLoadDetectsIncorrectResponses(t *testing.T) {
 			s := newMapStore(1)
 			s.get = func(_ string, v []byte) ([]byte, error) { change(v); return v, nil }
 			l := startLoad(t, s, 2)
-			untilTrue(t, func() bool { _, wrong, _ := l.failures(); return wrong > 0 })
+			testutil.Eventually(t, "enough operations finish", func() bool { _, wrong, _ := l.failures(); return wrong > 0 })
 			l.end()
 			count, _, first := l.failures()
 			require.Zero(t, count, "incorrect responses are counted separately from failures")
@@ -174,7 +164,7 @@ func TestLoadCountsFailures(t *testing.T) {
 	}
 	s.get = func(_ string, v []byte) ([]byte, error) { return nil, errors.New("gone") }
 	s.mu.Unlock()
-	untilTrue(t, func() bool { c, _, _ := l.failures(); return c[read] > 10 && c[written] > 10 })
+	testutil.Eventually(t, "enough operations finish", func() bool { c, _, _ := l.failures(); return c[read] > 10 && c[written] > 10 })
 	l.end()
 	_, wrong, first := l.failures()
 	require.Zero(t, wrong)
@@ -191,7 +181,7 @@ func TestLoadRateLimit(t *testing.T) {
 	require.NoError(t, err)
 	l.period = 10 * time.Millisecond
 	require.NoError(t, l.start(context.Background()))
-	untilTrue(t, func() bool { return l.ops(read) > 5 && l.ops(written) > 5 })
+	testutil.Eventually(t, "enough operations finish", func() bool { return l.ops(read) > 5 && l.ops(written) > 5 })
 	l.end()
 	most := uint64(time.Since(l.began)/l.period) + 1
 	require.LessOrEqual(t, l.ops(read), most)

@@ -17,6 +17,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/jepsen/check"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
@@ -208,18 +209,22 @@ func runFake(t *testing.T, mode string) fakeRun {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	var p fakeRun
+	stalls := mode == "stuck" || mode == "unreachable" || mode == "behind" || mode == "dies"
 	logf := func(format string, args ...any) {
 		t.Logf(format, args...)
 		if !strings.HasPrefix(format, "healed") {
 			return
 		}
 		p.healed = worker.Now()
-		if mode == "stuck" || mode == "unreachable" || mode == "behind" || mode == "dies" {
+		if stalls {
 			cancel() // do not wait for progress that cannot happen
 		}
 	}
 	f := &flags{workload: "register", nemesis: "none", transport: "shm", length: time.Second, seed: 3, nodes: 3, shards: 1,
 		concurrency: 3, rate: 300, keys: 4, minSize: 16, maxSize: 64}
+	if stalls {
+		f.length /= 5 // these modes need no successful operation
+	}
 	r, err := f.newRun(logf)
 	require.NoError(t, err)
 	r.env, err = env.New(env.Config{Binary: bin, Self: bin, DataDir: dir, LogDir: dir, Nodes: 3, Shards: 1, Clients: []string{"local"}})
@@ -295,6 +300,7 @@ func TestRunEndsWithFinalReads(t *testing.T) {
 // TestFinalReadsThatFail checks that final reads are retried and that a persistent failure
 // invalidates the run.
 func TestFinalReadsThatFail(t *testing.T) {
+	testutil.Slow(t)
 	for mode, want := range map[string]check.Verdict{"flaky": check.Pass, "unreadable": check.Broken} {
 		p := runFake(t, mode)
 		tries, completed := map[string]int{}, map[string]bool{}

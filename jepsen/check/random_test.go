@@ -3,29 +3,13 @@ package check
 import (
 	"fmt"
 	"math/rand/v2"
-	"os"
-	"strconv"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/jepsen/history"
 )
-
-func seedOf(t *testing.T) uint64 {
-	seed := rand.Uint64()
-	if s := os.Getenv("KVD_SEED"); s != "" {
-		var err error
-		seed, err = strconv.ParseUint(s, 10, 64)
-		require.NoError(t, err)
-	}
-	t.Cleanup(func() {
-		if t.Failed() {
-			t.Logf("KVD_SEED=%d", seed)
-		}
-	})
-	return seed
-}
 
 // random generates a history that is linearizable by construction. Some responses are lost, and
 // those writes may take effect immediately, later or never.
@@ -219,7 +203,7 @@ var mutations = []struct {
 // TestRandomHistories checks that valid histories pass and that each mutation produces the expected
 // kind of finding.
 func TestRandomHistories(t *testing.T) {
-	rng := rand.New(rand.NewPCG(seedOf(t), 1))
+	rng := rand.New(rand.NewPCG(testutil.Seed(t), 1))
 	for _, c := range mutations {
 		t.Run(c.name, func(t *testing.T) {
 			mutated := 0
@@ -247,7 +231,7 @@ func TestRandomHistories(t *testing.T) {
 // TestRelaxedHistoriesPass checks that a valid history stays valid when intervals are widened and
 // responses are lost.
 func TestRelaxedHistoriesPass(t *testing.T) {
-	rng := rand.New(rand.NewPCG(seedOf(t), 2))
+	rng := rand.New(rand.NewPCG(testutil.Seed(t), 2))
 	for range 100 {
 		s := random(rng, 60)
 		for _, op := range s.h.Ops {

@@ -10,6 +10,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -275,18 +276,20 @@ func (s *fakeLeadership) Status() (*worker.Status, error) {
 // TestTransferIsSeen checks that a transfer counts only if the leader actually changes.
 func TestTransferIsSeen(t *testing.T) {
 	e := newFakeNodes(t)
-	for name, c := range map[string]struct {
-		s    *fakeLeadership
-		seen bool
-	}{
-		"works": {&fakeLeadership{}, true}, "refused": {&fakeLeadership{refuse: errors.New("drained")}, false}, "nothing changes": {&fakeLeadership{idle: true}, false},
-	} {
-		c.s.leaders = [5]uint64{0, 1, 2, 3, 1}
-		f := runFault(t.Context(), t, &Runner{Env: e, Ctl: c.s}, Event{Kind: Transfer, For: 100 * time.Millisecond})
-		require.Equal(t, c.seen, f.Seen, "%s: %s", name, f.Detail)
-		require.NotZero(t, c.s.calls, name)
-		require.Zero(t, c.s.redundant, "%s: transfer to the current leader", name)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		for name, c := range map[string]struct {
+			s    *fakeLeadership
+			seen bool
+		}{
+			"works": {&fakeLeadership{}, true}, "refused": {&fakeLeadership{refuse: errors.New("drained")}, false}, "nothing changes": {&fakeLeadership{idle: true}, false},
+		} {
+			c.s.leaders = [5]uint64{0, 1, 2, 3, 1}
+			f := runFault(t.Context(), t, &Runner{Env: e, Ctl: c.s}, Event{Kind: Transfer, For: 100 * time.Millisecond})
+			require.Equal(t, c.seen, f.Seen, "%s: %s", name, f.Detail)
+			require.NotZero(t, c.s.calls, name)
+			require.Zero(t, c.s.redundant, "%s: transfer to the current leader", name)
+		}
+	})
 }
 
 // fakeNetwork simulates cuts and link changes.
@@ -345,22 +348,24 @@ var cutKinds = []string{Halves, Bridge, Ring, OneWay, IsolateLeader, ClientLeade
 // it is always removed.
 func TestCutIsSeen(t *testing.T) {
 	e := newFakeNodes(t)
-	for _, kind := range cutKinds {
-		for name, c := range map[string]struct {
-			net  *fakeNetwork
-			seen bool
-		}{
-			"works": {&fakeNetwork{}, true}, "ineffective": {&fakeNetwork{ineffective: true}, false}, "quiet": {&fakeNetwork{quiet: true}, false}, "fails": {&fakeNetwork{fail: errors.New("nft")}, false},
-		} {
-			w := c.net
-			f := runFault(t.Context(), t, &Runner{Env: e, net: w, Ctl: &fakeControl{leader: 3}}, Event{Kind: kind})
-			require.Equal(t, c.seen, f.Seen, "%s, %s: %s", kind, name, f.Detail)
-			require.Empty(t, w.cuts, "%s, %s: the cut must be removed", kind, name)
-			if c.seen {
-				require.NotZero(t, w.most, kind)
+	synctest.Test(t, func(t *testing.T) {
+		for _, kind := range cutKinds {
+			for name, c := range map[string]struct {
+				net  *fakeNetwork
+				seen bool
+			}{
+				"works": {&fakeNetwork{}, true}, "ineffective": {&fakeNetwork{ineffective: true}, false}, "quiet": {&fakeNetwork{quiet: true}, false}, "fails": {&fakeNetwork{fail: errors.New("nft")}, false},
+			} {
+				w := c.net
+				f := runFault(t.Context(), t, &Runner{Env: e, net: w, Ctl: &fakeControl{leader: 3}}, Event{Kind: kind})
+				require.Equal(t, c.seen, f.Seen, "%s, %s: %s", kind, name, f.Detail)
+				require.Empty(t, w.cuts, "%s, %s: the cut must be removed", kind, name)
+				if c.seen {
+					require.NotZero(t, w.most, kind)
+				}
 			}
 		}
-	}
+	})
 }
 
 func TestNoLeaderNoCut(t *testing.T) {
@@ -379,15 +384,17 @@ func TestNoLeaderNoCut(t *testing.T) {
 
 func TestFlapIsSeen(t *testing.T) {
 	e := newFakeNodes(t)
-	for _, ineffective := range []bool{false, true} {
-		w := &fakeNetwork{ineffective: ineffective}
-		f := runFault(t.Context(), t, &Runner{Env: e, net: w}, Event{Kind: Flap, For: time.Millisecond})
-		require.Equal(t, !ineffective, f.Seen, f.Detail)
-		require.Contains(t, w.down, "n2")
-		for host, down := range w.down {
-			require.False(t, down, "the link of %s must be restored", host)
+	synctest.Test(t, func(t *testing.T) {
+		for _, ineffective := range []bool{false, true} {
+			w := &fakeNetwork{ineffective: ineffective}
+			f := runFault(t.Context(), t, &Runner{Env: e, net: w}, Event{Kind: Flap, For: time.Millisecond})
+			require.Equal(t, !ineffective, f.Seen, f.Detail)
+			require.Contains(t, w.down, "n2")
+			for host, down := range w.down {
+				require.False(t, down, "the link of %s must be restored", host)
+			}
 		}
-	}
+	})
 }
 
 // fakeShards simulates four shards on three nodes whose logs begin at index first.
@@ -452,12 +459,14 @@ func TestSnapshotWithoutQuorum(t *testing.T) {
 }
 
 func TestBriefQuorumLossIsTolerated(t *testing.T) {
-	c := &fakeShards{acked: func(fill int) int { return map[bool]int{true: 1000}[fill > 3] }, first: 1, cut: true}
-	r := &Runner{Ctl: c, timeout: time.Hour}
-	wrote, err := r.writeUntilTruncated(t.Context(), 1, 7, 2)
-	require.NoError(t, err)
-	require.Len(t, c.fills, 5, "want three failed fills and two successful ones")
-	require.EqualValues(t, 2*bulkBatch, wrote)
+	synctest.Test(t, func(t *testing.T) {
+		c := &fakeShards{acked: func(fill int) int { return map[bool]int{true: 1000}[fill > 3] }, first: 1, cut: true}
+		r := &Runner{Ctl: c, timeout: time.Hour}
+		wrote, err := r.writeUntilTruncated(t.Context(), 1, 7, 2)
+		require.NoError(t, err)
+		require.Len(t, c.fills, 5, "want three failed fills and two successful ones")
+		require.EqualValues(t, 2*bulkBatch, wrote)
+	})
 }
 
 func TestFailedReplaceRestartsNode(t *testing.T) {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -33,29 +34,31 @@ func TestFindMember(t *testing.T) {
 
 // TestQuiet checks that a slow replica move holds back other faults for a bounded time.
 func TestQuiet(t *testing.T) {
-	for _, c := range []struct {
-		took time.Duration
-		want bool
-	}{{0, false}, {disruptPeriod - 1, false}, {disruptPeriod + 1, true}, {disruptPeriod + quietPeriod - 1, true}, {disruptPeriod + quietPeriod, false}, {moveTimeout, false}} {
-		require.Equal(t, c.want, quietAfter(c.took), "%v", c.took)
-	}
-	r := &Runner{}
-	r.holdBack(t.Context()) // returns immediately
-	r.quiet.Store(true)
-	ctx, cancel := context.WithCancel(t.Context())
-	time.AfterFunc(2*pollInterval, cancel)
-	r.holdBack(ctx)
-	require.Error(t, ctx.Err(), "holdBack returned while quiet was set")
-	_, err := r.await(t.Context(), 0, "nothing", func() error { return errors.New("not yet") })
-	require.ErrorContains(t, err, "not yet")
-	require.False(t, r.quiet.Load(), "await must clear quiet")
-	calls := 0
-	_, err = r.await(t.Context(), moveTimeout, "something", func() error {
-		if calls++; calls < 3 {
-			return errors.New("not yet")
+	synctest.Test(t, func(t *testing.T) {
+		for _, c := range []struct {
+			took time.Duration
+			want bool
+		}{{0, false}, {disruptPeriod - 1, false}, {disruptPeriod + 1, true}, {disruptPeriod + quietPeriod - 1, true}, {disruptPeriod + quietPeriod, false}, {moveTimeout, false}} {
+			require.Equal(t, c.want, quietAfter(c.took), "%v", c.took)
 		}
-		return nil
+		r := &Runner{}
+		r.holdBack(t.Context()) // returns immediately
+		r.quiet.Store(true)
+		ctx, cancel := context.WithCancel(t.Context())
+		time.AfterFunc(2*pollInterval, cancel)
+		r.holdBack(ctx)
+		require.Error(t, ctx.Err(), "holdBack returned while quiet was set")
+		_, err := r.await(t.Context(), 0, "nothing", func() error { return errors.New("not yet") })
+		require.ErrorContains(t, err, "not yet")
+		require.False(t, r.quiet.Load(), "await must clear quiet")
+		calls := 0
+		_, err = r.await(t.Context(), moveTimeout, "something", func() error {
+			if calls++; calls < 3 {
+				return errors.New("not yet")
+			}
+			return nil
+		})
+		require.NoError(t, err)
+		require.Equal(t, 3, calls)
 	})
-	require.NoError(t, err)
-	require.Equal(t, 3, calls)
 }

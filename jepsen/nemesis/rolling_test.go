@@ -11,6 +11,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/worker"
 )
@@ -148,6 +149,7 @@ func TestRollingRestartUncleanShutdown(t *testing.T) {
 }
 
 func TestDrainIsSeen(t *testing.T) {
+	testutil.Slow(t)
 	e := startGracefulNodes(t)
 	before := pids(e)
 	c := newFakeMembership(e)

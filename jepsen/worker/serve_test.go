@@ -7,6 +7,7 @@ import (
 	"iter"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -111,13 +112,15 @@ func (m *stallingStore) Put(ctx context.Context, _, _ []byte, _ ...client.WriteO
 }
 
 func TestFillIdleTimeout(t *testing.T) {
-	for _, acknowledged := range []int64{0, 5} {
-		m := &stallingStore{}
-		m.left.Store(acknowledged)
-		n, err := fillShard(t.Context(), m, Fill{Shard: 1, Bytes: 1 << 20, Size: 1 << 10, IdleTimeout: 20 * time.Millisecond})
-		require.ErrorIs(t, err, context.Canceled, "the idle timeout must fire before the write timeout")
-		require.EqualValues(t, acknowledged, n)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		for _, acknowledged := range []int64{0, 5} {
+			m := &stallingStore{}
+			m.left.Store(acknowledged)
+			n, err := fillShard(t.Context(), m, Fill{Shard: 1, Bytes: 1 << 20, Size: 1 << 10, IdleTimeout: 20 * time.Millisecond})
+			require.ErrorIs(t, err, context.Canceled, "the idle timeout must fire before the write timeout")
+			require.EqualValues(t, acknowledged, n)
+		}
+	})
 }
 
 func TestFillCompletes(t *testing.T) {
