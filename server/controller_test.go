@@ -207,6 +207,7 @@ func TestReadOnlyNodeGetsNoLeaders(t *testing.T) {
 
 // A leader whose disk fills up gives up leadership without waiting for a slow move to finish.
 func TestFullLeaderOfMovingShard(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		disks := map[uint64]*fakeDisk{}
 		c := startCluster(t, 3, 1, withSlowSnapshots,
@@ -322,6 +323,7 @@ func TestDecommissionWaitsForOnlyReplica(t *testing.T) {
 
 // All three nodes that hold a shard are replaced at once, and miss polls during the move.
 func TestDecommissionWaitsForAllReplicas(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 1, withSlowSnapshots)
 		c.putBulk(4)
@@ -478,6 +480,7 @@ func TestEmptyReplicaServesNoReads(t *testing.T) {
 // During a rolling restart, the second node is not safe to stop while the first receives a
 // snapshot.
 func TestNodeIsUnsafeToStopDuringPeerCatchUp(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 1, func(cfg *Config) {
 			cfg.SnapshotRate, cfg.LogRetainEntries, cfg.LogRetainBytes = 64<<10, 4, 4<<10
