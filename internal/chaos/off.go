@@ -2,17 +2,17 @@
 
 package chaos
 
-// Enabled tells whether this program can be broken.
+// Enabled reports whether the binary was built with the chaos tag.
 const Enabled = false
 
-// Broken tells whether a variant is on.
+// Broken always returns false without the chaos tag.
 func Broken(Variant) bool { return false }
 
-// Linger makes the moment between two steps of a broken variant long enough to be met.
+// Linger does nothing without the chaos tag.
 func Linger() {}
 
-// Later keeps what a broken variant does too late, until RunLater of the same key.
+// Later does nothing without the chaos tag.
 func Later(any, func()) {}
 
-// RunLater does, in order, what was kept for the key.
+// RunLater does nothing without the chaos tag.
 func RunLater(any) {}

@@ -11,13 +11,13 @@ import (
 	"time"
 )
 
-// Enabled tells whether this program can be broken.
+// Enabled reports whether the binary was built with the chaos tag.
 const Enabled = true
 
-// EnvBreak names the variable that names the variants of a process.
+// EnvBreak is the environment variable that lists the variants to enable.
 const EnvBreak = "KVD_CHAOS_BREAK"
 
-// lingering is long beside a READ of shared memory, short beside anything that is timed.
+// lingerTime is much longer than a shared memory READ and much shorter than any timeout.
 const lingering = 200 * time.Microsecond
 
 var names = [variants]string{
@@ -29,7 +29,7 @@ var names = [variants]string{
 	ChecksumIgnored: "checksum-ignored",
 }
 
-var active atomic.Uint32 // a bit for each variant
+var active atomic.Uint32 // bit set of enabled variants
 
 var later = struct {
 	sync.Mutex
@@ -39,7 +39,7 @@ var later = struct {
 func init() {
 	list, err := Parse(os.Getenv(EnvBreak))
 	if err != nil {
-		panic(fmt.Sprintf("%s: %v", EnvBreak, err)) // bug: of a test, which would prove nothing if this went on
+		panic(fmt.Sprintf("%s: %v", EnvBreak, err)) // bug: continuing would silently test an unbroken binary
 	}
 	for _, v := range list {
 		Break(v)
@@ -55,7 +55,7 @@ func All() []Variant {
 	return list
 }
 
-// Parse reads names of variants with commas between; none is no error.
+// Parse parses a comma-separated, possibly empty list of variant names.
 func Parse(s string) ([]Variant, error) {
 	var list []Variant
 next:
@@ -69,36 +69,36 @@ next:
 				continue next
 			}
 		}
-		return nil, fmt.Errorf("chaos: variant %q is not known: want some of %s", name, strings.Join(names[:], ","))
+		return nil, fmt.Errorf("chaos: unknown variant %q; valid variants are %s", name, strings.Join(names[:], ","))
 	}
 	return list, nil
 }
 
-// String is the variant's name.
+// String returns the variant's name.
 func (v Variant) String() string { return names[v] }
 
-// Break turns a variant on in this process, and returns what turns it off again.
+// Break enables a variant in this process and returns a function that restores its previous state.
 func Break(v Variant) (mend func()) {
 	if active.Or(1<<v)&(1<<v) != 0 {
-		return func() {} // whoever was first mends it
+		return func() {} // already enabled
 	}
 	return func() { active.And(^uint32(1 << v)) }
 }
 
-// Broken tells whether a variant is on.
+// Broken reports whether a variant is enabled.
 func Broken(v Variant) bool { return active.Load()&(1<<v) != 0 }
 
-// Linger makes the moment between two steps of a broken variant long enough to be met.
+// Linger sleeps briefly to widen the race window of a broken variant.
 func Linger() { time.Sleep(lingering) }
 
-// Later keeps what a broken variant does too late, until RunLater of the same key.
+// Later defers f until RunLater is called with the same key.
 func Later(key any, f func()) {
 	later.Lock()
 	defer later.Unlock()
 	later.kept[key] = append(later.kept[key], f)
 }
 
-// RunLater does, in order, what was kept for the key.
+// RunLater runs the functions deferred under key, in order.
 func RunLater(key any) {
 	later.Lock()
 	kept := later.kept[key]

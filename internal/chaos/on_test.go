@@ -16,7 +16,7 @@ func TestNames(t *testing.T) {
 	seen := map[string]bool{}
 	for _, v := range All() {
 		require.NotEmpty(t, v.String(), "variant %d", uint8(v))
-		require.False(t, seen[v.String()], "two variants are called %s", v)
+		require.False(t, seen[v.String()], "duplicate variant name %s", v)
 		seen[v.String()] = true
 		got, err := Parse(v.String())
 		require.NoError(t, err)
@@ -26,7 +26,7 @@ func TestNames(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, []Variant{NoConfirmation, RetryTwice}, got)
 	_, err = Parse("no-confirmation,nonsense")
-	require.ErrorContains(t, err, `"nonsense" is not known`)
+	require.ErrorContains(t, err, `"nonsense"`)
 }
 
 func TestBreakAndMend(t *testing.T) {
@@ -36,7 +36,7 @@ func TestBreakAndMend(t *testing.T) {
 	require.True(t, Broken(EngineAhead))
 	require.False(t, Broken(RetryTwice))
 	again()
-	require.True(t, Broken(EngineAhead), "whoever broke it first mends it")
+	require.True(t, Broken(EngineAhead), "undoing a nested Break must leave the variant enabled")
 	mend()
 	require.False(t, Broken(EngineAhead))
 }
@@ -53,9 +53,9 @@ func TestLater(t *testing.T) {
 	require.Equal(t, []int{1, 3, 2}, done)
 }
 
-// A process whose variants nobody knows must not run as if it had none.
+// A misspelled variant must not be silently ignored.
 func TestUnknownVariantEndsTheProcess(t *testing.T) {
-	for list, want := range map[string]string{"nonsense": "not known", "no-confirmation": ""} {
+	for list, want := range map[string]string{"nonsense": "nonsense", "no-confirmation": ""} {
 		cmd := exec.Command(os.Args[0], "-test.run=^TestNames$")
 		cmd.Env = append(os.Environ(), EnvBreak+"="+list)
 		out, err := cmd.CombinedOutput()

@@ -1,55 +1,47 @@
 package chaos
 
-// Variant is one way in which a kvd may be broken.
+// Variant identifies a deliberate bug.
 type Variant uint8
 
-// The variants. In parentheses: the obligation of the design, by number, or the duty of
-// the arena that each does not meet.
+// Broken variants. docs/design/consistency.md describes the rules that they violate.
 const (
-	// NoConfirmation: the leader's own record is enough, no quorum is asked (1).
+	// NoConfirmation trusts the leader's control record without confirming its term with a quorum.
 	NoConfirmation Variant = iota
-	// RouteWithObject: the term of the leader is taken from the record that is READ behind
-	// the object, not from an exchange that was complete before (1).
+	// RouteWithObject takes the leader's term from the control record read after the object,
+	// instead of from an exchange that completed earlier.
 	RouteWithObject
-	// TermAfterMessage: a term is published with the next tick, after the messages of its
-	// Ready (1).
+	// TermAfterMessage publishes a new term on the next tick, after sending that term's messages.
 	TermAfterMessage
-	// ServedEarly: a term is served from the election on, before an entry of it is shown (1).
+	// ServedEarly lets a new leader serve reads before it has published an entry of its term.
 	ServedEarly
-	// EngineAhead: the arena shows an entry only when the next one is applied, after the
-	// engine did and after the answer (1, 7).
+	// EngineAhead publishes an entry in the arena only when the next one is applied, after the
+	// engine has exposed it and the write has been acknowledged.
 	EngineAhead
-	// FrozenMapping: memory of a dead process on this host is believed (2).
+	// FrozenMapping trusts the shared memory of a dead process.
 	FrozenMapping
-	// ForgetTerm: a restarted replica has neither term nor vote (3).
+	// ForgetTerm discards a replica's term and vote on restart.
 	ForgetTerm
-	// SnapshotUnannounced: an installed snapshot replaces the table without a new
-	// layout_gen (4).
+	// SnapshotUnannounced installs a snapshot's index table without changing layout_gen.
 	SnapshotUnannounced
-	// RetryTwice: a write that is repeated is applied again (5).
+	// RetryTwice applies a retried write a second time.
 	RetryTwice
-	// ExpiryUnfenced: an entry that expires a key takes whichever version is there (6).
+	// ExpiryUnfenced expires a key without checking its version.
 	ExpiryUnfenced
-	// OldTermAcknowledged: who waits for a proposal when its term ends is told that it was
-	// applied (7).
+	// OldTermAcknowledged acknowledges proposals that are still pending when their term ends.
 	OldTermAcknowledged
-	// ConfigIgnored: a confirmation may rest on another configuration than the leader shows.
+	// ConfigIgnored confirms reads with a quorum of a configuration other than the leader's.
 	ConfigIgnored
-	// EmptyReplicaVotes: a replica that was just made has a vote before it has the state, even
-	// for a candidate that goes by the configuration of when another replica was there.
+	// EmptyReplicaVotes lets a newly created replica vote before it has received any state.
 	EmptyReplicaVotes
-	// OverwriteReversed: the new object is live before the old one is marked (order of an
-	// overwrite).
+	// OverwriteReversed publishes a new object before invalidating the one it replaces.
 	OverwriteReversed
-	// EvictUnmarked: neither the object that is evicted nor its bucket says so (unlink in
-	// one place; absent).
+	// EvictUnmarked evicts an object without marking the object or its bucket.
 	EvictUnmarked
-	// LayoutGenIgnored: remembered addresses are believed whatever layout_gen the record
-	// shows (no forged objects; absent).
+	// LayoutGenIgnored keeps using cached locations after layout_gen changes.
 	LayoutGenIgnored
-	// BucketSumIgnored: slots are believed, and their absence, without the check sum (absent).
+	// BucketSumIgnored skips checksum validation of index buckets.
 	BucketSumIgnored
-	// ChecksumIgnored: an object is believed without its check sum (no forged objects).
+	// ChecksumIgnored skips checksum validation of objects.
 	ChecksumIgnored
-	variants // their number
+	variants // number of variants
 )

@@ -1,11 +1,9 @@
-// Package clock is how kvd's packages tell the time, so that a test can hold it in
-// its hand.
+// Package clock abstracts time so that tests can control it.
 package clock
 
 import "time"
 
-// Clock tells the time and makes timers. Implementations may be used from several
-// goroutines.
+// Clock provides the current time and timers. Implementations are safe for concurrent use.
 type Clock interface {
 	Now() time.Time
 	NewTimer(d time.Duration) Timer
@@ -19,7 +17,7 @@ type Timer interface {
 	Reset(d time.Duration) bool
 }
 
-// Ticker fires repeatedly on C; ticks that nobody takes are dropped.
+// Ticker fires repeatedly on C. It drops ticks if the receiver is slow.
 type Ticker interface {
 	C() <-chan time.Time
 	Stop()

@@ -15,7 +15,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 var start = time.Date(2020, 2, 29, 23, 59, 59, 0, time.UTC)
 
-// fired takes a tick without waiting for one.
+// fired receives from c without blocking.
 func fired(c <-chan time.Time) (time.Time, bool) {
 	select {
 	case at := <-c:
@@ -28,14 +28,14 @@ func fired(c <-chan time.Time) (time.Time, bool) {
 func mustFire(t *testing.T, c <-chan time.Time, at time.Duration) {
 	t.Helper()
 	got, ok := fired(c)
-	require.True(t, ok, "did not fire")
+	require.True(t, ok, "timer did not fire")
 	require.Equal(t, start.Add(at), got)
 }
 
 func mustNotFire(t *testing.T, c <-chan time.Time) {
 	t.Helper()
 	at, ok := fired(c)
-	require.False(t, ok, "fired at %v", at)
+	require.False(t, ok, "timer fired unexpectedly at %v", at)
 }
 
 func TestManualStandsStill(t *testing.T) {
@@ -56,8 +56,8 @@ func TestManualTimer(t *testing.T) {
 	m.Advance(1)
 	mustFire(t, tm.C(), 10*time.Second)
 	m.Advance(time.Hour)
-	mustNotFire(t, tm.C()) // once
-	require.False(t, tm.Stop(), "it was not running")
+	mustNotFire(t, tm.C()) // a timer fires only once
+	require.False(t, tm.Stop(), "Stop must return false for an expired timer")
 }
 
 func TestManualTimerDueAtOnce(t *testing.T) {
@@ -65,7 +65,7 @@ func TestManualTimerDueAtOnce(t *testing.T) {
 	for _, d := range []time.Duration{0, -time.Second} {
 		tm := m.NewTimer(d)
 		_, ok := fired(tm.C())
-		require.True(t, ok, "a timer of %v fires without the clock being moved", d)
+		require.True(t, ok, "a timer of %v must fire without Advance", d)
 	}
 }
 
@@ -78,8 +78,7 @@ func TestManualTimerStop(t *testing.T) {
 	mustNotFire(t, tm.C())
 }
 
-// TestManualNoStaleTick: as with time.Timer, nothing of the time before Stop or Reset
-// is received after it.
+// As with time.Timer, no stale value is received after Stop or Reset.
 func TestManualNoStaleTick(t *testing.T) {
 	m := NewManual(start)
 	tm := m.NewTimer(time.Second)
@@ -89,9 +88,9 @@ func TestManualNoStaleTick(t *testing.T) {
 
 	require.False(t, tm.Reset(time.Second))
 	m.Advance(time.Second)
-	require.False(t, tm.Reset(time.Minute), "it had fired")
+	require.False(t, tm.Reset(time.Minute), "Reset must return false for an expired timer")
 	mustNotFire(t, tm.C())
-	require.True(t, tm.Reset(2*time.Minute), "it was running")
+	require.True(t, tm.Reset(2*time.Minute), "Reset must return true for a running timer")
 	m.Advance(time.Minute)
 	mustNotFire(t, tm.C())
 	m.Advance(time.Minute)
@@ -105,7 +104,7 @@ func TestManualTicker(t *testing.T) {
 		m.Advance(time.Second)
 		mustFire(t, tk.C(), time.Duration(i)*time.Second)
 	}
-	m.Advance(10 * time.Second) // ten ticks, one place
+	m.Advance(10 * time.Second) // only the first of ten ticks is buffered
 	mustFire(t, tk.C(), 4*time.Second)
 	mustNotFire(t, tk.C())
 	m.Advance(500 * time.Millisecond)
@@ -118,8 +117,7 @@ func TestManualTicker(t *testing.T) {
 	require.Panics(t, func() { m.NewTicker(0) })
 }
 
-// TestManualOrder: timers that come due within one Advance fire in the order of their
-// deadlines, each at its own deadline; equal deadlines in the order they were set.
+// Timers that expire within one Advance each fire at their own deadline.
 func TestManualOrder(t *testing.T) {
 	m := NewManual(start)
 	rnd := rand.New(rand.NewPCG(1, 2))
@@ -149,7 +147,7 @@ func TestManualOrder(t *testing.T) {
 	}
 }
 
-// TestManualEqualDeadlines holds the clock to one order, on which replays rest.
+// Timers with equal deadlines fire in the order they were set. Simulator replay depends on this.
 func TestManualEqualDeadlines(t *testing.T) {
 	for range 20 {
 		m := NewManual(start)
@@ -157,7 +155,7 @@ func TestManualEqualDeadlines(t *testing.T) {
 		for i := range timers {
 			timers[i] = m.NewTimer(time.Second).(*manualTimer)
 		}
-		timers[3].Reset(time.Second) // set anew: last
+		timers[3].Reset(time.Second) // moves the timer to the end
 		want := append(slices.Delete(slices.Clone(timers), 3, 4), timers[3])
 		m.mu.Lock()
 		got := m.dueLocked(m.mu.now.Add(time.Second))
@@ -182,7 +180,7 @@ func TestManualFromManyGoroutines(t *testing.T) {
 	}
 	wg.Wait()
 	require.Equal(t, start.Add(1600*time.Millisecond), m.Now())
-	require.Empty(t, m.mu.timers, "stopped timers are let go")
+	require.Empty(t, m.mu.timers, "stopped timers must be released")
 }
 
 func TestSystem(t *testing.T) {

@@ -7,17 +7,17 @@ import (
 	"time"
 )
 
-// Manual is a clock that moves only when told to.
+// Manual is a Clock that moves only when Advance is called.
 type Manual struct {
 	mu struct {
 		sync.Mutex
 		now    time.Time
 		timers map[*manualTimer]struct{}
-		armed  uint64 // how often a timer was set, for an order among equal deadlines
+		armed  uint64 // sequence number of the last timer set
 	}
 }
 
-// NewManual starts at the given time.
+// NewManual returns a clock set to start.
 func NewManual(start time.Time) *Manual {
 	m := &Manual{}
 	m.mu.now = start
@@ -25,16 +25,15 @@ func NewManual(start time.Time) *Manual {
 	return m
 }
 
-// Now is the time it was last told.
+// Now returns the clock's current time.
 func (m *Manual) Now() time.Time {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.mu.now
 }
 
-// Advance moves the time on and fires, in order of their deadlines, the timers
-// that come due; those of one deadline in the order in which they were set. A
-// negative d moves nothing.
+// Advance moves the clock forward by d and fires expired timers in deadline order. Timers with
+// equal deadlines fire in the order they were set. A negative d is treated as zero.
 func (m *Manual) Advance(d time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -78,13 +77,13 @@ func (m *Manual) dueLocked(end time.Time) []*manualTimer {
 	return due
 }
 
-// NewTimer makes a timer that fires when Advance reaches it.
+// NewTimer returns a timer driven by Advance.
 func (m *Manual) NewTimer(d time.Duration) Timer { return m.add(d, 0) }
 
-// NewTicker makes a ticker driven by Advance. d must be positive.
+// NewTicker returns a ticker driven by Advance. It panics if d is not positive.
 func (m *Manual) NewTicker(d time.Duration) Ticker {
 	if d <= 0 {
-		// bug: of the caller; time.NewTicker panics here as well.
+		// bug: invalid argument, as in time.NewTicker
 		panic("clock: ticker interval must be positive")
 	}
 	return manualTicker{m.add(d, d)}
@@ -111,9 +110,9 @@ func (m *Manual) armLocked(t *manualTimer) {
 type manualTimer struct {
 	clock *Manual
 	c     chan time.Time
-	at    time.Time     // guarded by clock.mu, as order is
-	order uint64        // of setting
-	every time.Duration // 0: once
+	at    time.Time     // deadline; guarded by clock.mu
+	order uint64        // breaks ties between deadlines; guarded by clock.mu
+	every time.Duration // ticker interval, or 0 for a timer
 }
 
 func (t *manualTimer) C() <-chan time.Time { return t.c }

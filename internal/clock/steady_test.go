@@ -17,7 +17,7 @@ func TestSteady(t *testing.T) {
 	require.EqualValues(t, -time.Hour, s.At(m.Now().Add(-time.Hour))-s.Nanos())
 }
 
-// The host's: it keeps the monotonic reading, by which Time.Sub goes.
+// Steady must keep the system clock's monotonic reading, which Time.Sub uses.
 func TestSteadyOfTheSystem(t *testing.T) {
 	s := NewSteady(System)
 	require.Contains(t, s.from.String(), " m=")

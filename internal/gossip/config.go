@@ -13,72 +13,71 @@ import (
 )
 
 var (
-	// ErrConfig: the configuration can not be used. The text says what to correct.
-	ErrConfig = errors.New("gossip: configuration")
-	// ErrForeign: who answers belongs to another cluster, or has another key. Trying again
-	// is of no use; nothing was changed on either side.
-	ErrForeign = errors.New("gossip: refused")
-	// ErrUnreachable: nobody answers, or a name resolves to nothing. It may be tried again.
-	ErrUnreachable = errors.New("gossip: nobody reached")
-	// ErrClosed: Close was called.
+	// ErrConfig indicates an invalid configuration or address.
+	ErrConfig = errors.New("gossip: invalid configuration")
+	// ErrForeign indicates that the peer belongs to another cluster or uses a different key.
+	// Retrying will not help.
+	ErrForeign = errors.New("gossip: rejected by peer")
+	// ErrUnreachable indicates a connection or name resolution failure. The call may be retried.
+	ErrUnreachable = errors.New("gossip: no peer reachable")
+	// ErrClosed is returned after Close.
 	ErrClosed = errors.New("gossip: closed")
 )
 
-// Config of a node. Fields without a default must be set.
+// Config configures gossip for one node. The IDs, Generation, Key and ListenAddr are required.
 type Config struct {
-	ClusterID   string // the label of every packet
+	ClusterID   string // included in every packet as its label
 	NodeID      uint64
-	Incarnation uint64 // the node's in its cluster: it never changes, and no other has it
-	// Generation has to be larger than at each earlier start of this node: it is what tells
-	// a node that moved from an old message.
+	Incarnation uint64 // unique within the cluster and constant across restarts
+	// Generation must increase with every restart. It distinguishes an address change from a stale
+	// message.
 	Generation uint64
 	Key        Key
 
-	// ListenAddr is IP:PORT for UDP and TCP; port 0 takes a free one. AdvertiseAddr is how
-	// others reach it; default: what was bound.
+	// ListenAddr is the IP:PORT to bind for UDP and TCP; port 0 picks a free port. AdvertiseAddr is
+	// the address that peers use. It defaults to the bound address.
 	ListenAddr    string
 	AdvertiseAddr string
-	// Meta is what the others are told; its ids are filled in.
+	// Meta is the metadata to publish. Its identity fields are taken from the fields above.
 	Meta Meta
 
-	// Seeds lists, whenever it is asked, where other nodes may be found, as HOST:PORT;
-	// default: none. It is asked from time to time while no other node is heard.
+	// Seeds returns HOST:PORT addresses to join. It is called periodically while no peer is alive.
 	Seeds func(ctx context.Context) []string
-	// Lookup finds the addresses of a host; default: the system's resolver.
+	// Lookup resolves a host name. It defaults to the system resolver.
 	Lookup func(ctx context.Context, host string) ([]string, error)
-	// Admit may refuse a node; default: every node that has the key and the label is let in.
-	// It must not block nor call into the Gossip.
+	// Admit can reject a peer that has the right key and cluster ID. It must not block or call
+	// methods of Gossip.
 	Admit func(Meta) error
-	// OnEvent is called for each change, by one goroutine; while it does not return, changes
-	// of one node are put together. It must not call Close.
+	// OnEvent receives member changes on a single goroutine. Changes that occur while it runs are
+	// coalesced per node. It must not call Close.
 	OnEvent func(Event)
 
 	Timing Timing // default: BusyLAN
 	Logger *slog.Logger
-	Clock  clock.Clock // default: the system's
+	Clock  clock.Clock // default: clock.System
 }
 
-// Timing of probes and gossip.
+// Timing holds the parameters of failure detection and dissemination.
 type Timing struct {
-	// ProbeInterval is the pause between two probes, of one node each; ProbeTimeout is how
-	// long an answer to the first packet may take before others are asked to try.
+	// One peer is probed every ProbeInterval. If it does not respond within ProbeTimeout, other
+	// peers probe it indirectly.
 	ProbeInterval, ProbeTimeout time.Duration
-	// SuspicionMult: a node that does not answer is dead after SuspicionMult * ProbeInterval,
-	// times log10 of the number of nodes where that is above 1.
+	// SuspicionMult sets the time until a suspect node is declared dead: SuspicionMult *
+	// ProbeInterval * max(1, log10(nodes)).
 	SuspicionMult int
-	// AwarenessMax: a node that is itself behind slows its probes up to so many times.
+	// AwarenessMax is the largest factor by which an overloaded node slows its own probes.
 	AwarenessMax int
-	// GossipInterval is the pause between two rounds of news, PushPullInterval that between
-	// two exchanges of everything with one node.
+	// GossipInterval is the time between broadcasts of updates. PushPullInterval is the time
+	// between full state exchanges with one peer.
 	GossipInterval, PushPullInterval time.Duration
-	// StreamTimeout bounds a connection.
+	// StreamTimeout bounds each TCP exchange.
 	StreamTimeout time.Duration
-	// RejoinInterval is the pause between attempts to reach nodes that are not heard.
+	// RejoinInterval is the time between attempts to contact unreachable nodes.
 	RejoinInterval time.Duration
 }
 
-// BusyLAN suits nodes of one site whose processors are busy. A node is dead some 15 to 20
-// s after its last answer.
+// BusyLAN returns timing for heavily loaded hosts on one LAN. A node is declared dead about 15 to
+// 20 seconds after its last response.
 func BusyLAN() Timing {
 	return Timing{
 		ProbeInterval: 2 * time.Second, ProbeTimeout: time.Second, SuspicionMult: 6, AwarenessMax: 8,
@@ -87,7 +86,7 @@ func BusyLAN() Timing {
 	}
 }
 
-// Loopback suits tests, with all nodes on one machine.
+// Loopback returns fast timing for tests on one machine.
 func Loopback() Timing {
 	return Timing{
 		ProbeInterval: 200 * time.Millisecond, ProbeTimeout: 100 * time.Millisecond, SuspicionMult: 5, AwarenessMax: 2,
@@ -122,10 +121,10 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// maxLabel is the largest label, in bytes.
+// maxLabel is memberlist's limit on the label length, in bytes.
 const maxLabel = 255
 
-// Validate tells what is wrong with the configuration. It changes nothing.
+// Validate returns an error wrapping ErrConfig if c is invalid.
 func (c Config) Validate() error {
 	c = c.withDefaults()
 	bad := func(format string, args ...any) error {
@@ -133,15 +132,15 @@ func (c Config) Validate() error {
 	}
 	switch {
 	case c.ClusterID == "" || len(c.ClusterID) > maxLabel:
-		return bad("cluster id of %d bytes: want 1 to %d", len(c.ClusterID), maxLabel)
+		return bad("cluster ID has %d bytes, want 1 to %d", len(c.ClusterID), maxLabel)
 	case c.NodeID == 0 || c.Incarnation == 0 || c.Generation == 0:
-		return bad("node %d with incarnation %016x and generation %d: want all of them above 0", c.NodeID, c.Incarnation, c.Generation)
+		return bad("node ID %d, incarnation %016x and generation %d must all be nonzero", c.NodeID, c.Incarnation, c.Generation)
 	case c.Key == Key{}:
-		return bad("the key is all zero")
+		return bad("key must not be all zeros")
 	case c.Timing.ProbeInterval <= 0 || c.Timing.ProbeTimeout <= 0 || c.Timing.ProbeTimeout > c.Timing.ProbeInterval:
-		return bad("probes every %v with a time-out of %v: want both above 0, and the time-out not above the pause", c.Timing.ProbeInterval, c.Timing.ProbeTimeout)
+		return bad("probe interval %v and probe timeout %v must be positive, and the timeout must not exceed the interval", c.Timing.ProbeInterval, c.Timing.ProbeTimeout)
 	case c.Timing.SuspicionMult < 1 || c.Timing.AwarenessMax < 1 || c.Timing.GossipInterval <= 0 || c.Timing.PushPullInterval <= 0 || c.Timing.StreamTimeout <= 0 || c.Timing.RejoinInterval <= 0:
-		return bad("timing %+v: want all of it above 0", c.Timing)
+		return bad("all timing parameters must be positive, got %+v", c.Timing)
 	}
 	listen, err := netip.ParseAddrPort(c.ListenAddr)
 	if err != nil {
@@ -149,10 +148,10 @@ func (c Config) Validate() error {
 	}
 	if c.AdvertiseAddr != "" {
 		if adv, err := netip.ParseAddrPort(c.AdvertiseAddr); err != nil || adv.Port() == 0 || adv.Addr().IsUnspecified() {
-			return bad("advertise address %q: want the IP:PORT at which the others reach this node", c.AdvertiseAddr)
+			return bad("advertise address %q: want an IP:PORT that peers can reach", c.AdvertiseAddr)
 		}
 	} else if listen.Addr().IsUnspecified() {
-		return bad("listening on every address (%s): give the one that the others are to use (advertise)", c.ListenAddr)
+		return bad("an advertise address is required when listening on all interfaces (%s)", c.ListenAddr)
 	}
 	if _, err := c.Meta.encode(); err != nil {
 		return err

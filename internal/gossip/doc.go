@@ -1,12 +1,10 @@
-// Package gossip finds the nodes of a cluster and tells which of them seem to live. It
-// wraps hashicorp/memberlist, and is a hint, never the source of truth: who is a member of
-// the cluster or of a Raft group is decided elsewhere, and nothing here changes it.
+// Package gossip provides node discovery and liveness hints on top of hashicorp/memberlist. It
+// never changes the membership of the cluster or of a Raft group.
 //
-// A node is known by its id and its incarnation, whatever its address. What it tells the
-// others of itself is a Meta. Packets are encrypted by a key of 32 bytes and labelled with
-// the cluster's id: a node with another key or of another cluster is neither heard nor
-// told anything.
+// A node is identified by its ID and incarnation, not its address, and publishes a Meta. Packets
+// are encrypted with a shared key and labeled with the cluster ID, so different clusters cannot
+// exchange state.
 //
-// Start, then Join; OnEvent tells of changes and Members lists what is known; Leave, then
-// Close. See DESIGN.md for why it is as it is.
+// Call Start and Join to take part, and Leave and Close to stop. Members and Config.OnEvent report
+// the state of peers. See DESIGN.md for the differences from plain memberlist.
 package gossip

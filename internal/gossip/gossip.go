@@ -16,26 +16,26 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// Gossip is one running node.
+// Gossip runs the gossip protocol for one node.
 type Gossip struct {
 	cfg       Config
 	table     *table
 	transport *transport
 	list      *memberlist.Memberlist
 
-	ctx    context.Context // ends with Close
+	ctx    context.Context // canceled by Close
 	cancel context.CancelFunc
 	stop   chan struct{}
 	wg     sync.WaitGroup
 	leave  sync.Once
-	tellMu sync.Mutex // held while memberlist is told something of this node
+	tellMu sync.Mutex // serializes metadata updates
 	close  sync.Once
 	closed error
-	// joining admits one exchange at a time: what one learns the next need not ask.
+	// joining is a semaphore that serializes calls to Join.
 	joining chan struct{}
 }
 
-// Start listens and tells whoever asks; it asks nobody yet. The owner has to Close it.
+// Start begins listening for peers without contacting any. The caller must call Close.
 func Start(cfg Config) (*Gossip, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -65,8 +65,7 @@ func Start(cfg Config) (*Gossip, error) {
 	return g, nil
 }
 
-// listConfig is memberlist's profile for a LAN with the differences that busy hosts want;
-// DESIGN.md says why.
+// listConfig adapts memberlist's LAN profile to busy hosts. See DESIGN.md.
 func (g *Gossip) listConfig(log slog.Handler) *memberlist.Config {
 	t := g.cfg.Timing
 	c := memberlist.DefaultLANConfig()
@@ -86,28 +85,27 @@ func (g *Gossip) listConfig(log slog.Handler) *memberlist.Config {
 	return c
 }
 
-// Addr is where this node gossips, as others reach it.
+// Addr returns the advertised gossip address.
 func (g *Gossip) Addr() netip.AddrPort { return g.transport.advertise }
 
-// Members lists the other nodes that were ever heard, by their ids. Those that are dead
-// or left stay until they are forgotten.
+// Members returns all known peers, sorted by ID. Peers that died or left remain until Forget.
 func (g *Gossip) Members() []Member { return g.table.list() }
 
-// Forget drops what is known of a node's incarnations but the given one; 0 drops all.
+// Forget removes all incarnations of a node other than except, which may be 0.
 func (g *Gossip) Forget(nodeID, except uint64) { g.table.forget(nodeID, except) }
 
-// Stats of a node.
+// Stats holds member counts and cumulative traffic counters.
 type Stats struct {
-	Alive, Suspect, Dead, Left               int // other nodes
+	Alive, Suspect, Dead, Left               int // peers in each state
 	PacketsIn, PacketsOut, BytesIn, BytesOut uint64
 	StreamsIn, StreamsOut, StreamsRefused    uint64
 	RefusedLabel, RefusedKey, RefusedMember  uint64
-	Conflicts                                uint64 // two processes that gossip as one node
-	// Health is memberlist's opinion of this node's own timeliness; 0 is good.
+	Conflicts                                uint64 // times that two processes claimed the same identity
+	// Health is memberlist's local health score. It is 0 unless this node is missing deadlines.
 	Health int
 }
 
-// Stats counts since Start.
+// Stats returns the current statistics.
 func (g *Gossip) Stats() Stats {
 	t := g.transport
 	s := Stats{
@@ -134,8 +132,8 @@ func (g *Gossip) Stats() Stats {
 	return s
 }
 
-// Update tells the others something new of this node; the ids of m do not count. ErrConfig:
-// it is too large, and nothing was changed. It does not wait for the others to hear it.
+// Update publishes new metadata without waiting for it to propagate. The identity fields of m are
+// ignored. It returns ErrConfig, and has no effect, if m is too large.
 func (g *Gossip) Update(m Meta) error {
 	c := g.cfg
 	c.Meta = m
@@ -151,7 +149,8 @@ func (g *Gossip) Update(m Meta) error {
 	return nil
 }
 
-// enter makes Close wait for wg.Done; false: it was called already.
+// enter registers an operation that Close waits for, or returns false if already closed. On success
+// the caller must call g.wg.Done.
 func (g *Gossip) enter() bool {
 	g.table.mu.Lock()
 	defer g.table.mu.Unlock()
@@ -162,8 +161,7 @@ func (g *Gossip) enter() bool {
 	return true
 }
 
-// tell sets this node's metadata and lets memberlist spread it, waiting for at most so
-// long until it was handed on.
+// publish sets this node's metadata and reports whether it was broadcast within wait.
 func (g *Gossip) tell(m Meta, wait time.Duration) (handedOn bool) {
 	g.tellMu.Lock()
 	defer g.tellMu.Unlock()
@@ -173,8 +171,8 @@ func (g *Gossip) tell(m Meta, wait time.Duration) (handedOn bool) {
 	return g.list.UpdateNode(wait) == nil
 }
 
-// Leave tells the others that this node stops, so that they do not take it for dead, and
-// waits until they were told or ctx ends. Close comes next, and waits for it.
+// Leave announces a graceful shutdown so that peers do not report this node as dead. It waits until
+// the announcement is broadcast or ctx is done. The caller must still call Close.
 func (g *Gossip) Leave(ctx context.Context) error {
 	err := error(nil)
 	g.leave.Do(func() {
@@ -199,7 +197,7 @@ func (g *Gossip) Leave(ctx context.Context) error {
 		select {
 		case told := <-done:
 			if !told {
-				err = fmt.Errorf("%w: that this node leaves was not handed on within %v", ErrUnreachable, limit)
+				err = fmt.Errorf("%w: leave announcement was not broadcast within %v", ErrUnreachable, limit)
 			}
 		case <-ctx.Done():
 			err = ctx.Err()
@@ -208,8 +206,8 @@ func (g *Gossip) Leave(ctx context.Context) error {
 	return err
 }
 
-// Close stops at once: to the others this node dies, if it did not leave. It returns when
-// no event will come any more.
+// Close stops gossiping. Unless Leave was called, peers will declare this node dead. No events are
+// delivered after Close returns.
 func (g *Gossip) Close() error {
 	g.close.Do(func() {
 		g.table.mu.Lock()
@@ -217,7 +215,7 @@ func (g *Gossip) Close() error {
 		g.table.mu.Unlock()
 		g.cancel()
 		close(g.stop)
-		// A Leave under way uses the list, which panics when it is told so after its end.
+		// Wait for a concurrent Leave, because memberlist panics if Leave follows Shutdown.
 		g.transport.cancelStreams()
 		g.wg.Wait()
 		g.closed = g.list.Shutdown()
@@ -225,11 +223,9 @@ func (g *Gossip) Close() error {
 	return g.closed
 }
 
-// Join looks for nodes of this cluster at HOST:PORT, one after the other; a name may stand
-// for several addresses, and this node's own are left out. It returns how many others
-// answered; where none did, the error tells why, of each: ErrForeign where one belongs to
-// another cluster or has another key, ErrUnreachable where nobody answers or a name
-// resolves to nothing, ErrConfig where an address is none.
+// Join contacts every address that hostPorts resolve to, except this node's own, and returns the
+// number of peers that responded. If none did, it returns all failures joined. They wrap
+// ErrForeign, ErrUnreachable or ErrConfig.
 func (g *Gossip) Join(ctx context.Context, hostPorts ...string) (int, error) {
 	select {
 	case g.joining <- struct{}{}:
@@ -273,8 +269,7 @@ func (g *Gossip) Join(ctx context.Context, hostPorts ...string) (int, error) {
 	return 0, errors.Join(errs...)
 }
 
-// explain makes a sentence of what memberlist says about an attempt; it has no errors to
-// tell apart, only texts.
+// joinError classifies a failed join. It matches text because memberlist has no typed errors.
 func (g *Gossip) explain(a netip.AddrPort, err error) error {
 	text := err.Error()
 	has := func(parts ...string) bool {
@@ -282,14 +277,13 @@ func (g *Gossip) explain(a netip.AddrPort, err error) error {
 	}
 	switch {
 	case has("no installed keys", "not encrypted", "encryption is not configured"):
-		return fmt.Errorf("%w: the node at %s has another gossip key: give this node the key of the cluster that it is to join", ErrForeign, a)
+		return fmt.Errorf("%w: the node at %s uses a different gossip key; configure this node with the cluster's key", ErrForeign, a)
 	case has("EOF", "connection reset by peer"):
-		return fmt.Errorf("%w: who answers at %s hung up on a node of cluster %s: it belongs to another cluster, or is no gossip port of kvd", ErrForeign, a, g.cfg.ClusterID)
+		return fmt.Errorf("%w: %s closed the connection; it is not in cluster %s or is not a kvd gossip port", ErrForeign, a, g.cfg.ClusterID)
 	}
 	return fmt.Errorf("%w at %s: %s", ErrUnreachable, a, strings.Join(strings.Fields(text), " "))
 }
 
-// resolve a HOST:PORT to addresses.
 func (g *Gossip) resolve(ctx context.Context, hostPort string) ([]netip.AddrPort, error) {
 	if a, err := netip.ParseAddrPort(hostPort); err == nil {
 		return []netip.AddrPort{netip.AddrPortFrom(a.Addr().Unmap(), a.Port())}, nil
@@ -300,7 +294,7 @@ func (g *Gossip) resolve(ctx context.Context, hostPort string) ([]netip.AddrPort
 		port, err = net.DefaultResolver.LookupPort(ctx, "tcp", portText)
 	}
 	if err != nil || host == "" || port == 0 {
-		return nil, fmt.Errorf("%w: %q is no place to gossip with: want HOST:PORT", ErrConfig, hostPort)
+		return nil, fmt.Errorf("%w: gossip address %q: want HOST:PORT", ErrConfig, hostPort)
 	}
 	found, err := g.cfg.Lookup(ctx, host)
 	var out []netip.AddrPort
@@ -311,14 +305,14 @@ func (g *Gossip) resolve(ctx context.Context, hostPort string) ([]netip.AddrPort
 	}
 	switch {
 	case err != nil:
-		return nil, fmt.Errorf("%w: the name %q resolves to nothing: %w", ErrUnreachable, host, err)
+		return nil, fmt.Errorf("%w: failed to resolve %q: %w", ErrUnreachable, host, err)
 	case len(out) == 0:
-		return nil, fmt.Errorf("%w: the name %q resolves to no address: is there a node behind it?", ErrUnreachable, host)
+		return nil, fmt.Errorf("%w: host %q has no IP addresses", ErrUnreachable, host)
 	}
 	return out, nil
 }
 
-// own tells whether this node itself is there: a name often stands for all nodes.
+// isSelf reports whether a is an address of this node. A DNS name often resolves to all nodes.
 func (g *Gossip) own(a netip.AddrPort) bool {
 	listen := netip.MustParseAddrPort(g.cfg.ListenAddr).Addr()
 	if a == g.transport.advertise || a.Port() == uint16(g.transport.GetAutoBindPort()) && a.Addr() == listen {
@@ -327,7 +321,7 @@ func (g *Gossip) own(a netip.AddrPort) bool {
 	if a.Port() != uint16(g.transport.GetAutoBindPort()) || !listen.IsUnspecified() {
 		return false
 	}
-	local, _ := net.InterfaceAddrs() // without them one exchange with ourselves, which does no harm
+	local, _ := net.InterfaceAddrs() // on error the node may join itself, which is harmless
 	return slices.ContainsFunc(local, func(l net.Addr) bool {
 		n, ok := l.(*net.IPNet)
 		ip, _ := netip.AddrFromSlice(n.IP)
@@ -335,9 +329,9 @@ func (g *Gossip) own(a netip.AddrPort) bool {
 	})
 }
 
-// rejoin looks, from time to time, for nodes that are not heard: memberlist forgets the
-// dead after a while, so two halves of a cluster would not find together again by
-// themselves; and it tells others where this node is now that still have it elsewhere.
+// rejoin periodically contacts unreachable nodes. Memberlist eventually forgets dead nodes, so a
+// long partition would not otherwise heal. It also updates peers that have a stale address for this
+// node.
 func (g *Gossip) rejoin() {
 	for {
 		pause := g.cfg.Timing.RejoinInterval
@@ -358,13 +352,13 @@ func (g *Gossip) rejoin() {
 				return
 			}
 			if _, err := g.Join(g.ctx, a); err != nil {
-				g.cfg.Logger.Debug("gossip did not reach a node", "at", a, "err", err)
+				g.cfg.Logger.Debug("failed to rejoin gossip peer", "address", a, "err", err)
 			}
 		}
 	}
 }
 
-// alone tells whether no other node answers.
+// alone reports whether no peer is alive or suspect.
 func (t *table) alone() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -376,8 +370,8 @@ func (t *table) alone() bool {
 	return true
 }
 
-// missing chooses one node, at random, that is dead or has moved and was not reached, and
-// one that lives where others have this node at an old address.
+// rejoinTargets returns one random dead or suspect peer. If a stale address of this node is
+// circulating, it also returns all live peers.
 func (t *table) missing() (targets []string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -394,7 +388,7 @@ func (t *table) missing() (targets []string) {
 		targets = append(targets, lost[rand.IntN(len(lost))])
 	}
 	if t.mu.stale && len(live) > 0 {
-		t.mu.stale = false // it is said again if that is so still
+		t.mu.stale = false // set again if the stale address reappears
 		targets = append(targets, live...)
 	}
 	return targets

@@ -22,7 +22,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 const clusterA, clusterB = "0123456789abcdef0123456789abcdef", "fedcba9876543210fedcba9876543210"
 
-// node is a Gossip whose events are kept.
+// node is a Gossip that records its events.
 type node struct {
 	*Gossip
 	t  *testing.T
@@ -69,8 +69,7 @@ func start(t *testing.T, cfg Config) *node {
 	return n
 }
 
-// await returns the first event for which ok holds, waiting for it as long as the test may
-// run.
+// await waits for the first event that satisfies ok and returns it.
 func (n *node) await(what string, ok func(Event) bool) Event {
 	n.t.Helper()
 	seen := 0
@@ -86,7 +85,7 @@ func (n *node) await(what string, ok func(Event) bool) Event {
 		select {
 		case <-n.news:
 		case <-time.After(time.Minute):
-			require.FailNow(n.t, "not seen: "+what, "node %d: events %+v\nmembers %+v", n.cfg.NodeID, events, n.Members())
+			require.FailNow(n.t, "timed out waiting for "+what, "node %d: events %+v\nmembers %+v", n.cfg.NodeID, events, n.Members())
 		}
 	}
 }
@@ -113,7 +112,7 @@ func (n *node) join(others ...*node) {
 	}
 }
 
-// three nodes that know each other.
+// startThree starts three nodes and waits until they have discovered each other.
 func three(t *testing.T) []*node {
 	ns := []*node{start(t, config(1)), start(t, config(2)), start(t, config(3))}
 	ns[1].join(ns[0])
@@ -152,19 +151,18 @@ func TestThreeNodes(t *testing.T) {
 	require.NotZero(t, ns[1].Stats().StreamsOut)
 }
 
-// TestKilled: a node that stops without a word is suspect and then dead, in the eyes of
-// all; and when it comes back under a later start it is alive.
+// A crashed node becomes suspect, then dead, and alive again after it restarts.
 func TestKilled(t *testing.T) {
 	ns := three(t)
 	addr := ns[2].Addr()
 	require.NoError(t, ns[2].Close())
 	for _, n := range ns[:2] {
-		n.await("its death", is(3, Dead))
+		n.await("the node to be declared dead", is(3, Dead))
 		require.Equal(t, Dead, n.find(3).State)
 		require.Equal(t, 1, n.Stats().Dead)
 	}
-	// At least one of them found out by its own probes first; that it says so is read in
-	// memberlist's log, which a new version may word in another way.
+	// At least one peer must have suspected the node. Suspicion is parsed from memberlist's log, so
+	// this also detects a change in its wording.
 	suspected := false
 	for _, n := range ns[:2] {
 		n.mu.Lock()
@@ -173,13 +171,13 @@ func TestKilled(t *testing.T) {
 		}
 		n.mu.Unlock()
 	}
-	require.True(t, suspected, "dead without having been suspect")
+	require.True(t, suspected, "the node was declared dead without first being suspect")
 
 	cfg := config(3)
 	cfg.ListenAddr, cfg.Generation = addr.String(), 2
 	start(t, cfg).join(ns[0])
 	for _, n := range ns[:2] {
-		n.await("its return", func(e Event) bool { return is(3, Alive)(e) && e.Member.Generation == 2 })
+		n.await("the restarted node", func(e Event) bool { return is(3, Alive)(e) && e.Member.Generation == 2 })
 	}
 }
 
@@ -188,10 +186,10 @@ func TestLeave(t *testing.T) {
 	require.NoError(t, ns[2].Leave(context.Background()))
 	require.NoError(t, ns[2].Close())
 	for _, n := range ns[:2] {
-		n.await("its farewell", is(3, Left))
+		n.await("the node to leave", is(3, Left))
 		n.mu.Lock()
 		for _, e := range n.mu.events {
-			require.False(t, is(3, Dead)(e), "a node that said that it stops was taken for dead: %+v", e)
+			require.False(t, is(3, Dead)(e), "a node that left gracefully was reported dead: %+v", e)
 		}
 		n.mu.Unlock()
 	}
@@ -200,11 +198,9 @@ func TestLeave(t *testing.T) {
 	require.ErrorIs(t, err, ErrClosed)
 }
 
-// TestMoves: a later start of the same incarnation at another address is believed, whether
-// the node said that it stops, was killed long ago, or was killed just now and is taken
-// for alive still.
+// Peers accept a restarted node's new address, whatever state they last recorded for it.
 func TestMoves(t *testing.T) {
-	for _, how := range []string{"left", "dead", "killed just now"} {
+	for _, how := range []string{"left", "dead", "failure not yet detected"} {
 		t.Run(how, func(t *testing.T) {
 			ns := three(t)
 			if how == "left" {
@@ -223,43 +219,42 @@ func TestMoves(t *testing.T) {
 			moved := start(t, cfg)
 			moved.join(ns[0])
 			for _, n := range ns[:2] {
-				e := n.await("its new address", func(e Event) bool { return e.Member.NodeID == 3 && e.Member.Address == "127.0.0.33:7400" })
+				e := n.await("the new address", func(e Event) bool { return e.Member.NodeID == 3 && e.Member.Address == "127.0.0.33:7400" })
 				require.True(t, e.Moved())
 				require.EqualValues(t, 2, e.Member.Generation)
-				n.await("that it lives there", func(e Event) bool {
+				n.await("the node to be alive at the new address", func(e Event) bool {
 					return is(3, Alive)(e) && e.Member.GossipAddr == moved.Addr()
 				})
 			}
-			moved.await("the others", is(1, Alive))
-			moved.await("the others", is(2, Alive))
-			// The old message does not come back: nobody takes it for the node that was.
+			moved.await("peer discovery", is(1, Alive))
+			moved.await("peer discovery", is(2, Alive))
+			// Stale messages must not restore the old address.
 			require.Eventually(t, func() bool { return !ns[0].find(3).Heard.IsZero() && ns[0].find(3).State == Alive }, time.Minute, time.Millisecond)
 			require.Equal(t, moved.Addr(), ns[0].find(3).GossipAddr)
 		})
 	}
 }
 
-// TestMoveIsBelievedAtOnce: while the others still wait for the old address to be dead,
-// they know the new one; it is in doubt until it was reached.
+// A new address is accepted before the old one is declared dead. The node is suspect until it
+// responds there.
 func TestMoveIsBelievedAtOnce(t *testing.T) {
 	patient := config(1)
-	patient.Timing.SuspicionMult = 10_000 // nobody dies in this test
+	patient.Timing.SuspicionMult = 10_000 // no node is declared dead during the test
 	one, three := start(t, patient), start(t, config(3))
 	three.join(one)
-	one.await("the other", is(3, Alive))
+	one.await("peer discovery", is(3, Alive))
 	require.NoError(t, three.Close())
 	cfg := config(3)
 	cfg.ListenAddr, cfg.Generation, cfg.Meta.Address = "127.0.0.33:0", 2, "127.0.0.33:7400"
 	moved := start(t, cfg)
 	moved.join(one)
-	e := one.await("its new address", func(e Event) bool { return e.Member.Address == "127.0.0.33:7400" })
+	e := one.await("the new address", func(e Event) bool { return e.Member.Address == "127.0.0.33:7400" })
 	require.Equal(t, Suspect, e.Member.State)
 	require.Equal(t, moved.Addr(), e.Member.GossipAddr)
 	require.True(t, e.Moved())
 }
 
-// TestOldMessages: what was said at an earlier start is not believed again, nor that the
-// address that a node left is dead.
+// Messages about an earlier generation or address of a node are ignored.
 func TestOldMessages(t *testing.T) {
 	tb := newTable(config(1).withDefaults())
 	message := func(generation uint64, addr string) *memberlist.Node {
@@ -285,8 +280,8 @@ func TestOldMessages(t *testing.T) {
 	there(Suspect)
 	tb.NotifyLeave(before)
 	there(Suspect)
-	require.ErrorContains(t, tb.NotifyAlive(before), "an old message: start 1, and 2 is known")
-	require.Zero(t, tb.mu.refusedMember, "it is no stranger")
+	require.ErrorContains(t, tb.NotifyAlive(before), "generation 1")
+	require.Zero(t, tb.mu.refusedMember, "a stale message must not count as a rejected member")
 	tb.NotifyConflict(now, before)
 	tb.NotifyUpdate(before)
 	there(Suspect)
@@ -297,8 +292,8 @@ func TestOldMessages(t *testing.T) {
 	there(Dead)
 }
 
-// TestTwin: of two processes with one identity and the same start the first stays where it
-// is known, and it is told that there are two.
+// If two processes have the same identity and generation, peers keep the first and count a
+// conflict.
 func TestTwin(t *testing.T) {
 	ns := three(t)
 	cfg := config(3)
@@ -310,7 +305,7 @@ func TestTwin(t *testing.T) {
 	require.Equal(t, "127.0.0.3:7400", ns[0].find(3).Address)
 }
 
-// refusedBothWays: neither side knows of the other, or of anyone whom the other knows.
+// requireIsolated checks that the cluster and the outsider learned nothing about each other.
 func refusedBothWays(t *testing.T, ns []*node, stranger *node) {
 	t.Helper()
 	require.Empty(t, stranger.Members())
@@ -323,19 +318,19 @@ func refusedBothWays(t *testing.T, ns []*node, stranger *node) {
 func TestForeignCluster(t *testing.T) {
 	ns := []*node{start(t, config(1)), start(t, config(2))}
 	ns[1].join(ns[0])
-	ns[0].await("the other", is(2, Alive))
+	ns[0].await("peer discovery", is(2, Alive))
 	cfg := config(9)
 	cfg.ClusterID = clusterB
 	stranger := start(t, cfg)
 	_, err := stranger.Join(context.Background(), ns[0].Addr().String())
 	require.ErrorIs(t, err, ErrForeign)
-	require.Equal(t, fmt.Sprintf("gossip: refused: who answers at %s hung up on a node of cluster %s: it belongs to another cluster, or is no gossip port of kvd", ns[0].Addr(), clusterB), err.Error())
+	require.ErrorContains(t, err, ns[0].Addr().String())
+	require.ErrorContains(t, err, clusterB)
 	require.Eventually(t, func() bool { return ns[0].Stats().RefusedLabel > 0 }, time.Minute, time.Millisecond)
 	refusedBothWays(t, ns, stranger)
 }
 
-// TestReusedAddress: a node that looks for its cluster at an address where another one's
-// node is now, as happens where addresses are given again, finds none, again and again.
+// A seed address that now belongs to another cluster never merges the two, despite retries.
 func TestReusedAddress(t *testing.T) {
 	other := config(1)
 	other.ClusterID = clusterB
@@ -360,23 +355,23 @@ func TestReusedAddress(t *testing.T) {
 func TestWrongKey(t *testing.T) {
 	ns := []*node{start(t, config(1)), start(t, config(2))}
 	ns[1].join(ns[0])
-	ns[0].await("the other", is(2, Alive))
+	ns[0].await("peer discovery", is(2, Alive))
 	cfg := config(9)
 	cfg.Key[0]++
 	stranger := start(t, cfg)
 	_, err := stranger.Join(context.Background(), ns[0].Addr().String())
 	require.ErrorIs(t, err, ErrForeign)
-	require.Equal(t, fmt.Sprintf("gossip: refused: the node at %s has another gossip key: give this node the key of the cluster that it is to join", ns[0].Addr()), err.Error())
+	require.ErrorContains(t, err, ns[0].Addr().String())
+	require.ErrorContains(t, err, "gossip key")
 	require.Eventually(t, func() bool { return ns[0].Stats().RefusedKey > 0 }, time.Minute, time.Millisecond)
 	refusedBothWays(t, ns, stranger)
 }
 
-// TestNotAdmitted: a node with the key that is not the recorded one is not let in, neither
-// by those whom it asks nor by those who hear of it.
+// Admit rejects a node that has the right key but the wrong incarnation, on every peer.
 func TestNotAdmitted(t *testing.T) {
 	admit := func(m Meta) error {
 		if m.NodeID == 3 && m.Incarnation != 1003 {
-			return fmt.Errorf("node 3 has incarnation %d, recorded is 1003", m.Incarnation)
+			return fmt.Errorf("node 3 has incarnation %d, want 1003", m.Incarnation)
 		}
 		return nil
 	}
@@ -384,17 +379,17 @@ func TestNotAdmitted(t *testing.T) {
 	one.Admit, two.Admit = admit, admit
 	ns := []*node{start(t, one), start(t, two)}
 	ns[1].join(ns[0])
-	ns[0].await("the other", is(2, Alive))
+	ns[0].await("peer discovery", is(2, Alive))
 	wiped := config(3)
 	wiped.Incarnation = 77
 	stranger := start(t, wiped)
 	_, err := stranger.Join(context.Background(), ns[0].Addr().String())
-	require.NoError(t, err) // it has the key, and learns who is there
+	require.NoError(t, err) // the key is enough to fetch the member list
 	require.Eventually(t, func() bool { return ns[0].Stats().RefusedMember > 0 }, time.Minute, time.Millisecond)
 	ok := start(t, config(3))
 	ok.join(ns[0])
 	for _, n := range ns {
-		e := n.await("the recorded one", is(3, Alive))
+		e := n.await("the registered incarnation", is(3, Alive))
 		require.EqualValues(t, 1003, e.Member.Incarnation)
 		require.Len(t, n.Members(), 2)
 	}
@@ -409,33 +404,33 @@ func TestUpdate(t *testing.T) {
 		e := n.await("the update", func(e Event) bool { return e.Member.NodeID == 1 && e.Member.Zone == "elsewhere" })
 		require.Equal(t, Alive, e.Member.State)
 		require.Equal(t, m.Transports, e.Member.Transports)
-		require.EqualValues(t, 1001, e.Member.Incarnation, "the ids are the node's own")
+		require.EqualValues(t, 1001, e.Member.Incarnation, "Update must not change the node's identity")
 	}
 	m.Zone = strings.Repeat("z", maxMeta)
 	require.ErrorIs(t, ns[0].Update(m), ErrConfig)
 	require.Equal(t, "elsewhere", ns[1].find(1).Zone)
 }
 
-// TestFoundAgain: a node that comes back and knows nobody is found by those who know it.
+// Peers rediscover a restarted node that has no seeds.
 func TestFoundAgain(t *testing.T) {
 	ns := []*node{start(t, config(1)), start(t, config(2))}
 	ns[1].join(ns[0])
-	ns[0].await("the other", is(2, Alive))
+	ns[0].await("peer discovery", is(2, Alive))
 	addr := ns[1].Addr()
 	require.NoError(t, ns[1].Close())
-	ns[0].await("its death", is(2, Dead))
+	ns[0].await("the node to be declared dead", is(2, Dead))
 	cfg := config(2)
 	cfg.Generation, cfg.ListenAddr = 2, addr.String()
-	again := start(t, cfg) // knows nobody
-	ns[0].await("its return", func(e Event) bool { return is(2, Alive)(e) && e.Member.Generation == 2 })
-	again.await("the other", is(1, Alive))
+	again := start(t, cfg) // does not call Join
+	ns[0].await("the restarted node", func(e Event) bool { return is(2, Alive)(e) && e.Member.Generation == 2 })
+	again.await("peer discovery", is(1, Alive))
 }
 
 func TestForget(t *testing.T) {
 	ns := three(t)
 	require.NoError(t, ns[2].Leave(context.Background()))
 	require.NoError(t, ns[2].Close())
-	ns[0].await("its farewell", is(3, Left))
+	ns[0].await("the node to leave", is(3, Left))
 	ns[0].Forget(3, 1003)
 	require.Len(t, ns[0].Members(), 2)
 	ns[0].Forget(3, 0)
@@ -451,7 +446,7 @@ func TestJoinByName(t *testing.T) {
 	two.ListenAddr = netip.AddrPortFrom(netip.MustParseAddr("127.0.0.4"), ns[0].Addr().Port()).String()
 	ns = append(ns, start(t, two))
 	names := map[string][]string{
-		"kvd.ns.svc": {"127.0.0.1", "127.0.0.4", "127.0.0.3"}, // this node is among them
+		"kvd.ns.svc": {"127.0.0.1", "127.0.0.4", "127.0.0.3"}, // includes this node
 		"self":       {"127.0.0.3"},
 		"nothing":    {},
 		"strange":    {"not an address"},
@@ -468,26 +463,26 @@ func TestJoinByName(t *testing.T) {
 		hostPort, want string
 		kind           error
 	}{
-		{"nothing:" + port, `gossip: nobody reached: the name "nothing" resolves to no address: is there a node behind it?`, ErrUnreachable},
-		{"strange:" + port, `gossip: nobody reached: the name "strange" resolves to no address: is there a node behind it?`, ErrUnreachable},
-		{"nowhere:" + port, `gossip: nobody reached: the name "nowhere" resolves to nothing: lookup nowhere: no such host`, ErrUnreachable},
-		{"nothing", `gossip: configuration: "nothing" is no place to gossip with: want HOST:PORT`, ErrConfig},
-		{":" + port, `gossip: configuration: ":` + port + `" is no place to gossip with: want HOST:PORT`, ErrConfig},
-		{"nothing:0", `gossip: configuration: "nothing:0" is no place to gossip with: want HOST:PORT`, ErrConfig},
+		{"nothing:" + port, `"nothing"`, ErrUnreachable},
+		{"strange:" + port, `"strange"`, ErrUnreachable},
+		{"nowhere:" + port, `"nowhere"`, ErrUnreachable},
+		{"nothing", `"nothing"`, ErrConfig},
+		{":" + port, ":" + port, ErrConfig},
+		{"nothing:0", `"nothing:0"`, ErrConfig},
 	} {
 		joined, err := n.Join(context.Background(), test.hostPort)
 		require.ErrorIs(t, err, test.kind)
-		require.EqualError(t, err, test.want)
+		require.ErrorContains(t, err, test.want)
 		require.Zero(t, joined)
 	}
 	joined, err := n.Join(context.Background(), "self:"+port)
-	require.NoError(t, err, "a node that is alone behind its name is no failure")
+	require.NoError(t, err, "a name that resolves only to this node must not be an error")
 	require.Zero(t, joined)
 	joined, err = n.Join(context.Background(), "kvd.ns.svc:"+port, "nothing:"+port)
 	require.NoError(t, err)
 	require.Equal(t, 2, joined)
-	n.await("the others", is(1, Alive))
-	n.await("the others", is(4, Alive))
+	n.await("peer discovery", is(1, Alive))
+	n.await("peer discovery", is(4, Alive))
 }
 
 func TestNobodyThere(t *testing.T) {
@@ -511,11 +506,10 @@ func TestAddressTaken(t *testing.T) {
 	cfg.ListenAddr = n.Addr().String()
 	_, err := Start(cfg)
 	require.ErrorIs(t, err, ErrConfig)
-	require.Contains(t, err.Error(), "gossip can not listen on "+n.Addr().String()+" by UDP and TCP")
+	require.ErrorContains(t, err, n.Addr().String())
 }
 
-// TestIdleStreams: connections that say nothing take no more than their places, and do not
-// keep a node from closing.
+// Idle connections are limited to maxStreams and do not block Close.
 func TestIdleStreams(t *testing.T) {
 	n := start(t, config(1))
 	var conns []net.Conn
@@ -533,8 +527,7 @@ func TestIdleStreams(t *testing.T) {
 	}
 }
 
-// TestSlowListener: while OnEvent does not return, changes are put together; the last
-// one comes.
+// Changes are coalesced while OnEvent blocks, and the latest is delivered.
 func TestSlowListener(t *testing.T) {
 	cfg := config(1)
 	hold, events := make(chan struct{}), make(chan Event, 1000)
@@ -558,7 +551,7 @@ func TestSlowListener(t *testing.T) {
 	require.Eventually(t, func() bool { return slow.Members()[0].Version == last }, time.Minute, time.Millisecond)
 	close(hold)
 	e := <-events
-	require.Equal(t, last, e.Member.Version, "what was in between is left out")
+	require.Equal(t, last, e.Member.Version, "intermediate updates must be skipped")
 	require.Equal(t, "test", e.Before.Version)
 	require.NoError(t, slow.Close())
 }

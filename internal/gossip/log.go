@@ -7,28 +7,26 @@ import (
 	"strings"
 )
 
-// logHandler turns the lines of memberlist's logger into records. They are all at the
-// level of debugging, for what matters of them is told by events. Some lines are the only
-// place where memberlist tells a thing; those are heard here. That the lines are still
-// those is what the tests of this package find out.
+// logHandler forwards memberlist's log at debug level and extracts the events that memberlist
+// reports nowhere else. Tests detect changes in the wording of those lines.
 type logHandler struct {
 	slog.Handler
 	heard func(heard, string)
 }
 
-// heard is a thing that memberlist tells in a line of its log only.
+// logEvent is an event that memberlist reports only in its log.
 type heard uint8
 
 const (
-	heardSuspect    heard = iota + 1 // this node's probes of the named one failed
-	heardTCP                         // it answers by TCP, if not by UDP
-	heardWrongLabel                  // the rest says from where
+	heardSuspect    heard = iota + 1 // probes of a peer failed
+	heardTCP                         // a peer responded over TCP but not UDP
+	heardWrongLabel                  // traffic arrived with the wrong cluster ID
 	heardWrongKey
 )
 
 var heardLines = []struct {
 	what heard
-	line *regexp.Regexp // its group is what is told
+	line *regexp.Regexp // captures the peer's name or address
 }{
 	{heardSuspect, regexp.MustCompile(`memberlist: Suspect (\S+) has failed, no acks received`)},
 	{heardTCP, regexp.MustCompile(`memberlist: Was able to connect to (\S+) over TCP`)},
@@ -36,7 +34,7 @@ var heardLines = []struct {
 	{heardWrongKey, regexp.MustCompile(`memberlist: (?:Decrypt packet failed|failed to receive): .*(?:no installed keys|not encrypted).* from=(\S+)`)},
 }
 
-// Enabled implements slog.Handler: every line may be one to hear.
+// Enabled always returns true because any line may contain an event.
 func (h *logHandler) Enabled(context.Context, slog.Level) bool { return true }
 
 // Handle implements slog.Handler.
@@ -50,10 +48,10 @@ func (h *logHandler) Handle(ctx context.Context, r slog.Record) error {
 		return nil
 	}
 	r.Level = slog.LevelDebug
-	// "[WARN] memberlist: Refuting ..." gives the level and the rest.
+	// Lines look like "[WARN] memberlist: Refuting ...".
 	if level, rest, ok := strings.Cut(r.Message, "] memberlist: "); ok && strings.HasPrefix(level, "[") {
 		r.Message = "memberlist: " + rest
-		r.AddAttrs(slog.String("its_level", strings.ToLower(level[1:])))
+		r.AddAttrs(slog.String("memberlist_level", strings.ToLower(level[1:])))
 	}
 	return h.Handler.Handle(ctx, r)
 }

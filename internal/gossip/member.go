@@ -14,19 +14,19 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// State is how a node seems to be.
+// State is a peer's liveness as observed by this node.
 type State uint8
 
-// The states of a node.
+// Liveness states.
 const (
-	// Alive: nobody doubts it.
+	// Alive means that the peer is believed to be running.
 	Alive State = iota + 1
-	// Suspect: this node's own probes of it fail, or it said that it moved and was not
-	// reached there yet.
+	// Suspect means that this node's probes of the peer fail, or that the peer has not yet
+	// responded at its new address.
 	Suspect
-	// Dead: it did not answer anyone for long enough.
+	// Dead means that the peer did not respond before the suspicion timeout.
 	Dead
-	// Left: it said that it stops, and did.
+	// Left means that the peer shut down gracefully.
 	Left
 )
 
@@ -44,45 +44,44 @@ func (s State) String() string {
 	return fmt.Sprintf("State(%d)", uint8(s))
 }
 
-// Member is a node as this one hears it.
+// Member is this node's view of a peer.
 type Member struct {
 	Meta
 	GossipAddr netip.AddrPort
 	State      State
-	Since      time.Time // in this state
-	Heard      time.Time // the last answer to this node's own probe; zero: none
+	Since      time.Time // time of the last state change
+	Heard      time.Time // last response to a probe from this node, or zero
 }
 
-// Event is a change of one node. What happened in between two events of a node may be
-// left out; the last state never is.
+// Event describes a change to a member. Intermediate states may be skipped, but the latest is
+// always delivered.
 type Event struct {
-	Before Member // zero: the node was not known
+	Before Member // zero for a new member
 	Member Member
 }
 
-// Moved tells whether the node can be reached at another address than before.
+// Moved reports whether the member's gRPC or gossip address changed.
 func (e Event) Moved() bool {
 	return e.Before.NodeID != 0 && (e.Before.Address != e.Member.Address || e.Before.GossipAddr != e.Member.GossipAddr)
 }
 
-// maxMembers bounds the table. Nodes beyond it are not let in.
+// maxMembers limits the size of the table. Additional nodes are rejected.
 const maxMembers = 1024
 
-// table is what is known of the other nodes. Its methods are memberlist's delegates too:
-// memberlist calls them with its own lock held, so they block on nothing and do not call
-// it back.
+// table holds the known peers and implements memberlist's delegates. Memberlist holds its lock
+// while calling them, so they must not block or call back into it.
 type table struct {
 	cfg  Config
 	self string
-	wake chan struct{} // capacity 1: there is something to deliver
+	wake chan struct{} // signals pending events
 
 	mu struct {
 		sync.Mutex
 		members map[string]*Member
-		dirty   []string // names with changes to deliver, each once
+		dirty   []string // names of members with undelivered changes
 		closed  bool
-		meta    Meta // this node's
-		// stale: others still have this node at an address or generation that it had before.
+		meta    Meta // this node's metadata
+		// stale is set when a peer gossips an earlier generation of this node.
 		stale bool
 
 		refusedLabel, refusedKey, refusedMember, conflicts uint64
@@ -104,7 +103,7 @@ func newTable(cfg Config) *table {
 	return t
 }
 
-// changed notes that a member is to be delivered.
+// changedLocked queues an event for the named member.
 func (t *table) changedLocked(name string) {
 	if !slices.Contains(t.mu.dirty, name) {
 		t.mu.dirty = append(t.mu.dirty, name)
@@ -115,7 +114,6 @@ func (t *table) changedLocked(name string) {
 	}
 }
 
-// to sets a member's state.
 func (t *table) toLocked(name string, m *Member, s State) {
 	if m.State != s {
 		m.State, m.Since = s, t.cfg.Clock.Now()
@@ -128,8 +126,8 @@ func addrOf(n *memberlist.Node) netip.AddrPort {
 	return netip.AddrPortFrom(a.Unmap(), n.Port)
 }
 
-// NotifyAlive implements memberlist.AliveDelegate: it decides who is let in. Of this node
-// itself everything is: memberlist answers what is wrong.
+// NotifyAlive decides whether to admit a peer. Messages about this node always pass, so that
+// memberlist can refute incorrect ones.
 func (t *table) NotifyAlive(n *memberlist.Node) error {
 	if n.Name == t.self {
 		return nil
@@ -141,15 +139,15 @@ func (t *table) NotifyAlive(n *memberlist.Node) error {
 	switch {
 	case err != nil:
 	case have == nil && len(t.mu.members) >= maxMembers:
-		err = fmt.Errorf("%d nodes are known, and that is the limit", maxMembers)
+		err = fmt.Errorf("member limit of %d reached", maxMembers)
 	case have != nil && m.Generation < have.Generation:
-		return fmt.Errorf("an old message: start %d, and %d is known", m.Generation, have.Generation) // nothing wrong with it
+		return fmt.Errorf("stale message from generation %d, current generation is %d", m.Generation, have.Generation) // expected, so not logged
 	case have != nil && m.Leaving && m.Generation == have.Generation && have.State == Dead:
-		t.toLocked(n.Name, have, Left) // its farewell came after its end
+		t.toLocked(n.Name, have, Left) // the leave announcement arrived late
 	}
 	if err != nil {
 		t.mu.refusedMember++
-		t.cfg.Logger.Warn("gossip tells of a node that is not let in", "name", n.Name, "gossip_address", addrOf(n).String(), "why", err)
+		t.cfg.Logger.Warn("rejected gossip member", "name", n.Name, "gossip_address", addrOf(n).String(), "err", err)
 	}
 	return err
 }
@@ -160,7 +158,7 @@ func (t *table) admit(n *memberlist.Node) (Meta, error) {
 		return Meta{}, err
 	}
 	if m.name() != n.Name {
-		return Meta{}, fmt.Errorf("it is called %s and says that it is node %d with incarnation %016x", n.Name, m.NodeID, m.Incarnation)
+		return Meta{}, fmt.Errorf("name %s does not match node ID %d and incarnation %016x", n.Name, m.NodeID, m.Incarnation)
 	}
 	return m, t.cfg.Admit(m)
 }
@@ -171,7 +169,7 @@ func (t *table) NotifyJoin(n *memberlist.Node) { t.told(n, true) }
 // NotifyUpdate implements memberlist.EventDelegate.
 func (t *table) NotifyUpdate(n *memberlist.Node) { t.told(n, false) }
 
-// told takes in what memberlist has accepted of a node.
+// update records peer metadata that memberlist has accepted.
 func (t *table) told(n *memberlist.Node, joined bool) {
 	meta, err := decodeMeta(n.Meta)
 	if n.Name == t.self || err != nil {
@@ -198,14 +196,14 @@ func (t *table) told(n *memberlist.Node, joined bool) {
 	}
 }
 
-// NotifyLeave implements memberlist.EventDelegate: the node is dead, or left; memberlist
-// does not tell which, so the node says that it leaves before it does.
+// NotifyLeave marks a peer as dead or left. Memberlist does not distinguish the two, so a node sets
+// Meta.Leaving before it leaves.
 func (t *table) NotifyLeave(n *memberlist.Node) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	m := t.mu.members[n.Name]
 	if t.mu.closed || m == nil || addrOf(n) != m.GossipAddr {
-		return // it moved: where it was nobody answers
+		return // ignore failures at a peer's former address
 	}
 	if m.Leaving {
 		t.toLocked(n.Name, m, Left)
@@ -214,9 +212,8 @@ func (t *table) NotifyLeave(n *memberlist.Node) {
 	}
 }
 
-// NotifyConflict implements memberlist.ConflictDelegate: a name that memberlist has at one
-// address was told at another. A later start of the node is believed at once, though
-// memberlist goes on with the old address until that is dead.
+// NotifyConflict handles a known name that appears at a different address. A newer generation is
+// accepted immediately, although memberlist keeps the old address until it is declared dead.
 func (t *table) NotifyConflict(existing, other *memberlist.Node) {
 	meta, err := t.admit(other)
 	if err != nil {
@@ -251,7 +248,7 @@ func (t *table) NotifyConflict(existing, other *memberlist.Node) {
 
 func (t *table) conflictLocked(existing, other *memberlist.Node) {
 	t.mu.conflicts++
-	t.cfg.Logger.Warn("two processes gossip as the same node: is one of them a copy?", "name", other.Name, "one", addrOf(existing).String(), "other", addrOf(other).String())
+	t.cfg.Logger.Warn("two processes are gossiping with the same node identity; check for a copied data directory", "name", other.Name, "existing_address", addrOf(existing).String(), "other_address", addrOf(other).String())
 }
 
 // NotifyPingComplete implements memberlist.PingDelegate.
@@ -275,16 +272,16 @@ func (t *table) answered(name string, there func(*Member) bool) {
 // AckPayload implements memberlist.PingDelegate.
 func (t *table) AckPayload() []byte { return nil }
 
-// hear takes in what memberlist says in its log only.
+// onLogEvent handles an event parsed from memberlist's log.
 func (t *table) hear(what heard, of string) {
 	switch what {
 	case heardTCP:
 		t.answered(of, func(*Member) bool { return true })
 		return
 	case heardWrongLabel:
-		t.cfg.Logger.Warn("refused the gossip of another cluster, or of something else", "from", of, "cluster", t.cfg.ClusterID)
+		t.cfg.Logger.Warn("rejected gossip with a wrong or missing cluster ID", "from", of, "cluster", t.cfg.ClusterID)
 	case heardWrongKey:
-		t.cfg.Logger.Warn("refused gossip that was encrypted by another key", "from", of, "cluster", t.cfg.ClusterID)
+		t.cfg.Logger.Warn("rejected gossip encrypted with a different key", "from", of, "cluster", t.cfg.ClusterID)
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -306,12 +303,12 @@ func (t *table) NodeMeta(int) []byte {
 	defer t.mu.Unlock()
 	b, err := t.mu.meta.encode()
 	if err != nil {
-		panic(fmt.Sprintf("gossip: metadata that was checked: %v", err)) // bug: it is checked before it is set
+		panic(fmt.Sprintf("gossip: encode metadata: %v", err)) // bug: metadata is validated before it is stored
 	}
 	return b
 }
 
-// NotifyMsg implements memberlist.Delegate; there are no messages of ours.
+// NotifyMsg implements memberlist.Delegate. kvd sends no user messages.
 func (t *table) NotifyMsg([]byte) {}
 
 // GetBroadcasts implements memberlist.Delegate.
@@ -323,7 +320,7 @@ func (t *table) LocalState(bool) []byte { return nil }
 // MergeRemoteState implements memberlist.Delegate.
 func (t *table) MergeRemoteState([]byte, bool) {}
 
-// list of all members by id, then incarnation.
+// list returns all members, sorted by ID and incarnation.
 func (t *table) list() []Member {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -337,7 +334,6 @@ func (t *table) list() []Member {
 	return out
 }
 
-// forget drops what is known of a node with this id, except the incarnation given.
 func (t *table) forget(id, except uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -361,7 +357,7 @@ func (t *table) deliver(stop <-chan struct{}) {
 				break
 			}
 			before := told[name]
-			if now.NodeID == 0 { // forgotten
+			if now.NodeID == 0 { // removed by Forget
 				delete(told, name)
 				continue
 			}
@@ -389,22 +385,22 @@ func (t *table) next() (name string, m Member, ok bool) {
 func (t *table) report(before, now Member) {
 	log := t.cfg.Logger.With("member", now.NodeID, "gossip_address", now.GossipAddr.String(), "address", now.Address)
 	if e := (Event{before, now}); e.Moved() {
-		log.Info("a node moved", "from", before.Address)
+		log.Info("gossip peer changed address", "from", before.Address)
 	}
 	if before.State == now.State {
 		return
 	}
-	level, text := slog.LevelInfo, "a node is heard"
+	level, text := slog.LevelInfo, "gossip peer is alive"
 	switch now.State {
 	case Suspect:
-		level, text = slog.LevelDebug, "a node does not answer"
+		level, text = slog.LevelDebug, "gossip peer is not responding"
 	case Dead:
-		level, text = slog.LevelWarn, "a node does not answer anyone any more"
+		level, text = slog.LevelWarn, "gossip peer declared dead"
 	case Left:
-		text = "a node stopped"
+		text = "gossip peer left"
 	case Alive:
 		if before.State == Suspect {
-			level, text = slog.LevelDebug, "a node answers again"
+			level, text = slog.LevelDebug, "gossip peer is responding again"
 		}
 	}
 	log.Log(context.Background(), level, text)

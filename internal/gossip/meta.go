@@ -11,14 +11,14 @@ import (
 )
 
 const (
-	// metaFormat is the one that this version writes. Fields are added without raising it,
-	// and ignored by who does not know them.
+	// metaFormat is the metadata format version. Adding a field does not change it, because older
+	// nodes ignore unknown fields.
 	metaFormat = 1
-	// maxMeta is memberlist's bound on metadata, in bytes.
+	// maxMeta is memberlist's limit on the metadata size, in bytes.
 	maxMeta = 512
 )
 
-// Meta is what a node tells the others of itself, as kvd.v1.GossipMeta.
+// Meta is the metadata that a node publishes. It is encoded as kvd.v1.GossipMeta.
 type Meta struct {
 	NodeID, Incarnation, Generation uint64
 	Address                         string // gRPC host:port
@@ -35,33 +35,33 @@ func (m Meta) equal(o Meta) bool {
 	return same && fmt.Sprint(m) == fmt.Sprint(o)
 }
 
-// name by which memberlist knows the node. The id leads, for people who read logs.
+// name returns the node's name in memberlist.
 func (m Meta) name() string { return fmt.Sprintf("%d-%016x", m.NodeID, m.Incarnation) }
 
-// encode returns ErrConfig where the result would be too large.
+// encode serializes m. It returns ErrConfig if the result is too large.
 func (m Meta) encode() ([]byte, error) {
 	b, err := proto.Marshal(&kvdv1.GossipMeta{
 		Format: metaFormat, NodeId: m.NodeID, Incarnation: m.Incarnation, Generation: m.Generation,
 		Address: m.Address, Zone: m.Zone, Rack: m.Rack, Host: m.Host, Version: m.Version, Transports: m.Transports, Leaving: m.Leaving,
 	})
 	if err != nil {
-		return nil, fmt.Errorf("%w: what the node tells of itself can not be encoded: %w", ErrConfig, err)
+		return nil, fmt.Errorf("%w: encode node metadata: %w", ErrConfig, err)
 	}
-	const spare = 4 // for Leaving, and a generation that grows
+	const spare = 4 // reserved for Leaving and a larger Generation
 	if len(b)+spare > maxMeta {
-		return nil, fmt.Errorf("%w: what the node tells of itself has %d bytes, and %d is the limit: shorten its address, zone, rack, host or version", ErrConfig, len(b), maxMeta-spare)
+		return nil, fmt.Errorf("%w: node metadata of %d bytes exceeds the limit of %d; shorten the address, zone, rack, host or version", ErrConfig, len(b), maxMeta-spare)
 	}
 	return b, nil
 }
 
-// decodeMeta refuses what no node of ours writes. b is not kept.
+// decodeMeta parses and validates metadata. It does not retain b.
 func decodeMeta(b []byte) (Meta, error) {
 	if len(b) > maxMeta {
-		return Meta{}, fmt.Errorf("metadata of %d bytes: want at most %d", len(b), maxMeta)
+		return Meta{}, fmt.Errorf("metadata of %d bytes exceeds the limit of %d", len(b), maxMeta)
 	}
 	var p kvdv1.GossipMeta
 	if err := proto.Unmarshal(b, &p); err != nil {
-		return Meta{}, fmt.Errorf("metadata can not be decoded: %w", err)
+		return Meta{}, fmt.Errorf("decode metadata: %w", err)
 	}
 	m := Meta{
 		NodeID: p.GetNodeId(), Incarnation: p.GetIncarnation(), Generation: p.GetGeneration(),
@@ -69,12 +69,12 @@ func decodeMeta(b []byte) (Meta, error) {
 	}
 	switch {
 	case p.GetFormat() != metaFormat:
-		return Meta{}, fmt.Errorf("metadata of format %d: this version knows %d", p.GetFormat(), metaFormat)
+		return Meta{}, fmt.Errorf("unsupported metadata format %d, want %d", p.GetFormat(), metaFormat)
 	case m.NodeID == 0 || m.Incarnation == 0 || m.Generation == 0:
-		return Meta{}, fmt.Errorf("metadata of node %d with incarnation %016x and generation %d: want all of them above 0", m.NodeID, m.Incarnation, m.Generation)
+		return Meta{}, fmt.Errorf("invalid metadata: node ID %d, incarnation %016x and generation %d must all be nonzero", m.NodeID, m.Incarnation, m.Generation)
 	}
 	if host, port, err := net.SplitHostPort(m.Address); m.Address != "" && (err != nil || host == "" || port == "") {
-		return Meta{}, fmt.Errorf("metadata of node %d with the address %q: want HOST:PORT", m.NodeID, m.Address)
+		return Meta{}, fmt.Errorf("invalid metadata: node %d has address %q, want HOST:PORT", m.NodeID, m.Address)
 	}
 	return m, nil
 }

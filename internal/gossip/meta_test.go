@@ -32,8 +32,7 @@ func TestMetaThereAndBack(t *testing.T) {
 	}
 }
 
-// TestMetaOfLaterVersions: fields that this version does not know are ignored, a format
-// that it does not know is not.
+// Unknown fields are ignored, but an unknown format is rejected.
 func TestMetaOfLaterVersions(t *testing.T) {
 	b, err := fullMeta().encode()
 	require.NoError(t, err)
@@ -45,7 +44,7 @@ func TestMetaOfLaterVersions(t *testing.T) {
 	b, err = proto.Marshal(&kvdv1.GossipMeta{Format: 2, NodeId: 1, Incarnation: 1, Generation: 1})
 	require.NoError(t, err)
 	_, err = decodeMeta(b)
-	require.EqualError(t, err, "metadata of format 2: this version knows 1")
+	require.ErrorContains(t, err, "format 2")
 }
 
 func TestMetaRefused(t *testing.T) {
@@ -58,13 +57,13 @@ func TestMetaRefused(t *testing.T) {
 		b    []byte
 		want string
 	}{
-		"empty":      {nil, "metadata of format 0"},
-		"garbage":    {[]byte{0xff}, "can not be decoded"},
-		"no id":      {enc(&kvdv1.GossipMeta{Format: 1, Incarnation: 1, Generation: 1}), "want all of them above 0"},
-		"no start":   {enc(&kvdv1.GossipMeta{Format: 1, NodeId: 1, Incarnation: 1}), "want all of them above 0"},
-		"no port":    {enc(&kvdv1.GossipMeta{Format: 1, NodeId: 1, Incarnation: 1, Generation: 1, Address: "host"}), "want HOST:PORT"},
-		"too large":  {make([]byte, maxMeta+1), "metadata of 513 bytes: want at most 512"},
-		"wrong type": {[]byte{0x0a, 0x01, 'x'}, "metadata of format 0"}, // format as a string
+		"empty":         {nil, "format 0"},
+		"garbage":       {[]byte{0xff}, "decode"},
+		"no id":         {enc(&kvdv1.GossipMeta{Format: 1, Incarnation: 1, Generation: 1}), "nonzero"},
+		"no generation": {enc(&kvdv1.GossipMeta{Format: 1, NodeId: 1, Incarnation: 1}), "nonzero"},
+		"no port":       {enc(&kvdv1.GossipMeta{Format: 1, NodeId: 1, Incarnation: 1, Generation: 1, Address: "host"}), "want HOST:PORT"},
+		"too large":     {make([]byte, maxMeta+1), "513 bytes"},
+		"wrong type":    {[]byte{0x0a, 0x01, 'x'}, "format 0"}, // the format field encoded as a string
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := decodeMeta(test.b)
@@ -88,7 +87,7 @@ func FuzzDecodeMeta(f *testing.F) {
 		require.NotZero(t, m.NodeID)
 		require.NotZero(t, m.Generation)
 		again, err := m.encode()
-		if err != nil { // only what is longer in our own encoding
+		if err != nil { // encode's size limit is slightly stricter
 			require.Greater(t, len(b), maxMeta-64)
 			return
 		}
@@ -116,7 +115,7 @@ func TestKey(t *testing.T) {
 		}
 	}
 	a, b := DeriveKey(raw, clusterA), DeriveKey(raw, clusterB)
-	require.NotEqual(t, a, b, "one secret, two clusters")
+	require.NotEqual(t, a, b, "clusters with the same secret must get different keys")
 	require.NotEqual(t, a, DeriveKey(raw[1:], clusterA))
 	require.Equal(t, a, DeriveKey(raw, clusterA))
 }
@@ -127,18 +126,18 @@ func TestValidate(t *testing.T) {
 		edit func(*Config)
 		want string
 	}{
-		{func(c *Config) { c.ClusterID = "" }, "cluster id of 0 bytes"},
-		{func(c *Config) { c.ClusterID = strings.Repeat("x", 256) }, "cluster id of 256 bytes"},
-		{func(c *Config) { c.NodeID = 0 }, "want all of them above 0"},
-		{func(c *Config) { c.Generation = 0 }, "want all of them above 0"},
-		{func(c *Config) { c.Key = Key{} }, "the key is all zero"},
-		{func(c *Config) { c.ListenAddr = "localhost:1" }, "want IP:PORT"},
-		{func(c *Config) { c.ListenAddr = "0.0.0.0:7946" }, "give the one that the others are to use"},
-		{func(c *Config) { c.AdvertiseAddr = "0.0.0.0:7946" }, "want the IP:PORT at which the others reach this node"},
-		{func(c *Config) { c.AdvertiseAddr = "10.0.0.1:0" }, "want the IP:PORT at which the others reach this node"},
-		{func(c *Config) { c.Timing.ProbeTimeout = c.Timing.ProbeInterval + 1 }, "the time-out not above the pause"},
-		{func(c *Config) { c.Timing.RejoinInterval = 0 }, "want all of it above 0"},
-		{func(c *Config) { c.Meta.Host = strings.Repeat("h", 500) }, "shorten its address, zone, rack, host or version"},
+		{func(c *Config) { c.ClusterID = "" }, "cluster ID"},
+		{func(c *Config) { c.ClusterID = strings.Repeat("x", 256) }, "cluster ID"},
+		{func(c *Config) { c.NodeID = 0 }, "nonzero"},
+		{func(c *Config) { c.Generation = 0 }, "nonzero"},
+		{func(c *Config) { c.Key = Key{} }, "key"},
+		{func(c *Config) { c.ListenAddr = "localhost:1" }, "listen address"},
+		{func(c *Config) { c.ListenAddr = "0.0.0.0:7946" }, "advertise address"},
+		{func(c *Config) { c.AdvertiseAddr = "0.0.0.0:7946" }, "advertise address"},
+		{func(c *Config) { c.AdvertiseAddr = "10.0.0.1:0" }, "advertise address"},
+		{func(c *Config) { c.Timing.ProbeTimeout = c.Timing.ProbeInterval + 1 }, "probe timeout"},
+		{func(c *Config) { c.Timing.RejoinInterval = 0 }, "timing"},
+		{func(c *Config) { c.Meta.Host = strings.Repeat("h", 500) }, "metadata"},
 	} {
 		c := config(1)
 		test.edit(&c)

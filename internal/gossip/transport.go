@@ -13,23 +13,23 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// maxStreams that others may have open here at a time. More are closed at once: a stream is
-// an exchange of state, which is tried again.
+// maxStreams limits concurrent inbound connections. Excess connections are closed, and peers retry
+// the state exchange later.
 const maxStreams = 64
 
-// transport is memberlist's UDP and TCP with three things that it lacks: counters, a bound
-// on the connections that others open, and a Shutdown that ends those that are open.
+// transport extends memberlist's transport with counters, a limit on inbound connections, and a
+// Shutdown that closes open connections.
 type transport struct {
 	*memberlist.NetTransport
 	advertise netip.AddrPort
 
 	packets chan *memberlist.Packet
 	streams chan net.Conn
-	slots   chan struct{} // one for each stream of others that is open
+	slots   chan struct{} // semaphore for inbound connections
 
-	ctx    context.Context // ends when Shutdown begins
+	ctx    context.Context // canceled when Shutdown begins
 	cancel context.CancelFunc
-	ended  chan struct{} // closed when nothing comes any more
+	ended  chan struct{} // closed once the listeners have stopped
 	wg     sync.WaitGroup
 	mu     struct {
 		sync.Mutex
@@ -42,7 +42,7 @@ type transport struct {
 
 var _ memberlist.NodeAwareTransport = (*transport)(nil)
 
-// bindAttempts: UDP and TCP are to have the same port, so a free one is tried for.
+// bindAttempts bounds the search for a port that is free for both UDP and TCP.
 const bindAttempts = 20
 
 func newTransport(listen netip.AddrPort, advertise string, log slog.Handler) (*transport, error) {
@@ -60,11 +60,11 @@ func newTransport(listen netip.AddrPort, advertise string, log slog.Handler) (*t
 		}
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%w: gossip can not listen on %s by UDP and TCP: %w", ErrConfig, listen, err)
+		return nil, fmt.Errorf("%w: failed to listen on %s (UDP and TCP): %w", ErrConfig, listen, err)
 	}
 	t.advertise = netip.AddrPortFrom(listen.Addr(), uint16(t.GetAutoBindPort()))
 	if advertise != "" {
-		t.advertise = netip.MustParseAddrPort(advertise) // Validate looked at it
+		t.advertise = netip.MustParseAddrPort(advertise) // checked by Config.Validate
 	}
 	t.ctx, t.cancel = context.WithCancel(context.Background())
 	t.wg.Add(2)
@@ -82,7 +82,7 @@ func (t *transport) receivePackets() {
 			t.bytesIn.Add(uint64(len(p.Buf)))
 			select {
 			case t.packets <- p:
-			case <-t.ctx.Done(): // dropped
+			case <-t.ctx.Done(): // drop the packet during shutdown
 			}
 		case <-t.ended:
 			return
@@ -118,7 +118,7 @@ func (t *transport) receiveStreams() {
 	}
 }
 
-// track has Shutdown close the connection. It returns nil, and closes it, after that.
+// track registers c to be closed by Shutdown. After Shutdown it closes c and returns nil.
 func (t *transport) track(c net.Conn, onClose func()) net.Conn {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -189,17 +189,16 @@ func (t *transport) DialAddressTimeout(addr memberlist.Address, timeout time.Dur
 	return nil, ErrClosed
 }
 
-// Shutdown implements memberlist.Transport: it returns when no packet and no stream comes
-// any more, and ends the streams that are open.
+// Shutdown closes all connections and waits for the listeners to stop.
 func (t *transport) Shutdown() error {
 	t.cancelStreams()
-	err := t.NetTransport.Shutdown() // its listeners hand over what they have: we still take it
+	err := t.NetTransport.Shutdown() // the receive loops must keep draining until this returns
 	close(t.ended)
 	t.wg.Wait()
 	return err
 }
 
-// cancelStreams ends what is open and what is being opened: whoever waits for it goes on.
+// cancelStreams closes open connections and aborts dials in progress.
 func (t *transport) cancelStreams() {
 	t.cancel()
 	t.mu.Lock()

@@ -9,21 +9,20 @@ import (
 	"github.com/dustin/go-humanize"
 )
 
-// healthy shards have just the voters that they should have; only those are moved for the
-// sake of spread and balance.
+// healthy reports whether sh has exactly the target number of voters, all on active nodes, and may
+// still be moved in this plan. Only such shards are moved for spread or balance.
 func (s *state) healthy(sh *shard) bool {
 	return !sh.taken && len(sh.active) == s.replication && len(sh.Voters) == s.replication
 }
 
-// swap is a move of the replica on node from to node to.
+// swap is a candidate move of one replica between two nodes.
 type swap struct {
 	shard    *shard
 	from, to int
-	cost     float64 // how much dearer the cluster gets
+	cost     float64 // change in the cluster's total cost
 }
 
-// better tells whether a is to be preferred over b, all else being equal: by cost, then a
-// replica that does not lead. What was found first stays otherwise.
+// better reports whether a costs less than b. Ties favor moving a follower.
 func (a swap) better(b swap) bool {
 	if a.cost < b.cost-gain || a.cost > b.cost+gain {
 		return a.cost < b.cost
@@ -31,7 +30,7 @@ func (a swap) better(b swap) bool {
 	return a.from != a.shard.leader && b.from == b.shard.leader
 }
 
-// improveSpread moves replicas to other failure domains where that is better.
+// improveSpread moves replicas to improve their spread over failure domains.
 func (s *state) improveSpread() {
 	for i := range s.shards {
 		sh := &s.shards[i]
@@ -39,7 +38,7 @@ func (s *state) improveSpread() {
 			continue
 		}
 		now := s.spreadOf(sh.active, -1, -1)
-		if now.zones == len(sh.active) { // it can not be better
+		if now.zones == len(sh.active) { // already optimal
 			continue
 		}
 		best, choice, found := now, swap{}, false
@@ -64,27 +63,27 @@ func (s *state) improveSpread() {
 		}
 		switch {
 		case found && s.room():
-			s.move(Spread, sh, choice.to, choice.from, 0, "%s instead of %s: %s", s.name(choice.to), s.name(choice.from), best.since(now))
+			s.move(Spread, sh, choice.to, choice.from, 0, "%s replaces %s: %s", s.name(choice.to), s.name(choice.from), best.since(now))
 		case best != now:
-			sh.taken = true // its turn comes
+			sh.taken = true // deferred to a later plan
 		}
 	}
 }
 
-// since tells people what is better about a spread than it was before.
+// since describes how a improves on an earlier spread.
 func (a spread) since(was spread) string {
 	for _, d := range [...]struct {
 		now, was int
 		name     string
 	}{{a.zones, was.zones, "zone"}, {a.racks, was.racks, "rack"}, {a.hosts, was.hosts, "host"}} {
 		if d.now != d.was {
-			return fmt.Sprintf("the replicas are in %s then, not in %d", count(d.now, d.name), d.was)
+			return fmt.Sprintf("replicas will span %s instead of %d", count(d.now, d.name), d.was)
 		}
 	}
-	return "the replicas are spread more evenly over their domains then"
+	return "replicas will be spread more evenly across failure domains"
 }
 
-// count of things, in words.
+// count formats n with a singular or plural noun.
 func count(n int, thing string) string {
 	if n == 1 {
 		return "1 " + thing
@@ -92,26 +91,26 @@ func count(n int, thing string) string {
 	return fmt.Sprintf("%d %ss", n, thing)
 }
 
-// apart tells how many more bytes node a has than b, for each weight of 1, and whether it
-// is more than this fraction of their mean, and enough to matter.
+// byteImbalance returns how many more bytes a holds than b, per unit of weight, and whether that
+// exceeds both ToleranceBytes and the given fraction of their mean.
 func apart(a, b *node, fraction float64) (more float64, far bool) {
 	n, m := a.bytes/a.weight, b.bytes/b.weight
 	return n - m, n-m > max(fraction*(n+m)/2, ToleranceBytes)
 }
 
-// balance moves replicas from fuller nodes to emptier ones, the best move first, until
-// no move pays; and where a move of one does not, it exchanges two.
+// balance greedily moves replicas to less loaded nodes until no move lowers the cost. When no
+// single move helps, it tries exchanging two replicas.
 func (s *state) balance() {
 	for s.room() {
 		if best := s.bestMove(); best.shard != nil {
-			s.move(Balance, best.shard, best.to, best.from, 0, "%s is emptier than %s", s.fill(best.to), s.fill(best.from))
+			s.move(Balance, best.shard, best.to, best.from, 0, "%s is less loaded than %s", s.fill(best.to), s.fill(best.from))
 		} else if !s.exchange() {
 			return
 		}
 	}
 }
 
-// bestMove has no shard where no move pays.
+// bestMove returns the allowed move that lowers the cost most, or the zero swap.
 func (s *state) bestMove() (best swap) {
 	for i := range s.shards {
 		sh := &s.shards[i]
@@ -133,11 +132,9 @@ func (s *state) bestMove() (best swap) {
 	return best
 }
 
-// exchange gives a larger replica of a fuller node for a smaller one of an emptier node:
-// with few shards a node, numbers can be even and bytes not. Two moves are dear, so the
-// nodes have to be apart by three times the fraction that does for one, and at least half of
-// that must go.
-// It is done only where the limits allow both at once, for one alone may make things worse.
+// exchange trades a large replica for a small one, since nodes with equal replica counts can still
+// differ in bytes. Two moves are expensive, so the imbalance must exceed three times Tolerance and
+// be at least halved. The limits must allow both moves, because one alone can worsen the balance.
 func (s *state) exchange() bool {
 	l := s.limits
 	if l.Moves > 0 && len(s.moves)+2 > l.Moves {
@@ -155,7 +152,7 @@ func (s *state) exchange() bool {
 			for _, x := range s.givable(a, b) {
 				for _, y := range small {
 					if y.size >= x.size {
-						break // the others are larger
+						break // sorted by size
 					}
 					d := x.size - y.size
 					cost := s.cost(na, 0, -d) - s.cost(na, 0, 0) + s.cost(nb, 0, d) - s.cost(nb, 0, 0)
@@ -172,12 +169,12 @@ func (s *state) exchange() bool {
 	}
 	fuller, emptier := s.fill(there.from), s.fill(there.to)
 	for _, c := range []swap{there, back} {
-		s.move(Balance, c.shard, c.to, c.from, 0, "shards %d and %d change places, for %s has fewer bytes than %s", there.shard.ID, back.shard.ID, emptier, fuller)
+		s.move(Balance, c.shard, c.to, c.from, 0, "exchanging shards %d and %d because %s holds less data than %s", there.shard.ID, back.shard.ID, emptier, fuller)
 	}
 	return true
 }
 
-// givable are the shards, by size, whose replica on node a may go to node b.
+// movable returns the shards that may move from node a to node b, smallest first.
 func (s *state) givable(a, b int) (out []*shard) {
 	for i := range s.shards {
 		sh := &s.shards[i]
@@ -193,7 +190,7 @@ func (s *state) keepsSpread(sh *shard, from, to int) bool {
 	return s.spreadOf(sh.active, from, to).compare(s.spreadOf(sh.active, -1, -1)) >= 0
 }
 
-// allowed tells whether a move for the sake of balance may be made.
+// allowed reports whether a balancing move respects the limits, tolerances and spread.
 func (s *state) allowed(c swap) bool {
 	a, b := &s.nodes[c.from], &s.nodes[c.to]
 	_, far := apart(a, b, Tolerance)
@@ -202,15 +199,14 @@ func (s *state) allowed(c swap) bool {
 		s.keepsSpread(c.shard, c.from, c.to)
 }
 
-// tooMany tells whether node a has more replicas than b by more than Tolerance of their
-// mean, and one less is better by their number alone: else the bytes would decide,
-// however few they are.
+// tooMany reports whether a's replica count exceeds b's by more than Tolerance and a move would
+// even out the counts. Without the second condition, negligible size differences could cause moves.
 func tooMany(a, b *node) bool {
 	n, m := float64(a.replicas)/a.weight, float64(b.replicas)/b.weight
 	return n-m > Tolerance*(n+m)/2 && float64(2*b.replicas+1)/b.weight < float64(2*a.replicas-1)/a.weight-gain
 }
 
-// fill says what a node holds.
+// describeLoad formats a node's load for Move.Reason.
 func (s *state) fill(n int) string {
 	nd := &s.nodes[n]
 	weight := ""

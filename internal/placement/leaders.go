@@ -6,12 +6,11 @@ import (
 	"strings"
 )
 
-// leading counts, for each node, the shards that it leads once the transfers chosen so far
-// are done.
+// leaderCounts holds the number of shards that each node leads after the planned transfers.
 type leading []int
 
-func (l leading) more(s *state, n int) float64 { return float64(2*l[n]+1) / s.nodes[n].weight } // cost of one more
-func (l leading) less(s *state, n int) float64 { return float64(2*l[n]-1) / s.nodes[n].weight } // saved by one less
+func (l leading) more(s *state, n int) float64 { return float64(2*l[n]+1) / s.nodes[n].weight }
+func (l leading) less(s *state, n int) float64 { return float64(2*l[n]-1) / s.nodes[n].weight }
 
 func (s *state) leaders() {
 	leads := make(leading, len(s.nodes))
@@ -29,7 +28,7 @@ func (s *state) mayTransfer() bool {
 	return s.limits.Transfers == 0 || len(s.transfers) < s.limits.Transfers
 }
 
-// transfer plans to make node to the leader.
+// transfer plans a leadership transfer of sh.
 func (s *state) transfer(leads leading, sh *shard, to int, format string, args ...any) {
 	leads[sh.leader]--
 	leads[to]++
@@ -37,9 +36,8 @@ func (s *state) transfer(leads leading, sh *shard, to int, format string, args .
 	sh.leader, sh.moving = to, true
 }
 
-// evacuateLeaders moves leaders off draining nodes and off replicas that are about to go.
-// Where no other active voter is there, whoever carries the move out hands over to the
-// replica that was added.
+// evacuateLeaders moves leadership off draining nodes and outgoing replicas. If a shard has no
+// other active voter, the reconciler transfers leadership to the new replica during the move.
 func (s *state) evacuateLeaders(leads leading) {
 	leaves := map[uint32]uint64{}
 	for _, m := range s.moves {
@@ -63,18 +61,17 @@ func (s *state) evacuateLeaders(leads leading) {
 		switch {
 		case to < 0:
 		case from.State == Draining && from.LeadersOnly:
-			s.transfer(leads, sh, to, "node %d is to lead nothing", from.ID)
+			s.transfer(leads, sh, to, "node %d is being drained of leaders", from.ID)
 		case from.State == Draining:
 			s.transfer(leads, sh, to, "node %d is draining", from.ID)
 		default:
-			s.transfer(leads, sh, to, "the replica on node %d is about to go", from.ID)
+			s.transfer(leads, sh, to, "the replica on node %d is being removed", from.ID)
 		}
 	}
 }
 
-// shiftLeader takes one leader from a fuller node to an emptier one, over others if it has
-// to, and tells whether it found a way that pays. What saves most goes first, then what
-// takes the fewest transfers.
+// shiftLeader shifts one leadership to a less loaded node, possibly through intermediate nodes, and
+// reports whether it could. It picks the largest saving, then the shortest path.
 func (s *state) shiftLeader(leads leading) bool {
 	way := s.ways()
 	var path []step
@@ -102,14 +99,14 @@ func (s *state) shiftLeader(leads leading) bool {
 	return true
 }
 
-// step of a path: this shard's leader becomes node to.
+// step is an edge of the transfer graph: one possible leadership transfer.
 type step struct {
 	shard *shard
 	to    int
 }
 
-// ways lists, for each node, a step to each node that one of its leaders could go to: of
-// the shards that are not moved in this plan the one with the lowest id.
+// transferGraph returns each node's outgoing edges. An edge uses the lowest-numbered shard that has
+// no move or transfer in this plan.
 func (s *state) ways() [][]step {
 	way := make([][]step, len(s.nodes))
 	for i := range s.shards {
@@ -126,8 +123,8 @@ func (s *state) ways() [][]step {
 	return way
 }
 
-// path is the shortest way from a node to the one where a leader costs least, or nil where
-// none saves anything.
+// path returns the shortest path to the reachable node where another leader costs least, or nil if
+// no path lowers the cost.
 func (s *state) path(leads leading, way [][]step, from int) []step {
 	came := make([]step, len(s.nodes)) // the step by which a node was reached
 	prev := make([]int, len(s.nodes))
@@ -161,7 +158,7 @@ func (s *state) path(leads leading, way [][]step, from int) []step {
 	return path
 }
 
-// clusterProblems tells what the nodes as a whole do not allow.
+// clusterProblems reports a shortage of nodes or zones.
 func (s *state) clusterProblems() {
 	places := slices.Clone(s.actives)
 	for i := range s.nodes {
@@ -180,7 +177,7 @@ func (s *state) clusterProblems() {
 		if len(away) > 0 {
 			text = " (" + strings.Join(away, ", ") + ")"
 		}
-		s.problems = append(s.problems, fmt.Sprintf("replication %d wants %s, and %s%s: let others join",
+		s.problems = append(s.problems, fmt.Sprintf("replication factor %d requires %s, but %s%s; add nodes",
 			s.replication, count(s.replication, "active node"), thereAre(len(places)), text))
 		return
 	}
@@ -194,18 +191,17 @@ func thereAre(n int) string {
 	return fmt.Sprintf("there are %d", n)
 }
 
-// zoneProblem tells where the loss of one zone has to take the majority of a shard with
-// it, if zones are in use. Places are the nodes that have replicas which stay.
+// zoneProblem reports when zones are configured but no placement survives the loss of any one zone.
+// places lists the nodes that can hold replicas.
 func (s *state) zoneProblem(places []int) {
-	size := map[string]int{} // nodes of each zone
+	size := map[string]int{} // nodes per zone
 	for _, n := range places {
 		size[s.nodes[n].Zone]++
 	}
 	if _, none := size[""]; none && len(size) == 1 || s.replication == 1 {
 		return
 	}
-	// One replica more to the zone with the fewest, for as long as there are any to give:
-	// nothing spreads more evenly.
+	// Compute the most even spread by assigning each replica to the zone that has the fewest.
 	placed := map[string]int{}
 	most := 0
 	for range s.replication {
@@ -224,11 +220,11 @@ func (s *state) zoneProblem(places []int) {
 	var names []string
 	for zone := range size {
 		if zone == "" {
-			zone = "without a name"
+			zone = "unnamed"
 		}
 		names = append(names, zone)
 	}
 	slices.Sort(names)
-	s.problems = append(s.problems, fmt.Sprintf("not enough zones: with active nodes in %d (%s) and replication %d, the loss of one zone can take the majority of a shard; add nodes in another zone",
+	s.problems = append(s.problems, fmt.Sprintf("not enough zones: with only %d (%s) and replication factor %d, a zone failure can cost a shard its quorum; add nodes in another zone",
 		len(names), strings.Join(names, ", "), s.replication))
 }

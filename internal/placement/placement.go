@@ -5,16 +5,16 @@ import (
 	"slices"
 )
 
-// State of a node, as operators and the cluster see it.
+// State determines whether a node may hold replicas.
 type State uint8
 
-// The states of a node.
+// Node states.
 const (
 	// Active nodes hold replicas and get new ones.
 	Active State = iota
-	// Draining nodes work, but their replicas and leaders are to go.
+	// Draining nodes are running, but their replicas and leaders must move elsewhere.
 	Draining
-	// Dead nodes are not expected back: their replicas are replaced.
+	// Dead nodes are not expected to return, so their replicas are replaced.
 	Dead
 )
 
@@ -30,73 +30,68 @@ func (s State) String() string {
 	return fmt.Sprintf("State(%d)", uint8(s))
 }
 
-// Node is a place for replicas.
+// Node describes a server that can hold replicas.
 type Node struct {
-	ID uint64 // not 0
-	// Zone, Rack and Host are failure domains, each within the one before. An empty zone
-	// or rack is a domain like any other (so without labels all nodes share one); an empty
-	// host means that the node has a host of its own.
+	ID uint64 // must be nonzero
+	// Zone, Rack and Host are nested failure domains. Nodes with an empty Zone or Rack share that
+	// domain. A node with an empty Host is assumed to be alone on its host.
 	Zone, Rack, Host string
 	State            State
-	// LeadersOnly: of a draining node only the leaders are to go, for it is back soon. Its
-	// replicas stay and count as wanted; it gets no new ones.
+	// LeadersOnly limits a drain to leadership, as before a restart. The node keeps its replicas
+	// but receives no new ones.
 	LeadersOnly bool
 	// Weight is the node's share of the load relative to the other nodes'; 0 means 1.
 	Weight uint32
-	// Full nodes keep what they have and get no new replica, not even an empty one.
+	// Full prevents the node from receiving new replicas, even empty ones.
 	Full bool
-	// LimitBytes is how many bytes of replicas the node can hold; 0 means that there is no
-	// limit. A replica that would exceed it is not moved there.
+	// LimitBytes is the node's capacity for replicas, or 0 for no limit.
 	LimitBytes uint64
 }
 
-// Shard is a replicated group.
+// Shard describes the current replicas of a Raft group.
 type Shard struct {
 	ID uint32
-	// Voters and Learners are node ids. A learner is a replica on its way to be a voter.
+	// Voters and Learners are node IDs. A learner is catching up to become a voter.
 	Voters, Learners []uint64
-	Leader           uint64 // 0: unknown
-	Bytes            uint64 // of one replica
+	Leader           uint64 // 0 if unknown
+	Bytes            uint64 // size of one replica
 }
 
-// Cluster is what Plan decides upon. A replica on a node that is not among Nodes counts as
-// one on a dead node.
+// Cluster is the input to Plan. Replicas on nodes missing from Nodes are treated as dead.
 type Cluster struct {
 	Nodes       []Node
 	Shards      []Shard
-	Replication int // voters that each shard should have
+	Replication int // target number of voters per shard
 }
 
-// Limits bound a plan. What is under way already (learners) counts. 0 means no bound.
+// Limits bounds the size of a plan, including moves already in progress. Zero means no limit.
 type Limits struct {
-	Moves int // at once
-	// MovesPerNode bounds the moves that one node takes part in, as the one that gets the
-	// replica or the living one that loses it.
+	Moves int // concurrent replica moves
+	// MovesPerNode limits the moves that have the same live node as source or destination.
 	MovesPerNode int
-	Transfers    int // of leaders
+	Transfers    int // leadership transfers
 }
 
-// Move is one change of a shard's replicas: a replica on Add becomes a voter (first a
-// learner, unless it is one already), and then the one on Remove goes. Add or Remove may
-// be 0, for none. Whoever carries it out adds before it removes.
+// Move changes a shard's replicas. The caller must first add a learner on node Add and promote it,
+// and only then remove the replica on node Remove. Either ID may be 0 for none.
 type Move struct {
 	Shard       uint32
 	Add, Remove uint64
 	Kind        Kind
-	Reason      string // a sentence for people
+	Reason      string // human-readable explanation
 }
 
-// Kind of a move, in the order in which Plan prefers them.
+// Kind is the purpose of a move.
 type Kind uint8
 
-// The kinds of moves.
+// Move kinds, in priority order.
 const (
-	Finish  Kind = iota // what is under way
-	Repair              // missing and dead replicas
-	Drain               // replicas on draining nodes
-	Surplus             // more voters than wanted
-	Spread              // failure domains
-	Balance             // load
+	Finish  Kind = iota // promote or remove a learner
+	Repair              // replace a missing or dead replica
+	Drain               // move a replica off a draining node
+	Surplus             // remove an excess voter
+	Spread              // improve spread over failure domains
+	Balance             // even out load
 )
 
 func (k Kind) String() string {
@@ -114,31 +109,28 @@ type Transfer struct {
 	Reason   string
 }
 
-// Result of Plan.
+// Result is the output of Plan.
 type Result struct {
-	// Transfers are to be done before Moves.
+	// Transfers must be executed before Moves.
 	Transfers []Transfer
 	Moves     []Move
-	// Problems tell, in sentences, what can not be reached with these nodes. They change
-	// only when the cluster does.
+	// Problems describes the goals that cannot be met with the current nodes.
 	Problems []string
 }
 
-// Empty tells that there is nothing to do. There may be problems still.
+// Empty reports whether the plan has no steps. It may still have Problems.
 func (r Result) Empty() bool { return len(r.Transfers) == 0 && len(r.Moves) == 0 }
 
-// Tolerance is how much fuller than another a node may be, as a fraction of their mean,
-// before a replica is moved for the sake of balance. It keeps a cluster whose shards grow
-// and shrink from moving all the time.
+// Tolerance is the load difference between two nodes, as a fraction of their mean, below which
+// replicas are not rebalanced. It prevents constant moves as shard sizes fluctuate.
 const Tolerance = 0.05
 
-// ToleranceBytes is how many bytes more than another a node may hold, for each weight of
-// 1, whatever fraction of their mean that is: it is less than what a move is worth.
+// ToleranceBytes is the size difference between two nodes, per unit of weight, that is always too
+// small to justify a move.
 const ToleranceBytes = 64 << 20
 
-// Plan returns the next steps for c within limits l. It keeps nothing of c. The steps of
-// one plan do not depend on each other, but for transfers coming before moves; any of them
-// may be left out.
+// Plan returns the next steps for c within limits l. It does not modify or retain c. Transfers must
+// precede moves, but the steps are otherwise independent and any may be skipped.
 func Plan(c Cluster, l Limits) Result {
 	s, err := newState(c, l)
 	if err != nil {
@@ -154,8 +146,7 @@ func Plan(c Cluster, l Limits) Result {
 	return Result{Transfers: s.transfers, Moves: s.moves, Problems: s.problems}
 }
 
-// Remaining tells what a node holds: for the progress of a drain, which is over when
-// nothing remains.
+// Remaining returns the number of replicas and leaders on a node, to track a drain's progress.
 func Remaining(c Cluster, node uint64) (replicas, leaders int) {
 	for _, sh := range c.Shards {
 		if slices.Contains(sh.Voters, node) || slices.Contains(sh.Learners, node) {

@@ -11,7 +11,7 @@ import (
 
 const mib = 1 << 20
 
-// zoned gives the nodes these zones, in turn.
+// zoned assigns zones to the nodes round-robin.
 func (c Cluster) zoned(zones ...string) Cluster {
 	for i := range c.Nodes {
 		c.Nodes[i].Zone = zones[i%len(zones)]
@@ -29,8 +29,8 @@ func (c Cluster) state(id uint64, s State) Cluster {
 	return c
 }
 
-// requireEven: no node's replicas, leaders or bytes are further from the mean than a tenth
-// of it, or than one replica where that is more.
+// requireEven checks that each active node's replicas, leaders and bytes are within 10% of the
+// mean, or within one replica if that is more.
 func requireEven(t *testing.T, c Cluster) {
 	t.Helper()
 	held := c.held()
@@ -56,8 +56,7 @@ func requireEven(t *testing.T, c Cluster) {
 	}
 }
 
-// fewest is a bound from below on the moves from one cluster to another: each makes one
-// replica where there was none.
+// minMoves returns a lower bound on the moves needed to turn one cluster into the other.
 func fewest(from, to Cluster) (moves int) {
 	a, b := from.held(), to.held()
 	for id, h := range b {
@@ -66,8 +65,7 @@ func fewest(from, to Cluster) (moves int) {
 	return moves
 }
 
-// TestGrow: a fourth node joins three with 128 shards. The least that has to move so that
-// it is within a tenth of the others is counted by hand.
+// Adding a fourth node rebalances the cluster with close to the minimum number of moves.
 func TestGrow(t *testing.T) {
 	for _, l := range []Limits{{}, {Moves: 1}, {Moves: 4, MovesPerNode: 2}} {
 		c := evenly(128, 3, 3, 10*mib).with(Node{ID: 4})
@@ -76,17 +74,17 @@ func TestGrow(t *testing.T) {
 		requireEven(t, c)
 		// All 384 replicas evenly on four nodes: 96 each.
 		require.LessOrEqual(t, len(r.Moves), 96)
-		require.GreaterOrEqual(t, len(r.Moves), 87, "fewer can not bring the node to nine tenths of 96")
+		require.GreaterOrEqual(t, len(r.Moves), 87, "the new node needs at least nine tenths of 96 replicas")
 		for _, m := range r.Moves {
 			require.EqualValues(t, 4, m.Add, "only the new node gets replicas: %+v", m)
 			require.Equal(t, Balance, m.Kind)
 		}
-		require.LessOrEqual(t, len(r.Transfers), 43, "leaders: 128 over four nodes are 32 each, and the new one has none")
+		require.LessOrEqual(t, len(r.Transfers), 43, "too many transfers to give the new node its 32 leaders")
 		require.True(t, Plan(c, l).Empty())
 	}
 }
 
-// TestGrowUneven: shards of very different sizes.
+// Adding a node also balances shards of very different sizes.
 func TestGrowUneven(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
 	for range clusters(50) {
@@ -97,11 +95,11 @@ func TestGrowUneven(t *testing.T) {
 		start := c.clone()
 		all := settle(t, &c, Limits{Moves: 4, MovesPerNode: 2})
 		requireEven(t, c)
-		require.LessOrEqual(t, len(all.Moves), fewest(start, c)+8, "moves beyond the fewest that lead from the one to the other")
+		require.LessOrEqual(t, len(all.Moves), fewest(start, c)+8, "too many moves above the lower bound")
 	}
 }
 
-// TestEmptyCluster fills three nodes beside one that has everything.
+// A single-node cluster grows to three nodes and three replicas.
 func TestGrowFromOne(t *testing.T) {
 	c := evenly(64, 1, 1, mib).with(Node{ID: 2}, Node{ID: 3})
 	c.Replication = 3
@@ -112,14 +110,14 @@ func TestGrowFromOne(t *testing.T) {
 }
 
 func TestZones(t *testing.T) {
-	// All in zone a; then labels b and c come up with a node each.
+	// All replicas start in zone a. One node is then added in each of zones b and c.
 	c := evenly(30, 3, 3, mib).zoned("a").with(Node{ID: 4, Zone: "b"}, Node{ID: 5, Zone: "c"})
 	r := settle(t, &c, Limits{Moves: 3})
 	for _, sh := range c.Shards {
 		zones, _, _ := c.domainsOf(sh.Voters)
 		require.Equal(t, 3, zones)
 	}
-	require.Len(t, r.Moves, 60, "two of three replicas of each shard")
+	require.Len(t, r.Moves, 60, "two of each shard's three replicas must move")
 	for _, m := range r.Moves {
 		require.Equal(t, Spread, m.Kind, m.Reason)
 	}
@@ -138,30 +136,29 @@ func TestRacksAndHosts(t *testing.T) {
 	c.Shards = []Shard{{ID: 1, Voters: []uint64{1, 2, 3}, Leader: 1}}
 	r := settle(t, &c, Limits{})
 	zones, racks, hosts := c.domainsOf(c.Shards[0].Voters)
-	require.Equal(t, [3]int{1, 2, 3}, [3]int{zones, racks, hosts}, "the host x of rack 2 is another than that of rack 1")
+	require.Equal(t, [3]int{1, 2, 3}, [3]int{zones, racks, hosts}, "hosts with the same name in different racks are distinct")
 	require.Len(t, r.Moves, 1)
 	require.Len(t, r.Problems, 1)
-	require.Contains(t, r.Problems[0], "not enough zones: with active nodes in 1 (a)")
+	require.Contains(t, r.Problems[0], "not enough zones: with only 1 (a)")
 }
 
-// TestZonesAreNotLost: the fuller zone keeps its shards where the emptier one would mean
-// fewer zones.
+// Balancing never reduces the number of zones that a shard spans.
 func TestZonesAreNotLost(t *testing.T) {
 	c := evenly(40, 3, 3, mib).zoned("a", "b", "c").with(Node{ID: 4, Zone: "a"}, Node{ID: 5, Zone: "a"})
 	settle(t, &c, Limits{})
 	h := c.held()
-	require.Equal(t, 40, h[2].replicas, "node 2 is all of zone b")
-	require.Equal(t, 40, h[3].replicas, "node 3 is all of zone c")
+	require.Equal(t, 40, h[2].replicas, "node 2 is the only node in zone b")
+	require.Equal(t, 40, h[3].replicas, "node 3 is the only node in zone c")
 	for _, id := range []uint64{1, 4, 5} {
 		require.InDelta(t, 40.0/3, h[id].replicas, 1)
 	}
 }
 
-// TestTwoInAZone: with five replicas in three zones none holds three of them.
+// With five replicas in three zones, no zone holds more than two.
 func TestTwoInAZone(t *testing.T) {
 	c := evenly(12, 9, 5, mib).zoned("a", "a", "a", "b", "b", "b", "c", "c", "c")
 	for i := range c.Nodes {
-		c.Nodes[i].Rack = fmt.Sprint(i) // racks do not tell
+		c.Nodes[i].Rack = fmt.Sprint(i) // distinct racks, so only zones affect the spread
 	}
 	for i := range c.Shards {
 		c.Shards[i].Voters = []uint64{1, 2, 3, 4, 7}
@@ -171,7 +168,7 @@ func TestTwoInAZone(t *testing.T) {
 	require.Empty(t, all.Problems)
 	for _, m := range all.Moves[:12] {
 		require.Equal(t, Spread, m.Kind)
-		require.Contains(t, m.Reason, "the replicas are spread more evenly over their domains then")
+		require.Contains(t, m.Reason, "more evenly")
 	}
 	for _, sh := range c.Shards {
 		in := map[string]int{}
@@ -192,7 +189,7 @@ func TestDrain(t *testing.T) {
 	require.Equal(t, [2]int{45, 15}, [2]int{replicas, leaders})
 	first := Plan(c, Limits{Moves: 3, MovesPerNode: 3})
 	require.Len(t, first.Moves, 3)
-	require.GreaterOrEqual(t, len(first.Transfers), 15, "leaders go at once")
+	require.GreaterOrEqual(t, len(first.Transfers), 15, "all leaders must move in the first plan")
 	for _, tr := range first.Transfers[:15] {
 		require.EqualValues(t, 2, tr.From)
 	}
@@ -201,7 +198,7 @@ func TestDrain(t *testing.T) {
 	replicas, leaders = Remaining(c, 2)
 	require.Zero(t, replicas)
 	require.Zero(t, leaders)
-	require.LessOrEqual(t, len(r.Moves), 45, "each of its replicas moves once, and no other")
+	require.LessOrEqual(t, len(r.Moves), 45, "only the drained node's replicas may move, once each")
 	require.Equal(t, 45, fewest(start, c))
 	for _, m := range r.Moves {
 		require.Equal(t, Drain, m.Kind)
@@ -212,7 +209,7 @@ func TestDrain(t *testing.T) {
 
 func TestDead(t *testing.T) {
 	c := evenly(60, 5, 3, mib).state(1, Dead)
-	for i := range c.Shards { // others were elected
+	for i := range c.Shards { // elect replacement leaders
 		if sh := &c.Shards[i]; sh.Leader == 1 {
 			sh.Leader = sh.Voters[1]
 		}
@@ -226,15 +223,14 @@ func TestDead(t *testing.T) {
 	}
 	requireEven(t, c)
 	require.Empty(t, r.Problems)
-	// Back as an empty node under its id: it gets its share.
+	// The node returns empty and receives its share of replicas.
 	c = c.state(1, Active)
 	r = settle(t, &c, Limits{Moves: 8})
 	require.InDelta(t, 36, len(r.Moves), 4)
 	requireEven(t, c)
 }
 
-// TestWorstFirst: with one move at a time, the shard that can not lose another voter is
-// repaired first, and repair comes before drain.
+// Shards closest to losing quorum are repaired first, and repairs precede drains.
 func TestWorstFirst(t *testing.T) {
 	c := Cluster{Replication: 3}
 	for id := uint64(1); id <= 7; id++ {
@@ -242,10 +238,10 @@ func TestWorstFirst(t *testing.T) {
 	}
 	c = c.state(1, Dead).state(2, Draining)
 	c.Shards = []Shard{
-		{ID: 1, Voters: []uint64{2, 3, 4}, Leader: 3},       // one of the others may go
-		{ID: 2, Voters: []uint64{1, 3, 4, 5, 6}, Leader: 3}, // has enough without the dead one
-		{ID: 3, Voters: []uint64{3, 4}, Leader: 3},          // can lose none
-		{ID: 4, Voters: []uint64{1, 5, 6}, Leader: 5},       // can lose none
+		{ID: 1, Voters: []uint64{2, 3, 4}, Leader: 3},       // tolerates one failure
+		{ID: 2, Voters: []uint64{1, 3, 4, 5, 6}, Leader: 3}, // has enough live voters
+		{ID: 3, Voters: []uint64{3, 4}, Leader: 3},          // tolerates no failure
+		{ID: 4, Voters: []uint64{1, 5, 6}, Leader: 5},       // tolerates no failure
 	}
 	var order []string
 	for range 10 {
@@ -259,7 +255,7 @@ func TestWorstFirst(t *testing.T) {
 	require.Equal(t, []string{"3 repair", "4 repair", "1 drain", "2 surplus", "2 surplus"}, order[:5])
 }
 
-// TestAllSizes: replication 1, 3 and 5 on one to seven nodes.
+// TestAllSizes covers replication factors 1, 3 and 5 on one to seven nodes.
 func TestAllSizes(t *testing.T) {
 	for _, replication := range []int{1, 3, 5} {
 		for nodes := 1; nodes <= 7; nodes++ {
@@ -278,15 +274,14 @@ func TestAllSizes(t *testing.T) {
 					require.Empty(t, r.Problems)
 				} else {
 					require.Len(t, r.Problems, 2)
-					require.Equal(t, "shards 1, 2, 3, 4, 5 and 30 more have nowhere to put a replica: every active node has one already; let another node join", r.Problems[0])
-					require.Equal(t, fmt.Sprintf("replication %d wants %d active nodes, and %s: let others join", replication, replication, thereAre(nodes)), r.Problems[1])
+					require.Equal(t, "shards 1, 2, 3, 4, 5 and 30 more have no destination for a new replica: every active node already has one; add a node", r.Problems[0])
+					require.Equal(t, fmt.Sprintf("replication factor %d requires %d active nodes, but %s; add nodes", replication, replication, thereAre(nodes)), r.Problems[1])
 				}
 			})
 		}
 	}
 }
 
-// TestReplicationChange: up and down again.
 func TestReplicationChange(t *testing.T) {
 	c := evenly(50, 5, 3, mib)
 	c.Replication = 5
@@ -306,48 +301,47 @@ func TestLastReplica(t *testing.T) {
 	r := Plan(c, Limits{})
 	require.True(t, r.Empty(), "%+v", r)
 	require.Len(t, r.Problems, 2)
-	require.Equal(t, "shard 1 has nowhere to put a replica: every active node has one already; let another node join", r.Problems[0])
-	require.Equal(t, "replication 1 wants 1 active node, and there are 0 (node 1 is draining): let others join", r.Problems[1])
+	require.Equal(t, "shard 1 has no destination for a new replica: every active node already has one; add a node", r.Problems[0])
+	require.Equal(t, "replication factor 1 requires 1 active node, but there are 0 (node 1 is draining); add nodes", r.Problems[1])
 
-	// With another node it goes there, whole, before it is removed.
+	// Once a second node exists, the replica moves there.
 	c = c.with(Node{ID: 2})
 	r = Plan(c, Limits{})
-	require.Equal(t, []Move{{Shard: 1, Add: 2, Remove: 1, Kind: Drain, Reason: "node 1 is draining: its replica goes to node 2"}}, r.Moves)
-	require.Empty(t, r.Transfers, "there is nobody to hand over to before the move")
+	require.Equal(t, []Move{{Shard: 1, Add: 2, Remove: 1, Kind: Drain, Reason: "node 1 is draining: moving its replica to node 2"}}, r.Moves)
+	require.Empty(t, r.Transfers, "no other voter can take leadership before the move")
 
-	// Its node is dead: nothing can be done.
+	// If the only replica is dead, the shard cannot be repaired.
 	c = c.state(1, Dead)
 	r = Plan(c, Limits{})
 	require.True(t, r.Empty())
-	require.Equal(t, []string{"shard 1 has lost the quorum, with the voters on dead nodes: bring one of those nodes back"}, r.Problems)
+	require.Equal(t, []string{"shard 1 has lost quorum because too many voters are on dead nodes; restart those nodes"}, r.Problems)
 }
 
 func TestDrainWithoutRoom(t *testing.T) {
 	c := evenly(3, 3, 3, mib).state(3, Draining)
 	r := Plan(c, Limits{})
 	require.Empty(t, r.Moves)
-	require.Len(t, r.Transfers, 1, "leaders may go nevertheless")
+	require.Len(t, r.Transfers, 1, "leadership must move even if replicas cannot")
 	require.Len(t, r.Problems, 2)
-	require.Equal(t, "replication 3 wants 3 active nodes, and there are 2 (node 3 is draining): let others join", r.Problems[1])
+	require.Equal(t, "replication factor 3 requires 3 active nodes, but there are 2 (node 3 is draining); add nodes", r.Problems[1])
 
-	// A fourth node without the room.
+	// A fourth node has space for only one replica.
 	c = c.with(Node{ID: 4, LimitBytes: mib})
 	r = Plan(c, Limits{})
 	require.Len(t, r.Moves, 1)
-	require.Equal(t, []string{"shards 2, 3 have nowhere to put a replica: no active node without one has room for its bytes; add a node or disk space"}, r.Problems)
+	require.Equal(t, []string{"shards 2, 3 have no destination for a new replica: no eligible node has enough free space; add a node or disk space"}, r.Problems)
 
-	// One without room for anything.
+	// A full node does not even accept empty replicas.
 	for i := range c.Shards {
 		c.Shards[i].Bytes = 0
 	}
 	c.Nodes[3].Full = true
 	r = Plan(c, Limits{})
 	require.Empty(t, r.Moves)
-	require.Equal(t, []string{"shards 1, 2, 3 have nowhere to put a replica: no active node without one has room for its bytes; add a node or disk space"}, r.Problems)
+	require.Equal(t, []string{"shards 1, 2, 3 have no destination for a new replica: no eligible node has enough free space; add a node or disk space"}, r.Problems)
 }
 
-// TestUnderWay: a learner is finished, in the place of the replica that it is best to lose,
-// or given up.
+// An existing learner either replaces the least useful voter or is removed.
 func TestUnderWay(t *testing.T) {
 	base := func() Cluster { return evenly(12, 3, 3, mib).with(Node{ID: 4}) }
 	for _, test := range []struct {
@@ -357,22 +351,22 @@ func TestUnderWay(t *testing.T) {
 		remove uint64
 		reason string
 	}{
-		{"pays", func(c *Cluster) {}, 4, 1, "in place of the one on node"},
-		{"missing voter", func(c *Cluster) { c.Shards[0].Voters = []uint64{1, 2} }, 4, 0, "the voter that is missing"},
-		{"dead voter", func(c *Cluster) { *c = c.state(2, Dead) }, 4, 2, "the voter that is missing"},
-		{"draining voter", func(c *Cluster) { *c = c.state(3, Draining) }, 4, 3, "the voter that is missing"},
-		{"its node died", func(c *Cluster) { *c = c.state(4, Dead) }, 0, 4, "given up: the node is dead"},
-		{"its node drains", func(c *Cluster) { *c = c.state(4, Draining) }, 0, 4, "given up: the node is draining"},
-		{"its node is gone", func(c *Cluster) { c.Nodes = c.Nodes[:3] }, 0, 4, "given up: the node is dead"},
-		{"of no use", func(c *Cluster) {
-			for i := 1; i < 12; i++ { // node 4 has more than the others without it
+		{"improves balance", func(c *Cluster) {}, 4, 1, "replace the voter on node"},
+		{"missing voter", func(c *Cluster) { c.Shards[0].Voters = []uint64{1, 2} }, 4, 0, "missing voter"},
+		{"dead voter", func(c *Cluster) { *c = c.state(2, Dead) }, 4, 2, "missing voter"},
+		{"draining voter", func(c *Cluster) { *c = c.state(3, Draining) }, 4, 3, "missing voter"},
+		{"dead learner", func(c *Cluster) { *c = c.state(4, Dead) }, 0, 4, "the node is dead"},
+		{"draining learner", func(c *Cluster) { *c = c.state(4, Draining) }, 0, 4, "the node is draining"},
+		{"learner on unknown node", func(c *Cluster) { c.Nodes = c.Nodes[:3] }, 0, 4, "the node is dead"},
+		{"no improvement", func(c *Cluster) {
+			for i := 1; i < 12; i++ { // make node 4 the most loaded
 				c.Shards[i].Voters = []uint64{4, 1 + uint64(i)%3, 1 + uint64(i+1)%3}
 			}
-		}, 0, 4, "as good without it"},
+		}, 0, 4, "would not improve"},
 		{"enough voters", func(c *Cluster) {
 			*c = c.with(Node{ID: 5})
 			c.Shards[0].Voters = []uint64{1, 2, 3, 5}
-		}, 0, 4, "as good without it"},
+		}, 0, 4, "would not improve"},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			c := base()
@@ -389,7 +383,7 @@ func TestUnderWay(t *testing.T) {
 	}
 }
 
-// TestLearnersCountOnce: what is under way to a node is not sent there twice.
+// A learner counts toward its node's load exactly once.
 func TestLearnersCountOnce(t *testing.T) {
 	for _, learners := range []int{0, 10, 40} {
 		c := evenly(128, 3, 3, mib).with(Node{ID: 4})
@@ -400,8 +394,7 @@ func TestLearnersCountOnce(t *testing.T) {
 	}
 }
 
-// TestLeaderGoesLast: of two draining replicas the one that does not lead goes first, and
-// the leader hands over to an active one.
+// Of two draining replicas, the follower moves first, and leadership goes to an active node.
 func TestLeaderGoesLast(t *testing.T) {
 	for _, leader := range []uint64{1, 2} {
 		c := Cluster{Replication: 3, Nodes: []Node{{ID: 1, State: Draining}, {ID: 2, State: Draining}, {ID: 3}, {ID: 4}, {ID: 5}},
@@ -410,7 +403,7 @@ func TestLeaderGoesLast(t *testing.T) {
 		require.Equal(t, 3-leader, r.Moves[0].Remove)
 		require.Equal(t, []Transfer{{Shard: 1, From: leader, To: 3, Reason: fmt.Sprintf("node %d is draining", leader)}}, r.Transfers)
 	}
-	// Not to the replica that is about to go.
+	// Leadership is not transferred to a replica that is being removed.
 	c := Cluster{Replication: 1, Nodes: []Node{{ID: 1, State: Draining}, {ID: 2}, {ID: 3}},
 		Shards: []Shard{{ID: 1, Voters: []uint64{1, 2}, Learners: []uint64{3}, Leader: 1}, {ID: 2, Voters: []uint64{2}, Leader: 2}}}
 	r := Plan(c, Limits{})
@@ -421,14 +414,14 @@ func TestLeaderGoesLast(t *testing.T) {
 	require.Equal(t, []uint64{3}, c.Shards[0].Voters)
 }
 
-// TestLeaders: balanced over other nodes where there is no straight way.
+// Leaders are balanced through intermediate nodes when no direct transfer helps.
 func TestLeaders(t *testing.T) {
 	c := Cluster{Replication: 2}
 	for id := uint64(1); id <= 4; id++ {
 		c.Nodes = append(c.Nodes, Node{ID: id, Zone: fmt.Sprint(id)})
 	}
-	// A chain: 1-2, 2-3, 3-4, so that a leader of node 1 can reach node 4 over the others
-	// only. Each node leads one more than its neighbour, so no single step helps.
+	// The shards form a chain 1-2, 2-3, 3-4. Each node leads one more shard than the next, so no
+	// single transfer lowers the cost.
 	add := func(n int, voters ...uint64) {
 		for range n {
 			c.Shards = append(c.Shards, Shard{ID: uint32(len(c.Shards) + 1), Voters: voters, Leader: voters[0]})
@@ -443,7 +436,7 @@ func TestLeaders(t *testing.T) {
 	for id := uint64(1); id <= 4; id++ {
 		require.InDelta(t, 2.5, held[id].leaders, 0.5, "node %d of %v", id, held)
 	}
-	require.Len(t, r, 3, "one step each of the way from node 1 to node 4")
+	require.Len(t, r, 3, "want one transfer per hop from node 1 to node 4")
 }
 
 // settleLeaders applies transfers only.
@@ -456,12 +449,11 @@ func settleLeaders(t *testing.T, c *Cluster) (all []Transfer) {
 		all = append(all, r.Transfers...)
 		apply(t, c, Result{Transfers: r.Transfers})
 	}
-	t.Fatal("leaders go on forever")
+	t.Fatal("leader balancing did not converge")
 	return nil
 }
 
-// TestExchange: where no single move helps, two replicas change places, if both may move
-// at once.
+// When no single move helps, two replicas are exchanged, if the limits allow both moves.
 func TestExchange(t *testing.T) {
 	c := evenly(4, 2, 1, 400*mib)
 	c.Shards[0].Bytes, c.Shards[2].Bytes = 600*mib, 600*mib // 1200 MiB on node 1, 800 MiB on node 2
@@ -470,11 +462,11 @@ func TestExchange(t *testing.T) {
 	}
 	r := Plan(c, Limits{Moves: 2, MovesPerNode: 2})
 	require.Len(t, r.Moves, 2)
-	require.Equal(t, "shards 1 and 2 change places, for node 2 (2 replicas, 800 MiB) has fewer bytes than node 1 (2 replicas, 1.2 GiB)", r.Moves[0].Reason)
+	require.Equal(t, "exchanging shards 1 and 2 because node 2 (2 replicas, 800 MiB) holds less data than node 1 (2 replicas, 1.2 GiB)", r.Moves[0].Reason)
 	settle(t, &c, Limits{})
 	require.Equal(t, c.held()[1].bytes, c.held()[2].bytes)
 
-	// Not worth two moves: it would only be a quarter better.
+	// A small improvement does not justify two moves.
 	c = evenly(4, 2, 1, 0)
 	c.Shards[0].Bytes, c.Shards[1].Bytes, c.Shards[2].Bytes, c.Shards[3].Bytes = 100*mib, 99*mib, 100*mib, 60*mib
 	require.Empty(t, Plan(c, Limits{}).Moves)
@@ -492,7 +484,7 @@ func TestWeights(t *testing.T) {
 	require.InDelta(t, 40, h[5].leaders, 4)
 }
 
-// TestDrift: shards that grow and shrink a little move nothing.
+// Small fluctuations in shard size cause no moves.
 func TestDrift(t *testing.T) {
 	r := rand.New(rand.NewPCG(4, 4))
 	c := evenly(128, 4, 3, 100*mib)
@@ -505,17 +497,16 @@ func TestDrift(t *testing.T) {
 	}
 }
 
-// TestFewBytes: bytes that are too few to matter move nothing, however they are spread and
-// whatever becomes of them, and do not keep replicas from being even by number.
+// Size differences below ToleranceBytes cause no moves.
 func TestFewBytes(t *testing.T) {
 	c := evenly(4, 2, 1, 1*mib)
 	c.Shards[0].Bytes, c.Shards[2].Bytes = 30*mib, 30*mib // 60 MiB on node 1, 2 MiB on node 2
-	require.True(t, Plan(c, Limits{}).Empty(), "they differ by 58 MiB")
+	require.True(t, Plan(c, Limits{}).Empty(), "a 58 MiB difference is within the tolerance")
 	c.Shards[0].Bytes, c.Shards[2].Bytes = 40*mib, 40*mib
-	require.NotEmpty(t, Plan(c, Limits{}).Moves, "they differ by 78 MiB")
+	require.NotEmpty(t, Plan(c, Limits{}).Moves, "a 78 MiB difference exceeds the tolerance")
 	c = evenly(4, 2, 1, 1000*mib)
 	c.Shards[0].Bytes, c.Shards[2].Bytes = 1050*mib, 1050*mib
-	require.True(t, Plan(c, Limits{}).Empty(), "100 MiB are less than 15 %% of 2050 MiB")
+	require.True(t, Plan(c, Limits{}).Empty(), "a 100 MiB difference is within the relative tolerance")
 
 	for seed := range uint64(clusters(2000)) {
 		r := rand.New(rand.NewPCG(seed, 6))
@@ -537,8 +528,7 @@ func TestFewBytes(t *testing.T) {
 	}
 }
 
-// TestLeadersOnly: a node that is drained of its leaders alone keeps its replicas, and no
-// problem is told of it; what is wrong otherwise is mended around it.
+// A leaders-only drain keeps the node's replicas, reports no problem and does not block repairs.
 func TestLeadersOnly(t *testing.T) {
 	only := func(c Cluster, id uint64) Cluster {
 		c.node(id).State, c.node(id).LeadersOnly = Draining, true
@@ -551,7 +541,7 @@ func TestLeadersOnly(t *testing.T) {
 		require.Empty(t, r.Problems, "%d nodes", nodes)
 		require.Zero(t, c.held()[3].leaders)
 	}
-	// Another one dies: its replicas go elsewhere, and not to the node that is back soon.
+	// Replicas of a dead node are not moved to the draining node.
 	c := only(evenly(12, 5, 3, mib), 3).state(2, Dead)
 	r := settle(t, &c, Limits{Moves: 2})
 	require.Empty(t, r.Problems)
@@ -561,11 +551,11 @@ func TestLeadersOnly(t *testing.T) {
 		require.NotEqual(t, uint64(3), m.Add)
 	}
 	require.NotEmpty(t, r.Moves)
-	// With none to go to, that is told, and of the dead one alone.
+	// If there is no destination, the problem names only the dead node.
 	c = only(evenly(3, 3, 3, mib), 3).state(2, Dead)
 	require.Equal(t, []string{
-		"shards 1, 2, 3 have nowhere to put a replica: every active node has one already; let another node join",
-		"replication 3 wants 3 active nodes, and there are 2 (node 2 is dead): let others join",
+		"shards 1, 2, 3 have no destination for a new replica: every active node already has one; add a node",
+		"replication factor 3 requires 3 active nodes, but there are 2 (node 2 is dead); add nodes",
 	}, Plan(c, Limits{}).Problems)
 }
 
@@ -575,14 +565,14 @@ func TestBadInput(t *testing.T) {
 		edit func(*Cluster)
 		want string
 	}{
-		{"replication 0", func(c *Cluster) { c.Replication = 0 }, "replication is 0: want at least 1"},
-		{"node 0", func(c *Cluster) { c.Nodes[0].ID = 0 }, "a node has the id 0: want ids from 1"},
-		{"node twice", func(c *Cluster) { c.Nodes[0].ID = 2 }, "node 2 is listed twice"},
-		{"shard twice", func(c *Cluster) { c.Shards[0].ID = 2 }, "shard 2 is listed twice"},
-		{"two replicas on a node", func(c *Cluster) { c.Shards[0].Voters = []uint64{1, 1, 2} }, "shard 1 has two replicas on node 1: there can be one"},
-		{"learner and voter", func(c *Cluster) { c.Shards[0].Learners = []uint64{2} }, "shard 1 has two replicas on node 2: there can be one"},
-		{"no replica", func(c *Cluster) { c.Shards[0].Voters = nil }, "shard 1 has no replica anywhere: restore from a backup"},
-		{"nothing at all", func(c *Cluster) { *c = Cluster{Replication: 3} }, "replication 3 wants 3 active nodes, and there are 0: let others join"},
+		{"replication 0", func(c *Cluster) { c.Replication = 0 }, "replication factor must be at least 1, got 0"},
+		{"node 0", func(c *Cluster) { c.Nodes[0].ID = 0 }, "node ID must be nonzero"},
+		{"duplicate node", func(c *Cluster) { c.Nodes[0].ID = 2 }, "node 2 is listed twice"},
+		{"duplicate shard", func(c *Cluster) { c.Shards[0].ID = 2 }, "shard 2 is listed twice"},
+		{"two replicas on a node", func(c *Cluster) { c.Shards[0].Voters = []uint64{1, 1, 2} }, "shard 1 has two replicas on node 1"},
+		{"learner and voter", func(c *Cluster) { c.Shards[0].Learners = []uint64{2} }, "shard 1 has two replicas on node 2"},
+		{"no replica", func(c *Cluster) { c.Shards[0].Voters = nil }, "shard 1 has no replicas; restore from a backup"},
+		{"empty cluster", func(c *Cluster) { *c = Cluster{Replication: 3} }, "replication factor 3 requires 3 active nodes, but there are 0; add nodes"},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			c := evenly(4, 3, 3, mib)
@@ -594,20 +584,20 @@ func TestBadInput(t *testing.T) {
 	}
 }
 
-// TestReasons: every move tells why, in words that name the nodes.
+// A move's reason names the nodes involved.
 func TestReasons(t *testing.T) {
 	c := evenly(6, 3, 3, 512*mib).zoned("a", "b", "c").with(Node{ID: 4, Zone: "a"})
 	r := Plan(c, Limits{Moves: 1})
 	require.Len(t, r.Moves, 1)
-	require.Equal(t, "node 4 (0 replicas, 0 B) is emptier than node 1 (6 replicas, 3.0 GiB)", r.Moves[0].Reason)
+	require.Equal(t, "node 4 (0 replicas, 0 B) is less loaded than node 1 (6 replicas, 3.0 GiB)", r.Moves[0].Reason)
 
 	c = evenly(6, 3, 3, mib).zoned("a", "a", "b").with(Node{ID: 4, Zone: "c"})
 	r = Plan(c, Limits{Moves: 1})
 	require.Len(t, r.Moves, 1)
-	require.Equal(t, "node 4 (zone c) instead of node 2 (zone a): the replicas are in 3 zones then, not in 2", r.Moves[0].Reason)
+	require.Equal(t, "node 4 (zone c) replaces node 2 (zone a): replicas will span 3 zones instead of 2", r.Moves[0].Reason)
 }
 
-// BenchmarkPlan at the largest number of shards: one step of growth.
+// BenchmarkPlan measures planning for a new node with the maximum number of shards.
 func BenchmarkPlan(b *testing.B) {
 	c := evenly(4095, 30, 3, mib).with(Node{ID: 31})
 	for b.Loop() {
@@ -617,15 +607,14 @@ func BenchmarkPlan(b *testing.B) {
 	}
 }
 
-// TestEvenFromAnywhere: from replicas strewn at random to even ones, with about as few
-// moves as that takes.
+// Random placements are balanced with close to the minimum number of moves.
 func TestEvenFromAnywhere(t *testing.T) {
 	moved, least := 0, 0
 	for seed := range uint64(clusters(100)) {
 		r := rand.New(rand.NewPCG(seed, 5))
 		nodes := 4 + r.IntN(6)
 		c := evenly(64+r.IntN(64), nodes, []int{1, 3}[r.IntN(2)], 0)
-		skew := 1 + r.IntN(3) // the first nodes have more
+		skew := 1 + r.IntN(3) // bias toward low node IDs
 		for i := range c.Shards {
 			sh := &c.Shards[i]
 			sh.Bytes = 1 + r.Uint64N(64*mib)
@@ -647,6 +636,6 @@ func TestEvenFromAnywhere(t *testing.T) {
 		moved += len(all.Moves)
 		least += fewest(start, c)
 	}
-	t.Logf("%d moves, and %d is the least", moved, least)
-	require.LessOrEqual(t, moved*10, least*12, "moves, against a bound from below on them")
+	t.Logf("%d moves, lower bound %d", moved, least)
+	require.LessOrEqual(t, moved*10, least*12, "moves exceed 1.2 times the lower bound")
 }

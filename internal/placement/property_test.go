@@ -9,7 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// domainsOf is the twin of spreadOf: it counts distinct names.
+// domainsOf counts distinct failure domains independently of spreadOf.
 func (c *Cluster) domainsOf(ids []uint64) (zones, racks, hosts int) {
 	z, r, h := map[string]bool{}, map[[2]string]bool{}, map[[4]string]bool{}
 	for _, id := range ids {
@@ -35,14 +35,14 @@ func (c *Cluster) inState(ids []uint64, states ...State) []uint64 {
 	})
 }
 
-// staying are those that only the leaders leave.
+// staying returns the nodes among ids that are in a leaders-only drain.
 func (c *Cluster) staying(ids []uint64) []uint64 {
 	return slices.DeleteFunc(c.inState(ids, Draining), func(id uint64) bool { return !c.node(id).LeadersOnly })
 }
 
 func (n Node) limited() bool { return n.LimitBytes > 0 || n.Full }
 
-// checkPlan checks what must hold of every plan, whatever the cluster.
+// checkPlan checks the invariants that every plan must satisfy.
 func checkPlan(t *testing.T, c Cluster, l Limits, r Result) {
 	fresh, learners := 0, 0
 	at, coming := map[uint64]int{}, map[uint64]uint64{}
@@ -53,7 +53,7 @@ func checkPlan(t *testing.T, c Cluster, l Limits, r Result) {
 		shards[m.Shard] = true
 		require.NotEmpty(t, m.Reason)
 		alive := c.inState(sh.Voters, Active, Draining)
-		require.Greater(t, 2*len(alive), len(sh.Voters), "%+v: without a quorum nothing can be changed", m)
+		require.Greater(t, 2*len(alive), len(sh.Voters), "%+v changes a shard that has no quorum", m)
 		after := without(sh.Voters, m.Remove)
 		if m.Add != 0 {
 			n := c.node(m.Add)
@@ -66,7 +66,7 @@ func checkPlan(t *testing.T, c Cluster, l Limits, r Result) {
 			require.True(t, slices.Contains(sh.Voters, m.Remove) || slices.Contains(sh.Learners, m.Remove), "%+v", m)
 		}
 		aliveAfter := c.inState(after, Active, Draining)
-		require.Greater(t, 2*len(aliveAfter), len(after), "%+v leaves no quorum of living voters", m)
+		require.Greater(t, 2*len(aliveAfter), len(after), "%+v leaves no quorum of live voters", m)
 		healthy := c.inState(sh.Voters, Active)
 		require.GreaterOrEqual(t, len(c.inState(after, Active)), min(len(healthy), c.Replication), "%+v leaves fewer active voters", m)
 		if m.Kind == Spread || m.Kind == Balance || m.Kind == Finish && len(healthy) == c.Replication {
@@ -76,7 +76,7 @@ func checkPlan(t *testing.T, c Cluster, l Limits, r Result) {
 			require.GreaterOrEqual(t, r1, r0, "%+v: fewer racks", m)
 			require.GreaterOrEqual(t, h1, h0, "%+v: fewer hosts", m)
 		}
-		if m.Kind == Repair || m.Kind == Drain { // no other node would have been a better place
+		if m.Kind == Repair || m.Kind == Drain { // the destination must give the best spread
 			rest := append(c.inState(without(sh.Voters, m.Remove), Active), c.staying(without(sh.Voters, m.Remove))...)
 			z1, r1, h1 := c.domainsOf(append(slices.Clone(rest), m.Add))
 			for _, n := range c.Nodes {
@@ -84,11 +84,11 @@ func checkPlan(t *testing.T, c Cluster, l Limits, r Result) {
 					continue
 				}
 				z2, r2, h2 := c.domainsOf(append(slices.Clone(rest), n.ID))
-				require.LessOrEqual(t, cmp.Or(z2-z1, r2-r1, h2-h1), 0, "%+v: node %d would be a better place\n%s", m, n.ID, &c)
+				require.LessOrEqual(t, cmp.Or(z2-z1, r2-r1, h2-h1), 0, "%+v: node %d would give a better spread\n%s", m, n.ID, &c)
 			}
 		}
 		if slices.Contains(c.staying(sh.Voters), m.Remove) {
-			require.True(t, m.Kind == Finish || m.Kind == Surplus && len(healthy)+len(c.staying(sh.Voters)) > c.Replication, "%+v: that replica was to stay", m)
+			require.True(t, m.Kind == Finish || m.Kind == Surplus && len(healthy)+len(c.staying(sh.Voters)) > c.Replication, "%+v removes a replica during a leaders-only drain", m)
 		}
 		if m.Kind == Finish {
 			learners++
@@ -101,9 +101,9 @@ func checkPlan(t *testing.T, c Cluster, l Limits, r Result) {
 			}
 			if m.Add != 0 {
 				coming[m.Add] += sh.Bytes
-				require.False(t, c.node(m.Add).Full, "%+v: no room at all", m)
+				require.False(t, c.node(m.Add).Full, "%+v: destination is full", m)
 				if limit := c.node(m.Add).LimitBytes; limit > 0 {
-					require.LessOrEqual(t, c.held()[m.Add].bytes+coming[m.Add], limit, "%+v: no room", m)
+					require.LessOrEqual(t, c.held()[m.Add].bytes+coming[m.Add], limit, "%+v: destination exceeds its byte limit", m)
 				}
 			}
 		}
@@ -129,12 +129,12 @@ func checkPlan(t *testing.T, c Cluster, l Limits, r Result) {
 		require.Contains(t, sh.Voters, tr.To)
 		require.Equal(t, Active, c.node(tr.To).State, "%+v", tr)
 		for _, m := range r.Moves {
-			require.False(t, m.Shard == tr.Shard && m.Remove == tr.To, "%+v makes the replica leader that is about to go", tr)
+			require.False(t, m.Shard == tr.Shard && m.Remove == tr.To, "%+v transfers leadership to an outgoing replica", tr)
 		}
 	}
 }
 
-// checkSettled checks what must hold where Plan has nothing more to do.
+// checkSettled checks the invariants of a cluster whose plan is empty.
 func checkSettled(t *testing.T, c Cluster, problems []string) {
 	var active []uint64
 	for _, n := range c.Nodes {
@@ -146,7 +146,7 @@ func checkSettled(t *testing.T, c Cluster, problems []string) {
 	for _, sh := range c.Shards {
 		alive := c.inState(sh.Voters, Active, Draining)
 		if 2*len(alive) <= len(sh.Voters) {
-			require.NotEmpty(t, problems, "a shard lost its quorum, and nobody says so\n%s", &c)
+			require.NotEmpty(t, problems, "lost quorum was not reported\n%s", &c)
 			continue
 		}
 		require.Empty(t, sh.Learners, "shard %d\n%s", sh.ID, &c)
@@ -157,7 +157,7 @@ func checkSettled(t *testing.T, c Cluster, problems []string) {
 		} else if len(active) >= c.Replication && !limited {
 			require.Len(t, sh.Voters, c.Replication, "shard %d\n%s", sh.ID, &c)
 			require.Len(t, healthy, c.Replication, "shard %d\n%s", sh.ID, &c)
-			// The best spread that any set of nodes has.
+			// Find the best possible spread by brute force.
 			var best [3]int
 			subsets(active, c.Replication, func(set []uint64) {
 				z, r, h := c.domainsOf(set)
@@ -168,7 +168,7 @@ func checkSettled(t *testing.T, c Cluster, problems []string) {
 			z, r, h := c.domainsOf(healthy)
 			require.Equal(t, best, [3]int{z, r, h}, "spread of shard %d\n%s", sh.ID, &c)
 		} else if len(healthy)+len(kept) < c.Replication {
-			require.NotEmpty(t, problems, "shard %d has too few voters, and nobody says so\n%s", sh.ID, &c)
+			require.NotEmpty(t, problems, "under-replicated shard %d was not reported\n%s", sh.ID, &c)
 		}
 		if n := c.node(sh.Leader); n != nil && n.State == Draining {
 			require.Empty(t, healthy, "shard %d is led by a draining node\n%s", sh.ID, &c)
@@ -177,9 +177,9 @@ func checkSettled(t *testing.T, c Cluster, problems []string) {
 	checkLeaders(t, c)
 }
 
-// checkLeaders: no leader can go straight to another node and make things more even.
+// checkLeaders checks that no single transfer would improve the leader balance.
 func checkLeaders(t *testing.T, c Cluster) {
-	// Nobody knows who leads a shard without a quorum.
+	// Shards without a quorum have no leader.
 	c = c.clone()
 	c.Shards = slices.DeleteFunc(c.Shards, func(sh Shard) bool {
 		return 2*len(c.inState(sh.Voters, Active, Draining)) <= len(sh.Voters)
@@ -217,8 +217,7 @@ func randomLimits(r *rand.Rand) Limits {
 	return Limits{Moves: r.IntN(5), MovesPerNode: r.IntN(3), Transfers: r.IntN(4)}
 }
 
-// TestRandomClusters: from any state, in steps of any size of which some are not carried
-// out, every plan keeps the rules, and the cluster comes to rest where it should.
+// From a random state, every plan is valid and the cluster converges, even if some steps fail.
 func TestRandomClusters(t *testing.T) {
 	for seed := range uint64(clusters(6000)) {
 		walk(t, seed)
@@ -251,19 +250,18 @@ func walk(t *testing.T, seed uint64) {
 		for _, m := range plan.Moves {
 			sh := c.shard(m.Shard)
 			switch {
-			case r.IntN(4) == 0: // fails
-			case m.Add != 0 && !slices.Contains(sh.Learners, m.Add) && r.IntN(2) == 0: // half way
+			case r.IntN(4) == 0: // the move fails
+			case m.Add != 0 && !slices.Contains(sh.Learners, m.Add) && r.IntN(2) == 0: // the move stops after adding the learner
 				sh.Learners = append(sh.Learners, m.Add)
 			default:
 				applyMove(t, &c, m)
 			}
 		}
 	}
-	t.Fatal("does not settle")
+	t.Fatal("placement did not converge")
 }
 
-// TestOrderDoesNotMatter: neither of nodes, nor of shards, nor of replicas; and Plan
-// changes nothing of what it is given.
+// Plan does not modify its input or depend on the order of nodes, shards and replicas.
 func TestOrderDoesNotMatter(t *testing.T) {
 	for seed := range uint64(clusters(2000)) {
 		r := rand.New(rand.NewPCG(seed, 2))
@@ -282,9 +280,7 @@ func TestOrderDoesNotMatter(t *testing.T) {
 	}
 }
 
-// TestHardlyBackAndForth: on the way to rest a replica hardly ever comes back to a node that
-// it was moved from, or leaves one that it was moved to. In these small clusters, in which
-// everything is wrong at once and a shard is a good part of a node, it is one move in 20.
+// Few moves revise an earlier move: about one in 20, even in small and badly placed clusters.
 func TestHardlyBackAndForth(t *testing.T) {
 	again, total := 0, 0
 	for seed := range uint64(clusters(3000)) {
@@ -307,5 +303,5 @@ func TestHardlyBackAndForth(t *testing.T) {
 		}
 	}
 	t.Logf("%d of %d moves undid or redid an earlier one of the same shard", again, total)
-	require.LessOrEqual(t, again*100, 6*total, "moves that were made twice: %d of %d", again, total)
+	require.LessOrEqual(t, again*100, 6*total, "%d of %d moves revised an earlier move", again, total)
 }

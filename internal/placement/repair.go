@@ -6,11 +6,11 @@ import (
 	"slices"
 )
 
-// gain is how much lower, at least, the cost has to be for one choice to be better than
-// another: more than what rounding makes, and less than what a replica makes.
+// epsilon is the smallest significant cost difference. It is larger than rounding errors and
+// smaller than the cost of a replica.
 const gain = 1e-9
 
-// finish decides on learners: they are under way, so no limit stands in their way.
+// finish promotes or removes learners. Limits do not apply, as these moves are already in progress.
 func (s *state) finish() {
 	for i := range s.shards {
 		sh := &s.shards[i]
@@ -18,11 +18,11 @@ func (s *state) finish() {
 			id := sh.Learners[j]
 			switch {
 			case sh.taken:
-			case len(sh.Voters) == 0 || !sh.quorum(): // nothing can be changed
+			case len(sh.Voters) == 0 || !sh.quorum(): // configuration changes need a quorum
 			case n < 0 || s.nodes[n].State == Dead:
-				s.move(Finish, sh, -1, -1, id, "the learner on node %d is given up: the node is dead", id)
+				s.move(Finish, sh, -1, -1, id, "removing the learner on node %d: the node is dead", id)
 			case s.nodes[n].State == Draining:
-				s.move(Finish, sh, -1, n, 0, "the learner on node %d is given up: the node is draining", id)
+				s.move(Finish, sh, -1, n, 0, "removing the learner on node %d: the node is draining", id)
 			default:
 				s.finishLearner(sh, n)
 			}
@@ -30,13 +30,13 @@ func (s *state) finish() {
 	}
 }
 
-// finishLearner makes the learner on active node n a voter, in the place of the replica
-// that is best to lose, or gives it up where no replica is worth losing for it.
+// finishLearner promotes the learner on active node n in place of the least useful voter, or
+// removes the learner if that would not improve the placement.
 func (s *state) finishLearner(sh *shard, n int) {
 	id := s.nodes[n].ID
 	if len(sh.active) < s.replication {
 		remove, gone := s.leaving(sh, true)
-		s.move(Finish, sh, n, remove, gone, "the learner on node %d becomes the voter that is missing", id)
+		s.move(Finish, sh, n, remove, gone, "promoting the learner on node %d to replace a missing voter", id)
 		return
 	}
 	drop, best, bestCost := n, s.spreadOf(sh.active, -1, -1), s.costOf(n, sh, -1)
@@ -47,15 +47,15 @@ func (s *state) finishLearner(sh *shard, n int) {
 		}
 	}
 	if drop == n {
-		s.move(Finish, sh, -1, n, 0, "the learner on node %d is given up: the voters are as good without it", id)
+		s.move(Finish, sh, -1, n, 0, "removing the learner on node %d: it would not improve the placement", id)
 		return
 	}
-	s.move(Finish, sh, n, drop, 0, "the learner on node %d becomes a voter in place of the one on node %d", id, s.nodes[drop].ID)
+	s.move(Finish, sh, n, drop, 0, "promoting the learner on node %d to replace the voter on node %d", id, s.nodes[drop].ID)
 }
 
-// leaving is the replica that goes when an active one comes: a dead one by id, else a
-// draining one by index, else one that may stay if there are others enough, else none
-// (-1, 0). Of draining ones the leader goes last.
+// outgoing picks the replica to remove: the ID of a dead node, or else the index of a draining
+// node, preferring followers. Nodes in a leaders-only drain qualify only if enough is true. It
+// returns (-1, 0) if there is no candidate.
 func (s *state) leaving(sh *shard, enough bool) (remove int, gone uint64) {
 	if len(sh.dead) > 0 {
 		return -1, sh.dead[0]
@@ -93,8 +93,7 @@ func (s *state) repair() {
 			todo = append(todo, sh)
 		}
 	}
-	// Those first that can lose the fewest voters; a shard with a voter that is missing or
-	// dead can lose fewer than one whose voters are all there.
+	// Start with the shards that can tolerate the fewest further failures.
 	spare := func(sh *shard) int { return sh.living() - (len(sh.Voters)/2 + 1) }
 	slices.SortStableFunc(todo, func(a, b *shard) int { return spare(a) - spare(b) })
 	for _, sh := range todo {
@@ -104,40 +103,39 @@ func (s *state) repair() {
 			full = append(full, sh)
 		case candidates == 0:
 			blocked = append(blocked, sh)
-		case add < 0 || !s.room(): // its turn comes
+		case add < 0 || !s.room(): // deferred to a later plan
 			sh.taken = true
 		default:
 			s.replace(sh, add)
 		}
 	}
-	s.shardProblem(empty, "%s no replica anywhere: restore from a backup")
-	s.shardProblem(lost, "%s lost the quorum, with the voters on dead nodes: bring one of those nodes back")
-	s.shardProblem(full, "%s nowhere to put a replica: no active node without one has room for its bytes; add a node or disk space")
-	s.shardProblem(blocked, "%s nowhere to put a replica: every active node has one already; let another node join")
+	s.shardProblem(empty, "%s no replicas; restore from a backup")
+	s.shardProblem(lost, "%s lost quorum because too many voters are on dead nodes; restart those nodes")
+	s.shardProblem(full, "%s no destination for a new replica: no eligible node has enough free space; add a node or disk space")
+	s.shardProblem(blocked, "%s no destination for a new replica: every active node already has one; add a node")
 }
 
-// replace plans the move that gives node add a replica, in place of one that is to go.
+// replace plans a new replica on node add in place of a dead, draining or missing one.
 func (s *state) replace(sh *shard, add int) {
 	remove, gone := s.leaving(sh, false)
 	if len(sh.Voters) < s.replication && gone == 0 {
-		remove = -1 // a draining voter stays until there are enough
+		remove = -1 // keep draining voters while the shard is under-replicated
 	}
 	switch {
-	case remove >= 0 && s.busy(remove): // its turn comes
+	case remove >= 0 && s.busy(remove): // deferred to a later plan
 		sh.taken = true
 	case gone != 0:
-		s.move(Repair, sh, add, -1, gone, "node %d is dead: its replica is made anew on %s", gone, s.name(add))
+		s.move(Repair, sh, add, -1, gone, "node %d is dead: recreating its replica on %s", gone, s.name(add))
 	case remove >= 0:
-		s.move(Drain, sh, add, remove, 0, "node %d is draining: its replica goes to %s", s.nodes[remove].ID, s.name(add))
+		s.move(Drain, sh, add, remove, 0, "node %d is draining: moving its replica to %s", s.nodes[remove].ID, s.name(add))
 	default:
-		s.move(Repair, sh, add, -1, 0, "the shard has %d of %d voters: one more on %s", len(sh.Voters), s.replication, s.name(add))
+		s.move(Repair, sh, add, -1, 0, "shard has %d of %d voters: adding one on %s", len(sh.Voters), s.replication, s.name(add))
 	}
 }
 
-// destination is the active node that should get a replica beside those that are kept: the
-// one with the best spread, of those the one that costs least. It is -1 where all nodes
-// with that spread take part in enough moves already. Candidates counts the nodes that could take it, and cramped
-// those that lack the room.
+// destination picks the node for a new replica by best spread, then lowest cost. It returns -1 if
+// all nodes with the best spread are at their move limit. It also counts the eligible nodes and
+// those rejected for lack of space.
 func (s *state) destination(sh *shard) (add, candidates, cramped int) {
 	add = -1
 	var best spread
@@ -166,8 +164,7 @@ func (s *state) destination(sh *shard) (add, candidates, cramped int) {
 	return add, candidates, cramped
 }
 
-// surplus removes voters that are too many: dead ones, then those on draining nodes, then those
-// whose loss costs least.
+// surplus removes excess voters: dead ones first, then draining ones, then the least useful.
 func (s *state) surplus() {
 	for i := range s.shards {
 		sh := &s.shards[i]
@@ -177,11 +174,11 @@ func (s *state) surplus() {
 		remove, gone := s.leaving(sh, true)
 		switch {
 		case gone != 0:
-			s.move(Surplus, sh, -1, -1, gone, "the shard has %d voters and is to have %d, and node %d is dead", len(sh.Voters), s.replication, gone)
-		case len(sh.active)+len(sh.staying) < s.replication: // the draining ones are still needed
+			s.move(Surplus, sh, -1, -1, gone, "shard has %d voters but needs %d, and node %d is dead", len(sh.Voters), s.replication, gone)
+		case len(sh.active)+len(sh.staying) < s.replication: // the draining voters are still needed
 		case remove >= 0:
 			if !s.busy(remove) {
-				s.move(Surplus, sh, -1, remove, 0, "the shard has %d voters and is to have %d, and node %d is draining", len(sh.Voters), s.replication, s.nodes[remove].ID)
+				s.move(Surplus, sh, -1, remove, 0, "shard has %d voters but needs %d, and node %d is draining", len(sh.Voters), s.replication, s.nodes[remove].ID)
 			}
 		default:
 			s.dropWorst(sh)
@@ -200,11 +197,12 @@ func (s *state) dropWorst(sh *shard) {
 		}
 	}
 	if !s.busy(drop) {
-		s.move(Surplus, sh, -1, drop, 0, "the shard has %d voters and is to have %d, and the one on %s is the easiest to spare", len(sh.Voters), s.replication, s.name(drop))
+		s.move(Surplus, sh, -1, drop, 0, "shard has %d voters but needs %d: removing the one on %s", len(sh.Voters), s.replication, s.name(drop))
 	}
 }
 
-// shardProblem says one sentence of all these shards; format begins with them.
+// shardProblem reports one problem for all the given shards. The %s in format receives a phrase
+// such as "shards 1, 2 have".
 func (s *state) shardProblem(shards []*shard, format string) {
 	if len(shards) == 0 {
 		return

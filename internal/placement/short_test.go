@@ -2,7 +2,7 @@ package placement
 
 import "testing"
 
-// clusters is how many random clusters a property is checked on.
+// clusters returns the number of random clusters to test, which is lower under -short.
 func clusters(n int) int {
 	if testing.Short() {
 		return n / 10

@@ -10,13 +10,12 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// apply carries one plan out at once, in the way that a cluster would: transfers, then
-// moves; the leader of a shard that loses its leader's replica is one of those left.
+// apply executes a plan on c. If a leader's replica is removed, a remaining voter takes over.
 func apply(t testing.TB, c *Cluster, r Result) {
 	for _, tr := range r.Transfers {
 		sh := c.shard(tr.Shard)
 		require.Equal(t, sh.Leader, tr.From, "transfer of shard %d from a node that does not lead it", tr.Shard)
-		require.Contains(t, sh.Voters, tr.To, "transfer of shard %d to a node that is no voter", tr.Shard)
+		require.Contains(t, sh.Voters, tr.To, "transfer of shard %d to a non-voter", tr.Shard)
 		sh.Leader = tr.To
 	}
 	for _, m := range r.Moves {
@@ -26,14 +25,14 @@ func apply(t testing.TB, c *Cluster, r Result) {
 
 func applyMove(t testing.TB, c *Cluster, m Move) {
 	sh := c.shard(m.Shard)
-	require.False(t, m.Add == 0 && m.Remove == 0, "an empty move")
+	require.False(t, m.Add == 0 && m.Remove == 0, "move neither adds nor removes a replica")
 	if m.Add != 0 {
 		require.NotContains(t, sh.Voters, m.Add, "%+v: two replicas on one node", m)
 		sh.Learners = without(sh.Learners, m.Add)
 		sh.Voters = append(sh.Voters, m.Add)
 	}
 	if m.Remove != 0 {
-		require.True(t, slices.Contains(sh.Voters, m.Remove) || slices.Contains(sh.Learners, m.Remove), "%+v removes what is not there", m)
+		require.True(t, slices.Contains(sh.Voters, m.Remove) || slices.Contains(sh.Learners, m.Remove), "%+v removes a nonexistent replica", m)
 		sh.Voters, sh.Learners = without(sh.Voters, m.Remove), without(sh.Learners, m.Remove)
 	}
 	if !slices.Contains(sh.Voters, sh.Leader) {
@@ -80,7 +79,7 @@ func (c *Cluster) clone() Cluster {
 	return out
 }
 
-// String is the cluster on few lines, for failures.
+// String formats the cluster for failure messages.
 func (c *Cluster) String() string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "replication %d\n", c.Replication)
@@ -93,8 +92,8 @@ func (c *Cluster) String() string {
 	return b.String()
 }
 
-// settle plans and applies until a plan is empty, and returns all moves and transfers. It
-// fails where a cluster never settles.
+// settle applies plans until one is empty and returns all steps taken. It fails the test if the
+// cluster does not converge.
 func settle(t testing.TB, c *Cluster, l Limits) (all Result) {
 	t.Helper()
 	bound := 20 * (len(c.Shards)*c.Replication + len(c.Nodes) + 5)
@@ -108,11 +107,11 @@ func settle(t testing.TB, c *Cluster, l Limits) (all Result) {
 		all.Transfers = append(all.Transfers, r.Transfers...)
 		apply(t, c, r)
 	}
-	t.Fatalf("no end after %d plans:\n%s", bound, c)
+	t.Fatalf("no convergence after %d plans:\n%s", bound, c)
 	return all
 }
 
-// evenly makes shards with the replicas dealt out in turn to the first nodes.
+// evenly returns a cluster with replicas assigned round-robin.
 func evenly(shards, nodes, replication int, bytes uint64) Cluster {
 	c := Cluster{Replication: replication}
 	for i := range nodes {
@@ -129,7 +128,7 @@ func evenly(shards, nodes, replication int, bytes uint64) Cluster {
 	return c
 }
 
-// held is what a node has.
+// held is the load on one node.
 type held struct {
 	replicas, leaders int
 	bytes             uint64
@@ -154,7 +153,7 @@ func (c *Cluster) held() map[uint64]held {
 	return out
 }
 
-// random draws a cluster; everything may be wrong with it that can be wrong with one.
+// random returns a random cluster, which may have any combination of placement problems.
 func random(r *rand.Rand) Cluster {
 	c := Cluster{Replication: []int{1, 3, 3, 3, 5}[r.IntN(5)]}
 	nodes := 1 + r.IntN(9)
@@ -182,7 +181,7 @@ func random(r *rand.Rand) Cluster {
 		for _, n := range r.Perm(nodes)[:min(nodes, c.Replication)] {
 			sh.Voters = append(sh.Voters, uint64(n+1))
 		}
-		if r.IntN(4) == 0 { // too few, too many, a learner, an unknown node
+		if r.IntN(4) == 0 { // drop a voter, or add an unknown node, a voter or a learner
 			switch k := r.IntN(4); {
 			case k == 0 && len(sh.Voters) > 1:
 				sh.Voters = sh.Voters[1:]
@@ -203,7 +202,7 @@ func random(r *rand.Rand) Cluster {
 		}
 		c.Shards = append(c.Shards, sh)
 	}
-	if r.IntN(4) == 0 { // limits that bind some
+	if r.IntN(4) == 0 { // limit the capacity of some nodes
 		for i := range c.Nodes {
 			if r.IntN(2) == 0 {
 				c.Nodes[i].LimitBytes = 1 + r.Uint64N(1+mean*uint64(len(c.Shards)))

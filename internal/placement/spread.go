@@ -1,12 +1,12 @@
 package placement
 
-// spread tells how well a set of replicas is spread over failure domains.
+// spread measures how a replica set is distributed over failure domains.
 type spread struct {
-	zones, racks, hosts             int // distinct
-	zonePairs, rackPairs, hostPairs int // replicas that share one
+	zones, racks, hosts             int // number of distinct domains
+	zonePairs, rackPairs, hostPairs int // pairs of replicas that share a domain
 }
 
-// compare is below 0 where a is worse than b, for sets of the same size.
+// compare returns a negative number if a is worse than b. The sets must be the same size.
 func (a spread) compare(b spread) int {
 	if d := a.compareDomains(b); d != 0 {
 		return d
@@ -19,8 +19,7 @@ func (a spread) compare(b spread) int {
 	return 0
 }
 
-// compareDomains looks at the numbers of distinct domains only, from the largest domain
-// to the smallest.
+// compareDomains compares the numbers of distinct zones, then racks, then hosts.
 func (a spread) compareDomains(b spread) int {
 	for _, d := range [...]int{a.zones - b.zones, a.racks - b.racks, a.hosts - b.hosts} {
 		if d != 0 {
@@ -30,11 +29,11 @@ func (a spread) compareDomains(b spread) int {
 	return 0
 }
 
-// spreadOf the nodes with these indexes, which are distinct; without, if it is one of
-// them, is left out, and with is added where it is not below 0.
+// spreadOf returns the spread of a set of node indexes after removing without and adding with.
+// Either may be -1 for none.
 func (s *state) spreadOf(set []int, without, with int) spread {
 	var out spread
-	member := func(i int) int { // the index in the set of its i-th member; -1: left out
+	member := func(i int) int { // node index of the ith member, or -1 if excluded
 		switch {
 		case i == len(set):
 			return with
@@ -48,7 +47,7 @@ func (s *state) spreadOf(set []int, without, with int) spread {
 		if n < 0 {
 			continue
 		}
-		zone, rack, host := true, true, true // whether it is the first in its domain
+		zone, rack, host := true, true, true // whether n is the first in its domain
 		for j := 0; j < i; j++ {
 			m := member(j)
 			if m < 0 {

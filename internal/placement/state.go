@@ -6,40 +6,40 @@ import (
 	"strings"
 )
 
-// node is a Node with what it will hold once all moves chosen so far are done.
+// node is a Node with its projected load after the planned moves.
 type node struct {
 	Node
 	weight           float64
-	zone, rack, host int // numbers of the domains; a rack's is its zone's alone, a host's its rack's
+	zone, rack, host int // cluster-wide unique domain numbers
 	replicas         int
 	bytes            float64
-	peak             float64 // bytes, if all comes and nothing goes
-	moves            int     // that it takes part in
+	peak             float64 // bytes after all additions and before any removal
+	moves            int     // planned moves that involve this node
 }
 
-// shard is a Shard by indexes of nodes, all of them active, draining or dead.
+// shard is a Shard with its replicas grouped by node state, as indexes into state.nodes.
 type shard struct {
 	Shard
 	active, draining, learners []int
-	// staying are those on draining nodes that only the leaders leave.
+	// staying lists the voters on nodes in a leaders-only drain.
 	staying []int
-	// dead are ids: there may be no node for them.
+	// dead holds node IDs rather than indexes, because the nodes may be unknown.
 	dead   []uint64
 	size   float64
-	leader int  // index; -1: none that lives
+	leader int  // node index, or -1 if there is no live leader
 	moving bool // has a move or a transfer in this plan
-	taken  bool // gets no move, or no more, in this plan
+	taken  bool // excluded from further moves in this plan
 }
 
-// state of one run of Plan. Nodes and shards are in the order of their ids.
+// state is the working state of one call to Plan. Nodes and shards are sorted by ID.
 type state struct {
 	nodes       []node
 	shards      []shard
 	replication int
 	limits      Limits
-	index       map[uint64]int // of nodes, by id
+	index       map[uint64]int // maps a node ID to its index in nodes
 	actives     []int          // indexes of active nodes
-	// Mean load of a weight of 1, if all replicas were on active nodes.
+	// Mean load per unit of weight, assuming that all replicas are on active nodes.
 	meanReplicas, meanBytes float64
 
 	moves     []Move
@@ -49,7 +49,7 @@ type state struct {
 
 func newState(c Cluster, l Limits) (*state, error) {
 	if c.Replication < 1 {
-		return nil, fmt.Errorf("replication is %d: want at least 1", c.Replication)
+		return nil, fmt.Errorf("replication factor must be at least 1, got %d", c.Replication)
 	}
 	s := &state{replication: c.Replication, limits: l, index: map[uint64]int{}}
 	if err := s.addNodes(c.Nodes); err != nil {
@@ -74,7 +74,7 @@ func (s *state) addNodes(nodes []Node) error {
 	}
 	for i, n := range nodes {
 		if n.ID == 0 {
-			return fmt.Errorf("a node has the id 0: want ids from 1")
+			return fmt.Errorf("node ID must be nonzero")
 		}
 		if i > 0 && nodes[i-1].ID == n.ID {
 			return fmt.Errorf("node %d is listed twice", n.ID)
@@ -108,7 +108,7 @@ func (s *state) addShards(shards []Shard) error {
 		seen := map[uint64]bool{}
 		for j, id := range slices.Concat(in.Voters, in.Learners) {
 			if seen[id] {
-				return fmt.Errorf("shard %d has two replicas on node %d: there can be one", in.ID, id)
+				return fmt.Errorf("shard %d has two replicas on node %d", in.ID, id)
 			}
 			seen[id] = true
 			n, known := s.index[id]
@@ -164,7 +164,7 @@ func (s *state) measure() {
 	}
 	if weight > 0 {
 		s.meanReplicas = float64(len(s.shards)*s.replication) / weight
-		// Where all that there is hardly matters, neither does how it lies.
+		// The floor keeps a few bytes from outweighing replica counts in a nearly empty cluster.
 		s.meanBytes = max(bytes*float64(s.replication)/weight, ToleranceBytes/Tolerance)
 	}
 }
@@ -177,31 +177,31 @@ func (s *state) load(n int, sh *shard, by int) {
 	}
 }
 
-// cost of a node that held so much more.
+// cost returns the cost of n after adding the given replicas and bytes.
 func (s *state) cost(n *node, replicas int, bytes float64) float64 {
 	r := float64(n.replicas+replicas) / (n.weight * s.meanReplicas)
 	b := 0.0
 	if s.meanBytes > 0 {
 		b = (n.bytes + bytes) / (n.weight * s.meanBytes)
 	}
-	// The conversions keep a compiler from fusing: every machine is to plan the same.
+	// The conversions prevent fused multiply-add, so all architectures compute the same plan.
 	return n.weight * (float64(r*r) + float64(b*b))
 }
 
-// costOf giving the shard's replica to node n (by is 1) or taking it away (-1).
+// costOf returns the cost change of adding (by = 1) or removing (by = -1) a replica on node n.
 func (s *state) costOf(n int, sh *shard, by int) float64 {
 	nd := &s.nodes[n]
 	return s.cost(nd, by, float64(by)*sh.size) - s.cost(nd, 0, 0)
 }
 
-// quorum tells whether enough voters live to change anything.
+// quorum reports whether a majority of the voters is alive.
 func (sh *shard) quorum() bool {
 	return sh.living() > len(sh.Voters)/2
 }
 
 func (sh *shard) living() int { return len(sh.active) + len(sh.draining) + len(sh.staying) }
 
-// kept are the nodes whose replicas are not to go.
+// kept returns the voters that do not need to move.
 func (sh *shard) kept() []int {
 	if len(sh.staying) == 0 {
 		return sh.active
@@ -209,29 +209,28 @@ func (sh *shard) kept() []int {
 	return slices.Concat(sh.active, sh.staying)
 }
 
-// room tells whether one more move may be planned, and busy which nodes may not take part
-// in one.
+// mayMove reports whether the limits allow another move.
 func (s *state) room() bool { return s.limits.Moves == 0 || len(s.moves) < s.limits.Moves }
 
 func (s *state) busy(n int) bool {
 	return s.limits.MovesPerNode > 0 && s.nodes[n].moves >= s.limits.MovesPerNode
 }
 
-// fits tells whether a node's limit of bytes allows one more replica.
+// fits reports whether node n has space for a replica of sh.
 func (s *state) fits(n int, sh *shard) bool { return s.nodes[n].roomFor(sh.size) }
 
 func (n *node) roomFor(bytes float64) bool {
 	return !n.Full && (n.LimitBytes == 0 || n.peak+bytes <= float64(n.LimitBytes))
 }
 
-// move plans a move. Add and remove are indexes of nodes, or below 0 for none; gone is the
-// id of a replica that is removed from a node that does not live.
+// move plans a move. add and remove are node indexes, or -1 for none. deadID, if nonzero, is a dead
+// node whose replica is removed.
 func (s *state) move(kind Kind, sh *shard, add, remove int, gone uint64, format string, args ...any) {
 	m := Move{Shard: sh.ID, Kind: kind, Remove: gone, Reason: fmt.Sprintf(format, args...)}
 	if add >= 0 {
 		m.Add = s.nodes[add].ID
 		s.nodes[add].moves++
-		if !slices.Contains(sh.learners, add) { // a learner is counted already
+		if !slices.Contains(sh.learners, add) { // a learner's load is already counted
 			s.load(add, sh, +1)
 		}
 	}
@@ -247,7 +246,7 @@ func (s *state) move(kind Kind, sh *shard, add, remove int, gone uint64, format 
 	sh.moving, sh.taken = true, true
 }
 
-// name of a node for people: its id, and where it is if that is known.
+// name formats a node's ID and failure domains for Move.Reason.
 func (s *state) name(n int) string {
 	var where []string
 	for _, d := range [...]struct{ kind, name string }{{"zone", s.nodes[n].Zone}, {"rack", s.nodes[n].Rack}, {"host", s.nodes[n].Host}} {

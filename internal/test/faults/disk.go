@@ -12,20 +12,20 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// Disk is a file system that misbehaves on order.
+// Disk wraps a file system and injects the faults selected by a Config.
 type Disk struct {
-	vfs.FS // what it rests on
+	vfs.FS
 
 	mu struct {
 		sync.Mutex
 		order Order
 		left  int64
-		moved chan struct{} // closed with the next order
+		moved chan struct{} // closed when the configuration changes
 	}
 	slowed, stalled, failed, refused atomic.Uint64
 }
 
-// NewDisk behaves well.
+// NewDisk wraps fs with no faults enabled.
 func NewDisk(fs vfs.FS) *Disk {
 	d := &Disk{FS: fs}
 	d.mu.moved = make(chan struct{})
@@ -40,7 +40,7 @@ func (d *Disk) obey(o Order) {
 	d.mu.moved = make(chan struct{})
 }
 
-// delay is before every operation that takes time.
+// delay sleeps for the configured latency, or until the configuration changes.
 func (d *Disk) delay() {
 	d.mu.Lock()
 	slow, moved := d.mu.order.Slow, d.mu.moved
@@ -57,7 +57,7 @@ func (d *Disk) delay() {
 	}
 }
 
-// sync is before every sync.
+// sync injects the faults configured for sync operations.
 func (d *Disk) sync() error {
 	d.delay()
 	for hung := false; ; hung = true {
@@ -78,7 +78,7 @@ func (d *Disk) sync() error {
 	}
 }
 
-// take is before a file grows by n bytes.
+// reserve accounts for a file growing by n bytes. It returns ENOSPC if they do not fit.
 func (d *Disk) take(n int64) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -93,7 +93,7 @@ func (d *Disk) take(n int64) error {
 	return nil
 }
 
-// blockBytes is what the smallest file takes.
+// blockBytes is the space charged for creating a file.
 const blockBytes = 4096
 
 // Create implements vfs.FS.
@@ -159,11 +159,11 @@ func (d *Disk) wrap(f vfs.File, err error) (vfs.File, error) {
 	return w, nil
 }
 
-// file is written by one goroutine at a time, as Pebble does.
+// file injects faults into an open file. Writes must not be concurrent.
 type file struct {
 	vfs.File
 	d        *Disk
-	at, size int64 // of the next Write; of the file
+	at, size int64 // offset of the next Write, and file size
 }
 
 func (f *file) Write(p []byte) (int, error) {

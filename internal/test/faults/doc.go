@@ -1,14 +1,10 @@
-// Package faults makes the disk and the clock of one kvd process misbehave as it is told
-// over a unix socket. Only programs that were built with the tag chaos listen; Send, for
-// whoever gives the orders, is in all.
+// Package faults injects disk and clock faults into a kvd process, controlled over a Unix socket.
+// The listener requires the chaos build tag; Send does not.
 //
-// The disk is a wrapper of Pebble's file system: slow, hanging, failing or full. A
-// wrapper does not lose what was written without a sync; crash copies of an in-memory
-// file system do that, in the engine's own tests. The clock is shifted against the
-// host's, in what Now returns: timers go on.
+// The disk can be slow, stalled, failing or full. It does not lose unsynced writes; package memfs
+// simulates that. A clock shift affects Now but not timers.
 //
-// The protocol is a line of JSON each way, Order and State, as often as one likes on a
-// connection.
+// Each request is a Config and each response a State, encoded as one line of JSON.
 package faults
 
 import (
@@ -20,45 +16,44 @@ import (
 	"time"
 )
 
-// Order is how disk and clock behave from now on; the zero value: well. What hangs goes
-// on as soon as an order no longer says so.
+// Config selects the active faults and replaces the previous selection. The zero value disables all
+// faults and resumes stalled operations.
 type Order struct {
-	// Slow is what each write, sync and read takes longer.
+	// Slow is the latency added to each read, write and sync.
 	Slow time.Duration `json:"slow,omitempty"`
-	// StallSync lets syncs hang, FailSync lets them fail.
+	// StallSync blocks syncs. FailSync makes them return EIO.
 	StallSync bool `json:"stall_sync,omitempty"`
 	FailSync  bool `json:"fail_sync,omitempty"`
-	// Full tells that files can grow by Left bytes more, all together.
+	// Full limits the total growth of all files to Left bytes.
 	Full bool  `json:"full,omitempty"`
 	Left int64 `json:"left,omitempty"`
-	// Shift of the clock.
+	// Shift is the offset added to the clock.
 	Shift time.Duration `json:"shift,omitempty"`
 }
 
-// State is what orders have done so far, counted since the process began.
+// State counts the faults injected since the process started.
 type State struct {
-	Slowed  uint64 `json:"slowed"`  // operations that took longer
-	Stalled uint64 `json:"stalled"` // syncs that were made to hang
-	Failed  uint64 `json:"failed"`  // syncs that failed
-	Refused uint64 `json:"refused"` // operations for which there was no room
-	Shifted uint64 `json:"shifted"` // times that somebody was told a shifted time
-	// Now is the process's clock.
+	Slowed  uint64 `json:"slowed"`  // delayed operations
+	Stalled uint64 `json:"stalled"` // blocked syncs
+	Failed  uint64 `json:"failed"`  // failed syncs
+	Refused uint64 `json:"refused"` // operations that returned ENOSPC
+	Shifted uint64 `json:"shifted"` // clock readings with an offset
+	// Now is the current time on the process's clock.
 	Now time.Time `json:"now"`
-	// Err is why the order was not carried out.
+	// Err is set if the request was rejected.
 	Err string `json:"err,omitempty"`
 }
 
-// Send gives an order to the process that listens on the socket, and returns what is then
-// so.
+// Send applies a Config to the process listening on socket and returns its state.
 func Send(ctx context.Context, socket string, o Order) (State, error) {
 	var d net.Dialer
 	conn, err := d.DialContext(ctx, "unix", socket)
 	if err != nil {
-		return State{}, fmt.Errorf("faults: %w: was this kvd built with the tag chaos and given a socket?", err)
+		return State{}, fmt.Errorf("faults: %w; check that kvd was built with -tags chaos and listens on this socket", err)
 	}
 	stop := context.AfterFunc(ctx, func() { _ = conn.Close() })
 	defer stop()
-	defer func() { _ = conn.Close() }() // twice is no harm
+	defer func() { _ = conn.Close() }() // closing twice is harmless
 	var st State
 	if err := json.NewEncoder(conn).Encode(o); err != nil {
 		return st, fmt.Errorf("faults: %w", err)
@@ -67,7 +62,7 @@ func Send(ctx context.Context, socket string, o Order) (State, error) {
 		return st, fmt.Errorf("faults: %w", err)
 	}
 	if st.Err != "" {
-		return st, fmt.Errorf("faults: the process refused: %s", st.Err)
+		return st, fmt.Errorf("faults: request rejected: %s", st.Err)
 	}
 	return st, nil
 }

@@ -17,7 +17,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// Files that grow use up what is left; what is written over does not.
+// Growing a file consumes free space, but overwriting it does not.
 func TestFullDisk(t *testing.T) {
 	d := NewDisk(vfs.NewMem())
 	f, err := d.Create("a", vfs.WriteCategoryUnspecified)
@@ -30,7 +30,7 @@ func TestFullDisk(t *testing.T) {
 	require.NoError(t, err)
 	for range 2 {
 		_, err = f.Write(make([]byte, 5000))
-		require.NoError(t, err, "these bytes were the file's already")
+		require.NoError(t, err, "overwriting must not need free space")
 	}
 	_, err = f.Write(make([]byte, 5000))
 	require.NoError(t, err)
@@ -46,7 +46,7 @@ func TestFullDisk(t *testing.T) {
 	require.NoError(t, g.Close())
 	require.NoError(t, d.Remove("old"))
 	_, err = f.Write(make([]byte, 1))
-	require.NoError(t, err, "what is removed makes room")
+	require.NoError(t, err, "removing a file must free its space")
 	d.obey(Order{})
 	_, err = f.Write(make([]byte, 1))
 	require.NoError(t, err)
@@ -64,7 +64,7 @@ func TestOrders(t *testing.T) {
 	require.WithinDuration(t, time.Now().Add(time.Hour), st.Now, time.Minute)
 	require.WithinDuration(t, time.Now().Add(time.Hour), l.Clock.Now(), time.Minute)
 
-	// A sync that hangs goes on with the next order, one that is to fail too.
+	// A stalled sync resumes when the configuration changes, and fails if FailSync is now set.
 	l.Disk.FS = vfs.NewMem()
 	f, err := l.Disk.Create("x", vfs.WriteCategoryUnspecified)
 	require.NoError(t, err)
@@ -97,5 +97,5 @@ func TestOrders(t *testing.T) {
 	require.NoError(t, conn.Close())
 	require.NoError(t, l.Close())
 	_, err = Send(ctx, path, Order{})
-	require.ErrorContains(t, err, "built with the tag chaos")
+	require.ErrorContains(t, err, "-tags chaos")
 }

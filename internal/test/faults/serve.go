@@ -19,8 +19,8 @@ import (
 	"github.com/kvd-io/kvd/internal/clock"
 )
 
-// Clock is the host's, shifted on order. Unlike a real wall clock that jumps, it also
-// spoils durations that are taken from two answers of Now: the harsher fault of the two.
+// Clock adds a configurable offset to the system clock. Unlike a real wall clock jump, the offset
+// also affects monotonic readings, which makes it the harsher fault.
 type Clock struct {
 	clock.Clock
 	shift   atomic.Int64
@@ -36,7 +36,7 @@ func (c *Clock) Now() time.Time {
 	return c.Clock.Now().Add(shift)
 }
 
-// Listener carries out orders.
+// Listener applies fault requests to its Disk and Clock.
 type Listener struct {
 	Disk  *Disk
 	Clock *Clock
@@ -50,8 +50,7 @@ type Listener struct {
 	}
 }
 
-// Listen takes orders on a unix socket. What a process that was killed left at the path is
-// removed.
+// Listen accepts fault requests on a Unix socket, replacing any stale socket at path.
 func Listen(path string) (*Listener, error) {
 	if err := os.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("faults: %w", err)
@@ -70,7 +69,7 @@ func (s *Listener) accept() {
 	for {
 		conn, err := s.l.Accept()
 		if err != nil {
-			return // closed
+			return // the listener was closed
 		}
 		s.mu.Lock()
 		if s.mu.closed {
@@ -101,7 +100,7 @@ func (s *Listener) talk(conn net.Conn) {
 		case errors.Is(err, io.EOF) || errors.As(err, new(*net.OpError)):
 			return
 		default:
-			// The rest of the stream can not be told from the mistake.
+			// The decoder cannot recover from a malformed request, so close the connection.
 			answer.Err = err.Error()
 			_ = out.Encode(answer)
 			return
@@ -122,7 +121,7 @@ func (s *Listener) obey(o Order) State {
 	}
 }
 
-// Close takes no more orders, and lets disk and clock behave well.
+// Close stops the listener and disables all faults.
 func (s *Listener) Close() error {
 	err := s.l.Close()
 	s.mu.Lock()

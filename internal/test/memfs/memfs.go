@@ -1,5 +1,4 @@
-// Package memfs is Pebble's file system in memory with crash copies, for tests and the
-// simulator.
+// Package memfs provides an in-memory Pebble file system for simulating crashes.
 package memfs
 
 import (
@@ -9,19 +8,18 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// FS is a crashable vfs.MemFS of which a crash copy may be taken while it is in use. With
-// MemFS itself (v2.1.7) that hangs now and then: CrashClone takes a lock for writing which
-// Link, Lock and ReuseForWrite each take twice for reading, and between the two of one
-// goroutine the copy of another waits for the first, and the second for the copy.
+// FS is a vfs.MemFS whose CrashClone is safe to call concurrently with other operations. In Pebble
+// v2.1.7, Link, Lock and ReuseForWrite acquire a read lock recursively, which deadlocks if
+// CrashClone requests the write lock in between.
 type FS struct {
 	*vfs.MemFS
-	twice sync.RWMutex // held shared by what takes MemFS's lock twice
+	twice sync.RWMutex // excludes CrashClone during those operations
 }
 
-// New is empty.
+// New returns an empty file system.
 func New() *FS { return &FS{MemFS: vfs.NewCrashableMem()} }
 
-// CrashClone is what a crash now would leave; see vfs.MemFS.
+// CrashClone returns a copy of the file system as it would be after a crash.
 func (f *FS) CrashClone(cfg vfs.CrashCloneCfg) *FS {
 	f.twice.Lock()
 	defer f.twice.Unlock()

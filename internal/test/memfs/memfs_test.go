@@ -8,7 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// The operations that hang with vfs.MemFS within some thousands of copies do not.
+// With a plain vfs.MemFS, these operations deadlock within a few thousand clones.
 func TestCrashCloneBesideUse(t *testing.T) {
 	const copies = 20000
 	for name, use := range map[string]func(fs *FS, i int) error{
@@ -66,7 +66,7 @@ func TestCrashCloneBesideUse(t *testing.T) {
 	}
 }
 
-// A copy has what was synced and no more, and is itself one that can be copied.
+// A clone contains only synced data and can itself be cloned.
 func TestCrashClone(t *testing.T) {
 	fs := New()
 	f, err := fs.Create("f", vfs.WriteCategoryUnspecified)

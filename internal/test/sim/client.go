@@ -19,44 +19,44 @@ import (
 )
 
 const (
-	// No sum of pauses of whole milliseconds, so that no timer fires in the moment of
-	// another one: which is first would be up to the runtime.
-	callTimeout    = 80*time.Millisecond + 137*time.Microsecond // of an operation
+	// These timeouts are not whole milliseconds, so they never expire at the same instant as
+	// another timer. The runtime fires simultaneous timers in random order.
+	callTimeout    = 80*time.Millisecond + 137*time.Microsecond // per operation
 	connectTimeout = 15*time.Millisecond + 311*time.Microsecond
 )
 
-// actor is a process with one client, which does one operation at a time.
+// actor is a simulated client process. It runs one operation at a time.
 type actor struct {
 	s      *sim
-	id     int // as the network names it
+	id     int // process ID on the simulated network
 	fabric *simnic.Fabric
 	clock  *clock.Manual
-	c      *client.Client // nil: no session yet. Set by its goroutine before dialled
+	c      *client.Client // valid once dialed is true
 	work   chan *history.Op
 	quit   context.CancelFunc
 
 	dialled atomic.Bool
-	done    atomic.Pointer[history.Op] // an operation that has ended
-	busy    *history.Op                // the simulation's
-	nic     nic                        // as it was last noted
-	ttl     time.Duration              // of the put that is under way; 0: none
-	expiry  *expiry                    // of that put
-	tears   bool                       // its READs come in pieces now and then
-	cold    bool                       // it remembers no addresses of values
+	done    atomic.Pointer[history.Op] // completed operation, not yet collected
+	busy    *history.Op                // operation in flight; owned by the simulator goroutine
+	nic     nic                        // NIC state most recently traced
+	ttl     time.Duration              // TTL of the put in flight, or 0
+	expiry  *expiry                    // expiry of the put in flight, or nil
+	tears   bool                       // whether READs may be torn
+	cold    bool                       // whether the location cache is disabled
 	over    chan struct{}
-	// versions that this process has seen, by key.
+	// versions holds the last version that this client observed for each key.
 	versions map[string]uint64
 }
 
 func (a *actor) host() string      { return fmt.Sprintf("c%d", a.id) }
 func (a *actor) transport() string { return fmt.Sprintf("simnic%d", a.id) }
 
-// run is the process.
+// run connects to the cluster and executes operations until ctx is canceled.
 func (a *actor) run(ctx context.Context) {
 	defer close(a.over)
 	cfg := client.Config{
-		// Without it Dial asks all endpoints at once what they are of, in an order that no
-		// seed decides.
+		// Without a cluster ID, Dial would query all endpoints concurrently, which is not
+		// deterministic.
 		ClusterID: a.s.manifest.GetClusterId(),
 		Transport: client.TransportAuto, Providers: []rdma.Provider{provider{a.fabric.Host(a.host()), a.transport()}},
 		HostID: a.host(), ClientName: a.host(),
@@ -92,7 +92,7 @@ func (a *actor) run(ctx context.Context) {
 			a.done.Store(op)
 		case <-ctx.Done():
 			if err := a.c.Close(); err != nil {
-				panic(fmt.Sprintf("sim: close client: %v", err)) // bug: of the client
+				panic(fmt.Sprintf("sim: close client: %v", err)) // bug: Close must succeed
 			}
 			return
 		}
@@ -108,7 +108,8 @@ func wait(ctx context.Context, d time.Duration) {
 	}
 }
 
-// jitter depends on the seed, on who asks and when, and not on who asked before.
+// jitter returns a number in [0, 1) derived from the seed, the client, the time and id. Unlike a
+// random stream, it does not depend on the order of calls.
 func (a *actor) jitter(id uint64) float64 {
 	x := a.s.seed ^ uint64(a.id)<<32 ^ uint64(time.Now().UnixNano()) ^ id*0xd6e8feb86659fd93
 	x += 0x9e3779b97f4a7c15
@@ -117,7 +118,7 @@ func (a *actor) jitter(id uint64) float64 {
 	return float64((x^x>>31)>>11) / (1 << 53)
 }
 
-// do carries the operation out and notes what came of it.
+// do executes op and records its outcome.
 func (a *actor) do(ctx context.Context, op *history.Op) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
@@ -169,8 +170,7 @@ func (a *actor) do(ctx context.Context, op *history.Op) {
 	}
 }
 
-// payload is the value's number in every word of size bytes, so that parts of two values
-// show.
+// payload returns size bytes in which every word encodes value, so that torn reads are detected.
 func payload(value uint64, size int) []byte {
 	b := make([]byte, 0, size+8)
 	for i := uint64(0); len(b) < size; i++ {
@@ -179,16 +179,16 @@ func payload(value uint64, size int) []byte {
 	return b
 }
 
-// decode finds the number, and what is wrong with the bytes.
+// decode returns the value encoded by payload, or a description of the corruption.
 func decode(b []byte) (value uint64, bad string) {
-	const inverse = 0xf1de83e19937733d // of the factor, modulo 2^64
+	const inverse = 0xf1de83e19937733d // inverse of payload's multiplier, modulo 2^64
 	if len(b) < 8 || len(b)%8 != 0 {
-		return 0, fmt.Sprintf("%d bytes, want whole words", len(b))
+		return 0, fmt.Sprintf("length %d is not a positive multiple of 8", len(b))
 	}
 	first := binary.LittleEndian.Uint64(b)
 	for i := uint64(0); i*8 < uint64(len(b)); i++ {
 		if binary.LittleEndian.Uint64(b[i*8:]) != first+i {
-			return 0, fmt.Sprintf("word %d of %d is not of value %d", i, len(b)/8, first*inverse)
+			return 0, fmt.Sprintf("word %d of %d does not belong to value %d", i, len(b)/8, first*inverse)
 		}
 	}
 	return first * inverse, ""

@@ -17,24 +17,23 @@ import (
 )
 
 var (
-	variantFlag  = flag.String("variant", "", "only these variants, with commas between; empty: all that are known to be caught")
-	controlSeeds = flag.Uint64("control-seeds", 400, "how many seeds each variant gets")
+	variantFlag  = flag.String("variant", "", "comma-separated broken variants to run (default: all that the simulator can catch)")
+	controlSeeds = flag.Uint64("control-seeds", 400, "maximum number of seeds to try per variant")
 )
 
-// decideWithin is how long the judge may think about one key.
+// checkTimeout bounds the linearizability check of one key.
 const decideWithin = 5 * time.Second
 
-// unseen are the variants that the simulator has not been seen to catch in some hundred seeds:
-// their defect wants a rare meeting of events. They run only when -variant asks for them.
+// rareVariants need an interleaving that the simulator does not reliably produce in a few hundred
+// seeds. They run only when -variant names them.
 var unseen = []string{"overwrite-reversed"}
 
-// begins is the first seed for those that are caught by few seeds, where -from names none: a
-// little before one that was seen to.
+// firstSeed pins the start of the search for variants that few seeds catch. DESIGN.md explains when
+// and how to update it.
 var begins = map[string]uint64{
 	"config-ignored": 240, "empty-replica-votes": 60, "expiry-unfenced": 685, "layout-gen-ignored": 225, "route-with-object": 40, "served-early": 95, "snapshot-unannounced": 4170,
 }
 
-// chosen are the variants to run.
 func chosen(t *testing.T) []chaos.Variant {
 	asked, err := chaos.Parse(*variantFlag)
 	require.NoError(t, err)
@@ -46,7 +45,7 @@ func chosen(t *testing.T) []chaos.Variant {
 	})
 }
 
-// TestControl: each broken variant is caught, by a seed that shows nothing without it.
+// TestControl checks that each broken variant fails on some seed that passes without it.
 func TestControl(t *testing.T) {
 	for _, v := range chosen(t) {
 		t.Run(v.String(), func(t *testing.T) {
@@ -61,8 +60,8 @@ func TestControl(t *testing.T) {
 				seed := from + i
 				if what := violation(t, seed); what != "" {
 					mend()
-					require.Empty(t, violation(t, seed), "seed %d shows something without the variant, too", seed)
-					fmt.Printf("%s: caught by seed %d, the %d. seed, after %v: %s\n", v, seed, i+1, time.Since(began).Round(time.Millisecond), what)
+					require.Empty(t, violation(t, seed), "seed %d also fails without the variant", seed)
+					fmt.Printf("%s: caught by seed %d, attempt %d, after %v: %s\n", v, seed, i+1, time.Since(began).Round(time.Millisecond), what)
 					return
 				}
 			}
@@ -71,13 +70,13 @@ func TestControl(t *testing.T) {
 	}
 }
 
-// violation runs a seed and says what was wrong; "": nothing.
+// violation runs a seed and describes its violations. It returns "" if there are none.
 func violation(t *testing.T, seed uint64) string {
 	r := Run(t, seed, Options{Steps: *stepsFlag})
 	if len(r.Breach) > 0 {
 		return strings.Join(r.Breach, "; ")
 	}
-	// What is not decided is not caught.
+	// An inconclusive check does not count as catching the variant.
 	if report := check.Analyze(r.History, check.Options{Timeout: decideWithin}); report.Verdict == check.Violation {
 		return fmt.Sprintf("%s %v %v", report.Verdict, report.Findings, report.Problems)
 	}

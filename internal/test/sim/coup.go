@@ -13,22 +13,21 @@ import (
 	"github.com/kvd-io/kvd/raft"
 )
 
-// lazy has a node apply nothing for a while.
+// delayApply stops n from applying entries for a few hundred steps.
 func (s *sim) lazy(n *node) {
-	s.fell("applies late", "node %d", n.id)
+	s.fell("delayed apply", "node %d", n.id)
 	n.lazyUntil = s.steps + 100 + s.rnd.IntN(600)
 }
 
-// behind is a node that the others have left behind.
+// laggard is a node that a scenario has cut off so that it falls behind its peers.
 type behind struct {
 	n       *node
-	shard   raft.GroupID // that it led, and thinks it does; 0: none
-	fresh   string       // a key that it does not have: for a node that did not lead
-	release func()       // lets the NIC of a client go on; nil: it was not held up
+	shard   raft.GroupID // shard that the node still believes it leads, or 0
+	fresh   string       // key that the node does not have, if shard is 0
+	release func()       // resumes suspended READs; nil if there are none
 }
 
-// leaveBehind has a node fall behind the others and come back, in a step of its own for
-// each: what is right about the node before and after is wrong about it in between.
+// stepScenario starts a scenario that makes a node fall behind, or advances the current one.
 func (s *sim) leaveBehind() {
 	switch n := s.victim(); {
 	case s.left != nil:
@@ -45,16 +44,16 @@ func (s *sim) leaveBehind() {
 	case s.ledBy(n) != 0:
 		s.usurp(n)
 	default:
-		s.fell("left behind", "node %d", n.id)
+		s.fell("lagging follower", "node %d", n.id)
 		s.fresh++
 		s.left = &behind{n: n, fresh: fmt.Sprintf("fresh-%d", s.fresh)}
-		s.onlyAt(n, s.left.fresh) // clients know the node's index from now on
+		s.onlyAt(n, s.left.fresh) // lets clients cache the layout of the node's index
 		s.deafen(n)
 	}
 }
 
-// onlyAt has the clients read a key, at the level session, while they get at the memory of
-// no other node.
+// readFrom makes each idle client read key with session consistency while it can reach the memory
+// of n only.
 func (s *sim) onlyAt(n *node, key string) {
 	for a := range s.idleInTurn() {
 		for _, o := range s.nodes {
@@ -77,8 +76,8 @@ func (s *sim) onlyAt(n *node, key string) {
 	}
 }
 
-// driveOut drives a new value out of memory while a client is READing the bucket of its key:
-// in that bucket nothing may ever have been driven out before.
+// evictDuringRead evicts a new value while a client's READ of its bucket is in flight. New keys are
+// used to hit buckets that have had no eviction before.
 func (s *sim) driveOut() {
 	a, ok := pick(s, slices.DeleteFunc(slices.Clone(s.clients), func(a *actor) bool { return !a.tears || !a.dialled.Load() }))
 	if !ok {
@@ -93,7 +92,7 @@ func (s *sim) driveOut() {
 	}
 }
 
-// driveOutOne does so with one value; false: nobody leads, who does not, or does not say so.
+// evictOne evicts one value during a read. It returns false if the shard has no working leader.
 func (s *sim) driveOutOne(a *actor) bool {
 	shard := raft.GroupID(1 + s.rnd.IntN(s.opt.shards))
 	n, others := s.leads(shard, nil), s.keysOf(shard)
@@ -105,8 +104,8 @@ func (s *sim) driveOutOne(a *actor) bool {
 		s.fresh++
 		key = fmt.Sprintf("fresh-%d", s.fresh)
 	}
-	s.fell("driven out", "%s of shard %d on node %d, while client %d looks", key, shard, n.id, a.id)
-	size := s.opt.sizes[len(s.opt.sizes)-1] // one takes the place of another of its size
+	s.fell("eviction during read", "%s of shard %d on node %d, read by client %d", key, shard, n.id, a.id)
+	size := s.opt.sizes[len(s.opt.sizes)-1] // values of equal size evict each other
 	if !s.write(n, key, size) {
 		return false
 	}
@@ -131,7 +130,7 @@ func (s *sim) driveOutOne(a *actor) bool {
 	defer release()
 	for i := range 4 + s.rnd.IntN(4) {
 		if !s.write(n, others[(i+s.fresh)%len(others)], size) {
-			return false // every further write would be of unknown fate, too
+			return false // further writes would also have unknown outcomes
 		}
 	}
 	release()
@@ -139,7 +138,7 @@ func (s *sim) driveOutOne(a *actor) bool {
 	return true
 }
 
-// finish lets what a client does come to its end; false where it does not soon.
+// finish runs the cluster briefly and reports whether the client's operation completed.
 func (s *sim) finish(a *actor) bool {
 	for range 60 {
 		if a.busy == nil {
@@ -152,8 +151,8 @@ func (s *sim) finish(a *actor) bool {
 	return a.busy == nil
 }
 
-// catchUp writes a key that the node left behind has never had, makes it catch up by a
-// snapshot, and has clients that know of the key look for it there.
+// catchUp writes a key that the lagging node has never had and forces the node to catch up by
+// snapshot. Clients that have observed the key then read it from that node.
 func (s *sim) catchUp(b *behind) {
 	shard := raft.GroupID(s.shardOf(b.fresh))
 	l := s.leads(shard, b.n)
@@ -175,7 +174,7 @@ func (s *sim) catchUp(b *behind) {
 	s.onlyAt(b.n, b.fresh)
 }
 
-// term that the node is in; 0: it does not run, or has no replica.
+// term returns the node's Raft term for shard, or 0 if it is down or has no replica.
 func (n *node) term(shard raft.GroupID) uint64 {
 	if n.boot == nil {
 		return 0
@@ -187,7 +186,7 @@ func (n *node) term(shard raft.GroupID) uint64 {
 	return g.Status().Term
 }
 
-// applied up to which index; 0: it does not run, or has no replica.
+// applied returns the node's applied index for shard, or 0 if it is down or has no replica.
 func (n *node) applied(shard raft.GroupID) uint64 {
 	if n.boot == nil {
 		return 0
@@ -199,7 +198,7 @@ func (n *node) applied(shard raft.GroupID) uint64 {
 	return g.Status().Applied
 }
 
-// deafen has a node hear none of the others.
+// cutInbound blocks all messages from other nodes to n.
 func (s *sim) deafen(n *node) {
 	for _, o := range s.nodes {
 		if o != n {
@@ -208,15 +207,15 @@ func (s *sim) deafen(n *node) {
 	}
 }
 
-// usurp has a leader hand over while it hears nobody, so that it goes on in its old term.
-// Some clients can not reach it, and write elsewhere.
+// staleLeader transfers leadership away from n and blocks its inbound messages, so that it keeps
+// leading in its old term. Some clients lose access to n and write to the new leader.
 func (s *sim) usurp(n *node) {
 	shard := s.ledBy(n)
 	to, _ := pick(s, s.nodes)
 	if to == n {
 		return
 	}
-	s.fell("usurp", "shard %d of node %d", shard, n.id)
+	s.fell("stale leader", "shard %d of node %d", shard, n.id)
 	s.handOver(n, shard, to)
 	s.settle()
 	s.deafen(n)
@@ -233,8 +232,8 @@ func (s *sim) usurp(n *node) {
 	s.left = &behind{n: n, shard: shard}
 }
 
-// comeBack lets a node that was left behind hear the others, who may have cut their logs
-// meanwhile, and gives it back what it led. A READ of it may be under way all the time.
+// recoverLaggard takes one step toward reconnecting the lagging node and restoring its leadership.
+// Its peers may truncate their logs first, and a READ may stay in flight throughout.
 func (s *sim) comeBack() {
 	b := s.left
 	switch l := s.leads(max(b.shard, 1), b.n); {
@@ -249,9 +248,9 @@ func (s *sim) comeBack() {
 		case s.chance(2):
 			s.outpace(b.n)
 		}
-		s.fell("cuts heal", "")
+		s.fell("heal network", "")
 		s.mend()
-	case len(s.cuts) > 0: // nobody leads now
+	case len(s.cuts) > 0: // the shard has no leader
 		if s.chance(4) {
 			s.forget()
 		}
@@ -260,12 +259,12 @@ func (s *sim) comeBack() {
 	case b.shard != 0 && l != nil:
 		s.handOver(l, b.shard, b.n)
 	default:
-		s.count("came back")
+		s.count("laggard recovered")
 		s.forget()
 	}
 }
 
-// forget ends what is done with the node that was left behind.
+// endScenario ends the current scenario and resumes any suspended READs.
 func (s *sim) forget() {
 	if s.left != nil && s.left.release != nil {
 		s.left.release()
@@ -273,14 +272,13 @@ func (s *sim) forget() {
 	s.left = nil
 }
 
-// hold has a client read from the node that was left behind, and its READs there stop
-// somewhere on the way.
+// hold starts a get and suspends the client's READs from the lagging node at a random point.
 func (s *sim) hold(b *behind) {
 	a, ok := pick(s, s.idle())
 	if !ok {
 		return
 	}
-	s.fell("READ held up", "client %d at node %d", a.id, b.n.id)
+	s.fell("READ suspended", "client %d at node %d", a.id, b.n.id)
 	s.hasty = true
 	s.call(a, &history.Op{Kind: history.Get, Key: s.keys[s.rnd.IntN(2)]})
 	s.settle()
@@ -295,19 +293,19 @@ func (s *sim) hold(b *behind) {
 	b.release = a.fabric.Hold(b.n.host())
 }
 
-// outpace has the others go on until their logs have no more what the node lacks.
+// truncatePeerLogs runs the other nodes until they have truncated the entries that n is missing.
 func (s *sim) outpace(n *node) {
-	s.fell("outpaced", "node %d", n.id)
+	s.fell("logs truncated", "node %d", n.id)
 	for range 9 {
 		for _, o := range s.live() {
 			if o == n || o.boot == nil {
 				continue
 			}
-			s.note("node %d: flushes and ticks", o.id)
+			s.note("node %d: flush and tick", o.id)
 			if err := o.boot.core.Flush(); err != nil && !o.boot.dead.Load() {
 				s.breach("node %d: flush: %v", o.id, err)
 			}
-			// What it needs no more is deleted by another goroutine, and the power may fail there.
+			// A background goroutine deletes obsolete files and may trigger the power failure.
 			synctest.Wait()
 			if !o.boot.dead.Load() {
 				o.boot.steps.Tick()
@@ -318,8 +316,8 @@ func (s *sim) outpace(n *node) {
 	}
 }
 
-// rush takes steps of nodes and of messages until something is so, and tells whether it is. No
-// time passes, and no READ moves on.
+// runUntil steps nodes and delivers messages, for a bounded number of steps, and reports whether
+// the condition became true. Neither time nor READs advance.
 func (s *sim) rush(until func() bool) bool {
 	for range 800 {
 		if len(s.res.Breach) > 0 || until() {
@@ -338,15 +336,15 @@ func (s *sim) rush(until func() bool) bool {
 	return until()
 }
 
-// coup is an election and a write that are over before a tick, or the rest of a read, comes:
-// a leader that learns of neither, or a new leader that applies late.
+// fastElection completes an election and a write between two ticks or two READs. Either the old
+// leader learns of neither, or the new leader is slow to apply entries.
 func (s *sim) coup(n *node) {
 	shard := s.ledBy(n)
 	to, _ := pick(s, s.nodes)
 	if to == n || to.boot == nil || to.frozen {
 		return
 	}
-	s.fell("coup", "shard %d of node %d", shard, n.id)
+	s.fell("fast election", "shard %d of node %d", shard, n.id)
 	s.mend()
 	keys := s.keysOf(shard)
 	if len(keys) == 0 {
@@ -361,7 +359,7 @@ func (s *sim) coup(n *node) {
 	s.handOver(n, shard, to)
 	s.settle()
 	if !late {
-		// What it has to hear to hand over is on its way there already, or comes in these steps.
+		// Give the old leader a chance to receive the responses that the transfer needs.
 		if s.chance(3) {
 			s.rush(func() bool { return s.chance(20) })
 		}
@@ -384,15 +382,15 @@ func (s *sim) coup(n *node) {
 		s.handOver(to, shard, n)
 		s.settle()
 		if s.rush(func() bool { return s.leads(shard, to) == n && n.serves(shard) }) {
-			s.count("led again between two READs")
+			s.count("reelected between READs")
 		}
 		s.forget()
 	}
 }
 
-// interregnum is a coup of which no client hears anything: another node leads, and stores a
-// value, while a leader that was cut off goes on in its old term. Clients get that key at it,
-// and while their READs there stop somewhere on the way, it leads again.
+// hiddenElection changes the leader twice without notifying any client. A new leader stores a value
+// while the old one is cut off. Clients start reading that key from the old leader, which is
+// reelected while their READs are suspended.
 func (s *sim) interregnum() {
 	shard := raft.GroupID(1 + s.rnd.IntN(s.opt.shards))
 	n, keys := s.leads(shard, nil), s.keysOf(shard)
@@ -400,7 +398,7 @@ func (s *sim) interregnum() {
 	if n == nil || to == nil || to == n || len(keys) == 0 {
 		return
 	}
-	s.fell("interregnum", "shard %d of node %d", shard, n.id)
+	s.fell("hidden election", "shard %d of node %d", shard, n.id)
 	s.mend()
 	key := keys[s.rnd.IntN(len(keys))]
 	for _, a := range s.clients {
@@ -418,7 +416,7 @@ func (s *sim) interregnum() {
 	if !s.rush(func() bool { return to.term(shard) > term }) {
 		return
 	}
-	s.deafen(n) // it has said that the other one shall campaign
+	s.deafen(n) // n has already told the target to campaign
 	if !s.rush(func() bool { return s.leads(shard, n) == to }) || !s.write(to, key, 64) {
 		return
 	}
@@ -433,11 +431,11 @@ func (s *sim) interregnum() {
 	s.handOver(to, shard, n)
 	s.settle()
 	if s.rush(func() bool { return s.leads(shard, to) == n && n.serves(shard) }) {
-		s.count("reigned again")
+		s.count("hidden reelection")
 	}
 }
 
-// keysOf a shard.
+// keysOf returns the workload's keys that belong to shard.
 func (s *sim) keysOf(shard raft.GroupID) (list []string) {
 	for _, k := range s.keys {
 		if raft.GroupID(s.shardOf(k)) == shard {
@@ -447,7 +445,7 @@ func (s *sim) keysOf(shard raft.GroupID) (list []string) {
 	return list
 }
 
-// serves tells whether the node leads and has applied what it has.
+// serves reports whether the node leads shard and has applied its whole log.
 func (n *node) serves(shard raft.GroupID) bool {
 	if n.boot == nil {
 		return false
@@ -460,7 +458,7 @@ func (n *node) serves(shard raft.GroupID) bool {
 	return st.Leading && st.Applied == st.LastIndex
 }
 
-// holdAll stops the READs of all clients at the node somewhere on the way.
+// holdAll suspends every client's READs from the lagging node at a random point.
 func (s *sim) holdAll(b *behind) {
 	var releases []func()
 	for _, a := range s.clients {
@@ -483,13 +481,13 @@ func (s *sim) holdAll(b *behind) {
 }
 
 const (
-	// directWriter is the process of those writes that know whom to ask.
+	// directWriter and directHost identify sim.write in the history and on the network.
 	directWriter = 900
 	directHost   = 99
 )
 
-// write puts a value by one call to a node, as a client does that knows it leads, and waits
-// for the answer without letting time pass. It tells whether the value was stored.
+// write sends a Put RPC directly to n and waits for the response without advancing time. It reports
+// whether the write was acknowledged.
 func (s *sim) write(n *node, key string, size int) bool {
 	s.moment++
 	s.values++

@@ -7,13 +7,11 @@ import (
 	"github.com/kvd-io/kvd/raft"
 )
 
-// endedMost is how much later than a node's death a client hears at most that its connection
-// to the memory has ended, where that is mapped: the client may not have been running.
+// maxDisconnectDelay bounds how long a client with mapped memory takes to notice that a node died.
 const endedMost = 200 * time.Millisecond
 
-// dieUnseen has all nodes die and come back, and a value replaced, while a client hears
-// nothing of it. All the memory that it has mapped is of dead processes, which agree with
-// each other.
+// hiddenRestart restarts all nodes and overwrites a value while one client receives no messages.
+// That client's mappings all belong to dead processes, so they are stale but mutually consistent.
 func (s *sim) dieUnseen() {
 	a, ok := pick(s, s.idle())
 	key := s.keys[s.rnd.IntN(len(s.keys))]
@@ -21,11 +19,11 @@ func (s *sim) dieUnseen() {
 	if !ok {
 		return
 	}
-	s.call(a, &history.Op{Kind: history.Get, Key: key}) // so that it knows the way
+	s.call(a, &history.Op{Kind: history.Get, Key: key}) // caches the route
 	if !s.finish(a) {
 		return
 	}
-	s.fell("all die unseen", "by client %d, who reads %s", a.id, key)
+	s.fell("hidden restart", "client %d reads %s", a.id, key)
 	s.mend()
 	s.asleep, s.driving = a, true
 	defer func() { s.asleep, s.driving = nil, false }()
@@ -52,7 +50,7 @@ func (s *sim) dieUnseen() {
 	if l == nil || a.busy != nil || !s.write(l, key, 64) {
 		return
 	}
-	s.count("replaced unseen")
+	s.count("hidden overwrite")
 	s.call(a, &history.Op{Kind: history.Get, Key: key})
 	s.finish(a)
 }

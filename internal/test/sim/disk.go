@@ -9,24 +9,24 @@ import (
 	"github.com/kvd-io/kvd/internal/test/memfs"
 )
 
-// disk is a file system in memory on which the power can fail before any operation.
+// disk is an in-memory file system that can lose power before any operation.
 type disk struct {
 	vfs.FS
 	mem  *memfs.FS
-	boot *boot // that uses it
+	boot *boot // the process that uses the disk
 	mu   struct {
 		sync.Mutex
 		ops   int       // operations so far
-		fails int       // at which the power fails; 0: it does not
-		keep  bool      // what was not synced survives that failure
-		left  *memfs.FS // what it left; nil: it did not happen
+		fails int       // operation at which power fails, or 0
+		keep  bool      // whether unsynced data survives the failure
+		left  *memfs.FS // disk contents after the failure; nil until then
 	}
 }
 
 func newDisk(mem *memfs.FS, b *boot) *disk { return &disk{FS: mem, mem: mem, boot: b} }
 
-// image is what a crash leaves: what was synced, or with keep all that was written. What
-// lies between is left out: MemFS draws it in the order of a map.
+// image returns the disk contents after a crash: the synced data or, with keep, all written data.
+// Partial loss is not simulated because MemFS selects it in map order, which would not replay.
 func image(mem *memfs.FS, keep bool) *memfs.FS {
 	if keep {
 		return mem.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: 100, RNG: rand.New(rand.NewPCG(0, 0))})
@@ -34,7 +34,7 @@ func image(mem *memfs.FS, keep bool) *memfs.FS {
 	return mem.CrashClone(vfs.CrashCloneCfg{})
 }
 
-// failIn has the power fail before the n-th operation from now; 0: it does not.
+// failIn schedules a power failure before the nth operation from now. Zero cancels it.
 func (d *disk) failIn(n int, keep bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -43,8 +43,8 @@ func (d *disk) failIn(n int, keep bool) {
 	}
 }
 
-// step comes before each operation that changes something. From a power failure on the
-// process is dead: what it does until it is taken down reaches nobody.
+// step is called before each mutating operation. A power failure marks the process dead, so nothing
+// that it does afterward is observable.
 func (d *disk) step() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -54,7 +54,7 @@ func (d *disk) step() {
 	}
 }
 
-// failed is what a power failure left, or nil.
+// failed returns the disk contents after a power failure, or nil if there was none.
 func (d *disk) failed() *memfs.FS {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -1,11 +1,11 @@
-// Package sim runs a whole cluster from one seed: the code of server, raft, storage and
-// client as it is, on a network, disks, NICs and a time that one source of chance moves.
-// It injects faults and judges what the clients saw; then it ends all faults and demands
-// progress.
+// Package sim is a deterministic cluster simulator. It runs the production server, Raft, storage
+// and client code on a simulated network, disks, NICs and clocks, all driven by one seed. Each run
+// injects faults and records a history for the consistency checker, then removes the faults and
+// requires the cluster to make progress.
 //
-//	go test ./internal/test/sim -run Sim              # hundreds of seeds
-//	go test ./internal/test/sim -run Sim -seed 17     # one of them again, step by step the same
+//	go test ./internal/test/sim -run Sim              # run 200 seeds
+//	go test ./internal/test/sim -run Sim -seed 17     # replay one seed
 //	go test ./internal/test/sim -run Sim -seed 17 -events trace.txt
 //
-// DESIGN.md says why a seed replays exactly, what is real and what is not.
+// DESIGN.md explains what is simulated and how runs are kept deterministic.
 package sim

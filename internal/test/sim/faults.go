@@ -14,7 +14,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// faults is the first phase: everything may happen, in spells.
+// faults runs the first phase, in which periods with and without faults alternate at random.
 func (s *sim) faults() {
 	s.settle()
 	for i := range s.run.Steps {
@@ -33,10 +33,10 @@ func (s *sim) faults() {
 	}
 }
 
-// spell is how many steps the cluster is left in peace, or not.
+// periodSteps is the length of a period with or without faults.
 const spell = 1500
 
-// step takes one step of chance; false: nothing changed.
+// step takes one random step and reports whether it may have changed anything.
 func (s *sim) step() bool {
 	switch r := s.rnd.IntN(1000); {
 	case r < 380:
@@ -74,8 +74,8 @@ func (s *sim) step() bool {
 	return true
 }
 
-// moments is how long time passes at once. It is of nanoseconds, so that it ends in no
-// moment at which a timer of the clients is due.
+// timeStep returns a random duration by which to advance time. Nanosecond granularity keeps the
+// simulator from waking at the same instant as a client timer.
 func (s *sim) moments() time.Duration {
 	most := 30 * time.Millisecond
 	switch r := s.rnd.IntN(100); {
@@ -92,7 +92,7 @@ func (s *sim) moments() time.Duration {
 func (s *sim) operation() *history.Op {
 	op := &history.Op{Key: s.keys[s.rnd.IntN(len(s.keys))]}
 	if s.chance(2) {
-		op.Key = s.keys[s.rnd.IntN(2)] // where things meet
+		op.Key = s.keys[s.rnd.IntN(2)] // two hot keys create contention
 	}
 	switch r := s.rnd.IntN(100); {
 	case r < 38:
@@ -115,7 +115,7 @@ func (s *sim) operation() *history.Op {
 	return op
 }
 
-// upkeep does what nodes do once in a while.
+// maintain runs one periodic background task on a random node.
 func (s *sim) upkeep() {
 	n, ok := pick(s, s.live())
 	if !ok {
@@ -127,21 +127,21 @@ func (s *sim) upkeep() {
 	}
 	switch what {
 	case 0, 1:
-		s.note("node %d: flushes", n.id)
+		s.note("node %d: flush", n.id)
 		if err := n.boot.core.Flush(); err != nil && !n.boot.dead.Load() {
 			s.breach("node %d: flush: %v", n.id, err)
 		}
 	case 2:
-		s.note("node %d: gives memory free", n.id)
+		s.note("node %d: reclaim memory", n.id)
 		n.boot.core.Tick()
 	case 3:
-		s.note("node %d: expires", n.id)
+		s.note("node %d: expire keys", n.id)
 		b := n.boot
 		go b.core.Expire(b.life)
 	}
 }
 
-// fault makes one thing go wrong.
+// fault injects or removes one random fault.
 func (s *sim) fault() {
 	n := s.victim()
 	switch r := s.rnd.IntN(100); {
@@ -152,24 +152,24 @@ func (s *sim) fault() {
 		}
 	case r < 12:
 		keep := s.chance(3)
-		s.fell("crash", "node %d, all that was written survives: %v", n.id, keep)
+		s.fell("crash", "node %d, keep unsynced data: %v", n.id, keep)
 		n.crash(keep)
 	case r < 24:
 		in, keep := 1+s.rnd.IntN(12), s.chance(4)
-		s.fell("power fails soon", "node %d, in %d operations of its disk", n.id, in)
+		s.fell("power failure scheduled", "node %d, in %d disk operations", n.id, in)
 		n.boot.disk.failIn(in, keep)
 	case r < 26:
-		s.fell("all crash", "")
+		s.fell("crash all", "")
 		for _, n := range s.nodes {
 			if n.boot != nil {
 				n.crash(false)
 			}
 		}
 	case r < 42 && !n.frozen:
-		s.fell("stop", "node %d", n.id)
+		s.fell("pause", "node %d", n.id)
 		s.freeze(n, true)
 	case n.frozen && r < 70:
-		s.fell("go on", "node %d", n.id)
+		s.fell("resume", "node %d", n.id)
 		s.freeze(n, false)
 	case r < 52:
 		s.isolate(n)
@@ -178,7 +178,7 @@ func (s *sim) fault() {
 		s.fell("cut one way", "%d -> %d", a, b)
 		s.cut(a, b)
 	case r < 78:
-		s.fell("cuts heal", "")
+		s.fell("heal network", "")
 		s.mend()
 	case r < 90:
 		s.transfer(n)
@@ -188,7 +188,7 @@ func (s *sim) fault() {
 		if s.opt.ttl {
 			return
 		}
-		s.fell("clock jumps", "node %d", n.id)
+		s.fell("clock jump", "node %d", n.id)
 		n.clock.Advance(time.Duration(s.rnd.IntN(5000)) * time.Millisecond)
 	default:
 		a, _ := pick(s, s.clients)
@@ -197,7 +197,7 @@ func (s *sim) fault() {
 	}
 }
 
-// victim is mostly a node that leads.
+// victim picks the target of a fault, preferring leaders.
 func (s *sim) victim() *node {
 	n, _ := pick(s, s.nodes)
 	if s.chance(3) {
@@ -215,7 +215,7 @@ func (s *sim) victim() *node {
 	return n
 }
 
-// fell notes a fault.
+// recordFault counts and traces a fault.
 func (s *sim) fell(kind, format string, args ...any) {
 	s.count(kind)
 	s.note("fault: %s %s", kind, fmt.Sprintf(format, args...))
@@ -232,7 +232,7 @@ func (s *sim) freeze(n *node, frozen bool) {
 	}
 }
 
-// process is any node or client.
+// process returns the ID of a random node or client.
 func (s *sim) process() int {
 	i := s.rnd.IntN(len(s.nodes) + len(s.clients))
 	if i < len(s.nodes) {
@@ -241,7 +241,7 @@ func (s *sim) process() int {
 	return s.clients[i-len(s.nodes)].id
 }
 
-// isolate cuts a node off: from the other nodes, and perhaps from clients.
+// isolate partitions n from all other nodes and sometimes from clients.
 func (s *sim) isolate(n *node) {
 	clients := s.chance(3)
 	s.fell("isolate", "node %d, clients too: %v", n.id, clients)
@@ -262,7 +262,7 @@ func (s *sim) isolate(n *node) {
 func (s *sim) cut(from, to int) {
 	s.cuts[[2]int{from, to}] = true
 	for _, a := range s.clients {
-		// A READ needs both ways.
+		// A READ needs both directions of the link.
 		switch a.id {
 		case from:
 			s.partition(a, to)
@@ -287,8 +287,7 @@ func (s *sim) mend() {
 	}
 }
 
-// leads is the node that leads a shard, as it knows; nil: none. Where two say so it is not
-// the one given.
+// leader returns a running node, other than except, that believes it leads shard, or nil.
 func (s *sim) leads(shard raft.GroupID, not *node) *node {
 	for _, n := range s.live() {
 		if n == not {
@@ -301,7 +300,7 @@ func (s *sim) leads(shard raft.GroupID, not *node) *node {
 	return nil
 }
 
-// ledBy gives a shard that the node leads; 0: none.
+// ledBy returns a shard that n leads, or 0.
 func (s *sim) ledBy(n *node) raft.GroupID {
 	for i := range s.opt.shards {
 		shard := raft.GroupID(1 + (i+s.steps)%s.opt.shards)
@@ -312,7 +311,7 @@ func (s *sim) ledBy(n *node) raft.GroupID {
 	return 0
 }
 
-// transfer asks a node to hand a shard over.
+// transfer starts a leadership transfer from n to a random node.
 func (s *sim) transfer(n *node) {
 	if n.frozen {
 		return
@@ -336,12 +335,11 @@ func (s *sim) handOver(n *node, shard raft.GroupID, to *node) {
 	go func() {
 		ctx, cancel := context.WithTimeout(b.life, 50*time.Millisecond)
 		defer cancel()
-		_ = g.TransferLeader(ctx, raft.NodeID(to.id)) // it may well fail: whether it does is no matter here
+		_ = g.TransferLeader(ctx, raft.NodeID(to.id)) // failure is expected under faults
 	}()
 }
 
-// grow has keys put that all belong into one chain of their shard's index: once it is longer
-// than chains may be the index is replaced by a larger one.
+// grow writes keys that collide in one bucket chain, which forces the shard's index to grow.
 func (s *sim) grow(n *node) {
 	shard := s.ledBy(n)
 	if shard == 0 {
@@ -353,25 +351,25 @@ func (s *sim) grow(n *node) {
 		put := &kvdv1.PutOp{NamespaceId: 1, Key: s.bulkKey(uint32(shard)), Value: []byte("bulk")}
 		data, err := proto.Marshal(&kvdv1.Command{LeaderUnixMs: n.clock.Now().UnixMilli(), Op: &kvdv1.Command_Put{Put: put}})
 		if err != nil {
-			panic(fmt.Sprintf("sim: encode a command: %v", err)) // bug: it is made above
+			panic(fmt.Sprintf("sim: encode a command: %v", err)) // bug: the command is always valid
 		}
 		go func() {
 			ctx, cancel := context.WithTimeout(b.life, 50*time.Millisecond)
 			defer cancel()
-			_, _, _ = g.Propose(ctx, data) // nobody reads them: what comes of it is no matter
+			_, _, _ = g.Propose(ctx, data) // these keys are never read
 		}()
-		synctest.Wait() // they come in order
+		synctest.Wait() // keeps the proposals in order
 	}
 }
 
 const (
 	bulkAtOnce = 24
-	// bulkBuckets is more than the smallest table has: keys of one bucket of so many are of
-	// one there, too.
+	// bulkBuckets exceeds the bucket count of the smallest index, so keys that fall in the first of
+	// this many buckets also collide there.
 	bulkBuckets = 90
 )
 
-// bulkKey is the next key of the shard that goes into the first bucket.
+// bulkKey returns a new key of shard that hashes to the first bucket.
 func (s *sim) bulkKey(shard uint32) []byte {
 	for {
 		s.bulk++
@@ -382,9 +380,9 @@ func (s *sim) bulkKey(shard uint32) []byte {
 	}
 }
 
-// repair ends all faults.
+// repair removes all faults.
 func (s *sim) repair() {
-	s.note("all faults end")
+	s.note("removing all faults")
 	s.forget()
 	s.mend()
 	for _, n := range s.nodes {
@@ -400,11 +398,11 @@ func (s *sim) repair() {
 	}
 }
 
-// healPause is how many ticks a client waits after an operation that failed.
+// healPause is the number of ticks that a client waits before retrying a failed operation.
 const healPause = 20
 
-// heal is the second phase: all faults end, and then every client must be able to write
-// and to read every key.
+// heal runs the second phase. It removes all faults and requires every client to write and read
+// every key within healBound ticks.
 func (s *sim) heal() {
 	s.rough, s.hasty, s.healing = false, false, true
 	s.settle()
@@ -413,8 +411,8 @@ func (s *sim) heal() {
 	} else {
 		s.repair()
 	}
-	todo := map[*actor]int{}  // operations done
-	again := map[*actor]int{} // in which tick it tries again; 0: nothing failed
+	todo := map[*actor]int{}  // index of the client's next operation
+	again := map[*actor]int{} // tick of the client's next retry, or 0
 	for tick := range healBound {
 		if len(s.res.Breach) > 0 {
 			return
@@ -426,7 +424,7 @@ func (s *sim) heal() {
 		left := !s.finishMoves()
 		for _, a := range s.clients {
 			if n := todo[a]; n > 0 && n < 2*len(s.keys)+1 && a.busy == nil && again[a] == 0 && !s.worked(a) {
-				todo[a]-- // again, but not at once: each attempt may leave a write of unknown fate
+				todo[a]-- // retry after a pause, since each attempt may add a write with an unknown outcome
 				again[a] = tick + healPause
 			}
 			n := todo[a]
@@ -450,18 +448,18 @@ func (s *sim) heal() {
 	}
 	for shard := range uint32(s.opt.shards) {
 		if s.opt.moves && !s.placed(shard+1) {
-			s.breach("no progress: the replicas of shard %d are not at nodes %v %d ticks after all faults ended", shard+1, s.wishes[shard+1], healBound)
+			s.breach("no progress: shard %d has not moved to nodes %v within %d ticks of removing all faults", shard+1, s.wishes[shard+1], healBound)
 		}
 	}
 	for _, a := range s.clients {
 		if todo[a] == 2*len(s.keys) {
 			continue
 		}
-		s.breach("no progress: client %d has done %d of %d operations %d ticks after all faults ended", a.id, todo[a], 2*len(s.keys), healBound)
+		s.breach("no progress: client %d completed %d of %d operations within %d ticks of removing all faults", a.id, todo[a], 2*len(s.keys), healBound)
 	}
 }
 
-// worked tells whether the last operation of the client had an answer.
+// lastOpSucceeded reports whether the client's most recent operation succeeded.
 func (s *sim) worked(a *actor) bool {
 	for i := len(s.ops) - 1; i >= 0; i-- {
 		if op := s.ops[i]; op.Process == a.id {
@@ -471,7 +469,7 @@ func (s *sim) worked(a *actor) bool {
 	return false
 }
 
-// drain takes steps until there is nothing to do before more time passes.
+// drain takes steps, without advancing time, until the cluster appears idle.
 func (s *sim) drain() {
 	for idle := 0; idle < 12; {
 		busy := false

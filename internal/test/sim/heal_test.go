@@ -6,12 +6,11 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A cluster that is not healed must be told, or what heal finds proves nothing: here all
-// nodes stay cut from each other.
+// The liveness check must fail if the nodes remain partitioned from each other.
 func TestNoProgressWithoutRepair(t *testing.T) {
 	const seed, steps = 3, 500
 	healed := Run(t, seed, Options{Steps: steps})
-	require.Empty(t, healed.Breach, "healed it works")
+	require.Empty(t, healed.Breach, "the seed must pass when the faults are removed")
 	r := Run(t, seed, Options{Steps: steps, repair: func(s *sim) {
 		s.repair()
 		for _, n := range s.nodes {
@@ -28,7 +27,7 @@ func TestNoProgressWithoutRepair(t *testing.T) {
 	}
 }
 
-// Nor is a cluster healed whose nodes are left stopped.
+// The liveness check must fail if the nodes remain paused.
 func TestNoProgressOfStoppedNodes(t *testing.T) {
 	r := Run(t, 4, Options{Steps: 500, repair: func(s *sim) {
 		s.repair()
@@ -36,7 +35,7 @@ func TestNoProgressOfStoppedNodes(t *testing.T) {
 			s.freeze(n, true)
 		}
 	}})
-	require.Len(t, r.Breach, 3, "one of each client: %v", r.Breach)
+	require.Len(t, r.Breach, 3, "want one violation per client, got %v", r.Breach)
 	require.Contains(t, r.Breach[0], "no progress")
 	require.Zero(t, r.Healed)
 }

@@ -11,13 +11,13 @@ import (
 	"github.com/kvd-io/kvd/raft"
 )
 
-// Replicas move from node to node: the simulation wishes in group 0 what a keeper would,
-// tells it where replicas are, and lets each node take the mover's steps.
+// The simulator stands in for the placement scheduler. It proposes desired placements and shard
+// reports to the meta group, and steps each node's real reconciler.
 
-// moveWait bounds a step of a move, and of what group 0 is told.
+// moveTimeout bounds a reconciler step or a proposal to the meta group.
 const moveWait = 60*time.Millisecond + 419*time.Microsecond
 
-// placement takes one step of where replicas go.
+// placement requests a move, reports a shard's configuration or steps a reconciler.
 func (s *sim) placement() {
 	shard := uint32(1 + s.rnd.IntN(s.opt.shards))
 	switch r := s.rnd.IntN(12); {
@@ -27,14 +27,14 @@ func (s *sim) placement() {
 		s.report(shard)
 	default:
 		n := s.leads(raft.GroupID(shard), nil)
-		if n == nil || s.chance(3) { // who does not lead may have been left
+		if n == nil || s.chance(3) { // a non-leader may hold an obsolete replica
 			n, _ = pick(s, s.nodes)
 		}
 		n.move(shard)
 	}
 }
 
-// place is any three nodes.
+// randomPlacement returns a random replica set.
 func (s *sim) place() (nodes []uint64) {
 	for _, i := range s.rnd.Perm(len(s.nodes))[:s.manifest.GetReplication()] {
 		nodes = append(nodes, uint64(s.nodes[i].id))
@@ -42,14 +42,14 @@ func (s *sim) place() (nodes []uint64) {
 	return nodes
 }
 
-// wish has group 0 wish a shard's replicas at nodes.
+// setDesired proposes nodes as the desired placement of shard.
 func (s *sim) wish(shard uint32, nodes []uint64) bool {
 	s.fell("move", "shard %d to nodes %v", shard, nodes)
 	s.wishes[shard] = nodes
 	return s.tell(&kvdv1.ShardOp{Placements: []*kvdv1.DesiredPlacement{{Shard: shard, Nodes: nodes}}})
 }
 
-// report tells group 0 where a shard's replicas are, by its leader's word.
+// report sends the shard leader's current configuration to the meta group.
 func (s *sim) report(shard uint32) {
 	n := s.leads(raft.GroupID(shard), nil)
 	if n == nil {
@@ -60,12 +60,12 @@ func (s *sim) report(shard uint32) {
 		s.configs[shard] = conf.GetConfigId()
 		s.count("configuration changed")
 	}
-	// Not %v of the message: its blanks differ between builds.
+	// Format the fields individually: protobuf text output differs between builds.
 	s.note("node %d: shard %d has configuration %d: voters %v, outgoing %v, learners %v", n.id, shard, conf.GetConfigId(), conf.GetVoters(), conf.GetVotersOutgoing(), conf.GetLearners())
 	s.tell(&kvdv1.ShardOp{Reports: []*kvdv1.ShardReport{conf}})
 }
 
-// tell has who leads group 0 propose something there; false: nobody does.
+// proposeMeta proposes op at the meta group's leader. It returns false if there is none.
 func (s *sim) tell(op *kvdv1.ShardOp) bool {
 	n := s.leads(0, nil)
 	if n == nil {
@@ -75,13 +75,13 @@ func (s *sim) tell(op *kvdv1.ShardOp) bool {
 	go func() {
 		ctx, cancel := context.WithTimeout(b.life, moveWait)
 		defer cancel()
-		_ = b.core.Place(ctx, op) // it may well fail: it comes again
+		_ = b.core.Place(ctx, op) // a later step repeats a failed proposal
 	}()
 	return true
 }
 
-// move lets the node take the mover's next step for a shard. It lets go of one replica at
-// a time: others who want that lock could not be told from those who are at work.
+// move runs one reconciler step for shard. A node creates or removes only one replica at a time,
+// because a goroutine blocked on the replica mutex would make synctest.Wait hang.
 func (n *node) move(shard uint32) {
 	b := n.boot
 	if b == nil || n.frozen || b.moving[shard].Load() || b.placing.Load() {
@@ -92,13 +92,13 @@ func (n *node) move(shard uint32) {
 		return
 	}
 	leaves := !group.Status().Leading
-	n.s.note("node %d: moves shard %d", n.id, shard)
+	n.s.note("node %d: reconcile shard %d", n.id, shard)
 	b.moving[shard].Store(true)
 	b.placing.Store(leaves)
 	go func() {
 		ctx, cancel := context.WithTimeout(b.life, moveWait)
 		defer cancel()
-		_ = b.core.Move(ctx, shard) // nor does the mover do more than try again
+		_ = b.core.Move(ctx, shard) // a later step retries on failure
 		if leaves {
 			b.placing.Store(false)
 		}
@@ -106,10 +106,10 @@ func (n *node) move(shard uint32) {
 	}()
 }
 
-// isPlacing tells the calls that make a replica, or see whether it is there: see move.
+// isPlacing reports whether the RPC may create a replica. See node.move.
 func isPlacing(method string) bool { return strings.HasSuffix(method, "/Replica") }
 
-// placed tells whether the shard's replicas are where they are wished, by its leader's word.
+// placed reports whether the shard leader's configuration matches the desired placement.
 func (s *sim) placed(shard uint32) bool {
 	n := s.leads(raft.GroupID(shard), nil)
 	if n == nil {
@@ -119,7 +119,7 @@ func (s *sim) placed(shard uint32) bool {
 	return len(wish) == 0 || len(conf.GetVotersOutgoing())+len(conf.GetLearners()) == 0 && slices.Equal(wish, slices.Sorted(slices.Values(conf.GetVoters())))
 }
 
-// finishMoves brings the moves of a healed cluster on; false: some are not over.
+// finishMoves advances pending replica moves and reports whether all are complete.
 func (s *sim) finishMoves() bool {
 	over := true
 	for shard := uint32(1); s.opt.moves && int(shard) <= s.opt.shards; shard++ {
@@ -128,7 +128,7 @@ func (s *sim) finishMoves() bool {
 		}
 		over = false
 		switch s.rnd.IntN(4) {
-		case 0: // group 0 may not have been there when it was told
+		case 0: // the earlier proposal may have been lost
 			s.tell(&kvdv1.ShardOp{Placements: []*kvdv1.DesiredPlacement{{Shard: shard, Nodes: s.wishes[shard]}}})
 		default:
 			if n := s.leads(raft.GroupID(shard), nil); n != nil {
@@ -140,9 +140,9 @@ func (s *sim) finishMoves() bool {
 	return over
 }
 
-// strand moves a shard away from a voter that hears nobody, and then has the leader deposed
-// by one that is there for it, at once: two of the configuration before never learn of the
-// new term, and some client knows no other configuration.
+// staleQuorum moves a shard off a partitioned voter and then deposes the leader n without its
+// knowledge. Two voters of the old configuration thus miss the new term, and they form a quorum for
+// a client that knows only that configuration.
 func (s *sim) strand(n *node) {
 	shard := s.ledBy(n)
 	conf := n.boot.core.Configuration(uint32(shard))
@@ -174,7 +174,7 @@ func (s *sim) strand(n *node) {
 		return
 	}
 	wish = append(wish, uint64(to.id))
-	s.fell("strand", "shard %d of node %d, away from node %d", shard, n.id, lost.id)
+	s.fell("stale quorum", "shard %d of node %d, away from node %d", shard, n.id, lost.id)
 	s.mend()
 	key := keys[s.rnd.IntN(len(keys))]
 	for a := range s.idleInTurn() {
@@ -197,7 +197,7 @@ func (s *sim) strand(n *node) {
 	if n.boot == nil || to.boot == nil || s.leads(shard, nil) != n || !s.placed(uint32(shard)) {
 		return
 	}
-	s.count("moved away from one that does not hear")
+	s.count("partitioned voter removed")
 	s.handOver(n, shard, to)
 	s.settle()
 	s.deafen(n)
@@ -206,7 +206,7 @@ func (s *sim) strand(n *node) {
 		return
 	}
 	s.write(to, key, 64)
-	s.count("stranded")
+	s.count("stale quorum formed")
 	s.left = &behind{n: n, shard: shard}
 	for a := range s.idleInTurn() {
 		s.call(a, &history.Op{Kind: history.Get, Key: key})

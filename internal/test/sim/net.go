@@ -24,26 +24,24 @@ import (
 	"github.com/kvd-io/kvd/raft"
 )
 
-// packet is something on its way from one process to another. It arrives when the
-// simulation picks it.
+// packet is a message in flight between two processes. The simulator decides when it arrives.
 type packet struct {
 	from, to int
-	what     string    // for the trace, and for the order of those that were sent at once
-	call     *call     // that it begins; nil: none
-	of       *call     // that it is about
-	who      []uintptr // made the call; nil: it begins none
-	text     string    // of a message of Raft, for the order alone: two calls at a node may send at once
-	stream   *call     // in order with the others of the same stream and direction; nil: in any order
+	what     string    // trace label and sort key
+	call     *call     // RPC that this packet starts, or nil
+	of       *call     // RPC that this packet responds to or cancels
+	who      []uintptr // stack that started the RPC; a sort key
+	text     string    // summary of a Raft message; a sort key
+	stream   *call     // if set, the stream's packets arrive in seq order
 	seq      int
-	read     bool   // a call of which a node answers one at a time: see isRead
-	place    bool   // a call of which a node answers one at a time: see node.move
-	local    bool   // no network lies between: it arrives through any cut
-	arrive   func() // at to
-	lose     func() // instead; nil: nobody is told
+	read     bool   // serialized per node; see isRead
+	place    bool   // serialized per node; see node.move
+	local    bool   // unaffected by partitions
+	arrive   func() // called on delivery
+	lose     func() // called on loss; may be nil
 }
 
-// mail takes what processes send. They run between two steps, some of them at a time, so
-// the order in which they send means nothing: what was sent between two steps is sorted.
+// outbox collects the packets that all processes send between two steps.
 type mail struct {
 	mu   sync.Mutex
 	sent []*packet
@@ -55,8 +53,8 @@ func (m *mail) post(p *packet) {
 	m.mu.Unlock()
 }
 
-// take gives what was sent since it was last asked, in an order that only depends on what
-// it is. What one process sends to one other in one way stays in order.
+// take removes and returns all packets. It sorts them by content because the order in which
+// goroutines sent them is not deterministic.
 func (m *mail) take() []*packet {
 	m.mu.Lock()
 	sent := m.sent
@@ -68,21 +66,20 @@ func (m *mail) take() []*packet {
 	return sent
 }
 
-// sum tells requests of the same method apart.
+// sum hashes a message to distinguish RPCs of the same method.
 func sum(m any) uint64 {
 	h := fnv.New64a()
 	if p, ok := m.(proto.Message); ok {
 		b, err := proto.MarshalOptions{Deterministic: true}.Marshal(p)
 		if err != nil {
-			panic(fmt.Sprintf("sim: encode %T: %v", m, err)) // bug: of a message that gRPC could not send
+			panic(fmt.Sprintf("sim: encode %T: %v", m, err)) // bug: gRPC could not send this message either
 		}
 		_, _ = h.Write(b)
 	}
 	return h.Sum64()
 }
 
-// wire is how one process reaches the services of another. It takes the place of a
-// connection of gRPC: calls and messages arrive when the simulation says so.
+// wire is a simulated gRPC connection from one process to another.
 type wire struct {
 	s        *sim
 	from, to int
@@ -90,44 +87,44 @@ type wire struct {
 
 var _ grpc.ClientConnInterface = wire{}
 
-// call is a call or a stream, from the caller's side.
+// call is a unary or streaming RPC.
 type call struct {
 	s        *sim
 	from, to int
-	id       int // given when its beginning was taken in; 0: not yet
+	id       int // assigned when the request is collected
 	method   string
-	who      []uintptr // made it, from the inside out: see wire.newCall
+	who      []uintptr // the caller's stack; see wire.newCall
 	ctx      context.Context
-	request  []proto.Message // of a stream: all that the caller sent
-	in       chan item       // what arrives at the caller
-	ended    bool            // the last item was taken
-	next     [2]int          // seq of the next arrival: at the callee, at the caller
+	request  []proto.Message // all messages sent by the caller
+	in       chan item       // responses delivered to the caller
+	ended    bool            // the caller has received the final item
+	next     [2]int          // next seq to deliver to the server and to the caller
 	sent     [2]int
-	stop     context.CancelFunc // of the handler; nil: it did not begin. The simulation's
-	limit    time.Time          // when it fails without an answer; zero: it does not
-	over     atomic.Bool        // it was answered, or nobody waits any more
-	once     bool               // the handler's end was sent
+	stop     context.CancelFunc // cancels the handler; nil until it starts
+	limit    time.Time          // when the simulator times the call out; zero for never
+	over     atomic.Bool        // the caller is no longer waiting for a first response
+	once     bool               // the final status has been sent
 }
 
-// item is a message or, with an error, the end.
+// item is a response message or the error that ends an RPC.
 type item struct {
 	m   proto.Message
 	err error
 }
 
 const (
-	// early is how long before a call's deadline the simulation ends it. Timers of the same
-	// moment fire in any order, so what waits for them is told before, one by one.
+	// deadlineMargin is how long before its deadline the simulator fails an RPC. Simultaneous
+	// timers fire in random order, so the simulator preempts them one call at a time.
 	early = time.Microsecond
-	// openLimit is how long a stream may take to begin: less than the clients grant it.
+	// openTimeout bounds opening a stream. It is shorter than the client's own timeout.
 	openLimit = connectTimeout - 5*time.Millisecond
 )
 
-// inFlight bounds what lies at a caller that does not look: sessions are told little.
+// maxUnread bounds the responses that a caller has not yet received.
 const inFlight = 64
 
-// newCall notes by which way through the program the call came. A client asks a node the same
-// for two reasons, and in one moment: whose answer comes first decides what it does next.
+// newCall creates an RPC and records the caller's stack. A client may send identical requests from
+// two goroutines at once, and the stack gives them a deterministic order.
 func (w wire) newCall(ctx context.Context, method string) *call {
 	who := make([]uintptr, 24)
 	who = who[:runtime.Callers(2, who)]
@@ -157,16 +154,16 @@ func (c *call) begin() {
 }
 
 var (
-	errLost    = status.Error(codes.Unavailable, "sim: the connection was lost")
-	errLate    = status.Error(codes.DeadlineExceeded, "sim: no answer in time")
-	errRefused = status.Error(codes.Unavailable, "sim: nobody listens")
+	errLost    = status.Error(codes.Unavailable, "sim: connection lost")
+	errLate    = status.Error(codes.DeadlineExceeded, "sim: deadline exceeded")
+	errRefused = status.Error(codes.Unavailable, "sim: connection refused")
 )
 
-// fail ends the call at the caller's side.
+// fail delivers err to the caller.
 func (c *call) fail(err error) {
 	select {
 	case c.in <- item{err: err}:
-	default: // it has ended, or nobody looks
+	default: // the caller has stopped receiving
 	}
 }
 
@@ -200,12 +197,12 @@ func (w wire) NewStream(ctx context.Context, d *grpc.StreamDesc, method string, 
 		return nil, status.FromContextError(err).Err()
 	}
 	if d.ClientStreams && d.ServerStreams {
-		// Where each message matters it is a packet of its own: see DESIGN.md.
+		// Bidirectional streams are not simulated. See DESIGN.md.
 		return nil, status.Errorf(codes.Unimplemented, "sim: %s", method)
 	}
 	c := w.newCall(ctx, method)
 	c.limit = time.Now().Add(openLimit)
-	// The handler learns that the caller has gone as a packet.
+	// Cancellation reaches the handler as a packet.
 	context.AfterFunc(ctx, func() {
 		c.s.mail.post(&packet{from: c.from, to: c.to, what: "cancel " + c.short(), of: c, arrive: func() {
 			if c.stop != nil {
@@ -216,7 +213,7 @@ func (w wire) NewStream(ctx context.Context, d *grpc.StreamDesc, method string, 
 	return clientStream{c}, nil
 }
 
-// clientStream is the caller's end of a stream: all its messages travel together.
+// clientStream is the caller's end of a stream. CloseSend sends all its messages as one packet.
 type clientStream struct{ *call }
 
 func (clientStream) Header() (metadata.MD, error) { return metadata.MD{}, nil }
@@ -279,8 +276,8 @@ func (s serverStream) RecvMsg(m any) error {
 	return nil
 }
 
-// answer sends an item to the caller. A process that has died sends nothing more: its
-// callers see their connections break.
+// respond sends an item to the caller. If the process is dead, the caller gets a connection reset
+// instead.
 func (c *call) answer(b *boot, it item) {
 	p := &packet{from: c.to, to: c.from, what: "answer " + c.short(), of: c, stream: c, seq: c.sent[1]}
 	c.sent[1]++
@@ -301,14 +298,14 @@ func (c *call) answer(b *boot, it item) {
 		select {
 		case c.in <- it:
 		default:
-			panic("sim: a caller does not take its answers") // bug: of the simulation
+			panic("sim: response buffer overflow") // bug: maxUnread is too small
 		}
 	}
 	p.lose = func() { c.fail(errLost) }
 	c.s.mail.post(p)
 }
 
-// service is how a process's handlers are found.
+// service maps full method names to a node's RPC handlers.
 type service struct {
 	unary  map[string]func(ctx context.Context, c *call) (proto.Message, error)
 	stream map[string]func(s grpc.ServerStream) error
@@ -338,8 +335,7 @@ func (v *service) RegisterService(d *grpc.ServiceDesc, impl any) {
 	}
 }
 
-// serve begins the handler of a call that has arrived. It runs until it has to wait for
-// something.
+// serve starts the handler of a delivered RPC.
 func (s *sim) serve(c *call) {
 	n := s.node(c.to)
 	if n.boot == nil {
@@ -391,14 +387,13 @@ func (s *sim) serve(c *call) {
 	}()
 }
 
-// isRead tells the calls of which a node answers one at a time here: several that are
-// let go by one step would run at the same time, and what they do to the memory would
-// depend on the scheduler.
+// isRead reports whether the RPC reads values. A node serves one read at a time: reads can load
+// evicted values into the arena, so concurrent ones would make its layout nondeterministic.
 func isRead(method string) bool {
 	return strings.HasSuffix(method, "/Get") || strings.HasSuffix(method, "/List")
 }
 
-// wireError is what arrives of a handler's error.
+// wireError converts a handler's error as gRPC would.
 func wireError(err error) error {
 	if err == nil || errors.Is(err, io.EOF) {
 		return err
@@ -409,7 +404,7 @@ func wireError(err error) error {
 	return status.FromContextError(err).Err()
 }
 
-// sendRaft is the transport of Raft's messages.
+// sendRaft sends Raft messages over the simulated network.
 func (n *node) sendRaft(b *boot, to raft.NodeID, msgs []raft.GroupMessage) {
 	if b.dead.Load() {
 		return
@@ -435,7 +430,7 @@ func (n *node) sendRaft(b *boot, to raft.NodeID, msgs []raft.GroupMessage) {
 	}
 }
 
-// sendHeartbeat is the transport of the nodes' own heartbeats.
+// sendHeartbeat sends a node heartbeat over the simulated network.
 func (n *node) sendHeartbeat(b *boot, to raft.NodeID, hb raft.NodeHeartbeat) {
 	if b.dead.Load() {
 		return
@@ -444,7 +439,7 @@ func (n *node) sendHeartbeat(b *boot, to raft.NodeID, hb raft.NodeHeartbeat) {
 	s.mail.post(&packet{
 		from: n.id, to: int(to), what: "heartbeat",
 		arrive: func() {
-			s.note("node %d lives", n.id)
+			s.note("heartbeat from node %d", n.id)
 			if o := s.node(int(to)); o.boot != nil {
 				o.boot.core.Host().Heartbeat(raft.NodeID(n.id), hb)
 			}

@@ -21,23 +21,23 @@ const (
 	electionTicks = 3
 )
 
-// node is one server: a disk that stays, and the boots that come and go.
+// node is a simulated server. Its disk persists across restarts.
 type node struct {
 	s     *sim
 	id    int
 	mem   *memfs.FS
 	clock *clock.Manual
-	boot  *boot // nil: it is down
-	// opened: it was up once, so its stores are not empty.
+	boot  *boot // the current process; nil while the node is down
+	// opened is true once the node has started successfully and initialized its stores.
 	opened bool
-	tick   time.Time // when the next one is due
-	// lazyUntil a step it applies nothing: its disk answers no read, say.
+	tick   time.Time // time of the next Raft tick
+	// applyAfter is the step before which the node applies no entries.
 	lazyUntil int
-	// frozen: the process is stopped, and its memory can still be read.
+	// frozen is true while the process is paused. Its memory remains readable.
 	frozen bool
 }
 
-// boot is one process.
+// boot is one run of a node's process, from start to crash.
 type boot struct {
 	n           *node
 	core        *server.Core
@@ -46,21 +46,20 @@ type boot struct {
 	service     *service
 	life        context.Context
 	end         context.CancelFunc
-	dead        atomic.Bool // nothing that it does reaches anybody any more
-	reading     bool        // a read is under way: see isRead
+	dead        atomic.Bool // the process has crashed; its output is discarded
+	reading     bool        // a read RPC is in flight; see isRead
 	doneReading atomic.Bool
-	moving      []atomic.Bool // by shard: a step of its move is under way
-	placing     atomic.Bool   // a replica is made or let go of: see node.move
+	moving      []atomic.Bool // per shard, whether a reconciler step is running
+	placing     atomic.Bool   // a replica is being created or removed; see node.move
 }
 
 func (n *node) host() string { return fmt.Sprintf("n%d", n.id) }
 
 func (s *sim) node(id int) *node { return s.nodes[id-1] }
 
-// address of a node, which is a name.
 func address(id int) string { return fmt.Sprintf("n%d:1", id) }
 
-// nodeOf an address; 0: none.
+// nodeOf returns the node ID in addr, or 0 if addr is invalid.
 func nodeOf(addr string) (id int) {
 	if _, err := fmt.Sscanf(addr, "n%d:1", &id); err != nil {
 		return 0
@@ -68,8 +67,8 @@ func nodeOf(addr string) (id int) {
 	return id
 }
 
-// provider is a client's network of READs as the others have it. Each client has one of
-// its own, so that chance comes to it in the order of what it alone does.
+// provider gives a client's fabric a unique transport name. Each client has its own fabric so that
+// its random choices do not depend on other clients.
 type provider struct {
 	rdma.Provider
 	name string
@@ -77,7 +76,7 @@ type provider struct {
 
 func (p provider) Name() string { return p.name }
 
-// start boots the node from what is on its disk.
+// start boots the node from its disk.
 func (n *node) start() {
 	s := n.s
 	b := &boot{n: n, service: newService(), moving: make([]atomic.Bool, s.opt.shards+1)}
@@ -105,7 +104,7 @@ func (n *node) start() {
 	var err error
 	b.core, err = server.OpenCore(cfg)
 	if err != nil {
-		s.breach("node %d does not start: %v", n.id, err)
+		s.breach("node %d failed to start: %v", n.id, err)
 		return
 	}
 	b.core.Register(b.service)
@@ -114,7 +113,7 @@ func (n *node) start() {
 	n.tick = s.clock.Now().Add(tickInterval)
 }
 
-// crash ends the process, and loses what was not synced unless keep says otherwise.
+// crash kills the process. Unsynced data is lost unless keep is true.
 func (n *node) crash(keep bool) {
 	b := n.boot
 	left := b.disk.failed()
@@ -137,11 +136,11 @@ func (n *node) crash(keep bool) {
 	n.mem = left
 }
 
-// work takes one step of what the node does by itself; false: there was none.
+// work runs one step of the node's Raft host and reports whether there was anything to do.
 func (n *node) work() bool {
 	s := n.s
 	st := n.boot.steps
-	// Several kinds, in an order of chance: any of the node's goroutines may come first.
+	// Start at a random kind of work, since the real goroutines may run in any order.
 	kinds := []struct {
 		name string
 		step func() bool
@@ -163,7 +162,7 @@ func (n *node) work() bool {
 	return false
 }
 
-// health takes in what the step before did to the process.
+// poll handles the effects of the last step: a completed read, a power failure or a fatal error.
 func (n *node) health() {
 	b := n.boot
 	if b == nil {
@@ -180,7 +179,7 @@ func (n *node) health() {
 	}
 	select {
 	case err := <-b.core.Fatal():
-		n.s.breach("node %d can not go on: %v", n.id, err)
+		n.s.breach("node %d reported a fatal error: %v", n.id, err)
 	default:
 	}
 }

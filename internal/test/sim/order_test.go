@@ -13,26 +13,25 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// disorder is what makes of Go's scheduler one that lets goroutines go on in any order, and
-// takes the processor away from them in the middle of what they do: what a machine under load
-// does to one run in some hundred, in each step of each.
+// runtimePatches make the Go scheduler run goroutines in random order and preempt them often. This
+// forces interleavings that otherwise occur only rarely, on a loaded machine.
 var disorder = []struct{ from, to string }{
 	{"const randomizeScheduler = raceenabled\n", "const randomizeScheduler = true\n"},
 	{"const forcePreemptNS = 10 * 1000 * 1000 ", "const forcePreemptNS = 30 * 1000 "},
-	{"\t\tusleep(delay)\n", "\t\tusleep(20)\n"}, // between two looks at whose time is over
+	{"\t\tusleep(delay)\n", "\t\tusleep(20)\n"}, // interval between preemption checks
 }
 
-// TestReplayInAnyOrder: a seed gives the same steps whatever the scheduler does. It has a
-// build tag since it changes the text of one version of Go's runtime.
+// TestReplayInAnyOrder checks that runs do not depend on goroutine scheduling. It needs a build tag
+// because it patches the source of a specific Go runtime version.
 func TestReplayInAnyOrder(t *testing.T) {
 	const from, n = 80, 16
 	usual := hashes(t, os.Args[0], from, n)
 	require.Len(t, usual, n)
 	require.Equal(t, usual, hashes(t, buildDisordered(t), from, n),
-		"by seed; see internal/test/sim/DESIGN.md for how to find where a seed first differs")
+		"trace hashes differ; internal/test/sim/DESIGN.md explains how to find the divergence")
 }
 
-// hashes of seeds, as a program of these tests gives them.
+// hashes runs n seeds in the given test binary and returns their trace hashes by seed.
 func hashes(t *testing.T, program string, from uint64, n int) map[string]string {
 	is := map[string]string{}
 	for _, m := range seedLine.FindAllStringSubmatch(childOf(t, program, from, n), -1) {
@@ -41,7 +40,7 @@ func hashes(t *testing.T, program string, from uint64, n int) map[string]string 
 	return is
 }
 
-// buildDisordered builds these tests with the scheduler changed and returns the program.
+// buildPatched builds the test binary with runtimePatches and returns its path.
 func buildDisordered(t *testing.T) string {
 	root, err := exec.Command("go", "env", "GOROOT").Output()
 	require.NoError(t, err)
@@ -50,7 +49,7 @@ func buildDisordered(t *testing.T) string {
 	require.NoError(t, err)
 	changed := string(text)
 	for _, d := range disorder {
-		require.Equal(t, 1, strings.Count(changed, d.from), "%s of this version of Go: want %q once: see what it says now, and change disorder", name, d.from)
+		require.Equal(t, 1, strings.Count(changed, d.from), "%s must contain %q exactly once; update runtimePatches for this Go version", name, d.from)
 		changed = strings.Replace(changed, d.from, d.to, 1)
 	}
 	dir := t.TempDir()

@@ -9,10 +9,11 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// usualSeeds are run where -seeds does not say.
+// defaultSeeds is the default value of -seeds.
 const usualSeeds = 200
 
-// TestReplay (not under the race detector, where sync.Pool forgets at random): a seed gives the same steps again, in this process and in another one.
+// TestReplay checks that a seed produces the same trace within and across processes. It cannot run
+// under the race detector, which makes sync.Pool drop items at random.
 func TestReplay(t *testing.T) {
 	const from, n = 1001, 4
 	there := map[string]string{}

@@ -2,6 +2,6 @@
 
 package sim
 
-// usualSeeds are run where -seeds does not say. The race detector makes a seed ten times as
-// long, and finds little where one goroutine runs at a time.
+// defaultSeeds is the default value of -seeds. The race detector makes runs ten times slower and
+// finds little, because only one goroutine runs at a time.
 const usualSeeds = 20

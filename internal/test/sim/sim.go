@@ -29,58 +29,56 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Options of a run. All that is not set is drawn from the seed.
+// Options configures a run. All other parameters are derived from the seed.
 type Options struct {
-	// Steps under faults, before everything is healed.
+	// Steps is the length of the fault phase. The default is 12000.
 	Steps int
-	// Trace gets a line for each step; nil: only the last ones are kept.
+	// Trace, if set, receives a line for each event.
 	Trace io.Writer
 
-	repair func(*sim) // stands in for the end of all faults; nil: that
+	repair func(*sim) // replaces sim.repair in tests of the liveness check
 }
 
-// Result of a run.
+// Result is the outcome of a run.
 type Result struct {
-	Hash    uint64 // of all steps and answers, in order
+	Hash    uint64 // hash of the whole trace
 	History *history.History
-	Breach  []string       // what was wrong beyond the history
-	Tail    []string       // the last steps
-	Counts  map[string]int // faults, answers and what else shows that something happened
-	Healed  int            // ticks that the healed cluster took until everything worked
+	Breach  []string       // failures that the history does not show
+	Tail    []string       // last lines of the trace
+	Counts  map[string]int // number of events of each kind
+	Healed  int            // ticks needed to complete the recovery phase
 }
 
 const (
-	quarantine = 3 * time.Second // above what clients trust an address for
-	// healBound is how many ticks a healed cluster may take until every key can be read
-	// and written by every client. Clients that were cut off for long pause for up to a
-	// second before they try a node again.
+	quarantine = 3 * time.Second // longer than clients trust a cached location
+	// healBound is the time limit of the recovery phase, in ticks. It allows for clients that back
+	// off for up to a second after a long partition.
 	healBound = 1500
 	tailLines = 60
-	// collectEvery steps the garbage is collected, where nothing else runs.
+	// gcInterval is the number of steps between garbage collections.
 	collectEvery = 4000
 )
 
-// drawn are the settings that the seed chose.
+// params are the run's parameters derived from the seed.
 type drawn struct {
 	nodes, actors, shards, keys int
 	arenaBytes                  uint64
 	logEntries                  uint64
-	sizes                       []int // of values
-	// ttl: some values of mortal keys expire. Then all clocks agree: expiry is as exact as
-	// they are.
+	sizes                       []int // value sizes in bytes
+	// ttl gives some values a TTL. It disables clock skew, which would make expiry imprecise.
 	ttl     bool
-	quiesce int // ticks without anything to do, see raft.Config
-	// grows: bulk makes a shard's index grow.
+	quiesce int // idle ticks before a group quiesces; see raft.Config
+	// grows enables the index growth scenario.
 	grows bool
-	// moves: replicas move between nodes, of which there are more than a shard needs.
+	// moves enables replica moves.
 	moves bool
-	// mapped: clients have the memory of nodes mapped, as shared memory.
+	// mapped makes clients map node memory, as the shared memory transport does.
 	mapped bool
-	// returns: leaders are deposed, and lead again, unseen by clients.
+	// hiddenElections enables the hiddenElection scenario.
 	returns bool
 }
 
-// firstClient is below the ids of clients.
+// clientIDBase is above all node IDs and below all client IDs.
 const firstClient = 100
 
 type sim struct {
@@ -90,30 +88,29 @@ type sim struct {
 	run      Options
 	manifest *kvdv1.Manifest
 	began    time.Time
-	clock    *clock.Manual // of networks and ticks; the processes have their own
+	clock    *clock.Manual // drives NICs and ticks; each process also has its own clock
 	nodes    []*node
 	clients  []*actor
 	mail     mail
 	net      []*packet
 	lastCall int
-	calls    []*call // that were begun, in the order of beginning; some are over
+	calls    []*call // RPCs with a deadline, in start order
 	cuts     map[[2]int]bool
-	told     []uint64    // of each client's fabric, when nothing ran
-	inside   bool        // between two stores
-	applying atomic.Bool // a node applies entries, and has shown them in its records not yet
-	rough    bool        // faults may happen
-	// hasty: time hardly passes, so that a whole election fits between two READs of a batch,
-	// or between two ticks.
+	told     []uint64    // each fabric's notification count when last idle
+	inside   bool        // onStore is running
+	applying atomic.Bool // a node is applying entries that it has not yet published
+	rough    bool        // faults are enabled
+	// slowTime nearly stops time, so that an election fits between two READs or two ticks.
 	hasty    bool
-	healing  bool                // all faults are over
-	driving  bool                // a fault is made in a fixed order: no node is slow between two stores meanwhile
-	asleep   *actor              // hears nothing just now; nil: nobody
-	untold   bool                // no client hears anything just now
-	left     *behind             // a node that was left behind; nil: none
-	fresh    int                 // keys that were made for such
-	bulk     int                 // number of the last key of bulk
-	wishes   map[uint32][]uint64 // by shard: where its replicas shall be; nil: where they are
-	configs  map[uint32]uint64   // by shard: the newest configuration that group 0 was told
+	healing  bool                // the recovery phase has begun
+	driving  bool                // a scenario is running that linger must not disturb
+	asleep   *actor              // client that receives no packets, or nil
+	untold   bool                // no client receives packets
+	left     *behind             // subject of the current scenario, or nil
+	fresh    int                 // number of keys generated by scenarios
+	bulk     int                 // counter for bulkKey
+	wishes   map[uint32][]uint64 // desired placement by shard, if a move was requested
+	configs  map[uint32]uint64   // latest reported configuration ID by shard
 	expiries []*expiry
 	keys     []string
 	values   uint64
@@ -125,10 +122,11 @@ type sim struct {
 	res      *Result
 }
 
-// Run runs the cluster of a seed. Equal seeds and options give equal results as long as
-// the program is the same and GOMAXPROCS is 1.
+// Run simulates a cluster. For a given binary, the result depends only on seed and opt, provided
+// that GOMAXPROCS is 1.
 func Run(t *testing.T, seed uint64, opt Options) *Result {
-	// What another run left in pools belongs to its bubble.
+	// Two collections empty all sync.Pools, which may hold channels from an earlier synctest
+	// bubble.
 	runtime.GC()
 	runtime.GC()
 	defer debug.SetGCPercent(debug.SetGCPercent(-1))
@@ -144,8 +142,7 @@ func Run(t *testing.T, seed uint64, opt Options) *Result {
 	return res
 }
 
-// seededReader stands in for the host's randomness: etcd's raft draws its election
-// timeouts from there.
+// seededReader replaces crypto/rand.Reader, from which etcd/raft draws election timeouts.
 type seededReader struct {
 	mu sync.Mutex
 	r  *rand.ChaCha8
@@ -198,22 +195,22 @@ func newSim(seed uint64, opt Options, res *Result) *sim {
 	return s
 }
 
-// draw chooses what kind of run this is.
+// chooseParams derives the run's parameters from the seed.
 func (s *sim) draw() {
 	o := &s.opt
 	o.nodes, o.actors, o.shards, o.keys = 3, 3, 2, 5
 	switch r := s.rnd.IntN(12); {
 	case r < 2:
-		o.nodes = 4 // one of the nodes has no replica of a shard
+		o.nodes = 4 // each shard is absent from one node
 	case r < 6:
 		o.nodes, o.moves = 4+s.rnd.IntN(2), true
 	}
 	o.arenaBytes, o.sizes = 8<<20, []int{8, 64, 200, 1000}
 	if s.chance(2) {
-		// Nearly everything that is written makes something else go.
+		// With such a small arena, nearly every write causes an eviction.
 		o.arenaBytes, o.sizes, o.keys = 96<<10, []int{64, 3000, 9000, 20000}, 12+s.rnd.IntN(9)
 	}
-	o.logEntries = 1 // a replica that was away gets a snapshot
+	o.logEntries = 1 // lagging replicas need a snapshot
 	if s.chance(3) {
 		o.logEntries = 1000
 	}
@@ -239,7 +236,7 @@ func (s *sim) addActor(id int) {
 	pause := time.Duration(1+s.rnd.IntN(300)) * time.Microsecond
 	cfg := simnic.Config{
 		Seed: s.rnd.Uint64(), Clock: s.clock, Stepped: true,
-		// Posting draws nothing: several goroutines may.
+		// A fixed delay uses no randomness, so goroutines may post READs in any order.
 		Delay: simnic.Range{Min: time.Microsecond, Max: time.Microsecond},
 		Gap:   simnic.Range{Max: pause}, Return: simnic.Range{Max: pause}, Pause: simnic.Range{Max: pause},
 		TearOneIn: tear, LoseOneIn: 300, RevokeOneIn: 400, Timeout: 8 * time.Millisecond, AcceptTimeout: time.Second,
@@ -247,7 +244,7 @@ func (s *sim) addActor(id int) {
 	cfg.Mapped, cfg.Ended = s.opt.mapped, simnic.Range{Max: endedMost}
 	f, err := simnic.New(cfg)
 	if err != nil {
-		panic(fmt.Sprintf("sim: %v", err)) // bug: of the settings above
+		panic(fmt.Sprintf("sim: %v", err)) // bug: the configuration above is invalid
 	}
 	s.clients = append(s.clients, &actor{
 		s: s, id: id, fabric: f, tears: tear > 0, cold: s.chance(3), clock: clock.NewManual(time.Now().Add(s.skew())),
@@ -255,20 +252,18 @@ func (s *sim) addActor(id int) {
 	})
 }
 
-// chance is true one time in n.
+// chance returns true with probability 1/n.
 func (s *sim) chance(n int) bool { return s.rnd.IntN(n) == 0 }
 
 func (s *sim) count(what string) { s.res.Counts[what]++ }
 
 func (s *sim) breach(format string, args ...any) {
 	s.res.Breach = append(s.res.Breach, fmt.Sprintf(format, args...))
-	s.note("BREACH: "+format, args...)
+	s.note("VIOLATION: "+format, args...)
 }
 
-// note adds to the trace. Only what the simulation itself does is noted. That is mostly not
-// in the goroutine of a process; but a get that was let go by a step, and takes its value back
-// into memory, has READs move on between its stores. It begins when the simulation waits, and
-// the lock is there to say so to whoever looks for races.
+// trace appends a line to the trace. Get handlers also call it, through onStore. They run only
+// while the simulator waits, so the mutex is needed only by the race detector.
 func (s *sim) note(format string, args ...any) {
 	s.noting.Lock()
 	defer s.noting.Unlock()
@@ -283,15 +278,14 @@ func (s *sim) note(format string, args ...any) {
 	}
 }
 
-// settle waits until no process has anything to do before the next step, and takes in
-// what they did.
+// settle waits until all goroutines are blocked, then collects their packets and results.
 func (s *sim) settle() {
 	synctest.Wait()
 	for {
 		for _, n := range s.nodes {
 			n.health()
 		}
-		synctest.Wait() // what a node's death let go
+		synctest.Wait() // a crash may have unblocked goroutines
 		s.collect()
 		if !slices.ContainsFunc(s.nodes, func(n *node) bool { return n.boot != nil && n.boot.dead.Load() }) {
 			break
@@ -304,8 +298,8 @@ func (s *sim) settle() {
 	}
 }
 
-// nics takes in where the READs of the clients are. Nothing of a run depends on it, but a run
-// that goes another way shows it here first, and not when it next matters.
+// traceNICs adds changes in the clients' NIC state to the trace, so that two runs that diverge show
+// a difference as early as possible.
 func (s *sim) nics() {
 	for i, a := range s.clients {
 		at, _ := a.fabric.Next()
@@ -314,7 +308,7 @@ func (s *sim) nics() {
 			continue
 		}
 		a.nic = is
-		line := fmt.Sprintf("%d client %d: %d READs are over, next moves at %v", s.steps, a.id, is.told, is.next)
+		line := fmt.Sprintf("%d client %d: %d READs completed, next event at %v", s.steps, a.id, is.told, is.next)
 		_, _ = s.sum.Write([]byte(line))
 		if s.run.Trace != nil {
 			_, _ = fmt.Fprintln(s.run.Trace, line)
@@ -322,13 +316,13 @@ func (s *sim) nics() {
 	}
 }
 
-// nic is where the READs of a client are.
+// nic summarizes the progress of a client's READs.
 type nic struct {
-	told uint64        // see simnic.Fabric.Told
-	next time.Duration // since the run began; negative: nothing is under way
+	told uint64        // see simnic.Fabric.Notifications
+	next time.Duration // next event, relative to the start; negative if idle
 }
 
-// answers takes in what operations have ended.
+// collectResults records the operations that have completed.
 func (s *sim) answers() {
 	for i, a := range s.clients {
 		s.told[i] = a.fabric.Notifications()
@@ -338,16 +332,15 @@ func (s *sim) answers() {
 	}
 }
 
-// onTime: time passes only where the simulation lets it. Where it waited for something
-// itself, the bubble would let it pass until that came, and timers of many fire meanwhile,
-// without a step in between.
+// checkClock panics if virtual time advanced outside sim.sleep. That happens when the simulator
+// goroutine blocks, and it lets timers fire in an uncontrolled order.
 func (s *sim) onTime() {
 	if now, want := time.Now(), s.clock.Now(); !now.Equal(want) {
-		panic(fmt.Sprintf("sim: step %d took %v: time passed by itself", s.steps, now.Sub(want))) // bug: of the simulation, or of a node's step that waits
+		panic(fmt.Sprintf("sim: step %d unexpectedly advanced time by %v", s.steps, now.Sub(want))) // bug: a step blocked
 	}
 }
 
-// collect takes in what was sent.
+// collect moves newly sent packets onto the network.
 func (s *sim) collect() {
 	s.onTime()
 	for _, p := range s.mail.take() {
@@ -364,7 +357,7 @@ func (s *sim) collect() {
 	}
 }
 
-// returned takes in an operation that has ended.
+// recordResult adds a completed operation to the history.
 func (s *sim) returned(a *actor, op *history.Op) {
 	a.busy = nil
 	s.moment++
@@ -375,18 +368,18 @@ func (s *sim) returned(a *actor, op *history.Op) {
 	if op.Outcome == history.OK {
 		a.versions[op.Key] = op.Version
 	}
-	s.note("client %d: %s(%s) level %q value %d -> %s value %d version %d %s", a.id, op.Kind, op.Key, op.Consistency, op.Value, op.Outcome, op.Got, op.Version, op.Corruption)
+	s.note("client %d: %s(%s) consistency %q value %d -> %s value %d version %d %s", a.id, op.Kind, op.Key, op.Consistency, op.Value, op.Outcome, op.Got, op.Version, op.Corruption)
 }
 
-// expiry is the end of a value's time to live.
+// expiry tracks the expiration of one value.
 type expiry struct {
-	at   time.Time   // the earliest moment at which it may look expired
-	from int64       // as the history counts moments; 0: not yet
-	gone *history.Op // the removal; nil: the value was not written, or is being written
+	at   time.Time   // earliest time at which the value may appear expired
+	from int64       // the same instant in logical time; 0 until reached
+	gone *history.Op // the equivalent delete; nil if the put failed or is in flight
 }
 
-// mayExpire notes that a value with a time to live may go: as a removal of that version
-// which may happen at any time from its end on, or not.
+// mayExpire models the expiry of the value written by op as a delete with an unknown outcome, which
+// may take effect at any time after the TTL, or never.
 func (s *sim) mayExpire(a *actor, op *history.Op) {
 	e := a.expiry
 	a.expiry = nil
@@ -397,7 +390,7 @@ func (s *sim) mayExpire(a *actor, op *history.Op) {
 	case history.OK:
 		e.gone = &history.Op{Kind: history.Drop, Expect: op.Version}
 	case history.Unknown:
-		e.gone = &history.Op{Kind: history.Del} // of a version that is not known
+		e.gone = &history.Op{Kind: history.Del} // the version is unknown
 	default:
 		return
 	}
@@ -405,7 +398,7 @@ func (s *sim) mayExpire(a *actor, op *history.Op) {
 	e.gone.Key, e.gone.Shard = op.Key, op.Shard
 }
 
-// expired looks whose time is up.
+// markExpired assigns a logical time to each expiry that has become due.
 func (s *sim) expired() {
 	for _, e := range s.expiries {
 		if e.from == 0 && !time.Now().Before(e.at) {
@@ -415,7 +408,7 @@ func (s *sim) expired() {
 	}
 }
 
-// removals are what expiries may have done.
+// removals returns the deletes that model the expiries that became due.
 func (s *sim) removals() (list []*history.Op) {
 	for _, e := range s.expiries {
 		if e.gone == nil || e.from == 0 {
@@ -427,19 +420,18 @@ func (s *sim) removals() (list []*history.Op) {
 	return list
 }
 
-// mortal tells whether values of the key may be given a time to live. Such keys are put and
-// got only: a get drops what is past its time by the reader's clock, while a conditional
-// write or a delete goes by the time when it was proposed, and may be applied after such a
-// get. That a time to live is no more exact than this is promised; the judge knows of none.
+// usesTTL reports whether values of key may have a TTL. Such keys get only puts and gets. A get
+// checks expiry on the reader's clock, but conditional writes and deletes use their proposal time,
+// so mixing them is not linearizable around the expiry. kvd does not promise that it is.
 func (s *sim) mortal(key string) bool { return s.opt.ttl && (key[len(key)-1]-'0')%2 == 0 }
 
-// expirer is the process that takes away what has expired.
+// expirer is the process ID of expiries in the history.
 const expirer = 1000
 
-// call begins an operation.
+// call starts op on an idle client.
 func (s *sim) call(a *actor, op *history.Op) {
 	if a.busy != nil {
-		panic(fmt.Sprintf("sim: client %d is given %s(%s) while it does %s(%s)", a.id, op.Kind, op.Key, a.busy.Kind, a.busy.Key)) // bug: of the caller
+		panic(fmt.Sprintf("sim: client %d cannot start %s(%s) while %s(%s) is in flight", a.id, op.Kind, op.Key, a.busy.Kind, a.busy.Key)) // bug: the client must be idle
 	}
 	s.moment++
 	op.ID, op.Process, op.Client, op.Transport, op.Call = uint64(len(s.ops)+1), a.id, a.host(), "simnic", s.moment
@@ -458,30 +450,28 @@ func (s *sim) call(a *actor, op *history.Op) {
 	}
 	if a.ttl = 0; s.mortal(op.Key) && !s.healing && op.Kind == history.Put && !s.chance(4) {
 		a.ttl = time.Duration(1+s.rnd.IntN([]int{8, 600}[s.rnd.IntN(2)])) * time.Millisecond
-		// A get that met the value alive and ends when it is not says absent, whatever took the
-		// value's place meanwhile: that much earlier it may look removed.
+		// A get checks expiry when it finishes, even if the value was overwritten meanwhile. The
+		// value may therefore appear to expire up to one operation timeout early.
 		a.expiry = &expiry{at: time.Now().Add(a.ttl - callTimeout).Truncate(time.Millisecond)}
 		s.expiries = append(s.expiries, a.expiry)
 	}
-	s.note("client %d: calls %s(%s) level %q value %d expect %d ttl %v", a.id, op.Kind, op.Key, op.Consistency, op.Value, op.Expect, a.ttl)
+	s.note("client %d: calls %s(%s) consistency %q value %d expect %d ttl %v", a.id, op.Kind, op.Key, op.Consistency, op.Value, op.Expect, a.ttl)
 	a.busy = op
 	a.work <- op
 }
 
-// shardOf a key.
 func (s *sim) shardOf(key string) uint32 {
 	return layout.HashKey(s.manifest.HashSeed, []byte(key)).Shard(uint32(s.opt.shards))
 }
 
-// idle tells whether the client could begin something.
+// idle reports whether the client can start an operation.
 func (a *actor) idle() bool { return a.dialled.Load() && a.busy == nil }
 
-// idle gives the clients that could begin something.
+// idle returns the clients that can start an operation.
 func (s *sim) idle() []*actor { return slices.Collect(s.idleInTurn()) }
 
-// idleInTurn gives the clients that could begin something when their turn comes. That was so
-// before the first turn is not enough: while a node is slow between two stores, clients begin
-// gets by themselves.
+// idleInTurn yields idle clients. It checks each just before yielding it, because the loop body may
+// start operations on other clients through linger.
 func (s *sim) idleInTurn() iter.Seq[*actor] {
 	return func(yield func(*actor) bool) {
 		for _, a := range s.clients {
@@ -492,13 +482,13 @@ func (s *sim) idleInTurn() iter.Seq[*actor] {
 	}
 }
 
-// between is called by a node between two stores that a reader can see: some of the READs
-// that are under way move on, and the power may fail.
+// onStore is called after each memory store that remote readers can observe. It advances some READs
+// so that they see partially written data.
 func (s *sim) between(b *boot, inRecord bool) {
 	if inRecord {
-		s.applying.Store(false) // from here on callers may be answered, who then want the node's locks
+		s.applying.Store(false) // publishing wakes handlers that need the node's locks
 	}
-	// While replicas are made and dropped it may be the goroutine of that call which stores.
+	// While a replica is being created or removed, the store may come from another goroutine.
 	if b.placing.Load() || s.inside || b.dead.Load() {
 		return
 	}
@@ -510,7 +500,7 @@ func (s *sim) between(b *boot, inRecord bool) {
 	}
 	for range s.rnd.IntN(3) {
 		i := s.rnd.IntN(len(s.clients))
-		// A client that was told something may be at work: it is let alone until it waits.
+		// Skip a client that has received a completion, since its goroutines may be running.
 		if f := s.clients[i].fabric; f.Notifications() == s.told[i] && f.Step() {
 			s.note("READ of client %d between stores of node %d", s.clients[i].id, b.n.id)
 			s.count("READ between stores")
@@ -518,12 +508,12 @@ func (s *sim) between(b *boot, inRecord bool) {
 	}
 }
 
-// linger lets time pass between two stores, and the clients go on with READs alone. None of
-// the node's handlers can be let go meanwhile, so nobody waits for its locks.
+// linger stalls a node between two stores while time passes and clients issue READs. No RPC handler
+// wakes meanwhile, so none can block on the locks that the node holds.
 func (s *sim) linger(b *boot) {
 	s.note("node %d is slow between two stores", b.n.id)
 	s.count("lingered")
-	// A client that was told something between the stores before may not have been at work yet.
+	// Let clients process the completions delivered during earlier stores.
 	synctest.Wait()
 	for range s.rnd.IntN(60) {
 		a := s.clients[s.rnd.IntN(len(s.clients))]
@@ -544,9 +534,9 @@ func (s *sim) linger(b *boot) {
 	}
 }
 
-// deliver picks a packet. Its delay and its order are the choice itself.
+// deliver delivers, drops or duplicates a random packet and reports whether it did.
 func (s *sim) deliver() bool {
-	// Mostly what was sent first, or little would ever come to an end.
+	// Prefer the oldest packets, or few operations would complete.
 	var can []int
 	for i, most := 0, 1+s.rnd.IntN(8); i < len(s.net) && len(can) < most; i++ {
 		if s.arrives(s.net[i]) {
@@ -560,7 +550,7 @@ func (s *sim) deliver() bool {
 	p := s.net[i]
 	switch {
 	case !p.local && s.cuts[[2]int{p.from, p.to}]:
-		// What meets a cut is lost or waits for its end.
+		// A packet on a cut link is dropped or delayed until the link heals.
 		if p.what != "raft" && !s.chance(20) {
 			return false
 		}
@@ -570,7 +560,7 @@ func (s *sim) deliver() bool {
 		s.lose(i)
 		return true
 	case s.rough && p.what == "raft" && s.chance(80):
-		s.net = append(s.net, p) // twice
+		s.net = append(s.net, p) // duplicate
 	}
 	s.net = slices.Delete(s.net, i, i+1)
 	if p.stream != nil {
@@ -581,8 +571,7 @@ func (s *sim) deliver() bool {
 	return true
 }
 
-// arrives tells whether the packet may arrive now: in the order of its stream, and at a
-// process that looks.
+// deliverable reports whether p is next in its stream and its recipient can receive it.
 func (s *sim) arrives(p *packet) bool {
 	switch {
 	case s.asleep != nil && p.to == s.asleep.id, s.untold && p.to > firstClient:
@@ -595,7 +584,7 @@ func (s *sim) arrives(p *packet) bool {
 	return !s.node(p.to).frozen && !s.waits(p)
 }
 
-// waits tells whether a call has to wait for another one at the node: see isRead.
+// waits reports whether p must wait for another RPC on its node. See isRead and node.move.
 func (s *sim) waits(p *packet) bool {
 	b := s.node(p.to).boot
 	return b != nil && (b.reading && p.read || p.place && b.placing.Load())
@@ -614,7 +603,7 @@ func (s *sim) lose(i int) {
 	}
 }
 
-// pass lets time go by, for everybody alike.
+// advance moves all clocks forward by d, failing RPCs one at a time as their deadlines pass.
 func (s *sim) pass(d time.Duration) {
 	s.note("time +%v", d)
 	for end := time.Now().Add(d); d > 0; d = time.Until(end) {
@@ -628,7 +617,7 @@ func (s *sim) pass(d time.Duration) {
 			s.settle()
 		}
 		if !c.over.Load() {
-			s.note("too late: %d -> %d %s", c.from, c.to, c.short())
+			s.note("timed out: %d -> %d %s", c.from, c.to, c.short())
 			c.over.Store(true)
 			c.fail(errLate)
 			s.settle()
@@ -636,7 +625,7 @@ func (s *sim) pass(d time.Duration) {
 	}
 }
 
-// nextLate is the call whose time is up first, by then.
+// nextTimeout returns the pending RPC that times out first, or nil if none does by the given time.
 func (s *sim) nextLate(by time.Time) (first *call) {
 	s.calls = slices.DeleteFunc(s.calls, func(c *call) bool { return c.over.Load() })
 	for _, c := range s.calls {
@@ -659,7 +648,7 @@ func (s *sim) sleep(d time.Duration) {
 	s.expired()
 }
 
-// live lists the nodes that run.
+// live returns the nodes that are neither down nor paused.
 func (s *sim) live() []*node {
 	var list []*node
 	for _, n := range s.nodes {
@@ -677,7 +666,7 @@ func pick[T any](s *sim, list []T) (x T, ok bool) {
 	return list[s.rnd.IntN(len(list))], true
 }
 
-// ticks lets the nodes tick whose time has come.
+// ticks delivers the Raft ticks that are due.
 func (s *sim) ticks() {
 	for _, n := range s.live() {
 		if n.boot == nil || n.tick.After(s.clock.Now()) {
@@ -690,7 +679,7 @@ func (s *sim) ticks() {
 	}
 }
 
-// read lets the NICs of one client's network do something.
+// read advances a random client's fabric by one event and reports whether one was due.
 func (s *sim) read() bool {
 	a := s.clients[s.rnd.IntN(len(s.clients))]
 	if !a.fabric.Step() {
@@ -700,7 +689,7 @@ func (s *sim) read() bool {
 	return true
 }
 
-// close ends all processes; nobody may be left.
+// close stops all clients and nodes and completes the result.
 func (s *sim) close() {
 	for _, a := range s.clients {
 		if !a.dialled.Load() {
@@ -708,9 +697,9 @@ func (s *sim) close() {
 		}
 		st := a.c.Stats()
 		for _, g := range st.Gets {
-			how := "got by READs"
+			how := "get via READ"
 			if g.Transport == client.TransportGRPC {
-				how = "got over gRPC"
+				how = "get via gRPC"
 			}
 			s.res.Counts[how] += int(g.Count)
 		}

@@ -19,19 +19,19 @@ import (
 )
 
 var (
-	seedFlag  = flag.Uint64("seed", 0, "replay this one seed")
-	seedsFlag = flag.Int("seeds", usualSeeds, "number of seeds")
-	fromFlag  = flag.Uint64("from", 1, "the first seed")
-	stepsFlag = flag.Int("steps", 0, "steps under faults; 0: as usual")
-	traceFlag = flag.String("events", "", "file for the trace of -seed")
+	seedFlag  = flag.Uint64("seed", 0, "replay a single seed")
+	seedsFlag = flag.Int("seeds", usualSeeds, "number of seeds to run")
+	fromFlag  = flag.Uint64("from", 1, "first seed to run")
+	stepsFlag = flag.Int("steps", 0, "number of steps in the fault phase (0 uses the default)")
+	traceFlag = flag.String("events", "", "write the event trace of -seed to this file")
 	childFlag = flag.Bool("child", false, "run all seeds in this process")
 )
 
-// processors before the simulation took all but one away.
+// processors is the original value of GOMAXPROCS.
 var processors int
 
 func TestMain(m *testing.M) {
-	// One goroutine at a time: see DESIGN.md.
+	// Determinism requires running one goroutine at a time. See DESIGN.md.
 	processors = runtime.GOMAXPROCS(1)
 	flag.Parse()
 	if err := checkSeeds(*seedsFlag); err != nil {
@@ -41,7 +41,7 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// checkSeeds: no seed would be a pass that shows nothing.
+// checkSeeds rejects a seed count with which TestSim would pass without running anything.
 func checkSeeds(n int) error {
 	if n < 1 {
 		return fmt.Errorf("-seeds %d: want at least 1", n)
@@ -58,15 +58,15 @@ func TestNoSeedIsNoPass(t *testing.T) {
 	}
 }
 
-// found are seeds that showed something once.
+// regressionSeeds have exposed bugs in kvd or in the simulator.
 var found = []struct {
 	seed uint64
 	what string
 }{
-	{5, "a timer of a client was due in the moment the simulation woke: the seed did not always replay (of the simulation itself)"},
-	{30062, "a snapshot that came while a replica left waited for a lock, under which the host's next step was waited for"},
-	{1671, "a node that applied late brought an older change of the configuration on top of that of a snapshot: other quorums than its peers had, or a core that stopped"},
-	{8, "a power failure that was ordered before everything was healed came after it (of the simulation itself)"},
+	{5, "simulator: waking at the same instant as a client timer broke replay"},
+	{30062, "deadlock between receiving a snapshot and removing the replica"},
+	{1671, "an old configuration change was applied on top of a newer snapshot"},
+	{8, "simulator: a scheduled power failure fired during the recovery phase"},
 }
 
 func runSeed(t *testing.T, seed uint64) *Result {
@@ -81,7 +81,7 @@ func runSeed(t *testing.T, seed uint64) *Result {
 	r := Run(t, seed, opt)
 	ran := time.Since(began)
 	report := check.Analyze(r.History, check.Options{})
-	t.Logf("seed %d hash %016x: %s, %d operations, healed in %d ticks, ran %v, judged %v: %v", seed, r.Hash, report.Verdict, len(r.History.Ops), r.Healed,
+	t.Logf("seed %d hash %016x: %s, %d operations, healed in %d ticks, ran %v, checked %v: %v", seed, r.Hash, report.Verdict, len(r.History.Ops), r.Healed,
 		ran.Round(time.Millisecond), (time.Since(began) - ran).Round(time.Millisecond), r.Counts)
 	if len(r.Breach) > 0 || report.Verdict != check.Pass {
 		for _, l := range r.Tail {
@@ -92,8 +92,7 @@ func runSeed(t *testing.T, seed uint64) *Result {
 	return r
 }
 
-// TestSim runs many seeds, or one. The seeds are shared out to as many processes as there
-// are processors, since each of them uses one.
+// TestSim runs a range of seeds. A run uses one CPU, so the range is split across child processes.
 func TestSim(t *testing.T) {
 	switch {
 	case *seedFlag != 0:
@@ -129,11 +128,11 @@ func TestSim(t *testing.T) {
 	t.Logf("%d seeds: %v", seeds, total)
 	require.Equal(t, *seedsFlag, seeds)
 	if seeds < 50 {
-		return // too few for all to happen
+		return // too few seeds to cover every kind of event
 	}
-	for _, kind := range []string{"get ok", "put ok", "put unknown", "crash", "power failure", "isolate", "stop", "transfer", "restart", "message lost", "READ between stores", "got by READs", "snapshot installed", "evicted", "woken",
-		"coup", "usurp", "left behind", "came back", "outpaced", "applies late", "grow", "direct put ok", "led again between two READs", "interregnum", "reigned again",
-		"move", "configuration changed", "strand", "stranded", "wander", "made anew", "met an empty replica", "caught up", "driven out", "replaced unseen"} {
+	for _, kind := range []string{"get ok", "put ok", "put unknown", "crash", "power failure", "isolate", "pause", "transfer", "restart", "message lost", "READ between stores", "get via READ", "snapshot installed", "evicted", "woken",
+		"fast election", "stale leader", "lagging follower", "laggard recovered", "logs truncated", "delayed apply", "grow", "direct put ok", "reelected between READs", "hidden election", "hidden reelection",
+		"move", "configuration changed", "stale quorum", "stale quorum formed", "repeated moves", "replica recreated", "rejoined empty replica", "caught up", "eviction during read", "hidden overwrite"} {
 		require.NotZero(t, total[kind], kind)
 	}
 }
@@ -143,10 +142,10 @@ var (
 	countIn  = regexp.MustCompile(`([A-Za-z ]+):(\d+)`)
 )
 
-// child runs seeds in a process of its own and returns what it said.
+// child runs n seeds in a child process and returns its output.
 func child(t *testing.T, from uint64, n int) string { return childOf(t, os.Args[0], from, n) }
 
-// childOf is child with another program of these tests.
+// childOf is like child but runs the given test binary.
 func childOf(t *testing.T, program string, from uint64, n int) string {
 	if n <= 0 {
 		return ""
@@ -159,14 +158,13 @@ func childOf(t *testing.T, program string, from uint64, n int) string {
 	return string(out)
 }
 
-// TestFound runs again what was found once.
 func TestFound(t *testing.T) {
 	for _, f := range found {
 		t.Run(fmt.Sprintf("seed=%d", f.seed), func(t *testing.T) { runSeed(t, f.seed) })
 	}
 }
 
-// TestSeedsDiffer: a hash that does not depend on the run would prove nothing.
+// TestSeedsDiffer guards against a constant trace hash, which would make TestReplay vacuous.
 func TestSeedsDiffer(t *testing.T) {
 	opt := Options{Steps: 500}
 	require.NotEqual(t, Run(t, 1, opt).Hash, Run(t, 2, opt).Hash)

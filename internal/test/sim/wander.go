@@ -8,10 +8,10 @@ import (
 	"github.com/kvd-io/kvd/raft"
 )
 
-// wander moves a shard's replicas about while one of its voters is away, so that the shard
-// comes to nodes which it has left: with an empty replica, under the id of one that
-// acknowledged what the voter that is away never heard of. That one comes back, mostly when
-// such a replica has no state yet, and then perhaps hears it alone.
+// recreateReplica moves a shard repeatedly while one voter is unavailable, until the shard returns
+// to a node that it had left. The new, empty replica there has the ID of one that acknowledged
+// entries that the absent voter lacks. That voter then rejoins, and must not be elected with the
+// empty replica's vote.
 func (s *sim) wander(n *node) {
 	shard := s.ledBy(n)
 	conf, keys := n.boot.core.Configuration(uint32(shard)), s.keysOf(shard)
@@ -21,9 +21,9 @@ func (s *sim) wander(n *node) {
 	live := s.live()
 	away, ok := pick(s, slices.DeleteFunc(slices.Clone(live), func(o *node) bool { return o == n || !slices.Contains(conf.GetVoters(), uint64(o.id)) }))
 	if !ok || len(live) < len(s.nodes) {
-		return // without another one nothing would move
+		return // moves need all other nodes to be running
 	}
-	s.fell("wander", "shard %d, without node %d", shard, away.id)
+	s.fell("repeated moves", "shard %d, without node %d", shard, away.id)
 	s.mend()
 	s.goAway(away)
 	key := keys[s.rnd.IntN(len(keys))]
@@ -49,7 +49,7 @@ func (s *sim) wander(n *node) {
 	}
 }
 
-// goAway has a node hear nobody: it is cut off, stopped, or down.
+// makeUnavailable partitions, pauses or crashes n.
 func (s *sim) goAway(n *node) {
 	switch s.rnd.IntN(4) {
 	case 0:
@@ -57,22 +57,22 @@ func (s *sim) goAway(n *node) {
 	case 1:
 		s.isolate(n)
 	case 2:
-		s.fell("stop", "node %d", n.id)
+		s.fell("pause", "node %d", n.id)
 		s.freeze(n, true)
 	default:
 		keep := s.chance(2)
-		s.fell("crash", "node %d, all that was written survives: %v", n.id, keep)
+		s.fell("crash", "node %d, keep unsynced data: %v", n.id, keep)
 		n.crash(keep)
 	}
 	s.settle()
 }
 
-// comesBack lets a node that was away run and hear the others, or one of them alone, which
-// hears no other either; nil: all of them.
+// rejoin undoes makeUnavailable. If alone is not nil, n and alone receive messages only from each
+// other.
 func (s *sim) comesBack(n, alone *node) {
 	s.mend()
 	if n.frozen {
-		s.fell("go on", "node %d", n.id)
+		s.fell("resume", "node %d", n.id)
 		s.freeze(n, false)
 	}
 	if n.boot == nil {
@@ -94,9 +94,8 @@ func (s *sim) comesBack(n, alone *node) {
 	s.settle()
 }
 
-// placeWithout gives three nodes that are not those which the shard has; the one that is away
-// is of them only if it votes, since it could not learn. nil: there are no others, or nobody
-// leads.
+// placeWithout returns a new replica set for shard, or nil if it finds none or there is no leader.
+// It does not add the unavailable node, which could not catch up as a learner.
 func (s *sim) placeWithout(shard raft.GroupID, away *node) []uint64 {
 	l := s.leads(shard, away)
 	if l == nil {
@@ -113,8 +112,8 @@ func (s *sim) placeWithout(shard raft.GroupID, away *node) []uint64 {
 	return nil
 }
 
-// follow takes the steps of a move until it is over. It returns a node at which an empty
-// replica was made, if that is a voter to the one that is away; nil: there was none.
+// driveMove steps a replica move until it completes or one of the original voters gets an empty
+// replica. It returns that node, or nil.
 func (s *sim) follow(shard raft.GroupID, away *node, voters []uint64) *node {
 	for range 300 {
 		if s.placed(uint32(shard)) || len(s.res.Breach) > 0 {
@@ -126,17 +125,17 @@ func (s *sim) follow(shard raft.GroupID, away *node, voters []uint64) *node {
 		switch s.rnd.IntN(20) {
 		case 0:
 			s.report(uint32(shard))
-		case 1: // a replica that was left goes by itself
+		case 1: // let a node remove an obsolete replica
 			if o, ok := pick(s, s.live()); ok {
 				o.move(uint32(shard))
 			}
-		case 2: // group 0 may not have been there when it was told
+		case 2: // the earlier proposal may have been lost
 			s.wish(uint32(shard), s.wishes[uint32(shard)])
 		}
 		s.settle()
 		for _, o := range s.live() {
 			if o != away && slices.Contains(voters, uint64(o.id)) && o.isEmpty(shard) {
-				s.count("made anew")
+				s.count("replica recreated")
 				return o
 			}
 		}
@@ -148,22 +147,22 @@ func (s *sim) follow(shard raft.GroupID, away *node, voters []uint64) *node {
 	return nil
 }
 
-// isEmpty tells whether the node has a replica of the shard that was just made.
+// isEmpty reports whether the node has a replica of shard with an empty log.
 func (n *node) isEmpty(shard raft.GroupID) bool {
 	g := n.boot.core.Host().Group(shard)
 	return g != nil && g.Status().LastIndex == 0
 }
 
-// meet has the one that was away come back where a replica was made anew, mostly to hear no
-// other, and for long enough that it could be elected.
+// rejoinWithEmpty brings the unavailable voter back, usually connected only to the empty replica,
+// and runs long enough for an election.
 func (s *sim) meet(shard raft.GroupID, away, anew *node, key string) {
-	s.note("node %d comes back, and at node %d is an empty replica", away.id, anew.id)
+	s.note("node %d rejoins while node %d has an empty replica", away.id, anew.id)
 	alone := anew
 	if s.chance(4) {
 		alone = nil
 	}
 	s.comesBack(away, alone)
-	s.count("met an empty replica")
+	s.count("rejoined empty replica")
 	for range 200 {
 		if away.boot == nil || away.serves(shard) || len(s.res.Breach) > 0 {
 			break
