@@ -21,7 +21,7 @@ import (
 )
 
 // startFaulty starts one node and returns a function that injects disk and clock faults.
-func startFaulty(t *testing.T) (c *testCluster, order func(faults.Order) faults.State) {
+func startFaulty(t *testing.T) (c *testCluster, order func(faults.Config) faults.State) {
 	socket := filepath.Join(t.TempDir(), "chaos")
 	l, err := faults.Listen(socket)
 	require.NoError(t, err)
@@ -29,7 +29,7 @@ func startFaulty(t *testing.T) (c *testCluster, order func(faults.Order) faults.
 	c = startCluster(t, 1, 1, func(cfg *Config) {
 		cfg.FS, cfg.Clock, cfg.MinFreeDisk = l.Disk, l.Clock, 64<<20
 	})
-	return c, func(o faults.Order) faults.State {
+	return c, func(o faults.Config) faults.State {
 		ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 		defer cancel()
 		st, err := faults.Send(ctx, socket, o)
@@ -46,7 +46,7 @@ func TestDiskFaultFailedSync(t *testing.T) {
 		_, err := c.put(fmt.Sprint("key-", i), "before", nil)
 		require.NoError(t, err)
 	}
-	order(faults.Order{FailSync: true})
+	order(faults.Config{FailSync: true})
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	_, err := c.kv(0).Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key-0"), Value: []byte("after")})
@@ -57,7 +57,7 @@ func TestDiskFaultFailedSync(t *testing.T) {
 	case <-ctx.Done():
 		t.Fatal("node kept running after a failed log sync")
 	}
-	require.NotZero(t, order(faults.Order{}).Failed)
+	require.NotZero(t, order(faults.Config{}).Failed)
 	require.ErrorIs(t, c.nodes[0].Stop(ctx), engine.ErrFailed)
 	require.NoError(t, c.conns[0].Close())
 	c.nodes[0] = nil
@@ -75,7 +75,7 @@ func TestDiskFaultFull(t *testing.T) {
 	c, order := startFaulty(t)
 	_, err := c.put("key", "value", nil)
 	require.NoError(t, err)
-	order(faults.Order{Full: true, Left: 40 << 20})
+	order(faults.Config{Full: true, Left: 40 << 20})
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	put := func() error {
@@ -88,7 +88,7 @@ func TestDiskFaultFull(t *testing.T) {
 	g, err := c.get("key")
 	require.NoError(t, err)
 	require.Equal(t, "value", string(g.GetValue()))
-	order(faults.Order{})
+	order(faults.Config{})
 	testutil.Eventually(t, "writes resume", func() bool { return put() == nil })
 }
 
@@ -110,12 +110,12 @@ func TestDiskFaultStalledLeader(t *testing.T) {
 	leader := c.leaderOf(1)
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
-	order := func(o faults.Order) {
+	order := func(o faults.Config) {
 		_, err := faults.Send(ctx, sockets[leader], o)
 		require.NoError(t, err)
 	}
-	order(faults.Order{StallSync: true})
-	defer order(faults.Order{})
+	order(faults.Config{StallSync: true})
+	defer order(faults.Config{})
 	go func() { // trigger a sync
 		_, _ = c.kv(leader).Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("stuck"), Value: []byte("x")})
 	}()
@@ -140,26 +140,26 @@ func TestDiskFaultStalledSync(t *testing.T) {
 	c, order := startFaulty(t)
 	_, err := c.put("key", "before", nil)
 	require.NoError(t, err)
-	order(faults.Order{StallSync: true})
+	order(faults.Config{StallSync: true})
 	done := make(chan error, 1)
 	go func() {
 		_, err := c.put("key", "after", nil)
 		done <- err
 	}()
-	testutil.Eventually(t, "a sync stalls", func() bool { return order(faults.Order{StallSync: true}).Stalled > 0 })
+	testutil.Eventually(t, "a sync stalls", func() bool { return order(faults.Config{StallSync: true}).Stalled > 0 })
 	select {
 	case err := <-done:
 		t.Fatalf("put returned while the sync was stalled: %v", err)
 	default:
 	}
-	order(faults.Order{Slow: 5 * time.Millisecond, Shift: time.Hour})
+	order(faults.Config{Slow: 5 * time.Millisecond, Shift: time.Hour})
 	require.NoError(t, <-done)
 	_, err = c.put("key", "slow", nil)
 	require.NoError(t, err)
-	st := order(faults.Order{Shift: -time.Hour})
+	st := order(faults.Config{Shift: -time.Hour})
 	require.NotZero(t, st.Slowed)
 	require.WithinDuration(t, time.Now().Add(-time.Hour), st.Now, time.Minute)
 	_, err = c.put("key", "again", nil)
 	require.NoError(t, err)
-	require.NotZero(t, order(faults.Order{}).Shifted)
+	require.NotZero(t, order(faults.Config{}).Shifted)
 }

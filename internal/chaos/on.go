@@ -18,7 +18,7 @@ const Enabled = true
 const EnvBreak = "KVD_CHAOS_BREAK"
 
 // lingerTime is much longer than a shared memory READ and much shorter than any timeout.
-const lingering = 200 * time.Microsecond
+const lingerTime = 200 * time.Microsecond
 
 var names = [variants]string{
 	NoConfirmation: "no-confirmation", RouteWithObject: "route-with-object", TermAfterMessage: "term-after-message",
@@ -78,7 +78,7 @@ next:
 func (v Variant) String() string { return names[v] }
 
 // Break enables a variant in this process and returns a function that restores its previous state.
-func Break(v Variant) (mend func()) {
+func Break(v Variant) (restore func()) {
 	if active.Or(1<<v)&(1<<v) != 0 {
 		return func() {} // already enabled
 	}
@@ -89,7 +89,7 @@ func Break(v Variant) (mend func()) {
 func Broken(v Variant) bool { return active.Load()&(1<<v) != 0 }
 
 // Linger sleeps briefly to widen the race window of a broken variant.
-func Linger() { time.Sleep(lingering) }
+func Linger() { time.Sleep(lingerTime) }
 
 // Later defers f until RunLater is called with the same key.
 func Later(key any, f func()) {

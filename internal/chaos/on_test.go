@@ -29,15 +29,15 @@ func TestNames(t *testing.T) {
 	require.ErrorContains(t, err, `"nonsense"`)
 }
 
-func TestBreakAndMend(t *testing.T) {
+func TestBreak(t *testing.T) {
 	require.False(t, slices.ContainsFunc(All(), Broken))
-	mend := Break(EngineAhead)
+	restore := Break(EngineAhead)
 	again := Break(EngineAhead)
 	require.True(t, Broken(EngineAhead))
 	require.False(t, Broken(RetryTwice))
 	again()
 	require.True(t, Broken(EngineAhead), "undoing a nested Break must leave the variant enabled")
-	mend()
+	restore()
 	require.False(t, Broken(EngineAhead))
 }
 
@@ -54,7 +54,7 @@ func TestLater(t *testing.T) {
 }
 
 // A misspelled variant must not be silently ignored.
-func TestUnknownVariantEndsTheProcess(t *testing.T) {
+func TestUnknownVariantPanics(t *testing.T) {
 	for list, want := range map[string]string{"nonsense": "nonsense", "no-confirmation": ""} {
 		cmd := exec.Command(os.Args[0], "-test.run=^TestNames$")
 		cmd.Env = append(os.Environ(), EnvBreak+"="+list)

@@ -18,7 +18,7 @@ func TestSteady(t *testing.T) {
 }
 
 // Steady must keep the system clock's monotonic reading, which Time.Sub uses.
-func TestSteadyOfTheSystem(t *testing.T) {
+func TestSteadyMonotonic(t *testing.T) {
 	s := NewSteady(System)
 	require.Contains(t, s.from.String(), " m=")
 	now := time.Now()

@@ -23,14 +23,14 @@ type Gossip struct {
 	transport *transport
 	list      *memberlist.Memberlist
 
-	ctx    context.Context // canceled by Close
-	cancel context.CancelFunc
-	stop   chan struct{}
-	wg     sync.WaitGroup
-	leave  sync.Once
-	tellMu sync.Mutex // serializes metadata updates
-	close  sync.Once
-	closed error
+	ctx       context.Context // canceled by Close
+	cancel    context.CancelFunc
+	stop      chan struct{}
+	wg        sync.WaitGroup
+	leave     sync.Once
+	publishMu sync.Mutex // serializes metadata updates
+	close     sync.Once
+	closed    error
 	// joining is a semaphore that serializes calls to Join.
 	joining chan struct{}
 }
@@ -43,7 +43,7 @@ func Start(cfg Config) (*Gossip, error) {
 	cfg = cfg.withDefaults()
 	g := &Gossip{cfg: cfg, table: newTable(cfg), stop: make(chan struct{}), joining: make(chan struct{}, 1)}
 	g.ctx, g.cancel = context.WithCancel(context.Background())
-	lines := &logHandler{cfg.Logger.Handler(), g.table.hear}
+	lines := &logHandler{cfg.Logger.Handler(), g.table.onLogEvent}
 	var err error
 	if g.transport, err = newTransport(netip.MustParseAddrPort(cfg.ListenAddr), cfg.AdvertiseAddr, lines); err != nil {
 		g.cancel()
@@ -145,7 +145,7 @@ func (g *Gossip) Update(m Meta) error {
 		return ErrClosed
 	}
 	defer g.wg.Done()
-	g.tell(m, time.Nanosecond)
+	g.publish(m, time.Nanosecond)
 	return nil
 }
 
@@ -162,9 +162,9 @@ func (g *Gossip) enter() bool {
 }
 
 // publish sets this node's metadata and reports whether it was broadcast within wait.
-func (g *Gossip) tell(m Meta, wait time.Duration) (handedOn bool) {
-	g.tellMu.Lock()
-	defer g.tellMu.Unlock()
+func (g *Gossip) publish(m Meta, wait time.Duration) (sent bool) {
+	g.publishMu.Lock()
+	defer g.publishMu.Unlock()
 	g.table.mu.Lock()
 	g.table.mu.meta = m
 	g.table.mu.Unlock()
@@ -191,12 +191,12 @@ func (g *Gossip) Leave(ctx context.Context) error {
 			m := g.table.mu.meta
 			g.table.mu.Unlock()
 			m.Leaving = true
-			told := g.tell(m, limit/2)
-			done <- g.list.Leave(limit/2) == nil && told
+			sent := g.publish(m, limit/2)
+			done <- g.list.Leave(limit/2) == nil && sent
 		}()
 		select {
-		case told := <-done:
-			if !told {
+		case sent := <-done:
+			if !sent {
 				err = fmt.Errorf("%w: leave announcement was not broadcast within %v", ErrUnreachable, limit)
 			}
 		case <-ctx.Done():
@@ -243,7 +243,7 @@ func (g *Gossip) Join(ctx context.Context, hostPorts ...string) (int, error) {
 			errs = append(errs, err)
 		}
 		for _, a := range found {
-			if !slices.Contains(addrs, a) && !g.own(a) {
+			if !slices.Contains(addrs, a) && !g.isSelf(a) {
 				addrs = append(addrs, a)
 			}
 		}
@@ -258,7 +258,7 @@ func (g *Gossip) Join(ctx context.Context, hostPorts ...string) (int, error) {
 			break
 		}
 		if _, err := g.list.Join([]string{a.String()}); err != nil {
-			errs = append(errs, g.explain(a, err))
+			errs = append(errs, g.joinError(a, err))
 			continue
 		}
 		n++
@@ -270,7 +270,7 @@ func (g *Gossip) Join(ctx context.Context, hostPorts ...string) (int, error) {
 }
 
 // joinError classifies a failed join. It matches text because memberlist has no typed errors.
-func (g *Gossip) explain(a netip.AddrPort, err error) error {
+func (g *Gossip) joinError(a netip.AddrPort, err error) error {
 	text := err.Error()
 	has := func(parts ...string) bool {
 		return slices.ContainsFunc(parts, func(p string) bool { return strings.Contains(text, p) })
@@ -313,7 +313,7 @@ func (g *Gossip) resolve(ctx context.Context, hostPort string) ([]netip.AddrPort
 }
 
 // isSelf reports whether a is an address of this node. A DNS name often resolves to all nodes.
-func (g *Gossip) own(a netip.AddrPort) bool {
+func (g *Gossip) isSelf(a netip.AddrPort) bool {
 	listen := netip.MustParseAddrPort(g.cfg.ListenAddr).Addr()
 	if a == g.transport.advertise || a.Port() == uint16(g.transport.GetAutoBindPort()) && a.Addr() == listen {
 		return true
@@ -343,7 +343,7 @@ func (g *Gossip) rejoin() {
 			timer.Stop()
 			return
 		}
-		targets := g.table.missing()
+		targets := g.table.rejoinTargets()
 		if g.table.alone() {
 			targets = append(targets, g.cfg.Seeds(g.ctx)...)
 		}
@@ -372,7 +372,7 @@ func (t *table) alone() bool {
 
 // rejoinTargets returns one random dead or suspect peer. If a stale address of this node is
 // circulating, it also returns all live peers.
-func (t *table) missing() (targets []string) {
+func (t *table) rejoinTargets() (targets []string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	var lost, live []string

@@ -113,7 +113,7 @@ func (n *node) join(others ...*node) {
 }
 
 // startThree starts three nodes and waits until they have discovered each other.
-func three(t *testing.T) []*node {
+func startThree(t *testing.T) []*node {
 	ns := []*node{start(t, config(1)), start(t, config(2)), start(t, config(3))}
 	ns[1].join(ns[0])
 	ns[2].join(ns[0])
@@ -128,7 +128,7 @@ func three(t *testing.T) []*node {
 }
 
 func TestThreeNodes(t *testing.T) {
-	ns := three(t)
+	ns := startThree(t)
 	for _, n := range ns {
 		require.Len(t, n.Members(), 2)
 		for _, m := range n.Members() {
@@ -141,7 +141,7 @@ func TestThreeNodes(t *testing.T) {
 		require.Equal(t, 2, s.Alive+s.Suspect)
 		require.Zero(t, s.Dead+s.Left)
 	}
-	require.Eventually(t, func() bool { return !ns[0].find(2).Heard.IsZero() }, time.Minute, time.Millisecond, "no probe was answered")
+	require.Eventually(t, func() bool { return !ns[0].find(2).LastSeen.IsZero() }, time.Minute, time.Millisecond, "no probe was answered")
 	s := ns[0].Stats()
 	require.NotZero(t, s.PacketsIn)
 	require.NotZero(t, s.PacketsOut)
@@ -153,7 +153,7 @@ func TestThreeNodes(t *testing.T) {
 
 // A crashed node becomes suspect, then dead, and alive again after it restarts.
 func TestKilled(t *testing.T) {
-	ns := three(t)
+	ns := startThree(t)
 	addr := ns[2].Addr()
 	require.NoError(t, ns[2].Close())
 	for _, n := range ns[:2] {
@@ -182,7 +182,7 @@ func TestKilled(t *testing.T) {
 }
 
 func TestLeave(t *testing.T) {
-	ns := three(t)
+	ns := startThree(t)
 	require.NoError(t, ns[2].Leave(context.Background()))
 	require.NoError(t, ns[2].Close())
 	for _, n := range ns[:2] {
@@ -199,10 +199,10 @@ func TestLeave(t *testing.T) {
 }
 
 // Peers accept a restarted node's new address, whatever state they last recorded for it.
-func TestMoves(t *testing.T) {
+func TestAddressChange(t *testing.T) {
 	for _, how := range []string{"left", "dead", "failure not yet detected"} {
 		t.Run(how, func(t *testing.T) {
-			ns := three(t)
+			ns := startThree(t)
 			if how == "left" {
 				require.NoError(t, ns[2].Leave(context.Background()))
 			}
@@ -229,7 +229,7 @@ func TestMoves(t *testing.T) {
 			moved.await("peer discovery", is(1, Alive))
 			moved.await("peer discovery", is(2, Alive))
 			// Stale messages must not restore the old address.
-			require.Eventually(t, func() bool { return !ns[0].find(3).Heard.IsZero() && ns[0].find(3).State == Alive }, time.Minute, time.Millisecond)
+			require.Eventually(t, func() bool { return !ns[0].find(3).LastSeen.IsZero() && ns[0].find(3).State == Alive }, time.Minute, time.Millisecond)
 			require.Equal(t, moved.Addr(), ns[0].find(3).GossipAddr)
 		})
 	}
@@ -237,7 +237,7 @@ func TestMoves(t *testing.T) {
 
 // A new address is accepted before the old one is declared dead. The node is suspect until it
 // responds there.
-func TestMoveIsBelievedAtOnce(t *testing.T) {
+func TestAddressChangeBeforeFailureDetection(t *testing.T) {
 	patient := config(1)
 	patient.Timing.SuspicionMult = 10_000 // no node is declared dead during the test
 	one, three := start(t, patient), start(t, config(3))
@@ -255,7 +255,7 @@ func TestMoveIsBelievedAtOnce(t *testing.T) {
 }
 
 // Messages about an earlier generation or address of a node are ignored.
-func TestOldMessages(t *testing.T) {
+func TestStaleMessages(t *testing.T) {
 	tb := newTable(config(1).withDefaults())
 	message := func(generation uint64, addr string) *memberlist.Node {
 		m := config(3).withDefaults().Meta
@@ -294,24 +294,24 @@ func TestOldMessages(t *testing.T) {
 
 // If two processes have the same identity and generation, peers keep the first and count a
 // conflict.
-func TestTwin(t *testing.T) {
-	ns := three(t)
+func TestDuplicateIdentity(t *testing.T) {
+	ns := startThree(t)
 	cfg := config(3)
 	cfg.ListenAddr, cfg.Meta.Address = "127.0.0.33:0", "127.0.0.33:7400"
-	twin := start(t, cfg)
-	twin.join(ns[0])
+	duplicate := start(t, cfg)
+	duplicate.join(ns[0])
 	require.Eventually(t, func() bool { return ns[0].Stats().Conflicts > 0 }, time.Minute, time.Millisecond)
 	require.Equal(t, ns[2].Addr(), ns[0].find(3).GossipAddr)
 	require.Equal(t, "127.0.0.3:7400", ns[0].find(3).Address)
 }
 
 // requireIsolated checks that the cluster and the outsider learned nothing about each other.
-func refusedBothWays(t *testing.T, ns []*node, stranger *node) {
+func requireIsolated(t *testing.T, ns []*node, outsider *node) {
 	t.Helper()
-	require.Empty(t, stranger.Members())
+	require.Empty(t, outsider.Members())
 	for _, n := range ns {
 		require.Len(t, n.Members(), len(ns)-1)
-		require.Zero(t, n.find(stranger.cfg.NodeID))
+		require.Zero(t, n.find(outsider.cfg.NodeID))
 	}
 }
 
@@ -321,13 +321,13 @@ func TestForeignCluster(t *testing.T) {
 	ns[0].await("peer discovery", is(2, Alive))
 	cfg := config(9)
 	cfg.ClusterID = clusterB
-	stranger := start(t, cfg)
-	_, err := stranger.Join(context.Background(), ns[0].Addr().String())
+	outsider := start(t, cfg)
+	_, err := outsider.Join(context.Background(), ns[0].Addr().String())
 	require.ErrorIs(t, err, ErrForeign)
 	require.ErrorContains(t, err, ns[0].Addr().String())
 	require.ErrorContains(t, err, clusterB)
 	require.Eventually(t, func() bool { return ns[0].Stats().RefusedLabel > 0 }, time.Minute, time.Millisecond)
-	refusedBothWays(t, ns, stranger)
+	requireIsolated(t, ns, outsider)
 }
 
 // A seed address that now belongs to another cluster never merges the two, despite retries.
@@ -358,13 +358,13 @@ func TestWrongKey(t *testing.T) {
 	ns[0].await("peer discovery", is(2, Alive))
 	cfg := config(9)
 	cfg.Key[0]++
-	stranger := start(t, cfg)
-	_, err := stranger.Join(context.Background(), ns[0].Addr().String())
+	outsider := start(t, cfg)
+	_, err := outsider.Join(context.Background(), ns[0].Addr().String())
 	require.ErrorIs(t, err, ErrForeign)
 	require.ErrorContains(t, err, ns[0].Addr().String())
 	require.ErrorContains(t, err, "gossip key")
 	require.Eventually(t, func() bool { return ns[0].Stats().RefusedKey > 0 }, time.Minute, time.Millisecond)
-	refusedBothWays(t, ns, stranger)
+	requireIsolated(t, ns, outsider)
 }
 
 // Admit rejects a node that has the right key but the wrong incarnation, on every peer.
@@ -382,8 +382,8 @@ func TestNotAdmitted(t *testing.T) {
 	ns[0].await("peer discovery", is(2, Alive))
 	wiped := config(3)
 	wiped.Incarnation = 77
-	stranger := start(t, wiped)
-	_, err := stranger.Join(context.Background(), ns[0].Addr().String())
+	outsider := start(t, wiped)
+	_, err := outsider.Join(context.Background(), ns[0].Addr().String())
 	require.NoError(t, err) // the key is enough to fetch the member list
 	require.Eventually(t, func() bool { return ns[0].Stats().RefusedMember > 0 }, time.Minute, time.Millisecond)
 	ok := start(t, config(3))
@@ -396,7 +396,7 @@ func TestNotAdmitted(t *testing.T) {
 }
 
 func TestUpdate(t *testing.T) {
-	ns := three(t)
+	ns := startThree(t)
 	m := config(1).Meta
 	m.Zone, m.Transports = "elsewhere", []string{"tcp", "verbs"}
 	require.NoError(t, ns[0].Update(m))
@@ -412,7 +412,7 @@ func TestUpdate(t *testing.T) {
 }
 
 // Peers rediscover a restarted node that has no seeds.
-func TestFoundAgain(t *testing.T) {
+func TestRejoin(t *testing.T) {
 	ns := []*node{start(t, config(1)), start(t, config(2))}
 	ns[1].join(ns[0])
 	ns[0].await("peer discovery", is(2, Alive))
@@ -427,7 +427,7 @@ func TestFoundAgain(t *testing.T) {
 }
 
 func TestForget(t *testing.T) {
-	ns := three(t)
+	ns := startThree(t)
 	require.NoError(t, ns[2].Leave(context.Background()))
 	require.NoError(t, ns[2].Close())
 	ns[0].await("the node to leave", is(3, Left))
@@ -485,7 +485,7 @@ func TestJoinByName(t *testing.T) {
 	n.await("peer discovery", is(4, Alive))
 }
 
-func TestNobodyThere(t *testing.T) {
+func TestJoinUnreachable(t *testing.T) {
 	free, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	addr := free.Addr().String()

@@ -11,27 +11,27 @@ import (
 // reports nowhere else. Tests detect changes in the wording of those lines.
 type logHandler struct {
 	slog.Handler
-	heard func(heard, string)
+	onEvent func(logEvent, string)
 }
 
 // logEvent is an event that memberlist reports only in its log.
-type heard uint8
+type logEvent uint8
 
 const (
-	heardSuspect    heard = iota + 1 // probes of a peer failed
-	heardTCP                         // a peer responded over TCP but not UDP
-	heardWrongLabel                  // traffic arrived with the wrong cluster ID
-	heardWrongKey
+	logSuspect    logEvent = iota + 1 // probes of a peer failed
+	logTCPAck                         // a peer responded over TCP but not UDP
+	logWrongLabel                     // traffic arrived with the wrong cluster ID
+	logWrongKey
 )
 
-var heardLines = []struct {
-	what heard
+var logPatterns = []struct {
+	what logEvent
 	line *regexp.Regexp // captures the peer's name or address
 }{
-	{heardSuspect, regexp.MustCompile(`memberlist: Suspect (\S+) has failed, no acks received`)},
-	{heardTCP, regexp.MustCompile(`memberlist: Was able to connect to (\S+) over TCP`)},
-	{heardWrongLabel, regexp.MustCompile(`memberlist: discarding (?:stream|packet) with unacceptable label .*from=(\S+)`)},
-	{heardWrongKey, regexp.MustCompile(`memberlist: (?:Decrypt packet failed|failed to receive): .*(?:no installed keys|not encrypted).* from=(\S+)`)},
+	{logSuspect, regexp.MustCompile(`memberlist: Suspect (\S+) has failed, no acks received`)},
+	{logTCPAck, regexp.MustCompile(`memberlist: Was able to connect to (\S+) over TCP`)},
+	{logWrongLabel, regexp.MustCompile(`memberlist: discarding (?:stream|packet) with unacceptable label .*from=(\S+)`)},
+	{logWrongKey, regexp.MustCompile(`memberlist: (?:Decrypt packet failed|failed to receive): .*(?:no installed keys|not encrypted).* from=(\S+)`)},
 }
 
 // Enabled always returns true because any line may contain an event.
@@ -39,9 +39,9 @@ func (h *logHandler) Enabled(context.Context, slog.Level) bool { return true }
 
 // Handle implements slog.Handler.
 func (h *logHandler) Handle(ctx context.Context, r slog.Record) error {
-	for _, l := range heardLines {
+	for _, l := range logPatterns {
 		if m := l.line.FindStringSubmatch(r.Message); m != nil {
-			h.heard(l.what, m[1])
+			h.onEvent(l.what, m[1])
 		}
 	}
 	if !h.Handler.Enabled(ctx, slog.LevelDebug) {

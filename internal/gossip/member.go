@@ -50,7 +50,7 @@ type Member struct {
 	GossipAddr netip.AddrPort
 	State      State
 	Since      time.Time // time of the last state change
-	Heard      time.Time // last response to a probe from this node, or zero
+	LastSeen   time.Time // last response to a probe from this node, or zero
 }
 
 // Event describes a change to a member. Intermediate states may be skipped, but the latest is
@@ -114,7 +114,7 @@ func (t *table) changedLocked(name string) {
 	}
 }
 
-func (t *table) toLocked(name string, m *Member, s State) {
+func (t *table) setStateLocked(name string, m *Member, s State) {
 	if m.State != s {
 		m.State, m.Since = s, t.cfg.Clock.Now()
 		t.changedLocked(name)
@@ -143,7 +143,7 @@ func (t *table) NotifyAlive(n *memberlist.Node) error {
 	case have != nil && m.Generation < have.Generation:
 		return fmt.Errorf("stale message from generation %d, current generation is %d", m.Generation, have.Generation) // expected, so not logged
 	case have != nil && m.Leaving && m.Generation == have.Generation && have.State == Dead:
-		t.toLocked(n.Name, have, Left) // the leave announcement arrived late
+		t.setStateLocked(n.Name, have, Left) // the leave announcement arrived late
 	}
 	if err != nil {
 		t.mu.refusedMember++
@@ -164,13 +164,13 @@ func (t *table) admit(n *memberlist.Node) (Meta, error) {
 }
 
 // NotifyJoin implements memberlist.EventDelegate.
-func (t *table) NotifyJoin(n *memberlist.Node) { t.told(n, true) }
+func (t *table) NotifyJoin(n *memberlist.Node) { t.update(n, true) }
 
 // NotifyUpdate implements memberlist.EventDelegate.
-func (t *table) NotifyUpdate(n *memberlist.Node) { t.told(n, false) }
+func (t *table) NotifyUpdate(n *memberlist.Node) { t.update(n, false) }
 
 // update records peer metadata that memberlist has accepted.
-func (t *table) told(n *memberlist.Node, joined bool) {
+func (t *table) update(n *memberlist.Node, joined bool) {
 	meta, err := decodeMeta(n.Meta)
 	if n.Name == t.self || err != nil {
 		return
@@ -192,7 +192,7 @@ func (t *table) told(n *memberlist.Node, joined bool) {
 		t.changedLocked(n.Name)
 	}
 	if joined {
-		t.toLocked(n.Name, m, Alive)
+		t.setStateLocked(n.Name, m, Alive)
 	}
 }
 
@@ -206,9 +206,9 @@ func (t *table) NotifyLeave(n *memberlist.Node) {
 		return // ignore failures at a peer's former address
 	}
 	if m.Leaving {
-		t.toLocked(n.Name, m, Left)
+		t.setStateLocked(n.Name, m, Left)
 	} else {
-		t.toLocked(n.Name, m, Dead)
+		t.setStateLocked(n.Name, m, Dead)
 	}
 }
 
@@ -240,7 +240,7 @@ func (t *table) NotifyConflict(existing, other *memberlist.Node) {
 	case meta.Generation > m.Generation:
 		m.Meta, m.GossipAddr = meta, addrOf(other)
 		t.changedLocked(other.Name)
-		t.toLocked(other.Name, m, Suspect)
+		t.setStateLocked(other.Name, m, Suspect)
 	case meta.Generation == m.Generation && m.GossipAddr != addrOf(other):
 		t.conflictLocked(existing, other)
 	}
@@ -253,19 +253,19 @@ func (t *table) conflictLocked(existing, other *memberlist.Node) {
 
 // NotifyPingComplete implements memberlist.PingDelegate.
 func (t *table) NotifyPingComplete(n *memberlist.Node, _ time.Duration, _ []byte) {
-	t.answered(n.Name, func(m *Member) bool { return m.GossipAddr == addrOf(n) })
+	t.recordAck(n.Name, func(m *Member) bool { return m.GossipAddr == addrOf(n) })
 }
 
-func (t *table) answered(name string, there func(*Member) bool) {
+func (t *table) recordAck(name string, there func(*Member) bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	m := t.mu.members[name]
 	if t.mu.closed || m == nil || !there(m) {
 		return
 	}
-	m.Heard = t.cfg.Clock.Now()
+	m.LastSeen = t.cfg.Clock.Now()
 	if m.State == Suspect {
-		t.toLocked(name, m, Alive)
+		t.setStateLocked(name, m, Alive)
 	}
 }
 
@@ -273,26 +273,26 @@ func (t *table) answered(name string, there func(*Member) bool) {
 func (t *table) AckPayload() []byte { return nil }
 
 // onLogEvent handles an event parsed from memberlist's log.
-func (t *table) hear(what heard, of string) {
+func (t *table) onLogEvent(what logEvent, of string) {
 	switch what {
-	case heardTCP:
-		t.answered(of, func(*Member) bool { return true })
+	case logTCPAck:
+		t.recordAck(of, func(*Member) bool { return true })
 		return
-	case heardWrongLabel:
+	case logWrongLabel:
 		t.cfg.Logger.Warn("rejected gossip with a wrong or missing cluster ID", "from", of, "cluster", t.cfg.ClusterID)
-	case heardWrongKey:
+	case logWrongKey:
 		t.cfg.Logger.Warn("rejected gossip encrypted with a different key", "from", of, "cluster", t.cfg.ClusterID)
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	switch what {
-	case heardWrongLabel:
+	case logWrongLabel:
 		t.mu.refusedLabel++
-	case heardWrongKey:
+	case logWrongKey:
 		t.mu.refusedKey++
-	case heardSuspect:
+	case logSuspect:
 		if m := t.mu.members[of]; m != nil && m.State == Alive && !t.mu.closed {
-			t.toLocked(of, m, Suspect)
+			t.setStateLocked(of, m, Suspect)
 		}
 	}
 }
@@ -344,7 +344,7 @@ func (t *table) forget(id, except uint64) {
 
 // deliver calls OnEvent until stop is closed.
 func (t *table) deliver(stop <-chan struct{}) {
-	told := map[string]Member{}
+	sent := map[string]Member{}
 	for {
 		select {
 		case <-t.wake:
@@ -356,12 +356,12 @@ func (t *table) deliver(stop <-chan struct{}) {
 			if !ok {
 				break
 			}
-			before := told[name]
+			before := sent[name]
 			if now.NodeID == 0 { // removed by Forget
-				delete(told, name)
+				delete(sent, name)
 				continue
 			}
-			told[name] = now
+			sent[name] = now
 			t.report(before, now)
 			t.cfg.OnEvent(Event{Before: before, Member: now})
 		}

@@ -20,7 +20,7 @@ func fullMeta() Meta {
 	}
 }
 
-func TestMetaThereAndBack(t *testing.T) {
+func TestMetaRoundTrip(t *testing.T) {
 	for _, m := range []Meta{{NodeID: 1, Incarnation: 2, Generation: 3}, fullMeta()} {
 		b, err := m.encode()
 		require.NoError(t, err)
@@ -33,7 +33,7 @@ func TestMetaThereAndBack(t *testing.T) {
 }
 
 // Unknown fields are ignored, but an unknown format is rejected.
-func TestMetaOfLaterVersions(t *testing.T) {
+func TestMetaForwardCompatibility(t *testing.T) {
 	b, err := fullMeta().encode()
 	require.NoError(t, err)
 	later := append(b, 0xfa, 0x07, 3, 'n', 'e', 'w') // field 127

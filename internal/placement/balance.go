@@ -24,7 +24,7 @@ type swap struct {
 
 // better reports whether a costs less than b. Ties favor moving a follower.
 func (a swap) better(b swap) bool {
-	if a.cost < b.cost-gain || a.cost > b.cost+gain {
+	if a.cost < b.cost-epsilon || a.cost > b.cost+epsilon {
 		return a.cost < b.cost
 	}
 	return a.from != a.shard.leader && b.from == b.shard.leader
@@ -62,7 +62,7 @@ func (s *state) improveSpread() {
 			}
 		}
 		switch {
-		case found && s.room():
+		case found && s.mayMove():
 			s.move(Spread, sh, choice.to, choice.from, 0, "%s replaces %s: %s", s.name(choice.to), s.name(choice.from), best.since(now))
 		case best != now:
 			sh.taken = true // deferred to a later plan
@@ -93,7 +93,7 @@ func count(n int, thing string) string {
 
 // byteImbalance returns how many more bytes a holds than b, per unit of weight, and whether that
 // exceeds both ToleranceBytes and the given fraction of their mean.
-func apart(a, b *node, fraction float64) (more float64, far bool) {
+func byteImbalance(a, b *node, fraction float64) (more float64, far bool) {
 	n, m := a.bytes/a.weight, b.bytes/b.weight
 	return n - m, n-m > max(fraction*(n+m)/2, ToleranceBytes)
 }
@@ -101,9 +101,9 @@ func apart(a, b *node, fraction float64) (more float64, far bool) {
 // balance greedily moves replicas to less loaded nodes until no move lowers the cost. When no
 // single move helps, it tries exchanging two replicas.
 func (s *state) balance() {
-	for s.room() {
+	for s.mayMove() {
 		if best := s.bestMove(); best.shard != nil {
-			s.move(Balance, best.shard, best.to, best.from, 0, "%s is less loaded than %s", s.fill(best.to), s.fill(best.from))
+			s.move(Balance, best.shard, best.to, best.from, 0, "%s is less loaded than %s", s.describeLoad(best.to), s.describeLoad(best.from))
 		} else if !s.exchange() {
 			return
 		}
@@ -123,7 +123,7 @@ func (s *state) bestMove() (best swap) {
 			}
 			out := s.costOf(a, sh, -1)
 			for _, b := range s.actives {
-				if c := (swap{sh, a, b, out + s.costOf(b, sh, +1)}); c.cost < -gain && (best.shard == nil || c.better(best)) && s.allowed(c) {
+				if c := (swap{sh, a, b, out + s.costOf(b, sh, +1)}); c.cost < -epsilon && (best.shard == nil || c.better(best)) && s.allowed(c) {
 					best = c
 				}
 			}
@@ -144,12 +144,12 @@ func (s *state) exchange() bool {
 	for _, a := range s.actives {
 		for _, b := range s.actives {
 			na, nb := &s.nodes[a], &s.nodes[b]
-			more, far := apart(na, nb, 3*Tolerance)
+			more, far := byteImbalance(na, nb, 3*Tolerance)
 			if !far || l.MovesPerNode > 0 && max(na.moves, nb.moves)+2 > l.MovesPerNode {
 				continue
 			}
-			small := s.givable(b, a)
-			for _, x := range s.givable(a, b) {
+			small := s.movable(b, a)
+			for _, x := range s.movable(a, b) {
 				for _, y := range small {
 					if y.size >= x.size {
 						break // sorted by size
@@ -157,7 +157,7 @@ func (s *state) exchange() bool {
 					d := x.size - y.size
 					cost := s.cost(na, 0, -d) - s.cost(na, 0, 0) + s.cost(nb, 0, d) - s.cost(nb, 0, 0)
 					left := math.Abs(more - d/na.weight - d/nb.weight)
-					if cost < min(there.cost, 0)-gain && left <= more/2 && nb.roomFor(x.size) && na.roomFor(y.size) {
+					if cost < min(there.cost, 0)-epsilon && left <= more/2 && nb.hasSpace(x.size) && na.hasSpace(y.size) {
 						there, back = swap{x, a, b, cost}, swap{y, b, a, 0}
 					}
 				}
@@ -167,7 +167,7 @@ func (s *state) exchange() bool {
 	if there.shard == nil {
 		return false
 	}
-	fuller, emptier := s.fill(there.from), s.fill(there.to)
+	fuller, emptier := s.describeLoad(there.from), s.describeLoad(there.to)
 	for _, c := range []swap{there, back} {
 		s.move(Balance, c.shard, c.to, c.from, 0, "exchanging shards %d and %d because %s holds less data than %s", there.shard.ID, back.shard.ID, emptier, fuller)
 	}
@@ -175,7 +175,7 @@ func (s *state) exchange() bool {
 }
 
 // movable returns the shards that may move from node a to node b, smallest first.
-func (s *state) givable(a, b int) (out []*shard) {
+func (s *state) movable(a, b int) (out []*shard) {
 	for i := range s.shards {
 		sh := &s.shards[i]
 		if s.healthy(sh) && slices.Contains(sh.active, a) && !slices.Contains(sh.active, b) && s.keepsSpread(sh, a, b) {
@@ -193,7 +193,7 @@ func (s *state) keepsSpread(sh *shard, from, to int) bool {
 // allowed reports whether a balancing move respects the limits, tolerances and spread.
 func (s *state) allowed(c swap) bool {
 	a, b := &s.nodes[c.from], &s.nodes[c.to]
-	_, far := apart(a, b, Tolerance)
+	_, far := byteImbalance(a, b, Tolerance)
 	return !s.busy(c.to) && !slices.Contains(c.shard.active, c.to) && s.fits(c.to, c.shard) &&
 		(tooMany(a, b) || far) &&
 		s.keepsSpread(c.shard, c.from, c.to)
@@ -203,11 +203,11 @@ func (s *state) allowed(c swap) bool {
 // even out the counts. Without the second condition, negligible size differences could cause moves.
 func tooMany(a, b *node) bool {
 	n, m := float64(a.replicas)/a.weight, float64(b.replicas)/b.weight
-	return n-m > Tolerance*(n+m)/2 && float64(2*b.replicas+1)/b.weight < float64(2*a.replicas-1)/a.weight-gain
+	return n-m > Tolerance*(n+m)/2 && float64(2*b.replicas+1)/b.weight < float64(2*a.replicas-1)/a.weight-epsilon
 }
 
 // describeLoad formats a node's load for Move.Reason.
-func (s *state) fill(n int) string {
+func (s *state) describeLoad(n int) string {
 	nd := &s.nodes[n]
 	weight := ""
 	if nd.weight > 1 {

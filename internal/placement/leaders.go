@@ -7,13 +7,15 @@ import (
 )
 
 // leaderCounts holds the number of shards that each node leads after the planned transfers.
-type leading []int
+type leaderCounts []int
 
-func (l leading) more(s *state, n int) float64 { return float64(2*l[n]+1) / s.nodes[n].weight }
-func (l leading) less(s *state, n int) float64 { return float64(2*l[n]-1) / s.nodes[n].weight }
+func (l leaderCounts) addCost(s *state, n int) float64 { return float64(2*l[n]+1) / s.nodes[n].weight }
+func (l leaderCounts) removeSaving(s *state, n int) float64 {
+	return float64(2*l[n]-1) / s.nodes[n].weight
+}
 
 func (s *state) leaders() {
-	leads := make(leading, len(s.nodes))
+	leads := make(leaderCounts, len(s.nodes))
 	for i := range s.shards {
 		if l := s.shards[i].leader; l >= 0 {
 			leads[l]++
@@ -29,7 +31,7 @@ func (s *state) mayTransfer() bool {
 }
 
 // transfer plans a leadership transfer of sh.
-func (s *state) transfer(leads leading, sh *shard, to int, format string, args ...any) {
+func (s *state) transfer(leads leaderCounts, sh *shard, to int, format string, args ...any) {
 	leads[sh.leader]--
 	leads[to]++
 	s.transfers = append(s.transfers, Transfer{Shard: sh.ID, From: s.nodes[sh.leader].ID, To: s.nodes[to].ID, Reason: fmt.Sprintf(format, args...)})
@@ -38,7 +40,7 @@ func (s *state) transfer(leads leading, sh *shard, to int, format string, args .
 
 // evacuateLeaders moves leadership off draining nodes and outgoing replicas. If a shard has no
 // other active voter, the reconciler transfers leadership to the new replica during the move.
-func (s *state) evacuateLeaders(leads leading) {
+func (s *state) evacuateLeaders(leads leaderCounts) {
 	leaves := map[uint32]uint64{}
 	for _, m := range s.moves {
 		leaves[m.Shard] = m.Remove
@@ -54,7 +56,7 @@ func (s *state) evacuateLeaders(leads leading) {
 		}
 		to := -1
 		for _, n := range sh.active {
-			if n != sh.leader && s.nodes[n].ID != leaves[sh.ID] && (to < 0 || leads.more(s, n) < leads.more(s, to)) {
+			if n != sh.leader && s.nodes[n].ID != leaves[sh.ID] && (to < 0 || leads.addCost(s, n) < leads.addCost(s, to)) {
 				to = n
 			}
 		}
@@ -72,17 +74,17 @@ func (s *state) evacuateLeaders(leads leading) {
 
 // shiftLeader shifts one leadership to a less loaded node, possibly through intermediate nodes, and
 // reports whether it could. It picks the largest saving, then the shortest path.
-func (s *state) shiftLeader(leads leading) bool {
-	way := s.ways()
+func (s *state) shiftLeader(leads leaderCounts) bool {
+	graph := s.transferGraph()
 	var path []step
-	first, saved := 0, gain
+	first, saved := 0, epsilon
 	for _, from := range s.actives {
-		p := s.path(leads, way, from)
+		p := s.path(leads, graph, from)
 		if p == nil {
 			continue
 		}
-		saves := leads.less(s, from) - leads.more(s, p[len(p)-1].to)
-		if saves > saved+gain || saves > saved-gain && (path == nil || len(p) < len(path)) {
+		saves := leads.removeSaving(s, from) - leads.addCost(s, p[len(p)-1].to)
+		if saves > saved+epsilon || saves > saved-epsilon && (path == nil || len(p) < len(path)) {
 			path, first, saved = p, from, saves
 		}
 	}
@@ -107,25 +109,25 @@ type step struct {
 
 // transferGraph returns each node's outgoing edges. An edge uses the lowest-numbered shard that has
 // no move or transfer in this plan.
-func (s *state) ways() [][]step {
-	way := make([][]step, len(s.nodes))
+func (s *state) transferGraph() [][]step {
+	graph := make([][]step, len(s.nodes))
 	for i := range s.shards {
 		sh := &s.shards[i]
 		if sh.moving || sh.leader < 0 || s.nodes[sh.leader].State != Active {
 			continue
 		}
 		for _, n := range sh.active {
-			if n != sh.leader && !slices.ContainsFunc(way[sh.leader], func(st step) bool { return st.to == n }) {
-				way[sh.leader] = append(way[sh.leader], step{sh, n})
+			if n != sh.leader && !slices.ContainsFunc(graph[sh.leader], func(st step) bool { return st.to == n }) {
+				graph[sh.leader] = append(graph[sh.leader], step{sh, n})
 			}
 		}
 	}
-	return way
+	return graph
 }
 
 // path returns the shortest path to the reachable node where another leader costs least, or nil if
 // no path lowers the cost.
-func (s *state) path(leads leading, way [][]step, from int) []step {
+func (s *state) path(leads leaderCounts, graph [][]step, from int) []step {
 	came := make([]step, len(s.nodes)) // the step by which a node was reached
 	prev := make([]int, len(s.nodes))
 	for i := range prev {
@@ -136,13 +138,13 @@ func (s *state) path(leads leading, way [][]step, from int) []step {
 	for len(queue) > 0 {
 		n := queue[0]
 		queue = queue[1:]
-		for _, st := range way[n] {
+		for _, st := range graph[n] {
 			if prev[st.to] >= 0 {
 				continue
 			}
 			prev[st.to], came[st.to] = n, st
 			queue = append(queue, st.to)
-			if leads.more(s, st.to) < leads.less(s, from)-gain && (best < 0 || leads.more(s, st.to) < leads.more(s, best)-gain) {
+			if leads.addCost(s, st.to) < leads.removeSaving(s, from)-epsilon && (best < 0 || leads.addCost(s, st.to) < leads.addCost(s, best)-epsilon) {
 				best = st.to
 			}
 		}
@@ -206,8 +208,8 @@ func (s *state) zoneProblem(places []int) {
 	most := 0
 	for range s.replication {
 		to, found := "", false
-		for zone, room := range size {
-			if placed[zone] < room && (!found || placed[zone] < placed[to]) {
+		for zone, capacity := range size {
+			if placed[zone] < capacity && (!found || placed[zone] < placed[to]) {
 				to, found = zone, true
 			}
 		}

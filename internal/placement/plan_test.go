@@ -57,7 +57,7 @@ func requireEven(t *testing.T, c Cluster) {
 }
 
 // minMoves returns a lower bound on the moves needed to turn one cluster into the other.
-func fewest(from, to Cluster) (moves int) {
+func minMoves(from, to Cluster) (moves int) {
 	a, b := from.held(), to.held()
 	for id, h := range b {
 		moves += max(0, h.replicas-a[id].replicas)
@@ -95,7 +95,7 @@ func TestGrowUneven(t *testing.T) {
 		start := c.clone()
 		all := settle(t, &c, Limits{Moves: 4, MovesPerNode: 2})
 		requireEven(t, c)
-		require.LessOrEqual(t, len(all.Moves), fewest(start, c)+8, "too many moves above the lower bound")
+		require.LessOrEqual(t, len(all.Moves), minMoves(start, c)+8, "too many moves above the lower bound")
 	}
 }
 
@@ -199,7 +199,7 @@ func TestDrain(t *testing.T) {
 	require.Zero(t, replicas)
 	require.Zero(t, leaders)
 	require.LessOrEqual(t, len(r.Moves), 45, "only the drained node's replicas may move, once each")
-	require.Equal(t, 45, fewest(start, c))
+	require.Equal(t, 45, minMoves(start, c))
 	for _, m := range r.Moves {
 		require.Equal(t, Drain, m.Kind)
 		require.EqualValues(t, 2, m.Remove)
@@ -317,7 +317,7 @@ func TestLastReplica(t *testing.T) {
 	require.Equal(t, []string{"shard 1 has lost quorum because too many voters are on dead nodes; restart those nodes"}, r.Problems)
 }
 
-func TestDrainWithoutRoom(t *testing.T) {
+func TestDrainWithoutDestination(t *testing.T) {
 	c := evenly(3, 3, 3, mib).state(3, Draining)
 	r := Plan(c, Limits{})
 	require.Empty(t, r.Moves)
@@ -342,7 +342,7 @@ func TestDrainWithoutRoom(t *testing.T) {
 }
 
 // An existing learner either replaces the least useful voter or is removed.
-func TestUnderWay(t *testing.T) {
+func TestFinishLearner(t *testing.T) {
 	base := func() Cluster { return evenly(12, 3, 3, mib).with(Node{ID: 4}) }
 	for _, test := range []struct {
 		name   string
@@ -498,7 +498,7 @@ func TestDrift(t *testing.T) {
 }
 
 // Size differences below ToleranceBytes cause no moves.
-func TestFewBytes(t *testing.T) {
+func TestByteTolerance(t *testing.T) {
 	c := evenly(4, 2, 1, 1*mib)
 	c.Shards[0].Bytes, c.Shards[2].Bytes = 30*mib, 30*mib // 60 MiB on node 1, 2 MiB on node 2
 	require.True(t, Plan(c, Limits{}).Empty(), "a 58 MiB difference is within the tolerance")
@@ -608,7 +608,7 @@ func BenchmarkPlan(b *testing.B) {
 }
 
 // Random placements are balanced with close to the minimum number of moves.
-func TestEvenFromAnywhere(t *testing.T) {
+func TestBalanceRandomPlacement(t *testing.T) {
 	moved, least := 0, 0
 	for seed := range uint64(clusters(100)) {
 		r := rand.New(rand.NewPCG(seed, 5))
@@ -634,7 +634,7 @@ func TestEvenFromAnywhere(t *testing.T) {
 		all := settle(t, &c, Limits{Moves: 4})
 		requireEven(t, c)
 		moved += len(all.Moves)
-		least += fewest(start, c)
+		least += minMoves(start, c)
 	}
 	t.Logf("%d moves, lower bound %d", moved, least)
 	require.LessOrEqual(t, moved*10, least*12, "moves exceed 1.2 times the lower bound")

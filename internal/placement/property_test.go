@@ -281,7 +281,7 @@ func TestOrderDoesNotMatter(t *testing.T) {
 }
 
 // Few moves revise an earlier move: about one in 20, even in small and badly placed clusters.
-func TestHardlyBackAndForth(t *testing.T) {
+func TestLowChurn(t *testing.T) {
 	again, total := 0, 0
 	for seed := range uint64(clusters(3000)) {
 		r := rand.New(rand.NewPCG(seed, 3))

@@ -8,7 +8,7 @@ import (
 
 // epsilon is the smallest significant cost difference. It is larger than rounding errors and
 // smaller than the cost of a replica.
-const gain = 1e-9
+const epsilon = 1e-9
 
 // finish promotes or removes learners. Limits do not apply, as these moves are already in progress.
 func (s *state) finish() {
@@ -35,14 +35,14 @@ func (s *state) finish() {
 func (s *state) finishLearner(sh *shard, n int) {
 	id := s.nodes[n].ID
 	if len(sh.active) < s.replication {
-		remove, gone := s.leaving(sh, true)
-		s.move(Finish, sh, n, remove, gone, "promoting the learner on node %d to replace a missing voter", id)
+		remove, deadID := s.outgoing(sh, true)
+		s.move(Finish, sh, n, remove, deadID, "promoting the learner on node %d to replace a missing voter", id)
 		return
 	}
 	drop, best, bestCost := n, s.spreadOf(sh.active, -1, -1), s.costOf(n, sh, -1)
 	for _, a := range sh.active {
 		after, c := s.spreadOf(sh.active, a, n), s.costOf(a, sh, -1)
-		if d := after.compare(best); len(sh.active) == s.replication && (d > 0 || d == 0 && c < bestCost-gain) {
+		if d := after.compare(best); len(sh.active) == s.replication && (d > 0 || d == 0 && c < bestCost-epsilon) {
 			drop, best, bestCost = a, after, c
 		}
 	}
@@ -56,7 +56,7 @@ func (s *state) finishLearner(sh *shard, n int) {
 // outgoing picks the replica to remove: the ID of a dead node, or else the index of a draining
 // node, preferring followers. Nodes in a leaders-only drain qualify only if enough is true. It
 // returns (-1, 0) if there is no candidate.
-func (s *state) leaving(sh *shard, enough bool) (remove int, gone uint64) {
+func (s *state) outgoing(sh *shard, enough bool) (remove int, deadID uint64) {
 	if len(sh.dead) > 0 {
 		return -1, sh.dead[0]
 	}
@@ -97,13 +97,13 @@ func (s *state) repair() {
 	spare := func(sh *shard) int { return sh.living() - (len(sh.Voters)/2 + 1) }
 	slices.SortStableFunc(todo, func(a, b *shard) int { return spare(a) - spare(b) })
 	for _, sh := range todo {
-		add, candidates, cramped := s.destination(sh)
+		add, candidates, noSpace := s.destination(sh)
 		switch {
-		case candidates == 0 && cramped > 0:
+		case candidates == 0 && noSpace > 0:
 			full = append(full, sh)
 		case candidates == 0:
 			blocked = append(blocked, sh)
-		case add < 0 || !s.room(): // deferred to a later plan
+		case add < 0 || !s.mayMove(): // deferred to a later plan
 			sh.taken = true
 		default:
 			s.replace(sh, add)
@@ -117,15 +117,15 @@ func (s *state) repair() {
 
 // replace plans a new replica on node add in place of a dead, draining or missing one.
 func (s *state) replace(sh *shard, add int) {
-	remove, gone := s.leaving(sh, false)
-	if len(sh.Voters) < s.replication && gone == 0 {
+	remove, deadID := s.outgoing(sh, false)
+	if len(sh.Voters) < s.replication && deadID == 0 {
 		remove = -1 // keep draining voters while the shard is under-replicated
 	}
 	switch {
 	case remove >= 0 && s.busy(remove): // deferred to a later plan
 		sh.taken = true
-	case gone != 0:
-		s.move(Repair, sh, add, -1, gone, "node %d is dead: recreating its replica on %s", gone, s.name(add))
+	case deadID != 0:
+		s.move(Repair, sh, add, -1, deadID, "node %d is dead: recreating its replica on %s", deadID, s.name(add))
 	case remove >= 0:
 		s.move(Drain, sh, add, remove, 0, "node %d is draining: moving its replica to %s", s.nodes[remove].ID, s.name(add))
 	default:
@@ -136,7 +136,7 @@ func (s *state) replace(sh *shard, add int) {
 // destination picks the node for a new replica by best spread, then lowest cost. It returns -1 if
 // all nodes with the best spread are at their move limit. It also counts the eligible nodes and
 // those rejected for lack of space.
-func (s *state) destination(sh *shard) (add, candidates, cramped int) {
+func (s *state) destination(sh *shard) (add, candidates, noSpace int) {
 	add = -1
 	var best spread
 	var bestCost float64
@@ -146,7 +146,7 @@ func (s *state) destination(sh *shard) (add, candidates, cramped int) {
 			continue
 		}
 		if !s.fits(n, sh) {
-			cramped++
+			noSpace++
 			continue
 		}
 		candidates++
@@ -155,26 +155,26 @@ func (s *state) destination(sh *shard) (add, candidates, cramped int) {
 		case candidates == 1 || d > 0:
 			best, add = after, -1
 			fallthrough
-		case d == 0 && (add < 0 || c < bestCost-gain):
+		case d == 0 && (add < 0 || c < bestCost-epsilon):
 			if !s.busy(n) {
 				add, bestCost = n, c
 			}
 		}
 	}
-	return add, candidates, cramped
+	return add, candidates, noSpace
 }
 
 // surplus removes excess voters: dead ones first, then draining ones, then the least useful.
 func (s *state) surplus() {
 	for i := range s.shards {
 		sh := &s.shards[i]
-		if sh.taken || len(sh.Voters) <= s.replication || !s.room() {
+		if sh.taken || len(sh.Voters) <= s.replication || !s.mayMove() {
 			continue
 		}
-		remove, gone := s.leaving(sh, true)
+		remove, deadID := s.outgoing(sh, true)
 		switch {
-		case gone != 0:
-			s.move(Surplus, sh, -1, -1, gone, "shard has %d voters but needs %d, and node %d is dead", len(sh.Voters), s.replication, gone)
+		case deadID != 0:
+			s.move(Surplus, sh, -1, -1, deadID, "shard has %d voters but needs %d, and node %d is dead", len(sh.Voters), s.replication, deadID)
 		case len(sh.active)+len(sh.staying) < s.replication: // the draining voters are still needed
 		case remove >= 0:
 			if !s.busy(remove) {
@@ -192,7 +192,7 @@ func (s *state) dropWorst(sh *shard) {
 	var bestCost float64
 	for _, a := range sh.active {
 		after, c := s.spreadOf(sh.active, a, -1), s.costOf(a, sh, -1)
-		if d := after.compare(best); drop < 0 || d > 0 || d == 0 && c < bestCost-gain {
+		if d := after.compare(best); drop < 0 || d > 0 || d == 0 && c < bestCost-epsilon {
 			drop, best, bestCost = a, after, c
 		}
 	}
@@ -209,24 +209,24 @@ func (s *state) shardProblem(shards []*shard, format string) {
 	}
 	slices.SortFunc(shards, func(a, b *shard) int { return cmp.Compare(a.ID, b.ID) })
 	const most = 5
-	who := "shard"
+	subject := "shard"
 	if len(shards) > 1 {
-		who = "shards"
+		subject = "shards"
 	}
 	for i, sh := range shards {
 		switch {
 		case i == most:
-			who += fmt.Sprintf(" and %d more", len(shards)-most)
+			subject += fmt.Sprintf(" and %d more", len(shards)-most)
 		case i > most:
 		case i > 0:
-			who += fmt.Sprintf(", %d", sh.ID)
+			subject += fmt.Sprintf(", %d", sh.ID)
 		default:
-			who += fmt.Sprintf(" %d", sh.ID)
+			subject += fmt.Sprintf(" %d", sh.ID)
 		}
 	}
 	verb := " has"
 	if len(shards) > 1 {
 		verb = " have"
 	}
-	s.problems = append(s.problems, fmt.Sprintf(format, who+verb))
+	s.problems = append(s.problems, fmt.Sprintf(format, subject+verb))
 }

@@ -210,23 +210,23 @@ func (sh *shard) kept() []int {
 }
 
 // mayMove reports whether the limits allow another move.
-func (s *state) room() bool { return s.limits.Moves == 0 || len(s.moves) < s.limits.Moves }
+func (s *state) mayMove() bool { return s.limits.Moves == 0 || len(s.moves) < s.limits.Moves }
 
 func (s *state) busy(n int) bool {
 	return s.limits.MovesPerNode > 0 && s.nodes[n].moves >= s.limits.MovesPerNode
 }
 
 // fits reports whether node n has space for a replica of sh.
-func (s *state) fits(n int, sh *shard) bool { return s.nodes[n].roomFor(sh.size) }
+func (s *state) fits(n int, sh *shard) bool { return s.nodes[n].hasSpace(sh.size) }
 
-func (n *node) roomFor(bytes float64) bool {
+func (n *node) hasSpace(bytes float64) bool {
 	return !n.Full && (n.LimitBytes == 0 || n.peak+bytes <= float64(n.LimitBytes))
 }
 
 // move plans a move. add and remove are node indexes, or -1 for none. deadID, if nonzero, is a dead
 // node whose replica is removed.
-func (s *state) move(kind Kind, sh *shard, add, remove int, gone uint64, format string, args ...any) {
-	m := Move{Shard: sh.ID, Kind: kind, Remove: gone, Reason: fmt.Sprintf(format, args...)}
+func (s *state) move(kind Kind, sh *shard, add, remove int, deadID uint64, format string, args ...any) {
+	m := Move{Shard: sh.ID, Kind: kind, Remove: deadID, Reason: fmt.Sprintf(format, args...)}
 	if add >= 0 {
 		m.Add = s.nodes[add].ID
 		s.nodes[add].moves++
@@ -234,7 +234,7 @@ func (s *state) move(kind Kind, sh *shard, add, remove int, gone uint64, format 
 			s.load(add, sh, +1)
 		}
 	}
-	if n, known := s.index[gone]; known {
+	if n, known := s.index[deadID]; known {
 		s.load(n, sh, -1)
 	}
 	if remove >= 0 {

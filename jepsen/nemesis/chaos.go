@@ -18,7 +18,7 @@ const commandTimeout = 5 * time.Second
 
 // sendCommand sends a fault command to a node. It retries while the process is running, because a
 // node that has just restarted may not be listening yet.
-func sendCommand(ctx context.Context, n *env.Node, o faults.Order) (faults.State, error) {
+func sendCommand(ctx context.Context, n *env.Node, o faults.Config) (faults.State, error) {
 	// Faults must be cleared even after the run has ended.
 	ctx = context.WithoutCancel(ctx)
 	for end := time.Now().Add(effectTimeout); ; {
@@ -34,7 +34,7 @@ func sendCommand(ctx context.Context, n *env.Node, o faults.Order) (faults.State
 
 // withFault applies o for the planned duration and until it has had an effect. The function met
 // derives the number of affected operations, and a label, from the node's counters.
-func (r *Runner) withFault(ctx context.Context, e Event, n *env.Node, f *history.Fault, o faults.Order, met func(before, after faults.State) (uint64, string)) error {
+func (r *Runner) withFault(ctx context.Context, e Event, n *env.Node, f *history.Fault, o faults.Config, met func(before, after faults.State) (uint64, string)) error {
 	before, err := sendCommand(ctx, n, o)
 	if err != nil {
 		_, rerr := clearFaults(ctx, n) // the command may have taken effect
@@ -60,7 +60,7 @@ func (r *Runner) withFault(ctx context.Context, e Event, n *env.Node, f *history
 // clearFaults clears a node's injected faults. If the node does not respond, it is restarted, which
 // has the same effect.
 func clearFaults(ctx context.Context, n *env.Node) (faults.State, error) {
-	st, err := sendCommand(ctx, n, faults.Order{})
+	st, err := sendCommand(ctx, n, faults.Config{})
 	if err == nil || n.PID() == 0 {
 		return st, err
 	}
@@ -89,13 +89,13 @@ func increase(before, after uint64) uint64 { return after - min(after, before) }
 func (r *Runner) slowDisk(ctx context.Context, e Event, n *env.Node, f *history.Fault) error {
 	slow := time.Duration(2+rand.New(rand.NewPCG(e.Seed, 0)).IntN(60)) * time.Millisecond
 	f.Detail += fmt.Sprintf("%v each, ", slow)
-	return r.withFault(ctx, e, n, f, faults.Order{Slow: slow}, func(before, after faults.State) (uint64, string) {
+	return r.withFault(ctx, e, n, f, faults.Config{Slow: slow}, func(before, after faults.State) (uint64, string) {
 		return increase(before.Slowed, after.Slowed), "operations delayed"
 	})
 }
 
 func (r *Runner) stallSync(ctx context.Context, e Event, n *env.Node, f *history.Fault) error {
-	return r.withFault(ctx, e, n, f, faults.Order{StallSync: true}, func(before, after faults.State) (uint64, string) {
+	return r.withFault(ctx, e, n, f, faults.Config{StallSync: true}, func(before, after faults.State) (uint64, string) {
 		return increase(before.Stalled, after.Stalled), "syncs hung"
 	})
 }
@@ -110,7 +110,7 @@ var jumps = []time.Duration{
 func (r *Runner) clockJump(ctx context.Context, e Event, n *env.Node, f *history.Fault) error {
 	jump := jumps[rand.New(rand.NewPCG(e.Seed, 0)).IntN(len(jumps))]
 	f.Detail += fmt.Sprintf("by %v, ", jump)
-	return r.withFault(ctx, e, n, f, faults.Order{Shift: jump}, func(before, after faults.State) (uint64, string) {
+	return r.withFault(ctx, e, n, f, faults.Config{Shift: jump}, func(before, after faults.State) (uint64, string) {
 		return increase(before.Shifted, after.Shifted), "clock readings shifted"
 	})
 }
@@ -124,7 +124,7 @@ func (r *Runner) failSync(ctx context.Context, e Event, n *env.Node, f *history.
 		return fmt.Errorf("nemesis: node %d is not running", n.ID)
 	}
 	from := n.LogSize()
-	if _, err := sendCommand(ctx, n, faults.Order{FailSync: true}); err != nil {
+	if _, err := sendCommand(ctx, n, faults.Config{FailSync: true}); err != nil {
 		return errors.Join(err, abortFatalFault(ctx, n, done))
 	}
 	var err error
@@ -160,7 +160,7 @@ func (r *Runner) diskFull(ctx context.Context, e Event, n *env.Node, f *history.
 		return fmt.Errorf("nemesis: node %d is not running", n.ID)
 	}
 	from := n.LogSize()
-	before, err := sendCommand(ctx, n, faults.Order{Full: true, Left: diskLeft})
+	before, err := sendCommand(ctx, n, faults.Config{Full: true, Left: diskLeft})
 	if err != nil {
 		return errors.Join(err, abortFatalFault(ctx, n, done))
 	}
@@ -180,7 +180,7 @@ func (r *Runner) diskFull(ctx context.Context, e Event, n *env.Node, f *history.
 		return n.Start()
 	default:
 	}
-	after, err := sendCommand(ctx, n, faults.Order{})
+	after, err := sendCommand(ctx, n, faults.Config{})
 	if err != nil && n.PID() == 0 {
 		<-done
 		f.Detail += "the node exited"

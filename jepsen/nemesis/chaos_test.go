@@ -18,11 +18,11 @@ import (
 // fakeFaultServer records fault commands and responds as a node would.
 type fakeFaultServer struct {
 	mu       sync.Mutex
-	requests []faults.Order
-	state    func(requests []faults.Order) faults.State
+	requests []faults.Config
+	state    func(requests []faults.Config) faults.State
 }
 
-func (o *fakeFaultServer) given() []faults.Order {
+func (o *fakeFaultServer) given() []faults.Config {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return slices.Clone(o.requests)
@@ -41,7 +41,7 @@ func (o *fakeFaultServer) listen(t *testing.T, socket string) {
 			}
 			wg.Go(func() {
 				defer func() { _ = conn.Close() }()
-				var order faults.Order
+				var order faults.Config
 				if json.NewDecoder(conn).Decode(&order) != nil {
 					return
 				}
@@ -64,7 +64,7 @@ func (o *fakeFaultServer) listen(t *testing.T, socket string) {
 func TestStallIsSeen(t *testing.T) {
 	e := startFakeNodes(t)
 	e.Node(2).Socket = filepath.Join(t.TempDir(), "s")
-	o := &fakeFaultServer{state: func(requests []faults.Order) (st faults.State) {
+	o := &fakeFaultServer{state: func(requests []faults.Config) (st faults.State) {
 		if len(requests) > 3 {
 			st.Stalled = 2
 		}
@@ -85,13 +85,13 @@ func TestStallIsSeen(t *testing.T) {
 	}
 	o.listen(t, e.Node(2).Socket)
 	require.True(t, <-done)
-	require.Equal(t, []faults.Order{{StallSync: true}, {StallSync: true}, {StallSync: true}, {StallSync: true}, {}}, o.given())
+	require.Equal(t, []faults.Config{{StallSync: true}, {StallSync: true}, {StallSync: true}, {StallSync: true}, {}}, o.given())
 }
 
 // TestStallIsNotSeen checks that a stall with no effect is reported as such and cleared.
 func TestStallIsNotSeen(t *testing.T) {
 	e := startFakeNodes(t)
-	o := &fakeFaultServer{state: func([]faults.Order) faults.State { return faults.State{Stalled: 7} }}
+	o := &fakeFaultServer{state: func([]faults.Config) faults.State { return faults.State{Stalled: 7} }}
 	for _, n := range e.Nodes {
 		n.Socket = filepath.Join(t.TempDir(), "s")
 		o.listen(t, n.Socket)
@@ -100,7 +100,7 @@ func TestStallIsNotSeen(t *testing.T) {
 	require.False(t, f.Seen)
 	require.Contains(t, f.Detail, "0 syncs hung")
 	given := o.given()
-	require.Equal(t, faults.Order{}, given[len(given)-1])
+	require.Equal(t, faults.Config{}, given[len(given)-1])
 }
 
 func TestIncrease(t *testing.T) {

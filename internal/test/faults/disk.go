@@ -18,9 +18,9 @@ type Disk struct {
 
 	mu struct {
 		sync.Mutex
-		order Order
-		left  int64
-		moved chan struct{} // closed when the configuration changes
+		cfg     Config
+		left    int64
+		changed chan struct{} // closed when the configuration changes
 	}
 	slowed, stalled, failed, refused atomic.Uint64
 }
@@ -28,22 +28,22 @@ type Disk struct {
 // NewDisk wraps fs with no faults enabled.
 func NewDisk(fs vfs.FS) *Disk {
 	d := &Disk{FS: fs}
-	d.mu.moved = make(chan struct{})
+	d.mu.changed = make(chan struct{})
 	return d
 }
 
-func (d *Disk) obey(o Order) {
+func (d *Disk) configure(cfg Config) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.mu.order, d.mu.left = o, o.Left
-	close(d.mu.moved)
-	d.mu.moved = make(chan struct{})
+	d.mu.cfg, d.mu.left = cfg, cfg.Left
+	close(d.mu.changed)
+	d.mu.changed = make(chan struct{})
 }
 
 // delay sleeps for the configured latency, or until the configuration changes.
 func (d *Disk) delay() {
 	d.mu.Lock()
-	slow, moved := d.mu.order.Slow, d.mu.moved
+	slow, changed := d.mu.cfg.Slow, d.mu.changed
 	d.mu.Unlock()
 	if slow <= 0 {
 		return
@@ -53,7 +53,7 @@ func (d *Disk) delay() {
 	defer t.Stop()
 	select {
 	case <-t.C:
-	case <-moved:
+	case <-changed:
 	}
 }
 
@@ -62,7 +62,7 @@ func (d *Disk) sync() error {
 	d.delay()
 	for hung := false; ; hung = true {
 		d.mu.Lock()
-		stall, fail, moved := d.mu.order.StallSync, d.mu.order.FailSync, d.mu.moved
+		stall, fail, changed := d.mu.cfg.StallSync, d.mu.cfg.FailSync, d.mu.changed
 		d.mu.Unlock()
 		switch {
 		case fail:
@@ -74,15 +74,15 @@ func (d *Disk) sync() error {
 		if !hung {
 			d.stalled.Add(1)
 		}
-		<-moved
+		<-changed
 	}
 }
 
 // reserve accounts for a file growing by n bytes. It returns ENOSPC if they do not fit.
-func (d *Disk) take(n int64) error {
+func (d *Disk) reserve(n int64) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if !d.mu.order.Full || n <= 0 {
+	if !d.mu.cfg.Full || n <= 0 {
 		return nil
 	}
 	if d.mu.left < n {
@@ -98,7 +98,7 @@ const blockBytes = 4096
 
 // Create implements vfs.FS.
 func (d *Disk) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error) {
-	if err := d.take(blockBytes); err != nil {
+	if err := d.reserve(blockBytes); err != nil {
 		return nil, err
 	}
 	return d.wrap(d.FS.Create(name, c))
@@ -139,7 +139,7 @@ func (d *Disk) GetDiskUsage(path string) (vfs.DiskUsage, error) {
 	u, err := d.FS.GetDiskUsage(path)
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if err == nil && d.mu.order.Full {
+	if err == nil && d.mu.cfg.Full {
 		u.AvailBytes = min(u.AvailBytes, uint64(d.mu.left))
 	}
 	return u, err
@@ -168,7 +168,7 @@ type file struct {
 
 func (f *file) Write(p []byte) (int, error) {
 	f.d.delay()
-	if err := f.d.take(f.at + int64(len(p)) - f.size); err != nil {
+	if err := f.d.reserve(f.at + int64(len(p)) - f.size); err != nil {
 		return 0, err
 	}
 	n, err := f.File.Write(p)
@@ -179,7 +179,7 @@ func (f *file) Write(p []byte) (int, error) {
 
 func (f *file) WriteAt(p []byte, off int64) (int, error) {
 	f.d.delay()
-	if err := f.d.take(off + int64(len(p)) - f.size); err != nil {
+	if err := f.d.reserve(off + int64(len(p)) - f.size); err != nil {
 		return 0, err
 	}
 	n, err := f.File.WriteAt(p, off)

@@ -18,7 +18,7 @@ import (
 
 // Config selects the active faults and replaces the previous selection. The zero value disables all
 // faults and resumes stalled operations.
-type Order struct {
+type Config struct {
 	// Slow is the latency added to each read, write and sync.
 	Slow time.Duration `json:"slow,omitempty"`
 	// StallSync blocks syncs. FailSync makes them return EIO.
@@ -45,7 +45,7 @@ type State struct {
 }
 
 // Send applies a Config to the process listening on socket and returns its state.
-func Send(ctx context.Context, socket string, o Order) (State, error) {
+func Send(ctx context.Context, socket string, cfg Config) (State, error) {
 	var d net.Dialer
 	conn, err := d.DialContext(ctx, "unix", socket)
 	if err != nil {
@@ -55,7 +55,7 @@ func Send(ctx context.Context, socket string, o Order) (State, error) {
 	defer stop()
 	defer func() { _ = conn.Close() }() // closing twice is harmless
 	var st State
-	if err := json.NewEncoder(conn).Encode(o); err != nil {
+	if err := json.NewEncoder(conn).Encode(cfg); err != nil {
 		return st, fmt.Errorf("faults: %w", err)
 	}
 	if err := json.NewDecoder(bufio.NewReader(conn)).Decode(&st); err != nil {

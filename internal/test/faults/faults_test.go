@@ -25,7 +25,7 @@ func TestFullDisk(t *testing.T) {
 	_, err = f.Write(make([]byte, 10000))
 	require.NoError(t, err)
 	require.NoError(t, f.Close())
-	d.obey(Order{Full: true, Left: 5000})
+	d.configure(Config{Full: true, Left: 5000})
 	f, err = d.ReuseForWrite("a", "b", vfs.WriteCategoryUnspecified)
 	require.NoError(t, err)
 	for range 2 {
@@ -47,19 +47,19 @@ func TestFullDisk(t *testing.T) {
 	require.NoError(t, d.Remove("old"))
 	_, err = f.Write(make([]byte, 1))
 	require.NoError(t, err, "removing a file must free its space")
-	d.obey(Order{})
+	d.configure(Config{})
 	_, err = f.Write(make([]byte, 1))
 	require.NoError(t, err)
 	require.NoError(t, f.Close())
 }
 
-func TestOrders(t *testing.T) {
+func TestListener(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "s")
 	l, err := Listen(path)
 	require.NoError(t, err)
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
-	st, err := Send(ctx, path, Order{Shift: time.Hour})
+	st, err := Send(ctx, path, Config{Shift: time.Hour})
 	require.NoError(t, err)
 	require.WithinDuration(t, time.Now().Add(time.Hour), st.Now, time.Minute)
 	require.WithinDuration(t, time.Now().Add(time.Hour), l.Clock.Now(), time.Minute)
@@ -68,8 +68,8 @@ func TestOrders(t *testing.T) {
 	l.Disk.FS = vfs.NewMem()
 	f, err := l.Disk.Create("x", vfs.WriteCategoryUnspecified)
 	require.NoError(t, err)
-	for _, next := range []Order{{}, {FailSync: true}} {
-		_, err = Send(ctx, path, Order{StallSync: true})
+	for _, next := range []Config{{}, {FailSync: true}} {
+		_, err = Send(ctx, path, Config{StallSync: true})
 		require.NoError(t, err)
 		before := l.Disk.stalled.Load()
 		done := make(chan error, 1)
@@ -96,6 +96,6 @@ func TestOrders(t *testing.T) {
 	require.Contains(t, string(answer[:n]), `unknown field`)
 	require.NoError(t, conn.Close())
 	require.NoError(t, l.Close())
-	_, err = Send(ctx, path, Order{})
+	_, err = Send(ctx, path, Config{})
 	require.ErrorContains(t, err, "-tags chaos")
 }

@@ -76,13 +76,13 @@ func (s *Listener) accept() {
 			_ = conn.Close()
 		} else {
 			s.mu.conns[conn] = struct{}{}
-			s.wg.Go(func() { s.talk(conn) })
+			s.wg.Go(func() { s.serve(conn) })
 		}
 		s.mu.Unlock()
 	}
 }
 
-func (s *Listener) talk(conn net.Conn) {
+func (s *Listener) serve(conn net.Conn) {
 	defer func() {
 		_ = conn.Close()
 		s.mu.Lock()
@@ -92,11 +92,11 @@ func (s *Listener) talk(conn net.Conn) {
 	in, out := json.NewDecoder(conn), json.NewEncoder(conn)
 	in.DisallowUnknownFields()
 	for {
-		var o Order
+		var cfg Config
 		var answer State
-		switch err := in.Decode(&o); {
+		switch err := in.Decode(&cfg); {
 		case err == nil:
-			answer = s.obey(o)
+			answer = s.configure(cfg)
 		case errors.Is(err, io.EOF) || errors.As(err, new(*net.OpError)):
 			return
 		default:
@@ -111,13 +111,13 @@ func (s *Listener) talk(conn net.Conn) {
 	}
 }
 
-func (s *Listener) obey(o Order) State {
-	s.Disk.obey(o)
-	s.Clock.shift.Store(int64(o.Shift))
+func (s *Listener) configure(cfg Config) State {
+	s.Disk.configure(cfg)
+	s.Clock.shift.Store(int64(cfg.Shift))
 	d := s.Disk
 	return State{
 		Slowed: d.slowed.Load(), Stalled: d.stalled.Load(), Failed: d.failed.Load(), Refused: d.refused.Load(),
-		Shifted: s.Clock.shifted.Load(), Now: s.Clock.Clock.Now().Add(o.Shift),
+		Shifted: s.Clock.shifted.Load(), Now: s.Clock.Clock.Now().Add(cfg.Shift),
 	}
 }
 
@@ -131,6 +131,6 @@ func (s *Listener) Close() error {
 	}
 	s.mu.Unlock()
 	s.wg.Wait()
-	s.obey(Order{})
+	s.configure(Config{})
 	return err
 }

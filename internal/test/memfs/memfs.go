@@ -13,7 +13,7 @@ import (
 // CrashClone requests the write lock in between.
 type FS struct {
 	*vfs.MemFS
-	twice sync.RWMutex // excludes CrashClone during those operations
+	cloneMu sync.RWMutex // excludes CrashClone during those operations
 }
 
 // New returns an empty file system.
@@ -21,25 +21,25 @@ func New() *FS { return &FS{MemFS: vfs.NewCrashableMem()} }
 
 // CrashClone returns a copy of the file system as it would be after a crash.
 func (f *FS) CrashClone(cfg vfs.CrashCloneCfg) *FS {
-	f.twice.Lock()
-	defer f.twice.Unlock()
+	f.cloneMu.Lock()
+	defer f.cloneMu.Unlock()
 	return &FS{MemFS: f.MemFS.CrashClone(cfg)}
 }
 
 func (f *FS) Link(oldname, newname string) error {
-	f.twice.RLock()
-	defer f.twice.RUnlock()
+	f.cloneMu.RLock()
+	defer f.cloneMu.RUnlock()
 	return f.MemFS.Link(oldname, newname)
 }
 
 func (f *FS) Lock(name string) (io.Closer, error) {
-	f.twice.RLock()
-	defer f.twice.RUnlock()
+	f.cloneMu.RLock()
+	defer f.cloneMu.RUnlock()
 	return f.MemFS.Lock(name)
 }
 
 func (f *FS) ReuseForWrite(oldname, newname string, c vfs.DiskWriteCategory) (vfs.File, error) {
-	f.twice.RLock()
-	defer f.twice.RUnlock()
+	f.cloneMu.RLock()
+	defer f.cloneMu.RUnlock()
 	return f.MemFS.ReuseForWrite(oldname, newname, c)
 }

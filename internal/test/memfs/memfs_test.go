@@ -9,7 +9,7 @@ import (
 )
 
 // With a plain vfs.MemFS, these operations deadlock within a few thousand clones.
-func TestCrashCloneBesideUse(t *testing.T) {
+func TestConcurrentCrashClone(t *testing.T) {
 	const copies = 20000
 	for name, use := range map[string]func(fs *FS, i int) error{
 		"link": func(fs *FS, i int) error {

@@ -35,15 +35,15 @@ type actor struct {
 	work   chan *history.Op
 	quit   context.CancelFunc
 
-	dialled atomic.Bool
+	dialed  atomic.Bool
 	done    atomic.Pointer[history.Op] // completed operation, not yet collected
 	busy    *history.Op                // operation in flight; owned by the simulator goroutine
 	nic     nic                        // NIC state most recently traced
 	ttl     time.Duration              // TTL of the put in flight, or 0
 	expiry  *expiry                    // expiry of the put in flight, or nil
 	tears   bool                       // whether READs may be torn
-	cold    bool                       // whether the location cache is disabled
-	over    chan struct{}
+	noCache bool                       // whether the location cache is disabled
+	exited  chan struct{}
 	// versions holds the last version that this client observed for each key.
 	versions map[string]uint64
 }
@@ -53,7 +53,7 @@ func (a *actor) transport() string { return fmt.Sprintf("simnic%d", a.id) }
 
 // run connects to the cluster and executes operations until ctx is canceled.
 func (a *actor) run(ctx context.Context) {
-	defer close(a.over)
+	defer close(a.exited)
 	cfg := client.Config{
 		// Without a cluster ID, Dial would query all endpoints concurrently, which is not
 		// deterministic.
@@ -67,7 +67,7 @@ func (a *actor) run(ctx context.Context) {
 			return wire{s: a.s, from: a.id, to: nodeOf(addr)}, nil
 		},
 	}
-	if a.cold {
+	if a.noCache {
 		cfg.CacheEntries = -1
 	}
 	for _, n := range a.s.nodes {
@@ -84,7 +84,7 @@ func (a *actor) run(ctx context.Context) {
 	if a.c == nil {
 		return
 	}
-	a.dialled.Store(true)
+	a.dialed.Store(true)
 	for {
 		select {
 		case op := <-a.work:

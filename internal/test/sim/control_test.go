@@ -22,44 +22,44 @@ var (
 )
 
 // checkTimeout bounds the linearizability check of one key.
-const decideWithin = 5 * time.Second
+const checkTimeout = 5 * time.Second
 
 // rareVariants need an interleaving that the simulator does not reliably produce in a few hundred
 // seeds. They run only when -variant names them.
-var unseen = []string{"overwrite-reversed"}
+var rareVariants = []string{"overwrite-reversed"}
 
 // firstSeed pins the start of the search for variants that few seeds catch. DESIGN.md explains when
 // and how to update it.
-var begins = map[string]uint64{
+var firstSeed = map[string]uint64{
 	"config-ignored": 240, "empty-replica-votes": 60, "expiry-unfenced": 685, "layout-gen-ignored": 225, "route-with-object": 40, "served-early": 95, "snapshot-unannounced": 4170,
 }
 
-func chosen(t *testing.T) []chaos.Variant {
+func selectedVariants(t *testing.T) []chaos.Variant {
 	asked, err := chaos.Parse(*variantFlag)
 	require.NoError(t, err)
 	if len(asked) > 0 {
 		return asked
 	}
 	return slices.DeleteFunc(chaos.All(), func(v chaos.Variant) bool {
-		return slices.Contains(unseen, v.String())
+		return slices.Contains(rareVariants, v.String())
 	})
 }
 
 // TestControl checks that each broken variant fails on some seed that passes without it.
 func TestControl(t *testing.T) {
-	for _, v := range chosen(t) {
+	for _, v := range selectedVariants(t) {
 		t.Run(v.String(), func(t *testing.T) {
-			mend := chaos.Break(v)
-			defer mend()
+			restore := chaos.Break(v)
+			defer restore()
 			began := time.Now()
 			from := *fromFlag
-			if at := begins[v.String()]; from == 1 && at != 0 {
+			if at := firstSeed[v.String()]; from == 1 && at != 0 {
 				from = at
 			}
 			for i := range *controlSeeds {
 				seed := from + i
 				if what := violation(t, seed); what != "" {
-					mend()
+					restore()
 					require.Empty(t, violation(t, seed), "seed %d also fails without the variant", seed)
 					fmt.Printf("%s: caught by seed %d, attempt %d, after %v: %s\n", v, seed, i+1, time.Since(began).Round(time.Millisecond), what)
 					return
@@ -73,11 +73,11 @@ func TestControl(t *testing.T) {
 // violation runs a seed and describes its violations. It returns "" if there are none.
 func violation(t *testing.T, seed uint64) string {
 	r := Run(t, seed, Options{Steps: *stepsFlag})
-	if len(r.Breach) > 0 {
-		return strings.Join(r.Breach, "; ")
+	if len(r.Violations) > 0 {
+		return strings.Join(r.Violations, "; ")
 	}
 	// An inconclusive check does not count as catching the variant.
-	if report := check.Analyze(r.History, check.Options{Timeout: decideWithin}); report.Verdict == check.Violation {
+	if report := check.Analyze(r.History, check.Options{Timeout: checkTimeout}); report.Verdict == check.Violation {
 		return fmt.Sprintf("%s %v %v", report.Verdict, report.Findings, report.Problems)
 	}
 	return ""

@@ -14,13 +14,13 @@ import (
 )
 
 // delayApply stops n from applying entries for a few hundred steps.
-func (s *sim) lazy(n *node) {
-	s.fell("delayed apply", "node %d", n.id)
-	n.lazyUntil = s.steps + 100 + s.rnd.IntN(600)
+func (s *sim) delayApply(n *node) {
+	s.recordFault("delayed apply", "node %d", n.id)
+	n.applyAfter = s.steps + 100 + s.rnd.IntN(600)
 }
 
 // laggard is a node that a scenario has cut off so that it falls behind its peers.
-type behind struct {
+type laggard struct {
 	n       *node
 	shard   raft.GroupID // shard that the node still believes it leads, or 0
 	fresh   string       // key that the node does not have, if shard is 0
@@ -28,33 +28,33 @@ type behind struct {
 }
 
 // stepScenario starts a scenario that makes a node fall behind, or advances the current one.
-func (s *sim) leaveBehind() {
+func (s *sim) stepScenario() {
 	switch n := s.victim(); {
-	case s.left != nil:
-		s.comeBack()
+	case s.laggard != nil:
+		s.recoverLaggard()
 	case n.boot == nil || n.frozen:
 	case s.opt.grows && s.chance(2):
 		s.grow(n)
 	case s.opt.moves && s.ledBy(n) != 0 && s.chance(3):
-		s.strand(n)
+		s.staleQuorum(n)
 	case s.opt.moves && s.ledBy(n) != 0 && s.chance(3):
-		s.wander(n)
+		s.recreateReplica(n)
 	case s.ledBy(n) != 0 && s.chance(2):
-		s.coup(n)
+		s.fastElection(n)
 	case s.ledBy(n) != 0:
-		s.usurp(n)
+		s.staleLeader(n)
 	default:
-		s.fell("lagging follower", "node %d", n.id)
+		s.recordFault("lagging follower", "node %d", n.id)
 		s.fresh++
-		s.left = &behind{n: n, fresh: fmt.Sprintf("fresh-%d", s.fresh)}
-		s.onlyAt(n, s.left.fresh) // lets clients cache the layout of the node's index
-		s.deafen(n)
+		s.laggard = &laggard{n: n, fresh: fmt.Sprintf("fresh-%d", s.fresh)}
+		s.readFrom(n, s.laggard.fresh) // lets clients cache the layout of the node's index
+		s.cutInbound(n)
 	}
 }
 
 // readFrom makes each idle client read key with session consistency while it can reach the memory
 // of n only.
-func (s *sim) onlyAt(n *node, key string) {
+func (s *sim) readFrom(n *node, key string) {
 	for a := range s.idleInTurn() {
 		for _, o := range s.nodes {
 			if o != n {
@@ -65,7 +65,7 @@ func (s *sim) onlyAt(n *node, key string) {
 		s.settle()
 		for tries := 0; a.busy != nil && tries < 40; tries++ {
 			s.finish(a)
-			s.pass(time.Duration(1 + s.rnd.IntN(1_000_000)))
+			s.advance(time.Duration(1 + s.rnd.IntN(1_000_000)))
 			s.settle()
 		}
 		for _, o := range s.nodes {
@@ -78,24 +78,24 @@ func (s *sim) onlyAt(n *node, key string) {
 
 // evictDuringRead evicts a new value while a client's READ of its bucket is in flight. New keys are
 // used to hit buckets that have had no eviction before.
-func (s *sim) driveOut() {
-	a, ok := pick(s, slices.DeleteFunc(slices.Clone(s.clients), func(a *actor) bool { return !a.tears || !a.dialled.Load() }))
+func (s *sim) evictDuringRead() {
+	a, ok := pick(s, slices.DeleteFunc(slices.Clone(s.clients), func(a *actor) bool { return !a.tears || !a.dialed.Load() }))
 	if !ok {
 		return
 	}
-	s.driving = true
-	defer func() { s.driving = false }()
+	s.scripted = true
+	defer func() { s.scripted = false }()
 	for range 4 {
-		if s.finish(a); a.busy != nil || !s.driveOutOne(a) {
+		if s.finish(a); a.busy != nil || !s.evictOne(a) {
 			return
 		}
 	}
 }
 
 // evictOne evicts one value during a read. It returns false if the shard has no working leader.
-func (s *sim) driveOutOne(a *actor) bool {
+func (s *sim) evictOne(a *actor) bool {
 	shard := raft.GroupID(1 + s.rnd.IntN(s.opt.shards))
-	n, others := s.leads(shard, nil), s.keysOf(shard)
+	n, others := s.leader(shard, nil), s.keysOf(shard)
 	if n == nil || len(others) == 0 || !n.serves(shard) {
 		return false
 	}
@@ -104,7 +104,7 @@ func (s *sim) driveOutOne(a *actor) bool {
 		s.fresh++
 		key = fmt.Sprintf("fresh-%d", s.fresh)
 	}
-	s.fell("eviction during read", "%s of shard %d on node %d, read by client %d", key, shard, n.id, a.id)
+	s.recordFault("eviction during read", "%s of shard %d on node %d, read by client %d", key, shard, n.id, a.id)
 	size := s.opt.sizes[len(s.opt.sizes)-1] // values of equal size evict each other
 	if !s.write(n, key, size) {
 		return false
@@ -118,11 +118,11 @@ func (s *sim) driveOutOne(a *actor) bool {
 			break
 		}
 		if left > 0 {
-			s.pass(left)
+			s.advance(left)
 			s.settle()
 		}
 		if a.fabric.Step() {
-			s.note("READ of client %d", a.id)
+			s.trace("READ of client %d", a.id)
 			s.settle()
 		}
 	}
@@ -144,7 +144,7 @@ func (s *sim) finish(a *actor) bool {
 		if a.busy == nil {
 			return true
 		}
-		s.pass(time.Duration(1 + s.rnd.IntN(60000)))
+		s.advance(time.Duration(1 + s.rnd.IntN(60000)))
 		s.settle()
 		s.drain()
 	}
@@ -153,9 +153,9 @@ func (s *sim) finish(a *actor) bool {
 
 // catchUp writes a key that the lagging node has never had and forces the node to catch up by
 // snapshot. Clients that have observed the key then read it from that node.
-func (s *sim) catchUp(b *behind) {
+func (s *sim) catchUp(b *laggard) {
 	shard := raft.GroupID(s.shardOf(b.fresh))
-	l := s.leads(shard, b.n)
+	l := s.leader(shard, b.n)
 	if l == nil {
 		return
 	}
@@ -164,14 +164,14 @@ func (s *sim) catchUp(b *behind) {
 		s.call(a, &history.Op{Kind: history.Get, Key: b.fresh})
 		s.finish(a)
 	}
-	s.outpace(b.n)
-	s.mend()
-	s.rush(func() bool {
-		l := s.leads(shard, b.n)
+	s.truncatePeerLogs(b.n)
+	s.healNetwork()
+	s.runUntil(func() bool {
+		l := s.leader(shard, b.n)
 		return l == nil || b.n.applied(shard) >= l.applied(shard)
 	})
 	s.count("caught up")
-	s.onlyAt(b.n, b.fresh)
+	s.readFrom(b.n, b.fresh)
 }
 
 // term returns the node's Raft term for shard, or 0 if it is down or has no replica.
@@ -199,7 +199,7 @@ func (n *node) applied(shard raft.GroupID) uint64 {
 }
 
 // cutInbound blocks all messages from other nodes to n.
-func (s *sim) deafen(n *node) {
+func (s *sim) cutInbound(n *node) {
 	for _, o := range s.nodes {
 		if o != n {
 			s.cut(o.id, n.id)
@@ -209,16 +209,16 @@ func (s *sim) deafen(n *node) {
 
 // staleLeader transfers leadership away from n and blocks its inbound messages, so that it keeps
 // leading in its old term. Some clients lose access to n and write to the new leader.
-func (s *sim) usurp(n *node) {
+func (s *sim) staleLeader(n *node) {
 	shard := s.ledBy(n)
 	to, _ := pick(s, s.nodes)
 	if to == n {
 		return
 	}
-	s.fell("stale leader", "shard %d of node %d", shard, n.id)
-	s.handOver(n, shard, to)
+	s.recordFault("stale leader", "shard %d of node %d", shard, n.id)
+	s.transferLeadership(n, shard, to)
 	s.settle()
-	s.deafen(n)
+	s.cutInbound(n)
 	for _, a := range s.clients {
 		if s.chance(2) {
 			s.cut(n.id, a.id)
@@ -226,19 +226,19 @@ func (s *sim) usurp(n *node) {
 		}
 	}
 	if s.chance(3) {
-		s.lazy(to)
+		s.delayApply(to)
 	}
-	s.hasty = s.chance(2)
-	s.left = &behind{n: n, shard: shard}
+	s.slowTime = s.chance(2)
+	s.laggard = &laggard{n: n, shard: shard}
 }
 
 // recoverLaggard takes one step toward reconnecting the lagging node and restoring its leadership.
 // Its peers may truncate their logs first, and a READ may stay in flight throughout.
-func (s *sim) comeBack() {
-	b := s.left
-	switch l := s.leads(max(b.shard, 1), b.n); {
+func (s *sim) recoverLaggard() {
+	b := s.laggard
+	switch l := s.leader(max(b.shard, 1), b.n); {
 	case b.n.boot == nil || b.n.frozen:
-		s.forget()
+		s.endScenario()
 	case len(s.cuts) > 0 && l != nil:
 		switch {
 		case b.shard == 0:
@@ -246,47 +246,47 @@ func (s *sim) comeBack() {
 		case s.chance(2):
 			s.hold(b)
 		case s.chance(2):
-			s.outpace(b.n)
+			s.truncatePeerLogs(b.n)
 		}
-		s.fell("heal network", "")
-		s.mend()
+		s.recordFault("heal network", "")
+		s.healNetwork()
 	case len(s.cuts) > 0: // the shard has no leader
 		if s.chance(4) {
-			s.forget()
+			s.endScenario()
 		}
 	case b.shard != 0 && l != nil && s.chance(4):
-		s.forget()
+		s.endScenario()
 	case b.shard != 0 && l != nil:
-		s.handOver(l, b.shard, b.n)
+		s.transferLeadership(l, b.shard, b.n)
 	default:
 		s.count("laggard recovered")
-		s.forget()
+		s.endScenario()
 	}
 }
 
 // endScenario ends the current scenario and resumes any suspended READs.
-func (s *sim) forget() {
-	if s.left != nil && s.left.release != nil {
-		s.left.release()
+func (s *sim) endScenario() {
+	if s.laggard != nil && s.laggard.release != nil {
+		s.laggard.release()
 	}
-	s.left = nil
+	s.laggard = nil
 }
 
 // hold starts a get and suspends the client's READs from the lagging node at a random point.
-func (s *sim) hold(b *behind) {
+func (s *sim) hold(b *laggard) {
 	a, ok := pick(s, s.idle())
 	if !ok {
 		return
 	}
-	s.fell("READ suspended", "client %d at node %d", a.id, b.n.id)
-	s.hasty = true
+	s.recordFault("READ suspended", "client %d at node %d", a.id, b.n.id)
+	s.slowTime = true
 	s.call(a, &history.Op{Kind: history.Get, Key: s.keys[s.rnd.IntN(2)]})
 	s.settle()
 	for range s.rnd.IntN(8) {
-		s.pass(time.Duration(1 + s.rnd.IntN(50000)))
+		s.advance(time.Duration(1 + s.rnd.IntN(50000)))
 		s.settle()
 		if a.fabric.Step() {
-			s.note("READ of client %d", a.id)
+			s.trace("READ of client %d", a.id)
 			s.settle()
 		}
 	}
@@ -294,16 +294,16 @@ func (s *sim) hold(b *behind) {
 }
 
 // truncatePeerLogs runs the other nodes until they have truncated the entries that n is missing.
-func (s *sim) outpace(n *node) {
-	s.fell("logs truncated", "node %d", n.id)
+func (s *sim) truncatePeerLogs(n *node) {
+	s.recordFault("logs truncated", "node %d", n.id)
 	for range 9 {
 		for _, o := range s.live() {
 			if o == n || o.boot == nil {
 				continue
 			}
-			s.note("node %d: flush and tick", o.id)
+			s.trace("node %d: flush and tick", o.id)
 			if err := o.boot.core.Flush(); err != nil && !o.boot.dead.Load() {
-				s.breach("node %d: flush: %v", o.id, err)
+				s.violation("node %d: flush: %v", o.id, err)
 			}
 			// A background goroutine deletes obsolete files and may trigger the power failure.
 			synctest.Wait()
@@ -318,9 +318,9 @@ func (s *sim) outpace(n *node) {
 
 // runUntil steps nodes and delivers messages, for a bounded number of steps, and reports whether
 // the condition became true. Neither time nor READs advance.
-func (s *sim) rush(until func() bool) bool {
+func (s *sim) runUntil(until func() bool) bool {
 	for range 800 {
-		if len(s.res.Breach) > 0 || until() {
+		if len(s.res.Violations) > 0 || until() {
 			break
 		}
 		busy := false
@@ -338,99 +338,99 @@ func (s *sim) rush(until func() bool) bool {
 
 // fastElection completes an election and a write between two ticks or two READs. Either the old
 // leader learns of neither, or the new leader is slow to apply entries.
-func (s *sim) coup(n *node) {
+func (s *sim) fastElection(n *node) {
 	shard := s.ledBy(n)
 	to, _ := pick(s, s.nodes)
 	if to == n || to.boot == nil || to.frozen {
 		return
 	}
-	s.fell("fast election", "shard %d of node %d", shard, n.id)
-	s.mend()
+	s.recordFault("fast election", "shard %d of node %d", shard, n.id)
+	s.healNetwork()
 	keys := s.keysOf(shard)
 	if len(keys) == 0 {
 		return
 	}
 	key, late := keys[s.rnd.IntN(len(keys))], s.chance(2)
-	s.hasty = true
+	s.slowTime = true
 	if late {
-		s.lazy(to)
+		s.delayApply(to)
 		s.write(n, key, 64)
 	}
-	s.handOver(n, shard, to)
+	s.transferLeadership(n, shard, to)
 	s.settle()
 	if !late {
 		// Give the old leader a chance to receive the responses that the transfer needs.
 		if s.chance(3) {
-			s.rush(func() bool { return s.chance(20) })
+			s.runUntil(func() bool { return s.chance(20) })
 		}
-		s.deafen(n)
+		s.cutInbound(n)
 	}
-	if !s.rush(func() bool { return s.leads(shard, n) == to }) {
+	if !s.runUntil(func() bool { return s.leader(shard, n) == to }) {
 		return
 	}
 	if !late {
 		s.write(to, key, 64)
 	}
-	s.left = &behind{n: n, shard: shard}
+	s.laggard = &laggard{n: n, shard: shard}
 	for a := range s.idleInTurn() {
 		s.call(a, &history.Op{Kind: history.Get, Key: key})
 		s.settle()
 	}
 	if !late && s.chance(2) {
-		s.holdAll(s.left)
-		s.mend()
-		s.handOver(to, shard, n)
+		s.holdAll(s.laggard)
+		s.healNetwork()
+		s.transferLeadership(to, shard, n)
 		s.settle()
-		if s.rush(func() bool { return s.leads(shard, to) == n && n.serves(shard) }) {
+		if s.runUntil(func() bool { return s.leader(shard, to) == n && n.serves(shard) }) {
 			s.count("reelected between READs")
 		}
-		s.forget()
+		s.endScenario()
 	}
 }
 
 // hiddenElection changes the leader twice without notifying any client. A new leader stores a value
 // while the old one is cut off. Clients start reading that key from the old leader, which is
 // reelected while their READs are suspended.
-func (s *sim) interregnum() {
+func (s *sim) hiddenElection() {
 	shard := raft.GroupID(1 + s.rnd.IntN(s.opt.shards))
-	n, keys := s.leads(shard, nil), s.keysOf(shard)
+	n, keys := s.leader(shard, nil), s.keysOf(shard)
 	to, _ := pick(s, s.live())
 	if n == nil || to == nil || to == n || len(keys) == 0 {
 		return
 	}
-	s.fell("hidden election", "shard %d of node %d", shard, n.id)
-	s.mend()
+	s.recordFault("hidden election", "shard %d of node %d", shard, n.id)
+	s.healNetwork()
 	key := keys[s.rnd.IntN(len(keys))]
 	for _, a := range s.clients {
 		s.finish(a)
 	}
-	s.untold = true
-	defer func() { s.untold = false }()
+	s.clientsBlocked = true
+	defer func() { s.clientsBlocked = false }()
 	if !n.serves(shard) || !s.write(n, key, 64) {
 		return
 	}
-	defer s.mend()
+	defer s.healNetwork()
 	term := n.term(shard)
-	s.handOver(n, shard, to)
+	s.transferLeadership(n, shard, to)
 	s.settle()
-	if !s.rush(func() bool { return to.term(shard) > term }) {
+	if !s.runUntil(func() bool { return to.term(shard) > term }) {
 		return
 	}
-	s.deafen(n) // n has already told the target to campaign
-	if !s.rush(func() bool { return s.leads(shard, n) == to }) || !s.write(to, key, 64) {
+	s.cutInbound(n) // n has already told the target to campaign
+	if !s.runUntil(func() bool { return s.leader(shard, n) == to }) || !s.write(to, key, 64) {
 		return
 	}
 	for a := range s.idleInTurn() {
 		s.call(a, &history.Op{Kind: history.Get, Key: key})
 		s.settle()
 	}
-	b := &behind{n: n}
+	b := &laggard{n: n}
 	s.holdAll(b)
 	defer b.release()
-	s.mend()
-	s.handOver(to, shard, n)
+	s.healNetwork()
+	s.transferLeadership(to, shard, n)
 	s.settle()
-	if s.rush(func() bool { return s.leads(shard, to) == n && n.serves(shard) }) {
+	if s.runUntil(func() bool { return s.leader(shard, to) == n && n.serves(shard) }) {
 		s.count("hidden reelection")
 	}
 }
@@ -459,15 +459,15 @@ func (n *node) serves(shard raft.GroupID) bool {
 }
 
 // holdAll suspends every client's READs from the lagging node at a random point.
-func (s *sim) holdAll(b *behind) {
+func (s *sim) holdAll(b *laggard) {
 	var releases []func()
 	for _, a := range s.clients {
 		for moves, tries := s.rnd.IntN(4), 0; moves > 0 && tries < 12; tries++ {
-			s.pass(time.Duration(1 + s.rnd.IntN(20000)))
+			s.advance(time.Duration(1 + s.rnd.IntN(20000)))
 			s.settle()
 			if a.fabric.Step() {
 				moves--
-				s.note("READ of client %d", a.id)
+				s.trace("READ of client %d", a.id)
 				s.settle()
 			}
 		}
@@ -489,13 +489,13 @@ const (
 // write sends a Put RPC directly to n and waits for the response without advancing time. It reports
 // whether the write was acknowledged.
 func (s *sim) write(n *node, key string, size int) bool {
-	s.moment++
+	s.logicalTime++
 	s.values++
 	op := &history.Op{
 		ID: uint64(len(s.ops) + 1), Process: directWriter, Client: "direct", Transport: "grpc", Kind: history.Put, Key: key, Shard: s.shardOf(key),
-		Value: s.values, Size: size, Call: s.moment, Outcome: history.Unknown,
+		Value: s.values, Size: size, Call: s.logicalTime, Outcome: history.Unknown,
 	}
-	s.note("put(%s) value %d at node %d", key, op.Value, n.id)
+	s.trace("put(%s) value %d at node %d", key, op.Value, n.id)
 	req := &kvdv1.PutRequest{NamespaceId: 1, Key: []byte(key), Value: payload(op.Value, op.Size)}
 	var answer atomic.Pointer[kvdv1.WriteResponse]
 	var over atomic.Bool
@@ -508,14 +508,14 @@ func (s *sim) write(n *node, key string, size int) bool {
 		over.Store(true)
 	}()
 	s.settle()
-	s.rush(over.Load)
-	s.moment++
-	op.Return = s.moment
+	s.runUntil(over.Load)
+	s.logicalTime++
+	op.Return = s.logicalTime
 	if r := answer.Load(); r != nil && r.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
 		op.Outcome, op.Version = history.OK, r.GetVersion()
 	}
 	s.ops = append(s.ops, op)
 	s.count("direct put " + string(op.Outcome))
-	s.note("put(%s) value %d -> %s version %d", key, op.Value, op.Outcome, op.Version)
+	s.trace("put(%s) value %d -> %s version %d", key, op.Value, op.Outcome, op.Version)
 	return op.Outcome == history.OK
 }

@@ -8,11 +8,11 @@ import (
 )
 
 // maxDisconnectDelay bounds how long a client with mapped memory takes to notice that a node died.
-const endedMost = 200 * time.Millisecond
+const maxDisconnectDelay = 200 * time.Millisecond
 
 // hiddenRestart restarts all nodes and overwrites a value while one client receives no messages.
 // That client's mappings all belong to dead processes, so they are stale but mutually consistent.
-func (s *sim) dieUnseen() {
+func (s *sim) hiddenRestart() {
 	a, ok := pick(s, s.idle())
 	key := s.keys[s.rnd.IntN(len(s.keys))]
 	shard := raft.GroupID(s.shardOf(key))
@@ -23,10 +23,10 @@ func (s *sim) dieUnseen() {
 	if !s.finish(a) {
 		return
 	}
-	s.fell("hidden restart", "client %d reads %s", a.id, key)
-	s.mend()
-	s.asleep, s.driving = a, true
-	defer func() { s.asleep, s.driving = nil, false }()
+	s.recordFault("hidden restart", "client %d reads %s", a.id, key)
+	s.healNetwork()
+	s.blockedClient, s.scripted = a, true
+	defer func() { s.blockedClient, s.scripted = nil, false }()
 	for _, n := range s.nodes {
 		if n.boot != nil {
 			n.crash(false)
@@ -39,10 +39,10 @@ func (s *sim) dieUnseen() {
 	}
 	var l *node
 	for range 300 {
-		if l = s.leads(shard, nil); l != nil && l.serves(shard) || len(s.res.Breach) > 0 {
+		if l = s.leader(shard, nil); l != nil && l.serves(shard) || len(s.res.Violations) > 0 {
 			break
 		}
-		s.pass(time.Duration(1 + s.rnd.IntN(500_000)))
+		s.advance(time.Duration(1 + s.rnd.IntN(500_000)))
 		s.settle()
 		s.ticks()
 		s.drain()

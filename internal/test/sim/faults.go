@@ -18,14 +18,14 @@ import (
 func (s *sim) faults() {
 	s.settle()
 	for i := range s.run.Steps {
-		if len(s.res.Breach) > 0 {
+		if len(s.res.Violations) > 0 {
 			return
 		}
-		if i%spell == 0 {
-			if s.rough = i > 0 && s.chance(2); !s.rough {
+		if i%periodSteps == 0 {
+			if s.faulty = i > 0 && s.chance(2); !s.faulty {
 				s.repair()
 			}
-			s.hasty = s.rough && s.chance(3)
+			s.slowTime = s.faulty && s.chance(3)
 		}
 		if s.step() {
 			s.settle()
@@ -34,7 +34,7 @@ func (s *sim) faults() {
 }
 
 // periodSteps is the length of a period with or without faults.
-const spell = 1500
+const periodSteps = 1500
 
 // step takes one random step and reports whether it may have changed anything.
 func (s *sim) step() bool {
@@ -47,7 +47,7 @@ func (s *sim) step() bool {
 	case r < 890:
 		return s.read()
 	case r < 940:
-		s.pass(s.moments())
+		s.advance(s.timeStep())
 		s.settle()
 		s.ticks()
 	case r >= 980 && r < 986 && s.opt.moves:
@@ -58,17 +58,17 @@ func (s *sim) step() bool {
 			return false
 		}
 		s.call(a, s.operation())
-	case r < 988 && s.opt.returns && !s.rough:
-		s.interregnum()
-	case r < 988 && s.opt.arenaBytes < 1<<20 && !s.rough:
-		s.driveOut()
+	case r < 988 && s.opt.hiddenElections && !s.faulty:
+		s.hiddenElection()
+	case r < 988 && s.opt.arenaBytes < 1<<20 && !s.faulty:
+		s.evictDuringRead()
 	case r < 989 && s.opt.mapped:
-		s.dieUnseen()
+		s.hiddenRestart()
 	case r < 992:
-		s.upkeep()
-	case r < 997 && s.rough:
-		s.leaveBehind()
-	case s.rough:
+		s.maintain()
+	case r < 997 && s.faulty:
+		s.stepScenario()
+	case s.faulty:
 		s.fault()
 	}
 	return true
@@ -76,17 +76,17 @@ func (s *sim) step() bool {
 
 // timeStep returns a random duration by which to advance time. Nanosecond granularity keeps the
 // simulator from waking at the same instant as a client timer.
-func (s *sim) moments() time.Duration {
-	most := 30 * time.Millisecond
+func (s *sim) timeStep() time.Duration {
+	limit := 30 * time.Millisecond
 	switch r := s.rnd.IntN(100); {
-	case s.hasty:
-		most = 40 * time.Microsecond
+	case s.slowTime:
+		limit = 40 * time.Microsecond
 	case r < 60:
-		most = 200 * time.Microsecond
+		limit = 200 * time.Microsecond
 	case r < 96:
-		most = 2 * time.Millisecond
+		limit = 2 * time.Millisecond
 	}
-	return 1 + time.Duration(s.rnd.Int64N(int64(most)))
+	return 1 + time.Duration(s.rnd.Int64N(int64(limit)))
 }
 
 func (s *sim) operation() *history.Op {
@@ -116,7 +116,7 @@ func (s *sim) operation() *history.Op {
 }
 
 // maintain runs one periodic background task on a random node.
-func (s *sim) upkeep() {
+func (s *sim) maintain() {
 	n, ok := pick(s, s.live())
 	if !ok {
 		return
@@ -127,17 +127,17 @@ func (s *sim) upkeep() {
 	}
 	switch what {
 	case 0, 1:
-		s.note("node %d: flush", n.id)
+		s.trace("node %d: flush", n.id)
 		if err := n.boot.core.Flush(); err != nil && !n.boot.dead.Load() {
-			s.breach("node %d: flush: %v", n.id, err)
+			s.violation("node %d: flush: %v", n.id, err)
 		}
 	case 2:
-		s.note("node %d: reclaim memory", n.id)
+		s.trace("node %d: reclaim memory", n.id)
 		n.boot.core.Tick()
 	case 3:
-		s.note("node %d: expire keys", n.id)
+		s.trace("node %d: expire keys", n.id)
 		b := n.boot
-		go b.core.Expire(b.life)
+		go b.core.Expire(b.ctx)
 	}
 }
 
@@ -147,52 +147,52 @@ func (s *sim) fault() {
 	switch r := s.rnd.IntN(100); {
 	case n.boot == nil:
 		if r < 60 {
-			s.fell("restart", "node %d", n.id)
+			s.recordFault("restart", "node %d", n.id)
 			n.start()
 		}
 	case r < 12:
 		keep := s.chance(3)
-		s.fell("crash", "node %d, keep unsynced data: %v", n.id, keep)
+		s.recordFault("crash", "node %d, keep unsynced data: %v", n.id, keep)
 		n.crash(keep)
 	case r < 24:
 		in, keep := 1+s.rnd.IntN(12), s.chance(4)
-		s.fell("power failure scheduled", "node %d, in %d disk operations", n.id, in)
+		s.recordFault("power failure scheduled", "node %d, in %d disk operations", n.id, in)
 		n.boot.disk.failIn(in, keep)
 	case r < 26:
-		s.fell("crash all", "")
+		s.recordFault("crash all", "")
 		for _, n := range s.nodes {
 			if n.boot != nil {
 				n.crash(false)
 			}
 		}
 	case r < 42 && !n.frozen:
-		s.fell("pause", "node %d", n.id)
+		s.recordFault("pause", "node %d", n.id)
 		s.freeze(n, true)
 	case n.frozen && r < 70:
-		s.fell("resume", "node %d", n.id)
+		s.recordFault("resume", "node %d", n.id)
 		s.freeze(n, false)
 	case r < 52:
 		s.isolate(n)
 	case r < 60:
 		a, b := s.process(), s.process()
-		s.fell("cut one way", "%d -> %d", a, b)
+		s.recordFault("cut one way", "%d -> %d", a, b)
 		s.cut(a, b)
 	case r < 78:
-		s.fell("heal network", "")
-		s.mend()
+		s.recordFault("heal network", "")
+		s.healNetwork()
 	case r < 90:
 		s.transfer(n)
 	case r < 94:
-		s.lazy(n)
+		s.delayApply(n)
 	case r < 97:
 		if s.opt.ttl {
 			return
 		}
-		s.fell("clock jump", "node %d", n.id)
+		s.recordFault("clock jump", "node %d", n.id)
 		n.clock.Advance(time.Duration(s.rnd.IntN(5000)) * time.Millisecond)
 	default:
 		a, _ := pick(s, s.clients)
-		s.fell("connection lost", "client %d, node %d", a.id, n.id)
+		s.recordFault("connection lost", "client %d, node %d", a.id, n.id)
 		a.fabric.Lose(a.host(), n.host())
 	}
 }
@@ -216,9 +216,9 @@ func (s *sim) victim() *node {
 }
 
 // recordFault counts and traces a fault.
-func (s *sim) fell(kind, format string, args ...any) {
+func (s *sim) recordFault(kind, format string, args ...any) {
 	s.count(kind)
-	s.note("fault: %s %s", kind, fmt.Sprintf(format, args...))
+	s.trace("fault: %s %s", kind, fmt.Sprintf(format, args...))
 }
 
 func (s *sim) freeze(n *node, frozen bool) {
@@ -244,7 +244,7 @@ func (s *sim) process() int {
 // isolate partitions n from all other nodes and sometimes from clients.
 func (s *sim) isolate(n *node) {
 	clients := s.chance(3)
-	s.fell("isolate", "node %d, clients too: %v", n.id, clients)
+	s.recordFault("isolate", "node %d, clients too: %v", n.id, clients)
 	for _, o := range s.nodes {
 		if o != n {
 			s.cut(n.id, o.id)
@@ -278,7 +278,7 @@ func (s *sim) partition(a *actor, node int) {
 	}
 }
 
-func (s *sim) mend() {
+func (s *sim) healNetwork() {
 	clear(s.cuts)
 	for _, a := range s.clients {
 		for _, n := range s.nodes {
@@ -288,9 +288,9 @@ func (s *sim) mend() {
 }
 
 // leader returns a running node, other than except, that believes it leads shard, or nil.
-func (s *sim) leads(shard raft.GroupID, not *node) *node {
+func (s *sim) leader(shard raft.GroupID, except *node) *node {
 	for _, n := range s.live() {
-		if n == not {
+		if n == except {
 			continue
 		}
 		if g := n.boot.core.Host().Group(shard); g != nil && g.Status().Leading {
@@ -318,11 +318,11 @@ func (s *sim) transfer(n *node) {
 	}
 	to, _ := pick(s, s.nodes)
 	if shard := s.ledBy(n); shard != 0 {
-		s.handOver(n, shard, to)
+		s.transferLeadership(n, shard, to)
 	}
 }
 
-func (s *sim) handOver(n *node, shard raft.GroupID, to *node) {
+func (s *sim) transferLeadership(n *node, shard raft.GroupID, to *node) {
 	b := n.boot
 	if b == nil || n.frozen {
 		return
@@ -331,9 +331,9 @@ func (s *sim) handOver(n *node, shard raft.GroupID, to *node) {
 	if g == nil {
 		return
 	}
-	s.fell("transfer", "shard %d from node %d to %d", shard, n.id, to.id)
+	s.recordFault("transfer", "shard %d from node %d to %d", shard, n.id, to.id)
 	go func() {
-		ctx, cancel := context.WithTimeout(b.life, 50*time.Millisecond)
+		ctx, cancel := context.WithTimeout(b.ctx, 50*time.Millisecond)
 		defer cancel()
 		_ = g.TransferLeader(ctx, raft.NodeID(to.id)) // failure is expected under faults
 	}()
@@ -345,16 +345,16 @@ func (s *sim) grow(n *node) {
 	if shard == 0 {
 		return
 	}
-	s.fell("grow", "shard %d on node %d", shard, n.id)
+	s.recordFault("grow", "shard %d on node %d", shard, n.id)
 	b, g := n.boot, n.boot.core.Host().Group(shard)
-	for range bulkAtOnce {
+	for range bulkBatch {
 		put := &kvdv1.PutOp{NamespaceId: 1, Key: s.bulkKey(uint32(shard)), Value: []byte("bulk")}
 		data, err := proto.Marshal(&kvdv1.Command{LeaderUnixMs: n.clock.Now().UnixMilli(), Op: &kvdv1.Command_Put{Put: put}})
 		if err != nil {
 			panic(fmt.Sprintf("sim: encode a command: %v", err)) // bug: the command is always valid
 		}
 		go func() {
-			ctx, cancel := context.WithTimeout(b.life, 50*time.Millisecond)
+			ctx, cancel := context.WithTimeout(b.ctx, 50*time.Millisecond)
 			defer cancel()
 			_, _, _ = g.Propose(ctx, data) // these keys are never read
 		}()
@@ -363,7 +363,7 @@ func (s *sim) grow(n *node) {
 }
 
 const (
-	bulkAtOnce = 24
+	bulkBatch = 24
 	// bulkBuckets exceeds the bucket count of the smallest index, so keys that fall in the first of
 	// this many buckets also collide there.
 	bulkBuckets = 90
@@ -382,9 +382,9 @@ func (s *sim) bulkKey(shard uint32) []byte {
 
 // repair removes all faults.
 func (s *sim) repair() {
-	s.note("removing all faults")
-	s.forget()
-	s.mend()
+	s.trace("removing all faults")
+	s.endScenario()
+	s.healNetwork()
 	for _, n := range s.nodes {
 		if n.frozen {
 			s.freeze(n, false)
@@ -404,7 +404,7 @@ const healPause = 20
 // heal runs the second phase. It removes all faults and requires every client to write and read
 // every key within healBound ticks.
 func (s *sim) heal() {
-	s.rough, s.hasty, s.healing = false, false, true
+	s.faulty, s.slowTime, s.healing = false, false, true
 	s.settle()
 	if s.run.repair != nil {
 		s.run.repair(s)
@@ -414,22 +414,22 @@ func (s *sim) heal() {
 	todo := map[*actor]int{}  // index of the client's next operation
 	again := map[*actor]int{} // tick of the client's next retry, or 0
 	for tick := range healBound {
-		if len(s.res.Breach) > 0 {
+		if len(s.res.Violations) > 0 {
 			return
 		}
-		s.pass(tickInterval + time.Duration(s.rnd.IntN(1000)))
+		s.advance(tickInterval + time.Duration(s.rnd.IntN(1000)))
 		s.settle()
 		s.ticks()
 		s.drain()
 		left := !s.finishMoves()
 		for _, a := range s.clients {
-			if n := todo[a]; n > 0 && n < 2*len(s.keys)+1 && a.busy == nil && again[a] == 0 && !s.worked(a) {
+			if n := todo[a]; n > 0 && n < 2*len(s.keys)+1 && a.busy == nil && again[a] == 0 && !s.lastOpSucceeded(a) {
 				todo[a]-- // retry after a pause, since each attempt may add a write with an unknown outcome
 				again[a] = tick + healPause
 			}
 			n := todo[a]
 			left = left || n < 2*len(s.keys) || a.busy != nil
-			if n >= 2*len(s.keys) || a.busy != nil || !a.dialled.Load() || tick < again[a] {
+			if n >= 2*len(s.keys) || a.busy != nil || !a.dialed.Load() || tick < again[a] {
 				continue
 			}
 			op := &history.Op{Key: s.keys[n/2], Kind: history.Put}
@@ -448,19 +448,19 @@ func (s *sim) heal() {
 	}
 	for shard := range uint32(s.opt.shards) {
 		if s.opt.moves && !s.placed(shard+1) {
-			s.breach("no progress: shard %d has not moved to nodes %v within %d ticks of removing all faults", shard+1, s.wishes[shard+1], healBound)
+			s.violation("no progress: shard %d has not moved to nodes %v within %d ticks of removing all faults", shard+1, s.desired[shard+1], healBound)
 		}
 	}
 	for _, a := range s.clients {
 		if todo[a] == 2*len(s.keys) {
 			continue
 		}
-		s.breach("no progress: client %d completed %d of %d operations within %d ticks of removing all faults", a.id, todo[a], 2*len(s.keys), healBound)
+		s.violation("no progress: client %d completed %d of %d operations within %d ticks of removing all faults", a.id, todo[a], 2*len(s.keys), healBound)
 	}
 }
 
 // lastOpSucceeded reports whether the client's most recent operation succeeded.
-func (s *sim) worked(a *actor) bool {
+func (s *sim) lastOpSucceeded(a *actor) bool {
 	for i := len(s.ops) - 1; i >= 0; i-- {
 		if op := s.ops[i]; op.Process == a.id {
 			return op.Outcome == history.OK

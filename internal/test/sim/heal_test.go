@@ -10,7 +10,7 @@ import (
 func TestNoProgressWithoutRepair(t *testing.T) {
 	const seed, steps = 3, 500
 	healed := Run(t, seed, Options{Steps: steps})
-	require.Empty(t, healed.Breach, "the seed must pass when the faults are removed")
+	require.Empty(t, healed.Violations, "the seed must pass when the faults are removed")
 	r := Run(t, seed, Options{Steps: steps, repair: func(s *sim) {
 		s.repair()
 		for _, n := range s.nodes {
@@ -21,21 +21,21 @@ func TestNoProgressWithoutRepair(t *testing.T) {
 			}
 		}
 	}})
-	require.NotEmpty(t, r.Breach)
-	for _, b := range r.Breach {
+	require.NotEmpty(t, r.Violations)
+	for _, b := range r.Violations {
 		require.Contains(t, b, "no progress")
 	}
 }
 
 // The liveness check must fail if the nodes remain paused.
-func TestNoProgressOfStoppedNodes(t *testing.T) {
+func TestNoProgressWhilePaused(t *testing.T) {
 	r := Run(t, 4, Options{Steps: 500, repair: func(s *sim) {
 		s.repair()
 		for _, n := range s.nodes {
 			s.freeze(n, true)
 		}
 	}})
-	require.Len(t, r.Breach, 3, "want one violation per client, got %v", r.Breach)
-	require.Contains(t, r.Breach[0], "no progress")
+	require.Len(t, r.Violations, 3, "want one violation per client, got %v", r.Violations)
+	require.Contains(t, r.Violations[0], "no progress")
 	require.Zero(t, r.Healed)
 }

@@ -15,18 +15,18 @@ import (
 // reports to the meta group, and steps each node's real reconciler.
 
 // moveTimeout bounds a reconciler step or a proposal to the meta group.
-const moveWait = 60*time.Millisecond + 419*time.Microsecond
+const moveTimeout = 60*time.Millisecond + 419*time.Microsecond
 
 // placement requests a move, reports a shard's configuration or steps a reconciler.
 func (s *sim) placement() {
 	shard := uint32(1 + s.rnd.IntN(s.opt.shards))
 	switch r := s.rnd.IntN(12); {
 	case r == 0:
-		s.wish(shard, s.place())
+		s.setDesired(shard, s.randomPlacement())
 	case r < 4:
 		s.report(shard)
 	default:
-		n := s.leads(raft.GroupID(shard), nil)
+		n := s.leader(raft.GroupID(shard), nil)
 		if n == nil || s.chance(3) { // a non-leader may hold an obsolete replica
 			n, _ = pick(s, s.nodes)
 		}
@@ -35,7 +35,7 @@ func (s *sim) placement() {
 }
 
 // randomPlacement returns a random replica set.
-func (s *sim) place() (nodes []uint64) {
+func (s *sim) randomPlacement() (nodes []uint64) {
 	for _, i := range s.rnd.Perm(len(s.nodes))[:s.manifest.GetReplication()] {
 		nodes = append(nodes, uint64(s.nodes[i].id))
 	}
@@ -43,15 +43,15 @@ func (s *sim) place() (nodes []uint64) {
 }
 
 // setDesired proposes nodes as the desired placement of shard.
-func (s *sim) wish(shard uint32, nodes []uint64) bool {
-	s.fell("move", "shard %d to nodes %v", shard, nodes)
-	s.wishes[shard] = nodes
-	return s.tell(&kvdv1.ShardOp{Placements: []*kvdv1.DesiredPlacement{{Shard: shard, Nodes: nodes}}})
+func (s *sim) setDesired(shard uint32, nodes []uint64) bool {
+	s.recordFault("move", "shard %d to nodes %v", shard, nodes)
+	s.desired[shard] = nodes
+	return s.proposeMeta(&kvdv1.ShardOp{Placements: []*kvdv1.DesiredPlacement{{Shard: shard, Nodes: nodes}}})
 }
 
 // report sends the shard leader's current configuration to the meta group.
 func (s *sim) report(shard uint32) {
-	n := s.leads(raft.GroupID(shard), nil)
+	n := s.leader(raft.GroupID(shard), nil)
 	if n == nil {
 		return
 	}
@@ -61,19 +61,19 @@ func (s *sim) report(shard uint32) {
 		s.count("configuration changed")
 	}
 	// Format the fields individually: protobuf text output differs between builds.
-	s.note("node %d: shard %d has configuration %d: voters %v, outgoing %v, learners %v", n.id, shard, conf.GetConfigId(), conf.GetVoters(), conf.GetVotersOutgoing(), conf.GetLearners())
-	s.tell(&kvdv1.ShardOp{Reports: []*kvdv1.ShardReport{conf}})
+	s.trace("node %d: shard %d has configuration %d: voters %v, outgoing %v, learners %v", n.id, shard, conf.GetConfigId(), conf.GetVoters(), conf.GetVotersOutgoing(), conf.GetLearners())
+	s.proposeMeta(&kvdv1.ShardOp{Reports: []*kvdv1.ShardReport{conf}})
 }
 
 // proposeMeta proposes op at the meta group's leader. It returns false if there is none.
-func (s *sim) tell(op *kvdv1.ShardOp) bool {
-	n := s.leads(0, nil)
+func (s *sim) proposeMeta(op *kvdv1.ShardOp) bool {
+	n := s.leader(0, nil)
 	if n == nil {
 		return false
 	}
 	b := n.boot
 	go func() {
-		ctx, cancel := context.WithTimeout(b.life, moveWait)
+		ctx, cancel := context.WithTimeout(b.ctx, moveTimeout)
 		defer cancel()
 		_ = b.core.Place(ctx, op) // a later step repeats a failed proposal
 	}()
@@ -92,11 +92,11 @@ func (n *node) move(shard uint32) {
 		return
 	}
 	leaves := !group.Status().Leading
-	n.s.note("node %d: reconcile shard %d", n.id, shard)
+	n.s.trace("node %d: reconcile shard %d", n.id, shard)
 	b.moving[shard].Store(true)
 	b.placing.Store(leaves)
 	go func() {
-		ctx, cancel := context.WithTimeout(b.life, moveWait)
+		ctx, cancel := context.WithTimeout(b.ctx, moveTimeout)
 		defer cancel()
 		_ = b.core.Move(ctx, shard) // a later step retries on failure
 		if leaves {
@@ -111,12 +111,12 @@ func isPlacing(method string) bool { return strings.HasSuffix(method, "/Replica"
 
 // placed reports whether the shard leader's configuration matches the desired placement.
 func (s *sim) placed(shard uint32) bool {
-	n := s.leads(raft.GroupID(shard), nil)
+	n := s.leader(raft.GroupID(shard), nil)
 	if n == nil {
 		return false
 	}
-	conf, wish := n.boot.core.Configuration(shard), slices.Sorted(slices.Values(s.wishes[shard]))
-	return len(wish) == 0 || len(conf.GetVotersOutgoing())+len(conf.GetLearners()) == 0 && slices.Equal(wish, slices.Sorted(slices.Values(conf.GetVoters())))
+	conf, desired := n.boot.core.Configuration(shard), slices.Sorted(slices.Values(s.desired[shard]))
+	return len(desired) == 0 || len(conf.GetVotersOutgoing())+len(conf.GetLearners()) == 0 && slices.Equal(desired, slices.Sorted(slices.Values(conf.GetVoters())))
 }
 
 // finishMoves advances pending replica moves and reports whether all are complete.
@@ -129,9 +129,9 @@ func (s *sim) finishMoves() bool {
 		over = false
 		switch s.rnd.IntN(4) {
 		case 0: // the earlier proposal may have been lost
-			s.tell(&kvdv1.ShardOp{Placements: []*kvdv1.DesiredPlacement{{Shard: shard, Nodes: s.wishes[shard]}}})
+			s.proposeMeta(&kvdv1.ShardOp{Placements: []*kvdv1.DesiredPlacement{{Shard: shard, Nodes: s.desired[shard]}}})
 		default:
-			if n := s.leads(raft.GroupID(shard), nil); n != nil {
+			if n := s.leader(raft.GroupID(shard), nil); n != nil {
 				n.move(shard)
 			}
 		}
@@ -143,7 +143,7 @@ func (s *sim) finishMoves() bool {
 // staleQuorum moves a shard off a partitioned voter and then deposes the leader n without its
 // knowledge. Two voters of the old configuration thus miss the new term, and they form a quorum for
 // a client that knows only that configuration.
-func (s *sim) strand(n *node) {
+func (s *sim) staleQuorum(n *node) {
 	shard := s.ledBy(n)
 	conf := n.boot.core.Configuration(uint32(shard))
 	keys := s.keysOf(shard)
@@ -151,15 +151,15 @@ func (s *sim) strand(n *node) {
 		return
 	}
 	var lost, to *node
-	wish := []uint64{uint64(n.id)}
+	desired := []uint64{uint64(n.id)}
 	for _, i := range s.rnd.Perm(len(s.nodes)) {
 		switch o := s.nodes[i]; {
 		case o == n:
 		case o.boot == nil || o.frozen:
 			return
 		case !slices.Contains(conf.GetVoters(), uint64(o.id)):
-			if len(wish) < 3 {
-				wish = append(wish, uint64(o.id))
+			if len(desired) < 3 {
+				desired = append(desired, uint64(o.id))
 			}
 		case lost == nil:
 			lost = o
@@ -167,47 +167,47 @@ func (s *sim) strand(n *node) {
 			to = o
 		}
 	}
-	if to == nil || len(wish) > 2 {
-		wish = wish[:2]
+	if to == nil || len(desired) > 2 {
+		desired = desired[:2]
 	}
-	if to == nil || len(wish) < 2 {
+	if to == nil || len(desired) < 2 {
 		return
 	}
-	wish = append(wish, uint64(to.id))
-	s.fell("stale quorum", "shard %d of node %d, away from node %d", shard, n.id, lost.id)
-	s.mend()
+	desired = append(desired, uint64(to.id))
+	s.recordFault("stale quorum", "shard %d of node %d, away from node %d", shard, n.id, lost.id)
+	s.healNetwork()
 	key := keys[s.rnd.IntN(len(keys))]
 	for a := range s.idleInTurn() {
 		s.call(a, &history.Op{Kind: history.Get, Key: key})
 		s.finish(a)
 	}
-	s.deafen(lost)
-	s.wish(uint32(shard), wish)
+	s.cutInbound(lost)
+	s.setDesired(uint32(shard), desired)
 	for range 300 {
-		if n.boot == nil || s.placed(uint32(shard)) || len(s.res.Breach) > 0 {
+		if n.boot == nil || s.placed(uint32(shard)) || len(s.res.Violations) > 0 {
 			break
 		}
 		n.move(uint32(shard))
 		s.settle()
-		s.pass(time.Duration(1 + s.rnd.IntN(400_000)))
+		s.advance(time.Duration(1 + s.rnd.IntN(400_000)))
 		s.settle()
 		s.ticks()
 		s.drain()
 	}
-	if n.boot == nil || to.boot == nil || s.leads(shard, nil) != n || !s.placed(uint32(shard)) {
+	if n.boot == nil || to.boot == nil || s.leader(shard, nil) != n || !s.placed(uint32(shard)) {
 		return
 	}
 	s.count("partitioned voter removed")
-	s.handOver(n, shard, to)
+	s.transferLeadership(n, shard, to)
 	s.settle()
-	s.deafen(n)
-	s.hasty = true
-	if !s.rush(func() bool { return s.leads(shard, n) == to }) {
+	s.cutInbound(n)
+	s.slowTime = true
+	if !s.runUntil(func() bool { return s.leader(shard, n) == to }) {
 		return
 	}
 	s.write(to, key, 64)
 	s.count("stale quorum formed")
-	s.left = &behind{n: n, shard: shard}
+	s.laggard = &laggard{n: n, shard: shard}
 	for a := range s.idleInTurn() {
 		s.call(a, &history.Op{Kind: history.Get, Key: key})
 		s.finish(a)

@@ -27,10 +27,10 @@ import (
 // packet is a message in flight between two processes. The simulator decides when it arrives.
 type packet struct {
 	from, to int
-	what     string    // trace label and sort key
+	label    string    // trace label and sort key
 	call     *call     // RPC that this packet starts, or nil
-	of       *call     // RPC that this packet responds to or cancels
-	who      []uintptr // stack that started the RPC; a sort key
+	parent   *call     // RPC that this packet responds to or cancels
+	stack    []uintptr // stack that started the RPC; a sort key
 	text     string    // summary of a Raft message; a sort key
 	stream   *call     // if set, the stream's packets arrive in seq order
 	seq      int
@@ -42,12 +42,12 @@ type packet struct {
 }
 
 // outbox collects the packets that all processes send between two steps.
-type mail struct {
+type outbox struct {
 	mu   sync.Mutex
 	sent []*packet
 }
 
-func (m *mail) post(p *packet) {
+func (m *outbox) post(p *packet) {
 	m.mu.Lock()
 	m.sent = append(m.sent, p)
 	m.mu.Unlock()
@@ -55,13 +55,13 @@ func (m *mail) post(p *packet) {
 
 // take removes and returns all packets. It sorts them by content because the order in which
 // goroutines sent them is not deterministic.
-func (m *mail) take() []*packet {
+func (m *outbox) take() []*packet {
 	m.mu.Lock()
 	sent := m.sent
 	m.sent = nil
 	m.mu.Unlock()
 	slices.SortStableFunc(sent, func(a, b *packet) int {
-		return cmp.Or(cmp.Compare(a.from, b.from), cmp.Compare(a.to, b.to), cmp.Compare(a.what, b.what), cmp.Compare(a.of.number(), b.of.number()), slices.Compare(a.who, b.who), cmp.Compare(a.text, b.text), cmp.Compare(a.seq, b.seq))
+		return cmp.Or(cmp.Compare(a.from, b.from), cmp.Compare(a.to, b.to), cmp.Compare(a.label, b.label), cmp.Compare(a.parent.number(), b.parent.number()), slices.Compare(a.stack, b.stack), cmp.Compare(a.text, b.text), cmp.Compare(a.seq, b.seq))
 	})
 	return sent
 }
@@ -89,21 +89,21 @@ var _ grpc.ClientConnInterface = wire{}
 
 // call is a unary or streaming RPC.
 type call struct {
-	s        *sim
-	from, to int
-	id       int // assigned when the request is collected
-	method   string
-	who      []uintptr // the caller's stack; see wire.newCall
-	ctx      context.Context
-	request  []proto.Message // all messages sent by the caller
-	in       chan item       // responses delivered to the caller
-	ended    bool            // the caller has received the final item
-	next     [2]int          // next seq to deliver to the server and to the caller
-	sent     [2]int
-	stop     context.CancelFunc // cancels the handler; nil until it starts
-	limit    time.Time          // when the simulator times the call out; zero for never
-	over     atomic.Bool        // the caller is no longer waiting for a first response
-	once     bool               // the final status has been sent
+	s          *sim
+	from, to   int
+	id         int // assigned when the request is collected
+	method     string
+	stack      []uintptr // the caller's stack; see wire.newCall
+	ctx        context.Context
+	request    []proto.Message // all messages sent by the caller
+	in         chan item       // responses delivered to the caller
+	ended      bool            // the caller has received the final item
+	next       [2]int          // next seq to deliver to the server and to the caller
+	sent       [2]int
+	stop       context.CancelFunc // cancels the handler; nil until it starts
+	deadline   time.Time          // when the simulator times the call out; zero for never
+	done       atomic.Bool        // the caller is no longer waiting for a first response
+	statusSent bool               // the final status has been sent
 }
 
 // item is a response message or the error that ends an RPC.
@@ -115,20 +115,20 @@ type item struct {
 const (
 	// deadlineMargin is how long before its deadline the simulator fails an RPC. Simultaneous
 	// timers fire in random order, so the simulator preempts them one call at a time.
-	early = time.Microsecond
+	deadlineMargin = time.Microsecond
 	// openTimeout bounds opening a stream. It is shorter than the client's own timeout.
-	openLimit = connectTimeout - 5*time.Millisecond
+	openTimeout = connectTimeout - 5*time.Millisecond
 )
 
 // maxUnread bounds the responses that a caller has not yet received.
-const inFlight = 64
+const maxUnread = 64
 
 // newCall creates an RPC and records the caller's stack. A client may send identical requests from
 // two goroutines at once, and the stack gives them a deterministic order.
 func (w wire) newCall(ctx context.Context, method string) *call {
-	who := make([]uintptr, 24)
-	who = who[:runtime.Callers(2, who)]
-	return &call{s: w.s, from: w.from, to: w.to, method: method, who: who, ctx: ctx, in: make(chan item, inFlight)}
+	stack := make([]uintptr, 24)
+	stack = stack[:runtime.Callers(2, stack)]
+	return &call{s: w.s, from: w.from, to: w.to, method: method, stack: stack, ctx: ctx, in: make(chan item, maxUnread)}
 }
 
 func (c *call) number() int {
@@ -146,8 +146,8 @@ func (c *call) begin() {
 	if len(c.request) > 0 {
 		label += fmt.Sprintf(" %016x", sum(c.request[0]))
 	}
-	c.s.mail.post(&packet{
-		call: c, from: c.from, to: c.to, what: label, who: c.who, read: isRead(c.method), place: isPlacing(c.method),
+	c.s.outbox.post(&packet{
+		call: c, from: c.from, to: c.to, label: label, stack: c.stack, read: isRead(c.method), place: isPlacing(c.method),
 		arrive: func() { c.s.serve(c) },
 		lose:   func() { c.fail(errLost) },
 	})
@@ -155,7 +155,7 @@ func (c *call) begin() {
 
 var (
 	errLost    = status.Error(codes.Unavailable, "sim: connection lost")
-	errLate    = status.Error(codes.DeadlineExceeded, "sim: deadline exceeded")
+	errTimeout = status.Error(codes.DeadlineExceeded, "sim: deadline exceeded")
 	errRefused = status.Error(codes.Unavailable, "sim: connection refused")
 )
 
@@ -173,9 +173,9 @@ func (w wire) Invoke(ctx context.Context, method string, args, reply any, _ ...g
 		return status.FromContextError(err).Err()
 	}
 	c := w.newCall(ctx, method)
-	defer c.over.Store(true)
+	defer c.done.Store(true)
 	if at, ok := ctx.Deadline(); ok {
-		c.limit = at.Add(-early)
+		c.deadline = at.Add(-deadlineMargin)
 	}
 	c.request = []proto.Message{proto.Clone(args.(proto.Message))}
 	c.begin()
@@ -201,10 +201,10 @@ func (w wire) NewStream(ctx context.Context, d *grpc.StreamDesc, method string, 
 		return nil, status.Errorf(codes.Unimplemented, "sim: %s", method)
 	}
 	c := w.newCall(ctx, method)
-	c.limit = time.Now().Add(openLimit)
+	c.deadline = time.Now().Add(openTimeout)
 	// Cancellation reaches the handler as a packet.
 	context.AfterFunc(ctx, func() {
-		c.s.mail.post(&packet{from: c.from, to: c.to, what: "cancel " + c.short(), of: c, arrive: func() {
+		c.s.outbox.post(&packet{from: c.from, to: c.to, label: "cancel " + c.short(), parent: c, arrive: func() {
 			if c.stop != nil {
 				c.stop()
 			}
@@ -236,7 +236,7 @@ func (c clientStream) RecvMsg(m any) error {
 	}
 	select {
 	case it := <-c.in:
-		c.over.Store(true)
+		c.done.Store(true)
 		if it.err != nil {
 			c.ended = true
 			return it.err
@@ -244,7 +244,7 @@ func (c clientStream) RecvMsg(m any) error {
 		proto.Merge(m.(proto.Message), it.m)
 		return nil
 	case <-c.ctx.Done():
-		c.over.Store(true)
+		c.done.Store(true)
 		return status.FromContextError(c.ctx.Err()).Err()
 	}
 }
@@ -263,7 +263,7 @@ func (serverStream) SetTrailer(metadata.MD)       {}
 func (s serverStream) Context() context.Context   { return s.hctx }
 
 func (s serverStream) SendMsg(m any) error {
-	s.answer(s.boot, item{m: proto.Clone(m.(proto.Message))})
+	s.respond(s.boot, item{m: proto.Clone(m.(proto.Message))})
 	return nil
 }
 
@@ -278,21 +278,21 @@ func (s serverStream) RecvMsg(m any) error {
 
 // respond sends an item to the caller. If the process is dead, the caller gets a connection reset
 // instead.
-func (c *call) answer(b *boot, it item) {
-	p := &packet{from: c.to, to: c.from, what: "answer " + c.short(), of: c, stream: c, seq: c.sent[1]}
+func (c *call) respond(b *boot, it item) {
+	p := &packet{from: c.to, to: c.from, label: "answer " + c.short(), parent: c, stream: c, seq: c.sent[1]}
 	c.sent[1]++
 	if b.dead.Load() {
-		if c.once {
+		if c.statusSent {
 			return
 		}
-		it, p.local, p.what = item{err: errLost}, true, "reset "+c.short()
+		it, p.local, p.label = item{err: errLost}, true, "reset "+c.short()
 	}
-	c.once = c.once || it.err != nil
+	c.statusSent = c.statusSent || it.err != nil
 	switch {
 	case it.err != nil:
-		p.what += " " + status.Code(it.err).String()
+		p.label += " " + status.Code(it.err).String()
 	default:
-		p.what += fmt.Sprintf(" %016x", sum(it.m))
+		p.label += fmt.Sprintf(" %016x", sum(it.m))
 	}
 	p.arrive = func() {
 		select {
@@ -302,7 +302,7 @@ func (c *call) answer(b *boot, it item) {
 		}
 	}
 	p.lose = func() { c.fail(errLost) }
-	c.s.mail.post(p)
+	c.s.outbox.post(p)
 }
 
 // service maps full method names to a node's RPC handlers.
@@ -343,7 +343,7 @@ func (s *sim) serve(c *call) {
 		return
 	}
 	b := n.boot
-	ctx := b.life
+	ctx := b.ctx
 	var stop context.CancelFunc
 	if at, ok := c.ctx.Deadline(); ok {
 		ctx, stop = context.WithDeadline(ctx, at)
@@ -368,7 +368,7 @@ func (s *sim) serve(c *call) {
 			if places {
 				b.placing.Store(false)
 			}
-			c.answer(b, item{m, wireError(err)})
+			c.respond(b, item{m, wireError(err)})
 		}()
 		return
 	}
@@ -383,7 +383,7 @@ func (s *sim) serve(c *call) {
 		if err == nil {
 			err = io.EOF
 		}
-		c.answer(b, item{err: wireError(err)})
+		c.respond(b, item{err: wireError(err)})
 	}()
 }
 
@@ -413,10 +413,10 @@ func (n *node) sendRaft(b *boot, to raft.NodeID, msgs []raft.GroupMessage) {
 	for _, gm := range msgs {
 		m, quiesce := proto.Clone(gm.Message).(*raftpb.Message), gm.Quiesce
 		what := fmt.Sprintf("g%d %v term %d index %d commit %d entries %d mark %d", gm.Group, m.GetType(), m.GetTerm(), m.GetIndex(), m.GetCommit(), len(m.GetEntries()), quiesce)
-		s.mail.post(&packet{
-			from: n.id, to: int(to), what: "raft", text: what,
+		s.outbox.post(&packet{
+			from: n.id, to: int(to), label: "raft", text: what,
 			arrive: func() {
-				s.note("%s", what)
+				s.trace("%s", what)
 				if o := s.node(int(to)); o.boot != nil {
 					o.boot.core.Host().Step([]raft.GroupMessage{{Group: gm.Group, Message: m, Quiesce: quiesce}})
 				}
@@ -436,10 +436,10 @@ func (n *node) sendHeartbeat(b *boot, to raft.NodeID, hb raft.NodeHeartbeat) {
 		return
 	}
 	s := n.s
-	s.mail.post(&packet{
-		from: n.id, to: int(to), what: "heartbeat",
+	s.outbox.post(&packet{
+		from: n.id, to: int(to), label: "heartbeat",
 		arrive: func() {
-			s.note("heartbeat from node %d", n.id)
+			s.trace("heartbeat from node %d", n.id)
 			if o := s.node(int(to)); o.boot != nil {
 				o.boot.core.Host().Heartbeat(raft.NodeID(n.id), hb)
 			}

@@ -32,7 +32,7 @@ type node struct {
 	opened bool
 	tick   time.Time // time of the next Raft tick
 	// applyAfter is the step before which the node applies no entries.
-	lazyUntil int
+	applyAfter int
 	// frozen is true while the process is paused. Its memory remains readable.
 	frozen bool
 }
@@ -44,8 +44,8 @@ type boot struct {
 	steps       raft.Steps
 	disk        *disk
 	service     *service
-	life        context.Context
-	end         context.CancelFunc
+	ctx         context.Context
+	cancel      context.CancelFunc
 	dead        atomic.Bool // the process has crashed; its output is discarded
 	reading     bool        // a read RPC is in flight; see isRead
 	doneReading atomic.Bool
@@ -80,12 +80,12 @@ func (p provider) Name() string { return p.name }
 func (n *node) start() {
 	s := n.s
 	b := &boot{n: n, service: newService(), moving: make([]atomic.Bool, s.opt.shards+1)}
-	b.life, b.end = context.WithCancel(context.Background())
+	b.ctx, b.cancel = context.WithCancel(context.Background())
 	b.disk = newDisk(n.mem, b)
 	cfg := server.CoreConfig{
 		Config: server.Config{
 			NodeID: uint64(n.id), DataDir: "data", ListenAddr: address(n.id), FS: b.disk, Clock: n.clock, Logger: slog.New(slog.DiscardHandler),
-			ArenaBytes: s.opt.arenaBytes, MaxRegionBytes: 4 << 20, CacheBytes: 1 << 20, MinFreeDisk: 1, MemoryReuseDelay: quarantine,
+			ArenaBytes: s.opt.arenaBytes, MaxRegionBytes: 4 << 20, CacheBytes: 1 << 20, MinFreeDisk: 1, MemoryReuseDelay: reuseDelay,
 			TickInterval: tickInterval, ElectionTicks: electionTicks, QuiesceTicks: s.opt.quiesce,
 			LogRetainEntries: s.opt.logEntries, LogRetainBytes: 1 << 20,
 			HostID: n.host(),
@@ -93,7 +93,7 @@ func (n *node) start() {
 		Manifest: s.manifest, Reopened: n.opened, BootID: s.rnd.Uint64() | 1, Seed: s.rnd.Uint64() | 1,
 		Send:          func(to raft.NodeID, msgs []raft.GroupMessage) { n.sendRaft(b, to, msgs) },
 		SendHeartbeat: func(to raft.NodeID, hb raft.NodeHeartbeat) { n.sendHeartbeat(b, to, hb) },
-		OnStore:       func(inRecord bool) { s.between(b, inRecord) },
+		OnStore:       func(inRecord bool) { s.onStore(b, inRecord) },
 		Dial: func(to raft.NodeID) (grpc.ClientConnInterface, error) {
 			return wire{s: s, from: n.id, to: int(to)}, nil
 		},
@@ -104,7 +104,7 @@ func (n *node) start() {
 	var err error
 	b.core, err = server.OpenCore(cfg)
 	if err != nil {
-		s.breach("node %d failed to start: %v", n.id, err)
+		s.violation("node %d failed to start: %v", n.id, err)
 		return
 	}
 	b.core.Register(b.service)
@@ -129,9 +129,9 @@ func (n *node) crash(keep bool) {
 	for _, c := range n.s.clients {
 		c.fabric.Kill(n.host())
 	}
-	b.end()
+	b.cancel()
 	if err := b.core.Close(); err != nil {
-		n.s.note("closing node %d: %v", n.id, err)
+		n.s.trace("closing node %d: %v", n.id, err)
 	}
 	n.mem = left
 }
@@ -148,14 +148,14 @@ func (n *node) work() bool {
 	at := s.rnd.IntN(len(kinds))
 	for i := range kinds {
 		k := kinds[(at+i)%len(kinds)]
-		if k.name == "late" && !s.chance(4) || k.name == "apply" && s.rough && s.steps < n.lazyUntil {
+		if k.name == "late" && !s.chance(4) || k.name == "apply" && s.faulty && s.steps < n.applyAfter {
 			continue
 		}
 		s.applying.Store(k.name == "apply")
 		did := k.step()
 		s.applying.Store(false)
 		if did {
-			s.note("node %d: %s", n.id, k.name)
+			s.trace("node %d: %s", n.id, k.name)
 			return true
 		}
 	}
@@ -163,7 +163,7 @@ func (n *node) work() bool {
 }
 
 // poll handles the effects of the last step: a completed read, a power failure or a fatal error.
-func (n *node) health() {
+func (n *node) poll() {
 	b := n.boot
 	if b == nil {
 		return
@@ -172,14 +172,14 @@ func (n *node) health() {
 		b.reading = false
 	}
 	if b.dead.Load() {
-		n.s.note("node %d: power failed", n.id)
+		n.s.trace("node %d: power failed", n.id)
 		n.s.count("power failure")
 		n.crash(false)
 		return
 	}
 	select {
 	case err := <-b.core.Fatal():
-		n.s.breach("node %d reported a fatal error: %v", n.id, err)
+		n.s.violation("node %d reported a fatal error: %v", n.id, err)
 	default:
 	}
 }

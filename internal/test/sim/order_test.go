@@ -15,7 +15,7 @@ import (
 
 // runtimePatches make the Go scheduler run goroutines in random order and preempt them often. This
 // forces interleavings that otherwise occur only rarely, on a loaded machine.
-var disorder = []struct{ from, to string }{
+var runtimePatches = []struct{ from, to string }{
 	{"const randomizeScheduler = raceenabled\n", "const randomizeScheduler = true\n"},
 	{"const forcePreemptNS = 10 * 1000 * 1000 ", "const forcePreemptNS = 30 * 1000 "},
 	{"\t\tusleep(delay)\n", "\t\tusleep(20)\n"}, // interval between preemption checks
@@ -27,7 +27,7 @@ func TestReplayInAnyOrder(t *testing.T) {
 	const from, n = 80, 16
 	usual := hashes(t, os.Args[0], from, n)
 	require.Len(t, usual, n)
-	require.Equal(t, usual, hashes(t, buildDisordered(t), from, n),
+	require.Equal(t, usual, hashes(t, buildPatched(t), from, n),
 		"trace hashes differ; internal/test/sim/DESIGN.md explains how to find the divergence")
 }
 
@@ -41,14 +41,14 @@ func hashes(t *testing.T, program string, from uint64, n int) map[string]string 
 }
 
 // buildPatched builds the test binary with runtimePatches and returns its path.
-func buildDisordered(t *testing.T) string {
+func buildPatched(t *testing.T) string {
 	root, err := exec.Command("go", "env", "GOROOT").Output()
 	require.NoError(t, err)
 	name := filepath.Join(strings.TrimSpace(string(root)), "src", "runtime", "proc.go")
 	text, err := os.ReadFile(name)
 	require.NoError(t, err)
 	changed := string(text)
-	for _, d := range disorder {
+	for _, d := range runtimePatches {
 		require.Equal(t, 1, strings.Count(changed, d.from), "%s must contain %q exactly once; update runtimePatches for this Go version", name, d.from)
 		changed = strings.Replace(changed, d.from, d.to, 1)
 	}

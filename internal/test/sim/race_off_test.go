@@ -10,7 +10,7 @@ import (
 )
 
 // defaultSeeds is the default value of -seeds.
-const usualSeeds = 200
+const defaultSeeds = 200
 
 // TestReplay checks that a seed produces the same trace within and across processes. It cannot run
 // under the race detector, which makes sync.Pool drop items at random.

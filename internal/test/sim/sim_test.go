@@ -20,7 +20,7 @@ import (
 
 var (
 	seedFlag  = flag.Uint64("seed", 0, "replay a single seed")
-	seedsFlag = flag.Int("seeds", usualSeeds, "number of seeds to run")
+	seedsFlag = flag.Int("seeds", defaultSeeds, "number of seeds to run")
 	fromFlag  = flag.Uint64("from", 1, "first seed to run")
 	stepsFlag = flag.Int("steps", 0, "number of steps in the fault phase (0 uses the default)")
 	traceFlag = flag.String("events", "", "write the event trace of -seed to this file")
@@ -49,7 +49,7 @@ func checkSeeds(n int) error {
 	return nil
 }
 
-func TestNoSeedIsNoPass(t *testing.T) {
+func TestInvalidSeedCount(t *testing.T) {
 	require.NoError(t, checkSeeds(1))
 	for _, n := range []string{"0", "-1"} {
 		out, err := exec.Command(os.Args[0], "-test.run", "^TestSim$", "-seeds", n).CombinedOutput()
@@ -59,7 +59,7 @@ func TestNoSeedIsNoPass(t *testing.T) {
 }
 
 // regressionSeeds have exposed bugs in kvd or in the simulator.
-var found = []struct {
+var regressionSeeds = []struct {
 	seed uint64
 	what string
 }{
@@ -83,11 +83,11 @@ func runSeed(t *testing.T, seed uint64) *Result {
 	report := check.Analyze(r.History, check.Options{})
 	t.Logf("seed %d hash %016x: %s, %d operations, healed in %d ticks, ran %v, checked %v: %v", seed, r.Hash, report.Verdict, len(r.History.Ops), r.Healed,
 		ran.Round(time.Millisecond), (time.Since(began) - ran).Round(time.Millisecond), r.Counts)
-	if len(r.Breach) > 0 || report.Verdict != check.Pass {
+	if len(r.Violations) > 0 || report.Verdict != check.Pass {
 		for _, l := range r.Tail {
 			t.Log(l)
 		}
-		t.Errorf("seed %d: %v %v %v %v\nreplay: go test ./internal/test/sim -run Sim -seed %d", seed, report.Verdict, report.Findings, report.Problems, r.Breach, seed)
+		t.Errorf("seed %d: %v %v %v %v\nreplay: go test ./internal/test/sim -run Sim -seed %d", seed, report.Verdict, report.Findings, report.Problems, r.Violations, seed)
 	}
 	return r
 }
@@ -158,8 +158,8 @@ func childOf(t *testing.T, program string, from uint64, n int) string {
 	return string(out)
 }
 
-func TestFound(t *testing.T) {
-	for _, f := range found {
+func TestRegressionSeeds(t *testing.T) {
+	for _, f := range regressionSeeds {
 		t.Run(fmt.Sprintf("seed=%d", f.seed), func(t *testing.T) { runSeed(t, f.seed) })
 	}
 }

@@ -12,7 +12,7 @@ import (
 // to a node that it had left. The new, empty replica there has the ID of one that acknowledged
 // entries that the absent voter lacks. That voter then rejoins, and must not be elected with the
 // empty replica's vote.
-func (s *sim) wander(n *node) {
+func (s *sim) recreateReplica(n *node) {
 	shard := s.ledBy(n)
 	conf, keys := n.boot.core.Configuration(uint32(shard)), s.keysOf(shard)
 	if len(conf.GetVoters()) != 3 || len(conf.GetVotersOutgoing())+len(conf.GetLearners()) > 0 || len(keys) == 0 {
@@ -23,26 +23,26 @@ func (s *sim) wander(n *node) {
 	if !ok || len(live) < len(s.nodes) {
 		return // moves need all other nodes to be running
 	}
-	s.fell("repeated moves", "shard %d, without node %d", shard, away.id)
-	s.mend()
-	s.goAway(away)
+	s.recordFault("repeated moves", "shard %d, without node %d", shard, away.id)
+	s.healNetwork()
+	s.makeUnavailable(away)
 	key := keys[s.rnd.IntN(len(keys))]
 	for range 2 + s.rnd.IntN(2) {
-		wish := s.placeWithout(shard, away)
-		if wish == nil {
+		desired := s.placeWithout(shard, away)
+		if desired == nil {
 			break
 		}
-		s.wish(uint32(shard), wish)
-		anew := s.follow(shard, away, conf.GetVoters())
-		if anew != nil {
-			s.meet(shard, away, anew, key)
+		s.setDesired(uint32(shard), desired)
+		recreated := s.driveMove(shard, away, conf.GetVoters())
+		if recreated != nil {
+			s.rejoinWithEmpty(shard, away, recreated, key)
 			break
 		}
-		if l := s.leads(shard, away); l != nil {
+		if l := s.leader(shard, away); l != nil {
 			s.write(l, key, 64)
 		}
 	}
-	s.comesBack(away, nil)
+	s.rejoin(away, nil)
 	for a := range s.idleInTurn() {
 		s.call(a, &history.Op{Kind: history.Get, Key: key})
 		s.finish(a)
@@ -50,18 +50,18 @@ func (s *sim) wander(n *node) {
 }
 
 // makeUnavailable partitions, pauses or crashes n.
-func (s *sim) goAway(n *node) {
+func (s *sim) makeUnavailable(n *node) {
 	switch s.rnd.IntN(4) {
 	case 0:
-		s.deafen(n)
+		s.cutInbound(n)
 	case 1:
 		s.isolate(n)
 	case 2:
-		s.fell("pause", "node %d", n.id)
+		s.recordFault("pause", "node %d", n.id)
 		s.freeze(n, true)
 	default:
 		keep := s.chance(2)
-		s.fell("crash", "node %d, keep unsynced data: %v", n.id, keep)
+		s.recordFault("crash", "node %d, keep unsynced data: %v", n.id, keep)
 		n.crash(keep)
 	}
 	s.settle()
@@ -69,14 +69,14 @@ func (s *sim) goAway(n *node) {
 
 // rejoin undoes makeUnavailable. If alone is not nil, n and alone receive messages only from each
 // other.
-func (s *sim) comesBack(n, alone *node) {
-	s.mend()
+func (s *sim) rejoin(n, alone *node) {
+	s.healNetwork()
 	if n.frozen {
-		s.fell("resume", "node %d", n.id)
+		s.recordFault("resume", "node %d", n.id)
 		s.freeze(n, false)
 	}
 	if n.boot == nil {
-		s.fell("restart", "node %d", n.id)
+		s.recordFault("restart", "node %d", n.id)
 		n.start()
 	}
 	mute := s.chance(2)
@@ -97,13 +97,13 @@ func (s *sim) comesBack(n, alone *node) {
 // placeWithout returns a new replica set for shard, or nil if it finds none or there is no leader.
 // It does not add the unavailable node, which could not catch up as a learner.
 func (s *sim) placeWithout(shard raft.GroupID, away *node) []uint64 {
-	l := s.leads(shard, away)
+	l := s.leader(shard, away)
 	if l == nil {
 		return nil
 	}
 	voters := slices.Sorted(slices.Values(l.boot.core.Configuration(uint32(shard)).GetVoters()))
 	for range 8 {
-		nodes := s.place()
+		nodes := s.randomPlacement()
 		same := slices.Equal(voters, slices.Sorted(slices.Values(nodes)))
 		if !same && (slices.Contains(voters, uint64(away.id)) || !slices.Contains(nodes, uint64(away.id))) {
 			return nodes
@@ -114,12 +114,12 @@ func (s *sim) placeWithout(shard raft.GroupID, away *node) []uint64 {
 
 // driveMove steps a replica move until it completes or one of the original voters gets an empty
 // replica. It returns that node, or nil.
-func (s *sim) follow(shard raft.GroupID, away *node, voters []uint64) *node {
+func (s *sim) driveMove(shard raft.GroupID, away *node, voters []uint64) *node {
 	for range 300 {
-		if s.placed(uint32(shard)) || len(s.res.Breach) > 0 {
+		if s.placed(uint32(shard)) || len(s.res.Violations) > 0 {
 			break
 		}
-		if l := s.leads(shard, away); l != nil {
+		if l := s.leader(shard, away); l != nil {
 			l.move(uint32(shard))
 		}
 		switch s.rnd.IntN(20) {
@@ -130,7 +130,7 @@ func (s *sim) follow(shard raft.GroupID, away *node, voters []uint64) *node {
 				o.move(uint32(shard))
 			}
 		case 2: // the earlier proposal may have been lost
-			s.wish(uint32(shard), s.wishes[uint32(shard)])
+			s.setDesired(uint32(shard), s.desired[uint32(shard)])
 		}
 		s.settle()
 		for _, o := range s.live() {
@@ -139,7 +139,7 @@ func (s *sim) follow(shard raft.GroupID, away *node, voters []uint64) *node {
 				return o
 			}
 		}
-		s.pass(time.Duration(1 + s.rnd.IntN(400_000)))
+		s.advance(time.Duration(1 + s.rnd.IntN(400_000)))
 		s.settle()
 		s.ticks()
 		s.drain()
@@ -155,19 +155,19 @@ func (n *node) isEmpty(shard raft.GroupID) bool {
 
 // rejoinWithEmpty brings the unavailable voter back, usually connected only to the empty replica,
 // and runs long enough for an election.
-func (s *sim) meet(shard raft.GroupID, away, anew *node, key string) {
-	s.note("node %d rejoins while node %d has an empty replica", away.id, anew.id)
-	alone := anew
+func (s *sim) rejoinWithEmpty(shard raft.GroupID, away, recreated *node, key string) {
+	s.trace("node %d rejoins while node %d has an empty replica", away.id, recreated.id)
+	alone := recreated
 	if s.chance(4) {
 		alone = nil
 	}
-	s.comesBack(away, alone)
+	s.rejoin(away, alone)
 	s.count("rejoined empty replica")
 	for range 200 {
-		if away.boot == nil || away.serves(shard) || len(s.res.Breach) > 0 {
+		if away.boot == nil || away.serves(shard) || len(s.res.Violations) > 0 {
 			break
 		}
-		s.pass(time.Duration(1 + s.rnd.IntN(1_000_000)))
+		s.advance(time.Duration(1 + s.rnd.IntN(1_000_000)))
 		s.settle()
 		s.ticks()
 		s.drain()

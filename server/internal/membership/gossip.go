@@ -330,7 +330,7 @@ func (g *Gossip) Liveness(context.Context, *kvdv1.LivenessRequest) (*kvdv1.Liven
 		return &kvdv1.LivenessResponse{}, nil
 	}
 	self := g.self
-	self.GossipAddr, self.Heard = agent.Addr(), g.members.cfg.Clock.Now()
+	self.GossipAddr, self.LastSeen = agent.Addr(), g.members.cfg.Clock.Now()
 	nodes := []*kvdv1.NodeLiveness{livenessOf(self)}
 	for _, member := range agent.Members() {
 		if g.admit(member.Meta) == nil {
@@ -363,8 +363,8 @@ func livenessOf(m gossip.Member) *kvdv1.NodeLiveness {
 		Address: m.Address, GossipAddress: m.GossipAddr.String(), Version: m.Version, Transports: m.Transports,
 		Zone: m.Zone, Rack: m.Rack, Host: m.Host,
 	}
-	if !m.Heard.IsZero() {
-		l.LastSeenUnixMs = m.Heard.UnixMilli()
+	if !m.LastSeen.IsZero() {
+		l.LastSeenUnixMs = m.LastSeen.UnixMilli()
 	}
 	return l
 }
