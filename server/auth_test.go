@@ -252,7 +252,7 @@ func TestAuthorization(t *testing.T) {
 				ctx = metadata.AppendToOutgoingContext(ctx, auth.PeerProofKey, g.nodes[0].creds.PeerProof)
 			}
 			if who == whoForwards {
-				ctx = metadata.AppendToOutgoingContext(ctx, forwardedKey, "1")
+				ctx = metadata.AppendToOutgoingContext(ctx, meta.ForwardedKey, "1")
 			}
 			if needsSession {
 				// RotateKeys may have closed the previous session.

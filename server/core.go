@@ -78,11 +78,7 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 
 // Register adds the node's services to r, without authentication or admission control.
 func (c *Core) Register(r grpc.ServiceRegistrar) {
-	c.n.api.RegisterAs(r, auth.Principal{Peer: true, Secure: true}, func(r grpc.ServiceRegistrar) {
-		kvdv1.RegisterAccessServer(r, c.n.sessions)
-		kvdv1.RegisterClusterServer(r, c.n)
-		kvdv1.RegisterPeerServer(r, c.n)
-	})
+	c.n.api.RegisterAs(r, auth.Principal{Peer: true, Secure: true})
 }
 
 // Host returns the Raft host.

@@ -19,6 +19,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/peer"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -239,7 +240,7 @@ type ticking struct {
 
 func (c ticking) Now() time.Time { return c.now.Now() }
 func (c ticking) NewTicker(d time.Duration) clock.Ticker {
-	if d == upkeepInterval {
+	if d == maintenanceInterval {
 		return c.now.NewTicker(1 << 60) // never fires
 	}
 	return c.Clock.NewTicker(d)
@@ -249,18 +250,18 @@ func TestNamespaces(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 3, 2)
 	ctx := testContext(t)
-	var meta int
+	var leader int
 	eventually(t, "a meta group leader", func() bool {
-		meta = slices.IndexFunc(c.nodes, func(n *Node) bool { return n.host.Group(0).Status().Leading })
-		return meta >= 0
+		leader = slices.IndexFunc(c.nodes, func(n *Node) bool { return n.host.Group(0).Status().Leading })
+		return leader >= 0
 	})
-	other := kvdv1.NewClusterClient(c.conns[(meta+1)%3])
+	other := kvdv1.NewClusterClient(c.conns[(leader+1)%3])
 	r, err := other.CreateNamespace(ctx, &kvdv1.CreateNamespaceRequest{Name: "data", Immutable: true, DefaultTtlMs: 60_000, TwoSidedOnly: true})
 	require.NoError(t, err, "the request must be forwarded to the leader")
 	ns := r.GetNamespace()
 	require.True(t, ns.GetImmutable())
 	require.False(t, ns.GetOneSided())
-	require.NotNil(t, c.nodes[(meta+1)%3].namespaces.ByID(ns.GetId()), "the namespace must be usable immediately")
+	require.NotNil(t, c.nodes[(leader+1)%3].namespaces.ByID(ns.GetId()), "the namespace must be usable immediately")
 	for i, n := range c.nodes {
 		require.NoError(t, n.metaClient.Await(ctx, func() bool { return n.namespaces.ByName("data") != nil }))
 		all, err := kvdv1.NewClusterClient(c.conns[i]).ListNamespaces(ctx, &kvdv1.ListNamespacesRequest{})
@@ -278,8 +279,8 @@ func TestNamespaces(t *testing.T) {
 		require.NoError(t, err, name)
 	}
 	// A request is forwarded at most once.
-	_, err = other.CreateNamespace(metadata.AppendToOutgoingContext(ctx, forwardedKey, "1"), &kvdv1.CreateNamespaceRequest{Name: "b"})
-	require.EqualValues(t, meta+1, requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER).GetLeaderNode())
+	_, err = other.CreateNamespace(metadata.AppendToOutgoingContext(ctx, meta.ForwardedKey, "1"), &kvdv1.CreateNamespaceRequest{Name: "b"})
+	require.EqualValues(t, leader+1, requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER).GetLeaderNode())
 
 	// The namespace's settings apply on whichever node handles the write.
 	key := []byte("key")

@@ -12,7 +12,6 @@ import (
 	"golang.org/x/sys/unix"
 	"google.golang.org/grpc"
 
-	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/admission"
 	"github.com/kvd-io/kvd/server/internal/auth"
@@ -34,13 +33,9 @@ import (
 
 // Node is one running kvd node.
 type Node struct {
-	kvdv1.UnimplementedClusterServer
-	kvdv1.UnimplementedPeerServer
-
-	cfg     Config
-	log     *slog.Logger
-	bootID  uint64
-	started time.Time
+	cfg    Config
+	log    *slog.Logger
+	bootID uint64
 
 	dir      *datadir.Dir
 	identity identityShim
@@ -70,7 +65,6 @@ type Node struct {
 	disk       *datadir.DiskMonitor
 	topology   *session.Topology
 	metrics    *metrics
-	flushed    time.Time // upkeep's: the last flush for the log's sake
 
 	listener net.Listener
 	api      *grpcapi.Server
@@ -96,7 +90,7 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 
 func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientConnInterface, error)) *Node {
 	n := &Node{
-		cfg: cfg, log: cfg.Logger, bootID: bootID, started: cfg.Clock.Now(),
+		cfg: cfg, log: cfg.Logger, bootID: bootID,
 		life: lifecycle.New(cfg.Logger), metaClient: &meta.Client{}, limiter: admission.NewLimiter(admission.DefaultLimits),
 
 		metrics: newMetrics(),
@@ -216,9 +210,9 @@ func (n *Node) start(ctx context.Context) (err error) {
 		return err
 	}
 	n.life.Set(lifecycle.Serving)
-	n.life.Go(n.upkeep)
+	n.life.Go(n.runMaintenance)
 	n.life.Go(func(ctx context.Context) { session.WatchStaleMappings(ctx, n.members.Self(), n.cfg.Clock, n.log) })
-	n.life.Go(n.expiry)
+	n.life.Go(n.runExpiry)
 	n.life.Go(n.topology.Run)
 	n.life.Go(n.export.Run)
 	n.life.Go(n.reconciler.Run)
@@ -248,13 +242,7 @@ func (n *Node) listen() (err error) {
 		return fmt.Errorf("%w: listen on %s: %w", ErrConfig, n.cfg.ListenAddr, err)
 	}
 	n.members.SetAddress(n.advertised())
-	n.api.Serve(n.listener, func(r grpc.ServiceRegistrar) {
-		kvdv1.RegisterAccessServer(r, n.sessions)
-		kvdv1.RegisterClusterServer(r, n)
-		kvdv1.RegisterPeerServer(r, n)
-		kvdv1.RegisterGossipServer(r, gossipService{Gossip: n.gossip})
-		kvdv1.RegisterOperatorServer(r, operatorService{n: n})
-	})
+	n.api.Serve(n.listener)
 	return nil
 }
 

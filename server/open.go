@@ -1,11 +1,9 @@
 package server
 
 import (
-	"context"
 	"fmt"
 	"time"
 
-	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/server/internal/meta"
@@ -85,22 +83,4 @@ func (n *Node) openGroups(messages messageSender, seed uint64) (err error) {
 	}
 	n.snapshots.Open(n.engine)
 	return nil
-}
-
-// Snapshot implements kvdv1.PeerServer.
-func (n *Node) Snapshot(s kvdv1.Peer_SnapshotServer) error { return n.snapshots.Snapshot(s) }
-
-// SnapshotProgress implements kvdv1.PeerServer.
-func (n *Node) SnapshotProgress(ctx context.Context, req *kvdv1.SnapshotProgressRequest) (*kvdv1.SnapshotProgressResponse, error) {
-	return n.snapshots.SnapshotProgress(ctx, req)
-}
-
-// Replica implements kvdv1.PeerServer.
-func (n *Node) Replica(ctx context.Context, req *kvdv1.ReplicaRequest) (*kvdv1.ReplicaResponse, error) {
-	return n.replicas.Replica(ctx, req)
-}
-
-// Configuration implements kvdv1.PeerServer.
-func (n *Node) Configuration(ctx context.Context, req *kvdv1.ConfigurationRequest) (*kvdv1.ConfigurationResponse, error) {
-	return n.replicas.Configuration(ctx, req)
 }

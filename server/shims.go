@@ -8,7 +8,6 @@ import (
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/membership"
-	"github.com/kvd-io/kvd/server/internal/peer"
 )
 
 // Temporary forwarders to package membership.
@@ -38,39 +37,6 @@ type directory struct {
 func (n *Node) directory() (d directory) {
 	d.nodes, d.index = n.members.Nodes()
 	return d
-}
-
-func (n *Node) Raft(s kvdv1.Peer_RaftServer) error {
-	return n.members.ServeStream(s, func() peer.Handler { return n.host })
-}
-
-type unimplementedGossip struct {
-	kvdv1.UnimplementedGossipServer
-}
-
-type gossipService struct {
-	unimplementedGossip
-	*membership.Gossip
-}
-
-func (n *Node) Hello(ctx context.Context, req *kvdv1.HelloRequest) (*kvdv1.HelloResponse, error) {
-	return n.members.Hello(ctx, req)
-}
-
-func (n *Node) Adopt(ctx context.Context, req *kvdv1.AdoptRequest) (*kvdv1.AdoptResponse, error) {
-	return n.members.Adopt(ctx, req)
-}
-
-func (n *Node) Activate(ctx context.Context, req *kvdv1.ActivateRequest) (*kvdv1.ActivateResponse, error) {
-	return n.members.Activate(ctx, req)
-}
-
-func (n *Node) Join(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error) {
-	return n.registrar.Join(ctx, req)
-}
-
-func (n *Node) Announce(ctx context.Context, req *kvdv1.AnnounceRequest) (*kvdv1.AnnounceResponse, error) {
-	return n.registrar.Announce(ctx, req)
 }
 
 func pause(ctx context.Context, d time.Duration) {

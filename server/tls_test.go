@@ -93,7 +93,7 @@ func TestPeersWithTLS(t *testing.T) {
 	require.Error(t, hello(nodes.Client(others, later, "127.0.0.1")))
 	// Forwarded requests need no token, so a client must not be able to forge one.
 	conn := dialTLS(t, c.nodes[0].Address(), nodes.Client(clients, later, "127.0.0.1"))
-	ctx := metadata.AppendToOutgoingContext(testContext(t), forwardedKey, "1")
+	ctx := metadata.AppendToOutgoingContext(testContext(t), meta.ForwardedKey, "1")
 	_, err := kvdv1.NewClusterClient(conn).ListTokens(ctx, &kvdv1.ListTokensRequest{})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_DENIED)
 }

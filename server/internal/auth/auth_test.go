@@ -67,16 +67,22 @@ func TestWarnIfExposed(t *testing.T) {
 
 func TestRights(t *testing.T) {
 	tok := &meta.Token{Record: &kvdv1.TokenRecord{Info: &kvdv1.TokenInfo{Grants: []*kvdv1.Grant{
-		{Namespace: "r", Read: true}, {Namespace: "w", Write: true}, {Namespace: "rw", Read: true, Write: true}, {Namespace: "a", Admin: true},
+		{Namespace: "r", Read: true}, {Namespace: "w", Write: true}, {Namespace: "rw", Read: true, Write: true},
+		{Namespace: "a", Admin: true},
 	}}}}
-	for ns, want := range map[string]meta.Right{"r": meta.RightRead, "w": meta.RightWrite, "rw": meta.RightRead | meta.RightWrite, "a": meta.RightRead | meta.RightWrite | meta.RightAdmin, "": 0, "*": 0, "r.": 0, "R": 0} {
+	for ns, want := range map[string]meta.Right{
+		"r": meta.RightRead, "w": meta.RightWrite, "rw": meta.RightRead | meta.RightWrite,
+		"a": meta.RightRead | meta.RightWrite | meta.RightAdmin, "": 0, "*": 0, "r.": 0, "R": 0,
+	} {
 		for _, r := range []meta.Right{meta.RightRead, meta.RightWrite, meta.RightAdmin} {
 			require.Equal(t, want&r != 0, tok.Allows(r, ns), "%v in %q", r, ns)
 		}
 	}
 	require.True(t, tok.AllowsAnywhere(meta.RightAdmin))
 	require.False(t, Principal{Token: tok}.IsOperator(), "a namespace admin is not an operator")
-	all := &meta.Token{Record: &kvdv1.TokenRecord{Info: &kvdv1.TokenInfo{Grants: []*kvdv1.Grant{{Namespace: "*", Write: true}}}}}
+	all := &meta.Token{
+		Record: &kvdv1.TokenRecord{Info: &kvdv1.TokenInfo{Grants: []*kvdv1.Grant{{Namespace: "*", Write: true}}}},
+	}
 	require.True(t, all.Allows(meta.RightWrite, "x"))
 	require.False(t, all.Allows(meta.RightRead, "x"))
 }

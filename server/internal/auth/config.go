@@ -46,14 +46,16 @@ func (a Config) Validate(tlsCfg TLSConfig, nodes int) error {
 	switch a.Mode {
 	case ModeOff, "":
 		if a.RootTokenFile != "" || a.PeerSecretFile != "" || a.AllowPlaintext {
-			return fmt.Errorf("token settings have no effect with --auth=%s; set --auth=%s or remove them", ModeOff, ModeTokens)
+			return fmt.Errorf("token settings have no effect with --auth=%s; set --auth=%s or remove them", ModeOff,
+				ModeTokens)
 		}
 	case ModeTokens:
 		switch {
 		case a.PeerSecretFile != "" && tlsCfg.PeerCAFile != "":
 			return fmt.Errorf("--auth-peer-secret-file and --tls-peer-ca are mutually exclusive")
 		case nodes > 1 && a.PeerSecretFile == "" && tlsCfg.PeerCAFile == "":
-			return fmt.Errorf("--auth=%s on a cluster of %d nodes requires --tls-peer-ca or --auth-peer-secret-file", ModeTokens, nodes)
+			return fmt.Errorf("--auth=%s on a cluster of %d nodes requires --tls-peer-ca or --auth-peer-secret-file",
+				ModeTokens, nodes)
 		}
 	default:
 		return fmt.Errorf("invalid --auth %q: must be %s or %s", a.Mode, ModeOff, ModeTokens)
@@ -68,7 +70,8 @@ func ReadSecret(file string) ([]byte, error) {
 		return nil, err
 	}
 	if mode := info.Mode().Perm(); mode&0o077 != 0 {
-		return nil, fmt.Errorf("%s is accessible to other users (mode %04o); run chmod 600 %s and replace the secret", file, mode, file)
+		return nil, fmt.Errorf("%s is accessible to other users (mode %04o); run chmod 600 %s and replace the secret",
+			file, mode, file)
 	}
 	b, err := os.ReadFile(file)
 	if err != nil {
@@ -88,11 +91,15 @@ func (a Config) loadRootToken() (*meta.Token, error) {
 	}
 	id, secret, err := meta.ParseToken(string(b))
 	if err != nil || id != meta.RootTokenID {
-		return nil, fmt.Errorf("%s does not contain a root token; create one with kvctl token generate --file %s", a.RootTokenFile, a.RootTokenFile)
+		return nil, fmt.Errorf("%s does not contain a root token; create one with kvctl token generate --file %s",
+			a.RootTokenFile, a.RootTokenFile)
 	}
 	sum := sha256.Sum256(secret[:])
 	return &meta.Token{Record: &kvdv1.TokenRecord{
-		Info:         &kvdv1.TokenInfo{Id: meta.RootTokenID, Name: meta.RootTokenID, Grants: []*kvdv1.Grant{{Namespace: meta.AnyNamespace, Admin: true}}},
+		Info: &kvdv1.TokenInfo{
+			Id: meta.RootTokenID, Name: meta.RootTokenID,
+			Grants: []*kvdv1.Grant{{Namespace: meta.AnyNamespace, Admin: true}},
+		},
 		SecretSha256: sum[:],
 	}}, nil
 }
@@ -108,7 +115,8 @@ func (a Config) loadPeerProof() (string, error) {
 		return "", err
 	}
 	if len(b) < minSecretBytes {
-		return "", fmt.Errorf("peer secret in %s is %d bytes long; use at least %d random bytes", a.PeerSecretFile, len(b), minSecretBytes)
+		return "", fmt.Errorf("peer secret in %s is %d bytes long; use at least %d random bytes", a.PeerSecretFile,
+			len(b), minSecretBytes)
 	}
 	h := hmac.New(sha256.New, b)
 	_, _ = h.Write([]byte("kvd peer 1"))

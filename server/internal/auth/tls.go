@@ -143,7 +143,8 @@ func LoadTLS(cfg TLSConfig, log *slog.Logger) (*TLS, error) {
 // because the mode of a key mounted into a container cannot always be chosen.
 func warnIfReadable(log *slog.Logger, file string) {
 	if info, err := os.Stat(file); err == nil && info.Mode().Perm()&0o077 != 0 {
-		log.Warn("TLS private key is accessible to other users; run chmod 600 and consider replacing it", "file", file, "mode", fmt.Sprintf("%04o", info.Mode().Perm()))
+		log.Warn("TLS private key is accessible to other users; run chmod 600 and consider replacing it", "file", file,
+			"mode", fmt.Sprintf("%04o", info.Mode().Perm()))
 	}
 }
 
@@ -153,9 +154,11 @@ const renewBefore = 7 * 24 * time.Hour
 func (m *tlsMaterial) warnIfExpiring(log *slog.Logger, file string) {
 	switch left := time.Until(m.leaf.NotAfter); {
 	case left <= 0:
-		log.Error("TLS certificate has expired; replace the file (no restart needed)", "file", file, "expired", m.leaf.NotAfter)
+		log.Error("TLS certificate has expired; replace the file (no restart needed)", "file", file,
+			"expired", m.leaf.NotAfter)
 	case left < renewBefore:
-		log.Warn("TLS certificate expires soon; replace the file (no restart needed)", "file", file, "expires", m.leaf.NotAfter)
+		log.Warn("TLS certificate expires soon; replace the file (no restart needed)", "file", file,
+			"expires", m.leaf.NotAfter)
 	}
 }
 
@@ -248,7 +251,9 @@ func (t *TLS) verifyPeer(state tls.ConnectionState, hosts []string) error {
 	for _, c := range state.PeerCertificates[1:] {
 		intermediates.AddCert(c)
 	}
-	if _, err := leaf.Verify(x509.VerifyOptions{Roots: m.peers, Intermediates: intermediates, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}}); err != nil {
+	if _, err := leaf.Verify(x509.VerifyOptions{
+		Roots: m.peers, Intermediates: intermediates, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
+	}); err != nil {
 		return err
 	}
 	for _, h := range hosts {

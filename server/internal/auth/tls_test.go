@@ -29,7 +29,10 @@ import (
 // tlsFiles writes a node's TLS files to dir and returns their configuration.
 func tlsFiles(t testing.TB, a *testutil.CA, dir string, hosts ...string) TLSConfig {
 	cert, key := a.Issue("node", time.Now().Add(time.Hour), hosts...)
-	c := TLSConfig{CertFile: filepath.Join(dir, "cert.pem"), KeyFile: filepath.Join(dir, "key.pem"), PeerCAFile: filepath.Join(dir, "peers.pem")}
+	c := TLSConfig{
+		CertFile: filepath.Join(dir, "cert.pem"), KeyFile: filepath.Join(dir, "key.pem"),
+		PeerCAFile: filepath.Join(dir, "peers.pem"),
+	}
 	testutil.ReplaceFile(t, c.CertFile, cert)
 	testutil.ReplaceFile(t, c.KeyFile, key)
 	testutil.ReplaceFile(t, c.PeerCAFile, a.PEM)
@@ -103,8 +106,18 @@ func TestTLS(t *testing.T) {
 		"certificate from another CA":         {nodes.Client(others, later), false},
 		"expired":                             {nodes.Client(clients, past), false},
 		"the client does not trust the nodes": {others.Client(clients, later), false},
-		"TLS 1.1":                             {func() *tls.Config { c := nodes.Client(clients, later); c.MaxVersion = tls.VersionTLS11; return c }(), false},
-		"TLS 1.2":                             {func() *tls.Config { c := nodes.Client(clients, later); c.MaxVersion = tls.VersionTLS12; return c }(), true},
+		"TLS 1.1": {func() *tls.Config {
+			c := nodes.Client(clients,
+				later)
+			c.MaxVersion = tls.VersionTLS11
+			return c
+		}(), false},
+		"TLS 1.2": {func() *tls.Config {
+			c := nodes.Client(clients,
+				later)
+			c.MaxVersion = tls.VersionTLS12
+			return c
+		}(), true},
 	} {
 		err := checkHealth(t, addr, try.cfg)
 		require.Equal(t, try.ok, err == nil, "%s: %v", name, err)
@@ -115,7 +128,8 @@ func TestTLS(t *testing.T) {
 
 	// Plaintext RPCs and streams receive an error that mentions TLS.
 	for range 50 {
-		plain, err := grpc.NewClient("passthrough:///"+addr, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDisableRetry())
+		plain, err := grpc.NewClient("passthrough:///"+addr, grpc.WithTransportCredentials(insecure.NewCredentials()),
+			grpc.WithDisableRetry())
 		require.NoError(t, err)
 		_, err = kvdv1.NewClusterClient(plain).Status(t.Context(), &kvdv1.StatusRequest{}, grpc.WaitForReady(false))
 		require.Equal(t, codes.Unauthenticated, status.Code(err), "%v", err)
@@ -137,14 +151,18 @@ func TestTLS(t *testing.T) {
 	require.NoError(t, waits.Close())
 
 	// Only HTTP/2 clients receive the message.
-	for _, sent := range []string{"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\xff\xff\xff\x00\x00\x00\x00\x00\x00", "PRI", "GET / HTTP/1.1\r\n\r\n"} {
+	for _, sent := range []string{
+		"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\xff\xff\xff\x00\x00\x00\x00\x00\x00",
+		"PRI", "GET / HTTP/1.1\r\n\r\n",
+	} {
 		raw, err := net.Dial("tcp", addr)
 		require.NoError(t, err)
 		_, err = raw.Write([]byte(sent))
 		require.NoError(t, err)
 		require.NoError(t, raw.(*net.TCPConn).CloseWrite())
 		answer, _ := io.ReadAll(raw)
-		require.Equal(t, strings.HasPrefix(sent, "PRI"), strings.HasSuffix(string(answer), tlsRequired), "%q: %q", sent, answer)
+		require.Equal(t, strings.HasPrefix(sent, "PRI"), strings.HasSuffix(string(answer), tlsRequired),
+			"%q: %q", sent, answer)
 		require.NoError(t, raw.Close())
 	}
 
@@ -237,5 +255,6 @@ func TestOptionalClientCertificates(t *testing.T) {
 	addr, later := serveTLS(t, cfg, io.Discard), time.Now().Add(time.Hour)
 	require.NoError(t, checkHealth(t, addr, nodes.Client(nil, later)))
 	require.NoError(t, checkHealth(t, addr, nodes.Client(clients, later)))
-	require.Error(t, checkHealth(t, addr, nodes.Client(others, later)), "an optional certificate must still be verified")
+	require.Error(t, checkHealth(t, addr, nodes.Client(others, later)),
+		"an optional certificate must still be verified")
 }

@@ -110,7 +110,8 @@ func (b *backupService) add(snap *engine.Snapshot, owner string) (uint64, error)
 	case b.mu.closed:
 		err = rpcerr.ErrShuttingDown
 	case len(b.mu.open) >= MaxExports:
-		err = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, 500*time.Millisecond, "node has reached its limit of %d open exports; retry when another backup has finished", MaxExports)
+		err = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, 500*time.Millisecond,
+			"node has reached its limit of %d open exports; retry when another backup has finished", MaxExports)
 	}
 	if err != nil {
 		return 0, errors.Join(err, x.close())
@@ -135,10 +136,13 @@ func (b *backupService) get(id uint64, c auth.Principal) (*export, error) {
 	return x, nil
 }
 
-var errExportGone = rpcerr.New(kvdv1.ErrorDetail_REASON_SESSION_CLOSED, "export does not exist or was closed; open a new one")
+var errExportGone = rpcerr.New(kvdv1.ErrorDetail_REASON_SESSION_CLOSED,
+	"export does not exist or was closed; open a new one")
 
 // OpenExport implements kvdv1.BackupServer.
-func (b *backupService) OpenExport(ctx context.Context, req *kvdv1.OpenExportRequest) (*kvdv1.OpenExportResponse, error) {
+func (b *backupService) OpenExport(
+	ctx context.Context, req *kvdv1.OpenExportRequest,
+) (*kvdv1.OpenExportResponse, error) {
 	if req.GetShard() == 0 {
 		return b.exportCluster(ctx)
 	}
@@ -158,18 +162,20 @@ func (b *backupService) OpenExport(ctx context.Context, req *kvdv1.OpenExportReq
 
 // exportCluster returns a consistent snapshot of the namespaces and tokens.
 func (b *backupService) exportCluster(ctx context.Context) (resp *kvdv1.OpenExportResponse, err error) {
-	c, err := b.backend.Meta.Export(ctx)
+	c, err := b.cfg.Meta.Export(ctx)
 	if err != nil {
 		return nil, err
 	}
-	m := b.backend.Manifest
+	m := b.cfg.Members.Manifest()
 	c.ClusterId, c.HashSeed, c.Shards = m.GetClusterId(), m.GetHashSeed(), m.GetShards()
-	c.Version, c.MaxValueBytes = b.backend.Version, uint64(b.backend.MaxValueBytes)
+	c.Version, c.MaxValueBytes = b.cfg.Version, uint64(b.cfg.MaxValueBytes)
 	return &kvdv1.OpenExportResponse{Shard: &kvdv1.BackupShard{Index: c.GetIndex(), Term: c.GetTerm()}, Cluster: c}, nil
 }
 
 // ReadExport implements kvdv1.BackupServer.
-func (b *backupService) ReadExport(ctx context.Context, req *kvdv1.ReadExportRequest) (*kvdv1.ReadExportResponse, error) {
+func (b *backupService) ReadExport(
+	ctx context.Context, req *kvdv1.ReadExportRequest,
+) (*kvdv1.ReadExportResponse, error) {
 	release, err := b.cfg.Limiter.Acquire(auth.FromContext(ctx).Account(), admission.Request(exportPageBytes))
 	if err != nil {
 		return nil, err
@@ -207,7 +213,9 @@ func (b *backupService) ReadExport(ctx context.Context, req *kvdv1.ReadExportReq
 }
 
 // CloseExport implements kvdv1.BackupServer.
-func (b *backupService) CloseExport(ctx context.Context, req *kvdv1.CloseExportRequest) (*kvdv1.CloseExportResponse, error) {
+func (b *backupService) CloseExport(
+	ctx context.Context, req *kvdv1.CloseExportRequest,
+) (*kvdv1.CloseExportResponse, error) {
 	if _, err := b.get(req.GetExportId(), auth.FromContext(ctx)); err != nil {
 		return &kvdv1.CloseExportResponse{}, nil // already closed
 	}
@@ -221,6 +229,8 @@ func (b *backupService) Import(ctx context.Context, req *kvdv1.ImportRequest) (*
 }
 
 // ImportCluster implements kvdv1.BackupServer.
-func (b *backupService) ImportCluster(ctx context.Context, req *kvdv1.ImportClusterRequest) (*kvdv1.ImportClusterResponse, error) {
-	return b.backend.Meta.Import(ctx, req)
+func (b *backupService) ImportCluster(
+	ctx context.Context, req *kvdv1.ImportClusterRequest,
+) (*kvdv1.ImportClusterResponse, error) {
+	return b.cfg.Meta.Import(ctx, req)
 }

@@ -35,7 +35,7 @@ const (
 func (s *Server) authenticate(ctx context.Context, r rule) (auth.Principal, error) {
 	p, err := s.identify(ctx, r)
 	for _, want := range metadata.ValueFromIncomingContext(ctx, kvdv1.ClusterIDHeader) {
-		switch id := s.cfg.Self().GetClusterId(); {
+		switch id := s.cfg.Members.ClusterID(); {
 		case id == want:
 		case id == "":
 			return p, rpcerr.ErrStarting
@@ -119,7 +119,7 @@ func (s *Server) applyRule(ctx context.Context, r rule, req any) (auth.Principal
 	if err != nil {
 		return p, err
 	}
-	if err := peer.CheckRecipient(ctx, s.cfg.Self()); err != nil {
+	if err := peer.CheckRecipient(ctx, s.cfg.Members.Self()); err != nil {
 		return p, err
 	}
 	if !r.duringStartup && !s.cfg.Life.Ready() {
@@ -230,5 +230,6 @@ func (s *Server) recordAuthFailure(ctx context.Context, method string, err error
 	if p, ok := grpcpeer.FromContext(ctx); ok {
 		from = fmt.Sprint(p.Addr)
 	}
-	s.authLog.Warn("rejected unauthorized request", "from", from, "method", method, "err", status.Convert(err).Message())
+	s.authLog.Warn("rejected unauthorized request", "from", from, "method", method,
+		"err", status.Convert(err).Message())
 }

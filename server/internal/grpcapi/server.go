@@ -28,12 +28,20 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/logutil"
+	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/admission"
 	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/controller"
+	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/kv"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/membership"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/peer"
+	"github.com/kvd-io/kvd/server/internal/replica"
+	"github.com/kvd-io/kvd/server/internal/session"
+	"github.com/kvd-io/kvd/server/internal/snapshot"
+	"github.com/kvd-io/kvd/storage/arena"
 )
 
 const (
@@ -52,8 +60,23 @@ const (
 type Config struct {
 	Auth    *auth.Authenticator
 	Limiter *admission.Limiter
-	// Self returns the node's identity, which is incomplete until it has joined a cluster.
-	Self func() *kvdv1.Identity
+
+	Members    *membership.Manager
+	Registrar  *membership.Registrar
+	Gossip     *membership.Gossip
+	Meta       *meta.Client
+	Replicas   *replica.Manager
+	Snapshots  *snapshot.Manager
+	Sessions   *session.Manager
+	Topology   *session.Topology
+	Exporter   *session.Exporter
+	Controller *controller.Controller
+	Disk       *datadir.DiskMonitor
+
+	// These settings are only reported, by Status and in backups.
+	Version       string
+	MaxValueBytes int
+	ArenaBytes    uint64
 
 	Life    *lifecycle.State
 	Clock   clock.Clock
@@ -63,18 +86,16 @@ type Config struct {
 
 // Backend holds the components that exist only once the node's storage is open.
 type Backend struct {
-	Manifest      *kvdv1.Manifest
-	Version       string
-	MaxValueBytes int
-
-	KV   *kv.Service
-	Meta *meta.Client
+	KV    *kv.Service
+	Host  *raft.Host
+	Arena *arena.Arena
 }
 
 // Server is a node's gRPC server.
 type Server struct {
 	cfg     Config
 	backend Backend
+	started time.Time
 	grpc    *grpc.Server // nil until Serve
 
 	// unauthenticatedLimiter keeps health watchers from using up the capacity of clients.
@@ -91,6 +112,7 @@ func New(cfg Config) *Server {
 	metrics := promauto.With(cfg.Metrics)
 	return &Server{
 		cfg:                    cfg,
+		started:                cfg.Clock.Now(),
 		unauthenticatedLimiter: admission.NewLimiter(admission.Cost{Streams: maxUnauthenticatedStreams}),
 		authLog:                logutil.RateLimited(cfg.Logger),
 		requests: metrics.NewCounterVec(prometheus.CounterOpts{
@@ -112,7 +134,7 @@ func New(cfg Config) *Server {
 func (s *Server) Attach(b Backend) { s.backend = b }
 
 // Serve accepts connections on l in the background and takes ownership of l.
-func (s *Server) Serve(l net.Listener, more func(grpc.ServiceRegistrar)) {
+func (s *Server) Serve(l net.Listener) {
 	s.grpc = grpc.NewServer(
 		grpc.Creds(s.cfg.Auth.Credentials.Transport()),
 		grpc.InTapHandle(s.checkHeaders),
@@ -128,11 +150,12 @@ func (s *Server) Serve(l net.Listener, more func(grpc.ServiceRegistrar)) {
 		// Fixed windows disable bandwidth estimation, whose pings slow down small puts.
 		grpc.InitialWindowSize(peer.WindowBytes),
 		grpc.InitialConnWindowSize(peer.WindowBytes),
-		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}),
+		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{
+			MinTime: 5 * time.Second, PermitWithoutStream: true,
+		}),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
 	)
 	s.register(s.grpc)
-	more(s.grpc)
 	kvdv1.RegisterBackupServer(s.grpc, newBackupService(s))
 	healthpb.RegisterHealthServer(s.grpc, s.cfg.Life.Health())
 	reflection.Register(s.grpc)
@@ -147,6 +170,11 @@ func (s *Server) Serve(l net.Listener, more func(grpc.ServiceRegistrar)) {
 
 func (s *Server) register(r grpc.ServiceRegistrar) {
 	kvdv1.RegisterKVServer(r, kvService{Server: s})
+	kvdv1.RegisterAccessServer(r, s.cfg.Sessions)
+	kvdv1.RegisterClusterServer(r, clusterService{Server: s})
+	kvdv1.RegisterOperatorServer(r, operatorService{Server: s})
+	kvdv1.RegisterPeerServer(r, peerService{Server: s})
+	kvdv1.RegisterGossipServer(r, gossipService{Server: s})
 }
 
 // Drain stops accepting connections and waits briefly for open streams to end. Some, such as health
@@ -169,9 +197,8 @@ func (s *Server) Stop() {
 
 // RegisterAs registers the services with r without interceptors, so that every request runs as p.
 // The simulator uses it instead of Serve, once the node is ready.
-func (s *Server) RegisterAs(r grpc.ServiceRegistrar, p auth.Principal, more func(grpc.ServiceRegistrar)) {
+func (s *Server) RegisterAs(r grpc.ServiceRegistrar, p auth.Principal) {
 	s.register(principalRegistrar{r, p})
-	more(principalRegistrar{r, p})
 }
 
 type principalRegistrar struct {

@@ -28,7 +28,9 @@ const (
 )
 
 // Explain reports the state of a key on this node and, if it is not in memory, why.
-func (s *Service) Explain(ctx context.Context, p auth.Principal, req *kvdv1.ExplainRequest) (*kvdv1.ExplainResponse, error) {
+func (s *Service) Explain(
+	ctx context.Context, p auth.Principal, req *kvdv1.ExplainRequest,
+) (*kvdv1.ExplainResponse, error) {
 	release, err := s.admit(p, s.cfg.MaxValueBytes)
 	if err != nil {
 		return nil, err
@@ -60,7 +62,8 @@ func (s *Service) Explain(ctx context.Context, p auth.Principal, req *kvdv1.Expl
 		if loc, resident := sp.Lookup(req.GetKey()); resident {
 			resp.Location = s.location(loc)
 			if loc.Version != v.Version {
-				resp.Reason, resp.Detail = whyOutOfDate, fmt.Sprintf("a write is being applied; version %d is already in memory", loc.Version)
+				resp.Reason, resp.Detail = whyOutOfDate,
+					fmt.Sprintf("a write is being applied; version %d is already in memory", loc.Version)
 			}
 		}
 	}
@@ -68,7 +71,8 @@ func (s *Service) Explain(ctx context.Context, p auth.Principal, req *kvdv1.Expl
 		resp.Reason, resp.Detail = s.whyNotResident(r, ns, size)
 	}
 	if s.expired(v.Expiry) {
-		resp.Reason, resp.Detail = whyExpired, "the key has expired; reads treat it as absent, and the leader will remove it shortly"
+		resp.Reason, resp.Detail = whyExpired,
+			"the key has expired; reads treat it as absent, and the leader will remove it shortly"
 	}
 	return resp, nil
 }
@@ -80,7 +84,9 @@ func (s *Service) whyNotResident(r *replica.Replica, ns *kvdv1.NamespaceInfo, si
 		limit = min(limit, q)
 	}
 	if layout.ClassFor(size) == 0 || uint64(size) > limit {
-		return whyTooLarge, fmt.Sprintf("the object (%d bytes) is too large to keep in memory (namespace %s is limited to %d bytes)", size, ns.GetName(), limit)
+		return whyTooLarge,
+			fmt.Sprintf("the object (%d bytes) is too large to keep in memory (namespace %s is limited to %d bytes)",
+				size, ns.GetName(), limit)
 	}
 	sp := r.Space(ns.GetId())
 	if sp == nil {
@@ -91,9 +97,11 @@ func (s *Service) whyNotResident(r *replica.Replica, ns *kvdv1.NamespaceInfo, si
 	case st.Evictions > 0 && st.NonResident == 0:
 		return whyEvicted, fmt.Sprintf("the key was evicted (%d evictions in this shard; namespace %s is limited to %d bytes); %s", st.Evictions, ns.GetName(), limit, readmitHint)
 	case st.Evictions == 0 && st.NonResident > 0:
-		return whyMemoryFull, fmt.Sprintf("memory was full (%d failed allocations in this shard; namespace %s is limited to %d bytes); %s", st.NonResident, ns.GetName(), limit, readmitHint)
+		return whyMemoryFull,
+			fmt.Sprintf("memory was full (%d failed allocations in this shard; namespace %s is limited to %d bytes); %s", st.NonResident, ns.GetName(), limit, readmitHint)
 	case st.Evictions == 0:
 		return whyNotLoaded, "the key has not been loaded since startup; " + readmitHint
 	}
-	return whyEvictedOrFull, fmt.Sprintf("the key was evicted or memory was full (%d evictions and %d failed allocations in this shard; namespace %s is limited to %d bytes); %s", st.Evictions, st.NonResident, ns.GetName(), limit, readmitHint)
+	return whyEvictedOrFull,
+		fmt.Sprintf("the key was evicted or memory was full (%d evictions and %d failed allocations in this shard; namespace %s is limited to %d bytes); %s", st.Evictions, st.NonResident, ns.GetName(), limit, readmitHint)
 }

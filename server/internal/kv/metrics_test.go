@@ -21,7 +21,9 @@ func TestFallbackReasons(t *testing.T) {
 		return got
 	}
 	long := strings.Repeat("a", maxFallbackLength)
-	for _, reason := range []string{"torn", "", "no_transport", "torn", long, long + "a", "Torn", "to rn", "torn1", "\xff", "other"} {
+	for _, reason := range []string{
+		"torn", "", "no_transport", "torn", long, long + "a", "Torn", "to rn", "torn1", "\xff", "other",
+	} {
 		f.add(reason)
 	}
 	require.Equal(t, map[string]float64{"torn": 2, "no_transport": 1, long: 1, "other": 6}, series())

@@ -86,7 +86,8 @@ func Propose[R any](ctx context.Context, c *Client, cmd *kvdv1.Command, unknownM
 // leader. It retries Unavailable errors for up to Timeout. Both functions must use the context
 // passed to them.
 func (c *Client) AtLeader(
-	ctx context.Context, local func(context.Context) error, remote func(context.Context, grpc.ClientConnInterface) error,
+	ctx context.Context, local func(context.Context) error,
+	remote func(context.Context, grpc.ClientConnInterface) error,
 ) error {
 	if IsForwarded(ctx) && !c.Group.Status().Leading {
 		return rpcerr.NotLeader(0, c.Group)

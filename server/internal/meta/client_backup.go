@@ -52,7 +52,9 @@ func (c *Client) Import(ctx context.Context, req *kvdv1.ImportClusterRequest) (*
 	for _, ns := range req.GetNamespaces() {
 		switch have := c.Namespaces.ByName(ns.GetName()); {
 		case have != nil && !sameNamespace(have, ns):
-			return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "namespace %s exists with different settings than in the backup; restore into an empty cluster", ns.GetName())
+			return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS,
+				"namespace %s exists with different settings than in the backup; restore into an empty cluster",
+					ns.GetName())
 		case have != nil:
 			continue
 		}
@@ -62,7 +64,9 @@ func (c *Client) Import(ctx context.Context, req *kvdv1.ImportClusterRequest) (*
 		namespaces = append(namespaces, ns)
 	}
 	if have := c.Namespaces.Count(); have+len(namespaces) > maxNamespaces {
-		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "cluster has %d namespaces and importing %d more would exceed the limit of %d", have, len(namespaces), maxNamespaces)
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED,
+			"cluster has %d namespaces and importing %d more would exceed the limit of %d", have, len(namespaces),
+				maxNamespaces)
 	}
 	tokens, err := c.tokensToImport(req.GetTokens())
 	if err != nil {
@@ -91,7 +95,9 @@ func sameNamespace(a, b *kvdv1.NamespaceInfo) bool {
 }
 
 func tokenConflict(rec *kvdv1.TokenRecord) error {
-	return rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "a different token with name %s or ID %s already exists; revoke it first", rec.GetInfo().GetName(), rec.GetInfo().GetId())
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS,
+		"a different token with name %s or ID %s already exists; revoke it first", rec.GetInfo().GetName(),
+			rec.GetInfo().GetId())
 }
 
 // tokensToImport validates recs and returns those that are neither present nor expired.
@@ -102,7 +108,8 @@ func (c *Client) tokensToImport(recs []*kvdv1.TokenRecord) (out []*kvdv1.TokenRe
 			_, err = decodeToken([]byte(rec.GetInfo().GetId()), raw)
 		}
 		if err != nil || rec.GetInfo().GetName() == "" {
-			return nil, rpcerr.Invalid("backup contains an invalid token (ID %q, name %q)", rec.GetInfo().GetId(), rec.GetInfo().GetName())
+			return nil, rpcerr.Invalid("backup contains an invalid token (ID %q, name %q)", rec.GetInfo().GetId(),
+				rec.GetInfo().GetName())
 		}
 		same, other := false, false
 		for _, have := range c.Tokens.Records() {
@@ -121,7 +128,8 @@ func (c *Client) tokensToImport(recs []*kvdv1.TokenRecord) (out []*kvdv1.TokenRe
 		}
 	}
 	if have := len(c.Tokens.Records()); have+len(out) > maxTokens {
-		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "cluster has %d tokens and importing %d more would exceed the limit of %d", have, len(out), maxTokens)
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED,
+			"cluster has %d tokens and importing %d more would exceed the limit of %d", have, len(out), maxTokens)
 	}
 	return out, nil
 }
@@ -129,7 +137,8 @@ func (c *Client) tokensToImport(recs []*kvdv1.TokenRecord) (out []*kvdv1.TokenRe
 func (c *Client) importNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 	r, err := c.proposeNamespace(ctx, ns)
 	if err == nil && !sameNamespace(r.Info, ns) {
-		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, "namespace %s was created concurrently with different settings", ns.GetName())
+		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS,
+			"namespace %s was created concurrently with different settings", ns.GetName())
 	}
 	return err
 }

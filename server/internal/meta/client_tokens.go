@@ -35,7 +35,8 @@ func checkTokenRequest(req *kvdv1.CreateTokenRequest) error {
 	case !tokenName.MatchString(req.GetName()) || req.GetName() == RootTokenID:
 		return rpcerr.Invalid("invalid token name %q: use 1 to 63 letters, digits and .-_@, starting and ending with a letter or digit (%s is reserved)", req.GetName(), RootTokenID)
 	case len(req.GetSecretSha256()) != sha256.Size:
-		return rpcerr.Invalid("token secret hash is %d bytes long; a SHA-256 hash has %d", len(req.GetSecretSha256()), sha256.Size)
+		return rpcerr.Invalid("token secret hash is %d bytes long; a SHA-256 hash has %d", len(req.GetSecretSha256()),
+			sha256.Size)
 	case len(req.GetGrants()) == 0 || len(req.GetGrants()) > maxGrants:
 		return rpcerr.Invalid("token has %d grants; it must have 1 to %d", len(req.GetGrants()), maxGrants)
 	case req.GetTtlMs() > uint64(1)<<50:
@@ -49,7 +50,8 @@ func checkTokenRequest(req *kvdv1.CreateTokenRequest) error {
 		case seen[g.GetNamespace()]:
 			return rpcerr.Invalid("duplicate grant for namespace %s; combine the rights in one grant", g.GetNamespace())
 		case rightsOf(g) == 0:
-			return rpcerr.Invalid("grant for namespace %s has no rights; specify read, write or admin", g.GetNamespace())
+			return rpcerr.Invalid("grant for namespace %s has no rights; specify read, write or admin",
+				g.GetNamespace())
 		}
 		seen[g.GetNamespace()] = true
 	}
@@ -59,7 +61,8 @@ func checkTokenRequest(req *kvdv1.CreateTokenRequest) error {
 func (c *Client) createToken(ctx context.Context, req *kvdv1.CreateTokenRequest) (*kvdv1.CreateTokenResponse, error) {
 	// A retry would get a different creation time, so return the stored token instead.
 	have := c.Tokens.Find(req.GetId())
-	if have != nil && have.Name() == req.GetName() && bytes.Equal(have.Record.GetSecretSha256(), req.GetSecretSha256()) {
+	if have != nil && have.Name() == req.GetName() &&
+		bytes.Equal(have.Record.GetSecretSha256(), req.GetSecretSha256()) {
 		return &kvdv1.CreateTokenResponse{Token: have.Record.GetInfo()}, nil
 	}
 	if len(c.Tokens.Records()) >= maxTokens {
@@ -118,7 +121,8 @@ func (c *Client) revokeToken(ctx context.Context, req *kvdv1.RevokeTokenRequest)
 			return &kvdv1.RevokeTokenResponse{}, err
 		}
 	}
-	return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_TOKEN, "no token has ID %q; see kvctl token ls", req.GetId())
+	return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_TOKEN,
+		"no token has ID %q; see kvctl token ls", req.GetId())
 }
 
 // ExpireTokens closes the local streams of expired tokens and, on the leader, deletes the tokens.

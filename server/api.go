@@ -53,7 +53,10 @@ func (n *Node) openAuth() (err error) {
 			Config: n.cfg.Auth, Credentials: n.creds, Tokens: n.tokens, PeerHosts: n.peerHosts,
 			Life: n.life, Clock: n.cfg.Clock,
 		},
-		Limiter: n.limiter, Self: n.self,
+		Limiter: n.limiter, Members: n.members, Registrar: n.registrar, Gossip: n.gossip, Meta: n.metaClient,
+		Replicas: n.replicas, Snapshots: n.snapshots, Controller: n.controller, Disk: n.disk,
+		Sessions: n.sessions, Topology: n.topology, Exporter: n.export,
+		Version: n.cfg.Version, MaxValueBytes: n.cfg.MaxValueBytes, ArenaBytes: n.cfg.ArenaBytes,
 		Life: n.life, Clock: n.cfg.Clock, Logger: n.log, Metrics: n.metrics.registry,
 	})
 	return nil
@@ -61,20 +64,16 @@ func (n *Node) openAuth() (err error) {
 
 // openServices creates the key-value service and connects the gRPC server to its backend.
 func (n *Node) openServices() {
-	manifest := n.identity.Load().Manifest
 	n.kv = kv.New(kv.Config{
-		Manifest: manifest, BootID: n.bootID,
+		Manifest: n.members.Manifest(), BootID: n.bootID,
 		MaxValueBytes: n.cfg.MaxValueBytes, ArenaBytes: n.cfg.ArenaBytes, WriterTTL: n.cfg.WriterTTL,
 		Replicas: n.replicas, Namespaces: n.metaClient, Disk: n.disk, Limiter: n.limiter,
 		Life: n.life, Clock: n.cfg.Clock, Logger: n.log, Metrics: n.metrics.registry,
 	})
-	n.api.Attach(grpcapi.Backend{
-		Manifest: manifest, Version: n.cfg.Version, MaxValueBytes: n.cfg.MaxValueBytes,
-		KV: n.kv, Meta: n.metaClient,
-	})
+	n.api.Attach(grpcapi.Backend{KV: n.kv, Host: n.host, Arena: n.arena})
 }
 
-// peerHosts are those of all nodes, as configured and as this node knows them.
+// peerHosts returns the hosts of all members, configured peers and join addresses.
 func (n *Node) peerHosts() []string {
 	var hosts []string
 	add := func(addr string) {
@@ -85,7 +84,8 @@ func (n *Node) peerHosts() []string {
 	for _, p := range n.cfg.Peers {
 		add(p.Address)
 	}
-	for _, r := range n.directory().nodes {
+	nodes, _ := n.members.Nodes()
+	for _, r := range nodes {
 		if r.GetState() != kvdv1.NodeState_NODE_STATE_REMOVED {
 			add(r.GetAddress())
 		}

@@ -1,0 +1,146 @@
+package grpcapi
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+)
+
+// clusterService implements kvdv1.ClusterServer.
+type clusterService struct {
+	kvdv1.UnimplementedClusterServer
+	*Server
+}
+
+// Status identifies the node and lists the members. Only operators see the remaining fields.
+func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.StatusResponse, error) {
+	ready := s.cfg.Life.Ready()
+	self := s.cfg.Members.Self()
+	resp := &kvdv1.StatusResponse{
+		ClusterId: self.GetClusterId(), NodeId: self.GetNodeId(),
+		Version: s.cfg.Version, Address: s.cfg.Members.Address(),
+	}
+	if ready {
+		resp.Members, _ = s.cfg.Topology.Members()
+	}
+	if !auth.FromContext(ctx).IsOperator() {
+		return resp, nil
+	}
+	resp.BootId, resp.Incarnation = self.GetBootId(), self.GetIncarnation()
+	resp.StartedUnixMs, resp.ServerCpuSeconds = s.started.UnixMilli(), cpuSeconds()
+	if !ready {
+		return resp, nil
+	}
+	manifest, a := s.cfg.Members.Manifest(), s.backend.Arena.Stats()
+	resp.Transports = s.cfg.Exporter.Transports()
+	resp.ReadOnlyReason = s.cfg.Disk.ReadOnlyReason()
+	resp.ReadOnly = resp.ReadOnlyReason != ""
+	resp.ShardCount = manifest.GetShards()
+	resp.Replication = uint32(s.cfg.Controller.Replication())
+	resp.TargetReplication = max(manifest.GetReplication(), manifest.GetTargetReplication())
+	resp.Arena = &kvdv1.ArenaStatus{
+		LimitBytes: s.cfg.ArenaBytes, RegisteredBytes: a.RegisteredBytes, UsedBytes: a.UsedBytes,
+		ObjectBytes: a.ObjectBytes, IndexBytes: a.IndexBytes, Objects: a.Objects, Evictions: a.Evictions,
+	}
+	for _, r := range s.describeReplicas(nil) {
+		resp.Shards = append(resp.Shards, &kvdv1.ShardStatus{
+			Shard: r.Shard, LeaderNode: r.LeaderNode, Term: r.Term, ServedTerm: r.ServedTerm,
+			Applied: r.Applied, Commit: r.Commit, FirstIndex: r.FirstIndex, LastIndex: r.LastIndex,
+			ConfigId: r.ConfigId, Voters: r.Voters, Keys: r.Keys, ResidentKeys: r.ResidentKeys,
+		})
+	}
+	return resp, nil
+}
+
+func cpuSeconds() float64 {
+	var usage unix.Rusage
+	if err := unix.Getrusage(unix.RUSAGE_SELF, &usage); err != nil {
+		return 0
+	}
+	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano()).Seconds()
+}
+
+// ListNamespaces returns the namespaces in which the caller has any right.
+func (s clusterService) ListNamespaces(
+	ctx context.Context, _ *kvdv1.ListNamespacesRequest,
+) (*kvdv1.ListNamespacesResponse, error) {
+	all, err := s.cfg.Meta.ListNamespaces(ctx)
+	if err != nil {
+		return nil, err
+	}
+	p := auth.FromContext(ctx)
+	visible := slices.DeleteFunc(all, func(ns *kvdv1.NamespaceInfo) bool {
+		return !p.Allows(meta.RightRead|meta.RightWrite|meta.RightAdmin, ns.GetName())
+	})
+	return &kvdv1.ListNamespacesResponse{Namespaces: visible}, nil
+}
+
+// RevokeToken returns once this node has closed the token's sessions. Other nodes close theirs when
+// they apply the change.
+func (s clusterService) RevokeToken(
+	ctx context.Context, req *kvdv1.RevokeTokenRequest,
+) (*kvdv1.RevokeTokenResponse, error) {
+	if err := s.cfg.Meta.RevokeToken(ctx, req); err != nil {
+		return nil, err
+	}
+	if err := s.cfg.Sessions.AwaitOwner(ctx, req.GetId()); err != nil {
+		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
+			"the token is revoked, but this node is still closing its sessions")
+	}
+	return &kvdv1.RevokeTokenResponse{}, nil
+}
+
+func (s clusterService) CreateNamespace(
+	ctx context.Context, req *kvdv1.CreateNamespaceRequest,
+) (*kvdv1.CreateNamespaceResponse, error) {
+	return s.cfg.Meta.CreateNamespace(ctx, req)
+}
+
+func (s clusterService) CreateToken(
+	ctx context.Context, req *kvdv1.CreateTokenRequest,
+) (*kvdv1.CreateTokenResponse, error) {
+	return s.cfg.Meta.CreateToken(ctx, req)
+}
+
+func (s clusterService) ListTokens(
+	ctx context.Context, req *kvdv1.ListTokensRequest,
+) (*kvdv1.ListTokensResponse, error) {
+	return s.cfg.Meta.ListTokens(ctx, req)
+}
+
+func (s clusterService) RotateKeys(
+	ctx context.Context, req *kvdv1.RotateKeysRequest,
+) (*kvdv1.RotateKeysResponse, error) {
+	return s.cfg.Sessions.RotateKeys(ctx, req)
+}
+
+func (s clusterService) Members(ctx context.Context, req *kvdv1.MembersRequest) (*kvdv1.MembersResponse, error) {
+	return s.cfg.Controller.Members(ctx, req)
+}
+
+func (s clusterService) Drain(ctx context.Context, req *kvdv1.DrainRequest) (*kvdv1.DrainResponse, error) {
+	return s.cfg.Controller.Drain(ctx, req)
+}
+
+func (s clusterService) Decommission(
+	ctx context.Context, req *kvdv1.DecommissionRequest,
+) (*kvdv1.DecommissionResponse, error) {
+	return s.cfg.Controller.Decommission(ctx, req)
+}
+
+func (s clusterService) Rebalance(ctx context.Context, req *kvdv1.RebalanceRequest) (*kvdv1.RebalanceResponse, error) {
+	return s.cfg.Controller.Rebalance(ctx, req)
+}
+
+func (s clusterService) TransferLeader(
+	ctx context.Context, req *kvdv1.TransferLeaderRequest,
+) (*kvdv1.TransferLeaderResponse, error) {
+	return s.cfg.Controller.TransferLeader(ctx, req)
+}

@@ -1,0 +1,78 @@
+package grpcapi
+
+import (
+	"context"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/peer"
+)
+
+// peerService implements kvdv1.PeerServer.
+type peerService struct {
+	kvdv1.UnimplementedPeerServer
+	*Server
+}
+
+func (s peerService) Raft(stream kvdv1.Peer_RaftServer) error {
+	return s.cfg.Members.ServeStream(stream, func() peer.Handler { return s.backend.Host })
+}
+
+func (s peerService) Snapshot(stream kvdv1.Peer_SnapshotServer) error {
+	return s.cfg.Snapshots.Snapshot(stream)
+}
+
+func (s peerService) SnapshotProgress(
+	ctx context.Context, req *kvdv1.SnapshotProgressRequest,
+) (*kvdv1.SnapshotProgressResponse, error) {
+	return s.cfg.Snapshots.SnapshotProgress(ctx, req)
+}
+
+func (s peerService) Hello(ctx context.Context, req *kvdv1.HelloRequest) (*kvdv1.HelloResponse, error) {
+	return s.cfg.Members.Hello(ctx, req)
+}
+
+func (s peerService) Adopt(ctx context.Context, req *kvdv1.AdoptRequest) (*kvdv1.AdoptResponse, error) {
+	return s.cfg.Members.Adopt(ctx, req)
+}
+
+func (s peerService) Activate(ctx context.Context, req *kvdv1.ActivateRequest) (*kvdv1.ActivateResponse, error) {
+	return s.cfg.Members.Activate(ctx, req)
+}
+
+func (s peerService) Join(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error) {
+	return s.cfg.Registrar.Join(ctx, req)
+}
+
+func (s peerService) Announce(ctx context.Context, req *kvdv1.AnnounceRequest) (*kvdv1.AnnounceResponse, error) {
+	return s.cfg.Registrar.Announce(ctx, req)
+}
+
+func (s peerService) Replica(ctx context.Context, req *kvdv1.ReplicaRequest) (*kvdv1.ReplicaResponse, error) {
+	return s.cfg.Replicas.Replica(ctx, req)
+}
+
+func (s peerService) Configuration(
+	ctx context.Context, req *kvdv1.ConfigurationRequest,
+) (*kvdv1.ConfigurationResponse, error) {
+	return s.cfg.Replicas.Configuration(ctx, req)
+}
+
+func (s peerService) GetReplicaStats(
+	ctx context.Context, req *kvdv1.GetReplicaStatsRequest,
+) (*kvdv1.GetReplicaStatsResponse, error) {
+	return s.cfg.Controller.GetReplicaStats(ctx, req)
+}
+
+// gossipService implements kvdv1.GossipServer.
+type gossipService struct {
+	kvdv1.UnimplementedGossipServer
+	*Server
+}
+
+func (s gossipService) Contact(ctx context.Context, req *kvdv1.ContactRequest) (*kvdv1.ContactResponse, error) {
+	return s.cfg.Gossip.Contact(ctx, req)
+}
+
+func (s gossipService) Liveness(ctx context.Context, req *kvdv1.LivenessRequest) (*kvdv1.LivenessResponse, error) {
+	return s.cfg.Gossip.Liveness(ctx, req)
+}

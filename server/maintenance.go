@@ -1,0 +1,70 @@
+package server
+
+import (
+	"context"
+	"time"
+
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/server/internal/kv"
+)
+
+const (
+	maintenanceInterval = time.Second
+
+	// The Raft log can be truncated only below what the engine has flushed, and an engine with few
+	// writes rarely flushes by itself. A log of flushLogBytes therefore forces a flush, at most once
+	// per minFlushInterval.
+	flushLogBytes    = 256 << 20
+	minFlushInterval = 30 * time.Second
+)
+
+// runMaintenance performs the periodic tasks that never wait for another node.
+func (n *Node) runMaintenance(ctx context.Context) {
+	var lastFlush time.Time
+	every(ctx, n.cfg.Clock, maintenanceInterval, func() {
+		n.arena.Tick()
+		n.checkDisk()
+		now := n.cfg.Clock.Now()
+		if n.engine.Metrics().LogBytes >= flushLogBytes && now.Sub(lastFlush) >= minFlushInterval {
+			lastFlush = now
+			if err := n.engine.Flush(); err != nil {
+				n.log.Warn("failed to flush storage for log truncation; will retry", "err", err)
+			}
+		}
+		n.replicas.SweepStaged()
+		n.snapshots.Sweep()
+	})
+}
+
+// runExpiry deletes expired tokens and keys. It has its own goroutine because it waits for quorums.
+func (n *Node) runExpiry(ctx context.Context) {
+	every(ctx, n.cfg.Clock, kv.ExpiryInterval, func() {
+		n.metaClient.ExpireTokens(ctx)
+		n.kv.Expire(ctx)
+	})
+}
+
+func (n *Node) checkDisk() {
+	changed, err := n.disk.Refresh()
+	switch reason := n.disk.ReadOnlyReason(); {
+	case err != nil:
+		n.log.Error("failed to check free disk space", "err", err)
+	case changed && reason != "":
+		n.log.Error("rejecting writes", "reason", reason)
+	case changed:
+		n.log.Info("disk space recovered; accepting writes")
+	}
+}
+
+func every(ctx context.Context, c clock.Clock, interval time.Duration, f func()) {
+	ticker := c.NewTicker(interval)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ticker.C():
+			f()
+		case <-ctx.Done():
+			return
+		}
+	}
+}
