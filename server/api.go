@@ -1,15 +1,11 @@
 package server
 
 import (
-	"fmt"
 	"log/slog"
-	"net"
 
-	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/server/internal/kv"
-	"github.com/kvd-io/kvd/server/internal/membership"
 	"github.com/kvd-io/kvd/server/internal/meta"
 )
 
@@ -34,7 +30,7 @@ const (
 func LoadTLS(cfg TLSConfig, log *slog.Logger) (*TLS, error) {
 	t, err := auth.LoadTLS(cfg, log)
 	if err != nil {
-		return nil, fmt.Errorf("%w: %w", ErrConfig, err)
+		return nil, configError(err)
 	}
 	return t, nil
 }
@@ -42,7 +38,7 @@ func LoadTLS(cfg TLSConfig, log *slog.Logger) (*TLS, error) {
 // openAuth loads the node's credentials and creates the gRPC server, which depends on them.
 func (n *Node) openAuth() (err error) {
 	if n.creds, err = auth.LoadCredentials(n.cfg.Auth, n.cfg.TLS, n.log); err != nil {
-		return fmt.Errorf("%w: %w", ErrConfig, err)
+		return configError(err)
 	}
 	if n.cfg.Auth.Mode == AuthTokens && n.cfg.Bootstrap && n.creds.RootToken == nil {
 		n.log.Warn("token authentication is enabled without a root token; a new cluster needs --auth-root-token-file")
@@ -50,7 +46,7 @@ func (n *Node) openAuth() (err error) {
 	n.tokens = meta.NewTokens(n.creds.RootToken)
 	n.api = grpcapi.New(grpcapi.Config{
 		Auth: &auth.Authenticator{
-			Config: n.cfg.Auth, Credentials: n.creds, Tokens: n.tokens, PeerHosts: n.peerHosts,
+			Config: n.cfg.Auth, Credentials: n.creds, Tokens: n.tokens, PeerHosts: n.members.Hosts,
 			Life: n.life, Clock: n.cfg.Clock,
 		},
 		Limiter: n.limiter, Members: n.members, Registrar: n.registrar, Gossip: n.gossip, Meta: n.metaClient,
@@ -71,29 +67,4 @@ func (n *Node) openServices() {
 		Life: n.life, Clock: n.cfg.Clock, Logger: n.log, Metrics: n.metrics.registry,
 	})
 	n.api.Attach(grpcapi.Backend{KV: n.kv, Host: n.host, Arena: n.arena})
-}
-
-// peerHosts returns the hosts of all members, configured peers and join addresses.
-func (n *Node) peerHosts() []string {
-	var hosts []string
-	add := func(addr string) {
-		if host, _, err := net.SplitHostPort(addr); err == nil && host != "" {
-			hosts = append(hosts, host)
-		}
-	}
-	for _, p := range n.cfg.Peers {
-		add(p.Address)
-	}
-	nodes, _ := n.members.Nodes()
-	for _, r := range nodes {
-		if r.GetState() != kvdv1.NodeState_NODE_STATE_REMOVED {
-			add(r.GetAddress())
-		}
-	}
-	for _, j := range n.cfg.Join {
-		if host, _, err := membership.SplitJoinAddress(j); err == nil {
-			hosts = append(hosts, host)
-		}
-	}
-	return hosts
 }

@@ -276,11 +276,11 @@ func TestPeerSecret(t *testing.T) {
 		require.NoError(t, err)
 	}
 	n := g.nodes[0]
-	claim := g.nodes[1].self()
+	claim := g.nodes[1].members.Self()
 	for name, ctx := range map[string]context.Context{"nobody": testContext(t), "operator": as(testContext(t), g.root)} {
 		s, err := kvdv1.NewPeerClient(g.conns[0]).Raft(ctx)
 		require.NoError(t, err)
-		_ = s.Send(&kvdv1.RaftBatch{From: claim, ToIncarnation: n.identity.Load().Incarnation()})
+		_ = s.Send(&kvdv1.RaftBatch{From: claim, ToIncarnation: n.members.Identity().Incarnation()})
 		_, err = s.CloseAndRecv()
 		requireReason(t, err, kvdv1.ErrorDetail_REASON_DENIED, name)
 	}

@@ -264,7 +264,7 @@ func requireReason(t testing.TB, err error, want kvdv1.ErrorDetail_Reason, what 
 }
 
 func (c *testCluster) shardOf(key []byte) uint32 {
-	m := c.nodes[0].identity.Load().Manifest
+	m := c.nodes[0].members.Manifest()
 	return layout.HashKey(m.GetHashSeed(), key).Shard(m.GetShards())
 }
 
@@ -272,7 +272,7 @@ func (c *testCluster) shardOf(key []byte) uint32 {
 func (c *testCluster) keyOf(number, shards uint32) string {
 	for i := 0; ; i++ {
 		key := fmt.Sprintf("key-%d", i)
-		if layout.HashKey(c.nodes[0].identity.Load().Manifest.GetHashSeed(), []byte(key)).Shard(shards) == number {
+		if layout.HashKey(c.nodes[0].members.Manifest().GetHashSeed(), []byte(key)).Shard(shards) == number {
 			return key
 		}
 	}
@@ -318,7 +318,7 @@ func (c *testCluster) leadMeta(i int) {
 	eventually(c.t, "the node leads the meta group", func() bool {
 		n := c.metaLeader()
 		if n != c.nodes[i] {
-			_ = n.host.Group(0).TransferLeader(testContext(c.t), raft.NodeID(c.nodes[i].id()))
+			_ = n.host.Group(0).TransferLeader(testContext(c.t), raft.NodeID(c.nodes[i].members.NodeID()))
 		}
 		return n == c.nodes[i]
 	})
@@ -436,7 +436,7 @@ func TestThreeNodes(t *testing.T) {
 			g, err := c.get(string(key))
 			require.NoError(t, err)
 			require.Len(t, g.GetValue(), i*5000)
-			shard := layout.HashKey(c.nodes[0].identity.Load().Manifest.GetHashSeed(), key).Shard(8)
+			shard := layout.HashKey(c.nodes[0].members.Manifest().GetHashSeed(), key).Shard(8)
 			for _, n := range c.nodes {
 				sh := n.shard(shard)
 				ctx, cancel := context.WithTimeout(context.Background(), time.Minute)

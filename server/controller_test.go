@@ -237,7 +237,7 @@ func TestStoppingNodeGetsNoLeaders(t *testing.T) {
 		c.leadMeta(0)
 		n := c.nodes[1]
 		<-n.life.Proposals.Close() // as Stop does
-		n.handOver(testContext(t))
+		n.replicas.TransferLeadership(testContext(t))
 		require.Never(t, func() bool { return c.leaderCount(1) > 0 }, 5*time.Second, 10*time.Millisecond)
 	})
 }
@@ -341,7 +341,7 @@ func TestDecommissionWaitsForAllReplicas(t *testing.T) {
 		c.rounds(3)
 		for _, n := range c.nodes[:3] {
 			n.life.Set(lifecycle.Serving)
-			require.Equal(t, meta.Decommissioning, c.stateOf(n.id()))
+			require.Equal(t, meta.Decommissioning, c.stateOf(n.members.NodeID()))
 		}
 	})
 }

@@ -1,4 +1,4 @@
-// Package server is one kvd node: it joins the Raft groups, the durable engine, the
-// registered memory and the transports, and serves them over gRPC. DESIGN.md says
-// how a node starts, what a write does and who may read what.
+// Package server runs a kvd node. It constructs, starts and stops the components in server/internal,
+// which combine Raft, the storage engine, registered memory and the RDMA transports behind a gRPC
+// API. See DESIGN.md for an overview.
 package server

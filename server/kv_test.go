@@ -115,7 +115,7 @@ func TestReasons(t *testing.T) {
 		fillDisk(t, c.nodes[follower])
 		at := kvdv1.NewKVClient(c.conns[follower])
 		_, err := at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key})
-		require.Equal(t, c.nodes[leader].id(), requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER).GetLeaderNode())
+		require.Equal(t, c.nodes[leader].members.NodeID(), requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER).GetLeaderNode())
 		_, err = at.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: shard})
 		requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER)
 	})

@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
-	"google.golang.org/grpc"
 
+	"github.com/kvd-io/kvd/internal/gossip"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/admission"
 	"github.com/kvd-io/kvd/server/internal/auth"
@@ -31,110 +31,76 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// Node is one running kvd node.
+// Node is a running kvd node. It only holds the components, each of which owns its state.
 type Node struct {
-	cfg    Config
-	log    *slog.Logger
-	bootID uint64
-
-	dir      *datadir.Dir
-	identity identityShim
+	cfg      Config
+	log      *slog.Logger
+	bootID   uint64
+	life     *lifecycle.State
+	metrics  *metrics
 	stopOnce sync.Once
 
-	engine     *engine.Engine
-	arena      *arena.Arena
+	// Storage.
+	dir    *datadir.Dir
+	disk   *datadir.DiskMonitor
+	engine *engine.Engine
+	arena  *arena.Arena
+
+	// Membership.
+	members   *membership.Manager
+	registrar *membership.Registrar
+	gossip    *membership.Gossip
+	peers     *peer.Transport
+
+	// Replication.
 	host       *raft.Host
-	peers      *peer.Transport
+	replicas   *replica.Manager
+	reconciler *replica.Reconciler
 	snapshots  *snapshot.Manager
-	boots      identityShim
-	export     *session.Exporter
+	controller *controller.Controller
+
+	// The meta group's replicated state.
+	meta       *fsm.StateMachine
+	metaClient *meta.Client // usable once the groups are open
 	namespaces *meta.Namespaces
 	registry   *meta.Registry
 	shardMap   *meta.ShardMap
-	members    *membership.Manager
-	registrar  *membership.Registrar
-	gossip     *membership.Gossip
-	meta       *fsm.StateMachine
-	metaClient *meta.Client // usable once the groups are open
-	replicas   *replica.Manager
-	reconciler *replica.Reconciler
-	controller *controller.Controller
-	sessions   *session.Manager
-	creds      auth.Credentials
 	tokens     *meta.Tokens
-	disk       *datadir.DiskMonitor
-	topology   *session.Topology
-	metrics    *metrics
 
-	listener net.Listener
+	// Client-facing services.
+	creds    auth.Credentials
+	limiter  *admission.Limiter
 	api      *grpcapi.Server
 	kv       *kv.Service
-
-	life    *lifecycle.State
-	limiter *admission.Limiter
+	sessions *session.Manager
+	export   *session.Exporter
+	topology *session.Topology
 }
 
-// Start takes the data directory, joins (or makes) the cluster and returns once the
-// node serves. ctx bounds the start only.
+// Start locks the data directory, bootstraps or joins the cluster if necessary, and returns once the
+// node is serving. ctx applies only to startup.
 func Start(ctx context.Context, cfg Config) (*Node, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	cfg = cfg.withDefaults()
-	n := newNode(cfg, membership.RandomID(), nil)
-	if err := n.start(ctx); err != nil {
-		return nil, errors.Join(err, n.release())
+	n := newNode(cfg.withDefaults(), membership.RandomID(), nil)
+	for _, step := range []func(context.Context) error{n.load, n.enterCluster, n.open, n.serve} {
+		if err := step(ctx); err != nil {
+			return nil, errors.Join(err, n.release())
+		}
 	}
+	n.log.Info("node is serving", "cluster", n.ClusterID(), "node", n.members.NodeID(),
+		"boot", fmt.Sprintf("%016x", n.bootID), "address", n.Address(),
+		"transports", n.export.Transports(), "shards", len(n.replicas.All()))
 	return n, nil
 }
 
-func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientConnInterface, error)) *Node {
-	n := &Node{
-		cfg: cfg, log: cfg.Logger, bootID: bootID,
-		life: lifecycle.New(cfg.Logger), metaClient: &meta.Client{}, limiter: admission.NewLimiter(admission.DefaultLimits),
-
-		metrics: newMetrics(),
-		disk:    datadir.NewDiskMonitor(cfg.FS, cfg.DataDir, cfg.MinFreeDisk),
-	}
-	n.initMembership(dialNode)
-	n.initSessions()
-	n.initReplication()
-	n.controller = controller.New(controller.Config{
-		ReplaceAfter: cfg.ReplaceAfter, DisableBalancing: cfg.DisableBalancing,
-		Members: n.members, Meta: n.metaClient, Disk: n.disk, Replicas: n.replicas.All,
-		Life: n.life, Clock: cfg.Clock, Logger: n.log,
-	})
-	n.members.Subscribe(n.controller.Wake)
-	return n
-}
-
-func (n *Node) initMembership(dialNode func(raft.NodeID) (grpc.ClientConnInterface, error)) {
-	cfg := n.cfg
-	n.members = membership.New(membership.Config{
-		NodeID: cfg.NodeID, BootID: n.bootID, Version: cfg.Version,
-		Peers: cfg.Peers, Bootstrap: cfg.Bootstrap, Join: cfg.Join, Shards: cfg.Shards, Replication: cfg.Replication,
-		Zone: cfg.Zone, Rack: cfg.Rack, Host: cfg.Host, NoZone: cfg.NoZone, NoRack: cfg.NoRack,
-		BootstrapTimeout: cfg.BootstrapTimeout, DuplicateTimeout: cfg.DuplicateTimeout,
-		OnConflict: func() { n.sessions.EvictAll("another process has this node's identity") },
-		Transport: peer.Config{
-			OnUnreachable: func(id raft.NodeID) { n.host.ReportUnreachable(id) },
-			Credentials:   func() []grpc.DialOption { return n.creds.DialOptions() },
-			Dial:          cfg.Dial, DialNode: dialNode, Logger: n.log, Metrics: n.metrics.registry,
-		},
-		Lookup: cfg.Lookup, Life: n.life, Clock: cfg.Clock, Logger: n.log,
-	})
-	n.peers = n.members.Transport()
-	n.gossip = membership.NewGossip(n.members, cfg.Gossip)
-	n.registrar = membership.NewRegistrar(n.members, n.gossip, n.metaClient)
-	n.identity, n.boots = identityShim{n.members}, identityShim{n.members}
-}
-
-// start reads as the story of a node's start. Each step needs those before it.
-func (n *Node) start(ctx context.Context) (err error) {
+// load reads the credentials, locks and fences the data directory, and checks all file formats. No
+// device is opened and no store is modified before it succeeds.
+func (n *Node) load(ctx context.Context) (err error) {
 	if err := n.openAuth(); err != nil {
 		return err
 	}
-	// The lock comes before everything that could serve this directory's memory.
 	if n.dir, err = datadir.Open(n.cfg.DataDir); err != nil {
 		return err
 	}
@@ -144,44 +110,82 @@ func (n *Node) start(ctx context.Context) (err error) {
 	if err := n.members.Load(n.dir); err != nil {
 		return err
 	}
-	if err := n.checkFormats(); err != nil {
+	// Warn only if the configured shard count is not the default.
+	if m := n.members.Manifest(); m != nil && m.GetShards() != n.cfg.Shards && n.cfg.Shards != defaultShards {
+		n.log.Warn("ignoring --shards: the shard count is fixed at bootstrap",
+			"shards", m.GetShards(), "configured", n.cfg.Shards)
+	}
+	if err := n.replicas.CheckFormat(); err != nil {
 		return err
 	}
-	id := n.members.Identity()
-	if id != nil {
-		// The default is nobody's wish.
-		if have := id.Manifest.GetShards(); have != n.cfg.Shards && n.cfg.Shards != defaultShards {
-			n.log.Warn("the number of shards was fixed when the cluster was made; the configured one means nothing", "shards", have, "configured", n.cfg.Shards)
-		}
-	}
+	return engine.CheckFormat(n.cfg.FS, n.cfg.DataDir)
+}
+
+// enterCluster establishes the node's identity. It tries all addresses and devices first, so that a
+// misconfigured node never becomes a member.
+func (n *Node) enterCluster(ctx context.Context) error {
 	if err := n.listen(); err != nil {
-		return err
+		return configError(err)
 	}
 	if err := n.gossip.Prepare(ctx, n.creds.PeerProof); err != nil {
-		return fmt.Errorf("%w: %w", ErrConfig, err)
+		return configError(err)
 	}
-	if id == nil && len(n.cfg.Join) > 0 {
-		// The transports need the node's id; what can not be is found before it has one.
+	if n.members.Identity() == nil && len(n.cfg.Join) > 0 {
+		// Transports need a node ID, so they can only be tested before the join.
 		if err := n.export.Preflight(); err != nil {
-			return fmt.Errorf("%w: %w", ErrConfig, err)
+			return configError(err)
 		}
 		if err := n.members.Join(ctx, n.gossip); err != nil {
 			return err
 		}
 	}
-	// Before the node takes part in anything: a transport that can not be opened as it is
-	// configured is found while nothing has happened yet.
 	if err := n.openTransports(); err != nil {
 		return err
 	}
-	// Peers may say hello, adopt and activate from here on; everyone else is told that
-	// the node is starting.
 	if err := n.members.Establish(ctx); err != nil {
 		return err
 	}
-	if err := n.gossip.Start(ctx, n.export.Transports(), n.metrics.registry); err != nil {
-		return err
+	err := n.gossip.Start(ctx, n.export.Transports(), n.metrics.registry)
+	if errors.Is(err, gossip.ErrConfig) {
+		return configError(err)
 	}
+	return err
+}
+
+// listen starts the gRPC server, which rejects client requests until the node is ready.
+func (n *Node) listen() error {
+	l, err := n.cfg.Listen("tcp", n.cfg.ListenAddr)
+	switch {
+	case errors.Is(err, unix.EADDRINUSE):
+		return fmt.Errorf("listen on %s: %w; is another node running there?", n.cfg.ListenAddr, err)
+	case errors.Is(err, unix.EADDRNOTAVAIL):
+		return fmt.Errorf("listen on %s: %w; use an address of this host", n.cfg.ListenAddr, err)
+	case err != nil:
+		return fmt.Errorf("listen on %s: %w", n.cfg.ListenAddr, err)
+	}
+	n.members.SetAddress(n.advertiseAddress(l.Addr()))
+	n.api.Serve(l)
+	return nil
+}
+
+func (n *Node) advertiseAddress(bound net.Addr) string {
+	if n.cfg.AdvertiseAddr != "" {
+		return n.cfg.AdvertiseAddr
+	}
+	for _, p := range n.cfg.Peers {
+		if p.NodeID == n.members.NodeID() {
+			return p.Address
+		}
+	}
+	if tcp, ok := bound.(*net.TCPAddr); ok && tcp.IP.IsUnspecified() {
+		n.log.Warn("advertising a wildcard address that other hosts cannot reach; set --advertise or --peers",
+			"address", bound.String())
+	}
+	return bound.String()
+}
+
+// open opens storage, the local replicas and the services that use them.
+func (n *Node) open(context.Context) error {
 	if err := n.openStorage(storageOptions{}); err != nil {
 		return err
 	}
@@ -192,16 +196,20 @@ func (n *Node) start(ctx context.Context) (err error) {
 		return err
 	}
 	n.registerStats()
-	if _, err := n.disk.Refresh(); err != nil {
-		return err
-	}
 	n.openServices()
+	_, err := n.disk.Refresh()
+	return err
+}
+
+// serve starts Raft and the background tasks.
+func (n *Node) serve(ctx context.Context) error {
+	// From now on a removal fails the node as soon as it is known. Check for an earlier one.
 	n.life.Set(lifecycle.Hosting)
 	if err := n.members.CheckNotRemoved(); err != nil {
 		return err
 	}
-	if n.identity.Load().Joined == 0 {
-		n.life.Set(lifecycle.Ready)
+	if n.members.Identity().Joined == 0 {
+		n.life.Set(lifecycle.Ready) // an initial node already has the meta group's state
 	}
 	n.host.Start()
 	n.members.ConnectPeers()
@@ -217,173 +225,69 @@ func (n *Node) start(ctx context.Context) (err error) {
 	n.life.Go(n.export.Run)
 	n.life.Go(n.reconciler.Run)
 	n.controller.Start()
-	n.log.Info("node serves", "cluster", n.identity.Load().Manifest.GetClusterId(), "node", n.id(), "boot", fmt.Sprintf("%016x", n.bootID),
-		"address", n.members.Address(), "transports", n.export.Transports(), "shards", len(n.replicas.All()))
 	return nil
 }
 
-// checkFormats refuses what a newer version wrote while nothing is touched yet: who opens
-// the one file would have changed others.
-func (n *Node) checkFormats() error {
-	if err := n.replicas.CheckFormat(); err != nil {
-		return err
-	}
-	return engine.CheckFormat(n.cfg.FS, n.cfg.DataDir)
-}
-
-func (n *Node) listen() (err error) {
-	n.listener, err = n.cfg.Listen("tcp", n.cfg.ListenAddr)
-	switch {
-	case errors.Is(err, unix.EADDRINUSE):
-		return fmt.Errorf("%w: listen on %s: %w: is another node running there?", ErrConfig, n.cfg.ListenAddr, err)
-	case errors.Is(err, unix.EADDRNOTAVAIL):
-		return fmt.Errorf("%w: listen on %s: %w: give an address of this host", ErrConfig, n.cfg.ListenAddr, err)
-	case err != nil:
-		return fmt.Errorf("%w: listen on %s: %w", ErrConfig, n.cfg.ListenAddr, err)
-	}
-	n.members.SetAddress(n.advertised())
-	n.api.Serve(n.listener)
-	return nil
-}
-
-// advertised is the address under which others reach this node: what the configuration
-// says, or what the list of peers says of this node, or what was bound.
-func (n *Node) advertised() string {
-	if n.cfg.AdvertiseAddr != "" {
-		return n.cfg.AdvertiseAddr
-	}
-	for _, p := range n.cfg.Peers {
-		if p.NodeID == n.id() {
-			return p.Address
-		}
-	}
-	bound := n.listener.Addr().String()
-	if tcp, ok := n.listener.Addr().(*net.TCPAddr); ok && tcp.IP.IsUnspecified() {
-		n.log.Warn("this node listens on every address, and clients on other hosts are told one that means nothing there: give --advertise or --peers", "address", bound)
-	}
-	return bound
-}
-
-func (n *Node) initSessions() {
-	n.topology = session.NewTopology(n.members)
-	n.members.Subscribe(n.topology.Notify)
-	n.export = session.NewExporter(session.ExporterConfig{
-		Providers: n.cfg.Providers, TransportsByDefault: n.cfg.TransportsByDefault, RequireRDMA: n.cfg.RequireRDMA,
-		ArenaBytes: n.cfg.ArenaBytes, BootID: n.bootID, Clock: n.cfg.Clock, Logger: n.log,
-	})
-	n.sessions = session.NewManager(session.Config{
-		BootID: n.bootID, HostID: n.cfg.HostID, MaxValueBytes: n.cfg.MaxValueBytes,
-		Members: n.members, Namespaces: n.metaClient, Exporter: n.export, Topology: n.topology,
-		Life: n.life, Logger: n.log,
-	})
-	n.metrics.registry.MustRegister(n.sessions)
-}
-
-func (n *Node) openTransports() error {
-	if err := n.export.Open(n.members.NodeID()); err != nil {
-		return fmt.Errorf("%w: %w", ErrConfig, err)
-	}
-	return nil
-}
-
-// storageOptions are the engine and arena settings that only the simulator changes.
-type storageOptions struct {
-	disableWALPrefill bool
-	diskSlowAfter     time.Duration
-	onStore           func(inRecord bool)
-}
-
-func (n *Node) openStorage(opts storageOptions) (err error) {
-	stores := engine.Config{
-		Dir: n.cfg.DataDir, FS: n.cfg.FS, CacheBytes: n.cfg.CacheBytes, Logger: n.log, OnSync: n.metrics.onSync, KeepStagings: true,
-		DisableWALPrefill: opts.disableWALPrefill, DiskSlowAfter: opts.diskSlowAfter, OnFatal: n.life.Fail,
-		OnDiskSlow: func(path string, took time.Duration) {
-			n.log.Warn("the disk is slow", "path", path, "since", took)
-		},
-		OnBackgroundError: func(err error) { n.log.Warn("the store could not be flushed; it will be tried again", "err", err) },
-	}
-	n.engine, err = engine.Open(stores)
-	if err != nil {
-		return err
-	}
-	m := n.identity.Load().Manifest
-	n.arena, err = arena.New(arena.Config{
-		HashSeed: m.GetHashSeed(), BootID: n.bootID, Shards: m.GetShards(),
-		// A slot is used once in a boot: there must be some for replicas that come back.
-		Slots:      max(4096, 4*int(m.GetShards())),
-		LimitBytes: n.cfg.ArenaBytes, MaxRegionBytes: n.cfg.MaxRegionBytes, HugePages: n.cfg.HugePages, ReuseDelay: n.cfg.MemoryReuseDelay,
-		Name:          session.MemoryName(n.members.Self()),
-		OnRegionAdded: n.export.AddRegion, OnRegionRemoved: n.export.RemoveRegion, OnStore: opts.onStore,
-		Clock: n.cfg.Clock, Logger: n.log,
-	})
-	if err != nil {
-		return err
-	}
-	n.export.SetControl(n.arena.ControlMemory())
-	return nil
-}
-
-// Fatal yields the error that the node can not go on with. The owner should Stop it.
+// Fatal returns a channel that delivers an unrecoverable error. The caller should then call Stop.
 func (n *Node) Fatal() <-chan error { return n.life.Fatal() }
 
-// Address is how others reach the node's gRPC.
+// Address returns the node's advertised gRPC address.
 func (n *Node) Address() string { return n.members.Address() }
 
-// ClusterID of the cluster that the node belongs to.
-func (n *Node) ClusterID() string { return n.identity.Load().Manifest.GetClusterId() }
+// ClusterID returns the ID of the node's cluster.
+func (n *Node) ClusterID() string { return n.members.ClusterID() }
 
-// Stop hands leadership over, finishes the calls that are in progress, ends the
-// sessions and releases everything. After ctx it stops waiting for either. Stopping
-// again does nothing and returns nil.
+// Stop transfers leadership, waits for requests in flight, closes all sessions and releases the node's
+// resources. If ctx ends, it skips the remaining waits. Later calls do nothing and return nil.
 func (n *Node) Stop(ctx context.Context) (err error) {
-	n.stopOnce.Do(func() { err = n.stop(ctx) })
+	n.stopOnce.Do(func() {
+		n.drain(ctx)
+		err = n.release()
+	})
 	return err
 }
 
-func (n *Node) stop(ctx context.Context) error {
+func (n *Node) drain(ctx context.Context) {
 	n.life.Drain()
 	var leaving sync.WaitGroup
+	defer leaving.Wait()
 	leaving.Go(func() { n.gossip.Leave(ctx) })
-	// A proposal that is under way when leadership goes has an unknown outcome. So
-	// there are none: for the moment of the hand-over, new ones are told to try again.
-	drained, cancel := context.WithTimeout(ctx, time.Duration(n.cfg.ElectionTicks)*n.cfg.TickInterval)
+
+	// A proposal in flight during a leadership transfer has an unknown outcome, so finish them first.
+	electionTimeout := time.Duration(n.cfg.ElectionTicks) * n.cfg.TickInterval
+	proposalCtx, cancel := context.WithTimeout(ctx, electionTimeout)
+	defer cancel()
 	select {
 	case <-n.life.Proposals.Close():
-	case <-drained.Done():
-		n.log.Warn("writes in progress were not waited for any longer")
+	case <-proposalCtx.Done():
+		n.log.Warn("timed out waiting for writes in flight")
 	}
-	cancel()
-	n.handOver(ctx)
+	transferCtx, cancel := context.WithTimeout(ctx, 2*electionTimeout)
+	defer cancel()
+	n.replicas.TransferLeadership(transferCtx)
+
 	select {
 	case <-n.life.Requests.Close():
 	case <-ctx.Done():
-		n.log.Warn("calls in progress were not waited for any longer")
+		n.log.Warn("timed out waiting for requests in flight")
 	}
 	n.life.StopStreams()
 	n.api.Drain(ctx)
-	leaving.Wait()
-	return n.release()
 }
 
-func (n *Node) handOver(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, time.Duration(2*n.cfg.ElectionTicks)*n.cfg.TickInterval)
-	defer cancel()
-	n.replicas.TransferLeadership(ctx)
-}
-
-// release gives up everything that start took, in reverse, as far as it came.
+// release closes the components in reverse order of startup. It also handles a partial start.
 func (n *Node) release() error {
 	var errs []error
 	n.life.Set(lifecycle.Starting)
-	// From here on no one-sided reader is confirmed by this node any more.
+	// Retire the control records first, so that this node confirms no more one-sided reads.
 	for _, sh := range n.replicas.All() {
 		sh.Record.Retire()
 	}
 	n.life.Cancel()
 	errs = append(errs, n.gossip.Close())
 	n.peers.StopStreams()
-	// Before the handlers are waited for: one may wait for the end of a group, which does not
-	// come where the host has failed (see RemoveGroup), and others for what that one holds.
+	// Close the host before waiting for RPC handlers. If the host has failed, a handler in RemoveGroup
+	// would otherwise block forever.
 	if n.host != nil {
 		errs = append(errs, n.host.Close())
 	}
@@ -392,8 +296,8 @@ func (n *Node) release() error {
 	}
 	errs = append(errs, n.snapshots.Close())
 	n.peers.Close()
-	exposed := n.export.Close()
-	errs = append(errs, exposed)
+	exportErr := n.export.Close()
+	errs = append(errs, exportErr)
 	n.life.Wait()
 	if n.arena != nil {
 		errs = append(errs, n.arena.Close())
@@ -405,7 +309,7 @@ func (n *Node) release() error {
 		errs = append(errs, n.engine.Close())
 	}
 	if n.dir != nil {
-		if exposed == nil {
+		if exportErr == nil { // otherwise memory may still be readable, and the next start must fence
 			errs = append(errs, n.dir.MarkClean())
 		}
 		errs = append(errs, n.dir.Close())

@@ -18,10 +18,12 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/simnic"
 	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/proposal"
 )
 
 // hookedProvider calls a function before it opens a device.
@@ -171,4 +173,47 @@ func TestStopDuringWrites(t *testing.T) {
 
 		require.GreaterOrEqual(t, g.GetVersion(), uint64(written.Load()))
 	})
+}
+
+// Stop must return even if an RPC handler is waiting for a failed Raft host to remove a group.
+func TestStopAfterFailureDuringReplicaRemoval(t *testing.T) {
+	t.Parallel()
+	c := startCluster(t, 2, 4) // with one replica per shard, node 2 has shards 2 and 4
+	n := c.nodes[1]
+	eventually(t, "node 2 leads its shards", func() bool {
+		return n.shard(2).ServedTerm() != 0 && n.shard(4).ServedTerm() != 0
+	})
+	// An invalid command fails the Raft host, as a log write error would.
+	ctx, cancel := context.WithTimeout(context.Background(), testutil.WaitTimeout)
+	defer cancel()
+	_, _, err := proposal.Submit(ctx, n.life, 2, n.shard(2).Raft, &kvdv1.Command{})
+	require.Error(t, err)
+	require.Error(t, <-n.Fatal())
+
+	conn, err := c.nodes[0].peers.ConnTo(2)
+	require.NoError(t, err)
+	rpcErr := make(chan error, 1)
+	go func() {
+		_, err := kvdv1.NewPeerClient(conn).Replica(ctx, &kvdv1.ReplicaRequest{
+			From: c.nodes[0].members.Self(), ToIncarnation: c.nodes[0].members.Node(2).GetIncarnation(),
+			Shard: 4, Term: 1000, ConfigId: 1000, Create: true,
+		})
+		rpcErr <- err
+	}()
+	eventually(t, "the removal begins", func() bool { return n.shard(4) == nil })
+
+	c.nodes[1] = nil
+	ended := make(chan error, 1)
+	go func() {
+		stop, cancel := context.WithTimeout(context.Background(), 2*time.Second)
+		defer cancel()
+		ended <- n.Stop(stop)
+	}()
+	select {
+	case <-ended:
+		require.Error(t, <-rpcErr)
+		require.NoError(t, c.conns[1].Close())
+	case <-time.After(testutil.WaitTimeout / 2):
+		require.Fail(t, "Stop did not return")
+	}
 }

@@ -44,7 +44,7 @@ func TestIdleNodesAreQuiet(t *testing.T) {
 			if heard || sent {
 				return !sent
 			}
-			pause(t.Context(), testTick())
+			<-time.After(testTick())
 		}
 	})
 	for i := range shards {

@@ -108,6 +108,30 @@ func (m *Manager) Peers() []Peer {
 	return slices.DeleteFunc(peers, func(p Peer) bool { return p.NodeID == m.NodeID() })
 }
 
+// Hosts returns the hosts of this node, all members, the configured peers and the join addresses. A
+// peer's certificate must be valid for one of them.
+func (m *Manager) Hosts() (hosts []string) {
+	addrs := slices.Clone(m.cfg.Join)
+	for _, p := range m.cfg.Peers {
+		addrs = append(addrs, p.Address)
+	}
+	if len(m.cfg.Peers) == 0 {
+		addrs = append(addrs, m.address)
+	}
+	nodes, _ := m.Nodes()
+	for _, r := range nodes {
+		if !removed(r) {
+			addrs = append(addrs, r.GetAddress())
+		}
+	}
+	for _, addr := range addrs {
+		if host, _, err := SplitJoinAddress(addr); err == nil {
+			hosts = append(hosts, host)
+		}
+	}
+	return hosts
+}
+
 // AddressOf returns a node's address. In order of preference, that is its configured address, the
 // address it reported directly unless that is unreachable, or its registered address.
 func (m *Manager) AddressOf(id uint64) (string, bool) {
