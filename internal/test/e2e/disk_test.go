@@ -50,8 +50,8 @@ func TestLowDisk(t *testing.T) {
 			return nil
 		})
 	}
-	every("writes are refused") // Each node checks its own disk.
-	for k := range values {     // Any key will do, since all nodes are read-only.
+	every("rejecting writes") // Each node checks its own disk.
+	for k := range values {   // Any key will do, since all nodes are read-only.
 		r := c.kvctl(t, "put", k, "other")
 		r.failed(t, 8, "free disk space")
 		break
@@ -63,7 +63,7 @@ func TestLowDisk(t *testing.T) {
 	for _, d := range disks {
 		resizeTmpfs(t, d, "600m")
 	}
-	await(t, "writes are taken again", func() error {
+	await(t, "writes succeed again", func() error {
 		ctx, cancel := withTimeout(waitTimeout)
 		defer cancel()
 		for k := range values {
@@ -73,7 +73,7 @@ func TestLowDisk(t *testing.T) {
 		}
 		return nil
 	})
-	every("writes are taken again")
+	every("accepting writes")
 }
 
 // TestFullDisk fills one node's disk completely. That node must exit with a clear error while the
