@@ -63,7 +63,7 @@ func (p Provider) NewTarget(cfg rdma.TargetConfig) (rdma.Target, error) {
 		return nil, errors.Join(err, ln.Close())
 	}
 	t := &target{
-		p: p, node: cfg, log: orDiscard(cfg.Logger).With("transport", "tcp"), ln: ln, addrs: addrs,
+		p: p, node: cfg, log: orDiscard(cfg.Logger), ln: ln, addrs: addrs,
 		handshakes: make(chan struct{}, maxHandshakes),
 	}
 	t.mu.waiting = make(map[token]*endpoint)
