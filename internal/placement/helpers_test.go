@@ -212,3 +212,11 @@ func random(r *rand.Rand) Cluster {
 	}
 	return c
 }
+
+// clusters returns the number of random clusters to test, which is lower under -short.
+func clusters(n int) int {
+	if testing.Short() {
+		return n / 10
+	}
+	return n
+}
