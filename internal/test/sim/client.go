@@ -34,6 +34,7 @@ type actor struct {
 	c      *client.Client // valid once dialed is true
 	work   chan *history.Op
 	quit   context.CancelFunc
+	opCtx  context.Context // context of the current operation
 
 	dialed  atomic.Bool
 	done    atomic.Pointer[history.Op] // completed operation, not yet collected
@@ -64,7 +65,7 @@ func (a *actor) run(ctx context.Context) {
 		RetryMin: 500 * time.Microsecond, RetryMax: 10 * time.Millisecond, StallTimeout: 30 * time.Millisecond, HedgeMin: 200 * time.Microsecond,
 		Jitter: a.jitter, Clock: a.clock, Logger: slog.New(slog.DiscardHandler),
 		Connect: func(addr string) (grpc.ClientConnInterface, error) {
-			return wire{s: a.s, from: a.id, to: nodeOf(addr)}, nil
+			return clientWire{wire{s: a.s, from: a.id, to: nodeOf(addr)}, a}, nil
 		},
 	}
 	if a.noCache {
@@ -122,6 +123,7 @@ func (a *actor) jitter(id uint64) float64 {
 func (a *actor) do(ctx context.Context, op *history.Op) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+	a.opCtx = ctx
 	key := []byte(op.Key)
 	var v client.Value
 	var err error

@@ -197,7 +197,7 @@ func (w wire) NewStream(ctx context.Context, d *grpc.StreamDesc, method string, 
 		return nil, status.FromContextError(err).Err()
 	}
 	if d.ClientStreams && d.ServerStreams {
-		// Bidirectional streams are not simulated. See DESIGN.md.
+		// The only supported bidirectional stream is KV.Write, through clientWire.
 		return nil, status.Errorf(codes.Unimplemented, "sim: %s", method)
 	}
 	c := w.newCall(ctx, method)

@@ -1,0 +1,84 @@
+package sim
+
+import (
+	"context"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
+
+// clientWire is a client's connection to a node. It adds the KV.Write stream to wire.
+type clientWire struct {
+	wire
+	actor *actor
+}
+
+// NewStream implements grpc.ClientConnInterface.
+func (w clientWire) NewStream(ctx context.Context, d *grpc.StreamDesc, method string, _ ...grpc.CallOption) (grpc.ClientStream, error) {
+	if method != kvdv1.KV_Write_FullMethodName {
+		return w.wire.NewStream(ctx, d, method)
+	}
+	return &writeStream{conn: w, ctx: ctx, results: make(chan *kvdv1.WriteResult)}, nil
+}
+
+// writeStream emulates KV.Write by sending each frame as a unary RPC, so that writes are delayed,
+// reordered and lost individually. The stream itself never breaks.
+type writeStream struct {
+	conn    clientWire
+	ctx     context.Context
+	results chan *kvdv1.WriteResult
+}
+
+func (*writeStream) Header() (metadata.MD, error) { return metadata.MD{}, nil }
+func (*writeStream) Trailer() metadata.MD         { return nil }
+func (*writeStream) CloseSend() error             { return nil }
+func (w *writeStream) Context() context.Context   { return w.ctx }
+
+// SendMsg runs on the actor's goroutine, because a client with one write in flight never queues it.
+func (w *writeStream) SendMsg(m any) error {
+	frame := proto.Clone(m.(proto.Message)).(*kvdv1.WriteFrame)
+	// The frame's timeout is rounded up. The operation's context has the exact deadline, which the
+	// simulator must preempt; see deadlineMargin.
+	ctx, cancel := context.WithTimeout(w.conn.actor.opCtx, time.Duration(frame.GetTimeoutMs())*time.Millisecond)
+	go func() {
+		defer cancel()
+		select {
+		case w.results <- w.execute(ctx, frame):
+		case <-w.ctx.Done():
+		}
+	}()
+	return nil
+}
+
+func (w *writeStream) execute(ctx context.Context, frame *kvdv1.WriteFrame) *kvdv1.WriteResult {
+	result := &kvdv1.WriteResult{Id: frame.GetId()}
+	var err error
+	if kv := kvdv1.NewKVClient(w.conn); frame.GetPut() != nil {
+		result.Response, err = kv.Put(ctx, frame.GetPut())
+	} else {
+		result.Response, err = kv.Delete(ctx, frame.GetDelete())
+	}
+	st := status.Convert(err)
+	result.Code, result.Message = uint32(st.Code()), st.Message()
+	for _, d := range st.Details() {
+		if detail, ok := d.(*kvdv1.ErrorDetail); ok {
+			result.Detail = detail
+		}
+	}
+	return result
+}
+
+func (w *writeStream) RecvMsg(m any) error {
+	select {
+	case result := <-w.results:
+		proto.Merge(m.(proto.Message), result)
+		return nil
+	case <-w.ctx.Done():
+		return status.FromContextError(w.ctx.Err()).Err()
+	}
+}
