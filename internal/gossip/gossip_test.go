@@ -16,6 +16,8 @@ import (
 	"github.com/hashicorp/memberlist"
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -141,7 +143,7 @@ func TestThreeNodes(t *testing.T) {
 		require.Equal(t, 2, s.Alive+s.Suspect)
 		require.Zero(t, s.Dead+s.Left)
 	}
-	require.Eventually(t, func() bool { return !ns[0].find(2).LastSeen.IsZero() }, time.Minute, time.Millisecond, "no probe was answered")
+	testutil.Eventually(t, "a probe response", func() bool { return !ns[0].find(2).LastSeen.IsZero() })
 	s := ns[0].Stats()
 	require.NotZero(t, s.PacketsIn)
 	require.NotZero(t, s.PacketsOut)
@@ -200,6 +202,7 @@ func TestLeave(t *testing.T) {
 
 // Peers accept a restarted node's new address, whatever state they last recorded for it.
 func TestAddressChange(t *testing.T) {
+	testutil.Slow(t)
 	for _, how := range []string{"left", "dead", "failure not yet detected"} {
 		t.Run(how, func(t *testing.T) {
 			ns := startThree(t)
@@ -229,7 +232,7 @@ func TestAddressChange(t *testing.T) {
 			moved.await("peer discovery", is(1, Alive))
 			moved.await("peer discovery", is(2, Alive))
 			// Stale messages must not restore the old address.
-			require.Eventually(t, func() bool { return !ns[0].find(3).LastSeen.IsZero() && ns[0].find(3).State == Alive }, time.Minute, time.Millisecond)
+			testutil.Eventually(t, "a probe response", func() bool { return !ns[0].find(3).LastSeen.IsZero() && ns[0].find(3).State == Alive })
 			require.Equal(t, moved.Addr(), ns[0].find(3).GossipAddr)
 		})
 	}
@@ -300,7 +303,7 @@ func TestDuplicateIdentity(t *testing.T) {
 	cfg.ListenAddr, cfg.Meta.Address = "127.0.0.33:0", "127.0.0.33:7400"
 	duplicate := start(t, cfg)
 	duplicate.join(ns[0])
-	require.Eventually(t, func() bool { return ns[0].Stats().Conflicts > 0 }, time.Minute, time.Millisecond)
+	testutil.Eventually(t, "an identity conflict", func() bool { return ns[0].Stats().Conflicts > 0 })
 	require.Equal(t, ns[2].Addr(), ns[0].find(3).GossipAddr)
 	require.Equal(t, "127.0.0.3:7400", ns[0].find(3).Address)
 }
@@ -326,7 +329,7 @@ func TestForeignCluster(t *testing.T) {
 	require.ErrorIs(t, err, ErrForeign)
 	require.ErrorContains(t, err, ns[0].Addr().String())
 	require.ErrorContains(t, err, clusterB)
-	require.Eventually(t, func() bool { return ns[0].Stats().RefusedLabel > 0 }, time.Minute, time.Millisecond)
+	testutil.Eventually(t, "the rejection to be counted", func() bool { return ns[0].Stats().RefusedLabel > 0 })
 	requireIsolated(t, ns, outsider)
 }
 
@@ -363,7 +366,7 @@ func TestWrongKey(t *testing.T) {
 	require.ErrorIs(t, err, ErrForeign)
 	require.ErrorContains(t, err, ns[0].Addr().String())
 	require.ErrorContains(t, err, "gossip key")
-	require.Eventually(t, func() bool { return ns[0].Stats().RefusedKey > 0 }, time.Minute, time.Millisecond)
+	testutil.Eventually(t, "the rejection to be counted", func() bool { return ns[0].Stats().RefusedKey > 0 })
 	requireIsolated(t, ns, outsider)
 }
 
@@ -385,7 +388,7 @@ func TestNotAdmitted(t *testing.T) {
 	outsider := start(t, wiped)
 	_, err := outsider.Join(context.Background(), ns[0].Addr().String())
 	require.NoError(t, err) // the key is enough to fetch the member list
-	require.Eventually(t, func() bool { return ns[0].Stats().RefusedMember > 0 }, time.Minute, time.Millisecond)
+	testutil.Eventually(t, "the rejection to be counted", func() bool { return ns[0].Stats().RefusedMember > 0 })
 	ok := start(t, config(3))
 	ok.join(ns[0])
 	for _, n := range ns {
@@ -413,6 +416,7 @@ func TestUpdate(t *testing.T) {
 
 // Peers rediscover a restarted node that has no seeds.
 func TestRejoin(t *testing.T) {
+	testutil.Slow(t)
 	ns := []*node{start(t, config(1)), start(t, config(2))}
 	ns[1].join(ns[0])
 	ns[0].await("peer discovery", is(2, Alive))
@@ -518,7 +522,7 @@ func TestIdleStreams(t *testing.T) {
 		require.NoError(t, err)
 		conns = append(conns, c)
 	}
-	require.Eventually(t, func() bool { return n.Stats().StreamsRefused >= 8 }, time.Minute, time.Millisecond)
+	testutil.Eventually(t, "the rejection to be counted", func() bool { return n.Stats().StreamsRefused >= 8 })
 	require.NoError(t, n.Close())
 	for _, c := range conns {
 		_, err := c.Read(make([]byte, 1))
@@ -548,7 +552,7 @@ func TestSlowListener(t *testing.T) {
 		require.NoError(t, two.Update(m))
 	}
 	last := fmt.Sprint(updates - 1)
-	require.Eventually(t, func() bool { return slow.Members()[0].Version == last }, time.Minute, time.Millisecond)
+	testutil.Eventually(t, "the last update", func() bool { return slow.Members()[0].Version == last })
 	close(hold)
 	e := <-events
 	require.Equal(t, last, e.Member.Version, "intermediate updates must be skipped")

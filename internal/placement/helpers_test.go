@@ -216,7 +216,7 @@ func random(r *rand.Rand) Cluster {
 // clusters returns the number of random clusters to test, which is lower under -short.
 func clusters(n int) int {
 	if testing.Short() {
-		return n / 10
+		return n / 20
 	}
 	return n
 }

@@ -1,6 +1,7 @@
 package placement
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -64,7 +65,7 @@ func newState(c Cluster, l Limits) (*state, error) {
 
 func (s *state) addNodes(nodes []Node) error {
 	nodes = slices.Clone(nodes)
-	slices.SortFunc(nodes, func(a, b Node) int { return compareIDs(a.ID, b.ID) })
+	slices.SortFunc(nodes, func(a, b Node) int { return cmp.Compare(a.ID, b.ID) })
 	domains := map[string]int{}
 	number := func(key string) int {
 		if _, ok := domains[key]; !ok {
@@ -99,7 +100,7 @@ func (s *state) addNodes(nodes []Node) error {
 
 func (s *state) addShards(shards []Shard) error {
 	shards = slices.Clone(shards)
-	slices.SortFunc(shards, func(a, b Shard) int { return compareIDs(uint64(a.ID), uint64(b.ID)) })
+	slices.SortFunc(shards, func(a, b Shard) int { return cmp.Compare(a.ID, b.ID) })
 	for i, in := range shards {
 		if i > 0 && shards[i-1].ID == in.ID {
 			return fmt.Errorf("shard %d is listed twice", in.ID)
@@ -142,16 +143,6 @@ func (s *state) addShards(shards []Shard) error {
 		s.shards = append(s.shards, sh)
 	}
 	return nil
-}
-
-func compareIDs(a, b uint64) int {
-	switch {
-	case a < b:
-		return -1
-	case a > b:
-		return 1
-	}
-	return 0
 }
 
 func (s *state) measure() {

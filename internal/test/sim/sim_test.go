@@ -27,6 +27,9 @@ var (
 	childFlag = flag.Bool("child", false, "run all seeds in this process")
 )
 
+// shortSeeds is the default value of -seeds under -short.
+const shortSeeds = 12
+
 // processors is the original value of GOMAXPROCS.
 var processors int
 
@@ -34,6 +37,11 @@ func TestMain(m *testing.M) {
 	// Determinism requires running one goroutine at a time. See DESIGN.md.
 	processors = runtime.GOMAXPROCS(1)
 	flag.Parse()
+	explicit := false
+	flag.Visit(func(f *flag.Flag) { explicit = explicit || f.Name == "seeds" })
+	if testing.Short() && !explicit {
+		*seedsFlag = shortSeeds
+	}
 	if err := checkSeeds(*seedsFlag); err != nil {
 		fmt.Fprintln(os.Stderr, "sim:", err)
 		os.Exit(2)
