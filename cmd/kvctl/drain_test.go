@@ -23,6 +23,10 @@ type fakeMembers struct {
 	list func() []*kvdv1.MemberStatus
 }
 
+func (f *fakeMembers) Status(context.Context, *kvdv1.StatusRequest) (*kvdv1.StatusResponse, error) {
+	return &kvdv1.StatusResponse{ClusterId: "c"}, nil
+}
+
 func (f *fakeMembers) Members(context.Context, *kvdv1.MembersRequest) (*kvdv1.MembersResponse, error) {
 	return &kvdv1.MembersResponse{Members: f.list()}, nil
 }
