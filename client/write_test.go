@@ -552,7 +552,9 @@ func BenchmarkPut(b *testing.B) {
 }
 
 // resetWriteStreams makes the next write open a new stream.
-func (f *fixture) resetWriteStreams() { f.c.writes = writer.NewStreams(f.c.ctx, &f.c.tasks) }
+func (f *fixture) resetWriteStreams() {
+	f.c.writes = writer.NewStreams(f.c.ctx, &f.c.tasks, f.c.cfg.Jitter)
+}
 
 func TestWriteTimeoutIsAmbiguous(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

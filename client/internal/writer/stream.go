@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"io"
-	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
@@ -35,9 +34,10 @@ const (
 
 // Streams holds one lazily opened write stream per node. It is safe for concurrent use.
 type Streams struct {
-	ctx   context.Context
-	tasks *syncutil.Group
-	calls sync.Pool // of *streamCall
+	ctx    context.Context
+	tasks  *syncutil.Group
+	jitter func(id uint64) float64 // see conn.Backoff
+	calls  sync.Pool               // of *streamCall
 
 	mu      sync.Mutex
 	targets map[*conn.Remote]*target
@@ -52,8 +52,8 @@ type target struct {
 }
 
 // NewStreams returns a Streams whose goroutines run in tasks until ctx is done.
-func NewStreams(ctx context.Context, tasks *syncutil.Group) *Streams {
-	w := &Streams{ctx: ctx, tasks: tasks, targets: map[*conn.Remote]*target{}}
+func NewStreams(ctx context.Context, tasks *syncutil.Group, jitter func(id uint64) float64) *Streams {
+	w := &Streams{ctx: ctx, tasks: tasks, jitter: jitter, targets: map[*conn.Remote]*target{}}
 	w.calls.New = func() any { return &streamCall{done: make(chan streamResult, 1)} }
 	return w
 }
@@ -76,8 +76,7 @@ func (w *Streams) open(r *conn.Remote) (*stream, error) {
 	t := w.targets[r]
 	switch {
 	case t == nil:
-		jitter := func(uint64) float64 { return rand.Float64() }
-		t = &target{backoff: conn.Backoff{Min: writeReopenMin, Max: writeReopenMax, Spread: 0.5, Jitter: jitter}}
+		t = &target{backoff: conn.Backoff{Min: writeReopenMin, Max: writeReopenMax, Spread: 0.5, Jitter: w.jitter}}
 		w.targets[r] = t
 	case t.current != nil:
 		return t.current, nil

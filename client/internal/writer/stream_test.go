@@ -49,7 +49,8 @@ func start(t *testing.T, h handler) fixture {
 	t.Cleanup(pool.Close)
 	r, err := pool.Get(addr)
 	require.NoError(t, err)
-	return fixture{NewStreams(t.Context(), new(syncutil.Group)), r}
+	noJitter := func(uint64) float64 { return 0.5 }
+	return fixture{NewStreams(t.Context(), new(syncutil.Group), noJitter), r}
 }
 
 // put writes a value of the given size with a one-second timeout.
@@ -157,9 +158,8 @@ func TestReopenBackoff(t *testing.T) {
 			require.ErrorIs(t, f.put(t.Context(), "a", 0), conn.ErrUnavailable)
 			time.Sleep(time.Millisecond)
 		}
-		// Delays double from 5 ms to 200 ms with 50% jitter, which allows 8 to 15 streams in 1 s.
-		require.GreaterOrEqual(t, streams.Load(), int64(8))
-		require.LessOrEqual(t, streams.Load(), int64(15))
+		// Delays double from 5 ms to 200 ms, which allows 10 streams in one second.
+		require.EqualValues(t, 10, streams.Load())
 	})
 }
 
