@@ -230,7 +230,7 @@ func TestFaultsThatWereNotSeen(t *testing.T) {
 	h.Faults[2].Interrupted = true
 	require.Empty(t, neverSeen(h), "interrupted faults must not count")
 	h.Faults = []history.Fault{{Kind: "stop", Interrupted: true}}
-	require.Equal(t, []string{"no fault happened at all"}, neverSeen(h))
+	require.Equal(t, []string{"no fault was observed"}, neverSeen(h))
 }
 
 // TestRunsWithoutFaults checks that a run is rejected if none of the requested faults can occur.

@@ -86,7 +86,7 @@ func connect(t *testing.T, e *Env, from, to string) func() (there, back bool) {
 // TestCutCloses checks that a cut blocks exactly one direction of an established connection.
 func TestCutCloses(t *testing.T) {
 	e := newTestEnv(t)
-	between, beside := connect(t, e, "n1", "n2"), connect(t, e, "n1", "n3")
+	between, unaffected := connect(t, e, "n1", "n2"), connect(t, e, "n1", "n3")
 	reachable := func(from, to string) { // a busy host can miss a probe
 		t.Helper()
 		require.Eventually(t, func() bool { return e.Reachable(from, to) }, 10*time.Second, time.Millisecond)
@@ -101,7 +101,7 @@ func TestCutCloses(t *testing.T) {
 	require.NoError(t, e.Cut("a", []Cut{{"n1", "n2"}}))
 	require.NoError(t, e.VerifyCuts())
 	require.Equal(t, [2]bool{false, true}, both(between))
-	require.Equal(t, [2]bool{true, true}, both(beside))
+	require.Equal(t, [2]bool{true, true}, both(unaffected))
 	require.False(t, e.Reachable("n1", "n2"))
 	reachable("n2", "n1")
 	dropped, err := e.Dropped()

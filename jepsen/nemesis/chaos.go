@@ -142,7 +142,7 @@ func (r *Runner) failSync(ctx context.Context, e Event, n *env.Node, f *history.
 
 const (
 	diskLeft    = 40 << 20 // below MinFreeDisk
-	readOnlyLog = "writes are refused"
+	readOnlyLog = "rejecting writes"
 	diskFull    = "no space left on device"
 )
 
