@@ -31,7 +31,15 @@ var rareVariants = []string{"overwrite-reversed"}
 // firstSeed pins the start of the search for variants that few seeds catch. DESIGN.md explains when
 // and how to update it.
 var firstSeed = map[string]uint64{
-	"config-ignored": 240, "empty-replica-votes": 60, "expiry-unfenced": 685, "layout-gen-ignored": 225, "route-with-object": 40, "served-early": 95, "snapshot-unannounced": 4170,
+	"bucket-sum-ignored":   11,
+	"config-ignored":       258,
+	"empty-replica-votes":  75,
+	"expiry-unfenced":      692,
+	"layout-gen-ignored":   236,
+	"no-confirmation":      18,
+	"route-with-object":    47,
+	"served-early":         107,
+	"snapshot-unannounced": 4170,
 }
 
 func selectedVariants(t *testing.T) []chaos.Variant {

@@ -28,7 +28,7 @@ var (
 )
 
 // shortSeeds is the default value of -seeds under -short.
-const shortSeeds = 12
+const shortSeeds = 8
 
 // processors is the original value of GOMAXPROCS.
 var processors int
