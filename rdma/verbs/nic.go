@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"reflect"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -243,7 +244,7 @@ func (f *deviceManager) apply(c choice, views []deviceView) error {
 		specs := byDevice[v.info.Name]
 		n := f.find(v.info.Name)
 		switch {
-		case n != nil && !sameSpecs(n.specs(), specs):
+		case n != nil && !reflect.DeepEqual(n.specs(), specs):
 			n.rails.Store(&specs)
 			f.log.Info("verbs: usable ports or GIDs changed", "device", n.name, "rails", specText(specs))
 			f.owner.nicChanged(n)
@@ -264,9 +265,6 @@ func (f *deviceManager) warnOnce(device string, err error) {
 		f.log.Warn("verbs: cannot use device", "device", device, "err", err)
 	}
 }
-
-// sameSpecs reports whether two lists have the same ports, preferred GIDs and speeds.
-func sameSpecs(a, b []railSpec) bool { return fmt.Sprintf("%+v", a) == fmt.Sprintf("%+v", b) }
 
 func specText(specs []railSpec) string {
 	var parts []string
