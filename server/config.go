@@ -30,7 +30,8 @@ var (
 	ErrRefused = membership.ErrRefused
 	// ErrLocked indicates that another process is using the data directory.
 	ErrLocked = datadir.ErrLocked
-	// ErrDataDir indicates that the data directory is inaccessible, corrupt or in an unknown format.
+	// ErrDataDir indicates that the data directory is inaccessible, corrupt or in an unknown
+	// format.
 	ErrDataDir = datadir.ErrInvalid
 )
 
@@ -58,29 +59,29 @@ type Config struct {
 	DataDir string
 	// ListenAddr is the gRPC listen address. The default is 127.0.0.1:7400.
 	ListenAddr string
-	// AdvertiseAddr is the gRPC address that clients and other nodes dial. It defaults to this node's
-	// entry in Peers, or else to the bound address.
+	// AdvertiseAddr is the gRPC address that clients and other nodes dial. It defaults to this
+	// node's entry in Peers, or else to the bound address.
 	AdvertiseAddr string
 
-	// Peers lists all initial nodes, including this one. It is empty for a node that bootstraps alone
-	// or joins later.
+	// Peers lists all initial nodes, including this one. It is empty for a node that bootstraps
+	// alone or joins later.
 	Peers []PeerConfig
 	// Bootstrap creates a new cluster if DataDir is empty. Only one initial node may set it.
 	Bootstrap bool
-	// Join lists members, as HOST or HOST:PORT, through which to join if DataDir is empty. A name may
-	// resolve to several members. On a restart they are used only to refresh the member list.
+	// Join lists members, as HOST or HOST:PORT, through which to join if DataDir is empty. A name
+	// may resolve to several members. On a restart they are used only to refresh the member list.
 	Join []string
 	// BootstrapTimeout bounds each wait while bootstrapping or joining. The default is 2 minutes.
 	BootstrapTimeout time.Duration
 	// DuplicateTimeout is how long the node tolerates another process with its identity before it
-	// fails. It must exceed the time that gRPC keepalives take to detect a dead host. The default is
-	// 20 seconds.
+	// fails. It must exceed the time that gRPC keepalives take to detect a dead host. The default
+	// is 20 seconds.
 	DuplicateTimeout time.Duration
 
 	// Shards and Replication are fixed at bootstrap. The defaults are 128 and 3.
 	Shards, Replication uint32
-	// Zone, Rack and Host are the node's failure domains, from largest to smallest. The replicas of a
-	// shard are spread across them. An empty field keeps its registered value.
+	// Zone, Rack and Host are the node's failure domains, from largest to smallest. The replicas of
+	// a shard are spread across them. An empty field keeps its registered value.
 	Zone, Rack, Host string
 	// NoZone and NoRack clear the registered zone and rack.
 	NoZone, NoRack bool
@@ -97,30 +98,32 @@ type Config struct {
 	MaxRegionBytes uint64
 	// HugePages requests huge pages for the arena.
 	HugePages bool
-	// MemoryReuseDelay is how long freed memory stays unused, so that reads in flight can finish. The
-	// default is 10 seconds.
+	// MemoryReuseDelay is how long freed memory stays unused, so that reads in flight can finish.
+	// The default is 10 seconds.
 	MemoryReuseDelay time.Duration
 	// CacheBytes is the size of the storage engine's block cache. The default is 64 MiB.
 	CacheBytes int64
 	// MaxValueBytes limits the size of a value. The default is 1 MiB.
 	MaxValueBytes int
-	// MinFreeDisk is the free disk space, in bytes, below which writes are rejected. They resume at 1.5
-	// times that amount. The default is 256 MiB.
+	// MinFreeDisk is the free disk space, in bytes, below which writes are rejected. They resume at
+	// 1.5 times that amount. The default is 256 MiB.
 	MinFreeDisk uint64
-	// WriterTTL is how long the deduplication state of an idle writer is kept. The default is 1 hour.
+	// WriterTTL is how long the deduplication state of an idle writer is kept. The default is 1
+	// hour.
 	WriterTTL time.Duration
 
 	// TickInterval is Raft's unit of time. The default is 100 ms.
 	TickInterval time.Duration
-	// ElectionTicks is the minimum election timeout. The actual timeout is random, up to twice as long.
-	// The default is 10.
+	// ElectionTicks is the minimum election timeout. The actual timeout is random, up to twice as
+	// long. The default is 10.
 	ElectionTicks int
-	// QuiesceTicks is how long a group must be idle before node heartbeats replace its own. The default
-	// is ElectionTicks. A negative value disables quiescence.
+	// QuiesceTicks is how long a group must be idle before node heartbeats replace its own. The
+	// default is ElectionTicks. A negative value disables quiescence.
 	QuiesceTicks int
-	// LogRetainEntries and LogRetainBytes limit the applied log that each shard keeps. A follower that
-	// falls further behind needs a snapshot, although a live follower may hold back up to the shard's
-	// size. The defaults are 16384 entries, and 512 MiB divided by Shards but at least 4 MiB.
+	// LogRetainEntries and LogRetainBytes limit the applied log that each shard keeps. A follower
+	// that falls further behind needs a snapshot, although a live follower may hold back up to the
+	// shard's size. The defaults are 16384 entries, and 512 MiB divided by Shards but at least 4
+	// MiB.
 	LogRetainEntries, LogRetainBytes uint64
 	// SnapshotRate limits the node's snapshot traffic in each direction, in bytes per second. The
 	// default is 32 MiB. A negative value removes the limit.
@@ -130,13 +133,14 @@ type Config struct {
 	Providers []rdma.Provider
 	// HostID is equal for processes that can share memory.
 	HostID string
-	// TransportsByDefault indicates that the user did not choose Providers, so an unavailable provider
-	// causes no warning.
+	// TransportsByDefault indicates that the user did not choose Providers, so an unavailable
+	// provider causes no warning.
 	TransportsByDefault bool
 	// RequireRDMA makes Start fail unless an RDMA device can register the whole arena.
 	RequireRDMA bool
-	// FenceDelay is how long Start waits after an unclean shutdown, because the queue pairs of a killed
-	// process can briefly keep serving reads. The default is 250 ms. A negative value disables it.
+	// FenceDelay is how long Start waits after an unclean shutdown, because the queue pairs of a
+	// killed process can briefly keep serving reads. The default is 250 ms. A negative value
+	// disables it.
 	FenceDelay time.Duration
 
 	Gossip GossipConfig
@@ -146,7 +150,8 @@ type Config struct {
 	// Version is the software version reported to operators.
 	Version string
 
-	// Listen, Dial and Lookup replace TCP and DNS for gRPC traffic. Tests use in-memory connections.
+	// Listen, Dial and Lookup replace TCP and DNS for gRPC traffic. Tests use in-memory
+	// connections.
 	Listen func(network, addr string) (net.Listener, error)
 	Dial   func(ctx context.Context, addr string) (net.Conn, error)
 	Lookup func(ctx context.Context, host string) ([]string, error)

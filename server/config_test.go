@@ -12,7 +12,8 @@ import (
 
 func TestConfigValidate(t *testing.T) {
 	valid := func() Config {
-		return Config{NodeID: 1, DataDir: "d", Peers: []PeerConfig{{NodeID: 1, Address: "a:1"}, {NodeID: 2, Address: "b:1"}}}
+		peers := []PeerConfig{{NodeID: 1, Address: "a:1"}, {NodeID: 2, Address: "b:1"}}
+		return Config{NodeID: 1, DataDir: "d", Peers: peers}
 	}
 	require.NoError(t, valid().Validate())
 	require.NoError(t, Config{DataDir: "d", Join: []string{"a", "a:1", "::1", "[::1]:1"}}.Validate())

@@ -69,6 +69,7 @@ func (c *testCluster) gossipMetric(i int, name, label string) float64 {
 }
 
 func TestGossipLiveness(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	c := startCluster(t, 3, 2, withGossip)
 	c.awaitAllAlive()
@@ -123,7 +124,8 @@ func TestGossipDisabled(t *testing.T) {
 	}
 }
 
-// Configured peer addresses override the registry, so only gossip can find a static node that moved.
+// Configured peer addresses override the registry, so only gossip can find a static node that
+// moved.
 func TestGossipFindsMovedNode(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()

@@ -237,8 +237,8 @@ func TestAddressChange(t *testing.T) {
 	})
 }
 
-// When a majority changes addresses at once, the meta group cannot register them until the nodes have
-// found each other through their seeds.
+// When a majority changes addresses at once, the meta group cannot register them until the nodes
+// have found each other through their seeds.
 func TestAddressChangeWithoutQuorum(t *testing.T) {
 	for name, tc := range map[string]struct {
 		restart, move []int
@@ -342,7 +342,8 @@ func TestPartitionedNodeAcceptsNewMembers(t *testing.T) {
 	})
 }
 
-// A removed node receives no more updates, including token revocations, so it must stop and stay down.
+// A removed node receives no more updates, including token revocations, so it must stop and stay
+// down.
 func TestRemovedNodeStops(t *testing.T) {
 	for name, partitioned := range map[string]bool{"connected": false, "partitioned": true} {
 		t.Run(name, func(t *testing.T) {
@@ -399,8 +400,8 @@ func TestMembersReportLastSeen(t *testing.T) {
 	})
 }
 
-// A copy of a node loses its readers as soon as a peer reports the original, and may serve again once
-// the original stops.
+// A copy of a node loses its readers as soon as a peer reports the original, and may serve again
+// once the original stops.
 func TestDuplicateNodeRevokesReads(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()

@@ -77,8 +77,8 @@ type Node struct {
 	topology *session.Topology
 }
 
-// Start locks the data directory, bootstraps or joins the cluster if necessary, and returns once the
-// node is serving. ctx applies only to startup.
+// Start locks the data directory, bootstraps or joins the cluster if necessary, and returns once
+// the node is serving. ctx applies only to startup.
 func Start(ctx context.Context, cfg Config) (*Node, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -237,8 +237,9 @@ func (n *Node) Address() string { return n.members.Address() }
 // ClusterID returns the ID of the node's cluster.
 func (n *Node) ClusterID() string { return n.members.ClusterID() }
 
-// Stop transfers leadership, waits for requests in flight, closes all sessions and releases the node's
-// resources. If ctx ends, it skips the remaining waits. Later calls do nothing and return nil.
+// Stop transfers leadership, waits for requests in flight, closes all sessions and releases the
+// node's resources. If ctx ends, it skips the remaining waits. Later calls do nothing and return
+// nil.
 func (n *Node) Stop(ctx context.Context) (err error) {
 	n.stopOnce.Do(func() {
 		n.drain(ctx)
@@ -253,7 +254,8 @@ func (n *Node) drain(ctx context.Context) {
 	defer leaving.Wait()
 	leaving.Go(func() { n.gossip.Leave(ctx) })
 
-	// A proposal in flight during a leadership transfer has an unknown outcome, so finish them first.
+	// A proposal in flight during a leadership transfer has an unknown outcome, so finish them
+	// first.
 	electionTimeout := time.Duration(n.cfg.ElectionTicks) * n.cfg.TickInterval
 	proposalCtx, cancel := context.WithTimeout(ctx, electionTimeout)
 	defer cancel()
@@ -286,8 +288,8 @@ func (n *Node) release() error {
 	n.life.Cancel()
 	errs = append(errs, n.gossip.Close())
 	n.peers.StopStreams()
-	// Close the host before waiting for RPC handlers. If the host has failed, a handler in RemoveGroup
-	// would otherwise block forever.
+	// Close the host before waiting for RPC handlers. If the host has failed, a handler in
+	// RemoveGroup would otherwise block forever.
 	if n.host != nil {
 		errs = append(errs, n.host.Close())
 	}

@@ -109,7 +109,8 @@ func TestStartRejectsLostFiles(t *testing.T) {
 	})
 }
 
-// By default gRPC waits two minutes for a handshake, longer than systemd waits for a service to stop.
+// By default gRPC waits two minutes for a handshake, longer than systemd waits for a service to
+// stop.
 func TestStopWithStalledHandshake(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		c := startAlone(t, 1)

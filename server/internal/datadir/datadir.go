@@ -25,7 +25,8 @@ import (
 var (
 	// ErrLocked indicates that another process is using the data directory.
 	ErrLocked = errors.New("data directory is in use")
-	// ErrInvalid indicates that the data directory is inaccessible, corrupt or in an unknown format.
+	// ErrInvalid indicates that the data directory is inaccessible, corrupt or in an unknown
+	// format.
 	ErrInvalid = errors.New("unusable data directory")
 )
 

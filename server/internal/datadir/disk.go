@@ -66,8 +66,8 @@ func (d *DiskMonitor) Low() bool { return d.low.Load() }
 // Critical reports whether even deletes must be rejected.
 func (d *DiskMonitor) Critical() bool { return d.critical.Load() }
 
-// FullReason returns why the disk cannot take a new replica, or "" if it can. It measures free space
-// on every call, because a snapshot can fill the disk between two calls of Refresh.
+// FullReason returns why the disk cannot take a new replica, or "" if it can. It measures free
+// space on every call, because a snapshot can fill the disk between two calls of Refresh.
 func (d *DiskMonitor) FullReason() string {
 	free, err := d.free()
 	switch {

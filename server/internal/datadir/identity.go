@@ -37,8 +37,8 @@ type Identity struct {
 	Active bool `json:"active"`
 	// Coordinator is set on the node that created the manifest and must distribute it.
 	Coordinator bool `json:"coordinator"`
-	// Opened is set once every initial replica has a durable Raft hard state. From then on, a missing
-	// hard state means that the log was lost.
+	// Opened is set once every initial replica has a durable Raft hard state. From then on, a
+	// missing hard state means that the log was lost.
 	Opened bool `json:"opened"`
 }
 

@@ -17,9 +17,9 @@ import (
 	"github.com/kvd-io/kvd/server/internal/meta"
 )
 
-// Establish returns once the node has a durable identity in an active cluster. A new node bootstraps
-// the cluster or waits for the coordinator to do so. An existing node verifies its identity with the
-// peers it can reach. The Peer service must already be running.
+// Establish returns once the node has a durable identity in an active cluster. A new node
+// bootstraps the cluster or waits for the coordinator to do so. An existing node verifies its
+// identity with the peers it can reach. The Peer service must already be running.
 func (m *Manager) Establish(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, m.cfg.BootstrapTimeout)
 	defer cancel()
@@ -204,8 +204,9 @@ func (m *Manager) awaitActivation(ctx context.Context) error {
 	}
 }
 
-// pollActivePeers checks whether a peer is already active. If so, an adopted node has missed Activate
-// and activates itself, while a node without an identity has lost its data and is rejected.
+// pollActivePeers checks whether a peer is already active. If so, an adopted node has missed
+// Activate and activates itself, while a node without an identity has lost its data and is
+// rejected.
 func (m *Manager) pollActivePeers(ctx context.Context) error {
 	for _, p := range m.Peers() {
 		switch resp, err := m.hello(ctx, p); {

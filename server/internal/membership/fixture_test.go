@@ -156,8 +156,8 @@ func (n *node) start() error {
 	return nil
 }
 
-// requireRefused asserts that start fails with an ErrRefused that contains all of mentions, and that
-// it leaves the identity file unchanged.
+// requireRefused asserts that start fails with an ErrRefused that contains all of mentions, and
+// that it leaves the identity file unchanged.
 func (n *node) requireRefused(mentions ...string) {
 	t, file := n.env.t, filepath.Join(n.path, datadir.IdentityFile)
 	t.Helper()
@@ -190,7 +190,8 @@ func (n *node) editRecord(id uint64, edit func(*kvdv1.NodeRecord)) {
 
 func markRemoved(r *kvdv1.NodeRecord) { r.State = meta.Removed }
 
-// unimplemented adds a level of embedding, so that the methods of Manager take precedence in service.
+// unimplemented adds a level of embedding, so that the methods of Manager take precedence in
+// service.
 type unimplemented struct{ kvdv1.UnimplementedPeerServer }
 
 type service struct {

@@ -28,8 +28,8 @@ const gossipFile = "gossip.json"
 
 // GossipConfig configures gossip between nodes.
 type GossipConfig struct {
-	// Listen is the IP:PORT for gossip over UDP and TCP. Port 0 picks a free port. If Listen is empty,
-	// gossip is disabled.
+	// Listen is the IP:PORT for gossip over UDP and TCP. Port 0 picks a free port. If Listen is
+	// empty, gossip is disabled.
 	Listen string
 	// KeyFile holds the cluster's gossip key (see gossip.ParseKey) and must be readable only by its
 	// owner. By default the key is derived from the peer secret. Without either, the key separates
@@ -100,8 +100,8 @@ func (g *Gossip) checkProof(req *kvdv1.JoinRequest) error {
 		"the joining node has %s node %d; use the same --gossip-key-file on every node", problem, g.members.NodeID())
 }
 
-// Prepare loads the key and checks that the address is usable. Unlike Start, it needs no identity, so
-// a misconfigured node fails before it becomes a member.
+// Prepare loads the key and checks that the address is usable. Unlike Start, it needs no identity,
+// so a misconfigured node fails before it becomes a member.
 func (g *Gossip) Prepare(ctx context.Context, peerSecret string) error {
 	if !g.enabled() {
 		return nil
@@ -133,8 +133,8 @@ func (g *Gossip) Prepare(ctx context.Context, peerSecret string) error {
 	return udp.Close()
 }
 
-// advertiseAddress returns the address to advertise when gossip listens on all interfaces: the node's
-// gRPC host with the gossip port. For a specific listen address it returns "".
+// advertiseAddress returns the address to advertise when gossip listens on all interfaces: the
+// node's gRPC host with the gossip port. For a specific listen address it returns "".
 func (g *Gossip) advertiseAddress(ctx context.Context) (string, error) {
 	listen, err := netip.ParseAddrPort(g.cfg.Listen)
 	if err != nil || !listen.Addr().IsUnspecified() {
@@ -215,8 +215,8 @@ func (g *Gossip) nextGeneration() (state gossipState, err error) {
 	return state, g.members.dir.WriteJSON(gossipFile, state)
 }
 
-// joinPeers retries quickly at startup, when all nodes may be starting. Afterwards the agent retries
-// on its own schedule.
+// joinPeers retries quickly at startup, when all nodes may be starting. Afterwards the agent
+// retries on its own schedule.
 func (g *Gossip) joinPeers(ctx context.Context, seeds func(context.Context) []string) {
 	for delay := 250 * time.Millisecond; delay < 10*time.Second; delay *= 2 {
 		joined, err := g.agent.Load().Join(ctx, seeds(ctx)...)

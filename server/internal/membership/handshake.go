@@ -117,8 +117,8 @@ func (m *Manager) hello(ctx context.Context, p Peer) (*kvdv1.HelloResponse, erro
 	return resp, nil
 }
 
-// HelloAll returns the Hello responses of this node and of all members that respond within a second,
-// by node ID. It also installs the newest copy of the registry among them.
+// HelloAll returns the Hello responses of this node and of all members that respond within a
+// second, by node ID. It also installs the newest copy of the registry among them.
 func (m *Manager) HelloAll(ctx context.Context) map[uint64]*kvdv1.HelloResponse {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()

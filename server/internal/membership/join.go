@@ -110,13 +110,14 @@ func (m *Manager) Join(ctx context.Context, g *Gossip) error {
 		return err
 	}
 	if err != nil {
-		return refused("failed to join through %s within %v: %w", strings.Join(m.cfg.Join, ","), m.cfg.BootstrapTimeout, err)
+		return refused("failed to join through %s within %v: %w",
+			strings.Join(m.cfg.Join, ","), m.cfg.BootstrapTimeout, err)
 	}
 	return m.completeJoin(resp, incarnation)
 }
 
-// joinIncarnation returns the incarnation to join with. It survives restarts, so an interrupted join
-// gets the same node ID again.
+// joinIncarnation returns the incarnation to join with. It survives restarts, so an interrupted
+// join gets the same node ID again.
 func (m *Manager) joinIncarnation() (uint64, error) {
 	var incarnation uint64
 	if _, err := m.dir.ReadJSON(joinFile, &incarnation); err != nil {

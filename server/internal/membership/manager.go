@@ -54,8 +54,8 @@ type Config struct {
 	// OnConflict is called when a peer reports another process with this node's identity. It must
 	// revoke all access to the node's memory.
 	OnConflict func()
-	// Transport configures the connections to other nodes. The Manager supplies Self, Record, Resolve
-	// and OnStreamEnd.
+	// Transport configures the connections to other nodes. The Manager supplies Self, Record,
+	// Resolve and OnStreamEnd.
 	Transport peer.Config
 
 	Life   *lifecycle.State

@@ -176,7 +176,8 @@ func (r *Registrar) Announce(ctx context.Context, req *kvdv1.AnnounceRequest) (*
 	})
 }
 
-// Run keeps this node's address, version and failure domains current in the registry until ctx ends.
+// Run keeps this node's address, version and failure domains current in the registry until ctx
+// ends.
 func (r *Registrar) Run(ctx context.Context) {
 	log := logutil.RateLimited(r.members.log)
 	for ctx.Err() == nil {

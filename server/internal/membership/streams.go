@@ -16,8 +16,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
-// ConnectPeers opens a Raft stream to every current and future member. Duplicate detection needs the
-// streams even between nodes that exchange no messages.
+// ConnectPeers opens a Raft stream to every current and future member. Duplicate detection needs
+// the streams even between nodes that exchange no messages.
 func (m *Manager) ConnectPeers() {
 	connect := func() {
 		nodes, _ := m.Nodes()
@@ -31,9 +31,9 @@ func (m *Manager) ConnectPeers() {
 	connect()
 }
 
-// ServeStream checks the handshake of an inbound Raft stream and delivers its messages to h. It returns
-// when the stream fails, when another process proves to be the sender, or at shutdown. h is not used
-// before the node is hosting.
+// ServeStream checks the handshake of an inbound Raft stream and delivers its messages to h. It
+// returns when the stream fails, when another process proves to be the sender, or at shutdown. h is
+// not used before the node is hosting.
 func (m *Manager) ServeStream(s kvdv1.Peer_RaftServer, h func() peer.Handler) error {
 	handshake, err := s.Recv()
 	if err != nil {
@@ -64,13 +64,13 @@ func (m *Manager) ServeStream(s kvdv1.Peer_RaftServer, h func() peer.Handler) er
 	}
 }
 
-// admit registers an inbound stream. If two processes claim the same identity, the one that responds
-// at the node's address wins. If neither does, the first to connect wins.
+// admit registers an inbound stream. If two processes claim the same identity, the one that
+// responds at the node's address wins. If neither does, the first to connect wins.
 func (m *Manager) admit(ctx context.Context, from *kvdv1.Identity, toIncarnation uint64) (*inboundStream, error) {
 	id := from.GetNodeId()
 	if m.cfg.Life.Hosting() && from.GetClusterId() == m.ClusterID() && m.Node(id) == nil {
-		// The sender may have joined during a partition. If it now leads the meta group, Raft cannot
-		// deliver its record until the stream is accepted.
+		// The sender may have joined during a partition. If it now leads the meta group, Raft
+		// cannot deliver its record until the stream is accepted.
 		m.HelloAll(ctx)
 	}
 	if err := m.CheckPeer(from, toIncarnation); err != nil {
@@ -119,8 +119,8 @@ type outboundState struct {
 	refreshedAt    time.Time // last time a rejection triggered HelloAll
 }
 
-// streamEnded handles the error that ended an outbound Raft stream. Calls for the same peer must not
-// run concurrently.
+// streamEnded handles the error that ended an outbound Raft stream. Calls for the same peer must
+// not run concurrently.
 func (m *Manager) streamEnded(ctx context.Context, to raft.NodeID, opened time.Time, err error) {
 	id := uint64(to)
 	v, _ := m.outbound.LoadOrStore(id, &outboundState{})
@@ -145,8 +145,8 @@ func (m *Manager) streamEnded(ctx context.Context, to raft.NodeID, opened time.T
 	}
 }
 
-// beginConflict suspends one-sided reads until no peer sees a duplicate, because this process may be
-// the copy. Linearizable reads over gRPC remain safe, as they consult a quorum.
+// beginConflict suspends one-sided reads until no peer sees a duplicate, because this process may
+// be the copy. Linearizable reads over gRPC remain safe, as they consult a quorum.
 func (m *Manager) beginConflict(reporter uint64) {
 	if !m.cfg.Life.SetConflicted(true) {
 		return

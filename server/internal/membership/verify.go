@@ -19,7 +19,8 @@ import (
 const duplicatePollInterval = 25 * time.Millisecond
 
 // verifyIdentity checks a restarting node's identity with the peers that respond. It blocks only
-// while another process with the same identity is visible, which may be a predecessor that just died.
+// while another process with the same identity is visible, which may be a predecessor that just
+// died.
 func (m *Manager) verifyIdentity(ctx context.Context) error {
 	m.logConfigChanges()
 	if err := m.refreshFromSeeds(ctx); err != nil {
@@ -73,8 +74,8 @@ func (m *Manager) logConfigChanges() {
 }
 
 // checkWithPeers queries every peer once and returns an error if one disputes this node's identity.
-// If another process has the same identity, evidence says where it was seen. The absence of evidence
-// is conclusive only if no request timed out.
+// If another process has the same identity, evidence says where it was seen. The absence of
+// evidence is conclusive only if no request timed out.
 //
 // The address of a stopped node may have been reused, so a node of another cluster is an error only
 // if its address is configured and no peer recognizes this node.
@@ -126,8 +127,8 @@ func (m *Manager) hasInitialMembers(nodes []*kvdv1.NodeRecord) bool {
 	return len(nodes) == len(m.Manifest().GetNodes()) && !slices.ContainsFunc(nodes, removed)
 }
 
-// checkRegistration checks this node against a member's copy of the registry. It returns false and no
-// error if the copy predates this node.
+// checkRegistration checks this node against a member's copy of the registry. It returns false and
+// no error if the copy predates this node.
 func (m *Manager) checkRegistration(p Peer, resp *kvdv1.HelloResponse) (known bool, err error) {
 	self := m.Self()
 	if err := checkProtocol(self, resp.GetSelf()); err != nil {

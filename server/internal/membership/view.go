@@ -148,8 +148,8 @@ func (m *Manager) AddressOf(id uint64) (string, bool) {
 	return addr, addr != ""
 }
 
-// resolve returns the address to dial for a node. It is like AddressOf, but falls back to the address
-// from gossip while the regular one is unreachable.
+// resolve returns the address to dial for a node. It is like AddressOf, but falls back to the
+// address from gossip while the regular one is unreachable.
 func (m *Manager) resolve(to raft.NodeID) (string, bool) {
 	id := uint64(to)
 	addr, ok := m.AddressOf(id)
