@@ -18,7 +18,7 @@ import (
 
 const (
 	// MaxStreamWrites limits the writes in flight on one stream. A write is in flight until its
-	// result has been sent.
+	// result is being sent.
 	MaxStreamWrites = 1024
 	// MaxIdleWriters limits the goroutines of one stream that wait for the next burst of writes.
 	MaxIdleWriters = 32
@@ -35,7 +35,7 @@ type writeStream struct {
 	sendMu sync.Mutex    // gRPC allows only one sender at a time
 
 	ending  chan struct{} // closed when the stream stops accepting writes
-	drained chan struct{} // closed when, after that, every result has been sent
+	drained chan struct{} // closed when, after that, no write is in flight
 
 	mu struct {
 		sync.Mutex
@@ -66,6 +66,8 @@ func (s kvService) Write(stream kvdv1.KV_WriteServer) error {
 		w.end(rpcerr.ErrShuttingDown)
 	}
 	<-w.drained
+	w.sendMu.Lock() // wait for the last result to be sent
+	defer w.sendMu.Unlock()
 	return w.mu.err
 }
 
@@ -129,7 +131,9 @@ func (w *writeStream) receive() (*kvdv1.WriteFrame, error) {
 		err = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, 20*time.Millisecond,
 			"stream has reached its limit of %d writes in flight; wait for results", MaxStreamWrites)
 		w.srv.requests.WithLabelValues(kvdv1.KV_Write_FullMethodName, codes.ResourceExhausted.String()).Inc()
-		w.send(writeResultOf(frame.GetId(), nil, err))
+		w.sendMu.Lock()
+		_ = w.stream.Send(writeResultOf(frame.GetId(), nil, err))
+		w.sendMu.Unlock()
 	}
 }
 
@@ -173,8 +177,11 @@ func (w *writeStream) execute(frame *kvdv1.WriteFrame) {
 		}
 		return nil, rpcerr.Invalid("write frame contains neither a put nor a delete")
 	})
-	w.send(writeResultOf(frame.GetId(), resp, err))
+	w.sendMu.Lock()
+	defer w.sendMu.Unlock()
+	// Release the ID first, because the client may reuse it as soon as it sees the result.
 	w.complete(frame.GetId())
+	_ = w.stream.Send(writeResultOf(frame.GetId(), resp, err)) // Recv also reports a broken stream
 }
 
 // writeResultOf converts the return values of a unary write to a stream result.
@@ -184,13 +191,6 @@ func writeResultOf(id uint64, resp *kvdv1.WriteResponse, err error) *kvdv1.Write
 	}
 	st := status.Convert(err)
 	return &kvdv1.WriteResult{Id: id, Code: uint32(st.Code()), Message: st.Message(), Detail: rpcerr.DetailOf(err)}
-}
-
-// send ignores errors, because the receiving goroutine also detects a broken stream.
-func (w *writeStream) send(r *kvdv1.WriteResult) {
-	w.sendMu.Lock()
-	defer w.sendMu.Unlock()
-	_ = w.stream.Send(r)
 }
 
 func (w *writeStream) complete(id uint64) {
