@@ -62,8 +62,8 @@ func as(ctx context.Context, token string) context.Context {
 // authCluster is a test cluster with token authentication enabled.
 type authCluster struct {
 	*testCluster
-	root string
-	made int
+	root    string
+	created int
 }
 
 func startAuthCluster(t testing.TB, nodes int, shards uint32, change ...func(*Config)) *authCluster {
@@ -97,10 +97,12 @@ func (g *authCluster) namespace(name string) uint32 {
 
 // token creates a token with the given grants, such as "a:read,write".
 func (g *authCluster) token(ttl time.Duration, grants ...string) string {
-	g.made++
-	token := tokenOf(fmt.Sprintf("%016x", g.made), fmt.Sprint("secret ", g.made))
+	g.created++
+	token := tokenOf(fmt.Sprintf("%016x", g.created), fmt.Sprint("secret ", g.created))
 	ID, sum := hashToken(g.t, token)
-	req := &kvdv1.CreateTokenRequest{Id: ID, Name: fmt.Sprintf("token-%d", g.made), SecretSha256: sum, TtlMs: uint64(ttl / time.Millisecond)}
+	req := &kvdv1.CreateTokenRequest{
+		Id: ID, Name: fmt.Sprintf("token-%d", g.created), SecretSha256: sum, TtlMs: uint64(ttl / time.Millisecond),
+	}
 	for _, text := range grants {
 		ns, rights, _ := strings.Cut(text, ":")
 		grant := &kvdv1.Grant{Namespace: ns}
@@ -129,7 +131,7 @@ func (g *authCluster) revoke(token string) {
 
 // The callers in TestAuthorization. Namespaces "a" and "b" exist, and all requests target "a".
 const (
-	whoAnonymous      = "nobody"
+	whoAnonymous      = "anonymous"
 	whoWrong          = "wrong secret"
 	whoGarbled        = "garbled"
 	whoExpired        = "expired"
@@ -150,7 +152,9 @@ var (
 	readers   = []string{whoReads, whoAdmin, whoReadsAll, whoOperates, whoRoot}
 	writers   = []string{whoWrites, whoAdmin, whoOperates, whoRoot}
 	operators = []string{whoOperates, whoRoot}
-	everyone  = append([]string{whoAnonymous, whoWrong, whoGarbled, whoExpired, whoRevoked, whoNode, whoForwards}, known...)
+	everyone  = append([]string{
+		whoAnonymous, whoWrong, whoGarbled, whoExpired, whoRevoked, whoNode, whoForwards,
+	}, known...)
 )
 
 // allowedCallers lists the callers that each method must accept.
@@ -260,15 +264,19 @@ func TestAuthorization(t *testing.T) {
 			}
 			for _, key := range []string{"present", "absent"} {
 				err := callMethod(ctx, g.conns[0], method, a, key, session)
-				why := rpcerr.ReasonOf(err)
-				refused := why == kvdv1.ErrorDetail_REASON_DENIED || why == kvdv1.ErrorDetail_REASON_UNAUTHENTICATED || why == kvdv1.ErrorDetail_REASON_SESSION_CLOSED
-				require.Equal(t, slices.Contains(allowed, who), !refused, "%s as %s: %v", method, who, err)
-				if !refused {
+				reason := rpcerr.ReasonOf(err)
+				rejected := reason == kvdv1.ErrorDetail_REASON_DENIED ||
+					reason == kvdv1.ErrorDetail_REASON_UNAUTHENTICATED ||
+					reason == kvdv1.ErrorDetail_REASON_SESSION_CLOSED
+				require.Equal(t, slices.Contains(allowed, who), !rejected, "%s as %s: %v", method, who, err)
+				if !rejected {
 					continue
 				}
 				want := kvdv1.ErrorDetail_REASON_DENIED
 				switch {
-				case slices.Contains([]string{whoAnonymous, whoWrong, whoGarbled, whoExpired, whoRevoked, whoNode, whoForwards}, who) && !slices.Contains(allowed, whoNode):
+				case slices.Contains([]string{
+					whoAnonymous, whoWrong, whoGarbled, whoExpired, whoRevoked, whoNode, whoForwards,
+				}, who) && !slices.Contains(allowed, whoNode):
 					want = kvdv1.ErrorDetail_REASON_UNAUTHENTICATED
 				case needsSession:
 					want = kvdv1.ErrorDetail_REASON_SESSION_CLOSED
@@ -290,7 +298,9 @@ func openSessionAs(t testing.TB, c *testCluster, namespace, token string) *clien
 	t.Cleanup(cancel)
 	s := &clientSession{t: t, access: accessAs{kvdv1.NewAccessClient(c.conns[0]), token}, close: cancel}
 	var err error
-	s.stream, err = kvdv1.NewAccessClient(c.conns[0]).OpenSession(ctx, &kvdv1.OpenSessionRequest{Namespace: namespace, LayoutVersion: layout.Version})
+	s.stream, err = kvdv1.NewAccessClient(c.conns[0]).OpenSession(ctx, &kvdv1.OpenSessionRequest{
+		Namespace: namespace, LayoutVersion: layout.Version,
+	})
 	require.NoError(t, err)
 	first, err := s.stream.Recv()
 	require.NoError(t, err)
@@ -304,23 +314,32 @@ type accessAs struct {
 	token string
 }
 
-func (a accessAs) Connect(ctx context.Context, req *kvdv1.ConnectRequest, o ...grpc.CallOption) (*kvdv1.ConnectResponse, error) {
+func (a accessAs) Connect(
+	ctx context.Context, req *kvdv1.ConnectRequest, o ...grpc.CallOption,
+) (*kvdv1.ConnectResponse, error) {
 	return a.AccessClient.Connect(as(ctx, a.token), req, o...)
 }
 
-func (a accessAs) Regions(ctx context.Context, req *kvdv1.RegionsRequest, o ...grpc.CallOption) (*kvdv1.RegionsResponse, error) {
+func (a accessAs) Regions(
+	ctx context.Context, req *kvdv1.RegionsRequest, o ...grpc.CallOption,
+) (*kvdv1.RegionsResponse, error) {
 	return a.AccessClient.Regions(as(ctx, a.token), req, o...)
 }
 
-func (a accessAs) Routes(ctx context.Context, req *kvdv1.RoutesRequest, o ...grpc.CallOption) (*kvdv1.RoutesResponse, error) {
+func (a accessAs) Routes(
+	ctx context.Context, req *kvdv1.RoutesRequest, o ...grpc.CallOption,
+) (*kvdv1.RoutesResponse, error) {
 	return a.AccessClient.Routes(as(ctx, a.token), req, o...)
 }
 
 // callMethod sends one harmless request. On a stream, it sends one message and receives one.
-func callMethod(ctx context.Context, conn *grpc.ClientConn, method string, namespace uint32, key string, s *clientSession) error {
+func callMethod(
+	ctx context.Context, conn *grpc.ClientConn, method string, namespace uint32, key string, s *clientSession,
+) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	kv, access, cluster, health := kvdv1.NewKVClient(conn), kvdv1.NewAccessClient(conn), kvdv1.NewClusterClient(conn), healthpb.NewHealthClient(conn)
+	kv, access, cluster, health := kvdv1.NewKVClient(conn), kvdv1.NewAccessClient(conn), kvdv1.NewClusterClient(conn),
+		healthpb.NewHealthClient(conn)
 	nodes := kvdv1.NewPeerClient(conn)
 	k, id := []byte(key), s.opened.GetSessionId()
 	var err error
@@ -338,7 +357,9 @@ func callMethod(ctx context.Context, conn *grpc.ClientConn, method string, names
 		if werr != nil {
 			return werr
 		}
-		_ = w.Send(&kvdv1.WriteFrame{Id: 1, Op: &kvdv1.WriteFrame_Put{Put: &kvdv1.PutRequest{NamespaceId: namespace, Key: k, Value: k}}})
+		_ = w.Send(&kvdv1.WriteFrame{
+			Id: 1, Op: &kvdv1.WriteFrame_Put{Put: &kvdv1.PutRequest{NamespaceId: namespace, Key: k, Value: k}},
+		})
 		r, rerr := w.Recv()
 		if rerr != nil {
 			return rerr
@@ -393,7 +414,8 @@ func callMethod(ctx context.Context, conn *grpc.ClientConn, method string, names
 		_, err = cluster.RevokeToken(ctx, &kvdv1.RevokeTokenRequest{Id: "ffffffffffffffff"})
 	case kvdv1.Cluster_RotateKeys_FullMethodName:
 		_, err = cluster.RotateKeys(ctx, &kvdv1.RotateKeysRequest{Namespace: "a"})
-	case kvdv1.Backup_OpenExport_FullMethodName, kvdv1.Backup_ReadExport_FullMethodName, kvdv1.Backup_CloseExport_FullMethodName,
+	case kvdv1.Backup_OpenExport_FullMethodName, kvdv1.Backup_ReadExport_FullMethodName,
+		kvdv1.Backup_CloseExport_FullMethodName,
 		kvdv1.Backup_Import_FullMethodName, kvdv1.Backup_ImportCluster_FullMethodName:
 		err = callBackup(ctx, kvdv1.NewBackupClient(conn), method, namespace, k)
 	case kvdv1.Operator_Shards_FullMethodName:

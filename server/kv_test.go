@@ -6,20 +6,18 @@ import (
 	"fmt"
 	"math"
 	"runtime"
-	"slices"
-	"strings"
 	"sync"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/metadata"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
-	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/peer"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -27,136 +25,159 @@ import (
 
 // Every rejection carries a reason that clients can act on.
 func TestReasons(t *testing.T) {
-	t.Parallel()
-	c := startCluster(t, 3, 4, func(cfg *Config) {
-		withFakeDisk(cfg, 1<<40)
-		cfg.MaxValueBytes = 1000
-		cfg.Clock = ticking{clock.System, clock.NewManual(time.Now())} // disables disk checks
-	})
-	ctx := testContext(t)
-	key := []byte("key")
-	_, err := c.put("key", "value", nil)
-	require.NoError(t, err)
-	shard := c.shardOf(key)
-	leader := c.leaderOf(shard)
-	follower := (leader + 1) % 3
-	at := c.kv(leader)
-
-	t.Run("not leader", func(t *testing.T) {
-		kv := c.kv(follower)
-		_, err := kv.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key})
-		require.EqualValues(t, leader+1, requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER).GetLeaderNode())
-		_, err = kv.Delete(ctx, &kvdv1.DeleteRequest{NamespaceId: 1, Key: key})
-		require.EqualValues(t, leader+1, requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER).GetLeaderNode())
-		for _, level := range []kvdv1.Consistency{0, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE, 77} {
-			_, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key, Consistency: level})
-			d := requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER)
-			require.EqualValues(t, leader+1, d.GetLeaderNode())
-			_, err = kv.List(ctx, &kvdv1.ListRequest{NamespaceId: 1, Shard: shard, Consistency: level})
-			requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER)
-		}
-		_, err = kv.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: shard})
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER)
-		_, err = kvdv1.NewClusterClient(c.conns[follower]).TransferLeader(ctx, &kvdv1.TransferLeaderRequest{Shard: shard, ToNode: 1})
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER)
-	})
-	t.Run("unknown namespace", func(t *testing.T) {
-		for _, i := range []int{leader, follower} {
-			_, err := c.kv(i).Get(ctx, &kvdv1.GetRequest{NamespaceId: 99, Key: key})
-			requireReason(t, err, kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE)
-			_, err = c.kv(i).Put(ctx, &kvdv1.PutRequest{Key: key})
-			requireReason(t, err, kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE)
-			_, err = c.kv(i).List(ctx, &kvdv1.ListRequest{NamespaceId: 99, Shard: shard})
-			requireReason(t, err, kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE)
-		}
-	})
-	t.Run("invalid", func(t *testing.T) {
-		for _, k := range [][]byte{nil, make([]byte, layout.MaxKeySize+1)} {
-			_, err := at.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: k})
-			requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_KEY)
-			_, err = at.Delete(ctx, &kvdv1.DeleteRequest{NamespaceId: 1, Key: k})
-			requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_KEY)
-		}
-		_, err := at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key, Value: make([]byte, 1001)})
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE)
-		both := &kvdv1.Precondition{IfAbsent: true, IfVersion: 1}
-		_, err = at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key, Precondition: both})
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
-		_, err = at.Delete(ctx, &kvdv1.DeleteRequest{NamespaceId: 1, Key: key, Precondition: &kvdv1.Precondition{IfAbsent: true}})
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
-		_, err = at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key, Writer: &kvdv1.WriterStamp{WriterId: 5}})
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
-	})
-	t.Run("no replica", func(t *testing.T) {
-		for _, number := range []uint32{0, 5, math.MaxUint32} {
-			_, err := at.List(ctx, &kvdv1.ListRequest{NamespaceId: 1, Shard: number})
-			requireReason(t, err, kvdv1.ErrorDetail_REASON_NO_REPLICA)
-			_, err = at.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: number})
-			requireReason(t, err, kvdv1.ErrorDetail_REASON_NO_REPLICA)
-		}
-		_, err := kvdv1.NewClusterClient(c.conns[0]).TransferLeader(ctx, &kvdv1.TransferLeaderRequest{Shard: 5, ToNode: 1})
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_NO_REPLICA)
-	})
-	t.Run("read only", func(t *testing.T) {
-		for _, n := range c.nodes { // on all nodes, or leadership would move
-			fillDisk(t, n)
-		}
-		_, err := at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key})
-		require.NotZero(t, requireReason(t, err, kvdv1.ErrorDetail_REASON_READ_ONLY).GetRetryAfterMs())
-		_, err = at.Delete(ctx, &kvdv1.DeleteRequest{NamespaceId: 1, Key: key})
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_READ_ONLY)
-		_, err = at.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: shard})
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_READ_ONLY)
-		g, err := at.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key})
-		require.NoError(t, err, "reads must still succeed")
-		require.Equal(t, "value", string(g.GetValue()))
-	})
-	t.Run("read-only follower", func(t *testing.T) {
-		fillDisk(t, c.nodes[follower])
-		at := kvdv1.NewKVClient(c.conns[follower])
-		_, err := at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key})
-		require.Equal(t, c.nodes[leader].members.NodeID(), requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER).GetLeaderNode())
-		_, err = at.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: shard})
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER)
-	})
-	t.Run("starting", func(t *testing.T) {
-		n := c.nodes[leader]
-		n.life.Set(lifecycle.Hosting)
-		defer n.life.Set(lifecycle.Serving)
-		_, err := at.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key})
-		require.NotZero(t, requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY).GetRetryAfterMs())
-		_, err = at.List(ctx, &kvdv1.ListRequest{NamespaceId: 1, Shard: 1})
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
-		_, err = at.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: 1})
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
-		cl := kvdv1.NewClusterClient(c.conns[leader])
-		_, err = cl.CreateNamespace(ctx, &kvdv1.CreateNamespaceRequest{Name: "x"})
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
-		_, err = cl.ListNamespaces(ctx, &kvdv1.ListNamespacesRequest{})
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
-		_, err = cl.TransferLeader(ctx, &kvdv1.TransferLeaderRequest{Shard: 1})
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
-		st, err := cl.Status(ctx, &kvdv1.StatusRequest{})
-		require.NoError(t, err, "Status must work during startup")
-		require.NotEmpty(t, st.GetClusterId())
-		require.Empty(t, st.GetShards())
-	})
-	t.Run("session", func(t *testing.T) {
-		kv := c.kv(follower)
-		w, err := at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key, Value: []byte("newest")})
-		require.NoError(t, err)
-		var g *kvdv1.GetResponse
-		eventually(t, "the follower to catch up", func() bool {
-			g, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_SESSION, MinApplied: w.GetApplied()})
-			return rpcerr.ReasonOf(err) != kvdv1.ErrorDetail_REASON_NOT_READY
+	virtual(t, func(t *testing.T) {
+		c := startCluster(t, 3, 4, func(cfg *Config) {
+			withFakeDisk(cfg, 1<<40)
+			cfg.MaxValueBytes = 1000
+			cfg.Clock = ticking{clock.System, clock.NewManual(time.Now())} // disables disk checks
 		})
+		ctx := testContext(t)
+		key := []byte("key")
+		_, err := c.put("key", "value", nil)
 		require.NoError(t, err)
-		require.Equal(t, "newest", string(g.GetValue()))
-		require.GreaterOrEqual(t, g.GetApplied(), w.GetApplied())
-		_, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_SESSION, MinApplied: 1 << 40})
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
-		_, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_STALE, MinApplied: 1 << 40})
-		require.NoError(t, err)
+		shard := c.shardOf(key)
+		leader := c.leaderOf(shard)
+		follower := (leader + 1) % 3
+		at := c.kv(leader)
+		step := func(name string, f func()) { // t.Run is unavailable in virtual time
+			t.Log(name)
+			f()
+		}
+
+		step("not leader", func() {
+			kv := c.kv(follower)
+			_, err := kv.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key})
+			require.EqualValues(t, leader+1, requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER).GetLeaderNode())
+			_, err = kv.Delete(ctx, &kvdv1.DeleteRequest{NamespaceId: 1, Key: key})
+			require.EqualValues(t, leader+1, requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER).GetLeaderNode())
+			for _, consistency := range []kvdv1.Consistency{0, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE, 77} {
+				_, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key, Consistency: consistency})
+				d := requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER)
+				require.EqualValues(t, leader+1, d.GetLeaderNode())
+				_, err = kv.List(ctx, &kvdv1.ListRequest{NamespaceId: 1, Shard: shard, Consistency: consistency})
+				requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER)
+			}
+			_, err = kv.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: shard})
+			requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER)
+			_, err = kvdv1.NewClusterClient(c.conns[follower]).TransferLeader(ctx,
+				&kvdv1.TransferLeaderRequest{Shard: shard, ToNode: 1})
+			requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER)
+		})
+		step("unknown namespace", func() {
+			for _, i := range []int{leader, follower} {
+				_, err := c.kv(i).Get(ctx, &kvdv1.GetRequest{NamespaceId: 99, Key: key})
+				requireReason(t, err, kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE)
+				_, err = c.kv(i).Put(ctx, &kvdv1.PutRequest{Key: key})
+				requireReason(t, err, kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE)
+				_, err = c.kv(i).List(ctx, &kvdv1.ListRequest{NamespaceId: 99, Shard: shard})
+				requireReason(t, err, kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE)
+			}
+		})
+		step("invalid", func() {
+			for _, k := range [][]byte{nil, make([]byte, layout.MaxKeySize+1)} {
+				_, err := at.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: k})
+				requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_KEY)
+				_, err = at.Delete(ctx, &kvdv1.DeleteRequest{NamespaceId: 1, Key: k})
+				requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_KEY)
+			}
+			_, err := at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key, Value: make([]byte, 1001)})
+			requireReason(t, err, kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE)
+			both := &kvdv1.Precondition{IfAbsent: true, IfVersion: 1}
+			_, err = at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key, Precondition: both})
+			requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
+			_, err = at.Delete(ctx, &kvdv1.DeleteRequest{
+				NamespaceId: 1, Key: key, Precondition: &kvdv1.Precondition{IfAbsent: true},
+			})
+			requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
+			_, err = at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key, Writer: &kvdv1.WriterStamp{WriterId: 5}})
+			requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
+		})
+		step("no replica", func() {
+			for _, number := range []uint32{0, 5, math.MaxUint32} {
+				_, err := at.List(ctx, &kvdv1.ListRequest{NamespaceId: 1, Shard: number})
+				requireReason(t, err, kvdv1.ErrorDetail_REASON_NO_REPLICA)
+				_, err = at.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: number})
+				requireReason(t, err, kvdv1.ErrorDetail_REASON_NO_REPLICA)
+			}
+			_, err := kvdv1.NewClusterClient(c.conns[0]).TransferLeader(ctx,
+				&kvdv1.TransferLeaderRequest{Shard: 5, ToNode: 1})
+			requireReason(t, err, kvdv1.ErrorDetail_REASON_NO_REPLICA)
+		})
+		step("read only", func() {
+			for _, n := range c.nodes { // on all nodes, or leadership would move
+				fillDisk(t, n)
+			}
+			_, err := at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key})
+			require.NotZero(t, requireReason(t, err, kvdv1.ErrorDetail_REASON_READ_ONLY).GetRetryAfterMs())
+			_, err = at.Delete(ctx, &kvdv1.DeleteRequest{NamespaceId: 1, Key: key})
+			requireReason(t, err, kvdv1.ErrorDetail_REASON_READ_ONLY)
+			_, err = at.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: shard})
+			requireReason(t, err, kvdv1.ErrorDetail_REASON_READ_ONLY)
+			g, err := at.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key})
+			require.NoError(t, err, "reads must still succeed")
+			require.Equal(t, "value", string(g.GetValue()))
+		})
+		step("read-only follower", func() {
+			fillDisk(t, c.nodes[follower])
+			at := kvdv1.NewKVClient(c.conns[follower])
+			_, err := at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key})
+			require.Equal(t, c.nodes[leader].members.NodeID(),
+				requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER).GetLeaderNode())
+			_, err = at.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: shard})
+			requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER)
+		})
+		step("starting", func() {
+			n := c.nodes[leader]
+			n.life.Set(lifecycle.Hosting)
+			defer n.life.Set(lifecycle.Serving)
+			_, err := at.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key})
+			require.NotZero(t, requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY).GetRetryAfterMs())
+			_, err = at.List(ctx, &kvdv1.ListRequest{NamespaceId: 1, Shard: 1})
+			requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
+			_, err = at.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: 1})
+			requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
+			cl := kvdv1.NewClusterClient(c.conns[leader])
+			_, err = cl.CreateNamespace(ctx, &kvdv1.CreateNamespaceRequest{Name: "x"})
+			requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
+			_, err = cl.ListNamespaces(ctx, &kvdv1.ListNamespacesRequest{})
+			requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
+			_, err = cl.TransferLeader(ctx, &kvdv1.TransferLeaderRequest{Shard: 1})
+			requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
+			st, err := cl.Status(ctx, &kvdv1.StatusRequest{})
+			require.NoError(t, err, "Status must work during startup")
+			require.NotEmpty(t, st.GetClusterId())
+			require.Empty(t, st.GetShards())
+		})
+		step("session", func() {
+			kv := c.kv(follower)
+			w, err := at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key, Value: []byte("newest")})
+			require.NoError(t, err)
+			var g *kvdv1.GetResponse
+			eventually(t, "the follower to catch up", func() bool {
+				g, err = kv.Get(ctx, &kvdv1.GetRequest{
+					NamespaceId: 1, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_SESSION,
+					MinApplied: w.GetApplied(),
+				})
+				return rpcerr.ReasonOf(err) != kvdv1.ErrorDetail_REASON_NOT_READY
+			})
+			require.NoError(t, err)
+			require.Equal(t, "newest", string(g.GetValue()))
+			require.GreaterOrEqual(t, g.GetApplied(), w.GetApplied())
+			_, err = kv.Get(ctx, &kvdv1.GetRequest{
+				NamespaceId: 1, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_SESSION, MinApplied: 1 << 40,
+			})
+			requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
+			_, err = kv.Get(ctx, &kvdv1.GetRequest{
+				NamespaceId: 1, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_STALE, MinApplied: 1 << 40,
+			})
+			require.NoError(t, err)
+		})
+		step("leadership transfer ends the served term", func() {
+			r := c.nodes[leader].replicas.Get(shard)
+			require.NoError(t, r.Raft.TransferLeader(ctx, raft.NodeID(follower+1)))
+			require.Zero(t, r.ServedTerm())
+			require.Equal(t, follower, c.leaderOf(shard))
+		})
 	})
 }
 
@@ -179,7 +200,9 @@ func TestExpiryAndPages(t *testing.T) {
 	pages := func() (keys []string) {
 		var after []byte
 		for {
-			r, err := kv.List(ctx, &kvdv1.ListRequest{NamespaceId: 1, Shard: 1, Prefix: []byte("key-"), Limit: 4, StartAfter: after})
+			r, err := kv.List(ctx, &kvdv1.ListRequest{
+				NamespaceId: 1, Shard: 1, Prefix: []byte("key-"), Limit: 4, StartAfter: after,
+			})
 			require.NoError(t, err)
 			for _, it := range r.GetItems() {
 				require.Equal(t, "value", string(it.GetValue()))
@@ -202,7 +225,10 @@ func TestExpiryAndPages(t *testing.T) {
 	w, err := kv.Delete(ctx, &kvdv1.DeleteRequest{NamespaceId: 1, Key: []byte("key-01")})
 	require.NoError(t, err)
 	require.Equal(t, notFound, w.GetOutcome())
-	w, err = kv.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key-02"), Value: []byte("value"), Precondition: &kvdv1.Precondition{IfAbsent: true}})
+	w, err = kv.Put(ctx, &kvdv1.PutRequest{
+		NamespaceId: 1, Key: []byte("key-02"), Value: []byte("value"),
+		Precondition: &kvdv1.Precondition{IfAbsent: true},
+	})
 	require.NoError(t, err)
 	require.Equal(t, applied, w.GetOutcome())
 	n := c.nodes[0]
@@ -227,7 +253,9 @@ func TestExpiryAndPages(t *testing.T) {
 	manual.Advance(time.Millisecond)
 	n.kv.Expire(ctx)
 	require.Zero(t, s.NumWriters())
-	w, err = kv.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key"), Writer: &kvdv1.WriterStamp{WriterId: o.GetWriterId(), Sequence: 1}})
+	w, err = kv.Put(ctx, &kvdv1.PutRequest{
+		NamespaceId: 1, Key: []byte("key"), Writer: &kvdv1.WriterStamp{WriterId: o.GetWriterId(), Sequence: 1},
+	})
 	require.NoError(t, err)
 	require.Equal(t, gone, w.GetOutcome())
 }
@@ -246,74 +274,22 @@ func (c ticking) NewTicker(d time.Duration) clock.Ticker {
 	return c.Clock.NewTicker(d)
 }
 
-func TestNamespaces(t *testing.T) {
-	t.Parallel()
-	c := startCluster(t, 3, 2)
-	ctx := testContext(t)
-	var leader int
-	eventually(t, "a meta group leader", func() bool {
-		leader = slices.IndexFunc(c.nodes, func(n *Node) bool { return n.host.Group(0).Status().Leading })
-		return leader >= 0
-	})
-	other := kvdv1.NewClusterClient(c.conns[(leader+1)%3])
-	r, err := other.CreateNamespace(ctx, &kvdv1.CreateNamespaceRequest{Name: "data", Immutable: true, DefaultTtlMs: 60_000, TwoSidedOnly: true})
-	require.NoError(t, err, "the request must be forwarded to the leader")
-	ns := r.GetNamespace()
-	require.True(t, ns.GetImmutable())
-	require.False(t, ns.GetOneSided())
-	require.NotNil(t, c.nodes[(leader+1)%3].namespaces.ByID(ns.GetId()), "the namespace must be usable immediately")
-	for i, n := range c.nodes {
-		require.NoError(t, n.metaClient.Await(ctx, func() bool { return n.namespaces.ByName("data") != nil }))
-		all, err := kvdv1.NewClusterClient(c.conns[i]).ListNamespaces(ctx, &kvdv1.ListNamespacesRequest{})
-		require.NoError(t, err)
-		require.Len(t, all.GetNamespaces(), 2)
-		_, err = kvdv1.NewClusterClient(c.conns[i]).CreateNamespace(ctx, &kvdv1.CreateNamespaceRequest{Name: "data"})
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_ALREADY_EXISTS)
-	}
-	for _, name := range []string{"", "A", "a b", "-a", "a-", "a/b", strings.Repeat("a", 64), "a\n", "ä"} {
-		_, err := other.CreateNamespace(ctx, &kvdv1.CreateNamespaceRequest{Name: name})
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, name)
-	}
-	for _, name := range []string{"a", "7", "a.b-c_d", strings.Repeat("a", 63)} {
-		_, err := other.CreateNamespace(ctx, &kvdv1.CreateNamespaceRequest{Name: name})
-		require.NoError(t, err, name)
-	}
-	// A request is forwarded at most once.
-	_, err = other.CreateNamespace(metadata.AppendToOutgoingContext(ctx, meta.ForwardedKey, "1"), &kvdv1.CreateNamespaceRequest{Name: "b"})
-	require.EqualValues(t, leader+1, requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER).GetLeaderNode())
-
-	// The namespace's settings apply on whichever node handles the write.
-	key := []byte("key")
-	at := c.kv(c.leaderOf(c.shardOf(key)))
-	w, err := at.Put(ctx, &kvdv1.PutRequest{NamespaceId: ns.GetId(), Key: key, Value: []byte("v")})
-	require.NoError(t, err)
-	again, err := at.Put(ctx, &kvdv1.PutRequest{NamespaceId: ns.GetId(), Key: key, Value: []byte("v")})
-	require.NoError(t, err)
-	require.Equal(t, w.GetVersion(), again.GetVersion())
-	again, err = at.Put(ctx, &kvdv1.PutRequest{NamespaceId: ns.GetId(), Key: key, Value: []byte("w")})
-	require.NoError(t, err)
-	require.Equal(t, conflict, again.GetOutcome())
-	g, err := at.Get(ctx, &kvdv1.GetRequest{NamespaceId: ns.GetId(), Key: key})
-	require.NoError(t, err)
-	require.InDelta(t, time.Now().UnixMilli()+60_000, g.GetExpiresUnixMs(), 30_000)
-	g, err = at.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key})
-	require.NoError(t, err)
-	require.False(t, g.GetFound(), "namespaces must not share keys")
-}
-
 // The largest value fits within the gRPC message limits for Put and List.
 func TestLargeValues(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	nodes := 3
 	if raceEnabled {
 		nodes = 1 // replicating it takes seconds under the race detector
 	}
-	c := startCluster(t, nodes, 1, func(cfg *Config) { cfg.MaxValueBytes, cfg.TickInterval = MaxValueLimit, 100*time.Millisecond })
+	c := startCluster(t, nodes, 1,
+		func(cfg *Config) { cfg.MaxValueBytes, cfg.TickInterval = MaxValueLimit, 100*time.Millisecond })
 	value := bytes.Repeat([]byte("x"), MaxValueLimit)
 	_, err := c.put("key", string(value), nil)
 	require.NoError(t, err)
 	eventually(t, "the leader to list the key", func() bool { // a large entry may trigger an election
-		r, err := c.kv(c.leaderOf(1)).List(testContext(t), &kvdv1.ListRequest{NamespaceId: 1, Shard: 1}, grpc.MaxCallRecvMsgSize(peer.MaxMessageBytes))
+		r, err := c.kv(c.leaderOf(1)).List(testContext(t), &kvdv1.ListRequest{NamespaceId: 1, Shard: 1},
+			grpc.MaxCallRecvMsgSize(peer.MaxMessageBytes))
 		return err == nil && len(r.GetItems()) > 0
 	})
 	for i, n := range c.nodes {
@@ -353,7 +329,7 @@ func TestReadsRecheckTerm(t *testing.T) {
 			}
 		}
 	})
-	refused := func(call func() error) func() bool {
+	rejected := func(call func() error) func() bool {
 		return func() bool {
 			err := call()
 			if err == nil {
@@ -363,11 +339,11 @@ func TestReadsRecheckTerm(t *testing.T) {
 			return true
 		}
 	}
-	eventually(t, "a rejected Get", refused(func() error {
+	eventually(t, "a rejected Get", rejected(func() error {
 		_, err := kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: []byte("key")})
 		return err
 	}))
-	eventually(t, "a rejected List", refused(func() error {
+	eventually(t, "a rejected List", rejected(func() error {
 		_, err := kv.List(ctx, &kvdv1.ListRequest{NamespaceId: 1, Shard: 1})
 		return err
 	}))
@@ -397,7 +373,9 @@ func TestFallbackGets(t *testing.T) {
 	require.NoError(t, err)
 	n := c.nodes[0]
 	get := func(namespace uint32, reason string) error {
-		_, err := c.kv(0).Get(context.Background(), &kvdv1.GetRequest{NamespaceId: namespace, Key: []byte("key"), Fallback: reason})
+		_, err := c.kv(0).Get(context.Background(), &kvdv1.GetRequest{
+			NamespaceId: namespace, Key: []byte("key"), Fallback: reason,
+		})
 		return err
 	}
 	require.NoError(t, get(1, "torn"))

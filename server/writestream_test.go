@@ -60,13 +60,13 @@ func (w *writesClient) recv() *kvdv1.WriteResult {
 }
 
 // drain returns the remaining results and the stream's status.
-func (w *writesClient) drain() (answers []*kvdv1.WriteResult, err error) {
+func (w *writesClient) drain() (results []*kvdv1.WriteResult, err error) {
 	for {
 		r, err := w.stream.Recv()
 		if err != nil {
-			return answers, err
+			return results, err
 		}
-		answers = append(answers, r)
+		results = append(results, r)
 	}
 }
 
@@ -80,15 +80,11 @@ func requireApplied(t testing.TB, r *kvdv1.WriteResult) {
 }
 
 // stall blocks a shard from applying entries until the returned function is called.
-func (c *testCluster) stall(node int, shard uint32) (goOn func()) {
+func (c *testCluster) stall(node int, shard uint32) (resume func()) {
 	sh := c.nodes[node].shard(shard)
-	goOn = sh.Pause()
-	c.t.Cleanup(goOn)
-	return goOn
-}
-
-func (n *Node) underWay() int {
-	return n.life.Requests.InFlight()
+	resume = sh.Pause()
+	c.t.Cleanup(resume)
+	return resume
 }
 
 // streamGoroutines counts the write stream goroutines in the whole process, so its callers must not
@@ -101,78 +97,86 @@ func streamGoroutines(t testing.TB) int {
 
 // Streamed and unary writes return the same outcomes, codes, reasons and messages.
 func TestWriteStreamMatchesUnary(t *testing.T) {
-	t.Parallel()
-	c := startCluster(t, 3, 2, func(cfg *Config) { cfg.MaxValueBytes = 1000 })
-	ctx := testContext(t)
-	_, err := c.put("key", "value", nil)
-	require.NoError(t, err)
-	leader := c.leaderOf(c.shardOf([]byte("key")))
-	both := &kvdv1.Precondition{IfAbsent: true, IfVersion: 1}
-	absent := &kvdv1.Precondition{IfAbsent: true}
-	for name, req := range map[string]proto.Message{
-		"conflict":          &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key"), Precondition: absent},
-		"expired writer":    &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key"), Writer: &kvdv1.WriterStamp{WriterId: 77, Sequence: 1}},
-		"delete conflict":   &kvdv1.DeleteRequest{NamespaceId: 1, Key: []byte("key"), Precondition: &kvdv1.Precondition{IfVersion: 1 << 40}},
-		"unknown namespace": &kvdv1.PutRequest{NamespaceId: 99, Key: []byte("key")},
-		"no key":            &kvdv1.PutRequest{NamespaceId: 1},
-		"long key":          &kvdv1.DeleteRequest{NamespaceId: 1, Key: make([]byte, layout.MaxKeySize+1)},
-		"large value":       &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key"), Value: make([]byte, 1001)},
-		"contradiction":     &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key"), Precondition: both},
-		"no sequence":       &kvdv1.DeleteRequest{NamespaceId: 1, Key: []byte("key"), Writer: &kvdv1.WriterStamp{WriterId: 5}},
-		"delete if absent":  &kvdv1.DeleteRequest{NamespaceId: 1, Key: []byte("key"), Precondition: absent},
-	} {
-		for node := range c.nodes {
-			w := c.openWrites(node)
-			w.send(math.MaxUint64, req)
-			got := w.recv()
-			require.EqualValues(t, uint64(math.MaxUint64), got.GetId())
-			var resp *kvdv1.WriteResponse
-			var err error
-			if put, ok := req.(*kvdv1.PutRequest); ok {
-				resp, err = c.kv(node).Put(ctx, put)
-			} else {
-				resp, err = c.kv(node).Delete(ctx, req.(*kvdv1.DeleteRequest))
+	virtual(t, func(t *testing.T) {
+		c := startCluster(t, 3, 2, func(cfg *Config) { cfg.MaxValueBytes = 1000 })
+		ctx := testContext(t)
+		_, err := c.put("key", "value", nil)
+		require.NoError(t, err)
+		leader := c.leaderOf(c.shardOf([]byte("key")))
+		both := &kvdv1.Precondition{IfAbsent: true, IfVersion: 1}
+		absent := &kvdv1.Precondition{IfAbsent: true}
+		for name, req := range map[string]proto.Message{
+			"conflict": &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key"), Precondition: absent},
+			"expired writer": &kvdv1.PutRequest{
+				NamespaceId: 1, Key: []byte("key"), Writer: &kvdv1.WriterStamp{WriterId: 77, Sequence: 1},
+			},
+			"delete conflict": &kvdv1.DeleteRequest{
+				NamespaceId: 1, Key: []byte("key"), Precondition: &kvdv1.Precondition{IfVersion: 1 << 40},
+			},
+			"unknown namespace": &kvdv1.PutRequest{NamespaceId: 99, Key: []byte("key")},
+			"no key":            &kvdv1.PutRequest{NamespaceId: 1},
+			"long key":          &kvdv1.DeleteRequest{NamespaceId: 1, Key: make([]byte, layout.MaxKeySize+1)},
+			"large value":       &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key"), Value: make([]byte, 1001)},
+			"contradiction":     &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key"), Precondition: both},
+			"no sequence": &kvdv1.DeleteRequest{
+				NamespaceId: 1, Key: []byte("key"), Writer: &kvdv1.WriterStamp{WriterId: 5},
+			},
+			"delete if absent": &kvdv1.DeleteRequest{NamespaceId: 1, Key: []byte("key"), Precondition: absent},
+		} {
+			for node := range c.nodes {
+				w := c.openWrites(node)
+				w.send(math.MaxUint64, req)
+				got := w.recv()
+				require.EqualValues(t, uint64(math.MaxUint64), got.GetId())
+				var resp *kvdv1.WriteResponse
+				var err error
+				if put, ok := req.(*kvdv1.PutRequest); ok {
+					resp, err = c.kv(node).Put(ctx, put)
+				} else {
+					resp, err = c.kv(node).Delete(ctx, req.(*kvdv1.DeleteRequest))
+				}
+				st := status.Convert(err)
+				require.EqualValues(t, st.Code(), got.GetCode(), name)
+				require.Equal(t, st.Message(), got.GetMessage(), name)
+				require.Equal(t, resp.GetOutcome(), got.GetResponse().GetOutcome(), name)
+				require.Equal(t, resp.GetVersion(), got.GetResponse().GetVersion(), name)
+				if err != nil {
+					require.Nil(t, got.GetResponse(), name)
+					want := requireReason(t, err, got.GetDetail().GetReason(), name)
+					require.True(t, proto.Equal(want, got.GetDetail()), name)
+				} else {
+					require.Equal(t, leader, node, name)
+				}
+				w.cancel()
 			}
-			st := status.Convert(err)
-			require.EqualValues(t, st.Code(), got.GetCode(), name)
-			require.Equal(t, st.Message(), got.GetMessage(), name)
-			require.Equal(t, resp.GetOutcome(), got.GetResponse().GetOutcome(), name)
-			require.Equal(t, resp.GetVersion(), got.GetResponse().GetVersion(), name)
-			if err != nil {
-				require.Nil(t, got.GetResponse(), name)
-				want := requireReason(t, err, got.GetDetail().GetReason(), name)
-				require.True(t, proto.Equal(want, got.GetDetail()), name)
-			} else {
-				require.Equal(t, leader, node, name)
-			}
-			w.cancel()
 		}
-	}
 
-	// Each concurrent write gets a result with its own ID.
-	w := c.openWrites(leader)
-	const n = 200
-	for i := range uint64(n) {
-		w.send(i+1, &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key"), Value: fmt.Append(nil, i)})
-	}
-	versions := map[uint64]uint64{}
-	for range n {
-		r := w.recv()
-		requireApplied(t, r)
-		require.NotNil(t, r.GetResponse().GetLocation())
-		versions[r.GetResponse().GetVersion()] = r.GetId()
-	}
-	require.Len(t, versions, n)
-	g, err := c.get("key")
-	require.NoError(t, err)
-	require.Equal(t, fmt.Sprint(versions[g.GetVersion()]-1), string(g.GetValue()))
-	w.send(1, &kvdv1.DeleteRequest{NamespaceId: 1, Key: []byte("key")})
-	requireApplied(t, w.recv())
-	w.send(1, &kvdv1.DeleteRequest{NamespaceId: 1, Key: []byte("key")})
-	require.Equal(t, notFound, w.recv().GetResponse().GetOutcome())
+		// Each concurrent write gets a result with its own ID.
+		w := c.openWrites(leader)
+		const n = 200
+		for i := range uint64(n) {
+			w.send(i+1, &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key"), Value: fmt.Append(nil, i)})
+		}
+		versions := map[uint64]uint64{}
+		for range n {
+			r := w.recv()
+			requireApplied(t, r)
+			require.NotNil(t, r.GetResponse().GetLocation())
+			versions[r.GetResponse().GetVersion()] = r.GetId()
+		}
+		require.Len(t, versions, n)
+		g, err := c.get("key")
+		require.NoError(t, err)
+		require.Equal(t, fmt.Sprint(versions[g.GetVersion()]-1), string(g.GetValue()))
+		w.send(1, &kvdv1.DeleteRequest{NamespaceId: 1, Key: []byte("key")})
+		requireApplied(t, w.recv())
+		w.send(1, &kvdv1.DeleteRequest{NamespaceId: 1, Key: []byte("key")})
+		require.Equal(t, notFound, w.recv().GetResponse().GetOutcome())
 
-	require.Equal(t, float64(n+1+1), rpcCount(t, c.nodes[leader], "OK")-3, "excluding the three successful RPCs in the table")
-	require.Positive(t, rpcCount(t, c.nodes[leader], codes.InvalidArgument.String()))
+		require.Equal(t, float64(n+1+1), rpcCount(t, c.nodes[leader], "OK")-3,
+			"excluding the three successful RPCs in the table")
+		require.Positive(t, rpcCount(t, c.nodes[leader], codes.InvalidArgument.String()))
+	})
 }
 
 // rpcCount is the node's count of writes on streams that ended with the code.
@@ -206,15 +210,15 @@ func TestWriteStreamMalformed(t *testing.T) {
 	w.send(1, putOf("a", "1"))
 	requireApplied(t, w.recv())
 
-	goOn := c.stall(0, 1)
+	resume := c.stall(0, 1)
 	w.send(2, putOf("a", "2"))
 	w.send(2, putOf("a", "3"))
-	eventually(t, "one write in flight", func() bool { return c.nodes[0].underWay() == 1 })
-	goOn()
-	answers, err := w.drain()
+	eventually(t, "one write in flight", func() bool { return c.nodes[0].life.Requests.InFlight() == 1 })
+	resume()
+	results, err := w.drain()
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
-	require.Len(t, answers, 1, "a write in flight must get its result before the stream ends")
-	requireApplied(t, answers[0])
+	require.Len(t, results, 1, "a write in flight must get its result before the stream ends")
+	requireApplied(t, results[0])
 	g, err := c.get("a")
 	require.NoError(t, err)
 	require.Equal(t, "2", string(g.GetValue()))
@@ -227,10 +231,10 @@ func TestWriteStreamMalformed(t *testing.T) {
 	w = c.openWrites(0)
 	w.send(1, putOf("a", "5"))
 	require.NoError(t, w.stream.CloseSend())
-	answers, err = w.drain()
+	results, err = w.drain()
 	require.ErrorIs(t, err, io.EOF)
-	require.Len(t, answers, 1)
-	requireApplied(t, answers[0])
+	require.Len(t, results, 1)
+	requireApplied(t, results[0])
 	eventually(t, "the stream goroutines to exit", func() bool { return streamGoroutines(t) == 0 })
 }
 
@@ -244,7 +248,7 @@ func TestWriteStreamLimits(t *testing.T) {
 		k := fmt.Sprint("key-", i)
 		keys[c.shardOf([]byte(k))] = k
 	}
-	goOn := c.stall(0, 1)
+	resume := c.stall(0, 1)
 	w := c.openWrites(0)
 	for i := range uint64(grpcapi.MaxStreamWrites - 1) {
 		w.send(i+1, putOf(keys[1], "v"))
@@ -254,12 +258,14 @@ func TestWriteStreamLimits(t *testing.T) {
 	r := w.recv()
 	require.EqualValues(t, 5000, r.GetId())
 	requireApplied(t, r)
-	eventually(t, "all writes to be in flight", func() bool { return c.nodes[0].underWay() == grpcapi.MaxStreamWrites-1 })
-	w.sendFor(6000, 20*time.Millisecond, putOf(keys[1], "v"))
+	eventually(t, "all writes to be in flight",
+		func() bool { return c.nodes[0].life.Requests.InFlight() == grpcapi.MaxStreamWrites-1 })
+	w.sendFor(6000, 500*time.Millisecond, putOf(keys[1], "v"))
 	r = w.recv()
 	require.EqualValues(t, 6000, r.GetId())
 	require.Equal(t, kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN, r.GetDetail().GetReason(), "the write must time out")
-	eventually(t, "the timed-out write to be released", func() bool { return c.nodes[0].underWay() == grpcapi.MaxStreamWrites-1 })
+	eventually(t, "the timed-out write to be released",
+		func() bool { return c.nodes[0].life.Requests.InFlight() == grpcapi.MaxStreamWrites-1 })
 	w.send(7000, putOf(keys[1], "v"))
 	w.send(7001, putOf(keys[2], "w"))
 	r = w.recv()
@@ -267,24 +273,25 @@ func TestWriteStreamLimits(t *testing.T) {
 	require.EqualValues(t, codes.ResourceExhausted, r.GetCode())
 	require.Equal(t, kvdv1.ErrorDetail_REASON_EXHAUSTED, r.GetDetail().GetReason())
 	require.NotZero(t, r.GetDetail().GetRetryAfterMs())
-	goOn()
+	resume()
 	for range grpcapi.MaxStreamWrites {
 		requireApplied(t, w.recv())
 	}
 	w.send(7001, putOf(keys[2], "w"))
 	requireApplied(t, w.recv())
-	eventually(t, "the burst's goroutines to end", func() bool { return streamGoroutines(t) <= grpcapi.MaxIdleWriters+2 })
+	eventually(t, "the burst's goroutines to end",
+		func() bool { return streamGoroutines(t) <= grpcapi.MaxIdleWriters+2 })
 
 	// A client that disconnects with writes in flight leaks no goroutines.
-	goOn = c.stall(0, 1)
+	resume = c.stall(0, 1)
 	for i := range uint64(100) {
 		w.send(i+1, putOf(keys[1], "x"))
 	}
-	eventually(t, "all writes to be in flight", func() bool { return c.nodes[0].underWay() == 100 })
+	eventually(t, "all writes to be in flight", func() bool { return c.nodes[0].life.Requests.InFlight() == 100 })
 	w.cancel()
 	eventually(t, "the stream goroutines to exit", func() bool { return streamGoroutines(t) == 0 })
-	require.Zero(t, c.nodes[0].underWay())
-	goOn()
+	require.Zero(t, c.nodes[0].life.Requests.InFlight())
+	resume()
 	eventually(t, "the proposed writes to be applied", func() bool {
 		g, err := c.get(keys[1])
 		return err == nil && string(g.GetValue()) == "x"
@@ -295,12 +302,12 @@ func TestWriteStreamLimits(t *testing.T) {
 func TestWriteStreamStop(t *testing.T) {
 	c := startCluster(t, 1, 1)
 	c.leaderOf(1)
-	goOn := c.stall(0, 1)
+	resume := c.stall(0, 1)
 	w, idle := c.openWrites(0), c.openWrites(0)
 	for i := range uint64(10) {
 		w.send(i+1, putOf("key", "v"))
 	}
-	eventually(t, "all writes to be in flight", func() bool { return c.nodes[0].underWay() == 10 })
+	eventually(t, "all writes to be in flight", func() bool { return c.nodes[0].life.Requests.InFlight() == 10 })
 	stopped := make(chan struct{})
 	go func() {
 		defer close(stopped)
@@ -313,10 +320,10 @@ func TestWriteStreamStop(t *testing.T) {
 			break
 		}
 	}
-	goOn()
-	answers, err := w.drain()
-	require.Len(t, answers, 10)
-	for _, r := range answers {
+	resume()
+	results, err := w.drain()
+	require.Len(t, results, 10)
+	for _, r := range results {
 		requireApplied(t, r)
 	}
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
@@ -341,8 +348,84 @@ func TestWriteStreamSlowClient(t *testing.T) {
 			}
 		}
 	}()
-	eventually(t, "answers", func() bool { return rpcCount(t, c.nodes[0], codes.InvalidArgument.String()) > 100 })
+	eventually(t, "results", func() bool { return rpcCount(t, c.nodes[0], codes.InvalidArgument.String()) > 100 })
 	require.LessOrEqual(t, streamGoroutines(t), grpcapi.MaxStreamWrites+grpcapi.MaxIdleWriters+2)
 	c.stopNode(0)
 	require.True(t, errors.Is(<-sent, io.EOF))
+}
+
+func openWriteStream(t testing.TB, c *testCluster, node int) kvdv1.KV_WriteClient {
+	s, err := c.kv(node).Write(testContext(t))
+	require.NoError(t, err)
+	_, err = s.Header()
+	require.NoError(t, err)
+	return s
+}
+
+func putFrame(id uint64, key, value string) *kvdv1.WriteFrame {
+	return &kvdv1.WriteFrame{
+		Id: id, Op: &kvdv1.WriteFrame_Put{
+			Put: &kvdv1.PutRequest{NamespaceId: 1, Key: []byte(key), Value: []byte(value)},
+		},
+	}
+}
+
+// When a node stops under load, exactly the acknowledged writes have been applied.
+func TestWriteStreamStopUnderLoad(t *testing.T) {
+	c := startCluster(t, 1, 2)
+	c.leaderOf(1)
+	c.leaderOf(2)
+	s, unread := openWriteStream(t, c, 0), openWriteStream(t, c, 0)
+	for i := range uint64(50) { // this client never reads its results
+		require.NoError(t, unread.Send(putFrame(i+1, fmt.Sprint("unread", i), "")))
+	}
+	sent := make(chan uint64, 1)
+	go func() {
+		id := uint64(1)
+		for ; s.Send(putFrame(id, fmt.Sprint("key", id), "")) == nil; id++ {
+		}
+		sent <- id
+	}()
+	done, rejected := map[uint64]bool{}, 0
+	stopped := make(chan time.Duration, 1)
+	var end error
+	for {
+		r, err := s.Recv()
+		if err != nil {
+			end = err
+			break
+		}
+		switch {
+		case r.GetResponse() != nil:
+			done[r.GetId()] = true
+		case codes.Code(r.GetCode()) == codes.Unavailable || codes.Code(r.GetCode()) == codes.ResourceExhausted:
+			rejected++
+		default:
+			require.Failf(t, "ambiguous write result", "%v", r)
+		}
+		if len(done) == 200 && r.GetResponse() != nil {
+			go func() {
+				began := time.Now()
+				ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+				defer cancel()
+				if err := c.nodes[0].Stop(ctx); err != nil {
+					t.Error(err)
+				}
+				stopped <- time.Since(began)
+			}()
+		}
+	}
+	require.Equal(t, codes.Unavailable, status.Code(end), "%v", end)
+	require.Less(t, <-stopped, 20*time.Second)
+	last := <-sent
+	require.NoError(t, c.conns[0].Close())
+	c.nodes[0] = nil
+	require.NoError(t, c.start(0))
+	for id := uint64(1); id <= last; id++ {
+		key := []byte(fmt.Sprint("key", id))
+		_, ok, err := c.nodes[0].shard(c.shardOf(key)).Store.Get(1, key)
+		require.NoError(t, err)
+		require.Equal(t, done[id], ok, "write %d", id)
+	}
+	t.Logf("%d applied, %d rejected, %d sent", len(done), rejected, last)
 }

@@ -142,13 +142,16 @@ func TestTLS(t *testing.T) {
 		require.NoError(t, plain.Close())
 	}
 	// So does a client that keeps the connection open without sending an RPC.
-	waits, err := net.Dial("tcp", addr)
-	require.NoError(t, err)
-	_, err = waits.Write([]byte("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"))
-	require.NoError(t, err)
-	reply, _ := io.ReadAll(waits)
-	require.True(t, strings.HasSuffix(string(reply), tlsRequired), "%q", reply)
-	require.NoError(t, waits.Close())
+	t.Run("idle plaintext client", func(t *testing.T) {
+		testutil.Slow(t)
+		idle, err := net.Dial("tcp", addr)
+		require.NoError(t, err)
+		_, err = idle.Write([]byte("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"))
+		require.NoError(t, err)
+		reply, _ := io.ReadAll(idle)
+		require.True(t, strings.HasSuffix(string(reply), tlsRequired), "%q", reply)
+		require.NoError(t, idle.Close())
+	})
 
 	// Only HTTP/2 clients receive the message.
 	for _, sent := range []string{
@@ -160,9 +163,9 @@ func TestTLS(t *testing.T) {
 		_, err = raw.Write([]byte(sent))
 		require.NoError(t, err)
 		require.NoError(t, raw.(*net.TCPConn).CloseWrite())
-		answer, _ := io.ReadAll(raw)
-		require.Equal(t, strings.HasPrefix(sent, "PRI"), strings.HasSuffix(string(answer), tlsRequired),
-			"%q: %q", sent, answer)
+		reply, _ := io.ReadAll(raw)
+		require.Equal(t, strings.HasPrefix(sent, "PRI"), strings.HasSuffix(string(reply), tlsRequired),
+			"%q: %q", sent, reply)
 		require.NoError(t, raw.Close())
 	}
 

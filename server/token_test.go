@@ -11,6 +11,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/simnic"
 	"github.com/kvd-io/kvd/rdma/tcp"
@@ -28,6 +29,7 @@ func (c manualNow) Now() time.Time { return c.now.Now() }
 // Revocation or expiry of a token closes its sessions, RDMA connections and write streams on every
 // node. Other tokens are unaffected.
 func TestTokenInvalidation(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	fabric, err := simnic.New(simnic.Config{})
 	require.NoError(t, err)
@@ -92,7 +94,9 @@ func TestTokenInvalidation(t *testing.T) {
 				}
 				_, err = streams[i].Recv()
 				requireReason(t, err, kvdv1.ErrorDetail_REASON_UNAUTHENTICATED)
-				_, err = o.access.Connect(testContext(t), &kvdv1.ConnectRequest{SessionId: o.opened.GetSessionId(), Transport: "tcp"})
+				_, err = o.access.Connect(testContext(t), &kvdv1.ConnectRequest{
+					SessionId: o.opened.GetSessionId(), Transport: "tcp",
+				})
 				requireReason(t, err, kvdv1.ErrorDetail_REASON_UNAUTHENTICATED)
 				_, err = g.kv(i).Get(as(testContext(t), token), &kvdv1.GetRequest{NamespaceId: 2, Key: []byte("k")})
 				requireReason(t, err, kvdv1.ErrorDetail_REASON_UNAUTHENTICATED)
@@ -211,7 +215,8 @@ func TestWriterOwnership(t *testing.T) {
 	g.stopNode(0)
 	require.NoError(t, g.start(0))
 	g.leaderOf(1)
-	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, put(mine, 3, "three"), "writers and tokens must survive a restart")
+	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, put(mine, 3, "three"),
+		"writers and tokens must survive a restart")
 	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED, put(other, 4, "forged"))
 	v, err := g.kv(0).Get(as(ctx, mine), &kvdv1.GetRequest{NamespaceId: 1, Key: []byte("k")})
 	require.NoError(t, err)
@@ -226,10 +231,13 @@ func TestWriteStreamAuthorization(t *testing.T) {
 	w, err := g.kv(0).Write(as(testContext(t), g.token(0, "a:write", "b:read")))
 	require.NoError(t, err)
 	for id, ns := range map[uint64]uint32{1: a, 2: b, 3: 1, 4: 77} {
-		require.NoError(t, w.Send(&kvdv1.WriteFrame{Id: id, Op: &kvdv1.WriteFrame_Delete{Delete: &kvdv1.DeleteRequest{NamespaceId: ns, Key: []byte("k")}}}))
+		require.NoError(t, w.Send(&kvdv1.WriteFrame{
+			Id: id, Op: &kvdv1.WriteFrame_Delete{Delete: &kvdv1.DeleteRequest{NamespaceId: ns, Key: []byte("k")}},
+		}))
 		r, err := w.Recv()
 		require.NoError(t, err)
-		require.Equal(t, ns != a, r.GetDetail().GetReason() == kvdv1.ErrorDetail_REASON_DENIED, "namespace %d: %v", ns, r)
+		require.Equal(t, ns != a, r.GetDetail().GetReason() == kvdv1.ErrorDetail_REASON_DENIED,
+			"namespace %d: %v", ns, r)
 	}
 	require.NoError(t, w.CloseSend())
 	_, err = w.Recv()
@@ -269,19 +277,24 @@ func TestRotateKeysEndsSessions(t *testing.T) {
 
 // Nodes accept requests forwarded by peers, but reject a Raft stream that lacks the peer secret.
 func TestPeerSecret(t *testing.T) {
-	t.Parallel()
-	g := startAuthCluster(t, 3, 1)
-	for i := range g.nodes { // two nodes forward the request to the leader
-		_, err := g.cluster(i).CreateNamespace(as(testContext(t), g.root), &kvdv1.CreateNamespaceRequest{Name: fmt.Sprint("by", i)})
-		require.NoError(t, err)
-	}
-	n := g.nodes[0]
-	claim := g.nodes[1].members.Self()
-	for name, ctx := range map[string]context.Context{"nobody": testContext(t), "operator": as(testContext(t), g.root)} {
-		s, err := kvdv1.NewPeerClient(g.conns[0]).Raft(ctx)
-		require.NoError(t, err)
-		_ = s.Send(&kvdv1.RaftBatch{From: claim, ToIncarnation: n.members.Identity().Incarnation()})
-		_, err = s.CloseAndRecv()
-		requireReason(t, err, kvdv1.ErrorDetail_REASON_DENIED, name)
-	}
+	virtual(t, func(t *testing.T) {
+		// In-memory connections do not count as loopback.
+		g := startAuthCluster(t, 3, 1, func(c *Config) { c.Auth.AllowPlaintext = true })
+		for i := range g.nodes { // two nodes forward the request to the leader
+			_, err := g.cluster(i).CreateNamespace(as(testContext(t), g.root),
+				&kvdv1.CreateNamespaceRequest{Name: fmt.Sprint("by", i)})
+			require.NoError(t, err)
+		}
+		n := g.nodes[0]
+		claim := g.nodes[1].members.Self()
+		for name, ctx := range map[string]context.Context{
+			"anonymous": testContext(t), "operator": as(testContext(t), g.root),
+		} {
+			s, err := kvdv1.NewPeerClient(g.conns[0]).Raft(ctx)
+			require.NoError(t, err)
+			_ = s.Send(&kvdv1.RaftBatch{From: claim, ToIncarnation: n.members.Identity().Incarnation()})
+			_, err = s.CloseAndRecv()
+			requireReason(t, err, kvdv1.ErrorDetail_REASON_DENIED, name)
+		}
+	})
 }

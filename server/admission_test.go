@@ -13,15 +13,10 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/admission"
-	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
-	"github.com/kvd-io/kvd/server/internal/meta"
 )
-
-func testToken(id string, grants ...*kvdv1.Grant) auth.Principal {
-	return auth.Principal{Token: &meta.Token{Record: &kvdv1.TokenRecord{Info: &kvdv1.TokenInfo{Id: id, Name: id, Grants: grants}}}}
-}
 
 // A token that exhausts its share leaves capacity for others, and its requests succeed again once
 // the load drops.
@@ -38,7 +33,7 @@ func TestOverload(t *testing.T) {
 	require.NoError(t, put(hog, "first"))
 	n := g.nodes[0]
 	n.limiter.SetLimits(admission.Cost{Requests: 8, Bytes: 1 << 20, Streams: 8})
-	goOn := g.stall(0, 1)
+	resume := g.stall(0, 1)
 	held := make(chan error, 4)
 	for i := range 4 {
 		go func() { held <- put(hog, fmt.Sprintf("held-%d", i)) }()
@@ -46,7 +41,7 @@ func TestOverload(t *testing.T) {
 	eventually(t, "four requests in flight", func() bool {
 		return n.limiter.InUse().Requests == 4
 	})
-	err := put(hog, "refused")
+	err := put(hog, "rejected")
 	require.Positive(t, requireReason(t, err, kvdv1.ErrorDetail_REASON_EXHAUSTED).GetRetryAfterMs())
 	hogID, _ := hashToken(t, hog)
 	require.ErrorContains(t, err, hogID)
@@ -56,7 +51,9 @@ func TestOverload(t *testing.T) {
 	// A streamed write counts like a unary request.
 	w, err := g.kv(0).Write(as(ctx, hog))
 	require.NoError(t, err)
-	require.NoError(t, w.Send(&kvdv1.WriteFrame{Id: 1, Op: &kvdv1.WriteFrame_Put{Put: &kvdv1.PutRequest{NamespaceId: id, Key: []byte("k")}}}))
+	require.NoError(t, w.Send(&kvdv1.WriteFrame{
+		Id: 1, Op: &kvdv1.WriteFrame_Put{Put: &kvdv1.PutRequest{NamespaceId: id, Key: []byte("k")}},
+	}))
 	r, err := w.Recv()
 	require.NoError(t, err)
 	require.Equal(t, kvdv1.ErrorDetail_REASON_EXHAUSTED, r.GetDetail().GetReason())
@@ -79,11 +76,11 @@ func TestOverload(t *testing.T) {
 	_, err = healthpb.NewHealthClient(g.conns[0]).Check(ctx, &healthpb.HealthCheckRequest{})
 	require.NoError(t, err)
 
-	goOn()
+	resume()
 	for range 4 {
 		require.NoError(t, <-held)
 	}
-	require.NoError(t, put(hog, "refused"))
+	require.NoError(t, put(hog, "rejected"))
 	for _, cancel := range opened {
 		cancel()
 	}
@@ -94,6 +91,7 @@ func TestOverload(t *testing.T) {
 // Clients that never read their write results or list pages do not block other clients of the
 // shard.
 func TestSlowClientIsolation(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	c := startCluster(t, 1, 1)
 	c.leaderOf(1)
@@ -102,7 +100,9 @@ func TestSlowClientIsolation(t *testing.T) {
 	ctx := t.Context()
 	value := make([]byte, 512<<10)
 	for i := range 8 {
-		_, err := c.kv(0).Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: fmt.Appendf(nil, "large-%d", i), Value: value})
+		_, err := c.kv(0).Put(ctx, &kvdv1.PutRequest{
+			NamespaceId: 1, Key: fmt.Appendf(nil, "large-%d", i), Value: value,
+		})
 		require.NoError(t, err)
 	}
 	// The slow client uses minimal flow control windows and never reads.

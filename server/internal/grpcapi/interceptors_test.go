@@ -1,0 +1,262 @@
+package grpcapi
+
+import (
+	"bytes"
+	"context"
+	"encoding/binary"
+	"fmt"
+	"io"
+	"log/slog"
+	"maps"
+	"net"
+	"runtime"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/stretchr/testify/require"
+	"golang.org/x/net/http2"
+	"golang.org/x/net/http2/hpack"
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/status"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/logutil"
+	"github.com/kvd-io/kvd/internal/test/memnet"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/server/internal/admission"
+	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/membership"
+	"github.com/kvd-io/kvd/server/internal/peer"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/session"
+)
+
+// fixture is a Server without a backend, like that of a node that is starting.
+type fixture struct {
+	*Server
+	conn    *grpc.ClientConn
+	dial    func(context.Context, string) (net.Conn, error)
+	metrics *prometheus.Registry
+	log     bytes.Buffer
+}
+
+func newFixture(t *testing.T, mode auth.Mode) *fixture {
+	var network memnet.Network
+	addr := network.FreeAddr()
+	l, err := network.Listen("tcp", addr)
+	require.NoError(t, err)
+	f := &fixture{metrics: prometheus.NewRegistry()}
+	f.dial = func(ctx context.Context, _ string) (net.Conn, error) { return network.Dial(ctx, addr) }
+	log := slog.New(slog.NewTextHandler(&f.log, nil))
+	life := lifecycle.New(log)
+	f.Server = New(Config{
+		Auth:     &auth.Authenticator{Config: auth.Config{Mode: mode}, PeerHosts: func() []string { return nil }},
+		Limiter:  admission.NewLimiter(admission.DefaultLimits),
+		Members:  membership.New(membership.Config{Life: life, Clock: clock.System, Logger: log}),
+		Sessions: &session.Manager{},
+		Life:     life, Clock: clock.System, Logger: log, Metrics: f.metrics,
+	})
+	f.Serve(l)
+	f.conn, err = grpc.NewClient("passthrough:///"+addr,
+		grpc.WithContextDialer(f.dial), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	require.NoError(t, err)
+	t.Cleanup(func() {
+		require.NoError(t, f.conn.Close())
+		life.Cancel()
+		f.Stop()
+		life.Wait()
+	})
+	return f
+}
+
+// call sends an empty request to a unary or streaming method.
+func (f *fixture) call(ctx context.Context, method string) error {
+	return f.conn.Invoke(ctx, method, &kvdv1.StatusRequest{}, &kvdv1.StatusRequest{})
+}
+
+func TestEveryMethodHasARule(t *testing.T) {
+	f := newFixture(t, auth.ModeOff)
+	var served []string
+	for service, info := range f.grpc.GetServiceInfo() {
+		for _, m := range info.Methods {
+			method := "/" + service + "/" + m.Name
+			require.NotZero(t, rules[method].audience, "%s has no rule", method)
+			served = append(served, method)
+		}
+	}
+	require.ElementsMatch(t, served, slices.Collect(maps.Keys(rules)))
+	_, err := f.authenticate(t.Context(), rule{})
+	require.Equal(t, kvdv1.ErrorDetail_REASON_DENIED, rpcerr.ReasonOf(err))
+}
+
+func TestRequestsDuringStartup(t *testing.T) {
+	f := newFixture(t, auth.ModeOff)
+	for method, r := range rules {
+		if !r.duringStartup {
+			require.Equal(t, kvdv1.ErrorDetail_REASON_NOT_READY, rpcerr.ReasonOf(f.call(t.Context(), method)), method)
+		}
+	}
+	require.NoError(t, f.call(t.Context(), kvdv1.Cluster_Status_FullMethodName))
+}
+
+// Every failure is counted, but a client that guesses tokens cannot flood the log.
+func TestAuthFailures(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, auth.ModeTokens)
+		for range 100 {
+			err := f.call(t.Context(), kvdv1.KV_Get_FullMethodName)
+			require.Equal(t, kvdv1.ErrorDetail_REASON_UNAUTHENTICATED, rpcerr.ReasonOf(err))
+		}
+		synctest.Wait()
+		require.Equal(t, logutil.Burst, strings.Count(f.log.String(), kvdv1.KV_Get_FullMethodName))
+		families, err := f.metrics.Gather()
+		require.NoError(t, err)
+		require.Equal(t, "kvd_auth_failures_total", families[0].GetName())
+		require.EqualValues(t, 100, families[0].GetMetric()[0].GetCounter().GetValue())
+	})
+}
+
+// An unauthenticated caller must send its request promptly, but may then keep its stream open.
+func TestUnauthenticatedTimeout(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, auth.ModeTokens)
+		_, err := f.conn.NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true},
+			healthpb.Health_Watch_FullMethodName)
+		require.NoError(t, err)
+		_, err = healthpb.NewHealthClient(f.conn).Watch(t.Context(), &healthpb.HealthCheckRequest{})
+		require.NoError(t, err)
+		time.Sleep(unauthenticatedTimeout - time.Second)
+		require.EqualValues(t, 2, f.unauthenticatedLimiter.InUse().Streams)
+		require.Zero(t, f.cfg.Limiter.InUse(), "health watchers must not use the capacity of clients")
+		time.Sleep(2 * time.Second)
+		require.EqualValues(t, 1, f.unauthenticatedLimiter.InUse().Streams)
+	})
+}
+
+// sendPartialRequests sends the beginning of a large request on many streams, without a token.
+func (f *fixture) sendPartialRequests(t *testing.T, method string, streams, part int) {
+	conn, err := f.dial(t.Context(), "")
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = conn.Close() })
+	_, err = io.WriteString(conn, http2.ClientPreface)
+	require.NoError(t, err)
+	fr := http2.NewFramer(conn, conn)
+	var mu sync.Mutex
+	require.NoError(t, fr.WriteSettings())
+	pinged := make(chan struct{})
+	go func() {
+		for {
+			f, err := fr.ReadFrame()
+			if err != nil {
+				return
+			}
+			mu.Lock()
+			switch f := f.(type) {
+			case *http2.SettingsFrame:
+				if !f.IsAck() {
+					_ = fr.WriteSettingsAck()
+				}
+			case *http2.PingFrame:
+				if f.IsAck() {
+					close(pinged)
+				} else {
+					_ = fr.WritePing(true, f.Data)
+				}
+			}
+			mu.Unlock()
+		}
+	}()
+	var block bytes.Buffer
+	enc := hpack.NewEncoder(&block)
+	chunk := make([]byte, 16<<10)
+	for i := range streams {
+		block.Reset()
+		for _, h := range [][2]string{
+			{":method", "POST"}, {":scheme", "http"}, {":path", method}, {":authority", "x"},
+			{"content-type", "application/grpc"}, {"te", "trailers"},
+		} {
+			require.NoError(t, enc.WriteField(hpack.HeaderField{Name: h[0], Value: h[1]}))
+		}
+		id := uint32(2*i + 1)
+		mu.Lock()
+		require.NoError(t, fr.WriteHeaders(http2.HeadersFrameParam{
+			StreamID: id, BlockFragment: block.Bytes(), EndHeaders: true,
+		}))
+		mu.Unlock()
+		head := binary.BigEndian.AppendUint32([]byte{0}, peer.MaxMessageBytes-1)
+		for sent := 0; sent < part; sent += len(chunk) {
+			copy(chunk, head)
+			head = nil
+			mu.Lock()
+			err := fr.WriteData(id, false, chunk)
+			mu.Unlock()
+			require.NoError(t, err)
+		}
+	}
+	mu.Lock()
+	require.NoError(t, fr.WritePing(false, [8]byte{}))
+	mu.Unlock()
+	<-pinged // the server has processed all earlier frames
+}
+
+// heapMiB returns the size of the live heap.
+func heapMiB() uint64 {
+	runtime.GC()
+	runtime.GC()
+	var m runtime.MemStats
+	runtime.ReadMemStats(&m)
+	return m.HeapAlloc >> 20
+}
+
+// A rejected request retains no memory, however distant its deadline.
+func TestRejectedRequestsRetainNoMemory(t *testing.T) {
+	testutil.Slow(t)
+	f := newFixture(t, auth.ModeTokens)
+	ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
+	defer cancel()
+	var calls errgroup.Group
+	before := heapMiB()
+	for range 16 {
+		calls.Go(func() error {
+			for range 2000 {
+				if err := f.call(ctx, kvdv1.KV_Get_FullMethodName); status.Code(err) != codes.Unauthenticated {
+					return fmt.Errorf("expected Unauthenticated, got %w", err)
+				}
+			}
+			return nil
+		})
+	}
+	require.NoError(t, calls.Wait())
+	testutil.Eventually(t, "the memory to be freed (a leak would be 9 MiB)",
+		func() bool { return heapMiB() <= before+4 })
+}
+
+// gRPC buffers a partial request before interceptors run. Unauthenticated clients must not be able
+// to exhaust memory that way.
+func TestUnauthenticatedRequestsAreNotBuffered(t *testing.T) {
+	testutil.Slow(t)
+	f := newFixture(t, auth.ModeTokens)
+	before := heapMiB()
+	f.sendPartialRequests(t, kvdv1.KV_Put_FullMethodName, 24, 8<<20)
+	require.Less(t, heapMiB(), before+64, "MiB")
+	w, err := healthpb.NewHealthClient(f.conn).Watch(t.Context(), &healthpb.HealthCheckRequest{
+		Service: strings.Repeat("x", maxUnauthenticatedBytes),
+	})
+	require.NoError(t, err)
+	_, err = w.Recv()
+	require.Equal(t, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, rpcerr.ReasonOf(err))
+	// Health checks need no token, so partial ones are dropped after a timeout.
+	f.sendPartialRequests(t, healthpb.Health_Check_FullMethodName, 24, 8<<20)
+	testutil.Eventually(t, "the partial requests to be freed", func() bool { return heapMiB() < before+64 })
+}
