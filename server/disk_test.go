@@ -41,15 +41,15 @@ func (r *fakeDisk) GetDiskUsage(string) (vfs.DiskUsage, error) {
 	return vfs.DiskUsage{AvailBytes: left, TotalBytes: 1 << 40}, nil
 }
 
-// fillDisk makes the simulated disk of n full until the test ends.
-func fillDisk(t *testing.T, n *Node) {
+// fillDisk makes the simulated disk of n full until restore is called.
+func fillDisk(t *testing.T, n *Node) (restore func()) {
 	setFree := func(bytes uint64) {
 		n.cfg.FS.(*fakeDisk).free.Store(bytes)
 		_, err := n.disk.Refresh()
 		require.NoError(t, err)
 	}
 	setFree(0)
-	t.Cleanup(func() { setFree(1 << 40) })
+	return func() { setFree(1 << 40) }
 }
 
 // withFakeDisk gives a node a disk with the given number of free bytes.

@@ -5,8 +5,6 @@ import (
 	"context"
 	"fmt"
 	"math"
-	"runtime"
-	"sync"
 	"testing"
 	"time"
 
@@ -105,7 +103,7 @@ func TestReasons(t *testing.T) {
 		})
 		step("read only", func() {
 			for _, n := range c.nodes { // on all nodes, or leadership would move
-				fillDisk(t, n)
+				defer fillDisk(t, n)()
 			}
 			_, err := at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key})
 			require.NotZero(t, requireReason(t, err, kvdv1.ErrorDetail_REASON_READ_ONLY).GetRetryAfterMs())
@@ -118,7 +116,7 @@ func TestReasons(t *testing.T) {
 			require.Equal(t, "value", string(g.GetValue()))
 		})
 		step("read-only follower", func() {
-			fillDisk(t, c.nodes[follower])
+			defer fillDisk(t, c.nodes[follower])()
 			at := kvdv1.NewKVClient(c.conns[follower])
 			_, err := at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key})
 			require.Equal(t, c.nodes[leader].members.NodeID(),
@@ -298,59 +296,6 @@ func TestLargeValues(t *testing.T) {
 			return err == nil && ok && bytes.Equal(v.Data, value)
 		})
 	}
-}
-
-// Get and List check the served term again after reading. While the term keeps changing, some reads
-// must fail.
-func TestReadsRecheckTerm(t *testing.T) {
-	if was := runtime.GOMAXPROCS(0); was == 1 { // the term must change between the two checks
-		runtime.GOMAXPROCS(2)
-		defer runtime.GOMAXPROCS(was)
-	}
-	c := startCluster(t, 1, 1)
-	ctx := testContext(t)
-	c.leaderOf(1)
-	kv := c.kv(0)
-	_, err := kv.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key")})
-	require.NoError(t, err)
-	sh := c.nodes[0].shard(1)
-	term := sh.ServedTerm()
-	stop := make(chan struct{})
-	var flips sync.WaitGroup
-	flips.Go(func() {
-		for i := uint64(0); ; i++ {
-			select {
-			case <-stop:
-				sh.Record.SetServedTerm(term)
-				return
-			default:
-				sh.Record.SetServedTerm(term + i%2)
-				runtime.Gosched()
-			}
-		}
-	})
-	rejected := func(call func() error) func() bool {
-		return func() bool {
-			err := call()
-			if err == nil {
-				return false
-			}
-			requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER)
-			return true
-		}
-	}
-	eventually(t, "a rejected Get", rejected(func() error {
-		_, err := kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: []byte("key")})
-		return err
-	}))
-	eventually(t, "a rejected List", rejected(func() error {
-		_, err := kv.List(ctx, &kvdv1.ListRequest{NamespaceId: 1, Shard: 1})
-		return err
-	}))
-	close(stop)
-	flips.Wait()
-	_, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: []byte("key")})
-	require.NoError(t, err)
 }
 
 const (

@@ -189,3 +189,30 @@ func TestExpireIsFair(t *testing.T) {
 	f.Expire(t.Context())
 	require.Zero(t, f.storedKeys(1), "one call must clear the backlog if time permits")
 }
+
+// hookContext calls onDone whenever an operation is about to wait.
+type hookContext struct {
+	context.Context
+	onDone func()
+}
+
+func (c hookContext) Done() <-chan struct{} {
+	c.onDone()
+	return c.Context.Done()
+}
+
+// A linearizable read fails if the served term changes while the read is in flight.
+func TestReadsRecheckTerm(t *testing.T) {
+	f, key := newFixture(t), []byte("key")
+	r := f.cfg.Replicas.Get(f.ShardOf(key))
+	ctx := hookContext{t.Context(), func() { r.Record.SetServedTerm(r.ServedTerm() + 1) }}
+	get := &kvdv1.GetRequest{NamespaceId: 1, Key: key}
+	for name, err := range map[string]error{
+		"Get":      errOf(f.Get(ctx, admin, get)),
+		"List":     errOf(f.List(ctx, admin, &kvdv1.ListRequest{NamespaceId: 1, Shard: r.Number})),
+		"Snapshot": errOf(f.Snapshot(ctx, admin, r.Number)),
+	} {
+		require.Equal(t, kvdv1.ErrorDetail_REASON_NOT_LEADER, rpcerr.ReasonOf(err), name)
+	}
+	require.NoError(t, errOf(f.Get(t.Context(), admin, get)))
+}

@@ -54,7 +54,7 @@ func (c *Client) Import(ctx context.Context, req *kvdv1.ImportClusterRequest) (*
 		case have != nil && !sameNamespace(have, ns):
 			return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS,
 				"namespace %s exists with different settings than in the backup; restore into an empty cluster",
-					ns.GetName())
+				ns.GetName())
 		case have != nil:
 			continue
 		}
@@ -66,7 +66,7 @@ func (c *Client) Import(ctx context.Context, req *kvdv1.ImportClusterRequest) (*
 	if have := c.Namespaces.Count(); have+len(namespaces) > maxNamespaces {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED,
 			"cluster has %d namespaces and importing %d more would exceed the limit of %d", have, len(namespaces),
-				maxNamespaces)
+			maxNamespaces)
 	}
 	tokens, err := c.tokensToImport(req.GetTokens())
 	if err != nil {
@@ -97,7 +97,7 @@ func sameNamespace(a, b *kvdv1.NamespaceInfo) bool {
 func tokenConflict(rec *kvdv1.TokenRecord) error {
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS,
 		"a different token with name %s or ID %s already exists; revoke it first", rec.GetInfo().GetName(),
-			rec.GetInfo().GetId())
+		rec.GetInfo().GetId())
 }
 
 // tokensToImport validates recs and returns those that are neither present nor expired.
