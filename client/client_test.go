@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/stretchr/testify/require"
 )
 
@@ -64,7 +65,7 @@ func TestInvalidRequests(t *testing.T) {
 			"empty key":      func() error { _, err := f.c.Get(ctx, nil); return err },
 			"long key":       func() error { _, err := f.c.Get(ctx, make([]byte, 4097)); return err },
 			"put empty key":  func() error { _, err := f.c.Put(ctx, nil, nil); return err },
-			"large value":    func() error { _, err := f.c.Put(ctx, []byte("k"), make([]byte, 1<<20+1)); return err },
+			"reserved key":   func() error { _, err := f.c.Put(ctx, layout.ChunkKey(layout.ValueID{}, 0), nil); return err },
 			"negative TTL":   func() error { _, err := f.c.Put(ctx, []byte("k"), nil, TTL(-1)); return err },
 			"contradiction":  func() error { _, err := f.c.Put(ctx, []byte("k"), nil, IfAbsent(), IfVersion(3)); return err },
 			"delete absent":  func() error { _, err := f.c.Delete(ctx, []byte("k"), IfAbsent()); return err },

@@ -27,6 +27,9 @@ var (
 	// ErrTooSmall means that the value does not fit in the Buffer. A [*TooSmallError] carries its
 	// size.
 	ErrTooSmall = errors.New("buffer too small")
+	// ErrChanged means that the version being read was replaced or deleted and is no longer
+	// available. Open the key again to read its current value.
+	ErrChanged = errors.New("value changed during the read")
 	// ErrUnknownNamespace means that the namespace does not exist.
 	ErrUnknownNamespace = conn.ErrUnknownNamespace
 	// ErrAlreadyExists means that a namespace or token name is taken.

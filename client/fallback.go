@@ -63,6 +63,9 @@ func (r *readCall) overGRPC(why reason) (Value, error) {
 	if v.Expires != (time.Time{}) && !v.Expires.After(r.c.cfg.Clock.Now()) {
 		return Value{}, ErrNotFound
 	}
+	if m := resp.GetManifest(); len(m) > 0 {
+		return Value{}, foundManifest(r.key, m, v.Version, resp.GetExpiresUnixMs())
+	}
 	return v, nil
 }
 

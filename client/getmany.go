@@ -371,6 +371,9 @@ func (m *multiGet) complete(it *multiGetItem) bool {
 		if it.ver == 0 {
 			r.cacheObject(s, it.at, it.gen)
 		}
+		if r.object.Flags&layout.FlagManifest != 0 {
+			return false
+		}
 		res.Value, res.Err = r.accept(s)
 		return true
 	case expired:

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"container/heap"
 	"context"
+	"errors"
 	"fmt"
 	"iter"
 
@@ -39,7 +40,9 @@ func (c *Client) List(ctx context.Context, prefix []byte, opts ...ListOption) it
 		heap.Init(&pages)
 		for n := 0; len(pages) > 0 && (o.limit <= 0 || n < o.limit); n++ {
 			p := pages[0]
-			if !yield(p.items[0], nil) {
+			if it, err := c.withValue(ctx, p.items[0], o); errors.Is(err, ErrNotFound) {
+				n-- // deleted since the page was read
+			} else if !yield(it, err) || err != nil {
 				return
 			}
 			p.items = p.items[1:]
@@ -179,7 +182,7 @@ func (p *pager) take(resp *kvdv1.ListResponse) {
 	for _, it := range resp.GetItems() {
 		p.items = append(p.items, Item{
 			Key: it.GetKey(), Value: it.GetValue(), Version: it.GetVersion(),
-			Size: int64(it.GetSize()), Expires: expires(it.GetExpiresUnixMs()),
+			Size: int64(it.GetSize()), Expires: expires(it.GetExpiresUnixMs()), manifest: it.GetManifest(),
 		})
 	}
 	// Resume from LastKey, which is set even if every key in the page had expired.

@@ -67,6 +67,8 @@ type Item struct {
 	Version uint64
 	Size    int64     // size of the value in bytes
 	Expires time.Time // zero if the value does not expire
+
+	manifest []byte // set if the value is stored as chunks
 }
 
 // ListOption configures a List call.

@@ -44,6 +44,7 @@ type readCall struct {
 	key         []byte
 	dst         []byte
 	buf         *Buffer // used instead of dst if not nil
+	borrow      bool    // return data that aliases g instead of copying it
 	consistency Consistency
 	lag         lagBound
 
@@ -70,7 +71,8 @@ const (
 )
 
 // Get reads a key into newly allocated memory. It returns [ErrNotFound] if the key does not exist
-// and [ErrUnavailable] if the read does not complete before the deadline.
+// and [ErrUnavailable] if the read does not complete before the deadline. To read a large value in
+// bounded memory, use [Client.Open].
 func (c *Client) Get(ctx context.Context, key []byte, opts ...ReadOption) (Value, error) {
 	return c.GetInto(ctx, key, nil, opts...)
 }
@@ -86,6 +88,17 @@ func (c *Client) GetInto(ctx context.Context, key, dst []byte, opts ...ReadOptio
 
 // getInto reads into dst or buf. usable is the result of buf.begin.
 func (c *Client) getInto(
+	ctx context.Context, key, dst []byte, buf *Buffer, usable bool, opts []ReadOption,
+) (Value, error) {
+	v, err := c.getStored(ctx, key, dst, buf, usable, opts)
+	if large, ok := err.(*chunked); ok {
+		return c.getChunked(ctx, large, dst, buf)
+	}
+	return v, err
+}
+
+// getStored is like getInto but does not follow a manifest, which it returns as a *chunked error.
+func (c *Client) getStored(
 	ctx context.Context, key, dst []byte, buf *Buffer, usable bool, opts []ReadOption,
 ) (Value, error) {
 	consistency, lag := c.readOptions(opts)
@@ -138,6 +151,8 @@ func (c *Client) checkKey(key []byte) error {
 		return fmt.Errorf("%w: empty key: keys must be 1 to %d bytes", ErrInvalid, c.keyLimit())
 	case len(key) > layout.MaxKeySize || limit > 0 && len(key) > limit:
 		return fmt.Errorf("%w: key of %d bytes exceeds the limit of %d", ErrInvalid, len(key), c.keyLimit())
+	case layout.IsChunkKey(key):
+		return fmt.Errorf("%w: keys that start with %d 0xff bytes are reserved", ErrInvalid, len(layout.ChunkPrefix))
 	}
 	return nil
 }
@@ -495,6 +510,12 @@ func (r *readCall) confirmedAbsent(rt *route) verdict {
 func (r *readCall) accept(s *session) (Value, error) {
 	r.countGet(s)
 	storeMax(&r.g.sh.index, r.object.Version)
+	switch o := &r.object; {
+	case o.Flags&layout.FlagManifest != 0:
+		return Value{}, foundManifest(r.key, o.Value, o.Version, o.Expiry)
+	case r.borrow:
+		return Value{Data: o.Value}, nil
+	}
 	return r.deliver(r.object.Value, r.object.Version, r.object.Expiry)
 }
 

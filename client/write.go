@@ -1,6 +1,8 @@
 package client
 
 import (
+	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -8,6 +10,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/upload"
 	"github.com/kvd-io/kvd/client/internal/writer"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -15,16 +18,29 @@ import (
 // Put stores a value and returns its version. It returns [ErrConflict] if a precondition fails or
 // an immutable key has a different value. After [ErrOutcomeUnknown] the write may have been
 // applied; after [ErrUnavailable], [ErrExhausted] or [ErrInvalid] it was not.
+//
+// The value may have any size. To stream it, use [Client.Create].
 func (c *Client) Put(ctx context.Context, key, value []byte, opts ...WriteOption) (version uint64, err error) {
 	o, err := mergeWriteOptions(opts)
 	if err == nil {
-		err = c.checkWrite(key, value)
+		err = c.checkKey(key)
 	}
 	if err != nil {
 		return 0, fmt.Errorf("put: %w", err)
 	}
+	if len(value) <= c.inlineLimit() {
+		return c.put(ctx, key, value, false, o)
+	}
+	w := &Writer{c: c, ctx: ctx, key: bytes.Clone(key), opt: o}
+	_, _ = w.Write(value) // Close returns any error
+	err = w.Close()
+	return w.info.Version, err
+}
+
+// put writes an inline value or commits the manifest of an upload.
+func (c *Client) put(ctx context.Context, key, value []byte, manifest bool, o WriteOption) (uint64, error) {
 	req := &kvdv1.PutRequest{
-		NamespaceId: c.cluster().namespace, Key: key, Value: value,
+		NamespaceId: c.cluster().namespace, Key: key, Value: value, Manifest: manifest,
 		Precondition: o.precondition(), TtlMs: uint64((o.ttl + time.Millisecond - 1) / time.Millisecond),
 	}
 	w := c.newWrite("put", key, o)
@@ -80,18 +96,9 @@ func (o WriteOption) precondition() *kvdv1.Precondition {
 	return &kvdv1.Precondition{IfAbsent: o.ifAbsent, IfVersion: o.ifVersion}
 }
 
-func (c *Client) checkWrite(key, value []byte) error {
-	if err := c.checkKey(key); err != nil {
-		return err
-	}
-	limit := layout.MaxObjectSize - layout.HeaderSize - len(key)
-	if k := c.cluster(); k.maxValue > 0 {
-		limit = min(limit, k.maxValue)
-	}
-	if len(value) > limit {
-		return fmt.Errorf("%w: value of %d bytes exceeds the limit of %d", ErrInvalid, len(value), limit)
-	}
-	return nil
+// inlineLimit returns the size in bytes of the largest value that is not split into chunks.
+func (c *Client) inlineLimit() int {
+	return cmp.Or(c.cluster().maxValue, layout.ChunkSize)
 }
 
 // writeCall holds the state of one Put or Delete across all of its attempts.
@@ -201,6 +208,8 @@ func (w *writeCall) outcome(resp *kvdv1.WriteResponse, from *node) (uint64, erro
 		})
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND:
 		return 0, fmt.Errorf("%s: %w", w.op, ErrNotFound)
+	case kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED:
+		return 0, fmt.Errorf("%s: %w", w.op, upload.ErrExpired)
 	default:
 		return 0, fmt.Errorf("%s: %w: unrecognized write outcome %v", w.op, ErrIncompatible, resp.GetOutcome())
 	}

@@ -7,6 +7,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/server/internal/kv"
 	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/sweeper"
 )
 
 type (
@@ -63,8 +64,13 @@ func (n *Node) openServices() {
 	n.kv = kv.New(kv.Config{
 		Manifest: n.members.Manifest(), BootID: n.bootID,
 		MaxValueBytes: n.cfg.MaxValueBytes, ArenaBytes: n.cfg.ArenaBytes, WriterTTL: n.cfg.WriterTTL,
-		Replicas: n.replicas, Namespaces: n.metaClient, Disk: n.disk, Limiter: n.limiter,
+		UploadTTL: n.cfg.ChunkGrace,
+		Replicas:  n.replicas, Namespaces: n.metaClient, Disk: n.disk, Limiter: n.limiter,
 		Life: n.life, Clock: n.cfg.Clock, Logger: n.log, Metrics: n.metrics.registry,
 	})
+	n.sweeper = sweeper.New(sweeper.RaftCluster{
+		Self: n.members.NodeID(), Replicas: n.replicas, KV: n.kv, Shards: n.shardMap, Dial: n.peers.ConnTo,
+		Life: n.life, Clock: n.cfg.Clock,
+	}, n.cfg.Clock, n.cfg.ChunkGrace)
 	n.api.Attach(grpcapi.Backend{KV: n.kv, Host: n.host, Arena: n.arena})
 }

@@ -159,12 +159,16 @@ var (
 
 // allowedCallers lists the callers that each method must accept.
 var allowedCallers = map[string][]string{
-	kvdv1.KV_Get_FullMethodName:        readers,
-	kvdv1.KV_List_FullMethodName:       readers,
-	kvdv1.KV_Put_FullMethodName:        writers,
-	kvdv1.KV_Delete_FullMethodName:     writers,
-	kvdv1.KV_Write_FullMethodName:      writers,
-	kvdv1.KV_OpenWriter_FullMethodName: append([]string{whoOtherNamespace}, writers...),
+	kvdv1.KV_Get_FullMethodName:           readers,
+	kvdv1.KV_List_FullMethodName:          readers,
+	kvdv1.KV_Put_FullMethodName:           writers,
+	kvdv1.Uploads_Abort_FullMethodName:    writers,
+	kvdv1.Uploads_Renew_FullMethodName:    writers,
+	kvdv1.Uploads_PutChunk_FullMethodName: writers,
+	kvdv1.Uploads_Begin_FullMethodName:    writers,
+	kvdv1.KV_Delete_FullMethodName:        writers,
+	kvdv1.KV_Write_FullMethodName:         writers,
+	kvdv1.KV_OpenWriter_FullMethodName:    append([]string{whoOtherNamespace}, writers...),
 
 	kvdv1.Access_OpenSession_FullMethodName: append([]string{whoWrites}, readers...),
 	// These methods use a session opened by whoReads.
@@ -186,6 +190,7 @@ var allowedCallers = map[string][]string{
 	kvdv1.Cluster_RotateKeys_FullMethodName:      {whoAdmin, whoOperates, whoRoot},
 
 	kvdv1.Backup_OpenExport_FullMethodName:    operators,
+	kvdv1.Uploads_Hold_FullMethodName:         operators,
 	kvdv1.Backup_ReadExport_FullMethodName:    operators,
 	kvdv1.Backup_CloseExport_FullMethodName:   operators,
 	kvdv1.Backup_Import_FullMethodName:        operators,
@@ -207,6 +212,7 @@ var allowedCallers = map[string][]string{
 	kvdv1.Peer_Replica_FullMethodName:          {whoNode, whoForwards},
 	kvdv1.Peer_GetReplicaStats_FullMethodName:  {whoNode, whoForwards},
 	kvdv1.Peer_Configuration_FullMethodName:    {whoNode, whoForwards},
+	kvdv1.Uploads_FindReleased_FullMethodName:  {whoNode, whoForwards},
 	kvdv1.Peer_Join_FullMethodName:             {whoNode, whoForwards},
 
 	healthpb.Health_Check_FullMethodName: everyone,
@@ -342,8 +348,19 @@ func callMethod(
 		healthpb.NewHealthClient(conn)
 	nodes := kvdv1.NewPeerClient(conn)
 	k, id := []byte(key), s.opened.GetSessionId()
+	uploads, upload := kvdv1.NewUploadsClient(conn), []byte{3: 1, 15: 0}
 	var err error
 	switch method {
+	case kvdv1.Uploads_Begin_FullMethodName:
+		_, err = uploads.Begin(ctx, &kvdv1.BeginUploadRequest{NamespaceId: namespace, Key: k})
+	case kvdv1.Uploads_PutChunk_FullMethodName:
+		_, err = uploads.PutChunk(ctx, &kvdv1.PutChunkRequest{NamespaceId: namespace, Id: upload})
+	case kvdv1.Uploads_Renew_FullMethodName, kvdv1.Uploads_Abort_FullMethodName:
+		err = conn.Invoke(ctx, method, &kvdv1.UploadRequest{NamespaceId: namespace, Key: k, Id: upload}, &kvdv1.UploadResponse{})
+	case kvdv1.Uploads_Hold_FullMethodName:
+		_, err = uploads.Hold(ctx, &kvdv1.HoldUploadsRequest{Shard: 1})
+	case kvdv1.Uploads_FindReleased_FullMethodName:
+		_, err = uploads.FindReleased(ctx, &kvdv1.UploadSet{Shard: 1})
 	case kvdv1.KV_Get_FullMethodName:
 		_, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: namespace, Key: k})
 	case kvdv1.KV_List_FullMethodName:

@@ -103,7 +103,8 @@ type Config struct {
 	MemoryReuseDelay time.Duration
 	// CacheBytes is the size of the storage engine's block cache. The default is 64 MiB.
 	CacheBytes int64
-	// MaxValueBytes limits the size of a value. The default is 1 MiB.
+	// MaxValueBytes limits the size of a value in one log entry. Clients split larger values into
+	// chunks. The default is 1 MiB.
 	MaxValueBytes int
 	// MinFreeDisk is the free disk space, in bytes, below which writes are rejected. They resume at
 	// 1.5 times that amount. The default is 256 MiB.
@@ -111,6 +112,9 @@ type Config struct {
 	// WriterTTL is how long the deduplication state of an idle writer is kept. The default is 1
 	// hour.
 	WriterTTL time.Duration
+	// ChunkGrace is how long the chunks of a replaced value or of an abandoned upload are kept. The
+	// default is 1 minute.
+	ChunkGrace time.Duration
 
 	// TickInterval is Raft's unit of time. The default is 100 ms.
 	TickInterval time.Duration
@@ -175,6 +179,7 @@ func (c Config) withDefaults() Config {
 	c.MaxValueBytes = cmp.Or(c.MaxValueBytes, 1<<20)
 	c.MinFreeDisk = cmp.Or(c.MinFreeDisk, 256<<20)
 	c.WriterTTL = cmp.Or(c.WriterTTL, time.Hour)
+	c.ChunkGrace = cmp.Or(c.ChunkGrace, time.Minute)
 	c.TickInterval = cmp.Or(c.TickInterval, 100*time.Millisecond)
 	c.ElectionTicks = cmp.Or(c.ElectionTicks, 10)
 	c.QuiesceTicks = cmp.Or(c.QuiesceTicks, c.ElectionTicks)
@@ -248,6 +253,8 @@ func (c Config) validateLimits() error {
 		return fmt.Errorf("--shards %d must be between 1 and %d", c.Shards, datadir.MaxShards)
 	case c.Replication%2 == 0 || c.Replication > datadir.MaxReplication:
 		return fmt.Errorf("--replication %d must be 1, 3, 5 or 7", c.Replication)
+	case c.ChunkGrace != 0 && c.ChunkGrace < time.Millisecond:
+		return fmt.Errorf("chunk grace period %v must be at least 1ms", c.ChunkGrace)
 	case c.MaxValueBytes < 0 || c.MaxValueBytes > MaxValueLimit:
 		return fmt.Errorf("value size limit %d must be between 1 and %d bytes", c.MaxValueBytes, MaxValueLimit)
 	case c.ElectionTicks < 3:

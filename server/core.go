@@ -93,6 +93,9 @@ func (c *Core) Tick() { c.n.arena.Tick() }
 // Expire removes expired keys and idle writers from the shards that this node leads.
 func (c *Core) Expire(ctx context.Context) { c.n.kv.Expire(ctx) }
 
+// Sweep collects unused chunks from the shards that this node leads. Calls must not overlap.
+func (c *Core) Sweep(ctx context.Context) error { return c.n.sweeper.Sweep(ctx) }
+
 // Place proposes placement changes to the meta group, which this node must lead.
 func (c *Core) Place(ctx context.Context, op *kvdv1.ShardOp) error {
 	cmd := &kvdv1.Command{LeaderUnixMs: c.n.cfg.Clock.Now().UnixMilli(), Op: &kvdv1.Command_Shard{Shard: op}}

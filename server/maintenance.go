@@ -10,6 +10,7 @@ import (
 
 const (
 	maintenanceInterval = time.Second
+	maxSweepInterval    = 5 * time.Second
 
 	// The Raft log can be truncated only below what the engine has flushed, and an engine with few
 	// writes rarely flushes by itself. A log of flushLogBytes therefore forces a flush, at most once
@@ -41,6 +42,15 @@ func (n *Node) runExpiry(ctx context.Context) {
 	every(ctx, n.cfg.Clock, kv.ExpiryInterval, func() {
 		n.metaClient.ExpireTokens(ctx)
 		n.kv.Expire(ctx)
+	})
+}
+
+// runSweeper collects the chunks of abandoned uploads and replaced values.
+func (n *Node) runSweeper(ctx context.Context) {
+	every(ctx, n.cfg.Clock, min(n.cfg.ChunkGrace/4, maxSweepInterval), func() {
+		if err := n.sweeper.Sweep(ctx); err != nil && ctx.Err() == nil {
+			n.log.Info("failed to collect unused chunks; will retry", "err", err)
+		}
 	})
 }
 

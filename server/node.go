@@ -27,6 +27,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/server/internal/session"
 	"github.com/kvd-io/kvd/server/internal/snapshot"
+	"github.com/kvd-io/kvd/server/internal/sweeper"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
 )
@@ -72,6 +73,7 @@ type Node struct {
 	limiter  *admission.Limiter
 	api      *grpcapi.Server
 	kv       *kv.Service
+	sweeper  *sweeper.Sweeper
 	sessions *session.Manager
 	export   *session.Exporter
 	topology *session.Topology
@@ -221,6 +223,7 @@ func (n *Node) serve(ctx context.Context) error {
 	n.life.Go(n.runMaintenance)
 	n.life.Go(func(ctx context.Context) { session.WatchStaleMappings(ctx, n.members.Self(), n.cfg.Clock, n.log) })
 	n.life.Go(n.runExpiry)
+	n.life.Go(n.runSweeper)
 	n.life.Go(n.topology.Run)
 	n.life.Go(n.export.Run)
 	n.life.Go(n.reconciler.Run)

@@ -10,7 +10,6 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/internal/syncutil"
-	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // ErrExportLost means that the node serving an export has discarded it or is unreachable. The
@@ -49,18 +48,25 @@ type Export struct {
 	id   uint64
 	ns   uint32 // ns and key identify the last item returned
 	key  []byte
+
+	stopHold context.CancelFunc
 }
 
 // OpenExport opens a snapshot of a shard that includes every write acknowledged before the call. If
 // the leader has too many open exports, OpenExport waits for one to close.
 func (a *Client) OpenExport(ctx context.Context, shard uint32) (*Export, error) {
-	e := &Export{a: a}
+	e := &Export{a: a, stopHold: func() {}}
+	needsHold := false
 	op := fmt.Sprintf("export shard %d", shard)
 	err := a.callLeader(ctx, op, shard, rpcTimeout, func(ctx context.Context, r *conn.Remote) error {
 		resp, err := r.Backup.OpenExport(ctx, &kvdv1.OpenExportRequest{Shard: shard})
 		e.Shard, e.addr, e.id = resp.GetShard(), r.Addr, resp.GetExportId()
+		needsHold = resp.GetNeedsHold()
 		return conn.FromRPC(r.Addr, err)
 	})
+	if needsHold {
+		e.startHold(ctx)
+	}
 	return e, err
 }
 
@@ -104,6 +110,7 @@ func (e *Export) Next(ctx context.Context) ([]*kvdv1.BackupItem, error) {
 
 // Close releases the snapshot. The node also releases it after a few idle minutes.
 func (e *Export) Close(ctx context.Context) {
+	e.stopHold()
 	r, err := e.a.pool.Get(e.addr)
 	if err != nil {
 		return
@@ -165,7 +172,7 @@ func (m *Importer) Prepare(
 func (m *Importer) Split(items []*kvdv1.BackupItem) map[uint32][]*kvdv1.BackupItem {
 	split := map[uint32][]*kvdv1.BackupItem{}
 	for _, it := range items {
-		shard := layout.HashKey(m.cluster.GetHashSeed(), it.GetKey()).Shard(m.cluster.GetShards())
+		shard := shardOf(m.cluster, it.GetKey())
 		split[shard] = append(split[shard], it)
 	}
 	return split

@@ -9,6 +9,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
 	"time"
 
@@ -354,7 +355,7 @@ func (b *backupRun) tryShard(ctx context.Context, shard uint32) error {
 	})
 	g.Go(func() error {
 		for page := range pages {
-			if err := b.page(ctx, page); err != nil {
+			if err := b.page(ctx, e, page); err != nil {
 				return err
 			}
 		}
@@ -371,7 +372,7 @@ func (b *backupRun) tryShard(ctx context.Context, shard uint32) error {
 	return nil
 }
 
-func (b *backupRun) page(ctx context.Context, page []*kvdv1.BackupItem) error {
+func (b *backupRun) page(ctx context.Context, e *admin.Export, page []*kvdv1.BackupItem) error {
 	var bytes uint64
 	for _, it := range page {
 		bytes += backup.ItemBytes(it)
@@ -391,8 +392,25 @@ func (b *backupRun) page(ctx context.Context, page []*kvdv1.BackupItem) error {
 		}
 		b.cluster.Namespaces = c.GetNamespaces()
 	}
-	if err := b.w.Items(page); err != nil {
-		return err
+	for len(page) > 0 {
+		var err error
+		n := slices.IndexFunc(page, (*kvdv1.BackupItem).GetManifest)
+		switch n {
+		case -1:
+			n, err = len(page), b.w.Items(page)
+		case 0:
+			n, err = 1, b.w.Large(page[0], func(index int64) ([]byte, error) {
+				data, err := e.Chunk(ctx, b.cluster, page[0], index)
+				b.progress.add(uint64(len(data)))
+				return data, err
+			})
+		default:
+			err = b.w.Items(page[:n])
+		}
+		if err != nil {
+			return err
+		}
+		page = page[n:]
 	}
 	b.progress.add(bytes)
 	return nil

@@ -22,6 +22,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/backup"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 const (
@@ -245,7 +246,9 @@ func (r *restoreRun) run(ctx context.Context) error {
 			if errors.Is(err, io.EOF) {
 				return nil
 			}
-			if err == nil {
+			if rec.Large != nil {
+				err = r.putLarge(pctx, x, rec.Large)
+			} else if err == nil {
 				err = r.importRecord(ctx, pctx, puts, rec)
 			}
 			if err != nil {
@@ -346,6 +349,23 @@ func (r *restoreRun) put(ctx context.Context, shard uint32, items []*kvdv1.Backu
 	for _, it := range items {
 		bytes += backup.ItemBytes(it)
 	}
+	r.count(got, bytes)
+	return nil
+}
+
+// putLarge streams one large value from the backup into the cluster.
+func (r *restoreRun) putLarge(ctx context.Context, x *backup.Reader, it *kvdv1.BackupItem) error {
+	it.NamespaceId = r.ids[r.names[it.GetNamespaceId()]]
+	got, err := r.importer.ImportLarge(ctx, it, x.CopyContents)
+	if err != nil {
+		return err
+	}
+	m, err := layout.DecodeManifest(it.GetValue())
+	r.count(got, backup.ItemBytes(it)+uint64(m.Size))
+	return err
+}
+
+func (r *restoreRun) count(got *kvdv1.ImportResponse, bytes uint64) {
 	r.progress.add(bytes)
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -353,7 +373,6 @@ func (r *restoreRun) put(ctx context.Context, shard uint32, items []*kvdv1.Backu
 	r.sum.Identical += got.GetIdentical()
 	r.sum.Conflicting += got.GetConflicting()
 	r.sum.Expired += got.GetExpired()
-	return nil
 }
 
 // partialError adds to err how far the restore got and how to proceed.

@@ -111,7 +111,10 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 	})
 	cliflags.Group(fs, "Storage", func() {
 		fs.Var(newBytes(&s.cache, 64<<20), "block-cache-size", "size of the storage engine's block cache")
-		fs.Var(newBytes(&s.maxValue, 1<<20), "max-value-bytes", "maximum value size; must be the same on all nodes")
+		fs.Var(newBytes(&s.maxValue, 1<<20), "max-value-bytes",
+			"size above which a value is split into chunks; must be the same on all nodes")
+		fs.DurationVar(&s.ChunkGrace, "chunk-grace", time.Minute,
+			"how long to keep the chunks of a replaced value or an abandoned upload")
 		fs.DurationVar(&s.WriterTTL, "writer-ttl", time.Hour, "how long to keep an idle writer's deduplication state")
 		fs.Var(newBytes(&s.MinFreeDisk, 256<<20), "min-free-disk",
 			"reject writes when free disk space falls below this size")

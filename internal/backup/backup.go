@@ -17,6 +17,8 @@
 //	4 end         BackupShard    a copy of the begin record
 //	5 namespaces  BackupCluster  updated namespace list, before any item that needs it
 //	6 finish      BackupEnd      last record: totals and the xxh3 of all preceding bytes
+//	7 large       BackupItem     one key with its manifest, in order with the other items
+//	8 data        BackupItem     the next part of that value, until its length is reached
 //
 // Shards appear once each, in ascending order. A payload is at most 64 MiB, and a reader holds at
 // most two in memory.
@@ -33,7 +35,7 @@ import (
 )
 
 // Version is the format version that this package writes and the newest that it reads.
-const Version = 1
+const Version = 2
 
 var magic = [8]byte{0x89, 'K', 'V', 'D', 'B', 'A', 'K', '\n'}
 
@@ -59,6 +61,8 @@ const (
 	kindEnd
 	kindNamespaces
 	kindFinish
+	kindLarge
+	kindData
 )
 
 // Errors returned for unreadable files.

@@ -20,6 +20,7 @@ type Record struct {
 	Cluster    *kvdv1.BackupCluster
 	Begin      *kvdv1.BackupShard
 	Items      []*kvdv1.BackupItem
+	Large      *kvdv1.BackupItem // see Reader.CopyContents
 	End        *kvdv1.BackupShard
 	Namespaces []*kvdv1.NamespaceInfo
 	Finish     *kvdv1.BackupEnd
@@ -41,6 +42,7 @@ type Reader struct {
 	total   counts
 	lastNS  uint32
 	lastKey []byte
+	large   *verifier // the most recent large value, if any
 	done    bool
 }
 
@@ -103,6 +105,9 @@ func (x *Reader) Next() (Record, error) {
 		}
 		x.decoder.Close()
 		return Record{}, io.EOF
+	}
+	if err := x.CopyContents(io.Discard); err != nil {
+		return Record{}, err
 	}
 	sum := x.hash.Sum64() // covers everything before this record
 	at := x.offset
@@ -203,7 +208,13 @@ func (x *Reader) decode(k kind, raw []byte, sum uint64) (r Record, err error) {
 			return r, err
 		}
 		r.Items = m.GetItems()
-		return r, x.items(r.Items)
+		return r, x.items(r.Items, false)
+	case k == kindLarge && !between:
+		r.Large = &kvdv1.BackupItem{}
+		if err := get(r.Large); err != nil {
+			return r, err
+		}
+		return r, x.beginLarge(r.Large)
 	case k == kindEnd && !between:
 		r.End = &kvdv1.BackupShard{}
 		if err := get(r.End); err != nil {
@@ -245,13 +256,15 @@ func (x *Reader) begin(s *kvdv1.BackupShard) error {
 	return nil
 }
 
-func (x *Reader) items(items []*kvdv1.BackupItem) error {
+func (x *Reader) items(items []*kvdv1.BackupItem, large bool) error {
 	if len(items) == 0 {
 		return corruptf("empty items record")
 	}
 	for _, it := range items {
 		ns, key := it.GetNamespaceId(), it.GetKey()
 		switch {
+		case it.GetManifest() != large:
+			return corruptf("key %q is in the wrong kind of record", key)
 		case !x.names[ns]:
 			return corruptf("key %q has unknown namespace ID %d", key, ns)
 		case len(key) == 0 || len(key) > layout.MaxKeySize:
@@ -286,7 +299,7 @@ type Summary struct {
 	Namespaces []*kvdv1.NamespaceInfo
 	Shards     []*kvdv1.BackupShard
 	End        *kvdv1.BackupEnd
-	MaxValue   uint64 // size of the largest value in bytes
+	MaxValue   uint64 // size of the largest inline value in bytes
 	FileBytes  int64
 }
 

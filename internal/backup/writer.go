@@ -69,7 +69,7 @@ func (x *Writer) record(k kind, m proto.Message) error {
 	}
 	b := make([]byte, headerLen, headerLen+len(raw)/2+64)
 	b[0] = byte(k)
-	if k == kindItems || k == kindCluster || k == kindNamespaces {
+	if k == kindItems || k == kindData || k == kindCluster || k == kindNamespaces {
 		b[1] = flagCompressed
 		b = x.encoder.EncodeAll(raw, b)
 	}

@@ -193,6 +193,8 @@ type ListOptions struct {
 	Limit      int    // 0: no limit
 	MaxBytes   int    // limit on key and value bytes, or 0; the first item may exceed it
 	KeysOnly   bool
+	Before     []byte // exclusive upper bound, or nil
+	KeepFlags  uint8  // values with any of these flags are returned even if KeysOnly is set
 }
 
 // ListItem is one result of Group.List. The caller owns its slices.
@@ -209,6 +211,9 @@ func (g *Group) List(namespace uint32, o ListOptions) (items []ListItem, more bo
 	}
 	lower := appendKVKey(nil, g.id, namespace, o.Prefix)
 	upper := prefixEnd(lower)
+	if end := appendKVKey(nil, g.id, namespace, o.Before); o.Before != nil && bytes.Compare(end, upper) < 0 {
+		upper = end
+	}
 	if o.StartAfter != nil {
 		// Appending a zero byte gives the key's immediate successor.
 		after := append(appendKVKey(nil, g.id, namespace, o.StartAfter), 0)
@@ -227,7 +232,7 @@ func (g *Group) List(namespace uint32, o ListOptions) (items []ListItem, more bo
 		}
 		item := ListItem{Key: bytes.Clone(raw[kvPrefixLen:]), Value: v, Size: len(v.Data)}
 		added := len(item.Key)
-		if o.KeysOnly {
+		if o.KeysOnly && v.Flags&o.KeepFlags == 0 {
 			item.Value.Data = nil
 		} else {
 			item.Value.Data = bytes.Clone(v.Data)

@@ -34,6 +34,8 @@ const (
 	// FlagImmutable means that the namespace never overwrites a key, so a hit needs no leadership
 	// confirmation.
 	FlagImmutable uint8 = 1 << 0
+	// FlagManifest means that the value is an encoded Manifest.
+	FlagManifest uint8 = 1 << 1
 )
 
 // Place is an address in registered memory. Offset is in bytes and is a multiple of Unit.

@@ -146,7 +146,7 @@ type BackupShard struct {
 	Index         uint64                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`
 	Term          uint64                 `protobuf:"varint,3,opt,name=term,proto3" json:"term,omitempty"`
 	Keys          uint64                 `protobuf:"varint,4,opt,name=keys,proto3" json:"keys,omitempty"`
-	Bytes         uint64                 `protobuf:"varint,5,opt,name=bytes,proto3" json:"bytes,omitempty"` // Total size of keys and values.
+	Bytes         uint64                 `protobuf:"varint,5,opt,name=bytes,proto3" json:"bytes,omitempty"` // Total size of keys, inline values and manifests.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -222,6 +222,7 @@ type BackupItem struct {
 	Key           []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	Value         []byte                 `protobuf:"bytes,3,opt,name=value,proto3" json:"value,omitempty"`
 	ExpiresUnixMs int64                  `protobuf:"varint,4,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // Zero means no expiry.
+	Manifest      bool                   `protobuf:"varint,5,opt,name=manifest,proto3" json:"manifest,omitempty"`                                  // The value is the manifest of a large value.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -284,6 +285,13 @@ func (x *BackupItem) GetExpiresUnixMs() int64 {
 	return 0
 }
 
+func (x *BackupItem) GetManifest() bool {
+	if x != nil {
+		return x.Manifest
+	}
+	return false
+}
+
 type BackupItems struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Items         []*BackupItem          `protobuf:"bytes,1,rep,name=items,proto3" json:"items,omitempty"`
@@ -333,7 +341,7 @@ type BackupEnd struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Shards        uint32                 `protobuf:"varint,1,opt,name=shards,proto3" json:"shards,omitempty"`
 	Keys          uint64                 `protobuf:"varint,2,opt,name=keys,proto3" json:"keys,omitempty"`
-	Bytes         uint64                 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	Bytes         uint64                 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`        // The shards' totals plus the contents of large values.
 	Checksum      uint64                 `protobuf:"fixed64,4,opt,name=checksum,proto3" json:"checksum,omitempty"` // xxh3 of everything before this record
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -445,7 +453,8 @@ type OpenExportResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ExportId      uint64                 `protobuf:"fixed64,1,opt,name=export_id,json=exportId,proto3" json:"export_id,omitempty"` // Zero for the meta group.
 	Shard         *BackupShard           `protobuf:"bytes,2,opt,name=shard,proto3" json:"shard,omitempty"`
-	Cluster       *BackupCluster         `protobuf:"bytes,3,opt,name=cluster,proto3" json:"cluster,omitempty"` // Set only for the meta group.
+	Cluster       *BackupCluster         `protobuf:"bytes,3,opt,name=cluster,proto3" json:"cluster,omitempty"`                       // Set only for the meta group.
+	NeedsHold     bool                   `protobuf:"varint,4,opt,name=needs_hold,json=needsHold,proto3" json:"needs_hold,omitempty"` // The shard may have large values. See Uploads.Hold.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -499,6 +508,13 @@ func (x *OpenExportResponse) GetCluster() *BackupCluster {
 		return x.Cluster
 	}
 	return nil
+}
+
+func (x *OpenExportResponse) GetNeedsHold() bool {
+	if x != nil {
+		return x.NeedsHold
+	}
+	return false
 }
 
 type ReadExportRequest struct {
@@ -928,13 +944,14 @@ const file_kvd_v1_backup_proto_rawDesc = "" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x12\n" +
 	"\x04term\x18\x03 \x01(\x04R\x04term\x12\x12\n" +
 	"\x04keys\x18\x04 \x01(\x04R\x04keys\x12\x14\n" +
-	"\x05bytes\x18\x05 \x01(\x04R\x05bytes\"\x7f\n" +
+	"\x05bytes\x18\x05 \x01(\x04R\x05bytes\"\x9b\x01\n" +
 	"\n" +
 	"BackupItem\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x03 \x01(\fR\x05value\x12&\n" +
-	"\x0fexpires_unix_ms\x18\x04 \x01(\x03R\rexpiresUnixMs\"7\n" +
+	"\x0fexpires_unix_ms\x18\x04 \x01(\x03R\rexpiresUnixMs\x12\x1a\n" +
+	"\bmanifest\x18\x05 \x01(\bR\bmanifest\"7\n" +
 	"\vBackupItems\x12(\n" +
 	"\x05items\x18\x01 \x03(\v2\x12.kvd.v1.BackupItemR\x05items\"i\n" +
 	"\tBackupEnd\x12\x16\n" +
@@ -943,11 +960,13 @@ const file_kvd_v1_backup_proto_rawDesc = "" +
 	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x1a\n" +
 	"\bchecksum\x18\x04 \x01(\x06R\bchecksum\")\n" +
 	"\x11OpenExportRequest\x12\x14\n" +
-	"\x05shard\x18\x01 \x01(\rR\x05shard\"\x8d\x01\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\"\xac\x01\n" +
 	"\x12OpenExportResponse\x12\x1b\n" +
 	"\texport_id\x18\x01 \x01(\x06R\bexportId\x12)\n" +
 	"\x05shard\x18\x02 \x01(\v2\x13.kvd.v1.BackupShardR\x05shard\x12/\n" +
-	"\acluster\x18\x03 \x01(\v2\x15.kvd.v1.BackupClusterR\acluster\"v\n" +
+	"\acluster\x18\x03 \x01(\v2\x15.kvd.v1.BackupClusterR\acluster\x12\x1d\n" +
+	"\n" +
+	"needs_hold\x18\x04 \x01(\bR\tneedsHold\"v\n" +
 	"\x11ReadExportRequest\x12\x1b\n" +
 	"\texport_id\x18\x01 \x01(\x06R\bexportId\x12'\n" +
 	"\x0fafter_namespace\x18\x02 \x01(\rR\x0eafterNamespace\x12\x1b\n" +

@@ -78,19 +78,21 @@ type WriteOutcome int32
 const (
 	WriteOutcome_WRITE_OUTCOME_UNSPECIFIED    WriteOutcome = 0
 	WriteOutcome_WRITE_OUTCOME_APPLIED        WriteOutcome = 1
-	WriteOutcome_WRITE_OUTCOME_CONFLICT       WriteOutcome = 2 // Precondition failed, or an immutable key has another value.
-	WriteOutcome_WRITE_OUTCOME_NOT_FOUND      WriteOutcome = 3 // The key to delete does not exist.
-	WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED WriteOutcome = 4 // The client must open a new writer.
+	WriteOutcome_WRITE_OUTCOME_CONFLICT       WriteOutcome = 2  // Precondition failed, or an immutable key has another value.
+	WriteOutcome_WRITE_OUTCOME_NOT_FOUND      WriteOutcome = 3  // The key to delete does not exist.
+	WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED WriteOutcome = 4  // The client must open a new writer.
+	WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED  WriteOutcome = 30 // The caller has no such open upload for this key.
 )
 
 // Enum value maps for WriteOutcome.
 var (
 	WriteOutcome_name = map[int32]string{
-		0: "WRITE_OUTCOME_UNSPECIFIED",
-		1: "WRITE_OUTCOME_APPLIED",
-		2: "WRITE_OUTCOME_CONFLICT",
-		3: "WRITE_OUTCOME_NOT_FOUND",
-		4: "WRITE_OUTCOME_WRITER_EXPIRED",
+		0:  "WRITE_OUTCOME_UNSPECIFIED",
+		1:  "WRITE_OUTCOME_APPLIED",
+		2:  "WRITE_OUTCOME_CONFLICT",
+		3:  "WRITE_OUTCOME_NOT_FOUND",
+		4:  "WRITE_OUTCOME_WRITER_EXPIRED",
+		30: "WRITE_OUTCOME_UPLOAD_CLOSED",
 	}
 	WriteOutcome_value = map[string]int32{
 		"WRITE_OUTCOME_UNSPECIFIED":    0,
@@ -98,6 +100,7 @@ var (
 		"WRITE_OUTCOME_CONFLICT":       2,
 		"WRITE_OUTCOME_NOT_FOUND":      3,
 		"WRITE_OUTCOME_WRITER_EXPIRED": 4,
+		"WRITE_OUTCOME_UPLOAD_CLOSED":  30,
 	}
 )
 
@@ -318,6 +321,8 @@ type GetResponse struct {
 	ExpiresUnixMs int64                  `protobuf:"varint,4,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // Zero means no expiry.
 	Applied       uint64                 `protobuf:"varint,5,opt,name=applied,proto3" json:"applied,omitempty"`                                    // The shard's applied index at the time of the read.
 	Location      *Location              `protobuf:"bytes,6,opt,name=location,proto3" json:"location,omitempty"`                                   // Unset if the value is not resident in memory.
+	// Set instead of value if the value is stored as chunks. See layout.Manifest.
+	Manifest      []byte `protobuf:"bytes,30,opt,name=manifest,proto3" json:"manifest,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -390,6 +395,13 @@ func (x *GetResponse) GetApplied() uint64 {
 func (x *GetResponse) GetLocation() *Location {
 	if x != nil {
 		return x.Location
+	}
+	return nil
+}
+
+func (x *GetResponse) GetManifest() []byte {
+	if x != nil {
+		return x.Manifest
 	}
 	return nil
 }
@@ -594,6 +606,7 @@ type PutRequest struct {
 	Precondition  *Precondition          `protobuf:"bytes,4,opt,name=precondition,proto3" json:"precondition,omitempty"`
 	TtlMs         uint64                 `protobuf:"varint,5,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"` // Zero means the namespace's default TTL.
 	Writer        *WriterStamp           `protobuf:"bytes,6,opt,name=writer,proto3" json:"writer,omitempty"`
+	Manifest      bool                   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"` // The value is the manifest of the caller's open upload, which this commits.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -668,6 +681,13 @@ func (x *PutRequest) GetWriter() *WriterStamp {
 		return x.Writer
 	}
 	return nil
+}
+
+func (x *PutRequest) GetManifest() bool {
+	if x != nil {
+		return x.Manifest
+	}
+	return false
 }
 
 type DeleteRequest struct {
@@ -1309,6 +1329,7 @@ type ListResponse_Item struct {
 	Version       uint64                 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
 	Size          uint64                 `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"` // Size of the value in bytes.
 	ExpiresUnixMs int64                  `protobuf:"varint,5,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"`
+	Manifest      []byte                 `protobuf:"bytes,30,opt,name=manifest,proto3" json:"manifest,omitempty"` // See GetResponse.manifest. It is set even if keys_only was requested.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1378,6 +1399,13 @@ func (x *ListResponse_Item) GetExpiresUnixMs() int64 {
 	return 0
 }
 
+func (x *ListResponse_Item) GetManifest() []byte {
+	if x != nil {
+		return x.Manifest
+	}
+	return nil
+}
+
 var File_kvd_v1_kv_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_kv_proto_rawDesc = "" +
@@ -1390,14 +1418,15 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\vconsistency\x18\x03 \x01(\x0e2\x13.kvd.v1.ConsistencyR\vconsistency\x12\x1f\n" +
 	"\vmin_applied\x18\x04 \x01(\x04R\n" +
 	"minApplied\x12\x1a\n" +
-	"\bfallback\x18\x05 \x01(\tR\bfallback\"\xc3\x01\n" +
+	"\bfallback\x18\x05 \x01(\tR\bfallback\"\xdf\x01\n" +
 	"\vGetResponse\x12\x14\n" +
 	"\x05found\x18\x01 \x01(\bR\x05found\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x18\n" +
 	"\aversion\x18\x03 \x01(\x04R\aversion\x12&\n" +
 	"\x0fexpires_unix_ms\x18\x04 \x01(\x03R\rexpiresUnixMs\x12\x18\n" +
 	"\aapplied\x18\x05 \x01(\x04R\aapplied\x12,\n" +
-	"\blocation\x18\x06 \x01(\v2\x10.kvd.v1.LocationR\blocation\"\x8a\x01\n" +
+	"\blocation\x18\x06 \x01(\v2\x10.kvd.v1.LocationR\blocation\x12\x1a\n" +
+	"\bmanifest\x18\x1e \x01(\fR\bmanifest\"\x8a\x01\n" +
 	"\bLocation\x12\x17\n" +
 	"\aboot_id\x18\x01 \x01(\x04R\x06bootId\x12\x1d\n" +
 	"\n" +
@@ -1413,7 +1442,7 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x1f\n" +
 	"\vacked_below\x18\x03 \x01(\x04R\n" +
-	"ackedBelow\"\xd5\x01\n" +
+	"ackedBelow\"\xf1\x01\n" +
 	"\n" +
 	"PutRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
@@ -1421,7 +1450,8 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x05value\x18\x03 \x01(\fR\x05value\x128\n" +
 	"\fprecondition\x18\x04 \x01(\v2\x14.kvd.v1.PreconditionR\fprecondition\x12\x15\n" +
 	"\x06ttl_ms\x18\x05 \x01(\x04R\x05ttlMs\x12+\n" +
-	"\x06writer\x18\x06 \x01(\v2\x13.kvd.v1.WriterStampR\x06writer\"\xab\x01\n" +
+	"\x06writer\x18\x06 \x01(\v2\x13.kvd.v1.WriterStampR\x06writer\x12\x1a\n" +
+	"\bmanifest\x18\x1e \x01(\bR\bmanifest\"\xab\x01\n" +
 	"\rDeleteRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x128\n" +
@@ -1454,18 +1484,19 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"startAfter\x12\x14\n" +
 	"\x05limit\x18\x05 \x01(\rR\x05limit\x125\n" +
 	"\vconsistency\x18\x06 \x01(\x0e2\x13.kvd.v1.ConsistencyR\vconsistency\x12\x1b\n" +
-	"\tkeys_only\x18\a \x01(\bR\bkeysOnly\"\x8f\x02\n" +
+	"\tkeys_only\x18\a \x01(\bR\bkeysOnly\"\xab\x02\n" +
 	"\fListResponse\x12/\n" +
 	"\x05items\x18\x01 \x03(\v2\x19.kvd.v1.ListResponse.ItemR\x05items\x12\x12\n" +
 	"\x04more\x18\x02 \x01(\bR\x04more\x12\x18\n" +
 	"\aapplied\x18\x03 \x01(\x04R\aapplied\x12\x19\n" +
-	"\blast_key\x18\x04 \x01(\fR\alastKey\x1a\x84\x01\n" +
+	"\blast_key\x18\x04 \x01(\fR\alastKey\x1a\xa0\x01\n" +
 	"\x04Item\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x18\n" +
 	"\aversion\x18\x03 \x01(\x04R\aversion\x12\x12\n" +
 	"\x04size\x18\x04 \x01(\x04R\x04size\x12&\n" +
-	"\x0fexpires_unix_ms\x18\x05 \x01(\x03R\rexpiresUnixMs\")\n" +
+	"\x0fexpires_unix_ms\x18\x05 \x01(\x03R\rexpiresUnixMs\x12\x1a\n" +
+	"\bmanifest\x18\x1e \x01(\fR\bmanifest\")\n" +
 	"\x11OpenWriterRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\"H\n" +
 	"\x12OpenWriterResponse\x12\x1b\n" +
@@ -1503,13 +1534,14 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x17CONSISTENCY_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18CONSISTENCY_LINEARIZABLE\x10\x01\x12\x17\n" +
 	"\x13CONSISTENCY_SESSION\x10\x02\x12\x15\n" +
-	"\x11CONSISTENCY_STALE\x10\x03*\xa3\x01\n" +
+	"\x11CONSISTENCY_STALE\x10\x03*\xc4\x01\n" +
 	"\fWriteOutcome\x12\x1d\n" +
 	"\x19WRITE_OUTCOME_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15WRITE_OUTCOME_APPLIED\x10\x01\x12\x1a\n" +
 	"\x16WRITE_OUTCOME_CONFLICT\x10\x02\x12\x1b\n" +
 	"\x17WRITE_OUTCOME_NOT_FOUND\x10\x03\x12 \n" +
-	"\x1cWRITE_OUTCOME_WRITER_EXPIRED\x10\x042\xcc\x02\n" +
+	"\x1cWRITE_OUTCOME_WRITER_EXPIRED\x10\x04\x12\x1f\n" +
+	"\x1bWRITE_OUTCOME_UPLOAD_CLOSED\x10\x1e2\xcc\x02\n" +
 	"\x02KV\x12.\n" +
 	"\x03Get\x12\x12.kvd.v1.GetRequest\x1a\x13.kvd.v1.GetResponse\x120\n" +
 	"\x03Put\x12\x12.kvd.v1.PutRequest\x1a\x15.kvd.v1.WriteResponse\x126\n" +

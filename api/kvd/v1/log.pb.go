@@ -35,6 +35,8 @@ type Command struct {
 	//	*Command_Delete
 	//	*Command_OpenWriter
 	//	*Command_Expire
+	//	*Command_Upload
+	//	*Command_Sweep
 	//	*Command_Namespace
 	//	*Command_Token
 	//	*Command_Node
@@ -131,6 +133,24 @@ func (x *Command) GetExpire() *ExpireOp {
 	return nil
 }
 
+func (x *Command) GetUpload() *UploadOp {
+	if x != nil {
+		if x, ok := x.Op.(*Command_Upload); ok {
+			return x.Upload
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetSweep() *SweepOp {
+	if x != nil {
+		if x, ok := x.Op.(*Command_Sweep); ok {
+			return x.Sweep
+		}
+	}
+	return nil
+}
+
 func (x *Command) GetNamespace() *NamespaceOp {
 	if x != nil {
 		if x, ok := x.Op.(*Command_Namespace); ok {
@@ -187,6 +207,14 @@ type Command_Expire struct {
 	Expire *ExpireOp `protobuf:"bytes,5,opt,name=expire,proto3,oneof"`
 }
 
+type Command_Upload struct {
+	Upload *UploadOp `protobuf:"bytes,30,opt,name=upload,proto3,oneof"`
+}
+
+type Command_Sweep struct {
+	Sweep *SweepOp `protobuf:"bytes,31,opt,name=sweep,proto3,oneof"`
+}
+
 type Command_Namespace struct {
 	Namespace *NamespaceOp `protobuf:"bytes,6,opt,name=namespace,proto3,oneof"` // Meta group only.
 }
@@ -211,6 +239,10 @@ func (*Command_OpenWriter) isCommand_Op() {}
 
 func (*Command_Expire) isCommand_Op() {}
 
+func (*Command_Upload) isCommand_Op() {}
+
+func (*Command_Sweep) isCommand_Op() {}
+
 func (*Command_Namespace) isCommand_Op() {}
 
 func (*Command_Token) isCommand_Op() {}
@@ -229,6 +261,7 @@ type PutOp struct {
 	Writer        *WriterStamp           `protobuf:"bytes,6,opt,name=writer,proto3" json:"writer,omitempty"`
 	Immutable     bool                   `protobuf:"varint,7,opt,name=immutable,proto3" json:"immutable,omitempty"` // Whether the namespace is immutable.
 	Owner         string                 `protobuf:"bytes,8,opt,name=owner,proto3" json:"owner,omitempty"`          // The caller's token ID, which must match the writer's owner.
+	Manifest      bool                   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`  // The value is an encoded layout.Manifest.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -317,6 +350,13 @@ func (x *PutOp) GetOwner() string {
 		return x.Owner
 	}
 	return ""
+}
+
+func (x *PutOp) GetManifest() bool {
+	if x != nil {
+		return x.Manifest
+	}
+	return false
 }
 
 type DeleteOp struct {
@@ -1173,7 +1213,7 @@ var File_kvd_v1_log_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_log_proto_rawDesc = "" +
 	"\n" +
-	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/cluster.proto\"\xae\x03\n" +
+	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/cluster.proto\x1a\x13kvd/v1/upload.proto\"\x83\x04\n" +
 	"\aCommand\x12$\n" +
 	"\x0eleader_unix_ms\x18\x01 \x01(\x03R\fleaderUnixMs\x12\x16\n" +
 	"\x06format\x18\n" +
@@ -1182,12 +1222,14 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x06delete\x18\x03 \x01(\v2\x10.kvd.v1.DeleteOpH\x00R\x06delete\x127\n" +
 	"\vopen_writer\x18\x04 \x01(\v2\x14.kvd.v1.OpenWriterOpH\x00R\n" +
 	"openWriter\x12*\n" +
-	"\x06expire\x18\x05 \x01(\v2\x10.kvd.v1.ExpireOpH\x00R\x06expire\x123\n" +
+	"\x06expire\x18\x05 \x01(\v2\x10.kvd.v1.ExpireOpH\x00R\x06expire\x12*\n" +
+	"\x06upload\x18\x1e \x01(\v2\x10.kvd.v1.UploadOpH\x00R\x06upload\x12'\n" +
+	"\x05sweep\x18\x1f \x01(\v2\x0f.kvd.v1.SweepOpH\x00R\x05sweep\x123\n" +
 	"\tnamespace\x18\x06 \x01(\v2\x13.kvd.v1.NamespaceOpH\x00R\tnamespace\x12'\n" +
 	"\x05token\x18\a \x01(\v2\x0f.kvd.v1.TokenOpH\x00R\x05token\x12$\n" +
 	"\x04node\x18\b \x01(\v2\x0e.kvd.v1.NodeOpH\x00R\x04node\x12'\n" +
 	"\x05shard\x18\t \x01(\v2\x0f.kvd.v1.ShardOpH\x00R\x05shardB\x04\n" +
-	"\x02op\"\x95\x02\n" +
+	"\x02op\"\xb1\x02\n" +
 	"\x05PutOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
@@ -1196,7 +1238,8 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x0fexpires_unix_ms\x18\x05 \x01(\x03R\rexpiresUnixMs\x12+\n" +
 	"\x06writer\x18\x06 \x01(\v2\x13.kvd.v1.WriterStampR\x06writer\x12\x1c\n" +
 	"\timmutable\x18\a \x01(\bR\timmutable\x12\x14\n" +
-	"\x05owner\x18\b \x01(\tR\x05owner\"\xda\x01\n" +
+	"\x05owner\x18\b \x01(\tR\x05owner\x12\x1a\n" +
+	"\bmanifest\x18\x1e \x01(\bR\bmanifest\"\xda\x01\n" +
 	"\bDeleteOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x128\n" +
@@ -1282,44 +1325,48 @@ var file_kvd_v1_log_proto_goTypes = []any{
 	(*ShardReport)(nil),      // 13: kvd.v1.ShardReport
 	(*ShardRecord)(nil),      // 14: kvd.v1.ShardRecord
 	(*ExpireOp_Key)(nil),     // 15: kvd.v1.ExpireOp.Key
-	(*Precondition)(nil),     // 16: kvd.v1.Precondition
-	(*WriterStamp)(nil),      // 17: kvd.v1.WriterStamp
-	(*NamespaceInfo)(nil),    // 18: kvd.v1.NamespaceInfo
-	(*TokenInfo)(nil),        // 19: kvd.v1.TokenInfo
-	(*NodeRecord)(nil),       // 20: kvd.v1.NodeRecord
-	(NodeState)(0),           // 21: kvd.v1.NodeState
+	(*UploadOp)(nil),         // 16: kvd.v1.UploadOp
+	(*SweepOp)(nil),          // 17: kvd.v1.SweepOp
+	(*Precondition)(nil),     // 18: kvd.v1.Precondition
+	(*WriterStamp)(nil),      // 19: kvd.v1.WriterStamp
+	(*NamespaceInfo)(nil),    // 20: kvd.v1.NamespaceInfo
+	(*TokenInfo)(nil),        // 21: kvd.v1.TokenInfo
+	(*NodeRecord)(nil),       // 22: kvd.v1.NodeRecord
+	(NodeState)(0),           // 23: kvd.v1.NodeState
 }
 var file_kvd_v1_log_proto_depIdxs = []int32{
 	1,  // 0: kvd.v1.Command.put:type_name -> kvd.v1.PutOp
 	2,  // 1: kvd.v1.Command.delete:type_name -> kvd.v1.DeleteOp
 	3,  // 2: kvd.v1.Command.open_writer:type_name -> kvd.v1.OpenWriterOp
 	4,  // 3: kvd.v1.Command.expire:type_name -> kvd.v1.ExpireOp
-	5,  // 4: kvd.v1.Command.namespace:type_name -> kvd.v1.NamespaceOp
-	6,  // 5: kvd.v1.Command.token:type_name -> kvd.v1.TokenOp
-	9,  // 6: kvd.v1.Command.node:type_name -> kvd.v1.NodeOp
-	11, // 7: kvd.v1.Command.shard:type_name -> kvd.v1.ShardOp
-	16, // 8: kvd.v1.PutOp.precondition:type_name -> kvd.v1.Precondition
-	17, // 9: kvd.v1.PutOp.writer:type_name -> kvd.v1.WriterStamp
-	16, // 10: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
-	17, // 11: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
-	15, // 12: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
-	18, // 13: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
-	7,  // 14: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
-	8,  // 15: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
-	19, // 16: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
-	20, // 17: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
-	20, // 18: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
-	10, // 19: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
-	21, // 20: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
-	12, // 21: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
-	13, // 22: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
-	12, // 23: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
-	13, // 24: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
-	25, // [25:25] is the sub-list for method output_type
-	25, // [25:25] is the sub-list for method input_type
-	25, // [25:25] is the sub-list for extension type_name
-	25, // [25:25] is the sub-list for extension extendee
-	0,  // [0:25] is the sub-list for field type_name
+	16, // 4: kvd.v1.Command.upload:type_name -> kvd.v1.UploadOp
+	17, // 5: kvd.v1.Command.sweep:type_name -> kvd.v1.SweepOp
+	5,  // 6: kvd.v1.Command.namespace:type_name -> kvd.v1.NamespaceOp
+	6,  // 7: kvd.v1.Command.token:type_name -> kvd.v1.TokenOp
+	9,  // 8: kvd.v1.Command.node:type_name -> kvd.v1.NodeOp
+	11, // 9: kvd.v1.Command.shard:type_name -> kvd.v1.ShardOp
+	18, // 10: kvd.v1.PutOp.precondition:type_name -> kvd.v1.Precondition
+	19, // 11: kvd.v1.PutOp.writer:type_name -> kvd.v1.WriterStamp
+	18, // 12: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
+	19, // 13: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
+	15, // 14: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
+	20, // 15: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
+	7,  // 16: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
+	8,  // 17: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
+	21, // 18: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
+	22, // 19: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
+	22, // 20: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
+	10, // 21: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
+	23, // 22: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
+	12, // 23: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
+	13, // 24: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
+	12, // 25: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
+	13, // 26: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
+	27, // [27:27] is the sub-list for method output_type
+	27, // [27:27] is the sub-list for method input_type
+	27, // [27:27] is the sub-list for extension type_name
+	27, // [27:27] is the sub-list for extension extendee
+	0,  // [0:27] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_log_proto_init() }
@@ -1330,11 +1377,14 @@ func file_kvd_v1_log_proto_init() {
 	file_kvd_v1_kv_proto_init()
 	file_kvd_v1_access_proto_init()
 	file_kvd_v1_cluster_proto_init()
+	file_kvd_v1_upload_proto_init()
 	file_kvd_v1_log_proto_msgTypes[0].OneofWrappers = []any{
 		(*Command_Put)(nil),
 		(*Command_Delete)(nil),
 		(*Command_OpenWriter)(nil),
 		(*Command_Expire)(nil),
+		(*Command_Upload)(nil),
+		(*Command_Sweep)(nil),
 		(*Command_Namespace)(nil),
 		(*Command_Token)(nil),
 		(*Command_Node)(nil),

@@ -70,6 +70,9 @@ func RetryAfter(err error) time.Duration {
 	return 0
 }
 
+// Overloaded reports whether a node rejected a request temporarily to apply backpressure.
+func Overloaded(err error) bool { return errors.Is(err, ErrExhausted) && RetryAfter(err) > 0 }
+
 // MayHaveApplied reports whether the failed request may have taken effect.
 func MayHaveApplied(err error) bool {
 	var e *Error

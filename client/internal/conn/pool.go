@@ -48,6 +48,7 @@ type Config struct {
 type Remote struct {
 	Addr     string
 	KV       kvdv1.KVClient
+	Uploads  kvdv1.UploadsClient
 	Access   kvdv1.AccessClient
 	Cluster  kvdv1.ClusterClient
 	Operator kvdv1.OperatorClient
@@ -105,7 +106,7 @@ func (p *Pool) Get(addr string) (*Remote, error) {
 		Addr: addr, cc: cc,
 		KV: kvdv1.NewKVClient(bound), Access: kvdv1.NewAccessClient(bound), Cluster: kvdv1.NewClusterClient(bound),
 		Operator: kvdv1.NewOperatorClient(bound), Backup: kvdv1.NewBackupClient(bound),
-		Gossip: kvdv1.NewGossipClient(bound),
+		Gossip: kvdv1.NewGossipClient(bound), Uploads: kvdv1.NewUploadsClient(bound),
 	}
 	p.mu.remotes[addr] = r
 	return r, nil

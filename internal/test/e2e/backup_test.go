@@ -76,7 +76,7 @@ func TestBackupRestore(t *testing.T) {
 		_, err := load.Put(ctx, fmt.Appendf(nil, "data/%05d", i), value)
 		require.NoError(t, err)
 	}
-	large := make([]byte, 1<<20)
+	large := make([]byte, 3<<20)
 	for i := range large {
 		large[i] = byte(i * i >> 7)
 	}

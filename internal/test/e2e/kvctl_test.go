@@ -119,7 +119,6 @@ func TestKvctlBadInput(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
 	long := strings.Repeat("k", 4097)
-	big := make([]byte, 1<<20+1)
 	for _, tc := range []struct {
 		name  string
 		stdin []byte
@@ -132,7 +131,6 @@ func TestKvctlBadInput(t *testing.T) {
 		{"del empty key", nil, []string{"del", ""}, 2, "empty"},
 		{"put long key", nil, []string{"put", long, "x"}, 2, "4097"},
 		{"get long key", nil, []string{"get", long}, 2, "4097"},
-		{"value too large", big, []string{"put", "big", "-"}, 2, "1048577"},
 		{"unknown namespace", nil, []string{"-n", "nowhere", "get", "x"}, 3, "nowhere"},
 		{"unknown namespace, put", nil, []string{"-n", "nowhere", "put", "x", "y"}, 3, "nowhere"},
 		{"wrong cluster", nil, []string{"--cluster-id", strings.Repeat("0", 32), "get", "x"}, 6, "cluster"},

@@ -22,9 +22,9 @@ const modulePrefix = "github.com/kvd-io/kvd/"
 var layers = map[string][]string{
 	"server": {
 		"rpcerr", "lifecycle", "proposal", "datadir", "admission", "fsm", "meta", "auth", "peer", "membership",
-		"snapshot", "replica", "session", "kv", "controller", "grpcapi",
+		"snapshot", "replica", "session", "kv", "sweeper", "controller", "grpcapi",
 	},
-	"client": {"conn", "loccache", "writer"},
+	"client": {"conn", "loccache", "writer", "upload"},
 }
 
 // utilities may be imported by any package, so they import only each other.

@@ -156,6 +156,8 @@ func (s *Shard) Validate(it engine.Item) error {
 		return s.checkKey(it.Key)
 	case auxWriter, auxResult:
 		return checkWriterRecord(it)
+	case auxUpload, auxChunk, auxHold:
+		return checkUploadItem(it)
 	}
 	return nil
 }
@@ -180,12 +182,16 @@ func (s *Shard) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) 
 		if err := s.checkKey(op.Put.GetKey()); err != nil {
 			return nil, err
 		}
-		return s.once(b, now, op.Put, func() (WriteResult, error) { return s.put(b, index, now, op.Put) })
+		return s.once(b, now, op.Put, func() (WriteResult, error) { return s.applyPut(b, index, now, op.Put) })
 	case *kvdv1.Command_Delete:
 		if err := s.checkKey(op.Delete.GetKey()); err != nil {
 			return nil, err
 		}
 		return s.once(b, now, op.Delete, func() (WriteResult, error) { return s.delete(b, index, now, op.Delete) })
+	case *kvdv1.Command_Upload:
+		return applyUpload(b, now, op.Upload)
+	case *kvdv1.Command_Sweep:
+		return nil, s.sweep(b, index, now, op.Sweep)
 	case *kvdv1.Command_OpenWriter:
 		return index, s.writers.open(b, index, now, op.OpenWriter.GetOwner())
 	case *kvdv1.Command_Expire:
@@ -250,7 +256,7 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 		return conflict, nil
 	}
 	if op.GetImmutable() && live {
-		if string(old.Data) != string(op.GetValue()) {
+		if !SameContents(old, op) {
 			return conflict, nil
 		}
 		// Rewriting an immutable key with the same value is a successful no-op.
@@ -264,6 +270,9 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 	v := engine.Value{Data: op.GetValue(), Version: index, Expiry: op.GetExpiresUnixMs()}
 	if op.GetImmutable() {
 		v.Flags |= layout.FlagImmutable
+	}
+	if op.GetManifest() {
+		v.Flags |= layout.FlagManifest
 	}
 	r := WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: index}
 	s.lastWrite[s.stripe(op.GetKey())] = index

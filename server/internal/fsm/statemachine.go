@@ -57,7 +57,7 @@ type Applier interface {
 }
 
 // entryFormat is the newest command format that this version can apply.
-const entryFormat = 0
+const entryFormat = UploadFormat
 
 // New returns the state machine of group id. Raft calls Open to load its state from store.
 func New(id uint64, store *engine.Group, applier Applier) *StateMachine {

@@ -11,8 +11,10 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/admission"
 	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 const (
@@ -150,12 +152,15 @@ func (b *backupService) OpenExport(
 	if err != nil {
 		return nil, err
 	}
-	stored := snap.Meta()
+	stored, hasUploads, err := fsm.ExportMeta(snap)
+	if err != nil {
+		return nil, rpcerr.FromEngine(errors.Join(err, snap.Close()))
+	}
 	id, err := b.add(snap, auth.FromContext(ctx).ID())
 	if err != nil {
 		return nil, err
 	}
-	return &kvdv1.OpenExportResponse{ExportId: id, Shard: &kvdv1.BackupShard{
+	return &kvdv1.OpenExportResponse{ExportId: id, NeedsHold: hasUploads, Shard: &kvdv1.BackupShard{
 		Shard: req.GetShard(), Index: stored.Applied, Term: stored.AppliedTerm, Keys: stored.Keys, Bytes: stored.Bytes,
 	}}, nil
 }
@@ -195,7 +200,7 @@ func (b *backupService) ReadExport(
 		after = &engine.Position{Namespace: req.GetAfterNamespace(), Key: req.GetAfterKey()}
 	}
 	r, size := &kvdv1.ReadExportResponse{}, 0
-	err = x.mu.snap.KeyValues(after, func(namespace uint32, key []byte, v engine.Value) (bool, error) {
+	err = scanWithoutChunks(x.mu.snap, after, func(namespace uint32, key []byte, v engine.Value) (bool, error) {
 		if size >= exportPageBytes || len(r.Items) == exportPageItems {
 			r.More = true
 			return false, nil
@@ -203,6 +208,7 @@ func (b *backupService) ReadExport(
 		size += len(key) + len(v.Data)
 		r.Items = append(r.Items, &kvdv1.BackupItem{
 			NamespaceId: namespace, Key: bytes.Clone(key), Value: bytes.Clone(v.Data), ExpiresUnixMs: v.Expiry,
+			Manifest: v.Flags&layout.FlagManifest != 0,
 		})
 		return true, ctx.Err()
 	})
@@ -210,6 +216,23 @@ func (b *backupService) ReadExport(
 		return nil, rpcerr.FromEngine(err)
 	}
 	return r, nil
+}
+
+// scanWithoutChunks is like snap.KeyValues but seeks past the chunks at the end of each namespace.
+func scanWithoutChunks(
+	snap *engine.Snapshot, after *engine.Position, f func(uint32, []byte, engine.Value) (bool, error),
+) (err error) {
+	for more := true; more && err == nil; {
+		more = false
+		err = snap.KeyValues(after, func(namespace uint32, key []byte, v engine.Value) (bool, error) {
+			if layout.IsChunkKey(key) {
+				after, more = &engine.Position{Namespace: namespace + 1}, true
+				return false, nil
+			}
+			return f(namespace, key, v)
+		})
+	}
+	return err
 }
 
 // CloseExport implements kvdv1.BackupServer.

@@ -36,6 +36,13 @@ var rules = map[string]rule{
 	kvdv1.KV_OpenWriter_FullMethodName: {audience: clients, selfAdmitting: true},
 	kvdv1.KV_Write_FullMethodName:      {audience: clients},
 
+	kvdv1.Uploads_Begin_FullMethodName:        {audience: clients, selfAdmitting: true},
+	kvdv1.Uploads_PutChunk_FullMethodName:     {audience: clients, selfAdmitting: true},
+	kvdv1.Uploads_Renew_FullMethodName:        {audience: clients, selfAdmitting: true},
+	kvdv1.Uploads_Abort_FullMethodName:        {audience: clients, selfAdmitting: true},
+	kvdv1.Uploads_Hold_FullMethodName:         {audience: operators},
+	kvdv1.Uploads_FindReleased_FullMethodName: {audience: peers},
+
 	kvdv1.Access_OpenSession_FullMethodName: {audience: clients},
 	kvdv1.Access_Connect_FullMethodName:     {audience: clients},
 	kvdv1.Access_Regions_FullMethodName:     {audience: clients},

@@ -170,6 +170,7 @@ func (s *Server) Serve(l net.Listener) {
 
 func (s *Server) register(r grpc.ServiceRegistrar) {
 	kvdv1.RegisterKVServer(r, kvService{Server: s})
+	kvdv1.RegisterUploadsServer(r, uploadService{Server: s})
 	kvdv1.RegisterAccessServer(r, s.cfg.Sessions)
 	kvdv1.RegisterClusterServer(r, clusterService{Server: s})
 	kvdv1.RegisterOperatorServer(r, operatorService{Server: s})

@@ -1,7 +1,6 @@
 package kv
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -12,6 +11,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/engine"
@@ -65,12 +65,13 @@ func (s *Service) Import(
 	var ops []*kvdv1.PutOp
 	for _, it := range req.GetItems() {
 		ns, err := s.checkKey(ctx, p, meta.RightWrite, it)
-		if err := cmp.Or(err, s.checkValue(it.GetValue())); err != nil {
+		if err := cmp.Or(err, s.checkContents(it)); err != nil {
 			return nil, err
 		}
 		ops = append(ops, &kvdv1.PutOp{
 			NamespaceId: ns.GetId(), Key: it.GetKey(), Value: it.GetValue(), ExpiresUnixMs: it.GetExpiresUnixMs(),
 			Precondition: &kvdv1.Precondition{IfAbsent: true}, Immutable: ns.GetImmutable(), Owner: p.ID(),
+			Manifest: it.GetManifest(),
 		})
 	}
 	resp := &kvdv1.ImportResponse{}
@@ -107,7 +108,9 @@ func (s *Service) importKey(ctx context.Context, op *kvdv1.PutOp, counts *kvdv1.
 	switch v, ok, err := r.Store.Get(op.GetNamespaceId(), op.GetKey()); {
 	case err != nil:
 		return rpcerr.FromEngine(err)
-	case ok && bytes.Equal(v.Data, op.GetValue()) && v.Expiry == op.GetExpiresUnixMs():
+	case !ok && w.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED:
+		return rpcerr.Invalid("the upload of key %q is no longer open", op.GetKey())
+	case ok && fsm.SameContents(v, op) && v.Expiry == op.GetExpiresUnixMs():
 		atomic.AddUint64(&counts.Identical, 1)
 	default:
 		atomic.AddUint64(&counts.Conflicting, 1)

@@ -56,6 +56,9 @@ func (s *Service) Explain(
 		return resp, nil
 	}
 	resp.Stored, resp.Version, resp.ValueBytes, resp.ExpiresUnixMs = true, v.Version, uint64(len(v.Data)), v.Expiry
+	if m, err := layout.DecodeManifest(v.Data); v.Flags&layout.FlagManifest != 0 && err == nil {
+		resp.ValueBytes = uint64(m.Size)
+	}
 	size := layout.ObjectSize(len(req.GetKey()), len(v.Data))
 	resp.ClassBytes = uint32(layout.ClassSize(layout.ClassFor(size)))
 	if sp := r.Space(ns.GetId()); sp != nil {

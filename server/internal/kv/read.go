@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 const (
@@ -64,6 +65,9 @@ func (s *Service) Get(ctx context.Context, p auth.Principal, req *kvdv1.GetReque
 		return resp, nil
 	}
 	resp.Found, resp.Value, resp.Version, resp.ExpiresUnixMs = true, v.Data, v.Version, v.Expiry
+	if v.Flags&layout.FlagManifest != 0 {
+		resp.Value, resp.Manifest = nil, v.Data
+	}
 	if loc, ok := r.Readmit(req.GetNamespaceId(), req.GetKey(), v); ok {
 		resp.Location = s.location(loc)
 	}
@@ -103,6 +107,7 @@ func (s *Service) List(ctx context.Context, p auth.Principal, req *kvdv1.ListReq
 	items, more, err := r.Store.List(req.GetNamespaceId(), engine.ListOptions{
 		Prefix: req.GetPrefix(), StartAfter: req.GetStartAfter(), KeysOnly: req.GetKeysOnly(),
 		Limit: int(min(cmp.Or(req.GetLimit(), listDefaultLimit), listMaxLimit)), MaxBytes: listMaxBytes,
+		Before: []byte(layout.ChunkPrefix), KeepFlags: layout.FlagManifest,
 	})
 	if err != nil {
 		return nil, rpcerr.FromEngine(err)
@@ -113,10 +118,8 @@ func (s *Service) List(ctx context.Context, p auth.Principal, req *kvdv1.ListReq
 	resp := &kvdv1.ListResponse{Applied: r.MaxVisibleIndex(), More: more}
 	for _, it := range items {
 		resp.LastKey = it.Key
-		if v := it.Value; !s.expired(v.Expiry) {
-			resp.Items = append(resp.Items, &kvdv1.ListResponse_Item{
-				Key: it.Key, Value: v.Data, Version: v.Version, Size: uint64(it.Size), ExpiresUnixMs: v.Expiry,
-			})
+		if !s.expired(it.Value.Expiry) {
+			resp.Items = append(resp.Items, listItem(it))
 		}
 	}
 	return resp, nil

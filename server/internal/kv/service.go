@@ -63,6 +63,8 @@ type Config struct {
 	ArenaBytes    uint64
 	// WriterTTL is how long the deduplication state of an idle writer is kept.
 	WriterTTL time.Duration
+	// UploadTTL is how long an upload stays open without being renewed.
+	UploadTTL time.Duration
 
 	Replicas   Replicas
 	Namespaces auth.Namespaces
@@ -122,6 +124,10 @@ func (s *Service) checkKey(
 	if n := len(req.GetKey()); n == 0 || n > layout.MaxKeySize {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
 			"key is %d bytes long; it must be 1 to %d bytes", n, layout.MaxKeySize)
+	}
+	if want == meta.RightWrite && layout.IsChunkKey(req.GetKey()) {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
+			"keys that start with %d 0xff bytes are reserved", len(layout.ChunkPrefix))
 	}
 	return ns, nil
 }

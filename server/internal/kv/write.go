@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/proposal"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // maxTTLMs caps a TTL so that the expiry time cannot overflow.
@@ -31,12 +32,12 @@ func (s *Service) Put(ctx context.Context, p auth.Principal, req *kvdv1.PutReque
 	if pre := req.GetPrecondition(); pre.GetIfAbsent() && pre.GetIfVersion() != 0 {
 		return nil, rpcerr.Invalid("a put can be conditional on absence or on a version, but not on both")
 	}
-	if err := cmp.Or(checkWriter(req.GetWriter()), s.checkValue(req.GetValue())); err != nil {
+	if err := cmp.Or(checkWriter(req.GetWriter()), s.checkContents(req)); err != nil {
 		return nil, err
 	}
 	now := s.nowMs()
 	op := &kvdv1.PutOp{
-		NamespaceId: ns.GetId(), Key: req.GetKey(), Value: req.GetValue(),
+		NamespaceId: ns.GetId(), Key: req.GetKey(), Value: req.GetValue(), Manifest: req.GetManifest(),
 		Precondition: req.GetPrecondition(), Writer: req.GetWriter(), Immutable: ns.GetImmutable(), Owner: p.ID(),
 	}
 	if ttl := cmp.Or(req.GetTtlMs(), ns.GetDefaultTtlMs()); ttl > 0 {
@@ -101,14 +102,20 @@ func checkWriter(w *kvdv1.WriterStamp) error {
 func (s *Service) checkValue(value []byte) error {
 	if len(value) > s.cfg.MaxValueBytes {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE,
-			"value of %d bytes exceeds the limit of %d; split it or raise --max-value-bytes on every node",
+			"value of %d bytes exceeds the limit of %d; upload it in chunks, as the SDK does",
 			len(value), s.cfg.MaxValueBytes)
 	}
 	return nil
 }
 
 func (s *Service) write(ctx context.Context, key []byte, cmd *kvdv1.Command) (*kvdv1.WriteResponse, error) {
-	shard := s.ShardOf(key)
+	if cmd.GetPut().GetManifest() || layout.IsChunkKey(key) {
+		cmd.Format = fsm.UploadFormat
+	}
+	return s.writeShard(ctx, s.ShardOf(key), cmd)
+}
+
+func (s *Service) writeShard(ctx context.Context, shard uint32, cmd *kvdv1.Command) (*kvdv1.WriteResponse, error) {
 	result, index, err := s.propose(ctx, shard, cmd)
 	if err != nil {
 		return nil, err

@@ -1,0 +1,187 @@
+package client
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const (
+	// readWindow is the number of chunks that one read keeps in flight.
+	readWindow = 8
+	// maxGetSize is the size of the largest value for which Get allocates memory.
+	maxGetSize = min(64<<30, math.MaxInt)
+)
+
+// chunked is one version of a value that is stored as chunks. The read protocol returns it as an
+// error, so that no caller can mistake a manifest for data.
+type chunked struct {
+	key     []byte
+	m       layout.Manifest
+	version uint64
+	expires time.Time
+}
+
+func (*chunked) Error() string { return "value is stored as chunks" }
+
+// foundManifest returns the *chunked for an encoded manifest, or a decoding error.
+func foundManifest(key, manifest []byte, version uint64, expiry int64) error {
+	m, err := layout.DecodeManifest(manifest)
+	if err != nil {
+		return fmt.Errorf("get: %w: %w", ErrIncompatible, err)
+	}
+	return &chunked{key: key, m: m, version: version, expires: expires(expiry)}
+}
+
+// lookup reads a key's inline value or, if it has a manifest, returns that instead.
+func (c *Client) lookup(ctx context.Context, key []byte, opts []ReadOption) (Value, *chunked, error) {
+	v, err := c.getStored(ctx, key, nil, nil, false, opts)
+	if large, ok := err.(*chunked); ok {
+		return Value{}, large, nil
+	}
+	return v, nil, err
+}
+
+// lookupAgain is lookup for a key whose previous value has lost a chunk. It reads from the leader,
+// because a stale replica could keep returning the old manifest.
+func (c *Client) lookupAgain(ctx context.Context, old *chunked) (Value, *chunked, error) {
+	v, large, err := c.lookup(ctx, old.key, []ReadOption{WithConsistency(Linearizable)})
+	if large != nil && large.version == old.version {
+		return Value{}, nil, fmt.Errorf("get: %w: a chunk of the current version (%d) is missing", ErrCorrupt, old.version)
+	}
+	return v, large, err
+}
+
+// getChunked reads a whole value into dst or buf. It starts over if the value is replaced and
+// collected during the read.
+func (c *Client) getChunked(ctx context.Context, large *chunked, dst []byte, buf *Buffer) (v Value, err error) {
+	if buf != nil {
+		usable, err := buf.begin()
+		if err != nil {
+			return Value{}, err
+		}
+		if usable {
+			defer buf.end()
+			dst = buf.mem[valueOffset:][:0:buf.size]
+		}
+	}
+	for {
+		size := int64(len(v.Data))
+		if large != nil {
+			size = large.m.Size
+		}
+		switch {
+		case buf != nil && size > int64(buf.size):
+			return Value{}, &TooSmallError{Size: int(size), Cap: buf.size}
+		case dst != nil && size <= int64(cap(dst)):
+			dst = dst[:size]
+		case size > maxGetSize:
+			return Value{}, fmt.Errorf("get: %w: value of %d bytes is too large to allocate; use Open", ErrInvalid, size)
+		default:
+			dst = make([]byte, size)
+		}
+		if large == nil { // replaced by an inline value
+			v.Data = dst[:copy(dst, v.Data)]
+			return v, nil
+		}
+		if err = c.readRange(ctx, large, dst, 0); err == nil {
+			return Value{Data: dst, Version: large.version, Expires: large.expires}, nil
+		}
+		if errors.Is(err, ErrChanged) {
+			v, large, err = c.lookupAgain(ctx, large)
+		}
+		if err != nil {
+			return Value{}, err
+		}
+	}
+}
+
+// readRange fills p with the bytes at off, which must all be within the value.
+func (c *Client) readRange(ctx context.Context, v *chunked, p []byte, off int64) error {
+	g, ctx := errgroup.WithContext(ctx)
+	g.SetLimit(readWindow)
+	for size := int64(v.m.ChunkSize); len(p) > 0; {
+		index, skip := off/size, off%size
+		part := p[:min(int64(len(p)), size-skip)]
+		p, off = p[len(part):], off+int64(len(part))
+		g.Go(func() error {
+			ch, err := c.readChunk(ctx, v, index)
+			if err == nil {
+				copy(part, ch.data[skip:])
+				ch.release()
+			}
+			return err
+		})
+	}
+	return g.Wait()
+}
+
+// chunk holds validated bytes of a value. They are valid until release.
+type chunk struct {
+	data  []byte
+	owner *getState // nil if data is not pooled
+}
+
+func (ch chunk) release() {
+	if ch.owner != nil {
+		ch.owner.release()
+	}
+}
+
+// readChunk returns one chunk of v, or ErrChanged if it no longer exists. Chunks are immutable, so
+// any replica's copy is correct, but only the leader can confirm that one is missing.
+func (c *Client) readChunk(ctx context.Context, v *chunked, index int64) (chunk, error) {
+	key := layout.ChunkKey(v.m.ID, index)
+	ch, err := c.borrow(ctx, key, Stale)
+	if errors.Is(err, ErrNotFound) {
+		ch, err = c.borrow(ctx, key, Linearizable)
+	}
+	if errors.Is(err, ErrNotFound) {
+		return chunk{}, fmt.Errorf("get: version %d: %w", v.version, ErrChanged)
+	}
+	if want := v.m.ChunkLen(index); err == nil && len(ch.data) != want {
+		ch.release()
+		return chunk{}, fmt.Errorf("get: %w: chunk %d has %d bytes, want %d", ErrCorrupt, index, len(ch.data), want)
+	}
+	return ch, err
+}
+
+// borrow reads a chunk and leaves it in the memory that the transport wrote to.
+func (c *Client) borrow(ctx context.Context, key []byte, consistency Consistency) (chunk, error) {
+	if ctx.Err() != nil {
+		return chunk{}, c.abortError(ctx, "get", "reading chunks", nil)
+	}
+	// An unlimited lag accepts every replica but sends gRPC fallbacks to the leader first.
+	r := readCall{c: c, ctx: ctx, key: key, consistency: consistency, lag: lagBound{math.MaxUint64, true}, borrow: true}
+	r.g = c.acquire(key)
+	v, err := r.get()
+	if r.stop != nil {
+		r.stop()
+	}
+	if err != nil {
+		r.g.release()
+		return chunk{}, err
+	}
+	if r.g.n > 0 {
+		// A confirmed read may still be watching a batch, which would block other gets until release.
+		defer r.g.release()
+		return chunk{data: bytes.Clone(v.Data)}, nil
+	}
+	return chunk{v.Data, r.g}, nil
+}
+
+// withValue reads the chunks of a listed item, unless only keys were requested.
+func (c *Client) withValue(ctx context.Context, it Item, o ListOption) (Item, error) {
+	if o.keysOnly || len(it.manifest) == 0 {
+		return it, nil
+	}
+	v, err := c.Get(ctx, it.Key, WithConsistency(o.consistency))
+	return Item{Key: it.Key, Value: v.Data, Version: v.Version, Size: int64(len(v.Data)), Expires: v.Expires}, err
+}

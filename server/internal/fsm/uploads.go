@@ -1,0 +1,281 @@
+package fsm
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"fmt"
+
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// Kinds of auxiliary records for large values.
+const (
+	auxUpload = 'u' // ID -> UploadRecord
+	auxChunk  = 'c' // ID | namespace | index -> size of key and value
+	auxHold   = 'h' // nothing -> UploadRecord with only a deadline
+
+	idLen       = len(layout.ValueID{})
+	chunkRefLen = idLen + 4 + 8
+)
+
+// UploadFormat is the Command.Format of entries that involve chunks or manifests.
+const UploadFormat = 1
+
+var uploadClosed = WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED}
+
+// stateReader is implemented by engine.Group and engine.Batch.
+type stateReader interface {
+	Get(namespace uint32, key []byte) (engine.Value, bool, error)
+	GetAux(kind byte, key []byte) ([]byte, bool, error)
+}
+
+func decodeUpload(value []byte) (*kvdv1.UploadRecord, error) {
+	rec := &kvdv1.UploadRecord{}
+	if err := proto.Unmarshal(value, rec); err != nil {
+		return nil, fmt.Errorf("%w: upload record: %w", engine.ErrCorrupt, err)
+	}
+	return rec, nil
+}
+
+// loadUpload returns nil if the record does not exist.
+func loadUpload(r stateReader, kind byte, id []byte) (*kvdv1.UploadRecord, error) {
+	value, ok, err := r.GetAux(kind, id)
+	if err != nil || !ok {
+		return nil, err
+	}
+	return decodeUpload(value)
+}
+
+func saveUpload(b *engine.Batch, kind byte, id []byte, rec *kvdv1.UploadRecord) error {
+	value, err := proto.Marshal(rec)
+	if err != nil {
+		return err
+	}
+	return b.PutAux(kind, id, value)
+}
+
+// checkUploadItem validates an upload, hold or chunk record in a snapshot.
+func checkUploadItem(it engine.Item) error {
+	if it.Aux == auxUpload && len(it.Key) != idLen || it.Aux == auxChunk && len(it.Key) != chunkRefLen {
+		return fmt.Errorf("%w: record %q has a key of %d bytes", engine.ErrCorrupt, it.Aux, len(it.Key))
+	}
+	if it.Aux == auxChunk {
+		return nil
+	}
+	_, err := decodeUpload(it.Value)
+	return err
+}
+
+// uploadTarget is what an upload is bound to.
+type uploadTarget interface {
+	GetNamespaceId() uint32
+	GetKey() []byte
+	GetOwner() string
+}
+
+// openUpload returns the record of an upload that is open and bound to t, or nil.
+func openUpload(b *engine.Batch, id []byte, t uploadTarget) (*kvdv1.UploadRecord, error) {
+	rec, err := loadUpload(b, auxUpload, id)
+	if rec == nil || rec.Version != 0 ||
+		rec.NamespaceId != t.GetNamespaceId() || !bytes.Equal(rec.Key, t.GetKey()) || rec.Owner != t.GetOwner() {
+		return nil, err
+	}
+	return rec, nil
+}
+
+func applyUpload(b *engine.Batch, now int64, op *kvdv1.UploadOp) (WriteResult, error) {
+	applied := WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED}
+	switch op.GetAction() {
+	case kvdv1.UploadOp_ACTION_BEGIN:
+		old, _, live, err := currentValue(b, op.GetNamespaceId(), op.GetKey(), now)
+		if err != nil || conflicts(op.GetPrecondition(), old, live) {
+			r := WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT}
+			if live {
+				r.Version = old.Version
+			}
+			return r, err
+		}
+		return applied, saveUpload(b, auxUpload, op.GetId(), &kvdv1.UploadRecord{
+			NamespaceId: op.GetNamespaceId(), Key: op.GetKey(), Owner: op.GetOwner(),
+			DeadlineUnixMs: op.GetDeadlineUnixMs(),
+		})
+	case kvdv1.UploadOp_ACTION_HOLD:
+		return applied, saveUpload(b, auxHold, nil, &kvdv1.UploadRecord{DeadlineUnixMs: op.GetDeadlineUnixMs()})
+	}
+	rec, err := openUpload(b, op.GetId(), op)
+	if rec == nil {
+		return uploadClosed, err
+	}
+	if op.GetAction() == kvdv1.UploadOp_ACTION_ABORT {
+		return applied, b.DeleteAux(auxUpload, op.GetId())
+	}
+	rec.DeadlineUnixMs = max(rec.DeadlineUnixMs, op.GetDeadlineUnixMs())
+	return applied, saveUpload(b, auxUpload, op.GetId(), rec)
+}
+
+// applyPut stores an inline value, a chunk or a manifest. Storing the manifest of an upload closes
+// the upload in the same entry, so a commit and an abort cannot both succeed.
+func (s *Shard) applyPut(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (WriteResult, error) {
+	if id, i, ok := layout.ParseChunkKey(op.GetKey()); ok {
+		r, err := s.put(b, index, now, op)
+		if err != nil || r.Version != index {
+			return r, err
+		}
+		ref := binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint32(id[:], op.GetNamespaceId()), uint64(i))
+		return r, b.PutAux(auxChunk, ref, binary.AppendUvarint(nil, uint64(len(op.GetKey())+len(op.GetValue()))))
+	}
+	if !op.GetManifest() {
+		return s.put(b, index, now, op)
+	}
+	m, err := layout.DecodeManifest(op.GetValue())
+	if err != nil {
+		return WriteResult{}, fmt.Errorf("%w: %w", engine.ErrCorrupt, err)
+	}
+	rec, err := openUpload(b, m.ID[:], op)
+	if rec == nil {
+		return uploadClosed, err
+	}
+	r, err := s.put(b, index, now, op)
+	if err != nil {
+		return r, err
+	}
+	if r.Version != index { // a conflict, or an immutable key that already has these contents
+		return r, b.DeleteAux(auxUpload, m.ID[:])
+	}
+	rec.Version, rec.DeadlineUnixMs = index, 0
+	return r, saveUpload(b, auxUpload, m.ID[:], rec)
+}
+
+// SameContents reports whether op writes the contents that v already has. If either is a manifest,
+// it compares lengths and digests.
+func SameContents(v engine.Value, op *kvdv1.PutOp) bool {
+	isManifest := v.Flags&layout.FlagManifest != 0
+	if !isManifest && !op.GetManifest() {
+		return bytes.Equal(v.Data, op.GetValue())
+	}
+	describe := func(data []byte, isManifest bool) layout.Manifest {
+		if !isManifest {
+			return layout.Manifest{Size: int64(len(data)), Digest: layout.Digest(data)}
+		}
+		m, _ := layout.DecodeManifest(data) // validated before it was stored
+		return m
+	}
+	x, y := describe(v.Data, isManifest), describe(op.GetValue(), op.GetManifest())
+	return x.Size == y.Size && x.Digest == y.Digest
+}
+
+// uploadDue reports whether a record should start its grace period or, if it has a deadline, be
+// deleted. Comparing versions detects every way in which a manifest can disappear.
+func uploadDue(r stateReader, rec *kvdv1.UploadRecord, now int64) (bool, error) {
+	switch {
+	case rec.DeadlineUnixMs == 0:
+		v, _, err := r.Get(rec.NamespaceId, rec.Key)
+		return v.Version != rec.Version, err
+	case rec.DeadlineUnixMs > now:
+		return false, nil
+	case rec.Version == 0:
+		return true, nil
+	}
+	hold, err := loadUpload(r, auxHold, nil)
+	return hold.GetDeadlineUnixMs() <= now, err
+}
+
+func (s *Shard) sweep(b *engine.Batch, index uint64, now int64, op *kvdv1.SweepOp) error {
+	for _, id := range op.GetDue() {
+		if err := advanceUpload(b, id, now, op.GetGraceMs()); err != nil {
+			return err
+		}
+	}
+	for _, id := range op.GetReleased() {
+		err := b.ScanAux(auxChunk, id, nil, func(ref, _ []byte) (bool, error) {
+			key := layout.ChunkKey(layout.ValueID(ref), int64(binary.BigEndian.Uint64(ref[idLen+4:])))
+			if err := s.remove(b, index, binary.BigEndian.Uint32(ref[idLen:]), key, 0, layout.StateDeleted); err != nil {
+				return false, err
+			}
+			return true, b.DeleteAux(auxChunk, ref)
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// advanceUpload starts a record's grace period or deletes the record, if that is still due.
+func advanceUpload(b *engine.Batch, id []byte, now, graceMs int64) error {
+	rec, err := loadUpload(b, auxUpload, id)
+	if rec == nil {
+		return err
+	}
+	if due, err := uploadDue(b, rec, now); err != nil || !due {
+		return err
+	}
+	if rec.DeadlineUnixMs != 0 {
+		return b.DeleteAux(auxUpload, id)
+	}
+	rec.DeadlineUnixMs = now + graceMs
+	return saveUpload(b, auxUpload, id, rec)
+}
+
+// HasUpload reports whether the shard has a record of the upload. A deleted record never returns.
+func (s *Shard) HasUpload(id []byte) (bool, error) {
+	_, ok, err := s.Store.GetAux(auxUpload, id)
+	return ok, err
+}
+
+// DueUploads examines up to limit upload records from start and returns the IDs for SweepOp.Due.
+// next is the start of the following page, or nil after the last one.
+func (s *Shard) DueUploads(now int64, start []byte, limit int) (ids [][]byte, next []byte, err error) {
+	err = s.Store.ScanAux(auxUpload, nil, start, func(id, value []byte) (bool, error) {
+		if limit--; limit < 0 {
+			next = bytes.Clone(id)
+			return false, nil
+		}
+		rec, err := decodeUpload(value)
+		if err != nil {
+			return false, err
+		}
+		due, err := uploadDue(s.Store, rec, now)
+		if due {
+			ids = append(ids, bytes.Clone(id))
+		}
+		return true, err
+	})
+	return ids, next, err
+}
+
+// ChunkUploads returns up to limit uploads that have chunks in this shard. It pages like
+// DueUploads.
+func (s *Shard) ChunkUploads(start []byte, limit int) (ids [][]byte, next []byte, err error) {
+	err = s.Store.ScanAux(auxChunk, nil, start, func(ref, _ []byte) (bool, error) {
+		switch id := ref[:idLen]; {
+		case len(ids) > 0 && bytes.Equal(ids[len(ids)-1], id):
+		case len(ids) == limit:
+			next = bytes.Clone(id)
+		default:
+			ids = append(ids, bytes.Clone(id))
+		}
+		return next == nil, nil
+	})
+	return ids, next, err
+}
+
+// ExportMeta returns a snapshot's metadata with chunks excluded from the counts, and whether the
+// snapshot may contain manifests.
+func ExportMeta(snap *engine.Snapshot) (m engine.Meta, hasUploads bool, err error) {
+	m = snap.Meta()
+	err = errors.Join(snap.Aux(auxChunk, func(_, value []byte) (bool, error) {
+		size, _ := binary.Uvarint(value)
+		m.Keys, m.Bytes = m.Keys-1, m.Bytes-size
+		return true, nil
+	}), snap.Aux(auxUpload, func(_, _ []byte) (bool, error) {
+		hasUploads = true
+		return false, nil
+	}))
+	return m, hasUploads, err
+}

@@ -1,0 +1,186 @@
+package kv
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/binary"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/replica"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// holdTTL is how long a backup's hold lasts. It outlasts an idle export.
+const holdTTL = 3 * time.Minute
+
+// BeginUpload opens an upload that only p can commit, and only to the requested key.
+func (s *Service) BeginUpload(
+	ctx context.Context, p auth.Principal, req *kvdv1.BeginUploadRequest,
+) (*kvdv1.UploadResponse, error) {
+	var id layout.ValueID
+	binary.BigEndian.PutUint32(id[:], s.ShardOf(req.GetKey()))
+	_, _ = rand.Read(id[4:]) // never fails
+	op := &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_BEGIN, Id: id[:], Precondition: req.GetPrecondition()}
+	return s.updateUpload(ctx, p, req, op)
+}
+
+// RenewUpload extends the deadline of an open upload.
+func (s *Service) RenewUpload(
+	ctx context.Context, p auth.Principal, req *kvdv1.UploadRequest,
+) (*kvdv1.UploadResponse, error) {
+	return s.updateUpload(ctx, p, req, &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_RENEW, Id: req.GetId()})
+}
+
+// AbortUpload discards an upload unless it has been committed.
+func (s *Service) AbortUpload(
+	ctx context.Context, p auth.Principal, req *kvdv1.UploadRequest,
+) (*kvdv1.UploadResponse, error) {
+	return s.updateUpload(ctx, p, req, &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_ABORT, Id: req.GetId()})
+}
+
+func (s *Service) updateUpload(
+	ctx context.Context, p auth.Principal, req keyRequest, op *kvdv1.UploadOp,
+) (*kvdv1.UploadResponse, error) {
+	release, err := s.admit(p, len(req.GetKey()))
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	if _, err := s.checkKey(ctx, p, meta.RightWrite, req); err != nil {
+		return nil, err
+	}
+	if err := s.checkUploadID(op.GetId()); err != nil {
+		return nil, err
+	}
+	op.NamespaceId, op.Key, op.Owner = req.GetNamespaceId(), req.GetKey(), p.ID()
+	return s.proposeUpload(ctx, s.ShardOf(req.GetKey()), op, s.cfg.UploadTTL)
+}
+
+// HoldUploads keeps the chunks of a shard's replaced values readable for an operator's backup.
+func (s *Service) HoldUploads(ctx context.Context, p auth.Principal, shard uint32) (*kvdv1.UploadResponse, error) {
+	if err := p.RequireOperator(); err != nil {
+		return nil, err
+	}
+	return s.proposeUpload(ctx, shard, &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_HOLD}, holdTTL)
+}
+
+func (s *Service) proposeUpload(
+	ctx context.Context, shard uint32, op *kvdv1.UploadOp, ttl time.Duration,
+) (*kvdv1.UploadResponse, error) {
+	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Format: fsm.UploadFormat, Op: &kvdv1.Command_Upload{Upload: op}}
+	op.DeadlineUnixMs = cmd.LeaderUnixMs + ttl.Milliseconds()
+	w, err := s.writeShard(ctx, shard, cmd)
+	if err != nil {
+		return nil, err
+	}
+	return &kvdv1.UploadResponse{
+		Outcome: w.GetOutcome(), Version: w.GetVersion(), Applied: w.GetApplied(),
+		Id: op.GetId(), TtlMs: uint64(ttl.Milliseconds()),
+	}, nil
+}
+
+// PutChunk stores a chunk, which can never be overwritten. It does not consult the upload's record,
+// which is in another shard; the sweeper deletes chunks that have none.
+func (s *Service) PutChunk(
+	ctx context.Context, p auth.Principal, req *kvdv1.PutChunkRequest,
+) (*kvdv1.WriteResponse, error) {
+	release, err := s.admit(p, len(req.GetData()))
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	// The ID stands in for the key, because checkKey rejects writes to reserved keys.
+	ns, err := s.checkKey(ctx, p, meta.RightWrite, &kvdv1.PutOp{NamespaceId: req.GetNamespaceId(), Key: req.GetId()})
+	if err != nil {
+		return nil, err
+	}
+	if err := cmp.Or(s.checkUploadID(req.GetId()), s.checkValue(req.GetData())); err != nil {
+		return nil, err
+	}
+	key := layout.ChunkKey(layout.ValueID(req.GetId()), req.GetIndex())
+	op := &kvdv1.PutOp{NamespaceId: ns.GetId(), Key: key, Value: req.GetData(), Immutable: true}
+	return s.write(ctx, key, &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: &kvdv1.Command_Put{Put: op}})
+}
+
+// checkUploadID rejects an ID that names no shard, since its chunks could never be collected.
+func (s *Service) checkUploadID(id []byte) error {
+	if len(id) == len(layout.ValueID{}) {
+		if shard := layout.ValueID(id).Shard(); shard >= 1 && shard <= s.cfg.Manifest.GetShards() {
+			return nil
+		}
+	}
+	return rpcerr.Invalid("invalid upload ID")
+}
+
+type valueRequest interface {
+	GetValue() []byte
+	GetManifest() bool
+}
+
+// checkContents validates an inline value or the manifest of an upload.
+func (s *Service) checkContents(req valueRequest) error {
+	if !req.GetManifest() {
+		return s.checkValue(req.GetValue())
+	}
+	if _, err := layout.DecodeManifest(req.GetValue()); err != nil {
+		return rpcerr.Invalid("%v", err)
+	}
+	return nil
+}
+
+// FindReleased returns those of the given uploads whose records no longer exist. It is for other
+// nodes and performs no authorization.
+func (s *Service) FindReleased(ctx context.Context, req *kvdv1.UploadSet) (*kvdv1.UploadSet, error) {
+	r, err := s.replica(req.GetShard())
+	if err != nil {
+		return nil, err
+	}
+	if r.ServedTerm() == 0 {
+		return nil, rpcerr.NotLeader(r.Number, r.Raft)
+	}
+	// Keeping chunks is always safe, so the common case needs no barrier and wakes no idle shard.
+	missing, err := missingUploads(r, req)
+	if err != nil || len(missing.Ids) == 0 {
+		return missing, err
+	}
+	term, err := readBarrier(ctx, r, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE, 0)
+	if err != nil {
+		return nil, err
+	}
+	if missing, err = missingUploads(r, missing); err != nil {
+		return nil, err
+	}
+	return missing, validateRead(r, term)
+}
+
+func missingUploads(r *replica.Replica, set *kvdv1.UploadSet) (*kvdv1.UploadSet, error) {
+	missing := &kvdv1.UploadSet{Shard: r.Number}
+	for _, id := range set.GetIds() {
+		if ok, err := r.HasUpload(id); err != nil {
+			return nil, rpcerr.FromEngine(err)
+		} else if !ok {
+			missing.Ids = append(missing.Ids, id)
+		}
+	}
+	return missing, nil
+}
+
+// listItem converts a listed key. A large value is reported with its manifest and its full size.
+func listItem(it engine.ListItem) *kvdv1.ListResponse_Item {
+	v := it.Value
+	item := &kvdv1.ListResponse_Item{
+		Key: it.Key, Value: v.Data, Version: v.Version, Size: uint64(it.Size), ExpiresUnixMs: v.Expiry,
+	}
+	if v.Flags&layout.FlagManifest != 0 {
+		m, _ := layout.DecodeManifest(v.Data) // validated before it was stored
+		item.Value, item.Manifest, item.Size = nil, v.Data, uint64(m.Size)
+	}
+	return item
+}

@@ -1,0 +1,272 @@
+package server
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"io"
+	"io/fs"
+	"math/rand/v2"
+	"testing"
+	"testing/iotest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const (
+	testChunkSize = 1000
+	testGrace     = time.Second
+)
+
+// largeFixture is a cluster with tiny chunks and a client, in virtual time.
+type largeFixture struct {
+	*testCluster
+	cfg client.Config
+	sdk *client.Client
+	key []byte
+}
+
+func withLargeValues(t *testing.T, nodes int, f func(*testing.T, context.Context, *largeFixture), change ...func(*Config)) {
+	virtual(t, func(t *testing.T) {
+		c := &largeFixture{key: []byte("key")}
+		c.testCluster = startCluster(t, nodes, 3, append(change, func(cfg *Config) {
+			cfg.MaxValueBytes, cfg.ChunkGrace = testChunkSize, testGrace
+		})...)
+		for shard := range uint32(3) {
+			c.leaderOf(shard + 1)
+		}
+		c.cfg = client.Config{
+			Endpoints: []string{c.nodes[0].Address()}, Dialer: testDial, Transport: client.TransportGRPC,
+		}
+		c.sdk = c.dial()
+		f(t, t.Context(), c)
+	})
+}
+
+func (c *largeFixture) dial() *client.Client {
+	cl, err := client.Dial(c.t.Context(), c.cfg)
+	require.NoError(c.t, err)
+	c.t.Cleanup(func() { require.NoError(c.t, cl.Close()) })
+	return cl
+}
+
+// randomValue returns bytes that are determined by size.
+func randomValue(size int) []byte {
+	b := make([]byte, size)
+	_, _ = rand.NewChaCha8([32]byte{byte(size), byte(size >> 8)}).Read(b)
+	return b
+}
+
+// write starts writing randomValue(size) without committing it.
+func (c *largeFixture) write(size int, opts ...client.WriteOption) *client.Writer {
+	w, err := c.sdk.Create(c.t.Context(), c.key, opts...)
+	require.NoError(c.t, err)
+	_, err = w.ReadFrom(iotest.OneByteReader(bytes.NewReader(randomValue(size))))
+	require.NoError(c.t, err)
+	return w
+}
+
+func (c *largeFixture) requireValue(size int) {
+	c.t.Helper()
+	v, err := c.sdk.Get(c.t.Context(), c.key)
+	require.NoError(c.t, err)
+	require.Equal(c.t, randomValue(size), v.Data)
+}
+
+// requireStored waits out the grace period and counts the first node's keys, including chunks.
+func (c *largeFixture) requireStored(want int) {
+	c.t.Helper()
+	time.Sleep(3 * testGrace)
+	var keys uint64
+	for _, r := range c.nodes[0].replicas.All() {
+		m, err := r.Store.Meta()
+		require.NoError(c.t, err)
+		keys += m.Keys
+	}
+	require.EqualValues(c.t, want, keys)
+}
+
+func TestLargeValueReads(t *testing.T) {
+	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
+		buf, err := c.sdk.AllocBuffer(2000)
+		require.NoError(t, err)
+		defer func() { require.NoError(t, buf.Free()) }()
+		for _, size := range []int{0, 1000, 1001, 2000, 14500} {
+			want := randomValue(size)
+			version, err := c.sdk.Put(ctx, c.key, want)
+			require.NoError(t, err)
+			c.requireValue(size)
+			info, err := c.sdk.Stat(ctx, c.key)
+			require.NoError(t, err)
+			require.Equal(t, client.Info{Size: int64(size), Version: version, Digest: layout.Digest(want)}, info)
+
+			if v, err := buf.GetInto(ctx, c.key); size > buf.Cap() {
+				require.ErrorIs(t, err, client.ErrTooSmall)
+			} else {
+				require.Equal(t, want, v.Data)
+			}
+			var listed []string
+			for _, opt := range []client.ListOption{{}, client.KeysOnly()} {
+				for it, err := range c.sdk.List(ctx, nil, opt) {
+					require.NoError(t, err)
+					listed = append(listed, fmt.Sprintf("%d %x", it.Size, it.Value))
+				}
+			}
+			require.Equal(t, []string{fmt.Sprintf("%d %x", size, want), fmt.Sprintf("%d ", size)}, listed)
+
+			r, err := c.sdk.Open(ctx, c.key)
+			require.NoError(t, err)
+			require.NoError(t, iotest.TestReader(r, want))
+			_, err = r.ReadAt([]byte{0}, int64(size)+5000)
+			require.ErrorIs(t, err, io.EOF)
+			_, err = r.Seek(-1, io.SeekStart)
+			require.ErrorIs(t, err, client.ErrInvalid)
+			require.NoError(t, r.Close())
+			_, err = r.WriteTo(io.Discard)
+			require.ErrorIs(t, err, fs.ErrClosed)
+		}
+	})
+}
+
+func TestLargeValueCollection(t *testing.T) {
+	withLargeValues(t, 3, func(t *testing.T, ctx context.Context, c *largeFixture) {
+		require.NoError(t, c.write(20000).Close())
+		c.requireStored(21)
+		r, err := c.sdk.Open(ctx, c.key)
+		require.NoError(t, err)
+		defer func() { require.NoError(t, r.Close()) }()
+
+		slow := c.write(9000, client.TTL(4*testGrace))
+		c.requireStored(21 + 9) // renewal keeps the upload open
+		c.requireValue(20000)
+		require.NoError(t, slow.Close())
+		time.Sleep(testGrace * 9 / 10)
+		old := make([]byte, 20000)
+		_, err = r.ReadAt(old, 0)
+		require.NoError(t, err)
+		require.Equal(t, randomValue(20000), old)
+
+		c.requireStored(10)
+		_, err = r.Read(old)
+		require.ErrorIs(t, err, client.ErrChanged)
+		c.requireValue(9000)
+		time.Sleep(time.Second)
+		c.requireStored(0) // expired
+	})
+}
+
+func TestLargeValueFailedWrites(t *testing.T) {
+	var setFree func(uint64)
+	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
+		loser, winner := c.write(3000, client.IfAbsent()), c.write(4000, client.IfAbsent())
+		require.NoError(t, winner.Close())
+		winner.Abort()
+		require.ErrorIs(t, loser.Close(), client.ErrConflict)
+		_, err := c.write(0, client.IfAbsent()).Write(randomValue(3000))
+		require.ErrorIs(t, err, client.ErrConflict, "a conflict is reported before any chunk is sent")
+
+		truncated := c.write(3000)
+		_, _ = truncated.ReadFrom(iotest.ErrReader(io.ErrUnexpectedEOF))
+		require.ErrorIs(t, truncated.Close(), io.ErrUnexpectedEOF)
+
+		c.write(3000)
+		c.requireStored(5 + 3)
+		require.NoError(t, c.sdk.Close()) // the writer dies
+		c.sdk = c.dial()
+
+		full := c.write(3500)
+		setFree(testMinFree / 2)
+		time.Sleep(2 * maintenanceInterval)
+		require.ErrorIs(t, full.Close(), client.ErrReadOnly)
+		c.requireStored(5)
+		c.requireValue(4000)
+	}, func(cfg *Config) { setFree = withFakeDisk(cfg, 1<<40).free.Store })
+}
+
+func TestUploadProtocolMisuse(t *testing.T) {
+	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
+		uploads := kvdv1.NewUploadsClient(c.conns[0])
+		begin := func() []byte {
+			resp, err := uploads.Begin(ctx, &kvdv1.BeginUploadRequest{NamespaceId: 1, Key: c.key})
+			require.NoError(t, err)
+			return resp.GetId()
+		}
+		id := begin()
+		_, err := uploads.Abort(ctx, &kvdv1.UploadRequest{NamespaceId: 1, Key: c.key, Id: id})
+		require.NoError(t, err)
+		for _, data := range []string{"first", "second", "first"} {
+			resp, err := uploads.PutChunk(ctx, &kvdv1.PutChunkRequest{NamespaceId: 1, Id: id, Data: []byte(data)})
+			require.NoError(t, err)
+			require.Equal(t, data == "second", resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT)
+		}
+		_, err = c.kv(0).Delete(ctx, &kvdv1.DeleteRequest{NamespaceId: 1, Key: layout.ChunkKey(layout.ValueID(id), 0)})
+		requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_KEY)
+		c.requireStored(0) // the chunk that arrived after the abort is collected
+
+		for _, bad := range [][]byte{{1}, make([]byte, 16)} {
+			_, err = uploads.PutChunk(ctx, &kvdv1.PutChunkRequest{NamespaceId: 1, Id: bad})
+			requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
+			_, err = c.kv(0).Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: c.key, Value: bad, Manifest: true})
+			requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
+		}
+
+		// Bytes that resemble a manifest are ordinary data unless they commit an upload.
+		m := layout.Manifest{ID: layout.ValueID(begin()), Size: 10, ChunkSize: 5}.Encode()
+		_, err = c.sdk.Put(ctx, c.key, m)
+		require.NoError(t, err)
+		v, err := c.sdk.Get(ctx, c.key)
+		require.NoError(t, err)
+		require.Equal(t, m, v.Data)
+		_, err = c.kv(0).Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: c.key, Value: m, Manifest: true})
+		require.NoError(t, err)
+		_, err = c.sdk.Get(ctx, c.key)
+		require.ErrorIs(t, err, client.ErrCorrupt, "the chunks were never written")
+	})
+}
+
+func TestLargeValueExportHold(t *testing.T) {
+	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
+		require.NoError(t, c.write(20000).Close())
+		a, err := admin.Dial(c.cfg)
+		require.NoError(t, err)
+		defer func() { require.NoError(t, a.Close()) }()
+		importer, err := a.NewImporter(ctx)
+		require.NoError(t, err)
+		e, err := a.OpenExport(ctx, c.shardOf(c.key))
+		require.NoError(t, err)
+		require.EqualValues(t, 1, e.Shard.GetKeys())
+		_, err = c.sdk.Delete(ctx, c.key)
+		require.NoError(t, err)
+		time.Sleep(4 * time.Minute) // longer than one hold
+
+		items, err := e.Next(ctx)
+		require.NoError(t, err)
+		require.Len(t, items, 1)
+		resp, err := importer.ImportLarge(ctx, items[0], func(w io.Writer) error {
+			for i := range int64(20) {
+				data, err := e.Chunk(ctx, importer.Cluster(), items[0], i)
+				require.NoError(t, err)
+				_, _ = w.Write(data)
+			}
+			return nil
+		})
+		require.NoError(t, err)
+		require.EqualValues(t, 1, resp.GetApplied())
+		resp, err = importer.ImportLarge(ctx, items[0], nil)
+		require.NoError(t, err)
+		require.EqualValues(t, 1, resp.GetIdentical())
+
+		e.Close(ctx)
+		time.Sleep(3 * time.Minute)
+		c.requireStored(21)
+		c.requireValue(20000)
+		_, err = e.Chunk(ctx, importer.Cluster(), items[0], 0)
+		require.ErrorIs(t, err, admin.ErrExportLost)
+	})
+}

@@ -1,0 +1,94 @@
+package layout
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+
+	"github.com/zeebo/xxh3"
+)
+
+const (
+	// ChunkSize is the default size of a chunk in bytes. It is a multiple of the page size and
+	// leaves space for the header and key within the 1 MiB size class.
+	ChunkSize = 1<<20 - 4096
+
+	// ChunkPrefix starts the key of every chunk. Keys with this prefix are reserved and sort after
+	// all other keys.
+	ChunkPrefix = "\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff" +
+		"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff"
+
+	chunkKeySize   = len(ChunkPrefix) + len(ValueID{}) + 8
+	manifestFormat = 1
+	manifestSize   = 45
+	// maxValueSize keeps offset arithmetic from overflowing.
+	maxValueSize = 1 << 60
+)
+
+// ValueID identifies the chunks of one large value. It is never reused for different contents.
+type ValueID [16]byte
+
+// Shard returns the shard that holds the value's upload record.
+func (id ValueID) Shard() uint32 { return binary.BigEndian.Uint32(id[:]) }
+
+// Digest returns the 128-bit XXH3 hash of a value.
+func Digest(value []byte) [16]byte { return xxh3.Hash128(value).Bytes() }
+
+// Manifest describes a value that is stored as immutable chunks. It is the value of an object that
+// has FlagManifest.
+type Manifest struct {
+	Size      int64 // length of the value in bytes
+	ChunkSize int   // length of every chunk but the last
+	ID        ValueID
+	Digest    [16]byte // of the whole value
+}
+
+// Chunks returns the number of chunks.
+func (m Manifest) Chunks() int64 { return (m.Size + int64(m.ChunkSize) - 1) / int64(m.ChunkSize) }
+
+// ChunkLen returns the length of chunk i in bytes.
+func (m Manifest) ChunkLen(i int64) int {
+	return int(min(int64(m.ChunkSize), m.Size-i*int64(m.ChunkSize)))
+}
+
+// Encode returns the stored form of m: a format byte followed by the fields in order.
+func (m Manifest) Encode() []byte {
+	b := append(make([]byte, 0, manifestSize), manifestFormat)
+	b = binary.LittleEndian.AppendUint64(b, uint64(m.Size))
+	b = binary.LittleEndian.AppendUint32(b, uint32(m.ChunkSize))
+	b = append(b, m.ID[:]...)
+	return append(b, m.Digest[:]...)
+}
+
+// DecodeManifest decodes and validates a manifest.
+func DecodeManifest(b []byte) (Manifest, error) {
+	if len(b) != manifestSize || b[0] != manifestFormat {
+		return Manifest{}, errors.New("manifest is truncated or has an unsupported format")
+	}
+	size, chunkSize := binary.LittleEndian.Uint64(b[1:]), binary.LittleEndian.Uint32(b[9:])
+	if size > maxValueSize || chunkSize == 0 || chunkSize > MaxObjectSize {
+		return Manifest{}, fmt.Errorf("manifest has invalid size %d or chunk size %d", size, chunkSize)
+	}
+	return Manifest{
+		Size: int64(size), ChunkSize: int(chunkSize), ID: ValueID(b[13:]), Digest: [16]byte(b[29:]),
+	}, nil
+}
+
+// ChunkKey returns the key of a value's chunk.
+func ChunkKey(id ValueID, index int64) []byte {
+	key := append(make([]byte, 0, chunkKeySize), ChunkPrefix...)
+	return binary.BigEndian.AppendUint64(append(key, id[:]...), uint64(index))
+}
+
+// IsChunkKey reports whether key is in the range that is reserved for chunks.
+func IsChunkKey(key []byte) bool {
+	return len(key) >= len(ChunkPrefix) && string(key[:len(ChunkPrefix)]) == ChunkPrefix
+}
+
+// ParseChunkKey is the inverse of ChunkKey.
+func ParseChunkKey(key []byte) (id ValueID, index int64, ok bool) {
+	if len(key) != chunkKeySize || !IsChunkKey(key) {
+		return id, 0, false
+	}
+	return ValueID(key[len(ChunkPrefix):]), int64(binary.BigEndian.Uint64(key[chunkKeySize-8:])), true
+}
