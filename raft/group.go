@@ -41,6 +41,7 @@ type Group struct {
 	// liveness.boots that the group last saw. The group quiesces and wakes under mu.
 	quiesced atomic.Uint64
 
+	trimIndex    atomic.Uint64 // see TrimLog
 	wantTruncate atomic.Bool
 	removed      atomic.Bool // set by RemoveGroup; later errors are ignored
 	logSize      logSize

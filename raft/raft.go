@@ -35,7 +35,7 @@ var (
 type Entry struct {
 	Index uint64
 	Term  uint64
-	Data  []byte // valid only until Apply returns
+	Data  []byte // shared with the log; must not be modified
 }
 
 // StateMachine is a group's replicated state. It also publishes the control record that clients

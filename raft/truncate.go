@@ -158,11 +158,16 @@ func (n *logPins) positions(followers []FollowerProgress) (all []uint64) {
 	return all
 }
 
+// TrimLog waives the retention limits up to index, so that the disk space of those entries can be
+// reclaimed. Entries that are not durably applied or that an active follower needs are still kept.
+// The log is truncated in the background.
+func (g *Group) TrimLog(index uint64) { g.trimIndex.Store(index) }
+
 // considerTruncation schedules a truncation if the log exceeds the retention limits. Truncation
 // reads from disk, so it runs on a separate goroutine.
 func (g *Group) considerTruncation() {
 	first, last := g.storage.bounds()
-	if last-first+1 <= g.h.cfg.LogRetainEntries && g.logSize.keep(g.h.cfg.LogRetainBytes) < first {
+	if last-first+1 <= g.h.cfg.LogRetainEntries && max(g.logSize.keep(g.h.cfg.LogRetainBytes), g.trimIndex.Load()) < first {
 		return
 	}
 	if g.wantTruncate.CompareAndSwap(false, true) {
@@ -186,13 +191,17 @@ func (g *Group) truncationIndex(durable, first, last, stateBytes uint64) uint64 
 	if ps := g.progress.Load(); ps != nil {
 		followers = *ps
 	}
+	trim := min(g.trimIndex.Load(), last)
 	for _, at := range g.pins.positions(followers) {
-		// Ignore followers that need entries which are already truncated.
-		if at+1 >= first && at < cut && g.logSize.after(at) <= stateBytes {
+		if at+1 < first {
+			continue // the entries that this follower needs are already truncated
+		}
+		trim = min(trim, at)
+		if at < cut && g.logSize.after(at) <= stateBytes {
 			cut = at
 		}
 	}
-	return min(cut, durable)
+	return min(max(cut, trim), durable)
 }
 
 func (h *Host) truncateLoop() {

@@ -84,6 +84,15 @@ func TestTruncationIndex(t *testing.T) {
 	require.Zero(t, short.truncationIndex(50, 1, 50, 0))
 }
 
+func TestTrimLog(t *testing.T) {
+	g := &Group{h: &Host{cfg: Config{LogRetainEntries: 1000, LogRetainBytes: 1 << 40}}}
+	g.TrimLog(80)
+	require.EqualValues(t, 80, g.truncationIndex(100, 1, 100, 0))
+	require.EqualValues(t, 70, g.truncationIndex(70, 1, 100, 0), "limited by the durable index")
+	g.progress.Store(&[]FollowerProgress{{Node: 2, Match: 60, Active: true}, {Node: 3, Match: 10}})
+	require.EqualValues(t, 60, g.truncationIndex(100, 1, 100, 0), "limited by the active follower")
+}
+
 // A pin ends when the transfer fails, the follower acknowledges the snapshot, or the follower is
 // removed.
 func TestKeepLogEnds(t *testing.T) {

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
 
@@ -139,7 +140,9 @@ func (w *logWriter) step() bool {
 	if w.h.failed() || len(works) == 0 && !lazyDue {
 		return false
 	}
-	b := pendingBatch{log: w.h.cfg.Log}
+	// Filling the batch counts as part of the write, because Append may already block on the disk.
+	b := pendingBatch{log: w.h.cfg.Log, start: w.h.cfg.Clock.Now()}
+	w.busySince.Store(w.steady.At(b.start))
 	if g, err := w.fill(&b, works, lazyDue); err != nil {
 		if b.batch != nil {
 			b.batch.Discard()
@@ -179,6 +182,7 @@ func (w *logWriter) fill(b *pendingBatch, works []*logWork, lazyDue bool) (*Grou
 // pendingBatch accumulates the writes of one step.
 type pendingBatch struct {
 	log     LogStore
+	start   time.Time
 	batch   LogBatch // nil until the first write
 	sync    bool
 	entries int
@@ -298,22 +302,18 @@ func byID(a, b *Group) int { return cmp.Compare(a.id, b.id) }
 
 // commit writes b. On error, it also returns a group to attribute the error to.
 func (w *logWriter) commit(b *pendingBatch) (*Group, error) {
+	defer w.busySince.Store(0)
 	if b.batch == nil {
 		return nil, nil
 	}
-	clk := w.h.cfg.Clock
-	start := clk.Now()
-	w.busySince.Store(w.steady.At(start))
-	err := b.batch.Commit(b.sync)
-	w.busySince.Store(0)
-	if err != nil {
+	if err := b.batch.Commit(b.sync); err != nil {
 		g := w.h.groupList()[0]
 		if len(b.done) > 0 {
 			g = b.done[0].g
 		}
 		return g, fmt.Errorf("raft: write the log: %w", err)
 	}
-	took := clk.Now().Sub(start)
+	took := w.h.cfg.Clock.Now().Sub(b.start)
 	groups := countGroups(b.done)
 	c := &w.h.count
 	c.logBatches.Add(1)

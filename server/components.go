@@ -111,6 +111,8 @@ func (n *Node) openTransports() error { return configError(n.export.Open(n.membe
 
 // storageOptions are the engine and arena settings that only the simulator changes.
 type storageOptions struct {
+	minPayloadBytes   int
+	segmentBytes      int64
 	disableWALPrefill bool
 	diskSlowAfter     time.Duration
 	onStore           func(inRecord bool)
@@ -120,6 +122,9 @@ func (n *Node) openStorage(opts storageOptions) (err error) {
 	n.engine, err = engine.Open(engine.Config{
 		Dir: n.cfg.DataDir, FS: n.cfg.FS, CacheBytes: n.cfg.CacheBytes, Logger: n.log,
 		OnSync: n.metrics.onSync, KeepStagings: true,
+		MinPayloadBytes: opts.minPayloadBytes, SegmentBytes: opts.segmentBytes,
+		// A bulk load can use up the reserve between two periodic checks.
+		OnPayloads:        n.checkDisk,
 		DisableWALPrefill: opts.disableWALPrefill, DiskSlowAfter: opts.diskSlowAfter, OnFatal: n.life.Fail,
 		OnDiskSlow: func(path string, took time.Duration) {
 			n.log.Warn("slow disk operation", "path", path, "duration", took)

@@ -39,6 +39,9 @@ type CoreConfig struct {
 	Dial func(to raft.NodeID) (grpc.ClientConnInterface, error)
 	// OnStore is passed to arena.Config.
 	OnStore func(inRecord bool)
+	// MinPayloadBytes and SegmentBytes are passed to engine.Config.
+	MinPayloadBytes int
+	SegmentBytes    int64
 }
 
 // coreTransport routes Raft messages through the callbacks in CoreConfig.
@@ -62,7 +65,10 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 	n.members.Assume(&datadir.Identity{Manifest: cfg.Manifest, NodeID: cfg.NodeID, Active: true, Opened: cfg.Reopened})
 	c := &Core{n: n}
 	openStorage := func() error {
-		return n.openStorage(storageOptions{disableWALPrefill: true, diskSlowAfter: -1, onStore: cfg.OnStore})
+		return n.openStorage(storageOptions{
+			disableWALPrefill: true, diskSlowAfter: -1, onStore: cfg.OnStore,
+			minPayloadBytes: cfg.MinPayloadBytes, segmentBytes: cfg.SegmentBytes,
+		})
 	}
 	openGroups := func() error { return n.openGroups(coreTransport{&cfg}, cfg.Seed) }
 	for _, step := range []func() error{n.openAuth, n.openTransports, openStorage, openGroups} {
@@ -86,6 +92,14 @@ func (c *Core) Host() *raft.Host { return c.n.host }
 
 // Flush makes the applied state durable, which allows log truncation.
 func (c *Core) Flush() error { return c.n.engine.Flush() }
+
+// Collect runs one round of disk garbage collection and returns the bytes it copied and freed.
+func (c *Core) Collect(ctx context.Context) (relocated, reclaimed uint64, err error) {
+	before := c.n.engine.Metrics()
+	err = c.n.collect(ctx)
+	after := c.n.engine.Metrics()
+	return after.RelocatedBytes - before.RelocatedBytes, after.ReclaimedBytes - before.ReclaimedBytes, err
+}
 
 // Tick frees arena memory whose reuse delay has passed.
 func (c *Core) Tick() { c.n.arena.Tick() }

@@ -5,6 +5,7 @@ import (
 	"io/fs"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -21,16 +22,16 @@ import (
 
 const testMinFree = 64 << 20
 
-// fakeDisk reports a configurable amount of free space, minus the size of staged snapshots.
+// fakeDisk reports a configurable amount of free space, minus the size of the value log.
 type fakeDisk struct {
 	vfs.FS
-	staging string
-	free    atomic.Uint64 // bytes
+	values string
+	free   atomic.Uint64 // bytes
 }
 
 func (r *fakeDisk) GetDiskUsage(string) (vfs.DiskUsage, error) {
 	left := r.free.Load()
-	_ = filepath.WalkDir(r.staging, func(_ string, e fs.DirEntry, err error) error {
+	_ = filepath.WalkDir(r.values, func(_ string, e fs.DirEntry, err error) error {
 		if err == nil && !e.IsDir() {
 			if info, err := e.Info(); err == nil { // may have been deleted
 				left -= min(left, uint64(info.Size()))
@@ -54,7 +55,7 @@ func fillDisk(t *testing.T, n *Node) (restore func()) {
 
 // withFakeDisk gives a node a disk with the given number of free bytes.
 func withFakeDisk(cfg *Config, free uint64) *fakeDisk {
-	r := &fakeDisk{FS: vfs.Default, staging: filepath.Join(cfg.DataDir, "staging")}
+	r := &fakeDisk{FS: vfs.Default, values: filepath.Join(cfg.DataDir, "values")}
 	r.free.Store(free)
 	cfg.FS, cfg.MinFreeDisk = r, testMinFree
 	return r
@@ -185,4 +186,31 @@ func TestFullDiskAllowsDeletes(t *testing.T) {
 	setFree(testMinFree/2 - 1)
 	_, err = cl.Delete(testContext(t), []byte("key"))
 	require.ErrorIs(t, err, client.ErrReadOnly)
+}
+
+// Deleting the values that filled the disk returns their space, even from idle shards.
+func TestFullDiskRecoversAfterDeletes(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		const capacity, shards = 4 << 20, 8
+		c := startCluster(t, 1, shards, func(cfg *Config) { withFakeDisk(cfg, testMinFree*3/2+capacity) })
+		n, value := c.nodes[0], strings.Repeat("v", 1<<20)
+		var keys []string
+		for n.disk.ReadOnlyReason() == "" {
+			key := fmt.Sprint("key-", len(keys))
+			_, err := c.put(key, value, nil)
+			require.NoError(t, err)
+			keys = append(keys, key)
+		}
+		require.Len(t, keys, (testMinFree/2+capacity)>>20, "each value is stored once and the limit applies at once")
+		time.Sleep(time.Minute)
+		for _, key := range keys {
+			_, err := c.kv(0).Delete(t.Context(), &kvdv1.DeleteRequest{NamespaceId: 1, Key: []byte(key)})
+			require.NoError(t, err)
+		}
+		within(t, 10*time.Second, "the space returns", func() bool {
+			return n.engine.Metrics().ValueBytes == 0 && n.disk.ReadOnlyReason() == ""
+		})
+		_, err := c.put("key", value, nil)
+		require.NoError(t, err)
+	})
 }

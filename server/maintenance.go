@@ -5,7 +5,9 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/kv"
+	"github.com/kvd-io/kvd/storage/engine"
 )
 
 const (
@@ -51,6 +53,26 @@ func (n *Node) runSweeper(ctx context.Context) {
 		if err := n.sweeper.Sweep(ctx); err != nil && ctx.Err() == nil {
 			n.log.Info("failed to collect unused chunks; will retry", "err", err)
 		}
+	})
+}
+
+// runCollector reclaims disk space. It has its own goroutine because a round can take seconds.
+func (n *Node) runCollector(ctx context.Context) {
+	every(ctx, n.cfg.Clock, maintenanceInterval, func() {
+		if err := n.collect(ctx); err != nil && ctx.Err() == nil {
+			n.log.Warn("failed to reclaim disk space; will retry", "err", err)
+		}
+	})
+}
+
+func (n *Node) collect(ctx context.Context) error {
+	return n.engine.Collect(ctx, engine.CollectOptions{
+		LowDisk: n.disk.Low(),
+		TruncateLog: func(group, index uint64) {
+			if g := n.host.Group(raft.GroupID(group)); g != nil {
+				g.TrimLog(index)
+			}
+		},
 	})
 }
 

@@ -79,6 +79,10 @@ var (
 		"1 if the node rejects writes because disk space is low, otherwise 0.")
 	logBytesDesc   = statsDesc("kvd_log_bytes", "Size of the Raft log on disk.")
 	stateBytesDesc = statsDesc("kvd_state_bytes", "Size of the applied state on disk.")
+	valueBytesDesc = statsDesc("kvd_value_log_bytes",
+		"Size of the value log on disk, which holds the large values of both the Raft log and the state.")
+	relocatedDesc = statsDesc("kvd_value_log_relocated_bytes_total", "Live bytes copied by value log compaction.")
+	reclaimedDesc = statsDesc("kvd_value_log_reclaimed_bytes_total", "Size of the deleted value log segments.")
 )
 
 // statsDescs lists the metrics of statsCollector.
@@ -156,6 +160,9 @@ func (c *statsCollector) Collect(ch chan<- prometheus.Metric) {
 	gauge(readOnlyDesc, boolToFloat(c.disk.ReadOnlyReason() != ""))
 	gauge(logBytesDesc, float64(e.LogBytes))
 	gauge(stateBytesDesc, float64(e.StateBytes))
+	gauge(valueBytesDesc, float64(e.ValueBytes))
+	counter(relocatedDesc, e.RelocatedBytes)
+	counter(reclaimedDesc, e.ReclaimedBytes)
 }
 
 func boolToFloat(b bool) float64 {

@@ -224,6 +224,7 @@ func (n *Node) serve(ctx context.Context) error {
 	n.life.Go(func(ctx context.Context) { session.WatchStaleMappings(ctx, n.members.Self(), n.cfg.Clock, n.log) })
 	n.life.Go(n.runExpiry)
 	n.life.Go(n.runSweeper)
+	n.life.Go(n.runCollector)
 	n.life.Go(n.topology.Run)
 	n.life.Go(n.export.Run)
 	n.life.Go(n.reconciler.Run)

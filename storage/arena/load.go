@@ -25,14 +25,27 @@ func (l *Load) Put(it Item) (resident bool) {
 	if _, _, ok := s.insertLocked(&l.table, h, it); ok {
 		return true
 	}
-	if l.table == nil {
-		s.stats.NonResident++
-		s.n.mu.stats.NonResident++
-		l.incomplete = true
-		return false
-	}
-	s.nonResidentLocked(l.table, h, it.Key)
+	l.skipLocked(it.Key)
 	return false
+}
+
+// Skip records that key exists but is not resident.
+func (l *Load) Skip(key []byte) {
+	l.s.n.mu.Lock()
+	defer l.s.n.mu.Unlock()
+	l.check()
+	l.skipLocked(key)
+}
+
+func (l *Load) skipLocked(key []byte) {
+	s := l.s
+	if l.table != nil {
+		s.nonResidentLocked(l.table, s.hash(key), key)
+		return
+	}
+	s.stats.NonResident++
+	s.n.mu.stats.NonResident++
+	l.incomplete = true
 }
 
 func (l *Load) check() {

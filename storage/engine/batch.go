@@ -6,6 +6,8 @@ import (
 	"slices"
 
 	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/kvd-io/kvd/storage/vlog"
 )
 
 // Batch is an atomic set of changes to one group. Its read methods see its own writes. It is not
@@ -26,6 +28,18 @@ type Batch struct {
 	auxWrites int // number of auxiliary writes
 	metaSet   bool
 	done      bool
+
+	source   source
+	added    vlog.Refs // payloads of written values; released unless the batch commits
+	dropped  vlog.Refs // payloads of replaced values; released if it commits
+	needSync bool      // the batch appended to the value log
+	deleted  bool      // the batch deleted an inline value
+}
+
+// source is the log entry being applied.
+type source struct {
+	index, term uint64
+	rest        []byte // the part of the entry's data after the last value found in it
 }
 
 // knownValue is the batch's view of one raw key.
@@ -34,16 +48,18 @@ type knownValue struct {
 	// raw is the encoded value inside the Pebble batch, or nil if the batch did not write it.
 	raw     []byte
 	written bool
-	size    int // length of Value.Data
+	value   storedValue // without Data; unused for auxiliary keys
 }
 
-// NewBatch starts a batch. The caller must call Commit or Discard.
+// NewBatch starts a batch, which blocks other changes to the group until Commit or Discard.
 func (g *Group) NewBatch() *Batch {
 	b := &Batch{g: g, known: make(map[string]knownValue)}
 	if b.err = g.e.writable(); b.err != nil {
 		return b
 	}
+	g.state.writeMu.Lock()
 	if b.meta, b.err = g.Meta(); b.err != nil {
+		g.state.writeMu.Unlock()
 		return b
 	}
 	b.b = g.e.state.NewBatch()
@@ -76,35 +92,91 @@ func (b *Batch) Get(namespace uint32, key []byte) (Value, bool, error) {
 	case ok && !k.exists:
 		return Value{}, false, nil
 	case ok && k.written:
-		v, err := decodeValue(raw, k.raw)
+		s, err := decodeStored(raw, k.raw)
 		if err != nil {
-			return Value{}, false, corrupt(describeKey(raw), err)
+			return Value{}, false, err
 		}
-		v.Data = bytes.Clone(v.Data)
-		return v, true, nil
+		v, err := b.g.e.load([]byte{}, raw, s)
+		return v, err == nil, err
 	}
-	v, found, err := b.g.e.getValue(raw)
+	// No hold is needed, because the write lock keeps the group's references alive.
+	s, found, err := b.g.e.getValue(raw, true)
 	if err != nil {
 		return Value{}, false, err
 	}
-	b.known[string(raw)] = knownValue{exists: found, size: len(v.Data)}
+	v := s.Value
+	s.Data = nil
+	b.known[string(raw)] = knownValue{exists: found, value: s}
 	return v, found, nil
 }
 
-// lookup returns the existence and size of the current value at a raw key, which are needed to
-// maintain the counts in Meta.
+// Stat is like Group.Stat but sees the batch's own writes.
+func (b *Batch) Stat(namespace uint32, key []byte) (v Value, size int, ok bool, err error) {
+	if err := b.usable(); err != nil {
+		return Value{}, 0, false, err
+	}
+	raw := b.kvKey(namespace, key)
+	k, err := b.lookup(raw)
+	if err == nil {
+		b.known[string(raw)] = k
+	}
+	return k.value.Value, k.value.size, k.exists, err
+}
+
+// lookup describes the current value at a raw key without reading its data.
 func (b *Batch) lookup(raw []byte) (knownValue, error) {
 	if k, ok := b.known[string(raw)]; ok {
 		return k, nil
 	}
-	value, closer, err := b.g.e.state.Get(raw)
-	if errors.Is(err, pebble.ErrNotFound) {
-		return knownValue{}, nil
+	s, found, err := b.g.e.getValue(raw, false)
+	return knownValue{exists: found, value: s}, err
+}
+
+// SetSource names the log entry that the following writes come from. data must be a suffix of the
+// entry's data. A large value that occurs in it shares the entry's copy on disk, provided that
+// values are put in the order in which they occur.
+func (b *Batch) SetSource(index, term uint64, data []byte) { b.source = source{index, term, data} }
+
+// sharePayload returns a referenced pointer to data within the source entry, or zero.
+func (b *Batch) sharePayload(data []byte) (vlog.Pointer, error) {
+	src := &b.source
+	at := bytes.Index(src.rest, data)
+	if at < 0 {
+		return vlog.Pointer{}, nil
+	}
+	g := b.g.e.logGroup(b.g.id)
+	g.mu.RLock() // keeps the entry's reference alive
+	defer g.mu.RUnlock()
+	i, ok := g.mu.payloads.search(src.index)
+	if !ok || g.mu.payloads[i].term != src.term {
+		return vlog.Pointer{}, nil
+	}
+	entry := g.mu.payloads[i].ptr
+	p := entry.Slice(int(entry.Length)-len(src.rest)+at, data)
+	src.rest = src.rest[at+len(data):]
+	return p, b.g.e.values.Retain(vlog.Refs{p.Segment: int64(p.Length)})
+}
+
+// write adds v's record to the Pebble batch and returns it, along with its pointer if it has one.
+func (b *Batch) write(raw []byte, v Value) (record []byte, p vlog.Pointer, err error) {
+	e := b.g.e
+	if len(v.Data) < e.cfg.MinPayloadBytes {
+		op := b.b.SetDeferred(len(raw), encodedValueLen(v))
+		copy(op.Key, raw)
+		record = op.Value
+		encodeValue(record, raw, v)
+		return record, p, storeError("state", op.Finish())
+	}
+	if p, err = b.sharePayload(v.Data); err == nil && p.IsZero() {
+		p, err = e.appender.Append(v.Data)
+		b.needSync = true
 	}
 	if err != nil {
-		return knownValue{}, storeError(describeKey(raw), err)
+		return nil, p, e.checkAppend(err)
 	}
-	return knownValue{exists: true, size: max(0, len(value)-valueHeaderLen)}, closer.Close()
+	b.added.Add(p)
+	record = valueRecord(raw, v, p)
+	return record, p, storeError("state", b.b.Set(raw, record, nil))
 }
 
 // Put stores a copy of key and v and updates Meta.Keys and Meta.Bytes. It looks up the old value
@@ -118,17 +190,15 @@ func (b *Batch) Put(namespace uint32, key []byte, v Value) error {
 	if err != nil {
 		return err
 	}
-	op := b.b.SetDeferred(len(raw), encodedValueLen(v))
-	copy(op.Key, raw)
-	encodeValue(op.Value, raw, v)
-	value := op.Value
-	if err := op.Finish(); err != nil {
-		return storeError("state", err)
+	record, p, err := b.write(raw, v)
+	if err != nil {
+		return err
 	}
 	b.uncount(key, old)
 	b.meta.Keys++
 	b.meta.Bytes += uint64(len(key) + len(v.Data))
-	b.known[string(raw)] = knownValue{exists: true, written: true, raw: value, size: len(v.Data)}
+	s := storedValue{decodeHeader(record), len(v.Data), p}
+	b.known[string(raw)] = knownValue{exists: true, written: true, raw: record, value: s}
 	return nil
 }
 
@@ -143,6 +213,7 @@ func (b *Batch) Delete(namespace uint32, key []byte) error {
 		return err
 	}
 	if old.exists {
+		b.deleted = b.deleted || old.value.ptr.IsZero()
 		if err := b.b.Delete(raw, nil); err != nil {
 			return storeError("state", err)
 		}
@@ -155,7 +226,8 @@ func (b *Batch) Delete(namespace uint32, key []byte) error {
 func (b *Batch) uncount(key []byte, old knownValue) {
 	if old.exists {
 		b.meta.Keys--
-		b.meta.Bytes -= uint64(len(key) + old.size)
+		b.meta.Bytes -= uint64(len(key) + old.value.size)
+		b.dropped.Add(old.value.ptr)
 	}
 }
 
@@ -304,10 +376,24 @@ func (b *Batch) Commit() error {
 	if err := b.b.Set(key, value, nil); err != nil {
 		return storeError("state", err)
 	}
-	if err := b.g.e.commit(b.b, pebble.NoSync); err != nil {
+	e := b.g.e
+	if b.needSync {
+		if err := e.checkAppend(e.appender.Sync()); err != nil {
+			return err
+		}
+	}
+	if err := e.commit(b.b, pebble.NoSync); err != nil {
 		return err
 	}
 	b.g.state.set(b.meta)
+	for _, n := range b.added {
+		e.gc.unflushed.Add(n)
+	}
+	if b.deleted {
+		e.gc.deleted.Store(true)
+	}
+	b.added = nil
+	e.values.Release(b.dropped)
 	return nil
 }
 
@@ -318,5 +404,7 @@ func (b *Batch) Discard() {
 	if b.b != nil {
 		_ = b.b.Close() // frees memory only
 		b.b = nil
+		b.g.e.values.Release(b.added)
+		b.g.state.writeMu.Unlock()
 	}
 }

@@ -24,8 +24,10 @@ func (e *Engine) checkState() error {
 		keys, bytes uint64
 	}
 	groups := make(map[uint64]*counts)
+	var buf []byte
 	err := e.iterateAll(e.state, func(raw, value []byte) error {
-		if err := verifyPair(raw, value); err != nil {
+		value, err := e.inline(&buf, raw, value)
+		if err != nil {
 			return err
 		}
 		group := binary.BigEndian.Uint64(raw)
@@ -71,9 +73,9 @@ func (e *Engine) checkLog() error {
 			}
 			return nil
 		}
-		entry, err := decodeEntry(raw, value)
+		entry, err := e.loadEntry(raw, value)
 		if err != nil {
-			return corrupt(what, err)
+			return err
 		}
 		if want, ok := next[group]; ok && entry.GetIndex() != want {
 			return corrupt(what, fmt.Errorf("entry %d where %d was expected", entry.GetIndex(), want))
@@ -84,13 +86,7 @@ func (e *Engine) checkLog() error {
 	if err != nil {
 		return err
 	}
-	e.mu.Lock()
-	groups := make([]*logGroup, 0, len(e.mu.logs))
-	for _, g := range e.mu.logs {
-		groups = append(groups, g)
-	}
-	e.mu.Unlock()
-	for _, g := range groups {
+	for _, g := range e.logGroups() {
 		if err := e.checkLogGroup(g); err != nil {
 			return err
 		}
@@ -136,7 +132,7 @@ func (e *Engine) checkLogGroup(g *logGroup) error {
 func (e *Engine) iterateAll(db *pebble.DB, f func(raw, value []byte) error) error {
 	it, err := db.NewIter(nil)
 	if err != nil {
-		return storeError("check", err)
+		return storeError("scan", err)
 	}
 	err = eachPair(it, func(raw, value []byte) (bool, error) {
 		if len(raw) < groupLen+1 {
@@ -144,5 +140,5 @@ func (e *Engine) iterateAll(db *pebble.DB, f func(raw, value []byte) error) erro
 		}
 		return true, f(raw, value)
 	})
-	return cmp.Or(err, storeError("check", it.Close()))
+	return cmp.Or(err, storeError("scan", it.Close()))
 }

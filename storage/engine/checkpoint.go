@@ -11,6 +11,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/kvd-io/kvd/internal/fsutil"
+	"github.com/kvd-io/kvd/storage/vlog"
 )
 
 // checkpointFile records the durable part of a staged snapshot. It is replaced atomically.
@@ -22,8 +23,9 @@ type checkpoint struct {
 	Tables      []int64 // size of each table file, in order
 	Last        []byte  // last raw key added
 	Keys, Bytes uint64
-	Meta        []byte `json:",omitempty"`
-	Note        []byte `json:",omitempty"`
+	Refs        vlog.Refs `json:",omitempty"`
+	Meta        []byte    `json:",omitempty"`
+	Note        []byte    `json:",omitempty"`
 }
 
 // Checkpoint makes the pairs added so far durable, along with an opaque note. With
@@ -33,10 +35,10 @@ func (s *Staging) Checkpoint(note []byte) error {
 	if s.finished || s.done {
 		return errors.New("engine: staging: Checkpoint after Finish")
 	}
-	if err := s.closeTable(); err != nil {
+	if err := s.closeFiles(); err != nil {
 		return err
 	}
-	c := checkpoint{Group: s.group, Last: s.last, Keys: s.keys, Bytes: s.bytes, Note: note}
+	c := checkpoint{Group: s.group, Last: s.last, Keys: s.keys, Bytes: s.bytes, Refs: s.refs, Note: note}
 	f := s.e.fs
 	for _, path := range s.tables {
 		info, err := f.Stat(path)
@@ -93,7 +95,7 @@ func (s *Staging) Suspend() error {
 		return nil
 	}
 	s.done = true
-	return s.closeTable()
+	return s.closeFiles()
 }
 
 // RecoveredStagings returns the stagings recovered by Open; later calls return nil. The caller must
@@ -171,7 +173,8 @@ func (e *Engine) reopenStaging(dir string) (*Staging, error) {
 		s.tables = append(s.tables, path)
 	}
 	// Tables written after the checkpoint are overwritten when the transfer resumes.
-	return s, nil
+	s.payloads, s.refs = e.values.NewWriter(), c.Refs
+	return s, e.values.Retain(s.refs)
 }
 
 func (s *Staging) tablePath(i int) string { return s.e.fs.PathJoin(s.dir, fmt.Sprintf("%06d.sst", i)) }

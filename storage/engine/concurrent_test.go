@@ -12,7 +12,7 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// Readers see consistent data during concurrent writes and checkpoints.
+// Readers see consistent data during concurrent writes and flushes.
 func TestConcurrentUse(t *testing.T) {
 	cfg := testConfig(vfs.NewMem())
 	cfg.LogCacheBytes = 1 // force some reads to go to disk
@@ -35,8 +35,8 @@ func TestConcurrentUse(t *testing.T) {
 		})
 	}
 	w.Go(func() error {
-		for i := range 3 {
-			if err := e.Checkpoint(fmt.Sprintf("copy-%d", i)); err != nil {
+		for range 3 {
+			if err := e.Flush(); err != nil {
 				return err
 			}
 			e.Metrics()

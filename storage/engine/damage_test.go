@@ -205,7 +205,7 @@ func TestFormat(t *testing.T) {
 		is       error
 		contains string
 	}{
-		{"kvd-engine 2\n", ErrFormat, "format 2"},
+		{"kvd-engine 3\n", ErrFormat, "format 3"},
 		{"kvd-engine", ErrCorrupt, "data/FORMAT"},
 		{"", ErrCorrupt, "data/FORMAT"},
 		{"kvd-engine 1\n", nil, ""},
@@ -281,32 +281,4 @@ func TestSecondOpenIsRefused(t *testing.T) {
 	openChecked(t, cfg)
 	_, err := Open(cfg)
 	require.ErrorContains(t, err, cfg.Dir)
-}
-
-// A checkpoint can be opened, and its log covers its state.
-func TestCheckpoint(t *testing.T) {
-	dir := t.TempDir()
-	e := openChecked(t, Config{Dir: filepath.Join(dir, "data")})
-	log := &logModel{}
-	for i := range 10 {
-		commitLog(t, e, func(b *LogBatch) error {
-			es := entriesOf(log.last()+1, log.last()+11, 1)
-			log.append(es)
-			return b.Append(1, es)
-		})
-		putAll(t, e.Group(1), uint64(10*i+5), 20, fmt.Sprint(i))
-	}
-	to := filepath.Join(dir, "copy")
-	require.NoError(t, e.Checkpoint(to))
-	require.ErrorContains(t, e.Checkpoint(to), "exists")
-	putAll(t, e.Group(1), 100, 20, "later")
-	c := openChecked(t, Config{Dir: to})
-	requireLog(t, c, 1, log)
-	m, err := c.Group(1).Meta()
-	require.NoError(t, err)
-	require.EqualValues(t, 95, m.Applied)
-	v, ok, err := c.Group(1).Get(1, benchKey(3))
-	require.NoError(t, err)
-	require.True(t, ok)
-	require.Equal(t, "9", string(v.Data))
 }

@@ -1,8 +1,9 @@
-// Package engine keeps a node's durable data in two Pebble stores:
+// Package engine keeps a node's durable data in two Pebble stores and a value log:
 //
 //	Dir/FORMAT    format version
 //	Dir/log/      Raft entries and hard states of all groups
 //	Dir/state/    applied key-value pairs; the Raft log is their write-ahead log
+//	Dir/values/   the data of large entries and values, shared by both stores
 //	Dir/staging/  snapshots being received
 //
 // The caller must follow these rules:
@@ -12,6 +13,7 @@
 //  3. At startup, if Meta.Applied exceeds LogState.Last, finish the interrupted snapshot
 //     installation with LogBatch.Reset.
 //  4. After Config.OnFatal, close and reopen the engine. Synced writes are preserved.
+//  5. Call Engine.Collect periodically, or the value log never shrinks.
 //
 // DESIGN.md describes the key layout and crash recovery.
 package engine

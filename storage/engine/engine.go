@@ -1,6 +1,7 @@
 package engine
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -11,6 +12,8 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/kvd-io/kvd/storage/vlog"
 )
 
 var (
@@ -52,6 +55,14 @@ type Config struct {
 	// retries, and DurableApplied does not advance until a flush succeeds. It must not block.
 	OnBackgroundError func(err error)
 
+	// MinPayloadBytes is the size from which entries and values are stored in the value log. The
+	// default is 8 KiB.
+	MinPayloadBytes int
+	// SegmentBytes is the approximate size of a value log segment. The default is 64 MiB.
+	SegmentBytes int64
+	// OnPayloads, if set, is called after each log commit that grew the value log.
+	OnPayloads func()
+
 	// KeepStagings makes Open recover partially received snapshots. See RecoveredStagings.
 	KeepStagings bool
 
@@ -73,6 +84,8 @@ func (c Config) withDefaults() Config {
 	if c.LogCacheBytes == 0 {
 		c.LogCacheBytes = 64 << 20
 	}
+	c.MinPayloadBytes = cmp.Or(c.MinPayloadBytes, 8<<10)
+	c.SegmentBytes = cmp.Or(c.SegmentBytes, 64<<20)
 	if c.DisableWALPrefill {
 		c.walBytes = -1
 	}
@@ -98,6 +111,10 @@ func (c Config) Validate() error {
 		return errors.New("engine: Dir is required")
 	case c.CacheBytes < 0:
 		return fmt.Errorf("engine: CacheBytes is %d, must not be negative", c.CacheBytes)
+	case c.MinPayloadBytes < 0:
+		return fmt.Errorf("engine: MinPayloadBytes is %d, must not be negative", c.MinPayloadBytes)
+	case c.SegmentBytes < 0 || c.SegmentBytes > 1<<30:
+		return fmt.Errorf("engine: SegmentBytes is %d, want at most 1 GiB", c.SegmentBytes)
 	case c.LogCacheBytes < 0:
 		return fmt.Errorf("engine: LogCacheBytes is %d, must not be negative", c.LogCacheBytes)
 	}
@@ -113,6 +130,10 @@ type Engine struct {
 	health io.Closer
 	wals   *walFS
 
+	values   *vlog.Log
+	appender *vlog.Writer // for log and state batches
+	gc       collector
+
 	closed atomic.Bool
 	failed atomic.Pointer[failure]
 
@@ -127,11 +148,6 @@ type Engine struct {
 		nextStaging uint64
 		recovered   []*Staging
 	}
-
-	// truncateMu is held shared by commits that truncate the log and exclusively by Checkpoint, so
-	// that the copied log has every entry the copied state lacks. It is deliberately held across
-	// I/O.
-	truncateMu sync.RWMutex
 }
 
 type failure struct{ err error }
@@ -155,6 +171,10 @@ func Open(cfg Config) (_ *Engine, err error) {
 			err = errors.Join(err, e.closeStores())
 		}
 	}()
+	if e.values, err = vlog.Open(fs, e.valuesPath(), e.cfg.SegmentBytes); err != nil {
+		return nil, pathError(e.valuesPath(), err)
+	}
+	e.appender = e.values.NewWriter()
 	if err := e.findStagings(); err != nil {
 		return nil, err
 	}
@@ -169,6 +189,9 @@ func Open(cfg Config) (_ *Engine, err error) {
 	if e.state, err = openStore(statePath, e.stateOptions(fs)); err != nil {
 		return nil, err
 	}
+	if err := e.recoverRefs(); err != nil {
+		return nil, fmt.Errorf("open %s: %w", e.cfg.Dir, err)
+	}
 	return e, nil
 }
 
@@ -178,11 +201,12 @@ func (e *Engine) Close() error {
 	if e.closed.Swap(true) {
 		return ErrClosed
 	}
+	sealErr := e.appender.Seal()
 	var err error
 	if e.failed.Load() == nil {
 		// Flush the log too, although it is durable: Pebble treats corruption in the last WAL
 		// segment as the end of the log, but always detects it in a table.
-		err = errors.Join(e.flushStore(e.state, "state"), e.flushStore(e.log, "log"))
+		err = errors.Join(sealErr, e.flushStore(e.state, "state"), e.flushStore(e.log, "log"))
 	}
 	return errors.Join(err, e.closeStores())
 }

@@ -19,9 +19,10 @@ func newRand(t *testing.T) *rand.Rand {
 	return rand.New(rand.NewSource(int64(testutil.Seed(t))))
 }
 
-// testConfig uses small WAL segments to make Open fast.
+// testConfig uses small WAL segments to make Open fast. It keeps all data in the Pebble stores; see
+// payloadConfig for the value log.
 func testConfig(fs vfs.FS) Config {
-	return Config{Dir: "data", FS: fs, DiskSlowAfter: -1, walBytes: 64 << 10}
+	return Config{Dir: "data", FS: fs, DiskSlowAfter: -1, walBytes: 64 << 10, MinPayloadBytes: 1 << 30}
 }
 
 func open(t testing.TB, cfg Config) *Engine {

@@ -18,16 +18,19 @@ import (
 
 const (
 	formatFile    = "FORMAT"
-	formatVersion = 1
+	formatVersion = 2
 	logDir        = "log"
 	walDir        = "wal" // a subdirectory of logDir
 	stateDir      = "state"
+	valuesDir     = "values"
 	stagingDir    = "staging"
 
 	// storeFormat pins Pebble's format version. Pebble upgrades a store irreversibly on open, so a
 	// dependency update must not change this value. Raise formatVersion along with it.
 	storeFormat = pebble.FormatValueSeparation
 )
+
+var formatText = fmt.Sprintf("kvd-engine %d\n", formatVersion)
 
 // checkStoreFormat rejects a store with a newer format, which Pebble would report as corrupt.
 func checkStoreFormat(f vfs.FS, dir string) error {
@@ -57,7 +60,14 @@ func prepareDir(f vfs.FS, dir string) error {
 		}
 		return writeFormat(f, dir)
 	}
-	return CheckFormat(f, dir)
+	if err := CheckFormat(f, dir); err != nil {
+		return err
+	}
+	// Older formats are a subset of this one, so upgrading only has to lock out older versions.
+	if b, err := fsutil.ReadFile(f, f.PathJoin(dir, formatFile)); err == nil && string(b) == formatText {
+		return nil
+	}
+	return writeFormat(f, dir)
 }
 
 // CheckFormat checks the directory's format without modifying it. It returns ErrFormat for a newer
@@ -88,7 +98,7 @@ func CheckFormat(f vfs.FS, dir string) error {
 
 func writeFormat(f vfs.FS, dir string) error {
 	path := f.PathJoin(dir, formatFile)
-	return pathError(path, fsutil.WriteFile(f, path, fmt.Appendf(nil, "kvd-engine %d\n", formatVersion)))
+	return pathError(path, fsutil.WriteFile(f, path, []byte(formatText)))
 }
 
 // makeDir creates dir and any missing parents, syncing each parent. Otherwise a crash could lose

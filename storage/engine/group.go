@@ -5,7 +5,6 @@ import (
 	"cmp"
 	"encoding/binary"
 	"errors"
-	"fmt"
 	"sync"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -32,6 +31,9 @@ type Value struct {
 
 // groupState caches a group's committed Meta.
 type groupState struct {
+	// writeMu is held by an open Batch and by everything else that changes the group's state.
+	writeMu sync.Mutex
+
 	mu struct {
 		sync.Mutex
 		meta *Meta // nil until loaded
@@ -143,23 +145,36 @@ func (g *Group) Get(namespace uint32, key []byte) (v Value, ok bool, err error) 
 	if err := g.e.usable(); err != nil {
 		return Value{}, false, err
 	}
-	return g.e.getValue(appendKVKey(make([]byte, 0, kvPrefixLen+64), g.id, namespace, key))
+	defer g.e.values.Hold().Release()
+	s, ok, err := g.e.getValue(appendKVKey(make([]byte, 0, kvPrefixLen+64), g.id, namespace, key), true)
+	return s.Value, ok, err
 }
 
-func (e *Engine) getValue(raw []byte) (v Value, ok bool, err error) {
+// Stat is like Get but returns the size of the data instead of reading it.
+func (g *Group) Stat(namespace uint32, key []byte) (v Value, size int, ok bool, err error) {
+	if err := g.e.usable(); err != nil {
+		return Value{}, 0, false, err
+	}
+	s, ok, err := g.e.getValue(appendKVKey(nil, g.id, namespace, key), false)
+	return s.Value, s.size, ok, err
+}
+
+// getValue looks up a raw key. Data is a copy if withData is set, and nil otherwise.
+func (e *Engine) getValue(raw []byte, withData bool) (s storedValue, ok bool, err error) {
 	b, closer, err := e.state.Get(raw)
 	if errors.Is(err, pebble.ErrNotFound) {
-		return Value{}, false, nil
+		return storedValue{}, false, nil
 	}
 	if err != nil {
-		return Value{}, false, storeError(describeKey(raw), err)
+		return storedValue{}, false, storeError(describeKey(raw), err)
 	}
-	v, err = decodeValue(raw, b)
-	if err != nil {
-		return Value{}, false, errors.Join(corrupt(describeKey(raw), err), closer.Close())
+	if s, err = decodeStored(raw, b); err == nil && withData {
+		s.Value, err = e.load([]byte{}, raw, s)
+	} else {
+		s.Data = nil
 	}
-	v.Data = bytes.Clone(v.Data)
-	return v, true, closer.Close()
+	err = errors.Join(err, closer.Close())
+	return s, err == nil, err
 }
 
 // GetAux returns a copy of an auxiliary value. Auxiliary keys hold replicated bookkeeping, such as
@@ -224,23 +239,27 @@ func (g *Group) List(namespace uint32, o ListOptions) (items []ListItem, more bo
 	if bytes.Compare(lower, upper) >= 0 {
 		return nil, false, nil
 	}
+	defer g.e.values.Hold().Release()
 	size := 0
 	err = g.e.iterate(g.e.state, lower, upper, func(raw, b []byte) (bool, error) {
-		v, err := decodeValue(raw, b)
+		s, err := decodeStored(raw, b)
 		if err != nil {
-			return false, corrupt(describeKey(raw), err)
+			return false, err
 		}
-		item := ListItem{Key: bytes.Clone(raw[kvPrefixLen:]), Value: v, Size: len(v.Data)}
+		item := ListItem{Key: bytes.Clone(raw[kvPrefixLen:]), Value: s.Value, Size: s.size}
 		added := len(item.Key)
-		if o.KeysOnly && v.Flags&o.KeepFlags == 0 {
-			item.Value.Data = nil
-		} else {
-			item.Value.Data = bytes.Clone(v.Data)
+		withData := !o.KeysOnly || s.Flags&o.KeepFlags != 0
+		if withData {
 			added += item.Size
 		}
 		if o.Limit > 0 && len(items) == o.Limit || o.MaxBytes > 0 && len(items) > 0 && size+added > o.MaxBytes {
 			more = true
 			return false, nil
+		}
+		if !withData {
+			item.Value.Data = nil
+		} else if item.Value, err = g.e.load([]byte{}, raw, s); err != nil {
+			return false, err
 		}
 		size += added
 		items = append(items, item)
@@ -255,17 +274,27 @@ func (g *Group) List(namespace uint32, o ListOptions) (items []ListItem, more bo
 // Scan calls f for every key-value pair in a consistent view of the group, ordered by namespace and
 // key, until f returns an error. The slices are valid only until f returns.
 func (g *Group) Scan(f func(namespace uint32, key []byte, v Value) error) error {
+	return g.ScanExcept(func(uint32, []byte) bool { return false }, f)
+}
+
+// ScanExcept is like Scan, but calls skip before it reads a value from the value log and omits the
+// pair if skip returns true.
+func (g *Group) ScanExcept(
+	skip func(namespace uint32, key []byte) bool, f func(namespace uint32, key []byte, v Value) error,
+) error {
 	if err := g.e.usable(); err != nil {
 		return err
 	}
+	defer g.e.values.Hold().Release()
+	var buf []byte
 	lower, upper := appendGroup(nil, g.id, stateKV), appendGroup(nil, g.id, stateKV+1)
 	return g.e.iterate(g.e.state, lower, upper, func(raw, b []byte) (bool, error) {
-		v, err := decodeValue(raw, b)
-		if err == nil && len(raw) < kvPrefixLen {
-			err = fmt.Errorf("key too short: %d bytes", len(raw))
+		if !valuePointer(raw, b).IsZero() && skip(binary.BigEndian.Uint32(raw[groupLen+1:]), raw[kvPrefixLen:]) {
+			return true, nil
 		}
+		v, err := g.e.borrow(&buf, raw, b)
 		if err != nil {
-			return false, corrupt(describeKey(raw), err)
+			return false, err
 		}
 		return true, f(binary.BigEndian.Uint32(raw[groupLen+1:]), raw[kvPrefixLen:], v)
 	})

@@ -5,6 +5,8 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
 	"sync"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -28,6 +30,8 @@ type logGroup struct {
 		loaded bool
 		LogState
 		tail tail
+		// payloads lists all entries that are in the value log. Each owns a reference.
+		payloads entryPayloads
 		// Pebble exposes a batch before syncing it, while LogState is updated afterwards. In
 		// between, LogState may include entries that are already deleted.
 		removing chan struct{} // non-nil during a commit that deletes entries; closed after it
@@ -45,6 +49,12 @@ func (e *Engine) logGroup(group uint64) *logGroup {
 		e.mu.logs[group] = g
 	}
 	return g
+}
+
+func (e *Engine) logGroups() []*logGroup {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return slices.Collect(maps.Values(e.mu.logs))
 }
 
 // loadedLogGroup returns the group's cached log state, loading it on first use.
@@ -245,6 +255,7 @@ func (g *logGroup) changedSince(version uint64) bool {
 // readEntries reads consecutive entries from disk, starting at lo. It returns none if lo is
 // missing.
 func (e *Engine) readEntries(group, lo, hi, maxBytes uint64) (entries []*raftpb.Entry, err error) {
+	defer e.values.Hold().Release()
 	it, err := e.log.NewIter(&pebble.IterOptions{
 		LowerBound: appendEntryKey(nil, group, lo),
 		UpperBound: appendEntryKey(nil, group, hi),
@@ -263,13 +274,13 @@ func (e *Engine) readEntries(group, lo, hi, maxBytes uint64) (entries []*raftpb.
 		if err != nil {
 			return nil, logError(group, "entries", err)
 		}
-		size += uint64(len(b))
+		size += uint64(len(b)) + uint64(recordPointer(it.Key(), b, entryHeaderLen).Length)
 		if len(entries) > 0 && size > maxBytes {
 			break
 		}
-		entry, err := decodeEntry(it.Key(), b)
+		entry, err := e.loadEntry(it.Key(), b)
 		if err != nil {
-			return nil, corrupt(fmt.Sprintf("log of group %d, key %x", group, it.Key()), err)
+			return nil, err
 		}
 		if entry.GetIndex() != lo+uint64(len(entries)) {
 			break
@@ -277,6 +288,23 @@ func (e *Engine) readEntries(group, lo, hi, maxBytes uint64) (entries []*raftpb.
 		entries = append(entries, entry)
 	}
 	return entries, nil
+}
+
+// loadEntry decodes an inline or pointer record. The result does not alias b.
+func (e *Engine) loadEntry(key, b []byte) (*raftpb.Entry, error) {
+	group := binary.BigEndian.Uint64(key)
+	if p, ok := decodeEntryPayload(key, b); ok {
+		data, err := e.values.Read(nil, p.ptr)
+		if err != nil {
+			return nil, payloadError(fmt.Sprintf("log of group %d, entry %d", group, p.index), err)
+		}
+		return &raftpb.Entry{Index: new(p.index), Term: new(p.term), Type: raftpb.EntryNormal.Enum(), Data: data}, nil
+	}
+	entry, err := decodeEntry(key, b)
+	if err != nil {
+		return nil, corrupt(fmt.Sprintf("log of group %d, key %x", group, key), err)
+	}
+	return entry, nil
 }
 
 // LogTerm returns the term at an index in [Truncated, Last]. For other indexes it returns
@@ -289,6 +317,9 @@ func (e *Engine) LogTerm(group, index uint64) (uint64, error) {
 	g.mu.RLock()
 	st := g.mu.LogState
 	term, ok := g.mu.tail.term(index)
+	if i, found := g.mu.payloads.search(index); found {
+		term, ok = g.mu.payloads[i].term, true
+	}
 	g.mu.RUnlock()
 	switch {
 	case index == st.Truncated:

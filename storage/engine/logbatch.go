@@ -9,6 +9,8 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/kvd-io/kvd/storage/vlog"
 )
 
 // maxPointDeletes is the longest range that is deleted entry by entry. Range tombstones slow down
@@ -18,12 +20,13 @@ const maxPointDeletes = 32
 // LogBatch collects log writes for several groups and commits them atomically. It is not safe for
 // concurrent use, and a group may be in only one batch at a time.
 type LogBatch struct {
-	e         *Engine
-	b         *pebble.Batch
-	pending   map[uint64]*pendingLog
-	truncates bool // Commit must hold Engine.truncateMu
-	scratch   []byte
-	done      bool
+	e        *Engine
+	b        *pebble.Batch
+	pending  map[uint64]*pendingLog
+	appended vlog.Refs // payloads written by the batch; released unless it commits
+	dropped  vlog.Refs // payloads of removed entries; released if it commits
+	scratch  []byte
+	done     bool
 }
 
 // pendingLog is a group's log as it will be after the commit.
@@ -33,6 +36,9 @@ type pendingLog struct {
 	reset   bool            // the cached tail must be cleared
 	deletes bool            // the batch deletes entries
 	added   []*raftpb.Entry // contiguous, up to Last
+
+	unchanged uint64        // entries after this index are overwritten
+	payloads  entryPayloads // of the added entries
 }
 
 // NewLogBatch starts a batch. The caller must call Commit or Discard.
@@ -59,7 +65,7 @@ func (b *LogBatch) start(group uint64) (*pendingLog, error) {
 	}
 	g.mu.RLock()
 	defer g.mu.RUnlock()
-	p := &pendingLog{g: g, LogState: g.mu.LogState}
+	p := &pendingLog{g: g, LogState: g.mu.LogState, unchanged: g.mu.Last}
 	b.pending[group] = p
 	return p, nil
 }
@@ -84,8 +90,9 @@ func (b *LogBatch) Append(group uint64, entries []*raftpb.Entry) error {
 			return fmt.Errorf("engine: group %d: append of index %d where %d was expected", group, e.GetIndex(), first+uint64(i))
 		}
 	}
+	p.overwriteAfter(first-1, &b.dropped)
 	for _, e := range entries {
-		if err := b.put(group, e); err != nil {
+		if err := b.put(p, e); err != nil {
 			return err
 		}
 	}
@@ -102,8 +109,31 @@ func (b *LogBatch) Append(group uint64, entries []*raftpb.Entry) error {
 	return nil
 }
 
-// put encodes e directly into the Pebble batch's buffer.
-func (b *LogBatch) put(group uint64, e *raftpb.Entry) error {
+func (p *pendingLog) overwriteAfter(index uint64, dropped *vlog.Refs) {
+	p.unchanged = min(p.unchanged, index)
+	p.payloads = p.payloads.keep(0, index, dropped)
+}
+
+// putPayload writes e's data to the value log and a pointer record to the batch.
+func (b *LogBatch) putPayload(p *pendingLog, e *raftpb.Entry) error {
+	ptr, err := b.e.appender.Append(e.GetData())
+	if err != nil {
+		return b.e.checkAppend(err)
+	}
+	b.appended.Add(ptr)
+	p.payloads = append(p.payloads, entryPayload{e.GetIndex(), e.GetTerm(), ptr})
+	var header [entryHeaderLen]byte
+	binary.LittleEndian.PutUint64(header[sumLen:], e.GetTerm())
+	b.scratch = appendEntryKey(b.scratch[:0], p.g.id, e.GetIndex())
+	return b.b.Set(b.scratch, pointerRecord(b.scratch, header[:], ptr), nil)
+}
+
+// put adds e to the batch. A small entry is encoded directly into Pebble's buffer.
+func (b *LogBatch) put(p *pendingLog, e *raftpb.Entry) error {
+	if len(e.GetData()) >= b.e.cfg.MinPayloadBytes && e.GetType() == raftpb.EntryNormal {
+		return b.putPayload(p, e)
+	}
+	group := p.g.id
 	size := proto.Size(e)
 	op := b.b.SetDeferred(entryKeyLen, sumLen+size)
 	appendEntryKey(op.Key[:0], group, e.GetIndex())
@@ -184,12 +214,12 @@ func (b *LogBatch) Reset(group, index, term uint64) error {
 	if err != nil {
 		return storeError("log", err)
 	}
+	p.overwriteAfter(0, &b.dropped)
 	p.reset, p.deletes, p.added, p.Last = true, true, nil, index
 	return b.setTruncated(p, index, term)
 }
 
 func (b *LogBatch) setTruncated(p *pendingLog, index, term uint64) error {
-	b.truncates = true
 	p.Truncated, p.TruncatedTerm = index, term
 	value := binary.LittleEndian.AppendUint64(make([]byte, sumLen, sumLen+16), index)
 	value = binary.LittleEndian.AppendUint64(value, term)
@@ -212,9 +242,15 @@ func (b *LogBatch) Commit(sync bool) error {
 	if b.b == nil || b.b.Empty() {
 		return nil
 	}
-	if b.truncates {
-		b.e.truncateMu.RLock()
-		defer b.e.truncateMu.RUnlock()
+	began := time.Now()
+	// Even an unsynced batch can become durable at any time, so payloads are always synced first.
+	if b.appended != nil {
+		if err := b.e.checkAppend(b.e.appender.Sync()); err != nil {
+			return err
+		}
+		if b.e.cfg.OnPayloads != nil {
+			defer b.e.cfg.OnPayloads()
+		}
 	}
 	o := pebble.NoSync
 	if sync {
@@ -223,13 +259,19 @@ func (b *LogBatch) Commit(sync bool) error {
 	for _, p := range b.pending {
 		p.begin()
 	}
-	began := time.Now()
 	err := b.e.commit(b.b, o)
 	if err == nil && sync {
 		b.e.cfg.OnSync(time.Since(began))
 	}
 	for _, p := range b.pending {
-		p.end(err == nil)
+		p.end(err == nil, &b.dropped)
+		if p.deletes {
+			b.e.gc.logsTruncated.Store(true)
+		}
+	}
+	if err == nil {
+		b.appended = nil
+		b.e.values.Release(b.dropped)
 	}
 	return err
 }
@@ -243,8 +285,9 @@ func (p *pendingLog) begin() {
 	p.g.mu.removing = make(chan struct{})
 }
 
-// end unblocks waiting readers and, if the batch committed, updates the cache.
-func (p *pendingLog) end(committed bool) {
+// end unblocks waiting readers and, if the batch committed, updates the cache and adds the payloads
+// of removed entries to dropped.
+func (p *pendingLog) end(committed bool, dropped *vlog.Refs) {
 	p.g.mu.Lock()
 	defer p.g.mu.Unlock()
 	if p.deletes {
@@ -255,6 +298,8 @@ func (p *pendingLog) end(committed bool) {
 		return
 	}
 	p.g.mu.version++
+	kept := p.g.mu.payloads.keep(p.Truncated, p.unchanged, dropped)
+	p.g.mu.payloads = append(kept, p.payloads.keep(p.Truncated, p.Last, dropped)...)
 	t := &p.g.mu.tail
 	if p.reset {
 		t.clear()
@@ -270,6 +315,8 @@ func (p *pendingLog) end(committed bool) {
 // Discard drops an uncommitted batch.
 func (b *LogBatch) Discard() {
 	b.done = true
+	b.e.values.Release(b.appended)
+	b.appended = nil
 	if b.b != nil {
 		_ = b.b.Close() // frees memory only
 		b.b = nil

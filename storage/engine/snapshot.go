@@ -5,20 +5,29 @@ import (
 	"errors"
 
 	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/kvd-io/kvd/storage/vlog"
 )
 
 // OpenSnapshot takes a consistent view of the group.
-func (g *Group) OpenSnapshot() (*Snapshot, error) {
+func (g *Group) OpenSnapshot() (_ *Snapshot, err error) {
 	if err := g.e.usable(); err != nil {
 		return nil, err
 	}
+	hold := g.e.values.Hold()
+	defer func() {
+		if err != nil {
+			hold.Release()
+		}
+	}()
 	lower, upper := groupBounds(g.id)
 	// Use an iterator: Staging.Install excises data even from open Pebble snapshots.
 	it, err := g.e.state.NewIter(&pebble.IterOptions{LowerBound: lower, UpperBound: upper})
 	if err != nil {
 		return nil, storeError("state", err)
 	}
-	s := &Snapshot{it: it, group: g.id}
+	hold.Freeze()
+	s := &Snapshot{e: g.e, hold: hold, it: it, group: g.id}
 	key := appendGroup(nil, g.id, stateMeta)
 	if it.SeekGE(key) && string(it.Key()) == string(key) {
 		b, err := it.ValueAndErr()
@@ -40,6 +49,8 @@ func (g *Group) OpenSnapshot() (*Snapshot, error) {
 // Snapshot is a consistent view of one group. It pins memory and disk space until Close and is not
 // safe for concurrent use.
 type Snapshot struct {
+	e     *Engine
+	hold  *vlog.Hold
 	it    *pebble.Iterator
 	group uint64
 	meta  Meta
@@ -49,7 +60,7 @@ type Snapshot struct {
 func (s *Snapshot) Meta() Meta { return s.meta.clone() }
 
 // Items calls f for every raw pair in order, with the group prefix removed from the key. Checksums
-// are verified. The slices are valid only until f returns.
+// are verified and values are always inline. The slices are valid only until f returns.
 func (s *Snapshot) Items(f func(key, value []byte) error) error { return s.ItemsAfter(nil, f) }
 
 // ItemsAfter is like Items but starts after key. A nil key starts at the beginning.
@@ -62,8 +73,10 @@ func (s *Snapshot) ItemsAfter(key []byte, f func(key, value []byte) error) error
 		// Appending a zero byte gives the key's immediate successor.
 		from = append(append(from[:groupLen], key...), 0)
 	}
+	var buf []byte
 	return pairsFrom(s.it, from, func(raw, value []byte) (bool, error) {
-		if err := verifyPair(raw, value); err != nil {
+		value, err := s.e.inline(&buf, raw, value)
+		if err != nil {
 			return false, err
 		}
 		return true, f(raw[groupLen:], value)
@@ -77,6 +90,7 @@ func (s *Snapshot) Close() error {
 	}
 	err := s.it.Close()
 	s.it = nil
+	s.hold.Release()
 	return storeError("state", err)
 }
 
@@ -138,6 +152,7 @@ func (s *Snapshot) KeyValues(after *Position, f func(namespace uint32, key []byt
 		// Appending a zero byte gives the key's immediate successor.
 		from = append(appendKVKey(nil, s.group, after.Namespace, after.Key), 0)
 	}
+	var buf []byte
 	for ok := s.it.SeekGE(from); ok; ok = s.it.Next() {
 		raw := s.it.Key()
 		if raw[groupLen] != stateKV {
@@ -147,12 +162,9 @@ func (s *Snapshot) KeyValues(after *Position, f func(namespace uint32, key []byt
 		if err != nil {
 			return storeError(describeKey(raw), err)
 		}
-		v, err := decodeValue(raw, b)
-		if err == nil && len(raw) < kvPrefixLen {
-			err = errors.New("key too short")
-		}
+		v, err := s.e.borrow(&buf, raw, b)
 		if err != nil {
-			return corrupt(describeKey(raw), err)
+			return err
 		}
 		if more, err := f(binary.BigEndian.Uint32(raw[groupLen+1:]), raw[kvPrefixLen:], v); err != nil || !more {
 			return err

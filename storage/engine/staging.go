@@ -11,6 +11,8 @@ import (
 	"github.com/cockroachdb/pebble/v2/objstorage/objstorageprovider"
 	"github.com/cockroachdb/pebble/v2/sstable"
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/kvd-io/kvd/storage/vlog"
 )
 
 // Staging writes an incoming snapshot to tables outside the store, using bounded memory. It is not
@@ -28,6 +30,9 @@ type Staging struct {
 	unsaved int // bytes added since the last checkpoint
 	tables  []string
 	last    []byte // last raw key added, to check the order
+
+	payloads *vlog.Writer
+	refs     vlog.Refs // passed to the state by Install
 
 	meta        *Meta
 	keys, bytes uint64
@@ -52,7 +57,7 @@ func (e *Engine) NewStaging(group uint64) (*Staging, error) {
 	if err := makeDir(e.fs, dir); err != nil {
 		return nil, err
 	}
-	return &Staging{e: e, group: group, dir: dir}, nil
+	return &Staging{e: e, group: group, dir: dir, payloads: e.values.NewWriter()}, nil
 }
 
 // Add copies the next pair from Snapshot.Items. It returns ErrCorrupt if the pair is out of order
@@ -82,6 +87,15 @@ func (s *Staging) Add(key, value []byte) error {
 	case stateKV:
 		s.keys++
 		s.bytes += uint64(len(raw) - kvPrefixLen + len(value) - valueHeaderLen)
+		if data := value[valueHeaderLen:]; len(data) >= s.e.cfg.MinPayloadBytes {
+			p, err := s.payloads.Append(data)
+			if err != nil {
+				return pathError(s.e.valuesPath(), err)
+			}
+			s.refs.Add(p)
+			s.unsaved += len(data)
+			value = pointerRecord(raw, value[:valueHeaderLen], p)
+		}
 	}
 	return s.write(raw, value)
 }
@@ -124,13 +138,18 @@ func (s *Staging) closeTable() error {
 	return nil
 }
 
+// closeFiles makes everything added so far durable.
+func (s *Staging) closeFiles() error {
+	return errors.Join(pathError(s.e.valuesPath(), s.payloads.Seal()), s.closeTable())
+}
+
 // Finish marks the snapshot complete. It returns ErrCorrupt if the metadata is missing or does not
 // match the data.
 func (s *Staging) Finish() error {
 	if s.finished || s.done {
 		return errors.New("engine: staging: already finished")
 	}
-	if err := s.closeTable(); err != nil {
+	if err := s.closeFiles(); err != nil {
 		return err
 	}
 	what := fmt.Sprintf("received snapshot of group %d", s.group)
@@ -167,11 +186,17 @@ func (s *Staging) Install() (Meta, error) {
 	if err := s.e.flushStore(s.e.state, "state"); err != nil {
 		return Meta{}, err
 	}
+	g := s.e.groupState(s.group)
+	g.writeMu.Lock()
+	defer g.writeMu.Unlock()
+	old := s.e.groupRefs(s.group)
 	lower, upper := groupBounds(s.group)
 	if err := s.e.ingest(s.tables, pebble.KeyRange{Start: lower, End: upper}); err != nil {
 		return Meta{}, err
 	}
-	s.e.groupState(s.group).set(s.meta.clone())
+	g.set(s.meta.clone())
+	s.refs = nil
+	s.e.values.Release(old)
 	return *s.meta, s.Abort()
 }
 
@@ -194,6 +219,9 @@ func (g *Group) Destroy() error {
 	if err := g.e.writable(); err != nil {
 		return err
 	}
+	g.state.writeMu.Lock()
+	defer g.state.writeMu.Unlock()
+	old := g.e.groupRefs(g.id)
 	lower, upper := groupBounds(g.id)
 	b := g.e.state.NewBatch()
 	if err := b.DeleteRange(lower, upper, nil); err != nil {
@@ -202,6 +230,7 @@ func (g *Group) Destroy() error {
 	if err := g.e.commit(b, pebble.NoSync); err != nil {
 		return err
 	}
+	g.e.values.Release(old)
 	// Without a WAL, only a flush makes the deletion durable.
 	if err := g.e.flushStore(g.e.state, "state"); err != nil {
 		return err
@@ -216,7 +245,8 @@ func (s *Staging) Abort() error {
 		return nil
 	}
 	s.done = true
-	err := s.closeTable()
+	err := s.closeFiles()
+	s.e.values.Release(s.refs)
 	// Remove the checkpoint first, so that a partly deleted staging is never resumed.
 	if rerr := s.e.fs.Remove(s.e.fs.PathJoin(s.dir, checkpointFile)); rerr != nil && !errors.Is(rerr, fs.ErrNotExist) {
 		err = errors.Join(err, pathError(s.dir, rerr))

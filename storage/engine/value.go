@@ -22,9 +22,11 @@ const (
 
 var errChecksum = errors.New("checksum mismatch")
 
+func checksum(key, b []byte) uint64 { return xxh3.HashSeed(b[sumLen:], xxh3.Hash(key)) }
+
 // seal writes the checksum of b[sumLen:] to the start of b.
 func seal(key, b []byte) {
-	binary.LittleEndian.PutUint64(b, xxh3.HashSeed(b[sumLen:], xxh3.Hash(key)))
+	binary.LittleEndian.PutUint64(b, checksum(key, b))
 }
 
 // unseal verifies the checksum and returns the rest of b.
@@ -32,7 +34,7 @@ func unseal(key, b []byte) ([]byte, error) {
 	if len(b) < sumLen {
 		return nil, fmt.Errorf("value has %d bytes, less than its %d-byte checksum", len(b), sumLen)
 	}
-	if binary.LittleEndian.Uint64(b) != xxh3.HashSeed(b[sumLen:], xxh3.Hash(key)) {
+	if binary.LittleEndian.Uint64(b) != checksum(key, b) {
 		return nil, errChecksum
 	}
 	return b[sumLen:], nil
@@ -42,28 +44,36 @@ func encodedValueLen(v Value) int { return valueHeaderLen + len(v.Data) }
 
 // encodeValue fills dst, which has encodedValueLen bytes.
 func encodeValue(dst, key []byte, v Value) {
-	dst[sumLen] = v.Flags
-	binary.LittleEndian.PutUint64(dst[sumLen+1:], v.Version)
-	binary.LittleEndian.PutUint64(dst[sumLen+9:], uint64(v.Expiry))
+	encodeHeader(dst, v)
 	copy(dst[valueHeaderLen:], v.Data)
 	seal(key, dst)
 }
 
-// decodeValue verifies b. Data is borrowed from b.
+func encodeHeader(dst []byte, v Value) {
+	dst[sumLen] = v.Flags
+	binary.LittleEndian.PutUint64(dst[sumLen+1:], v.Version)
+	binary.LittleEndian.PutUint64(dst[sumLen+9:], uint64(v.Expiry))
+}
+
+func decodeHeader(b []byte) Value {
+	return Value{
+		Flags:   b[sumLen],
+		Version: binary.LittleEndian.Uint64(b[sumLen+1:]),
+		Expiry:  int64(binary.LittleEndian.Uint64(b[sumLen+9:])),
+	}
+}
+
+// decodeValue verifies an inline record. Data is borrowed from b.
 func decodeValue(key, b []byte) (Value, error) {
-	p, err := unseal(key, b)
-	if err != nil {
+	if _, err := unseal(key, b); err != nil {
 		return Value{}, err
 	}
 	if len(b) < valueHeaderLen {
 		return Value{}, fmt.Errorf("value has %d bytes, less than its %d-byte header", len(b), valueHeaderLen)
 	}
-	return Value{
-		Flags:   p[0],
-		Version: binary.LittleEndian.Uint64(p[1:]),
-		Expiry:  int64(binary.LittleEndian.Uint64(p[9:])),
-		Data:    p[valueHeaderLen-sumLen:],
-	}, nil
+	v := decodeHeader(b)
+	v.Data = b[valueHeaderLen:]
+	return v, nil
 }
 
 func encodeMeta(key []byte, m Meta) ([]byte, error) {

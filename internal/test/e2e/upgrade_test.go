@@ -338,8 +338,8 @@ func TestNewerDirectory(t *testing.T) {
 			require.NoError(t, os.WriteFile(file, []byte(`{"format": 99, "replicas": [1, 2]}`), 0o600))
 		}, []string{"replicas.json has format 99"}},
 		{"stores", func(t *testing.T, dir string) {
-			require.NoError(t, os.WriteFile(filepath.Join(dir, "FORMAT"), []byte("kvd-engine 2\n"), 0o600))
-		}, []string{"format 2", "run the newer kvd"}},
+			require.NoError(t, os.WriteFile(filepath.Join(dir, "FORMAT"), []byte("kvd-engine 99\n"), 0o600))
+		}, []string{"format 99", "run the newer kvd"}},
 		{"Pebble log store", newerPebble("log"), []string{"was written with Pebble's format", "run the newer kvd"}},
 		{"Pebble state store", newerPebble("state"), []string{"was written with Pebble's format", "run the newer kvd"}},
 	} {

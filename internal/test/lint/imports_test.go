@@ -29,7 +29,8 @@ var layers = map[string][]string{
 
 // utilities may be imported by any package, so they import only each other.
 var utilities = []string{
-	"internal/chaos", "internal/clock", "internal/fsutil", "internal/logutil", "internal/syncutil",
+	"internal/chaos", "internal/clock", "internal/fsutil", "internal/logutil", "internal/protoalias",
+	"internal/syncutil",
 }
 
 // allowed maps a directory to the packages of this module that non-test code in it may import. The
@@ -43,7 +44,8 @@ var allowed = map[string][]string{
 	"rdma/verbs/ibv": nil,
 	"storage/layout": nil,
 	"storage/arena":  {"rdma", "storage/layout"},
-	"storage/engine": {"api/..."},
+	"storage/engine": {"api/...", "storage/vlog"},
+	"storage/vlog":   {},
 	"raft":           {"api/..."},
 	"server": {
 		"api/...", "raft", "rdma/...", "storage/...", "server/internal/...",

@@ -39,6 +39,10 @@ const periodSteps = 1500
 // step takes one random step and reports whether it may have changed anything.
 func (s *sim) step() bool {
 	switch r := s.rnd.IntN(1000); {
+	case r < 8 && s.run.ValueLog:
+		if n, ok := pick(s, s.live()); ok {
+			s.collectGarbage(n)
+		}
 	case r < 380:
 		return s.deliver()
 	case r < 640:
@@ -487,5 +491,26 @@ func (s *sim) drain() {
 			idle = 0
 			s.settle()
 		}
+	}
+}
+
+// collectGarbage runs a round of value log collection and sometimes cuts the power during it.
+func (s *sim) collectGarbage(n *node) {
+	b := n.boot
+	s.trace("node %d: collect", n.id)
+	if s.faulty && s.chance(4) {
+		b.disk.failIn(1+s.rnd.IntN(20), s.chance(2))
+		defer b.disk.failIn(0, false)
+	}
+	relocated, reclaimed, err := b.core.Collect(b.ctx)
+	synctest.Wait()
+	switch {
+	case b.dead.Load():
+		s.count("collection interrupted")
+	case err != nil:
+		s.violation("node %d: collect: %v", n.id, err)
+	default:
+		s.res.Counts["bytes relocated"] += int(relocated)
+		s.res.Counts["bytes reclaimed"] += int(reclaimed)
 	}
 }

@@ -98,6 +98,10 @@ func (n *node) start() {
 			return wire{s: s, from: n.id, to: int(to)}, nil
 		},
 	}
+	cfg.MinPayloadBytes = 1 << 30
+	if s.run.ValueLog {
+		cfg.MinPayloadBytes, cfg.SegmentBytes = 64, 4<<10
+	}
 	for _, c := range s.clients {
 		cfg.Providers = append(cfg.Providers, provider{c.fabric.Host(n.host()), c.transport()})
 	}

@@ -35,6 +35,9 @@ type Options struct {
 	Steps int
 	// Trace, if set, receives a line for each event.
 	Trace io.Writer
+	// ValueLog stores most values in a value log with tiny segments and collects it under power
+	// failures. Otherwise all values are stored inline.
+	ValueLog bool
 
 	repair func(*sim) // replaces sim.repair in tests of the liveness check
 }

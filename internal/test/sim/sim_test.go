@@ -77,8 +77,10 @@ var regressionSeeds = []struct {
 	{8, "simulator: a scheduled power failure fired during the recovery phase"},
 }
 
-func runSeed(t *testing.T, seed uint64) *Result {
-	opt := Options{Steps: *stepsFlag}
+func runSeed(t *testing.T, seed uint64) *Result { return runWith(t, seed, Options{}) }
+
+func runWith(t *testing.T, seed uint64, opt Options) *Result {
+	opt.Steps = *stepsFlag
 	if *traceFlag != "" {
 		f, err := os.Create(*traceFlag)
 		require.NoError(t, err)
@@ -95,7 +97,7 @@ func runSeed(t *testing.T, seed uint64) *Result {
 		for _, l := range r.Tail {
 			t.Log(l)
 		}
-		t.Errorf("seed %d: %v %v %v %v\nreplay: go test ./internal/test/sim -run Sim -seed %d", seed, report.Verdict, report.Findings, report.Problems, r.Violations, seed)
+		t.Errorf("seed %d: %v %v %v %v\nreplay: go test ./internal/test/sim -run %s -seed %d", seed, report.Verdict, report.Findings, report.Problems, r.Violations, t.Name(), seed)
 	}
 	return r
 }
@@ -164,6 +166,24 @@ func childOf(t *testing.T, program string, from uint64, n int) string {
 		t.Errorf("seeds %d to %d: %v\n%s", from, from+uint64(n)-1, err, out)
 	}
 	return string(out)
+}
+
+// TestValueLog runs a quarter of the seeds with value log compaction.
+func TestValueLog(t *testing.T) {
+	opt := Options{ValueLog: true}
+	if *seedFlag != 0 {
+		runWith(t, *seedFlag, opt)
+		return
+	}
+	total := map[string]int{}
+	for i := range uint64(max(3, *seedsFlag/4)) {
+		for kind, n := range runWith(t, *fromFlag+i, opt).Counts {
+			total[kind] += n
+		}
+	}
+	for _, kind := range []string{"bytes relocated", "bytes reclaimed", "collection interrupted"} {
+		require.NotZero(t, total[kind], kind)
+	}
 }
 
 func TestRegressionSeeds(t *testing.T) {

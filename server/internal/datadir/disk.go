@@ -4,10 +4,14 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"sync"
 	"sync/atomic"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
+
+// maxDeleteReserve is enough space to log deletes and to flush them.
+const maxDeleteReserve = 32 << 20
 
 // DiskMonitor tracks free disk space so that a node can shed load before the disk fills up. Its
 // thresholds are multiples of the configured minimum:
@@ -15,15 +19,16 @@ import (
 //	above 1.5   writes resume and new replicas are accepted
 //	below 1.25  leadership should move to other nodes
 //	below 1     writes are rejected, except for deletes, which free space
-//	below 0.5   deletes are rejected too
+//	below 0.5   deletes are rejected too, but only with less than maxDeleteReserve left
 type DiskMonitor struct {
 	fs      vfs.FS
 	path    string
 	minFree uint64
 
-	readOnly atomic.Pointer[string] // the reason, or nil while writes are accepted
-	critical atomic.Bool
-	low      atomic.Bool
+	refreshMu sync.Mutex             // keeps an older measurement from replacing a newer one
+	readOnly  atomic.Pointer[string] // the reason, or nil while writes are accepted
+	critical  atomic.Bool
+	low       atomic.Bool
 }
 
 // NewDiskMonitor returns a monitor that keeps minFree bytes free on the disk that holds path.
@@ -33,23 +38,27 @@ func NewDiskMonitor(fs vfs.FS, path string, minFree uint64) *DiskMonitor {
 
 // Refresh measures free space and reports whether the node entered or left read-only mode.
 func (d *DiskMonitor) Refresh() (changed bool, err error) {
+	d.refreshMu.Lock()
+	defer d.refreshMu.Unlock()
 	free, err := d.free()
 	if err != nil {
 		return false, fmt.Errorf("check free space of %s: %w", d.path, err)
 	}
-	d.critical.Store(free < d.minFree/2)
+	d.critical.Store(free < min(d.minFree/2, maxDeleteReserve))
 	d.low.Store(free < d.minFree+d.minFree/4 || d.low.Load() && free <= d.resumeThreshold())
-	switch readOnly := d.readOnly.Load() != nil; {
-	case !readOnly && free < d.minFree:
-		reason := fmt.Sprintf("the disk of %s has %d MiB left, writes need %d MiB; "+
-			"free disk space or delete keys to resume writes", d.path, free>>20, d.minFree>>20)
-		d.readOnly.Store(&reason)
-	case readOnly && free > d.resumeThreshold():
+	wasReadOnly := d.readOnly.Load() != nil
+	if free > d.resumeThreshold() || !wasReadOnly && free >= d.minFree {
 		d.readOnly.Store(nil)
-	default:
-		return false, nil
+		return wasReadOnly, nil
 	}
-	return true, nil
+	remedy := "free disk space or delete keys"
+	if d.Critical() {
+		remedy = "free disk space"
+	}
+	reason := fmt.Sprintf("the disk of %s has %d MiB left, writes need %d MiB; %s to resume writes",
+		d.path, free>>20, d.resumeThreshold()>>20, remedy)
+	d.readOnly.Store(&reason)
+	return !wasReadOnly, nil
 }
 
 // ReadOnlyReason returns why writes are rejected, or "" if they are accepted.

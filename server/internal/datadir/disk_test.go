@@ -48,7 +48,13 @@ func TestDiskMonitorThresholds(t *testing.T) {
 		require.Equal(t, []bool{step.low, step.readOnly, step.critical, step.changed},
 			[]bool{d.Low(), d.ReadOnlyReason() != "", d.Critical(), changed}, "%+v", step)
 	}
-	require.Regexp(t, "/data.* 0 MiB.* 100 MiB", d.ReadOnlyReason())
+	require.Regexp(t, "/data.* 0 MiB.* 150 MiB", d.ReadOnlyReason())
+	require.NotContains(t, d.ReadOnlyReason(), "delete", "deletes are rejected too")
+
+	disk.free = 40 * mib
+	_, err := d.Refresh()
+	require.NoError(t, err)
+	require.Regexp(t, " 40 MiB.*delete", d.ReadOnlyReason())
 }
 
 func TestDiskMonitorReplicaSpace(t *testing.T) {

@@ -127,13 +127,23 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 	for id, sp := range s.Spaces() {
 		loads[id] = sp.StartLoad()
 	}
-	err = s.Store.Scan(func(namespace uint32, key []byte, v engine.Value) error {
+	// Stop reading large values once they no longer fit, or startup would read the whole disk.
+	full := map[uint32]bool{}
+	skip := func(namespace uint32, key []byte) bool {
+		if full[namespace] {
+			loads[namespace].Skip(key)
+		}
+		return full[namespace]
+	}
+	err = s.Store.ScanExcept(skip, func(namespace uint32, key []byte, v engine.Value) error {
 		l := loads[namespace]
 		if l == nil {
 			l = s.openSpace(namespace).StartLoad()
 			loads[namespace] = l
 		}
-		l.Put(arena.Item{Key: key, Value: v.Data, Version: v.Version, Expiry: v.Expiry, Flags: v.Flags})
+		if !l.Put(arena.Item{Key: key, Value: v.Data, Version: v.Version, Expiry: v.Expiry, Flags: v.Flags}) {
+			full[namespace] = true
+		}
 		return nil
 	})
 	if err != nil {
@@ -223,12 +233,13 @@ func (s *Shard) once(b *engine.Batch, now int64, op stamped, write func() (Write
 	return r, s.writers.record(b, w, now, r)
 }
 
-// currentValue reads key. A stored value is live unless it has expired at now. Because now comes
-// from the log entry, all replicas agree even before the value is removed.
+// currentValue returns the attributes of key, without its data. A stored value is live unless it
+// has expired at now. Because now comes from the log entry, all replicas agree even before the
+// value is removed.
 func currentValue(
 	b *engine.Batch, namespace uint32, key []byte, now int64,
 ) (old engine.Value, stored, live bool, err error) {
-	old, stored, err = b.Get(namespace, key)
+	old, _, stored, err = b.Stat(namespace, key)
 	return old, stored, stored && (old.Expiry == 0 || old.Expiry > now), err
 }
 
@@ -256,6 +267,9 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 		return conflict, nil
 	}
 	if op.GetImmutable() && live {
+		if old, _, err = b.Get(op.GetNamespaceId(), op.GetKey()); err != nil {
+			return WriteResult{}, err
+		}
 		if !SameContents(old, op) {
 			return conflict, nil
 		}
@@ -331,7 +345,7 @@ func (s *Shard) remove(
 
 func (s *Shard) expire(b *engine.Batch, index uint64, op *kvdv1.ExpireOp) error {
 	for _, k := range op.GetKeys() {
-		old, stored, err := b.Get(k.GetNamespaceId(), k.GetKey())
+		old, _, stored, err := b.Stat(k.GetNamespaceId(), k.GetKey())
 		if err != nil {
 			return err
 		}

@@ -7,10 +7,10 @@ import (
 	"sync/atomic"
 
 	"go.etcd.io/raft/v3/raftpb"
-	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/chaos"
+	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
@@ -161,7 +161,7 @@ func (m *StateMachine) Apply(entries []raft.Entry, through, throughTerm uint64) 
 			continue
 		}
 		cmd := &kvdv1.Command{}
-		if err := proto.Unmarshal(e.Data, cmd); err != nil {
+		if err := protoalias.Unmarshal(e.Data, cmd); err != nil {
 			b.Discard()
 			return nil, fmt.Errorf("%w: decode entry %d of group %d: %w", engine.ErrCorrupt, e.Index, m.ID, err)
 		}
@@ -170,6 +170,7 @@ func (m *StateMachine) Apply(entries []raft.Entry, through, throughTerm uint64) 
 			return nil, fmt.Errorf("%w: entry %d of group %d has format %d, newest supported is %d; upgrade kvd",
 				engine.ErrFormat, e.Index, m.ID, f, entryFormat)
 		}
+		b.SetSource(e.Index, e.Term, e.Data)
 		r, err := m.applier.ApplyCommand(b, e.Index, cmd)
 		if err != nil {
 			b.Discard()

@@ -30,7 +30,7 @@ var uploadClosed = WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_
 
 // stateReader is implemented by engine.Group and engine.Batch.
 type stateReader interface {
-	Get(namespace uint32, key []byte) (engine.Value, bool, error)
+	Stat(namespace uint32, key []byte) (engine.Value, int, bool, error)
 	GetAux(kind byte, key []byte) ([]byte, bool, error)
 }
 
@@ -174,7 +174,7 @@ func SameContents(v engine.Value, op *kvdv1.PutOp) bool {
 func uploadDue(r stateReader, rec *kvdv1.UploadRecord, now int64) (bool, error) {
 	switch {
 	case rec.DeadlineUnixMs == 0:
-		v, _, err := r.Get(rec.NamespaceId, rec.Key)
+		v, _, _, err := r.Stat(rec.NamespaceId, rec.Key)
 		return v.Version != rec.Version, err
 	case rec.DeadlineUnixMs > now:
 		return false, nil

@@ -10,9 +10,9 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/raft"
 )
 
@@ -110,7 +110,7 @@ func Receive(s kvdv1.Peer_RaftServer, from, to uint64, h Handler, onBatch func()
 		msgs := make([]raft.GroupMessage, 0, len(batch.GetMessages()))
 		for _, gm := range batch.GetMessages() {
 			m := &raftpb.Message{}
-			if err := proto.Unmarshal(gm.GetMessage(), m); err != nil {
+			if err := protoalias.Unmarshal(gm.GetMessage(), m); err != nil {
 				return status.Errorf(codes.InvalidArgument,
 					"failed to decode message for group %d from node %d: %v", gm.GetGroup(), from, err)
 			}

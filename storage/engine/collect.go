@@ -1,0 +1,361 @@
+package engine
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/binary"
+	"errors"
+	"maps"
+	"math"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/kvd-io/kvd/storage/vlog"
+)
+
+const (
+	// Compaction starts when garbage exceeds this fraction of the live data. It scans the state store
+	// and shortens Raft logs, which is not worthwhile for less.
+	garbageTrigger = 0.25
+	// A segment is compacted if at most this fraction of it is live, so compaction normally copies
+	// no more than it frees.
+	maxLive        = 0.5
+	maxLiveLowDisk = 0.95
+	// passSegments limits the data copied by one Collect, in segments.
+	passSegments = 16
+	// flushSegments is the amount of applied payload, in segments, that forces a flush. Pointers
+	// alone would take too long to fill a memtable, and logs are truncated only after a flush.
+	flushSegments = 4
+)
+
+// collector holds the state of garbage collection.
+type collector struct {
+	unflushed     atomic.Int64 // payload bytes applied since the last Flush
+	deleted       atomic.Bool  // inline values were deleted since the last shrinkStores
+	logsTruncated atomic.Bool  // a log was truncated since the last shrinkStores
+	relocated     atomic.Uint64
+	reclaimed     atomic.Uint64
+
+	sync.Mutex // serializes Collect and guards the fields below
+	// stuck holds the references that remained after compacting a segment, because they are damaged
+	// or belong to a staging. The segment is retried when they change.
+	stuck    vlog.Refs
+	selected map[uint64]bool // victims of the previous round
+}
+
+// CollectOptions configures Engine.Collect.
+type CollectOptions struct {
+	// LowDisk makes Collect reclaim space even at a high cost in I/O.
+	LowDisk bool
+	// TruncateLog requests that a group's log be truncated up to a durably applied index. It may take
+	// effect later or not at all.
+	TruncateLog func(group, index uint64)
+}
+
+// Collect performs one round of garbage collection and should be called about once per second. It
+// moves the live values out of mostly unused segments and deletes unreferenced segments. It may run
+// concurrently with everything except Close.
+func (e *Engine) Collect(ctx context.Context, o CollectOptions) error {
+	e.gc.Lock()
+	defer e.gc.Unlock()
+	if err := e.writable(); err != nil {
+		return err
+	}
+	// Purge first, because compaction needs free space.
+	if err := e.purge(); err != nil {
+		return err
+	}
+	if e.gc.unflushed.Load() >= flushSegments*e.cfg.SegmentBytes {
+		if err := e.Flush(); err != nil {
+			return err
+		}
+	}
+	if err := errors.Join(e.compact(ctx, o), e.purge()); err != nil || !o.LowDisk {
+		return err
+	}
+	return e.shrinkStores(ctx, o)
+}
+
+// purge deletes dead segments. It first makes both stores durable, because a crash would otherwise
+// restore pointers that were deleted, truncated or relocated.
+func (e *Engine) purge() error {
+	freed, err := e.values.Purge(func() error {
+		if err := e.Flush(); err != nil {
+			return err
+		}
+		return e.syncLog()
+	})
+	e.gc.reclaimed.Add(uint64(freed))
+	return err
+}
+
+func (e *Engine) syncLog() error {
+	b := e.log.NewBatch()
+	return errors.Join(b.LogData(nil, nil), e.commit(b, pebble.Sync), b.Close())
+}
+
+// segmentUse describes a candidate for compaction. It is gathered without stopping writes and only
+// guides policy; the reference counts decide what is deleted.
+type segmentUse struct {
+	vlog.Segment
+	live      int64             // referenced bytes, excluding applied log entries
+	logs      map[uint64]uint64 // by group, the last applied entry in the segment
+	unapplied bool              // the segment holds an entry that cannot be truncated yet
+}
+
+func (u *segmentUse) liveFraction() float64 { return float64(u.live) / float64(u.Size) }
+
+func (e *Engine) segmentUses() ([]*segmentUse, error) {
+	var uses []*segmentUse
+	byNumber := map[uint64]*segmentUse{}
+	for _, s := range e.values.Segments() {
+		if s.Size > 0 && (s.Refs > 0 || s.Writing) {
+			byNumber[s.Number] = &segmentUse{Segment: s, live: s.Refs}
+			uses = append(uses, byNumber[s.Number])
+		}
+	}
+	for _, g := range e.logGroups() {
+		g.mu.RLock()
+		payloads := slices.Clone(g.mu.payloads)
+		g.mu.RUnlock()
+		if len(payloads) == 0 {
+			continue
+		}
+		m, err := e.Group(g.id).Meta()
+		if err != nil {
+			return nil, err
+		}
+		for _, p := range payloads {
+			switch u := byNumber[p.ptr.Segment]; {
+			case u == nil || int64(p.ptr.Offset) >= u.Size: // appended during this call
+			case p.index > m.Applied:
+				u.unapplied = true
+			default:
+				if u.logs == nil {
+					u.logs = map[uint64]uint64{}
+				}
+				u.logs[g.id] = p.index
+				u.live -= int64(p.ptr.Length)
+			}
+		}
+	}
+	return uses, nil
+}
+
+// victims returns the segments worth compacting, emptiest first.
+func (e *Engine) victims(lowDisk bool) ([]*segmentUse, error) {
+	uses, err := e.segmentUses()
+	if err != nil || len(uses) == 0 {
+		return nil, err
+	}
+	limit := maxLive
+	if lowDisk {
+		limit = maxLiveLowDisk
+	}
+	var victims []*segmentUse
+	live, garbage := e.state.Metrics().Total().TablesSize, int64(0)
+	for _, u := range uses {
+		live += u.live
+		if refs, stuck := e.gc.stuck[u.Number]; stuck && refs == u.Refs {
+			continue
+		}
+		if !u.unapplied && u.liveFraction() <= limit {
+			victims = append(victims, u)
+			garbage += u.Size - u.live
+		}
+	}
+	if !lowDisk && (garbage < e.cfg.SegmentBytes/8 || float64(garbage) < garbageTrigger*float64(live)) {
+		// Finish the segments that an earlier round selected.
+		victims = slices.DeleteFunc(victims, func(u *segmentUse) bool { return !e.gc.selected[u.Number] })
+	}
+	e.gc.selected = map[uint64]bool{}
+	for _, u := range victims {
+		e.gc.selected[u.Number] = true
+	}
+	slices.SortStableFunc(victims, func(a, b *segmentUse) int { return cmp.Compare(a.liveFraction(), b.liveFraction()) })
+	return victims, nil
+}
+
+// compact removes the references to sparse segments. Log entries are truncated rather than copied.
+// Values are copied in a later round, once that is enough to free the segment.
+func (e *Engine) compact(ctx context.Context, o CollectOptions) error {
+	victims, err := e.victims(o.LowDisk)
+	if err != nil || len(victims) == 0 {
+		return err
+	}
+	budget := min(passSegments*e.cfg.SegmentBytes, e.freeBytes()/2)
+	cuts, sources := map[uint64]uint64{}, map[uint64]bool{}
+	for _, u := range victims {
+		if u.Writing {
+			if err := e.checkAppend(e.appender.Seal()); err != nil {
+				return err
+			}
+		}
+		for group, index := range u.logs {
+			cuts[group] = max(cuts[group], index)
+		}
+		if !u.Writing && len(u.logs) == 0 && u.live <= budget {
+			sources[u.Number] = true
+			budget -= u.live
+		}
+	}
+	if err := e.truncateLogs(cuts, o); err != nil || len(sources) == 0 {
+		return err
+	}
+	if err := e.relocate(ctx, sources); err != nil {
+		return err
+	}
+	stuck := vlog.Refs{}
+	for _, s := range e.values.Segments() {
+		if s.Refs > 0 && (sources[s.Number] || e.gc.stuck[s.Number] == s.Refs) {
+			stuck[s.Number] = s.Refs
+		}
+	}
+	e.gc.stuck = stuck
+	return nil
+}
+
+// truncateLogs makes the applied index given for each group durable and requests truncation.
+func (e *Engine) truncateLogs(cuts map[uint64]uint64, o CollectOptions) error {
+	for _, group := range slices.Sorted(maps.Keys(cuts)) {
+		durable, err := e.Group(group).DurableApplied()
+		if err == nil && durable < cuts[group] {
+			err = e.Flush()
+		}
+		if err != nil {
+			return err
+		}
+		o.TruncateLog(group, cuts[group])
+	}
+	return nil
+}
+
+// relocation is a value that has been copied but whose record still points to the original.
+type relocation struct {
+	key      []byte
+	from, to vlog.Pointer
+}
+
+// relocate moves all values out of the given segments. It uses its own writer, so that it does not
+// delay log appends and a full disk does not fail the engine.
+func (e *Engine) relocate(ctx context.Context, sources map[uint64]bool) error {
+	var (
+		moves []relocation
+		buf   []byte
+	)
+	w := e.values.NewWriter()
+	// No hold is needed, because only Collect deletes segments.
+	err := e.iterateAll(e.state, func(raw, b []byte) (err error) {
+		from := valuePointer(raw, b)
+		if !sources[from.Segment] {
+			return ctx.Err()
+		}
+		if buf, err = e.values.Read(buf[:0], from); errors.Is(err, vlog.ErrCorrupt) {
+			e.cfg.Logger.Error("engine: cannot relocate a damaged value", "key", describeKey(raw), "err", err)
+			return nil
+		} else if err != nil {
+			return payloadError(describeKey(raw), err)
+		}
+		to, err := w.Append(buf)
+		if err != nil {
+			return pathError(e.valuesPath(), err)
+		}
+		moves = append(moves, relocation{bytes.Clone(raw), from, to})
+		return ctx.Err()
+	})
+	err = cmp.Or(err, pathError(e.valuesPath(), w.Seal()))
+	var unused vlog.Refs
+	for _, m := range moves {
+		swapped := false
+		if err == nil {
+			swapped, err = e.swapPointer(m)
+		}
+		if swapped {
+			unused.Add(m.from)
+			e.gc.relocated.Add(uint64(m.from.Length))
+		} else {
+			unused.Add(m.to)
+		}
+	}
+	e.values.Release(unused)
+	return err
+}
+
+// swapPointer redirects a record to the copy of its value, unless the key has changed meanwhile.
+func (e *Engine) swapPointer(m relocation) (swapped bool, err error) {
+	g := e.groupState(binary.BigEndian.Uint64(m.key))
+	g.writeMu.Lock()
+	defer g.writeMu.Unlock()
+	s, _, err := e.getValue(m.key, false)
+	if err != nil || s.ptr != m.from {
+		return false, err
+	}
+	b := e.state.NewBatch()
+	defer func() { _ = b.Close() }() // frees memory only
+	if err = b.Set(m.key, valueRecord(m.key, s.Value, m.to), nil); err == nil {
+		err = e.commit(b, pebble.NoSync)
+	}
+	return err == nil, err
+}
+
+// shrinkStores reclaims the space of deleted inline values. Pebble does so only as new writes
+// arrive, and a node that is low on disk rejects those.
+func (e *Engine) shrinkStores(ctx context.Context, o CollectOptions) error {
+	if e.gc.logsTruncated.Swap(false) {
+		var retained uint64 // upper bound, because larger entries are in the value log
+		for _, g := range e.logGroups() {
+			g.mu.RLock()
+			retained += (g.mu.Last - g.mu.Truncated) * uint64(e.cfg.MinPayloadBytes)
+			g.mu.RUnlock()
+		}
+		if err := e.rewrite(ctx, e.log, logDir, int64(retained)); err != nil {
+			return err
+		}
+	}
+	if !e.gc.deleted.Swap(false) {
+		return nil
+	}
+	cuts := map[uint64]uint64{}
+	var inline int64
+	for _, g := range e.logGroups() {
+		m, err := e.Group(g.id).Meta()
+		if err != nil {
+			return err
+		}
+		cuts[g.id] = m.Applied
+		inline += int64(m.Bytes + m.Keys*(kvPrefixLen+valueHeaderLen))
+	}
+	uses, err := e.segmentUses()
+	if err != nil {
+		return err
+	}
+	for _, u := range uses {
+		inline -= u.live
+	}
+	if err := e.truncateLogs(cuts, o); err != nil {
+		return err
+	}
+	return e.rewrite(ctx, e.state, stateDir, inline)
+}
+
+// rewrite flushes a store and compacts all of it, if that would halve its size and a second copy of
+// its live bytes fits on the disk.
+func (e *Engine) rewrite(ctx context.Context, db *pebble.DB, name string, live int64) error {
+	if err := e.flushStore(db, name); err != nil || 2*live >= min(db.Metrics().Total().TablesSize, e.freeBytes()) {
+		return err
+	}
+	return storeError(name, db.Compact(ctx, []byte{0}, appendGroup(nil, math.MaxUint64, groupEnd), false))
+}
+
+// freeBytes returns the available disk space, which is unlimited if it cannot be measured.
+func (e *Engine) freeBytes() int64 {
+	u, err := e.fs.GetDiskUsage(e.cfg.Dir)
+	if err != nil {
+		return math.MaxInt64
+	}
+	return int64(u.AvailBytes)
+}

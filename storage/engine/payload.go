@@ -1,0 +1,203 @@
+package engine
+
+import (
+	"cmp"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/kvd-io/kvd/storage/vlog"
+)
+
+// A pointer record replaces an entry or value whose data is in the value log. It consists of a
+// header and a vlog.Pointer, and its checksum is inverted. The inversion distinguishes it from an
+// inline record and makes it invalid in a snapshot, so a pointer cannot be received from a peer.
+//
+// entryHeaderLen is the size of an entry's header: the checksum and the term.
+const entryHeaderLen = sumLen + 8
+
+// pointerRecord returns the record that consists of header and p.
+func pointerRecord(key, header []byte, p vlog.Pointer) []byte {
+	b := make([]byte, len(header)+vlog.PointerLen)
+	p.Encode(b[copy(b, header):])
+	binary.LittleEndian.PutUint64(b, ^checksum(key, b))
+	return b
+}
+
+// recordPointer returns the pointer in b, or zero if b is not a valid pointer record.
+func recordPointer(key, b []byte, headerLen int) vlog.Pointer {
+	if len(b) != headerLen+vlog.PointerLen || binary.LittleEndian.Uint64(b) != ^checksum(key, b) {
+		return vlog.Pointer{}
+	}
+	return vlog.DecodePointer(b[headerLen:])
+}
+
+// valuePointer is recordPointer for any pair of the state store.
+func valuePointer(raw, b []byte) vlog.Pointer { return recordPointer(raw, b, valueHeaderLen) }
+
+// valueRecord returns the pointer record for a value whose data is at p.
+func valueRecord(raw []byte, v Value, p vlog.Pointer) []byte {
+	var header [valueHeaderLen]byte
+	encodeHeader(header[:], v)
+	return pointerRecord(raw, header[:], p)
+}
+
+// storedValue is a decoded value record.
+type storedValue struct {
+	Value
+	size int          // length of the data, even if Data is nil
+	ptr  vlog.Pointer // zero for an inline value
+}
+
+// decodeStored verifies an inline or pointer record. Data is borrowed from b, or nil for a pointer.
+func decodeStored(raw, b []byte) (storedValue, error) {
+	if len(raw) < kvPrefixLen {
+		return storedValue{}, corrupt(describeKey(raw), errors.New("key too short"))
+	}
+	if p := valuePointer(raw, b); !p.IsZero() {
+		return storedValue{decodeHeader(b), int(p.Length), p}, nil
+	}
+	v, err := decodeValue(raw, b)
+	if err != nil {
+		return storedValue{}, corrupt(describeKey(raw), err)
+	}
+	return storedValue{Value: v, size: len(v.Data)}, nil
+}
+
+// load returns the value with its data appended to dst.
+func (e *Engine) load(dst, raw []byte, s storedValue) (v Value, err error) {
+	v = s.Value
+	if s.ptr.IsZero() {
+		v.Data = append(dst, s.Data...)
+	} else if v.Data, err = e.values.Read(dst, s.ptr); err != nil {
+		return Value{}, payloadError(describeKey(raw), err)
+	}
+	return v, nil
+}
+
+// borrow decodes a value record. Data aliases b or *buf, which is reused between calls.
+func (e *Engine) borrow(buf *[]byte, raw, b []byte) (Value, error) {
+	s, err := decodeStored(raw, b)
+	if err != nil || s.ptr.IsZero() {
+		return s.Value, err
+	}
+	v, err := e.load((*buf)[:0], raw, s)
+	*buf = v.Data
+	return v, err
+}
+
+// inline verifies a pair of the state store and returns its value in inline form. The result
+// aliases b or *buf, which is reused between calls.
+func (e *Engine) inline(buf *[]byte, raw, b []byte) (_ []byte, err error) {
+	p := valuePointer(raw, b)
+	if p.IsZero() {
+		return b, verifyPair(raw, b)
+	}
+	if *buf, err = e.values.Read(append((*buf)[:0], b[:valueHeaderLen]...), p); err != nil {
+		return nil, payloadError(describeKey(raw), err)
+	}
+	seal(raw, *buf)
+	return *buf, nil
+}
+
+// payloadError translates a value log error into this package's errors.
+func payloadError(what string, err error) error {
+	if errors.Is(err, vlog.ErrCorrupt) {
+		return corrupt(what, err)
+	}
+	return pathError(what, err)
+}
+
+// checkAppend fails the engine if err, a result of e.appender, is not nil.
+func (e *Engine) checkAppend(err error) error {
+	if err != nil {
+		e.fail(pathError(e.valuesPath(), err))
+	}
+	return e.failure()
+}
+
+func (e *Engine) valuesPath() string { return e.fs.PathJoin(e.cfg.Dir, valuesDir) }
+
+// entryPayload describes a log entry whose data is in the value log.
+type entryPayload struct {
+	index, term uint64
+	ptr         vlog.Pointer
+}
+
+// decodeEntryPayload decodes a pair of the log store if it is a pointer record.
+func decodeEntryPayload(key, b []byte) (entryPayload, bool) {
+	p := recordPointer(key, b, entryHeaderLen)
+	if p.IsZero() {
+		return entryPayload{}, false
+	}
+	return entryPayload{binary.BigEndian.Uint64(key[groupLen+1:]), binary.LittleEndian.Uint64(b[sumLen:]), p}, true
+}
+
+// entryPayloads is sorted by index.
+type entryPayloads []entryPayload
+
+func (ps entryPayloads) search(index uint64) (int, bool) {
+	return slices.BinarySearchFunc(ps, index, func(p entryPayload, i uint64) int { return cmp.Compare(p.index, i) })
+}
+
+// keep returns the payloads with indexes in (after, through] and adds the others to dropped.
+func (ps entryPayloads) keep(after, through uint64, dropped *vlog.Refs) entryPayloads {
+	for ; len(ps) > 0 && ps[0].index <= after; ps = ps[1:] {
+		dropped.Add(ps[0].ptr)
+	}
+	for ; len(ps) > 0 && ps[len(ps)-1].index > through; ps = ps[:len(ps)-1] {
+		dropped.Add(ps[len(ps)-1].ptr)
+	}
+	return ps
+}
+
+// recoverRefs restores the value log's reference counts from both stores. A payload is synced
+// before its pointer is stored, so a dangling pointer is always corruption and never a torn write.
+func (e *Engine) recoverRefs() error {
+	sizes := map[uint64]int64{}
+	for _, s := range e.values.Segments() {
+		sizes[s.Number] = s.Size
+	}
+	var refs vlog.Refs
+	add := func(p vlog.Pointer) error {
+		if int64(p.Offset)+int64(p.Length) > sizes[p.Segment] {
+			return corrupt(e.valuesPath(), fmt.Errorf("segment %d is missing or truncated", p.Segment))
+		}
+		refs.Add(p)
+		return nil
+	}
+	err := e.iterateAll(e.log, func(key, b []byte) error {
+		p, ok := decodeEntryPayload(key, b)
+		if ok {
+			g := e.logGroup(binary.BigEndian.Uint64(key))
+			g.mu.payloads = append(g.mu.payloads, p)
+		}
+		return add(p.ptr)
+	})
+	if err == nil {
+		err = e.iterateAll(e.state, func(raw, b []byte) error { return add(valuePointer(raw, b)) })
+	}
+	if err != nil {
+		return err
+	}
+	return e.values.Retain(refs)
+}
+
+// groupRefs returns the references of a group's state, which is about to be deleted. The caller
+// must hold the group's write lock. Damaged state must remain replaceable, so unreadable pointers
+// are omitted; their space is reclaimed after a restart.
+func (e *Engine) groupRefs(group uint64) (refs vlog.Refs) {
+	if len(e.values.Segments()) == 0 {
+		return nil
+	}
+	lower, upper := groupBounds(group)
+	err := e.iterate(e.state, lower, upper, func(raw, b []byte) (bool, error) {
+		refs.Add(valuePointer(raw, b))
+		return true, nil
+	})
+	if err != nil {
+		e.cfg.Logger.Warn("engine: failed to scan state before deleting it", "group", group, "err", err)
+	}
+	return refs
+}
