@@ -200,10 +200,11 @@ func (b *Buffer) contains(p []byte) bool {
 	return at >= first && at < first+uintptr(len(b.mem))
 }
 
-// TooSmallError reports that a value does not fit in a [Buffer]. It matches [ErrTooSmall].
+// TooSmallError reports that a value does not fit in a [Buffer] or region. It
+// matches [ErrTooSmall].
 type TooSmallError struct {
 	Size int // size of the value in bytes
-	Cap  int // capacity of the buffer in bytes
+	Cap  int // available space in bytes
 }
 
 // Error implements the error interface.
@@ -249,7 +250,7 @@ func (c *Client) GetManyInto(ctx context.Context, keys [][]byte, bufs []*Buffer,
 		}
 		return results
 	}
-	return c.getMany(ctx, keys, bufs, opts)
+	return c.getMany(ctx, keys, bufs, nil, opts)
 }
 
 // duplicateBuffers returns the indexes of buffers that also appear earlier in bufs.

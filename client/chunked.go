@@ -176,12 +176,3 @@ func (c *Client) borrow(ctx context.Context, key []byte, consistency Consistency
 	}
 	return chunk{v.Data, r.g}, nil
 }
-
-// withValue reads the chunks of a listed item, unless only keys were requested.
-func (c *Client) withValue(ctx context.Context, it Item, o ListOption) (Item, error) {
-	if o.keysOnly || len(it.manifest) == 0 {
-		return it, nil
-	}
-	v, err := c.Get(ctx, it.Key, WithConsistency(o.consistency))
-	return Item{Key: it.Key, Value: v.Data, Version: v.Version, Size: int64(len(v.Data)), Expires: v.Expires}, err
-}

@@ -23,11 +23,11 @@ const (
 // The result is not a snapshot; the consistency guarantee applies to each key separately. Shared
 // confirmations are cheap, so GetMany tries the leader first even for Session and Stale reads.
 func (c *Client) GetMany(ctx context.Context, keys [][]byte, opts ...ReadOption) []Result {
-	return c.getMany(ctx, keys, nil, opts)
+	return c.getMany(ctx, keys, nil, nil, opts)
 }
 
-// getMany implements GetMany and GetManyInto. bufs may be nil.
-func (c *Client) getMany(ctx context.Context, keys [][]byte, bufs []*Buffer, opts []ReadOption) []Result {
+// getMany implements GetMany and its variants. At most one of bufs and pack is set.
+func (c *Client) getMany(ctx context.Context, keys [][]byte, bufs []*Buffer, pack *packer, opts []ReadOption) []Result {
 	consistency, lag := c.readOptions(opts)
 	results := make([]Result, len(keys))
 	dups := duplicateBuffers(bufs)
@@ -40,7 +40,7 @@ func (c *Client) getMany(ctx context.Context, keys [][]byte, bufs []*Buffer, opt
 			c.failRemaining(ctx, results, left, from)
 			return results
 		}
-		m := multiGet{c: c, ctx: ctx, consistency: consistency, lag: lag, keys: keys, bufs: bufs, results: results}
+		m := multiGet{c: c, ctx: ctx, consistency: consistency, lag: lag, keys: keys, bufs: bufs, pack: pack, results: results}
 		if c.cfg.Transport == TransportGRPC || !c.cluster().oneSided {
 			if results[from].Err == nil {
 				m.left = append(m.left, from)
@@ -53,7 +53,7 @@ func (c *Client) getMany(ctx context.Context, keys [][]byte, bufs []*Buffer, opt
 		}
 		left = append(left, m.left...)
 	}
-	c.getIndividually(ctx, keys, bufs, results, left, opts)
+	c.getIndividually(ctx, keys, bufs, pack, results, left, opts)
 	return results
 }
 
@@ -70,7 +70,7 @@ func (c *Client) failRemaining(ctx context.Context, results []Result, left []int
 
 // getIndividually reads the keys that batching did not resolve.
 func (c *Client) getIndividually(
-	ctx context.Context, keys [][]byte, bufs []*Buffer, results []Result, left []int, opts []ReadOption,
+	ctx context.Context, keys [][]byte, bufs []*Buffer, pack *packer, results []Result, left []int, opts []ReadOption,
 ) {
 	work := make(chan int, len(left))
 	for _, i := range left {
@@ -89,9 +89,12 @@ func (c *Client) getIndividually(
 					results[i].Err = err.(error)
 					continue
 				}
-				if len(bufs) > 0 && bufs[i] != nil {
+				switch {
+				case pack != nil:
+					results[i] = pack.get(ctx, c, keys[i], opts)
+				case len(bufs) > 0 && bufs[i] != nil:
 					results[i].Value, results[i].Err = bufs[i].GetInto(ctx, keys[i], opts...)
-				} else {
+				default:
 					results[i].Value, results[i].Err = c.GetInto(ctx, keys[i], nil, opts...)
 				}
 				if err := results[i].Err; errors.Is(err, ErrUnavailable) && errors.Is(err, context.DeadlineExceeded) {
@@ -111,6 +114,7 @@ type multiGet struct {
 	lag         lagBound
 	keys        [][]byte
 	bufs        []*Buffer // nil, or one per key
+	pack        *packer   // nil unless the values share a region
 	results     []Result
 
 	items []multiGetItem
@@ -374,7 +378,14 @@ func (m *multiGet) complete(it *multiGetItem) bool {
 		if r.object.Flags&layout.FlagManifest != 0 {
 			return false
 		}
-		res.Value, res.Err = r.accept(s)
+		if m.pack == nil {
+			res.Value, res.Err = r.accept(s)
+			return true
+		}
+		*res = m.pack.fill(len(r.object.Value), func(dst []byte) (Value, error) {
+			r.dst = dst
+			return r.accept(s)
+		})
 		return true
 	case expired:
 		r.confirmedAbsent(it.rt)

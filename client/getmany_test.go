@@ -110,3 +110,26 @@ func TestGetManyMixed(t *testing.T) {
 		require.ErrorIs(t, r[4].Err, ErrNotFound)
 	})
 }
+
+func TestGetManyPacked(t *testing.T) {
+	runVirtual(t, "one-sided", func(t *testing.T) { testGetManyPacked(t, nil) })
+	runVirtual(t, "gRPC", func(t *testing.T) { testGetManyPacked(t, func(c *Config) { c.Transport = TransportGRPC }) })
+}
+
+func testGetManyPacked(t *testing.T, edit func(*Config)) {
+	f := start(t, fakeOptions{shards: 4}, netOptions{sync: true}, edit)
+	values := []string{"one", "", "three", "larger than the region"}
+	var keys [][]byte
+	for i, v := range values {
+		f.put(fmt.Sprint(i), v)
+		keys = append(keys, fmt.Append(nil, i))
+	}
+	region := make([]byte, len("one"+"three"), 100)
+	results := f.c.GetManyPacked(t.Context(), append(keys, []byte("absent")), region)
+	for i, r := range results[:3] {
+		require.NoError(t, r.Err)
+		require.Equal(t, values[i], string(region[r.Offset:][:len(r.Value.Data)]))
+	}
+	require.ErrorIs(t, results[3].Err, ErrTooSmall)
+	require.ErrorIs(t, results[4].Err, ErrNotFound)
+}

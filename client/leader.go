@@ -43,8 +43,8 @@ func (l *leaderCall) run(ctx context.Context, f rpcFunc) error {
 			l.sh.hint.CompareAndSwap(l.lastNode, 0) // the next call should try another node
 			continue
 		}
-		if l.c.permanent(err) || errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, ErrExhausted) ||
-			errors.Is(err, ErrReadOnly) {
+		if l.c.permanent(err) || errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, ErrReadOnly) ||
+			errors.Is(err, ErrExhausted) && !conn.Overloaded(err) {
 			return fmt.Errorf("%s: %w", l.op, err)
 		}
 		l.tries++

@@ -2,11 +2,13 @@ package client
 
 import (
 	"bytes"
+	"cmp"
 	"container/heap"
 	"context"
 	"errors"
 	"fmt"
 	"iter"
+	"math"
 
 	"golang.org/x/sync/errgroup"
 
@@ -25,40 +27,91 @@ const (
 // The result is not a snapshot: keys written during the iteration may or may not appear. Each page
 // is linearizable on its own unless the consistency is Stale. If ctx has no deadline,
 // Config.CallTimeout applies to each page.
+//
+// Pages hold only keys. Unless [KeysOnly] is set, the values are read as by [Client.GetMany], a few
+// MiB at a time, as the iteration reaches them.
 func (c *Client) List(ctx context.Context, prefix []byte, opts ...ListOption) iter.Seq2[Item, error] {
 	o := mergeListOptions(opts)
-	consistency := kvdv1.Consistency_CONSISTENCY_LINEARIZABLE
+	consistency, read := kvdv1.Consistency_CONSISTENCY_LINEARIZABLE, WithConsistency(Linearizable)
 	if o.consistency == Stale || o.consistency == DefaultConsistency && c.cfg.Consistency == Stale {
-		consistency = kvdv1.Consistency_CONSISTENCY_STALE
+		consistency, read = kvdv1.Consistency_CONSISTENCY_STALE, WithConsistency(Stale)
 	}
 	return func(yield func(Item, error) bool) {
 		pages, err := c.firstPages(ctx, prefix, o, consistency)
-		if err != nil {
-			yield(Item{}, err)
-			return
-		}
 		heap.Init(&pages)
-		for n := 0; len(pages) > 0 && (o.limit <= 0 || n < o.limit); n++ {
-			p := pages[0]
-			if it, err := c.withValue(ctx, p.items[0], o); errors.Is(err, ErrNotFound) {
-				n-- // deleted since the page was read
-			} else if !yield(it, err) || err != nil {
-				return
+		m := merger{pages: pages, last: o.startAfter}
+		for left := cmp.Or(o.limit, math.MaxInt); err == nil && left > 0 && len(m.pages) > 0; {
+			var items []Item
+			if items, err = m.next(ctx, min(left, o.pageSize)); err == nil && !o.keysOnly {
+				items, err = c.readValues(ctx, items, read)
 			}
-			p.items = p.items[1:]
-			if len(p.items) == 0 && p.more {
-				if err := p.fetch(ctx); err != nil {
-					yield(Item{}, err)
+			for _, it := range items {
+				if !yield(it, nil) {
 					return
 				}
 			}
-			if len(p.items) == 0 {
-				heap.Pop(&pages)
-			} else {
-				heap.Fix(&pages, 0)
-			}
+			left -= len(items)
+		}
+		if err != nil {
+			yield(Item{}, err)
 		}
 	}
+}
+
+// merger combines the pages of all shards in key order.
+type merger struct {
+	pages pageHeap
+	last  []byte // the last key returned
+}
+
+// next returns up to n items, and fewer once their values exceed maxRoundBytes.
+func (m *merger) next(ctx context.Context, n int) (items []Item, err error) {
+	for size := int64(0); len(m.pages) > 0 && len(items) < n && size < maxRoundBytes; {
+		p := m.pages[0]
+		// Several shards can report the same common prefix.
+		if it := p.items[0]; bytes.Compare(it.Key, m.last) > 0 {
+			items, size, m.last = append(items, it), size+it.Size, it.Key
+		}
+		if p.items = p.items[1:]; len(p.items) == 0 && p.more {
+			if err := p.fetch(ctx); err != nil {
+				return nil, err
+			}
+		}
+		if len(p.items) == 0 {
+			heap.Pop(&m.pages)
+		} else {
+			heap.Fix(&m.pages, 0)
+		}
+	}
+	m.last = bytes.Clone(m.last) // the caller owns the items
+	return items, nil
+}
+
+// readValues returns items with their current values, omitting keys that no longer exist. After an
+// error it returns the items that precede the failed one.
+func (c *Client) readValues(ctx context.Context, items []Item, opt ReadOption) ([]Item, error) {
+	var keys [][]byte
+	for _, it := range items {
+		if !it.IsPrefix {
+			keys = append(keys, it.Key)
+		}
+	}
+	results, kept := c.GetMany(ctx, keys, opt), items[:0]
+	for _, it := range items {
+		if !it.IsPrefix {
+			v, err := results[0].Value, results[0].Err
+			results = results[1:]
+			if errors.Is(err, ErrNotFound) {
+				continue
+			}
+			if err != nil {
+				return kept, err
+			}
+			it = Item{Key: it.Key, Value: v.Data, Version: v.Version, Size: int64(len(v.Data)), Expires: v.Expires}
+		}
+		kept = append(kept, it)
+	}
+	return kept, nil
 }
 
 func mergeListOptions(opts []ListOption) ListOption {
@@ -67,6 +120,9 @@ func mergeListOptions(opts []ListOption) ListOption {
 		o.keysOnly = o.keysOnly || p.keysOnly
 		if p.startAfter != nil {
 			o.startAfter = p.startAfter
+		}
+		if p.delimiter != nil {
+			o.delimiter = p.delimiter
 		}
 		if p.limit > 0 {
 			o.limit = p.limit
@@ -98,7 +154,7 @@ func (c *Client) firstPages(
 	for i := range all {
 		all[i] = &pager{c: c, sh: &k.shard[i+1], req: &kvdv1.ListRequest{
 			NamespaceId: k.namespace, Shard: uint32(i + 1), Prefix: prefix, StartAfter: o.startAfter,
-			Limit: uint32(o.pageSize), Consistency: consistency, KeysOnly: o.keysOnly,
+			Limit: uint32(o.pageSize), Consistency: consistency, KeysOnly: true, Delimiter: o.delimiter,
 		}}
 		g.Go(func() error { return all[i].fetch(gctx) })
 	}
@@ -181,8 +237,8 @@ func (p *pager) take(resp *kvdv1.ListResponse) {
 	p.items = p.items[:0]
 	for _, it := range resp.GetItems() {
 		p.items = append(p.items, Item{
-			Key: it.GetKey(), Value: it.GetValue(), Version: it.GetVersion(),
-			Size: int64(it.GetSize()), Expires: expires(it.GetExpiresUnixMs()), manifest: it.GetManifest(),
+			Key: it.GetKey(), Version: it.GetVersion(),
+			Size: int64(it.GetSize()), Expires: expires(it.GetExpiresUnixMs()), IsPrefix: it.GetIsPrefix(),
 		})
 	}
 	// Resume from LastKey, which is set even if every key in the page had expired.

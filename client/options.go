@@ -15,8 +15,9 @@ type Value struct {
 
 // Result is the outcome for one key of a GetMany.
 type Result struct {
-	Value Value
-	Err   error
+	Value  Value
+	Offset int // position of Value.Data in the region of a GetManyPacked
+	Err    error
 }
 
 // ReadOption configures a read. It is a struct rather than a function to avoid allocation.
@@ -67,14 +68,15 @@ type Item struct {
 	Version uint64
 	Size    int64     // size of the value in bytes
 	Expires time.Time // zero if the value does not expire
-
-	manifest []byte // set if the value is stored as chunks
+	// IsPrefix means that Key is a common prefix and the other fields are zero. See [Delimiter].
+	IsPrefix bool
 }
 
 // ListOption configures a List call.
 type ListOption struct {
 	keysOnly    bool
 	startAfter  []byte
+	delimiter   []byte
 	limit       int
 	pageSize    int
 	consistency Consistency
@@ -85,6 +87,10 @@ func KeysOnly() ListOption { return ListOption{keysOnly: true} }
 
 // StartAfter lists only keys greater than key, which must not be modified during the iteration.
 func StartAfter(key []byte) ListOption { return ListOption{startAfter: key} }
+
+// Delimiter lists keys like a directory. Keys that contain d after the listed prefix are replaced by
+// one item for each common prefix up to and including d.
+func Delimiter(d []byte) ListOption { return ListOption{delimiter: d} }
 
 // Limit ends the list after n items.
 func Limit(n int) ListOption { return ListOption{limit: n} }

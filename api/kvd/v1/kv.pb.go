@@ -1004,14 +1004,16 @@ func (x *WriteResponse) GetLocation() *Location {
 }
 
 type ListRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Shard         uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
-	Prefix        []byte                 `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	StartAfter    []byte                 `protobuf:"bytes,4,opt,name=start_after,json=startAfter,proto3" json:"start_after,omitempty"` // Exclusive lower bound; empty starts at the first key.
-	Limit         uint32                 `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"`                            // Zero means the server's default page size.
-	Consistency   Consistency            `protobuf:"varint,6,opt,name=consistency,proto3,enum=kvd.v1.Consistency" json:"consistency,omitempty"`
-	KeysOnly      bool                   `protobuf:"varint,7,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Shard       uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
+	Prefix      []byte                 `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	StartAfter  []byte                 `protobuf:"bytes,4,opt,name=start_after,json=startAfter,proto3" json:"start_after,omitempty"` // Exclusive lower bound; empty starts at the first key.
+	Limit       uint32                 `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"`                            // Zero means the server's default page size.
+	Consistency Consistency            `protobuf:"varint,6,opt,name=consistency,proto3,enum=kvd.v1.Consistency" json:"consistency,omitempty"`
+	KeysOnly    bool                   `protobuf:"varint,7,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
+	// If set, keys that contain the delimiter after the prefix are grouped into common prefixes.
+	Delimiter     []byte `protobuf:"bytes,8,opt,name=delimiter,proto3" json:"delimiter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1095,12 +1097,19 @@ func (x *ListRequest) GetKeysOnly() bool {
 	return false
 }
 
+func (x *ListRequest) GetDelimiter() []byte {
+	if x != nil {
+		return x.Delimiter
+	}
+	return nil
+}
+
 type ListResponse struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Items   []*ListResponse_Item   `protobuf:"bytes,1,rep,name=items,proto3" json:"items,omitempty"`
 	More    bool                   `protobuf:"varint,2,opt,name=more,proto3" json:"more,omitempty"`
 	Applied uint64                 `protobuf:"varint,3,opt,name=applied,proto3" json:"applied,omitempty"`
-	// The start_after for the next page. It may be an expired key that is omitted from items.
+	// The start_after for the next page. It need not be one of the items.
 	LastKey       []byte `protobuf:"bytes,4,opt,name=last_key,json=lastKey,proto3" json:"last_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1329,7 +1338,8 @@ type ListResponse_Item struct {
 	Version       uint64                 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
 	Size          uint64                 `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"` // Size of the value in bytes.
 	ExpiresUnixMs int64                  `protobuf:"varint,5,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"`
-	Manifest      []byte                 `protobuf:"bytes,30,opt,name=manifest,proto3" json:"manifest,omitempty"` // See GetResponse.manifest. It is set even if keys_only was requested.
+	IsPrefix      bool                   `protobuf:"varint,6,opt,name=is_prefix,json=isPrefix,proto3" json:"is_prefix,omitempty"` // The key is a common prefix, and no other field is set.
+	Manifest      []byte                 `protobuf:"bytes,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                 // See GetResponse.manifest. It is set even if keys_only was requested.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1397,6 +1407,13 @@ func (x *ListResponse_Item) GetExpiresUnixMs() int64 {
 		return x.ExpiresUnixMs
 	}
 	return 0
+}
+
+func (x *ListResponse_Item) GetIsPrefix() bool {
+	if x != nil {
+		return x.IsPrefix
+	}
+	return false
 }
 
 func (x *ListResponse_Item) GetManifest() []byte {
@@ -1475,7 +1492,7 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x14.kvd.v1.WriteOutcomeR\aoutcome\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x18\n" +
 	"\aapplied\x18\x03 \x01(\x04R\aapplied\x12,\n" +
-	"\blocation\x18\x04 \x01(\v2\x10.kvd.v1.LocationR\blocation\"\xe9\x01\n" +
+	"\blocation\x18\x04 \x01(\v2\x10.kvd.v1.LocationR\blocation\"\x87\x02\n" +
 	"\vListRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x16\n" +
@@ -1484,18 +1501,20 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"startAfter\x12\x14\n" +
 	"\x05limit\x18\x05 \x01(\rR\x05limit\x125\n" +
 	"\vconsistency\x18\x06 \x01(\x0e2\x13.kvd.v1.ConsistencyR\vconsistency\x12\x1b\n" +
-	"\tkeys_only\x18\a \x01(\bR\bkeysOnly\"\xab\x02\n" +
+	"\tkeys_only\x18\a \x01(\bR\bkeysOnly\x12\x1c\n" +
+	"\tdelimiter\x18\b \x01(\fR\tdelimiter\"\xc8\x02\n" +
 	"\fListResponse\x12/\n" +
 	"\x05items\x18\x01 \x03(\v2\x19.kvd.v1.ListResponse.ItemR\x05items\x12\x12\n" +
 	"\x04more\x18\x02 \x01(\bR\x04more\x12\x18\n" +
 	"\aapplied\x18\x03 \x01(\x04R\aapplied\x12\x19\n" +
-	"\blast_key\x18\x04 \x01(\fR\alastKey\x1a\xa0\x01\n" +
+	"\blast_key\x18\x04 \x01(\fR\alastKey\x1a\xbd\x01\n" +
 	"\x04Item\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x18\n" +
 	"\aversion\x18\x03 \x01(\x04R\aversion\x12\x12\n" +
 	"\x04size\x18\x04 \x01(\x04R\x04size\x12&\n" +
-	"\x0fexpires_unix_ms\x18\x05 \x01(\x03R\rexpiresUnixMs\x12\x1a\n" +
+	"\x0fexpires_unix_ms\x18\x05 \x01(\x03R\rexpiresUnixMs\x12\x1b\n" +
+	"\tis_prefix\x18\x06 \x01(\bR\bisPrefix\x12\x1a\n" +
 	"\bmanifest\x18\x1e \x01(\fR\bmanifest\")\n" +
 	"\x11OpenWriterRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\"H\n" +

@@ -104,7 +104,7 @@ func (s *Service) List(ctx context.Context, p auth.Principal, req *kvdv1.ListReq
 	if err != nil {
 		return nil, err
 	}
-	items, more, err := r.Store.List(req.GetNamespaceId(), engine.ListOptions{
+	resp, err := s.listPage(r.Store, req, engine.ListOptions{
 		Prefix: req.GetPrefix(), StartAfter: req.GetStartAfter(), KeysOnly: req.GetKeysOnly(),
 		Limit: int(min(cmp.Or(req.GetLimit(), listDefaultLimit), listMaxLimit)), MaxBytes: listMaxBytes,
 		Before: []byte(layout.ChunkPrefix), KeepFlags: layout.FlagManifest,
@@ -115,13 +115,7 @@ func (s *Service) List(ctx context.Context, p auth.Principal, req *kvdv1.ListReq
 	if err := validateRead(r, term); err != nil {
 		return nil, err
 	}
-	resp := &kvdv1.ListResponse{Applied: r.MaxVisibleIndex(), More: more}
-	for _, it := range items {
-		resp.LastKey = it.Key
-		if !s.expired(it.Value.Expiry) {
-			resp.Items = append(resp.Items, listItem(it))
-		}
-	}
+	resp.Applied = r.MaxVisibleIndex()
 	return resp, nil
 }
 
