@@ -73,7 +73,7 @@ type explainJSON struct {
 
 func (s *settings) explain(ctx context.Context, cmd *cobra.Command, c *client.Client, key []byte) error {
 	// Capture the statistics of a single get before sending any other requests.
-	_, err := c.Get(ctx, key)
+	_, err := c.Stat(ctx, key)
 	if err != nil && !errors.Is(err, client.ErrNotFound) {
 		return fmt.Errorf("explain %q: %w", key, err)
 	}

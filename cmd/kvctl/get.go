@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -10,6 +11,7 @@ import (
 	"path/filepath"
 
 	"github.com/spf13/cobra"
+	"github.com/zeebo/xxh3"
 
 	"github.com/kvd-io/kvd/client"
 )
@@ -36,28 +38,65 @@ same process's writes, and a stale read may return any committed value.`,
 			if err != nil {
 				return err
 			}
-			return s.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
-				v, err := c.Get(ctx, []byte(args[0]), client.WithConsistency(l))
+			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+				r, err := c.Open(ctx, []byte(args[0]), client.WithConsistency(l))
+				if err == nil {
+					defer func() { _ = r.Close() }()
+					err = s.writeValue(cmd, args[0], r, file)
+				}
 				if err != nil {
 					return fmt.Errorf("get %q: %w", args[0], err)
 				}
 				if s.verbose {
 					explainRead(cmd.ErrOrStderr(), c.Stats())
 				}
-				switch {
-				case file != "":
-					return writeFile(file, v.Data)
-				case s.output == "json":
-					return printJSON(cmd.OutOrStdout(), valueJSON(args[0], v))
-				}
-				_, err = cmd.OutOrStdout().Write(v.Data)
-				return err
+				return nil
 			})
 		},
 	}
 	cmd.Flags().StringVar(&file, "file", "", "write the value to this file, replacing it atomically")
 	addConsistencyFlag(cmd, &consistency)
 	return cmd
+}
+
+// maxJSONValue limits the size of a value that is encoded in memory for -o json.
+const maxJSONValue = 64 << 20
+
+// writeValue streams r to file or, if file is empty, to standard output.
+func (s *settings) writeValue(cmd *cobra.Command, key string, r *client.Reader, file string) error {
+	p := newValueProgress(cmd.ErrOrStderr(), "get", r.Size())
+	write := func(w io.Writer) error {
+		defer p.finish()
+		return copyVerified(io.MultiWriter(w, p), r, xxh3.New())
+	}
+	switch {
+	case file != "":
+		return writeFile(file, write)
+	case s.output != "json":
+		return write(cmd.OutOrStdout())
+	case r.Size() > maxJSONValue:
+		return usagef("value of %d bytes is too large for -o json; use --file or kvctl stat", r.Size())
+	}
+	var data bytes.Buffer
+	if err := write(&data); err != nil {
+		return err
+	}
+	v := client.Value{Data: data.Bytes(), Version: r.Info().Version, Expires: r.Info().Expires}
+	return printJSON(cmd.OutOrStdout(), valueJSON(key, v))
+}
+
+var errDigest = fmt.Errorf("%w: the contents do not match their digest", client.ErrCorrupt)
+
+// copyVerified copies the rest of r to w and checks the value's digest. hash must cover the bytes
+// before r's position.
+func copyVerified(w io.Writer, r *client.Reader, hash *xxh3.Hasher) error {
+	if _, err := r.WriteTo(io.MultiWriter(w, hash)); err != nil {
+		return err
+	}
+	if hash.Sum128().Bytes() != r.Info().Digest {
+		return errDigest
+	}
+	return nil
 }
 
 func addConsistencyFlag(cmd *cobra.Command, consistency *string) {
@@ -102,7 +141,7 @@ func checkFile(path string) error {
 }
 
 // writeFile replaces the file at path atomically.
-func writeFile(path string, content []byte) (err error) {
+func writeFile(path string, write func(io.Writer) error) (err error) {
 	tmp, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*")
 	if err != nil {
 		return fmt.Errorf("--file: %w", err)
@@ -112,7 +151,7 @@ func writeFile(path string, content []byte) (err error) {
 			_ = os.Remove(tmp.Name())
 		}
 	}()
-	_, err = tmp.Write(content)
+	err = write(tmp)
 	if err == nil {
 		err = tmp.Chmod(0o644)
 	}

@@ -16,8 +16,8 @@ import (
 
 func newLs(s *settings) *cobra.Command {
 	var (
-		consistency, after string
-		limit              int
+		consistency, after, delimiter string
+		limit                         int
 	)
 	cmd := &cobra.Command{
 		Use:   "ls [PREFIX]",
@@ -28,6 +28,7 @@ Each page of each shard is linearizable, but the listing is not a snapshot: conc
 may or may not appear.`,
 		Example: `  kvctl ls train/
   kvctl ls train/ --limit 100 --start-after train/000099
+  kvctl ls train/ --delimiter /
   kvctl ls -o json | jq -r .key`,
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) > 1 {
@@ -47,14 +48,14 @@ may or may not appear.`,
 			if len(args) == 1 {
 				prefix = args[0]
 			}
-			opts := []client.ListOption{client.KeysOnly(), client.ListConsistency(l)}
+			opts := []client.ListOption{client.KeysOnly(), client.ListConsistency(l), client.Delimiter([]byte(delimiter))}
 			if limit > 0 {
 				opts = append(opts, client.Limit(limit))
 			}
 			if after != "" {
 				opts = append(opts, client.StartAfter([]byte(after)))
 			}
-			return s.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
 				p := newListPrinter(cmd.OutOrStdout(), s.output)
 				for it, err := range c.List(ctx, []byte(prefix), opts...) {
 					if err != nil {
@@ -70,6 +71,7 @@ may or may not appear.`,
 	}
 	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of keys (default: all)")
 	cmd.Flags().StringVar(&after, "start-after", "", "list only keys after this one")
+	cmd.Flags().StringVarP(&delimiter, "delimiter", "d", "", "group keys by their part up to this string, like directories")
 	addConsistencyFlag(cmd, &consistency)
 	return cmd
 }
@@ -93,14 +95,14 @@ func newListPrinter(w io.Writer, output string) *listPrinter {
 }
 
 func (p *listPrinter) item(it client.Item) error {
-	expires := ""
-	if !it.Expires.IsZero() {
-		expires = it.Expires.Format(time.RFC3339)
+	switch j := itemJSON(it); {
+	case p.json != nil:
+		return p.json.Encode(j)
+	case it.IsPrefix:
+		_, _ = fmt.Fprintf(p.tab, "%s\t-\t-\t\n", printableKey(it.Key))
+	default:
+		_, _ = fmt.Fprintf(p.tab, "%s\t%s\t%d\t%s\n", printableKey(it.Key), humanize.IBytes(uint64(it.Size)), it.Version, j.Expires)
 	}
-	if p.json != nil {
-		return p.json.Encode(listJSON{Key: keyJSON(string(it.Key)), KeyBase64: keyBase64(it.Key), Size: it.Size, Version: it.Version, Expires: expires})
-	}
-	_, _ = fmt.Fprintf(p.tab, "%s\t%s\t%d\t%s\n", printableKey(it.Key), humanize.IBytes(uint64(it.Size)), it.Version, expires)
 	if p.n++; p.n%listPage == 0 {
 		return p.tab.Flush()
 	}
@@ -120,4 +122,14 @@ type listJSON struct {
 	Size      int64  `json:"size"`
 	Version   uint64 `json:"version"`
 	Expires   string `json:"expires,omitempty"`
+	IsPrefix  bool   `json:"is_prefix,omitempty"`
+	Digest    string `json:"digest,omitempty"` // set only by stat
+}
+
+func itemJSON(it client.Item) listJSON {
+	j := listJSON{Key: keyJSON(string(it.Key)), KeyBase64: keyBase64(it.Key), Size: it.Size, Version: it.Version, IsPrefix: it.IsPrefix}
+	if !it.Expires.IsZero() {
+		j.Expires = it.Expires.Format(time.RFC3339)
+	}
+	return j
 }

@@ -147,6 +147,7 @@ Exit codes:
   kvctl get greeting
   kvctl put model.bin --file ./model.bin --if-absent
   kvctl get model.bin --file /tmp/model.bin
+  kvctl load ./train --prefix train/
   kvctl ls train/ --limit 20
   kvctl -o json status
   source <(kvctl completion bash)`,
@@ -174,7 +175,7 @@ Exit codes:
 	fs.StringVar(&s.clusterID, "cluster-id", "", "fail unless the cluster has this ID")
 	fs.StringVar(&s.transport, "transport", "auto", "read transport: "+strings.Join(transports, ", "))
 	fs.BoolVar(&s.rdma, "require-rdma", false, "fail unless every reachable node can be read over RDMA")
-	fs.DurationVar(&s.timeout, "timeout", 10*time.Second, "timeout for the whole command")
+	fs.DurationVar(&s.timeout, "timeout", 10*time.Second, "timeout for the command, or for each request of a transfer or listing")
 	fs.DurationVar(&s.connectTimeout, "connect-timeout", 2*time.Second, "timeout for each connection attempt")
 	fs.StringVarP(&s.output, "output", "o", "table", "output format: table or json")
 	cliflags.Group(fs, "Security", func() { s.addFlags(fs) })
@@ -184,7 +185,8 @@ Exit codes:
 	}
 	complete("transport", transports...)
 	complete("output", "table", "json")
-	root.AddCommand(newGet(s), newPut(s), newDel(s), newLs(s), newNamespace(s), newToken(s), newStatus(s), newDoctor(s), newBackup(s), newRestore(s), newShards(s), newTransfer(s), newExplain(s),
+	root.AddCommand(newGet(s), newPut(s), newDel(s), newLs(s), newStat(s), newLoad(s), newDump(s),
+		newNamespace(s), newToken(s), newStatus(s), newDoctor(s), newBackup(s), newRestore(s), newShards(s), newTransfer(s), newExplain(s),
 		newMembers(s), newDrain(s), newDecommission(s), newRebalance(s), newCluster(s))
 	return root
 }
@@ -250,6 +252,11 @@ func (s *settings) config() client.Config {
 func (s *settings) withClient(ctx context.Context, f func(context.Context, *client.Client) error) error {
 	ctx, cancel := context.WithTimeout(ctx, s.timeout)
 	defer cancel()
+	return s.withStreamingClient(ctx, f)
+}
+
+// withStreamingClient is like withClient, but --timeout bounds each request instead of all of f.
+func (s *settings) withStreamingClient(ctx context.Context, f func(context.Context, *client.Client) error) error {
 	c, err := client.Dial(ctx, s.config())
 	if err != nil {
 		return err

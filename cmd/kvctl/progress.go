@@ -23,18 +23,28 @@ type progress struct {
 	bar       *progressbar.ProgressBar
 	total     uint64 // 0 if unknown
 	done      uint64
+	start     time.Time
 	lastPrint time.Time
 }
 
 func newProgress(out io.Writer, title string) *progress {
-	return &progress{out: out, title: title, lastPrint: time.Now(), tty: isTerminal(out)}
+	return &progress{out: out, title: title, start: time.Now(), lastPrint: time.Now(), tty: isTerminal(out)}
+}
+
+// newValueProgress returns the progress of one value's transfer. A small value gets no bar.
+func newValueProgress(out io.Writer, title string, size int64) *progress {
+	p := newProgress(out, title)
+	if size >= 16<<20 {
+		p.setTotal(uint64(size))
+	}
+	return p
 }
 
 // setTotal resets the progress and sets the expected size, which is 0 if unknown.
 func (p *progress) setTotal(bytes uint64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.total, p.done = bytes, 0
+	p.total, p.done, p.start = bytes, 0, time.Now()
 	if !p.tty {
 		return
 	}
@@ -43,7 +53,8 @@ func (p *progress) setTotal(bytes uint64) {
 		total = -1
 	}
 	p.bar = progressbar.NewOptions64(total, progressbar.OptionSetWriter(p.out), progressbar.OptionSetDescription(p.title),
-		progressbar.OptionShowBytes(true), progressbar.OptionThrottle(100*time.Millisecond), progressbar.OptionClearOnFinish())
+		progressbar.OptionShowBytes(true), progressbar.OptionUseIECUnits(true),
+		progressbar.OptionThrottle(100*time.Millisecond), progressbar.OptionClearOnFinish())
 }
 
 func (p *progress) add(bytes uint64) {
@@ -58,31 +69,58 @@ func (p *progress) add(bytes uint64) {
 		_ = p.bar.Set64(int64(p.done)) // rendering errors are not fatal
 		return
 	}
-	p.printLocked("%s", p.statusLocked())
+	if p.dueLocked() {
+		_, _ = fmt.Fprintf(p.out, "%s: %s\n", p.title, p.statusLocked())
+	}
+}
+
+// Write counts the bytes of b as processed.
+func (p *progress) Write(b []byte) (int, error) {
+	p.add(uint64(len(b)))
+	return len(b), nil
 }
 
 func (p *progress) statusLocked() string {
-	if p.total == 0 {
-		return humanize.IBytes(p.done)
+	rate := float64(p.done) / time.Since(p.start).Seconds()
+	status := humanize.IBytes(p.done)
+	if p.total > 0 {
+		status += " of about " + humanize.IBytes(max(p.total, p.done))
 	}
-	return fmt.Sprintf("%s of about %s", humanize.IBytes(p.done), humanize.IBytes(max(p.total, p.done)))
+	if p.done > 0 {
+		status += ", " + humanize.IBytes(uint64(rate)) + "/s"
+	}
+	if p.done > 0 && p.done < p.total {
+		status += fmt.Sprint(", ETA ", time.Duration(float64(p.total-p.done)/rate)*time.Second)
+	}
+	return status
 }
 
 // note prints a status message, at most once per progressInterval.
 func (p *progress) note(format string, args ...any) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.bar == nil {
-		p.printLocked("%s; %s", fmt.Sprintf(format, args...), p.statusLocked())
+	if p.bar == nil && p.dueLocked() {
+		_, _ = fmt.Fprintf(p.out, "%s: %s; %s\n", p.title, fmt.Sprintf(format, args...), p.statusLocked())
 	}
 }
 
-func (p *progress) printLocked(format string, args ...any) {
+// warn prints err on a line of its own.
+func (p *progress) warn(err error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.bar != nil {
+		_ = p.bar.Clear()
+	}
+	_, _ = fmt.Fprintf(p.out, "%s: %s\n", p.title, printableKey([]byte(err.Error())))
+}
+
+// dueLocked reports whether it is time for another message and, if so, restarts the interval.
+func (p *progress) dueLocked() bool {
 	if time.Since(p.lastPrint) < progressInterval {
-		return
+		return false
 	}
 	p.lastPrint = time.Now()
-	_, _ = fmt.Fprintf(p.out, "%s: %s\n", p.title, fmt.Sprintf(format, args...))
+	return true
 }
 
 func (p *progress) finish() {

@@ -1,19 +1,18 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
 	"os"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
 )
-
-// inputLimit caps the bytes read for a value. It is above any limit that a server can have.
-const inputLimit = 64 << 20
 
 func newPut(s *settings) *cobra.Command {
 	var (
@@ -25,8 +24,8 @@ func newPut(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "put KEY [VALUE | - | --file F]",
 		Short: "Store a value",
-		Long: `Store a value from an argument, standard input (-) or a file, and print its version. A put is
-applied at most once, even if kvctl retries it.`,
+		Long: `Store a value of any size from an argument, standard input (-) or a file, and print its version.
+The value becomes visible atomically. A put is applied at most once, even if kvctl retries it.`,
 		Example: `  kvctl put greeting hello
   gzip -c data | kvctl put data.gz -
   kvctl put model.bin --file ./model.bin
@@ -63,16 +62,23 @@ applied at most once, even if kvctl retries it.`,
 			if ttl > 0 {
 				opts = append(opts, client.TTL(ttl))
 			}
-			value, err := readValue(&contextReader{ctx: cmd.Context(), r: cmd.InOrStdin()}, args, file)
+			in, err := openValue(cmd, args, file)
 			if err != nil {
 				return err
 			}
-			return s.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
-				v, err := c.Put(ctx, []byte(args[0]), value, opts...)
+			defer func() { _ = in.Close() }()
+			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+				w, err := c.Create(ctx, []byte(args[0]), opts...)
+				if err == nil {
+					p := newValueProgress(cmd.ErrOrStderr(), "put", in.size)
+					_, _ = w.ReadFrom(io.TeeReader(&contextReader{ctx: ctx, r: in}, p)) // Close returns any error
+					err = w.Close()
+					p.finish()
+				}
 				if err != nil {
 					return fmt.Errorf("put %q: %w", args[0], err)
 				}
-				return s.printVersion(cmd.OutOrStdout(), args[0], v)
+				return s.printVersion(cmd.OutOrStdout(), args[0], w.Info().Version)
 			})
 		},
 	}
@@ -83,30 +89,40 @@ applied at most once, even if kvctl retries it.`,
 	return cmd
 }
 
-func readValue(stdin io.Reader, args []string, file string) ([]byte, error) {
-	switch {
-	case file != "":
-		f, err := os.Open(file)
-		if err != nil {
-			return nil, usagef("--file: %w", err)
-		}
-		defer func() { _ = f.Close() }()
-		return readLimited(f, file)
-	case args[1] == "-":
-		return readLimited(stdin, "standard input")
-	}
-	return []byte(args[1]), nil
+// input is an open source of data.
+type input struct {
+	io.ReadCloser
+	size  int64 // 0 if unknown
+	isDir bool
 }
 
-func readLimited(r io.Reader, name string) ([]byte, error) {
-	b, err := io.ReadAll(io.LimitReader(r, inputLimit+1))
+// openInput opens the named file, or standard input if name is "-".
+func openInput(cmd *cobra.Command, name string) (input, error) {
+	if name == "-" {
+		return input{ReadCloser: io.NopCloser(cmd.InOrStdin())}, nil
+	}
+	info, err := os.Stat(name)
 	if err != nil {
-		return nil, usagef("read %s: %w", name, err)
+		return input{}, usageError{err}
 	}
-	if len(b) > inputLimit {
-		return nil, usagef("%s is too large for a value: more than %d bytes", name, inputLimit)
+	f, err := os.Open(name)
+	if err != nil {
+		return input{}, usageError{err}
 	}
-	return b, nil
+	return input{f, info.Size(), info.IsDir()}, nil
+}
+
+// openValue opens the value that the arguments of put specify.
+func openValue(cmd *cobra.Command, args []string, file string) (input, error) {
+	if file == "" && args[1] != "-" {
+		return input{ReadCloser: io.NopCloser(strings.NewReader(args[1]))}, nil
+	}
+	in, err := openInput(cmd, cmp.Or(file, "-"))
+	if in.isDir {
+		_ = in.Close()
+		return input{}, usagef("--file %s: is a directory; use kvctl load", file)
+	}
+	return in, err
 }
 
 func (s *settings) printVersion(w io.Writer, key string, version uint64) error {
@@ -115,34 +131,4 @@ func (s *settings) printVersion(w io.Writer, key string, version uint64) error {
 	}
 	_, err := fmt.Fprintln(w, version)
 	return err
-}
-
-func newDel(s *settings) *cobra.Command {
-	var ifVersion uint64
-	cmd := &cobra.Command{
-		Use:   "del KEY",
-		Short: "Delete a key",
-		Long:  `Delete a key and print the version of the deletion. The exit code is 3 if it does not exist.`,
-		Example: `  kvctl del greeting
-  kvctl del counter --if-version 41`,
-		Args: exactArgs("KEY"),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			var opts []client.WriteOption
-			if cmd.Flags().Changed("if-version") {
-				if ifVersion == 0 {
-					return usagef("--if-version 0: cannot delete an absent key")
-				}
-				opts = append(opts, client.IfVersion(ifVersion))
-			}
-			return s.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
-				v, err := c.Delete(ctx, []byte(args[0]), opts...)
-				if err != nil {
-					return fmt.Errorf("del %q: %w", args[0], err)
-				}
-				return s.printVersion(cmd.OutOrStdout(), args[0], v)
-			})
-		},
-	}
-	cmd.Flags().Uint64Var(&ifVersion, "if-version", 0, "delete only if the key has this version")
-	return cmd
 }

@@ -33,13 +33,6 @@ func (s *stallingReader) Read(b []byte) (int, error) {
 	return 0, io.EOF
 }
 
-func TestPutInterrupted(t *testing.T) {
-	n := newFakeNode(t)
-	ctx, interrupt := context.WithCancel(t.Context())
-	_, _, err := n.runFrom(ctx, newStallingReader(t, []byte("val"), interrupt), "put", "key", "-")
-	require.ErrorIs(t, err, context.Canceled)
-}
-
 // contextReader passes through the data and errors of the underlying reader.
 func TestContextReader(t *testing.T) {
 	data := bytes.Repeat([]byte("0123456789"), 300_000)

@@ -30,24 +30,20 @@ type demo struct {
 	out      io.Writer
 	errOut   io.Writer
 
-	client  *client.Client
-	admin   *admin.Client
-	files   []file
-	skipped []file // files larger than demoValueLimit
-	report  report
+	client *client.Client
+	admin  *admin.Client
+	files  []file
+	report report
 }
 
 // file is an input file, with the checksum of the content that was stored.
 type file struct {
-	key  string
-	size int64
-	sum  [sha256.Size]byte
+	key string
+	sum [sha256.Size]byte
 }
 
-const (
-	demoValueLimit = 1 << 20 // the default of --max-value-bytes
-	victimID       = 1       // the node that the demo kills
-)
+// victimID is the node that the demo kills.
+const victimID = 1
 
 func (d *demo) run(ctx context.Context) error {
 	c, err := client.Dial(ctx, client.Config{Endpoints: d.cluster.Endpoints(), Transport: d.settings.transport, CallTimeout: 30 * time.Second})
@@ -78,29 +74,20 @@ func (d *demo) scan(context.Context) error {
 		if err != nil || !e.Type().IsRegular() {
 			return err
 		}
-		info, err := e.Info()
-		if err != nil {
-			return err
-		}
 		rel, err := filepath.Rel(d.tree, path)
 		if err != nil {
 			return err
 		}
-		f := file{key: filepath.ToSlash(rel), size: info.Size()}
-		if f.size > demoValueLimit {
-			d.skipped = append(d.skipped, f)
-		} else {
-			d.files = append(d.files, f)
-		}
+		d.files = append(d.files, file{key: filepath.ToSlash(rel)})
 		return nil
 	})
 	if err != nil {
 		return usageError{fmt.Errorf("tree %s: %w", d.tree, err)}
 	}
 	if len(d.files) == 0 {
-		return usageError{fmt.Errorf("tree %s has no file of at most %d bytes", d.tree, demoValueLimit)}
+		return usageError{fmt.Errorf("tree %s has no files", d.tree)}
 	}
-	d.report.tree, d.report.files, d.report.skipped = d.tree, len(d.files), d.skipped
+	d.report.tree, d.report.files = d.tree, len(d.files)
 	return nil
 }
 

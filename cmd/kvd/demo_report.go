@@ -23,7 +23,6 @@ type report struct {
 	tree       string
 	files      int
 	bytes      int64
-	skipped    []file
 	loadTime   time.Duration
 	mismatches int
 
@@ -108,12 +107,6 @@ func (r *report) print(out io.Writer) {
 		sorted := slices.Sorted(slices.Values(r.failover))
 		fmt.Fprintf(out, "failover: killed node %d, leader of shards %v; linearizable gets resumed after %v (median), %v (max)\n",
 			r.victim, r.victimShards, sorted[len(sorted)/2].Round(time.Millisecond), sorted[len(sorted)-1].Round(time.Millisecond))
-	}
-	if len(r.skipped) > 0 {
-		fmt.Fprintf(out, "skipped (larger than %s): %d files\n", humanize.IBytes(demoValueLimit), len(r.skipped))
-		for _, f := range r.skipped {
-			fmt.Fprintf(out, "  %s (%s)\n", f.key, humanize.IBytes(uint64(f.size)))
-		}
 	}
 }
 

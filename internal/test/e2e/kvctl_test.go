@@ -33,7 +33,7 @@ func TestKvctlBinary(t *testing.T) {
 	c := sharedNodes(t)
 	seed := testutil.Seed(t)
 	rng := rand.New(rand.NewPCG(seed, 0))
-	sizes := []int{0, 1, 4095, 64 << 10, 1 << 20}
+	sizes := []int{0, 1, 4095, 64 << 10, 1 << 20, 1<<20 + 1}
 	for range 5 {
 		sizes = append(sizes, rng.IntN(1<<20))
 	}
@@ -131,6 +131,11 @@ func TestKvctlBadInput(t *testing.T) {
 		{"del empty key", nil, []string{"del", ""}, 2, "empty"},
 		{"put long key", nil, []string{"put", long, "x"}, 2, "4097"},
 		{"get long key", nil, []string{"get", long}, 2, "4097"},
+		{"put directory", nil, []string{"put", "x", "--file", "/tmp"}, 2, "kvctl load"},
+		{"load missing source", nil, []string{"load", "/nonexistent"}, 2, "no such file"},
+		{"del empty prefix", nil, []string{"del", "--prefix", ""}, 2, "--all"},
+		{"del key and prefix", nil, []string{"del", "x", "--prefix", "y"}, 2, "KEY"},
+		{"stat absent key", nil, []string{"stat", "absent"}, 3, "not found"},
 		{"unknown namespace", nil, []string{"-n", "nowhere", "get", "x"}, 3, "nowhere"},
 		{"unknown namespace, put", nil, []string{"-n", "nowhere", "put", "x", "y"}, 3, "nowhere"},
 		{"wrong cluster", nil, []string{"--cluster-id", strings.Repeat("0", 32), "get", "x"}, 6, "cluster"},

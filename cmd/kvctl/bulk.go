@@ -1,0 +1,168 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/dustin/go-humanize"
+	"github.com/spf13/cobra"
+	"golang.org/x/sync/semaphore"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// The tasks of a job share windowBytes. Each is charged its size, within these bounds, so between 4
+// and 128 of them run at a time.
+const (
+	windowBytes  = 32 << 20
+	minTaskBytes = 256 << 10
+	maxTaskBytes = 8 << 20
+)
+
+// errUnchanged is the result of a task whose destination was already up to date.
+var errUnchanged = errors.New("unchanged")
+
+// skipError is the result of a task that has no data to transfer, such as a socket.
+type skipError string
+
+func (e skipError) Error() string { return "skipped: " + string(e) }
+
+// fatalErrors stop a job, because they would affect the remaining tasks too.
+var fatalErrors = []error{
+	client.ErrUnavailable, client.ErrOutcomeUnknown, client.ErrExhausted, client.ErrDenied,
+	client.ErrUnknownNamespace, client.ErrWrongCluster, syscall.ENOSPC, syscall.EDQUOT, syscall.EROFS,
+}
+
+// jobCounts is the summary of a job.
+type jobCounts struct {
+	Done      int     `json:"done"`
+	Bytes     uint64  `json:"bytes"` // total size of the values in Done
+	Unchanged int     `json:"unchanged"`
+	Skipped   int     `json:"skipped"`
+	Failed    int     `json:"failed"`
+	Seconds   float64 `json:"seconds"`
+}
+
+// job runs one task per key in parallel and counts the results.
+type job struct {
+	ctx      context.Context // canceled by the first fatal error
+	stop     context.CancelCauseFunc
+	client   *client.Client
+	progress *progress
+	window   *semaphore.Weighted
+	tasks    sync.WaitGroup
+	running  sync.Map // by key, a channel that is closed when its task has finished
+
+	mu       sync.Mutex
+	counts   jobCounts
+	firstErr error
+}
+
+// runJob calls produce, waits for the tasks that it started and prints a summary, even after an
+// error. verb is in the past tense.
+func (s *settings) runJob(cmd *cobra.Command, verb string, produce func(*job) error) error {
+	return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+		j := &job{client: c, progress: newProgress(cmd.ErrOrStderr(), cmd.Name()), window: semaphore.NewWeighted(windowBytes)}
+		j.ctx, j.stop = context.WithCancelCause(ctx)
+		defer j.stop(nil)
+		start := time.Now()
+		err := produce(j)
+		j.tasks.Wait()
+		j.progress.finish()
+
+		n := j.counts
+		n.Seconds = time.Since(start).Seconds()
+		if s.output == "json" {
+			_ = printJSON(cmd.OutOrStdout(), n) // execute reports write errors
+		} else {
+			fmt.Fprintf(cmd.OutOrStdout(), "%s %s (%s) in %.1fs, %s/s; %d unchanged, %d skipped, %d failed\n",
+				verb, plural(n.Done, "key"), humanize.IBytes(n.Bytes), n.Seconds,
+				humanize.IBytes(uint64(float64(n.Bytes)/n.Seconds)), n.Unchanged, n.Skipped, n.Failed)
+		}
+		if err = cmp.Or(ctx.Err(), context.Cause(j.ctx), err, j.firstErr); err != nil {
+			return fmt.Errorf("%s is incomplete (a second run resumes it): %w", cmd.Name(), err)
+		}
+		return nil
+	})
+}
+
+// start runs task in the background, after any earlier task for key. It blocks while the window is
+// full, and fails only if the job has stopped. It must not be called concurrently.
+func (j *job) start(key string, size int64, task func() error) error {
+	j.await(key)
+	cost := min(max(size, minTaskBytes), maxTaskBytes)
+	if err := j.window.Acquire(j.ctx, cost); err != nil {
+		return err
+	}
+	done := make(chan struct{})
+	j.running.Store(key, done)
+	j.tasks.Go(func() {
+		j.record(key, size, task())
+		j.running.Delete(key)
+		close(done)
+		j.window.Release(cost)
+	})
+	return nil
+}
+
+// await waits for the task of key, if one is running.
+func (j *job) await(key string) {
+	if done, ok := j.running.Load(key); ok {
+		<-done.(chan struct{})
+	}
+}
+
+// record counts the result of one task and prints it if it needs attention.
+func (j *job) record(name string, size int64, err error) {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	switch {
+	case err == nil:
+		j.counts.Done++
+		j.counts.Bytes += uint64(size)
+	case errors.Is(err, errUnchanged):
+		j.counts.Unchanged++
+	case errors.As(err, new(skipError)):
+		j.counts.Skipped++
+		j.progress.warn(fmt.Errorf("%q: %w", name, err))
+	case j.ctx.Err() == nil: // later errors are consequences of stopping
+		j.counts.Failed++
+		err = fmt.Errorf("%q: %w", name, err)
+		j.firstErr = cmp.Or(j.firstErr, err)
+		if slices.ContainsFunc(fatalErrors, func(fatal error) bool { return errors.Is(err, fatal) }) {
+			j.stop(err)
+		} else {
+			j.progress.warn(err)
+		}
+	}
+}
+
+// forEachKey calls f for every key with the prefix. It lists the keys twice, first to compute the
+// total for the ETA, so that memory use does not grow with their number.
+func (j *job) forEachKey(prefix string, f func(client.Item) error) error {
+	items := j.client.List(j.ctx, []byte(prefix), client.KeysOnly())
+	var total uint64
+	for it, err := range items {
+		if err != nil {
+			return err
+		}
+		total += uint64(it.Size)
+		j.progress.note("listing keys")
+	}
+	j.progress.setTotal(total)
+	for it, err := range items {
+		if err == nil {
+			err = f(it)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}

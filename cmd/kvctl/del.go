@@ -1,0 +1,91 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/spf13/cobra"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+func newDel(s *settings) *cobra.Command {
+	var (
+		ifVersion uint64
+		prefix    string
+		all       bool
+	)
+	cmd := &cobra.Command{
+		Use:   "del KEY | --prefix PREFIX | --all",
+		Short: "Delete a key or all keys with a prefix",
+		Long: `Delete a key and print the version of the deletion. The exit code is 3 if it does not exist.
+
+With --prefix or --all, delete the matching keys in parallel and print their number. This is not
+atomic, and keys written meanwhile may remain.`,
+		Example: `  kvctl del greeting
+  kvctl del counter --if-version 41
+  kvctl del --prefix train/`,
+		Args: func(cmd *cobra.Command, args []string) error {
+			switch {
+			case cmd.Flags().Changed("prefix") && prefix == "": // often an unset shell variable
+				return usagef("--prefix is empty; use --all to delete every key in the namespace")
+			case prefix == "" && !all:
+				return exactArgs("KEY")(cmd, args)
+			case len(args) > 0 || cmd.Flags().Changed("if-version") || prefix != "" && all:
+				return usagef("--prefix and --all cannot be combined with KEY, --if-version or each other")
+			}
+			return nil
+		},
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if len(args) == 0 {
+				return s.runJob(cmd, "deleted", func(j *job) error { return deletePrefix(j, prefix) })
+			}
+			var opts []client.WriteOption
+			if cmd.Flags().Changed("if-version") {
+				if ifVersion == 0 {
+					return usagef("--if-version 0: cannot delete an absent key")
+				}
+				opts = append(opts, client.IfVersion(ifVersion))
+			}
+			return s.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+				v, err := c.Delete(ctx, []byte(args[0]), opts...)
+				if err != nil {
+					return fmt.Errorf("del %q: %w", args[0], err)
+				}
+				return s.printVersion(cmd.OutOrStdout(), args[0], v)
+			})
+		},
+	}
+	cmd.Flags().Uint64Var(&ifVersion, "if-version", 0, "delete only if the key has this version")
+	cmd.Flags().StringVar(&prefix, "prefix", "", "delete all keys that start with this")
+	cmd.Flags().BoolVar(&all, "all", false, "delete all keys in the namespace")
+	return cmd
+}
+
+func deletePrefix(j *job, prefix string) error {
+	const batchSize = 4096
+	var keys [][]byte
+	var sizes []int64
+	flush := func() error {
+		for i, r := range j.client.DeleteMany(j.ctx, keys) {
+			if errors.Is(r.Err, client.ErrNotFound) {
+				r.Err = errUnchanged
+			}
+			j.record(string(keys[i]), sizes[i], r.Err)
+			j.progress.add(uint64(sizes[i]))
+		}
+		keys, sizes = keys[:0], sizes[:0]
+		return j.ctx.Err()
+	}
+	err := j.forEachKey(prefix, func(it client.Item) error {
+		if keys, sizes = append(keys, it.Key), append(sizes, it.Size); len(keys) < batchSize {
+			return nil
+		}
+		return flush()
+	})
+	if err != nil {
+		return err
+	}
+	return flush()
+}

@@ -1,0 +1,130 @@
+package main
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/zeebo/xxh3"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+func newDump(s *settings) *cobra.Command {
+	return &cobra.Command{
+		Use:   "dump PREFIX DIR",
+		Short: "Write the values under a prefix to files",
+		Long: `Write each value to a file in DIR, in parallel. The file name is the key without the part of
+PREFIX up to its last slash. A file is replaced atomically once its digest has been verified.
+Files that already match are kept, so a second run resumes the first.
+
+Nothing is written outside DIR. Keys that are not plain relative paths are reported as failed.`,
+		Example: `  kvctl dump train/ ./train
+  kvctl -n checkpoints dump "" ./checkpoints`,
+		Args: exactArgs("PREFIX", "DIR"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			prefix, dir := args[0], args[1]
+			if err := os.MkdirAll(dir, 0o777); err != nil {
+				return usageError{err}
+			}
+			root, err := os.OpenRoot(dir)
+			if err != nil {
+				return usageError{err}
+			}
+			defer func() { _ = root.Close() }()
+			found := false
+			err = s.runJob(cmd, "dumped", func(j *job) error {
+				d := &dumper{job: j, root: root}
+				return j.forEachKey(prefix, func(it client.Item) error {
+					found = true
+					name := string(it.Key[strings.LastIndex(prefix, "/")+1:])
+					return j.start(string(it.Key), it.Size, func() error { return d.dump(it.Key, name) })
+				})
+			})
+			if err == nil && !found {
+				return fmt.Errorf("dump: %w: no key starts with %q", client.ErrNotFound, prefix)
+			}
+			return err
+		},
+	}
+}
+
+// dumper writes values to files. root keeps symbolic links from leading out of the directory.
+type dumper struct {
+	*job
+	root *os.Root
+}
+
+func (d *dumper) dump(key []byte, name string) error {
+	if !isSafePath(name) {
+		return errUnsafePath
+	}
+	if clean := path.Clean(name); clean != name {
+		return fmt.Errorf("path is not canonical and could collide with %q", clean)
+	}
+	r, err := d.client.Open(d.ctx, key)
+	if errors.Is(err, client.ErrNotFound) {
+		return skipError("deleted during the dump")
+	}
+	if err != nil {
+		return err
+	}
+	defer func() { _ = r.Close() }()
+	if d.matches(name, r.Info()) {
+		d.progress.add(uint64(r.Size()))
+		return errUnchanged
+	}
+	if err := d.root.MkdirAll(path.Dir(name), 0o777); err != nil {
+		return err
+	}
+	// The name includes the digest, so only a download of the same contents is ever resumed.
+	partial := path.Join(path.Dir(name), fmt.Sprintf(".kvctl-%016x-%x.partial", xxh3.HashString(name), r.Info().Digest))
+	if err = d.download(partial, r, 0); errors.Is(err, errDigest) {
+		err = d.download(partial, r, os.O_TRUNC) // a crash may have damaged the partial file
+	}
+	if err == nil {
+		err = d.root.Rename(partial, name)
+	}
+	if resumable := d.ctx.Err() != nil || client.Retryable(err); err != nil && !resumable {
+		_ = d.root.Remove(partial)
+	}
+	return err
+}
+
+// matches reports whether name is a regular file with the given size and digest.
+func (d *dumper) matches(name string, want client.Info) bool {
+	if info, err := d.root.Lstat(name); err != nil || !info.Mode().IsRegular() || info.Size() != want.Size {
+		return false
+	}
+	f, err := d.root.Open(name)
+	if err != nil {
+		return false
+	}
+	defer func() { _ = f.Close() }()
+	hash := xxh3.New()
+	_, err = io.Copy(hash, f)
+	return err == nil && hash.Sum128().Bytes() == want.Digest
+}
+
+// download appends the part of r that the file lacks, and verifies the whole.
+func (d *dumper) download(name string, r *client.Reader, flag int) (err error) {
+	f, err := d.root.OpenFile(name, os.O_RDWR|os.O_CREATE|flag, 0o666)
+	if err != nil {
+		return err
+	}
+	defer func() { err = cmp.Or(err, f.Close()) }()
+	hash := xxh3.New()
+	have, err := io.Copy(io.MultiWriter(hash, d.progress), f)
+	if err != nil {
+		return err
+	}
+	if _, err := r.Seek(have, io.SeekStart); err != nil {
+		return err
+	}
+	return copyVerified(io.MultiWriter(f, d.progress), r, hash)
+}

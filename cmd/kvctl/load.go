@@ -1,0 +1,268 @@
+package main
+
+import (
+	"archive/tar"
+	"bufio"
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+func newLoad(s *settings) *cobra.Command {
+	var prefix string
+	cmd := &cobra.Command{
+		Use:   "load DIR | FILE.tar | -",
+		Short: "Store the files of a directory or tar archive",
+		Long: `Store each file under its relative path, in parallel. With -, read tar archives from standard
+input. Values that already match are not written again, so a second run resumes the first.
+
+Symbolic links are followed in a directory and skipped in an archive. A file that cannot be
+loaded is reported and leaves its key unchanged. Requires read and write permission.`,
+		Example: `  kvctl load ./imagenet/train --prefix train/
+  kvctl load shard-000.tar
+  zcat shard-*.tar.gz | kvctl load -`,
+		Args: exactArgs("SOURCE"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			in, err := openInput(cmd, args[0])
+			if err != nil {
+				return err
+			}
+			defer func() { _ = in.Close() }()
+			return s.runJob(cmd, "loaded", func(j *job) error {
+				l := &loader{job: j, prefix: prefix}
+				if in.isDir {
+					return l.loadDir(args[0])
+				}
+				j.progress.setTotal(uint64(in.size))
+				return l.loadArchives(io.TeeReader(&contextReader{ctx: j.ctx, r: in}, j.progress))
+			})
+		},
+	}
+	cmd.Flags().StringVar(&prefix, "prefix", "", "prepend this to every key, such as train/")
+	return cmd
+}
+
+// loader stores files as keys.
+type loader struct {
+	*job
+	prefix string
+}
+
+func (l *loader) loadDir(dir string) error {
+	type file struct {
+		name string
+		size int64
+	}
+	var files []file
+	var total uint64
+	l.walk(dir, ".", nil, func(name string, size int64) {
+		files, total = append(files, file{name, size}), total+uint64(size)
+		l.progress.note("found %d files so far", len(files))
+	})
+	l.progress.setTotal(total)
+	for _, f := range files {
+		key := l.prefix + f.name
+		err := l.start(key, f.size, func() error {
+			r, err := os.Open(dir + "/" + f.name)
+			if err != nil {
+				return err
+			}
+			defer func() { _ = r.Close() }()
+			return l.store(key, io.TeeReader(r, l.progress), f.size)
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// walk visits the regular files at or below name, following symbolic links. parents holds the
+// directories that lead to name.
+func (l *loader) walk(dir, name string, parents []fs.FileInfo, visit func(name string, size int64)) {
+	info, err := os.Stat(dir + "/" + name)
+	switch {
+	case err != nil, l.ctx.Err() != nil:
+	case info.Mode().IsRegular():
+		visit(name, info.Size())
+	case !info.IsDir():
+		err = errNotRegular
+	case slices.ContainsFunc(parents, func(p fs.FileInfo) bool { return os.SameFile(p, info) }):
+		err = skipError("symbolic link loop")
+	default:
+		var entries []fs.DirEntry
+		entries, err = os.ReadDir(dir + "/" + name)
+		for _, e := range entries {
+			l.walk(dir, path.Join(name, e.Name()), append(parents, info), visit)
+		}
+	}
+	if err != nil {
+		l.record(name, 0, err)
+	}
+}
+
+var (
+	errNotRegular = skipError("not a regular file")
+	errTruncated  = errors.New("the tar archive is truncated")
+	errUnsafePath = errors.New(`path is empty, is absolute or contains ".."`)
+)
+
+// untilTrailer turns the end of the input into an error. Package tar would otherwise accept an
+// archive that was cut off between two files.
+type untilTrailer struct{ io.Reader }
+
+func (r untilTrailer) Read(p []byte) (int, error) {
+	n, err := r.Reader.Read(p)
+	if errors.Is(err, io.EOF) {
+		err = errTruncated
+	}
+	return n, err
+}
+
+// loadArchives loads one tar archive or a concatenation of several.
+func (l *loader) loadArchives(r io.Reader) error {
+	in := bufio.NewReader(r)
+	for {
+		err := l.loadArchive(tar.NewReader(untilTrailer{in}))
+		for b := byte(0); b == 0 && err == nil; { // skip the padding after the trailer
+			b, err = in.ReadByte()
+		}
+		switch {
+		case errors.Is(err, io.EOF):
+			return nil
+		case errors.Is(err, tar.ErrHeader):
+			return usagef("%w; if the archive is compressed, use zcat FILE | kvctl load -", err)
+		case err != nil:
+			return err
+		}
+		_ = in.UnreadByte() // cannot fail after ReadByte
+	}
+}
+
+func (l *loader) loadArchive(archive *tar.Reader) error {
+	for l.ctx.Err() == nil {
+		h, err := archive.Next()
+		if errors.Is(err, io.EOF) {
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+		if err := l.loadMember(h, archive); err != nil {
+			return fmt.Errorf("%q: %w", h.Name, err)
+		}
+	}
+	return l.ctx.Err()
+}
+
+// loadMember loads one member of an archive. It returns an error only if the load cannot continue.
+func (l *loader) loadMember(h *tar.Header, r io.Reader) error {
+	key := l.prefix + path.Clean(h.Name)
+	switch {
+	case h.Typeflag == tar.TypeDir, h.Typeflag == tar.TypeXGlobalHeader:
+	case !isSafePath(h.Name), h.Typeflag == tar.TypeLink && !isSafePath(h.Linkname):
+		l.record(h.Name, 0, errUnsafePath)
+	case h.Typeflag == tar.TypeLink:
+		size, err := l.copyValue(key, l.prefix+path.Clean(h.Linkname))
+		l.record(key, size, err)
+	case h.Typeflag != tar.TypeReg && h.Typeflag != tar.TypeGNUSparse:
+		l.record(h.Name, 0, errNotRegular)
+	case h.Size > maxTaskBytes: // too large to buffer, but its chunks are written in parallel
+		l.await(key)
+		l.record(key, h.Size, l.store(key, r, h.Size))
+	default:
+		data := make([]byte, h.Size)
+		if _, err := io.ReadFull(r, data); err != nil {
+			return err
+		}
+		return l.start(key, h.Size, func() error { return l.store(key, bytes.NewReader(data), h.Size) })
+	}
+	return nil
+}
+
+// isSafePath reports whether name refers to something below the directory it is relative to.
+func isSafePath(name string) bool {
+	return !path.IsAbs(name) && path.Clean(name) != "." && !slices.Contains(strings.Split(name, "/"), "..")
+}
+
+// copyValue loads a hard link, whose contents appeared earlier in the archive as target.
+func (l *loader) copyValue(key, target string) (size int64, err error) {
+	l.await(key)
+	l.await(target)
+	r, err := l.client.Open(l.ctx, []byte(target))
+	if err != nil {
+		return 0, fmt.Errorf("hard link to %q: %w", target, err)
+	}
+	defer func() { _ = r.Close() }()
+	return r.Size(), l.store(key, r, r.Size())
+}
+
+// store makes the size bytes of r the value of key, or returns errUnchanged if they already are.
+func (l *loader) store(key string, r io.Reader, size int64) error {
+	buf := make([]byte, min(size+1, minTaskBytes))
+	switch old, err := l.client.Open(l.ctx, []byte(key)); {
+	case err == nil:
+		defer func() { _ = old.Close() }()
+		if old.Size() == size {
+			if r, err = unlessEqual(r, old, len(buf)); err != nil {
+				return err
+			}
+		}
+	case !errors.Is(err, client.ErrNotFound):
+		return err
+	}
+	w, err := l.client.Create(l.ctx, []byte(key))
+	if err != nil {
+		return err
+	}
+	defer w.Abort()
+	switch n, err := io.CopyBuffer(struct{ io.Writer }{w}, r, buf); {
+	case err != nil:
+		return err
+	case n != size:
+		return fmt.Errorf("file size changed from %d to %d bytes during the load", size, n)
+	}
+	if err := w.Close(); err != nil {
+		return err
+	}
+	switch stored, err := l.client.Stat(l.ctx, []byte(key)); {
+	case err != nil:
+		return fmt.Errorf("verify: %w", err)
+	case stored.Digest == w.Info().Digest:
+		return nil
+	case stored.Version != w.Info().Version:
+		return fmt.Errorf("%w: another writer replaced the value", client.ErrConflict)
+	}
+	return errDigest
+}
+
+// unlessEqual returns errUnchanged if r has the same contents as old, and otherwise a reader for all
+// of r's contents. Since r may be a pipe, the part that matched is read from old again.
+func unlessEqual(r io.Reader, old *client.Reader, blockSize int) (io.Reader, error) {
+	block, stored := make([]byte, blockSize), make([]byte, blockSize)
+	for matched := int64(0); ; {
+		n, err := r.Read(block)
+		if err != nil && !errors.Is(err, io.EOF) {
+			return nil, err
+		}
+		// A value that cannot be read counts as different, so that loading repairs it.
+		m, _ := io.ReadFull(old, stored[:n])
+		if !bytes.Equal(block[:n], stored[:m]) || err != nil && matched+int64(n) != old.Size() {
+			return io.MultiReader(io.NewSectionReader(old, 0, matched), bytes.NewReader(block[:n]), r), nil
+		}
+		if err != nil {
+			return nil, errUnchanged
+		}
+		matched += int64(n)
+	}
+}
