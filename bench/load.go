@@ -1,0 +1,337 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/zeebo/xxh3"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/devcluster"
+)
+
+const (
+	mib = 1 << 20
+	// Samples have the sizes of ImageNet's images.
+	minSampleBytes, maxSampleBytes = 55 << 10, 165 << 10
+)
+
+var loadScenarios = []string{"samples", "large", "reclaim", "read", "memory"}
+
+// loadBench measures the bulk data path against the limits of the machine.
+type loadBench struct {
+	nodeFlags
+	scenarios                    []string
+	shards                       int
+	samples, large, read, memory byteSize
+	grace                        time.Duration
+	cgroup                       string
+
+	*benchRun
+	data  randomData
+	limit map[byteSize]time.Duration // time that the disk needs for three copies of that many bytes
+}
+
+func newLoad() *cobra.Command {
+	o := &loadBench{samples: 2 << 30, large: 4<<30 + 1, read: 1 << 30, memory: 1 << 30, limit: map[byteSize]time.Duration{}}
+	cmd := &cobra.Command{
+		Use:   "load",
+		Short: "Measure bulk writes, large reads, memory use and space reclamation",
+		Long: `Runs these scenarios on three local nodes with incompressible data:
+
+  samples  write 55-165 KiB values in shuffled order; compare with the disk limit
+  large    stream one value in and out; compare with the disk limit
+  reclaim  delete what samples and large wrote; measure the disk space left in use
+  read     read a resident value over shared memory; compare with copy + xxh3
+  memory   write the samples and the large value to nodes with a memory budget
+
+The disk limit is three writers that append the same bytes and sync every 16 MiB.`,
+		Example: `  go run ./bench load
+  go run ./bench load --scenarios samples --samples 256MiB --node-arg=--memory=2GiB`,
+		Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if err := o.validate(); err != nil {
+				return err
+			}
+			return o.run(cmd, map[string]string{"shards": fmt.Sprint(o.shards), "chunk-grace": o.grace.String()}, o.measure)
+		},
+	}
+	fs := cmd.Flags()
+	fs.StringSliceVar(&o.scenarios, "scenarios", loadScenarios, "scenarios to run")
+	fs.Var(&o.samples, "samples", "total size of the samples")
+	fs.Var(&o.large, "large", "size of the large value")
+	fs.Var(&o.read, "read", "size of the resident value")
+	fs.Var(&o.memory, "memory", "budget per node in the memory scenario")
+	fs.StringVar(&o.cgroup, "cgroup", "", "enforce --memory with a cgroup per node under this directory (default: only check peak RSS)")
+	fs.DurationVar(&o.grace, "chunk-grace", 15*time.Second, "grace period of deleted values; shorter than kvd's default to save time")
+	fs.IntVar(&o.shards, "shards", 128, "number of shards")
+	o.define(cmd)
+	return cmd
+}
+
+func (o *loadBench) selected(scenario string) bool { return slices.Contains(o.scenarios, scenario) }
+
+func (o *loadBench) validate() error {
+	for _, name := range o.scenarios {
+		if !slices.Contains(loadScenarios, name) {
+			return fmt.Errorf("--scenarios %q: want any of %s", name, strings.Join(loadScenarios, ", "))
+		}
+	}
+	if min(o.samples, o.large, o.read, o.memory) < mib {
+		return errors.New("--samples, --large, --read and --memory must be at least 1MiB")
+	}
+	if o.selected("reclaim") && !o.selected("large") {
+		o.scenarios = append(slices.Clone(o.scenarios), "samples") // there must be something to delete
+	}
+	return o.check()
+}
+
+func (o *loadBench) measure(ctx context.Context, r *benchRun) (err error) {
+	if r.report.Machine.Filesystem == "tmpfs" {
+		return errors.New("--dir is on tmpfs, where syncs do nothing; use a directory on a disk")
+	}
+	o.benchRun, o.data = r, makeValue(8*mib, o.seed)
+	r.report.Columns = []string{"phase", "MiB", "MiB/s", "limit MiB/s", "disk B/B", "node CPU s", "client CPU s", "client heap MiB", "peak RSS per node MiB"}
+	if o.binary, err = kvdBinary(ctx, o.binary, r.dir); err != nil {
+		return err
+	}
+	if o.selected("samples") || o.selected("large") {
+		o.withCluster(ctx, "default", o.nodeFlags, o.measureWrites)
+	}
+	if o.selected("read") {
+		// Each node holds a replica of every chunk.
+		o.withCluster(ctx, "read", o.nodeFlags, o.measureRead, fmt.Sprintf("--memory=%d", 2*o.read+1<<30))
+	}
+	if o.selected("memory") {
+		f := o.nodeFlags
+		if o.cgroup != "" {
+			var remove func()
+			if f.binary, remove, err = confine(o.binary, r.dir, o.cgroup, uint64(o.memory)); err != nil {
+				return err
+			}
+			defer remove()
+		} else {
+			r.report.Notes = append(r.report.Notes, "memory: no cgroup enforced the budget; see --cgroup")
+		}
+		o.withCluster(ctx, "memory", f, o.measureBudget, fmt.Sprintf("--memory=%d", o.memory))
+	}
+	return ctx.Err()
+}
+
+func (o *loadBench) target(b ...bound) { o.report.Bounds = append(o.report.Bounds, b...) }
+
+// loadCluster is a running cluster with a client.
+type loadCluster struct {
+	*devcluster.Cluster
+	sdk  *client.Client
+	keys [][]byte // everything written so far
+}
+
+// withCluster runs body on a new cluster. An error is reported as a missed target, so that the other
+// results are not lost.
+func (o *loadBench) withCluster(ctx context.Context, name string, f nodeFlags, body func(context.Context, *loadCluster) error, args ...string) {
+	o.logf("starting the %s cluster", name)
+	dir, c := filepath.Join(o.benchRun.dir, name), &loadCluster{}
+	if !o.keep {
+		defer os.RemoveAll(dir)
+	}
+	var err error
+	if c.Cluster, err = f.start(ctx, dir, kvdNodes, o.shards, append(args, "--chunk-grace="+o.grace.String())...); err == nil {
+		if err = c.connect(ctx, o.shards); err == nil {
+			err = body(ctx, c)
+			o.report.Notes = append(o.report.Notes, name+" "+sdkNote([]*client.Client{c.sdk}))
+			_ = c.sdk.Close()
+		}
+		for _, n := range c.Nodes() {
+			if !n.Running() {
+				err = errors.Join(err, fmt.Errorf("node %d exited (%v): %s", n.ID, n.Wait(ctx), n.LogTail(5)))
+			}
+		}
+		err = errors.Join(err, c.Kill())
+	}
+	if err != nil {
+		o.logf("failed: %v", err)
+		o.report.Failures = append(o.report.Failures, fmt.Sprintf("%s cluster: %v", name, err))
+		o.target(atMost(name+" cluster: failures", 1, 0, "errors"))
+	}
+}
+
+// connect waits until every shard accepts writes and dials the cluster.
+func (c *loadCluster) connect(ctx context.Context, shards int) (err error) {
+	if err = touchShards(ctx, c.Cluster, shards); err == nil {
+		c.sdk, err = client.Dial(ctx, client.Config{Endpoints: c.Endpoints(), Transport: "shm", CallTimeout: time.Minute})
+	}
+	return err
+}
+
+func (o *loadBench) measureWrites(ctx context.Context, c *loadCluster) error {
+	if o.selected("samples") {
+		u, err := o.writeSamples(ctx, c, "samples")
+		if err != nil {
+			return err
+		}
+		o.target(atLeast("samples: write rate", u.share, 0.5, "of the disk limit"),
+			atMost("samples: disk writes, all nodes", u.amplification, 4.5, "bytes per byte"))
+	}
+	if o.selected("large") {
+		w, err := o.writeLarge(ctx, c, "large")
+		if err != nil {
+			return err
+		}
+		r, err := o.phase(c, "large: read back", o.large, 0, func() error { return c.streamOut(ctx, o.large) })
+		if err != nil {
+			return err
+		}
+		o.target(atLeast("large: write rate", w.share, 0.6, "of the disk limit"),
+			atMost("large: client heap while streaming", max(w.heap, r.heap), 256, "MiB"))
+	}
+	if o.selected("reclaim") {
+		return o.measureReclaim(ctx, c)
+	}
+	return nil
+}
+
+func (o *loadBench) writeSamples(ctx context.Context, c *loadCluster, name string) (phaseUsage, error) {
+	rng := rand.New(rand.NewPCG(o.seed, 0))
+	var entries []client.Entry
+	for left := int(o.samples); left > 0; {
+		size := min(left, minSampleBytes+rng.IntN(maxSampleBytes-minSampleBytes+1))
+		key := fmt.Appendf(nil, "train/%016x.jpg", rng.Uint64())
+		entries, c.keys = append(entries, client.Entry{Key: key, Value: o.data.slice(rng, size)}), append(c.keys, key)
+		left -= size
+	}
+	u, err := o.writePhase(c, name, o.samples, func() error { return firstWriteError(c.sdk.PutMany(ctx, entries)) })
+	for i := 0; i < len(entries) && err == nil; i += 50 {
+		var v client.Value
+		if v, err = c.sdk.Get(ctx, entries[i].Key); err == nil && string(v.Data) != string(entries[i].Value) {
+			err = fmt.Errorf("%s has the wrong value", entries[i].Key)
+		}
+	}
+	return u, err
+}
+
+func firstWriteError(results []client.WriteResult) error {
+	for _, r := range results {
+		if r.Err != nil {
+			return r.Err
+		}
+	}
+	return nil
+}
+
+func (o *loadBench) writeLarge(ctx context.Context, c *loadCluster, name string) (phaseUsage, error) {
+	return o.writePhase(c, name, o.large, func() error { return c.streamIn(ctx, o.data, o.large) })
+}
+
+var largeKey = []byte("checkpoint")
+
+func (c *loadCluster) streamIn(ctx context.Context, data randomData, size byteSize) error {
+	w, err := c.sdk.Create(ctx, largeKey)
+	if err != nil {
+		return err
+	}
+	c.keys = append(c.keys, largeKey)
+	_ = data.writeTo(w, size) // Close returns any error
+	return w.Close()
+}
+
+// streamOut reads the large value and verifies it.
+func (c *loadCluster) streamOut(ctx context.Context, size byteSize) error {
+	r, err := c.sdk.Open(ctx, largeKey)
+	if err != nil {
+		return err
+	}
+	defer r.Close()
+	hash := xxh3.New()
+	n, err := io.Copy(hash, r)
+	if err == nil && (n != int64(size) || hash.Sum128().Bytes() != r.Info().Digest) {
+		err = errors.New("the large value has the wrong contents")
+	}
+	return err
+}
+
+// measureReclaim deletes everything and waits until disk usage is negligible or has stopped falling.
+func (o *loadBench) measureReclaim(ctx context.Context, c *loadCluster) error {
+	const negligible, patience = 0.05, 30 * time.Second
+	peak, start := c.diskUsage(), time.Now()
+	o.logf("deleting %d keys", len(c.keys))
+	if err := firstWriteError(c.sdk.DeleteMany(ctx, c.keys)); err != nil {
+		return err
+	}
+	used, lastFall := peak, time.Now().Add(o.grace)
+	for used > negligible*peak && time.Since(lastFall) < patience && ctx.Err() == nil {
+		time.Sleep(500 * time.Millisecond)
+		previous := used
+		if used = c.diskUsage(); used < previous-peak/1000 && time.Now().After(lastFall) {
+			lastFall = time.Now()
+		}
+	}
+	o.report.Notes = append(o.report.Notes, fmt.Sprintf("reclaim: %.0f of %.0f MiB in use after %.0f s", used, peak, time.Since(start).Seconds()))
+	o.target(atMost("reclaim: disk in use", 100*used/peak, 15, "% of peak"))
+	return nil
+}
+
+// measureRead reports the median of three rounds, each with its own reference measurement.
+func (o *loadBench) measureRead(ctx context.Context, c *loadCluster) error {
+	if err := c.streamIn(ctx, o.data, o.read); err != nil {
+		return err
+	}
+	// The first read maps the regions and caches the locations.
+	src, err := c.sdk.Get(ctx, largeKey)
+	if err != nil {
+		return err
+	}
+	dst := slices.Clone(src.Data)
+	var shares []float64
+	for range 3 {
+		limit := copyAndHash(dst, src.Data)
+		clear(dst)
+		u, err := o.phase(c, "read", o.read, limit, func() error {
+			_, err := c.sdk.GetInto(ctx, largeKey, dst)
+			return err
+		})
+		if err != nil {
+			return err
+		}
+		shares = append(shares, u.share)
+	}
+	o.target(atLeast("read: rate", percentile(shares, 50), 0.5, "of copy + xxh3"))
+	info, err := c.sdk.Stat(ctx, largeKey)
+	if err == nil && info.Digest != xxh3.Hash128(dst).Bytes() {
+		err = errors.New("the resident value has the wrong contents")
+	}
+	return err
+}
+
+func (o *loadBench) measureBudget(ctx context.Context, c *loadCluster) error {
+	if _, err := o.writeSamples(ctx, c, "memory: samples"); err != nil {
+		return err
+	}
+	u, err := o.writeLarge(ctx, c, "memory: large")
+	if err != nil {
+		return err
+	}
+	o.target(atMost("memory: peak RSS of a node", float64(slices.Max(u.rss)), float64(o.memory)/mib, "MiB"))
+	a, err := admin.Dial(client.Config{Endpoints: c.Endpoints()})
+	if err != nil {
+		return err
+	}
+	defer a.Close()
+	nodes, err := a.Status(ctx)
+	for _, n := range nodes {
+		err = errors.Join(err, n.Err)
+		o.report.Notes = append(o.report.Notes, fmt.Sprintf("memory: the arena of node %d is %d%% of the budget",
+			n.Status.GetNodeId(), 100*n.Status.GetArena().GetLimitBytes()/uint64(o.memory)))
+	}
+	return err
+}

@@ -1,0 +1,208 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"runtime"
+	"runtime/metrics"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/zeebo/xxh3"
+	"golang.org/x/sync/errgroup"
+)
+
+// randomData is a pool of random bytes. Values are slices of it, so generating them costs nothing.
+type randomData []byte
+
+func (d randomData) slice(rng *rand.Rand, size int) []byte { return d[rng.IntN(len(d)-size):][:size] }
+
+func (d randomData) writeTo(w io.Writer, size byteSize) (err error) {
+	rng := rand.New(rand.NewPCG(uint64(size), 0))
+	for left := int(size); left > 0 && err == nil; left -= mib {
+		_, err = w.Write(d.slice(rng, min(left, mib)))
+	}
+	return err
+}
+
+// phaseUsage holds the measurements of one phase.
+type phaseUsage struct {
+	share         float64 // rate relative to the reference
+	amplification float64 // bytes that all nodes wrote to disk per byte transferred
+	heap          float64 // peak client heap in MiB
+	rss           []int   // peak RSS of each node since it started, in MiB
+}
+
+// writePhase is phase with the disk limit as the reference.
+func (o *loadBench) writePhase(c *loadCluster, name string, size byteSize, f func() error) (u phaseUsage, err error) {
+	if o.limit[size] == 0 {
+		o.logf("measuring the disk limit for %v", &size)
+		if o.limit[size], err = diskLimit(o.benchRun.dir, o.data, size); err != nil {
+			return u, err
+		}
+	}
+	if err := syncDisk(o.benchRun.dir); err != nil {
+		return u, err
+	}
+	return o.phase(c, name, size, o.limit[size], f)
+}
+
+// phase measures f, which transfers size bytes, and adds a row to the report. limit is the time
+// that the reference took, or 0 if there is none.
+func (o *loadBench) phase(c *loadCluster, name string, size byteSize, limit time.Duration, f func() error) (u phaseUsage, err error) {
+	o.logf("%s: starting", name)
+	nodes, self := clusterPIDs(c.Cluster), []int{os.Getpid()}
+	written0, err := bytesWritten(nodes)
+	if err != nil {
+		return u, err
+	}
+	peakHeap := watchHeap()
+	nodeCPU0, _ := cpuTime(nodes)
+	clientCPU0, _ := cpuTime(self)
+	start := time.Now()
+	err = f()
+	took := time.Since(start)
+	nodeCPU, _ := cpuTime(nodes)
+	clientCPU, _ := cpuTime(self)
+	if u.heap = peakHeap(); err != nil {
+		return u, fmt.Errorf("%s: %w", name, err)
+	}
+	written, err := settledWrites(nodes, written0)
+	for _, pid := range nodes {
+		rss, rssErr := peakRSS(pid)
+		u.rss, err = append(u.rss, rss), errors.Join(err, rssErr)
+	}
+	u.share, u.amplification = limit.Seconds()/took.Seconds(), float64(written-written0)/float64(size)
+	rate, limitRate := float64(size)/mib/took.Seconds(), any("")
+	if limit > 0 {
+		limitRate = int(rate / u.share)
+	}
+	o.logf("%s: %.0f MiB/s", name, rate)
+	o.report.row(name, int(size/mib), int(rate), limitRate, u.amplification,
+		(nodeCPU - nodeCPU0).Seconds(), (clientCPU - clientCPU0).Seconds(), u.heap, u.rss)
+	return u, err
+}
+
+// settledWrites returns bytesWritten once it has stopped growing, so that it includes lagging
+// followers and compactions.
+func settledWrites(pids []int, last uint64) (uint64, error) {
+	for deadline := time.Now().Add(time.Minute); ; time.Sleep(time.Second) {
+		n, err := bytesWritten(pids)
+		if err != nil || n-last < 4*mib || time.Now().After(deadline) {
+			return n, err
+		}
+		last = n
+	}
+}
+
+// diskLimit returns the time that one writer per node needs to append and sync size bytes each.
+func diskLimit(dir string, data randomData, size byteSize) (time.Duration, error) {
+	const syncEvery = 16 * mib
+	dir = filepath.Join(dir, "disk-limit")
+	if err := errors.Join(os.Mkdir(dir, 0o700), syncDisk(dir)); err != nil {
+		return 0, err
+	}
+	defer os.RemoveAll(dir)
+	var g errgroup.Group
+	start := time.Now()
+	for range kvdNodes {
+		g.Go(func() error {
+			f, err := os.CreateTemp(dir, "")
+			if err != nil {
+				return err
+			}
+			for done := byteSize(0); done < size && err == nil; done += syncEvery {
+				err = errors.Join(data.writeTo(f, min(size-done, syncEvery)), f.Sync())
+			}
+			return errors.Join(err, f.Close())
+		})
+	}
+	err := g.Wait()
+	return time.Since(start), err
+}
+
+// copyAndHash returns the time that one thread needs to copy and hash src, one MiB at a time.
+func copyAndHash(dst, src []byte) time.Duration {
+	start := time.Now()
+	for from := 0; from < len(src); from += mib {
+		block := dst[from:min(from+mib, len(src))]
+		copy(block, src[from:])
+		runtime.KeepAlive(xxh3.Hash(block))
+	}
+	return time.Since(start)
+}
+
+// watchHeap samples the heap, including uncollected garbage, until stop is called. stop returns the
+// peak in MiB.
+func watchHeap() (stop func() float64) {
+	runtime.GC()
+	result := make(chan uint64)
+	go func() {
+		heap := []metrics.Sample{{Name: "/memory/classes/heap/objects:bytes"}}
+		for peak := uint64(0); ; {
+			metrics.Read(heap)
+			peak = max(peak, heap[0].Value.Uint64())
+			select {
+			case result <- peak:
+				return
+			case <-time.After(10 * time.Millisecond):
+			}
+		}
+	}()
+	return func() float64 { return float64(<-result) / mib }
+}
+
+// peakRSS returns the high-water mark of a process's resident memory in MiB.
+func peakRSS(pid int) (int, error) {
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
+	if err != nil {
+		return 0, err
+	}
+	_, rest, _ := strings.Cut(string(status), "VmHWM:")
+	var kib int
+	_, err = fmt.Sscan(rest, &kib)
+	return kib >> 10, err
+}
+
+// diskUsage returns the MiB allocated to all data directories. Files may vanish during the walk.
+func (c *loadCluster) diskUsage() float64 {
+	var blocks int64
+	for _, n := range c.Nodes() {
+		_ = filepath.Walk(n.DataDir, func(_ string, info fs.FileInfo, err error) error {
+			if err == nil {
+				blocks += info.Sys().(*syscall.Stat_t).Blocks
+			}
+			return nil
+		})
+	}
+	return float64(blocks) * 512 / mib
+}
+
+// confine writes a script to dir that runs binary in a new memory cgroup (v1 or v2) under parent.
+// Moving a running process instead would leave its earlier allocations uncharged. The caller must
+// call remove after the processes have exited.
+func confine(binary, dir, parent string, limit uint64) (script string, remove func(), err error) {
+	script, prefix := filepath.Join(dir, "confined-kvd"), filepath.Join(parent, filepath.Base(dir))+"-"
+	remove = func() {
+		groups, _ := filepath.Glob(prefix + "*")
+		for _, g := range groups {
+			_ = os.Remove(g)
+		}
+	}
+	return script, remove, os.WriteFile(script, fmt.Appendf(nil, `#!/bin/sh -e
+group=%q$$
+mkdir "$group"
+limit=$group/memory.max
+[ -e "$limit" ] || limit=$group/memory.limit_in_bytes
+[ -e "$limit" ] || { echo "$group is not a memory cgroup"; exit 1; }
+echo %d >"$limit"
+echo $$ >"$group/cgroup.procs"
+exec %q "$@"
+`, prefix, limit, binary), 0o700)
+}
