@@ -130,6 +130,13 @@ func TestWriteOutcomes(t *testing.T) {
 		{name: "exhausted", respond: func(int) (*kvdv1.WriteResponse, error) {
 			return nil, failWith(codes.ResourceExhausted, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED})
 		}, err: ErrExhausted, not: ErrOutcomeUnknown},
+		{name: "backpressure", respond: func(try int) (*kvdv1.WriteResponse, error) {
+			if try == 3 {
+				return nil, nil
+			}
+			return nil, failWith(codes.ResourceExhausted,
+				&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED, RetryAfterMs: 50})
+		}, tries: 3},
 		{name: "exhausted after an ambiguous attempt", respond: func(try int) (*kvdv1.WriteResponse, error) {
 			if try == 1 {
 				return nil, outcomeUnknown
