@@ -106,6 +106,7 @@ func (h *Host) applyStep(wait bool) bool {
 		g.installSnapshot(t.install)
 	} else {
 		g.applyEntries(t)
+		h.backlog.remove(t.entries)
 	}
 	g.applyMore()
 	return true

@@ -182,7 +182,7 @@ func (g *Group) ProposeConfChange(ctx context.Context, cc *raftpb.ConfChangeV2) 
 }
 
 func (g *Group) propose(ctx context.Context, w *proposal) outcome {
-	if !g.inbox.addProposal(w, g.h.cfg.MaxUncommittedBytes) {
+	if !g.h.backlog.admits(w.entry) || !g.inbox.addProposal(w, g.h.cfg.MaxUncommittedBytes) {
 		g.h.count.overloaded.Add(1)
 		return outcome{err: ErrOverloaded}
 	}
@@ -256,9 +256,9 @@ func (g *Group) Step(m *raftpb.Message) {
 	g.kick()
 }
 
-// enqueue adds a message to the inbox. It returns false if the inbox is full.
+// enqueue adds a message to the inbox. It returns false if the inbox or the backlog is full.
 func (g *Group) enqueue(gm GroupMessage) bool {
-	if !g.inbox.addMessage(gm, g.h.cfg.MaxInboxMessages) {
+	if !g.h.backlog.admits(gm.Message.GetEntries()...) || !g.inbox.addMessage(gm, g.h.cfg.MaxInboxMessages) {
 		g.h.count.droppedFull.Add(1)
 		return false
 	}

@@ -20,6 +20,7 @@ type Host struct {
 	count counters
 	ids   atomic.Uint64 // last ID assigned to a proposal or read
 
+	backlog backlog
 	writer  logWriter
 	ready   runQueue // groups handed off to a worker
 	applies runQueue // groups with pending apply tasks
@@ -59,6 +60,7 @@ func NewHost(cfg Config) (*Host, error) {
 		h.ids.Store(rand.Uint64())
 	}
 	h.boot = h.ids.Load()
+	h.backlog.limit = int64(cfg.MaxBacklogBytes)
 	h.live.init()
 	h.writer.init(h)
 	h.ready.init()
@@ -213,7 +215,7 @@ func (h *Host) groupList() []*Group { return h.groups.Load().list }
 
 // Step delivers incoming messages and takes ownership of them. It may process them on the calling
 // goroutine but never waits for a disk sync or an apply. Messages are dropped and counted if they
-// are malformed or misaddressed, or if the group is unknown or its inbox is full.
+// are malformed or misaddressed, the group is unknown, or its inbox or the backlog is full.
 func (h *Host) Step(msgs []GroupMessage) {
 	h.count.messagesIn.Add(uint64(len(msgs)))
 	p := h.newPass()

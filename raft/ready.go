@@ -354,6 +354,7 @@ func (g *Group) dispatchLocked(p *pass, rd *etcdraft.Ready) error {
 			g.queueAppendLocked(p, m, voteRequests)
 			voteRequests = nil
 		case etcdraft.LocalApplyThread:
+			g.h.backlog.add(m.GetEntries())
 			if g.apply.add(&applyTask{entries: m.GetEntries(), responses: m.GetResponses()}) {
 				p.applies = append(p.applies, g)
 			}

@@ -73,6 +73,7 @@ func (w *logWriter) init(h *Host) {
 }
 
 func (w *logWriter) queue(work *logWork) {
+	w.h.backlog.add(work.entries)
 	w.mu.Lock()
 	w.mu.works = append(w.mu.works, work)
 	w.mu.Unlock()
@@ -153,6 +154,9 @@ func (w *logWriter) step() bool {
 	if g, err := w.commit(&b); err != nil {
 		w.h.fail(g, err)
 		return false
+	}
+	for _, work := range works {
+		w.h.backlog.remove(work.entries)
 	}
 	clear(works)
 	w.spare = works[:0]

@@ -53,7 +53,8 @@ func (n *Node) openAuth() (err error) {
 		Limiter: n.limiter, Members: n.members, Registrar: n.registrar, Gossip: n.gossip, Meta: n.metaClient,
 		Replicas: n.replicas, Snapshots: n.snapshots, Controller: n.controller, Disk: n.disk,
 		Sessions: n.sessions, Topology: n.topology, Exporter: n.export,
-		Version: n.cfg.Version, MaxValueBytes: n.cfg.MaxValueBytes, ArenaBytes: n.cfg.ArenaBytes,
+		StreamWindowBytes: int32(n.cfg.Memory.StreamWindow()),
+		Version:           n.cfg.Version, MaxValueBytes: n.cfg.MaxValueBytes, ArenaBytes: n.cfg.ArenaBytes,
 		Life: n.life, Clock: n.cfg.Clock, Logger: n.log, Metrics: n.metrics.registry,
 	})
 	return nil
@@ -74,3 +75,7 @@ func (n *Node) openServices() {
 	}, n.cfg.Clock, n.cfg.ChunkGrace)
 	n.api.Attach(grpcapi.Backend{KV: n.kv, Host: n.host, Arena: n.arena})
 }
+
+// ShedLoad frees the memory held by client writes that have not been admitted yet, and briefly
+// rejects large requests. Call it when the process is about to exceed its memory limit.
+func (n *Node) ShedLoad() { n.api.ShedLoad() }

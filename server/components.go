@@ -1,6 +1,7 @@
 package server
 
 import (
+	"cmp"
 	"fmt"
 	"time"
 
@@ -39,11 +40,13 @@ type messageSender interface {
 // newNode constructs the components that need neither I/O nor an identity. Only the simulator sets
 // dialNode.
 func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientConnInterface, error)) *Node {
+	limits := admission.DefaultLimits
+	limits.Bytes = cmp.Or(int64(cfg.Memory.Requests()), limits.Bytes)
 	n := &Node{
 		cfg: cfg, log: cfg.Logger, bootID: bootID,
 		life:       lifecycle.New(cfg.Logger),
 		metaClient: &meta.Client{},
-		limiter:    admission.NewLimiter(admission.DefaultLimits),
+		limiter:    admission.NewLimiter(limits),
 		metrics:    newMetrics(),
 		disk:       datadir.NewDiskMonitor(cfg.FS, cfg.DataDir, cfg.MinFreeDisk),
 	}
@@ -70,6 +73,7 @@ func (n *Node) initMembership(dialNode func(raft.NodeID) (grpc.ClientConnInterfa
 		Transport: peer.Config{
 			OnUnreachable: func(id raft.NodeID) { n.host.ReportUnreachable(id) },
 			Credentials:   func() []grpc.DialOption { return n.creds.DialOptions() },
+			QueueBytes:    int(cfg.Memory.PeerQueues()),
 			Dial:          cfg.Dial, DialNode: dialNode, Logger: n.log, Metrics: n.metrics.registry,
 		},
 		Lookup: cfg.Lookup, Life: n.life, Clock: cfg.Clock, Logger: n.log,
@@ -121,6 +125,7 @@ type storageOptions struct {
 func (n *Node) openStorage(opts storageOptions) (err error) {
 	n.engine, err = engine.Open(engine.Config{
 		Dir: n.cfg.DataDir, FS: n.cfg.FS, CacheBytes: n.cfg.CacheBytes, Logger: n.log,
+		MemTableBytes: n.cfg.Memory.MemTable, LogCacheBytes: int64(n.cfg.Memory.LogCache()),
 		OnSync: n.metrics.onSync, KeepStagings: true,
 		MinPayloadBytes: opts.minPayloadBytes, SegmentBytes: opts.segmentBytes,
 		// A bulk load can use up the reserve between two periodic checks.
@@ -152,17 +157,30 @@ func (n *Node) openStorage(opts storageOptions) (err error) {
 	return nil
 }
 
+// groupShare returns one group's share of the Raft backlog, or 0 if that is unlimited. After a
+// restart, all groups read this much from their logs at once.
+func groupShare(backlog uint64, shards uint32) uint64 {
+	if backlog == 0 {
+		return 0
+	}
+	return min(max(backlog/uint64(shards), 256<<10), 16<<20)
+}
+
 // openGroups creates the Raft host and opens the local replicas. A zero seed selects a random one.
 func (n *Node) openGroups(messages messageSender, seed uint64) (err error) {
 	transport := struct {
 		messageSender
 		*snapshot.Sender
 	}{messages, n.snapshots.Sender}
+	backlog := n.cfg.Memory.RaftBacklog()
+	perGroup := groupShare(backlog, n.members.Manifest().GetShards())
 	n.host, err = raft.NewHost(raft.Config{
 		NodeID: raft.NodeID(n.members.NodeID()), Log: replica.NewLogStore(n.engine), Transport: transport,
 		Seed: seed, Clock: n.cfg.Clock, Logger: n.log,
 		TickInterval: n.cfg.TickInterval, ElectionTicks: n.cfg.ElectionTicks, QuiesceTicks: max(n.cfg.QuiesceTicks, 0),
-		CommitDelay: commitDelay, AppendDelay: appendDelay,
+		MaxBacklogBytes: backlog, MaxInflightBytes: perGroup, MaxApplyingBytes: perGroup / 2,
+		MaxMessageBytes: min(perGroup, 1<<20),
+		CommitDelay:     commitDelay, AppendDelay: appendDelay,
 		LogRetainEntries: n.cfg.LogRetainEntries, LogRetainBytes: n.cfg.LogRetainBytes,
 		DiskLow: func() bool { return n.disk.ReadOnlyReason() != "" },
 		Hooks: raft.Hooks{

@@ -13,6 +13,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/membership"
@@ -49,6 +50,9 @@ type PeerConfig = membership.Peer
 
 // GossipConfig configures gossip between nodes.
 type GossipConfig = membership.GossipConfig
+
+// MemoryBudget divides a node's memory among its components.
+type MemoryBudget = memory.Budget
 
 // Config configures a node. A zero field selects its default.
 type Config struct {
@@ -92,7 +96,10 @@ type Config struct {
 	// leaders to even out load. Repairs, drains and Rebalance requests still take effect.
 	DisableBalancing bool
 
-	// ArenaBytes limits the node's registered memory. The default is 1 GiB.
+	// Memory sizes the node's caches and queues. If it is zero, each has an independent default.
+	// Limiting the Go heap is left to the owner of the process; see Node.ShedLoad.
+	Memory MemoryBudget
+	// ArenaBytes limits the node's registered memory. The default is Memory.Arena, or else 1 GiB.
 	ArenaBytes uint64
 	// MaxRegionBytes limits the size of one memory region. The default is 64 MiB.
 	MaxRegionBytes uint64
@@ -101,7 +108,8 @@ type Config struct {
 	// MemoryReuseDelay is how long freed memory stays unused, so that reads in flight can finish.
 	// The default is 10 seconds.
 	MemoryReuseDelay time.Duration
-	// CacheBytes is the size of the storage engine's block cache. The default is 64 MiB.
+	// CacheBytes is the size of the storage engine's block cache. The default is Memory.BlockCache,
+	// or else 64 MiB.
 	CacheBytes int64
 	// MaxValueBytes limits the size of a value in one log entry. Clients split larger values into
 	// chunks. The default is 1 MiB.
@@ -172,10 +180,10 @@ func (c Config) withDefaults() Config {
 	c.Shards = cmp.Or(c.Shards, defaultShards)
 	c.Replication = cmp.Or(c.Replication, 3)
 	c.ReplaceAfter = cmp.Or(c.ReplaceAfter, 10*time.Minute)
-	c.ArenaBytes = cmp.Or(c.ArenaBytes, 1<<30)
+	c.ArenaBytes = cmp.Or(c.ArenaBytes, c.Memory.Arena, 1<<30)
 	c.MaxRegionBytes = cmp.Or(c.MaxRegionBytes, 64<<20)
 	c.MemoryReuseDelay = cmp.Or(c.MemoryReuseDelay, 10*time.Second)
-	c.CacheBytes = cmp.Or(c.CacheBytes, 64<<20)
+	c.CacheBytes = cmp.Or(c.CacheBytes, int64(c.Memory.BlockCache), 64<<20)
 	c.MaxValueBytes = cmp.Or(c.MaxValueBytes, 1<<20)
 	c.MinFreeDisk = cmp.Or(c.MinFreeDisk, 256<<20)
 	c.WriterTTL = cmp.Or(c.WriterTTL, time.Hour)
@@ -201,11 +209,11 @@ func (c Config) withDefaults() Config {
 // Validate checks the configuration with its defaults applied. Any error wraps ErrConfig.
 func (c Config) Validate() error {
 	c = c.withDefaults()
-	memory := arena.Config{
+	arenaConfig := arena.Config{
 		Shards: c.Shards, LimitBytes: c.ArenaBytes, MaxRegionBytes: c.MaxRegionBytes, ReuseDelay: c.MemoryReuseDelay,
 	}
 	return configError(cmp.Or(c.validateNode(), c.validateLimits(), c.Auth.Validate(c.TLS, len(c.Peers)),
-		c.validateGossip(), memory.Validate(), c.validatePeers()))
+		c.validateGossip(), arenaConfig.Validate(), c.validatePeers()))
 }
 
 // configError wraps a non-nil error in ErrConfig.

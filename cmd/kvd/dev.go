@@ -30,7 +30,7 @@ type devSettings struct {
 	values       int
 	gets         int
 	callers      int
-	arena        uint64
+	memory       uint64
 	hosts        []string
 	nodeArgs     []string
 	startTimeout time.Duration
@@ -62,7 +62,7 @@ if any checksum differs.`,
 	fs.SortFlags = false
 	fs.IntVar(&s.nodes, "nodes", 3, "number of nodes: 1, 3, 5 or 7")
 	fs.IntVar(&s.shards, "shards", 8, "number of shards")
-	fs.Var(newBytes(&s.arena, 1<<30), "arena-size", "maximum registered memory per node")
+	fs.Var(newBytes(&s.memory, 0), "memory", "memory per node (default: a share of the cgroup limit or the host's memory)")
 	fs.StringSliceVar(&s.hosts, "hosts", nil, "local IP addresses, one per node (default: loopback)")
 	fs.StringArrayVar(&s.nodeArgs, "node-arg", nil, "extra argument for kvd start on every node (repeatable)")
 	fs.DurationVar(&s.startTimeout, "start-timeout", time.Minute, "how long to wait for the nodes to start")
@@ -119,8 +119,8 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 	defer cancel()
 	fmt.Fprintf(errOut, "starting %d nodes with %d shards in %s\n", s.nodes, s.shards, dir)
 	c, err := devcluster.Start(start, devcluster.Config{
-		Binary: self, Dir: dir, Nodes: s.nodes, Shards: s.shards, Hosts: s.hosts,
-		Args: append([]string{"--arena-size", fmt.Sprint(s.arena), "--shm-dir", filepath.Join(dir, "shm"), "--replication", fmt.Sprint(min(s.nodes, 3)), "--gossip-listen", "127.0.0.1:0"}, s.nodeArgs...),
+		Binary: self, Dir: dir, Nodes: s.nodes, Shards: s.shards, Hosts: s.hosts, Memory: s.memory,
+		Args: append([]string{"--shm-dir", filepath.Join(dir, "shm"), "--replication", fmt.Sprint(min(s.nodes, 3)), "--gossip-listen", "127.0.0.1:0"}, s.nodeArgs...),
 	})
 	if err != nil {
 		return err

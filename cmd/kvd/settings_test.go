@@ -37,7 +37,7 @@ func TestPrecedence(t *testing.T) {
 	require.Empty(t, unknown)
 	require.Equal(t, uint64(1), s.NodeID)
 	require.Equal(t, uint32(5), s.Shards)
-	require.Equal(t, uint64(2<<20), s.ArenaBytes)
+	require.Equal(t, uint64(2<<20), s.sizes.Arena)
 	require.Equal(t, 3*time.Second, s.TickInterval)
 	require.Equal(t, uint32(3), s.Replication)
 }

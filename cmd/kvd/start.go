@@ -9,17 +9,18 @@ import (
 	"net"
 	"net/netip"
 	"os"
-	"runtime/debug"
 	"slices"
 	"strconv"
 	"strings"
 	"time"
 
+	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
 	"github.com/kvd-io/kvd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/doctor"
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/tcp"
@@ -27,10 +28,6 @@ import (
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/storage/engine"
 )
-
-// gcPercent is the default GOGC. Values are stored off-heap, so the heap is a small part of the
-// node's memory and can be collected less often.
-const gcPercent = 400
 
 func isEngineError(err error) bool {
 	return errors.Is(err, engine.ErrCorrupt) || errors.Is(err, engine.ErrFormat)
@@ -48,7 +45,7 @@ type startSettings struct {
 	maxValue uint64
 	// replicationGiven is true if the replication factor was set explicitly.
 	replicationGiven bool
-	cache            uint64
+	sizes            memory.Settings
 	snapshotRate     uint64
 	metricsListen    string
 	transports       []string
@@ -101,7 +98,10 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"balance replicas and leaders only on kvctl rebalance; repairs and drains still run")
 	})
 	cliflags.Group(fs, "Memory", func() {
-		fs.Var(newBytes(&s.ArenaBytes, 1<<30), "arena-size", "maximum registered memory for one-sided reads")
+		fs.Var(newBytes(&s.sizes.Total, 0), "memory",
+			"total memory of the node (default: the cgroup limit, or a quarter of the host's memory)")
+		fs.Var(newBytes(&s.sizes.Arena, 0), "arena-size",
+			"maximum registered memory for one-sided reads (default: derived from --memory)")
 		fs.Var(newBytes(&s.MaxRegionBytes, 64<<20), "max-region-size", "maximum size of one registered memory region")
 		fs.BoolVar(&s.HugePages, "huge-pages", false, "use huge pages if available")
 		fs.DurationVar(&s.MemoryReuseDelay, "memory-reuse-delay", 10*time.Second,
@@ -110,7 +110,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"startup delay after a crash, while the old process's memory may still answer READs")
 	})
 	cliflags.Group(fs, "Storage", func() {
-		fs.Var(newBytes(&s.cache, 64<<20), "block-cache-size", "size of the storage engine's block cache")
+		fs.Var(newBytes(&s.sizes.BlockCache, 0), "block-cache-size",
+			"size of the storage engine's block cache (default: derived from --memory)")
 		fs.Var(newBytes(&s.maxValue, 1<<20), "max-value-bytes",
 			"size above which a value is split into chunks; must be the same on all nodes")
 		fs.DurationVar(&s.ChunkGrace, "chunk-grace", time.Minute,
@@ -223,9 +224,10 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	}
 	defer stopChaos()
 	logEffective(log, fs)
-	if os.Getenv("GOGC") == "" {
-		debug.SetGCPercent(gcPercent)
-	}
+	budget := cfg.Memory
+	heapLimit := budget.LimitHeap()
+	log.Info("memory budget", "total", humanize.IBytes(budget.Total), "arena", humanize.IBytes(budget.Arena),
+		"engine", humanize.IBytes(budget.Engine), "heap", humanize.IBytes(heapLimit))
 	// Listen first, so that a bad address fails before the node joins the cluster.
 	metrics, err := listenMetrics(s.metricsListen, log)
 	if err != nil {
@@ -235,7 +237,7 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	node, err := server.Start(ctx, cfg)
 	if ctx.Err() == nil && slices.Contains(s.transports, "verbs") {
 		// Inspect devices only after Start, which locks the data directory before opening any.
-		report := doctor.Inspect(version, s.verbs, doctor.Requirements{RequireRDMA: cfg.RequireRDMA, ArenaBytes: cfg.ArenaBytes, HugePages: cfg.HugePages})
+		report := doctor.Inspect(version, s.verbs, doctor.Requirements{RequireRDMA: cfg.RequireRDMA, ArenaBytes: budget.Arena, HugePages: cfg.HugePages})
 		report.Log(log)
 	}
 	switch {
@@ -246,6 +248,7 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 		return err
 	}
 	metrics.setNode(node)
+	memory.WatchHeap(ctx, heapLimit, node.ShedLoad)
 	return s.serve(ctx, node, metrics, log)
 }
 
@@ -336,7 +339,11 @@ func plainErrors(_ []string, a slog.Attr) slog.Attr {
 func (s *startSettings) config(log *slog.Logger) (server.Config, error) {
 	cfg := s.Config
 	cfg.Logger, cfg.Version = log, version
-	cfg.CacheBytes, cfg.MaxValueBytes = int64(s.cache), int(s.maxValue)
+	budget, err := memory.Plan(s.sizes, memory.Default(1))
+	if err != nil {
+		return cfg, usageError{err}
+	}
+	cfg.Memory, cfg.MaxValueBytes = budget, int(s.maxValue)
 	if cfg.SnapshotRate = int64(min(s.snapshotRate, math.MaxInt64)); cfg.SnapshotRate == 0 {
 		cfg.SnapshotRate = -1 // unlimited; 0 would select the default
 	}

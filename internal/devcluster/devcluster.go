@@ -22,6 +22,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/ports"
 )
 
@@ -34,6 +35,9 @@ type Config struct {
 	// Hosts lists one local IP address per node, in ID order. The default is loopback. Distinct
 	// addresses on an RDMA device give each node its own GID.
 	Hosts []string
+	// Memory is each node's memory budget in bytes. By default, the nodes and the calling process get
+	// equal shares, unless Args sets the arena size.
+	Memory uint64
 	// Args are added to every node's command line.
 	Args []string
 	// NodeArgs maps a node ID to extra arguments, which follow Args.
@@ -81,6 +85,13 @@ func Start(ctx context.Context, cfg Config) (*Cluster, error) {
 	}
 	if len(cfg.Hosts) > 0 && len(cfg.Hosts) != cfg.Nodes {
 		return nil, fmt.Errorf("devcluster: got %d hosts for %d nodes; set one per node or none", len(cfg.Hosts), cfg.Nodes)
+	}
+	setsArena := func(arg string) bool { return strings.HasPrefix(arg, "--arena-size") }
+	if cfg.Memory == 0 && !slices.ContainsFunc(cfg.Args, setsArena) {
+		cfg.Memory = memory.Default(cfg.Nodes + 1)
+	}
+	if cfg.Memory != 0 {
+		cfg.Env = append([]string{fmt.Sprint("KVD_MEMORY=", cfg.Memory)}, cfg.Env...)
 	}
 	c := &Cluster{cfg: cfg}
 	addrs, err := freeAddrs(cfg)
@@ -238,6 +249,20 @@ func (n *Node) Start(extra ...string) error {
 		close(done)
 	}()
 	return nil
+}
+
+// PeakMemory returns the peak resident set size of the running process in bytes.
+func (n *Node) PeakMemory() (uint64, error) {
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", n.PID()))
+	var kib uint64
+	if err == nil {
+		_, field, _ := strings.Cut(string(status), "VmHWM:")
+		_, err = fmt.Sscan(field, &kib)
+	}
+	if err != nil {
+		return 0, fmt.Errorf("devcluster: read the peak memory of node %d, which may have exited: %w", n.ID, err)
+	}
+	return kib << 10, nil
 }
 
 // SetBinary sets the kvd executable for future starts of this node.

@@ -41,6 +41,9 @@ type Config struct {
 	// OnSync is called with the duration of each synced log write. It must not block.
 	OnSync func(took time.Duration)
 
+	// MemTableBytes is the size of the state store's memtables. Those of the log store are half as
+	// large, up to 16 MiB. The default is 64 MiB.
+	MemTableBytes uint64
 	// LogCacheBytes limits the recent entries cached across all groups. Older entries are read from
 	// disk. The default is 64 MiB.
 	LogCacheBytes int64
@@ -80,6 +83,9 @@ func (c Config) withDefaults() Config {
 	}
 	if c.CacheBytes == 0 {
 		c.CacheBytes = 64 << 20
+	}
+	if c.MemTableBytes == 0 {
+		c.MemTableBytes = stateMemTableBytes
 	}
 	if c.LogCacheBytes == 0 {
 		c.LogCacheBytes = 64 << 20

@@ -41,7 +41,7 @@ func (e *Engine) logOptions(fs *walFS) *pebble.Options {
 	o.Unsafe.AllowMissingWALDirs = true
 	// Entries truncated before a flush never reach a table. A larger memtable catches more of them
 	// but costs memory and recovery time.
-	o.MemTableSize = logMemTableBytes
+	o.MemTableSize = min(e.cfg.MemTableBytes/2, logMemTableBytes)
 	// Absorb bursts during a flush without stalling writes. Pebble also keeps this many WAL files,
 	// plus one, for recycling.
 	o.MemTableStopWritesThreshold = 4
@@ -49,7 +49,7 @@ func (e *Engine) logOptions(fs *walFS) *pebble.Options {
 	o.L0CompactionThreshold = 8
 	o.L0CompactionFileThreshold = 1000
 	o.L0StopWritesThreshold = 1000
-	o.CacheSize = logCacheBytes + reservedMemTables*logMemTableBytes
+	o.CacheSize = logCacheBytes + reservedMemTables*int64(o.MemTableSize)
 	// Commits sync explicitly, and background writeback would compete with them.
 	o.WALBytesPerSync = 0
 	// The Raft host already batches syncs across groups.
@@ -63,13 +63,13 @@ func (e *Engine) stateOptions(fs vfs.FS) *pebble.Options {
 	o := e.commonOptions(fs, "state")
 	o.DisableWAL = true
 	// A larger memtable flushes less often but leaves more Raft log to retain and replay.
-	o.MemTableSize = stateMemTableBytes
+	o.MemTableSize = e.cfg.MemTableBytes
 	o.MemTableStopWritesThreshold = 4
 	o.L0CompactionThreshold = 4
 	o.L0CompactionFileThreshold = 500
 	o.L0StopWritesThreshold = 1000
 	o.LBaseMaxBytes = 64 << 20
-	o.CacheSize = e.cfg.CacheBytes + reservedMemTables*stateMemTableBytes
+	o.CacheSize = e.cfg.CacheBytes + reservedMemTables*int64(o.MemTableSize)
 	// Ten bits per key let 99% of lookups for absent keys skip the block read.
 	for i := range o.Levels {
 		o.Levels[i].FilterPolicy = bloom.FilterPolicy(10)

@@ -49,7 +49,7 @@ var allowed = map[string][]string{
 	"raft":           {"api/..."},
 	"server": {
 		"api/...", "raft", "rdma/...", "storage/...", "server/internal/...",
-		"internal/gossip", "internal/placement",
+		"internal/gossip", "internal/memory", "internal/placement",
 	},
 	"client":            {"api/...", "rdma/...", "storage/layout", "client/internal/..."},
 	"client/admin":      {"api/...", "client/...", "storage/layout"},
@@ -57,10 +57,11 @@ var allowed = map[string][]string{
 
 	"internal/backup":     {"api/...", "storage/layout"},
 	"internal/cliflags":   {"rdma/verbs"},
-	"internal/devcluster": {"internal/ports"},
+	"internal/devcluster": {"internal/memory", "internal/ports"},
 	"internal/doctor":     {"client/...", "rdma/..."},
 	"internal/gossip":     {"api/..."},
 	"internal/health":     {"api/...", "client/..."},
+	"internal/memory":     nil,
 	"internal/placement":  nil,
 	"internal/ports":      nil,
 	"internal/tools":      nil,

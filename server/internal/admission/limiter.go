@@ -6,6 +6,7 @@
 package admission
 
 import (
+	"context"
 	"sync"
 	"time"
 
@@ -19,6 +20,10 @@ const (
 	// requestOverhead estimates the bytes that a request holds in addition to its payload.
 	requestOverhead = 1 << 10
 	retryDelay      = 50 * time.Millisecond
+
+	// After Shed, the byte limit is divided by shedDivisor for shedPeriod.
+	shedDivisor = 16
+	shedPeriod  = 250 * time.Millisecond
 )
 
 // DefaultLimits are a node's limits for all clients together.
@@ -74,11 +79,17 @@ type Limiter struct {
 	limits  Cost
 	used    Cost
 	byToken map[string]Cost // has no zero entries
+
+	shedAt   time.Time // time of the last Shed
+	overload context.Context
+	shed     context.CancelFunc // cancels overload
 }
 
 // NewLimiter returns a Limiter with the given limits.
 func NewLimiter(limits Cost) *Limiter {
-	return &Limiter{limits: limits, byToken: map[string]Cost{}}
+	l := &Limiter{limits: limits, byToken: map[string]Cost{}}
+	l.overload, l.shed = context.WithCancel(context.Background())
+	return l
 }
 
 // Acquire charges cost to a, or fails with REASON_EXHAUSTED. It never waits. On success, the caller
@@ -90,6 +101,9 @@ func (l *Limiter) Acquire(a Account, cost Cost) (release func(), err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	limits := l.limits
+	if !l.shedAt.IsZero() && time.Since(l.shedAt) < shedPeriod {
+		limits.Bytes /= shedDivisor
+	}
 	if a.Operator {
 		limits = limits.plus(limits.div(operatorReserveDivisor))
 	}
@@ -118,6 +132,24 @@ func (l *Limiter) release(tokenID string, cost Cost) {
 	} else {
 		delete(l.byToken, tokenID)
 	}
+}
+
+// Shed responds to memory pressure. It briefly lowers the byte limit and cancels the contexts that
+// Overload has returned.
+func (l *Limiter) Shed() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.shedAt = time.Now()
+	l.shed()
+	l.overload, l.shed = context.WithCancel(context.Background())
+}
+
+// Overload returns a context that the next Shed cancels. Callers then discard the requests that
+// they have buffered but not yet charged to the limiter.
+func (l *Limiter) Overload() context.Context {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.overload
 }
 
 // SetLimits replaces the limits. Resources already acquired are unaffected.

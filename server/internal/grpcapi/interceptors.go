@@ -68,16 +68,17 @@ func (s *Server) identify(ctx context.Context, r rule) (auth.Principal, error) {
 	return auth.Principal{}, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "this method has no access rule")
 }
 
-type requestTimerKey struct{}
+// arrivedKey is the context key of a func() that lifts the limits on an arriving request.
+type arrivedKey struct{}
 
-// checkHeaders runs before gRPC buffers a request. It rejects invalid credentials, and limits how
-// long any other unauthenticated request may take to arrive.
+// checkHeaders runs before gRPC buffers a request. It rejects invalid credentials, limits how long
+// any other unauthenticated request may take to arrive, and limits the memory of large requests.
 func (s *Server) checkHeaders(ctx context.Context, info *tap.Info) (context.Context, error) {
 	r, ok := rules[info.FullMethodName]
 	if !ok {
 		return ctx, nil // rejected by gRPC or by the interceptors
 	}
-	_, err := s.authenticate(ctx, r)
+	p, err := s.authenticate(ctx, r)
 	if err != nil {
 		// gRPC retains the timer of an RPC rejected here until its deadline, so leave RPCs with a
 		// distant deadline to the interceptors.
@@ -88,15 +89,38 @@ func (s *Server) checkHeaders(ctx context.Context, info *tap.Info) (context.Cont
 	}
 	if err != nil || r.audience == anyone || r.audience == joiners {
 		ctx, cancel := context.WithCancel(ctx)
-		return context.WithValue(ctx, requestTimerKey{}, time.AfterFunc(unauthenticatedTimeout, cancel)), nil
+		timer := time.AfterFunc(unauthenticatedTimeout, cancel)
+		return context.WithValue(ctx, arrivedKey{}, func() { timer.Stop() }), nil
+	}
+	if r.sheddable {
+		ctx, cancel := context.WithCancel(ctx)
+		disarm := context.AfterFunc(s.cfg.Limiter.Overload(), cancel)
+		return onArrival(ctx, func() { disarm() }), nil
+	}
+	if r.requestBytes > 0 {
+		release, err := s.cfg.Limiter.Acquire(p.Account(), admission.Cost{Bytes: r.requestBytes})
+		if err != nil {
+			return ctx, err
+		}
+		return onArrival(ctx, release), nil
 	}
 	return ctx, nil
 }
 
-// requestReceived stops the timer started by checkHeaders and checks the size of a public request.
+// onArrival arranges for f to run once, when the request has arrived or its RPC has ended.
+func onArrival(ctx context.Context, f func()) context.Context {
+	stop := context.AfterFunc(ctx, f)
+	return context.WithValue(ctx, arrivedKey{}, func() {
+		if stop() {
+			f()
+		}
+	})
+}
+
+// requestReceived lifts the limits set by checkHeaders and checks a public request's size.
 func requestReceived(ctx context.Context, r rule, req any) error {
-	if t, ok := ctx.Value(requestTimerKey{}).(*time.Timer); ok {
-		t.Stop()
+	if arrived, ok := ctx.Value(arrivedKey{}).(func()); ok {
+		arrived()
 	}
 	if r.audience == anyone {
 		if size := proto.Size(req.(proto.Message)); size > maxUnauthenticatedBytes {

@@ -260,3 +260,48 @@ func TestUnauthenticatedRequestsAreNotBuffered(t *testing.T) {
 	f.sendPartialRequests(t, healthpb.Health_Check_FullMethodName, 24, 8<<20)
 	testutil.Eventually(t, "the partial requests to be freed", func() bool { return heapMiB() < before+64 })
 }
+
+func TestShedLoad(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, auth.ModeOff)
+		f.cfg.Life.Set(lifecycle.Serving)
+		writes, err := kvdv1.NewKVClient(f.conn).Write(t.Context())
+		require.NoError(t, err)
+		incomplete, err := f.conn.NewStream(t.Context(), &grpc.StreamDesc{ClientStreams: true}, kvdv1.KV_Put_FullMethodName)
+		require.NoError(t, err)
+		acquire := func() error {
+			_, err := f.cfg.Limiter.Acquire(admission.Account{}, admission.Cost{Bytes: admission.DefaultLimits.Bytes / 4})
+			return err
+		}
+		require.NoError(t, acquire())
+		synctest.Wait()
+
+		f.ShedLoad()
+		_, err = writes.Recv()
+		require.Equal(t, kvdv1.ErrorDetail_REASON_NOT_READY, rpcerr.ReasonOf(err))
+		require.Equal(t, codes.Canceled, status.Code(incomplete.RecvMsg(&kvdv1.WriteResponse{})))
+		require.Equal(t, kvdv1.ErrorDetail_REASON_EXHAUSTED, rpcerr.ReasonOf(acquire()))
+
+		time.Sleep(time.Second)
+		require.NoError(t, acquire())
+		require.NoError(t, f.cfg.Limiter.Overload().Err())
+	})
+}
+
+func TestChunksAreAdmittedBeforeTheyArrive(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const method = kvdv1.Uploads_PutChunk_FullMethodName
+		f := newFixture(t, auth.ModeOff)
+		f.cfg.Limiter.SetLimits(admission.Cost{Bytes: rules[method].requestBytes})
+		ctx, cancel := context.WithCancel(t.Context())
+		_, err := f.conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true}, method)
+		require.NoError(t, err)
+		require.Equal(t, kvdv1.ErrorDetail_REASON_EXHAUSTED, rpcerr.ReasonOf(f.call(t.Context(), method)))
+
+		cancel()
+		synctest.Wait()
+		require.Equal(t, kvdv1.ErrorDetail_REASON_NOT_READY, rpcerr.ReasonOf(f.call(t.Context(), method)))
+		synctest.Wait()
+		require.Zero(t, f.cfg.Limiter.InUse())
+	})
+}

@@ -4,6 +4,7 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // audience is the kind of caller that may call a method.
@@ -26,18 +27,23 @@ type rule struct {
 	duringStartup bool
 	// selfAdmitting means that the handler applies admission control, since it knows the cost.
 	selfAdmitting bool
+	// sheddable marks a unary method with large requests, which ShedLoad cancels while they arrive.
+	sheddable bool
+	// requestBytes is the expected size of a unary request. It is reserved while the request arrives,
+	// so that an overloaded node rejects it without buffering it.
+	requestBytes int64
 }
 
 var rules = map[string]rule{
 	kvdv1.KV_Get_FullMethodName:        {audience: clients, selfAdmitting: true},
 	kvdv1.KV_List_FullMethodName:       {audience: clients, selfAdmitting: true},
-	kvdv1.KV_Put_FullMethodName:        {audience: clients, selfAdmitting: true},
+	kvdv1.KV_Put_FullMethodName:        {audience: clients, selfAdmitting: true, sheddable: true},
 	kvdv1.KV_Delete_FullMethodName:     {audience: clients, selfAdmitting: true},
 	kvdv1.KV_OpenWriter_FullMethodName: {audience: clients, selfAdmitting: true},
 	kvdv1.KV_Write_FullMethodName:      {audience: clients},
 
 	kvdv1.Uploads_Begin_FullMethodName:        {audience: clients, selfAdmitting: true},
-	kvdv1.Uploads_PutChunk_FullMethodName:     {audience: clients, selfAdmitting: true},
+	kvdv1.Uploads_PutChunk_FullMethodName:     {audience: clients, selfAdmitting: true, requestBytes: layout.ChunkSize},
 	kvdv1.Uploads_Renew_FullMethodName:        {audience: clients, selfAdmitting: true},
 	kvdv1.Uploads_Abort_FullMethodName:        {audience: clients, selfAdmitting: true},
 	kvdv1.Uploads_Hold_FullMethodName:         {audience: operators},

@@ -10,6 +10,7 @@
 package grpcapi
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -56,7 +57,7 @@ const (
 	streamGrace = 500 * time.Millisecond
 )
 
-// Config configures a Server. All fields except Metrics are required.
+// Config configures a Server. All fields except Metrics and StreamWindowBytes are required.
 type Config struct {
 	Auth    *auth.Authenticator
 	Limiter *admission.Limiter
@@ -72,6 +73,9 @@ type Config struct {
 	Exporter   *session.Exporter
 	Controller *controller.Controller
 	Disk       *datadir.DiskMonitor
+
+	// StreamWindowBytes limits the unread data of a stream. The default is peer.WindowBytes.
+	StreamWindowBytes int32
 
 	// These settings are only reported, by Status and in backups.
 	Version       string
@@ -100,11 +104,12 @@ type Server struct {
 
 	// unauthenticatedLimiter keeps health watchers from using up the capacity of clients.
 	unauthenticatedLimiter *admission.Limiter
-	authLog                *slog.Logger
+	authLog, shedLog       *slog.Logger
 
 	requests     *prometheus.CounterVec
 	latency      *prometheus.HistogramVec
 	authFailures *prometheus.CounterVec
+	sheds        prometheus.Counter
 }
 
 // New returns a Server that is not yet listening.
@@ -115,6 +120,10 @@ func New(cfg Config) *Server {
 		started:                cfg.Clock.Now(),
 		unauthenticatedLimiter: admission.NewLimiter(admission.Cost{Streams: maxUnauthenticatedStreams}),
 		authLog:                logutil.RateLimited(cfg.Logger),
+		shedLog:                logutil.RateLimited(cfg.Logger),
+		sheds: metrics.NewCounter(prometheus.CounterOpts{
+			Name: "kvd_memory_pressure_total", Help: "Times the node shed client requests because its heap was nearly full.",
+		}),
 		requests: metrics.NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_rpc_total", Help: "Unary gRPC requests and streamed writes, by method and status code.",
 		}, []string{"method", "code"}),
@@ -148,7 +157,7 @@ func (s *Server) Serve(l net.Listener) {
 		// Storage is closed after Stop returns, so no handler may outlive it.
 		grpc.WaitForHandlers(true),
 		// Fixed windows disable bandwidth estimation, whose pings slow down small puts.
-		grpc.InitialWindowSize(peer.WindowBytes),
+		grpc.InitialWindowSize(cmp.Or(s.cfg.StreamWindowBytes, peer.WindowBytes)),
 		grpc.InitialConnWindowSize(peer.WindowBytes),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{
 			MinTime: 5 * time.Second, PermitWithoutStream: true,
@@ -176,6 +185,15 @@ func (s *Server) register(r grpc.ServiceRegistrar) {
 	kvdv1.RegisterOperatorServer(r, operatorService{Server: s})
 	kvdv1.RegisterPeerServer(r, peerService{Server: s})
 	kvdv1.RegisterGossipServer(r, gossipService{Server: s})
+}
+
+// ShedLoad ends all write streams and cancels the unary writes that are still arriving. gRPC buffers
+// a request before admission control sees it and has no limit across streams, so this is the only
+// way to reclaim that memory.
+func (s *Server) ShedLoad() {
+	s.sheds.Inc()
+	s.shedLog.Warn("heap is nearly full; shedding client requests (raise --memory if this persists)")
+	s.cfg.Limiter.Shed()
 }
 
 // Drain stops accepting connections and waits briefly for open streams to end. Some, such as health

@@ -45,9 +45,11 @@ type writeStream struct {
 	}
 }
 
-// Write serves a stream of writes. On shutdown the stream ends with REASON_NOT_READY after the
-// result of every executed write has been sent, so a write without a result had no effect.
+// Write serves a stream of writes. On shutdown or under memory pressure, the stream ends with
+// REASON_NOT_READY after the result of every executed write has been sent, so a write without a
+// result had no effect.
 func (s kvService) Write(stream kvdv1.KV_WriteServer) error {
+	overload := s.cfg.Limiter.Overload()
 	// The header lets the client distinguish a stream that never started from one that broke.
 	if err := stream.SendHeader(nil); err != nil {
 		return err
@@ -64,6 +66,9 @@ func (s kvService) Write(stream kvdv1.KV_WriteServer) error {
 		w.end(context.Cause(stream.Context())) // the client left or its token became invalid
 	case <-s.cfg.Life.Stopping(): // returning unblocks the goroutine in Recv
 		w.end(rpcerr.ErrShuttingDown)
+	case <-overload.Done():
+		w.end(rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 250*time.Millisecond,
+			"node is low on memory; retry later"))
 	}
 	<-w.drained
 	w.sendMu.Lock() // wait for the last result to be sent

@@ -3,6 +3,7 @@ package peer
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -13,8 +14,8 @@ import (
 )
 
 const (
-	// maxQueueBytes bounds the messages queued for one peer. An empty queue accepts any size.
-	maxQueueBytes = 64 << 20
+	// defaultQueueBytes is the default of Config.QueueBytes.
+	defaultQueueBytes = 128 << 20
 	// maxBatchBytes is the size at which a batch takes no further messages.
 	maxBatchBytes = 4 << 20
 	// messageOverhead is the estimated framing of one message, in bytes.
@@ -53,11 +54,19 @@ func (l *link) setHeartbeat(hb raft.NodeHeartbeat) {
 	notify(l.wake)
 }
 
-// enqueue appends msgs to the queue. It returns false if they do not fit.
-func (l *link) enqueue(msgs []raft.GroupMessage) bool {
+// enqueue appends msgs to the queue and returns the number that it dropped. Messages with entries
+// are dropped once the queue holds limit bytes. Others may fill it to twice that, so that bulk data
+// cannot displace heartbeats, votes and acknowledgments.
+func (l *link) enqueue(msgs []raft.GroupMessage, limit int) (dropped int) {
+	l.mu.Lock()
+	queued := l.mu.bytes
+	l.mu.Unlock()
 	encoded := make([]*kvdv1.GroupMessage, 0, len(msgs))
 	size := 0
 	for _, m := range msgs {
+		if n := queued + size; n >= 2*limit || n >= limit && len(m.Message.GetEntries()) > 0 {
+			continue
+		}
 		b, err := proto.Marshal(m.Message)
 		if err != nil {
 			panic(fmt.Sprintf("peer: encode raft message: %v", err))
@@ -66,17 +75,11 @@ func (l *link) enqueue(msgs []raft.GroupMessage) bool {
 		encoded = append(encoded, &kvdv1.GroupMessage{Group: uint64(m.Group), Message: b, Quiesce: m.Quiesce})
 	}
 	l.mu.Lock()
-	full := l.mu.bytes+size > maxQueueBytes && l.mu.bytes > 0
-	if !full {
-		l.mu.queue = append(l.mu.queue, encoded...)
-		l.mu.bytes += size
-	}
+	l.mu.queue = append(l.mu.queue, encoded...)
+	l.mu.bytes += size
 	l.mu.Unlock()
-	if full {
-		return false
-	}
 	notify(l.wake)
-	return true
+	return len(msgs) - len(encoded)
 }
 
 // take removes the next batch from the queue. It returns nil if there is nothing to send.
@@ -91,8 +94,9 @@ func (l *link) take() *kvdv1.RaftBatch {
 	if n == 0 && l.mu.heartbeat == nil {
 		return nil
 	}
-	batch := &kvdv1.RaftBatch{Messages: l.mu.queue[:n:n], Heartbeat: l.mu.heartbeat}
+	batch := &kvdv1.RaftBatch{Messages: slices.Clone(l.mu.queue[:n]), Heartbeat: l.mu.heartbeat}
 	l.mu.heartbeat = nil
+	clear(l.mu.queue[:n]) // the array would otherwise keep sent messages alive
 	l.mu.queue = l.mu.queue[n:]
 	l.mu.bytes -= size
 	if len(l.mu.queue) == 0 {

@@ -15,14 +15,16 @@ func TestLinkQueue(t *testing.T) {
 	message := func(group uint64, size int) raft.GroupMessage {
 		return raft.GroupMessage{Group: raft.GroupID(group), Message: &raftpb.Message{Context: make([]byte, size)}}
 	}
-	require.True(t, l.enqueue([]raft.GroupMessage{message(1, maxQueueBytes+1)}),
-		"an empty queue accepts an oversized message")
-	require.False(t, l.enqueue([]raft.GroupMessage{message(2, 1)}))
-	require.Len(t, l.take().GetMessages(), 1)
+	const limit = 1000
+	entries := raft.GroupMessage{Message: &raftpb.Message{Entries: []*raftpb.Entry{{Data: make([]byte, limit+1)}}}}
+	require.Equal(t, 1, l.enqueue([]raft.GroupMessage{entries, entries}, limit), "only the first append fits")
+	require.Zero(t, l.enqueue([]raft.GroupMessage{message(1, limit)}, limit), "other messages have a reserve")
+	require.Equal(t, 1, l.enqueue([]raft.GroupMessage{message(2, 1)}, limit))
+	require.Len(t, l.take().GetMessages(), 2)
 	require.Nil(t, l.take())
 	require.Zero(t, l.mu.bytes)
 	for i := range uint64(10) {
-		require.True(t, l.enqueue([]raft.GroupMessage{message(i, maxBatchBytes/3)}))
+		require.Zero(t, l.enqueue([]raft.GroupMessage{message(i, maxBatchBytes/3)}, defaultQueueBytes))
 	}
 	for next, want := uint64(0), []int{3, 3, 3, 1}; len(want) > 0; want = want[1:] {
 		batch := l.take().GetMessages()
@@ -33,7 +35,7 @@ func TestLinkQueue(t *testing.T) {
 		}
 	}
 	require.Zero(t, l.mu.bytes)
-	require.True(t, l.enqueue([]raft.GroupMessage{message(1, 1)}))
+	require.Zero(t, l.enqueue([]raft.GroupMessage{message(1, 1)}, defaultQueueBytes))
 	l.clear()
 	require.Nil(t, l.take())
 	require.Len(t, l.wake, 1)
@@ -45,9 +47,9 @@ func TestLinkHeartbeat(t *testing.T) {
 	l := newLink(2)
 	p.mu.links = map[raft.NodeID]*link{2: l}
 	for i := range 3 {
-		require.True(t, l.enqueue([]raft.GroupMessage{{
+		require.Zero(t, l.enqueue([]raft.GroupMessage{{
 			Group: 1, Message: &raftpb.Message{Context: make([]byte, maxBatchBytes)}, Quiesce: uint64(i),
-		}}))
+		}}, defaultQueueBytes))
 	}
 	p.SendHeartbeat(2, raft.NodeHeartbeat{Boot: 6})
 	p.SendHeartbeat(2, raft.NodeHeartbeat{Boot: 7})

@@ -9,10 +9,12 @@
 package peer
 
 import (
+	"cmp"
 	"context"
 	"log/slog"
 	"net"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -46,6 +48,9 @@ type Config struct {
 	// DialNode, if set, replaces ConnTo. The simulator uses it to bypass gRPC's transport.
 	DialNode func(raft.NodeID) (grpc.ClientConnInterface, error)
 
+	// QueueBytes is divided equally among the send queues of all peers. The default is 128 MiB.
+	QueueBytes int
+
 	Logger  *slog.Logger
 	Metrics prometheus.Registerer
 }
@@ -55,6 +60,8 @@ type Config struct {
 type Transport struct {
 	cfg     Config
 	dropped prometheus.Counter
+	// linkBytes is each link's share of Config.QueueBytes.
+	linkBytes atomic.Int64
 
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -88,6 +95,7 @@ func (t *Transport) link(id raft.NodeID) *link {
 	if t.mu.links[id] == nil && !t.mu.closed {
 		l := newLink(id)
 		t.mu.links[id] = l
+		t.linkBytes.Store(int64(max(cmp.Or(t.cfg.QueueBytes, defaultQueueBytes)/len(t.mu.links), maxBatchBytes)))
 		t.wg.Go(func() { t.run(t.ctx, l) })
 	}
 	return t.mu.links[id]
@@ -99,8 +107,12 @@ func (t *Transport) Connect(id raft.NodeID) { t.link(id) }
 
 // Send queues messages for a node, or drops them if its queue is full.
 func (t *Transport) Send(to raft.NodeID, msgs []raft.GroupMessage) {
-	if l := t.link(to); l != nil && !l.enqueue(msgs) {
-		t.dropped.Add(float64(len(msgs)))
+	l := t.link(to)
+	if l == nil {
+		return
+	}
+	if dropped := l.enqueue(msgs, int(t.linkBytes.Load())); dropped > 0 {
+		t.dropped.Add(float64(dropped))
 		t.cfg.OnUnreachable(to)
 	}
 }

@@ -130,7 +130,7 @@ func (e *Exporter) checkRDMA(unsupported []error) error {
 		switch {
 		case err == nil:
 		case cfg.RequireRDMA:
-			return fmt.Errorf("RDMA is required, but %s cannot register the %s arena: %w",
+			return fmt.Errorf("RDMA is required, but %s cannot register the %s arena (sized by --memory or --arena-size): %w",
 				t.name, humanize.IBytes(cfg.ArenaBytes), err)
 		default:
 			e.cfg.Logger.Warn("cannot register the entire arena; the rest will be read over other transports",

@@ -1,0 +1,113 @@
+// Package memory divides a node's memory budget among its components and holds the Go heap to its
+// share. See docs/adr/0011-memory-budget.md.
+package memory
+
+import (
+	"cmp"
+	"fmt"
+
+	"github.com/KimMachineGun/automemlimit/memlimit"
+	"github.com/dustin/go-humanize"
+)
+
+const (
+	mib = 1 << 20
+
+	// Min is the smallest budget, in bytes.
+	Min = 512 * mib
+	// minArena is the least that other settings must leave for an arena of unspecified size.
+	minArena = 16 * mib
+)
+
+// Budget holds a node's memory limits in bytes.
+type Budget struct {
+	// Total is at least Arena + Engine + Heap + Reserve.
+	Total uint64
+	// Arena is the registered memory for one-sided reads.
+	Arena uint64
+	// Engine is the peak size of the memtables and block caches of both stores.
+	Engine uint64
+	// Heap is the memory managed by the Go runtime.
+	Heap uint64
+	// Reserve covers the executable, page tables, socket buffers and a minimal page cache.
+	Reserve uint64
+
+	// MemTable and BlockCache are the state store's settings that result in Engine.
+	MemTable, BlockCache uint64
+}
+
+// buffers is the part of the heap that queues and caches divide. Longer queues would only add latency.
+func (b Budget) buffers() uint64 { return min(b.Heap, 2048*mib) }
+
+// Requests limits the payloads of client requests in flight. Each is held up to three times.
+func (b Budget) Requests() uint64 { return b.buffers() / 8 }
+
+// PeerQueues limits the messages queued for all peers together.
+func (b Budget) PeerQueues() uint64 { return b.buffers() / 4 }
+
+// RaftBacklog limits the log entries that wait to be written or applied.
+func (b Budget) RaftBacklog() uint64 { return b.buffers() / 4 }
+
+// LogCache limits the cache of recent log entries.
+func (b Budget) LogCache() uint64 { return b.buffers() / 16 }
+
+// StreamWindow limits the unread data of one incoming gRPC stream.
+func (b Budget) StreamWindow() uint64 { return min(b.Heap/256, 16*mib) }
+
+// Settings are the sizes that the user chose, in bytes. Plan derives those that are zero.
+type Settings struct {
+	Total, Arena, BlockCache uint64
+}
+
+// Plan divides s.Total, or defaultTotal if that is zero. The arena gets what the other components
+// leave. An explicit arena size must fit an explicit total, but resizes the default one.
+func Plan(s Settings, defaultTotal uint64) (Budget, error) {
+	total := cmp.Or(s.Total, defaultTotal)
+	if total < Min {
+		return Budget{}, fmt.Errorf("--memory %s must be at least %s", humanize.IBytes(total), humanize.IBytes(Min))
+	}
+	// The share of the engine and the heap shrinks as the budget grows, down to the 1/16 that the
+	// allocator's metadata needs for an arena full of the smallest objects.
+	working := min(224*mib+total/10, 2048*mib+total/16)
+	b := Budget{Total: total, Reserve: 64*mib + total/64}
+	b.MemTable = min((working-192*mib)/16/mib, 64) * mib
+	b.BlockCache = cmp.Or(s.BlockCache, 2*b.MemTable)
+	b.Engine = engineBytes(b.MemTable, b.BlockCache)
+	b.Heap = working - engineBytes(b.MemTable, 2*b.MemTable)
+
+	overhead := b.Engine + b.Heap + b.Reserve
+	if s.Total == 0 && s.Arena != 0 {
+		b.Total = overhead + s.Arena
+	}
+	if arena := cmp.Or(s.Arena, minArena); overhead > b.Total || arena > b.Total-overhead {
+		return Budget{}, fmt.Errorf("--memory %s cannot hold an arena of %s and the %s that the rest of the node needs; "+
+			"raise it, or lower --arena-size or --block-cache-size",
+			humanize.IBytes(total), humanize.IBytes(arena), humanize.IBytes(overhead))
+	}
+	b.Arena = cmp.Or(s.Arena, (b.Total-overhead)&^(2*mib-1)) // whole huge pages
+	return b, nil
+}
+
+// engineBytes returns the peak memory of the stores as storage/engine configures them. A store
+// normally has three memtables. Up to two more displace cached blocks while flushes lag.
+func engineBytes(memTable, blockCache uint64) uint64 {
+	store := func(memTable, cache uint64) uint64 { return 3*memTable + max(cache, 2*memTable) }
+	return store(memTable, blockCache) + store(min(memTable/2, 16*mib), 8*mib)
+}
+
+// Default returns the default budget for each of n processes that share this process's cgroup.
+func Default(n int) uint64 {
+	// Both return 0 if there is no limit or the platform does not report one.
+	cgroup, _ := memlimit.FromCgroup()
+	host, _ := memlimit.FromSystem()
+	return defaultTotal(cgroup, host, uint64(n))
+}
+
+// defaultTotal treats a cgroup limit as memory set aside for kvd, unless it covers nearly the whole
+// host. A host is assumed to be shared with training jobs, the page cache or other nodes.
+func defaultTotal(cgroup, host, n uint64) uint64 {
+	if cgroup != 0 && cgroup < host/10*9 {
+		return max(cgroup/n, Min)
+	}
+	return max(host/max(n, 4), Min)
+}

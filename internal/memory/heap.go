@@ -1,0 +1,61 @@
+package memory
+
+import (
+	"context"
+	"os"
+	"runtime"
+	"runtime/debug"
+	"runtime/metrics"
+	"slices"
+
+	"google.golang.org/grpc/experimental"
+	"google.golang.org/grpc/mem"
+)
+
+// gcPercent is the default GOGC. Collections can be rare because the memory limit caps the heap.
+const gcPercent = 400
+
+// LimitHeap configures the garbage collector of this process and returns its memory limit in bytes.
+// GOGC and GOMEMLIMIT take precedence.
+func (b Budget) LimitHeap() uint64 {
+	if os.Getenv("GOGC") == "" {
+		debug.SetGCPercent(gcPercent)
+	}
+	if os.Getenv("GOMEMLIMIT") == "" {
+		limit := b.Heap
+		info, ok := debug.ReadBuildInfo()
+		if ok && slices.Contains(info.Settings, debug.BuildSetting{Key: "CGO_ENABLED", Value: "0"}) {
+			limit += b.Engine // without cgo, Pebble allocates from the Go heap
+		}
+		debug.SetMemoryLimit(int64(limit))
+	}
+	return uint64(debug.SetMemoryLimit(-1))
+}
+
+// WatchHeap calls onPressure whenever a garbage collection finds that live objects fill most of
+// limit, until ctx is done. The runtime's limit is soft: only the application can free those
+// objects. onPressure must not block.
+func WatchHeap(ctx context.Context, limit uint64, onPressure func()) {
+	// The cleanup of an unreachable object runs after the next collection, so no polling is needed.
+	runtime.AddCleanup(new(*byte), func(struct{}) {
+		if ctx.Err() != nil {
+			return
+		}
+		WatchHeap(ctx, limit, onPressure)
+		live := []metrics.Sample{{Name: "/gc/heap/live:bytes"}}
+		metrics.Read(live)
+		if live[0].Value.Uint64() > limit/8*7 {
+			onPressure()
+		}
+	}, struct{}{})
+}
+
+// UseFineBufferPool replaces gRPC's buffer pool, which gives every message above 32 KiB a buffer of
+// at least 1 MiB. It must be called before any other use of gRPC in the process.
+func UseFineBufferPool() {
+	pool, err := mem.NewBinaryTieredBufferPool(8, 12, 14, 15, 16, 17, 18, 19, 20, 21, 22)
+	if err != nil {
+		panic(err) // the sizes are constant
+	}
+	experimental.SetDefaultBufferPool(pool)
+}

@@ -1,0 +1,72 @@
+package memory
+
+import (
+	"math"
+	"runtime"
+	"sync/atomic"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
+)
+
+const gib = 1 << 30
+
+func TestPlanUsesTheWholeBudget(t *testing.T) {
+	for total := uint64(Min); total <= 4096*gib; total += Min + total/gib/8*gib {
+		b, err := Plan(Settings{Total: total}, Min)
+		require.NoError(t, err)
+		sum := b.Arena + b.Engine + b.Heap + b.Reserve
+		require.LessOrEqual(t, sum, total)
+		require.Less(t, total-sum, uint64(2*mib))
+		require.Greater(t, b.Heap, uint64(200*mib))
+		if total >= gib {
+			require.GreaterOrEqual(t, b.Arena, total*6/10)
+		}
+	}
+}
+
+func TestPlanWithExplicitSizes(t *testing.T) {
+	base, err := Plan(Settings{}, gib)
+	require.NoError(t, err)
+
+	b, err := Plan(Settings{BlockCache: base.BlockCache + 100*mib}, gib)
+	require.NoError(t, err)
+	require.Equal(t, base.Arena-100*mib, b.Arena)
+
+	b, err = Plan(Settings{Arena: 8 * gib}, gib)
+	require.NoError(t, err)
+	require.Equal(t, 8*gib+base.Engine+base.Heap+base.Reserve, b.Total)
+
+	for _, s := range []Settings{{Total: Min - 1}, {Total: gib, Arena: gib}, {BlockCache: gib}, {Arena: math.MaxUint64}} {
+		_, err := Plan(s, gib)
+		require.ErrorContains(t, err, "--memory", "%+v", s)
+	}
+}
+
+func TestDefaultTotal(t *testing.T) {
+	for name, tc := range map[string]struct{ cgroup, host, n, want uint64 }{
+		"host":                     {0, 24 * gib, 1, 6 * gib},
+		"crowded host":             {0, 24 * gib, 8, 3 * gib},
+		"container":                {16 * gib, 24 * gib, 1, 16 * gib},
+		"shared container":         {4 * gib, 24 * gib, 4, gib},
+		"limit near the host size": {23 * gib, 24 * gib, 1, 6 * gib},
+		"unknown":                  {0, 0, 1, Min},
+	} {
+		require.Equal(t, tc.want, defaultTotal(tc.cgroup, tc.host, tc.n), name)
+	}
+}
+
+func TestWatchHeap(t *testing.T) {
+	var low, high atomic.Int32
+	WatchHeap(t.Context(), 16*mib, func() { low.Add(1) })
+	WatchHeap(t.Context(), gib, func() { high.Add(1) })
+	live := make([]byte, 16*mib)
+	testutil.Eventually(t, "repeated reports of pressure", func() bool {
+		runtime.GC()
+		return low.Load() >= 3
+	})
+	runtime.KeepAlive(live)
+	require.Zero(t, high.Load())
+}

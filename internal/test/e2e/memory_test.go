@@ -1,0 +1,61 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"crypto/rand"
+	"fmt"
+	"os"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/devcluster"
+)
+
+// A node stays within its budget and completes every request, even if the requests in flight
+// together exceed the budget.
+func TestMemoryBudget(t *testing.T) {
+	if os.Getenv("KVD_E2E_RACE") == "1" || inGuest() {
+		t.Skip("the race detector multiplies memory use, and the guest has too little")
+	}
+	const budget, values = 640 << 20, 800
+	c := newCluster(t, devcluster.Config{
+		Nodes: 1, Shards: 8, Memory: budget, Args: []string{"--replication", "1", "--arena-size", "256MiB"},
+	})
+	clients := make([]*client.Client, 50)
+	for i := range clients {
+		clients[i] = c.dial(t, overTransport(client.TransportGRPC))
+	}
+	ctx, cancel := withTimeout(5 * time.Minute)
+	defer cancel()
+	run := func(name string, callers int, op func(*client.Client, []byte) error) {
+		var g errgroup.Group
+		g.SetLimit(callers)
+		start := time.Now()
+		for i := range values {
+			g.Go(func() error { return op(clients[i%len(clients)], fmt.Append(nil, i)) })
+		}
+		require.NoError(t, g.Wait(), name)
+		peak, err := c.Node(1).PeakMemory()
+		require.NoError(t, err)
+		t.Logf("%s with %d callers: peak %d MiB after %v", name, callers, peak>>20, time.Since(start))
+		assert.Less(t, peak, uint64(budget), name)
+	}
+	value := make([]byte, 1<<20)
+	_, _ = rand.Read(value)
+	put := func(cl *client.Client, key []byte) error {
+		_, err := cl.Put(ctx, key, value)
+		return err
+	}
+	run("put", 16, put)
+	run("put", values, put)
+	run("get", values, func(cl *client.Client, key []byte) error {
+		_, err := cl.Get(ctx, key)
+		return err
+	})
+}
