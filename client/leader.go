@@ -43,13 +43,13 @@ func (l *leaderCall) run(ctx context.Context, f rpcFunc) error {
 			l.sh.hint.CompareAndSwap(l.lastNode, 0) // the next call should try another node
 			continue
 		}
-		if delay := conn.RetryAfter(err); delay > 0 && errors.Is(err, ErrExhausted) {
+		if conn.Overloaded(err) {
 			// The node is applying backpressure, so the route is still valid.
-			l.c.pauseFor(ctx, delay+backoff.Next())
+			l.c.pauseFor(ctx, conn.RetryAfter(err)+backoff.Next())
 			continue
 		}
 		if l.c.permanent(err) || errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, ErrReadOnly) ||
-			errors.Is(err, ErrExhausted) && !conn.Overloaded(err) {
+			errors.Is(err, ErrExhausted) {
 			return fmt.Errorf("%s: %w", l.op, err)
 		}
 		l.tries++
