@@ -6,7 +6,6 @@ import (
 	"runtime"
 	"runtime/debug"
 	"runtime/metrics"
-	"slices"
 
 	"google.golang.org/grpc/experimental"
 	"google.golang.org/grpc/mem"
@@ -15,17 +14,17 @@ import (
 // gcPercent is the default GOGC. Collections can be rare because the memory limit caps the heap.
 const gcPercent = 400
 
-// LimitHeap configures the garbage collector of this process and returns its memory limit in bytes.
+// LimitHeap configures this process's allocators and returns the Go runtime's memory limit in bytes.
 // GOGC and GOMEMLIMIT take precedence.
 func (b Budget) LimitHeap() uint64 {
+	tuneMalloc()
 	if os.Getenv("GOGC") == "" {
 		debug.SetGCPercent(gcPercent)
 	}
 	if os.Getenv("GOMEMLIMIT") == "" {
 		limit := b.Heap
-		info, ok := debug.ReadBuildInfo()
-		if ok && slices.Contains(info.Settings, debug.BuildSetting{Key: "CGO_ENABLED", Value: "0"}) {
-			limit += b.Engine // without cgo, Pebble allocates from the Go heap
+		if engineOnHeap {
+			limit += b.Engine
 		}
 		debug.SetMemoryLimit(int64(limit))
 	}

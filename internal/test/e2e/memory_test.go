@@ -4,6 +4,7 @@ package e2e
 
 import (
 	"crypto/rand"
+	"errors"
 	"fmt"
 	"os"
 	"testing"
@@ -54,6 +55,17 @@ func TestMemoryBudget(t *testing.T) {
 	}
 	run("put", 16, put)
 	run("put", values, put)
+	// Small values go through Pebble, whose memory is outside the Go heap.
+	run("small put", 16, func(cl *client.Client, prefix []byte) (err error) {
+		entries := make([]client.Entry, 32)
+		for i := range entries {
+			entries[i] = client.Entry{Key: fmt.Appendf(nil, "%s/%d", prefix, i), Value: value[:7<<10]}
+		}
+		for _, r := range cl.PutMany(ctx, entries) {
+			err = errors.Join(err, r.Err)
+		}
+		return err
+	})
 	run("get", values, func(cl *client.Client, key []byte) error {
 		_, err := cl.Get(ctx, key)
 		return err

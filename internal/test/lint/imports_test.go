@@ -125,7 +125,7 @@ func TestImports(t *testing.T) {
 		for _, spec := range f.Imports {
 			imported := strings.Trim(spec.Path.Value, `"`)
 			if imported == "C" {
-				assert.Equal(t, "rdma/verbs/ibv", path.Dir(file), "cgo is confined to one package")
+				assert.Contains(t, []string{"rdma/verbs/ibv", "internal/memory"}, path.Dir(file), "unexpected use of cgo")
 			}
 			if to, ok := strings.CutPrefix(imported, modulePrefix); ok {
 				checked++

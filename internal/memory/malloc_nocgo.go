@@ -1,0 +1,7 @@
+//go:build !cgo
+
+package memory
+
+const engineOnHeap = true
+
+func tuneMalloc() {}
