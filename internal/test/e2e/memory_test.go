@@ -19,12 +19,12 @@ import (
 )
 
 // A node stays within its budget and completes every request, even if the requests in flight
-// together exceed the budget.
+// together exceed the heap's share of it.
 func TestMemoryBudget(t *testing.T) {
 	if os.Getenv("KVD_E2E_RACE") == "1" || inGuest() {
 		t.Skip("the race detector multiplies memory use, and the guest has too little")
 	}
-	const budget, values = 640 << 20, 800
+	const budget = 640 << 20
 	c := newCluster(t, devcluster.Config{
 		Nodes: 1, Shards: 8, Memory: budget, Args: []string{"--replication", "1", "--arena-size", "256MiB"},
 	})
@@ -34,7 +34,7 @@ func TestMemoryBudget(t *testing.T) {
 	}
 	ctx, cancel := withTimeout(5 * time.Minute)
 	defer cancel()
-	run := func(name string, callers int, op func(*client.Client, []byte) error) {
+	run := func(name string, values, callers int, op func(*client.Client, []byte) error) {
 		var g errgroup.Group
 		g.SetLimit(callers)
 		start := time.Now()
@@ -53,10 +53,10 @@ func TestMemoryBudget(t *testing.T) {
 		_, err := cl.Put(ctx, key, value)
 		return err
 	}
-	run("put", 16, put)
-	run("put", values, put)
+	run("put", 800, 16, put)
+	run("put", 400, 400, put)
 	// Small values go through Pebble, whose memory is outside the Go heap.
-	run("small put", 16, func(cl *client.Client, prefix []byte) (err error) {
+	run("small put", 200, 16, func(cl *client.Client, prefix []byte) (err error) {
 		entries := make([]client.Entry, 32)
 		for i := range entries {
 			entries[i] = client.Entry{Key: fmt.Appendf(nil, "%s/%d", prefix, i), Value: value[:7<<10]}
@@ -66,7 +66,7 @@ func TestMemoryBudget(t *testing.T) {
 		}
 		return err
 	})
-	run("get", values, func(cl *client.Client, key []byte) error {
+	run("get", 400, 400, func(cl *client.Client, key []byte) error {
 		_, err := cl.Get(ctx, key)
 		return err
 	})

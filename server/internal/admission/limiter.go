@@ -21,9 +21,10 @@ const (
 	requestOverhead = 1 << 10
 	retryDelay      = 50 * time.Millisecond
 
-	// After Shed, the byte limit is divided by shedDivisor for shedPeriod.
-	shedDivisor = 16
-	shedPeriod  = 250 * time.Millisecond
+	// After Shed, requests above shedMinBytes get a fraction of the byte limit for shedPeriod.
+	shedMinBytes = 4 << 10
+	shedDivisor  = 16
+	shedPeriod   = 250 * time.Millisecond
 )
 
 // DefaultLimits are a node's limits for all clients together.
@@ -101,7 +102,7 @@ func (l *Limiter) Acquire(a Account, cost Cost) (release func(), err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	limits := l.limits
-	if !l.shedAt.IsZero() && time.Since(l.shedAt) < shedPeriod {
+	if cost.Bytes > shedMinBytes && time.Since(l.shedAt) < shedPeriod {
 		limits.Bytes /= shedDivisor
 	}
 	if a.Operator {

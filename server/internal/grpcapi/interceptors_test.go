@@ -281,6 +281,8 @@ func TestShedLoad(t *testing.T) {
 		require.Equal(t, kvdv1.ErrorDetail_REASON_NOT_READY, rpcerr.ReasonOf(err))
 		require.Equal(t, codes.Canceled, status.Code(incomplete.RecvMsg(&kvdv1.WriteResponse{})))
 		require.Equal(t, kvdv1.ErrorDetail_REASON_EXHAUSTED, rpcerr.ReasonOf(acquire()))
+		_, err = f.cfg.Limiter.Acquire(admission.Account{}, admission.Request(0))
+		require.NoError(t, err, "small requests must still be admitted")
 
 		time.Sleep(time.Second)
 		require.NoError(t, acquire())
