@@ -37,7 +37,8 @@ type Client struct {
 	scheduler batchScheduler
 	inflight  singleflight.Group // deduplicates concurrent metadata requests
 	writes    *writer.Streams
-	getPool   sync.Pool // of *getState
+	bulk      *writer.Window // shared by PutMany and all Writers
+	getPool   sync.Pool      // of *getState
 
 	membersMu sync.Mutex // serializes membership updates
 	members   membership // guarded by membersMu

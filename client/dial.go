@@ -41,6 +41,7 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 	}
 	c := &Client{cfg: cfg, steady: clock.NewSteady(cfg.Clock), pool: p, cache: loccache.New(cfg.CacheEntries)}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
+	c.bulk = writer.NewWindow()
 	c.writes = writer.NewStreams(c.ctx, &c.tasks, cfg.Jitter)
 	c.getPool.New = func() any { return newGetState(c) }
 	c.nodes.Store(&map[uint64]*node{})

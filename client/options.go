@@ -42,6 +42,7 @@ type WriteOption struct {
 	ifVersion uint64
 	ttl       time.Duration
 	noWriter  bool
+	bulk      bool // the write waits for Client.bulk
 }
 
 // IfAbsent makes a put fail with [ErrConflict] if the key exists.

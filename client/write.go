@@ -45,7 +45,15 @@ func (c *Client) put(ctx context.Context, key, value []byte, manifest bool, o Wr
 	}
 	w := c.newWrite("put", key, o)
 	w.frame.Op, w.stamp = &kvdv1.WriteFrame_Put{Put: req}, &req.Writer
-	return w.run(ctx)
+	if !o.bulk || manifest {
+		return w.run(ctx)
+	}
+	var version uint64
+	err := c.bulk.Do(ctx, len(value), func() (err error) {
+		version, err = w.run(ctx)
+		return err
+	})
+	return version, err
 }
 
 // Delete removes a key and returns the version of the deletion. It returns [ErrNotFound] if the key
@@ -75,6 +83,7 @@ func mergeWriteOptions(opts []WriteOption) (WriteOption, error) {
 	for _, p := range opts {
 		o.ifAbsent = o.ifAbsent || p.ifAbsent
 		o.ifVersion = max(o.ifVersion, p.ifVersion)
+		o.bulk = o.bulk || p.bulk
 		o.noWriter = o.noWriter || p.noWriter
 		if p.ttl != 0 {
 			o.ttl = p.ttl

@@ -13,7 +13,7 @@ import (
 // share each log sync among many writes.
 const (
 	maxBatchWrites = 256
-	maxBatchBytes  = 24 << 20
+	maxBatchBytes  = 32 << 20
 )
 
 // Entry is a key and the value to store under it.
@@ -34,6 +34,7 @@ type WriteResult struct {
 // PutMany bounds the data in flight and waits for overloaded nodes, so a batch may have any size.
 // If ctx has no deadline, Config.CallTimeout applies to each write.
 func (c *Client) PutMany(ctx context.Context, entries []Entry, opts ...WriteOption) []WriteResult {
+	opts = append([]WriteOption{{bulk: true}}, opts...)
 	return c.writeMany(ctx, entries, func(e Entry) (uint64, error) { return c.Put(ctx, e.Key, e.Value, opts...) })
 }
 

@@ -42,6 +42,7 @@ func (c *Client) Create(ctx context.Context, key []byte, opts ...WriteOption) (*
 	if err != nil {
 		return nil, fmt.Errorf("put: %w", err)
 	}
+	o.bulk = true
 	return &Writer{c: c, ctx: ctx, key: bytes.Clone(key), opt: o}, nil
 }
 
@@ -87,7 +88,13 @@ func (c *Client) callForUpload(ctx context.Context, key []byte, rpc upload.RPC) 
 	_, sh := c.cluster().hashKey(key)
 	// Requests queue behind a window of chunks, so start with a longer timeout per attempt.
 	call := leaderCall{c: c, sh: sh, op: "put", timeouts: 1}
-	return call.run(ctx, func(ctx context.Context, _ *node, r *conn.Remote) error { return rpc(ctx, r) })
+	run := func() error {
+		return call.run(ctx, func(ctx context.Context, _ *node, r *conn.Remote) error { return rpc(ctx, r) })
+	}
+	if !layout.IsChunkKey(key) {
+		return run()
+	}
+	return c.bulk.Do(ctx, min(c.inlineLimit(), layout.ChunkSize), run)
 }
 
 // ReadFrom implements [io.ReaderFrom]. An error from r aborts the Writer, so that a truncated value

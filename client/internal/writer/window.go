@@ -1,0 +1,86 @@
+package writer
+
+import (
+	"context"
+	"sync"
+	"time"
+)
+
+const (
+	minWindowBytes     = 2 << 20
+	initialWindowBytes = 4 << 20
+	maxWindowBytes     = 32 << 20
+	// targetLatency is well below the default timeouts of an attempt and of a Raft election.
+	targetLatency = 400 * time.Millisecond
+)
+
+// Window is congestion control for bulk writes. It limits the bytes in flight to what the cluster
+// completes within targetLatency. With a fixed limit, writes to a slow cluster time out while
+// queued, and their retries slow it down further. A Window is safe for concurrent use.
+type Window struct {
+	turn  chan struct{} // held by the write at the head of the queue
+	freed chan struct{} // wakes that write
+
+	mu          sync.Mutex
+	used, limit int
+}
+
+// NewWindow returns an empty Window.
+func NewWindow() *Window {
+	return &Window{turn: make(chan struct{}, 1), freed: make(chan struct{}, 1), limit: initialWindowBytes}
+}
+
+// Do calls write, which sends size bytes, once the window has space or ctx is done. In the latter
+// case write is expected to fail without sending anything.
+func (w *Window) Do(ctx context.Context, size int, write func() error) error {
+	if !w.acquire(ctx, size) {
+		return write()
+	}
+	start := time.Now()
+	err := write()
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	switch {
+	case err != nil: // the latency of a failure says nothing about throughput
+	case time.Since(start) > targetLatency:
+		w.limit = max(w.limit-size/2, minWindowBytes)
+	case w.used > w.limit/2: // grow only while the limit is being tested
+		w.limit = min(w.limit+size/2, maxWindowBytes)
+	}
+	w.used -= size
+	select {
+	case w.freed <- struct{}{}:
+	default:
+	}
+	return err
+}
+
+func (w *Window) acquire(ctx context.Context, size int) bool {
+	if len(w.turn) == 0 && w.tryAcquire(size) {
+		return true
+	}
+	select {
+	case w.turn <- struct{}{}:
+		defer func() { <-w.turn }()
+	case <-ctx.Done():
+		return false
+	}
+	for !w.tryAcquire(size) {
+		select {
+		case <-w.freed:
+		case <-ctx.Done():
+			return false
+		}
+	}
+	return true
+}
+
+func (w *Window) tryAcquire(size int) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.used >= w.limit {
+		return false
+	}
+	w.used += size
+	return true
+}
