@@ -99,6 +99,7 @@ chaos: ## inject disk faults and check that deliberately broken variants are cau
 	$(GO) vet -tags e2e,chaos ./cmd/kvd ./internal/chaos ./internal/test/... ./jepsen/... ./server
 	@$(GOTEST) -tags chaos -count=1 $(TEST_FLAGS) ./internal/chaos ./internal/test/faults ./jepsen/...
 	@$(GOTEST) -tags chaos -count=1 -run '^(TestControl$$|TestDiskFault)' $(TEST_FLAGS) ./server ./internal/test/sim
+	$(GO) run ./jepsen --control overwrite-reversed,snapshot-unannounced
 
 replay: ## check that simulator seeds replay under a randomized Go scheduler
 	@$(GOTEST) -tags disorder -count=1 -run '^TestReplayInAnyOrder$$' $(TEST_FLAGS) ./internal/test/sim

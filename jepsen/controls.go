@@ -18,12 +18,14 @@ import (
 )
 
 // control is a negative control: a deliberately broken variant of kvd (see internal/chaos) and the
-// test that must catch it. Bugs too brief or rare for a real cluster use the simulator.
+// test that must catch it. Bugs too brief or rare for a real cluster use the simulator or a unit
+// test.
 type control struct {
 	variant                      string
 	workload, nemesis, transport string
 	set                          func(f *flags) // overrides other flags
 	sim                          bool           // use the simulator instead of a real cluster
+	pkg, test                    string         // use this unit test instead of a real cluster
 }
 
 // controlLimit is the total time allowed for catching one variant.
@@ -45,7 +47,7 @@ var controls = []control{
 	{variant: "engine-ahead", workload: "register", nemesis: "none", transport: "mixed"},
 	{variant: "frozen-mapping", sim: true},
 	{variant: "forget-term", sim: true},
-	{variant: "snapshot-unannounced", sim: true},
+	{variant: "snapshot-unannounced", pkg: "storage/arena", test: "TestLoadIsInvisibleUntilCommit"},
 	{variant: "retry-twice", workload: "once", nemesis: "transfer,kill,client-leader", transport: "mixed"},
 	{variant: "expiry-unfenced", sim: true},
 	{variant: "old-term-acknowledged", workload: "register", nemesis: "isolate-leader,one-way,halves", transport: "mixed"},
@@ -92,9 +94,12 @@ func (f *flags) runControls(cmd *cobra.Command) error {
 		one.programs, one.broken = &p, c.variant
 		began := time.Now()
 		var got controlResult
-		if c.sim {
+		switch {
+		case c.sim:
 			got = c.bySim(cmd.Context())
-		} else {
+		case c.test != "":
+			got = c.byTest(cmd.Context())
+		default:
 			got = c.byRun(&one, func() (*outcome, error) { return one.once(cmd) })
 		}
 		got = got.within(time.Since(began))
@@ -172,6 +177,18 @@ func (c control) byRun(f *flags, once func() (*outcome, error)) controlResult {
 		}
 		return got
 	}
+}
+
+// byTest checks that the control's unit test fails with the variant enabled.
+func (c control) byTest(ctx context.Context) controlResult {
+	env := "KVD_CHAOS_BREAK=" + c.variant
+	cmd := exec.CommandContext(ctx, "go", "test", "-tags", "chaos", "-short", "-count=1", module+c.pkg, "-run", c.test)
+	cmd.Env = append(os.Environ(), env)
+	got := controlResult{by: c.pkg + " " + c.test, repeat: env + " " + strings.Join(cmd.Args, " ")}
+	if out, _ := cmd.CombinedOutput(); !strings.Contains(string(out), "--- FAIL: "+c.test) {
+		got.err = fmt.Errorf("%s did not catch the variant:\n%s", c.test, out)
+	}
+	return got
 }
 
 var foundSeed = regexp.MustCompile(`(?m)^(\S+): caught by seed (\d+), .*?: (.*)$`)

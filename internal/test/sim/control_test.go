@@ -25,21 +25,20 @@ var (
 const checkTimeout = 5 * time.Second
 
 // rareVariants need an interleaving that the simulator does not reliably produce in a few hundred
-// seeds. They run only when -variant names them.
-var rareVariants = []string{"overwrite-reversed"}
+// seeds. They run only when -variant names them; "make chaos" checks them with jepsen --control.
+var rareVariants = []string{"overwrite-reversed", "snapshot-unannounced"}
 
 // firstSeed pins the start of the search for variants that few seeds catch. DESIGN.md explains when
 // and how to update it.
 var firstSeed = map[string]uint64{
-	"bucket-sum-ignored":   11,
-	"config-ignored":       258,
-	"empty-replica-votes":  75,
-	"expiry-unfenced":      692,
-	"layout-gen-ignored":   236,
-	"no-confirmation":      18,
-	"route-with-object":    47,
-	"served-early":         107,
-	"snapshot-unannounced": 4170,
+	"bucket-sum-ignored":  11,
+	"config-ignored":      258,
+	"empty-replica-votes": 75,
+	"expiry-unfenced":     692,
+	"layout-gen-ignored":  236,
+	"no-confirmation":     18,
+	"route-with-object":   47,
+	"served-early":        107,
 }
 
 func selectedVariants(t *testing.T) []chaos.Variant {
