@@ -50,6 +50,7 @@ linters:
       enable: [single-pkg-doc]
     misspell:
       locale: US
+      ignore-rules: [cancelled, spectre] # field names in /proc
     revive:
       rules:
         - name: error-naming
@@ -67,6 +68,8 @@ linters:
       - path: _test\.go$|^(bench|cmd|jepsen|internal)/
         text: drops the monotonic reading
       - path: ^(rdma|storage/arena|storage/layout)/ # Registered memory consists of plain words.
+        text: use a typed atomic
+      - path: ^server/internal/kv/backup.go # Protobuf fields are plain integers.
         text: use a typed atomic
       - path: ^internal/test/memfs/
         text: use memfs.New

@@ -305,11 +305,6 @@ const (
 	gone     = kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED
 )
 
-// awaitNamespace waits until n has applied the creation of a namespace.
-func (n *Node) awaitNamespace(ctx context.Context, name string) error {
-	return n.metaClient.Await(ctx, func() bool { return n.namespaces.ByName(name) != nil })
-}
-
 // Only a successful get counts as a fallback, because a rejected one is retried elsewhere.
 func TestFallbackGets(t *testing.T) {
 	t.Parallel()

@@ -54,14 +54,6 @@ func virtual(t *testing.T, f func(t *testing.T)) {
 	synctest.Test(t, f)
 }
 
-// testListen is net.Listen on the network of the running test.
-func testListen(network, addr string) (net.Listener, error) {
-	if virtualNet != nil {
-		return virtualNet.Listen(network, addr)
-	}
-	return net.Listen(network, addr)
-}
-
 // testDial connects to addr on the network of the running test.
 func testDial(ctx context.Context, addr string) (net.Conn, error) {
 	if virtualNet != nil {

@@ -15,7 +15,7 @@ import (
 // Out-of-range durations are rejected, whether set by flag or environment variable.
 func TestDurationLimits(t *testing.T) {
 	// A valid value gets as far as the check for the missing data directory.
-	const accepted = "data directory"
+	const accepted = "--data-dir"
 	for arg, want := range map[string]string{
 		"--replace-after=-1s":      "replace-after is -1s",
 		"--replace-after=1ns":      "replace-after is 1ns",

@@ -3,7 +3,6 @@ package gossip
 import (
 	"context"
 	"fmt"
-	"io"
 	"log/slog"
 	"net"
 	"net/netip"
@@ -47,7 +46,7 @@ func config(id uint64) Config {
 
 func testLog() *slog.Logger {
 	if os.Getenv("GOSSIP_LOG") == "" {
-		return slog.New(slog.NewTextHandler(io.Discard, nil))
+		return slog.New(slog.DiscardHandler)
 	}
 	return slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelDebug}))
 }

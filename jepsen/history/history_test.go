@@ -71,7 +71,7 @@ func TestDamagedFiles(t *testing.T) {
 		"two headers":      `{"run":{"workload":"a"}}` + "\n" + `{"run":{"workload":"a"}}`,
 		"truncated header": `{"run":{"workload":"a"`,
 		"truncated entry":  `{"run":{"workload":"a"}}` + "\n" + `{"op":{"id":1,` + "\n" + op,
-		"unknown field":    `{"run":{"workload":"a","colour":"red"}}`,
+		"unknown field":    `{"run":{"workload":"a","color":"red"}}`,
 		"empty entry":      `{"run":{"workload":"a"}}` + "\n{}",
 	} {
 		_, err := Read(strings.NewReader(text))

@@ -199,7 +199,8 @@ func TestUnsyncedBatchIsWholeOrAbsent(t *testing.T) {
 	for range iterations(30) {
 		fs := memfs.New()
 		e := open(t, testConfig(fs))
-		before, after := &logModel{}, &logModel{}
+		before := &logModel{}
+		var after *logModel
 		commitLog(t, e, func(b *LogBatch) error {
 			es := entriesOf(1, 50, 1)
 			before.append(es)

@@ -18,7 +18,6 @@ import (
 	"github.com/bufbuild/protocompile/protoutil"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
-	"google.golang.org/protobuf/types/descriptorpb"
 	"google.golang.org/protobuf/types/pluginpb"
 )
 
@@ -70,7 +69,7 @@ func run(ctx context.Context, out string) error {
 		for i := range fd.Imports().Len() {
 			add(fd.Imports().Get(i).FileDescriptor)
 		}
-		var d *descriptorpb.FileDescriptorProto = protoutil.ProtoFromFileDescriptor(fd)
+		d := protoutil.ProtoFromFileDescriptor(fd)
 		req.ProtoFile = append(req.ProtoFile, d)
 	}
 	for _, f := range files {
