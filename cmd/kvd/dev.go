@@ -164,9 +164,10 @@ func printHints(out io.Writer, c *devcluster.Cluster, self string) {
 	fmt.Fprintf(out, `
 The cluster is up. In another terminal, try:
 
-  %[1]s --endpoints %[2]s put greeting hello
-  %[1]s --endpoints %[2]s get greeting
-  %[1]s --endpoints %[2]s status
+  export KVD_ENDPOINTS=%[2]s
+  %[1]s put greeting hello
+  %[1]s get greeting
+  %[1]s status
 
 Metrics: %[3]s
 Press Ctrl-C to stop.
