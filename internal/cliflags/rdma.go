@@ -142,6 +142,9 @@ func (b *size) Set(s string) error {
 type addresses []netip.Addr
 
 func (a *addresses) String() string {
+	if len(*a) == 0 {
+		return "" // pflag omits an empty default from the help
+	}
 	var parts []string
 	for _, x := range *a {
 		parts = append(parts, x.String())
