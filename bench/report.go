@@ -88,7 +88,7 @@ func makeReport(subjects []*subject, w workload, rounds int) report {
 	}
 	for _, s := range subjects {
 		r.Systems = append(r.Systems, s.report(base, w))
-		if n, ok := s.system.(noter); ok {
+		if n, ok := s.system.(annotator); ok {
 			r.Notes = append(r.Notes, n.notes()...)
 		}
 	}

@@ -43,8 +43,8 @@ type description struct {
 	Settings map[string]string `json:"settings"`
 }
 
-// noter is implemented by systems that add notes to the report.
-type noter interface{ notes() []string }
+// annotator is implemented by systems that add notes to the report.
+type annotator interface{ notes() []string }
 
 // options holds the kvd-specific settings.
 type options struct {

@@ -75,7 +75,7 @@ type tally struct {
 	voterFailure  reason // the reason to report if no quorum is reached
 }
 
-// tally checks the control records received so far.
+// tally reports which voters have confirmed the route so far and which are still pending.
 func (g *getState) tally(rt *route, gen uint64) tally {
 	t := tally{voterFailure: reasonVoters}
 	for i := range g.n {

@@ -68,9 +68,10 @@ func (f *flags) checkUpgradeFrom(ctx context.Context, p binaries) (err error) {
 	if err != nil {
 		return fmt.Errorf("--upgrade-from: %w", err)
 	}
-	orders, err := hasChaosTag(ctx, f.upgradeFrom)
-	if err == nil && orders != p.chaos {
-		err = fmt.Errorf("both binaries or neither must have the chaos tag: --upgrade-from %s: %v, %s: %v", f.upgradeFrom, orders, p.kvd, p.chaos)
+	oldChaos, err := hasChaosTag(ctx, f.upgradeFrom)
+	if err == nil && oldChaos != p.chaos {
+		err = fmt.Errorf("--upgrade-from %s (chaos=%v) and %s (chaos=%v) must agree on the chaos build tag",
+			f.upgradeFrom, oldChaos, p.kvd, p.chaos)
 	}
 	return err
 }

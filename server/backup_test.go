@@ -127,7 +127,7 @@ func TestExport(t *testing.T) {
 func TestExportsAreBounded(t *testing.T) {
 	t.Parallel()
 	now := clock.NewManual(time.Now())
-	c := startCluster(t, 1, 1, func(cfg *Config) { cfg.Clock = sweeping{ticking{clock.System, now}} })
+	c := startCluster(t, 1, 1, func(cfg *Config) { cfg.Clock = sweepClock{manualNowClock{clock.System, now}} })
 	c.leaderOf(1)
 	for range grpcapi.MaxExports {
 		c.export(0, 1)
@@ -142,14 +142,14 @@ func TestExportsAreBounded(t *testing.T) {
 	// One export is left open: Stop fails unless it closes the export before the engine.
 }
 
-// sweeping lets the test trigger the sweep of idle exports.
-type sweeping struct{ ticking }
+// sweepClock lets the test trigger the sweep of idle exports.
+type sweepClock struct{ manualNowClock }
 
-func (c sweeping) NewTicker(d time.Duration) clock.Ticker {
+func (c sweepClock) NewTicker(d time.Duration) clock.Ticker {
 	if d == grpcapi.ExportIdleTimeout/8 {
 		return c.now.NewTicker(d)
 	}
-	return c.ticking.NewTicker(d)
+	return c.manualNowClock.NewTicker(d)
 }
 
 // Import writes only absent keys, so it is idempotent.

@@ -27,7 +27,7 @@ func TestReasons(t *testing.T) {
 		c := startCluster(t, 3, 4, func(cfg *Config) {
 			withFakeDisk(cfg, 1<<40)
 			cfg.MaxValueBytes = 1000
-			cfg.Clock = ticking{clock.System, clock.NewManual(time.Now())} // disables disk checks
+			cfg.Clock = manualNowClock{clock.System, clock.NewManual(time.Now())} // disables disk checks
 		})
 		ctx := testContext(t)
 		key := []byte("key")
@@ -183,7 +183,7 @@ func TestReasons(t *testing.T) {
 func TestExpiryAndPages(t *testing.T) {
 	t.Parallel()
 	manual := clock.NewManual(time.Unix(1_700_000_000, 0))
-	c := startCluster(t, 1, 1, func(cfg *Config) { cfg.Clock = ticking{clock.System, manual} })
+	c := startCluster(t, 1, 1, func(cfg *Config) { cfg.Clock = manualNowClock{clock.System, manual} })
 	ctx := testContext(t)
 	kv := c.kv(0)
 	c.leaderOf(1)
@@ -258,14 +258,14 @@ func TestExpiryAndPages(t *testing.T) {
 	require.Equal(t, gone, w.GetOutcome())
 }
 
-// ticking has real timers and a manual Now, and disables the node's periodic maintenance.
-type ticking struct {
+// manualNowClock has real timers and a manual Now, and disables periodic maintenance.
+type manualNowClock struct {
 	clock.Clock
 	now *clock.Manual
 }
 
-func (c ticking) Now() time.Time { return c.now.Now() }
-func (c ticking) NewTicker(d time.Duration) clock.Ticker {
+func (c manualNowClock) Now() time.Time { return c.now.Now() }
+func (c manualNowClock) NewTicker(d time.Duration) clock.Ticker {
 	if d == maintenanceInterval {
 		return c.now.NewTicker(1 << 60) // never fires
 	}

@@ -10,9 +10,9 @@ import (
 	"github.com/kvd-io/kvd/raft"
 )
 
-// Nodes that nobody asks anything send each other their heartbeats, and nothing else,
-// however many groups they share. Work, a node that goes and one that comes wake them.
-func TestIdleNodesAreQuiet(t *testing.T) {
+// Idle nodes exchange only node heartbeats, regardless of how many groups they share. Groups wake
+// on a write and when a node stops or restarts.
+func TestIdleNodesQuiesce(t *testing.T) {
 	t.Parallel()
 	const nodes, shards = 3, 16
 	c := startCluster(t, nodes, shards)
@@ -33,7 +33,7 @@ func TestIdleNodesAreQuiet(t *testing.T) {
 		return true
 	}
 	within(t, time.Minute, "all groups are quiesced", quiet)
-	within(t, time.Minute, "nothing but heartbeats is sent for a while", func() bool {
+	within(t, time.Minute, "only node heartbeats are sent", func() bool {
 		before := stats()
 		for {
 			heard, sent := true, false
@@ -51,21 +51,21 @@ func TestIdleNodesAreQuiet(t *testing.T) {
 		_, err := c.put(fmt.Sprint("key", i), "value", nil)
 		require.NoError(t, err)
 	}
-	within(t, time.Minute, "and are again", quiet)
+	within(t, time.Minute, "all groups quiesce after the writes", quiet)
 
 	c.stopNode(2)
 	for i := range shards {
-		_, err := c.put(fmt.Sprint("key", i), "without one", nil)
+		_, err := c.put(fmt.Sprint("key", i), "updated", nil)
 		require.NoError(t, err)
 	}
 	for _, s := range stats() {
-		require.Less(t, s.Quiesced, shards+1, "a replica of each shard is missing")
+		require.Less(t, s.Quiesced, shards+1, "groups must stay awake while a replica is down")
 	}
 	require.NoError(t, c.start(2))
-	within(t, time.Minute, "and are when it is back", quiet)
+	within(t, time.Minute, "all groups quiesce after the restart", quiet)
 	for i := range shards {
 		r, err := c.get(fmt.Sprint("key", i))
 		require.NoError(t, err)
-		require.Equal(t, "without one", string(r.GetValue()))
+		require.Equal(t, "updated", string(r.GetValue()))
 	}
 }

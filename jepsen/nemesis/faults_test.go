@@ -434,7 +434,8 @@ func (s *fakeShards) Fill(f worker.Fill) (int, error) {
 	return n, nil
 }
 
-// TestSnapshotWithoutQuorum checks that the fault restarts its node and does not try another.
+// If the shard loses its quorum, the snapshot fault restarts the node that it killed and does not
+// kill another.
 func TestSnapshotWithoutQuorum(t *testing.T) {
 	for name, acked := range map[string]func(int) int{
 		"from the beginning": func(int) int { return 0 },

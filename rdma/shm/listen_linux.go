@@ -61,8 +61,8 @@ func (p *Provider) socketPath(cfg rdma.TargetConfig, private bool) (path, stale 
 	return path, stale, nil
 }
 
-// ownDirs is the number of candidate names for the default directory.
-const ownDirs = 8
+// dirCandidates is the number of candidate names for the default directory.
+const dirCandidates = 8
 
 // ownDir returns dir or, if another user owns it, the first usable numbered alternative. Any user
 // can create names in a temporary directory, and that should not disable shm. Clients receive the
@@ -72,7 +72,7 @@ func ownDir(dir string, log *slog.Logger) (string, error) {
 	if first == nil || !errors.Is(first, errForeignDir) {
 		return dir, first
 	}
-	for i := 1; i < ownDirs; i++ {
+	for i := 1; i < dirCandidates; i++ {
 		other := fmt.Sprintf("%s-%d", dir, i)
 		if checkOwner(other) == nil {
 			if log != nil {
@@ -85,7 +85,7 @@ func ownDir(dir string, log *slog.Logger) (string, error) {
 	if log != nil {
 		log.Warn("shm: transport disabled because all default socket directories belong to other users; set --shm-dir", "reason", first)
 	}
-	return "", fmt.Errorf("%w: %w (%d alternatives are also unusable)", rdma.ErrUnsupported, first, ownDirs-1)
+	return "", fmt.Errorf("%w: %w (%d alternative socket directories are also unusable)", rdma.ErrUnsupported, first, dirCandidates-1)
 }
 
 var errForeignDir = errors.New("set SocketDir (--shm-dir) to a directory that you own")

@@ -177,7 +177,7 @@ func TestForeignDefaultDirectory(t *testing.T) {
 		require.Contains(t, output.String(), "--shm-dir")
 		require.NoError(t, tg.Close())
 	}
-	for i := 2; i < ownDirs; i++ {
+	for i := 2; i < dirCandidates; i++ {
 		require.NoError(t, os.WriteFile(fmt.Sprintf("%s-%d", usual, i), nil, 0o600))
 	}
 	require.NoError(t, os.RemoveAll(usual+"-1"))

@@ -204,9 +204,9 @@ func (m *Manager) awaitActivation(ctx context.Context) error {
 	}
 }
 
-// pollActivePeers checks whether a peer is already active. If so, an adopted node has missed
-// Activate and activates itself, while a node without an identity has lost its data and is
-// rejected.
+// pollActivePeers checks whether a peer has already completed bootstrap. If so, a node that has
+// stored its cluster identity missed the Activate RPC and activates itself. A node without an
+// identity has lost its data and is rejected.
 func (m *Manager) pollActivePeers(ctx context.Context) error {
 	for _, p := range m.Peers() {
 		switch resp, err := m.hello(ctx, p); {
