@@ -115,8 +115,9 @@ type Config struct {
 	RequireTLS          bool
 	AllowPlaintextReads bool
 
-	// DialTimeout bounds Dial and defaults to 5 s. ConnectTimeout bounds the first attempt to reach
-	// a node and defaults to 2 s; retries may allow longer.
+	// DialTimeout bounds Dial. It defaults to 30 s because all processes of a job may connect at
+	// once. ConnectTimeout bounds the first attempt to reach a node and defaults to 2 s; retries
+	// may allow longer.
 	DialTimeout    time.Duration
 	ConnectTimeout time.Duration
 	// CallTimeout bounds calls whose context has no deadline. The default is 5 s.
@@ -171,7 +172,7 @@ func (c Config) WithDefaults() Config {
 	if c.HostID == "" {
 		c.HostID = shm.HostID()
 	}
-	setDefault(&c.DialTimeout, 5*time.Second)
+	setDefault(&c.DialTimeout, 30*time.Second)
 	setDefault(&c.ConnectTimeout, 2*time.Second)
 	setDefault(&c.CallTimeout, 5*time.Second)
 	setDefault(&c.RetryMin, 2*time.Millisecond)
