@@ -87,7 +87,7 @@ nocgo: ## build and test without cgo
 	@CGO_ENABLED=0 $(GOTEST) $(TEST_FLAGS) $(NOCGO_PKGS)
 
 fuzz-smoke: ## run every fuzz test for FUZZ_TIME
-	@$(GO) run ./internal/tools/fuzzsmoke -time $(FUZZ_TIME) -unguided ./server,./storage/engine
+	@$(GO) run ./internal/tools/fuzzsmoke -time $(FUZZ_TIME) -unguided ./server/internal/fsm,./server/internal/meta,./storage/engine
 
 e2e: build ## test real processes: crashes, restarts, upgrades, bad input
 	@$(GOTEST) -tags e2e -count=1 $(TEST_FLAGS) $(E2E_PKGS)

@@ -13,59 +13,60 @@ import (
 // Idle nodes exchange only node heartbeats, regardless of how many groups they share. Groups wake
 // on a write and when a node stops or restarts.
 func TestIdleNodesQuiesce(t *testing.T) {
-	t.Parallel()
-	const nodes, shards = 3, 16
-	c := startCluster(t, nodes, shards)
-	stats := func() (all []raft.Stats) {
-		for _, n := range c.nodes {
-			if n != nil {
-				all = append(all, n.host.Stats())
+	virtual(t, func(t *testing.T) {
+		const nodes, shards = 3, 16
+		c := startCluster(t, nodes, shards)
+		stats := func() (all []raft.Stats) {
+			for _, n := range c.nodes {
+				if n != nil {
+					all = append(all, n.host.Stats())
+				}
 			}
+			return all
 		}
-		return all
-	}
-	quiet := func() bool {
+		quiet := func() bool {
+			for _, s := range stats() {
+				if s.Quiesced != shards+1 {
+					return false
+				}
+			}
+			return true
+		}
+		within(t, time.Minute, "all groups are quiesced", quiet)
+		within(t, time.Minute, "only node heartbeats are sent", func() bool {
+			before := stats()
+			for {
+				heard, sent := true, false
+				for i, s := range stats() {
+					heard = heard && s.NodeHeartbeatsIn >= before[i].NodeHeartbeatsIn+20
+					sent = sent || s.MessagesOut != before[i].MessagesOut
+				}
+				if heard || sent {
+					return !sent
+				}
+				<-time.After(testTick())
+			}
+		})
+		for i := range shards {
+			_, err := c.put(fmt.Sprint("key", i), "value", nil)
+			require.NoError(t, err)
+		}
+		within(t, time.Minute, "all groups quiesce after the writes", quiet)
+
+		c.stopNode(2)
+		for i := range shards {
+			_, err := c.put(fmt.Sprint("key", i), "updated", nil)
+			require.NoError(t, err)
+		}
 		for _, s := range stats() {
-			if s.Quiesced != shards+1 {
-				return false
-			}
+			require.Less(t, s.Quiesced, shards+1, "groups must stay awake while a replica is down")
 		}
-		return true
-	}
-	within(t, time.Minute, "all groups are quiesced", quiet)
-	within(t, time.Minute, "only node heartbeats are sent", func() bool {
-		before := stats()
-		for {
-			heard, sent := true, false
-			for i, s := range stats() {
-				heard = heard && s.NodeHeartbeatsIn >= before[i].NodeHeartbeatsIn+20
-				sent = sent || s.MessagesOut != before[i].MessagesOut
-			}
-			if heard || sent {
-				return !sent
-			}
-			<-time.After(testTick())
+		require.NoError(t, c.start(2))
+		within(t, time.Minute, "all groups quiesce after the restart", quiet)
+		for i := range shards {
+			r, err := c.get(fmt.Sprint("key", i))
+			require.NoError(t, err)
+			require.Equal(t, "updated", string(r.GetValue()))
 		}
 	})
-	for i := range shards {
-		_, err := c.put(fmt.Sprint("key", i), "value", nil)
-		require.NoError(t, err)
-	}
-	within(t, time.Minute, "all groups quiesce after the writes", quiet)
-
-	c.stopNode(2)
-	for i := range shards {
-		_, err := c.put(fmt.Sprint("key", i), "updated", nil)
-		require.NoError(t, err)
-	}
-	for _, s := range stats() {
-		require.Less(t, s.Quiesced, shards+1, "groups must stay awake while a replica is down")
-	}
-	require.NoError(t, c.start(2))
-	within(t, time.Minute, "all groups quiesce after the restart", quiet)
-	for i := range shards {
-		r, err := c.get(fmt.Sprint("key", i))
-		require.NoError(t, err)
-		require.Equal(t, "updated", string(r.GetValue()))
-	}
 }
