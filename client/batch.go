@@ -69,7 +69,7 @@ type readRequest struct {
 	slot    uint32
 	voter   uint8 // the node's bit in the route's quorum, or zero if it is not a voter
 	leader  bool
-	late    bool // hedged to another voter
+	late    bool // the response is overdue, so another voter is tried as well
 	noWatch bool // part of a GetMany, whose goroutine cannot watch a batch
 
 	// The object to read, if dst is not empty.
@@ -343,8 +343,8 @@ func (b *readBatch) planSpans() {
 	b.raw = b.raw[:total]
 }
 
-// assignWatcher makes prefer's get the watcher if possible, then any other waiting get, and
-// otherwise a background goroutine.
+// assignWatcher chooses the goroutine that waits for the batch. The first choice is the get that
+// owns the request prefer, then any other waiting get, then a background goroutine.
 func (b *readBatch) assignWatcher(prefer *readRequest) {
 	if prefer != nil && prefer.s == b.s && b.tryWatcher(prefer) {
 		return

@@ -48,15 +48,16 @@ type fakeCluster struct {
 	twoSided   bool
 	transports []string
 	writers    map[uint64]map[uint64]*kvdv1.WriteResponse
-	onPut      func(n *fakeNode, req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) // (nil, nil) continues
-	afterPut   func(n *fakeNode, req *kvdv1.PutRequest) error
-	onStream   func(n *fakeNode, stream kvdv1.KV_WriteServer) error // replaces serveWrites
-	streams    int                                                  // write streams opened
-	gets       int
-	fallback   string // fallback reason of the last Get
-	routes     int    // Routes calls received
-	version    uint64 // version of the member list
-	removed    map[uint64]bool
+	// onPut intercepts puts. If it returns (nil, nil), the put is applied normally.
+	onPut    func(n *fakeNode, req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error)
+	afterPut func(n *fakeNode, req *kvdv1.PutRequest) error
+	onStream func(n *fakeNode, stream kvdv1.KV_WriteServer) error // replaces serveWrites
+	streams  int                                                  // write streams opened
+	gets     int
+	fallback string // fallback reason of the last Get
+	routes   int    // Routes calls received
+	version  uint64 // version of the member list
+	removed  map[uint64]bool
 	// listeners holds each node's topology subscriptions.
 	listeners map[*fakeNode][]chan *kvdv1.Topology
 }

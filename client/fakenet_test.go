@@ -111,7 +111,7 @@ type fakeConn struct {
 	done chan struct{}
 	mu   sync.Mutex
 	err  error
-	out  map[*rdma.Batch]bool // outstanding
+	out  map[*rdma.Batch]bool // batches in flight
 }
 
 func (c *fakeConn) watch() {

@@ -42,8 +42,8 @@ func (r pathReason) String() string { return pathReasonNames[r] }
 
 const plaintextReason = "transport sends plain text but TLS is required; set AllowPlaintextReads if the network is trusted"
 
-// fallback reports whether r counts as a transport fallback, as opposed to a transport that never
-// applied.
+// fallback reports whether r counts as a transport fallback in Stats. It does not if the transport
+// was never an option for the node, such as shared memory on another host.
 func (r pathReason) fallback() bool { return r >= pathPlain }
 
 // retryable reports whether the transport may work later without a restart or configuration change.
@@ -145,7 +145,8 @@ func (b *nodeBoot) failed(i int, why pathReason, text string) (before path) {
 	return before
 }
 
-// restore undoes a call to failed when the node, not the transport, turns out to be at fault.
+// restore resets path i to the state that nodeBoot.failed returned. It is used when the node, not
+// the transport, turns out to be at fault.
 func (b *nodeBoot) restore(i int, before path) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

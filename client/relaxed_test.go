@@ -93,8 +93,8 @@ func TestLeaderBehindSession(t *testing.T) {
 	}
 }
 
-// A replica that was recreated empty must not prove absence on the strength of its earlier applied
-// index.
+// After a replica is recreated empty, the client must not trust the applied index that it saw
+// earlier and report an existing key as missing.
 func TestAbsentInAnEmptyReplica(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, fakeOptions{}, netOptions{sync: true}, nil)

@@ -31,8 +31,8 @@ func (st *stream) listen(s *session) {
 	})
 }
 
-// applyTopology applies a pushed update to the stream's current session, which may have replaced
-// first.
+// applyTopology applies an update pushed by a node to the stream's current session. The argument
+// first is the stream's original session, which a reconnect may have replaced.
 func (c *Client) applyTopology(first *session, t *kvdv1.Topology) {
 	defer c.count.topologyUpdates.Add(1)
 	s := first

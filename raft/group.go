@@ -37,8 +37,9 @@ type Group struct {
 	config   atomic.Pointer[config]
 	progress atomic.Pointer[[]FollowerProgress]
 
-	// quiesced is 0 while the group is awake. Otherwise it is one more than the value of
-	// liveness.boots that the group last saw. The group quiesces and wakes under mu.
+	// quiesced is 0 while the group is awake. Otherwise it is 1 plus the count of peer starts
+	// (liveness.boots) at the group's last check, which lets it detect later restarts. The group
+	// quiesces and wakes under mu.
 	quiesced atomic.Uint64
 
 	wantTruncate atomic.Bool

@@ -230,8 +230,9 @@ func (h *Host) Step(msgs []GroupMessage) {
 			}
 		}
 		if g.enqueue(gm) && g != last {
-			// Request a group's turn only after enqueuing its last message. Otherwise the current
-			// holder could release the turn between two messages and miss the second.
+			// Try to acquire a group's turn (the right to process it) only after enqueuing its last
+			// message. Otherwise the goroutine that holds the turn could release it between two
+			// messages and miss the second.
 			if last != nil {
 				p.add(last)
 			}

@@ -203,7 +203,7 @@ func TestOverload(t *testing.T) {
 	require.ErrorIs(t, (<-b.done).err, ErrOverloaded)
 	m.settle()
 	require.NoError(t, (<-a.done).err)
-	// From a batch that exceeds the limit, as many proposals as fit are admitted.
+	// If a batch exceeds the size limit, the leader still accepts the proposals that fit.
 	g := n.group(0)
 	ws := []*proposal{n.propose(0, "01234567890123456789")}
 	for range 3 {

@@ -24,7 +24,8 @@ import (
 // quiesceState tracks the quiescence handshake. It is guarded by Group.mu.
 type quiesceState struct {
 	busyAt uint64 // leader only: tick of the last activity
-	// offer is the index that marks the leader's heartbeats in this tick, or 0.
+	// offer is the log index at which the leader offers to quiesce in this tick's heartbeats, or 0
+	// if it makes no offer.
 	offer  uint64
 	boots  uint64 // liveness.boots, read before checking that the followers are live
 	agreed []NodeID
@@ -85,15 +86,16 @@ func (g *Group) wakeLocked() {
 	g.h.count.wakes.Add(1)
 	g.mu.quiesce.busyAt, g.mu.quiesce.offer = c.ticks, 0
 	if c.leadTerm != 0 {
-		// Every follower responded before the group quiesced, so end the new leader's grace period.
+		// A new leader assumes for one election timeout that all followers are active. End that
+		// period now, because every follower responded before the group quiesced.
 		c.leadSince = min(c.leadSince, c.ticks-uint64(g.h.cfg.ElectionTicks)-1)
 		g.config.Load().eachOther(g.h.cfg.NodeID, func(n NodeID) {
 			g.mu.lastSeen[n] = c.ticks - min(g.h.live.silence(n), uint64(g.h.cfg.ElectionTicks)+1)
 		})
 		return
 	}
-	// Stop one tick short of an election timeout: a message from the leader may have woken the
-	// group.
+	// Replay the ticks since the leader's last node heartbeat. Stop one short of an election
+	// timeout, because a message from the leader may be what woke the group.
 	for range min(g.h.live.silence(NodeID(c.lead)), uint64(g.h.cfg.ElectionTicks)-1) {
 		g.core.Tick()
 	}

@@ -116,7 +116,7 @@ type LogBatch interface {
 	SetHardState(g GroupID, hs *raftpb.HardState) error
 	// Truncate removes the entries up to index, whose term is given.
 	Truncate(g GroupID, index, term uint64) error
-	// Reset empties the log: the next entry is index+1 (a snapshot was installed).
+	// Reset empties the log after a snapshot is installed. The next entry will be at index+1.
 	Reset(g GroupID, index, term uint64) error
 	// Commit writes the batch and, if sync is set, waits until it is durable. The batch cannot be
 	// reused.

@@ -375,7 +375,7 @@ func (g *Group) dispatchLocked(p *pass, rd *etcdraft.Ready) error {
 		}
 	}
 	if len(voteRequests) > 0 {
-		panic("raft: vote requests without a hard state write") // bug: they share a Ready
+		panic("raft: vote requests without a hard state write") // bug: both must be in one Ready
 	}
 	return nil
 }

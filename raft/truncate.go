@@ -67,8 +67,8 @@ func (s *logSize) truncate(index uint64) {
 	s.mu.marks = append([]logMark(nil), s.mu.marks[n:]...)
 }
 
-// keep returns the highest mark up to which truncation leaves at least limit bytes, or 0 if there
-// is none.
+// keep returns the highest marked index up to which the log can be truncated while retaining at
+// least limit bytes, or 0 if there is none.
 func (s *logSize) keep(limit uint64) uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -221,7 +221,7 @@ func (g *Group) truncate() {
 	}
 	state, err := g.sm.StateBytes()
 	if err != nil {
-		g.h.fail(g, fmt.Errorf("raft: group %d: size of the state: %w", g.id, err))
+		g.h.fail(g, fmt.Errorf("raft: group %d: estimate state machine size: %w", g.id, err))
 		return
 	}
 	first, last := g.storage.bounds()

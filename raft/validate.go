@@ -102,7 +102,8 @@ func (g *Group) checkHeartbeatLocked(m *raftpb.Message) error {
 func (g *Group) checkAppendRespLocked(m *raftpb.Message) error {
 	c := &g.mu.core
 	if joined := g.mu.joined[NodeID(m.GetFrom())]; m.GetTerm() == c.term && !m.GetReject() && m.GetIndex() < joined {
-		// The core would credit the new replica with these entries and never send them.
+		// The acknowledgment is from an earlier replica on that node. If it were accepted,
+		// etcd/raft would assume that the new replica has these entries and never send them.
 		return fmt.Errorf("stale acknowledgment from node %d: entry %d precedes entry %d, which added its replica", m.GetFrom(), m.GetIndex(), joined)
 	}
 	if m.GetTerm() != c.term || m.GetReject() || m.GetIndex() <= c.last {

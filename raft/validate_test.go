@@ -106,7 +106,8 @@ func TestRecreatedReplicaRejectsStaleSnapshot(t *testing.T) {
 	m.nodes[1].crash(99)
 	require.NoError(t, m.nodes[1].start())
 
-	// Nodes 1 and 3 elect node 4, which then reaches only node 2, until that is initialized.
+	// Nodes 1 and 3 elect node 4. Node 4 can then reach only node 2, and only until node 2's
+	// replica is initialized.
 	ticks(60, dropAll, 3, 4)
 	m.nodes[4].group(0).Campaign()
 	settle(func(p packet) bool { return p.from == 2 || p.to == 2 || status(4).Leading })

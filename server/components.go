@@ -132,7 +132,8 @@ func (n *Node) openStorage(opts storageOptions) (err error) {
 	m := n.members.Manifest()
 	n.arena, err = arena.New(arena.Config{
 		HashSeed: m.GetHashSeed(), BootID: n.bootID, Shards: m.GetShards(),
-		// A process never reuses a control record slot, so leave spares for replicas that return.
+		// A process never reuses a control record slot, so allocate extra slots for replicas that
+		// are removed from this node and later recreated.
 		Slots:      max(4096, 4*int(m.GetShards())),
 		LimitBytes: n.cfg.ArenaBytes, MaxRegionBytes: n.cfg.MaxRegionBytes,
 		HugePages: n.cfg.HugePages, ReuseDelay: n.cfg.MemoryReuseDelay,

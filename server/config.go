@@ -121,9 +121,9 @@ type Config struct {
 	// default is ElectionTicks. A negative value disables quiescence.
 	QuiesceTicks int
 	// LogRetainEntries and LogRetainBytes limit the applied log that each shard keeps. A follower
-	// that falls further behind needs a snapshot, although a live follower may hold back up to the
-	// shard's size. The defaults are 16384 entries, and 512 MiB divided by Shards but at least 4
-	// MiB.
+	// that falls further behind needs a snapshot, except that for a responsive follower the log may
+	// grow to the size of the shard. LogRetainEntries defaults to 16384. LogRetainBytes defaults to
+	// 512 MiB divided by Shards, but at least 4 MiB.
 	LogRetainEntries, LogRetainBytes uint64
 	// SnapshotRate limits the node's snapshot traffic in each direction, in bytes per second. The
 	// default is 32 MiB. A negative value removes the limit.

@@ -72,8 +72,8 @@ func (c *testCluster) rounds(n int) {
 	}
 }
 
-// putBulk writes key=value and that many MiB of other data. Under withSlowSnapshots, each MiB takes
-// 16 seconds to move.
+// putBulk stores "value" under "key", plus mib MiB of filler data. With withSlowSnapshots, each MiB
+// takes 16 seconds to move.
 func (c *testCluster) putBulk(mib int) {
 	c.t.Helper()
 	for i := range 2 * mib {
@@ -236,7 +236,7 @@ func TestStoppingNodeGetsNoLeaders(t *testing.T) {
 		})
 		c.leadMeta(0)
 		n := c.nodes[1]
-		<-n.life.Proposals.Close() // as Stop does
+		<-n.life.Proposals.Close() // reject new proposals, as Node.Stop does
 		n.replicas.TransferLeadership(testContext(t))
 		require.Never(t, func() bool { return c.leaderCount(1) > 0 }, 5*time.Second, 10*time.Millisecond)
 	})
@@ -308,7 +308,7 @@ func startMovingOnlyReplica(t *testing.T) *testCluster {
 func TestDecommissionWaitsForOnlyReplica(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		c := startMovingOnlyReplica(t)
-		c.nodes[0].life.Set(lifecycle.Hosting) // fails the scheduler's polls
+		c.nodes[0].life.Set(lifecycle.Hosting) // makes the node reject the scheduler's polls
 		c.rounds(3)
 		c.nodes[0].life.Set(lifecycle.Serving)
 		require.Equal(t, meta.Decommissioning, c.stateOf(1))

@@ -12,8 +12,8 @@ const (
 	maintenanceInterval = time.Second
 
 	// The Raft log can be truncated only below what the engine has flushed, and an engine with few
-	// writes rarely flushes by itself. A log of flushLogBytes therefore forces a flush, at most once
-	// per minFlushInterval.
+	// writes rarely flushes by itself. A log of flushLogBytes therefore forces a flush, at most
+	// once per minFlushInterval.
 	flushLogBytes    = 256 << 20
 	minFlushInterval = 30 * time.Second
 )

@@ -131,7 +131,8 @@ func (n *Node) enterCluster(ctx context.Context) error {
 		return configError(err)
 	}
 	if n.members.Identity() == nil && len(n.cfg.Join) > 0 {
-		// Transports need a node ID, so they can only be tested before the join.
+		// Opening the transports requires a node ID, which the join assigns. Until then, only check
+		// that they would open.
 		if err := n.export.Preflight(); err != nil {
 			return configError(err)
 		}
@@ -203,7 +204,8 @@ func (n *Node) open(context.Context) error {
 
 // serve starts Raft and the background tasks.
 func (n *Node) serve(ctx context.Context) error {
-	// From now on a removal fails the node as soon as it is known. Check for an earlier one.
+	// In the Hosting phase, the node fails as soon as it learns that it was removed from the
+	// cluster. A removal that it learned of earlier needs an explicit check.
 	n.life.Set(lifecycle.Hosting)
 	if err := n.members.CheckNotRemoved(); err != nil {
 		return err

@@ -25,7 +25,8 @@ type laggingCluster struct {
 	*testCluster
 	lead, follower int
 
-	// The next cuts connections to carry cutBytes are closed.
+	// cuts is the number of connections still to break. Each is closed once it has carried
+	// cutBytes.
 	cuts atomic.Int64
 }
 

@@ -179,7 +179,7 @@ func TestWriteStreamMatchesUnary(t *testing.T) {
 	})
 }
 
-// rpcCount is the node's count of writes on streams that ended with the code.
+// rpcCount returns the number of streamed writes that n completed with the given status code.
 func rpcCount(t testing.TB, n *Node, code string) (count float64) {
 	families, err := n.metrics.registry.Gather()
 	require.NoError(t, err)

@@ -16,7 +16,7 @@ import (
 // NamespaceSpec describes a namespace to be created.
 type NamespaceSpec struct {
 	Name string
-	// Immutable forbids overwriting keys, which lets reads of existing keys skip confirmation.
+	// Immutable forbids overwriting keys, so reading an existing key needs no leadership check.
 	Immutable bool
 	// TwoSidedOnly disables one-sided reads.
 	TwoSidedOnly bool

@@ -146,7 +146,7 @@ func (a *Client) collectReports(ctx context.Context) map[string]NodeReport {
 				defer cancel()
 				if n.Status, n.Err = a.fetchStatus(ctx, addr); n.Err == nil {
 					n.NodeID = n.Status.GetNodeId()
-					updates <- update{n: n} // start on any newly discovered members
+					updates <- update{n: n} // lets the loop below query newly discovered members
 					a.fillReport(ctx, &n)
 				}
 				updates <- update{n, true}

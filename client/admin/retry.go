@@ -40,7 +40,7 @@ func (a *Client) callMeta(ctx context.Context, op string, f rpcFunc) error {
 // succeeds, fails permanently or ctx is done. It does not retry an ErrOutcomeUnknown.
 func (a *Client) callAnyNode(ctx context.Context, op string, shard uint32, f rpcFunc) error {
 	pause, began := a.cfg.RetryMin, time.Now()
-	last := make(map[string]error) // by address; attempts cut short by ctx do not overwrite
+	last := make(map[string]error) // latest error by address, preferring those not caused by ctx
 	var hinted string
 	for {
 		var failures []error
@@ -294,7 +294,7 @@ func describeLeaderWait(st *kvdv1.StatusResponse, shard uint32) string {
 		group = "the meta group"
 	}
 	i := slices.IndexFunc(st.GetShards(), func(s *kvdv1.ShardStatus) bool { return s.GetShard() == shard })
-	if i < 0 { // no replica, or the caller may not see it
+	if i < 0 { // the node has no replica, or the caller lacks permission to list it
 		return "timed out waiting for the leader of " + group
 	}
 	switch leader := st.GetShards()[i].GetLeaderNode(); leader {

@@ -71,8 +71,8 @@ func (s *settings) withSteps(cmd *cobra.Command, f func(ctx, first context.Conte
 	}
 	defer func() { _ = a.Close() }()
 	a.OnWait((&waitReporter{out: cmd.ErrOrStderr(), command: cmd.Name()}).report)
-	// Later requests retry through node failures, but fail fast if no node is reachable now. This
-	// probe is not progress, so it shares its timeout with the first request.
+	// Fail immediately if no node is reachable, because the requests in f would keep retrying. This
+	// check shares a timeout with the first request so that it does not extend the total wait.
 	first, cancel := context.WithTimeout(cmd.Context(), cfg.CallTimeout)
 	defer cancel()
 	if _, err := a.Status(first); err != nil {

@@ -115,7 +115,8 @@ func shardRows(nodes []admin.NodeShards) []shardRow {
 		for _, id := range slices.Compact(members) {
 			r := replicaRow{Node: id, State: "unreachable"}
 			for _, o := range best.GetFollowers() {
-				if o.GetNodeId() == id && (o.GetMatch() > 0 || o.GetLearner()) { // otherwise its progress is unknown
+				// A voter with match index 0 has unknown progress, so report no lag for it.
+				if o.GetNodeId() == id && (o.GetMatch() > 0 || o.GetLearner()) {
 					r.Lag = new(behind(best.GetApplied(), o.GetMatch()))
 				}
 			}

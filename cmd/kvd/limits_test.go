@@ -14,7 +14,7 @@ import (
 
 // Out-of-range durations are rejected, whether set by flag or environment variable.
 func TestDurationLimits(t *testing.T) {
-	// A valid value gets as far as the check for the missing data directory.
+	// With a valid duration, the command fails later because --data-dir is missing.
 	const accepted = "--data-dir"
 	for arg, want := range map[string]string{
 		"--replace-after=-1s":      "replace-after is -1s",

@@ -22,7 +22,7 @@ func (a *Arena) Check() error {
 		errs = append(errs, c.errs...)
 	}
 	if got := a.registered.Load(); got != registered || got > a.cfg.LimitBytes {
-		errs = append(errs, fmt.Errorf("arena: %d bytes counted, namespaces have %d, limit %d", got, registered, a.cfg.LimitBytes))
+		errs = append(errs, fmt.Errorf("arena: counter reports %d registered bytes, namespaces hold %d, and the limit is %d", got, registered, a.cfg.LimitBytes))
 	}
 	return errors.Join(errs...)
 }
@@ -84,10 +84,10 @@ func (c *checker) table(s *Shard, t *table) {
 		}
 	}
 	if entries != t.entries {
-		c.failf("shard %d: %d entries counted, %d found", s.id, t.entries, entries)
+		c.failf("shard %d: counter reports %d index entries, found %d", s.id, t.entries, entries)
 	}
 	if len(seen) != int(t.Buckets+t.overflowUsed) {
-		c.failf("shard %d: %d buckets reached, %d in use", s.id, len(seen), t.Buckets+t.overflowUsed)
+		c.failf("shard %d: %d buckets are reachable, but %d are in use", s.id, len(seen), t.Buckets+t.overflowUsed)
 	}
 	if s.stats.Objects != objects || s.stats.ObjectBytes != bytes {
 		c.failf("shard %d: counters report %d objects of %d bytes, found %d of %d", s.id, s.stats.Objects, s.stats.ObjectBytes, objects, bytes)
@@ -148,11 +148,11 @@ func (c *checker) pools() {
 		}
 		slabPages += pages
 		if p.blocks != blocks || p.pages != pages {
-			c.failf("class %d counts %d blocks in %d pages, has %d in %d", p.class, p.blocks, p.pages, blocks, pages)
+			c.failf("class %d: counters report %d blocks in %d pages, found %d blocks in %d pages", p.class, p.blocks, p.pages, blocks, pages)
 		}
 	}
 	if emptyPages != c.n.mu.emptyPages || slabPages != c.n.mu.slabPages {
-		c.failf("counts %d slab pages, %d empty; found %d, %d", c.n.mu.slabPages, c.n.mu.emptyPages, slabPages, emptyPages)
+		c.failf("counters report %d slab pages (%d empty), found %d (%d empty)", c.n.mu.slabPages, c.n.mu.emptyPages, slabPages, emptyPages)
 	}
 }
 
@@ -174,7 +174,7 @@ func (c *checker) slab(p *pool, i int, s *slab) {
 		}
 	}
 	if used != s.used || s.index != i || s.class != p.class {
-		c.failf("slab of class %d at page %d: %d used, counts %d", s.class, s.page, used, s.used)
+		c.failf("slab of class %d at page %d: found %d used blocks, counter reports %d", s.class, s.page, used, s.used)
 	}
 	if listed := s.partial >= 0 && p.partial[s.partial] == s; listed != (s.used < s.blocks && !s.draining) {
 		c.failf("slab of class %d at page %d: %d of %d used, draining %v, listed as partial %v", s.class, s.page, s.used, s.blocks, s.draining, listed)
@@ -202,7 +202,7 @@ func (c *checker) pages() {
 			}
 		}
 		if free != ch.freePages || ch.longest > ch.pages() {
-			c.failf("region %d: counts %d free pages, has %d", ch.id, ch.freePages, free)
+			c.failf("region %d: counter reports %d free pages, found %d", ch.id, ch.freePages, free)
 		}
 		if tables != c.index[ch] {
 			c.failf("region %d: %d pages marked as tables, tables have %d", ch.id, tables, c.index[ch])
@@ -210,6 +210,6 @@ func (c *checker) pages() {
 		held += ch.pages() - free
 	}
 	if held != c.n.mu.heldPages {
-		c.failf("counts %d held pages, has %d", c.n.mu.heldPages, held)
+		c.failf("counter reports %d held pages, found %d", c.n.mu.heldPages, held)
 	}
 }

@@ -58,8 +58,8 @@ func remaining(limit, used uint64) uint64 {
 	return limit - used
 }
 
-// addRegion adds a region, unless another goroutine has added one since n.mu.added was equal to
-// seen.
+// addRegion adds a region, unless another goroutine added one first. seen is the value of
+// n.mu.added when the caller decided to grow.
 func (n *Namespace) addRegion(seen uint64, pages int) bool {
 	n.growMu.Lock()
 	defer n.growMu.Unlock()

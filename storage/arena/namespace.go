@@ -19,7 +19,7 @@ type Namespace struct {
 	a  *Arena
 	id uint32
 
-	quota      atomic.Uint64 // limit on registered, or 0 for none
+	quota      atomic.Uint64 // limit in bytes on the total size of regions, or 0 for none
 	registered atomic.Uint64 // total bytes of all regions
 	list       atomic.Pointer[map[rdma.RegionID]*rdma.Memory]
 	growMu     sync.Mutex // serializes adding and releasing regions; acquired before mu

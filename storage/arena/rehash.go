@@ -185,8 +185,8 @@ func (s *Shard) rebuildLocked(old *table, c *region, page, pages int, regions []
 	return grown, true
 }
 
-// inherit marks a bucket incomplete if its hash range overlaps an incomplete chain of old, because
-// the missing keys are unknown.
+// inherit copies the incomplete flags from the old table. The keys missing from an incomplete chain
+// are unknown, so it flags every bucket whose hash range overlaps that chain.
 func (t *table) inherit(old *table) {
 	from, to := uint64(old.Buckets), uint64(t.Buckets)
 	for bucket := range old.Buckets {

@@ -30,7 +30,7 @@ type table struct {
 	overflowUsed uint32
 
 	publishedAt    time.Time
-	initialEntries int // entries at publishedAt
+	initialEntries int // number of entries when the table was published
 }
 
 // slotRef identifies a slot by its bucket and its position in the bucket.

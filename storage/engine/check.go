@@ -54,7 +54,7 @@ func (e *Engine) checkState() error {
 			return corrupt(what, errors.New("data without a meta record"))
 		}
 		if c.meta.Keys != c.keys || c.meta.Bytes != c.bytes {
-			return corrupt(what, fmt.Errorf("found %d keys of %d bytes, metadata records %d of %d", c.keys, c.bytes, c.meta.Keys, c.meta.Bytes))
+			return corrupt(what, fmt.Errorf("found %d keys (%d bytes), but the metadata records %d keys (%d bytes)", c.keys, c.bytes, c.meta.Keys, c.meta.Bytes))
 		}
 	}
 	return nil

@@ -190,7 +190,7 @@ func (e *Engine) getAux(raw []byte) (value []byte, ok bool, err error) {
 type ListOptions struct {
 	Prefix     []byte
 	StartAfter []byte // exclusive
-	Limit      int    // 0: no limit
+	Limit      int    // maximum number of items, or 0 for no limit
 	MaxBytes   int    // limit on key and value bytes, or 0; the first item may exceed it
 	KeysOnly   bool
 }

@@ -174,7 +174,7 @@ func (b *LogBatch) Truncate(group, index, term uint64) error {
 	return b.setTruncated(p, index, term)
 }
 
-// Reset empties the log: the next entry is index+1 (a snapshot was installed).
+// Reset empties the log after a snapshot is installed. The next entry will be at index+1.
 func (b *LogBatch) Reset(group, index, term uint64) error {
 	p, err := b.start(group)
 	if err != nil {
@@ -259,8 +259,8 @@ func (p *pendingLog) end(committed bool) {
 	if p.reset {
 		t.clear()
 	}
-	// The batch may have truncated its own appends, so p.added does not always reveal the
-	// overwritten suffix.
+	// Drop cached entries past the new end of the log. Adding p.added does not always replace them,
+	// because the batch may have truncated the entries that it appended.
 	t.cutFrom(p.Last + 1)
 	t.add(p.added)
 	t.cutTo(p.Truncated)

@@ -97,7 +97,7 @@ func (s *Staging) write(raw, value []byte) error {
 		// Sync incrementally. One large sync at the end would delay the log's syncs, and so client
 		// writes.
 		f = vfs.NewSyncingFile(f, vfs.SyncingFileOptions{BytesPerSync: stagingBytesPerSync})
-		// The level only picks the compression and the filter.
+		// The LSM level (6) only selects the table's compression and filter settings.
 		o := s.e.stateOptions(s.e.fs).MakeWriterOptions(6, s.e.state.TableFormat())
 		s.w, s.wBytes = sstable.NewWriter(objstorageprovider.NewFileWritable(f), o), 0
 	}
@@ -138,7 +138,7 @@ func (s *Staging) Finish() error {
 		return corrupt(what, errors.New("metadata record is missing"))
 	}
 	if s.meta.Keys != s.keys || s.meta.Bytes != s.bytes {
-		return corrupt(what, fmt.Errorf("received %d keys of %d bytes, metadata records %d of %d", s.keys, s.bytes, s.meta.Keys, s.meta.Bytes))
+		return corrupt(what, fmt.Errorf("received %d keys (%d bytes), but the metadata records %d keys (%d bytes)", s.keys, s.bytes, s.meta.Keys, s.meta.Bytes))
 	}
 	s.finished = true
 	return nil

@@ -6,10 +6,10 @@ import (
 	"github.com/kvd-io/kvd/internal/chaos"
 )
 
-// Slot is an index entry. 0 is empty.
+// Slot is an index entry that points to an object. The zero Slot is empty.
 type Slot uint64
 
-// MakeSlot encodes an entry. at must be addressable: region 1..MaxRegion, offset a
+// MakeSlot encodes an index entry. at.Region must be from 1 to MaxRegion, and at.Offset must be a
 // multiple of Unit below MaxRegionSize.
 func MakeSlot(fp uint16, c Class, at Place) Slot {
 	return Slot(at.Offset/Unit | uint64(at.Region)<<24 | uint64(c)<<40 | uint64(fp)<<48)
@@ -28,7 +28,7 @@ const (
 	BucketIncomplete uint8 = 1 << 0
 )
 
-// MaxChain is the largest chain field.
+// MaxChain is the largest value of Bucket.Chain.
 const MaxChain = 1<<24 - 1
 
 // MaxOverflow is the largest number of overflow buckets of a table.
@@ -57,8 +57,8 @@ func bucketSum(tableID uint64, number uint32, flags uint8, chain uint32, slots *
 	return uint32(h)
 }
 
-// BucketHeader encodes word 0 for the given slots. number counts home buckets
-// first, then overflow buckets.
+// BucketHeader encodes the first word of a bucket with the given slots. number is the bucket's
+// position in the table, where overflow buckets follow home buckets.
 func BucketHeader(tableID uint64, number uint32, flags uint8, chain uint32, slots *[SlotsPerBucket]Slot) uint64 {
 	return uint64(bucketSum(tableID, number, flags, chain, slots)) | uint64(chain&MaxChain)<<32 | uint64(flags)<<56
 }
@@ -82,7 +82,7 @@ func DecodeBucket(b []byte, tableID uint64, number uint32) Bucket {
 
 // Table describes the location and size of an index.
 type Table struct {
-	ID       uint64 // random; 0: no table
+	ID       uint64 // random identifier, or 0 if there is no table
 	Place    Place
 	Buckets  uint32 // home buckets
 	Overflow uint32 // overflow buckets, stored after the home buckets

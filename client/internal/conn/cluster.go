@@ -16,8 +16,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// After the first endpoint reports its cluster ID, Discover waits twice as long again for the
-// others, within these bounds.
+// These bound how long Discover waits for the remaining endpoints after the first response. Within
+// the bounds, it waits twice as long as that response took.
 const (
 	minDiscoverWait = 100 * time.Millisecond
 	maxDiscoverWait = 500 * time.Millisecond
@@ -106,7 +106,7 @@ func (p *Pool) Discover(ctx context.Context) []error {
 	results := make(chan result, len(p.cfg.Endpoints))
 	failures := make([]error, len(p.cfg.Endpoints))
 	for i, addr := range p.cfg.Endpoints {
-		failures[i] = timedOut(addr) // until it responds
+		failures[i] = timedOut(addr) // replaced if the endpoint responds
 		if !p.probes.Go(func() {
 			resp, err := p.Status(context.WithoutCancel(ctx), addr)
 			if err == nil && resp.GetClusterId() == "" {

@@ -41,7 +41,8 @@ const (
 type Credentials struct {
 	// TLS is nil if TLS is disabled.
 	TLS *TLS
-	// PeerProof authenticates this node to its peers without TLS. It is empty without a peer secret.
+	// PeerProof authenticates this node to its peers without TLS. It is empty without a peer
+	// secret.
 	PeerProof string
 	// RootToken is nil if none is configured.
 	RootToken *meta.Token
@@ -190,8 +191,8 @@ func (a *Authenticator) verifyPeer(conn connection, proof string, hosts []string
 	return nil
 }
 
-// Watch returns a context that is canceled with cause meta.ErrTokenRevoked when p's token is revoked
-// or expires. The caller must call stop.
+// Watch returns a context that is canceled with cause meta.ErrTokenRevoked when p's token is
+// revoked or expires. The caller must call stop.
 func (a *Authenticator) Watch(ctx context.Context, p Principal) (_ context.Context, stop func()) {
 	if p.Token == nil {
 		return context.WithCancel(ctx)

@@ -76,7 +76,7 @@ func TestValidate(t *testing.T) {
 		return TLSConfig{CertFile: "x", KeyFile: "x", PeerCAFile: "x", ClientCerts: clientCerts}
 	}
 	for _, tc := range []struct {
-		flag string // that the error must name
+		flag string // the flag that the error must name
 		auth Config
 		tls  TLSConfig
 	}{

@@ -59,7 +59,7 @@ type tlsMaterial struct {
 	leaf    *x509.Certificate
 	clients *x509.CertPool // nil without ClientCAFile
 	peers   *x509.CertPool // nil without PeerCAFile
-	all     *x509.CertPool // union of clients and peers; nil if both are
+	all     *x509.CertPool // union of clients and peers; nil if both are nil
 }
 
 func (c TLSConfig) load() (*tlsMaterial, error) {

@@ -134,7 +134,7 @@ func validateStateChange(nodes []*kvdv1.NodeRecord, replicas int, change *kvdv1.
 	}
 	remedy := "add another node first"
 	if to == meta.Draining {
-		remedy += ", or drain only leaders for a restart"
+		remedy += ", or use --leaders-only to prepare for a restart"
 	}
 	return rpcerr.Invalid("%s node %d would leave %d nodes for the %d replicas of each shard; %s",
 		meta.StateName(to), id, remaining, replicas, remedy)

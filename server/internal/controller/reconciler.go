@@ -221,7 +221,7 @@ func planMeta(nodes []*kvdv1.NodeRecord, conf *raftpb.ConfState, status func(uin
 		promote = promote[:len(promote)-1]
 	}
 	if !majority(slices.Concat(keep, promote), func(id uint64) bool { return status(id).live }) {
-		return metaChange{} // this also keeps the last voter
+		return metaChange{} // this check also prevents removing the last voter
 	}
 	return metaChange{promote: promote, demote: slices.Concat(demote, spare), remove: remove}
 }

@@ -45,7 +45,7 @@ func (v *view) schedule(balance bool) decision {
 	}
 	for _, m := range plan.Moves {
 		if slices.ContainsFunc(d.moves, func(canceled move) bool { return canceled.shard == m.Shard }) {
-			continue // planned from the placement that was just canceled
+			continue // this move is based on a placement that was just canceled
 		}
 		nodes := slices.DeleteFunc(slices.Clone(v.shards[m.Shard-1].target()), func(id uint64) bool {
 			return id == m.Remove || id == m.Add
@@ -65,7 +65,8 @@ func (v *view) schedule(balance bool) decision {
 }
 
 // plan returns the steps of placement.Plan that can start now. It assigns nothing to a node that
-// missed the poll, and redirects a move in flight only to repair or drain.
+// did not respond to the latest poll. It changes the target of a move in flight only to repair a
+// shard or drain a node.
 func (v *view) plan(balance bool) placement.Result {
 	budget := MaxMoves
 	for _, s := range v.movingShards() {

@@ -14,11 +14,11 @@ import (
 // from earlier polls. It is immutable.
 type poll struct {
 	at    time.Time
-	stats map[uint64]*kvdv1.GetReplicaStatsResponse // of the nodes that responded
+	stats map[uint64]*kvdv1.GetReplicaStatsResponse // by node ID; only nodes that responded
 
-	first     time.Time // of the first poll since this node became the meta leader
+	first     time.Time // time of the first poll since this node became the meta leader
 	lastSeen  map[uint64]time.Time
-	fullSince map[uint64]time.Time // of responding nodes that have no space for replicas
+	fullSince map[uint64]time.Time // when each responding node ran out of space for replicas
 }
 
 // newPoll combines stats with the history in prev, which may be nil.
@@ -47,7 +47,8 @@ func (p *poll) downFor(node uint64) time.Duration {
 	return p.at.Sub(cmp.Or(p.lastSeen[node], p.first))
 }
 
-// shortOfSpace reports whether a node is low on disk or read-only while another is better off.
+// shortOfSpace reports whether a node is under more disk pressure than some other node. The levels
+// of pressure are none, low on disk and read-only.
 func (p *poll) shortOfSpace(node uint64) bool {
 	pressure := func(s *kvdv1.GetReplicaStatsResponse) int {
 		switch {
@@ -73,7 +74,7 @@ type shard struct {
 	recorded     *kvdv1.ShardReport // configuration in the shard map
 	reported     *kvdv1.ShardReport // newest configuration in the poll; nil if no replica responded
 	leader       uint64             // 0 if unknown
-	bytes        uint64             // of the largest replica
+	bytes        uint64             // size of the largest replica
 	replicaBytes map[uint64]uint64  // by node
 }
 

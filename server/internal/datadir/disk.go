@@ -41,7 +41,7 @@ func (d *DiskMonitor) Refresh() (changed bool, err error) {
 	d.low.Store(free < d.minFree+d.minFree/4 || d.low.Load() && free <= d.resumeThreshold())
 	switch readOnly := d.readOnly.Load() != nil; {
 	case !readOnly && free < d.minFree:
-		reason := fmt.Sprintf("the disk of %s has %d MiB left, writes need %d MiB; "+
+		reason := fmt.Sprintf("the disk of %s has %d MiB left, but writes need %d MiB; "+
 			"free disk space or delete keys to resume writes", d.path, free>>20, d.minFree>>20)
 		d.readOnly.Store(&reason)
 	case readOnly && free > d.resumeThreshold():
@@ -76,7 +76,7 @@ func (d *DiskMonitor) FullReason() string {
 	case free > d.resumeThreshold():
 		return ""
 	}
-	return fmt.Sprintf("the disk of %s has %d MiB left, a new replica needs more than %d MiB; free disk space",
+	return fmt.Sprintf("the disk of %s has %d MiB left, but a new replica needs more than %d MiB; free disk space",
 		d.path, free>>20, d.resumeThreshold()>>20)
 }
 

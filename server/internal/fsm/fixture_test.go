@@ -154,7 +154,7 @@ func (r *fixture) items() []string {
 	return all
 }
 
-// send installing snapshot of r on to.
+// send takes a snapshot of r and installs it on the destination fixture.
 func (r *fixture) send(to *fixture) {
 	md, name := r.stage(to)
 	st, err := to.shard.InstallSnapshot(md, name)
@@ -162,7 +162,7 @@ func (r *fixture) send(to *fixture) {
 	require.Equal(r.t, md.GetIndex(), st.Index)
 }
 
-// stage stages a snapshot of r on to without installing it.
+// stage copies a snapshot of r to the destination fixture without installing it.
 func (r *fixture) stage(to *fixture) (md *raftpb.SnapshotMetadata, name []byte) {
 	s, err := r.eng.Group(1).OpenSnapshot()
 	require.NoError(r.t, err)

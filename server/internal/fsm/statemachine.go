@@ -32,8 +32,8 @@ type StateMachine struct {
 	meta    engine.Meta // guarded by applyMu
 
 	applied atomic.Uint64 // lower bound on the index that engine reads observe
-	// maxVisible is the upper bound. It advances before each engine commit. Invariant: applied <=
-	// maxVisible.
+	// maxVisible is an upper bound on the index that engine reads observe. It advances before each
+	// engine commit, so applied <= maxVisible always holds.
 	maxVisible atomic.Uint64
 
 	mu struct {

@@ -151,7 +151,8 @@ func (s *Server) interceptUnary(
 	})
 }
 
-// track runs one unary request or streamed write, records its metrics and makes shutdown wait for it.
+// track runs one unary request or streamed write, records its metrics and makes shutdown wait for
+// it.
 func track[Resp any](ctx context.Context, s *Server, method string, f func() (Resp, error)) (resp Resp, err error) {
 	if !s.cfg.Life.Requests.Enter() {
 		return resp, rpcerr.ErrShuttingDown

@@ -30,12 +30,12 @@ const (
 type writeStream struct {
 	srv    *Server
 	stream kvdv1.KV_WriteServer
-	turn   chan struct{} // capacity 1; holds the turn to receive while no goroutine has it
+	turn   chan struct{} // holds one token; the goroutine that takes it receives the next frame
 	idle   atomic.Int32  // goroutines waiting for the turn
 	sendMu sync.Mutex    // gRPC allows only one sender at a time
 
 	ending  chan struct{} // closed when the stream stops accepting writes
-	drained chan struct{} // closed when, after that, no write is in flight
+	drained chan struct{} // closed once ending is closed and no write is in flight
 
 	mu struct {
 		sync.Mutex

@@ -45,7 +45,8 @@ func (s *Service) Get(ctx context.Context, p auth.Principal, req *kvdv1.GetReque
 	if err != nil {
 		return nil, err
 	}
-	// The value is charged only now, because a request that waits for a quorum holds none.
+	// Reserve memory for the value only after the read barrier, because the request does not hold
+	// the value while it waits for a quorum.
 	releaseValue, err := s.cfg.Limiter.Acquire(p.Account(), admission.Cost{Bytes: s.estimateSize(r, req)})
 	if err != nil {
 		return nil, err

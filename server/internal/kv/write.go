@@ -134,7 +134,8 @@ func (s *Service) propose(ctx context.Context, shard uint32, cmd *kvdv1.Command)
 	if err != nil {
 		return nil, 0, err
 	}
-	// Deletes, and the writers they need, free space and are accepted for longer than puts.
+	// When disk space is low, reject only puts. Deletes free space, so they and the writer
+	// registrations that they need are accepted until space is critically low.
 	if cmd.GetPut() != nil || s.cfg.Disk.Critical() {
 		// A follower redirects the client instead, because the leader may have space.
 		if reason := s.cfg.Disk.ReadOnlyReason(); reason != "" && r.Raft.Status().Leading {

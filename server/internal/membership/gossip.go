@@ -74,8 +74,9 @@ func (g *Gossip) key() gossip.Key {
 	return gossip.DeriveKey([]byte(cmp.Or(g.peerSecret, "no secret")), g.members.ClusterID())
 }
 
-// proof proves possession of the key file, if there is one. A derived key needs no proof, because a
-// joining node has already presented the peer secret.
+// proof returns evidence that this node has the gossip key file, or nil if it has none. A key
+// derived from the peer secret needs no proof, because a joining node has already presented that
+// secret.
 func (g *Gossip) proof(incarnation uint64) []byte {
 	if g.fileKey == nil {
 		return nil

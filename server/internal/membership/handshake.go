@@ -58,7 +58,7 @@ func (m *Manager) CheckPeer(from *kvdv1.Identity, toIncarnation uint64) error {
 	case removed(r):
 		return wrongCluster("%s", retiredMessage(r))
 	case toIncarnation != self.Incarnation():
-		return wrongCluster("node %d addressed incarnation %016x, but this node has %016x",
+		return wrongCluster("node %d expected this node to have incarnation (data directory ID) %016x, but it has %016x",
 			id, toIncarnation, self.Incarnation())
 	}
 	return checkProtocol(m.Self(), from)

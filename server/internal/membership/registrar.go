@@ -196,7 +196,8 @@ func (r *Registrar) announceSelf(ctx context.Context) error {
 	if current || have == nil || removed(have) || m.cfg.Life.Conflicted() {
 		return nil
 	}
-	// Go through the peers first: a node that moved receives no heartbeats, so it knows no leader.
+	// Send the update through the peers first. A node whose address changed receives no heartbeats,
+	// so it does not know the leader.
 	req := &kvdv1.AnnounceRequest{Node: want}
 	for _, p := range m.Peers() {
 		err := m.call(ctx, p.Address, func(ctx context.Context, c kvdv1.PeerClient) error {

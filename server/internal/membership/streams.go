@@ -69,8 +69,9 @@ func (m *Manager) ServeStream(s kvdv1.Peer_RaftServer, h func() peer.Handler) er
 func (m *Manager) admit(ctx context.Context, from *kvdv1.Identity, toIncarnation uint64) (*inboundStream, error) {
 	id := from.GetNodeId()
 	if m.cfg.Life.Hosting() && from.GetClusterId() == m.ClusterID() && m.Node(id) == nil {
-		// The sender may have joined during a partition. If it now leads the meta group, Raft
-		// cannot deliver its record until the stream is accepted.
+		// The sender is unknown and may have joined during a partition, so fetch the registry from
+		// the peers. If the sender now leads the meta group, its registry record cannot arrive
+		// through Raft until this stream is accepted.
 		m.HelloAll(ctx)
 	}
 	if err := m.CheckPeer(from, toIncarnation); err != nil {
@@ -135,7 +136,8 @@ func (m *Manager) streamEnded(ctx context.Context, to raft.NodeID, opened time.T
 		return
 	}
 	m.beginConflict(id)
-	// A long-lived stream was accepted before it was evicted, so it starts a new run.
+	// Start timing the conflict at the first rejection. Restart the timer if this stream outlived
+	// the timeout, because the peer must have accepted it in the meantime.
 	if state.duplicateSince.IsZero() || time.Since(opened) > m.cfg.DuplicateTimeout {
 		state.duplicateSince = time.Now()
 	}

@@ -42,7 +42,7 @@ func TestView(t *testing.T) {
 			got, _ := first.AddressOf(2)
 			require.Equal(t, addr, got)
 			require.True(t, n.Connected(1))
-			n.config.Join = nil // the return is not reported
+			n.config.Join = nil // without seeds, the node does not report moving back
 		}
 		n.transport.Forget(first.addr) // the next stream is verified at the registered address
 		time.Sleep(time.Second)

@@ -71,7 +71,8 @@ func (c *Client) Barrier(ctx context.Context) error {
 }
 
 // Propose commits cmd and returns its result. This node must be the leader. If the result was lost
-// because the entry arrived in a snapshot, Propose fails with REASON_OUTCOME_UNKNOWN and unknownMsg.
+// because the entry arrived in a snapshot, Propose fails with REASON_OUTCOME_UNKNOWN and
+// unknownMsg.
 func Propose[R any](ctx context.Context, c *Client, cmd *kvdv1.Command, unknownMsg string) (R, error) {
 	cmd.LeaderUnixMs = c.Clock.Now().UnixMilli()
 	result, _, err := proposal.Submit(ctx, c.Life, 0, c.Group, cmd)

@@ -22,7 +22,7 @@ type fixture struct {
 	t        *testing.T
 	arena    *arena.Arena
 	machine  *fsm.StateMachine
-	index    uint64 // of the last entry
+	index    uint64 // index of the last entry
 	notified uint64 // index of the last registry notification
 }
 

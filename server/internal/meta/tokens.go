@@ -219,7 +219,7 @@ func (t *Tokens) set(recs []*kvdv1.TokenRecord) {
 		next[id] = &Token{rec}
 	}
 	t.known.Store(&next)
-	t.CancelInvalid(time.UnixMilli(0)) // at time zero, only deleted tokens are invalid
+	t.CancelInvalid(time.UnixMilli(0)) // time zero selects deleted tokens but not expired ones
 }
 
 // Records returns the replicated tokens, sorted by name.

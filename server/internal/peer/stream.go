@@ -20,7 +20,7 @@ const (
 	minBackoff     = 50 * time.Millisecond
 	initialBackoff = 200 * time.Millisecond
 	maxBackoff     = time.Second
-	// A stream that lasted for stableAfter is reopened after minBackoff.
+	// stableAfter is how long a stream must last to reset the reconnection delay to minBackoff.
 	stableAfter = 5 * time.Second
 )
 

@@ -318,7 +318,7 @@ func (m *Manager) ensureEmpty(shard uint32, term, configID uint64) error {
 			// node may have been a member since then, with an outdated snapshot still in flight.
 			return nil
 		case st.Term > term || st.ConfigID > configID:
-			return rpcerr.Invalid("shard %d: stale request from term %d, configuration %d; replica is at %d, %d",
+			return rpcerr.Invalid("shard %d: stale request from term %d, configuration %d; replica is at term %d, configuration %d",
 				shard, term, configID, st.Term, st.ConfigID)
 		}
 		if err := m.removeLocked(r); err != nil {

@@ -101,7 +101,7 @@ func (m *Manager) Collect(ch chan<- prometheus.Metric) {
 		var evicted uint64
 		for _, r := range rails.RailStats() {
 			gauge(queuePairsDesc, int(r.QueuePairs), r.Device, strconv.Itoa(r.Port))
-			evicted = r.Evicted // every rail reports the target's total
+			evicted = r.Evicted // every RDMA port reports the same transport-wide total
 		}
 		counter(evictionsDesc, evicted, t.name)
 	}

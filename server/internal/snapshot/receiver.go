@@ -27,7 +27,8 @@ import (
 const (
 	// checkpointBytes bounds the data that must be sent again if the receiver crashes.
 	checkpointBytes = 32 << 20
-	// incomingTTL is how long a partial snapshot is retained. It outlasts the sender's side.
+	// incomingTTL is how long a partial snapshot is retained. It exceeds outgoingTTL so that the
+	// data is available for as long as the sender may resume.
 	incomingTTL = 2 * outgoingTTL
 	// retryDelay is the backoff requested from a sender when the receiver is out of capacity.
 	retryDelay = time.Second

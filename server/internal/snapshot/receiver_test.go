@@ -72,7 +72,7 @@ func (s *script) Recv() (c *kvdv1.SnapshotChunk, err error) {
 	case 2:
 		return &kvdv1.SnapshotChunk{Items: s.items}, nil
 	case 3:
-		return &kvdv1.SnapshotChunk{}, nil // absorbs the receiver's read-ahead
+		return &kvdv1.SnapshotChunk{}, nil // padding, because the receiver reads one chunk ahead
 	case 4:
 		return &kvdv1.SnapshotChunk{Trailer: s.trailer}, s.afterItems()
 	}

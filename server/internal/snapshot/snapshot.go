@@ -133,7 +133,7 @@ func (m *Manager) Close() error {
 // streaming hasher so that it can be persisted.
 type position struct {
 	Items uint64
-	Key   []byte // of the last item
+	Key   []byte // key of the last item
 	Sum   uint64
 }
 
