@@ -46,7 +46,7 @@ type outage struct {
 	shards  []uint32            // shards that the node led
 	resumed [accesses][]float64 // recovery time per shard, in election timeouts
 	window  time.Duration       // time until all shards recovered
-	before  [accesses]tally     // other shards, in an equal window before the kill
+	before  [accesses]tally     // load on other shards in an equally long period before the kill
 	during  [accesses]tally
 }
 

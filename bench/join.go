@@ -169,7 +169,7 @@ func parseWritten(text string) (uint64, error) {
 			return strconv.ParseUint(strings.TrimSpace(n), 10, 64)
 		}
 	}
-	return 0, errors.New("no write_bytes")
+	return 0, errors.New("write_bytes field not found")
 }
 
 // syncDisk syncs the file system that contains dir.

@@ -35,8 +35,8 @@ const (
 
 func (a access) String() string { return [accesses]string{"read", "write"}[a] }
 
-// trackedKey is a key whose single writer stores increasing sequence numbers. A get must return a
-// number between acked at its start and tried at its end.
+// trackedKey is a key whose single writer stores increasing sequence numbers. A get must return at
+// least the number acknowledged before it began, and at most the last one sent before it returned.
 type trackedKey struct {
 	index uint64
 	name  []byte
@@ -215,7 +215,7 @@ func (w *loadWorker) run(ctx context.Context) {
 		}
 		k := w.keys[n%len(w.keys)]
 		start := time.Now()
-		// A late worker does not catch up, so stalls appear as lost throughput.
+		// A delayed worker skips the operations it missed, so stalls appear as lost throughput.
 		if due = due.Add(w.load.period); due.Before(start) {
 			due = start
 		}

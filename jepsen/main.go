@@ -34,7 +34,7 @@ const (
 	exitUsage     = 4
 )
 
-// verdictError is a verdict that is not a pass.
+// verdictError reports any verdict other than Pass as an error.
 type verdictError struct{ verdict check.Verdict }
 
 func (e verdictError) Error() string { return "verdict " + string(e.verdict) }

@@ -368,7 +368,7 @@ func (r *run) startCluster(ctx context.Context) error {
 	}
 	err := r.startClients(ctx)
 	if cause := context.Cause(ctx); err != nil && cause != nil && !errors.Is(cause, context.DeadlineExceeded) && !errors.Is(cause, context.Canceled) {
-		return fmt.Errorf("failed to start the cluster: %w", cause) // err is only a consequence
+		return fmt.Errorf("failed to start the cluster: %w", cause) // cause explains err
 	}
 	return err
 }
@@ -662,7 +662,7 @@ func (p *process) loop(ctx context.Context) {
 	next := time.Now()
 	for ctx.Err() == nil {
 		p.do(p.r.load.Next(&p.state), true)
-		// A late process does not catch up, to avoid bursts.
+		// A delayed process skips the operations it missed, to avoid bursts.
 		next = next.Add(time.Duration((0.5 + p.state.Rng.Float64()) * float64(p.pace)))
 		wait := time.Until(next)
 		if wait <= 0 {
@@ -695,7 +695,7 @@ func (p *process) do(op *history.Op, learn bool) *history.Op {
 		p.r.load.Done(&p.state, done)
 	}
 	if done.Outcome == history.Unknown {
-		p.state.ID += p.r.f.concurrency // the write stays in flight, so continue as a new process
+		p.state.ID += p.r.f.concurrency // the write may still be applied, so use a new process ID
 	}
 	return done
 }

@@ -21,7 +21,7 @@ const sampleMinutes = 5
 // result is the outcome of one search.
 type result struct {
 	violation string // the failed assertion, if any
-	complete  bool   // every state was visited (up to hash collisions of sampled searches)
+	complete  bool   // the search finished; a sampled search may still have missed states
 	states    float64
 	depth     int
 	memoryMB  float64

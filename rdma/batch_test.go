@@ -209,7 +209,7 @@ func TestBatchCompleteInline(t *testing.T) {
 		select {
 		case <-b.Ready():
 		default:
-			t.Fatal("complete, but not ready")
+			t.Fatal("Ready did not fire for a completed batch")
 		}
 		require.Panics(t, func() { b.CompleteInline(nil) })
 		require.Panics(t, func() { b.Complete(nil) })
@@ -218,7 +218,7 @@ func TestBatchCompleteInline(t *testing.T) {
 	b.Reset()
 	select {
 	case <-b.Ready():
-		t.Fatal("ready before it was posted")
+		t.Fatal("Ready fired before the batch was posted")
 	default:
 	}
 	b.Complete(nil)

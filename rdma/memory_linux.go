@@ -9,8 +9,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// hugePageSize is the size that MFD_HUGETLB takes by default on amd64 and most
-// arm64 kernels. Where it differs the mapping fails and plain pages are used.
+// hugePageSize is the default page size of MFD_HUGETLB on amd64 and most arm64 kernels. On other
+// systems the mapping fails and regular pages are used.
 const hugePageSize = 2 << 20
 
 func allocMemory(name string, size uint64, opt MemoryOptions) (*Memory, error) {

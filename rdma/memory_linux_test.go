@@ -31,17 +31,17 @@ func TestMemorySealed(t *testing.T) {
 	defer func() { require.NoError(t, again.Close()) }()
 	for name, fd := range map[string]int{"the descriptor": m.FD(), "reopened through /proc": int(again.Fd())} {
 		_, err := unix.Mmap(fd, 0, 8192, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
-		require.ErrorIs(t, err, unix.EPERM, "%s: writable mapping", name)
+		require.ErrorIs(t, err, unix.EPERM, "%s: creating a writable mapping must fail", name)
 		_, err = unix.Pwrite(fd, []byte("x"), 0)
-		require.ErrorIs(t, err, unix.EPERM, "%s: write", name)
-		require.ErrorIs(t, unix.Ftruncate(fd, 4096), unix.EPERM, "%s: shrink", name)
-		require.ErrorIs(t, unix.Ftruncate(fd, 1<<20), unix.EPERM, "%s: grow", name)
-		require.ErrorIs(t, unix.Fallocate(fd, unix.FALLOC_FL_PUNCH_HOLE|unix.FALLOC_FL_KEEP_SIZE, 0, 4096), unix.EPERM, "%s: hole", name)
+		require.ErrorIs(t, err, unix.EPERM, "%s: writing must fail", name)
+		require.ErrorIs(t, unix.Ftruncate(fd, 4096), unix.EPERM, "%s: shrinking the file must fail", name)
+		require.ErrorIs(t, unix.Ftruncate(fd, 1<<20), unix.EPERM, "%s: growing the file must fail", name)
+		require.ErrorIs(t, unix.Fallocate(fd, unix.FALLOC_FL_PUNCH_HOLE|unix.FALLOC_FL_KEEP_SIZE, 0, 4096), unix.EPERM, "%s: punching a hole must fail", name)
 		_, err = unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, unix.F_SEAL_WRITE)
-		require.ErrorIs(t, err, unix.EPERM, "%s: another seal", name)
+		require.ErrorIs(t, err, unix.EPERM, "%s: adding a seal must fail", name)
 	}
-	require.ErrorIs(t, unix.Mprotect(ro, unix.PROT_READ|unix.PROT_WRITE), unix.EACCES, "read-only made writable")
-	require.ErrorIs(t, unix.Madvise(ro, unix.MADV_REMOVE), unix.EACCES, "hole through a mapping")
+	require.ErrorIs(t, unix.Mprotect(ro, unix.PROT_READ|unix.PROT_WRITE), unix.EACCES, "making a read-only mapping writable must fail")
+	require.ErrorIs(t, unix.Madvise(ro, unix.MADV_REMOVE), unix.EACCES, "punching a hole through a mapping must fail")
 	require.Equal(t, "after!", string(m.Bytes()[:6]))
 
 	cloexec, err := unix.FcntlInt(uintptr(m.FD()), unix.F_GETFD, 0)
@@ -86,8 +86,8 @@ func TestMemoryExcludedFromForkAndDump(t *testing.T) {
 		flags := smaps[i:]
 		flags = flags[bytes.Index(flags, []byte("VmFlags:")):]
 		flags = flags[:bytes.IndexByte(flags, '\n')]
-		require.Contains(t, string(flags), " dc", "do not copy on fork")
-		require.Contains(t, string(flags), " dd", "do not dump")
+		require.Contains(t, string(flags), " dc", "the mapping must not be copied on fork")
+		require.Contains(t, string(flags), " dd", "the mapping must be excluded from core dumps")
 		require.NoError(t, m.Free())
 	}
 }

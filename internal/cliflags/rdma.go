@@ -62,7 +62,7 @@ func ValidateRDMA(p verbs.Provider) error {
 	err := p.Validate()
 	all := []error{err}
 	if joined, ok := err.(interface{ Unwrap() []error }); ok {
-		all = slices.Clone(joined.Unwrap()) // the error owns the slice
+		all = slices.Clone(joined.Unwrap()) // copy, because Unwrap's result must not be modified
 	}
 	for i, e := range all {
 		var f *verbs.FieldError

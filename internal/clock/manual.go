@@ -43,7 +43,7 @@ func (m *Manual) Advance(d time.Duration) {
 		if len(due) == 0 {
 			break
 		}
-		// One at a time: a ticker may come due again before the next timer does.
+		// Fire one timer at a time, because a ticker may be due again before the next timer.
 		t := due[0]
 		m.mu.now = t.at
 		select {

@@ -72,7 +72,7 @@ func TestGrow(t *testing.T) {
 		r := settle(t, &c, l)
 		require.Empty(t, r.Problems)
 		requireEven(t, c)
-		// All 384 replicas evenly on four nodes: 96 each.
+		// An even spread of 384 replicas over four nodes gives each node 96.
 		require.LessOrEqual(t, len(r.Moves), 96)
 		require.GreaterOrEqual(t, len(r.Moves), 87, "the new node needs at least nine tenths of 96 replicas")
 		for _, m := range r.Moves {
@@ -121,7 +121,7 @@ func TestZones(t *testing.T) {
 	for _, m := range r.Moves {
 		require.Equal(t, Spread, m.Kind, m.Reason)
 	}
-	// Within zone a the replicas are even.
+	// The replicas in zone a are spread evenly over its nodes.
 	h := c.held()
 	for id := uint64(1); id <= 3; id++ {
 		require.Equal(t, 10, h[id].replicas, "node %d of %v", id, h)

@@ -155,7 +155,8 @@ func (s *state) measure() {
 	}
 	if weight > 0 {
 		s.meanReplicas = float64(len(s.shards)*s.replication) / weight
-		// The floor keeps a few bytes from outweighing replica counts in a nearly empty cluster.
+		// The lower bound keeps tiny size differences from outweighing replica counts in a nearly
+		// empty cluster.
 		s.meanBytes = max(bytes*float64(s.replication)/weight, ToleranceBytes/Tolerance)
 	}
 }

@@ -93,8 +93,8 @@ func (x *index) checkRead(op *history.Op, known uint64) uint64 {
 	return since
 }
 
-// absentSince returns the earliest index at or after need at which the key may have been absent,
-// considering only deletes called by the given time.
+// absentSince returns the earliest log index, no lower than need, at which the key may have been
+// absent. It considers only deletes that had started by the given time.
 func (k *key) absentSince(need uint64, before int64) (uint64, bool) {
 	w := k.at(need)
 	if w == nil || !w.op.Kind.Stores() {

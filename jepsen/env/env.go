@@ -65,7 +65,7 @@ type Env struct {
 	// NoCgroups is the reason why memory cgroups are unavailable, or nil.
 	NoCgroups error
 
-	cuts map[string]map[Cut]bool // by cause
+	cuts map[string]map[Cut]bool // active cuts, keyed by the cause passed to Cut
 }
 
 // Control is the host of the administrative worker. It is never partitioned.
@@ -97,7 +97,7 @@ func tryNetwork() error {
 // New creates the hosts. It does not start the nodes.
 func New(cfg Config) (e *Env, err error) {
 	e = &Env{cfg: cfg, hosts: map[string]*Host{}, cuts: map[string]map[Cut]bool{}}
-	defer func(made *Env) { // capture e, which error returns set to nil
+	defer func(made *Env) { // pass e now, because returning an error sets it to nil
 		if err != nil {
 			e, err = nil, errors.Join(err, made.Close())
 		}

@@ -58,7 +58,7 @@ func tool(t *thread, stdin string, name string, args ...string) (string, error) 
 // newNetwork creates the namespaces, the bridge and the veth pairs.
 func newNetwork(name string, hosts []*Host) (n *network, err error) {
 	n = &network{name: name, hosts: hosts, cuts: map[Cut]bool{}}
-	defer func(made *network) { // capture n, which error returns set to nil
+	defer func(made *network) { // pass n now, because returning an error sets it to nil
 		if err != nil {
 			_ = made.remove()
 		}

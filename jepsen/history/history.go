@@ -112,7 +112,7 @@ type Fault struct {
 // End is the final record of a run. It holds results that cannot be derived from the operations.
 type End struct {
 	Call     int64             `json:"call"`
-	Progress string            `json:"progress"`          // why the healed cluster made no progress, if so
+	Progress string            `json:"progress"`          // error from the progress check, if any
 	Crashes  []string          `json:"crashes,omitempty"` // unexpected process exits
 	Gets     map[string]uint64 `json:"gets"`              // completed workload gets, by transport
 	Counts   map[string]uint64 `json:"counts,omitempty"`

@@ -32,8 +32,8 @@ func sendCommand(ctx context.Context, n *env.Node, o faults.Config) (faults.Stat
 	}
 }
 
-// withFault applies o for the planned duration and until it has had an effect. The function met
-// derives the number of affected operations, and a label, from the node's counters.
+// withFault injects the fault o for the planned duration, or longer if it has had no effect yet.
+// The callback met returns the number of affected operations and a description of the effect.
 func (r *Runner) withFault(ctx context.Context, e Event, n *env.Node, f *history.Fault, o faults.Config, met func(before, after faults.State) (uint64, string)) error {
 	before, err := sendCommand(ctx, n, o)
 	if err != nil {

@@ -29,7 +29,7 @@ type Runner struct {
 	Gets func() map[string]uint64
 
 	fills uint64 // makes filler keys unique; used only by the process lane
-	// quiet keeps the process and network lanes from starting new faults. See await.
+	// quiet, while set, keeps new process and network faults from starting. See await.
 	quiet atomic.Bool
 	net   network // overrides Env's network in tests
 	// timeout, if nonzero, overrides effectTimeout and noQuorum in tests.
@@ -326,7 +326,7 @@ func (r *Runner) killAll(ctx context.Context, e Event, f *history.Fault) error {
 		<-done
 	}
 	f.Seen = len(dying) == len(all)
-	f.Detail = fmt.Sprintf("%d of %d were running", len(dying), len(all))
+	f.Detail = fmt.Sprintf("%d of %d target nodes were running before the kill", len(dying), len(all))
 	pause(ctx, e.For)
 	for _, n := range all {
 		errs = append(errs, n.Start())

@@ -147,8 +147,8 @@ func MinDuration(tempo float64) time.Duration {
 
 func faster(d time.Duration, tempo float64) time.Duration { return time.Duration(float64(d) / tempo) }
 
-// Lanes holds three concurrent schedules: process (including disk and clock), network and
-// membership faults.
+// Lanes holds three fault schedules, called lanes, that run concurrently: one each for process
+// (including disk and clock), network and membership faults.
 type Lanes [3][]Event
 
 // LaneNames holds the name of each lane.

@@ -302,7 +302,7 @@ func (w *Workload) observeLock(p *Process, op *history.Op) {
 	case op.Outcome == history.Unknown:
 		p.version, p.checkHolder = 0, true
 	case op.Kind == history.Drop && op.Outcome == history.Fail:
-		// Not applied: still held.
+		// The release was not applied, so the lock is still held.
 	default:
 		p.version, p.checkHolder = 0, false
 	}

@@ -223,18 +223,18 @@ func testWaitTimeout(t *testing.T, f Factory) {
 	cancel()
 	for _, b := range batches {
 		if b.Wait(context.Background(), 2*time.Millisecond) {
-			t.Fatal("Wait with a limit: true for a READ that is held back")
+			t.Fatal("Wait with a time limit returned true while the READ was in flight")
 		}
 		if b.Wait(gone, 0) || b.Wait(gone, time.Hour) {
-			t.Fatal("Wait with a canceled context: true for a READ that is held back")
+			t.Fatal("Wait with a canceled context returned true while the READ was in flight")
 		}
 		late, cancel := context.WithTimeout(context.Background(), 2*time.Millisecond)
 		if b.Wait(late, 0) {
-			t.Fatal("Wait with a deadline: true for a READ that is held back")
+			t.Fatal("Wait with a deadline returned true while the READ was in flight")
 		}
 		cancel()
 		if b.Completed() {
-			t.Fatal("Completed is true for a READ that is held back")
+			t.Fatal("Completed returned true while the READ was in flight")
 		}
 	}
 	release()
@@ -245,7 +245,7 @@ func testWaitTimeout(t *testing.T, f Factory) {
 		}
 		mustMatch(t, b.Reads[0].Dst, 7, b.Reads[0].Offset)
 		if !b.Wait(gone, 0) {
-			t.Fatal("Wait for a complete batch with a canceled context: false, want true")
+			t.Fatal("Wait with a canceled context returned false for a completed batch")
 		}
 	}
 	l.mustRead(7, 7, 0, 64)

@@ -154,7 +154,7 @@ func testChainOrder(t *testing.T, f Factory) {
 			}
 			w := binary.LittleEndian.Uint64(r.Dst)
 			if w < was {
-				t.Fatalf("READ %d of the chain saw %d, one before it saw %d: executed out of order", i, w, was)
+				t.Fatalf("READs executed out of order: READ %d returned %d after an earlier one returned %d", i, w, was)
 			}
 			was = w
 		}

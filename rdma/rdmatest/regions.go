@@ -246,10 +246,10 @@ func testStats(t *testing.T, f Factory) {
 	}
 	s := func() rdma.TargetStats { return l.rig.Target.Stats() }
 	// The target may update its counters after sending the response.
-	testutil.Eventually(t, fmt.Sprintf("Reads +%d, Bytes +%d or more", reads, size),
+	testutil.Eventually(t, fmt.Sprintf("Stats counts %d more READs and at least %d more bytes", reads, size),
 		func() bool { return s().Reads-was.Reads == reads && s().Bytes-was.Bytes >= size })
 	if !f.TargetServes && s().Bytes != 0 {
-		t.Fatalf("Bytes is %d where the target's CPU serves no READs, want 0", s().Bytes)
+		t.Fatalf("Stats().Bytes = %d, want 0 because READs bypass the target's CPU", s().Bytes)
 	}
 	l.disconnect()
 	l.noConnections()

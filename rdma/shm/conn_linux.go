@@ -22,8 +22,8 @@ type conn struct {
 	sock    *net.UnixConn
 	answer  answer
 	timeout time.Duration
-	death   []byte // mapped, until receiveLoop ends
-	page    []byte // mapped, until receiveLoop ends
+	death   []byte // server liveness page (see page.go); mapped until receiveLoop ends
+	page    []byte // connection status page; mapped until receiveLoop ends
 
 	table   atomic.Pointer[table] // nil once the connection has ended
 	readers readers
@@ -143,7 +143,8 @@ func (c *conn) AddRegion(id rdma.RegionID, length uint64, b []byte) error {
 	}
 }
 
-// join returns the request for a region, and whether it is new.
+// join returns the pending request for a region, creating one if needed. first reports whether it
+// was created.
 func (c *conn) join(id rdma.RegionID, size uint64) (w *request, first bool, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -72,7 +72,7 @@ func TestDeregisterIsImmediate(t *testing.T) {
 	}
 	stop.Store(true)
 	wg.Wait()
-	testutil.Eventually(t, "client's mappings gone", func() bool {
+	testutil.Eventually(t, "the client releases its mappings", func() bool {
 		_, now := resources(t)
 		return now <= maps+scaled(40) // the server's mappings remain
 	})
@@ -158,8 +158,8 @@ func TestReconnects(t *testing.T) {
 	cycle(0)
 	cycle(1)
 	settled := func() bool { return s.target.Stats().Connections == 0 && s.target.endpoints.Load() == 0 }
-	testutil.Eventually(t, "first connections gone", settled)
-	testutil.Eventually(t, "the first goroutines gone", func() bool { return openConns(s.in) == 0 })
+	testutil.Eventually(t, "the target releases the warm-up connections", settled)
+	testutil.Eventually(t, "the initiator releases the warm-up connections", func() bool { return openConns(s.in) == 0 })
 	fds, maps := resources(t)
 	goroutines := runtime.NumGoroutine()
 	for i := range scaled(1000) {

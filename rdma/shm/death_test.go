@@ -203,7 +203,7 @@ func TestHandshakeEndsBeforeWelcome(t *testing.T) {
 		}
 		connected <- err
 	}()
-	testutil.Eventually(t, "token redeemed, handshake over", func() bool {
+	testutil.Eventually(t, "the target consumes the token and ends the handshake", func() bool {
 		s.target.mu.Lock()
 		defer s.target.mu.Unlock()
 		return s.target.mu.pending[e.token] == nil && len(s.target.mu.handshaking) == 0

@@ -26,7 +26,7 @@ type endpoint struct {
 		sync.Mutex
 		expiry  *time.Timer
 		sock    *net.UnixConn // nil before attach
-		page    *rdma.Memory  // nil before attach and after the end
+		page    *rdma.Memory  // connection status page; nil unless connected
 		granted map[rdma.RegionID]struct{}
 		revoked uint64 // number of regions revoked; published in the connection page
 		ended   bool

@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// listener is a listening socket and its place in the file system.
+// listener is a listening Unix socket and its socket file.
 type listener struct {
 	*net.UnixListener
 	path string
@@ -229,7 +229,7 @@ func isSameFile(f *os.File, path string) bool {
 	return err == nil && os.SameFile(a, b)
 }
 
-// uidSet is the configured set of users, never empty.
+// uidSet holds the IDs of the users that may connect. It is never empty.
 type uidSet []uint32
 
 func newUIDSet(configured []uint32) uidSet {

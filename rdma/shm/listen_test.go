@@ -98,7 +98,7 @@ func TestSocketPath(t *testing.T) {
 		tg, err := newTarget(t, &Provider{SocketDir: dir})
 		require.NoError(t, err)
 		require.Equal(t, filepath.Join(dir, "1-2.sock"), tg.listener.path)
-		require.NoFileExists(t, filepath.Join(dir, "1-77.sock"), "an earlier boot of this node")
+		require.NoFileExists(t, filepath.Join(dir, "1-77.sock"), "the socket from this node's earlier run must be removed")
 		_, err = os.Lstat(filepath.Join(dir, "2-77.sock"))
 		require.NoError(t, err, "another node's socket must be kept")
 	})

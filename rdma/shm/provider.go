@@ -71,7 +71,7 @@ func (p *Provider) Validate() error {
 	return errors.Join(errs...)
 }
 
-// checkSocketPath is applied to configured paths and to those a server sends.
+// checkSocketPath validates a socket path that was configured locally or received from a server.
 func checkSocketPath(path string) error {
 	switch {
 	case len(path) > MaxSocketPath:

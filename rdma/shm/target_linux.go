@@ -50,7 +50,7 @@ func (p *Provider) NewTarget(cfg rdma.TargetConfig) (rdma.Target, error) {
 
 // target implements rdma.Target.
 type target struct {
-	provider Provider // with defaults
+	provider Provider // settings with defaults applied
 	cfg      rdma.TargetConfig
 	death    *death
 	log      *slog.Logger
@@ -63,8 +63,8 @@ type target struct {
 	connected atomic.Int64
 	accepted  atomic.Uint64
 
-	// Lock order: target.mu, domain.mu and endpoint.mu are never held together, except
-	// domain.mu inside endpoint.mu.
+	// Lock order: domain.mu may be acquired while holding endpoint.mu. No other combination of
+	// target.mu, domain.mu and endpoint.mu is held at the same time.
 	mu struct {
 		sync.Mutex
 		pending     map[token]*endpoint // accepted, not connected yet

@@ -110,18 +110,18 @@ func decodeAttr(b []byte) (a attr, err error) {
 	return a, r.End()
 }
 
-// Message types. Each message is one SOCK_SEQPACKET packet that starts with its type and may carry
-// file descriptors.
+// Message types, each listed with its sender and fields. A message is one SOCK_SEQPACKET packet
+// that starts with its type and may carry file descriptors.
 const (
 	msgHello     byte = iota + 1 // client: version, token
-	msgWelcome                   // server: version, proof, thread id; death page, connection page
-	msgRefuse                    // server: code, text. Then it hangs up
-	msgGetRegion                 // client: id
-	msgRegion                    // server: id, status, size; memory when status is ok
-	msgDrop                      // server: id, new drop count. The client unmaps the region
+	msgWelcome                   // server: version, proof, thread ID, memfds of both status pages
+	msgRefuse                    // server: code, reason; the server then closes the socket
+	msgGetRegion                 // client: region ID
+	msgRegion                    // server: region ID, status, size and, on success, the memfd
+	msgDrop                      // server: ID of the region to unmap, total number of revocations
 )
 
-// Codes of msgRefuse.
+// Reason codes sent in msgRefuse.
 const (
 	refuseUID uint16 = iota + 1
 	refuseToken

@@ -91,7 +91,7 @@ func FuzzMessages(f *testing.F) {
 			require.ErrorIs(t, err, rdma.ErrHandshake)
 			return
 		}
-		// A reply of status other than 1 is read as unknown, and written as 0.
+		// Region responses may not round-trip: any status other than 1 is re-encoded as 0.
 		if m.name != "region" {
 			require.Equal(t, b, roundTrip)
 		}

@@ -42,10 +42,10 @@ type Config struct {
 	// Timeout is how long a READ waits for an unreachable target before the connection fails. The
 	// default is 500ms.
 	Timeout time.Duration
-	// AcceptTimeout ends an Endpoint whose client does not connect: 5 s when 0.
+	// AcceptTimeout is how long a client has to connect after Accept. The default is 5s.
 	AcceptTimeout time.Duration
-	// QueueDepth bounds the READs outstanding on a connection; a chain that does not
-	// fit completes with rdma.ErrExhausted. 0: no bound.
+	// QueueDepth limits the READs in flight on a connection. A batch that would exceed it fails
+	// with rdma.ErrExhausted. Zero means no limit.
 	QueueDepth int
 
 	// Logger, if set, receives a debug message for each injected failure.

@@ -41,7 +41,7 @@ func factory(cfg Config) rdmatest.Factory {
 }
 
 func TestConformance(t *testing.T) {
-	testutil.Slow(t) // TestConformanceWithDelays runs the same suite
+	testutil.Slow(t) // under -short, TestConformanceWithDelays covers the same suite
 	rdmatest.Run(t, factory(Config{Seed: 1}))
 }
 

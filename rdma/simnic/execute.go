@@ -86,7 +86,7 @@ func (c *conn) tearLocked(r *rdma.Read) {
 	head := int(-r.Offset & 7) // bytes before the first word boundary
 	cuts := (len(r.Dst) - head - 1) / 8
 	if head > 0 {
-		cuts++ // the boundary at head itself
+		cuts++ // the READ can also be split at the first word boundary
 	}
 	if len(r.Dst) <= head || cuts <= 0 {
 		return
@@ -162,8 +162,8 @@ func (c *conn) executedLocked() {
 	}
 }
 
-// deliverLocked completes the first executed chain. Completions arrive in order,
-// so a late one holds up those behind it.
+// deliverLocked completes the oldest executed batch. Completions arrive in order, so a late one
+// delays those after it.
 func (c *conn) deliverLocked() {
 	if c.blockedLocked() {
 		c.stallLocked()

@@ -108,7 +108,7 @@ type domain struct {
 	name    string
 	closed  bool
 	regions map[rdma.RegionID]*region
-	pending map[uint64]*endpoint // by token: accepted, not yet connected
+	pending map[uint64]*endpoint // endpoints waiting for their client to connect, by token
 }
 
 // region is a registration. mem is nil after Deregister.

@@ -40,7 +40,7 @@ func TestDecodeRefuses(t *testing.T) {
 		require.ErrorIs(t, err, rdma.ErrHandshake, "cut to %d bytes", n)
 	}
 	_, err := decodeAnswer(encodeOffer(1))
-	require.ErrorIs(t, err, rdma.ErrHandshake, "another kind of message")
+	require.ErrorIs(t, err, rdma.ErrHandshake, "an offer must not decode as an answer")
 	other := append([]byte(nil), good...)
 	other[headerLen-1]++
 	_, err = decodeAnswer(other)

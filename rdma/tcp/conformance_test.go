@@ -125,7 +125,7 @@ func TestConformance(t *testing.T) { rdmatest.Run(t, conformanceFactory(t, Provi
 
 func TestConformanceTLS(t *testing.T) {
 	f := conformanceFactory(t, mutualTLS(t))
-	f.MaxAllocs = 2 // crypto/tls: one for each record read, at either end
+	f.MaxAllocs = 2 // crypto/tls allocates once per record read, on both client and server
 	rdmatest.Run(t, f)
 }
 

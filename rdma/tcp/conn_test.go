@@ -262,7 +262,7 @@ func testSlowClient(t *testing.T, p Provider) {
 	}
 	// Wait until the target blocks on the full socket.
 	sent := r.target.Stats().Bytes
-	testutil.Eventually(t, "output stops", func() bool {
+	testutil.Eventually(t, "the target stops sending responses", func() bool {
 		before := sent
 		<-time.After(20 * time.Millisecond)
 		sent = r.target.Stats().Bytes
@@ -277,7 +277,7 @@ func testSlowClient(t *testing.T, p Provider) {
 	select {
 	case <-slowEP.Done():
 	case <-time.After(waitTimeout):
-		t.Fatal("endpoint of a stuck client not done")
+		t.Fatal("the endpoint of a client that stopped reading did not close")
 	}
 	release()
 	for _, b := range batches {

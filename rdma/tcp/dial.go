@@ -18,7 +18,7 @@ import (
 // initiator implements rdma.Initiator.
 type initiator struct {
 	p       Provider
-	timeout time.Duration // for Connect
+	timeout time.Duration // time limit for Connect
 	log     *slog.Logger
 
 	mu struct {

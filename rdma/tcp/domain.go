@@ -94,7 +94,8 @@ func (d *domain) Accept(ctx context.Context, peer rdma.Peer, offer []byte) ([]by
 		t.slots.Add(-1)
 		return nil, nil, fmt.Errorf("%w: tcp: domain %q", rdma.ErrClosed, d.name)
 	}
-	// Under d.mu, so that a Close that sees the endpoint can also take its token.
+	// Register the token while holding d.mu, so that a concurrent Close that finds the endpoint can
+	// also revoke its token.
 	d.mu.endpoints[ep] = struct{}{}
 	t.mu.Lock()
 	t.mu.waiting[ep.token] = ep

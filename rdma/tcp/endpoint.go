@@ -20,7 +20,7 @@ type endpoint struct {
 	peer  rdma.Peer
 	token token
 	done  chan struct{}
-	once  sync.Once // guards end
+	once  sync.Once // makes the end method idempotent
 
 	// exec is held while executing requests, but not during I/O. It guarantees that no READ
 	// executes after Close returns.

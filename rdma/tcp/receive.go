@@ -9,7 +9,8 @@ import (
 const (
 	// receiveSize is large enough for 64 concurrent READs of 1 KiB.
 	receiveSize = 128 << 10
-	// directSize is the remaining payload size from which the socket is read directly into Dst.
+	// directSize is the threshold for bypassing the receive buffer. If at least this many payload
+	// bytes remain, they are read from the socket directly into Dst.
 	directSize = 8 << 10
 )
 
@@ -18,7 +19,7 @@ const (
 // the head of the queue.
 type receiver struct {
 	c    *conn
-	buf  []byte // buf[r:w] is received and not parsed
+	buf  []byte // buf[r:w] holds received bytes that are not yet parsed
 	r, w int
 
 	queue []entry // queue[head:] awaits responses; the sender may hold later entries

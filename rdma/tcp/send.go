@@ -40,8 +40,8 @@ type sender struct {
 		stopped  error
 		seq      uint32
 		buf      []byte  // encoded, not yet written
-		entries  []entry // queued, not yet taken by the receiver; in the order of buf
-		flushing bool    // there is a flusher
+		entries  []entry // requests not yet handed to the receiver, in send order
+		flushing bool    // a goroutine is responsible for writing buf
 	}
 
 	// expected counts callers that were woken by the last read and have not posted again.

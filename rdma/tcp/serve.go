@@ -28,7 +28,7 @@ type session struct {
 	nc  net.Conn
 	mem layout.Memory
 
-	in   []byte // in[r:w] is received and not yet executed
+	in   []byte // in[r:w] holds received requests that are not yet executed
 	r, w int
 	out  []byte // unsent responses; at most outputSize plus one query response
 
@@ -38,7 +38,7 @@ type session struct {
 	next int    // index of the current READ
 	done uint64 // bytes of that READ copied so far
 
-	reads, queries uint64 // not yet in the target's statistics
+	reads, queries uint64 // counts not yet added to the target's statistics
 }
 
 func newSession(ep *endpoint, nc net.Conn) *session {

@@ -334,7 +334,7 @@ func clientHello(t *testing.T, cfg *tls.Config) []byte {
 	buf := make([]byte, 4096)
 	n, err := there.Read(buf)
 	require.NoError(t, err)
-	require.Equal(t, n, 5+int(buf[3])<<8+int(buf[4]), "not one record")
+	require.Equal(t, n, 5+int(buf[3])<<8+int(buf[4]), "the ClientHello must be exactly one TLS record")
 	return buf[:n]
 }
 

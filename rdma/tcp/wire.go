@@ -19,11 +19,11 @@ const (
 	descriptorSize     = 16 // one READ in a request
 	queryPrefixSize    = 8  // response size limit and padding
 
-	// maxFrameReads bounds the READs of one frame; a longer chain takes several.
+	// maxFrameReads limits the READs in one frame. A longer batch is split across frames.
 	maxFrameReads = 1024
 	// maxQueryBytes limits a query. It comfortably fits the largest key.
 	maxQueryBytes = 8 << 10
-	// maxBodyBytes bounds what follows a request header.
+	// maxBodyBytes is the maximum size of a request, excluding its header.
 	maxBodyBytes = maxFrameReads * descriptorSize
 	// maxRequestBytes is the longest request frame.
 	maxRequestBytes = requestHeaderSize + maxBodyBytes
@@ -78,8 +78,8 @@ func (r *request) query() (query []byte, limit uint64) {
 	return r.body[queryPrefixSize:], uint64(binary.LittleEndian.Uint32(r.body))
 }
 
-// appendReads appends one frame for reads, of which there are at most
-// maxFrameReads, each of at most math.MaxUint32 bytes.
+// appendReads appends a request frame for reads to dst. The caller must pass at most maxFrameReads
+// READs of at most math.MaxUint32 bytes each.
 func appendReads(dst []byte, seq uint32, reads []rdma.Read) []byte {
 	start := len(dst)
 	dst = append(dst, make([]byte, requestHeaderSize)...)
@@ -130,7 +130,7 @@ func parseRequest(b []byte) (r request, size int, err error) {
 	case b[1] != 0:
 		err = fmt.Errorf("%w: request flags %#x, want 0", errProtocol, b[1])
 	case r.kind == kindRead && (r.count == 0 || r.count > maxFrameReads || length != uint64(r.count)*descriptorSize):
-		err = fmt.Errorf("%w: %d READs in %d bytes: want 1 to %d of %d bytes", errProtocol, r.count, length, maxFrameReads, descriptorSize)
+		err = fmt.Errorf("%w: request has %d READs in %d bytes, want 1 to %d READs encoded in %d bytes each", errProtocol, r.count, length, maxFrameReads, descriptorSize)
 	case r.kind == kindQuery && (r.count != 1 || length < queryPrefixSize || length > queryPrefixSize+maxQueryBytes):
 		err = fmt.Errorf("%w: query of %d bytes: want %d to %d", errProtocol, length, queryPrefixSize, queryPrefixSize+maxQueryBytes)
 	case r.kind != kindRead && r.kind != kindQuery:
@@ -173,7 +173,8 @@ func (r response) seal(frame []byte, checksummed bool) {
 	r.put(frame)
 }
 
-// put encodes the header, as it is, into the first responseHeaderSize bytes of b.
+// put encodes the header into the first responseHeaderSize bytes of b. Unlike seal, it does not
+// compute the payload's length or checksum.
 func (r response) put(b []byte) {
 	b[0], b[1] = r.kind, r.code
 	binary.LittleEndian.PutUint16(b[2:], r.index)

@@ -29,7 +29,7 @@ type conn struct {
 		sync.Mutex
 		cause   error // first reason for closing
 		err     error // set before done is closed
-		chosen  bool  // alive has been initialized
+		chosen  bool  // conn.alive has been initialized
 		closing bool
 		left    int // rails not yet torn down
 	}

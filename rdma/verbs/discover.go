@@ -40,7 +40,7 @@ type Device struct {
 	Driver    string `json:"driver,omitempty"`
 	Firmware  string `json:"firmware,omitempty"`
 	GUID      string `json:"guid"`
-	NUMANode  int    `json:"numa_node"` // -1 unknown
+	NUMANode  int    `json:"numa_node"` // -1 if unknown
 	Limits    Limits `json:"limits"`
 	Ports     []Port `json:"ports"`
 	Used      bool   `json:"used"`
@@ -56,7 +56,7 @@ type Limits struct {
 	RegionBytes     uint64 `json:"region_bytes"`
 	ReadsServed     int    `json:"reads_served"`     // concurrent incoming READs per queue pair
 	ReadsOutbound   int    `json:"reads_outbound"`   // concurrent outgoing READs per queue pair
-	MemoryWindows   int    `json:"memory_windows"`   // 0: none
+	MemoryWindows   int    `json:"memory_windows"`   // 0 if unsupported
 	OnDemandPaging  bool   `json:"on_demand_paging"` // supported for READs
 	ProtectionDoms  int    `json:"protection_domains"`
 	ScatterElements int    `json:"scatter_elements"`
@@ -71,7 +71,7 @@ type Port struct {
 	LID           uint16   `json:"lid,omitempty"`
 	MTU           int      `json:"mtu"`
 	MaxMTU        int      `json:"max_mtu"`
-	BitsPerSecond uint64   `json:"bits_per_second"` // 0 unknown
+	BitsPerSecond uint64   `json:"bits_per_second"` // 0 if unknown
 	PKeys         []string `json:"pkeys,omitempty"`
 	GIDs          []GID    `json:"gids"`
 	Used          bool     `json:"used"`

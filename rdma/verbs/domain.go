@@ -23,7 +23,8 @@ type domain struct {
 	// lock.
 	pds map[*nic]*ibv.PD
 
-	// life is read-locked by Register, Deregister and Accept, locked by Close.
+	// life keeps the domain open during Register, Deregister and Accept, which take the read lock.
+	// Close takes the write lock.
 	life sync.RWMutex
 	mu   struct {
 		sync.Mutex

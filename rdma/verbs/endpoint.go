@@ -167,7 +167,7 @@ type servedRail struct {
 
 	gid      ibv.GIDEntry // local GID in use
 	extra    any          // connector-specific state
-	lastUsed atomic.Int64 // nowNanos
+	lastUsed atomic.Int64 // time of the client's last activity, from nowNanos
 
 	byeOnce sync.Once
 	byeSent chan struct{} // closed when the bye message is acknowledged or abandoned

@@ -332,7 +332,7 @@ func TestMemlockPreflight(t *testing.T) {
 	for _, want := range []string{"64 MiB", "RLIMIT_MEMLOCK is 1 MiB", "ulimit -l", "LimitMEMLOCK=", "Kubernetes"} {
 		require.ErrorContains(t, err, want)
 	}
-	require.NoError(t, pin.TryPin(64<<20), "with the capability")
+	require.NoError(t, pin.TryPin(64<<20), "pinning must succeed with CAP_IPC_LOCK")
 }
 
 // Removing a device ends its connections. When it returns, regions and sinks are registered again
@@ -370,7 +370,7 @@ func TestDeviceHotplug(t *testing.T) {
 
 		run(t, "rdma", "link", "add", "rxe0", "type", "rxe", "netdev", "roce0")
 		old := p.attr
-		testutil.Eventually(t, "the target has the device", func() bool {
+		testutil.Eventually(t, "the target reopens the device", func() bool {
 			p.attr, err = p.domain.(rdma.AttrSource).Attr(pairRegion)
 			return err == nil
 		})
@@ -498,7 +498,7 @@ func TestTornReads(t *testing.T) {
 	}
 	close(stop)
 	<-done
-	t.Logf("of 500 READs of %d bytes %d were torn", size, torn)
+	t.Logf("500 READs of %d bytes each: %d were torn", size, torn)
 	b.Reset()
 	c.Post(b)
 	require.True(t, b.Wait(context.Background(), waitTimeout))

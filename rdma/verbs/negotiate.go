@@ -10,8 +10,8 @@ import (
 // gidPair is a candidate path, given as indexes into the client's and the server's GID lists.
 type gidPair struct{ client, server int }
 
-// maxGIDTries bounds the pairs that are tried for one rail: each may wait for an
-// address to be resolved.
+// maxGIDTries limits the GID pairs tried per rail, because each attempt may block on address
+// resolution.
 const maxGIDTries = 4
 
 // gidPairs returns the compatible pairs, ordered by the server's preference and then the client's.
@@ -48,7 +48,7 @@ func commonBits(a, b ibv.GID) int {
 	return len(a) * 8
 }
 
-// railPair joins a rail of the client with one of the server.
+// railPair matches a client rail (a device port) with a server rail.
 type railPair struct {
 	client, server int
 	gids           []gidPair // candidate paths; empty for rdma_cm

@@ -26,7 +26,7 @@ type rail struct {
 	psn  uint32
 	// maxMessage is the port's maximum READ size in bytes.
 	maxMessage int
-	index      int          // in conn.all
+	index      int          // position in conn.all
 	device     uint32       // the target's nic.instance
 	gid        ibv.GIDEntry // local GID in use
 	extra      any          // connector-specific state
@@ -46,7 +46,7 @@ type rail struct {
 
 	post struct {
 		sync.Mutex
-		closed   bool // takes no more batches
+		closed   bool // the rail accepts no more batches
 		dead     bool // the queue pair is being destroyed
 		depth    uint64
 		nextID   uint64 // ID of the next READ
@@ -54,7 +54,7 @@ type rail struct {
 		wrs      []ibv.ReadWR
 		slots    []slot  // pending copies, indexed by ID modulo depth
 		pieces   []piece // ring buffer of posted chains
-		first    uint64  // first and last index pieces modulo its length
+		first    uint64  // first and last are positions in pieces, modulo len(pieces)
 		last     uint64
 		bounce   bounce
 		waiting  workList // batches not yet fully posted

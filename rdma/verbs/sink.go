@@ -16,7 +16,7 @@ import (
 // minBounceBytes keeps the pieces of a long READ large enough to amortize their completions.
 const minBounceBytes = 64 << 10
 
-// bounceSlab is how many rings of bounce memory are registered at a time.
+// bounceSlab is the number of bounce rings that are allocated and registered together.
 const bounceSlab = 4
 
 // lkey is an optional local key.

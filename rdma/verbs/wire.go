@@ -22,7 +22,7 @@ const (
 	maxRails    = 16 // per offer or answer
 	maxExtra    = 64 // bytes of connector-specific data
 	maxAttrKeys = 64
-	maxNumber24 = 1<<24 - 1 // queue pair and packet numbers
+	maxNumber24 = 1<<24 - 1 // largest queue pair or packet sequence number
 )
 
 type nonce [nonceSize]byte
@@ -69,7 +69,7 @@ type offer struct {
 	rails []side
 }
 
-// answerRail joins one rail of the offer with a device of the target.
+// answerRail describes the target's queue pair for one rail of the client's offer.
 type answerRail struct {
 	clientRail uint8  // index into offer.rails
 	clientGID  uint8  // index into that rail's gids

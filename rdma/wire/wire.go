@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// Writer appends in little-endian order.
+// Writer builds a message by appending values in little-endian byte order.
 type Writer []byte
 
 // U8 appends v.

@@ -79,7 +79,7 @@ func TestTokensAndTLS(t *testing.T) {
 			return err
 		}
 		if c.Stats().TotalReads() == 0 {
-			return errors.New("no READ yet")
+			return errors.New("the client has not issued a READ yet")
 		}
 		return nil
 	})

@@ -44,7 +44,7 @@ func TestDamagedFiles(t *testing.T) {
 			do   func([]byte) []byte
 		}{{"cut", truncateHalf}, {"flip", flip}, {"empty", func([]byte) []byte { return nil }}} {
 			if kind == "log/*.sst" && damage.name == "flip" {
-				continue // Only reading the entries detects this. The last subtest covers it.
+				continue // Startup does not read the damaged entry; see the last subtest.
 			}
 			t.Run(strings.NewReplacer("/*", "", "*", "").Replace(kind)+" "+damage.name, func(t *testing.T) {
 				dir := copyOf(t, n.DataDir)
@@ -65,8 +65,9 @@ func TestDamagedFiles(t *testing.T) {
 		command{bin: kvdBin, args: withFlags(n.Args(), "--data-dir", dir)}.run(t).startFailed(t, 4, "cluster.json is corrupt", "checksum")
 	})
 	t.Run("applied log entry", func(t *testing.T) {
-		// Applied entries are not read again, so the node still starts. Corrupt the middle of the
-		// first of four shards. The middle of the file holds a hard state, which startup does read.
+		// Applied entries are not read again, so the node still starts. Corrupt an entry of the
+		// first of the four shards. Avoid the middle of the file, which holds Raft state that
+		// startup does read.
 		corruptFile(t, largest(t, filepath.Join(n.DataDir, "log", "*.sst")), func(b []byte) []byte {
 			b[usedLen(b)/8] ^= 1
 			return b

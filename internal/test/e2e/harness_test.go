@@ -105,7 +105,7 @@ func startCluster(dir string, cfg devcluster.Config) (*cluster, error) {
 	}
 	common := []string{"--tick", tick, "--arena-size", "64MiB", "--max-region-size", "4MiB", "--min-free-disk", "16MiB", "--shm-dir", filepath.Join(dir, "shm")}
 	if cfg.Nodes != 1 {
-		// Tests choose the leaders of a fixed cluster. Clusters that grow from one node rebalance.
+		// Disable rebalancing in a fixed-size cluster so that tests can choose the leaders.
 		common = append(common, "--no-auto-balance")
 	}
 	cfg.Args = append(common, cfg.Args...)
@@ -306,7 +306,7 @@ func (c *cluster) awaitConverged(t testing.TB) {
 			}
 			for _, s := range n.Status.GetShards() {
 				if have, ok := applied[s.GetShard()]; ok && have != s.GetApplied() {
-					return fmt.Errorf("shard %d: indexes %d and %d", s.GetShard(), have, s.GetApplied())
+					return fmt.Errorf("replicas of shard %d have different applied indexes: %d and %d", s.GetShard(), have, s.GetApplied())
 				}
 				applied[s.GetShard()] = s.GetApplied()
 			}

@@ -44,7 +44,7 @@ func (c *cluster) awaitHealth(t testing.TB, verdict health.Verdict, serving int,
 		}
 		for _, code := range codes {
 			if !slices.ContainsFunc(report.Reasons, func(x health.Reason) bool { return x.Code == code }) {
-				return fmt.Errorf("no %s: %s", code, r.text())
+				return fmt.Errorf("health report lacks reason %s: %s", code, r.text())
 			}
 		}
 		return nil
@@ -55,7 +55,7 @@ func (c *cluster) awaitHealth(t testing.TB, verdict health.Verdict, serving int,
 func reasonOf(t testing.TB, r health.Report, code health.Code) health.Reason {
 	t.Helper()
 	i := slices.IndexFunc(r.Reasons, func(x health.Reason) bool { return x.Code == code })
-	require.GreaterOrEqual(t, i, 0, "%v has no %s", r.Reasons, code)
+	require.GreaterOrEqual(t, i, 0, "reasons %v do not include %s", r.Reasons, code)
 	return r.Reasons[i]
 }
 

@@ -101,7 +101,7 @@ func TestRDMAAccess(t *testing.T) {
 				keys = c.control().GetAttr()
 			}
 		}
-		awaitQueuePairs(t, s.cluster, 2) // One is the SDK client's.
+		awaitQueuePairs(t, s.cluster, 2) // One belongs to the SDK client, one to the raw client.
 	}
 	ended := func(t *testing.T) {
 		t.Helper()

@@ -552,7 +552,7 @@ func TestRDMAReconnects(t *testing.T) {
 		// The count can drop, since the baseline may include objects that were being destroyed.
 		for kind, now := range deviceObjects(t) {
 			if now > objects[kind] {
-				return fmt.Errorf("the device has %d %s, before %v", now, kind, objects)
+				return fmt.Errorf("the device has %d %s objects, more than the baseline %v", now, kind, objects)
 			}
 		}
 		for i, now := range usage() {
@@ -560,7 +560,7 @@ func TestRDMAReconnects(t *testing.T) {
 			was := before[i]
 			if now["go_goroutines"] > was["go_goroutines"]+clients/2 || now["process_open_fds"] > was["process_open_fds"]+clients/10 ||
 				now["go_memstats_alloc_bytes"] > was["go_memstats_alloc_bytes"]+heap {
-				return fmt.Errorf("node %d has %v, before %v", i+1, now, was)
+				return fmt.Errorf("resource usage of node %d is %v, above the baseline %v", i+1, now, was)
 			}
 		}
 		return nil

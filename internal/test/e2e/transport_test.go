@@ -70,7 +70,7 @@ func (c *cluster) awaitVerboseGet(t testing.TB, transport string, words ...strin
 		require.Equal(t, "y", r.stdout)
 		for _, w := range words {
 			if !strings.Contains(r.stderr, w) {
-				return fmt.Errorf("no %q: %s", w, r.stderr)
+				return fmt.Errorf("stderr does not contain %q: %s", w, r.stderr)
 			}
 		}
 		return nil

@@ -85,7 +85,7 @@ func (c *cluster) awaitCaughtUp(t testing.TB, id uint64) {
 	await(t, fmt.Sprintf("node %d has caught up", id), func() (behind error) {
 		err := forEachShard(func(node uint64, s *kvdv1.ShardStatus) {
 			if node == id && s.GetApplied() < want[s.GetShard()] {
-				behind = fmt.Errorf("shard %d is at %d of %d", s.GetShard(), s.GetApplied(), want[s.GetShard()])
+				behind = fmt.Errorf("shard %d has applied index %d, want at least %d", s.GetShard(), s.GetApplied(), want[s.GetShard()])
 			}
 		})
 		return errors.Join(behind, err)
@@ -136,7 +136,7 @@ func (c *cluster) forceSnapshot(t testing.TB, id uint64) {
 				return errors.Join(errs...)
 			}
 		}
-		return errors.Join(append(errs, fmt.Errorf("logs start at %v, and the stopped node is at %v", first, at))...)
+		return errors.Join(append(errs, fmt.Errorf("logs are not compacted yet: first indexes are %v, the stopped node's indexes are %v", first, at))...)
 	})
 	before := len(c.logOf(t, id))
 	c.restart(t, id)

@@ -28,8 +28,8 @@ const checkTimeout = 5 * time.Second
 // seeds. They run only when -variant names them; "make chaos" checks them with jepsen --control.
 var rareVariants = []string{"overwrite-reversed", "snapshot-unannounced"}
 
-// firstSeed pins the start of the search for variants that few seeds catch. DESIGN.md explains when
-// and how to update it.
+// firstSeed holds the first seed to try for each variant that only a few seeds catch. DESIGN.md
+// explains when and how to update it.
 var firstSeed = map[string]uint64{
 	"bucket-sum-ignored":  11,
 	"config-ignored":      258,

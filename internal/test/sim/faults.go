@@ -364,8 +364,8 @@ func (s *sim) grow(n *node) {
 
 const (
 	bulkBatch = 24
-	// bulkBuckets exceeds the bucket count of the smallest index, so keys that fall in the first of
-	// this many buckets also collide there.
+	// bulkBuckets exceeds the bucket count of the smallest index. Keys that hash to the first of
+	// bulkBuckets buckets therefore also share the first bucket of that index.
 	bulkBuckets = 90
 )
 

@@ -31,7 +31,7 @@ type node struct {
 	// opened is true once the node has started successfully and initialized its stores.
 	opened bool
 	tick   time.Time // time of the next Raft tick
-	// applyAfter is the step before which the node applies no entries.
+	// applyAfter is the first simulator step at which the node may apply entries again.
 	applyAfter int
 	// frozen is true while the process is paused. Its memory remains readable.
 	frozen bool

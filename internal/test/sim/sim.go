@@ -103,7 +103,7 @@ type sim struct {
 	// slowTime nearly stops time, so that an election fits between two READs or two ticks.
 	slowTime       bool
 	healing        bool                // the recovery phase has begun
-	scripted       bool                // a scenario is running that linger must not disturb
+	scripted       bool                // a scenario is running, so sim.linger must not stall nodes
 	blockedClient  *actor              // client that receives no packets, or nil
 	clientsBlocked bool                // no client receives packets
 	laggard        *laggard            // subject of the current scenario, or nil

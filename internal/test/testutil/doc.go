@@ -1,2 +1,3 @@
-// Package testutil is for tests of every layer: it imports nothing of kvd.
+// Package testutil provides shared test helpers. It imports no other kvd package, so any test can
+// use it.
 package testutil

@@ -9,8 +9,8 @@ import (
 // enough for a heavily loaded machine.
 const WaitTimeout = time.Minute
 
-// Eventually polls cond until it returns true and fails the test after WaitTimeout. Unlike testify's
-// Eventually, it calls cond on the test's goroutine, so cond may use require.
+// Eventually polls cond until it returns true and fails the test after WaitTimeout. Unlike
+// testify's Eventually, it calls cond on the test's goroutine, so cond may use require.
 func Eventually(t testing.TB, what string, cond func() bool) {
 	t.Helper()
 	deadline := time.Now().Add(WaitTimeout)

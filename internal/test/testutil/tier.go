@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-// Slow skips the test under -short, which leaves it to "make check-full".
+// Slow skips the test under -short. "make check-full" runs the skipped tests.
 func Slow(t testing.TB) {
 	t.Helper()
 	if testing.Short() {

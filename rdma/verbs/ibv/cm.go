@@ -51,7 +51,8 @@ const MaxCMPrivateData = 56
 // CMEvent is an rdma_cm event. It needs no acknowledgment.
 type CMEvent struct {
 	Type CMEventType
-	// Status is a negative errno for errors, a transport's reason for CMRejected.
+	// Status is a negative errno for error events, or a transport-specific reason code for
+	// CMRejected.
 	Status int
 	ID     *CMID // for CMConnectRequest, a new ID that the caller must close
 	Listen *CMID // for CMConnectRequest, the listening ID
@@ -207,7 +208,7 @@ func (c *CMChannel) adoptLocked(h uintptr) *CMID {
 type CMID struct {
 	channel  *CMChannel
 	h        atomic.Uintptr
-	children atomic.Int64 // queue pairs
+	children atomic.Int64 // number of open queue pairs
 	// Value is reserved for the caller.
 	Value any
 }

@@ -14,7 +14,8 @@ import (
 type Transport uint8
 
 const (
-	// TransportUnspecified has no reliable connections that kvd could use (EFA, usNIC).
+	// TransportUnspecified covers devices, such as EFA and usNIC, that lack the reliable
+	// connections that kvd needs.
 	TransportUnspecified Transport = iota
 	TransportIB                    // InfiniBand and RoCE
 	TransportIWARP                 // requires rdma_cm
@@ -206,7 +207,7 @@ type DeviceAttr struct {
 	MaxQPInitRdAtomic int
 	MaxResRdAtomic    int
 	MaxPKeys          int
-	AtomicCap         int // 0 none, 1 this device, 2 all
+	AtomicCap         int // scope of atomic operations: 0 unsupported, 1 this device, 2 global
 	CapFlags          uint32
 	LocalCAAckDelay   int
 	// ODP reports support for on-demand paging, and ODPReadRC for using it with READs on reliable

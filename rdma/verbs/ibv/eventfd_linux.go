@@ -14,7 +14,8 @@ func newEventFD(fd int, name string) (*eventFD, error) {
 	if err != nil {
 		return nil, err
 	}
-	// The flag belongs to the open file, so the library's descriptor gets it too.
+	// Duplicated descriptors share O_NONBLOCK, so this also makes the library's descriptor
+	// non-blocking.
 	if err := unix.SetNonblock(dup, true); err != nil {
 		_ = unix.Close(dup)
 		return nil, err

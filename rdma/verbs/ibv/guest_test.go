@@ -40,13 +40,13 @@ func must(t testing.TB, err error) {
 	}
 }
 
-// noLeaks fails when the test leaves objects behind.
+// noLeaks fails the test if it leaves verbs objects open.
 func noLeaks(t testing.TB) {
 	t.Helper()
 	before := Live()
 	t.Cleanup(func() {
 		if after := Live(); after != before {
-			t.Errorf("objects left: %+v, before %+v", after, before)
+			t.Errorf("leaked verbs objects: %+v open after the test, %+v before", after, before)
 		}
 	})
 }
@@ -183,7 +183,7 @@ func (e *end) one(t testing.TB, wr ReadWR) WCStatus {
 	}
 	c := e.wait(t)
 	if c.ID != wr.ID {
-		t.Fatalf("completion of %d, want %d", c.ID, wr.ID)
+		t.Fatalf("completion has request ID %d, want %d", c.ID, wr.ID)
 	}
 	return c.Status
 }
@@ -209,7 +209,7 @@ func TestGuestDevices(t *testing.T) {
 		must(t, err)
 		t.Logf("%s: %+v", name, a)
 		if a.Ports != 1 || a.MaxQP <= 0 || a.MaxCQE <= 0 || a.MaxMR <= 0 || a.MaxMRSize == 0 || a.MaxQPRdAtomic <= 0 || a.MaxQPInitRdAtomic <= 0 || a.MaxQPWR <= 0 {
-			t.Errorf("%s: %+v: want limits", name, a)
+			t.Errorf("%s: got attributes %+v, want one port and positive limits", name, a)
 		}
 		p, err := c.QueryPort(1)
 		must(t, err)
@@ -279,7 +279,7 @@ func TestGuestRead(t *testing.T) {
 	posted, n, err := r.qp.PostAndPoll(chain, out[:], 5*time.Second)
 	must(t, err)
 	if posted != links || n != 1 || out[0].ID != links-1 || out[0].Status != WCSuccess || out[0].QPN != r.qp.Num() {
-		t.Fatalf("posted %d, %d completions, first %+v: want one of the last READ", posted, n, out[0])
+		t.Fatalf("posted %d READs and got %d completions (first: %+v), want one successful completion for the last READ", posted, n, out[0])
 	}
 	for i := range chain {
 		if !bytes.Equal(r.mem[i*each:(i+1)*each], target.mem[i*5000:i*5000+each]) {
@@ -479,7 +479,7 @@ func TestGuestRegistrationRefused(t *testing.T) {
 		return p
 	}
 	if _, err := pd(rxeName(t)).RegMR(ro, AccessLocalWrite|AccessRemoteRead); !errors.Is(err, syscall.EFAULT) {
-		t.Errorf("a read-only mapping for writing: %v, want EFAULT", err)
+		t.Errorf("registering a read-only mapping as writable returned %v, want EFAULT", err)
 	}
 	// Soft-iWARP enforces RLIMIT_MEMLOCK even for root.
 	var was unix.Rlimit
@@ -488,7 +488,7 @@ func TestGuestRegistrationRefused(t *testing.T) {
 	_, err = pd(siwName(t)).RegMR(mapped(t, 1<<20), AccessLocalWrite)
 	must(t, unix.Setrlimit(unix.RLIMIT_MEMLOCK, &was))
 	if !errors.Is(err, syscall.ENOMEM) || !strings.Contains(err.Error(), "1048576 bytes") {
-		t.Errorf("1 MiB with 64 KiB of memlock: %v, want ENOMEM with the size", err)
+		t.Errorf("registering 1 MiB under a 64 KiB memlock limit returned %v, want ENOMEM naming the size", err)
 	}
 }
 
@@ -543,7 +543,7 @@ func TestGuestReconnects(t *testing.T) {
 		}
 	}
 	if after := kernelObjects(t); after != kernel {
-		t.Errorf("the kernel holds %q, before %q", after, kernel)
+		t.Errorf("kernel resource counts are %q, want the initial %q", after, kernel)
 	}
 }
 

@@ -48,7 +48,7 @@ func TestStatus(t *testing.T) {
 	if err := Available(); err == nil {
 		const none = "kvd-no-such-device"
 		if _, err := Open(none); !errors.Is(err, ErrNoDevice) || !strings.Contains(err.Error(), none) {
-			t.Errorf("open of no device: %v: want ErrNoDevice with the name", err)
+			t.Errorf("opening a nonexistent device returned %v, want ErrNoDevice naming the device", err)
 		}
 		if _, err := Devices(); err != nil {
 			t.Errorf("list of devices: %v", err)
@@ -296,7 +296,7 @@ func TestCloseOrder(t *testing.T) {
 	p.h.Store(1)
 	p.children.Add(1)
 	if err := p.Close(); !errors.Is(err, ErrBusy) || p.h.Load() != 1 {
-		t.Errorf("domain: %v: want ErrBusy, and it stays open", err)
+		t.Errorf("closing a protection domain in use returned %v, want ErrBusy with the domain left open", err)
 	}
 	q := &CQ{ctx: c}
 	q.h.Store(1)
@@ -351,7 +351,7 @@ func TestNames(t *testing.T) {
 	}
 	// The last constant of each enum must match the library's value.
 	if WCGeneralErr != 21 || AsyncWQFatal != 19 || CMTimewaitExit != 15 {
-		t.Error("an enum has shifted")
+		t.Error("enum constants do not match the C library's values")
 	}
 	if netip.MustParseAddr("10.0.0.1") != (GID{10: 0xff, 11: 0xff, 12: 10, 15: 1}).Addr() {
 		t.Error("a mapped GID is not its IPv4 address")

@@ -96,7 +96,7 @@ type PortAttr struct {
 	MaxMsgSize  uint32 // bytes
 	// BitsPerSecond is the active rate, or 0 if unknown.
 	BitsPerSecond uint64
-	ActiveWidth   int // lanes
+	ActiveWidth   int // link width in lanes
 	// GRHRequired is true if every packet needs a global routing header.
 	GRHRequired bool
 }

@@ -98,7 +98,7 @@ type RTRParams struct {
 	PSN             uint32 // the peer's first packet number, 24 bits
 	PathMTU         MTU
 	MaxDestRdAtomic int // maximum concurrent incoming READs
-	MinRNRTimer     int // code; 12 is 0.64 ms, 0 is 655 ms
+	MinRNRTimer     int // encoded receiver-not-ready delay; 12 is 0.64 ms, 0 is 655 ms
 
 	Port        int
 	DLID        uint16 // InfiniBand; 0 on Ethernet
@@ -106,7 +106,8 @@ type RTRParams struct {
 	SrcPathBits int
 	StaticRate  int
 
-	// Global adds a routing header: always on Ethernet, on InfiniBand between subnets.
+	// Global adds a global routing header, which is required on Ethernet and between InfiniBand
+	// subnets.
 	Global       bool
 	DGID         GID
 	SGIDIndex    int
@@ -224,7 +225,7 @@ func (q *QP) ToRTR(p RTRParams) error {
 		err = fmt.Errorf("ibv: path MTU code %d: want 1 to 5", p.PathMTU)
 	}
 	if p.PSN > maxPSN || p.DestQPN > maxPSN {
-		err = fmt.Errorf("ibv: PSN %#x, queue pair %#x: want 24 bits", p.PSN, p.DestQPN)
+		err = fmt.Errorf("ibv: PSN %#x and queue pair number %#x must each fit in 24 bits", p.PSN, p.DestQPN)
 	}
 	dest := fmt.Sprintf("LID %d", p.DLID)
 	if p.Global {
