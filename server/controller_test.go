@@ -238,7 +238,10 @@ func TestStoppingNodeGetsNoLeaders(t *testing.T) {
 		n := c.nodes[1]
 		<-n.life.Proposals.Close() // reject new proposals, as Node.Stop does
 		n.replicas.TransferLeadership(testContext(t))
-		require.Never(t, func() bool { return c.leaderCount(1) > 0 }, 5*time.Second, 10*time.Millisecond)
+		for range 500 {
+			require.Zero(t, c.leaderCount(1))
+			time.Sleep(10 * time.Millisecond)
+		}
 	})
 }
 
