@@ -87,7 +87,7 @@ nocgo: ## build and test without cgo
 	@CGO_ENABLED=0 $(GOTEST) $(TEST_FLAGS) $(NOCGO_PKGS)
 
 fuzz-smoke: ## run every fuzz test for FUZZ_TIME
-	@$(GO) run ./internal/tools/fuzzsmoke -time $(FUZZ_TIME) -unguided ./server,./storage/engine
+	@$(GO) run ./internal/tools/fuzzsmoke -time $(FUZZ_TIME) -unguided ./server/internal/fsm,./server/internal/meta,./storage/engine
 
 e2e: build ## test real processes: crashes, restarts, upgrades, bad input
 	@$(GOTEST) -tags e2e -count=1 $(TEST_FLAGS) $(E2E_PKGS)
@@ -99,6 +99,7 @@ chaos: ## inject disk faults and check that deliberately broken variants are cau
 	$(GO) vet -tags e2e,chaos ./cmd/kvd ./internal/chaos ./internal/test/... ./jepsen/... ./server
 	@$(GOTEST) -tags chaos -count=1 $(TEST_FLAGS) ./internal/chaos ./internal/test/faults ./jepsen/...
 	@$(GOTEST) -tags chaos -count=1 -run '^(TestControl$$|TestDiskFault)' $(TEST_FLAGS) ./server ./internal/test/sim
+	$(GO) run ./jepsen --control overwrite-reversed,snapshot-unannounced
 
 replay: ## check that simulator seeds replay under a randomized Go scheduler
 	@$(GOTEST) -tags disorder -count=1 -run '^TestReplayInAnyOrder$$' $(TEST_FLAGS) ./internal/test/sim

@@ -62,7 +62,7 @@ func ValidateRDMA(p verbs.Provider) error {
 	err := p.Validate()
 	all := []error{err}
 	if joined, ok := err.(interface{ Unwrap() []error }); ok {
-		all = slices.Clone(joined.Unwrap()) // the error owns the slice
+		all = slices.Clone(joined.Unwrap()) // copy, because Unwrap's result must not be modified
 	}
 	for i, e := range all {
 		var f *verbs.FieldError
@@ -142,6 +142,9 @@ func (b *size) Set(s string) error {
 type addresses []netip.Addr
 
 func (a *addresses) String() string {
+	if len(*a) == 0 {
+		return "" // pflag omits an empty default from the help
+	}
 	var parts []string
 	for _, x := range *a {
 		parts = append(parts, x.String())
