@@ -18,7 +18,8 @@
 // A write is applied at most once, even if the client retries it. If its result cannot be
 // determined before the deadline, it fails with [ErrOutcomeUnknown].
 //
-// Every call is bounded by its context's deadline or, if there is none, by Config.CallTimeout.
+// Every call is bounded by its context's deadline or, if there is none, by Config.CallTimeout. For
+// large values, which [Client.Create] and [Client.Open] stream, timeouts apply to each chunk.
 //
 // # Errors
 //

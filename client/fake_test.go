@@ -325,6 +325,9 @@ func (n *fakeNode) publish(s uint32, key string, v fakeValue) *kvdv1.Location {
 	if n.c.immutable {
 		flags = layout.FlagImmutable
 	}
+	if _, err := layout.DecodeManifest(v.value); err == nil {
+		flags |= layout.FlagManifest
+	}
 	layout.EncodeObject(n.region[at.Offset:], n.c.seed, at, layout.Object{
 		Flags: flags, Version: v.version, Expiry: v.expiry, Key: []byte(key), Value: v.value,
 	})

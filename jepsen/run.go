@@ -27,6 +27,9 @@ import (
 	"github.com/kvd-io/kvd/jepsen/workload"
 )
 
+// largeInlineLimit is the size in bytes above which the large workload's values become chunks.
+const largeInlineLimit = 16 << 10
+
 const (
 	startTimeout = 90 * time.Second
 	healTimeout  = 90 * time.Second
@@ -147,6 +150,10 @@ func (r *run) prepare(ctx context.Context) error {
 	}
 	if f.transport == verbs {
 		cfg.Args = append(cfg.Args, "--transports", "verbs,tcp", "--require-rdma")
+	}
+	if f.workload == "large" {
+		// Collect chunks while faults are still active.
+		cfg.Args = append(cfg.Args, "--max-value-bytes", strconv.Itoa(largeInlineLimit), "--chunk-grace", "500ms")
 	}
 	cfg.Args = append(cfg.Args, f.nodeFlags...)
 	if f.transport == "mixed" && f.nodes > 1 {
@@ -512,6 +519,9 @@ func (r *run) execute(ctx context.Context) *history.End {
 	}
 	n := &nemesis.Runner{
 		Env: r.env, Ctl: r.ctl, Record: record, Logf: r.logf, Shards: r.f.shards, Gets: r.gets,
+	}
+	if r.f.workload == "large" {
+		n.InlineLimit = largeInlineLimit
 	}
 	before := r.gets() // exclude the startup probes
 	var wg sync.WaitGroup

@@ -25,6 +25,8 @@ type Runner struct {
 	Record func(history.Fault)
 	Logf   func(format string, args ...any)
 	Shards int
+	// InlineLimit, if set, caps filler values so that they are not split across shards.
+	InlineLimit int
 	// Gets, if set, returns the number of completed gets by transport.
 	Gets func() map[string]uint64
 
@@ -478,6 +480,7 @@ func (r *Runner) transfer(ctx context.Context, e Event, f *history.Fault) error 
 // bulk writes filler data to a shard and returns the bytes acknowledged. It gives up after
 // quorumTimeout without progress.
 func (r *Runner) bulk(shard uint32, bytes int64, size int) (int64, error) {
+	size = min(size, cmp.Or(r.InlineLimit, size))
 	r.fills++
 	n, err := r.Ctl.Fill(worker.Fill{Shard: shard, Bytes: bytes, Size: size, Prefix: fmt.Sprintf("bulk/%d/", r.fills), IdleTimeout: r.quorumTimeout()})
 	return int64(n) * int64(size), err

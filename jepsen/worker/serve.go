@@ -404,6 +404,10 @@ func get(ctx context.Context, c store, op *history.Op) error {
 		return err
 	}
 	v, err := c.Get(ctx, []byte(op.Key), o)
+	if errors.Is(err, client.ErrCorrupt) { // no fault damages data, so kvd has lost it
+		op.Corruption = err.Error()
+		return nil
+	}
 	if err != nil {
 		return err
 	}

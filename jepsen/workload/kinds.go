@@ -47,7 +47,7 @@ func (w *Workload) onlyReads(p *Process) bool {
 
 // Names returns the names of all workloads.
 func Names() []string {
-	return []string{"register", "set", "session", "stale", "lock", "once", "list"}
+	return []string{"register", "set", "session", "stale", "lock", "once", "list", "large"}
 }
 
 // New returns the named workload.
@@ -55,7 +55,7 @@ func New(name string, set Settings) (*Workload, error) {
 	w := &Workload{Name: name, done: (*Workload).observe, processes: set.Processes}
 	prefix := name + "/"
 	switch name {
-	case "register":
+	case "register", "large":
 		w.next = (*Workload).register
 	case "set":
 		w.next, w.dirs = (*Workload).set, true

@@ -567,3 +567,10 @@ func TestRDMAReconnects(t *testing.T) {
 	})
 	t.Logf("%d clients in %v; node resources before %v, after %v", clients, took.Round(time.Millisecond), before, usage())
 }
+
+func TestRDMALargeValue(t *testing.T) {
+	testutil.Slow(t)
+	c := rdmaNodes(t)
+	digest := writeLarge(t, c.dial(t, overAuto))
+	readLarge(t, c.dial(t, overVerbs), "verbs", digest)
+}

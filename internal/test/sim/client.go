@@ -154,6 +154,8 @@ func (a *actor) do(ctx context.Context, op *history.Op) {
 	case err == nil && op.Kind == history.Get:
 		op.Outcome, op.Version = history.OK, v.Version
 		op.Got, op.Corruption = decode(v.Data)
+	case errors.Is(err, client.ErrCorrupt) && op.Kind == history.Get:
+		op.Outcome, op.Corruption = history.OK, err.Error() // a lost chunk is a violation
 	case err == nil:
 		op.Outcome = history.OK
 	case errors.Is(err, client.ErrNotFound):

@@ -54,6 +54,8 @@ func (s *sim) step() bool {
 		s.advance(s.timeStep())
 		s.settle()
 		s.ticks()
+	case r < 950 && s.run.Large:
+		s.sweep()
 	case r >= 980 && r < 986 && s.opt.moves:
 		s.placement()
 	case r < 986:

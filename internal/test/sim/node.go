@@ -50,6 +50,7 @@ type boot struct {
 	reading     bool        // a read RPC is in flight; see isRead
 	doneReading atomic.Bool
 	moving      []atomic.Bool // per shard, whether a reconciler step is running
+	sweeping    atomic.Bool   // a chunk sweep is running
 	placing     atomic.Bool   // a replica is being created or removed; see node.move
 }
 
@@ -101,6 +102,9 @@ func (n *node) start() {
 	cfg.MinPayloadBytes = 1 << 30
 	if s.run.ValueLog {
 		cfg.MinPayloadBytes, cfg.SegmentBytes = 64, 4<<10
+	}
+	if s.run.Large {
+		cfg.MaxValueBytes, cfg.ChunkGrace = largeChunkSize, largeGrace
 	}
 	for _, c := range s.clients {
 		cfg.Providers = append(cfg.Providers, provider{c.fabric.Host(n.host()), c.transport()})

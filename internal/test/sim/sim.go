@@ -38,6 +38,8 @@ type Options struct {
 	// ValueLog stores most values in a value log with tiny segments and collects it under power
 	// failures. Otherwise all values are stored inline.
 	ValueLog bool
+	// Large splits most values into chunks and collects them aggressively.
+	Large bool
 
 	repair func(*sim) // replaces sim.repair in tests of the liveness check
 }
@@ -222,6 +224,9 @@ func (s *sim) chooseParams() {
 	o.mapped = s.chance(5)
 	o.grows = o.arenaBytes > 1<<20 && s.chance(2)
 	o.hiddenElections = s.seed%8 == 7
+	if s.run.Large {
+		o.sizes = []int{64, 9000, 20000}
+	}
 	if s.run.Steps == 0 {
 		s.run.Steps = 12000
 	}

@@ -23,4 +23,9 @@
 // client acknowledges them, so a retry returns the original result on any leader.
 //
 // Only log entries remove expired keys and idle writers; replicas never consult their own clocks.
+//
+// # Large values
+//
+// An upload record is open until its manifest is stored, live while the key has that version, and
+// then in its grace period. Deleting the record releases the chunks; see package sweeper.
 package fsm

@@ -1,0 +1,53 @@
+package upload
+
+import (
+	"context"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
+)
+
+// stalledNode never acknowledges a chunk, and reports the upload as closed when it is renewed.
+type stalledNode struct {
+	kvdv1.UploadsClient
+	chunks atomic.Int32
+}
+
+func (*stalledNode) Begin(context.Context, *kvdv1.BeginUploadRequest, ...grpc.CallOption) (*kvdv1.UploadResponse, error) {
+	return &kvdv1.UploadResponse{Id: make([]byte, 16), TtlMs: 1000}, nil
+}
+
+func (*stalledNode) Renew(context.Context, *kvdv1.UploadRequest, ...grpc.CallOption) (*kvdv1.UploadResponse, error) {
+	return &kvdv1.UploadResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED}, nil
+}
+
+func (n *stalledNode) PutChunk(ctx context.Context, _ *kvdv1.PutChunkRequest, _ ...grpc.CallOption) (*kvdv1.WriteResponse, error) {
+	if ctx.Err() == nil {
+		n.chunks.Add(1)
+	}
+	<-ctx.Done()
+	return nil, ctx.Err()
+}
+
+// Unacknowledged chunks are limited to the window, and a single one blocks the commit.
+func TestStalledUpload(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		for _, chunks := range []int{1, 3 * window} {
+			node := &stalledNode{}
+			caller := func(ctx context.Context, _ []byte, rpc RPC) error { return rpc(ctx, &conn.Remote{Uploads: node}) }
+			u, err := Begin(t.Context(), caller, &kvdv1.BeginUploadRequest{}, 1)
+			require.NoError(t, err)
+			_, _ = u.Write(make([]byte, chunks))
+			_, err = u.Finish()
+			require.ErrorIs(t, err, ErrExpired)
+			require.EqualValues(t, min(chunks, window), node.chunks.Load())
+			u.Close()
+		}
+	})
+}

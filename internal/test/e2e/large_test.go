@@ -1,0 +1,57 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"github.com/zeebo/xxh3"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const largeChunks = 4
+
+func writeLarge(t *testing.T, cl *client.Client) (digest xxh3.Uint128) {
+	w, err := cl.Create(t.Context(), []byte("large"))
+	require.NoError(t, err)
+	hash := xxh3.New()
+	_, err = io.CopyN(io.MultiWriter(w, hash), rand.NewChaCha8([32]byte{}), largeChunks*layout.ChunkSize-1)
+	require.NoError(t, err)
+	require.NoError(t, w.Close())
+	return hash.Sum128()
+}
+
+// readLarge checks the contents and waits until the manifest and all chunks come over transport.
+func readLarge(t *testing.T, cl *client.Client, transport string, digest xxh3.Uint128) {
+	await(t, "every chunk is read over "+transport, func() error {
+		before := getsVia(cl.Stats(), transport)
+		r, err := cl.Open(t.Context(), []byte("large"))
+		require.NoError(t, err)
+		defer func() { require.NoError(t, r.Close()) }()
+		hash := xxh3.New()
+		_, err = io.Copy(hash, r)
+		require.NoError(t, err)
+		require.Equal(t, digest, hash.Sum128())
+		if n := getsVia(cl.Stats(), transport) - before; n < 1+largeChunks {
+			return fmt.Errorf("only %d gets", n)
+		}
+		return nil
+	})
+}
+
+func TestLargeValueTransports(t *testing.T) {
+	testutil.Slow(t)
+	c := newCluster(t, devcluster.Config{})
+	digest := writeLarge(t, c.dial(t, nil))
+	for _, transport := range []string{"shm", "tcp", "grpc"} {
+		readLarge(t, c.dial(t, overTransport(transport)), transport, digest)
+	}
+}

@@ -1,0 +1,24 @@
+package sim
+
+import "time"
+
+const (
+	// largeChunkSize splits the values of Options.Large into up to three chunks.
+	largeChunkSize = 8200
+	// largeGrace is shorter than an operation, so that collection races with readers and writers.
+	largeGrace = 41 * time.Millisecond
+)
+
+// sweep starts collecting chunks on a random node, unless it is already doing so.
+func (s *sim) sweep() {
+	n, ok := pick(s, s.live())
+	if !ok || n.boot.sweeping.Swap(true) {
+		return
+	}
+	s.trace("node %d: sweep chunks", n.id)
+	b := n.boot
+	go func() {
+		defer b.sweeping.Store(false)
+		_ = b.core.Sweep(b.ctx) // faults make sweeps fail
+	}()
+}

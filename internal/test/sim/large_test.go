@@ -1,0 +1,33 @@
+package sim
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/jepsen/check"
+	"github.com/kvd-io/kvd/jepsen/history"
+)
+
+// TestLargeValues runs one eighth of the seeds with values that are split into chunks.
+func TestLargeValues(t *testing.T) {
+	reads := 0
+	for i := range uint64(max(1, *seedsFlag/8)) {
+		t.Run(fmt.Sprint("seed=", *fromFlag+i), func(t *testing.T) {
+			r := Run(t, *fromFlag+i, Options{Steps: *stepsFlag, Large: true, ValueLog: true})
+			t.Logf("hash %016x: %v", r.Hash, r.Counts)
+			require.Empty(t, r.Violations)
+			report := check.Analyze(r.History, check.Options{})
+			require.Equal(t, check.Pass, report.Verdict, "%v %v", report.Findings, report.Problems)
+			large := map[uint64]bool{}
+			for _, op := range r.History.Ops {
+				large[op.Value] = op.Size > largeChunkSize
+				if op.Kind == history.Get && large[op.Got] {
+					reads++
+				}
+			}
+		})
+	}
+	require.NotZero(t, reads, "no large value was read")
+}

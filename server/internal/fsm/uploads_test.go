@@ -1,0 +1,123 @@
+package fsm
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const (
+	uploadBegin = kvdv1.UploadOp_ACTION_BEGIN
+	uploadRenew = kvdv1.UploadOp_ACTION_RENEW
+	uploadAbort = kvdv1.UploadOp_ACTION_ABORT
+	uploadHold  = kvdv1.UploadOp_ACTION_HOLD
+)
+
+func uploadID(n byte) []byte { return []byte{15: n} }
+
+func (r *fixture) upload(action kvdv1.UploadOp_Action, n byte, deadline int64) any {
+	return r.applyOne(&kvdv1.Command{Op: &kvdv1.Command_Upload{Upload: &kvdv1.UploadOp{
+		Action: action, Id: uploadID(n), NamespaceId: 1, Key: []byte("key"), DeadlineUnixMs: deadline,
+	}}})
+}
+
+func (r *fixture) commit(n byte, contents string, edits ...func(*kvdv1.PutOp)) WriteResult {
+	m := layout.Manifest{
+		ID: layout.ValueID(uploadID(n)), Size: int64(len(contents)), ChunkSize: 1, Digest: layout.Digest([]byte(contents)),
+	}
+	op := &kvdv1.PutOp{NamespaceId: 1, Key: []byte("key"), Value: m.Encode(), Manifest: true}
+	for _, edit := range edits {
+		edit(op)
+	}
+	return r.applyOne(putCommand(0, op)).(WriteResult)
+}
+
+// survivesSweep applies a sweep that claims the upload is due, with a grace period of 10 ms.
+func (r *fixture) survivesSweep(n byte, now int64) bool {
+	op := &kvdv1.SweepOp{Due: [][]byte{uploadID(n)}, GraceMs: 10}
+	r.applyOne(&kvdv1.Command{LeaderUnixMs: now, Op: &kvdv1.Command_Sweep{Sweep: op}})
+	ok, err := r.shard.HasUpload(uploadID(n))
+	require.NoError(r.t, err)
+	return ok
+}
+
+func TestUploadCommitsOnceToItsTarget(t *testing.T) {
+	r := newFixture(t, defaultWriterLimits, 8<<20)
+	r.upload(uploadBegin, 1, 100)
+	require.Equal(t, uploadClosed, r.commit(1, "x", func(op *kvdv1.PutOp) { op.NamespaceId = 2 }))
+	require.Equal(t, uploadClosed, r.commit(1, "x", func(op *kvdv1.PutOp) { op.Key = []byte("other") }))
+	require.Equal(t, uploadClosed, r.commit(1, "x", func(op *kvdv1.PutOp) { op.Owner = "other" }))
+
+	writer := r.applyOne(openWriterCommand(0)).(uint64)
+	stamp := func(op *kvdv1.PutOp) { op.Writer = &kvdv1.WriterStamp{WriterId: writer, Sequence: 1} }
+	version := r.commit(1, "x", stamp).Version
+	require.NotZero(t, version)
+	require.Equal(t, version, r.commit(1, "x", stamp).Version, "a retry returns the original result")
+	require.Equal(t, uploadClosed, r.commit(1, "x"))
+	require.Equal(t, uploadClosed, r.upload(uploadAbort, 1, 0))
+	require.Equal(t, uploadClosed, r.upload(uploadRenew, 1, 100))
+	require.True(t, r.survivesSweep(1, 1000))
+
+	r.upload(uploadBegin, 2, 100)
+	r.upload(uploadAbort, 2, 0)
+	require.Equal(t, uploadClosed, r.upload(uploadRenew, 2, 100))
+	require.Equal(t, uploadClosed, r.commit(2, "x"))
+}
+
+func TestUploadLifetime(t *testing.T) {
+	r := newFixture(t, defaultWriterLimits, 8<<20)
+	r.upload(uploadBegin, 1, 100)
+	r.upload(uploadRenew, 1, 200)
+	require.True(t, r.survivesSweep(1, 199), "renewed")
+	require.False(t, r.survivesSweep(1, 200))
+	require.Equal(t, uploadClosed, r.commit(1, "x"))
+
+	r.upload(uploadBegin, 2, 300)
+	r.commit(2, "x")
+	require.True(t, r.survivesSweep(2, 400) && r.survivesSweep(2, 500), "live")
+	r.applyOne(putCommand(500, put(1, "key", "inline")))
+	require.True(t, r.survivesSweep(2, 500) && r.survivesSweep(2, 509), "in the grace period")
+	r.upload(uploadHold, 0, 600)
+	restored := newFixture(t, defaultWriterLimits, 8<<20)
+	r.send(restored)
+	require.True(t, restored.survivesSweep(2, 599), "held")
+	require.False(t, restored.survivesSweep(2, 600))
+}
+
+func TestImmutableUploadComparesDigests(t *testing.T) {
+	r := newFixture(t, defaultWriterLimits, 8<<20)
+	immutable := func(op *kvdv1.PutOp) { op.Immutable = true }
+	for n := range byte(3) {
+		r.upload(uploadBegin, n, 100)
+	}
+	same := WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: r.commit(0, "abc", immutable).Version}
+	require.Equal(t, same, r.commit(1, "abc", immutable))
+	require.Equal(t, same, r.commit(1, "", immutable, func(op *kvdv1.PutOp) { op.Value, op.Manifest = []byte("abc"), false }))
+	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT, r.commit(2, "abd", immutable).Outcome)
+	for n := range byte(3) {
+		require.Equal(t, n == 0, r.survivesSweep(n, 0), "only the stored upload keeps its chunks")
+	}
+}
+
+func TestUploadScansArePaged(t *testing.T) {
+	r := newFixture(t, defaultWriterLimits, 8<<20)
+	for n := range byte(3) {
+		r.upload(uploadBegin, n, 100)
+		for i := range int64(2) {
+			r.applyOne(putCommand(0, put(1, string(layout.ChunkKey(layout.ValueID(uploadID(n)), i)), "x")))
+		}
+	}
+	due := func(start []byte, limit int) ([][]byte, []byte, error) { return r.shard.DueUploads(100, start, limit) }
+	for _, scan := range []func([]byte, int) ([][]byte, []byte, error){due, r.shard.ChunkUploads} {
+		ids, next, err := scan(nil, 2)
+		require.NoError(t, err)
+		require.Equal(t, [][]byte{uploadID(0), uploadID(1)}, ids)
+		ids, next, err = scan(next, 2)
+		require.NoError(t, err)
+		require.Equal(t, [][]byte{uploadID(2)}, ids)
+		require.Nil(t, next)
+	}
+}
