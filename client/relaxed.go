@@ -24,7 +24,13 @@ func (r *readCall) relaxed() (v Value, err error, ok bool) {
 			if s.ended.Load() || s.stalled.Load() > 0 || s.slow.Load() != slow {
 				continue
 			}
-			switch r.attemptAt(s, need) {
+			result := r.attemptAt(s, need)
+			if result == failed && r.why == reasonRegion && r.borrow {
+				// The region has just been loaded. A stream of chunks enters new regions constantly
+				// and should stay on the nearest replica.
+				result = r.attemptAt(s, need)
+			}
+			switch result {
 			case present:
 				v, err := r.accept(s)
 				return v, err, true

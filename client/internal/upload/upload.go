@@ -80,18 +80,14 @@ func Begin(ctx context.Context, caller Caller, req *kvdv1.BeginUploadRequest, ma
 }
 
 // call invokes a method of the Uploads service. All of them are idempotent, so it also retries
-// unknown outcomes and backpressure.
+// unknown outcomes.
 func call[Req, Resp any](
 	ctx context.Context, caller Caller, key []byte,
 	method func(kvdv1.UploadsClient, context.Context, Req, ...grpc.CallOption) (Resp, error), req Req,
 ) (resp Resp, err error) {
 	err = caller(ctx, key, func(ctx context.Context, r *conn.Remote) (err error) {
 		resp, err = method(r.Uploads, ctx, req)
-		err = conn.FromRPC(r.Addr, err)
-		if conn.Overloaded(err) {
-			return fmt.Errorf("%w: %v", conn.ErrUnavailable, err)
-		}
-		return conn.Idempotent(err)
+		return conn.Idempotent(conn.FromRPC(r.Addr, err))
 	})
 	return resp, err
 }
