@@ -427,6 +427,12 @@ func (s *sim) heal() {
 		s.settle()
 		s.ticks()
 		s.drain()
+		// A NIC advances by one event per time step, and a large value needs many more READs.
+		for i := 0; s.run.Large && i < 4; i++ {
+			s.advance(300*time.Microsecond + time.Duration(s.rnd.IntN(1000)))
+			s.settle()
+			s.drain()
+		}
 		left := !s.finishMoves()
 		for _, a := range s.clients {
 			if n := todo[a]; n > 0 && n < 2*len(s.keys)+1 && a.busy == nil && again[a] == 0 && !s.lastOpSucceeded(a) {
