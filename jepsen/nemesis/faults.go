@@ -68,6 +68,9 @@ func (r *Runner) network() network {
 // snapshotInstallLog is the message that a node logs before it installs a snapshot.
 const snapshotInstallLog = "installing snapshot"
 
+// compactionLog is the message that a node logs before it relocates values.
+const compactionLog = "compacting the value log"
+
 // Run injects faults until the plan or ctx ends. Call Env.Heal afterward to undo interrupted
 // faults.
 func (r *Runner) Run(ctx context.Context, lanes Lanes) {
@@ -195,6 +198,8 @@ func (r *Runner) inject(ctx context.Context, e Event, f *history.Fault) error {
 		return r.transfer(ctx, e, f)
 	case Snapshot:
 		return r.snapshot(ctx, e, n, f)
+	case Compaction:
+		return r.compaction(ctx, e, n, f)
 	case Tiny:
 		return r.tiny(ctx, e, n, f)
 	case OOM:
@@ -590,6 +595,39 @@ func (r *Runner) writeUntilTruncated(ctx context.Context, shard uint32, index, a
 		}
 	}
 	return wrote, nil
+}
+
+// compaction surrounds the workload's values with garbage and kills n as it relocates them.
+func (r *Runner) compaction(ctx context.Context, e Event, n *env.Node, f *history.Fault) error {
+	rng := rand.New(rand.NewPCG(e.Seed, 0))
+	for range 4 {
+		// Overwrite the same keys. Concurrent faults may fail the writes.
+		for i := range 16 {
+			fill := worker.Fill{
+				Shard: uint32(1 + i%min(r.Shards, 4)), Bytes: 2 << 20, Size: 256 << 10, Prefix: "bulk/garbage/",
+				IdleTimeout: r.quorumTimeout(),
+			}
+			if _, err := r.Ctl.Fill(fill); err != nil {
+				break
+			}
+		}
+		from := n.LogSize()
+		for end := time.Now().Add(4 * time.Second); time.Now().Before(end); {
+			if !pause(ctx, 2*time.Millisecond) {
+				return nil
+			}
+			if n.Logged(compactionLog, from) {
+				delay := time.Duration(rng.IntN(15)) * time.Millisecond
+				pause(ctx, delay)
+				ran, err := n.Kill()
+				f.Seen = ran
+				f.Detail += fmt.Sprintf("killed %v into the compaction", delay)
+				return errors.Join(err, n.Start())
+			}
+		}
+	}
+	f.Detail += "no compaction started"
+	return nil
 }
 
 // tinyArena is smaller than the workloads' working set.

@@ -15,6 +15,7 @@ const (
 	Stop          = "stop"           // SIGSTOP a node; its memory stays readable
 	Transfer      = "transfer"       // transfer leadership repeatedly
 	Snapshot      = "snapshot"       // SIGKILL a node while it installs a snapshot
+	Compaction    = "compaction"     // SIGKILL a node while it compacts its value log
 	Tiny          = "tiny"           // restart a node with a tiny arena to force evictions
 	OOM           = "oom"            // trigger the kernel's OOM killer
 	Grow          = "grow"           // force repeated index resizes
@@ -42,7 +43,7 @@ const (
 // Fault kinds by requirement: chaosKinds need the chaos build tag, networkKinds need network
 // namespaces, and memberKinds need a spare node.
 var (
-	processKinds = []string{Kill, KillAll, Stop, Transfer, Snapshot, Tiny, OOM, Grow, RollingRestart, Upgrade}
+	processKinds = []string{Kill, KillAll, Stop, Transfer, Snapshot, Compaction, Tiny, OOM, Grow, RollingRestart, Upgrade}
 	chaosKinds   = []string{SlowDisk, StallSync, FailSync, DiskFull, ClockJump}
 	networkKinds = []string{Halves, Ring, Bridge, OneWay, IsolateLeader, ClientLeader, Flap}
 	memberKinds  = []string{Churn, Moves, Drain, Replace}
@@ -128,6 +129,7 @@ var span = map[string][2]time.Duration{
 	OneWay: {2 * time.Second, 6 * time.Second}, IsolateLeader: {2 * time.Second, 6 * time.Second},
 	ClientLeader: {2 * time.Second, 5 * time.Second}, Flap: {2 * time.Second, 5 * time.Second},
 	Churn: {time.Second, 4 * time.Second}, Moves: {4 * time.Second, 8 * time.Second},
+	Compaction: {2 * time.Second, 4 * time.Second},
 	// These durations are the downtime per node.
 	RollingRestart: {100 * time.Millisecond, 1500 * time.Millisecond}, Upgrade: {100 * time.Millisecond, 1500 * time.Millisecond}, Drain: {100 * time.Millisecond, 500 * time.Millisecond},
 	Replace: {100 * time.Millisecond, 200 * time.Millisecond},

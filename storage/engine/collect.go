@@ -198,7 +198,7 @@ func (e *Engine) compact(ctx context.Context, o CollectOptions) error {
 		for group, index := range u.logs {
 			cuts[group] = max(cuts[group], index)
 		}
-		if !u.Writing && len(u.logs) == 0 && u.live <= budget {
+		if !u.Writing && len(u.logs) == 0 && u.live > 0 && u.live <= budget {
 			sources[u.Number] = true
 			budget -= u.live
 		}
@@ -206,6 +206,7 @@ func (e *Engine) compact(ctx context.Context, o CollectOptions) error {
 	if err := e.truncateLogs(cuts, o); err != nil || len(sources) == 0 {
 		return err
 	}
+	e.cfg.Logger.Info("engine: compacting the value log", "segments", len(sources))
 	if err := e.relocate(ctx, sources); err != nil {
 		return err
 	}

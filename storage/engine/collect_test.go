@@ -291,6 +291,15 @@ func TestValueLogCrashes(t *testing.T) {
 	require.NotZero(t, reclaimed)
 }
 
+func TestUnsharedValueIsSynced(t *testing.T) {
+	mem := memfs.New()
+	r := openReplica(t, mem)
+	r.append(1, "a="+payload("a"))
+	r.apply(1, false)
+	require.NoError(t, r.Flush())
+	require.Equal(t, r.contents(), openReplica(t, mem.CrashClone(vfs.CrashCloneCfg{})).contents())
+}
+
 func TestPayloadIsWrittenOnce(t *testing.T) {
 	r := openReplica(t, vfs.NewMem())
 	for key := 'a'; key < 'a'+20; key++ {

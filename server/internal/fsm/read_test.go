@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"strings"
 	"sync/atomic"
@@ -30,6 +31,27 @@ func overfilled(t testing.TB, keys int, expiry int64) *fixture {
 		require.Equal(t, applied, res.Outcome, "a full arena must not fail a write")
 	}
 	return r
+}
+
+// Startup stops reading large values once the arena is full. The remaining keys must not appear
+// absent to one-sided readers.
+func TestLoadSkipsValuesThatDoNotFit(t *testing.T) {
+	const keys = 100
+	r := newFixture(t, smallLimits, tinyArena)
+	for i := range keys {
+		r.applyOne(putCommand(1, put(1, fmt.Sprintf("key%02d", i), strings.Repeat("v", 9000))))
+	}
+	require.NoError(t, r.eng.Flush())
+	// Damage the last value, so that reading it would fail the restart.
+	f, err := r.fs.OpenReadWrite("data/values/00000001.vlog", "")
+	require.NoError(t, err)
+	_, err = f.WriteAt([]byte("!"), keys*9000-1)
+	require.NoError(t, errors.Join(err, f.Sync(), f.Close()))
+	r.crash()
+	for i := range keys {
+		_, found := r.lookup(1, fmt.Appendf(nil, "key%02d", i))
+		require.NotEqual(t, layout.AnswerAbsent, found)
+	}
 }
 
 // The arena reports an evicted key as incomplete, never as absent, and Readmit restores it.
