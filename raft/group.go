@@ -159,12 +159,14 @@ func (g *Group) kick() {
 //
 // If the error matches ErrOutcomeUnknown, the proposal may or may not be applied. Any other error
 // (ErrNotLeader, ErrOverloaded, ErrClosed or a context error) means that nothing was proposed.
-func (g *Group) Propose(ctx context.Context, data []byte) (result any, index uint64, err error) {
+//
+// The entry holds a copy of the concatenated data.
+func (g *Group) Propose(ctx context.Context, data ...[]byte) (result any, index uint64, err error) {
 	if err := ctx.Err(); err != nil {
 		return nil, 0, err
 	}
 	g.h.count.proposals.Add(1)
-	r := g.propose(ctx, g.newProposal(data))
+	r := g.propose(ctx, g.newProposal(data...))
 	return r.value, r.index, r.err
 }
 

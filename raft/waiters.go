@@ -1,6 +1,7 @@
 package raft
 
 import (
+	"bytes"
 	"encoding/binary"
 	"fmt"
 	"maps"
@@ -48,11 +49,11 @@ type proposal struct {
 	completed bool
 }
 
-func (g *Group) newProposal(data []byte) *proposal {
+func (g *Group) newProposal(data ...[]byte) *proposal {
 	w := &proposal{id: g.h.ids.Add(1), done: make(chan outcome, 1)}
-	b := make([]byte, headerBytes+len(data))
-	putHeader(b, w.id, g.h.cfg.NodeID)
-	copy(b[headerBytes:], data)
+	var header [headerBytes]byte
+	putHeader(header[:], w.id, g.h.cfg.NodeID)
+	b := bytes.Join(append([][]byte{header[:]}, data...), nil)
 	w.entry = &raftpb.Entry{Type: raftpb.EntryNormal.Enum(), Data: b}
 	return w
 }

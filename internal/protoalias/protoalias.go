@@ -1,4 +1,4 @@
-// Package protoalias decodes protocol buffers without copying their large bytes fields.
+// Package protoalias encodes and decodes protocol buffers without copying large bytes fields.
 package protoalias
 
 import (

@@ -27,10 +27,27 @@ func sample(t testing.TB, nesting int) []byte {
 func TestLargeFieldsAreAliased(t *testing.T) {
 	b, m := sample(t, 0), &raftpb.Message{}
 	require.NoError(t, Unmarshal(b, m))
+	encoded, err := Marshal(m)
+	require.NoError(t, err)
 	clear(b)
+	require.NotContains(t, string(join(encoded)), "xx")
 	require.Equal(t, "small", string(m.Entries[1].Data))
 	require.Equal(t, make([]byte, minBytes), m.Entries[2].Data)
 	require.Equal(t, minBytes, cap(m.Entries[2].Data))
+}
+
+// Both the sender and gRPC reuse their buffers after the codec returns.
+func TestCodecCopies(t *testing.T) {
+	for _, size := range []int{1, minCodecBytes + 1} {
+		want := bytes.Repeat([]byte("x"), size)
+		sent, got := &raftpb.Entry{Data: bytes.Clone(want)}, &raftpb.Entry{Index: new(uint64(1))}
+		wire, err := Codec.Marshal(sent)
+		require.NoError(t, err)
+		clear(sent.Data)
+		require.NoError(t, Codec.Unmarshal(wire, got))
+		clear(wire[0].ReadOnlyData())
+		require.True(t, proto.Equal(&raftpb.Entry{Data: want}, got))
+	}
 }
 
 func FuzzUnmarshal(f *testing.F) {
@@ -42,6 +59,13 @@ func FuzzUnmarshal(f *testing.F) {
 		want, got := &raftpb.Message{}, &raftpb.Message{}
 		wantErr, err := proto.Unmarshal(b, want), Unmarshal(b, got)
 		require.Equal(t, wantErr != nil, err != nil)
-		require.True(t, err != nil || proto.Equal(want, got))
+		if err != nil {
+			return
+		}
+		require.True(t, proto.Equal(want, got))
+		encoded, err := Marshal(want)
+		require.NoError(t, err)
+		require.NoError(t, proto.Unmarshal(join(encoded), got))
+		require.True(t, proto.Equal(want, got))
 	})
 }

@@ -14,6 +14,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
@@ -154,7 +155,7 @@ type streamResult struct {
 func (s *stream) run() {
 	ctx, stop := context.WithCancel(s.owner.ctx)
 	defer stop()
-	rpc, err := s.r.KV.Write(ctx)
+	rpc, err := s.r.KV.Write(ctx, grpc.ForceCodecV2(protoalias.Codec))
 	if err != nil {
 		s.end(err, true)
 		close(s.opened)

@@ -29,6 +29,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/logutil"
+	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/admission"
 	"github.com/kvd-io/kvd/server/internal/auth"
@@ -156,6 +157,7 @@ func (s *Server) Serve(l net.Listener) {
 		grpc.ConnectionTimeout(handshakeTimeout),
 		// Storage is closed after Stop returns, so no handler may outlive it.
 		grpc.WaitForHandlers(true),
+		grpc.ForceServerCodecV2(protoalias.Codec),
 		// Fixed windows disable bandwidth estimation, whose pings slow down small puts.
 		grpc.InitialWindowSize(cmp.Or(s.cfg.StreamWindowBytes, peer.WindowBytes)),
 		grpc.InitialConnWindowSize(peer.WindowBytes),

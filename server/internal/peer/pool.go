@@ -19,6 +19,8 @@ const (
 	MaxMessageBytes = 64 << 20
 	// WindowBytes is the flow control window of a stream and of a connection.
 	WindowBytes = 16 << 20
+	// writeBufferBytes lets a large message be sent with few system calls.
+	writeBufferBytes = 256 << 10
 )
 
 // NoRetryBuffer disables gRPC's transparent retry of a stream. A peer responds only when a stream
@@ -32,6 +34,7 @@ func DialOptions() []grpc.DialOption {
 		grpc.WithNoProxy(),
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(MaxMessageBytes), grpc.MaxCallSendMsgSize(MaxMessageBytes)),
+		grpc.WithWriteBufferSize(writeBufferBytes),
 		grpc.WithInitialWindowSize(WindowBytes),
 		grpc.WithInitialConnWindowSize(WindowBytes),
 		grpc.WithConnectParams(grpc.ConnectParams{

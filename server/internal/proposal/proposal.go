@@ -10,9 +10,8 @@ import (
 	"fmt"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
@@ -20,7 +19,7 @@ import (
 
 // Group is the part of a raft.Group that accepts proposals.
 type Group interface {
-	Propose(ctx context.Context, data []byte) (result any, index uint64, err error)
+	Propose(ctx context.Context, data ...[]byte) (result any, index uint64, err error)
 	Status() raft.Status
 }
 
@@ -30,7 +29,7 @@ type Group interface {
 func Submit(
 	ctx context.Context, life *lifecycle.State, shard uint32, g Group, cmd *kvdv1.Command,
 ) (result any, index uint64, err error) {
-	data, err := proto.Marshal(cmd)
+	data, err := protoalias.Marshal(cmd)
 	if err != nil {
 		panic(fmt.Sprintf("proposal: encode command: %v", err))
 	}
@@ -39,6 +38,6 @@ func Submit(
 			"shard %d: node is transferring leadership before shutdown; retry later", shard)
 	}
 	defer life.Proposals.Leave()
-	result, index, err = g.Propose(ctx, data)
+	result, index, err = g.Propose(ctx, protoalias.Parts(data)...)
 	return result, index, rpcerr.FromRaft(err, shard, g)
 }

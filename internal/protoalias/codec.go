@@ -1,0 +1,54 @@
+package protoalias
+
+import (
+	"bytes"
+
+	"google.golang.org/grpc/encoding"
+	grpcproto "google.golang.org/grpc/encoding/proto"
+	"google.golang.org/grpc/mem"
+	"google.golang.org/protobuf/proto"
+)
+
+// Codec is a wire-compatible replacement for gRPC's protobuf codec. It copies a large message once
+// in each direction and avoids gRPC's buffer pool, which zeroes up to 1 MiB per message. The large
+// fields of a received message share one buffer. A mem.BufferSlice is sent as it is.
+var Codec encoding.CodecV2 = codec{encoding.GetCodecV2(grpcproto.Name)}
+
+// minCodecBytes is the message size above which gRPC's pool uses 1 MiB buffers.
+const minCodecBytes = 32 << 10
+
+type codec struct{ encoding.CodecV2 }
+
+func (c codec) Marshal(v any) (mem.BufferSlice, error) {
+	if encoded, ok := v.(mem.BufferSlice); ok {
+		return encoded, nil
+	}
+	m, ok := v.(proto.Message)
+	if !ok || proto.Size(m) <= minCodecBytes {
+		return c.CodecV2.Marshal(v)
+	}
+	// Copy, because gRPC may still be sending after the caller has reused its buffers.
+	encoded, err := Marshal(m)
+	return mem.BufferSlice{mem.SliceBuffer(join(encoded))}, err
+}
+
+func (c codec) Unmarshal(data mem.BufferSlice, v any) error {
+	m, ok := v.(proto.Message)
+	if !ok || data.Len() <= minCodecBytes {
+		return c.CodecV2.Unmarshal(data, v)
+	}
+	proto.Reset(m)
+	return Unmarshal(join(data), m)
+}
+
+// join is like Materialize but does not zero the new buffer first.
+func join(s mem.BufferSlice) []byte { return bytes.Join(Parts(s), nil) }
+
+// Parts returns the contents of the buffers without copying them.
+func Parts(s mem.BufferSlice) [][]byte {
+	parts := make([][]byte, len(s))
+	for i, b := range s {
+		parts[i] = b.ReadOnlyData()
+	}
+	return parts
+}

@@ -1,0 +1,71 @@
+package protoalias
+
+import (
+	"slices"
+
+	"google.golang.org/grpc/mem"
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+)
+
+// Marshal encodes m as a sequence of buffers. They alias m's large bytes fields, which must not be
+// modified while the buffers are in use.
+func Marshal(m proto.Message) (out mem.BufferSlice, err error) {
+	if proto.Size(m) >= minBytes {
+		rest := m.ProtoReflect().New()
+		rest.SetUnknown(m.ProtoReflect().GetUnknown())
+		for fd, v := range m.ProtoReflect().Range {
+			if !canAlias(fd) || !isLarge(fd, v) {
+				rest.Set(fd, v)
+			} else if out, err = appendValue(out, fd, v); err != nil {
+				return nil, err
+			}
+		}
+		m = rest.Interface()
+	}
+	b, err := proto.Marshal(m)
+	if len(b) > 0 {
+		out = append(out, mem.SliceBuffer(b))
+	}
+	return out, err
+}
+
+// isLarge reports whether v, or any element of it, is worth aliasing.
+func isLarge(fd protoreflect.FieldDescriptor, v protoreflect.Value) bool {
+	if fd.Kind() == protoreflect.BytesKind {
+		return len(v.Bytes()) >= minBytes
+	}
+	return slices.ContainsFunc(messages(fd, v), func(m proto.Message) bool { return proto.Size(m) >= minBytes })
+}
+
+func messages(fd protoreflect.FieldDescriptor, v protoreflect.Value) []proto.Message {
+	if !fd.IsList() {
+		return []proto.Message{v.Message().Interface()}
+	}
+	all := make([]proto.Message, v.List().Len())
+	for i := range all {
+		all[i] = v.List().Get(i).Message().Interface()
+	}
+	return all
+}
+
+func appendValue(out mem.BufferSlice, fd protoreflect.FieldDescriptor, v protoreflect.Value) (mem.BufferSlice, error) {
+	if fd.Kind() == protoreflect.BytesKind {
+		return AppendField(out, fd.Number(), mem.BufferSlice{mem.SliceBuffer(v.Bytes())}), nil
+	}
+	for _, m := range messages(fd, v) {
+		encoded, err := Marshal(m)
+		if err != nil {
+			return nil, err
+		}
+		out = AppendField(out, fd.Number(), encoded)
+	}
+	return out, nil
+}
+
+// AppendField appends a bytes or message field to an encoded message without copying the value.
+func AppendField(out mem.BufferSlice, number protowire.Number, value mem.BufferSlice) mem.BufferSlice {
+	header := protowire.AppendVarint(protowire.AppendTag(nil, number, protowire.BytesType), uint64(value.Len()))
+	return append(append(out, mem.SliceBuffer(header)), value...)
+}
