@@ -7,19 +7,23 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/raft"
 )
 
 const (
 	// defaultQueueBytes is the default of Config.QueueBytes.
 	defaultQueueBytes = 128 << 20
-	// maxBatchBytes is the size at which a batch takes no further messages.
-	maxBatchBytes = 4 << 20
-	// messageOverhead is the estimated framing of one message, in bytes.
-	messageOverhead = 16
+	// maxBatchBytes is the size at which a batch takes no further messages. It is small so that a large
+	// message makes up most of its batch, which saves a copy in Receive.
+	maxBatchBytes = 32 << 10
+
+	messagesField = 3 // RaftBatch.messages
+	messageField  = 2 // GroupMessage.message
 )
 
 // link is the send queue for one node.
@@ -30,7 +34,7 @@ type link struct {
 
 	mu struct {
 		sync.Mutex
-		queue     []*kvdv1.GroupMessage
+		queue     []mem.BufferSlice // results of encode
 		bytes     int
 		heartbeat *kvdv1.NodeHeartbeat // nil if no heartbeat is pending
 	}
@@ -54,6 +58,22 @@ func (l *link) setHeartbeat(hb raft.NodeHeartbeat) {
 	notify(l.wake)
 }
 
+// encode returns an encoded RaftBatch that holds only m. Concatenating encoded batches merges them.
+// The result shares the data of large entries, which is immutable.
+func encode(m raft.GroupMessage) mem.BufferSlice {
+	gm := &kvdv1.GroupMessage{Group: uint64(m.Group), Quiesce: m.Quiesce}
+	message := mustMarshal(m.Message)
+	return protoalias.AppendField(nil, messagesField, protoalias.AppendField(mustMarshal(gm), messageField, message))
+}
+
+func mustMarshal(m proto.Message) mem.BufferSlice {
+	b, err := protoalias.Marshal(m)
+	if err != nil {
+		panic(fmt.Sprintf("peer: encode raft message: %v", err))
+	}
+	return b
+}
+
 // enqueue appends msgs to the queue and returns the number that it dropped. Messages with entries
 // are dropped once the queue holds limit bytes. Others may fill it to twice that, so that bulk data
 // cannot displace heartbeats, votes and acknowledgments.
@@ -61,18 +81,15 @@ func (l *link) enqueue(msgs []raft.GroupMessage, limit int) (dropped int) {
 	l.mu.Lock()
 	queued := l.mu.bytes
 	l.mu.Unlock()
-	encoded := make([]*kvdv1.GroupMessage, 0, len(msgs))
+	encoded := make([]mem.BufferSlice, 0, len(msgs))
 	size := 0
 	for _, m := range msgs {
 		if n := queued + size; n >= 2*limit || n >= limit && len(m.Message.GetEntries()) > 0 {
 			continue
 		}
-		b, err := proto.Marshal(m.Message)
-		if err != nil {
-			panic(fmt.Sprintf("peer: encode raft message: %v", err))
-		}
-		size += len(b) + messageOverhead
-		encoded = append(encoded, &kvdv1.GroupMessage{Group: uint64(m.Group), Message: b, Quiesce: m.Quiesce})
+		b := encode(m)
+		size += b.Len()
+		encoded = append(encoded, b)
 	}
 	l.mu.Lock()
 	l.mu.queue = append(l.mu.queue, encoded...)
@@ -82,19 +99,22 @@ func (l *link) enqueue(msgs []raft.GroupMessage, limit int) (dropped int) {
 	return len(msgs) - len(encoded)
 }
 
-// take removes the next batch from the queue. It returns nil if there is nothing to send.
-func (l *link) take() *kvdv1.RaftBatch {
+// take removes an encoded RaftBatch from the queue. It returns nil if there is nothing to send.
+func (l *link) take() mem.BufferSlice {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	size, n := 0, 0
 	for n < len(l.mu.queue) && (n == 0 || size < maxBatchBytes) {
-		size += len(l.mu.queue[n].GetMessage()) + messageOverhead
+		size += l.mu.queue[n].Len()
 		n++
 	}
 	if n == 0 && l.mu.heartbeat == nil {
 		return nil
 	}
-	batch := &kvdv1.RaftBatch{Messages: slices.Clone(l.mu.queue[:n]), Heartbeat: l.mu.heartbeat}
+	batch := slices.Concat(l.mu.queue[:n]...)
+	if l.mu.heartbeat != nil {
+		batch = append(batch, mustMarshal(&kvdv1.RaftBatch{Heartbeat: l.mu.heartbeat})...)
+	}
 	l.mu.heartbeat = nil
 	clear(l.mu.queue[:n]) // the array would otherwise keep sent messages alive
 	l.mu.queue = l.mu.queue[n:]

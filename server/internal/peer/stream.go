@@ -1,6 +1,7 @@
 package peer
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -8,8 +9,10 @@ import (
 	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/protoalias"
@@ -59,7 +62,7 @@ func (t *Transport) stream(ctx context.Context, l *link) error {
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	s, err := kvdv1.NewPeerClient(conn).Raft(ctx, NoRetryBuffer)
+	s, err := kvdv1.NewPeerClient(conn).Raft(ctx, NoRetryBuffer, grpc.ForceCodecV2(protoalias.Codec))
 	if err != nil {
 		return err
 	}
@@ -79,7 +82,7 @@ func (t *Transport) stream(ctx context.Context, l *link) error {
 			return ctx.Err()
 		}
 		for batch := l.take(); batch != nil; batch = l.take() {
-			if err := s.Send(batch); err != nil {
+			if err := s.SendMsg(batch); err != nil {
 				return <-ended
 			}
 		}
@@ -108,9 +111,15 @@ func Receive(s kvdv1.Peer_RaftServer, from, to uint64, h Handler, onBatch func()
 			h.Heartbeat(raft.NodeID(from), raft.NodeHeartbeat{Boot: hb.GetBoot()})
 		}
 		msgs := make([]raft.GroupMessage, 0, len(batch.GetMessages()))
+		batchBytes := proto.Size(batch)
 		for _, gm := range batch.GetMessages() {
+			// The log cache retains entries, so a small message must not keep a large batch alive.
+			data := gm.GetMessage()
+			if len(data) < batchBytes/2 {
+				data = bytes.Clone(data)
+			}
 			m := &raftpb.Message{}
-			if err := protoalias.Unmarshal(gm.GetMessage(), m); err != nil {
+			if err := protoalias.Unmarshal(data, m); err != nil {
 				return status.Errorf(codes.InvalidArgument,
 					"failed to decode message for group %d from node %d: %v", gm.GetGroup(), from, err)
 			}
