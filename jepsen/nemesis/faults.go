@@ -599,35 +599,32 @@ func (r *Runner) writeUntilTruncated(ctx context.Context, shard uint32, index, a
 
 // compaction surrounds the workload's values with garbage and kills n as it relocates them.
 func (r *Runner) compaction(ctx context.Context, e Event, n *env.Node, f *history.Fault) error {
-	rng := rand.New(rand.NewPCG(e.Seed, 0))
-	for range 4 {
-		// Overwrite the same keys. Concurrent faults may fail the writes.
-		for i := range 16 {
-			fill := worker.Fill{
-				Shard: uint32(1 + i%min(r.Shards, 4)), Bytes: 2 << 20, Size: 256 << 10, Prefix: "bulk/garbage/",
-				IdleTimeout: r.quorumTimeout(),
-			}
-			if _, err := r.Ctl.Fill(fill); err != nil {
-				break
-			}
+	from := n.LogSize()
+	ctx, cancel := context.WithTimeout(ctx, 30*time.Second)
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	defer cancel()
+	wg.Go(func() {
+		for i := 0; pause(ctx, 50*time.Millisecond); i++ {
+			// Overwrite the same keys. Concurrent faults may fail the write.
+			_, _ = r.Ctl.Fill(worker.Fill{
+				Shard: uint32(1 + i%r.Shards), Bytes: 1 << 20, Size: 512 << 10, Concurrency: 1,
+				Prefix: "bulk/garbage/", IdleTimeout: r.quorumTimeout(),
+			})
 		}
-		from := n.LogSize()
-		for end := time.Now().Add(4 * time.Second); time.Now().Before(end); {
-			if !pause(ctx, 2*time.Millisecond) {
-				return nil
-			}
-			if n.Logged(compactionLog, from) {
-				delay := time.Duration(rng.IntN(15)) * time.Millisecond
-				pause(ctx, delay)
-				ran, err := n.Kill()
-				f.Seen = ran
-				f.Detail += fmt.Sprintf("killed %v into the compaction", delay)
-				return errors.Join(err, n.Start())
-			}
+	})
+	for !n.Logged(compactionLog, from) {
+		if !pause(ctx, 2*time.Millisecond) {
+			f.Detail += "no compaction started"
+			return nil
 		}
 	}
-	f.Detail += "no compaction started"
-	return nil
+	delay := time.Duration(e.Seed%15) * time.Millisecond
+	pause(ctx, delay)
+	ran, err := n.Kill()
+	f.Seen = ran
+	f.Detail += fmt.Sprintf("killed %v into the compaction", delay)
+	return errors.Join(err, n.Start())
 }
 
 // tinyArena is smaller than the workloads' working set.
