@@ -3,7 +3,9 @@ package raft
 import (
 	"sync/atomic"
 
+	etcdraft "go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
+	"go.etcd.io/raft/v3/tracker"
 )
 
 // smallAppendBytes is the size up to which appends and proposals are accepted despite a full
@@ -11,15 +13,24 @@ import (
 // limits still apply to them.
 const smallAppendBytes = 4 << 10
 
-// backlog counts the bytes of the entries that all groups have queued for writing or applying. The
-// per-group limits cannot bound it, because each admits at least one entry of any size.
+// backlog counts the bytes of the entries that all groups have queued for processing, writing or
+// applying. The per-group limits cannot bound it, because each admits at least one entry of any
+// size.
 type backlog struct {
 	limit int64 // 0 means unlimited
 	bytes atomic.Int64
+	// loaded counts the bytes read from logs for appends that have not reached the transport yet.
+	loaded atomic.Int64
 }
 
 func (b *backlog) add(entries []*raftpb.Entry)    { b.bytes.Add(dataBytes(entries)) }
 func (b *backlog) remove(entries []*raftpb.Entry) { b.bytes.Add(-dataBytes(entries)) }
+
+func (b *backlog) removeMessages(msgs []GroupMessage) {
+	for _, gm := range msgs {
+		b.remove(gm.Message.GetEntries())
+	}
+}
 
 // admits reports whether the host may accept the entries.
 func (b *backlog) admits(entries ...*raftpb.Entry) bool {
@@ -31,4 +42,45 @@ func dataBytes(entries []*raftpb.Entry) (n int64) {
 		n += int64(len(e.GetData()))
 	}
 	return n
+}
+
+// loadedShare is the fraction of the backlog limit that applies to backlog.loaded.
+const loadedShare = 4
+
+// throttledStorage limits the entries that leaders load for lagging followers. The core loads a
+// full append for every response of such a follower, so a burst of delayed responses would
+// otherwise exhaust memory. Given no entries, the core sends an empty append and retries after a
+// heartbeat.
+//
+// The core calls it under the group's lock.
+type throttledStorage struct {
+	*coreStorage
+	g *Group
+}
+
+func (s throttledStorage) Entries(lo, hi, maxBytes uint64) ([]*raftpb.Entry, error) {
+	g, b := s.g, &s.g.h.backlog
+	// Reads for applying and for campaigning must not come back empty.
+	if b.limit == 0 || g.mu.core.inReady || g.core.BasicStatus().RaftState != etcdraft.StateLeader {
+		return s.coreStorage.Entries(lo, hi, maxBytes)
+	}
+	if b.loaded.Load() > b.limit/loadedShare || g.repeatsProbeLocked() {
+		return nil, nil
+	}
+	entries, err := s.coreStorage.Entries(lo, hi, maxBytes)
+	size := dataBytes(entries)
+	b.loaded.Add(size)
+	g.mu.core.loaded += size
+	return entries, err
+}
+
+// repeatsProbeLocked reports whether the core is handling a heartbeat response from a follower that
+// it is probing. Each such response repeats the probe, which does not need entries.
+func (g *Group) repeatsProbeLocked() (probing bool) {
+	if from := g.mu.core.heartbeatFrom; from != 0 {
+		g.core.WithProgress(func(id uint64, _ etcdraft.ProgressType, pr tracker.Progress) {
+			probing = probing || id == from && pr.State == tracker.StateProbe
+		})
+	}
+	return probing
 }

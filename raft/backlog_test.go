@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/raft/v3/raftpb"
 )
 
 // A node whose disk or state machine stalls stops accepting bulk data for all groups, and catches
@@ -45,4 +46,44 @@ func TestBacklogLimit(t *testing.T) {
 			require.Zero(t, slow.host.backlog.bytes.Load())
 		})
 	}
+}
+
+// A burst of responses from a lagging follower does not load the log once per response or group.
+func TestCatchUpIsThrottled(t *testing.T) {
+	const size = 2 * smallAppendBytes
+	m := newManual(t, 3, 8, func(c *Config) { c.MaxBacklogBytes = loadedShare * size })
+	for _, id := range m.groups {
+		m.elect(1, id)
+	}
+	leader, follower := m.nodes[1], m.nodes[3]
+	m.cut = func(p packet) bool { return p.to == 3 }
+	for _, id := range m.groups {
+		leader.propose(id, strings.Repeat("x", size))
+		m.settle()
+	}
+	leader.host.ReportUnreachable(3)
+	m.cut = nil
+	respond := func(kind raftpb.MessageType) (sent int64) {
+		var burst []GroupMessage
+		for _, id := range m.groups {
+			g := follower.group(id)
+			burst = append(burst, GroupMessage{Group: id, Message: &raftpb.Message{
+				Type: &kind, From: new(uint64(3)), To: new(uint64(1)),
+				Term: new(g.role.Load().Term), Index: new(g.applied.Load()),
+			}})
+		}
+		leader.host.Step(burst)
+		for _, p := range m.net {
+			sent += dataBytes(p.gm.Message.GetEntries())
+		}
+		return sent
+	}
+	require.Zero(t, respond(raftpb.MsgHeartbeatResp), "repeated probes carry no entries")
+	require.EqualValues(t, size+headerBytes, respond(raftpb.MsgAppResp))
+
+	m.ticks(20)
+	for _, id := range m.groups {
+		require.Equal(t, leader.group(id).applied.Load(), follower.group(id).applied.Load())
+	}
+	require.Zero(t, leader.host.backlog.loaded.Load())
 }

@@ -48,8 +48,8 @@ type Config struct {
 	// MaxApplyingBytes limits the entries queued for a group's state machine. The default is 8 MiB.
 	MaxApplyingBytes uint64
 	// MaxBacklogBytes limits the entries that wait to be written or applied, across all groups.
-	// Beyond it, large appends are dropped and large proposals fail with ErrOverloaded. The default
-	// is no limit.
+	// Beyond it, large appends are dropped and large proposals fail with ErrOverloaded. It also
+	// limits the entries loaded for lagging followers. The default is no limit.
 	MaxBacklogBytes uint64
 	// MaxInboxMessages limits a group's unprocessed incoming messages. Excess messages are dropped,
 	// which Raft treats as network loss. The default is 4096.

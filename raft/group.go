@@ -78,6 +78,11 @@ type coreState struct {
 	ticks        uint64            // starts above ElectionTicks to avoid underflow
 	queuedHS     *raftpb.HardState // last hard state queued for the log writer
 	acked        appendAck         // highest acknowledgment queued for the leader
+
+	// These fields are for throttledStorage.
+	inReady       bool   // the core is building a Ready
+	heartbeatFrom uint64 // sender of the heartbeat response being stepped, or 0
+	loaded        int64  // part of backlog.loaded that no pass has taken over yet
 }
 
 // role holds the leadership fields that must be read atomically.
@@ -261,10 +266,12 @@ func (g *Group) Step(m *raftpb.Message) {
 
 // enqueue adds a message to the inbox. It returns false if the inbox or the backlog is full.
 func (g *Group) enqueue(gm GroupMessage) bool {
-	if !g.h.backlog.admits(gm.Message.GetEntries()...) || !g.inbox.addMessage(gm, g.h.cfg.MaxInboxMessages) {
+	entries := gm.Message.GetEntries()
+	if !g.h.backlog.admits(entries...) || !g.inbox.addMessage(gm, g.h.cfg.MaxInboxMessages) {
 		g.h.count.droppedFull.Add(1)
 		return false
 	}
+	g.h.backlog.add(entries)
 	return true
 }
 
@@ -299,7 +306,9 @@ func (g *Group) stop(err error) {
 	g.failProposalsLocked(fmt.Errorf("%w: %w", ErrOutcomeUnknown, err))
 	g.mu.reads.fail(ErrClosed)
 	g.failTransfersLocked(ErrClosed)
-	g.refuse(g.inbox.take())
+	in := g.inbox.take()
+	g.h.backlog.removeMessages(in.messages)
+	g.refuse(in)
 }
 
 // refuse fails unprocessed requests with ErrClosed.

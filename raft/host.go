@@ -377,7 +377,7 @@ func (h *Host) coreConfig(g *Group, applied uint64) *etcdraft.Config {
 		ID:                        uint64(h.cfg.NodeID),
 		ElectionTick:              h.cfg.ElectionTicks,
 		HeartbeatTick:             h.cfg.HeartbeatTicks,
-		Storage:                   g.storage,
+		Storage:                   throttledStorage{g.storage, g},
 		Applied:                   applied,
 		AsyncStorageWrites:        true,
 		MaxSizePerMsg:             h.cfg.MaxMessageBytes,

@@ -50,6 +50,7 @@ type pass struct {
 	out    outbox
 	snaps  []GroupMessage
 	events []func()
+	loaded int64 // part of backlog.loaded to release once out is sent
 
 	wakeWriter bool
 	applies    []*Group // groups to schedule on the appliers
@@ -108,6 +109,10 @@ func (p *pass) flush() {
 	}
 	clear(p.out) // the transport now owns the slices
 	p.out = p.out[:0]
+	if p.loaded != 0 {
+		p.h.backlog.loaded.Add(-p.loaded)
+		p.loaded = 0
+	}
 	for _, g := range p.applies {
 		p.h.applies.push(g)
 	}

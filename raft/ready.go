@@ -17,6 +17,7 @@ import (
 func (g *Group) process(p *pass) {
 	g.mu.Lock()
 	in := g.inbox.take()
+	g.h.backlog.removeMessages(in.messages)
 	if g.mu.stopped != nil {
 		g.refuse(in)
 		g.mu.Unlock()
@@ -122,8 +123,12 @@ func (g *Group) stepMessageLocked(p *pass, gm GroupMessage) error {
 		g.mu.lastSeen[NodeID(m.GetFrom())] = c.ticks
 	}
 	g.endSampleLocked(m)
+	if m.GetType() == raftpb.MsgHeartbeatResp {
+		g.mu.core.heartbeatFrom = m.GetFrom()
+	}
 	// Step fails only for messages from removed members, which can be ignored.
 	_ = g.core.Step(m)
+	g.mu.core.heartbeatFrom = 0
 	g.mu.quiesce.received = quiesceMark{}
 	switch {
 	case gm.Quiesce == 0:
@@ -253,8 +258,12 @@ func (g *Group) dropReasonLocked(err error) error {
 
 // drainLocked handles all pending Readys.
 func (g *Group) drainLocked(p *pass) error {
+	c := &g.mu.core
+	p.loaded, c.loaded = p.loaded+c.loaded, 0
 	for g.core.HasReady() {
+		c.inReady = true
 		rd := g.core.Ready()
+		c.inReady = false
 		g.publishLocked(p, &rd)
 		for _, rs := range rd.ReadStates {
 			g.confirmReadLocked(rs.RequestCtx, rs.Index)
