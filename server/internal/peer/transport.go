@@ -95,7 +95,7 @@ func (t *Transport) link(id raft.NodeID) *link {
 	if t.mu.links[id] == nil && !t.mu.closed {
 		l := newLink(id)
 		t.mu.links[id] = l
-		t.linkBytes.Store(int64(max(cmp.Or(t.cfg.QueueBytes, defaultQueueBytes)/len(t.mu.links), maxBatchBytes)))
+		t.linkBytes.Store(int64(max(cmp.Or(t.cfg.QueueBytes, defaultQueueBytes)/len(t.mu.links), minLinkBytes)))
 		t.wg.Go(func() { t.run(t.ctx, l) })
 	}
 	return t.mu.links[id]
