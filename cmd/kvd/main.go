@@ -12,7 +12,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/internal/cliflags"
-	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server"
 )
@@ -32,7 +31,6 @@ const (
 )
 
 func main() {
-	memory.UseFineBufferPool()
 	signals := []os.Signal{os.Interrupt, syscall.SIGTERM}
 	if !signal.Ignored(syscall.SIGHUP) { // respect nohup
 		signals = append(signals, syscall.SIGHUP) // lets "kvd dev" stop its nodes when the terminal closes

@@ -6,9 +6,6 @@ import (
 	"runtime"
 	"runtime/debug"
 	"runtime/metrics"
-
-	"google.golang.org/grpc/experimental"
-	"google.golang.org/grpc/mem"
 )
 
 // gcPercent is the default GOGC. Collections can be rare because the memory limit caps the heap.
@@ -47,14 +44,4 @@ func WatchHeap(ctx context.Context, limit uint64, onPressure func()) {
 			onPressure()
 		}
 	}, struct{}{})
-}
-
-// UseFineBufferPool replaces gRPC's buffer pool, which gives every message above 32 KiB a buffer of
-// at least 1 MiB. It must be called before any other use of gRPC in the process.
-func UseFineBufferPool() {
-	pool, err := mem.NewBinaryTieredBufferPool(8, 12, 14, 15, 16, 17, 18, 19, 20, 21, 22)
-	if err != nil {
-		panic(err) // the sizes are constant
-	}
-	experimental.SetDefaultBufferPool(pool)
 }
