@@ -44,7 +44,7 @@ func (d *DiskMonitor) Refresh() (changed bool, err error) {
 	if err != nil {
 		return false, fmt.Errorf("check free space of %s: %w", d.path, err)
 	}
-	d.critical.Store(free < min(d.minFree/2, maxDeleteReserve))
+	d.critical.Store(free < d.deleteReserve())
 	d.low.Store(free < d.minFree+d.minFree/4 || d.low.Load() && free <= d.resumeThreshold())
 	wasReadOnly := d.readOnly.Load() != nil
 	if free > d.resumeThreshold() || !wasReadOnly && free >= d.minFree {
@@ -101,6 +101,15 @@ func (d *DiskMonitor) Available() uint64 {
 	}
 	return math.MaxUint64
 }
+
+// CanBorrow reports whether bytes can be written temporarily without causing deletes to be rejected.
+// It measures free space on every call.
+func (d *DiskMonitor) CanBorrow(bytes uint64) bool {
+	free, err := d.free()
+	return err == nil && free >= bytes && free-bytes >= d.deleteReserve()
+}
+
+func (d *DiskMonitor) deleteReserve() uint64 { return min(d.minFree/2, maxDeleteReserve) }
 
 func (d *DiskMonitor) resumeThreshold() uint64 { return d.minFree + d.minFree/2 }
 

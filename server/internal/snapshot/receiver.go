@@ -3,6 +3,7 @@ package snapshot
 import (
 	"cmp"
 	"context"
+	"encoding/binary"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -79,6 +80,7 @@ func newTransferID(from *kvdv1.Identity, snapshot uint64) transferID {
 // stream is a Snapshot RPC in flight.
 type stream struct {
 	id        transferID
+	shrinks   bool // see Receiver.shrinks
 	preempted <-chan struct{}
 	preempt   func()
 	done      chan struct{}
@@ -208,7 +210,7 @@ func (r *Receiver) receive(rpc kvdv1.Peer_SnapshotServer) error {
 	if md.GetTerm() != m.GetTerm() && group.Status().LastIndex == 0 {
 		return errOldTerm // Raft would drop the snapshot after the transfer
 	}
-	s, err := r.admit(rpc.Context(), sm, newTransferID(h.GetFrom(), h.GetSnapshotId()))
+	s, err := r.admit(rpc.Context(), sm, newTransferID(h.GetFrom(), h.GetSnapshotId()), r.shrinks(sm, m))
 	if err != nil {
 		return err
 	}
@@ -268,8 +270,8 @@ func (r *Receiver) parseHeader(h *kvdv1.SnapshotHeader) (*raftpb.Message, error)
 }
 
 // admit registers a stream if there is capacity for it. The caller must call endStream.
-func (r *Receiver) admit(ctx context.Context, sm *fsm.StateMachine, id transferID) (*stream, error) {
-	if err := r.checkDisk(sm, r.progress(ctx, sm, id)); err != nil {
+func (r *Receiver) admit(ctx context.Context, sm *fsm.StateMachine, id transferID, shrinks bool) (*stream, error) {
+	if err := r.checkDisk(sm, r.progress(ctx, sm, id), shrinks); err != nil {
 		return nil, err
 	}
 	if n := sm.NumStaged(); n >= fsm.MaxStaged {
@@ -285,7 +287,7 @@ func (r *Receiver) admit(ctx context.Context, sm *fsm.StateMachine, id transferI
 		return nil, errBusy
 	}
 	preempted := make(chan struct{})
-	s := &stream{id, preempted, sync.OnceFunc(func() { close(preempted) }), make(chan struct{})}
+	s := &stream{id, shrinks, preempted, sync.OnceFunc(func() { close(preempted) }), make(chan struct{})}
 	r.mu.streams[sm] = s
 	return s, nil
 }
@@ -297,12 +299,21 @@ func (r *Receiver) endStream(sm *fsm.StateMachine, s *stream) {
 	close(s.done)
 }
 
+// shrinks reports whether the snapshot in m is smaller than the replica and fits next to it. Such a
+// snapshot is accepted even if disk space is low, because a node that has missed deletes has no
+// other way to free their space.
+func (r *Receiver) shrinks(sm *fsm.StateMachine, m *raftpb.Message) bool {
+	size, n := binary.Uvarint(m.GetSnapshot().GetData())
+	current, err := sm.Store.Meta()
+	return n > 0 && err == nil && size < current.Bytes && r.cfg.Disk.CanBorrow(size)
+}
+
 // checkDisk returns an error if disk space is too low to continue a transfer from pos. The error is
 // resumable only if there is progress to preserve, so that the sender does not pin its iterator
 // needlessly. The meta group is exempt: it is small and carries token revocations.
-func (r *Receiver) checkDisk(sm *fsm.StateMachine, pos position) error {
+func (r *Receiver) checkDisk(sm *fsm.StateMachine, pos position, shrinks bool) error {
 	full := r.cfg.Disk.FullReason()
-	if full == "" || sm.ID == 0 {
+	if full == "" || sm.ID == 0 || shrinks && r.cfg.Disk.CanBorrow(0) {
 		return nil
 	}
 	reason := kvdv1.ErrorDetail_REASON_EXHAUSTED
@@ -363,7 +374,7 @@ func (r *Receiver) receiveItems(rpc kvdv1.Peer_SnapshotServer, s *stream, in *in
 		}
 		// Accept the trailer even on a full disk: installing the snapshot may free space.
 		if len(res.chunk.GetItems()) > 0 {
-			if err := r.checkDisk(in.sm, in.Pos); err != nil {
+			if err := r.checkDisk(in.sm, in.Pos, s.shrinks); err != nil {
 				return true, err
 			}
 		}

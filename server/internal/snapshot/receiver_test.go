@@ -252,7 +252,7 @@ func TestReceiveDiskFull(t *testing.T) {
 	requireBackoff(t, dst.Snapshot(src.script(0)), false)
 	require.Zero(t, dst.received.n.Load())
 	require.Empty(t, dst.stagings())
-	require.NoError(t, dst.checkDisk(dst.machines[0], position{}), "the meta group is exempt")
+	require.NoError(t, dst.checkDisk(dst.machines[0], position{}, false), "the meta group is exempt")
 
 	// Rejected attempts preserve existing progress.
 	dst.capacity.Store(1)
@@ -266,6 +266,21 @@ func TestReceiveDiskFull(t *testing.T) {
 	// The last items fill the disk again, but the trailer needs no space.
 	dst.capacity.Store(dst.received.n.Load() + 1)
 	require.NoError(t, dst.receive(src.script(15)))
+	dst.requireInstalls(src)
+}
+
+func TestFullDiskAcceptsSmallerSnapshot(t *testing.T) {
+	src, dst := newSource(t, 100), newTestNode(t, 2)
+	dst.capacity.Store(0)
+	dst.spare = 5000
+	requireBackoff(t, dst.Snapshot(src.script(0)), false) // larger than the replica
+
+	dst.write(1, 50, make([]byte, 6000), "deleted")
+	dst.spare = 1000
+	requireBackoff(t, dst.Snapshot(src.script(0)), false) // does not fit
+
+	dst.spare = 5000
+	require.NoError(t, dst.receive(src.script(0)))
 	dst.requireInstalls(src)
 }
 

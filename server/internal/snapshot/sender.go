@@ -3,6 +3,7 @@ package snapshot
 import (
 	"bytes"
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
@@ -267,12 +268,14 @@ func (s *Sender) stream(ctx context.Context, o *outgoing, m *raftpb.Message) err
 	return nil
 }
 
-// header replaces the snapshot metadata in m with that of o and wraps m in a stream header.
+// header replaces the snapshot metadata in m with that of o and wraps m in a stream header. The
+// snapshot's Data holds only the total size of its keys and values.
 func (s *Sender) header(o *outgoing, m *raftpb.Message, from position) (*kvdv1.SnapshotHeader, error) {
 	state := o.snap.Meta()
 	m.Snapshot = &raftpb.Snapshot{Metadata: &raftpb.SnapshotMetadata{
 		Index: new(state.Applied), Term: new(state.AppliedTerm), ConfState: state.Conf,
 	}}
+	m.Snapshot.Data = binary.AppendUvarint(nil, state.Bytes)
 	raw, err := proto.Marshal(m)
 	if err != nil {
 		return nil, fmt.Errorf("encode snapshot message: %w", err)

@@ -64,6 +64,7 @@ type Members interface {
 type Disk interface {
 	FullReason() string
 	ReadOnlyReason() string
+	CanBorrow(bytes uint64) bool
 }
 
 // Config configures a Manager.

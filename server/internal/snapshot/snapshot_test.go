@@ -45,6 +45,7 @@ type testNode struct {
 	logPins  atomic.Int64
 	received counter
 	capacity atomic.Int64 // the disk is full once this many bytes have been received
+	spare    uint64       // bytes that can be borrowed from a full disk
 	readOnly string
 }
 
@@ -174,6 +175,8 @@ func (n *testNode) CheckPeer(from *kvdv1.Identity, toIncarnation uint64) error {
 	}
 	return nil
 }
+
+func (n *testNode) CanBorrow(bytes uint64) bool { return bytes < n.spare }
 
 func (n *testNode) FullReason() string {
 	if n.received.n.Load() >= n.capacity.Load() {
