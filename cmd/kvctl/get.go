@@ -134,8 +134,12 @@ func checkFile(path string) error {
 	case !info.IsDir():
 		return usagef("--file %s: %s is not a directory", path, dir)
 	}
-	if info, err := os.Stat(path); err == nil && info.IsDir() {
+	switch info, err := os.Stat(path); {
+	case err != nil:
+	case info.IsDir():
 		return usagef("--file %s: is a directory", path)
+	case !info.Mode().IsRegular(): // writeFile would replace the device or pipe
+		return usagef("--file %s: not a regular file; redirect standard output instead", path)
 	}
 	return nil
 }
