@@ -86,7 +86,7 @@ func (s *settings) runJob(cmd *cobra.Command, verb string, produce func(*job) er
 				humanize.IBytes(uint64(float64(n.Bytes)/n.Seconds)), n.Unchanged, n.Skipped, n.Failed)
 		}
 		if err = cmp.Or(ctx.Err(), context.Cause(j.ctx), err, j.firstErr); err != nil {
-			return fmt.Errorf("%s is incomplete (a second run resumes it): %w", cmd.Name(), err)
+			return fmt.Errorf("%s is incomplete (fix the cause and run it again to resume): %w", cmd.Name(), err)
 		}
 		return nil
 	})
