@@ -134,9 +134,15 @@ func (a *Client) callWithTimeout(ctx context.Context, addr string, limit time.Du
 	if failures := a.pool.Discover(ctx); failures != nil {
 		return conn.Join(failures)
 	}
-	ctx, cancel := context.WithTimeout(ctx, limit)
+	attempt, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
-	return f(ctx, r)
+	err = f(attempt, r)
+	// gRPC can report an expired deadline before ctx does. Callers rely on ctx.Err to keep that
+	// timeout from replacing the more useful error of an earlier attempt.
+	if end, ok := ctx.Deadline(); ok && time.Until(end) <= 0 {
+		<-ctx.Done()
+	}
+	return err
 }
 
 // addressOf returns the address of a node, fetching the member list from via if necessary. It
@@ -199,9 +205,7 @@ func (a *Client) callLeader(ctx context.Context, op string, shard uint32, limit 
 			next = addr // only the leader returns these errors
 		}
 		switch {
-		case ctx.Err() != nil && !readOnlySince.IsZero():
-			// Report the full disk rather than the timeout that it caused.
-			return fmt.Errorf("%s: %w", op, readOnlyErr)
+		case ctx.Err() != nil: // an interrupted attempt says nothing about the disk
 		case !errors.Is(err, client.ErrReadOnly):
 			readOnlySince, readOnlyErr = time.Time{}, nil
 		case readOnlySince.IsZero():
@@ -218,6 +222,10 @@ func (a *Client) callLeader(ctx context.Context, op string, shard uint32, limit 
 		}
 		noKVD := len(last) >= len(addrs) && allIncompatible(last)
 		if ctx.Err() != nil || noKVD || !syncutil.Sleep(ctx, max(backoff.Next(), conn.RetryAfter(err))) {
+			if readOnlyErr != nil && errors.Is(ctx.Err(), context.DeadlineExceeded) {
+				// Report the full disk rather than the timeout that it caused.
+				return fmt.Errorf("%s: %w", op, readOnlyErr)
+			}
 			return fmt.Errorf("%s: %w", op, retriesExhausted(ctx, last))
 		}
 	}
