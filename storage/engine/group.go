@@ -354,5 +354,5 @@ func pairsFrom(it *pebble.Iterator, from []byte, f func(key, value []byte) (bool
 			return err
 		}
 	}
-	return storeError("state", it.Error())
+	return storeError("scan", it.Error())
 }

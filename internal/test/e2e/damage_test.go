@@ -43,9 +43,6 @@ func TestDamagedFiles(t *testing.T) {
 			name string
 			do   func([]byte) []byte
 		}{{"cut", truncateHalf}, {"flip", flip}, {"empty", func([]byte) []byte { return nil }}} {
-			if kind == "log/*.sst" && damage.name == "flip" {
-				continue // Startup does not read the damaged entry; see the last subtest.
-			}
 			t.Run(strings.NewReplacer("/*", "", "*", "").Replace(kind)+" "+damage.name, func(t *testing.T) {
 				dir := copyOf(t, n.DataDir)
 				corruptFile(t, largest(t, filepath.Join(dir, kind)), damage.do)
@@ -64,14 +61,7 @@ func TestDamagedFiles(t *testing.T) {
 		require.NoError(t, os.WriteFile(file, edited, 0o600))
 		command{bin: kvdBin, args: withFlags(n.Args(), "--data-dir", dir)}.run(t).startFailed(t, 4, "cluster.json is corrupt", "checksum")
 	})
-	t.Run("applied log entry", func(t *testing.T) {
-		// Applied entries are not read again, so the node still starts. Corrupt an entry of the
-		// first of the four shards. Avoid the middle of the file, which holds Raft state that
-		// startup does read.
-		corruptFile(t, largest(t, filepath.Join(n.DataDir, "log", "*.sst")), func(b []byte) []byte {
-			b[usedLen(b)/8] ^= 1
-			return b
-		})
+	t.Run("undamaged original", func(t *testing.T) {
 		c.restart(t, 2)
 		c.awaitConverged(t)
 		c.setLeader(t, 2)
