@@ -102,8 +102,8 @@ func (s *subject) latency() *hdrhistogram.Histogram {
 	return h
 }
 
-// ratio summarizes the per-round ratios of a system to the baseline. Samples of one round are close
-// in time, so slowly varying noise cancels out.
+// ratio summarizes the per-round ratios of a system to the baseline. Both systems are measured back
+// to back in each round, so slow changes in machine speed cancel out.
 type ratio struct {
 	Median float64 `json:"median"`
 	Min    float64 `json:"min"`

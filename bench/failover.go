@@ -70,7 +70,8 @@ func (l *scenario) failover(ctx context.Context, kills int) error {
 		if err != nil {
 			return err
 		}
-		// Keep the previous restart out of the baseline window.
+		// The period just before the kill is the baseline. Wait, so that the restart of the
+		// previously killed node does not affect it.
 		if err := sleepFor(ctx, 2*l.f.electionTimeout()+time.Second); err != nil {
 			return err
 		}

@@ -39,7 +39,7 @@ type loadBench struct {
 
 	*benchRun
 	data  randomData
-	limit map[byteSize]time.Duration // time that the disk needs for three copies of that many bytes
+	limit map[byteSize]time.Duration // result of diskLimit, by transfer size
 }
 
 func newLoad() *cobra.Command {

@@ -39,7 +39,8 @@ type phaseUsage struct {
 	rss           []int   // peak RSS of each node since it started, in MiB
 }
 
-// writePhase is phase with the disk limit as the reference.
+// writePhase measures a write workload f and compares it with the time that the disk alone needs to
+// write the same data. See diskLimit.
 func (o *loadBench) writePhase(c *loadCluster, name string, size byteSize, f func() error) (u phaseUsage, err error) {
 	if o.limit[size] == 0 {
 		o.logf("measuring the disk limit for %v", &size)
@@ -54,7 +55,7 @@ func (o *loadBench) writePhase(c *loadCluster, name string, size byteSize, f fun
 }
 
 // phase measures f, which transfers size bytes, and adds a row to the report. limit is the time
-// that the reference took, or 0 if there is none.
+// that the hardware alone needs for the same transfer, or 0 if that was not measured.
 func (o *loadBench) phase(c *loadCluster, name string, size byteSize, limit time.Duration, f func() error) (u phaseUsage, err error) {
 	o.logf("%s: starting", name)
 	nodes, self := clusterPIDs(c.Cluster), []int{os.Getpid()}

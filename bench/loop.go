@@ -121,9 +121,9 @@ func preload(ctx context.Context, w workload, conns []conn) error {
 	return errors.Join(errs...)
 }
 
-// measure runs a closed loop: each worker sends a request as soon as its previous one completes.
-// Tail latencies are therefore subject to coordinated omission. Failed operations are counted in
-// the sample; an error means that ctx ended.
+// measure runs a closed loop: each worker sends a request as soon as its previous one completes. A
+// stalled worker sends nothing, so tail latencies are underestimated (coordinated omission). Failed
+// operations are counted in the sample; an error means that ctx ended.
 func measure(ctx context.Context, w workload, conns []conn) (sample, error) {
 	workers := make([]worker, len(conns))
 	begin := time.Now()
@@ -154,7 +154,8 @@ type worker struct {
 	last      time.Duration // completion of the last recorded operation, relative to begin
 }
 
-// run takes one timestamp per operation, so each latency includes about 20 ns of loop overhead.
+// run issues operations until the measurement ends. The end time of one operation is the start time
+// of the next, so each latency includes about 20 ns of loop overhead.
 func (wk *worker) run(ctx context.Context, begin time.Time) {
 	from, to := wk.w.warmup, wk.w.warmup+wk.w.measure
 	start := time.Since(begin)

@@ -276,7 +276,7 @@ func (w *loadWorker) put(ctx context.Context, k *trackedKey) error {
 	binary.LittleEndian.PutUint64(w.buf, k.index)
 	binary.LittleEndian.PutUint64(w.buf[8:], n)
 	if _, err := w.store.Put(ctx, k.name, w.buf); err != nil {
-		return err // the write may have been applied; k.tried allows for that
+		return err // the write may have been applied, so readers accept values up to k.tried
 	}
 	k.acked.Store(n)
 	return nil

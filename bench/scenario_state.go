@@ -11,7 +11,8 @@ import (
 )
 
 const (
-	// settleTimeout is deliberately generous: it only serves to end a run that hangs.
+	// settleTimeout limits the wait for the cluster to reach an expected state. It is generous
+	// because it only serves to end a run that hangs.
 	settleTimeout = 5 * time.Minute
 	pollInterval  = 50 * time.Millisecond
 	// lagAllowed is the follower lag, in entries, that still counts as caught up under load.

@@ -166,7 +166,7 @@ func (c control) byRun(f *flags, once func() (*outcome, error)) controlResult {
 		last := time.Now()
 		o, err := once()
 		switch {
-		case o != nil && o.r.Verdict == check.Violation: // even if writing the artifacts failed
+		case o != nil && o.r.Verdict == check.Violation: // a violation counts even if err is set
 			got.by = fmt.Sprintf("%s, %s over %s: %s", c.workload, c.nemesis, c.transport, o.r.Findings[0].Kind)
 		case err != nil:
 			got.err = err

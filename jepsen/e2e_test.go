@@ -72,7 +72,8 @@ func TestLoopbackRun(t *testing.T) {
 	require.True(t, strings.HasPrefix(string(again), "PASS"), "%s", again)
 }
 
-// TestDiskFaultsAreSeen also checks that an exit caused by a disk fault does not count as a crash.
+// TestDiskFaultsAreSeen checks that disk faults have an observable effect, and that an exit caused
+// by one does not count as a crash.
 func TestDiskFaultsAreSeen(t *testing.T) {
 	bin, kvd := build(t)
 	_, errOut, _, h := runOnLoopback(t, bin, kvd, "--nemesis", "disk", "--time", "30s", "--seed", "2", "--until-seen", "2m")
@@ -101,7 +102,8 @@ func TestMembershipFaultsAreSeen(t *testing.T) {
 	require.Contains(t, errOut, "no replica is moving", "the run must wait for replica moves")
 }
 
-// TestMaintenanceFaultsAreSeen uses --until-seen because replica moves are slow on a busy host.
+// TestMaintenanceFaultsAreSeen checks that maintenance faults have an observable effect. It extends
+// the run with --until-seen because replica moves are slow on a busy host.
 func TestMaintenanceFaultsAreSeen(t *testing.T) {
 	bin, kvd := build(t)
 	out, errOut, _, h := runOnLoopback(t, bin, kvd, "--nemesis", "rolling-restart,drain,replace", "--time", "45s", "--seed", "2",
@@ -162,7 +164,7 @@ func TestInterrupt(t *testing.T) {
 	require.Empty(t, left)
 }
 
-// TestCutsAreDirectional requires root.
+// TestCutsAreDirectional checks that a cut blocks traffic in one direction only. It requires root.
 func TestCutsAreDirectional(t *testing.T) {
 	if err := env.CheckNamespaces(); err != nil {
 		t.Skipf("no network namespaces: %v", err)

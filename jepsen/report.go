@@ -101,9 +101,9 @@ func neverListed(h *history.History) int {
 	return n
 }
 
-// neverSeen describes the fault kinds that were tried repeatedly but never observed. A single miss
-// is tolerated because lanes can interfere. If faults were requested, at least one must be
-// observed.
+// neverSeen describes the fault kinds that were injected repeatedly but never had an observable
+// effect. One ineffective attempt is tolerated because concurrent faults can mask each other. If
+// faults were requested, at least one must have had an effect.
 func neverSeen(h *history.History) []string {
 	asked, err := nemesis.ParseKinds(h.Header.Nemesis)
 	if err != nil {
@@ -129,7 +129,7 @@ func neverSeen(h *history.History) []string {
 	}
 	var out []string
 	for kind := range planned {
-		// A delayed lane may not have reached its last events.
+		// Count attempts rather than planned faults: the run may end before all have started.
 		if tried[kind] > 1 && !seen[kind] {
 			out = append(out, fmt.Sprintf("fault %s was injected %d times but never observed", kind, tried[kind]))
 		}
@@ -143,7 +143,7 @@ func neverSeen(h *history.History) []string {
 
 func requiredTransports(h history.Header) []string {
 	if h.Workload == "list" || h.Workload == "set" {
-		return nil // mostly lists, which go over gRPC
+		return nil // these workloads mostly call List, which always uses gRPC
 	}
 	switch h.Settings["transport"] {
 	case "mixed":

@@ -152,12 +152,14 @@ func (r *run) prepare(ctx context.Context) error {
 		cfg.Args = append(cfg.Args, "--transports", "verbs,tcp", "--require-rdma")
 	}
 	if f.workload == "large" {
-		// Collect chunks while faults are still active.
+		// A short grace period makes the nodes garbage collect chunks while faults are still
+		// active.
 		cfg.Args = append(cfg.Args, "--max-value-bytes", strconv.Itoa(largeInlineLimit), "--chunk-grace", "500ms")
 	}
 	cfg.Args = append(cfg.Args, f.nodeFlags...)
 	if f.transport == "mixed" && f.nodes > 1 {
-		// This lets a get read its object over one transport and confirm it over another.
+		// Restrict the last node to TCP, so that some gets read the object over one transport and
+		// confirm the leader over another.
 		cfg.NodeArgs = map[uint64][]string{uint64(f.nodes): {"--transports", "tcp"}}
 	}
 	var err error
@@ -375,7 +377,7 @@ func (r *run) startCluster(ctx context.Context) error {
 	}
 	err := r.startClients(ctx)
 	if cause := context.Cause(ctx); err != nil && cause != nil && !errors.Is(cause, context.DeadlineExceeded) && !errors.Is(cause, context.Canceled) {
-		return fmt.Errorf("failed to start the cluster: %w", cause) // cause explains err
+		return fmt.Errorf("failed to start the cluster: %w", cause) // err is only a consequence of cause
 	}
 	return err
 }
@@ -705,7 +707,7 @@ func (p *process) do(op *history.Op, learn bool) *history.Op {
 		p.r.load.Done(&p.state, done)
 	}
 	if done.Outcome == history.Unknown {
-		p.state.ID += p.r.f.concurrency // the write may still be applied, so use a new process ID
+		p.state.ID += p.r.f.concurrency // the write stays pending, and a process ID may have only one pending operation
 	}
 	return done
 }
@@ -727,7 +729,8 @@ func (r *run) finalReads(procs []*process) error {
 					if done.Outcome != history.Fail {
 						break
 					}
-					// One persistent failure decides the verdict, so stop retrying the others.
+					// Once any read has exhausted its attempts, the run is invalid, so stop
+					// retrying the others.
 					if try == finalTries || failed.Load() != nil {
 						failed.CompareAndSwap(nil, done)
 						break

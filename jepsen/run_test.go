@@ -165,7 +165,7 @@ func fakeWorker(mode string) {
 		default:
 			op.Call, op.Shard, op.Outcome = worker.Now(), 1, history.OK
 			v, there := has[op.Key]
-			healed = healed || strings.HasPrefix(op.Key, "probe/") // except in mode "works", probes follow healing
+			healed = healed || strings.HasPrefix(op.Key, "probe/") // the harness writes probe keys after it heals the cluster
 			switch {
 			case mode == "stuck" && strings.HasPrefix(op.Key, "probe/"):
 				op.Outcome, op.Err = history.Fail, "no leader"

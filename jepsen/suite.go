@@ -48,8 +48,9 @@ func expandList(s string, all []string) []string {
 func (f *flags) workloads() []string  { return expandList(f.workload, workload.Names()) }
 func (f *flags) transports() []string { return expandList(f.transport, allTransports) }
 
-// defaultShards uses fewer shards for lists, which need every shard to be available, and for
-// drains, which must finish between other faults.
+// defaultShards returns the shard count for a run. Workloads that list keys get fewer shards,
+// because a list fails if any shard is unavailable. So do runs with membership faults, because a
+// drain must finish between other faults.
 func defaultShards(workload string, kinds []string) int {
 	switch {
 	case workload == "list" || workload == "set":

@@ -453,7 +453,7 @@ end:	do
 #endif
 	:: d_step { role[i] == CANDIDATE && last[i] < LEN && QUORUM(VOTESFOR(term[i], i), CONFIG(i)) -> lead(i) }
 
-	/* The log. */
+	/* Log replication. */
 	:: d_step { role[i] == LEADER && GUIDE(term[i] > 1) && writes < WRITES && sentLast[term[i]] < LEN ->
 		writes++;
 		append(i, writes);
@@ -619,7 +619,7 @@ inline ask(v) {
 #define STILL_SERVED (served[L] == getTerm)
 #endif
 
-/* A get begins at its first READ, since an earlier start only weakens its obligations. It
+/* A get begins at its first READ, since an earlier start would only permit older values. It
  * requires a route, that is, an earlier observation that the term is served. */
 #define OBJECT read(applied[L]); get = OBJECT_TURN + 1; drop()
 #define BEGIN(t) \
@@ -650,7 +650,7 @@ end:	do
 #if N > 4
 	BEGIN_ALL(4) ASK(4)
 #endif
-	/* One-sided. */
+	/* The steps of a one-sided get. */
 	:: d_step { get == OBJECT_TURN -> OBJECT; accept() }
 	:: d_step { get == RECORD_TURN && GOOD_RECORD(L) -> printf("get: the record of %d is valid\n", L); get = RECORD_TURN + 1; accept() }
 	/* Over gRPC: the value is returned only if the leader still serves the term. */

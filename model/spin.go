@@ -87,8 +87,9 @@ func run(ctx context.Context, dir string, c check) (result, error) {
 	if _, err := command(ctx, work, "spin", append(defs, "-a", modelFile)...); err != nil {
 		return result{}, err
 	}
-	// Check safety only, since replicas may always stall. Partial order reduction does not help
-	// because all variables are shared.
+	// -DSAFETY skips liveness checks, because the model allows replicas to stall forever.
+	// -DNOREDUCE disables partial order reduction, which does not help when all variables are
+	// shared.
 	cc := []string{"-O1", "-w", "-DSAFETY", "-DNOREDUCE", "-DVECTORSZ=2048", "-DMEMLIM=8000", "-o", "pan", "pan.c"}
 	pan := []string{"-m1000000", "-n"}
 	if c.sample {

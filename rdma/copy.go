@@ -48,8 +48,9 @@ func copyWords(dst, src []byte) {
 	}
 	for ; len(dst) >= 8; dst = dst[8:] {
 		if raceEnabled {
-			// Use a single 8-byte store. The race detector tracks only a few accesses per word, so
-			// bytewise stores would evict the conflicting access.
+			// Write dst with a single 8-byte store. The race detector remembers only the last few
+			// accesses to each word, so eight one-byte stores would make it forget a racing access
+			// by the caller.
 			binary.NativeEndian.PutUint64(w[:], atomic.LoadUint64((*uint64)(p)))
 			*(*[8]byte)(dst) = w
 		} else {

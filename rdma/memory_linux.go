@@ -83,8 +83,9 @@ func mapMemory(name string, size uint64, shareable, huge bool) (*Memory, error) 
 	} else {
 		nameMapping(name, b)
 	}
-	// Both calls are best effort. After a fork, copy-on-write would move pages that a NIC is
-	// reading. Core dumps would be huge and contain user data.
+	// Exclude the memory from forks, because copy-on-write would move pages that a NIC is reading.
+	// Exclude it from core dumps, which would be huge and contain user data. Both calls are best
+	// effort.
 	_ = unix.Madvise(b, unix.MADV_DONTFORK)
 	_ = unix.Madvise(b, unix.MADV_DONTDUMP)
 	return &Memory{name: name, size: size, bytes: b, fd: fd, huge: huge, unmap: func() error {

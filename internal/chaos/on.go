@@ -17,7 +17,8 @@ const Enabled = true
 // EnvBreak is the environment variable that lists the variants to enable.
 const EnvBreak = "KVD_CHAOS_BREAK"
 
-// lingerTime is much longer than a shared memory READ and much shorter than any timeout.
+// lingerTime is how long Linger sleeps: much longer than a shared memory READ and much shorter than
+// any timeout.
 const lingerTime = 200 * time.Microsecond
 
 var names = [variants]string{

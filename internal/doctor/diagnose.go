@@ -150,8 +150,8 @@ func deviceNames(h Host, v verbs.Report) []string {
 	return names
 }
 
-// builtWithVerbs reports whether the binary has verbs support. Without it, every library reports
-// the build note as its problem.
+// builtWithVerbs reports whether the binary has verbs support. A binary without it never loads a
+// library, and reports v.Build as the problem with each one.
 func builtWithVerbs(v verbs.Report) bool {
 	for _, l := range v.Libraries {
 		if l.Found || l.Problem != v.Build {

@@ -388,7 +388,7 @@ func (t *table) rejoinTargets() (targets []string) {
 		targets = append(targets, lost[rand.IntN(len(lost))])
 	}
 	if t.mu.stale && len(live) > 0 {
-		t.mu.stale = false // set again if the stale address reappears
+		t.mu.stale = false // NotifyConflict sets it again if a peer still gossips the old address
 		targets = append(targets, live...)
 	}
 	return targets

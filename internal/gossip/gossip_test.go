@@ -237,8 +237,8 @@ func TestAddressChange(t *testing.T) {
 	}
 }
 
-// A new address is accepted before the old one is declared dead. The node is suspect until it
-// responds there.
+// Peers accept a node's new address even before they have declared it dead at the old one. They
+// consider it suspect until it responds at the new address.
 func TestAddressChangeBeforeFailureDetection(t *testing.T) {
 	patient := config(1)
 	patient.Timing.SuspicionMult = 10_000 // no node is declared dead during the test

@@ -47,7 +47,7 @@ func (m Meta) encode() ([]byte, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: encode node metadata: %w", ErrConfig, err)
 	}
-	const spare = 4 // reserved for Leaving and a larger Generation
+	const spare = 4 // bytes kept free so that Leaving and a larger Generation still fit later
 	if len(b)+spare > maxMeta {
 		return nil, fmt.Errorf("%w: node metadata of %d bytes exceeds the limit of %d; shorten the address, zone, rack, host or version", ErrConfig, len(b), maxMeta-spare)
 	}

@@ -100,7 +100,7 @@ func (c *checker) missingShards() (shards []uint32) {
 	count := uint32(0)
 	for _, n := range c.cluster.Nodes {
 		if n.Err == nil && n.ReplicasErr != nil {
-			return nil // this node may hold any of the shards
+			return nil // this node's replica list is unavailable, so it may hold any shard
 		}
 		count = max(count, n.Status.GetShardCount())
 	}

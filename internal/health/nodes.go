@@ -71,7 +71,8 @@ func (c *checker) checkUnreachable(n admin.NodeReport) {
 		nodes = []uint64{n.NodeID}
 	}
 	c.add(level, NodeUnreachable, nodes, text)
-	// Lost nodes are removed by decommissioning, so report a blocked or overdue drain here too.
+	// Operators remove a lost node by decommissioning it, so even an unreachable node can have a
+	// drain in progress. Report that drain if it is blocked or overdue.
 	if level != Info && (state == kvdv1.NodeState_NODE_STATE_DRAINING || state == kvdv1.NodeState_NODE_STATE_DECOMMISSIONING) {
 		if reason, _ := c.drainBlocker(n.NodeID); reason != "" || c.overdue(m) {
 			c.checkLifecycle(n.NodeID)

@@ -15,7 +15,7 @@ const (
 
 	// Min is the smallest budget, in bytes.
 	Min = 512 * mib
-	// minArena is the least that other settings must leave for an arena of unspecified size.
+	// minArena is the minimum arena size when Plan derives it from the remaining budget.
 	minArena = 16 * mib
 )
 
@@ -36,10 +36,12 @@ type Budget struct {
 	MemTable, BlockCache uint64
 }
 
-// buffers is the part of the heap that queues and caches divide. Longer queues would only add latency.
+// buffers returns the number of heap bytes from which the queue and cache limits below are derived.
+// It is capped because longer queues would only add latency.
 func (b Budget) buffers() uint64 { return min(b.Heap, 2048*mib) }
 
-// Requests limits the payloads of client requests in flight. Each is held up to three times.
+// Requests limits the total payload bytes of client requests in flight. The node holds up to three
+// copies of each payload.
 func (b Budget) Requests() uint64 { return b.buffers() / 8 }
 
 // PeerQueues limits the messages queued for all peers together.
@@ -59,15 +61,17 @@ type Settings struct {
 	Total, Arena, BlockCache uint64
 }
 
-// Plan divides s.Total, or defaultTotal if that is zero. The arena gets what the other components
-// leave. An explicit arena size must fit an explicit total, but resizes the default one.
+// Plan divides s.Total, or defaultTotal if that is zero, among the components. By default, the
+// arena gets whatever remains. If s.Arena is set, it must fit within s.Total; if s.Total is not
+// set, the total is adjusted to match the arena.
 func Plan(s Settings, defaultTotal uint64) (Budget, error) {
 	total := cmp.Or(s.Total, defaultTotal)
 	if total < Min {
 		return Budget{}, fmt.Errorf("--memory %s must be at least %s", humanize.IBytes(total), humanize.IBytes(Min))
 	}
-	// The share of the engine and the heap shrinks as the budget grows, down to the 1/16 that the
-	// allocator's metadata needs for an arena full of the smallest objects.
+	// working is the memory for the engine and the Go heap. Larger budgets spend a smaller fraction
+	// on it, but at least 1/16: the arena allocator needs that much for its metadata if the arena
+	// is full of the smallest objects.
 	working := min(224*mib+total/10, 2048*mib+total/16)
 	b := Budget{Total: total, Reserve: 64*mib + total/64}
 	b.MemTable = min((working-192*mib)/16/mib, 64) * mib
@@ -103,8 +107,9 @@ func Default(n int) uint64 {
 	return defaultTotal(cgroup, host, uint64(n))
 }
 
-// defaultTotal treats a cgroup limit as memory set aside for kvd, unless it covers nearly the whole
-// host. A host is assumed to be shared with training jobs, the page cache or other nodes.
+// defaultTotal returns the budget for each of n processes. A cgroup limit well below the host's
+// memory is assumed to be meant for kvd and is divided evenly. Otherwise each process gets at most
+// a quarter of the host, which it shares with training jobs and the page cache.
 func defaultTotal(cgroup, host, n uint64) uint64 {
 	if cgroup != 0 && cgroup < host/10*9 {
 		return max(cgroup/n, Min)

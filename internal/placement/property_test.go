@@ -280,7 +280,8 @@ func TestOrderDoesNotMatter(t *testing.T) {
 	}
 }
 
-// Few moves revise an earlier move: about one in 20, even in small and badly placed clusters.
+// A move rarely undoes or repeats an earlier one: about one in 20, even in small and badly placed
+// clusters.
 func TestLowChurn(t *testing.T) {
 	again, total := 0, 0
 	for seed := range uint64(clusters(3000)) {

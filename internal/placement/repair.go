@@ -54,8 +54,8 @@ func (s *state) finishLearner(sh *shard, n int) {
 }
 
 // outgoing picks the replica to remove: the ID of a dead node, or else the index of a draining
-// node, preferring followers. Nodes in a leaders-only drain qualify only if enough is true. It
-// returns (-1, 0) if there is no candidate.
+// node, preferring followers. enough means that the shard has a replica to spare; only then may a
+// node in a leaders-only drain lose its replica. It returns (-1, 0) if there is no candidate.
 func (s *state) outgoing(sh *shard, enough bool) (remove int, deadID uint64) {
 	if len(sh.dead) > 0 {
 		return -1, sh.dead[0]

@@ -176,7 +176,8 @@ func (s *state) cost(n *node, replicas int, bytes float64) float64 {
 	if s.meanBytes > 0 {
 		b = (n.bytes + bytes) / (n.weight * s.meanBytes)
 	}
-	// The conversions prevent fused multiply-add, so all architectures compute the same plan.
+	// The float64 conversions keep the compiler from fusing the multiplication and addition. Fusing
+	// changes the rounding, so plans could differ between architectures.
 	return n.weight * (float64(r*r) + float64(b*b))
 }
 

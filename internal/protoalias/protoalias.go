@@ -10,7 +10,8 @@ import (
 // minBytes is the size below which copying a field is cheaper than reflection.
 const minBytes = 4 << 10
 
-// maxDepth is the nesting at which the standard decoder, which limits recursion, takes over.
+// maxDepth is the deepest message nesting that this package decodes itself. Deeper messages go to
+// the standard decoder, which guards against unbounded recursion.
 const maxDepth = 4
 
 var merge = proto.UnmarshalOptions{Merge: true}

@@ -506,8 +506,8 @@ func TestPanicsReachTheCaller(t *testing.T) {
 	require.Panics(t, func() { x.linearizable(time.Second) })
 }
 
-// TestGetManyResultOrder uses results that are each valid for their own key, so only the check of
-// positions can reject them.
+// TestGetManyResultOrder checks that GetMany results in the wrong order are rejected. Each result
+// is valid for its own key, so no other check would catch them.
 func TestGetManyResultOrder(t *testing.T) {
 	k, l := history.Item{Key: "k", Got: 1, Version: 10, Shard: 1}, history.Item{Key: "l", Shard: 1}
 	for name, c := range map[string]struct {

@@ -58,8 +58,8 @@ func (x *index) checkSession(ops []*history.Op) {
 	}
 }
 
-// checkRead checks a read by a client that had observed index known. It returns the index that the
-// result proves the log has reached.
+// checkRead checks a session or stale read. known is the highest log index that the client had
+// observed before the read. checkRead returns the log index that the client observed through it.
 func (x *index) checkRead(op *history.Op, known uint64) uint64 {
 	k := x.keys[op.Key]
 	kind, need := KindSession, known
@@ -116,7 +116,7 @@ func (k *key) absentSince(need uint64, before int64) (uint64, bool) {
 // completion records when an operation returned.
 type completion struct {
 	at    int64
-	index uint64 // log index that the result proves
+	index uint64 // log index that the client observed through the operation
 }
 
 type completionHeap []completion

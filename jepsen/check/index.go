@@ -215,8 +215,8 @@ func (x *index) resolve() {
 				}
 				if v != 0 {
 					known := *op // copy, to leave the history unmodified
-					// The write took effect no later than the first observation of a log index at
-					// or after it.
+					// The write is log entry v, so it had taken effect by the time any client
+					// observed index v or later. Use that time as its return time.
 					known.Version, known.Return = v, x.reachedBy(k.shard, v)
 					k.strong[i] = &known
 				}

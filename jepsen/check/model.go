@@ -11,8 +11,8 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-// state is the model state of one key. After an indeterminate write the version is unknown until it
-// is observed, but it is between the previous and the next version.
+// state is the model state of one key. After an indeterminate write (one whose client got no
+// definite result), only a lower bound on the version is known until an operation observes it.
 type state struct {
 	value   uint64            // 0 if absent
 	version uint64            // 0 if unknown or never written
@@ -41,9 +41,11 @@ type input struct {
 	*history.Op
 	valueOf map[uint64]uint64 // value by version
 	// turn is the position, from 1, of a lost write among those of its kind, and 0 for other
-	// operations. A lost write is indeterminate, never observed and not conditional on a version.
-	// Lost writes of one kind are interchangeable and never return, so they can be linearized in
-	// call order without loss of generality. This avoids searching all their subsets.
+	// operations. A write is called lost if its outcome is unknown, no operation observed it, and
+	// it is not conditional on a version.
+	//
+	// No operation can distinguish two lost writes of one kind, so the model accepts them only in
+	// call order. This spares Porcupine from trying every subset of them.
 	turn uint16
 }
 
@@ -86,8 +88,9 @@ func (in input) after(s state, v uint64) (state, bool) {
 	return s.with(value, 0, s.floor), true // an expiry does not use a log index
 }
 
-// observe is like state.is but rejects a version known to belong to another value. This prunes
-// orders in which an indeterminate write stands in for another write.
+// observe is like state.is but also fails if the history shows that version v belongs to another
+// value. Otherwise, a write whose version is unknown could be given the version of a different
+// write.
 func (in input) observe(s state, v uint64) (state, bool) {
 	if known, ok := in.valueOf[v]; ok && known != s.value {
 		return s, false
@@ -149,8 +152,9 @@ func apply(s state, in input) (state, bool) {
 		}
 		return in.after(s, in.Version)
 	case history.Unknown:
-		// A known version means that the value was observed, so the write was applied. Otherwise it
-		// may have had no effect, which for a plain put equals being linearized last.
+		// If the version is known, a read observed the value, so the write was applied. Otherwise
+		// it may never have been applied. An unconditional put needs no special case for that:
+		// Porcupine can order it after all other operations, where it affects none of them.
 		applies := true
 		switch in.Kind {
 		case history.Add:

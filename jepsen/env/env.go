@@ -259,7 +259,8 @@ func (e *Env) Cut(cause string, cuts []Cut) error {
 	return e.net.set(want)
 }
 
-// verifyTimeout allows for ARP, which a reconnected host retries once per second.
+// verifyTimeout limits VerifyCuts. It spans several seconds because a reconnected host retries ARP
+// only once per second.
 const verifyTimeout = 5 * time.Second
 
 // VerifyCuts probes every pair of hosts not listed in except and checks that exactly the cut

@@ -37,7 +37,7 @@ func sendCommand(ctx context.Context, n *env.Node, o faults.Config) (faults.Stat
 func (r *Runner) withFault(ctx context.Context, e Event, n *env.Node, f *history.Fault, o faults.Config, met func(before, after faults.State) (uint64, string)) error {
 	before, err := sendCommand(ctx, n, o)
 	if err != nil {
-		_, rerr := clearFaults(ctx, n) // the command may have taken effect
+		_, rerr := clearFaults(ctx, n) // the node may have enabled the fault despite the error
 		return errors.Join(err, rerr)
 	}
 	pause(ctx, e.For)
@@ -132,7 +132,7 @@ func (r *Runner) failSync(ctx context.Context, e Event, n *env.Node, f *history.
 	case <-done:
 		f.Seen = n.Logged(syncFailed, from)
 		f.Detail += "the node exited"
-	case <-time.After(effectTimeout): // ignore ctx, or a late exit would be missed by Heal
+	case <-time.After(effectTimeout): // ignore ctx: if the node exited after Env.Heal, it would stay down
 		_, kerr := n.Kill()
 		err = errors.Join(fmt.Errorf("nemesis: node %d is still running %v after its syncs began to fail", n.ID, effectTimeout), kerr)
 	}

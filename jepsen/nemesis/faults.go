@@ -95,7 +95,8 @@ func (r *Runner) Run(ctx context.Context, lanes Lanes) {
 	wg.Wait()
 }
 
-// attempts allows a fault to be tried on every node of a three-node cluster.
+// attempts is how many times a fault without an effect is tried. It is enough to try every node of
+// a three-node cluster.
 const attempts = 3
 
 // injectWithRetry injects a fault, moving to another node if it has no effect. The first target may
@@ -121,7 +122,7 @@ func (r *Runner) injectWithRetry(ctx context.Context, e Event) history.Fault {
 	}
 }
 
-// until waits for a fault's effect, which concurrent faults may delay.
+// until polls seen until it reports that the fault had an effect, the wait times out or ctx ends.
 func (r *Runner) until(ctx context.Context, seen func() bool) {
 	for began := time.Now(); !seen() && r.shouldContinue(began, 0, false) && pause(ctx, pollInterval); {
 	}
@@ -251,7 +252,7 @@ func (r *Runner) inject(ctx context.Context, e Event, f *history.Fault) error {
 	return fmt.Errorf("nemesis: unknown fault %q", e.Kind)
 }
 
-// effectTimeout limits the wait for a fault's effect, allowing for delays from other lanes.
+// effectTimeout limits the wait for a fault's effect, which concurrent faults can delay.
 const effectTimeout = 15 * time.Second
 
 // leaderTimeout limits the wait for an election after the previous fault.
@@ -341,8 +342,8 @@ func (r *Runner) killAll(ctx context.Context, e Event, f *history.Fault) error {
 	return errors.Join(errs...)
 }
 
-// uncontested is a period after a leader stops in which no successor can be elected. It is below
-// the minimum election timeout of ten ticks.
+// uncontested is how long after a leader is paused its shards are certain to have no new leader. It
+// is below the minimum election timeout of ten ticks.
 const uncontested = 350 * time.Millisecond
 
 // stop suspends a node and reads from the shards it leads. If the node supports one-sided reads,
@@ -430,7 +431,8 @@ func (r *Runner) gets() map[string]uint64 {
 	return r.Gets()
 }
 
-// concurrentTransfers keeps one transfer blocked by a partition from stalling the fault.
+// concurrentTransfers is the number of leadership transfers requested at once, so that the others
+// proceed if a partition blocks one.
 const concurrentTransfers = 3
 
 func (r *Runner) transfer(ctx context.Context, e Event, f *history.Fault) error {
@@ -597,7 +599,8 @@ func (r *Runner) writeUntilTruncated(ctx context.Context, shard uint32, index, a
 	return wrote, nil
 }
 
-// compaction surrounds the workload's values with garbage and kills n as it relocates them.
+// compaction overwrites filler keys until n starts to compact its value log, and kills n while it
+// is relocating the workload's live values.
 func (r *Runner) compaction(ctx context.Context, e Event, n *env.Node, f *history.Fault) error {
 	from := n.LogSize()
 	ctx, cancel := context.WithTimeout(ctx, 30*time.Second)

@@ -263,7 +263,7 @@ func (s *fakeLeadership) Status() (*worker.Status, error) {
 	st := &worker.Status{}
 	for shard := 1; shard < len(s.leaders); shard++ {
 		for n := uint64(1); n <= 3; n++ {
-			rep := worker.Replica{Node: n, Shard: uint32(shard), ServedTerm: 1, Voters: []uint64{1, 2, 3}} // deposed
+			rep := worker.Replica{Node: n, Shard: uint32(shard), ServedTerm: 1, Voters: []uint64{1, 2, 3}} // a former leader
 			if n == s.leaders[shard] {
 				rep.ServedTerm = 2
 			}

@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-// stopTimeout limits a graceful shutdown, which concurrent faults can delay.
+// stopTimeout limits a node's graceful shutdown, which concurrent faults can delay.
 const stopTimeout = 40 * time.Second
 
 // cleanShutdownLogs are the messages that mark a graceful shutdown.
@@ -161,7 +161,8 @@ func (r *Runner) replaceDead(ctx context.Context, e Event, f *history.Fault) err
 	return r.awaitJoin(ctx, n, f)
 }
 
-// killAndReplace holds n's claim throughout so that no other fault restarts the dead node.
+// killAndReplace kills n, decommissions it and starts a new member in its slot. It claims n
+// throughout so that no other fault restarts the dead node.
 func (r *Runner) killAndReplace(ctx context.Context, n *env.Node, f *history.Fault) error {
 	defer n.Claim()()
 	n.Leave(true)
@@ -169,7 +170,8 @@ func (r *Runner) killAndReplace(ctx context.Context, n *env.Node, f *history.Fau
 		return err
 	}
 	if err := r.decommission(ctx, n, f); err != nil {
-		// A quorum may depend on this node, so restart it. activateAll completes the removal.
+		// Decommissioning may have failed because a group has no quorum without this node, so
+		// restart it. activateAll completes the removal later.
 		return errors.Join(err, n.Start())
 	}
 	return n.StartEmpty()

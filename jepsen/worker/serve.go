@@ -172,8 +172,8 @@ func (s *server) handle(ctx context.Context, req *request) response {
 	return r
 }
 
-// read implements Worker.Read. It uses unwritten keys, since a miss is read and confirmed like a
-// hit.
+// read implements Worker.Read. It gets keys that do not exist, which needs no setup and still makes
+// the client read the leader's memory and confirm its term.
 func (s *server) read(ctx context.Context, shards []uint32) (map[string]uint64, error) {
 	s.rmu.Lock()
 	defer s.rmu.Unlock()
@@ -404,7 +404,7 @@ func get(ctx context.Context, c store, op *history.Op) error {
 		return err
 	}
 	v, err := c.Get(ctx, []byte(op.Key), o)
-	if errors.Is(err, client.ErrCorrupt) { // no fault damages data, so kvd has lost it
+	if errors.Is(err, client.ErrCorrupt) { // the injected faults never damage data, so this is a kvd bug
 		op.Corruption = err.Error()
 		return nil
 	}

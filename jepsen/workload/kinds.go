@@ -39,8 +39,8 @@ type Workload struct {
 // writing to an unavailable node.
 const readerEvery = 5
 
-// onlyReads reports whether p is read-only. The role survives indeterminate writes, which advance
-// p.ID by the number of processes.
+// onlyReads reports whether p is read-only. p.ID grows by w.processes after each write with an
+// unknown outcome, so the decision uses the ID modulo w.processes.
 func (w *Workload) onlyReads(p *Process) bool {
 	return w.processes > readerEvery && p.ID%w.processes%readerEvery == 1
 }
@@ -66,8 +66,8 @@ func New(name string, set Settings) (*Workload, error) {
 		w.next = (*Workload).stale
 	case "lock":
 		w.next, w.done, prefix = (*Workload).locks, (*Workload).observeLock, check.LockPrefix
-		// An outage leaves one indeterminate write per process. Use enough locks to keep the number
-		// per key small, or the checker times out.
+		// An outage leaves each process with one write whose outcome is unknown. The checker times
+		// out if a key has many such writes, so spread them over enough locks.
 		set.Keys = max(1, set.Keys/4, set.Processes/3)
 	case "once":
 		w.next = (*Workload).once
@@ -198,8 +198,9 @@ func (w *Workload) register(p *Process) *history.Op {
 
 var onceMix = []choice{{25, history.Get}, {15, history.Put}, {40, history.Swap}, {8, history.Add}, {5, history.Del}, {7, history.Drop}}
 
-// once issues mostly conditional writes. A duplicated write then appears with two versions or
-// conflicts with itself.
+// once generates the workload that checks that a retried write is applied only once. It issues
+// mostly conditional writes. If one is applied twice, it appears with two versions or conflicts
+// with itself.
 func (w *Workload) once(p *Process) *history.Op { return w.on(p, choose(p.Rng, onceMix)) }
 
 var weakMix = []choice{{68, history.Get}, {18, history.Put}, {5, history.Swap}, {3, history.Add}, {6, history.Del}}
@@ -294,7 +295,7 @@ func (w *Workload) observeLock(p *Process, op *history.Op) {
 	case op.Kind == history.Add && op.Outcome == history.OK:
 		p.version = op.Version
 	case op.Kind == history.Add && op.Outcome == history.Conflict:
-		p.version, p.checkHolder = 0, p.Rng.IntN(2) == 0 // reads would otherwise be rare
+		p.version, p.checkHolder = 0, p.Rng.IntN(2) == 0 // read after half of the conflicts to exercise gets
 	case op.Kind == history.Get && op.Outcome == history.OK && op.Got == p.token:
 		p.version, p.checkHolder = op.Version, false
 	case op.Kind == history.Get && op.Outcome == history.Fail:

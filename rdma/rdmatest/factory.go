@@ -119,7 +119,7 @@ func Run(t *testing.T, f Factory) {
 	run := func(name string, test func(*testing.T, Factory)) {
 		t.Run(name, func(t *testing.T) { test(t, f) })
 	}
-	// These two mostly wait for the accept timeout, so they overlap with the other tests.
+	// These two tests mostly wait for the accept timeout, so run them alongside the others.
 	var wg sync.WaitGroup
 	wg.Go(func() { run("DialNeverCompleted", testDialNeverCompleted) })
 	wg.Go(func() { run("ConnectCanceled", testConnectCanceled) })
@@ -127,7 +127,7 @@ func Run(t *testing.T, f Factory) {
 		run(c.name, c.run)
 	}
 	wg.Wait()
-	// These two measure the whole process and must run alone.
+	// These two tests count resources across the whole process, so they must run alone.
 	run("Allocations", testAllocations)
 	run("Reconnects", testReconnects)
 }

@@ -124,7 +124,8 @@ func (l *link) addRegion(id rdma.RegionID, m *rdma.Memory, attr []byte) {
 	}
 }
 
-// fixture is a connection to a domain with one region, whose ID and salt are both 7.
+// fixture is a connection to a domain with one region. The region has ID 7 and is filled by the
+// pattern function with salt 7.
 type fixture struct {
 	*link
 	d    rdma.Domain

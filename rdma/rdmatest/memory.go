@@ -118,8 +118,9 @@ func readRecords(t *testing.T, l *link, seed, records int) {
 	}
 }
 
-// testChainOrder checks that the READs of a batch execute in order. The writer updates first and
-// then second, so a reader that goes in the opposite order must never see the value decrease.
+// testChainOrder checks that the READs of a batch execute in order. A writer stores an increasing
+// counter in region 1 and then in region 2. A batch that reads region 2 and then region 1 must
+// therefore never find a lower value in region 1.
 func testChainOrder(t *testing.T, f Factory) {
 	s := newEnv(t, f)
 	d := s.domain("d")

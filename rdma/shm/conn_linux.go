@@ -80,8 +80,8 @@ func (c *conn) Close() error {
 	return nil
 }
 
-// fail ends the connection, keeping the first reason. It leaves unmapping to receiveLoop, because
-// the caller may be an active reader.
+// fail ends the connection, keeping the first reason. It leaves unmapping to receiveLoop: unmapping
+// waits for all active readers, and the caller may be one of them.
 func (c *conn) fail(reason error) {
 	c.mu.Lock()
 	if c.mu.err != nil {

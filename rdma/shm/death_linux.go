@@ -31,7 +31,7 @@ type robustList struct {
 	entry       uintptr // next pointer of the only entry; points back to the head
 }
 
-// death holds this process's death word.
+// death holds the shared memory word through which clients detect that this process has exited.
 type death struct {
 	memory  *rdma.Memory // death page
 	process uint64

@@ -150,7 +150,8 @@ func TestDeathWord(t *testing.T) {
 	}
 }
 
-// The death word fails a READ even while the socket is still open.
+// A READ fails once the death word shows that the server has exited, even if the socket is still
+// open.
 func TestDeathWordAlone(t *testing.T) {
 	s := newPair(t, &Provider{})
 	c := s.connect()
@@ -187,8 +188,9 @@ func TestStopped(t *testing.T) {
 	_ = s.cmd.Wait()
 }
 
-// Target.Close drops handshaking sockets without recording a reason. A socket must leave that set
-// before the welcome is sent, or the client would mistake a shutdown for a lost connection.
+// Target.Close closes the sockets that are still handshaking without giving their clients a reason.
+// The target must therefore mark a handshake as finished before it sends the welcome message, or a
+// connected client would mistake a shutdown for a lost connection.
 func TestHandshakeEndsBeforeWelcome(t *testing.T) {
 	s := newPair(t, &Provider{})
 	dial, answer, e := s.accept()

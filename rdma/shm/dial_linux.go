@@ -175,7 +175,7 @@ func dialError(ctx context.Context, a answer, host string, err error) error {
 func (d *dial) handshake(sock *net.UnixConn, a answer) (*conn, error) {
 	if _, err := sock.Write(hello{token: a.token}.encode()); err != nil && !errors.Is(err, unix.EPIPE) {
 		return nil, fmt.Errorf("%w: shm: hello: %w", rdma.ErrConnLost, err)
-	} // after EPIPE, the server's refusal can still be read
+	} // EPIPE means that the server closed the socket; its reason can still be read below
 	var buf [maxMessage]byte
 	msg, fds, err := receive(sock, buf[:], 2)
 	if err != nil {

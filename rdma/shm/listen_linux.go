@@ -64,9 +64,9 @@ func (p *Provider) socketPath(cfg rdma.TargetConfig, private bool) (path, stale 
 // dirCandidates is the number of candidate names for the default directory.
 const dirCandidates = 8
 
-// ownDir returns dir or, if another user owns it, the first usable numbered alternative. Any user
-// can create names in a temporary directory, and that should not disable shm. Clients receive the
-// path in the answer.
+// ownDir returns dir or, if another user owns it, the first usable one of dir-1, dir-2 and so on.
+// Otherwise any user could disable shm by creating dir first. Clients need not know the name,
+// because the handshake gives them the socket path.
 func ownDir(dir string, log *slog.Logger) (string, error) {
 	first := checkOwner(dir)
 	if first == nil || !errors.Is(first, errForeignDir) {
@@ -134,8 +134,8 @@ func listen(path, stale string, private bool) (*listener, error) {
 	if private {
 		mode = 0o600
 	}
-	// The kernel lists the socket under its temporary name, so systemd-tmpfiles considers it dead.
-	// The sticky bit prevents its removal.
+	// systemd-tmpfiles deletes old sockets whose path is not in /proc/net/unix, and that file keeps
+	// the temporary name after the rename. The sticky bit exempts the socket from deletion.
 	err = errors.Join(os.Chmod(temp, mode|os.ModeSticky), os.Rename(temp, path))
 	info, statErr := os.Lstat(path)
 	if err = errors.Join(err, statErr); err != nil {

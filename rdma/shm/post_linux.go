@@ -47,8 +47,8 @@ func (c *conn) read(b *rdma.Batch) error {
 		copyOut(r.Dst, m[r.Offset:r.Offset+n])
 		r.N = len(r.Dst)
 	}
-	// Check after the last copy. Checking first would accept stale data from a server that died
-	// between the check and the copy.
+	// Check that the server is alive and access is not revoked only after the last copy. Checking
+	// first would accept stale data from a server that died between the check and the copy.
 	alive, state, count := t.serverAlive(), atomic.LoadUint64(t.state), t.count
 	s.inside.Add(-1)
 	if alive && state == count {

@@ -246,7 +246,7 @@ func (t *target) admit(c *net.UnixConn) *endpoint {
 	var buf [maxMessage]byte
 	msg, _, err := receive(c, buf[:], 0)
 	if err != nil {
-		return nil // a liveness probe, or the client disconnected
+		return nil // the client disconnected, or this was a probe by isListening
 	}
 	h, err := decodeHello(msg)
 	if err != nil {

@@ -151,7 +151,7 @@ func TestOtherUser(t *testing.T) {
 // An unlisted user is rejected, even if it is root.
 func TestRootIsNotSpecial(t *testing.T) {
 	s := newPair(t, &Provider{AllowedUIDs: []uint32{uint32(os.Getuid()) + 1}})
-	for range 300 { // the refusal races with the hello and must always arrive
+	for range 300 { // repeat, because the server may reject the client before or after its hello
 		d, answer, ep := s.accept()
 		_, err := d.Connect(background, answer)
 		require.ErrorIs(t, err, rdma.ErrRevoked)

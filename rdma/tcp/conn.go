@@ -235,8 +235,8 @@ func (c *conn) start(b *rdma.Batch, query []byte) {
 	morePostsExpected := c.send.morePostsExpected()
 	if flusher {
 		if morePostsExpected {
-			// Other callers were woken with this one and are about to post. Yield so that one write
-			// carries all the requests.
+			// The last socket read woke several callers, and the others are likely to post again
+			// soon. Yield to them so that one write carries all the requests.
 			runtime.Gosched()
 		}
 		c.send.flush()

@@ -196,7 +196,8 @@ func (d *dial) handshake(ctx context.Context, nc *net.TCPConn, addr string, a *a
 	switch {
 	case err == nil:
 	case ctx.Err() != nil || errors.Is(err, os.ErrDeadlineExceeded):
-		// A silent peer may not be a kvd node at all, so report both errors.
+		// A peer that does not respond may be slow or may not be a kvd node at all, so the error
+		// wraps both the timeout and ErrHandshake.
 		return nil, fmt.Errorf("%w: %w", rdma.ErrHandshake, connectTimeout(ctx, "handshake with "+addr, err))
 	case errors.Is(err, rdma.ErrRevoked), errors.Is(err, rdma.ErrHandshake):
 		return nil, fmt.Errorf("%w (at %s)", err, addr)

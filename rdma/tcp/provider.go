@@ -112,7 +112,8 @@ func (p Provider) Validate() error {
 			bad("ServerTLS", "missing a certificate", "Certificates or GetCertificate")
 		}
 		if t.ClientAuth >= tls.VerifyClientCertIfGiven && t.ClientCAs == nil {
-			// crypto/tls would use the system roots and accept any publicly trusted certificate.
+			// Without ClientCAs, crypto/tls would verify clients against the system roots and
+			// accept any publicly trusted certificate.
 			bad("ServerTLS", "missing ClientCAs", "the CA that signs clients' certificates")
 		}
 	}

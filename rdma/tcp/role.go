@@ -36,7 +36,7 @@ type role struct {
 	bursts atomic.Uint64 // number of socket reads, used to detect progress
 	kicked chan struct{}
 
-	// timer wakes the background reader. Post shortens it if lazy is set.
+	// timer wakes the background reader. If it is set to idleTick, Post resets it to tick.
 	timer *time.Timer
 	lazy  atomic.Bool // timer is set to idleTick
 }
@@ -132,8 +132,8 @@ func (c *conn) readFor(w *work) bool {
 		switch {
 		case err == nil:
 		case errors.Is(err, os.ErrDeadlineExceeded):
-			// The background reader interrupted a long wait. Only the role holder clears the
-			// deadline.
+			// The background reader set an expired deadline to interrupt this read. Clearing the
+			// deadline is the job of the goroutine that holds the reader role.
 			_ = c.nc.SetReadDeadline(time.Time{})
 			if c.yieldToBackground(w) {
 				return true
@@ -339,7 +339,7 @@ func (c *conn) rearm() {
 	}
 	ro.timer.Reset(idleTick)
 	ro.lazy.Store(true)
-	// A concurrent Post may have seen lazy unset and left the timer alone.
+	// A Post that ran just before lazy was set did not shorten the timer, so do that here.
 	if c.outstanding.Load() > 0 {
 		ro.onPost()
 	}
@@ -375,7 +375,8 @@ func (c *conn) takeIfFree() bool {
 	return true
 }
 
-// holdInBackground reads until it wakes a waiter, then lets callers do the reading again.
+// holdInBackground reads the socket on the background goroutine. After it completes a batch that a
+// caller is waiting for, it releases the reader role so that callers read for themselves again.
 func (c *conn) holdInBackground() {
 	_ = c.nc.SetReadDeadline(time.Time{})
 	for {

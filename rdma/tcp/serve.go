@@ -72,7 +72,7 @@ func (s *session) run() error {
 		}
 		if err != nil {
 			if errors.Is(err, os.ErrDeadlineExceeded) {
-				// Only Endpoint.Close sets a deadline.
+				// Only Endpoint.Close sets a deadline, so a timeout means that access was revoked.
 				return fmt.Errorf("%w: tcp", rdma.ErrRevoked)
 			}
 			return err
@@ -162,7 +162,7 @@ func (s *session) serveReads() bool {
 			s.fail(codeExhausted)
 			return true
 		case src == nil || length == 0:
-			// This includes a region that was deregistered during a long READ.
+			// src is also nil if the region was deregistered partway through a long READ.
 			s.fail(codeAccess)
 			return true
 		}

@@ -115,8 +115,8 @@ func advertised(want string, listening net.Addr) ([]string, error) {
 			far = append(far, addr)
 		}
 	}
-	// Put loopback last. A remote client would reach an unrelated local listener and only notice
-	// during the handshake.
+	// Put loopback addresses last. A remote client that dials one could reach an unrelated process
+	// on its own host, and would not notice until the handshake fails.
 	addrs := append(far, near...)
 	if len(addrs) == 0 {
 		return nil, errors.New("tcp: no local address to advertise; set AdvertiseAddr")

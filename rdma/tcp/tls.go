@@ -17,7 +17,8 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// alpn prevents cross-protocol attacks involving services that share the certificate, such as gRPC.
+// alpn is the protocol name negotiated in the TLS handshake. It keeps an attacker from redirecting
+// a connection to another service that uses the same certificate, such as gRPC.
 const alpn = "kvd-read"
 
 // serverTLS applies hardened to cfg and to the configurations it selects per client.
@@ -108,9 +109,10 @@ func currentLeaf(cfg *tls.Config) *x509.Certificate {
 	return leaf
 }
 
-// tlsConn is a TLS connection that preserves batching. Encryption (seal) is separate from sending,
-// so one non-blocking write can carry many records. Read returns all buffered records, whereas
-// crypto/tls stops after one, which would keep callers split into small groups.
+// tlsConn is a TLS connection that handles many records per call. Encryption (seal) is separate
+// from sending, so one non-blocking write can carry many records. Read returns all buffered
+// records, whereas crypto/tls stops after one. More callers are therefore woken together, and their
+// next requests can share a write.
 //
 // One goroutine may read while another writes.
 type tlsConn struct {
@@ -162,7 +164,7 @@ func (r *recordBuffer) Read(b []byte) (int, error) {
 		r.w += n
 		if err != nil {
 			if err == io.EOF && r.w > 0 {
-				err = io.ErrUnexpectedEOF // within a header
+				err = io.ErrUnexpectedEOF // the stream ended inside a record header
 			}
 			return 0, err
 		}
@@ -293,7 +295,7 @@ func (s *tlsConn) Read(b []byte) (int, error) {
 	}
 	s.rec.noWait = false
 	if err == errWouldBlock {
-		err = nil // the record was a key update
+		err = nil // the buffered record was a TLS key update and held no data
 	}
 	return n, err
 }

@@ -78,10 +78,10 @@ func openCM(n *nic, p Provider, log *slog.Logger) error {
 	return nil
 }
 
-// reserveInvalidOffset works around a Soft-iWARP bug. The kernel assigns mmap offsets to queues by
-// first fit, but the library mistakes offset 0x90000 for its error marker (SIW_INVAL_UOBJ_KEY) and
-// fails every queue that gets it. A large, unused completion queue created first covers that
-// offset.
+// reserveInvalidOffset works around a Soft-iWARP bug. The kernel gives each new queue the lowest
+// free mmap offset. The library mistakes offset 0x90000 for its error marker (SIW_INVAL_UOBJ_KEY)
+// and fails to create any queue that gets it. Creating a large, unused completion queue first
+// occupies that offset, so that no other queue gets it.
 func reserveInvalidOffset(ctx *ibv.Context) (*ibv.CQ, error) {
 	const softIWARP, refused, entryBytes = 0x626d74, 0x90000, 32
 	attr, err := ctx.QueryDevice()
@@ -251,7 +251,7 @@ func (l *cmLink) nearest(at []netip.AddrPort, peer []netip.Addr) []netip.AddrPor
 	bits := func(a netip.AddrPort) int {
 		best := 0
 		if a.Addr() == l.p.PreferAddress.Unmap() {
-			best++ // tie breaker
+			best++ // the preferred address wins among equally long prefixes
 		}
 		for _, p := range peer {
 			if p.Is4() == a.Addr().Is4() {

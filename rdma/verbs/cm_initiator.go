@@ -13,8 +13,9 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-// cmRail is the client's iWARP state, stored in rail.extra. The peer can write to its memory, so it
-// contains only the bounce ring and the receive buffers.
+// cmRail is the client's iWARP state, stored in rail.extra. iWARP lets the peer write to READ
+// destinations, so each rail has its own protection domain that exposes only its bounce ring and
+// receive buffers.
 type cmRail struct {
 	pd      *ibv.PD
 	mem     *rdma.Memory
@@ -105,7 +106,8 @@ func (l *cmLink) readMessage(r *rail, wc *ibv.Completion) uint32 {
 	return binary.LittleEndian.Uint32(r.extra.(*cmRail).recvBuf[slot*recvSlotSize:])
 }
 
-// sendMessage sends an empty message, which the target treats as both hello and activity.
+// sendMessage sends an empty message, because iWARP has no immediate data to carry the type. The
+// target treats every such message as both msgHello and msgUsed.
 func (l *cmLink) sendMessage(r *rail, id uint64, _ uint32) error { return r.qp.PostInline(id, nil) }
 
 func (l *cmLink) connect(ctx context.Context, r *rail, a answerRail) error {
@@ -132,7 +134,7 @@ func (l *cmLink) connect(ctx context.Context, r *rail, a answerRail) error {
 		l.destroyID(id)
 		errs = append(errs, fmt.Errorf("%s: %w", at, err))
 		if tokenSent || ctx.Err() != nil || r.isDying() {
-			break // the queue pair and the token are used up
+			break // a token or queue pair cannot be reused for another address
 		}
 	}
 	return fmt.Errorf("verbs: %s: connect by rdma_cm: %w", l.n.name, errors.Join(errs...))
@@ -232,9 +234,9 @@ func (d *cmDial) event(ev ibv.CMEvent) {
 // clientBye sends nothing, because rdma_cm reports the disconnect to the target.
 func (l *cmLink) clientBye(*rail, bye) bool { return false }
 
-// accessError also handles Soft-iWARP, which reports a rejected READ and a dead target in the same
-// way. If other rails remain, the READ is retried there. On the last rail, the error wraps both
-// ErrAccess and ErrConnLost.
+// accessError implements connector. Soft-iWARP reports a rejected READ and a dead target with the
+// same status. If other rails remain, accessError returns nil so that the READ is retried on one of
+// them. On the last rail, the error wraps both ErrAccess and ErrConnLost.
 func (l *cmLink) accessError(r *rail, s ibv.WCStatus) error {
 	if err := remoteAccessError(s); err != nil {
 		return err

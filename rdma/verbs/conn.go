@@ -95,8 +95,8 @@ func (c *conn) awaitRails(ctx context.Context) (working int, errs []error) {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	// A rail that failed in the meantime could not remove itself from c.alive, which is still
-	// empty.
+	// Filter out the rails that failed during the wait. A failed rail normally removes itself from
+	// c.alive, but that list has not been filled in yet.
 	kept := alive[:0]
 	for _, r := range alive {
 		if !r.isDying() {

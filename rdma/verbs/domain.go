@@ -19,8 +19,8 @@ type domain struct {
 	t    *target
 	name string
 
-	// pds is guarded by target.topo. Close modifies it while holding life instead of topo's write
-	// lock.
+	// pds holds the protection domain on each device. Changing it requires the write lock of
+	// target.topo, except in Close, which holds life instead.
 	pds map[*nic]*ibv.PD
 
 	// life keeps the domain open during Register, Deregister and Accept, which take the read lock.
@@ -401,7 +401,8 @@ func (t *target) TryPin(size uint64) error {
 	if len(t.topo.nics) == 0 {
 		return fmt.Errorf("%w: verbs: no RDMA device available", rdma.ErrExhausted)
 	}
-	// Keep the registrations on all devices until the end, because they add up against the limit.
+	// Release the registrations only after trying all devices, because each device's registration
+	// counts separately against RLIMIT_MEMLOCK.
 	var errs []error
 	var undo []func() error
 	for n := range t.topo.nics {

@@ -130,8 +130,8 @@ func (ep *endpoint) end(why bye, notify bool) {
 	started, rails := ep.mu.started, ep.mu.rails
 	ep.mu.Unlock()
 	if notify {
-		// Send it even if no hello has been processed. The device may already have acknowledged
-		// one, in which case the client considers itself connected.
+		// Send the bye message even if the client's hello has not been processed. The device may
+		// already have acknowledged the hello, in which case the client considers itself connected.
 		limit := time.NewTimer(goodbyeTimeout)
 		for _, r := range rails {
 			r.sendBye(why)

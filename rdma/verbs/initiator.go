@@ -331,11 +331,13 @@ func connectError(ctx context.Context, errs []error) error {
 	if errors.Is(err, rdma.ErrHandshake) || errors.Is(err, rdma.ErrUnsupported) || errors.Is(err, rdma.ErrClosed) {
 		return err
 	}
-	// A destroyed queue pair is indistinguishable from an unreachable one.
+	// The target revokes a connection by destroying its queue pair. The client cannot distinguish
+	// that from a network failure, so the message lists all causes.
 	return fmt.Errorf("%w: verbs: server's queue pair did not respond (unreachable, expired or revoked): %v", rdma.ErrHandshake, err)
 }
 
-// gidPenalty is how long a GID is tried last after a failed connection attempt.
+// gidPenalty is how long a GID stays at the end of the candidate list after a failed connection
+// attempt.
 const gidPenalty = 5 * time.Minute
 
 // failedGIDs records recent connection failures so that the next attempt prefers another GID.

@@ -54,7 +54,8 @@ func TestIWARPShortReads(t *testing.T) {
 	}
 }
 
-// On iWARP the peer can write to READ destinations, so even sinks must go through the bounce ring.
+// On iWARP, the peer can write to any memory used as a READ destination. To protect the caller's
+// memory, even READs into a registered sink are copied through the bounce ring.
 func TestIWARPSinks(t *testing.T) {
 	p := newPair(t, siw(), siw(), 1<<20)
 	s, err := p.rig.Initiator.(rdma.Allocator).AllocSink(300 << 10)

@@ -134,7 +134,7 @@ func readDepth(initiator, target, capDepth int) int {
 	return max(d, 1)
 }
 
-// hopLimit matches the usual default IP TTL.
+// hopLimit is the number of routers that a packet may cross. It matches the usual default IP TTL.
 const hopLimit = 64
 
 // needsGRH reports whether packets need a global routing header. InfiniBand can usually omit it

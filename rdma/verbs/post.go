@@ -23,7 +23,7 @@ type work struct {
 	bytes   int64
 	next    int // index of the next READ to post
 	offset  int // bytes of that READ already posted
-	pieces  int // posted and not complete
+	pieces  int // number of pieces posted but not yet complete
 	err     error
 	link    *work // next entry in a workList
 
@@ -60,8 +60,8 @@ func (l *workList) pop() *work {
 	return w
 }
 
-// batchLoad is a fixed cost per batch, in bytes, so that small batches are also spread across
-// rails.
+// batchLoad is added to a rail's load, in bytes, for every batch regardless of its size, so that
+// small batches are also spread across rails.
 const batchLoad = 4096
 
 // Post implements rdma.Conn.
@@ -146,7 +146,7 @@ func (c *conn) route(w *work) {
 			c.complete(w, err)
 			return
 		}
-		runtime.Gosched() // the rail is about to be removed from c.alive
+		runtime.Gosched() // the chosen rail has closed; retry once it has left c.alive
 	}
 }
 
@@ -329,7 +329,8 @@ func (r *rail) retirePolled(done uint64) {
 	r.poll.retired, r.poll.finished = retired[:0], finished[:0]
 }
 
-// failedPolled handles a failed completion. Only the first carries the cause; the rest are flushes.
+// failedPolled handles a failed completion. Only the first failure has a meaningful status, because
+// the device then fails all remaining requests with a generic flush error.
 func (r *rail) failedPolled(wc *ibv.Completion) {
 	if wc.ID&idMessage == 0 {
 		r.poll.flushed = max(r.poll.flushed, wc.ID+1)

@@ -94,19 +94,22 @@ type rail struct {
 	}
 }
 
-// slot describes the copy from the bounce ring that follows a READ. dst is nil for a zero-copy
-// READ.
+// slot records the copy to make when a READ completes. The device can only write to registered
+// memory, so it writes to src, in the bounce ring, and the data is then copied to the caller's
+// buffer dst. dst is nil if the device writes directly to the caller's buffer.
 type slot struct {
 	dst []byte
 	src []byte
 }
 
-// piece is the part of a batch posted in one call. It covers IDs first to last, and only the last
-// is signaled.
+// piece is a run of READs from one batch that were posted to the device together. A batch needs
+// several pieces if it does not fit in the send queue or bounce ring. first and last are the work
+// request IDs of the first and last READ. Only the last generates a completion on success; READs
+// complete in order, so that completion covers the whole piece.
 type piece struct {
 	w           *work
 	first, last uint64
-	bounceEnd   uint64 // value of bounce.head after this piece
+	bounceEnd   uint64 // the bounce ring is freed up to this position when the piece completes
 }
 
 // newRail creates a queue pair with its completion queue and bounce ring. The caller must hold
@@ -144,7 +147,8 @@ func (in *initiator) newRail(n *nic, part *initiatorNIC, spec railSpec) (*rail, 
 		in.releaseBounce(r.post.bounce)
 		return nil, side{}, err
 	}
-	// Size the queue for all requests, because even unsignaled ones complete after a failure.
+	// Size the completion queue for all requests. Normally only the last READ of a chain generates
+	// a completion, but after a failure every request does.
 	if r.cq, err = n.ctx.NewCQ(ibv.CQConfig{Depth: depth + messageSlots + recvSlots, Channel: true, Vector: int(in.ids.Add(1))}); err != nil {
 		r.cq = nil
 		return fail(fmt.Errorf("%w: verbs: %w", rdma.ErrExhausted, err))
@@ -263,8 +267,9 @@ func (r *rail) arm() {
 	r.armPolled(true)
 }
 
-// armPolled requests an event for any completion if full is set, and for messages otherwise. It
-// then polls, because completions that arrived before arming raise no event.
+// armPolled requests an event for the next completion of any kind if full is set, and only for
+// control messages otherwise. It then polls, because completions that arrived before the request
+// raise no event. The caller must hold r.poll.
 func (r *rail) armPolled(full bool) {
 	arm := r.cq.ArmSolicited
 	if full {
@@ -308,7 +313,8 @@ func (r *rail) run() {
 		}
 		r.poll.Lock()
 		r.drainPolled()
-		// Prefer polling by a waiter. Events are only needed for batches without one.
+		// If batches remain, wake a waiting caller to poll for them, which is faster than events.
+		// Request events for READ completions only if no caller is waiting.
 		handed := r.batches.Load() > 0 && r.handRole()
 		r.armPolled(r.batches.Load() > 0 && !handed)
 		r.poll.Unlock()

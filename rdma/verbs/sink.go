@@ -13,7 +13,8 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-// minBounceBytes keeps the pieces of a long READ large enough to amortize their completions.
+// minBounceBytes is the minimum size of a bounce ring. A smaller ring would split a long READ into
+// so many pieces that handling their completions would dominate.
 const minBounceBytes = 64 << 10
 
 // bounceSlab is the number of bounce rings that are allocated and registered together.
@@ -208,8 +209,9 @@ func (in *initiator) sinkOf(b []byte) *sink {
 	return nil
 }
 
-// bounce is a ring of registered memory that stages READs into unregistered buffers. Completions
-// arrive in order, so space is freed in allocation order.
+// bounce is a ring buffer of registered memory. A READ whose destination is not registered is
+// written here first and then copied. Completions arrive in order, so space is freed in allocation
+// order.
 type bounce struct {
 	slab *sink
 	buf  []byte

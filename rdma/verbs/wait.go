@@ -8,10 +8,12 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// tick is how long batches may go unpolled before the completion queue is armed.
+// tick is how long batches may be in flight without any goroutine polling for them. After that, the
+// rail requests completion events from the device instead.
 const tick = time.Millisecond
 
-// slowTick replaces tick while the queue is armed and only ReadTimeout needs checking.
+// slowTick replaces tick while completion events are enabled, since the timer then only has to
+// enforce ReadTimeout.
 const slowTick = 20 * time.Millisecond
 
 // usedEvery is the interval between msgUsed messages, which drive the target's LRU eviction.
@@ -61,7 +63,9 @@ func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 			timeout = w.alarm(limit - now.Sub(start))
 		}
 		r.parked.Add(1)
-		// The poller may have left before parked was incremented, without waking a successor.
+		// Check the poll lock again. If the polling goroutine left just before parked was
+		// incremented, it saw no waiters and woke none, so this goroutine must poll instead of
+		// sleeping.
 		if left > 0 && r.poll.TryLock() {
 			r.poll.Unlock()
 			r.parked.Add(-1)
@@ -114,7 +118,7 @@ func (r *rail) tick() {
 	if r.batches.Load() == 0 {
 		r.ticks.stalled = time.Time{}
 		r.ticking.Store(false)
-		// A concurrent Post may have seen ticking still set and left the timer alone.
+		// A Post that ran just before ticking was cleared did not start the timer, so do that here.
 		if r.batches.Load() > 0 && r.ticking.CompareAndSwap(false, true) {
 			r.timer.Reset(tick)
 		}

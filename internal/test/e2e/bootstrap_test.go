@@ -113,7 +113,7 @@ func TestCopiedDirectory(t *testing.T) {
 	n := c.Node(1)
 	require.NoError(t, n.Kill())
 	dir := copyOf(t, n.DataDir)
-	c.restart(t, 1) // Peers may not have noticed the kill yet.
+	c.restart(t, 1) // This must succeed even if the peers have not noticed the kill yet.
 	own := freeAddr(t)
 	peers := strings.Replace(flagOf(t, n.Args(), "--peers"), n.Address, own, 1)
 	args := withFlags(n.Args(), "--data-dir", dir, "--listen", own, "--peers", peers, "--tcp-listen", "127.0.0.1:0", "--metrics-listen", "")

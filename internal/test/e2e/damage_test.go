@@ -36,8 +36,9 @@ func TestDamagedFiles(t *testing.T) {
 	c.awaitConverged(t)
 	n := c.Node(2)
 	require.NoError(t, n.Kill())
-	// Test the WAL first, because a newly elected leader would not know what this node
-	// acknowledged.
+	// The WAL cases must run first. A node detects a damaged WAL only when the leader reports that
+	// the node acknowledged entries that it no longer has. Only the current leader knows this, and
+	// an election during the other cases would replace it.
 	for _, kind := range []string{"log/wal/*.log", "log/*.sst", "log/MANIFEST-*", "state/*.sst", "state/MANIFEST-*", "cluster.json"} {
 		for _, damage := range []struct {
 			name string

@@ -18,8 +18,8 @@ import (
 	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
-// A node stays within its budget and completes every request, even if the requests in flight
-// together exceed the heap's share of it.
+// A node stays within its memory budget and completes every request, even if the concurrent
+// requests together are larger than its Go heap limit.
 func TestMemoryBudget(t *testing.T) {
 	if os.Getenv("KVD_E2E_RACE") == "1" || inGuest() {
 		t.Skip("the race detector multiplies memory use, and the guest has too little")

@@ -62,7 +62,7 @@ func TestShardsAndTransfer(t *testing.T) {
 		rows = c.shards(t)
 		for _, r := range rows {
 			for _, rep := range r.Replicas {
-				// A busy machine may hold an election at any time.
+				// An election can happen at any time on a busy machine, so retry on a mismatch.
 				if want := map[bool]string{true: "leader", false: "follower"}[rep.Node == r.Leader]; r.Leader == 0 || rep.State != want || rep.Lag == nil || *rep.Lag != 0 {
 					return fmt.Errorf("shard %d: node %d leads, node %d is %q and %d entries behind", r.Shard, r.Leader, rep.Node, rep.State, rep.Lag)
 				}
@@ -126,14 +126,15 @@ func TestShardsAndTransfer(t *testing.T) {
 	writers.Wait()
 	t.Logf("%d clean transfers during %d writes", quiet, done.Load())
 	require.Positive(t, quiet)
-	// Allow for one unrelated election, which looks like a transfer if the target wins it.
+	// Tolerate one unknown outcome. A spontaneous election can cause one, and the test cannot
+	// distinguish that election from a transfer if the transfer's target wins it.
 	require.LessOrEqual(t, unsure, 1, "leadership transfers left writes with an unknown outcome")
 
 	c.kvctl(t, "transfer", number, "17").failed(t, 3, "node 17")
 	c.kvctl(t, "transfer", "99", "1").failed(t, 3, "shard 99")
 	c.kvctl(t, "transfer", number, "one").failed(t, 2, "node ID")
 	var leads uint64
-	await(t, "a transfer to the current leader is a no-op", func() error { // An election can intervene.
+	await(t, "a transfer to the current leader is a no-op", func() error { // Retry if the leader changes meanwhile.
 		leads = c.shards(t, number)[0].Leader
 		if r := c.kvctl(t, "transfer", number, strconv.FormatUint(leads, 10)); !strings.Contains(r.stdout, "already") {
 			return errors.New(r.text())
@@ -200,7 +201,7 @@ func TestExplain(t *testing.T) {
 	}
 	for _, transport := range []string{"shm", "tcp"} {
 		var x explainJSON
-		await(t, "the get is served via "+transport, func() error { // A slow session setup causes a gRPC fallback.
+		await(t, "the get is served via "+transport, func() error { // Gets use gRPC until the session is open.
 			if x = explain("explain/a", "--transport", transport); !strings.Contains(x.Get, "served via "+transport) {
 				return errors.New(x.Get)
 			}

@@ -266,8 +266,9 @@ func statsDuring(c *client.Client, f func()) client.Stats {
 	return c.Stats().Sub(before)
 }
 
-// steadyStats is like statsDuring but repeats f until a run has no retries or hedges, which add
-// READs. It also discards the run after a retry, which may refill the cache for a new leader.
+// steadyStats is like statsDuring but repeats f until a run has no retries or hedged reads, both of
+// which inflate the READ counts. It also discards the run that follows a retry: the leader may have
+// changed, and the client then needs extra READs to refill its location cache.
 func steadyStats(t testing.TB, c *client.Client, f func()) client.Stats {
 	t.Helper()
 	var d client.Stats

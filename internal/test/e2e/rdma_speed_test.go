@@ -21,8 +21,9 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
-// tolerance returns the factor by which a measurement may miss its target. It is tight when the
-// guest's clock counts instructions, because host load then has no effect.
+// tolerance returns the factor by which a measurement may miss its target. If the VM derives its
+// clock from the number of instructions executed, host load cannot distort timings, so the factor
+// is small.
 func tolerance() float64 {
 	if os.Getenv("KVD_GUEST_COUNTED") != "" {
 		return 1.05

@@ -168,8 +168,8 @@ func TestRDMAReadCounts(t *testing.T) {
 	require.Equal(t, 2*n, d.RecordReads, "each get reads the control records of the leader and one follower")
 	require.Zero(t, d.BucketReads+d.Queries)
 
-	// Sharing of confirmations depends on goroutine scheduling and elections, so take the best
-	// round.
+	// Concurrent gets share the READs that confirm the leader. How many they share depends on
+	// goroutine scheduling and elections, so take the best of several rounds.
 	best := 9.0
 	for round := 0; round < 12 && best > 1.3; round++ {
 		d := statsDuring(cl, func() { c.getConcurrently(t, cl, values, 16, 50) })
@@ -556,7 +556,7 @@ func TestRDMAReconnects(t *testing.T) {
 			}
 		}
 		for i, now := range usage() {
-			// Allow some variation for Raft streams.
+			// Allow some slack, because the Raft streams between nodes also use these resources.
 			was := before[i]
 			if now["go_goroutines"] > was["go_goroutines"]+clients/2 || now["process_open_fds"] > was["process_open_fds"]+clients/10 ||
 				now["go_memstats_alloc_bytes"] > was["go_memstats_alloc_bytes"]+heap {

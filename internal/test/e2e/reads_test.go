@@ -70,7 +70,7 @@ func TestReadCounts(t *testing.T) {
 			warmUp(t, cl, values)
 			for _, level := range []client.Consistency{client.Session, client.Stale} {
 				var d client.Stats
-				await(t, "locations on the nearest replica are cached", func() error { // The nearest replica can change.
+				await(t, "locations on the nearest replica are cached", func() error { // Retry if the client switches replicas.
 					if d = steadyStats(t, cl, func() { checkValues(t, cl, values, client.WithConsistency(level)) }); d.CacheMisses > 0 {
 						return fmt.Errorf("%d cache misses", d.CacheMisses)
 					}
@@ -97,7 +97,8 @@ func TestSharedConfirmations(t *testing.T) {
 	for k := range values {
 		keys = append(keys, []byte(k))
 	}
-	// Sharing depends on goroutine scheduling and elections, so one good round is enough.
+	// How many gets share a confirmation depends on goroutine scheduling and elections, so repeat
+	// the measurement until one round meets the target.
 	await(t, "16 callers share confirmations", func() error {
 		d := statsDuring(cl, func() {
 			var wg sync.WaitGroup
@@ -234,7 +235,8 @@ func TestFollowerKill(t *testing.T) {
 	testutil.Slow(t)
 	for _, name := range []string{"shm", "tcp"} {
 		t.Run(name, func(t *testing.T) {
-			// An unrelated election also causes fallbacks, so one clean round is enough.
+			// A spontaneous election also makes gets fall back to gRPC, so repeat the experiment
+			// until one round has no fallbacks.
 			await(t, "all gets are one-sided", func() error {
 				before, after, worst, twoSided := followerKill(t, name, 400*time.Millisecond)
 				t.Logf("p99 %v before, %v after; slowest %v", before, after, worst)

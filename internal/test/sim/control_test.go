@@ -24,8 +24,9 @@ var (
 // checkTimeout bounds the linearizability check of one key.
 const checkTimeout = 5 * time.Second
 
-// rareVariants need an interleaving that the simulator does not reliably produce in a few hundred
-// seeds. They run only when -variant names them; "make chaos" checks them with jepsen --control.
+// rareVariants lists the deliberate bugs (see internal/chaos) that the simulator does not reliably
+// trigger within a few hundred seeds. They run only when -variant names them; "make chaos" checks
+// them with jepsen --control.
 var rareVariants = []string{"overwrite-reversed", "snapshot-unannounced"}
 
 // firstSeed holds the first seed to try for each variant that only a few seeds catch. DESIGN.md

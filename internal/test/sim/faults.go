@@ -427,7 +427,8 @@ func (s *sim) heal() {
 		s.settle()
 		s.ticks()
 		s.drain()
-		// A NIC advances by one event per time step, and a large value needs many more READs.
+		// A simulated NIC handles only one event each time the clock advances. Large values need
+		// many READs, so advance the clock several more times.
 		for i := 0; s.run.Large && i < 4; i++ {
 			s.advance(300*time.Microsecond + time.Duration(s.rnd.IntN(1000)))
 			s.settle()

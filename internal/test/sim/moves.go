@@ -140,9 +140,10 @@ func (s *sim) finishMoves() bool {
 	return over
 }
 
-// staleQuorum moves a shard off a partitioned voter and then deposes the leader n without its
-// knowledge. Two voters of the old configuration thus miss the new term, and they form a quorum for
-// a client that knows only that configuration.
+// staleQuorum tests a client that knows only an outdated configuration. It partitions one voter,
+// moves that voter's replica to another node, and then replaces the leader n without n noticing.
+// Both n and the partitioned voter still report the old term, and together they are a quorum of the
+// old configuration, so the client could wrongly confirm a stale read.
 func (s *sim) staleQuorum(n *node) {
 	shard := s.ledBy(n)
 	conf := n.boot.core.Configuration(uint32(shard))
@@ -214,10 +215,10 @@ func (s *sim) staleQuorum(n *node) {
 	}
 }
 
-// recreateReplica moves a shard repeatedly while one voter is unavailable, until the shard returns
-// to a node that it had left. The new, empty replica there has the ID of one that acknowledged
-// entries that the absent voter lacks. That voter then rejoins, and must not be elected with the
-// empty replica's vote.
+// recreateReplica checks that an empty replica cannot help to elect an outdated leader. While one
+// voter is unavailable, it moves the shard off another node and later back onto it. That node's new
+// replica is empty: it has forgotten the entries that it acknowledged earlier. The unavailable
+// voter, which lacks those entries, then rejoins and must not get the empty replica's vote.
 func (s *sim) recreateReplica(n *node) {
 	shard := s.ledBy(n)
 	conf, keys := n.boot.core.Configuration(uint32(shard)), s.keysOf(shard)

@@ -113,8 +113,9 @@ type item struct {
 }
 
 const (
-	// deadlineMargin is how long before its deadline the simulator fails an RPC. Simultaneous
-	// timers fire in random order, so the simulator preempts them one call at a time.
+	// deadlineMargin is how long before its deadline the simulator fails an RPC. If the deadlines
+	// were left to expire, simultaneous ones would fire in random order and the run would not
+	// replay.
 	deadlineMargin = time.Microsecond
 	// openTimeout bounds opening a stream. It is shorter than the client's own timeout.
 	openTimeout = connectTimeout - 5*time.Millisecond

@@ -336,8 +336,9 @@ func (s *sim) runUntil(until func() bool) bool {
 	return until()
 }
 
-// fastElection completes an election and a write between two ticks or two READs. Either the old
-// leader learns of neither, or the new leader is slow to apply entries.
+// fastElection elects a new leader for one of n's shards and completes a write while ticks and
+// READs stand still. At random, it either hides both events from n or makes the new leader slow to
+// apply entries.
 func (s *sim) fastElection(n *node) {
 	shard := s.ledBy(n)
 	to, _ := pick(s, s.nodes)
@@ -416,7 +417,7 @@ func (s *sim) hiddenElection() {
 	if !s.runUntil(func() bool { return to.term(shard) > term }) {
 		return
 	}
-	s.cutInbound(n) // n has already told the target to campaign
+	s.cutInbound(n) // the transfer is far enough along to finish without n
 	if !s.runUntil(func() bool { return s.leader(shard, n) == to }) || !s.write(to, key, 64) {
 		return
 	}

@@ -51,7 +51,7 @@ type Result struct {
 	Violations []string       // failures that the history does not show
 	Tail       []string       // last lines of the trace
 	Counts     map[string]int // number of events of each kind
-	Healed     int            // ticks needed to complete the recovery phase
+	Healed     int            // ticks that the cluster needed to recover after the faults ended
 }
 
 const (
@@ -130,8 +130,8 @@ type sim struct {
 // Run simulates a cluster. For a given binary, the result depends only on seed and opt, provided
 // that GOMAXPROCS is 1.
 func Run(t *testing.T, seed uint64, opt Options) *Result {
-	// Two collections empty all sync.Pools, which may hold channels from an earlier synctest
-	// bubble.
+	// A sync.Pool may hold channels from an earlier synctest bubble, which this run must not use.
+	// It takes two garbage collections to empty the pools.
 	runtime.GC()
 	runtime.GC()
 	defer debug.SetGCPercent(debug.SetGCPercent(-1))
@@ -398,7 +398,7 @@ func (s *sim) mayExpire(a *actor, op *history.Op) {
 	case history.OK:
 		e.removal = &history.Op{Kind: history.Drop, Expect: op.Version}
 	case history.Unknown:
-		e.removal = &history.Op{Kind: history.Del} // the version is unknown
+		e.removal = &history.Op{Kind: history.Del} // unconditional, since the put returned no version
 	default:
 		return
 	}
@@ -494,9 +494,10 @@ func (s *sim) idleInTurn() iter.Seq[*actor] {
 // so that they see partially written data.
 func (s *sim) onStore(b *boot, inRecord bool) {
 	if inRecord {
-		s.applying.Store(false) // publishing wakes handlers that need the node's locks
+		s.applying.Store(false) // stop calling linger: publishing wakes handlers that need the node's locks
 	}
-	// While a replica is being created or removed, the store may come from another goroutine.
+	// Only the simulator's goroutine may advance READs. While a replica is being created or
+	// removed, onStore may be called from another goroutine.
 	if b.placing.Load() || s.inStore || b.dead.Load() {
 		return
 	}
@@ -508,7 +509,8 @@ func (s *sim) onStore(b *boot, inRecord bool) {
 	}
 	for range s.rnd.IntN(3) {
 		i := s.rnd.IntN(len(s.clients))
-		// Skip a client that has received a completion, since its goroutines may be running.
+		// Skip a client whose NIC has already delivered a completion. Its goroutines may be
+		// running, and racing with them would make the run nondeterministic.
 		if f := s.clients[i].fabric; f.Notifications() == s.notifications[i] && f.Step() {
 			s.trace("READ of client %d between stores of node %d", s.clients[i].id, b.n.id)
 			s.count("READ between stores")
@@ -516,8 +518,8 @@ func (s *sim) onStore(b *boot, inRecord bool) {
 	}
 }
 
-// linger stalls a node between two stores while time passes and clients issue READs. No RPC handler
-// wakes meanwhile, so none can block on the locks that the node holds.
+// linger stalls a node between two writes to its exposed memory while time passes and clients issue
+// READs. No RPC handler runs meanwhile, so none can block on the locks that the node holds.
 func (s *sim) linger(b *boot) {
 	s.trace("node %d is slow between two stores", b.n.id)
 	s.count("lingered")

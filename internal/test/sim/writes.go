@@ -39,11 +39,12 @@ func (*writeStream) Trailer() metadata.MD         { return nil }
 func (*writeStream) CloseSend() error             { return nil }
 func (w *writeStream) Context() context.Context   { return w.ctx }
 
-// SendMsg runs on the actor's goroutine, because a client with one write in flight never queues it.
+// SendMsg sends one frame as a unary RPC. It may access the actor without locking: an actor has
+// only one write in flight, so the SDK sends it directly on the actor's goroutine.
 func (w *writeStream) SendMsg(m any) error {
 	frame := proto.Clone(m.(proto.Message)).(*kvdv1.WriteFrame)
-	// The frame's timeout is rounded up. The operation's context has the exact deadline, which the
-	// simulator must preempt; see deadlineMargin.
+	// Derive the context from the operation's, because the frame's timeout is rounded up. The
+	// simulator needs the exact deadline to fail the RPC just before it; see deadlineMargin.
 	ctx, cancel := context.WithTimeout(w.conn.actor.opCtx, time.Duration(frame.GetTimeoutMs())*time.Millisecond)
 	go func() {
 		defer cancel()

@@ -24,7 +24,7 @@ const errnoClosed = syscall.ESHUTDOWN
 type eventFD struct {
 	f      *os.File
 	rc     syscall.RawConn
-	closed atomic.Bool // set before closing f, because package os has no single error for this
+	closed atomic.Bool // lets wait recognize a close, which package os reports with varying errors
 }
 
 // wait calls try immediately, and again whenever the descriptor is readable, until it returns true.

@@ -2,8 +2,9 @@ package ibv
 
 import "fmt"
 
-// PostMessage posts a signaled, solicited SEND that carries only immediate data. The peer must have
-// called PostRecv. iWARP does not support it; use PostInline instead.
+// PostMessage posts a SEND that carries only the 32-bit value imm. It generates a local completion
+// and wakes a peer that has called ArmSolicited. The peer must have called PostRecv. iWARP does not
+// support it; use PostInline instead.
 func (q *QP) PostMessage(id uint64, imm uint32) error {
 	return callError(cPostMessage(q.handle(), id, imm), "ibv_post_send", "%s queue pair %d (SEND with immediate)", q.pd.ctx.name, q.num)
 }
@@ -11,7 +12,7 @@ func (q *QP) PostMessage(id uint64, imm uint32) error {
 // MaxInline is the maximum payload of PostInline, in bytes.
 const MaxInline = 8
 
-// PostInline posts a signaled, solicited SEND with a copy of payload. The peer must have called
+// PostInline is like PostMessage but sends a copy of payload. The peer must have called
 // PostRecvInto, or PostRecv if the payload is empty.
 func (q *QP) PostInline(id uint64, payload []byte) error {
 	if len(payload) > MaxInline {

@@ -301,8 +301,8 @@ type ReadWR struct {
 	Length     uint32 // bytes, at least 1
 	LKey       uint32
 	RKey       uint32
-	// Flags must include WRSignaled on the last request of a chain. Send queue slots are only freed
-	// by a later signaled completion.
+	// Flags must include WRSignaled on the last request of a chain. A request without it keeps its
+	// send queue slot until a later request that has it completes.
 	Flags uint32
 }
 
