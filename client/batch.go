@@ -45,7 +45,8 @@ type batchScheduler struct {
 }
 
 const (
-	// lockstepThreshold is the number of pending requests above which queues start together.
+	// lockstepThreshold is the number of pending requests above which the batchScheduler starts the
+	// batches of all queues together.
 	lockstepThreshold = 8
 	// mergeGap is the longest run of unneeded records that one READ may span. Reading 4 KiB more is
 	// cheaper than posting another READ.
@@ -56,7 +57,7 @@ const (
 const (
 	requestIdle      uint32 = iota
 	requestWaiting          // queued or in flight
-	requestWatched          // in flight, and its get must finish the batch
+	requestWatched          // in flight; its get must call readBatch.finish
 	requestDone             // rec and err are set
 	requestAbandoned        // no longer needed, but still owned by the queue or batch
 )
@@ -402,7 +403,8 @@ func (b *readBatch) finish() {
 			req.rec = b.record(req.slot)
 			b.observe(req, posted)
 		}
-		// The watcher is the current goroutine and needs no signal.
+		// Wake the request's get, unless it is the batch's watcher (requestWatched). That get is
+		// running this code and needs no signal.
 		if req.state.Swap(requestDone) == requestWaiting {
 			req.g.signal()
 		}

@@ -49,8 +49,8 @@ func (c *Client) lookup(ctx context.Context, key []byte, opts []ReadOption) (Val
 	return v, nil, err
 }
 
-// lookupAgain is lookup for a key whose previous value has lost a chunk. It reads from the leader,
-// because a stale replica could keep returning the old manifest.
+// lookupAgain repeats the lookup of a key after a chunk of its value old was found missing. It
+// reads from the leader, because a stale replica could keep returning the old manifest.
 func (c *Client) lookupAgain(ctx context.Context, old *chunked) (Value, *chunked, error) {
 	v, large, err := c.lookup(ctx, old.key, []ReadOption{WithConsistency(Linearizable)})
 	if large != nil && large.version == old.version {
@@ -158,7 +158,8 @@ func (c *Client) borrow(ctx context.Context, key []byte, consistency Consistency
 	if ctx.Err() != nil {
 		return chunk{}, c.abortError(ctx, "get", "reading chunks", nil)
 	}
-	// An unlimited lag accepts every replica but sends gRPC fallbacks to the leader first.
+	// The maximum lag bound excludes no replica. It is set for its side effect: a read with a lag
+	// bound tries the leader first if it falls back to gRPC.
 	r := readCall{c: c, ctx: ctx, key: key, consistency: consistency, lag: lagBound{math.MaxUint64, true}, borrow: true}
 	r.g = c.acquire(key)
 	v, err := r.get()
@@ -170,7 +171,9 @@ func (c *Client) borrow(ctx context.Context, key []byte, consistency Consistency
 		return chunk{}, err
 	}
 	if r.g.n > 0 {
-		// A confirmed read may still be watching a batch, which would block other gets until release.
+		// The read used the read queues, so it may still be responsible for finishing a batch that
+		// other gets wait for. Copy the data so that r.g, and with it that batch, can be released
+		// now.
 		defer r.g.release()
 		return chunk{data: bytes.Clone(v.Data)}, nil
 	}

@@ -66,7 +66,8 @@ func TestCollectedChunkNeverMixesVersions(t *testing.T) {
 		require.ErrorIs(t, err, ErrChanged)
 		require.Equal(t, "ol", streamed.String())
 
-		// Get has returned nothing yet, so it starts over.
+		// Unlike a Reader, Get has not passed any old bytes to its caller when it finds a chunk
+		// missing, so it can start over with the new value.
 		f.want(t, theKey, "newer", WithConsistency(Stale))
 		f.put(theKey, "x")
 		f.want(t, theKey, "x", WithConsistency(Stale))

@@ -96,7 +96,7 @@ func (c *Client) dialFirst(ctx context.Context) error {
 // dialRound tries each endpoint once, with staggered starts. It returns the first session that
 // opens or, if none does, each endpoint's error.
 func (c *Client) dialRound(ctx context.Context, timeout time.Duration) (*session, []error) {
-	if len(c.cfg.Endpoints) > 1 { // with a single endpoint, the first session binds the pool
+	if len(c.cfg.Endpoints) > 1 { // a single endpoint needs no check that the cluster IDs agree
 		if failures := c.pool.Discover(ctx); failures != nil {
 			return nil, failures
 		}

@@ -75,7 +75,7 @@ func (r *readCall) overGRPC(why reason) (Value, error) {
 func (r *readCall) refreshStaleRoute(from *node) {
 	switch r.why {
 	case reasonForced, reasonTwoSided:
-		return // gRPC would be used for any leader
+		return // one-sided reads are disabled, so a new route would not help
 	}
 	rt := r.g.sh.route.Load()
 	if rt == nil || r.consistency != Linearizable || r.why == reasonQuorumSize || from.id != rt.leader.nodeID {
@@ -90,7 +90,8 @@ func (r *readCall) callReplicas(req *kvdv1.GetRequest, rpc rpcFunc) error {
 	for round := 0; ; round++ {
 		// Recompute the required index each round, since concurrent calls may raise it.
 		if req.Consistency = kvdv1.Consistency_CONSISTENCY_STALE; r.consistency == Session || r.lag.set {
-			// A lag bound is also expressed as a minimum applied index.
+			// The server has no lag option, so a read with WithMaxLag is also sent as a Session
+			// read with a minimum applied index.
 			req.Consistency, req.MinApplied = kvdv1.Consistency_CONSISTENCY_SESSION, r.minApplied()
 		}
 		for _, n := range r.replicaNodes() {

@@ -19,7 +19,7 @@ type getState struct {
 	hash layout.KeyHash
 	key  []byte // the caller's memory; batches must not access it
 
-	refs  atomic.Int32 // one for the call, each submitted request and an abandoned direct batch
+	refs  atomic.Int32 // one each for the call, a submitted request and an abandoned batch
 	wake  chan struct{}
 	timer *time.Timer
 
@@ -30,7 +30,7 @@ type getState struct {
 	reads  [1]rdma.Read
 	bytes  int  // bytes requested by direct
 	posted bool // direct was abandoned while in flight
-	toSink bool // direct writes to sink
+	toSink bool // the READ in direct writes to the caller's Buffer
 	bucket [layout.BucketSize]byte
 	record [layout.RecordSize]byte
 	query  []byte

@@ -65,8 +65,8 @@ func (l *leaderCall) run(ctx context.Context, f rpcFunc) error {
 	}
 }
 
-// permanent reports whether a call should stop retrying. A foreign node at one member's address is
-// not fatal while other members are connected.
+// permanent reports whether a call should stop retrying. If a node of another cluster has taken
+// over one member's address, the call continues as long as other members are connected.
 func (c *Client) permanent(err error) bool {
 	if errors.Is(err, ErrWrongCluster) {
 		return len(c.liveSessions()) == 0
@@ -115,10 +115,12 @@ func (n *node) tryWithTimeout(ctx context.Context, limit time.Duration, f rpcFun
 	case err == nil:
 		n.markResponsive()
 	case took >= limit*9/10:
-		// The server also enforces the timeout and may do so slightly before the client.
+		// Treat a failure just before the limit as a timeout, because the server enforces the same
+		// deadline and may reach it first.
 		n.unresponsive.Store(true)
 	case deadlineReached(ctx, took) && took >= attemptTimeout:
-		// One missed deadline may be a slow disk. Only sustained silence suggests a hung node.
+		// The caller's own deadline expired. A slow disk can cause that once, so mark the node
+		// unresponsive only if calls keep timing out for unresponsiveAfter.
 		now := n.c.steady.Nanos()
 		n.silentSince.CompareAndSwap(0, now-int64(took))
 		if since := n.silentSince.Load(); since != 0 && now-since >= int64(unresponsiveAfter) {
@@ -179,8 +181,8 @@ func (c *Client) leaderNode(sh *shard, tries int) *node {
 			}
 		}
 	}
-	// No known leader is usable. Prefer responsive nodes, which can redirect the call sooner than
-	// an unresponsive one times out.
+	// No known leader is usable, so try another node, which can redirect the call. Prefer
+	// responsive nodes to avoid waiting for a timeout.
 	all := c.sortedNodes()
 	for i := range all {
 		if n := all[(tries+i)%len(all)]; n.live() != nil && !n.unresponsive.Load() {

@@ -137,7 +137,8 @@ func (n *node) countFallbacks(s, before *session) {
 		known := before != nil && slices.ContainsFunc(before.skipped, func(o skippedTransport) bool {
 			return o.transport == p.transport && o.why == p.why
 		})
-		// A transport that the node does not serve counts only if it was requested explicitly.
+		// Skipping a transport that the node does not offer counts as a fallback only if
+		// Config.Transport requested it explicitly.
 		missed := p.why.fallback() || p.why == pathNotServed && n.c.cfg.Transport != TransportAuto
 		if missed && !known {
 			n.c.count.paths[p.transport+1][p.why].Add(1)

@@ -49,7 +49,7 @@ func (p *packer) get(ctx context.Context, c *Client, key []byte, opts []ReadOpti
 		if len(r.Value.Data) == 0 || &r.Value.Data[0] == &p.region[r.Offset] {
 			return r
 		}
-		v = r.Value // replaced during the read by a value that outgrew the reservation
+		v = r.Value // the key was overwritten with a larger value, so reserve space again
 	}
 	return p.fill(len(v.Data), func(dst []byte) (Value, error) {
 		v.Data = dst[:copy(dst, v.Data)]

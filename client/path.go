@@ -99,10 +99,12 @@ const (
 	// retryPathMin and retryPathMax bound the backoff for a failed transport.
 	retryPathMin = 100 * time.Millisecond
 	retryPathMax = 30 * time.Second
-	// stableAfter is how long a connection must last to reset the backoff. Resetting it sooner
-	// would cause constant churn on a node that revokes connections at its queue pair limit.
+	// stableAfter is how long a connection must last to reset the backoff. A node at its queue pair
+	// limit revokes connections that it has accepted. If connecting were enough to reset the
+	// backoff, clients would reconnect to such a node constantly.
 	stableAfter = 30 * time.Second
-	// retryOnlyPath caps the backoff when a transient failure leaves only gRPC.
+	// retryOnlyPath is the maximum backoff when a working transport has failed and no other
+	// one-sided transport is available, so that reads return from gRPC quickly.
 	retryOnlyPath = time.Second
 )
 

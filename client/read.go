@@ -430,8 +430,9 @@ func (r *readCall) attemptBuckets(rt *route, info *replicaInfo) verdict {
 		if why := f.absence(); why != reasonNone {
 			return r.fail(why)
 		}
-		// To prove absence, the records must be read after the last bucket. Confirmations of
-		// earlier candidates do not count.
+		// To prove that the key is absent, the control records must be read after the last bucket.
+		// Any records that were read with an earlier candidate object are too old, so read them
+		// again.
 		r.g.begin(rt, layout.Place{}, nil)
 		if why := r.confirm(rt, info.tableGen); why != reasonNone {
 			return r.fail(why)

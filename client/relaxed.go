@@ -7,8 +7,9 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// addressTTL is how long after reading a replica's layout generation its addresses may be used
-// unconfirmed. It must be well below the servers' memory reuse delay (10 s).
+// addressTTL is how long a read may use a replica's cached addresses without rereading the layout
+// generation in its control record. It must be well below the servers' memory reuse delay (10 s),
+// after which an outdated address may point to unrelated data.
 const addressTTL = 2 * time.Second
 
 // relaxed serves a Session or Stale read from the nearest sufficiently up-to-date replica. ok is
@@ -26,8 +27,9 @@ func (r *readCall) relaxed() (v Value, err error, ok bool) {
 			}
 			result := r.attemptAt(s, need)
 			if result == failed && r.why == reasonRegion && r.borrow {
-				// The region has just been loaded. A stream of chunks enters new regions constantly
-				// and should stay on the nearest replica.
+				// The attempt failed on an unknown memory region, which it has now loaded. That is
+				// common when reading the chunks of a large value, so retry this replica instead of
+				// moving to a more distant one.
 				result = r.attemptAt(s, need)
 			}
 			switch result {
@@ -66,13 +68,16 @@ func (r *readCall) minApplied() uint64 {
 	return newest - min(newest, r.lag.entries)
 }
 
-// caughtUp reports whether the node is known to have applied minApplied. Even the leader needs this
-// check, because the session may have seen an entry on a follower that published it first.
+// caughtUp reports whether the node behind s is recent enough to serve this read, that is, known to
+// have applied the log up to minApplied. Even the leader can fail this check: a follower may apply
+// an entry before the leader does, and this Client may already have read that entry from the
+// follower. Linearizable reads always pass, because a quorum confirms them instead.
 func (r *readCall) caughtUp(s *session) bool {
 	return r.consistency == Linearizable || s.replicas[r.g.sh.id].applied.Load() >= r.minApplied()
 }
 
-// attemptAt performs one unconfirmed read from a replica.
+// attemptAt tries once to read from the replica behind s, without confirming leadership with a
+// quorum. It fails unless the replica has applied the log up to index need.
 func (r *readCall) attemptAt(s *session, need uint64) verdict {
 	p := &s.replicas[r.g.sh.id]
 	if p.applied.Load() < need || !r.trusted(p) {
@@ -116,13 +121,15 @@ func (r *readCall) attemptCached(s *session, p *replica, gen uint64) (verdict, b
 	if why := g.readOne(r.ctx, s, loc.Place, buf, timeoutFor(len(buf))); why != reasonNone {
 		return r.fail(why), true
 	}
-	// Check again after the READ, in case this process was paused.
+	// Check that the address is still trusted. If this process was paused before the READ, the
+	// server may have reused the memory.
 	if r.trusted(p) && p.gen.Load() == gen {
 		switch r.validate(buf, loc.Place, loc.Version) {
 		case live:
 			return present, true
 		case expired:
-			// Expiry does not prove absence here, since the value may have been replaced.
+			// An expired object does not prove that the key is absent, because the key may have a
+			// newer value.
 			return r.fail(reasonMoved), true
 		}
 	}

@@ -86,7 +86,8 @@ func (info *replicaInfo) route(s *session) *route {
 	return r
 }
 
-// reroute updates the routes that use a replaced session, sparing reads a failed attempt.
+// reroute updates the routes that still use the replaced session old. Otherwise the next read on
+// each route would have to fail once to discover the change.
 func (c *Client) reroute(old *session) {
 	k := c.cluster()
 	for i := range k.shard {
@@ -313,7 +314,8 @@ func (c *Client) nearest(sh *shard, now time.Time) []*session {
 		if d := cmp.Compare(a.distance(), b.distance()); d != 0 {
 			return d
 		}
-		// Prefer the leader on ties, since write responses fill the cache with its locations.
+		// Prefer the leader on ties. Write responses report where the value is in the leader's
+		// memory, so those locations are the most likely to be cached.
 		if leader != nil && leader.leader == a {
 			return -1
 		}

@@ -150,7 +150,8 @@ func (c *Client) openSession(
 	err = c.adoptCluster(st.opened)
 	if id := st.opened.GetNodeId(); err == nil && want != 0 && id != want {
 		st.stop()
-		// Use this node's member list anyway: every previously known node may have been replaced.
+		// A different member now has this address. Apply its member list before failing: if all
+		// known nodes have been replaced, this is the only way to find the new ones.
 		c.applyMembers(st.opened.GetMembers(), st.opened.GetMembersVersion())
 		return nil, fmt.Errorf("%w: %s now belongs to node %d, expected node %d", ErrUnavailable, addr, id, want)
 	}
@@ -224,8 +225,9 @@ func closedByNode(e *kvdv1.SessionClosing) error {
 	return fmt.Errorf("%w: node closed the session: %s", ErrUnavailable, e.GetReason())
 }
 
-// prepare connects using one of the first limit transports and fetches the routes. If the fetch
-// fails, the node is at fault, so any transport failures just recorded are undone.
+// prepare connects using one of Client.transports[:limit] and fetches the routes over gRPC. If that
+// fetch fails, the node itself is at fault rather than a transport, so prepare undoes the transport
+// failures that it has just recorded.
 func (s *session) prepare(ctx context.Context, limit int) error {
 	s.connect(ctx, limit)
 	err := s.fetchRoutes(ctx, nil)

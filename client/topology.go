@@ -49,8 +49,9 @@ func (c *Client) applyTopology(first *session, t *kvdv1.Topology) {
 	if t.GetMembersVersion() == 0 {
 		return
 	}
-	// Defer the member list until the session is published. Otherwise its node would look new and
-	// get a second session, leaking this one.
+	// Apply the member list only after this session is published. Until then, the Client may not
+	// know the session's node, so the list would make it open a second session to that node and
+	// leak this one.
 	first.stream.pendingMembers.Store(t)
 	if first.published.Load() {
 		c.applyPendingMembers(first.stream)
@@ -109,7 +110,8 @@ func (c *Client) applyMembers(members []*kvdv1.Member, version uint64) {
 		}
 		c.removeNonMembers(members)
 	case m.version != 0:
-		// Node IDs only increase, so an unknown ID up to m.newest belongs to a removed node.
+		// This list may be outdated, so do not let it restore removed nodes. Node IDs only
+		// increase, so an unknown ID up to m.newest must belong to one.
 		members = slices.DeleteFunc(slices.Clone(members), func(x *kvdv1.Member) bool {
 			return x.GetNodeId() <= m.newest && (*c.nodes.Load())[x.GetNodeId()] == nil
 		})

@@ -241,7 +241,8 @@ func (c *Client) nextTicket(ctx context.Context, sh *shard, op string) (writer.T
 		case <-ctx.Done():
 			return writer.Ticket{}, c.abortError(ctx, op, fmt.Sprintf("registering a writer in shard %d", sh.id), nil)
 		case r := <-result:
-			// If the shared registration timed out before this caller's deadline, try again.
+			// Concurrent writes share one registration, which has its own deadline. If it timed out
+			// but this caller has time left, try again.
 			end, bounded := ctx.Deadline()
 			late := errors.Is(r.Err, context.DeadlineExceeded) && (!bounded || time.Until(end) > 0)
 			if r.Err != nil && !late {

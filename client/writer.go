@@ -86,7 +86,8 @@ func (c *Client) callForUpload(ctx context.Context, key []byte, rpc upload.RPC) 
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()
 	_, sh := c.cluster().hashKey(key)
-	// Requests queue behind a window of chunks, so start with a longer timeout per attempt.
+	// A request may have to wait behind the upload's other chunks. Starting with timeouts set to 1
+	// doubles the timeout of the first attempt.
 	call := leaderCall{c: c, sh: sh, op: "put", timeouts: 1}
 	run := func() error {
 		return call.run(ctx, func(ctx context.Context, _ *node, r *conn.Remote) error { return rpc(ctx, r) })

@@ -253,7 +253,8 @@ func (g *Group) changeConf(index uint64, cc *raftpb.ConfChangeV2, conf *raftpb.C
 func (g *Group) finishApplyLocked(p *pass, b *appliedBatch) {
 	c := &g.mu.core
 	g.applied.Store(max(g.applied.Load(), b.index))
-	// Entry terms never decrease, so checking the last entry is enough.
+	// A leader starts serving reads once it has applied an entry from its own term. Terms never
+	// decrease along the log, so checking the batch's last entry is enough.
 	if c.leadTerm != 0 && b.term == c.leadTerm && c.serving != c.leadTerm {
 		c.serving = c.leadTerm
 		g.sm.SetServing(c.leadTerm)
@@ -312,7 +313,7 @@ func (g *Group) installSnapshot(w *logWork) {
 	g.applied.Store(st.Index)
 	g.config.Store(&config{st.ConfigID, st.Conf, g.h.cfg.Clock.Now()})
 	g.h.count.snapsInstalled.Add(1)
-	w.snap.Data = nil // the responses still reference the snapshot, which may be large
+	w.snap.Data = nil // free the data now; queued responses keep w.snap itself alive
 	w.installed = true
 	g.h.writer.queue(w)
 	g.h.writer.wakeUp(false)

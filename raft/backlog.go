@@ -14,8 +14,8 @@ import (
 const smallAppendBytes = 4 << 10
 
 // backlog counts the bytes of the entries that all groups have queued for processing, writing or
-// applying. The per-group limits cannot bound it, because each admits at least one entry of any
-// size.
+// applying. The per-group limits are not enough to bound this total, because every group accepts at
+// least one entry, however large.
 type backlog struct {
 	limit int64 // 0 means unlimited
 	bytes atomic.Int64
@@ -44,7 +44,7 @@ func dataBytes(entries []*raftpb.Entry) (n int64) {
 	return n
 }
 
-// loadedShare is the fraction of the backlog limit that applies to backlog.loaded.
+// loadedShare limits backlog.loaded to 1/loadedShare of the backlog limit.
 const loadedShare = 4
 
 // throttledStorage limits the entries that leaders load for lagging followers. The core loads a
@@ -60,7 +60,8 @@ type throttledStorage struct {
 
 func (s throttledStorage) Entries(lo, hi, maxBytes uint64) ([]*raftpb.Entry, error) {
 	g, b := s.g, &s.g.h.backlog
-	// Reads for applying and for campaigning must not come back empty.
+	// Throttle only a leader's reads for its followers. The core also reads entries to apply them
+	// (while building a Ready) and before it campaigns, and those reads must return entries.
 	if b.limit == 0 || g.mu.core.inReady || g.core.BasicStatus().RaftState != etcdraft.StateLeader {
 		return s.coreStorage.Entries(lo, hi, maxBytes)
 	}
@@ -74,8 +75,10 @@ func (s throttledStorage) Entries(lo, hi, maxBytes uint64) ([]*raftpb.Entry, err
 	return entries, err
 }
 
-// repeatsProbeLocked reports whether the core is handling a heartbeat response from a follower that
-// it is probing. Each such response repeats the probe, which does not need entries.
+// repeatsProbeLocked reports whether the core is handling a heartbeat response from a follower in
+// StateProbe, whose log position it is still searching for. Each such response makes the core
+// repeat its last append. An empty append finds the position just as well, so no entries need to be
+// loaded.
 func (g *Group) repeatsProbeLocked() (probing bool) {
 	if from := g.mu.core.heartbeatFrom; from != 0 {
 		g.core.WithProgress(func(id uint64, _ etcdraft.ProgressType, pr tracker.Progress) {

@@ -42,7 +42,8 @@ func checkConfState(conf *raftpb.ConfState) error {
 	if err != nil {
 		return err
 	}
-	// The round trip catches errors such as a duplicate node.
+	// Convert the configuration back and compare it with the original. This catches errors such as
+	// a node that is listed twice.
 	got := c.Tracker.ConfState()
 	return got.Equivalent(conf)
 }
@@ -88,8 +89,9 @@ func (c *config) autoLeaves() bool {
 	return c.conf.GetAutoLeave() && len(c.conf.GetVotersOutgoing()) > 0
 }
 
-// leaveJointLocked retries leaving a joint configuration. The core drops its own proposal during a
-// leadership transfer and retries only on the next entry, which an idle group may never have.
+// leaveJointLocked proposes to leave a joint configuration. The core normally does this itself, but
+// it drops the proposal during a leadership transfer and retries only after applying another entry.
+// An idle group would therefore stay in the joint configuration.
 func (g *Group) leaveJointLocked() {
 	c := &g.mu.core
 	if g.config.Load().autoLeaves() && c.ticks%uint64(g.h.cfg.ElectionTicks) == 0 && g.applied.Load() == c.last {

@@ -158,10 +158,11 @@ func (g *Group) deferrableLocked(rd *etcdraft.Ready) []NodeID {
 // deferAppendLocked defers m. It returns false if the merged append would be too large.
 func (g *Group) deferAppendLocked(m *raftpb.Message) bool {
 	s, to := &g.mu.deferred, NodeID(m.GetTo())
-	g.h.commits.drop(to, g.id) // m carries the commit index
+	g.h.commits.drop(to, g.id) // m carries the commit index, so no notification is needed
 	switch old := s.appends[to]; {
 	case old == nil || !continues(old, m):
-		// If the core restarted from another index, the old append is obsolete.
+		// If m does not continue the deferred append, the core is resending from another index, so
+		// m replaces it.
 		if s.appends == nil {
 			s.appends = make(map[NodeID]*raftpb.Message)
 		}

@@ -37,9 +37,9 @@ type Group struct {
 	config   atomic.Pointer[config]
 	progress atomic.Pointer[[]FollowerProgress]
 
-	// quiesced is 0 while the group is awake. Otherwise it is 1 plus the count of peer starts
-	// (liveness.boots) at the group's last check, which lets it detect later restarts. The group
-	// quiesces and wakes under mu.
+	// quiesced is 0 while the group is awake. Otherwise it is 1 plus the value that liveness.boots
+	// had when the group last checked its peers. A higher liveness.boots then means that a peer has
+	// restarted since. The group quiesces and wakes under mu.
 	quiesced atomic.Uint64
 
 	trimIndex    atomic.Uint64 // see TrimLog

@@ -78,6 +78,7 @@ func needsReset(g GroupID, log LogStore, ls LogState, st AppliedState) (bool, er
 		return false, fmt.Errorf("raft: group %d: entry %d has term %d in the log and %d in the state: "+
 			"they belong to different replicas", g, st.Index, term, st.Term)
 	}
-	// A deposed leader's uncommitted entries may extend past the snapshot.
+	// If the terms differ, the log still holds a deposed leader's uncommitted entries, which the
+	// snapshot has superseded. The log must then be reset although it reaches the snapshot's index.
 	return term != st.Term, nil
 }

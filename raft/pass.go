@@ -117,8 +117,8 @@ func (p *pass) flush() {
 		p.h.applies.push(g)
 	}
 	p.applies = p.applies[:0]
-	// Go runs the most recently woken goroutine first. Waking the writer last starts the sync
-	// early, and the appliers run during it.
+	// Wake the log writer after the appliers, because Go runs the most recently woken goroutine
+	// first. The disk sync then starts early, and the appliers run while it is in progress.
 	if p.wakeWriter {
 		p.wakeWriter = false
 		p.h.writer.wakeUp(sent)

@@ -94,8 +94,9 @@ func (g *Group) wakeLocked() {
 		})
 		return
 	}
-	// Replay the ticks since the leader's last node heartbeat. Stop one short of an election
-	// timeout, because a message from the leader may be what woke the group.
+	// Advance the follower's election timer by the ticks since the leader's last node heartbeat.
+	// Stop one tick short of an election, because the group may have been woken by a message from
+	// the leader that is not processed yet.
 	for range min(g.h.live.silence(NodeID(c.lead)), uint64(g.h.cfg.ElectionTicks)-1) {
 		g.core.Tick()
 	}
@@ -156,13 +157,14 @@ func (g *Group) quiesceIfAgreedLocked() {
 		all = all && found
 	})
 	if all {
-		g.publishProgressLocked() // no tick will refresh it while quiesced
+		g.publishProgressLocked() // ticks, which normally publish it, stop now
 		g.quiesced.Store(q.boots + 1)
 	}
 }
 
-// markLocked returns the quiesce mark for an outgoing message, or 0. An agreeing follower quiesces
-// here, once the Ready with its response has updated coreState.
+// markLocked returns the value of GroupMessage.Quiesce for the outgoing message m. A follower that
+// accepts the leader's offer also quiesces here rather than on receipt, because coreState is up to
+// date only once the Ready with its response has been handled.
 func (g *Group) markLocked(m *raftpb.Message) uint64 {
 	q := &g.mu.quiesce
 	switch {

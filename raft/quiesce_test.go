@@ -574,7 +574,7 @@ func TestQuiescedLogIsTruncated(t *testing.T) {
 	require.True(t, n.group(0).Status().Quiesced)
 }
 
-// A follower does not quiesce on an invalid mark.
+// A follower stays awake if the leader's offer to quiesce (GroupMessage.Quiesce) is invalid.
 func TestQuiesceMarksAreChecked(t *testing.T) {
 	m := startIdle(t, 3, nil)
 	n := m.nodes[2]

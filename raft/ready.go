@@ -143,8 +143,9 @@ func (g *Group) stepMessageLocked(p *pass, gm GroupMessage) error {
 	return nil
 }
 
-// settleSnapshotLocked releases the snapshot in m if the core ignored it. The only sign of that is
-// its absence from the next Ready.
+// settleSnapshotLocked releases the snapshot in m if the core ignored it. The core does not report
+// that directly, so this function handles the pending Readys and checks whether one contained the
+// snapshot.
 func (g *Group) settleSnapshotLocked(p *pass, m *raftpb.Message) error {
 	g.mu.core.acceptedSnap = false
 	if err := g.drainLocked(p); err != nil {

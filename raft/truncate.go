@@ -12,8 +12,9 @@ import (
 // truncateEveryTicks is how often a group checks the size of its log.
 const truncateEveryTicks = 8
 
-// logSize estimates the size of log suffixes. It keeps one mark per run of at least markBytes.
-// Entries written before the process started are not counted.
+// logSize estimates how many bytes of the log follow a given index. It groups consecutive entries
+// into runs of at least markBytes and keeps one logMark per run. Entries written before the process
+// started are not counted.
 type logSize struct {
 	mu struct {
 		sync.Mutex
@@ -158,9 +159,9 @@ func (n *logPins) positions(followers []FollowerProgress) (all []uint64) {
 	return all
 }
 
-// TrimLog waives the retention limits up to index, so that the disk space of those entries can be
-// reclaimed. Entries that are not durably applied or that an active follower needs are still kept.
-// The log is truncated in the background.
+// TrimLog allows the log to be truncated up to index even if LogRetainEntries and LogRetainBytes
+// would keep those entries. Entries that are not durably applied or that an active follower needs
+// are still kept. The log is truncated in the background.
 func (g *Group) TrimLog(index uint64) { g.trimIndex.Store(index) }
 
 // considerTruncation schedules a truncation if the log exceeds the retention limits. Truncation

@@ -93,8 +93,8 @@ func TestTrimLog(t *testing.T) {
 	require.EqualValues(t, 60, g.truncationIndex(100, 1, 100, 0), "limited by the active follower")
 }
 
-// A pin ends when the transfer fails, the follower acknowledges the snapshot, or the follower is
-// removed.
+// The retention requested by KeepLog ends when the transfer fails, the follower acknowledges the
+// snapshot, or the follower is removed.
 func TestKeepLogEnds(t *testing.T) {
 	g := &Group{h: &Host{cfg: Config{LogRetainEntries: 10, LogRetainBytes: 1 << 40}}}
 	cut := func(followers ...FollowerProgress) uint64 {

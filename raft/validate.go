@@ -47,10 +47,10 @@ func (g *Group) checkMessageLocked(m *raftpb.Message) error {
 	return nil
 }
 
-// checkVoteLocked prevents an uninitialized replica from voting. An earlier replica on this node
-// may have acknowledged entries. With an empty log, this one could help a candidate with an
-// outdated configuration win without those entries. checkSnapshotLocked ensures that its first
-// snapshot contains them.
+// checkVoteLocked prevents a replica with an empty log from voting. An earlier replica on this node
+// may have acknowledged entries, and a candidate with an outdated configuration may still count the
+// node as a voter. An empty replica would vote for that candidate even if it lacked those entries.
+// Voting is safe after the first snapshot, which contains them; see checkSnapshotLocked.
 func (g *Group) checkVoteLocked(m *raftpb.Message) error {
 	if c := &g.mu.core; c.last > 0 || chaos.Broken(chaos.EmptyReplicaVotes) {
 		return nil
@@ -79,8 +79,9 @@ func checkAppend(m *raftpb.Message) error {
 	return nil
 }
 
-// checkHeartbeatLocked detects a lost log. A heartbeat's commit index never exceeds what the
-// follower acknowledged, so the entry must exist.
+// checkHeartbeatLocked returns ErrLogLost if a heartbeat's commit index is past the end of the
+// local log. A leader never sends a commit index above what the follower acknowledged, so this
+// replica must have lost entries.
 func (g *Group) checkHeartbeatLocked(m *raftpb.Message) error {
 	c := &g.mu.core
 	if m.GetTerm() < c.term || m.GetCommit() <= c.last {
@@ -123,7 +124,8 @@ func (g *Group) checkHeartbeatRespLocked(m *raftpb.Message) error {
 	if len(ctx) != 8 {
 		return fmt.Errorf("heartbeat response from node %d has a context of %d bytes, want 8", m.GetFrom(), len(ctx))
 	}
-	// The context is a read round number, which the core uses as a slice index.
+	// The context is the number of a ReadIndex round. The core uses it as a slice index, so it
+	// would panic on a round that was never started.
 	var n uint64
 	for i := range ctx {
 		n |= uint64(ctx[i]) << (8 * i)

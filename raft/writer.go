@@ -79,8 +79,9 @@ func (w *logWriter) queue(work *logWork) {
 	w.mu.Unlock()
 }
 
-// wakeUp wakes the writer. Set sent if messages were just passed to the transport: the writer then
-// yields first, so that its sync does not delay them and followers write in parallel.
+// wakeUp wakes the writer. If sent is true, messages were just passed to the transport, and the
+// writer yields the CPU before its next batch. The messages then leave before the local sync
+// starts, so followers write in parallel with this node.
 func (w *logWriter) wakeUp(sent bool) {
 	if sent {
 		w.yield.Store(true)
@@ -88,8 +89,8 @@ func (w *logWriter) wakeUp(sent bool) {
 	signal(w.wake)
 }
 
-// nearlyIdle reports whether at most one write is queued. Under load, yielding would delay the
-// writer too long.
+// nearlyIdle reports whether at most one write is queued. Only then may the writer yield the CPU
+// before a batch (see wakeUp); under load, it would wait too long to run again.
 func (w *logWriter) nearlyIdle() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -128,7 +128,8 @@ func (n *Node) openStorage(opts storageOptions) (err error) {
 		MemTableBytes: n.cfg.Memory.MemTable, LogCacheBytes: int64(n.cfg.Memory.LogCache()),
 		OnSync: n.metrics.onSync, KeepStagings: true,
 		MinPayloadBytes: opts.minPayloadBytes, SegmentBytes: opts.segmentBytes,
-		// A bulk load can use up the reserve between two periodic checks.
+		// Check free space whenever the value log grows, because a bulk load can fill the disk
+		// between two periodic checks.
 		OnPayloads:        n.checkDisk,
 		DisableWALPrefill: opts.disableWALPrefill, DiskSlowAfter: opts.diskSlowAfter, OnFatal: n.life.Fail,
 		OnDiskSlow: func(path string, took time.Duration) {
@@ -158,8 +159,9 @@ func (n *Node) openStorage(opts storageOptions) (err error) {
 	return nil
 }
 
-// groupShare returns one group's share of the Raft backlog, or 0 if that is unlimited. After a
-// restart, all groups read this much from their logs at once.
+// groupShare returns one group's share of the Raft backlog limit in bytes, or 0 if there is no
+// limit. The limit must be divided because, after a restart, all groups load entries from their
+// logs at the same time.
 func groupShare(backlog uint64, shards uint32) uint64 {
 	if backlog == 0 {
 		return 0

@@ -41,7 +41,9 @@ const (
 	MaxValueLimit = layout.MaxObjectSize - layout.HeaderSize - layout.MaxKeySize
 
 	defaultShards = 128
-	// minSnapshotRate keeps a snapshot from taking so long that the log is truncated past it.
+	// minSnapshotRate is the lowest valid Config.SnapshotRate, in bytes per second. A slower
+	// transfer could take so long that the log entries following the snapshot are truncated before
+	// it ends.
 	minSnapshotRate = 64 << 10
 )
 

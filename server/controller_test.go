@@ -265,7 +265,8 @@ func TestDeadNodeIsReplaced(t *testing.T) {
 	})
 }
 
-// The remaining nodes have restarted since node 3 died, so they have never seen it.
+// A dead node is replaced even if all other nodes have restarted since it died and so have no
+// record of when it was last seen.
 func TestNodeDeadBeforeRestartIsReplaced(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 2, withFastReplace)
@@ -324,7 +325,8 @@ func TestDecommissionWaitsForOnlyReplica(t *testing.T) {
 	})
 }
 
-// All three nodes that hold a shard are replaced at once, and miss polls during the move.
+// All three nodes that hold a shard are decommissioned at once. They must not be removed before the
+// shard has moved, even if they stop responding to the scheduler's polls.
 func TestDecommissionWaitsForAllReplicas(t *testing.T) {
 	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {

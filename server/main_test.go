@@ -41,8 +41,9 @@ var virtualNet *memnet.Network
 // clock.
 func virtual(t *testing.T, f func(t *testing.T)) {
 	t.Helper()
-	// Pebble keeps channels in sync.Pools, and a channel must not cross a bubble's boundary.
-	// Virtual tests therefore run alone, and the pools are emptied before and after.
+	// Pebble keeps channels in sync.Pools, and a channel cannot be shared between a synctest bubble
+	// and the code outside it. Virtual tests therefore run alone, and two garbage collections empty
+	// the pools before and after each.
 	t.Setenv("KVD_TEST_VIRTUAL", "1") // panics in a parallel test
 	switchTo := func(n *memnet.Network) {
 		virtualNet = n

@@ -276,8 +276,9 @@ func moveShard(t *testing.T, bytes int64) (sender, receiver peaks) {
 // stores only one copy of the snapshot. Use -snapshot.bytes to try a larger shard.
 func TestSnapshotSize(t *testing.T) {
 	testutil.Slow(t)
-	// A concurrent collector counts everything allocated during a cycle as live. Disabling it
-	// requires a new process.
+	// Concurrent garbage collection counts everything allocated during a cycle as live, which
+	// inflates the measured heap. It can be disabled only at startup, so rerun the test in a new
+	// process.
 	if !strings.Contains(os.Getenv("GODEBUG"), stopTheWorld) {
 		cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.v", "-test.run",
 			"^TestSnapshotSize$", "-snapshot.bytes", fmt.Sprint(*snapshotBytes))

@@ -218,7 +218,8 @@ func TestStatus(t *testing.T) {
 	})
 }
 
-// A foreign node at a member's address makes only that member unavailable.
+// If a node of another cluster takes over a member's address, Status reports an error for that
+// member only.
 func TestStatusMemberAddressReused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, id := range []string{"", "c"} {

@@ -18,15 +18,18 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// holdInterval is well below the lifetime of both a hold and an idle export.
+// holdInterval is how often an Export renews its hold, which keeps the cluster from deleting the
+// chunks of replaced values. It is much shorter than the time after which the server discards a
+// hold or an idle export.
 const holdInterval = 30 * time.Second
 
 func shardOf(c *kvdv1.BackupCluster, key []byte) uint32 {
 	return layout.HashKey(c.GetHashSeed(), key).Shard(c.GetShards())
 }
 
-// startHold keeps the snapshot's large values readable until Close. The grace period covers the
-// time since the snapshot was taken.
+// startHold keeps the snapshot's large values readable until Close. A value that was replaced
+// between the snapshot and this call is safe too, because the cluster keeps its chunks for a grace
+// period.
 func (e *Export) startHold(ctx context.Context) {
 	e.hold(ctx)
 	ctx, e.stopHold = context.WithCancel(context.WithoutCancel(ctx))

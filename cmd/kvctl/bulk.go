@@ -17,8 +17,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// The tasks of a job share windowBytes. Each is charged its size, within these bounds, so between 4
-// and 128 of them run at a time.
+// The running tasks of a job share a budget of windowBytes. A task counts as its size, but at least
+// minTaskBytes and at most maxTaskBytes, so the budget fits between 4 and 128 tasks.
 const (
 	windowBytes  = 32 << 20
 	minTaskBytes = 256 << 10

@@ -196,8 +196,8 @@ func (d *drainRun) awaitEmpty(parent context.Context, cmd *cobra.Command, a *adm
 				if bar == nil {
 					bar = progressbar.NewOptions(total+1, progressbar.OptionSetWriter(out), progressbar.OptionClearOnFinish())
 				}
-				// The bar has one extra step because it disappears when full, and the node may
-				// still have a role in the meta group.
+				// The bar disappears when it is full. It has one extra step so that it stays
+				// visible while an otherwise empty node still has a role in the meta group.
 				bar.Describe(fmt.Sprintf("node %d still has %s%s", d.node, left, problem))
 				_ = bar.Set(total - goal) // rendering errors are not fatal
 			} else if time.Since(lastPrint) >= progressInterval {
@@ -249,7 +249,8 @@ func (d *drainRun) poll(ctx context.Context, a *admin.Client) (left remaining, p
 	}
 	if quorumRisk := quorumWithout(list, d.node); quorumRisk != "" && d.finalState == 0 {
 		if d.leadersOnly && left.count() == 0 {
-			// A leaders-only drain keeps the node's vote, so waiting would not help.
+			// The meta group needs this node for a quorum. A leaders-only drain never moves the
+			// node's vote, so fail now instead of waiting.
 			return remaining{}, "", d.notSafe(quorumRisk)
 		}
 		if !d.leadersOnly {

@@ -134,7 +134,7 @@ func (l *loader) loadArchives(r io.Reader) error {
 	in := bufio.NewReader(r)
 	for {
 		err := l.loadArchive(tar.NewReader(untilTrailer{in}))
-		for b := byte(0); b == 0 && err == nil; { // skip the padding after the trailer
+		for b := byte(0); b == 0 && err == nil; { // skip the zero padding at the end of an archive
 			b, err = in.ReadByte()
 		}
 		switch {
@@ -246,8 +246,9 @@ func (l *loader) store(key string, r io.Reader, size int64) error {
 	return errDigest
 }
 
-// unlessEqual returns errUnchanged if r has the same contents as old, and otherwise a reader for all
-// of r's contents. Since r may be a pipe, the part that matched is read from old again.
+// unlessEqual returns errUnchanged if r has the same contents as old, and otherwise a reader for
+// all of r's contents. r may be a pipe that cannot be rewound, so that reader takes the prefix that
+// matched from old.
 func unlessEqual(r io.Reader, old *client.Reader, blockSize int) (io.Reader, error) {
 	block, stored := make([]byte, blockSize), make([]byte, blockSize)
 	for matched := int64(0); ; {

@@ -27,8 +27,8 @@ func (s *chaosSettings) define(fs *pflag.FlagSet) {
 
 // setup installs the fault-injecting file system and clock in cfg.
 func (s *chaosSettings) setup(cfg *server.Config) (stop func(), err error) {
-	// Package chaos enabled the bugs before flags were parsed, so a different value here would be
-	// logged but have no effect.
+	// Package chaos read the environment variable and enabled its deliberate bugs before flags were
+	// parsed. Reject a different flag value, which would be logged but have no effect.
 	if set := os.Getenv(chaos.EnvBreak); s.broken != set {
 		return nil, usageError{fmt.Errorf("--chaos-break %q: can only be set through %s, which is %q", s.broken, chaos.EnvBreak, set)}
 	}

@@ -415,8 +415,9 @@ func (s *startSettings) providers(secure *server.TLS) ([]rdma.Provider, error) {
 	return out, nil
 }
 
-// ownAddress returns this node's advertised IP address, or the zero Addr if it is unknown. The GID
-// with that address is the one most likely to be routable.
+// ownAddress returns this node's advertised IP address, or the zero Addr if it is unknown. An RDMA
+// port can have several addresses (GIDs), and the one that matches this IP address is the most
+// likely to be reachable.
 func (s *startSettings) ownAddress() netip.Addr {
 	candidates := []string{s.AdvertiseAddr}
 	for _, p := range s.peers {

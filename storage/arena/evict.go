@@ -7,8 +7,9 @@ import (
 )
 
 const (
-	// clockSteps limits the blocks that one put scans for a victim. Scanning clears reference bits,
-	// so a failed scan helps later puts succeed.
+	// clockSteps limits how many blocks one put scans for an object to evict. The scan clears each
+	// block's recently-used bit, so even an unsuccessful scan makes objects evictable for later
+	// puts.
 	clockSteps = 512
 	// widerClasses is how many larger size classes a large object may borrow a block from. This
 	// wastes at most 25% and is cheaper than draining slabs.

@@ -115,7 +115,7 @@ func (n *Namespace) reserve(pages int) uint64 {
 func (n *Namespace) allocRegion(id uint32, size uint64) (*rdma.Memory, error) {
 	mem, err := rdma.AllocMemory(fmt.Sprintf("%sns%d-region%d", n.a.cfg.Name, n.id, id), size, rdma.MemoryOptions{
 		Shareable: true,
-		HugePages: n.a.cfg.HugePages && size%hugePage == 0, // rounding up could exceed the limit
+		HugePages: n.a.cfg.HugePages && size%hugePage == 0, // otherwise rounding could exceed LimitBytes
 	})
 	if err != nil {
 		return nil, err

@@ -208,7 +208,8 @@ func (n *Namespace) tick(now time.Time, starved bool) {
 	n.freeRetiredLocked()
 	n.reclaimStepLocked(tickBudget)
 	if n.mu.emptyPages > n.mu.heldPages/8 && !now.Before(n.mu.reclaim.nextSweep) {
-		// Rate-limit this, because it invalidates every client's cached addresses.
+		// Retire empty slabs at most once per reuse delay, because doing so invalidates every
+		// client's cached addresses.
 		n.mu.reclaim.nextSweep = now.Add(n.a.cfg.ReuseDelay)
 		n.retireEmptyLocked(0)
 	}

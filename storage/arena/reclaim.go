@@ -178,9 +178,10 @@ func (n *Namespace) retireSlabsLocked(slabs []*slab) {
 	}
 }
 
-// balanceLocked reclaims pages for a class that has evicted its whole capacity while holding at
-// most half of the memory. Otherwise each class would keep forever the share it had when memory
-// filled up. It is rate-limited because it invalidates cached addresses.
+// balanceLocked reclaims pages from other size classes if p is short of memory: it has evicted as
+// many objects as it can hold, and it has at most half of the slab pages. Otherwise each class
+// would keep forever the share it had when memory filled up. Reclaiming is rate-limited because it
+// invalidates cached addresses.
 func (n *Namespace) balanceLocked(p *pool) {
 	if p.evicted < max(p.blocks, 64) {
 		return

@@ -32,12 +32,15 @@ func newControlTable(cfg Config) (*controlTable, error) {
 	return &controlTable{mem: mem, bytes: mem.Bytes(), slots: uint32(cfg.Slots), boot: cfg.BootID, onStore: cfg.OnStore}, nil
 }
 
-// NewRecord allocates and publishes a control record for a replica, or returns ErrNoSlot. The
-// identity words are stored last.
+// NewRecord allocates and publishes a control record for a replica, or returns ErrNoSlot. The words
+// that identify the replica are stored last.
 //
-// Slots are allocated sequentially, so open replicas in shard order. They are not reused until a
-// restart, so a cached slot always refers to the same replica. Clients track layout_gen per shard,
-// so it continues from the shard's earlier records, whose replicas must already be dropped.
+// Slots are allocated sequentially. Callers should open replicas in shard order, so that one READ
+// can fetch the records of adjacent shards. Slots are not reused until a restart, so a cached slot
+// always refers to the same replica.
+//
+// Clients remember the highest layout_gen of each shard, so the new record's layout_gen continues
+// from the shard's earlier records. The replicas of those records must already be dropped.
 func (a *Arena) NewRecord(shard, replica, term uint64) (*Record, error) {
 	slot := a.control.taken.Add(1) - 1
 	if slot >= a.control.slots {

@@ -24,7 +24,8 @@ func (s *Shard) findSlotLocked(t **table, h layout.KeyHash) (slotRef, bool) {
 		return r, true
 	}
 	s.growTableLocked(t)
-	// Retry even if growing failed: the attempt may have evicted from this chain.
+	// Search again even if the table did not grow. The attempt may have evicted an object from this
+	// chain, which frees a slot.
 	if r, ok := s.freeSlotLocked(*t, h); ok {
 		return r, true
 	}
@@ -118,9 +119,10 @@ func (s *Shard) growTableLocked(t **table) bool {
 	return false
 }
 
-// grownPages returns the size of the table that replaces t. Small steps waste little space, but
-// each one retires a table for the reuse delay, so the step grows with the insert rate. Jitter
-// keeps evenly loaded shards from growing at the same time.
+// grownPages returns the size in pages of the table that replaces t. Growing by a small factor
+// leaves few slots unused, but happens more often, and each old table occupies memory for the reuse
+// delay. The factor therefore increases with the insert rate. Jitter keeps evenly loaded shards
+// from growing at the same time.
 func (s *Shard) grownPages(t *table, visible bool) int {
 	const smallest, largest = 1.25, 2.0
 	factor := smallest

@@ -91,8 +91,9 @@ func (s *Shard) insertLocked(t **table, h layout.KeyHash, it Item) (block, layou
 	b.slab.hashes[b.i] = uint32(h.Hi >> 32)
 	n.encodeLocked(b, it)
 	slot := layout.MakeSlot(h.Fingerprint(), b.slab.class, b.place())
-	// Look up the key only now: other shards may have evicted it while the lock was released. They
-	// cannot insert it, so a miss stays valid.
+	// Look up the key only now, because a put in another shard may have evicted it while the lock
+	// was released. Only this shard's writer inserts the key, so if it is missing here, it stays
+	// missing even if the lock is released again.
 	if r, old, ok := (*t).find(n, h, it.Key); ok {
 		if old.touched() {
 			b.touch()

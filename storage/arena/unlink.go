@@ -51,8 +51,10 @@ func (s *Shard) unlinkLocked(t *table, r slotRef, reason layout.State, stillExis
 // linkLocked inserts a new key. It stores the slot, then the bucket's checksum, then the live
 // state.
 //
-// If the object became live first, a reader could read the old header while the key exists, and the
-// slot after the key is evicted. The checksum would match and wrongly prove the key absent.
+// The checksum must change before the object becomes live. Otherwise a reader could load the old
+// checksum while the key exists, and then load the slot after an eviction has emptied it again. The
+// old checksum would match the empty slot, and the reader would wrongly conclude that the key is
+// absent.
 func (s *Shard) linkLocked(t *table, r slotRef, slot layout.Slot, b block) {
 	s.setSlotLocked(t, r, slot)
 	t.entries++

@@ -99,7 +99,8 @@ func (b *Batch) Get(namespace uint32, key []byte) (Value, bool, error) {
 		v, err := b.g.e.load([]byte{}, raw, s)
 		return v, err == nil, err
 	}
-	// No hold is needed, because the write lock keeps the group's references alive.
+	// This read needs no vlog.Hold. The batch has the group's write lock, so the value cannot be
+	// replaced and its segment cannot be deleted.
 	s, found, err := b.g.e.getValue(raw, true)
 	if err != nil {
 		return Value{}, false, err
@@ -133,11 +134,13 @@ func (b *Batch) lookup(raw []byte) (knownValue, error) {
 }
 
 // SetSource names the log entry that the following writes come from. data must be a suffix of the
-// entry's data. A large value that occurs in it shares the entry's copy on disk, provided that
-// values are put in the order in which they occur.
+// entry's data. If Put finds a large value within data, it stores a pointer to the entry's bytes in
+// the value log instead of writing them again. This works only if values are put in the order in
+// which they occur in data.
 func (b *Batch) SetSource(index, term uint64, data []byte) { b.source = source{index, term, data} }
 
-// sharePayload returns a referenced pointer to data within the source entry, or zero.
+// sharePayload returns a pointer to where data is stored in the value log as part of the source
+// entry, and adds a reference to it. It returns a zero pointer if there is no such copy.
 func (b *Batch) sharePayload(data []byte) (vlog.Pointer, error) {
 	src := &b.source
 	at := bytes.Index(src.rest, data)
@@ -145,7 +148,7 @@ func (b *Batch) sharePayload(data []byte) (vlog.Pointer, error) {
 		return vlog.Pointer{}, nil
 	}
 	g := b.g.e.logGroup(b.g.id)
-	g.mu.RLock() // keeps the entry's reference alive
+	g.mu.RLock() // keeps a log truncation from releasing the entry's payload
 	defer g.mu.RUnlock()
 	i, ok := g.mu.payloads.search(src.index)
 	if !ok || g.mu.payloads[i].term != src.term {

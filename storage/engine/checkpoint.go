@@ -60,8 +60,8 @@ func (s *Staging) Checkpoint(note []byte) error {
 	b = append(make([]byte, sumLen), b...)
 	seal([]byte(checkpointFile), b)
 	path := f.PathJoin(s.dir, checkpointFile)
-	// If a crash keeps the checkpoint but loses a table's directory entry, Open discards the
-	// staging.
+	// A crash may preserve the checkpoint but lose the directory entry of a table that it lists.
+	// That is safe, because Open then discards the staged snapshot.
 	if err := fsutil.WriteFile(f, path, b); err != nil {
 		return pathError(path, err)
 	}
@@ -98,8 +98,8 @@ func (s *Staging) Suspend() error {
 	return s.closeFiles()
 }
 
-// RecoveredStagings returns the stagings recovered by Open; later calls return nil. The caller must
-// resume or abort each one.
+// RecoveredStagings returns the partially received snapshots that Open recovered; later calls
+// return nil. The caller must resume or abort each one.
 func (e *Engine) RecoveredStagings() []*Staging {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -130,7 +130,8 @@ func (e *Engine) findStagings() error {
 	}
 	for _, name := range names {
 		dir := e.fs.PathJoin(root, name)
-		// Do not reuse the number, even if this staging is deleted below.
+		// The directory's name ends in a sequence number. New stagings must get higher numbers,
+		// even if this one is deleted below.
 		_, after, _ := strings.Cut(name, "-")
 		if n, err := strconv.ParseUint(after, 10, 64); err == nil {
 			e.mu.nextStaging = max(e.mu.nextStaging, n)

@@ -18,8 +18,8 @@ import (
 )
 
 const (
-	// Compaction starts when garbage exceeds this fraction of the live data. It scans the state store
-	// and shortens Raft logs, which is not worthwhile for less.
+	// garbageTrigger is the ratio of garbage to live data at which compaction starts. Compaction
+	// scans the state store and truncates Raft logs, which costs too much to do for less garbage.
 	garbageTrigger = 0.25
 	// A segment is compacted if at most this fraction of it is live, so compaction normally copies
 	// no more than it frees.
@@ -27,8 +27,9 @@ const (
 	maxLiveLowDisk = 0.95
 	// passSegments limits the data copied by one Collect, in segments.
 	passSegments = 16
-	// flushSegments is the amount of applied payload, in segments, that forces a flush. Pointers
-	// alone would take too long to fill a memtable, and logs are truncated only after a flush.
+	// flushSegments forces a flush of the state store once this many segments' worth of large
+	// values has been applied. Raft logs can be truncated only after a flush, and Pebble would
+	// rarely flush by itself, because its memtable holds only small pointers to these values.
 	flushSegments = 4
 )
 
@@ -41,10 +42,10 @@ type collector struct {
 	reclaimed     atomic.Uint64
 
 	sync.Mutex // serializes Collect and guards the fields below
-	// stuck holds the references that remained after compacting a segment, because they are damaged
-	// or belong to a staging. The segment is retried when they change.
+	// stuck holds, by segment, the referenced bytes that compaction could not move because they are
+	// damaged or belong to a staged snapshot. The segment is skipped until that count changes.
 	stuck    vlog.Refs
-	selected map[uint64]bool // victims of the previous round
+	selected map[uint64]bool // segments chosen for compaction in the previous round
 }
 
 // CollectOptions configures Engine.Collect.
@@ -169,7 +170,8 @@ func (e *Engine) victims(lowDisk bool) ([]*segmentUse, error) {
 		}
 	}
 	if !lowDisk && (garbage < e.cfg.SegmentBytes/8 || float64(garbage) < garbageTrigger*float64(live)) {
-		// Finish the segments that an earlier round selected.
+		// There is too little garbage to start on new segments. Only finish those that an earlier
+		// round selected.
 		victims = slices.DeleteFunc(victims, func(u *segmentUse) bool { return !e.gc.selected[u.Number] })
 	}
 	e.gc.selected = map[uint64]bool{}
@@ -180,8 +182,9 @@ func (e *Engine) victims(lowDisk bool) ([]*segmentUse, error) {
 	return victims, nil
 }
 
-// compact removes the references to sparse segments. Log entries are truncated rather than copied.
-// Values are copied in a later round, once that is enough to free the segment.
+// compact removes the references to mostly unused segments, so that purge can delete them. It first
+// requests truncation of the Raft log entries in a segment. Once those are gone, usually in a later
+// round, it copies the remaining values to a new segment.
 func (e *Engine) compact(ctx context.Context, o CollectOptions) error {
 	victims, err := e.victims(o.LowDisk)
 	if err != nil || len(victims) == 0 {
@@ -249,7 +252,8 @@ func (e *Engine) relocate(ctx context.Context, sources map[uint64]bool) error {
 		buf   []byte
 	)
 	w := e.values.NewWriter()
-	// No hold is needed, because only Collect deletes segments.
+	// These reads need no vlog.Hold, because only Collect deletes segments and this code runs
+	// within it.
 	err := e.iterateAll(e.state, func(raw, b []byte) (err error) {
 		from := valuePointer(raw, b)
 		if !sources[from.Segment] {
@@ -303,11 +307,12 @@ func (e *Engine) swapPointer(m relocation) (swapped bool, err error) {
 	return err == nil, err
 }
 
-// shrinkStores reclaims the space of deleted inline values. Pebble does so only as new writes
-// arrive, and a node that is low on disk rejects those.
+// shrinkStores reclaims the space of deleted values that were stored in Pebble rather than in the
+// value log. Pebble compacts only as new writes arrive, so a node that rejects writes for lack of
+// space would never get that space back.
 func (e *Engine) shrinkStores(ctx context.Context, o CollectOptions) error {
 	if e.gc.logsTruncated.Swap(false) {
-		var retained uint64 // upper bound, because larger entries are in the value log
+		var retained uint64 // upper bound: the log store holds no entry above MinPayloadBytes
 		for _, g := range e.logGroups() {
 			g.mu.RLock()
 			retained += (g.mu.Last - g.mu.Truncated) * uint64(e.cfg.MinPayloadBytes)

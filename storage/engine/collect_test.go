@@ -134,8 +134,8 @@ func (r replica) requireExactRefs() {
 
 func payload(s string) string { return strings.Repeat(s, 1000) }
 
-// sparseReplica returns a replica whose first segment holds a and b among garbage and is ready to
-// be relocated by the next round.
+// sparseReplica returns a replica whose first segment holds the current values of the keys "a" and
+// "b" along with overwritten ones. The next Collect relocates the current values.
 func sparseReplica(t *testing.T, fs vfs.FS) replica {
 	r := openReplica(t, fs)
 	for _, key := range []string{"a", "b", "a", "b"} {
@@ -161,7 +161,8 @@ type crashModel struct {
 }
 
 func (m *crashModel) propose() (index uint64, command string) {
-	// Skewed keys leave long-lived values among garbage.
+	// Choose some keys rarely, so that their values stay live in segments that are otherwise
+	// garbage.
 	key := fmt.Sprint(m.rng.Intn(1 + m.rng.Intn(10)))
 	value := make([]byte, []int{0, 20, 99, 100, 700, 1500}[m.rng.Intn(6)])
 	m.rng.Read(value)
@@ -252,7 +253,8 @@ func TestValueLogCrashes(t *testing.T) {
 			defer mu.Unlock()
 			if acked := m.acked.Load(); rng.IntN(oneIn) == 0 {
 				fs := mem.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: 50 * rng.IntN(3), RNG: rng})
-				// MemFS undoes unsynced removals, but a real file system may persist them at once.
+				// A simulated crash restores files whose removal was not synced, but a real file
+				// system may not. Remove those segments from the image to test the worse case.
 				names, _ := fs.List("data/values")
 				for _, name := range names {
 					if _, err := mem.Stat("data/values/" + name); err != nil {

@@ -210,8 +210,9 @@ func (e *Engine) Close() error {
 	sealErr := e.appender.Seal()
 	var err error
 	if e.failed.Load() == nil {
-		// Flush the log too, although it is durable: Pebble treats corruption in the last WAL
-		// segment as the end of the log, but always detects it in a table.
+		// The log store is already durable, but flush it too so that later damage is detected.
+		// Pebble mistakes corruption in the last WAL segment for the end of the log, whereas it
+		// always reports corruption in a table.
 		err = errors.Join(sealErr, e.flushStore(e.state, "state"), e.flushStore(e.log, "log"))
 	}
 	return errors.Join(err, e.closeStores())
@@ -264,7 +265,8 @@ func (e *Engine) fail(err error) {
 	}
 	e.cfg.Logger.Error("engine: disk write failed; rejecting further writes", "dir", e.cfg.Dir, "err", err)
 	if e.cfg.OnFatal != nil {
-		// Pebble holds locks here, and OnFatal may call Close.
+		// Use a new goroutine, because Pebble may hold locks here and an OnFatal that calls Close
+		// would deadlock.
 		go e.cfg.OnFatal(err)
 	}
 }

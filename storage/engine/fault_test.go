@@ -136,8 +136,8 @@ func testLogWriteFails(t *testing.T, name string, match func(op errorfs.Op) bool
 	}
 	clone("immediately")
 	if name != "manifest" { // a flush cannot finish without the MANIFEST
-		// A flush starts a new segment. It must not reach the disk, because only the last segment
-		// may be incomplete.
+		// A flush makes Pebble start a new WAL segment. That segment must not be created on disk:
+		// the failed one is incomplete, which Pebble tolerates only in the last segment.
 		tables := &faults{match: kindOf(".sst", errorfs.OpCreate, errorfs.OpFileWrite)}
 		tables.on.Store(true)
 		f.next.Store(tables)

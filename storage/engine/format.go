@@ -63,7 +63,8 @@ func prepareDir(f vfs.FS, dir string) error {
 	if err := CheckFormat(f, dir); err != nil {
 		return err
 	}
-	// Older formats are a subset of this one, so upgrading only has to lock out older versions.
+	// Data in an older format is valid as it is. Upgrading only rewrites the format file, so that
+	// older versions refuse to open the directory.
 	if b, err := fsutil.ReadFile(f, f.PathJoin(dir, formatFile)); err == nil && string(b) == formatText {
 		return nil
 	}

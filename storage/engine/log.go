@@ -30,10 +30,13 @@ type logGroup struct {
 		loaded bool
 		LogState
 		tail tail
-		// payloads lists all entries that are in the value log. Each owns a reference.
+		// payloads lists the entries whose data is in the value log. Each holds a reference that
+		// keeps its segment from being deleted.
 		payloads entryPayloads
-		// Pebble exposes a batch before syncing it, while LogState is updated afterwards. In
-		// between, LogState may include entries that are already deleted.
+		// Pebble makes a batch visible before syncing it, but LogState is updated only after the
+		// sync. In between, LogState may list entries that are already deleted. A reader that
+		// misses an entry uses these two fields to distinguish that case from corruption; see
+		// changedSince.
 		removing chan struct{} // non-nil during a commit that deletes entries; closed after it
 		version  uint64        // incremented when LogState changes
 	}

@@ -243,7 +243,8 @@ func (b *LogBatch) Commit(sync bool) error {
 		return nil
 	}
 	began := time.Now()
-	// Even an unsynced batch can become durable at any time, so payloads are always synced first.
+	// Sync the payloads before committing pointers to them, even if sync is false. An unsynced
+	// batch can reach the disk at any time, and a crash must not leave a pointer without its data.
 	if b.appended != nil {
 		if err := b.e.checkAppend(b.e.appender.Sync()); err != nil {
 			return err

@@ -27,7 +27,8 @@ const (
 	reservedMemTables = 3
 	maxCompactions    = 2
 	stagingTableBytes = 64 << 20
-	// This matches Pebble's default for its own tables.
+	// stagingBytesPerSync is how often a staged table is synced while it is written. It matches
+	// Pebble's default for its own tables.
 	stagingBytesPerSync = 512 << 10
 )
 
@@ -39,8 +40,8 @@ func (e *Engine) logOptions(fs *walFS) *pebble.Options {
 	// WAL directory lets Dir be moved or copied.
 	o.WALDir = fs.dir
 	o.Unsafe.AllowMissingWALDirs = true
-	// Entries truncated before a flush never reach a table. A larger memtable catches more of them
-	// but costs memory and recovery time.
+	// Entries that are truncated while still in the memtable are never written to a table. A larger
+	// memtable saves more such writes but costs memory and recovery time.
 	o.MemTableSize = min(e.cfg.MemTableBytes/2, logMemTableBytes)
 	// Absorb bursts during a flush without stalling writes. Pebble also keeps this many WAL files,
 	// plus one, for recycling.
@@ -75,8 +76,9 @@ func (e *Engine) stateOptions(fs vfs.FS) *pebble.Options {
 		o.Levels[i].FilterPolicy = bloom.FilterPolicy(10)
 		o.Levels[i].FilterType = pebble.TableFilter
 	}
-	// Without a WAL, an ingestion queued behind memtables would be lost in a crash. Force it into
-	// the synced MANIFEST before Install returns.
+	// By default, Pebble may queue ingested tables in memory and rely on the WAL to recover them.
+	// The state store has no WAL, so disable this. Staging.Install then returns only after the
+	// tables are recorded in the synced MANIFEST.
 	o.Experimental.DisableIngestAsFlushable = func() bool { return true }
 	o.EnsureDefaults()
 	return o

@@ -21,7 +21,8 @@ func (g *Group) OpenSnapshot() (_ *Snapshot, err error) {
 		}
 	}()
 	lower, upper := groupBounds(g.id)
-	// Use an iterator: Staging.Install excises data even from open Pebble snapshots.
+	// Use an iterator rather than a Pebble snapshot. Staging.Install deletes the group's data in a
+	// way that affects open Pebble snapshots but not open iterators.
 	it, err := g.e.state.NewIter(&pebble.IterOptions{LowerBound: lower, UpperBound: upper})
 	if err != nil {
 		return nil, storeError("state", err)

@@ -17,7 +17,8 @@ const (
 	// takes about half a second.
 	zeroChunk = 128 << 10
 	zeroPause = 2 * time.Millisecond
-	// maxPrepared limits the segments prefilled per process. By then Pebble has enough to recycle.
+	// maxPrepared limits how many segments a process prefills. After that many, Pebble recycles old
+	// segments instead of creating new ones.
 	maxPrepared = 8
 	// A segment is prefilled only if minFreeSegments times its size is free.
 	minFreeSegments = 4
@@ -257,8 +258,8 @@ func (f *walFile) Write(p []byte) (int, error) {
 func (f *walFile) Sync() error     { return f.do(f.File.Sync) }
 func (f *walFile) SyncData() error { return f.do(f.File.SyncData) }
 
-// Preallocate does nothing: fallocated blocks are unwritten extents, whose first
-// write changes metadata just as growth does.
+// Preallocate does nothing, because fallocate would not make syncs faster. The first write to a
+// preallocated block updates file system metadata, just as extending the file does.
 func (f *walFile) Preallocate(int64, int64) error { return nil }
 
 // Close closes the underlying file even after a failure.

@@ -28,8 +28,9 @@ const (
 	// AnswerHeaderSize is the number of bytes before the object in an answer.
 	AnswerHeaderSize = 24
 
-	// These limit the cost of a query. Otherwise a forged table stored inside a value could make
-	// the server copy gigabytes.
+	// maxChainWalk and maxObjectReads limit the cost of a query. The client supplies the table's
+	// address, so it could otherwise store a forged table inside a value and make the server copy
+	// gigabytes.
 	maxChainWalk   = 64
 	maxObjectReads = 8
 )

@@ -38,10 +38,11 @@ func DecodePointer(b []byte) Pointer {
 	return Pointer{le.Uint64(b), le.Uint32(b[8:]), le.Uint32(b[12:]), le.Uint64(b[16:])}
 }
 
-// Refs is a set of references, as bytes by segment number. The zero value is empty.
+// Refs maps a segment number to the number of bytes referenced in that segment. The zero value is
+// empty.
 type Refs map[uint64]int64
 
-// Add counts p unless it is zero.
+// Add adds the bytes that p references. It ignores a zero pointer.
 func (r *Refs) Add(p Pointer) {
 	if p.IsZero() {
 		return

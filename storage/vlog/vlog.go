@@ -39,7 +39,7 @@ type Log struct {
 		sync.Mutex
 		segments map[uint64]*segment
 		newest   uint64 // highest segment number assigned
-		deaths   uint64 // number of segments that have died; orders deaths and holds
+		deaths   uint64 // logical clock that advances whenever a segment becomes unused
 		holds    map[*Hold]struct{}
 	}
 }
@@ -124,7 +124,8 @@ func (l *Log) Retain(refs Refs) error {
 	return nil
 }
 
-// Release drops references. New readers must no longer be able to find their pointers.
+// Release drops references. The caller must first remove the corresponding pointers from its
+// stores, so that no new reader can find them.
 func (l *Log) Release(refs Refs) {
 	if len(refs) == 0 {
 		return
@@ -149,7 +150,8 @@ type Hold struct {
 	deaths, newest uint64
 }
 
-// Hold protects every payload that is referenced now or later, until Release.
+// Hold keeps every payload that is referenced now or later from being deleted, until the returned
+// Hold is released.
 func (l *Log) Hold() *Hold {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -158,8 +160,8 @@ func (l *Log) Hold() *Hold {
 	return h
 }
 
-// Freeze excludes future segments from the hold. A long-lived reader calls it once its view is
-// fixed, which bounds the space that it retains.
+// Freeze stops the hold from protecting segments that are created later. A long-lived reader calls
+// it once it can no longer see new writes, to bound the disk space that it retains.
 func (h *Hold) Freeze() {
 	h.l.mu.Lock()
 	defer h.l.mu.Unlock()
@@ -205,8 +207,9 @@ func (l *Log) Purge(persist func() error) (freed int64, err error) {
 		return 0, err
 	}
 	if hasNewest {
-		// Open continues after the highest number on disk. An empty successor prevents reuse, which
-		// would let a stale pointer address new data.
+		// Create an empty segment before deleting the newest one. Open continues numbering from the
+		// highest segment on disk, so a restart would otherwise reuse the deleted number, and a
+		// stale pointer could address new data.
 		w := l.NewWriter()
 		if err := errors.Join(w.create(), w.Seal()); err != nil {
 			return 0, err

@@ -1,5 +1,5 @@
-// Package loccache caches the addresses of objects in server memory, which saves repeated gets an
-// index lookup.
+// Package loccache caches the addresses of objects in server memory, so that repeated gets of a key
+// can skip the index lookup.
 package loccache
 
 import (

@@ -145,7 +145,7 @@ func (u *Upload) flush() {
 }
 
 func (u *Upload) putChunk(index int64, data []byte) error {
-	// One failed chunk loses the whole upload, so retry for as long as the upload could survive.
+	// The whole upload fails if one chunk does, so keep retrying for the upload's full TTL.
 	ctx, cancel := context.WithTimeout(u.ctx, u.ttl)
 	defer cancel()
 	req := &kvdv1.PutChunkRequest{NamespaceId: u.target.NamespaceId, Id: u.target.Id, Index: index, Data: data}

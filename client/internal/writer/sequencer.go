@@ -40,8 +40,9 @@ func (w *Sequencer) Next() (t Ticket, ok bool) {
 	return t, true
 }
 
-// Stamp returns the stamp for one attempt. It acknowledges all writes before the oldest unreleased
-// ticket.
+// Stamp returns the deduplication fields to send with one attempt of t's write. They also
+// acknowledge all writes before the oldest unreleased ticket, so that the shard can discard their
+// results.
 func (w *Sequencer) Stamp(t Ticket) *kvdv1.WriterStamp {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -22,9 +22,9 @@ const (
 	// maxStreamWrites limits in-flight writes per stream; the rest are queued. It is half the
 	// server's limit because the server releases a write slightly later than the client does.
 	maxStreamWrites = 512
-	// maxDirectBytes limits the in-flight bytes up to which callers send frames themselves. gRPC
-	// buffers 64 KiB per stream before a send blocks, and a blocked send ignores the caller's
-	// context.
+	// maxDirectBytes is the number of bytes in flight above which callers queue their frames
+	// instead of sending them directly. A send blocks once gRPC has buffered 64 KiB for the stream,
+	// and a blocked caller could not react to its context.
 	maxDirectBytes = 60 << 10
 	// frameOverhead is an upper bound on a frame's size excluding its key and value.
 	frameOverhead = 128

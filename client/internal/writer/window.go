@@ -44,7 +44,7 @@ func (w *Window) Do(ctx context.Context, size int, write func() error) error {
 	case err != nil: // the latency of a failure says nothing about throughput
 	case time.Since(start) > targetLatency:
 		w.limit = max(w.limit-size/2, minWindowBytes)
-	case w.used > w.limit/2: // grow only while the limit is being tested
+	case w.used > w.limit/2: // raise the limit only if most of it is in use
 		w.limit = min(w.limit+size/2, maxWindowBytes)
 	}
 	w.used -= size

@@ -21,7 +21,8 @@ const (
 	requestOverhead = 1 << 10
 	retryDelay      = 50 * time.Millisecond
 
-	// After Shed, requests above shedMinBytes get a fraction of the byte limit for shedPeriod.
+	// For shedPeriod after a call to Shed, requests larger than shedMinBytes are checked against
+	// the byte limit divided by shedDivisor.
 	shedMinBytes = 4 << 10
 	shedDivisor  = 16
 	shedPeriod   = 250 * time.Millisecond
@@ -68,7 +69,8 @@ func exceeded(used, cost, limits Cost) string {
 type Account struct {
 	// TokenID is empty if the caller has no token. Only the node's limits apply then.
 	TokenID string
-	// Operator grants access to the reserve above the limits.
+	// Operator allows the caller to exceed the limits slightly, so that an overloaded node can
+	// still be administered.
 	Operator bool
 	// Exempt is set for peers. They bound their own traffic, which must get through under overload.
 	Exempt bool

@@ -31,7 +31,8 @@ type limitListener struct {
 func (l limitListener) Accept() (net.Conn, error) {
 	for {
 		c, err := l.Listener.Accept()
-		// The kernel allocates the lowest free descriptor, so all lower ones are in use.
+		// The kernel always allocates the lowest free descriptor, so the new descriptor's number is
+		// a lower bound on how many are in use.
 		if err != nil || descriptorOf(c) < l.limit {
 			return c, err
 		}

@@ -98,7 +98,8 @@ func rejectPlaintext(conn net.Conn) {
 	if _, err := conn.Write(frame(settings, 0, 0, nil)); err != nil {
 		return
 	}
-	// If no RPC arrives, GOAWAY marks stream 1 as processed to prevent a transparent retry.
+	// If no RPC arrives in time, stream is 1. The GOAWAY frame then reports the client's first RPC
+	// as processed, so that gRPC returns the error instead of silently retrying.
 	stream, called := awaitStream(conn)
 	var b []byte
 	if called {

@@ -86,8 +86,9 @@ func (c *Controller) Decommission(
 }
 
 func (c *Controller) changeState(ctx context.Context, change *kvdv1.NodeStateChange) error {
-	// Validation must see all earlier changes, or concurrent drains could leave too few nodes. The
-	// semaphore covers changes made by this leader, and the barrier those of its predecessors.
+	// Validation must see all earlier state changes, or concurrent drains could leave too few
+	// nodes. The semaphore waits for changes in flight on this leader. The read barrier below waits
+	// for those that previous leaders committed.
 	select {
 	case c.stateChange <- struct{}{}:
 		defer func() { <-c.stateChange }()

@@ -120,7 +120,8 @@ func (v *view) placementInput() placement.Cluster {
 	}
 	for _, s := range v.shards {
 		ps := placement.Shard{ID: s.number, Voters: s.target(), Bytes: s.bytes}
-		// A shard that has lost a quorum cannot complete its move.
+		// A shard that has lost its quorum cannot complete its move, so describe it by its current
+		// voters instead of its target.
 		for _, voters := range [][]uint64{s.config().GetVoters(), s.config().GetVotersOutgoing()} {
 			if s.reported != nil && len(voters) > 0 && !majority(voters, func(id uint64) bool { return alive[id] }) {
 				ps.Voters = voters
@@ -173,7 +174,8 @@ func (v *view) stalled(s *shard, target uint64) bool {
 		return false
 	}
 	if since, full := v.fullSince[target]; full {
-		// A learner gets a grace period, because its own snapshot may be what filled the disk.
+		// The target's disk is full. If the target is already a learner, wait before giving up,
+		// because this move's own snapshot may be what filled the disk.
 		return !slices.Contains(s.config().GetLearners(), target) || v.at.Sub(since) > replica.LearnerTimeout
 	}
 	return v.downFor(target) > replica.LearnerTimeout

@@ -72,7 +72,8 @@ func (c *Controller) scheduleOnce(ctx context.Context) (busy bool, err error) {
 			c.cfg.Logger.Warn("cannot satisfy replica placement", "problem", problem)
 		}
 	}
-	// An idle round skips the barrier so that the meta group can stay quiescent.
+	// If there is nothing to do, return before the read barrier, which would wake a quiesced meta
+	// group in every round.
 	if d.empty() && len(v.removable(c.metaStatus().Conf)) == 0 {
 		if busy = len(v.movingShards()) > 0; !busy {
 			c.rebalances.Add(-requests)

@@ -10,7 +10,8 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// maxDeleteReserve is enough space to log deletes and to flush them.
+// maxDeleteReserve caps the free space below which deletes are rejected. It is enough to write
+// deletes to the Raft log and flush them.
 const maxDeleteReserve = 32 << 20
 
 // DiskMonitor tracks free disk space so that a node can shed load before the disk fills up. Its
@@ -102,8 +103,8 @@ func (d *DiskMonitor) Available() uint64 {
 	return math.MaxUint64
 }
 
-// CanBorrow reports whether bytes can be written temporarily without causing deletes to be rejected.
-// It measures free space on every call.
+// CanBorrow reports whether the given number of bytes can be written temporarily while leaving
+// enough free space to accept deletes. It measures free space on every call.
 func (d *DiskMonitor) CanBorrow(bytes uint64) bool {
 	free, err := d.free()
 	return err == nil && free >= bytes && free-bytes >= d.deleteReserve()

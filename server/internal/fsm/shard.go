@@ -54,8 +54,9 @@ type Shard struct {
 	spaces  atomic.Pointer[map[uint32]*arena.Shard] // by namespace; copy-on-write
 	retired atomic.Bool
 
-	// lastWrite holds, for each stripe of the key space, the index of the latest change. It lets
-	// Readmit detect a stale value without reading the engine. Guarded by applyMu.
+	// lastWrite holds the log index of the latest change for each stripe, a set of keys that hash
+	// to the same element. It lets Readmit detect a stale value without reading the engine. Guarded
+	// by applyMu.
 	lastWrite [256]uint64
 }
 

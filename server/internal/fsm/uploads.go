@@ -17,7 +17,7 @@ import (
 const (
 	auxUpload = 'u' // ID -> UploadRecord
 	auxChunk  = 'c' // ID | namespace | index -> size of key and value
-	auxHold   = 'h' // nothing -> UploadRecord with only a deadline
+	auxHold   = 'h' // empty key -> UploadRecord with the deadline of a backup's hold
 
 	idLen       = len(layout.ValueID{})
 	chunkRefLen = idLen + 4 + 8
@@ -71,7 +71,8 @@ func checkUploadItem(it engine.Item) error {
 	return err
 }
 
-// uploadTarget is what an upload is bound to.
+// uploadTarget identifies the key that an upload will be stored under and the owner that may commit
+// it.
 type uploadTarget interface {
 	GetNamespaceId() uint32
 	GetKey() []byte
@@ -169,8 +170,10 @@ func SameContents(v engine.Value, op *kvdv1.PutOp) bool {
 	return x.Size == y.Size && x.Digest == y.Digest
 }
 
-// uploadDue reports whether a record should start its grace period or, if it has a deadline, be
-// deleted. Comparing versions detects every way in which a manifest can disappear.
+// uploadDue reports whether an upload's record is ready for its next step. A record without a
+// deadline belongs to a stored value. Its grace period starts once the key no longer has that
+// version, whether it was overwritten, deleted or removed on expiry. A record with a deadline is
+// deleted after that time, although a backup's hold delays this for committed uploads.
 func uploadDue(r stateReader, rec *kvdv1.UploadRecord, now int64) (bool, error) {
 	switch {
 	case rec.DeadlineUnixMs == 0:
@@ -222,7 +225,8 @@ func advanceUpload(b *engine.Batch, id []byte, now, graceMs int64) error {
 	return saveUpload(b, auxUpload, id, rec)
 }
 
-// HasUpload reports whether the shard has a record of the upload. A deleted record never returns.
+// HasUpload reports whether the shard has a record of the upload. A deleted record is never
+// recreated.
 func (s *Shard) HasUpload(id []byte) (bool, error) {
 	_, ok, err := s.Store.GetAux(auxUpload, id)
 	return ok, err

@@ -80,8 +80,9 @@ func (s *Server) checkHeaders(ctx context.Context, info *tap.Info) (context.Cont
 	}
 	p, err := s.authenticate(ctx, r)
 	if err != nil {
-		// gRPC retains the timer of an RPC rejected here until its deadline, so leave RPCs with a
-		// distant deadline to the interceptors.
+		// If an RPC is rejected here, gRPC keeps its deadline timer in memory until it fires. An
+		// attacker could accumulate such timers, so RPCs with a distant deadline are rejected
+		// later, by the interceptors.
 		if deadline, ok := ctx.Deadline(); !ok || time.Until(deadline) <= unauthenticatedTimeout {
 			s.recordAuthFailure(ctx, info.FullMethodName, err)
 			return ctx, err

@@ -132,7 +132,8 @@ func (w *writeStream) receive() (*kvdv1.WriteFrame, error) {
 		if err != nil || admitted {
 			return frame, err
 		}
-		// Sending the rejection from here applies backpressure to a client that reads no results.
+		// Send the rejection before receiving another frame. If the client is not reading results,
+		// Send blocks, and the node stops reading the client's writes.
 		err = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, 20*time.Millisecond,
 			"stream has reached its limit of %d writes in flight; wait for results", MaxStreamWrites)
 		w.srv.requests.WithLabelValues(kvdv1.KV_Write_FullMethodName, codes.ResourceExhausted.String()).Inc()

@@ -104,7 +104,8 @@ func (s *Service) importKey(ctx context.Context, op *kvdv1.PutOp, counts *kvdv1.
 	if err != nil {
 		return err
 	}
-	// No barrier is needed: the engine already contains the value that the write conflicted with.
+	// Compare the item with the existing value. This needs no read barrier, because this replica
+	// has just applied the rejected write, so its engine has the value that caused the conflict.
 	switch v, ok, err := r.Store.Get(op.GetNamespaceId(), op.GetKey()); {
 	case err != nil:
 		return rpcerr.FromEngine(err)

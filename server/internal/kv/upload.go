@@ -17,7 +17,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// holdTTL is how long a backup's hold lasts. It outlasts an idle export.
+// holdTTL is how long one call to HoldUploads keeps the chunks of replaced values. It is longer
+// than the timeout of an idle export.
 const holdTTL = 3 * time.Minute
 
 // BeginUpload opens an upload that only p can commit, and only to the requested key.
@@ -86,8 +87,9 @@ func (s *Service) proposeUpload(
 	}, nil
 }
 
-// PutChunk stores a chunk, which can never be overwritten. It does not consult the upload's record,
-// which is in another shard; the sweeper deletes chunks that have none.
+// PutChunk stores a chunk, which can never be overwritten. It does not check that the upload is
+// open, because the upload's record may be in another shard. The sweeper later deletes chunks whose
+// upload has no record.
 func (s *Service) PutChunk(
 	ctx context.Context, p auth.Principal, req *kvdv1.PutChunkRequest,
 ) (*kvdv1.WriteResponse, error) {
@@ -96,7 +98,8 @@ func (s *Service) PutChunk(
 		return nil, err
 	}
 	defer release()
-	// The ID stands in for the key, because checkKey rejects writes to reserved keys.
+	// Chunk keys are reserved, so checkKey would reject the real key. Pass the upload ID instead,
+	// since only authorization and the namespace are needed.
 	ns, err := s.checkKey(ctx, p, meta.RightWrite, &kvdv1.PutOp{NamespaceId: req.GetNamespaceId(), Key: req.GetId()})
 	if err != nil {
 		return nil, err
@@ -145,7 +148,9 @@ func (s *Service) FindReleased(ctx context.Context, req *kvdv1.UploadSet) (*kvdv
 	if r.ServedTerm() == 0 {
 		return nil, rpcerr.NotLeader(r.Number, r.Raft)
 	}
-	// Keeping chunks is always safe, so the common case needs no barrier and wakes no idle shard.
+	// Check first without a read barrier, which would wake an idle shard. A stale result that finds
+	// all records only delays the deletion of chunks. A missing record causes a deletion, so it
+	// must be confirmed after a barrier.
 	missing, err := missingUploads(r, req)
 	if err != nil || len(missing.Ids) == 0 {
 		return missing, err

@@ -144,7 +144,8 @@ func (s *Service) propose(ctx context.Context, shard uint32, cmd *kvdv1.Command)
 	// When disk space is low, reject only puts. Deletes free space, so they and the writer
 	// registrations that they need are accepted until space is critically low.
 	if cmd.GetPut() != nil || s.cfg.Disk.Critical() {
-		// A follower redirects the client instead, because the leader may have space.
+		// Only a leader reports its full disk. On a follower, Submit redirects the client to the
+		// leader, which may have space.
 		if reason := s.cfg.Disk.ReadOnlyReason(); reason != "" && r.Raft.Status().Leading {
 			return nil, 0, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_READ_ONLY, time.Second, "%s", reason)
 		}

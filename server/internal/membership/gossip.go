@@ -54,7 +54,8 @@ type Gossip struct {
 
 // gossipState is the content of gossipFile.
 type gossipState struct {
-	// Generation must grow with every start. If the file is lost, the clock provides it.
+	// Generation must increase with every start. If the file is lost, it is derived from the
+	// current time.
 	Generation uint64 `json:"generation"`
 	// Seen lists the last known gossip addresses of the other nodes.
 	Seen []string `json:"seen"`

@@ -67,7 +67,8 @@ func (m *Manager) CheckPeer(from *kvdv1.Identity, toIncarnation uint64) error {
 
 // Hello implements kvdv1.PeerServer.
 func (m *Manager) Hello(_ context.Context, req *kvdv1.HelloRequest) (*kvdv1.HelloResponse, error) {
-	// Load the identity first, so that an active response always has a cluster ID.
+	// Load the identity before calling Self. In the opposite order, a concurrent bootstrap could
+	// produce a response that has Active set but no cluster ID.
 	id, from := m.Identity(), req.GetFrom()
 	resp := &kvdv1.HelloResponse{Self: m.Self(), Record: m.record()}
 	if id != nil {

@@ -56,7 +56,7 @@ func TestJoin(t *testing.T) {
 			return n
 		}
 		n := interrupted()
-		n.requireRefused("node 2", original.addr, n.addr) // a copy, while the original runs
+		n.requireRefused("node 2", original.addr, n.addr) // node 2 is still running, so n is a copy
 		original.stop()
 		n.addr = original.addr
 		e.start(n)

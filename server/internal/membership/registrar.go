@@ -201,7 +201,8 @@ func (r *Registrar) announceSelf(ctx context.Context) error {
 	req := &kvdv1.AnnounceRequest{Node: want}
 	for _, p := range m.Peers() {
 		err := m.call(ctx, p.Address, func(ctx context.Context, c kvdv1.PeerClient) error {
-			// Hello delivers the address even without a quorum. See noteAddress.
+			// Announce needs a quorum in the meta group. Send Hello first, so that the peer learns
+			// the new address even without one. See noteAddress.
 			_, _ = c.Hello(ctx, &kvdv1.HelloRequest{From: m.Self(), Record: want})
 			_, err := c.Announce(ctx, req)
 			return err

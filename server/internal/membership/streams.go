@@ -127,7 +127,8 @@ func (m *Manager) streamEnded(ctx context.Context, to raft.NodeID, opened time.T
 	v, _ := m.outbound.LoadOrStore(id, &outboundState{})
 	state, reason := v.(*outboundState), rpcerr.ReasonOf(err)
 	if reason == kvdv1.ErrorDetail_REASON_WRONG_CLUSTER && time.Since(state.refreshedAt) > 5*time.Second {
-		// This node may have been removed during a partition.
+		// The peer does not recognize this node, which may have been removed from the cluster
+		// during a partition. Fetch the peers' registry to find out.
 		state.refreshedAt = time.Now()
 		m.HelloAll(ctx)
 	}
@@ -147,8 +148,9 @@ func (m *Manager) streamEnded(ctx context.Context, to raft.NodeID, opened time.T
 	}
 }
 
-// beginConflict suspends one-sided reads until no peer sees a duplicate, because this process may
-// be the copy. Linearizable reads over gRPC remain safe, as they consult a quorum.
+// beginConflict suspends one-sided reads until no peer sees a second process with this node's
+// identity. This process may be the one running on a copied data directory, in which case its
+// memory is stale. Linearizable reads over gRPC remain safe, as they consult a quorum.
 func (m *Manager) beginConflict(reporter uint64) {
 	if !m.cfg.Life.SetConflicted(true) {
 		return

@@ -149,8 +149,9 @@ func (m *Manager) checkRegistration(p Peer, resp *kvdv1.HelloResponse) (known bo
 	return true, nil
 }
 
-// probeOwnAddress checks this node's registered address for a duplicate. That is where a copy finds
-// the original even if no peer is reachable.
+// probeOwnAddress checks whether another process with this node's identity listens at the node's
+// registered address. This lets a process started on a copied data directory detect the original
+// even if no peer is reachable.
 func (m *Manager) probeOwnAddress(ctx context.Context) (evidence string, conclusive bool) {
 	addr := m.Node(m.NodeID()).GetAddress()
 	if addr == "" || m.isConfigured(addr) || len(m.cfg.Peers) == 0 && addr == m.address {

@@ -59,7 +59,8 @@ func checkTokenRequest(req *kvdv1.CreateTokenRequest) error {
 }
 
 func (c *Client) createToken(ctx context.Context, req *kvdv1.CreateTokenRequest) (*kvdv1.CreateTokenResponse, error) {
-	// A retry would get a different creation time, so return the stored token instead.
+	// If this request is a retry, return the stored token. Proposing it again would produce a
+	// record with a different creation time.
 	have := c.Tokens.Find(req.GetId())
 	if have != nil && have.Name() == req.GetName() &&
 		bytes.Equal(have.Record.GetSecretSha256(), req.GetSecretSha256()) {

@@ -219,7 +219,7 @@ func (t *Tokens) set(recs []*kvdv1.TokenRecord) {
 		next[id] = &Token{rec}
 	}
 	t.known.Store(&next)
-	t.CancelInvalid(time.UnixMilli(0)) // time zero selects deleted tokens but not expired ones
+	t.CancelInvalid(time.UnixMilli(0)) // nothing has expired at time 0, so only deleted tokens match
 }
 
 // Records returns the replicated tokens, sorted by name.

@@ -18,7 +18,8 @@ import (
 const (
 	// defaultQueueBytes is the default of Config.QueueBytes.
 	defaultQueueBytes = 128 << 20
-	// minLinkBytes keeps queues usable in a large cluster.
+	// minLinkBytes is the minimum size of one peer's send queue, however many peers share
+	// Config.QueueBytes.
 	minLinkBytes = 2 << 20
 	// maxBatchBytes is the size at which a batch takes no further messages. It is small so that a large
 	// message makes up most of its batch, which saves a copy in Receive.

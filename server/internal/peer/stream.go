@@ -113,7 +113,8 @@ func Receive(s kvdv1.Peer_RaftServer, from, to uint64, h Handler, onBatch func()
 		msgs := make([]raft.GroupMessage, 0, len(batch.GetMessages()))
 		batchBytes := proto.Size(batch)
 		for _, gm := range batch.GetMessages() {
-			// The log cache retains entries, so a small message must not keep a large batch alive.
+			// Decoded entries alias the batch's buffer and stay in the log cache. Copy a small
+			// message so that it does not keep the whole buffer in memory.
 			data := gm.GetMessage()
 			if len(data) < batchBytes/2 {
 				data = bytes.Clone(data)

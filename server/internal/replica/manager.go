@@ -314,8 +314,9 @@ func (m *Manager) ensureEmpty(shard uint32, term, configID uint64) error {
 	if r := m.Get(shard); r != nil {
 		switch st := r.Raft.Status(); {
 		case st.Applied == 0 && st.LastIndex == 0 && r.createdAt == configID:
-			// This is a retry. An empty replica from an earlier configuration cannot be reused: the
-			// node may have been a member since then, with an outdated snapshot still in flight.
+			// An earlier attempt of this request already created the replica. The configuration ID
+			// must match: with an older empty replica, the node may have been a member in the
+			// meantime, and an outdated snapshot for it may still be in flight.
 			return nil
 		case st.Term > term || st.ConfigID > configID:
 			return rpcerr.Invalid("shard %d: stale request from term %d, configuration %d; replica is at term %d, configuration %d",
@@ -325,7 +326,7 @@ func (m *Manager) ensureEmpty(shard uint32, term, configID uint64) error {
 			return rpcerr.ErrShuttingDown
 		}
 	}
-	// Check only now, because removing the old replica frees space.
+	// Check disk space after removing the old replica, which may have freed enough.
 	if full := m.cfg.Disk.FullReason(); full != "" {
 		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second,
 			"cannot create replica of shard %d on node %d: %s", shard, m.env.Identity.NodeID, full)

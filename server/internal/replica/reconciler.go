@@ -23,7 +23,8 @@ const LearnerTimeout = time.Minute
 const (
 	reconcileInterval = 200 * time.Millisecond
 	stepTimeout       = 5 * time.Second
-	// emptyGracePeriod protects a new replica whose placement has not reached this node yet.
+	// emptyGracePeriod is how long a new, empty replica is exempt from removal. This node's copy of
+	// the shard map may not list the replica yet.
 	emptyGracePeriod = time.Minute
 	// removalBackoff is the delay between attempts to confirm that a replica is obsolete.
 	removalBackoff = time.Second

@@ -115,7 +115,8 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		return err
 	}
 	defer m.sessions.close(s)
-	// Check only now that the session is in the table, where a concurrent EvictAll will find it.
+	// Check for a duplicate node only after adding the session to the table. A conflict that starts
+	// after this check then ends the session through EvictAll.
 	if m.cfg.Life.Conflicted() {
 		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 500*time.Millisecond,
 			"another process is running as node %d; sessions are disabled until the duplicate stops",

@@ -134,7 +134,7 @@ func (t *Topology) poll() (changed bool) {
 	for number, m := range current {
 		prev, known := t.mu.routes[number]
 		if m.leader == 0 {
-			m.leader = prev.leader // clients cannot act on the absence of a leader
+			m.leader = prev.leader // losing a leader is not reported; only a new one is useful
 		}
 		if m.seq = prev.seq; !known || m != prev {
 			m.seq, changed = next, true

@@ -478,7 +478,8 @@ func (r *Receiver) sweep() {
 	case r.cfg.Disk.ReadOnlyReason() != "":
 		limit = 0 // client writes need the space
 	case r.cfg.Disk.FullReason() != "":
-		// Transfers that wait for each other's space would deadlock. Keep the most advanced one.
+		// Several partial snapshots could each wait forever for the disk space that the others use.
+		// Keep only the one with the most items.
 		limit, order = 1, func(a, b *incoming) int { return cmp.Compare(a.Pos.Items, b.Pos.Items) }
 	}
 	now := r.cfg.Clock.Now()

@@ -101,7 +101,8 @@ func (s *Sender) SendSnapshot(to raft.NodeID, g raft.GroupID, m *raftpb.Message,
 			outcome = "failed"
 		}
 		s.sent.WithLabelValues(outcome).Inc()
-		// Raft retries on the next heartbeat response, so back off before reporting the failure.
+		// Once the failure is reported, Raft retries at the next heartbeat response. Wait here for
+		// any delay that the receiver requested.
 		rpcerr.Backoff(ctx, err)
 		done(err == nil)
 	})

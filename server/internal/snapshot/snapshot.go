@@ -130,8 +130,9 @@ func (m *Manager) Close() error {
 	return m.Receiver.close()
 }
 
-// position identifies a prefix of a snapshot. Sum is a chained hash rather than the state of a
-// streaming hasher so that it can be persisted.
+// position identifies a prefix of a snapshot. Sum is its checksum, in which each item's hash seeds
+// the next. Unlike the state of a streaming hasher, that single number can be saved in a
+// checkpoint.
 type position struct {
 	Items uint64
 	Key   []byte // key of the last item
@@ -180,7 +181,7 @@ func newLimiter(bytesPerSecond int64, onWait func(seconds float64)) limiter {
 	if bytesPerSecond <= 0 {
 		return limiter{}
 	}
-	// Short bursts leave gaps for foreground traffic.
+	// Keep the burst size small, so that snapshots do not delay other traffic for long.
 	return limiter{rate.NewLimiter(rate.Limit(bytesPerSecond), int(min(bytesPerSecond/8, 4<<20))), onWait}
 }
 

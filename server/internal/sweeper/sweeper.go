@@ -1,9 +1,10 @@
-// Package sweeper collects the chunks of abandoned uploads and of replaced large values.
+// Package sweeper deletes the chunks of abandoned uploads and of replaced large values.
 //
-// An upload's record, in the shard of its key, exists before any of its chunks and never returns
-// once deleted. A chunk is therefore garbage exactly if a linearizable read finds no record. Each
-// shard's leader expires the records that it stores and checks the chunks that it stores, so a
-// chunk that arrives after an abort is collected too.
+// Each upload has a record in the shard of its key. The record is created before any chunk and is
+// never recreated once deleted. A chunk is therefore garbage if and only if a linearizable read
+// finds no record of its upload. Each shard's leader deletes the shard's expired records and looks
+// up the records of the shard's chunks. Because the search starts from the chunks, it also finds
+// one that arrived after its upload was aborted.
 package sweeper
 
 import (

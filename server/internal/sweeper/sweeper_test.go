@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/internal/clock"
 )
 
-// In these tests, the shard of an upload's record determines its state.
+// These tests encode the state of an upload in its ID, in place of the shard number.
 const (
 	live = iota + 1
 	released
@@ -21,7 +21,8 @@ const (
 
 var errUnreachable = errors.New("unreachable")
 
-// fakeCluster leads one shard, whose pages list the states of the uploads that it has chunks of.
+// fakeCluster leads one shard. Each element of pages is one page of ChunkUploads results, given as
+// the states of its uploads.
 type fakeCluster struct {
 	pages   [][]byte
 	deleted []byte // the page of each deleted upload
