@@ -37,7 +37,7 @@ type Client struct {
 	scheduler batchScheduler
 	inflight  singleflight.Group // deduplicates concurrent metadata requests
 	writes    *writer.Streams
-	bulk      *writer.Window // shared by PutMany and all Writers
+	bulk      *writer.Window // shared by large Puts, PutMany and all Writers
 	getPool   sync.Pool      // of *getState
 
 	membersMu sync.Mutex // serializes membership updates

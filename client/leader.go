@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -17,6 +18,8 @@ type leaderCall struct {
 	c  *Client
 	sh *shard
 	op string // operation name for error messages
+
+	overload *conn.Backoff // if set, replaces the default backoff when the node is overloaded
 
 	tries    int
 	timeouts int // number of attempts that timed out
@@ -45,7 +48,7 @@ func (l *leaderCall) run(ctx context.Context, f rpcFunc) error {
 		}
 		if conn.Overloaded(err) {
 			// The node is applying backpressure, so the route is still valid.
-			l.c.pauseFor(ctx, conn.RetryAfter(err)+backoff.Next())
+			l.c.pauseFor(ctx, conn.RetryAfter(err)+cmp.Or(l.overload, backoff).Next())
 			continue
 		}
 		if l.c.permanent(err) || errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, ErrReadOnly) ||

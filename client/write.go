@@ -15,6 +15,9 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
+// largeValueBytes is the size above which every put is subject to congestion control.
+const largeValueBytes = 256 << 10
+
 // Put stores a value and returns its version. It returns [ErrConflict] if a precondition fails or
 // an immutable key has a different value. After [ErrOutcomeUnknown] the write may have been
 // applied; after [ErrUnavailable], [ErrExhausted] or [ErrInvalid] it was not.
@@ -45,8 +48,14 @@ func (c *Client) put(ctx context.Context, key, value []byte, manifest bool, o Wr
 	}
 	w := c.newWrite("put", key, o)
 	w.frame.Op, w.stamp = &kvdv1.WriteFrame_Put{Put: req}, &req.Writer
-	if !o.bulk || manifest {
+	w.large = len(value) > largeValueBytes
+	if manifest || !o.bulk && !w.large {
 		return w.run(ctx)
+	}
+	if !o.bulk { // the timeout of a single Put includes its wait for the window
+		var cancel context.CancelFunc
+		ctx, cancel = c.withDeadline(ctx)
+		defer cancel()
 	}
 	var version uint64
 	err := c.bulk.Do(ctx, len(value), func() (err error) {
@@ -120,6 +129,7 @@ type writeCall struct {
 	frame     kvdv1.WriteFrame
 	stamp     **kvdv1.WriterStamp // points into frame
 	sent      int
+	large     bool // the value exceeds largeValueBytes
 	ambiguous bool // an earlier attempt may have been applied
 	ticket    writer.Ticket
 }
@@ -163,6 +173,11 @@ func (w *writeCall) run(ctx context.Context) (version uint64, err error) {
 // deliver sends the write with the current ticket until the leader responds.
 func (w *writeCall) deliver(ctx context.Context) (resp *kvdv1.WriteResponse, from *node, err error) {
 	call := leaderCall{c: w.c, sh: w.sh, op: w.op}
+	if w.large {
+		// A node buffers a value before it can reject it, so early retries add to an overload.
+		call.timeouts = 1
+		call.overload = w.c.cfg.newBackoff(uint64(w.sh.id), w.c.cfg.RetryMax, 8*w.c.cfg.RetryMax, 0.5)
+	}
 	err = call.run(ctx, func(ctx context.Context, n *node, r *conn.Remote) error {
 		if !w.opt.noWriter {
 			*w.stamp = w.sh.writer.Stamp(w.ticket)

@@ -168,6 +168,7 @@ var errStreamEnded = errors.New("write stream has ended")
 
 // execute performs one write like the equivalent unary RPC and sends its result.
 func (w *writeStream) execute(frame *kvdv1.WriteFrame) {
+	id := frame.GetId() // lets the value be collected while the result waits to be sent
 	ctx := w.stream.Context()
 	if ms := frame.GetTimeoutMs(); ms > 0 {
 		var cancel context.CancelFunc
@@ -186,8 +187,8 @@ func (w *writeStream) execute(frame *kvdv1.WriteFrame) {
 	w.sendMu.Lock()
 	defer w.sendMu.Unlock()
 	// Release the ID first, because the client may reuse it as soon as it sees the result.
-	w.complete(frame.GetId())
-	_ = w.stream.Send(writeResultOf(frame.GetId(), resp, err)) // Recv also reports a broken stream
+	w.complete(id)
+	_ = w.stream.Send(writeResultOf(id, resp, err)) // Recv also reports a broken stream
 }
 
 // writeResultOf converts the return values of a unary write to a stream result.
