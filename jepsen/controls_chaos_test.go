@@ -24,7 +24,7 @@ func TestEveryVariantHasAControl(t *testing.T) {
 	require.Equal(t, variants, names)
 	for _, c := range controls {
 		require.NotEqual(t, c.workload != "", c.sim || c.test != "", "%s must use a workload, the simulator or a unit test", c.variant)
-		if c.sim {
+		if c.workload == "" {
 			continue
 		}
 		require.Contains(t, workload.Names(), c.workload, c.variant)
