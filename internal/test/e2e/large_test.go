@@ -1,4 +1,4 @@
-//go:build e2e
+//go:build e2e || rdmaguest
 
 package e2e
 
@@ -12,8 +12,6 @@ import (
 	"github.com/zeebo/xxh3"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/devcluster"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -45,13 +43,4 @@ func readLarge(t *testing.T, cl *client.Client, transport string, digest xxh3.Ui
 		}
 		return nil
 	})
-}
-
-func TestLargeValueTransports(t *testing.T) {
-	testutil.Slow(t)
-	c := newCluster(t, devcluster.Config{})
-	digest := writeLarge(t, c.dial(t, nil))
-	for _, transport := range []string{"shm", "tcp", "grpc"} {
-		readLarge(t, c.dial(t, overTransport(transport)), transport, digest)
-	}
 }

@@ -111,3 +111,12 @@ func TestTransportAfterRestart(t *testing.T) {
 	require.Equal(t, "v", string(v.Data))
 	require.NoError(t, b.Free())
 }
+
+func TestLargeValueTransports(t *testing.T) {
+	testutil.Slow(t)
+	c := newCluster(t, devcluster.Config{})
+	digest := writeLarge(t, c.dial(t, nil))
+	for _, transport := range []string{"shm", "tcp", "grpc"} {
+		readLarge(t, c.dial(t, overTransport(transport)), transport, digest)
+	}
+}
