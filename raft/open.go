@@ -72,7 +72,7 @@ func needsReset(g GroupID, log LogStore, ls LogState, st AppliedState) (bool, er
 	if st.Index > ls.Truncated {
 		var err error
 		if term, err = log.Term(g, st.Index); err != nil {
-			return false, fmt.Errorf("raft: group %d: term of entry %d: %w", g, st.Index, err)
+			return false, fmt.Errorf("raft: group %d: read term of entry %d: %w", g, st.Index, err)
 		}
 	} else if term != st.Term {
 		return false, fmt.Errorf("raft: group %d: entry %d has term %d in the log and %d in the state: "+

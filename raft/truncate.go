@@ -244,7 +244,7 @@ func (g *Group) truncate() {
 		if errors.Is(err, etcdraft.ErrCompacted) || g.storage.mayBeDeleted(cut) {
 			return // a snapshot was installed concurrently
 		}
-		g.h.fail(g, fmt.Errorf("raft: group %d: term of entry %d: %w", g.id, cut, err))
+		g.h.fail(g, fmt.Errorf("raft: group %d: read term of entry %d: %w", g.id, cut, err))
 		return
 	}
 	g.logSize.truncate(cut)

@@ -103,7 +103,7 @@ func makeMemfd(name string, size uint64, huge bool) (int, error) {
 	}
 	fd, err := unix.MemfdCreate(name, flags)
 	if err != nil {
-		return -1, fmt.Errorf("%w: memfd %q: %w", ErrNoMemory, name, err)
+		return -1, fmt.Errorf("%w: create memfd %q: %w", ErrNoMemory, name, err)
 	}
 	if err := unix.Ftruncate(fd, int64(size)); err != nil {
 		return -1, errors.Join(fmt.Errorf("%w: reserve %d bytes for %q: %w", ErrNoMemory, size, name, err), unix.Close(fd))

@@ -110,7 +110,7 @@ func (x *Writer) Namespaces(c *kvdv1.BackupCluster) error {
 // BeginShard starts a shard whose expected totals are given by s.
 func (x *Writer) BeginShard(s *kvdv1.BackupShard) error {
 	if x.open != nil {
-		panic("backup: BeginShard before EndShard") // caller bug
+		panic("backup: BeginShard called before EndShard") // caller bug
 	}
 	x.open = proto.Clone(s).(*kvdv1.BackupShard)
 	x.got = counts{}

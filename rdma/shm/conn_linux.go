@@ -75,7 +75,7 @@ func (c *conn) Err() error {
 
 // Close implements rdma.Conn. It waits until all memory is unmapped.
 func (c *conn) Close() error {
-	c.fail(fmt.Errorf("%w: shm: connection", rdma.ErrClosed))
+	c.fail(fmt.Errorf("%w: shm: connection is closed", rdma.ErrClosed))
 	<-c.unmapped
 	return nil
 }

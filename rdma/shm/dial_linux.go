@@ -46,12 +46,12 @@ type initiator struct {
 	}
 }
 
-var errInitiatorClosed = fmt.Errorf("%w: shm: initiator", rdma.ErrClosed)
+var errInitiatorClosed = fmt.Errorf("%w: shm: initiator is closed", rdma.ErrClosed)
 
 // Prepare implements rdma.Initiator.
 func (in *initiator) Prepare(ctx context.Context) (rdma.Dial, error) {
 	if err := ctx.Err(); err != nil {
-		return nil, fmt.Errorf("%w: shm: prepare: %w", rdma.ErrTimeout, err)
+		return nil, fmt.Errorf("%w: shm: prepare connection: %w", rdma.ErrTimeout, err)
 	}
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -174,7 +174,7 @@ func dialError(ctx context.Context, a answer, host string, err error) error {
 // handshake sends the token and maps the status pages. On error, the caller must close sock.
 func (d *dial) handshake(sock *net.UnixConn, a answer) (*conn, error) {
 	if _, err := sock.Write(hello{token: a.token}.encode()); err != nil && !errors.Is(err, unix.EPIPE) {
-		return nil, fmt.Errorf("%w: shm: hello: %w", rdma.ErrConnLost, err)
+		return nil, fmt.Errorf("%w: shm: send hello message: %w", rdma.ErrConnLost, err)
 	} // EPIPE means that the server closed the socket; its reason can still be read below
 	var buf [maxMessage]byte
 	msg, fds, err := receive(sock, buf[:], 2)

@@ -43,7 +43,7 @@ func (p *Provider) socketPath(cfg rdma.TargetConfig, private bool) (path, stale 
 			}
 		}
 		if dir, err = filepath.Abs(dir); err != nil {
-			return "", "", fmt.Errorf("shm: socket directory: %w", err)
+			return "", "", fmt.Errorf("shm: cannot use socket directory: %w", err)
 		}
 		path = filepath.Join(dir, fmt.Sprintf("%x-%x.sock", cfg.NodeID, cfg.BootID))
 		stale = filepath.Join(dir, fmt.Sprintf("%x-*.sock", cfg.NodeID))
@@ -56,7 +56,7 @@ func (p *Provider) socketPath(cfg rdma.TargetConfig, private bool) (path, stale 
 		mode = 0o700
 	}
 	if err := os.MkdirAll(filepath.Dir(path), mode); err != nil {
-		return "", "", fmt.Errorf("shm: socket directory: %w", err)
+		return "", "", fmt.Errorf("shm: cannot use socket directory: %w", err)
 	}
 	return path, stale, nil
 }
@@ -94,11 +94,11 @@ var errForeignDir = errors.New("set SocketDir (--shm-dir) to a directory that yo
 // current user.
 func checkOwner(dir string) error {
 	if err := os.Mkdir(dir, 0o711); err != nil && !errors.Is(err, fs.ErrExist) {
-		return fmt.Errorf("shm: socket directory: %w", err)
+		return fmt.Errorf("shm: cannot use socket directory: %w", err)
 	}
 	var st unix.Stat_t
 	if err := unix.Lstat(dir, &st); err != nil {
-		return fmt.Errorf("shm: socket directory %s: %w", dir, err)
+		return fmt.Errorf("shm: cannot use socket directory %s: %w", dir, err)
 	}
 	if st.Uid != uint32(os.Geteuid()) || st.Mode&unix.S_IFMT != unix.S_IFDIR {
 		return fmt.Errorf("shm: %s (owner %d) is not a directory owned by user %d: %w", dir, st.Uid, os.Geteuid(), errForeignDir)
@@ -123,7 +123,7 @@ func listen(path, stale string, private bool) (*listener, error) {
 	// appears with its final permissions.
 	temp := path + "~"
 	if err := os.Remove(temp); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return nil, fmt.Errorf("shm: socket %s: %w", temp, err)
+		return nil, fmt.Errorf("shm: cannot use socket %s: %w", temp, err)
 	}
 	l, err := net.ListenUnix("unixpacket", &net.UnixAddr{Name: temp, Net: "unixpacket"})
 	if err != nil {
@@ -139,7 +139,7 @@ func listen(path, stale string, private bool) (*listener, error) {
 	err = errors.Join(os.Chmod(temp, mode|os.ModeSticky), os.Rename(temp, path))
 	info, statErr := os.Lstat(path)
 	if err = errors.Join(err, statErr); err != nil {
-		return nil, errors.Join(fmt.Errorf("shm: socket %s: %w", path, err), l.Close())
+		return nil, errors.Join(fmt.Errorf("shm: cannot use socket %s: %w", path, err), l.Close())
 	}
 	return &listener{UnixListener: l, path: path, file: info}, nil
 }
@@ -163,7 +163,7 @@ func checkVacant(path string) error {
 		return nil
 	}
 	if err != nil {
-		return fmt.Errorf("shm: socket: %w", err)
+		return fmt.Errorf("shm: set up socket: %w", err)
 	}
 	if info.Mode().Type() != fs.ModeSocket {
 		return fmt.Errorf("shm: %s exists and is not a socket (mode %s); remove it or choose another path", path, info.Mode().Type())

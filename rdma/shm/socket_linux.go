@@ -65,7 +65,7 @@ func receive(c *net.UnixConn, buf []byte, want int) (msg []byte, fds []int, err 
 	switch {
 	case err != nil:
 	case fdErr != nil:
-		err = fmt.Errorf("%w: shm: control message: %w", rdma.ErrHandshake, fdErr)
+		err = fmt.Errorf("%w: shm: parse control message: %w", rdma.ErrHandshake, fdErr)
 	case n == 0:
 		err = io.EOF
 	case flags&unix.MSG_TRUNC != 0:

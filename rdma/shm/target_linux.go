@@ -74,7 +74,7 @@ type target struct {
 	}
 }
 
-var errTargetClosed = fmt.Errorf("%w: shm: target", rdma.ErrClosed)
+var errTargetClosed = fmt.Errorf("%w: shm: target is closed", rdma.ErrClosed)
 
 // NewDomain implements rdma.Target.
 func (t *target) NewDomain(name string) (rdma.Domain, error) {
@@ -132,10 +132,10 @@ func (t *target) forget(d *domain) {
 // expect generates and registers the token that e's client must present.
 func (t *target) expect(e *endpoint) error {
 	if _, err := rand.Read(e.token[:]); err != nil {
-		return fmt.Errorf("shm: token: %w", err)
+		return fmt.Errorf("shm: generate token: %w", err)
 	}
 	if _, err := rand.Read(e.proof[:]); err != nil {
-		return fmt.Errorf("shm: token: %w", err)
+		return fmt.Errorf("shm: generate token: %w", err)
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()

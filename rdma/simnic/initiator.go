@@ -24,12 +24,12 @@ func (h host) NewInitiator(rdma.InitiatorConfig) (rdma.Initiator, error) {
 
 func (i *initiator) Prepare(ctx context.Context) (rdma.Dial, error) {
 	if err := ctx.Err(); err != nil {
-		return nil, fmt.Errorf("simnic: prepare: %w", err)
+		return nil, fmt.Errorf("simnic: prepare connection: %w", err)
 	}
 	i.f.mu.Lock()
 	defer i.f.mu.Unlock()
 	if i.closed || i.f.mu.closed {
-		return nil, fmt.Errorf("%w: initiator on %q", rdma.ErrClosed, i.host)
+		return nil, fmt.Errorf("%w: initiator on %q is closed", rdma.ErrClosed, i.host)
 	}
 	return &dial{ini: i, nonce: i.f.mu.rnd.Uint64()}, nil
 }
@@ -74,7 +74,7 @@ func (d *dial) Connect(ctx context.Context, msg []byte) (rdma.Conn, error) {
 		return nil, fmt.Errorf("simnic: connect: %w", err)
 	}
 	if d.ini.closed || f.mu.closed {
-		return nil, fmt.Errorf("%w: initiator on %q", rdma.ErrClosed, d.ini.host)
+		return nil, fmt.Errorf("%w: initiator on %q is closed", rdma.ErrClosed, d.ini.host)
 	}
 	a, err := decodeAnswer(msg)
 	if err != nil {

@@ -37,7 +37,7 @@ func (h host) NewTarget(cfg rdma.TargetConfig) (rdma.Target, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.mu.closed {
-		return nil, fmt.Errorf("%w: fabric", rdma.ErrClosed)
+		return nil, fmt.Errorf("%w: fabric is closed", rdma.ErrClosed)
 	}
 	if f.mu.targets[h.name] != nil {
 		return nil, fmt.Errorf("%w: host %q already has a target; close or kill it first", rdma.ErrExhausted, h.name)
@@ -123,7 +123,7 @@ func (d *domain) Register(id rdma.RegionID, m *rdma.Memory) ([]byte, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if d.closed {
-		return nil, fmt.Errorf("%w: domain %q", rdma.ErrClosed, d.name)
+		return nil, fmt.Errorf("%w: domain %q is closed", rdma.ErrClosed, d.name)
 	}
 	if d.regions[id] != nil {
 		return nil, fmt.Errorf("simnic: region %d of domain %q is already registered", id, d.name)
@@ -166,7 +166,7 @@ func (d *domain) Accept(ctx context.Context, _ rdma.Peer, offer []byte) ([]byte,
 	defer f.mu.Unlock()
 	switch {
 	case d.closed:
-		return nil, nil, fmt.Errorf("%w: domain %q", rdma.ErrClosed, d.name)
+		return nil, nil, fmt.Errorf("%w: domain %q is closed", rdma.ErrClosed, d.name)
 	case d.t.frozen:
 		return nil, nil, fmt.Errorf("%w: target on %q is frozen", rdma.ErrTimeout, d.t.host)
 	}

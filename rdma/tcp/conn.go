@@ -118,7 +118,7 @@ func (c *conn) Err() error {
 
 // Close implements rdma.Conn. It waits for the background goroutines to exit.
 func (c *conn) Close() error {
-	c.abandon(fmt.Errorf("%w: tcp", rdma.ErrClosed))
+	c.abandon(fmt.Errorf("%w: tcp: connection is closed", rdma.ErrClosed))
 	<-c.done
 	c.helpers.Wait()
 	return nil

@@ -47,12 +47,12 @@ func (p Provider) NewInitiator(cfg rdma.InitiatorConfig) (rdma.Initiator, error)
 // Prepare implements rdma.Initiator. It does no I/O.
 func (in *initiator) Prepare(ctx context.Context) (rdma.Dial, error) {
 	if err := ctx.Err(); err != nil {
-		return nil, fmt.Errorf("tcp: prepare: %w", err)
+		return nil, fmt.Errorf("tcp: prepare connection: %w", err)
 	}
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	if in.mu.closed {
-		return nil, fmt.Errorf("%w: tcp: initiator", rdma.ErrClosed)
+		return nil, fmt.Errorf("%w: tcp: initiator is closed", rdma.ErrClosed)
 	}
 	return &dial{in: in}, nil
 }
@@ -211,7 +211,7 @@ func (d *dial) handshake(ctx context.Context, nc *net.TCPConn, addr string, a *a
 	c := newConn(d.in, stream, nc, raw, w.maxReadBytes)
 	if !d.in.adopt(c) {
 		_ = c.Close()
-		return nil, fmt.Errorf("%w: tcp: initiator", rdma.ErrClosed)
+		return nil, fmt.Errorf("%w: tcp: initiator is closed", rdma.ErrClosed)
 	}
 	return c, nil
 }
@@ -226,7 +226,7 @@ func (d *dial) exchange(sock *net.TCPConn, addr string, a *answer) (net.Conn, we
 		if cfg.ServerName == "" {
 			host, _, err := net.SplitHostPort(addr)
 			if err != nil {
-				return nil, welcome{}, fmt.Errorf("%w: tcp: address %q: %w", rdma.ErrHandshake, addr, err)
+				return nil, welcome{}, fmt.Errorf("%w: tcp: invalid address %q: %w", rdma.ErrHandshake, addr, err)
 			}
 			cfg.ServerName = host
 		}

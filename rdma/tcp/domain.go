@@ -35,7 +35,7 @@ func (d *domain) Register(id rdma.RegionID, m *rdma.Memory) ([]byte, error) {
 	closed := d.mu.closed
 	d.mu.Unlock()
 	if closed {
-		return nil, fmt.Errorf("%w: tcp: domain %q", rdma.ErrClosed, d.name)
+		return nil, fmt.Errorf("%w: tcp: domain %q is closed", rdma.ErrClosed, d.name)
 	}
 	b := m.Bytes()
 	if len(b) == 0 {
@@ -92,7 +92,7 @@ func (d *domain) Accept(ctx context.Context, peer rdma.Peer, offer []byte) ([]by
 	if d.mu.closed {
 		d.mu.Unlock()
 		t.slots.Add(-1)
-		return nil, nil, fmt.Errorf("%w: tcp: domain %q", rdma.ErrClosed, d.name)
+		return nil, nil, fmt.Errorf("%w: tcp: domain %q is closed", rdma.ErrClosed, d.name)
 	}
 	// Register the token while holding d.mu, so that a concurrent Close that finds the endpoint can
 	// also revoke its token.

@@ -193,7 +193,7 @@ func (r *receiver) failFrame(e *entry, code uint8) error {
 	case code == codeExhausted:
 		err = fmt.Errorf("%w: tcp: READ of %d bytes exceeds the server's limit", rdma.ErrExhausted, len(read.Dst))
 	default:
-		return fmt.Errorf("%w: error code %d", errProtocol, code)
+		return fmt.Errorf("%w: unknown error code %d", errProtocol, code)
 	}
 	if e.w.err == nil {
 		e.w.err = err

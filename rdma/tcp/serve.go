@@ -73,7 +73,7 @@ func (s *session) run() error {
 		if err != nil {
 			if errors.Is(err, os.ErrDeadlineExceeded) {
 				// Only Endpoint.Close sets a deadline, so a timeout means that access was revoked.
-				return fmt.Errorf("%w: tcp", rdma.ErrRevoked)
+				return fmt.Errorf("%w: tcp: connection can no longer serve requests", rdma.ErrRevoked)
 			}
 			return err
 		}
@@ -122,7 +122,7 @@ func (s *session) execute() (more bool, err error) {
 	ep.exec.Lock()
 	defer ep.exec.Unlock()
 	if ep.exec.revoked {
-		return false, fmt.Errorf("%w: tcp", rdma.ErrRevoked)
+		return false, fmt.Errorf("%w: tcp: connection can no longer serve requests", rdma.ErrRevoked)
 	}
 	ep.d.memory.RLock()
 	defer ep.d.memory.RUnlock()

@@ -86,7 +86,7 @@ func keepAliveOff(p Provider) time.Duration {
 func advertised(want string, listening net.Addr) ([]string, error) {
 	host, port, err := net.SplitHostPort(listening.String())
 	if err != nil {
-		return nil, fmt.Errorf("tcp: listening address %q: %w", listening, err)
+		return nil, fmt.Errorf("tcp: invalid listening address %q: %w", listening, err)
 	}
 	if want != "" {
 		if h, p, err := net.SplitHostPort(want); err == nil && p != "" && p != "0" {
@@ -282,7 +282,7 @@ func (t *target) NewDomain(name string) (rdma.Domain, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.mu.closed {
-		return nil, fmt.Errorf("%w: tcp: target", rdma.ErrClosed)
+		return nil, fmt.Errorf("%w: tcp: target is closed", rdma.ErrClosed)
 	}
 	t.mu.domains[d] = struct{}{}
 	return d, nil

@@ -267,7 +267,7 @@ func tlsError(err error) error {
 	case errors.Is(err, io.EOF), errors.Is(err, syscall.ECONNRESET):
 		return fmt.Errorf("%w: tcp: peer closed the connection during the TLS handshake; check that it has TLS enabled", rdma.ErrHandshake)
 	}
-	return fmt.Errorf("%w: tcp: TLS: %w", rdma.ErrHandshake, err)
+	return fmt.Errorf("%w: tcp: TLS handshake: %w", rdma.ErrHandshake, err)
 }
 
 // isAlert reports whether err is a TLS alert from the peer.

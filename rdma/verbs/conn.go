@@ -114,7 +114,7 @@ func (c *conn) begin() (rdma.Conn, error) {
 	if c.in.mu.closed {
 		c.in.mu.Unlock()
 		_ = c.Close()
-		return nil, fmt.Errorf("%w: verbs: initiator", rdma.ErrClosed)
+		return nil, fmt.Errorf("%w: verbs: initiator is closed", rdma.ErrClosed)
 	}
 	c.in.mu.conns[c] = struct{}{}
 	c.in.mu.Unlock()
@@ -187,7 +187,7 @@ func (c *conn) Err() error {
 
 // Close implements rdma.Conn.
 func (c *conn) Close() error {
-	closed := fmt.Errorf("%w: verbs: connection", rdma.ErrClosed)
+	closed := fmt.Errorf("%w: verbs: connection is closed", rdma.ErrClosed)
 	c.mu.Lock()
 	first := !c.mu.closing && c.mu.cause == nil
 	c.mu.closing = true

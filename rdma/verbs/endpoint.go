@@ -192,7 +192,7 @@ func (r *servedRail) newQP(create func(ibv.QPConfig) (*ibv.QP, error)) (*ibv.QP,
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.mu.closed {
-		return nil, fmt.Errorf("%w: verbs: endpoint", rdma.ErrClosed)
+		return nil, fmt.Errorf("%w: verbs: endpoint is closed", rdma.ErrClosed)
 	}
 	qp, err := create(ibv.QPConfig{SendCQ: r.tn.cq, RecvCQ: r.tn.cq, MaxSendWR: messageSlots, MaxRecvWR: recvSlots})
 	if err != nil {

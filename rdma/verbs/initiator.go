@@ -174,7 +174,7 @@ func (in *initiator) close() error {
 // Prepare implements rdma.Initiator. It creates a queue pair on each rail.
 func (in *initiator) Prepare(ctx context.Context) (rdma.Dial, error) {
 	if err := ctx.Err(); err != nil {
-		return nil, fmt.Errorf("%w: verbs: prepare: %w", rdma.ErrTimeout, err)
+		return nil, fmt.Errorf("%w: verbs: prepare connection: %w", rdma.ErrTimeout, err)
 	}
 	in.topo.RLock()
 	defer in.topo.RUnlock()
@@ -212,8 +212,8 @@ func (in *initiator) Prepare(ctx context.Context) (rdma.Dial, error) {
 		return d, nil
 	}
 	in.mu.Unlock()
-	d.drop(fmt.Errorf("%w: verbs: initiator", rdma.ErrClosed), d.rails)
-	return nil, fmt.Errorf("%w: verbs: initiator", rdma.ErrClosed)
+	d.drop(fmt.Errorf("%w: verbs: initiator is closed", rdma.ErrClosed), d.rails)
+	return nil, fmt.Errorf("%w: verbs: initiator is closed", rdma.ErrClosed)
 }
 
 func (in *initiator) forgetDial(d *dial) {

@@ -136,7 +136,7 @@ func (f *deviceManager) close() {
 
 func (f *deviceManager) closeAll() {
 	for _, n := range f.nics() {
-		f.remove(n, fmt.Errorf("%w: verbs", rdma.ErrClosed))
+		f.remove(n, fmt.Errorf("%w: verbs: device is closed", rdma.ErrClosed))
 	}
 }
 

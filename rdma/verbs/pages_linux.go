@@ -11,7 +11,7 @@ import (
 func mapTiles(size, tile uint64) (b []byte, free func(), err error) {
 	fd, err := unix.MemfdCreate("kvd-trial", unix.MFD_CLOEXEC)
 	if err != nil {
-		return nil, nil, fmt.Errorf("memfd: %w", err)
+		return nil, nil, fmt.Errorf("create memfd: %w", err)
 	}
 	defer func() { _ = unix.Close(fd) }() // the mappings outlive the descriptor
 	if err := unix.Ftruncate(fd, int64(tile)); err != nil {

@@ -212,7 +212,7 @@ func (r *rail) send(m message, value uint32) error {
 	r.post.Lock()
 	defer r.post.Unlock()
 	if r.post.dead || r.qp == nil {
-		return fmt.Errorf("%w: verbs: rail", rdma.ErrClosed)
+		return fmt.Errorf("%w: verbs: rail is closed", rdma.ErrClosed)
 	}
 	if r.post.messages >= messageSlots {
 		return fmt.Errorf("%w: verbs: too many control messages in flight (%d)", rdma.ErrExhausted, r.post.messages)

@@ -172,7 +172,7 @@ func (in *initiator) rememberSink(s *sink) error {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	if in.mu.closed {
-		return fmt.Errorf("%w: verbs: initiator", rdma.ErrClosed)
+		return fmt.Errorf("%w: verbs: initiator is closed", rdma.ErrClosed)
 	}
 	sinks := append(slices.Clone(*in.sinks.Load()), s)
 	sort.Slice(sinks, func(i, j int) bool { return sinks[i].start < sinks[j].start })

@@ -56,7 +56,7 @@ func (p Provider) NewTarget(cfg rdma.TargetConfig) (rdma.Target, error) {
 	return t, nil
 }
 
-var errTargetClosed = fmt.Errorf("%w: verbs: target", rdma.ErrClosed)
+var errTargetClosed = fmt.Errorf("%w: verbs: target is closed", rdma.ErrClosed)
 
 // NewDomain implements rdma.Target: a protection domain on each device.
 func (t *target) NewDomain(name string) (rdma.Domain, error) {

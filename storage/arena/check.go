@@ -119,7 +119,7 @@ func (c *checker) object(s *Shard, t *table, home uint32, slot layout.Slot) uint
 	by[b.i] = s.id
 	o, verdict := layout.DecodeObject(b.bytes(), c.n.a.cfg.HashSeed, at)
 	if verdict != layout.Valid || o.State != layout.StateLive {
-		c.failf("shard %d: object at %+v: verdict %d, state %d", s.id, at, verdict, o.State)
+		c.failf("shard %d: invalid object at %+v: verdict %d, state %d", s.id, at, verdict, o.State)
 		return uint64(b.slab.size)
 	}
 	h := layout.HashKey(c.n.a.cfg.HashSeed, o.Key)
@@ -177,7 +177,7 @@ func (c *checker) slab(p *pool, i int, s *slab) {
 		c.failf("slab of class %d at page %d: found %d used blocks, counter reports %d", s.class, s.page, used, s.used)
 	}
 	if listed := s.partial >= 0 && p.partial[s.partial] == s; listed != (s.used < s.blocks && !s.draining) {
-		c.failf("slab of class %d at page %d: %d of %d used, draining %v, listed as partial %v", s.class, s.page, s.used, s.blocks, s.draining, listed)
+		c.failf("inconsistent slab of class %d at page %d: %d of %d used, draining %v, listed as partial %v", s.class, s.page, s.used, s.blocks, s.draining, listed)
 	}
 }
 

@@ -107,7 +107,7 @@ func (e *Engine) checkLogGroup(g *logGroup) error {
 	}
 	what := fmt.Sprintf("log of group %d", g.id)
 	if m := g.mu.LogState; m.Truncated != st.Truncated || m.TruncatedTerm != st.TruncatedTerm || m.Last != st.Last {
-		return corrupt(what, fmt.Errorf("memory has %+v, disk %+v", m, st))
+		return corrupt(what, fmt.Errorf("state mismatch: memory has %+v, disk has %+v", m, st))
 	}
 	bytes := int64(0)
 	for _, c := range g.mu.tail.entries {

@@ -33,7 +33,7 @@ type checkpoint struct {
 // table, so frequent calls produce small files.
 func (s *Staging) Checkpoint(note []byte) error {
 	if s.finished || s.done {
-		return errors.New("engine: staging: Checkpoint after Finish")
+		return errors.New("engine: staging: Checkpoint called after Finish")
 	}
 	if err := s.closeFiles(); err != nil {
 		return err
@@ -114,7 +114,7 @@ func (e *Engine) findStagings() error {
 	root := e.fs.PathJoin(e.cfg.Dir, stagingDir)
 	removed := func(path string) error {
 		if err := e.fs.RemoveAll(path); err != nil {
-			return fmt.Errorf("engine: removing old stagings: %w", err)
+			return fmt.Errorf("engine: removing old staging directories: %w", err)
 		}
 		return nil
 	}

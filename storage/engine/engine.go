@@ -26,7 +26,7 @@ var (
 	// ErrUnavailable means that the index is past the end of the log.
 	ErrUnavailable = errors.New("engine: entry not in the log")
 	// ErrFormat means that the directory was written by a newer version or by another program.
-	ErrFormat = errors.New("engine: data directory")
+	ErrFormat = errors.New("engine: incompatible data directory")
 	// ErrFailed means that a disk write failed. Synced writes are safe, but new writes are rejected
 	// until the engine is reopened.
 	ErrFailed = errors.New("engine: stopped after a failed write")

@@ -64,7 +64,7 @@ func (e *Engine) NewStaging(group uint64) (*Staging, error) {
 // or its checksum does not match.
 func (s *Staging) Add(key, value []byte) error {
 	if s.finished || s.done {
-		return errors.New("engine: staging: Add after Finish")
+		return errors.New("engine: staging: Add called after Finish")
 	}
 	if len(key) == 0 {
 		return corrupt("received snapshot", errors.New("empty key"))
@@ -176,7 +176,7 @@ func (s *Staging) Meta() Meta {
 // Meta.AppliedTerm.
 func (s *Staging) Install() (Meta, error) {
 	if !s.finished || s.done {
-		return Meta{}, errors.New("engine: staging: Install without Finish")
+		return Meta{}, errors.New("engine: staging: Install called without Finish")
 	}
 	if err := s.e.writable(); err != nil {
 		return Meta{}, err
@@ -203,7 +203,7 @@ func (s *Staging) Install() (Meta, error) {
 func (e *Engine) ingest(tables []string, span pebble.KeyRange) (err error) {
 	defer func() {
 		if r := recover(); r != nil {
-			e.fail(fmt.Errorf("engine: ingestion: %v", r))
+			e.fail(fmt.Errorf("engine: ingestion failed: %v", r))
 			err = e.failure()
 		}
 	}()

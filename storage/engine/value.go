@@ -104,7 +104,7 @@ func decodeMeta(key, b []byte) (Meta, error) {
 	u := func(i int) uint64 { return binary.LittleEndian.Uint64(p[8*i:]) }
 	m := Meta{Applied: u(0), AppliedTerm: u(1), ConfigID: u(2), Keys: u(3), Bytes: u(4), Conf: &raftpb.ConfState{}}
 	if err := proto.Unmarshal(p[metaFixedLen:], m.Conf); err != nil {
-		return Meta{}, fmt.Errorf("configuration: %w", err)
+		return Meta{}, fmt.Errorf("decode configuration: %w", err)
 	}
 	return m, nil
 }

@@ -126,7 +126,7 @@ func (b *bearer) readLocked() error {
 		content, err = os.ReadFile(b.file)
 	}
 	if err != nil {
-		return fmt.Errorf("%w: token file: %w", ErrInvalid, err)
+		return fmt.Errorf("%w: read token file: %w", ErrInvalid, err)
 	}
 	token := strings.TrimSpace(string(content))
 	if token == "" {

@@ -99,7 +99,7 @@ func (p *Pool) Get(addr string) (*Remote, error) {
 	}
 	cc, err := p.connect(addr)
 	if err != nil {
-		return nil, fmt.Errorf("%w: endpoint %q: %v", ErrInvalid, addr, err)
+		return nil, fmt.Errorf("%w: cannot use endpoint %q: %v", ErrInvalid, addr, err)
 	}
 	bound := boundConn{cc, p}
 	r := &Remote{

@@ -101,7 +101,7 @@ func NewCMChannel() (*CMChannel, error) {
 	var err error
 	if c.events, err = newEventFD(fd, "rdma_cm events"); err != nil {
 		cCMDestroyChannel(h)
-		return nil, fmt.Errorf("ibv: rdma_cm event channel: %w", err)
+		return nil, fmt.Errorf("ibv: open rdma_cm event channel: %w", err)
 	}
 	c.mu.h = h
 	c.mu.ids = map[uintptr]*CMID{}

@@ -37,7 +37,7 @@ type stateReader interface {
 func decodeUpload(value []byte) (*kvdv1.UploadRecord, error) {
 	rec := &kvdv1.UploadRecord{}
 	if err := proto.Unmarshal(value, rec); err != nil {
-		return nil, fmt.Errorf("%w: upload record: %w", engine.ErrCorrupt, err)
+		return nil, fmt.Errorf("%w: decode upload record: %w", engine.ErrCorrupt, err)
 	}
 	return rec, nil
 }

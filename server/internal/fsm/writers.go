@@ -57,7 +57,7 @@ func (w *writers) load(g *engine.Group) error {
 	byID := map[uint64]*writer{}
 	err := g.ScanAux(auxWriter, nil, nil, func(key, value []byte) (bool, error) {
 		if len(key) != 8 || len(value) < 16 || len(value) > 16+maxOwner {
-			return false, fmt.Errorf("%w: writer record of %d bytes", engine.ErrCorrupt, len(value))
+			return false, fmt.Errorf("%w: malformed writer record of %d bytes", engine.ErrCorrupt, len(value))
 		}
 		byID[binary.BigEndian.Uint64(key)] = &writer{
 			lastUse:    int64(binary.BigEndian.Uint64(value)),
@@ -72,7 +72,7 @@ func (w *writers) load(g *engine.Group) error {
 	}
 	err = g.ScanAux(auxResult, nil, nil, func(key, value []byte) (bool, error) {
 		if len(key) != 16 || len(value) != 12 {
-			return false, fmt.Errorf("%w: writer result of %d bytes", engine.ErrCorrupt, len(value))
+			return false, fmt.Errorf("%w: malformed writer result of %d bytes", engine.ErrCorrupt, len(value))
 		}
 		if wr := byID[binary.BigEndian.Uint64(key)]; wr != nil {
 			wr.results[binary.BigEndian.Uint64(key[8:])] = WriteResult{

@@ -65,7 +65,7 @@ func (s *Server) identify(ctx context.Context, r rule) (auth.Principal, error) {
 		}
 		return s.cfg.Auth.Client(ctx)
 	}
-	return auth.Principal{}, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "this method has no access rule")
+	return auth.Principal{}, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "cannot authorize the request: this method has no access rule defined on the server")
 }
 
 // arrivedKey is the context key of a func() that lifts the limits on an arriving request.

@@ -73,7 +73,7 @@ func (m *Manager) lookup(ctx context.Context, host string) ([]string, error) {
 	}
 	ips, err := m.cfg.Lookup(ctx, host)
 	if err != nil || len(ips) == 0 {
-		return nil, fmt.Errorf("cannot resolve %s: %w", host, cmp.Or(err, errors.New("no addresses")))
+		return nil, fmt.Errorf("cannot resolve %s: %w", host, cmp.Or(err, errors.New("no addresses found")))
 	}
 	return ips, nil
 }

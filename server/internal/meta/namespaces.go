@@ -108,7 +108,7 @@ func (n *Namespaces) apply(b *engine.Batch, op *kvdv1.NamespaceOp) (any, error) 
 func decodeNamespace(_, value []byte) (*kvdv1.NamespaceInfo, error) {
 	ns := &kvdv1.NamespaceInfo{}
 	if err := proto.Unmarshal(value, ns); err != nil {
-		return nil, fmt.Errorf("%w: namespace record: %w", engine.ErrCorrupt, err)
+		return nil, fmt.Errorf("%w: decode namespace record: %w", engine.ErrCorrupt, err)
 	}
 	return ns, nil
 }

@@ -88,7 +88,7 @@ func nodeKey(id uint64) []byte { return binary.BigEndian.AppendUint64(nil, id) }
 func decodeNode(key, value []byte) (*kvdv1.NodeRecord, error) {
 	n := &kvdv1.NodeRecord{}
 	if err := proto.Unmarshal(value, n); err != nil {
-		return nil, fmt.Errorf("%w: node record: %w", engine.ErrCorrupt, err)
+		return nil, fmt.Errorf("%w: decode node record: %w", engine.ErrCorrupt, err)
 	}
 	if len(key) != 8 || binary.BigEndian.Uint64(key) != n.GetNodeId() ||
 		n.GetNodeId() == 0 || n.GetIncarnation() == 0 || n.GetState() == kvdv1.NodeState_NODE_STATE_UNSPECIFIED {

@@ -70,7 +70,7 @@ func (s *ShardMap) load(eng *engine.Group) error {
 func decodeShardRecord(key, value []byte) (*kvdv1.ShardRecord, error) {
 	r := &kvdv1.ShardRecord{}
 	if err := proto.Unmarshal(value, r); err != nil {
-		return nil, fmt.Errorf("%w: shard record: %w", engine.ErrCorrupt, err)
+		return nil, fmt.Errorf("%w: decode shard record: %w", engine.ErrCorrupt, err)
 	}
 	if len(key) != 4 || binary.BigEndian.Uint32(key) == 0 {
 		return nil, fmt.Errorf("%w: shard record has invalid key %x", engine.ErrCorrupt, key)

@@ -258,7 +258,7 @@ func (t *Tokens) Expired(now time.Time) []string {
 func decodeToken(key, value []byte) (*kvdv1.TokenRecord, error) {
 	rec := &kvdv1.TokenRecord{}
 	if err := proto.Unmarshal(value, rec); err != nil {
-		return nil, fmt.Errorf("%w: token record: %w", engine.ErrCorrupt, err)
+		return nil, fmt.Errorf("%w: decode token record: %w", engine.ErrCorrupt, err)
 	}
 	if rec.GetInfo().GetId() != string(key) || !tokenID.Match(key) || len(rec.GetSecretSha256()) != sha256.Size {
 		return nil, fmt.Errorf("%w: invalid token record at key %q: ID %q, %d-byte hash",
