@@ -194,9 +194,9 @@ func (g *Group) applyRun(b *appliedBatch, from, to int) error {
 	return nil
 }
 
-// applyConf applies a configuration change. It publishes config_id before the change takes effect
-// in the core. Every replica skips a change that is invalid for the current configuration; the
-// validation error becomes the entry's result.
+// applyConf applies a configuration change. It publishes the new configuration ID to clients before
+// the change takes effect in etcd/raft. Every replica skips a change that is invalid for the
+// current configuration; the validation error becomes the entry's result.
 func (g *Group) applyConf(e *raftpb.Entry) (result any, err error) {
 	old := g.storage.appliedState()
 	if e.GetIndex() <= old.Index {

@@ -48,7 +48,8 @@ func TestBacklogLimit(t *testing.T) {
 	}
 }
 
-// A burst of responses from a lagging follower does not load the log once per response or group.
+// When a lagging follower sends a burst of responses, the leader limits the total size of the
+// entries it loads from the logs, across all responses and groups.
 func TestCatchUpIsThrottled(t *testing.T) {
 	const size = 2 * smallAppendBytes
 	m := newManual(t, 3, 8, func(c *Config) { c.MaxBacklogBytes = loadedShare * size })

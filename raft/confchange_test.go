@@ -85,8 +85,9 @@ func TestJoint(t *testing.T) {
 	require.Empty(t, m.violations)
 }
 
-// The core adopts a snapshot's configuration on receipt. An older change that is still queued must
-// be applied to the state machine, in case of a crash, but not to the core.
+// etcd/raft adopts a snapshot's configuration as soon as the snapshot arrives. An older
+// configuration change that is still queued must therefore not be passed to etcd/raft. It must
+// still be applied to the state machine, because the node may crash before installing the snapshot.
 func TestConfChangeBehindSnapshot(t *testing.T) {
 	for name, second := range map[string]*raftpb.ConfChangeV2{
 		"joint": {Transition: raftpb.ConfChangeTransitionJointExplicit.Enum(), Changes: change(t, "v4 r2").Changes},

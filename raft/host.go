@@ -285,8 +285,8 @@ func (h *Host) tickLoop() {
 	}
 }
 
-// groupsPerPass limits how many groups a tick batches together, and so how long it holds each
-// group's turn.
+// groupsPerPass limits how many groups a tick processes in one batch. Other goroutines cannot
+// process those groups until the batch ends.
 const groupsPerPass = 32
 
 // tick advances the logical clock of every group that is not quiesced.

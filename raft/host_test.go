@@ -41,7 +41,7 @@ func TestConfigValidate(t *testing.T) {
 	}
 }
 
-// The read protocol depends on these options.
+// Linearizable reads depend on these etcd/raft options, so they must not change.
 func TestCoreConfig(t *testing.T) {
 	h, err := NewHost(Config{NodeID: 1, Log: newMemLog(), Transport: loopbackTransport{}})
 	require.NoError(t, err)

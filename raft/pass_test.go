@@ -9,7 +9,8 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// After roundsPerPass, the holder of a turn hands the remaining work to a worker.
+// A goroutine that has processed a group for roundsPerPass rounds hands the remaining work to a
+// background worker.
 func TestTurnHandoff(t *testing.T) {
 	m := newManual(t, 1, 1, nil)
 	n := m.nodes[1]
@@ -73,7 +74,7 @@ func (o onLog) Handle(_ context.Context, r slog.Record) error {
 func (o onLog) WithAttrs([]slog.Attr) slog.Handler { return o }
 func (o onLog) WithGroup(string) slog.Handler      { return o }
 
-// Two messages for a group arrive in one batch, and another goroutine releases the group's turn
+// Two messages for a group arrive in one batch, and another goroutine finishes processing the group
 // between them. Both must be processed.
 func TestStepDrainsInbox(t *testing.T) {
 	var between func()

@@ -79,7 +79,8 @@ func (g *Group) shouldWakeLocked(in *work) bool {
 // isLive reports whether n sent a heartbeat within the last election timeout.
 func (h *Host) isLive(n NodeID) bool { return h.live.silence(n) < uint64(h.cfg.ElectionTicks) }
 
-// wakeLocked resumes the group as if it had kept ticking and the node heartbeats had been its own.
+// wakeLocked resumes a quiesced group. It updates the group's timers as if the group had kept
+// ticking, counting each node heartbeat as a Raft heartbeat.
 func (g *Group) wakeLocked() {
 	c := &g.mu.core
 	g.quiesced.Store(0)

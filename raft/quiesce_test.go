@@ -607,7 +607,7 @@ func TestQuiesceMarksAreChecked(t *testing.T) {
 	require.False(t, step(raftpb.MsgHeartbeat, 1, st.Term, st.Commit, st.LastIndex+1), "mark on an uncommitted entry")
 	require.True(t, step(raftpb.MsgHeartbeat, 1, st.Term, st.LastIndex+1, st.LastIndex+1))
 
-	// A candidate stays awake even if it has just received a valid mark.
+	// A candidate stays awake even if it has just received a valid offer to quiesce.
 	g := n.group(0)
 	require.True(t, g.inbox.addMessage(GroupMessage{Quiesce: st.LastIndex + 1, Message: &raftpb.Message{
 		Type: raftpb.MsgHeartbeat.Enum(), From: new(uint64(1)), To: new(uint64(2)), Term: &st.Term, Commit: new(st.LastIndex + 1),

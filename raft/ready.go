@@ -12,8 +12,8 @@ import (
 	"github.com/kvd-io/kvd/internal/chaos"
 )
 
-// process steps the inbox into the core and handles the resulting Readys. The caller must hold the
-// group's turn.
+// process passes the inbox's contents to etcd/raft and handles the resulting Ready structs. The
+// caller must have the exclusive right to process the group; see turn.
 func (g *Group) process(p *pass) {
 	g.mu.Lock()
 	in := g.inbox.take()

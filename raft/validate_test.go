@@ -11,9 +11,13 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// A recreated replica must reject a snapshot that lacks entries its predecessor acknowledged. Node
-// 4 has the full log but lags in applying, so it is elected under a configuration in which node 2
-// still votes. Its snapshot would let node 2 elect node 3, which lacks an acknowledged entry.
+// A replica that was deleted and recreated must reject a snapshot that lacks entries it
+// acknowledged before the deletion.
+//
+// In this test, node 2 is the recreated replica. Node 4 has the full log but has not applied all of
+// it, so it becomes leader with an old configuration in which node 2 is still a voter. If node 2
+// accepted node 4's outdated snapshot, it could then vote for node 3. Node 3 lacks an acknowledged
+// entry, so electing it would lose that entry.
 func TestRecreatedReplicaRejectsStaleSnapshot(t *testing.T) {
 	m := newManual(t, 3, 1, nil)
 	m.addNode(4)

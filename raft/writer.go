@@ -26,7 +26,7 @@ type logWriter struct {
 		works []*logWork
 	}
 	yield atomic.Bool // yield before the next batch; see wakeUp
-	// lazyDue forces the next step to write the lazy hard states.
+	// lazyDue forces the next step to write the hard states that were postponed; see lazy.
 	lazyDue  atomic.Bool
 	haveLazy atomic.Bool
 	// busySince is the start time of the current write on the steady clock, or 0 when idle.

@@ -106,8 +106,8 @@ func rawHandshake(t testing.TB, a answer) (death, page []byte, tid uint32) {
 	return death, page, w.tid
 }
 
-// However the server dies, the death word is set before its file lock is released, and later READs
-// fail.
+// However the server exits, the kernel records the exit in shared memory (the death word) before it
+// releases the server's file lock. Later READs fail.
 func TestDeathWord(t *testing.T) {
 	cases := []struct {
 		name string
@@ -150,7 +150,7 @@ func TestDeathWord(t *testing.T) {
 	}
 }
 
-// A READ fails once the death word shows that the server has exited, even if the socket is still
+// A READ fails once shared memory shows that the server has exited, even if the socket is still
 // open.
 func TestDeathWordAlone(t *testing.T) {
 	s := newPair(t, &Provider{})
@@ -214,7 +214,8 @@ func TestHandshakeEndsBeforeWelcome(t *testing.T) {
 	require.NoError(t, <-connected)
 }
 
-// All targets in a process share one death word.
+// All targets in a process share one death word, the shared memory word that signals the process's
+// exit.
 func TestOneDeathWord(t *testing.T) {
 	a, err := processDeath()
 	require.NoError(t, err)

@@ -286,8 +286,8 @@ func TestAddRegionTimeout(t *testing.T) {
 	require.NoError(t, conn.AddRegion(4, size, a))
 }
 
-// If the connection page counts a revocation but no drop message arrives, READs fail after the
-// timeout.
+// If the server records a revocation in the shared connection page but never sends the ID of the
+// region to unmap, READs fail after the timeout.
 func TestMissingDropMessage(t *testing.T) {
 	f := newFakeServer(t)
 	conn := f.welcomed()

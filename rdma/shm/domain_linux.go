@@ -70,8 +70,9 @@ func (d *domain) region(id rdma.RegionID) *region {
 	return d.mu.regions[id]
 }
 
-// Deregister implements rdma.Domain. Clients that use this package fail later READs and unmap the
-// region. A malicious client can keep its mapping; see DESIGN.md.
+// Deregister implements rdma.Domain. It notifies each client, which unmaps the region and returns
+// an error for later READs of it. The server cannot enforce this, so a malicious client can keep
+// the region mapped; see DESIGN.md.
 func (d *domain) Deregister(id rdma.RegionID) error {
 	d.mu.Lock()
 	r := d.mu.regions[id]

@@ -139,8 +139,9 @@ func (e *endpoint) grant(id rdma.RegionID) error {
 	return sendErr
 }
 
-// revoke invalidates the client's table through the connection page, then sends it the ID of the
-// region to unmap.
+// revoke withdraws the client's access to a region. It first updates the shared connection page,
+// which marks the client's table of mappings as outdated, and then sends the ID of the region to
+// unmap.
 func (e *endpoint) revoke(id rdma.RegionID) {
 	err := func() error {
 		e.mu.Lock()

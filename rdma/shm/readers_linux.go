@@ -27,8 +27,9 @@ type stripe struct {
 	_      [120]byte
 }
 
-// enter registers a reader, which must decrement the returned stripe when done. The stripe is
-// chosen by batch address, since concurrent readers use different batches.
+// enter registers a reader by incrementing one of the counters (stripes) and returns that counter,
+// which the reader must decrement when done. The batch's address selects the counter, since
+// concurrent readers use different batches.
 func (r *readers) enter(b *rdma.Batch) *stripe {
 	// Multiplicative hashing (Knuth): the addresses differ in a few middle bits.
 	h := uint64(uintptr(unsafe.Pointer(b))) * 0x9e3779b97f4a7c15

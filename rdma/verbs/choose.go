@@ -39,7 +39,7 @@ type railSpec struct {
 }
 
 // A port slower than 1/slowFraction of the fastest port is skipped unless its device is configured
-// by name. Batches are not split across rails, so a slow rail would dominate latency.
+// by name. Batches are not split across ports, so a slow port would dominate latency.
 const slowFraction = 4
 
 // maxGIDChoices is the maximum number of candidate GIDs per port.
@@ -148,7 +148,7 @@ type choice struct {
 	problems []string // settings that cannot be satisfied
 }
 
-// choose selects the rails to use. It is a pure function.
+// choose selects the device ports (rails) to use. It is a pure function.
 func choose(p Provider, views []deviceView, cmErr error) choice {
 	var c choice
 	best := uint64(0)

@@ -93,7 +93,7 @@ func reserveInvalidOffset(ctx *ibv.Context) (*ibv.CQ, error) {
 
 func (l *cmLink) kind() kind { return kindCM }
 
-// close releases the listeners and the event channel. All rails must already be closed.
+// close releases the listeners and the event channel. All queue pairs must already be closed.
 func (l *cmLink) close() error {
 	close(l.quit)
 	if err := l.ch.SetDeadline(past); err != nil {

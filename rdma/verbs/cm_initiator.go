@@ -14,8 +14,8 @@ import (
 )
 
 // cmRail is the client's iWARP state, stored in rail.extra. iWARP lets the peer write to READ
-// destinations, so each rail has its own protection domain that exposes only its bounce ring and
-// receive buffers.
+// destinations, so each queue pair has its own protection domain that exposes only its internal
+// buffers for READs and control messages.
 type cmRail struct {
 	pd      *ibv.PD
 	mem     *rdma.Memory

@@ -10,9 +10,9 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// conn implements rdma.Conn with one queue pair per rail. Each batch uses a single rail, which
-// preserves its order. READs are idempotent, so the batches of a failed rail are retried on the
-// others. The connection ends with its last rail.
+// conn implements rdma.Conn with one queue pair per rail (a port of an RDMA device). Each batch
+// uses a single rail, which preserves its order. READs are idempotent, so the batches of a failed
+// rail are retried on the others. The connection ends with its last rail.
 type conn struct {
 	in   *initiator
 	node uint64
@@ -72,8 +72,8 @@ func (c *conn) adopt(r *rail, a answerRail) {
 	}
 }
 
-// awaitRails waits until each rail's hello is acknowledged or fails, and returns the number of
-// working rails.
+// awaitRails waits until the initial message (msgHello) on each queue pair is acknowledged or
+// fails. It returns the number of working queue pairs.
 func (c *conn) awaitRails(ctx context.Context) (working int, errs []error) {
 	var alive []*rail
 	for _, r := range c.all {
@@ -210,7 +210,7 @@ func (c *conn) Close() error {
 	return nil
 }
 
-// finish fails all rails, ending the connection.
+// finish ends the connection by shutting down all of its queue pairs.
 func (c *conn) finish(why error) {
 	c.mu.Lock()
 	if c.mu.cause == nil {
@@ -229,7 +229,7 @@ func (c *conn) cause() error {
 	return c.mu.cause
 }
 
-// removeRail stops routing batches to a failed rail.
+// removeRail stops routing batches to a failed queue pair.
 func (c *conn) removeRail(r *rail) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -139,7 +139,7 @@ func (s railSpec) String() string {
 	return fmt.Sprintf("%s port %d, GID %d (%s, %s), %s", s.device, s.port, s.gids[0].Index, s.gids[0].GID, s.gids[0].Type, rateText(s.speed))
 }
 
-// err returns an error if a setting cannot be satisfied or no rail is usable.
+// err returns an error if a setting cannot be satisfied or no device port is usable.
 func (c choice) err() error {
 	switch {
 	case len(c.problems) > 0:

@@ -234,8 +234,8 @@ func parallel(n int, fn func(int)) {
 	wg.Wait()
 }
 
-// removeDevice releases the domain's resources on a device whose rails are closed. The caller must
-// hold target.topo.
+// removeDevice releases the domain's memory registrations and protection domain on device n. All
+// queue pairs on the device must already be closed. The caller must hold the target.topo lock.
 func (d *domain) removeDevice(n *nic) {
 	d.mu.Lock()
 	var errs []error
@@ -255,7 +255,8 @@ func (d *domain) removeDevice(n *nic) {
 	}
 }
 
-// Accept implements rdma.Domain. It creates a queue pair for each matching pair of rails.
+// Accept implements rdma.Domain. It creates a queue pair for each matching pair of client and
+// server ports.
 func (d *domain) Accept(ctx context.Context, peer rdma.Peer, b []byte) ([]byte, rdma.Endpoint, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, nil, fmt.Errorf("%w: verbs: accept: %w", rdma.ErrTimeout, err)
@@ -289,7 +290,8 @@ func (d *domain) Accept(ctx context.Context, peer rdma.Peer, b []byte) ([]byte, 
 	return a.encode(), ep, nil
 }
 
-// openRails creates the endpoint's rails and adds them to the answer. It leaves none open on error.
+// openRails creates the endpoint's queue pairs and adds them to the answer. It leaves none open on
+// error.
 func (d *domain) openRails(ep *endpoint, o offer, a *answer) ([]*servedRail, error) {
 	type place struct {
 		tn   *targetNIC

@@ -14,7 +14,8 @@ import (
 // round trip.
 const goodbyeTimeout = 100 * time.Millisecond
 
-// endpoint implements rdma.Endpoint: one queue pair on each rail.
+// endpoint implements rdma.Endpoint. It has one queue pair on each rail (device port) that the
+// connection uses.
 type endpoint struct {
 	d    *domain
 	peer rdma.Peer
@@ -90,7 +91,7 @@ func (ep *endpoint) connected() {
 	}
 }
 
-// handleBye closes one rail or the whole connection at the client's request.
+// handleBye closes one queue pair or the whole connection at the client's request.
 func (ep *endpoint) handleBye(r *servedRail, why bye) {
 	if why == byeRail {
 		ep.railEnded(r, fmt.Errorf("%w: verbs: client closed the queue pair", rdma.ErrConnLost))
@@ -99,7 +100,7 @@ func (ep *endpoint) handleBye(r *servedRail, why bye) {
 	ep.end(why, false)
 }
 
-// railEnded closes a rail, and the endpoint too if it was the last one.
+// railEnded closes a queue pair, and the endpoint too if it was the last one.
 func (ep *endpoint) railEnded(r *servedRail, why error) {
 	if !r.close() {
 		return

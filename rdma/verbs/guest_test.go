@@ -143,8 +143,8 @@ func twoRails() Provider {
 	return p
 }
 
-// A connection uses both of its rails, survives the loss of one without a failed READ, and ends
-// when it loses the other.
+// A connection uses both of its queue pairs, survives the loss of one without a failed READ, and
+// ends when it loses the other.
 func TestRailFailover(t *testing.T) {
 	p := newPair(t, twoRails(), twoRails(), 1<<20)
 	c, ep := p.connect()
@@ -281,7 +281,8 @@ func TestPeerDies(t *testing.T) {
 	}
 }
 
-// READs work at any offset of a sink, and one batch can mix sinks with heap memory.
+// READs work at any offset of a sink (a registered destination buffer), and one batch can mix sinks
+// with heap memory.
 func TestSinks(t *testing.T) {
 	p := newPair(t, rxe(), rxe(), 1<<20)
 	in := p.rig.Initiator.(*initiator)

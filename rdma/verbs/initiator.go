@@ -112,7 +112,7 @@ func (in *initiator) nicChanged(n *nic) {
 		fmt.Errorf("%w: verbs: port of %s went down or lost its address", rdma.ErrConnLost, n.name))
 }
 
-// dropRails fails the selected rails and waits for their teardown.
+// dropRails shuts down the selected queue pairs and waits until they are destroyed.
 func (in *initiator) dropRails(chosen func(*rail) bool, why error) {
 	in.mu.Lock()
 	var rails []*rail
@@ -171,7 +171,7 @@ func (in *initiator) close() error {
 	return errors.Join(errs...)
 }
 
-// Prepare implements rdma.Initiator. It creates a queue pair on each rail.
+// Prepare implements rdma.Initiator. It creates a queue pair on each usable device port (rail).
 func (in *initiator) Prepare(ctx context.Context) (rdma.Dial, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, fmt.Errorf("%w: verbs: prepare connection: %w", rdma.ErrTimeout, err)
@@ -247,7 +247,7 @@ func (d *dial) Abort() {
 	})
 }
 
-// drop fails the given rails and waits for their teardown.
+// drop shuts down the given queue pairs and waits until they are destroyed.
 func (d *dial) drop(why error, rails []*rail) {
 	for _, r := range rails {
 		r.fail(why)
@@ -261,8 +261,8 @@ func (d *dial) drop(why error, rails []*rail) {
 func (d *dial) Connect(ctx context.Context, b []byte) (conn rdma.Conn, err error) {
 	err = fmt.Errorf("%w: verbs: dial was already used or aborted", rdma.ErrClosed)
 	d.once.Do(func() {
-		// Keep the dial registered until the connection is, so that device removal and Close always
-		// find its rails.
+		// Keep the dial registered until the connection has been registered, so that device removal
+		// and Close can always find the queue pairs.
 		defer d.in.forgetDial(d)
 		conn, err = d.connect(ctx, b)
 	})
@@ -322,7 +322,7 @@ func (d *dial) connect(ctx context.Context, b []byte) (rdma.Conn, error) {
 	return c.begin()
 }
 
-// connectError classifies a connection attempt in which every rail failed.
+// connectError classifies a connection attempt in which every queue pair failed.
 func connectError(ctx context.Context, errs []error) error {
 	err := errors.Join(errs...)
 	if cause := ctx.Err(); cause != nil {

@@ -10,7 +10,7 @@ import (
 // gidPair is a candidate path, given as indexes into the client's and the server's GID lists.
 type gidPair struct{ client, server int }
 
-// maxGIDTries limits the GID pairs tried per rail, because each attempt may block on address
+// maxGIDTries limits the GID pairs tried per queue pair, because each attempt may block on address
 // resolution.
 const maxGIDTries = 4
 
@@ -54,8 +54,8 @@ type railPair struct {
 	gids           []gidPair // candidate paths; empty for rdma_cm
 }
 
-// pairRails matches client and server rails one to one, preferring the longest common address
-// prefix.
+// pairRails matches client and server ports (rails) one to one, preferring the longest common
+// address prefix.
 func pairRails(client, server []side) []railPair {
 	type candidate struct {
 		railPair
@@ -99,7 +99,7 @@ func pairRails(client, server []side) []railPair {
 	}
 }
 
-// describeSides formats rails for error messages.
+// describeSides formats a list of ports for error messages.
 func describeSides(sides []side) string {
 	if len(sides) == 0 {
 		return "none"

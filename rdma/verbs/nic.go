@@ -29,11 +29,11 @@ type nic struct {
 	ctx      *ibv.Context // used to create all objects on the device
 	events   *ibv.Context // source of async events; may be nil
 	link     connector
-	padding  *ibv.CQ      // Soft-iWARP only; see reserveInvalidOffset
+	padding  *ibv.CQ      // works around a Soft-iWARP driver bug; see reserveInvalidOffset
 	release  func() error // closes the connector; may be nil
 	identity string       // see deviceIdentity
 
-	rails atomic.Pointer[[]railSpec] // currently usable rails; copy-on-write
+	rails atomic.Pointer[[]railSpec] // usable ports and their addresses; copy-on-write
 	fatal atomic.Bool                // the device reported a fatal error
 	dirty atomic.Bool                // a port changed since the last rescan
 }
@@ -45,7 +45,7 @@ func (n *nic) specs() []railSpec {
 	return nil
 }
 
-// side returns the handshake parameters of a rail that do not depend on a queue pair.
+// side returns the handshake parameters of a device port that do not depend on a queue pair.
 func (n *nic) side(spec railSpec, depth int, p Provider) (side, ibv.PortAttr, error) {
 	port, err := n.ctx.QueryPort(spec.port)
 	if err != nil {
@@ -67,7 +67,7 @@ type nicOwner interface {
 	nicAdded(n *nic) error
 	// nicRemoved must release all resources on n, which is closed afterwards.
 	nicRemoved(n *nic, why error)
-	// nicChanged reports that the usable rails of n changed, for example because a port went down.
+	// nicChanged reports that the usable ports of n changed, for example because a port went down.
 	nicChanged(n *nic)
 }
 

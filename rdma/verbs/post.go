@@ -60,8 +60,8 @@ func (l *workList) pop() *work {
 	return w
 }
 
-// batchLoad is added to a rail's load, in bytes, for every batch regardless of its size, so that
-// small batches are also spread across rails.
+// batchLoad is a fixed cost, in bytes, that every batch adds to a queue pair's load. It ensures
+// that small batches are also spread across queue pairs.
 const batchLoad = 4096
 
 // Post implements rdma.Conn.
@@ -125,7 +125,8 @@ func (w *work) reachable(r *rail) bool {
 	return true
 }
 
-// route queues a batch on the least loaded rail, or fails it if no rail is usable.
+// route queues a batch on the least loaded queue pair. If none is usable, it completes the batch
+// with an error.
 func (c *conn) route(w *work) {
 	for {
 		var best *rail

@@ -24,8 +24,8 @@ type Provider struct {
 	DenyDevices []string
 	// Port selects one port, numbered from 1, on every device. Zero selects all active ports.
 	Port int
-	// GIDIndexes overrides automatic GID selection. Each index adds one rail, and thus one queue
-	// pair per connection, on every port.
+	// GIDIndexes overrides automatic GID selection. Each index adds one queue pair per connection
+	// on every port.
 	GIDIndexes []int
 	// GIDAddresses, if set, restricts GIDs to these IP addresses. RoCE ports without a match are
 	// skipped.
@@ -61,8 +61,8 @@ type Provider struct {
 	CMPort int
 
 	// MaxQueuePairs limits a target's queue pairs per device. Each client process needs one per
-	// namespace and rail. At the limit, the least recently used connection is evicted and its
-	// client falls back to another transport. The default is 1024.
+	// namespace and rail (device port). At the limit, the least recently used connection is evicted
+	// and its client falls back to another transport. The default is 1024.
 	MaxQueuePairs int
 	// QueueDepth limits the READs posted to a queue pair at once; longer batches are split. The
 	// default is 256, capped by the device's limit.
@@ -114,7 +114,7 @@ func setDefault[T comparable](field *T, value T) {
 	}
 }
 
-// maxGIDIndexes limits the number of rails per port.
+// maxGIDIndexes limits the length of Provider.GIDIndexes.
 const maxGIDIndexes = 4
 
 // FieldError describes an invalid Provider field. Callers may replace Field with a flag name.

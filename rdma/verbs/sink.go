@@ -13,8 +13,9 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
-// minBounceBytes is the minimum size of a bounce ring. A smaller ring would split a long READ into
-// so many pieces that handling their completions would dominate.
+// minBounceBytes is the minimum size of a bounce ring, the intermediate buffer for READs into
+// unregistered memory. A smaller ring would split a long READ into so many pieces that handling
+// their completions would dominate.
 const minBounceBytes = 64 << 10
 
 // bounceSlab is the number of bounce rings that are allocated and registered together.

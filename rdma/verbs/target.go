@@ -157,7 +157,7 @@ func (t *target) nicAdded(n *nic) error {
 	return nil
 }
 
-// nicRemoved closes the device's rails and deregisters all domains from it.
+// nicRemoved closes the device's queue pairs and deregisters all domains from it.
 func (t *target) nicRemoved(n *nic, why error) {
 	t.topo.Lock()
 	defer t.topo.Unlock()
@@ -173,7 +173,7 @@ func (t *target) nicRemoved(n *nic, why error) {
 	tn.close()
 }
 
-// nicChanged ends the rails whose port or GID is not usable any more.
+// nicChanged closes the queue pairs whose port or GID is no longer usable.
 func (t *target) nicChanged(n *nic) {
 	t.topo.RLock()
 	defer t.topo.RUnlock()
@@ -216,7 +216,8 @@ type targetNIC struct {
 	}
 }
 
-// newTargetNIC creates a completion queue large enough for the messages of MaxQueuePairs rails.
+// newTargetNIC creates a completion queue large enough for the messages of MaxQueuePairs queue
+// pairs.
 func newTargetNIC(t *target, n *nic) (*targetNIC, error) {
 	depth := (t.p.MaxQueuePairs + 8) * (recvSlots + messageSlots)
 	if n.attr.MaxCQE > 0 && depth > n.attr.MaxCQE {
@@ -302,7 +303,7 @@ func (tn *targetNIC) handleCompletion(wc ibv.Completion) {
 	}
 }
 
-// enter registers a rail and assigns its ID. At the limit, it evicts the least recently used
+// enter registers a queue pair and assigns its ID. At the limit, it evicts the least recently used
 // connection.
 func (tn *targetNIC) enter(r *servedRail) error {
 	for {
@@ -337,7 +338,7 @@ func (tn *targetNIC) leave(r *servedRail) {
 	delete(tn.mu.rails, r.id)
 }
 
-// dropRails closes the selected rails, and any endpoint that has no rails left.
+// dropRails closes the selected queue pairs, and any endpoint that has none left.
 func (tn *targetNIC) dropRails(chosen func(*servedRail) bool, why error) {
 	tn.mu.Lock()
 	var drop []*servedRail

@@ -27,7 +27,7 @@ const (
 
 type nonce [nonceSize]byte
 
-// kind is the method used to connect a rail's queue pairs.
+// kind is the method used to connect a client's queue pair to the target's.
 type kind uint8
 
 const (
@@ -69,7 +69,7 @@ type offer struct {
 	rails []side
 }
 
-// answerRail describes the target's queue pair for one rail of the client's offer.
+// answerRail describes the target's queue pair for one of the ports in the client's offer.
 type answerRail struct {
 	clientRail uint8  // index into offer.rails
 	clientGID  uint8  // index into that rail's gids

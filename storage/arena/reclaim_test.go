@@ -95,7 +95,8 @@ func TestTickRetiresEmptySlabs(t *testing.T) {
 	require.NoError(t, r.a.Check())
 }
 
-// A class first used after memory is full eventually gets its share.
+// A size class that is first used after memory has filled up eventually receives pages from the
+// other classes.
 func TestClassesShareTheMemory(t *testing.T) {
 	r := newFixture(t, Config{Shards: 1, LimitBytes: 1 << 20, MinRegionBytes: 64 << 10})
 	for i := range 20000 {

@@ -111,7 +111,8 @@ func TestRefusedRegion(t *testing.T) {
 	require.True(t, r.put("key", "value", 3))
 	require.Equal(t, []rdma.RegionID{1, 2}, asked, "region IDs must not be reused")
 
-	// A key became non-resident before the table existed, so no key is provably absent.
+	// A key was left out of memory before the index table existed, so the table cannot be used to
+	// prove that any key is absent.
 	g := &reader{r: r, rng: rand.New(rand.NewPCG(1, 1)), pause: func() {}}
 	_, _, out := g.get(0, r.route(0), "other")
 	require.Equal(t, unknown, out)

@@ -70,7 +70,7 @@ func (s *Shard) goLiveLocked(t *table, b block) {
 	}
 }
 
-// dropLocked marks as dropped and frees the objects in buckets [from, to), leaving the slots
+// dropLocked marks the objects in buckets [from, to) as dropped and frees them, leaving the slots
 // unchanged. The table must be unpublished or already invalidated through layout_gen.
 func (s *Shard) dropLocked(t *table, from, to uint32) {
 	for bucket := from; bucket < to; bucket++ {
@@ -114,7 +114,8 @@ func (s *Shard) sealLocked(t *table, bucket uint32) {
 	s.traceHeader(t, bucket)
 }
 
-// markIncompleteLocked flags that the bucket's chain omits a non-resident key.
+// markIncompleteLocked marks the bucket as incomplete: a key that belongs in its chain exists in
+// the engine but not in memory.
 func (s *Shard) markIncompleteLocked(t *table, bucket uint32) {
 	flags, chain := t.header(bucket)
 	if flags&layout.BucketIncomplete != 0 {

@@ -166,7 +166,7 @@ func TestCrashWhileReceiving(t *testing.T) {
 	require.Positive(t, from[-1])
 }
 
-// Open recovers only intact stagings, and only with KeepStagings.
+// Open recovers a partially received snapshot only if its files are intact and KeepStagings is set.
 func TestRecoveredStagings(t *testing.T) {
 	src := peerState(t, 50)
 	leave := func(t *testing.T, saved bool) *memfs.FS {

@@ -21,7 +21,8 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// faults fails the matching operations with ENOSPC while it is on.
+// faults is an error injector that simulates a full disk. While on is true, the file operations
+// selected by match return ENOSPC.
 type faults struct {
 	match func(op errorfs.Op) bool
 	on    atomic.Bool
@@ -44,7 +45,7 @@ func (f *faults) MaybeError(op errorfs.Op) error {
 
 func (f *faults) String() string { return "faults" }
 
-// injectFS extends errorfs to recycled files, which it does not wrap.
+// injectFS also injects errors into files opened with ReuseForWrite, which errorfs does not wrap.
 type injectFS struct {
 	vfs.FS
 	inj errorfs.Injector
@@ -220,7 +221,8 @@ func TestCloseWithFullDiskReturns(t *testing.T) {
 	require.ErrorIs(t, err, ErrClosed)
 }
 
-// crashPoints takes a crash image before every operation that changes the disk.
+// crashPoints records what a crash would leave on disk before every operation that changes the
+// disk.
 type crashPoints struct {
 	mem    *memfs.FS
 	on     atomic.Bool

@@ -109,7 +109,8 @@ func payloadError(what string, err error) error {
 	return pathError(what, err)
 }
 
-// checkAppend fails the engine if err, a result of e.appender, is not nil.
+// checkAppend puts the engine in the failed state if err is not nil. err is the result of a write
+// to the value log through e.appender.
 func (e *Engine) checkAppend(err error) error {
 	if err != nil {
 		e.fail(pathError(e.valuesPath(), err))

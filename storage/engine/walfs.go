@@ -30,10 +30,10 @@ const (
 // metadata, while syncing an overwrite does not. Pebble recycles segments for the same reason, but
 // its first ones are new. Its reader treats zeros as the end of the log.
 //
-// Second, it reports write errors to fail and hides them from Pebble, which would panic with locks
-// held. Later writes are discarded; every commit checks Engine.failure, so none is acknowledged. No
-// further segment is created either, because Pebble tolerates an incomplete segment only if it is
-// the last.
+// Second, it reports write errors to the fail callback and hides them from Pebble, which would
+// panic with locks held. Later writes are discarded; every commit checks Engine.failure, so none is
+// acknowledged. No further segment is created either, because Pebble tolerates an incomplete
+// segment only if it is the last.
 type walFS struct {
 	vfs.FS
 	dir   string
