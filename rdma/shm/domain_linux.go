@@ -32,7 +32,9 @@ type domain struct {
 	}
 }
 
-func (d *domain) errClosed() error { return fmt.Errorf("%w: shm: domain %q is closed", rdma.ErrClosed, d.name) }
+func (d *domain) errClosed() error {
+	return fmt.Errorf("%w: shm: domain %q is closed", rdma.ErrClosed, d.name)
+}
 
 // Register implements rdma.Domain. The memory must have been allocated with
 // MemoryOptions.Shareable.

@@ -48,7 +48,9 @@ type region struct {
 	mrs   map[*nic]*ibv.MR
 }
 
-func (d *domain) closedErr() error { return fmt.Errorf("%w: verbs: domain %q is closed", rdma.ErrClosed, d.name) }
+func (d *domain) closedErr() error {
+	return fmt.Errorf("%w: verbs: domain %q is closed", rdma.ErrClosed, d.name)
+}
 
 // Register implements rdma.Domain. Concurrent calls run in parallel.
 func (d *domain) Register(id rdma.RegionID, m *rdma.Memory) ([]byte, error) {

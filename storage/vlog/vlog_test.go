@@ -6,6 +6,8 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/memfs"
 )
 
 func open(t *testing.T, fs vfs.FS) *Log {
@@ -31,7 +33,7 @@ func purge(t *testing.T, l *Log) int {
 }
 
 func TestPayloadSurvivesCrash(t *testing.T) {
-	fs := vfs.NewCrashableMem()
+	fs := memfs.New()
 	p, _ := write(t, open(t, fs), "key=value")
 	l := open(t, fs.CrashClone(vfs.CrashCloneCfg{}))
 	got, err := l.Read([]byte("a "), p.Slice(4, []byte("value")))
