@@ -127,8 +127,8 @@ func (h *holder) release() {
 	}
 }
 
-// A batch has executed but not completed when a new leader acknowledges a write. A get that starts
-// afterward must not use that batch's confirmation.
+// A new leader acknowledges a write after a batch's READs execute but before their results arrive.
+// A get that starts afterward must not reuse that batch's check of the Raft term.
 func TestConfirmationIsNotReused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := &holder{}

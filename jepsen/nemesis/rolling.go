@@ -45,8 +45,11 @@ func (r *Runner) upgrade(ctx context.Context, e Event, f *history.Fault) error {
 		return restart(ctx, n, e.For)
 	}, func(n *env.Node) error {
 		runs, err := os.Readlink(fmt.Sprintf("/proc/%d/exe", n.PID()))
-		if err != nil || runs != program {
-			return fmt.Errorf("nemesis: node %d runs %s (%v): want %s", f.Nodes[len(f.Nodes)-1], runs, err, program)
+		if err != nil {
+			return fmt.Errorf("nemesis: read executable path of upgraded node: %w", err)
+		}
+		if runs != program {
+			return fmt.Errorf("nemesis: node %d runs %s: want %s", f.Nodes[len(f.Nodes)-1], runs, program)
 		}
 		return nil
 	})

@@ -456,7 +456,8 @@ func TestDamagedPayload(t *testing.T) {
 	require.EqualValues(t, 1000, r.Metrics().ValueBytes)
 }
 
-// A failed relocation is retried, while a failed append stops the engine.
+// A value log write that fails during garbage collection is retried. One that fails during a Raft
+// log append stops the engine.
 func TestValueLogWriteFails(t *testing.T) {
 	for _, kind := range []errorfs.OpKind{errorfs.OpCreate, errorfs.OpFileWrite} {
 		var full atomic.Bool

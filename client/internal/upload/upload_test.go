@@ -35,7 +35,7 @@ func (n *stalledNode) PutChunk(ctx context.Context, _ *kvdv1.PutChunkRequest, _ 
 	return nil, ctx.Err()
 }
 
-// Unacknowledged chunks are limited to the window, and a single one blocks the commit.
+// An upload limits its unacknowledged chunks, and cannot commit until all are acknowledged.
 func TestStalledUpload(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, chunks := range []int{1, 3 * window} {

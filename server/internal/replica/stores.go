@@ -9,7 +9,8 @@ import (
 )
 
 // initStores writes the initial state of groups that have never been opened, and checks that the
-// others have both of their stores. A replica that has lost its term or vote must not participate.
+// others have both a Raft log and applied state. A replica that has lost its term or vote must not
+// participate.
 func (m *Manager) initStores(groups []uint64) error {
 	e, id := m.env.Engine, m.env.Identity
 	var wrote bool
