@@ -184,7 +184,21 @@ func (r *Registrar) Run(ctx context.Context) {
 		if err := r.announceSelf(ctx); err != nil && ctx.Err() == nil {
 			log.Info("failed to update this node's registry record; will retry", "err", err)
 		}
+		r.findMovedPeers(ctx)
 		sleep(ctx, announceInterval)
+	}
+}
+
+// findMovedPeers fetches the registry from the other nodes if a peer is sending to this node but is
+// unreachable at its known address. If that peer leads the meta group, its new address cannot
+// arrive through Raft, because replication needs this node's responses.
+func (r *Registrar) findMovedPeers(ctx context.Context) {
+	m := r.members
+	for _, p := range m.Peers() {
+		if m.Connected(p.NodeID) && m.transport.Failing(p.Address) {
+			m.HelloAll(ctx)
+			return
+		}
 	}
 }
 
