@@ -18,7 +18,7 @@ linters:
       rules:
         core: # The lowest layers keep their dependencies small.
           list-mode: strict
-          files: ["**/raft/**", "**/rdma/**", "**/storage/**", "!**/rdmatest/**", "!$test"]
+          files: ["**/raft/**", "**/rdma/**", "**/storage/**", "!**/rdmatest/**", "!**/origin/cloud/**", "!$test"]
           allow:
             - $gostd
             - github.com/cockroachdb/pebble/v2

@@ -46,7 +46,11 @@ var allowed = map[string][]string{
 	"storage/arena":  {"rdma", "storage/layout"},
 	"storage/engine": {"api/...", "storage/vlog"},
 	"storage/vlog":   {},
-	"raft":           {"api/..."},
+
+	"storage/diskcache": nil,
+	"storage/origin":    {"storage/origin"},
+
+	"raft": {"api/..."},
 	"server": {
 		"api/...", "raft", "rdma/...", "storage/...", "server/internal/...",
 		"internal/gossip", "internal/memory", "internal/placement",
@@ -91,6 +95,9 @@ func checkImport(file, to string) error {
 			return fmt.Errorf("%s: a test that needs %s belongs in a higher layer", file, to)
 		}
 		return nil
+	}
+	if to == "storage/origin/cloud" && !matches(from, "cmd/kvd", "bench") {
+		return fmt.Errorf("%s: only the server binary and the benchmarks may link the cloud SDKs", file)
 	}
 	if matches(to, utilities...) {
 		return nil

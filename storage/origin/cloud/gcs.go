@@ -1,0 +1,107 @@
+package cloud
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"net/url"
+	"os"
+	"strconv"
+
+	"cloud.google.com/go/storage"
+	"gocloud.dev/blob/gcsblob"
+	"gocloud.dev/gcp"
+	"golang.org/x/oauth2"
+	"google.golang.org/api/googleapi"
+
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+func (b *bucket) openGCS(ctx context.Context, name string, query url.Values) error {
+	anonymous, err := takeBool(query, "anonymous", os.Getenv("STORAGE_EMULATOR_HOST") != "")
+	if err != nil {
+		return err
+	}
+	if len(query) > 0 {
+		return errors.New("unknown query parameter; gs:// URLs accept only anonymous")
+	}
+	httpClient := b.httpClient(http.DefaultTransport.(*http.Transport).Clone())
+	if !anonymous {
+		// Token requests ignore the context of the read that triggers them.
+		tokenClient := &http.Client{Timeout: b.stallTimeout}
+		creds, err := gcp.DefaultCredentials(context.WithValue(ctx, oauth2.HTTPClient, tokenClient))
+		if err != nil {
+			return errNoCredentials
+		}
+		httpClient.Transport = &oauth2.Transport{Base: b.transport, Source: gcsCredentials{creds.TokenSource}}
+	}
+	b.provider = gcsProvider{}
+	if b.blob, err = gcsblob.OpenBucket(ctx, &gcp.HTTPClient{Client: *httpClient}, name, nil); err != nil {
+		return err
+	}
+	var client *storage.Client
+	if b.blob.As(&client) {
+		client.SetRetry(storage.WithPolicy(storage.RetryNever)) // Origin retries
+	}
+	return nil
+}
+
+// gcsCredentials distinguishes failures of the credential chain from failures of the store.
+type gcsCredentials struct{ chain oauth2.TokenSource }
+
+func (c gcsCredentials) Token() (*oauth2.Token, error) {
+	token, err := c.chain.Token()
+	if err != nil {
+		return nil, errNoCredentials
+	}
+	return token, nil
+}
+
+// gcsProvider uses generations as versions.
+type gcsProvider struct{}
+
+func (gcsProvider) version(response asFunc) string {
+	var attrs storage.ObjectAttrs
+	if !response(&attrs) || attrs.Generation == 0 {
+		return ""
+	}
+	return strconv.FormatInt(attrs.Generation, 10)
+}
+
+func (gcsProvider) startAfter(request asFunc, key string) {
+	var query *storage.Query
+	if request(&query) {
+		query.StartOffset = key
+	}
+}
+
+func (gcsProvider) requireVersion(request asFunc, version string) error {
+	generation, err := strconv.ParseInt(version, 10, 64)
+	if err != nil {
+		return origin.ErrChanged // the version comes from another kind of store
+	}
+	var handle **storage.ObjectHandle
+	if request(&handle) {
+		// Sizes and ranges refer to the stored bytes, so turn off decompressive transcoding.
+		*handle = (*handle).If(storage.Conditions{GenerationMatch: generation}).ReadCompressed(true)
+	}
+	return nil
+}
+
+func (gcsProvider) served(reader asFunc) (version string, offset int64) {
+	var r *storage.Reader
+	if !reader(&r) {
+		return "", 0
+	}
+	return strconv.FormatInt(r.Attrs.Generation, 10), r.Attrs.StartOffset
+}
+
+func (gcsProvider) status(err error) (status int, code string) {
+	if errors.Is(err, storage.ErrObjectNotExist) || errors.Is(err, storage.ErrBucketNotExist) {
+		return http.StatusNotFound, ""
+	}
+	if e, ok := errors.AsType[*googleapi.Error](err); ok {
+		return e.Code, ""
+	}
+	return 0, ""
+}

@@ -1,0 +1,257 @@
+package origin
+
+import (
+	"context"
+	"encoding/base64"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"iter"
+	"os"
+	"path"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/zeebo/xxh3"
+	"golang.org/x/sys/unix"
+)
+
+// dirDriver opens its directory for each operation, so that it follows a file system that is
+// remounted or a directory that is replaced while the node runs.
+type dirDriver struct{ path string }
+
+// OpenDir returns a driver for the regular files under a directory, which need not exist yet. It
+// follows only relative symbolic links that stay inside the directory.
+//
+// A file's version is derived from its inode number, size, mtime and ctime. Change detection is
+// therefore only as good as the file system's timestamps and, on NFS, its attribute cache.
+func OpenDir(dir string) (Driver, error) {
+	abs, err := filepath.Abs(dir)
+	if err != nil {
+		return nil, err
+	}
+	return dirDriver{abs}, nil
+}
+
+func (dirDriver) Close() error { return nil }
+
+func (d dirDriver) openRoot() (*os.Root, error) {
+	root, err := os.OpenRoot(d.path)
+	if err = classifyFileError(err); unreachable(err) {
+		err = fmt.Errorf("%w: %s is not a directory; mount it on every node", ErrMisconfigured, d.path)
+	}
+	return root, err
+}
+
+func (d dirDriver) Stat(_ context.Context, key string) (Object, error) {
+	root, err := d.openRoot()
+	if err != nil {
+		return Object{}, err
+	}
+	defer root.Close()
+	return statPath(root, key)
+}
+
+func (d dirDriver) ReadAt(_ context.Context, obj Object, p []byte, off int64) error {
+	root, err := d.openRoot()
+	if err != nil {
+		return err
+	}
+	defer root.Close()
+	f, err := openFile(root, obj.Key)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	if err := checkVersion(f, obj); err != nil {
+		return err
+	}
+	if _, err := f.ReadAt(p, off); errors.Is(err, io.EOF) {
+		return ErrChanged
+	} else if err != nil {
+		return classifyFileError(err)
+	}
+	return checkVersion(f, obj) // a writer may have modified the file in place during the read
+}
+
+// openFile does not block if name has been replaced by a FIFO.
+func openFile(root *os.Root, name string) (*os.File, error) {
+	f, err := root.OpenFile(name, os.O_RDONLY|unix.O_NONBLOCK|unix.O_NOCTTY, 0)
+	return f, classifyFileError(err)
+}
+
+var errNotRegular = fmt.Errorf("%w: not a regular file", ErrNotFound)
+
+func statPath(root *os.Root, key string) (Object, error) {
+	// Check the type first, because opening a device can have side effects.
+	if info, err := root.Stat(key); err != nil {
+		return Object{}, classifyFileError(err)
+	} else if !info.Mode().IsRegular() {
+		return Object{}, errNotRegular
+	}
+	// Opening the file makes an NFS client revalidate its cached attributes.
+	f, err := openFile(root, key)
+	if err != nil {
+		return Object{}, err
+	}
+	defer f.Close()
+	return statFile(f, key)
+}
+
+func statFile(f *os.File, key string) (Object, error) {
+	var st unix.Stat_t
+	if err := unix.Fstat(int(f.Fd()), &st); err != nil {
+		return Object{}, classifyFileError(err)
+	}
+	return fileObject(key, &st)
+}
+
+func checkVersion(f *os.File, want Object) error {
+	got, err := statFile(f, want.Key)
+	if err == nil && (got.Version != want.Version || got.Size != want.Size) {
+		return ErrChanged
+	}
+	return err
+}
+
+func fileObject(key string, st *unix.Stat_t) (Object, error) {
+	if st.Mode&unix.S_IFMT != unix.S_IFREG {
+		return Object{}, errNotRegular
+	}
+	// The device number is left out because it differs between the clients of a network file
+	// system. Hashing keeps manifests small.
+	b := make([]byte, 0, 32)
+	for _, v := range [...]int64{int64(st.Ino), st.Size, st.Mtim.Nano(), st.Ctim.Nano()} {
+		b = binary.LittleEndian.AppendUint64(b, uint64(v))
+	}
+	sum := xxh3.Hash128(b).Bytes()
+	return Object{
+		Key: key, Size: st.Size, ModTime: time.Unix(st.Mtim.Unix()),
+		Version: base64.RawURLEncoding.EncodeToString(sum[:12]),
+	}, nil
+}
+
+func classifyFileError(err error) error {
+	if err == nil {
+		return nil
+	}
+	errno, ok := errors.AsType[unix.Errno](err)
+	switch {
+	case !ok: // os.Root reports an escape with an unexported error
+		return fmt.Errorf("%w: a symbolic link is absolute or leads outside the origin", ErrInvalidKey)
+	case errno == unix.ENOENT, errno == unix.ENOTDIR:
+		return ErrNotFound
+	case errno == unix.ELOOP, errno == unix.ENAMETOOLONG:
+		return fmt.Errorf("%w: %w", ErrInvalidKey, errno)
+	case errors.Is(errno, fs.ErrPermission):
+		return fmt.Errorf("%w: grant read access to the user that runs kvd", ErrDenied)
+	}
+	return fmt.Errorf("%w: %w", ErrUnavailable, errno)
+}
+
+// unreachable reports whether err means that a path names nothing inside the origin.
+func unreachable(err error) bool {
+	return errors.Is(err, ErrNotFound) || errors.Is(err, ErrInvalidKey)
+}
+
+func (d dirDriver) List(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
+	return func(yield func(Object, error) bool) {
+		root, err := d.openRoot()
+		if err == nil {
+			defer root.Close()
+			w := walker{root: root, prefix: prefix, after: after, yield: yield}
+			dir, _ := path.Split(prefix)
+			err = w.walk(ctx, dir, nil)
+		}
+		if err != nil && !errors.Is(err, fs.SkipAll) && !unreachable(err) {
+			yield(Object{}, err)
+		}
+	}
+}
+
+// A walker lists a tree in key order. That differs from the order of fs.WalkDir, which visits "a/b"
+// before "a.txt".
+type walker struct {
+	root          *os.Root
+	prefix, after string
+	yield         func(Object, error) bool
+}
+
+// walk lists dir, which is empty or ends in a slash. It returns fs.SkipAll if the consumer stops.
+func (w *walker) walk(ctx context.Context, dir string, ancestors []fs.FileInfo) error {
+	f, err := openFile(w.root, dir+".")
+	if err != nil {
+		return fmt.Errorf("directory %q: %w", dir, err)
+	}
+	defer f.Close()
+	info, err := f.Stat()
+	if err != nil {
+		return classifyFileError(err)
+	}
+	if slices.ContainsFunc(ancestors, func(a fs.FileInfo) bool { return os.SameFile(a, info) }) {
+		return nil // a cycle of symbolic links
+	}
+	children, err := w.children(ctx, f, dir)
+	if err != nil {
+		return err
+	}
+	for _, child := range children {
+		if strings.HasSuffix(child.Key, "/") {
+			if err := w.walk(ctx, child.Key, append(ancestors, info)); err != nil && !unreachable(err) {
+				return err
+			}
+		} else if child.Key > w.after && !w.yield(child, nil) {
+			return fs.SkipAll
+		}
+	}
+	return nil
+}
+
+// children returns the sorted entries of dir that may belong to the listing.
+func (w *walker) children(ctx context.Context, f *os.File, dir string) ([]Object, error) {
+	names, err := f.Readdirnames(0)
+	if err != nil {
+		return nil, classifyFileError(err)
+	}
+	var children []Object
+	for _, name := range names {
+		if err := ctx.Err(); err != nil {
+			return nil, err
+		}
+		key := dir + name
+		// '0' follows '/', so key+"0" is an upper bound of key and everything below it. Only root
+		// can read the lost+found directory of a volume.
+		if !strings.HasPrefix(key, w.prefix) || key+"0" <= w.after || key == "lost+found" {
+			continue
+		}
+		if child, err := w.stat(f, name, key); err == nil {
+			children = append(children, child)
+		} else if !unreachable(err) {
+			return nil, fmt.Errorf("file %q: %w", key, err)
+		}
+	}
+	slices.SortFunc(children, func(a, b Object) int { return strings.Compare(a.Key, b.Key) })
+	return children, nil
+}
+
+// stat describes an entry of dir. The key of a subdirectory ends in a slash.
+func (w *walker) stat(dir *os.File, name, key string) (Object, error) {
+	var st unix.Stat_t
+	if err := unix.Fstatat(int(dir.Fd()), name, &st, unix.AT_SYMLINK_NOFOLLOW); err != nil {
+		return Object{}, classifyFileError(err)
+	}
+	switch st.Mode & unix.S_IFMT {
+	case unix.S_IFDIR:
+		return Object{Key: key + "/"}, nil
+	case unix.S_IFLNK:
+		if info, err := w.root.Stat(key); err == nil && info.IsDir() {
+			return Object{Key: key + "/"}, nil
+		}
+		return statPath(w.root, key)
+	}
+	return fileObject(key, &st)
+}

@@ -1,0 +1,204 @@
+// Package origin reads the external stores that cache namespaces are filled from.
+//
+// An [Origin] adds key validation, retries and statistics to a [Driver]. This package has the driver
+// for directories. The drivers for object stores are in package cloud, so that only the kvd binary
+// links their SDKs.
+package origin
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"iter"
+	"math/rand/v2"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvd-io/kvd/internal/syncutil"
+)
+
+// Errors from an Origin wrap one of these or the context's error. Their messages name the origin
+// and contain no credentials, so they may be sent to clients.
+var (
+	// ErrNotFound means that the key names no object.
+	ErrNotFound = errors.New("object not found")
+	// ErrChanged means that the requested version of an object was replaced or deleted.
+	ErrChanged = errors.New("object changed")
+	// ErrInvalidKey means that a key is not canonical or leads outside the origin.
+	ErrInvalidKey = errors.New("invalid key")
+	// ErrDenied means that the node's credentials are missing, wrong, expired or insufficient.
+	ErrDenied = errors.New("access denied")
+	// ErrMisconfigured means that the bucket or directory is not at the configured location, or that
+	// the store does not support the request.
+	ErrMisconfigured = errors.New("misconfigured")
+	// ErrUnavailable means that the store is unreachable, overloaded or failing. It is the only
+	// error that an Origin retries.
+	ErrUnavailable = errors.New("unavailable")
+)
+
+// Retries back off for two to three seconds in total. retryWindow ends them earlier when the
+// attempts themselves are slow.
+const (
+	maxRetries     = 6
+	initialBackoff = 50 * time.Millisecond
+	retryWindow    = 15 * time.Second
+)
+
+// Object describes one version of an object.
+type Object struct {
+	Key     string // relative to the origin
+	Size    int64  // in bytes
+	Version string // opaque; changes whenever the content does
+	ModTime time.Time
+}
+
+// A Driver makes a single attempt at each operation of [Origin]. It receives only valid keys and
+// non-empty ranges, wraps this package's errors, and is safe for concurrent use.
+type Driver interface {
+	Stat(ctx context.Context, key string) (Object, error)
+	List(ctx context.Context, prefix, after string) iter.Seq2[Object, error]
+	ReadAt(ctx context.Context, obj Object, p []byte, off int64) error
+	Close() error
+}
+
+// Stats holds an origin's cumulative counters.
+type Stats struct {
+	Requests  uint64 // attempts, including retries; a listing counts once per attempt
+	Retries   uint64
+	Errors    uint64 // operations that failed with ErrDenied, ErrMisconfigured or ErrUnavailable
+	BytesRead uint64 // by successful reads
+}
+
+// Origin is a named, read-only store. It is safe for concurrent use.
+type Origin struct {
+	name   string
+	driver Driver
+
+	requests, retries, failures, bytesRead atomic.Uint64
+}
+
+// New returns an origin that owns d.
+func New(name string, d Driver) *Origin { return &Origin{name: name, driver: d} }
+
+// Name returns the name by which namespaces refer to the origin.
+func (o *Origin) Name() string { return o.name }
+
+// Close closes the driver.
+func (o *Origin) Close() error { return o.driver.Close() }
+
+// Stats returns the current counters.
+func (o *Origin) Stats() Stats {
+	return Stats{
+		Requests: o.requests.Load(), Retries: o.retries.Load(),
+		Errors: o.failures.Load(), BytesRead: o.bytesRead.Load(),
+	}
+}
+
+// CheckKey returns [ErrInvalidKey] unless key is a canonical relative path. File systems and HTTP
+// servers normalize other paths, which could then alias another key or escape the origin.
+func CheckKey(key string) error {
+	if key == "." || !fs.ValidPath(key) || strings.ContainsFunc(key, func(r rune) bool { return r < ' ' }) {
+		return fmt.Errorf(`%w: use a relative UTF-8 path without control characters `+
+			`and without empty, "." or ".." elements`, ErrInvalidKey)
+	}
+	// Some S3 servers treat a backslash as a separator.
+	if strings.Contains(key, `\`) {
+		return CheckKey(strings.ReplaceAll(key, `\`, "/"))
+	}
+	return nil
+}
+
+// Stat returns the current version of the object at key.
+func (o *Origin) Stat(ctx context.Context, key string) (obj Object, err error) {
+	if err = CheckKey(key); err == nil {
+		err = o.retry(ctx, func() (err error) {
+			obj, err = o.driver.Stat(ctx, key)
+			return err
+		})
+	}
+	return obj, o.wrap("stat", key, err)
+}
+
+// ReadAt fills p with the bytes of obj that start at off. The range must lie within obj.Size. It
+// returns [ErrChanged] if obj.Version is no longer current. After an error, p is undefined.
+func (o *Origin) ReadAt(ctx context.Context, obj Object, p []byte, off int64) error {
+	err := CheckKey(obj.Key)
+	if err == nil && (off < 0 || off > obj.Size || int64(len(p)) > obj.Size-off) {
+		err = fmt.Errorf("%d bytes at offset %d exceed the size %d: %w", len(p), off, obj.Size, fs.ErrInvalid)
+	}
+	if err == nil && len(p) > 0 {
+		err = o.retry(ctx, func() error { return o.driver.ReadAt(ctx, obj, p, off) })
+	}
+	if err == nil {
+		o.bytesRead.Add(uint64(len(p)))
+	} else if errors.Is(err, ErrNotFound) {
+		err = fmt.Errorf("%w: it was deleted", ErrChanged)
+	}
+	return o.wrap("read", obj.Key, err)
+}
+
+// List yields the objects whose keys start with prefix and sort after the key after, in byte order.
+// It skips objects whose keys are not canonical, such as directory markers. An error ends the
+// sequence.
+func (o *Origin) List(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
+	return func(yield func(Object, error) bool) {
+		last, done := after, false
+		attempt := func() error {
+			start := last
+			for obj, err := range o.driver.List(ctx, prefix, start) {
+				if errors.Is(err, ErrUnavailable) && last != start {
+					return nil // progress renews the retry budget
+				} else if err != nil {
+					return err
+				}
+				last = obj.Key
+				if CheckKey(obj.Key) == nil && !yield(obj, nil) {
+					break
+				}
+			}
+			done = true
+			return nil
+		}
+		err := CheckKey(prefix + "x") // a prefix is valid if it can be completed to a valid key
+		for err == nil && !done {
+			err = o.retry(ctx, attempt)
+		}
+		if err != nil {
+			yield(Object{}, o.wrap("list", prefix, err))
+		}
+	}
+}
+
+// retry repeats attempt with jittered exponential backoff while it returns ErrUnavailable.
+func (o *Origin) retry(ctx context.Context, attempt func() error) error {
+	start := time.Now()
+	for n := 0; ctx.Err() == nil; n++ {
+		o.requests.Add(1)
+		err := attempt()
+		if err != nil && ctx.Err() != nil {
+			break
+		}
+		if !errors.Is(err, ErrUnavailable) || n == maxRetries || time.Since(start) > retryWindow {
+			return err
+		}
+		backoff := initialBackoff << n
+		if !syncutil.Sleep(ctx, backoff/2+rand.N(backoff/2)) {
+			return fmt.Errorf("%w (%w)", err, ctx.Err())
+		}
+		o.retries.Add(1)
+	}
+	return ctx.Err()
+}
+
+// wrap counts a failure and adds the origin and the operation to its message.
+func (o *Origin) wrap(op, key string, err error) error {
+	if err == nil {
+		return nil
+	}
+	if errors.Is(err, ErrDenied) || errors.Is(err, ErrMisconfigured) || errors.Is(err, ErrUnavailable) {
+		o.failures.Add(1)
+	}
+	return fmt.Errorf("origin %s: %s %q: %w", o.name, op, key, err)
+}
