@@ -20,6 +20,8 @@ var (
 	ErrOutcomeUnknown = conn.ErrOutcomeUnknown
 	// ErrExhausted means that memory, disk or a queue is full. The request had no effect.
 	ErrExhausted = conn.ErrExhausted
+	// ErrQuotaExceeded means that a write was rejected because of the namespace's storage quota.
+	ErrQuotaExceeded = conn.ErrQuotaExceeded
 	// ErrDenied means that authentication failed or the caller lacks permission.
 	ErrDenied = conn.ErrDenied
 	// ErrInvalid means that an argument or the configuration is invalid.

@@ -61,7 +61,7 @@ func newRealMemory(t testing.TB, n *fakeNode, providers []rdma.Provider) *realMe
 	require.NoError(t, r.register(rdma.ControlRegion, r.arena.ControlMemory()))
 	r.records = make([]*arena.Record, n.c.shards+1)
 	r.shards = make([]*arena.Shard, n.c.shards+1)
-	r.space = r.arena.OpenNamespace(1, 0)
+	r.space = r.arena.OpenNamespace(1)
 	for s := uint32(1); s <= n.c.shards; s++ {
 		r.records[s], err = r.arena.NewRecord(uint64(s), n.id, 5)
 		require.NoError(t, err)

@@ -21,7 +21,16 @@ type NamespaceSpec struct {
 	// TwoSidedOnly disables one-sided reads.
 	TwoSidedOnly bool
 	DefaultTTL   time.Duration // zero means no expiry
-	QuotaBytes   uint64        // memory limit per node; zero means the arena size
+	// Origin makes the namespace a read-through cache of the origin that the nodes define under
+	// this name.
+	Origin string
+	// MemoryQuota limits the namespace's memory on each node, in bytes. Zero means no limit.
+	MemoryQuota uint64
+	// StorageQuota limits the total size of keys and values, in bytes and before replication. With
+	// an Origin, it limits the disk tier. Zero means no limit.
+	StorageQuota uint64
+	// Evict deletes cold keys at the StorageQuota instead of rejecting writes.
+	Evict bool
 	// RequireTLS rejects plaintext RPCs and, unless PlaintextReads is set, unencrypted one-sided
 	// reads.
 	RequireTLS, PlaintextReads bool
@@ -34,7 +43,9 @@ type Namespace struct {
 	Immutable                  bool
 	OneSided                   bool
 	DefaultTTL                 time.Duration
-	QuotaBytes                 uint64
+	Origin                     string
+	MemoryQuota, StorageQuota  uint64
+	Evict                      bool
 	DefaultConsistency         client.Consistency
 	RequireTLS, PlaintextReads bool
 }
@@ -53,7 +64,8 @@ func (a *Client) CreateNamespace(ctx context.Context, spec NamespaceSpec) (Names
 	err := a.callMeta(ctx, "create namespace", func(ctx context.Context, r *conn.Remote) error {
 		resp, err := r.Cluster.CreateNamespace(ctx, &kvdv1.CreateNamespaceRequest{
 			Name: spec.Name, Immutable: spec.Immutable, TwoSidedOnly: spec.TwoSidedOnly,
-			DefaultTtlMs: uint64(spec.DefaultTTL / time.Millisecond), QuotaBytes: spec.QuotaBytes,
+			DefaultTtlMs: uint64(spec.DefaultTTL / time.Millisecond), Origin: spec.Origin,
+			MemoryQuotaBytes: spec.MemoryQuota, StorageQuotaBytes: spec.StorageQuota, Evict: spec.Evict,
 			RequireTls: spec.RequireTLS, PlaintextReads: spec.PlaintextReads,
 		})
 		if err != nil {
@@ -84,7 +96,8 @@ func (a *Client) matchExistingNamespace(ctx context.Context, spec NamespaceSpec,
 	}
 	for _, n := range all {
 		if n.Name == spec.Name && n.Immutable == spec.Immutable && n.OneSided == !spec.TwoSidedOnly &&
-			n.DefaultTTL == spec.DefaultTTL.Truncate(time.Millisecond) && n.QuotaBytes == spec.QuotaBytes &&
+			n.DefaultTTL == spec.DefaultTTL.Truncate(time.Millisecond) && n.Origin == spec.Origin &&
+			n.MemoryQuota == spec.MemoryQuota && n.StorageQuota == spec.StorageQuota && n.Evict == spec.Evict &&
 			n.RequireTLS == spec.RequireTLS && n.PlaintextReads == spec.PlaintextReads {
 			return n, nil
 		}
@@ -112,10 +125,71 @@ func (a *Client) Namespaces(ctx context.Context) ([]Namespace, error) {
 	return list, err
 }
 
+// Namespace returns the named namespace, or [client.ErrUnknownNamespace].
+func (a *Client) Namespace(ctx context.Context, name string) (Namespace, error) {
+	all, err := a.Namespaces(ctx)
+	if err != nil {
+		return Namespace{}, err
+	}
+	if i := slices.IndexFunc(all, func(n Namespace) bool { return n.Name == name }); i >= 0 {
+		return all[i], nil
+	}
+	return Namespace{}, fmt.Errorf("%w %q; see kvctl namespace ls", client.ErrUnknownNamespace, name)
+}
+
+// NamespaceUpdate holds the settings of [NamespaceSpec] that can be changed. Nil fields keep their
+// current values.
+type NamespaceUpdate struct {
+	DefaultTTL                *time.Duration // applies to later writes
+	MemoryQuota, StorageQuota *uint64
+}
+
+// UpdateNamespace changes a namespace's settings and returns the result.
+func (a *Client) UpdateNamespace(ctx context.Context, name string, u NamespaceUpdate) (Namespace, error) {
+	ctx, cancel := a.withDeadline(ctx)
+	defer cancel()
+	req := &kvdv1.UpdateNamespaceRequest{MemoryQuotaBytes: u.MemoryQuota, StorageQuotaBytes: u.StorageQuota}
+	if u.DefaultTTL != nil {
+		if *u.DefaultTTL < 0 {
+			return Namespace{}, fmt.Errorf("update namespace: %w: the TTL must not be negative", client.ErrInvalid)
+		}
+		ms := uint64(u.DefaultTTL.Milliseconds())
+		req.DefaultTtlMs = &ms
+	}
+	ns, err := a.Namespace(ctx, name)
+	if err != nil {
+		return Namespace{}, err
+	}
+	req.NamespaceId = ns.ID
+	err = a.callMeta(ctx, "update namespace", func(ctx context.Context, r *conn.Remote) error {
+		resp, err := r.Cluster.UpdateNamespace(ctx, req)
+		ns = decodeNamespace(resp.GetNamespace())
+		return conn.Idempotent(conn.FromRPC(r.Addr, err))
+	})
+	return ns, err
+}
+
+// DropNamespace permanently deletes a namespace and its keys, but never the objects in its origin.
+// The name can be reused at once. Nodes close its sessions and free its memory and disk space in
+// the background.
+func (a *Client) DropNamespace(ctx context.Context, name string) error {
+	ctx, cancel := a.withDeadline(ctx)
+	defer cancel()
+	ns, err := a.Namespace(ctx, name)
+	if err != nil {
+		return err
+	}
+	return a.callMeta(ctx, "drop namespace", func(ctx context.Context, r *conn.Remote) error {
+		_, err := r.Cluster.DropNamespace(ctx, &kvdv1.DropNamespaceRequest{NamespaceId: ns.ID})
+		return conn.Idempotent(conn.FromRPC(r.Addr, err))
+	})
+}
+
 func decodeNamespace(n *kvdv1.NamespaceInfo) Namespace {
 	ns := Namespace{
 		ID: n.GetId(), Name: n.GetName(), Immutable: n.GetImmutable(), OneSided: n.GetOneSided(),
-		DefaultTTL: time.Duration(n.GetDefaultTtlMs()) * time.Millisecond, QuotaBytes: n.GetQuotaBytes(),
+		DefaultTTL: time.Duration(n.GetDefaultTtlMs()) * time.Millisecond, Origin: n.GetOrigin(),
+		MemoryQuota: n.GetMemoryQuotaBytes(), StorageQuota: n.GetStorageQuotaBytes(), Evict: n.GetEvict(),
 		RequireTLS: n.GetRequireTls(), PlaintextReads: n.GetPlaintextReads(),
 	}
 	switch n.GetDefaultConsistency() {

@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/cliflags"
 )
 
 func newNamespace(s *settings) *cobra.Command {
@@ -19,9 +20,11 @@ func newNamespace(s *settings) *cobra.Command {
 		Long: `A namespace is the unit of access control and memory isolation. Values in an immutable
 namespace cannot be overwritten, so a get needs only one READ.`,
 		Args: exactArgs(),
-		RunE: func(*cobra.Command, []string) error { return usagef("expected a command: create, ls or rotate-keys") },
+		RunE: func(*cobra.Command, []string) error {
+			return usagef("expected a command: create, set, drop, ls or rotate-keys")
+		},
 	}
-	cmd.AddCommand(newNamespaceCreate(s), newNamespaceLs(s), newRotateKeys(s))
+	cmd.AddCommand(newNamespaceCreate(s), newNamespaceSet(s), newNamespaceDrop(s), newNamespaceLs(s), newRotateKeys(s))
 	return cmd
 }
 
@@ -31,7 +34,9 @@ func newNamespaceCreate(s *settings) *cobra.Command {
 		Use:   "create NAME",
 		Short: "Create a namespace",
 		Example: `  kvctl namespace create embeddings
-  kvctl namespace create imagenet --immutable
+  kvctl namespace create imagenet --origin datasets
+  kvctl namespace create samples --immutable
+  kvctl namespace create features --storage-quota 500GiB --evict
   kvctl namespace create scratch --default-ttl 24h
   kvctl namespace create secrets --require-tls`,
 		Args: exactArgs("NAME"),
@@ -54,9 +59,90 @@ func newNamespaceCreate(s *settings) *cobra.Command {
 	}
 	cmd.Flags().BoolVar(&spec.Immutable, "immutable", false, "forbid overwriting existing keys")
 	cmd.Flags().BoolVar(&spec.TwoSidedOnly, "two-sided-only", false, "disable one-sided READs and serve all reads over gRPC")
-	cmd.Flags().DurationVar(&spec.DefaultTTL, "default-ttl", 0, "default time to live of values (default: no expiration)")
+	cmd.Flags().StringVar(&spec.Origin, "origin", "", "cache the origin with this `name`, as defined by kvd start --origin")
+	cmd.Flags().BoolVar(&spec.Evict, "evict", false, "delete cold keys at the storage quota instead of rejecting writes")
+	addLimitFlags(cmd, &spec)
 	cmd.Flags().BoolVar(&spec.RequireTLS, "require-tls", false, "reject unencrypted requests and network READs (verbs, or tcp without TLS)")
 	cmd.Flags().BoolVar(&spec.PlaintextReads, "plaintext-reads", false, "exempt one-sided READs from --require-tls")
+	return cmd
+}
+
+// addLimitFlags adds the flags that create and set share.
+func addLimitFlags(cmd *cobra.Command, spec *admin.NamespaceSpec) {
+	f := cmd.Flags()
+	f.DurationVar(&spec.DefaultTTL, "default-ttl", 0, "default time to live of values (0: no expiration)")
+	f.Var((*cliflags.Bytes)(&spec.MemoryQuota), "memory-quota", "memory limit on each node (0: no limit)")
+	f.Var((*cliflags.Bytes)(&spec.StorageQuota), "storage-quota",
+		"limit on the data stored in the whole cluster, before replication (0: no limit)")
+}
+
+// ifChanged returns value if the flag was given, and nil otherwise.
+func ifChanged[T any](cmd *cobra.Command, flag string, value *T) *T {
+	if cmd.Flags().Changed(flag) {
+		return value
+	}
+	return nil
+}
+
+func newNamespaceSet(s *settings) *cobra.Command {
+	var spec admin.NamespaceSpec
+	cmd := &cobra.Command{
+		Use:   "set NAME",
+		Short: "Change a namespace's quotas or default TTL",
+		Long: `Change the given settings and keep the others. Lowering the storage quota deletes keys only if
+the namespace was created with --evict.`,
+		Example: `  kvctl namespace set imagenet --memory-quota 32GiB
+  kvctl namespace set checkpoints --storage-quota 0`,
+		Args: exactArgs("NAME"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			update := admin.NamespaceUpdate{
+				DefaultTTL:   ifChanged(cmd, "default-ttl", &spec.DefaultTTL),
+				MemoryQuota:  ifChanged(cmd, "memory-quota", &spec.MemoryQuota),
+				StorageQuota: ifChanged(cmd, "storage-quota", &spec.StorageQuota),
+			}
+			if update == (admin.NamespaceUpdate{}) {
+				return usagef("expected --memory-quota, --storage-quota or --default-ttl")
+			}
+			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				ns, err := a.UpdateNamespace(ctx, args[0], update)
+				if err != nil {
+					return err
+				}
+				return s.printNamespaces(cmd, []admin.Namespace{ns})
+			})
+		},
+	}
+	addLimitFlags(cmd, &spec)
+	return cmd
+}
+
+func newNamespaceDrop(s *settings) *cobra.Command {
+	var yes bool
+	cmd := &cobra.Command{
+		Use:   "drop NAME",
+		Short: "Delete a namespace and all its keys",
+		Long: `Permanently delete a namespace. Its memory and disk space are freed in the background. Objects
+in its origin are not affected. Tokens refer to namespaces by name, so they also apply to a new
+namespace with the same name.`,
+		Example: `  kvctl namespace drop scratch --yes`,
+		Args:    exactArgs("NAME"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if err := confirm(cmd, yes, "drop namespace "+args[0]+" and all its keys"); err != nil {
+				return err
+			}
+			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				if err := a.DropNamespace(ctx, args[0]); err != nil {
+					return err
+				}
+				if s.output == "json" {
+					return printJSON(cmd.OutOrStdout(), map[string]any{"name": args[0], "dropped": true})
+				}
+				_, err := fmt.Fprintf(cmd.OutOrStdout(), "dropped namespace %s\n", args[0])
+				return err
+			})
+		},
+	}
+	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation prompt")
 	return cmd
 }
 
@@ -141,15 +227,15 @@ func (s *settings) printNamespaces(cmd *cobra.Command, all []admin.Namespace) er
 		}
 		rows := []row{}
 		for _, n := range all {
-			rows = append(rows, row{n.ID, n.Name, n.Immutable, n.OneSided, ttlText(n.DefaultTTL), n.QuotaBytes, n.RequireTLS, n.PlaintextReads})
+			rows = append(rows, row{n.ID, n.Name, n.Immutable, n.OneSided, ttlText(n.DefaultTTL), n.MemoryQuota, n.RequireTLS, n.PlaintextReads})
 		}
 		return printJSON(cmd.OutOrStdout(), rows)
 	}
 	t := newTable(cmd.OutOrStdout(), "name", "id", "immutable", "one-sided", "default TTL", "quota", "TLS")
 	for _, n := range all {
 		quota := ""
-		if n.QuotaBytes > 0 {
-			quota = humanize.IBytes(n.QuotaBytes)
+		if n.MemoryQuota > 0 {
+			quota = humanize.IBytes(n.MemoryQuota)
 		}
 		t.AppendRow([]any{n.Name, n.ID, n.Immutable, n.OneSided, ttlText(n.DefaultTTL), quota, tlsText(n)})
 	}

@@ -7,10 +7,8 @@ import (
 	"os"
 	"slices"
 	"sort"
-	"strconv"
 	"strings"
 
-	"github.com/dustin/go-humanize"
 	"github.com/spf13/pflag"
 	"go.yaml.in/yaml/v3"
 
@@ -163,32 +161,7 @@ func suggestion(fs *pflag.FlagSet, name string) string {
 	return found
 }
 
-// bytesValue is a pflag.Value for sizes such as 64MiB, 1GB or 4096.
-type bytesValue uint64
-
-func newBytes(p *uint64, def uint64) *bytesValue {
+func newBytes(p *uint64, def uint64) *cliflags.Bytes {
 	*p = def
-	return (*bytesValue)(p)
+	return (*cliflags.Bytes)(p)
 }
-
-func (b *bytesValue) String() string {
-	n := uint64(*b)
-	if n == 0 {
-		return "0"
-	}
-	if n%1024 == 0 {
-		return strings.ReplaceAll(humanize.IBytes(n), " ", "")
-	}
-	return strconv.FormatUint(n, 10)
-}
-
-func (b *bytesValue) Set(s string) error {
-	n, err := humanize.ParseBytes(s)
-	if err != nil {
-		return errors.New("expected a size such as 64MiB, 1GB or 4096")
-	}
-	*b = bytesValue(n)
-	return nil
-}
-
-func (b *bytesValue) Type() string { return "size" }

@@ -148,18 +148,14 @@ func (a *Arena) Close() error {
 // ControlMemory returns the control table, which is region 0 of every protection domain.
 func (a *Arena) ControlMemory() *rdma.Memory { return a.control.mem }
 
-// OpenNamespace returns a namespace, creating it if needed. A nonzero quotaBytes sets its quota; a
-// new namespace has none. A quota below the current size stops growth but frees nothing.
-func (a *Arena) OpenNamespace(id uint32, quotaBytes uint64) *Namespace {
+// OpenNamespace returns a namespace, creating it if needed.
+func (a *Arena) OpenNamespace(id uint32) *Namespace {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	n := a.mu.namespaces[id]
 	if n == nil {
 		n = newNamespace(a, id)
 		a.mu.namespaces[id] = n
-	}
-	if quotaBytes > 0 {
-		n.quota.Store(quotaBytes)
 	}
 	return n
 }

@@ -52,7 +52,7 @@ func newFixture(t testing.TB, cfg Config) *fixture {
 	}
 	a, err := New(cfg)
 	require.NoError(t, err)
-	r.a, r.n = a, a.OpenNamespace(1, 0)
+	r.a, r.n = a, a.OpenNamespace(1)
 	for i := range cfg.Shards {
 		rec, err := a.NewRecord(uint64(i+1), 9, 3)
 		require.NoError(t, err)

@@ -57,6 +57,9 @@ func newNamespace(a *Arena, id uint32) *Namespace {
 	return n
 }
 
+// SetQuota limits the total size of the namespace's regions. Zero removes the limit.
+func (n *Namespace) SetQuota(bytes uint64) { n.quota.Store(bytes) }
+
 // Regions returns a copy of the namespace's region map. Each region's memory is valid until
 // OnRegionRemoved returns for it.
 func (n *Namespace) Regions() map[rdma.RegionID]*rdma.Memory { return maps.Clone(*n.list.Load()) }

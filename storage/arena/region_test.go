@@ -120,8 +120,9 @@ func TestRefusedRegion(t *testing.T) {
 
 func TestQuotaAndLimit(t *testing.T) {
 	r := newFixture(t, Config{LimitBytes: 1 << 20, MinRegionBytes: 64 << 10})
-	small := r.a.OpenNamespace(2, 100_000)
-	require.Same(t, small, r.a.OpenNamespace(2, 0))
+	small := r.a.OpenNamespace(2)
+	small.SetQuota(100_000)
+	require.Same(t, small, r.a.OpenNamespace(2))
 	require.Same(t, small, r.a.Namespace(2))
 	require.EqualValues(t, 100_000, small.quota.Load(), "a zero quota should keep the old one")
 	require.Nil(t, r.a.Namespace(3))

@@ -1140,6 +1140,190 @@ func (x *IndexTable) GetOverflow() uint32 {
 	return 0
 }
 
+type ReportReadsRequest struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	SessionId []byte                 `protobuf:"bytes,1,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
+	// The keys that were found in the node's memory, as layout.KeyTag values. A client that reads
+	// faster than it can report omits some.
+	Hits          []uint64     `protobuf:"fixed64,2,rep,packed,name=hits,proto3" json:"hits,omitempty"`
+	Usage         *ClientUsage `protobuf:"bytes,3,opt,name=usage,proto3" json:"usage,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReportReadsRequest) Reset() {
+	*x = ReportReadsRequest{}
+	mi := &file_kvd_v1_access_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportReadsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportReadsRequest) ProtoMessage() {}
+
+func (x *ReportReadsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_access_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportReadsRequest.ProtoReflect.Descriptor instead.
+func (*ReportReadsRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *ReportReadsRequest) GetSessionId() []byte {
+	if x != nil {
+		return x.SessionId
+	}
+	return nil
+}
+
+func (x *ReportReadsRequest) GetHits() []uint64 {
+	if x != nil {
+		return x.Hits
+	}
+	return nil
+}
+
+func (x *ReportReadsRequest) GetUsage() *ClientUsage {
+	if x != nil {
+		return x.Usage
+	}
+	return nil
+}
+
+// ClientUsage describes a client's one-sided reads from one node since its previous report.
+type ClientUsage struct {
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Reads          uint64                 `protobuf:"varint,1,opt,name=reads,proto3" json:"reads,omitempty"`
+	ReadBytes      uint64                 `protobuf:"varint,2,opt,name=read_bytes,json=readBytes,proto3" json:"read_bytes,omitempty"`
+	Transport      string                 `protobuf:"bytes,3,opt,name=transport,proto3" json:"transport,omitempty"`
+	Fallback       string                 `protobuf:"bytes,4,opt,name=fallback,proto3" json:"fallback,omitempty"` // Code for why a preferred transport is not in use; empty if it is.
+	FallbackDetail string                 `protobuf:"bytes,5,opt,name=fallback_detail,json=fallbackDetail,proto3" json:"fallback_detail,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *ClientUsage) Reset() {
+	*x = ClientUsage{}
+	mi := &file_kvd_v1_access_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ClientUsage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ClientUsage) ProtoMessage() {}
+
+func (x *ClientUsage) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_access_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ClientUsage.ProtoReflect.Descriptor instead.
+func (*ClientUsage) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *ClientUsage) GetReads() uint64 {
+	if x != nil {
+		return x.Reads
+	}
+	return 0
+}
+
+func (x *ClientUsage) GetReadBytes() uint64 {
+	if x != nil {
+		return x.ReadBytes
+	}
+	return 0
+}
+
+func (x *ClientUsage) GetTransport() string {
+	if x != nil {
+		return x.Transport
+	}
+	return ""
+}
+
+func (x *ClientUsage) GetFallback() string {
+	if x != nil {
+		return x.Fallback
+	}
+	return ""
+}
+
+func (x *ClientUsage) GetFallbackDetail() string {
+	if x != nil {
+		return x.FallbackDetail
+	}
+	return ""
+}
+
+type ReportReadsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether the node has spare memory. It then evicts nothing, so one report per second suffices.
+	SpareMemory   bool `protobuf:"varint,1,opt,name=spare_memory,json=spareMemory,proto3" json:"spare_memory,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReportReadsResponse) Reset() {
+	*x = ReportReadsResponse{}
+	mi := &file_kvd_v1_access_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportReadsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportReadsResponse) ProtoMessage() {}
+
+func (x *ReportReadsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_access_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportReadsResponse.ProtoReflect.Descriptor instead.
+func (*ReportReadsResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *ReportReadsResponse) GetSpareMemory() bool {
+	if x != nil {
+		return x.SpareMemory
+	}
+	return false
+}
+
 // NamespaceInfo describes a namespace.
 type NamespaceInfo struct {
 	state              protoimpl.MessageState `protogen:"open.v1"`
@@ -1148,18 +1332,24 @@ type NamespaceInfo struct {
 	Immutable          bool                   `protobuf:"varint,3,opt,name=immutable,proto3" json:"immutable,omitempty"`
 	OneSided           bool                   `protobuf:"varint,4,opt,name=one_sided,json=oneSided,proto3" json:"one_sided,omitempty"`
 	DefaultTtlMs       uint64                 `protobuf:"varint,5,opt,name=default_ttl_ms,json=defaultTtlMs,proto3" json:"default_ttl_ms,omitempty"`
-	QuotaBytes         uint64                 `protobuf:"varint,6,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"` // Zero means the node's arena size.
+	MemoryQuotaBytes   uint64                 `protobuf:"varint,6,opt,name=memory_quota_bytes,json=memoryQuotaBytes,proto3" json:"memory_quota_bytes,omitempty"` // Limit on registered memory per node; zero means none.
 	DefaultConsistency Consistency            `protobuf:"varint,7,opt,name=default_consistency,json=defaultConsistency,proto3,enum=kvd.v1.Consistency" json:"default_consistency,omitempty"`
 	// Rejects plaintext RPCs and, unless plaintext_reads is set, unencrypted one-sided reads.
 	RequireTls     bool `protobuf:"varint,8,opt,name=require_tls,json=requireTls,proto3" json:"require_tls,omitempty"`
 	PlaintextReads bool `protobuf:"varint,9,opt,name=plaintext_reads,json=plaintextReads,proto3" json:"plaintext_reads,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The name of the origin that a cache namespace reads from. Empty for a replicated namespace.
+	Origin string `protobuf:"bytes,10,opt,name=origin,proto3" json:"origin,omitempty"`
+	// Limit on the size of all keys and values in the cluster, not counting replication. For a cache
+	// namespace it limits the disk tier. Zero means no limit.
+	StorageQuotaBytes uint64 `protobuf:"varint,11,opt,name=storage_quota_bytes,json=storageQuotaBytes,proto3" json:"storage_quota_bytes,omitempty"`
+	Evict             bool   `protobuf:"varint,12,opt,name=evict,proto3" json:"evict,omitempty"` // At the storage quota, delete cold keys instead of rejecting writes.
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *NamespaceInfo) Reset() {
 	*x = NamespaceInfo{}
-	mi := &file_kvd_v1_access_proto_msgTypes[16]
+	mi := &file_kvd_v1_access_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1171,7 +1361,7 @@ func (x *NamespaceInfo) String() string {
 func (*NamespaceInfo) ProtoMessage() {}
 
 func (x *NamespaceInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[16]
+	mi := &file_kvd_v1_access_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1184,7 +1374,7 @@ func (x *NamespaceInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceInfo.ProtoReflect.Descriptor instead.
 func (*NamespaceInfo) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *NamespaceInfo) GetId() uint32 {
@@ -1222,9 +1412,9 @@ func (x *NamespaceInfo) GetDefaultTtlMs() uint64 {
 	return 0
 }
 
-func (x *NamespaceInfo) GetQuotaBytes() uint64 {
+func (x *NamespaceInfo) GetMemoryQuotaBytes() uint64 {
 	if x != nil {
-		return x.QuotaBytes
+		return x.MemoryQuotaBytes
 	}
 	return 0
 }
@@ -1246,6 +1436,27 @@ func (x *NamespaceInfo) GetRequireTls() bool {
 func (x *NamespaceInfo) GetPlaintextReads() bool {
 	if x != nil {
 		return x.PlaintextReads
+	}
+	return false
+}
+
+func (x *NamespaceInfo) GetOrigin() string {
+	if x != nil {
+		return x.Origin
+	}
+	return ""
+}
+
+func (x *NamespaceInfo) GetStorageQuotaBytes() uint64 {
+	if x != nil {
+		return x.StorageQuotaBytes
+	}
+	return 0
+}
+
+func (x *NamespaceInfo) GetEvict() bool {
+	if x != nil {
+		return x.Evict
 	}
 	return false
 }
@@ -1346,24 +1557,42 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x06region\x18\x03 \x01(\rR\x06region\x12\x16\n" +
 	"\x06offset\x18\x04 \x01(\x04R\x06offset\x12\x18\n" +
 	"\abuckets\x18\x05 \x01(\rR\abuckets\x12\x1a\n" +
-	"\boverflow\x18\x06 \x01(\rR\boverflow\"\xc5\x02\n" +
+	"\boverflow\x18\x06 \x01(\rR\boverflow\"r\n" +
+	"\x12ReportReadsRequest\x12\x1d\n" +
+	"\n" +
+	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x12\n" +
+	"\x04hits\x18\x02 \x03(\x06R\x04hits\x12)\n" +
+	"\x05usage\x18\x03 \x01(\v2\x13.kvd.v1.ClientUsageR\x05usage\"\xa5\x01\n" +
+	"\vClientUsage\x12\x14\n" +
+	"\x05reads\x18\x01 \x01(\x04R\x05reads\x12\x1d\n" +
+	"\n" +
+	"read_bytes\x18\x02 \x01(\x04R\treadBytes\x12\x1c\n" +
+	"\ttransport\x18\x03 \x01(\tR\ttransport\x12\x1a\n" +
+	"\bfallback\x18\x04 \x01(\tR\bfallback\x12'\n" +
+	"\x0ffallback_detail\x18\x05 \x01(\tR\x0efallbackDetail\"8\n" +
+	"\x13ReportReadsResponse\x12!\n" +
+	"\fspare_memory\x18\x01 \x01(\bR\vspareMemory\"\xb0\x03\n" +
 	"\rNamespaceInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1c\n" +
 	"\timmutable\x18\x03 \x01(\bR\timmutable\x12\x1b\n" +
 	"\tone_sided\x18\x04 \x01(\bR\boneSided\x12$\n" +
-	"\x0edefault_ttl_ms\x18\x05 \x01(\x04R\fdefaultTtlMs\x12\x1f\n" +
-	"\vquota_bytes\x18\x06 \x01(\x04R\n" +
-	"quotaBytes\x12D\n" +
+	"\x0edefault_ttl_ms\x18\x05 \x01(\x04R\fdefaultTtlMs\x12,\n" +
+	"\x12memory_quota_bytes\x18\x06 \x01(\x04R\x10memoryQuotaBytes\x12D\n" +
 	"\x13default_consistency\x18\a \x01(\x0e2\x13.kvd.v1.ConsistencyR\x12defaultConsistency\x12\x1f\n" +
 	"\vrequire_tls\x18\b \x01(\bR\n" +
 	"requireTls\x12'\n" +
-	"\x0fplaintext_reads\x18\t \x01(\bR\x0eplaintextReads2\xfc\x01\n" +
+	"\x0fplaintext_reads\x18\t \x01(\bR\x0eplaintextReads\x12\x16\n" +
+	"\x06origin\x18\n" +
+	" \x01(\tR\x06origin\x12.\n" +
+	"\x13storage_quota_bytes\x18\v \x01(\x04R\x11storageQuotaBytes\x12\x14\n" +
+	"\x05evict\x18\f \x01(\bR\x05evict2\xc4\x02\n" +
 	"\x06Access\x12A\n" +
 	"\vOpenSession\x12\x1a.kvd.v1.OpenSessionRequest\x1a\x14.kvd.v1.SessionEvent0\x01\x12:\n" +
 	"\aConnect\x12\x16.kvd.v1.ConnectRequest\x1a\x17.kvd.v1.ConnectResponse\x12:\n" +
 	"\aRegions\x12\x16.kvd.v1.RegionsRequest\x1a\x17.kvd.v1.RegionsResponse\x127\n" +
-	"\x06Routes\x12\x15.kvd.v1.RoutesRequest\x1a\x16.kvd.v1.RoutesResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
+	"\x06Routes\x12\x15.kvd.v1.RoutesRequest\x1a\x16.kvd.v1.RoutesResponse\x12F\n" +
+	"\vReportReads\x12\x1a.kvd.v1.ReportReadsRequest\x1a\x1b.kvd.v1.ReportReadsResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
 var (
 	file_kvd_v1_access_proto_rawDescOnce sync.Once
@@ -1377,26 +1606,29 @@ func file_kvd_v1_access_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_access_proto_rawDescData
 }
 
-var file_kvd_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_kvd_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
 var file_kvd_v1_access_proto_goTypes = []any{
-	(*OpenSessionRequest)(nil), // 0: kvd.v1.OpenSessionRequest
-	(*SessionEvent)(nil),       // 1: kvd.v1.SessionEvent
-	(*SessionOpened)(nil),      // 2: kvd.v1.SessionOpened
-	(*Topology)(nil),           // 3: kvd.v1.Topology
-	(*Member)(nil),             // 4: kvd.v1.Member
-	(*SessionClosing)(nil),     // 5: kvd.v1.SessionClosing
-	(*ConnectRequest)(nil),     // 6: kvd.v1.ConnectRequest
-	(*ConnectResponse)(nil),    // 7: kvd.v1.ConnectResponse
-	(*RegionsRequest)(nil),     // 8: kvd.v1.RegionsRequest
-	(*RegionsResponse)(nil),    // 9: kvd.v1.RegionsResponse
-	(*Region)(nil),             // 10: kvd.v1.Region
-	(*RoutesRequest)(nil),      // 11: kvd.v1.RoutesRequest
-	(*RoutesResponse)(nil),     // 12: kvd.v1.RoutesResponse
-	(*Route)(nil),              // 13: kvd.v1.Route
-	(*LocalReplica)(nil),       // 14: kvd.v1.LocalReplica
-	(*IndexTable)(nil),         // 15: kvd.v1.IndexTable
-	(*NamespaceInfo)(nil),      // 16: kvd.v1.NamespaceInfo
-	(Consistency)(0),           // 17: kvd.v1.Consistency
+	(*OpenSessionRequest)(nil),  // 0: kvd.v1.OpenSessionRequest
+	(*SessionEvent)(nil),        // 1: kvd.v1.SessionEvent
+	(*SessionOpened)(nil),       // 2: kvd.v1.SessionOpened
+	(*Topology)(nil),            // 3: kvd.v1.Topology
+	(*Member)(nil),              // 4: kvd.v1.Member
+	(*SessionClosing)(nil),      // 5: kvd.v1.SessionClosing
+	(*ConnectRequest)(nil),      // 6: kvd.v1.ConnectRequest
+	(*ConnectResponse)(nil),     // 7: kvd.v1.ConnectResponse
+	(*RegionsRequest)(nil),      // 8: kvd.v1.RegionsRequest
+	(*RegionsResponse)(nil),     // 9: kvd.v1.RegionsResponse
+	(*Region)(nil),              // 10: kvd.v1.Region
+	(*RoutesRequest)(nil),       // 11: kvd.v1.RoutesRequest
+	(*RoutesResponse)(nil),      // 12: kvd.v1.RoutesResponse
+	(*Route)(nil),               // 13: kvd.v1.Route
+	(*LocalReplica)(nil),        // 14: kvd.v1.LocalReplica
+	(*IndexTable)(nil),          // 15: kvd.v1.IndexTable
+	(*ReportReadsRequest)(nil),  // 16: kvd.v1.ReportReadsRequest
+	(*ClientUsage)(nil),         // 17: kvd.v1.ClientUsage
+	(*ReportReadsResponse)(nil), // 18: kvd.v1.ReportReadsResponse
+	(*NamespaceInfo)(nil),       // 19: kvd.v1.NamespaceInfo
+	(Consistency)(0),            // 20: kvd.v1.Consistency
 }
 var file_kvd_v1_access_proto_depIdxs = []int32{
 	2,  // 0: kvd.v1.SessionEvent.opened:type_name -> kvd.v1.SessionOpened
@@ -1410,20 +1642,23 @@ var file_kvd_v1_access_proto_depIdxs = []int32{
 	4,  // 8: kvd.v1.RoutesResponse.members:type_name -> kvd.v1.Member
 	14, // 9: kvd.v1.Route.local:type_name -> kvd.v1.LocalReplica
 	15, // 10: kvd.v1.LocalReplica.table:type_name -> kvd.v1.IndexTable
-	17, // 11: kvd.v1.NamespaceInfo.default_consistency:type_name -> kvd.v1.Consistency
-	0,  // 12: kvd.v1.Access.OpenSession:input_type -> kvd.v1.OpenSessionRequest
-	6,  // 13: kvd.v1.Access.Connect:input_type -> kvd.v1.ConnectRequest
-	8,  // 14: kvd.v1.Access.Regions:input_type -> kvd.v1.RegionsRequest
-	11, // 15: kvd.v1.Access.Routes:input_type -> kvd.v1.RoutesRequest
-	1,  // 16: kvd.v1.Access.OpenSession:output_type -> kvd.v1.SessionEvent
-	7,  // 17: kvd.v1.Access.Connect:output_type -> kvd.v1.ConnectResponse
-	9,  // 18: kvd.v1.Access.Regions:output_type -> kvd.v1.RegionsResponse
-	12, // 19: kvd.v1.Access.Routes:output_type -> kvd.v1.RoutesResponse
-	16, // [16:20] is the sub-list for method output_type
-	12, // [12:16] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	17, // 11: kvd.v1.ReportReadsRequest.usage:type_name -> kvd.v1.ClientUsage
+	20, // 12: kvd.v1.NamespaceInfo.default_consistency:type_name -> kvd.v1.Consistency
+	0,  // 13: kvd.v1.Access.OpenSession:input_type -> kvd.v1.OpenSessionRequest
+	6,  // 14: kvd.v1.Access.Connect:input_type -> kvd.v1.ConnectRequest
+	8,  // 15: kvd.v1.Access.Regions:input_type -> kvd.v1.RegionsRequest
+	11, // 16: kvd.v1.Access.Routes:input_type -> kvd.v1.RoutesRequest
+	16, // 17: kvd.v1.Access.ReportReads:input_type -> kvd.v1.ReportReadsRequest
+	1,  // 18: kvd.v1.Access.OpenSession:output_type -> kvd.v1.SessionEvent
+	7,  // 19: kvd.v1.Access.Connect:output_type -> kvd.v1.ConnectResponse
+	9,  // 20: kvd.v1.Access.Regions:output_type -> kvd.v1.RegionsResponse
+	12, // 21: kvd.v1.Access.Routes:output_type -> kvd.v1.RoutesResponse
+	18, // 22: kvd.v1.Access.ReportReads:output_type -> kvd.v1.ReportReadsResponse
+	18, // [18:23] is the sub-list for method output_type
+	13, // [13:18] is the sub-list for method input_type
+	13, // [13:13] is the sub-list for extension type_name
+	13, // [13:13] is the sub-list for extension extendee
+	0,  // [0:13] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_access_proto_init() }
@@ -1443,7 +1678,7 @@ func file_kvd_v1_access_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_access_proto_rawDesc), len(file_kvd_v1_access_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   17,
+			NumMessages:   20,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -23,6 +23,7 @@ const (
 	Access_Connect_FullMethodName     = "/kvd.v1.Access/Connect"
 	Access_Regions_FullMethodName     = "/kvd.v1.Access/Regions"
 	Access_Routes_FullMethodName      = "/kvd.v1.Access/Routes"
+	Access_ReportReads_FullMethodName = "/kvd.v1.Access/ReportReads"
 )
 
 // AccessClient is the client API for Access service.
@@ -42,6 +43,8 @@ type AccessClient interface {
 	Regions(ctx context.Context, in *RegionsRequest, opts ...grpc.CallOption) (*RegionsResponse, error)
 	// Routes returns this node's view of each shard's leader and replicas.
 	Routes(ctx context.Context, in *RoutesRequest, opts ...grpc.CallOption) (*RoutesResponse, error)
+	// ReportReads tells the node about one-sided reads, which it cannot observe. It is best effort.
+	ReportReads(ctx context.Context, in *ReportReadsRequest, opts ...grpc.CallOption) (*ReportReadsResponse, error)
 }
 
 type accessClient struct {
@@ -101,6 +104,16 @@ func (c *accessClient) Routes(ctx context.Context, in *RoutesRequest, opts ...gr
 	return out, nil
 }
 
+func (c *accessClient) ReportReads(ctx context.Context, in *ReportReadsRequest, opts ...grpc.CallOption) (*ReportReadsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReportReadsResponse)
+	err := c.cc.Invoke(ctx, Access_ReportReads_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // AccessServer is the server API for Access service.
 // All implementations must embed UnimplementedAccessServer
 // for forward compatibility.
@@ -118,6 +131,8 @@ type AccessServer interface {
 	Regions(context.Context, *RegionsRequest) (*RegionsResponse, error)
 	// Routes returns this node's view of each shard's leader and replicas.
 	Routes(context.Context, *RoutesRequest) (*RoutesResponse, error)
+	// ReportReads tells the node about one-sided reads, which it cannot observe. It is best effort.
+	ReportReads(context.Context, *ReportReadsRequest) (*ReportReadsResponse, error)
 	mustEmbedUnimplementedAccessServer()
 }
 
@@ -139,6 +154,9 @@ func (UnimplementedAccessServer) Regions(context.Context, *RegionsRequest) (*Reg
 }
 func (UnimplementedAccessServer) Routes(context.Context, *RoutesRequest) (*RoutesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Routes not implemented")
+}
+func (UnimplementedAccessServer) ReportReads(context.Context, *ReportReadsRequest) (*ReportReadsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReportReads not implemented")
 }
 func (UnimplementedAccessServer) mustEmbedUnimplementedAccessServer() {}
 func (UnimplementedAccessServer) testEmbeddedByValue()                {}
@@ -226,6 +244,24 @@ func _Access_Routes_Handler(srv interface{}, ctx context.Context, dec func(inter
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Access_ReportReads_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReportReadsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AccessServer).ReportReads(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Access_ReportReads_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AccessServer).ReportReads(ctx, req.(*ReportReadsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Access_ServiceDesc is the grpc.ServiceDesc for Access service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -244,6 +280,10 @@ var Access_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Routes",
 			Handler:    _Access_Routes_Handler,
+		},
+		{
+			MethodName: "ReportReads",
+			Handler:    _Access_ReportReads_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -1190,16 +1190,19 @@ func (x *ArenaStatus) GetEvictions() uint64 {
 }
 
 type CreateNamespaceRequest struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	Name           string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Immutable      bool                   `protobuf:"varint,2,opt,name=immutable,proto3" json:"immutable,omitempty"`
-	TwoSidedOnly   bool                   `protobuf:"varint,3,opt,name=two_sided_only,json=twoSidedOnly,proto3" json:"two_sided_only,omitempty"` // Disables one-sided reads.
-	DefaultTtlMs   uint64                 `protobuf:"varint,4,opt,name=default_ttl_ms,json=defaultTtlMs,proto3" json:"default_ttl_ms,omitempty"`
-	QuotaBytes     uint64                 `protobuf:"varint,5,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
-	RequireTls     bool                   `protobuf:"varint,6,opt,name=require_tls,json=requireTls,proto3" json:"require_tls,omitempty"`
-	PlaintextReads bool                   `protobuf:"varint,7,opt,name=plaintext_reads,json=plaintextReads,proto3" json:"plaintext_reads,omitempty"` // Valid only with require_tls.
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	Name              string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Immutable         bool                   `protobuf:"varint,2,opt,name=immutable,proto3" json:"immutable,omitempty"`
+	TwoSidedOnly      bool                   `protobuf:"varint,3,opt,name=two_sided_only,json=twoSidedOnly,proto3" json:"two_sided_only,omitempty"` // Disables one-sided reads.
+	DefaultTtlMs      uint64                 `protobuf:"varint,4,opt,name=default_ttl_ms,json=defaultTtlMs,proto3" json:"default_ttl_ms,omitempty"`
+	MemoryQuotaBytes  uint64                 `protobuf:"varint,5,opt,name=memory_quota_bytes,json=memoryQuotaBytes,proto3" json:"memory_quota_bytes,omitempty"`
+	RequireTls        bool                   `protobuf:"varint,6,opt,name=require_tls,json=requireTls,proto3" json:"require_tls,omitempty"`
+	PlaintextReads    bool                   `protobuf:"varint,7,opt,name=plaintext_reads,json=plaintextReads,proto3" json:"plaintext_reads,omitempty"` // Valid only with require_tls.
+	Origin            string                 `protobuf:"bytes,8,opt,name=origin,proto3" json:"origin,omitempty"`
+	StorageQuotaBytes uint64                 `protobuf:"varint,9,opt,name=storage_quota_bytes,json=storageQuotaBytes,proto3" json:"storage_quota_bytes,omitempty"`
+	Evict             bool                   `protobuf:"varint,10,opt,name=evict,proto3" json:"evict,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *CreateNamespaceRequest) Reset() {
@@ -1260,9 +1263,9 @@ func (x *CreateNamespaceRequest) GetDefaultTtlMs() uint64 {
 	return 0
 }
 
-func (x *CreateNamespaceRequest) GetQuotaBytes() uint64 {
+func (x *CreateNamespaceRequest) GetMemoryQuotaBytes() uint64 {
 	if x != nil {
-		return x.QuotaBytes
+		return x.MemoryQuotaBytes
 	}
 	return 0
 }
@@ -1277,6 +1280,27 @@ func (x *CreateNamespaceRequest) GetRequireTls() bool {
 func (x *CreateNamespaceRequest) GetPlaintextReads() bool {
 	if x != nil {
 		return x.PlaintextReads
+	}
+	return false
+}
+
+func (x *CreateNamespaceRequest) GetOrigin() string {
+	if x != nil {
+		return x.Origin
+	}
+	return ""
+}
+
+func (x *CreateNamespaceRequest) GetStorageQuotaBytes() uint64 {
+	if x != nil {
+		return x.StorageQuotaBytes
+	}
+	return 0
+}
+
+func (x *CreateNamespaceRequest) GetEvict() bool {
+	if x != nil {
+		return x.Evict
 	}
 	return false
 }
@@ -1325,6 +1349,390 @@ func (x *CreateNamespaceResponse) GetNamespace() *NamespaceInfo {
 	return nil
 }
 
+// UpdateNamespaceRequest holds the settings of NamespaceInfo that can be changed.
+type UpdateNamespaceRequest struct {
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId       uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	DefaultTtlMs      *uint64                `protobuf:"varint,2,opt,name=default_ttl_ms,json=defaultTtlMs,proto3,oneof" json:"default_ttl_ms,omitempty"`
+	MemoryQuotaBytes  *uint64                `protobuf:"varint,3,opt,name=memory_quota_bytes,json=memoryQuotaBytes,proto3,oneof" json:"memory_quota_bytes,omitempty"`
+	StorageQuotaBytes *uint64                `protobuf:"varint,4,opt,name=storage_quota_bytes,json=storageQuotaBytes,proto3,oneof" json:"storage_quota_bytes,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *UpdateNamespaceRequest) Reset() {
+	*x = UpdateNamespaceRequest{}
+	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UpdateNamespaceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UpdateNamespaceRequest) ProtoMessage() {}
+
+func (x *UpdateNamespaceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UpdateNamespaceRequest.ProtoReflect.Descriptor instead.
+func (*UpdateNamespaceRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *UpdateNamespaceRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *UpdateNamespaceRequest) GetDefaultTtlMs() uint64 {
+	if x != nil && x.DefaultTtlMs != nil {
+		return *x.DefaultTtlMs
+	}
+	return 0
+}
+
+func (x *UpdateNamespaceRequest) GetMemoryQuotaBytes() uint64 {
+	if x != nil && x.MemoryQuotaBytes != nil {
+		return *x.MemoryQuotaBytes
+	}
+	return 0
+}
+
+func (x *UpdateNamespaceRequest) GetStorageQuotaBytes() uint64 {
+	if x != nil && x.StorageQuotaBytes != nil {
+		return *x.StorageQuotaBytes
+	}
+	return 0
+}
+
+type UpdateNamespaceResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Namespace     *NamespaceInfo         `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UpdateNamespaceResponse) Reset() {
+	*x = UpdateNamespaceResponse{}
+	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UpdateNamespaceResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UpdateNamespaceResponse) ProtoMessage() {}
+
+func (x *UpdateNamespaceResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UpdateNamespaceResponse.ProtoReflect.Descriptor instead.
+func (*UpdateNamespaceResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *UpdateNamespaceResponse) GetNamespace() *NamespaceInfo {
+	if x != nil {
+		return x.Namespace
+	}
+	return nil
+}
+
+type DropNamespaceRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// IDs are never reused, so a retry cannot drop a new namespace that has the same name.
+	NamespaceId   uint32 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DropNamespaceRequest) Reset() {
+	*x = DropNamespaceRequest{}
+	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DropNamespaceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DropNamespaceRequest) ProtoMessage() {}
+
+func (x *DropNamespaceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DropNamespaceRequest.ProtoReflect.Descriptor instead.
+func (*DropNamespaceRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *DropNamespaceRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+type DropNamespaceResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DropNamespaceResponse) Reset() {
+	*x = DropNamespaceResponse{}
+	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DropNamespaceResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DropNamespaceResponse) ProtoMessage() {}
+
+func (x *DropNamespaceResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DropNamespaceResponse.ProtoReflect.Descriptor instead.
+func (*DropNamespaceResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{20}
+}
+
+type UsageRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	ExcludeShards []uint32               `protobuf:"varint,1,rep,packed,name=exclude_shards,json=excludeShards,proto3" json:"exclude_shards,omitempty"` // Shards to omit from keys and stored_bytes.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UsageRequest) Reset() {
+	*x = UsageRequest{}
+	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UsageRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UsageRequest) ProtoMessage() {}
+
+func (x *UsageRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UsageRequest.ProtoReflect.Descriptor instead.
+func (*UsageRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *UsageRequest) GetExcludeShards() []uint32 {
+	if x != nil {
+		return x.ExcludeShards
+	}
+	return nil
+}
+
+type UsageResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Namespaces    []*NamespaceUsage      `protobuf:"bytes,1,rep,name=namespaces,proto3" json:"namespaces,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UsageResponse) Reset() {
+	*x = UsageResponse{}
+	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UsageResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UsageResponse) ProtoMessage() {}
+
+func (x *UsageResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UsageResponse.ProtoReflect.Descriptor instead.
+func (*UsageResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *UsageResponse) GetNamespaces() []*NamespaceUsage {
+	if x != nil {
+		return x.Namespaces
+	}
+	return nil
+}
+
+// NamespaceUsage is one node's share of a namespace. The sums over all nodes are cluster totals.
+type NamespaceUsage struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Keys        uint64                 `protobuf:"varint,2,opt,name=keys,proto3" json:"keys,omitempty"`                                  // In the shards that the node leads.
+	StoredBytes uint64                 `protobuf:"varint,3,opt,name=stored_bytes,json=storedBytes,proto3" json:"stored_bytes,omitempty"` // Size of those keys and their values.
+	MemoryBytes uint64                 `protobuf:"varint,4,opt,name=memory_bytes,json=memoryBytes,proto3" json:"memory_bytes,omitempty"`
+	// Bytes read since the node started, by whether they were in memory.
+	HitBytes      uint64 `protobuf:"varint,5,opt,name=hit_bytes,json=hitBytes,proto3" json:"hit_bytes,omitempty"`
+	MissBytes     uint64 `protobuf:"varint,6,opt,name=miss_bytes,json=missBytes,proto3" json:"miss_bytes,omitempty"`
+	DiskTierBytes uint64 `protobuf:"varint,7,opt,name=disk_tier_bytes,json=diskTierBytes,proto3" json:"disk_tier_bytes,omitempty"` // Cache namespaces only.
+	OriginBytes   uint64 `protobuf:"varint,8,opt,name=origin_bytes,json=originBytes,proto3" json:"origin_bytes,omitempty"`         // The part of miss_bytes that was not on disk either.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NamespaceUsage) Reset() {
+	*x = NamespaceUsage{}
+	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NamespaceUsage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NamespaceUsage) ProtoMessage() {}
+
+func (x *NamespaceUsage) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NamespaceUsage.ProtoReflect.Descriptor instead.
+func (*NamespaceUsage) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *NamespaceUsage) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *NamespaceUsage) GetKeys() uint64 {
+	if x != nil {
+		return x.Keys
+	}
+	return 0
+}
+
+func (x *NamespaceUsage) GetStoredBytes() uint64 {
+	if x != nil {
+		return x.StoredBytes
+	}
+	return 0
+}
+
+func (x *NamespaceUsage) GetMemoryBytes() uint64 {
+	if x != nil {
+		return x.MemoryBytes
+	}
+	return 0
+}
+
+func (x *NamespaceUsage) GetHitBytes() uint64 {
+	if x != nil {
+		return x.HitBytes
+	}
+	return 0
+}
+
+func (x *NamespaceUsage) GetMissBytes() uint64 {
+	if x != nil {
+		return x.MissBytes
+	}
+	return 0
+}
+
+func (x *NamespaceUsage) GetDiskTierBytes() uint64 {
+	if x != nil {
+		return x.DiskTierBytes
+	}
+	return 0
+}
+
+func (x *NamespaceUsage) GetOriginBytes() uint64 {
+	if x != nil {
+		return x.OriginBytes
+	}
+	return 0
+}
+
 type ListNamespacesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -1333,7 +1741,7 @@ type ListNamespacesRequest struct {
 
 func (x *ListNamespacesRequest) Reset() {
 	*x = ListNamespacesRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1345,7 +1753,7 @@ func (x *ListNamespacesRequest) String() string {
 func (*ListNamespacesRequest) ProtoMessage() {}
 
 func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1358,7 +1766,7 @@ func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesRequest.ProtoReflect.Descriptor instead.
 func (*ListNamespacesRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{24}
 }
 
 type ListNamespacesResponse struct {
@@ -1370,7 +1778,7 @@ type ListNamespacesResponse struct {
 
 func (x *ListNamespacesResponse) Reset() {
 	*x = ListNamespacesResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1382,7 +1790,7 @@ func (x *ListNamespacesResponse) String() string {
 func (*ListNamespacesResponse) ProtoMessage() {}
 
 func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1395,7 +1803,7 @@ func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesResponse.ProtoReflect.Descriptor instead.
 func (*ListNamespacesResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ListNamespacesResponse) GetNamespaces() []*NamespaceInfo {
@@ -1415,7 +1823,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1427,7 +1835,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1440,7 +1848,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *TransferLeaderRequest) GetShard() uint32 {
@@ -1465,7 +1873,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1477,7 +1885,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1490,7 +1898,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{27}
 }
 
 // Grant gives permissions in one namespace or in all. Admin implies read and write. Admin on all
@@ -1507,7 +1915,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1519,7 +1927,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1532,7 +1940,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{21}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Grant) GetNamespace() string {
@@ -1577,7 +1985,7 @@ type TokenInfo struct {
 
 func (x *TokenInfo) Reset() {
 	*x = TokenInfo{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1589,7 +1997,7 @@ func (x *TokenInfo) String() string {
 func (*TokenInfo) ProtoMessage() {}
 
 func (x *TokenInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1602,7 +2010,7 @@ func (x *TokenInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenInfo.ProtoReflect.Descriptor instead.
 func (*TokenInfo) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{22}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *TokenInfo) GetId() string {
@@ -1653,7 +2061,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1665,7 +2073,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1678,7 +2086,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{23}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *CreateTokenRequest) GetId() string {
@@ -1725,7 +2133,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1737,7 +2145,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1750,7 +2158,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{24}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *CreateTokenResponse) GetToken() *TokenInfo {
@@ -1768,7 +2176,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1780,7 +2188,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1793,7 +2201,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{25}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{32}
 }
 
 type ListTokensResponse struct {
@@ -1805,7 +2213,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1817,7 +2225,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1830,7 +2238,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{26}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ListTokensResponse) GetTokens() []*TokenInfo {
@@ -1849,7 +2257,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1861,7 +2269,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1874,7 +2282,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{27}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *RevokeTokenRequest) GetId() string {
@@ -1892,7 +2300,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1904,7 +2312,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1917,7 +2325,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{28}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 type RotateKeysRequest struct {
@@ -1929,7 +2337,7 @@ type RotateKeysRequest struct {
 
 func (x *RotateKeysRequest) Reset() {
 	*x = RotateKeysRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1941,7 +2349,7 @@ func (x *RotateKeysRequest) String() string {
 func (*RotateKeysRequest) ProtoMessage() {}
 
 func (x *RotateKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1954,7 +2362,7 @@ func (x *RotateKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeysRequest.ProtoReflect.Descriptor instead.
 func (*RotateKeysRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{29}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *RotateKeysRequest) GetNamespace() string {
@@ -1973,7 +2381,7 @@ type RotateKeysResponse struct {
 
 func (x *RotateKeysResponse) Reset() {
 	*x = RotateKeysResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1985,7 +2393,7 @@ func (x *RotateKeysResponse) String() string {
 func (*RotateKeysResponse) ProtoMessage() {}
 
 func (x *RotateKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1998,7 +2406,7 @@ func (x *RotateKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeysResponse.ProtoReflect.Descriptor instead.
 func (*RotateKeysResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{30}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *RotateKeysResponse) GetSessions() uint32 {
@@ -2115,19 +2523,51 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\vindex_bytes\x18\x05 \x01(\x04R\n" +
 	"indexBytes\x12\x18\n" +
 	"\aobjects\x18\x06 \x01(\x04R\aobjects\x12\x1c\n" +
-	"\tevictions\x18\a \x01(\x04R\tevictions\"\x81\x02\n" +
+	"\tevictions\x18\a \x01(\x04R\tevictions\"\xec\x02\n" +
 	"\x16CreateNamespaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\timmutable\x18\x02 \x01(\bR\timmutable\x12$\n" +
 	"\x0etwo_sided_only\x18\x03 \x01(\bR\ftwoSidedOnly\x12$\n" +
-	"\x0edefault_ttl_ms\x18\x04 \x01(\x04R\fdefaultTtlMs\x12\x1f\n" +
-	"\vquota_bytes\x18\x05 \x01(\x04R\n" +
-	"quotaBytes\x12\x1f\n" +
+	"\x0edefault_ttl_ms\x18\x04 \x01(\x04R\fdefaultTtlMs\x12,\n" +
+	"\x12memory_quota_bytes\x18\x05 \x01(\x04R\x10memoryQuotaBytes\x12\x1f\n" +
 	"\vrequire_tls\x18\x06 \x01(\bR\n" +
 	"requireTls\x12'\n" +
-	"\x0fplaintext_reads\x18\a \x01(\bR\x0eplaintextReads\"N\n" +
+	"\x0fplaintext_reads\x18\a \x01(\bR\x0eplaintextReads\x12\x16\n" +
+	"\x06origin\x18\b \x01(\tR\x06origin\x12.\n" +
+	"\x13storage_quota_bytes\x18\t \x01(\x04R\x11storageQuotaBytes\x12\x14\n" +
+	"\x05evict\x18\n" +
+	" \x01(\bR\x05evict\"N\n" +
 	"\x17CreateNamespaceResponse\x123\n" +
-	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"\x17\n" +
+	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"\x90\x02\n" +
+	"\x16UpdateNamespaceRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12)\n" +
+	"\x0edefault_ttl_ms\x18\x02 \x01(\x04H\x00R\fdefaultTtlMs\x88\x01\x01\x121\n" +
+	"\x12memory_quota_bytes\x18\x03 \x01(\x04H\x01R\x10memoryQuotaBytes\x88\x01\x01\x123\n" +
+	"\x13storage_quota_bytes\x18\x04 \x01(\x04H\x02R\x11storageQuotaBytes\x88\x01\x01B\x11\n" +
+	"\x0f_default_ttl_msB\x15\n" +
+	"\x13_memory_quota_bytesB\x16\n" +
+	"\x14_storage_quota_bytes\"N\n" +
+	"\x17UpdateNamespaceResponse\x123\n" +
+	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"9\n" +
+	"\x14DropNamespaceRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\"\x17\n" +
+	"\x15DropNamespaceResponse\"5\n" +
+	"\fUsageRequest\x12%\n" +
+	"\x0eexclude_shards\x18\x01 \x03(\rR\rexcludeShards\"G\n" +
+	"\rUsageResponse\x126\n" +
+	"\n" +
+	"namespaces\x18\x01 \x03(\v2\x16.kvd.v1.NamespaceUsageR\n" +
+	"namespaces\"\x94\x02\n" +
+	"\x0eNamespaceUsage\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
+	"\x04keys\x18\x02 \x01(\x04R\x04keys\x12!\n" +
+	"\fstored_bytes\x18\x03 \x01(\x04R\vstoredBytes\x12!\n" +
+	"\fmemory_bytes\x18\x04 \x01(\x04R\vmemoryBytes\x12\x1b\n" +
+	"\thit_bytes\x18\x05 \x01(\x04R\bhitBytes\x12\x1d\n" +
+	"\n" +
+	"miss_bytes\x18\x06 \x01(\x04R\tmissBytes\x12&\n" +
+	"\x0fdisk_tier_bytes\x18\a \x01(\x04R\rdiskTierBytes\x12!\n" +
+	"\forigin_bytes\x18\b \x01(\x04R\voriginBytes\"\x17\n" +
 	"\x15ListNamespacesRequest\"O\n" +
 	"\x16ListNamespacesResponse\x125\n" +
 	"\n" +
@@ -2172,11 +2612,14 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x11NODE_STATE_ACTIVE\x10\x02\x12\x17\n" +
 	"\x13NODE_STATE_DRAINING\x10\x03\x12\x1e\n" +
 	"\x1aNODE_STATE_DECOMMISSIONING\x10\x04\x12\x16\n" +
-	"\x12NODE_STATE_REMOVED\x10\x052\xd1\x06\n" +
+	"\x12NODE_STATE_REMOVED\x10\x052\xa9\b\n" +
 	"\aCluster\x127\n" +
 	"\x06Status\x12\x15.kvd.v1.StatusRequest\x1a\x16.kvd.v1.StatusResponse\x12R\n" +
 	"\x0fCreateNamespace\x12\x1e.kvd.v1.CreateNamespaceRequest\x1a\x1f.kvd.v1.CreateNamespaceResponse\x12O\n" +
-	"\x0eListNamespaces\x12\x1d.kvd.v1.ListNamespacesRequest\x1a\x1e.kvd.v1.ListNamespacesResponse\x12O\n" +
+	"\x0eListNamespaces\x12\x1d.kvd.v1.ListNamespacesRequest\x1a\x1e.kvd.v1.ListNamespacesResponse\x12R\n" +
+	"\x0fUpdateNamespace\x12\x1e.kvd.v1.UpdateNamespaceRequest\x1a\x1f.kvd.v1.UpdateNamespaceResponse\x12L\n" +
+	"\rDropNamespace\x12\x1c.kvd.v1.DropNamespaceRequest\x1a\x1d.kvd.v1.DropNamespaceResponse\x124\n" +
+	"\x05Usage\x12\x14.kvd.v1.UsageRequest\x1a\x15.kvd.v1.UsageResponse\x12O\n" +
 	"\x0eTransferLeader\x12\x1d.kvd.v1.TransferLeaderRequest\x1a\x1e.kvd.v1.TransferLeaderResponse\x12F\n" +
 	"\vCreateToken\x12\x1a.kvd.v1.CreateTokenRequest\x1a\x1b.kvd.v1.CreateTokenResponse\x12C\n" +
 	"\n" +
@@ -2202,7 +2645,7 @@ func file_kvd_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
+var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
 var file_kvd_v1_cluster_proto_goTypes = []any{
 	(NodeState)(0),                  // 0: kvd.v1.NodeState
 	(*NodeRecord)(nil),              // 1: kvd.v1.NodeRecord
@@ -2222,66 +2665,81 @@ var file_kvd_v1_cluster_proto_goTypes = []any{
 	(*ArenaStatus)(nil),             // 15: kvd.v1.ArenaStatus
 	(*CreateNamespaceRequest)(nil),  // 16: kvd.v1.CreateNamespaceRequest
 	(*CreateNamespaceResponse)(nil), // 17: kvd.v1.CreateNamespaceResponse
-	(*ListNamespacesRequest)(nil),   // 18: kvd.v1.ListNamespacesRequest
-	(*ListNamespacesResponse)(nil),  // 19: kvd.v1.ListNamespacesResponse
-	(*TransferLeaderRequest)(nil),   // 20: kvd.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),  // 21: kvd.v1.TransferLeaderResponse
-	(*Grant)(nil),                   // 22: kvd.v1.Grant
-	(*TokenInfo)(nil),               // 23: kvd.v1.TokenInfo
-	(*CreateTokenRequest)(nil),      // 24: kvd.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),     // 25: kvd.v1.CreateTokenResponse
-	(*ListTokensRequest)(nil),       // 26: kvd.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),      // 27: kvd.v1.ListTokensResponse
-	(*RevokeTokenRequest)(nil),      // 28: kvd.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),     // 29: kvd.v1.RevokeTokenResponse
-	(*RotateKeysRequest)(nil),       // 30: kvd.v1.RotateKeysRequest
-	(*RotateKeysResponse)(nil),      // 31: kvd.v1.RotateKeysResponse
-	(*Member)(nil),                  // 32: kvd.v1.Member
-	(*NamespaceInfo)(nil),           // 33: kvd.v1.NamespaceInfo
+	(*UpdateNamespaceRequest)(nil),  // 18: kvd.v1.UpdateNamespaceRequest
+	(*UpdateNamespaceResponse)(nil), // 19: kvd.v1.UpdateNamespaceResponse
+	(*DropNamespaceRequest)(nil),    // 20: kvd.v1.DropNamespaceRequest
+	(*DropNamespaceResponse)(nil),   // 21: kvd.v1.DropNamespaceResponse
+	(*UsageRequest)(nil),            // 22: kvd.v1.UsageRequest
+	(*UsageResponse)(nil),           // 23: kvd.v1.UsageResponse
+	(*NamespaceUsage)(nil),          // 24: kvd.v1.NamespaceUsage
+	(*ListNamespacesRequest)(nil),   // 25: kvd.v1.ListNamespacesRequest
+	(*ListNamespacesResponse)(nil),  // 26: kvd.v1.ListNamespacesResponse
+	(*TransferLeaderRequest)(nil),   // 27: kvd.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),  // 28: kvd.v1.TransferLeaderResponse
+	(*Grant)(nil),                   // 29: kvd.v1.Grant
+	(*TokenInfo)(nil),               // 30: kvd.v1.TokenInfo
+	(*CreateTokenRequest)(nil),      // 31: kvd.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),     // 32: kvd.v1.CreateTokenResponse
+	(*ListTokensRequest)(nil),       // 33: kvd.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),      // 34: kvd.v1.ListTokensResponse
+	(*RevokeTokenRequest)(nil),      // 35: kvd.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),     // 36: kvd.v1.RevokeTokenResponse
+	(*RotateKeysRequest)(nil),       // 37: kvd.v1.RotateKeysRequest
+	(*RotateKeysResponse)(nil),      // 38: kvd.v1.RotateKeysResponse
+	(*Member)(nil),                  // 39: kvd.v1.Member
+	(*NamespaceInfo)(nil),           // 40: kvd.v1.NamespaceInfo
 }
 var file_kvd_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.NodeRecord.state:type_name -> kvd.v1.NodeState
 	4,  // 1: kvd.v1.MembersResponse.members:type_name -> kvd.v1.MemberStatus
 	1,  // 2: kvd.v1.MemberStatus.node:type_name -> kvd.v1.NodeRecord
 	11, // 3: kvd.v1.RebalanceResponse.moves:type_name -> kvd.v1.PlannedMove
-	32, // 4: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
+	39, // 4: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
 	14, // 5: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardStatus
 	15, // 6: kvd.v1.StatusResponse.arena:type_name -> kvd.v1.ArenaStatus
-	33, // 7: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	33, // 8: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
-	22, // 9: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
-	22, // 10: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
-	23, // 11: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
-	23, // 12: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
-	12, // 13: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
-	16, // 14: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
-	18, // 15: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
-	20, // 16: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
-	24, // 17: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
-	26, // 18: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
-	28, // 19: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
-	30, // 20: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
-	2,  // 21: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
-	5,  // 22: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
-	7,  // 23: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
-	9,  // 24: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
-	13, // 25: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
-	17, // 26: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
-	19, // 27: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
-	21, // 28: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
-	25, // 29: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
-	27, // 30: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
-	29, // 31: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
-	31, // 32: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
-	3,  // 33: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
-	6,  // 34: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
-	8,  // 35: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
-	10, // 36: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
-	25, // [25:37] is the sub-list for method output_type
-	13, // [13:25] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	40, // 7: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	40, // 8: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	24, // 9: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
+	40, // 10: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
+	29, // 11: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
+	29, // 12: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
+	30, // 13: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
+	30, // 14: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
+	12, // 15: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
+	16, // 16: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
+	25, // 17: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
+	18, // 18: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
+	20, // 19: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
+	22, // 20: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
+	27, // 21: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
+	31, // 22: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
+	33, // 23: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
+	35, // 24: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
+	37, // 25: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
+	2,  // 26: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
+	5,  // 27: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
+	7,  // 28: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
+	9,  // 29: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
+	13, // 30: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
+	17, // 31: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
+	26, // 32: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
+	19, // 33: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
+	21, // 34: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
+	23, // 35: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
+	28, // 36: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
+	32, // 37: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
+	34, // 38: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
+	36, // 39: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
+	38, // 40: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
+	3,  // 41: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
+	6,  // 42: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
+	8,  // 43: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
+	10, // 44: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
+	30, // [30:45] is the sub-list for method output_type
+	15, // [15:30] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_cluster_proto_init() }
@@ -2291,13 +2749,14 @@ func file_kvd_v1_cluster_proto_init() {
 	}
 	file_kvd_v1_access_proto_init()
 	file_kvd_v1_cluster_proto_msgTypes[3].OneofWrappers = []any{}
+	file_kvd_v1_cluster_proto_msgTypes[17].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_cluster_proto_rawDesc), len(file_kvd_v1_cluster_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   31,
+			NumMessages:   38,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -494,8 +494,10 @@ type ExpireOp struct {
 	Keys                   []*ExpireOp_Key        `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
 	Writers                []uint64               `protobuf:"varint,2,rep,packed,name=writers,proto3" json:"writers,omitempty"`
 	WritersIdleSinceUnixMs int64                  `protobuf:"varint,3,opt,name=writers_idle_since_unix_ms,json=writersIdleSinceUnixMs,proto3" json:"writers_idle_since_unix_ms,omitempty"` // Writers used after this time are kept.
-	unknownFields          protoimpl.UnknownFields
-	sizeCache              protoimpl.SizeCache
+	// Also removes keys that have no expiry, to meet a storage quota or empty a dropped namespace.
+	Evict         bool `protobuf:"varint,4,opt,name=evict,proto3" json:"evict,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ExpireOp) Reset() {
@@ -549,9 +551,19 @@ func (x *ExpireOp) GetWritersIdleSinceUnixMs() int64 {
 	return 0
 }
 
+func (x *ExpireOp) GetEvict() bool {
+	if x != nil {
+		return x.Evict
+	}
+	return false
+}
+
+// NamespaceOp changes the set of namespaces. Exactly one field is set.
 type NamespaceOp struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Create        *NamespaceInfo         `protobuf:"bytes,1,opt,name=create,proto3" json:"create,omitempty"` // The ID is assigned when the entry is applied.
+	state         protoimpl.MessageState  `protogen:"open.v1"`
+	Create        *NamespaceInfo          `protobuf:"bytes,1,opt,name=create,proto3" json:"create,omitempty"` // The ID is assigned when the entry is applied.
+	Update        *UpdateNamespaceRequest `protobuf:"bytes,2,opt,name=update,proto3" json:"update,omitempty"`
+	Drop          uint32                  `protobuf:"varint,3,opt,name=drop,proto3" json:"drop,omitempty"` // Namespace ID.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -591,6 +603,20 @@ func (x *NamespaceOp) GetCreate() *NamespaceInfo {
 		return x.Create
 	}
 	return nil
+}
+
+func (x *NamespaceOp) GetUpdate() *UpdateNamespaceRequest {
+	if x != nil {
+		return x.Update
+	}
+	return nil
+}
+
+func (x *NamespaceOp) GetDrop() uint32 {
+	if x != nil {
+		return x.Drop
+	}
+	return 0
 }
 
 // TokenOp creates, revokes or expires tokens. Exactly one field is set.
@@ -1248,17 +1274,20 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\timmutable\x18\x05 \x01(\bR\timmutable\x12\x14\n" +
 	"\x05owner\x18\x06 \x01(\tR\x05owner\"$\n" +
 	"\fOpenWriterOp\x12\x14\n" +
-	"\x05owner\x18\x01 \x01(\tR\x05owner\"\xe0\x01\n" +
+	"\x05owner\x18\x01 \x01(\tR\x05owner\"\xf6\x01\n" +
 	"\bExpireOp\x12(\n" +
 	"\x04keys\x18\x01 \x03(\v2\x14.kvd.v1.ExpireOp.KeyR\x04keys\x12\x18\n" +
 	"\awriters\x18\x02 \x03(\x04R\awriters\x12:\n" +
-	"\x1awriters_idle_since_unix_ms\x18\x03 \x01(\x03R\x16writersIdleSinceUnixMs\x1aT\n" +
+	"\x1awriters_idle_since_unix_ms\x18\x03 \x01(\x03R\x16writersIdleSinceUnixMs\x12\x14\n" +
+	"\x05evict\x18\x04 \x01(\bR\x05evict\x1aT\n" +
 	"\x03Key\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x18\n" +
-	"\aversion\x18\x03 \x01(\x04R\aversion\"<\n" +
+	"\aversion\x18\x03 \x01(\x04R\aversion\"\x88\x01\n" +
 	"\vNamespaceOp\x12-\n" +
-	"\x06create\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\x06create\"{\n" +
+	"\x06create\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\x06create\x126\n" +
+	"\x06update\x18\x02 \x01(\v2\x1e.kvd.v1.UpdateNamespaceRequestR\x06update\x12\x12\n" +
+	"\x04drop\x18\x03 \x01(\rR\x04drop\"{\n" +
 	"\aTokenOp\x12+\n" +
 	"\x06create\x18\x01 \x01(\v2\x13.kvd.v1.TokenRecordR\x06create\x12\x16\n" +
 	"\x06revoke\x18\x02 \x01(\tR\x06revoke\x12+\n" +
@@ -1309,30 +1338,31 @@ func file_kvd_v1_log_proto_rawDescGZIP() []byte {
 
 var file_kvd_v1_log_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_kvd_v1_log_proto_goTypes = []any{
-	(*Command)(nil),          // 0: kvd.v1.Command
-	(*PutOp)(nil),            // 1: kvd.v1.PutOp
-	(*DeleteOp)(nil),         // 2: kvd.v1.DeleteOp
-	(*OpenWriterOp)(nil),     // 3: kvd.v1.OpenWriterOp
-	(*ExpireOp)(nil),         // 4: kvd.v1.ExpireOp
-	(*NamespaceOp)(nil),      // 5: kvd.v1.NamespaceOp
-	(*TokenOp)(nil),          // 6: kvd.v1.TokenOp
-	(*TokenRecord)(nil),      // 7: kvd.v1.TokenRecord
-	(*TokenExpiry)(nil),      // 8: kvd.v1.TokenExpiry
-	(*NodeOp)(nil),           // 9: kvd.v1.NodeOp
-	(*NodeStateChange)(nil),  // 10: kvd.v1.NodeStateChange
-	(*ShardOp)(nil),          // 11: kvd.v1.ShardOp
-	(*DesiredPlacement)(nil), // 12: kvd.v1.DesiredPlacement
-	(*ShardReport)(nil),      // 13: kvd.v1.ShardReport
-	(*ShardRecord)(nil),      // 14: kvd.v1.ShardRecord
-	(*ExpireOp_Key)(nil),     // 15: kvd.v1.ExpireOp.Key
-	(*UploadOp)(nil),         // 16: kvd.v1.UploadOp
-	(*SweepOp)(nil),          // 17: kvd.v1.SweepOp
-	(*Precondition)(nil),     // 18: kvd.v1.Precondition
-	(*WriterStamp)(nil),      // 19: kvd.v1.WriterStamp
-	(*NamespaceInfo)(nil),    // 20: kvd.v1.NamespaceInfo
-	(*TokenInfo)(nil),        // 21: kvd.v1.TokenInfo
-	(*NodeRecord)(nil),       // 22: kvd.v1.NodeRecord
-	(NodeState)(0),           // 23: kvd.v1.NodeState
+	(*Command)(nil),                // 0: kvd.v1.Command
+	(*PutOp)(nil),                  // 1: kvd.v1.PutOp
+	(*DeleteOp)(nil),               // 2: kvd.v1.DeleteOp
+	(*OpenWriterOp)(nil),           // 3: kvd.v1.OpenWriterOp
+	(*ExpireOp)(nil),               // 4: kvd.v1.ExpireOp
+	(*NamespaceOp)(nil),            // 5: kvd.v1.NamespaceOp
+	(*TokenOp)(nil),                // 6: kvd.v1.TokenOp
+	(*TokenRecord)(nil),            // 7: kvd.v1.TokenRecord
+	(*TokenExpiry)(nil),            // 8: kvd.v1.TokenExpiry
+	(*NodeOp)(nil),                 // 9: kvd.v1.NodeOp
+	(*NodeStateChange)(nil),        // 10: kvd.v1.NodeStateChange
+	(*ShardOp)(nil),                // 11: kvd.v1.ShardOp
+	(*DesiredPlacement)(nil),       // 12: kvd.v1.DesiredPlacement
+	(*ShardReport)(nil),            // 13: kvd.v1.ShardReport
+	(*ShardRecord)(nil),            // 14: kvd.v1.ShardRecord
+	(*ExpireOp_Key)(nil),           // 15: kvd.v1.ExpireOp.Key
+	(*UploadOp)(nil),               // 16: kvd.v1.UploadOp
+	(*SweepOp)(nil),                // 17: kvd.v1.SweepOp
+	(*Precondition)(nil),           // 18: kvd.v1.Precondition
+	(*WriterStamp)(nil),            // 19: kvd.v1.WriterStamp
+	(*NamespaceInfo)(nil),          // 20: kvd.v1.NamespaceInfo
+	(*UpdateNamespaceRequest)(nil), // 21: kvd.v1.UpdateNamespaceRequest
+	(*TokenInfo)(nil),              // 22: kvd.v1.TokenInfo
+	(*NodeRecord)(nil),             // 23: kvd.v1.NodeRecord
+	(NodeState)(0),                 // 24: kvd.v1.NodeState
 }
 var file_kvd_v1_log_proto_depIdxs = []int32{
 	1,  // 0: kvd.v1.Command.put:type_name -> kvd.v1.PutOp
@@ -1351,22 +1381,23 @@ var file_kvd_v1_log_proto_depIdxs = []int32{
 	19, // 13: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
 	15, // 14: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
 	20, // 15: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
-	7,  // 16: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
-	8,  // 17: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
-	21, // 18: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
-	22, // 19: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
-	22, // 20: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
-	10, // 21: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
-	23, // 22: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
-	12, // 23: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
-	13, // 24: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
-	12, // 25: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
-	13, // 26: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
-	27, // [27:27] is the sub-list for method output_type
-	27, // [27:27] is the sub-list for method input_type
-	27, // [27:27] is the sub-list for extension type_name
-	27, // [27:27] is the sub-list for extension extendee
-	0,  // [0:27] is the sub-list for field type_name
+	21, // 16: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
+	7,  // 17: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
+	8,  // 18: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
+	22, // 19: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
+	23, // 20: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
+	23, // 21: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
+	10, // 22: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
+	24, // 23: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
+	12, // 24: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
+	13, // 25: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
+	12, // 26: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
+	13, // 27: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
+	28, // [28:28] is the sub-list for method output_type
+	28, // [28:28] is the sub-list for method input_type
+	28, // [28:28] is the sub-list for extension type_name
+	28, // [28:28] is the sub-list for extension extendee
+	0,  // [0:28] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_log_proto_init() }

@@ -16,6 +16,7 @@ var (
 	ErrUnavailable      = errors.New("unavailable")
 	ErrOutcomeUnknown   = errors.New("outcome unknown: the write may have been applied")
 	ErrExhausted        = errors.New("exhausted")
+	ErrQuotaExceeded    = errors.New("quota exceeded")
 	ErrDenied           = errors.New("denied")
 	ErrInvalid          = errors.New("invalid")
 	ErrUnknownNamespace = errors.New("unknown namespace")
@@ -83,6 +84,7 @@ func MayHaveApplied(err error) bool {
 func Permanent(err error) bool {
 	for _, class := range []error{
 		ErrInvalid, ErrDenied, ErrUnknownNamespace, ErrWrongCluster, ErrIncompatible, ErrCorrupt, ErrAlreadyExists,
+		ErrQuotaExceeded,
 	} {
 		if errors.Is(err, class) {
 			return true

@@ -22,6 +22,7 @@ var classes = map[kvdv1.ErrorDetail_Reason]error{
 	kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE:   ErrInvalid,
 	kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN:   ErrOutcomeUnknown,
 	kvdv1.ErrorDetail_REASON_EXHAUSTED:         ErrExhausted,
+	kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED:    ErrQuotaExceeded,
 	kvdv1.ErrorDetail_REASON_DENIED:            ErrDenied,
 	kvdv1.ErrorDetail_REASON_SESSION_CLOSED:    ErrUnavailable,
 	kvdv1.ErrorDetail_REASON_LAYOUT_VERSION:    ErrIncompatible,

@@ -232,7 +232,7 @@ func TestExplain(t *testing.T) {
 
 	// Exceed the namespace's memory quota so that the first keys are evicted.
 	a := c.admin(t)
-	_, err := a.CreateNamespace(context.Background(), admin.NamespaceSpec{Name: "explain-small", QuotaBytes: 6 << 20})
+	_, err := a.CreateNamespace(context.Background(), admin.NamespaceSpec{Name: "explain-small", MemoryQuota: 6 << 20})
 	require.NoError(t, err)
 	small := c.dial(t, func(cfg *client.Config) { cfg.Namespace = "explain-small" })
 	for i := range 200 {

@@ -102,7 +102,7 @@ func (s *Shard) openSpace(namespace uint32) *arena.Shard {
 	if sp := s.Space(namespace); sp != nil {
 		return sp
 	}
-	sp := s.cfg.Arena.OpenNamespace(namespace, 0).OpenShard(s.Number, s.Record)
+	sp := s.cfg.Arena.OpenNamespace(namespace).OpenShard(s.Number, s.Record)
 	next := map[uint32]*arena.Shard{namespace: sp}
 	for id, other := range s.Spaces() {
 		next[id] = other

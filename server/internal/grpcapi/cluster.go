@@ -103,6 +103,18 @@ func (s clusterService) CreateNamespace(
 	return s.cfg.Meta.CreateNamespace(ctx, req)
 }
 
+func (s clusterService) UpdateNamespace(
+	ctx context.Context, req *kvdv1.UpdateNamespaceRequest,
+) (*kvdv1.UpdateNamespaceResponse, error) {
+	return s.cfg.Meta.UpdateNamespace(ctx, req)
+}
+
+func (s clusterService) DropNamespace(
+	ctx context.Context, req *kvdv1.DropNamespaceRequest,
+) (*kvdv1.DropNamespaceResponse, error) {
+	return s.cfg.Meta.DropNamespace(ctx, req)
+}
+
 func (s clusterService) CreateToken(
 	ctx context.Context, req *kvdv1.CreateTokenRequest,
 ) (*kvdv1.CreateTokenResponse, error) {

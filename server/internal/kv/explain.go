@@ -83,7 +83,7 @@ func (s *Service) Explain(
 // whyNotResident infers the reason from counters, because the arena keeps no record of absent keys.
 func (s *Service) whyNotResident(r *replica.Replica, ns *kvdv1.NamespaceInfo, size int) (why, detail string) {
 	limit := s.cfg.ArenaBytes
-	if q := ns.GetQuotaBytes(); q > 0 {
+	if q := ns.GetMemoryQuotaBytes(); q > 0 {
 		limit = min(limit, q)
 	}
 	if layout.ClassFor(size) == 0 || uint64(size) > limit {

@@ -135,7 +135,7 @@ func (c *Client) tokensToImport(recs []*kvdv1.TokenRecord) (out []*kvdv1.TokenRe
 }
 
 func (c *Client) importNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
-	r, err := c.proposeNamespace(ctx, ns)
+	r, err := c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Create: ns})
 	if err == nil && !sameNamespace(r.Info, ns) {
 		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS,
 			"namespace %s was created concurrently with different settings", ns.GetName())

@@ -17,7 +17,8 @@ func (c *Client) CreateNamespace(
 ) (*kvdv1.CreateNamespaceResponse, error) {
 	ns := &kvdv1.NamespaceInfo{
 		Name: req.GetName(), Immutable: req.GetImmutable(), OneSided: !req.GetTwoSidedOnly(),
-		DefaultTtlMs: req.GetDefaultTtlMs(), QuotaBytes: req.GetQuotaBytes(),
+		DefaultTtlMs: req.GetDefaultTtlMs(), Origin: req.GetOrigin(), Evict: req.GetEvict(),
+		MemoryQuotaBytes: req.GetMemoryQuotaBytes(), StorageQuotaBytes: req.GetStorageQuotaBytes(),
 		RequireTls: req.GetRequireTls(), PlaintextReads: req.GetPlaintextReads(),
 	}
 	if err := c.validateNamespace(ns); err != nil {
@@ -54,7 +55,71 @@ func (c *Client) validateNamespace(ns *kvdv1.NamespaceInfo) error {
 	case ns.GetRequireTls() && !c.TLSEnabled:
 		return rpcerr.Invalid("namespace %s requires TLS; set --tls-cert and --tls-key on every node first", name)
 	}
+	if err := validateLimits(ns); err != nil || ns.GetOrigin() == "" || c.CheckOrigin == nil {
+		return err
+	}
+	return c.CheckOrigin(ns.GetOrigin())
+}
+
+func validateLimits(ns *kvdv1.NamespaceInfo) error {
+	for _, quota := range []uint64{ns.GetMemoryQuotaBytes(), ns.GetStorageQuotaBytes()} {
+		if quota > 0 && quota < minQuotaBytes {
+			return rpcerr.Invalid("namespace %s: a quota of %d bytes is too small; use at least 1MiB, or 0 for no limit",
+				ns.GetName(), quota)
+		}
+	}
+	switch {
+	case ns.GetOrigin() != "" && (ns.GetEvict() || ns.GetImmutable()):
+		return rpcerr.Invalid("namespace %s: --evict and --immutable apply only to namespaces without an origin",
+			ns.GetName())
+	case ns.GetEvict() && ns.GetStorageQuotaBytes() == 0:
+		return rpcerr.Invalid("namespace %s: --evict requires a storage quota", ns.GetName())
+	}
 	return nil
+}
+
+// UpdateNamespace changes a namespace's settings.
+func (c *Client) UpdateNamespace(
+	ctx context.Context, req *kvdv1.UpdateNamespaceRequest,
+) (*kvdv1.UpdateNamespaceResponse, error) {
+	ns, err := c.NamespaceByID(ctx, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	if err := validateLimits(withUpdate(ns, req)); err != nil {
+		return nil, err
+	}
+	return Serve(ctx, c, kvdv1.Cluster_UpdateNamespace_FullMethodName, req,
+		func(ctx context.Context, req *kvdv1.UpdateNamespaceRequest) (*kvdv1.UpdateNamespaceResponse, error) {
+			r, err := c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Update: req})
+			if err == nil && r.Info == nil {
+				err = errDropped(ns.GetId())
+			}
+			return &kvdv1.UpdateNamespaceResponse{Namespace: r.Info}, err
+		})
+}
+
+// DropNamespace removes a namespace and waits until this node has applied the change.
+func (c *Client) DropNamespace(
+	ctx context.Context, req *kvdv1.DropNamespaceRequest,
+) (*kvdv1.DropNamespaceResponse, error) {
+	id := req.GetNamespaceId()
+	if id <= defaultNamespaceID {
+		return nil, rpcerr.Invalid("the default namespace cannot be dropped; delete its keys instead")
+	}
+	resp, err := Serve(ctx, c, kvdv1.Cluster_DropNamespace_FullMethodName, req,
+		func(ctx context.Context, _ *kvdv1.DropNamespaceRequest) (*kvdv1.DropNamespaceResponse, error) {
+			_, err := c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Drop: id})
+			return &kvdv1.DropNamespaceResponse{}, err
+		})
+	if err == nil {
+		_ = c.Await(ctx, func() bool { return c.Namespaces.ByID(id) == nil }) // dropped even if this node lags
+	}
+	return resp, err
+}
+
+func errDropped(id uint32) error {
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE, "the namespace with ID %d was dropped", id)
 }
 
 func (c *Client) createNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) (*kvdv1.CreateNamespaceResponse, error) {
@@ -62,7 +127,7 @@ func (c *Client) createNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) (
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED,
 			"cluster has reached its limit of %d namespaces", maxNamespaces)
 	}
-	r, err := c.proposeNamespace(ctx, ns)
+	r, err := c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Create: ns})
 	if err != nil {
 		return nil, err
 	}
@@ -73,10 +138,9 @@ func (c *Client) createNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) (
 	return &kvdv1.CreateNamespaceResponse{Namespace: r.Info}, nil
 }
 
-func (c *Client) proposeNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) (NamespaceResult, error) {
-	cmd := &kvdv1.Command{Op: &kvdv1.Command_Namespace{Namespace: &kvdv1.NamespaceOp{Create: ns}}}
-	return Propose[NamespaceResult](ctx, c, cmd,
-		"namespace "+ns.GetName()+" may or may not have been created; check kvctl namespace ls")
+func (c *Client) proposeNamespace(ctx context.Context, op *kvdv1.NamespaceOp) (NamespaceResult, error) {
+	return Propose[NamespaceResult](ctx, c, &kvdv1.Command{Op: &kvdv1.Command_Namespace{Namespace: op}},
+		"the namespace change may or may not have been applied; check kvctl namespace ls")
 }
 
 func (c *Client) awaitNamespace(ctx context.Context, name string) error {
@@ -116,6 +180,9 @@ func (c *Client) NamespaceByName(ctx context.Context, name string) (*kvdv1.Names
 func (c *Client) NamespaceByID(ctx context.Context, id uint32) (*kvdv1.NamespaceInfo, error) {
 	if ns := c.Namespaces.ByID(id); ns != nil {
 		return ns, nil
+	}
+	if id != 0 && c.Namespaces.Dropped(id) {
+		return nil, errDropped(id)
 	}
 	all, err := c.ListNamespaces(ctx)
 	if err != nil {

@@ -22,6 +22,8 @@ const (
 	// maxNamespaces is a soft limit. It is checked before proposing, so concurrent requests may
 	// exceed it.
 	maxNamespaces = 1024
+	// minQuotaBytes rejects quotas that are unusable and most likely lack a unit.
+	minQuotaBytes = 1 << 20
 )
 
 // MaxNamespaceName is the maximum length of a namespace name, in bytes.
@@ -39,6 +41,7 @@ type Namespaces struct {
 type namespaceSet struct {
 	byID   map[uint32]*kvdv1.NamespaceInfo
 	byName map[string]*kvdv1.NamespaceInfo
+	lastID uint32 // the highest ID ever issued
 }
 
 // NewNamespaces returns an empty set of namespaces backed by a.
@@ -56,6 +59,13 @@ func (n *Namespaces) ByName(name string) *kvdv1.NamespaceInfo {
 	return n.known.Load().byName[name]
 }
 
+// Dropped reports whether the namespace once existed and was dropped. IDs are never reused, so a
+// true result is final even on a lagging replica.
+func (n *Namespaces) Dropped(id uint32) bool {
+	known := n.known.Load()
+	return id <= known.lastID && known.byID[id] == nil
+}
+
 // Count returns the number of namespaces.
 func (n *Namespaces) Count() int { return len(n.known.Load().byID) }
 
@@ -69,40 +79,85 @@ func (n *Namespaces) List() []*kvdv1.NamespaceInfo {
 	return all
 }
 
-func (n *Namespaces) set(all []*kvdv1.NamespaceInfo) {
+func highestID(all []*kvdv1.NamespaceInfo) (id uint32) {
+	for _, ns := range all {
+		id = max(id, ns.GetId())
+	}
+	return id
+}
+
+// set replaces the namespaces. lastID is a lower bound on the highest ID ever issued.
+func (n *Namespaces) set(all []*kvdv1.NamespaceInfo, lastID uint32) {
 	next := &namespaceSet{byID: map[uint32]*kvdv1.NamespaceInfo{}, byName: map[string]*kvdv1.NamespaceInfo{}}
 	for _, ns := range all {
 		next.byID[ns.GetId()], next.byName[ns.GetName()] = ns, ns
-		n.arena.OpenNamespace(ns.GetId(), ns.GetQuotaBytes())
+		n.arena.OpenNamespace(ns.GetId()).SetQuota(ns.GetMemoryQuotaBytes())
 	}
+	next.lastID = max(lastID, highestID(all))
 	n.known.Store(next)
 }
 
 // NamespaceResult is the outcome of a NamespaceOp.
 type NamespaceResult struct {
-	Info    *kvdv1.NamespaceInfo
+	Info    *kvdv1.NamespaceInfo // nil if the namespace does not exist afterwards
 	Existed bool
 }
 
 func (n *Namespaces) apply(b *engine.Batch, op *kvdv1.NamespaceOp) (any, error) {
-	if op.GetCreate() == nil {
-		return nil, errUnsupported(op)
+	switch {
+	case op.GetCreate() != nil:
+		return n.create(b, op.GetCreate())
+	case op.GetUpdate() != nil:
+		return n.update(b, op.GetUpdate())
+	case op.GetDrop() != 0:
+		return n.drop(b, op.GetDrop())
 	}
-	want := op.GetCreate()
+	return nil, errUnsupported(op)
+}
+
+func (n *Namespaces) create(b *engine.Batch, want *kvdv1.NamespaceInfo) (NamespaceResult, error) {
 	if have := n.ByName(want.GetName()); have != nil {
 		return NamespaceResult{Info: have, Existed: true}, nil
 	}
-	all := n.List()
-	info := proto.Clone(want).(*kvdv1.NamespaceInfo)
-	info.Id = defaultNamespaceID
-	if len(all) > 0 {
-		info.Id = all[len(all)-1].GetId() + 1
+	info := proto.CloneOf(want)
+	info.Id = n.known.Load().lastID + 1
+	return NamespaceResult{Info: info}, n.store(b, info)
+}
+
+func (n *Namespaces) update(b *engine.Batch, req *kvdv1.UpdateNamespaceRequest) (NamespaceResult, error) {
+	have := n.ByID(req.GetNamespaceId())
+	if have == nil {
+		return NamespaceResult{}, nil
 	}
-	if err := putRecord(b, auxNamespace, uint32Key(info.GetId()), info); err != nil {
-		return nil, err
+	info := withUpdate(have, req)
+	return NamespaceResult{Info: info, Existed: true}, n.store(b, info)
+}
+
+// withUpdate returns a copy of ns with the settings that are present in req.
+func withUpdate(ns *kvdv1.NamespaceInfo, req *kvdv1.UpdateNamespaceRequest) *kvdv1.NamespaceInfo {
+	ns = proto.CloneOf(ns)
+	ns.DefaultTtlMs = *cmp.Or(req.DefaultTtlMs, &ns.DefaultTtlMs)
+	ns.MemoryQuotaBytes = *cmp.Or(req.MemoryQuotaBytes, &ns.MemoryQuotaBytes)
+	ns.StorageQuotaBytes = *cmp.Or(req.StorageQuotaBytes, &ns.StorageQuotaBytes)
+	return ns
+}
+
+func (n *Namespaces) store(b *engine.Batch, info *kvdv1.NamespaceInfo) error {
+	n.set(append(n.without(info.GetId()), info), n.known.Load().lastID)
+	return putRecord(b, auxNamespace, uint32Key(info.GetId()), info)
+}
+
+func (n *Namespaces) drop(b *engine.Batch, id uint32) (NamespaceResult, error) {
+	r, lastID := NamespaceResult{Existed: n.ByID(id) != nil}, n.known.Load().lastID
+	if err := putRecord(b, auxLastID, nil, &kvdv1.NamespaceInfo{Id: lastID}); err != nil {
+		return r, err
 	}
-	n.set(append(all, info))
-	return NamespaceResult{Info: info}, nil
+	n.set(n.without(id), lastID)
+	return r, b.DeleteAux(auxNamespace, uint32Key(id))
+}
+
+func (n *Namespaces) without(id uint32) []*kvdv1.NamespaceInfo {
+	return slices.DeleteFunc(n.List(), func(ns *kvdv1.NamespaceInfo) bool { return ns.GetId() == id })
 }
 
 func decodeNamespace(_, value []byte) (*kvdv1.NamespaceInfo, error) {

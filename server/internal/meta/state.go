@@ -19,6 +19,7 @@ import (
 // Kinds of records in the store.
 const (
 	auxNamespace = 'n' // namespace ID -> NamespaceInfo
+	auxLastID    = 'i' // empty key -> NamespaceInfo with the highest ID issued before the latest drop
 	auxToken     = 't' // token ID -> TokenRecord
 	auxNode      = 'm' // node ID -> NodeRecord
 	auxShard     = 's' // shard number -> ShardRecord
@@ -50,6 +51,10 @@ func (s State) Load(m engine.Meta) error {
 	if err != nil {
 		return err
 	}
+	lastID, err := loadRecords(s.Store, auxLastID, decodeNamespace)
+	if err != nil {
+		return err
+	}
 	tokens, err := loadRecords(s.Store, auxToken, decodeToken)
 	if err != nil {
 		return err
@@ -58,7 +63,7 @@ func (s State) Load(m engine.Meta) error {
 	if err != nil {
 		return err
 	}
-	s.Namespaces.set(namespaces)
+	s.Namespaces.set(namespaces, highestID(lastID))
 	s.Tokens.set(tokens)
 	s.Registry.set(m.Applied, nodes)
 	return s.Shards.load(s.Store)
@@ -67,7 +72,7 @@ func (s State) Load(m engine.Meta) error {
 // Validate returns engine.ErrCorrupt for a snapshot item that Load would reject.
 func (State) Validate(it engine.Item) (err error) {
 	switch it.Aux {
-	case auxNamespace:
+	case auxNamespace, auxLastID:
 		_, err = decodeNamespace(it.Key, it.Value)
 	case auxToken:
 		_, err = decodeToken(it.Key, it.Value)

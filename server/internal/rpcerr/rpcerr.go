@@ -25,6 +25,7 @@ var codeOf = map[kvdv1.ErrorDetail_Reason]codes.Code{
 	kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE:   codes.InvalidArgument,
 	kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN:   codes.Unknown,
 	kvdv1.ErrorDetail_REASON_EXHAUSTED:         codes.ResourceExhausted,
+	kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED:    codes.ResourceExhausted,
 	kvdv1.ErrorDetail_REASON_DENIED:            codes.PermissionDenied,
 	kvdv1.ErrorDetail_REASON_SESSION_CLOSED:    codes.Unauthenticated,
 	kvdv1.ErrorDetail_REASON_LAYOUT_VERSION:    codes.FailedPrecondition,

@@ -1,0 +1,37 @@
+package cliflags
+
+import (
+	"errors"
+	"strconv"
+	"strings"
+
+	"github.com/dustin/go-humanize"
+)
+
+// Bytes is a pflag.Value for sizes such as 64MiB, 1GB or 4096.
+type Bytes uint64
+
+// String implements pflag.Value.
+func (b *Bytes) String() string {
+	n := uint64(*b)
+	if n == 0 {
+		return "0"
+	}
+	if n%1024 == 0 {
+		return strings.ReplaceAll(humanize.IBytes(n), " ", "")
+	}
+	return strconv.FormatUint(n, 10)
+}
+
+// Set implements pflag.Value.
+func (b *Bytes) Set(s string) error {
+	n, err := humanize.ParseBytes(s)
+	if err != nil {
+		return errors.New("expected a size such as 64MiB, 1GB or 4096")
+	}
+	*b = Bytes(n)
+	return nil
+}
+
+// Type implements pflag.Value.
+func (b *Bytes) Type() string { return "size" }
