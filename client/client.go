@@ -76,6 +76,7 @@ func (c *Client) Close() error {
 	}
 	c.mu.closed = true
 	c.mu.Unlock()
+	c.flushReports()
 	c.cancel()
 	c.pool.Close()
 	var errs []error

@@ -120,6 +120,9 @@ func (n *node) publish(s, before *session) {
 	n.logTransport(s)
 	n.sess.Store(s)
 	s.published.Store(true)
+	if s.conn != nil {
+		n.c.tasks.Go(s.runReports)
+	}
 	if before != nil {
 		before.ended.Store(true)
 		n.c.reroute(before)

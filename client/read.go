@@ -510,6 +510,7 @@ func (r *readCall) confirmedAbsent(rt *route) verdict {
 // accept returns the validated object to the caller and raises the session index.
 func (r *readCall) accept(s *session) (Value, error) {
 	r.countGet(s)
+	s.reads.add(r.g.hash.Tag(r.g.sh.id), len(r.object.Value))
 	storeMax(&r.g.sh.index, r.object.Version)
 	switch o := &r.object; {
 	case o.Flags&layout.FlagManifest != 0:

@@ -48,6 +48,7 @@ type session struct {
 	regionMu sync.Mutex               // serializes updates to regions
 	missing  sync.Map                 // region ID to the time the node last omitted it
 
+	reads   *readLog
 	queue   readQueue
 	latency atomic.Int64 // moving average of batch latency, in nanoseconds
 	slow    atomic.Bool  // a READ was late and none has completed since
@@ -175,7 +176,7 @@ func (c *Client) newSession(r *conn.Remote, st *stream) *session {
 	s := &session{
 		c: c, boot: boot, epoch: boot.epoch, serial: c.serials.Add(1),
 		nodeID: st.opened.GetNodeId(), bootID: boot.id, id: st.opened.GetSessionId(),
-		remote: r, stream: st, broken: make(chan struct{}),
+		remote: r, stream: st, broken: make(chan struct{}), reads: newReadLog(),
 	}
 	s.queue.s = s
 	s.replicas = make([]replica, c.cluster().shards+1)

@@ -62,6 +62,9 @@ func (s *Shard) Put(it Item) (loc Location, resident bool) {
 	return Location{Place: slot.Place(), Length: b.header().Size(), Version: it.Version, LayoutGen: s.rec.layoutGen()}, true
 }
 
+// Admit offers an item that a read did not find in memory.
+func (s *Shard) Admit(it Item) (loc Location, resident bool) { return s.Put(it) }
+
 // hash returns the key's hash. It panics if the key belongs to another shard, because eviction
 // derives an object's shard from its key.
 func (s *Shard) hash(key []byte) layout.KeyHash {

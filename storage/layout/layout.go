@@ -57,6 +57,17 @@ func (h KeyHash) HomeBucket(buckets uint32) uint32 {
 // Fingerprint returns the part of the hash that is stored in a slot.
 func (h KeyHash) Fingerprint() uint16 { return uint16(h.Hi) }
 
+// KeyTag identifies a key in a client's report of its reads. From the high end, it holds the high
+// 32 bits of KeyHash.Hi, a 16-bit shard number and the fingerprint, which suffice to find the key's
+// slot in nearly all cases.
+type KeyTag uint64
+
+// Tag returns the tag of a key in the index of the given shard.
+func (h KeyHash) Tag(shard uint32) KeyTag { return KeyTag(h.Hi&^0xffff0000 | uint64(shard<<16)) }
+
+// Shard returns the shard number in the tag.
+func (t KeyTag) Shard() uint32 { return uint32(t) >> 16 }
+
 // mix folds v into h. Source: the finalizer of SplitMix64 (Steele, Lea, Flood).
 func mix(h, v uint64) uint64 {
 	h ^= v

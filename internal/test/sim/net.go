@@ -21,6 +21,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 )
 
@@ -172,6 +173,9 @@ func (c *call) fail(err error) {
 func (w wire) Invoke(ctx context.Context, method string, args, reply any, _ ...grpc.CallOption) error {
 	if err := ctx.Err(); err != nil {
 		return status.FromContextError(err).Err()
+	}
+	if method == kvdv1.Access_ReportReads_FullMethodName {
+		return nil // sent by timers that fire simultaneously, so delivery would not be deterministic
 	}
 	c := w.newCall(ctx, method)
 	defer c.done.Store(true)

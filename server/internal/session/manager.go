@@ -39,6 +39,10 @@ type Config struct {
 	HostID        string
 	MaxValueBytes int
 
+	// OnReads, if set, receives the layout.KeyTag values and the total size of reported reads. It
+	// returns whether the namespace has spare memory.
+	OnReads func(namespace uint32, keys []uint64, bytes uint64) (spare bool)
+
 	Members    Membership
 	Namespaces auth.Namespaces
 	Exporter   *Exporter
@@ -268,6 +272,22 @@ func (m *Manager) Routes(ctx context.Context, req *kvdv1.RoutesRequest) (*kvdv1.
 		}
 	}
 	return r, nil
+}
+
+// ReportReads accepts a client's report of its one-sided reads.
+func (m *Manager) ReportReads(ctx context.Context, req *kvdv1.ReportReadsRequest) (*kvdv1.ReportReadsResponse, error) {
+	s, err := m.sessions.get(req.GetSessionId(), auth.FromContext(ctx))
+	if err != nil {
+		return nil, err
+	}
+	if len(req.GetHits()) > maxHitsPerRequest {
+		return nil, rpcerr.Invalid("report names %d keys; the limit is %d", len(req.GetHits()), maxHitsPerRequest)
+	}
+	resp := &kvdv1.ReportReadsResponse{SpareMemory: true}
+	if s.canRead && m.cfg.OnReads != nil {
+		resp.SpareMemory = m.cfg.OnReads(s.namespace.GetId(), req.GetHits(), req.GetUsage().GetReadBytes())
+	}
+	return resp, nil
 }
 
 // serve blocks until the session ends. If subscribed is set, it streams the topology changes after

@@ -48,6 +48,7 @@ const (
 	maxClientNameBytes    = 256
 	// These limits bound the cost of a single request.
 	maxRegionsPerRequest = 1 << 14
+	maxHitsPerRequest    = 1 << 14
 	maxRoutesPerRequest  = 1 << 12
 )
 

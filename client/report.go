@@ -1,0 +1,119 @@
+package client
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const (
+	// reportInterval is the longest time that a read goes unreported.
+	reportInterval = time.Second
+	// A node that is short of memory gets a report as soon as reportBatch reads are pending, but
+	// at most once per minReportInterval.
+	reportBatch       = 64
+	minReportInterval = 20 * time.Millisecond
+	// maxReportedKeys limits the keys in one report. Further reads are only counted.
+	maxReportedKeys = 4096
+	// closeReportTimeout bounds how long the final reports can delay Close.
+	closeReportTimeout = 100 * time.Millisecond
+)
+
+// readLog collects a session's one-sided reads. The node cannot observe them, but needs them to
+// decide what to keep in memory. The log takes no lock, so a read that races with drain may be
+// reported with the key of an earlier read.
+type readLog struct {
+	reads, bytes atomic.Uint64
+	keys         [maxReportedKeys]atomic.Uint64
+	// started and batched are signaled when 1 and reportBatch reads are pending.
+	started, batched chan struct{}
+}
+
+func newReadLog() *readLog {
+	return &readLog{started: make(chan struct{}, 1), batched: make(chan struct{}, 1)}
+}
+
+// add records a read that found a value of size bytes. It neither blocks nor allocates.
+func (l *readLog) add(key layout.KeyTag, size int) {
+	l.bytes.Add(uint64(size))
+	n := l.reads.Add(1)
+	if n <= maxReportedKeys {
+		l.keys[n-1].Store(uint64(key))
+	}
+	switch n {
+	case 1:
+		trySignal(l.started)
+	case reportBatch:
+		trySignal(l.batched)
+	}
+}
+
+func trySignal(c chan<- struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}
+
+// drain returns the pending reads and empties the log.
+func (l *readLog) drain() ([]uint64, *kvdv1.ClientUsage) {
+	keys := make([]uint64, min(l.reads.Load(), maxReportedKeys))
+	for i := range keys {
+		keys[i] = l.keys[i].Load()
+	}
+	return keys, &kvdv1.ClientUsage{Reads: l.reads.Swap(0), ReadBytes: l.bytes.Swap(0)}
+}
+
+// runReports reports the session's reads until its connection closes. It is idle while there are
+// none.
+func (s *session) runReports() {
+	batched := s.reads.batched // nil while the node has spare memory
+	for {
+		select {
+		case <-s.reads.started:
+		case <-s.conn.Done():
+			return
+		case <-s.c.ctx.Done():
+			return
+		}
+		if !syncutil.Sleep(s.c.ctx, minReportInterval) {
+			return
+		}
+		select {
+		case <-batched:
+		case <-time.After(reportInterval - minReportInterval):
+		case <-s.c.ctx.Done():
+			return
+		}
+		batched = nil
+		if resp := s.report(reportInterval); resp != nil && !resp.GetSpareMemory() {
+			batched = s.reads.batched
+		}
+	}
+}
+
+// report sends the pending reads. It returns nil on failure and does not retry, because a lost
+// report affects only statistics and the choice of what to evict.
+func (s *session) report(timeout time.Duration) *kvdv1.ReportReadsResponse {
+	ctx, cancel := context.WithTimeout(s.c.ctx, timeout)
+	defer cancel()
+	keys, usage := s.reads.drain()
+	resp, _ := s.remote.Access.ReportReads(ctx, &kvdv1.ReportReadsRequest{SessionId: s.id, Hits: keys, Usage: usage})
+	return resp
+}
+
+// flushReports sends all pending reads, so that those of short-lived processes are not lost.
+func (c *Client) flushReports() {
+	var wg sync.WaitGroup
+	for _, s := range c.liveSessions() {
+		if s.conn != nil && s.reads.reads.Load() > 0 {
+			wg.Go(func() { s.report(closeReportTimeout) })
+		}
+	}
+	wg.Wait()
+}
