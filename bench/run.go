@@ -62,7 +62,7 @@ func (f *nodeFlags) start(ctx context.Context, dir string, nodes, shards int, ow
 	}
 	ctx, cancel := context.WithTimeout(ctx, readyTimeout+time.Minute)
 	defer cancel()
-	args := append([]string{"--log-level", f.logLevel, "--gossip-listen", "127.0.0.1:0", "--shm-dir", filepath.Join(dir, "shm")}, own...)
+	args := append([]string{"--log-level", f.logLevel, "--shm-dir", filepath.Join(dir, "shm")}, own...)
 	return devcluster.Start(ctx, devcluster.Config{Binary: binary, Dir: dir, Nodes: nodes, Shards: shards, Args: append(args, f.args...)})
 }
 

@@ -100,7 +100,7 @@ func startNode() (endpoint string, stop func()) {
 	dir, err := os.MkdirTemp("", "kvd-example")
 	check(err)
 	node, err := server.Start(context.Background(), server.Config{
-		DataDir: dir, ListenAddr: "127.0.0.1:0", Bootstrap: true, Shards: 1,
+		DataDir: dir, ListenAddr: "127.0.0.1:0", Shards: 1,
 		ArenaBytes: 64 << 20, MinFreeDisk: 1, Logger: slog.New(slog.DiscardHandler),
 	})
 	check(err)

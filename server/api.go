@@ -41,7 +41,7 @@ func (n *Node) openAuth() (err error) {
 	if n.creds, err = auth.LoadCredentials(n.cfg.Auth, n.cfg.TLS, n.log); err != nil {
 		return configError(err)
 	}
-	if n.cfg.Auth.Mode == AuthTokens && n.cfg.Bootstrap && n.creds.RootToken == nil {
+	if n.cfg.Auth.Mode == AuthTokens && (n.cfg.BootstrapExpect > 0 || len(n.cfg.Join) == 0) && n.creds.RootToken == nil {
 		n.log.Warn("token authentication is enabled without a root token; a new cluster needs --auth-root-token-file")
 	}
 	n.tokens = meta.NewTokens(n.creds.RootToken)

@@ -203,8 +203,6 @@ var allowedCallers = map[string][]string{
 	kvdv1.Gossip_Liveness_FullMethodName: operators,
 
 	kvdv1.Peer_Hello_FullMethodName:            {whoNode, whoForwards},
-	kvdv1.Peer_Adopt_FullMethodName:            {whoNode, whoForwards},
-	kvdv1.Peer_Activate_FullMethodName:         {whoNode, whoForwards},
 	kvdv1.Peer_Raft_FullMethodName:             {whoNode, whoForwards},
 	kvdv1.Peer_Snapshot_FullMethodName:         {whoNode, whoForwards},
 	kvdv1.Peer_SnapshotProgress_FullMethodName: {whoNode, whoForwards},
@@ -445,10 +443,6 @@ func callMethod(
 		_, err = kvdv1.NewGossipClient(conn).Liveness(ctx, &kvdv1.LivenessRequest{})
 	case kvdv1.Peer_Hello_FullMethodName:
 		_, err = nodes.Hello(ctx, &kvdv1.HelloRequest{})
-	case kvdv1.Peer_Adopt_FullMethodName:
-		_, err = nodes.Adopt(ctx, &kvdv1.AdoptRequest{})
-	case kvdv1.Peer_Activate_FullMethodName:
-		_, err = nodes.Activate(ctx, &kvdv1.ActivateRequest{})
 	case kvdv1.Peer_Raft_FullMethodName:
 		st, serr := nodes.Raft(ctx)
 		if err = serr; err == nil {

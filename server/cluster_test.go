@@ -63,16 +63,19 @@ func testConfig(t testing.TB, i int, shards uint32) Config {
 	return cfg
 }
 
-// testConfigs returns the configurations of a new cluster that the first node bootstraps.
+// testConfigs returns the configurations of the founding nodes of a cluster.
 func testConfigs(t testing.TB, nodes int, shards uint32) []Config {
-	cfgs, peers := make([]Config, nodes), make([]PeerConfig, nodes)
+	cfgs, seeds := make([]Config, nodes), make([]string, nodes)
 	for i := range cfgs {
 		cfg := testConfig(t, i, shards)
-		cfg.NodeID, cfg.Peers, cfg.Bootstrap = uint64(i+1), peers, i == 0
-		cfgs[i], peers[i] = cfg, PeerConfig{NodeID: cfg.NodeID, Address: cfg.ListenAddr}
+		cfg.Join, cfg.BootstrapExpect = seeds, nodes
+		cfgs[i], seeds[i] = cfg, cfg.ListenAddr
 	}
 	return cfgs
 }
+
+// founderID returns the ID that a node configured by testConfigs will get.
+func founderID(cfg *Config) uint64 { return uint64(slices.Index(cfg.Join, cfg.ListenAddr) + 1) }
 
 func newTestCluster(t testing.TB, cfgs []Config) *testCluster {
 	c := &testCluster{t: t, cfgs: cfgs, nodes: make([]*Node, len(cfgs)), conns: make([]*grpc.ClientConn, len(cfgs))}
@@ -114,10 +117,9 @@ func startCluster(t testing.TB, nodes int, shards uint32, change ...func(*Config
 	return c
 }
 
-// startAlone starts a single-node cluster without a configured ID or peers.
+// startAlone starts a single-node cluster that other nodes can join.
 func startAlone(t testing.TB, shards uint32) *testCluster {
 	c := newTestCluster(t, testConfigs(t, 1, shards))
-	c.cfgs[0].NodeID, c.cfgs[0].Peers = 0, nil
 	require.NoError(t, c.start(0))
 	c.metaLeader()
 	return c

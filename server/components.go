@@ -65,8 +65,8 @@ func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientC
 func (n *Node) initMembership(dialNode func(raft.NodeID) (grpc.ClientConnInterface, error)) {
 	cfg := n.cfg
 	n.members = membership.New(membership.Config{
-		NodeID: cfg.NodeID, BootID: n.bootID, Version: cfg.Version,
-		Peers: cfg.Peers, Bootstrap: cfg.Bootstrap, Join: cfg.Join, Shards: cfg.Shards, Replication: cfg.Replication,
+		BootID: n.bootID, Version: cfg.Version,
+		Join: cfg.Join, BootstrapExpect: cfg.BootstrapExpect, Shards: cfg.Shards, Replication: cfg.Replication,
 		Zone: cfg.Zone, Rack: cfg.Rack, Host: cfg.Host, NoZone: cfg.NoZone, NoRack: cfg.NoRack,
 		BootstrapTimeout: cfg.BootstrapTimeout, DuplicateTimeout: cfg.DuplicateTimeout,
 		OnConflict: func() { n.sessions.EvictAll("another process has this node's identity") },

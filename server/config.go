@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
-	"net/netip"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -47,9 +46,6 @@ const (
 	minSnapshotRate = 64 << 10
 )
 
-// PeerConfig identifies one of the initial nodes of a cluster.
-type PeerConfig = membership.Peer
-
 // GossipConfig configures gossip between nodes.
 type GossipConfig = membership.GossipConfig
 
@@ -58,26 +54,21 @@ type MemoryBudget = memory.Budget
 
 // Config configures a node. A zero field selects its default.
 type Config struct {
-	// NodeID is the node's ID, starting at 1. IDs are never reused. It is required with Peers;
-	// otherwise it defaults to the ID that is stored in DataDir or assigned by the cluster.
-	NodeID uint64
 	// DataDir is the data directory. It is locked while the node runs.
 	DataDir string
 	// ListenAddr is the gRPC listen address. The default is 127.0.0.1:7400.
 	ListenAddr string
-	// AdvertiseAddr is the gRPC address that clients and other nodes dial. It defaults to this
-	// node's entry in Peers, or else to the bound address.
+	// AdvertiseAddr is the gRPC address that clients and other nodes dial, as HOST or HOST:PORT. It
+	// defaults to ListenAddr, with a wildcard replaced by an address of this host.
 	AdvertiseAddr string
 
-	// Peers lists all initial nodes, including this one. It is empty for a node that bootstraps
-	// alone or joins later.
-	Peers []PeerConfig
-	// Bootstrap creates a new cluster if DataDir is empty. Only one initial node may set it.
-	Bootstrap bool
-	// Join lists members, as HOST or HOST:PORT, through which to join if DataDir is empty. A name
-	// may resolve to several members. On a restart they are used only to refresh the member list.
+	// Join lists nodes of the cluster as HOST or HOST:PORT, and may include this one. A name may
+	// resolve to several nodes. If Join and DataDir are both empty, the node runs alone.
 	Join []string
-	// BootstrapTimeout bounds each wait while bootstrapping or joining. The default is 2 minutes.
+	// BootstrapExpect lets the nodes in Join create a cluster once there are at least this many and
+	// all of them report an empty data directory. If it is zero, the node only joins.
+	BootstrapExpect int
+	// BootstrapTimeout bounds each wait while bootstrapping or joining. By default there is no limit.
 	BootstrapTimeout time.Duration
 	// DuplicateTimeout is how long the node tolerates another process with its identity before it
 	// fails. It must exceed the time that gRPC keepalives take to detect a dead host. The default
@@ -177,7 +168,6 @@ type Config struct {
 
 func (c Config) withDefaults() Config {
 	c.ListenAddr = cmp.Or(c.ListenAddr, "127.0.0.1:7400")
-	c.BootstrapTimeout = cmp.Or(c.BootstrapTimeout, 2*time.Minute)
 	c.DuplicateTimeout = cmp.Or(c.DuplicateTimeout, 20*time.Second)
 	c.Shards = cmp.Or(c.Shards, defaultShards)
 	c.Replication = cmp.Or(c.Replication, 3)
@@ -214,8 +204,8 @@ func (c Config) Validate() error {
 	arenaConfig := arena.Config{
 		Shards: c.Shards, LimitBytes: c.ArenaBytes, MaxRegionBytes: c.MaxRegionBytes, ReuseDelay: c.MemoryReuseDelay,
 	}
-	return configError(cmp.Or(c.validateNode(), c.validateLimits(), c.Auth.Validate(c.TLS, len(c.Peers)),
-		c.validateGossip(), arenaConfig.Validate(), c.validatePeers()))
+	return configError(cmp.Or(c.validateNode(), c.validateLimits(),
+		c.Auth.Validate(c.TLS, max(c.BootstrapExpect, len(c.Join))), arenaConfig.Validate()))
 }
 
 // configError wraps a non-nil error in ErrConfig.
@@ -228,12 +218,10 @@ func configError(err error) error {
 
 func (c Config) validateNode() error {
 	switch {
-	case c.NodeID == 0 && len(c.Peers) > 0:
-		return errors.New("--peers requires a --node-id of 1 or higher")
-	case len(c.Join) > 0 && c.Bootstrap:
-		return errors.New("--bootstrap and --join are mutually exclusive")
-	case len(c.Join) > 0 && len(c.Peers) > 0:
-		return errors.New("--peers and --join are mutually exclusive; --peers is only for a cluster's initial nodes")
+	case c.BootstrapExpect < 0:
+		return fmt.Errorf("--bootstrap-expect %d must be positive", c.BootstrapExpect)
+	case c.BootstrapExpect > 1 && len(c.Join) == 0:
+		return errors.New("--bootstrap-expect requires --join with the addresses of the nodes")
 	case c.DataDir == "":
 		return errors.New("--data-dir is required")
 	case c.NoZone && c.Zone != "" || c.NoRack && c.Rack != "":
@@ -244,12 +232,17 @@ func (c Config) validateNode() error {
 			return err
 		}
 	}
+	if c.AdvertiseAddr != "" {
+		if host, _, err := membership.SplitJoinAddress(c.AdvertiseAddr); err != nil || net.ParseIP(host).IsUnspecified() {
+			return fmt.Errorf("--advertise address %q must be a reachable HOST or HOST:PORT", c.AdvertiseAddr)
+		}
+	}
 	for name, value := range map[string]string{"zone": c.Zone, "rack": c.Rack, "host": c.Host} {
 		if len(value) > meta.MaxNodeText {
 			return fmt.Errorf("%s name has %d bytes, but the limit is %d", name, len(value), meta.MaxNodeText)
 		}
 	}
-	for name, addr := range map[string]string{"listen": c.ListenAddr, "advertise": c.AdvertiseAddr} {
+	for name, addr := range map[string]string{"listen": c.ListenAddr, "gossip-listen": c.Gossip.Listen} {
 		if _, _, err := net.SplitHostPort(addr); addr != "" && err != nil {
 			return fmt.Errorf("--%s address %q must be HOST:PORT, such as 10.0.0.1:7400", name, addr)
 		}
@@ -274,41 +267,6 @@ func (c Config) validateLimits() error {
 			c.SnapshotRate, minSnapshotRate)
 	case c.TickInterval < time.Millisecond:
 		return fmt.Errorf("tick interval %v must be at least 1ms", c.TickInterval)
-	}
-	return nil
-}
-
-func (c Config) validatePeers() error {
-	addrs, ids := map[uint64]string{}, map[string]uint64{}
-	for _, p := range c.Peers {
-		switch {
-		case p.NodeID == 0 || p.Address == "":
-			return fmt.Errorf("--peers entry %d=%s must be ID=HOST:PORT with an ID of 1 or higher", p.NodeID, p.Address)
-		case addrs[p.NodeID] != "":
-			return fmt.Errorf("--peers assigns node ID %d to both %s and %s", p.NodeID, addrs[p.NodeID], p.Address)
-		case ids[p.Address] != 0:
-			return fmt.Errorf("--peers gives nodes %d and %d the same address %s", ids[p.Address], p.NodeID, p.Address)
-		}
-		addrs[p.NodeID], ids[p.Address] = p.Address, p.NodeID
-	}
-	if len(c.Peers) > 0 && addrs[c.NodeID] == "" {
-		return fmt.Errorf("--peers must include this node, which has ID %d", c.NodeID)
-	}
-	return nil
-}
-
-func (c Config) validateGossip() error {
-	g := c.Gossip
-	switch {
-	case g.Listen == "" && g.KeyFile != "":
-		return errors.New("--gossip-key-file requires --gossip-listen")
-	case g.Listen == "":
-		return nil
-	case g.KeyFile == "" && c.Auth.PeerSecretFile == "" && c.TLS.PeerCAFile != "":
-		return errors.New("gossip cannot use peer certificates; set the same --gossip-key-file on every node")
-	}
-	if _, err := netip.ParseAddrPort(g.Listen); err != nil {
-		return fmt.Errorf("--gossip-listen %q must be IP:PORT, such as 10.0.0.1:7402", g.Listen)
 	}
 	return nil
 }

@@ -12,13 +12,11 @@ import (
 
 func TestConfigValidate(t *testing.T) {
 	valid := func() Config {
-		peers := []PeerConfig{{NodeID: 1, Address: "a:1"}, {NodeID: 2, Address: "b:1"}}
-		return Config{NodeID: 1, DataDir: "d", Peers: peers}
+		return Config{DataDir: "d", Join: []string{"a"}, BootstrapExpect: 3}
 	}
 	require.NoError(t, valid().Validate())
 	require.NoError(t, Config{DataDir: "d", Join: []string{"a", "a:1", "::1", "[::1]:1"}}.Validate())
 	for name, mutate := range map[string]func(*Config){
-		"no node ID":             func(c *Config) { c.NodeID = 0 },
 		"no directory":           func(c *Config) { c.DataDir = "" },
 		"too many shards":        func(c *Config) { c.Shards = datadir.MaxShards + 1 },
 		"even replication":       func(c *Config) { c.Replication = 2 },
@@ -28,17 +26,12 @@ func TestConfigValidate(t *testing.T) {
 		"region too large":       func(c *Config) { c.MaxRegionBytes = 1 << 40 },
 		"short election timeout": func(c *Config) { c.ElectionTicks = 2 },
 		"short tick":             func(c *Config) { c.TickInterval = time.Microsecond },
-		"peer without ID":        func(c *Config) { c.Peers[1].NodeID = 0 },
-		"peer without address":   func(c *Config) { c.Peers[1].Address = "" },
-		"duplicate peer ID":      func(c *Config) { c.Peers[1].NodeID = 1 },
-		"duplicate peer address": func(c *Config) { c.Peers[1].Address = "a:1" },
-		"node not in peers":      func(c *Config) { c.NodeID = 4 },
-		"join with peers":        func(c *Config) { c.Join = []string{"a"} },
-		"malformed join address": func(c *Config) { c.Peers, c.Join = nil, []string{"a:b:c"} },
+		"malformed join address": func(c *Config) { c.Join = []string{"a:b:c"} },
+		"bootstrap without join": func(c *Config) { c.Join = nil },
+		"negative cluster size":  func(c *Config) { c.BootstrapExpect = -1 },
+		"wildcard advertised":    func(c *Config) { c.AdvertiseAddr = "0.0.0.0" },
 		"long zone":              func(c *Config) { c.Zone = strings.Repeat("z", 300) },
 		"zone set and cleared":   func(c *Config) { c.Zone, c.NoZone = "a", true },
-		"gossip key only":        func(c *Config) { c.Gossip.KeyFile = "key" },
-		"gossip host name":       func(c *Config) { c.Gossip.Listen = "localhost:1" },
 		"gossip without port":    func(c *Config) { c.Gossip.Listen = "127.0.0.1" },
 	} {
 		c := valid()

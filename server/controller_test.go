@@ -211,7 +211,7 @@ func TestFullLeaderOfMovingShard(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		disks := map[uint64]*fakeDisk{}
 		c := startCluster(t, 3, 1, withSlowSnapshots,
-			func(cfg *Config) { disks[cfg.NodeID] = withFakeDisk(cfg, 1<<40) })
+			func(cfg *Config) { disks[founderID(cfg)] = withFakeDisk(cfg, 1<<40) })
 		c.putBulk(4)
 		leader := c.leaderOf(1)
 		c.addNodes(1)
@@ -281,7 +281,7 @@ func TestNodeDeadBeforeRestartIsReplaced(t *testing.T) {
 
 func TestDecommissionDeadNode(t *testing.T) {
 	virtual(t, func(t *testing.T) {
-		c := startCluster(t, 3, 2, func(cfg *Config) { cfg.Zone = fmt.Sprint("zone-", cfg.NodeID) })
+		c := startCluster(t, 3, 2, func(cfg *Config) { cfg.Zone = fmt.Sprint("zone-", founderID(cfg)) })
 		c.putBulk(0)
 		c.stopNode(2)
 		requireInvalidArgument(t, c.decommission(0, 3))
@@ -501,7 +501,6 @@ func TestNodeIsUnsafeToStopDuringPeerCatchUp(t *testing.T) {
 			require.NoError(t, err)
 			return g.Status().FirstIndex > 9 && c.nodes[second].shard(1).Raft.Status().FirstIndex > 9
 		})
-		c.cfgs[first].Bootstrap = false
 		require.NoError(t, c.start(first))
 		eventually(t, "the restarted node is receiving a snapshot", func() bool {
 			for _, f := range slices.Concat(g.Status().Followers, c.nodes[second].shard(1).Raft.Status().Followers) {

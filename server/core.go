@@ -24,6 +24,7 @@ type Core struct {
 type CoreConfig struct {
 	Config
 
+	NodeID   uint64
 	Manifest *kvdv1.Manifest
 	// Reopened indicates that this state has been opened before, so empty stores mean data loss.
 	Reopened bool
@@ -62,7 +63,7 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 	}
 	n := newNode(cfg.Config.withDefaults(), cfg.BootID, cfg.Dial)
 	n.members.SetAddress(n.cfg.ListenAddr)
-	n.members.Assume(&datadir.Identity{Manifest: cfg.Manifest, NodeID: cfg.NodeID, Active: true, Opened: cfg.Reopened})
+	n.members.Assume(&datadir.Identity{Manifest: cfg.Manifest, NodeID: cfg.NodeID, Opened: cfg.Reopened})
 	c := &Core{n: n}
 	openStorage := func() error {
 		return n.openStorage(storageOptions{

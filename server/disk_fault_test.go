@@ -104,7 +104,7 @@ func TestDiskFaultStalledLeader(t *testing.T) {
 		t.Cleanup(func() { require.NoError(t, l.Close()) })
 		sockets, disks = append(sockets, socket), append(disks, l)
 	}
-	c := startCluster(t, 3, 1, func(cfg *Config) { cfg.FS = disks[cfg.NodeID-1].Disk })
+	c := startCluster(t, 3, 1, func(cfg *Config) { cfg.FS = disks[founderID(cfg)-1].Disk })
 	_, err := c.put("key", "before", nil)
 	require.NoError(t, err)
 	leader := c.leaderOf(1)

@@ -140,7 +140,7 @@ func TestFullDiskDoesNotBlockDrain(t *testing.T) {
 func TestFullDiskShedsLeadership(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		disks := map[uint64]*fakeDisk{}
-		c := startCluster(t, 3, 3, func(cfg *Config) { disks[cfg.NodeID] = withFakeDisk(cfg, 1<<40) })
+		c := startCluster(t, 3, 3, func(cfg *Config) { disks[founderID(cfg)] = withFakeDisk(cfg, 1<<40) })
 		lead, key := c.leaderOf(1), c.keyOf(1, 3)
 		_, err := c.put(key, "value", nil)
 		require.NoError(t, err)

@@ -17,15 +17,14 @@ import (
 )
 
 const (
-	gossipUnknown = kvdv1.LivenessState_LIVENESS_STATE_UNSPECIFIED
-	gossipAlive   = kvdv1.LivenessState_LIVENESS_STATE_ALIVE
-	gossipDead    = kvdv1.LivenessState_LIVENESS_STATE_DEAD
-	gossipLeft    = kvdv1.LivenessState_LIVENESS_STATE_LEFT
+	gossipAlive = kvdv1.LivenessState_LIVENESS_STATE_ALIVE
+	gossipDead  = kvdv1.LivenessState_LIVENESS_STATE_DEAD
+	gossipLeft  = kvdv1.LivenessState_LIVENESS_STATE_LEFT
 )
 
 func withGossip(c *Config) {
 	// Avoid 127.0.0.1, where a free port may belong to a node that is about to restart.
-	c.Gossip = GossipConfig{Listen: fmt.Sprintf("127.0.1.%d:0", c.NodeID), Timing: gossip.Loopback()}
+	c.Gossip = GossipConfig{Listen: fmt.Sprintf("127.0.1.%d:0", founderID(c)), Timing: gossip.Loopback()}
 	c.Zone, c.Version = "zone", "test"
 }
 
@@ -124,8 +123,6 @@ func TestGossipDisabled(t *testing.T) {
 	}
 }
 
-// Configured peer addresses override the registry, so only gossip can find a static node that
-// moved.
 func TestGossipFindsMovedNode(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
@@ -133,8 +130,7 @@ func TestGossipFindsMovedNode(t *testing.T) {
 	c.awaitAllAlive()
 	c.stopNode(2)
 	cfg := &c.cfgs[2]
-	cfg.ListenAddr, cfg.Peers = freeAddrs(t, 1)[0], slices.Clone(cfg.Peers)
-	cfg.Peers[2].Address = cfg.ListenAddr
+	cfg.ListenAddr = freeAddrs(t, 1)[0]
 	c.mustStart(2)
 	eventually(t, "gossip spreads the new address", func() bool {
 		return c.liveness(0, 3).GetAddress() == cfg.ListenAddr && c.liveness(1, 3).GetAddress() == cfg.ListenAddr
@@ -154,29 +150,4 @@ func TestGossipDoesNotAffectQuorum(t *testing.T) {
 	c.stopNode(1)
 	c.replicateNamespace(0, "quorum")
 	require.ElementsMatch(t, []uint64{1, 2, 3}, c.nodes[0].host.Group(0).Status().Conf.GetVoters())
-}
-
-// A member that restarts with a different key, or none, still serves but is excluded from gossip.
-func TestGossipKeyMismatch(t *testing.T) {
-	testutil.Slow(t)
-	t.Parallel()
-	key := secretFile(t, strings.Repeat("ab", 32))
-	c := startCluster(t, 3, 1, withGossip, func(cfg *Config) { cfg.Gossip.KeyFile = key })
-	c.awaitAllAlive()
-	rejected := func() float64 {
-		return c.gossipMetric(0, "rejected_total", "key") + c.gossipMetric(1, "rejected_total", "key")
-	}
-	for _, otherKey := range []string{secretFile(t, strings.Repeat("cd", 32)), ""} {
-		c.stopNode(2)
-		before := rejected()
-		c.cfgs[2].Gossip.KeyFile = otherKey
-		c.mustStart(2)
-		eventually(t, "the other nodes reject the key", func() bool { return rejected() > before })
-		for i := range 2 {
-			require.Equal(t, gossipUnknown, c.liveness(2, uint64(i+1)).GetState())
-			c.awaitLiveness(i, 3, gossipUnknown, gossipLeft, gossipDead)
-			c.awaitLiveness(i, uint64(2-i), gossipAlive)
-		}
-		eventually(t, "the node's Raft stream connects", func() bool { return c.member(3).GetLive() })
-	}
 }

@@ -122,7 +122,7 @@ func TestJoinSingleNodeCluster(t *testing.T) {
 		c.requireReadable()
 
 		// A member restarts with or without its original flags.
-		c.cfgs[0].Bootstrap, c.cfgs[2].Join = false, nil
+		c.cfgs[0].BootstrapExpect, c.cfgs[2].Join = 0, nil
 		for _, i := range []int{2, 3, 0} {
 			c.stopNode(i)
 			c.replicateNamespace(1, fmt.Sprint("without-", i))
@@ -139,7 +139,7 @@ func TestJoinSingleNodeCluster(t *testing.T) {
 	})
 }
 
-func TestJoinStaticCluster(t *testing.T) {
+func TestJoinRaisesReplication(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		const shards = 2
 		c := startCluster(t, 2, shards)
@@ -222,7 +222,7 @@ func TestJoinRequiresPeerCredentials(t *testing.T) {
 
 func TestAddressChange(t *testing.T) {
 	virtual(t, func(t *testing.T) {
-		c := startAlone(t, 1).addNodes(2).awaitMetaVoters(3)
+		c := startCluster(t, 3, 1)
 		for i, addr := range []string{freeAddrs(t, 1)[0], c.cfgs[1].ListenAddr} {
 			c.stopNode(1)
 			c.cfgs[1].ListenAddr = addr
@@ -232,7 +232,7 @@ func TestAddressChange(t *testing.T) {
 			require.Equal(t, addr, got)
 			c.leadMeta(0)
 			c.replicateNamespace(0, fmt.Sprint("moved-", i))
-			c.cfgs[1].Join = nil // the move back needs no seed
+			c.cfgs[1].Join, c.cfgs[1].BootstrapExpect = nil, 0 // the move back needs no seed
 		}
 	})
 }
@@ -271,7 +271,7 @@ func TestAddressChangeWithoutQuorum(t *testing.T) {
 					seeds = append(seeds, c.cfgs[1].ListenAddr, c.cfgs[2].ListenAddr)
 				}
 				for _, i := range tc.restart {
-					c.cfgs[i].Bootstrap, c.cfgs[i].Join = false, seeds
+					c.cfgs[i].Join = seeds
 				}
 				c.mustStart(tc.restart...)
 				c.awaitAddresses()
@@ -411,8 +411,8 @@ func TestDuplicateNodeRevokesReads(t *testing.T) {
 	c := startCluster(t, 3, 2)
 	c.stop()
 	cfg := c.cfgs[0]
-	cfg.DataDir, cfg.ListenAddr, cfg.Peers = t.TempDir(), freeAddrs(t, 1)[0], slices.Clone(cfg.Peers)
-	cfg.Peers[0].Address, cfg.DuplicateTimeout = cfg.ListenAddr, time.Hour
+	cfg.DataDir, cfg.ListenAddr = t.TempDir(), freeAddrs(t, 1)[0]
+	cfg.DuplicateTimeout = time.Hour
 	cfg.Providers = []rdma.Provider{fabric.Host("copy")}
 	require.NoError(t, os.CopyFS(cfg.DataDir, os.DirFS(c.cfgs[0].DataDir)))
 	duplicate := newTestCluster(t, []Config{cfg})

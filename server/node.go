@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"net"
 	"sync"
 	"time"
 
@@ -126,26 +125,26 @@ func (n *Node) load(ctx context.Context) (err error) {
 // enterCluster establishes the node's identity. It tries all addresses and devices first, so that a
 // misconfigured node never becomes a member.
 func (n *Node) enterCluster(ctx context.Context) error {
-	if err := n.listen(); err != nil {
+	if err := n.listen(ctx); err != nil {
 		return configError(err)
 	}
 	if err := n.gossip.Prepare(ctx, n.creds.PeerProof); err != nil {
 		return configError(err)
 	}
-	if n.members.Identity() == nil && len(n.cfg.Join) > 0 {
+	if n.members.Identity() == nil {
 		// Opening the transports requires a node ID, which the join assigns. Until then, only check
 		// that they would open.
 		if err := n.export.Preflight(); err != nil {
 			return configError(err)
 		}
-		if err := n.members.Join(ctx, n.gossip); err != nil {
+		if err := n.members.Join(ctx, n.gossip, nil); err != nil {
 			return err
 		}
 	}
 	if err := n.openTransports(); err != nil {
 		return err
 	}
-	if err := n.members.Establish(ctx); err != nil {
+	if err := n.members.Verify(ctx); err != nil {
 		return err
 	}
 	err := n.gossip.Start(ctx, n.export.Transports(), n.metrics.registry)
@@ -156,35 +155,19 @@ func (n *Node) enterCluster(ctx context.Context) error {
 }
 
 // listen starts the gRPC server, which rejects client requests until the node is ready.
-func (n *Node) listen() error {
+func (n *Node) listen(ctx context.Context) error {
 	l, err := n.cfg.Listen("tcp", n.cfg.ListenAddr)
 	switch {
 	case errors.Is(err, unix.EADDRINUSE):
-		return fmt.Errorf("listen on %s: %w; is another node running there?", n.cfg.ListenAddr, err)
+		return fmt.Errorf("listen on %s: %w; is another node running there? Each uses four consecutive ports", n.cfg.ListenAddr, err)
 	case errors.Is(err, unix.EADDRNOTAVAIL):
 		return fmt.Errorf("listen on %s: %w; use an address of this host", n.cfg.ListenAddr, err)
 	case err != nil:
 		return fmt.Errorf("listen on %s: %w", n.cfg.ListenAddr, err)
 	}
-	n.members.SetAddress(n.advertiseAddress(l.Addr()))
+	n.members.Advertise(ctx, n.cfg.AdvertiseAddr, n.cfg.ListenAddr, l.Addr())
 	n.api.Serve(l)
 	return nil
-}
-
-func (n *Node) advertiseAddress(bound net.Addr) string {
-	if n.cfg.AdvertiseAddr != "" {
-		return n.cfg.AdvertiseAddr
-	}
-	for _, p := range n.cfg.Peers {
-		if p.NodeID == n.members.NodeID() {
-			return p.Address
-		}
-	}
-	if tcp, ok := bound.(*net.TCPAddr); ok && tcp.IP.IsUnspecified() {
-		n.log.Warn("advertising a wildcard address that other hosts cannot reach; set --advertise or --peers",
-			"address", bound.String())
-	}
-	return bound.String()
 }
 
 // open opens storage, the local replicas and the services that use them.

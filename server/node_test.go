@@ -76,11 +76,8 @@ func TestStartFailsBeforeJoining(t *testing.T) {
 	}{
 		{func(cfg *Config) { cfg.DataDir = c.cfgs[0].DataDir }, ErrLocked, c.cfgs[0].DataDir},
 		{func(cfg *Config) { cfg.DataDir = os.DevNull }, ErrDataDir, os.DevNull},
-		{func(cfg *Config) { cfg.Join = nil }, ErrRefused, "--bootstrap"},
-		{func(cfg *Config) { cfg.Bootstrap = true }, ErrConfig, "bootstrap"},
 		{func(cfg *Config) { cfg.ListenAddr = used }, ErrConfig, used},
 		{func(cfg *Config) { cfg.Gossip.Listen = used }, ErrConfig, "--gossip-listen"},
-		{func(cfg *Config) { cfg.Gossip = GossipConfig{Listen: "127.0.1.1:0", KeyFile: "missing"} }, ErrConfig, "missing"},
 		{func(cfg *Config) { cfg.Providers = []rdma.Provider{tcp.Provider{ListenAddr: used}} }, ErrConfig, "tcp"},
 	} {
 		i := c.grow(used)

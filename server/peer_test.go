@@ -86,7 +86,7 @@ func TestInvalidRaftStream(t *testing.T) {
 // their configuration IDs are higher than those of a new cluster.
 func startForeignCluster(t *testing.T, addr string, shards uint32) *testCluster {
 	c := newTestCluster(t, testConfigs(t, 1, shards))
-	c.cfgs[0].NodeID, c.cfgs[0].Peers, c.cfgs[0].Replication = 0, nil, 1
+	c.cfgs[0].Replication = 1
 	require.NoError(t, c.start(0))
 	for range 2 {
 		i := c.grow(c.nodes[0].Address())

@@ -173,11 +173,11 @@ func sizeCore(t *testing.T, id uint64, dir string, index uint64, bytes int64, ch
 	require.NoError(t, e.Close())
 	cfg := CoreConfig{
 		Config: Config{
-			NodeID: id, DataDir: dir, FS: vfs.Default, ListenAddr: "127.0.0.1:1",
+			DataDir: dir, FS: vfs.Default, ListenAddr: "127.0.0.1:1",
 			ArenaBytes: 32 << 20, MaxRegionBytes: 4 << 20, CacheBytes: 8 << 20, MinFreeDisk: 1,
 			SnapshotRate: sizeRate, Logger: slog.New(slog.DiscardHandler),
 		},
-		Manifest: m, Reopened: true, BootID: id + 1, Seed: id + 1,
+		NodeID: id, Manifest: m, Reopened: true, BootID: id + 1, Seed: id + 1,
 		Send: func(raft.NodeID, []raft.GroupMessage) {}, SendHeartbeat: func(raft.NodeID, raft.NodeHeartbeat) {},
 	}
 	change(&cfg)

@@ -186,7 +186,7 @@ func TestSnapshotResumesAfterRestart(t *testing.T) {
 func TestSnapshotWaitsForDiskSpace(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		disks := map[int]*fakeDisk{}
-		c := startLagging(t, 6, func(cfg *Config) { disks[int(cfg.NodeID-1)] = withFakeDisk(cfg, 1<<40) })
+		c := startLagging(t, 6, func(cfg *Config) { disks[int(founderID(cfg)-1)] = withFakeDisk(cfg, 1<<40) })
 		disks[c.follower].free.Store(testMinFree*3/2 + 2<<20)
 		require.NoError(t, c.start(c.follower))
 		failures := func() float64 { return c.leaderMetric("kvd_snapshots_sent_total", "failed") }

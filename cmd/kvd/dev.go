@@ -120,7 +120,7 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 	fmt.Fprintf(errOut, "starting %d nodes with %d shards in %s\n", s.nodes, s.shards, dir)
 	c, err := devcluster.Start(start, devcluster.Config{
 		Binary: self, Dir: dir, Nodes: s.nodes, Shards: s.shards, Hosts: s.hosts, Memory: s.memory,
-		Args: append([]string{"--shm-dir", filepath.Join(dir, "shm"), "--replication", fmt.Sprint(min(s.nodes, 3)), "--gossip-listen", "127.0.0.1:0"}, s.nodeArgs...),
+		Args: append([]string{"--shm-dir", filepath.Join(dir, "shm"), "--replication", fmt.Sprint(min(s.nodes, 3))}, s.nodeArgs...),
 	})
 	if err != nil {
 		return err

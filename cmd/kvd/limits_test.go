@@ -84,10 +84,10 @@ func TestInvalidFlagValues(t *testing.T) {
 	for want, args := range map[string][]string{
 		"--shards -1":           {"start", "--shards", "-1"},
 		"--shards 4294967296":   {"start", "--shards", "4294967296"},
-		"--node-id x":           {"start", "--node-id", "x"},
+		"--replication x":       {"start", "--replication", "x"},
 		"--tick 5":              {"start", "--tick", "5"},
 		"--election-ticks 1.5":  {"start", "--election-ticks", "1.5"},
-		"--bootstrap maybe":     {"start", "--bootstrap=maybe"},
+		"--huge-pages maybe":    {"start", "--huge-pages=maybe"},
 		"--arena-size -1":       {"start", "--arena-size", "-1"},
 		"--shards x":            {"dev", "--shards", "x"},
 		`KVD_SHARDS="-1"`:       {"env", "KVD_SHARDS", "-1"},

@@ -30,12 +30,12 @@ func load(t *testing.T, args []string, env []string, yaml string) (*startSetting
 
 // Flags override the environment, which overrides the file, which overrides defaults.
 func TestPrecedence(t *testing.T) {
-	yaml := "node-id: 1\narena-size: 1MiB\ntick: 1s\nshards: 5\n"
+	yaml := "bootstrap-expect: 1\narena-size: 1MiB\ntick: 1s\nshards: 5\n"
 	env := []string{"KVD_ARENA_SIZE=2MiB", "KVD_TICK=2s", "HOME=/x"}
 	s, unknown, err := load(t, []string{"--tick", "3s"}, env, yaml)
 	require.NoError(t, err)
 	require.Empty(t, unknown)
-	require.Equal(t, uint64(1), s.NodeID)
+	require.Equal(t, 1, s.BootstrapExpect)
 	require.Equal(t, uint32(5), s.Shards)
 	require.Equal(t, uint64(2<<20), s.sizes.Arena)
 	require.Equal(t, 3*time.Second, s.TickInterval)
@@ -43,12 +43,12 @@ func TestPrecedence(t *testing.T) {
 }
 
 func TestLists(t *testing.T) {
-	yaml := "peers:\n  - 1=a:1\n  - 2=b:1\ntransports: tcp\nbootstrap: true\n"
+	yaml := "join:\n  - a:1\n  - b:1\ntransports: tcp\nhuge-pages: true\n"
 	s, _, err := load(t, nil, nil, yaml)
 	require.NoError(t, err)
-	require.Equal(t, []string{"1=a:1", "2=b:1"}, s.peers)
+	require.Equal(t, []string{"a:1", "b:1"}, s.Join)
 	require.Equal(t, []string{"tcp"}, s.transports)
-	require.True(t, s.Bootstrap)
+	require.True(t, s.HugePages)
 }
 
 // Nested settings behave like their flat equivalents, including in error messages.
@@ -78,7 +78,7 @@ func TestEmptyFile(t *testing.T) {
 }
 
 func TestUnknownEnvironmentVariable(t *testing.T) {
-	_, unknown, err := load(t, nil, []string{"KVD_SERVICE_HOST=10.0.0.1", "KVD_CONFIG=/x", "KVD_NODE_ID=3"}, "")
+	_, unknown, err := load(t, nil, []string{"KVD_SERVICE_HOST=10.0.0.1", "KVD_CONFIG=/x", "KVD_SHARDS=3"}, "")
 	require.NoError(t, err)
 	require.Equal(t, []string{"KVD_SERVICE_HOST"}, unknown)
 }
@@ -86,12 +86,12 @@ func TestUnknownEnvironmentVariable(t *testing.T) {
 // Invalid settings produce usage errors that identify their source.
 func TestBadSettings(t *testing.T) {
 	for _, c := range []struct{ name, yaml, env, want string }{
-		{"unknown key", "node-id: 1\nnode_ids: 2\n", "", `kvd.yaml:2: unknown setting "node_ids"`},
-		{"near miss", "node_id: 1\n", "", `"node-id"`},
+		{"unknown key", "bootstrap-expect: 1\nbootstrap_expects: 2\n", "", `kvd.yaml:2: unknown setting "bootstrap_expects"`},
+		{"near miss", "bootstrap_expect: 1\n", "", `"bootstrap-expect"`},
 		{"twice", "tick: 1s\n\ntick: 2s\n", "", "kvd.yaml:3: tick is already set on line 1"},
 		{"wrong type", "tick: 1s\nshards: many\n", "", `kvd.yaml:2: shards: "many"`},
 		{"size", "arena-size: lots\n", "", "kvd.yaml:1: arena-size"},
-		{"a map", "peers:\n  a: b\n", "", "scalar"},
+		{"a map", "join:\n  a: b\n", "", "scalar"},
 		{"top-level list", "- a\n", "", "kvd.yaml:1"},
 		{"invalid YAML", "a: b: c\n", "", "kvd.yaml"},
 		{"two documents", "tick: 1s\n---\ntick: 2s\n", "", "more than one document"},

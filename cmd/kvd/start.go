@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"log/slog"
 	"math"
-	"net"
 	"net/netip"
 	"os"
 	"slices"
@@ -40,52 +39,43 @@ var defaultTransports = []string{"shm", "verbs", "tcp"}
 type startSettings struct {
 	server.Config
 
-	file     string
-	peers    []string
-	maxValue uint64
-	// replicationGiven is true if the replication factor was set explicitly.
-	replicationGiven bool
-	sizes            memory.Settings
-	snapshotRate     uint64
-	metricsListen    string
-	transports       []string
-	shmDir           string
-	shmUIDs          []string
-	tcpListen        string
-	tcpAdvertise     string
-	verbs            verbs.Provider
-	logLevel         string
-	logFormat        string
-	stopTimeout      time.Duration
-	chaos            chaosSettings
+	file         string
+	maxValue     uint64
+	sizes        memory.Settings
+	snapshotRate uint64
+	httpListen   string
+	transports   []string
+	shmDir       string
+	shmUIDs      []string
+	tcpListen    string
+	tcpAdvertise string
+	verbs        verbs.Provider
+	logLevel     string
+	logFormat    string
+	stopTimeout  time.Duration
+	chaos        chaosSettings
 }
 
 func (s *startSettings) define(fs *pflag.FlagSet) {
 	cliflags.Group(fs, "Node", func() {
 		fs.StringVar(&s.file, "config", "", "YAML configuration file")
-		fs.Uint64Var(&s.NodeID, "node-id", 0,
-			"ID of this node in --peers (default: read from the data directory or assigned on join)")
 		fs.StringVar(&s.DataDir, "data-dir", "", "data directory (required)")
-		fs.StringVar(&s.ListenAddr, "listen", "127.0.0.1:7400", "gRPC listen address")
+		fs.StringVar(&s.ListenAddr, "listen", "127.0.0.1:7400", "gRPC listen address; the node also uses the next three ports")
 		fs.StringVar(&s.AdvertiseAddr, "advertise", "",
-			"gRPC address advertised to peers and clients (default: --listen)")
+			"HOST[:PORT] advertised to peers and clients (default: --listen)")
 		fs.DurationVar(&s.stopTimeout, "stop-timeout", 15*time.Second, "graceful shutdown timeout")
 	})
 	cliflags.Group(fs, "Cluster", func() {
-		fs.StringSliceVar(&s.peers, "peers", nil,
-			"initial members, including this node, as ID=HOST:PORT,... (default: only this node)")
-		fs.BoolVar(&s.Bootstrap, "bootstrap", false,
-			"create a cluster if the data directory is empty; use on one node, for its first start")
 		fs.StringSliceVar(&s.Join, "join", nil,
-			"members to join through, as HOST[:PORT],...; a DNS name may have several addresses")
-		fs.DurationVar(&s.BootstrapTimeout, "bootstrap-timeout", 2*time.Minute,
-			"how long the first start waits for peers or for the join to complete")
+			"nodes of the cluster, as HOST[:PORT],...; a DNS name may have several addresses (default: run alone)")
+		fs.IntVar(&s.BootstrapExpect, "bootstrap-expect", 0,
+			"number of nodes in --join; they create the cluster if all are empty (default: only join)")
+		fs.DurationVar(&s.BootstrapTimeout, "bootstrap-timeout", 0,
+			"how long an empty node waits to join or create a cluster (default: no limit)")
 		fs.Uint32Var(&s.Shards, "shards", 128, "number of shards; fixed at bootstrap")
 		fs.Uint32Var(&s.Replication, "replication", 3, "replicas per shard; must be odd; fixed at bootstrap")
 		fs.StringVar(&s.Gossip.Listen, "gossip-listen", "",
-			"IP:PORT (UDP and TCP) for gossiping node liveness and addresses (default: disabled)")
-		fs.StringVar(&s.Gossip.KeyFile, "gossip-key-file", "",
-			"file (mode 0600) containing the shared 32-byte gossip key in base64 or hex (default: derived from the peer secret, if any)")
+			`UDP and TCP address for gossiping node liveness, or "off" (default: --listen, port + 2)`)
 	})
 	cliflags.Group(fs, "Placement", func() {
 		fs.StringVar(&s.Zone, "zone", "",
@@ -137,9 +127,9 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"directory for the shm transport's Unix socket (default: under the temporary directory)")
 		fs.StringSliceVar(&s.shmUIDs, "shm-uids", nil,
 			"user IDs allowed to map this node's memory (default: the current user)")
-		fs.StringVar(&s.tcpListen, "tcp-listen", "127.0.0.1:0", "listen address of the tcp transport")
+		fs.StringVar(&s.tcpListen, "tcp-listen", "", "listen address of the tcp transport (default: --listen, port + 1)")
 		fs.StringVar(&s.tcpAdvertise, "tcp-advertise", "",
-			"HOST[:PORT] advertised for the tcp transport (default: --tcp-listen)")
+			"HOST[:PORT] advertised for the tcp transport (default: --tcp-listen if set, or the --advertise host)")
 	})
 	cliflags.Group(fs, "Security", func() {
 		fs.StringVar(&s.TLS.CertFile, "tls-cert", "", "PEM certificate presented to clients and peers; enables TLS")
@@ -158,8 +148,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"accept tokens and the peer secret from other hosts without TLS")
 	})
 	cliflags.Group(fs, "Logging and metrics", func() {
-		fs.StringVar(&s.metricsListen, "metrics-listen", "",
-			"listen address for /metrics and /debug/pprof (default: disabled)")
+		fs.StringVar(&s.httpListen, "http-listen", "",
+			`HTTP address for metrics and the status page, or "off" (default: --listen, port + 3)`)
 		fs.StringVar(&s.logLevel, "log-level", "info", "log level: debug, info, warn or error")
 		fs.StringVar(&s.logFormat, "log-format", "text", "log format: text or json")
 	})
@@ -175,15 +165,13 @@ func newStart() *cobra.Command {
 		Long: `Run a node. On SIGTERM or SIGINT, the node transfers leadership, finishes in-flight requests
 and exits.
 
-Every flag can also be set in the environment (KVD_NODE_ID for --node-id) or in the --config
-file (node-id: 1). Flags override the environment, which overrides the file.`,
-		Example: `  # Create a cluster, then add a node on another host.
-  kvd start --data-dir /var/lib/kvd --listen 10.0.0.1:7400 --tcp-listen 10.0.0.1:0 --bootstrap
-  kvd start --data-dir /var/lib/kvd --listen 10.0.0.2:7400 --tcp-listen 10.0.0.2:0 --join 10.0.0.1
+Every flag can also be set in the environment (KVD_DATA_DIR for --data-dir) or in the --config
+file (shards: 64). Flags override the environment, which overrides the file.`,
+		Example: `  # Run a single node.
+  kvd start --data-dir /var/lib/kvd
 
-  # Create a three-node cluster. Pass --bootstrap to the first node only.
-  kvd start --node-id 1 --data-dir /var/lib/kvd --listen 10.0.0.1:7400 --tcp-listen 10.0.0.1:0 \
-    --peers 1=10.0.0.1:7400,2=10.0.0.2:7400,3=10.0.0.3:7400 --bootstrap`,
+  # Run a cluster. Use the same command on every host, for every start.
+  kvd start --data-dir /var/lib/kvd --listen :7400 --join kvd-1,kvd-2,kvd-3 --bootstrap-expect 3`,
 		Args: noArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return s.run(cmd.Context(), cmd.Flags()) },
 	}
@@ -211,7 +199,9 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	if err := errors.Join(rejectZeros(fs), validateDurations(fs)); err != nil {
 		return err
 	}
-	s.replicationGiven = changed(fs, "replication")
+	if err := s.deriveAddresses(); err != nil {
+		return err
+	}
 	s.readDomains(fs)
 	s.TransportsByDefault = !changed(fs, "transports", cliflags.RDMAPrefix)
 	cfg, err := s.config(log)
@@ -229,7 +219,7 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	log.Info("memory budget", "total", humanize.IBytes(budget.Total), "arena", humanize.IBytes(budget.Arena),
 		"engine", humanize.IBytes(budget.Engine), "heap", humanize.IBytes(heapLimit))
 	// Listen first, so that a bad address fails before the node joins the cluster.
-	metrics, err := listenMetrics(s.metricsListen, log)
+	metrics, err := listenMetrics(s.httpListen, log)
 	if err != nil {
 		return err
 	}
@@ -347,17 +337,6 @@ func (s *startSettings) config(log *slog.Logger) (server.Config, error) {
 	if cfg.SnapshotRate = int64(min(s.snapshotRate, math.MaxInt64)); cfg.SnapshotRate == 0 {
 		cfg.SnapshotRate = -1 // unlimited; 0 would select the default
 	}
-	for _, p := range s.peers {
-		id, addr, ok := strings.Cut(p, "=")
-		n, err := strconv.ParseUint(strings.TrimSpace(id), 10, 64)
-		if !ok || err != nil {
-			return cfg, usageError{fmt.Errorf("peer %q: expected ID=HOST:PORT", p)}
-		}
-		cfg.Peers = append(cfg.Peers, server.PeerConfig{NodeID: n, Address: strings.TrimSpace(addr)})
-	}
-	if n := len(s.peers); n > 0 && s.replicationGiven && int(cfg.Replication) > n {
-		return cfg, usageError{fmt.Errorf("replication %d exceeds the number of peers (%d)", cfg.Replication, n)}
-	}
 	if cfg.Host == "" {
 		cfg.Host, _ = os.Hostname() // on error, the node has no host failure domain
 	}
@@ -419,14 +398,8 @@ func (s *startSettings) providers(secure *server.TLS) ([]rdma.Provider, error) {
 // port can have several addresses (GIDs), and the one that matches this IP address is the most
 // likely to be reachable.
 func (s *startSettings) ownAddress() netip.Addr {
-	candidates := []string{s.AdvertiseAddr}
-	for _, p := range s.peers {
-		if id, addr, ok := strings.Cut(p, "="); ok && strings.TrimSpace(id) == strconv.FormatUint(s.NodeID, 10) {
-			candidates = append(candidates, strings.TrimSpace(addr))
-		}
-	}
-	for _, hostPort := range append(candidates, s.ListenAddr) {
-		host, _, _ := net.SplitHostPort(hostPort)
+	for _, address := range []string{s.AdvertiseAddr, s.ListenAddr} {
+		host := hostOf(address)
 		if addr, err := netip.ParseAddr(host); err == nil && !addr.IsUnspecified() {
 			return addr.Unmap()
 		}

@@ -98,26 +98,15 @@ func Start(ctx context.Context, cfg Config) (*Cluster, error) {
 	if err != nil {
 		return nil, err
 	}
-	var peers []string
-	for i, a := range addrs {
-		peers = append(peers, fmt.Sprintf("%d=%s", i+1, a.grpc))
+	var seeds []string
+	for _, a := range addrs {
+		seeds = append(seeds, a.grpc)
 	}
-	for i, a := range addrs {
-		id := uint64(i + 1)
-		n := &Node{
-			ID: id, cfg: &c.cfg, Address: a.grpc, TCP: a.tcp, Metrics: fmt.Sprintf("http://%s/metrics", a.metrics),
-			DataDir: filepath.Join(cfg.Dir, fmt.Sprintf("node%d", id)),
-			LogFile: filepath.Join(cfg.Dir, fmt.Sprintf("node%d.log", id)),
-		}
-		n.args = []string{
-			"start", "--node-id", strconv.FormatUint(id, 10), "--data-dir", n.DataDir,
-			"--listen", n.Address, "--metrics-listen", a.metrics,
-			"--tcp-listen", n.TCP,
-			"--peers", strings.Join(peers, ","), "--shards", strconv.Itoa(cfg.Shards),
-			"--bootstrap=" + strconv.FormatBool(id == 1),
-		}
-		n.args = append(append(n.args, cfg.Args...), cfg.NodeArgs[id]...)
-		c.nodes = append(c.nodes, n)
+	for i, a := range addrs { // founding nodes get their IDs in the order of --join
+		c.addNode(a, slices.Concat([]string{
+			"--join", strings.Join(seeds, ","), "--bootstrap-expect", strconv.Itoa(cfg.Nodes),
+			"--shards", strconv.Itoa(cfg.Shards),
+		}, cfg.Args, cfg.NodeArgs[uint64(i+1)]))
 	}
 	for _, n := range c.nodes {
 		if err := n.Start(); err != nil {
@@ -132,7 +121,7 @@ func Start(ctx context.Context, cfg Config) (*Cluster, error) {
 	return c, nil
 }
 
-// Join adds a node through node 1 and waits until it is serving. The returned ID is correct only if
+// Join adds a node and waits until it is serving. The returned ID is correct only if
 // all other nodes were started by c.
 func (c *Cluster) Join(ctx context.Context, extra ...string) (*Node, error) {
 	one := c.cfg
@@ -141,25 +130,30 @@ func (c *Cluster) Join(ctx context.Context, extra ...string) (*Node, error) {
 	if err != nil {
 		return nil, err
 	}
-	id := uint64(len(c.nodes) + 1)
-	n := &Node{
-		ID: id, cfg: &c.cfg, Address: addrs[0].grpc, TCP: addrs[0].tcp, Metrics: fmt.Sprintf("http://%s/metrics", addrs[0].metrics),
-		DataDir: filepath.Join(c.cfg.Dir, fmt.Sprintf("node%d", id)),
-		LogFile: filepath.Join(c.cfg.Dir, fmt.Sprintf("node%d.log", id)),
-	}
-	n.args = append([]string{
-		"start", "--data-dir", n.DataDir, "--listen", n.Address, "--metrics-listen", addrs[0].metrics,
-		"--tcp-listen", n.TCP, "--join", c.nodes[0].Address,
-	}, append(slices.Clone(c.cfg.Args), extra...)...)
-	c.nodes = append(c.nodes, n)
+	n := c.addNode(addrs[0], slices.Concat([]string{"--join", strings.Join(c.Endpoints(), ",")}, c.cfg.Args, extra))
 	if err := n.Start(); err != nil {
 		return nil, err
 	}
 	return n, n.AwaitServing(ctx)
 }
 
+func (c *Cluster) addNode(a nodeAddrs, args []string) *Node {
+	id := uint64(len(c.nodes) + 1)
+	n := &Node{
+		ID: id, cfg: &c.cfg, Address: a.grpc, TCP: a.tcp, Metrics: fmt.Sprintf("http://%s/metrics", a.metrics),
+		DataDir: filepath.Join(c.cfg.Dir, fmt.Sprintf("node%d", id)),
+		LogFile: filepath.Join(c.cfg.Dir, fmt.Sprintf("node%d.log", id)),
+	}
+	n.args = append([]string{
+		"start", "--data-dir", n.DataDir, "--listen", a.grpc,
+		"--tcp-listen", a.tcp, "--gossip-listen", a.gossip, "--http-listen", a.metrics,
+	}, args...)
+	c.nodes = append(c.nodes, n)
+	return n
+}
+
 // nodeAddrs holds the listen addresses of one node.
-type nodeAddrs struct{ grpc, metrics, tcp string }
+type nodeAddrs struct{ grpc, tcp, gossip, metrics string }
 
 func freeAddrs(cfg Config) ([]nodeAddrs, error) {
 	out := make([]nodeAddrs, cfg.Nodes)
@@ -168,11 +162,11 @@ func freeAddrs(cfg Config) ([]nodeAddrs, error) {
 		if len(cfg.Hosts) > 0 {
 			host = cfg.Hosts[i]
 		}
-		addrs, err := ports.TakeAddrs(host, 3)
+		addrs, err := ports.TakeAddrs(host, 4)
 		if err != nil {
 			return nil, fmt.Errorf("devcluster: node %d: %w", i+1, err)
 		}
-		out[i] = nodeAddrs{grpc: addrs[0], metrics: addrs[1], tcp: addrs[2]}
+		out[i] = nodeAddrs{grpc: addrs[0], tcp: addrs[1], gossip: addrs[2], metrics: addrs[3]}
 	}
 	return out, nil
 }

@@ -1,8 +1,6 @@
 package gossip
 
 import (
-	"encoding/base64"
-	"encoding/hex"
 	"strings"
 	"testing"
 
@@ -101,18 +99,6 @@ func TestKey(t *testing.T) {
 	raw := make([]byte, 32)
 	for i := range raw {
 		raw[i] = byte(i)
-	}
-	for _, text := range []string{base64.StdEncoding.EncodeToString(raw) + "\n", hex.EncodeToString(raw), "  " + strings.ToUpper(hex.EncodeToString(raw)) + "\r\n"} {
-		k, err := ParseKey([]byte(text))
-		require.NoError(t, err)
-		require.Equal(t, raw, k[:])
-	}
-	for _, text := range []string{"", "secret-word", hex.EncodeToString(raw[:31]), base64.StdEncoding.EncodeToString(append(raw, 1)), strings.Repeat("0", 64)} {
-		_, err := ParseKey([]byte(text))
-		require.ErrorIs(t, err, ErrConfig)
-		if text != "" {
-			require.NotContains(t, err.Error(), text)
-		}
 	}
 	a, b := DeriveKey(raw, clusterA), DeriveKey(raw, clusterB)
 	require.NotEqual(t, a, b, "clusters with the same secret must get different keys")

@@ -379,7 +379,7 @@ func TestCheck(t *testing.T) {
 			[]want{{Degraded, NodeDisconnected, []uint64{2}, nil, []string{"node 2 at 10.0.0.2:7400"}}}},
 		{"gossip disabled on one node", func(s *fixture) {
 			s.node(1).Gossip, s.node(3).NoGossip = &kvdv1.LivenessResponse{Enabled: true}, true
-		}, Healthy, []want{{Info, GossipDisabled, []uint64{3}, nil, []string{"node 3 at 10.0.0.3:7400", "--gossip-listen", "--gossip-key-file"}}}},
+		}, Healthy, []want{{Info, GossipDisabled, []uint64{3}, nil, []string{"node 3 at 10.0.0.3:7400", "--gossip-listen"}}}},
 		{"gossip disabled on all nodes", func(s *fixture) {
 			for i := range s.Nodes {
 				s.Nodes[i].NoGossip = true
@@ -396,7 +396,7 @@ func TestCheck(t *testing.T) {
 		{"gossip suspects a reachable node", func(s *fixture) { s.node(1).Gossip = gossip(2, kvdv1.LivenessState_LIVENESS_STATE_SUSPECT) }, Healthy,
 			[]want{{Info, GossipSuspect, []uint64{2}, nil, []string{"node 1 reports: suspect for 35s"}}}},
 		{"gossip key mismatch", func(s *fixture) { gossips(s, [2]uint64{1, 2}, [2]uint64{2, 1}) }, Healthy, []want{
-			{Info, GossipIsolated, []uint64{3}, nil, []string{"exchanged no gossip", "--gossip-key-file"}},
+			{Info, GossipIsolated, []uint64{3}, nil, []string{"exchanged no gossip"}},
 		}},
 		{"left gossip before the grace period", func(s *fixture) {
 			gossips(s, [2]uint64{1, 2}, [2]uint64{2, 1})
@@ -409,7 +409,7 @@ func TestCheck(t *testing.T) {
 		{"gossip declares a reachable node dead", func(s *fixture) {
 			gossips(s, [2]uint64{1, 2}, [2]uint64{2, 1})
 			observe(s, 1, 3, kvdv1.LivenessState_LIVENESS_STATE_DEAD, 2*time.Minute)
-		}, Healthy, []want{{Info, GossipSuspect, []uint64{3}, nil, []string{"dead for 2m0s", "--gossip-key-file"}}}},
+		}, Healthy, []want{{Info, GossipSuspect, []uint64{3}, nil, []string{"dead for 2m0s"}}}},
 		{"outgoing gossip lost", func(s *fixture) { gossips(s, [2]uint64{1, 2}, [2]uint64{2, 1}, [2]uint64{3, 1}) }, Healthy,
 			[]want{{Info, GossipIsolated, []uint64{3}, nil, []string{"delivered no gossip"}}}},
 		{"incoming gossip lost", func(s *fixture) { gossips(s, [2]uint64{1, 2}, [2]uint64{2, 1}, [2]uint64{1, 3}) }, Healthy,

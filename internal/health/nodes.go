@@ -150,7 +150,7 @@ func (c *checker) checkReachable(n admin.NodeReport) {
 	}
 	if n.NoGossip && n.ReplicasErr == nil && c.anyGossip() {
 		c.add(Info, GossipDisabled, id, fmt.Sprintf(
-			"%s has gossip disabled, unlike other nodes; start it with --gossip-listen and the same --gossip-key-file", subject))
+			"%s has gossip disabled, unlike other nodes; start it with --gossip-listen", subject))
 	}
 	c.checkLifecycle(n.NodeID)
 	if m := c.members[n.NodeID]; m != nil && !m.GetLive() {
@@ -159,10 +159,10 @@ func (c *checker) checkReachable(n admin.NodeReport) {
 	}
 	if h, ok := c.hints[n.NodeID]; ok && (h.State == kvdv1.LivenessState_LIVENESS_STATE_SUSPECT || h.State == kvdv1.LivenessState_LIVENESS_STATE_DEAD) {
 		c.add(Info, GossipSuspect, id, fmt.Sprintf(
-			"%s is reachable, but gossip on node %d reports: %s; if this persists, allow UDP and TCP to its --gossip-listen address and check its --gossip-key-file", subject, h.Observer, c.formatHint(h)))
+			"%s is reachable, but gossip on node %d reports: %s; if this persists, allow UDP and TCP to its --gossip-listen address", subject, h.Observer, c.formatHint(h)))
 	} else if what := c.gossipIsolation(n); what != "" {
 		c.add(Info, GossipIsolated, id, fmt.Sprintf(
-			"%s is reachable, but for more than %s it has %s; allow UDP and TCP to its --gossip-listen address and use the same --gossip-key-file on all nodes", subject, formatDuration(gossipGracePeriod), what))
+			"%s is reachable, but for more than %s it has %s; allow UDP and TCP to its --gossip-listen address", subject, formatDuration(gossipGracePeriod), what))
 	}
 }
 

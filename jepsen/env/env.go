@@ -147,9 +147,9 @@ func (c *Config) slots() int {
 }
 
 func (e *Env) makeNodes(prefix string) error {
-	nodePorts := make([]int, 3*e.cfg.slots())
+	nodePorts := make([]int, 4*e.cfg.slots())
 	for i := range nodePorts {
-		nodePorts[i] = 7400 + i%3
+		nodePorts[i] = 7400 + i%4
 	}
 	if e.net == nil {
 		var err error
@@ -157,32 +157,24 @@ func (e *Env) makeNodes(prefix string) error {
 			return err
 		}
 	}
-	var peers, addrs []string
+	var addrs []string
 	for i := range e.cfg.slots() {
-		addrs = append(addrs, fmt.Sprintf("%s:%d", e.hosts[fmt.Sprintf("n%d", i+1)].Addr, nodePorts[3*i]))
-		if i < e.cfg.Nodes {
-			peers = append(peers, fmt.Sprintf("%d=%s", i+1, addrs[i]))
-		}
+		addrs = append(addrs, fmt.Sprintf("%s:%d", e.hosts[fmt.Sprintf("n%d", i+1)].Addr, nodePorts[4*i]))
 	}
 	for i := range e.cfg.slots() {
 		id := uint64(i + 1)
 		h := e.hosts[fmt.Sprintf("n%d", id)]
-		at := func(k int) string { return net.JoinHostPort(h.Addr, strconv.Itoa(nodePorts[3*i+k])) }
+		at := func(k int) string { return net.JoinHostPort(h.Addr, strconv.Itoa(nodePorts[4*i+k])) }
 		n := &Node{ID: id, Host: h, Address: at(0), bin: cmp.Or(e.cfg.OldBinary, e.cfg.Binary), other: e.cfg.Binary, LogFile: filepath.Join(e.cfg.LogDir, fmt.Sprintf("node%d.log", id))}
 		n.dataDir = filepath.Join(e.cfg.DataDir, h.Name)
 		n.args = append([]string{
-			"--data-dir", n.dataDir, "--listen", at(0), "--metrics-listen", at(1), "--tcp-listen", at(2),
+			"--data-dir", n.dataDir, "--listen", at(0), "--tcp-listen", at(1), "--gossip-listen", at(2), "--http-listen", at(3),
+			"--join", strings.Join(addrs[:e.cfg.Nodes], ","), "--bootstrap-expect", strconv.Itoa(e.cfg.Nodes),
+			"--shards", strconv.Itoa(e.cfg.Shards),
 			"--shm-dir", filepath.Join(e.cfg.DataDir, "shm"),
 		}, e.cfg.Args...)
 		n.args = append(n.args, e.cfg.NodeArgs[id]...)
-		others := slices.Delete(slices.Clone(addrs), i, i+1)
-		n.join = []string{"--join", strings.Join(others, ",")}
-		n.mu.clusterArgs = n.join
 		if i < e.cfg.Nodes {
-			n.mu.clusterArgs = []string{
-				"--node-id", strconv.FormatUint(id, 10), "--peers", strings.Join(peers, ","), "--shards", strconv.Itoa(e.cfg.Shards),
-				"--bootstrap=" + strconv.FormatBool(id == 1),
-			}
 			n.mu.member, n.mu.inUse = id, true
 		}
 		if e.cfg.Chaos {

@@ -25,7 +25,6 @@ type Node struct {
 	bin     string // guarded by mu
 	other   string // guarded by mu; see Switch
 	args    []string
-	join    []string // flags for joining with an empty data directory
 	dataDir string
 	environ []string // extra environment variables
 	cg      *cgroup  // nil if unavailable
@@ -37,7 +36,6 @@ type Node struct {
 		cmd          *exec.Cmd
 		done         chan struct{}
 		exitExpected bool     // see ExpectExit
-		clusterArgs  []string // bootstrap or join flags
 		member       uint64   // cluster node ID, or 0 if unknown
 		inUse        bool     // false until the spare is started
 		leaving      bool     // decommissioning; exits once removed
@@ -58,7 +56,7 @@ func (n *Node) Start(extra ...string) error {
 		return err
 	}
 	defer func() { _ = out.Close() }() // the child has its own descriptor
-	cmd := exec.Command(n.bin, slices.Concat([]string{"start"}, n.mu.clusterArgs, n.args, extra)...)
+	cmd := exec.Command(n.bin, slices.Concat([]string{"start"}, n.args, extra)...)
 	// Keep the user's KVD_ variables from configuring test nodes.
 	cmd.Env = slices.DeleteFunc(os.Environ(), func(kv string) bool { return strings.HasPrefix(kv, "KVD_") })
 	cmd.Env = append(cmd.Env, n.environ...)
@@ -156,7 +154,7 @@ func (n *Node) StartEmpty() error {
 		return fmt.Errorf("env: wipe node %d: %w", n.ID, err)
 	}
 	n.mu.Lock()
-	n.mu.clusterArgs, n.mu.member, n.mu.inUse, n.mu.leaving = n.join, 0, true, false
+	n.mu.member, n.mu.inUse, n.mu.leaving = 0, true, false
 	n.mu.Unlock()
 	return n.Start()
 }

@@ -95,7 +95,9 @@ type NodeRecord struct {
 	JoinedUnixMs int64                  `protobuf:"varint,9,opt,name=joined_unix_ms,json=joinedUnixMs,proto3" json:"joined_unix_ms,omitempty"` // Zero for a founding member.
 	SinceUnixMs  int64                  `protobuf:"varint,10,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`   // When the node entered its current state.
 	// Whether a drain moves only leadership and leaves the replicas in place.
-	LeadersOnly   bool `protobuf:"varint,11,opt,name=leaders_only,json=leadersOnly,proto3" json:"leaders_only,omitempty"`
+	LeadersOnly   bool   `protobuf:"varint,11,opt,name=leaders_only,json=leadersOnly,proto3" json:"leaders_only,omitempty"`
+	ReplacedBy    uint64 `protobuf:"varint,12,opt,name=replaced_by,json=replacedBy,proto3" json:"replaced_by,omitempty"` // The node that took over after this one lost its data, or zero.
+	Damage        string `protobuf:"bytes,13,opt,name=damage,proto3" json:"damage,omitempty"`                            // Why the node was replaced.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -205,6 +207,20 @@ func (x *NodeRecord) GetLeadersOnly() bool {
 		return x.LeadersOnly
 	}
 	return false
+}
+
+func (x *NodeRecord) GetReplacedBy() uint64 {
+	if x != nil {
+		return x.ReplacedBy
+	}
+	return 0
+}
+
+func (x *NodeRecord) GetDamage() string {
+	if x != nil {
+		return x.Damage
+	}
+	return ""
 }
 
 type MembersRequest struct {
@@ -2420,7 +2436,7 @@ var File_kvd_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x14kvd/v1/cluster.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\"\xcd\x02\n" +
+	"\x14kvd/v1/cluster.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\"\x86\x03\n" +
 	"\n" +
 	"NodeRecord\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
@@ -2434,7 +2450,10 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x0ejoined_unix_ms\x18\t \x01(\x03R\fjoinedUnixMs\x12\"\n" +
 	"\rsince_unix_ms\x18\n" +
 	" \x01(\x03R\vsinceUnixMs\x12!\n" +
-	"\fleaders_only\x18\v \x01(\bR\vleadersOnly\"\x10\n" +
+	"\fleaders_only\x18\v \x01(\bR\vleadersOnly\x12\x1f\n" +
+	"\vreplaced_by\x18\f \x01(\x04R\n" +
+	"replacedBy\x12\x16\n" +
+	"\x06damage\x18\r \x01(\tR\x06damage\"\x10\n" +
 	"\x0eMembersRequest\"b\n" +
 	"\x0fMembersResponse\x12.\n" +
 	"\amembers\x18\x01 \x03(\v2\x14.kvd.v1.MemberStatusR\amembers\x12\x1f\n" +

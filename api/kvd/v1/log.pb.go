@@ -883,6 +883,8 @@ type NodeStateChange struct {
 	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	To            NodeState              `protobuf:"varint,2,opt,name=to,proto3,enum=kvd.v1.NodeState" json:"to,omitempty"`
 	LeadersOnly   bool                   `protobuf:"varint,3,opt,name=leaders_only,json=leadersOnly,proto3" json:"leaders_only,omitempty"` // See NodeRecord.leaders_only.
+	ReplacedBy    uint64                 `protobuf:"varint,4,opt,name=replaced_by,json=replacedBy,proto3" json:"replaced_by,omitempty"`    // See NodeRecord.replaced_by. Zero keeps the current value.
+	Damage        string                 `protobuf:"bytes,5,opt,name=damage,proto3" json:"damage,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -936,6 +938,20 @@ func (x *NodeStateChange) GetLeadersOnly() bool {
 		return x.LeadersOnly
 	}
 	return false
+}
+
+func (x *NodeStateChange) GetReplacedBy() uint64 {
+	if x != nil {
+		return x.ReplacedBy
+	}
+	return 0
+}
+
+func (x *NodeStateChange) GetDamage() string {
+	if x != nil {
+		return x.Damage
+	}
+	return ""
 }
 
 // ShardOp updates the shard map. A shard that has never been updated has the initial placement
@@ -1301,11 +1317,14 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x04join\x18\x01 \x01(\v2\x12.kvd.v1.NodeRecordH\x00R\x04join\x12,\n" +
 	"\x06update\x18\x02 \x01(\v2\x12.kvd.v1.NodeRecordH\x00R\x06update\x12<\n" +
 	"\fstate_change\x18\x03 \x01(\v2\x17.kvd.v1.NodeStateChangeH\x00R\vstateChangeB\b\n" +
-	"\x06change\"p\n" +
+	"\x06change\"\xa9\x01\n" +
 	"\x0fNodeStateChange\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12!\n" +
 	"\x02to\x18\x02 \x01(\x0e2\x11.kvd.v1.NodeStateR\x02to\x12!\n" +
-	"\fleaders_only\x18\x03 \x01(\bR\vleadersOnly\"r\n" +
+	"\fleaders_only\x18\x03 \x01(\bR\vleadersOnly\x12\x1f\n" +
+	"\vreplaced_by\x18\x04 \x01(\x04R\n" +
+	"replacedBy\x12\x16\n" +
+	"\x06damage\x18\x05 \x01(\tR\x06damage\"r\n" +
 	"\aShardOp\x128\n" +
 	"\n" +
 	"placements\x18\x01 \x03(\v2\x18.kvd.v1.DesiredPlacementR\n" +

@@ -161,9 +161,8 @@ func (x *HelloRequest) GetRecord() *NodeRecord {
 }
 
 type HelloResponse struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Self   *Identity              `protobuf:"bytes,1,opt,name=self,proto3" json:"self,omitempty"`
-	Active bool                   `protobuf:"varint,2,opt,name=active,proto3" json:"active,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Self  *Identity              `protobuf:"bytes,1,opt,name=self,proto3" json:"self,omitempty"`
 	// Boot IDs of other processes that are sending Raft messages under the caller's node ID.
 	OtherBoots []uint64 `protobuf:"fixed64,4,rep,packed,name=other_boots,json=otherBoots,proto3" json:"other_boots,omitempty"`
 	// This node's copy of the registry, as of the meta group's log index nodes_index.
@@ -212,13 +211,6 @@ func (x *HelloResponse) GetSelf() *Identity {
 	return nil
 }
 
-func (x *HelloResponse) GetActive() bool {
-	if x != nil {
-		return x.Active
-	}
-	return false
-}
-
 func (x *HelloResponse) GetOtherBoots() []uint64 {
 	if x != nil {
 		return x.OtherBoots
@@ -261,6 +253,8 @@ type Manifest struct {
 	// The replication factor to reach once enough nodes have joined. Zero means the same as
 	// replication.
 	TargetReplication uint32 `protobuf:"varint,8,opt,name=target_replication,json=targetReplication,proto3" json:"target_replication,omitempty"`
+	GossipSecret      string `protobuf:"bytes,9,opt,name=gossip_secret,json=gossipSecret,proto3" json:"gossip_secret,omitempty"`     // Random input to the gossip key. It is never sent to clients.
+	RecoveredFrom     string `protobuf:"bytes,10,opt,name=recovered_from,json=recoveredFrom,proto3" json:"recovered_from,omitempty"` // The cluster from whose directories "kvd recover" built this one.
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -351,172 +345,18 @@ func (x *Manifest) GetTargetReplication() uint32 {
 	return 0
 }
 
-type AdoptRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Manifest      *Manifest              `protobuf:"bytes,1,opt,name=manifest,proto3" json:"manifest,omitempty"`
-	NodeId        uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"` // The node ID assigned to the receiver.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *AdoptRequest) Reset() {
-	*x = AdoptRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[4]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *AdoptRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*AdoptRequest) ProtoMessage() {}
-
-func (x *AdoptRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[4]
+func (x *Manifest) GetGossipSecret() string {
 	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use AdoptRequest.ProtoReflect.Descriptor instead.
-func (*AdoptRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{4}
-}
-
-func (x *AdoptRequest) GetManifest() *Manifest {
-	if x != nil {
-		return x.Manifest
-	}
-	return nil
-}
-
-func (x *AdoptRequest) GetNodeId() uint64 {
-	if x != nil {
-		return x.NodeId
-	}
-	return 0
-}
-
-type AdoptResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *AdoptResponse) Reset() {
-	*x = AdoptResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[5]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *AdoptResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*AdoptResponse) ProtoMessage() {}
-
-func (x *AdoptResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[5]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use AdoptResponse.ProtoReflect.Descriptor instead.
-func (*AdoptResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{5}
-}
-
-type ActivateRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ClusterId     string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ActivateRequest) Reset() {
-	*x = ActivateRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[6]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ActivateRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ActivateRequest) ProtoMessage() {}
-
-func (x *ActivateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[6]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ActivateRequest.ProtoReflect.Descriptor instead.
-func (*ActivateRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{6}
-}
-
-func (x *ActivateRequest) GetClusterId() string {
-	if x != nil {
-		return x.ClusterId
+		return x.GossipSecret
 	}
 	return ""
 }
 
-type ActivateResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ActivateResponse) Reset() {
-	*x = ActivateResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[7]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ActivateResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ActivateResponse) ProtoMessage() {}
-
-func (x *ActivateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[7]
+func (x *Manifest) GetRecoveredFrom() string {
 	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
+		return x.RecoveredFrom
 	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ActivateResponse.ProtoReflect.Descriptor instead.
-func (*ActivateResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{7}
+	return ""
 }
 
 type RaftBatch struct {
@@ -531,7 +371,7 @@ type RaftBatch struct {
 
 func (x *RaftBatch) Reset() {
 	*x = RaftBatch{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[8]
+	mi := &file_kvd_v1_peer_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -543,7 +383,7 @@ func (x *RaftBatch) String() string {
 func (*RaftBatch) ProtoMessage() {}
 
 func (x *RaftBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[8]
+	mi := &file_kvd_v1_peer_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -556,7 +396,7 @@ func (x *RaftBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaftBatch.ProtoReflect.Descriptor instead.
 func (*RaftBatch) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *RaftBatch) GetFrom() *Identity {
@@ -598,7 +438,7 @@ type NodeHeartbeat struct {
 
 func (x *NodeHeartbeat) Reset() {
 	*x = NodeHeartbeat{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[9]
+	mi := &file_kvd_v1_peer_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -610,7 +450,7 @@ func (x *NodeHeartbeat) String() string {
 func (*NodeHeartbeat) ProtoMessage() {}
 
 func (x *NodeHeartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[9]
+	mi := &file_kvd_v1_peer_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -623,7 +463,7 @@ func (x *NodeHeartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeHeartbeat.ProtoReflect.Descriptor instead.
 func (*NodeHeartbeat) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *NodeHeartbeat) GetBoot() uint64 {
@@ -646,7 +486,7 @@ type GroupMessage struct {
 
 func (x *GroupMessage) Reset() {
 	*x = GroupMessage{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[10]
+	mi := &file_kvd_v1_peer_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -658,7 +498,7 @@ func (x *GroupMessage) String() string {
 func (*GroupMessage) ProtoMessage() {}
 
 func (x *GroupMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[10]
+	mi := &file_kvd_v1_peer_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -671,7 +511,7 @@ func (x *GroupMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupMessage.ProtoReflect.Descriptor instead.
 func (*GroupMessage) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *GroupMessage) GetGroup() uint64 {
@@ -703,7 +543,7 @@ type RaftAck struct {
 
 func (x *RaftAck) Reset() {
 	*x = RaftAck{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[11]
+	mi := &file_kvd_v1_peer_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -715,7 +555,7 @@ func (x *RaftAck) String() string {
 func (*RaftAck) ProtoMessage() {}
 
 func (x *RaftAck) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[11]
+	mi := &file_kvd_v1_peer_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -728,7 +568,7 @@ func (x *RaftAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaftAck.ProtoReflect.Descriptor instead.
 func (*RaftAck) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{7}
 }
 
 type SnapshotChunk struct {
@@ -742,7 +582,7 @@ type SnapshotChunk struct {
 
 func (x *SnapshotChunk) Reset() {
 	*x = SnapshotChunk{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[12]
+	mi := &file_kvd_v1_peer_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -754,7 +594,7 @@ func (x *SnapshotChunk) String() string {
 func (*SnapshotChunk) ProtoMessage() {}
 
 func (x *SnapshotChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[12]
+	mi := &file_kvd_v1_peer_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -767,7 +607,7 @@ func (x *SnapshotChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotChunk.ProtoReflect.Descriptor instead.
 func (*SnapshotChunk) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *SnapshotChunk) GetHeader() *SnapshotHeader {
@@ -810,7 +650,7 @@ type SnapshotHeader struct {
 
 func (x *SnapshotHeader) Reset() {
 	*x = SnapshotHeader{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[13]
+	mi := &file_kvd_v1_peer_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -822,7 +662,7 @@ func (x *SnapshotHeader) String() string {
 func (*SnapshotHeader) ProtoMessage() {}
 
 func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[13]
+	mi := &file_kvd_v1_peer_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -835,7 +675,7 @@ func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotHeader.ProtoReflect.Descriptor instead.
 func (*SnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *SnapshotHeader) GetFrom() *Identity {
@@ -904,7 +744,7 @@ type SnapshotItem struct {
 
 func (x *SnapshotItem) Reset() {
 	*x = SnapshotItem{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[14]
+	mi := &file_kvd_v1_peer_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -916,7 +756,7 @@ func (x *SnapshotItem) String() string {
 func (*SnapshotItem) ProtoMessage() {}
 
 func (x *SnapshotItem) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[14]
+	mi := &file_kvd_v1_peer_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -929,7 +769,7 @@ func (x *SnapshotItem) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotItem.ProtoReflect.Descriptor instead.
 func (*SnapshotItem) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *SnapshotItem) GetKey() []byte {
@@ -957,7 +797,7 @@ type SnapshotTrailer struct {
 
 func (x *SnapshotTrailer) Reset() {
 	*x = SnapshotTrailer{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[15]
+	mi := &file_kvd_v1_peer_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -969,7 +809,7 @@ func (x *SnapshotTrailer) String() string {
 func (*SnapshotTrailer) ProtoMessage() {}
 
 func (x *SnapshotTrailer) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[15]
+	mi := &file_kvd_v1_peer_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -982,7 +822,7 @@ func (x *SnapshotTrailer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotTrailer.ProtoReflect.Descriptor instead.
 func (*SnapshotTrailer) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *SnapshotTrailer) GetItems() uint64 {
@@ -1009,7 +849,7 @@ type SnapshotAck struct {
 
 func (x *SnapshotAck) Reset() {
 	*x = SnapshotAck{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[16]
+	mi := &file_kvd_v1_peer_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1021,7 +861,7 @@ func (x *SnapshotAck) String() string {
 func (*SnapshotAck) ProtoMessage() {}
 
 func (x *SnapshotAck) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[16]
+	mi := &file_kvd_v1_peer_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1034,7 +874,7 @@ func (x *SnapshotAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotAck.ProtoReflect.Descriptor instead.
 func (*SnapshotAck) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *SnapshotAck) GetInstalled() bool {
@@ -1063,7 +903,7 @@ type SnapshotProgressRequest struct {
 
 func (x *SnapshotProgressRequest) Reset() {
 	*x = SnapshotProgressRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[17]
+	mi := &file_kvd_v1_peer_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1075,7 +915,7 @@ func (x *SnapshotProgressRequest) String() string {
 func (*SnapshotProgressRequest) ProtoMessage() {}
 
 func (x *SnapshotProgressRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[17]
+	mi := &file_kvd_v1_peer_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1088,7 +928,7 @@ func (x *SnapshotProgressRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotProgressRequest.ProtoReflect.Descriptor instead.
 func (*SnapshotProgressRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *SnapshotProgressRequest) GetFrom() *Identity {
@@ -1130,7 +970,7 @@ type SnapshotProgressResponse struct {
 
 func (x *SnapshotProgressResponse) Reset() {
 	*x = SnapshotProgressResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[18]
+	mi := &file_kvd_v1_peer_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1142,7 +982,7 @@ func (x *SnapshotProgressResponse) String() string {
 func (*SnapshotProgressResponse) ProtoMessage() {}
 
 func (x *SnapshotProgressResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[18]
+	mi := &file_kvd_v1_peer_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1155,7 +995,7 @@ func (x *SnapshotProgressResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotProgressResponse.ProtoReflect.Descriptor instead.
 func (*SnapshotProgressResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SnapshotProgressResponse) GetItems() uint64 {
@@ -1184,14 +1024,16 @@ type JoinRequest struct {
 	Node          *NodeRecord            `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`                     // The node ID and state are unset.
 	BootId        uint64                 `protobuf:"fixed64,2,opt,name=boot_id,json=bootId,proto3" json:"boot_id,omitempty"` // Used to verify that the advertised address reaches the caller.
 	GossipEnabled bool                   `protobuf:"varint,3,opt,name=gossip_enabled,json=gossipEnabled,proto3" json:"gossip_enabled,omitempty"`
-	GossipProof   []byte                 `protobuf:"bytes,4,opt,name=gossip_proof,json=gossipProof,proto3" json:"gossip_proof,omitempty"` // Proves possession of the gossip key, if the node has a key file.
+	// The identity under which the node ran before it set its data aside, as far as it is known.
+	Previous      *Identity `protobuf:"bytes,5,opt,name=previous,proto3" json:"previous,omitempty"`
+	Damage        string    `protobuf:"bytes,6,opt,name=damage,proto3" json:"damage,omitempty"` // Why the node set its data aside.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *JoinRequest) Reset() {
 	*x = JoinRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[19]
+	mi := &file_kvd_v1_peer_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1203,7 +1045,7 @@ func (x *JoinRequest) String() string {
 func (*JoinRequest) ProtoMessage() {}
 
 func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[19]
+	mi := &file_kvd_v1_peer_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1216,7 +1058,7 @@ func (x *JoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
 func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *JoinRequest) GetNode() *NodeRecord {
@@ -1240,11 +1082,18 @@ func (x *JoinRequest) GetGossipEnabled() bool {
 	return false
 }
 
-func (x *JoinRequest) GetGossipProof() []byte {
+func (x *JoinRequest) GetPrevious() *Identity {
 	if x != nil {
-		return x.GossipProof
+		return x.Previous
 	}
 	return nil
+}
+
+func (x *JoinRequest) GetDamage() string {
+	if x != nil {
+		return x.Damage
+	}
+	return ""
 }
 
 type JoinResponse struct {
@@ -1253,13 +1102,14 @@ type JoinResponse struct {
 	NodeId        uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	Nodes         []*NodeRecord          `protobuf:"bytes,3,rep,name=nodes,proto3" json:"nodes,omitempty"`                              // The full node registry.
 	NodesIndex    uint64                 `protobuf:"varint,4,opt,name=nodes_index,json=nodesIndex,proto3" json:"nodes_index,omitempty"` // The meta group's log index at which nodes was read.
+	Candidate     *Candidate             `protobuf:"bytes,5,opt,name=candidate,proto3" json:"candidate,omitempty"`                      // Set instead of the other fields if no cluster exists yet.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *JoinResponse) Reset() {
 	*x = JoinResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[20]
+	mi := &file_kvd_v1_peer_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1271,7 +1121,7 @@ func (x *JoinResponse) String() string {
 func (*JoinResponse) ProtoMessage() {}
 
 func (x *JoinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[20]
+	mi := &file_kvd_v1_peer_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1284,7 +1134,7 @@ func (x *JoinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinResponse.ProtoReflect.Descriptor instead.
 func (*JoinResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *JoinResponse) GetManifest() *Manifest {
@@ -1315,6 +1165,76 @@ func (x *JoinResponse) GetNodesIndex() uint64 {
 	return 0
 }
 
+func (x *JoinResponse) GetCandidate() *Candidate {
+	if x != nil {
+		return x.Candidate
+	}
+	return nil
+}
+
+// Candidate describes a node that is waiting to bootstrap a cluster.
+type Candidate struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Node     *NodeRecord            `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
+	Settings string                 `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"` // The settings on which all founding nodes must agree.
+	// The incarnation of the node that should create the cluster, or zero while the candidate has not
+	// reached all founding nodes.
+	Coordinator   uint64 `protobuf:"fixed64,3,opt,name=coordinator,proto3" json:"coordinator,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Candidate) Reset() {
+	*x = Candidate{}
+	mi := &file_kvd_v1_peer_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Candidate) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Candidate) ProtoMessage() {}
+
+func (x *Candidate) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_peer_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Candidate.ProtoReflect.Descriptor instead.
+func (*Candidate) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *Candidate) GetNode() *NodeRecord {
+	if x != nil {
+		return x.Node
+	}
+	return nil
+}
+
+func (x *Candidate) GetSettings() string {
+	if x != nil {
+		return x.Settings
+	}
+	return ""
+}
+
+func (x *Candidate) GetCoordinator() uint64 {
+	if x != nil {
+		return x.Coordinator
+	}
+	return 0
+}
+
 type AnnounceRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Node          *NodeRecord            `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
@@ -1324,7 +1244,7 @@ type AnnounceRequest struct {
 
 func (x *AnnounceRequest) Reset() {
 	*x = AnnounceRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[21]
+	mi := &file_kvd_v1_peer_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1336,7 +1256,7 @@ func (x *AnnounceRequest) String() string {
 func (*AnnounceRequest) ProtoMessage() {}
 
 func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[21]
+	mi := &file_kvd_v1_peer_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1349,7 +1269,7 @@ func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceRequest.ProtoReflect.Descriptor instead.
 func (*AnnounceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{21}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *AnnounceRequest) GetNode() *NodeRecord {
@@ -1367,7 +1287,7 @@ type AnnounceResponse struct {
 
 func (x *AnnounceResponse) Reset() {
 	*x = AnnounceResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[22]
+	mi := &file_kvd_v1_peer_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1379,7 +1299,7 @@ func (x *AnnounceResponse) String() string {
 func (*AnnounceResponse) ProtoMessage() {}
 
 func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[22]
+	mi := &file_kvd_v1_peer_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1392,7 +1312,7 @@ func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceResponse.ProtoReflect.Descriptor instead.
 func (*AnnounceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{22}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{19}
 }
 
 type ReplicaRequest struct {
@@ -1411,7 +1331,7 @@ type ReplicaRequest struct {
 
 func (x *ReplicaRequest) Reset() {
 	*x = ReplicaRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[23]
+	mi := &file_kvd_v1_peer_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1423,7 +1343,7 @@ func (x *ReplicaRequest) String() string {
 func (*ReplicaRequest) ProtoMessage() {}
 
 func (x *ReplicaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[23]
+	mi := &file_kvd_v1_peer_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1436,7 +1356,7 @@ func (x *ReplicaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaRequest.ProtoReflect.Descriptor instead.
 func (*ReplicaRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{23}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ReplicaRequest) GetFrom() *Identity {
@@ -1492,7 +1412,7 @@ type ReplicaResponse struct {
 
 func (x *ReplicaResponse) Reset() {
 	*x = ReplicaResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[24]
+	mi := &file_kvd_v1_peer_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1504,7 +1424,7 @@ func (x *ReplicaResponse) String() string {
 func (*ReplicaResponse) ProtoMessage() {}
 
 func (x *ReplicaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[24]
+	mi := &file_kvd_v1_peer_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1517,7 +1437,7 @@ func (x *ReplicaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaResponse.ProtoReflect.Descriptor instead.
 func (*ReplicaResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{24}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ReplicaResponse) GetExists() bool {
@@ -1551,7 +1471,7 @@ type GetReplicaStatsRequest struct {
 
 func (x *GetReplicaStatsRequest) Reset() {
 	*x = GetReplicaStatsRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[25]
+	mi := &file_kvd_v1_peer_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1563,7 +1483,7 @@ func (x *GetReplicaStatsRequest) String() string {
 func (*GetReplicaStatsRequest) ProtoMessage() {}
 
 func (x *GetReplicaStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[25]
+	mi := &file_kvd_v1_peer_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1576,7 +1496,7 @@ func (x *GetReplicaStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetReplicaStatsRequest.ProtoReflect.Descriptor instead.
 func (*GetReplicaStatsRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{25}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *GetReplicaStatsRequest) GetFrom() *Identity {
@@ -1608,7 +1528,7 @@ type GetReplicaStatsResponse struct {
 
 func (x *GetReplicaStatsResponse) Reset() {
 	*x = GetReplicaStatsResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[26]
+	mi := &file_kvd_v1_peer_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1620,7 +1540,7 @@ func (x *GetReplicaStatsResponse) String() string {
 func (*GetReplicaStatsResponse) ProtoMessage() {}
 
 func (x *GetReplicaStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[26]
+	mi := &file_kvd_v1_peer_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1633,7 +1553,7 @@ func (x *GetReplicaStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetReplicaStatsResponse.ProtoReflect.Descriptor instead.
 func (*GetReplicaStatsResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{26}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *GetReplicaStatsResponse) GetReplicas() []*ReplicaStats {
@@ -1682,7 +1602,7 @@ type ConfigurationRequest struct {
 
 func (x *ConfigurationRequest) Reset() {
 	*x = ConfigurationRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[27]
+	mi := &file_kvd_v1_peer_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1694,7 +1614,7 @@ func (x *ConfigurationRequest) String() string {
 func (*ConfigurationRequest) ProtoMessage() {}
 
 func (x *ConfigurationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[27]
+	mi := &file_kvd_v1_peer_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1707,7 +1627,7 @@ func (x *ConfigurationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigurationRequest.ProtoReflect.Descriptor instead.
 func (*ConfigurationRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{27}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ConfigurationRequest) GetFrom() *Identity {
@@ -1742,7 +1662,7 @@ type ConfigurationResponse struct {
 
 func (x *ConfigurationResponse) Reset() {
 	*x = ConfigurationResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[28]
+	mi := &file_kvd_v1_peer_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1754,7 +1674,7 @@ func (x *ConfigurationResponse) String() string {
 func (*ConfigurationResponse) ProtoMessage() {}
 
 func (x *ConfigurationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[28]
+	mi := &file_kvd_v1_peer_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1767,7 +1687,7 @@ func (x *ConfigurationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigurationResponse.ProtoReflect.Descriptor instead.
 func (*ConfigurationResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{28}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ConfigurationResponse) GetSelf() *Identity {
@@ -1795,7 +1715,7 @@ type ReplicaStats struct {
 
 func (x *ReplicaStats) Reset() {
 	*x = ReplicaStats{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[29]
+	mi := &file_kvd_v1_peer_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1807,7 +1727,7 @@ func (x *ReplicaStats) String() string {
 func (*ReplicaStats) ProtoMessage() {}
 
 func (x *ReplicaStats) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[29]
+	mi := &file_kvd_v1_peer_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1820,7 +1740,7 @@ func (x *ReplicaStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaStats.ProtoReflect.Descriptor instead.
 func (*ReplicaStats) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{29}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ReplicaStats) GetReport() *ShardReport {
@@ -1859,16 +1779,15 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\fmin_protocol\x18\x06 \x01(\rR\vminProtocol\"`\n" +
 	"\fHelloRequest\x12$\n" +
 	"\x04from\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04from\x12*\n" +
-	"\x06record\x18\x03 \x01(\v2\x12.kvd.v1.NodeRecordR\x06record\"\xe5\x01\n" +
+	"\x06record\x18\x03 \x01(\v2\x12.kvd.v1.NodeRecordR\x06record\"\xcd\x01\n" +
 	"\rHelloResponse\x12$\n" +
-	"\x04self\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04self\x12\x16\n" +
-	"\x06active\x18\x02 \x01(\bR\x06active\x12\x1f\n" +
+	"\x04self\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04self\x12\x1f\n" +
 	"\vother_boots\x18\x04 \x03(\x06R\n" +
 	"otherBoots\x12(\n" +
 	"\x05nodes\x18\x05 \x03(\v2\x12.kvd.v1.NodeRecordR\x05nodes\x12\x1f\n" +
 	"\vnodes_index\x18\x06 \x01(\x04R\n" +
 	"nodesIndex\x12*\n" +
-	"\x06record\x18\t \x01(\v2\x12.kvd.v1.NodeRecordR\x06record\"\x99\x02\n" +
+	"\x06record\x18\t \x01(\v2\x12.kvd.v1.NodeRecordR\x06record\"\xe5\x02\n" +
 	"\bManifest\x12\x16\n" +
 	"\x06format\x18\x01 \x01(\rR\x06format\x12\x1d\n" +
 	"\n" +
@@ -1878,15 +1797,10 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\vreplication\x18\x05 \x01(\rR\vreplication\x12(\n" +
 	"\x05nodes\x18\x06 \x03(\v2\x12.kvd.v1.NodeRecordR\x05nodes\x12&\n" +
 	"\x0fcreated_unix_ms\x18\a \x01(\x03R\rcreatedUnixMs\x12-\n" +
-	"\x12target_replication\x18\b \x01(\rR\x11targetReplication\"U\n" +
-	"\fAdoptRequest\x12,\n" +
-	"\bmanifest\x18\x01 \x01(\v2\x10.kvd.v1.ManifestR\bmanifest\x12\x17\n" +
-	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\"\x0f\n" +
-	"\rAdoptResponse\"0\n" +
-	"\x0fActivateRequest\x12\x1d\n" +
-	"\n" +
-	"cluster_id\x18\x01 \x01(\tR\tclusterId\"\x12\n" +
-	"\x10ActivateResponse\"\xbf\x01\n" +
+	"\x12target_replication\x18\b \x01(\rR\x11targetReplication\x12#\n" +
+	"\rgossip_secret\x18\t \x01(\tR\fgossipSecret\x12%\n" +
+	"\x0erecovered_from\x18\n" +
+	" \x01(\tR\rrecoveredFrom\"\xbf\x01\n" +
 	"\tRaftBatch\x12$\n" +
 	"\x04from\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04from\x12%\n" +
 	"\x0eto_incarnation\x18\x02 \x01(\x04R\rtoIncarnation\x120\n" +
@@ -1932,18 +1846,24 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x18SnapshotProgressResponse\x12\x14\n" +
 	"\x05items\x18\x01 \x01(\x04R\x05items\x12\x19\n" +
 	"\blast_key\x18\x02 \x01(\fR\alastKey\x12\x10\n" +
-	"\x03sum\x18\x03 \x01(\x06R\x03sum\"\x98\x01\n" +
+	"\x03sum\x18\x03 \x01(\x06R\x03sum\"\xbb\x01\n" +
 	"\vJoinRequest\x12&\n" +
 	"\x04node\x18\x01 \x01(\v2\x12.kvd.v1.NodeRecordR\x04node\x12\x17\n" +
 	"\aboot_id\x18\x02 \x01(\x06R\x06bootId\x12%\n" +
-	"\x0egossip_enabled\x18\x03 \x01(\bR\rgossipEnabled\x12!\n" +
-	"\fgossip_proof\x18\x04 \x01(\fR\vgossipProof\"\xa0\x01\n" +
+	"\x0egossip_enabled\x18\x03 \x01(\bR\rgossipEnabled\x12,\n" +
+	"\bprevious\x18\x05 \x01(\v2\x10.kvd.v1.IdentityR\bprevious\x12\x16\n" +
+	"\x06damage\x18\x06 \x01(\tR\x06damage\"\xd1\x01\n" +
 	"\fJoinResponse\x12,\n" +
 	"\bmanifest\x18\x01 \x01(\v2\x10.kvd.v1.ManifestR\bmanifest\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12(\n" +
 	"\x05nodes\x18\x03 \x03(\v2\x12.kvd.v1.NodeRecordR\x05nodes\x12\x1f\n" +
 	"\vnodes_index\x18\x04 \x01(\x04R\n" +
-	"nodesIndex\"9\n" +
+	"nodesIndex\x12/\n" +
+	"\tcandidate\x18\x05 \x01(\v2\x11.kvd.v1.CandidateR\tcandidate\"q\n" +
+	"\tCandidate\x12&\n" +
+	"\x04node\x18\x01 \x01(\v2\x12.kvd.v1.NodeRecordR\x04node\x12\x1a\n" +
+	"\bsettings\x18\x02 \x01(\tR\bsettings\x12 \n" +
+	"\vcoordinator\x18\x03 \x01(\x06R\vcoordinator\"9\n" +
 	"\x0fAnnounceRequest\x12&\n" +
 	"\x04node\x18\x01 \x01(\v2\x12.kvd.v1.NodeRecordR\x04node\"\x12\n" +
 	"\x10AnnounceResponse\"\xbc\x01\n" +
@@ -1979,11 +1899,9 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\fReplicaStats\x12+\n" +
 	"\x06report\x18\x01 \x01(\v2\x13.kvd.v1.ShardReportR\x06report\x12\x1b\n" +
 	"\tis_leader\x18\x02 \x01(\bR\bisLeader\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes2\xc0\x05\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes2\xcb\x04\n" +
 	"\x04Peer\x124\n" +
-	"\x05Hello\x12\x14.kvd.v1.HelloRequest\x1a\x15.kvd.v1.HelloResponse\x124\n" +
-	"\x05Adopt\x12\x14.kvd.v1.AdoptRequest\x1a\x15.kvd.v1.AdoptResponse\x12=\n" +
-	"\bActivate\x12\x17.kvd.v1.ActivateRequest\x1a\x18.kvd.v1.ActivateResponse\x12,\n" +
+	"\x05Hello\x12\x14.kvd.v1.HelloRequest\x1a\x15.kvd.v1.HelloResponse\x12,\n" +
 	"\x04Raft\x12\x11.kvd.v1.RaftBatch\x1a\x0f.kvd.v1.RaftAck(\x01\x128\n" +
 	"\bSnapshot\x12\x15.kvd.v1.SnapshotChunk\x1a\x13.kvd.v1.SnapshotAck(\x01\x12U\n" +
 	"\x10SnapshotProgress\x12\x1f.kvd.v1.SnapshotProgressRequest\x1a .kvd.v1.SnapshotProgressResponse\x121\n" +
@@ -2005,96 +1923,91 @@ func file_kvd_v1_peer_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_peer_proto_rawDescData
 }
 
-var file_kvd_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
+var file_kvd_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
 var file_kvd_v1_peer_proto_goTypes = []any{
 	(*Identity)(nil),                 // 0: kvd.v1.Identity
 	(*HelloRequest)(nil),             // 1: kvd.v1.HelloRequest
 	(*HelloResponse)(nil),            // 2: kvd.v1.HelloResponse
 	(*Manifest)(nil),                 // 3: kvd.v1.Manifest
-	(*AdoptRequest)(nil),             // 4: kvd.v1.AdoptRequest
-	(*AdoptResponse)(nil),            // 5: kvd.v1.AdoptResponse
-	(*ActivateRequest)(nil),          // 6: kvd.v1.ActivateRequest
-	(*ActivateResponse)(nil),         // 7: kvd.v1.ActivateResponse
-	(*RaftBatch)(nil),                // 8: kvd.v1.RaftBatch
-	(*NodeHeartbeat)(nil),            // 9: kvd.v1.NodeHeartbeat
-	(*GroupMessage)(nil),             // 10: kvd.v1.GroupMessage
-	(*RaftAck)(nil),                  // 11: kvd.v1.RaftAck
-	(*SnapshotChunk)(nil),            // 12: kvd.v1.SnapshotChunk
-	(*SnapshotHeader)(nil),           // 13: kvd.v1.SnapshotHeader
-	(*SnapshotItem)(nil),             // 14: kvd.v1.SnapshotItem
-	(*SnapshotTrailer)(nil),          // 15: kvd.v1.SnapshotTrailer
-	(*SnapshotAck)(nil),              // 16: kvd.v1.SnapshotAck
-	(*SnapshotProgressRequest)(nil),  // 17: kvd.v1.SnapshotProgressRequest
-	(*SnapshotProgressResponse)(nil), // 18: kvd.v1.SnapshotProgressResponse
-	(*JoinRequest)(nil),              // 19: kvd.v1.JoinRequest
-	(*JoinResponse)(nil),             // 20: kvd.v1.JoinResponse
-	(*AnnounceRequest)(nil),          // 21: kvd.v1.AnnounceRequest
-	(*AnnounceResponse)(nil),         // 22: kvd.v1.AnnounceResponse
-	(*ReplicaRequest)(nil),           // 23: kvd.v1.ReplicaRequest
-	(*ReplicaResponse)(nil),          // 24: kvd.v1.ReplicaResponse
-	(*GetReplicaStatsRequest)(nil),   // 25: kvd.v1.GetReplicaStatsRequest
-	(*GetReplicaStatsResponse)(nil),  // 26: kvd.v1.GetReplicaStatsResponse
-	(*ConfigurationRequest)(nil),     // 27: kvd.v1.ConfigurationRequest
-	(*ConfigurationResponse)(nil),    // 28: kvd.v1.ConfigurationResponse
-	(*ReplicaStats)(nil),             // 29: kvd.v1.ReplicaStats
-	(*NodeRecord)(nil),               // 30: kvd.v1.NodeRecord
-	(*ShardReport)(nil),              // 31: kvd.v1.ShardReport
+	(*RaftBatch)(nil),                // 4: kvd.v1.RaftBatch
+	(*NodeHeartbeat)(nil),            // 5: kvd.v1.NodeHeartbeat
+	(*GroupMessage)(nil),             // 6: kvd.v1.GroupMessage
+	(*RaftAck)(nil),                  // 7: kvd.v1.RaftAck
+	(*SnapshotChunk)(nil),            // 8: kvd.v1.SnapshotChunk
+	(*SnapshotHeader)(nil),           // 9: kvd.v1.SnapshotHeader
+	(*SnapshotItem)(nil),             // 10: kvd.v1.SnapshotItem
+	(*SnapshotTrailer)(nil),          // 11: kvd.v1.SnapshotTrailer
+	(*SnapshotAck)(nil),              // 12: kvd.v1.SnapshotAck
+	(*SnapshotProgressRequest)(nil),  // 13: kvd.v1.SnapshotProgressRequest
+	(*SnapshotProgressResponse)(nil), // 14: kvd.v1.SnapshotProgressResponse
+	(*JoinRequest)(nil),              // 15: kvd.v1.JoinRequest
+	(*JoinResponse)(nil),             // 16: kvd.v1.JoinResponse
+	(*Candidate)(nil),                // 17: kvd.v1.Candidate
+	(*AnnounceRequest)(nil),          // 18: kvd.v1.AnnounceRequest
+	(*AnnounceResponse)(nil),         // 19: kvd.v1.AnnounceResponse
+	(*ReplicaRequest)(nil),           // 20: kvd.v1.ReplicaRequest
+	(*ReplicaResponse)(nil),          // 21: kvd.v1.ReplicaResponse
+	(*GetReplicaStatsRequest)(nil),   // 22: kvd.v1.GetReplicaStatsRequest
+	(*GetReplicaStatsResponse)(nil),  // 23: kvd.v1.GetReplicaStatsResponse
+	(*ConfigurationRequest)(nil),     // 24: kvd.v1.ConfigurationRequest
+	(*ConfigurationResponse)(nil),    // 25: kvd.v1.ConfigurationResponse
+	(*ReplicaStats)(nil),             // 26: kvd.v1.ReplicaStats
+	(*NodeRecord)(nil),               // 27: kvd.v1.NodeRecord
+	(*ShardReport)(nil),              // 28: kvd.v1.ShardReport
 }
 var file_kvd_v1_peer_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.HelloRequest.from:type_name -> kvd.v1.Identity
-	30, // 1: kvd.v1.HelloRequest.record:type_name -> kvd.v1.NodeRecord
+	27, // 1: kvd.v1.HelloRequest.record:type_name -> kvd.v1.NodeRecord
 	0,  // 2: kvd.v1.HelloResponse.self:type_name -> kvd.v1.Identity
-	30, // 3: kvd.v1.HelloResponse.nodes:type_name -> kvd.v1.NodeRecord
-	30, // 4: kvd.v1.HelloResponse.record:type_name -> kvd.v1.NodeRecord
-	30, // 5: kvd.v1.Manifest.nodes:type_name -> kvd.v1.NodeRecord
-	3,  // 6: kvd.v1.AdoptRequest.manifest:type_name -> kvd.v1.Manifest
-	0,  // 7: kvd.v1.RaftBatch.from:type_name -> kvd.v1.Identity
-	10, // 8: kvd.v1.RaftBatch.messages:type_name -> kvd.v1.GroupMessage
-	9,  // 9: kvd.v1.RaftBatch.heartbeat:type_name -> kvd.v1.NodeHeartbeat
-	13, // 10: kvd.v1.SnapshotChunk.header:type_name -> kvd.v1.SnapshotHeader
-	14, // 11: kvd.v1.SnapshotChunk.items:type_name -> kvd.v1.SnapshotItem
-	15, // 12: kvd.v1.SnapshotChunk.trailer:type_name -> kvd.v1.SnapshotTrailer
-	0,  // 13: kvd.v1.SnapshotHeader.from:type_name -> kvd.v1.Identity
-	0,  // 14: kvd.v1.SnapshotProgressRequest.from:type_name -> kvd.v1.Identity
-	30, // 15: kvd.v1.JoinRequest.node:type_name -> kvd.v1.NodeRecord
+	27, // 3: kvd.v1.HelloResponse.nodes:type_name -> kvd.v1.NodeRecord
+	27, // 4: kvd.v1.HelloResponse.record:type_name -> kvd.v1.NodeRecord
+	27, // 5: kvd.v1.Manifest.nodes:type_name -> kvd.v1.NodeRecord
+	0,  // 6: kvd.v1.RaftBatch.from:type_name -> kvd.v1.Identity
+	6,  // 7: kvd.v1.RaftBatch.messages:type_name -> kvd.v1.GroupMessage
+	5,  // 8: kvd.v1.RaftBatch.heartbeat:type_name -> kvd.v1.NodeHeartbeat
+	9,  // 9: kvd.v1.SnapshotChunk.header:type_name -> kvd.v1.SnapshotHeader
+	10, // 10: kvd.v1.SnapshotChunk.items:type_name -> kvd.v1.SnapshotItem
+	11, // 11: kvd.v1.SnapshotChunk.trailer:type_name -> kvd.v1.SnapshotTrailer
+	0,  // 12: kvd.v1.SnapshotHeader.from:type_name -> kvd.v1.Identity
+	0,  // 13: kvd.v1.SnapshotProgressRequest.from:type_name -> kvd.v1.Identity
+	27, // 14: kvd.v1.JoinRequest.node:type_name -> kvd.v1.NodeRecord
+	0,  // 15: kvd.v1.JoinRequest.previous:type_name -> kvd.v1.Identity
 	3,  // 16: kvd.v1.JoinResponse.manifest:type_name -> kvd.v1.Manifest
-	30, // 17: kvd.v1.JoinResponse.nodes:type_name -> kvd.v1.NodeRecord
-	30, // 18: kvd.v1.AnnounceRequest.node:type_name -> kvd.v1.NodeRecord
-	0,  // 19: kvd.v1.ReplicaRequest.from:type_name -> kvd.v1.Identity
-	0,  // 20: kvd.v1.GetReplicaStatsRequest.from:type_name -> kvd.v1.Identity
-	29, // 21: kvd.v1.GetReplicaStatsResponse.replicas:type_name -> kvd.v1.ReplicaStats
-	0,  // 22: kvd.v1.GetReplicaStatsResponse.self:type_name -> kvd.v1.Identity
-	0,  // 23: kvd.v1.ConfigurationRequest.from:type_name -> kvd.v1.Identity
-	0,  // 24: kvd.v1.ConfigurationResponse.self:type_name -> kvd.v1.Identity
-	31, // 25: kvd.v1.ConfigurationResponse.report:type_name -> kvd.v1.ShardReport
-	31, // 26: kvd.v1.ReplicaStats.report:type_name -> kvd.v1.ShardReport
-	1,  // 27: kvd.v1.Peer.Hello:input_type -> kvd.v1.HelloRequest
-	4,  // 28: kvd.v1.Peer.Adopt:input_type -> kvd.v1.AdoptRequest
-	6,  // 29: kvd.v1.Peer.Activate:input_type -> kvd.v1.ActivateRequest
-	8,  // 30: kvd.v1.Peer.Raft:input_type -> kvd.v1.RaftBatch
-	12, // 31: kvd.v1.Peer.Snapshot:input_type -> kvd.v1.SnapshotChunk
-	17, // 32: kvd.v1.Peer.SnapshotProgress:input_type -> kvd.v1.SnapshotProgressRequest
-	19, // 33: kvd.v1.Peer.Join:input_type -> kvd.v1.JoinRequest
-	21, // 34: kvd.v1.Peer.Announce:input_type -> kvd.v1.AnnounceRequest
-	23, // 35: kvd.v1.Peer.Replica:input_type -> kvd.v1.ReplicaRequest
-	25, // 36: kvd.v1.Peer.GetReplicaStats:input_type -> kvd.v1.GetReplicaStatsRequest
-	27, // 37: kvd.v1.Peer.Configuration:input_type -> kvd.v1.ConfigurationRequest
+	27, // 17: kvd.v1.JoinResponse.nodes:type_name -> kvd.v1.NodeRecord
+	17, // 18: kvd.v1.JoinResponse.candidate:type_name -> kvd.v1.Candidate
+	27, // 19: kvd.v1.Candidate.node:type_name -> kvd.v1.NodeRecord
+	27, // 20: kvd.v1.AnnounceRequest.node:type_name -> kvd.v1.NodeRecord
+	0,  // 21: kvd.v1.ReplicaRequest.from:type_name -> kvd.v1.Identity
+	0,  // 22: kvd.v1.GetReplicaStatsRequest.from:type_name -> kvd.v1.Identity
+	26, // 23: kvd.v1.GetReplicaStatsResponse.replicas:type_name -> kvd.v1.ReplicaStats
+	0,  // 24: kvd.v1.GetReplicaStatsResponse.self:type_name -> kvd.v1.Identity
+	0,  // 25: kvd.v1.ConfigurationRequest.from:type_name -> kvd.v1.Identity
+	0,  // 26: kvd.v1.ConfigurationResponse.self:type_name -> kvd.v1.Identity
+	28, // 27: kvd.v1.ConfigurationResponse.report:type_name -> kvd.v1.ShardReport
+	28, // 28: kvd.v1.ReplicaStats.report:type_name -> kvd.v1.ShardReport
+	1,  // 29: kvd.v1.Peer.Hello:input_type -> kvd.v1.HelloRequest
+	4,  // 30: kvd.v1.Peer.Raft:input_type -> kvd.v1.RaftBatch
+	8,  // 31: kvd.v1.Peer.Snapshot:input_type -> kvd.v1.SnapshotChunk
+	13, // 32: kvd.v1.Peer.SnapshotProgress:input_type -> kvd.v1.SnapshotProgressRequest
+	15, // 33: kvd.v1.Peer.Join:input_type -> kvd.v1.JoinRequest
+	18, // 34: kvd.v1.Peer.Announce:input_type -> kvd.v1.AnnounceRequest
+	20, // 35: kvd.v1.Peer.Replica:input_type -> kvd.v1.ReplicaRequest
+	22, // 36: kvd.v1.Peer.GetReplicaStats:input_type -> kvd.v1.GetReplicaStatsRequest
+	24, // 37: kvd.v1.Peer.Configuration:input_type -> kvd.v1.ConfigurationRequest
 	2,  // 38: kvd.v1.Peer.Hello:output_type -> kvd.v1.HelloResponse
-	5,  // 39: kvd.v1.Peer.Adopt:output_type -> kvd.v1.AdoptResponse
-	7,  // 40: kvd.v1.Peer.Activate:output_type -> kvd.v1.ActivateResponse
-	11, // 41: kvd.v1.Peer.Raft:output_type -> kvd.v1.RaftAck
-	16, // 42: kvd.v1.Peer.Snapshot:output_type -> kvd.v1.SnapshotAck
-	18, // 43: kvd.v1.Peer.SnapshotProgress:output_type -> kvd.v1.SnapshotProgressResponse
-	20, // 44: kvd.v1.Peer.Join:output_type -> kvd.v1.JoinResponse
-	22, // 45: kvd.v1.Peer.Announce:output_type -> kvd.v1.AnnounceResponse
-	24, // 46: kvd.v1.Peer.Replica:output_type -> kvd.v1.ReplicaResponse
-	26, // 47: kvd.v1.Peer.GetReplicaStats:output_type -> kvd.v1.GetReplicaStatsResponse
-	28, // 48: kvd.v1.Peer.Configuration:output_type -> kvd.v1.ConfigurationResponse
-	38, // [38:49] is the sub-list for method output_type
-	27, // [27:38] is the sub-list for method input_type
-	27, // [27:27] is the sub-list for extension type_name
-	27, // [27:27] is the sub-list for extension extendee
-	0,  // [0:27] is the sub-list for field type_name
+	7,  // 39: kvd.v1.Peer.Raft:output_type -> kvd.v1.RaftAck
+	12, // 40: kvd.v1.Peer.Snapshot:output_type -> kvd.v1.SnapshotAck
+	14, // 41: kvd.v1.Peer.SnapshotProgress:output_type -> kvd.v1.SnapshotProgressResponse
+	16, // 42: kvd.v1.Peer.Join:output_type -> kvd.v1.JoinResponse
+	19, // 43: kvd.v1.Peer.Announce:output_type -> kvd.v1.AnnounceResponse
+	21, // 44: kvd.v1.Peer.Replica:output_type -> kvd.v1.ReplicaResponse
+	23, // 45: kvd.v1.Peer.GetReplicaStats:output_type -> kvd.v1.GetReplicaStatsResponse
+	25, // 46: kvd.v1.Peer.Configuration:output_type -> kvd.v1.ConfigurationResponse
+	38, // [38:47] is the sub-list for method output_type
+	29, // [29:38] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_peer_proto_init() }
@@ -2105,14 +2018,14 @@ func file_kvd_v1_peer_proto_init() {
 	file_kvd_v1_access_proto_init()
 	file_kvd_v1_cluster_proto_init()
 	file_kvd_v1_log_proto_init()
-	file_kvd_v1_peer_proto_msgTypes[26].OneofWrappers = []any{}
+	file_kvd_v1_peer_proto_msgTypes[23].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_peer_proto_rawDesc), len(file_kvd_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   30,
+			NumMessages:   27,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -20,8 +20,6 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	Peer_Hello_FullMethodName            = "/kvd.v1.Peer/Hello"
-	Peer_Adopt_FullMethodName            = "/kvd.v1.Peer/Adopt"
-	Peer_Activate_FullMethodName         = "/kvd.v1.Peer/Activate"
 	Peer_Raft_FullMethodName             = "/kvd.v1.Peer/Raft"
 	Peer_Snapshot_FullMethodName         = "/kvd.v1.Peer/Snapshot"
 	Peer_SnapshotProgress_FullMethodName = "/kvd.v1.Peer/SnapshotProgress"
@@ -40,10 +38,6 @@ const (
 type PeerClient interface {
 	// Hello exchanges node identities and protocol versions.
 	Hello(ctx context.Context, in *HelloRequest, opts ...grpc.CallOption) (*HelloResponse, error)
-	// Adopt is the first phase of bootstrap. An empty node persists the manifest but stays inactive.
-	Adopt(ctx context.Context, in *AdoptRequest, opts ...grpc.CallOption) (*AdoptResponse, error)
-	// Activate is the second phase of bootstrap. An active node never adopts another manifest.
-	Activate(ctx context.Context, in *ActivateRequest, opts ...grpc.CallOption) (*ActivateResponse, error)
 	// Raft carries batched messages for all groups between two nodes. The first batch on a stream
 	// contains only the sender's identity.
 	Raft(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[RaftBatch, RaftAck], error)
@@ -53,7 +47,8 @@ type PeerClient interface {
 	// the sender can resume it. It cancels any open stream for that snapshot.
 	SnapshotProgress(ctx context.Context, in *SnapshotProgressRequest, opts ...grpc.CallOption) (*SnapshotProgressResponse, error)
 	// Join assigns a node ID to a node with an empty data directory. It is idempotent for a given
-	// incarnation and can be sent to any member.
+	// incarnation and can be sent to any member. A node that is itself waiting to bootstrap a cluster
+	// responds with a Candidate.
 	Join(ctx context.Context, in *JoinRequest, opts ...grpc.CallOption) (*JoinResponse, error)
 	// Announce updates a node's address and version in the registry.
 	Announce(ctx context.Context, in *AnnounceRequest, opts ...grpc.CallOption) (*AnnounceResponse, error)
@@ -79,26 +74,6 @@ func (c *peerClient) Hello(ctx context.Context, in *HelloRequest, opts ...grpc.C
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(HelloResponse)
 	err := c.cc.Invoke(ctx, Peer_Hello_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *peerClient) Adopt(ctx context.Context, in *AdoptRequest, opts ...grpc.CallOption) (*AdoptResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(AdoptResponse)
-	err := c.cc.Invoke(ctx, Peer_Adopt_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *peerClient) Activate(ctx context.Context, in *ActivateRequest, opts ...grpc.CallOption) (*ActivateResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ActivateResponse)
-	err := c.cc.Invoke(ctx, Peer_Activate_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -199,10 +174,6 @@ func (c *peerClient) Configuration(ctx context.Context, in *ConfigurationRequest
 type PeerServer interface {
 	// Hello exchanges node identities and protocol versions.
 	Hello(context.Context, *HelloRequest) (*HelloResponse, error)
-	// Adopt is the first phase of bootstrap. An empty node persists the manifest but stays inactive.
-	Adopt(context.Context, *AdoptRequest) (*AdoptResponse, error)
-	// Activate is the second phase of bootstrap. An active node never adopts another manifest.
-	Activate(context.Context, *ActivateRequest) (*ActivateResponse, error)
 	// Raft carries batched messages for all groups between two nodes. The first batch on a stream
 	// contains only the sender's identity.
 	Raft(grpc.ClientStreamingServer[RaftBatch, RaftAck]) error
@@ -212,7 +183,8 @@ type PeerServer interface {
 	// the sender can resume it. It cancels any open stream for that snapshot.
 	SnapshotProgress(context.Context, *SnapshotProgressRequest) (*SnapshotProgressResponse, error)
 	// Join assigns a node ID to a node with an empty data directory. It is idempotent for a given
-	// incarnation and can be sent to any member.
+	// incarnation and can be sent to any member. A node that is itself waiting to bootstrap a cluster
+	// responds with a Candidate.
 	Join(context.Context, *JoinRequest) (*JoinResponse, error)
 	// Announce updates a node's address and version in the registry.
 	Announce(context.Context, *AnnounceRequest) (*AnnounceResponse, error)
@@ -236,12 +208,6 @@ type UnimplementedPeerServer struct{}
 
 func (UnimplementedPeerServer) Hello(context.Context, *HelloRequest) (*HelloResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Hello not implemented")
-}
-func (UnimplementedPeerServer) Adopt(context.Context, *AdoptRequest) (*AdoptResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Adopt not implemented")
-}
-func (UnimplementedPeerServer) Activate(context.Context, *ActivateRequest) (*ActivateResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Activate not implemented")
 }
 func (UnimplementedPeerServer) Raft(grpc.ClientStreamingServer[RaftBatch, RaftAck]) error {
 	return status.Error(codes.Unimplemented, "method Raft not implemented")
@@ -302,42 +268,6 @@ func _Peer_Hello_Handler(srv interface{}, ctx context.Context, dec func(interfac
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(PeerServer).Hello(ctx, req.(*HelloRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _Peer_Adopt_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(AdoptRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(PeerServer).Adopt(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Peer_Adopt_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PeerServer).Adopt(ctx, req.(*AdoptRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _Peer_Activate_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ActivateRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(PeerServer).Activate(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Peer_Activate_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PeerServer).Activate(ctx, req.(*ActivateRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -474,14 +404,6 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Hello",
 			Handler:    _Peer_Hello_Handler,
-		},
-		{
-			MethodName: "Adopt",
-			Handler:    _Peer_Adopt_Handler,
-		},
-		{
-			MethodName: "Activate",
-			Handler:    _Peer_Activate_Handler,
 		},
 		{
 			MethodName: "SnapshotProgress",

@@ -173,7 +173,7 @@ func TestInvalidAuthFlags(t *testing.T) {
 	require.NoError(t, os.Chmod(open, 0o644))
 	kvctl(t, nil, "token", "generate", "--file", open).failed(t, 2, "already exists")
 	start := func(args ...string) result {
-		return command{bin: kvdBin, args: append([]string{"start", "--node-id", "1", "--data-dir", filepath.Join(dir, "data"), "--listen", freeAddr(t)}, args...)}.run(t)
+		return command{bin: kvdBin, args: append([]string{"start", "--data-dir", filepath.Join(dir, "data"), "--listen", "127.0.0.1:0"}, args...)}.run(t)
 	}
 	start("--auth", "tokens", "--auth-root-token-file", open).startFailed(t, 2, "0644", "chmod 600")
 	start("--auth", "on").startFailed(t, 2, "off or tokens")

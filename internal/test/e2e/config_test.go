@@ -24,20 +24,20 @@ func TestInvalidConfigFile(t *testing.T) {
 		line       int
 		words      string
 	}{
-		{"unknown key", "node-id: 1\nlissen: 127.0.0.1:1\n", 2, `unknown setting "lissen"`},
-		{"misspelled key", "node_id: 1\n", 1, `did you mean "node-id"?`},
-		{"duplicate", "node-id: 1\n\nshards: 2\nnode-id: 2\n", 4, "line 1"},
-		{"wrong type", "node-id: one\n", 1, "node-id"},
+		{"unknown key", "bootstrap-expect: 1\nlissen: 127.0.0.1:1\n", 2, `unknown setting "lissen"`},
+		{"misspelled key", "bootstrap_expect: 1\n", 1, `did you mean "bootstrap-expect"?`},
+		{"duplicate", "bootstrap-expect: 1\n\nshards: 2\nbootstrap-expect: 2\n", 4, "line 1"},
+		{"wrong type", "bootstrap-expect: one\n", 1, "bootstrap-expect"},
 		{"wrong size", "# sizes\narena-size: huge\n", 2, "arena-size"},
 		{"wrong duration", "tick: 5\n", 1, "tick"},
 		{"wrong bool", "bootstrap: perhaps\n", 1, "bootstrap"},
 		{"nested", "net:\n  cert: x\n", 1, "net"},
-		{"invalid value in a section", "node-id: 1\nrdma:\n  devices: [rxe0]\n  retry: often\n", 4, `rdma-retry: "often"`},
-		{"unknown key in a section", "node-id: 1\ntcp:\n  lissen: x\n", 3, `unknown setting "tcp-lissen"`},
-		{"nested value", "node-id: 1\nlisten:\n  host: x\n", 3, "scalar"},
-		{"a list", "- node-id: 1\n", 1, "mapping"},
-		{"invalid YAML", "node-id: [1\n", 0, ""},
-		{"two documents", "node-id: 1\n---\nnode-id: 2\n", 0, "more than one document"},
+		{"invalid value in a section", "bootstrap-expect: 1\nrdma:\n  devices: [rxe0]\n  retry: often\n", 4, `rdma-retry: "often"`},
+		{"unknown key in a section", "bootstrap-expect: 1\ntcp:\n  lissen: x\n", 3, `unknown setting "tcp-lissen"`},
+		{"nested value", "bootstrap-expect: 1\nlisten:\n  host: x\n", 3, "scalar"},
+		{"a list", "- bootstrap-expect: 1\n", 1, "mapping"},
+		{"invalid YAML", "bootstrap-expect: [1\n", 0, ""},
+		{"two documents", "bootstrap-expect: 1\n---\nbootstrap-expect: 2\n", 0, "more than one document"},
 		{"config in config", "config: other.yaml\n", 1, "unknown setting"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
@@ -62,31 +62,28 @@ func TestInvalidStartFlags(t *testing.T) {
 		words string
 	}{
 		{[]string{"start"}, "--data-dir"},
-		{[]string{"start", "--data-dir", dir, "--peers", "1=127.0.0.1:1"}, "--node-id"},
+		{[]string{"start", "--data-dir", dir, "--bootstrap-expect", "3"}, "--join"},
 		{[]string{"start", "--data-dir", dir, "--join", "127.0.0.1:x"}, "HOST:PORT"},
-		{[]string{"start", "--data-dir", dir, "--join", "127.0.0.1", "--bootstrap"}, "--bootstrap and --join"},
-		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--peers", "1=127.0.0.1:1", "--replication", "3"}, "replication 3"},
-		{[]string{"start", "--node-id", "1"}, "--data-dir"},
 		{[]string{"start", "extra"}, "extra"},
 		{[]string{"start", "--nonsense"}, "nonsense"},
 		{[]string{"nonsense"}, "nonsense"},
-		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--shards", "0x"}, "shards"},
-		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--shards", "5000"}, "4095"},
-		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--replication", "2"}, "1, 3, 5 or 7"},
-		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--transports", "rdma"}, "shm, verbs or tcp"},
-		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--rdma-timeout", "32"}, "--rdma-timeout"},
-		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--rdma-timeout", "0"}, "rdma-timeout"},
-		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--rdma-max-mtu", "1500"}, "--rdma-max-mtu"},
-		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--rdma-gid-address", "host"}, "--rdma-gid-address"},
-		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--bootstrap", "--require-rdma", "--transports", "shm,tcp"}, "--require-rdma"},
-		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--log-level", "loud"}, "debug, info, warn or error"},
-		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--log-format", "xml"}, "text or json"},
-		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--shm-uids", "root"}, "shm-uids"},
-		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--max-value-bytes", "1TiB"}, "value size limit"},
-		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--max-region-size", "1MiB"}, "MaxRegionBytes"},
-		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--max-region-size", "1GiB"}, "MaxRegionBytes"},
-		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--arena-size", "1"}, "LimitBytes"},
-		{[]string{"start", "--node-id", "1", "--data-dir", dir, "--tick", "1us"}, "tick"},
+		{[]string{"start", "--data-dir", dir, "--shards", "0x"}, "shards"},
+		{[]string{"start", "--data-dir", dir, "--shards", "5000"}, "4095"},
+		{[]string{"start", "--data-dir", dir, "--replication", "2"}, "1, 3, 5 or 7"},
+		{[]string{"start", "--data-dir", dir, "--transports", "rdma"}, "shm, verbs or tcp"},
+		{[]string{"start", "--data-dir", dir, "--rdma-timeout", "32"}, "--rdma-timeout"},
+		{[]string{"start", "--data-dir", dir, "--rdma-timeout", "0"}, "rdma-timeout"},
+		{[]string{"start", "--data-dir", dir, "--rdma-max-mtu", "1500"}, "--rdma-max-mtu"},
+		{[]string{"start", "--data-dir", dir, "--rdma-gid-address", "host"}, "--rdma-gid-address"},
+		{[]string{"start", "--data-dir", dir, "--require-rdma", "--transports", "shm,tcp"}, "--require-rdma"},
+		{[]string{"start", "--data-dir", dir, "--log-level", "loud"}, "debug, info, warn or error"},
+		{[]string{"start", "--data-dir", dir, "--log-format", "xml"}, "text or json"},
+		{[]string{"start", "--data-dir", dir, "--shm-uids", "root"}, "shm-uids"},
+		{[]string{"start", "--data-dir", dir, "--max-value-bytes", "1TiB"}, "value size limit"},
+		{[]string{"start", "--data-dir", dir, "--max-region-size", "1MiB"}, "MaxRegionBytes"},
+		{[]string{"start", "--data-dir", dir, "--max-region-size", "1GiB"}, "MaxRegionBytes"},
+		{[]string{"start", "--data-dir", dir, "--arena-size", "1"}, "LimitBytes"},
+		{[]string{"start", "--data-dir", dir, "--tick", "1us"}, "tick"},
 	} {
 		t.Run(strings.Join(tc.args, " "), func(t *testing.T) {
 			command{bin: kvdBin, args: tc.args}.run(t).startFailed(t, 2, tc.words)
@@ -95,11 +92,11 @@ func TestInvalidStartFlags(t *testing.T) {
 	}
 	t.Run("address in use", func(t *testing.T) {
 		c := sharedNodes(t)
-		r := command{bin: kvdBin, args: []string{"start", "--node-id", "1", "--data-dir", dir, "--listen", c.Node(1).Address, "--bootstrap"}}.run(t)
+		r := command{bin: kvdBin, args: []string{"start", "--data-dir", dir, "--listen", c.Node(1).Address, "--http-listen", "off"}}.run(t)
 		r.startFailed(t, 2, "address already in use", "another node")
 	})
 	t.Run("malformed address", func(t *testing.T) {
-		r := command{bin: kvdBin, args: []string{"start", "--node-id", "1", "--data-dir", dir, "--listen", "foo", "--bootstrap"}}.run(t)
+		r := command{bin: kvdBin, args: []string{"start", "--data-dir", dir, "--listen", "foo"}}.run(t)
 		r.startFailed(t, 2, "HOST:PORT")
 		require.NotContains(t, r.text(), "another node")
 	})
@@ -109,15 +106,15 @@ func TestInvalidStartFlags(t *testing.T) {
 		value      func(c *cluster) string
 	}{
 		{"READs over TCP", "--tcp-listen", func(c *cluster) string { return c.Node(1).TCP }},
-		{"metrics", "--metrics-listen", func(c *cluster) string { return c.Node(1).Address }},
-		{"malformed metrics address", "--metrics-listen", func(*cluster) string { return "foo" }},
+		{"metrics", "--http-listen", func(c *cluster) string { return c.Node(1).Address }},
+		{"malformed metrics address", "--http-listen", func(*cluster) string { return "foo" }},
 		{"shared memory", "--shm-dir", func(c *cluster) string { return filepath.Join(c.Node(1).LogFile, "shm") }},
 		{"shared memory path too long", "--shm-dir", func(*cluster) string { return "/" + strings.Repeat("x", 120) }},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			data := filepath.Join(tempDir(t), "data")
 			r := command{bin: kvdBin, args: []string{
-				"start", "--node-id", "1", "--data-dir", data, "--listen", "127.0.0.1:0", "--bootstrap", "--shm-dir", filepath.Join(data, "shm"),
+				"start", "--data-dir", data, "--listen", "127.0.0.1:0", "--shm-dir", filepath.Join(data, "shm"),
 				tc.flag, tc.value(sharedNodes(t)),
 			}}.run(t)
 			r.startFailed(t, 2)
@@ -166,17 +163,16 @@ func TestVersion(t *testing.T) {
 func TestStopWhileStarting(t *testing.T) {
 	testutil.Slow(t)
 	dir := tempDir(t)
-	own := freeAddr(t)
 	start := make(chan result, 1)
 	log := filepath.Join(dir, "waiting.log")
 	go func() {
 		// Use exec so that the recorded PID is that of kvd.
-		start <- command{bin: "/bin/sh", args: []string{"-c", `echo $$ > "$0.pid"; exec "$@" 2> "$0"`, log, kvdBin, "start", "--node-id", "1", "--data-dir", filepath.Join(dir, "data"), "--listen", own,
-			"--peers", "1=" + own + ",2=" + freeAddr(t), "--shm-dir", filepath.Join(dir, "shm"), "--bootstrap"}}.run(t)
+		start <- command{bin: "/bin/sh", args: []string{"-c", `echo $$ > "$0.pid"; exec "$@" 2> "$0"`, log, kvdBin, "start", "--data-dir", filepath.Join(dir, "data"), "--listen", "127.0.0.1:0",
+			"--join", freeAddr(t), "--shm-dir", filepath.Join(dir, "shm")}}.run(t)
 	}()
 	await(t, "the node waits for its peer", func() error {
 		b, err := os.ReadFile(log)
-		if err == nil && !strings.Contains(string(b), "waiting for a peer") {
+		if err == nil && !strings.Contains(string(b), "waiting to join") {
 			err = fmt.Errorf("log: %s", b)
 		}
 		return err

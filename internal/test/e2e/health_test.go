@@ -63,11 +63,7 @@ func reasonOf(t testing.TB, r health.Report, code health.Code) health.Reason {
 func TestClusterHealth(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
-	nodeArgs := map[uint64][]string{}
-	for id := range uint64(3) {
-		nodeArgs[id+1] = []string{"--gossip-listen", "127.0.0.1:0"}
-	}
-	c := newCluster(t, devcluster.Config{NodeArgs: nodeArgs})
+	c := newCluster(t, devcluster.Config{})
 	awaitHealthy := func() {
 		t.Helper()
 		r := c.awaitHealth(t, health.Healthy, shards)

@@ -6,8 +6,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -140,15 +138,6 @@ func TestGrow(t *testing.T) {
 	c.restart(t, 1)
 	fresh := c.dial(t, func(cfg *client.Config) { cfg.Endpoints = []string{c.Node(3).Address} })
 	checkValues(t, fresh, values)
-
-	// A joined node that loses its data cannot reclaim its ID.
-	third := c.Node(3)
-	require.NoError(t, third.Kill())
-	require.NoError(t, os.RemoveAll(third.DataDir))
-	res := command{bin: kvdBin, args: append(third.Args(), "--node-id", "3")}.run(t)
-	res.startFailed(t, 3, "--node-id", "vote twice")
-	require.NoFileExists(t, filepath.Join(third.DataDir, "cluster.json"))
-	checkValues(t, first, values)
 }
 
 // awaitActive waits until the given number of nodes are active.

@@ -84,8 +84,9 @@ func (n *node) start() {
 	b.ctx, b.cancel = context.WithCancel(context.Background())
 	b.disk = newDisk(n.mem, b)
 	cfg := server.CoreConfig{
+		NodeID: uint64(n.id),
 		Config: server.Config{
-			NodeID: uint64(n.id), DataDir: "data", ListenAddr: address(n.id), FS: b.disk, Clock: n.clock, Logger: slog.New(slog.DiscardHandler),
+			DataDir: "data", ListenAddr: address(n.id), FS: b.disk, Clock: n.clock, Logger: slog.New(slog.DiscardHandler),
 			ArenaBytes: s.opt.arenaBytes, MaxRegionBytes: 4 << 20, CacheBytes: 1 << 20, MinFreeDisk: 1, MemoryReuseDelay: reuseDelay,
 			TickInterval: tickInterval, ElectionTicks: electionTicks, QuiesceTicks: s.opt.quiesce,
 			LogRetainEntries: s.opt.logEntries, LogRetainBytes: 1 << 20,

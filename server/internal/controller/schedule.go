@@ -109,7 +109,7 @@ func (v *view) placementInput() placement.Cluster {
 		if !v.healthy(n.ID) {
 			n.State, n.LeadersOnly = placement.Draining, v.shedsLeadersOnly(n.ID)
 		}
-		if v.downFor(n.ID) > v.replaceAfter {
+		if v.downFor(n.ID) > v.replaceAfter || v.lost(n.ID) {
 			n.State = placement.Dead
 		}
 		if s := v.stats[n.ID]; s != nil && s.AvailableBytes != nil {
@@ -178,7 +178,7 @@ func (v *view) stalled(s *shard, target uint64) bool {
 		// because this move's own snapshot may be what filled the disk.
 		return !slices.Contains(s.config().GetLearners(), target) || v.at.Sub(since) > replica.LearnerTimeout
 	}
-	return v.downFor(target) > replica.LearnerTimeout
+	return v.downFor(target) > replica.LearnerTimeout || v.lost(target)
 }
 
 // urgentTransfers takes the leadership of moving shards away from nodes that should not lead. A

@@ -151,6 +151,11 @@ func (v *view) healthy(node uint64) bool {
 	return meta.FindNode(v.nodes, node).GetState() == meta.Active && v.responded(node) && !v.shortOfSpace(node)
 }
 
+// lost reports whether a node has been replaced, so that waiting for it to return is pointless.
+func (v *view) lost(node uint64) bool {
+	return meta.FindNode(v.nodes, node).GetReplacedBy() != 0 && !v.responded(node)
+}
+
 // shedsLeadersOnly reports whether a node should give up leadership but keep its replicas.
 func (v *view) shedsLeadersOnly(node uint64) bool {
 	r := meta.FindNode(v.nodes, node)

@@ -28,6 +28,9 @@ var (
 	// ErrInvalid indicates that the data directory is inaccessible, corrupt or in an unknown
 	// format.
 	ErrInvalid = errors.New("unusable data directory")
+	// ErrDamaged indicates that the data directory may have lost acknowledged data, so the node must
+	// not continue under its current ID. It wraps ErrInvalid.
+	ErrDamaged = fmt.Errorf("%w: damaged", ErrInvalid)
 )
 
 const lockFile = "LOCK"

@@ -15,7 +15,7 @@ import (
 const (
 	// IdentityFile is the name of the file that stores the Identity.
 	IdentityFile   = "cluster.json"
-	identityFormat = 3
+	identityFormat = 4
 
 	// ManifestFormat is the manifest format that this version supports.
 	ManifestFormat = 1
@@ -33,10 +33,6 @@ type Identity struct {
 	// Joined is the incarnation of a node that joined after bootstrap. It is zero for the initial
 	// nodes, whose incarnations are in the manifest.
 	Joined uint64 `json:"joined,omitempty,string"`
-	// Active is set once every initial node has stored the manifest.
-	Active bool `json:"active"`
-	// Coordinator is set on the node that created the manifest and must distribute it.
-	Coordinator bool `json:"coordinator"`
 	// Opened is set once every initial replica has a durable Raft hard state. From then on, a
 	// missing hard state means that the log was lost.
 	Opened bool `json:"opened"`

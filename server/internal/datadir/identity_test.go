@@ -15,7 +15,7 @@ import (
 )
 
 func testIdentity() *Identity {
-	return &Identity{NodeID: 1, Active: true, Manifest: &kvdv1.Manifest{
+	return &Identity{NodeID: 1, Manifest: &kvdv1.Manifest{
 		Format: ManifestFormat, ClusterId: strings.Repeat("ab", 16), Shards: 2, Replication: 1,
 		Nodes: []*kvdv1.NodeRecord{{NodeId: 1, Incarnation: 11, Address: "a:1"}},
 	}}

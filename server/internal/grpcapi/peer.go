@@ -31,14 +31,6 @@ func (s peerService) Hello(ctx context.Context, req *kvdv1.HelloRequest) (*kvdv1
 	return s.cfg.Members.Hello(ctx, req)
 }
 
-func (s peerService) Adopt(ctx context.Context, req *kvdv1.AdoptRequest) (*kvdv1.AdoptResponse, error) {
-	return s.cfg.Members.Adopt(ctx, req)
-}
-
-func (s peerService) Activate(ctx context.Context, req *kvdv1.ActivateRequest) (*kvdv1.ActivateResponse, error) {
-	return s.cfg.Members.Activate(ctx, req)
-}
-
 func (s peerService) Join(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error) {
 	return s.cfg.Registrar.Join(ctx, req)
 }

@@ -84,8 +84,6 @@ var rules = map[string]rule{
 	kvdv1.Gossip_Liveness_FullMethodName: {audience: operators, duringStartup: true},
 
 	kvdv1.Peer_Hello_FullMethodName:            {audience: peers, duringStartup: true},
-	kvdv1.Peer_Adopt_FullMethodName:            {audience: peers, duringStartup: true},
-	kvdv1.Peer_Activate_FullMethodName:         {audience: peers, duringStartup: true},
 	kvdv1.Peer_Raft_FullMethodName:             {audience: peers, duringStartup: true},
 	kvdv1.Peer_Snapshot_FullMethodName:         {audience: peers, duringStartup: true},
 	kvdv1.Peer_SnapshotProgress_FullMethodName: {audience: peers, duringStartup: true},
@@ -93,7 +91,7 @@ var rules = map[string]rule{
 	kvdv1.Peer_Replica_FullMethodName:          {audience: peers, duringStartup: true},
 	kvdv1.Peer_GetReplicaStats_FullMethodName:  {audience: peers, duringStartup: true},
 	kvdv1.Peer_Configuration_FullMethodName:    {audience: peers, duringStartup: true},
-	kvdv1.Peer_Join_FullMethodName:             {audience: joiners},
+	kvdv1.Peer_Join_FullMethodName:             {audience: joiners, duringStartup: true},
 
 	healthpb.Health_Check_FullMethodName: {audience: anyone, duringStartup: true},
 	healthpb.Health_Watch_FullMethodName: {audience: anyone, duringStartup: true},

@@ -2,14 +2,10 @@ package membership
 
 import (
 	"cmp"
-	"context"
-	"errors"
+	"crypto/rand"
 	"fmt"
 	"slices"
-	"time"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -17,40 +13,70 @@ import (
 	"github.com/kvd-io/kvd/server/internal/meta"
 )
 
-// Establish returns once the node has a durable identity in an active cluster. A new node
-// bootstraps the cluster or waits for the coordinator to do so. An existing node verifies its
-// identity with the peers it can reach. The Peer service must already be running.
-func (m *Manager) Establish(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, m.cfg.BootstrapTimeout)
-	defer cancel()
-	if m.Identity() == nil && m.cfg.Bootstrap {
-		if err := m.createCluster(ctx); err != nil {
-			return err
-		}
-	}
-	switch id := m.Identity(); {
-	case id != nil && id.Active:
-		return m.verifyIdentity(ctx)
-	case id != nil && id.Coordinator:
-		return m.distributeManifest(ctx)
-	}
-	return m.awaitActivation(ctx)
+// nominate publishes this node as a candidate that supports the given coordinator.
+func (m *Manager) nominate(self *kvdv1.NodeRecord, coordinator uint64) {
+	settings := fmt.Sprintf("--bootstrap-expect %d --shards %d --replication %d (protocol %d)",
+		m.cfg.BootstrapExpect, m.cfg.Shards, m.cfg.Replication, minProtocol)
+	m.candidate.Store(&kvdv1.Candidate{Node: self, Settings: settings, Coordinator: coordinator})
 }
 
-// createCluster collects the records of the initial nodes and stores a new manifest.
-func (m *Manager) createCluster(ctx context.Context) error {
-	self := m.record()
-	self.Address, _ = m.AddressOf(m.NodeID())
-	nodes := []*kvdv1.NodeRecord{self}
-	for _, p := range m.Peers() {
-		r, err := m.awaitInitialNode(ctx, p)
-		if err != nil {
-			return err
-		}
-		nodes = append(nodes, r)
+// bootstrap creates the cluster if all seeds have nominated this node. Otherwise it updates this
+// node's nomination and returns what it is waiting for. seeds holds the response of every seed.
+func (m *Manager) bootstrap(seeds []*kvdv1.Candidate) error {
+	self := m.candidate.Load()
+	founders, err := selectFounders(self, seeds, m.cfg.BootstrapExpect)
+	if err != nil {
+		m.nominate(self.GetNode(), 0)
+		return err
 	}
-	manifest := newManifest(m.cfg, nodes)
-	if err := m.saveIdentity(&datadir.Identity{Manifest: manifest, NodeID: m.NodeID(), Coordinator: true}); err != nil {
+	coordinator := slices.MinFunc(founders, func(a, b *kvdv1.Candidate) int {
+		return cmp.Compare(a.GetNode().GetIncarnation(), b.GetNode().GetIncarnation())
+	}).GetNode()
+	m.nominate(self.GetNode(), coordinator.GetIncarnation())
+	if coordinator.GetIncarnation() != self.GetNode().GetIncarnation() {
+		return fmt.Errorf("the node at %s has yet to create the cluster", coordinator.GetAddress())
+	}
+	var nodes []*kvdv1.NodeRecord
+	for _, c := range founders {
+		if c.GetNode() != coordinator && c.GetCoordinator() != coordinator.GetIncarnation() {
+			return fmt.Errorf("the node at %s has not reached the same nodes; use the same --join on every node",
+				c.GetNode().GetAddress())
+		}
+		nodes = append(nodes, proto.CloneOf(c.GetNode()))
+	}
+	return m.createCluster(nodes, coordinator.GetIncarnation())
+}
+
+// selectFounders returns the distinct seeds in order. If self is not a seed, it is included only if
+// it is needed to reach the expected number.
+func selectFounders(self *kvdv1.Candidate, seeds []*kvdv1.Candidate, expect int) ([]*kvdv1.Candidate, error) {
+	var founders []*kvdv1.Candidate
+	incarnations := map[string]uint64{} // by advertised address
+	for i, c := range append(slices.Clone(seeds), self) {
+		addr, incarnation := c.GetNode().GetAddress(), c.GetNode().GetIncarnation()
+		switch seen := incarnations[addr]; {
+		case c.GetSettings() != self.GetSettings():
+			return nil, fmt.Errorf("the node at %s has %s, but this node has %s; use the same settings",
+				addr, c.GetSettings(), self.GetSettings())
+		case seen != 0 && seen != incarnation:
+			return nil, fmt.Errorf("two nodes advertise %s; correct --listen or --advertise", addr)
+		case seen == 0 && (i < len(seeds) || len(founders) < expect):
+			incarnations[addr] = incarnation
+			founders = append(founders, c)
+		}
+	}
+	if len(founders) < expect {
+		return nil, fmt.Errorf("found %d of the %d nodes of --bootstrap-expect; --join must name all of them",
+			len(founders), expect)
+	}
+	return founders, nil
+}
+
+// createCluster stores the manifest of a new cluster. It takes ownership of nodes, which must
+// include this node's incarnation.
+func (m *Manager) createCluster(nodes []*kvdv1.NodeRecord, incarnation uint64) error {
+	manifest := NewManifest(m.cfg, nodes)
+	if err := m.saveIdentity(&datadir.Identity{Manifest: manifest, NodeID: founderID(manifest, incarnation)}); err != nil {
 		return err
 	}
 	log := m.log.With("nodes", len(nodes), "replication", manifest.GetReplication(),
@@ -62,38 +88,22 @@ func (m *Manager) createCluster(ctx context.Context) error {
 	return nil
 }
 
-// awaitInitialNode waits for p to respond, checks that it is new, and returns its record.
-func (m *Manager) awaitInitialNode(ctx context.Context, p Peer) (*kvdv1.NodeRecord, error) {
-	var resp *kvdv1.HelloResponse
-	log := m.log.With("peer", p.NodeID, "address", p.Address)
-	err := retry(ctx, log, "waiting for a peer before bootstrap", func() (err error) {
-		resp, err = m.hello(ctx, p)
-		return err
-	})
-	switch {
-	case errors.Is(err, ErrRefused):
-		return nil, err
-	case err != nil:
-		return nil, refused("node %d at %s did not respond within %v (%w); bootstrap needs all nodes in --peers",
-			p.NodeID, p.Address, m.cfg.BootstrapTimeout, err)
-	case resp.GetSelf().GetClusterId() != "":
-		return nil, m.clusterExistsError(p, resp)
+// founderID returns the ID of the founding node with the given incarnation, or zero.
+func founderID(manifest *kvdv1.Manifest, incarnation uint64) uint64 {
+	for _, r := range manifest.GetNodes() {
+		if r.GetIncarnation() == incarnation {
+			return r.GetNodeId()
+		}
 	}
-	if err := checkProtocol(m.Self(), resp.GetSelf()); err != nil {
-		return nil, refused("%s", status.Convert(err).Message())
-	}
-	r := cmp.Or(resp.GetRecord(), &kvdv1.NodeRecord{})
-	r.NodeId, r.Address = p.NodeID, p.Address
-	return r, nil
+	return 0
 }
 
-// newManifest returns the manifest of a new cluster and takes ownership of nodes. If there are too
+// NewManifest returns the manifest of a new cluster and takes ownership of nodes. If there are too
 // few of them, the replication factor starts lower and grows as nodes join.
-func newManifest(cfg Config, nodes []*kvdv1.NodeRecord) *kvdv1.Manifest {
-	for _, r := range nodes {
-		r.Incarnation, r.State = RandomID(), meta.Active
+func NewManifest(cfg Config, nodes []*kvdv1.NodeRecord) *kvdv1.Manifest {
+	for i, r := range nodes {
+		r.NodeId, r.State = uint64(i+1), meta.Active
 	}
-	slices.SortFunc(nodes, func(a, b *kvdv1.NodeRecord) int { return cmp.Compare(a.GetNodeId(), b.GetNodeId()) })
 	largestOdd := uint32(len(nodes)-1) | 1
 	m := &kvdv1.Manifest{
 		Format:        datadir.ManifestFormat,
@@ -102,158 +112,11 @@ func newManifest(cfg Config, nodes []*kvdv1.NodeRecord) *kvdv1.Manifest {
 		Shards:        cfg.Shards,
 		Replication:   min(cfg.Replication, largestOdd),
 		Nodes:         nodes,
+		GossipSecret:  rand.Text(),
 		CreatedUnixMs: cfg.Clock.Now().UnixMilli(),
 	}
 	if m.GetReplication() < cfg.Replication {
 		m.TargetReplication = cfg.Replication
 	}
 	return m
-}
-
-// clusterExistsError rejects an empty data directory because peer p already has a cluster.
-func (m *Manager) clusterExistsError(p Peer, resp *kvdv1.HelloResponse) error {
-	advice := "is not a member; correct --peers, or use --join instead to join that cluster"
-	if meta.FindNode(resp.GetNodes(), m.NodeID()) != nil {
-		advice = "is a member and could vote twice without its data. If the directory was moved, move it back. " +
-			"If it is lost, add a new node with --join and decommission this one"
-	}
-	return refused("%s is empty, but node %d at %s already belongs to cluster %s. Node %d %s",
-		m.dir.Path(), p.NodeID, p.Address, resp.GetSelf().GetClusterId(), m.NodeID(), advice)
-}
-
-// distributeManifest runs both bootstrap phases on the coordinator.
-func (m *Manager) distributeManifest(ctx context.Context) error {
-	err := m.forEachInitialPeer(ctx, func(c kvdv1.PeerClient, id uint64) error {
-		_, err := c.Adopt(ctx, &kvdv1.AdoptRequest{Manifest: m.Manifest(), NodeId: id})
-		return err
-	})
-	if err != nil {
-		return err
-	}
-	if err := m.activate(); err != nil {
-		return err
-	}
-	return m.forEachInitialPeer(ctx, func(c kvdv1.PeerClient, _ uint64) error {
-		_, err := c.Activate(ctx, &kvdv1.ActivateRequest{ClusterId: m.ClusterID()})
-		return err
-	})
-}
-
-// forEachInitialPeer calls f for every other node in the manifest, retrying transient errors.
-func (m *Manager) forEachInitialPeer(ctx context.Context, f func(c kvdv1.PeerClient, id uint64) error) error {
-	for _, r := range m.Manifest().GetNodes() {
-		id, addr := r.GetNodeId(), r.GetAddress()
-		if id == m.NodeID() {
-			continue
-		}
-		err := retry(ctx, m.log.With("peer", id, "address", addr), "waiting for a peer during bootstrap", func() error {
-			conn, err := m.transport.Conn(addr)
-			if err == nil {
-				err = f(kvdv1.NewPeerClient(conn), id)
-			}
-			if status.Code(err) == codes.FailedPrecondition {
-				return refused("node %d at %s: %s", id, addr, status.Convert(err).Message())
-			}
-			return err
-		})
-		if errors.Is(err, ErrRefused) {
-			return err
-		}
-		if err != nil {
-			return fmt.Errorf("bootstrap of cluster %s is incomplete: node %d at %s is unreachable (%w); "+
-				"restart this node once it is back", m.ClusterID(), id, addr, err)
-		}
-	}
-	return nil
-}
-
-// activate durably sets Identity.Active. It is idempotent.
-func (m *Manager) activate() error {
-	m.identityMu.Lock()
-	defer m.identityMu.Unlock()
-	id := *m.Identity()
-	if id.Active {
-		return nil
-	}
-	id.Active = true
-	if err := m.saveIdentityLocked(&id); err != nil {
-		return err
-	}
-	close(m.activated)
-	return nil
-}
-
-// awaitActivation waits for the coordinator to adopt and activate this node.
-func (m *Manager) awaitActivation(ctx context.Context) error {
-	progress := time.NewTicker(10 * time.Second)
-	defer progress.Stop()
-	for {
-		if err := m.pollActivePeers(ctx); err != nil {
-			return err
-		}
-		select {
-		case <-m.activated:
-			return nil
-		case <-time.After(retryInterval):
-		case <-progress.C:
-			m.log.Info("waiting for a peer to bootstrap the cluster", "peers", m.cfg.Peers)
-		case <-ctx.Done():
-			return refused("%s is empty and no peer bootstrapped a cluster within %v; start one node with --bootstrap",
-				m.dir.Path(), m.cfg.BootstrapTimeout)
-		}
-	}
-}
-
-// pollActivePeers checks whether a peer has already completed bootstrap. If so, a node that has
-// stored its cluster identity missed the Activate RPC and activates itself. A node without an
-// identity has lost its data and is rejected.
-func (m *Manager) pollActivePeers(ctx context.Context) error {
-	for _, p := range m.Peers() {
-		switch resp, err := m.hello(ctx, p); {
-		case errors.Is(err, ErrRefused):
-			return err
-		case err != nil || !resp.GetActive():
-		case m.Identity() == nil:
-			return m.clusterExistsError(p, resp)
-		case resp.GetSelf().GetClusterId() == m.ClusterID():
-			return m.activate()
-		}
-	}
-	return nil
-}
-
-// Adopt implements kvdv1.PeerServer.
-func (m *Manager) Adopt(_ context.Context, req *kvdv1.AdoptRequest) (*kvdv1.AdoptResponse, error) {
-	m.identityMu.Lock()
-	defer m.identityMu.Unlock()
-	switch current := m.Manifest(); {
-	case req.GetNodeId() != m.NodeID():
-		return nil, wrongCluster("this is node %d, not node %d", m.NodeID(), req.GetNodeId())
-	case current != nil && !proto.Equal(current, req.GetManifest()):
-		return nil, wrongCluster("this node already belongs to cluster %s", current.GetClusterId())
-	case current != nil:
-		return &kvdv1.AdoptResponse{}, nil
-	case m.cfg.Bootstrap:
-		return nil, wrongCluster("this node is bootstrapping its own cluster; pass --bootstrap to only one node")
-	}
-	id := &datadir.Identity{Manifest: req.GetManifest(), NodeID: m.NodeID()}
-	if err := id.Validate(); err != nil {
-		return nil, wrongCluster("invalid manifest: %v", err)
-	}
-	if err := m.saveIdentityLocked(id); err != nil {
-		return nil, status.Error(codes.Internal, err.Error())
-	}
-	m.log.Info("stored the cluster manifest", "cluster", m.ClusterID())
-	return &kvdv1.AdoptResponse{}, nil
-}
-
-// Activate implements kvdv1.PeerServer.
-func (m *Manager) Activate(_ context.Context, req *kvdv1.ActivateRequest) (*kvdv1.ActivateResponse, error) {
-	if m.Identity() == nil || m.ClusterID() != req.GetClusterId() {
-		return nil, wrongCluster("this node does not have the manifest of cluster %s", req.GetClusterId())
-	}
-	if err := m.activate(); err != nil {
-		return nil, status.Error(codes.Internal, err.Error())
-	}
-	return &kvdv1.ActivateResponse{}, nil
 }

@@ -2,139 +2,134 @@ package membership
 
 import (
 	"context"
+	"fmt"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/datadir"
 )
 
-func TestBootstrapResumesAfterCrash(t *testing.T) {
-	const empty, adopted, active = 0, 1, 2
-	for name, states := range map[string][3]int{
-		"manifest created":   {adopted, empty, empty},
-		"adopted by one":     {adopted, adopted, empty},
-		"adopted by all":     {adopted, adopted, adopted},
-		"wiped after Adopt":  {adopted, empty, adopted},
-		"coordinator active": {active, adopted, adopted},
-		"two nodes active":   {active, active, adopted},
-	} {
-		run(t, name, func(t *testing.T, e *env) {
-			nodes := e.newCluster(3)
-			manifest := manifestFor(nodes[0].config)
-			for i, state := range states {
-				if state != empty {
-					nodes[i].writeIdentity(&datadir.Identity{
-						Manifest: manifest, NodeID: uint64(i + 1), Active: state == active, Coordinator: i == 0,
-					})
-				}
-			}
-			for i, n := range e.start(nodes...) {
-				require.True(t, proto.Equal(manifest, n.Manifest()))
-				require.True(t, n.Identity().Active)
-				require.Equal(t, manifest.GetNodes()[i].GetIncarnation(), n.Self().GetIncarnation())
-				require.True(t, n.Connected(uint64((i+1)%3+1)))
-			}
+// startAfter starts each node after its delay and requires that they form one cluster.
+func (e *env) startAfter(nodes []*node, delay func(i int) time.Duration) {
+	var g errgroup.Group
+	for i, n := range nodes {
+		g.Go(func() error {
+			time.Sleep(delay(i))
+			return n.start()
 		})
 	}
+	require.NoError(e.t, g.Wait())
+	for _, n := range nodes {
+		require.True(e.t, proto.Equal(nodes[0].Manifest(), n.Manifest()))
+	}
+}
+
+// requireNoCluster requires that all nodes give up without an identity.
+func (e *env) requireNoCluster(nodes ...*node) {
+	errs := make(chan error, len(nodes))
+	for _, n := range nodes {
+		n.config.BootstrapTimeout = 3 * time.Second
+		go func() { errs <- n.start() }()
+	}
+	for range nodes {
+		require.ErrorIs(e.t, <-errs, ErrRefused)
+	}
+}
+
+func TestBootstrap(t *testing.T) {
+	run(t, "in any order", func(t *testing.T, e *env) {
+		for _, delays := range [][]time.Duration{{0, 0, 0}, {2, 1, 0}, {0, 2, 1}} {
+			nodes := e.newCluster(3)
+			nodes[1].config.Zone = "a"
+			e.startAfter(nodes, func(i int) time.Duration { return delays[i] * time.Second })
+			for i, n := range nodes {
+				require.EqualValues(t, i+1, n.NodeID(), "IDs follow the order of --join")
+				require.Equal(t, "a", n.Node(2).GetZone())
+			}
+		}
+	})
+	run(t, "through a name whose records appear gradually", func(_ *testing.T, e *env) {
+		nodes, start := e.newCluster(3), time.Now()
+		for i, n := range nodes {
+			n.addr, n.config.Join = fmt.Sprintf("[fd00::%d]:7400", i+1), []string{"kvd.test"}
+			n.config.Lookup = func(context.Context, string) (ips []string, _ error) {
+				for j := range min(3, int(time.Since(start)/time.Second)) {
+					last := (i+j)%3 + 1 // every node sees another order, and none listens on IPv4
+					ips = append(ips, fmt.Sprint("10.0.0.", last), fmt.Sprint("fd00::", last))
+				}
+				return ips, nil
+			}
+		}
+		e.startAfter(nodes, func(int) time.Duration { return 0 })
+	})
+	run(t, "nodes outside the seeds join", func(t *testing.T, e *env) {
+		nodes := e.newCluster(4)
+		for _, n := range nodes {
+			n.config.Join, n.config.BootstrapExpect = n.config.Join[:3], 3
+		}
+		e.startAfter(nodes, func(int) time.Duration { return 0 })
+		require.Len(t, nodes[0].Manifest().GetNodes(), 3)
+	})
+	run(t, "resumes after all nodes crash", func(t *testing.T, e *env) {
+		nodes := e.newCluster(3)
+		manifest := manifestFor(nodes[0].config)
+		for i, n := range nodes {
+			require.NoError(t, n.listen())
+			require.NoError(t, n.dir.WriteJSON(joinFile, manifest.GetNodes()[i].GetIncarnation()))
+		}
+		nodes[1].writeIdentity(&datadir.Identity{Manifest: manifest, NodeID: 2})
+		for i, n := range e.start(nodes...) {
+			require.True(t, nodes[1].IsMember(n.Self(), uint64(i+1)))
+		}
+	})
+	run(t, "canceled", func(t *testing.T, e *env) {
+		n := e.newCluster(2)[0]
+		n.config.BootstrapTimeout = 0
+		require.NoError(t, n.listen())
+		ctx, cancel := context.WithCancel(t.Context())
+		time.AfterFunc(time.Second, cancel)
+		require.Error(t, n.Join(ctx, n.gossip, nil))
+	})
+}
+
+func TestBootstrapBlocked(t *testing.T) {
+	for name, change := range map[string]func(*env, *node){
+		"different settings": func(_ *env, n *node) { n.config.Shards++ },
+		"no expected size":   func(_ *env, n *node) { n.config.BootstrapExpect = 0 },
+		"too few seeds":      func(_ *env, n *node) { n.config.Join = n.config.Join[:2] },
+		"unreachable seed":   func(e *env, n *node) { n.config.Join = append(n.config.Join, e.net.FreeAddr()) },
+		"unresolved seed":    func(_ *env, n *node) { n.config.Join = append(n.config.Join, "missing.test") },
+		"data was set aside": func(_ *env, n *node) { n.previous = &datadir.Quarantine{} },
+	} {
+		run(t, name, func(_ *testing.T, e *env) {
+			nodes := e.newCluster(3)
+			change(e, nodes[0])
+			e.requireNoCluster(nodes...)
+		})
+	}
+	run(t, "the only node with data is down", func(t *testing.T, e *env) {
+		nodes := e.startCluster(3)
+		for _, n := range nodes {
+			n.stop()
+			n.path = t.TempDir()
+		}
+		extra := e.newNode()
+		extra.config = nodes[0].config
+		e.requireNoCluster(nodes[0], nodes[1], extra)
+	})
 }
 
 func manifestFor(cfg Config) *kvdv1.Manifest {
 	var nodes []*kvdv1.NodeRecord
-	for _, p := range cfg.Peers {
-		nodes = append(nodes, &kvdv1.NodeRecord{NodeId: p.NodeID, Address: p.Address})
+	for _, addr := range cfg.Join {
+		nodes = append(nodes, &kvdv1.NodeRecord{Incarnation: RandomID(), Address: addr})
 	}
-	return newManifest(cfg, nodes)
-}
-
-func TestBootstrap(t *testing.T) {
-	run(t, "flag is ignored after the first start", func(t *testing.T, e *env) {
-		nodes := e.startCluster(2)
-		cluster := nodes[0].ClusterID()
-		require.Regexp(t, "WARN.*nodes=2 replication=1 target_replication=3", nodes[0].logs.String())
-		for _, bootstrap := range []bool{true, false} {
-			nodes[0].config.Bootstrap, nodes[1].config.Bootstrap = bootstrap, bootstrap
-			for _, n := range e.start(nodes...) {
-				require.Equal(t, cluster, n.ClusterID())
-			}
-		}
-	})
-	run(t, "manifest has the failure domains", func(t *testing.T, e *env) {
-		nodes := e.newCluster(2)
-		nodes[0].config.Zone, nodes[1].config.Rack = "a", "r"
-		for _, n := range e.start(nodes...) {
-			require.Equal(t, "a", n.Node(1).GetZone())
-			require.Equal(t, "r", n.Node(2).GetRack())
-		}
-	})
-	run(t, "two coordinators", func(t *testing.T, e *env) {
-		nodes, errs := e.newCluster(2), make(chan error, 2)
-		for _, n := range nodes {
-			n.config.Bootstrap = true
-			go func() { errs <- n.start() }()
-		}
-		require.Error(t, <-errs)
-		require.Error(t, <-errs)
-		for _, n := range nodes {
-			require.False(t, n.Identity() != nil && n.Identity().Active)
-		}
-	})
-	run(t, "timeout", func(t *testing.T, e *env) {
-		nodes, start := e.newCluster(2), time.Now()
-		nodes[0].requireRefused(nodes[1].addr)
-		nodes[1].requireRefused("--bootstrap")
-		require.Equal(t, 2*testBootstrapTimeout, time.Since(start))
-	})
-	run(t, "canceled", func(t *testing.T, e *env) {
-		n, start := e.newCluster(2)[0], time.Now()
-		require.NoError(t, n.listen())
-		ctx, cancel := context.WithCancel(t.Context())
-		time.AfterFunc(time.Second, cancel)
-		require.Error(t, n.Establish(ctx))
-		require.Equal(t, time.Second, time.Since(start))
-	})
-	run(t, "empty directory in an existing cluster", func(t *testing.T, e *env) {
-		n := e.startCluster(3)[1]
-		for _, bootstrap := range []bool{false, true} {
-			n.path, n.config.Bootstrap = t.TempDir(), bootstrap
-			n.requireRefused(n.path, "--join", "decommission")
-		}
-		n.config.NodeID, n.config.Peers[1].NodeID = 9, 9
-		n.requireRefused("Node 9", "--peers")
-		n.config.Peers[0].NodeID = 7
-		n.requireRefused("node 7", "--peers")
-	})
-	run(t, "Adopt and Activate validate requests", func(t *testing.T, e *env) {
-		n := e.newCluster(2)[1]
-		require.NoError(t, n.listen())
-		adopt := func(m *kvdv1.Manifest, id uint64) error {
-			_, err := n.Adopt(t.Context(), &kvdv1.AdoptRequest{Manifest: m, NodeId: id})
-			return err
-		}
-		activate := func(cluster string) error {
-			_, err := n.Activate(t.Context(), &kvdv1.ActivateRequest{ClusterId: cluster})
-			return err
-		}
-		manifest, withoutNode := manifestFor(n.config), manifestFor(n.config)
-		withoutNode.Nodes[1].NodeId = 4
-		for _, err := range []error{
-			adopt(nil, 2), adopt(manifest, 1), adopt(withoutNode, 2), adopt(&kvdv1.Manifest{Format: 9}, 2), activate(""),
-		} {
-			requireReason(t, err, kvdv1.ErrorDetail_REASON_WRONG_CLUSTER)
-		}
-		require.Nil(t, n.Identity())
-		for range 2 {
-			require.NoError(t, adopt(manifest, 2))
-			require.NoError(t, activate(manifest.GetClusterId()))
-		}
-		changed := proto.CloneOf(manifest)
-		changed.HashSeed++
-		requireReason(t, adopt(changed, 2), kvdv1.ErrorDetail_REASON_WRONG_CLUSTER)
-		requireReason(t, activate("other"), kvdv1.ErrorDetail_REASON_WRONG_CLUSTER)
-	})
+	return NewManifest(cfg, nodes)
 }
 
 func TestManifestReplication(t *testing.T) {

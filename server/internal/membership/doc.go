@@ -4,20 +4,22 @@
 // belongs to one data directory. Its boot ID is random and belongs to one process. Addresses get
 // reused, so a response counts only if its cluster ID, node ID and incarnation match the registry.
 //
-// # Bootstrap
-//
-// A voter that lost its data could vote twice in a term, so it must never return under its old ID.
-// Bootstrap therefore has two phases. The coordinator creates the manifest and has every initial
-// node store it (Adopt). Only then does it declare the cluster active (Activate). No node takes
-// part in Raft before it is active, and Adopt is never sent afterwards. Both phases are idempotent
-// and resume after a crash.
-//
 // # Joining
 //
-// A new node stores a random incarnation and sends it to any member. The meta group's leader
-// verifies the node's address and assigns the next ID, or the same ID if it has seen the
-// incarnation before. The node stores the member list and then its identity, so a crash at any
-// point wastes no ID. It serves once its own replica of the registry lists it.
+// A new node stores a random incarnation and sends it to the seeds, the addresses of Config.Join.
+// The meta group's leader verifies the node's address and assigns the next ID, or the same ID if it
+// has seen the incarnation before. The node stores the member list and then its identity, so a
+// crash at any point wastes no ID. It serves once its own replica of the registry lists it.
+//
+// A node that lost its data has a new incarnation, so it cannot return under its old ID and vote
+// twice. It replaces the member that it names as its previous identity or whose address it has.
+//
+// # Bootstrap
+//
+// If every seed responds that it has no cluster either, each nominates the one with the lowest
+// incarnation. Once all agree, that node stores a manifest that lists their incarnations, and the
+// others receive it with their next attempt to join. A seed that does not respond blocks bootstrap,
+// because it may belong to an existing cluster.
 //
 // # Duplicate nodes
 //

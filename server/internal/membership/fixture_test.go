@@ -56,6 +56,7 @@ type node struct {
 	logs       *logBuffer
 	gossip     *Gossip
 	registrar  *Registrar
+	previous   *datadir.Quarantine
 	stop       func()
 }
 
@@ -71,16 +72,15 @@ func (e *env) newNode(join ...string) *node {
 	return n
 }
 
-// newCluster configures nodes that list each other as peers. The first one bootstraps.
+// newCluster configures the founding nodes of a cluster.
 func (e *env) newCluster(size int) (nodes []*node) {
-	var peers []Peer
-	for i := range size {
+	var seeds []string
+	for range size {
 		n := e.newNode()
-		n.config.NodeID, n.config.Bootstrap = uint64(i+1), i == 0
-		nodes, peers = append(nodes, n), append(peers, Peer{n.config.NodeID, n.addr})
+		nodes, seeds = append(nodes, n), append(seeds, n.addr)
 	}
 	for _, n := range nodes {
-		n.config.Peers = slices.Clone(peers)
+		n.config.Join, n.config.BootstrapExpect = slices.Clone(seeds), size
 	}
 	return nodes
 }
@@ -141,11 +141,11 @@ func (n *node) listen() error {
 func (n *node) start() error {
 	ctx := n.env.t.Context()
 	err := n.listen()
-	if err == nil && n.Identity() == nil && len(n.config.Join) > 0 {
-		err = n.Join(ctx, n.gossip)
+	if err == nil && n.Identity() == nil {
+		err = n.Join(ctx, n.gossip, n.previous)
 	}
 	if err == nil {
-		err = n.Establish(ctx)
+		err = n.Verify(ctx)
 	}
 	if err != nil {
 		n.stop()
@@ -208,7 +208,7 @@ func (s service) Raft(stream kvdv1.Peer_RaftServer) error {
 	return s.ServeStream(stream, func() peer.Handler { return nil })
 }
 
-// fakeMeta is a meta group that is always led locally and supports only joins.
+// fakeMeta is a meta group that is always led locally and supports only joins and replacements.
 type fakeMeta struct{ m *Manager }
 
 func (fakeMeta) Barrier(context.Context) error { return nil }
@@ -221,6 +221,12 @@ func (fakeMeta) AtLeader(
 
 func (f fakeMeta) ProposeNode(_ context.Context, op *kvdv1.NodeOp) (meta.NodeResult, error) {
 	nodes, index := f.m.Nodes()
+	if c := op.GetStateChange(); c != nil {
+		(&node{Manager: f.m}).editRecord(c.GetNodeId(), func(r *kvdv1.NodeRecord) {
+			r.State, r.ReplacedBy = c.GetTo(), c.GetReplacedBy()
+		})
+		return meta.NodeResult{}, nil
+	}
 	r := op.GetJoin()
 	for _, existing := range nodes {
 		if existing.GetIncarnation() == r.GetIncarnation() {

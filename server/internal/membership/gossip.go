@@ -3,13 +3,12 @@ package membership
 import (
 	"cmp"
 	"context"
-	"crypto/hmac"
 	"errors"
 	"fmt"
 	"log/slog"
 	"net"
-	"net/netip"
 	"slices"
+	"strconv"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -20,21 +19,15 @@ import (
 	"github.com/kvd-io/kvd/internal/gossip"
 	"github.com/kvd-io/kvd/internal/logutil"
 	"github.com/kvd-io/kvd/raft"
-	"github.com/kvd-io/kvd/server/internal/auth"
-	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
 const gossipFile = "gossip.json"
 
 // GossipConfig configures gossip between nodes.
 type GossipConfig struct {
-	// Listen is the IP:PORT for gossip over UDP and TCP. Port 0 picks a free port. If Listen is
+	// Listen is the HOST:PORT for gossip over UDP and TCP. Port 0 picks a free port. If Listen is
 	// empty, gossip is disabled.
 	Listen string
-	// KeyFile holds the cluster's gossip key (see gossip.ParseKey) and must be readable only by its
-	// owner. By default the key is derived from the peer secret. Without either, the key separates
-	// clusters but provides no security.
-	KeyFile string
 	// Timing sets the probe intervals. The default is gossip.BusyLAN.
 	Timing gossip.Timing
 }
@@ -44,8 +37,8 @@ type GossipConfig struct {
 type Gossip struct {
 	members    *Manager
 	cfg        GossipConfig
-	fileKey    *gossip.Key // nil without a key file
 	peerSecret string
+	advertise  string // set by Prepare if the listen address is a wildcard
 	log        *slog.Logger
 
 	self  gossip.Member                 // set before agent is published
@@ -68,61 +61,18 @@ func NewGossip(m *Manager, cfg GossipConfig) *Gossip {
 
 func (g *Gossip) enabled() bool { return g.cfg.Listen != "" }
 
+// key also depends on the peer secret, so that rotating the secret rotates the key.
 func (g *Gossip) key() gossip.Key {
-	if g.fileKey != nil {
-		return *g.fileKey
-	}
-	return gossip.DeriveKey([]byte(cmp.Or(g.peerSecret, "no secret")), g.members.ClusterID())
+	return gossip.DeriveKey([]byte(g.members.Manifest().GetGossipSecret()+g.peerSecret), g.members.ClusterID())
 }
 
-// proof returns evidence that this node has the gossip key file, or nil if it has none. A key
-// derived from the peer secret needs no proof, because a joining node has already presented that
-// secret.
-func (g *Gossip) proof(incarnation uint64) []byte {
-	if g.fileKey == nil {
-		return nil
-	}
-	return g.fileKey.Proof(incarnation)
-}
-
-// checkProof rejects a joining node that has a different gossip key. Restarting nodes are not
-// checked, so that the key can be rotated node by node.
-func (g *Gossip) checkProof(req *kvdv1.JoinRequest) error {
-	want, got := g.proof(req.GetNode().GetIncarnation()), req.GetGossipProof()
-	problem := "a different gossip key file than"
-	switch {
-	case !g.enabled() || !req.GetGossipEnabled() || hmac.Equal(want, got):
-		return nil
-	case len(got) == 0:
-		problem = "no gossip key file, unlike"
-	case len(want) == 0:
-		problem = "a gossip key file, unlike"
-	}
-	return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED,
-		"the joining node has %s node %d; use the same --gossip-key-file on every node", problem, g.members.NodeID())
-}
-
-// Prepare loads the key and checks that the address is usable. Unlike Start, it needs no identity,
-// so a misconfigured node fails before it becomes a member.
+// Prepare resolves the listen address and checks that it is usable. Unlike Start, it needs no
+// identity, so a misconfigured node fails before it becomes a member.
 func (g *Gossip) Prepare(ctx context.Context, peerSecret string) error {
 	if !g.enabled() {
 		return nil
 	}
 	g.peerSecret = peerSecret
-	if g.cfg.KeyFile != "" {
-		b, err := auth.ReadSecret(g.cfg.KeyFile)
-		if err != nil {
-			return err
-		}
-		key, err := gossip.ParseKey(b)
-		if err != nil {
-			return fmt.Errorf("%s: %w", g.cfg.KeyFile, err)
-		}
-		g.fileKey = &key
-	}
-	if _, err := g.advertiseAddress(ctx); err != nil {
-		return err
-	}
 	tcp, err := net.Listen("tcp", g.cfg.Listen)
 	if err != nil {
 		return fmt.Errorf("--gossip-listen: %w", err)
@@ -132,33 +82,34 @@ func (g *Gossip) Prepare(ctx context.Context, peerSecret string) error {
 	if err != nil {
 		return fmt.Errorf("--gossip-listen: %w", err)
 	}
-	return udp.Close()
+	defer func() { _ = udp.Close() }()
+	bound := tcp.Addr().(*net.TCPAddr)
+	if bound.IP.IsUnspecified() {
+		g.cfg.Listen = bound.String()
+		return g.resolveAdvertise(ctx, bound.Port)
+	}
+	_, port, _ := net.SplitHostPort(g.cfg.Listen)
+	g.cfg.Listen = net.JoinHostPort(bound.IP.String(), port)
+	return nil
 }
 
-// advertiseAddress returns the address to advertise when gossip listens on all interfaces: the
-// node's gRPC host with the gossip port. For a specific listen address it returns "".
-func (g *Gossip) advertiseAddress(ctx context.Context) (string, error) {
-	listen, err := netip.ParseAddrPort(g.cfg.Listen)
-	if err != nil || !listen.Addr().IsUnspecified() {
-		return "", err
-	}
+// resolveAdvertise derives the gossip address from the node's gRPC host. It waits for the name to
+// resolve, because the DNS record of a pod appears only after the pod has started.
+func (g *Gossip) resolveAdvertise(ctx context.Context, port int) error {
 	host, _, err := net.SplitHostPort(g.members.address)
 	if err != nil {
-		return "", err
+		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, helloTimeout)
+	ctx, cancel := g.members.withStartupTimeout(ctx)
 	defer cancel()
-	ips, err := g.members.lookup(ctx, host)
-	if err != nil {
-		return "", fmt.Errorf("determine the gossip address: %w", err)
-	}
-	for _, ip := range ips {
-		if addr, err := netip.ParseAddr(ip); err == nil && !addr.IsUnspecified() && listen.Port() != 0 {
-			return netip.AddrPortFrom(addr, listen.Port()).String(), nil
+	return retry(ctx, g.members.log, "waiting for the --advertise name to resolve", func() error {
+		ips, err := g.members.lookup(ctx, host)
+		if err == nil {
+			external := slices.IndexFunc(ips, func(ip string) bool { return net.ParseIP(ip).IsGlobalUnicast() })
+			g.advertise = net.JoinHostPort(ips[max(external, 0)], strconv.Itoa(port))
 		}
-	}
-	return "", fmt.Errorf("cannot derive a reachable address from --gossip-listen %s; "+
-		"use a specific IP address, or a fixed port and --advertise", listen)
+		return err
+	})
 }
 
 // Start starts gossiping and advertises the given transport names. The node must have an identity.
@@ -167,10 +118,6 @@ func (g *Gossip) Start(ctx context.Context, transports []string, metrics prometh
 	if !g.enabled() {
 		m.cfg.Life.Go(g.warnIfPeersGossip)
 		return nil
-	}
-	advertise, err := g.advertiseAddress(ctx)
-	if err != nil {
-		return err
 	}
 	state, err := g.nextGeneration()
 	if err != nil {
@@ -186,7 +133,7 @@ func (g *Gossip) Start(ctx context.Context, transports []string, metrics prometh
 	defer close(published)
 	agent, err := gossip.Start(gossip.Config{
 		ClusterID: m.ClusterID(), NodeID: r.GetNodeId(), Incarnation: r.GetIncarnation(), Generation: state.Generation,
-		Key: g.key(), ListenAddr: g.cfg.Listen, AdvertiseAddr: advertise, Meta: g.self.Meta,
+		Key: g.key(), ListenAddr: g.cfg.Listen, AdvertiseAddr: g.advertise, Meta: g.self.Meta,
 		Seeds: seeds, Lookup: m.cfg.Lookup, Admit: g.admit, Timing: g.cfg.Timing, Logger: g.log,
 		OnEvent: func(e gossip.Event) {
 			<-published
@@ -197,10 +144,6 @@ func (g *Gossip) Start(ctx context.Context, transports []string, metrics prometh
 		return err
 	}
 	g.agent.Store(agent)
-	if g.fileKey == nil && g.peerSecret == "" && !netip.MustParseAddrPort(g.cfg.Listen).Addr().IsLoopback() {
-		m.log.Warn("gossip is unauthenticated on a non-loopback address; set --gossip-key-file on every node",
-			"listen", g.cfg.Listen)
-	}
 	metrics.MustRegister(gossipCollector{agent})
 	m.cfg.Life.Go(func(ctx context.Context) { g.joinPeers(ctx, seeds) })
 	m.log.Info("gossip started", "address", agent.Addr().String(), "generation", state.Generation)
@@ -237,7 +180,7 @@ func (g *Gossip) warnIfPeersGossip(ctx context.Context) {
 	for ctx.Err() == nil {
 		delay := time.Minute
 		if addrs := g.peerAddresses(ctx); len(addrs) > 0 {
-			g.log.Warn("gossip is enabled on other nodes but not on this one; set --gossip-listen and their gossip key",
+			g.log.Warn("gossip is enabled on other nodes but not on this one; set --gossip-listen",
 				"gossip_addresses", addrs)
 			delay = time.Hour
 		}

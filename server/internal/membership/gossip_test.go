@@ -2,9 +2,7 @@ package membership
 
 import (
 	"cmp"
-	"os"
-	"path/filepath"
-	"strings"
+	"net/netip"
 	"testing"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -15,13 +13,6 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-func writeKey(t *testing.T, content string, mode os.FileMode) string {
-	path := filepath.Join(t.TempDir(), "key")
-	require.NoError(t, os.WriteFile(path, []byte(content), mode))
-	require.NoError(t, os.Chmod(path, mode))
-	return path
-}
-
 // startNode starts a single-node cluster in real time, because gossip uses sockets.
 func startNode(t *testing.T) *node {
 	n := (&env{t: t}).newCluster(1)[0]
@@ -29,44 +20,20 @@ func startNode(t *testing.T) *node {
 	return n
 }
 
-func prepareGossip(t *testing.T, n *node, keyFile string) *Gossip {
-	g := NewGossip(n.Manager, GossipConfig{Listen: "127.0.0.1:0", KeyFile: keyFile, Timing: gossip.Loopback()})
+func prepareGossip(t *testing.T, n *node) *Gossip {
+	g := NewGossip(n.Manager, GossipConfig{Listen: "127.0.0.1:0", Timing: gossip.Loopback()})
 	require.NoError(t, g.Prepare(t.Context(), ""))
 	return g
 }
 
 func TestGossipPrepare(t *testing.T) {
 	n := startNode(t)
-	for name, cfg := range map[string]GossipConfig{
-		"short key":            {Listen: "127.0.0.1:0", KeyFile: writeKey(t, "abcd", 0o600)},
-		"world-readable key":   {Listen: "127.0.0.1:0", KeyFile: writeKey(t, strings.Repeat("ab", 32), 0o644)},
-		"missing key":          {Listen: "127.0.0.1:0", KeyFile: filepath.Join(n.path, "missing")},
-		"non-local address":    {Listen: "192.0.2.1:1"},
-		"wildcard with port 0": {Listen: "0.0.0.0:0"},
-	} {
-		require.ErrorContains(t, NewGossip(n.Manager, cfg).Prepare(t.Context(), ""), cmp.Or(cfg.KeyFile, cfg.Listen), name)
-	}
-}
-
-func TestJoinChecksGossipKey(t *testing.T) {
-	keys := []string{"", writeKey(t, strings.Repeat("ab", 32), 0o600), writeKey(t, strings.Repeat("cd", 32), 0o600)}
-	for _, clusterKey := range keys[:2] {
-		for _, key := range keys {
-			first := startNode(t)
-			first.registrar.gossip = prepareGossip(t, first, clusterKey)
-			n := first.env.newNode(first.addr)
-			require.NoError(t, n.listen())
-			err := n.Join(t.Context(), prepareGossip(t, n, key))
-			if key == clusterKey {
-				require.NoError(t, err)
-				continue
-			}
-			require.ErrorIs(t, err, ErrRefused)
-			require.ErrorContains(t, err, "--gossip-key-file")
-			require.Nil(t, first.Node(2))
-			require.Nil(t, n.Identity())
-			require.NoError(t, n.start(), "a node may join without gossip")
-		}
+	require.Error(t, NewGossip(n.Manager, GossipConfig{Listen: "192.0.2.1:1"}).Prepare(t.Context(), ""))
+	n.SetAddress("seeds.test:1")
+	for _, listen := range []string{"localhost:0", ":0"} {
+		g := NewGossip(n.Manager, GossipConfig{Listen: listen})
+		require.NoError(t, g.Prepare(t.Context(), ""))
+		require.True(t, netip.MustParseAddrPort(cmp.Or(g.advertise, g.cfg.Listen)).Addr().IsLoopback())
 	}
 }
 
@@ -87,7 +54,7 @@ func TestGossipGeneration(t *testing.T) {
 
 func TestGossipChecksIncarnation(t *testing.T) {
 	n := startNode(t)
-	g := prepareGossip(t, n, "")
+	g := prepareGossip(t, n)
 	require.NoError(t, g.Start(t.Context(), nil, prometheus.NewRegistry()))
 	t.Cleanup(func() { require.NoError(t, g.Close()) })
 	agent := g.agent.Load()

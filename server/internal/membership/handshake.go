@@ -14,10 +14,10 @@ import (
 // docs/guides/upgrades.md.
 const (
 	// Protocol is the newest version of peer messages and log entries that this build supports.
-	Protocol = 4
+	Protocol = 5
 	// minProtocol is the oldest version that this build accepts from a peer. Nodes use every
 	// feature of Protocol unconditionally, so the two must be raised together.
-	minProtocol = 4
+	minProtocol = 5
 )
 
 // checkProtocol returns an error if either node is too old for the other.
@@ -44,7 +44,7 @@ func (m *Manager) IsMember(claimed *kvdv1.Identity, id uint64) bool {
 // addressed to this node's incarnation.
 func (m *Manager) CheckPeer(from *kvdv1.Identity, toIncarnation uint64) error {
 	self := m.Identity()
-	if self == nil || !self.Active {
+	if self == nil {
 		return rpcerr.ErrStarting
 	}
 	id := from.GetNodeId()
@@ -67,13 +67,10 @@ func (m *Manager) CheckPeer(from *kvdv1.Identity, toIncarnation uint64) error {
 
 // Hello implements kvdv1.PeerServer.
 func (m *Manager) Hello(_ context.Context, req *kvdv1.HelloRequest) (*kvdv1.HelloResponse, error) {
-	// Load the identity before calling Self. In the opposite order, a concurrent bootstrap could
-	// produce a response that has Active set but no cluster ID.
-	id, from := m.Identity(), req.GetFrom()
+	from := req.GetFrom()
 	resp := &kvdv1.HelloResponse{Self: m.Self(), Record: m.record()}
-	if id != nil {
+	if resp.GetSelf().GetClusterId() != "" {
 		m.noteAddress(from, req.GetRecord())
-		resp.Active = id.Active
 		resp.Nodes, resp.NodesIndex = m.Nodes()
 		resp.OtherBoots = m.inbound.otherBoots(from.GetNodeId(), from.GetBootId())
 	}
@@ -101,8 +98,7 @@ func (m *Manager) probe(ctx context.Context, addr string) (resp *kvdv1.HelloResp
 }
 
 // hello probes a peer and installs its copy of the registry. If a different node responds, hello
-// returns both the response and an error. The error is ErrRefused unless the responder is still
-// joining and could turn out to be p.
+// returns both the response and an error.
 func (m *Manager) hello(ctx context.Context, p Peer) (*kvdv1.HelloResponse, error) {
 	resp, err := m.probe(ctx, p.Address)
 	switch got := resp.GetSelf().GetNodeId(); {
@@ -111,7 +107,7 @@ func (m *Manager) hello(ctx context.Context, p Peer) (*kvdv1.HelloResponse, erro
 	case got == 0:
 		return resp, fmt.Errorf("expected node %d at %s, found a node that has no ID yet", p.NodeID, p.Address)
 	case got != p.NodeID:
-		return resp, refused("expected node %d at %s, found node %d; correct --peers", p.NodeID, p.Address, got)
+		return resp, fmt.Errorf("expected node %d at %s, found node %d", p.NodeID, p.Address, got)
 	}
 	if m.IsMember(resp.GetSelf(), p.NodeID) {
 		m.Update(resp.GetNodesIndex(), resp.GetNodes())

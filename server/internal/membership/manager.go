@@ -27,6 +27,10 @@ var ErrRefused = errors.New("cluster membership refused")
 const (
 	helloTimeout  = 2 * time.Second
 	retryInterval = 200 * time.Millisecond
+
+	// Startup retries quickly at first, because the nodes of a cluster often start together.
+	minBackoff = 10 * time.Millisecond
+	maxBackoff = time.Second
 )
 
 // Peer is a node and its address.
@@ -37,10 +41,8 @@ type Peer struct {
 
 // Config configures a Manager. Fields without a comment are described in server.Config.
 type Config struct {
-	NodeID              uint64
 	Version             string
-	Peers               []Peer
-	Bootstrap           bool
+	BootstrapExpect     int
 	Join                []string
 	Shards, Replication uint32
 	Zone, Rack, Host    string
@@ -74,7 +76,7 @@ type Manager struct {
 
 	identityMu sync.Mutex // serializes changes to identity and its file
 	identity   atomic.Pointer[datadir.Identity]
-	activated  chan struct{} // closed when a bootstrapping node becomes active
+	candidate  atomic.Pointer[kvdv1.Candidate] // nil unless the node may bootstrap a cluster
 
 	viewMu      sync.Mutex // serializes changes to view and its file, and guards subscribers
 	view        atomic.Pointer[view]
@@ -88,9 +90,7 @@ type Manager struct {
 
 // New returns a Manager without an identity.
 func New(cfg Config) *Manager {
-	m := &Manager{
-		cfg: cfg, log: cfg.Logger, activated: make(chan struct{}), inbound: newInboundStreams(cfg.Clock.Now),
-	}
+	m := &Manager{cfg: cfg, log: cfg.Logger, inbound: newInboundStreams(cfg.Clock.Now)}
 	t := cfg.Transport
 	t.Self, t.Record, t.Resolve, t.OnStreamEnd = m.Self, m.Node, m.resolve, m.streamEnded
 	m.transport = peer.New(t)
@@ -100,31 +100,26 @@ func New(cfg Config) *Manager {
 // Transport returns the connections to the other members. The caller of New must close it.
 func (m *Manager) Transport() *peer.Transport { return m.transport }
 
-// Load reads the identity and the cached registry from dir and checks them against the
-// configuration. It writes nothing.
+// Load reads the identity and the cached registry from dir. It writes nothing.
 func (m *Manager) Load(dir *datadir.Dir) error {
 	m.dir = dir
 	id, err := dir.LoadIdentity()
-	switch configured, joins := m.cfg.NodeID, len(m.cfg.Join) > 0; {
-	case err != nil:
+	if id == nil {
 		return err
-	case id != nil && configured != 0 && configured != id.NodeID:
-		return refused("%s belongs to node %d of cluster %s, not to node %d; correct --node-id or --data-dir",
-			dir.Path(), id.NodeID, id.Manifest.GetClusterId(), configured)
-	case id != nil:
-		m.identity.Store(id)
-		if err := m.loadView(); err != nil {
-			m.log.Warn("failed to load the member list; using the bootstrap and --join addresses", "err", err)
-		}
-	case m.cfg.Bootstrap:
-		m.cfg.NodeID = cmp.Or(configured, 1)
-	case joins && configured != 0:
-		return refused("%s is empty and the cluster assigns IDs to joining nodes; omit --node-id. "+
-			"If node %d lost its data, decommission it: reusing its ID could make it vote twice", dir.Path(), configured)
-	case !joins && len(m.cfg.Peers) <= 1:
-		return refused("%s is empty; use --bootstrap to create a cluster or --join to join one", dir.Path())
+	}
+	m.identity.Store(id)
+	if err := m.loadView(); err != nil {
+		m.log.Warn("failed to load the member list; using the bootstrap and --join addresses", "err", err)
 	}
 	return nil
+}
+
+// withStartupTimeout applies Config.BootstrapTimeout, if it is set.
+func (m *Manager) withStartupTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
+	if m.cfg.BootstrapTimeout == 0 {
+		return context.WithCancel(ctx)
+	}
+	return context.WithTimeout(ctx, m.cfg.BootstrapTimeout)
 }
 
 // Assume replaces Load in simulations. It sets the identity, and the Manager persists nothing.
@@ -144,7 +139,7 @@ func (m *Manager) NodeID() uint64 {
 	if id := m.Identity(); id != nil {
 		return id.NodeID
 	}
-	return m.cfg.NodeID
+	return 0
 }
 
 // Manifest returns the cluster's manifest, or nil if the node has no identity yet.
@@ -160,7 +155,7 @@ func (m *Manager) ClusterID() string { return m.Manifest().GetClusterId() }
 
 // Self returns the identity that the node presents in peer RPCs.
 func (m *Manager) Self() *kvdv1.Identity {
-	self := &kvdv1.Identity{NodeId: m.cfg.NodeID, BootId: m.cfg.BootID, Protocol: Protocol, MinProtocol: minProtocol}
+	self := &kvdv1.Identity{BootId: m.cfg.BootID, Protocol: Protocol, MinProtocol: minProtocol}
 	if id := m.Identity(); id != nil {
 		self.ClusterId, self.NodeId, self.Incarnation = id.Manifest.GetClusterId(), id.NodeID, id.Incarnation()
 	}
@@ -246,7 +241,8 @@ func sleep(ctx context.Context, d time.Duration) bool {
 func retry(ctx context.Context, log *slog.Logger, msg string, f func() error) error {
 	var last error
 	var logged string
-	var loggedAt time.Time
+	start := time.Now()
+	loggedAt := start
 	for {
 		err := f()
 		if err == nil || errors.Is(err, ErrRefused) {
@@ -260,6 +256,6 @@ func retry(ctx context.Context, log *slog.Logger, msg string, f func() error) er
 			log.Info(msg, "err", err)
 			logged, loggedAt = err.Error(), time.Now()
 		}
-		sleep(ctx, retryInterval)
+		sleep(ctx, min(minBackoff+time.Since(start)/10, maxBackoff))
 	}
 }

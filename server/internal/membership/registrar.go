@@ -41,16 +41,8 @@ func NewRegistrar(m *Manager, g *Gossip, client MetaClient) *Registrar {
 
 // Join implements kvdv1.PeerServer.
 func (r *Registrar) Join(ctx context.Context, req *kvdv1.JoinRequest) (resp *kvdv1.JoinResponse, err error) {
-	switch node := req.GetNode(); {
-	case !r.members.cfg.Life.Ready():
-		return nil, rpcerr.ErrStarting
-	case node.GetNodeId() != 0:
-		return nil, rpcerr.Invalid("a joining node cannot request ID %d; the cluster assigns IDs", node.GetNodeId())
-	case node.GetIncarnation() == 0:
-		return nil, rpcerr.Invalid("join request has no incarnation")
-	}
-	if err := cmp.Or(validateRecord(req.GetNode()), r.gossip.checkProof(req)); err != nil {
-		return nil, err
+	if resp, err := r.members.answerJoin(req); resp != nil || err != nil {
+		return resp, err
 	}
 	err = r.meta.AtLeader(ctx, func(ctx context.Context) error {
 		resp, err = r.admit(ctx, req)
@@ -59,7 +51,44 @@ func (r *Registrar) Join(ctx context.Context, req *kvdv1.JoinRequest) (resp *kvd
 		resp, err = kvdv1.NewPeerClient(conn).Join(ctx, req)
 		return err
 	})
+	if code := status.Code(err); code == codes.Unavailable && !meta.IsForwarded(ctx) {
+		return nil, retryJoin("%s; if most nodes have lost their data, see kvd recover", status.Convert(err).Message())
+	}
 	return resp, err
+}
+
+// answerJoin handles the requests that need no quorum. It returns nil, nil for the others.
+func (m *Manager) answerJoin(req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error) {
+	node, manifest, previous := req.GetNode(), m.Manifest(), req.GetPrevious().GetClusterId()
+	if err := validateRecord(node); err != nil {
+		return nil, err
+	}
+	switch founder := founderID(manifest, node.GetIncarnation()); {
+	case node.GetNodeId() != 0:
+		return nil, rpcerr.Invalid("a joining node cannot request ID %d; the cluster assigns IDs", node.GetNodeId())
+	case node.GetIncarnation() == 0:
+		return nil, rpcerr.Invalid("join request has no incarnation")
+	case manifest == nil && m.candidate.Load() != nil:
+		return &kvdv1.JoinResponse{Candidate: m.candidate.Load()}, nil
+	case manifest == nil:
+		return nil, retryJoin("that node is starting, is being repaired or has no --bootstrap-expect")
+	case founder != 0:
+		return m.joinResponse(founder), nil
+	case previous != "" && previous != manifest.GetClusterId() && previous != manifest.GetRecoveredFrom():
+		return nil, retryJoin("that node belongs to cluster %s, not %s", manifest.GetClusterId(), previous)
+	case len(m.cfg.Join) == 0 && len(m.Peers()) == 0:
+		// If this node later lost its disk, its command line would create a second cluster.
+		return nil, retryJoin("that node runs alone; restart it with the same --join as the other nodes")
+	case !m.cfg.Life.Ready():
+		return nil, rpcerr.ErrStarting
+	}
+	return nil, nil
+}
+
+func (m *Manager) joinResponse(id uint64) *kvdv1.JoinResponse {
+	resp := &kvdv1.JoinResponse{Manifest: m.Manifest(), NodeId: id}
+	resp.Nodes, resp.NodesIndex = m.Nodes()
+	return resp
 }
 
 // admit assigns a node ID. It runs on the meta group's leader.
@@ -85,12 +114,32 @@ func (r *Registrar) admit(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.J
 		return nil, wrongCluster("%s", retiredMessage(node))
 	}
 	if r.gossip.enabled() && !req.GetGossipEnabled() {
-		r.members.log.Warn("joining node has gossip disabled; set --gossip-listen and the cluster's gossip key on it",
+		r.members.log.Warn("joining node has gossip disabled; set --gossip-listen on it",
 			"peer", node.GetNodeId(), "address", node.GetAddress())
 	}
-	resp := &kvdv1.JoinResponse{Manifest: r.members.Manifest(), NodeId: node.GetNodeId()}
-	resp.Nodes, resp.NodesIndex = r.members.Nodes()
-	return resp, nil
+	for _, old := range nodes {
+		if err := r.replace(ctx, req, old, node.GetNodeId()); err != nil {
+			return nil, err
+		}
+	}
+	return r.members.joinResponse(node.GetNodeId()), nil
+}
+
+// replace decommissions old if the joining node is its successor. A mistake loses no data, because
+// a decommissioning node keeps its replicas and votes until they have moved.
+func (r *Registrar) replace(ctx context.Context, req *kvdv1.JoinRequest, old *kvdv1.NodeRecord, by uint64) error {
+	id := old.GetNodeId()
+	succeeds := old.GetAddress() == req.GetNode().GetAddress() || r.members.IsMember(req.GetPrevious(), id)
+	if !succeeds || id == by || removed(old) || old.GetReplacedBy() != 0 {
+		return nil
+	}
+	change := &kvdv1.NodeStateChange{
+		NodeId: id, To: meta.Decommissioning, ReplacedBy: by,
+		Damage: cmp.Or(shorten(req.GetDamage()), "its data directory was empty"),
+	}
+	r.members.log.Warn("replacing a node that lost its data", "member", id, "by", by, "reason", change.GetDamage())
+	_, err := r.meta.ProposeNode(ctx, &kvdv1.NodeOp{Change: &kvdv1.NodeOp_StateChange{StateChange: change}})
+	return err
 }
 
 // checkReachable verifies that the joining process responds at its advertised address. Otherwise it
@@ -110,15 +159,20 @@ func (r *Registrar) checkReachable(ctx context.Context, req *kvdv1.JoinRequest) 
 	return checkProtocol(r.members.Self(), found)
 }
 
-// checkConflict rejects a joining node that would take over an existing node's address or ID.
+// checkConflict rejects a joining node that would take over an existing node's ID, or the address
+// of a node that cannot be replaced.
 func (r *Registrar) checkConflict(ctx context.Context, req *kvdv1.JoinRequest, existing *kvdv1.NodeRecord) error {
 	id, addr := existing.GetNodeId(), existing.GetAddress()
 	sameAddress := addr == req.GetNode().GetAddress()
 	sameIncarnation := existing.GetIncarnation() == req.GetNode().GetIncarnation()
 	if sameAddress && !sameIncarnation && !removed(existing) {
-		return rpcerr.Invalid("%s is the address of node %d, which is %s; advertise another address. "+
-			"If that node lost its data, run kvctl decommission %[2]d and wait until it is removed",
-			addr, id, meta.StateName(existing.GetState()))
+		switch {
+		case !r.members.Redundant() && existing.GetState() != meta.Joining && existing.GetReplacedBy() == 0:
+			return rpcerr.Invalid("%s is the address of node %d, whose shards have no other replica; "+
+				"restore its data directory, or see kvd recover", addr, id)
+		case id == r.members.NodeID() || r.members.Connected(id):
+			return retryJoin("%s is the registered address of node %d, which is still connected", addr, id)
+		}
 	}
 	if sameAddress || !sameIncarnation {
 		return nil
@@ -225,6 +279,7 @@ func (r *Registrar) announceSelf(ctx context.Context) error {
 			return nil
 		}
 	}
+	_ = m.refreshFromSeeds(ctx) // the peers may have moved too
 	ctx, cancel := context.WithTimeout(ctx, helloTimeout)
 	defer cancel()
 	_, err := r.Announce(ctx, req)
@@ -236,7 +291,7 @@ func (r *Registrar) announceSelf(ctx context.Context) error {
 // since it was assigned its ID.
 func (r *Registrar) AwaitRegistered(ctx context.Context, local *meta.Registry) error {
 	m := r.members
-	ctx, cancel := context.WithTimeout(ctx, m.cfg.BootstrapTimeout)
+	ctx, cancel := m.withStartupTimeout(ctx)
 	defer cancel()
 	for local.Find(m.NodeID()) == nil {
 		select {
@@ -244,9 +299,9 @@ func (r *Registrar) AwaitRegistered(ctx context.Context, local *meta.Registry) e
 		case err := <-m.cfg.Life.Fatal():
 			return err
 		case <-ctx.Done():
-			return fmt.Errorf("node %d joined cluster %s but received no cluster metadata within %v; "+
+			return fmt.Errorf("node %d joined cluster %s but received no cluster metadata; "+
 				"check that the other nodes can reach %s, then restart it",
-				m.NodeID(), m.ClusterID(), m.cfg.BootstrapTimeout, m.address)
+				m.NodeID(), m.ClusterID(), m.address)
 		}
 	}
 	return nil

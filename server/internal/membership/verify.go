@@ -1,11 +1,9 @@
 package membership
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -18,10 +16,12 @@ import (
 // duplicatePollInterval is short because the streams of a killed process end within milliseconds.
 const duplicatePollInterval = 25 * time.Millisecond
 
-// verifyIdentity checks a restarting node's identity with the peers that respond. It blocks only
+// Verify checks a starting node's identity with the peers that respond. It blocks only
 // while another process with the same identity is visible, which may be a predecessor that just
 // died.
-func (m *Manager) verifyIdentity(ctx context.Context) error {
+func (m *Manager) Verify(ctx context.Context) error {
+	ctx, cancel := m.withStartupTimeout(ctx)
+	defer cancel()
 	m.logConfigChanges()
 	if err := m.refreshFromSeeds(ctx); err != nil {
 		return err
@@ -55,11 +55,8 @@ func (m *Manager) verifyIdentity(ctx context.Context) error {
 
 // logConfigChanges logs where the configuration differs from the registry.
 func (m *Manager) logConfigChanges() {
-	for _, p := range m.cfg.Peers {
-		if r := m.Node(p.NodeID); r != nil && r.GetAddress() != p.Address {
-			m.log.Warn("configured peer address differs from the registered one",
-				"peer", p.NodeID, "configured", p.Address, "registered", r.GetAddress())
-		}
+	if len(m.cfg.Join) == 0 && len(m.Peers()) > 0 {
+		m.log.Warn("--join is not set; if this node loses its data directory, it will create a second cluster")
 	}
 	old, r := m.Node(m.NodeID()), m.record()
 	if r.GetZone() != m.cfg.Zone || r.GetRack() != m.cfg.Rack {
@@ -76,13 +73,8 @@ func (m *Manager) logConfigChanges() {
 // checkWithPeers queries every peer once and returns an error if one disputes this node's identity.
 // If another process has the same identity, evidence says where it was seen. The absence of
 // evidence is conclusive only if no request timed out.
-//
-// The address of a stopped node may have been reused, so a node of another cluster is an error only
-// if its address is configured and no peer recognizes this node.
 func (m *Manager) checkWithPeers(ctx context.Context) (evidence string, conclusive bool, err error) {
 	evidence, conclusive = m.probeOwnAddress(ctx)
-	var foreign error
-	recognized := false
 	for _, p := range m.Peers() {
 		if p.Address == m.address {
 			continue // this node has taken over the address
@@ -91,62 +83,47 @@ func (m *Manager) checkWithPeers(ctx context.Context) (evidence string, conclusi
 		conclusive = conclusive && !timedOut(err)
 		cluster := resp.GetSelf().GetClusterId()
 		switch {
-		case cluster == "" && !errors.Is(err, ErrRefused):
+		case cluster == "":
 			continue // unreachable or still starting
 		case cluster != m.ClusterID():
-			err = cmp.Or(err, m.foreignClusterError(p.Address, cluster, "--peers"))
-			m.log.Warn("a node outside this cluster is using a peer's address", "peer", p.NodeID, "err", err)
-			if m.isConfigured(p.Address) {
-				foreign = errors.Join(foreign, err)
-			}
+			m.log.Warn("a node of another cluster is using a peer's address",
+				"peer", p.NodeID, "address", p.Address, "cluster", cluster)
 			continue
-		case err != nil && m.isConfigured(p.Address) && m.hasInitialMembers(resp.GetNodes()):
-			return "", false, err // no node was replaced, so the configuration is wrong
 		case err != nil:
 			m.log.Info("another member is using a peer's address",
 				"peer", p.NodeID, "address", p.Address, "found", resp.GetSelf().GetNodeId())
 			p.NodeID = resp.GetSelf().GetNodeId()
 		}
-		known, err := m.checkRegistration(p, resp)
-		if err != nil {
+		if err := m.checkRegistration(p, resp); err != nil {
 			return "", false, err
 		}
-		recognized = recognized || known
 		if len(resp.GetOtherBoots()) > 0 {
 			evidence = reportedBy(p)
 		}
 	}
-	if !recognized && foreign != nil {
-		return "", false, foreign
-	}
 	return evidence, conclusive, nil
 }
 
-// hasInitialMembers reports whether no node has joined or left since bootstrap.
-func (m *Manager) hasInitialMembers(nodes []*kvdv1.NodeRecord) bool {
-	return len(nodes) == len(m.Manifest().GetNodes()) && !slices.ContainsFunc(nodes, removed)
-}
-
-// checkRegistration checks this node against a member's copy of the registry. It returns false and
-// no error if the copy predates this node.
-func (m *Manager) checkRegistration(p Peer, resp *kvdv1.HelloResponse) (known bool, err error) {
+// checkRegistration checks this node against a member's copy of the registry. A copy that predates
+// this node is not an error.
+func (m *Manager) checkRegistration(p Peer, resp *kvdv1.HelloResponse) error {
 	self := m.Self()
 	if err := checkProtocol(self, resp.GetSelf()); err != nil {
-		return false, refused("%s", status.Convert(err).Message())
+		return refused("%s", status.Convert(err).Message())
 	}
 	m.Update(resp.GetNodesIndex(), resp.GetNodes())
 	_, index := m.Nodes()
 	switch r := meta.FindNode(resp.GetNodes(), self.GetNodeId()); {
 	case removed(r):
-		return false, refused("%s", retiredMessage(r))
+		return m.CheckNotRemoved()
 	case r == nil && resp.GetNodesIndex() < index:
-		return false, nil
+		return nil
 	case r.GetIncarnation() != self.GetIncarnation():
-		return false, refused("node %d at %s expects incarnation %016x for node %d, but %s has %016x; "+
+		return refused("node %d at %s expects incarnation %016x for node %d, but %s has %016x; "+
 			"use the node's original data directory",
 			p.NodeID, p.Address, r.GetIncarnation(), self.GetNodeId(), m.dir.Path(), self.GetIncarnation())
 	}
-	return true, nil
+	return nil
 }
 
 // probeOwnAddress checks whether another process with this node's identity listens at the node's
@@ -154,8 +131,8 @@ func (m *Manager) checkRegistration(p Peer, resp *kvdv1.HelloResponse) (known bo
 // even if no peer is reachable.
 func (m *Manager) probeOwnAddress(ctx context.Context) (evidence string, conclusive bool) {
 	addr := m.Node(m.NodeID()).GetAddress()
-	if addr == "" || m.isConfigured(addr) || len(m.cfg.Peers) == 0 && addr == m.address {
-		return "", true // the address belongs to this process or to a peer
+	if addr == "" || addr == m.address {
+		return "", true // the address belongs to this process
 	}
 	defer m.transport.Forget(addr)
 	resp, err := m.hello(ctx, Peer{m.NodeID(), addr})
@@ -176,9 +153,4 @@ func reportedBy(p Peer) string { return fmt.Sprintf("reported by node %d at %s",
 func (m *Manager) duplicateError(evidence string) error {
 	return refused("node %d is already running (%s): %s is a copy, or the other process must be stopped first",
 		m.NodeID(), evidence, m.dir.Path())
-}
-
-func (m *Manager) foreignClusterError(addr, cluster, flag string) error {
-	return refused("%s belongs to cluster %s, but the node at %s belongs to cluster %s; correct %s or --data-dir",
-		m.dir.Path(), m.ClusterID(), addr, cluster, flag)
 }

@@ -23,35 +23,24 @@ func TestRestart(t *testing.T) {
 			require.Empty(t, n.cfg.Life.Fatal())
 		}
 	})
-	run(t, "wrong node ID", func(_ *testing.T, e *env) {
-		n := e.startCluster(1)[0]
-		n.config.NodeID = 2
-		n.requireRefused("node 1", "--node-id")
-	})
 	run(t, "wrong incarnation or cluster", func(_ *testing.T, e *env) {
 		n := e.startCluster(3)[1]
-		id := &datadir.Identity{Manifest: proto.CloneOf(n.Manifest()), NodeID: 2, Active: true}
+		id := &datadir.Identity{Manifest: proto.CloneOf(n.Manifest()), NodeID: 2}
 		id.Manifest.Nodes[1].Incarnation = 0xabc
 		n.writeIdentity(id)
 		n.requireRefused("0000000000000abc")
 		id.Manifest.ClusterId = strings.Repeat("ab", 16)
 		n.writeIdentity(id)
-		n.requireRefused(id.Manifest.GetClusterId(), "--peers")
-	})
-	run(t, "swapped peers", func(_ *testing.T, e *env) {
-		n := e.startCluster(3)[0]
-		n.stop()
-		n.config.Peers[1].NodeID, n.config.Peers[2].NodeID = 3, 2
-		n.requireRefused("--peers")
+		n.requireRefused(id.Manifest.GetClusterId(), "--join")
 	})
 	run(t, "other cluster at a peer's address", func(_ *testing.T, e *env) {
 		nodes, foreign := e.startCluster(3), e.newNode()
 		nodes[2].stop()
-		foreign.addr, foreign.config.Bootstrap = nodes[2].addr, true
+		foreign.addr = nodes[2].addr
 		e.start(foreign)
 		e.start(nodes[1]) // node 1 recognizes it
 		nodes[0].stop()
-		nodes[1].requireRefused(foreign.addr)
+		e.start(nodes[1]) // node 1 may return
 	})
 	run(t, "other node at a peer's address", func(t *testing.T, e *env) {
 		first := e.startCluster(1)[0]
@@ -73,7 +62,7 @@ func TestRestart(t *testing.T) {
 		e.start(member)
 		e.start(first)
 		_, err = first.hello(t.Context(), Peer{2, lost.addr})
-		require.ErrorIs(t, err, ErrRefused)
+		require.Error(t, err)
 	})
 	run(t, "unresponsive peer", func(t *testing.T, e *env) {
 		nodes := e.startCluster(2)
@@ -83,7 +72,7 @@ func TestRestart(t *testing.T) {
 		defer func() { require.NoError(t, l.Close()) }()
 		start := time.Now()
 		require.NoError(t, nodes[0].start())
-		require.Equal(t, helloTimeout, time.Since(start))
+		require.Equal(t, 2*helloTimeout, time.Since(start))
 	})
 	run(t, "removed node", func(t *testing.T, e *env) {
 		nodes := e.startCluster(2)
@@ -99,8 +88,6 @@ func TestRestart(t *testing.T) {
 // clone does not know the original's address.
 func (n *node) clone(isolated bool) *node {
 	c, id := n.env.newNode(), *n.Identity()
-	c.config.Peers = slices.Clone(n.config.Peers)
-	c.config.Peers[id.NodeID-1].Address = c.addr
 	if isolated {
 		id.Manifest = proto.CloneOf(id.Manifest)
 		id.Manifest.Nodes[id.NodeID-1].Address = c.addr

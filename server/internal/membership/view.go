@@ -10,6 +10,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/meta"
 )
 
@@ -79,9 +80,14 @@ func (m *Manager) Update(index uint64, nodes []*kvdv1.NodeRecord) {
 	}
 }
 
-// CheckNotRemoved returns ErrRefused if this node is known to have been removed from the cluster.
+// CheckNotRemoved returns ErrRefused if an operator is known to have removed this node from the
+// cluster, and datadir.ErrDamaged if the directory belongs to a node that has since been replaced.
 func (m *Manager) CheckNotRemoved() error {
-	if r := m.Node(m.NodeID()); removed(r) {
+	switch r := m.Node(m.NodeID()); {
+	case removed(r) && r.GetReplacedBy() != 0, m.succeededAt(r, m.address):
+		return fmt.Errorf("%w: it belongs to node %d, which node %d has replaced",
+			datadir.ErrDamaged, r.GetNodeId(), r.GetReplacedBy())
+	case removed(r):
 		return refused("%s", retiredMessage(r))
 	}
 	return nil
@@ -94,30 +100,42 @@ func retiredMessage(r *kvdv1.NodeRecord) string {
 		r.GetNodeId(), meta.StateName(r.GetState()))
 }
 
-// Peers returns all other nodes that are configured, or registered and not removed.
-func (m *Manager) Peers() []Peer {
-	peers := slices.Clone(m.cfg.Peers)
+// Peers returns all other nodes that have an address and are not removed.
+func (m *Manager) Peers() (peers []Peer) {
 	nodes, _ := m.Nodes()
 	for _, r := range nodes {
-		if id := r.GetNodeId(); !removed(r) && m.configuredAddress(id) == "" {
+		if id := r.GetNodeId(); !removed(r) && id != m.NodeID() {
 			if addr, ok := m.AddressOf(id); ok {
 				peers = append(peers, Peer{id, addr})
 			}
 		}
 	}
-	return slices.DeleteFunc(peers, func(p Peer) bool { return p.NodeID == m.NodeID() })
+	return peers
 }
 
-// Hosts returns the hosts of this node, all members, the configured peers and the join addresses. A
-// peer's certificate must be valid for one of them.
+// Redundant reports whether the cluster keeps enough replicas to rebuild a node. Without an
+// identity, it judges by the configuration.
+func (m *Manager) Redundant() bool {
+	const minReplicas = 3
+	manifest := m.Manifest()
+	if manifest == nil {
+		return len(m.cfg.Join) > 0 && m.cfg.Replication >= minReplicas &&
+			(m.cfg.BootstrapExpect == 0 || m.cfg.BootstrapExpect >= minReplicas)
+	}
+	nodes, _ := m.Nodes()
+	members := len(slices.DeleteFunc(slices.Clone(nodes), removed))
+	return members >= minReplicas && max(manifest.GetReplication(), manifest.GetTargetReplication()) >= minReplicas
+}
+
+// succeededAt reports whether the node that replaced r has the given address.
+func (m *Manager) succeededAt(r *kvdv1.NodeRecord, addr string) bool {
+	return r.GetReplacedBy() != 0 && m.Node(r.GetReplacedBy()).GetAddress() == addr
+}
+
+// Hosts returns the hosts of this node, all members and the join addresses. A peer's certificate
+// must be valid for one of them.
 func (m *Manager) Hosts() (hosts []string) {
-	addrs := slices.Clone(m.cfg.Join)
-	for _, p := range m.cfg.Peers {
-		addrs = append(addrs, p.Address)
-	}
-	if len(m.cfg.Peers) == 0 {
-		addrs = append(addrs, m.address)
-	}
+	addrs := append(slices.Clone(m.cfg.Join), m.address)
 	nodes, _ := m.Nodes()
 	for _, r := range nodes {
 		if !removed(r) {
@@ -132,20 +150,18 @@ func (m *Manager) Hosts() (hosts []string) {
 	return hosts
 }
 
-// AddressOf returns a node's address. In order of preference, that is its configured address, the
-// address it reported directly unless that is unreachable, or its registered address.
+// AddressOf returns the address that a node reported directly unless that is unreachable, or else
+// its registered address. A node whose successor has taken over its address has none.
 func (m *Manager) AddressOf(id uint64) (string, bool) {
-	if addr := m.configuredAddress(id); addr != "" {
-		return addr, true
-	}
 	if id == m.NodeID() {
 		return m.address, true
 	}
-	if addr, ok := m.reported.Load(id); ok && !m.transport.Failing(addr.(string)) {
-		return addr.(string), true
+	r := m.Node(id)
+	addr := r.GetAddress()
+	if reported, ok := m.reported.Load(id); ok && reported != addr && !m.transport.Failing(reported.(string)) {
+		addr = reported.(string)
 	}
-	addr := m.Node(id).GetAddress()
-	return addr, addr != ""
+	return addr, addr != "" && !m.succeededAt(r, addr)
 }
 
 // resolve returns the address to dial for a node. It is like AddressOf, but falls back to the
@@ -157,19 +173,6 @@ func (m *Manager) resolve(to raft.NodeID) (string, bool) {
 		return cmp.Or(hint.(string), addr), true
 	}
 	return addr, ok
-}
-
-func (m *Manager) configuredAddress(id uint64) string {
-	for _, p := range m.cfg.Peers {
-		if p.NodeID == id {
-			return p.Address
-		}
-	}
-	return ""
-}
-
-func (m *Manager) isConfigured(address string) bool {
-	return slices.ContainsFunc(m.cfg.Peers, func(p Peer) bool { return p.Address == address })
 }
 
 // noteAddress remembers the address that a member reports for itself. This reconnects a cluster in

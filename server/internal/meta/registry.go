@@ -141,6 +141,9 @@ func (r *Registry) apply(b *engine.Batch, index uint64, now int64, op *kvdv1.Nod
 		changed = proto.Clone(have).(*kvdv1.NodeRecord)
 		changed.State, changed.SinceUnixMs = c.StateChange.GetTo(), now
 		changed.LeadersOnly = c.StateChange.GetLeadersOnly() && changed.State == Draining
+		if by := c.StateChange.GetReplacedBy(); by != 0 {
+			changed.ReplacedBy, changed.Damage = by, c.StateChange.GetDamage()
+		}
 	default:
 		return NodeResult{}, errUnsupported(op)
 	}

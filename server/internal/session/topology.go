@@ -238,11 +238,9 @@ func (t *Topology) Members() (ms []*kvdv1.Member, version uint64) {
 		if m.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
 			continue
 		}
-		addr := m.GetAddress()
-		if a, ok := t.members.AddressOf(m.GetNodeId()); ok {
-			addr = a
+		if addr, ok := t.members.AddressOf(m.GetNodeId()); ok {
+			ms = append(ms, &kvdv1.Member{NodeId: m.GetNodeId(), Address: addr})
 		}
-		ms = append(ms, &kvdv1.Member{NodeId: m.GetNodeId(), Address: addr})
 	}
 	return ms, index
 }

@@ -1,0 +1,46 @@
+package main
+
+import (
+	"cmp"
+	"fmt"
+	"math"
+	"net"
+	"strconv"
+	"strings"
+)
+
+// deriveAddresses gives each listener that has no address one of the ports after --listen, and
+// clears the addresses of the optional listeners that are turned off.
+func (s *startSettings) deriveAddresses() error {
+	host, portText, splitErr := net.SplitHostPort(s.ListenAddr)
+	port, err := strconv.ParseUint(portText, 10, 16)
+	if splitErr != nil || err != nil {
+		return usageError{fmt.Errorf("--listen address %q must be HOST:PORT, such as 10.0.0.1:7400", s.ListenAddr)}
+	}
+	if s.tcpListen == "" {
+		s.tcpAdvertise = cmp.Or(s.tcpAdvertise, hostOf(s.AdvertiseAddr))
+	}
+	for _, addr := range []*string{&s.tcpListen, &s.Gossip.Listen, &s.httpListen} {
+		if port != 0 { // otherwise the kernel chooses all ports
+			port++
+		}
+		switch {
+		case *addr == "off" && addr != &s.tcpListen:
+			*addr = ""
+		case *addr != "":
+		case port > math.MaxUint16:
+			return usageError{fmt.Errorf("--listen %s: the node also uses the next three ports; choose a lower port", s.ListenAddr)}
+		default:
+			*addr = net.JoinHostPort(host, strconv.FormatUint(port, 10))
+		}
+	}
+	return nil
+}
+
+// hostOf returns the host of HOST or HOST:PORT.
+func hostOf(address string) string {
+	if host, _, err := net.SplitHostPort(address); err == nil {
+		return host
+	}
+	return strings.Trim(address, "[]")
+}

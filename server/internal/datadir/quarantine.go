@@ -1,0 +1,122 @@
+package datadir
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strconv"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/kvd-io/kvd/internal/fsutil"
+)
+
+const (
+	// quarantineDir has one subdirectory for each time that the node set its data aside.
+	quarantineDir = "damaged"
+	// pendingDir exists from the detection of damage until all files have been moved into it.
+	pendingDir     = quarantineDir + "/pending"
+	quarantineFile = "damage.json"
+)
+
+// nodeFiles lists everything that belongs to one identity. Other files are never moved or deleted,
+// because operators keep certificates and mount points in the data directory.
+var nodeFiles = []string{
+	IdentityFile, "joining", "nodes.json", "replicas.json", "boots.json", "diverged.json",
+	"FORMAT", "SYNCED", "log", "state", "values", "staging",
+}
+
+// Quarantine describes data that a node has set aside. The identity fields are zero if the
+// identity itself was lost.
+type Quarantine struct {
+	Path        string   `json:"-"` // has the layout of a data directory
+	Reason      string   `json:"reason"`
+	ClusterID   string   `json:"cluster_id"`
+	NodeID      uint64   `json:"node_id"`
+	Incarnation uint64   `json:"incarnation,string"`
+	Peers       []string `json:"peers"` // last known addresses of the other nodes
+}
+
+// MarkDamaged durably records that the data must not be used again. The stores may still be open;
+// the next SetAside moves them.
+func (d *Dir) MarkDamaged(q Quarantine) error {
+	if err := os.MkdirAll(filepath.Join(d.path, pendingDir), 0o700); err != nil {
+		return invalid(err)
+	}
+	if err := d.sync(".", quarantineDir); err != nil {
+		return err
+	}
+	return d.WriteJSON(filepath.Join(pendingDir, quarantineFile), q)
+}
+
+// SetAside moves data that was marked as damaged into a subdirectory, leaving the directory empty.
+// It resumes after a crash and does nothing if the data is not marked.
+func (d *Dir) SetAside() error {
+	pending := filepath.Join(d.path, pendingDir)
+	if _, err := os.Stat(pending); errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	for _, name := range nodeFiles {
+		err := os.Rename(filepath.Join(d.path, name), filepath.Join(pending, name))
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return invalid(err)
+		}
+	}
+	if err := d.sync(pendingDir, "."); err != nil {
+		return err
+	}
+	last := 0
+	for _, q := range d.Quarantined() {
+		last, _ = strconv.Atoi(filepath.Base(q.Path))
+	}
+	if err := os.Rename(pending, filepath.Join(d.path, quarantineDir, fmt.Sprintf("%06d", last+1))); err != nil {
+		return invalid(err)
+	}
+	return d.sync(quarantineDir)
+}
+
+// Quarantined returns the data that has been set aside, oldest first.
+func (d *Dir) Quarantined() (all []Quarantine) {
+	names, _ := fs.Glob(os.DirFS(d.path), quarantineDir+"/[0-9]*") // the pattern is valid
+	for _, name := range names {
+		var q Quarantine
+		if _, err := d.ReadJSON(filepath.Join(name, quarantineFile), &q); err != nil {
+			q = Quarantine{Reason: err.Error()}
+		}
+		q.Path = filepath.Join(d.path, name)
+		all = append(all, q)
+	}
+	return all
+}
+
+// Size returns the total size of the files in bytes, ignoring those that cannot be inspected.
+func (q Quarantine) Size() (total uint64) {
+	_ = filepath.Walk(q.Path, func(_ string, info fs.FileInfo, err error) error {
+		if err == nil {
+			total += uint64(info.Size())
+		}
+		return nil
+	})
+	return total
+}
+
+// Delete removes the data. The description goes last, so that an interrupted call can be repeated.
+func (q Quarantine) Delete() error {
+	for _, name := range nodeFiles {
+		if err := os.RemoveAll(filepath.Join(q.Path, name)); err != nil {
+			return err
+		}
+	}
+	return os.RemoveAll(q.Path)
+}
+
+func (d *Dir) sync(dirs ...string) error {
+	for _, dir := range dirs {
+		if err := fsutil.SyncDir(vfs.Default, filepath.Join(d.path, dir)); err != nil {
+			return invalid(err)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,151 @@
+package membership
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+
+	"google.golang.org/grpc"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
+
+const defaultPort = "7400"
+
+// SplitJoinAddress parses HOST[:PORT]. The port defaults to 7400.
+func SplitJoinAddress(s string) (host, port string, err error) {
+	valid := true
+	if host, port, err = net.SplitHostPort(s); err != nil {
+		host, port = strings.TrimSuffix(strings.TrimPrefix(s, "["), "]"), defaultPort
+		valid = !strings.Contains(host, ":") || net.ParseIP(host) != nil
+	}
+	if n, err := strconv.ParseUint(port, 10, 16); !valid || host == "" || err != nil || n == 0 {
+		return "", "", fmt.Errorf("--join address %q must be HOST or HOST:PORT, such as kvd-0.kvd:7400", s)
+	}
+	return host, port, nil
+}
+
+// seed is a resolved entry of Config.Join.
+type seed struct {
+	address   string
+	authority string // the configured name, which the node's certificate must match
+}
+
+// resolveSeeds resolves HOST[:PORT] names. It may return both seeds and an error for the other names.
+func (m *Manager) resolveSeeds(ctx context.Context, names []string) (seeds []seed, errs error) {
+	for _, name := range names {
+		host, port, err := SplitJoinAddress(name)
+		if err != nil {
+			return nil, err
+		}
+		ips, err := m.lookup(ctx, host)
+		errs = appendError(errs, err)
+		for _, ip := range ips {
+			if s := (seed{net.JoinHostPort(ip, port), net.JoinHostPort(host, port)}); !slices.Contains(seeds, s) {
+				seeds = append(seeds, s)
+			}
+		}
+	}
+	return seeds, errs
+}
+
+// lookup returns at least one IP address for host, or an error.
+func (m *Manager) lookup(ctx context.Context, host string) ([]string, error) {
+	if _, err := netip.ParseAddr(host); err == nil {
+		return []string{host}, nil
+	}
+	ips, err := m.cfg.Lookup(ctx, host)
+	if err != nil || len(ips) == 0 {
+		return nil, fmt.Errorf("cannot resolve %s: %w", host, cmp.Or(err, errors.New("no addresses found")))
+	}
+	return ips, nil
+}
+
+// callSeed runs f over a temporary connection to s.
+func (m *Manager) callSeed(s seed, f func(kvdv1.PeerClient) error) error {
+	conn, err := m.transport.NewConn(s.address, grpc.WithAuthority(s.authority))
+	if err != nil {
+		return err
+	}
+	defer func() { _ = conn.Close() }()
+	return f(kvdv1.NewPeerClient(conn))
+}
+
+// group identifies the seeds that share a name and an IP version.
+type group struct {
+	name string
+	ipv6 bool
+}
+
+func (s seed) group() group { return group{s.authority, strings.HasPrefix(s.address, "[")} }
+
+// unreached returns the errors of the seeds that may hide another node. errs[i] belongs to
+// seeds[i]. A name may resolve to both IP versions although its nodes listen on only one, so it is
+// enough if all addresses of one version responded.
+func unreached(seeds []seed, errs []error) (err error) {
+	failures := map[group]error{}
+	for i, s := range seeds {
+		failures[s.group()] = cmp.Or(failures[s.group()], errs[i])
+	}
+	for i, s := range seeds {
+		if failure, exists := failures[group{s.authority, !s.group().ipv6}]; !exists || failure != nil {
+			err = appendError(err, errs[i])
+		}
+	}
+	return err
+}
+
+// appendError is like errors.Join, but keeps the message on one line.
+func appendError(errs, err error) error {
+	if errs == nil || err == nil {
+		return cmp.Or(errs, err)
+	}
+	return fmt.Errorf("%w; %w", errs, err)
+}
+
+// refreshFromSeeds exchanges addresses with the seeds, in case every known member has moved or
+// left. It fails only if all seeds other than this node belong to other clusters.
+func (m *Manager) refreshFromSeeds(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, helloTimeout)
+	defer cancel()
+	seeds, resolveErr := m.resolveSeeds(ctx, m.cfg.Join)
+	seeds = slices.DeleteFunc(seeds, func(s seed) bool { return s.address == m.address })
+	responses := make([]*kvdv1.HelloResponse, len(seeds))
+	var wg sync.WaitGroup
+	for i, s := range seeds {
+		wg.Go(func() {
+			_ = m.callSeed(s, func(c kvdv1.PeerClient) (err error) {
+				responses[i], err = c.Hello(ctx, &kvdv1.HelloRequest{From: m.Self(), Record: m.record()})
+				return err
+			})
+		})
+	}
+	wg.Wait()
+	var foreign error
+	allForeign := resolveErr == nil
+	for i, resp := range responses {
+		switch cluster := resp.GetSelf().GetClusterId(); {
+		case resp.GetSelf().GetBootId() == m.cfg.BootID:
+		case cluster == "":
+			allForeign = false
+		case cluster != m.ClusterID():
+			foreign = refused("%s belongs to cluster %s, but the node at %s belongs to cluster %s; "+
+				"correct --join or --data-dir", m.dir.Path(), m.ClusterID(), seeds[i].address, cluster)
+		default:
+			allForeign = false
+			m.Update(resp.GetNodesIndex(), resp.GetNodes())
+			m.noteAddress(resp.GetSelf(), resp.GetRecord())
+		}
+	}
+	if !allForeign {
+		return nil
+	}
+	return foreign
+}
