@@ -17,10 +17,14 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
+// maxScrapes limits concurrent requests for metrics, which need no authentication.
+const maxScrapes = 4
+
 // metrics holds a node's registry and the metrics that engine and Raft callbacks update. Each node
 // has its own registry so that several can run in one process.
 type metrics struct {
 	registry  *prometheus.Registry
+	handler   http.Handler
 	logSync   prometheus.Histogram
 	elections prometheus.Counter
 }
@@ -39,15 +43,14 @@ func newMetrics() *metrics {
 	}
 	m.registry.MustRegister(m.logSync, m.elections,
 		collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	m.handler = promhttp.HandlerFor(m.registry, promhttp.HandlerOpts{MaxRequestsInFlight: maxScrapes})
 	return m
 }
 
 func (m *metrics) onSync(took time.Duration) { m.logSync.Observe(took.Seconds()) }
 
 // MetricsHandler serves the node's metrics in the Prometheus text format.
-func (n *Node) MetricsHandler() http.Handler {
-	return promhttp.HandlerFor(n.metrics.registry, promhttp.HandlerOpts{})
-}
+func (n *Node) MetricsHandler() http.Handler { return n.metrics.handler }
 
 var (
 	shardTermDesc     = statsDesc("kvd_shard_term", "Raft term of the local replica.", "shard")
@@ -122,9 +125,11 @@ func (c *statsCollector) Describe(ch chan<- *prometheus.Desc) {
 
 // Collect implements prometheus.Collector. It reports nothing once the node has stopped.
 func (c *statsCollector) Collect(ch chan<- prometheus.Metric) {
-	if !c.life.Ready() {
+	// Shutdown waits for requests in flight before it closes storage.
+	if !c.life.Ready() || !c.life.Requests.Enter() {
 		return
 	}
+	defer c.life.Requests.Leave()
 	gauge := func(d *prometheus.Desc, v float64, labels ...string) {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, v, labels...)
 	}

@@ -44,6 +44,7 @@ type startSettings struct {
 	sizes        memory.Settings
 	snapshotRate uint64
 	httpListen   string
+	pprof        bool
 	transports   []string
 	shmDir       string
 	shmUIDs      []string
@@ -149,7 +150,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 	})
 	cliflags.Group(fs, "Logging and metrics", func() {
 		fs.StringVar(&s.httpListen, "http-listen", "",
-			`HTTP address for metrics and the status page, or "off" (default: --listen, port + 3)`)
+			`HTTP address for the status page, metrics and probes, or "off" (default: --listen, port + 3)`)
+		fs.BoolVar(&s.pprof, "pprof", false, "serve /debug/pprof on --http-listen to operators")
 		fs.StringVar(&s.logLevel, "log-level", "info", "log level: debug, info, warn or error")
 		fs.StringVar(&s.logFormat, "log-format", "text", "log format: text or json")
 	})
@@ -219,11 +221,13 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	log.Info("memory budget", "total", humanize.IBytes(budget.Total), "arena", humanize.IBytes(budget.Arena),
 		"engine", humanize.IBytes(budget.Engine), "heap", humanize.IBytes(heapLimit))
 	// Listen first, so that a bad address fails before the node joins the cluster.
-	metrics, err := listenMetrics(s.httpListen, log)
+	httpServer, err := s.serveHTTP(cfg)
 	if err != nil {
 		return err
 	}
-	defer metrics.close()
+	if httpServer != nil {
+		defer func() { _ = httpServer.Close() }()
+	}
 	node, err := server.Start(ctx, cfg)
 	if ctx.Err() == nil && slices.Contains(s.transports, "verbs") {
 		// Inspect devices only after Start, which locks the data directory before opening any.
@@ -237,13 +241,15 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	case err != nil:
 		return err
 	}
-	metrics.setNode(node)
+	if httpServer != nil {
+		httpServer.SetNode(node)
+	}
 	memory.WatchHeap(ctx, heapLimit, node.ShedLoad)
-	return s.serve(ctx, node, metrics, log)
+	return s.serve(ctx, node, log)
 }
 
 // serve waits until ctx is done or the node fails, then shuts the node down.
-func (s *startSettings) serve(ctx context.Context, node *server.Node, metrics *metricsServer, log *slog.Logger) (err error) {
+func (s *startSettings) serve(ctx context.Context, node *server.Node, log *slog.Logger) (err error) {
 	select {
 	case err = <-node.Fatal():
 	case <-ctx.Done():
@@ -251,7 +257,7 @@ func (s *startSettings) serve(ctx context.Context, node *server.Node, metrics *m
 	}
 	stop, cancel := context.WithTimeout(context.Background(), s.stopTimeout)
 	defer cancel()
-	stopErr := errors.Join(metrics.stop(stop), node.Stop(stop))
+	stopErr := node.Stop(stop)
 	switch {
 	case err == nil:
 		err = stopErr

@@ -68,6 +68,7 @@ var allowed = map[string][]string{
 	"internal/memory":     nil,
 	"internal/placement":  nil,
 	"internal/ports":      nil,
+	"internal/web":        {"api/...", "client/...", "internal/health"},
 	"internal/tools":      nil,
 	"internal/test":       {"..."},
 

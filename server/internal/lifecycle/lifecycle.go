@@ -4,6 +4,7 @@ package lifecycle
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"sync"
 	"sync/atomic"
@@ -44,6 +45,7 @@ type State struct {
 	mu         sync.Mutex // orders changes to phase and conflicted with their health updates
 	phase      atomic.Int32
 	conflicted atomic.Bool
+	draining   atomic.Bool
 
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -88,9 +90,22 @@ func (s *State) SetConflicted(conflicted bool) (changed bool) {
 // Conflicted reports whether another process is using this node's identity.
 func (s *State) Conflicted() bool { return s.conflicted.Load() }
 
+// CheckHealth returns nil if the node is healthy, and otherwise the reason.
+func (s *State) CheckHealth() error {
+	switch {
+	case s.draining.Load():
+		return errors.New("the node is shutting down")
+	case Phase(s.phase.Load()) != Serving:
+		return errors.New("the node is starting")
+	case s.Conflicted():
+		return errors.New("another process is using this node's identity")
+	}
+	return nil
+}
+
 func (s *State) updateHealthLocked() {
 	status := healthpb.HealthCheckResponse_NOT_SERVING
-	if Phase(s.phase.Load()) == Serving && !s.Conflicted() {
+	if s.CheckHealth() == nil {
 		status = healthpb.HealthCheckResponse_SERVING
 	}
 	s.health.SetServingStatus("", status)
@@ -100,7 +115,10 @@ func (s *State) updateHealthLocked() {
 func (s *State) Health() healthpb.HealthServer { return s.health }
 
 // Drain permanently marks the node unhealthy. It continues to serve requests.
-func (s *State) Drain() { s.health.Shutdown() }
+func (s *State) Drain() {
+	s.draining.Store(true)
+	s.health.Shutdown()
+}
 
 // StopStreams closes the channel returned by Stopping. It must be called at most once.
 func (s *State) StopStreams() { close(s.stopping) }

@@ -1,0 +1,36 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"net"
+
+	"github.com/kvd-io/kvd/internal/web"
+	"github.com/kvd-io/kvd/server"
+)
+
+// serveHTTP starts the HTTP server. It returns nil if --http-listen is off.
+func (s *startSettings) serveHTTP(node server.Config) (*web.Server, error) {
+	if s.httpListen == "" {
+		if s.pprof {
+			return nil, usageError{errors.New("--pprof cannot be used with --http-listen=off")}
+		}
+		return nil, nil
+	}
+	cfg := web.Config{Pprof: s.pprof, Logger: node.Logger}
+	secure, err := server.LoadTLS(node.TLS, node.Logger)
+	if err != nil {
+		return nil, err
+	}
+	scheme := "http"
+	if secure != nil {
+		scheme, cfg.TLS = "https", secure.HTTPConfig()
+	}
+	l, err := net.Listen("tcp", s.httpListen)
+	if err != nil {
+		return nil, usageError{fmt.Errorf("--http-listen %s: %w; use a free port on an address of this host",
+			s.httpListen, err)}
+	}
+	node.Logger.Info("serving the status page, probes and metrics", "url", scheme+"://"+l.Addr().String())
+	return web.Serve(l, cfg), nil
+}
