@@ -260,10 +260,10 @@ func (e *Engine) relocate(ctx context.Context, sources map[uint64]bool) error {
 			return ctx.Err()
 		}
 		if buf, err = e.values.Read(buf[:0], from); errors.Is(err, vlog.ErrCorrupt) {
-			e.cfg.Logger.Error("engine: cannot relocate a damaged value", "key", describeKey(raw), "err", err)
+			e.cfg.Logger.Error("engine: cannot relocate a damaged value", "err", e.payloadError(describeKey(raw), err))
 			return nil
 		} else if err != nil {
-			return payloadError(describeKey(raw), err)
+			return e.payloadError(describeKey(raw), err)
 		}
 		to, err := w.Append(buf)
 		if err != nil {

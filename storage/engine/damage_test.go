@@ -9,7 +9,6 @@ import (
 	"math/rand"
 	"os"
 	"path/filepath"
-	"strings"
 	"testing"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -138,9 +137,7 @@ func filesOf(t *testing.T, dir string) map[string]string {
 	return files
 }
 
-// Bit flips and truncated files must never cause a wrong value or a panic. They may lose the newest
-// data if they hit the last WAL segment or MANIFEST record, where Pebble cannot distinguish them
-// from a torn write.
+// Bit flips and truncated files must never cause a wrong value, silent data loss or a panic.
 func TestDamagedFiles(t *testing.T) {
 	rng := newRand(t)
 	base := filepath.Join(t.TempDir(), "base")
@@ -177,7 +174,7 @@ func TestDamagedFiles(t *testing.T) {
 			require.NoError(t, os.WriteFile(path, b, 0o644))
 			if err := readDamaged(t, dir, log, state); err != nil {
 				failed[filepath.Ext(file)]++
-				if strings.HasSuffix(file, ".sst") || strings.Contains(err.Error(), "object size") {
+				if file != formatFile {
 					require.ErrorIs(t, err, ErrCorrupt)
 				}
 				t.Logf("%s at %d of %d (try %d): %v", file, at, len(b), try, err)
@@ -205,7 +202,7 @@ func TestFormat(t *testing.T) {
 		is       error
 		contains string
 	}{
-		{"kvd-engine 3\n", ErrFormat, "format 3"},
+		{"kvd-engine 99\n", ErrFormat, "format 99"},
 		{"kvd-engine", ErrCorrupt, "data/FORMAT"},
 		{"", ErrCorrupt, "data/FORMAT"},
 		{"kvd-engine 1\n", nil, ""},

@@ -50,6 +50,12 @@ type Config struct {
 	// OnFatal is called once, on its own goroutine, when a write fails (see ErrFailed). It may call
 	// Close.
 	OnFatal func(err error)
+	// OnCorruption is called whenever a read, a compaction or Scrub finds damaged data on disk. It
+	// must not block.
+	OnCorruption func(err error)
+	// Salvage makes Open discard the damaged end of a WAL segment or MANIFEST instead of returning
+	// ErrCorrupt. This can lose synced writes.
+	Salvage bool
 	// OnDiskSlow is called while a file operation exceeds DiskSlowAfter. It must not block.
 	OnDiskSlow func(path string, took time.Duration)
 	// DiskSlowAfter defaults to 2 s. A negative value disables the check.
@@ -135,6 +141,7 @@ type Engine struct {
 	state  *pebble.DB
 	health io.Closer
 	wals   *walFS
+	marks  *watermarkFS
 
 	values   *vlog.Log
 	appender *vlog.Writer // for log and state batches
@@ -170,13 +177,25 @@ func Open(cfg Config) (_ *Engine, err error) {
 	if err := prepareDir(e.cfg.FS, e.cfg.Dir); err != nil {
 		return nil, err
 	}
+	if e.marks, err = openWatermarks(e.cfg.FS, e.cfg.Dir); err != nil {
+		return nil, err
+	}
 	e.fs = &storeFS{FS: e.healthFS(), background: &e.background}
 	fs := e.fs
 	defer func() {
 		if err != nil {
-			err = errors.Join(err, e.closeStores())
+			err = errors.Join(err, e.closeStores(), e.marks.Close())
 		}
 	}()
+	// Verify before Pebble opens the stores, because it deletes the files that it considers obsolete.
+	if e.cfg.Salvage {
+		err = e.marks.forget(func(string) bool { return true })
+	} else {
+		err = e.marks.verify(true)
+	}
+	if err != nil {
+		return nil, err
+	}
 	if e.values, err = vlog.Open(fs, e.valuesPath(), e.cfg.SegmentBytes); err != nil {
 		return nil, pathError(e.valuesPath(), err)
 	}
@@ -210,12 +229,13 @@ func (e *Engine) Close() error {
 	sealErr := e.appender.Seal()
 	var err error
 	if e.failed.Load() == nil {
-		// The log store is already durable, but flush it too so that later damage is detected.
-		// Pebble mistakes corruption in the last WAL segment for the end of the log, whereas it
-		// always reports corruption in a table.
+		// The log store is already durable, but flush it too so that the next Open needs no WAL.
 		err = errors.Join(sealErr, e.flushStore(e.state, "state"), e.flushStore(e.log, "log"))
 	}
-	return errors.Join(err, e.closeStores())
+	if err = errors.Join(err, e.closeStores()); err == nil && e.failed.Load() == nil {
+		err = e.marks.forget(isWAL) // damage to obsolete segments is harmless
+	}
+	return errors.Join(err, e.marks.Close())
 }
 
 func (e *Engine) closeStores() error {

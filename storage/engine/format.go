@@ -18,7 +18,7 @@ import (
 
 const (
 	formatFile    = "FORMAT"
-	formatVersion = 2
+	formatVersion = 3
 	logDir        = "log"
 	walDir        = "wal" // a subdirectory of logDir
 	stateDir      = "state"

@@ -171,7 +171,7 @@ func (e *Engine) getValue(raw []byte, withData bool) (s storedValue, ok bool, er
 	if s, err = decodeStored(raw, b); err == nil && withData {
 		s.Value, err = e.load([]byte{}, raw, s)
 	} else {
-		s.Data = nil
+		s.Data, err = nil, e.report(err)
 	}
 	err = errors.Join(err, closer.Close())
 	return s, err == nil, err

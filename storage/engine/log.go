@@ -299,7 +299,7 @@ func (e *Engine) loadEntry(key, b []byte) (*raftpb.Entry, error) {
 	if p, ok := decodeEntryPayload(key, b); ok {
 		data, err := e.values.Read(nil, p.ptr)
 		if err != nil {
-			return nil, payloadError(fmt.Sprintf("log of group %d, entry %d", group, p.index), err)
+			return nil, e.payloadError(fmt.Sprintf("log of group %d, entry %d", group, p.index), err)
 		}
 		return &raftpb.Entry{Index: new(p.index), Term: new(p.term), Type: raftpb.EntryNormal.Enum(), Data: data}, nil
 	}

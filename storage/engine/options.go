@@ -95,6 +95,7 @@ func (e *Engine) commonOptions(fs vfs.FS, store string) *pebble.Options {
 			BackgroundError: func(err error) { e.backgroundError(store, err) },
 			DataCorruption: func(info pebble.DataCorruptionInfo) {
 				e.cfg.Logger.Error("engine: corrupt file", "store", store, "path", info.Path, "err", info.Details)
+				_ = e.report(damaged(info.Path, info.Details))
 			},
 			WriteStallBegin: func(info pebble.WriteStallBeginInfo) {
 				e.cfg.Logger.Warn("engine: writes stalled", "store", store, "reason", info.Reason)
@@ -110,9 +111,9 @@ func (e *Engine) commonOptions(fs vfs.FS, store string) *pebble.Options {
 // healthFS wraps the file system to report slow operations.
 func (e *Engine) healthFS() vfs.FS {
 	if e.cfg.DiskSlowAfter < 0 {
-		return e.cfg.FS
+		return e.marks
 	}
-	fs, closer := vfs.WithDiskHealthChecks(e.cfg.FS, e.cfg.DiskSlowAfter, nil, func(info vfs.DiskSlowInfo) {
+	fs, closer := vfs.WithDiskHealthChecks(e.marks, e.cfg.DiskSlowAfter, nil, func(info vfs.DiskSlowInfo) {
 		e.cfg.Logger.Warn("engine: slow disk", "path", info.Path, "op", info.OpType.String(), "took", info.Duration)
 		if e.cfg.OnDiskSlow != nil {
 			e.cfg.OnDiskSlow(info.Path, info.Duration)
@@ -150,7 +151,7 @@ func openStoreError(dir string, err error) error {
 // damaged wraps the first line of a Pebble error in ErrCorrupt.
 func damaged(where string, err error) error {
 	line, _, _ := strings.Cut(err.Error(), "\n")
-	return fmt.Errorf("%w: %s: %s; restore it from a backup or rebuild this replica from its peers", ErrCorrupt, where, line)
+	return fmt.Errorf("%w: %s: %s", ErrCorrupt, where, line)
 }
 
 // closeStore closes db and converts a panic, such as for a leaked iterator, to an error.
@@ -179,6 +180,7 @@ func storeError(where string, err error) error {
 // backgroundError reports a failed flush or compaction and starts the backoff in storeFS.
 func (e *Engine) backgroundError(store string, err error) {
 	e.background.record()
+	_ = e.report(storeError(store, err))
 	e.cfg.Logger.Error("engine: flush or compaction failed; retrying", "store", store, "err", err)
 	if e.cfg.OnBackgroundError != nil {
 		e.cfg.OnBackgroundError(fmt.Errorf("engine: %s: %w", store, err))
@@ -204,7 +206,13 @@ func (l *storeLogger) Errorf(format string, args ...any) {
 // Fatalf fails the engine instead of exiting the process. Pebble calls it mainly when it cannot
 // write the MANIFEST. Returning is safe because every commit checks for failure afterwards.
 func (l *storeLogger) Fatalf(format string, args ...any) {
-	l.e.fail(fmt.Errorf("engine: %s store: %s", l.store, fmt.Sprintf(format, args...)))
+	err := fmt.Errorf("engine: %s store: %s", l.store, fmt.Sprintf(format, args...))
+	for _, arg := range args {
+		if cause, ok := arg.(error); ok && vfs.IsNoSpaceError(cause) {
+			err = fmt.Errorf("engine: %s store: %w", l.store, cause) // callers wait for space
+		}
+	}
+	l.e.fail(err)
 }
 
 // flushStore flushes db and waits. It gives up after flushAttempts background errors.

@@ -71,7 +71,7 @@ func (e *Engine) load(dst, raw []byte, s storedValue) (v Value, err error) {
 	if s.ptr.IsZero() {
 		v.Data = append(dst, s.Data...)
 	} else if v.Data, err = e.values.Read(dst, s.ptr); err != nil {
-		return Value{}, payloadError(describeKey(raw), err)
+		return Value{}, e.payloadError(describeKey(raw), err)
 	}
 	return v, nil
 }
@@ -80,7 +80,7 @@ func (e *Engine) load(dst, raw []byte, s storedValue) (v Value, err error) {
 func (e *Engine) borrow(buf *[]byte, raw, b []byte) (Value, error) {
 	s, err := decodeStored(raw, b)
 	if err != nil || s.ptr.IsZero() {
-		return s.Value, err
+		return s.Value, e.report(err)
 	}
 	v, err := e.load((*buf)[:0], raw, s)
 	*buf = v.Data
@@ -92,19 +92,19 @@ func (e *Engine) borrow(buf *[]byte, raw, b []byte) (Value, error) {
 func (e *Engine) inline(buf *[]byte, raw, b []byte) (_ []byte, err error) {
 	p := valuePointer(raw, b)
 	if p.IsZero() {
-		return b, verifyPair(raw, b)
+		return b, e.report(verifyPair(raw, b))
 	}
 	if *buf, err = e.values.Read(append((*buf)[:0], b[:valueHeaderLen]...), p); err != nil {
-		return nil, payloadError(describeKey(raw), err)
+		return nil, e.payloadError(describeKey(raw), err)
 	}
 	seal(raw, *buf)
 	return *buf, nil
 }
 
 // payloadError translates a value log error into this package's errors.
-func payloadError(what string, err error) error {
+func (e *Engine) payloadError(what string, err error) error {
 	if errors.Is(err, vlog.ErrCorrupt) {
-		return corrupt(what, err)
+		return e.report(corrupt(what, err))
 	}
 	return pathError(what, err)
 }

@@ -1,10 +1,12 @@
 package engine
 
 import (
+	"context"
 	"encoding/binary"
 	"errors"
 
 	"github.com/cockroachdb/pebble/v2"
+	"github.com/zeebo/xxh3"
 
 	"github.com/kvd-io/kvd/storage/vlog"
 )
@@ -82,6 +84,19 @@ func (s *Snapshot) ItemsAfter(key []byte, f func(key, value []byte) error) error
 		}
 		return true, f(raw[groupLen:], value)
 	})
+}
+
+// Hash returns a hash of all keys, values and auxiliary pairs. It does not depend on how they are
+// stored, so it is equal for replicas that have applied the same entries.
+func (s *Snapshot) Hash(ctx context.Context) (uint64, error) {
+	h := xxh3.New()
+	err := s.Items(func(key, value []byte) error {
+		if key[0] != stateMeta {
+			_, _ = h.Write(value[:sumLen]) // the checksum covers the key and the value
+		}
+		return ctx.Err()
+	})
+	return h.Sum64(), err
 }
 
 // Close releases the snapshot. It is idempotent.

@@ -138,5 +138,5 @@ func decodeEntry(key, b []byte) (*raftpb.Entry, error) {
 
 // corrupt wraps a decoding error in ErrCorrupt.
 func corrupt(what string, err error) error {
-	return fmt.Errorf("%w: %s: %v; rebuild this replica from its peers", ErrCorrupt, what, err)
+	return fmt.Errorf("%w: %s: %v", ErrCorrupt, what, err)
 }

@@ -1,0 +1,263 @@
+package engine
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io/fs"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/zeebo/xxh3"
+
+	"github.com/kvd-io/kvd/internal/fsutil"
+)
+
+const (
+	watermarkFile = "SYNCED"
+	// An encoded watermark is checksum(8) id(8) length(8) hash(8) name(32). Its size divides a disk
+	// sector, so a slot of watermarkFile is never torn.
+	watermarkLen = 64
+	watermarkKey = "watermark" // seeds the checksum
+)
+
+// A watermark states that a prefix of an append-only file has been synced. It is created only after
+// the sync has returned, so no crash can make it false: a file that contradicts it is corrupt.
+type watermark struct {
+	id     uint64 // random per file, so that a stored value cannot pass for a watermark
+	length uint64
+	hash   uint64 // XXH3 of the prefix
+	name   string // relative to the engine's directory; empty in an unused slot
+}
+
+func (m watermark) encode() []byte {
+	b := make([]byte, watermarkLen)
+	binary.LittleEndian.PutUint64(b[8:], m.id)
+	binary.LittleEndian.PutUint64(b[16:], m.length)
+	binary.LittleEndian.PutUint64(b[24:], m.hash)
+	copy(b[32:], m.name)
+	seal([]byte(watermarkKey), b)
+	return b
+}
+
+// decodeWatermark decodes the start of b. It returns the zero value if that is not a watermark.
+func decodeWatermark(b []byte) watermark {
+	le := binary.LittleEndian
+	if len(b) < watermarkLen || le.Uint64(b) != checksum([]byte(watermarkKey), b[:watermarkLen]) {
+		return watermark{}
+	}
+	name := bytes.TrimRight(b[32:watermarkLen], "\x00")
+	return watermark{le.Uint64(b[8:]), le.Uint64(b[16:]), le.Uint64(b[24:]), string(name)}
+}
+
+// latest returns the higher of m and the last watermark embedded in data, the content of m's file.
+func (m watermark) latest(data []byte) watermark {
+	id := binary.LittleEndian.AppendUint64(nil, m.id)
+	for i := bytes.LastIndex(data, id); i >= sumLen; i = bytes.LastIndex(data[:i], id) {
+		if embedded := decodeWatermark(data[i-sumLen:]); embedded.length > m.length {
+			return embedded
+		}
+	}
+	return m
+}
+
+// watermarkFS distinguishes corruption from a torn write in WAL segments and MANIFESTs. Pebble
+// takes a bad record in either for the end of the file and silently drops the rest.
+//
+// After each sync of such a file, watermarkFS writes a watermark to the file's slot in
+// watermarkFile. For WAL segments, that write is not synced, so that a commit still costs one sync.
+// It survives a process crash but perhaps not a power failure, so each log batch also embeds the
+// watermark of the previous sync.
+type watermarkFS struct {
+	vfs.FS
+	dir  string
+	file vfs.File // watermarkFile
+	// wal is the watermark of the last WAL sync.
+	wal atomic.Pointer[watermark]
+
+	mu    sync.Mutex // not held during I/O
+	slots []watermark
+}
+
+// openWatermarks loads the watermarks of the engine in dir. It ignores damaged slots, because they
+// hold no data.
+func openWatermarks(f vfs.FS, dir string) (*watermarkFS, error) {
+	w := &watermarkFS{FS: f, dir: dir}
+	w.wal.Store(&watermark{})
+	path := f.PathJoin(dir, watermarkFile)
+	b, err := fsutil.ReadFile(f, path)
+	if errors.Is(err, fs.ErrNotExist) {
+		err = fsutil.WriteFile(f, path, nil)
+	}
+	if err == nil {
+		w.file, err = f.OpenReadWrite(path, vfs.WriteCategoryUnspecified)
+	}
+	if err != nil {
+		return nil, pathError(path, err)
+	}
+	for slot := range slices.Chunk(b, watermarkLen) {
+		w.slots = append(w.slots, decodeWatermark(slot))
+	}
+	return w, nil
+}
+
+func (w *watermarkFS) Unwrap() vfs.FS { return w.FS }
+
+func (w *watermarkFS) Close() error { return w.file.Close() }
+
+func (w *watermarkFS) snapshot() []watermark {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return slices.Clone(w.slots)
+}
+
+// verify returns ErrCorrupt if a file contradicts its watermark. It may run during writes unless
+// embedded is set, which makes it also use the watermarks that are embedded in the files.
+func (w *watermarkFS) verify(embedded bool) error {
+	for slot, m := range w.snapshot() {
+		if m.name == "" {
+			continue
+		}
+		path := w.PathJoin(w.dir, m.name)
+		data, err := fsutil.ReadFile(w.FS, path)
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return pathError(path, err)
+		}
+		if embedded {
+			m = m.latest(data)
+		}
+		switch {
+		case w.snapshot()[slot].id != m.id: // deleted or recycled during the read
+		case uint64(len(data)) < m.length:
+			return corrupt(path, fmt.Errorf("%d bytes were synced, but only %d remain", m.length, len(data)))
+		case xxh3.Hash(data[:m.length]) != m.hash:
+			return corrupt(path, fmt.Errorf("checksum mismatch in the %d bytes that were synced", m.length))
+		}
+	}
+	return nil
+}
+
+// store writes m to the slot of its file, which it allocates if necessary.
+func (w *watermarkFS) store(m watermark, sync bool) error {
+	w.mu.Lock()
+	slot := slices.IndexFunc(w.slots, func(s watermark) bool { return s.name == m.name })
+	if slot < 0 {
+		slot = slices.Index(w.slots, watermark{})
+	}
+	if slot < 0 {
+		slot, w.slots = len(w.slots), append(w.slots, m)
+	}
+	w.slots[slot] = m
+	w.mu.Unlock()
+	return w.write(slot, m, sync)
+}
+
+func (w *watermarkFS) write(slot int, m watermark, sync bool) error {
+	if _, err := w.file.WriteAt(m.encode(), int64(slot*watermarkLen)); err != nil || !sync {
+		return err
+	}
+	return w.file.SyncData()
+}
+
+// forget durably removes the watermarks of the files whose paths match.
+func (w *watermarkFS) forget(match func(path string) bool) error {
+	for slot, m := range w.snapshot() {
+		if m.name == "" || !match(w.PathJoin(w.dir, m.name)) {
+			continue
+		}
+		if err := w.write(slot, watermark{}, true); err != nil {
+			return err
+		}
+		w.mu.Lock()
+		w.slots[slot] = watermark{}
+		w.mu.Unlock()
+	}
+	return nil
+}
+
+func (w *watermarkFS) forgetFiles(paths ...string) error {
+	return w.forget(func(path string) bool { return slices.Contains(paths, path) })
+}
+
+func (w *watermarkFS) Remove(path string) error {
+	if err := w.forgetFiles(path); err != nil {
+		return err
+	}
+	return w.FS.Remove(path)
+}
+
+func (w *watermarkFS) Create(path string, c vfs.DiskWriteCategory) (vfs.File, error) {
+	if err := w.forgetFiles(path); err != nil {
+		return nil, err
+	}
+	f, err := w.FS.Create(path, c)
+	return w.track(path, f), err
+}
+
+func (w *watermarkFS) ReuseForWrite(from, to string, c vfs.DiskWriteCategory) (vfs.File, error) {
+	if err := w.forgetFiles(from, to); err != nil {
+		return nil, err
+	}
+	f, err := w.FS.ReuseForWrite(from, to, c)
+	return w.track(to, f), err
+}
+
+// track wraps f if it is a WAL segment or a MANIFEST.
+func (w *watermarkFS) track(path string, f vfs.File) vfs.File {
+	name := w.PathBase(path)
+	switch {
+	case f != nil && isWAL(name):
+		name = w.PathJoin(logDir, walDir, name)
+	case f != nil && strings.HasPrefix(name, "MANIFEST-"):
+		name = w.PathJoin(w.PathBase(w.PathDir(path)), name)
+	default:
+		return f
+	}
+	return &trackedFile{File: f, w: w, path: path, hash: xxh3.New(), mark: watermark{id: rand.Uint64(), name: name}}
+}
+
+// trackedFile records a watermark after each sync. Pebble uses it from one goroutine at a time.
+type trackedFile struct {
+	vfs.File
+	w       *watermarkFS
+	path    string
+	hash    *xxh3.Hasher
+	written uint64
+	mark    watermark
+	failed  bool // a write or sync failed, so the content beyond mark is unknown
+}
+
+func (f *trackedFile) Write(p []byte) (int, error) {
+	_, _ = f.hash.Write(p) // hash first, because File.Write may modify p
+	f.written += uint64(len(p))
+	n, err := f.File.Write(p)
+	f.failed = f.failed || err != nil
+	return n, err
+}
+
+func (f *trackedFile) Sync() error     { return f.synced(f.File.Sync()) }
+func (f *trackedFile) SyncData() error { return f.synced(f.File.SyncData()) }
+
+func (f *trackedFile) synced(err error) error {
+	if f.failed = f.failed || err != nil; f.failed || f.written == f.mark.length {
+		return err
+	}
+	first, wal := f.mark.length == 0, isWAL(f.path)
+	if first {
+		// A watermark also states that the file exists.
+		if err := fsutil.SyncDir(f.w.FS, f.w.PathDir(f.path)); err != nil {
+			return err
+		}
+	}
+	f.mark.length, f.mark.hash = f.written, f.hash.Sum64()
+	if wal {
+		f.w.wal.Store(new(f.mark))
+	}
+	// A segment's first watermark is synced, because its ID is needed to find the embedded ones.
+	return f.w.store(f.mark, first || !wal)
+}

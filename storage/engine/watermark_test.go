@@ -1,0 +1,90 @@
+package engine
+
+import (
+	"bytes"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/fsutil"
+	"github.com/kvd-io/kvd/internal/test/memfs"
+)
+
+// editLast rewrites, in place, the last file in dir whose name contains part.
+func editLast(t *testing.T, fs vfs.FS, dir, part string, edit func([]byte)) {
+	names, err := fs.List(dir)
+	require.NoError(t, err)
+	path := dir + "/" + slices.Max(slices.DeleteFunc(names, func(n string) bool { return !strings.Contains(n, part) }))
+	b, err := fsutil.ReadFile(fs, path)
+	require.NoError(t, err)
+	edit(b)
+	f, err := fs.OpenReadWrite(path, vfs.WriteCategoryUnspecified)
+	require.NoError(t, err)
+	_, err = f.WriteAt(b, 0)
+	require.NoError(t, err)
+	require.NoError(t, f.Close())
+}
+
+func appendData(t *testing.T, e *Engine, index uint64, data []byte) {
+	entries := entriesOf(index, index, 1)
+	entries[0].Data = data
+	commitLog(t, e, func(b *LogBatch) error { return b.Append(1, entries) })
+}
+
+func TestWALDamageAfterCrash(t *testing.T) {
+	const last = 5
+	text := func(i uint64) []byte { return fmt.Appendf(nil, "entry number %d", i) }
+	mem := memfs.New()
+	e := openChecked(t, testConfig(mem))
+	for i := uint64(1); i <= last; i++ {
+		appendData(t, e, i, text(i))
+	}
+	for _, unsyncedKept := range []int{0, 100} {
+		for i := uint64(1); i <= last; i++ {
+			crashed := mem.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: unsyncedKept, RNG: rand.New(rand.NewPCG(0, 0))})
+			editLast(t, crashed, "data/log/wal", ".log", func(b []byte) { b[bytes.Index(b, text(i))] ^= 1 })
+			cfg := testConfig(crashed)
+			// Only the last commit before a power failure is indistinguishable from a torn write.
+			if i < last || unsyncedKept > 0 {
+				for range 2 { // a failed Open must not destroy the evidence
+					_, err := Open(cfg)
+					require.ErrorIs(t, err, ErrCorrupt, "entry %d", i)
+				}
+				cfg.Salvage = true
+			}
+			st, err := openChecked(t, cfg).OpenLog(1)
+			require.NoError(t, err)
+			require.Equal(t, i-1, st.Last)
+		}
+	}
+}
+
+func TestScrub(t *testing.T) {
+	for dir, part := range map[string]string{"log/wal": ".log", "log": ".sst", "state": ".sst", "values": ".vlog"} {
+		var reported atomic.Bool
+		mem := memfs.New()
+		cfg := testConfig(mem)
+		cfg.OnCorruption = func(error) { reported.Store(true) }
+		e := open(t, cfg)
+		appendData(t, e, 1, make([]byte, 16<<10))
+		b := e.Group(1).NewBatch()
+		require.NoError(t, b.SetMeta(Meta{Applied: 1}))
+		require.NoError(t, b.Commit())
+		require.NoError(t, e.Flush())
+		require.NoError(t, e.log.Flush())
+		appendData(t, e, 2, []byte("small"))
+		require.NoError(t, e.Scrub(t.Context())) // also fills the block cache
+		require.False(t, reported.Load())
+
+		editLast(t, mem, "data/"+dir, part, func(b []byte) { b[20] ^= 1 })
+		require.ErrorIs(t, e.Scrub(t.Context()), ErrCorrupt, dir)
+		require.True(t, reported.Load(), dir)
+		require.NoError(t, e.Close())
+	}
+}
