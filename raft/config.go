@@ -94,6 +94,8 @@ type Hooks struct {
 	OnApplied func(g GroupID, index uint64)
 	// OnFatal is called once if an error in group g stops the host. The host must then be closed.
 	OnFatal func(g GroupID, err error)
+	// OnDiverged is called after a replica has halted itself with ErrDiverged.
+	OnDiverged func(g GroupID, err error)
 	// OnLogSync is called after each log batch is written, with the number of groups in it.
 	OnLogSync func(groups int, synced bool, took time.Duration)
 	// OnApply is called after each batch of entries is applied.

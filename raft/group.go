@@ -44,7 +44,8 @@ type Group struct {
 
 	trimIndex    atomic.Uint64 // see TrimLog
 	wantTruncate atomic.Bool
-	removed      atomic.Bool // set by RemoveGroup; later errors are ignored
+	removed      atomic.Bool           // set by RemoveGroup; later errors are ignored
+	halted       atomic.Pointer[error] // see Halt
 	logSize      logSize
 	pins         logPins
 

@@ -16,9 +16,8 @@ import (
 // Any other mismatch is an error.
 func reconcile(g GroupID, log LogStore, ls LogState, st AppliedState) (LogState, error) {
 	if st.Index < ls.Truncated {
-		return ls, fmt.Errorf("raft: group %d: the state is at index %d but the log begins after %d: "+
-			"the state was lost or is older than the log; restore both together, or rebuild this replica from its peers",
-			g, st.Index, ls.Truncated)
+		return ls, fmt.Errorf("raft: group %d: %w: the state is at index %d but the log begins after %d",
+			g, ErrLogLost, st.Index, ls.Truncated)
 	}
 	if c := ls.Hard.GetCommit(); c > ls.Last && c > st.Index {
 		return ls, fmt.Errorf("raft: group %d: %w: index %d was committed but the log ends at %d; "+

@@ -113,6 +113,10 @@ func (g *Group) stepMessageLocked(p *pass, gm GroupMessage) error {
 	switch {
 	case errors.Is(err, ErrLogLost):
 		return err
+	case errors.Is(err, ErrDiverged):
+		cause := err // keeps err from escaping to the heap for every message
+		p.events = append(p.events, func() { g.diverged(cause) })
+		return nil
 	case err != nil:
 		g.h.count.droppedInvalid.Add(1)
 		g.h.log.Warn("raft: message dropped", "group", uint64(g.id), "err", err)

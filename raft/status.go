@@ -15,7 +15,8 @@ type Status struct {
 	Leader     NodeID // 0 if unknown
 	Term       uint64
 	Leading    bool
-	Quiesced   bool // the replica is idle and has stopped ticking
+	Quiesced   bool  // the replica is idle and has stopped ticking
+	Halted     error // the reason passed to Halt, or nil
 	Commit     uint64
 	Applied    uint64
 	FirstIndex uint64 // first index in the log
@@ -48,6 +49,9 @@ func (g *Group) Status() Status {
 		ConfigID: conf.id, Conf: conf.conf, ConfigSince: conf.since,
 	}
 	s.FirstIndex, s.LastIndex = g.storage.bounds()
+	if reason := g.halted.Load(); reason != nil {
+		s.Halted = *reason
+	}
 	if p := g.progress.Load(); p != nil && r.Leading {
 		s.Followers = *p
 	}

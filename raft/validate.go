@@ -1,6 +1,7 @@
 package raft
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"math"
@@ -17,6 +18,9 @@ var (
 	// or restored from an old copy. It may also have forgotten votes, so it must not continue under
 	// the same node ID.
 	ErrLogLost = errors.New("raft: log was lost")
+	// ErrDiverged means that two replicas have committed different entries, which is possible only if
+	// a voter lost data without noticing.
+	ErrDiverged = errors.New("raft: replicas have diverged")
 	// ErrConfChangeRefused means that a configuration change is invalid or another is in progress.
 	// The configuration is unchanged.
 	ErrConfChangeRefused = errors.New("raft: configuration change refused")
@@ -32,7 +36,7 @@ var (
 func (g *Group) checkMessageLocked(m *raftpb.Message) error {
 	switch m.GetType() {
 	case raftpb.MsgApp:
-		return checkAppend(m)
+		return cmp.Or(checkAppend(m), g.checkHistoryLocked(m))
 	case raftpb.MsgHeartbeat:
 		return g.checkHeartbeatLocked(m)
 	case raftpb.MsgAppResp:
@@ -79,6 +83,42 @@ func checkAppend(m *raftpb.Message) error {
 	return nil
 }
 
+// checkHistoryLocked returns ErrDiverged if an append proves that the leader's log lacks this
+// replica's last applied entry. Terms never decrease along a log, so no earlier entry may have a
+// higher term than that one, and no later entry a lower term.
+func (g *Group) checkHistoryLocked(m *raftpb.Message) error {
+	if m.GetTerm() < g.mu.core.term {
+		return nil
+	}
+	applied := g.storage.appliedState()
+	check := func(index, term uint64) error {
+		if index <= applied.Index && term > applied.Term || index >= applied.Index && term < applied.Term {
+			return fmt.Errorf("%w: node %d applied entry %d of term %d, but its leader, node %d, has entry %d of term %d",
+				ErrDiverged, g.h.cfg.NodeID, applied.Index, applied.Term, m.GetFrom(), index, term)
+		}
+		return nil
+	}
+	err := check(m.GetIndex(), m.GetLogTerm())
+	for _, e := range m.GetEntries() {
+		err = cmp.Or(err, check(e.GetIndex(), e.GetTerm()))
+	}
+	return err
+}
+
+// Halt permanently stops the replica from voting, leading and accepting entries. Unlike a fatal
+// error, it does not affect other groups.
+func (g *Group) Halt(reason error) {
+	g.halted.CompareAndSwap(nil, &reason)
+	g.stop(reason)
+}
+
+func (g *Group) diverged(err error) {
+	g.Halt(err)
+	if f := g.h.cfg.Hooks.OnDiverged; f != nil {
+		f(g.id, err)
+	}
+}
+
 // checkHeartbeatLocked returns ErrLogLost if a heartbeat's commit index is past the end of the
 // local log. A leader never sends a commit index above what the follower acknowledged, so this
 // replica must have lost entries.
@@ -96,7 +136,7 @@ func (g *Group) checkHeartbeatLocked(m *raftpb.Message) error {
 		return fmt.Errorf("heartbeat from node %d commits entry %d, but the replica is not initialized", m.GetFrom(), m.GetCommit())
 	}
 	return fmt.Errorf("%w: node %d, leader of group %d in term %d, reports that this node (%d) acknowledged entry %d, "+
-		"but the local log ends at %d; run kvctl decommission for this node and rejoin with an empty data directory",
+		"but the local log ends at %d",
 		ErrLogLost, m.GetFrom(), g.id, m.GetTerm(), g.h.cfg.NodeID, m.GetCommit(), c.last)
 }
 
@@ -113,7 +153,12 @@ func (g *Group) checkAppendRespLocked(m *raftpb.Message) error {
 	if g.core.HasReady() {
 		return errNeedsReady
 	}
-	return fmt.Errorf("node %d acknowledges entry %d in term %d, but the log ends at %d", m.GetFrom(), m.GetIndex(), m.GetTerm(), c.last)
+	err := fmt.Errorf("node %d acknowledges entry %d in term %d, but the log of node %d ends at %d",
+		m.GetFrom(), m.GetIndex(), m.GetTerm(), g.h.cfg.NodeID, c.last)
+	if c.leadTerm == 0 {
+		return err // a former leader may have crashed before it synced the entries that it sent
+	}
+	return fmt.Errorf("%w: %w", ErrDiverged, err)
 }
 
 func (g *Group) checkHeartbeatRespLocked(m *raftpb.Message) error {

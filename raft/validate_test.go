@@ -323,3 +323,32 @@ func craft(data []byte) *raftpb.Message {
 	}
 	return m
 }
+
+func TestDivergenceHaltsReplica(t *testing.T) {
+	// All replicas have applied entry 2 of term 2, and node 1 leads.
+	for name, c := range map[string]struct {
+		kind                     raftpb.MessageType
+		to, term, index, logTerm uint64
+		want                     error
+	}{
+		"matching entry":            {raftpb.MsgApp, 2, 3, 2, 2, nil},
+		"deposed leader":            {raftpb.MsgApp, 2, 1, 2, 1, nil},
+		"replaced entry":            {raftpb.MsgApp, 2, 3, 2, 3, ErrDiverged},
+		"later entry of older term": {raftpb.MsgApp, 2, 3, 5, 1, ErrDiverged},
+		"follower ahead of leader":  {raftpb.MsgAppResp, 1, 2, 9, 0, ErrDiverged},
+	} {
+		t.Run(name, func(t *testing.T) {
+			m := newManual(t, 3, 1, nil)
+			m.elect(1, 0)
+			m.settle()
+			g := m.nodes[NodeID(c.to)].group(0)
+			g.h.Step([]GroupMessage{{Message: &raftpb.Message{
+				Type: c.kind.Enum(), From: new(uint64(3)), To: &c.to, Term: &c.term, Index: &c.index, LogTerm: &c.logTerm,
+			}}})
+			m.settle()
+			require.ErrorIs(t, g.Status().Halted, c.want)
+			require.False(t, g.Status().Leading)
+			require.False(t, g.h.failed(), "other groups must keep running")
+		})
+	}
+}
