@@ -51,7 +51,7 @@ func (n *Node) openAuth() (err error) {
 			Life: n.life, Clock: n.cfg.Clock,
 		},
 		Limiter: n.limiter, Members: n.members, Registrar: n.registrar, Gossip: n.gossip, Meta: n.metaClient,
-		Replicas: n.replicas, Snapshots: n.snapshots, Controller: n.controller, Disk: n.disk,
+		Replicas: n.replicas, Snapshots: n.snapshots, Controller: n.controller, Disk: n.disk, Integrity: n.integrity,
 		Sessions: n.sessions, Topology: n.topology, Exporter: n.export,
 		StreamWindowBytes: int32(n.cfg.Memory.StreamWindow()),
 		Version:           n.cfg.Version, MaxValueBytes: n.cfg.MaxValueBytes, ArenaBytes: n.cfg.ArenaBytes,

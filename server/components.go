@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/controller"
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/integrity"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/membership"
 	"github.com/kvd-io/kvd/server/internal/meta"
@@ -106,8 +107,16 @@ func (n *Node) initReplication() {
 		Members: n.members, Disk: n.disk, Life: n.life, Clock: n.cfg.Clock, Logger: n.log,
 	})
 	n.replicas = replica.NewManager(replica.Config{
-		FS: n.cfg.FS, Dir: n.cfg.DataDir, OnChange: n.topology.Notify, OnRemove: n.snapshots.Sweep,
+		FS: n.cfg.FS, Dir: n.cfg.DataDir, OnChange: n.topology.Notify,
+		OnRemove: func() {
+			n.snapshots.Sweep()
+			n.integrity.ForgetRemoved()
+		},
 		Members: n.members, Disk: n.disk, Life: n.life, Clock: n.cfg.Clock, Logger: n.log,
+	})
+	n.integrity = integrity.New(integrity.Config{
+		FS: n.cfg.FS, Dir: n.cfg.DataDir, Members: n.members, Replicas: n.replicas, Dial: n.peers.ConnTo,
+		Life: n.life, Logger: n.log, Metrics: n.metrics.registry,
 	})
 }
 
@@ -126,7 +135,7 @@ func (n *Node) openStorage(opts storageOptions) (err error) {
 	n.engine, err = engine.Open(engine.Config{
 		Dir: n.cfg.DataDir, FS: n.cfg.FS, CacheBytes: n.cfg.CacheBytes, Logger: n.log,
 		MemTableBytes: n.cfg.Memory.MemTable, LogCacheBytes: int64(n.cfg.Memory.LogCache()),
-		OnSync: n.metrics.onSync, KeepStagings: true,
+		OnSync: n.metrics.onSync, OnCorruption: n.integrity.ReportCorruption, KeepStagings: true,
 		MinPayloadBytes: opts.minPayloadBytes, SegmentBytes: opts.segmentBytes,
 		// Check free space whenever the value log grows, because a bulk load can fill the disk
 		// between two periodic checks.
@@ -191,7 +200,8 @@ func (n *Node) openGroups(messages messageSender, seed uint64) (err error) {
 				n.metrics.elections.Inc()
 				n.topology.Notify()
 			},
-			OnFatal: func(g raft.GroupID, err error) { n.life.Fail(fmt.Errorf("group %d: %w", g, err)) },
+			OnDiverged: n.integrity.ReportDivergence,
+			OnFatal:    func(g raft.GroupID, err error) { n.life.Fail(fmt.Errorf("group %d: %w", g, err)) },
 		},
 	})
 	if err != nil {
@@ -217,5 +227,5 @@ func (n *Node) openGroups(messages messageSender, seed uint64) (err error) {
 		Dial: n.peers.MemberConn, TLSEnabled: n.cfg.TLS.Enabled(), Life: n.life, Clock: n.cfg.Clock, Logger: n.log,
 	}
 	n.snapshots.Open(n.engine)
-	return nil
+	return n.integrity.Open(n.engine)
 }

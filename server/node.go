@@ -18,6 +18,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
+	"github.com/kvd-io/kvd/server/internal/integrity"
 	"github.com/kvd-io/kvd/server/internal/kv"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/membership"
@@ -57,6 +58,7 @@ type Node struct {
 	replicas   *replica.Manager
 	reconciler *replica.Reconciler
 	snapshots  *snapshot.Manager
+	integrity  *integrity.Monitor
 	controller *controller.Controller
 
 	// The meta group's replicated state.
@@ -210,6 +212,7 @@ func (n *Node) serve(ctx context.Context) error {
 	n.life.Go(n.runExpiry)
 	n.life.Go(n.runSweeper)
 	n.life.Go(n.runCollector)
+	n.life.Go(n.integrity.Run)
 	n.life.Go(n.topology.Run)
 	n.life.Go(n.export.Run)
 	n.life.Go(n.reconciler.Run)

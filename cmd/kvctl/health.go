@@ -30,7 +30,7 @@ func newCluster(s *settings) *cobra.Command {
 		},
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
-	cmd.AddCommand(newHealth(s))
+	cmd.AddCommand(newHealth(s), newVerify(s))
 	return cmd
 }
 

@@ -36,6 +36,8 @@ const (
 	ClusterUnreachable  Code = "cluster_unreachable"
 	NodeUnreachable     Code = "node_unreachable"
 	NodeStarting        Code = "node_starting"
+	NodeDamaged         Code = "node_damaged"
+	Diverged            Code = "diverged"
 	ReplicasUnknown     Code = "replicas_unknown"
 	NodeDisconnected    Code = "node_disconnected"
 	NodeJoining         Code = "node_joining"

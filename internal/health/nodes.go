@@ -134,6 +134,10 @@ func (c *checker) checkReachable(n admin.NodeReport) {
 	}
 	state := c.members[n.NodeID].GetNode().GetState()
 	switch {
+	case st.GetDamage() != "":
+		c.add(Degraded, NodeDamaged, id, fmt.Sprintf(
+			"%s has damaged data (%s); it is rebuilt automatically once the other nodes have a quorum without it; if they cannot, see docs/guides/integrity.md", subject, st.GetDamage()))
+		return
 	case n.ReplicasErr != nil && (n.NodeID == 0 || n.Starting && state == kvdv1.NodeState_NODE_STATE_JOINING):
 		c.add(Info, NodeJoining, id, fmt.Sprintf("%s is running but has not joined yet; check its log if this persists", subject))
 		return

@@ -36,7 +36,7 @@ func (c *checker) checkShards() {
 	}
 	behind := map[uint64]*lagging{}
 	for shard := range last + 1 {
-		if c.checkShard(shard, byShard[shard], replication, behind) && shard != 0 {
+		if c.checkDivergence(shard, byShard[shard]) && c.checkShard(shard, byShard[shard], replication, behind) && shard != 0 {
 			c.report.Serving++
 		}
 	}
@@ -54,6 +54,27 @@ func outageImpact(shard uint32) (level Verdict, impact string) {
 		return Degraded, "membership, namespaces and tokens cannot be changed"
 	}
 	return Unavailable, "only stale reads are possible"
+}
+
+// checkDivergence reports a group's halted replicas. It returns false if they leave no quorum, which
+// makes further reasons for the group misleading.
+func (c *checker) checkDivergence(shard uint32, all []replica) bool {
+	var halted, voters []uint64
+	for _, r := range all {
+		if r.GetDivergence() != "" {
+			halted, voters = append(halted, r.node), r.GetVoters()
+		}
+	}
+	if len(halted) == 0 {
+		return true
+	}
+	level, quorum := Degraded, len(without(voters, halted)) > len(voters)/2
+	if !quorum {
+		level, _ = outageImpact(shard)
+	}
+	c.addShard(level, Diverged, shard, halted, fmt.Sprintf(
+		"replicas hold different data and are halted on %s; choose the copy to keep as described in docs/guides/integrity.md", formatNodes(halted)))
+	return quorum
 }
 
 // checkShard checks one group and reports whether it is serving.

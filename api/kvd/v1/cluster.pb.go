@@ -821,6 +821,7 @@ type StatusResponse struct {
 	Arena            *ArenaStatus           `protobuf:"bytes,10,opt,name=arena,proto3" json:"arena,omitempty"`
 	Transports       []string               `protobuf:"bytes,11,rep,name=transports,proto3" json:"transports,omitempty"`
 	ReadOnly         bool                   `protobuf:"varint,12,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
+	Damage           string                 `protobuf:"bytes,30,opt,name=damage,proto3" json:"damage,omitempty"`                                                 // Describes damage to the data directory; empty if none is known.
 	ServerCpuSeconds float64                `protobuf:"fixed64,13,opt,name=server_cpu_seconds,json=serverCpuSeconds,proto3" json:"server_cpu_seconds,omitempty"` // User and system CPU time of the process.
 	ReadOnlyReason   string                 `protobuf:"bytes,14,opt,name=read_only_reason,json=readOnlyReason,proto3" json:"read_only_reason,omitempty"`         // Human-readable; empty if the node accepts writes.
 	ShardCount       uint32                 `protobuf:"varint,15,opt,name=shard_count,json=shardCount,proto3" json:"shard_count,omitempty"`                      // Number of data shards in the whole cluster.
@@ -944,6 +945,13 @@ func (x *StatusResponse) GetReadOnly() bool {
 		return x.ReadOnly
 	}
 	return false
+}
+
+func (x *StatusResponse) GetDamage() string {
+	if x != nil {
+		return x.Damage
+	}
+	return ""
 }
 
 func (x *StatusResponse) GetServerCpuSeconds() float64 {
@@ -2490,7 +2498,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x06remove\x18\x03 \x01(\x04R\x06remove\x12\x16\n" +
 	"\x06leader\x18\x04 \x01(\bR\x06leader\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\"\x0f\n" +
-	"\rStatusRequest\"\xe8\x04\n" +
+	"\rStatusRequest\"\x80\x05\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
@@ -2507,7 +2515,8 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"transports\x18\v \x03(\tR\n" +
 	"transports\x12\x1b\n" +
-	"\tread_only\x18\f \x01(\bR\breadOnly\x12,\n" +
+	"\tread_only\x18\f \x01(\bR\breadOnly\x12\x16\n" +
+	"\x06damage\x18\x1e \x01(\tR\x06damage\x12,\n" +
 	"\x12server_cpu_seconds\x18\r \x01(\x01R\x10serverCpuSeconds\x12(\n" +
 	"\x10read_only_reason\x18\x0e \x01(\tR\x0ereadOnlyReason\x12\x1f\n" +
 	"\vshard_count\x18\x0f \x01(\rR\n" +

@@ -35,6 +35,7 @@ type Command struct {
 	//	*Command_Delete
 	//	*Command_OpenWriter
 	//	*Command_Expire
+	//	*Command_Checkpoint
 	//	*Command_Upload
 	//	*Command_Sweep
 	//	*Command_Namespace
@@ -133,6 +134,15 @@ func (x *Command) GetExpire() *ExpireOp {
 	return nil
 }
 
+func (x *Command) GetCheckpoint() *CheckpointOp {
+	if x != nil {
+		if x, ok := x.Op.(*Command_Checkpoint); ok {
+			return x.Checkpoint
+		}
+	}
+	return nil
+}
+
 func (x *Command) GetUpload() *UploadOp {
 	if x != nil {
 		if x, ok := x.Op.(*Command_Upload); ok {
@@ -207,6 +217,10 @@ type Command_Expire struct {
 	Expire *ExpireOp `protobuf:"bytes,5,opt,name=expire,proto3,oneof"`
 }
 
+type Command_Checkpoint struct {
+	Checkpoint *CheckpointOp `protobuf:"bytes,16,opt,name=checkpoint,proto3,oneof"`
+}
+
 type Command_Upload struct {
 	Upload *UploadOp `protobuf:"bytes,30,opt,name=upload,proto3,oneof"`
 }
@@ -238,6 +252,8 @@ func (*Command_Delete) isCommand_Op() {}
 func (*Command_OpenWriter) isCommand_Op() {}
 
 func (*Command_Expire) isCommand_Op() {}
+
+func (*Command_Checkpoint) isCommand_Op() {}
 
 func (*Command_Upload) isCommand_Op() {}
 
@@ -443,6 +459,43 @@ func (x *DeleteOp) GetOwner() string {
 	return ""
 }
 
+// CheckpointOp makes each replica retain a view of its state, so that replicas can be compared.
+type CheckpointOp struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckpointOp) Reset() {
+	*x = CheckpointOp{}
+	mi := &file_kvd_v1_log_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckpointOp) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckpointOp) ProtoMessage() {}
+
+func (x *CheckpointOp) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_log_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckpointOp.ProtoReflect.Descriptor instead.
+func (*CheckpointOp) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{3}
+}
+
 type OpenWriterOp struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Owner         string                 `protobuf:"bytes,1,opt,name=owner,proto3" json:"owner,omitempty"` // The caller's token ID; empty if authentication is disabled.
@@ -452,7 +505,7 @@ type OpenWriterOp struct {
 
 func (x *OpenWriterOp) Reset() {
 	*x = OpenWriterOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[3]
+	mi := &file_kvd_v1_log_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -464,7 +517,7 @@ func (x *OpenWriterOp) String() string {
 func (*OpenWriterOp) ProtoMessage() {}
 
 func (x *OpenWriterOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[3]
+	mi := &file_kvd_v1_log_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -477,7 +530,7 @@ func (x *OpenWriterOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenWriterOp.ProtoReflect.Descriptor instead.
 func (*OpenWriterOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{3}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *OpenWriterOp) GetOwner() string {
@@ -502,7 +555,7 @@ type ExpireOp struct {
 
 func (x *ExpireOp) Reset() {
 	*x = ExpireOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[4]
+	mi := &file_kvd_v1_log_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -514,7 +567,7 @@ func (x *ExpireOp) String() string {
 func (*ExpireOp) ProtoMessage() {}
 
 func (x *ExpireOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[4]
+	mi := &file_kvd_v1_log_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -527,7 +580,7 @@ func (x *ExpireOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpireOp.ProtoReflect.Descriptor instead.
 func (*ExpireOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ExpireOp) GetKeys() []*ExpireOp_Key {
@@ -570,7 +623,7 @@ type NamespaceOp struct {
 
 func (x *NamespaceOp) Reset() {
 	*x = NamespaceOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[5]
+	mi := &file_kvd_v1_log_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -582,7 +635,7 @@ func (x *NamespaceOp) String() string {
 func (*NamespaceOp) ProtoMessage() {}
 
 func (x *NamespaceOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[5]
+	mi := &file_kvd_v1_log_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -595,7 +648,7 @@ func (x *NamespaceOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceOp.ProtoReflect.Descriptor instead.
 func (*NamespaceOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *NamespaceOp) GetCreate() *NamespaceInfo {
@@ -632,7 +685,7 @@ type TokenOp struct {
 
 func (x *TokenOp) Reset() {
 	*x = TokenOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[6]
+	mi := &file_kvd_v1_log_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -644,7 +697,7 @@ func (x *TokenOp) String() string {
 func (*TokenOp) ProtoMessage() {}
 
 func (x *TokenOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[6]
+	mi := &file_kvd_v1_log_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -657,7 +710,7 @@ func (x *TokenOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenOp.ProtoReflect.Descriptor instead.
 func (*TokenOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *TokenOp) GetCreate() *TokenRecord {
@@ -692,7 +745,7 @@ type TokenRecord struct {
 
 func (x *TokenRecord) Reset() {
 	*x = TokenRecord{}
-	mi := &file_kvd_v1_log_proto_msgTypes[7]
+	mi := &file_kvd_v1_log_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -704,7 +757,7 @@ func (x *TokenRecord) String() string {
 func (*TokenRecord) ProtoMessage() {}
 
 func (x *TokenRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[7]
+	mi := &file_kvd_v1_log_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -717,7 +770,7 @@ func (x *TokenRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenRecord.ProtoReflect.Descriptor instead.
 func (*TokenRecord) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *TokenRecord) GetInfo() *TokenInfo {
@@ -743,7 +796,7 @@ type TokenExpiry struct {
 
 func (x *TokenExpiry) Reset() {
 	*x = TokenExpiry{}
-	mi := &file_kvd_v1_log_proto_msgTypes[8]
+	mi := &file_kvd_v1_log_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -755,7 +808,7 @@ func (x *TokenExpiry) String() string {
 func (*TokenExpiry) ProtoMessage() {}
 
 func (x *TokenExpiry) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[8]
+	mi := &file_kvd_v1_log_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -768,7 +821,7 @@ func (x *TokenExpiry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenExpiry.ProtoReflect.Descriptor instead.
 func (*TokenExpiry) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *TokenExpiry) GetIds() []string {
@@ -793,7 +846,7 @@ type NodeOp struct {
 
 func (x *NodeOp) Reset() {
 	*x = NodeOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[9]
+	mi := &file_kvd_v1_log_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -805,7 +858,7 @@ func (x *NodeOp) String() string {
 func (*NodeOp) ProtoMessage() {}
 
 func (x *NodeOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[9]
+	mi := &file_kvd_v1_log_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -818,7 +871,7 @@ func (x *NodeOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeOp.ProtoReflect.Descriptor instead.
 func (*NodeOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *NodeOp) GetChange() isNodeOp_Change {
@@ -891,7 +944,7 @@ type NodeStateChange struct {
 
 func (x *NodeStateChange) Reset() {
 	*x = NodeStateChange{}
-	mi := &file_kvd_v1_log_proto_msgTypes[10]
+	mi := &file_kvd_v1_log_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -903,7 +956,7 @@ func (x *NodeStateChange) String() string {
 func (*NodeStateChange) ProtoMessage() {}
 
 func (x *NodeStateChange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[10]
+	mi := &file_kvd_v1_log_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -916,7 +969,7 @@ func (x *NodeStateChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStateChange.ProtoReflect.Descriptor instead.
 func (*NodeStateChange) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *NodeStateChange) GetNodeId() uint64 {
@@ -966,7 +1019,7 @@ type ShardOp struct {
 
 func (x *ShardOp) Reset() {
 	*x = ShardOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[11]
+	mi := &file_kvd_v1_log_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -978,7 +1031,7 @@ func (x *ShardOp) String() string {
 func (*ShardOp) ProtoMessage() {}
 
 func (x *ShardOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[11]
+	mi := &file_kvd_v1_log_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -991,7 +1044,7 @@ func (x *ShardOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardOp.ProtoReflect.Descriptor instead.
 func (*ShardOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ShardOp) GetPlacements() []*DesiredPlacement {
@@ -1019,7 +1072,7 @@ type DesiredPlacement struct {
 
 func (x *DesiredPlacement) Reset() {
 	*x = DesiredPlacement{}
-	mi := &file_kvd_v1_log_proto_msgTypes[12]
+	mi := &file_kvd_v1_log_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1031,7 +1084,7 @@ func (x *DesiredPlacement) String() string {
 func (*DesiredPlacement) ProtoMessage() {}
 
 func (x *DesiredPlacement) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[12]
+	mi := &file_kvd_v1_log_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1044,7 +1097,7 @@ func (x *DesiredPlacement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DesiredPlacement.ProtoReflect.Descriptor instead.
 func (*DesiredPlacement) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *DesiredPlacement) GetShard() uint32 {
@@ -1075,7 +1128,7 @@ type ShardReport struct {
 
 func (x *ShardReport) Reset() {
 	*x = ShardReport{}
-	mi := &file_kvd_v1_log_proto_msgTypes[13]
+	mi := &file_kvd_v1_log_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1087,7 +1140,7 @@ func (x *ShardReport) String() string {
 func (*ShardReport) ProtoMessage() {}
 
 func (x *ShardReport) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[13]
+	mi := &file_kvd_v1_log_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1100,7 +1153,7 @@ func (x *ShardReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardReport.ProtoReflect.Descriptor instead.
 func (*ShardReport) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ShardReport) GetShard() uint32 {
@@ -1149,7 +1202,7 @@ type ShardRecord struct {
 
 func (x *ShardRecord) Reset() {
 	*x = ShardRecord{}
-	mi := &file_kvd_v1_log_proto_msgTypes[14]
+	mi := &file_kvd_v1_log_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1161,7 +1214,7 @@ func (x *ShardRecord) String() string {
 func (*ShardRecord) ProtoMessage() {}
 
 func (x *ShardRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[14]
+	mi := &file_kvd_v1_log_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1174,7 +1227,7 @@ func (x *ShardRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRecord.ProtoReflect.Descriptor instead.
 func (*ShardRecord) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ShardRecord) GetDesired() *DesiredPlacement {
@@ -1202,7 +1255,7 @@ type ExpireOp_Key struct {
 
 func (x *ExpireOp_Key) Reset() {
 	*x = ExpireOp_Key{}
-	mi := &file_kvd_v1_log_proto_msgTypes[15]
+	mi := &file_kvd_v1_log_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1214,7 +1267,7 @@ func (x *ExpireOp_Key) String() string {
 func (*ExpireOp_Key) ProtoMessage() {}
 
 func (x *ExpireOp_Key) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[15]
+	mi := &file_kvd_v1_log_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1227,7 +1280,7 @@ func (x *ExpireOp_Key) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpireOp_Key.ProtoReflect.Descriptor instead.
 func (*ExpireOp_Key) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{4, 0}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{5, 0}
 }
 
 func (x *ExpireOp_Key) GetNamespaceId() uint32 {
@@ -1255,7 +1308,7 @@ var File_kvd_v1_log_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_log_proto_rawDesc = "" +
 	"\n" +
-	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/cluster.proto\x1a\x13kvd/v1/upload.proto\"\x83\x04\n" +
+	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/cluster.proto\x1a\x13kvd/v1/upload.proto\"\xbb\x04\n" +
 	"\aCommand\x12$\n" +
 	"\x0eleader_unix_ms\x18\x01 \x01(\x03R\fleaderUnixMs\x12\x16\n" +
 	"\x06format\x18\n" +
@@ -1264,7 +1317,10 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x06delete\x18\x03 \x01(\v2\x10.kvd.v1.DeleteOpH\x00R\x06delete\x127\n" +
 	"\vopen_writer\x18\x04 \x01(\v2\x14.kvd.v1.OpenWriterOpH\x00R\n" +
 	"openWriter\x12*\n" +
-	"\x06expire\x18\x05 \x01(\v2\x10.kvd.v1.ExpireOpH\x00R\x06expire\x12*\n" +
+	"\x06expire\x18\x05 \x01(\v2\x10.kvd.v1.ExpireOpH\x00R\x06expire\x126\n" +
+	"\n" +
+	"checkpoint\x18\x10 \x01(\v2\x14.kvd.v1.CheckpointOpH\x00R\n" +
+	"checkpoint\x12*\n" +
 	"\x06upload\x18\x1e \x01(\v2\x10.kvd.v1.UploadOpH\x00R\x06upload\x12'\n" +
 	"\x05sweep\x18\x1f \x01(\v2\x0f.kvd.v1.SweepOpH\x00R\x05sweep\x123\n" +
 	"\tnamespace\x18\x06 \x01(\v2\x13.kvd.v1.NamespaceOpH\x00R\tnamespace\x12'\n" +
@@ -1288,7 +1344,8 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\fprecondition\x18\x03 \x01(\v2\x14.kvd.v1.PreconditionR\fprecondition\x12+\n" +
 	"\x06writer\x18\x04 \x01(\v2\x13.kvd.v1.WriterStampR\x06writer\x12\x1c\n" +
 	"\timmutable\x18\x05 \x01(\bR\timmutable\x12\x14\n" +
-	"\x05owner\x18\x06 \x01(\tR\x05owner\"$\n" +
+	"\x05owner\x18\x06 \x01(\tR\x05owner\"\x0e\n" +
+	"\fCheckpointOp\"$\n" +
 	"\fOpenWriterOp\x12\x14\n" +
 	"\x05owner\x18\x01 \x01(\tR\x05owner\"\xf6\x01\n" +
 	"\bExpireOp\x12(\n" +
@@ -1355,68 +1412,70 @@ func file_kvd_v1_log_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_log_proto_rawDescData
 }
 
-var file_kvd_v1_log_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_kvd_v1_log_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_kvd_v1_log_proto_goTypes = []any{
 	(*Command)(nil),                // 0: kvd.v1.Command
 	(*PutOp)(nil),                  // 1: kvd.v1.PutOp
 	(*DeleteOp)(nil),               // 2: kvd.v1.DeleteOp
-	(*OpenWriterOp)(nil),           // 3: kvd.v1.OpenWriterOp
-	(*ExpireOp)(nil),               // 4: kvd.v1.ExpireOp
-	(*NamespaceOp)(nil),            // 5: kvd.v1.NamespaceOp
-	(*TokenOp)(nil),                // 6: kvd.v1.TokenOp
-	(*TokenRecord)(nil),            // 7: kvd.v1.TokenRecord
-	(*TokenExpiry)(nil),            // 8: kvd.v1.TokenExpiry
-	(*NodeOp)(nil),                 // 9: kvd.v1.NodeOp
-	(*NodeStateChange)(nil),        // 10: kvd.v1.NodeStateChange
-	(*ShardOp)(nil),                // 11: kvd.v1.ShardOp
-	(*DesiredPlacement)(nil),       // 12: kvd.v1.DesiredPlacement
-	(*ShardReport)(nil),            // 13: kvd.v1.ShardReport
-	(*ShardRecord)(nil),            // 14: kvd.v1.ShardRecord
-	(*ExpireOp_Key)(nil),           // 15: kvd.v1.ExpireOp.Key
-	(*UploadOp)(nil),               // 16: kvd.v1.UploadOp
-	(*SweepOp)(nil),                // 17: kvd.v1.SweepOp
-	(*Precondition)(nil),           // 18: kvd.v1.Precondition
-	(*WriterStamp)(nil),            // 19: kvd.v1.WriterStamp
-	(*NamespaceInfo)(nil),          // 20: kvd.v1.NamespaceInfo
-	(*UpdateNamespaceRequest)(nil), // 21: kvd.v1.UpdateNamespaceRequest
-	(*TokenInfo)(nil),              // 22: kvd.v1.TokenInfo
-	(*NodeRecord)(nil),             // 23: kvd.v1.NodeRecord
-	(NodeState)(0),                 // 24: kvd.v1.NodeState
+	(*CheckpointOp)(nil),           // 3: kvd.v1.CheckpointOp
+	(*OpenWriterOp)(nil),           // 4: kvd.v1.OpenWriterOp
+	(*ExpireOp)(nil),               // 5: kvd.v1.ExpireOp
+	(*NamespaceOp)(nil),            // 6: kvd.v1.NamespaceOp
+	(*TokenOp)(nil),                // 7: kvd.v1.TokenOp
+	(*TokenRecord)(nil),            // 8: kvd.v1.TokenRecord
+	(*TokenExpiry)(nil),            // 9: kvd.v1.TokenExpiry
+	(*NodeOp)(nil),                 // 10: kvd.v1.NodeOp
+	(*NodeStateChange)(nil),        // 11: kvd.v1.NodeStateChange
+	(*ShardOp)(nil),                // 12: kvd.v1.ShardOp
+	(*DesiredPlacement)(nil),       // 13: kvd.v1.DesiredPlacement
+	(*ShardReport)(nil),            // 14: kvd.v1.ShardReport
+	(*ShardRecord)(nil),            // 15: kvd.v1.ShardRecord
+	(*ExpireOp_Key)(nil),           // 16: kvd.v1.ExpireOp.Key
+	(*UploadOp)(nil),               // 17: kvd.v1.UploadOp
+	(*SweepOp)(nil),                // 18: kvd.v1.SweepOp
+	(*Precondition)(nil),           // 19: kvd.v1.Precondition
+	(*WriterStamp)(nil),            // 20: kvd.v1.WriterStamp
+	(*NamespaceInfo)(nil),          // 21: kvd.v1.NamespaceInfo
+	(*UpdateNamespaceRequest)(nil), // 22: kvd.v1.UpdateNamespaceRequest
+	(*TokenInfo)(nil),              // 23: kvd.v1.TokenInfo
+	(*NodeRecord)(nil),             // 24: kvd.v1.NodeRecord
+	(NodeState)(0),                 // 25: kvd.v1.NodeState
 }
 var file_kvd_v1_log_proto_depIdxs = []int32{
 	1,  // 0: kvd.v1.Command.put:type_name -> kvd.v1.PutOp
 	2,  // 1: kvd.v1.Command.delete:type_name -> kvd.v1.DeleteOp
-	3,  // 2: kvd.v1.Command.open_writer:type_name -> kvd.v1.OpenWriterOp
-	4,  // 3: kvd.v1.Command.expire:type_name -> kvd.v1.ExpireOp
-	16, // 4: kvd.v1.Command.upload:type_name -> kvd.v1.UploadOp
-	17, // 5: kvd.v1.Command.sweep:type_name -> kvd.v1.SweepOp
-	5,  // 6: kvd.v1.Command.namespace:type_name -> kvd.v1.NamespaceOp
-	6,  // 7: kvd.v1.Command.token:type_name -> kvd.v1.TokenOp
-	9,  // 8: kvd.v1.Command.node:type_name -> kvd.v1.NodeOp
-	11, // 9: kvd.v1.Command.shard:type_name -> kvd.v1.ShardOp
-	18, // 10: kvd.v1.PutOp.precondition:type_name -> kvd.v1.Precondition
-	19, // 11: kvd.v1.PutOp.writer:type_name -> kvd.v1.WriterStamp
-	18, // 12: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
-	19, // 13: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
-	15, // 14: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
-	20, // 15: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
-	21, // 16: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
-	7,  // 17: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
-	8,  // 18: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
-	22, // 19: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
-	23, // 20: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
-	23, // 21: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
-	10, // 22: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
-	24, // 23: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
-	12, // 24: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
-	13, // 25: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
-	12, // 26: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
-	13, // 27: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
-	28, // [28:28] is the sub-list for method output_type
-	28, // [28:28] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	4,  // 2: kvd.v1.Command.open_writer:type_name -> kvd.v1.OpenWriterOp
+	5,  // 3: kvd.v1.Command.expire:type_name -> kvd.v1.ExpireOp
+	3,  // 4: kvd.v1.Command.checkpoint:type_name -> kvd.v1.CheckpointOp
+	17, // 5: kvd.v1.Command.upload:type_name -> kvd.v1.UploadOp
+	18, // 6: kvd.v1.Command.sweep:type_name -> kvd.v1.SweepOp
+	6,  // 7: kvd.v1.Command.namespace:type_name -> kvd.v1.NamespaceOp
+	7,  // 8: kvd.v1.Command.token:type_name -> kvd.v1.TokenOp
+	10, // 9: kvd.v1.Command.node:type_name -> kvd.v1.NodeOp
+	12, // 10: kvd.v1.Command.shard:type_name -> kvd.v1.ShardOp
+	19, // 11: kvd.v1.PutOp.precondition:type_name -> kvd.v1.Precondition
+	20, // 12: kvd.v1.PutOp.writer:type_name -> kvd.v1.WriterStamp
+	19, // 13: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
+	20, // 14: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
+	16, // 15: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
+	21, // 16: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
+	22, // 17: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
+	8,  // 18: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
+	9,  // 19: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
+	23, // 20: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
+	24, // 21: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
+	24, // 22: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
+	11, // 23: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
+	25, // 24: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
+	13, // 25: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
+	14, // 26: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
+	13, // 27: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
+	14, // 28: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
+	29, // [29:29] is the sub-list for method output_type
+	29, // [29:29] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_log_proto_init() }
@@ -1433,6 +1492,7 @@ func file_kvd_v1_log_proto_init() {
 		(*Command_Delete)(nil),
 		(*Command_OpenWriter)(nil),
 		(*Command_Expire)(nil),
+		(*Command_Checkpoint)(nil),
 		(*Command_Upload)(nil),
 		(*Command_Sweep)(nil),
 		(*Command_Namespace)(nil),
@@ -1440,7 +1500,7 @@ func file_kvd_v1_log_proto_init() {
 		(*Command_Node)(nil),
 		(*Command_Shard)(nil),
 	}
-	file_kvd_v1_log_proto_msgTypes[9].OneofWrappers = []any{
+	file_kvd_v1_log_proto_msgTypes[10].OneofWrappers = []any{
 		(*NodeOp_Join)(nil),
 		(*NodeOp_Update)(nil),
 		(*NodeOp_StateChange)(nil),
@@ -1451,7 +1511,7 @@ func file_kvd_v1_log_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_log_proto_rawDesc), len(file_kvd_v1_log_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   16,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -139,6 +139,7 @@ type ShardReplica struct {
 	Followers      []*ReplicaProgress     `protobuf:"bytes,17,rep,name=followers,proto3" json:"followers,omitempty"` // Set only on the leader.
 	// Time since the node applied this configuration or started, whichever is later.
 	ConfigAgeMs   uint64 `protobuf:"varint,18,opt,name=config_age_ms,json=configAgeMs,proto3" json:"config_age_ms,omitempty"`
+	Divergence    string `protobuf:"bytes,19,opt,name=divergence,proto3" json:"divergence,omitempty"` // Why the replica was halted; empty if it is running.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -297,6 +298,13 @@ func (x *ShardReplica) GetConfigAgeMs() uint64 {
 		return x.ConfigAgeMs
 	}
 	return 0
+}
+
+func (x *ShardReplica) GetDivergence() string {
+	if x != nil {
+		return x.Divergence
+	}
+	return ""
 }
 
 // ReplicaProgress is the leader's view of a follower's replication progress.
@@ -572,7 +580,7 @@ const file_kvd_v1_operator_proto_rawDesc = "" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\"[\n" +
 	"\x0eShardsResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x120\n" +
-	"\breplicas\x18\x02 \x03(\v2\x14.kvd.v1.ShardReplicaR\breplicas\"\xaa\x04\n" +
+	"\breplicas\x18\x02 \x03(\v2\x14.kvd.v1.ShardReplicaR\breplicas\"\xca\x04\n" +
 	"\fShardReplica\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x18\n" +
 	"\aleading\x18\x02 \x01(\bR\aleading\x12\x1f\n" +
@@ -596,7 +604,10 @@ const file_kvd_v1_operator_proto_rawDesc = "" +
 	"\x05bytes\x18\x0f \x01(\x04R\x05bytes\x12#\n" +
 	"\rresident_keys\x18\x10 \x01(\x04R\fresidentKeys\x125\n" +
 	"\tfollowers\x18\x11 \x03(\v2\x17.kvd.v1.ReplicaProgressR\tfollowers\x12\"\n" +
-	"\rconfig_age_ms\x18\x12 \x01(\x04R\vconfigAgeMs\"\x8e\x01\n" +
+	"\rconfig_age_ms\x18\x12 \x01(\x04R\vconfigAgeMs\x12\x1e\n" +
+	"\n" +
+	"divergence\x18\x13 \x01(\tR\n" +
+	"divergence\"\x8e\x01\n" +
 	"\x0fReplicaProgress\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05match\x18\x02 \x01(\x04R\x05match\x12\x18\n" +

@@ -29,8 +29,9 @@ type Identity struct {
 	Incarnation uint64                 `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`     // Random value generated once per data directory.
 	BootId      uint64                 `protobuf:"varint,4,opt,name=boot_id,json=bootId,proto3" json:"boot_id,omitempty"` // Random value generated at each start.
 	// The newest protocol version that the node supports, and the oldest that it accepts from peers.
-	Protocol      uint32 `protobuf:"varint,5,opt,name=protocol,proto3" json:"protocol,omitempty"`
-	MinProtocol   uint32 `protobuf:"varint,6,opt,name=min_protocol,json=minProtocol,proto3" json:"min_protocol,omitempty"`
+	Protocol      uint32       `protobuf:"varint,5,opt,name=protocol,proto3" json:"protocol,omitempty"`
+	MinProtocol   uint32       `protobuf:"varint,6,opt,name=min_protocol,json=minProtocol,proto3" json:"min_protocol,omitempty"`
+	Boots         *BootHistory `protobuf:"bytes,7,opt,name=boots,proto3" json:"boots,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -107,6 +108,67 @@ func (x *Identity) GetMinProtocol() uint32 {
 	return 0
 }
 
+func (x *Identity) GetBoots() *BootHistory {
+	if x != nil {
+		return x.Boots
+	}
+	return nil
+}
+
+// BootHistory lists the latest starts of a data directory. Peers use it to detect that a directory
+// was replaced by an older copy.
+type BootHistory struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Count         uint64                 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`                            // Total number of starts.
+	BootIds       []uint64               `protobuf:"fixed64,2,rep,packed,name=boot_ids,json=bootIds,proto3" json:"boot_ids,omitempty"` // Newest first.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BootHistory) Reset() {
+	*x = BootHistory{}
+	mi := &file_kvd_v1_peer_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BootHistory) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BootHistory) ProtoMessage() {}
+
+func (x *BootHistory) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_peer_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BootHistory.ProtoReflect.Descriptor instead.
+func (*BootHistory) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *BootHistory) GetCount() uint64 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *BootHistory) GetBootIds() []uint64 {
+	if x != nil {
+		return x.BootIds
+	}
+	return nil
+}
+
 type HelloRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	From  *Identity              `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"` // cluster_id is empty if the caller has not joined a cluster.
@@ -118,7 +180,7 @@ type HelloRequest struct {
 
 func (x *HelloRequest) Reset() {
 	*x = HelloRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[1]
+	mi := &file_kvd_v1_peer_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -130,7 +192,7 @@ func (x *HelloRequest) String() string {
 func (*HelloRequest) ProtoMessage() {}
 
 func (x *HelloRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[1]
+	mi := &file_kvd_v1_peer_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -143,7 +205,7 @@ func (x *HelloRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HelloRequest.ProtoReflect.Descriptor instead.
 func (*HelloRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{1}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *HelloRequest) GetFrom() *Identity {
@@ -164,7 +226,9 @@ type HelloResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Self  *Identity              `protobuf:"bytes,1,opt,name=self,proto3" json:"self,omitempty"`
 	// Boot IDs of other processes that are sending Raft messages under the caller's node ID.
-	OtherBoots []uint64 `protobuf:"fixed64,4,rep,packed,name=other_boots,json=otherBoots,proto3" json:"other_boots,omitempty"`
+	OtherBoots []uint64     `protobuf:"fixed64,4,rep,packed,name=other_boots,json=otherBoots,proto3" json:"other_boots,omitempty"`
+	LastBoot   *BootHistory `protobuf:"bytes,20,opt,name=last_boot,json=lastBoot,proto3" json:"last_boot,omitempty"` // The caller's latest start that this node has seen.
+	Damaged    bool         `protobuf:"varint,21,opt,name=damaged,proto3" json:"damaged,omitempty"`                  // Whether this node has found damage in its data directory.
 	// This node's copy of the registry, as of the meta group's log index nodes_index.
 	Nodes      []*NodeRecord `protobuf:"bytes,5,rep,name=nodes,proto3" json:"nodes,omitempty"`
 	NodesIndex uint64        `protobuf:"varint,6,opt,name=nodes_index,json=nodesIndex,proto3" json:"nodes_index,omitempty"`
@@ -176,7 +240,7 @@ type HelloResponse struct {
 
 func (x *HelloResponse) Reset() {
 	*x = HelloResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[2]
+	mi := &file_kvd_v1_peer_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -188,7 +252,7 @@ func (x *HelloResponse) String() string {
 func (*HelloResponse) ProtoMessage() {}
 
 func (x *HelloResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[2]
+	mi := &file_kvd_v1_peer_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -201,7 +265,7 @@ func (x *HelloResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HelloResponse.ProtoReflect.Descriptor instead.
 func (*HelloResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{2}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *HelloResponse) GetSelf() *Identity {
@@ -216,6 +280,20 @@ func (x *HelloResponse) GetOtherBoots() []uint64 {
 		return x.OtherBoots
 	}
 	return nil
+}
+
+func (x *HelloResponse) GetLastBoot() *BootHistory {
+	if x != nil {
+		return x.LastBoot
+	}
+	return nil
+}
+
+func (x *HelloResponse) GetDamaged() bool {
+	if x != nil {
+		return x.Damaged
+	}
+	return false
 }
 
 func (x *HelloResponse) GetNodes() []*NodeRecord {
@@ -261,7 +339,7 @@ type Manifest struct {
 
 func (x *Manifest) Reset() {
 	*x = Manifest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[3]
+	mi := &file_kvd_v1_peer_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -273,7 +351,7 @@ func (x *Manifest) String() string {
 func (*Manifest) ProtoMessage() {}
 
 func (x *Manifest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[3]
+	mi := &file_kvd_v1_peer_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -286,7 +364,7 @@ func (x *Manifest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Manifest.ProtoReflect.Descriptor instead.
 func (*Manifest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{3}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Manifest) GetFormat() uint32 {
@@ -371,7 +449,7 @@ type RaftBatch struct {
 
 func (x *RaftBatch) Reset() {
 	*x = RaftBatch{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[4]
+	mi := &file_kvd_v1_peer_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -383,7 +461,7 @@ func (x *RaftBatch) String() string {
 func (*RaftBatch) ProtoMessage() {}
 
 func (x *RaftBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[4]
+	mi := &file_kvd_v1_peer_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -396,7 +474,7 @@ func (x *RaftBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaftBatch.ProtoReflect.Descriptor instead.
 func (*RaftBatch) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *RaftBatch) GetFrom() *Identity {
@@ -438,7 +516,7 @@ type NodeHeartbeat struct {
 
 func (x *NodeHeartbeat) Reset() {
 	*x = NodeHeartbeat{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[5]
+	mi := &file_kvd_v1_peer_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -450,7 +528,7 @@ func (x *NodeHeartbeat) String() string {
 func (*NodeHeartbeat) ProtoMessage() {}
 
 func (x *NodeHeartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[5]
+	mi := &file_kvd_v1_peer_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -463,7 +541,7 @@ func (x *NodeHeartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeHeartbeat.ProtoReflect.Descriptor instead.
 func (*NodeHeartbeat) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *NodeHeartbeat) GetBoot() uint64 {
@@ -486,7 +564,7 @@ type GroupMessage struct {
 
 func (x *GroupMessage) Reset() {
 	*x = GroupMessage{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[6]
+	mi := &file_kvd_v1_peer_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -498,7 +576,7 @@ func (x *GroupMessage) String() string {
 func (*GroupMessage) ProtoMessage() {}
 
 func (x *GroupMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[6]
+	mi := &file_kvd_v1_peer_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -511,7 +589,7 @@ func (x *GroupMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupMessage.ProtoReflect.Descriptor instead.
 func (*GroupMessage) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *GroupMessage) GetGroup() uint64 {
@@ -543,7 +621,7 @@ type RaftAck struct {
 
 func (x *RaftAck) Reset() {
 	*x = RaftAck{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[7]
+	mi := &file_kvd_v1_peer_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -555,7 +633,7 @@ func (x *RaftAck) String() string {
 func (*RaftAck) ProtoMessage() {}
 
 func (x *RaftAck) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[7]
+	mi := &file_kvd_v1_peer_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -568,7 +646,7 @@ func (x *RaftAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaftAck.ProtoReflect.Descriptor instead.
 func (*RaftAck) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{8}
 }
 
 type SnapshotChunk struct {
@@ -582,7 +660,7 @@ type SnapshotChunk struct {
 
 func (x *SnapshotChunk) Reset() {
 	*x = SnapshotChunk{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[8]
+	mi := &file_kvd_v1_peer_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -594,7 +672,7 @@ func (x *SnapshotChunk) String() string {
 func (*SnapshotChunk) ProtoMessage() {}
 
 func (x *SnapshotChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[8]
+	mi := &file_kvd_v1_peer_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -607,7 +685,7 @@ func (x *SnapshotChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotChunk.ProtoReflect.Descriptor instead.
 func (*SnapshotChunk) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *SnapshotChunk) GetHeader() *SnapshotHeader {
@@ -650,7 +728,7 @@ type SnapshotHeader struct {
 
 func (x *SnapshotHeader) Reset() {
 	*x = SnapshotHeader{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[9]
+	mi := &file_kvd_v1_peer_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -662,7 +740,7 @@ func (x *SnapshotHeader) String() string {
 func (*SnapshotHeader) ProtoMessage() {}
 
 func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[9]
+	mi := &file_kvd_v1_peer_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -675,7 +753,7 @@ func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotHeader.ProtoReflect.Descriptor instead.
 func (*SnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *SnapshotHeader) GetFrom() *Identity {
@@ -744,7 +822,7 @@ type SnapshotItem struct {
 
 func (x *SnapshotItem) Reset() {
 	*x = SnapshotItem{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[10]
+	mi := &file_kvd_v1_peer_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -756,7 +834,7 @@ func (x *SnapshotItem) String() string {
 func (*SnapshotItem) ProtoMessage() {}
 
 func (x *SnapshotItem) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[10]
+	mi := &file_kvd_v1_peer_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -769,7 +847,7 @@ func (x *SnapshotItem) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotItem.ProtoReflect.Descriptor instead.
 func (*SnapshotItem) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *SnapshotItem) GetKey() []byte {
@@ -797,7 +875,7 @@ type SnapshotTrailer struct {
 
 func (x *SnapshotTrailer) Reset() {
 	*x = SnapshotTrailer{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[11]
+	mi := &file_kvd_v1_peer_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -809,7 +887,7 @@ func (x *SnapshotTrailer) String() string {
 func (*SnapshotTrailer) ProtoMessage() {}
 
 func (x *SnapshotTrailer) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[11]
+	mi := &file_kvd_v1_peer_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -822,7 +900,7 @@ func (x *SnapshotTrailer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotTrailer.ProtoReflect.Descriptor instead.
 func (*SnapshotTrailer) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *SnapshotTrailer) GetItems() uint64 {
@@ -849,7 +927,7 @@ type SnapshotAck struct {
 
 func (x *SnapshotAck) Reset() {
 	*x = SnapshotAck{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[12]
+	mi := &file_kvd_v1_peer_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -861,7 +939,7 @@ func (x *SnapshotAck) String() string {
 func (*SnapshotAck) ProtoMessage() {}
 
 func (x *SnapshotAck) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[12]
+	mi := &file_kvd_v1_peer_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -874,7 +952,7 @@ func (x *SnapshotAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotAck.ProtoReflect.Descriptor instead.
 func (*SnapshotAck) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *SnapshotAck) GetInstalled() bool {
@@ -903,7 +981,7 @@ type SnapshotProgressRequest struct {
 
 func (x *SnapshotProgressRequest) Reset() {
 	*x = SnapshotProgressRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[13]
+	mi := &file_kvd_v1_peer_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -915,7 +993,7 @@ func (x *SnapshotProgressRequest) String() string {
 func (*SnapshotProgressRequest) ProtoMessage() {}
 
 func (x *SnapshotProgressRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[13]
+	mi := &file_kvd_v1_peer_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -928,7 +1006,7 @@ func (x *SnapshotProgressRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotProgressRequest.ProtoReflect.Descriptor instead.
 func (*SnapshotProgressRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SnapshotProgressRequest) GetFrom() *Identity {
@@ -970,7 +1048,7 @@ type SnapshotProgressResponse struct {
 
 func (x *SnapshotProgressResponse) Reset() {
 	*x = SnapshotProgressResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[14]
+	mi := &file_kvd_v1_peer_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -982,7 +1060,7 @@ func (x *SnapshotProgressResponse) String() string {
 func (*SnapshotProgressResponse) ProtoMessage() {}
 
 func (x *SnapshotProgressResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[14]
+	mi := &file_kvd_v1_peer_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -995,7 +1073,7 @@ func (x *SnapshotProgressResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotProgressResponse.ProtoReflect.Descriptor instead.
 func (*SnapshotProgressResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SnapshotProgressResponse) GetItems() uint64 {
@@ -1033,7 +1111,7 @@ type JoinRequest struct {
 
 func (x *JoinRequest) Reset() {
 	*x = JoinRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[15]
+	mi := &file_kvd_v1_peer_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1045,7 +1123,7 @@ func (x *JoinRequest) String() string {
 func (*JoinRequest) ProtoMessage() {}
 
 func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[15]
+	mi := &file_kvd_v1_peer_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1058,7 +1136,7 @@ func (x *JoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
 func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *JoinRequest) GetNode() *NodeRecord {
@@ -1109,7 +1187,7 @@ type JoinResponse struct {
 
 func (x *JoinResponse) Reset() {
 	*x = JoinResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[16]
+	mi := &file_kvd_v1_peer_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1121,7 +1199,7 @@ func (x *JoinResponse) String() string {
 func (*JoinResponse) ProtoMessage() {}
 
 func (x *JoinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[16]
+	mi := &file_kvd_v1_peer_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1134,7 +1212,7 @@ func (x *JoinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinResponse.ProtoReflect.Descriptor instead.
 func (*JoinResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *JoinResponse) GetManifest() *Manifest {
@@ -1186,7 +1264,7 @@ type Candidate struct {
 
 func (x *Candidate) Reset() {
 	*x = Candidate{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[17]
+	mi := &file_kvd_v1_peer_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1198,7 +1276,7 @@ func (x *Candidate) String() string {
 func (*Candidate) ProtoMessage() {}
 
 func (x *Candidate) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[17]
+	mi := &file_kvd_v1_peer_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1211,7 +1289,7 @@ func (x *Candidate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Candidate.ProtoReflect.Descriptor instead.
 func (*Candidate) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Candidate) GetNode() *NodeRecord {
@@ -1244,7 +1322,7 @@ type AnnounceRequest struct {
 
 func (x *AnnounceRequest) Reset() {
 	*x = AnnounceRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[18]
+	mi := &file_kvd_v1_peer_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1256,7 +1334,7 @@ func (x *AnnounceRequest) String() string {
 func (*AnnounceRequest) ProtoMessage() {}
 
 func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[18]
+	mi := &file_kvd_v1_peer_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1269,7 +1347,7 @@ func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceRequest.ProtoReflect.Descriptor instead.
 func (*AnnounceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *AnnounceRequest) GetNode() *NodeRecord {
@@ -1287,7 +1365,7 @@ type AnnounceResponse struct {
 
 func (x *AnnounceResponse) Reset() {
 	*x = AnnounceResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[19]
+	mi := &file_kvd_v1_peer_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1299,7 +1377,7 @@ func (x *AnnounceResponse) String() string {
 func (*AnnounceResponse) ProtoMessage() {}
 
 func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[19]
+	mi := &file_kvd_v1_peer_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1312,7 +1390,7 @@ func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceResponse.ProtoReflect.Descriptor instead.
 func (*AnnounceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{20}
 }
 
 type ReplicaRequest struct {
@@ -1331,7 +1409,7 @@ type ReplicaRequest struct {
 
 func (x *ReplicaRequest) Reset() {
 	*x = ReplicaRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[20]
+	mi := &file_kvd_v1_peer_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1343,7 +1421,7 @@ func (x *ReplicaRequest) String() string {
 func (*ReplicaRequest) ProtoMessage() {}
 
 func (x *ReplicaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[20]
+	mi := &file_kvd_v1_peer_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1356,7 +1434,7 @@ func (x *ReplicaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaRequest.ProtoReflect.Descriptor instead.
 func (*ReplicaRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ReplicaRequest) GetFrom() *Identity {
@@ -1412,7 +1490,7 @@ type ReplicaResponse struct {
 
 func (x *ReplicaResponse) Reset() {
 	*x = ReplicaResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[21]
+	mi := &file_kvd_v1_peer_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1424,7 +1502,7 @@ func (x *ReplicaResponse) String() string {
 func (*ReplicaResponse) ProtoMessage() {}
 
 func (x *ReplicaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[21]
+	mi := &file_kvd_v1_peer_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1437,7 +1515,7 @@ func (x *ReplicaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaResponse.ProtoReflect.Descriptor instead.
 func (*ReplicaResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{21}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ReplicaResponse) GetExists() bool {
@@ -1471,7 +1549,7 @@ type GetReplicaStatsRequest struct {
 
 func (x *GetReplicaStatsRequest) Reset() {
 	*x = GetReplicaStatsRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[22]
+	mi := &file_kvd_v1_peer_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1483,7 +1561,7 @@ func (x *GetReplicaStatsRequest) String() string {
 func (*GetReplicaStatsRequest) ProtoMessage() {}
 
 func (x *GetReplicaStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[22]
+	mi := &file_kvd_v1_peer_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1496,7 +1574,7 @@ func (x *GetReplicaStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetReplicaStatsRequest.ProtoReflect.Descriptor instead.
 func (*GetReplicaStatsRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{22}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *GetReplicaStatsRequest) GetFrom() *Identity {
@@ -1528,7 +1606,7 @@ type GetReplicaStatsResponse struct {
 
 func (x *GetReplicaStatsResponse) Reset() {
 	*x = GetReplicaStatsResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[23]
+	mi := &file_kvd_v1_peer_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1540,7 +1618,7 @@ func (x *GetReplicaStatsResponse) String() string {
 func (*GetReplicaStatsResponse) ProtoMessage() {}
 
 func (x *GetReplicaStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[23]
+	mi := &file_kvd_v1_peer_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1553,7 +1631,7 @@ func (x *GetReplicaStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetReplicaStatsResponse.ProtoReflect.Descriptor instead.
 func (*GetReplicaStatsResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{23}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *GetReplicaStatsResponse) GetReplicas() []*ReplicaStats {
@@ -1602,7 +1680,7 @@ type ConfigurationRequest struct {
 
 func (x *ConfigurationRequest) Reset() {
 	*x = ConfigurationRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[24]
+	mi := &file_kvd_v1_peer_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1614,7 +1692,7 @@ func (x *ConfigurationRequest) String() string {
 func (*ConfigurationRequest) ProtoMessage() {}
 
 func (x *ConfigurationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[24]
+	mi := &file_kvd_v1_peer_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1627,7 +1705,7 @@ func (x *ConfigurationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigurationRequest.ProtoReflect.Descriptor instead.
 func (*ConfigurationRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{24}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ConfigurationRequest) GetFrom() *Identity {
@@ -1662,7 +1740,7 @@ type ConfigurationResponse struct {
 
 func (x *ConfigurationResponse) Reset() {
 	*x = ConfigurationResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[25]
+	mi := &file_kvd_v1_peer_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1674,7 +1752,7 @@ func (x *ConfigurationResponse) String() string {
 func (*ConfigurationResponse) ProtoMessage() {}
 
 func (x *ConfigurationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[25]
+	mi := &file_kvd_v1_peer_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1687,7 +1765,7 @@ func (x *ConfigurationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigurationResponse.ProtoReflect.Descriptor instead.
 func (*ConfigurationResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{25}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ConfigurationResponse) GetSelf() *Identity {
@@ -1715,7 +1793,7 @@ type ReplicaStats struct {
 
 func (x *ReplicaStats) Reset() {
 	*x = ReplicaStats{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[26]
+	mi := &file_kvd_v1_peer_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1727,7 +1805,7 @@ func (x *ReplicaStats) String() string {
 func (*ReplicaStats) ProtoMessage() {}
 
 func (x *ReplicaStats) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[26]
+	mi := &file_kvd_v1_peer_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1740,7 +1818,7 @@ func (x *ReplicaStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaStats.ProtoReflect.Descriptor instead.
 func (*ReplicaStats) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{26}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ReplicaStats) GetReport() *ShardReport {
@@ -1768,7 +1846,7 @@ var File_kvd_v1_peer_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x11kvd/v1/peer.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/cluster.proto\x1a\x10kvd/v1/log.proto\"\xbc\x01\n" +
+	"\x11kvd/v1/peer.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/cluster.proto\x1a\x10kvd/v1/log.proto\"\xe7\x01\n" +
 	"\bIdentity\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
@@ -1776,14 +1854,20 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\x12\x17\n" +
 	"\aboot_id\x18\x04 \x01(\x04R\x06bootId\x12\x1a\n" +
 	"\bprotocol\x18\x05 \x01(\rR\bprotocol\x12!\n" +
-	"\fmin_protocol\x18\x06 \x01(\rR\vminProtocol\"`\n" +
+	"\fmin_protocol\x18\x06 \x01(\rR\vminProtocol\x12)\n" +
+	"\x05boots\x18\a \x01(\v2\x13.kvd.v1.BootHistoryR\x05boots\">\n" +
+	"\vBootHistory\x12\x14\n" +
+	"\x05count\x18\x01 \x01(\x04R\x05count\x12\x19\n" +
+	"\bboot_ids\x18\x02 \x03(\x06R\abootIds\"`\n" +
 	"\fHelloRequest\x12$\n" +
 	"\x04from\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04from\x12*\n" +
-	"\x06record\x18\x03 \x01(\v2\x12.kvd.v1.NodeRecordR\x06record\"\xcd\x01\n" +
+	"\x06record\x18\x03 \x01(\v2\x12.kvd.v1.NodeRecordR\x06record\"\x99\x02\n" +
 	"\rHelloResponse\x12$\n" +
 	"\x04self\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04self\x12\x1f\n" +
 	"\vother_boots\x18\x04 \x03(\x06R\n" +
-	"otherBoots\x12(\n" +
+	"otherBoots\x120\n" +
+	"\tlast_boot\x18\x14 \x01(\v2\x13.kvd.v1.BootHistoryR\blastBoot\x12\x18\n" +
+	"\adamaged\x18\x15 \x01(\bR\adamaged\x12(\n" +
 	"\x05nodes\x18\x05 \x03(\v2\x12.kvd.v1.NodeRecordR\x05nodes\x12\x1f\n" +
 	"\vnodes_index\x18\x06 \x01(\x04R\n" +
 	"nodesIndex\x12*\n" +
@@ -1923,91 +2007,94 @@ func file_kvd_v1_peer_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_peer_proto_rawDescData
 }
 
-var file_kvd_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
+var file_kvd_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_kvd_v1_peer_proto_goTypes = []any{
 	(*Identity)(nil),                 // 0: kvd.v1.Identity
-	(*HelloRequest)(nil),             // 1: kvd.v1.HelloRequest
-	(*HelloResponse)(nil),            // 2: kvd.v1.HelloResponse
-	(*Manifest)(nil),                 // 3: kvd.v1.Manifest
-	(*RaftBatch)(nil),                // 4: kvd.v1.RaftBatch
-	(*NodeHeartbeat)(nil),            // 5: kvd.v1.NodeHeartbeat
-	(*GroupMessage)(nil),             // 6: kvd.v1.GroupMessage
-	(*RaftAck)(nil),                  // 7: kvd.v1.RaftAck
-	(*SnapshotChunk)(nil),            // 8: kvd.v1.SnapshotChunk
-	(*SnapshotHeader)(nil),           // 9: kvd.v1.SnapshotHeader
-	(*SnapshotItem)(nil),             // 10: kvd.v1.SnapshotItem
-	(*SnapshotTrailer)(nil),          // 11: kvd.v1.SnapshotTrailer
-	(*SnapshotAck)(nil),              // 12: kvd.v1.SnapshotAck
-	(*SnapshotProgressRequest)(nil),  // 13: kvd.v1.SnapshotProgressRequest
-	(*SnapshotProgressResponse)(nil), // 14: kvd.v1.SnapshotProgressResponse
-	(*JoinRequest)(nil),              // 15: kvd.v1.JoinRequest
-	(*JoinResponse)(nil),             // 16: kvd.v1.JoinResponse
-	(*Candidate)(nil),                // 17: kvd.v1.Candidate
-	(*AnnounceRequest)(nil),          // 18: kvd.v1.AnnounceRequest
-	(*AnnounceResponse)(nil),         // 19: kvd.v1.AnnounceResponse
-	(*ReplicaRequest)(nil),           // 20: kvd.v1.ReplicaRequest
-	(*ReplicaResponse)(nil),          // 21: kvd.v1.ReplicaResponse
-	(*GetReplicaStatsRequest)(nil),   // 22: kvd.v1.GetReplicaStatsRequest
-	(*GetReplicaStatsResponse)(nil),  // 23: kvd.v1.GetReplicaStatsResponse
-	(*ConfigurationRequest)(nil),     // 24: kvd.v1.ConfigurationRequest
-	(*ConfigurationResponse)(nil),    // 25: kvd.v1.ConfigurationResponse
-	(*ReplicaStats)(nil),             // 26: kvd.v1.ReplicaStats
-	(*NodeRecord)(nil),               // 27: kvd.v1.NodeRecord
-	(*ShardReport)(nil),              // 28: kvd.v1.ShardReport
+	(*BootHistory)(nil),              // 1: kvd.v1.BootHistory
+	(*HelloRequest)(nil),             // 2: kvd.v1.HelloRequest
+	(*HelloResponse)(nil),            // 3: kvd.v1.HelloResponse
+	(*Manifest)(nil),                 // 4: kvd.v1.Manifest
+	(*RaftBatch)(nil),                // 5: kvd.v1.RaftBatch
+	(*NodeHeartbeat)(nil),            // 6: kvd.v1.NodeHeartbeat
+	(*GroupMessage)(nil),             // 7: kvd.v1.GroupMessage
+	(*RaftAck)(nil),                  // 8: kvd.v1.RaftAck
+	(*SnapshotChunk)(nil),            // 9: kvd.v1.SnapshotChunk
+	(*SnapshotHeader)(nil),           // 10: kvd.v1.SnapshotHeader
+	(*SnapshotItem)(nil),             // 11: kvd.v1.SnapshotItem
+	(*SnapshotTrailer)(nil),          // 12: kvd.v1.SnapshotTrailer
+	(*SnapshotAck)(nil),              // 13: kvd.v1.SnapshotAck
+	(*SnapshotProgressRequest)(nil),  // 14: kvd.v1.SnapshotProgressRequest
+	(*SnapshotProgressResponse)(nil), // 15: kvd.v1.SnapshotProgressResponse
+	(*JoinRequest)(nil),              // 16: kvd.v1.JoinRequest
+	(*JoinResponse)(nil),             // 17: kvd.v1.JoinResponse
+	(*Candidate)(nil),                // 18: kvd.v1.Candidate
+	(*AnnounceRequest)(nil),          // 19: kvd.v1.AnnounceRequest
+	(*AnnounceResponse)(nil),         // 20: kvd.v1.AnnounceResponse
+	(*ReplicaRequest)(nil),           // 21: kvd.v1.ReplicaRequest
+	(*ReplicaResponse)(nil),          // 22: kvd.v1.ReplicaResponse
+	(*GetReplicaStatsRequest)(nil),   // 23: kvd.v1.GetReplicaStatsRequest
+	(*GetReplicaStatsResponse)(nil),  // 24: kvd.v1.GetReplicaStatsResponse
+	(*ConfigurationRequest)(nil),     // 25: kvd.v1.ConfigurationRequest
+	(*ConfigurationResponse)(nil),    // 26: kvd.v1.ConfigurationResponse
+	(*ReplicaStats)(nil),             // 27: kvd.v1.ReplicaStats
+	(*NodeRecord)(nil),               // 28: kvd.v1.NodeRecord
+	(*ShardReport)(nil),              // 29: kvd.v1.ShardReport
 }
 var file_kvd_v1_peer_proto_depIdxs = []int32{
-	0,  // 0: kvd.v1.HelloRequest.from:type_name -> kvd.v1.Identity
-	27, // 1: kvd.v1.HelloRequest.record:type_name -> kvd.v1.NodeRecord
-	0,  // 2: kvd.v1.HelloResponse.self:type_name -> kvd.v1.Identity
-	27, // 3: kvd.v1.HelloResponse.nodes:type_name -> kvd.v1.NodeRecord
-	27, // 4: kvd.v1.HelloResponse.record:type_name -> kvd.v1.NodeRecord
-	27, // 5: kvd.v1.Manifest.nodes:type_name -> kvd.v1.NodeRecord
-	0,  // 6: kvd.v1.RaftBatch.from:type_name -> kvd.v1.Identity
-	6,  // 7: kvd.v1.RaftBatch.messages:type_name -> kvd.v1.GroupMessage
-	5,  // 8: kvd.v1.RaftBatch.heartbeat:type_name -> kvd.v1.NodeHeartbeat
-	9,  // 9: kvd.v1.SnapshotChunk.header:type_name -> kvd.v1.SnapshotHeader
-	10, // 10: kvd.v1.SnapshotChunk.items:type_name -> kvd.v1.SnapshotItem
-	11, // 11: kvd.v1.SnapshotChunk.trailer:type_name -> kvd.v1.SnapshotTrailer
-	0,  // 12: kvd.v1.SnapshotHeader.from:type_name -> kvd.v1.Identity
-	0,  // 13: kvd.v1.SnapshotProgressRequest.from:type_name -> kvd.v1.Identity
-	27, // 14: kvd.v1.JoinRequest.node:type_name -> kvd.v1.NodeRecord
-	0,  // 15: kvd.v1.JoinRequest.previous:type_name -> kvd.v1.Identity
-	3,  // 16: kvd.v1.JoinResponse.manifest:type_name -> kvd.v1.Manifest
-	27, // 17: kvd.v1.JoinResponse.nodes:type_name -> kvd.v1.NodeRecord
-	17, // 18: kvd.v1.JoinResponse.candidate:type_name -> kvd.v1.Candidate
-	27, // 19: kvd.v1.Candidate.node:type_name -> kvd.v1.NodeRecord
-	27, // 20: kvd.v1.AnnounceRequest.node:type_name -> kvd.v1.NodeRecord
-	0,  // 21: kvd.v1.ReplicaRequest.from:type_name -> kvd.v1.Identity
-	0,  // 22: kvd.v1.GetReplicaStatsRequest.from:type_name -> kvd.v1.Identity
-	26, // 23: kvd.v1.GetReplicaStatsResponse.replicas:type_name -> kvd.v1.ReplicaStats
-	0,  // 24: kvd.v1.GetReplicaStatsResponse.self:type_name -> kvd.v1.Identity
-	0,  // 25: kvd.v1.ConfigurationRequest.from:type_name -> kvd.v1.Identity
-	0,  // 26: kvd.v1.ConfigurationResponse.self:type_name -> kvd.v1.Identity
-	28, // 27: kvd.v1.ConfigurationResponse.report:type_name -> kvd.v1.ShardReport
-	28, // 28: kvd.v1.ReplicaStats.report:type_name -> kvd.v1.ShardReport
-	1,  // 29: kvd.v1.Peer.Hello:input_type -> kvd.v1.HelloRequest
-	4,  // 30: kvd.v1.Peer.Raft:input_type -> kvd.v1.RaftBatch
-	8,  // 31: kvd.v1.Peer.Snapshot:input_type -> kvd.v1.SnapshotChunk
-	13, // 32: kvd.v1.Peer.SnapshotProgress:input_type -> kvd.v1.SnapshotProgressRequest
-	15, // 33: kvd.v1.Peer.Join:input_type -> kvd.v1.JoinRequest
-	18, // 34: kvd.v1.Peer.Announce:input_type -> kvd.v1.AnnounceRequest
-	20, // 35: kvd.v1.Peer.Replica:input_type -> kvd.v1.ReplicaRequest
-	22, // 36: kvd.v1.Peer.GetReplicaStats:input_type -> kvd.v1.GetReplicaStatsRequest
-	24, // 37: kvd.v1.Peer.Configuration:input_type -> kvd.v1.ConfigurationRequest
-	2,  // 38: kvd.v1.Peer.Hello:output_type -> kvd.v1.HelloResponse
-	7,  // 39: kvd.v1.Peer.Raft:output_type -> kvd.v1.RaftAck
-	12, // 40: kvd.v1.Peer.Snapshot:output_type -> kvd.v1.SnapshotAck
-	14, // 41: kvd.v1.Peer.SnapshotProgress:output_type -> kvd.v1.SnapshotProgressResponse
-	16, // 42: kvd.v1.Peer.Join:output_type -> kvd.v1.JoinResponse
-	19, // 43: kvd.v1.Peer.Announce:output_type -> kvd.v1.AnnounceResponse
-	21, // 44: kvd.v1.Peer.Replica:output_type -> kvd.v1.ReplicaResponse
-	23, // 45: kvd.v1.Peer.GetReplicaStats:output_type -> kvd.v1.GetReplicaStatsResponse
-	25, // 46: kvd.v1.Peer.Configuration:output_type -> kvd.v1.ConfigurationResponse
-	38, // [38:47] is the sub-list for method output_type
-	29, // [29:38] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	1,  // 0: kvd.v1.Identity.boots:type_name -> kvd.v1.BootHistory
+	0,  // 1: kvd.v1.HelloRequest.from:type_name -> kvd.v1.Identity
+	28, // 2: kvd.v1.HelloRequest.record:type_name -> kvd.v1.NodeRecord
+	0,  // 3: kvd.v1.HelloResponse.self:type_name -> kvd.v1.Identity
+	1,  // 4: kvd.v1.HelloResponse.last_boot:type_name -> kvd.v1.BootHistory
+	28, // 5: kvd.v1.HelloResponse.nodes:type_name -> kvd.v1.NodeRecord
+	28, // 6: kvd.v1.HelloResponse.record:type_name -> kvd.v1.NodeRecord
+	28, // 7: kvd.v1.Manifest.nodes:type_name -> kvd.v1.NodeRecord
+	0,  // 8: kvd.v1.RaftBatch.from:type_name -> kvd.v1.Identity
+	7,  // 9: kvd.v1.RaftBatch.messages:type_name -> kvd.v1.GroupMessage
+	6,  // 10: kvd.v1.RaftBatch.heartbeat:type_name -> kvd.v1.NodeHeartbeat
+	10, // 11: kvd.v1.SnapshotChunk.header:type_name -> kvd.v1.SnapshotHeader
+	11, // 12: kvd.v1.SnapshotChunk.items:type_name -> kvd.v1.SnapshotItem
+	12, // 13: kvd.v1.SnapshotChunk.trailer:type_name -> kvd.v1.SnapshotTrailer
+	0,  // 14: kvd.v1.SnapshotHeader.from:type_name -> kvd.v1.Identity
+	0,  // 15: kvd.v1.SnapshotProgressRequest.from:type_name -> kvd.v1.Identity
+	28, // 16: kvd.v1.JoinRequest.node:type_name -> kvd.v1.NodeRecord
+	0,  // 17: kvd.v1.JoinRequest.previous:type_name -> kvd.v1.Identity
+	4,  // 18: kvd.v1.JoinResponse.manifest:type_name -> kvd.v1.Manifest
+	28, // 19: kvd.v1.JoinResponse.nodes:type_name -> kvd.v1.NodeRecord
+	18, // 20: kvd.v1.JoinResponse.candidate:type_name -> kvd.v1.Candidate
+	28, // 21: kvd.v1.Candidate.node:type_name -> kvd.v1.NodeRecord
+	28, // 22: kvd.v1.AnnounceRequest.node:type_name -> kvd.v1.NodeRecord
+	0,  // 23: kvd.v1.ReplicaRequest.from:type_name -> kvd.v1.Identity
+	0,  // 24: kvd.v1.GetReplicaStatsRequest.from:type_name -> kvd.v1.Identity
+	27, // 25: kvd.v1.GetReplicaStatsResponse.replicas:type_name -> kvd.v1.ReplicaStats
+	0,  // 26: kvd.v1.GetReplicaStatsResponse.self:type_name -> kvd.v1.Identity
+	0,  // 27: kvd.v1.ConfigurationRequest.from:type_name -> kvd.v1.Identity
+	0,  // 28: kvd.v1.ConfigurationResponse.self:type_name -> kvd.v1.Identity
+	29, // 29: kvd.v1.ConfigurationResponse.report:type_name -> kvd.v1.ShardReport
+	29, // 30: kvd.v1.ReplicaStats.report:type_name -> kvd.v1.ShardReport
+	2,  // 31: kvd.v1.Peer.Hello:input_type -> kvd.v1.HelloRequest
+	5,  // 32: kvd.v1.Peer.Raft:input_type -> kvd.v1.RaftBatch
+	9,  // 33: kvd.v1.Peer.Snapshot:input_type -> kvd.v1.SnapshotChunk
+	14, // 34: kvd.v1.Peer.SnapshotProgress:input_type -> kvd.v1.SnapshotProgressRequest
+	16, // 35: kvd.v1.Peer.Join:input_type -> kvd.v1.JoinRequest
+	19, // 36: kvd.v1.Peer.Announce:input_type -> kvd.v1.AnnounceRequest
+	21, // 37: kvd.v1.Peer.Replica:input_type -> kvd.v1.ReplicaRequest
+	23, // 38: kvd.v1.Peer.GetReplicaStats:input_type -> kvd.v1.GetReplicaStatsRequest
+	25, // 39: kvd.v1.Peer.Configuration:input_type -> kvd.v1.ConfigurationRequest
+	3,  // 40: kvd.v1.Peer.Hello:output_type -> kvd.v1.HelloResponse
+	8,  // 41: kvd.v1.Peer.Raft:output_type -> kvd.v1.RaftAck
+	13, // 42: kvd.v1.Peer.Snapshot:output_type -> kvd.v1.SnapshotAck
+	15, // 43: kvd.v1.Peer.SnapshotProgress:output_type -> kvd.v1.SnapshotProgressResponse
+	17, // 44: kvd.v1.Peer.Join:output_type -> kvd.v1.JoinResponse
+	20, // 45: kvd.v1.Peer.Announce:output_type -> kvd.v1.AnnounceResponse
+	22, // 46: kvd.v1.Peer.Replica:output_type -> kvd.v1.ReplicaResponse
+	24, // 47: kvd.v1.Peer.GetReplicaStats:output_type -> kvd.v1.GetReplicaStatsResponse
+	26, // 48: kvd.v1.Peer.Configuration:output_type -> kvd.v1.ConfigurationResponse
+	40, // [40:49] is the sub-list for method output_type
+	31, // [31:40] is the sub-list for method input_type
+	31, // [31:31] is the sub-list for extension type_name
+	31, // [31:31] is the sub-list for extension extendee
+	0,  // [0:31] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_peer_proto_init() }
@@ -2018,14 +2105,14 @@ func file_kvd_v1_peer_proto_init() {
 	file_kvd_v1_access_proto_init()
 	file_kvd_v1_cluster_proto_init()
 	file_kvd_v1_log_proto_init()
-	file_kvd_v1_peer_proto_msgTypes[23].OneofWrappers = []any{}
+	file_kvd_v1_peer_proto_msgTypes[24].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_peer_proto_rawDesc), len(file_kvd_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   27,
+			NumMessages:   28,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -46,14 +46,15 @@ type Config struct {
 
 // Remote holds the gRPC clients for one address.
 type Remote struct {
-	Addr     string
-	KV       kvdv1.KVClient
-	Uploads  kvdv1.UploadsClient
-	Access   kvdv1.AccessClient
-	Cluster  kvdv1.ClusterClient
-	Operator kvdv1.OperatorClient
-	Backup   kvdv1.BackupClient
-	Gossip   kvdv1.GossipClient
+	Addr      string
+	KV        kvdv1.KVClient
+	Uploads   kvdv1.UploadsClient
+	Access    kvdv1.AccessClient
+	Cluster   kvdv1.ClusterClient
+	Operator  kvdv1.OperatorClient
+	Backup    kvdv1.BackupClient
+	Gossip    kvdv1.GossipClient
+	Integrity kvdv1.IntegrityClient
 
 	cc grpc.ClientConnInterface
 }
@@ -105,7 +106,7 @@ func (p *Pool) Get(addr string) (*Remote, error) {
 	r := &Remote{
 		Addr: addr, cc: cc,
 		KV: kvdv1.NewKVClient(bound), Access: kvdv1.NewAccessClient(bound), Cluster: kvdv1.NewClusterClient(bound),
-		Operator: kvdv1.NewOperatorClient(bound), Backup: kvdv1.NewBackupClient(bound),
+		Operator: kvdv1.NewOperatorClient(bound), Backup: kvdv1.NewBackupClient(bound), Integrity: kvdv1.NewIntegrityClient(bound),
 		Gossip: kvdv1.NewGossipClient(bound), Uploads: kvdv1.NewUploadsClient(bound),
 	}
 	p.mu.remotes[addr] = r

@@ -87,7 +87,7 @@ func (d *Dir) ReadJSON(name string, v any) (found bool, err error) {
 		return false, invalid(err)
 	}
 	if err := json.Unmarshal(b, v); err != nil {
-		return true, fmt.Errorf("%w: %s is corrupt: %w", ErrInvalid, path, err)
+		return true, fmt.Errorf("%w: %s is corrupt: %w", ErrDamaged, path, err)
 	}
 	return true, nil
 }

@@ -109,7 +109,7 @@ func (d *Dir) LoadIdentity() (*Identity, error) {
 	}
 	id, err := decodeIdentity(raw)
 	if err != nil {
-		return nil, fmt.Errorf("%w: %s is corrupt: %w; restore the file or replace this node", ErrInvalid, path, err)
+		return nil, fmt.Errorf("%w: %s is corrupt: %w", ErrDamaged, path, err)
 	}
 	if err := id.Validate(); err != nil {
 		return nil, fmt.Errorf("%w: %s: %w", ErrInvalid, path, err)

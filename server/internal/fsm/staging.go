@@ -90,8 +90,9 @@ func (m *StateMachine) DropSnapshot(data []byte) {
 	}
 }
 
-// SweepStaged deletes the snapshots that Raft rejected.
+// SweepStaged deletes the snapshots that Raft rejected and releases an expired checkpoint.
 func (m *StateMachine) SweepStaged() error {
+	m.dropCheckpoint(false)
 	m.mu.Lock()
 	drop := m.unstageLocked(func(s stagedSnapshot) bool { return s.dropped })
 	m.mu.Unlock()
@@ -123,6 +124,7 @@ func (m *StateMachine) takeStaged(name []byte) *engine.Staging {
 
 // Close deletes all staged snapshots and makes Stage reject new ones.
 func (m *StateMachine) Close() error {
+	m.dropCheckpoint(true)
 	m.mu.Lock()
 	staged := m.mu.staged
 	m.mu.staged, m.mu.closed = nil, true

@@ -36,6 +36,8 @@ type StateMachine struct {
 	// engine commit, so applied <= maxVisible always holds.
 	maxVisible atomic.Uint64
 
+	checkpoint atomic.Pointer[checkpoint] // the latest one, until it is taken or expires
+
 	mu struct {
 		sync.Mutex
 		waiters map[chan struct{}]uint64 // closed when applied reaches the index
@@ -169,6 +171,13 @@ func (m *StateMachine) Apply(entries []raft.Entry, through, throughTerm uint64) 
 			b.Discard()
 			return nil, fmt.Errorf("%w: entry %d of group %d has format %d, newest supported is %d; upgrade kvd",
 				engine.ErrFormat, e.Index, m.ID, f, entryFormat)
+		}
+		if cmd.GetCheckpoint() != nil {
+			if err := m.checkpointLocked(b, e); err != nil {
+				return nil, err
+			}
+			b = m.Store.NewBatch()
+			continue
 		}
 		b.SetSource(e.Index, e.Term, e.Data)
 		r, err := m.applier.ApplyCommand(b, e.Index, cmd)

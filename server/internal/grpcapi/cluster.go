@@ -35,6 +35,9 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 	}
 	resp.BootId, resp.Incarnation = self.GetBootId(), self.GetIncarnation()
 	resp.StartedUnixMs, resp.ServerCpuSeconds = s.started.UnixMilli(), cpuSeconds()
+	if err := s.cfg.Life.Damage(); err != nil {
+		resp.Damage = err.Error()
+	}
 	if !ready {
 		return resp, nil
 	}

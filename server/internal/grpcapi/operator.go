@@ -57,6 +57,9 @@ func (s *Server) describeReplica(shard uint32) *kvdv1.ShardReplica {
 	if !st.ConfigSince.IsZero() {
 		r.ConfigAgeMs = uint64(max(0, s.cfg.Clock.Now().Sub(st.ConfigSince).Milliseconds()))
 	}
+	if st.Halted != nil {
+		r.Divergence = st.Halted.Error()
+	}
 	if m.Record != nil {
 		r.ServedTerm = m.Record.Load().ServedTerm
 	}

@@ -69,6 +69,7 @@ type Config struct {
 	Meta       *meta.Client
 	Replicas   *replica.Manager
 	Snapshots  *snapshot.Manager
+	Integrity  kvdv1.IntegrityServer
 	Sessions   *session.Manager
 	Topology   *session.Topology
 	Exporter   *session.Exporter
@@ -185,6 +186,7 @@ func (s *Server) register(r grpc.ServiceRegistrar) {
 	kvdv1.RegisterAccessServer(r, s.cfg.Sessions)
 	kvdv1.RegisterClusterServer(r, clusterService{Server: s})
 	kvdv1.RegisterOperatorServer(r, operatorService{Server: s})
+	kvdv1.RegisterIntegrityServer(r, s.cfg.Integrity)
 	kvdv1.RegisterPeerServer(r, peerService{Server: s})
 	kvdv1.RegisterGossipServer(r, gossipService{Server: s})
 }

@@ -55,7 +55,7 @@ func (s *Service) Get(ctx context.Context, p auth.Principal, req *kvdv1.GetReque
 	defer releaseValue()
 	v, ok, err := r.Get(req.GetNamespaceId(), req.GetKey())
 	if err != nil {
-		return nil, rpcerr.FromEngine(err)
+		return nil, readError(r, err)
 	}
 	if err := validateRead(r, term); err != nil {
 		return nil, err
@@ -111,7 +111,7 @@ func (s *Service) List(ctx context.Context, p auth.Principal, req *kvdv1.ListReq
 		Before: []byte(layout.ChunkPrefix), KeepFlags: layout.FlagManifest,
 	})
 	if err != nil {
-		return nil, rpcerr.FromEngine(err)
+		return nil, readError(r, err)
 	}
 	if err := validateRead(r, term); err != nil {
 		return nil, err
@@ -171,4 +171,13 @@ func validateRead(r *replica.Replica, term uint64) error {
 		return rpcerr.NotLeader(r.Number, r.Raft)
 	}
 	return nil
+}
+
+// readError converts an error from reading the engine. Corruption is permanent only if there is no
+// other replica: otherwise this node is about to stop, and a retry will reach a healthy one.
+func readError(r *replica.Replica, err error) error {
+	if len(r.Raft.Status().Conf.GetVoters()) > 1 {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "shard %d: %v", r.Number, err)
+	}
+	return rpcerr.FromEngine(err)
 }

@@ -46,6 +46,7 @@ type State struct {
 	phase      atomic.Int32
 	conflicted atomic.Bool
 	draining   atomic.Bool
+	damage     atomic.Pointer[error]
 
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -99,6 +100,17 @@ func (s *State) CheckHealth() error {
 		return errors.New("the node is starting")
 	case s.Conflicted():
 		return errors.New("another process is using this node's identity")
+	}
+	return nil
+}
+
+// SetDamaged records why the node's data directory is damaged. A nil error clears the record.
+func (s *State) SetDamaged(err error) { s.damage.Store(&err) }
+
+// Damage returns the error last passed to SetDamaged.
+func (s *State) Damage() error {
+	if err := s.damage.Load(); err != nil {
+		return *err
 	}
 	return nil
 }

@@ -75,10 +75,9 @@ func decodeCatalog(path string, b []byte) (catalog, error) {
 	return j.Replicas, nil
 }
 
-// dataLoss returns the error for missing or corrupt replica state, including the remedy.
+// dataLoss returns the error for missing or corrupt replica state.
 func dataLoss(format string, args ...any) error {
-	return fmt.Errorf("%w: %s; restore the files exactly as they were when the node stopped (an older copy is "+
-		"unsafe), or decommission this node and join a new one", datadir.ErrInvalid, fmt.Sprintf(format, args...))
+	return fmt.Errorf("%w: %s", datadir.ErrDamaged, fmt.Sprintf(format, args...))
 }
 
 func (m *Manager) catalogPath() string { return m.cfg.FS.PathJoin(m.cfg.Dir, catalogFile) }

@@ -1,0 +1,66 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"io"
+
+	"github.com/spf13/cobra"
+
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/health"
+)
+
+func newVerify(s *settings) *cobra.Command {
+	return &cobra.Command{
+		Use:   "verify",
+		Short: "Check stored checksums and compare replicas",
+		Long: `Verify the checksums of all replicated data on every node, then compare the replicas of
+each shard at one log index. The cluster keeps serving. All data is read twice, so --timeout
+does not limit the total duration. Requires an operator token.
+
+A corrupt node is rebuilt from its peers. A replica that differs from the others is halted.
+The exit code is 10 if anything is damaged or could not be checked.
+
+See docs/guides/integrity.md.`,
+		Args: exactArgs(),
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return s.withAdmin(cmd.Context(), func(_ context.Context, a *admin.Client) error {
+				v, err := a.Verify(cmd.Context())
+				switch {
+				case err != nil:
+				case s.output == "json":
+					err = printJSON(cmd.OutOrStdout(), v)
+				default:
+					err = printVerification(cmd.OutOrStdout(), v)
+				}
+				if err != nil || len(v.Findings) == 0 {
+					return err
+				}
+				return fmt.Errorf("%w: verification found %s; run kvctl cluster health for remedies",
+					errDegraded, plural(len(v.Findings), "problem"))
+			})
+		},
+	}
+}
+
+func printVerification(w io.Writer, v admin.Verification) error {
+	if len(v.Findings) == 0 {
+		_, err := fmt.Fprintf(w, "verified %s on %s: checksums are valid and replicas match\n",
+			plural(v.Shards, "shard"), plural(v.Nodes, "node"))
+		return err
+	}
+	t := newTable(w, "problem", "node", "shard", "detail")
+	for _, f := range v.Findings {
+		node, shard := "-", "-"
+		if f.Node != 0 {
+			node = fmt.Sprint(f.Node)
+		}
+		if f.Shard != nil {
+			shard = health.FormatShards([]uint32{*f.Shard})
+		}
+		t.AppendRow([]any{f.Kind, node, shard, f.Detail})
+	}
+	t.Render()
+	return nil
+}

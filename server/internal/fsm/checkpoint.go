@@ -1,0 +1,52 @@
+package fsm
+
+import (
+	"time"
+
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/storage/engine"
+)
+
+// checkpointTTL limits how long an unclaimed checkpoint pins memory and disk space.
+const checkpointTTL = 30 * time.Second
+
+// A checkpoint is the state as of a CheckpointOp entry.
+type checkpoint struct {
+	*engine.Snapshot
+	expires time.Time
+}
+
+// checkpointLocked commits b, which holds the entries before e, and retains the resulting state.
+func (m *StateMachine) checkpointLocked(b *engine.Batch, e raft.Entry) error {
+	meta := m.meta
+	meta.Applied, meta.AppliedTerm = e.Index, e.Term
+	if err := m.commitLocked(b, meta); err != nil {
+		return err
+	}
+	s, err := m.Store.OpenSnapshot()
+	if err != nil {
+		return err
+	}
+	m.dropCheckpoint(true)
+	m.checkpoint.Store(&checkpoint{s, time.Now().Add(checkpointTTL)})
+	return nil
+}
+
+// TakeCheckpoint returns the state as of the CheckpointOp at index, which must have been applied.
+// The caller must close it. It returns nil if the checkpoint was taken, superseded or expired, or if
+// the replica skipped the entry by installing a snapshot.
+func (m *StateMachine) TakeCheckpoint(index uint64) *engine.Snapshot {
+	m.applyMu.Lock() // the index is published before the checkpoint is stored
+	defer m.applyMu.Unlock()
+	if c := m.checkpoint.Load(); c != nil && c.Meta().Applied == index && m.checkpoint.CompareAndSwap(c, nil) {
+		return c.Snapshot
+	}
+	return nil
+}
+
+// dropCheckpoint releases the checkpoint if it has expired or force is set.
+func (m *StateMachine) dropCheckpoint(force bool) {
+	if c := m.checkpoint.Load(); c != nil && (force || time.Now().After(c.expires)) && m.checkpoint.CompareAndSwap(c, nil) {
+		_ = c.Close() // nothing was read, so there is no error to report
+	}
+}

@@ -1,0 +1,231 @@
+// Package integrity responds to corruption and divergence that a running node finds, and implements
+// the RPCs that search for them.
+//
+// Corruption stops the node, so that it is rebuilt from its peers. A failed checksum does not make
+// the node forget a vote or an entry, so it is safe to keep running while a quorum depends on it.
+//
+// Divergence means that replicas have committed different histories. Either may hold the only copy
+// of an acknowledged write, so they are halted and kept until an operator chooses one.
+package integrity
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/grpc"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/replica"
+	"github.com/kvd-io/kvd/storage/engine"
+)
+
+const (
+	divergedFile  = "diverged.json"
+	retryInterval = time.Second
+	haltTimeout   = 5 * time.Second
+)
+
+// Members describes this node and its peers. See membership.Manager.
+type Members interface {
+	Self() *kvdv1.Identity
+	Connected(id uint64) bool
+	HelloAll(ctx context.Context) map[uint64]*kvdv1.HelloResponse
+}
+
+// Replicas gives access to the local replicas. See replica.Manager.
+type Replicas interface {
+	All() []*replica.Replica
+	Get(shard uint32) *replica.Replica
+	Group(id raft.GroupID) (*raft.Group, *fsm.StateMachine)
+}
+
+// Config configures a Monitor.
+type Config struct {
+	FS       vfs.FS
+	Dir      string // the data directory
+	Members  Members
+	Replicas Replicas
+	Dial     func(raft.NodeID) (grpc.ClientConnInterface, error)
+	Life     *lifecycle.State
+	Logger   *slog.Logger
+	Metrics  prometheus.Registerer
+}
+
+// Monitor implements kvdv1.IntegrityServer. It is safe for concurrent use.
+type Monitor struct {
+	kvdv1.UnimplementedIntegrityServer
+	cfg         Config
+	engine      *engine.Engine
+	corruptions prometheus.Counter
+	corrupt     chan error // delivers the first corruption to Run
+
+	mu       sync.Mutex
+	diverged map[uint32]string // reasons by shard; the content of divergedFile
+}
+
+// New returns a Monitor. Until Open, only ReportCorruption may be called.
+func New(cfg Config) *Monitor {
+	m := &Monitor{cfg: cfg, corrupt: make(chan error, 1), diverged: map[uint32]string{}}
+	m.corruptions = prometheus.NewCounter(prometheus.CounterOpts{
+		Name: "kvd_corruptions_total", Help: "Reads of this node's replicas that found damaged data on disk.",
+	})
+	cfg.Metrics.MustRegister(m.corruptions, prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+		Name: "kvd_replicas_damaged", Help: "Local replicas that have diverged or are in a damaged data directory.",
+	}, m.damagedReplicas))
+	return m
+}
+
+func (m *Monitor) damagedReplicas() float64 {
+	if m.cfg.Life.Damage() != nil {
+		return float64(len(m.cfg.Replicas.All()) + 1) // includes the meta group
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return float64(len(m.diverged))
+}
+
+func (m *Monitor) path() string { return m.cfg.FS.PathJoin(m.cfg.Dir, divergedFile) }
+
+// Open halts the replicas that diverged before a restart. It must be called after the replicas are
+// opened and before Raft starts.
+func (m *Monitor) Open(e *engine.Engine) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.engine = e
+	if err := datadir.ReadRecord(m.cfg.FS, m.path(), &m.diverged); err != nil {
+		return err
+	}
+	for shard, reason := range m.diverged {
+		m.stopReplica(shard, reason)
+	}
+	return nil
+}
+
+// ReportCorruption records that data on the local disk is damaged. It does not block.
+func (m *Monitor) ReportCorruption(err error) {
+	m.corruptions.Inc()
+	m.cfg.Life.SetDamaged(err)
+	select {
+	case m.corrupt <- err:
+	default:
+	}
+}
+
+// Run waits for corruption and then fails the node as soon as the cluster can rebuild it.
+func (m *Monitor) Run(ctx context.Context) {
+	select {
+	case <-ctx.Done():
+	case err := <-m.corrupt:
+		m.cfg.Logger.Error("found corrupt data; this node will be rebuilt once its peers have a quorum without it", "err", err)
+		for !m.replaceable(ctx) {
+			if !syncutil.Sleep(ctx, retryInterval) {
+				return
+			}
+		}
+		m.cfg.Life.Fail(err)
+	}
+}
+
+// replaceable reports whether every local group has a quorum of other, undamaged nodes. A node
+// announces its damage before it asks, so two damaged nodes never count on each other.
+func (m *Monitor) replaceable(ctx context.Context) bool {
+	peers := m.cfg.Members.HelloAll(ctx)
+	unusable := func(id uint64) bool {
+		return peers[id] == nil || peers[id].GetDamaged() || !m.cfg.Members.Connected(id)
+	}
+	hasQuorum := func(voters []uint64) bool {
+		return len(voters) == 0 || len(slices.DeleteFunc(slices.Clone(voters), unusable)) > len(voters)/2
+	}
+	needed := func(g *raft.Group) bool {
+		st := g.Status()
+		return st.Halted != nil || !hasQuorum(st.Conf.GetVoters()) || !hasQuorum(st.Conf.GetVotersOutgoing())
+	}
+	meta, _ := m.cfg.Replicas.Group(0)
+	return !needed(meta) && !slices.ContainsFunc(m.cfg.Replicas.All(), func(r *replica.Replica) bool { return needed(r.Raft) })
+}
+
+// ReportDivergence halts a group in which Raft found conflicting histories, on this node and on all
+// voters that can be reached. It does not block.
+func (m *Monitor) ReportDivergence(id raft.GroupID, cause error) {
+	g, _ := m.cfg.Replicas.Group(id)
+	if g == nil {
+		return
+	}
+	self := m.cfg.Members.Self()
+	nodes := append([]uint64{self.GetNodeId()}, g.Status().Conf.GetVoters()...)
+	for _, node := range slices.Compact(slices.Sorted(slices.Values(nodes))) {
+		req := &kvdv1.HaltRequest{ClusterId: self.GetClusterId(), NodeId: node, Shard: uint32(id), Reason: cause.Error()}
+		m.cfg.Life.Go(func(ctx context.Context) {
+			if err := m.sendHalt(ctx, req); err != nil {
+				m.cfg.Logger.Warn("failed to halt a diverged replica", "shard", id, "peer", node, "err", err)
+			}
+		})
+	}
+}
+
+func (m *Monitor) sendHalt(ctx context.Context, req *kvdv1.HaltRequest) error {
+	if req.GetNodeId() == m.cfg.Members.Self().GetNodeId() {
+		return m.halt(req.GetShard(), req.GetReason())
+	}
+	conn, err := m.cfg.Dial(raft.NodeID(req.GetNodeId()))
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, haltTimeout)
+	defer cancel()
+	_, err = kvdv1.NewIntegrityClient(conn).Halt(ctx, req, grpc.WaitForReady(true))
+	return err
+}
+
+// halt durably stops the local replica of a shard, if there is one.
+func (m *Monitor) halt(shard uint32, reason string) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if !m.stopReplica(shard, reason) {
+		return nil
+	}
+	m.diverged[shard] = reason
+	return datadir.WriteRecord(m.cfg.FS, m.path(), m.diverged)
+}
+
+// stopReplica keeps a replica from voting, leading, and serving or confirming reads. It reports
+// whether the replica exists.
+func (m *Monitor) stopReplica(shard uint32, reason string) bool {
+	g, _ := m.cfg.Replicas.Group(raft.GroupID(shard))
+	if g == nil {
+		return false
+	}
+	if r := m.cfg.Replicas.Get(shard); r != nil {
+		r.Retire()
+	}
+	g.Halt(errors.New(reason))
+	m.cfg.Logger.Error("halted a diverged replica; see docs/guides/integrity.md", "shard", shard, "reason", reason)
+	return true
+}
+
+// ForgetRemoved must be called when a replica is removed, so that a later replica of the same shard
+// is not halted.
+func (m *Monitor) ForgetRemoved() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	before := len(m.diverged)
+	maps.DeleteFunc(m.diverged, func(shard uint32, _ string) bool { return shard != 0 && m.cfg.Replicas.Get(shard) == nil })
+	if len(m.diverged) == before {
+		return
+	}
+	if err := datadir.WriteRecord(m.cfg.FS, m.path(), m.diverged); err != nil {
+		m.cfg.Logger.Warn("failed to update the list of diverged replicas", "err", err)
+	}
+}
