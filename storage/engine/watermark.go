@@ -209,12 +209,12 @@ func (w *watermarkFS) ReuseForWrite(from, to string, c vfs.DiskWriteCategory) (v
 
 // track wraps f if it is a WAL segment or a MANIFEST.
 func (w *watermarkFS) track(path string, f vfs.File) vfs.File {
-	name := w.PathBase(path)
+	parent, name := w.PathBase(w.PathDir(path)), w.PathBase(path)
 	switch {
-	case f != nil && isWAL(name):
+	case f != nil && isWAL(name) && parent == walDir:
 		name = w.PathJoin(logDir, walDir, name)
 	case f != nil && strings.HasPrefix(name, "MANIFEST-"):
-		name = w.PathJoin(w.PathBase(w.PathDir(path)), name)
+		name = w.PathJoin(parent, name)
 	default:
 		return f
 	}

@@ -32,7 +32,7 @@ func editLast(t *testing.T, fs vfs.FS, dir, part string, edit func([]byte)) {
 }
 
 func appendData(t *testing.T, e *Engine, index uint64, data []byte) {
-	entries := entriesOf(index, index, 1)
+	entries := entriesOf(index, index+1, 1)
 	entries[0].Data = data
 	commitLog(t, e, func(b *LogBatch) error { return b.Append(1, entries) })
 }
