@@ -70,6 +70,7 @@ func TestScrub(t *testing.T) {
 		var reported atomic.Bool
 		mem := memfs.New()
 		cfg := testConfig(mem)
+		cfg.MinPayloadBytes = 8 << 10
 		cfg.OnCorruption = func(error) { reported.Store(true) }
 		e := open(t, cfg)
 		appendData(t, e, 1, make([]byte, 16<<10))
