@@ -3,6 +3,7 @@ package gossip
 import (
 	"context"
 	"fmt"
+	"io"
 	"log/slog"
 	"net"
 	"net/netip"
@@ -16,6 +17,10 @@ import (
 // maxStreams limits concurrent inbound connections. Excess connections are closed, and peers retry
 // the state exchange later.
 const maxStreams = 64
+
+// maxStreamBytes limits what one connection may send, because memberlist buffers up to 20 MiB before
+// it authenticates a message. This is enough for the state of more than 1,000 nodes.
+const maxStreamBytes = 1 << 20
 
 // transport extends memberlist's transport with counters, a limit on inbound connections, and a
 // Shutdown that closes open connections.
@@ -128,15 +133,18 @@ func (t *transport) track(c net.Conn, onClose func()) net.Conn {
 		return nil
 	}
 	t.mu.open[c] = struct{}{}
-	return &conn{Conn: c, t: t, onClose: onClose}
+	return &conn{Conn: c, reader: io.LimitReader(c, maxStreamBytes), t: t, onClose: onClose}
 }
 
 type conn struct {
 	net.Conn
+	reader  io.Reader
 	t       *transport
 	once    sync.Once
 	onClose func()
 }
+
+func (c *conn) Read(p []byte) (int, error) { return c.reader.Read(p) }
 
 func (c *conn) Close() error {
 	c.once.Do(func() {

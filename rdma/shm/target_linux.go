@@ -168,7 +168,7 @@ func (t *target) acceptLoop() {
 			continue
 		}
 		if !t.beginHandshake(c) {
-			refuse(c, refuseBusy, fmt.Sprintf("server is shutting down or has %d handshakes in progress; retry", maxHandshakes))
+			refuse(c, refuseBusy, "server is shutting down or has too many handshakes in progress; retry")
 			_ = c.Close()
 			continue
 		}
@@ -177,9 +177,14 @@ func (t *target) acceptLoop() {
 }
 
 func (t *target) beginHandshake(c *net.UnixConn) bool {
+	// Other users connect only to be told why they are refused, and must not crowd out allowed ones.
+	limit := maxHandshakes
+	if uid, err := peerUID(c); err != nil || !t.uids.has(uid) {
+		limit /= 4
+	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.mu.closed || len(t.mu.handshaking) >= maxHandshakes {
+	if t.mu.closed || len(t.mu.handshaking) >= limit {
 		return false
 	}
 	t.mu.handshaking[c] = struct{}{}

@@ -11,11 +11,12 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/connlimit"
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// maxHandshakes limits unauthenticated connections. Additional ones are closed immediately.
-const maxHandshakes = 256
+// maxHandshakes limits unauthenticated connections. Additional ones evict older ones.
+const maxHandshakes = 512
 
 // target implements rdma.Target. All its domains share one listener.
 type target struct {
@@ -26,7 +27,7 @@ type target struct {
 	addrs []string // advertised addresses
 
 	goroutines sync.WaitGroup
-	handshakes chan struct{} // semaphore for unauthenticated connections
+	handshakes *connlimit.Set // unauthenticated connections
 
 	slots    atomic.Int64 // pending and connected endpoints
 	live     atomic.Int64 // connected endpoints
@@ -64,7 +65,7 @@ func (p Provider) NewTarget(cfg rdma.TargetConfig) (rdma.Target, error) {
 	}
 	t := &target{
 		p: p, node: cfg, log: orDiscard(cfg.Logger), ln: ln, addrs: addrs,
-		handshakes: make(chan struct{}, maxHandshakes),
+		handshakes: connlimit.NewSet(maxHandshakes),
 	}
 	t.mu.waiting = make(map[token]*endpoint)
 	t.mu.domains = make(map[*domain]struct{})
@@ -137,26 +138,21 @@ func (t *target) acceptLoop() {
 			<-timer.C
 			continue
 		}
-		select {
-		case t.handshakes <- struct{}{}:
-			t.goroutines.Go(func() { t.serveConn(nc.(*net.TCPConn)) })
-		default:
-			t.log.Warn("rejected connection: too many handshakes in progress", "peer", nc.RemoteAddr().String(), "limit", maxHandshakes)
-			_ = nc.Close()
-		}
+		release := t.handshakes.Add(connlimit.Host(nc), nc)
+		t.goroutines.Go(func() { t.serveConn(nc.(*net.TCPConn), release) })
 	}
 }
 
 // serveConn authenticates a new connection and hands it to its endpoint.
-func (t *target) serveConn(nc *net.TCPConn) {
+func (t *target) serveConn(nc *net.TCPConn, endHandshake func()) {
 	if !t.track(nc) {
-		<-t.handshakes
+		endHandshake()
 		_ = nc.Close()
 		return
 	}
 	secured, ep, err := t.handshake(nc)
 	t.untrack(nc)
-	<-t.handshakes
+	endHandshake()
 	if err != nil {
 		t.log.Warn("handshake failed", "peer", nc.RemoteAddr().String(), "err", err)
 		_ = nc.Close()

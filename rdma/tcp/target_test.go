@@ -1,7 +1,9 @@
 package tcp
 
 import (
+	"net"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 )
@@ -24,6 +26,16 @@ func TestLoopbackOnly(t *testing.T) {
 	} {
 		require.Equal(t, c.want, loopbackOnly(c.listening, c.addrs), "%+v", c)
 	}
+}
+
+func TestIdleConnectionsDoNotBlockClients(t *testing.T) {
+	r := newUnconnected(t, Provider{HandshakeTimeout: time.Hour}, 4096)
+	for range maxHandshakes {
+		c, err := net.Dial("tcp", r.target.ln.Addr().String())
+		require.NoError(t, err)
+		t.Cleanup(func() { _ = c.Close() })
+	}
+	r.connect()
 }
 
 func TestConfidential(t *testing.T) {

@@ -120,7 +120,7 @@ func (l *cmLink) request(ev ibv.CMEvent) {
 	delete(l.mu.tokens, token)
 	l.mu.Unlock()
 	if r == nil {
-		l.log.Info("verbs: rejected connect request: token already used, expired or revoked", "device", l.n.name, "from", ev.ID.RemoteAddr().String())
+		l.log.Warn("verbs: rejected connect request: token already used, expired or revoked", "device", l.n.name, "from", ev.ID.RemoteAddr().String())
 		l.reject(ev.ID)
 		return
 	}
