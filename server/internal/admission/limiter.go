@@ -120,10 +120,27 @@ func (l *Limiter) Acquire(a Account, cost Cost) (release func(), err error) {
 			return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, retryDelay,
 				"token %s has used its share of the node's limit of %s; retry later", a.TokenID, limit)
 		}
-		l.byToken[a.TokenID] = used.plus(cost)
+	}
+	return l.chargeLocked(a.TokenID, cost), nil
+}
+
+// Charge is like Acquire for resources that are already in use. It may exceed the limits, in which
+// case later calls to Acquire fail.
+func (l *Limiter) Charge(a Account, cost Cost) (release func()) {
+	if a.Exempt {
+		return func() {}
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.chargeLocked(a.TokenID, cost)
+}
+
+func (l *Limiter) chargeLocked(tokenID string, cost Cost) (release func()) {
+	if tokenID != "" {
+		l.byToken[tokenID] = l.byToken[tokenID].plus(cost)
 	}
 	l.used = l.used.plus(cost)
-	return func() { l.release(a.TokenID, cost) }, nil
+	return func() { l.release(tokenID, cost) }
 }
 
 func (l *Limiter) release(tokenID string, cost Cost) {

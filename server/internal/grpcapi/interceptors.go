@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc"
@@ -26,8 +27,7 @@ const (
 	// unauthenticatedTimeout is the time allowed for sending the complete request.
 	unauthenticatedTimeout = 5 * time.Second
 	// maxUnauthenticatedBytes limits the request size, because a stream retains its request.
-	maxUnauthenticatedBytes   = 4 << 10
-	maxUnauthenticatedStreams = 1 << 10
+	maxUnauthenticatedBytes = 4 << 10
 )
 
 // authenticate identifies the caller and rejects requests that are bound to another cluster. The
@@ -74,25 +74,29 @@ type arrivedKey struct{}
 // checkHeaders runs before gRPC buffers a request. It rejects invalid credentials, limits how long
 // any other unauthenticated request may take to arrive, and limits the memory of large requests.
 func (s *Server) checkHeaders(ctx context.Context, info *tap.Info) (context.Context, error) {
-	r, ok := rules[info.FullMethodName]
-	if !ok {
-		return ctx, nil // rejected by gRPC or by the interceptors
-	}
+	r, known := rules[info.FullMethodName]
 	p, err := s.authenticate(ctx, r)
-	if err != nil {
+	if err != nil && known { // gRPC itself rejects unknown methods
 		// If an RPC is rejected here, gRPC keeps its deadline timer in memory until it fires. An
 		// attacker could accumulate such timers, so RPCs with a distant deadline are rejected
-		// later, by the interceptors.
+		// later, by rejectingRegistrar or interceptStream.
 		if deadline, ok := ctx.Deadline(); !ok || time.Until(deadline) <= unauthenticatedTimeout {
 			s.recordAuthFailure(ctx, info.FullMethodName, err)
 			return ctx, err
 		}
+		ctx = context.WithValue(ctx, rejectedKey{}, err)
 	}
 	if err != nil || r.audience == anyone || r.audience == joiners {
+		release := connOf(ctx).acquireSlot()
 		ctx, cancel := context.WithCancel(ctx)
 		timer := time.AfterFunc(unauthenticatedTimeout, cancel)
+		context.AfterFunc(ctx, func() {
+			timer.Stop()
+			release()
+		})
 		return context.WithValue(ctx, arrivedKey{}, func() { timer.Stop() }), nil
 	}
+	connOf(ctx).trust()
 	if r.sheddable {
 		ctx, cancel := context.WithCancel(ctx)
 		disarm := context.AfterFunc(s.cfg.Limiter.Overload(), cancel)
@@ -106,6 +110,30 @@ func (s *Server) checkHeaders(ctx context.Context, info *tap.Info) (context.Cont
 		return onArrival(ctx, release), nil
 	}
 	return ctx, nil
+}
+
+// rejectedKey is the context key of the error with which checkHeaders rejected an RPC.
+type rejectedKey struct{}
+
+// rejectingRegistrar fails a rejected unary RPC without waiting for its request, which may be larger
+// than an unauthenticated connection is allowed to send.
+type rejectingRegistrar struct{ *Server }
+
+func (r rejectingRegistrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
+	d := *desc
+	d.Methods = slices.Clone(d.Methods)
+	for i, m := range d.Methods {
+		d.Methods[i].Handler = func(
+			srv any, ctx context.Context, decode func(any) error, next grpc.UnaryServerInterceptor,
+		) (any, error) {
+			if err, ok := ctx.Value(rejectedKey{}).(error); ok {
+				r.recordAuthFailure(ctx, "/"+d.ServiceName+"/"+m.MethodName, err)
+				return nil, err
+			}
+			return m.Handler(srv, ctx, decode, next)
+		}
+	}
+	r.grpc.RegisterService(&d, impl)
 }
 
 // onArrival arranges for f to run once, when the request has arrived or its RPC has ended.
@@ -156,12 +184,15 @@ func (s *Server) applyRule(ctx context.Context, r rule, req any) (auth.Principal
 func (s *Server) interceptUnary(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
-	return track(ctx, s, info.FullMethod, func() (any, error) {
+	return track(ctx, s, info.FullMethod, func() (_ any, err error) {
 		r := rules[info.FullMethod]
 		if err := requestReceived(ctx, r, req); err != nil {
 			return nil, err
 		}
 		p, err := s.applyRule(ctx, r, req)
+		if r.audited {
+			defer func() { s.audit(ctx, p, info.FullMethod, req, err) }()
+		}
 		if err != nil {
 			return nil, err
 		}
@@ -172,7 +203,11 @@ func (s *Server) interceptUnary(
 			}
 			defer release()
 		}
-		return handler(auth.NewContext(ctx, p), req)
+		resp, err := handler(auth.NewContext(ctx, p), req)
+		if err != nil {
+			return nil, err
+		}
+		return s.queueResponse(ctx, r, p, resp)
 	})
 }
 
@@ -201,15 +236,15 @@ func (s *Server) interceptStream(
 	if err != nil {
 		return err
 	}
-	limiter := s.cfg.Limiter
 	if r.audience == anyone {
-		limiter = s.unauthenticatedLimiter
+		ss = publicStream{ss, s}
+	} else {
+		release, err := s.cfg.Limiter.Acquire(p.Account(), admission.Cost{Streams: 1})
+		if err != nil {
+			return err
+		}
+		defer release()
 	}
-	release, err := limiter.Acquire(p.Account(), admission.Cost{Streams: 1})
-	if err != nil {
-		return err
-	}
-	defer release()
 	ctx, stop := s.cfg.Auth.Watch(auth.NewContext(ss.Context(), p), p)
 	defer stop()
 	err = handler(srv, &serverStream{ServerStream: ss, ctx: ctx, rule: r})

@@ -3,24 +3,19 @@ package grpcapi
 import (
 	"bytes"
 	"context"
-	"encoding/binary"
 	"fmt"
-	"io"
 	"log/slog"
 	"maps"
 	"net"
 	"runtime"
 	"slices"
 	"strings"
-	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/stretchr/testify/require"
-	"golang.org/x/net/http2"
-	"golang.org/x/net/http2/hpack"
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -30,6 +25,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/connlimit"
 	"github.com/kvd-io/kvd/internal/logutil"
 	"github.com/kvd-io/kvd/internal/test/memnet"
 	"github.com/kvd-io/kvd/internal/test/testutil"
@@ -37,9 +33,13 @@ import (
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/membership"
-	"github.com/kvd-io/kvd/server/internal/peer"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/session"
+)
+
+const (
+	peerProof    = "proof"
+	fixtureSlots = 256 // replaces maxUnauthenticated
 )
 
 // fixture is a Server without a backend, like that of a node that is starting.
@@ -61,12 +61,16 @@ func newFixture(t *testing.T, mode auth.Mode) *fixture {
 	log := slog.New(slog.NewTextHandler(&f.log, nil))
 	life := lifecycle.New(log)
 	f.Server = New(Config{
-		Auth:     &auth.Authenticator{Config: auth.Config{Mode: mode}, PeerHosts: func() []string { return nil }},
+		Auth: &auth.Authenticator{
+			Config: auth.Config{Mode: mode, AllowPlaintext: true}, Credentials: auth.Credentials{PeerProof: peerProof},
+			PeerHosts: func() []string { return nil },
+		},
 		Limiter:  admission.NewLimiter(admission.DefaultLimits),
 		Members:  membership.New(membership.Config{Life: life, Clock: clock.System, Logger: log}),
 		Sessions: &session.Manager{},
 		Life:     life, Clock: clock.System, Logger: log, Metrics: f.metrics,
 	})
+	f.unauthenticated = connlimit.NewSet(fixtureSlots)
 	f.Serve(l)
 	f.conn, err = grpc.NewClient("passthrough:///"+addr,
 		grpc.WithContextDialer(f.dial), grpc.WithTransportCredentials(insecure.NewCredentials()))
@@ -137,77 +141,11 @@ func TestUnauthenticatedTimeout(t *testing.T) {
 		_, err = healthpb.NewHealthClient(f.conn).Watch(t.Context(), &healthpb.HealthCheckRequest{})
 		require.NoError(t, err)
 		time.Sleep(unauthenticatedTimeout - time.Second)
-		require.EqualValues(t, 2, f.unauthenticatedLimiter.InUse().Streams)
+		require.Equal(t, 3, f.unauthenticated.Len(), "one connection and two streams")
 		require.Zero(t, f.cfg.Limiter.InUse(), "health watchers must not use the capacity of clients")
 		time.Sleep(2 * time.Second)
-		require.EqualValues(t, 1, f.unauthenticatedLimiter.InUse().Streams)
+		require.Equal(t, 2, f.unauthenticated.Len())
 	})
-}
-
-// sendPartialRequests sends the beginning of a large request on many streams, without a token.
-func (f *fixture) sendPartialRequests(t *testing.T, method string, streams, part int) {
-	conn, err := f.dial(t.Context(), "")
-	require.NoError(t, err)
-	t.Cleanup(func() { _ = conn.Close() })
-	_, err = io.WriteString(conn, http2.ClientPreface)
-	require.NoError(t, err)
-	fr := http2.NewFramer(conn, conn)
-	var mu sync.Mutex
-	require.NoError(t, fr.WriteSettings())
-	pinged := make(chan struct{})
-	go func() {
-		for {
-			f, err := fr.ReadFrame()
-			if err != nil {
-				return
-			}
-			mu.Lock()
-			switch f := f.(type) {
-			case *http2.SettingsFrame:
-				if !f.IsAck() {
-					_ = fr.WriteSettingsAck()
-				}
-			case *http2.PingFrame:
-				if f.IsAck() {
-					close(pinged)
-				} else {
-					_ = fr.WritePing(true, f.Data)
-				}
-			}
-			mu.Unlock()
-		}
-	}()
-	var block bytes.Buffer
-	enc := hpack.NewEncoder(&block)
-	chunk := make([]byte, 16<<10)
-	for i := range streams {
-		block.Reset()
-		for _, h := range [][2]string{
-			{":method", "POST"}, {":scheme", "http"}, {":path", method}, {":authority", "x"},
-			{"content-type", "application/grpc"}, {"te", "trailers"},
-		} {
-			require.NoError(t, enc.WriteField(hpack.HeaderField{Name: h[0], Value: h[1]}))
-		}
-		id := uint32(2*i + 1)
-		mu.Lock()
-		require.NoError(t, fr.WriteHeaders(http2.HeadersFrameParam{
-			StreamID: id, BlockFragment: block.Bytes(), EndHeaders: true,
-		}))
-		mu.Unlock()
-		head := binary.BigEndian.AppendUint32([]byte{0}, peer.MaxMessageBytes-1)
-		for sent := 0; sent < part; sent += len(chunk) {
-			copy(chunk, head)
-			head = nil
-			mu.Lock()
-			err := fr.WriteData(id, false, chunk)
-			mu.Unlock()
-			require.NoError(t, err)
-		}
-	}
-	mu.Lock()
-	require.NoError(t, fr.WritePing(false, [8]byte{}))
-	mu.Unlock()
-	<-pinged // the server has processed all earlier frames
 }
 
 // heapMiB returns the size of the live heap.
@@ -223,6 +161,7 @@ func heapMiB() uint64 {
 func TestRejectedRequestsRetainNoMemory(t *testing.T) {
 	testutil.Slow(t)
 	f := newFixture(t, auth.ModeTokens)
+	f.authenticateConn(t)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 	defer cancel()
 	var calls errgroup.Group
@@ -240,25 +179,6 @@ func TestRejectedRequestsRetainNoMemory(t *testing.T) {
 	require.NoError(t, calls.Wait())
 	testutil.Eventually(t, "the memory to be freed (a leak would be 9 MiB)",
 		func() bool { return heapMiB() <= before+4 })
-}
-
-// gRPC buffers a partial request before interceptors run. Unauthenticated clients must not be able
-// to exhaust memory that way.
-func TestUnauthenticatedRequestsAreNotBuffered(t *testing.T) {
-	testutil.Slow(t)
-	f := newFixture(t, auth.ModeTokens)
-	before := heapMiB()
-	f.sendPartialRequests(t, kvdv1.KV_Put_FullMethodName, 24, 8<<20)
-	require.Less(t, heapMiB(), before+64, "MiB")
-	w, err := healthpb.NewHealthClient(f.conn).Watch(t.Context(), &healthpb.HealthCheckRequest{
-		Service: strings.Repeat("x", maxUnauthenticatedBytes),
-	})
-	require.NoError(t, err)
-	_, err = w.Recv()
-	require.Equal(t, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, rpcerr.ReasonOf(err))
-	// Health checks need no token, so partial ones are dropped after a timeout.
-	f.sendPartialRequests(t, healthpb.Health_Check_FullMethodName, 24, 8<<20)
-	testutil.Eventually(t, "the partial requests to be freed", func() bool { return heapMiB() < before+64 })
 }
 
 func TestShedLoad(t *testing.T) {

@@ -23,6 +23,8 @@ type rule struct {
 	audience audience
 	// forwardable also accepts a peer that forwards a request it has authorized.
 	forwardable bool
+	// audited marks an administrative action, which is logged with its principal.
+	audited bool
 	// duringStartup serves the method before the node is ready.
 	duringStartup bool
 	// selfAdmitting means that the handler applies admission control, since it knows the cost.
@@ -56,24 +58,24 @@ var rules = map[string]rule{
 	kvdv1.Access_Routes_FullMethodName:      {audience: clients},
 
 	kvdv1.Cluster_Status_FullMethodName:          {audience: clients, duringStartup: true},
-	kvdv1.Cluster_RotateKeys_FullMethodName:      {audience: clients},
+	kvdv1.Cluster_RotateKeys_FullMethodName:      {audience: clients, audited: true},
 	kvdv1.Cluster_ListNamespaces_FullMethodName:  {audience: clients, forwardable: true},
-	kvdv1.Cluster_CreateNamespace_FullMethodName: {audience: operators, forwardable: true},
-	kvdv1.Cluster_UpdateNamespace_FullMethodName: {audience: operators, forwardable: true},
-	kvdv1.Cluster_DropNamespace_FullMethodName:   {audience: operators, forwardable: true},
+	kvdv1.Cluster_CreateNamespace_FullMethodName: {audience: operators, forwardable: true, audited: true},
+	kvdv1.Cluster_UpdateNamespace_FullMethodName: {audience: operators, forwardable: true, audited: true},
+	kvdv1.Cluster_DropNamespace_FullMethodName:   {audience: operators, forwardable: true, audited: true},
 	kvdv1.Cluster_Usage_FullMethodName:           {audience: clients, forwardable: true},
-	kvdv1.Cluster_TransferLeader_FullMethodName:  {audience: operators, forwardable: true},
-	kvdv1.Cluster_CreateToken_FullMethodName:     {audience: operators, forwardable: true},
+	kvdv1.Cluster_TransferLeader_FullMethodName:  {audience: operators, forwardable: true, audited: true},
+	kvdv1.Cluster_CreateToken_FullMethodName:     {audience: operators, forwardable: true, audited: true},
 	kvdv1.Cluster_ListTokens_FullMethodName:      {audience: operators, forwardable: true},
-	kvdv1.Cluster_RevokeToken_FullMethodName:     {audience: operators, forwardable: true},
+	kvdv1.Cluster_RevokeToken_FullMethodName:     {audience: operators, forwardable: true, audited: true},
 	kvdv1.Cluster_Members_FullMethodName:         {audience: operators, forwardable: true},
-	kvdv1.Cluster_Drain_FullMethodName:           {audience: operators, forwardable: true},
-	kvdv1.Cluster_Decommission_FullMethodName:    {audience: operators, forwardable: true},
-	kvdv1.Cluster_Rebalance_FullMethodName:       {audience: operators, forwardable: true},
+	kvdv1.Cluster_Drain_FullMethodName:           {audience: operators, forwardable: true, audited: true},
+	kvdv1.Cluster_Decommission_FullMethodName:    {audience: operators, forwardable: true, audited: true},
+	kvdv1.Cluster_Rebalance_FullMethodName:       {audience: operators, forwardable: true, audited: true},
 
-	kvdv1.Backup_OpenExport_FullMethodName:    {audience: operators},
+	kvdv1.Backup_OpenExport_FullMethodName:    {audience: operators, audited: true},
 	kvdv1.Backup_CloseExport_FullMethodName:   {audience: operators},
-	kvdv1.Backup_ImportCluster_FullMethodName: {audience: operators},
+	kvdv1.Backup_ImportCluster_FullMethodName: {audience: operators, audited: true},
 	kvdv1.Backup_ReadExport_FullMethodName:    {audience: operators, selfAdmitting: true},
 	kvdv1.Backup_Import_FullMethodName:        {audience: operators, selfAdmitting: true},
 
@@ -96,7 +98,7 @@ var rules = map[string]rule{
 	kvdv1.Peer_Replica_FullMethodName:          {audience: peers, duringStartup: true},
 	kvdv1.Peer_GetReplicaStats_FullMethodName:  {audience: peers, duringStartup: true},
 	kvdv1.Peer_Configuration_FullMethodName:    {audience: peers, duringStartup: true},
-	kvdv1.Peer_Join_FullMethodName:             {audience: joiners, duringStartup: true},
+	kvdv1.Peer_Join_FullMethodName:             {audience: joiners, duringStartup: true, audited: true},
 
 	healthpb.Health_Check_FullMethodName: {audience: anyone, duringStartup: true},
 	healthpb.Health_Watch_FullMethodName: {audience: anyone, duringStartup: true},

@@ -6,7 +6,7 @@
 // that receives the caller's auth.Principal.
 //
 // gRPC buffers a request before any interceptor runs, so callers are also authenticated as soon as
-// their headers arrive. An unauthenticated caller cannot make the node hold memory for long.
+// their headers arrive. Until then, a connection may send little data and can be evicted; see conn.
 package grpcapi
 
 import (
@@ -28,6 +28,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/connlimit"
 	"github.com/kvd-io/kvd/internal/logutil"
 	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/raft"
@@ -104,9 +105,8 @@ type Server struct {
 	started time.Time
 	grpc    *grpc.Server // nil until Serve
 
-	// unauthenticatedLimiter keeps health watchers from using up the capacity of clients.
-	unauthenticatedLimiter *admission.Limiter
-	authLog, shedLog       *slog.Logger
+	unauthenticated  *connlimit.Set // see maxUnauthenticated
+	authLog, shedLog *slog.Logger
 
 	requests     *prometheus.CounterVec
 	latency      *prometheus.HistogramVec
@@ -118,11 +118,11 @@ type Server struct {
 func New(cfg Config) *Server {
 	metrics := promauto.With(cfg.Metrics)
 	return &Server{
-		cfg:                    cfg,
-		started:                cfg.Clock.Now(),
-		unauthenticatedLimiter: admission.NewLimiter(admission.Cost{Streams: maxUnauthenticatedStreams}),
-		authLog:                logutil.RateLimited(cfg.Logger),
-		shedLog:                logutil.RateLimited(cfg.Logger),
+		cfg:             cfg,
+		started:         cfg.Clock.Now(),
+		unauthenticated: connlimit.NewSet(maxUnauthenticated),
+		authLog:         logutil.RateLimited(cfg.Logger),
+		shedLog:         logutil.RateLimited(cfg.Logger),
 		sheds: metrics.NewCounter(prometheus.CounterOpts{
 			Name: "kvd_memory_pressure_total", Help: "Times the node shed client requests because its heap was nearly full.",
 		}),
@@ -147,7 +147,7 @@ func (s *Server) Attach(b Backend) { s.backend = b }
 // Serve accepts connections on l in the background and takes ownership of l.
 func (s *Server) Serve(l net.Listener) {
 	s.grpc = grpc.NewServer(
-		grpc.Creds(s.cfg.Auth.Credentials.Transport()),
+		grpc.Creds(connCredentials{s.cfg.Auth.Credentials.Transport(), s}),
 		grpc.InTapHandle(s.checkHeaders),
 		grpc.UnaryInterceptor(s.interceptUnary),
 		grpc.StreamInterceptor(s.interceptStream),
@@ -167,8 +167,8 @@ func (s *Server) Serve(l net.Listener) {
 		}),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
 	)
-	s.register(s.grpc)
-	kvdv1.RegisterBackupServer(s.grpc, newBackupService(s))
+	s.register(rejectingRegistrar{s})
+	kvdv1.RegisterBackupServer(rejectingRegistrar{s}, newBackupService(s))
 	healthpb.RegisterHealthServer(s.grpc, s.cfg.Life.Health())
 	reflection.Register(s.grpc)
 	s.cfg.Auth.WarnIfExposed(s.cfg.Logger, l.Addr())

@@ -1,0 +1,138 @@
+package grpcapi
+
+import (
+	"context"
+	"errors"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/time/rate"
+	"google.golang.org/grpc/credentials"
+	grpcpeer "google.golang.org/grpc/peer"
+
+	"github.com/kvd-io/kvd/internal/connlimit"
+	"github.com/kvd-io/kvd/server/internal/auth"
+)
+
+const (
+	// maxUnauthenticated limits the connections, requests and queued responses of all
+	// unauthenticated callers together.
+	maxUnauthenticated = 1 << 10
+	// A connection may send this much until one of its requests is authenticated. The burst covers
+	// a TLS handshake and one full TLS record, and the rate covers periodic health checks.
+	unauthenticatedBurstBytes     = 32 << 10
+	unauthenticatedBytesPerSecond = 4 << 10
+	// unauthenticatedReadBytes keeps read-ahead from using up the burst before gRPC has parsed the
+	// headers that authenticate the connection.
+	unauthenticatedReadBytes = 1 << 10
+	// rejectionGrace lets a client receive its authentication error before it is disconnected.
+	rejectionGrace = 250 * time.Millisecond
+)
+
+var errUnauthenticatedData = errors.New("connection sent too much data without authenticating")
+
+// conn is an accepted connection, below TLS. It enforces the limits that gRPC has no option for.
+type conn struct {
+	net.Conn
+	responses responseQueue
+
+	unauthenticated *connlimit.Set
+	releaseSlot     func()        // removes the connection from unauthenticated
+	budget          *rate.Limiter // bytes that may be read until trusted is set
+	trusted         atomic.Bool
+
+	closeOnce sync.Once
+	closed    chan struct{}
+}
+
+// connCredentials wraps each connection in a conn. Wrapping the listener instead would keep gRPC
+// from setting TCP_USER_TIMEOUT, which it does only on a *net.TCPConn.
+type connCredentials struct {
+	credentials.TransportCredentials
+	srv *Server
+}
+
+func (cc connCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	c := &conn{
+		Conn: raw, unauthenticated: cc.srv.unauthenticated, closed: make(chan struct{}),
+		budget: rate.NewLimiter(unauthenticatedBytesPerSecond, unauthenticatedBurstBytes),
+	}
+	c.responses.onStall = func() {
+		cc.srv.shedLog.Warn("disconnecting a client that does not read its responses", "from", raw.RemoteAddr().String())
+		_ = raw.Close()
+	}
+	c.releaseSlot = c.acquireSlot()
+	secured, info, err := cc.TransportCredentials.ServerHandshake(c)
+	if err != nil {
+		_ = c.Close()
+	} else if cc.srv.cfg.Auth.Config.Mode != auth.ModeTokens {
+		c.trust() // the handshake is the only authentication
+	}
+	return secured, info, err
+}
+
+// connAddr makes a conn available to interceptors, to which gRPC passes only its addresses.
+type connAddr struct {
+	net.Addr
+	conn *conn
+}
+
+func (c *conn) LocalAddr() net.Addr { return connAddr{c.Conn.LocalAddr(), c} }
+
+// connOf returns the connection on which an RPC arrived.
+func connOf(ctx context.Context) *conn {
+	p, _ := grpcpeer.FromContext(ctx)
+	return p.LocalAddr.(connAddr).conn
+}
+
+// acquireSlot counts one item towards maxUnauthenticated. Until release is called, the connection
+// may be evicted to make room for others.
+func (c *conn) acquireSlot() (release func()) {
+	return c.unauthenticated.Add(connlimit.Host(c), evictor{c})
+}
+
+// evictor closes a connection's socket, after which gRPC calls conn.Close.
+type evictor struct{ conn *conn }
+
+func (e evictor) Close() error {
+	e.conn.closeOnce.Do(func() { close(e.conn.closed) })
+	return e.conn.Conn.Close()
+}
+
+// trust lifts the limits on an unauthenticated connection.
+func (c *conn) trust() {
+	if !c.trusted.Swap(true) {
+		c.releaseSlot()
+	}
+}
+
+func (c *conn) Read(p []byte) (int, error) {
+	if c.trusted.Load() {
+		return c.Conn.Read(p)
+	}
+	n, err := c.Conn.Read(p[:min(len(p), unauthenticatedReadBytes)])
+	if c.budget.AllowN(time.Now(), n) {
+		return n, err
+	}
+	select {
+	case <-time.After(rejectionGrace):
+	case <-c.closed:
+	}
+	return 0, errUnauthenticatedData
+}
+
+// CloseWrite lets a failed TLS handshake deliver its alert before the connection is closed.
+func (c *conn) CloseWrite() error {
+	if tcp, ok := c.Conn.(*net.TCPConn); ok {
+		return tcp.CloseWrite()
+	}
+	return errors.ErrUnsupported
+}
+
+func (c *conn) Close() error {
+	c.releaseSlot()
+	c.responses.close()
+	return evictor{c}.Close()
+}

@@ -1,0 +1,126 @@
+package grpcapi
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/mem"
+
+	"github.com/kvd-io/kvd/internal/protoalias"
+	"github.com/kvd-io/kvd/server/internal/admission"
+	"github.com/kvd-io/kvd/server/internal/auth"
+)
+
+// stallTimeout is how long a connection may have queued responses without completing any of them.
+const stallTimeout = 30 * time.Second
+
+// queueResponse encodes resp and charges it to the caller until gRPC has sent it. gRPC queues a
+// unary response without waiting for flow control, so a client that stops reading could otherwise
+// accumulate responses without limit.
+func (s *Server) queueResponse(ctx context.Context, r rule, p auth.Principal, resp any) (mem.BufferSlice, error) {
+	encoded, err := protoalias.Codec.Marshal(resp)
+	if err != nil || p.Peer {
+		return encoded, err
+	}
+	c := connOf(ctx)
+	if r.audience == anyone {
+		return append(encoded, c.responses.add(ctx, c.acquireSlot())), nil
+	}
+	release := s.cfg.Limiter.Charge(p.Account(), admission.Request(encoded.Len()))
+	return append(encoded, c.responses.add(ctx, release)), nil
+}
+
+// publicStream applies queueResponse to a stream that needs no credentials. Other streams are
+// limited only by flow control, because their clients may legitimately pause.
+type publicStream struct {
+	grpc.ServerStream
+	srv *Server
+}
+
+func (s publicStream) SendMsg(m any) error {
+	encoded, err := s.srv.queueResponse(s.Context(), rule{audience: anyone}, auth.Principal{}, m)
+	if err != nil {
+		return err
+	}
+	return s.ServerStream.SendMsg(encoded)
+}
+
+// responseQueue tracks the responses that gRPC has not yet written to one connection.
+type responseQueue struct {
+	onStall func()
+
+	mu     sync.Mutex
+	queued map[*endMarker]func() // the function that releases each response's charge
+	stall  *time.Timer           // runs while queued is not empty
+	closed bool
+}
+
+// add returns a buffer to append to a response. release is called once gRPC has freed that buffer
+// or the queue is closed.
+func (q *responseQueue) add(rpc context.Context, release func()) mem.Buffer {
+	m := &endMarker{queue: q, rpc: rpc}
+	m.Ref()
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	switch {
+	case q.closed:
+		release()
+		return m
+	case q.stall == nil:
+		q.queued, q.stall = map[*endMarker]func(){}, time.AfterFunc(stallTimeout, q.onStall)
+	case len(q.queued) == 0:
+		q.stall.Reset(stallTimeout)
+	}
+	q.queued[m] = release
+	return m
+}
+
+func (q *responseQueue) removeLocked(m *endMarker) {
+	release, ok := q.queued[m]
+	if !ok {
+		return
+	}
+	release()
+	if delete(q.queued, m); len(q.queued) == 0 {
+		q.stall.Stop()
+	} else {
+		q.stall.Reset(stallTimeout)
+	}
+}
+
+// close releases all responses, because gRPC does not free the buffers of a closed connection.
+func (q *responseQueue) close() {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.closed = true
+	for m := range q.queued {
+		q.removeLocked(m)
+	}
+}
+
+// endMarker is an empty, reference-counted buffer at the end of a response. gRPC drops the last
+// reference when the response has been written or its RPC is canceled.
+type endMarker struct {
+	mem.SliceBuffer
+	queue     *responseQueue
+	rpc       context.Context
+	refs      atomic.Int32
+	freedOnce atomic.Bool
+}
+
+func (m *endMarker) Ref() { m.refs.Add(1) }
+
+func (m *endMarker) Free() {
+	// If an RPC is canceled just before its response is queued, gRPC discards the response without
+	// dropping the last reference. The first Free happens after queuing but before the RPC ends
+	// normally, so it can detect that case.
+	canceled := !m.freedOnce.Swap(true) && m.rpc.Err() != nil
+	if m.refs.Add(-1) == 0 || canceled {
+		m.queue.mu.Lock()
+		defer m.queue.mu.Unlock()
+		m.queue.removeLocked(m)
+	}
+}
