@@ -168,6 +168,9 @@ func (n *Node) listen(ctx context.Context) error {
 		return fmt.Errorf("listen on %s: %w", n.cfg.ListenAddr, err)
 	}
 	n.members.Advertise(ctx, n.cfg.AdvertiseAddr, n.cfg.ListenAddr, l.Addr())
+	if err := n.creds.TLS.SetAddress(n.Address()); err != nil {
+		return errors.Join(err, l.Close())
+	}
 	n.api.Serve(l)
 	return nil
 }

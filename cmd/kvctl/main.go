@@ -186,7 +186,7 @@ Exit codes:
 	complete("transport", transports...)
 	complete("output", "table", "json")
 	root.AddCommand(newGet(s), newPut(s), newDel(s), newLs(s), newStat(s), newLoad(s), newDump(s),
-		newNamespace(s), newToken(s), newStatus(s), newDoctor(s), newBackup(s), newRestore(s), newShards(s), newTransfer(s), newExplain(s),
+		newNamespace(s), newToken(s), newCert(s), newStatus(s), newDoctor(s), newBackup(s), newRestore(s), newShards(s), newTransfer(s), newExplain(s),
 		newMembers(s), newDrain(s), newDecommission(s), newRebalance(s), newCluster(s))
 	return root
 }

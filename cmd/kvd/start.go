@@ -13,6 +13,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/coreos/go-systemd/v22/daemon"
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
@@ -133,6 +134,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"HOST[:PORT] advertised for the tcp transport (default: --tcp-listen if set, or the --advertise host)")
 	})
 	cliflags.Group(fs, "Security", func() {
+		fs.String("credentials", "",
+			"directory from kvctl cert node; enables TLS and tokens by setting defaults for the flags below")
 		fs.StringVar(&s.TLS.CertFile, "tls-cert", "", "PEM certificate presented to clients and peers; enables TLS")
 		fs.StringVar(&s.TLS.KeyFile, "tls-key", "", "PEM private key for --tls-cert")
 		fs.StringVar(&s.TLS.ClientCAFile, "tls-client-ca", "", "PEM CA bundle for verifying client certificates")
@@ -198,7 +201,7 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	for _, name := range unknown {
 		log.Warn("ignoring unknown environment variable", "name", name)
 	}
-	if err := errors.Join(rejectZeros(fs), validateDurations(fs)); err != nil {
+	if err := errors.Join(rejectZeros(fs), validateDurations(fs), applyCredentials(fs)); err != nil {
 		return err
 	}
 	if err := s.deriveAddresses(); err != nil {
@@ -250,6 +253,9 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 
 // serve waits until ctx is done or the node fails, then shuts the node down.
 func (s *startSettings) serve(ctx context.Context, node *server.Node, log *slog.Logger) (err error) {
+	if _, err := daemon.SdNotify(false, daemon.SdNotifyReady); err != nil {
+		log.Warn("failed to report readiness to systemd", "err", err)
+	}
 	select {
 	case err = <-node.Fatal():
 	case <-ctx.Done():

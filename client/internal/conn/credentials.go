@@ -12,6 +12,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"github.com/kvd-io/kvd/internal/pki"
 )
 
 // fileStamp is used to detect changes to a file.
@@ -102,7 +104,7 @@ func newBearer(cfg *Config) (*bearer, error) {
 // It returns "" if the file is private or cannot be inspected.
 func SecretFileWarning(file string) string {
 	info, err := os.Stat(file)
-	if err != nil || !info.Mode().IsRegular() || info.Mode().Perm()&0o077 == 0 {
+	if err != nil || !info.Mode().IsRegular() || !pki.Exposed(info) {
 		return ""
 	}
 	return fmt.Sprintf("%s has mode %04o and is accessible to other users; run chmod 600 %s and replace the secret",

@@ -9,6 +9,7 @@ import (
 	"os"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/pki"
 	"github.com/kvd-io/kvd/server/internal/meta"
 )
 
@@ -63,15 +64,15 @@ func (a Config) Validate(tlsCfg TLSConfig, nodes int) error {
 	return nil
 }
 
-// ReadSecret reads a file that must be accessible only to its owner.
+// ReadSecret reads a file that must not be accessible to other users; see pki.Exposed.
 func ReadSecret(file string) ([]byte, error) {
 	info, err := os.Stat(file)
 	if err != nil {
 		return nil, err
 	}
-	if mode := info.Mode().Perm(); mode&0o077 != 0 {
+	if pki.Exposed(info) {
 		return nil, fmt.Errorf("%s is accessible to other users (mode %04o); run chmod 600 %s and replace the secret",
-			file, mode, file)
+			file, info.Mode().Perm(), file)
 	}
 	b, err := os.ReadFile(file)
 	if err != nil {

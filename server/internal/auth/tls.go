@@ -1,6 +1,7 @@
 package auth
 
 import (
+	"cmp"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
@@ -10,6 +11,8 @@ import (
 	"os"
 	"sync"
 	"time"
+
+	"github.com/kvd-io/kvd/internal/pki"
 )
 
 // TLSConfig names a node's TLS files. TLS is disabled if CertFile is empty. The files are checked
@@ -62,7 +65,8 @@ type tlsMaterial struct {
 	all     *x509.CertPool // union of clients and peers; nil if both are nil
 }
 
-func (c TLSConfig) load() (*tlsMaterial, error) {
+// load parses and checks the files. Unless host is empty, the certificate must cover it.
+func (c TLSConfig) load(host string) (*tlsMaterial, error) {
 	m := &tlsMaterial{}
 	var err error
 	if m.cert, err = tls.LoadX509KeyPair(c.CertFile, c.KeyFile); err != nil {
@@ -96,6 +100,9 @@ func (c TLSConfig) load() (*tlsMaterial, error) {
 			return nil, err
 		}
 	}
+	if err := cmp.Or(m.checkLeaf(), m.checkHost(host)); err != nil {
+		return nil, fmt.Errorf("--tls-cert %s: %w", c.CertFile, err)
+	}
 	return m, nil
 }
 
@@ -120,6 +127,7 @@ type TLS struct {
 		sync.Mutex
 		seen    []fileState
 		current *tlsMaterial
+		host    string // see SetAddress
 	}
 }
 
@@ -131,7 +139,7 @@ func LoadTLS(cfg TLSConfig, log *slog.Logger) (*TLS, error) {
 	t := &TLS{cfg: cfg, log: log}
 	t.mu.seen = t.states()
 	var err error
-	if t.mu.current, err = cfg.load(); err != nil {
+	if t.mu.current, err = cfg.load(""); err != nil {
 		return nil, fmt.Errorf("TLS: %w", err)
 	}
 	t.mu.current.warnIfExpiring(log, cfg.CertFile)
@@ -142,7 +150,7 @@ func LoadTLS(cfg TLSConfig, log *slog.Logger) (*TLS, error) {
 // warnIfReadable warns about a private key that other users can access. This is not an error,
 // because the mode of a key mounted into a container cannot always be chosen.
 func warnIfReadable(log *slog.Logger, file string) {
-	if info, err := os.Stat(file); err == nil && info.Mode().Perm()&0o077 != 0 {
+	if info, err := os.Stat(file); err == nil && pki.Exposed(info) {
 		log.Warn("TLS private key is accessible to other users; run chmod 600 and consider replacing it", "file", file,
 			"mode", fmt.Sprintf("%04o", info.Mode().Perm()))
 	}
@@ -152,11 +160,7 @@ func warnIfReadable(log *slog.Logger, file string) {
 const renewBefore = 7 * 24 * time.Hour
 
 func (m *tlsMaterial) warnIfExpiring(log *slog.Logger, file string) {
-	switch left := time.Until(m.leaf.NotAfter); {
-	case left <= 0:
-		log.Error("TLS certificate has expired; replace the file (no restart needed)", "file", file,
-			"expired", m.leaf.NotAfter)
-	case left < renewBefore:
+	if time.Until(m.leaf.NotAfter) < renewBefore {
 		log.Warn("TLS certificate expires soon; replace the file (no restart needed)", "file", file,
 			"expires", m.leaf.NotAfter)
 	}
@@ -189,7 +193,7 @@ func (t *TLS) material() *tlsMaterial {
 		return t.mu.current
 	}
 	t.mu.seen = now
-	next, err := t.cfg.load()
+	next, err := t.cfg.load(t.mu.host)
 	if err != nil {
 		t.log.Error("failed to reload TLS files; keeping the previous ones", "err", err)
 		return t.mu.current

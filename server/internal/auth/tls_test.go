@@ -199,7 +199,7 @@ func TestTLS(t *testing.T) {
 	require.Error(t, checkHealth(t, addr, others.Client(clients, later)))
 }
 
-// An expired or expiring certificate is logged at startup and on reload.
+// A certificate that expires soon is logged.
 func TestCertificateExpiryWarning(t *testing.T) {
 	nodes := testutil.NewCA(t, "nodes")
 	dir := t.TempDir()
@@ -210,17 +210,13 @@ func TestCertificateExpiryWarning(t *testing.T) {
 		testutil.ReplaceFile(t, cfg.CertFile, cert)
 	}
 	logged := &lines{}
-	renew(-time.Minute)
+	renew(2 * renewBefore)
 	files, err := LoadTLS(cfg, slog.New(slog.NewTextHandler(logged, nil)))
 	require.NoError(t, err)
-	require.Equal(t, 1, logged.count("certificate has expired"))
-	renew(2 * renewBefore)
-	files.material()
 	require.Zero(t, logged.count("expires soon"))
 	renew(renewBefore / 2)
 	files.material()
 	require.Equal(t, 1, logged.count("expires soon"))
-	require.Equal(t, 1, logged.count("certificate has expired"))
 }
 
 // A private key that other users can read is accepted with a warning.

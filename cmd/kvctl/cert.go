@@ -1,0 +1,169 @@
+package main
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/pki"
+)
+
+const caKeyFile = "ca.key"
+
+// certSettings holds the flags of "kvctl cert".
+type certSettings struct {
+	*settings
+	dir, expires string
+	renew        bool
+}
+
+func newCert(s *settings) *cobra.Command {
+	c := &certSettings{settings: s}
+	cmd := &cobra.Command{
+		Use:   "cert",
+		Short: "Create node and client certificates",
+		Long: `Create certificates without contacting a cluster. The first node certificate also creates a CA
+and a root token in --dir. Keep ca.key private: it is needed only to issue certificates.`,
+		Args: exactArgs(),
+		RunE: func(*cobra.Command, []string) error { return usagef("expected a command: node or client") },
+	}
+	var name string
+	node := &cobra.Command{
+		Use:   "node HOST...",
+		Short: "Create the credentials of one or more nodes",
+		Long: `Create a directory for kvd start --credentials. List every DNS name and IP address that appears
+in --advertise, --join or a client's endpoints.`,
+		Example: `  kvctl cert node kvd1 kvd2 kvd3
+  kvctl cert node '*.kvd.example.com'
+  kvctl cert node 10.0.0.4 --name kvd4`,
+		RunE: func(cmd *cobra.Command, hosts []string) error {
+			if len(hosts) == 0 {
+				return usagef("expected at least one HOST")
+			}
+			return c.issue(cmd, name, hosts)
+		},
+	}
+	node.Flags().StringVar(&name, "name", "node", "name of the certificate and of its subdirectory")
+	client := &cobra.Command{
+		Use:     "client NAME",
+		Short:   "Create a client certificate",
+		Long:    `Create a client certificate. Only nodes started with --tls-client-ca require one.`,
+		Example: `  kvctl cert client alice --expires 30d`,
+		Args:    exactArgs("NAME"),
+		RunE:    func(cmd *cobra.Command, args []string) error { return c.issue(cmd, args[0], nil) },
+	}
+	for _, sub := range []*cobra.Command{node, client} {
+		sub.Flags().StringVar(&c.dir, "dir", "certs", "directory of the CA; each certificate gets a subdirectory")
+		sub.Flags().StringVar(&c.expires, "expires", "365d", "certificate lifetime, such as 12h or 30d")
+		sub.Flags().BoolVar(&c.renew, "renew", false, "replace an existing certificate")
+		cmd.AddCommand(sub)
+	}
+	return cmd
+}
+
+// issue writes a node's credentials, or a client's if hosts is empty. Invalid input writes nothing.
+func (c *certSettings) issue(cmd *cobra.Command, name string, hosts []string) error {
+	out := filepath.Join(c.dir, name)
+	lifetime, err := parseDays(c.expires)
+	switch _, statErr := os.Stat(out); {
+	case err != nil:
+		return err
+	case lifetime == 0:
+		return usagef("--expires must not be empty")
+	case name != filepath.Base(name) || name == "." || !filepath.IsLocal(name):
+		return usagef("invalid name %q: must be usable as a directory name", name)
+	case statErr == nil && !c.renew:
+		return usagef("%s already exists; choose another name, or pass --renew to replace it", out)
+	}
+	files := map[string][]byte{} // by path
+	ca, err := c.loadCA(files, len(hosts) > 0 && !c.renew)
+	if err != nil {
+		return err
+	}
+	pair, err := pki.Issue(ca, name, lifetime, hosts...)
+	if err != nil {
+		return usageError{err}
+	}
+	files[filepath.Join(out, pki.CAFile)] = ca.Cert
+	files[filepath.Join(out, pki.CertFile)] = pair.Cert
+	files[filepath.Join(out, pki.KeyFile)] = pair.Key
+	if len(hosts) > 0 {
+		if files[filepath.Join(out, pki.RootTokenFile)], err = c.loadRootToken(files); err != nil {
+			return err
+		}
+	}
+	for path, data := range files {
+		if err := writeCredential(path, data); err != nil {
+			return err
+		}
+	}
+	return c.report(cmd, out, time.Now().Add(lifetime), len(hosts) > 0)
+}
+
+// loadCA reads the CA. If there is none and create is set, it adds a new one to files.
+func (c *certSettings) loadCA(files map[string][]byte, create bool) (pki.KeyPair, error) {
+	certPath, keyPath := filepath.Join(c.dir, pki.CAFile), filepath.Join(c.dir, caKeyFile)
+	cert, certErr := os.ReadFile(certPath)
+	key, keyErr := os.ReadFile(keyPath)
+	if create && errors.Is(certErr, fs.ErrNotExist) && errors.Is(keyErr, fs.ErrNotExist) {
+		ca, err := pki.NewCA()
+		files[certPath], files[keyPath] = ca.Cert, ca.Key
+		return ca, err
+	}
+	if err := cmp.Or(certErr, keyErr); err != nil {
+		return pki.KeyPair{}, usagef("load CA: %w; set --dir to the directory that kvctl cert node created", err)
+	}
+	return pki.KeyPair{Cert: cert, Key: key}, nil
+}
+
+// loadRootToken reads the root token. If there is none, it adds a new one to files.
+func (c *certSettings) loadRootToken(files map[string][]byte) ([]byte, error) {
+	path := filepath.Join(c.dir, pki.RootTokenFile)
+	token, err := os.ReadFile(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		files[path] = []byte(admin.NewRootToken() + "\n")
+		return files[path], nil
+	}
+	return token, err
+}
+
+// writeCredential replaces a file atomically, because a running node may reload it at any time.
+// Only certificates are readable by other users.
+func writeCredential(path string, data []byte) error {
+	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+		return err
+	}
+	f, err := os.CreateTemp(filepath.Dir(path), ".tmp-")
+	if err != nil {
+		return err
+	}
+	defer func() { _ = os.Remove(f.Name()) }()
+	if _, err = f.Write(data); err == nil && filepath.Ext(path) == ".crt" {
+		err = f.Chmod(0o644)
+	}
+	if err := errors.Join(err, f.Sync(), f.Close()); err != nil {
+		return err
+	}
+	return os.Rename(f.Name(), path)
+}
+
+func (c *certSettings) report(cmd *cobra.Command, dir string, expires time.Time, node bool) error {
+	if c.output == "json" {
+		return printJSON(cmd.OutOrStdout(), map[string]string{"directory": dir, "expires": expires.Format(time.RFC3339)})
+	}
+	usage := fmt.Sprintf("  client:    export KVD_CA=%s KVD_CERT=%s KVD_KEY=%s",
+		filepath.Join(dir, pki.CAFile), filepath.Join(dir, pki.CertFile), filepath.Join(dir, pki.KeyFile))
+	if node {
+		usage = fmt.Sprintf("  nodes:     kvd start --credentials %s ...\n  operator:  export KVD_CA=%s KVD_TOKEN_FILE=%s",
+			dir, filepath.Join(c.dir, pki.CAFile), filepath.Join(c.dir, pki.RootTokenFile))
+	}
+	_, err := fmt.Fprintf(cmd.OutOrStdout(), "created %s, valid until %s\n%s\n", dir, expires.Format(time.DateOnly), usage)
+	return err
+}

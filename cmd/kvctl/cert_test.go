@@ -1,0 +1,61 @@
+package main
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestCert(t *testing.T) {
+	t.Chdir(t.TempDir())
+	run := func(args string) error {
+		_, _, err := (&fakeNode{addr: "unused:1"}).run(t, nil, strings.Fields("cert "+args)...)
+		return err
+	}
+	read := func(file string) []byte {
+		b, err := os.ReadFile("certs/" + file)
+		require.NoError(t, err)
+		return b
+	}
+	for _, args := range []string{
+		"node", "node a:7400", "node a,b", "node a --name ../x", "node a --expires 9999d", "node a --renew", "client alice",
+	} {
+		require.Equal(t, exitUsage, exitCode(run(args)), args)
+		require.NoDirExists(t, "certs", args)
+	}
+
+	require.NoError(t, run("node old.example"))
+	roots, token := x509.NewCertPool(), read("root.token")
+	roots.AppendCertsFromPEM(read("ca.crt"))
+	require.Equal(t, exitUsage, exitCode(run("node other.example")))
+	require.NoError(t, run("node *.kvd.example ::1 --renew"))
+	require.NoError(t, run("client a.kvd.example"))
+	require.Equal(t, token, read("node/root.token"))
+	require.NoFileExists(t, "certs/a.kvd.example/root.token")
+
+	verify := func(name, host string, usage x509.ExtKeyUsage) error {
+		pair, err := tls.X509KeyPair(read(name+"/tls.crt"), read(name+"/tls.key"))
+		require.NoError(t, err)
+		_, err = pair.Leaf.Verify(x509.VerifyOptions{Roots: roots, DNSName: host, KeyUsages: []x509.ExtKeyUsage{usage}})
+		return err
+	}
+	require.NoError(t, verify("node", "a.kvd.example", x509.ExtKeyUsageServerAuth))
+	require.NoError(t, verify("node", "::1", x509.ExtKeyUsageClientAuth))
+	require.NoError(t, verify("a.kvd.example", "", x509.ExtKeyUsageClientAuth))
+	require.Error(t, verify("a.kvd.example", "", x509.ExtKeyUsageServerAuth))
+	require.Error(t, verify("a.kvd.example", "a.kvd.example", x509.ExtKeyUsageClientAuth), "a client must not pass as a peer")
+
+	for _, secret := range []string{"ca.key", "root.token", "node/tls.key", "node/root.token"} {
+		info, err := os.Stat("certs/" + secret)
+		require.NoError(t, err)
+		require.EqualValues(t, 0o600, info.Mode(), secret)
+	}
+
+	// A CA whose key is kept offline must not be replaced.
+	require.NoError(t, os.Remove("certs/ca.key"))
+	require.Equal(t, exitUsage, exitCode(run("node b --name b")))
+}

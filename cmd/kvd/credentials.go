@@ -1,0 +1,39 @@
+package main
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+
+	"github.com/spf13/pflag"
+
+	"github.com/kvd-io/kvd/internal/pki"
+	"github.com/kvd-io/kvd/server"
+)
+
+// applyCredentials expands --credentials into the TLS and token flags that are still unset.
+func applyCredentials(fs *pflag.FlagSet) error {
+	dir, _ := fs.GetString("credentials")
+	if dir == "" {
+		return nil
+	}
+	if !fs.Changed("auth") {
+		_ = fs.Set("auth", string(server.AuthTokens)) // a string flag accepts any value
+	}
+	files := [][2]string{{"tls-cert", pki.CertFile}, {"tls-key", pki.KeyFile}, {"tls-peer-ca", pki.CAFile}}
+	if mode, _ := fs.GetString("auth"); mode == string(server.AuthTokens) {
+		files = append(files, [2]string{"auth-root-token-file", pki.RootTokenFile})
+	}
+	for _, f := range files {
+		flag, path := f[0], filepath.Join(dir, f[1])
+		if fs.Changed(flag) {
+			continue
+		}
+		if _, err := os.Stat(path); err != nil {
+			return usageError{fmt.Errorf("--credentials: %w; use a directory that kvctl cert node created, "+
+				"such as certs/node, or set --%s", err, flag)}
+		}
+		_ = fs.Set(flag, path)
+	}
+	return nil
+}

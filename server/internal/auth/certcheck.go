@@ -1,0 +1,82 @@
+package auth
+
+import (
+	"cmp"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"net"
+	"slices"
+	"strings"
+	"time"
+)
+
+var errUnusableCert = errors.New("unusable certificate")
+
+// checkLeaf rejects a certificate that no client or peer would accept.
+func (m *tlsMaterial) checkLeaf() error {
+	allows := func(usage x509.ExtKeyUsage) bool {
+		all := m.leaf.ExtKeyUsage
+		return len(all) == 0 || slices.Contains(all, usage) || slices.Contains(all, x509.ExtKeyUsageAny)
+	}
+	switch {
+	case time.Now().After(m.leaf.NotAfter):
+		return fmt.Errorf("%w: it expired at %s; replace it with kvctl cert node --renew",
+			errUnusableCert, m.leaf.NotAfter.Format(time.RFC3339))
+	case !allows(x509.ExtKeyUsageServerAuth), m.peers != nil && !allows(x509.ExtKeyUsageClientAuth):
+		return fmt.Errorf("%w: its extended key usage must include serverAuth and clientAuth; "+
+			"create one with kvctl cert node", errUnusableCert)
+	}
+	return nil
+}
+
+// checkHost rejects a certificate that does not cover host. An empty host is not checked.
+func (m *tlsMaterial) checkHost(host string) error {
+	if host == "" || m.leaf.VerifyHostname(host) == nil {
+		return nil
+	}
+	names := slices.Clone(m.leaf.DNSNames)
+	for _, ip := range m.leaf.IPAddresses {
+		names = append(names, ip.String())
+	}
+	return fmt.Errorf("%w: it covers [%s] but not the advertised host %s; "+
+		"change --advertise or add the host with kvctl cert node --renew", errUnusableCert, strings.Join(names, ", "), host)
+}
+
+// checkChain rejects a certificate that the peer CA does not vouch for.
+func (m *tlsMaterial) checkChain() error {
+	intermediates := x509.NewCertPool()
+	for _, der := range m.cert.Certificate[1:] {
+		if c, err := x509.ParseCertificate(der); err == nil {
+			intermediates.AddCert(c)
+		}
+	}
+	if _, err := m.leaf.Verify(x509.VerifyOptions{Roots: m.peers, Intermediates: intermediates}); err != nil {
+		return fmt.Errorf("%w: %w; check --tls-peer-ca and this host's clock", errUnusableCert, err)
+	}
+	return nil
+}
+
+// SetAddress checks that peers will accept the certificate of a node that advertises addr, and
+// requires renewed certificates to cover the same host. It does nothing if t is nil.
+func (t *TLS) SetAddress(addr string) error {
+	if t == nil {
+		return nil
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	m := t.mu.current
+	host, _, _ := net.SplitHostPort(addr)
+	if m.peers == nil {
+		// The node has no peers, and its clients can be configured to expect another name.
+		if err := m.checkHost(host); err != nil {
+			t.log.Warn("clients must set --server-name to verify this node", "err", err)
+		}
+		return nil
+	}
+	if err := cmp.Or(m.checkHost(host), m.checkChain()); err != nil {
+		return fmt.Errorf("--tls-cert %s: %w", t.cfg.CertFile, err)
+	}
+	t.mu.host = host
+	return nil
+}
