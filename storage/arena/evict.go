@@ -88,6 +88,9 @@ func (n *Namespace) evictLocked(b block) bool {
 	}
 	h := layout.HashKey(n.a.cfg.HashSeed, b.key())
 	s := n.mu.shards[h.Shard(n.a.cfg.Shards)]
+	if b.header().Flags&layout.FlagLocal != 0 {
+		s = n.mu.shards[layout.LocalShard]
+	}
 	if s == nil || s.frozen || s.table == nil {
 		return false
 	}

@@ -69,7 +69,7 @@ func (s *Shard) Admit(it Item) (loc Location, resident bool) { return s.Put(it) 
 // derives an object's shard from its key.
 func (s *Shard) hash(key []byte) layout.KeyHash {
 	h := layout.HashKey(s.n.a.cfg.HashSeed, key)
-	if of := h.Shard(s.n.a.cfg.Shards); of != s.id {
+	if of := h.Shard(s.n.a.cfg.Shards); of != s.id && s.id != layout.LocalShard {
 		panic(fmt.Sprintf("arena: key %q of shard %d was given to shard %d of %d", key, of, s.id, s.n.a.cfg.Shards))
 	}
 	return h

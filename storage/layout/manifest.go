@@ -20,7 +20,9 @@ const (
 
 	chunkKeySize   = len(ChunkPrefix) + len(ValueID{}) + 8
 	manifestFormat = 1
+	cachedFormat   = 2
 	manifestSize   = 45
+	cachedSize     = 37 // without the origin version
 	// maxValueSize keeps offset arithmetic from overflowing.
 	maxValueSize = 1 << 60
 )
@@ -40,8 +42,15 @@ type Manifest struct {
 	Size      int64 // length of the value in bytes
 	ChunkSize int   // length of every chunk but the last
 	ID        ValueID
-	Digest    [16]byte // of the whole value
+	Digest    [16]byte // of the whole value; zero for an origin object
+
+	// These fields are set only for an origin object.
+	Generation    uint64 // the shard's applied index before the origin was contacted
+	OriginVersion string
 }
+
+// Cached reports whether m describes an origin object, whose chunks are not replicated.
+func (m Manifest) Cached() bool { return m.Generation != 0 }
 
 // Chunks returns the number of chunks.
 func (m Manifest) Chunks() int64 { return (m.Size + int64(m.ChunkSize) - 1) / int64(m.ChunkSize) }
@@ -51,27 +60,36 @@ func (m Manifest) ChunkLen(i int64) int {
 	return int(min(int64(m.ChunkSize), m.Size-i*int64(m.ChunkSize)))
 }
 
-// Encode returns the stored form of m: a format byte followed by the fields in order.
+// Encode returns the stored form of m: a format byte followed by the fields that apply, in order.
 func (m Manifest) Encode() []byte {
-	b := append(make([]byte, 0, manifestSize), manifestFormat)
+	b := append(make([]byte, 0, manifestSize+len(m.OriginVersion)), manifestFormat)
 	b = binary.LittleEndian.AppendUint64(b, uint64(m.Size))
 	b = binary.LittleEndian.AppendUint32(b, uint32(m.ChunkSize))
 	b = append(b, m.ID[:]...)
+	if m.Cached() {
+		b[0] = cachedFormat
+		return append(binary.LittleEndian.AppendUint64(b, m.Generation), m.OriginVersion...)
+	}
 	return append(b, m.Digest[:]...)
 }
 
 // DecodeManifest decodes and validates a manifest.
 func DecodeManifest(b []byte) (Manifest, error) {
-	if len(b) != manifestSize || b[0] != manifestFormat {
+	var m Manifest
+	switch {
+	case len(b) == manifestSize && b[0] == manifestFormat:
+		m.Digest = [16]byte(b[29:])
+	case len(b) >= cachedSize && b[0] == cachedFormat && binary.LittleEndian.Uint64(b[29:]) != 0:
+		m.Generation, m.OriginVersion = binary.LittleEndian.Uint64(b[29:]), string(b[cachedSize:])
+	default:
 		return Manifest{}, errors.New("manifest is truncated or has an unsupported format")
 	}
 	size, chunkSize := binary.LittleEndian.Uint64(b[1:]), binary.LittleEndian.Uint32(b[9:])
 	if size > maxValueSize || chunkSize == 0 || chunkSize > MaxObjectSize {
 		return Manifest{}, fmt.Errorf("manifest has invalid size %d or chunk size %d", size, chunkSize)
 	}
-	return Manifest{
-		Size: int64(size), ChunkSize: int(chunkSize), ID: ValueID(b[13:]), Digest: [16]byte(b[29:]),
-	}, nil
+	m.Size, m.ChunkSize, m.ID = int64(size), int(chunkSize), ValueID(b[13:])
+	return m, nil
 }
 
 // ChunkKey returns the key of a value's chunk.
