@@ -54,6 +54,10 @@ func (c *Client) lookup(ctx context.Context, key []byte, opts []ReadOption) (Val
 func (c *Client) lookupAgain(ctx context.Context, old *chunked) (Value, *chunked, error) {
 	v, large, err := c.lookup(ctx, old.key, []ReadOption{WithConsistency(Linearizable)})
 	if large != nil && large.version == old.version {
+		if large.m.Cached() {
+			return Value{}, nil, fmt.Errorf("get: %w: origin %s no longer serves version %s; run kvctl refresh",
+				ErrChanged, c.Origin(), large.m.OriginVersion)
+		}
 		return Value{}, nil, fmt.Errorf("get: %w: a chunk of the current version (%d) is missing", ErrCorrupt, old.version)
 	}
 	return v, large, err
@@ -62,30 +66,19 @@ func (c *Client) lookupAgain(ctx context.Context, old *chunked) (Value, *chunked
 // getChunked reads a whole value into dst or buf. It starts over if the value is replaced and
 // collected during the read.
 func (c *Client) getChunked(ctx context.Context, large *chunked, dst []byte, buf *Buffer) (v Value, err error) {
-	if buf != nil {
-		usable, err := buf.begin()
-		if err != nil {
-			return Value{}, err
-		}
-		if usable {
-			defer buf.end()
-			dst = buf.mem[valueOffset:][:0:buf.size]
-		}
+	if mem, err := buf.reserve(); err != nil {
+		return Value{}, err
+	} else if mem != nil {
+		defer buf.end()
+		dst = mem
 	}
 	for {
 		size := int64(len(v.Data))
 		if large != nil {
 			size = large.m.Size
 		}
-		switch {
-		case buf != nil && size > int64(buf.size):
-			return Value{}, &TooSmallError{Size: int(size), Cap: buf.size}
-		case dst != nil && size <= int64(cap(dst)):
-			dst = dst[:size]
-		case size > maxGetSize:
-			return Value{}, fmt.Errorf("get: %w: value of %d bytes is too large to allocate; use Open", ErrInvalid, size)
-		default:
-			dst = make([]byte, size)
+		if dst, err = sizeDestination(dst, buf, size); err != nil {
+			return Value{}, err
 		}
 		if large == nil { // replaced by an inline value
 			v.Data = dst[:copy(dst, v.Data)]
@@ -103,8 +96,35 @@ func (c *Client) getChunked(ctx context.Context, large *chunked, dst []byte, buf
 	}
 }
 
+// reserve is like begin but returns the memory for a value, or nil if b is nil or not usable.
+func (b *Buffer) reserve() ([]byte, error) {
+	if b == nil {
+		return nil, nil
+	}
+	if usable, err := b.begin(); !usable {
+		return nil, err
+	}
+	return b.mem[valueOffset:][:0:b.size], nil
+}
+
+// sizeDestination returns size bytes of dst, or of new memory if dst is too small.
+func sizeDestination(dst []byte, buf *Buffer, size int64) ([]byte, error) {
+	switch {
+	case buf != nil && size > int64(buf.size):
+		return nil, &TooSmallError{Size: int(size), Cap: buf.size}
+	case dst != nil && size <= int64(cap(dst)):
+		return dst[:size], nil
+	case size > maxGetSize:
+		return nil, fmt.Errorf("get: %w: value of %d bytes is too large to allocate; use Open", ErrInvalid, size)
+	}
+	return make([]byte, size), nil
+}
+
 // readRange fills p with the bytes at off, which must all be within the value.
 func (c *Client) readRange(ctx context.Context, v *chunked, p []byte, off int64) error {
+	if v.m.Cached() {
+		return c.readCachedRange(ctx, v, p, off)
+	}
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(readWindow)
 	for size := int64(v.m.ChunkSize); len(p) > 0; {
@@ -138,6 +158,15 @@ func (ch chunk) release() {
 // readChunk returns one chunk of v, or ErrChanged if it no longer exists. Chunks are immutable, so
 // any replica's copy is correct, but only the leader can confirm that one is missing.
 func (c *Client) readChunk(ctx context.Context, v *chunked, index int64) (chunk, error) {
+	if v.m.Cached() {
+		g := c.acquire(v.key)
+		ch := chunk{g.scratch(v.m.ChunkLen(index)), g}
+		if err := c.readCachedRange(ctx, v, ch.data, index*int64(v.m.ChunkSize)); err != nil {
+			ch.release()
+			return chunk{}, err
+		}
+		return ch, nil
+	}
 	key := layout.ChunkKey(v.m.ID, index)
 	ch, err := c.borrow(ctx, key, Stale)
 	if errors.Is(err, ErrNotFound) {

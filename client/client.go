@@ -55,6 +55,7 @@ type Client struct {
 // mutable.
 type cluster struct {
 	namespace uint32
+	origin    string // empty for a replicated namespace
 	immutable bool
 	oneSided  bool
 	seed      uint64

@@ -1,6 +1,10 @@
 package client
 
-import "sync/atomic"
+import (
+	"sync/atomic"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
 
 // reason explains why a one-sided read attempt failed. Its name appears in Stats and metrics.
 type reason uint8
@@ -72,6 +76,7 @@ type counters struct {
 	retries   [reasonCount]atomic.Uint64
 	fallbacks [reasonCount]atomic.Uint64
 	paths     [maxTransports][pathReasonCount]atomic.Uint64 // transport fallbacks
+	chunks    chunkCounters
 
 	objectReads, bucketReads, recordReads, queries atomic.Uint64
 	confirmations, confirmed                       atomic.Uint64
@@ -80,6 +85,20 @@ type counters struct {
 	bufferDirect, bufferCopied                     atomic.Uint64
 	writes, writeRetries, unknownOutcomes          atomic.Uint64
 	topologyUpdates                                atomic.Uint64
+}
+
+type chunkCounters struct{ oneSided, memory, disk, origin atomic.Uint64 }
+
+// add counts a chunk that was received over gRPC.
+func (k *chunkCounters) add(tier kvdv1.Tier) {
+	switch tier {
+	case kvdv1.Tier_TIER_MEMORY:
+		k.memory.Add(1)
+	case kvdv1.Tier_TIER_DISK:
+		k.disk.Add(1)
+	default:
+		k.origin.Add(1)
+	}
 }
 
 // snapshot returns the current counter values. via maps transport indexes to names.
@@ -94,6 +113,7 @@ func (k *counters) snapshot(via []string) Stats {
 		WriteRetries: k.writeRetries.Load(), UnknownOutcomes: k.unknownOutcomes.Load(),
 		TopologyUpdates: k.topologyUpdates.Load(),
 		Retries:         byReason(&k.retries), Fallbacks: byReason(&k.fallbacks),
+		Chunks: ChunkStats{k.chunks.oneSided.Load(), k.chunks.memory.Load(), k.chunks.disk.Load(), k.chunks.origin.Load()},
 	}
 	for l := Linearizable; l <= Stale; l++ {
 		for i, name := range via {

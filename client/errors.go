@@ -31,7 +31,15 @@ var (
 	ErrTooSmall = errors.New("buffer too small")
 	// ErrChanged means that the version being read was replaced or deleted and is no longer
 	// available. Open the key again to read its current value.
-	ErrChanged = errors.New("value changed during the read")
+	ErrChanged = conn.ErrChanged
+	// ErrOrigin means that a node could not use a cache namespace's origin. Unless the error is one
+	// of the next two, the origin is misconfigured.
+	ErrOrigin = conn.ErrOrigin
+	// ErrOriginDenied means that the origin rejected the node's credentials. It wraps ErrOrigin.
+	ErrOriginDenied = conn.ErrOriginDenied
+	// ErrOriginUnavailable means that the origin is unreachable, throttling or failing. It wraps
+	// ErrOrigin and ErrUnavailable.
+	ErrOriginUnavailable = conn.ErrOriginUnavailable
 	// ErrUnknownNamespace means that the namespace does not exist.
 	ErrUnknownNamespace = conn.ErrUnknownNamespace
 	// ErrAlreadyExists means that a namespace or token name is taken.

@@ -3,6 +3,8 @@ package client
 import (
 	"cmp"
 	"context"
+	"fmt"
+	"maps"
 	"slices"
 	"sync"
 
@@ -101,4 +103,47 @@ func (c *Client) Explain(ctx context.Context, key []byte) (Explanation, error) {
 		return x, conn.Join(failed)
 	}
 	return x, nil
+}
+
+// Residency describes where the chunks of an origin object are.
+type Residency struct {
+	OriginVersion string           `json:"origin_version"`
+	Owners        []OwnerResidency `json:"owners"` // sorted by node ID
+}
+
+// OwnerResidency counts the chunks that one node owns, by the tier that would serve them.
+type OwnerResidency struct {
+	NodeID uint64 `json:"node"`
+	Memory int    `json:"memory"`
+	Disk   int    `json:"disk"`
+	Origin int    `json:"origin"`
+}
+
+// Locate reports which tiers would serve a key of a cache namespace, without fetching its data.
+func (c *Client) Locate(ctx context.Context, key []byte) (Residency, error) {
+	_, v, err := c.lookup(ctx, key, nil)
+	if err != nil || v == nil || !v.m.Cached() {
+		return Residency{}, cmp.Or(err, fmt.Errorf("locate: %w: the namespace has no origin", ErrInvalid))
+	}
+	reads := make([]chunkRead, v.m.Chunks())
+	for i := range reads {
+		reads[i] = chunkRead{v: v, index: int64(i)}
+	}
+	c.fetchChunks(ctx, kvdv1.FetchRequest_MODE_LOCATE, reads)
+	counts := map[uint64]map[kvdv1.Tier]int{}
+	for _, r := range reads {
+		if r.err != nil {
+			return Residency{}, r.err
+		}
+		if counts[r.owner.id] == nil {
+			counts[r.owner.id] = map[kvdv1.Tier]int{}
+		}
+		counts[r.owner.id][r.tier]++
+	}
+	res := Residency{OriginVersion: v.m.OriginVersion}
+	for _, id := range slices.Sorted(maps.Keys(counts)) {
+		n := counts[id]
+		res.Owners = append(res.Owners, OwnerResidency{id, n[kvdv1.Tier_TIER_MEMORY], n[kvdv1.Tier_TIER_DISK], n[kvdv1.Tier_TIER_ORIGIN]})
+	}
+	return res, nil
 }

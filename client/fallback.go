@@ -16,6 +16,12 @@ import (
 // overGRPC performs the read as an RPC to the leader or, for weaker consistency, to any
 // sufficiently up-to-date replica. why is recorded as the fallback reason.
 func (r *readCall) overGRPC(why reason) (Value, error) {
+	if r.c.Origin() != "" && r.consistency == Linearizable {
+		// One RPC can read many manifests and create the missing ones, so leave this to the caller.
+		r.c.count.fallbacks[why].Add(1)
+		r.c.count.gets[r.consistency][viaGRPC].Add(1)
+		return Value{}, errUnresolved
+	}
 	r.ensureDeadline()
 	r.why = why
 	r.g = r.g.nextAttempt() // an in-flight READ must not overwrite the response in a Buffer

@@ -28,6 +28,17 @@ func (c *Client) GetMany(ctx context.Context, keys [][]byte, opts ...ReadOption)
 
 // getMany implements GetMany and its variants. At most one of bufs and pack is set.
 func (c *Client) getMany(ctx context.Context, keys [][]byte, bufs []*Buffer, pack *packer, opts []ReadOption) []Result {
+	if c.Origin() != "" {
+		return c.getManyCached(ctx, keys, bufs, pack, opts)
+	}
+	results, left := c.getBatched(ctx, keys, bufs, pack, opts)
+	c.getIndividually(ctx, keys, bufs, pack, results, left, opts)
+	return results
+}
+
+// getBatched reads keys in rounds and returns the indexes of those that must be read individually. In
+// a cache namespace, a manifest is returned as a *chunked error.
+func (c *Client) getBatched(ctx context.Context, keys [][]byte, bufs []*Buffer, pack *packer, opts []ReadOption) ([]Result, []int) {
 	consistency, lag := c.readOptions(opts)
 	results := make([]Result, len(keys))
 	dups := duplicateBuffers(bufs)
@@ -38,7 +49,7 @@ func (c *Client) getMany(ctx context.Context, keys [][]byte, bufs []*Buffer, pac
 	for from := 0; from < len(keys); {
 		if ctx.Err() != nil {
 			c.failRemaining(ctx, results, left, from)
-			return results
+			return results, nil
 		}
 		m := multiGet{c: c, ctx: ctx, consistency: consistency, lag: lag, keys: keys, bufs: bufs, pack: pack, results: results}
 		if c.cfg.Transport == TransportGRPC || !c.cluster().oneSided {
@@ -53,8 +64,7 @@ func (c *Client) getMany(ctx context.Context, keys [][]byte, bufs []*Buffer, pac
 		}
 		left = append(left, m.left...)
 	}
-	c.getIndividually(ctx, keys, bufs, pack, results, left, opts)
-	return results
+	return results, left
 }
 
 // failRemaining sets the context's error on the results listed in left and on results[from:].
@@ -375,7 +385,7 @@ func (m *multiGet) complete(it *multiGetItem) bool {
 		if it.ver == 0 {
 			r.cacheObject(s, it.at, it.gen)
 		}
-		if r.object.Flags&layout.FlagManifest != 0 {
+		if r.object.Flags&layout.FlagManifest != 0 && m.c.Origin() == "" {
 			return false
 		}
 		if m.pack == nil {

@@ -20,6 +20,8 @@ const (
 	defaultPageSize = 256
 	// maxListCalls limits concurrent requests for the shards' first pages.
 	maxListCalls = 16
+	// minRecordedLimit is the lowest Limit for which List records an origin's listing.
+	minRecordedLimit = 1000
 )
 
 // List iterates over the keys with the given prefix in key order, stopping after the first error.
@@ -30,6 +32,11 @@ const (
 //
 // Pages hold only keys. Unless [KeysOnly] is set, the values are read as by [Client.GetMany], a few
 // MiB at a time, as the iteration reaches them.
+//
+// In a cache namespace, the first List of a prefix lists the origin and records the result, which
+// all clients then see until [Client.Refresh] or [Client.Evict]. That can take long, so until it has
+// happened, a List with a [Delimiter] or a [Limit] below 1000 only browses the origin. Such items
+// have no version or Pin.
 func (c *Client) List(ctx context.Context, prefix []byte, opts ...ListOption) iter.Seq2[Item, error] {
 	o := mergeListOptions(opts)
 	consistency, read := kvdv1.Consistency_CONSISTENCY_LINEARIZABLE, WithConsistency(Linearizable)
@@ -38,6 +45,9 @@ func (c *Client) List(ctx context.Context, prefix []byte, opts ...ListOption) it
 	}
 	return func(yield func(Item, error) bool) {
 		pages, err := c.firstPages(ctx, prefix, o, consistency)
+		if errors.Is(err, errUnlisted) {
+			pages, err = c.originPages(ctx, prefix, o)
+		}
 		heap.Init(&pages)
 		m := merger{pages: pages, last: o.startAfter}
 		for left := cmp.Or(o.limit, math.MaxInt); err == nil && left > 0 && len(m.pages) > 0; {
@@ -56,6 +66,33 @@ func (c *Client) List(ctx context.Context, prefix []byte, opts ...ListOption) it
 			yield(Item{}, err)
 		}
 	}
+}
+
+// errUnlisted means that no listing of the origin is recorded for a prefix. It reaches the caller only
+// if there was one when the iteration began.
+var errUnlisted = fmt.Errorf("list: %w: the prefix was evicted; list it again", ErrChanged)
+
+// originPages is like firstPages for a prefix whose listing is not recorded yet.
+func (c *Client) originPages(ctx context.Context, prefix []byte, o ListOption) (pageHeap, error) {
+	if len(o.delimiter) > 0 || o.limit > 0 && o.limit < minRecordedLimit {
+		p := &pager{c: c, req: &kvdv1.ListRequest{
+			NamespaceId: c.cluster().namespace, Prefix: prefix, StartAfter: o.startAfter,
+			Limit: uint32(o.pageSize), Delimiter: o.delimiter,
+		}}
+		if err := p.fetch(ctx); err != nil || len(p.items) == 0 {
+			return nil, err
+		}
+		return pageHeap{p}, nil
+	}
+	changes, err := c.syncPrefix(ctx, "list", kvdv1.SyncRequest_MODE_LIST, prefix, nil)
+	if err != nil {
+		return nil, err
+	}
+	pages, err := c.firstPages(ctx, prefix, o, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE)
+	if errors.Is(err, errUnlisted) && changes.Listed == 0 {
+		return nil, nil // an empty listing is not recorded
+	}
+	return pages, err
 }
 
 // merger combines the pages of all shards in key order.
@@ -107,7 +144,10 @@ func (c *Client) readValues(ctx context.Context, items []Item, opt ReadOption) (
 			if err != nil {
 				return kept, err
 			}
-			it = Item{Key: it.Key, Value: v.Data, Version: v.Version, Size: int64(len(v.Data)), Expires: v.Expires}
+			if v.Version != it.Version {
+				it.Pin = nil
+			}
+			it.Value, it.Version, it.Size, it.Expires = v.Data, v.Version, int64(len(v.Data)), v.Expires
 		}
 		kept = append(kept, it)
 	}
@@ -173,7 +213,7 @@ func (c *Client) firstPages(
 // pager reads one shard's keys page by page.
 type pager struct {
 	c     *Client
-	sh    *shard
+	sh    *shard // nil to browse the origin
 	req   *kvdv1.ListRequest
 	items []Item // fetched but not yet yielded
 	more  bool
@@ -181,6 +221,13 @@ type pager struct {
 
 // fetch loads the next non-empty page, if there is one.
 func (p *pager) fetch(ctx context.Context) error {
+	if p.sh == nil {
+		return p.c.callOwner(ctx, "list", p.req.GetPrefix(), func(call *conn.CacheCall) error {
+			page, err := call.Browse(p.req)
+			p.take(page)
+			return err
+		})
+	}
 	ctx, cancel := p.c.withDeadline(ctx)
 	defer cancel()
 	for {
@@ -198,6 +245,9 @@ func (p *pager) fetch(ctx context.Context) error {
 		}
 		if err != nil {
 			return err
+		}
+		if resp.GetUnlisted() {
+			return errUnlisted
 		}
 		if p.req.GetConsistency() == kvdv1.Consistency_CONSISTENCY_LINEARIZABLE {
 			storeMax(&p.sh.index, resp.GetApplied())
@@ -240,6 +290,9 @@ func (p *pager) take(resp *kvdv1.ListResponse) {
 			Key: it.GetKey(), Version: it.GetVersion(),
 			Size: int64(it.GetSize()), Expires: expires(it.GetExpiresUnixMs()), IsPrefix: it.GetIsPrefix(),
 		})
+		if p.c.Origin() != "" {
+			p.items[len(p.items)-1].Pin = it.GetManifest()
+		}
 	}
 	// Resume from LastKey, which is set even if every key in the page had expired.
 	p.more = resp.GetMore() && len(resp.GetLastKey()) > 0

@@ -23,6 +23,7 @@ type node struct {
 	sess         atomic.Pointer[session] // nil while disconnected
 	unresponsive atomic.Bool             // recent calls timed out
 	silentSince  atomic.Int64            // start of the current run of timeouts, or zero
+	avoidUntil   atomic.Int64            // the node owns no cached chunks until then
 	mu           struct {
 		sync.Mutex
 		addr        string // last working or advertised address

@@ -71,6 +71,9 @@ type Item struct {
 	Expires time.Time // zero if the value does not expire
 	// IsPrefix means that Key is a common prefix and the other fields are zero. See [Delimiter].
 	IsPrefix bool
+	// Pin identifies this version of an origin object for [Client.GetPinned]. It is valid in any
+	// Client of the namespace.
+	Pin []byte
 }
 
 // ListOption configures a List call.

@@ -101,6 +101,17 @@ func (c *Client) getInto(
 func (c *Client) getStored(
 	ctx context.Context, key, dst []byte, buf *Buffer, usable bool, opts []ReadOption,
 ) (Value, error) {
+	v, err := c.readKey(ctx, key, dst, buf, usable, opts)
+	if err != nil && c.Origin() != "" && needsResolve(err) {
+		err = c.resolveKey(ctx, key, 0)
+	}
+	return v, err
+}
+
+// readKey is like getStored but never consults an origin.
+func (c *Client) readKey(
+	ctx context.Context, key, dst []byte, buf *Buffer, usable bool, opts []ReadOption,
+) (Value, error) {
 	consistency, lag := c.readOptions(opts)
 	err := c.checkKey(key)
 	// Check the context up front, because shared memory reads never consult it.

@@ -20,7 +20,7 @@ type Info struct {
 	Version uint64
 	Expires time.Time // zero if the value does not expire
 	// Digest is the big-endian 128-bit XXH3 hash of the contents. It detects accidental
-	// differences, not deliberate ones.
+	// differences, not deliberate ones. It is zero in a cache namespace.
 	Digest [16]byte
 }
 

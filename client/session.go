@@ -48,7 +48,9 @@ type session struct {
 	regionMu sync.Mutex               // serializes updates to regions
 	missing  sync.Map                 // region ID to the time the node last omitted it
 
-	reads   *readLog
+	reads      *readLog
+	chunkTable atomic.Pointer[kvdv1.IndexTable] // index of cached chunks; nil if unknown
+
 	queue   readQueue
 	latency atomic.Int64 // moving average of batch latency, in nanoseconds
 	slow    atomic.Bool  // a READ was late and none has completed since
@@ -471,12 +473,16 @@ func decodeRoute(r *kvdv1.Route) *replicaInfo {
 	info.slot = l.GetSlot()
 	if t := l.GetTable(); t != nil && t.GetBuckets() > 0 && t.GetOverflow() <= layout.MaxOverflow {
 		info.tableGen = t.GetLayoutGen()
-		info.table = layout.Table{
-			ID: t.GetTableId(), Place: layout.Place{Region: t.GetRegion(), Offset: t.GetOffset()},
-			Buckets: t.GetBuckets(), Overflow: t.GetOverflow(),
-		}
+		info.table = decodeTable(t)
 	}
 	return info
+}
+
+func decodeTable(t *kvdv1.IndexTable) layout.Table {
+	return layout.Table{
+		ID: t.GetTableId(), Place: layout.Place{Region: t.GetRegion(), Offset: t.GetOffset()},
+		Buckets: t.GetBuckets(), Overflow: t.GetOverflow(),
+	}
 }
 
 // recordLatency updates the latency estimate and clears the slow flag.

@@ -17,6 +17,8 @@ type Stats struct {
 	CacheHits   uint64 // location cache hits
 	CacheMisses uint64
 
+	Chunks ChunkStats
+
 	BufferDirect uint64 // Buffer gets that needed no extra copy
 	BufferCopied uint64 // Buffer gets that needed an extra copy
 
@@ -34,6 +36,15 @@ type Stats struct {
 	TopologyUpdates uint64 // route and membership updates pushed by nodes
 
 	Peers []PeerStats
+}
+
+// ChunkStats counts the chunks read in a cache namespace, by source. An object of up to 1020 KiB is
+// one chunk. Stats.Gets counts only the lookups of manifests there.
+type ChunkStats struct {
+	OneSided uint64 // from a node's memory
+	Memory   uint64 // from a node's memory over gRPC
+	Disk     uint64
+	Origin   uint64 // including reads that shared another client's fetch
 }
 
 // GetCount is the number of gets served with one consistency over one transport.
@@ -99,6 +110,10 @@ func (s Stats) Sub(earlier Stats) Stats {
 	d.CacheMisses -= earlier.CacheMisses
 	d.BufferDirect -= earlier.BufferDirect
 	d.BufferCopied -= earlier.BufferCopied
+	d.Chunks.OneSided -= earlier.Chunks.OneSided
+	d.Chunks.Memory -= earlier.Chunks.Memory
+	d.Chunks.Disk -= earlier.Chunks.Disk
+	d.Chunks.Origin -= earlier.Chunks.Origin
 	d.Hedges -= earlier.Hedges
 	d.Writes -= earlier.Writes
 	d.WriteRetries -= earlier.WriteRetries

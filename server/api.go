@@ -4,6 +4,7 @@ import (
 	"log/slog"
 
 	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/server/internal/kv"
 	"github.com/kvd-io/kvd/server/internal/meta"
@@ -45,6 +46,10 @@ func (n *Node) openAuth() (err error) {
 		n.log.Warn("token authentication is enabled without a root token; a new cluster needs --auth-root-token-file")
 	}
 	n.tokens = meta.NewTokens(n.creds.RootToken)
+	n.cache = cache.New(cache.Config{
+		Origins: n.cfg.Origins, Namespaces: n.metaClient, Members: n.topology.Members, Dial: n.peers.ConnTo,
+		Limiter: n.limiter, Logger: n.log, Metrics: n.metrics.registry,
+	})
 	n.api = grpcapi.New(grpcapi.Config{
 		Auth: &auth.Authenticator{
 			Config: n.cfg.Auth, Credentials: n.creds, Tokens: n.tokens, PeerHosts: n.members.Hosts,
@@ -52,7 +57,7 @@ func (n *Node) openAuth() (err error) {
 		},
 		Limiter: n.limiter, Members: n.members, Registrar: n.registrar, Gossip: n.gossip, Meta: n.metaClient,
 		Replicas: n.replicas, Snapshots: n.snapshots, Controller: n.controller, Disk: n.disk, Integrity: n.integrity,
-		Sessions: n.sessions, Topology: n.topology, Exporter: n.export,
+		Sessions: n.sessions, Topology: n.topology, Exporter: n.export, Cache: n.cache,
 		StreamWindowBytes: int32(n.cfg.Memory.StreamWindow()),
 		Version:           n.cfg.Version, MaxValueBytes: n.cfg.MaxValueBytes, ArenaBytes: n.cfg.ArenaBytes,
 		Life: n.life, Clock: n.cfg.Clock, Logger: n.log, Metrics: n.metrics.registry,
@@ -68,6 +73,10 @@ func (n *Node) openServices() {
 		UploadTTL: n.cfg.ChunkGrace,
 		Replicas:  n.replicas, Namespaces: n.metaClient, Disk: n.disk, Limiter: n.limiter,
 		Life: n.life, Clock: n.cfg.Clock, Logger: n.log, Metrics: n.metrics.registry,
+	})
+	n.cache.Attach(cache.Backend{
+		NodeID: n.members.NodeID(), Cluster: n.members.Manifest(), Shards: n.kv, ShardMap: n.shardMap,
+		Arena: n.arena, Disk: n.diskCache,
 	})
 	n.sweeper = sweeper.New(sweeper.RaftCluster{
 		Self: n.members.NodeID(), Replicas: n.replicas, KV: n.kv, Shards: n.shardMap, Dial: n.peers.ConnTo,

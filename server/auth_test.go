@@ -170,6 +170,14 @@ var allowedCallers = map[string][]string{
 	kvdv1.KV_Write_FullMethodName:         writers,
 	kvdv1.KV_OpenWriter_FullMethodName:    append([]string{whoOtherNamespace}, writers...),
 
+	kvdv1.Cache_Resolve_FullMethodName:    readers,
+	kvdv1.Cache_Fetch_FullMethodName:      readers,
+	kvdv1.Cache_Sync_FullMethodName:       writers,
+	kvdv1.Cache_Browse_FullMethodName:     readers,
+	kvdv1.Cache_ReportWarm_FullMethodName: readers,
+	kvdv1.Cache_SyncShard_FullMethodName:  {whoNode, whoForwards},
+	kvdv1.Cache_DropChunks_FullMethodName: {whoNode, whoForwards},
+
 	kvdv1.Access_OpenSession_FullMethodName: append([]string{whoWrites}, readers...),
 	// These methods use a session opened by whoReads.
 	kvdv1.Access_Connect_FullMethodName: {whoReads},
@@ -359,6 +367,12 @@ func callMethod(
 		_, err = uploads.Hold(ctx, &kvdv1.HoldUploadsRequest{Shard: 1})
 	case kvdv1.Uploads_FindReleased_FullMethodName:
 		_, err = uploads.FindReleased(ctx, &kvdv1.UploadSet{Shard: 1})
+	case kvdv1.Cache_Resolve_FullMethodName, kvdv1.Cache_Fetch_FullMethodName, kvdv1.Cache_Sync_FullMethodName,
+		kvdv1.Cache_Browse_FullMethodName, kvdv1.Cache_ReportWarm_FullMethodName, kvdv1.Cache_DropChunks_FullMethodName:
+		// All of these requests have the namespace in field 1.
+		err = conn.Invoke(ctx, method, &kvdv1.SyncRequest{NamespaceId: namespace}, &kvdv1.CacheAck{})
+	case kvdv1.Cache_SyncShard_FullMethodName:
+		_, err = kvdv1.NewCacheClient(conn).SyncShard(ctx, &kvdv1.SyncShardRequest{})
 	case kvdv1.KV_Get_FullMethodName:
 		_, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: namespace, Key: k})
 	case kvdv1.KV_List_FullMethodName:

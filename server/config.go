@@ -19,6 +19,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // Start wraps one of these errors when a failure needs an operator's action.
@@ -116,6 +117,14 @@ type Config struct {
 	// ChunkGrace is how long the chunks of a replaced value or of an abandoned upload are kept. The
 	// default is 1 minute.
 	ChunkGrace time.Duration
+
+	// Origins are the stores that cache namespaces may read. All nodes must have the same ones. The
+	// caller closes them after Stop.
+	Origins []*origin.Origin
+	// DiskCacheDir holds the disk tier of cache namespaces. By default it is inside DataDir.
+	DiskCacheDir string
+	// DiskCacheBytes limits the disk tier. The default is half the size of its volume.
+	DiskCacheBytes uint64
 
 	// TickInterval is Raft's unit of time. The default is 100 ms.
 	TickInterval time.Duration

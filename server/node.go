@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/admission"
 	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/server/internal/controller"
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/fsm"
@@ -29,6 +30,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/snapshot"
 	"github.com/kvd-io/kvd/server/internal/sweeper"
 	"github.com/kvd-io/kvd/storage/arena"
+	"github.com/kvd-io/kvd/storage/diskcache"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
@@ -68,6 +70,10 @@ type Node struct {
 	registry   *meta.Registry
 	shardMap   *meta.ShardMap
 	tokens     *meta.Tokens
+
+	// Cache namespaces.
+	cache     *cache.Service
+	diskCache *diskcache.Cache // nil without origins
 
 	// Client-facing services.
 	creds    auth.Credentials
@@ -186,6 +192,9 @@ func (n *Node) open(context.Context) error {
 	if err := n.members.MarkOpened(); err != nil {
 		return err
 	}
+	if err := n.openDiskCache(); err != nil {
+		return err
+	}
 	n.registerStats()
 	n.openServices()
 	_, err := n.disk.Refresh()
@@ -296,6 +305,9 @@ func (n *Node) release() error {
 	exportErr := n.export.Close()
 	errs = append(errs, exportErr)
 	n.life.Wait()
+	if n.diskCache != nil {
+		errs = append(errs, n.diskCache.Close())
+	}
 	if n.arena != nil {
 		errs = append(errs, n.arena.Close())
 	}

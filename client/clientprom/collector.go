@@ -11,6 +11,8 @@ import (
 var (
 	gets = desc("gets_total",
 		"Completed gets, including those that found no key, by transport and consistency.", "transport", "consistency")
+	chunks = desc("chunk_reads_total",
+		"Chunks read in a cache namespace, by source: one_sided, memory (over gRPC), disk or origin.", "source")
 	reads = desc("reads_total",
 		"One-sided READs posted, by target: object, index bucket or control record.", "kind")
 	queries       = desc("queries_total", "Server-side index lookups (tcp transport only).")
@@ -35,7 +37,7 @@ var (
 
 	all = []*prometheus.Desc{
 		gets, reads, queries, confirmations, confirmed, retries, fallbacks, pathFallbacks, hedges, cacheHits, cacheMisses,
-		writes, writeRetries, unknown, topologies, peer, connected, sessions, connections,
+		writes, writeRetries, unknown, topologies, peer, connected, sessions, connections, chunks,
 	}
 )
 
@@ -69,6 +71,10 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 	count(reads, s.ObjectReads, "object")
 	count(reads, s.BucketReads, "bucket")
 	count(reads, s.RecordReads, "record")
+	count(chunks, s.Chunks.OneSided, "one_sided")
+	count(chunks, s.Chunks.Memory, "memory")
+	count(chunks, s.Chunks.Disk, "disk")
+	count(chunks, s.Chunks.Origin, "origin")
 	for reason, n := range s.Retries {
 		count(retries, n, reason)
 	}

@@ -53,6 +53,9 @@ func (b Budget) RaftBacklog() uint64 { return b.buffers() / 4 }
 // LogCache limits the cache of recent log entries.
 func (b Budget) LogCache() uint64 { return b.buffers() / 16 }
 
+// DiskCacheIndex limits the index of the disk tier.
+func (b Budget) DiskCacheIndex() uint64 { return b.Heap / 4 }
+
 // StreamWindow limits the unread data of one incoming gRPC stream.
 func (b Budget) StreamWindow() uint64 { return min(b.Heap/256, 16*mib) }
 

@@ -134,28 +134,32 @@ func (WriteOutcome) EnumDescriptor() ([]byte, []int) {
 type ErrorDetail_Reason int32
 
 const (
-	ErrorDetail_REASON_UNSPECIFIED       ErrorDetail_Reason = 0
-	ErrorDetail_REASON_NOT_LEADER        ErrorDetail_Reason = 1 // leader_node names the leader, if known.
-	ErrorDetail_REASON_UNKNOWN_NAMESPACE ErrorDetail_Reason = 2
-	ErrorDetail_REASON_WRONG_CLUSTER     ErrorDetail_Reason = 3
-	ErrorDetail_REASON_INVALID_KEY       ErrorDetail_Reason = 4
-	ErrorDetail_REASON_VALUE_TOO_LARGE   ErrorDetail_Reason = 5
-	ErrorDetail_REASON_OUTCOME_UNKNOWN   ErrorDetail_Reason = 6  // The write may or may not have been applied.
-	ErrorDetail_REASON_EXHAUSTED         ErrorDetail_Reason = 7  // Out of memory, disk or queue space; back off and retry.
-	ErrorDetail_REASON_QUOTA_EXCEEDED    ErrorDetail_Reason = 40 // The write would exceed the namespace's storage quota.
-	ErrorDetail_REASON_DENIED            ErrorDetail_Reason = 8
-	ErrorDetail_REASON_SESSION_CLOSED    ErrorDetail_Reason = 9 // The client must open a new session.
-	ErrorDetail_REASON_LAYOUT_VERSION    ErrorDetail_Reason = 10
-	ErrorDetail_REASON_NO_REPLICA        ErrorDetail_Reason = 11 // The node has no replica of the shard.
-	ErrorDetail_REASON_NOT_READY         ErrorDetail_Reason = 12 // The node is starting, leaderless or lagging; retry.
-	ErrorDetail_REASON_CORRUPT           ErrorDetail_Reason = 13
-	ErrorDetail_REASON_READ_ONLY         ErrorDetail_Reason = 14 // Writes are rejected because the disk is full or failing.
-	ErrorDetail_REASON_INVALID_ARGUMENT  ErrorDetail_Reason = 15
-	ErrorDetail_REASON_ALREADY_EXISTS    ErrorDetail_Reason = 16
-	ErrorDetail_REASON_DUPLICATE_NODE    ErrorDetail_Reason = 17 // Another process is using the caller's node identity.
-	ErrorDetail_REASON_UNAUTHENTICATED   ErrorDetail_Reason = 18 // The token is missing, unknown, revoked or expired.
-	ErrorDetail_REASON_UNKNOWN_TOKEN     ErrorDetail_Reason = 19 // No token has the requested ID.
-	ErrorDetail_REASON_PROTOCOL          ErrorDetail_Reason = 20 // The two nodes' protocol versions are incompatible.
+	ErrorDetail_REASON_UNSPECIFIED          ErrorDetail_Reason = 0
+	ErrorDetail_REASON_NOT_LEADER           ErrorDetail_Reason = 1 // leader_node names the leader, if known.
+	ErrorDetail_REASON_UNKNOWN_NAMESPACE    ErrorDetail_Reason = 2
+	ErrorDetail_REASON_WRONG_CLUSTER        ErrorDetail_Reason = 3
+	ErrorDetail_REASON_INVALID_KEY          ErrorDetail_Reason = 4
+	ErrorDetail_REASON_VALUE_TOO_LARGE      ErrorDetail_Reason = 5
+	ErrorDetail_REASON_OUTCOME_UNKNOWN      ErrorDetail_Reason = 6  // The write may or may not have been applied.
+	ErrorDetail_REASON_EXHAUSTED            ErrorDetail_Reason = 7  // Out of memory, disk or queue space; back off and retry.
+	ErrorDetail_REASON_QUOTA_EXCEEDED       ErrorDetail_Reason = 40 // The write would exceed the namespace's storage quota.
+	ErrorDetail_REASON_DENIED               ErrorDetail_Reason = 8
+	ErrorDetail_REASON_SESSION_CLOSED       ErrorDetail_Reason = 9 // The client must open a new session.
+	ErrorDetail_REASON_LAYOUT_VERSION       ErrorDetail_Reason = 10
+	ErrorDetail_REASON_NO_REPLICA           ErrorDetail_Reason = 11 // The node has no replica of the shard.
+	ErrorDetail_REASON_NOT_READY            ErrorDetail_Reason = 12 // The node is starting, leaderless or lagging; retry.
+	ErrorDetail_REASON_CORRUPT              ErrorDetail_Reason = 13
+	ErrorDetail_REASON_READ_ONLY            ErrorDetail_Reason = 14 // Writes are rejected because the disk is full or failing.
+	ErrorDetail_REASON_INVALID_ARGUMENT     ErrorDetail_Reason = 15
+	ErrorDetail_REASON_ALREADY_EXISTS       ErrorDetail_Reason = 16
+	ErrorDetail_REASON_DUPLICATE_NODE       ErrorDetail_Reason = 17 // Another process is using the caller's node identity.
+	ErrorDetail_REASON_UNAUTHENTICATED      ErrorDetail_Reason = 18 // The token is missing, unknown, revoked or expired.
+	ErrorDetail_REASON_UNKNOWN_TOKEN        ErrorDetail_Reason = 19 // No token has the requested ID.
+	ErrorDetail_REASON_PROTOCOL             ErrorDetail_Reason = 20 // The two nodes' protocol versions are incompatible.
+	ErrorDetail_REASON_ORIGIN_UNAVAILABLE   ErrorDetail_Reason = 50
+	ErrorDetail_REASON_ORIGIN_DENIED        ErrorDetail_Reason = 51 // The origin rejected the node's credentials.
+	ErrorDetail_REASON_ORIGIN_MISCONFIGURED ErrorDetail_Reason = 52
+	ErrorDetail_REASON_ORIGIN_CHANGED       ErrorDetail_Reason = 53 // The origin no longer has the requested version.
 )
 
 // Enum value maps for ErrorDetail_Reason.
@@ -183,30 +187,38 @@ var (
 		18: "REASON_UNAUTHENTICATED",
 		19: "REASON_UNKNOWN_TOKEN",
 		20: "REASON_PROTOCOL",
+		50: "REASON_ORIGIN_UNAVAILABLE",
+		51: "REASON_ORIGIN_DENIED",
+		52: "REASON_ORIGIN_MISCONFIGURED",
+		53: "REASON_ORIGIN_CHANGED",
 	}
 	ErrorDetail_Reason_value = map[string]int32{
-		"REASON_UNSPECIFIED":       0,
-		"REASON_NOT_LEADER":        1,
-		"REASON_UNKNOWN_NAMESPACE": 2,
-		"REASON_WRONG_CLUSTER":     3,
-		"REASON_INVALID_KEY":       4,
-		"REASON_VALUE_TOO_LARGE":   5,
-		"REASON_OUTCOME_UNKNOWN":   6,
-		"REASON_EXHAUSTED":         7,
-		"REASON_QUOTA_EXCEEDED":    40,
-		"REASON_DENIED":            8,
-		"REASON_SESSION_CLOSED":    9,
-		"REASON_LAYOUT_VERSION":    10,
-		"REASON_NO_REPLICA":        11,
-		"REASON_NOT_READY":         12,
-		"REASON_CORRUPT":           13,
-		"REASON_READ_ONLY":         14,
-		"REASON_INVALID_ARGUMENT":  15,
-		"REASON_ALREADY_EXISTS":    16,
-		"REASON_DUPLICATE_NODE":    17,
-		"REASON_UNAUTHENTICATED":   18,
-		"REASON_UNKNOWN_TOKEN":     19,
-		"REASON_PROTOCOL":          20,
+		"REASON_UNSPECIFIED":          0,
+		"REASON_NOT_LEADER":           1,
+		"REASON_UNKNOWN_NAMESPACE":    2,
+		"REASON_WRONG_CLUSTER":        3,
+		"REASON_INVALID_KEY":          4,
+		"REASON_VALUE_TOO_LARGE":      5,
+		"REASON_OUTCOME_UNKNOWN":      6,
+		"REASON_EXHAUSTED":            7,
+		"REASON_QUOTA_EXCEEDED":       40,
+		"REASON_DENIED":               8,
+		"REASON_SESSION_CLOSED":       9,
+		"REASON_LAYOUT_VERSION":       10,
+		"REASON_NO_REPLICA":           11,
+		"REASON_NOT_READY":            12,
+		"REASON_CORRUPT":              13,
+		"REASON_READ_ONLY":            14,
+		"REASON_INVALID_ARGUMENT":     15,
+		"REASON_ALREADY_EXISTS":       16,
+		"REASON_DUPLICATE_NODE":       17,
+		"REASON_UNAUTHENTICATED":      18,
+		"REASON_UNKNOWN_TOKEN":        19,
+		"REASON_PROTOCOL":             20,
+		"REASON_ORIGIN_UNAVAILABLE":   50,
+		"REASON_ORIGIN_DENIED":        51,
+		"REASON_ORIGIN_MISCONFIGURED": 52,
+		"REASON_ORIGIN_CHANGED":       53,
 	}
 )
 
@@ -1113,7 +1125,9 @@ type ListResponse struct {
 	More    bool                   `protobuf:"varint,2,opt,name=more,proto3" json:"more,omitempty"`
 	Applied uint64                 `protobuf:"varint,3,opt,name=applied,proto3" json:"applied,omitempty"`
 	// The start_after for the next page. It need not be one of the items.
-	LastKey       []byte `protobuf:"bytes,4,opt,name=last_key,json=lastKey,proto3" json:"last_key,omitempty"`
+	LastKey []byte `protobuf:"bytes,4,opt,name=last_key,json=lastKey,proto3" json:"last_key,omitempty"`
+	// In a cache namespace, the prefix needs a Cache.Sync, so the page may lack objects.
+	Unlisted      bool `protobuf:"varint,5,opt,name=unlisted,proto3" json:"unlisted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1174,6 +1188,13 @@ func (x *ListResponse) GetLastKey() []byte {
 		return x.LastKey
 	}
 	return nil
+}
+
+func (x *ListResponse) GetUnlisted() bool {
+	if x != nil {
+		return x.Unlisted
+	}
+	return false
 }
 
 type OpenWriterRequest struct {
@@ -1505,12 +1526,13 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x05limit\x18\x05 \x01(\rR\x05limit\x125\n" +
 	"\vconsistency\x18\x06 \x01(\x0e2\x13.kvd.v1.ConsistencyR\vconsistency\x12\x1b\n" +
 	"\tkeys_only\x18\a \x01(\bR\bkeysOnly\x12\x1c\n" +
-	"\tdelimiter\x18\b \x01(\fR\tdelimiter\"\xc8\x02\n" +
+	"\tdelimiter\x18\b \x01(\fR\tdelimiter\"\xe4\x02\n" +
 	"\fListResponse\x12/\n" +
 	"\x05items\x18\x01 \x03(\v2\x19.kvd.v1.ListResponse.ItemR\x05items\x12\x12\n" +
 	"\x04more\x18\x02 \x01(\bR\x04more\x12\x18\n" +
 	"\aapplied\x18\x03 \x01(\x04R\aapplied\x12\x19\n" +
-	"\blast_key\x18\x04 \x01(\fR\alastKey\x1a\xbd\x01\n" +
+	"\blast_key\x18\x04 \x01(\fR\alastKey\x12\x1a\n" +
+	"\bunlisted\x18\x05 \x01(\bR\bunlisted\x1a\xbd\x01\n" +
 	"\x04Item\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x18\n" +
@@ -1523,12 +1545,12 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\"H\n" +
 	"\x12OpenWriterResponse\x12\x1b\n" +
 	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x15\n" +
-	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\"\xb9\x05\n" +
+	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\"\xae\x06\n" +
 	"\vErrorDetail\x122\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x1a.kvd.v1.ErrorDetail.ReasonR\x06reason\x12\x1f\n" +
 	"\vleader_node\x18\x02 \x01(\x04R\n" +
 	"leaderNode\x12$\n" +
-	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\"\xae\x04\n" +
+	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\"\xa3\x05\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11REASON_NOT_LEADER\x10\x01\x12\x1c\n" +
@@ -1552,7 +1574,11 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x15REASON_DUPLICATE_NODE\x10\x11\x12\x1a\n" +
 	"\x16REASON_UNAUTHENTICATED\x10\x12\x12\x18\n" +
 	"\x14REASON_UNKNOWN_TOKEN\x10\x13\x12\x13\n" +
-	"\x0fREASON_PROTOCOL\x10\x14*x\n" +
+	"\x0fREASON_PROTOCOL\x10\x14\x12\x1d\n" +
+	"\x19REASON_ORIGIN_UNAVAILABLE\x102\x12\x18\n" +
+	"\x14REASON_ORIGIN_DENIED\x103\x12\x1f\n" +
+	"\x1bREASON_ORIGIN_MISCONFIGURED\x104\x12\x19\n" +
+	"\x15REASON_ORIGIN_CHANGED\x105*x\n" +
 	"\vConsistency\x12\x1b\n" +
 	"\x17CONSISTENCY_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18CONSISTENCY_LINEARIZABLE\x10\x01\x12\x17\n" +

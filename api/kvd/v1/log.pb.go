@@ -36,6 +36,7 @@ type Command struct {
 	//	*Command_OpenWriter
 	//	*Command_Expire
 	//	*Command_Checkpoint
+	//	*Command_Cache
 	//	*Command_Upload
 	//	*Command_Sweep
 	//	*Command_Namespace
@@ -143,6 +144,15 @@ func (x *Command) GetCheckpoint() *CheckpointOp {
 	return nil
 }
 
+func (x *Command) GetCache() *CacheOp {
+	if x != nil {
+		if x, ok := x.Op.(*Command_Cache); ok {
+			return x.Cache
+		}
+	}
+	return nil
+}
+
 func (x *Command) GetUpload() *UploadOp {
 	if x != nil {
 		if x, ok := x.Op.(*Command_Upload); ok {
@@ -221,6 +231,10 @@ type Command_Checkpoint struct {
 	Checkpoint *CheckpointOp `protobuf:"bytes,16,opt,name=checkpoint,proto3,oneof"`
 }
 
+type Command_Cache struct {
+	Cache *CacheOp `protobuf:"bytes,29,opt,name=cache,proto3,oneof"`
+}
+
 type Command_Upload struct {
 	Upload *UploadOp `protobuf:"bytes,30,opt,name=upload,proto3,oneof"`
 }
@@ -254,6 +268,8 @@ func (*Command_OpenWriter) isCommand_Op() {}
 func (*Command_Expire) isCommand_Op() {}
 
 func (*Command_Checkpoint) isCommand_Op() {}
+
+func (*Command_Cache) isCommand_Op() {}
 
 func (*Command_Upload) isCommand_Op() {}
 
@@ -1308,7 +1324,7 @@ var File_kvd_v1_log_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_log_proto_rawDesc = "" +
 	"\n" +
-	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/cluster.proto\x1a\x13kvd/v1/upload.proto\"\xbb\x04\n" +
+	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\x1a\x13kvd/v1/access.proto\x1a\x12kvd/v1/cache.proto\x1a\x14kvd/v1/cluster.proto\x1a\x13kvd/v1/upload.proto\"\xe4\x04\n" +
 	"\aCommand\x12$\n" +
 	"\x0eleader_unix_ms\x18\x01 \x01(\x03R\fleaderUnixMs\x12\x16\n" +
 	"\x06format\x18\n" +
@@ -1320,7 +1336,8 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x06expire\x18\x05 \x01(\v2\x10.kvd.v1.ExpireOpH\x00R\x06expire\x126\n" +
 	"\n" +
 	"checkpoint\x18\x10 \x01(\v2\x14.kvd.v1.CheckpointOpH\x00R\n" +
-	"checkpoint\x12*\n" +
+	"checkpoint\x12'\n" +
+	"\x05cache\x18\x1d \x01(\v2\x0f.kvd.v1.CacheOpH\x00R\x05cache\x12*\n" +
 	"\x06upload\x18\x1e \x01(\v2\x10.kvd.v1.UploadOpH\x00R\x06upload\x12'\n" +
 	"\x05sweep\x18\x1f \x01(\v2\x0f.kvd.v1.SweepOpH\x00R\x05sweep\x123\n" +
 	"\tnamespace\x18\x06 \x01(\v2\x13.kvd.v1.NamespaceOpH\x00R\tnamespace\x12'\n" +
@@ -1431,15 +1448,16 @@ var file_kvd_v1_log_proto_goTypes = []any{
 	(*ShardReport)(nil),            // 14: kvd.v1.ShardReport
 	(*ShardRecord)(nil),            // 15: kvd.v1.ShardRecord
 	(*ExpireOp_Key)(nil),           // 16: kvd.v1.ExpireOp.Key
-	(*UploadOp)(nil),               // 17: kvd.v1.UploadOp
-	(*SweepOp)(nil),                // 18: kvd.v1.SweepOp
-	(*Precondition)(nil),           // 19: kvd.v1.Precondition
-	(*WriterStamp)(nil),            // 20: kvd.v1.WriterStamp
-	(*NamespaceInfo)(nil),          // 21: kvd.v1.NamespaceInfo
-	(*UpdateNamespaceRequest)(nil), // 22: kvd.v1.UpdateNamespaceRequest
-	(*TokenInfo)(nil),              // 23: kvd.v1.TokenInfo
-	(*NodeRecord)(nil),             // 24: kvd.v1.NodeRecord
-	(NodeState)(0),                 // 25: kvd.v1.NodeState
+	(*CacheOp)(nil),                // 17: kvd.v1.CacheOp
+	(*UploadOp)(nil),               // 18: kvd.v1.UploadOp
+	(*SweepOp)(nil),                // 19: kvd.v1.SweepOp
+	(*Precondition)(nil),           // 20: kvd.v1.Precondition
+	(*WriterStamp)(nil),            // 21: kvd.v1.WriterStamp
+	(*NamespaceInfo)(nil),          // 22: kvd.v1.NamespaceInfo
+	(*UpdateNamespaceRequest)(nil), // 23: kvd.v1.UpdateNamespaceRequest
+	(*TokenInfo)(nil),              // 24: kvd.v1.TokenInfo
+	(*NodeRecord)(nil),             // 25: kvd.v1.NodeRecord
+	(NodeState)(0),                 // 26: kvd.v1.NodeState
 }
 var file_kvd_v1_log_proto_depIdxs = []int32{
 	1,  // 0: kvd.v1.Command.put:type_name -> kvd.v1.PutOp
@@ -1447,35 +1465,36 @@ var file_kvd_v1_log_proto_depIdxs = []int32{
 	4,  // 2: kvd.v1.Command.open_writer:type_name -> kvd.v1.OpenWriterOp
 	5,  // 3: kvd.v1.Command.expire:type_name -> kvd.v1.ExpireOp
 	3,  // 4: kvd.v1.Command.checkpoint:type_name -> kvd.v1.CheckpointOp
-	17, // 5: kvd.v1.Command.upload:type_name -> kvd.v1.UploadOp
-	18, // 6: kvd.v1.Command.sweep:type_name -> kvd.v1.SweepOp
-	6,  // 7: kvd.v1.Command.namespace:type_name -> kvd.v1.NamespaceOp
-	7,  // 8: kvd.v1.Command.token:type_name -> kvd.v1.TokenOp
-	10, // 9: kvd.v1.Command.node:type_name -> kvd.v1.NodeOp
-	12, // 10: kvd.v1.Command.shard:type_name -> kvd.v1.ShardOp
-	19, // 11: kvd.v1.PutOp.precondition:type_name -> kvd.v1.Precondition
-	20, // 12: kvd.v1.PutOp.writer:type_name -> kvd.v1.WriterStamp
-	19, // 13: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
-	20, // 14: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
-	16, // 15: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
-	21, // 16: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
-	22, // 17: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
-	8,  // 18: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
-	9,  // 19: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
-	23, // 20: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
-	24, // 21: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
-	24, // 22: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
-	11, // 23: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
-	25, // 24: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
-	13, // 25: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
-	14, // 26: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
-	13, // 27: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
-	14, // 28: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
-	29, // [29:29] is the sub-list for method output_type
-	29, // [29:29] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	17, // 5: kvd.v1.Command.cache:type_name -> kvd.v1.CacheOp
+	18, // 6: kvd.v1.Command.upload:type_name -> kvd.v1.UploadOp
+	19, // 7: kvd.v1.Command.sweep:type_name -> kvd.v1.SweepOp
+	6,  // 8: kvd.v1.Command.namespace:type_name -> kvd.v1.NamespaceOp
+	7,  // 9: kvd.v1.Command.token:type_name -> kvd.v1.TokenOp
+	10, // 10: kvd.v1.Command.node:type_name -> kvd.v1.NodeOp
+	12, // 11: kvd.v1.Command.shard:type_name -> kvd.v1.ShardOp
+	20, // 12: kvd.v1.PutOp.precondition:type_name -> kvd.v1.Precondition
+	21, // 13: kvd.v1.PutOp.writer:type_name -> kvd.v1.WriterStamp
+	20, // 14: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
+	21, // 15: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
+	16, // 16: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
+	22, // 17: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
+	23, // 18: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
+	8,  // 19: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
+	9,  // 20: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
+	24, // 21: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
+	25, // 22: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
+	25, // 23: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
+	11, // 24: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
+	26, // 25: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
+	13, // 26: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
+	14, // 27: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
+	13, // 28: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
+	14, // 29: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
+	30, // [30:30] is the sub-list for method output_type
+	30, // [30:30] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_log_proto_init() }
@@ -1485,6 +1504,7 @@ func file_kvd_v1_log_proto_init() {
 	}
 	file_kvd_v1_kv_proto_init()
 	file_kvd_v1_access_proto_init()
+	file_kvd_v1_cache_proto_init()
 	file_kvd_v1_cluster_proto_init()
 	file_kvd_v1_upload_proto_init()
 	file_kvd_v1_log_proto_msgTypes[0].OneofWrappers = []any{
@@ -1493,6 +1513,7 @@ func file_kvd_v1_log_proto_init() {
 		(*Command_OpenWriter)(nil),
 		(*Command_Expire)(nil),
 		(*Command_Checkpoint)(nil),
+		(*Command_Cache)(nil),
 		(*Command_Upload)(nil),
 		(*Command_Sweep)(nil),
 		(*Command_Namespace)(nil),

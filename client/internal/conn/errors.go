@@ -27,6 +27,11 @@ var (
 	ErrReadOnly         = fmt.Errorf("read only: %w", ErrUnavailable)
 	ErrNoLeader         = fmt.Errorf("no leader: %w", ErrUnavailable)
 	ErrClosed           = errors.New("client closed")
+
+	ErrChanged           = errors.New("value changed during the read")
+	ErrOrigin            = errors.New("origin failed")
+	ErrOriginDenied      = fmt.Errorf("%w: access denied", ErrOrigin)
+	ErrOriginUnavailable = fmt.Errorf("%w: %w", ErrOrigin, ErrUnavailable)
 )
 
 // Error is a classified RPC failure. It unwraps to Class.

@@ -15,6 +15,11 @@ import (
 
 // classes maps server reasons to error classes.
 var classes = map[kvdv1.ErrorDetail_Reason]error{
+	kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE:   ErrOriginUnavailable,
+	kvdv1.ErrorDetail_REASON_ORIGIN_DENIED:        ErrOriginDenied,
+	kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED: ErrOrigin,
+	kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED:       ErrChanged,
+
 	kvdv1.ErrorDetail_REASON_NOT_LEADER:        ErrUnavailable,
 	kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE: ErrUnknownNamespace,
 	kvdv1.ErrorDetail_REASON_WRONG_CLUSTER:     ErrWrongCluster,
@@ -49,17 +54,22 @@ func FromRPC(addr string, err error) error {
 	}
 	for _, d := range st.Details() {
 		if detail, ok := d.(*kvdv1.ErrorDetail); ok {
-			class := classes[detail.GetReason()]
-			if class == nil {
-				class = ErrUnavailable
-			}
-			return &Error{
-				Class: class, Detail: detail, Message: fmt.Sprintf("node at %s: %s", addr, st.Message()),
-				Ambiguous: errors.Is(class, ErrOutcomeUnknown),
-			}
+			return FromDetail(addr, detail, st.Message())
 		}
 	}
 	return fromCode(addr, st)
+}
+
+// FromDetail classifies an error that the node at addr reported. detail may be nil.
+func FromDetail(addr string, detail *kvdv1.ErrorDetail, message string) error {
+	class := classes[detail.GetReason()]
+	if class == nil {
+		class = ErrUnavailable
+	}
+	return &Error{
+		Class: class, Detail: detail, Message: fmt.Sprintf("node at %s: %s", addr, message),
+		Ambiguous: errors.Is(class, ErrOutcomeUnknown),
+	}
 }
 
 func fromCode(addr string, st *status.Status) error {

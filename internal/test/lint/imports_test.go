@@ -22,7 +22,7 @@ const modulePrefix = "github.com/kvd-io/kvd/"
 var layers = map[string][]string{
 	"server": {
 		"rpcerr", "lifecycle", "proposal", "datadir", "admission", "fsm", "meta", "auth", "peer", "membership",
-		"snapshot", "replica", "integrity", "session", "kv", "sweeper", "controller", "grpcapi",
+		"snapshot", "replica", "integrity", "session", "kv", "cache", "sweeper", "controller", "grpcapi",
 	},
 	"client": {"conn", "loccache", "writer", "upload"},
 }

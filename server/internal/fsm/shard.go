@@ -199,6 +199,8 @@ func (s *Shard) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) 
 			return nil, err
 		}
 		return s.once(b, now, op.Delete, func() (WriteResult, error) { return s.delete(b, index, now, op.Delete) })
+	case *kvdv1.Command_Cache:
+		return s.applyCache(b, index, op.Cache)
 	case *kvdv1.Command_Upload:
 		return applyUpload(b, now, op.Upload)
 	case *kvdv1.Command_Sweep:

@@ -269,11 +269,11 @@ func (s *Shard) ChunkUploads(start []byte, limit int) (ids [][]byte, next []byte
 	return ids, next, err
 }
 
-// ExportMeta returns a snapshot's metadata with chunks excluded from the counts, and whether the
-// snapshot may contain manifests.
+// ExportMeta returns a snapshot's metadata with chunks and cache namespaces excluded from the counts,
+// and whether the snapshot may contain manifests.
 func ExportMeta(snap *engine.Snapshot) (m engine.Meta, hasUploads bool, err error) {
 	m = snap.Meta()
-	err = errors.Join(snap.Aux(auxChunk, func(_, value []byte) (bool, error) {
+	err = errors.Join(uncountCached(snap, &m), snap.Aux(auxChunk, func(_, value []byte) (bool, error) {
 		size, _ := binary.Uvarint(value)
 		m.Keys, m.Bytes = m.Keys-1, m.Bytes-size
 		return true, nil

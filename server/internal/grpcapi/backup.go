@@ -218,14 +218,15 @@ func (b *backupService) ReadExport(
 	return r, nil
 }
 
-// scanWithoutChunks is like snap.KeyValues but seeks past the chunks at the end of each namespace.
+// scanWithoutChunks is like snap.KeyValues but seeks past the chunks at the end of each namespace,
+// and past cache namespaces.
 func scanWithoutChunks(
 	snap *engine.Snapshot, after *engine.Position, f func(uint32, []byte, engine.Value) (bool, error),
 ) (err error) {
 	for more := true; more && err == nil; {
 		more = false
 		err = snap.KeyValues(after, func(namespace uint32, key []byte, v engine.Value) (bool, error) {
-			if layout.IsChunkKey(key) {
+			if layout.IsChunkKey(key) || fsm.IsCached(v) {
 				after, more = &engine.Position{Namespace: namespace + 1}, true
 				return false, nil
 			}

@@ -51,6 +51,14 @@ var rules = map[string]rule{
 	kvdv1.Uploads_Hold_FullMethodName:         {audience: operators},
 	kvdv1.Uploads_FindReleased_FullMethodName: {audience: peers},
 
+	kvdv1.Cache_Resolve_FullMethodName:    {audience: clients},
+	kvdv1.Cache_Fetch_FullMethodName:      {audience: clients},
+	kvdv1.Cache_Sync_FullMethodName:       {audience: clients},
+	kvdv1.Cache_Browse_FullMethodName:     {audience: clients},
+	kvdv1.Cache_ReportWarm_FullMethodName: {audience: clients},
+	kvdv1.Cache_SyncShard_FullMethodName:  {audience: peers},
+	kvdv1.Cache_DropChunks_FullMethodName: {audience: peers},
+
 	kvdv1.Access_OpenSession_FullMethodName: {audience: clients},
 	kvdv1.Access_Connect_FullMethodName:     {audience: clients},
 	kvdv1.Access_Regions_FullMethodName:     {audience: clients},

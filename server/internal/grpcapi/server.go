@@ -34,6 +34,7 @@ import (
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/admission"
 	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/server/internal/controller"
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/kv"
@@ -72,6 +73,7 @@ type Config struct {
 	Snapshots  *snapshot.Manager
 	Integrity  kvdv1.IntegrityServer
 	Sessions   *session.Manager
+	Cache      *cache.Service
 	Topology   *session.Topology
 	Exporter   *session.Exporter
 	Controller *controller.Controller
@@ -183,6 +185,7 @@ func (s *Server) Serve(l net.Listener) {
 func (s *Server) register(r grpc.ServiceRegistrar) {
 	kvdv1.RegisterKVServer(r, kvService{Server: s})
 	kvdv1.RegisterUploadsServer(r, uploadService{Server: s})
+	kvdv1.RegisterCacheServer(r, s.cfg.Cache)
 	kvdv1.RegisterAccessServer(r, s.cfg.Sessions)
 	kvdv1.RegisterClusterServer(r, clusterService{Server: s})
 	kvdv1.RegisterOperatorServer(r, operatorService{Server: s})

@@ -94,7 +94,8 @@ func (s *Service) List(ctx context.Context, p auth.Principal, req *kvdv1.ListReq
 		return nil, err
 	}
 	defer release()
-	if _, err := p.AuthorizeID(ctx, s.cfg.Namespaces, meta.RightRead, req.GetNamespaceId()); err != nil {
+	ns, err := p.AuthorizeID(ctx, s.cfg.Namespaces, meta.RightRead, req.GetNamespaceId())
+	if err != nil {
 		return nil, err
 	}
 	r, err := s.replica(req.GetShard())
@@ -105,6 +106,8 @@ func (s *Service) List(ctx context.Context, p auth.Principal, req *kvdv1.ListReq
 	if err != nil {
 		return nil, err
 	}
+	// Check before and after reading the page, since a listing or an eviction may be in progress.
+	unlisted := isUnlisted(r, ns, req.GetPrefix())
 	resp, err := s.listPage(r.Store, req, engine.ListOptions{
 		Prefix: req.GetPrefix(), StartAfter: req.GetStartAfter(), KeysOnly: req.GetKeysOnly(),
 		Limit: int(min(cmp.Or(req.GetLimit(), listDefaultLimit), listMaxLimit)), MaxBytes: listMaxBytes,
@@ -113,11 +116,21 @@ func (s *Service) List(ctx context.Context, p auth.Principal, req *kvdv1.ListReq
 	if err != nil {
 		return nil, readError(r, err)
 	}
+	resp.Unlisted = unlisted || isUnlisted(r, ns, req.GetPrefix())
 	if err := validateRead(r, term); err != nil {
 		return nil, err
 	}
 	resp.Applied = r.MaxVisibleIndex()
 	return resp, nil
+}
+
+// isUnlisted reports whether the shard may lack manifests for origin objects with the prefix.
+func isUnlisted(r *replica.Replica, ns *kvdv1.NamespaceInfo, prefix []byte) bool {
+	if ns.GetOrigin() == "" {
+		return false
+	}
+	listings, err := r.Listings(ns.GetId(), prefix)
+	return err != nil || !listings.Complete(prefix) // the resulting Sync reports the error
 }
 
 // readBarrier waits until the engine may be read with consistency c. Unknown values of c mean

@@ -125,6 +125,10 @@ func (s *Service) checkKey(
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
 			"key is %d bytes long; it must be 1 to %d bytes", n, layout.MaxKeySize)
 	}
+	if want == meta.RightWrite && ns.GetOrigin() != "" {
+		return nil, rpcerr.Invalid("namespace %s is a read-only cache of origin %s; change the object in the origin, then run kvctl refresh",
+			ns.GetName(), ns.GetOrigin())
+	}
 	if want == meta.RightWrite && layout.IsChunkKey(req.GetKey()) {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
 			"keys that start with %d 0xff bytes are reserved", len(layout.ChunkPrefix))

@@ -132,8 +132,10 @@ func (s *Service) checkContents(req valueRequest) error {
 	if !req.GetManifest() {
 		return s.checkValue(req.GetValue())
 	}
-	if _, err := layout.DecodeManifest(req.GetValue()); err != nil {
+	if m, err := layout.DecodeManifest(req.GetValue()); err != nil {
 		return rpcerr.Invalid("%v", err)
+	} else if m.Cached() {
+		return rpcerr.Invalid("only nodes can create the manifest of an origin object")
 	}
 	return nil
 }

@@ -18,6 +18,11 @@ import (
 
 // codeOf maps each reason to the gRPC code that generic clients understand.
 var codeOf = map[kvdv1.ErrorDetail_Reason]codes.Code{
+	kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE:   codes.Unavailable,
+	kvdv1.ErrorDetail_REASON_ORIGIN_DENIED:        codes.FailedPrecondition,
+	kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED: codes.FailedPrecondition,
+	kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED:       codes.Aborted,
+
 	kvdv1.ErrorDetail_REASON_NOT_LEADER:        codes.Unavailable,
 	kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE: codes.NotFound,
 	kvdv1.ErrorDetail_REASON_WRONG_CLUSTER:     codes.FailedPrecondition,

@@ -131,7 +131,7 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 	opened := &kvdv1.SessionOpened{
 		SessionId: []byte(s.id), ClusterId: manifest.GetClusterId(), NodeId: m.cfg.Members.NodeID(),
 		BootId:      m.cfg.BootID,
-		NamespaceId: ns.GetId(), Immutable: ns.GetImmutable(), OneSided: ns.GetOneSided() && s.canRead,
+		NamespaceId: ns.GetId(), Origin: ns.GetOrigin(), Immutable: ns.GetImmutable(), OneSided: ns.GetOneSided() && s.canRead,
 		Shards: manifest.GetShards(), HashSeed: manifest.GetHashSeed(), LayoutVersion: layout.Version,
 		MaxKeyBytes: layout.MaxKeySize, MaxValueBytes: uint32(m.cfg.MaxValueBytes),
 		HostId: m.cfg.HostID, Transports: m.transportsFor(s), Members: members, MembersVersion: version,

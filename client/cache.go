@@ -1,0 +1,246 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+
+	"golang.org/x/sync/errgroup"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// A read in a cache namespace has two steps, each batched: find the objects' manifests (this file),
+// then read their chunks (cachechunks.go).
+
+// errUnresolved means that a manifest could not be read one-sidedly and needs Client.resolve.
+var errUnresolved = errors.New("manifest is not resolved")
+
+// Origin returns the name of the origin that the namespace caches, or "" if it is replicated.
+//
+// Reads in a cache namespace may wait for the origin. Only the context's deadline limits that wait;
+// Config.CallTimeout applies while no node responds.
+func (c *Client) Origin() string { return c.cluster().origin }
+
+// GetPinned reads the versions that [Client.List] returned, without looking up their keys again. It
+// uses each item's Key and Pin, and reports its Version. If a version is neither cached nor in the
+// origin any more, its result is [ErrChanged]. For an item without a Pin, such as any item of a
+// replicated namespace, it reads the key's current value.
+//
+// The values are stored in region as by [Client.GetManyPacked], or allocated if region is nil.
+func (c *Client) GetPinned(ctx context.Context, items []Item, region []byte) []Result {
+	var pack *packer
+	if region != nil {
+		pack = &packer{region: region}
+	}
+	results, objects := make([]Result, len(items)), make([]chunked, len(items))
+	var keys [][]byte
+	var unpinned []int
+	for i, it := range items {
+		if len(it.Pin) == 0 {
+			keys, unpinned = append(keys, it.Key), append(unpinned, i)
+		} else if m, err := layout.DecodeManifest(it.Pin); err != nil || !m.Cached() {
+			results[i].Err = fmt.Errorf("get: %w: the item's Pin did not come from List", ErrInvalid)
+		} else {
+			objects[i] = chunked{key: it.Key, m: m, version: it.Version}
+			results[i].Err = &objects[i]
+		}
+	}
+	c.readObjects(ctx, results, nil, pack)
+	if len(keys) > 0 {
+		for i, r := range c.getMany(ctx, keys, nil, pack, nil) {
+			results[unpinned[i]] = r
+		}
+	}
+	return results
+}
+
+// getManyCached implements getMany in a cache namespace.
+func (c *Client) getManyCached(ctx context.Context, keys [][]byte, bufs []*Buffer, pack *packer, opts []ReadOption) []Result {
+	results := c.getManifests(ctx, keys, opts)
+	c.readObjects(ctx, results, bufs, pack)
+	var changed []int // individual gets pick up the new versions
+	for i := range results {
+		if errors.Is(results[i].Err, ErrChanged) {
+			changed = append(changed, i)
+		}
+	}
+	c.getIndividually(ctx, keys, bufs, pack, results, changed, opts)
+	return results
+}
+
+// getManifests returns a result for each key whose Err is a *chunked if the object exists.
+func (c *Client) getManifests(ctx context.Context, keys [][]byte, opts []ReadOption) []Result {
+	results, left := c.getBatched(ctx, keys, nil, nil, opts)
+	if len(left) > 0 {
+		// Individual reads follow bucket chains and refresh outdated index addresses.
+		ctx, cancel := c.withDeadline(ctx)
+		defer cancel()
+		var g errgroup.Group
+		g.SetLimit(maxSingleGets)
+		for _, i := range left {
+			g.Go(func() error {
+				_, results[i].Err = c.readKey(ctx, keys[i], nil, nil, false, opts)
+				return nil
+			})
+		}
+		_ = g.Wait() // errors are reported per key
+	}
+	var missing []resolution
+	for i := range results {
+		if err := &results[i].Err; needsResolve(*err) {
+			missing = append(missing, resolution{key: keys[i], result: err})
+		}
+	}
+	c.resolve(ctx, missing)
+	return results
+}
+
+// needsResolve reports whether the outcome of reading a manifest is inconclusive. An object without a
+// manifest may still exist in the origin.
+func needsResolve(err error) bool { return err == ErrNotFound || err == errUnresolved }
+
+// readObjects replaces each result that holds a *chunked with the object's value.
+func (c *Client) readObjects(ctx context.Context, results []Result, bufs []*Buffer, pack *packer) {
+	reads := make([]chunkRead, 0, len(results))
+	for i := range results {
+		v, ok := results[i].Err.(*chunked)
+		if !ok {
+			continue
+		}
+		plan := func(dst []byte) (Value, error) {
+			for index := range v.m.Chunks() {
+				part := dst[index*int64(v.m.ChunkSize):][:v.m.ChunkLen(index)]
+				reads = append(reads, chunkRead{v: v, index: index, dst: part, item: i})
+			}
+			return Value{Data: dst, Version: v.version}, nil
+		}
+		if pack != nil {
+			results[i] = pack.fill(int(v.m.Size), plan)
+			continue
+		}
+		var buf *Buffer
+		if bufs != nil {
+			buf = bufs[i]
+		}
+		dst, err := buf.reserve()
+		if dst != nil {
+			defer buf.end()
+		}
+		if err == nil {
+			dst, err = sizeDestination(dst, buf, v.m.Size)
+		}
+		if results[i].Err = err; err == nil {
+			results[i].Value, _ = plan(dst)
+		}
+	}
+	c.fetchChunks(ctx, kvdv1.FetchRequest_MODE_READ, reads)
+	for i := range reads {
+		if r := &reads[i]; r.err != nil {
+			results[r.item] = Result{Err: r.err}
+		}
+	}
+}
+
+// readCachedRange is like readRange for an origin object.
+func (c *Client) readCachedRange(ctx context.Context, v *chunked, p []byte, off int64) error {
+	var reads []chunkRead
+	for size := int64(v.m.ChunkSize); len(p) > 0; {
+		part := p[:min(int64(len(p)), size-off%size)]
+		reads = append(reads, chunkRead{v: v, index: off / size, skip: int(off % size), dst: part})
+		p, off = p[len(part):], off+int64(len(part))
+	}
+	c.fetchChunks(ctx, kvdv1.FetchRequest_MODE_READ, reads)
+	for _, r := range reads {
+		if errors.Is(r.err, ErrChanged) {
+			// This version cannot be read any more. Have its manifest replaced, so that the next
+			// lookup finds one that can.
+			_ = c.resolveKey(ctx, v.key, v.version)
+		}
+		if r.err != nil {
+			return r.err
+		}
+	}
+	return nil
+}
+
+// resolution is a key whose manifest is requested from the shard's leader.
+type resolution struct {
+	key    []byte
+	stale  uint64 // version of a manifest that no longer matches the origin, or zero
+	result *error // receives a *chunked or an error
+}
+
+func (c *Client) resolveKey(ctx context.Context, key []byte, stale uint64) (result error) {
+	c.resolve(ctx, []resolution{{key, stale, &result}})
+	return result
+}
+
+// resolve reads or creates manifests, with one request in flight per leader.
+func (c *Client) resolve(ctx context.Context, pending []resolution) {
+	for retry := (cacheRetry{c: c}); len(pending) > 0; {
+		byLeader := map[*node][]resolution{}
+		for _, r := range pending {
+			_, sh := c.cluster().hashKey(r.key)
+			n := c.leaderNode(sh, retry.attempts)
+			byLeader[n] = append(byLeader[n], r)
+		}
+		var wg sync.WaitGroup
+		for n, keys := range byLeader {
+			wg.Go(func() {
+				for batch := range slices.Chunk(keys, layout.MaxCacheBatch) {
+					c.resolveAt(ctx, n, batch)
+				}
+			})
+		}
+		wg.Wait()
+		pending = slices.DeleteFunc(pending, func(r resolution) bool { return !c.nodeFailed(*r.result) })
+		if len(pending) == 0 {
+			return
+		}
+		if err := retry.wait(ctx, "get", len(pending), *pending[0].result); err != nil {
+			for _, r := range pending {
+				*r.result = err
+			}
+			return
+		}
+	}
+}
+
+func (c *Client) resolveAt(ctx context.Context, n *node, keys []resolution) {
+	req := &kvdv1.ResolveRequest{NamespaceId: c.cluster().namespace}
+	for _, r := range keys {
+		req.Keys = append(req.Keys, &kvdv1.ResolveRequest_Key{Key: r.key, StaleVersion: r.stale})
+	}
+	var resp *kvdv1.ResolveResponse
+	err := n.callCache(ctx, func(call *conn.CacheCall) (err error) {
+		resp, err = call.Resolve(req)
+		return err
+	})
+	for i, r := range keys {
+		_, sh := c.cluster().hashKey(r.key)
+		if *r.result = err; err == nil {
+			*r.result = n.resolved(sh, r.key, resp.GetResults()[i])
+		}
+		if c.nodeFailed(*r.result) {
+			sh.hint.Store(conn.LeaderHint(*r.result))
+			c.refreshRouteAsync(sh, sh.route.Load())
+		}
+	}
+}
+
+// resolved converts one result from the node to a *chunked or an error.
+func (n *node) resolved(sh *shard, key []byte, r *kvdv1.ResolveResponse_Result) error {
+	if e := r.GetError(); e != nil {
+		return conn.Idempotent(conn.FromDetail(n.addr(), e.GetDetail(), e.GetMessage()))
+	}
+	storeMax(&sh.index, r.GetVersion())
+	if len(r.GetManifest()) == 0 {
+		return ErrNotFound
+	}
+	return foundManifest(key, r.GetManifest(), r.GetVersion(), 0)
+}

@@ -1,0 +1,165 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"golang.org/x/sync/errgroup"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// chunkBatchBytes limits the chunks that are requested from a node together.
+const chunkBatchBytes = layout.MaxFetchBytes / 2
+
+// chunkRead is a request for one chunk of an origin object.
+type chunkRead struct {
+	v     *chunked
+	index int64
+	skip  int    // offset of dst within the chunk
+	dst   []byte // nil if the mode returns no data
+	item  int    // for use by the caller
+
+	key    layout.CacheKey
+	hash   layout.KeyHash
+	bucket uint32       // next bucket of the one-sided lookup
+	place  layout.Place // result of that lookup
+
+	owner *node
+	tier  kvdv1.Tier // unspecified until the read succeeds
+	err   error
+}
+
+func (r *chunkRead) size() int { return r.v.m.ChunkLen(r.index) }
+
+func (r *chunkRead) succeeded() bool { return r.tier != kvdv1.Tier_TIER_UNSPECIFIED }
+
+// fetchChunks sets the tier or the error of each read. If an owner fails, its chunks are requested
+// from their next owners.
+func (c *Client) fetchChunks(ctx context.Context, mode kvdv1.FetchRequest_Mode, reads []chunkRead) {
+	pending := make([]*chunkRead, len(reads))
+	for i := range reads {
+		r := &reads[i]
+		r.key = layout.MakeCacheKey(r.v.m.ID, r.index)
+		r.hash, pending[i] = layout.HashKey(c.cluster().seed, r.key[:]), r
+	}
+	for retry := (cacheRetry{c: c}); len(pending) > 0; {
+		c.fetchFromOwners(ctx, mode, pending, nil)
+		pending = slices.DeleteFunc(pending, func(r *chunkRead) bool { return r.err == nil || !c.nodeFailed(r.err) })
+		if len(pending) == 0 {
+			return
+		}
+		if err := retry.wait(ctx, "get", len(pending), pending[0].err); err != nil {
+			for _, r := range pending {
+				r.err = err
+			}
+			return
+		}
+	}
+}
+
+// chunkBatch holds reads that have the same owner.
+type chunkBatch struct {
+	reads []*chunkRead
+	bytes int
+}
+
+// fetchFromOwners makes one attempt at each read, as if the node except were down.
+func (c *Client) fetchFromOwners(ctx context.Context, mode kvdv1.FetchRequest_Mode, reads []*chunkRead, except *node) {
+	nodes := c.owners(ctx)
+	var batches []*chunkBatch
+	open := map[*node]*chunkBatch{}
+	for _, r := range reads {
+		r.owner = ownerOf(nodes, r.hash, except)
+		b := open[r.owner]
+		if b == nil || len(b.reads) == layout.MaxCacheBatch ||
+			b.bytes+r.size() > chunkBatchBytes && mode != kvdv1.FetchRequest_MODE_LOCATE {
+			b = &chunkBatch{}
+			open[r.owner], batches = b, append(batches, b)
+		}
+		b.reads, b.bytes = append(b.reads, r), b.bytes+r.size()
+	}
+	var g errgroup.Group
+	g.SetLimit(max(readWindow, 2*len(nodes)))
+	for _, b := range batches[1:] {
+		g.Go(func() error {
+			c.fetchBatch(ctx, mode, b.reads)
+			return nil
+		})
+	}
+	c.fetchBatch(ctx, mode, batches[0].reads)
+	_ = g.Wait() // errors are reported per read
+}
+
+// fetchBatch reads the resident chunks one-sidedly and requests the others. It modifies the slice.
+func (c *Client) fetchBatch(ctx context.Context, mode kvdv1.FetchRequest_Mode, reads []*chunkRead) {
+	n := reads[0].owner
+	if mode != kvdv1.FetchRequest_MODE_READ || n == nil {
+		c.requestChunks(ctx, mode, reads, nil)
+		return
+	}
+	for first := true; ; first = false {
+		var tableID *uint64
+		if s := n.live(); s != nil && s.conn != nil && s.stalled.Load() == 0 && ctx.Err() == nil {
+			table := s.chunkTable.Load()
+			s.readResident(ctx, table, reads)
+			if reads = slices.DeleteFunc(reads, (*chunkRead).succeeded); len(reads) == 0 {
+				return
+			}
+			if first { // the misses may be due to an outdated table
+				tableID = new(table.GetTableId())
+			}
+		}
+		if c.requestChunks(ctx, mode, reads, tableID) {
+			break
+		}
+	}
+	// If the owner has just joined or returned, the previous owner may still have what the origin
+	// can no longer supply.
+	reads = slices.DeleteFunc(reads, func(r *chunkRead) bool { return !errors.Is(r.err, ErrOrigin) && !errors.Is(r.err, ErrChanged) })
+	if len(reads) > 0 {
+		c.fetchFromOwners(ctx, kvdv1.FetchRequest_MODE_READ_CACHED, reads, n)
+	}
+}
+
+// requestChunks sends one Fetch request. It returns false if the node only replaced an outdated
+// table.
+func (c *Client) requestChunks(ctx context.Context, mode kvdv1.FetchRequest_Mode, reads []*chunkRead, tableID *uint64) bool {
+	req := &kvdv1.FetchRequest{NamespaceId: c.cluster().namespace, Mode: mode, TableId: tableID}
+	var parts []conn.Part
+	for _, r := range reads {
+		req.Chunks = append(req.Chunks, &kvdv1.FetchRequest_Chunk{Key: r.v.key, Manifest: r.v.m.Encode(), Index: r.index})
+		if r.dst != nil {
+			parts = append(parts, conn.Part{Size: r.size(), Skip: r.skip, Dst: r.dst})
+		}
+	}
+	n := reads[0].owner
+	var resp *kvdv1.FetchResponse
+	err := n.callCache(ctx, func(call *conn.CacheCall) (err error) {
+		s := n.live()
+		if resp, err = call.Fetch(req, parts); err == nil && s != nil {
+			s.chunkTable.Store(resp.GetTable())
+		}
+		return err
+	})
+	if err == nil && len(resp.GetTiers()) == 0 {
+		return false
+	}
+	for i, r := range reads {
+		switch e := resp.GetErrors()[uint32(i)]; {
+		case err == nil && e == nil:
+			if r.tier, r.err = resp.GetTiers()[i], nil; r.dst != nil {
+				c.count.chunks.add(r.tier)
+			}
+		case mode == kvdv1.FetchRequest_MODE_READ_CACHED: // keep the owner's error
+		case err != nil:
+			r.err = err
+		default:
+			r.err = conn.FromDetail(n.addr(), e.GetDetail(), e.GetMessage())
+		}
+	}
+	return true
+}

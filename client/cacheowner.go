@@ -1,0 +1,122 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// ownerPenalty is how long a node's chunks are requested from other nodes after it has failed.
+const ownerPenalty = 5 * time.Second
+
+// owners returns the nodes that may own chunks. Clients that disagree about them cause duplicate
+// fetches, never wrong results.
+func (c *Client) owners(ctx context.Context) []*node {
+	all := c.sortedNodes()
+	live := slices.DeleteFunc(slices.Clone(all), func(n *node) bool {
+		// Wait for the first connection attempt, or a new Client would fetch everything through
+		// the node that it dialed.
+		select {
+		case <-n.tried:
+		case <-ctx.Done():
+		}
+		return n.sess.Load() == nil || n.avoidUntil.Load() > c.steady.Nanos()
+	})
+	if len(live) == 0 {
+		return all
+	}
+	return live
+}
+
+// ownerOf returns the node with the highest weight for a key, apart from except, or nil.
+func ownerOf(nodes []*node, h layout.KeyHash, except *node) (owner *node) {
+	var best uint64
+	for _, n := range nodes {
+		if w := h.Weight(n.id); w >= best && n != except {
+			owner, best = n, w
+		}
+	}
+	return owner
+}
+
+// callCache makes one attempt at a request to the node's cache. n may be nil.
+func (n *node) callCache(ctx context.Context, f func(*conn.CacheCall) error) error {
+	if n == nil {
+		return fmt.Errorf("%w: no node is reachable", ErrUnavailable)
+	}
+	r, err := n.remote()
+	if err != nil {
+		return err
+	}
+	// Tolerate silence for longer than other RPCs do, because giving up on a busy node makes
+	// another one fetch its chunks from the origin.
+	switch err = conn.Idempotent(r.CallCache(ctx, 2*n.c.cfg.ConnectTimeout, f)); {
+	case err == nil:
+		n.markResponsive()
+	case ctx.Err() != nil:
+		return n.c.abortError(ctx, fmt.Sprint("read from node ", n.id), "waiting for origin "+n.c.Origin(), nil)
+	case n.c.nodeFailed(err) && !conn.Overloaded(err) && !deadlineReached(ctx, attemptTimeout):
+		n.avoidUntil.Store(n.c.steady.Nanos() + int64(ownerPenalty))
+	}
+	return err
+}
+
+// callOwner retries a request on the owner of name, so that all clients send it to the same node.
+func (c *Client) callOwner(ctx context.Context, op string, name []byte, f func(*conn.CacheCall) error) error {
+	h := layout.HashKey(c.cluster().seed, name)
+	for retry := (cacheRetry{c: c}); ; {
+		switch err := ownerOf(c.owners(ctx), h, nil).callCache(ctx, f); {
+		case err == nil:
+			return nil
+		case !c.nodeFailed(err):
+			return fmt.Errorf("%s: %w", op, err)
+		default:
+			if err := retry.wait(ctx, op, 1, err); err != nil {
+				return err
+			}
+		}
+	}
+}
+
+// nodeFailed reports whether a cache request should be repeated. Origin errors are final, because the
+// node has already retried them.
+func (c *Client) nodeFailed(err error) bool {
+	if errors.Is(err, ErrWrongCluster) {
+		return !c.permanent(err)
+	}
+	return Retryable(err) && !errors.Is(err, ErrOrigin) && !errors.Is(err, ErrReadOnly)
+}
+
+// cacheRetry paces the attempts of a cache request.
+type cacheRetry struct {
+	c        *Client
+	attempts int
+	pending  int // items that the last attempt left
+	backoff  *conn.Backoff
+	failing  time.Time // start of the current run of failures
+}
+
+// wait backs off after a failure, or returns the call's final error. Without a deadline, a call
+// ends once it has made no progress for CallTimeout, unless that is due to backpressure.
+func (r *cacheRetry) wait(ctx context.Context, op string, pending int, last error) error {
+	if r.attempts++; r.backoff == nil {
+		r.backoff = r.c.newBackoff(0)
+	}
+	if pending != r.pending || conn.Overloaded(last) {
+		r.pending, r.failing = pending, time.Now()
+	}
+	if errors.Is(last, context.DeadlineExceeded) {
+		return last
+	}
+	_, hasDeadline := ctx.Deadline()
+	expired := !hasDeadline && time.Since(r.failing) > r.c.cfg.CallTimeout
+	if expired || !r.c.pauseFor(ctx, conn.RetryAfter(last)+r.backoff.Next()) {
+		return r.c.abortError(ctx, op, "cache of origin "+r.c.Origin(), last)
+	}
+	return nil
+}

@@ -1,0 +1,35 @@
+package client
+
+import (
+	"testing"
+	"testing/synctest"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// A slot can lead to another chunk after a fingerprint collision or the reuse of a block.
+func TestReadResidentVerifiesFullKey(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, fakeOptions{nodes: 1}, netOptions{sync: true}, nil)
+		stored := layout.MakeCacheKey(layout.ValueID{1}, 0)
+		f.put(string(stored[:]), "data")
+		f.want(t, string(stored[:]), "data")
+		s := f.c.liveSessions()[0]
+		table := s.replicas[1].info.Load().table
+		for _, key := range []layout.CacheKey{
+			stored, layout.MakeCacheKey(layout.ValueID{1}, 1), layout.MakeCacheKey(layout.ValueID{0: 1, 15: 1}, 0),
+		} {
+			r := &chunkRead{
+				v: &chunked{m: layout.Manifest{Size: 4, ChunkSize: 4}}, dst: make([]byte, 4),
+				key: key, hash: layout.HashKey(f.c.cluster().seed, stored[:]),
+			}
+			s.readResident(t.Context(), &kvdv1.IndexTable{
+				TableId: table.ID, Region: table.Place.Region, Offset: table.Place.Offset, Buckets: table.Buckets,
+			}, []*chunkRead{r})
+			require.Equal(t, key == stored, r.succeeded())
+		}
+	})
+}

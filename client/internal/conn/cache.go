@@ -1,0 +1,161 @@
+package conn
+
+import (
+	"context"
+	"errors"
+	"io"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/encoding"
+	grpcproto "google.golang.org/grpc/encoding/proto"
+	"google.golang.org/grpc/mem"
+	"google.golang.org/protobuf/encoding/protowire"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
+
+// minFetchRate, in bytes per second, extends the time allowed for receiving chunks.
+const minFetchRate = 256 << 10
+
+var errMalformed = errors.New("response does not match the request")
+
+// CacheCall is one request to a node's Cache service. It may take as long as the node keeps sending
+// heartbeats.
+type CacheCall struct {
+	ctx      context.Context
+	client   kvdv1.CacheClient
+	silence  time.Duration
+	watchdog *time.Timer
+}
+
+// CallCache runs f and classifies its error. The call fails if the node sends nothing for the given
+// duration.
+func (r *Remote) CallCache(ctx context.Context, silence time.Duration, f func(*CacheCall) error) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	call := &CacheCall{ctx, r.Cache, silence, time.AfterFunc(silence, cancel)}
+	defer call.watchdog.Stop()
+	err := f(call)
+	if err != nil && ctx.Err() != nil {
+		return timedOut(r.Addr)
+	}
+	return FromRPC(r.Addr, err)
+}
+
+// receive returns the stream's first response that is not a heartbeat.
+func receive[T interface{ GetDone() bool }](c *CacheCall, recv func() (T, error)) (T, error) {
+	for {
+		resp, err := recv()
+		if err != nil || resp.GetDone() {
+			return resp, err
+		}
+		c.watchdog.Reset(c.silence)
+	}
+}
+
+// Resolve returns one result per key.
+func (c *CacheCall) Resolve(req *kvdv1.ResolveRequest) (*kvdv1.ResolveResponse, error) {
+	stream, err := c.client.Resolve(c.ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	resp, err := receive(c, stream.Recv)
+	if err == nil && len(resp.GetResults()) != len(req.GetKeys()) {
+		err = errMalformed
+	}
+	return resp, err
+}
+
+// Sync passes each response to progress, including the final one.
+func (c *CacheCall) Sync(req *kvdv1.SyncRequest, progress func(*kvdv1.SyncResponse)) error {
+	stream, err := c.client.Sync(c.ctx, req)
+	if err != nil {
+		return err
+	}
+	_, err = receive(c, func() (*kvdv1.SyncResponse, error) {
+		resp, err := stream.Recv()
+		if err == nil {
+			progress(resp)
+		}
+		return resp, err
+	})
+	return err
+}
+
+// Browse returns a page of the origin's listing.
+func (c *CacheCall) Browse(req *kvdv1.ListRequest) (*kvdv1.ListResponse, error) {
+	stream, err := c.client.Browse(c.ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	resp, err := receive(c, stream.Recv)
+	return resp.GetPage(), err
+}
+
+// ReportWarm publishes the progress of a warm-up.
+func (c *CacheCall) ReportWarm(req *kvdv1.WarmReport) error {
+	_, err := c.client.ReportWarm(c.ctx, req)
+	return err
+}
+
+// Part is the destination of one chunk: of its Size bytes, those from Skip on are copied to Dst.
+type Part struct {
+	Size, Skip int
+	Dst        []byte
+}
+
+// Fetch returns one tier per chunk, or none if the request's table is outdated. In the modes that
+// return data, parts must describe every chunk.
+func (c *CacheCall) Fetch(req *kvdv1.FetchRequest, parts []Part) (*kvdv1.FetchResponse, error) {
+	stream, err := c.client.Fetch(c.ctx, req, scatterOption)
+	if err != nil {
+		return nil, err
+	}
+	resp, err := receive(c, stream.Recv)
+	switch n := len(resp.GetTiers()); {
+	case err != nil || n == 0 && req.TableId != nil:
+	case n != len(req.GetChunks()):
+		err = errMalformed
+	case len(parts) > 0:
+		c.watchdog.Reset(c.silence + time.Duration(totalSize(parts))*time.Second/minFetchRate)
+		err = stream.RecvMsg(parts)
+	}
+	return resp, err
+}
+
+func totalSize(parts []Part) (n int) {
+	for _, p := range parts {
+		n += p.Size
+	}
+	return n
+}
+
+// scatterCodec copies FetchResponse.data from gRPC's frames directly to a []Part.
+type scatterCodec struct{ encoding.CodecV2 }
+
+var scatterOption = grpc.ForceCodecV2(scatterCodec{encoding.GetCodecV2(grpcproto.Name)})
+
+func (c scatterCodec) Unmarshal(data mem.BufferSlice, v any) error {
+	parts, ok := v.([]Part)
+	if !ok {
+		return c.CodecV2.Unmarshal(data, v)
+	}
+	r := data.Reader()
+	defer func() { _ = r.Close() }()
+	size := totalSize(parts)
+	skip := 1 + protowire.SizeVarint(uint64(size)) // the field's tag and length
+	if data.Len() != skip+size {
+		return errMalformed
+	}
+	for _, p := range parts {
+		if _, err := r.Discard(skip + p.Skip); err != nil {
+			return err
+		}
+		if _, err := io.ReadFull(r, p.Dst); err != nil {
+			return err
+		}
+		skip = p.Size - p.Skip - len(p.Dst)
+	}
+	return nil
+}

@@ -1,0 +1,39 @@
+package server
+
+import (
+	"cmp"
+	"fmt"
+	"math"
+	"os"
+	"path/filepath"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/kvd-io/kvd/storage/diskcache"
+)
+
+// openDiskCache opens the disk tier of cache namespaces if the node has an origin.
+func (n *Node) openDiskCache() error {
+	if len(n.cfg.Origins) == 0 {
+		return nil
+	}
+	dir := filepath.Join(n.cfg.DataDir, "cache")
+	if n.cfg.DiskCacheDir != "" {
+		// The data directory's lock does not cover this one, so give each node its own part of it.
+		dir = filepath.Join(n.cfg.DiskCacheDir, fmt.Sprintf("%s-%d", n.ClusterID(), n.members.NodeID()))
+	}
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return configError(fmt.Errorf("create disk tier: %w; check --disk-cache-dir", err))
+	}
+	volume, err := vfs.Default.GetDiskUsage(dir)
+	if err != nil {
+		return fmt.Errorf("check size of disk tier volume: %w", err)
+	}
+	n.diskCache, err = diskcache.Open(diskcache.Config{
+		Dir: dir, Capacity: int64(min(cmp.Or(n.cfg.DiskCacheBytes, volume.TotalBytes/2), math.MaxInt64)),
+		// Cached data must give way well before replicated writes are rejected.
+		MinFree:    4 * int64(n.cfg.MinFreeDisk),
+		MaxEntries: int(n.cfg.Memory.DiskCacheIndex() / diskcache.MemoryPerEntry), Logger: n.log,
+	})
+	return err
+}

@@ -1,0 +1,491 @@
+package server
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"iter"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/rdma/tcp"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// faultyDriver calls a hook after each operation of a real driver. The hook can delay or fail it.
+type faultyDriver struct {
+	origin.Driver
+	hook atomic.Pointer[func(op string) error]
+}
+
+func (d *faultyDriver) after(op string, err error) error {
+	if hook := d.hook.Load(); hook != nil && err == nil {
+		return (*hook)(op)
+	}
+	return err
+}
+
+func (d *faultyDriver) Stat(ctx context.Context, key string) (origin.Object, error) {
+	o, err := d.Driver.Stat(ctx, key)
+	return o, d.after("stat", err)
+}
+
+func (d *faultyDriver) ReadAt(ctx context.Context, o origin.Object, p []byte, off int64) error {
+	return d.after("read", d.Driver.ReadAt(ctx, o, p, off))
+}
+
+func (d *faultyDriver) List(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
+	return func(yield func(origin.Object, error) bool) {
+		d.Driver.List(ctx, prefix, after)(func(o origin.Object, err error) bool { return yield(o, d.after("list", err)) })
+	}
+}
+
+// cacheFixture is a cluster whose namespace "data" caches a directory. All nodes share one Origin, so
+// its statistics are cluster totals. A file's contents are determined by its size.
+type cacheFixture struct {
+	*testCluster
+	ctx    context.Context
+	dir    string
+	driver *faultyDriver
+	origin *origin.Origin
+	cfg    client.Config
+	admin  *admin.Client
+	sdk    *client.Client
+	sizes  map[string]int
+}
+
+const cacheShards = 3
+
+func newCacheFixture(t *testing.T, nodes int, change ...func(*Config)) *cacheFixture {
+	c := &cacheFixture{ctx: t.Context(), dir: t.TempDir(), sizes: map[string]int{}}
+	dir, err := origin.OpenDir(c.dir)
+	require.NoError(t, err)
+	c.driver = &faultyDriver{Driver: dir}
+	c.origin = origin.New("files", c.driver)
+	t.Cleanup(func() { require.NoError(t, c.origin.Close()) })
+	c.testCluster = startCluster(t, nodes, cacheShards,
+		append(change, func(cfg *Config) { cfg.Origins = []*origin.Origin{c.origin} })...)
+	for shard := range uint32(cacheShards) {
+		c.leaderOf(shard + 1)
+	}
+	c.cfg = client.Config{Endpoints: []string{c.nodes[0].Address()}, Dialer: testDial}
+	if virtualNet != nil {
+		c.cfg.Transport = client.TransportGRPC
+	}
+	c.admin, err = admin.Dial(c.cfg)
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, c.admin.Close()) })
+	c.sdk = c.create("data")
+	return c
+}
+
+func withCache(t *testing.T, nodes int, f func(*testing.T, *cacheFixture), change ...func(*Config)) {
+	virtual(t, func(t *testing.T) { f(t, newCacheFixture(t, nodes, change...)) })
+}
+
+func (c *cacheFixture) create(namespace string) *client.Client {
+	_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: namespace, Origin: "files"})
+	require.NoError(c.t, err)
+	return c.dial(namespace)
+}
+
+func (c *cacheFixture) dial(namespace string) *client.Client {
+	cfg := c.cfg
+	cfg.Namespace = namespace
+	cl, err := client.Dial(c.ctx, cfg)
+	require.NoError(c.t, err)
+	c.t.Cleanup(func() { require.NoError(c.t, cl.Close()) })
+	return cl
+}
+
+func (c *cacheFixture) write(key string, size int) []byte {
+	path := filepath.Join(c.dir, key)
+	require.NoError(c.t, os.MkdirAll(filepath.Dir(path), 0o700))
+	require.NoError(c.t, os.WriteFile(path, randomValue(size), 0o600))
+	c.sizes[key] = size
+	return []byte(key)
+}
+
+func (c *cacheFixture) writeSamples(n int) (keys [][]byte, bytes uint64) {
+	for i := range n {
+		keys, bytes = append(keys, c.write(fmt.Sprintf("train/%04d", i), 1000+i)), bytes+uint64(1000+i)
+	}
+	return keys, bytes
+}
+
+func (c *cacheFixture) onOrigin(hook func(op string) error) { c.driver.hook.Store(&hook) }
+
+func (c *cacheFixture) failOrigin(err error) { c.onOrigin(func(string) error { return err }) }
+
+// epoch checks that the keys have their latest contents, and returns where the chunks came from.
+func (c *cacheFixture) epoch(cl *client.Client, keys ...[]byte) client.ChunkStats {
+	c.t.Helper()
+	before := cl.Stats()
+	for i, r := range cl.GetMany(c.ctx, keys) {
+		if !assert.NoError(c.t, r.Err) || !assert.Equal(c.t, randomValue(c.sizes[string(keys[i])]), r.Value.Data) {
+			break
+		}
+	}
+	return cl.Stats().Sub(before).Chunks
+}
+
+func (c *cacheFixture) list(prefix string, opts ...client.ListOption) (items []client.Item) {
+	c.t.Helper()
+	for it, err := range c.sdk.List(c.ctx, []byte(prefix), append(opts, client.KeysOnly())...) {
+		assert.NoError(c.t, err)
+		items = append(items, it)
+	}
+	return items
+}
+
+func (c *cacheFixture) names(prefix string, opts ...client.ListOption) string {
+	c.t.Helper()
+	var names []string
+	for _, it := range c.list(prefix, opts...) {
+		names = append(names, string(it.Key))
+	}
+	return strings.Join(names, " ")
+}
+
+func (c *cacheFixture) warm(opts client.WarmOptions) client.WarmProgress {
+	c.t.Helper()
+	p, err := c.sdk.Warm(c.ctx, nil, opts)
+	require.NoError(c.t, err)
+	return p
+}
+
+func (c *cacheFixture) getErr(key string) error {
+	_, err := c.sdk.Get(c.ctx, []byte(key))
+	return err
+}
+
+func TestCacheReadThrough(t *testing.T) {
+	t.Parallel()
+	c := newCacheFixture(t, 1, func(cfg *Config) { cfg.Providers = []rdma.Provider{&tcp.Provider{ListenAddr: "127.0.0.1:0"}} })
+	const big = 3*layout.ChunkSize + 5
+	keys := [][]byte{c.write("big", big), c.write("empty", 0), c.write("dir/small", 100)}
+
+	r, err := c.sdk.Open(c.ctx, keys[0])
+	require.NoError(t, err)
+	part := make([]byte, 20)
+	_, err = r.ReadAt(part, layout.ChunkSize-10)
+	require.NoError(t, err)
+	require.Equal(t, randomValue(big)[layout.ChunkSize-10:][:20], part)
+	where, err := c.sdk.Locate(c.ctx, keys[0])
+	require.NoError(t, err)
+	require.Equal(t, []client.OwnerResidency{{NodeID: 1, Memory: 2, Origin: 2}}, where.Owners, "a range fetches only its chunks")
+	all, err := io.ReadAll(r)
+	require.NoError(t, err)
+	require.Equal(t, randomValue(big), all)
+	require.NoError(t, r.Close())
+
+	require.EqualValues(t, 1, c.epoch(c.sdk, keys...).Origin)
+	eventually(t, "a new client reads every chunk one-sidedly", func() bool {
+		return c.epoch(c.dial("data"), keys...) == client.ChunkStats{OneSided: 5}
+	})
+
+	buf, err := c.sdk.AllocBuffer(100)
+	require.NoError(t, err)
+	results := c.sdk.GetManyInto(c.ctx, [][]byte{keys[2], []byte("missing")}, []*client.Buffer{buf, nil})
+	require.Equal(t, randomValue(100), results[0].Value.Data)
+	require.ErrorIs(t, results[1].Err, client.ErrNotFound)
+	require.NoError(t, buf.Free())
+	region := make([]byte, 100)
+	require.ErrorIs(t, c.sdk.GetManyPacked(c.ctx, keys, region)[0].Err, client.ErrTooSmall)
+	require.Equal(t, randomValue(100), region)
+	require.EqualValues(t, big+100, c.origin.Stats().BytesRead)
+}
+
+func TestCacheConcurrentMisses(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		keys, _ := c.writeSamples(30)
+		// This is slower than any of the client's timeouts, so only heartbeats keep it waiting.
+		c.onOrigin(func(string) error { time.Sleep(6 * time.Second); return nil })
+		var wg sync.WaitGroup
+		for range 8 {
+			cl := c.dial("data")
+			wg.Go(func() { c.epoch(cl, keys...) })
+		}
+		wg.Wait()
+		require.EqualValues(t, 2*len(keys), c.origin.Stats().Requests, "one stat and one read per object")
+		c.onOrigin(func(string) error { time.Sleep(time.Millisecond); return nil })
+		for range 8 {
+			wg.Go(func() { assert.Len(t, c.list("train/"), len(keys)) })
+		}
+		wg.Wait()
+		require.EqualValues(t, 2*len(keys)+1, c.origin.Stats().Requests, "one listing")
+	})
+}
+
+func TestCacheConfinesRequestsToOrigin(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "other", Origin: "undefined"})
+		require.ErrorIs(t, err, client.ErrInvalid)
+		c.write("a/b", 1)
+		c.write("../secret", 1)
+		require.NoError(t, os.Symlink("../secret", filepath.Join(c.dir, "link")))
+		for _, key := range []string{"../secret", "link", "/a/b", "a//b", "a/../a/b", "\xff"} {
+			require.ErrorIs(t, c.getErr(key), client.ErrInvalid, key)
+		}
+		require.ErrorIs(t, c.getErr("a"), client.ErrNotFound)
+		require.Equal(t, "a/b", c.names(""))
+	})
+}
+
+func TestCacheCannotBePoisoned(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		keys := [][]byte{c.write("a", 10), c.write("b", 20)}
+		items := c.list("")
+		a, _ := layout.DecodeManifest(items[0].Pin)
+		forged, _ := layout.DecodeManifest(items[1].Pin)
+		forged.ID = a.ID
+		require.ErrorIs(t, c.sdk.GetPinned(c.ctx, []client.Item{{Key: keys[1], Pin: forged.Encode()}}, nil)[0].Err, client.ErrInvalid)
+		require.ErrorIs(t, c.create("other").GetPinned(c.ctx, items, nil)[0].Err, client.ErrInvalid)
+		for _, size := range []int{1, 2 << 20} {
+			_, err := c.sdk.Put(c.ctx, keys[0], make([]byte, size))
+			require.ErrorIs(t, err, client.ErrInvalid)
+		}
+		_, err := kvdv1.NewUploadsClient(c.conns[0]).PutChunk(c.ctx, &kvdv1.PutChunkRequest{
+			NamespaceId: c.nodes[0].namespaces.ByName("data").GetId(), Id: []byte{3: 1, 15: 0},
+		})
+		requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
+		c.epoch(c.sdk, keys...)
+	})
+}
+
+func TestCacheNeverMixesVersions(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		var r *client.Reader
+		for _, name := range []string{"get", "reader"} { // cache the first chunk, then replace the file
+			var err error
+			r, err = c.sdk.Open(c.ctx, c.write(name, layout.ChunkSize+1))
+			require.NoError(t, err)
+			_, err = r.ReadAt(make([]byte, 1), 0)
+			require.NoError(t, err)
+			c.write(name, layout.ChunkSize+2)
+		}
+		_, err := r.ReadAt(make([]byte, 1), layout.ChunkSize)
+		require.ErrorIs(t, err, client.ErrChanged)
+		c.epoch(c.sdk, []byte("get"), []byte("reader"))
+
+		_, err = c.sdk.Stat(c.ctx, c.write("deleted", 1))
+		require.NoError(t, err)
+		require.NoError(t, os.Remove(filepath.Join(c.dir, "deleted")))
+		require.ErrorIs(t, c.getErr("deleted"), client.ErrNotFound)
+	})
+}
+
+func TestCacheSlowFillDoesNotUndoInvalidation(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		for name, fill := range map[string]func(){
+			"stat": func() { _, _ = c.sdk.Stat(c.ctx, []byte("stat")) },
+			"list": func() { c.list("l") },
+		} {
+			key := c.write(name, 1)
+			observed, resume := make(chan struct{}), make(chan struct{})
+			c.onOrigin(func(string) error {
+				c.failOrigin(nil)
+				close(observed)
+				<-resume
+				return nil
+			})
+			var wg sync.WaitGroup
+			wg.Go(fill)
+			<-observed
+			c.write(name, 2)
+			_, err := c.sdk.Evict(c.ctx, key)
+			close(resume)
+			wg.Wait()
+			require.NoError(t, err)
+			info, err := c.sdk.Stat(c.ctx, key)
+			require.NoError(t, err)
+			require.EqualValues(t, 2, info.Size, name)
+		}
+	})
+}
+
+func TestCachePinnedReads(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		c.epoch(c.sdk, c.write("cached", 1))
+		c.write("replaced", 2)
+		c.write("unchanged", 3)
+		items := c.list("")
+		keys := [][]byte{c.write("cached", 4), c.write("replaced", 5)}
+		_, err := c.sdk.Refresh(c.ctx, nil)
+		require.NoError(t, err)
+		c.epoch(c.sdk, keys...)
+
+		worker := c.dial("data")
+		results := worker.GetPinned(c.ctx, items, nil)
+		require.Equal(t, randomValue(1), results[0].Value.Data)
+		require.ErrorIs(t, results[1].Err, client.ErrChanged)
+		require.Equal(t, randomValue(3), results[2].Value.Data)
+		require.Zero(t, worker.Stats().TotalGets(), "no manifest is read")
+	})
+}
+
+func TestCacheListRefreshEvict(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		require.Empty(t, c.list("t/"))
+		keys := [][]byte{c.write("t/changed", 1), c.write("t/same", 2), c.write("v/x", 3)}
+		c.write("t/removed", 4)
+		require.Equal(t, "t/ v/", c.names("", client.Delimiter([]byte("/")), client.PageSize(1)))
+		require.Equal(t, "t/changed t/removed t/same", c.names("t/"))
+		c.epoch(c.sdk, keys...)
+
+		c.write("t/changed", 5)
+		c.write("t/added", 6)
+		require.NoError(t, os.Remove(filepath.Join(c.dir, "t/removed")))
+		require.Equal(t, "t/changed t/removed t/same v/x", c.names(""), "a recorded listing is stable")
+		require.ErrorIs(t, c.getErr("t/added"), client.ErrNotFound)
+		changes, err := c.sdk.Refresh(c.ctx, []byte("t/"))
+		require.NoError(t, err)
+		require.Equal(t, client.CacheChanges{Listed: 3, Added: 1, Changed: 1, Removed: 1}, changes)
+		require.Equal(t, client.ChunkStats{Memory: 2, Origin: 1}, c.epoch(c.sdk, keys...))
+
+		pinned := c.list("v/")
+		c.failOrigin(origin.ErrDenied)
+		changes, err = c.sdk.Evict(c.ctx, []byte("v/"))
+		require.NoError(t, err)
+		require.Equal(t, client.CacheChanges{Removed: 1}, changes)
+		require.ErrorIs(t, c.sdk.GetPinned(c.ctx, pinned, nil)[0].Err, client.ErrOriginDenied)
+		_, err = c.sdk.Refresh(c.ctx, nil)
+		require.ErrorIs(t, err, client.ErrOriginDenied)
+		require.Equal(t, "t/added t/changed t/same", c.names("t/"))
+		c.failOrigin(nil)
+		require.Equal(t, "t/added t/changed t/same v/x", c.names(""))
+	})
+}
+
+func TestCacheOriginErrors(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		key := c.write("key", 10)
+		for _, failing := range []string{"stat", "read"} {
+			for cause, want := range map[error]error{
+				origin.ErrDenied: client.ErrOriginDenied, origin.ErrUnavailable: client.ErrOriginUnavailable,
+				origin.ErrMisconfigured: client.ErrOrigin,
+			} {
+				c.onOrigin(func(op string) error { return map[string]error{failing: cause}[op] })
+				require.ErrorIs(t, c.getErr("key"), want)
+			}
+		}
+		require.EqualValues(t, 6, counted(t, c.nodes[0], "kvd_origin_errors_total", "data"))
+
+		// A reader that gives up must not fail another one that shares its fetch.
+		c.onOrigin(func(string) error { c.failOrigin(nil); time.Sleep(time.Second); return origin.ErrUnavailable })
+		ctx, cancel := context.WithTimeout(c.ctx, time.Second/2)
+		defer cancel()
+		_, err := c.sdk.Get(ctx, key)
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+		require.Equal(t, client.ChunkStats{Origin: 1}, c.epoch(c.sdk, key))
+	})
+}
+
+func TestCacheWarm(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		keys, size := c.writeSamples(100)
+		ctx, cancel := context.WithTimeout(c.ctx, 2*time.Second)
+		defer cancel()
+		first, err := c.sdk.Warm(ctx, nil, client.WarmOptions{BytesPerSecond: int64(size / 4)})
+		require.Error(t, err)
+		require.InDelta(t, size/2, first.Bytes, float64(size/4))
+		total := int64(size)
+		require.Equal(t, client.WarmProgress{
+			Objects: 100, TotalObjects: 100, Bytes: total, TotalBytes: total, FetchedBytes: total - first.Bytes,
+		}, c.warm(client.WarmOptions{}))
+
+		c.failOrigin(origin.ErrUnavailable)
+		c.stopNode(0)
+		require.NoError(t, c.start(0))
+		require.Len(t, c.list("train/"), 100)
+		require.Equal(t, client.ChunkStats{Disk: 100}, c.epoch(c.sdk, keys...))
+
+		// Without its disk tier, the node fetches again.
+		c.failOrigin(nil)
+		c.stopNode(0)
+		files, err := filepath.Glob(filepath.Join(c.cfgs[0].DataDir, "cache", "*"))
+		require.NoError(t, err)
+		for _, f := range files {
+			require.NoError(t, os.WriteFile(f, randomValue(int(size)), 0o600))
+		}
+		require.NoError(t, c.start(0))
+		require.Equal(t, client.ChunkStats{Origin: 100}, c.epoch(c.sdk, keys...))
+
+		require.NoError(t, c.admin.DropNamespace(c.ctx, "data"))
+		eventually(t, "the disk tier is freed", func() bool { return c.nodes[0].diskCache.Stats().Entries == 0 })
+	})
+}
+
+func TestCacheFullTiers(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		key := c.write("big", 5<<20)
+		require.Positive(t, c.warm(client.WarmOptions{}).MissingBytes)
+		c.epoch(c.sdk, key)
+	}, func(cfg *Config) { cfg.ArenaBytes, cfg.DiskCacheBytes = 4<<20, 1 })
+}
+
+func TestCacheMembershipChanges(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		keys, _ := c.writeSamples(100)
+		c.warm(client.WarmOptions{})
+		share := func(node int) int { return c.nodes[node].diskCache.Stats().Entries }
+		require.Equal(t, 100, share(0)+share(1)+share(2), "one copy")
+
+		added := c.grow(c.nodes[0].Address())
+		c.cfgs[added].Origins = c.cfgs[0].Origins
+		require.NoError(t, c.start(added))
+		time.Sleep(2 * time.Second)
+		c.failOrigin(origin.ErrUnavailable)
+		require.Zero(t, c.epoch(c.sdk, keys...).Origin, "the previous owners serve the new node's share")
+		c.failOrigin(nil)
+		fetched := c.epoch(c.sdk, keys...).Origin
+		require.EqualValues(t, share(added), fetched)
+		require.InDelta(t, 30, fetched, 29)
+
+		// Stop a node while it is fetching.
+		lost := share(1)
+		fresh := c.create("fresh")
+		c.onOrigin(func(string) error { time.Sleep(2 * time.Second); return nil })
+		var wg sync.WaitGroup
+		wg.Go(func() { c.epoch(fresh, keys...) })
+		time.Sleep(2500 * time.Millisecond)
+		c.stopNode(1)
+		wg.Wait()
+		require.LessOrEqual(t, c.epoch(c.sdk, keys...).Origin, uint64(lost))
+		require.Zero(t, c.epoch(c.sdk, keys...).Origin)
+	})
+}
+
+func TestCacheBackupHoldsOnlySettings(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		c.writeSamples(20)
+		c.warm(client.WarmOptions{})
+		_, err := c.put(c.keyOf(1, cacheShards), "replicated", nil)
+		require.NoError(t, err)
+		e := c.export(0, 1)
+		items, _ := c.readExport(0, e.GetExportId())
+		require.Len(t, items, 1)
+		require.EqualValues(t, 1, e.GetShard().GetKeys())
+		require.EqualValues(t, len(items[0].GetKey())+len("replicated"), e.GetShard().GetBytes())
+
+		restored := startCluster(t, 1, 1, func(cfg *Config) { cfg.Origins = c.cfgs[0].Origins })
+		_, err = restored.backup(0).ImportCluster(c.ctx, &kvdv1.ImportClusterRequest{
+			Namespaces: c.export(0, 0).GetCluster().GetNamespaces(),
+		})
+		require.NoError(t, err)
+		require.Equal(t, "files", restored.nodes[0].namespaces.ByName("data").GetOrigin())
+	})
+}

@@ -1,0 +1,72 @@
+package cache
+
+import (
+	"cmp"
+	"context"
+	"strings"
+	"unicode"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const (
+	// maxSkipped is how many keys under a common prefix are read before the listing is restarted
+	// after that prefix. A restart costs a request to the origin.
+	maxSkipped = 256
+	// browseBytes estimates the memory of one page.
+	browseBytes = 1 << 20
+)
+
+// Browse implements kvdv1.CacheServer.
+func (s *Service) Browse(req *kvdv1.ListRequest, stream kvdv1.Cache_BrowseServer) error {
+	ctx := stream.Context()
+	st, err := s.open(ctx, meta.RightRead, req.GetNamespaceId())
+	if err != nil {
+		return err
+	}
+	release, err := s.admit(ctx, 1, browseBytes)
+	if err != nil {
+		return err
+	}
+	defer release()
+	page := &kvdv1.ListResponse{LastKey: req.GetStartAfter()}
+	withHeartbeats(stream, nil, func() {
+		for restart := true; restart; {
+			restart, err = st.browse(ctx, req, page)
+		}
+	})
+	if err != nil {
+		return toStatus(err)
+	}
+	return stream.Send(&kvdv1.BrowseResponse{Done: true, Page: page})
+}
+
+// browse appends the items after page.LastKey until the page is full, the listing ends or it should
+// be restarted.
+func (st *store) browse(ctx context.Context, req *kvdv1.ListRequest, page *kvdv1.ListResponse) (restart bool, err error) {
+	prefix, delimiter, skipped := string(req.GetPrefix()), string(req.GetDelimiter()), 0
+	limit := min(cmp.Or(int(req.GetLimit()), layout.MaxCacheBatch), layout.MaxCacheBatch)
+	for o, err := range st.source.List(ctx, prefix, string(page.LastKey)) {
+		if err != nil {
+			return false, st.noteFailure(ctx, err)
+		}
+		if o.Key <= string(page.LastKey) {
+			if skipped++; skipped == maxSkipped {
+				return true, nil
+			}
+			continue
+		}
+		item, last := &kvdv1.ListResponse_Item{Key: []byte(o.Key), Size: uint64(o.Size)}, o.Key
+		if i := strings.Index(o.Key[len(prefix):], delimiter); delimiter != "" && i >= 0 {
+			common := o.Key[:len(prefix)+i+len(delimiter)]
+			item, last = &kvdv1.ListResponse_Item{Key: []byte(common), IsPrefix: true}, max(last, common+string(unicode.MaxRune))
+		}
+		page.Items, page.LastKey, skipped = append(page.Items, item), []byte(last), 0
+		if page.More = len(page.Items) == limit; page.More {
+			break
+		}
+	}
+	return false, nil
+}

@@ -1,0 +1,164 @@
+package cache
+
+import (
+	"context"
+	"math/bits"
+	"sync"
+
+	"google.golang.org/grpc/mem"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/protoalias"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// fetchDataField is the field number of FetchResponse.data.
+const fetchDataField = 5
+
+var errNotCached = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE, "chunk is not cached")
+
+// Fetch implements kvdv1.CacheServer.
+func (s *Service) Fetch(req *kvdv1.FetchRequest, stream kvdv1.Cache_FetchServer) error {
+	ctx, mode := stream.Context(), req.GetMode()
+	st, err := s.open(ctx, meta.RightRead, req.GetNamespaceId())
+	if err != nil {
+		return err
+	}
+	if t := st.table(); req.TableId != nil && t != nil && t.GetTableId() != req.GetTableId() {
+		return stream.Send(&kvdv1.FetchResponse{Done: true, Table: t})
+	}
+	chunks, size, err := s.parseChunks(req)
+	if err != nil {
+		return err
+	}
+	release, err := s.admit(ctx, len(chunks), size)
+	if err != nil {
+		return err
+	}
+	defer release()
+	if mode == kvdv1.FetchRequest_MODE_WARM || mode == kvdv1.FetchRequest_MODE_LOCATE {
+		return stream.Send(st.serveAll(stream, mode, chunks))
+	}
+	buf := buffers.Get(size)
+	data, rest := mem.NewBuffer(buf, &buffers), *buf
+	for _, c := range chunks {
+		c.data, rest = rest[:c.size], rest[c.size:]
+	}
+	if err := stream.Send(st.serveAll(stream, mode, chunks)); err != nil {
+		data.Free()
+		return err
+	}
+	// gRPC returns the buffer to the pool once it has been sent.
+	return stream.SendMsg(protoalias.AppendField(nil, fetchDataField, mem.BufferSlice{data}))
+}
+
+// parseChunks validates a request and returns its chunks and the memory needed to read them. It
+// derives each manifest again, so a client cannot have one object's bytes cached under another's ID.
+func (s *Service) parseChunks(req *kvdv1.FetchRequest) (chunks []*chunk, size int, err error) {
+	for _, r := range req.GetChunks() {
+		m, err := layout.DecodeManifest(r.GetManifest())
+		o := origin.Object{Key: string(r.GetKey()), Size: m.Size, Version: m.OriginVersion}
+		c := &chunk{key: layout.MakeCacheKey(m.ID, r.GetIndex()), object: o, offset: r.GetIndex() * int64(m.ChunkSize)}
+		if err != nil || !m.Cached() || r.GetIndex() < 0 || r.GetIndex() >= m.Chunks() {
+			return nil, 0, rpcerr.Invalid("invalid manifest or chunk index for key %.256q", o.Key)
+		}
+		if m != s.manifest(req.GetNamespaceId(), o, m.Generation) {
+			c.err = rpcerr.Invalid("manifest does not belong to key %.256q in this namespace; list it again", o.Key)
+		}
+		if c.size = m.ChunkLen(r.GetIndex()); req.GetMode() != kvdv1.FetchRequest_MODE_LOCATE {
+			size += c.size
+		}
+		chunks = append(chunks, c)
+	}
+	if size > layout.MaxFetchBytes {
+		return nil, 0, rpcerr.Invalid("request for %d bytes exceeds the limit of %d", size, layout.MaxFetchBytes)
+	}
+	return chunks, size, nil
+}
+
+func (st *store) serveAll(
+	stream kvdv1.Cache_FetchServer, mode kvdv1.FetchRequest_Mode, chunks []*chunk,
+) *kvdv1.FetchResponse {
+	withHeartbeats(stream, nil, func() {
+		parallel(chunks, maxOriginRequests, func(c *chunk) {
+			if c.err == nil {
+				c.err = st.serve(stream.Context(), mode, c)
+			}
+		})
+	})
+	resp := &kvdv1.FetchResponse{Done: true, Table: st.table(), Errors: map[uint32]*kvdv1.ItemError{}}
+	for i, c := range chunks {
+		resp.Tiers = append(resp.Tiers, c.tier)
+		if c.err != nil {
+			clear(c.data) // the pooled buffer may hold another namespace's data
+			resp.Errors[uint32(i)] = itemError(c.err)
+		} else if c.data != nil {
+			st.counts.countRead(c.tier, c.size)
+		}
+	}
+	return resp
+}
+
+func (st *store) serve(ctx context.Context, mode kvdv1.FetchRequest_Mode, c *chunk) (err error) {
+	switch mode {
+	case kvdv1.FetchRequest_MODE_LOCATE:
+		c.tier = st.locate(c)
+	case kvdv1.FetchRequest_MODE_WARM:
+		if c.tier = st.locate(c); c.tier == kvdv1.Tier_TIER_ORIGIN {
+			buf := buffers.Get(c.size)
+			defer buffers.Put(buf)
+			c.data = *buf
+			err = st.read(ctx, c)
+			c.data = nil
+		}
+	case kvdv1.FetchRequest_MODE_READ_CACHED:
+		if !st.readCached(c) {
+			err = errNotCached
+		}
+	default:
+		err = st.read(ctx, c)
+	}
+	return err
+}
+
+// DropChunks implements kvdv1.CacheServer.
+func (s *Service) DropChunks(_ context.Context, req *kvdv1.DropChunksRequest) (*kvdv1.CacheAck, error) {
+	s.mu.Lock()
+	st := s.mu.stores[req.GetNamespaceId()]
+	s.mu.Unlock()
+	for _, encoded := range req.GetManifests() {
+		m, err := layout.DecodeManifest(encoded)
+		if err != nil {
+			return nil, rpcerr.Invalid("%v", err)
+		}
+		for i := int64(0); i < m.Chunks() && s.backend.Disk != nil; i++ {
+			key := layout.MakeCacheKey(m.ID, i)
+			s.backend.Disk.Delete(uint64(req.GetNamespaceId()), key[:])
+			if st != nil {
+				st.dropFromMemory(key)
+			}
+		}
+	}
+	return &kvdv1.CacheAck{}, nil
+}
+
+// bufferPool is a mem.BufferPool with one size per power of two. Unlike gRPC's pool, it does not zero
+// its buffers.
+type bufferPool [bits.UintSize]sync.Pool
+
+var buffers bufferPool
+
+func (p *bufferPool) Get(n int) *[]byte {
+	class := bits.Len(uint(max(n, 1) - 1))
+	b, ok := p[class].Get().(*[]byte)
+	if !ok {
+		b = new(make([]byte, 1<<class))
+	}
+	*b = (*b)[:n]
+	return b
+}
+
+func (p *bufferPool) Put(b *[]byte) { p[bits.Len(uint(cap(*b)-1))].Put(b) }

@@ -1,0 +1,99 @@
+package cache
+
+import (
+	"context"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/storage/diskcache"
+)
+
+var tierLabels = [...]string{
+	kvdv1.Tier_TIER_MEMORY: "memory", kvdv1.Tier_TIER_DISK: "disk", kvdv1.Tier_TIER_ORIGIN: "origin",
+}
+
+type metrics struct {
+	reads, readBytes, originBytes, originErrors *prometheus.CounterVec
+	originLatency                               prometheus.Histogram
+	warm                                        *prometheus.GaugeVec
+}
+
+func newMetrics(r prometheus.Registerer) *metrics {
+	f := promauto.With(r)
+	counter := func(name, help string, labels ...string) *prometheus.CounterVec {
+		return f.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, append([]string{"namespace"}, labels...))
+	}
+	return &metrics{
+		reads: counter("kvd_cache_reads_total",
+			"Chunks sent to clients, by tier: memory, disk or origin. One-sided reads are not included.", "tier"),
+		readBytes:    counter("kvd_cache_read_bytes_total", "Bytes of the chunks in kvd_cache_reads_total.", "tier"),
+		originBytes:  counter("kvd_origin_read_bytes_total", "Bytes read from the origin, including by warm-ups."),
+		originErrors: counter("kvd_origin_errors_total", "Origin requests that failed after all retries."),
+		originLatency: f.NewHistogram(prometheus.HistogramOpts{
+			Name: "kvd_origin_read_seconds", Help: "Latency of reading one chunk from an origin.",
+			Buckets: prometheus.ExponentialBuckets(100e-6, 2, 20),
+		}),
+		warm: f.NewGaugeVec(prometheus.GaugeOpts{
+			Name: "kvd_cache_warm_bytes", Help: "Progress of the latest warm-up, by state: done or total. One node reports it.",
+		}, []string{"namespace", "state"}),
+	}
+}
+
+func registerDiskMetrics(r prometheus.Registerer, disk *diskcache.Cache) {
+	f, stats := promauto.With(r), disk.Stats
+	if disk == nil {
+		stats = func() diskcache.Stats { return diskcache.Stats{} }
+	}
+	counter := func(name, help string, value func() float64) {
+		f.NewCounterFunc(prometheus.CounterOpts{Name: name, Help: help}, value)
+	}
+	f.NewGaugeFunc(prometheus.GaugeOpts{Name: "kvd_cache_disk_bytes", Help: "Size of the disk tier."},
+		func() float64 { return float64(stats().Bytes) })
+	counter("kvd_cache_disk_evictions_total", "Chunks evicted from the disk tier.",
+		func() float64 { return float64(stats().Evictions) })
+	counter("kvd_cache_disk_corruptions_total", "Damaged chunks found in the disk tier and discarded.",
+		func() float64 { return float64(stats().Corruptions) })
+	counter("kvd_cache_disk_write_errors_total", "Chunks that could not be written to the disk tier.",
+		func() float64 { return float64(stats().WriteErrors) })
+}
+
+// namespaceMetrics holds the series of one namespace.
+type namespaceMetrics struct {
+	reads, readBytes          [len(tierLabels)]prometheus.Counter
+	originBytes, originErrors prometheus.Counter
+	originLatency             prometheus.Histogram
+	warmDone, warmTotal       prometheus.Gauge
+}
+
+func (m *metrics) forNamespace(name string) *namespaceMetrics {
+	n := &namespaceMetrics{
+		originBytes: m.originBytes.WithLabelValues(name), originErrors: m.originErrors.WithLabelValues(name),
+		originLatency: m.originLatency,
+		warmDone:      m.warm.WithLabelValues(name, "done"), warmTotal: m.warm.WithLabelValues(name, "total"),
+	}
+	for tier, label := range tierLabels {
+		if label != "" {
+			n.reads[tier], n.readBytes[tier] = m.reads.WithLabelValues(name, label), m.readBytes.WithLabelValues(name, label)
+		}
+	}
+	return n
+}
+
+func (n *namespaceMetrics) countRead(tier kvdv1.Tier, bytes int) {
+	n.reads[tier].Inc()
+	n.readBytes[tier].Add(float64(bytes))
+}
+
+// ReportWarm implements kvdv1.CacheServer.
+func (s *Service) ReportWarm(ctx context.Context, req *kvdv1.WarmReport) (*kvdv1.CacheAck, error) {
+	st, err := s.open(ctx, meta.RightRead, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	st.counts.warmDone.Set(float64(req.GetDoneBytes()))
+	st.counts.warmTotal.Set(float64(req.GetTotalBytes()))
+	return &kvdv1.CacheAck{}, nil
+}

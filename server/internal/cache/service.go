@@ -1,0 +1,235 @@
+// Package cache serves namespaces that cache an origin, such as an S3 bucket or a directory.
+//
+// An object's manifest records its size and origin version and is replicated like any small value
+// (resolve.go, sync.go). Its chunks bypass Raft: a node keeps those that clients request from it in
+// its arena and disk tier (fetch.go, store.go). Clients choose that node by rendezvous hashing.
+//
+// # Invariants
+//
+//  1. Only a node's configuration defines origins. Requests supply a key, never a location.
+//  2. A chunk's key is derived here from everything that determines its contents, so it never names
+//     two byte strings, and any copy that passes its checksum is correct.
+//  3. Every origin read is conditional on the manifest's origin version. Only complete chunks are
+//     cached.
+//  4. A manifest is stored only if its key was not invalidated after its generation, which is the
+//     shard's applied index from before the origin was contacted. Otherwise a slow fill could undo
+//     a refresh or an eviction.
+//  5. Fetching a chunk does not consult the shard, so a manifest from a listing pins its version.
+package cache
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/binary"
+	"errors"
+	"log/slog"
+	"strings"
+	"sync"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"golang.org/x/sync/semaphore"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/status"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/logutil"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/admission"
+	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/arena"
+	"github.com/kvd-io/kvd/storage/diskcache"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// maxOriginRequests limits a node's reads and stats in flight to each origin.
+const maxOriginRequests = 128
+
+// Shards provides access to the shards that this node leads. kv.Service implements it.
+type Shards interface {
+	ShardOf(key []byte) uint32
+	ReadShard(ctx context.Context, shard uint32, read func(*fsm.Shard) error) error
+	ProposeCache(ctx context.Context, shard uint32, op *kvdv1.CacheOp) (fsm.CacheResult, uint64, error)
+}
+
+// Config configures a Service.
+type Config struct {
+	Origins    []*origin.Origin
+	Namespaces auth.Namespaces
+	// Members lists the cluster's nodes, and Dial connects to one.
+	Members func() ([]*kvdv1.Member, uint64)
+	Dial    func(raft.NodeID) (grpc.ClientConnInterface, error)
+	Limiter *admission.Limiter
+	Logger  *slog.Logger
+	Metrics prometheus.Registerer
+}
+
+// Backend holds what exists only once the node's storage is open.
+type Backend struct {
+	NodeID   uint64
+	Cluster  *kvdv1.Manifest
+	Shards   Shards
+	ShardMap *meta.ShardMap
+	Arena    *arena.Arena
+	Disk     *diskcache.Cache // may be nil if the node has no origins
+}
+
+// Service implements kvdv1.CacheServer.
+type Service struct {
+	kvdv1.UnimplementedCacheServer
+	cfg     Config
+	backend Backend
+	sources map[string]*source
+	metrics *metrics
+
+	mu struct {
+		sync.Mutex
+		stores map[uint32]*store // by namespace ID
+	}
+}
+
+// source is an origin with a limit on the requests in flight.
+type source struct {
+	*origin.Origin
+	slots *semaphore.Weighted
+}
+
+// New returns a Service. Attach must be called before it serves requests.
+func New(cfg Config) *Service {
+	cfg.Logger = logutil.RateLimited(cfg.Logger)
+	s := &Service{cfg: cfg, sources: map[string]*source{}, metrics: newMetrics(cfg.Metrics)}
+	s.mu.stores = map[uint32]*store{}
+	for _, o := range cfg.Origins {
+		s.sources[o.Name()] = &source{o, semaphore.NewWeighted(maxOriginRequests)}
+	}
+	return s
+}
+
+// Attach supplies the backend.
+func (s *Service) Attach(b Backend) {
+	s.backend = b
+	registerDiskMetrics(s.cfg.Metrics, b.Disk)
+}
+
+// CheckOrigin returns a status error unless this node has the named origin.
+func (s *Service) CheckOrigin(name string) error {
+	if s.sources[name] != nil {
+		return nil
+	}
+	return rpcerr.Invalid("origin %q is not defined on node %d; start every node with --origin %[1]s=URL", name, s.backend.NodeID)
+}
+
+// open authorizes the caller and returns the store of a cache namespace.
+func (s *Service) open(ctx context.Context, want meta.Right, namespace uint32) (*store, error) {
+	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, s.cfg.Namespaces, want, namespace)
+	if err != nil {
+		return nil, err
+	}
+	if ns.GetOrigin() == "" {
+		return nil, rpcerr.Invalid("namespace %s has no origin", ns.GetName())
+	}
+	if err := s.CheckOrigin(ns.GetOrigin()); err != nil {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED, "%s", status.Convert(err).Message())
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	st := s.mu.stores[namespace]
+	if st == nil {
+		st = &store{
+			namespace: namespace, source: s.sources[ns.GetOrigin()], disk: s.backend.Disk,
+			memory: s.backend.Arena.OpenNamespace(namespace).OpenLocal(),
+			counts: s.metrics.forNamespace(ns.GetName()), log: s.cfg.Logger,
+		}
+		s.applyQuota(ns)
+		s.mu.stores[namespace] = st
+	}
+	return st, nil
+}
+
+// admit applies admission control to a batch of items that holds the given number of bytes.
+func (s *Service) admit(ctx context.Context, items, bytes int) (release func(), err error) {
+	if items > layout.MaxCacheBatch {
+		return nil, rpcerr.Invalid("request has %d items; the limit is %d", items, layout.MaxCacheBatch)
+	}
+	return s.cfg.Limiter.Acquire(auth.FromContext(ctx).Account(), admission.Request(bytes))
+}
+
+// Reconcile applies the namespaces' storage quotas and frees the chunks of dropped namespaces. Call
+// it periodically.
+func (s *Service) Reconcile(namespaces *meta.Namespaces) {
+	if s.backend.Disk == nil {
+		return
+	}
+	s.backend.Disk.Trim()
+	for id := range s.backend.Disk.Namespaces() {
+		if ns := namespaces.ByID(uint32(id)); ns != nil {
+			s.applyQuota(ns)
+		} else if namespaces.Dropped(uint32(id)) {
+			s.backend.Disk.DropNamespace(id)
+		}
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for id, st := range s.mu.stores {
+		if namespaces.Dropped(id) {
+			st.close()
+			delete(s.mu.stores, id)
+		}
+	}
+}
+
+// applyQuota limits a namespace's disk tier to this node's share of its storage quota.
+func (s *Service) applyQuota(ns *kvdv1.NamespaceInfo) {
+	members, _ := s.cfg.Members()
+	nodes := uint64(max(len(members), 1))
+	s.backend.Disk.SetQuota(uint64(ns.GetId()), int64((ns.GetStorageQuotaBytes()+nodes-1)/nodes))
+}
+
+// manifest returns the manifest of an object that was observed in the given generation. Its ID is a
+// cryptographic hash, because clients choose the inputs of a fetch.
+func (s *Service) manifest(namespace uint32, o origin.Object, generation uint64) layout.Manifest {
+	b := make([]byte, 0, 256)
+	for _, n := range []uint64{uint64(namespace), generation, uint64(o.Size), layout.ChunkSize} {
+		b = binary.AppendUvarint(b, n)
+	}
+	for _, field := range []string{s.backend.Cluster.GetClusterId(), o.Key, o.Version} {
+		b = append(binary.AppendUvarint(b, uint64(len(field))), field...)
+	}
+	sum := sha256.Sum256(b)
+	return layout.Manifest{
+		Size: o.Size, ChunkSize: layout.ChunkSize, ID: layout.ValueID(sum[:]),
+		OriginVersion: o.Version, Generation: generation,
+	}
+}
+
+// describes reports whether an encoded manifest has the object's size and version.
+func describes(manifest []byte, o origin.Object) bool {
+	m, err := layout.DecodeManifest(manifest)
+	return err == nil && m.Size == o.Size && m.OriginVersion == o.Version
+}
+
+var originReasons = map[error]kvdv1.ErrorDetail_Reason{
+	origin.ErrInvalidKey:    kvdv1.ErrorDetail_REASON_INVALID_KEY,
+	origin.ErrChanged:       kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED,
+	origin.ErrDenied:        kvdv1.ErrorDetail_REASON_ORIGIN_DENIED,
+	origin.ErrMisconfigured: kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED,
+	origin.ErrUnavailable:   kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE,
+}
+
+// toStatus converts an origin error to a status error and returns other errors unchanged.
+func toStatus(err error) error {
+	for class, reason := range originReasons {
+		if errors.Is(err, class) {
+			return rpcerr.New(reason, "%v", err)
+		}
+	}
+	return err
+}
+
+func itemError(err error) *kvdv1.ItemError {
+	err = toStatus(err)
+	return &kvdv1.ItemError{Detail: rpcerr.DetailOf(err), Message: strings.ToValidUTF8(status.Convert(err).Message(), "?")}
+}

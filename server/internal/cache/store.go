@@ -1,0 +1,158 @@
+package cache
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"sync"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/arena"
+	"github.com/kvd-io/kvd/storage/diskcache"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// store holds the chunks that this node caches for one namespace.
+type store struct {
+	namespace uint32
+	source    *source
+	disk      *diskcache.Cache
+	memory    *arena.Shard
+	memoryMu  sync.Mutex // serializes writes to memory
+	counts    *namespaceMetrics
+	log       *slog.Logger
+
+	loads    flights[layout.CacheKey]
+	fills    flights[string] // by object key
+	listings flights[string] // by prefix
+}
+
+// chunk is one item of a fetch.
+type chunk struct {
+	key    layout.CacheKey
+	object origin.Object
+	offset int64
+	size   int
+
+	data []byte
+	tier kvdv1.Tier
+	err  error
+}
+
+// locate returns the tier that would serve a chunk.
+func (st *store) locate(c *chunk) kvdv1.Tier {
+	if _, ok := st.memory.Lookup(c.key[:]); ok {
+		return kvdv1.Tier_TIER_MEMORY
+	}
+	if st.disk.Contains(uint64(st.namespace), c.key[:]) {
+		return kvdv1.Tier_TIER_DISK
+	}
+	return kvdv1.Tier_TIER_ORIGIN
+}
+
+// readCached fills c.data from memory or disk and reports whether the chunk was there.
+func (st *store) readCached(c *chunk) bool {
+	switch {
+	case st.memory.Read(c.key[:], c.data):
+		c.tier = kvdv1.Tier_TIER_MEMORY
+		st.memory.Touch(c.key[:])
+	case st.disk.Get(uint64(st.namespace), c.key[:], c.data):
+		c.tier = kvdv1.Tier_TIER_DISK
+		st.admit(c)
+	default:
+		c.tier = kvdv1.Tier_TIER_ORIGIN
+	}
+	return c.tier != kvdv1.Tier_TIER_ORIGIN
+}
+
+// read fills c.data from the fastest tier that has the chunk. Concurrent callers share one read of
+// the origin.
+func (st *store) read(ctx context.Context, c *chunk) (err error) {
+	for !st.readCached(c) {
+		f := st.loads.join(c.key)
+		if f == nil {
+			if !st.readCached(c) { // another load may have finished since the first check
+				err = st.load(ctx, c)
+			}
+			st.loads.finish(ctx, c.key, c.data, err)
+			return err
+		}
+		if data, err := f.wait(ctx); data != nil || err != nil {
+			copy(c.data, data)
+			return err
+		}
+	}
+	return nil
+}
+
+// load reads a chunk from the origin and caches it.
+func (st *store) load(ctx context.Context, c *chunk) error {
+	if err := st.source.slots.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer st.source.slots.Release(1)
+	start := time.Now()
+	if err := st.source.ReadAt(ctx, c.object, c.data, c.offset); err != nil {
+		return st.noteFailure(ctx, err)
+	}
+	st.counts.originLatency.Observe(time.Since(start).Seconds())
+	st.counts.originBytes.Add(float64(c.size))
+	if err := st.disk.Put(uint64(st.namespace), c.key[:], c.data); err != nil {
+		st.log.Warn("failed to write to the disk tier", "err", err)
+	}
+	st.admit(c)
+	return nil
+}
+
+func (st *store) stat(ctx context.Context, key []byte) (origin.Object, error) {
+	if err := st.source.slots.Acquire(ctx, 1); err != nil {
+		return origin.Object{}, err
+	}
+	defer st.source.slots.Release(1)
+	o, err := st.source.Stat(ctx, string(key))
+	return o, st.noteFailure(ctx, err)
+}
+
+// noteFailure returns err after counting and logging it if the origin is at fault.
+func (st *store) noteFailure(ctx context.Context, err error) error {
+	if ctx.Err() == nil &&
+		(errors.Is(err, origin.ErrUnavailable) || errors.Is(err, origin.ErrDenied) || errors.Is(err, origin.ErrMisconfigured)) {
+		st.counts.originErrors.Inc()
+		st.log.Warn("origin request failed", "err", err)
+	}
+	return err
+}
+
+// admit offers a chunk to the arena, whose policy decides whether to keep it.
+func (st *store) admit(c *chunk) {
+	st.memoryMu.Lock()
+	defer st.memoryMu.Unlock()
+	if _, ok := st.memory.Lookup(c.key[:]); !ok {
+		st.memory.Admit(arena.Item{Key: c.key[:], Value: c.data, Flags: layout.FlagLocal})
+	}
+}
+
+func (st *store) dropFromMemory(key layout.CacheKey) {
+	st.memoryMu.Lock()
+	defer st.memoryMu.Unlock()
+	st.memory.Delete(key[:], layout.StateDeleted)
+}
+
+// table returns the location of the chunk index, or nil if there is none yet.
+func (st *store) table() *kvdv1.IndexTable {
+	t, _, ok := st.memory.Table()
+	if !ok {
+		return nil
+	}
+	return &kvdv1.IndexTable{
+		TableId: t.ID, Region: t.Place.Region, Offset: t.Place.Offset, Buckets: t.Buckets, Overflow: t.Overflow,
+	}
+}
+
+func (st *store) close() {
+	st.memoryMu.Lock()
+	defer st.memoryMu.Unlock()
+	st.memory.Drop()
+}

@@ -1,0 +1,243 @@
+package cache
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const (
+	// syncBatchBytes is the approximate memory of the objects that are committed together. It is
+	// large because each batch costs a log entry in every shard.
+	syncBatchBytes = 4 << 20
+	objectOverhead = 96
+	// syncConcurrency is the number of shards that are updated at once.
+	syncConcurrency = 64
+	// stepTimeout bounds one step in a shard, including the search for its leader.
+	stepTimeout    = 30 * time.Second
+	stepRetryDelay = 50 * time.Millisecond
+)
+
+// errInvalidated restarts a listing that overlaps a later refresh or eviction.
+var errInvalidated = errors.New("prefix was invalidated")
+
+// syncJob coordinates one Sync request. It keeps no durable state: every step is idempotent, so the
+// client repeats an interrupted job on any node.
+type syncJob struct {
+	s      *Service
+	st     *store
+	req    *kvdv1.SyncRequest
+	shards []shardState // indexed by shard number minus 1
+
+	listed, added, changed, removed atomic.Int64
+}
+
+type shardState struct {
+	number     uint32
+	leader     uint64 // the node to try first
+	generation uint64
+	listed     bool
+}
+
+// Sync implements kvdv1.CacheServer.
+func (s *Service) Sync(req *kvdv1.SyncRequest, stream kvdv1.Cache_SyncServer) error {
+	ctx, right := stream.Context(), meta.RightWrite
+	if req.GetMode() == kvdv1.SyncRequest_MODE_LIST {
+		right = meta.RightRead
+	}
+	st, err := s.open(ctx, right, req.GetNamespaceId())
+	if err != nil {
+		return err
+	}
+	if n := len(req.GetPrefix()); n > layout.MaxKeySize {
+		return rpcerr.Invalid("prefix of %d bytes exceeds the limit of %d", n, layout.MaxKeySize)
+	}
+	j := &syncJob{s: s, st: st, req: req}
+	withHeartbeats(stream, j.progress, func() { err = j.runExclusive(ctx) })
+	if err != nil {
+		return toStatus(err)
+	}
+	resp := j.progress()
+	resp.Done = true
+	return stream.Send(resp)
+}
+
+func (j *syncJob) progress() *kvdv1.SyncResponse {
+	return &kvdv1.SyncResponse{
+		Listed: j.listed.Load(), Added: j.added.Load(), Changed: j.changed.Load(), Removed: j.removed.Load(),
+	}
+}
+
+// runExclusive waits for other jobs on the prefix, so that the ranks of a training job, which all
+// start at once, cause one listing of the origin.
+func (j *syncJob) runExclusive(ctx context.Context) error {
+	prefix, list := string(j.req.GetPrefix()), j.req.GetMode() == kvdv1.SyncRequest_MODE_LIST
+	for f := j.st.listings.join(prefix); f != nil; f = j.st.listings.join(prefix) {
+		if listed, err := f.wait(ctx); ctx.Err() != nil || list && (listed != nil || err != nil) {
+			return cmp.Or(ctx.Err(), err)
+		}
+	}
+	err := j.run(ctx)
+	var listed []byte // non-nil tells the waiters that the listing is recorded
+	if list {
+		listed = []byte{}
+	}
+	j.st.listings.finish(ctx, prefix, listed, err)
+	return err
+}
+
+func (j *syncJob) run(ctx context.Context) error {
+	release, err := j.s.admit(ctx, 1, 2*syncBatchBytes)
+	if err != nil {
+		return err
+	}
+	defer release()
+	for i := range j.s.backend.Cluster.GetShards() {
+		j.shards = append(j.shards, shardState{number: i + 1, leader: j.s.backend.NodeID})
+	}
+	switch j.req.GetMode() {
+	case kvdv1.SyncRequest_MODE_LIST:
+		err = j.list(ctx, kvdv1.SyncShardRequest_STEP_BEGIN)
+	case kvdv1.SyncRequest_MODE_REFRESH:
+		err = j.list(ctx, kvdv1.SyncShardRequest_STEP_INVALIDATE)
+	case kvdv1.SyncRequest_MODE_EVICT:
+		return j.eachShard(ctx, j.evict)
+	default:
+		return rpcerr.Invalid("unknown sync mode %d", j.req.GetMode())
+	}
+	// A restart does not invalidate again, or two refreshes could restart each other forever.
+	for errors.Is(err, errInvalidated) {
+		err = j.list(ctx, kvdv1.SyncShardRequest_STEP_BEGIN)
+	}
+	return err
+}
+
+// list obtains each shard's generation with the first step, and then merges the origin's listing
+// into the shards. It lists the next batch while it commits the previous one.
+func (j *syncJob) list(ctx context.Context, first kvdv1.SyncShardRequest_Step) error {
+	err := j.eachShard(ctx, func(ctx context.Context, sh *shardState) error {
+		resp, err := j.step(ctx, sh, &kvdv1.SyncShardRequest{Step: first})
+		sh.generation = resp.GetGeneration()
+		sh.listed = resp.GetListed() && j.req.GetMode() == kvdv1.SyncRequest_MODE_LIST
+		return err
+	})
+	if err != nil || !slices.ContainsFunc(j.shards, func(sh shardState) bool { return !sh.listed }) {
+		return err
+	}
+	j.listed.Store(0)
+	commits, ctx := errgroup.WithContext(ctx)
+	commits.SetLimit(1)
+	b := j.newBatch(nil)
+	for o, err := range j.st.source.List(ctx, string(j.req.GetPrefix()), "") {
+		if err != nil {
+			err = j.st.noteFailure(ctx, err)
+			return cmp.Or(commits.Wait(), err)
+		}
+		key := []byte(o.Key)
+		if len(key) > layout.MaxKeySize {
+			continue
+		}
+		j.listed.Add(1)
+		objects := &b.objects[j.s.backend.Shards.ShardOf(key)-1]
+		*objects = append(*objects, &kvdv1.SyncShardRequest_Object{Key: key, Size: o.Size, Version: []byte(o.Version)})
+		if b.bytes += len(key) + len(o.Version) + objectOverhead; b.bytes >= syncBatchBytes {
+			full := b
+			commits.Go(func() error { return j.merge(ctx, full, key) })
+			b = j.newBatch(key)
+		}
+	}
+	commits.Go(func() error { return j.merge(ctx, b, nil) })
+	return commits.Wait()
+}
+
+// batch holds consecutive objects of a listing.
+type batch struct {
+	after   []byte
+	objects [][]*kvdv1.SyncShardRequest_Object // indexed like syncJob.shards
+	bytes   int
+}
+
+func (j *syncJob) newBatch(after []byte) *batch {
+	return &batch{after: after, objects: make([][]*kvdv1.SyncShardRequest_Object, len(j.shards))}
+}
+
+// merge commits a batch that ends at the given key, or at the end of the listing if that is nil.
+func (j *syncJob) merge(ctx context.Context, b *batch, through []byte) error {
+	return j.eachShard(ctx, func(ctx context.Context, sh *shardState) error {
+		_, err := j.step(ctx, sh, &kvdv1.SyncShardRequest{
+			Step: kvdv1.SyncShardRequest_STEP_MERGE, Generation: sh.generation,
+			Objects: b.objects[sh.number-1], After: b.after, Through: through,
+			// An empty listing is not recorded, because the dataset may not be uploaded yet.
+			Complete: through == nil && j.listed.Load() > 0,
+		})
+		return err
+	})
+}
+
+func (j *syncJob) evict(ctx context.Context, sh *shardState) error {
+	resp, err := j.step(ctx, sh, &kvdv1.SyncShardRequest{Step: kvdv1.SyncShardRequest_STEP_INVALIDATE})
+	for more := true; more && err == nil; more = len(resp.GetNext()) > 0 {
+		resp, err = j.step(ctx, sh, &kvdv1.SyncShardRequest{Step: kvdv1.SyncShardRequest_STEP_EVICT, After: resp.GetNext()})
+	}
+	return err
+}
+
+func (j *syncJob) eachShard(ctx context.Context, f func(context.Context, *shardState) error) error {
+	if err := ctx.Err(); err != nil {
+		return err // a listing must not be marked complete after one of its batches has failed
+	}
+	g, ctx := errgroup.WithContext(ctx)
+	g.SetLimit(syncConcurrency)
+	for i := range j.shards {
+		g.Go(func() error { return f(ctx, &j.shards[i]) })
+	}
+	return g.Wait()
+}
+
+// step runs req on the shard's leader and counts its changes.
+func (j *syncJob) step(ctx context.Context, sh *shardState, req *kvdv1.SyncShardRequest) (*kvdv1.SyncShardResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
+	defer cancel()
+	req.Sync, req.Shard = j.req, sh.number
+	for try := 0; ; try++ {
+		resp, err := j.s.syncShardAt(ctx, sh.leader, req)
+		j.added.Add(resp.GetAdded())
+		j.changed.Add(resp.GetChanged())
+		j.removed.Add(resp.GetRemoved())
+		if resp.GetStale() {
+			return nil, errInvalidated
+		}
+		if err == nil || rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_READ_ONLY ||
+			try >= 2 && !syncutil.Sleep(ctx, stepRetryDelay) {
+			return resp, err
+		}
+		if leader := rpcerr.DetailOf(err).GetLeaderNode(); leader != 0 {
+			sh.leader = leader
+		} else if voters := j.s.backend.ShardMap.Observed(sh.number).GetVoters(); len(voters) > 0 {
+			sh.leader = voters[try%len(voters)]
+		}
+	}
+}
+
+func (s *Service) syncShardAt(ctx context.Context, node uint64, req *kvdv1.SyncShardRequest) (*kvdv1.SyncShardResponse, error) {
+	if node == s.backend.NodeID {
+		return s.SyncShard(ctx, req)
+	}
+	cc, err := s.cfg.Dial(raft.NodeID(node))
+	if err != nil {
+		return nil, err
+	}
+	return kvdv1.NewCacheClient(cc).SyncShard(ctx, req)
+}

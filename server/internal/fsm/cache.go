@@ -1,0 +1,206 @@
+package fsm
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/binary"
+	"fmt"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// Kinds of auxiliary records for cache namespaces.
+const (
+	auxInvalidations = 'I' // namespace -> Invalidations
+	auxListing       = 'L' // namespace | prefix -> one byte if listed, empty if evicted
+)
+
+// maxInvalidations bounds the number of invalidated prefixes that are tracked individually.
+const maxInvalidations = 32
+
+// CacheResult is the result of a CacheOp.
+type CacheResult struct {
+	// Stale means that the fill had no effect, because its prefix was invalidated.
+	Stale bool
+	// Skipped counts the entries whose key has a manifest that is newer than the generation.
+	Skipped int
+}
+
+func namespacedKey(namespace uint32, prefix []byte) []byte {
+	return append(binary.BigEndian.AppendUint32(nil, namespace), prefix...)
+}
+
+func (s *Shard) applyCache(b *engine.Batch, index uint64, op *kvdv1.CacheOp) (r CacheResult, err error) {
+	if r.Stale, err = fenceFill(b, index, op); err != nil || r.Stale {
+		return r, err
+	}
+	for _, e := range op.GetEntries() {
+		old, _, stored, err := b.Stat(op.GetNamespaceId(), e.GetKey())
+		switch err = cmp.Or(err, s.checkKey(e.GetKey())); {
+		case err != nil:
+		case old.Version > op.GetGeneration():
+			r.Skipped++
+		case len(e.GetManifest()) > 0:
+			_, err = s.put(b, index, 0, &kvdv1.PutOp{
+				NamespaceId: op.GetNamespaceId(), Key: e.GetKey(), Value: e.GetManifest(), Manifest: true,
+			})
+		case stored:
+			err = s.remove(b, index, op.GetNamespaceId(), e.GetKey(), 0, layout.StateDeleted)
+		}
+		if err != nil {
+			return r, err
+		}
+	}
+	if op.GetComplete() || op.GetAction() == kvdv1.CacheOp_ACTION_EVICT {
+		err = markListed(b, op.GetNamespaceId(), op.GetPrefix(), op.GetComplete())
+	}
+	return r, err
+}
+
+// fenceFill reports whether op is a fill that began before an overlapping invalidation. Any other op
+// is recorded as an invalidation.
+func fenceFill(b *engine.Batch, index uint64, op *kvdv1.CacheOp) (stale bool, err error) {
+	key, prefix := namespacedKey(op.GetNamespaceId(), nil), op.GetPrefix()
+	value, _, err := b.GetAux(auxInvalidations, key)
+	if err != nil {
+		return false, err
+	}
+	var log kvdv1.Invalidations
+	if err := proto.Unmarshal(value, &log); err != nil {
+		return false, fmt.Errorf("%w: decode invalidations: %w", engine.ErrCorrupt, err)
+	}
+	type entry = kvdv1.Invalidations_Entry
+	if op.GetAction() == kvdv1.CacheOp_ACTION_FILL {
+		return slices.ContainsFunc(log.Entries, func(e *entry) bool {
+			return e.Index > op.GetGeneration() && (bytes.HasPrefix(prefix, e.Prefix) || bytes.HasPrefix(e.Prefix, prefix))
+		}), nil
+	}
+	log.Entries = slices.DeleteFunc(log.Entries, func(e *entry) bool { return bytes.HasPrefix(e.Prefix, prefix) })
+	if log.Entries = append(log.Entries, &entry{Prefix: prefix, Index: index}); len(log.Entries) > maxInvalidations {
+		// Widen the oldest remaining entry to all keys, so that it covers the discarded one.
+		log.Entries = log.Entries[1:]
+		log.Entries[0].Prefix = nil
+	}
+	if value, err = proto.Marshal(&log); err != nil {
+		return false, err
+	}
+	return false, b.PutAux(auxInvalidations, key, value)
+}
+
+// Listings maps prefixes to whether the shard has a manifest for each of its objects under them. A
+// longer prefix overrides a shorter one, so part of a listed prefix can be evicted.
+type Listings map[string]bool
+
+// Covers reports whether key is under a listed prefix.
+func (l Listings) Covers(key []byte) bool {
+	for n := len(key); n >= 0 && len(l) > 0; n-- {
+		if listed, ok := l[string(key[:n])]; ok {
+			return listed
+		}
+	}
+	return false
+}
+
+// Complete reports whether every key with the prefix is covered.
+func (l Listings) Complete(prefix []byte) bool {
+	for p, listed := range l {
+		if !listed && strings.HasPrefix(p, string(prefix)) {
+			return false
+		}
+	}
+	return l.Covers(prefix)
+}
+
+// Listings returns the entries that apply to keys with the prefix.
+func (s *Shard) Listings(namespace uint32, prefix []byte) (Listings, error) {
+	return loadListings(s.Store, namespace, prefix)
+}
+
+// KnownAbsent reports whether key has no manifest although it is under a listed prefix.
+func (s *Shard) KnownAbsent(namespace uint32, key []byte) (bool, error) {
+	s.applyMu.Lock() // both reads must see the same state
+	defer s.applyMu.Unlock()
+	if listings, err := s.Listings(namespace, key); err != nil || !listings.Covers(key) {
+		return false, err
+	}
+	_, _, stored, err := s.Store.Stat(namespace, key)
+	return !stored, err
+}
+
+// auxScanner is implemented by engine.Group and engine.Batch.
+type auxScanner interface {
+	ScanAux(kind byte, prefix, start []byte, f func(key, value []byte) (bool, error)) error
+}
+
+func loadListings(r auxScanner, namespace uint32, prefix []byte) (l Listings, err error) {
+	l = Listings{}
+	want := namespacedKey(namespace, prefix)
+	for start := want[:4]; start != nil && err == nil; {
+		from := start
+		start = nil
+		err = r.ScanAux(auxListing, want[:4], from, func(key, value []byte) (bool, error) {
+			n := 0
+			for n < len(key) && n < len(want) && key[n] == want[n] {
+				n++
+			}
+			if n == len(key) || n == len(want) {
+				l[string(key[4:])] = len(value) > 0
+				return true, nil
+			}
+			if key[n] < want[n] { // seek past the unrelated prefixes
+				start = want[:n+1]
+			}
+			return false, nil
+		})
+	}
+	return l, err
+}
+
+// markListed sets the state of all keys with the prefix.
+func markListed(b *engine.Batch, namespace uint32, prefix []byte, listed bool) error {
+	key := namespacedKey(namespace, prefix)
+	err := b.ScanAux(auxListing, key, nil, func(key, _ []byte) (bool, error) { return true, b.DeleteAux(auxListing, key) })
+	if err != nil {
+		return err
+	}
+	if parents, err := loadListings(b, namespace, prefix); err != nil || parents.Covers(prefix) == listed {
+		return err
+	}
+	if listed {
+		return b.PutAux(auxListing, key, []byte{1})
+	}
+	return b.PutAux(auxListing, key, nil)
+}
+
+// IsCached reports whether v is the manifest of an origin object, as all values in a cache namespace
+// are.
+func IsCached(v engine.Value) bool {
+	if v.Flags&layout.FlagManifest == 0 {
+		return false
+	}
+	m, _ := layout.DecodeManifest(v.Data) // validated before it was stored
+	return m.Cached()
+}
+
+// uncountCached subtracts the contents of cache namespaces from m.
+func uncountCached(snap *engine.Snapshot, m *engine.Meta) (err error) {
+	for next := new(engine.Position); next != nil && err == nil; {
+		after := next
+		next = nil
+		err = snap.KeyValues(after, func(namespace uint32, key []byte, v engine.Value) (bool, error) {
+			if !IsCached(v) {
+				next = &engine.Position{Namespace: namespace + 1}
+				return false, nil
+			}
+			m.Keys, m.Bytes = m.Keys-1, m.Bytes-uint64(len(key)+len(v.Data))
+			return true, nil
+		})
+	}
+	return err
+}
