@@ -47,7 +47,7 @@ build: ## bin/kvd and bin/kvctl
 	$(GO) build -trimpath -buildvcs=false -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvd ./cmd/kvctl
 
 .PHONY: demo
-demo: build ## start three nodes, load a directory, kill a node and verify every byte
+demo: build ## start three nodes, store and cache a directory, kill a node and verify every byte
 	GOROOT="$$($(GO) env GOROOT)" bin/kvd dev --once $(DEMO_ARGS)
 
 .PHONY: test check check-full
@@ -132,8 +132,8 @@ guest: build
 test-rdma: guest ## test real verbs on software RDMA devices (needs Debian and QEMU)
 	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST)' -skip '^TestRDMASpeed' $(TEST_FLAGS) $(RDMA_PKGS)
 
-rdma-smoke: guest ## run the conformance suite and one cluster test over Soft-RoCE
-	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST)' -short -run '^(TestConformanceRoCE|TestRDMATree)$$' ./rdma/verbs ./internal/test/e2e
+rdma-smoke: guest ## run the conformance suite and two cluster tests over Soft-RoCE
+	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST)' -short -run '^(TestConformanceRoCE|TestRDMATree|TestRDMACache)$$' ./rdma/verbs ./internal/test/e2e
 
 bench-rdma: guest ## compare instruction counts of verbs reads with perftest
 	@$(GO) test -v -vet=off $(GUEST_TEST_FLAGS) -exec '$(GUEST) --counted' -run '^TestRDMASpeed' ./internal/test/e2e

@@ -113,6 +113,9 @@ func (d *dumper) matches(name string, want client.Info) bool {
 
 // download appends the part of r that the file lacks, and verifies the whole.
 func (d *dumper) download(name string, r *client.Reader, flag int) (err error) {
+	if !hasDigest(r.Info()) {
+		flag = os.O_TRUNC // the partial file could be from another version
+	}
 	f, err := d.root.OpenFile(name, os.O_RDWR|os.O_CREATE|flag, 0o666)
 	if err != nil {
 		return err

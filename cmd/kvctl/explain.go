@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"strconv"
 	"strings"
 	"time"
@@ -20,7 +21,10 @@ func newExplain(s *settings) *cobra.Command {
 		Short: "Show where a key is stored and how it is read",
 		Long: `Get a key, then show its shard, its version and memory location on each replica, and the
 transport chosen for each node. Keys that are not in memory are read over gRPC. Nodes do not
-record per key whether it was evicted or never admitted. Requires read permission.`,
+record per key whether it was evicted or never admitted. Requires read permission.
+
+In a cache namespace, also show which nodes own the object's chunks and whether a read would be
+served from memory, disk or the origin. No data is fetched.`,
 		Example: `  kvctl explain model/step
   kvctl -n imagenet explain train/0001 -o json
   kvctl explain model/step --transport tcp`,
@@ -69,6 +73,9 @@ type explainJSON struct {
 	Learners  []uint64         `json:"learners,omitempty"`
 	Get       string           `json:"get"`
 	Replicas  []explainReplica `json:"replicas"`
+
+	Origin string            `json:"origin,omitempty"`
+	Chunks *client.Residency `json:"chunks,omitempty"`
 }
 
 func (s *settings) explain(ctx context.Context, cmd *cobra.Command, c *client.Client, key []byte) error {
@@ -85,6 +92,13 @@ func (s *settings) explain(ctx context.Context, cmd *cobra.Command, c *client.Cl
 	j := explainJSON{
 		Namespace: x.Namespace, Key: keyJSON(string(key)), KeyBase64: keyBase64(key), Shard: x.Shard, Leader: x.Leader, Term: x.Term, ConfigID: x.ConfigID,
 		Voters: x.Voters, Learners: x.Learners, Get: describeGet(st), Replicas: []explainReplica{},
+	}
+	if j.Origin = c.Origin(); j.Origin != "" {
+		if r, err := c.Locate(ctx, key); err == nil {
+			j.Chunks = &r
+		} else if !errors.Is(err, client.ErrNotFound) {
+			return fmt.Errorf("explain %q: %w", key, err)
+		}
 	}
 	for _, r := range x.Replicas {
 		j.Replicas = append(j.Replicas, explainRow(r, x.Leader))
@@ -135,6 +149,7 @@ func printExplained(cmd *cobra.Command, key []byte, j explainJSON) error {
 		leader = "node " + strconv.FormatUint(j.Leader, 10)
 	}
 	_, _ = fmt.Fprintf(out, "key %s in namespace %s: shard %d, leader %s, term %d, voters %s, configuration %d\n", printableKey(key), j.Namespace, j.Shard, leader, j.Term, ids(j.Voters), j.ConfigID)
+	printResidency(out, j.Origin, j.Chunks)
 	_, _ = fmt.Fprintf(out, "get: %s\n", j.Get)
 	for _, r := range j.Replicas {
 		role := ""
@@ -169,6 +184,20 @@ func printExplained(cmd *cobra.Command, key []byte, j explainJSON) error {
 		_, _ = fmt.Fprintf(out, "  location:  %s\n", map[bool]string{true: "cached", false: "not cached"}[r.Cached])
 	}
 	return nil
+}
+
+func printResidency(out io.Writer, origin string, r *client.Residency) {
+	switch {
+	case r != nil:
+		_, _ = fmt.Fprintf(out, "origin: %s, version %s\n", origin, printableKey([]byte(r.OriginVersion)))
+		for _, o := range r.Owners {
+			_, _ = fmt.Fprintf(out, "  node %d owns %s: %d in memory, %d on disk, %d only in the origin\n",
+				o.NodeID, plural(uint64(o.Memory+o.Disk+o.Origin), "chunk"), o.Memory, o.Disk, o.Origin)
+		}
+		_, _ = fmt.Fprintln(out, "\nThe rest describes the object's manifest, which is replicated.")
+	case origin != "":
+		_, _ = fmt.Fprintf(out, "origin: %s has no such object; %s\n", origin, refreshHint)
+	}
 }
 
 func expiryText(expires string) string {

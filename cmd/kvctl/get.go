@@ -39,10 +39,13 @@ same process's writes, and a stale read may return any committed value.`,
 				return err
 			}
 			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
-				r, err := c.Open(ctx, []byte(args[0]), client.WithConsistency(l))
+				r, err := openCurrent(ctx, c, []byte(args[0]), client.WithConsistency(l))
 				if err == nil {
 					defer func() { _ = r.Close() }()
 					err = s.writeValue(cmd, args[0], r, file)
+				}
+				if errors.Is(err, client.ErrNotFound) && c.Origin() != "" {
+					err = fmt.Errorf("%w in origin %s; %s", err, c.Origin(), refreshHint)
 				}
 				if err != nil {
 					return fmt.Errorf("get %q: %w", args[0], err)
@@ -58,6 +61,26 @@ same process's writes, and a stale read may return any committed value.`,
 	addConsistencyFlag(cmd, &consistency)
 	return cmd
 }
+
+// openCurrent is like Client.Open, but opens the key again if its version turns out to be gone before
+// anything has been read, as happens when an origin object was replaced.
+func openCurrent(ctx context.Context, c *client.Client, key []byte, opts ...client.ReadOption) (*client.Reader, error) {
+	r, err := c.Open(ctx, key, opts...)
+	if err != nil {
+		return nil, err
+	}
+	if _, err = r.Read(nil); err == nil || errors.Is(err, io.EOF) { // buffers the first chunk
+		return r, nil
+	}
+	_ = r.Close()
+	if errors.Is(err, client.ErrChanged) {
+		return c.Open(ctx, key, opts...)
+	}
+	return nil, err
+}
+
+// hasDigest is false for origin objects.
+func hasDigest(info client.Info) bool { return info.Digest != [16]byte{} }
 
 // maxJSONValue limits the size of a value that is encoded in memory for -o json.
 const maxJSONValue = 64 << 20
@@ -93,7 +116,7 @@ func copyVerified(w io.Writer, r *client.Reader, hash *xxh3.Hasher) error {
 	if _, err := r.WriteTo(io.MultiWriter(w, hash)); err != nil {
 		return err
 	}
-	if hash.Sum128().Bytes() != r.Info().Digest {
+	if hasDigest(r.Info()) && hash.Sum128().Bytes() != r.Info().Digest {
 		return errDigest
 	}
 	return nil
@@ -117,6 +140,10 @@ func explainRead(w io.Writer, st client.Stats) {
 		fmt.Fprintf(w, "served via %s (%s): %s, %s, %s, %s, %s\n",
 			g.Transport, g.Consistency, plural(uint64(st.ObjectReads), "object READ"), plural(uint64(st.BucketReads), "bucket READ"), plural(uint64(st.RecordReads), "record READ"),
 			plural(uint64(st.Queries), "query"), plural(uint64(st.Confirmations), "confirmation"))
+	}
+	if n := st.Chunks; n != (client.ChunkStats{}) {
+		fmt.Fprintf(w, "chunks: %d from memory (%d one-sided), %d from disk, %d from the origin\n",
+			n.OneSided+n.Memory, n.OneSided, n.Disk, n.Origin)
 	}
 	for reason, n := range st.Fallbacks {
 		fmt.Fprintf(w, "fell back to gRPC %s: %s\n", plural(uint64(n), "time"), reason)

@@ -93,7 +93,7 @@ func exitCode(err error) int {
 		return exitNotFound
 	case errors.Is(err, client.ErrConflict), errors.Is(err, client.ErrAlreadyExists):
 		return exitConflict
-	case errors.Is(err, client.ErrDenied), errors.Is(err, client.ErrWrongCluster):
+	case errors.Is(err, client.ErrDenied), errors.Is(err, client.ErrOriginDenied), errors.Is(err, client.ErrWrongCluster):
 		return exitDenied
 	case errors.Is(err, client.ErrOutcomeUnknown):
 		return exitUnknown
@@ -185,6 +185,7 @@ Exit codes:
 	}
 	complete("transport", transports...)
 	complete("output", "table", "json")
+	root.AddCommand(newWarm(s), newRefresh(s), newEvict(s))
 	root.AddCommand(newGet(s), newPut(s), newDel(s), newLs(s), newStat(s), newLoad(s), newDump(s),
 		newNamespace(s), newToken(s), newCert(s), newStatus(s), newDoctor(s), newBackup(s), newRestore(s), newShards(s), newTransfer(s), newExplain(s),
 		newMembers(s), newDrain(s), newDecommission(s), newRebalance(s), newCluster(s))

@@ -27,12 +27,14 @@ func newStat(s *settings) *cobra.Command {
 					return fmt.Errorf("stat %q: %w", key, err)
 				}
 				j := itemJSON(client.Item{Key: key, Size: info.Size, Version: info.Version, Expires: info.Expires})
-				j.Digest = hex.EncodeToString(info.Digest[:])
+				if hasDigest(info) {
+					j.Digest = hex.EncodeToString(info.Digest[:])
+				}
 				if s.output == "json" {
 					return printJSON(cmd.OutOrStdout(), j)
 				}
 				_, err = fmt.Fprintf(cmd.OutOrStdout(), "key:      %s\nsize:     %d (%s)\nversion:  %d\nexpires:  %s\ndigest:   %s\n",
-					printableKey(key), j.Size, humanize.IBytes(uint64(j.Size)), j.Version, cmp.Or(j.Expires, "never"), j.Digest)
+					printableKey(key), j.Size, humanize.IBytes(uint64(j.Size)), j.Version, cmp.Or(j.Expires, "never"), cmp.Or(j.Digest, "unknown"))
 				return err
 			})
 		},

@@ -56,12 +56,13 @@ func (d *demo) run(ctx context.Context) error {
 		return err
 	}
 	defer func() { _ = d.admin.Close() }()
-	for _, step := range []func(context.Context) error{d.scan, d.load, d.readBack, d.measureWarmGets} {
+	for _, step := range []func(context.Context) error{d.scan, d.load, d.readBack, d.measureWarmGets, d.runEpochs} {
 		if err := step(ctx); err != nil {
 			return err
 		}
 	}
 	d.report.print(d.out)
+	printEpochs(d.out, d.tree, d.report.epochs)
 	if d.report.mismatches > 0 {
 		return fmt.Errorf("checksum mismatch in %d of %d files", d.report.mismatches, len(d.files))
 	}

@@ -30,6 +30,7 @@ type report struct {
 	warmGets  getStats
 	session   getStats
 	immutable getStats
+	epochs    []epochStats
 
 	victim       uint64
 	victimShards []uint32
@@ -77,6 +78,7 @@ func ratio(n, of uint64) string {
 }
 
 func (r *report) print(out io.Writer) {
+	fmt.Fprintln(out, "\nReplicated namespace")
 	t := table.NewWriter()
 	t.SetOutputMirror(out)
 	t.SetStyle(table.StyleLight)

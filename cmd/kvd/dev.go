@@ -32,6 +32,7 @@ type devSettings struct {
 	callers      int
 	memory       uint64
 	hosts        []string
+	origins      []string
 	nodeArgs     []string
 	startTimeout time.Duration
 }
@@ -45,9 +46,11 @@ func newDev() *cobra.Command {
 until interrupted.
 
 With --once, run a demo and exit. The demo loads a directory tree, verifies every file with
-linearizable one-sided gets while it kills a leader, and then measures get latency. It fails
-if any checksum differs.`,
+linearizable one-sided gets while it kills a leader, and measures get latency. It then reads the
+tree through a cache namespace: cold, warm, and while it kills a node. It fails if any checksum
+differs.`,
 		Example: `  kvd dev
+  kvd dev --origin datasets=s3://bucket/prefix
   kvd dev --once --tree ~/datasets/small --transport tcp
 
   # Use software RDMA on an interface that has three addresses.
@@ -60,6 +63,7 @@ if any checksum differs.`,
 	}
 	fs := cmd.Flags()
 	fs.SortFlags = false
+	fs.StringSliceVar(&s.origins, "origin", nil, originUsage)
 	fs.IntVar(&s.nodes, "nodes", 3, "number of nodes: 1, 3, 5 or 7")
 	fs.IntVar(&s.shards, "shards", 8, "number of shards")
 	fs.Var(newBytes(&s.memory, 0), "memory", "memory per node (default: a share of the cgroup limit or the host's memory)")
@@ -113,6 +117,9 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 			return err
 		}
 	}
+	if err := s.passOrigins(ctx, tree); err != nil {
+		return err
+	}
 	// Writing to a closed pipe must not kill this process before it has stopped its nodes.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	start, cancel := context.WithTimeout(ctx, s.startTimeout)
@@ -134,10 +141,27 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 		d := &demo{settings: s, cluster: c, tree: tree, out: out, errOut: errOut}
 		return d.run(ctx)
 	}
-	printHints(out, c, self)
+	printHints(out, c, self, s.origins)
 	<-ctx.Done()
 	fmt.Fprintln(errOut, "stopping")
 	return nil
+}
+
+// passOrigins validates the origins and adds them to the nodes' arguments. The demo's tree is one too.
+func (s *devSettings) passOrigins(ctx context.Context, tree string) error {
+	if s.once {
+		dir, err := filepath.Abs(tree)
+		if err != nil {
+			return err
+		}
+		s.origins = append(s.origins, demoOrigin+"=file://"+dir)
+	}
+	for _, o := range s.origins {
+		s.nodeArgs = append(s.nodeArgs, "--origin", o)
+	}
+	origins, err := openOrigins(ctx, s.origins)
+	closeOrigins(origins)
+	return err
 }
 
 // goSource finds the Go installation's source tree.
@@ -155,21 +179,26 @@ func goSource() (string, error) {
 	return "", usageError{errors.New("no Go source tree found to use as demo data; specify a directory with --tree")}
 }
 
-func printHints(out io.Writer, c *devcluster.Cluster, self string) {
+func printHints(out io.Writer, c *devcluster.Cluster, self string, origins []string) {
 	kvctl := filepath.Join(filepath.Dir(self), "kvctl")
 	if _, err := os.Stat(kvctl); err != nil {
 		kvctl = "kvctl"
+	}
+	cacheHints := ""
+	if len(origins) > 0 {
+		name, _, _ := strings.Cut(origins[0], "=")
+		cacheHints = fmt.Sprintf("  %[1]s namespace create %[2]s --origin %[2]s\n  %[1]s -n %[2]s ls --limit 10\n", kvctl, name)
 	}
 	endpoints := strings.Join(c.Endpoints(), ",")
 	fmt.Fprintf(out, `
 The cluster is up. In another terminal, try:
 
   export KVD_ENDPOINTS=%[2]s
-  %[1]s put greeting hello
+%[4]s  %[1]s put greeting hello
   %[1]s get greeting
   %[1]s status
 
 Metrics: %[3]s
 Press Ctrl-C to stop.
-`, kvctl, endpoints, c.Node(1).Metrics)
+`, kvctl, endpoints, c.Node(1).Metrics, cacheHints)
 }

@@ -40,6 +40,7 @@ var defaultTransports = []string{"shm", "verbs", "tcp"}
 type startSettings struct {
 	server.Config
 
+	origins      []string
 	file         string
 	maxValue     uint64
 	sizes        memory.Settings
@@ -111,6 +112,11 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 		fs.DurationVar(&s.WriterTTL, "writer-ttl", time.Hour, "how long to keep an idle writer's deduplication state")
 		fs.Var(newBytes(&s.MinFreeDisk, 256<<20), "min-free-disk",
 			"reject writes when free disk space falls below this size")
+	})
+	cliflags.Group(fs, "Cache", func() {
+		fs.StringSliceVar(&s.origins, "origin", nil, originUsage+"; must be the same on all nodes")
+		fs.Var(newBytes(&s.DiskCacheBytes, 0), "disk-cache", "maximum size of the disk tier (default: half of its volume)")
+		fs.StringVar(&s.DiskCacheDir, "disk-cache-dir", "", "directory for the disk tier (default: inside --data-dir)")
 	})
 	cliflags.Group(fs, "Raft", func() {
 		fs.Var(newBytes(&s.snapshotRate, 32<<20), snapshotRateFlag,
@@ -213,6 +219,11 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	if err != nil {
 		return err
 	}
+	// This rejects URLs with credentials, so it must precede logging the configuration.
+	if cfg.Origins, err = openOrigins(ctx, s.origins); err != nil {
+		return err
+	}
+	defer closeOrigins(cfg.Origins)
 	stopChaos, err := s.chaos.setup(&cfg)
 	if err != nil {
 		return err

@@ -1,0 +1,81 @@
+//go:build e2e || rdmaguest
+
+package e2e
+
+import (
+	"bytes"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// cachedDir is a cluster whose namespace "data" caches a directory.
+type cachedDir struct {
+	*cluster
+	origin       string
+	keys, values [][]byte
+}
+
+// The first file has two chunks.
+const cachedFiles, cachedChunks = 60, 61
+
+func newCachedDir(t *testing.T, cfg devcluster.Config) *cachedDir {
+	c := &cachedDir{origin: tempDir(t)}
+	rng := rand.NewChaCha8([32]byte{})
+	for i := range cachedFiles {
+		key, value := fmt.Sprintf("%02d", i), make([]byte, 100*i)
+		if i == 0 {
+			value = make([]byte, layout.ChunkSize+1)
+		}
+		_, _ = rng.Read(value)
+		require.NoError(t, os.WriteFile(filepath.Join(c.origin, key), value, 0o600))
+		c.keys, c.values = append(c.keys, []byte(key)), append(c.values, value)
+	}
+	cfg.Args = append(cfg.Args, "--origin", "files=file://"+c.origin)
+	c.cluster = newCluster(t, cfg)
+	ctx, cancel := withTimeout(waitTimeout)
+	defer cancel()
+	_, err := c.admin(t).CreateNamespace(ctx, admin.NamespaceSpec{Name: "data", Origin: "files"})
+	require.NoError(t, err)
+	return c
+}
+
+// epoch verifies all files and returns where their chunks came from.
+func (c *cachedDir) epoch(t *testing.T, cl *client.Client) client.ChunkStats {
+	ctx, cancel := withTimeout(waitTimeout)
+	defer cancel()
+	before := cl.Stats()
+	for i, r := range cl.GetMany(ctx, c.keys) {
+		require.NoError(t, r.Err)
+		require.True(t, bytes.Equal(c.values[i], r.Value.Data), "contents of %s", c.keys[i])
+	}
+	return cl.Stats().Sub(before).Chunks
+}
+
+// readOneSided returns a client that has read an epoch one-sidedly over the given transport.
+func (c *cachedDir) readOneSided(t *testing.T, transport func(*client.Config)) *client.Client {
+	cl := c.dial(t, func(cfg *client.Config) { transport(cfg); cfg.Namespace = "data" })
+	await(t, "every chunk is read one-sidedly", func() error {
+		// Allow for one fingerprint collision, which is served over gRPC.
+		if n := c.epoch(t, cl); n.OneSided < cachedChunks-1 || n.Origin > 0 {
+			return fmt.Errorf("%+v", n)
+		}
+		return nil
+	})
+	return cl
+}
+
+// killOwner checks that losing a node fails no read and refetches only a part of the data.
+func (c *cachedDir) killOwner(t *testing.T, cl *client.Client) {
+	require.NoError(t, c.Node(1).Kill())
+	require.Less(t, c.epoch(t, cl).Origin, uint64(cachedChunks*3/4))
+}
