@@ -102,7 +102,7 @@ type Arena struct {
 	control *controlTable
 
 	registered atomic.Uint64 // total bytes of all regions; at most cfg.LimitBytes
-	starved    atomic.Bool   // an allocation hit LimitBytes since the last Tick
+	accesses   atomic.Uint32 // number of reads and writes; the clock of the admission policy
 	tables     atomic.Uint64 // number of table IDs issued
 
 	// hook, if set, is called after each store that readers can observe.
@@ -178,12 +178,16 @@ func (a *Arena) namespaces() []*Namespace {
 	return all
 }
 
-// Tick reclaims memory and frees pages whose reuse delay has passed. Call it about once per second.
+// Tick moves memory to the namespaces and size classes that need it, and frees pages whose reuse
+// delay has passed. Call it about once per second. Calls must not overlap.
 func (a *Arena) Tick() {
-	now := a.cfg.Clock.Now()
-	starved := a.starved.Swap(false)
-	for _, n := range a.namespaces() {
-		n.tick(now, starved)
+	now, all := a.cfg.Clock.Now(), a.namespaces()
+	for _, n := range all {
+		n.enforceQuota(now)
+		n.rebalance(now, all)
+	}
+	for _, n := range all {
+		n.tick(now)
 	}
 }
 

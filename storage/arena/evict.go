@@ -7,77 +7,128 @@ import (
 )
 
 const (
-	// clockSteps limits how many blocks one put scans for an object to evict. The scan clears each
-	// block's recently-used bit, so even an unsuccessful scan makes objects evictable for later
-	// puts.
-	clockSteps = 512
+	// victimSamples is the number of objects among which the least recently used is evicted.
+	victimSamples = 8
+	// smallObject is the block size in bytes up to which objects, such as manifests, take
+	// precedence over those that have a slab to themselves. One large object makes room for dozens.
+	smallObject = 1 << 10
 	// widerClasses is how many larger size classes a large object may borrow a block from. This
 	// wastes at most 25% and is cheaper than draining slabs.
 	widerClasses = 4
 )
 
-// allocLocked returns a block of class c or larger. It tries a free block, then a new region, then
-// eviction. It may temporarily release the lock.
-func (n *Namespace) allocLocked(c layout.Class) (block, bool) {
-	minPages := (layout.ClassSize(c) + pageSize - 1) >> pageShift
+// request describes an object that needs a block.
+type request struct {
+	class layout.Class
+	key   uint32 // high 32 bits of KeyHash.Hi
+	miss  bool   // the object was read rather than written, so the admission policy applies
+}
+
+func pagesFor(c layout.Class) int { return (layout.ClassSize(c) + pageSize - 1) >> pageShift }
+
+// allocLocked returns a block of the requested class or larger. It tries a free block, then a new
+// region, then eviction. It may temporarily release the lock.
+func (n *Namespace) allocLocked(req request) (block, bool) {
+	c := req.class
 	for {
 		if b, ok := n.allocBlockLocked(c); ok {
 			return b, true
 		}
-		if !n.growLocked(minPages) {
+		if !n.growLocked(pagesFor(c)) {
 			break
 		}
+	}
+	if layout.ClassSize(c) <= smallObject && n.splitLocked(1) {
+		return n.allocBlockLocked(c)
 	}
 	n.reclaimStepLocked(reclaimBudget)
 	last := c
 	if c > layout.MaxSlabClass {
-		last = min(c+widerClasses, layout.MaxClass)
-		for d := c + 1; d <= last; d++ {
-			if p := n.mu.pools[d]; p != nil && len(p.partial) > 0 {
-				return n.allocBlockLocked(d)
+		last = min(c, layout.MaxClass-widerClasses) + widerClasses
+	}
+	pools := n.mu.pools[c : last+1]
+	for _, p := range pools {
+		if p != nil && len(p.partial) > 0 {
+			return n.allocBlockLocked(p.class)
+		}
+	}
+	n.recordShortageLocked(req)
+	for _, p := range pools {
+		if victim, ok := n.victimLocked(p); ok {
+			if req.miss && !n.admitsLocked(req, victim) || !n.evictLocked(victim) {
+				return block{}, false
 			}
+			return n.allocBlockLocked(p.class)
 		}
 	}
-	for d := c; d <= last; d++ {
-		if p := n.mu.pools[d]; p != nil && n.evictFromLocked(p) {
-			n.balanceLocked(p)
-			return n.allocBlockLocked(d)
-		}
+	n.mu.demand.blocked = n.mu.demand.blocked || req.miss
+	if !req.miss || n.mu.history.counts.count(req.key) > frequencyLead {
+		n.reclaimLocked(pagesFor(c), c)
 	}
-	n.reclaimLocked(minPages, c)
 	return block{}, false
 }
 
-// evictFromLocked frees one block of p using the CLOCK algorithm: a block that was touched since
-// the last sweep gets a second chance.
-func (n *Namespace) evictFromLocked(p *pool) bool {
-	for range clockSteps {
-		if len(p.slabs) == 0 {
-			return false
-		}
-		if p.hand >= len(p.slabs) {
-			p.hand, p.handAt = 0, 0
-		}
-		s := p.slabs[p.hand]
-		if p.handAt >= s.blocks || s.draining {
-			p.hand, p.handAt = p.hand+1, 0
-			continue
-		}
-		b := block{s, p.handAt}
-		p.handAt++
-		if !s.holds(b.i) {
-			continue
-		}
-		if b.touched() {
-			b.untouch()
-			continue
-		}
-		if n.evictLocked(b) {
-			p.evicted++
-			return true
+// admitsLocked reports whether a missed key should replace the victim.
+func (n *Namespace) admitsLocked(req request, victim block) bool {
+	h := n.mu.history
+	if cold, _ := h.coldAfter(); n.idleLocked(victim) > cold {
+		return true
+	}
+	n.mu.demand.blocked = true
+	return h.counts.count(req.key) >= h.counts.count(victim.slab.hashes[victim.i])+frequencyLead
+}
+
+// victimLocked returns the least recently used of a sample of the live objects in p, which may be
+// nil.
+func (n *Namespace) victimLocked(p *pool) (victim block, ok bool) {
+	if p == nil || len(p.slabs) == 0 {
+		return block{}, false
+	}
+	first := n.randomLocked(p.blocks)
+	for i := 0; i < victimSamples || !ok && i < 8*victimSamples; i++ {
+		s := p.slabs[n.randomLocked(len(p.slabs))]
+		b := block{s, (first + i) % s.blocks}
+		if (!ok || n.idleLocked(b) > n.idleLocked(victim)) && !s.draining && b.state() == layout.StateLive {
+			victim, ok = b, true
 		}
 	}
-	return false
+	return victim, ok
+}
+
+// splitLocked frees a run of at least the given length at once, by evicting an object that has a
+// slab to itself. It leaves such objects at least half of the memory.
+//
+// The reuse delay keeps a cached address from pointing into the middle of another value. The only
+// address that clients know in such a slab is its start, so the first page remains a slab and the
+// others need no delay.
+func (n *Namespace) splitLocked(pages int) bool {
+	var largest *pool
+	total := 0
+	for _, p := range n.mu.pools[layout.MaxSlabClass+1:] {
+		if p == nil {
+			continue
+		}
+		total += p.pages
+		if pagesFor(p.class) > pages && (largest == nil || p.pages > largest.pages) {
+			largest = p
+		}
+	}
+	if largest == nil || total <= n.mu.heldPages/2 || n.mu.tablesWaiting {
+		return false
+	}
+	if len(largest.partial) == 0 {
+		if victim, ok := n.victimLocked(largest); !ok || !n.evictLocked(victim) {
+			return false
+		}
+	}
+	s := largest.partial[0]
+	if s.region.leaving() {
+		return false
+	}
+	n.removeSlabLocked(s)
+	n.placeSlabLocked(n.poolLocked(layout.ClassFor(pageSize)), s.region, s.page, 1)
+	n.freePagesLocked(s.region, s.page+1, s.pages-1)
+	return true
 }
 
 // evictLocked evicts the object in b. It returns false if the object is not live or its shard is
@@ -108,25 +159,17 @@ func (s *Shard) evictSlotLocked(r slotRef) {
 	s.unlinkLocked(s.table, r, layout.StateEvicted, true, successor{})
 }
 
-// evictFromChainLocked frees a slot in a full chain by evicting its first untouched object. If all
-// were touched, it clears their reference bits and evicts the first.
+// evictFromChainLocked frees a slot in a full chain by evicting its least recently used object.
 func (s *Shard) evictFromChainLocked(t *table, h layout.KeyHash) slotRef {
-	home := h.HomeBucket(t.Buckets)
-	victim := slotRef{home, 0}
-	each := func(f func(r slotRef, b block) bool) bool {
-		for bucket, ok := home, true; ok; bucket, ok = t.next(bucket) {
-			for i := range layout.SlotsPerBucket {
-				r := slotRef{bucket, i}
-				if !f(r, s.n.blockLocked(t.slot(r).Place())) {
-					return false
-				}
+	var victim slotRef
+	var longest uint32
+	for bucket, ok := h.HomeBucket(t.Buckets), true; ok; bucket, ok = t.next(bucket) {
+		for i := range layout.SlotsPerBucket {
+			r := slotRef{bucket, i}
+			if idle := s.n.idleLocked(s.n.blockLocked(t.slot(r).Place())); idle >= longest {
+				victim, longest = r, idle
 			}
 		}
-		return true
-	}
-	if each(func(r slotRef, b block) bool { victim = r; return b.touched() }) {
-		each(func(_ slotRef, b block) bool { b.untouch(); return true })
-		victim = slotRef{home, 0}
 	}
 	s.evictSlotLocked(victim)
 	return victim

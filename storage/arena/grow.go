@@ -36,11 +36,9 @@ func (n *Namespace) regionSize(pages int) uint64 {
 	if total > 0 {
 		size = min(max((total/16+hugePage/2)/hugePage*hugePage, cfg.MinRegionBytes), cfg.MaxRegionBytes)
 	}
-	size = max(size, need)
+	// The end of a region wastes up to one object, so larger objects get larger regions.
+	size = max(size, need, min(64*need, cfg.LimitBytes/8, 8*hugePage, cfg.MaxRegionBytes)/hugePage*hugePage)
 	available := remaining(cfg.LimitBytes, n.a.registered.Load())
-	if available < need {
-		n.a.starved.Store(true)
-	}
 	if quota := n.quota.Load(); quota > 0 {
 		available = min(available, remaining(quota, total))
 	}
@@ -154,14 +152,18 @@ func (n *Namespace) discard(id rdma.RegionID, mem *rdma.Memory) {
 	}
 }
 
-// releaseRegions frees the regions whose pages are all free, and therefore past the reuse delay.
-func (n *Namespace) releaseRegions() {
+// releaseRegions frees the regions that are no longer wanted and whose pages are all free, and
+// therefore past the reuse delay.
+func (n *Namespace) releaseRegions(now time.Time) {
 	n.growMu.Lock()
 	defer n.growMu.Unlock()
 	var gone []*region
 	n.mu.Lock()
 	for i, c := range n.mu.regions {
-		if c != nil && c.freePages == c.pages() {
+		if c != nil && c.freePages == c.pages() && (c.leaving() || len(n.mu.shards) == 0) {
+			if c.leaving() {
+				n.mu.growAfter = now.Add(handoverDelay)
+			}
 			gone = append(gone, c)
 			n.mu.regions[i] = nil
 		}

@@ -22,9 +22,10 @@ func (l *Load) Put(it Item) (resident bool) {
 	s.n.mu.Lock()
 	defer s.n.mu.Unlock()
 	l.check()
-	if _, _, ok := s.insertLocked(&l.table, h, it); ok {
+	if _, ok := s.insertLocked(&l.table, h, it, false); ok {
 		return true
 	}
+	s.countRejectedLocked()
 	l.skipLocked(it.Key)
 	return false
 }
@@ -34,6 +35,9 @@ func (l *Load) Skip(key []byte) {
 	l.s.n.mu.Lock()
 	defer l.s.n.mu.Unlock()
 	l.check()
+	if l.table == nil {
+		l.s.makeTableLocked(&l.table)
+	}
 	l.skipLocked(key)
 }
 
@@ -43,8 +47,6 @@ func (l *Load) skipLocked(key []byte) {
 		s.nonResidentLocked(l.table, s.hash(key), key)
 		return
 	}
-	s.stats.NonResident++
-	s.n.mu.stats.NonResident++
 	l.incomplete = true
 }
 

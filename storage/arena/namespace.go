@@ -33,11 +33,19 @@ type Namespace struct {
 		retired []retiredRun // oldest first
 		reclaim reclaim
 
+		history       *history // nil unless memory has run out recently
+		demand        demand
+		nextRebalance time.Time
+		idleTicks     int    // calls to Tick since the last access
+		spareTicks    int    // calls to Tick since memory last ran out
+		tablesWaiting bool   // free pages are reserved for the tables in leaving regions
+		draws         uint64 // state of randomLocked
+
 		freed      uint64 // incremented whenever pages become available
 		emptyPages int    // pages in empty slabs
 		slabPages  int
 		heldPages  int       // pages in slabs and tables, or retired
-		growAfter  time.Time // end of the backoff after a failed allocation
+		growAfter  time.Time // no region is added before this time
 		stats      counters
 	}
 }
@@ -57,7 +65,8 @@ func newNamespace(a *Arena, id uint32) *Namespace {
 	return n
 }
 
-// SetQuota limits the total size of the namespace's regions. Zero removes the limit.
+// SetQuota limits the total size of the namespace's regions. Zero removes the limit. Tick releases
+// the regions that exceed it.
 func (n *Namespace) SetQuota(bytes uint64) { n.quota.Store(bytes) }
 
 // Regions returns a copy of the namespace's region map. Each region's memory is valid until
@@ -104,7 +113,7 @@ func (n *Namespace) allocBlockLocked(c layout.Class) (block, bool) {
 	p := n.poolLocked(c)
 	b, ok := p.alloc()
 	if !ok {
-		if !n.addSlabLocked(p) {
+		if n.mu.tablesWaiting || !n.addSlabLocked(p) {
 			return block{}, false
 		}
 		b, _ = p.alloc()
@@ -129,14 +138,19 @@ func (n *Namespace) addSlabLocked(p *pool) bool {
 	c, page, ok := n.allocPagesLocked(pages, nil)
 	if !ok {
 		// The preferred slab size does not fit. Try the minimum.
-		minPages := (layout.ClassSize(p.class) + pageSize - 1) >> pageShift
-		if pages = minPages; pages > fullSlabPages || p.class > layout.MaxSlabClass {
+		if pages = pagesFor(p.class); pages > fullSlabPages || p.class > layout.MaxSlabClass {
 			return false
 		}
 		if c, page, ok = n.allocPagesLocked(pages, nil); !ok {
 			return false
 		}
 	}
+	n.placeSlabLocked(p, c, page, pages)
+	return true
+}
+
+// placeSlabLocked adds an empty slab to p in a run of allocated pages.
+func (n *Namespace) placeSlabLocked(p *pool, c *region, page, pages int) {
 	s := newSlab(p.class, pages)
 	s.region, s.page = c, page
 	c.setOwner(page, pages, s)
@@ -144,14 +158,20 @@ func (n *Namespace) addSlabLocked(p *pool) bool {
 	p.add(s)
 	n.mu.emptyPages += pages
 	n.mu.slabPages += pages
-	return true
+}
+
+// removeSlabLocked removes an empty slab from its pool. Its pages stay allocated.
+func (n *Namespace) removeSlabLocked(s *slab) {
+	n.mu.pools[s.class].remove(s)
+	n.mu.emptyPages -= s.pages
+	n.mu.slabPages -= s.pages
 }
 
 // allocPagesLocked allocates a run of pages without clearing them.
 func (n *Namespace) allocPagesLocked(pages int, owner *slab) (*region, int, bool) {
 	for again := true; ; again = false {
 		for _, c := range n.mu.regions {
-			if c == nil {
+			if c == nil || c.leaving() {
 				continue
 			}
 			if page, ok := c.allocRun(pages, owner); ok {
@@ -206,21 +226,26 @@ func (n *Namespace) bumpAllLocked() {
 	}
 }
 
-func (n *Namespace) tick(now time.Time, starved bool) {
+func (n *Namespace) tick(now time.Time) {
 	n.mu.Lock()
 	n.freeRetiredLocked()
-	n.reclaimStepLocked(tickBudget)
+	n.evacuateLocked(now)
+	for i := 0; i < tickSteps && n.reclaimStepLocked(tickBudget); i++ {
+		n.mu.Unlock() // let writes proceed
+		n.mu.Lock()
+	}
+	n.mu.idleTicks++
+	if n.mu.spareTicks++; n.mu.spareTicks > inactiveTicks {
+		n.mu.history = nil
+	}
 	if n.mu.emptyPages > n.mu.heldPages/8 && !now.Before(n.mu.reclaim.nextSweep) {
 		// Retire empty slabs at most once per reuse delay, because doing so invalidates every
 		// client's cached addresses.
 		n.mu.reclaim.nextSweep = now.Add(n.a.cfg.ReuseDelay)
 		n.retireEmptyLocked(0)
 	}
-	idle := len(n.mu.shards) == 0
 	n.mu.Unlock()
-	if idle || starved {
-		n.releaseRegions()
-	}
+	n.releaseRegions(now)
 }
 
 func (n *Namespace) free() error {

@@ -71,7 +71,7 @@ func againstMap(t *testing.T, cfg Config, rng *rand.Rand, size func(*rand.Rand) 
 			if n > 0 {
 				it.Value[0], it.Value[n-1] = byte(step), byte(step>>8)
 			}
-			loc, ok := s.Put(it)
+			loc, ok := s.put(it, p < 10)
 			it.Value = append([]byte(nil), it.Value...)
 			model[key] = it
 			if ok {
@@ -90,6 +90,8 @@ func againstMap(t *testing.T, cfg Config, rng *rand.Rand, size func(*rand.Rand) 
 			delete(model, key)
 			_, found := s.Lookup([]byte(key))
 			require.False(t, found)
+		case p < 86:
+			r.n.SetQuota(cfg.LimitBytes >> rng.IntN(2))
 		case p < 95:
 			s.Touch([]byte(key))
 		case p < 96:

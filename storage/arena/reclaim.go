@@ -9,7 +9,9 @@ import (
 const (
 	// reclaimBudget bounds the objects that one put evicts to empty slabs.
 	reclaimBudget = 64
-	tickBudget    = 4096
+	// A tick evicts up to tickBudget objects per lock acquisition, tickSteps times.
+	tickBudget = 4096
+	tickSteps  = 64
 	// reclaimTries is how many passes to make before giving up on slabs with objects that cannot be
 	// evicted, such as those of a Load.
 	reclaimTries = 32
@@ -27,10 +29,9 @@ type reclaim struct {
 	region int // position at which the next search starts
 	page   int
 
-	expected    int // pages that will become free at about expectedAt
-	expectedAt  time.Time
-	nextBalance time.Time
-	nextSweep   time.Time
+	expected   int // pages that will become free at about expectedAt
+	expectedAt time.Time
+	nextSweep  time.Time
 }
 
 // reclaimLocked starts reclaiming a run of pages for a size class, or for a table if the class is
@@ -47,13 +48,22 @@ func (n *Namespace) reclaimLocked(pages int, class layout.Class) {
 		n.expectPagesLocked(got)
 		return
 	}
-	r.slabs, r.pages, r.tries = n.chooseRunLocked(pages), pages, 0
+	budget := searchPages
+	n.drainLocked(n.chooseRunLocked(pages, &budget, func(*slab) bool { return true })...)
+	r.pages = pages
 	if len(r.slabs) == 0 {
 		n.expectPagesLocked(pages) // nothing to drain; retry after the reuse delay
 	}
-	for _, s := range r.slabs {
-		s.draining = true
-		n.mu.pools[s.class].clearPartial(s)
+}
+
+// drainLocked schedules slabs to be emptied and retired by reclaimStepLocked.
+func (n *Namespace) drainLocked(slabs ...*slab) {
+	for _, s := range slabs {
+		if !s.draining {
+			s.draining = true
+			n.mu.pools[s.class].clearPartial(s)
+			n.mu.reclaim.slabs, n.mu.reclaim.tries = append(n.mu.reclaim.slabs, s), 0
+		}
 	}
 }
 
@@ -64,22 +74,19 @@ func (n *Namespace) expectPagesLocked(pages int) {
 
 // chooseRunLocked returns slabs that, together with adjacent free or retired pages, form a run of
 // the given length. The search cycles through all memory, so each class gives up pages in
-// proportion to its size.
-func (n *Namespace) chooseRunLocked(pages int) []*slab {
+// proportion to its size. It uses only eligible slabs and subtracts the pages it scans from budget.
+func (n *Namespace) chooseRunLocked(pages int, budget *int, eligible func(*slab) bool) []*slab {
 	r := &n.mu.reclaim
 	var slabs []*slab
 	run := 0
-	for scanned := 0; scanned < searchPages; {
+	for *budget > 0 && len(n.mu.regions) > 0 {
 		if r.region >= len(n.mu.regions) {
 			r.region = 0
-			if scanned == 0 && len(n.mu.regions) == 0 {
-				return nil
-			}
 		}
 		c := n.mu.regions[r.region]
-		if c == nil || r.page >= c.pages() {
+		if c == nil || c.leaving() || r.page >= c.pages() {
 			r.region, r.page, slabs, run = r.region+1, 0, nil, 0
-			scanned++
+			*budget--
 			continue
 		}
 		step := 1
@@ -91,9 +98,12 @@ func (n *Namespace) chooseRunLocked(pages int) []*slab {
 		default:
 			step = s.page + s.pages - r.page
 			slabs, run = append(slabs, s), run+s.pages
+			if !eligible(s) {
+				slabs, run = nil, 0
+			}
 		}
 		r.page += step
-		scanned += step
+		*budget -= step
 		if run >= pages {
 			return slabs
 		}
@@ -102,42 +112,42 @@ func (n *Namespace) chooseRunLocked(pages int) []*slab {
 }
 
 // reclaimStepLocked evicts up to budget objects from the draining slabs and retires the slabs once
-// they are all empty.
-func (n *Namespace) reclaimStepLocked(budget int) {
+// they are all empty. It reports whether the budget ran out.
+func (n *Namespace) reclaimStepLocked(budget int) (more bool) {
 	r := &n.mu.reclaim
 	if len(r.slabs) == 0 {
-		return
+		return false
 	}
 	left := false
 	for _, s := range r.slabs {
 		for i := 0; i < s.blocks && s.used > 0; i++ {
-			if !s.holds(i) {
-				continue
-			}
-			if budget == 0 {
-				return
-			}
-			if n.evictLocked(block{s, i}) {
+			switch {
+			case !s.holds(i):
+			case budget == 0:
+				return true
+			case n.evictLocked(block{s, i}):
 				budget--
-			} else {
+			default:
 				left = true
 			}
 		}
 	}
-	slabs := r.slabs
-	if left {
-		if r.tries++; r.tries > reclaimTries {
-			r.slabs = nil
-			for _, s := range slabs {
-				s.draining = false
-				n.mu.pools[s.class].setPartial(s)
-			}
-		}
-		return
+	if r.tries++; left && r.tries <= reclaimTries {
+		return false
 	}
-	r.slabs = nil
-	n.retireSlabsLocked(slabs)
+	var empty []*slab
+	for _, s := range r.slabs {
+		if s.used == 0 {
+			empty = append(empty, s)
+			continue
+		}
+		s.draining = false
+		n.mu.pools[s.class].setPartial(s)
+	}
+	n.retireSlabsLocked(empty)
 	n.expectPagesLocked(r.pages)
+	r.slabs, r.pages = nil, 0
+	return false
 }
 
 // retireEmptyLocked retires the empty slabs of all classes but one and returns the number of pages
@@ -171,27 +181,7 @@ func (n *Namespace) retireSlabsLocked(slabs []*slab) {
 	}
 	n.bumpAllLocked()
 	for _, s := range slabs {
-		n.mu.pools[s.class].remove(s)
-		n.mu.emptyPages -= s.pages
-		n.mu.slabPages -= s.pages
+		n.removeSlabLocked(s)
 		n.retirePagesLocked(s.region, s.page, s.pages)
 	}
-}
-
-// balanceLocked reclaims pages from other size classes if p is short of memory: it has evicted as
-// many objects as it can hold, and it has at most half of the slab pages. Otherwise each class
-// would keep forever the share it had when memory filled up. Reclaiming is rate-limited because it
-// invalidates cached addresses.
-func (n *Namespace) balanceLocked(p *pool) {
-	if p.evicted < max(p.blocks, 64) {
-		return
-	}
-	p.evicted = 0
-	r := &n.mu.reclaim
-	now := n.a.cfg.Clock.Now()
-	if p.pages*2 > n.mu.slabPages || now.Before(r.nextBalance) {
-		return
-	}
-	r.nextBalance = now.Add(n.a.cfg.ReuseDelay)
-	n.reclaimLocked(p.slabPages(), p.class)
 }

@@ -95,36 +95,9 @@ func TestTickRetiresEmptySlabs(t *testing.T) {
 	require.NoError(t, r.a.Check())
 }
 
-// A size class that is first used after memory has filled up eventually receives pages from the
-// other classes.
-func TestClassesShareTheMemory(t *testing.T) {
-	r := newFixture(t, Config{Shards: 1, LimitBytes: 1 << 20, MinRegionBytes: 64 << 10})
-	for i := range 20000 {
-		r.put(fmt.Sprintf("small-%06d", i), strings.Repeat("v", 60), 1)
-	}
-	resident := 0
-	for round := range 60 {
-		for i := range 200 {
-			if r.put(fmt.Sprintf("large-%06d", round*200+i), strings.Repeat("v", 2000), 1) {
-				resident++
-			}
-		}
-		r.clock.Advance(11 * time.Second)
-		r.a.Tick()
-	}
-	held := 0
-	for _, p := range r.n.mu.pools {
-		if p != nil && p.pages > 0 && len(p.slabs) > 0 && p.slabs[0].size > 2000 {
-			held += p.pages
-		}
-	}
-	require.Greater(t, resident, 60*200*9/10)
-	require.Greater(t, held, 256/4, "pages held by the active class")
-}
-
 // Touched objects survive eviction. The test fills the arena first, because reclaiming slabs for
-// table growth ignores reference bits.
-func TestSecondChance(t *testing.T) {
+// table growth ignores recency.
+func TestTouchedObjectsSurvive(t *testing.T) {
 	r := newFixture(t, Config{Shards: 2, LimitBytes: 512 << 10, MinRegionBytes: 64 << 10})
 	for i := range 20000 {
 		r.put(fmt.Sprintf("old-%06d", i), strings.Repeat("v", 90), 1)

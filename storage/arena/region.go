@@ -2,6 +2,7 @@ package arena
 
 import (
 	"math/bits"
+	"time"
 
 	"github.com/kvd-io/kvd/rdma"
 )
@@ -18,7 +19,13 @@ type region struct {
 	// longest is an upper bound on the longest free run, used to skip futile searches.
 	longest int
 	owner   []*slab // per page: a slab, a sentinel, or nil if free
+
+	// releaseBy is set while the region is being emptied for release, and nothing is allocated in
+	// it. The attempt is abandoned after that time.
+	releaseBy time.Time
 }
+
+func (c *region) leaving() bool { return !c.releaseBy.IsZero() }
 
 // Sentinel values for region.owner.
 var (

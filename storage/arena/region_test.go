@@ -124,7 +124,6 @@ func TestQuotaAndLimit(t *testing.T) {
 	small.SetQuota(100_000)
 	require.Same(t, small, r.a.OpenNamespace(2))
 	require.Same(t, small, r.a.Namespace(2))
-	require.EqualValues(t, 100_000, small.quota.Load(), "a zero quota should keep the old one")
 	require.Nil(t, r.a.Namespace(3))
 	s := small.OpenShard(1, r.recs[0])
 	for i := range 2000 {

@@ -47,23 +47,57 @@ type Location struct {
 
 // Put publishes the item, replacing the key's previous value. It never fails: if the item does not
 // fit, the old object is invalidated, the bucket is marked incomplete and resident is false.
-func (s *Shard) Put(it Item) (loc Location, resident bool) {
+func (s *Shard) Put(it Item) (loc Location, resident bool) { return s.put(it, false) }
+
+// Admit is like Put, for an item that a read did not find in memory. If memory is full, it keeps
+// the item only if that is likely to raise the hit ratio.
+func (s *Shard) Admit(it Item) (loc Location, resident bool) { return s.put(it, true) }
+
+func (s *Shard) put(it Item, miss bool) (loc Location, resident bool) {
 	h := s.hash(it.Key)
 	s.n.mu.Lock()
 	defer s.n.mu.Unlock()
 	if s.dropped {
 		return Location{}, false
 	}
-	b, slot, ok := s.insertLocked(&s.table, h, it)
+	if miss {
+		s.n.mu.stats.MissBytes += uint64(len(it.Value))
+		if b, ok := s.findLocked(h, it.Key); ok && b.header().Version == it.Version {
+			return s.locationLocked(b), true // admitted for a concurrent read
+		}
+	}
+	b, ok := s.insertLocked(&s.table, h, it, miss)
 	if !ok {
+		s.countRejectedLocked()
 		s.nonResidentLocked(s.table, h, it.Key)
 		return Location{}, false
 	}
-	return Location{Place: slot.Place(), Length: b.header().Size(), Version: it.Version, LayoutGen: s.rec.layoutGen()}, true
+	return s.locationLocked(b), true
 }
 
-// Admit offers an item that a read did not find in memory.
-func (s *Shard) Admit(it Item) (loc Location, resident bool) { return s.Put(it) }
+// Skip records that the key has a new value that is not kept in memory.
+func (s *Shard) Skip(key []byte) {
+	h := s.hash(key)
+	s.n.mu.Lock()
+	defer s.n.mu.Unlock()
+	if s.dropped {
+		return
+	}
+	if s.table == nil {
+		s.makeTableLocked(&s.table) // otherwise clients would keep asking for its address
+	}
+	s.nonResidentLocked(s.table, h, key)
+}
+
+func (s *Shard) locationLocked(b block) Location {
+	head := b.header()
+	return Location{Place: b.place(), Length: head.Size(), Version: head.Version, LayoutGen: s.rec.layoutGen()}
+}
+
+func (s *Shard) countRejectedLocked() {
+	s.stats.NonResident++
+	s.n.mu.stats.NonResident++
+}
 
 // hash returns the key's hash. It panics if the key belongs to another shard, because eviction
 // derives an object's shard from its key.
@@ -77,49 +111,53 @@ func (s *Shard) hash(key []byte) layout.KeyHash {
 
 // insertLocked writes the item's object and links it into *t, the table of the shard or of a Load.
 // It may temporarily release the lock before linking.
-func (s *Shard) insertLocked(t **table, h layout.KeyHash, it Item) (block, layout.Slot, bool) {
+func (s *Shard) insertLocked(t **table, h layout.KeyHash, it Item, miss bool) (block, bool) {
 	n := s.n
 	c := layout.ClassFor(layout.ObjectSize(len(it.Key), len(it.Value)))
 	if c == 0 || len(it.Key) == 0 || len(it.Key) > layout.MaxKeySize {
-		return block{}, 0, false
+		return block{}, false
 	}
+	req, now := request{class: c, key: uint32(h.Hi >> 32), miss: miss}, n.accessLocked()
 	// Allocate the table first, so that objects cannot use up the memory it needs.
 	if *t == nil && !s.makeTableLocked(t) {
-		return block{}, 0, false
+		n.recordShortageLocked(req)
+		return block{}, false
 	}
-	b, ok := n.allocLocked(c)
+	b, ok := n.allocLocked(req)
 	if !ok {
-		return block{}, 0, false
+		return block{}, false
 	}
-	b.slab.hashes[b.i] = uint32(h.Hi >> 32)
+	b.slab.hashes[b.i], b.slab.accessed[b.i] = req.key, now
 	n.encodeLocked(b, it)
 	slot := layout.MakeSlot(h.Fingerprint(), b.slab.class, b.place())
 	// Look up the key only now, because a put in another shard may have evicted it while the lock
 	// was released. Only this shard's writer inserts the key, so if it is missing here, it stays
 	// missing even if the lock is released again.
-	if r, old, ok := (*t).find(n, h, it.Key); ok {
-		if old.touched() {
-			b.touch()
-		}
+	if r, _, ok := (*t).find(n, h, it.Key); ok {
 		s.unlinkLocked(*t, r, layout.StateSuperseded, false, successor{slot, b})
-		return b, slot, true
+		return b, true
 	}
 	r, ok := s.findSlotLocked(t, h)
 	if !ok {
 		s.setStateLocked(b, layout.StateDropped)
 		n.freeBlockLocked(b)
-		return block{}, 0, false
+		return block{}, false
 	}
 	s.linkLocked(*t, r, slot, b)
-	return b, slot, true
+	return b, true
 }
 
 // encodeLocked writes a pending object, releasing the lock if it is large. The block is not indexed
 // yet, so it cannot be evicted.
 func (n *Namespace) encodeLocked(b block, it Item) {
 	if layout.ObjectSize(len(it.Key), len(it.Value)) > lockedCopy {
+		s, first := b.slab, !b.slab.populated
+		s.populated = true
 		n.mu.Unlock()
 		defer n.mu.Lock()
+		if first {
+			populate(s.region.span(s.page, s.pages))
+		}
 	}
 	layout.EncodeObject(b.bytes(), n.a.cfg.HashSeed, b.place(), layout.Object{
 		Flags: it.Flags, Version: it.Version, Expiry: it.Expiry, Key: it.Key, Value: it.Value,
@@ -129,8 +167,6 @@ func (n *Namespace) encodeLocked(b block, it Item) {
 
 // nonResidentLocked records that the key's value is stored only in the engine.
 func (s *Shard) nonResidentLocked(t *table, h layout.KeyHash, key []byte) {
-	s.stats.NonResident++
-	s.n.mu.stats.NonResident++
 	if t == nil {
 		s.incomplete = true
 		return
@@ -165,28 +201,19 @@ func (s *Shard) Lookup(key []byte) (loc Location, ok bool) {
 	h := s.hash(key)
 	s.n.mu.Lock()
 	defer s.n.mu.Unlock()
-	if s.table == nil || s.hidden {
-		return Location{}, false
-	}
-	_, b, ok := s.table.find(s.n, h, key)
+	b, ok := s.findLocked(h, key)
 	if !ok {
 		return Location{}, false
 	}
-	head := b.header()
-	return Location{Place: b.place(), Length: head.Size(), Version: head.Version, LayoutGen: s.rec.layoutGen()}, true
+	return s.locationLocked(b), true
 }
 
-// Touch marks the key as recently used, which delays its eviction.
-func (s *Shard) Touch(key []byte) {
-	h := s.hash(key)
-	s.n.mu.Lock()
-	defer s.n.mu.Unlock()
+func (s *Shard) findLocked(h layout.KeyHash, key []byte) (block, bool) {
 	if s.table == nil || s.hidden {
-		return
+		return block{}, false
 	}
-	if _, b, ok := s.table.find(s.n, h, key); ok {
-		b.touch()
-	}
+	_, b, ok := s.table.find(s.n, h, key)
+	return b, ok
 }
 
 // Table returns the current index and the layout_gen for which it is valid. ok is false before the

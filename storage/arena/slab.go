@@ -13,8 +13,8 @@ const (
 )
 
 // slab is a run of pages divided into equal blocks, each holding at most one object. Classes above
-// layout.MaxSlabClass have one block per slab. The only metadata outside registered memory is two
-// bits and a partial hash per block. The namespace lock guards it.
+// layout.MaxSlabClass have one block per slab. The only metadata outside registered memory is a
+// bit, an access time and a partial hash per block. The namespace lock guards it.
 type slab struct {
 	region *region
 	class  layout.Class
@@ -23,15 +23,16 @@ type slab struct {
 	pages  int
 	blocks int
 
-	used    int      // number of allocated blocks
-	inUse   []uint64 // bitmap of allocated blocks
-	touched []uint64 // CLOCK reference bits
-	hint    int      // all words of inUse before this index are full
-	hashes  []uint32 // high 32 bits of KeyHash.Hi, to rehash without reading objects
+	used     int      // number of allocated blocks
+	inUse    []uint64 // bitmap of allocated blocks
+	accessed []uint32 // Arena.accesses at each object's last read or write
+	hint     int      // all words of inUse before this index are full
+	hashes   []uint32 // high 32 bits of KeyHash.Hi, to rehash without reading objects
 
-	index    int  // position in pool.slabs
-	partial  int  // position in pool.partial, or -1
-	draining bool // being reclaimed; do not allocate from it
+	index     int  // position in pool.slabs
+	partial   int  // position in pool.partial, or -1
+	populated bool // the kernel has been asked to map the pages
+	draining  bool // being reclaimed; do not allocate from it
 }
 
 // block identifies one block of a slab.
@@ -52,10 +53,6 @@ func (b block) bytes() []byte {
 }
 
 func (b block) state() layout.State { return layout.LoadState(b.bytes()) }
-
-func (b block) touch()        { b.slab.touched[b.i/64] |= 1 << (b.i % 64) }
-func (b block) untouch()      { b.slab.touched[b.i/64] &^= 1 << (b.i % 64) }
-func (b block) touched() bool { return b.slab.touched[b.i/64]>>(b.i%64)&1 != 0 }
 
 func (b block) header() layout.HeaderInfo {
 	h, _ := layout.PeekHeader(b.bytes())
@@ -78,10 +75,6 @@ type pool struct {
 	pages   int
 
 	next int // cached result of slabPages, or 0
-
-	hand    int // CLOCK hand: the next slab and block to scan
-	handAt  int
-	evicted int // evictions since the last rebalancing check
 }
 
 // slabPages returns the size of the pool's next slab. Slabs grow with the pool, so a class with one
@@ -123,9 +116,8 @@ func newSlab(c layout.Class, pages int) *slab {
 		s.blocks = pages << pageShift / s.size
 	}
 	words := (s.blocks + 63) / 64
-	bitmaps := make([]uint64, 2*words)
-	s.inUse, s.touched = bitmaps[:words:words], bitmaps[words:]
-	s.hashes = make([]uint32, s.blocks)
+	s.inUse = make([]uint64, words)
+	s.hashes, s.accessed = make([]uint32, s.blocks), make([]uint32, s.blocks)
 	if rest := s.blocks % 64; rest != 0 {
 		s.inUse[words-1] = ^uint64(0) << rest // bits past the last block are never free
 	}
@@ -147,9 +139,7 @@ func (s *slab) alloc() block {
 			i := bits.TrailingZeros64(free)
 			s.inUse[s.hint] |= 1 << i
 			s.used++
-			b := block{s, s.hint*64 + i}
-			b.untouch()
-			return b
+			return block{s, s.hint*64 + i}
 		}
 	}
 }

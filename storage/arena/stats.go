@@ -10,6 +10,8 @@ type Stats struct {
 	Evictions       uint64
 	NonResident     uint64 // puts that did not fit in memory
 	TableGrowths    uint64
+	// Size of the values that reads found and did not find in memory; 0 for a shard.
+	HitBytes, MissBytes uint64
 }
 
 // counters holds the fields of Stats that are updated incrementally.
@@ -19,12 +21,14 @@ type counters struct {
 	Evictions    uint64
 	NonResident  uint64
 	TableGrowths uint64
+	HitBytes     uint64
+	MissBytes    uint64
 }
 
 func (c *counters) stats() Stats {
 	return Stats{
 		ObjectBytes: c.ObjectBytes, Objects: c.Objects, Evictions: c.Evictions,
-		NonResident: c.NonResident, TableGrowths: c.TableGrowths,
+		NonResident: c.NonResident, TableGrowths: c.TableGrowths, HitBytes: c.HitBytes, MissBytes: c.MissBytes,
 	}
 }
 
@@ -71,6 +75,8 @@ func (a *Arena) Stats() Stats {
 		sum.Evictions += st.Evictions
 		sum.NonResident += st.NonResident
 		sum.TableGrowths += st.TableGrowths
+		sum.HitBytes += st.HitBytes
+		sum.MissBytes += st.MissBytes
 	}
 	return sum
 }

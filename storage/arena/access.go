@@ -1,0 +1,95 @@
+package arena
+
+import (
+	"math"
+	"slices"
+
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// touchBatch is the number of reported reads that are processed per lock acquisition.
+const touchBatch = 128
+
+// Touch records a read of a resident key.
+func (s *Shard) Touch(key []byte) {
+	h := s.hash(key)
+	s.n.mu.Lock()
+	defer s.n.mu.Unlock()
+	if b, ok := s.findLocked(h, key); ok {
+		s.n.touchLocked(b)
+		s.n.mu.stats.HitBytes += uint64(b.header().ValueLen)
+	}
+}
+
+// RecordReads records one-sided reads that a client reported. keys holds layout.KeyTag values,
+// which need not be valid, and bytes is the size of the values read. It returns whether the
+// namespace has had enough memory recently.
+func (n *Namespace) RecordReads(keys []uint64, bytes uint64) (spare bool) {
+	for batch := range slices.Chunk(keys, touchBatch) {
+		n.mu.Lock()
+		for _, key := range batch {
+			n.touchTagLocked(layout.KeyTag(key))
+		}
+		n.mu.Unlock()
+	}
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.mu.stats.HitBytes += bytes
+	return n.mu.history == nil
+}
+
+func (n *Namespace) touchTagLocked(tag layout.KeyTag) {
+	s := n.mu.shards[tag.Shard()]
+	if s == nil || s.table == nil || s.hidden {
+		return
+	}
+	t, h := s.table, layout.KeyHash{Hi: uint64(tag)}
+	for bucket, ok := h.HomeBucket(t.Buckets), true; ok; bucket, ok = t.next(bucket) {
+		for i := range layout.SlotsPerBucket {
+			if slot := t.slot(slotRef{bucket, i}); slot != 0 && slot.Fingerprint() == h.Fingerprint() {
+				n.touchLocked(n.blockLocked(slot.Place()))
+				return
+			}
+		}
+	}
+}
+
+func (n *Namespace) touchLocked(b block) {
+	b.slab.accessed[b.i] = n.accessLocked()
+	if h := n.mu.history; h != nil {
+		h.counts.add(b.slab.hashes[b.i])
+		h.gaps.forget(b.slab.hashes[b.i])
+	}
+}
+
+// accessLocked advances the access clock and returns its new value.
+func (n *Namespace) accessLocked() uint32 {
+	n.mu.idleTicks = 0
+	return n.a.accesses.Add(1)
+}
+
+// idleLocked returns the number of accesses to the arena since the object was last read or written.
+// The count wraps around, so a long-unused object looks recently used for a short while.
+func (n *Namespace) idleLocked(b block) uint32 { return n.a.accesses.Load() - b.slab.accessed[b.i] }
+
+// Rank orders the keys of a namespace by how likely they are to be read again. Resident keys rank
+// highest, by recency, and the others by their number of recent reads.
+func (s *Shard) Rank(key []byte) uint64 {
+	h := s.hash(key)
+	s.n.mu.Lock()
+	defer s.n.mu.Unlock()
+	if b, ok := s.findLocked(h, key); ok {
+		return math.MaxUint64 - uint64(s.n.idleLocked(b))
+	}
+	if s.n.mu.history == nil {
+		return 0
+	}
+	return uint64(s.n.mu.history.counts.count(uint32(h.Hi >> 32)))
+}
+
+// randomLocked returns a number in [0, limit) from a fixed sequence, which keeps simulations
+// deterministic.
+func (n *Namespace) randomLocked(limit int) int {
+	n.mu.draws++
+	return int(splitMix(n.mu.draws) % uint64(limit))
+}

@@ -1,0 +1,283 @@
+//go:build !race
+
+// These tests are single-threaded and slow under the race detector.
+
+package arena
+
+import (
+	"container/list"
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+var zeros [layout.ChunkSize]byte
+
+// dataset is a set of items that are read as clients do: misses are admitted at once and hits are reported late.
+type dataset struct {
+	*fixture
+	items   []Item
+	rng     *rand.Rand
+	pending []uint64
+	loss    float64 // share of the reports that are lost
+}
+
+// dataset returns items of about total bytes, with values of size ± spread bytes.
+func (r *fixture) dataset(name string, total, size, spread int) *dataset {
+	w := &dataset{fixture: r, rng: rand.New(rand.NewPCG(1, 2))}
+	for i := range total / size {
+		value := zeros[:size-spread+w.rng.IntN(2*spread+1)]
+		w.items = append(w.items, Item{Key: fmt.Appendf(nil, "%s%06d", name, i), Value: value, Version: 1})
+	}
+	return w
+}
+
+// namespace returns a fixture for another namespace of the same arena.
+func (r *fixture) namespace(id uint32) *fixture {
+	other := &fixture{t: r.t, a: r.a, n: r.a.OpenNamespace(id), clock: r.clock, recs: r.recs}
+	for i, rec := range r.recs {
+		other.shards = append(other.shards, other.n.OpenShard(uint32(i+1), rec))
+	}
+	return other
+}
+
+func (r *fixture) wait(seconds int) {
+	for range seconds {
+		r.clock.Advance(time.Second)
+		r.a.Tick()
+	}
+}
+
+func (w *dataset) write() *dataset {
+	for _, it := range w.items {
+		w.shard(string(it.Key)).Put(it)
+	}
+	return w
+}
+
+// read reads the given items over about five seconds and returns the hit ratio.
+func (w *dataset) read(order []int) float64 {
+	hits := 0
+	for step, i := range order {
+		it := w.items[i]
+		s := w.shard(string(it.Key))
+		if _, ok := s.Lookup(it.Key); ok {
+			hits++
+			w.pending = append(w.pending, uint64(s.hash(it.Key).Tag(s.id)))
+		} else {
+			s.Admit(it)
+		}
+		tick := (step+1)%(len(order)/5) == 0
+		if tick || len(w.pending) == 64 {
+			if w.rng.Float64() >= w.loss {
+				w.n.RecordReads(w.pending, 0)
+			}
+			w.pending = w.pending[:0]
+		}
+		if tick {
+			w.wait(1)
+		}
+	}
+	return float64(hits) / float64(len(order))
+}
+
+// epochs reads every item n times in shuffled order and returns the last hit ratio.
+func (w *dataset) epochs(n int) (ratio float64) {
+	for range n {
+		ratio = w.read(w.rng.Perm(len(w.items)))
+	}
+	w.t.Logf("hit ratio after %d more epochs: %.3f", n, ratio)
+	return ratio
+}
+
+// forSizes runs f with small samples and with ImageNet-sized ones. Both span many size classes.
+func forSizes(t *testing.T, f func(t *testing.T, r *fixture, limit, size int)) {
+	for _, tc := range []struct{ limit, size int }{{8 << 20, 4 << 10}, {128 << 20, 110 << 10}} {
+		t.Run(fmt.Sprintf("%dKiB", tc.size>>10), func(t *testing.T) {
+			if tc.limit > 8<<20 {
+				testutil.Slow(t)
+			}
+			f(t, newFixture(t, Config{Shards: 4, LimitBytes: uint64(tc.limit)}), tc.limit, tc.size)
+		})
+	}
+}
+
+func TestShuffledEpochs(t *testing.T) {
+	for name, tc := range map[string]struct {
+		fits, loss, want float64
+		written          bool
+	}{
+		"a twentieth fits":      {fits: 0.05, want: 0.04},
+		"a quarter fits":        {fits: 0.25, want: 0.22},
+		"three quarters fit":    {fits: 0.75, want: 0.66},
+		"written first":         {fits: 0.25, want: 0.22, written: true},
+		"half the reports lost": {fits: 0.25, want: 0.15, loss: 0.5},
+	} {
+		t.Run(name, func(t *testing.T) {
+			forSizes(t, func(t *testing.T, r *fixture, limit, size int) {
+				w := r.dataset("a", int(float64(limit)/tc.fits), size, size/2)
+				if w.loss = tc.loss; tc.written {
+					w.write()
+				}
+				require.Greater(t, w.epochs(3), tc.want)
+				require.Greater(t, w.epochs(7), tc.want)
+			})
+		})
+	}
+}
+
+func TestDatasetChange(t *testing.T) {
+	forSizes(t, func(t *testing.T, r *fixture, limit, size int) {
+		r.dataset("a", 4*limit, size, size/2).epochs(3)
+		require.Greater(t, r.dataset("b", 4*limit, size, size/2).epochs(4), 0.21)
+		require.Greater(t, r.dataset("c", limit/2, size, size/2).epochs(4), 0.9)
+	})
+}
+
+// zipf returns n item numbers with a Zipf distribution of exponent 0.99.
+func (w *dataset) zipf(n int) []int {
+	cdf, sum := make([]float64, len(w.items)), 0.0
+	for i := range cdf {
+		sum += math.Pow(float64(i+1), -0.99)
+		cdf[i] = sum
+	}
+	order := make([]int, n)
+	for i := range order {
+		order[i], _ = slices.BinarySearch(cdf, w.rng.Float64()*sum)
+	}
+	return order
+}
+
+// lru returns the hit ratio in the second half of order for an exact LRU cache without overhead.
+func (w *dataset) lru(order []int, free int) float64 {
+	queue, resident, hits := list.New(), map[int]*list.Element{}, 0
+	for step, i := range order {
+		if e := resident[i]; e != nil {
+			queue.MoveToFront(e)
+			if step >= len(order)/2 {
+				hits++
+			}
+			continue
+		}
+		resident[i] = queue.PushFront(i)
+		for free -= len(w.items[i].Value); free < 0; {
+			oldest := queue.Remove(queue.Back()).(int)
+			delete(resident, oldest)
+			free += len(w.items[oldest].Value)
+		}
+	}
+	return float64(hits) / float64(len(order)/2)
+}
+
+func TestZipfBeatsLRU(t *testing.T) {
+	for times, lead := range map[int]float64{4: 0.02, 10: 0.04, 100: 0.05} {
+		t.Run(fmt.Sprintf("data is %d times memory", times), func(t *testing.T) {
+			forSizes(t, func(t *testing.T, r *fixture, limit, size int) {
+				w := r.dataset("a", times*limit, size, size/2)
+				order := w.zipf(100_000)
+				w.read(order[:len(order)/2])
+				got, lru := w.read(order[len(order)/2:]), w.lru(order, limit)
+				t.Logf("hit ratio %.3f, LRU %.3f", got, lru)
+				require.Greater(t, got, lru+lead)
+			})
+		})
+	}
+}
+
+const testLimit = 16 << 20
+
+// filled returns a dataset that has written more than its arena holds.
+func filled(t *testing.T, size int) *dataset {
+	r := newFixture(t, Config{Shards: 4, LimitBytes: testLimit, MinRegionBytes: 1 << 20})
+	return r.dataset("a", testLimit*5/4, size, 0).write()
+}
+
+func TestMemoryMovesToSizeClassInUse(t *testing.T) {
+	b := filled(t, 16<<10).dataset("b", testLimit/4, 64<<10, 0).write()
+	require.EqualValues(t, 1, b.epochs(12))
+}
+
+func TestMemoryMovesToNamespaceInUse(t *testing.T) {
+	b := filled(t, 16<<10).namespace(2).dataset("b", testLimit*2/3, 16<<10, 0).write()
+	require.EqualValues(t, 1, b.epochs(16))
+}
+
+func TestCompetingNamespacesConverge(t *testing.T) {
+	a := filled(t, 16<<10)
+	b := a.namespace(2).dataset("b", testLimit*5/4, 16<<10, 0)
+	run := func() {
+		for range 12 {
+			a.read(a.rng.Perm(len(a.items)))
+			b.read(b.rng.Perm(len(b.items)))
+		}
+	}
+	run()
+	require.InDelta(t, testLimit/2, b.n.Stats().RegisteredBytes, testLimit/8)
+	gen := a.recs[0].layoutGen()
+	run()
+	require.Equal(t, gen, a.recs[0].layoutGen(), "memory is still moving")
+}
+
+func TestWritesDisplaceOnlyInactiveNamespaces(t *testing.T) {
+	a := filled(t, 16<<10)
+	b := a.namespace(2).dataset("b", testLimit/2, 16<<10, 0)
+	write := func() uint64 {
+		for range 5 {
+			b.write().wait(15)
+		}
+		return b.n.Stats().RegisteredBytes
+	}
+	require.LessOrEqual(t, write(), uint64(testLimit/8))
+	a.wait(inactiveTicks)
+	require.GreaterOrEqual(t, write(), uint64(testLimit/2))
+}
+
+// The values are small, so the regions to release contain tables.
+func TestLoweredQuotaReleasesMemory(t *testing.T) {
+	w := filled(t, 500)
+	before := w.route(0)
+	w.n.SetQuota(testLimit / 4)
+	w.wait(9)
+	require.EqualValues(t, testLimit, w.n.Stats().RegisteredBytes, "released before the reuse delay")
+	require.Greater(t, w.epochs(5), 0.1)
+	require.LessOrEqual(t, w.n.Stats().RegisteredBytes, uint64(testLimit/4))
+	require.NotEqual(t, before.table.Place, w.route(0).table.Place)
+	g := &reader{r: w.fixture, rng: w.rng, pause: func() {}}
+	for _, it := range w.items {
+		shard := int(w.shard(string(it.Key)).id - 1)
+		_, _, out := g.get(shard, w.route(shard), string(it.Key))
+		require.Contains(t, []outcome{present, unknown}, out)
+	}
+}
+
+func TestSmallObjectsDisplaceLargeOnesAtOnce(t *testing.T) {
+	large := filled(t, 110<<10)
+	var cached []layout.Place
+	for _, it := range large.items {
+		if loc, ok := large.shard(string(it.Key)).Lookup(it.Key); ok {
+			cached = append(cached, loc.Place)
+		}
+	}
+	small := large.dataset("m", 1<<20, 120, 0).write()
+	for _, at := range cached {
+		require.Equal(t, at, large.n.blockLocked(at).place(), "a cached address must still be the start of a block")
+	}
+	require.EqualValues(t, 1, small.epochs(1))
+}
+
+func TestRecordReadsIgnoresInvalidTags(t *testing.T) {
+	w := filled(t, 16<<10)
+	before := w.a.accesses.Load()
+	require.False(t, w.n.RecordReads([]uint64{0, 1 << 16, math.MaxUint64}, 0))
+	require.Equal(t, before, w.a.accesses.Load())
+	w.wait(inactiveTicks + 1)
+	require.True(t, w.n.RecordReads(nil, 0))
+}

@@ -1,0 +1,286 @@
+package arena
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const (
+	// inactiveTicks is the number of ticks after which all objects of an unused namespace are cold,
+	// and after which a namespace with enough memory discards its history.
+	inactiveTicks = 300
+	// handoverDelay is how long a namespace may not grow after it releases a region, so that
+	// another can claim the memory.
+	handoverDelay = 2 * time.Second
+	// regionSamples is the number of pages examined to estimate how much of a region is in use.
+	regionSamples = 64
+	// A slab or region is cold if at most one in warmShare samples is warm.
+	warmShare = 4
+)
+
+// demand summarizes the allocations that found memory full since the last rebalancing.
+type demand struct {
+	bytes   uint64
+	run     int    // pages of the largest object
+	since   uint32 // Arena.accesses at the first allocation
+	missed  bool   // some of them were reads
+	blocked bool   // a read found no cold object in its size class
+}
+
+// recordShortageLocked records an allocation that found memory full.
+func (n *Namespace) recordShortageLocked(req request) {
+	if n.mu.history == nil {
+		n.mu.history = &history{}
+	}
+	h, d, now := n.mu.history, &n.mu.demand, n.a.accesses.Load()
+	h.counts.reserve(n.mu.stats.Objects)
+	h.gaps.observe(req.key, now, req.miss)
+	if req.miss {
+		h.counts.add(req.key)
+	}
+	if d.bytes == 0 {
+		d.since = now
+	}
+	d.bytes += uint64(layout.ClassSize(req.class))
+	d.run, d.missed = max(d.run, pagesFor(req.class)), d.missed || req.miss
+	n.mu.spareTicks = 0
+}
+
+// rebalance frees cold memory for a namespace that has run out, first in other namespaces and then
+// in its own size classes. The memory becomes available after the reuse delay, and the next round
+// waits for that.
+func (n *Namespace) rebalance(now time.Time, all []*Namespace) {
+	n.mu.Lock()
+	d := n.mu.demand
+	if d.bytes == 0 || n.mu.spareTicks > 0 || now.Before(n.mu.nextRebalance) {
+		n.mu.Unlock()
+		return
+	}
+	n.mu.demand = demand{}
+	cold, known := n.mu.history.coldAfter()
+	n.mu.Unlock()
+
+	reread := known && d.missed
+	if !reread {
+		cold = maxIdle
+	}
+	// A key is counted once per reuse gap, so only part of a long period's demand is distinct.
+	distinct := min(1, float64(cold)/2/float64(n.a.accesses.Load()-d.since))
+	want := min(uint64(float64(d.bytes)*distinct), n.a.cfg.LimitBytes/4)
+	want = max(want, uint64(d.run)<<pageShift)
+	got := n.takeRegions(now, all, want, cold, reread)
+
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if got < want && d.blocked {
+		got += n.drainColdLocked(int((want-got)>>pageShift), d.run, cold)
+	}
+	if got > 0 {
+		n.mu.nextRebalance = now.Add(n.a.cfg.ReuseDelay + handoverDelay)
+	}
+}
+
+// takeRegions makes other namespaces release about want bytes and returns the actual amount. Pages
+// never move between namespaces directly, because clients keep access to a region for as long as
+// it exists.
+//
+// Cold regions are always taken. If n's misses are repeated reads, so are warm regions of larger
+// namespaces, which moves competing namespaces toward equal shares.
+func (n *Namespace) takeRegions(now time.Time, all []*Namespace, want uint64, cold uint32, reread bool) (got uint64) {
+	size, limit := n.registered.Load(), n.a.cfg.LimitBytes
+	if quota := n.quota.Load(); quota > 0 {
+		want = min(want, remaining(quota, size))
+	}
+	if want = remaining(want, remaining(limit, n.a.registered.Load())); want < pageSize {
+		return 0
+	}
+	var candidates []candidate
+	for _, other := range all {
+		if other != n {
+			candidates = append(candidates, other.candidates(cold)...)
+		}
+	}
+	slices.SortStableFunc(candidates, colderFirst)
+	for _, c := range candidates {
+		floor := uint64(0)
+		if c.warm > regionSamples/warmShare {
+			if !reread && size+got > 0 {
+				break
+			}
+			floor = size + got + uint64(len(c.region.bytes))
+		}
+		if got += c.release(now, floor); got >= want {
+			break
+		}
+	}
+	return got
+}
+
+// enforceQuota releases the coldest regions of a namespace whose quota was lowered.
+func (n *Namespace) enforceQuota(now time.Time) {
+	quota := n.quota.Load()
+	if quota == 0 || n.registered.Load() <= quota {
+		return
+	}
+	candidates := n.candidates(0)
+	slices.SortStableFunc(candidates, colderFirst)
+	for _, c := range candidates {
+		c.release(now, remaining(quota+1, uint64(len(c.region.bytes))))
+	}
+}
+
+// candidate is a region that its namespace could release.
+type candidate struct {
+	owner  *Namespace
+	region *region
+	warm   int // out of regionSamples
+}
+
+func colderFirst(a, b candidate) int { return cmp.Compare(a.warm, b.warm) }
+
+// candidates rates the namespace's regions, newest first. An object is warm unless it has been idle
+// for longer than both cold and the namespace's own threshold.
+func (n *Namespace) candidates(cold uint32) (all []candidate) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if own, known := n.mu.history.coldAfter(); known {
+		cold = max(cold, own)
+	}
+	for _, r := range slices.Backward(n.mu.regions) {
+		if r == nil || r.leaving() {
+			continue
+		}
+		c := candidate{owner: n, region: r}
+		for i := range regionSamples {
+			if s := r.owner[i*r.pages()/regionSamples]; s == tablePages || n.sampleWarmLocked(s, cold) {
+				c.warm++
+			}
+		}
+		all = append(all, c)
+	}
+	return all
+}
+
+// sampleWarmLocked reports whether a random block of s holds a warm object. s is any value of
+// region.owner.
+func (n *Namespace) sampleWarmLocked(s *slab, cold uint32) bool {
+	if s == nil || s.used == 0 || n.mu.idleTicks > inactiveTicks {
+		return false
+	}
+	b := block{s, n.randomLocked(s.blocks)}
+	return s.holds(b.i) && n.idleLocked(b) <= cold
+}
+
+// release starts releasing the region and returns its size. It returns 0 instead if the owner would
+// be left with less than floor bytes, or with too little for its tables.
+func (c candidate) release(now time.Time, floor uint64) uint64 {
+	n := c.owner
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	var left, tables uint64
+	for _, r := range n.mu.regions {
+		if r != nil && r != c.region && !r.leaving() {
+			left += uint64(len(r.bytes))
+		}
+	}
+	for _, s := range n.mu.shards {
+		tables += s.indexBytesLocked()
+	}
+	if left < max(floor, 2*tables) {
+		return 0
+	}
+	// Making room for tables and retiring their old pages each take one reuse delay.
+	c.region.releaseBy = now.Add(4 * (n.a.cfg.ReuseDelay + handoverDelay))
+	return uint64(len(c.region.bytes))
+}
+
+// drainColdLocked starts reclaiming about want pages from cold slabs, in runs of at least the given
+// length, and returns their size in bytes.
+func (n *Namespace) drainColdLocked(want, run int, cold uint32) uint64 {
+	slabs, pages := n.chooseRunsLocked(want, run, func(s *slab) bool {
+		warm := 0
+		for range victimSamples {
+			if n.sampleWarmLocked(s, cold) {
+				warm++
+			}
+		}
+		return warm <= victimSamples/warmShare
+	})
+	if pages < min(want, n.mu.heldPages/16) {
+		return 0 // too little to justify invalidating cached addresses
+	}
+	n.drainLocked(slabs...)
+	return uint64(pages) << pageShift
+}
+
+// chooseRunsLocked repeats chooseRunLocked until it has want pages of slabs.
+func (n *Namespace) chooseRunsLocked(want, run int, eligible func(*slab) bool) (slabs []*slab, pages int) {
+	budget := min(searchPages+4*want, int(n.registered.Load()>>pageShift)+len(n.mu.regions))
+	for pages < want && budget > 0 {
+		for _, s := range n.chooseRunLocked(run, &budget, eligible) {
+			slabs, pages = append(slabs, s), pages+s.pages
+		}
+	}
+	return slabs, pages
+}
+
+// evacuateLocked drains the slabs of leaving regions and moves their tables elsewhere.
+func (n *Namespace) evacuateLocked(now time.Time) {
+	leaving := false
+	for _, r := range n.mu.regions {
+		if r == nil || !r.leaving() || r.freePages == r.pages() {
+			continue
+		}
+		if now.After(r.releaseBy) {
+			r.releaseBy = time.Time{}
+			continue
+		}
+		leaving = true
+		for _, s := range r.owner {
+			if s != nil && s.blocks > 0 {
+				n.drainLocked(s)
+			}
+		}
+	}
+	n.mu.tablesWaiting = leaving && !n.moveTablesLocked()
+}
+
+// moveTablesLocked moves the tables in leaving regions. If some do not fit, it starts making room
+// and returns false.
+func (n *Namespace) moveTablesLocked() bool {
+	total, longest := 0, 0
+	for _, id := range slices.Sorted(maps.Keys(n.mu.shards)) {
+		s := n.mu.shards[id]
+		if t := s.table; t != nil && t.region.leaving() && !s.frozen && !s.moveTableLocked() {
+			total, longest = total+t.pages, max(longest, t.pages)
+		}
+	}
+	if total > 0 && !n.mu.tablesWaiting {
+		slabs, _ := n.chooseRunsLocked(2*total, longest, func(*slab) bool { return true })
+		n.drainLocked(slabs...)
+	}
+	return total == 0
+}
+
+// moveTableLocked copies the table to free pages. As when a table grows, layout_gen is incremented
+// first and the old copy stays unchanged for the reuse delay. The table struct is updated in place,
+// because a put that has released the lock may refer to it.
+func (s *Shard) moveTableLocked() bool {
+	t := s.table
+	to, page, ok := s.n.allocPagesLocked(t.pages, tablePages)
+	if !ok {
+		return false
+	}
+	mem := to.span(page, t.pages)
+	copy(mem, t.mem)
+	s.bumpLocked()
+	s.n.retirePagesLocked(t.region, t.page, t.pages)
+	t.region, t.page, t.mem = to, page, mem
+	t.Place = layout.Place{Region: to.id, Offset: uint64(page) << pageShift}
+	s.publishTableLocked(t)
+	return true
+}
