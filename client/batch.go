@@ -133,9 +133,12 @@ func (s *session) readNow(req *readRequest) {
 	req.g.unref()
 }
 
-// readFailed ends the session if err means that its connection is unusable.
+// readFailed ends the session if err means that its connection is unusable. That includes
+// ErrAccess, which means that the node has released a region: a new session learns the current
+// regions and tables, and ignores cached locations elsewhere.
 func (s *session) readFailed(err error) {
-	if errors.Is(err, rdma.ErrConnLost) || errors.Is(err, rdma.ErrRevoked) || errors.Is(err, rdma.ErrClosed) {
+	if errors.Is(err, rdma.ErrConnLost) || errors.Is(err, rdma.ErrRevoked) || errors.Is(err, rdma.ErrClosed) ||
+		errors.Is(err, rdma.ErrAccess) {
 		s.fail(err)
 	}
 }

@@ -120,9 +120,10 @@ func (r *readCall) callReplicas(req *kvdv1.GetRequest, rpc rpcFunc) error {
 }
 
 // replicaNodes returns the replicas to try, in order. Reads that need a minimum index start at the
-// leader, and others are spread by key.
+// leader. So do reads of non-resident keys, because only the leader loads bulk values into memory.
+// Others are spread by key.
 func (r *readCall) replicaNodes() []*node {
-	return r.c.replicaNodes(r.g.sh, r.g.hash.Lo, r.consistency == Session || r.lag.set)
+	return r.c.replicaNodes(r.g.sh, r.g.hash.Lo, r.consistency == Session || r.lag.set || r.why == reasonIncomplete)
 }
 
 // replicaNodes returns the nodes that hold the shard, starting at the leader if leaderFirst is set

@@ -63,7 +63,7 @@ func classifyPath(err error) pathReason {
 		{ErrDenied, pathDenied},
 		{rdma.ErrRevoked, pathRevoked},
 		{errStalled, pathStalled},
-		{rdma.ErrConnLost, pathLost}, {rdma.ErrClosed, pathLost},
+		{rdma.ErrConnLost, pathLost}, {rdma.ErrClosed, pathLost}, {rdma.ErrAccess, pathLost},
 		{rdma.ErrHandshake, pathHandshake}, {ErrInvalid, pathHandshake}, {ErrIncompatible, pathHandshake},
 		{rdma.ErrTimeout, pathTimeout}, {context.DeadlineExceeded, pathTimeout},
 	} {

@@ -1,6 +1,7 @@
 package client
 
 import (
+	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/chaos"
@@ -18,7 +19,7 @@ const addressTTL = 2 * time.Second
 // The replica's applied index must be observed before the object READ is posted. That guarantees
 // that the object is at least as new as the index.
 func (r *readCall) relaxed() (v Value, err error, ok bool) {
-	replicas := r.c.nearest(r.g.sh, r.c.cfg.Clock.Now())
+	replicas := r.nearest()
 	need := r.minApplied()
 	for _, slow := range [2]bool{false, true} { // try slow replicas last
 		for _, s := range replicas {
@@ -48,6 +49,22 @@ func (r *readCall) relaxed() (v Value, err error, ok bool) {
 		}
 	}
 	return Value{}, nil, false
+}
+
+// nearest returns the replicas to read from, nearest first. If the key is known to have a bulk
+// value, it omits those before the leader, since followers do not keep such values in memory.
+func (r *readCall) nearest() []*session {
+	replicas, rt := r.c.nearest(r.g.sh, r.c.cfg.Clock.Now()), r.g.sh.route.Load()
+	if rt == nil {
+		return replicas
+	}
+	if i := slices.Index(replicas, rt.leader); i > 0 {
+		loc, ok := r.c.cache.Get(r.g.hash, rt.leader.epoch)
+		if ok && int(loc.Length) >= layout.ObjectSize(len(r.key), layout.BulkSize) {
+			return replicas[i:]
+		}
+	}
+	return replicas
 }
 
 // minApplied returns the index that a replica must have applied to serve this read.
@@ -235,7 +252,7 @@ func (r *readCall) readRecord(s *session) reason {
 // immutable reads a key in an immutable namespace from the nearest replica. Values there never
 // change, so a hit needs no confirmation. ok is true only for a hit.
 func (r *readCall) immutable() (v Value, err error, ok bool) {
-	for _, s := range r.c.nearest(r.g.sh, r.c.cfg.Clock.Now()) {
+	for _, s := range r.nearest() {
 		if s.ended.Load() || s.slow.Load() || s.stalled.Load() > 0 {
 			continue
 		}

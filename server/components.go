@@ -93,6 +93,9 @@ func (n *Node) initSessions() {
 	})
 	n.sessions = session.NewManager(session.Config{
 		BootID: n.bootID, HostID: n.cfg.HostID, MaxValueBytes: n.cfg.MaxValueBytes,
+		OnReads: func(namespace uint32, keys []uint64, bytes uint64) bool {
+			return n.arena.OpenNamespace(namespace).RecordReads(keys, bytes)
+		},
 		Members: n.members, Namespaces: n.metaClient, Exporter: n.export, Topology: n.topology,
 		Life: n.life, Logger: n.log,
 	})

@@ -272,7 +272,7 @@ func TestReadEvictedValues(t *testing.T) {
 			located++
 		}
 	}
-	require.Greater(t, located, keys/2, "reads should readmit values and return their locations")
+	require.Greater(t, located, keys/5, "a scan must not evict the values that it has yet to read")
 	st, err := kvdv1.NewClusterClient(c.conns[0]).Status(ctx, &kvdv1.StatusRequest{})
 	require.NoError(t, err)
 	require.LessOrEqual(t, st.GetArena().GetRegisteredBytes(), uint64(1<<20))

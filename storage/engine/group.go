@@ -274,13 +274,13 @@ func (g *Group) List(namespace uint32, o ListOptions) (items []ListItem, more bo
 // Scan calls f for every key-value pair in a consistent view of the group, ordered by namespace and
 // key, until f returns an error. The slices are valid only until f returns.
 func (g *Group) Scan(f func(namespace uint32, key []byte, v Value) error) error {
-	return g.ScanExcept(func(uint32, []byte) bool { return false }, f)
+	return g.ScanExcept(func(uint32, []byte, int) bool { return false }, f)
 }
 
 // ScanExcept is like Scan, but calls skip before it reads a value from the value log and omits the
 // pair if skip returns true.
 func (g *Group) ScanExcept(
-	skip func(namespace uint32, key []byte) bool, f func(namespace uint32, key []byte, v Value) error,
+	skip func(namespace uint32, key []byte, size int) bool, f func(namespace uint32, key []byte, v Value) error,
 ) error {
 	if err := g.e.usable(); err != nil {
 		return err
@@ -289,7 +289,8 @@ func (g *Group) ScanExcept(
 	var buf []byte
 	lower, upper := appendGroup(nil, g.id, stateKV), appendGroup(nil, g.id, stateKV+1)
 	return g.e.iterate(g.e.state, lower, upper, func(raw, b []byte) (bool, error) {
-		if !valuePointer(raw, b).IsZero() && skip(binary.BigEndian.Uint32(raw[groupLen+1:]), raw[kvPrefixLen:]) {
+		p := valuePointer(raw, b)
+		if !p.IsZero() && skip(binary.BigEndian.Uint32(raw[groupLen+1:]), raw[kvPrefixLen:], int(p.Length)) {
 			return true, nil
 		}
 		v, err := g.e.borrow(&buf, raw, b)

@@ -21,6 +21,10 @@ const (
 	// MaxObjectSize is the maximum size in bytes of an object, including its header and key.
 	MaxObjectSize = 16 << 20
 
+	// BulkSize is the value size in bytes from which only a shard's leader keeps a value in memory,
+	// so that the capacity for such values adds up across nodes.
+	BulkSize = 8 << 10
+
 	// Unit is the granularity in bytes of the offset in a slot.
 	Unit = 8
 	// MaxRegionSize is the size in bytes of the largest region a slot can address.

@@ -3,6 +3,7 @@ package fsm
 import (
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/zeebo/xxh3"
 )
 
@@ -20,8 +21,8 @@ func (s *Shard) Get(namespace uint32, key []byte) (v Value, ok bool, err error) 
 }
 
 // Readmit returns the arena location of a value that Get found, first copying it into the arena if
-// it was evicted. It returns false if the value does not fit, may have changed since Get, or the
-// shard is busy applying entries. It does no disk I/O, which would stall writes.
+// it was evicted. It returns false if the value is not admitted, may have changed since Get, or
+// the shard is busy applying entries. It does no disk I/O, which would stall writes.
 func (s *Shard) Readmit(namespace uint32, key []byte, v Value) (loc arena.Location, ok bool) {
 	if sp := s.Space(namespace); sp != nil {
 		if loc, ok := sp.Lookup(key); ok && loc.Version == v.Version {
@@ -29,19 +30,20 @@ func (s *Shard) Readmit(namespace uint32, key []byte, v Value) (loc arena.Locati
 			return loc, true
 		}
 	}
-	if !s.applyMu.TryLock() {
+	if !s.KeepsInMemory(len(v.Data)) || !s.applyMu.TryLock() {
 		return loc, false
 	}
 	defer s.applyMu.Unlock()
 	if s.Retired() || s.lastWrite[s.stripe(key)] > v.readAt {
 		return loc, false
 	}
-	sp := s.openSpace(namespace)
-	if loc, ok := sp.Lookup(key); ok { // readmitted by a concurrent reader
-		return loc, loc.Version == v.Version
-	}
-	return sp.Put(arena.Item{Key: key, Value: v.Data, Version: v.Version, Expiry: v.Expiry, Flags: v.Flags})
+	it := arena.Item{Key: key, Value: v.Data, Version: v.Version, Expiry: v.Expiry, Flags: v.Flags}
+	return s.openSpace(namespace).Admit(it)
 }
+
+// KeepsInMemory reports whether this replica puts a value of the given size in the arena. Followers
+// only mark bulk values as non-resident. A new leader loads them as they are read.
+func (s *Shard) KeepsInMemory(size int) bool { return size < layout.BulkSize || s.ServedTerm() != 0 }
 
 // stripe returns the position of key in lastWrite.
 func (s *Shard) stripe(key []byte) uint64 { return xxh3.Hash(key) % uint64(len(s.lastWrite)) }

@@ -33,9 +33,34 @@ func overfilled(t testing.TB, keys int, expiry int64) *fixture {
 	return r
 }
 
-// Startup stops reading large values once the arena is full. The remaining keys must not appear
-// absent to one-sided readers.
-func TestLoadSkipsValuesThatDoNotFit(t *testing.T) {
+func TestOnlyLeaderKeepsBulkValues(t *testing.T) {
+	r := newFixture(t, smallLimits, tinyArena)
+	key, bulk := []byte("key"), strings.Repeat("v", layout.BulkSize)
+	want := func(want layout.AnswerKind) {
+		t.Helper()
+		_, _, err := r.read(key)
+		require.NoError(t, err)
+		_, found := r.lookup(1, key)
+		require.Equal(t, want, found)
+	}
+	r.applyOne(putCommand(1, put(1, "key", bulk)))
+	want(layout.AnswerIncomplete)
+	r.shard.SetServing(1)
+	want(layout.AnswerFound)
+	require.True(t, r.applyOne(putCommand(1, put(1, "key", bulk+"2"))).(WriteResult).Resident)
+	r.shard.SetServing(0)
+	r.applyOne(putCommand(1, put(1, "key", bulk+"3")))
+	want(layout.AnswerIncomplete)
+
+	usage := Usage{Keys: 1, Bytes: int64(len(key) + len(bulk) + 1)}
+	require.Equal(t, usage, r.shard.Usage(1))
+	require.NoError(t, r.eng.Flush())
+	r.crash()
+	require.Equal(t, usage, r.shard.Usage(1))
+}
+
+// Startup does not read bulk values. Their keys must not appear absent to one-sided readers.
+func TestLoadSkipsBulkValues(t *testing.T) {
 	const keys = 100
 	r := newFixture(t, smallLimits, tinyArena)
 	for i := range keys {
@@ -77,6 +102,9 @@ func TestNonResidentKeys(t *testing.T) {
 	for i := range keys {
 		key := []byte(fmt.Sprint("key", i))
 		loc, resident, err := r.read(key)
+		for try := 0; try < 20 && !resident; try++ { // a full arena admits keys that are read repeatedly
+			loc, resident, err = r.read(key)
+		}
 		require.NoError(t, err)
 		require.True(t, resident)
 		o, found := r.lookup(1, key)

@@ -53,6 +53,7 @@ type Shard struct {
 	writers *writers
 	spaces  atomic.Pointer[map[uint32]*arena.Shard] // by namespace; copy-on-write
 	retired atomic.Bool
+	usage   usageTable
 
 	// lastWrite holds the log index of the latest change for each stripe, a set of keys that hash
 	// to the same element. It lets Readmit detect a stale value without reading the engine. Guarded
@@ -87,6 +88,15 @@ func (s *Shard) FreeMemory() {
 	s.applyMu.Lock()
 	defer s.applyMu.Unlock()
 	for _, sp := range s.Spaces() {
+		sp.Drop()
+	}
+}
+
+// FreeNamespace releases the arena memory of a dropped namespace and keeps it from using more.
+func (s *Shard) FreeNamespace(namespace uint32) {
+	s.applyMu.Lock()
+	defer s.applyMu.Unlock()
+	if sp := s.Space(namespace); sp != nil {
 		sp.Drop()
 	}
 }
@@ -128,23 +138,25 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 	for id, sp := range s.Spaces() {
 		loads[id] = sp.StartLoad()
 	}
-	// Stop reading large values once they no longer fit, or startup would read the whole disk.
-	full := map[uint32]bool{}
-	skip := func(namespace uint32, key []byte) bool {
-		if full[namespace] {
-			loads[namespace].Skip(key)
+	load := func(namespace uint32) *arena.Load {
+		if loads[namespace] == nil {
+			loads[namespace] = s.openSpace(namespace).StartLoad()
 		}
-		return full[namespace]
+		return loads[namespace]
+	}
+	var usage usageTable
+	// A replica is not the leader while it loads, so it keeps no bulk values.
+	skip := func(namespace uint32, key []byte, size int) bool {
+		if size < layout.BulkSize {
+			return false
+		}
+		usage.add(namespace, key, int64(size), +1)
+		load(namespace).Skip(key)
+		return true
 	}
 	err = s.Store.ScanExcept(skip, func(namespace uint32, key []byte, v engine.Value) error {
-		l := loads[namespace]
-		if l == nil {
-			l = s.openSpace(namespace).StartLoad()
-			loads[namespace] = l
-		}
-		if !l.Put(arena.Item{Key: key, Value: v.Data, Version: v.Version, Expiry: v.Expiry, Flags: v.Flags}) {
-			full[namespace] = true
-		}
+		usage.add(namespace, key, ValueSize(v, len(v.Data)), +1)
+		load(namespace).Put(arena.Item{Key: key, Value: v.Data, Version: v.Version, Expiry: v.Expiry, Flags: v.Flags})
 		return nil
 	})
 	if err != nil {
@@ -153,6 +165,7 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 	if err = s.writers.load(s.Store); err != nil {
 		return err
 	}
+	s.usage.set(usage.byNamespace)
 	for id, l := range loads {
 		l.Commit()
 		delete(loads, id)
@@ -280,6 +293,9 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: old.Version}, nil
 	}
 	if stored {
+		if err := s.uncount(b, op.GetNamespaceId(), op.GetKey()); err != nil {
+			return WriteResult{}, err
+		}
 		if err := dropExpiry(b, op.GetNamespaceId(), op.GetKey(), old.Expiry); err != nil {
 			return WriteResult{}, err
 		}
@@ -295,11 +311,15 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 	s.lastWrite[s.stripe(op.GetKey())] = index
 	sp := s.openSpace(op.GetNamespaceId())
 	it := arena.Item{Key: op.GetKey(), Value: v.Data, Version: v.Version, Expiry: v.Expiry, Flags: v.Flags}
-	if chaos.Enabled && chaos.Broken(chaos.EngineAhead) {
+	switch {
+	case chaos.Enabled && chaos.Broken(chaos.EngineAhead):
 		chaos.Later(s.StateMachine, func() { sp.Put(it) })
-	} else {
+	case s.KeepsInMemory(len(v.Data)):
 		r.Location, r.Resident = sp.Put(it)
+	default:
+		sp.Skip(it.Key)
 	}
+	s.usage.add(op.GetNamespaceId(), op.GetKey(), ValueSize(v, len(v.Data)), +1)
 	if v.Expiry != 0 {
 		if err := b.PutAux(auxExpiry, expiryKey(v.Expiry, op.GetNamespaceId(), op.GetKey()),
 			binary.BigEndian.AppendUint64(nil, index)); err != nil {
@@ -334,6 +354,9 @@ func (s *Shard) delete(b *engine.Batch, index uint64, now int64, op *kvdv1.Delet
 func (s *Shard) remove(
 	b *engine.Batch, index uint64, namespace uint32, key []byte, expiry int64, state layout.State,
 ) error {
+	if err := s.uncount(b, namespace, key); err != nil {
+		return err
+	}
 	s.lastWrite[s.stripe(key)] = index
 	if sp := s.openSpace(namespace); chaos.Enabled && chaos.Broken(chaos.EngineAhead) {
 		chaos.Later(s.StateMachine, func() { sp.Delete(key, state) })
@@ -354,8 +377,13 @@ func (s *Shard) expire(b *engine.Batch, index uint64, op *kvdv1.ExpireOp) error 
 		}
 		// No checkKey is needed: only stored keys match, and those were validated when written.
 		same := old.Version == k.GetVersion() || chaos.Broken(chaos.ExpiryUnfenced)
-		if !stored || !same || old.Expiry == 0 {
+		if !stored || !same || old.Expiry == 0 && !op.GetEvict() {
 			continue
+		}
+		if id, i, ok := layout.ParseChunkKey(k.GetKey()); ok {
+			if err := b.DeleteAux(auxChunk, chunkRef(id, k.GetNamespaceId(), i)); err != nil {
+				return err
+			}
 		}
 		if err := s.remove(b, index, k.GetNamespaceId(), k.GetKey(), old.Expiry, layout.StateExpired); err != nil {
 			return err

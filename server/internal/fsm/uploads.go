@@ -31,6 +31,7 @@ var uploadClosed = WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_
 // stateReader is implemented by engine.Group and engine.Batch.
 type stateReader interface {
 	Stat(namespace uint32, key []byte) (engine.Value, int, bool, error)
+	Get(namespace uint32, key []byte) (engine.Value, bool, error)
 	GetAux(kind byte, key []byte) ([]byte, bool, error)
 }
 
@@ -127,7 +128,7 @@ func (s *Shard) applyPut(b *engine.Batch, index uint64, now int64, op *kvdv1.Put
 		if err != nil || r.Version != index {
 			return r, err
 		}
-		ref := binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint32(id[:], op.GetNamespaceId()), uint64(i))
+		ref := chunkRef(id, op.GetNamespaceId(), i)
 		return r, b.PutAux(auxChunk, ref, binary.AppendUvarint(nil, uint64(len(op.GetKey())+len(op.GetValue()))))
 	}
 	if !op.GetManifest() {
@@ -150,6 +151,11 @@ func (s *Shard) applyPut(b *engine.Batch, index uint64, now int64, op *kvdv1.Put
 	}
 	rec.Version, rec.DeadlineUnixMs = index, 0
 	return r, saveUpload(b, auxUpload, m.ID[:], rec)
+}
+
+// chunkRef returns the key of a chunk's auxChunk record.
+func chunkRef(id layout.ValueID, namespace uint32, index int64) []byte {
+	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint32(id[:], namespace), uint64(index))
 }
 
 // SameContents reports whether op writes the contents that v already has. If either is a manifest,

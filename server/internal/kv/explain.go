@@ -18,13 +18,14 @@ const (
 	whyExpired       = "expired"
 	whyNoReplica     = "no_replica"
 	whyTooLarge      = "too_large"
+	whyFollower      = "follower"
 	whyMemoryFull    = "memory_full"
 	whyEvicted       = "evicted"
 	whyEvictedOrFull = "evicted_or_memory_full"
 	whyNotLoaded     = "not_loaded"
 	whyOutOfDate     = "out_of_date"
 	absentDetail     = "the key does not exist: it was never written, was deleted, or has expired"
-	readmitHint      = "the next get over gRPC loads it into memory if there is space"
+	readmitHint      = "the next get over gRPC loads it into memory if there is space or colder data"
 )
 
 // Explain reports the state of a key on this node and, if it is not in memory, why.
@@ -70,7 +71,12 @@ func (s *Service) Explain(
 			}
 		}
 	}
-	if resp.Location == nil {
+	switch {
+	case resp.Location != nil:
+	case !r.KeepsInMemory(len(v.Data)):
+		resp.Reason, resp.Detail = whyFollower,
+			fmt.Sprintf("only the leader keeps values of %d KiB or more in memory", layout.BulkSize>>10)
+	default:
 		resp.Reason, resp.Detail = s.whyNotResident(r, ns, size)
 	}
 	if s.expired(v.Expiry) {
