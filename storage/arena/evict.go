@@ -58,6 +58,8 @@ func (n *Namespace) allocLocked(req request) (block, bool) {
 			if req.miss && !n.admitsLocked(req, victim) || !n.evictLocked(victim) {
 				return block{}, false
 			}
+			// If evicted keys come back, their long gaps make the policy more conservative.
+			n.mu.history.gaps.observe(victim.slab.hashes[victim.i], victim.slab.accessed[victim.i], false)
 			return n.allocBlockLocked(p.class)
 		}
 	}

@@ -16,7 +16,7 @@ const (
 	maxIdle = 1 << 30
 
 	gapSlots   = 4096
-	gapSamples = 256 // number of samples in the moving average
+	gapSamples = 64 // number of samples in the moving average
 
 	sketchRows        = 4
 	countersPerObject = 32
@@ -56,7 +56,7 @@ type gapSlot struct {
 	remaining     uint32 // collisions until the key is replaced
 }
 
-// observe records a miss or a write.
+// observe records an access to a key that may not stay in memory.
 func (g *gapEstimator) observe(key, now uint32, miss bool) {
 	s := &g.slots[key%gapSlots]
 	switch {

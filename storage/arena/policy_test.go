@@ -119,7 +119,7 @@ func TestShuffledEpochs(t *testing.T) {
 		"a quarter fits":        {fits: 0.25, want: 0.22},
 		"three quarters fit":    {fits: 0.75, want: 0.66},
 		"written first":         {fits: 0.25, want: 0.22, written: true},
-		"half the reports lost": {fits: 0.25, want: 0.15, loss: 0.5},
+		"half the reports lost": {fits: 0.25, want: 0.12, loss: 0.5},
 	} {
 		t.Run(name, func(t *testing.T) {
 			forSizes(t, func(t *testing.T, r *fixture, limit, size int) {
@@ -138,7 +138,7 @@ func TestDatasetChange(t *testing.T) {
 	forSizes(t, func(t *testing.T, r *fixture, limit, size int) {
 		r.dataset("a", 4*limit, size, size/2).epochs(3)
 		require.Greater(t, r.dataset("b", 4*limit, size, size/2).epochs(4), 0.21)
-		require.Greater(t, r.dataset("c", limit/2, size, size/2).epochs(4), 0.9)
+		require.Greater(t, r.dataset("c", limit/2, size, size/2).epochs(6), 0.9)
 	})
 }
 
@@ -240,16 +240,22 @@ func TestWritesDisplaceOnlyInactiveNamespaces(t *testing.T) {
 	require.GreaterOrEqual(t, write(), uint64(testLimit/2))
 }
 
-// The values are small, so the regions to release contain tables.
 func TestLoweredQuotaReleasesMemory(t *testing.T) {
 	w := filled(t, 500)
-	before := w.route(0)
 	w.n.SetQuota(testLimit / 4)
 	w.wait(9)
 	require.EqualValues(t, testLimit, w.n.Stats().RegisteredBytes, "released before the reuse delay")
 	require.Greater(t, w.epochs(5), 0.1)
 	require.LessOrEqual(t, w.n.Stats().RegisteredBytes, uint64(testLimit/4))
-	require.NotEqual(t, before.table.Place, w.route(0).table.Place)
+}
+
+func TestReleaseMovesTables(t *testing.T) {
+	w := filled(t, 500)
+	before := w.route(0)
+	require.Positive(t, candidate{owner: w.n, region: w.shards[0].table.region}.release(w.clock.Now(), 0))
+	w.epochs(5) // the misses compete with the table for free pages
+	require.NotContains(t, w.n.Regions(), regionID(before.table.Place.Region))
+	require.Greater(t, w.route(0).gen, before.gen)
 	g := &reader{r: w.fixture, rng: w.rng, pause: func() {}}
 	for _, it := range w.items {
 		shard := int(w.shard(string(it.Key)).id - 1)

@@ -25,10 +25,11 @@ const (
 // demand summarizes the allocations that found memory full since the last rebalancing.
 type demand struct {
 	bytes   uint64
-	run     int    // pages of the largest object
-	since   uint32 // Arena.accesses at the first allocation
-	missed  bool   // some of them were reads
-	blocked bool   // a read found no cold object in its size class
+	blocks  [layout.MaxClass + 1]uint32 // allocations by size class
+	run     int                         // pages of the largest object
+	since   uint32                      // Arena.accesses at the first allocation
+	missed  bool                        // some of them were reads
+	blocked bool                        // a read found no cold object in its size class
 }
 
 // recordShortageLocked records an allocation that found memory full.
@@ -46,6 +47,7 @@ func (n *Namespace) recordShortageLocked(req request) {
 		d.since = now
 	}
 	d.bytes += uint64(layout.ClassSize(req.class))
+	d.blocks[req.class]++
 	d.run, d.missed = max(d.run, pagesFor(req.class)), d.missed || req.miss
 	n.mu.spareTicks = 0
 }
@@ -77,7 +79,7 @@ func (n *Namespace) rebalance(now time.Time, all []*Namespace) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if got < want && d.blocked {
-		got += n.drainColdLocked(int((want-got)>>pageShift), d.run, cold)
+		got += n.drainColdLocked(int((want-got)>>pageShift), &d, cold)
 	}
 	if got > 0 {
 		n.mu.nextRebalance = now.Add(n.a.cfg.ReuseDelay + handoverDelay)
@@ -198,10 +200,14 @@ func (c candidate) release(now time.Time, floor uint64) uint64 {
 	return uint64(len(c.region.bytes))
 }
 
-// drainColdLocked starts reclaiming about want pages from cold slabs, in runs of at least the given
-// length, and returns their size in bytes.
-func (n *Namespace) drainColdLocked(want, run int, cold uint32) uint64 {
-	slabs, pages := n.chooseRunsLocked(want, run, func(s *slab) bool {
+// drainColdLocked starts reclaiming about want pages from cold slabs and returns their size in
+// bytes.
+func (n *Namespace) drainColdLocked(want int, d *demand, cold uint32) uint64 {
+	periods := float64(cold) / float64(n.a.accesses.Load()-d.since+1)
+	slabs, pages := n.chooseRunsLocked(want, d.run, func(s *slab) bool {
+		if float64(d.blocks[s.class])*periods > float64(n.mu.pools[s.class].blocks)/2 {
+			return false // the class will replace its cold objects itself, without a reuse delay
+		}
 		warm := 0
 		for range victimSamples {
 			if n.sampleWarmLocked(s, cold) {
