@@ -43,6 +43,7 @@ const (
 	NodeJoining         Code = "node_joining"
 	NodeDraining        Code = "node_draining"
 	NodeDecommissioning Code = "node_decommissioning"
+	NodeRebuilding      Code = "node_rebuilding"
 	EndpointUnknown     Code = "endpoint_unknown"
 	ReadOnly            Code = "read_only"
 	VersionSkew         Code = "version_skew"
@@ -151,7 +152,7 @@ func Check(s admin.ClusterReport, l Limits) Report {
 }
 
 func memberAt(members []*kvdv1.MemberStatus, address string) uint64 {
-	for _, m := range members {
+	for _, m := range slices.Backward(members) { // a replacement follows the node whose address it took
 		if r := m.GetNode(); r.GetAddress() == address && r.GetState() != kvdv1.NodeState_NODE_STATE_REMOVED {
 			return r.GetNodeId()
 		}

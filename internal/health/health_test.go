@@ -260,13 +260,18 @@ func TestCheck(t *testing.T) {
 		{"under-replicated within the limit", func(s *fixture) {
 			r := s.leading(1)
 			r.Voters, r.Followers, r.ConfigAgeMs = []uint64{1}, nil, minute
-		}, Healthy, []want{{Info, UnderReplicated, nil, []uint32{1}, []string{"automatically"}}}},
+		}, Degraded, []want{{Degraded, UnderReplicated, nil, []uint32{1}, []string{"automatically"}}}},
 		{"too few nodes for the replication factor", func(s *fixture) {
 			for i := range s.Nodes {
 				s.Nodes[i].Status.TargetReplication = 5
 			}
 			s.Placement = []string{"replication 5 requires 5 active nodes: add nodes"}
-		}, Healthy, []want{{Info, UnderReplicated, nil, nil, []string{"3 of the configured 5", "--join"}}, {Info, Placement, nil, nil, []string{"add nodes"}}}},
+		}, Degraded, []want{{Degraded, UnderReplicated, nil, nil, []string{"3 of the configured 5", "--join"}}, {Info, Placement, nil, nil, []string{"add nodes"}}}},
+		{"meta group under-replicated", func(s *fixture) { s.leading(0).Voters = []uint64{1, 2} }, Degraded,
+			[]want{{Degraded, UnderReplicated, nil, []uint32{0}, nil}}},
+		{"node being rebuilt", func(s *fixture) {
+			s.Members = append(s.Members, &kvdv1.MemberStatus{Node: &kvdv1.NodeRecord{NodeId: 9, ReplacedBy: 3, Damage: "bad checksum"}})
+		}, Degraded, []want{{Degraded, NodeRebuilding, []uint64{9}, nil, []string{"bad checksum"}}}},
 		{"moves in progress", func(s *fixture) {
 			r := s.leading(1)
 			r.Learners, r.ConfigAgeMs = []uint64{4}, minute
@@ -278,7 +283,7 @@ func TestCheck(t *testing.T) {
 		{"move stuck", func(s *fixture) { s.leading(1).Learners, s.leading(4).Learners = []uint64{4}, []uint64{4} }, Degraded,
 			[]want{{Degraded, MoveStuck, nil, []uint32{1, 4}, []string{"shards 1, 4: ", "more than 10m0s"}}}},
 		{"meta group learners are not moves", func(s *fixture) { s.leading(0).Learners = []uint64{4, 5} }, Healthy, nil},
-		{"meta group stuck in a joint configuration", func(s *fixture) { s.leading(0).VotersOutgoing = []uint64{1, 2} }, Degraded, []want{{Degraded, MoveStuck, nil, []uint32{0}, nil}}},
+		{"meta group stuck in a joint configuration", func(s *fixture) { s.leading(0).VotersOutgoing = []uint64{1, 2, 3} }, Degraded, []want{{Degraded, MoveStuck, nil, []uint32{0}, nil}}},
 		{"replication lag", func(s *fixture) {
 			s.progress(1, 2).Match = 50_000 - 10_001
 			s.progress(4, 2).Match, s.progress(2, 3).Match = 20_000, 50_000-10_000

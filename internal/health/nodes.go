@@ -43,7 +43,13 @@ func (c *checker) checkNodes() {
 	}
 	for _, m := range c.cluster.Members {
 		r := m.GetNode()
-		if c.nodes[r.GetNodeId()] == nil && r.GetState() != kvdv1.NodeState_NODE_STATE_REMOVED {
+		switch {
+		case r.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED:
+		case r.GetReplacedBy() != 0:
+			c.add(Degraded, NodeRebuilding, []uint64{r.GetNodeId()}, fmt.Sprintf(
+				"node %d is being rebuilt as node %d (%s), with %s left; keep the other nodes running until it finishes",
+				r.GetNodeId(), r.GetReplacedBy(), r.GetDamage(), count(uint64(m.GetReplicas()), "replica")))
+		case c.nodes[r.GetNodeId()] == nil:
 			c.report.Nodes++
 			c.add(Degraded, NodeUnreachable, []uint64{r.GetNodeId()}, fmt.Sprintf(
 				"node %d is a member, but no reachable node knows its address; start it and check that it can reach its peers", r.GetNodeId()))

@@ -42,7 +42,11 @@ func (c *checker) checkShards() {
 	}
 	c.reportLagging(behind)
 	if wanted > replication && replication > 0 {
-		c.add(Info, UnderReplicated, nil, fmt.Sprintf(
+		level := Degraded
+		if c.report.Nodes == 1 {
+			level = Info // a single node is not expected to tolerate failures
+		}
+		c.add(level, UnderReplicated, nil, fmt.Sprintf(
 			"the active nodes can hold only %d of the configured %d replicas per shard; add nodes with kvd start --join", replication, wanted))
 	}
 }
@@ -115,8 +119,12 @@ func (c *checker) checkShard(shard uint32, all []replica, replication uint32, be
 		c.addShard(level, NotServing, shard, []uint64{best.node}, fmt.Sprintf("node %d was elected leader but is still applying committed entries; check its log if this persists", best.node))
 		return false
 	case spare == 0 && len(voters) > 1 && len(missing) > 0:
-		c.addShard(Degraded, QuorumAtRisk, shard, missing, fmt.Sprintf("one more failure would lose quorum: the leader (node %d) has lost contact with %s (voters %s); start or decommission %s",
-			best.node, formatNodes(missing), ranges(voters), formatNodes(missing)))
+		remedy := "start or decommission"
+		if len(missing) == 1 && c.members[missing[0]].GetNode().GetReplacedBy() != 0 {
+			remedy = "wait for the rebuild of"
+		}
+		c.addShard(Degraded, QuorumAtRisk, shard, missing, fmt.Sprintf("one more failure would lose quorum: the leader (node %d) has lost contact with %s (voters %s); %s %s",
+			best.node, formatNodes(missing), ranges(voters), remedy, formatNodes(missing)))
 	default:
 		for _, id := range missing {
 			if n := c.nodes[id]; n != nil && n.Err == nil {
@@ -125,10 +133,11 @@ func (c *checker) checkShard(shard uint32, all []replica, replication uint32, be
 		}
 	}
 	if shard != 0 {
-		c.checkConfiguration(shard, best, replication)
+		c.checkConfiguration(shard, best)
 	} else if len(best.GetVotersOutgoing()) > 0 {
 		c.reportMove(shard, best, fmt.Sprintf("changing voters from %s to %s", ranges(best.GetVotersOutgoing()), ranges(best.GetVoters())))
 	}
+	c.checkVoters(shard, best, replication)
 	c.checkLag(shard, best, all, active, behind)
 	return true
 }
@@ -149,7 +158,7 @@ func (c *checker) reportNoLeader(shard uint32, best replica, all []replica) {
 		return
 	}
 	if spareVoters(best.ShardReplica, reachable) < 0 {
-		c.addShard(level, NoQuorum, shard, absent, fmt.Sprintf("no leader and no quorum (voters %s; reachable: %s); %s; start %s",
+		c.addShard(level, NoQuorum, shard, absent, fmt.Sprintf("no leader and no quorum (voters %s; reachable: %s); %s; start %s, or see kvd recover if the data is lost",
 			ranges(voters), formatNodes(reachable), impact, formatNodes(absent)))
 		return
 	}
@@ -157,33 +166,38 @@ func (c *checker) reportNoLeader(shard uint32, best replica, all []replica) {
 		ranges(voters), formatNodes(reachable), impact))
 }
 
-// checkConfiguration reports under-replication and configuration changes in progress.
-func (c *checker) checkConfiguration(shard uint32, best replica, replication uint32) {
-	voters := len(best.GetVoters())
+// checkConfiguration reports configuration changes in progress.
+func (c *checker) checkConfiguration(shard uint32, best replica) {
 	switch {
 	case len(best.GetVotersOutgoing()) > 0:
 		c.reportMove(shard, best, fmt.Sprintf("changing voters from %s to %s", ranges(best.GetVotersOutgoing()), ranges(best.GetVoters())))
 	case len(best.GetLearners()) > 0:
 		what := fmt.Sprintf("adding a replica on %s", formatNodes(best.GetLearners()))
 		c.reportMove(shard, best, what)
-		if voters < int(replication) && c.age(best) > c.limits.MoveTime {
-			c.reportUnderReplicated(Degraded, shard, best, replication)
-		}
-	case voters < int(replication):
-		level := Info // replicas are added gradually after nodes join
-		if c.age(best) > c.limits.MoveTime {
-			level = Degraded
-		}
-		c.reportUnderReplicated(level, shard, best, replication)
 	}
 }
 
-func (c *checker) reportUnderReplicated(level Verdict, shard uint32, best replica, replication uint32) {
+// maxMetaVoters is the largest number of voters that the meta group grows to.
+const maxMetaVoters = 5
+
+// checkVoters reports a group that tolerates fewer failures than it should. A joint configuration
+// needs a quorum of both voter sets, so the smaller one counts.
+func (c *checker) checkVoters(shard uint32, best replica, replication uint32) {
+	if shard == 0 {
+		replication = min(replication, maxMetaVoters)
+	}
+	voters := best.GetVoters()
+	if outgoing := best.GetVotersOutgoing(); len(outgoing) > 0 && len(outgoing) < len(voters) {
+		voters = outgoing
+	}
+	if len(voters) >= int(replication) {
+		return
+	}
 	remedy := "replicas are being added automatically"
-	if level != Info {
+	if c.age(best) > c.limits.MoveTime {
 		remedy = fmt.Sprintf("no change for more than %s; run kvctl rebalance --dry-run for details", formatDuration(c.limits.MoveTime))
 	}
-	c.addShard(level, UnderReplicated, shard, nil, fmt.Sprintf("under-replicated: voters on %s, expected %s; %s", formatNodes(best.GetVoters()), count(uint64(replication), "voter"), remedy))
+	c.addShard(Degraded, UnderReplicated, shard, nil, fmt.Sprintf("under-replicated: voters on %s, expected %s; %s", formatNodes(voters), count(uint64(replication), "voter"), remedy))
 }
 
 func (c *checker) age(best replica) time.Duration {
