@@ -318,3 +318,12 @@ func (g *Group) installSnapshot(w *logWork) {
 	g.h.writer.queue(w)
 	g.h.writer.wakeUp(false)
 }
+
+// ProposalData returns the data that was proposed as e, or nil if e is a no-op or a configuration
+// change. The result aliases e.
+func ProposalData(e *raftpb.Entry) []byte {
+	if e.GetType() != raftpb.EntryNormal || len(e.GetData()) < headerBytes {
+		return nil
+	}
+	return e.GetData()[headerBytes:]
+}

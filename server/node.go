@@ -87,14 +87,26 @@ type Node struct {
 }
 
 // Start locks the data directory, bootstraps or joins the cluster if necessary, and returns once
-// the node is serving. ctx applies only to startup.
+// the node is serving. If its data is damaged, it rejoins under a new ID. ctx applies only to
+// startup.
 func Start(ctx context.Context, cfg Config) (*Node, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
+	n, err := start(ctx, cfg)
+	if errors.Is(err, ErrRestart) {
+		return start(ctx, cfg)
+	}
+	return n, err
+}
+
+func start(ctx context.Context, cfg Config) (*Node, error) {
 	n := newNode(cfg.withDefaults(), membership.RandomID(), nil)
 	for _, step := range []func(context.Context) error{n.load, n.enterCluster, n.open, n.serve} {
 		if err := step(ctx); err != nil {
+			if next := n.markIfDamaged(err); next != nil {
+				err = fmt.Errorf("%w; %w", err, next)
+			}
 			return nil, errors.Join(err, n.release())
 		}
 	}
@@ -114,6 +126,9 @@ func (n *Node) load(ctx context.Context) (err error) {
 		return err
 	}
 	if err := n.dir.Fence(ctx, n.cfg.FenceDelay, n.log); err != nil {
+		return err
+	}
+	if err := n.dir.SetAside(); err != nil {
 		return err
 	}
 	if err := n.members.Load(n.dir); err != nil {
@@ -145,7 +160,7 @@ func (n *Node) enterCluster(ctx context.Context) error {
 		if err := n.export.Preflight(); err != nil {
 			return configError(err)
 		}
-		if err := n.members.Join(ctx, n.gossip, nil); err != nil {
+		if err := n.join(ctx); err != nil {
 			return err
 		}
 	}
@@ -224,6 +239,7 @@ func (n *Node) serve(ctx context.Context) error {
 	n.life.Go(n.runExpiry)
 	n.life.Go(n.runSweeper)
 	n.life.Go(n.runCollector)
+	n.life.Go(n.runCleaner)
 	n.life.Go(n.integrity.Run)
 	n.life.Go(n.topology.Run)
 	n.life.Go(n.export.Run)
@@ -246,8 +262,13 @@ func (n *Node) ClusterID() string { return n.members.ClusterID() }
 // nil.
 func (n *Node) Stop(ctx context.Context) (err error) {
 	n.stopOnce.Do(func() {
-		n.drain(ctx)
-		err = n.release()
+		// A damaged node must stop voting at once, so it does not drain.
+		if err = n.markIfDamaged(n.life.Err()); err == nil {
+			n.drain(ctx)
+		} else {
+			n.life.StopStreams()
+		}
+		err = errors.Join(err, n.release())
 	})
 	return err
 }

@@ -38,10 +38,26 @@ func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), signals...)
 	err := newRoot().ExecuteContext(ctx)
 	stop()
+	if errors.Is(err, errRestart) {
+		err = restart()
+	}
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "kvd:", err)
 		os.Exit(exitCode(err))
 	}
+}
+
+// errRestart asks main to run the same command again.
+var errRestart = errors.New("restart requested")
+
+// restart replaces the process image, so that repair needs no supervisor and no state of the
+// failed node survives. It returns only on failure.
+func restart() error {
+	self, err := os.Executable()
+	if err == nil {
+		err = syscall.Exec(self, os.Args, os.Environ())
+	}
+	return fmt.Errorf("failed to restart for repair: %w; start the node again", err)
 }
 
 // usageError marks an error caused by invalid user input.
@@ -87,6 +103,6 @@ Exit codes:
 	}
 	root.SetUsageFunc(cliflags.Usage)
 	root.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return flagError(err) })
-	root.AddCommand(newStart(), newDev(), newVersion())
+	root.AddCommand(newStart(), newDev(), newRecover(), newVersion())
 	return root
 }

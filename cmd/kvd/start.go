@@ -278,6 +278,8 @@ func (s *startSettings) serve(ctx context.Context, node *server.Node, log *slog.
 	switch {
 	case err == nil:
 		err = stopErr
+	case errors.Is(stopErr, server.ErrRestart) && ctx.Err() == nil:
+		return errRestart
 	case stopErr != nil:
 		// stopErr usually repeats the fatal error, so log it instead of returning both.
 		log.Warn("failed to shut down cleanly", "err", stopErr)

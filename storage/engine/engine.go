@@ -214,7 +214,8 @@ func Open(cfg Config) (_ *Engine, err error) {
 	if e.state, err = openStore(statePath, e.stateOptions(fs)); err != nil {
 		return nil, err
 	}
-	if err := e.recoverRefs(); err != nil {
+	// A salvaged engine is only read, so it can do without reference counts.
+	if err := e.recoverRefs(); err != nil && !e.cfg.Salvage {
 		return nil, fmt.Errorf("open %s: %w", e.cfg.Dir, err)
 	}
 	return e, nil

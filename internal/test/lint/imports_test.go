@@ -22,6 +22,7 @@ const modulePrefix = "github.com/kvd-io/kvd/"
 var layers = map[string][]string{
 	"server": {
 		"rpcerr", "lifecycle", "proposal", "datadir", "admission", "fsm", "meta", "auth", "peer", "membership",
+		"repair", "salvage",
 		"snapshot", "replica", "integrity", "session", "kv", "cache", "sweeper", "controller", "grpcapi",
 	},
 	"client": {"conn", "loccache", "writer", "upload"},
@@ -74,7 +75,7 @@ var allowed = map[string][]string{
 
 	"cmd":    {"..."},
 	"bench":  {"api/...", "client/...", "rdma/...", "internal/devcluster", "internal/ports"},
-	"jepsen": {"api/...", "client/...", "jepsen/...", "internal/ports", "internal/test/faults"},
+	"jepsen": {"api/...", "client/...", "jepsen/...", "internal/ports", "internal/test/corrupt", "internal/test/faults"},
 	"model":  nil,
 }
 

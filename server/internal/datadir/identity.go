@@ -117,6 +117,9 @@ func (d *Dir) LoadIdentity() (*Identity, error) {
 	return id, nil
 }
 
+// ReadIdentity is like Dir.LoadIdentity for a directory that the caller has not locked.
+func ReadIdentity(path string) (*Identity, error) { return (&Dir{path: path}).LoadIdentity() }
+
 func decodeIdentity(b []byte) (*Identity, error) {
 	var j identityJSON
 	if err := json.Unmarshal(b, &j); err != nil {
@@ -131,6 +134,10 @@ func decodeIdentity(b []byte) (*Identity, error) {
 
 // checkEmpty rejects a directory that has stores but no identity, because their owner is unknown.
 func (d *Dir) checkEmpty() error {
+	// Only stores that kvd certainly wrote count as damaged, because those are set aside.
+	if _, err := os.Stat(filepath.Join(d.path, "SYNCED")); err == nil {
+		return fmt.Errorf("%w: %s has stores but no %s", ErrDamaged, d.path, IdentityFile)
+	}
 	for _, name := range []string{"log", "state"} {
 		if _, err := os.Stat(filepath.Join(d.path, name)); err == nil {
 			return fmt.Errorf("%w: %s has a %s store but no %s; restore the file or use an empty directory",

@@ -50,9 +50,9 @@ func TestLoadIdentityRejectsBadFile(t *testing.T) {
 		"empty":           {"", path},
 		"truncated":       {string(good[:len(good)/2]), path},
 		"edited manifest": {edit(`"shards": 2`, `"shards": 3`), "checksum"},
-		"edited flag":     {edit(`"active": true`, `"active": false`), "checksum"},
-		"older format":    {edit(`"format": 3`, `"format": 2`), "format 2"},
-		"newer format":    {`{"format": 4, "node_id": "one", "manifest": []}`, "format 4"},
+		"edited flag":     {edit(`"opened": false`, `"opened": true`), "checksum"},
+		"older format":    {edit(`"format": 4`, `"format": 2`), "format 2"},
+		"newer format":    {`{"format": 5, "node_id": "one", "manifest": []}`, "format 5"},
 	} {
 		require.NoError(t, os.WriteFile(path, []byte(tc.content), 0o600))
 		_, err := d.LoadIdentity()

@@ -6,6 +6,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -21,9 +22,9 @@ const (
 	quarantineFile = "damage.json"
 )
 
-// nodeFiles lists everything that belongs to one identity. Other files are never moved or deleted,
+// NodeFiles lists everything that belongs to one identity. Other files are never moved or deleted,
 // because operators keep certificates and mount points in the data directory.
-var nodeFiles = []string{
+var NodeFiles = []string{
 	IdentityFile, "joining", "nodes.json", "replicas.json", "boots.json", "diverged.json",
 	"FORMAT", "SYNCED", "log", "state", "values", "staging",
 }
@@ -58,7 +59,7 @@ func (d *Dir) SetAside() error {
 	if _, err := os.Stat(pending); errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	for _, name := range nodeFiles {
+	for _, name := range NodeFiles {
 		err := os.Rename(filepath.Join(d.path, name), filepath.Join(pending, name))
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return invalid(err)
@@ -91,6 +92,24 @@ func (d *Dir) Quarantined() (all []Quarantine) {
 	return all
 }
 
+// Copies returns path and its subdirectories with data that was set aside. It does not need the
+// directory's lock.
+func Copies(path string) []string {
+	copies := []string{path}
+	for _, q := range (&Dir{path: path}).Quarantined() {
+		copies = append(copies, q.Path)
+	}
+	return copies
+}
+
+// KnownDamaged reports whether a node has found the data in path to be damaged or diverged.
+func KnownDamaged(path string) bool {
+	return slices.ContainsFunc([]string{pendingDir, quarantineFile, "diverged.json"}, func(name string) bool {
+		_, err := os.Stat(filepath.Join(path, name))
+		return err == nil
+	})
+}
+
 // Size returns the total size of the files in bytes, ignoring those that cannot be inspected.
 func (q Quarantine) Size() (total uint64) {
 	_ = filepath.Walk(q.Path, func(_ string, info fs.FileInfo, err error) error {
@@ -104,7 +123,7 @@ func (q Quarantine) Size() (total uint64) {
 
 // Delete removes the data. The description goes last, so that an interrupted call can be repeated.
 func (q Quarantine) Delete() error {
-	for _, name := range nodeFiles {
+	for _, name := range NodeFiles {
 		if err := os.RemoveAll(filepath.Join(q.Path, name)); err != nil {
 			return err
 		}

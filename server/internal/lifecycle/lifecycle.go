@@ -41,6 +41,7 @@ type State struct {
 	health   *health.Server
 	stopping chan struct{}
 	fatal    chan error
+	failure  atomic.Pointer[error]
 
 	mu         sync.Mutex // orders changes to phase and conflicted with their health updates
 	phase      atomic.Int32
@@ -152,6 +153,7 @@ func (s *State) Wait() { s.tasks.Wait() }
 
 // Fail reports an unrecoverable error. It is dropped if an earlier one is still pending.
 func (s *State) Fail(err error) {
+	s.failure.CompareAndSwap(nil, &err)
 	select {
 	case s.fatal <- err:
 		s.log.Error("fatal node error", "err", err)
@@ -161,3 +163,11 @@ func (s *State) Fail(err error) {
 
 // Fatal returns the channel that delivers the error passed to Fail.
 func (s *State) Fatal() <-chan error { return s.fatal }
+
+// Err returns the first error passed to Fail, or nil.
+func (s *State) Err() error {
+	if err := s.failure.Load(); err != nil {
+		return *err
+	}
+	return nil
+}

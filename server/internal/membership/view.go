@@ -4,8 +4,10 @@ import (
 	"cmp"
 	"encoding/json"
 	"fmt"
+	"path/filepath"
 	"slices"
 
+	"github.com/cockroachdb/pebble/v2/vfs"
 	"google.golang.org/protobuf/encoding/protojson"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -205,12 +207,12 @@ func (m *Manager) saveView(v *view) error {
 		}
 		j.Nodes = append(j.Nodes, b)
 	}
-	return m.dir.WriteJSON(viewFile, j)
+	return datadir.WriteRecord(vfs.Default, filepath.Join(m.dir.Path(), viewFile), j)
 }
 
 func (m *Manager) loadView() error {
-	var j viewJSON
-	if found, err := m.dir.ReadJSON(viewFile, &j); err != nil || !found {
+	var j *viewJSON
+	if err := datadir.ReadRecord(vfs.Default, filepath.Join(m.dir.Path(), viewFile), &j); err != nil || j == nil {
 		return err
 	}
 	if j.Index == 0 || len(j.Nodes) == 0 {

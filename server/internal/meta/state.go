@@ -8,6 +8,7 @@ package meta
 
 import (
 	"encoding/binary"
+	"errors"
 	"fmt"
 
 	"google.golang.org/protobuf/proto"
@@ -43,6 +44,19 @@ func Bootstrap(b *engine.Batch, m *kvdv1.Manifest) error {
 	}
 	ns := &kvdv1.NamespaceInfo{Id: defaultNamespaceID, Name: DefaultNamespace, OneSided: true}
 	return putRecord(b, auxNamespace, uint32Key(ns.GetId()), ns)
+}
+
+// ResetMembers replaces the registry and the shard map in b with those of the new cluster m.
+func ResetMembers(b *engine.Batch, m *kvdv1.Manifest) (err error) {
+	for _, kind := range []byte{auxNode, auxShard} {
+		err = errors.Join(err, b.ScanAux(kind, nil, nil, func(key, _ []byte) (bool, error) {
+			return true, b.DeleteAux(kind, key)
+		}))
+	}
+	for _, node := range m.GetNodes() {
+		err = errors.Join(err, putNode(b, node))
+	}
+	return err
 }
 
 // Load rebuilds the caches from the store, at startup and after a snapshot is installed.

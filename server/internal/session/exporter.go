@@ -149,8 +149,11 @@ func (e *Exporter) checkRDMA(unsupported []error) error {
 
 // Preflight checks that Open would succeed, without leaving anything open.
 func (e *Exporter) Preflight() error {
-	trial := NewExporter(e.cfg)
-	return errors.Join(trial.Open(0), trial.Close())
+	cfg := e.cfg
+	cfg.Logger = slog.New(slog.DiscardHandler) // Open logs the same messages
+	trial := NewExporter(cfg)
+	// Nodes that start together may share a socket directory, so each uses a random ID.
+	return errors.Join(trial.Open(cfg.BootID>>52), trial.Close())
 }
 
 // SetControl sets the memory of the control table. It must be called before any session connects.

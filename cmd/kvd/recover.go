@@ -1,0 +1,71 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"io"
+
+	"github.com/spf13/cobra"
+
+	"github.com/kvd-io/kvd/internal/health"
+	"github.com/kvd-io/kvd/server"
+)
+
+func newRecover() *cobra.Command {
+	var into string
+	var dryRun bool
+	cmd := &cobra.Command{
+		Use:   "recover DIR...",
+		Short: "Salvage data directories into a new cluster after quorum loss",
+		Long: `Build the first node of a new cluster from the surviving data directories of a cluster that has
+permanently lost its quorum. Stop all nodes first. The data in DIR is not changed.
+
+Each shard is taken from its newest readable replica. The report lists the shards that may have
+lost acknowledged writes.`,
+		Example: `  kvd recover --dry-run /var/lib/kvd /mnt/node2
+  kvd recover --into /var/lib/kvd.new /var/lib/kvd /mnt/node2`,
+		RunE: func(cmd *cobra.Command, dirs []string) error {
+			switch {
+			case len(dirs) == 0:
+				return usageError{errors.New("recover needs at least one data directory")}
+			case dryRun:
+				into = ""
+			case into == "":
+				return usageError{errors.New("recover needs --into or --dry-run")}
+			}
+			report, err := server.Recover(cmd.Context(), dirs, into)
+			if err == nil {
+				printRecovery(cmd.OutOrStdout(), report, into)
+			}
+			return err
+		},
+	}
+	cmd.Flags().StringVar(&into, "into", "", "empty directory that becomes the new node's data directory")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only report what would be recovered")
+	return cmd
+}
+
+func printRecovery(w io.Writer, r *server.RecoveryReport, into string) {
+	for _, note := range r.Notes {
+		fmt.Fprintln(w, note)
+	}
+	fmt.Fprintln(w)
+	for _, row := range []struct {
+		shards  []uint32
+		outcome string
+	}{
+		{r.Complete, "no acknowledged write is lost"},
+		{r.Uncertain, "may have lost recent writes, because too few intact replicas survived"},
+		{r.Partial, "some keys are lost, because every surviving replica is corrupt"},
+		{r.Lost, "all keys are lost, because no replica survived"},
+	} {
+		if len(row.shards) > 0 {
+			fmt.Fprintf(w, "%s: %s\n", health.FormatShards(row.shards), row.outcome)
+		}
+	}
+	if into == "" {
+		fmt.Fprintln(w, "\nDry run: no cluster was created.")
+		return
+	}
+	fmt.Fprintf(w, "\nCreated cluster %s. Start one node on %s and the others on empty directories.\n", r.ClusterID, into)
+}

@@ -1,0 +1,149 @@
+// Package salvage builds a new single-node cluster from the data directories of a cluster that has
+// lost its quorum.
+//
+// For each Raft group it picks the replica that would win an election and treats its whole log as
+// committed, because any entry may have been acknowledged. The new node replays that log when it
+// starts. The new cluster has a new ID, so nodes and clients of the old one cannot mix with it.
+package salvage
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"slices"
+	"strings"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/membership"
+	"github.com/kvd-io/kvd/storage/engine"
+)
+
+// Report lists the shards by outcome. Shard 0 is the meta group.
+type Report struct {
+	ClusterID string   // of the new cluster; empty for a dry run
+	Notes     []string // one line for each directory and each problem
+
+	Complete  []uint32 // every acknowledged write is present
+	Uncertain []uint32 // a quorum may have acknowledged writes that no surviving replica has
+	Partial   []uint32 // only the readable keys of a corrupt replica are present
+	Lost      []uint32 // empty, because no replica survived
+}
+
+func (r *Report) note(format string, args ...any) {
+	r.Notes = append(r.Notes, fmt.Sprintf(format, args...))
+}
+
+// Run salvages dirs into the directory into, which must be empty or absent. If into is "", it only
+// reads and reports.
+func Run(ctx context.Context, dirs []string, into string) (_ *Report, err error) {
+	entries, _ := os.ReadDir(into)
+	if slices.ContainsFunc(entries, func(e os.DirEntry) bool { return e.Name() != "lost+found" }) {
+		return nil, fmt.Errorf("%w: %s is not empty; recover into a new directory", datadir.ErrInvalid, into)
+	}
+	report := &Report{}
+	var from sources
+	defer from.close()
+	if err := from.open(dirs, report); err != nil {
+		return nil, err
+	}
+	old := from.all[0].id.Manifest
+	chosen := make([]*replica, old.GetShards()+1)
+	for group := range old.GetShards() + 1 {
+		chosen[group] = choose(group, from.replicas(group, report), report)
+		if ctx.Err() != nil {
+			return nil, ctx.Err()
+		}
+	}
+	if chosen[0] == nil || chosen[0].corrupt {
+		return nil, fmt.Errorf("%w: no directory has a readable copy of the namespaces and tokens (%s); restore a backup",
+			datadir.ErrInvalid, strings.Join(report.Notes, "; "))
+	}
+	if into == "" {
+		return report, nil
+	}
+	manifest := successor(old)
+	if err := write(ctx, into, manifest, chosen); err != nil {
+		return nil, fmt.Errorf("write %s: %w; empty it before trying again", into, err)
+	}
+	report.ClusterID = manifest.GetClusterId()
+	return report, nil
+}
+
+// choose returns the replica to recover a group from, or nil, and adds the outcome to the report.
+func choose(group uint32, replicas []*replica, report *Report) *replica {
+	if len(replicas) == 0 {
+		report.Lost = append(report.Lost, group)
+		return nil
+	}
+	slices.SortStableFunc(replicas, newestFirst)
+	for _, r := range replicas {
+		if err := r.items(func(_, _ []byte) error { return nil }); err != nil {
+			report.note("%s: shard %d: %v", r.path, group, err)
+			r.corrupt = true
+			continue
+		}
+		if newestFirst(r, replicas[0]) == 0 && !r.reconfiguring && inEveryQuorum(replicas, r.meta.Conf.GetVoters()) {
+			report.Complete = append(report.Complete, group)
+		} else {
+			report.Uncertain = append(report.Uncertain, group)
+		}
+		return r
+	}
+	report.Partial = append(report.Partial, group)
+	return replicas[0]
+}
+
+// newestFirst orders logs by Raft's election restriction.
+func newestFirst(a, b *replica) int {
+	return cmp.Or(cmp.Compare(b.lastTerm, a.lastTerm), cmp.Compare(b.last, a.last))
+}
+
+// inEveryQuorum reports whether each majority of voters includes a replica with an intact log.
+func inEveryQuorum(replicas []*replica, voters []uint64) bool {
+	missing := slices.DeleteFunc(slices.Clone(voters), func(id uint64) bool {
+		return slices.ContainsFunc(replicas, func(r *replica) bool { return r.id.NodeID == id && !r.damaged })
+	})
+	return len(missing) <= len(voters)/2
+}
+
+// successor returns the manifest of a one-node cluster that maps keys to the same shards as old.
+func successor(old *kvdv1.Manifest) *kvdv1.Manifest {
+	cfg := membership.Config{
+		Shards: old.GetShards(), Replication: max(old.GetReplication(), old.GetTargetReplication()), Clock: clock.System,
+	}
+	// The node registers its real address when it starts.
+	m := membership.NewManifest(cfg, []*kvdv1.NodeRecord{{Incarnation: membership.RandomID(), Address: "127.0.0.1:0"}})
+	m.HashSeed, m.RecoveredFrom = old.GetHashSeed(), old.GetClusterId()
+	return m
+}
+
+// write creates the new data directory. The identity goes last, so an incomplete one cannot start.
+func write(ctx context.Context, path string, manifest *kvdv1.Manifest, chosen []*replica) error {
+	dir, err := datadir.Open(path)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = dir.Close() }()
+	e, err := engine.Open(engineConfig(path))
+	if err != nil {
+		return err
+	}
+	for group, r := range chosen {
+		if err := cmp.Or(writeGroup(e, uint64(group), r, manifest), ctx.Err()); err != nil {
+			return errors.Join(fmt.Errorf("shard %d: %w", group, err), e.Close())
+		}
+	}
+	if err := e.Close(); err != nil {
+		return err
+	}
+	return dir.SaveIdentity(&datadir.Identity{Manifest: manifest, NodeID: nodeID, Opened: true})
+}
+
+func engineConfig(dir string) engine.Config {
+	return engine.Config{Dir: dir, DisableWALPrefill: true, Logger: slog.New(slog.DiscardHandler)}
+}

@@ -1,0 +1,54 @@
+package server
+
+import (
+	"context"
+	"errors"
+
+	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/repair"
+	"github.com/kvd-io/kvd/server/internal/salvage"
+)
+
+// ErrRestart is returned by Stop if the node found its data damaged. Starting it again rebuilds it
+// from its peers.
+var ErrRestart = errors.New("the node must restart to be repaired")
+
+// RecoveryReport describes what Recover found.
+type RecoveryReport = salvage.Report
+
+// Recover builds the first node of a new cluster in the empty directory into, from the data
+// directories of stopped nodes. It does not change their data. If into is "", it only reports.
+func Recover(ctx context.Context, dirs []string, into string) (*RecoveryReport, error) {
+	return salvage.Run(ctx, dirs, into)
+}
+
+// markIfDamaged returns ErrRestart if cause is damage that the next start will repair, another error
+// if it is damage that cannot be repaired, and nil otherwise.
+func (n *Node) markIfDamaged(cause error) error {
+	if !repair.IsDamage(cause) {
+		return nil
+	}
+	if err := repair.Mark(n.dir, n.members, cause); err != nil {
+		return err
+	}
+	n.log.Error("data is damaged; setting it aside and rebuilding this node from its peers", "err", cause)
+	return ErrRestart
+}
+
+// join obtains an identity. A node that has set its data aside reports the damage meanwhile.
+func (n *Node) join(ctx context.Context) error {
+	var previous *datadir.Quarantine
+	if all := n.dir.Quarantined(); len(all) > 0 {
+		previous = &all[len(all)-1]
+		n.life.SetDamaged(errors.New(previous.Reason))
+		defer n.life.SetDamaged(nil)
+	}
+	return n.members.Join(ctx, n.gossip, previous)
+}
+
+func (n *Node) runCleaner(ctx context.Context) {
+	repair.Cleaner{
+		Self: n.members.Self(), Shards: n.members.Manifest().GetShards(),
+		Members: n.controller.Members, Available: n.disk.Available, Clock: n.cfg.Clock, Logger: n.log,
+	}.Run(ctx, n.dir.Quarantined())
+}
