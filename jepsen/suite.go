@@ -55,7 +55,7 @@ func defaultShards(workload string, kinds []string) int {
 	switch {
 	case workload == "list" || workload == "set":
 		return 4
-	case slices.ContainsFunc(kinds, nemesis.NeedsSpare):
+	case slices.ContainsFunc(kinds, nemesis.NeedsSpare), slices.ContainsFunc(kinds, nemesis.Damages):
 		return 8
 	}
 	return 32

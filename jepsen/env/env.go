@@ -166,13 +166,13 @@ func (e *Env) makeNodes(prefix string) error {
 		h := e.hosts[fmt.Sprintf("n%d", id)]
 		at := func(k int) string { return net.JoinHostPort(h.Addr, strconv.Itoa(nodePorts[4*i+k])) }
 		n := &Node{ID: id, Host: h, Address: at(0), bin: cmp.Or(e.cfg.OldBinary, e.cfg.Binary), other: e.cfg.Binary, LogFile: filepath.Join(e.cfg.LogDir, fmt.Sprintf("node%d.log", id))}
-		n.dataDir = filepath.Join(e.cfg.DataDir, h.Name)
+		n.DataDir = filepath.Join(e.cfg.DataDir, h.Name)
 		n.args = append([]string{
-			"--data-dir", n.dataDir, "--listen", at(0), "--tcp-listen", at(1), "--gossip-listen", at(2), "--http-listen", at(3),
-			"--join", strings.Join(addrs[:e.cfg.Nodes], ","), "--bootstrap-expect", strconv.Itoa(e.cfg.Nodes),
+			"--data-dir", n.DataDir, "--listen", at(0), "--tcp-listen", at(1), "--gossip-listen", at(2), "--http-listen", at(3),
 			"--shards", strconv.Itoa(e.cfg.Shards),
 			"--shm-dir", filepath.Join(e.cfg.DataDir, "shm"),
 		}, e.cfg.Args...)
+		n.join = []string{"--join", strings.Join(addrs[:e.cfg.Nodes], ","), "--bootstrap-expect", strconv.Itoa(e.cfg.Nodes)}
 		n.args = append(n.args, e.cfg.NodeArgs[id]...)
 		if i < e.cfg.Nodes {
 			n.mu.member, n.mu.inUse = id, true

@@ -19,13 +19,14 @@ type Node struct {
 	ID      uint64 // slot number, from 1; see Member for the cluster's node ID
 	Host    *Host
 	Address string // gRPC
+	DataDir string
 	LogFile string
 	Socket  string // fault injection socket; empty without the chaos tag
 
 	bin     string // guarded by mu
 	other   string // guarded by mu; see Switch
 	args    []string
-	dataDir string
+	join    []string // flags that name the cluster
 	environ []string // extra environment variables
 	cg      *cgroup  // nil if unavailable
 
@@ -45,7 +46,12 @@ type Node struct {
 }
 
 // Start starts the process, which must not be running. Flags in extra take precedence.
-func (n *Node) Start(extra ...string) error {
+func (n *Node) Start(extra ...string) error { return n.start(slices.Concat(n.join, extra)) }
+
+// StartAlone starts a separate single-node cluster at the node's addresses, with its data in dir.
+func (n *Node) StartAlone(dir string) error { return n.start([]string{"--data-dir", dir}) }
+
+func (n *Node) start(extra []string) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.mu.cmd != nil {
@@ -150,7 +156,7 @@ func (n *Node) StartEmpty() error {
 	if _, err := n.Kill(); err != nil {
 		return err
 	}
-	if err := os.RemoveAll(n.dataDir); err != nil {
+	if err := os.RemoveAll(n.DataDir); err != nil {
 		return fmt.Errorf("env: wipe node %d: %w", n.ID, err)
 	}
 	n.mu.Lock()

@@ -33,7 +33,10 @@ type Runner struct {
 	fills uint64 // makes filler keys unique; used only by the process lane
 	// quiet, while set, keeps new process and network faults from starting. See await.
 	quiet atomic.Bool
-	net   network // overrides Env's network in tests
+	// exclusive is held for reading during process and network faults. See damage.
+	exclusive sync.RWMutex
+	damaged   *env.Node // the node whose rebuild is pending, if any; used only by the members lane
+	net       network   // overrides Env's network in tests
 	// timeout, if nonzero, overrides effectTimeout and noQuorum in tests.
 	timeout time.Duration
 }
@@ -170,6 +173,13 @@ func pause(ctx context.Context, d time.Duration) bool {
 }
 
 func (r *Runner) inject(ctx context.Context, e Event, f *history.Fault) error {
+	if Damages(e.Kind) {
+		return r.damage(ctx, e, f)
+	}
+	if !NeedsSpare(e.Kind) {
+		r.exclusive.RLock()
+		defer r.exclusive.RUnlock()
+	}
 	id := e.Node
 	if !r.Env.Node(id).InUse() { // the spare has not joined yet
 		id = e.Order[1]

@@ -130,6 +130,9 @@ func startEmpty(n *env.Node) error {
 // activateAll completes unfinished membership changes and joins the spare, so that every node is an
 // active member.
 func (r *Runner) activateAll(ctx context.Context, f *history.Fault) error {
+	if err := r.awaitRebuild(ctx, f); err != nil {
+		return err
+	}
 	for _, n := range r.Env.Nodes {
 		if n.InUse() {
 			continue
@@ -340,7 +343,7 @@ func (r *Runner) countNewVoters(voters map[uint32][]uint64) (n int) {
 
 // Settle completes pending membership changes and waits for all replica moves to finish.
 func (r *Runner) Settle(ctx context.Context) error {
-	if len(r.Env.InUse()) == len(r.Env.InitialNodes()) {
+	if len(r.Env.InUse()) == len(r.Env.InitialNodes()) && r.damaged == nil {
 		return nil // no membership fault has run
 	}
 	f := &history.Fault{}

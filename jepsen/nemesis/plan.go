@@ -38,25 +38,37 @@ const (
 	Upgrade        = "upgrade"         // rolling restart onto the other kvd binary
 	Drain          = "drain"           // drain and restart each node in turn
 	Replace        = "replace"         // kill a node permanently and replace it
+
+	BitFlip      = "bit-flip"      // flip a bit in one of a node's files
+	Truncate     = "truncate"      // truncate one of a node's files
+	Rollback     = "rollback"      // restore an older copy of a node's directory
+	Wipe         = "wipe"          // delete a node's directory
+	AddressReuse = "address-reuse" // run another cluster at a node's address
 )
 
 // Fault kinds by requirement: chaosKinds need the chaos build tag, networkKinds need network
-// namespaces, and memberKinds need a spare node.
+// namespaces, memberKinds need a spare node, and damageKinds need replicas.
 var (
 	processKinds = []string{Kill, KillAll, Stop, Transfer, Snapshot, Compaction, Tiny, OOM, Grow, RollingRestart, Upgrade}
 	chaosKinds   = []string{SlowDisk, StallSync, FailSync, DiskFull, ClockJump}
 	networkKinds = []string{Halves, Ring, Bridge, OneWay, IsolateLeader, ClientLeader, Flap}
 	memberKinds  = []string{Churn, Moves, Drain, Replace}
+	damageKinds  = []string{BitFlip, Truncate, Rollback, Wipe, AddressReuse}
 )
 
 // Kinds returns all fault kinds.
-func Kinds() []string { return slices.Concat(processKinds, chaosKinds, networkKinds, memberKinds) }
+func Kinds() []string {
+	return slices.Concat(processKinds, chaosKinds, networkKinds, memberKinds, damageKinds)
+}
 
 // NeedsChaos reports whether a fault needs a kvd built with the chaos tag.
 func NeedsChaos(kind string) bool { return slices.Contains(chaosKinds, kind) }
 
 // NeedsSpare reports whether a fault needs a spare node.
 func NeedsSpare(kind string) bool { return slices.Contains(memberKinds, kind) }
+
+// Damages reports whether a fault tampers with a data directory.
+func Damages(kind string) bool { return slices.Contains(damageKinds, kind) }
 
 // NeedsNetwork reports whether a fault needs network namespaces.
 func NeedsNetwork(kind string) bool { return slices.Contains(networkKinds, kind) }
@@ -68,11 +80,11 @@ func NeedsPeers(kind string) bool {
 
 // NeedsReplicas reports whether a fault needs more than one replica per shard.
 func NeedsReplicas(kind string) bool {
-	return slices.Contains([]string{Transfer, Snapshot, Replace}, kind)
+	return slices.Contains([]string{Transfer, Snapshot, Replace}, kind) || Damages(kind)
 }
 
 // ParseKinds parses a comma-separated list of fault kinds and groups. The groups are all, none,
-// process, disk (which includes clock faults), network and membership.
+// process, disk (which includes clock faults), network, membership and damage.
 func ParseKinds(s string) ([]string, error) {
 	var out []string
 	for _, name := range strings.Split(s, ",") {
@@ -87,11 +99,13 @@ func ParseKinds(s string) ([]string, error) {
 			out = append(out, networkKinds...)
 		case name == "membership":
 			out = append(out, memberKinds...)
+		case name == "damage":
+			out = append(out, damageKinds...)
 		case name == "none" || name == "":
 		case slices.Contains(Kinds(), name):
 			out = append(out, name)
 		default:
-			return nil, fmt.Errorf("unknown fault %q: want all, none, process, disk, network, membership or a subset of %s", name, strings.Join(Kinds(), ","))
+			return nil, fmt.Errorf("unknown fault %q: want all, none, process, disk, network, membership, damage or a subset of %s", name, strings.Join(Kinds(), ","))
 		}
 	}
 	slices.Sort(out)
@@ -117,6 +131,8 @@ func (e Event) nextTarget() Event {
 	return e
 }
 
+var lagSpan = [2]time.Duration{1500 * time.Millisecond, 3 * time.Second}
+
 // span holds the minimum and maximum duration of each fault kind.
 var span = map[string][2]time.Duration{
 	Kill: {200 * time.Millisecond, 3 * time.Second}, KillAll: {100 * time.Millisecond, time.Second},
@@ -130,6 +146,8 @@ var span = map[string][2]time.Duration{
 	ClientLeader: {2 * time.Second, 5 * time.Second}, Flap: {2 * time.Second, 5 * time.Second},
 	Churn: {time.Second, 4 * time.Second}, Moves: {4 * time.Second, 8 * time.Second},
 	Compaction: {2 * time.Second, 4 * time.Second},
+	// These durations are how long another node falls behind first.
+	BitFlip: lagSpan, Truncate: lagSpan, Rollback: lagSpan, Wipe: lagSpan, AddressReuse: lagSpan,
 	// These durations are the downtime per node.
 	RollingRestart: {100 * time.Millisecond, 1500 * time.Millisecond}, Upgrade: {100 * time.Millisecond, 1500 * time.Millisecond}, Drain: {100 * time.Millisecond, 500 * time.Millisecond},
 	Replace: {100 * time.Millisecond, 200 * time.Millisecond},
@@ -150,13 +168,13 @@ func MinDuration(tempo float64) time.Duration {
 func faster(d time.Duration, tempo float64) time.Duration { return time.Duration(float64(d) / tempo) }
 
 // Lanes holds three fault schedules, called lanes, that run concurrently: one each for process
-// (including disk and clock), network and membership faults.
+// (including disk and clock), network and membership (including damage) faults.
 type Lanes [3][]Event
 
 // LaneNames holds the name of each lane.
 var LaneNames = [3]string{"process", "network", "members"}
 
-var laneKinds = [3][]string{slices.Concat(processKinds, chaosKinds), networkKinds, memberKinds}
+var laneKinds = [3][]string{slices.Concat(processKinds, chaosKinds), networkKinds, slices.Concat(memberKinds, damageKinds)}
 
 // Plan returns the fault schedule for a seed. Faults overlap across lanes but not within one, and a
 // lane uses each of its kinds before repeating any. nodes excludes the spare. All durations are
