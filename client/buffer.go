@@ -67,22 +67,13 @@ func (c *Client) AllocBuffer(n int) (*Buffer, error) {
 		largest = layout.ClassSize(k)
 	}
 	need := valueOffset + largest
-	for _, t := range c.transports {
-		if !c.enabled(t) || t.plain && !c.mayReadPlain() {
-			continue
-		}
-		initiator, err := t.start()
+	if a, name := c.allocator(); a != nil {
+		sink, err := a.AllocSink(need)
 		if err != nil {
-			continue // the transport is unavailable
+			return nil, fmt.Errorf("%w: allocate %d-byte buffer for %s: %w", ErrExhausted, need, name, err)
 		}
-		if a, ok := initiator.(rdma.Allocator); ok {
-			sink, err := a.AllocSink(need)
-			if err != nil {
-				return nil, fmt.Errorf("%w: allocate %d-byte buffer for %s: %w", ErrExhausted, need, t.name, err)
-			}
-			b.mem, b.unmap, b.registered = sink.Bytes()[:need:need], sink.Free, t.name
-			return b, nil
-		}
+		b.mem, b.unmap, b.registered = sink.Bytes()[:need:need], sink.Free, name
+		return b, nil
 	}
 	m, err := rdma.AllocMemory("kvd-buffer", uint64(need), rdma.MemoryOptions{})
 	if err != nil {
@@ -90,6 +81,37 @@ func (c *Client) AllocBuffer(n int) (*Buffer, error) {
 	}
 	b.mem, b.unmap = m.Bytes()[:need:need], m.Free
 	return b, nil
+}
+
+// RegisterMemory lets an RDMA device write directly to mem, which saves [Client.GetManyPacked] a
+// copy. It does nothing if the Client uses no device. mem must be outside the Go heap and stay mapped
+// until deregister is called, which must not happen during a read into it.
+//
+// It returns [ErrExhausted] if the memory cannot be pinned. Reads into mem still work in that case.
+func (c *Client) RegisterMemory(mem []byte) (deregister func() error, err error) {
+	a, name := c.allocator()
+	if a == nil || len(mem) == 0 {
+		return func() error { return nil }, nil
+	}
+	sink, err := a.RegisterSink(mem)
+	if err != nil {
+		return nil, fmt.Errorf("%w: register %d bytes for %s: %w", ErrExhausted, len(mem), name, err)
+	}
+	return sink.Free, nil
+}
+
+// allocator returns the first usable transport that registers memory, or nil.
+func (c *Client) allocator() (a rdma.Allocator, name string) {
+	for _, t := range c.transports {
+		if !c.enabled(t) || t.plain && !c.mayReadPlain() {
+			continue
+		}
+		initiator, _ := t.start() // nil if the transport is unavailable
+		if a, ok := initiator.(rdma.Allocator); ok {
+			return a, t.name
+		}
+	}
+	return nil, ""
 }
 
 // Cap returns the size in bytes of the largest value that fits.

@@ -403,11 +403,14 @@ type fakeSink struct {
 
 func (n *sinkNet) NewInitiator(rdma.InitiatorConfig) (rdma.Initiator, error) { return n, nil }
 func (n *sinkNet) AllocSink(size int) (rdma.Sink, error) {
+	return n.RegisterSink(make([]byte, (size+os.Getpagesize()-1)/os.Getpagesize()*os.Getpagesize()))
+}
+func (n *sinkNet) RegisterSink(mem []byte) (rdma.Sink, error) {
 	if n.refusal != nil {
 		return nil, n.refusal
 	}
 	n.sinks++
-	return &fakeSink{n, make([]byte, (size+os.Getpagesize()-1)/os.Getpagesize()*os.Getpagesize())}, nil
+	return &fakeSink{n, mem}, nil
 }
 func (s *fakeSink) Bytes() []byte { return s.b }
 func (s *fakeSink) Free() error   { s.n.sinks--; return nil }
@@ -427,6 +430,12 @@ func TestBufferIsRegistered(t *testing.T) {
 		b.wantIn(t, theKey, "value")
 		require.NoError(t, b.Free())
 		require.NoError(t, b.Free())
+		require.Zero(t, sinks.sinks)
+
+		deregister, err := f.c.RegisterMemory(make([]byte, 100))
+		require.NoError(t, err)
+		require.Equal(t, 1, sinks.sinks)
+		require.NoError(t, deregister())
 		require.Zero(t, sinks.sinks)
 
 		sinks.refusal = fmt.Errorf("%w: have 64 KiB, need 16 MiB: raise LimitMEMLOCK", rdma.ErrExhausted)

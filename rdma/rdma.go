@@ -147,6 +147,9 @@ type Allocator interface {
 	// connections of the initiator can write to directly. It returns ErrExhausted if a device or
 	// system limit is reached.
 	AllocSink(size int) (Sink, error)
+	// RegisterSink is like AllocSink but uses mem, which must be outside the Go heap and must not
+	// overlap another sink. Freeing the sink leaves mem mapped.
+	RegisterSink(mem []byte) (Sink, error)
 }
 
 // Sink is registered destination memory. Any part of it may be used as a Read.Dst.

@@ -30,7 +30,7 @@ type lkey struct {
 // sink implements rdma.Sink: memory registered on every device of the initiator.
 type sink struct {
 	in         *initiator
-	mem        *rdma.Memory
+	unmap      func() error
 	bytes      []byte
 	start, end uintptr
 
@@ -66,7 +66,13 @@ func (in *initiator) newSink(name string, size int, huge bool) (*sink, error) {
 			in.log.Info("verbs: huge pages unavailable; using regular pages for registered buffers", "err", err)
 		})
 	}
-	s := &sink{in: in, mem: mem, bytes: mem.Bytes()}
+	return in.registerSink(mem.Bytes(), mem.Free)
+}
+
+// registerSink registers b with every device. It calls unmap if it fails or when the sink is freed.
+// The caller must hold in.topo.
+func (in *initiator) registerSink(b []byte, unmap func() error) (*sink, error) {
+	s := &sink{in: in, unmap: unmap, bytes: b}
 	s.start = uintptr(unsafe.Pointer(unsafe.SliceData(s.bytes)))
 	s.end = s.start + uintptr(len(s.bytes))
 	s.keys.Store(&[]lkey{})
@@ -79,7 +85,7 @@ func (in *initiator) newSink(name string, size int, huge bool) (*sink, error) {
 		}
 	}
 	if len(s.mu.mrs) == 0 && len(errs) > 0 {
-		return nil, errors.Join(append(errs, mem.Free())...)
+		return nil, errors.Join(append(errs, unmap())...)
 	}
 	for _, err := range errs {
 		in.log.Warn("verbs: failed to register buffer with a device; its READs will need a copy", "err", err)
@@ -152,7 +158,7 @@ func (s *sink) free() error {
 		errs = append(errs, mr.Close())
 		delete(s.mu.mrs, n)
 	}
-	return errors.Join(append(errs, s.mem.Free())...)
+	return errors.Join(append(errs, s.unmap())...)
 }
 
 // AllocSink implements rdma.Allocator. It returns ErrClosed if the initiator is closed.
@@ -160,6 +166,20 @@ func (in *initiator) AllocSink(size int) (rdma.Sink, error) {
 	in.topo.RLock()
 	defer in.topo.RUnlock()
 	s, err := in.newSink("kvd-sink", size, size >= 1<<20)
+	if err != nil {
+		return nil, err
+	}
+	if err := in.rememberSink(s); err != nil {
+		return nil, errors.Join(err, s.free())
+	}
+	return s, nil
+}
+
+// RegisterSink implements rdma.Allocator.
+func (in *initiator) RegisterSink(mem []byte) (rdma.Sink, error) {
+	in.topo.RLock()
+	defer in.topo.RUnlock()
+	s, err := in.registerSink(mem, func() error { return nil })
 	if err != nil {
 		return nil, err
 	}

@@ -60,6 +60,7 @@ var allowed = map[string][]string{
 	"client/admin":      {"api/...", "client/...", "storage/layout"},
 	"client/clientprom": {"client"},
 
+	"internal/agent":      {"client"},
 	"internal/backup":     {"api/...", "storage/layout"},
 	"internal/cliflags":   {"rdma/verbs"},
 	"internal/devcluster": {"internal/memory", "internal/ports"},
