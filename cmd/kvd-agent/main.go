@@ -1,0 +1,92 @@
+//go:build linux
+
+// Command kvd-agent runs the Go SDK on behalf of the Python package, which ships and starts it.
+//
+// "kvd-agent start SOCKET" exits successfully once an agent is listening on SOCKET, and starts one in
+// the background if necessary. It reports errors on standard output, because the background process
+// keeps standard error open.
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"os/exec"
+	"os/signal"
+	"path/filepath"
+	"syscall"
+
+	"github.com/kvd-io/kvd/internal/agent"
+)
+
+func main() {
+	err := errors.New("usage: kvd-agent start SOCKET")
+	if len(os.Args) == 3 {
+		switch os.Args[1] {
+		case "start":
+			err = start(os.Args[2])
+		case "serve":
+			err = serve(os.Args[2])
+		}
+	}
+	if err != nil {
+		fmt.Println(err)
+		os.Exit(1)
+	}
+}
+
+// start binds the socket and passes it to a background process, unless an agent already has it.
+func start(socket string) error {
+	self, err := os.Executable()
+	if err != nil {
+		return err
+	}
+	// Socket addresses are limited to 107 bytes, so use a relative one.
+	if err := os.Chdir(filepath.Dir(socket)); err != nil {
+		return err
+	}
+	name := filepath.Base(socket)
+
+	// All workers of a job may get here at once.
+	dir, err := os.Open(".")
+	if err != nil {
+		return err
+	}
+	defer func() { _ = dir.Close() }()
+	if err := syscall.Flock(int(dir.Fd()), syscall.LOCK_EX); err != nil {
+		return fmt.Errorf("lock %s: %w", filepath.Dir(socket), err)
+	}
+	if c, err := net.Dial("unix", name); err == nil {
+		return c.Close()
+	}
+	_ = os.Remove(name) // a killed agent leaves its socket behind
+	l, err := net.ListenUnix("unix", &net.UnixAddr{Name: name})
+	if err != nil {
+		return err
+	}
+	file, err := l.File()
+	if err != nil {
+		return err
+	}
+	cmd := exec.Command(self, "serve", name)
+	cmd.Stderr, cmd.ExtraFiles = os.Stderr, []*os.File{file}
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // Ctrl-C must reach only Python
+	return cmd.Start()
+}
+
+// serve runs the agent on the listener inherited from start.
+func serve(name string) error {
+	file := os.NewFile(3, name)
+	l, err := net.FileListener(file)
+	if err = errors.Join(err, file.Close()); err != nil {
+		return err
+	}
+	listener := l.(*net.UnixListener)
+	listener.SetUnlinkOnClose(true)
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	defer stop()
+	agent.Serve(ctx, listener)
+	return nil
+}

@@ -1,0 +1,59 @@
+//go:build linux
+
+package agent
+
+import (
+	"context"
+	"errors"
+	"net"
+	"sync"
+	"time"
+)
+
+const (
+	// idleTimeout is how long the agent outlives its last connection. It avoids a restart between
+	// short-lived clients.
+	idleTimeout = 500 * time.Millisecond
+	// startTimeout is how long a new agent waits for its first connection.
+	startTimeout = 10 * time.Second
+)
+
+// Serve handles connections until ctx is done or none has been open for a short time. It closes l.
+func Serve(ctx context.Context, l *net.UnixListener) {
+	var (
+		backends backendSet
+		wg       sync.WaitGroup
+		mu       sync.Mutex
+		open     int // guarded by mu
+	)
+	defer wg.Wait()
+	stop := func() { _ = l.Close() }
+	defer context.AfterFunc(ctx, stop)()
+	idle := time.AfterFunc(startTimeout, stop)
+	count := func(delta int) {
+		mu.Lock()
+		defer mu.Unlock()
+		if open += delta; open == 0 {
+			idle.Reset(idleTimeout)
+		} else {
+			idle.Stop()
+		}
+	}
+	for {
+		c, err := l.AcceptUnix()
+		if errors.Is(err, net.ErrClosed) {
+			return
+		}
+		if err != nil { // out of file descriptors or memory
+			time.Sleep(10 * time.Millisecond)
+			continue
+		}
+		count(1)
+		wg.Go(func() {
+			defer count(-1)
+			if sock, err := newSocket(c); err == nil {
+				serveConn(ctx, sock, &backends)
+			}
+		})
+	}
+}

@@ -1,0 +1,159 @@
+//go:build linux
+
+package agent
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"log/slog"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// settings configures an SDK client. It includes the credentials, and the agent takes none from its
+// own environment, so a connection can never use those of another.
+type settings struct {
+	Endpoints           string        `json:"endpoints"`
+	Namespace           string        `json:"namespace"`
+	ClusterID           string        `json:"cluster_id"`
+	Transport           string        `json:"transport"`
+	RequireRDMA         bool          `json:"require_rdma"`
+	Timeout             time.Duration `json:"timeout"`
+	Token               string        `json:"token"`
+	TokenFile           string        `json:"token_file"`
+	AllowPlaintextToken bool          `json:"allow_plaintext_token"`
+	TLS                 bool          `json:"tls"`
+	CA                  string        `json:"ca"`
+	Cert                string        `json:"cert"`
+	Key                 string        `json:"key"`
+	ServerName          string        `json:"server_name"`
+	RequireTLS          bool          `json:"require_tls"`
+	AllowPlaintextReads bool          `json:"allow_plaintext_reads"`
+}
+
+func (s settings) dial(ctx context.Context, name string, log *slog.Logger) (_ *client.Client, err error) {
+	cfg := client.Config{
+		Endpoints: strings.Split(s.Endpoints, ","), Namespace: s.Namespace, ClusterID: s.ClusterID,
+		Transport: s.Transport, RequireRDMA: s.RequireRDMA,
+		DialTimeout: s.Timeout, CallTimeout: s.Timeout,
+		Token: s.Token, TokenFile: s.TokenFile, AllowPlaintextToken: s.AllowPlaintextToken,
+		RequireTLS: s.RequireTLS, AllowPlaintextReads: s.AllowPlaintextReads,
+		ClientName: name, Logger: log,
+	}
+	files := client.TLSFiles{CA: s.CA, Cert: s.Cert, Key: s.Key, ServerName: s.ServerName}
+	if s.TLS || files != (client.TLSFiles{}) {
+		if cfg.TLS, err = client.LoadTLS(files); err != nil {
+			return nil, err
+		}
+	}
+	return client.Dial(ctx, cfg)
+}
+
+// backend is an SDK client shared by all connections with the same settings.
+type backend struct {
+	id       string // random; identifies the scope of session consistency
+	settings settings
+	logs     logQueue
+	log      *slog.Logger // writes to logs
+	pinWarn  sync.Once
+
+	cancel context.CancelFunc // cancels the dial
+	ready  chan struct{}      // closed once client or err is set
+	client *client.Client
+	err    error
+
+	refs int // guarded by backendSet.mu
+}
+
+// backendSet holds the backends in use. The zero value is an empty set.
+type backendSet struct {
+	mu       sync.Mutex
+	backends []*backend
+}
+
+// acquire returns a connected backend, which the caller must release. If the backend is new, name
+// identifies it to the nodes.
+func (set *backendSet) acquire(ctx context.Context, s settings, name string) (*backend, error) {
+	set.mu.Lock()
+	i := slices.IndexFunc(set.backends, func(b *backend) bool { return b.settings == s })
+	if i < 0 {
+		i, set.backends = len(set.backends), append(set.backends, startBackend(s, name))
+	}
+	b := set.backends[i]
+	b.refs++
+	set.mu.Unlock()
+
+	var err error
+	select {
+	case <-b.ready:
+		err = b.err
+	case <-ctx.Done():
+		err = ctx.Err()
+	}
+	if err != nil {
+		set.release(b)
+		return nil, err
+	}
+	return b, nil
+}
+
+// startBackend dials in the background, so that the dial can outlive the connection that began it.
+func startBackend(s settings, name string) *backend {
+	ctx, cancel := context.WithCancel(context.Background())
+	b := &backend{
+		id: rand.Text(), settings: s, logs: make(logQueue, maxQueuedLogs),
+		cancel: cancel, ready: make(chan struct{}),
+	}
+	b.log = slog.New(slog.NewJSONHandler(b.logs, nil))
+	go func() {
+		defer close(b.ready)
+		b.client, b.err = s.dial(ctx, name, b.log)
+	}()
+	return b
+}
+
+func (set *backendSet) release(b *backend) {
+	set.mu.Lock()
+	if b.refs--; b.refs > 0 {
+		set.mu.Unlock()
+		return
+	}
+	set.backends = slices.DeleteFunc(set.backends, func(other *backend) bool { return other == b })
+	set.mu.Unlock()
+	b.cancel()
+	if <-b.ready; b.client != nil {
+		_ = b.client.Close() // no connection is left to report to
+	}
+}
+
+const maxQueuedLogs = 256
+
+type logRecord = json.RawMessage
+
+// logQueue holds log records until the next response carries them to Python.
+type logQueue chan logRecord
+
+// Write queues one record, or drops it if the queue is full.
+func (q logQueue) Write(p []byte) (int, error) {
+	select {
+	case q <- slices.Clone(p):
+	default:
+	}
+	return len(p), nil
+}
+
+func (q logQueue) drain() (records []logRecord) {
+	for {
+		select {
+		case r := <-q:
+			records = append(records, r)
+		default:
+			return records
+		}
+	}
+}

@@ -1,0 +1,166 @@
+//go:build linux
+
+package agent
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"os"
+	"sync"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/syncutil"
+)
+
+// disconnectInterval bounds how long a request keeps running after its client has disconnected.
+const disconnectInterval = 200 * time.Millisecond
+
+// conn is the state of one connection. Only its goroutine accesses it.
+type conn struct {
+	ctx      context.Context // canceled when the client disconnects
+	sock     *socket
+	backends *backendSet
+	req      request
+	resp     response
+
+	backend *backend // set by hello
+	// sessionLost is set if the Python client has used another backend, for example before the agent
+	// was restarted. This backend does not know what that client has already seen.
+	sessionLost bool
+
+	buffers [numSlots]buffer
+	reader  *client.Reader
+	readEnd int64 // offset at which the last read ended
+	writer  *client.Writer
+}
+
+var handlers = [...]func(*conn) error{
+	opHello:     (*conn).hello,
+	opMap:       (*conn).mapBuffer,
+	opGet:       (*conn).get,
+	opGetPinned: (*conn).getPinned,
+	opPut:       (*conn).put,
+	opDelete:    (*conn).delete,
+	opList:      (*conn).list,
+	opStat:      (*conn).stat,
+	opOpen:      (*conn).open,
+	opRead:      (*conn).read,
+	opCreate:    (*conn).create,
+	opWrite:     (*conn).write,
+	opCommit:    (*conn).commit,
+	opStats:     (*conn).stats,
+}
+
+func serveConn(ctx context.Context, sock *socket, backends *backendSet) {
+	ctx, cancel := context.WithCancel(ctx)
+	var watcher sync.WaitGroup
+	watcher.Go(func() {
+		for syncutil.Sleep(ctx, disconnectInterval) {
+			if sock.disconnected() {
+				cancel()
+			}
+		}
+		sock.shutdown()
+	})
+	c := &conn{ctx: ctx, sock: sock, backends: backends}
+	for in := bufio.NewReaderSize(sock, 16<<10); c.req.read(in) == nil; {
+		if c.handle() != nil {
+			break
+		}
+	}
+	cancel()
+	watcher.Wait()
+	c.close()
+}
+
+// handle executes the request and responds. An error ends the connection.
+func (c *conn) handle() error {
+	if int(c.req.op) >= len(handlers) || (c.req.op == opHello) != (c.backend == nil) {
+		return errMalformed
+	}
+	if c.sessionLost && c.req.consistency == client.Session {
+		c.req.consistency = client.Linearizable
+	}
+	c.resp.reset()
+	c.resp.Error = newFailure(handlers[c.req.op](c))
+	if err := c.ctx.Err(); err != nil {
+		return err // a client that is still connected retries with the next agent
+	}
+	if c.backend != nil {
+		c.resp.Logs = c.backend.logs.drain()
+	}
+	out, err := c.resp.encode()
+	if err != nil {
+		return err
+	}
+	return c.sock.send(out, nil)
+}
+
+func (c *conn) close() {
+	c.sock.close()
+	c.closeFile()
+	for i := range c.buffers {
+		c.buffers[i].free()
+	}
+	if c.backend != nil {
+		c.backends.release(c.backend)
+	}
+}
+
+// hello connects to the cluster and returns the ID of the session.
+func (c *conn) hello() (err error) {
+	var args struct {
+		Settings      settings
+		Name, Session string
+	}
+	if err := c.req.decodeArgs(&args); err != nil {
+		return err
+	}
+	if c.backend, err = c.backends.acquire(c.ctx, args.Settings, args.Name); err != nil {
+		return err
+	}
+	c.sessionLost = args.Session != "" && args.Session != c.backend.id
+	c.resp.Result = c.backend.id
+	return nil
+}
+
+// mapBuffer replaces the buffer in the request's slot. The response is preceded by one byte, which
+// carries the buffer's descriptor on success.
+func (c *conn) mapBuffer() error {
+	var size, fd int
+	err := c.req.decodeArgs(&size)
+	if err == nil {
+		fd, err = c.buffers[c.req.slot].alloc(size, c.backend)
+	}
+	if err != nil {
+		return errors.Join(err, c.sock.send([]byte{0}, nil))
+	}
+	if err := c.sock.send([]byte{0}, unix.UnixRights(fd)); err != nil {
+		c.sock.shutdown() // the client would misread a response without the leading byte
+	}
+	return unix.Close(fd)
+}
+
+// stats returns the fields of kvd.Stats.
+func (c *conn) stats() error {
+	s := c.backend.client.Stats()
+	gets, peers := map[string]uint64{}, []map[string]any{}
+	for _, g := range s.Gets {
+		gets[g.Transport] += g.Count
+	}
+	for _, p := range s.Peers {
+		peers = append(peers, map[string]any{
+			"node": p.NodeID, "address": p.Address, "connected": p.Connected,
+			"transport": p.Transport, "reason": p.Reason,
+		})
+	}
+	c.resp.Result = map[string]any{
+		"gets": gets, "fallbacks": s.Fallbacks, "retries": s.Retries, "writes": s.Writes,
+		"peers": peers, "agent_pid": os.Getpid(),
+	}
+	return nil
+}

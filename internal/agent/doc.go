@@ -1,0 +1,19 @@
+// Package agent serves the Go SDK to the Python package over a Unix socket. It requires Linux. See
+// docs/adr/0014-python-agent.md for the design.
+//
+// # Protocol
+//
+// Both sides ship in one wheel, so the protocol is not versioned. Its other half is
+// python/src/kvd/_connection.py. A connection carries one request at a time, starting with opHello.
+// Closing the connection cancels the request and aborts any open writer. Integers are in native byte
+// order.
+//
+//	request:  op u8 | consistency u8 | slot u16 | n u32 | n field lengths, u32 each | n fields
+//	response: body length u32 | trailer length u32 | body | trailer
+//
+// The first field holds the operation's arguments as JSON, and the others hold keys and values. The
+// trailer is JSON as well. Both are empty for a successful get, which keeps JSON off the fast path.
+//
+// Values are returned in shared memory. A connection has several buffers, each in a numbered slot.
+// The agent writes to a buffer only while it executes a request that names the buffer's slot.
+package agent

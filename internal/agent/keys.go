@@ -1,0 +1,122 @@
+//go:build linux
+
+package agent
+
+import (
+	"encoding/binary"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// get reads the keys in the fields into a buffer. The body holds each value's start and end offset.
+func (c *conn) get() error {
+	region, consistency := c.buffers[c.req.slot].mem, client.WithConsistency(c.req.consistency)
+	for i, r := range c.backend.client.GetManyPacked(c.ctx, c.req.fields, region, consistency) {
+		c.resp.append(uint64(r.Offset), uint64(r.Offset+len(r.Value.Data)))
+		c.resp.recordKey(i, r.Err)
+	}
+	return nil
+}
+
+// getPinned is like get, but each key is preceded by the big-endian 16-bit length of a pin and the
+// pin itself.
+func (c *conn) getPinned() error {
+	for i, field := range c.req.fields {
+		if len(field) < 2 || len(field)-2 < int(binary.BigEndian.Uint16(field)) {
+			return errMalformed
+		}
+		end := 2 + int(binary.BigEndian.Uint16(field))
+		c.req.fields[i] = field[end:]
+	}
+	return c.get()
+}
+
+func (q *request) writeOptions() ([]client.WriteOption, error) {
+	var args struct {
+		TTL       time.Duration
+		IfVersion *uint64 `json:"if_version"`
+	}
+	err := q.decodeArgs(&args)
+	opts := []client.WriteOption{client.TTL(args.TTL)}
+	if args.IfVersion != nil {
+		opts = append(opts, client.IfVersion(*args.IfVersion))
+	}
+	return opts, err
+}
+
+// put stores alternating keys and values. The body holds the versions.
+func (c *conn) put() error {
+	opts, err := c.req.writeOptions()
+	if err != nil {
+		return err
+	}
+	entries := make([]client.Entry, len(c.req.fields)/2)
+	for i := range entries {
+		entries[i] = client.Entry{Key: c.req.fields[2*i], Value: c.req.fields[2*i+1]}
+	}
+	c.resp.appendWrites(c.backend.client.PutMany(c.ctx, entries, opts...))
+	return nil
+}
+
+// delete removes the keys in the fields. The body holds the versions.
+func (c *conn) delete() error {
+	opts, err := c.req.writeOptions()
+	if err == nil {
+		c.resp.appendWrites(c.backend.client.DeleteMany(c.ctx, c.req.fields, opts...))
+	}
+	return err
+}
+
+func (r *response) appendWrites(results []client.WriteResult) {
+	for i, result := range results {
+		r.append(result.Version)
+		r.recordKey(i, result.Err)
+	}
+}
+
+// list returns one page of items. Its fields are the prefix, the key to start after and the
+// delimiter.
+func (c *conn) list() error {
+	var limit int
+	if err := c.req.decodeArgs(&limit); err != nil {
+		return err
+	}
+	items := c.backend.client.List(c.ctx, c.req.field(0),
+		client.StartAfter(c.req.field(1)), client.Delimiter(c.req.field(2)),
+		client.KeysOnly(), client.Limit(limit), client.ListConsistency(c.req.consistency))
+	for item, err := range items {
+		if err != nil {
+			return err
+		}
+		c.resp.appendItem(item)
+	}
+	return nil
+}
+
+// stat returns the item for one key.
+func (c *conn) stat() error {
+	info, err := c.backend.client.Stat(c.ctx, c.req.field(0), client.WithConsistency(c.req.consistency))
+	if err == nil {
+		c.resp.appendInfo(c.req.field(0), info)
+	}
+	c.resp.recordKey(0, err)
+	return nil
+}
+
+func (r *response) appendInfo(key []byte, info client.Info) {
+	r.appendItem(client.Item{Key: key, Size: info.Size, Version: info.Version, Expires: info.Expires})
+}
+
+// appendItem encodes a kvd.Info.
+func (r *response) appendItem(item client.Item) {
+	var expiresMS, isPrefix uint64
+	if !item.Expires.IsZero() {
+		expiresMS = uint64(item.Expires.UnixMilli())
+	}
+	if item.IsPrefix {
+		isPrefix = 1
+	}
+	r.append(uint64(len(item.Key)), 0, uint64(item.Size), item.Version, expiresMS, isPrefix)
+	r.buf = append(r.buf, item.Key...)
+}

@@ -1,0 +1,197 @@
+//go:build linux
+
+package agent
+
+import (
+	"encoding/binary"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+type op uint8
+
+const (
+	opHello op = iota
+	opMap
+	opGet
+	opGetPinned
+	opPut
+	opDelete
+	opList
+	opStat
+	opOpen
+	opRead
+	opCreate
+	opWrite
+	opCommit
+	opStats
+)
+
+const (
+	headerSize = 8
+	numSlots   = 4
+	// The Python package splits calls into requests that stay well below these limits.
+	maxFields       = 1 << 16
+	maxRequestBytes = 256 << 20
+)
+
+var errMalformed = fmt.Errorf("%w: malformed agent request", client.ErrInvalid)
+
+// request is a decoded request. Its fields are valid until the next call to read.
+type request struct {
+	op          op
+	consistency client.Consistency
+	slot        int
+	args        []byte // JSON
+	fields      [][]byte
+
+	header        [headerSize]byte
+	lengths, data []byte
+}
+
+func (q *request) read(r io.Reader) (err error) {
+	if _, err := io.ReadFull(r, q.header[:]); err != nil {
+		return err
+	}
+	q.op, q.consistency = op(q.header[0]), client.Consistency(q.header[1])
+	q.slot = int(binary.NativeEndian.Uint16(q.header[2:]))
+	n := binary.NativeEndian.Uint32(q.header[4:])
+	if n == 0 || n > maxFields || q.slot >= numSlots {
+		return errMalformed
+	}
+	if q.lengths, err = readInto(q.lengths, r, 4*int(n)); err != nil {
+		return err
+	}
+	var total uint64
+	for length := range slices.Chunk(q.lengths, 4) {
+		total += uint64(binary.NativeEndian.Uint32(length))
+	}
+	if total > maxRequestBytes {
+		return errMalformed
+	}
+	if q.data, err = readInto(q.data, r, int(total)); err != nil {
+		return err
+	}
+	start := binary.NativeEndian.Uint32(q.lengths)
+	q.args, q.fields = q.data[:start], q.fields[:0]
+	for length := range slices.Chunk(q.lengths[4:], 4) {
+		end := start + binary.NativeEndian.Uint32(length)
+		q.fields, start = append(q.fields, q.data[start:end:end]), end
+	}
+	return nil
+}
+
+// readInto reads n bytes, reusing buf if it is large enough.
+func readInto(buf []byte, r io.Reader, n int) ([]byte, error) {
+	buf = slices.Grow(buf[:0], n)[:n]
+	_, err := io.ReadFull(r, buf)
+	return buf, err
+}
+
+// field returns the i'th field after the arguments, or nil.
+func (q *request) field(i int) []byte {
+	if i < len(q.fields) {
+		return q.fields[i]
+	}
+	return nil
+}
+
+func (q *request) decodeArgs(into any) error {
+	if err := json.Unmarshal(q.args, into); err != nil {
+		return fmt.Errorf("%w: %w", client.ErrInvalid, err)
+	}
+	return nil
+}
+
+// response is a response under construction. Its exported fields form the trailer.
+type response struct {
+	buf []byte // header and body
+
+	Result   any         `json:"result,omitempty"`
+	Error    *failure    `json:"error,omitempty"`    // the whole request failed
+	Failures []*failure  `json:"failures,omitempty"` // individual keys failed
+	Logs     []logRecord `json:"logs,omitempty"`
+}
+
+func (r *response) reset() { *r = response{buf: append(r.buf[:0], make([]byte, headerSize)...)} }
+
+// append adds 64-bit integers to the body.
+func (r *response) append(values ...uint64) {
+	for _, v := range values {
+		r.buf = binary.NativeEndian.AppendUint64(r.buf, v)
+	}
+}
+
+// recordKey records the error, if any, for the key at index.
+func (r *response) recordKey(index int, err error) {
+	if f := newFailure(err); f != nil {
+		f.Index = index
+		r.Failures = append(r.Failures, f)
+	}
+}
+
+func (r *response) encode() ([]byte, error) {
+	binary.NativeEndian.PutUint32(r.buf, uint32(len(r.buf)-headerSize))
+	if r.Result == nil && r.Error == nil && r.Failures == nil && r.Logs == nil {
+		return r.buf, nil
+	}
+	trailer, err := json.Marshal(r)
+	binary.NativeEndian.PutUint32(r.buf[4:], uint32(len(trailer)))
+	return append(r.buf, trailer...), err
+}
+
+// failure describes the exception that Python raises.
+type failure struct {
+	Class   string `json:"class"`
+	Message string `json:"message"`
+	Index   int    `json:"index"`
+	Version uint64 `json:"version"` // of the value that caused a conflict
+	Size    int    `json:"size"`    // of the value that did not fit
+}
+
+// exceptions maps SDK errors to the classes in python/src/kvd/_errors.py. The first match applies.
+var exceptions = []struct {
+	err   error
+	class string
+}{
+	{client.ErrOutcomeUnknown, "OutcomeUnknownError"},
+	{client.ErrTooSmall, "TooSmallError"},
+	{client.ErrNotFound, "NotFoundError"},
+	{client.ErrConflict, "ConflictError"},
+	{client.ErrChanged, "ChangedError"},
+	{client.ErrUnknownNamespace, "UnknownNamespaceError"},
+	{client.ErrWrongCluster, "WrongClusterError"},
+	{client.ErrDenied, "DeniedError"},
+	{client.ErrInvalid, "InvalidError"},
+	{client.ErrIncompatible, "IncompatibleError"},
+	{client.ErrCorrupt, "CorruptError"},
+	{client.ErrExhausted, "ExhaustedError"},
+	{client.ErrReadOnly, "ExhaustedError"},
+	{client.ErrUnavailable, "UnavailableError"},
+}
+
+// newFailure returns nil if err is nil.
+func newFailure(err error) *failure {
+	if err == nil {
+		return nil
+	}
+	f := &failure{Class: "Error", Message: err.Error()}
+	for _, e := range exceptions {
+		if errors.Is(err, e.err) {
+			f.Class = e.class
+			break
+		}
+	}
+	if e, ok := errors.AsType[*client.ConflictError](err); ok {
+		f.Version = e.Current
+	}
+	if e, ok := errors.AsType[*client.TooSmallError](err); ok {
+		f.Size = e.Size
+	}
+	return f
+}

@@ -1,0 +1,98 @@
+//go:build linux
+
+package agent
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// spinTime is how long Read polls before it blocks. Waking a blocked thread takes several times as
+// long as a get from shared memory.
+const spinTime = 30 * time.Microsecond
+
+// socket is a connection that uses blocking system calls. Go's network poller would wake a thread
+// for each request even while Read is polling.
+type socket struct {
+	fd   int
+	spin bool // the last request arrived quickly, so the next probably will too
+}
+
+// newSocket takes ownership of c. It fails if the peer runs as another user.
+func newSocket(c *net.UnixConn) (*socket, error) {
+	defer func() { _ = c.Close() }()
+	raw, err := c.SyscallConn()
+	if err != nil {
+		return nil, err
+	}
+	s := &socket{}
+	dup := func(fd uintptr) { s.fd, err = unix.FcntlInt(fd, unix.F_DUPFD_CLOEXEC, 0) }
+	if controlErr := raw.Control(dup); controlErr != nil || err != nil {
+		return nil, errors.Join(controlErr, err)
+	}
+	peer, err := unix.GetsockoptUcred(s.fd, unix.SOL_SOCKET, unix.SO_PEERCRED)
+	if err == nil && int(peer.Uid) != os.Geteuid() {
+		err = fmt.Errorf("peer runs as user %d", peer.Uid)
+	}
+	if err = errors.Join(err, unix.SetNonblock(s.fd, false)); err != nil {
+		s.close()
+		return nil, err
+	}
+	return s, nil
+}
+
+// Read implements io.Reader.
+func (s *socket) Read(p []byte) (int, error) {
+	for start := time.Now(); ; {
+		flags := 0
+		if s.spin && time.Since(start) < spinTime {
+			flags = unix.MSG_DONTWAIT
+		}
+		n, _, err := unix.Recvfrom(s.fd, p, flags)
+		switch {
+		case err == unix.EAGAIN:
+			// The peer may be waiting for this CPU.
+			_, _, _ = unix.RawSyscall(unix.SYS_SCHED_YIELD, 0, 0, 0)
+		case err == unix.EINTR:
+		case err != nil:
+			return 0, err
+		case n == 0:
+			return 0, io.EOF
+		default:
+			s.spin = time.Since(start) < 2*spinTime
+			return n, nil
+		}
+	}
+}
+
+// send writes all of p. control, if not nil, accompanies its first byte.
+func (s *socket) send(p, control []byte) error {
+	for len(p) > 0 {
+		n, err := unix.SendmsgN(s.fd, p, control, nil, unix.MSG_NOSIGNAL)
+		if err == unix.EINTR {
+			continue
+		}
+		if err != nil {
+			return err
+		}
+		p, control = p[n:], nil
+	}
+	return nil
+}
+
+// disconnected reports whether the peer has closed the connection.
+func (s *socket) disconnected() bool {
+	n, _ := unix.Poll([]unix.PollFd{{Fd: int32(s.fd), Events: unix.POLLRDHUP}}, 0)
+	return n > 0
+}
+
+// shutdown interrupts Read and send. Unlike close, it may be called concurrently with them.
+func (s *socket) shutdown() { _ = unix.Shutdown(s.fd, unix.SHUT_RDWR) }
+
+func (s *socket) close() { _ = unix.Close(s.fd) }
