@@ -70,7 +70,7 @@ generate: ## regenerate the protobuf code and docs/reference
 	KVD_UPDATE_DOCS=1 $(GO) test -count=1 -run '^TestReference' ./cmd/... ./server
 
 clean: ## remove binaries and test artifacts
-	rm -rf bin artifacts rdma/verbs/ibv/probe.h
+	rm -rf bin artifacts python/.venv python/src/kvd/kvd-agent rdma/verbs/ibv/probe.h
 
 .PHONY: test-full race race-full nocgo fuzz-smoke e2e e2e-smoke chaos replay model-check model
 test-full: ## run fast and slow tests with random seeds
@@ -110,6 +110,32 @@ model-check: ## check the read protocol and its broken variants with Spin
 model: ## run model-check with larger bounds (30 minutes)
 	$(GO) run ./model -full
 
+# The Python targets share a virtual environment. python-env-GROUP installs a dependency group from
+# python/pyproject.toml and a freshly built wheel.
+PYTHON ?= python3
+VENV    = $(CURDIR)/python/.venv/bin
+
+$(VENV)/uv:
+	$(PYTHON) -m venv python/.venv
+	$(VENV)/pip install --quiet uv
+
+python-env-%: build | $(VENV)/uv
+	cd python && $(VENV)/uv pip install --python $(VENV)/python --group $* --reinstall-package kvd .
+
+.PHONY: demo-train python-smoke test-python bench-python
+demo-train: python-env-demo ## train a PyTorch model through a cache namespace, with failures
+	$(VENV)/python -u python/tools/demo.py
+
+python-smoke: python-env-core ## lint and test the Python package, except what needs PyTorch
+	cd python && $(VENV)/ruff check && $(VENV)/ruff format --check && $(VENV)/mypy --exclude torch.py
+	cd python && $(VENV)/pytest --ignore tests/ml $(PYTEST_FLAGS)
+
+test-python: python-smoke python-env-test ## also test it with PyTorch, pyarrow, datasets and WebDataset
+	cd python && $(VENV)/mypy && $(VENV)/pytest tests/ml $(PYTEST_FLAGS)
+
+bench-python: python-env-bench ## compare reads from Python with Valkey, files, LMDB, S3 and Mooncake
+	$(VENV)/python python/tools/bench.py $(BENCH_ARGS)
+
 .PHONY: jepsen jepsen-smoke
 jepsen: ## check histories of real processes under faults (one hour; run as root)
 	$(GO) run ./jepsen --workload all --transport all --nemesis all --rate 2500 --concurrency 24 --time $(JEPSEN_TIME) $(JEPSEN_ARGS)
@@ -123,17 +149,24 @@ GUEST = $(CURDIR)/bin/rdmaguest run --timeout 13m --mem 3072 \
 	--copy $(shell $(GO) env GOROOT)/src/encoding:/tree
 GUEST_TEST_FLAGS = -tags rdmaguest -count=1 -p 1
 
-.PHONY: guest test-rdma rdma-smoke bench-rdma
+.PHONY: guest test-rdma rdma-smoke python-rdma bench-rdma
 guest: build
 	$(GO) build -o bin/ ./internal/tools/rdmaguest ./jepsen
 	@bin/rdmaguest build
 	$(CC) -O2 -Wall -Wextra -Werror -o bin/threereads internal/tools/rdmaguest/testdata/threereads.c -libverbs
 
 test-rdma: guest ## test real verbs on software RDMA devices (needs Debian and QEMU)
-	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST)' -skip '^TestRDMASpeed' $(TEST_FLAGS) $(RDMA_PKGS)
+	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST)' -skip '^TestRDMA(Speed|Python)' $(TEST_FLAGS) $(RDMA_PKGS)
 
 rdma-smoke: guest ## run the conformance suite and two cluster tests over Soft-RoCE
 	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST)' -short -run '^(TestConformanceRoCE|TestRDMATree|TestRDMACache)$$' ./rdma/verbs ./internal/test/e2e
+
+GUEST_PYTHON = --copy $(CURDIR)/python/src:/python \
+	$(foreach p,/usr/bin/python3 /usr/lib/$(notdir $(realpath /usr/bin/python3)),--copy $p:$p)
+
+python-rdma: guest ## read from Python over Soft-RoCE (needs Debian's python3)
+	$(GO) build -o python/src/kvd/ ./cmd/kvd-agent
+	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST) $(GUEST_PYTHON)' -run '^TestRDMAPython$$' ./internal/test/e2e
 
 bench-rdma: guest ## compare instruction counts of verbs reads with perftest
 	@$(GO) test -v -vet=off $(GUEST_TEST_FLAGS) -exec '$(GUEST) --counted' -run '^TestRDMASpeed' ./internal/test/e2e

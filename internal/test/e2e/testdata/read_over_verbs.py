@@ -1,0 +1,35 @@
+"""The Python half of TestRDMAPython, which fails if this script fails or times out."""
+
+import os
+import re
+from pathlib import Path
+
+import kvd
+
+client = kvd.Client(transport="verbs", require_rdma=True, timeout=60)
+data = {f"python/{i}": os.urandom(1 + 7000 * i) for i in range(16)}
+client.put_many(data)
+
+
+def read_over_verbs():
+    before = client.stats().gets.get("verbs", 0)
+    assert list(map(bytes, client.get_views(data))) == list(data.values())
+    return client.stats().gets.get("verbs", 0) - before == len(data)
+
+
+def pinned_kib():
+    status = Path(f"/proc/{client.stats().agent_pid}/status").read_text()
+    return int(re.search(r"VmPin:\s+(\d+)", status)[1])
+
+
+while not read_over_verbs():  # an election makes gets fall back to gRPC
+    pass
+
+if os.fork() == 0:
+    pinned = pinned_kib()
+    while not read_over_verbs():
+        pass
+    assert pinned_kib() >= pinned + 1024, "the worker's buffer is not registered"
+else:
+    assert os.wait()[1] == 0
+    print(client.stats())

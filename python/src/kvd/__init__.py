@@ -1,0 +1,54 @@
+"""Client for kvd, an RDMA key-value store and cache tier for ML training.
+
+    client = kvd.Client()
+    client.put("greeting", b"hello")
+    client.get("greeting")
+
+`kvd.torch` provides PyTorch datasets, and `kvd.fsspec` handles `kvd://namespace/key` URLs.
+"""
+
+from ._client import Client
+from ._errors import (
+    AgentError,
+    ChangedError,
+    ConflictError,
+    CorruptError,
+    DeniedError,
+    Error,
+    ExhaustedError,
+    IncompatibleError,
+    InvalidError,
+    NotFoundError,
+    OutcomeUnknownError,
+    UnavailableError,
+    UnknownNamespaceError,
+    WrongClusterError,
+)
+from ._files import Reader, Writer
+from ._types import Consistency, Info, Key, Peer, Stats, Transport
+
+__all__ = [
+    "AgentError",
+    "ChangedError",
+    "Client",
+    "ConflictError",
+    "Consistency",
+    "CorruptError",
+    "DeniedError",
+    "Error",
+    "ExhaustedError",
+    "IncompatibleError",
+    "Info",
+    "InvalidError",
+    "Key",
+    "NotFoundError",
+    "OutcomeUnknownError",
+    "Peer",
+    "Reader",
+    "Stats",
+    "Transport",
+    "UnavailableError",
+    "UnknownNamespaceError",
+    "Writer",
+    "WrongClusterError",
+]

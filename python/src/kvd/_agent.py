@@ -1,0 +1,65 @@
+"""Finds or starts the agent, the Go process that talks to the cluster."""
+
+import hashlib
+import os
+import socket
+import struct
+import subprocess
+import tempfile
+from pathlib import Path
+
+from ._errors import AgentError
+
+_EXECUTABLE = Path(__file__).with_name("kvd-agent")
+_CREDENTIALS = struct.Struct("iII")  # struct ucred
+
+
+def connect(sock: socket.socket) -> None:
+    """Connect `sock` to the agent of this process group, starting it if necessary."""
+    directory = Path(tempfile.gettempdir(), f"kvd-agent-{os.geteuid()}")
+    try:
+        _connect(sock, directory, _socket_name())
+    except OSError as error:
+        raise AgentError(f"failed to connect to the agent in {directory}: {error}") from error
+    peer = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    _, uid, _ = _CREDENTIALS.unpack(peer)
+    if uid != os.geteuid():
+        raise AgentError(f"the agent in {directory} runs as another user ({uid})")
+
+
+def _connect(sock: socket.socket, directory: Path, name: str) -> None:
+    directory.mkdir(mode=0o700, exist_ok=True)
+    fd = os.open(directory, os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        status = os.fstat(fd)
+        if status.st_uid != os.geteuid() or status.st_mode & 0o077:
+            raise PermissionError("other users can access the directory; remove it or set TMPDIR")
+        address = f"/proc/self/fd/{fd}/{name}"  # socket addresses are limited to 107 bytes
+        if sock.connect_ex(address) != 0:
+            _start(directory / name)
+            sock.connect(address)
+    finally:
+        os.close(fd)
+
+
+def _start(path: Path) -> None:
+    # A pipe would never reach its end if another thread forked while it was open.
+    with tempfile.TemporaryFile() as output:
+        command = [str(_EXECUTABLE), "start", str(path)]
+        if status := subprocess.call(command, stdin=subprocess.DEVNULL, stdout=output):
+            output.seek(0)
+            raise OSError(
+                f"kvd-agent exited with status {status}: {output.read().decode().strip()}"
+            )
+
+
+def _socket_name() -> str:
+    """Return a name that only processes which can share an agent have in common.
+
+    Workers inherit the process group with every start method. The host and the Linux namespaces
+    matter if the temporary directory is shared, and the executable determines the protocol.
+    """
+    executable = _EXECUTABLE.stat()
+    namespaces = [os.readlink(f"/proc/self/ns/{kind}") for kind in ("pid", "net", "mnt")]
+    identity = (socket.gethostname(), namespaces, executable.st_ino, executable.st_mtime_ns)
+    return f"{os.getpgrp()}-{hashlib.sha256(repr(identity).encode()).hexdigest()[:16]}.sock"

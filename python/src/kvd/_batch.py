@@ -1,0 +1,174 @@
+"""Batch reads through shared memory."""
+
+from __future__ import annotations
+
+import itertools
+import struct
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, TypeVar
+
+from ._buffer import SharedBuffer
+from ._connection import COPY_SLOT, MAX_KEYS, Connection, Op, Pool
+from ._errors import AgentError, NotFoundError, from_failure
+from ._files import Reader
+
+T = TypeVar("T")
+
+RAISE: Any = object()
+"""The `default` that makes a missing key an error."""
+
+MAX_BUFFER = 256 << 20
+_SPAN = struct.Struct("QQ")
+
+
+def batched(
+    items: Iterable[T], count: int, size: Callable[[T], int] | None = None, limit: int = 0
+) -> Iterator[list[T]]:
+    """Yield lists of up to `count` items. A list also ends once its `size` reaches `limit`."""
+    items = iter(items)
+    if size is None:
+        yield from iter(lambda: list(itertools.islice(items, count)), [])
+        return
+    batch, total = [], 0
+    for item in items:
+        batch.append(item)
+        total += size(item)
+        if len(batch) == count or total >= limit:
+            yield batch
+            batch, total = [], 0
+    if batch:
+        yield batch
+
+
+def _space(size: int) -> int:
+    """Estimate the buffer space for a value, which arrives with a header, its key and padding."""
+    return size + size // 4 + 256
+
+
+class Fetcher:
+    """Reads batches of keys with one set of options."""
+
+    _op = Op.GET
+
+    def __init__(self, pool: Pool, level: int, default: Any = RAISE, views: bool = False) -> None:
+        self._pool = pool
+        self._level = level
+        self._default = default
+        self._views = views
+
+    def fetch(self, keys: list[bytes]) -> list[Any]:
+        values, failures = self._pool.run(self._exchange, keys)
+        return self._resolve(keys, values, failures) if failures else values
+
+    def fetch_all(self, keys: Iterable[bytes]) -> list[Any]:
+        """Like `fetch`, for more keys than one request can hold."""
+        values = []
+        for batch in batched(keys, MAX_KEYS):
+            values += self.fetch(batch)
+        return values
+
+    def prefetch(
+        self, batches: Iterable[list[bytes]], depth: int
+    ) -> Iterator[tuple[list[bytes], list[Any]]]:
+        """Yield each batch and its values while the agent reads up to `depth` further batches."""
+        pending: deque[tuple[list[bytes], Connection, tuple[int, SharedBuffer]]] = deque()
+        try:
+            for keys in batches:
+                pending.append((keys, *self._pool.begin(self._request, keys)))
+                if len(pending) > depth:
+                    yield pending[0][0], self._collect(*pending.popleft())
+            while pending:
+                yield pending[0][0], self._collect(*pending.popleft())
+        finally:
+            for _, connection, _ in pending:
+                connection.close()
+
+    def _collect(
+        self, keys: list[bytes], connection: Connection, target: tuple[int, SharedBuffer]
+    ) -> list[Any]:
+        try:
+            if connection.closed:  # this process was forked after the request was sent
+                return self.fetch(keys)
+            values, failures = self._receive(connection, *target)
+        except AgentError:
+            return self.fetch(keys)
+        finally:
+            self._pool.release(connection)
+        return self._resolve(keys, values, failures) if failures else values
+
+    def _exchange(self, connection: Connection, keys: list[bytes]) -> tuple[list[Any], Any]:
+        return self._receive(connection, *self._request(connection, keys))
+
+    def _request(self, connection: Connection, keys: list[bytes]) -> tuple[int, SharedBuffer]:
+        slot, buffer = connection.buffer(self._pool.buffer_size)
+        connection.send(self._op, keys, None, self._level, slot)
+        return slot, buffer
+
+    def _receive(
+        self, connection: Connection, slot: int, buffer: SharedBuffer
+    ) -> tuple[list[Any], Any]:
+        body, trailer = connection.receive()
+        spans = _SPAN.iter_unpack(body)
+        memory = buffer.lease() if self._views and slot != COPY_SLOT else buffer.memory
+        values: list[Any] = [memory[start:end] for start, end in spans]
+        if self._views and slot == COPY_SLOT:
+            values = [memoryview(bytearray(value)) for value in values]
+        return values, trailer.get("failures")
+
+    def _resolve(self, keys: list[bytes], values: list[Any], failures: list[Any]) -> list[Any]:
+        """Replace the placeholders for failed keys in `values`, or raise the first error."""
+        space = sum(_space(len(value)) for value in values)
+        overflow: dict[int, int] = {}  # required space by index
+        for failure in failures:
+            index = failure["index"]
+            if failure["class"] == "NotFoundError" and self._default is not RAISE:
+                values[index] = self._default
+            elif failure["class"] != "TooSmallError":
+                raise from_failure(failure, self._key(keys[index]))
+            elif failure["size"] > MAX_BUFFER // 8:
+                values[index] = self._stream(self._key(keys[index]))
+            else:
+                overflow[index] = _space(failure["size"]) + len(keys[index])
+        if overflow:
+            # Always grow, so that the retry makes progress even if the estimate is too low.
+            space = max(space + sum(overflow.values()), self._pool.buffer_size * 9 // 8)
+            self._pool.buffer_size = min(space, MAX_BUFFER)
+        for group in batched(overflow, len(keys), overflow.__getitem__, MAX_BUFFER // 2):
+            for index, value in zip(group, self.fetch([keys[i] for i in group]), strict=True):
+                values[index] = value
+        return values
+
+    def _key(self, field: bytes) -> bytes:
+        return field
+
+    def _stream(self, key: bytes) -> Any:
+        try:
+            reader = Reader(self._pool, key, self._level)
+        except NotFoundError:
+            if self._default is RAISE:
+                raise
+            return self._default
+        with reader:
+            if not self._views:
+                return reader.read()
+            view = memoryview(bytearray(reader.size))
+            reader.readinto(view)
+            return view
+
+
+class PinnedFetcher(Fetcher):
+    """A fetcher that takes the results of `pack_pinned` in place of keys."""
+
+    _op = Op.GET_PINNED
+
+    def _key(self, field: bytes) -> bytes:
+        return pinned_key(field)
+
+
+def pack_pinned(key: bytes, pin: bytes) -> bytes:
+    return len(pin).to_bytes(2, "big") + pin + key
+
+
+def pinned_key(record: bytes) -> bytes:
+    return record[2 + (record[0] << 8 | record[1]) :]

@@ -1,0 +1,46 @@
+"""Memory that the agent reads values into."""
+
+import ctypes
+import mmap
+import os
+import weakref
+
+_forks = 0
+
+
+def _count_fork() -> None:
+    global _forks
+    _forks += 1
+
+
+# Counting on both sides covers leases that other threads take while the fork is in progress.
+os.register_at_fork(before=_count_fork, after_in_parent=_count_fork)
+
+
+class SharedBuffer:
+    """A mapping shared with the agent. It is unmapped once it and all its views are gone."""
+
+    def __init__(self, fd: int, size: int) -> None:
+        self.memory = mmap.mmap(fd, size)
+        self.size = size
+        self._array_type = ctypes.c_char * size
+        self._lease: weakref.ref[object] | None = None
+        self._forks = _forks
+
+    def lease(self) -> memoryview:
+        """Return a view that keeps the buffer leased until nothing refers to its memory.
+
+        Slices, NumPy arrays and tensors made from a view all keep its exporter alive, so a weak
+        reference to a new exporter tracks them. Revoking the views instead would be unsafe, because
+        torch.frombuffer keeps using the memory of a released view.
+        """
+        exporter = self._array_type.from_buffer(self.memory)
+        self._lease, self._forks = weakref.ref(exporter), _forks
+        return memoryview(exporter).cast("B")
+
+    def leased(self) -> bool:
+        return self._lease is not None and self._lease() is not None
+
+    def reusable(self, size: int) -> bool:
+        """Report whether `size` bytes fit and no forked child can have inherited a view."""
+        return size <= self.size and (self._lease is None or self._forks == _forks)

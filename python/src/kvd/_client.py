@@ -1,0 +1,386 @@
+"""The client's public methods."""
+
+from __future__ import annotations
+
+import builtins
+import itertools
+import os
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
+
+from ._batch import RAISE, Fetcher, batched
+from ._connection import MAX_KEYS, Connection, Fields, Op, Pool
+from ._errors import Error, InvalidError, NotFoundError, from_failure
+from ._files import Reader, Writer, describe
+from ._types import (
+    Consistency,
+    Duration,
+    Info,
+    Key,
+    Peer,
+    Stats,
+    Transport,
+    decode_items,
+    encode_consistency,
+    encode_duration,
+    encode_key,
+    encode_keys,
+    encode_value,
+    require_positive,
+    write_options,
+)
+
+if TYPE_CHECKING:
+    from _typeshed import StrPath
+    from typing_extensions import Buffer, Self
+
+    Items = Mapping[str, Buffer] | Mapping[bytes, Buffer] | Iterable[tuple[Key, Buffer]]
+
+T = TypeVar("T")
+
+_PUT_BYTES = 32 << 20  # the size of a put request; larger values are streamed
+_LIST_PAGE = 1 << 16
+
+
+class Client:
+    """Reads and writes one namespace of a kvd cluster.
+
+    A client can be shared by threads, inherited through fork and pickled. Pickles include the
+    token. Keys are `bytes` or `str`, which is encoded as UTF-8.
+
+    Arguments that are omitted default to the environment variable in parentheses.
+
+    Args:
+        namespace: The namespace to use.
+        endpoints: `host:port` of one or more nodes (KVD_ENDPOINTS, or else 127.0.0.1:7400).
+        consistency: The guarantee of reads that do not specify one.
+        timeout: Seconds to wait for the connection, and for each request of a call.
+        transport: How values are read. Fallbacks are reported to the logger "kvd".
+        require_rdma: Fail unless every reachable node can be read through an RDMA device.
+        cluster_id: Fail unless the cluster has this ID.
+        token: The access token (KVD_TOKEN).
+        token_file: A file that holds the token and is reloaded when it changes (KVD_TOKEN_FILE).
+        allow_plaintext_token: Allow sending the token to other hosts without TLS.
+        tls: Use TLS with the system's root certificates (KVD_TLS=1).
+        ca: Use TLS with this PEM bundle of root certificates (KVD_CA).
+        cert: Use TLS with this client certificate (KVD_CERT).
+        key: The private key for `cert` (KVD_KEY).
+        server_name: The name to verify in node certificates (KVD_SERVER_NAME).
+        require_tls: Refuse unencrypted requests and reads.
+        allow_plaintext_reads: Exempt RDMA and TCP reads from `require_tls`.
+
+    Raises:
+        UnavailableError: No node could be reached.
+        DeniedError: The token was rejected.
+        UnknownNamespaceError: The namespace does not exist.
+    """
+
+    def __init__(
+        self,
+        namespace: str = "default",
+        *,
+        endpoints: str | Iterable[str] | None = None,
+        consistency: Consistency = "linearizable",
+        timeout: Duration = 30,
+        transport: Transport = "auto",
+        require_rdma: bool = False,
+        cluster_id: str | None = None,
+        token: str | None = None,
+        token_file: StrPath | None = None,
+        allow_plaintext_token: bool = False,
+        tls: bool | None = None,
+        ca: StrPath | None = None,
+        cert: StrPath | None = None,
+        key: StrPath | None = None,
+        server_name: str | None = None,
+        require_tls: bool = False,
+        allow_plaintext_reads: bool = False,
+    ) -> None:
+        if not isinstance(namespace, str):
+            raise TypeError(f"namespace must be str, not {type(namespace).__name__}")
+        if ":" in namespace:
+            raise InvalidError(f"{namespace!r} is not a namespace; pass addresses as endpoints=")
+        if endpoints is None:
+            endpoints = os.getenv("KVD_ENDPOINTS") or "127.0.0.1:7400"
+        if token is None and token_file is None:
+            token_file = os.getenv("KVD_TOKEN_FILE")
+            token = None if token_file else os.getenv("KVD_TOKEN")
+        settings = {
+            "namespace": namespace,
+            "endpoints": endpoints if isinstance(endpoints, str) else ",".join(endpoints),
+            "timeout": encode_duration("timeout", timeout),
+            "transport": transport,
+            "require_rdma": require_rdma,
+            "cluster_id": cluster_id,
+            "token": token,
+            "token_file": _absolute(token_file),
+            "allow_plaintext_token": allow_plaintext_token,
+            "tls": os.getenv("KVD_TLS") == "1" if tls is None else tls,
+            "ca": _absolute(ca or os.getenv("KVD_CA")),
+            "cert": _absolute(cert or os.getenv("KVD_CERT")),
+            "key": _absolute(key or os.getenv("KVD_KEY")),
+            "server_name": server_name or os.getenv("KVD_SERVER_NAME"),
+            "require_tls": require_tls,
+            "allow_plaintext_reads": allow_plaintext_reads,
+        }
+        self.namespace = namespace
+        self._endpoints = settings["endpoints"]
+        self._default_level = encode_consistency(consistency)
+        self._pool = Pool(settings)
+        self._pool.run(lambda connection: None)  # report connection errors now
+
+    def __repr__(self) -> str:
+        return f"kvd.Client({self.namespace!r}, endpoints={self._endpoints!r})"
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Release the client's connections. Views and copies of the client stay valid."""
+        self._pool.close()
+
+    @overload
+    def get(self, key: Key, *, consistency: Consistency | None = None) -> bytes: ...
+    @overload
+    def get(self, key: Key, default: T, *, consistency: Consistency | None = None) -> bytes | T: ...
+    def get(self, key: Key, default: Any = RAISE, *, consistency: Consistency | None = None) -> Any:
+        """Return the value of `key`.
+
+        Raises:
+            NotFoundError: The key does not exist and no `default` is given.
+        """
+        return Fetcher(self._pool, self._level(consistency), default).fetch([encode_key(key)])[0]
+
+    @overload
+    def get_many(
+        self, keys: Iterable[Key], *, consistency: Consistency | None = None
+    ) -> builtins.list[bytes]: ...
+    @overload
+    def get_many(
+        self, keys: Iterable[Key], default: T, *, consistency: Consistency | None = None
+    ) -> builtins.list[bytes | T]: ...
+    def get_many(
+        self, keys: Iterable[Key], default: Any = RAISE, *, consistency: Consistency | None = None
+    ) -> builtins.list[Any]:
+        """Like `get` for each key, but batched. The result is not a snapshot."""
+        return Fetcher(self._pool, self._level(consistency), default).fetch_all(encode_keys(keys))
+
+    def get_views(
+        self, keys: Iterable[Key], *, consistency: Consistency | None = None
+    ) -> builtins.list[memoryview]:
+        """Like `get_many`, but return views of the memory that the values were read into.
+
+        The batch's memory is leased for as long as any view, or any array or tensor made from one,
+        is referenced, so views never become invalid. Drop them promptly: while three batches are
+        leased, further batches are copied. Writing to a view does not change the stored value.
+        """
+        fetcher = Fetcher(self._pool, self._level(consistency), views=True)
+        return fetcher.fetch_all(encode_keys(keys))
+
+    def prefetch(
+        self,
+        keys: Iterable[Key],
+        *,
+        batch_size: int = 64,
+        depth: int = 2,
+        consistency: Consistency | None = None,
+    ) -> Iterator[bytes]:
+        """Yield the values of `keys` in order, reading `depth` batches ahead in the background."""
+        require_positive(batch_size=batch_size, depth=depth)
+        batches = batched(encode_keys(keys), min(batch_size, MAX_KEYS))
+        fetcher = Fetcher(self._pool, self._level(consistency))
+        return (value for _, values in fetcher.prefetch(batches, depth) for value in values)
+
+    def put(
+        self,
+        key: Key,
+        value: Buffer,
+        *,
+        ttl: Duration | None = None,
+        if_absent: bool = False,
+        if_version: int | None = None,
+    ) -> int:
+        """Store `value` durably and return its version.
+
+        Args:
+            key: The key to write.
+            value: A buffer of any size, such as `bytes` or a NumPy array.
+            ttl: Seconds until the value expires. The default is that of the namespace.
+            if_absent: Write only if the key does not exist.
+            if_version: Write only if the key has this version.
+
+        Raises:
+            ConflictError: The condition failed.
+            OutcomeUnknownError: The write may have been applied. Other kvd errors mean it was not.
+        """
+        options = write_options(ttl, if_absent, if_version)
+        (result,) = self._put([(encode_key(key), encode_value(value))], options)
+        return _unwrap(result)
+
+    @overload
+    def put_many(
+        self, items: Items, *, ttl: Duration | None = None, if_absent: bool = False
+    ) -> builtins.list[int]: ...
+    @overload
+    def put_many(
+        self,
+        items: Items,
+        *,
+        ttl: Duration | None = None,
+        if_absent: bool = False,
+        return_exceptions: bool,
+    ) -> builtins.list[int | Error]: ...
+    def put_many(
+        self,
+        items: Items,
+        *,
+        ttl: Duration | None = None,
+        if_absent: bool = False,
+        return_exceptions: bool = False,
+    ) -> builtins.list[Any]:
+        """Store a mapping, or an iterable of keys and values, and return the versions in order.
+
+        Writes are concurrent and not atomic. Iterables are consumed gradually, so they may exceed
+        memory. The first error is raised, although later items may have been written. With
+        `return_exceptions`, every item is attempted and errors take the place of versions.
+        """
+        options = write_options(ttl, if_absent)
+        pairs = items.items() if isinstance(items, Mapping) else items
+        # Values are copied because a generator may reuse its buffer before the batch is sent.
+        encoded = (
+            (encode_key(key), value if isinstance(value, bytes) else bytes(encode_value(value)))
+            for key, value in pairs
+        )
+        batches = batched(encoded, MAX_KEYS, lambda pair: len(pair[1]), _PUT_BYTES)
+        results = (result for batch in batches for result in self._put(batch, options))
+        return list(results if return_exceptions else map(_unwrap, results))
+
+    def delete(self, key: Key, *, if_version: int | None = None) -> bool:
+        """Remove `key` and report whether it existed. Raises the same errors as `put`."""
+        return self._delete([encode_key(key)], write_options(if_version=if_version)) > 0
+
+    def delete_many(self, keys: Iterable[Key]) -> int:
+        """Remove `keys` concurrently and return how many of them existed."""
+        batches = batched(encode_keys(keys), MAX_KEYS)
+        return sum(self._delete(batch, write_options()) for batch in batches)
+
+    def stat(self, key: Key, *, consistency: Consistency | None = None) -> Info:
+        """Describe the value of `key`, or raise `NotFoundError`."""
+        return self._pool.run(describe, Op.STAT, encode_key(key), self._level(consistency))
+
+    def list(
+        self,
+        prefix: Key = "",
+        *,
+        start_after: Key = "",
+        delimiter: Key = "",
+        limit: int | None = None,
+        consistency: Consistency | None = None,
+    ) -> Iterator[Info]:
+        """Yield the keys that start with `prefix`, in byte order. The result is not a snapshot.
+
+        With a `delimiter`, keys that contain it after the prefix are grouped like directories.
+        """
+        fields = [encode_key(prefix), encode_key(start_after), encode_key(delimiter)]
+        page_size, level = min(limit or _LIST_PAGE, _LIST_PAGE), self._level(consistency)
+
+        def items() -> Iterator[Info]:
+            while True:
+                body, _ = self._pool.run(Connection.call, Op.LIST, fields, page_size, level)
+                page = list(decode_items(body))
+                yield from page
+                if len(page) < page_size:
+                    return
+                fields[1] = encode_key(page[-1].key)
+
+        return itertools.islice(items(), limit)
+
+    @overload
+    def open(
+        self, key: Key, mode: Literal["rb"] = "rb", *, consistency: Consistency | None = None
+    ) -> Reader: ...
+    @overload
+    def open(
+        self,
+        key: Key,
+        mode: Literal["wb", "xb"],
+        *,
+        ttl: Duration | None = None,
+        if_version: int | None = None,
+    ) -> Writer: ...
+    def open(
+        self,
+        key: Key,
+        mode: str = "rb",
+        *,
+        consistency: Consistency | None = None,
+        ttl: Duration | None = None,
+        if_version: int | None = None,
+    ) -> Reader | Writer:
+        """Open `key` as a binary file, to stream a value of any size in bounded memory.
+
+        Mode "rb" reads the current version. "wb" replaces the value atomically when the file is
+        closed, and "xb" does so only if the key does not exist.
+        """
+        if mode in ("wb", "xb"):
+            return Writer(self._pool, encode_key(key), write_options(ttl, mode == "xb", if_version))
+        if mode != "rb":
+            raise InvalidError(f"mode must be 'rb', 'wb' or 'xb', not {mode!r}")
+        if ttl is not None or if_version is not None:
+            raise InvalidError("ttl and if_version apply only to writes")
+        return Reader(self._pool, encode_key(key), self._level(consistency))
+
+    def stats(self) -> Stats:
+        """Return read and write counters, and the transport in use for each node."""
+        _, trailer = self._pool.run(Connection.call, Op.STATS)
+        fields = trailer["result"]
+        return Stats(peers=[Peer(**peer) for peer in fields.pop("peers")], **fields)
+
+    def _level(self, consistency: Consistency | None) -> int:
+        return self._default_level if consistency is None else encode_consistency(consistency)
+
+    def _put(
+        self, pairs: Sequence[tuple[bytes, bytes | memoryview]], options: dict[str, Any]
+    ) -> builtins.list[int | Error]:
+        """Write one batch, in which only the last value can be too large for a request."""
+        if not pairs or len(pairs[-1][1]) <= _PUT_BYTES:
+            fields = list(itertools.chain.from_iterable(pairs))
+            return self._mutate(Op.PUT, [key for key, _ in pairs], fields, options)
+        *small, (key, value) = pairs
+        results = self._put(small, options)
+        try:
+            with Writer(self._pool, key, options) as writer:
+                writer.write(value)
+        except Error as error:
+            return [*results, error]
+        return [*results, writer.version]
+
+    def _delete(self, keys: Sequence[bytes], options: dict[str, Any]) -> int:
+        results = self._mutate(Op.DELETE, keys, keys, options)
+        return len([_unwrap(r) for r in results if not isinstance(r, NotFoundError)])
+
+    def _mutate(
+        self, op: int, keys: Sequence[bytes], fields: Fields, options: dict[str, Any]
+    ) -> builtins.list[int | Error]:
+        try:
+            body, trailer = self._pool.run(Connection.mutate, op, fields, options)
+        except Error as error:
+            return [error] * len(keys)
+        results: list[int | Error] = list(memoryview(body).cast("Q"))
+        for failure in trailer.get("failures", ()):
+            results[failure["index"]] = from_failure(failure, keys[failure["index"]])
+        return results
+
+
+def _unwrap(result: int | Error) -> int:
+    if isinstance(result, Error):
+        raise result
+    return result
+
+
+def _absolute(path: StrPath | None) -> str | None:
+    """Resolve `path` here, because the agent has a different working directory."""
+    return os.path.abspath(path) if path else None

@@ -1,0 +1,261 @@
+"""Connections to the agent. The Go package internal/agent documents the protocol."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import select
+import socket
+import struct
+import sys
+import time
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
+from . import _agent
+from ._buffer import SharedBuffer
+from ._errors import (
+    AgentError,
+    ExhaustedError,
+    InvalidError,
+    OutcomeUnknownError,
+    from_failure,
+)
+
+T = TypeVar("T")
+Fields = Sequence[bytes | bytearray | memoryview]
+Response = tuple[bytes, dict[str, Any]]  # body and trailer
+
+MAX_KEYS = 4096
+"""The largest number of keys in one request."""
+COPY_SLOT = 3
+"""The last slot. It is never leased, so reads can proceed however many views are kept."""
+
+_ATTEMPTS = 3
+_MAX_IDLE = 32
+_SPIN_SECONDS = 40e-6
+_HEADER = struct.Struct("II")
+_NO_SIGPIPE = int(socket.MSG_NOSIGNAL)
+_LOG_LEVELS = {"WARN": logging.WARNING, "ERROR": logging.ERROR}
+
+_log = logging.getLogger("kvd")
+_connections: weakref.WeakSet[Connection] = weakref.WeakSet()
+
+
+def _close_inherited() -> None:
+    for connection in list(_connections):
+        connection.close()
+
+
+os.register_at_fork(after_in_child=_close_inherited)
+
+
+class Op:
+    """Operation codes. Looking up an enum member would measurably slow down a get."""
+
+    HELLO, MAP, GET, GET_PINNED, PUT, DELETE, LIST, STAT = range(8)
+    OPEN, READ, CREATE, WRITE, COMMIT, STATS = range(8, 14)
+
+
+class Connection:
+    """A socket and its shared buffers, used by one caller at a time."""
+
+    closed = False
+    ready = False
+    """Whether a request may be sent. It stays false after an interrupted call, so that a late
+    response can never be mistaken for that of another request."""
+
+    def __init__(self) -> None:
+        self._socket = socket.socket(socket.AF_UNIX)
+        self._socket.settimeout(None)
+        self._poller = select.poll()
+        self._poller.register(self._socket, select.POLLIN)
+        self._spin = True
+        self._buffers: dict[int, SharedBuffer] = {}
+        self._close_socket = weakref.finalize(self, self._socket.close)
+        self._close_socket.atexit = False  # exit handlers may still save a checkpoint
+        _connections.add(self)
+        _agent.connect(self._socket)
+
+    def close(self) -> None:
+        self.ready, self.closed = False, True
+        self._close_socket()
+        self._buffers.clear()
+
+    def call(
+        self, op: int, fields: Fields = (), args: object = None, level: int = 0, slot: int = 0
+    ) -> Response:
+        self.send(op, fields, args, level, slot)
+        return self.receive()
+
+    def mutate(self, op: int, fields: Fields = (), args: object = None) -> Response:
+        """Like `call`, for a request that must not be repeated once it has been sent."""
+        self.send(op, fields, args)
+        try:
+            return self.receive()
+        except AgentError as error:
+            raise OutcomeUnknownError(f"the write may have been applied: {error}") from error
+
+    def send(
+        self, op: int, fields: Fields = (), args: object = None, level: int = 0, slot: int = 0
+    ) -> None:
+        fields = (b"" if args is None else json.dumps(args).encode(), *fields)
+        count = len(fields)
+        header = struct.pack(f"BBHI{count}I", op, level, slot, count, *map(len, fields))
+        self.ready = False
+        try:
+            self._socket.sendall(b"".join((header, *fields)), _NO_SIGPIPE)
+        except ConnectionError as error:
+            raise AgentError("the agent exited") from error
+
+    def receive(self) -> Response:
+        data = self._await_response()
+        if len(data) < 8:
+            data += self._read(8 - len(data))
+        body_size, trailer_size = _HEADER.unpack_from(data)
+        if missing := 8 + body_size + trailer_size - len(data):
+            data += self._read(missing)
+        self.ready = True
+        if not trailer_size:
+            return data[8:], {}
+        trailer = json.loads(data[-trailer_size:])
+        for record in trailer.get("logs", ()):
+            _emit(**record)
+        if "error" in trailer:
+            raise from_failure(trailer["error"])
+        return data[8:-trailer_size], trailer
+
+    def _await_response(self) -> bytes:
+        """Return the first bytes of the response.
+
+        Going to sleep and waking up takes longer than a small get, so poll first if the previous
+        response arrived quickly.
+        """
+        deadline = time.perf_counter() + _SPIN_SECONDS
+        while self._spin and not self._poller.poll(0) and time.perf_counter() < deadline:
+            os.sched_yield()
+        data = self._read_some(8192)
+        self._spin = time.perf_counter() < deadline + _SPIN_SECONDS
+        return data
+
+    def _read_some(self, limit: int) -> bytes:
+        try:
+            if data := self._socket.recv(limit):
+                return data
+        except ConnectionError:
+            pass
+        raise AgentError("the agent exited")
+
+    def _read(self, size: int) -> bytearray:
+        data = bytearray()
+        while len(data) < size:
+            data += self._read_some(size - len(data))
+        return data
+
+    def buffer(self, size: int) -> tuple[int, SharedBuffer]:
+        """Return a buffer of at least `size` bytes that no view refers to, and its slot."""
+        slot = 0
+        while (buffer := self._buffers.get(slot)) and buffer.leased():
+            slot += 1
+        if not buffer or not buffer.reusable(size):
+            # Forget the old buffer first: the agent stops using it even if _map is interrupted.
+            self._buffers.pop(slot, None)
+            buffer = self._buffers[slot] = self._map(slot, 1 << (size - 1).bit_length())
+        return slot, buffer
+
+    def _map(self, slot: int, size: int) -> SharedBuffer:
+        self.send(Op.MAP, args=size, slot=slot)
+        try:
+            _, fds, _, _ = socket.recv_fds(self._socket, 1, 1)
+        except ConnectionError as error:
+            raise AgentError("the agent exited") from error
+        try:
+            self.receive()
+            if not fds:
+                raise ExhaustedError("failed to map a buffer: too many open files; raise ulimit -n")
+            return SharedBuffer(fds[0], size)
+        finally:
+            for fd in fds:
+                os.close(fd)
+
+
+def _emit(time: str, level: str, msg: str, **attributes: object) -> None:
+    details = "".join(f" {name}={value!r}" for name, value in attributes.items())
+    _log.log(_LOG_LEVELS.get(level, logging.INFO), "%s%s", msg, details)
+
+
+class Pool:
+    """The idle connections of one client.
+
+    It relies on atomic list operations instead of a lock, which a fork or a signal handler could
+    find held forever.
+    """
+
+    def __init__(self, settings: dict[str, Any]) -> None:
+        self._settings = settings
+        self._session = ""
+        self._closed = False
+        self._idle: list[Connection] = []
+        self.buffer_size = 1 << 20  # grows to fit the client's batches
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_idle": []}
+
+    def run(self, call: Callable[..., T], *args: Any) -> T:
+        """Return `call(connection, *args)`, retrying with a new agent if the agent exits."""
+        connection, result = self.begin(call, *args)
+        self.release(connection)
+        return result
+
+    def begin(self, call: Callable[..., T], *args: Any) -> tuple[Connection, T]:
+        """Like `run`, but also return the connection, which the caller must release."""
+        attempts = _ATTEMPTS
+        while True:
+            connection = None
+            try:
+                connection = self._acquire()
+                return connection, call(connection, *args)
+            except BaseException as error:
+                if connection:
+                    self.release(connection)
+                attempts -= 1
+                if not isinstance(error, AgentError) or not attempts:
+                    raise
+                _log.info("reconnecting: %s", error)
+                self._idle = []  # they lead to the same agent
+
+    def release(self, connection: Connection) -> None:
+        if connection.ready and not self._closed and len(self._idle) < _MAX_IDLE:
+            self._idle.append(connection)
+        else:
+            connection.close()
+
+    def close(self) -> None:
+        self._closed = True
+        while connection := self._pop():
+            connection.close()
+
+    def _pop(self) -> Connection | None:
+        try:
+            return self._idle.pop()
+        except IndexError:
+            return None
+
+    def _acquire(self) -> Connection:
+        while connection := self._pop():
+            if connection.ready:  # false if inherited through a fork
+                return connection
+        if self._closed:
+            raise InvalidError("the client is closed")
+        name = f"{os.path.basename(sys.argv[0]) or 'python'}@{socket.gethostname()}:{os.getpid()}"
+        hello = {"settings": self._settings, "session": self._session, "name": name}
+        connection = Connection()
+        try:
+            _, trailer = connection.call(Op.HELLO, args=hello)
+        except BaseException:
+            connection.close()
+            raise
+        self._session = self._session or trailer["result"]
+        return connection

@@ -1,0 +1,76 @@
+"""Exceptions. The agent selects them by name."""
+
+from typing import Any
+
+
+class Error(Exception):
+    """Base class of all kvd errors."""
+
+
+class NotFoundError(Error, KeyError):
+    """The key does not exist."""
+
+    def __str__(self) -> str:
+        return Exception.__str__(self)  # KeyError would quote the message
+
+
+class ConflictError(Error):
+    """A condition failed, or an immutable key has a different value."""
+
+    version: int = 0
+    """The key's current version, or 0 if it does not exist."""
+
+
+class ChangedError(Error):
+    """The version being read was replaced or deleted. Open or list the key again."""
+
+
+class UnavailableError(Error, ConnectionError):
+    """The request had no effect and may succeed later."""
+
+
+class AgentError(UnavailableError):
+    """The agent process could not be started, or it exited during the call."""
+
+
+class OutcomeUnknownError(Error):
+    """The write may or may not have been applied. Read the key to find out."""
+
+
+class ExhaustedError(Error):
+    """Memory, disk space or a quota is exhausted. The request had no effect."""
+
+
+class DeniedError(Error, PermissionError):
+    """Authentication failed, or the token lacks permission."""
+
+
+class InvalidError(Error, ValueError):
+    """An argument or setting is invalid, or the client is closed."""
+
+
+class UnknownNamespaceError(Error):
+    """The namespace does not exist."""
+
+
+class WrongClusterError(Error):
+    """A node belongs to a different cluster than the one the client is bound to."""
+
+
+class IncompatibleError(Error):
+    """The server is not kvd or runs an unsupported version."""
+
+
+class CorruptError(Error):
+    """A node detected data corruption."""
+
+
+def from_failure(failure: dict[str, Any], key: bytes | None = None) -> Error:
+    """Return the exception for a failure that the agent reported."""
+    message = failure["message"]
+    if key is not None:
+        message = f"key {key[:200].decode(errors='backslashreplace')!r}: {message}"
+    error: Error = globals()[failure["class"]](message)
+    if isinstance(error, ConflictError):
+        error.version = failure["version"]
+    return error

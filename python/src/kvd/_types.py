@@ -1,0 +1,142 @@
+"""Argument and result types, and their conversion to and from the agent's encoding."""
+
+from __future__ import annotations
+
+import operator
+import struct
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta, timezone
+from typing import TYPE_CHECKING, Any, Literal
+
+from ._errors import InvalidError
+
+if TYPE_CHECKING:
+    from typing_extensions import Buffer
+
+Key = str | bytes
+Duration = float | timedelta
+Consistency = Literal["linearizable", "session", "stale"]
+Transport = Literal["auto", "shm", "verbs", "tcp", "grpc"]
+
+_LEVELS = {"linearizable": 1, "session": 2, "stale": 3}
+_ITEM = struct.Struct("6Q")
+
+
+@dataclass(slots=True)
+class Info:
+    """Describes one version of a value."""
+
+    key: str
+    """Bytes that are not UTF-8 appear as surrogate escapes, as in file names."""
+    size: int
+    """The length of the value in bytes."""
+    version: int
+    """Increases with each write to the key."""
+    expires: datetime | None
+    is_prefix: bool
+    """Whether `key` is a common prefix in a listing with a delimiter."""
+    pin: bytes = field(repr=False)
+    """Opaque. In listings of a cache namespace, it lets datasets read this version directly."""
+
+
+@dataclass(frozen=True)
+class Peer:
+    """The connection to one node. `reason` explains the choice of `transport`."""
+
+    node: int
+    address: str
+    connected: bool
+    transport: str
+    reason: str
+
+
+@dataclass(frozen=True)
+class Stats:
+    """Cumulative counters, shared by the clients of a job that have the same settings."""
+
+    gets: dict[str, int]
+    """Completed gets by transport."""
+    fallbacks: dict[str, int]
+    """Gets served over gRPC instead of one-sidedly, by reason."""
+    retries: dict[str, int]
+    """Retried one-sided reads by reason."""
+    writes: int
+    peers: list[Peer]
+    agent_pid: int
+
+
+def encode_key(key: Key) -> bytes:
+    if isinstance(key, str):
+        return key.encode("utf-8", "surrogateescape")
+    if isinstance(key, bytes):
+        return key
+    raise TypeError(f"key must be str or bytes, not {type(key).__name__}")
+
+
+def decode_key(key: bytes) -> str:
+    return key.decode("utf-8", "surrogateescape")
+
+
+def encode_keys(keys: Iterable[Key]) -> Iterator[bytes]:
+    if isinstance(keys, str | bytes):
+        raise TypeError("keys must be an iterable of keys, not a single key")
+    return map(encode_key, keys)
+
+
+def encode_value(value: Buffer) -> memoryview:
+    """Return the bytes of `value` in C order, without a copy if they are contiguous."""
+    try:
+        view = memoryview(value)
+    except TypeError:
+        raise TypeError(f"value must be a bytes-like object, not {type(value).__name__}") from None
+    if view.format == "O":
+        raise TypeError("value must not be an array of Python objects")
+    return view.cast("B") if view.c_contiguous and view.nbytes else memoryview(view.tobytes())
+
+
+def encode_consistency(name: Consistency) -> int:
+    if name not in _LEVELS:
+        raise InvalidError(f"consistency must be one of {', '.join(_LEVELS)}, not {name!r}")
+    return _LEVELS[name]
+
+
+def encode_duration(name: str, duration: Duration) -> int:
+    """Return `duration` in nanoseconds."""
+    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
+    if not isinstance(seconds, int | float):
+        raise TypeError(f"{name} must be seconds or a timedelta, not {type(duration).__name__}")
+    if not 1 <= seconds * 1e9 < 2**63:
+        raise InvalidError(f"{name} must be positive and below 292 years, not {duration!r}")
+    return int(seconds * 1e9)
+
+
+def write_options(
+    ttl: Duration | None = None, if_absent: bool = False, if_version: int | None = None
+) -> dict[str, Any]:
+    if if_version is not None:
+        if if_absent:
+            raise InvalidError("if_absent and if_version are mutually exclusive")
+        if (if_version := operator.index(if_version)) < 0:
+            raise InvalidError(f"if_version must not be negative, got {if_version}")
+    return {
+        "ttl": 0 if ttl is None else encode_duration("ttl", ttl),
+        "if_version": 0 if if_absent else if_version,
+    }
+
+
+def decode_items(body: bytes) -> Iterator[Info]:
+    end = 0
+    while end < len(body):
+        key_size, pin_size, size, version, expires_ms, is_prefix = _ITEM.unpack_from(body, end)
+        start = end + _ITEM.size
+        end = start + key_size + pin_size
+        key, pin = body[start : start + key_size], body[start + key_size : end]
+        expires = datetime.fromtimestamp(expires_ms / 1000, timezone.utc) if expires_ms else None
+        yield Info(decode_key(key), size, version, expires, bool(is_prefix), pin)
+
+
+def require_positive(**arguments: int) -> None:
+    for name, value in arguments.items():
+        if operator.index(value) < 1:
+            raise InvalidError(f"{name} must be at least 1, not {value}")

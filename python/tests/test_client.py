@@ -1,0 +1,196 @@
+import array
+import io
+import os
+from datetime import datetime, timedelta, timezone
+
+import numpy as np
+import pytest
+
+import kvd
+from cluster import eventually
+
+
+def test_put_get_delete(client, key):
+    version = client.put(key, b"value")
+    assert client.get(key) == client.get(key.encode()) == b"value"
+    info = client.stat(key)
+    assert (info.key, info.size, info.version, info.expires) == (key, 5, version, None)
+    assert client.delete(key)
+    assert not client.delete(key)
+    assert client.get(key, None) is None
+    for read in client.get, client.stat, client.open:
+        with pytest.raises(kvd.NotFoundError, match=key):
+            read(key)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        b"",
+        bytearray(b"a"),
+        array.array("d", [1, 2]),
+        np.eye(3),
+        np.arange(6).reshape(2, 3).T,
+        np.empty((0, 2)),
+    ],
+)
+def test_any_buffer(client, key, value):
+    client.put(key, value)
+    assert client.get(key) == memoryview(value).tobytes()
+
+
+def test_conditions(client, key):
+    first = client.put(key, b"1", if_absent=True)
+    second = client.put(key, b"2", if_version=first)
+    for condition in {"if_absent": True}, {"if_version": first}:
+        with pytest.raises(kvd.ConflictError) as conflict:
+            client.put(key, b"3", **condition)
+        assert conflict.value.version == second
+    with pytest.raises(kvd.ConflictError):
+        client.delete(key, if_version=first)
+    assert client.delete(key, if_version=second)
+
+
+def test_ttl(client, key):
+    client.put(key, b"", ttl=timedelta(hours=1))
+    remaining = client.stat(key).expires - datetime.now(timezone.utc)
+    assert remaining.total_seconds() == pytest.approx(3600, abs=300)
+    client.put(key, b"", ttl=0.01)
+    eventually(lambda: client.get(key, None) is None)
+
+
+@pytest.mark.parametrize("transport", ["shm", "tcp", "grpc"])
+@pytest.mark.parametrize("consistency", ["linearizable", "session", "stale"])
+def test_transports(data, transport, consistency):
+    values = list(data.values())
+    with kvd.Client(transport=transport, consistency=consistency) as client:
+        eventually(
+            lambda: client.get_many(data, None) == values and transport in client.stats().gets
+        )
+
+
+def test_batches(client, data, key):
+    first = next(iter(data))
+    assert client.get_many([]) == client.put_many([]) == []
+    assert client.get_many([first, key, first], None) == [data[first], None, data[first]]
+    assert client.get_many(list(data) * 100) == list(data.values()) * 100
+    assert list(client.prefetch(data, batch_size=7)) == list(data.values())
+    with pytest.raises(kvd.NotFoundError):
+        client.get_many([first, key])
+    results = client.put_many({first: b"", key: b""}, if_absent=True, return_exceptions=True)
+    assert list(map(type, results)) == [kvd.ConflictError, int]
+    assert client.delete_many([*data, "missing"]) == len(data)
+
+
+def test_put_many_from_reused_buffer(client, key):
+    def items():
+        buffer = bytearray(1)
+        for buffer[0] in b"ab":
+            yield key + buffer.decode(), buffer
+
+    client.put_many(items())
+    assert client.get_many([key + "a", key + "b"]) == [b"a", b"b"]
+
+
+def test_batch_larger_than_buffer(client, key, monkeypatch):
+    monkeypatch.setattr("kvd._batch.MAX_BUFFER", 2 << 20)
+    monkeypatch.setattr("kvd._client._PUT_BYTES", 1 << 20)
+    data = {f"{key}/{i}": os.urandom(9 << 20 if i == 7 else 200_000) for i in range(40)}
+    client.put_many(data)
+    for read in client.get_many, client.get_views, client.prefetch:
+        assert list(map(bytes, read(data))) == list(data.values())
+
+
+def test_list(client, key, monkeypatch):
+    monkeypatch.setattr("kvd._client._LIST_PAGE", 2)
+    client.put_many((key.encode() + name, name) for name in [b"a", b"b/1", b"b/2", b"c", b"\xfe"])
+
+    def names(**options):
+        return [info.key.removeprefix(key) for info in client.list(key, **options)]
+
+    assert names() == ["a", "b/1", "b/2", "c", "\udcfe"]
+    assert names(delimiter="/") == ["a", "b/", "c", "\udcfe"]
+    assert names(start_after=key + "a", limit=3) == ["b/1", "b/2", "c"]
+    assert client.get(key + "\udcfe") == b"\xfe"
+
+
+@pytest.mark.parametrize(
+    "derive", [lambda view: view, lambda view: view[:], lambda view: np.frombuffer(view, "u1")]
+)
+def test_kept_views_stay_valid(client, data, derive):
+    descriptors = len(os.listdir("/proc/self/fd"))
+    kept = [derive(client.get_views([key])[0]) for key in data]
+    assert len(os.listdir("/proc/self/fd")) <= descriptors + 4
+    client.close()
+    assert list(map(bytes, kept)) == list(data.values())
+
+
+def test_dropped_views_free_their_buffer(client, data):
+    for key in data:
+        assert not isinstance(client.get_views([key])[0].obj, bytearray), "the value was copied"
+
+
+@pytest.mark.parametrize("size", [0, 1000, 9_000_001])
+def test_files(client, key, size):
+    value = os.urandom(size)
+    with client.open(key, "wb") as writer:
+        writer.write(value[:10])
+        writer.write(value[10:])
+        assert writer.tell() == size
+        assert client.get(key, None) is None
+    with client.open(key) as reader:
+        client.put(key, b"newer")
+        assert reader.info.version == writer.version
+        assert reader.read(5) + reader.read() == value
+        start = reader.seek(-size // 2, io.SEEK_END)
+        assert reader.read(100) == value[start : start + 100]
+        reader.seek(size + 1)
+        assert reader.read() == b""
+
+
+def test_unfinished_writes_change_nothing(client, key):
+    client.put(key, b"old")
+    with pytest.raises(ZeroDivisionError), client.open(key, "wb") as file:
+        file.write(bytes(5 << 20))
+        raise ZeroDivisionError
+    client.open(key, "wb").write(b"never closed")
+    with pytest.raises(kvd.ConflictError), client.open(key, "xb") as file:
+        file.write(b"new")
+    assert client.get(key) == b"old"
+
+
+@pytest.mark.parametrize(
+    ("error", "call"),
+    [
+        (TypeError, lambda c: c.get(1)),
+        (TypeError, lambda c: c.get_many("key")),
+        (TypeError, lambda c: c.list(None)),
+        (TypeError, lambda c: c.put("k", "text")),
+        (TypeError, lambda c: c.put("k", 5)),
+        (TypeError, lambda c: c.put("k", np.array([None]))),
+        (TypeError, lambda c: c.put("k", b"", ttl="1h")),
+        (TypeError, lambda c: c.put("k", b"", if_version="1")),
+        (kvd.InvalidError, lambda c: c.get("")),
+        (kvd.InvalidError, lambda c: c.get("k" * 100_000)),
+        (kvd.InvalidError, lambda c: c.get("k", consistency="strong")),
+        (kvd.InvalidError, lambda c: c.put("k", b"", ttl=0)),
+        (kvd.InvalidError, lambda c: c.put("k", b"", if_absent=True, if_version=1)),
+        (kvd.InvalidError, lambda c: c.open("k", "r+")),
+        (kvd.InvalidError, lambda c: c.prefetch([], batch_size=0)),
+        (kvd.InvalidError, lambda c: kvd.Client("localhost:7400")),
+        (kvd.InvalidError, lambda c: kvd.Client(transport="udp")),
+        (kvd.UnavailableError, lambda c: kvd.Client(endpoints="127.0.0.1:1")),
+        (kvd.UnknownNamespaceError, lambda c: kvd.Client("missing")),
+        (kvd.WrongClusterError, lambda c: kvd.Client(cluster_id="0" * 32)),
+    ],
+)
+def test_bad_arguments(client, error, call):
+    with pytest.raises(error):
+        call(client)
+    assert client.get("k", None) is None
+
+
+def test_closed(client):
+    client.close()
+    with pytest.raises(kvd.InvalidError):
+        client.get("k")

@@ -1,0 +1,62 @@
+import pickle
+
+import fsspec
+import pytest
+from fsspec.tests import abstract
+
+import kvd
+
+
+class Fixtures(abstract.AbstractFixtures):
+    @pytest.fixture
+    def fs(self):
+        return fsspec.filesystem("kvd")
+
+    @pytest.fixture
+    def fs_path(self, key):
+        return f"default/{key}"
+
+    @pytest.fixture
+    def supports_empty_directories(self):
+        return False
+
+
+class TestConformance(
+    abstract.AbstractCopyTests,
+    abstract.AbstractGetTests,
+    abstract.AbstractOpenTests,
+    abstract.AbstractPipeTests,
+    abstract.AbstractPutTests,
+    Fixtures,
+):
+    pass
+
+
+class TestFileSystem(Fixtures):
+    def test_text_append_and_ranges(self, fs, fs_path):
+        for line in "one", "two":
+            with fsspec.open(f"kvd://{fs_path}", "at") as file:
+                print(line, file=file)
+        assert pickle.loads(pickle.dumps(fs)).read_text(fs_path) == "one\ntwo\n"
+        assert fs.cat_file(fs_path, -4, -1) == b"two"
+
+    def test_transaction(self, fs, fs_path):
+        with fs.transaction:
+            fs.pipe(fs_path, b"committed")
+            assert not fs.exists(fs_path)
+        with pytest.raises(ZeroDivisionError), fs.transaction:
+            fs.pipe(fs_path, b"discarded")
+            raise ZeroDivisionError
+        assert fs.cat(fs_path) == b"committed"
+
+    @pytest.mark.parametrize("path", ["default/missing", "missing/key"])
+    def test_missing(self, fs, path):
+        for call in fs.open, fs.info, fs.ls, fs.cat_file, fs.rm:
+            with pytest.raises(FileNotFoundError):
+                call(path)
+
+    def test_unreachable_is_not_missing(self):
+        fs = fsspec.filesystem("kvd", endpoints="127.0.0.1:1")
+        for call in fs.exists, fs.isfile, fs.isdir, fs.glob:
+            with pytest.raises(kvd.UnavailableError):
+                call("default/checkpoint*")

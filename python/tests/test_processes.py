@@ -1,0 +1,233 @@
+"""Threads, child processes, signals and crashes."""
+
+import multiprocessing
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import kvd
+from cluster import eventually, running
+from kvd._connection import Connection, Op
+
+FORK = multiprocessing.get_context("fork")
+
+
+def verify(client, data):
+    for _ in range(5):
+        assert [client.get(key) for key in data] == client.get_views(data) == list(data.values())
+    return client.stats().agent_pid
+
+
+def thread_states(pid):
+    stats = Path(f"/proc/{pid}/task").glob("*/stat")
+    return {stat.read_text().rpartition(") ")[2][0] for stat in stats}
+
+
+def await_exit(pid):
+    eventually(lambda: thread_states(pid) <= {"Z"}, ignore=OSError)
+
+
+def kill(pid):
+    os.kill(pid, signal.SIGKILL)
+    await_exit(pid)
+
+
+def pause(pid):
+    os.kill(pid, signal.SIGSTOP)
+    eventually(lambda: thread_states(pid) == {"T"})
+
+
+@pytest.fixture
+def during_next_call(monkeypatch):
+    """Run a function between the next request and its response."""
+    receive = Connection.receive
+
+    def schedule(action):
+        def intercept(connection):
+            monkeypatch.undo()
+            action()
+            return receive(connection)
+
+        monkeypatch.setattr(Connection, "receive", intercept)
+
+    return schedule
+
+
+def test_threads(client, data):
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(verify, [client] * 8, [data] * 8))
+
+
+@pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
+def test_workers_share_the_agent(client, data, method):
+    with ProcessPoolExecutor(2, multiprocessing.get_context(method)) as pool:
+        assert set(pool.map(verify, [client] * 4, [data] * 4)) == {verify(client, data)}
+        with pytest.raises(kvd.ConflictError) as conflict:
+            pool.submit(client.put, min(data), b"", if_absent=True).result()
+        assert conflict.value.version > 0
+
+
+def test_fork_with_views_and_open_files(client, data, key):
+    values, reader, writer = (
+        client.prefetch(data, batch_size=1),
+        client.open(min(data)),
+        client.open(key, "wb"),
+    )
+    first, views, parent_done = next(values), client.get_views(data), FORK.Event()
+
+    def check():
+        assert reader.read() == first
+        assert [first, *values] == list(data.values())
+
+    def child():
+        verify(client, data)
+        parent_done.wait()
+        assert views == list(data.values())
+        check()
+        with pytest.raises(kvd.InvalidError):
+            writer.close()
+
+    process = FORK.Process(target=child, daemon=True)
+    process.start()
+    views.clear()
+    client.get_many(reversed(data))
+    parent_done.set()
+    process.join()
+    assert process.exitcode == 0
+    check()
+    writer.close()
+
+
+@pytest.mark.parametrize("mapped", [False, True])
+def test_interrupt(client, data, during_next_call, mapped):
+    if mapped:
+        client.get(min(data))
+    during_next_call(lambda: signal.raise_signal(signal.SIGINT))
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    with pytest.raises(KeyboardInterrupt):
+        client.get(max(data))
+    signal.signal(signal.SIGINT, previous)
+    verify(client, data)
+
+
+def test_reads_survive_the_agent(client, data, during_next_call):
+    values, reader = client.prefetch(data, batch_size=3), client.open(min(data))
+    first, views = next(values), client.get_views(data)
+    agent = verify(client, data)
+    pause(agent)
+    during_next_call(lambda: kill(agent))
+    assert verify(client, data) != agent
+    assert [first, *values] == views == list(data.values())
+    assert reader.read() == first
+
+
+def test_interrupted_write_is_not_resent(client, key, during_next_call):
+    agent = client.stats().agent_pid
+    pause(agent)
+    during_next_call(lambda: kill(agent))
+    with pytest.raises(kvd.OutcomeUnknownError):
+        client.put(key, b"value")
+    assert client.get(key, None) is None
+
+
+def test_files_never_mix_data_across_agents(client, key):
+    client.put(key, b"old")
+    reader, writer = client.open(key), client.open(key, "wb")
+    kill(client.stats().agent_pid)
+    client.put(key, b"new")
+    with pytest.raises(kvd.ChangedError):
+        reader.read()
+    for call in lambda: writer.write(bytes(2 << 20)), writer.close:
+        with pytest.raises(kvd.AgentError):
+            call()
+    assert client.get(key, consistency="session") == b"new"
+
+
+def test_concurrent_restart_starts_one_agent(client, data):
+    kill(client.stats().agent_pid)
+    with ThreadPoolExecutor(6) as pool:
+        assert len(set(pool.map(verify, [client] * 6, [data] * 6))) == 1
+
+
+def test_malformed_requests_do_not_affect_other_clients(client, data):
+    agent = client.stats().agent_pid
+    for request in (200,), (Op.READ,), (Op.COMMIT,), (Op.HELLO,), (Op.GET, [], None, 0, 99):
+        with pytest.raises(kvd.Error):
+            client._pool.run(Connection.call, *request)
+    assert verify(client, data) == agent
+
+
+def job(tmp_path, script, *wrapper):
+    """Run `script` with its own agent, whose PID it prints first, and without Go."""
+    setup = "import kvd, os, sys; c = kvd.Client(); print(c.stats().agent_pid)\n"
+    temporary = tmp_path / ("long" * 30)
+    temporary.mkdir()
+    return running(
+        *wrapper,
+        sys.executable,
+        "-uc",
+        setup + script,
+        env={**os.environ, "TMPDIR": str(temporary), "PATH": ""},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        start_new_session=True,
+    )
+
+
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGKILL])
+def test_job_ended_during_blocked_call_leaves_nothing(tmp_path, signum):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        script = f"""
+import signal
+signal.signal(signal.SIGINT, signal.default_int_handler)
+kvd.Client(endpoints="127.0.0.1:{silent.getsockname()[1]}", timeout=3600)
+"""
+        with job(tmp_path, script) as process, silent.accept()[0]:
+            os.killpg(process.pid, signum)
+            assert process.wait() == -signum
+            await_exit(int(process.stdout.readline()))
+    assert not list(tmp_path.rglob("*.sock"))
+
+
+@pytest.mark.parametrize("victim", ["parent", "worker"])
+def test_killed_process_releases_its_memory(tmp_path, key, victim):
+    script = f"""
+role = "parent" if os.fork() else "worker"
+if role == {victim!r}:
+    c.get("missing", None)
+    file = c.open({key!r}, "wb")
+    file.write(bytes(5 << 20))
+    print(os.getpid())
+    os.kill(os.getpid(), 9)
+c.stats()
+input()
+print(c.get({key!r}, None))
+"""
+    with job(tmp_path, script) as process:
+        agent = int(process.stdout.readline())
+        await_exit(int(process.stdout.readline()))
+        maps = Path(f"/proc/{agent}/maps")
+        eventually(lambda: not maps.exists() or "kvd-buffer" not in maps.read_text(), OSError)
+        assert process.communicate("\n")[0] == "None\n"
+    await_exit(agent)
+
+
+def test_small_dev_shm(client, key, tmp_path):
+    mount = f'{shutil.which("mount")} -t tmpfs -o size=64m tmpfs /dev/shm && exec "$@"'
+    wrapper = [shutil.which("unshare"), "--map-root-user", "--mount", "/bin/sh", "-c", mount, "sh"]
+    if subprocess.call([*wrapper, "true"]):
+        pytest.skip("cannot create a mount namespace")
+    client.put(key, b"x" * 500_000)
+    script = f"""
+assert all(bytes(view) == b"x" * 500_000 for view in c.get_views([{key!r}] * 200))
+assert not os.listdir("/dev/shm")
+"""
+    with job(tmp_path, script, *wrapper) as process:
+        assert process.wait() == 0

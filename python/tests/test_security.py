@@ -1,0 +1,69 @@
+import logging
+import os
+import subprocess
+
+import pytest
+import trustme
+
+import kvd
+from cluster import BIN, eventually, running, unused_host
+
+
+@pytest.fixture(scope="module")
+def secured(tmp_path_factory):
+    """The client options for a node that requires TLS and a token, and serves only TCP reads."""
+    directory, host, ca = tmp_path_factory.mktemp("secured"), unused_host(), trustme.CA()
+    ca.cert_pem.write_to_path(directory / "ca.pem")
+    ca.issue_cert(host).private_key_and_cert_chain_pem.write_to_path(directory / "node.pem")
+    (directory / "node.pem").chmod(0o600)
+    subprocess.run([BIN / "kvctl", "token", "generate", "--file=token"], cwd=directory, check=True)
+    flags = f"""--data-dir=data --listen={host}:27400 --shards=1 --transports=tcp
+        --tls-cert=node.pem --tls-key=node.pem --tls-peer-ca=ca.pem
+        --auth=tokens --auth-root-token-file=token"""
+    options = {
+        "endpoints": f"{host}:27400",
+        "ca": directory / "ca.pem",
+        "token_file": directory / "token",
+    }
+    with (
+        running(BIN / "kvd", "start", *flags.split(), cwd=directory),
+        eventually(lambda: kvd.Client(**options), ignore=kvd.Error),
+    ):
+        yield options
+
+
+def test_environment(secured, monkeypatch):
+    monkeypatch.chdir(secured["ca"].parent)
+    monkeypatch.setenv("KVD_ENDPOINTS", secured["endpoints"])
+    monkeypatch.setenv("KVD_CA", "ca.pem")
+    monkeypatch.setenv("KVD_TOKEN", secured["token_file"].read_text().strip())
+    with kvd.Client(require_tls=True) as client:
+        client.put("k", b"v")
+        assert client.get("k") == b"v"
+
+
+@pytest.mark.parametrize("token", [None, "wrong"])
+def test_credentials_are_per_client(secured, token):
+    with pytest.raises(kvd.DeniedError):
+        kvd.Client(**{**secured, "token_file": None}, token=token)
+
+
+def test_untrusted_certificate(secured):
+    with pytest.raises((kvd.DeniedError, kvd.UnavailableError)):
+        kvd.Client(**{**secured, "ca": None}, tls=True)
+
+
+def test_fallback_is_logged(secured, caplog):
+    with kvd.Client(**secured, transport="shm") as client:
+        eventually(lambda: client.stats() and caplog.records)
+        assert client.stats().peers[0].transport == "grpc"
+    assert caplog.record_tuples[0][:2] == ("kvd", logging.WARNING)
+
+
+def test_accessible_socket_directory_is_rejected(tmp_path, monkeypatch):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    directory = tmp_path / f"kvd-agent-{os.geteuid()}"
+    directory.mkdir()
+    directory.chmod(0o777)
+    with pytest.raises(kvd.AgentError):
+        kvd.Client()

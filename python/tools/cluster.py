@@ -1,0 +1,73 @@
+"""Local servers for the tests, the demo and the benchmark. Run `make build` first."""
+
+import contextlib
+import os
+import random
+import signal
+import socket
+import subprocess
+import time
+from pathlib import Path
+
+BIN = Path(__file__).resolve().parents[2] / "bin"
+
+
+@contextlib.contextmanager
+def running(*command, stop=signal.SIGKILL, **options):
+    """Run a process for the duration of the block."""
+    with subprocess.Popen([str(arg) for arg in command], text=True, **options) as process:
+        try:
+            yield process
+        finally:
+            process.send_signal(stop)
+
+
+def eventually(attempt, ignore=(), timeout=60):
+    """Call `attempt` until it returns a true value, and return that."""
+    deadline, last = time.monotonic() + timeout, None
+    while time.monotonic() < deadline:
+        try:
+            if result := attempt():
+                return result
+        except ignore as error:
+            last = error
+        time.sleep(0.02)
+    raise TimeoutError(f"condition not met within {timeout} s") from last
+
+
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return listener.getsockname()[1]
+
+
+def unused_host():
+    """Return a loopback address on which a server can use fixed ports."""
+    return "127." + ".".join(str(random.SystemRandom().randint(1, 254)) for _ in range(3))
+
+
+class Cluster:
+    def __init__(self, process):
+        hint = next((line for line in process.stdout if "KVD_ENDPOINTS=" in line), None)
+        if hint is None:
+            raise RuntimeError("kvd dev failed to start")
+        self.endpoints = hint.strip().partition("=")[2]
+        children = Path(f"/proc/{process.pid}/task").glob("*/children")
+        self.pids = sorted(int(pid) for file in children for pid in file.read_text().split())
+
+    def kvctl(self, *args):
+        command = [BIN / "kvctl", "--timeout=1m", f"--endpoints={self.endpoints}", *args]
+        return subprocess.check_output(command, text=True)
+
+    def kill_node(self):
+        os.kill(self.pids.pop(), signal.SIGKILL)
+
+
+@contextlib.contextmanager
+def dev_cluster(*args):
+    """Run `kvd dev` and point this process and its children at it."""
+    for name in [name for name in os.environ if name.startswith("KVD_")]:
+        del os.environ[name]
+    with running(BIN / "kvd", "dev", *args, stop=signal.SIGTERM, stdout=subprocess.PIPE) as process:
+        cluster = Cluster(process)
+        os.environ["KVD_ENDPOINTS"] = cluster.endpoints
+        yield cluster

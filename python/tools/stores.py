@@ -1,0 +1,201 @@
+"""The stores that bench.py compares. Creating one starts its server and loads the data."""
+
+import functools
+import os
+import socket
+import subprocess
+from importlib import resources
+
+import lmdb
+import redis
+import s3fs
+
+import kvd
+import kvd.torch
+from cluster import BIN, dev_cluster, eventually, free_port, running, unused_host
+
+
+class Environment:
+    def __init__(self, stack, directory, data):
+        self.stack, self.directory, self.data = stack, directory, data
+        self.size = sum(map(len, data.values()))
+
+    def serve(self, program, arguments):
+        options = {"cwd": self.directory, "stdout": subprocess.DEVNULL, "stderr": subprocess.STDOUT}
+        self.stack.enter_context(running(program, *arguments.split(), **options))
+
+    @functools.cached_property
+    def files(self):
+        directory = self.directory / "files"
+        directory.mkdir()
+        for key, value in self.data.items():
+            (directory / key).write_bytes(value)
+        return str(directory)
+
+    @functools.cached_property
+    def namespace(self):
+        self.stack.enter_context(dev_cluster())
+        kvd.Client().put_many(self.data)
+        return "default"
+
+
+def conda_program(program, package):
+    script = BIN.parent / "internal/tools/conda-bin.sh"
+    return subprocess.check_output([script, program, package], text=True).strip()
+
+
+class Store:
+    start_method = "fork"
+
+    def get_many(self, keys):
+        return list(map(self.get, keys))
+
+    def get_views(self, keys):
+        return self.get_many(keys)
+
+    def get_samples(self, keys):
+        return self.get_many(keys)
+
+    def dataset(self, keys, transform, views):
+        return Dataset(self, keys, transform)
+
+
+class Dataset:
+    def __init__(self, store, keys, transform):
+        self.store, self.keys, self.transform = store, keys, transform
+
+    def __len__(self):
+        return len(self.keys)
+
+    def __getitems__(self, indices):
+        keys = [self.keys[i] for i in indices]
+        return list(map(self.transform, keys, self.store.get_samples(keys)))
+
+
+class Kvd(Store):
+    def __init__(self, env, transport):
+        self.client = client = kvd.Client(env.namespace, transport=transport)
+        self.get, self.get_many, self.get_views = client.get, client.get_many, client.get_views
+
+    def dataset(self, keys, transform, views):
+        keys = set(keys)
+        items = [item for item in self.client.list() if item.key in keys]
+        return kvd.torch.Dataset(self.client, items, transform, views=views)
+
+
+class Valkey(Store):
+    def __init__(self, env):
+        assert redis.utils.HIREDIS_AVAILABLE
+        port = free_port()
+        env.serve(
+            conda_program("valkey-server", "valkey-server"), f"--bind 127.0.0.1 --port {port}"
+        )
+        client = redis.Redis("127.0.0.1", port)
+        eventually(client.ping, ignore=redis.ConnectionError)
+        client.config_set("save", "")
+        for key, value in env.data.items():
+            client.set(key, value)
+        self.get, self.get_many = client.get, client.mget
+
+
+class Files(Store):
+    def __init__(self, env):
+        self.directory = env.files
+
+    def get(self, key):
+        with open(f"{self.directory}/{key}", "rb") as file:
+            return file.read()
+
+    def get_samples(self, keys):
+        return map(self.get, keys)  # one at a time, as in a typical dataset
+
+
+class Lmdb(Store):
+    def __init__(self, env):
+        database = lmdb.open(str(env.directory / "lmdb"), map_size=2 * env.size, lock=False)
+        with database.begin(write=True) as transaction:
+            for key, value in env.data.items():
+                transaction.put(key.encode(), value)
+        self.transaction = database.begin()
+
+    def get(self, key):
+        return self.transaction.get(key.encode())
+
+    def get_samples(self, keys):
+        return map(self.get, keys)
+
+
+class S3(Store):
+    start_method = "spawn"  # s3fs does not survive a fork
+
+    def __init__(self, env):
+        host = unused_host()
+        env.serve(
+            conda_program("weed", "seaweedfs"),
+            f"server -s3 -dir=. -ip={host} -ip.bind={host} -volume.max=32",
+        )
+        self.fs = s3fs.S3FileSystem(anon=True, endpoint_url=f"http://{host}:8333")
+        eventually(lambda: self.fs.call_s3("create_bucket", Bucket="bench"), ignore=Exception)
+        self.fs.pipe({f"bench/{key}": value for key, value in env.data.items()}, batch_size=16)
+
+    def get(self, key):
+        return self.fs.cat_file(f"bench/{key}")
+
+    def get_many(self, keys):
+        return self.fs.cat_ranges([f"bench/{key}" for key in keys], None, None)
+
+
+class Mooncake(Store):
+    """Mooncake Store over TCP. A separate process holds the data, so no read is a local copy."""
+
+    start_method = "spawn"
+
+    def __init__(self, env):
+        self.master = f"127.0.0.1:{(port := free_port())}"
+        programs = resources.files("mooncake")
+        env.serve(
+            programs / "mooncake_master",
+            f"--rpc_address=127.0.0.1 --rpc_port={port} --metrics_port={free_port()}",
+        )
+        eventually(lambda: socket.create_connection(("127.0.0.1", port)), ignore=OSError).close()
+        env.serve(
+            programs / "mooncake_client",
+            f"--host=127.0.0.1 --port={free_port()} --master_server_address={self.master} "
+            f"--metadata_server=P2PHANDSHAKE --protocol=tcp --global_segment_size={2 * env.size}",
+        )
+        env.stack.callback(self.client.close)
+        for item in env.data.items():
+            eventually(lambda item=item: self.client.put(*item) == 0)
+
+    def __getstate__(self):
+        return {"master": self.master}
+
+    @functools.cached_property
+    def client(self):
+        os.environ.update(GLOG_minloglevel="2", MC_LOG_LEVEL="ERROR")
+        from mooncake.store import MooncakeDistributedStore
+
+        client = MooncakeDistributedStore()
+        if status := client.setup("127.0.0.1", "P2PHANDSHAKE", 0, 64 << 20, "tcp", "", self.master):
+            raise RuntimeError(f"failed to connect to Mooncake: status {status}")
+        return client
+
+    def get(self, key):
+        return self.client.get(key)
+
+    def get_many(self, keys):
+        return self.client.get_batch(keys)
+
+    def get_views(self, keys):
+        return self.client.batch_get_buffer(keys)
+
+
+ALL = {
+    "kvd-shm": functools.partial(Kvd, transport="shm"),
+    "kvd-tcp": functools.partial(Kvd, transport="tcp"),
+    "valkey": Valkey,
+    "files": Files,
+    "lmdb": Lmdb,
+    "s3fs": S3,
+    "mooncake": Mooncake,
+}
