@@ -161,6 +161,9 @@ func (c *conn) stats() error {
 	c.resp.Result = map[string]any{
 		"gets": gets, "fallbacks": s.Fallbacks, "retries": s.Retries, "writes": s.Writes,
 		"peers": peers, "agent_pid": os.Getpid(),
+		"chunks": map[string]uint64{
+			"memory": s.Chunks.OneSided + s.Chunks.Memory, "disk": s.Chunks.Disk, "origin": s.Chunks.Origin,
+		},
 	}
 	return nil
 }

@@ -12,24 +12,34 @@ import (
 // get reads the keys in the fields into a buffer. The body holds each value's start and end offset.
 func (c *conn) get() error {
 	region, consistency := c.buffers[c.req.slot].mem, client.WithConsistency(c.req.consistency)
-	for i, r := range c.backend.client.GetManyPacked(c.ctx, c.req.fields, region, consistency) {
-		c.resp.append(uint64(r.Offset), uint64(r.Offset+len(r.Value.Data)))
-		c.resp.recordKey(i, r.Err)
-	}
+	c.resp.appendReads(c.backend.client.GetManyPacked(c.ctx, c.req.fields, region, consistency))
 	return nil
 }
 
 // getPinned is like get, but each key is preceded by the big-endian 16-bit length of a pin and the
 // pin itself.
 func (c *conn) getPinned() error {
+	items := make([]client.Item, len(c.req.fields))
 	for i, field := range c.req.fields {
 		if len(field) < 2 || len(field)-2 < int(binary.BigEndian.Uint16(field)) {
 			return errMalformed
 		}
 		end := 2 + int(binary.BigEndian.Uint16(field))
 		c.req.fields[i] = field[end:]
+		items[i] = client.Item{Pin: field[2:end], Key: field[end:]}
 	}
-	return c.get()
+	if c.backend.client.Origin() == "" {
+		return c.get() // there are no pins, and GetPinned would ignore the consistency
+	}
+	c.resp.appendReads(c.backend.client.GetPinned(c.ctx, items, c.buffers[c.req.slot].mem))
+	return nil
+}
+
+func (r *response) appendReads(results []client.Result) {
+	for i, result := range results {
+		r.append(uint64(result.Offset), uint64(result.Offset+len(result.Value.Data)))
+		r.recordKey(i, result.Err)
+	}
 }
 
 func (q *request) writeOptions() ([]client.WriteOption, error) {
@@ -117,6 +127,6 @@ func (r *response) appendItem(item client.Item) {
 	if item.IsPrefix {
 		isPrefix = 1
 	}
-	r.append(uint64(len(item.Key)), 0, uint64(item.Size), item.Version, expiresMS, isPrefix)
-	r.buf = append(r.buf, item.Key...)
+	r.append(uint64(len(item.Key)), uint64(len(item.Pin)), uint64(item.Size), item.Version, expiresMS, isPrefix)
+	r.buf = append(append(r.buf, item.Key...), item.Pin...)
 }

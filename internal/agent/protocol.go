@@ -160,6 +160,9 @@ var exceptions = []struct {
 	class string
 }{
 	{client.ErrOutcomeUnknown, "OutcomeUnknownError"},
+	{client.ErrOriginDenied, "OriginDeniedError"},
+	{client.ErrOriginUnavailable, "OriginUnavailableError"},
+	{client.ErrOrigin, "OriginError"},
 	{client.ErrTooSmall, "TooSmallError"},
 	{client.ErrNotFound, "NotFoundError"},
 	{client.ErrConflict, "ConflictError"},

@@ -13,8 +13,19 @@ def origin(tmp_path_factory):
 
 @pytest.fixture(scope="session", autouse=True)
 def cluster(origin):
-    with dev_cluster("--shards=4") as cluster:
+    origins = f"--origin=files=file://{origin}", f"--origin=broken=file://{origin}/removed"
+    (origin / "removed").mkdir()
+    with dev_cluster("--shards=4", *origins) as cluster:
+        for name, source in ("cache", "files"), ("broken", "broken"):
+            cluster.kvctl("namespace", "create", name, "--origin", source)
+        (origin / "removed").rmdir()
         yield cluster
+
+
+@pytest.fixture
+def cache():
+    with kvd.Client("cache") as client:
+        yield client
 
 
 @pytest.fixture

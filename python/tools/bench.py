@@ -1,7 +1,8 @@
 """Compares read throughput from Python with other stores. See docs/guides/python.md.
 
 All stores hold the same random values and are read in the same shuffled order, with default
-settings. Rounds alternate between the stores, and the median round is reported.
+settings. Rounds alternate between the stores, and the median round is reported. The stores named
+kvd-* use a replicated namespace, and those named cache-* a cache namespace.
 """
 
 import argparse
@@ -23,13 +24,13 @@ SMALL, LARGE = 1 << 10, 110 << 10
 SINGLE, BATCH, VIEWS = "1 KiB get", "256 x 1 KiB", "64 x 110 KiB"
 EPOCH, EPOCH_VIEWS = "epoch", "epoch, views"
 RATIOS = [
-    (SINGLE, "kvd-shm", "valkey"),
-    (BATCH, "kvd-shm", "valkey"),
-    (VIEWS, "kvd-shm", "valkey"),
-    (EPOCH, "kvd-tcp", "valkey"),
-    (EPOCH_VIEWS, "kvd-tcp", "valkey"),
-    (EPOCH, "kvd-shm", "files"),
-    (EPOCH_VIEWS, "kvd-shm", "files"),
+    (SINGLE, "shm", "valkey"),
+    (BATCH, "shm", "valkey"),
+    (VIEWS, "shm", "valkey"),
+    (EPOCH, "tcp", "valkey"),
+    (EPOCH_VIEWS, "tcp", "valkey"),
+    (EPOCH, "shm", "files"),
+    (EPOCH_VIEWS, "shm", "files"),
 ]
 
 
@@ -105,10 +106,10 @@ def report(rates, names):
     for name in names:
         print(f"{name:10}", *(f"{rates[name, c]:13,.0f}" for c in columns if (name, c) in rates))
     print()
-    for workload, name, peer in RATIOS:
-        if name in names and peer in names:
+    for kind, (workload, transport, peer) in itertools.product(["kvd", "cache"], RATIOS):
+        if (name := f"{kind}-{transport}") in names and peer in names:
             baseline = rates[peer, EPOCH if workload == EPOCH_VIEWS else workload]
-            print(f"{workload:13} {name} / {peer:7}{rates[name, workload] / baseline:6.2f}x")
+            print(f"{workload:13} {name:9} / {peer:7}{rates[name, workload] / baseline:6.2f}x")
 
 
 def main():

@@ -33,10 +33,19 @@ class Environment:
         return str(directory)
 
     @functools.cached_property
-    def namespace(self):
-        self.stack.enter_context(dev_cluster())
-        kvd.Client().put_many(self.data)
-        return "default"
+    def cluster(self):
+        return self.stack.enter_context(dev_cluster(f"--origin=files=file://{self.files}"))
+
+    @functools.cached_property
+    def replicated(self):
+        self.cluster.kvctl("namespace", "create", "replicated")
+        kvd.Client("replicated").put_many(self.data)
+        return "replicated"
+
+    @functools.cached_property
+    def cache(self):
+        self.cluster.kvctl("namespace", "create", "cache", "--origin=files")
+        return "cache"
 
 
 def conda_program(program, package):
@@ -73,8 +82,9 @@ class Dataset:
 
 
 class Kvd(Store):
-    def __init__(self, env, transport):
-        self.client = client = kvd.Client(env.namespace, transport=transport)
+    def __init__(self, env, transport, cache=False):
+        namespace = env.cache if cache else env.replicated
+        self.client = client = kvd.Client(namespace, transport=transport)
         self.get, self.get_many, self.get_views = client.get, client.get_many, client.get_views
 
     def dataset(self, keys, transform, views):
@@ -193,6 +203,8 @@ class Mooncake(Store):
 ALL = {
     "kvd-shm": functools.partial(Kvd, transport="shm"),
     "kvd-tcp": functools.partial(Kvd, transport="tcp"),
+    "cache-shm": functools.partial(Kvd, transport="shm", cache=True),
+    "cache-tcp": functools.partial(Kvd, transport="tcp", cache=True),
     "valkey": Valkey,
     "files": Files,
     "lmdb": Lmdb,

@@ -41,11 +41,6 @@ def batched(
         yield batch
 
 
-def _space(size: int) -> int:
-    """Estimate the buffer space for a value, which arrives with a header, its key and padding."""
-    return size + size // 4 + 256
-
-
 class Fetcher:
     """Reads batches of keys with one set of options."""
 
@@ -118,22 +113,21 @@ class Fetcher:
 
     def _resolve(self, keys: list[bytes], values: list[Any], failures: list[Any]) -> list[Any]:
         """Replace the placeholders for failed keys in `values`, or raise the first error."""
-        space = sum(_space(len(value)) for value in values)
-        overflow: dict[int, int] = {}  # required space by index
+        space = sum(map(len, values))
+        overflow: dict[int, int] = {}  # value size by index
         for failure in failures:
             index = failure["index"]
             if failure["class"] == "NotFoundError" and self._default is not RAISE:
                 values[index] = self._default
             elif failure["class"] != "TooSmallError":
                 raise from_failure(failure, self._key(keys[index]))
-            elif failure["size"] > MAX_BUFFER // 8:
-                values[index] = self._stream(self._key(keys[index]))
+            elif failure["size"] > MAX_BUFFER // 8 and self._op == Op.GET:  # files take no pin
+                values[index] = self._stream(keys[index])
             else:
-                overflow[index] = _space(failure["size"]) + len(keys[index])
+                overflow[index] = failure["size"]
         if overflow:
-            # Always grow, so that the retry makes progress even if the estimate is too low.
-            space = max(space + sum(overflow.values()), self._pool.buffer_size * 9 // 8)
-            self._pool.buffer_size = min(space, MAX_BUFFER)
+            space += sum(overflow.values())
+            self._pool.buffer_size = max(min(space, MAX_BUFFER), *overflow.values())
         for group in batched(overflow, len(keys), overflow.__getitem__, MAX_BUFFER // 2):
             for index, value in zip(group, self.fetch([keys[i] for i in group]), strict=True):
                 values[index] = value

@@ -65,6 +65,18 @@ class CorruptError(Error):
     """A node detected data corruption."""
 
 
+class OriginError(Error):
+    """A node could not read from the origin of a cache namespace."""
+
+
+class OriginDeniedError(OriginError):
+    """The origin rejected the node's credentials."""
+
+
+class OriginUnavailableError(OriginError, UnavailableError):
+    """The origin is unreachable, throttling or failing."""
+
+
 def from_failure(failure: dict[str, Any], key: bytes | None = None) -> Error:
     """Return the exception for a failure that the agent reported."""
     message = failure["message"]

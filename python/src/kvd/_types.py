@@ -56,7 +56,9 @@ class Stats:
     """Cumulative counters, shared by the clients of a job that have the same settings."""
 
     gets: dict[str, int]
-    """Completed gets by transport."""
+    """Completed gets by transport. In a cache namespace, these are only the metadata lookups."""
+    chunks: dict[str, int]
+    """Reads of up to 1 MiB in a cache namespace, by source: "memory", "disk" or "origin"."""
     fallbacks: dict[str, int]
     """Gets served over gRPC instead of one-sidedly, by reason."""
     retries: dict[str, int]

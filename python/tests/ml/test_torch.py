@@ -45,6 +45,20 @@ def test_start_methods(stream, method):
         assert flatten(loader) == list(dataset)
 
 
+def test_dataset_reads_the_listed_versions(cache, origin, key, monkeypatch):
+    monkeypatch.setattr("kvd._batch.MAX_BUFFER", 1 << 20)
+    files, old = [origin / f"{key}-{i}" for i in range(2)], os.urandom(3 << 20)
+    for file in files:
+        file.write_bytes(old)
+    dataset = kvd.torch.Dataset(cache, key)
+    assert dataset[0] == old
+    for file in files:
+        file.write_bytes(b"new")
+    assert dataset[0] == old
+    with pytest.raises(kvd.ChangedError):
+        dataset[1]
+
+
 def test_tensors_keep_their_views_alive(client, key, data):
     dataset = kvd.torch.Dataset(
         client, key, lambda _, view: torch.frombuffer(view, dtype=torch.uint8), views=True
