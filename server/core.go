@@ -1,6 +1,7 @@
 package server
 
 import (
+	"cmp"
 	"context"
 
 	"google.golang.org/grpc"
@@ -72,7 +73,8 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 		})
 	}
 	openGroups := func() error { return n.openGroups(coreTransport{&cfg}, cfg.Seed) }
-	for _, step := range []func() error{n.openAuth, n.openTransports, openStorage, openGroups} {
+	loadBoots := func() error { return n.members.LoadBoots(n.cfg.FS, n.cfg.DataDir) }
+	for _, step := range []func() error{n.openAuth, loadBoots, n.openTransports, openStorage, openGroups, n.members.RecordBoot} {
 		if err := step(); err != nil {
 			_ = n.release() // the original error is more useful
 			return nil, err
@@ -86,6 +88,29 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 // Register adds the node's services to r, without authentication or admission control.
 func (c *Core) Register(r grpc.ServiceRegistrar) {
 	c.n.api.RegisterAs(r, auth.Principal{Peer: true, Secure: true})
+}
+
+// Admit performs the checks with which this node accepts a Raft stream from another.
+func (c *Core) Admit(from *Core) error {
+	id := from.n.members.Self()
+	if err := c.n.members.CheckPeer(id, c.n.members.Self().GetIncarnation()); err != nil {
+		return err
+	}
+	return c.n.members.RecordPeerBoot(id)
+}
+
+// Scrub verifies the checksums of all stored data.
+func (c *Core) Scrub(ctx context.Context) error { return c.n.engine.Scrub(ctx) }
+
+// Damage returns the corruption or divergence that the node has found while running, if any.
+func (c *Core) Damage() error {
+	err := cmp.Or(c.n.life.Damage(), c.n.host.Group(0).Status().Halted)
+	for shard := range c.n.members.Manifest().GetShards() {
+		if r := c.n.replicas.Get(shard + 1); r != nil {
+			err = cmp.Or(err, r.Raft.Status().Halted)
+		}
+	}
+	return err
 }
 
 // Host returns the Raft host.

@@ -134,6 +134,9 @@ func (n *Node) load(ctx context.Context) (err error) {
 	if err := n.members.Load(n.dir); err != nil {
 		return err
 	}
+	if err := n.members.LoadBoots(n.cfg.FS, n.cfg.DataDir); err != nil {
+		return err
+	}
 	// Warn only if the configured shard count is not the default.
 	if m := n.members.Manifest(); m != nil && m.GetShards() != n.cfg.Shards && n.cfg.Shards != defaultShards {
 		n.log.Warn("ignoring --shards: the shard count is fixed at bootstrap",
@@ -202,6 +205,9 @@ func (n *Node) open(context.Context) error {
 		return err
 	}
 	if err := n.openGroups(n.peers, 0); err != nil {
+		return err
+	}
+	if err := n.members.RecordBoot(); err != nil {
 		return err
 	}
 	if err := n.members.MarkOpened(); err != nil {

@@ -29,6 +29,6 @@
 // ID per node, preferring the process that responds at the node's address. A rejected process
 // closes its sessions at once and stops if the conflict lasts for Config.DuplicateTimeout.
 //
-// A copy is not detected while it shares no reachable peer with the original, or if the original is
-// permanently gone. A lost node must be replaced under a new ID, never restored from a copy.
+// A copy is not detected while it shares no reachable peer with the original. Once the original is
+// gone, a copy is detected only if it predates a start that a peer has seen; see bootLog.
 package membership

@@ -58,6 +58,8 @@ func (m *Manager) CheckPeer(from *kvdv1.Identity, toIncarnation uint64) error {
 			id, from.GetIncarnation(), r.GetIncarnation())
 	case removed(r):
 		return wrongCluster("%s", retiredMessage(r))
+	case rolledBack(from.GetBoots(), m.boots.lastSeen(id)) && !m.HasOtherBoot(from):
+		return rolledBackStatus(id)
 	case toIncarnation != self.Incarnation():
 		return wrongCluster("node %d expected this node to have incarnation (data directory ID) %016x, but it has %016x",
 			id, toIncarnation, self.Incarnation())
@@ -72,6 +74,7 @@ func (m *Manager) Hello(_ context.Context, req *kvdv1.HelloRequest) (*kvdv1.Hell
 	if resp.GetSelf().GetClusterId() != "" {
 		m.noteAddress(from, req.GetRecord())
 		resp.Nodes, resp.NodesIndex = m.Nodes()
+		resp.LastBoot = m.boots.lastSeen(from.GetNodeId())
 		resp.OtherBoots = m.inbound.otherBoots(from.GetNodeId(), from.GetBootId())
 	}
 	return resp, nil

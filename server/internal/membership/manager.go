@@ -86,6 +86,7 @@ type Manager struct {
 	gossiped sync.Map // node ID to the address it advertises through gossip
 	outbound sync.Map // node ID to *outboundState
 	inbound  *inboundStreams
+	boots    bootLog
 }
 
 // New returns a Manager without an identity.
@@ -155,7 +156,7 @@ func (m *Manager) ClusterID() string { return m.Manifest().GetClusterId() }
 
 // Self returns the identity that the node presents in peer RPCs.
 func (m *Manager) Self() *kvdv1.Identity {
-	self := &kvdv1.Identity{BootId: m.cfg.BootID, Protocol: Protocol, MinProtocol: minProtocol}
+	self := &kvdv1.Identity{BootId: m.cfg.BootID, Boots: m.boots.own.Load(), Protocol: Protocol, MinProtocol: minProtocol}
 	if id := m.Identity(); id != nil {
 		self.ClusterId, self.NodeId, self.Incarnation = id.Manifest.GetClusterId(), id.NodeID, id.Incarnation()
 	}

@@ -93,6 +93,10 @@ func (m *Manager) admit(ctx context.Context, from *kvdv1.Identity, toIncarnation
 	if stream == nil {
 		return nil, DuplicateStatus(id)
 	}
+	if err := m.RecordPeerBoot(from); err != nil {
+		m.inbound.remove(id, stream)
+		return nil, err
+	}
 	return stream, nil
 }
 
@@ -128,9 +132,11 @@ func (m *Manager) streamEnded(ctx context.Context, to raft.NodeID, opened time.T
 	state, reason := v.(*outboundState), rpcerr.ReasonOf(err)
 	if reason == kvdv1.ErrorDetail_REASON_WRONG_CLUSTER && time.Since(state.refreshedAt) > 5*time.Second {
 		// The peer does not recognize this node, which may have been removed from the cluster
-		// during a partition. Fetch the peers' registry to find out.
+		// during a partition, or rolled back. Ask the peers to find out.
 		state.refreshedAt = time.Now()
-		m.HelloAll(ctx)
+		if err := m.checkNotRolledBack(m.HelloAll(ctx)[id]); err != nil {
+			m.cfg.Life.Fail(err)
+		}
 	}
 	if reason != kvdv1.ErrorDetail_REASON_DUPLICATE_NODE {
 		state.duplicateSince = time.Time{}

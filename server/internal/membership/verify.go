@@ -1,6 +1,7 @@
 package membership
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -75,6 +76,7 @@ func (m *Manager) logConfigChanges() {
 // evidence is conclusive only if no request timed out.
 func (m *Manager) checkWithPeers(ctx context.Context) (evidence string, conclusive bool, err error) {
 	evidence, conclusive = m.probeOwnAddress(ctx)
+	var rollback error
 	for _, p := range m.Peers() {
 		if p.Address == m.address {
 			continue // this node has taken over the address
@@ -100,6 +102,10 @@ func (m *Manager) checkWithPeers(ctx context.Context) (evidence string, conclusi
 		if len(resp.GetOtherBoots()) > 0 {
 			evidence = reportedBy(p)
 		}
+		rollback = cmp.Or(rollback, m.checkNotRolledBack(resp))
+	}
+	if evidence == "" && rollback != nil {
+		return "", false, rollback
 	}
 	return evidence, conclusive, nil
 }

@@ -1,0 +1,113 @@
+package membership
+
+import (
+	"fmt"
+	"sync"
+	"sync/atomic"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/datadir"
+)
+
+const (
+	bootsFile = "boots.json"
+	// maxBoots is the number of its own boot IDs that a node remembers.
+	maxBoots = 32
+)
+
+// bootLog detects a data directory that was replaced by an older copy of itself.
+//
+// A node records each start before it takes part in Raft, and a peer records that start before it
+// accepts the node's messages. A directory that lacks a start that a peer has seen was therefore
+// rolled back. A count alone would not suffice, because the copy catches up by restarting.
+type bootLog struct {
+	own atomic.Pointer[kvdv1.BootHistory] // immutable; replaced under mu
+
+	mu    sync.Mutex
+	peers map[uint64]*kvdv1.BootHistory // the latest start of each node
+	save  func() error                  // nil until LoadBoots
+}
+
+type bootsJSON struct {
+	Own   *kvdv1.BootHistory            `json:"own"`
+	Peers map[uint64]*kvdv1.BootHistory `json:"peers"`
+}
+
+// rolledBack reports whether history lacks the latest start in seen. It returns false if that start
+// is too old to tell.
+func rolledBack(history, seen *kvdv1.BootHistory) bool {
+	if len(seen.GetBootIds()) == 0 {
+		return false
+	}
+	if seen.GetCount() > history.GetCount() {
+		return true
+	}
+	age, ids := history.GetCount()-seen.GetCount(), history.GetBootIds()
+	return age < uint64(len(ids)) && ids[age] != seen.GetBootIds()[0]
+}
+
+func (b *bootLog) lastSeen(node uint64) *kvdv1.BootHistory {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.peers[node]
+}
+
+// LoadBoots reads the record of starts from the data directory dir. It writes nothing.
+func (m *Manager) LoadBoots(fs vfs.FS, dir string) error {
+	b, path := &m.boots, fs.PathJoin(dir, bootsFile)
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	stored := bootsJSON{Peers: map[uint64]*kvdv1.BootHistory{}}
+	err := datadir.ReadRecord(fs, path, &stored)
+	b.own.Store(stored.Own)
+	b.peers = stored.Peers
+	b.save = func() error { return datadir.WriteRecord(fs, path, bootsJSON{b.own.Load(), b.peers}) }
+	return err
+}
+
+// RecordBoot durably records this start. It must be called before the node opens a Raft stream.
+func (m *Manager) RecordBoot() error {
+	b := &m.boots
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	old := b.own.Load()
+	ids := append([]uint64{m.cfg.BootID}, old.GetBootIds()...)
+	b.own.Store(&kvdv1.BootHistory{Count: old.GetCount() + 1, BootIds: ids[:min(len(ids), maxBoots)]})
+	return b.save()
+}
+
+// RecordPeerBoot records the start of a peer that has passed CheckPeer and is not a duplicate. It
+// returns a status error if the peer was rolled back.
+func (m *Manager) RecordPeerBoot(from *kvdv1.Identity) error {
+	b, id, history := &m.boots, from.GetNodeId(), from.GetBoots()
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if rolledBack(history, b.peers[id]) {
+		return rolledBackStatus(id)
+	}
+	if history.GetCount() > b.peers[id].GetCount() {
+		b.peers[id] = &kvdv1.BootHistory{Count: history.GetCount(), BootIds: []uint64{from.GetBootId()}}
+		if err := b.save(); err != nil {
+			// Rejecting the peer would turn a full disk into a partition.
+			m.log.Warn("failed to record the start of a peer", "peer", id, "err", err)
+		}
+	}
+	return nil
+}
+
+func rolledBackStatus(id uint64) error {
+	return wrongCluster("node %d runs on an outdated copy of its data directory", id)
+}
+
+// checkNotRolledBack returns datadir.ErrDamaged if a member has seen a start that this node's
+// directory lacks. If the process of that start is still connected, this one is a duplicate instead
+// and must not replace it.
+func (m *Manager) checkNotRolledBack(resp *kvdv1.HelloResponse) error {
+	if len(resp.GetOtherBoots()) > 0 || !rolledBack(m.boots.own.Load(), resp.GetLastBoot()) {
+		return nil
+	}
+	return fmt.Errorf("%w: %s was rolled back: it has no record of start %d, which node %d has seen",
+		datadir.ErrDamaged, m.dir.Path(), resp.GetLastBoot().GetCount(), resp.GetSelf().GetNodeId())
+}
