@@ -29,17 +29,18 @@ const checkTimeout = 5 * time.Second
 // them with jepsen --control.
 var rareVariants = []string{"overwrite-reversed", "snapshot-unannounced"}
 
-// firstSeed holds the first seed to try for each variant that only a few seeds catch. DESIGN.md
-// explains when and how to update it.
-var firstSeed = map[string]uint64{
-	"bucket-sum-ignored":  11,
-	"config-ignored":      258,
-	"empty-replica-votes": 75,
-	"expiry-unfenced":     692,
-	"layout-gen-ignored":  236,
-	"no-confirmation":     18,
-	"route-with-object":   47,
-	"served-early":        107,
+// focusOf names the scenario for each variant that random faults rarely expose.
+var focusOf = map[chaos.Variant]string{
+	chaos.BucketSumIgnored:  "eviction",
+	chaos.ConfigIgnored:     "stale quorum",
+	chaos.EmptyReplicaVotes: "recreate replica",
+	chaos.ExpiryUnfenced:    "expiry",
+	chaos.FrozenMapping:     "hidden restart",
+	chaos.LayoutGenIgnored:  "catch up",
+	chaos.NoConfirmation:    "fast election",
+	chaos.RouteWithObject:   "hidden election",
+	chaos.ServedEarly:       "fast election",
+	chaos.TermAfterMessage:  "fast election",
 }
 
 func selectedVariants(t *testing.T) []chaos.Variant {
@@ -60,15 +61,11 @@ func TestControl(t *testing.T) {
 			restore := chaos.Break(v)
 			defer restore()
 			began := time.Now()
-			from := *fromFlag
-			if at := firstSeed[v.String()]; from == 1 && at != 0 {
-				from = at
-			}
 			for i := range *controlSeeds {
-				seed := from + i
-				if what := violation(t, seed); what != "" {
+				seed := *fromFlag + i
+				if what := violation(t, seed, focusOf[v]); what != "" {
 					restore()
-					require.Empty(t, violation(t, seed), "seed %d also fails without the variant", seed)
+					require.Empty(t, violation(t, seed, focusOf[v]), "seed %d also fails without the variant", seed)
 					fmt.Printf("%s: caught by seed %d, attempt %d, after %v: %s\n", v, seed, i+1, time.Since(began).Round(time.Millisecond), what)
 					return
 				}
@@ -79,8 +76,8 @@ func TestControl(t *testing.T) {
 }
 
 // violation runs a seed and describes its violations. It returns "" if there are none.
-func violation(t *testing.T, seed uint64) string {
-	r := Run(t, seed, Options{Steps: *stepsFlag})
+func violation(t *testing.T, seed uint64, focus string) string {
+	r := Run(t, seed, Options{Steps: *stepsFlag, Focus: focus})
 	if len(r.Violations) > 0 {
 		return strings.Join(r.Violations, "; ")
 	}

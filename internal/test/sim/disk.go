@@ -2,6 +2,7 @@ package sim
 
 import (
 	"math/rand/v2"
+	"strings"
 	"sync"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -20,6 +21,7 @@ type disk struct {
 		fails int       // operation at which power fails, or 0
 		keep  bool      // whether unsynced data survives the failure
 		left  *memfs.FS // disk contents after the failure; nil until then
+		wal   walExtent
 	}
 }
 
@@ -61,16 +63,31 @@ func (d *disk) failed() *memfs.FS {
 	return d.mu.left
 }
 
-func (d *disk) file(f vfs.File, err error) (vfs.File, error) {
+// walExtent describes the WAL segment that was synced last.
+type walExtent struct {
+	name               string
+	lastCommit, synced int // the last sync covered the bytes in [lastCommit, synced)
+}
+
+func (d *disk) lastWAL() walExtent {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.mu.wal
+}
+
+func (d *disk) file(f vfs.File, err error) (vfs.File, error) { return d.namedFile("", f, err) }
+
+func (d *disk) namedFile(name string, f vfs.File, err error) (vfs.File, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &file{f, d}, nil
+	return &file{File: f, d: d, name: name}, nil
 }
 
 func (d *disk) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error) {
 	d.step()
-	return d.file(d.FS.Create(name, c))
+	f, err := d.FS.Create(name, c)
+	return d.namedFile(name, f, err)
 }
 
 func (d *disk) Link(oldname, newname string) error {
@@ -96,16 +113,20 @@ func (d *disk) Rename(oldname, newname string) error {
 
 func (d *disk) ReuseForWrite(oldname, newname string, c vfs.DiskWriteCategory) (vfs.File, error) {
 	d.step()
-	return d.file(d.FS.ReuseForWrite(oldname, newname, c))
+	f, err := d.FS.ReuseForWrite(oldname, newname, c)
+	return d.namedFile(newname, f, err)
 }
 
 type file struct {
 	vfs.File
-	d *disk
+	d               *disk
+	name            string
+	written, synced int
 }
 
 func (f *file) Write(p []byte) (int, error) {
 	f.d.step()
+	f.written += len(p)
 	return f.File.Write(p)
 }
 
@@ -126,5 +147,10 @@ func (f *file) SyncTo(length int64) (bool, error) {
 
 func (f *file) SyncData() error {
 	f.d.step()
+	if strings.Contains(f.name, "/wal/") {
+		f.d.mu.Lock()
+		f.d.mu.wal, f.synced = walExtent{f.name, f.synced, f.written}, f.written
+		f.d.mu.Unlock()
+	}
 	return f.File.SyncData()
 }

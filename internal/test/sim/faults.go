@@ -392,6 +392,9 @@ func (s *sim) repair() {
 	s.endScenario()
 	s.healNetwork()
 	for _, n := range s.nodes {
+		if n.damaged && n.boot == nil {
+			continue // its replicas have moved to another node
+		}
 		if n.frozen {
 			s.freeze(n, false)
 		}

@@ -122,7 +122,7 @@ func (s *sim) placed(shard uint32) bool {
 // finishMoves advances pending replica moves and reports whether all are complete.
 func (s *sim) finishMoves() bool {
 	over := true
-	for shard := uint32(1); s.opt.moves && int(shard) <= s.opt.shards; shard++ {
+	for shard := uint32(1); len(s.desired) > 0 && int(shard) <= s.opt.shards; shard++ {
 		if s.placed(shard) {
 			continue
 		}

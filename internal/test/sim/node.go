@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -9,6 +10,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/test/memfs"
 	"github.com/kvd-io/kvd/raft"
@@ -35,6 +37,10 @@ type node struct {
 	applyAfter int
 	// frozen is true while the process is paused. Its memory remains readable.
 	frozen bool
+	// damaged is true once Options.Damage has hit the node.
+	damaged bool
+	// foreign is set if a node of this other cluster has taken over the address.
+	foreign *kvdv1.Manifest
 }
 
 // boot is one run of a node's process, from start to crash.
@@ -92,7 +98,7 @@ func (n *node) start() {
 			LogRetainEntries: s.opt.logEntries, LogRetainBytes: 1 << 20,
 			HostID: n.host(),
 		},
-		Manifest: s.manifest, Reopened: n.opened, BootID: s.rnd.Uint64() | 1, Seed: s.rnd.Uint64() | 1,
+		Manifest: cmp.Or(n.foreign, s.manifest), Reopened: n.opened, BootID: s.rnd.Uint64() | 1, Seed: s.rnd.Uint64() | 1,
 		Send:          func(to raft.NodeID, msgs []raft.GroupMessage) { n.sendRaft(b, to, msgs) },
 		SendHeartbeat: func(to raft.NodeID, hb raft.NodeHeartbeat) { n.sendHeartbeat(b, to, hb) },
 		OnStore:       func(inRecord bool) { s.onStore(b, inRecord) },
@@ -113,7 +119,7 @@ func (n *node) start() {
 	var err error
 	b.core, err = server.OpenCore(cfg)
 	if err != nil {
-		s.violation("node %d failed to start: %v", n.id, err)
+		n.fail(err)
 		return
 	}
 	b.core.Register(b.service)
@@ -157,7 +163,7 @@ func (n *node) work() bool {
 	at := s.rnd.IntN(len(kinds))
 	for i := range kinds {
 		k := kinds[(at+i)%len(kinds)]
-		if k.name == "late" && !s.chance(4) || k.name == "apply" && s.faulty && s.steps < n.applyAfter {
+		if k.name == "late" && !s.chance(4) || k.name == "apply" && (s.faulty || s.run.Focus != "") && s.steps < n.applyAfter {
 			continue
 		}
 		s.applying.Store(k.name == "apply")
@@ -188,7 +194,10 @@ func (n *node) poll() {
 	}
 	select {
 	case err := <-b.core.Fatal():
-		n.s.violation("node %d reported a fatal error: %v", n.id, err)
+		n.fail(cmp.Or(b.core.Damage(), err))
 	default:
+		if err := b.core.Damage(); err != nil {
+			n.fail(err)
+		}
 	}
 }

@@ -44,12 +44,17 @@ func (s *sim) stepScenario() {
 	case s.ledBy(n) != 0:
 		s.staleLeader(n)
 	default:
-		s.recordFault("lagging follower", "node %d", n.id)
-		s.fresh++
-		s.laggard = &laggard{n: n, fresh: fmt.Sprintf("fresh-%d", s.fresh)}
-		s.readFrom(n, s.laggard.fresh) // lets clients cache the layout of the node's index
-		s.cutInbound(n)
+		s.lagFollower(n)
 	}
+}
+
+// lagFollower cuts off a follower, in preparation for catchUp.
+func (s *sim) lagFollower(n *node) {
+	s.recordFault("lagging follower", "node %d", n.id)
+	s.fresh++
+	s.laggard = &laggard{n: n, fresh: fmt.Sprintf("fresh-%d", s.fresh)}
+	s.readFrom(n, s.laggard.fresh) // lets clients cache the layout of the node's index
+	s.cutInbound(n)
 }
 
 // readFrom makes each idle client read key with session consistency while it can reach the memory
@@ -159,14 +164,18 @@ func (s *sim) catchUp(b *laggard) {
 	if l == nil {
 		return
 	}
-	s.write(l, b.fresh, 64)
+	for range 4 { // more entries than a truncated log retains
+		if !s.write(l, b.fresh, 64) {
+			break
+		}
+	}
 	for a := range s.idleInTurn() {
 		s.call(a, &history.Op{Kind: history.Get, Key: b.fresh})
 		s.finish(a)
 	}
 	s.truncatePeerLogs(b.n)
 	s.healNetwork()
-	s.runUntil(func() bool {
+	s.tickUntil(4*electionTicks, func() bool {
 		l := s.leader(shard, b.n)
 		return l == nil || b.n.applied(shard) >= l.applied(shard)
 	})
@@ -405,11 +414,15 @@ func (s *sim) hiddenElection() {
 	for _, a := range s.clients {
 		s.finish(a)
 	}
-	s.clientsBlocked = true
-	defer func() { s.clientsBlocked = false }()
 	if !n.serves(shard) || !s.write(n, key, 64) {
 		return
 	}
+	for a := range s.idleInTurn() { // caches the value's location
+		s.call(a, &history.Op{Kind: history.Get, Key: key})
+		s.finish(a)
+	}
+	s.clientsBlocked = true
+	defer func() { s.clientsBlocked = false }()
 	defer s.healNetwork()
 	term := n.term(shard)
 	s.transferLeadership(n, shard, to)

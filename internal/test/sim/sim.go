@@ -40,6 +40,10 @@ type Options struct {
 	ValueLog bool
 	// Large splits most values into chunks and collects them aggressively.
 	Large bool
+	// Damage damages one node's data instead of injecting other faults. See Result.Damage.
+	Damage bool
+	// Focus names a scenario to repeat instead of injecting random faults. See focuses.
+	Focus string
 
 	repair func(*sim) // replaces sim.repair in tests of the liveness check
 }
@@ -52,6 +56,7 @@ type Result struct {
 	Tail       []string       // last lines of the trace
 	Counts     map[string]int // number of events of each kind
 	Healed     int            // ticks that the cluster needed to recover after the faults ended
+	Damage     *Damage        // set with Options.Damage
 }
 
 const (
@@ -140,8 +145,16 @@ func Run(t *testing.T, seed uint64, opt Options) *Result {
 	defer func() { crand.Reader = old }()
 	synctest.Test(t, func(*testing.T) {
 		s := newSim(seed, opt, res)
-		s.faults()
-		s.heal()
+		switch {
+		case opt.Damage:
+			s.damageRun()
+		case opt.Focus != "":
+			s.focusRun(focuses[opt.Focus])
+			s.heal()
+		default:
+			s.faults()
+			s.heal()
+		}
 		s.close()
 	})
 	return res
@@ -212,8 +225,8 @@ func (s *sim) chooseParams() {
 	}
 	o.arenaBytes, o.sizes = 8<<20, []int{8, 64, 200, 1000}
 	if s.chance(2) {
-		// With such a small arena, nearly every write causes an eviction.
-		o.arenaBytes, o.sizes, o.keys = 96<<10, []int{64, 3000, 9000, 20000}, 12+s.rnd.IntN(9)
+		o.shrinkArena()
+		o.keys += s.rnd.IntN(9)
 	}
 	o.logEntries = 1 // lagging replicas need a snapshot
 	if s.chance(3) {
@@ -227,6 +240,7 @@ func (s *sim) chooseParams() {
 	if s.run.Large {
 		o.sizes = []int{64, 9000, 20000}
 	}
+	o.specialize(s.run)
 	if s.run.Steps == 0 {
 		s.run.Steps = 12000
 	}

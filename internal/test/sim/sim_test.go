@@ -15,6 +15,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/jepsen/check"
 )
 
@@ -230,4 +231,12 @@ func TestNoProgressWhilePaused(t *testing.T) {
 	require.Len(t, r.Violations, 3, "want one violation per client, got %v", r.Violations)
 	require.Contains(t, r.Violations[0], "no progress")
 	require.Zero(t, r.Healed)
+}
+
+// TestFocus runs each focused scenario on the correct code.
+func TestFocus(t *testing.T) {
+	testutil.Slow(t)
+	for name := range focuses {
+		t.Run(name, func(t *testing.T) { runWith(t, max(*seedFlag, *fromFlag), Options{Focus: name}) })
+	}
 }

@@ -1,0 +1,92 @@
+package sim
+
+import (
+	"slices"
+
+	"github.com/kvd-io/kvd/jepsen/history"
+	"github.com/kvd-io/kvd/raft"
+)
+
+// A focus replaces the fault phase by repetitions of one scenario on a healthy cluster. Most seeds
+// then reach an interleaving that ordinary runs reach only once in hundreds.
+type focus struct {
+	tune     func(*params) // adjusts the parameters of a plain three-node run; may be nil
+	scenario func(s *sim, leader *node)
+}
+
+const focusRounds = 12
+
+var focuses = map[string]focus{
+	"fast election":    {nil, (*sim).fastElection},
+	"hidden election":  {nil, func(s *sim, _ *node) { s.hiddenElection() }},
+	"stale quorum":     {withMoves, (*sim).staleQuorum},
+	"recreate replica": {withMoves, (*sim).recreateReplica},
+	"expiry":           {func(p *params) { p.ttl = true }, (*sim).overwriteDuringExpiry},
+	"hidden restart":   {func(p *params) { p.mapped = true }, func(s *sim, _ *node) { s.hiddenRestart() }},
+	"eviction":         {(*params).shrinkArena, func(s *sim, _ *node) { s.evictDuringRead() }},
+	"catch up": {nil, func(s *sim, leader *node) {
+		s.lagFollower(s.nodes[leader.id%len(s.nodes)])
+		s.catchUp(s.laggard)
+	}},
+}
+
+func withMoves(p *params) { p.nodes, p.moves = 4, true }
+
+func (s *sim) focusRun(f focus) {
+	ready := func() bool {
+		return s.finishMoves() && s.serving() && !slices.ContainsFunc(s.clients, func(a *actor) bool { return !a.idle() })
+	}
+	for range focusRounds {
+		if len(s.res.Violations) > 0 || !s.tickUntil(healBound, ready) {
+			return
+		}
+		f.scenario(s, s.leader(1, nil))
+		for _, a := range s.clients {
+			s.finish(a)
+		}
+		s.slowTime = false
+		s.repair()
+		s.randomSteps(300)
+	}
+}
+
+// overwriteDuringExpiry makes the leader n propose the expiry of a value after it has appended the
+// entry that overwrites the value, but before it has applied that entry.
+func (s *sim) overwriteDuringExpiry(n *node) {
+	a, key, b := s.clients[0], s.keys[0], n.boot
+	shard := raft.GroupID(s.shardOf(key))
+	for i := 0; i < 4 && a.idle(); i++ {
+		s.call(a, &history.Op{Kind: history.Put, Key: key})
+		s.settle()
+		s.runUntil(func() bool { return !n.serves(shard) })
+		go b.core.Expire(b.ctx)
+		s.settle()
+		s.tickUntil(2, func() bool { return false }) // lets a short TTL pass
+		if s.finish(a) {
+			s.call(a, &history.Op{Kind: history.Get, Key: key})
+			s.settle()
+			s.finish(a)
+		}
+	}
+}
+
+// shrinkArena makes nearly every write cause an eviction.
+func (p *params) shrinkArena() {
+	p.arenaBytes, p.sizes, p.keys = 96<<10, []int{64, 3000, 9000, 20000}, 12
+}
+
+// specialize replaces the random parameters if the run has a fixed script.
+func (p *params) specialize(opt Options) {
+	if !opt.Damage && opt.Focus == "" {
+		return
+	}
+	*p = params{
+		nodes: 3, actors: 3, shards: 1, keys: 4, arenaBytes: 8 << 20, sizes: []int{8, 64, 1000},
+		logEntries: 1, quiesce: p.quiesce,
+	}
+	if opt.Damage {
+		p.nodes, p.actors = 4, 1
+	} else if tune := focuses[opt.Focus].tune; tune != nil {
+		tune(p)
+	}
+}
