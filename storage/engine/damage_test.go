@@ -174,9 +174,7 @@ func TestDamagedFiles(t *testing.T) {
 			require.NoError(t, os.WriteFile(path, b, 0o644))
 			if err := readDamaged(t, dir, log, state); err != nil {
 				failed[filepath.Ext(file)]++
-				if file != formatFile {
-					require.ErrorIs(t, err, ErrCorrupt)
-				}
+				require.ErrorIs(t, err, ErrCorrupt)
 				t.Logf("%s at %d of %d (try %d): %v", file, at, len(b), try, err)
 			}
 		}
@@ -204,6 +202,7 @@ func TestFormat(t *testing.T) {
 	}{
 		{"kvd-engine 99\n", ErrFormat, "format 99"},
 		{"kvd-engine", ErrCorrupt, "data/FORMAT"},
+		{"kvd-engine 7\nkvd-engine 3\n", ErrCorrupt, "data/FORMAT"},
 		{"", ErrCorrupt, "data/FORMAT"},
 		{"kvd-engine 1\n", nil, ""},
 	} {

@@ -184,7 +184,8 @@ func Open(cfg Config) (_ *Engine, err error) {
 	fs := e.fs
 	defer func() {
 		if err != nil {
-			err = errors.Join(err, e.closeStores(), e.marks.Close())
+			// After a failed write, Pebble can return errors that look like corruption.
+			err = errors.Join(cmp.Or(e.failure(), err), e.closeStores(), e.marks.Close())
 		}
 	}()
 	// Verify before Pebble opens the stores, because it deletes the files that it considers obsolete.
@@ -215,6 +216,7 @@ func Open(cfg Config) (_ *Engine, err error) {
 		return nil, err
 	}
 	// A salvaged engine is only read, so it can do without reference counts.
+	e.marks.opened.Store(true)
 	if err := e.recoverRefs(); err != nil && !e.cfg.Salvage {
 		return nil, fmt.Errorf("open %s: %w", e.cfg.Dir, err)
 	}

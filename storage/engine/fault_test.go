@@ -126,7 +126,7 @@ func testLogWriteFails(t *testing.T, name string, match func(op errorfs.Op) bool
 		}
 	}
 	require.ErrorIs(t, err, ErrFailed)
-	require.ErrorContains(t, err, syscall.ENOSPC.Error())
+	require.ErrorIs(t, err, syscall.ENOSPC)
 	require.ErrorIs(t, appendOne(), ErrFailed)
 	require.ErrorIs(t, e.Group(1).NewBatch().Commit(), ErrFailed)
 	require.ErrorContains(t, <-fatal, "log")

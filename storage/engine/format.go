@@ -30,7 +30,8 @@ const (
 	storeFormat = pebble.FormatValueSeparation
 )
 
-var formatText = fmt.Sprintf("kvd-engine %d\n", formatVersion)
+// formatText repeats its line, so that a flipped bit is not mistaken for another version.
+var formatText = strings.Repeat(fmt.Sprintf("kvd-engine %d\n", formatVersion), 2)
 
 // checkStoreFormat rejects a store with a newer format, which Pebble would report as corrupt.
 func checkStoreFormat(f vfs.FS, dir string) error {
@@ -87,8 +88,9 @@ func CheckFormat(f vfs.FS, dir string) error {
 		return pathError(path, err)
 	}
 	var version int
-	if n, _ := fmt.Sscanf(string(b), "kvd-engine %d\n", &version); n != 1 || !strings.HasSuffix(string(b), "\n") {
-		return fmt.Errorf("%w: %s holds %q, want \"kvd-engine %d\"; restore the file from a backup", ErrCorrupt, path, b, formatVersion)
+	first, rest, complete := strings.Cut(string(b), "\n")
+	if n, _ := fmt.Sscanf(string(b), "kvd-engine %d\n", &version); n != 1 || !complete || rest != "" && rest != first+"\n" {
+		return fmt.Errorf("%w: %s holds %q, want %q", ErrCorrupt, path, b, formatText)
 	}
 	if version > formatVersion {
 		return fmt.Errorf("%w %s was written with format %d, but this version supports up to %d: run the newer kvd, or restore a backup of the older format",

@@ -127,7 +127,11 @@ func (e *Engine) healthFS() vfs.FS {
 // Fatalf; both become errors here.
 func openStore(dir string, o *pebble.Options) (db *pebble.DB, err error) {
 	defer func() {
-		if r := recover(); r != nil {
+		switch r := recover().(type) {
+		case nil:
+		case error:
+			db, err = nil, openStoreError(dir, r)
+		default:
 			db, err = nil, damaged(dir, fmt.Errorf("%v", r))
 		}
 	}()

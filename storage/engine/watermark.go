@@ -11,6 +11,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/zeebo/xxh3"
@@ -79,6 +80,8 @@ type watermarkFS struct {
 	file vfs.File // watermarkFile
 	// wal is the watermark of the last WAL sync.
 	wal atomic.Pointer[watermark]
+	// opened is set once Pebble has opened both stores.
+	opened atomic.Bool
 
 	mu    sync.Mutex // not held during I/O
 	slots []watermark
@@ -236,6 +239,14 @@ func (f *trackedFile) Write(p []byte) (int, error) {
 	_, _ = f.hash.Write(p) // hash first, because File.Write may modify p
 	f.written += uint64(len(p))
 	n, err := f.File.Write(p)
+	// pebble.Open never returns after a failed MANIFEST write, so wait for space instead. Unlike a
+	// sync, a write is safe to retry.
+	for err != nil && vfs.IsNoSpaceError(err) && !f.w.opened.Load() {
+		time.Sleep(tableBackoff)
+		var more int
+		more, err = f.File.Write(p[n:])
+		n += more
+	}
 	f.failed = f.failed || err != nil
 	return n, err
 }

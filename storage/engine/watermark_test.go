@@ -7,13 +7,16 @@ import (
 	"slices"
 	"strings"
 	"sync/atomic"
+	"syscall"
 	"testing"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/internal/test/memfs"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // editLast rewrites, in place, the last file in dir whose name contains part.
@@ -87,5 +90,35 @@ func TestScrub(t *testing.T) {
 		require.ErrorIs(t, e.Scrub(t.Context()), ErrCorrupt, dir)
 		require.True(t, reported.Load(), dir)
 		require.NoError(t, e.Close())
+	}
+}
+
+// A full disk must never be mistaken for corruption, which would get the node rebuilt.
+func TestOpenOnFullDisk(t *testing.T) {
+	testutil.Slow(t)
+	mem := memfs.New()
+	appendData(t, openChecked(t, testConfig(mem)), 1, []byte("data"))
+	writes := kindOf("", errorfs.OpCreate, errorfs.OpFileWrite, errorfs.OpFileWriteAt, errorfs.OpFileSync, errorfs.OpFileSyncData)
+	for n := int64(1); ; n++ {
+		var ops atomic.Int64
+		f := &faults{match: func(op errorfs.Op) bool { return writes(op) && ops.Add(1) == n }}
+		f.on.Store(true)
+		crashed := mem.CrashClone(vfs.CrashCloneCfg{})
+		e, err := Open(testConfig(inject(crashed, f)))
+		f.on.Store(false)
+		if err == nil {
+			_ = e.Close() // the engine may have failed
+		} else {
+			require.ErrorIs(t, err, syscall.ENOSPC, "write %d", n)
+			require.NotErrorIs(t, err, ErrCorrupt, "write %d", n)
+		}
+		e = open(t, testConfig(crashed.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: 100, RNG: rand.New(rand.NewPCG(0, 0))})))
+		st, err := e.OpenLog(1)
+		require.NoError(t, err)
+		require.EqualValues(t, 1, st.Last, "write %d", n)
+		require.NoError(t, e.Close())
+		if f.hits.Load() == 0 {
+			return
+		}
 	}
 }

@@ -104,7 +104,7 @@ func (d *Dir) LoadIdentity() (*Identity, error) {
 		return nil, d.checkEmpty()
 	}
 	path := filepath.Join(d.path, IdentityFile)
-	if err := CheckFormat(path, raw, identityFormat); err != nil {
+	if err := CheckFormat(path, raw, identityFormat); err != nil && !onlyFormatChanged(raw) {
 		return nil, err
 	}
 	id, err := decodeIdentity(raw)
@@ -119,6 +119,15 @@ func (d *Dir) LoadIdentity() (*Identity, error) {
 
 // ReadIdentity is like Dir.LoadIdentity for a directory that the caller has not locked.
 func ReadIdentity(path string) (*Identity, error) { return (&Dir{path: path}).LoadIdentity() }
+
+// onlyFormatChanged reports whether b is an identity in the current format whose format number was
+// damaged.
+func onlyFormatChanged(b []byte) bool {
+	var j identityJSON
+	err := json.Unmarshal(b, &j)
+	j.Format = identityFormat
+	return err == nil && j.checksum() == j.Checksum
+}
 
 func decodeIdentity(b []byte) (*Identity, error) {
 	var j identityJSON

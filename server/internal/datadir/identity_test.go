@@ -51,7 +51,8 @@ func TestLoadIdentityRejectsBadFile(t *testing.T) {
 		"truncated":       {string(good[:len(good)/2]), path},
 		"edited manifest": {edit(`"shards": 2`, `"shards": 3`), "checksum"},
 		"edited flag":     {edit(`"opened": false`, `"opened": true`), "checksum"},
-		"older format":    {edit(`"format": 4`, `"format": 2`), "format 2"},
+		"damaged format":  {edit(`"format": 4`, `"format": 6`), "checksum"},
+		"older format":    {`{"format": 2}`, "format 2"},
 		"newer format":    {`{"format": 5, "node_id": "one", "manifest": []}`, "format 5"},
 	} {
 		require.NoError(t, os.WriteFile(path, []byte(tc.content), 0o600))

@@ -55,11 +55,14 @@ func (c catalog) encode() []byte {
 }
 
 func decodeCatalog(path string, b []byte) (catalog, error) {
-	if err := datadir.CheckFormat(path, b, catalogFormat); err != nil {
+	var j catalogJSON
+	err := json.Unmarshal(b, &j)
+	// If the checksum is valid for the current format, any other format number is damage.
+	current := catalogJSON{Format: catalogFormat, Replicas: j.Replicas}
+	if err := datadir.CheckFormat(path, b, catalogFormat); err != nil && j.Sum != current.checksum() {
 		return nil, err
 	}
-	var j catalogJSON
-	switch err := json.Unmarshal(b, &j); {
+	switch {
 	case err != nil:
 		return nil, dataLoss("%s is corrupt: %v", path, err)
 	case j.Sum != j.checksum():
