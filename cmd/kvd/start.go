@@ -253,13 +253,13 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 		log.Info("stopped while starting", "err", err)
 		return nil
 	case err != nil:
-		return err
+		return awaitDiskSpace(ctx, err, cfg.DataDir, log)
 	}
 	if httpServer != nil {
 		httpServer.SetNode(node)
 	}
 	memory.WatchHeap(ctx, heapLimit, node.ShedLoad)
-	return s.serve(ctx, node, log)
+	return awaitDiskSpace(ctx, s.serve(ctx, node, log), cfg.DataDir, log)
 }
 
 // serve waits until ctx is done or the node fails, then shuts the node down.

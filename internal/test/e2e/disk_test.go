@@ -76,8 +76,8 @@ func TestLowDisk(t *testing.T) {
 	every("accepting writes")
 }
 
-// TestFullDisk fills one node's disk completely. That node must exit with a clear error while the
-// others keep serving, and no acknowledged write may be lost.
+// TestFullDisk fills one node's disk completely. The others must keep serving, the node must resume
+// when space is freed, and no acknowledged write may be lost.
 func TestFullDisk(t *testing.T) {
 	testutil.Slow(t)
 	needRoot(t)
@@ -93,20 +93,17 @@ func TestFullDisk(t *testing.T) {
 	// Large values use up the remaining space quickly.
 	big := c.dial(t, nil)
 	values := map[string]string{}
-	for i := 0; full.Running() && ctx.Err() == nil; i++ {
+	for i := 0; !strings.Contains(c.logOf(t, 2), "the disk is full"); i++ {
+		require.NoError(t, ctx.Err())
 		k := fmt.Sprintf("big/%d", i%64)
 		if _, err := big.Put(ctx, []byte(k), []byte(valueOf(k, 200_000))); err == nil {
 			values[k] = valueOf(k, 200_000)
 		}
 	}
-	err := full.Wait(ctx)
-	require.Error(t, err, "a node that cannot write its log must exit")
-	require.Contains(t, err.Error(), "exit status")
-	require.Contains(t, full.LogTail(1), "no space left on device")
 	l.awaitProgress(t) // The other two nodes form a quorum.
 	require.NoError(t, os.Remove(filepath.Join(disk, "ballast")))
 	resizeTmpfs(t, disk, "600m")
-	c.restart(t, 2)
+	require.True(t, full.Running())
 	c.awaitServing(t, 2)
 	l.awaitProgress(t)
 	l.pause()

@@ -1,0 +1,39 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"syscall"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/dustin/go-humanize"
+
+	"github.com/kvd-io/kvd/internal/syncutil"
+)
+
+const (
+	// resumeBytes is enough free space to reopen storage.
+	resumeBytes      = 64 << 20
+	diskPollInterval = 2 * time.Second
+)
+
+// awaitDiskSpace handles the error that stopped a node. If the disk of dir was full, it waits for
+// space and returns errRestart, or nil if ctx ends first. Other errors are returned unchanged.
+//
+// The node restarts instead of retrying the write, because the kernel may have dropped the pages of
+// a failed sync. Everything that the node acknowledged is intact.
+func awaitDiskSpace(ctx context.Context, err error, dir string, log *slog.Logger) error {
+	if !errors.Is(err, syscall.ENOSPC) {
+		return err
+	}
+	log.Error("the disk is full; the node will resume when space is freed",
+		"directory", dir, "needed", humanize.IBytes(resumeBytes), "err", err)
+	for syncutil.Sleep(ctx, diskPollInterval) {
+		if usage, err := vfs.Default.GetDiskUsage(dir); err != nil || usage.AvailBytes >= resumeBytes {
+			return errRestart
+		}
+	}
+	return nil
+}
