@@ -102,6 +102,16 @@ func (c *Core) Admit(from *Core) error {
 // Scrub verifies the checksums of all stored data.
 func (c *Core) Scrub(ctx context.Context) error { return c.n.engine.Scrub(ctx) }
 
+// Hash returns the applied index of the local replica of a shard and the hash of its state.
+func (c *Core) Hash(ctx context.Context, shard uint32) (applied, hash uint64, err error) {
+	s, err := c.n.engine.Group(uint64(shard)).OpenSnapshot()
+	if err != nil {
+		return 0, 0, err
+	}
+	hash, err = s.Hash(ctx)
+	return s.Meta().Applied, hash, cmp.Or(err, s.Close())
+}
+
 // Damage returns the corruption or divergence that the node has found while running, if any.
 func (c *Core) Damage() error {
 	err := cmp.Or(c.n.life.Damage(), c.n.host.Group(0).Status().Halted)

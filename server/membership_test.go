@@ -400,8 +400,8 @@ func TestMembersReportLastSeen(t *testing.T) {
 	})
 }
 
-// A copy of a node loses its readers as soon as a peer reports the original, and may serve again
-// once the original stops.
+// A copy of a node loses its readers as soon as a peer reports the original, and is refused as
+// outdated once the original stops.
 func TestDuplicateNodeRevokesReads(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
@@ -440,6 +440,6 @@ func TestDuplicateNodeRevokesReads(t *testing.T) {
 	c.requireWritable()
 	require.Empty(t, c.nodes[0].Fatal())
 	c.stopNode(0)
-	eventually(t, "sessions are accepted again", func() bool { return open() == nil })
-	require.Empty(t, duplicate.nodes[0].Fatal())
+	eventually(t, "the copy fails", func() bool { return IsDamage(duplicate.nodes[0].life.Err()) })
+	require.ErrorIs(t, duplicate.nodes[0].Stop(t.Context()), ErrRestart)
 }

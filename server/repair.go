@@ -13,6 +13,9 @@ import (
 // from its peers.
 var ErrRestart = errors.New("the node must restart to be repaired")
 
+// IsDamage reports whether err means that a node's stored data cannot be trusted.
+func IsDamage(err error) bool { return repair.IsDamage(err) }
+
 // RecoveryReport describes what Recover found.
 type RecoveryReport = salvage.Report
 

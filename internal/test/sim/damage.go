@@ -16,7 +16,6 @@ import (
 	"github.com/kvd-io/kvd/internal/test/memfs"
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/server"
-	"github.com/kvd-io/kvd/storage/engine"
 )
 
 // Kinds of damage.
@@ -209,9 +208,9 @@ func (s *sim) rejected(from, to *node, err error) {
 }
 
 // fail handles an error that stops a node. It is a violation unless the error reports injected
-// damage. A flipped digit can also make a file claim a newer format.
+// damage.
 func (n *node) fail(err error) {
-	if !n.damaged || !server.IsDamage(err) && !errors.Is(err, engine.ErrFormat) {
+	if !n.damaged || !server.IsDamage(err) {
 		n.s.violation("node %d failed: %v", n.id, err)
 	} else {
 		n.s.trace("node %d detected damage", n.id)

@@ -1,7 +1,6 @@
 package sim
 
 import (
-	"errors"
 	"maps"
 	"slices"
 	"strings"
@@ -10,7 +9,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/jepsen/check"
-	"github.com/kvd-io/kvd/storage/engine"
 )
 
 // TestDamage damages one node per seed. With -v, it prints the outcomes by kind of damage and file.
@@ -47,8 +45,6 @@ func damageOutcome(t *testing.T, seed uint64, r *Result) string {
 		t.Errorf("%s\nseed %d: %+v: %v %v %v\nreplay: go test ./internal/test/sim -run TestDamage -seed %[2]d",
 			strings.Join(r.Tail, "\n"), seed, *d, report.Findings, report.Problems, r.Violations)
 		return "failed"
-	case errors.Is(d.Detected, engine.ErrFormat):
-		return "refused as a newer format"
 	case d.Detected != nil:
 		return "detected"
 	case d.Undetectable:

@@ -459,6 +459,7 @@ func (s *sim) heal() {
 		}
 		if !left {
 			s.res.Healed = tick
+			s.compareReplicas()
 			return
 		}
 	}
@@ -524,5 +525,19 @@ func (s *sim) collectGarbage(n *node) {
 	default:
 		s.res.Counts["bytes relocated"] += int(relocated)
 		s.res.Counts["bytes reclaimed"] += int(reclaimed)
+	}
+}
+
+// compareReplicas checks that replicas with the same applied index have the same state.
+func (s *sim) compareReplicas() {
+	for shard := range uint32(s.opt.shards) + 1 {
+		hashes := map[uint64]uint64{}
+		for _, n := range s.live() {
+			applied, hash, err := n.boot.core.Hash(n.boot.ctx, shard)
+			if other, ok := hashes[applied]; err != nil || ok && other != hash {
+				s.violation("node %d: shard %d differs from other replicas at index %d (error: %v)", n.id, shard, applied, err)
+			}
+			hashes[applied] = hash
+		}
 	}
 }

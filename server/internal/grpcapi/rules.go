@@ -93,7 +93,7 @@ var rules = map[string]rule{
 	kvdv1.Integrity_Scrub_FullMethodName:      {audience: operators},
 	kvdv1.Integrity_Checkpoint_FullMethodName: {audience: operators},
 	kvdv1.Integrity_Hash_FullMethodName:       {audience: operators},
-	kvdv1.Integrity_Halt_FullMethodName:       {audience: operators, forwardable: true},
+	kvdv1.Integrity_Halt_FullMethodName:       {audience: operators, forwardable: true, audited: true},
 
 	kvdv1.Gossip_Contact_FullMethodName:  {audience: peers, duringStartup: true},
 	kvdv1.Gossip_Liveness_FullMethodName: {audience: operators, duringStartup: true},

@@ -1,0 +1,251 @@
+package server
+
+import (
+	"bytes"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/health"
+	"github.com/kvd-io/kvd/storage/engine"
+)
+
+// damageFixture is a cluster of three nodes and one shard, in virtual time.
+type damageFixture struct {
+	*testCluster
+	cfg client.Config
+}
+
+func withDamage(t *testing.T, f func(*testing.T, damageFixture)) {
+	virtual(t, func(t *testing.T) {
+		c := damageFixture{startCluster(t, 3, 1), client.Config{Dialer: testDial, Transport: client.TransportGRPC}}
+		for _, n := range c.nodes {
+			c.cfg.Endpoints = append(c.cfg.Endpoints, n.Address())
+		}
+		c.write("x", "old")
+		c.awaitHealth(health.Healthy, "")
+		f(t, c)
+	})
+}
+
+func (c damageFixture) write(key, value string) {
+	_, err := c.put(key, value, nil)
+	require.NoError(c.t, err)
+}
+
+func (c damageFixture) requireValue(key, want string) {
+	cl, err := client.Dial(c.t.Context(), c.cfg)
+	require.NoError(c.t, err)
+	defer func() { require.NoError(c.t, cl.Close()) }()
+	v, err := cl.Get(c.t.Context(), []byte(key))
+	require.NoError(c.t, err)
+	require.Equal(c.t, want, string(v.Data))
+}
+
+func (c damageFixture) admin() *admin.Client {
+	a, err := admin.Dial(c.cfg)
+	require.NoError(c.t, err)
+	c.t.Cleanup(func() { require.NoError(c.t, a.Close()) })
+	return a
+}
+
+// awaitHealth waits for a verdict and, unless code is empty, a reason with that code.
+func (c damageFixture) awaitHealth(verdict health.Verdict, code health.Code) {
+	c.t.Helper()
+	a := c.admin()
+	eventually(c.t, fmt.Sprint("health reports ", verdict, " ", code), func() bool {
+		<-time.After(500 * time.Millisecond)
+		s, err := a.Report(c.t.Context())
+		r := health.Check(s, health.Limits{})
+		return err == nil && r.Verdict == verdict &&
+			(code == "" || slices.ContainsFunc(r.Reasons, func(x health.Reason) bool { return x.Code == code }))
+	})
+}
+
+// verify returns the kinds of findings by node.
+func (c damageFixture) verify() map[uint64]admin.FindingKind {
+	v, err := c.admin().Verify(c.t.Context())
+	require.NoError(c.t, err)
+	kinds := map[uint64]admin.FindingKind{}
+	for _, f := range v.Findings {
+		kinds[f.Node] = f.Kind
+	}
+	return kinds
+}
+
+// copyData copies a node's directory. For a running node, the result is what a crash would leave.
+func (c damageFixture) copyData(i int) string {
+	<-time.After(time.Second + time.Microsecond) // wake up while no other goroutine runs
+	dir := c.t.TempDir()
+	require.NoError(c.t, os.CopyFS(dir, os.DirFS(c.cfgs[i].DataDir)))
+	return dir
+}
+
+// flip damages text in those of a node's files that match the pattern.
+func (c damageFixture) flip(i int, pattern string, text []byte) {
+	paths, err := filepath.Glob(filepath.Join(c.cfgs[i].DataDir, pattern))
+	require.NoError(c.t, err)
+	found := false
+	for _, path := range paths {
+		b, err := os.ReadFile(path)
+		require.NoError(c.t, err)
+		if at := bytes.Index(b, text); at >= 0 {
+			b[at], found = b[at]^1, true
+			require.NoError(c.t, os.WriteFile(path, b, 0o600))
+		}
+	}
+	require.True(c.t, found)
+}
+
+// requireNoQuorumThenRepair starts the lagging node 2 and the damaged node 3, and later node 1.
+func (c damageFixture) requireNoQuorumThenRepair() {
+	c.mustStart(1)
+	started := make(chan error, 1)
+	go func() { started <- c.start(2) }()
+	<-time.After(7 * time.Second)
+	c.awaitHealth(health.Unavailable, health.NodeDamaged)
+	c.mustStart(0)
+	require.NoError(c.t, <-started)
+	c.awaitRebuilt(2, 3)
+	c.awaitHealth(health.Healthy, "")
+	require.Empty(c.t, c.verify())
+}
+
+func TestCorruptLogDoesNotVote(t *testing.T) {
+	withDamage(t, func(t *testing.T, c damageFixture) {
+		c.stopNode(1)
+		for i := range 20 {
+			c.write(fmt.Sprintf("w/%06d", i), "value")
+		}
+		c.cfgs[0].DataDir, c.cfgs[2].DataDir = c.copyData(0), c.copyData(2)
+		c.stop()
+		c.flip(2, "log/wal/*.log", []byte("w/000015"))
+		c.requireNoQuorumThenRepair()
+		for i := range 20 {
+			c.requireValue(fmt.Sprintf("w/%06d", i), "value")
+		}
+	})
+}
+
+func TestRolledBackNodeDoesNotVote(t *testing.T) {
+	withDamage(t, func(t *testing.T, c damageFixture) {
+		c.stopNode(2)
+		old := c.copyData(2)
+		c.mustStart(2)
+		c.awaitHealth(health.Healthy, "")
+		c.stopNode(1)
+		c.write("x", "new")
+		c.stop()
+
+		// A copy that starts alone is refused as soon as it meets a peer.
+		c.cfgs[2].DataDir = old
+		c.cfgs[2].DataDir = c.copyData(2)
+		c.mustStart(2)
+		c.mustStart(1)
+		eventually(t, "the node fails", func() bool { return IsDamage(c.nodes[2].life.Err()) })
+		require.ErrorIs(t, c.nodes[2].Stop(t.Context()), ErrRestart)
+		c.stop()
+
+		c.cfgs[2].DataDir = old
+		c.requireNoQuorumThenRepair()
+		c.requireValue("x", "new")
+	})
+}
+
+// No peer can recognize a copy that was taken during the node's latest run.
+func TestUnnoticedRollbackHaltsShard(t *testing.T) {
+	withDamage(t, func(t *testing.T, c damageFixture) {
+		c.stopNode(1)
+		c.write("x", "old")
+		old := c.copyData(2)
+		for range 5 {
+			c.write("x", "new")
+		}
+		c.stop()
+		c.cfgs[2].DataDir = old
+		c.mustStart(1, 2)
+		for range 3 { // overtake any term that node 1 reached while it stopped
+			i := c.leaderOf(1)
+			c.stopNode(i)
+			c.mustStart(i)
+		}
+		c.write("x", "conflicting")
+		c.mustStart(0)
+		c.awaitHealth(health.Unavailable, health.Diverged)
+	})
+}
+
+func TestCorruptLeaderIsRebuilt(t *testing.T) {
+	for pattern, size := range map[string]int{"state/*.sst": 5000, "values/*.vlog": 100_000} {
+		withDamage(t, func(t *testing.T, c damageFixture) {
+			// The first value keeps the second out of the block that holds the shard's metadata.
+			value := randomValue(size)
+			c.write("a", string(randomValue(5001)))
+			c.write("b", string(value))
+			i := c.leaderOf(1)
+			n := c.nodes[i]
+			require.NoError(t, n.engine.Flush())
+			c.flip(i, pattern, value[100:120])
+			stopped := make(chan error, 1)
+			go func() {
+				<-n.Fatal()
+				stopped <- n.Stop(t.Context())
+			}()
+			c.requireValue("b", string(value))
+			require.Positive(t, counted(t, n, "kvd_corruptions_total", ""))
+			require.ErrorIs(t, <-stopped, ErrRestart)
+			c.stopNode(i)
+			c.mustStart(i)
+			c.awaitRebuilt(i, uint64(i+1))
+			require.Empty(t, c.verify())
+		})
+	}
+}
+
+func TestCorruptNodeStaysWhileQuorumNeedsIt(t *testing.T) {
+	withDamage(t, func(t *testing.T, c damageFixture) {
+		value := randomValue(100_000)
+		c.write("large", string(value))
+		require.Empty(t, c.verify())
+		c.stopNode(0)
+		c.flip(2, "values/*.vlog", value[:20])
+		require.Equal(t, map[uint64]admin.FindingKind{1: admin.FindingUnverified, 3: admin.FindingCorrupt}, c.verify())
+		c.awaitHealth(health.Degraded, health.NodeDamaged)
+		require.NoError(t, c.nodes[2].life.Err())
+		c.mustStart(0)
+		eventually(t, "the node fails", func() bool { return IsDamage(c.nodes[2].life.Err()) })
+		require.ErrorIs(t, c.nodes[2].Stop(t.Context()), ErrRestart)
+	})
+}
+
+func TestVerifyHaltsDivergedReplica(t *testing.T) {
+	withDamage(t, func(t *testing.T, c damageFixture) {
+		i := c.leaderOf(1)
+		store := c.nodes[i].engine.Group(1)
+		meta, err := store.Meta()
+		require.NoError(t, err)
+		b := store.NewBatch()
+		require.NoError(t, b.Put(1, []byte("x"), engine.Value{Data: []byte("bad"), Version: 1}))
+		require.NoError(t, b.SetMeta(meta))
+		require.NoError(t, b.Commit())
+		require.Equal(t, map[uint64]admin.FindingKind{uint64(i + 1): admin.FindingDiverged}, c.verify())
+		c.requireValue("x", "old")
+
+		c.stopNode(i)
+		c.mustStart(i)
+		c.awaitHealth(health.Degraded, health.Diverged)
+
+		c.stopNode(i)
+		c.removeFiles(i, "")
+		c.mustStart(i)
+		c.awaitRebuilt(i, uint64(i+1))
+		require.Empty(t, c.verify())
+	})
+}
